@@ -42,6 +42,16 @@ struct Login {
 }
 
 impl Deployment {
+    fn new(topology: Topology, read: &Config, tls: Option<Option<ClientFiles>>) -> Self {
+        Self {
+            topology,
+            login: Login::of(read),
+            database: read.database,
+            tls,
+            names: AnnouncedNames::default(),
+        }
+    }
+
     /// Errors never contain the URL.
     pub(super) fn parse(config: &RedisConfig) -> Result<Self, RedisConfigError> {
         let invalid = |why: &str| RedisConfigError::Url(why.to_owned());
@@ -61,23 +71,11 @@ impl Deployment {
                     return Err(invalid("names no socket"));
                 };
                 let topology = Topology::Single(Address::Socket(path.clone()));
-                Ok(Self {
-                    topology,
-                    login: Login::of(&read),
-                    database: read.database,
-                    tls,
-                    names: AnnouncedNames::default(),
-                })
+                Ok(Self::new(topology, &read, tls))
             }
             "redis" | "rediss" => {
                 let (read, address, _) = parse_host(rest, REDIS_PORT)?;
-                Ok(Self {
-                    topology: Topology::Single(address),
-                    login: Login::of(&read),
-                    database: read.database,
-                    tls,
-                    names: AnnouncedNames::default(),
-                })
+                Ok(Self::new(Topology::Single(address), &read, tls))
             }
             "redis-sentinel" | "rediss-sentinel" => Self::behind_sentinel(rest, tls),
             "redis-cluster" | "rediss-cluster" => Self::in_cluster(rest, tls),
@@ -103,13 +101,7 @@ impl Deployment {
         let service = service.filter(|name| !name.is_empty());
         let service = service.ok_or_else(|| invalid("names no ?sentinelServiceName="))?;
         let topology = Topology::Sentinel { sentinels, service, login };
-        Ok(Self {
-            topology,
-            login: Login::of(&read),
-            database: read.database,
-            tls,
-            names: AnnouncedNames::default(),
-        })
+        Ok(Self::new(topology, &read, tls))
     }
 
     /// Parses `[USER:PASSWORD@]HOST[:PORT][,HOST[:PORT]...]`.
@@ -120,13 +112,7 @@ impl Deployment {
                 "a Redis Cluster has one database, and needs no query".to_owned(),
             ));
         }
-        Ok(Self {
-            topology: Topology::Cluster { nodes },
-            login: Login::of(&read),
-            database: None,
-            tls,
-            names: AnnouncedNames::default(),
-        })
+        Ok(Self { database: None, ..Self::new(Topology::Cluster { nodes }, &read, tls) })
     }
 
     /// The number of shards. Each may be on a different server.
