@@ -13,6 +13,9 @@ const HEADROOM_PERCENT: i64 = 125;
 /// partitioned.
 const UNRESPONSIVE_AFTER: Micros = Micros::seconds(2);
 
+/// From this feature level on, a lender whose demand returns leases its loan back before others get a share.
+const LENDERS_FIRST: u32 = 5;
+
 /// Slower limits are served with tokens on demand, unless the region's bucket can hold four requests.
 pub const SLOW_RATE: Rate = Rate::per_second(2);
 
@@ -30,6 +33,8 @@ pub(super) struct FairShare {
 pub(super) struct Need {
     /// The demand beyond the reserve's rate.
     pub(super) bare: Rate,
+    /// The part of `bare` that the region has itself lent to the pool.
+    own: Rate,
     /// The additional rate for headroom.
     headroom: Rate,
     pub(super) burst: Tokens,
@@ -65,7 +70,7 @@ pub(super) fn fair_shares(capacity: &PoolCapacity<'_>, ledger: &Ledger, me: Regi
     each.map(|(r, (all, rest))| if unresponsive.contains(&r.region) { all } else { rest }).collect()
 }
 
-/// Divides rate and burst among the selected records: demand first, then headroom from the remainder.
+/// Divides rate and burst among the selected records: lenders first, then demand, then headroom.
 fn shares(
     capacity: &PoolCapacity<'_>,
     ledger: &Ledger,
@@ -74,7 +79,9 @@ fn shares(
 ) -> Vec<FairShare> {
     let needs = |r: &LeaseRecord| if selected(r) { need(capacity, ledger, r) } else { Need::default() };
     let needs: Vec<Need> = ledger.records.iter().map(needs).collect();
-    let bare = max_min(pool_rate.0, needs.iter().map(|n| n.bare.0));
+    let own = max_min(pool_rate.0, needs.iter().map(|n| n.own.0));
+    let beyond = max_min(pool_rate.0.saturating_sub(sum(&own)), needs.iter().map(|n| (n.bare - n.own).0));
+    let bare: Vec<i64> = own.iter().zip(beyond).map(|(own, beyond)| own.saturating_add(beyond)).collect();
     let left = pool_rate.0.saturating_sub(sum(&bare));
     let headroom = max_min(left, needs.iter().map(|n| n.headroom.0));
     let burst = max_min(pool_burst.0, needs.iter().map(|n| n.burst.0));
@@ -104,7 +111,10 @@ pub(super) fn need(capacity: &PoolCapacity<'_>, ledger: &Ledger, record: &LeaseR
     let bare = (record.demand - reserve).or_zero().min(with_headroom);
     let any = with_headroom.is_positive() || record.want.is_positive();
     let burst = if any { record.want.max(record.largest_cost) } else { Tokens::ZERO };
-    Need { bare, headroom: with_headroom - bare, burst }
+    let loan =
+        capacity.loans.by(record.region, ledger.at).filter(|_| capacity.feature_level >= LENDERS_FIRST);
+    let own = loan.map_or(Rate::ZERO, |loan| loan.rate.min(bare));
+    Need { bare, own, headroom: with_headroom - bare, burst }
 }
 
 /// Whether to grant tokens on demand instead of rate.

@@ -53,6 +53,18 @@ fn lending() -> Pool {
 }
 
 #[test]
+fn a_lender_whose_demand_returns_leases_its_loan_back() {
+    let mut pool = lending();
+    apply(&mut pool, 1, vec![Op::RaiseFeatureLevel(FEATURE_LEVEL)]);
+    let ops = request_ops(&pool, LeaseRequest { region: B, ..high_demand(2) });
+    apply(&mut pool, 10, ops);
+    let ops = request_ops(&pool, high_demand(2));
+    apply(&mut pool, 10, ops);
+    let offers = [A, B].map(|region| pool.record(BUCKET, region).unwrap().offer_rate);
+    assert_eq!(offers, [40, 49].map(Rate::per_second), "50 each, with the reserves");
+}
+
+#[test]
 fn a_loan_is_pushed_to_regions_that_are_short() {
     let mut pool = lending();
     assert_eq!(lent(&pool), Some(Rate::per_second(9)));
