@@ -123,6 +123,19 @@ impl Policies {
             && self.slots.len().saturating_add(policies.len()) <= POLICIES_MAX.saturating_mul(4)
     }
 
+    /// Drops the removed quotas that return changed in `policies`, so that they start as new ones. Returns their
+    /// sorted ids.
+    ///
+    /// Settling would drop them too, after waiting for leases to expire. Allotments do not expire.
+    pub(super) fn drop_replaced_quotas(&mut self, policies: &[Policy]) -> Vec<u32> {
+        let by_name: BTreeMap<&str, &Policy> = policies.iter().map(|p| (&*p.name, p)).collect();
+        let acked_by_all = self.acked.iter().copied().min().unwrap_or(0);
+        let is_replaced = |slot: &mut PolicySlot| {
+            by_name.get(&*slot.name).is_some_and(|policy| slot.is_replaced_by(policy, acked_by_all))
+        };
+        self.slots.extract_if(.., is_replaced).map(|slot| slot.id).collect()
+    }
+
     /// Replaces the policies, which must pass [`Self::accepts`], and returns the new version. The caller must
     /// advance all ledgers to `raft_time` before and after.
     pub(super) fn set(

@@ -76,6 +76,10 @@ pub(in crate::pool) fn set_policies(
     let Some(policies) = calendars::continued(&state.policies, &set.policies, now) else {
         return PolicyOutcome::Refused;
     };
+    if returning == Returning::Resumes && state.allots_quotas() {
+        let replaced = state.policies.drop_replaced_quotas(&policies);
+        drop_ledgers(state, &replaced);
+    }
     state.advance(|_| true);
     if state.feature_level() >= KEEPS_UNSPENT {
         // Evict refilled ledgers first: a change takes no tokens from a bucket that has no ledger.
@@ -201,17 +205,22 @@ pub(super) fn ack(state: &mut PoolState, ack: &Ack, applied: &mut Applied) {
     applied.acknowledged = true;
 }
 
+/// Drops the ledgers of these policies, whose ids are sorted.
+fn drop_ledgers(state: &mut PoolState, policies: &[u32]) {
+    if !policies.is_empty() {
+        state.buckets.remove_policies(|policy| policies.binary_search(&policy).is_ok());
+        state.windows.retain(|bucket| state.buckets.contains_key(bucket));
+        state.corrections.retain(|bucket| state.buckets.contains_key(bucket));
+    }
+}
+
 /// Settles policy versions and removes regions whose departure has settled. A removal may unblock further
 /// versions, hence the loop.
 pub(super) fn settle(state: &mut PoolState, applied: &mut Applied) {
     loop {
         let settlement = state.policies.settle(state.raft_time, state.feature_level());
         state.former_ttls.settled(&settlement, state.raft_time);
-        if !settlement.dropped.is_empty() {
-            state.buckets.remove_policies(|policy| settlement.dropped.binary_search(&policy).is_ok());
-            state.windows.retain(|bucket| state.buckets.contains_key(bucket));
-            state.corrections.retain(|bucket| state.buckets.contains_key(bucket));
-        }
+        drop_ledgers(state, &settlement.dropped);
         // Require a current majority of clock reports: after a restore, the stored cluster time comes
         // from the old cluster.
         let cluster_time = match state.feature_level() {

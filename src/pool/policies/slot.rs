@@ -168,6 +168,14 @@ impl PolicySlot {
         cancels
     }
 
+    /// Whether this is a quota whose removal every region has acknowledged, and `policy` brings its name back
+    /// with another limit or mode.
+    pub(super) fn is_replaced_by(&self, policy: &Policy, acked_by_all: u64) -> bool {
+        self.revisions.last().is_some_and(|last| last.policy.is_none() && last.from <= acked_by_all)
+            && self.revisions.iter().flat_map(|revision| &revision.policy).all(|old| old.period().is_some())
+            && self.latest_policy().is_some_and(|old| (&old.limit, old.mode) != (&policy.limit, policy.mode))
+    }
+
     /// Applies the policy of `version`. Returns true if an unlimited policy gained a limit, which starts full
     /// like a new one.
     pub(super) fn revise(&mut self, policy: Option<&Policy>, members: &Members, version: u64) -> bool {
