@@ -6,7 +6,7 @@
 //! | layer | modules |
 //! | --- | --- |
 //! | entry points | `command`, `campaign`, `run` |
-//! | tasks of a run | `callers`, `faults`, `liveness`, `everyday` |
+//! | tasks of a run | `callers`, `faults`, `liveness`, `everyday`, `steady` |
 //! | shared state | `world`, `setup`, `options` |
 //! | observers | `checks`, `outcome`, `violation` |
 //! | cluster | `region`, `replica`, `standby`, `daemon`, `store`, `consensus`, `raft`, `openraft` |
@@ -37,6 +37,7 @@ mod rng;
 mod run;
 mod setup;
 mod standby;
+mod steady;
 mod store;
 mod violation;
 mod world;

@@ -28,6 +28,7 @@ mod lending;
 mod outlook;
 mod permits;
 mod reasons;
+mod refill;
 mod refunds;
 mod renewals;
 mod spikes;
@@ -43,6 +44,7 @@ use crate::quota::bucket::ALLOTMENT_DEADLINE;
 use crate::quota::lease_times::LEASE_MIN;
 use state::{ANSWER_TIMEOUT, BorrowerState, CHECK_GAP_MIN, IDLE};
 
+pub use refill::Refill;
 pub use types::{LeasePlan, LeaseUpdate, PreparedBucket, RequestContext, Situation};
 
 /// This long after its end on the daemon's clock, a lease has ended on the store's clock too.
@@ -109,6 +111,7 @@ impl Borrower {
     pub fn consider(&mut self, s: &Situation<'_>) -> Option<LeasePlan> {
         let state = &mut self.state;
         state.starved = s.queued.is_positive();
+        refill::observe(state, s);
         if planted(Bug::ForgetUnanswered) && !state.awaits_answer(s.now) {
             state.in_flight = None;
         }
@@ -240,6 +243,12 @@ impl Borrower {
     #[must_use]
     pub fn may_be_returned(&self, now: Micros, rtt: Micros) -> bool {
         now < self.state.last_request + rtt + rtt + rtt
+    }
+
+    /// The region's own refill, if waiting requests should be served from it.
+    #[must_use]
+    pub fn awaited_refill(&self, s: &Situation<'_>) -> Option<Refill> {
+        refill::awaited(&self.state, s)
     }
 
     /// The level below which the bucket should be considered.

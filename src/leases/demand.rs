@@ -14,6 +14,9 @@ use crate::raft::Log;
 use crate::store::RegionStore;
 use std::collections::BTreeSet;
 
+/// Requests that the store failed count as no demand, so a busy reserve looks idle until this long afterwards.
+const DEMAND_KNOWN_AFTER: Micros = Micros::seconds(5);
+
 /// Tracks the buckets that the limiter has flagged, and takes those due in this round.
 pub(super) fn due_buckets<L: Log, S: RegionStore>(state: &mut LoopState<L, S>, now: Micros) -> Vec<BucketId> {
     let behind = state.borrowed.is_behind(now);
@@ -45,7 +48,9 @@ pub(super) fn plan<L: Log, S: RegionStore>(
     let active = state.core.active.load_full();
     let store_now = state.store.now();
     let has_started = state.has_generation_started();
-    let may_lend = state.raft.all_members_support(LendReserve::FEATURE_LEVEL) && has_started;
+    let may_lend = state.raft.all_members_support(LendReserve::FEATURE_LEVEL)
+        && has_started
+        && now - state.core.store_failed_at() > DEMAND_KNOWN_AFTER;
     let pool = state.raft.pool();
     let pool = pool.read();
     let applied_at = state.raft.applied_at();
@@ -111,12 +116,19 @@ pub(super) fn plan<L: Log, S: RegionStore>(
             }
             Some(plan) => plans.push((*bucket, plan)),
             None => {
+                let refill =
+                    tracked.borrower.awaited_refill(&situation).filter(|_| !state.core.is_partitioned());
+                if refill.is_some_and(|refill| refill.is_ready) {
+                    tracked.demand.notify_installed();
+                }
                 let keeps_waiting = pending_fill.is_positive()
+                    || refill.is_some()
                     || lease_may_come(&tracked.borrower, &situation, policy, &sample, free, raft_time);
                 if !keeps_waiting {
                     tracked.demand.set_request_state(RequestState::Idle);
                 }
-                let next = tracked.borrower.next_wake(now);
+                let next =
+                    tracked.borrower.next_wake(now).min(refill.map_or(Micros::MAX, |refill| refill.next));
                 state.borrowed.reschedule(*bucket, next, now);
                 if state.borrowed.get(bucket).is_some_and(|tracked| tracked.borrower.is_idle(now)) {
                     state.borrowed.forget(bucket, &state.core.demand);

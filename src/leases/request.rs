@@ -86,6 +86,7 @@ pub(super) async fn prepare<L: Log, S: RegionStore>(
         Err(error) => {
             // Nothing was sent. Tokens that the store may have removed are never returned, which is safe.
             tracing::debug!(%error, "buckets could not be prepared; trying again");
+            state.core.note_store_failure(now);
             let later = if error == StoreError::Fenced { now + RETRY_INTERVAL } else { now + RETRY_STORE };
             for Preparing { bucket, .. } in preparing {
                 state.borrowed.reschedule(bucket, later, now);

@@ -174,9 +174,9 @@ fn token_bucket(
                 // A shadow policy never waits. If it were enforced, this request would wait for a lease
                 // and pass.
                 (reading.fits, reading.level) = (true, result.level + pool - cost);
-            } else if pending.is_enforced() && (pending.timed_out || pending.max_wait() == Micros::ZERO) {
+            } else if pending.is_enforced() && (pending.lacks_lease || pending.max_wait() == Micros::ZERO) {
                 // The local pool shows enough tokens, but no lease arrived in time.
-                let reason = if strict || pending.timed_out { Reason::NoLease } else { denial };
+                let reason = if strict || pending.lacks_lease { Reason::NoLease } else { denial };
                 let (reported, descriptor) = (pending.reported_limit(), pending.charge.descriptor);
                 return LimitVerdict::lease_pending(reported, descriptor, result.level, latency, reason);
             }
@@ -271,7 +271,7 @@ fn fixed_window(
             if !result.fits && cost <= reading.remaining {
                 // The pool has enough, but the allotment did not arrive in time.
                 remaining_here = u64::try_from(own.or_zero().floor()).ok();
-                denial = if pending.timed_out { Reason::NoLease } else { denial };
+                denial = if pending.lacks_lease { Reason::NoLease } else { denial };
             }
             reading.grant_delay = Some(core.lease_latency());
         }
@@ -302,7 +302,7 @@ fn pooled_permits(core: &Core, pending: &PendingCharge<'_>, mut result: CountOut
         let latency = core.lease_latency();
         if !result.fits && cost <= left + pool {
             result.wait = Some(result.wait.map_or(latency, |wait| wait.min(latency)));
-            if pending.timed_out {
+            if pending.lacks_lease {
                 denial = Reason::NoLease;
             }
         } else {

@@ -35,8 +35,8 @@ pub(super) struct PendingCharge<'a> {
     pub(super) is_override: bool,
     /// The entry in the demand table, if the take step found or created one.
     pub(super) demand: Option<Arc<BucketDemand>>,
-    /// The wait timed out while a lease request was still pending.
-    pub(super) timed_out: bool,
+    /// The denial is for want of a lease: the wait timed out on a pending one, or the demand table is full.
+    pub(super) lacks_lease: bool,
     /// The request may pass without this `quota_mode` limit.
     pub(super) waived: bool,
     pub(super) usage: Usage,

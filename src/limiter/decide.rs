@@ -94,45 +94,51 @@ impl<S: Store> Limiter<S> {
         Self { store, core, caller: Caller::ANYONE }
     }
 
-    /// Runs one request through the five steps: match, screen, take, wait, answer.
+    /// Runs one request through the five steps: match, screen, take, wait, answer. It starts again if a
+    /// quota's window ends while it waits.
     async fn decide(
         &self,
         request: &Request<'_>,
         intent: Intent,
-        deadline: Option<Instant>,
+        mut deadline: Option<Instant>,
     ) -> Result<(Verdict, Option<PermitHandle>), RequestError> {
         let (core, store) = (&*self.core, &self.store);
-        let active = core.active.load_full();
+        loop {
+            let active = core.active.load_full();
 
-        let Some(mut charges) = matching::charges(core, &active, request, intent)? else {
-            return Ok((answer::undecided(request), None));
-        };
+            let Some(mut charges) = matching::charges(core, &active, request, intent)? else {
+                return Ok((answer::undecided(request), None));
+            };
 
-        let Screening { mut refusal, store_error } =
-            screen::buckets(core, store, self.caller, &active, &charges).await;
-        let is_whole = refusal.is_none();
-        let accepted = refusal.as_mut().map_or(&mut charges, |refusal| &mut refusal.accepted);
+            let Screening { mut refusal, store_error } =
+                screen::buckets(core, store, self.caller, &active, &charges).await;
+            let is_whole = refusal.is_none();
+            let accepted = refusal.as_mut().map_or(&mut charges, |refusal| &mut refusal.accepted);
 
-        let mut outcome = take::tokens(core, store, accepted, store_error).await;
+            let mut outcome = take::tokens(core, store, accepted, store_error).await;
 
-        if let TakeOutcome::Store(taken) = &mut outcome
-            && !taken.allowed
-        {
-            wait::for_lease(core, store, accepted, taken, deadline).await;
-            if is_whole && gateway::applies(accepted) {
-                Box::pin(gateway::waive_exhausted(core, store, accepted, taken, deadline)).await;
+            if let TakeOutcome::Store(taken) = &mut outcome
+                && !taken.allowed
+            {
+                if let Some(until) = wait::for_lease(core, store, accepted, taken, deadline).await {
+                    deadline = Some(until);
+                    continue;
+                }
+                if is_whole && gateway::applies(accepted) {
+                    Box::pin(gateway::waive_exhausted(core, store, accepted, taken, deadline)).await;
+                }
             }
+
+            let limits = answer::per_limit(core, accepted, &outcome);
+            let verdict = answer::verdict(core, &active, request, &charges, refusal.as_deref(), limits);
+            let handle = match intent {
+                Intent::Acquire(id) if verdict.allowed => {
+                    Some(permits::issue(core, id, &charges, &outcome, &verdict))
+                }
+                _ => None,
+            };
+            return Ok((verdict, handle));
         }
-
-        let limits = answer::per_limit(core, accepted, &outcome);
-        let verdict = answer::verdict(core, &active, request, &charges, refusal.as_deref(), limits);
-        let handle = match intent {
-            Intent::Acquire(id) if verdict.allowed => {
-                Some(permits::issue(core, id, &charges, &outcome, &verdict))
-            }
-            _ => None,
-        };
-        Ok((verdict, handle))
     }
 }
 

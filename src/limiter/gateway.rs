@@ -53,7 +53,7 @@ pub(super) async fn waive_exhausted<S: Store>(
             return;
         };
         *taken = retried;
-        if !taken.allowed && !charges.iter().any(|pending| pending.timed_out) {
+        if !taken.allowed && !charges.iter().any(|pending| pending.lacks_lease) {
             wait::for_lease(core, store, charges, taken, deadline).await;
         }
     }

@@ -100,7 +100,7 @@ fn resolve<'a>(
             action: CountAction::Count,
             is_override,
             demand: None,
-            timed_out: false,
+            lacks_lease: false,
             waived: false,
             usage,
             debt: DebtRule::default(),

@@ -62,6 +62,7 @@ pub struct Core {
     pub(super) peek: Box<PeekPool>,
     pub(super) waiting: AtomicUsize,
     lease_latency: AtomicI64,
+    store_failed_at: AtomicI64,
     partitioned: AtomicBool,
 }
 
@@ -98,6 +99,7 @@ impl Core {
             peek,
             waiting: AtomicUsize::new(0),
             lease_latency: AtomicI64::new(INITIAL_LEASE_LATENCY.0),
+            store_failed_at: AtomicI64::new(i64::MIN),
             partitioned: AtomicBool::new(false),
         }
     }
@@ -187,6 +189,16 @@ impl Core {
 
     pub fn lease_latency(&self) -> Micros {
         Micros(self.lease_latency.load(Ordering::Relaxed))
+    }
+
+    /// Records that a call to the store failed at `now`.
+    pub fn note_store_failure(&self, now: Micros) {
+        self.store_failed_at.store(now.0, Ordering::Relaxed);
+    }
+
+    /// When a call to the store last failed, or the distant past.
+    pub fn store_failed_at(&self) -> Micros {
+        Micros(self.store_failed_at.load(Ordering::Relaxed))
     }
 
     /// In a partition the local pool is stale, so verdicts report only the region's own tokens.

@@ -19,6 +19,11 @@ use std::time::Duration;
 
 /// The longest that a zero-cost request waits for a granted lease to reach the store.
 const INSTALL_WAIT_MAX: Duration = Duration::from_millis(100);
+/// How old a replica's copy of the pool's level may be where it decides whether a bucket in debt denies.
+const POOL_AGE_FOR_DEBTS: Micros = Micros::millis(100);
+/// The same for a long quota, whose callers budget by what remains.
+const POOL_AGE_FOR_BUDGETS: Micros = Micros::seconds(2);
+const SHORT_WINDOW_MAX: Micros = Micros::seconds(60);
 
 /// The result of this step.
 pub(super) enum TakeOutcome {
@@ -91,16 +96,15 @@ async fn check_again<S: Store>(core: &Core, store: &S, charges: &mut [PendingCha
     store_call::send(store, charges).await.ok()
 }
 
-/// How recent the pool's level must be on a replica, if the answer depends on it. Callers budget by what
-/// remains of a long quota, and the pool decides whether a bucket in debt denies.
+/// How recent the pool's level must be on a replica, if the answer depends on it.
 fn pool_age_max(pending: &PendingCharge<'_>) -> Option<Micros> {
     if !pending.is_pooled() {
         return None;
     }
     if pending.charge.cost == Tokens::ZERO || pending.usage != Usage::Fitting {
-        return Some(Micros::millis(100));
+        return Some(POOL_AGE_FOR_DEBTS);
     }
-    pending.window().filter(|window| window.length() > Micros::seconds(60)).map(|_| Micros::seconds(2))
+    pending.window().filter(|window| window.length() > SHORT_WINDOW_MAX).map(|_| POOL_AGE_FOR_BUDGETS)
 }
 
 async fn refresh_pool_levels(core: &Core, charges: &[PendingCharge<'_>]) {
@@ -273,7 +277,7 @@ fn report_demand(core: &Core, charges: &mut [PendingCharge<'_>], taken: &Taken) 
         };
         let Some(demand) = &pending.demand else {
             // If the charge does not fit, the table is full, and the denial is for want of a lease.
-            pending.timed_out = !result.fits;
+            pending.lacks_lease = !result.fits;
             continue;
         };
         if pending.charge.cost < Tokens::ZERO {
@@ -349,6 +353,7 @@ fn count_request(
 /// Records a store failure, and takes the `on_store_failure: local` charges unless another policy denies.
 async fn from_fallback(core: &Core, charges: &[PendingCharge<'_>], error: StoreError) -> Option<Taken> {
     core.metrics.store_error(error.name());
+    core.note_store_failure(clock::now());
     core.denials.invalidate_all();
     let limited = || charges.iter().filter(|c| c.is_limited());
     for pending in limited() {

@@ -1,7 +1,7 @@
 //! The wait step: a denied request waits for a lease that is on its way, and retries.
 
 use super::active::ActivePolicies;
-use super::charge::{BucketLimit, PendingCharge};
+use super::charge::{BucketLimit, PendingCharge, Usage};
 use super::demand::RequestState;
 use super::shared::Core;
 use super::store_call;
@@ -17,25 +17,54 @@ use tracing::field::Empty;
 
 /// The most requests that wait for a lease at once, per daemon.
 const WAITING_MAX: usize = 10_000;
+/// This long after a window should end by the monotonic clock, it has ended in cluster time too.
+const TURN_MARGIN: Micros = Micros::millis(10);
 
 /// Waits as long as the policies and the `deadline` allow, and replaces `taken` with the last retry's answer.
+///
+/// If a quota's window ended first, returns until when the request may wait in the next window.
 pub(super) async fn for_lease<S: Store>(
     core: &Core,
     store: &S,
     charges: &mut [PendingCharge<'_>],
     taken: &mut Taken,
     deadline: Option<Instant>,
-) {
-    let Some((outcome, retried)) = try_wait(core, store, charges, taken, deadline).await else { return };
+) -> Option<Instant> {
+    let Waited { outcome, retried, until } = try_wait(core, store, charges, taken, deadline).await?;
+    // Only a request that was certainly not charged may start again.
+    let is_uncharged = retried.as_ref().is_some_and(|retried| !retried.allowed)
+        && charges.iter().all(|pending| pending.usage == Usage::Fitting);
     if let Some(retried) = retried {
         *taken = retried;
     }
     if outcome == WaitOutcome::TimedOut {
         for pending in charges.iter_mut().filter(|c| c.is_enforced() && c.max_wait().is_positive()) {
-            pending.timed_out =
+            pending.lacks_lease =
                 pending.demand.as_ref().is_some_and(|d| d.request_state() != RequestState::Idle);
         }
     }
+    let has_turned = || window_left(core, &lacking(charges, taken)) == Some(Micros::ZERO);
+    (is_uncharged && Instant::now() < until && has_turned()).then_some(until)
+}
+
+struct Waited {
+    outcome: WaitOutcome,
+    /// The last retry's answer, unless it failed.
+    retried: Option<Taken>,
+    /// How long the policies and the caller allowed.
+    until: Instant,
+}
+
+/// The enforced charges that did not fit.
+fn lacking<'c, 'p>(charges: &'c [PendingCharge<'p>], taken: &Taken) -> Vec<&'c PendingCharge<'p>> {
+    let limited = charges.iter().filter(|c| c.is_limited()).zip(&taken.outcomes);
+    limited.filter(|(c, result)| !result.fits() && c.is_enforced()).map(|(c, _)| c).collect()
+}
+
+/// The time until the first of these charges' windows ends. The pool grants nothing for it afterwards.
+fn window_left(core: &Core, charges: &[&PendingCharge<'_>]) -> Option<Micros> {
+    let end = charges.iter().filter_map(|pending| pending.window()).map(|window| window.end).min()?;
+    Some((end - core.time.now()?).or_zero())
 }
 
 /// Waits and retries if leases can supply everything that the request lacks. Returns `None` if it does
@@ -46,14 +75,8 @@ async fn try_wait<S: Store>(
     charges: &[PendingCharge<'_>],
     taken: &Taken,
     deadline: Option<Instant>,
-) -> Option<(WaitOutcome, Option<Taken>)> {
-    let lacking: Vec<&PendingCharge<'_>> = charges
-        .iter()
-        .filter(|c| c.is_limited())
-        .zip(&taken.outcomes)
-        .filter(|(c, result)| !result.fits() && c.is_enforced())
-        .map(|(c, _)| c)
-        .collect();
+) -> Option<Waited> {
+    let lacking = lacking(charges, taken);
     if lacking.iter().any(|c| c.count.is_some() && !c.is_pooled_permits()) {
         return None;
     }
@@ -81,13 +104,14 @@ async fn try_wait<S: Store>(
         }
     }
     let (began, span) = (Instant::now(), trace::child(|| trace_span!("wait for lease", outcome = Empty)));
-    let granted = Box::pin(until_granted(core, store, charges, &lacking, until));
+    let turn = window_left(core, &lacking).map_or(until, |left| began + (left + TURN_MARGIN).to_duration());
+    let granted = Box::pin(until_granted(core, store, charges, &lacking, until.min(turn)));
     let (outcome, retried) = granted.instrument(span.clone()).await;
     span.record("outcome", outcome.name());
     for pending in lacking {
         pending.policy.metrics.waited(outcome, began.elapsed());
     }
-    Some((outcome, retried))
+    Some(Waited { outcome, retried, until })
 }
 
 /// Retries on every change until the request fits, no lease is coming, or `until`. The answer is `None`

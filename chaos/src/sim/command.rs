@@ -51,6 +51,9 @@ pub struct SimArgs {
     /// Use typical limits, spikes and rare faults, and check that no request is denied while enough is left.
     #[arg(long, conflicts_with_all = ["quotas", "permits", "resets", "members", "replicas"])]
     everyday: bool,
+    /// Send steady demand at 80% of a typical limit, without faults, and count the denials.
+    #[arg(long, conflicts_with_all = ["quotas", "permits", "resets", "members", "everyday"])]
+    steady: bool,
     /// How many seeds run in parallel; by default one per core.
     #[arg(long)]
     threads: Option<usize>,
@@ -231,14 +234,19 @@ fn options(args: &SimArgs) -> Options {
         members: args.members,
         replicas: args.replicas,
         everyday: args.everyday,
+        steady: args.steady,
         profile: args.bug.and_then(|bug| Options::to_catch(bug).profile),
     }
 }
 
 fn summary_line(summary: &Summary) -> String {
     let counts = &summary.counts;
+    let denials = match counts.denied {
+        0 => String::new(),
+        denied => format!(", {denied} of {} requests denied within their limit", counts.judged),
+    };
     format!(
-        "{} seeds, {:.1} hours simulated: {} entries committed ({} refused), {} records of leases, {} changes of policies or members; {}",
+        "{} seeds, {:.1} hours simulated: {} entries committed ({} refused), {} records of leases, {} changes of policies or members{denials}; {}",
         summary.seeds,
         summary.simulated.0 as f64 / 3.6e9,
         counts.commits,

@@ -29,6 +29,8 @@ pub struct Options {
     pub profile: Option<FaultProfile>,
     /// Run the everyday scenario instead, which checks for false denials.
     pub everyday: bool,
+    /// Run steady demand below the limit instead, and count the denials.
+    pub steady: bool,
 }
 
 impl Options {
@@ -79,6 +81,7 @@ impl Options {
             (self.members, "--members"),
             (self.replicas, "--replicas"),
             (self.everyday, "--everyday"),
+            (self.steady, "--steady"),
         ];
         switches.into_iter().filter_map(|(on, flag)| on.then_some(flag))
     }

@@ -40,8 +40,10 @@ pub struct Counts {
     pub permits: u64,
     /// Loans of idle reserve.
     pub loans: u64,
-    /// Requests that D1 required to pass.
+    /// Requests that were within their limit.
     pub judged: u64,
+    /// Those of them that a steady run saw denied.
+    pub denied: u64,
     /// Bucket resets that the pool accepted.
     pub resets: u64,
     /// Completed joins and removals of regions.
@@ -63,6 +65,7 @@ impl Counts {
         self.permits += other.permits;
         self.loans += other.loans;
         self.judged += other.judged;
+        self.denied += other.denied;
         self.resets += other.resets;
         self.member_changes += other.member_changes;
         self.replica_spends += other.replica_spends;

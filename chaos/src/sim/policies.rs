@@ -5,3 +5,4 @@ pub mod buckets;
 pub mod everyday;
 pub mod permits;
 pub mod quotas;
+pub mod steady;

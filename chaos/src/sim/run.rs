@@ -20,6 +20,7 @@ use super::phase::{FAULTS_END, Phase};
 use super::policies::base::Target;
 use super::policies::{permits, quotas};
 use super::region::{Region, UsableReserve};
+use super::steady::run_steady;
 use super::violation::Violation;
 use super::world::{World, spendable};
 use crate::invariants::{ApproximateBound, Invariant, SplitBound, StrictBound, Verdict};
@@ -59,8 +60,11 @@ async fn drive(world: Arc<World>) -> Option<Violation> {
         region.start_others(&world.consensus);
     }
     let checks = tokio::spawn(check_periodically(Arc::clone(&world)));
-    if world.options.everyday {
-        let violation = run_everyday(Arc::clone(&world)).await;
+    if world.options.everyday || world.options.steady {
+        let violation = match world.options.steady {
+            true => run_steady(Arc::clone(&world)).await,
+            false => run_everyday(Arc::clone(&world)).await,
+        };
         world.enter(Phase::Over);
         checks.abort();
         return violation;
@@ -164,6 +168,7 @@ fn collect_outcome(world: &World, violation: Option<Violation>) -> Outcome {
         windows: world.quotas.windows(),
         permits: world.permits.taken(),
         judged: world.must_pass.load(Ordering::Relaxed),
+        denied: world.denied.load(Ordering::Relaxed),
         member_changes: world.member_changes.load(Ordering::Relaxed),
         replica_spends: world.regions.iter().map(|region| region.store.replica_spends()).sum(),
         takeovers: world

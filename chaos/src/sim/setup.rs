@@ -4,7 +4,7 @@ use super::consensus::LogKind;
 use super::machine::{Clock, Clocks};
 use super::options::Options;
 use super::policies::base::Target;
-use super::policies::{buckets, everyday, permits, quotas};
+use super::policies::{buckets, everyday, permits, quotas, steady};
 use super::profile::FaultProfile;
 use super::raft::config::SmallRaftConfig;
 use super::rng::SimRng;
@@ -30,7 +30,13 @@ pub struct Setup {
 
 impl Setup {
     pub fn of(rng: &SimRng, options: &Options) -> Self {
-        if options.everyday { Self::everyday(rng, options) } else { Self::adversarial(rng, options) }
+        if options.steady {
+            Self::steady(rng, options)
+        } else if options.everyday {
+            Self::everyday(rng, options)
+        } else {
+            Self::adversarial(rng, options)
+        }
     }
 
     /// Any conditions under which the guarantees must hold.
@@ -102,6 +108,13 @@ impl Setup {
             delay,
             raft: config,
         }
+    }
+
+    /// A well-run cluster with one limit, and round trips of 40 to 80 ms.
+    fn steady(rng: &SimRng, options: &Options) -> Self {
+        let policies = vec![steady::policy(rng)];
+        let (targets, delay) = (Target::of(rng, &policies), Micros::millis(40));
+        Self { targets, policies, delay, ..Self::everyday(rng, options) }
     }
 
     /// Draws the clocks of one machine.

@@ -73,8 +73,10 @@ pub struct World {
     /// Completed joins and removals of regions.
     pub member_changes: AtomicU64,
     pub delay: Micros,
-    /// The number of requests that D1 required to pass.
+    /// The number of requests that were within their limit.
     pub must_pass: AtomicU64,
+    /// How many of those a steady run saw denied.
+    pub denied: AtomicU64,
     pub options: Options,
     history: Mutex<oracle::History>,
 }
@@ -94,7 +96,7 @@ impl World {
         let quota_checker = Arc::new(QuotaChecker::default());
         let permit_checker = Arc::new(PermitChecker::default());
         permit_checker.committed(Micros::ZERO, &pool);
-        if options.quotas || options.everyday {
+        if options.quotas || options.everyday || options.steady {
             quota_checker.enable(&pool, token_buckets().map(|target| target.bucket));
         }
         let idle_until = (0..regions_max).map(|_| AtomicI64::new(setup.profile.idle_until(&rng).0)).collect();
@@ -203,6 +205,7 @@ impl World {
             phase: AtomicU8::new(Phase::Faults as u8),
             members_changing: AtomicBool::new(false),
             delay,
+            denied: AtomicU64::new(0),
             must_pass: AtomicU64::new(0),
             member_changes: AtomicU64::new(0),
             options,

@@ -54,6 +54,8 @@ pub(super) struct BorrowerState {
     pub(super) held_back: bool,
     /// Upper bounds on the reserve rate that is lent and on the loan's end.
     pub(super) lent: Option<(Rate, Micros)>,
+    /// When the bucket last had more than its waiting requests needed.
+    pub(super) spare_at: Micros,
     /// When demand last needed the reserve.
     pub(super) reserve_used_at: Micros,
     /// At the last evaluation the pool would have granted tokens on demand rather than a rate.
@@ -179,6 +181,7 @@ impl BorrowerState {
             starved: false,
             held_back: false,
             lent: None,
+            spare_at: now,
             reserve_used_at: Micros(i64::MIN),
             on_demand: false,
             spike: None,
