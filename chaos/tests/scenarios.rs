@@ -36,6 +36,7 @@ macro_rules! scenarios {
 }
 
 scenarios! {
+    addition_abandoned,
     clock_step,
     daemons_killed,
     demotion_interrupted,
@@ -52,6 +53,7 @@ scenarios! {
     policy_lowered_in_partition,
     redis_rollback,
     region_joins_and_leaves,
+    removal_abandoned,
     rolling_restart,
     slow_redis,
     stale_failover,

@@ -2,7 +2,7 @@
 
 use crate::workload::{Load, client};
 use anyhow::{Context as _, bail};
-use quorate::server::state::{AppliedPolicies, BucketView, RegionStep, State};
+use quorate::server::state::{AppliedPolicies, BucketView, RegionStep, RegionsState, State};
 use serde::de::DeserializeOwned;
 use std::time::Duration;
 
@@ -88,7 +88,27 @@ impl Admin {
     /// Takes one step of `promote` or `demote` through `region`.
     pub async fn change_region(&self, region: usize, name: &str, action: &str) -> anyhow::Result<RegionStep> {
         let url = format!("{}/v1/regions/{name}/{action}", self.url(region));
-        let request = self.token.iter().fold(self.http.post(url), reqwest::RequestBuilder::bearer_auth);
+        self.step(self.http.post(url)).await
+    }
+
+    /// Takes one step of adding `name` through `region`.
+    pub async fn add_region(&self, region: usize, name: &str, url: &str) -> anyhow::Result<RegionStep> {
+        let body = serde_json::json!({ "region": name, "url": url }).to_string();
+        let request = self.http.post(format!("{}/v1/regions", self.url(region)));
+        self.step(request.header("content-type", "application/json").body(body)).await
+    }
+
+    /// Takes one step of removing `name` through `region`.
+    pub async fn remove_region(&self, region: usize, name: &str) -> anyhow::Result<RegionStep> {
+        self.step(self.http.delete(format!("{}/v1/regions/{name}", self.url(region)))).await
+    }
+
+    pub async fn members(&self, region: usize) -> anyhow::Result<RegionsState> {
+        self.get(region, "/v1/regions", &[]).await
+    }
+
+    async fn step(&self, request: reqwest::RequestBuilder) -> anyhow::Result<RegionStep> {
+        let request = self.token.iter().fold(request, reqwest::RequestBuilder::bearer_auth);
         let answer = request.timeout(APPLY_TIMEOUT).send().await?.error_for_status()?;
         Ok(serde_json::from_str(&answer.text().await?)?)
     }

@@ -1,5 +1,6 @@
 //! Injects the faults of a scenario's timeline into the testbed.
 
+mod abandoned;
 mod drills;
 mod journal;
 mod reconfigure;
@@ -190,6 +191,12 @@ impl FaultInjector {
             Fault::Apply { through, policies } => self.apply(through, policies).await.map(Some),
             Fault::Restart { who, pause } => self.restart(who, *pause).await.map(|()| None),
             Fault::Drill(who, drill) => self.drill(who, *drill, fault.kind()).await.map(|()| None),
+            Fault::Abandoned(who, change) => {
+                for region in self.resolve(who, &[]).await? {
+                    abandoned::run(&self.testbed, &self.journal, &self.reconfigurer, *change, region).await?;
+                }
+                Ok(None)
+            }
             Fault::DiskFull(who) => self.fill_disks(who).await,
             Fault::RegionAdd(who) => self.add_regions(who).await.map(Some),
             Fault::RegionRemove(who) => self.remove_regions(who).await.map(Some),

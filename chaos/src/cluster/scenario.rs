@@ -5,7 +5,9 @@ mod fault;
 mod model;
 mod read;
 
-pub use fault::{Clocks, Drill, Fault, LinkSpeed, Links, PartitionKind, RestartWith, Role, Selector};
+pub use fault::{
+    Clocks, Drill, Fault, LinkSpeed, Links, MemberChange, PartitionKind, RestartWith, Role, Selector,
+};
 pub use model::{Event, Expect, Persistence, RedisSetup, Scenario, Topology};
 pub use read::parse;
 
@@ -38,6 +40,8 @@ pub const BUILT_IN: &[(&str, &str)] = built_in![
     "disk-full",
     "disk-read-only-or-restored",
     "demotion-interrupted",
+    "addition-abandoned",
+    "removal-abandoned",
     "region-joins-and-leaves",
 ];
 

@@ -85,14 +85,14 @@ async fn interrupted_demotion(testbed: &Testbed, region: usize) -> anyhow::Resul
     .await
 }
 
-async fn signal(testbed: &Testbed, regions: &[usize], signal: Signal) -> anyhow::Result<()> {
+pub async fn signal(testbed: &Testbed, regions: &[usize], signal: Signal) -> anyhow::Result<()> {
     for region in regions {
         testbed.site(*region)?.daemon.lock().await.signal(signal)?;
     }
     Ok(())
 }
 
-async fn until<F: Future<Output = bool>>(what: &str, holds: impl Fn() -> F) -> anyhow::Result<()> {
+pub async fn until<F: Future<Output = bool>>(what: &str, holds: impl Fn() -> F) -> anyhow::Result<()> {
     let end = Instant::now() + STEP_TIMEOUT;
     while !holds().await {
         if Instant::now() > end {

@@ -76,7 +76,7 @@ impl Reconfigurer {
     }
 
     /// Records that a change is being sent, and returns its index.
-    fn record_change(&self, members: BTreeSet<usize>) -> usize {
+    pub fn record_change(&self, members: BTreeSet<usize>) -> usize {
         let members = members.iter().map(|member| self.testbed.name(*member).into()).collect();
         let policies = lock(&self.policies).clone();
         let mut changes = lock(&self.changes);
@@ -85,7 +85,7 @@ impl Reconfigurer {
     }
 
     /// Waits until this policy version has settled, and records when.
-    async fn settle(&self, change: usize, version: u64) {
+    pub async fn settle(&self, change: usize, version: u64) {
         let end = Instant::now() + SETTLE_TIMEOUT;
         while Instant::now() < end {
             let states = self.testbed.admin.states().await;
@@ -102,7 +102,7 @@ impl Reconfigurer {
     }
 
     /// The newest version of the policies that any region knows.
-    async fn version(&self) -> u64 {
+    pub async fn version(&self) -> u64 {
         self.testbed.admin.states().await.iter().flatten().map(|s| s.policies_version).max().unwrap_or(0)
     }
 

@@ -47,6 +47,14 @@ pub enum Fault {
     RegionRemove(Selector),
     /// Runs a drill on one region after another. Ends when they are ready again.
     Drill(Selector, Drill),
+    /// Begins a change of members and kills the leader. Ends when the region is out of the cluster.
+    Abandoned(Selector, MemberChange),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum MemberChange {
+    Add,
+    Remove,
 }
 
 /// A way to get stuck, followed by its remedy.
@@ -87,6 +95,8 @@ impl Fault {
             Self::Drill(_, Drill::ReadOnlyDisk) => "read_only_disk",
             Self::Drill(_, Drill::OldDataDir) => "old_data_dir",
             Self::Drill(_, Drill::InterruptedDemotion) => "interrupted_demotion",
+            Self::Abandoned(_, MemberChange::Add) => "abandoned_addition",
+            Self::Abandoned(_, MemberChange::Remove) => "abandoned_removal",
         }
     }
 
@@ -105,6 +115,7 @@ impl Fault {
                 | Self::RegionAdd(_)
                 | Self::RegionRemove(_)
                 | Self::Drill(..)
+                | Self::Abandoned(..)
         )
     }
 }

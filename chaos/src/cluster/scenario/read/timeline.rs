@@ -2,7 +2,7 @@
 
 use super::values::{ScenarioContext, bandwidth, choice, read_policies, rtt, time};
 use crate::cluster::scenario::fault::{
-    Clocks, Drill, Fault, LinkSpeed, Links, PartitionKind, RestartWith, Role, Selector,
+    Clocks, Drill, Fault, LinkSpeed, Links, MemberChange, PartitionKind, RestartWith, Role, Selector,
 };
 use crate::cluster::scenario::model::{Event, Persistence};
 use quorate::config::decode::{self, Mapping};
@@ -33,6 +33,8 @@ const KINDS: &[(&str, ForKey)] = &[
     ("read_only_disk", ForKey::Forbidden),
     ("old_data_dir", ForKey::Forbidden),
     ("interrupted_demotion", ForKey::Forbidden),
+    ("abandoned_addition", ForKey::Forbidden),
+    ("abandoned_removal", ForKey::Forbidden),
     ("apply", ForKey::Forbidden),
     ("region_add", ForKey::Forbidden),
     ("region_remove", ForKey::Forbidden),
@@ -210,6 +212,8 @@ impl TimelineReader<'_> {
                     "read_only_disk" => Fault::Drill(who, Drill::ReadOnlyDisk),
                     "old_data_dir" => Fault::Drill(who, Drill::OldDataDir),
                     "interrupted_demotion" => Fault::Drill(who, Drill::InterruptedDemotion),
+                    "abandoned_addition" => Fault::Abandoned(who, MemberChange::Add),
+                    "abandoned_removal" => Fault::Abandoned(who, MemberChange::Remove),
                     "region_add" => Fault::RegionAdd(who),
                     _ => Fault::RegionRemove(who),
                 }
