@@ -87,6 +87,13 @@ impl Take {
         self.charges.iter().map(outcome).collect()
     }
 
+    /// Whether the request does nothing but release permits.
+    pub(super) fn only_releases(&self) -> bool {
+        self.charges.iter().all(|charge| {
+            matches!(charge, Charge::Count(CountCharge { action: CountAction::Release(_), .. }))
+        })
+    }
+
     /// Whether any charge is on a counted limit.
     pub(super) fn has_counts(&self) -> bool {
         self.charges.iter().any(|charge| matches!(charge, Charge::Count(_)))

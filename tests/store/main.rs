@@ -5,6 +5,7 @@ mod accounts;
 mod clock;
 mod cluster;
 mod counted;
+mod full;
 mod managed;
 mod proxy;
 mod redis;

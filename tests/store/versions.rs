@@ -34,6 +34,7 @@ async fn check(program: &str, version: &str) {
     assert_eq!((health.evicts, health.limitations), (None, Vec::new()));
     suite(&AnyStore::Redis(store.clone())).await;
     a_full_server_refuses_counted_limits(&redis, &store).await;
+    crate::full::releases_pass_between_refused_requests(&redis, &store).await;
     a_brief_demotion_ends_the_session(&redis, &store).await;
 }
 

@@ -50,11 +50,12 @@ impl CallError {
 impl std::fmt::Display for CallError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
+            Self::Refused(why) if why.starts_with("OOM ") => f.write_str("Redis is full (OOM); raise its `maxmemory`"),
             Self::Refused(why) => write!(f, "Redis refuses: {why}"),
-            Self::NotPrimary(why) => write!(f, "this Redis is not a primary that is ready: {why}"),
+            Self::NotPrimary(why) => write!(f, "this Redis is not a usable primary: {why}"),
             Self::Fenced => f.write_str("another daemon has taken over (in a cluster, all but one daemon of a region need `role: replica`), or the data is gone"),
             Self::AwaitsMember(why) => write!(f, "waiting for the region's member: {why}"),
-            Self::Clock => f.write_str("Redis' clock is not where it should be"),
+            Self::Clock => f.write_str("the call reached Redis too late, or Redis' clock has stepped"),
             Self::Unknown(why) => write!(f, "the connection to Redis failed: {why}"),
         }
     }
@@ -69,7 +70,7 @@ pub(super) fn classify(error: &Error) -> CallError {
     let local =
         matches!(error.kind(), ErrorKind::IO | ErrorKind::Canceled | ErrorKind::Timeout | ErrorKind::Routing);
     if *error.kind() == ErrorKind::Protocol {
-        return CallError::Unknown(format!("what answers there does not speak Redis' protocol ({details})"));
+        return CallError::Unknown(format!("the server does not speak Redis' protocol ({details})"));
     }
     if local || !is_reply {
         return CallError::Unknown(inner_message(details).to_owned());

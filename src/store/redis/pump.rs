@@ -107,7 +107,7 @@ pub(super) async fn pump(shard: &ShardState, cell: &ConnectionCell, mut jobs: mp
             tokio::task::yield_now().await;
         }
         while pending.len() < CALLS_MAX && waiting.is_some() {
-            let [(plain, plain_waiters), (counted, counted_waiters)] = gather(&mut waiting, &mut jobs);
+            let [(plain, plain_waiters), (counted, counted_waiters)] = gather(shard, &mut waiting, &mut jobs);
             if plain.len() == 0 && counted.len() == 0 {
                 continue;
             }
@@ -177,10 +177,15 @@ impl Waiter {
 
 /// Fills one batch for each script, and leaves the first request that does not fit in `waiting`. Requests
 /// without counted limits always use the shorter script.
-fn gather(waiting: &mut Option<Job>, jobs: &mut mpsc::Receiver<Job>) -> [(TakeBatch, Waiters); 2] {
+fn gather(
+    shard: &ShardState,
+    waiting: &mut Option<Job>,
+    jobs: &mut mpsc::Receiver<Job>,
+) -> [(TakeBatch, Waiters); 2] {
     let mut plain = (TakeBatch::default(), Vec::new());
     let mut counted = (TakeBatch::counted(), Vec::new());
     let now = Instant::now();
+    let is_down = std::cell::LazyCell::new(|| shard.health().down.is_some());
     while let Some(job) = waiting.take().or_else(|| jobs.try_recv().ok()) {
         if job.waiter.reply.is_closed() || job.waiter.send_by <= now {
             // Cancelled or expired before it was sent.
@@ -188,7 +193,9 @@ fn gather(waiting: &mut Option<Job>, jobs: &mut mpsc::Receiver<Job>) -> [(TakeBa
             continue;
         }
         let (batch, waiters) = if job.take.has_counts() { &mut counted } else { &mut plain };
-        if batch.push(&job.take) {
+        // A full Redis refuses a whole call, unless it only releases permits.
+        let needs_own_call = batch.would_mix_releases(&job.take) && *is_down;
+        if !needs_own_call && batch.push(&job.take) {
             waiters.push(job.waiter);
         } else if batch.len() == 0 {
             job.waiter.answer(Err(StoreError::Unavailable));

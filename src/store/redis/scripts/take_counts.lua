@@ -5,7 +5,8 @@
 --            count number (from 1), flags, action (see counted.lua), cost; for actions 1 to 3 the 16-byte
 --            permit id; with flag 2 '<d': the debt limit of an unconditional charge
 -- ARGV[5]    for each count: see load_counts
--- ARGV[6]    '<HH': the number of token bucket keys, and of lease keys
+-- ARGV[6]    '<HHH': the number of token bucket keys, and of lease keys; 0 if all requests only release
+--            permits, which a full Redis allows
 -- Answer     as in take.lua; after a request's charges, for each charge on a count '<Bdddd': fits; remaining
 --            (negative: the debt before write-off); wait until it fits (-1: never); time until more remains
 --            (0: all does); lifetime of the permits acquired or renewed
@@ -13,7 +14,8 @@ local refusal = enter()
 if refusal then
   return refusal
 end
-local bucket_keys, lease_keys = unpack_at('<HH', ARGV[6])
+local bucket_keys, lease_keys, needs_memory = unpack_at('<HHH', ARGV[6])
+memory_checked = needs_memory == 0
 local buckets = load(bucket_keys + lease_keys + 1)
 local counts = load_counts(bucket_keys + lease_keys + 2, buckets, bucket_keys)
 local answer, requests, offset = { 'K', pack('<d', now) }, ARGV[4], 1

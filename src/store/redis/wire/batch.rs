@@ -23,6 +23,8 @@ const CALL_CHARGES_MAX: usize = 512;
 pub(in crate::store::redis) struct TakeBatch {
     /// The batch is for `take_counts.lua`, and also accepts charges on counted limits.
     counted: bool,
+    /// A request on counted limits does more than release permits, so a full Redis must refuse the batch.
+    needs_memory: bool,
     buckets: BucketMap<(u16, ReserveShape, Option<InitialLevel>)>,
     order: Vec<BucketId>,
     shapes: Vec<u8>,
@@ -137,6 +139,7 @@ impl TakeBatch {
         self.requests[header] = buckets;
         self.uniformity.add(take, number);
         if self.counted {
+            self.needs_memory = self.needs_memory || !take.only_releases();
             self.requests.push(counts);
             for charge in &take.charges {
                 if let Charge::Count(charge) = charge {
@@ -147,6 +150,11 @@ impl TakeBatch {
         self.charges += len;
         self.layouts.push(RequestLayout { buckets, count_mask });
         true
+    }
+
+    /// Whether adding `take` would put releases of permits and other requests into one call.
+    pub fn would_mix_releases(&self, take: &Take) -> bool {
+        self.counted && !self.layouts.is_empty() && self.needs_memory == take.only_releases()
     }
 
     /// Converts quota windows from the daemon's monotonic clock to Redis' clock: see
@@ -185,7 +193,7 @@ impl TakeBatch {
         let (mut uniform, mut more) = (None, Vec::new());
         let script = if self.counted { TakeScript::Counts } else { TakeScript::Buckets };
         if self.counted {
-            let sizes = [self.order.len(), self.permit_leases.len()];
+            let sizes = [self.order.len(), self.permit_leases.len(), usize::from(self.needs_memory)];
             let sizes = sizes.map(|n| u16::try_from(n).unwrap_or(u16::MAX).to_le_bytes());
             more = vec![self.allowances.into(), Bytes::copy_from_slice(sizes.as_flattened())];
         } else if let Uniformity::Uniform(shape, cost, numbers) = self.uniformity {
