@@ -89,10 +89,9 @@ impl Matcher {
                     }
                     if matched.charges.len() == before {
                         matched.unmatched.push(index);
+                    } else if matched.charges.len() > CHARGES_MAX {
+                        return Err(RequestError::TooManyCharges);
                     }
-                }
-                if matched.charges.len() > CHARGES_MAX {
-                    return Err(RequestError::TooManyCharges);
                 }
             }
             Subject::Readings(readings) => {

@@ -23,7 +23,7 @@ use crate::limiter::Decide;
 use crate::limiter::new_buckets::Caller;
 use crate::quota::amount::Tokens;
 use crate::quota::limit::{TokenBucket, Unit};
-use crate::quota::matching::{COST_MAX, Descriptor, Request, RequestError, Subject};
+use crate::quota::matching::{COST_MAX, DESCRIPTORS_MAX, Descriptor, Request, RequestError, Subject};
 use crate::quota::verdict::{HeaderFamilies, Verdict};
 use crate::telemetry::metrics::{Protocol, RequestOutcome};
 use crate::telemetry::{Metrics, trace};
@@ -315,7 +315,11 @@ impl<D: Decide> Decisions<D> {
         let request = Request { domain: &message.domain, subject: Subject::Descriptors(&descriptors), cost };
         let verdict = match self.decide.check(&request, deadline).await {
             Ok(verdict) => verdict,
-            Err(error @ RequestError::TooManyCharges) => self.deny_oversized(wire.len(), &error.to_string()),
+            Err(
+                error @ (RequestError::TooManyCharges
+                | RequestError::TooManyDescriptors { .. }
+                | RequestError::TooManyEntries { .. }),
+            ) => self.deny_oversized(wire.len().min(DESCRIPTORS_MAX), &error.to_string()),
             Err(error) => return Err(refused(Status::invalid_argument(error.to_string()))),
         };
         record_verdict(&message.domain, &verdict);

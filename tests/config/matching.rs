@@ -238,8 +238,9 @@ fn malformed_requests_are_rejected_with_a_location() {
         error("d", &[valid, valid, descriptor(&nameless)]),
         "descriptors[2].entries[1].key is empty; give every value a key"
     );
-    assert!(error("d", &vec![valid; DESCRIPTORS_MAX + 1]).contains("at most 64"));
-    assert!(charge(&matcher, "d", &vec![valid; DESCRIPTORS_MAX]).is_ok());
+    assert!(error("d", &vec![valid; DESCRIPTORS_MAX + 1]).contains("at most 1024"));
+    assert!(charge(&matcher, "d", &vec![valid; CHARGES_MAX]).is_ok());
+    assert!(charge(&matcher, "d", &vec![descriptor(&[]); DESCRIPTORS_MAX]).is_ok());
     let many = vec![("a", "1"); ENTRIES_MAX + 1];
     assert!(error("d", &[descriptor(&many)]).starts_with("descriptors[0] has 33 keys; at most 32"));
     let large = "x".repeat(64 * 1024);

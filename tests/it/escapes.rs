@@ -222,6 +222,21 @@ async fn envoy_lets_nothing_escape_and_asks_unready_daemons_last() {
     .await;
 }
 
+#[tokio::test]
+async fn a_client_that_meets_many_of_envoys_rules_keeps_its_limit() {
+    let daemon = Daemon::start(settings(0)).await;
+    let rule = |n| {
+        format!("{:30}- actions: [{{ request_headers: {{ header_name: p{n}, descriptor_key: p }} }}]\n", "")
+    };
+    let rules = (0..80).map(rule).collect::<String>();
+    let envoy = Envoy::start_with(daemon.grpc_address(), |config| {
+        let config = config.replace("timeout: 1.1s", "timeout: 20s");
+        replaced(&config, " rate_limits:\n", &format!(" rate_limits:\n{rules}"))
+    })
+    .await;
+    Client(envoy.api().url()).passes_once("/", &(padding(80, 1) + SPENT)).await;
+}
+
 /// Other Envoy configurations let a client cause these requests, and would admit it after an error.
 #[tokio::test]
 async fn grpc_answers_odd_and_oversized_requests_without_an_error() {
@@ -234,6 +249,9 @@ async fn grpc_answers_odd_and_oversized_requests_without_an_error() {
         assert_eq!((code(descriptors.clone()).await, code(descriptors).await), (Code::Ok, Code::OverLimit));
     }
     assert_eq!(code(long(3_000_000)).await, Code::OverLimit);
+    let unmatched = |count| vec![descriptor(&[("other", "1")]); count];
+    assert_eq!((code(unmatched(1_025)).await, code(unmatched(1_024)).await), (Code::OverLimit, Code::Ok));
+    assert_eq!(code(vec![descriptor(&[("other", "1"); 33])]).await, Code::OverLimit);
     let limits = |count: u8| (0..count / 2).map(|n| descriptor(&[("twice", &n.to_string())])).collect();
     assert_eq!((code(limits(66)).await, code(limits(64)).await), (Code::OverLimit, Code::Ok));
 }

@@ -237,10 +237,9 @@ async fn errors_name_the_invalid_field() {
     let front = Fixture::new(Limiter::new(vec![tenants(1, 1)])).await;
     let fine = descriptor(&[("tenant", "7")]);
     let cases = [
-        (RateLimitRequest { domain: String::new(), ..request(vec![fine.clone()]) }, "domain"),
+        (RateLimitRequest { domain: String::new(), ..request(vec![fine]) }, "domain"),
         (request(vec![]), "descriptors is empty"),
         (request(vec![descriptor(&[("a", "b"), ("", "c")])]), "descriptors[0].entries[1].key"),
-        (request(vec![fine; 65]), "descriptors has 65 descriptors"),
     ];
     for (request, place) in cases {
         let status = front.should_rate_limit(request).await.unwrap_err();

@@ -213,7 +213,7 @@ async fn an_unlimited_policy_reports_no_limit() {
 async fn errors_point_to_the_invalid_field() {
     let front = Fixture::new(Limiter::new(vec![tenants(5, 5)])).await;
     let many =
-        json!({"domain": "api", "descriptors": vec![json!([{"key": "k", "value": "v"}]); 65]}).to_string();
+        json!({"domain": "api", "descriptors": vec![json!([{"key": "k", "value": "v"}]); 1_025]}).to_string();
     let cases = [
         ("", "#"),
         ("{", "#"),

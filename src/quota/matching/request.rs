@@ -4,8 +4,8 @@ use crate::quota::amount::{TOKENS_MAX, Tokens};
 use crate::quota::bucket::BucketId;
 use crate::quota::limit::TokenBucket;
 
-/// The most descriptors in one request.
-pub const DESCRIPTORS_MAX: usize = 64;
+/// The most descriptors in one request. Envoy sends one for each of a route's rules that the client meets.
+pub const DESCRIPTORS_MAX: usize = 1_024;
 /// The most entries in one descriptor, and the most keys in one policy's `match`.
 pub const ENTRIES_MAX: usize = 32;
 /// The most attributes in one request.
