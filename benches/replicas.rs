@@ -92,7 +92,8 @@ impl Region {
 
 /// Runs `quorate bench`, and returns how many requests were decided and how many admitted.
 async fn load(targets: &[Daemon], options: &str) -> (f64, f64) {
-    let targets: Vec<_> = targets.iter().map(|daemon| format!("-t grpc://{}", daemon.grpc_address())).collect();
+    let targets: Vec<_> =
+        targets.iter().map(|daemon| format!("-t grpc://{}", daemon.grpc_address())).collect();
     let command = format!("bench --json --timeout 5s {options} {}", targets.join(" "));
     let output = quorate_within(&command.split(' ').collect::<Vec<_>>(), Duration::from_secs(120)).await;
     let report: Value = serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{output:?}"));
@@ -111,7 +112,9 @@ async fn cpu_per_decision() {
             let ((decided, admitted), cpu) = region.cpu_during(load(region.serving(), &options)).await;
             let [redis, member, others] = cpu.map(|cpu| cpu * 1e6 / decided);
             let (rate, daemons, denied) = (decided / 4.0, member + others, decided - admitted);
-            println!("{replicas} replicas, {mode}: {rate:.0}/s, {daemons:.1} + {redis:.1} µs, {denied} denied");
+            println!(
+                "{replicas} replicas, {mode}: {rate:.0}/s, {daemons:.1} + {redis:.1} µs, {denied} denied"
+            );
         }
     }
     println!("a replica has {} MB after full load", region.daemons[1].memory() / 1_000_000);

@@ -11,7 +11,7 @@ groups:
         expr: max by (job, region, check) (max_over_time(quorate_promise_breaches_total[1h])) > 0
         labels: { severity: page }
         annotations:
-          summary: "{{ $labels.region }} has seen a limit's promise broken (check {{ $labels.check }}, {{ $value }} times)"
+          summary: "{{ $labels.region }} found that a limit can be exceeded (check {{ $labels.check }}, {{ $value }} times)"
           description: The daemon's own check found that more may be admitted than a limit allows. This is a bug or damaged data, never load.
           runbook_url: docs/runbooks.md#quoratepromisebroken
       - alert: QuorateOvercommitted
@@ -59,7 +59,7 @@ groups:
         labels: { severity: page }
         annotations:
           summary: "{{ $labels.region }} is not ready"
-          description: It lives, but cannot decide as its policies say. `/readyz` and `quorate status` tell why.
+          description: The daemon runs, but cannot enforce its policies. `/readyz` and `quorate status` tell why.
           runbook_url: docs/runbooks.md#quoratenotready
       - alert: QuorateNoQuorum
         expr: max by (job, region) (quorate_degraded{cause="quorum"}) == 1
@@ -93,7 +93,7 @@ groups:
         labels: { severity: page }
         annotations:
           summary: "No region leads the pool of {{ $labels.job }}"
-          description: Nothing can be lent or given back. Regions go on with what they hold, then with their reserves.
+          description: No leases are granted or returned. Regions use their current leases, then only their reserves.
           runbook_url: docs/runbooks.md#quoratenoleader
       - alert: QuorateCutOff
         expr: max by (job, region) (quorate_peer_reachable) == 0
@@ -101,7 +101,7 @@ groups:
         labels: { severity: page }
         annotations:
           summary: "{{ $labels.region }} reaches no other region"
-          description: It goes on with its leases until they end, then with its reserves.
+          description: It uses its leases until they expire, then only its reserves.
           runbook_url: docs/runbooks.md#quoratecutoff
       - alert: QuoratePeerUnreachable
         expr: min by (job, region, peer) (quorate_peer_reachable) == 0
@@ -109,14 +109,14 @@ groups:
         labels: { severity: ticket }
         annotations:
           summary: "{{ $labels.region }} does not reach {{ $labels.peer }}"
-          description: A line between two regions is cut, in at least one direction.
+          description: The link between two regions is down, in at least one direction.
           runbook_url: docs/runbooks.md#quoratepeerunreachable
       - alert: QuorateLeaderFlaps
         expr: max by (job) (increase(quorate_raft_leader_changes_total[15m])) > 4
         labels: { severity: ticket }
         annotations:
           summary: "The leader of {{ $labels.job }} has changed {{ $value | humanize }} times in 15 minutes"
-          description: Each change stops lending for seconds.
+          description: Each election pauses leasing for seconds.
           runbook_url: docs/runbooks.md#quorateleaderflaps
       - alert: QuorateFarApart
         # The default of `cluster.rtt_max`. Adjust it to match yours.
@@ -133,7 +133,7 @@ groups:
         labels: { severity: ticket }
         annotations:
           summary: "{{ $labels.region }} has {{ $value }} entries of the log to apply"
-          description: It knows of older leases and policies than the others.
+          description: Its leases and policies lag behind the other regions'.
           runbook_url: docs/runbooks.md#quoratebehind
 
   - name: quorate-store
@@ -181,7 +181,7 @@ groups:
         labels: { severity: page }
         annotations:
           summary: "{{ $labels.region }}: Redis evicts keys"
-          description: A bucket that is evicted is a full one. Limits do not hold.
+          description: An evicted bucket counts as full, so limits do not hold.
           runbook_url: docs/runbooks.md#quorateredisevicts
       - alert: QuorateRedisFills
         expr: |
@@ -190,7 +190,7 @@ groups:
         labels: { severity: ticket }
         annotations:
           summary: "{{ $labels.region }}: Redis has filled {{ $value | humanizePercentage }} of its memory"
-          description: When it is full, buckets that it does not hold yet cannot be made, and decisions about them fail.
+          description: A full Redis refuses every charge, so `on_store_failure` decides.
           runbook_url: docs/runbooks.md#quorateredisfills
 
   - name: quorate-decisions
@@ -218,7 +218,7 @@ groups:
         for: 5m
         labels: { severity: ticket }
         annotations:
-          summary: "{{ $labels.policy }}: {{ $labels.region }} denies {{ $value | humanizePercentage }} because the pool did not lend in time"
+          summary: "{{ $labels.policy }}: {{ $labels.region }} denies {{ $value | humanizePercentage }} because no lease arrived in time"
           description: Callers are denied although the limit as a whole may not be used up.
           runbook_url: docs/runbooks.md#quoratedeniesforlackoflease
       - alert: QuorateSlow
@@ -267,7 +267,7 @@ groups:
         for: 10m
         labels: { severity: ticket }
         annotations:
-          summary: "A change of policies of {{ $labels.job }} does not come to its end"
+          summary: "A change of policies of {{ $labels.job }} has not settled"
           description: A region has not acknowledged it. Until then the smaller of old and new limits is in use.
           runbook_url: docs/runbooks.md#quoratepoliciesunsettled
 
@@ -302,5 +302,5 @@ groups:
         labels: { severity: ticket }
         annotations:
           summary: "{{ $labels.instance }} has {{ $value | humanizePercentage }} of its files open"
-          description: Callers beyond that are not served.
+          description: At the limit the daemon accepts no more connections.
           runbook_url: docs/runbooks.md#quoratefilesshort

@@ -15,7 +15,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: page, job: quorate, region: us-east, check: books }
             exp_annotations:
-              summary: "us-east has seen a limit's promise broken (check books, 2 times)"
+              summary: "us-east found that a limit can be exceeded (check books, 2 times)"
               description: "The daemon's own check found that more may be admitted than a limit allows. This is a bug or damaged data, never load."
               runbook_url: "docs/runbooks.md#quoratepromisebroken"
       - alertname: QuoratePromiseBroken
@@ -23,7 +23,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: page, job: quorate, region: us-east, check: books }
             exp_annotations:
-              summary: "us-east has seen a limit's promise broken (check books, 2 times)"
+              summary: "us-east found that a limit can be exceeded (check books, 2 times)"
               description: "The daemon's own check found that more may be admitted than a limit allows. This is a bug or damaged data, never load."
               runbook_url: "docs/runbooks.md#quoratepromisebroken"
       - { alertname: QuoratePromiseBroken, eval_time: 80m, exp_alerts: [] }
@@ -107,7 +107,7 @@ tests:
           - exp_labels: { severity: page, job: quorate, region: us-east }
             exp_annotations:
               summary: "us-east is not ready"
-              description: "It lives, but cannot decide as its policies say. `/readyz` and `quorate status` tell why."
+              description: "The daemon runs, but cannot enforce its policies. `/readyz` and `quorate status` tell why."
               runbook_url: "docs/runbooks.md#quoratenotready"
 
   - name: no region leads
@@ -123,7 +123,7 @@ tests:
           - exp_labels: { severity: page, job: quorate }
             exp_annotations:
               summary: "No region leads the pool of quorate"
-              description: "Nothing can be lent or given back. Regions go on with what they hold, then with their reserves."
+              description: "No leases are granted or returned. Regions use their current leases, then only their reserves."
               runbook_url: "docs/runbooks.md#quoratenoleader"
 
   - name: a line that is cut, and a region that is cut off
@@ -141,7 +141,7 @@ tests:
           - exp_labels: { severity: page, job: quorate, region: us-east }
             exp_annotations:
               summary: "us-east reaches no other region"
-              description: "It goes on with its leases until they end, then with its reserves."
+              description: "It uses its leases until they expire, then only its reserves."
               runbook_url: "docs/runbooks.md#quoratecutoff"
       - { alertname: QuoratePeerUnreachable, eval_time: 3m, exp_alerts: [] }
       - alertname: QuoratePeerUnreachable
@@ -150,17 +150,17 @@ tests:
           - exp_labels: { severity: ticket, job: quorate, region: us-east, peer: eu-west }
             exp_annotations:
               summary: "us-east does not reach eu-west"
-              description: "A line between two regions is cut, in at least one direction."
+              description: "The link between two regions is down, in at least one direction."
               runbook_url: "docs/runbooks.md#quoratepeerunreachable"
           - exp_labels: { severity: ticket, job: quorate, region: us-east, peer: ap-south }
             exp_annotations:
               summary: "us-east does not reach ap-south"
-              description: "A line between two regions is cut, in at least one direction."
+              description: "The link between two regions is down, in at least one direction."
               runbook_url: "docs/runbooks.md#quoratepeerunreachable"
           - exp_labels: { severity: ticket, job: quorate, region: eu-west, peer: us-east }
             exp_annotations:
               summary: "eu-west does not reach us-east"
-              description: "A line between two regions is cut, in at least one direction."
+              description: "The link between two regions is down, in at least one direction."
               runbook_url: "docs/runbooks.md#quoratepeerunreachable"
 
   - name: a leader that changes again and again
@@ -176,7 +176,7 @@ tests:
           - exp_labels: { severity: ticket, job: quorate }
             exp_annotations:
               summary: "The leader of quorate has changed 8.95 times in 15 minutes"
-              description: "Each change stops lending for seconds."
+              description: "Each election pauses leasing for seconds."
               runbook_url: "docs/runbooks.md#quorateleaderflaps"
 
   - name: regions that are too far apart
@@ -206,7 +206,7 @@ tests:
           - exp_labels: { severity: ticket, job: quorate, region: us-east }
             exp_annotations:
               summary: "us-east has 1001 entries of the log to apply"
-              description: "It knows of older leases and policies than the others."
+              description: "Its leases and policies lag behind the other regions'."
               runbook_url: "docs/runbooks.md#quoratebehind"
 
   - name: a region without its Redis
@@ -289,7 +289,7 @@ tests:
           - exp_labels: { severity: page, job: quorate, region: us-east }
             exp_annotations:
               summary: "us-east: Redis evicts keys"
-              description: "A bucket that is evicted is a full one. Limits do not hold."
+              description: "An evicted bucket counts as full, so limits do not hold."
               runbook_url: "docs/runbooks.md#quorateredisevicts"
 
   - name: a Redis that fills; one without a limit does not
@@ -307,7 +307,7 @@ tests:
           - exp_labels: { severity: ticket, job: quorate, region: us-east }
             exp_annotations:
               summary: "us-east: Redis has filled 90% of its memory"
-              description: "When it is full, buckets that it does not hold yet cannot be made, and decisions about them fail."
+              description: "A full Redis refuses every charge, so `on_store_failure` decides."
               runbook_url: "docs/runbooks.md#quorateredisfills"
 
   - name: decisions without Redis
@@ -339,7 +339,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: ticket, job: quorate, region: us-east, policy: p }
             exp_annotations:
-              summary: "p: us-east denies 10% because the pool did not lend in time"
+              summary: "p: us-east denies 10% because no lease arrived in time"
               description: "Callers are denied although the limit as a whole may not be used up."
               runbook_url: "docs/runbooks.md#quoratedeniesforlackoflease"
 
@@ -397,7 +397,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: ticket, job: quorate }
             exp_annotations:
-              summary: "A change of policies of quorate does not come to its end"
+              summary: "A change of policies of quorate has not settled"
               description: "A region has not acknowledged it. Until then the smaller of old and new limits is in use."
               runbook_url: "docs/runbooks.md#quoratepoliciesunsettled"
 
@@ -413,7 +413,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: ticket, job: quorate }
             exp_annotations:
-              summary: "A change of policies of quorate does not come to its end"
+              summary: "A change of policies of quorate has not settled"
               description: "A region has not acknowledged it. Until then the smaller of old and new limits is in use."
               runbook_url: "docs/runbooks.md#quoratepoliciesunsettled"
 
@@ -449,7 +449,7 @@ tests:
           - exp_labels: { severity: ticket, job: quorate, instance: a:8083 }
             exp_annotations:
               summary: "a:8083 has 90% of its files open"
-              description: "Callers beyond that are not served."
+              description: "At the limit the daemon accepts no more connections."
               runbook_url: "docs/runbooks.md#quoratefilesshort"
 
   - name: a region has no quorum

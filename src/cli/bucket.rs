@@ -145,7 +145,7 @@ async fn send(base: &str, request: reqwest::RequestBuilder) -> anyhow::Result<St
 }
 
 fn unexpected_response(base: &str) -> String {
-    format!("{base} answered what is no bucket")
+    format!("{base} did not answer with a bucket")
 }
 
 fn view_text(view: &BucketView) -> String {
@@ -183,7 +183,7 @@ fn view_text(view: &BucketView) -> String {
     }
     if view.books.as_ref().is_some_and(|books| books.frozen) {
         text.push_str(
-            "  FROZEN: its books did not balance, and nothing is lent until all that is lent has run out\n",
+            "  FROZEN: its ledger did not balance, so it grants no leases until the current ones expire\n",
         );
     }
     text
@@ -200,7 +200,7 @@ fn reset_text(reset: &BucketReset) -> String {
         None => format!("bucket {bucket} of {policy} was reset (number {number})\n"),
     };
     if !reset.waits_for.is_empty() {
-        let _ = writeln!(text, "  still to hear of it: {}", reset.waits_for.join(", "));
+        let _ = writeln!(text, "  not yet applied in: {}", reset.waits_for.join(", "));
     }
     text
 }

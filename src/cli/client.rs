@@ -120,7 +120,15 @@ pub fn with_operator(request: reqwest::RequestBuilder, by: Option<&str>) -> reqw
 /// The error for an admin listener that does not answer.
 #[must_use]
 pub fn no_answer(url: &str, error: &reqwest::Error) -> anyhow::Error {
-    anyhow::anyhow!("no answer from {url}: {}; give --admin a region's admin address", root_cause(error))
+    let cause = root_cause(error);
+    let hint = if cause.contains("certificate") {
+        "give --ca the authority of `admin_tls`, and --admin a name that its certificate has"
+    } else if cause.contains("HTTP version") {
+        "give --admin a region's admin address, with https:// if it has `admin_tls`"
+    } else {
+        "start the daemon, or give --admin a region's admin address"
+    };
+    anyhow::anyhow!("no answer from {url}: {cause}; {hint}")
 }
 
 /// The error for a file that cannot be read.

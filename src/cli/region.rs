@@ -217,7 +217,7 @@ async fn add_standby(admin: &RegionsClient, name: &str, url: &str) -> anyhow::Re
     let region = name.strip_suffix(STANDBY_SUFFIX).unwrap_or_default();
     if !admin.list().await?.0.regions.iter().any(|known| known.region == region && !known.witness) {
         let why =
-            format!("`{name}` is no standby's name; write a region's name followed by `{STANDBY_SUFFIX}`");
+            format!("`{name}` is not a standby's name; write a region's name followed by `{STANDBY_SUFFIX}`");
         return Err(Refused(why).into());
     }
     let body = json!({ "region": name, "url": url, "witness": true });
@@ -285,7 +285,7 @@ impl RegionsClient {
             let why = client::detail(&text);
             bail!("{} answered {status}: {why}; give --admin a region's admin address", self.url);
         }
-        Ok((serde_json::from_str(&text).context("the answer is no list of regions")?, text))
+        Ok((serde_json::from_str(&text).context("the answer is not a list of regions")?, text))
     }
 
     async fn act(&self, name: &str, action: &str) -> anyhow::Result<RegionStep> {
@@ -329,7 +329,7 @@ impl RegionsClient {
 
     async fn pause(&self, why: &str) -> anyhow::Result<()> {
         if Instant::now() + STEP_INTERVAL > self.deadline {
-            bail!("not through in time ({why}); run the same again to go on");
+            bail!("timed out while waiting ({why}); repeat the command to continue");
         }
         tokio::time::sleep(STEP_INTERVAL).await;
         Ok(())
@@ -345,7 +345,9 @@ impl RegionsClient {
         let status = answer.status();
         let body = answer.text().await.context("the answer broke off")?;
         if status.is_success() {
-            return Ok(Ok(serde_json::from_str(&body).context("the answer is no step")?));
+            return Ok(Ok(
+                serde_json::from_str(&body).context("the answer is not the result of a region change")?
+            ));
         }
         let problem: Value = serde_json::from_str(&body).unwrap_or_default();
         let text = |value: &Value| value.get("detail").and_then(Value::as_str).map(str::to_owned);
@@ -364,7 +366,7 @@ impl ProgressPrinter {
     fn print(&mut self, name: &str, why: &str) {
         let gist: String = why.chars().filter(|c| !c.is_ascii_digit()).collect();
         if self.0 != gist {
-            errln!("{name}: not through yet ({why})");
+            errln!("{name}: waiting ({why})");
             self.0 = gist;
         }
     }

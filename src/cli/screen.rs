@@ -72,10 +72,14 @@ async fn get(http: &reqwest::Client, base: &str) -> anyhow::Result<(State, Strin
     let answer = answer.map_err(|error| client::no_answer(base, &error))?;
     let status = answer.status();
     let text = answer.text().await.with_context(|| format!("the answer of {base} broke off"))?;
+    if status == reqwest::StatusCode::SERVICE_UNAVAILABLE {
+        bail!("{base} is not ready: {}", client::detail(&text));
+    }
     if !status.is_success() {
         bail!("{base} answered {status}: {}; give --admin a region's admin address", client::detail(&text));
     }
-    let state = serde_json::from_str(&text).with_context(|| format!("{base} answered what is no state"))?;
+    let state = serde_json::from_str(&text)
+        .with_context(|| format!("{base} did not answer with a region's state"))?;
     Ok((state, text))
 }
 

@@ -67,7 +67,7 @@ pub(super) fn start(
         let mut terminate = signal(SignalKind::terminate()).context("cannot listen for SIGTERM")?;
         let mut hang_up = signal(SignalKind::hangup()).context("cannot listen for SIGHUP")?;
         let mut manager = ServiceManager::from_env().unwrap_or_else(|error| {
-            tracing::warn!(%error, "cannot tell systemd how the daemon is");
+            tracing::warn!(%error, "cannot notify systemd");
             ServiceManager::default()
         });
         let node = tokio::select! {
@@ -81,7 +81,7 @@ pub(super) fn start(
         tokio::select! {
             () = node.drain() => Ok(ExitCode::SUCCESS),
             Ok(()) = stop_signal(&mut terminate) => {
-                tracing::warn!("told to stop once more: stopping at once; what is lent ends by itself");
+                tracing::warn!("second signal: stopping at once; leases will expire");
                 Ok(ExitCode::from(EXIT_ERROR))
             }
         }
@@ -127,7 +127,7 @@ fn refuse(error: &ConfigError) -> ExitCode {
 async fn starting(manager: &mut ServiceManager) -> std::convert::Infallible {
     loop {
         manager.due().await;
-        manager.report(vec!["it starts, or waits to be let into the cluster".into()]);
+        manager.report(vec!["it is starting, or waiting to be added to the cluster".into()]);
     }
 }
 
@@ -149,8 +149,8 @@ async fn until_stopped(
                 let filter = reload_filter(Arc::clone(reload), telemetry).await;
                 let tls = node.reload().map_err(|error| error.to_string());
                 match filter.and(tls) {
-                    Ok(()) => tracing::info!("re-read what can change live"),
-                    Err(why) => tracing::warn!(why, "SIGHUP: kept what could not be re-read as it was"),
+                    Ok(()) => tracing::info!("reloaded the log filter, certificates and tokens"),
+                    Err(why) => tracing::warn!(why, "SIGHUP: a setting could not be reloaded and keeps its previous value"),
                 }
                 manager.reloaded();
             }

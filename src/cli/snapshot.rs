@@ -97,7 +97,7 @@ async fn save(file: &Path, admin: &client::AdminArgs, json: bool) -> anyhow::Res
         let why = format!("{url} answered {status}: {}", client::detail(&String::from_utf8_lossy(&content)));
         return if status.is_client_error() { Ok(refuse(&why)) } else { Err(anyhow::anyhow!(why)) };
     }
-    let saved = SavedPool::read(&content).context("the answer is no snapshot")?;
+    let saved = SavedPool::read(&content).context("the answer is not a snapshot")?;
     write(file, &content).with_context(|| format!("{}: cannot be written", file.display()))?;
     print(file, &saved.header, json);
     Ok(ExitCode::SUCCESS)
@@ -122,7 +122,7 @@ fn restore(
     let header = saved.header.clone();
     if !promised {
         return Ok(refuse(
-            "a cluster that is begun anew knows nothing of what the old one does: stop its daemons in all regions for good, and promise that with --presume-stopped",
+            "the old and the restored cluster would each admit the whole limit: stop the old daemons in all regions for good, and confirm that with --presume-stopped",
         ));
     }
     let raft = node::raft_config(&config);
@@ -139,10 +139,8 @@ fn restore(
             let (dir, region) = (config.data_dir.display(), &config.region);
             outln!("{dir}: {region} is node {node} of a new cluster, from {}", summary(&header));
             let windows = match spent {
-                AssumeSpent::All => "nothing more passes of quotas' windows that have begun",
-                AssumeSpent::AsKnown => {
-                    "quotas' windows that have begun go on with what the file knows to be left"
-                }
+                AssumeSpent::All => "running quota windows admit nothing more",
+                AssumeSpent::AsKnown => "running quota windows continue from the snapshot",
             };
             outln!("buckets begin empty; {windows}");
             outln!("do the same in every region of `cluster.regions`, then start the daemons");

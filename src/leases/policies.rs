@@ -142,7 +142,7 @@ pub(super) fn refresh<L: Log, S: RegionStore>(state: &mut LoopState<L, S>) -> bo
 
 /// Drops all policies, because a removed region has no share of any limit.
 fn leave<L: Log, S: RegionStore>(state: &mut LoopState<L, S>) {
-    tracing::warn!(region = %state.region, "the region has left the cluster, and lets nothing through any more");
+    tracing::warn!(region = %state.region, "the region has left the cluster and now denies all requests");
     for gone in state.core.active.load_full().policies() {
         state.core.metrics.remove_policy(&gone.policy.name);
     }
@@ -173,7 +173,7 @@ pub(super) async fn acknowledge<L: Log, S: RegionStore>(
     };
     state.acked_at = now;
     if let Err(error) = state.raft.acknowledge(version).await {
-        tracing::warn!(%error, version, "policies cannot be acknowledged: what this region says must be on its disk first");
+        tracing::warn!(%error, version, "policies cannot be acknowledged until data_dir is writable");
         return None;
     }
     Some(Op::Ack(Ack { region: me, version }))

@@ -186,7 +186,7 @@ impl RetentionScans {
     pub(super) fn on_scanned(&mut self, in_time: Option<Micros>) {
         if in_time.is_none() {
             tracing::info!(
-                "the store has not been told in time to keep its buckets: those that it does not hold count as used before the change of policies"
+                "could not extend the buckets' TTLs before a policy change, so new buckets start as if they had been used"
             );
         }
         self.finished.extend(in_time);

@@ -139,7 +139,7 @@ fn on_applied<L: Log, S: RegionStore>(state: &mut LoopState<L, S>, changes: &Cha
         state.read_epoch();
     }
     for bucket in &changes.breached {
-        tracing::error!(%bucket, "the books of a bucket do not balance: it is frozen, nothing is lent from it");
+        tracing::error!(%bucket, "a bucket's ledger does not balance, so it is frozen and grants no leases");
         state.core.metrics.breached(InvariantCheck::Ledger);
     }
     let buckets: BTreeSet<BucketId> = if changes.everything {

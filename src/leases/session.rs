@@ -139,7 +139,7 @@ pub(super) async fn mark_loans_known<L: Log, S: RegionStore>(state: &mut LoopSta
     let Some(pins) = lent.into_iter().map(pin).collect::<Option<Vec<_>>>() else { return };
     for batch in pins.chunks(BATCH) {
         if let Err(error) = state.store.prepare(batch.to_vec()).await {
-            tracing::debug!(%error, "what was lent of reserves cannot be seen to yet");
+            tracing::debug!(%error, "cannot restore reserve loans in the store yet");
             return;
         }
     }
@@ -147,6 +147,6 @@ pub(super) async fn mark_loans_known<L: Log, S: RegionStore>(state: &mut LoopSta
     state.core.denials.invalidate_all();
     match marked {
         Ok(()) => state.marked_known = true,
-        Err(error) => tracing::debug!(%error, "that reserves were not lent cannot be marked yet"),
+        Err(error) => tracing::debug!(%error, "cannot mark reserve loans as restored yet"),
     }
 }

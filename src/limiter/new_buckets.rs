@@ -165,13 +165,13 @@ impl NewBucketLimit {
             tracing::warn!(
                 stored,
                 max,
-                "requests for new buckets are denied: the store holds as many keys as it may"
+                "requests for new buckets are denied: the store has reached caller_limits.buckets"
             );
         } else if won {
             let a_second = self.budget().rate;
             tracing::warn!(
                 a_second,
-                "requests for new buckets are denied: a caller brings more of them than its part"
+                "requests for new buckets are denied: a caller exceeds its share of caller_limits.new_buckets_per_second"
             );
         }
     }

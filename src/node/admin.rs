@@ -140,7 +140,7 @@ impl AdminSource for Daemon {
         async move {
             let known = policy_id(self, policy)?;
             let bucket = parse_bucket_id(id).ok_or_else(|| {
-                BucketError::NoMatch(format!("`{id}` is no bucket's id: 32 hexadecimal digits are"))
+                BucketError::NoMatch(format!("`{id}` is not a bucket id; give 32 hexadecimal digits"))
             })?;
             Ok(bucket_view(self, policy, known, bucket).await)
         }

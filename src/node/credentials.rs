@@ -198,7 +198,7 @@ pub async fn watch_files(
                         tracing::warn!(
                             what = error.what,
                             why,
-                            "a file has changed and cannot be used; what was there before stays in use"
+                            "a file has changed and cannot be used; the previous version stays in use"
                         );
                     }
                     followed.failed = why;

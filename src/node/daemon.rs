@@ -51,7 +51,7 @@ impl Daemon {
     pub fn not_ready(&self) -> Vec<String> {
         let mut why = Vec::new();
         if self.stopping.load(Ordering::Relaxed) {
-            why.push("it has been told to stop".into());
+            why.push("the daemon is shutting down".into());
         }
         why.extend(self.standby.as_ref().and_then(|standby| standby.problem()));
         let health = self.store.health();
@@ -91,7 +91,7 @@ impl Daemon {
             why.push(format!("raft: {lag} committed entries are still to be applied"));
         }
         if self.core.active.load().has_windows && self.core.time.now().is_none() {
-            why.push("raft: nobody knows the time of day yet, which quotas go by; a majority of the regions has to say what time it is".into());
+            why.push("raft: quotas need the time of day, and a majority of the regions has not reported its clocks yet".into());
         }
         if let Some(evicts) = health.evicts
             && self.core.active.load().policies().any(|p| p.policy.mode == Mode::Strict)
@@ -132,7 +132,7 @@ impl Daemon {
             let (is, is_not) = ("a witness, which serves nobody", "a region that serves callers");
             let (is, here) = if member.witness { (is, is_not) } else { (is_not, is) };
             return Some(format!(
-                "raft: to the cluster `{region}` is {is}, and `cluster.witnesses` here makes it {here}; change the file, or remove it and add it again as what it is to be"
+                "raft: to the cluster `{region}` is {is}, and `cluster.witnesses` here makes it {here}; change the file, or remove it and add it again in the new role"
             ));
         }
         let leaves = mine && member.is_some_and(|m| matches!(m.phase, MemberPhase::Leaving { .. }));

@@ -14,7 +14,7 @@ pub fn connections_max(listeners: u64) -> usize {
     let in_force = match setrlimit(Resource::Nofile, raised) {
         Ok(()) => raised,
         Err(error) => {
-            tracing::warn!(%error, "the limit of open files stays as it is");
+            tracing::warn!(%error, "cannot raise the limit of open files");
             limit
         }
     };

@@ -117,7 +117,7 @@ impl ReplicaNode {
         self.server.stop_keep_alive();
         sleep(self.drain_wait).await;
         if !self.server.drain().await {
-            tracing::warn!("some connections did not end in time and were cut");
+            tracing::warn!("closed connections that did not finish in time");
         }
         self.stop_tasks.send_replace(true);
         while self.tasks.join_next().await.is_some() {}
@@ -170,7 +170,7 @@ impl ReplicaSource for Replica {
     fn not_ready(&self) -> Vec<String> {
         let mut why = Vec::new();
         if self.stopping.load(Ordering::Relaxed) {
-            why.push("it has been told to stop".into());
+            why.push("the daemon is shutting down".into());
         }
         let health = self.store.health();
         match health.down {

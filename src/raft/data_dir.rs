@@ -99,7 +99,9 @@ impl Identity {
         match foreign_entry(dir).map_err(io)? {
             None => Ok(()),
             Some(entry) => {
-                let what = format!("it is not empty (`{entry}`); move what is there away, or name another");
+                let what = format!(
+                    "it is not empty (`{entry}`); move its contents away, or choose another directory"
+                );
                 Err(RaftError::DataDir { path: dir.to_owned(), what })
             }
         }
@@ -121,7 +123,7 @@ impl Identity {
         }
         if (owner_cluster.as_str(), &**owner_region) != (cluster, region) {
             return Err(format!(
-                "it belongs to region `{owner_region}` of cluster `{owner_cluster}`, not to `{region}` of `{cluster}`; name this region's own"
+                "it belongs to region `{owner_region}` of cluster `{owner_cluster}`, not to `{region}` of `{cluster}`; use this region's own directory"
             ));
         }
         Ok(())
@@ -130,7 +132,7 @@ impl Identity {
 
 fn create_dir(dir: &Path) -> Result<(), RaftError> {
     fs::create_dir_all(dir).map_err(|error| {
-        let what = format!("it cannot be made ({error}); name a directory that the daemon may write to");
+        let what = format!("it cannot be created ({error}); name a directory that the daemon may write to");
         RaftError::DataDir { path: dir.to_owned(), what }
     })
 }

@@ -21,7 +21,7 @@ pub enum RaftError {
     },
     /// The data directory is empty, but a peer remembers that this region had data.
     #[error(
-        "data_dir {}: it is empty, but `{peer}` has met this region with data. If a daemon of this region runs elsewhere: a region has one member, and further daemons need `role: replica`; see docs/operating/replicas.md. Else mount the original directory (never a backup), or stop its replicas and standby and let the region come back as another node with `quorate region remove NAME --presume-dead` and `quorate region add NAME` (one that lost its log may not vote again as it was; if the cluster never held anything, empty the data_dir of every region)",
+        "data_dir {}: it is empty, but `{peer}` knows that this region had data. Mount the original directory, never a backup. If it is lost, stop the region's replicas and standby, run `quorate region remove NAME --presume-dead` against another region, start this daemon, and run `quorate region add NAME --url URL`. If this is a second daemon, give it `role: replica`: a region has one member; see docs/operating/replicas.md. To discard the whole cluster, empty the data_dir of every region",
         path.display()
     )]
     DataLost { path: PathBuf, peer: RegionName },
@@ -32,7 +32,7 @@ pub enum RaftError {
     )]
     OldCopy { path: PathBuf, region: RegionName },
     /// The log or every snapshot is damaged, or another process has them open.
-    #[error("data_dir {}: {what}; stop what else uses it (a region has one member), or, if it is damaged, see docs/operating/recover.md, A region lost its disk", path.display())]
+    #[error("data_dir {}: {what}; stop any other process that uses it (a region has one member), or, if it is damaged, see docs/operating/recover.md, A region lost its disk", path.display())]
     Storage { path: PathBuf, what: String },
     /// A file cannot be read or written.
     #[error("{}: {source}{}", path.display(), io_hint(source))]

@@ -109,7 +109,7 @@ impl Raft {
         if metrics.state != ServerState::Leader {
             return refuse(match self.node.leader() {
                 Some((_, leader)) => format!("`{leader}` leads; ask there"),
-                None => "nobody leads at the moment; try again".into(),
+                None => "the cluster has no leader; try again".into(),
             });
         }
         let members = metrics.membership_config.membership();

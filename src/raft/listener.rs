@@ -87,7 +87,7 @@ async fn connection(node: Arc<RaftNode>, stream: TcpStream, peer: SocketAddr, ha
                     tracing::error!(name: REFUSAL_EVENT, %peer, fault = %error, "a peer's TLS handshake failed");
                 }
                 Ok(Err(error)) => {
-                    tracing::debug!(%peer, fault = %error, "the line broke in a peer's TLS handshake")
+                    tracing::debug!(%peer, fault = %error, "a peer disconnected during the TLS handshake")
                 }
                 Err(_) => tracing::debug!(%peer, "a peer's TLS handshake took too long"),
             }

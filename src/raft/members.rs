@@ -46,7 +46,7 @@ type PlannedChange = Option<(ChangeMembers<u64, PeerNode>, bool)>;
 
 /// Makes a change on the leader, forwarding it if necessary. `deadline` bounds the forwarded call.
 pub(super) async fn change_members(node: &RaftNode, change: MemberChange, deadline: Instant) -> MemberReply {
-    let no_leader = || MemberError::NotNow("nobody leads at the moment".into());
+    let no_leader = || MemberError::NotNow("the cluster has no leader".into());
     let Some((leader, region)) = node.leader() else { return Err(no_leader()) };
     if leader == node.client.peers.me.node_id {
         return change_as_leader(node, change).await;
@@ -66,7 +66,9 @@ pub(super) async fn change_members(node: &RaftNode, change: MemberChange, deadli
 pub(super) async fn change_as_leader(node: &RaftNode, change: MemberChange) -> MemberReply {
     let metrics = node.raft.metrics().borrow_watched().clone();
     if metrics.current_leader != Some(metrics.id) {
-        return Err(MemberError::NotNow("leadership has just changed".into()));
+        return Err(MemberError::NotNow(
+            "the leader has changed or has no quorum; see `quorate status`".into(),
+        ));
     }
     let members = metrics.membership_config.membership();
     if is_joint(members) {
@@ -135,12 +137,12 @@ async fn admit_learner(
         }
         if *id == node_id {
             return Err(MemberError::Refused(format!(
-                "`{region}` is there already, at {}; to move it, run `quorate region set-url {region} --url URL`",
+                "`{region}` is already a member, at {}; to move it, run `quorate region set-url {region} --url URL`",
                 member.url.trim_end_matches('/')
             )));
         }
         return Err(MemberError::Refused(format!(
-            "`{region}` is still there as node {id}; run `quorate region remove {region}` to its end first"
+            "`{region}` is still a member as node {id}; run `quorate region remove {region}` and let it finish first"
         )));
     }
     let raft = node.raft.clone();
@@ -179,7 +181,7 @@ fn plan_promotion(node: &RaftNode, metrics: &Metrics, node_id: u64) -> Result<Pl
     let region = region_of(metrics, node_id)?;
     if voters.len() >= VOTERS_MAX {
         return Err(MemberError::Refused(format!(
-            "{VOTERS_MAX} regions vote already; `{region}` stays a learner, which has its full part of every limit"
+            "{VOTERS_MAX} regions vote already; `{region}` stays a learner, with its full share of every limit"
         )));
     }
     let matched = metrics.replication.as_ref().and_then(|all| all.get(&node_id).copied().flatten());
@@ -282,9 +284,9 @@ fn check_quorum(node: &RaftNode, metrics: &Metrics, voters: &BTreeSet<u64>) -> R
     let list = |ids: &[&u64]| ids.iter().map(|id| name(id)).collect::<Vec<_>>().join(", ");
     let (reachable_names, unreachable_names) = (list(&reachable), list(&unreachable));
     Err(MemberError::Refused(match voters.len() {
-        0 => "the last voter cannot go".into(),
+        0 => "the last voter cannot be removed or demoted".into(),
         count => format!(
-            "it would lose quorum: of the {count} voters that there would be, {needed} are needed, and only {} can be reached ({reachable_names}; not: {unreachable_names})",
+            "it would lose quorum: {needed} of the resulting {count} voters are needed, and only {} can be reached ({reachable_names}; not: {unreachable_names})",
             reachable.len()
         ),
     }))
@@ -344,7 +346,7 @@ fn await_and_log<T, C: Future<Output = ChangeResult<T>>>(
         };
         let reply = result.map(drop).map_err(|error| match error {
             OpenRaftError::APIError(ClientWriteError::ForwardToLeader(_)) => {
-                MemberError::NotNow("leadership has just changed".into())
+                MemberError::NotNow("the leader has changed or has no quorum; see `quorate status`".into())
             }
             OpenRaftError::APIError(ClientWriteError::ChangeMembershipError(why)) => {
                 MemberError::NotNow(why.to_string())
@@ -354,7 +356,7 @@ fn await_and_log<T, C: Future<Output = ChangeResult<T>>>(
         match &reply {
             Ok(()) => tracing::info!("the members have changed"),
             Err(error) => {
-                tracing::warn!(fault = ?error, "a change of the members has not come to its end here")
+                tracing::warn!(fault = ?error, "a change of members did not complete on this node")
             }
         }
         reply

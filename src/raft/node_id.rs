@@ -60,7 +60,14 @@ pub(super) async fn find_in(
                 return Ok(Some(node));
             }
             Some(None) => {
-                let (region, flag) = (&config.region, if is_standby { " --standby" } else { "" });
+                let region = &config.region;
+                let flag = if is_standby {
+                    " --standby"
+                } else if config.witnesses.contains(region) {
+                    " --witness"
+                } else {
+                    ""
+                };
                 let why = format!(
                     "region `{region}` is not a member yet: run `quorate region add {region} --url URL{flag}`"
                 );

@@ -120,7 +120,7 @@ fn raise_feature_level(node: &RaftNode, ops: &Arc<Vec<Op>>) -> Result<Arc<Vec<Op
     raised.extend(ops.iter().cloned());
     tracing::info!(
         raft_level = level,
-        "all regions know operations of this level: from now on older versions have no place in the cluster"
+        "all regions support this feature level, so the cluster now refuses older versions"
     );
     Ok(Arc::new(raised))
 }

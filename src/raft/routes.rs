@@ -120,8 +120,7 @@ fn rejection<B>(peers: &Peers, level: u32, request: &http::Request<B>) -> Option
         },
     };
     let admitted = admitted.and_then(|()| {
-        let too_old =
-            || "its version is too old: the cluster uses what only newer ones know; upgrade it".to_owned();
+        let too_old = || "its version is too old: the cluster uses newer features; upgrade it".to_owned();
         if announced_feature_level(headers) < level {
             Err((Refusal::Protocol, Some(too_old())))
         } else {
@@ -270,7 +269,7 @@ where
                 None
             }
             Err(error) => {
-                tracing::error!(fault = %error, "a peer sent entries that make no sense; the stream is closed");
+                tracing::error!(fault = %error, "a peer sent invalid log entries; the stream is closed");
                 None
             }
         }

@@ -83,9 +83,9 @@ impl SavedPool {
         let (body, sum) = content
             .split_at_checked(content.len().saturating_sub(CHECKSUM_BYTES))
             .ok_or_else(|| damaged("it is too short to be a saved snapshot"))?;
-        let rest = body
-            .strip_prefix(MAGIC)
-            .ok_or_else(|| damaged("it is no file of `quorate snapshot save`, or one of a newer version"))?;
+        let rest = body.strip_prefix(MAGIC).ok_or_else(|| {
+            damaged("it was not written by `quorate snapshot save`, or comes from a newer version")
+        })?;
         if blake3::hash(body).as_bytes().as_slice() != sum {
             return Err(damaged("it is damaged: its checksum is wrong"));
         }
@@ -187,15 +187,14 @@ pub async fn restore(config: &RaftConfig, saved: SavedPool, spent: AssumeSpent) 
     }
     if header.redaction != config.redaction {
         return refuse(
-            "the file's buckets are named otherwise: `redact` or its key was another one when it was saved"
-                .into(),
+            "the file was saved with a different `redact` or key; restore it with the original ones".into(),
         );
     }
     let founders = initial_voters(config)?;
     let names: Vec<RegionName> = founders.values().map(|node| node.region.clone()).collect();
     let term = pool.term().div_euclid(NODE_IDS).saturating_add(1);
     let Some(pool) = pool.restored(&names, &config.witnesses, spent) else {
-        return refuse("the pool in the file cannot go on with these regions: nobody would serve callers, there are too many of them, or too many changes of policies were under way".into());
+        return refuse("the file cannot be restored with these regions: all are witnesses, there are too many, or too many policy changes were pending".into());
     };
     let node_of =
         |name: &str| pool.region(name).and_then(|id| pool.member(id)).map_or(0, |member| member.node);

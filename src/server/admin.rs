@@ -81,14 +81,22 @@ pub fn router(source: Arc<dyn AdminSource>, access: Access) -> Router {
 
 /// The routes of a daemon that waits to be added to the cluster. `/readyz` reports `waits_for`.
 pub fn waiting_router(waits_for: watch::Receiver<Option<String>>) -> Router {
+    let reason = move || waits_for.borrow().clone().unwrap_or_else(|| "the daemon is starting".into());
+    let state = {
+        let reason = reason.clone();
+        move || std::future::ready(Problem::new(StatusCode::SERVICE_UNAVAILABLE, reason()))
+    };
     let readyz = move || {
-        let why = waits_for.borrow().clone().unwrap_or_else(|| "it starts".into());
+        let why = reason();
         async move {
             let not_ready = Readiness { reasons: vec![why], ..Readiness::default() };
             (StatusCode::SERVICE_UNAVAILABLE, Json(not_ready))
         }
     };
-    Router::new().route("/healthz", get(|| async { "ok\n" })).route("/readyz", get(readyz))
+    Router::new()
+        .route("/healthz", get(|| async { "ok\n" }))
+        .route("/readyz", get(readyz))
+        .route("/v1/state", get(state))
 }
 
 /// Serves `routes` on the current runtime until `stopping`, then gives requests in flight two seconds to
@@ -120,7 +128,7 @@ pub async fn serve(
     }
     let all = async { while open.join_next().await.is_some() {} };
     if tokio::time::timeout(DRAIN_TIMEOUT, all).await.is_err() {
-        tracing::debug!(connections = open.len(), "cutting what is left of the admin listener's connections");
+        tracing::debug!(connections = open.len(), "closing the admin listener's remaining connections");
     }
     Ok(())
 }

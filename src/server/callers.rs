@@ -142,7 +142,7 @@ impl ConnectionIdentity {
         let Some(tokens) = &self.tokens else { return Ok(self.caller) };
         let own = headers.get(TOKEN_HEADER).map(HeaderValue::as_bytes);
         let token = own.or_else(|| bearer(headers)).ok_or("send `Authorization: Bearer <token>`")?;
-        tokens.owner(token).ok_or("the bearer token is none of those that may ask")
+        tokens.owner(token).ok_or("the bearer token is not in caller_tokens_file")
     }
 }
 

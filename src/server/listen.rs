@@ -129,7 +129,7 @@ impl Acceptor {
                                 None => {
                                     refused.inc();
                                     if is_due(warned_at) {
-                                        tracing::warn!(address = %peer.ip(), ?protocol, "hanging up: the address has as many connections as it may");
+                                        tracing::warn!(address = %peer.ip(), ?protocol, "closing a connection: its address has reached caller_limits.connections_per_address");
                                     }
                                     continue;
                                 }

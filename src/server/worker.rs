@@ -88,7 +88,10 @@ where
     };
     let in_time = tokio::time::timeout(drain_timeout, all).await.is_ok();
     if !in_time {
-        tracing::warn!(connections = open.len(), "the drain timeout has passed: cutting what is left");
+        tracing::warn!(
+            connections = open.len(),
+            "the drain timeout has passed: closing the remaining connections"
+        );
     }
     in_time
 }

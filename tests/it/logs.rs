@@ -69,7 +69,7 @@ async fn the_log_filter_reloads_at_runtime() {
     assert!(!daemon.log().contains("DEBUG"), "{}", daemon.log());
 
     daemon.reload("telemetry: { log_filter: 'info,hyper=off,quorate=debug' }\n");
-    logs(&daemon, "re-read what can change live").await;
+    logs(&daemon, "reloaded the log filter, certificates and tokens").await;
     let filter = admin.get("/v1/log-filter").await.expect("an answer").text;
     assert_eq!(filter, "info,hyper=off,quorate=debug\n");
     let stale = [("if-match", "\"99\"")];
@@ -78,7 +78,7 @@ async fn the_log_filter_reloads_at_runtime() {
     logs(&daemon, "a change of policies came too late").await;
 
     daemon.reload("telemetry: { log_filter: 'quorate=loud' }\n");
-    logs(&daemon, "SIGHUP: kept what could not be re-read as it was").await;
+    logs(&daemon, "SIGHUP: a setting could not be reloaded and keeps its previous value").await;
     assert!(daemon.log().contains("log_filter"), "the line says what is wrong: {}", daemon.log());
 
     let (status, text) = put(&admin, "/v1/log-filter", "error", &[]).await;

@@ -81,7 +81,7 @@ async fn a_reset_refills_a_bucket_once_in_every_region() {
         let (code, out, err) = reset(&cluster.daemons[1], "the customer called").await;
         assert_eq!(code, Some(0), "{mode}: {out} {err}");
         assert!(out.contains("of plan was reset (number 1)"), "{out}");
-        assert!(!out.contains("still to hear"), "{mode}: all have heard of it: {out}");
+        assert!(!out.contains("not yet applied"), "{mode}: all have heard of it: {out}");
         logged(&cluster.daemons.iter().collect::<Vec<_>>(), "the customer called").await;
         let second = spend(&cluster, "second", &history).await;
         assert!((BURST * 9 / 10..=most).contains(&second), "{mode}: {second} of {BURST} after the reset");
@@ -111,7 +111,7 @@ async fn a_partitioned_region_resets_its_share_after_healing() {
     cluster.cut_off(alone);
     let (code, out, err) = reset(&cluster.daemons[leader], "while one is away").await;
     assert_eq!(code, Some(0), "{out} {err}");
-    let late = format!("still to hear of it: {}\n", REGIONS[alone]);
+    let late = format!("not yet applied in: {}\n", REGIONS[alone]);
     assert!(out.contains(&late), "only the one that is away: {out}");
     let told: Vec<&Daemon> =
         cluster.daemons.iter().enumerate().filter(|(i, _)| *i != alone).map(|(_, d)| d).collect();

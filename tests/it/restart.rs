@@ -97,7 +97,7 @@ async fn regions_restart_one_by_one_and_every_request_is_answered() {
             // The daemon reports that it is draining, and keeps serving.
             eventually("it is not ready", DRAIN_WAIT, || async {
                 let answer = admin.get("/readyz").await?;
-                hold(answer.status == 503 && answer.text.contains("told to stop"), || answer.text)
+                hold(answer.status == 503 && answer.text.contains("shutting down"), || answer.text)
             })
             .await;
             let late = async {
@@ -165,11 +165,11 @@ async fn a_second_daemon_for_a_region_is_refused() {
         ..Settings::alone(&redis.url(), POLICIES)
     });
     // With its own data folder, it is refused because the peers know the first daemon.
-    ends(&mut second, "further daemons need `role: replica`").await;
+    ends(&mut second, "give it `role: replica`").await;
     // With the same data folder, it is refused because the first daemon has the log open.
     std::fs::remove_dir_all(second.data_dir()).expect("its folder goes");
     std::os::unix::fs::symlink(cluster.daemons[0].data_dir(), second.data_dir()).expect("a link");
-    ends(&mut second, "stop what else uses it (a region has one member)").await;
+    ends(&mut second, "stop any other process that uses it (a region has one member)").await;
     let answer = cluster.daemons[0].api().check("split", &[("tenant", "7")], 1).await;
     assert_eq!(answer.status, 200, "the first one has not noticed: {}", answer.text);
 }

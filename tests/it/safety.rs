@@ -380,9 +380,10 @@ async fn the_admin_listener_speaks_tls() {
         hold(code == Some(0), || said)
     })
     .await;
-    assert_eq!(run(&["status", "--admin", &plain]).await.0, Some(2), "not in the clear");
+    let (code, said) = run(&["status", "--admin", &plain]).await;
+    assert!(code == Some(2) && said.contains("with https://"), "not in the clear: {said}");
     let (code, said) = run(&["status", "--admin", &url]).await;
-    assert!(code == Some(2) && said.contains("certificate"), "nobody it knows vouches for it: {said}");
+    assert!(code == Some(2) && said.contains("give --ca"), "nobody it knows vouches for it: {said}");
     let show = ["policies", "show", "--admin", &url, "--ca", &ca];
     assert_eq!(run(&show).await.0, Some(0));
     let apply = ["policies", "apply", &policies, "--admin", &url, "--ca", &ca];

@@ -1,6 +1,7 @@
 //! Nothing is stuck or silent: each test causes a failure, reads it where an operator would look, and follows
 //! the runbook.
 
+mod advice;
 mod data_dir;
 mod disks;
 mod files;

@@ -56,7 +56,7 @@ async fn a_certificate_of_another_region_is_refused() {
         assert!(cluster.status(other).peers.iter().all(|peer| !peer.reachable));
         until("the leader to refuse its answers too", || {
             let mut reasons = cluster.status(leader).peers.into_iter().filter_map(|peer| peer.why);
-            reasons.find(|why| why.contains("its certificate is of"))
+            reasons.find(|why| why.contains("its certificate is for"))
         })
         .await;
         cluster.propose(leader, vec![], TIMEOUT).await.unwrap();

@@ -126,7 +126,7 @@ async fn send(
     let status = answer.status();
     let body = answer.text().await.context("the answer broke off")?;
     if status.is_success() {
-        return Ok(Ok(serde_json::from_str(&body).context("the answer is no JSON")?));
+        return Ok(Ok(serde_json::from_str(&body).context("the answer is not JSON")?));
     }
     if matches!(status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN) {
         bail!(

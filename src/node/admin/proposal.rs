@@ -38,7 +38,7 @@ pub fn apply_error(error: ProposeError) -> ApplyError {
     match error {
         ProposeError::Unknown => ApplyError::Unknown("no answer from the leader in time".into()),
         ProposeError::TooNew { .. } => ApplyError::Refused(
-            "a region of the cluster may run a version that does not know this yet: upgrade all, see in `quorate status` that all can be reached, and try again"
+            "a region may be too old for this: upgrade all regions, check with `quorate status` that all are reachable, and try again"
                 .into(),
         ),
         ProposeError::TooLarge => ApplyError::Refused("it is too large for one entry of the log".into()),

@@ -98,13 +98,13 @@ async fn add_region(
     let known = find_member(daemon, name);
     if let Some(member) = known.as_ref().filter(|m| m.phase == MemberPhase::Active && m.witness != witness) {
         let is = if member.witness { "as a witness" } else { "as a region that serves callers" };
-        return Err(ApplyError::Refused(format!("`{name}` is in already, {is}; remove it first")));
+        return Err(ApplyError::Refused(format!("`{name}` is already a member, {is}; remove it first")));
     }
     if known.as_ref().is_none_or(|member| member.phase != MemberPhase::Active) {
         // A region is at most one Raft member, so its previous incarnation must be removed first.
         if let Some(node) = daemon.raft.status().members.iter().find(|m| m.region == peer.name) {
             return Err(ApplyError::Refused(format!(
-                "`{name}` is still there as node {}; run `quorate region remove {name}` to its end first",
+                "`{name}` is still a member as node {}; run `quorate region remove {name}` and let it finish first",
                 node.node
             )));
         }
@@ -157,7 +157,7 @@ async fn commit(
             let seen = Instant::now() + LOCAL_APPLY_TIMEOUT;
             while daemon.raft.pool().read().version() < version {
                 if Instant::now() >= seen {
-                    let reason = "it is done, and not seen here yet".into();
+                    let reason = "the change is committed, but this region has not applied it yet".into();
                     return Err(ApplyError::Unavailable(reason));
                 }
                 tokio::time::sleep(POLL_INTERVAL).await;
@@ -218,12 +218,12 @@ fn why_not_added(daemon: &Daemon, name: &str) -> String {
         None if pool.regions().len() >= NAMES_MAX => {
             format!("the cluster has had {NAMES_MAX} names; take one of them")
         }
-        _ => "the cluster did not take it: it has not been founded, or too many changes wait for regions to acknowledge them".into(),
+        _ => "the cluster refused the change: it has not been founded, or too many changes wait for regions to acknowledge them".into(),
     }
 }
 
 fn why_not_removed() -> String {
-    "the cluster did not take it: it is the last region, or too many changes wait for regions to acknowledge them".into()
+    "the cluster refused the change: it is the last region, or too many changes wait for regions to acknowledge them".into()
 }
 
 /// The reason why adding or removing `member` is not complete yet.
@@ -244,7 +244,7 @@ fn pending_reason(daemon: &Daemon, member: &Member) -> Option<String> {
         return Some(format!("{} to acknowledge", late.join(", ")));
     }
     let left = pool.settles_at().map_or(Micros::ZERO, |at| (at - pool.raft_time()).or_zero());
-    Some(format!("older leases to run out: {} s", left.ceil_millis().saturating_add(999) / 1_000))
+    Some(format!("older leases to expire: {} s", left.ceil_millis().saturating_add(999) / 1_000))
 }
 
 fn members(daemon: &Daemon) -> Vec<Member> {

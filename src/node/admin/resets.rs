@@ -28,7 +28,7 @@ pub async fn commit_reset(daemon: &Daemon, request: ResetRequest) -> Result<Buck
     let known = known.ok_or_else(|| ApplyError::Unavailable("the policies have just changed".into()))?;
     check_settable(&known, left).map_err(ApplyError::Refused)?;
     if known.period().is_some() && window.is_none() {
-        let message = "no majority of the regions has said yet what time it is";
+        let message = "a majority of the regions has not reported its clocks yet";
         return Err(ApplyError::Unavailable(message.into()).into());
     }
     let reset = ResetBucket { policy: id, bucket, by: by.clone(), reason: reason.clone() };

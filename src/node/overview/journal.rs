@@ -124,7 +124,7 @@ fn differences(before: &Observed, now: &Observed) -> Vec<Draft> {
                 draft("leader", "info", Some(leader), text)
             }
             None => {
-                let text = format!("nobody leads as far as is known here (term {})", now.term);
+                let text = format!("no leader is known (term {})", now.term);
                 draft("leader", "warn", None, text)
             }
         });
@@ -134,7 +134,7 @@ fn differences(before: &Observed, now: &Observed) -> Vec<Draft> {
         drafts.push(draft("policies", "info", None, text));
     }
     if now.breaches > before.breaches {
-        let text = "the books of a bucket do not balance: it is frozen, nothing is lent from it".into();
+        let text = "a bucket's ledger does not balance, so it is frozen and grants no leases".into();
         drafts.push(draft("books", "error", None, text));
     }
     for (name, region) in &now.regions {
@@ -168,7 +168,7 @@ fn region_differences(name: &str, was: &ObservedRegion, is: &ObservedRegion, dra
         );
     }
     if is.epoch > was.epoch {
-        let void = if is.epoch > 1 { ": what it was lent before counts as spent" } else { "" };
+        let void = if is.epoch > 1 { ": its earlier leases count as spent" } else { "" };
         add("epoch", "info", format!("{name} has joined, epoch {}{void}", is.epoch));
     }
     match (was.reachable, is.reachable) {
@@ -240,7 +240,7 @@ mod tests {
             "b leads, in term 4",
             events_after(|o| (o.leader, o.term) = (Some("b".into()), 4)),
         );
-        let nobody = "nobody leads as far as is known here (term 3)";
+        let nobody = "no leader is known (term 3)";
         one("leader", "warn", nobody, events_after(|o| o.leader = None));
         one(
             "policies",
@@ -249,18 +249,13 @@ mod tests {
             events_after(|o| (o.policies, o.settled) = (2, false)),
         );
         let b = |change: fn(&mut ObservedRegion)| events_after(|o| change(o.regions.get_mut("b").unwrap()));
-        one(
-            "epoch",
-            "info",
-            "b has joined, epoch 2: what it was lent before counts as spent",
-            b(|r| r.epoch = 2),
-        );
+        one("epoch", "info", "b has joined, epoch 2: its earlier leases count as spent", b(|r| r.epoch = 2));
         one("peer", "warn", "b does not answer: cut off, or down", b(|r| r.reachable = false));
         one("store", "warn", "b has lost its store: refused", b(|r| r.store = Some(Err("refused".into()))));
         one("ready", "warn", "b is not ready: x", b(|r| r.ready = Some(Err("x".into()))));
         one("region", "info", "b is leaving now (was in)", b(|r| r.standing = "leaving".into()));
         one("region", "info", "b is out of the cluster", events_after(|o| drop(o.regions.remove("b"))));
-        let frozen = "the books of a bucket do not balance: it is frozen, nothing is lent from it";
+        let frozen = "a bucket's ledger does not balance, so it is frozen and grants no leases";
         one("books", "error", frozen, events_after(|o| o.breaches = 1));
         let reset = "`p`: a bucket was reset by 10.0.0.1: sorry";
         one("reset", "warn", reset, events_after(|o| o.resets = [(3, reset.into())].into()));

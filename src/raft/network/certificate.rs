@@ -35,16 +35,17 @@ impl PeerCertificate {
             return if names.contains(&&*wanted) {
                 Ok(())
             } else {
-                Err(format!("its certificate is of {}, not of {wanted}", names.join(", ")))
+                Err(format!("its certificate is for {}, not for {wanted}", names.join(", ")))
             };
         }
         let Some(url) = url else { return Ok(()) };
         let host = host(url).ok_or_else(|| format!("{url} names no host"))?;
-        let name = ServerName::try_from(host.clone()).map_err(|_| format!("{host} is no host's name"))?;
+        let name =
+            ServerName::try_from(host.clone()).map_err(|_| format!("{host} is not a valid host name"))?;
         certificate.verify_is_valid_for_subject_name(&name).map_err(|_| {
             let names: Vec<&str> = certificate.valid_dns_names().collect();
             let names = if names.is_empty() { "no DNS name".to_owned() } else { names.join(", ") };
-            format!("its certificate has {names}, not {host}, where `{region}` is: let it have that name, or the URI {wanted}")
+            format!("its certificate has {names}, not {host}, the host of `{region}`; issue it for that name, or for the URI {wanted}")
         })
     }
 }

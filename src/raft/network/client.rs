@@ -258,7 +258,7 @@ impl Client {
             // These are rustls' messages when this side or the other rejects a certificate.
             let tls = message.contains("certificate") || message.contains("received fatal alert");
             if error.is_connect() && tls {
-                tracing::error!(name: REFUSAL_EVENT, region = %peer.region, url = %peer.url, fault = message, "no TLS with a peer: one of the two does not accept the other's certificate");
+                tracing::error!(name: REFUSAL_EVENT, region = %peer.region, url = %peer.url, fault = message, "TLS with a peer failed: one side rejects the other's certificate");
             }
             error.into()
         })
@@ -305,7 +305,7 @@ impl Client {
             return Err(PeerCallError::Refused(refusal));
         }
         if !self.peers.verify_or_record(&peer.region, node, instance) {
-            tracing::error!(region = %peer.region, url = %peer.url, "a peer answers with other data than it had; it is ignored");
+            tracing::error!(region = %peer.region, url = %peer.url, "ignoring a peer whose data_dir has been replaced");
             return Err(PeerCallError::Refused(Refusal::TargetInstance));
         }
         peer.record_feature_level(reply.headers());

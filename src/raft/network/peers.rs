@@ -243,7 +243,7 @@ impl Peers {
             return false;
         }
         self.known.verify_or_record(region, node, instance).unwrap_or_else(|error| {
-            tracing::error!(fault = %error, "cannot write down a peer; its calls are refused until it can be");
+            tracing::error!(fault = %error, "cannot record a peer in data_dir; its calls are refused until that works");
             false
         })
     }
@@ -256,7 +256,7 @@ impl Peers {
     /// Records that `region` refused this node.
     pub fn refused_by(&self, region: &RegionName, refusal: Refusal) {
         if refusal == Refusal::Removed && self.removed_by_mut().insert(region.clone()) {
-            tracing::warn!(by = %region, "this region has been removed from the cluster, says a peer");
+            tracing::warn!(by = %region, "a peer reports that this region has been removed from the cluster");
         }
     }
 

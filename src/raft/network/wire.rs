@@ -119,22 +119,22 @@ impl Refusal {
     /// An explanation for the logs of both sides.
     pub fn explanation(self) -> &'static str {
         match self {
-            Self::Protocol => {
-                "the two speak other versions of the wire; run versions that are next to each other"
+            Self::Protocol => "the peer protocol versions differ; upgrade one release at a time",
+            Self::Cluster => {
+                "the regions belong to different clusters; check cluster.name and cluster.regions"
             }
-            Self::Cluster => "the two are of other clusters; see cluster.name and cluster.regions",
             Self::Target => "the call was meant for another region; see the URLs in cluster.regions",
-            Self::TargetInstance => "the called region has other data than the caller knows it by",
-            Self::NotMember => "the caller is no region of the cluster; see `quorate region list`",
+            Self::TargetInstance => "the called region's data_dir has been replaced",
+            Self::NotMember => "the calling region is not a member of the cluster; see `quorate region list`",
             Self::Instance => {
-                "the caller has other data than it is known by; see docs/operating/recover.md, A region lost its disk"
+                "the calling region's data_dir has been replaced; see docs/operating/recover.md, A region lost its disk"
             }
-            Self::Removed => "the caller has left the cluster",
+            Self::Removed => "the calling region has left the cluster",
             Self::Certificate => {
-                "the caller's certificate is not that of its region; see docs/operating/security.md, Certificates"
+                "the calling region's certificate does not match its name or URL; see docs/operating/security.md, Certificates"
             }
             Self::Redaction => {
-                "`redact` or its key differ, and so would the names of buckets; make them the same in every region"
+                "`redact` or its key differs between the regions; make them the same in every region"
             }
         }
     }

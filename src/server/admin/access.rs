@@ -94,7 +94,10 @@ impl Access {
         match bearer(headers) {
             Some(sent) if constant_time_eq(sent, token.expose().as_bytes()) => Ok(()),
             Some(_) => Err(Problem::new(StatusCode::UNAUTHORIZED, "the bearer token is not the right one")),
-            None => Err(Problem::new(StatusCode::UNAUTHORIZED, "send `Authorization: Bearer <admin token>`")),
+            None => Err(Problem::new(
+                StatusCode::UNAUTHORIZED,
+                "send `Authorization: Bearer <admin token>`, or give the command --token-file",
+            )),
         }
     }
 }

@@ -132,7 +132,7 @@ export function reset(policy, keys, what, known) {
       if (!answer.ok) return reason(answer);
       const late = answer.json?.waits_for ?? [];
       const what = left ? `set to ${left}` : "reset";
-      say(late.length ? `The bucket was ${what}; still to hear of it: ${late.join(", ")}.` : `The bucket was ${what} in every region.`);
+      say(late.length ? `The bucket was ${what}; not yet applied in: ${late.join(", ")}.` : `The bucket was ${what} in every region.`);
       return done(true);
     },
     [keys.map(field), h("label", {}, "Left (empty: all)", h("input", { name: "left", type: "number", min: "0", step: "1" })), h("label", {}, "Reason", h("input", { name: "reason", required: true, autocomplete: "off", maxlength: "200" }))],

@@ -118,7 +118,7 @@ pub(super) fn read(path: &Path) -> io::Result<Recovered> {
         }
     }
     if damaged {
-        tracing::warn!(path = %path.display(), "the accounts of quotas are damaged: what they do not prove counts as spent if Redis loses its data");
+        tracing::warn!(path = %path.display(), "the accounts of quotas are damaged: if Redis loses its data, a quota without an account counts as spent");
     }
     let is_complete = !damaged && (ended || boot != 0 && Some(boot) == clock::boot_id());
     if !is_complete {
@@ -240,7 +240,7 @@ impl Journal {
         if state.is_stuck {
             tracing::error!(%path, %error, "the accounts of quotas can be neither written nor removed: `split` quotas admit only what is on record");
         } else {
-            tracing::warn!(%path, %error, "the accounts of quotas cannot be written: until they can, they do not outlive this daemon");
+            tracing::warn!(%path, %error, "the accounts of quotas cannot be written: a restart would lose them; check data_dir");
         }
     }
 

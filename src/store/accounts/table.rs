@@ -93,7 +93,7 @@ impl Accounts {
             .name("accounts".to_owned())
             .spawn(move || maintain_until_closed(&weak));
         if let Err(error) = spawned {
-            tracing::warn!(%error, "nobody looks after the accounts of quotas: their file only grows");
+            tracing::warn!(%error, "cannot start compacting the accounts of quotas, so their file will keep growing");
         }
         accounts
     }

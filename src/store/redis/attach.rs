@@ -276,6 +276,6 @@ fn session_of(
 }
 
 pub(super) fn clock_stepped(by: Micros) -> CallError {
-    tracing::warn!(ms = by.0 / 1_000, "Redis' clock has stepped: what is stored is taken for lost");
+    tracing::warn!(ms = by.0 / 1_000, "Redis' clock has stepped: treating its data as lost");
     CallError::Clock
 }

@@ -104,10 +104,7 @@ fn publish(
             }
             let pause_ms = shards.iter().map(|(connection, _)| connection.info.pause_ms).max();
             if let Some(pause_ms) = pause_ms.filter(|ms| *ms > LONG_PAUSE_MS) {
-                tracing::info!(
-                    pause_ms,
-                    "clearing expired keys may hold Redis up for so long; set `hz 100` there"
-                );
+                tracing::info!(pause_ms, "expiring keys can block Redis for `pause_ms`; set `hz 100` there");
             }
         }
         state.session.send_replace(SessionState::Attached(attached.session));
@@ -172,7 +169,7 @@ async fn survey(state: &RedisState, addresses: &[Address], connections: &[Arc<Li
                 return CallError::Unknown("another server is the primary".to_owned());
             }
             Ok(_) => {}
-            Err(error) => tracing::debug!(fault = %error, "nobody says where the primary is"),
+            Err(error) => tracing::debug!(fault = %error, "cannot look up the Redis primary"),
         }
     }
 }

@@ -213,7 +213,7 @@ impl Deployment {
                 Err(error) => why = error,
             }
         }
-        Err(CallError::Unknown(format!("no node says where the slots are; the last: {why}")))
+        Err(CallError::Unknown(format!("no node returned the slot map; last error: {why}")))
     }
 
     async fn query_sentinel(&self, at: &Address, service: &str, login: &Login) -> Result<Address, CallError> {
@@ -256,7 +256,7 @@ fn most_named(answers: Vec<Result<Address, CallError>>, service: &str) -> Result
     named.reverse();
     named.into_iter().max_by_key(|(_, votes)| *votes).map(|(address, _)| address).ok_or_else(|| {
         let why = why.map(|error| error.to_string()).unwrap_or_default();
-        CallError::Unknown(format!("no Sentinel says where the primary of {service:?} is; the last: {why}"))
+        CallError::Unknown(format!("no Sentinel returned the primary of {service:?}; last error: {why}"))
     })
 }
 
@@ -285,7 +285,7 @@ fn slot_owners(answer: Value, queried: &Address) -> Result<Vec<Address>, CallErr
     let owner = |shard| {
         let slot = u64::from(slot(shard));
         let found = owned.iter().find(|(range, _)| range.contains(&slot)).map(|(_, address)| address.clone());
-        found.ok_or_else(|| CallError::Unknown(format!("nobody has slot {slot}")))
+        found.ok_or_else(|| CallError::Unknown(format!("no node serves slot {slot}")))
     };
     (0..SHARDS).map(owner).collect()
 }

@@ -35,8 +35,8 @@ pub(super) async fn keep_for(shards: &Shards, min_ttl: Micros) -> Result<bool, S
             if !shards.state.keep_refusal_logged.swap(true, Ordering::Relaxed) {
                 tracing::warn!(
                     why,
-                    "Redis does not let the daemon look through its keys: after a limit is lowered, those who did not use it may be denied \
-                     until the old one would have been full again. Give the daemon's user the rights +scan +pttl"
+                    "Redis refuses to scan keys: after a limit is lowered, idle tenants may be denied \
+                     until the old limit would have refilled. Give the daemon's user +scan +pttl"
                 );
             }
             Ok(false)

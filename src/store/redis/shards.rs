@@ -175,7 +175,7 @@ impl Shards {
         match pump::take(&lane.shard, &live, batch).await {
             Ok(taken) => taken.into_iter().next(),
             Err(error) => {
-                tracing::debug!(fault = %error, "what was taken cannot be given back");
+                tracing::debug!(fault = %error, "cannot refund a denied request's charges on another shard");
                 None
             }
         }

@@ -304,13 +304,13 @@ impl ShardState {
             let others = self.overdue.fetch_add(1, Ordering::Relaxed);
             metrics.inspect(|m| m.breaker_opened());
             if others == 0 {
-                tracing::warn!(timeout = ?self.timeout, "Redis does not answer in time: requests are answered without it");
+                tracing::warn!(timeout = ?self.timeout, "Redis does not answer in time: `on_store_failure` decides requests");
             }
         } else {
             let open = self.overdue.fetch_sub(1, Ordering::Relaxed);
             metrics.inspect(|m| m.breaker_closed());
             if open == 1 {
-                tracing::info!("Redis answers again, or its connection has been given up");
+                tracing::info!("Redis answers again, or its connection was closed");
             }
         }
     }

@@ -29,7 +29,7 @@ async fn a_daemon_names_itself_and_unused_edits_and_does_not_wait_for_silent_cal
     healthy(&daemon).await;
     daemon.signal(Signal::TERM);
     assert!(daemon.ended(SOON).await.success());
-    assert!(!daemon.log().contains("did not end in time") && !daemon.log().contains("policies apply"));
+    assert!(!daemon.log().contains("did not finish in time") && !daemon.log().contains("policies apply"));
 
     std::fs::write(daemon.config_file().with_file_name("policies.yaml"), POLICIES.replace("10/m", "9/m"))
         .expect("a file");

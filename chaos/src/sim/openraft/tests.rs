@@ -204,7 +204,7 @@ fn a_node_that_lost_its_disk_refuses_to_start() {
         fixture.cluster.nodes[1].disk.wipe();
         std::fs::remove_dir_all(fixture.cluster.dirs.path().join("r1")).unwrap();
         let refused = fixture.cluster.start(1).await.unwrap_err();
-        assert!(refused.to_string().contains("met this region with data"), "{refused}");
+        assert!(refused.to_string().contains("knows that this region had data"), "{refused}");
         sleep(Micros::seconds(5)).await;
     });
 }
