@@ -14,6 +14,13 @@ use crate::quota::matching::ENTRIES_MAX;
 use crate::quota::policy::{KeyMatch, ValueMatch};
 use std::collections::{BTreeSet, HashSet};
 
+/// The hint for a setting that works when the files are followed.
+const FOLLOW: &str = "to keep it, do not import this domain: write `policies: { envoy_ratelimit: FOLDER }` in \
+                      the region file (docs/reference/ratelimit.md)";
+/// The hint for a setting of upstream's statistics.
+const RUN_AS_RATELIMIT: &str = "`quorate top` shows single values; to keep the statistics, run `quorate ratelimit` \
+                                on these files (docs/reference/ratelimit.md#statistics)";
+
 /// An upstream setting that has no equivalent in policies.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Unsupported {
@@ -198,8 +205,7 @@ impl<'d> Converter<'d> {
         for (name, location) in &limit.replaces {
             if self.names.contains(name.as_str()) {
                 let problem = format!("`replaces: {name}`: here both limits hold");
-                let hint = "send only one of the two descriptors, or raise the limit that is in the way";
-                self.report_unsupported(location, problem, hint.into());
+                self.report_unsupported(location, problem, FOLLOW.into());
             } else {
                 notes.push(format!("it replaced `{name}`, a limit that these files do not have"));
             }
@@ -211,19 +217,19 @@ impl<'d> Converter<'d> {
             let (problem, hint) = match *name {
                 "quota_mode" => (
                     "`quota_mode`: here this limit denies by itself, whatever the request's other limits say",
-                    "send its descriptor in a request of its own",
+                    FOLLOW,
                 ),
                 "metadata" => (
                     "`metadata`: here the dynamic metadata of an answer are the policy, its mode and what is left",
-                    "let Envoy look it up by the policy's name",
+                    FOLLOW,
                 ),
                 "detailed_metric" => (
                     "`detailed_metric`: here metrics are by policy, however many values there are",
-                    "`quorate top` and /v1/buckets show single values; policies with exact values have metrics of their own",
+                    RUN_AS_RATELIMIT,
                 ),
                 _ => (
                     "`value_to_metric`: here metrics are by policy, however many values there are",
-                    "`quorate top` and /v1/buckets show single values; policies with exact values have metrics of their own",
+                    RUN_AS_RATELIMIT,
                 ),
             };
             self.report_unsupported(location, problem.into(), hint.into());
@@ -292,7 +298,7 @@ fn key_match(descriptor: &UpstreamDescriptor) -> Result<KeyMatch, (String, Strin
         Err((format!("{problem}: this descriptor and what is below it"), hint.to_owned()))
     };
     if key.contains('*') {
-        return unsupported("a `*` in a key", "name each key");
+        return unsupported("a `*` in a key", FOLLOW);
     }
     if key.len() > KEY_BYTES_MAX || value.as_ref().is_some_and(|value| value.len() > VALUE_BYTES_MAX) {
         return unsupported("a key or value that is too long", "send a hash of it");
@@ -309,10 +315,7 @@ fn key_match(descriptor: &UpstreamDescriptor) -> Result<KeyMatch, (String, Strin
             (_, false) => ValueMatch::Prefix(start.into()),
         },
         Some(_) => {
-            return unsupported(
-                "a `*` that is not at the end of a value",
-                "name the start that these values have in common",
-            );
+            return unsupported("a `*` that is not at the end of a value", FOLLOW);
         }
     };
     Ok(KeyMatch { key: key.as_str().into(), value })
