@@ -9,5 +9,6 @@ pub mod merge;
 mod source;
 mod xds;
 
+pub(crate) use folder::blocking;
 pub use follower::{Followed, Follower, check};
-pub use source::SourceState;
+pub use source::{SizeCheck, SourceState};

@@ -33,6 +33,7 @@ mod calendars;
 mod capacity;
 mod clock;
 mod cluster_time;
+mod compression;
 mod corrections;
 mod entry;
 mod formats;
@@ -60,6 +61,7 @@ pub use api::{PolicyView, Pool};
 pub use apply::APPLIED_OPS_MAX;
 pub use clock::RaftClock;
 pub use cluster_time::ClockSample;
+pub use compression::compress;
 pub use corrections::Correction;
 pub use entry::{
     Ack, AddRegion, Applied, ChangeNote, ClockReport, Entry, FEATURE_LEVEL, FollowGateway,

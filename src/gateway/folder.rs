@@ -29,7 +29,7 @@ pub(super) async fn follow(folder: PathBuf, source: Source) {
             is_handled = false;
         } else if !std::mem::replace(&mut is_handled, true) {
             let files = files.clone();
-            match blocking(move || from_files(&files?)).await.and_then(|config| source.check_size(config)) {
+            match blocking(move || from_files(&files?)).await {
                 Ok(policies) => source.accept("", policies),
                 Err(problem) => drop(source.fail(problem)),
             }
@@ -40,7 +40,7 @@ pub(super) async fn follow(folder: PathBuf, source: Source) {
 }
 
 /// Runs file access or a conversion off the runtime, which also serves Raft.
-pub(super) async fn blocking<T: Send + 'static>(
+pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, String> + Send + 'static,
 ) -> Result<T, String> {
     tokio::task::spawn_blocking(work).await.map_err(|error| error.to_string())?

@@ -1,6 +1,6 @@
 //! Runs a daemon's sources, and completes their policies with the operator's defaults.
 
-use super::source::{Source, SourceState};
+use super::source::{SizeCheck, Source, SourceState};
 use super::{folder, xds};
 use crate::config::envoy_ratelimit::Defaults;
 use crate::config::{Gateway, GatewaySource};
@@ -34,14 +34,14 @@ pub struct Follower {
 }
 
 impl Follower {
-    /// Starts a task for each source on the current runtime. They refuse configurations above `bytes_max`.
+    /// Starts a task for each source on the current runtime. xDS versions must pass the `size_check`.
     #[must_use]
-    pub fn start(gateway: &Gateway, all_quota_mode: bool, bytes_max: usize) -> Self {
+    pub fn start(gateway: &Gateway, all_quota_mode: bool, size_check: Option<SizeCheck>) -> Self {
         let mut tasks = JoinSet::new();
         let start = |source: &GatewaySource| {
             let (name, origin) = (source.name().into(), source.origin().into());
             let (sender, state) = watch::channel(SourceState { name, origin, ..SourceState::default() });
-            let sink = Source { state: sender, bytes_max };
+            let sink = Source { state: sender, size_check: size_check.clone() };
             match source.clone() {
                 GatewaySource::Folder(path) => tasks.spawn(folder::follow(path, sink)),
                 GatewaySource::Xds(server) => tasks.spawn(xds::follow(*server, sink)),

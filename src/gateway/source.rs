@@ -19,22 +19,22 @@ pub struct SourceState {
     pub problem: Option<String>,
 }
 
+/// Says why a cluster has no room for a source's policies. It may block.
+pub type SizeCheck = Arc<dyn Fn(SourceState) -> Result<(), String> + Send + Sync>;
+
 /// Publishes the changes of one source.
+#[derive(Clone)]
 pub(super) struct Source {
     pub(super) state: watch::Sender<SourceState>,
-    /// The room for a configuration in a log entry.
-    pub(super) bytes_max: usize,
+    pub(super) size_check: Option<SizeCheck>,
 }
 
 impl Source {
-    /// Refuses a configuration that can never be committed, so that its gateway learns of it.
+    /// Refuses a configuration that cannot be committed, so that its gateway learns of it.
     pub(super) fn check_size(&self, config: GatewayPolicies) -> Result<GatewayPolicies, String> {
-        // An entry holds each policy, and its name once more with a digest.
-        let digests: usize = config.policies.iter().map(|policy| policy.name.len() + size_of::<u64>()).sum();
-        let (bytes, max) =
-            (postcard::to_stdvec(&config.policies).unwrap_or_default().len() + digests, self.bytes_max);
-        if bytes > max {
-            return Err(format!("the limits take {bytes} bytes, and a cluster holds {max}; combine some"));
+        if let Some(check) = &self.size_check {
+            let current = self.state.borrow().clone();
+            check(SourceState { policies: Some(config.policies.as_slice().into()), ..current })?;
         }
         Ok(config)
     }

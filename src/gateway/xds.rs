@@ -72,8 +72,8 @@ async fn stream(xds: &Xds, source: &Source) -> anyhow::Result<Infallible> {
             "the server sent `{type_url:.200}`, not RateLimitConfig"
         );
         request.response_nonce = nonce;
-        let converted = blocking(move || from_resources(&resources)).await;
-        request.error_detail = match converted.and_then(|config| source.check_size(config)) {
+        let checker = source.clone();
+        request.error_detail = match blocking(move || checker.check_size(from_resources(&resources)?)).await {
             Ok(policies) => {
                 source.accept(&version_info, policies);
                 request.version_info = version_info;

@@ -3,8 +3,10 @@
 use super::daemon::Daemon;
 use crate::clock;
 use crate::gateway::merge::{self, Proposal, Recorded};
-use crate::gateway::{Followed, Follower};
-use crate::pool::{ChangeNote, FollowGateway, MemberPhase, Op, PolicyOutcome, SetPolicies};
+use crate::gateway::{Followed, Follower, SourceState, blocking};
+use crate::pool::{
+    ChangeNote, FollowGateway, MemberPhase, Op, POLICIES_MAX, PolicyOutcome, Pool, SetPolicies, compress,
+};
 use crate::raft::{ENTRY_BYTES_MAX, ProposeError};
 use crate::server::state::GatewayState;
 use std::sync::Arc;
@@ -18,6 +20,8 @@ const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 const PROPOSE_PAUSE: Duration = Duration::from_secs(1);
 /// The most policy names in each list of a [`GatewayState`].
 const NAMES_SHOWN: usize = 20;
+/// The part of an entry that the size check of an xDS version leaves for the defaults and the note.
+const SPARE_BYTES: usize = 64 * 1_024;
 
 /// Runs on every member. One without a gateway withdraws what its region followed before.
 pub async fn run(daemon: Arc<Daemon>, mut stopping: watch::Receiver<bool>) {
@@ -27,11 +31,13 @@ pub async fn run(daemon: Arc<Daemon>, mut stopping: watch::Receiver<bool>) {
     }
 }
 
-async fn follow(daemon: &Daemon) {
+async fn follow(daemon: &Arc<Daemon>) {
     let config = &daemon.config;
     let gateway = config.gateway.clone().filter(|_| !config.is_witness()).unwrap_or_default();
-    let mut follower =
-        Follower::start(&gateway, config.ratelimit.as_ref().is_some_and(|o| o.quota_mode), ENTRY_BYTES_MAX);
+    let all_quota_mode = config.ratelimit.as_ref().is_some_and(|options| options.quota_mode);
+    let member = Arc::clone(daemon);
+    let size_check = Arc::new(move |source| check_size(&member, source));
+    let mut follower = Follower::start(&gateway, all_quota_mode, Some(size_check));
     let (mut followed, mut recorded, mut version) = (Followed::default(), Recorded::default(), 0);
     let (mut is_due, mut failure) = (false, None);
     loop {
@@ -41,15 +47,19 @@ async fn follow(daemon: &Daemon) {
             let pool = daemon.raft.pool();
             let pool = pool.read();
             if pool.version() != version || !pool.gateway_configs().eq(&recorded.configs) {
-                recorded.policies = pool.policies().map(|view| Arc::clone(view.policy)).collect();
-                recorded.configs = pool.gateway_configs().cloned().collect();
-                (version, has_changed) = (pool.version(), true);
+                (recorded, version, has_changed) = (recorded_in(&pool), pool.version(), true);
             }
             let serving = pool.members().filter(|m| m.phase == MemberPhase::Active && !m.witness);
             serving.map(|member| member.name).collect()
         };
         let is_serving = regions.contains(&config.region);
         if let Some(next) = follower.poll(is_serving.then_some(regions)) {
+            if config.ratelimit.is_none() && has_value_stats(&next) && !has_value_stats(&followed) {
+                tracing::warn!(
+                    "`detailed_metric` and `value_to_metric` apply only in pods that run as /bin/ratelimit; \
+                     this daemon's metrics are per limit"
+                );
+            }
             (followed, has_changed) = (next, true);
         }
         if has_changed {
@@ -79,6 +89,42 @@ async fn follow(daemon: &Daemon) {
     }
 }
 
+fn recorded_in(pool: &Pool) -> Recorded {
+    let policies = pool.policies().map(|view| Arc::clone(view.policy)).collect();
+    Recorded { policies, configs: pool.gateway_configs().cloned().collect() }
+}
+
+fn has_value_stats(followed: &Followed) -> bool {
+    let mut policies = followed.sources.iter().filter_map(|source| source.policies.as_deref()).flatten();
+    policies.any(|policy| policy.gateway.as_ref().is_some_and(|rule| rule.has_value_stats()))
+}
+
+/// Checks that a source's policies fit beside those of the operator and of all other gateways.
+fn check_size(daemon: &Daemon, source: SourceState) -> Result<(), String> {
+    let recorded = recorded_in(&daemon.raft.pool().read());
+    // The region's other sources count as silent, so that they keep their policies.
+    let mut sources = vec![source];
+    sources.resize(
+        daemon.config.gateway.as_ref().map_or(1, |gateway| gateway.sources.len()),
+        SourceState::default(),
+    );
+    let Some(proposal) = merge::propose(&recorded, &daemon.config.region, &sources) else { return Ok(()) };
+    let note = ChangeNote { region: daemon.config.region.to_string(), ..ChangeNote::default() };
+    compress(operation(proposal, 0, note)?, ENTRY_BYTES_MAX - SPARE_BYTES).map(drop)
+}
+
+fn operation(proposal: Proposal, version: u64, note: ChangeNote) -> Result<Op, String> {
+    if let Some(count) = proposal.policies.as_ref().map(Vec::len).filter(|count| *count > POLICIES_MAX) {
+        return Err(format!(
+            "all gateways and the operator together have {count} policies, and a cluster holds \
+             {POLICIES_MAX}; combine values with `*`"
+        ));
+    }
+    let region = note.region.as_str().into();
+    let change = proposal.policies.map(|policies| (SetPolicies { expected: Some(version), policies }, note));
+    Ok(Op::FollowGateway(Box::new(FollowGateway { region, configs: proposal.configs, change })))
+}
+
 /// A conflict is no failure: the next round merges with the newer version.
 async fn commit(
     daemon: &Daemon,
@@ -86,20 +132,18 @@ async fn commit(
     proposal: Proposal,
     followed: &Followed,
 ) -> Result<(), String> {
-    let region = daemon.config.region.clone();
     let sources = followed.sources.iter().map(|source| match &*source.version {
         "" => source.origin.to_string(),
         version => format!("{}, version {version:.40}", source.origin),
     });
     let note = ChangeNote {
         by: "gateway".to_owned(),
-        region: region.to_string(),
+        region: daemon.config.region.to_string(),
         reason: format!("following {:.200}", sources.collect::<Vec<_>>().join("; ")),
         at: clock::wall(),
         ..ChangeNote::default()
     };
-    let change = proposal.policies.map(|policies| (SetPolicies { expected: Some(version), policies }, note));
-    let op = Op::FollowGateway(Box::new(FollowGateway { region, configs: proposal.configs, change }));
+    let op = blocking(move || compress(operation(proposal, version, note)?, ENTRY_BYTES_MAX)).await?;
     match daemon
         .raft
         .propose(vec![op], Instant::now() + PROPOSE_TIMEOUT)

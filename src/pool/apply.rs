@@ -7,6 +7,7 @@ mod gateways;
 mod leases;
 mod resets;
 
+use super::compression;
 use super::entry::{
     Applied, ChangeNote, ClockReport, Entry, FoundWithWitnesses, Join, Op, PolicyOutcome, WindowLeaseRequest,
 };
@@ -85,6 +86,10 @@ fn apply_op(state: &mut PoolState, op: &Op, applied: &mut Applied) {
             raise_feature_level(state, op);
             gateways::follow(state, follow, applied);
         }
+        Op::Compressed(bytes) => match compression::expand(bytes) {
+            Some(op) => apply_op(state, &op, applied),
+            None => applied.policies = Some(PolicyOutcome::Refused),
+        },
         Op::NoteReset(note) => {
             raise_feature_level(state, op);
             if let Some(PolicyOutcome::Reset(number)) = applied.policies {

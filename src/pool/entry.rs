@@ -81,6 +81,8 @@ pub enum Op {
     NoteReset(Box<ResetNote>),
     /// A region states its gateways' configuration.
     FollowGateway(Box<FollowGateway>),
+    /// A large [`Self::ChangePolicies`] or [`Self::FollowGateway`], encoded and compressed with DEFLATE.
+    Compressed(Vec<u8>),
 }
 
 /// The highest feature level that this build supports. A region proposes an operation only when all members
@@ -109,7 +111,7 @@ impl Op {
             | Self::ReportClock(_) => 1,
             Self::RaiseFeatureLevel(level) => (*level).max(2),
             Self::AddWitness(_) => 2,
-            Self::ChangePolicies(..) | Self::NoteReset(_) | Self::FollowGateway(_) => {
+            Self::ChangePolicies(..) | Self::NoteReset(_) | Self::FollowGateway(_) | Self::Compressed(_) => {
                 ChangeNote::FEATURE_LEVEL
             }
             Self::LendReserve(_) => LendReserve::FEATURE_LEVEL,

@@ -252,6 +252,7 @@ fn reports_policy_outcome(op: &Op) -> bool {
             | Op::AddWitness(_)
             | Op::SetPolicies(_)
             | Op::FollowGateway(_)
+            | Op::Compressed(_)
             | Op::ChangePolicies(..)
             | Op::AddRegion(_)
             | Op::RemoveRegion(_)

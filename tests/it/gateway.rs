@@ -4,6 +4,7 @@ mod answers;
 mod container;
 mod examples;
 mod following;
+mod large;
 pub mod pod;
 pub mod resources;
 pub mod xds;

@@ -76,7 +76,8 @@ fn flatten(
             return Err(format!("{place}: there are over {POLICIES_MAX} limits; combine values with `*`"));
         }
         let value = descriptor.value.as_deref().unwrap_or_default().into();
-        let mut level = GatewayLevel { key: descriptor.key.as_str().into(), value, rank: 0 };
+        let key = descriptor.key.as_str().into();
+        let mut level = GatewayLevel { key, value, rank: 0, value_in_stats: descriptor.value_to_metric };
         if level.has_wildcard() {
             // Ranks count per key, so that a new route does not change the policies of other routes.
             level.rank = *ranks.entry(&descriptor.key).and_modify(|rank| *rank += 1).or_default();
@@ -85,10 +86,6 @@ fn flatten(
         path.push((level, key_match));
         if descriptor.limit.is_some() || descriptor.descriptors.is_empty() {
             converted.policies.push(policy(domain, descriptor, path));
-        }
-        let per_value = descriptor.unsupported_keys.iter().find(|(key, _)| key.ends_with("_metric"));
-        if let Some((key, place)) = per_value.filter(|_| converted.warnings.is_empty()) {
-            converted.warnings.push(format!("{place}: `{key}` has no effect; metrics are per limit"));
         }
         flatten(domain, &descriptor.descriptors, path, converted)?;
         path.pop();
@@ -109,7 +106,11 @@ fn key_match(level: &GatewayLevel, shared: bool) -> KeyMatch {
 }
 
 fn policy(domain: &UpstreamDomain, of: &UpstreamDescriptor, path: &[(GatewayLevel, KeyMatch)]) -> Policy {
-    let (path, matches) = path.iter().cloned().unzip();
+    let (mut path, matches): (Vec<_>, Vec<_>) = path.iter().cloned().unzip();
+    for (level, key) in path.iter_mut().zip(&matches) {
+        let varies = matches!(key.value, ValueMatch::Any | ValueMatch::Prefix(_));
+        level.value_in_stats = varies && (level.value_in_stats || of.detailed_metric);
+    }
     let amount = of.limit.as_ref().and_then(|limit| limit.amount);
     let replaces = of.limit.iter().flat_map(|limit| &limit.replaces);
     let rule = GatewayRule {

@@ -45,6 +45,8 @@ pub(super) struct UpstreamDescriptor {
     pub(super) shadow: bool,
     pub(super) shared: bool,
     pub(super) quota_mode: bool,
+    pub(super) detailed_metric: bool,
+    pub(super) value_to_metric: bool,
     pub(super) metadata: Option<YamlNode>,
     /// Keys that are set but have no equivalent in a policy file.
     pub(super) unsupported_keys: Vec<(&'static str, SourceLocation)>,
@@ -172,6 +174,8 @@ impl UpstreamReader<'_> {
             shadow: shadow?,
             shared,
             quota_mode: self.flag(&fields, "quota_mode")?,
+            detailed_metric: self.flag(&fields, "detailed_metric")?,
+            value_to_metric: self.flag(&fields, "value_to_metric")?,
             metadata: fields.get("metadata").filter(|node| node.value != Value::Null).cloned(),
             unsupported_keys,
         })

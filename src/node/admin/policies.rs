@@ -4,10 +4,12 @@ use super::differences::Differences;
 use super::history::InForce;
 use super::proposal::{POLL_INTERVAL, note, propose_noted};
 use crate::config;
+use crate::gateway::blocking;
 use crate::node::daemon::Daemon;
-use crate::pool::{ChangeNote, MemberPhase, Op, PolicyOutcome, SetPolicies};
+use crate::pool::{ChangeNote, MemberPhase, Op, POLICIES_MAX, PolicyOutcome, SetPolicies, compress};
 use crate::quota::limit::Limit;
 use crate::quota::policy::{Policy, RegionName};
+use crate::raft::ENTRY_BYTES_MAX;
 use crate::server::admin::{ApplyError, PolicyChange};
 use crate::server::state::AppliedPolicies;
 use std::collections::HashMap;
@@ -50,7 +52,8 @@ pub async fn apply_policies(daemon: &Daemon, change: PolicyChange) -> Result<App
     let set = SetPolicies { expected: Some(in_force.version), policies };
     let PolicyChange { by, reason, restores, .. } = change;
     let note = ChangeNote { restores, ..note(daemon, by.clone(), reason.clone()) };
-    let noted = vec![Op::ChangePolicies(set.clone(), Box::new(note))];
+    let noted = Op::ChangePolicies(set.clone(), Box::new(note));
+    let noted = vec![blocking(|| compress(noted, ENTRY_BYTES_MAX)).await.map_err(ApplyError::Refused)?];
     let deadline = Instant::now() + APPLY_TIMEOUT;
     let (applied, is_recorded) = propose_noted(daemon, noted, Op::SetPolicies(set), deadline).await?;
     match applied.policies {
@@ -121,6 +124,12 @@ fn with_followed(in_force: &InForce, requested: Vec<Arc<Policy>>) -> Result<Vec<
             ));
         }
         own.push(policy);
+    }
+    let room = POLICIES_MAX.saturating_sub(followed().count());
+    if own.len() > room {
+        return Err(format!(
+            "a cluster holds {POLICIES_MAX} policies, and the gateway's leave room for {room}; combine some"
+        ));
     }
     Ok(own.into_iter().chain(followed()).cloned().collect())
 }

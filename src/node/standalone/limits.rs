@@ -27,7 +27,7 @@ type Saved = Vec<((Arc<str>, Arc<str>), Arc<[Policy]>)>;
 pub(super) async fn follow(config: Config, core: Arc<Core>, store: AnyStore) {
     let gateway = config.gateway.clone().unwrap_or_default();
     let mut follower =
-        Follower::start(&gateway, config.ratelimit.as_ref().is_some_and(|o| o.quota_mode), usize::MAX);
+        Follower::start(&gateway, config.ratelimit.as_ref().is_some_and(|o| o.quota_mode), None);
     // A folder is there when a pod starts, and its path does not identify a gateway.
     let saves = gateway.sources.iter().all(|source| matches!(source, GatewaySource::Xds(_)));
     let (mut followed, mut saved, mut save_at) = (Followed::default(), Saved::new(), Instant::now());

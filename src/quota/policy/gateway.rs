@@ -23,6 +23,20 @@ pub struct GatewayRule {
     pub metadata: Option<Arc<str>>,
 }
 
+impl GatewayRule {
+    /// The limit's name in statistics: `domain.key_value.key`.
+    #[must_use]
+    pub fn full_key(&self, domain: &str) -> String {
+        self.path.iter().fold(domain.to_owned(), |key, level| format!("{key}.{level}"))
+    }
+
+    /// Whether the limit has statistics for each value.
+    #[must_use]
+    pub fn has_value_stats(&self) -> bool {
+        self.path.iter().any(|level| level.value_in_stats)
+    }
+}
+
 /// One level of a [`GatewayRule`]'s path. A `*` in the key or value matches any text.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GatewayLevel {
@@ -31,6 +45,8 @@ pub struct GatewayLevel {
     pub value: Arc<str>,
     /// Among siblings whose wildcards match, the lowest rank wins.
     pub rank: u32,
+    /// Statistics name the request's value, because of `detailed_metric` or `value_to_metric`.
+    pub value_in_stats: bool,
 }
 
 impl GatewayLevel {
