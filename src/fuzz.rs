@@ -63,13 +63,24 @@ pub fn ratelimit(data: &[u8]) {
         text.lines().filter_map(|line| line.split_once('=')).map(|(name, value)| (name.into(), value.into()));
     let loaded = config::ratelimit_env::load(None, &variables.collect::<Vec<_>>());
     let Some(options) = loaded.ok().and_then(|(config, _)| config.ratelimit) else { return };
-    let dialect = crate::server::ratelimit::Dialect { options, ready: tokio::sync::watch::channel(true).1 };
+    let dialect = crate::server::ratelimit::Dialect {
+        options,
+        ready: tokio::sync::watch::channel(true).1,
+        values: Arc::default(),
+    };
     let _ = futures::executor::block_on(crate::server::ratelimit::json::decide(&dialect, &StubLimiter, data));
 }
 
 /// Handles a length-prefixed `ShouldRateLimit` message.
 pub fn grpc(data: &[u8]) {
     let _ = futures::executor::block_on(grpc::read_any(data, &StubLimiter));
+}
+
+/// Masks `:authority` in HTTP/2 frames. The result must not depend on how the bytes arrive.
+pub fn authority(data: &[u8]) {
+    use crate::server::authority::read_all;
+    let whole = read_all(data, data.len() + 100);
+    assert!([1, 10, 37].into_iter().all(|step| read_all(data, step) == whole));
 }
 
 fn regions() -> Vec<RegionName> {
@@ -122,12 +133,13 @@ mod tests {
     /// A fuzz target's name and entry point.
     type Target = (&'static str, fn(&[u8]));
 
-    const TARGETS: [Target; 8] = [
+    const TARGETS: [Target; 9] = [
         ("policies", policies),
         ("region", region),
         ("http", http),
         ("ratelimit", ratelimit),
         ("grpc", grpc),
+        ("authority", authority),
         ("peer", peer),
         ("log", log),
         ("snapshot", snapshot),

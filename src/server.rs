@@ -5,6 +5,7 @@
 //! [`http`] or [`grpc`]. The [`admin`] listener shares the connection code, but runs on the control runtime.
 
 pub mod admin;
+pub(crate) mod authority;
 mod body_limits;
 mod browser;
 pub mod callers;
@@ -129,8 +130,10 @@ pub async fn start<D: Decide>(
     let (stop, stopping) = watch::channel(false);
     let (mut acceptors, mut dialect) = (Vec::new(), None);
     if let Some((options, core)) = &options.ratelimit {
-        acceptors = ratelimit::debug::start(options, core, &stopping)?;
-        dialect = Some(Arc::new(ratelimit::Dialect { options: Arc::clone(options), ready: ready.clone() }));
+        let values = Arc::new(ratelimit::ValueStats::new(core.redaction.clone()));
+        acceptors = ratelimit::debug::start(options, core, &values, &stopping)?;
+        dialect =
+            Some(Arc::new(ratelimit::Dialect { options: Arc::clone(options), ready: ready.clone(), values }));
     }
     let routes = grpc::side_services(ready, stopping.clone()).await?;
     let (build, options) = (Arc::new(build), Arc::new(options));

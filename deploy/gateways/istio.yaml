@@ -27,8 +27,6 @@ spec:
               grpc_service:
                 envoy_grpc:
                   cluster_name: outbound|8081||ratelimit.ratelimit.svc.cluster.local
-                  # Without this, Envoy sends the cluster's name, which is not a valid host name.
-                  authority: ratelimit.ratelimit.svc.cluster.local
     - applyTo: VIRTUAL_HOST
       match: { context: GATEWAY }
       patch:

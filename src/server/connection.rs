@@ -1,5 +1,6 @@
 //! Serves one connection: the TLS handshake, HTTP settings, idle timeouts and graceful shutdown.
 
+use super::authority::AuthorityMask;
 use super::callers::{BearerTokens, CallerTls, ConnectionIdentity};
 use super::listen::Accepted;
 use crate::telemetry::metrics::Protocol;
@@ -128,7 +129,8 @@ async fn serve_stream<S, B>(
         })
     };
     let builder = builder(protocol, limits);
-    let mut connection = pin!(builder.serve_connection(TokioIo::new(Unvectored(stream)), counted));
+    let stream = HttpStream { stream, mask: matches!(protocol, Protocol::Grpc).then(AuthorityMask::new) };
+    let mut connection = pin!(builder.serve_connection(TokioIo::new(stream), counted));
     // Ages vary, so that connections opened together do not all close together.
     let age = limits.age_max.map(|age| rand::random_range(age - age / 10..=age));
     let mut aged = pin!(tokio::time::sleep(age.unwrap_or_default()));
@@ -169,35 +171,43 @@ async fn serve_stream<S, B>(
     }
 }
 
-/// A stream that hides its support for vectored writes, so that `h2` batches responses.
+/// A stream as hyper sees it. It hides its support for vectored writes, so that `h2` batches responses.
 ///
 /// On a vectored stream, `h2` does not copy a message of 256 bytes or more, and flushes it before it buffers
 /// the next. That costs a system call and a TCP segment per response, since most have about 300 bytes. On
 /// other streams it copies messages of up to 1 KiB, so all ready responses share one write.
-struct Unvectored<S>(S);
+struct HttpStream<S> {
+    stream: S,
+    /// Only for gRPC: the other listeners check the host name.
+    mask: Option<AuthorityMask>,
+}
 
-impl<S: AsyncRead + Unpin> AsyncRead for Unvectored<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for HttpStream<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         to: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_read(cx, to)
+        let Self { stream, mask } = &mut *self;
+        match mask {
+            Some(mask) => mask.poll_read(stream, cx, to),
+            None => Pin::new(stream).poll_read(cx, to),
+        }
     }
 }
 
 /// Leaves [`AsyncWrite::is_write_vectored`] at its default, false.
-impl<S: AsyncWrite + Unpin> AsyncWrite for Unvectored<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for HttpStream<S> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, from: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.0).poll_write(cx, from)
+        Pin::new(&mut self.stream).poll_write(cx, from)
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_flush(cx)
+        Pin::new(&mut self.stream).poll_flush(cx)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_shutdown(cx)
+        Pin::new(&mut self.stream).poll_shutdown(cx)
     }
 }
 

@@ -5,5 +5,7 @@ mod dialect;
 pub(crate) mod json;
 pub(super) mod metadata;
 mod stats;
+mod value_stats;
 
 pub(crate) use dialect::{Dialect, wire_unit};
+pub(super) use value_stats::ValueStats;

@@ -1,7 +1,8 @@
 //! The debug and metrics listeners of envoyproxy/ratelimit's container. They change nothing.
 
 use super::dialect::wire_unit;
-use super::stats;
+use super::stats::{self, Stats};
+use super::value_stats::ValueStats;
 use crate::config::RatelimitOptions;
 use crate::limiter::Core;
 use crate::quota::policy::Policy;
@@ -28,8 +29,10 @@ const INDEX: &str =
 pub fn start(
     options: &RatelimitOptions,
     core: &Arc<Core>,
+    values: &Arc<ValueStats>,
     stopping: &watch::Receiver<bool>,
 ) -> Result<Vec<JoinHandle<()>>, ServerError> {
+    let stats = Stats { core: Arc::clone(core), values: Arc::clone(values) };
     let debug = Router::new()
         .route("/", get(async || INDEX))
         .route("/metrics", get(metrics))
@@ -39,30 +42,35 @@ pub fn start(
         options.prometheus.iter().map(|(at, path)| (*at, Router::new().route(path, get(metrics))));
     let mut tasks = Vec::new();
     for (address, routes) in prometheus.chain([(options.debug, debug)]) {
-        let serve = admin::serve(bind(address)?, None, routes.with_state(Arc::clone(core)), stopping.clone());
+        let serve = admin::serve(bind(address)?, None, routes.with_state(stats.clone()), stopping.clone());
         tasks.push(tokio::spawn(async move {
             if let Err(error) = serve.await {
                 tracing::error!(%address, %error, "the listener has failed");
             }
         }));
     }
-    let push = |statsd| tokio::spawn(stats::push(Arc::clone(core), statsd, stopping.clone()));
+    let push = |statsd| tokio::spawn(stats::push(stats.clone(), statsd, stopping.clone()));
     tasks.extend(options.statsd.clone().map(push));
     Ok(tasks)
 }
 
-async fn metrics(State(core): State<Arc<Core>>) -> impl IntoResponse {
-    let text = core.metrics.encode_plain().map_err(|_| StatusCode::INTERNAL_SERVER_ERROR);
+async fn metrics(State(stats): State<Stats>) -> impl IntoResponse {
+    let text = stats
+        .core
+        .metrics
+        .encode_plain()
+        .map(|own| stats.prometheus() + &own)
+        .map_err(|_| StatusCode::INTERNAL_SERVER_ERROR);
     ([(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], text)
 }
 
-async fn counters(State(core): State<Arc<Core>>) -> String {
-    stats::counters(&core).iter().map(|(name, count)| format!("{name}: {count}\n")).collect()
+async fn counters(State(stats): State<Stats>) -> String {
+    stats.counters().iter().map(|(name, count)| format!("{name}: {count}\n")).collect()
 }
 
-async fn limits(State(core): State<Arc<Core>>) -> String {
+async fn limits(State(stats): State<Stats>) -> String {
     let mut lines: Vec<String> =
-        core.active.load().policies().filter_map(|active| line(&active.policy)).collect();
+        stats.core.active.load().policies().filter_map(|active| line(&active.policy)).collect();
     lines.sort();
     lines.concat()
 }

@@ -1,6 +1,7 @@
 //! Answers in the form that envoyproxy/ratelimit gives them.
 
 use super::metadata;
+use super::value_stats::ValueStats;
 use crate::config::RatelimitOptions;
 use crate::quota::limit::{Period, Unit};
 use crate::quota::verdict::{DescriptorVerdict, LimitVerdict, Reason, Status, Verdict};
@@ -19,6 +20,7 @@ use tokio::sync::watch;
 pub struct Dialect {
     pub options: Arc<RatelimitOptions>,
     pub ready: watch::Receiver<bool>,
+    pub values: Arc<ValueStats>,
 }
 
 impl Dialect {
@@ -34,6 +36,8 @@ impl Dialect {
         response
     }
 
+    /// Counts the request and builds its answer.
+    ///
     /// # Errors
     /// A standalone daemon cannot decide. It reports an error, so that the caller's failure mode applies.
     pub fn answer(
@@ -41,6 +45,7 @@ impl Dialect {
         request: metadata::Asked<'_>,
         verdict: &Verdict,
     ) -> Result<RateLimitResponse, &'static str> {
+        self.values.count(request, verdict);
         let options = &*self.options;
         if options.standalone && !options.shadow_mode && verdict.status() == Status::Unavailable {
             return Err(if verdict.undecided {

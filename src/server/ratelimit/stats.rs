@@ -1,5 +1,6 @@
-//! The counters of each limit under envoyproxy/ratelimit's names, for `/stats` and statsd.
+//! The counters of each limit under envoyproxy/ratelimit's names, for `/stats`, statsd and Prometheus.
 
+use super::value_stats::{Hits, ValueStats};
 use crate::limiter::Core;
 use crate::quota::policy::Policy;
 use std::collections::BTreeMap;
@@ -11,42 +12,106 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
+const COUNTERS: [&str; 4] = ["total_hits", "within_limit", "over_limit", "shadow_mode"];
 
 /// A limit's name in statistics and in `/rlconfig`: `domain.key_value.key`.
 pub(super) fn full_key(policy: &Policy) -> String {
     let Some(rule) = &policy.gateway else { return policy.name.to_string() };
-    let key = rule.path.iter().fold(policy.domain.to_string(), |key, level| format!("{key}.{level}"));
-    key.replace(char::is_control, "_")
+    rule.full_key(&policy.domain).replace(char::is_control, "_")
 }
 
-pub(super) fn counters(core: &Core) -> BTreeMap<String, u64> {
-    let mut counters = BTreeMap::new();
-    for active in core.active.load().policies().filter(|active| active.bound().is_some()) {
-        // These characters separate the fields of a statsd line.
-        let key = full_key(&active.policy).replace([':', '|'], "_");
-        let ([admitted, denied], shadowed) = (active.metrics.whole_tokens(), active.metrics.shadowed());
-        for (name, count) in [
-            ("total_hits", admitted.saturating_add(denied)),
-            ("within_limit", admitted.saturating_sub(shadowed)),
-            ("over_limit", denied.saturating_add(shadowed)),
-            ("shadow_mode", shadowed),
-        ] {
-            counters.insert(format!("ratelimit.service.rate_limit.{key}.{name}"), count);
+/// The sources of a daemon's statistics.
+#[derive(Clone)]
+pub(super) struct Stats {
+    pub(super) core: Arc<Core>,
+    pub(super) values: Arc<ValueStats>,
+}
+
+impl Stats {
+    /// Every counter by its statsd name.
+    pub(super) fn counters(&self) -> BTreeMap<String, u64> {
+        let mut counters = BTreeMap::new();
+        for (key, hits) in self.hits_by(|key| key) {
+            let names = COUNTERS.map(|name| format!("ratelimit.service.rate_limit.{key}.{name}"));
+            counters.extend(names.into_iter().zip(counts(hits)));
+        }
+        counters
+    }
+
+    /// The counters of the limits that had hits, in Prometheus' text format.
+    pub(super) fn prometheus(&self) -> String {
+        let mut series = self.hits_by(|key| labels(&key));
+        series.retain(|_, hits| *hits != Hits::default());
+        let mut text = String::new();
+        for (index, counter) in COUNTERS.iter().enumerate() {
+            let name = format!("ratelimit_service_rate_limit_{counter}");
+            text += &format!("# HELP {name} envoyproxy/ratelimit's {counter}.\n# TYPE {name} counter\n");
+            text.extend(
+                series.iter().map(|(labels, hits)| format!("{name}{{{labels}}} {}\n", counts(*hits)[index])),
+            );
+        }
+        text
+    }
+
+    /// Sums the hits of all keys in the same `group`.
+    fn hits_by(&self, group: impl Fn(String) -> String) -> BTreeMap<String, Hits> {
+        let mut sums = BTreeMap::<_, Hits>::new();
+        let mut add = |key: &str, hits| sums.entry(group(sanitize(key))).or_default().add(hits);
+        for active in self.core.active.load().policies().filter(|active| active.bound().is_some()) {
+            let ([admitted, denied], shadowed) = (active.metrics.whole_tokens(), active.metrics.shadowed());
+            let is_by_value = active.policy.gateway.as_ref().is_some_and(|rule| rule.has_value_stats());
+            let hits = if is_by_value { Hits::default() } else { Hits { admitted, denied, shadowed } };
+            add(&full_key(&active.policy), hits);
+        }
+        self.values.read().into_iter().for_each(|(key, hits)| add(&key, hits));
+        sums
+    }
+}
+
+/// In the order of [`COUNTERS`].
+fn counts(Hits { admitted, denied, shadowed }: Hits) -> [u64; 4] {
+    let total = admitted.saturating_add(denied);
+    [total, admitted.saturating_sub(shadowed), denied.saturating_add(shadowed), shadowed]
+}
+
+/// Replaces statsd's separators, and the dots of IPv4 addresses, which would otherwise separate keys.
+fn sanitize(key: &str) -> String {
+    let key = key.replace(|c: char| c.is_control() || c == ':' || c == '|', "_");
+    let is_digit = |c: char| c.is_ascii_digit();
+    let is_octet = |part: &str| (1..=3).contains(&part.len()) && part.chars().all(is_digit);
+    let mut parts: Vec<String> = Vec::new();
+    for part in key.split('.') {
+        parts.push(part.to_owned());
+        if let [.., a, b, c, d] = &parts[..]
+            && a.ends_with(is_digit)
+            && is_octet(b)
+            && is_octet(c)
+            && d.starts_with(is_digit)
+        {
+            let address = parts.split_off(parts.len() - 4).join("_");
+            parts.push(address);
         }
     }
-    counters
+    parts.join(".")
+}
+
+/// The default mappings of envoyproxy/ratelimit and Envoy Gateway keep the first three parts of a key.
+fn labels(key: &str) -> String {
+    let escaped = key.replace('\\', r"\\").replace('"', "\\\"");
+    let labels = ["domain", "key1", "key2"].into_iter().zip(escaped.split('.'));
+    labels.map(|(name, value)| format!("{name}=\"{value}\"")).collect::<Vec<_>>().join(",")
 }
 
 /// Sends the counters' increases after each interval, and once more when the server stops.
 pub(super) async fn push(
-    core: Arc<Core>,
+    stats: Stats,
     (server, interval): (String, Duration),
     mut stopping: watch::Receiver<bool>,
 ) {
     let (mut sent, mut is_failing, mut is_last) = (BTreeMap::new(), false, false);
     while !is_last {
         is_last = timeout(interval, stopping.wait_for(|stop| *stop)).await.is_ok();
-        let current = counters(&core);
+        let current = stats.counters();
         let mut lines = String::new();
         for (name, count) in &current {
             // A counter restarts when its policy changes mode.

@@ -1,0 +1,130 @@
+//! Counts hits by descriptor value, for limits with `detailed_metric` or `value_to_metric`.
+
+use super::metadata::Asked;
+use crate::quota::policy::GatewayRule;
+use crate::quota::redaction::Redaction;
+use crate::quota::verdict::{Reason, Verdict};
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Callers choose the values. Hits of further or longer names count under their limit's own name.
+const NAMES_MAX: usize = 10_000;
+const NAME_BYTES_MAX: usize = 1_024;
+/// A full table forgets the names that had no hit for this long.
+const IDLE_AFTER: Duration = Duration::from_secs(600);
+
+/// The hits of one name.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Hits {
+    pub(super) admitted: u64,
+    pub(super) denied: u64,
+    /// The admitted hits that were over a limit in shadow mode.
+    pub(super) shadowed: u64,
+}
+
+impl Hits {
+    pub(super) fn add(&mut self, more: Self) {
+        self.admitted = self.admitted.saturating_add(more.admitted);
+        self.denied = self.denied.saturating_add(more.denied);
+        self.shadowed = self.shadowed.saturating_add(more.shadowed);
+    }
+}
+
+type Table = HashMap<Arc<str>, (Hits, Instant)>;
+
+/// The hits of each name, and the time of its last one.
+#[derive(Debug, Default)]
+pub struct ValueStats {
+    table: Mutex<Table>,
+    redaction: Redaction,
+}
+
+impl ValueStats {
+    pub fn new(redaction: Redaction) -> Self {
+        Self { table: Mutex::default(), redaction }
+    }
+
+    /// Like a policy's metrics, leaves out a request that only another limit denied.
+    pub(super) fn count(&self, (domain, descriptors, hits_addend): Asked<'_>, verdict: &Verdict) {
+        for limit in verdict.limits.iter().filter(|l| !l.unlimited && (verdict.allowed || !l.allowed)) {
+            let Some(rule) = limit.gateway.as_deref().filter(|rule| rule.has_value_stats()) else { continue };
+            let Some(descriptor) = descriptors.get(limit.descriptor) else { continue };
+            let own_cost = descriptor.cost.map(|cost| u64::try_from(cost.floor()).unwrap_or(0));
+            let cost_if = |applies| if applies { own_cost.unwrap_or(hits_addend.max(1).into()) } else { 0 };
+            let [admitted, denied, shadowed] =
+                [limit.allowed, !limit.allowed, limit.reason == Reason::Shadow].map(cost_if);
+            let name = self.name(domain, rule, descriptor.entries);
+            self.add(name, || rule.full_key(domain), Hits { admitted, denied, shadowed });
+        }
+    }
+
+    fn name(&self, domain: &str, rule: &GatewayRule, entries: &[(&str, &str)]) -> String {
+        rule.path.iter().zip(entries).fold(domain.to_owned(), |name, (level, (key, value))| {
+            if level.value_in_stats && !value.is_empty() {
+                format!("{name}.{key}_{}", self.redaction.display(key, value))
+            } else {
+                format!("{name}.{level}")
+            }
+        })
+    }
+
+    fn add(&self, name: String, limit_name: impl FnOnce() -> String, hits: Hits) {
+        let (now, mut table) = (Instant::now(), self.lock());
+        let fits = name.len() <= NAME_BYTES_MAX && (table.len() < NAMES_MAX || table.contains_key(&*name));
+        let entry = table.entry(if fits { name } else { limit_name() }.into()).or_insert_with_key(|limit| {
+            if !fits {
+                tracing::warn!(%limit, "some values count under their limit's name: they are too many or too long");
+            }
+            (Hits::default(), now)
+        });
+        entry.0.add(hits);
+        entry.1 = now;
+    }
+
+    /// Returns all names, and then makes room in a full table.
+    pub(super) fn read(&self) -> Vec<(Arc<str>, Hits)> {
+        let (now, mut table) = (Instant::now(), self.lock());
+        let all = table.iter().map(|(name, (hits, _))| (Arc::clone(name), *hits)).collect();
+        if table.len() >= NAMES_MAX {
+            table.retain(|_, (_, last)| now < *last + IDLE_AFTER);
+        }
+        all
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Table> {
+        self.table.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::quota::policy::GatewayLevel;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_full_table_loses_no_hits_and_forgets_idle_names() {
+        let stats = ValueStats::default();
+        let hit =
+            |name: &str| stats.add(name.into(), || "limit".into(), Hits { denied: 1, ..Hits::default() });
+        let read =
+            || stats.read().into_iter().map(|(name, hits)| (name, hits.denied)).collect::<HashMap<_, _>>();
+        (0..NAMES_MAX + 5).for_each(|value| hit(&value.to_string()));
+        assert_eq!((read().len(), read()["limit"]), (NAMES_MAX + 1, 5));
+        tokio::time::advance(IDLE_AFTER).await;
+        hit("7");
+        assert_eq!(read().len(), NAMES_MAX + 1);
+        hit("new");
+        hit(&"long".repeat(NAME_BYTES_MAX));
+        assert_eq!(read(), [("7".into(), 2), ("new".into(), 1), ("limit".into(), 1)].into());
+    }
+
+    #[test]
+    fn redacted_values_stay_out_of_names() {
+        let stats = ValueStats::new(Redaction::new(["token".into()].into(), "key"));
+        let path = vec![GatewayLevel { value_in_stats: true, ..GatewayLevel::default() }];
+        let name = stats.name("d", &GatewayRule { path, ..GatewayRule::default() }, &[("token", "secret")]);
+        assert!(name.starts_with("d.token_#") && !name.contains("secret"), "{name}");
+    }
+}
