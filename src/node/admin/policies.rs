@@ -23,7 +23,7 @@ const APPLY_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a request waits for this region to reach a version that is committed elsewhere.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(1_500);
 const UNRECORDED: &str = "this change is not in the history, which begins once every region is upgraded";
-const REFUSED: &str = "the cluster did not take the policies: earlier changes wait for regions to acknowledge \
+const REFUSED: &str = "the cluster refused the policies: earlier changes wait for regions to acknowledge \
                        them, or it has not been founded; `quorate status` shows which regions are missing";
 
 pub async fn apply_policies(daemon: &Daemon, change: PolicyChange) -> Result<AppliedPolicies, ApplyError> {
