@@ -258,7 +258,8 @@ impl Checked {
                 let names: Vec<String> = config.cluster.names().iter().map(witness).collect();
                 writeln!(
                     out,
-                    "{file}: region `{}` of cluster `{}` ({}): valid",
+                    "{file}: {}region `{}` of cluster `{}` ({}): valid",
+                    if config.role == crate::config::Role::Standby { "the standby of " } else { "" },
                     config.region,
                     config.cluster.name,
                     names.join(", ")

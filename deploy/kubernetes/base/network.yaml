@@ -62,7 +62,8 @@ metadata:
   name: quorate-peer
 spec:
   podSelector:
-    matchLabels: { app.kubernetes.io/name: quorate, app.kubernetes.io/component: daemon }
+    matchLabels: { app.kubernetes.io/name: quorate }
+    matchExpressions: [{ key: app.kubernetes.io/component, operator: In, values: [daemon] }]
   policyTypes: [Ingress, Egress]
   ingress:
     # Other regions, authenticated by mutual TLS. Restrict this to their addresses if you know them.

@@ -21,7 +21,7 @@ struct Objects {
 impl Objects {
     /// What `kubectl apply -k` would send, with keys generated as the README describes.
     fn of(region: &str) -> Self {
-        Self::with(region, "")
+        Self::with(region, |own| own)
     }
 
     /// Also the sidecar example, added with the README's lines.
@@ -29,19 +29,35 @@ impl Objects {
         let readme = file("deploy/kubernetes/README.md");
         let section = readme.split_once("## A sidecar").expect("the section").1;
         let lines: Vec<&str> = section.lines().filter_map(|line| line.strip_prefix("    ")).collect();
-        Self::with(region, &lines.join("\n"))
+        Self::with(region, |own| own + &lines.join("\n"))
     }
 
-    fn with(region: &str, more: &str) -> Self {
+    /// Also the standby, added with the README's lines.
+    fn with_standby(region: &str) -> Self {
+        let readme = file("deploy/kubernetes/README.md");
+        let section = readme.split_once("## A standby").expect("the section").1;
+        let component = section.lines().find_map(|line| line.strip_prefix("    ")).expect("the component");
+        let secret = section.split("```").nth(1).expect("the secret").replace("\n   ", "\n");
+        Self::with(region, |own| {
+            own.replace("secretGenerator:", &secret.replace("yaml", "secretGenerator:")) + component
+        })
+    }
+
+    fn with(region: &str, edit: impl FnOnce(String) -> String) -> Self {
         let folder = tempfile::tempdir().expect("a folder");
         let copy = folder.path().join("kubernetes");
         run(Command::new("cp").arg("-r").arg(root().join("deploy/kubernetes")).arg(&copy));
         let overlay = copy.join("overlays").join(region);
         assert!(!overlay.join("secrets").exists(), "keys are not part of the repository");
-        make_keys(&copy.join("keys"), &[&format!("{region}:quorate.{region}.example")]);
+        let standby = format!("{region}-standby");
+        make_keys(
+            &copy.join("keys"),
+            &[&format!("{region}:quorate.{region}.example"), &format!("{standby}:standby.{region}.example")],
+        );
         std::fs::rename(copy.join("keys").join(region), overlay.join("secrets")).expect("keys");
+        std::fs::rename(copy.join("keys").join(standby), overlay.join("secrets/standby")).expect("keys");
         let own = file(&format!("deploy/kubernetes/overlays/{region}/kustomization.yaml"));
-        std::fs::write(overlay.join("kustomization.yaml"), own + more).expect("a file");
+        std::fs::write(overlay.join("kustomization.yaml"), edit(own)).expect("a file");
         std::fs::write(overlay.join("envoy.yaml"), file("deploy/envoy.yaml")).expect("a file");
         let out = folder.path().join("out");
         std::fs::create_dir(&out).expect("a folder");
@@ -79,6 +95,23 @@ impl Objects {
         };
         let picked = self.workloads().filter(|set| picks(&set["spec"]["template"]));
         picked.filter_map(|set| set["metadata"]["name"].as_str()).collect()
+    }
+
+    /// A workload's network rules.
+    fn rules(&self, name: &str, direction: &str) -> Vec<&Value> {
+        let policies = self.kind("NetworkPolicy").map(|policy| &policy["spec"]);
+        let own = policies.filter(|policy| self.selected(&policy["podSelector"]).contains(&name));
+        own.flat_map(|policy| list(&policy[direction])).collect()
+    }
+
+    fn ports(&self, name: &str, direction: &str) -> BTreeSet<u64> {
+        let ports = self.rules(name, direction).into_iter().flat_map(|rule| list(&rule["ports"]));
+        ports.filter_map(|p| p["port"].as_u64()).collect()
+    }
+
+    fn clients_of_redis(&self) -> BTreeSet<&str> {
+        let peers = self.rules("redis", "ingress").into_iter().flat_map(|rule| list(&rule["from"]));
+        peers.flat_map(|peer| self.selected(&peer["podSelector"])).collect()
     }
 
     /// The templates of pods that a selector's labels match.
@@ -122,8 +155,9 @@ fn each_region_has_an_overlay_that_passes_the_schemas() {
         command.args(["-m", "kubernetes_validate", "--strict", "-k", KUBERNETES]).args(files);
         try_to_run(&mut command)
     };
-    for region in REGIONS {
-        let objects = Objects::with_sidecar(region);
+    for (region, with) in REGIONS.into_iter().zip([Objects::of, Objects::with_sidecar, Objects::with_standby])
+    {
+        let objects = with(region);
         assert!(objects.all.len() > 10, "{}", objects.all.len());
         let (right, said) = check(files(&objects.out()));
         assert!(right, "{region}: {said}");
@@ -184,7 +218,11 @@ fn the_daemon_accepts_each_regions_configuration() {
 
 #[test]
 fn objects_refer_to_each_other_consistently() {
-    let objects = Objects::with_sidecar("us-east");
+    assert_consistent(&Objects::with_sidecar("us-east"), &["quorate", "redis"]);
+    assert_consistent(&Objects::with_standby("us-east"), &["quorate-standby", "quorate", "redis"]);
+}
+
+fn assert_consistent(objects: &Objects, evicted_in_turn: &[&str]) {
     for set in objects.kind("StatefulSet") {
         assert_eq!(set["spec"]["replicas"], 1, "a region has one member and one Redis");
         objects.named("Service", set["spec"]["serviceName"].as_str().expect("a service"));
@@ -234,28 +272,37 @@ fn objects_refer_to_each_other_consistently() {
         }
     }
     let budget = |name| objects.selected(&objects.named("PodDisruptionBudget", name)["spec"]["selector"]);
-    assert_eq!(budget("quorate"), ["quorate", "redis"]);
+    assert_eq!(budget("quorate"), evicted_in_turn);
     assert_eq!(budget("quorate-replica"), ["quorate-replica"]);
     let redis = &objects.named("StatefulSet", "redis")["spec"]["template"]["spec"]["containers"][0];
     assert_buckets_fit("deploy/kubernetes/base/region.yaml", &redis["args"]);
+}
+
+/// Validates the region file under the variables of a daemon in eu-west.
+fn validate_pod(objects: &Objects, workload: &Value) -> String {
+    let (pod, daemon) = (&workload["spec"]["template"], containers(workload).next().expect("a daemon"));
+    assert!(daemon["image"].as_str().is_some_and(|image| image.starts_with("registry.example/")));
+    let mut command = Command::new(QUORATE);
+    for variable in list(&daemon["env"]) {
+        let path = variable["valueFrom"]["fieldRef"]["fieldPath"].as_str();
+        let label = path.and_then(|path| path.split('\'').nth(1)).map(|key| &pod["metadata"]["labels"][key]);
+        let value = label.unwrap_or(&variable["value"]).as_str().expect("a value");
+        command.env(variable["name"].as_str().expect("a name"), value);
+    }
+    if command.get_envs().any(|(name, _)| name == "QUORATE_ADMIN_TOKEN_FILE") {
+        command.env(
+            "QUORATE_ADMIN_TOKEN_FILE",
+            objects.folder.path().join("kubernetes/overlays/eu-west/secrets/admin-token"),
+        );
+    }
+    run(command.args(["validate", "deploy/kubernetes/base/region.yaml"]))
 }
 
 #[test]
 fn replicas_need_no_secrets_and_scale_over_zones() {
     let objects = Objects::with_sidecar("eu-west");
     for deployment in objects.kind("Deployment") {
-        let (pod, daemon) =
-            (&deployment["spec"]["template"], containers(deployment).next().expect("a daemon"));
-        assert!(daemon["image"].as_str().is_some_and(|image| image.starts_with("registry.example/")));
-        let mut command = Command::new(QUORATE);
-        for variable in list(&daemon["env"]) {
-            let path = variable["valueFrom"]["fieldRef"]["fieldPath"].as_str();
-            let label =
-                path.and_then(|path| path.split('\'').nth(1)).map(|key| &pod["metadata"]["labels"][key]);
-            let value = label.unwrap_or(&variable["value"]).as_str().expect("a value");
-            command.env(variable["name"].as_str().expect("a name"), value);
-        }
-        let said = run(command.args(["validate", "deploy/kubernetes/base/region.yaml"]));
+        let said = validate_pod(&objects, deployment);
         assert!(said.contains("replica") && said.contains("eu-west"), "{said}");
     }
     let target = &objects.named("HorizontalPodAutoscaler", "quorate-replica")["spec"]["scaleTargetRef"];
@@ -272,15 +319,6 @@ fn the_network_lets_through_what_is_needed_and_denies_the_rest() {
     let objects = Objects::with_sidecar("us-east");
     let all = objects.named("NetworkPolicy", "nobody");
     assert_eq!(all["spec"]["podSelector"], serde_json::json!({}), "it is about every pod");
-    let rules = |name: &str, direction: &str| -> Vec<&Value> {
-        let policies = objects.kind("NetworkPolicy").map(|policy| &policy["spec"]);
-        let own = policies.filter(|policy| objects.selected(&policy["podSelector"]).contains(&name));
-        own.flat_map(|policy| list(&policy[direction])).collect()
-    };
-    let ports = |name, direction| -> BTreeSet<u64> {
-        let ports = rules(name, direction).into_iter().flat_map(|rule| list(&rule["ports"]));
-        ports.filter_map(|p| p["port"].as_u64()).collect()
-    };
     for (kind, name, sends_to) in [
         ("StatefulSet", "quorate", vec![53, 4317, 6379, 8082]),
         ("Deployment", "quorate-replica", vec![53, 4317, 6379]),
@@ -288,10 +326,31 @@ fn the_network_lets_through_what_is_needed_and_denies_the_rest() {
     ] {
         let open = containers(objects.named(kind, name)).flat_map(|container| list(&container["ports"]));
         let open = open.filter_map(|p| p["containerPort"].as_u64()).collect();
-        assert_eq!(ports(name, "ingress"), open, "{name}: each port has its callers");
-        assert_eq!(ports(name, "egress"), sends_to.into_iter().collect(), "{name}");
+        assert_eq!(objects.ports(name, "ingress"), open, "{name}: each port has its callers");
+        assert_eq!(objects.ports(name, "egress"), sends_to.into_iter().collect(), "{name}");
     }
-    let peers = rules("redis", "ingress").into_iter().flat_map(|rule| list(&rule["from"]));
-    let clients: BTreeSet<_> = peers.flat_map(|peer| objects.selected(&peer["podSelector"])).collect();
-    assert_eq!(clients, ["gateway", "quorate", "quorate-replica"].into());
+    assert_eq!(objects.clients_of_redis(), ["gateway", "quorate", "quorate-replica"].into());
+}
+
+#[test]
+fn the_standby_has_the_members_network_but_its_own_node_and_certificate() {
+    let objects = Objects::with_standby("eu-west");
+    let [member, standby] = ["quorate", "quorate-standby"].map(|name| objects.named("StatefulSet", name));
+    let said = validate_pod(&objects, standby);
+    assert!(said.contains("standby") && said.contains("eu-west"), "{said}");
+    for direction in ["ingress", "egress"] {
+        assert_eq!(objects.rules("quorate-standby", direction), objects.rules("quorate", direction));
+    }
+    assert!(objects.clients_of_redis().contains("quorate-standby"));
+
+    let pods = [member, standby].map(|set| &set["spec"]["template"]["spec"]);
+    let apart = &pods[1]["affinity"]["podAntiAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"][0];
+    assert_eq!(objects.selected(&apart["labelSelector"]), ["quorate"]);
+    let [members, own] = pods.map(|pod| {
+        let name = list(&pod["volumes"]).find_map(|volume| volume["secret"]["secretName"].as_str());
+        objects.named("Secret", name.expect("a secret"))["data"].as_object().expect("files")
+    });
+    for (file, content) in members {
+        assert_eq!(own[file] != *content, file.starts_with("tls."), "{file}");
+    }
 }
