@@ -4,7 +4,7 @@
 //! - It acknowledges nothing, so the member may return with whatever its own disk allows.
 //! - It runs for one session, and ends without touching the leases once another daemon has the region.
 
-use crate::pool::{Pool, RegionId};
+use crate::pool::{MemberPhase, Pool, RegionId};
 use crate::quota::amount::Micros;
 use crate::store::Session;
 
@@ -36,6 +36,8 @@ impl Takeover {
         current: Option<Session>,
         now: Micros,
     ) -> Option<&'static str> {
+        // A removal completes by time, which does not make the loop read its membership again.
+        let region = region.filter(|id| pool.member(*id).is_some_and(|m| m.phase != MemberPhase::Removed));
         let Some(region) = region else { return Some("the region or its standby has left the cluster") };
         let Some(current) = current else {
             return (now > self.attached_at + DETACHED_MAX)

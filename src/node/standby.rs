@@ -11,7 +11,7 @@ use crate::leases::LeaseLoop;
 use crate::limiter::Core;
 use crate::quota::policy::RegionName;
 use crate::raft::Raft;
-use crate::replicas::{Duty, Host, HostConfig, Lookout, StandbyHistory};
+use crate::replicas::{Duty, Host, HostConfig, KnownReplica, Lookout, Roster, StandbyHistory};
 use crate::store::link::ReplicaLink as _;
 use crate::store::redis::{OwnerWatch, RedisConfig, RedisStore, Sighting};
 use crate::store::{AnyStore, Store as _};
@@ -20,7 +20,7 @@ use std::convert::Infallible;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::watch;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 const LOOK_INTERVAL: Duration = Duration::from_millis(200);
 /// While the member is silent, every look opens new connections.
@@ -39,12 +39,21 @@ enum State {
     InCharge,
 }
 
+/// A standby's connection to its region's Redis.
+#[derive(Clone)]
+pub enum StandbyStore {
+    /// The duration of the last look, or why it failed.
+    Watched(Result<Duration, String>),
+    TakenOver(AnyStore, Arc<Roster>),
+}
+
 /// A region's standby.
 pub struct Standby {
     /// The region file as written.
     config: Config,
     redis: RedisConfig,
     state: Mutex<State>,
+    store: watch::Sender<StandbyStore>,
 }
 
 impl Standby {
@@ -55,8 +64,10 @@ impl Standby {
         };
         let redis = parts::redis(config, redis);
         let owner = RedisStore::watch_owner(&redis)?;
-        let state = Mutex::new(State::Blocked("it has not read Redis yet".into()));
-        let standby = Arc::new(Self { config: config.clone(), redis, state });
+        let why = "it has not read Redis yet";
+        let state = Mutex::new(State::Blocked(why.into()));
+        let store = watch::Sender::new(StandbyStore::Watched(Err(why.into())));
+        let standby = Arc::new(Self { config: config.clone(), redis, state, store });
         *config = config.as_cluster_member();
         Ok(Some((standby, owner)))
     }
@@ -67,6 +78,18 @@ impl Standby {
 
     pub fn is_in_charge(&self) -> bool {
         *self.state() == State::InCharge
+    }
+
+    pub fn store(&self) -> StandbyStore {
+        self.store.borrow().clone()
+    }
+
+    /// Replicas report only to the daemon that is in charge.
+    pub fn replicas(&self) -> Vec<KnownReplica> {
+        match self.store() {
+            StandbyStore::Watched(_) => Vec::new(),
+            StandbyStore::TakenOver(_, roster) => roster.list(),
+        }
     }
 
     /// Why the standby is not ready.
@@ -113,6 +136,10 @@ impl Standby {
             match RedisStore::take_over(&self.redis, node, seen) {
                 Ok(store) => {
                     self.stand_in(&store, node, &raft, &metrics, stop.clone()).await;
+                    self.store.send_replace(StandbyStore::Watched(Ok(store.rtt())));
+                    for gauge in [&metrics.replicas.alive, &metrics.replicas.ready, &metrics.buckets] {
+                        gauge.set(0);
+                    }
                     store.close().await;
                 }
                 Err(error) => tracing::error!(%error, "the standby cannot take over"),
@@ -125,7 +152,8 @@ impl Standby {
     async fn watch(&self, owner: &mut OwnerWatch, raft: &Raft) -> (u64, Sighting) {
         let mut lookout = Lookout::new(clock::now());
         loop {
-            let seen = owner.look().await;
+            let (began, seen) = (Instant::now(), owner.look().await);
+            self.store.send_replace(StandbyStore::Watched(seen.clone().map(|_| began.elapsed())));
             let duty = seen.as_ref().map(|seen| {
                 let duty = lookout.judge(seen.owner, &raft.pool().read(), self.region(), clock::now());
                 let lacks_quorum = duty != Duty::Wait && raft.status().is_partitioned();
@@ -198,8 +226,10 @@ impl Standby {
         };
         // The accounts of `split` quotas are on the member's disk, so the standby opens nothing.
         let host = Host::new(store.clone(), Arc::clone(&core), None, StandbyHistory, settings);
+        let taken = StandbyStore::TakenOver(AnyStore::Redis(store.clone()), host.roster());
         let report = async {
             if progress.wait_for(|progress| progress.policies > 0).await.is_ok() {
+                self.store.send_replace(taken);
                 *self.state() = State::InCharge;
             }
             keep_informed(&core, store, raft).await

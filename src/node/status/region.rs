@@ -1,6 +1,7 @@
 //! This region's own status, as its peers and operators see it.
 
 use crate::node::daemon::Daemon;
+use crate::node::standby::StandbyStore;
 use crate::replicas::KnownReplica;
 use crate::server::state::{RegionReport, ReplicaView, StoreState};
 use crate::store::{AnyStore, RegionStore as _};
@@ -11,7 +12,8 @@ const REPLICAS_LISTED: usize = 64;
 /// This region's current status.
 pub fn report_region(daemon: &Daemon) -> RegionReport {
     let status = daemon.raft.status();
-    let replicas = daemon.replicas.list();
+    let replicas =
+        daemon.standby.as_ref().map_or_else(|| daemon.replicas.list(), |standby| standby.replicas());
     let voters: Vec<_> = status.members.iter().filter(|member| member.voter).collect();
     let reached = voters.iter().filter(|voter| {
         voter.region == daemon.config.region
@@ -41,18 +43,32 @@ fn replica_view(replica: KnownReplica) -> ReplicaView {
 }
 
 pub fn store_state(daemon: &Daemon) -> StoreState {
-    let health = daemon.store.health();
-    let session = daemon.store.session().borrow().session();
+    match daemon.standby.as_ref().map(|standby| standby.store()) {
+        None => describe_store(&daemon.store, daemon.config.is_witness()),
+        Some(StandbyStore::TakenOver(store, _)) => describe_store(&store, false),
+        Some(StandbyStore::Watched(look)) => StoreState {
+            kind: "redis".into(),
+            attached: look.is_ok(),
+            rtt_us: look.as_ref().ok().and_then(|time| u64::try_from(time.as_micros()).ok()),
+            why: look.err(),
+            ..StoreState::default()
+        },
+    }
+}
+
+fn describe_store(store: &AnyStore, is_witness: bool) -> StoreState {
+    let health = store.health();
+    let session = store.session().borrow().session();
     StoreState {
-        kind: match &daemon.store {
-            AnyStore::Memory(_) if daemon.config.is_witness() => "none".into(),
+        kind: match store {
+            AnyStore::Memory(_) if is_witness => "none".into(),
             AnyStore::Memory(_) => "embedded".into(),
             #[allow(unreachable_patterns)]
             _ => "redis".into(),
         },
         attached: session.is_some(),
         why: health.down,
-        rtt_us: Some(u64::try_from(daemon.store.rtt().as_micros()).unwrap_or(u64::MAX)),
+        rtt_us: Some(u64::try_from(store.rtt().as_micros()).unwrap_or(u64::MAX)),
         evicts: health.evicts.is_some(),
         session: session.map_or(0, |s| s.nonce),
         address: health.address,

@@ -53,12 +53,12 @@ function regionCard(name, region) {
       "dl",
       { class: "facts" },
       fact("Round trip", region.me ? "here" : silent ? "–" : f.trip(region.rtt_us)),
-      !region.witness && fact("Store", storeWords(store)),
+      (!region.witness || store.kind === "redis") && fact("Store", storeWords(store)),
       !region.witness && fact("Admits", h("b", {}, f.rate(totals.admitted)), totals.buckets && ""),
       !region.witness && fact("Denies", totals.denied > 0 ? h("b", { class: "denies" }, f.rate(totals.denied)) : "0/s"),
     ),
     (store.limitations ?? []).map((limitation) => h("p", { class: "muted small limitation" }, badge("warn", "Redis"), ` ${limitation}`)),
-    daemons(name, said),
+    daemons(name, said, region.witness),
     model.token !== undefined &&
       region.role === "voter" &&
       region.reachable &&
@@ -66,8 +66,8 @@ function regionCard(name, region) {
   );
 }
 
-/** The member and its replicas. The card's rates are their sum. */
-function daemons(name, said) {
+/** The member and its replicas. The card's rates are their sum. A standby lists them while it is in charge. */
+function daemons(name, said, isStandby) {
   if (!said.replica_count) return "";
   const listed = [...(said.replicas ?? [])].sort((a, b) => a.ready - b.ready || a.name.localeCompare(b.name));
   const notReady = said.replica_count - said.replicas_ready;
@@ -87,13 +87,13 @@ function daemons(name, said) {
     h(
       "summary",
       {},
-      `Sum of the member and ${f.plural(said.replica_count, "replica")}`,
+      `${isStandby ? "In charge of" : "Sum of the member and"} ${f.plural(said.replica_count, "replica")}`,
       notReady > 0 && [" ", badge("warn", `${f.count(notReady)} not ready`)],
     ),
     h(
       "ul",
       { tabindex: "0", "aria-label": `Daemons of ${name}` },
-      row("Member", { ...said, ready: !said.not_ready?.length, uptime_s: said.uptime_ms / 1000 }),
+      row(isStandby ? "Standby" : "Member", { ...said, ready: !said.not_ready?.length, uptime_s: said.uptime_ms / 1000 }),
       listed.map((replica) => row(replica.name, replica, `requests: ${f.count(replica.allowed_per_s)}/s allowed, ${f.count(replica.denied_per_s)}/s denied`)),
       unlisted > 0 && h("li", { class: "muted" }, `${f.count(unlisted)} more`),
     ),

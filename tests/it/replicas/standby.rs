@@ -1,6 +1,7 @@
 //! Leases outlive their member: the next daemon resumes them, or a standby does.
 
 use super::fixture::{DEADLINE, answers, check, metric, not_ready, post, replica_of};
+use crate::stores::{Shards, Watched};
 use crate::support::cluster::{Cluster, Plan};
 use crate::support::daemon::{Daemon, Settings, quorate};
 use crate::support::load::{History, LoadSpec, Steady, admits};
@@ -17,6 +18,7 @@ policies:
 ";
 const BLOCKED: &str =
     "  - { name: none, domain: new, match: [{ key: k }], limit: { rate: 0/s }, mode: split }\n";
+const TAKE_OVER: [&str; 3] = ["take-over", "ap-south", "--presume-stopped"];
 const BOUND: Bound = Bound::per_second(60, 120);
 
 /// Three regions. The first has a replica and a standby, and competes with the second for the limit.
@@ -56,18 +58,23 @@ impl Scene {
     }
 
     async fn standby_is_in_charge(&self, expected: bool) {
-        eventually("who is in charge", DEADLINE, || async {
-            let answer = self.standby.admin().get("/readyz").await?;
-            hold(answer.status == 200 && answer.text.contains("this standby leases") == expected, || {
-                answer.text
-            })
-        })
-        .await;
+        is_degraded(&self.standby, "this standby leases", expected).await;
+        metric(&self.standby, "quorate_replicas", |count| count == f64::from(expected)).await;
+        let output = quorate(&["status", "--admin", &self.standby.admin().url()]).await;
+        let status = String::from_utf8_lossy(&output.stdout);
+        assert!(status.contains("store    redis, "), "{status}");
+        assert_eq!(status.contains("replicas ap-south-standby"), expected, "{status}");
     }
 
     /// Only a new lease can cover this cost.
     async fn leases_for(&self, key: &str) {
         answers(&self.replica, ("api", key, 20), 200).await;
+    }
+
+    async fn needs_the_command_after_data_loss(&self, key: &str) {
+        not_ready(&self.standby, "lacks the member's last data").await;
+        assert_eq!(region(&self.standby, &TAKE_OVER).await, 0);
+        self.leases_for(key).await;
     }
 
     fn bound_must_hold(&self) {
@@ -80,6 +87,15 @@ async fn region(daemon: &Daemon, args: &[&str]) -> i32 {
     let output = quorate(&[&["region", "--admin", &daemon.admin().url()], args].concat()).await;
     println!("{output:?}");
     output.status.code().expect("an exit code")
+}
+
+/// Waits until the daemon is ready, with or without this warning.
+async fn is_degraded(daemon: &Daemon, warning: &str, expected: bool) {
+    eventually(&format!("{warning}: {expected}"), DEADLINE, || async {
+        let answer = daemon.admin().get("/readyz").await?;
+        hold(answer.status == 200 && answer.text.contains(warning) == expected, || answer.text)
+    })
+    .await;
 }
 
 async fn logs(daemon: &Daemon, line: &str) {
@@ -114,32 +130,53 @@ async fn a_standby_takes_over_from_a_paused_or_dead_member() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_standby_names_the_command_where_redis_can_fail_over_or_has_lost_its_data() {
-    let primary = Redis::start().await;
-    let _copy = Redis::start_as(&["--replicaof", "127.0.0.1", &primary.address().port().to_string()]).await;
-    eventually("Redis is replicated", DEADLINE, || async {
-        hold(primary.cli(&["INFO", "replication"]).await.contains("connected_slaves:1"), String::new)
-    })
-    .await;
-    let mut scene = Scene::start(Some(primary.url())).await;
-    let take_over = ["take-over", "ap-south", "--presume-stopped"];
-    assert_eq!(region(&scene.cluster.daemons[1], &take_over).await, 1, "it is no standby");
-    assert_eq!(region(&scene.standby, &take_over).await, 1, "the member is alive");
-    assert_eq!(region(&scene.standby, &take_over[..2]).await, 2, "the promise is missing");
+async fn on_a_cluster_a_standby_acts_alone_until_a_failover_and_fences_a_removed_region_off() {
+    let mut shards = Shards::start().await;
+    let mut scene = Scene::start(Some(shards.url())).await;
+    scene.cluster.daemons[0].kill();
+    scene.standby_is_in_charge(true).await;
+    scene.leases_for("automatic").await;
+
+    // The standby goes on publishing, so only it can tell the replica that the quorum is lost.
+    is_degraded(&scene.replica, "no quorum", false).await;
+    scene.cluster.daemons[2].kill();
+    is_degraded(&scene.replica, "no quorum", true).await;
+    assert_eq!(check(&scene.replica, "api", "alone", 20).await.reason(), "no_lease");
+    scene.cluster.daemons[2].spawn();
+    is_degraded(&scene.replica, "no quorum", false).await;
+
+    shards.masters[0].kill();
+    scene.needs_the_command_after_data_loss("failed-over").await;
+    scene.bound_must_hold();
+
+    // The operator's promise is false, since standby and replica still run.
+    assert_eq!(region(&scene.cluster.daemons[1], &["remove", "ap-south", "--presume-dead"]).await, 0);
+    not_ready(&scene.standby, "the region is not in the cluster").await;
+    not_ready(&scene.replica, "has not published").await;
+    assert_eq!(check(&scene.replica, "api", "removed", 0).await.status, 503);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn with_sentinel_a_standby_names_the_command_and_again_after_data_loss() {
+    let mut watched = Watched::start().await;
+    let mut scene = Scene::start(Some(watched.url())).await;
+    assert_eq!(region(&scene.cluster.daemons[1], &TAKE_OVER).await, 1, "it is no standby");
+    assert_eq!(region(&scene.standby, &TAKE_OVER).await, 1, "the member is alive");
+    assert_eq!(region(&scene.standby, &TAKE_OVER[..2]).await, 2, "the promise is missing");
 
     scene.cluster.daemons[0].kill();
-    let command = format!("`quorate region {} --admin {}`", take_over.join(" "), scene.standby.admin().url());
+    let command = format!("`quorate region {} --admin {}`", TAKE_OVER.join(" "), scene.standby.admin().url());
     not_ready(&scene.standby, "this Redis can fail over").await;
     not_ready(&scene.standby, &command).await;
     logs(&scene.standby, &command).await;
     assert_ne!(check(&scene.replica, "api", "replicated", 20).await.status, 200);
-    assert_eq!(region(&scene.standby, &take_over).await, 0);
+    assert_eq!(region(&scene.standby, &TAKE_OVER).await, 0);
     scene.leases_for("replicated").await;
 
-    primary.cli(&["FLUSHALL"]).await;
-    not_ready(&scene.standby, "lacks the member's last data").await;
-    assert_eq!(region(&scene.standby, &take_over).await, 0);
-    scene.leases_for("flushed").await;
+    watched.primary.kill();
+    scene.needs_the_command_after_data_loss("failed-over").await;
+    watched.replica.cli(&["FLUSHALL"]).await;
+    scene.needs_the_command_after_data_loss("flushed").await;
     scene.bound_must_hold();
 }
 
