@@ -20,6 +20,7 @@ mod standalone;
 mod standby;
 mod start_line;
 mod status;
+mod step_down;
 mod tasks;
 mod unused_files;
 mod waiting;
@@ -218,7 +219,7 @@ impl Node {
     /// 1. For [`Config::drain_wait`], reports not ready and keeps serving, without keep-alive.
     /// 2. Stops accepting connections and finishes the requests in flight.
     /// 3. Renews its leases for its replicas or returns them, for at most [`Config::drain_within`].
-    /// 4. Stops Raft, the store and the background tasks.
+    /// 4. Hands leadership over, and stops Raft, the store and the background tasks.
     pub async fn drain(self) {
         tracing::info!("draining");
         self.daemon.stopping.store(true, Ordering::Relaxed);
@@ -237,6 +238,7 @@ impl Node {
             tracing::warn!("leases were not given back in time; they end by themselves");
         }
         self.stop_tasks.send_replace(true);
+        step_down::run(&self.daemon.raft).await;
         self.daemon.raft.shutdown().await;
         self.daemon.store.close().await;
         for task in self.tasks {

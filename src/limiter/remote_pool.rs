@@ -41,6 +41,8 @@ struct State {
     levels: BucketMap<Cached>,
     inquiries: Vec<(u32, BucketId)>,
     is_awaited: bool,
+    /// How long the member has been gone at least.
+    absence: Micros,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -117,10 +119,11 @@ impl RemotePool {
         self.state().entry(bucket).declined_until = clock::now() + DECLINED_FOR;
     }
 
-    /// Whether it is worth waiting for a lease.
-    pub(super) fn may_lease(&self, bucket: &BucketId) -> bool {
-        !self.member_is_away()
-            && self.state().levels.get(bucket).is_none_or(|c| c.declined_until <= clock::now())
+    /// Whether it is worth waiting for a lease. A member that is back within `wait` causes no denial.
+    pub(super) fn may_lease(&self, bucket: &BucketId, wait: Micros) -> bool {
+        let state = self.state();
+        (!self.member_is_away() || state.absence <= wait)
+            && state.levels.get(bucket).is_none_or(|c| c.declined_until <= clock::now())
     }
 
     /// Asks for the next report to leave soon.
@@ -152,12 +155,13 @@ impl RemotePool {
         self.answered.notify_waiters();
     }
 
-    /// Whether the member has stopped publishing, so that waiting for it is useless.
+    /// Whether the member has stopped publishing.
     pub fn member_is_away(&self) -> bool {
         self.member_is_away.load(Ordering::Relaxed)
     }
 
-    pub fn set_member_is_away(&self, is_away: bool) {
+    pub fn set_member_is_away(&self, is_away: bool, absence: Micros) {
+        self.state().absence = absence;
         self.member_is_away.store(is_away, Ordering::Relaxed);
     }
 

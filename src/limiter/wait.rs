@@ -39,8 +39,11 @@ pub(super) async fn for_lease<S: Store>(
     }
     if outcome == WaitOutcome::TimedOut {
         for pending in charges.iter_mut().filter(|c| c.is_enforced() && c.max_wait().is_positive()) {
-            pending.lacks_lease =
-                pending.demand.as_ref().is_some_and(|d| d.request_state() != RequestState::Idle);
+            // On a replica a bucket is briefly idle after each answer of the member.
+            pending.lacks_lease = pending
+                .demand
+                .as_ref()
+                .is_some_and(|d| core.is_replica() || d.request_state() != RequestState::Idle);
         }
     }
     let has_turned = || window_left(core, &lacking(charges, taken)) == Some(Micros::ZERO);
@@ -84,7 +87,11 @@ async fn try_wait<S: Store>(
     if wait <= Micros::ZERO {
         return None;
     }
-    if core.remote_pool.as_ref().is_some_and(|pool| !lacking.iter().all(|c| pool.may_lease(&c.bucket()))) {
+    if core
+        .remote_pool
+        .as_ref()
+        .is_some_and(|pool| !lacking.iter().all(|c| pool.may_lease(&c.bucket(), wait)))
+    {
         return None;
     }
     let until = Instant::now() + wait.to_duration();

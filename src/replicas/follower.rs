@@ -154,8 +154,10 @@ impl<S: ReplicaLink> Follower<S> {
             if let Err(error) = read {
                 tracing::debug!(%error, "the member's publication cannot be read");
             }
-            let is_away = self.member_silence().is_none_or(|silence| silence > AWAY_AFTER);
-            self.pool.set_member_is_away(is_away);
+            let silence = self.member_silence().unwrap_or(UNATTENDED_MAX);
+            let is_away = silence > AWAY_AFTER;
+            // The member may have run for another period after its last publication.
+            self.pool.set_member_is_away(is_away, silence - PERIOD);
             if is_away {
                 self.core.set_partitioned(true);
             }

@@ -191,9 +191,7 @@ impl Buckets {
             let lacks = sampled.is_some_and(|d| (d.sample.denied + d.sample.queued).is_positive());
             self.is_short |= lacks && demand.pool_level() >= Tokens::whole(1) && !pool.member_is_away();
             let is_busy = sampled.is_some() || demand.waiting().is_positive();
-            if pool.member_is_away() {
-                demand.set_request_state(RequestState::Idle);
-            } else if !is_busy {
+            if !is_busy {
                 // As after an install, a request that has just begun to wait flags the bucket again.
                 demand.notify_installed();
                 demand.set_request_state(RequestState::Idle);
