@@ -105,16 +105,22 @@ async fn load(targets: &[Daemon], options: &str) -> (f64, f64) {
 
 async fn cpu_per_decision() {
     let mut region = Region::start().await;
-    for replicas in [0, 1, 2, 4] {
-        region.grow_to(replicas).await;
-        for mode in MODES {
-            let options = format!("--domain {mode} --warm-up 0s --duration 4s");
-            let ((decided, admitted), cpu) = region.cpu_during(load(region.serving(), &options)).await;
-            let [redis, member, others] = cpu.map(|cpu| cpu * 1e6 / decided);
-            let (rate, daemons, denied) = (decided / 4.0, member + others, decided - admitted);
-            println!(
-                "{replicas} replicas, {mode}: {rate:.0}/s, {daemons:.1} + {redis:.1} µs, {denied} denied"
-            );
+    region.grow_to(4).await;
+    let cases = [("member", 0..1), ("1 replica", 1..2), ("2 replicas", 1..3), ("4 replicas", 1..5)];
+    for mode in MODES {
+        let (options, mut runs) =
+            (format!("--domain {mode} --warm-up 0s -d 2s"), vec![Vec::new(); cases.len()]);
+        // In turn, so that a change in the machine's speed affects all cases.
+        for (case, (_, serving)) in cases.iter().enumerate().cycle().take(3 * cases.len()) {
+            let ((decided, _), cpu) =
+                region.cpu_during(load(&region.daemons[serving.clone()], &options)).await;
+            let [redis, member, replicas] = cpu.map(|cpu| cpu * 1e6 / decided);
+            runs[case].push((member + replicas, redis, decided / 2.0));
+        }
+        for ((name, _), mut runs) in cases.iter().zip(runs) {
+            runs.sort_by(|a, b| a.0.total_cmp(&b.0));
+            let (daemons, redis, rate) = runs[1];
+            println!("{mode}, {name}: {daemons:.1} + {redis:.1} µs at {rate:.0}/s");
         }
     }
     println!("a replica has {} MB after full load", region.daemons[1].memory() / 1_000_000);
@@ -124,12 +130,16 @@ async fn sidecars() {
     let mut region = Region::start().await;
     for replicas in [0, 10, 100, 300] {
         region.grow_to(replicas).await;
-        println!("{replicas} replicas, 1,000 requests/s");
+        println!("{replicas} replicas, 1,200 requests/s");
         region.print_load("idle", tokio::time::sleep(Duration::from_secs(5))).await;
         for mode in MODES {
-            let options = format!("--domain {mode} --rate 1000 --connections 1 --warm-up 0s --duration 5s");
+            // One command takes up to 64 targets.
+            let groups = region.serving().chunks(50);
+            let rate = 1_200 / groups.len();
+            let options = format!("--domain {mode} --rate {rate} --connections 1 --warm-up 0s --duration 5s");
             let work = async {
-                let (decided, admitted) = load(region.serving(), &options).await;
+                let counts = futures::future::join_all(groups.map(|group| load(group, &options))).await;
+                let (decided, admitted) = counts.iter().fold((0.0, 0.0), |a, b| (a.0 + b.0, a.1 + b.1));
                 println!("  {mode:<7} {admitted} of {decided} admitted");
             };
             region.print_load(mode, work).await;

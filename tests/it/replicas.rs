@@ -3,6 +3,8 @@
 mod faults;
 mod fixture;
 mod limits;
+mod restart;
 mod rolling;
 mod standby;
 mod stores;
+mod versions;

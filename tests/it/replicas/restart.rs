@@ -1,0 +1,42 @@
+//! New callers of a small strict limit need a lease, also while their member restarts.
+
+use super::fixture::{answers, check, metric, replica_of};
+use crate::support::cluster::{Cluster, Plan};
+use std::time::{Duration, Instant};
+use tokio::time::sleep;
+
+const POLICIES: &str = "
+policies:
+  - { name: small, domain: api, match: [{ key: k }], limit: { rate: 20/m, burst: 20 }, mode: strict, wait: 5s }
+";
+const WAIT: Duration = Duration::from_secs(5);
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_stopping_leader_hands_over_and_new_callers_wait_for_its_return() {
+    let mut cluster = Cluster::start(Plan { policies: POLICIES.into(), ..Plan::default() }).await;
+    let leader = cluster.agreed_leader(WAIT * 12, &[0, 1, 2]).await;
+    let member = &mut cluster.daemons[leader];
+    let replica = replica_of(member).await;
+    answers(&replica, ("api", "before", 1), 200).await;
+    metric(member, "quorate_replicas_ready", |count| count == 1.0).await;
+
+    let stopped = Instant::now();
+    assert!(member.stop().await.success());
+    // Long enough for the replica to find its member away.
+    let restart = async {
+        sleep(Duration::from_secs(4)).await;
+        member.spawn();
+        member.ready().await;
+    };
+    let callers = (0..9).map(async |caller| {
+        sleep(Duration::from_millis(500 * caller)).await;
+        let (sent, answer) = (Instant::now(), check(&replica, "api", &caller.to_string(), 1).await);
+        println!("{caller}: {} after {:?}", answer.status, sent.elapsed());
+        // Only a restart that outlasts `wait`, as on a slow machine, excuses a denial.
+        let is_excused = stopped.elapsed() >= WAIT && answer.reason() == "no_lease";
+        assert!(answer.status == 200 || is_excused, "{}", answer.text);
+    });
+    tokio::join!(restart, futures::future::join_all(callers));
+    answers(&replica, ("api", "after", 1), 200).await;
+    assert!(member.log().contains("handed leadership over"), "{}", member.log());
+}
