@@ -41,7 +41,7 @@ const UNUSED: &[(&[&str], &str)] = &[
             "EXTRA_TAGS",
             "USE_DOG_STATSD_*",
         ],
-        "metrics have fixed names and labels: see docs/reference/metrics.md",
+        "metrics have fixed names and labels: see docs/reference/ratelimit.md#statistics",
     ),
     (&["TRACING_SERVICE_*"], "traces name the service `quorate` and its region"),
     (&["GRPC_SERVER_TLS_CA_CERT"], "client certificates are required by GRPC_CLIENT_TLS_CACERT, as upstream"),
