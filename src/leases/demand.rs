@@ -184,6 +184,10 @@ pub(super) fn track_lendable<L: Log, S: RegionStore>(
     let pool = state.raft.pool();
     let pool = pool.read();
     for bucket in untracked {
+        // A bucket cannot be evicted during its loan, so leave room for this region's own callers.
+        if state.core.demand.len() >= state.core.demand.capacity() / 2 {
+            return;
+        }
         let Some(policy) = pool.policy_of(*bucket) else { continue };
         let raft_time = pool.raft_time();
         if !pool.wants_loan(policy, *bucket, me, raft_time) || pool.loan(*bucket, me, raft_time).is_some() {

@@ -14,6 +14,7 @@ const WITHIN: Duration = Duration::from_secs(60);
 const POLICIES: &str = "
 policies:
   - { name: slow, domain: api, match: [{ key: slow }], limit: { rate: 1/d, burst: 100 }, mode: strict, wait: 5s }
+  - { name: daily, domain: api, match: [{ key: daily }], limit: { rate: 100/d, burst: 100 }, mode: strict, wait: 5s }
   - { name: fast, domain: api, match: [{ key: fast }], limit: { rate: 100/s, burst: 100 }, mode: strict, wait: 5s }
   - { name: quota, domain: api, match: [{ key: quota }], limit: { quota: 100, per: year }, mode: strict, wait: 5s }
 ";
@@ -25,6 +26,24 @@ async fn spend(api: &Api, key: &str, tenant: usize) {
         hold(answer.status == 200, || format!("{key}={tenant}: {}", answer.text))
     })
     .await;
+}
+
+async fn tracked(daemon: &Daemon) -> usize {
+    let metrics = daemon.admin().get("/metrics").await.expect("metrics").text;
+    let line = metrics.lines().find(|line| line.starts_with("quorate_buckets{")).expect("the gauge");
+    line.rsplit(' ').next().and_then(|value| value.parse().ok()).expect("a count")
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_flood_of_tenants_in_one_region_leaves_room_in_the_others() {
+    let plan = Plan { policies: POLICIES.into(), rtt: Duration::from_millis(10), ..Plan::default() };
+    let cluster = Cluster::start_with(plan, "caller_limits: { lease_memory_mib: 1 }\n").await;
+    let (apis, idle) = (cluster.apis(), &cluster.daemons[1]);
+    futures::stream::iter(0..3 * TRACKED_MAX).for_each_concurrent(16, |n| spend(&apis[0], "daily", n)).await;
+    let lending = tracked(idle).await;
+    assert!((1..=TRACKED_MAX / 2).contains(&lending), "{lending}");
+    spend(&apis[1], "fast", 0).await;
+    assert!(!idle.log().contains("the memory for leases is full"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -62,10 +81,8 @@ async fn evicted_buckets_neither_gain_nor_lose_tokens() {
     buckets().for_each_concurrent(16, |(key, n)| spend(&apis[0], key, n)).await;
     buckets().for_each_concurrent(16, |(key, n)| spend(&apis[n % 2], key, n)).await;
 
-    let metrics = cluster.daemons[0].admin().get("/metrics").await.expect("metrics").text;
-    let line = metrics.lines().find(|line| line.starts_with("quorate_buckets{")).expect("the gauge");
-    let tracked: usize = line.rsplit(' ').next().and_then(|value| value.parse().ok()).expect("a count");
-    assert!((1..=TRACKED_MAX).contains(&tracked), "{line}");
+    let tracked = tracked(&cluster.daemons[0]).await;
+    assert!((1..=TRACKED_MAX).contains(&tracked), "{tracked}");
 
     let third =
         (0..30).flat_map(|n| ["slow", "quota"].map(|key| (key, n))).map(async |(key, n): (&str, usize)| {

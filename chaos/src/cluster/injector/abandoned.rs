@@ -64,7 +64,7 @@ pub async fn run(
     Ok(())
 }
 
-/// Leaves `region` in the pool but not in the Raft group: the operator hangs up before the first step commits.
+/// Leaves `region` in the pool but not in the Raft group: the operator hangs up before the first commit.
 async fn begin_addition(testbed: &Testbed, leader: usize, region: usize) -> anyhow::Result<()> {
     let (name, url) = (testbed.name(region), testbed.network.peer_url(leader, region));
     let followers: Vec<usize> = testbed.members().into_iter().filter(|member| *member != leader).collect();
