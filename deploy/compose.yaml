@@ -26,7 +26,7 @@ x-daemon: &daemon
   read_only: true
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
-  mem_limit: 512m
+  mem_limit: 1536m
   pids_limit: 256
   stop_grace_period: 30s
   restart: unless-stopped

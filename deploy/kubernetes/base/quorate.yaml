@@ -57,8 +57,9 @@ spec:
             capabilities: { drop: [ALL] }
           resources:
             # No CPU limit: a throttled daemon answers after Envoy has timed out.
-            requests: { cpu: 500m, memory: 256Mi }
-            limits: { memory: 512Mi }
+            requests: { cpu: 500m, memory: 768Mi }
+            # Covers the default `caller_limits.lease_memory_mib`, also while a snapshot arrives.
+            limits: { memory: 1536Mi }
           # A daemon that waits for Redis or a quorum is live. Restarting it would not help.
           startupProbe:
             httpGet: { path: /healthz, port: admin }

@@ -56,6 +56,8 @@ spec:
               valueFrom: { fieldRef: { fieldPath: "metadata.labels['app.kubernetes.io/instance']" } }
             # Each worker connects to Redis. The default is one for each core of the node.
             - { name: QUORATE_WORKERS, value: "2" }
+            # Must fit the memory limit: see docs/operating/deploy.md.
+            - { name: QUORATE_CALLER_LIMITS__LEASE_MEMORY_MIB, value: "192" }
           ports:
             - { name: http, containerPort: 8080 }
             - { name: grpc, containerPort: 8081 }

@@ -30,6 +30,8 @@ spec:
             - name: QUORATE_REGION
               valueFrom: { fieldRef: { fieldPath: "metadata.labels['app.kubernetes.io/instance']" } }
             - { name: QUORATE_WORKERS, value: "1" }
+            # Must fit the memory limit: see docs/operating/deploy.md.
+            - { name: QUORATE_CALLER_LIMITS__LEASE_MEMORY_MIB, value: "64" }
             - { name: QUORATE_LISTEN__GRPC, value: "unix:/run/sockets/grpc" }
             - { name: QUORATE_LISTEN__HTTP, value: "unix:/run/sockets/http" }
             # Its only caller has stopped by then.

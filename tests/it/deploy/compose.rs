@@ -54,6 +54,8 @@ fn the_compose_file_is_valid_and_consistent() {
     }
     for (i, region) in REGIONS.iter().enumerate() {
         let service = &services[*region];
+        let bytes: u64 = service["mem_limit"].as_str().and_then(|text| text.parse().ok()).expect("bytes");
+        assert_leases_fit(bytes >> 20, None, false);
         let networks: Vec<_> = service["networks"].as_object().expect("networks").keys().collect();
         assert_eq!(
             networks.len(),
@@ -185,6 +187,14 @@ pub fn assert_buckets_fit(region_file: &str, redis_arguments: &Value) {
     let mib: u64 =
         arguments.find_map(|argument| argument.strip_suffix("mb")?.parse().ok()).expect("maxmemory");
     assert!(buckets * 300 <= mib << 20, "{buckets} buckets in {mib} MiB");
+}
+
+/// A daemon's memory limit is at least what the manual asks for its `lease_memory_mib`.
+pub fn assert_leases_fit(limit_mib: u64, lease_mib: Option<&str>, is_replica: bool) {
+    let default = quorate::config::CallerLimits::default().lease_memory_mib.into();
+    let lease_mib: u64 = lease_mib.map_or(default, |text| text.parse().expect("a number"));
+    let needed = if is_replica { 128 + 2 * lease_mib } else { 256 + 4 * lease_mib };
+    assert!(needed <= limit_mib, "{lease_mib} MiB of leases need {needed} MiB, not {limit_mib}");
 }
 
 pub fn make_keys(folder: &Path, regions: &[&str]) {
