@@ -86,7 +86,7 @@ impl Node {
         let (peer, admin) = (bind(config.listen.peer)?, bind(config.listen.admin)?);
         if config.redact_key.is_none() && !config.redact.is_empty() {
             tracing::warn!(
-                "`redact` has no `redact_key_file`: whoever sees the names of buckets can try values until one fits"
+                "`redact` has no `redact_key_file`: anyone who sees bucket ids can recover the values by guessing"
             );
         }
         let mut raft_config = raft_config(&config);
@@ -230,12 +230,12 @@ impl Node {
         if let Some(server) = self.server
             && !server.drain().await
         {
-            tracing::warn!("some connections did not end in time and were cut");
+            tracing::warn!("closed connections that did not finish in time");
         }
         self.stop_lease_loop.send_replace(true);
         let within = self.daemon.config.drain_within + LEASE_LOOP_GRACE;
         if tokio::time::timeout(within, self.lease_loop).await.is_err() {
-            tracing::warn!("leases were not given back in time; they end by themselves");
+            tracing::warn!("leases were not returned in time; they will expire");
         }
         self.stop_tasks.send_replace(true);
         step_down::run(&self.daemon.raft).await;
