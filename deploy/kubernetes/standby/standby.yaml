@@ -56,8 +56,8 @@ spec:
             readOnlyRootFilesystem: true
             capabilities: { drop: [ALL] }
           resources:
-            requests: { cpu: 500m, memory: 256Mi }
-            limits: { memory: 512Mi }
+            requests: { cpu: 500m, memory: 768Mi }
+            limits: { memory: 1536Mi }
           startupProbe:
             httpGet: { path: /healthz, port: admin }
             periodSeconds: 2
