@@ -10,14 +10,17 @@ use super::wire::{
     PeerQueryReply, Propose, ProposeReply, SnapshotHead,
 };
 use crate::pool::{
-    Ack, AddRegion, Applied, ClockReport, Entry, FoundWithWitnesses, Join, LeaseRequest, LendReserve, Op,
-    PolicyOutcome, RegionId, RemoveRegion, ResetBucket, ResetRefusal, SetBucket, SetPolicies, Stamp,
-    StoreData, TakeReset, WindowLeaseRequest,
+    Ack, AddRegion, Applied, ChangeNote, ClockReport, Entry, FollowGateway, FoundWithWitnesses,
+    GatewayConfig, Join, LeaseRequest, LendReserve, Op, PolicyOutcome, RegionId, RemoveRegion, ResetBucket,
+    ResetRefusal, SetBucket, SetPolicies, Stamp, StoreData, TakeReset, WindowLeaseRequest,
 };
 use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::bucket::BucketId;
 use crate::quota::limit::{Algorithm, Concurrent, Limit, Period, Quota, TokenBucket, Unit};
-use crate::quota::policy::{Charging, Fraction, KeyMatch, Mode, OnStoreFailure, Policy, Reserve, ValueMatch};
+use crate::quota::policy::{
+    Charging, Fraction, GatewayLevel, GatewayRule, KeyMatch, Mode, OnStoreFailure, Policy, Reserve,
+    ValueMatch,
+};
 use crate::raft::error::{MemberError, ProposeError};
 use crate::raft::types::{
     AppendReply, AppendRequest, Command, LeaderId, LogId, PeerNode, SnapshotMeta, TypeConfig, Vote,
@@ -95,6 +98,7 @@ fn proposals_match_their_samples() {
     samples.check("propose-allotments", &propose(allotments()));
     samples.check("propose-exemptions", &propose(exemptions()));
     samples.check("propose-corrections", &propose(corrections()));
+    samples.check("propose-gateways", &propose(gateways()));
     let applied = Applied {
         refused: false,
         records: vec![(RegionId(1), BucketId([7; 16]))],
@@ -379,4 +383,22 @@ impl Samples {
         assert_eq!(format!("{read:?}"), format!("{value:?}"), "{name} is read as something else");
         assert_eq!(frozen, encoded, "{name} is written in a way that an older version does not read");
     }
+}
+
+fn gateways() -> Vec<Op> {
+    let rule = GatewayRule {
+        path: vec![GatewayLevel { key: "path".into(), value: "/v*/a".into(), rank: 2, value_in_stats: true }],
+        name: "gold".into(),
+        replaces: vec!["basic".into()],
+        unlimited: false,
+        quota_mode: true,
+        charges_usage: true,
+        metadata: Some("{}".into()),
+    };
+    let policies = vec![Policy { gateway: Some(Arc::new(rule)), ..policies().remove(0) }];
+    let (source, origin, digests) = ("folder".into(), "/data".into(), [("api.path".into(), 77)].into());
+    let configs = vec![GatewayConfig { region: "eu-west".into(), source, origin, digests }];
+    let change = Some((SetPolicies { expected: Some(3), policies }, ChangeNote::default()));
+    let follow = FollowGateway { region: "eu-west".into(), configs, change };
+    vec![Op::FollowGateway(Box::new(follow)), Op::Compressed(vec![3, 0])]
 }
