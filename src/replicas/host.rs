@@ -35,6 +35,7 @@ impl<S: ReplicaLink, H: HistoryFile> Host<S, H> {
         let mut publisher = self.0;
         let (store, core) = (publisher.store.clone(), Arc::clone(&publisher.core));
         let (roster, accounts) = (Arc::clone(&publisher.roster), publisher.accounts.clone());
+        let progress = publisher.config.progress.clone();
         let tick = PERIOD.mul_div(1, TICKS_PER_PERIOD).to_duration();
         loop {
             publisher.wait_for_replicas().await;
@@ -51,7 +52,7 @@ impl<S: ReplicaLink, H: HistoryFile> Host<S, H> {
             tokio::select! {
                 biased;
                 () = publish => {}
-                never = inbox::run(&store, &core, &roster, accounts.as_deref()) => match never {},
+                never = inbox::run(&store, &core, &roster, accounts.as_deref(), &progress) => match never {},
             }
         }
     }

@@ -5,6 +5,7 @@ use super::messages::{BucketNews, Demand, LeaseOutcome, News, Report, decode, en
 use super::roster::Roster;
 use crate::bugs::{Bug, planted};
 use crate::clock;
+use crate::leases::Progress;
 use crate::limiter::Core;
 use crate::limiter::demand::{BucketDemand, RequestState, WaitGuard};
 use crate::quota::amount::{Micros, Tokens};
@@ -20,6 +21,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 /// Older reports are dropped, and requests count as waiting for this long after a report.
@@ -36,6 +38,7 @@ struct Inbox<'a, S> {
     core: &'a Core,
     roster: &'a Roster,
     accounts: Option<&'a Accounts>,
+    progress: &'a watch::Receiver<Progress>,
     /// Counts each replica's waiting requests in the member's demand, until the given time.
     waiting: BTreeMap<Waiter, (WaitGuard, Micros)>,
     /// The waiters that have a future in `outcomes`.
@@ -60,9 +63,11 @@ pub(super) async fn run<S: ReplicaLink>(
     core: &Core,
     roster: &Roster,
     accounts: Option<&Accounts>,
+    progress: &watch::Receiver<Progress>,
 ) -> Infallible {
     let (waiting, watched, outcomes, unsent, writes) = Default::default();
-    let mut inbox = Inbox { store, core, roster, accounts, waiting, watched, outcomes, unsent, writes };
+    let mut inbox =
+        Inbox { store, core, roster, accounts, progress, waiting, watched, outcomes, unsent, writes };
     let mut next = receive(store, Mailbox::Member).boxed();
     let mut sweeps = tokio::time::interval(RETRY);
     sweeps.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -168,8 +173,18 @@ impl<'a, S: ReplicaLink> Inbox<'a, S> {
             core.demand.flag(&demand);
         }
         if reported.awaits_outcome && self.watched.insert(waiter) {
+            let mut progress = self.progress.clone();
             self.outcomes.push(Box::pin(async move {
-                let outcome = timeout(REPORT_LIFETIME.to_duration(), outcome(&demand, installs)).await;
+                let outcome = async {
+                    // Before its join the lease loop gives up in every round, and each such answer would
+                    // make all waiting requests retry.
+                    if progress.borrow().epoch.is_none() {
+                        let _ = progress.wait_for(|progress| progress.epoch.is_some()).await;
+                        core.demand.flag(&demand);
+                    }
+                    outcome(&demand, installs).await
+                };
+                let outcome = timeout(REPORT_LIFETIME.to_duration(), outcome).await;
                 (waiter, demand.policy, outcome.ok())
             }));
         }

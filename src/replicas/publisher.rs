@@ -3,6 +3,9 @@
 //! A change takes three steps. The store admits the new terms beside the old. Replicas get [`ADOPT_WITHIN`]
 //! to read them. Then the fence excludes the old terms, and the lease loop may acknowledge the change.
 
+#[cfg(test)]
+mod tests;
+
 use super::history::{History, HistoryFile};
 use super::messages::{Bulletin, Debt, NewBuckets, News, PERIOD, decode, encode};
 use super::roster::Roster;
@@ -51,7 +54,7 @@ pub(super) struct Publisher<S, H> {
     pub accounts: Option<Arc<Accounts>>,
     pub roster: Arc<Roster>,
     history: H,
-    config: HostConfig,
+    pub config: HostConfig,
     /// `None` before the first publication of a session.
     published: Option<Published>,
     /// Policies that become unknown after this mean that the region was removed.

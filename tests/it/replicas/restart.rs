@@ -39,4 +39,18 @@ async fn a_stopping_leader_hands_over_and_new_callers_wait_for_its_return() {
     tokio::join!(restart, futures::future::join_all(callers));
     answers(&replica, ("api", "after", 1), 200).await;
     assert!(member.log().contains("handed leadership over"), "{}", member.log());
+
+    // A member that cannot join must not make a waiting request retry in every round of its lease loop.
+    cluster.cut_off(leader);
+    let (member, redis) = (&mut cluster.daemons[leader], &cluster.redis[leader]);
+    member.kill();
+    member.spawn();
+    metric(member, "quorate_replicas_ready", |count| count == 1.0).await;
+    let began = Instant::now();
+    redis.cli(&["CONFIG", "RESETSTAT"]).await;
+    assert_eq!(check(&replica, "api", "alone", 1).await.reason(), "no_lease");
+    let stats = redis.cli(&["INFO", "commandstats"]).await;
+    let messages = stats.split("rpush:calls=").nth(1).and_then(|rest| rest.split(',').next()?.parse().ok());
+    println!("{messages:?} messages");
+    assert!(messages.is_some_and(|count: u64| count < 30 * (began.elapsed().as_secs() + 1)), "{stats}");
 }

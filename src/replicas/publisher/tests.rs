@@ -1,0 +1,125 @@
+//! A region's return to a single daemon, which takes too long for a test with real processes.
+
+use super::{HostConfig, Publisher, RETIRE_AFTER};
+use crate::leases::Progress;
+use crate::limiter::Core;
+use crate::limiter::active::ActivePolicies;
+use crate::limiter::new_buckets::NewBucketConfig;
+use crate::quota::amount::{Micros, Tokens};
+use crate::quota::bucket::BucketId;
+use crate::replicas::history::{History, HistoryFile as _, HistoryOnDisk};
+use crate::store::accounts::{AccountedStore, Dataset};
+use crate::store::link::{Board, Bytes, Mailbox, Publication, ReplicaLink, SharedClock};
+use crate::store::memory::MemoryStore;
+use crate::store::{Install, Prepare, Prepared, Session, Store, StoreError, Take, Taken};
+use crate::telemetry::Metrics;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::SeqCst;
+use tokio::sync::watch;
+
+type Answer<T> = Result<T, StoreError>;
+
+/// A store that keeps only whether it has a fence. A replica's mail always waits in it.
+#[derive(Clone, Default)]
+struct FenceStore {
+    has_fence: Arc<AtomicBool>,
+    refuses_removal: Arc<AtomicBool>,
+}
+
+impl ReplicaLink for FenceStore {
+    fn shared_clock(&self) -> Option<SharedClock> {
+        Some(SharedClock::default())
+    }
+    fn expect_replicas(&self, _: bool) {}
+    async fn read_board(&self) -> Answer<Board> {
+        Ok(Board { has_mail: true, ..Board::default() })
+    }
+    async fn publish(&self, _: Session, publication: Option<Publication>) -> Answer<()> {
+        if publication.is_none() && self.refuses_removal.load(SeqCst) {
+            return Err(StoreError::Unknown);
+        }
+        self.has_fence.store(publication.is_some(), SeqCst);
+        Ok(())
+    }
+    async fn read_terms(&self) -> Answer<Bytes> {
+        unreachable!()
+    }
+    async fn write_opened(&self, _: BucketId, _: Bytes, _: Micros) -> Answer<()> {
+        unreachable!()
+    }
+    async fn read_opened(&self, _: BucketId) -> Answer<Bytes> {
+        unreachable!()
+    }
+    async fn send(&self, _: Mailbox, _: Bytes) -> Answer<()> {
+        unreachable!()
+    }
+    async fn receive(&self, _: Mailbox) -> Answer<Vec<Bytes>> {
+        unreachable!()
+    }
+}
+
+impl AccountedStore for FenceStore {
+    fn dataset(&self) -> Option<Dataset> {
+        None
+    }
+    async fn take_direct(&self, _: Take) -> Answer<Taken> {
+        unreachable!()
+    }
+}
+
+impl Store for FenceStore {
+    async fn take(&self, _: Take) -> Answer<Taken> {
+        unreachable!()
+    }
+    async fn contains(&self, _: Vec<BucketId>) -> Answer<(u64, Vec<bool>)> {
+        unreachable!()
+    }
+    async fn prepare(&self, _: Vec<Prepare>) -> Answer<(Micros, Vec<Prepared>)> {
+        unreachable!()
+    }
+    async fn install(&self, _: Vec<Install>) -> Answer<Vec<Tokens>> {
+        unreachable!()
+    }
+}
+
+/// Runs a step, and another as if `time` had passed.
+async fn pass(publisher: &mut Publisher<FenceStore, HistoryOnDisk>, time: Micros) -> Answer<()> {
+    publisher.step().await?;
+    publisher.alone_since = publisher.alone_since.map(|since| since - time);
+    publisher.step().await
+}
+
+#[tokio::test]
+async fn a_member_is_alone_again_only_after_a_long_silence_and_without_a_fence() {
+    let (folder, memory) = (tempfile::tempdir().unwrap(), MemoryStore::monotonic(Micros::ZERO));
+    let config = HostConfig {
+        admin_url: String::new(),
+        new_buckets: NewBucketConfig { per_second: 10, stored_max: 10 },
+        progress: watch::channel(Progress { policies: 1, epoch: Some(1) }).1,
+        sessions: memory.session(),
+    };
+    let metrics = Arc::new(Metrics::new("here"));
+    let active = ActivePolicies::new(1, Vec::new(), true, &metrics);
+    let core = Arc::new(Core::new(active, metrics, memory, Box::new(|_, _| None)));
+    let (store, history) = (FenceStore::default(), HistoryOnDisk::new(folder.path()));
+    let mut publisher = Publisher::new(store.clone(), Arc::clone(&core), None, history.clone(), config);
+    let state = || (history.read(), core.replicas.are_expected(), store.has_fence.load(SeqCst));
+
+    // The second round is a replica that comes back.
+    for _ in 0..2 {
+        publisher.wait_for_replicas().await;
+        assert_eq!(state(), (History::Present, true, false), "the disk knows before a replica can spend");
+        for alive in [0, 1, 0] {
+            core.replicas.set_alive(alive);
+            pass(&mut publisher, RETIRE_AFTER.percent(60)).await.unwrap();
+            assert_eq!(state(), (History::Present, true, true), "a replica restarts the count");
+        }
+        store.refuses_removal.store(true, SeqCst);
+        pass(&mut publisher, RETIRE_AFTER).await.unwrap_err();
+        assert_eq!(state(), (History::Present, true, true), "a paused replica could still spend");
+        store.refuses_removal.store(false, SeqCst);
+        pass(&mut publisher, RETIRE_AFTER).await.unwrap();
+        assert_eq!(state(), (History::Past, false, false));
+    }
+}
