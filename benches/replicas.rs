@@ -130,12 +130,12 @@ async fn sidecars() {
     let mut region = Region::start().await;
     for replicas in [0, 10, 100, 300] {
         region.grow_to(replicas).await;
-        println!("{replicas} replicas, 1,200 requests/s");
+        println!("{replicas} replicas, 600 requests/s");
         region.print_load("idle", tokio::time::sleep(Duration::from_secs(5))).await;
         for mode in MODES {
             // One command takes up to 64 targets.
             let groups = region.serving().chunks(50);
-            let rate = 1_200 / groups.len();
+            let rate = 600 / groups.len();
             let options = format!("--domain {mode} --rate {rate} --connections 1 --warm-up 0s --duration 5s");
             let work = async {
                 let counts = futures::future::join_all(groups.map(|group| load(group, &options))).await;

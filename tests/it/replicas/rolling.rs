@@ -1,4 +1,6 @@
 //! Every daemon is replaced under load, behind a real Envoy with the settings of deploy/envoy.yaml.
+//!
+//! `ROLLING_SCALE` multiplies the limit and the load, and `ROLLING_ROUNDS` repeats the replacements.
 
 use super::fixture::{DEADLINE, metric, replica_of};
 use crate::stores::{Shards, Watched};
@@ -13,15 +15,31 @@ use crate::support::{eventually, hold};
 use futures::future::join_all;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
+use std::sync::LazyLock;
 use std::time::{Duration, Instant};
+use tokio::runtime::Runtime;
+
+const DRAIN: &str = "drain_wait: 1s\n";
+
+/// The load has its own threads. On the test's, a backlog would stall the links between the regions.
+static CALLERS: LazyLock<Runtime> = LazyLock::new(|| Runtime::new().expect("a runtime"));
+
+fn factor(variable: &str) -> u32 {
+    std::env::var(variable).map_or(1, |text| text.parse().expect(variable))
+}
+
+/// The limit, in requests per second. The burst is twice that.
+fn limit() -> u32 {
+    90 * factor("ROLLING_SCALE")
+}
 
 /// The reserves are 2% of the rate, so nearly every admitted request needs a lease.
-const POLICIES: &str = "
-policies:
-  - { name: all, domain: api, match: [{ key: tenant }], limit: { rate: 90/s, burst: 180 }, mode: strict }
-";
-const BOUND: Bound = Bound::per_second(90, 180);
-const DRAIN: &str = "drain_wait: 1s\n";
+fn policies() -> String {
+    let limit = format!("{{ rate: {}/s, burst: {} }}", limit(), 2 * limit());
+    format!(
+        "policies: [{{ name: all, domain: api, match: [{{ key: tenant }}], limit: {limit}, mode: strict }}]"
+    )
+}
 
 struct Region {
     /// The member and two replicas. Envoy reaches the last one over a Unix socket.
@@ -62,12 +80,14 @@ async fn replace_every_daemon(regions: &mut [Region], shares: &[u64]) {
     let apis: Vec<_> = regions.iter().map(|region| region.envoy.api()).collect();
     let history = History::default();
     let loads = [("within", 10), ("above", 25)].map(|(name, rate)| {
-        let rates: Vec<u64> = shares.iter().map(|share| share * rate).collect();
+        let rates: Vec<u64> =
+            shares.iter().map(|share| share * rate * u64::from(factor("ROLLING_SCALE"))).collect();
+        let _threads = CALLERS.enter();
         Steady::start(&LoadSpec::new(name, "api", &[]), &apis, &rates, &history)
     });
     admits(&history, "above", 0, (60.., Duration::from_secs(5)), DEADLINE).await;
     let began = Instant::now();
-    for is_killed in [false, true] {
+    for is_killed in (0..factor("ROLLING_ROUNDS")).flat_map(|_| [false, true]) {
         for region in regions.iter_mut() {
             for daemon in &mut region.daemons {
                 if is_killed {
@@ -87,7 +107,7 @@ async fn replace_every_daemon(regions: &mut [Region], shares: &[u64]) {
     let events: Vec<Event> = history.events().into_iter().filter(|event| event.sent >= began).collect();
     let undecided: Vec<_> = events.iter().filter(|event| ![200, 429].contains(&event.status)).collect();
     assert!(undecided.is_empty(), "{undecided:?}");
-    BOUND.must_hold(&history.admitted("above"));
+    Bound::per_second(limit(), 2 * limit()).must_hold(&history.admitted("above"));
     // By the second in which they were sent, so that a stalled machine does not count.
     let mut seconds: BTreeMap<u64, (usize, usize)> = BTreeMap::new();
     for event in events.iter().filter(|event| event.name == "within") {
@@ -95,9 +115,14 @@ async fn replace_every_daemon(regions: &mut [Region], shares: &[u64]) {
         (*admitted, *sent) = (*admitted + usize::from(event.status == 200), *sent + 1);
     }
     let worst = seconds.values().map(|(admitted, sent)| 100 * admitted / sent).min().unwrap();
-    let used = history.count("above", None, 200, began, ended) as f64 / 0.9 / (ended - began).as_secs_f64();
+    let used = history.count("above", None, 200, began, ended) as f64 * 100.0
+        / f64::from(limit())
+        / (ended - began).as_secs_f64();
     println!("{} requests; worst second within the limit {worst}%; limit used {used:.1}%", events.len());
-    println!("{}", history.by_second("above"));
+    // Only printed: a stall of the machine moves these admissions into the next second.
+    let at = |second| began + Duration::from_secs(second);
+    let each = (0..(ended - began).as_secs()).map(|s| history.count("above", None, 200, at(s), at(s + 1)));
+    println!("admitted above a limit of {}, by second: {:?}", limit(), each.collect::<Vec<_>>());
     assert!(worst >= 95, "{}", history.denials("within"));
     assert!(used >= 90.0);
     for region in regions {
@@ -119,7 +144,7 @@ async fn serves_envoy(daemon: &Daemon) {
 async fn one_region_loses_no_request_while_its_daemons_are_replaced() {
     let redis = Redis::start().await;
     let member =
-        Daemon::start(Settings { more: DRAIN.into(), ..Settings::alone(&redis.url(), POLICIES) }).await;
+        Daemon::start(Settings { more: DRAIN.into(), ..Settings::alone(&redis.url(), &policies()) }).await;
     replace_every_daemon(&mut [Region::around(member).await], &[6]).await;
 }
 
@@ -127,7 +152,7 @@ async fn one_region_loses_no_request_while_its_daemons_are_replaced() {
 async fn three_regions_on_three_kinds_of_redis_lose_no_request_either() {
     let (watched, shards) = tokio::join!(Watched::start(), Shards::start());
     let stores = [Some(watched.url()), Some(shards.url()), None];
-    let plan = Plan { policies: POLICIES.into(), rtt: Duration::from_millis(40), stores, ..Plan::default() };
+    let plan = Plan { policies: policies(), rtt: Duration::from_millis(40), stores, ..Plan::default() };
     let mut cluster = Cluster::start_with(plan, DRAIN).await;
     let mut regions = join_all(cluster.daemons.drain(..).map(Region::around)).await;
     replace_every_daemon(&mut regions, &[3, 2, 1]).await;
