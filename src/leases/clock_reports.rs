@@ -12,7 +12,7 @@ use std::collections::VecDeque;
 const TOLERANCE: Micros = Micros::millis(250);
 /// The retry interval until the local pool has applied a report.
 const RETRY: Micros = Micros::millis(500);
-/// The least time between corrections.
+/// The least time between corrections under one leader.
 const CORRECTION_GAP: Micros = Micros::seconds(5);
 /// The report is repeated after this much Raft time, so that the leader's clock drift does not accumulate.
 const REFRESH_AFTER: Micros = Micros::seconds(600);
@@ -24,6 +24,8 @@ const READINGS_MAX: usize = 8;
 pub(super) struct ClockReports {
     readings: VecDeque<Micros>,
     at: Option<Micros>,
+    /// The newest term at the last report.
+    term: u64,
     /// The local pool has applied one of the readings, so it is not stale, with past windows open.
     confirmed: bool,
 }
@@ -62,12 +64,13 @@ impl ClockReports {
         let is_stale = sample.is_none_or(|sample| {
             is_off(sample.at(raft_time)) || raft_time - sample.raft_time > REFRESH_AFTER
         });
-        let pause = if self.confirmed { CORRECTION_GAP } else { RETRY };
+        let term = raft.applied_at().stamp.term;
+        let pause = if self.confirmed && term == self.term { CORRECTION_GAP } else { RETRY };
         let due = self.at.is_none_or(|at| now >= at + pause);
         if !due || self.confirmed && !is_stale {
             return None;
         }
-        self.at = Some(now);
+        (self.at, self.term) = (Some(now), term);
         self.readings.push_back(wall);
         if self.readings.len() > READINGS_MAX {
             self.readings.pop_front();

@@ -53,8 +53,11 @@ pub(super) async fn run<L: Log, S: RegionStore>(state: &mut LoopState<L, S>) {
 
 /// Whether the leader must propose an empty entry: see [`Pool::needs_ticks`](crate::pool::Pool::needs_ticks).
 fn tick_due<L: Log, S: RegionStore>(state: &mut LoopState<L, S>, now: Micros) -> bool {
+    // An election loses the Raft time since the last entry. Regions notice that only from a new stamp. Until
+    // they report their clocks again, the pool may refuse requests for the current window.
+    let has_lost_time = || state.raft.is_clock_new() && state.core.active.load().has_windows;
     let due = now >= state.ticked_at + RETRY_INTERVAL
-        && state.raft.pool().read().needs_ticks()
+        && (has_lost_time() || state.raft.pool().read().needs_ticks())
         && state.raft.is_leader();
     if due {
         state.ticked_at = now;

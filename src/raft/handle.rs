@@ -254,6 +254,10 @@ impl Log for Raft {
         propose::all_members_support(&self.node, level)
     }
 
+    fn is_clock_new(&self) -> bool {
+        self.node.local.is_clock_new()
+    }
+
     fn is_leader(&self) -> bool {
         self.node.is_leader() && self.node.fatal_error().is_none()
     }

@@ -98,6 +98,13 @@ impl LocalPool {
         }
     }
 
+    /// Whether this node's Raft clock has started, and no entry with its stamp is applied yet.
+    #[must_use]
+    pub fn is_clock_new(&self) -> bool {
+        let applied = self.applied_at().stamp.term;
+        self.clock.borrow().is_some_and(|clock| clock.term() > applied)
+    }
+
     /// Stamps an entry that is being closed. Returns `None` unless the running clock belongs to `term`.
     #[must_use]
     pub fn stamp(&self, term: u64) -> Option<Stamp> {

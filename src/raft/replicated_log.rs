@@ -44,6 +44,9 @@ pub trait Log: Clone + Send + Sync + 'static {
     /// Whether this region believes that it is the leader.
     fn is_leader(&self) -> bool;
 
+    /// Whether this region has won an election, and has yet to stamp an entry.
+    fn is_clock_new(&self) -> bool;
+
     /// This region's node id, or `None` if it has yet to enter the Raft group, or if every peer that answers
     /// reports that the region was removed.
     fn node_id(&self) -> Option<u64>;

@@ -215,6 +215,13 @@ impl Log for AnyLog {
         }
     }
 
+    fn is_clock_new(&self) -> bool {
+        match self {
+            Self::Small(log) => log.is_clock_new(),
+            Self::Openraft(log) => log.is_clock_new(),
+        }
+    }
+
     fn is_leader(&self) -> bool {
         match self {
             Self::Small(log) => log.is_leader(),

@@ -98,6 +98,10 @@ impl Log for SimLog {
         true
     }
 
+    fn is_clock_new(&self) -> bool {
+        self.local.is_clock_new()
+    }
+
     fn is_leader(&self) -> bool {
         self.cluster.leads(self.region)
     }
