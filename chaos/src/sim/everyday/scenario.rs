@@ -201,7 +201,8 @@ async fn overuse(
         + beyond;
     model.record(world, format!("{} is reported in r{region} of {}", used.floor(), label(world, at)));
     world.regions[region].report(&target.policy, &target.value, used).await;
-    model.by_target.insert(at, Balance { left: Tokens::ZERO, ..balance });
+    // A later raise of the quota pays this debt first.
+    model.by_target.insert(at, Balance { left: balance.left - used, ..balance });
     if let Some(violation) = world.run_until(world.time.now() + DEBT_SPREAD_TIME).await {
         return Some(violation);
     }
@@ -259,7 +260,7 @@ async fn disturb(world: &Arc<World>, model: &mut Model) -> Option<Violation> {
             world.regions[region].store.lose_data();
             model.data_lost_at.insert(region, world.time.now() + RECOVERY_TIME);
             // The balance of every used bucket is unknown after the loss.
-            model.by_target.iter_mut().for_each(|(_, balance)| balance.left = Tokens::ZERO);
+            model.by_target.iter_mut().for_each(|(_, balance)| balance.left = balance.left.min(Tokens::ZERO));
             format!("r{region}'s store loses its data")
         }
         1 => {
