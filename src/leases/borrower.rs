@@ -26,6 +26,7 @@ mod estimate;
 mod exchange;
 mod lending;
 mod outlook;
+mod overflow;
 mod permits;
 mod reasons;
 mod refill;
@@ -35,6 +36,7 @@ mod spikes;
 mod state;
 mod token_bucket;
 mod types;
+mod urgency;
 mod windows;
 
 use crate::bugs::{Bug, planted};
@@ -116,9 +118,11 @@ impl Borrower {
             state.in_flight = None;
         }
         let spike = spikes::begins(state, s);
-        let too_soon = s.now < state.next_check || s.now < state.next_request && !spike;
+        let at_once = urgency::skips_spacing(state, s) || spike;
+        let too_soon = s.now < state.next_check || s.now < state.next_request && !at_once;
         state.held_back = too_soon && state.starved;
-        if too_soon || state.awaits_answer(s.now) && !state.is_lost(s) && !spike {
+        state.check_skipped = s.now < state.next_check && (state.starved || state.on_demand);
+        if too_soon || state.awaits_answer(s.now) && !state.is_lost(s) && !at_once {
             return None;
         }
         state.next_check = s.now + CHECK_GAP_MIN;
@@ -214,7 +218,7 @@ impl Borrower {
             if request.void { state.next_request } else { request.sent.mono + ANSWER_TIMEOUT + state.backoff }
         });
         let again = state.starved.then_some(state.next_request.max(state.last_request + state.gap));
-        let soon = (state.held_back && state.next_check > now).then_some(state.next_check);
+        let soon = (state.check_skipped && state.next_check > now).then_some(state.next_check);
         // Other regions may have run short while it was too soon for another lease request.
         let once_more = state.lease.and(Some(state.next_request)).filter(|at| *at > now);
         let once_more = once_more.or(state.must_renew.then_some(state.next_request));

@@ -170,6 +170,7 @@ pub struct LeaseRequest {
     /// Unspent tokens that the region returns. For an allotment, this may be [`Self::FORGOTTEN`].
     pub returned: Tokens,
     /// Advisory: the bucket's level minus the reserve's cap. Negative if the reserve is not full.
+    /// Burst that the region wants without tokens counts as filled.
     pub level: Tokens,
     /// Advisory: the rate at which callers request tokens.
     pub demand: Rate,

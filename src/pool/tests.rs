@@ -8,6 +8,7 @@ mod counted;
 mod debts;
 mod fair;
 mod fixtures;
+mod kept;
 mod loans;
 mod members;
 mod net;

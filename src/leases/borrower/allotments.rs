@@ -68,7 +68,10 @@ pub(super) fn plan(state: &mut BorrowerState, s: &Situation<'_>) -> Option<Lease
     }
     let may_request = state.may_request_more(s.now);
     let lacks = (s.queued - available).or_zero();
-    if lacks.is_positive() {
+    // A region without callers may not know its level, and must not compete for the last tokens.
+    if lacks.is_positive() && (active || s.debt().is_positive()) {
+        let is_known = !view.left.is_positive() && view.unmet >= lacks;
+        let may_request = may_request && !(is_known && state.awaits_pushes(s));
         // Other regions return their spare tokens when they see that a request waits here.
         let is_useful = view.left.is_positive() || view.elsewhere.is_positive();
         state.held_back = is_useful && !may_request;
@@ -77,9 +80,11 @@ pub(super) fn plan(state: &mut BorrowerState, s: &Situation<'_>) -> Option<Lease
     if active && available < low && view.left.is_positive() {
         return may_request.then(|| plan(Tokens::MAX, stock, Tokens::ZERO));
     }
+    let is_urgent = view.others_wait && soon == Tokens::ZERO && state.in_flight.is_none();
+    let may_return = is_urgent || s.now >= state.last_request + GAP_MIN;
     let least = match view.left < scarce {
         // Other regions wait for this region's recorded tokens until it reports them spent.
-        true if s.now >= state.last_request + GAP_MIN && available.max(view.claimed) > soon => soon,
+        true if may_return && available.max(view.claimed) > soon => soon,
         false if s.now >= state.answered_at.max(state.last_request) + UNUSED => {
             let keep = s.share.burst.max(requests(largest_cost, SPARE_REQUESTS));
             if active { keep.max(stock + stock) } else { keep }

@@ -72,7 +72,7 @@ pub(super) fn request(
         held_burst,
         held_rate,
         returned: if store.leased { store.returned.or_zero() } else { Tokens::ZERO },
-        level: store.level - context.share.cap(),
+        level: store.level - context.share.cap() + if in_debt { Tokens::ZERO } else { plan.room },
         want,
         ..base
     }

@@ -44,10 +44,12 @@ pub(super) fn plan(state: &mut BorrowerState, s: &Situation<'_>, limit: Tokens) 
         want: want.ceil_to_whole(),
         shortfall: (s.queued - left).or_zero().ceil_to_whole(),
         largest_cost,
-        lend: Rate::ZERO,
-        reports_debt: false,
+        ..LeasePlan::default()
     };
+    state.yielded = false;
     if starved && left < s.queued {
+        let is_known = !view.free.is_positive() && view.unmet >= s.queued - left;
+        let may_request = may_request && !(is_known && state.awaits_pushes(s));
         // Other regions return their spares when they see that a request waits here.
         let is_useful = view.free.is_positive() || view.elsewhere.is_positive();
         state.held_back = is_useful && !may_request;
@@ -57,9 +59,12 @@ pub(super) fn plan(state: &mut BorrowerState, s: &Situation<'_>, limit: Tokens) 
     let unused = left.min(held);
     let should_poll = unused.is_positive() || s.now >= state.last_request + POLL_EVERY;
     if held.is_positive() && view.missing.is_positive() && should_poll {
+        state.yielded = true;
         return Some(plan(held - view.missing, Tokens::ZERO));
     }
-    if active && left < low && view.free.is_positive() && may_request {
+    // The estimate takes a minute to fade. Without new callers, the region does not take spares back.
+    let is_used = state.demand.last() + HORIZON > s.now;
+    if is_used && left < low.min(spare) && view.free.is_positive() && may_request {
         return Some(plan(held, spare.min(left + view.free)));
     }
     if held.is_positive() && renew_due {
@@ -68,4 +73,17 @@ pub(super) fn plan(state: &mut BorrowerState, s: &Situation<'_>, limit: Tokens) 
     }
     let idle = unused > spare + spare && s.now >= state.last_request + UNUSED;
     idle.then(|| plan(held - unused + spare, spare))
+}
+
+/// Whether a lease request would move permits to waiting callers, here or in another region.
+pub(super) fn is_urgent(state: &BorrowerState, s: &Situation<'_>) -> bool {
+    let Some(view) = s.pool.permits(s.policy, s.bucket, s.raft_time_at_apply(), s.region) else {
+        return false;
+    };
+    let lacks = s.lacks();
+    if lacks.is_positive() {
+        return view.free.is_positive() || view.elsewhere.is_positive() && view.unmet < lacks;
+    }
+    let has_spares = s.level > s.queued && state.live_lease(s.now).is_some_and(|l| l.burst.is_positive());
+    has_spares && view.missing.is_positive() && !(state.yielded && state.is_in_flight())
 }

@@ -9,6 +9,8 @@ use crate::quota::lease_times::LEASE_MIN;
 
 /// One token is worth returning, and so is what the limit refills in this time.
 const WORTH_RETURNING: Micros = Micros::seconds(10);
+/// A region without requests for this long returns even its last token to one that lacks tokens.
+const IDLE_AFTER: Micros = Micros::seconds(2);
 
 /// Returns the part of the lease to keep if there is a reason for a lease request.
 pub(super) fn to_request(
@@ -67,6 +69,11 @@ pub(super) fn to_request(
         send = true;
         hold.burst = hold.burst.min(soon);
     }
+    let is_idle = !outlook.starved && s.now > state.demand.last() + IDLE_AFTER;
+    if preview.others_lack_tokens && is_idle && outlook.surplus >= outlook.largest_cost {
+        send = true;
+        hold = Hold::default();
+    }
     let noise = if preview.others_starve { Rate::ZERO } else { preview.rate.percent(10) } + negligible;
     let tolerance = if preview.others_rate_shortfall.is_positive() {
         noise.min(preview.others_rate_shortfall.percent(50))
@@ -93,7 +100,9 @@ pub(super) fn to_request(
     let unused = if outlook.active {
         stock
     } else {
-        preview.others_short || outlook.surplus > limit_burst.percent(10)
+        let is_slow = s.pool.division(s.policy).is_some_and(refills_slowly);
+        preview.others_short
+            || outlook.surplus > if is_slow { worth_returning } else { limit_burst.percent(10) }
     };
     if outlook.renew_due && unused {
         send = true;
@@ -139,7 +148,9 @@ fn is_useful(state: &BorrowerState, s: &Situation<'_>, outlook: &Outlook, previe
         let more_rate = preview.rate - outlook.rate;
         let rate = more_rate.is_positive() && more_rate >= outlook.demand.percent(10);
         let tokens = preview.tokens.is_positive() && preview.tokens >= outlook.ahead.percent(10);
-        rate && outlook.demand > have - have.percent(5)
+        let serves_waiting = s.lacks().is_positive() && preview.tokens >= s.lacks();
+        serves_waiting
+            || rate && outlook.demand > have - have.percent(5)
             || tokens && preview.tokens >= outlook.largest_cost.min(outlook.want)
     };
     let off =

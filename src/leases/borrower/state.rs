@@ -20,6 +20,8 @@ pub(super) const CHECK_INTERVAL: Micros = Micros::millis(250);
 pub(super) const ANSWER_TIMEOUT: Micros = Micros::millis(1_500);
 /// The least age at which a lease request counts as lost: see [`BorrowerState::is_lost`].
 const LOST_MIN: Micros = Micros::millis(500);
+/// The longest that a region waits for pushes before it repeats a lease request.
+const PUSHES_DUE_MAX: Micros = Micros::millis(500);
 /// A bucket without demand, lease or lease request for this long may be forgotten.
 pub(super) const IDLE: Micros = Micros::seconds(120);
 
@@ -40,6 +42,8 @@ pub(super) struct BorrowerState {
     /// The earliest time of the next lease request.
     pub(super) next_request: Micros,
     pub(super) last_request: Micros,
+    /// The recent lease requests that skipped the spacing.
+    pub(super) early_requests: u8,
     /// The wait before requesting more, which doubles while requests bring nothing. It never delays returning
     /// what other regions lack.
     pub(super) gap: Micros,
@@ -52,6 +56,10 @@ pub(super) struct BorrowerState {
     pub(super) starved: bool,
     /// The bucket was starved, but it was too soon for another evaluation or lease request.
     pub(super) held_back: bool,
+    /// It was too soon for the last evaluation, which may have missed that requests wait here or elsewhere.
+    pub(super) check_skipped: bool,
+    /// The last plan returned permits for another region.
+    pub(super) yielded: bool,
     /// Upper bounds on the reserve rate that is lent and on the loan's end.
     pub(super) lent: Option<(Rate, Micros)>,
     /// When the bucket last had more than its waiting requests needed.
@@ -174,12 +182,15 @@ impl BorrowerState {
             next_check: now,
             next_request: now,
             last_request: now,
+            early_requests: 0,
             gap: Micros::ZERO,
             backoff: Micros::ZERO,
             check_interval: CHECK_INTERVAL,
             low_water: Tokens::MAX,
             starved: false,
             held_back: false,
+            check_skipped: false,
+            yielded: false,
             lent: None,
             spare_at: now,
             reserve_used_at: Micros(i64::MIN),
@@ -219,6 +230,11 @@ impl BorrowerState {
     /// Whether the backoff after lease requests that brought nothing has passed.
     pub(super) fn may_request_more(&self, now: Micros) -> bool {
         now >= self.last_request + self.gap
+    }
+
+    /// Whether other regions may still respond to the last lease request. A new one would void their pushes.
+    pub(super) fn awaits_pushes(&self, s: &Situation<'_>) -> bool {
+        s.now < self.last_request + (s.rtt + s.rtt + s.rtt).min(PUSHES_DUE_MAX)
     }
 
     pub(super) fn awaits_answer(&self, now: Micros) -> bool {

@@ -3,8 +3,8 @@
 use super::outlook::{Hold, Outlook};
 use super::state::{BorrowerState, CHECK_GAP_MIN, CHECK_INTERVAL, Spike};
 use super::types::{LeasePlan, Situation};
-use super::{lending, reasons, spikes};
-use crate::quota::amount::Micros;
+use super::{lending, overflow, reasons, spikes};
+use crate::quota::amount::{Micros, Tokens};
 use crate::quota::policy::Division;
 
 /// A region holds burst for this much demand, or for the limit's fill time if that is longer.
@@ -71,19 +71,29 @@ pub(super) fn plan(
         (Some(a), Some(b)) => Some(Hold { burst: a.burst.min(b.burst), rate: a.rate.min(b.rate) }),
         (a, b) => a.or(b).or(lends),
     };
+    let balances = overflow::applies(state, s) && (state.spike.is_none() || spike_ended.is_some());
+    let hold =
+        hold.or_else(|| overflow::to_request(state, s, &outlook, &preview, division).filter(|_| balances));
     state.held_back = hold.is_none() && state.starved && s.now < state.last_request + state.gap;
     if spike && hold.is_some() {
         state.spike = Some(Box::new(Spike::new(s, preview.demand_on_record)));
     } else if spike_ended.is_some() {
         state.spike = None;
     }
-    let hold = hold?;
+    let mut hold = hold?;
+    if state.in_flight.is_none() {
+        // Installing a smaller lease would destroy the tokens that do not fit, so return them now. A region
+        // that gets no answers keeps what it has.
+        hold = Hold { burst: hold.burst.min(preview.burst), rate: hold.rate.min(preview.rate) };
+    }
+    let room = if balances { overflow::room(&outlook, &preview, division) } else { Tokens::ZERO };
     Some(LeasePlan {
         lend,
         hold_burst: hold.burst,
         hold_rate: hold.rate,
         demand: preview.reported_demand,
-        want: outlook.want,
+        want: outlook.want + room,
+        room,
         shortfall: outlook.shortfall_for(&preview, s),
         largest_cost: outlook.largest_cost,
         reports_debt: false,

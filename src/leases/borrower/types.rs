@@ -47,6 +47,12 @@ impl Situation<'_> {
         self.raft_time() + self.rtt.mul_div(1, 2)
     }
 
+    /// The tokens that the bucket lacks for its waiting requests.
+    pub(super) fn lacks(&self) -> Tokens {
+        let waiting = self.queued - self.denied;
+        if waiting.is_positive() { (waiting - self.level).or_zero() } else { Tokens::ZERO }
+    }
+
     /// The region's debt on the bucket.
     pub(super) fn debt(&self) -> Tokens {
         (-self.level).or_zero()
@@ -70,6 +76,8 @@ pub struct LeasePlan {
     pub demand: Rate,
     /// The burst that the region wants to hold.
     pub want: Tokens,
+    /// The part of `want` that should come without tokens, so that the leased rate has space to fill.
+    pub room: Tokens,
     /// The tokens that the region lacks.
     pub shortfall: Tokens,
     /// The largest cost of one request.

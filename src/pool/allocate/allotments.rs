@@ -12,9 +12,9 @@
 //! [`LeaseRequest::FORGOTTEN`].
 //!
 //! **Amounts.** A sole requester gets what its waiting callers need, plus enough for a spike that has just
-//! begun. With several requesters, each gets a fair share of the remainder. When the pool is empty, regions
-//! with unspent tokens see in their local pools that callers wait elsewhere, and return them. The same entry
-//! allots them to the waiting regions.
+//! begun. With several requesters, each gets what its waiting callers need, or up to a fair share of the
+//! remainder. When the pool is empty, regions with unspent tokens see in their local pools that callers wait
+//! elsewhere, and return them. The same entry allots them to the waiting regions.
 
 use super::fair_share::max_min;
 use super::offer::{Answer, note_demand};
@@ -139,8 +139,8 @@ fn share(
         lacks.min(spike).max(shortfall)
     } else {
         let regions = i64::try_from(others).unwrap_or(i64::MAX).saturating_add(1);
-        // Less than one request's cost would be useless.
-        lacks.min(left.mul_div(1, regions).max(largest_cost.min(shortfall)))
+        // Callers that wait here outrank those that may arrive elsewhere.
+        lacks.min(left.mul_div(1, regions).max(shortfall))
     };
     // Allot whole tokens, because fractions would be stranded in every region.
     Tokens::whole(amount.ceil_to_whole().min(left).floor())

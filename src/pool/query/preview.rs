@@ -57,6 +57,10 @@ pub struct Preview {
     pub contended: bool,
     /// The pool's level has reached its free burst, so refill is being lost.
     pub full: bool,
+    /// The rate at which the pool refills.
+    pub free_rate: Rate,
+    /// The pool's free burst that holds no tokens.
+    pub unfilled_burst: Tokens,
     /// Some region has a live lease or recent demand on this bucket.
     pub known: bool,
     /// The demand that the request would report.
@@ -82,6 +86,8 @@ pub struct QuotaView {
     pub elsewhere: Tokens,
     /// This region's unspent tokens, as far as the pool knows.
     pub claimed: Tokens,
+    /// This region's debt, or its recent unmet shortfall.
+    pub unmet: Tokens,
     /// Regions hold more than the quota has left, so each must return all its tokens.
     pub overdrawn: bool,
 }
@@ -93,6 +99,8 @@ pub struct PermitsView {
     pub free: Tokens,
     /// Other regions' recent unmet demand, or the excess leased over a lowered limit.
     pub missing: Tokens,
+    /// This region's recent unmet demand.
+    pub unmet: Tokens,
     /// Permits leased to other regions.
     pub elsewhere: Tokens,
 }
@@ -115,6 +123,7 @@ pub(in crate::pool) fn preview(
     let others_wait = contention::others_wait(&capacity, &ledger, request.region);
     let others_lack_tokens = contention::others_lack_tokens(&ledger, request.region);
     let full = ledger.level.tokens >= ledger.free(&capacity).1;
+    let (free_rate, unfilled_burst) = (ledger.free(&capacity).0, ledger.unfilled_burst(&capacity));
     let now = ledger.at;
     let record = ledger.record_mut(request.region)?;
     let demand_on_record = record.demand;
@@ -148,6 +157,8 @@ pub(in crate::pool) fn preview(
         others_lack_tokens,
         contended,
         full,
+        free_rate,
+        unfilled_burst,
         known,
         reported_demand,
         demand_on_record,
@@ -198,7 +209,9 @@ pub(in crate::pool) fn quota(
     let serving = state.members.all().filter(|m| m.phase == MemberPhase::Active && !m.witness);
     let (mine, others): (Vec<_>, Vec<_>) = serving.partition(|member| member.id == region);
     let waits = |r: &&LeaseRecord| r.region != region && allotments::unmet_demand(&ledger, r).is_positive();
+    let own = ledger.records.iter().find(|r| r.region == region);
     Some(QuotaView {
+        unmet: own.map_or(Tokens::ZERO, |r| allotments::unmet_demand(&ledger, r)),
         left: allotments::left_for(&capacity, &ledger, Some(region)),
         others_wait: ledger.records.iter().find(waits).is_some(),
         elsewhere: others.iter().map(unspent).sum(),
@@ -221,7 +234,9 @@ pub(in crate::pool) fn permits(
     let (_, free) = ledger.free(&capacity);
     let others = || ledger.records.iter().filter(|r| r.region != region);
     let lack = others().map(|r| permits::unmet_demand(&ledger, r)).sum::<Tokens>();
+    let own = ledger.records.iter().find(|r| r.region == region);
     Some(PermitsView {
+        unmet: own.map_or(Tokens::ZERO, |r| permits::unmet_demand(&ledger, r)),
         free: free.or_zero(),
         missing: (lack - free.or_zero()).or_zero().max(-free.min(Tokens::ZERO)),
         elsewhere: others().filter(|r| r.state.live).map(|r| r.burst).sum(),

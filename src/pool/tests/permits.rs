@@ -144,6 +144,7 @@ fn run_borrower(borrower: &mut Borrower, pool: &mut Pool, later: i64, queued: i6
     let epoch = pool.epoch(A).0;
     let context =
         RequestContext { region: A, epoch, bucket: ID, now, store_now: now, ..RequestContext::default() };
+    let context = RequestContext { seen: Stamp { term: 0, raft_time: now }, ..context };
     let request = borrower.request(&plan, &store, &context);
     apply(pool, 0, vec![Op::RequestLease(request)]);
     borrower.on_record(pool.record(ID, A)?, epoch, now);
@@ -155,9 +156,34 @@ fn returning_permits_does_not_delay_the_next_request() {
     let mut pool = cluster(vec![permits(10, 0, [1, 1])]);
     let mut borrower = Borrower::new(pool.raft_time());
     assert_eq!(run_borrower(&mut borrower, &mut pool, 1_000, 9), Some(9));
-    let mut requests = 0;
-    while requests < 4 {
-        requests += i64::from(run_borrower(&mut borrower, &mut pool, 100, 0).is_some());
-    }
+    let mut requests = (0..1_000).filter_map(|_| run_borrower(&mut borrower, &mut pool, 100, 0));
+    assert!(requests.nth(2).is_some(), "one return and two renewals");
     assert_eq!(run_borrower(&mut borrower, &mut pool, 250, 9), Some(9), "returns cause no backoff");
+}
+
+#[test]
+fn an_idle_region_sends_few_lease_requests() {
+    let mut pool = cluster(vec![permits(10, 0, [1, 1])]);
+    let mut borrower = Borrower::new(pool.raft_time());
+    assert_eq!(run_borrower(&mut borrower, &mut pool, 1_000, 1), Some(1));
+    let requests = (0..600).filter_map(|_| run_borrower(&mut borrower, &mut pool, 100, 0)).count();
+    assert!(requests <= 5, "{requests} in a minute");
+}
+
+#[test]
+fn a_region_returns_a_spare_permit_as_soon_as_another_waits() {
+    let mut pool = cluster(vec![permits(1, 0, [1, 1])]);
+    let mut borrower = Borrower::new(pool.raft_time());
+    assert_eq!(run_borrower(&mut borrower, &mut pool, 1_000, 1), Some(1));
+    assert_eq!(request(&mut pool, B, 1, 0, 1), 0);
+    assert_eq!(run_borrower(&mut borrower, &mut pool, 20, 0), Some(0));
+    assert_eq!(offer(&pool, B), 1);
+}
+
+#[test]
+fn more_waiting_callers_get_free_permits_at_once() {
+    let mut pool = cluster(vec![permits(10, 0, [1, 1])]);
+    let mut borrower = Borrower::new(pool.raft_time());
+    assert_eq!(run_borrower(&mut borrower, &mut pool, 1_000, 1), Some(1));
+    assert_eq!(run_borrower(&mut borrower, &mut pool, 20, 10), Some(10));
 }
