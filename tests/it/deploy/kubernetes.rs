@@ -1,6 +1,6 @@
 //! Checks the manifests that kubectl renders against Kubernetes' schemas and against each other.
 
-use super::compose::{assert_buckets_fit, make_keys, validate};
+use super::compose::{assert_buckets_fit, assert_leases_fit, make_keys, validate};
 use crate::support::daemon::QUORATE;
 use crate::support::tools::{file, root, run, tool, try_to_run, yaml};
 use serde_json::{Map, Value};
@@ -231,6 +231,16 @@ fn assert_consistent(objects: &Objects, evicted_in_turn: &[&str]) {
         let (name, pod) = (&set["metadata"]["name"], &set["spec"]["template"]);
         let selector = set["spec"]["selector"]["matchLabels"].as_object().expect("a selector");
         assert!(holds_all(&pod["metadata"]["labels"], selector), "{name}");
+        if container["name"] == "quorate" {
+            let variable =
+                |name: &str| list(&container["env"]).find(|v| v["name"] == name)?["value"].as_str();
+            let limit = container["resources"]["limits"]["memory"].as_str();
+            assert_leases_fit(
+                limit.and_then(|limit| limit.strip_suffix("Mi")?.parse().ok()).expect("a limit in Mi"),
+                variable("QUORATE_CALLER_LIMITS__LEASE_MEMORY_MIB"),
+                variable("QUORATE_ROLE") == Some("replica"),
+            );
+        }
         let ports: BTreeSet<&str> = list(&container["ports"]).filter_map(|p| p["name"].as_str()).collect();
         for probe in ["startupProbe", "livenessProbe", "readinessProbe"] {
             if let Some(port) = container[probe]["httpGet"]["port"].as_str() {
