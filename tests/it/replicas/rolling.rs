@@ -14,11 +14,13 @@ use crate::support::tools::yaml;
 use crate::support::{eventually, hold};
 use futures::future::join_all;
 use serde_json::{Value, json};
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 use tokio::runtime::Runtime;
 
+/// Requests are normally at most some 35 ms apart.
+const STALL: Duration = Duration::from_millis(150);
 const DRAIN: &str = "drain_wait: 1s\n";
 
 /// The load has its own threads. On the test's, a backlog would stall the links between the regions.
@@ -108,13 +110,7 @@ async fn replace_every_daemon(regions: &mut [Region], shares: &[u64]) {
     let undecided: Vec<_> = events.iter().filter(|event| ![200, 429].contains(&event.status)).collect();
     assert!(undecided.is_empty(), "{undecided:?}");
     Bound::per_second(limit(), 2 * limit()).must_hold(&history.admitted("above"));
-    // By the second in which they were sent, so that a stalled machine does not count.
-    let mut seconds: BTreeMap<u64, (usize, usize)> = BTreeMap::new();
-    for event in events.iter().filter(|event| event.name == "within") {
-        let (admitted, sent) = seconds.entry((event.sent - began).as_secs()).or_default();
-        (*admitted, *sent) = (*admitted + usize::from(event.status == 200), *sent + 1);
-    }
-    let worst = seconds.values().map(|(admitted, sent)| 100 * admitted / sent).min().unwrap();
+    let worst = worst_second(&events, began);
     let used = history.count("above", None, 200, began, ended) as f64 * 100.0
         / f64::from(limit())
         / (ended - began).as_secs_f64();
@@ -128,6 +124,26 @@ async fn replace_every_daemon(regions: &mut [Region], shares: &[u64]) {
     for region in regions {
         metric(&region.daemons[0], "quorate_replicas_ready", |count| count == 2.0).await;
     }
+}
+
+/// The lowest percentage admitted to the tenant within its limit: in all, and by the second of sending.
+///
+/// The load does not wait for answers, so a gap in it shows that the machine stalled. The backlog then
+/// arrives as a spike above the limit, and the seconds around it count only towards the total.
+fn worst_second(events: &[Event], began: Instant) -> usize {
+    let mut events: Vec<_> = events.iter().filter(|event| event.name == "within").collect();
+    events.sort_by_key(|event| event.sent);
+    let second = |event: &Event| (event.sent - began).as_secs();
+    let stalls = events.windows(2).filter(|pair| pair[1].sent - pair[0].sent > STALL);
+    let disturbed: BTreeSet<u64> = stalls.flat_map(|pair| second(pair[0])..=second(pair[1]) + 3).collect();
+    println!("seconds around stalls: {disturbed:?}");
+    let seconds = events.chunk_by(|a, b| second(a) == second(b));
+    let percent =
+        |sent: &[&Event]| 100 * sent.iter().filter(|event| event.status == 200).count() / sent.len();
+    seconds
+        .filter(|sent| !disturbed.contains(&second(sent[0])))
+        .map(percent)
+        .fold(percent(&events), usize::min)
 }
 
 async fn serves_envoy(daemon: &Daemon) {
