@@ -70,7 +70,7 @@ async fn a_released_cluster_is_upgraded_under_load_and_forgets_nothing() {
                 admin.put_yaml("/v1/policies", &[POLICIES, ADDED].concat()).await.expect("an answer");
             assert!(answer.status == 200 && answer.text.contains("not in the history"), "{}", answer.text);
             let refusal = apply(&admin, &newest).await.expect_err("one region is too old");
-            assert!(refusal.contains("version"), "{refusal}");
+            assert!(refusal.contains("too old"), "{refusal}");
         }
         cluster.daemons[region].upgrade().await;
         every_region_admits(&history).await;
