@@ -80,6 +80,10 @@ pub(super) fn plan(state: &mut BorrowerState, s: &Situation<'_>) -> Option<Lease
     if active && available < low && view.left.is_positive() {
         return may_request.then(|| plan(Tokens::MAX, stock, Tokens::ZERO));
     }
+    if s.queued > s.denied {
+        // The tokens have just arrived for waiting requests, which have yet to take them.
+        return None;
+    }
     let is_urgent = view.others_wait && soon == Tokens::ZERO && state.in_flight.is_none();
     let may_return = is_urgent || s.now >= state.last_request + GAP_MIN;
     let least = match view.left < scarce {
