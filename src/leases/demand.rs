@@ -14,7 +14,7 @@ use crate::raft::Log;
 use crate::store::RegionStore;
 use std::collections::BTreeSet;
 
-/// Requests that the store failed count as no demand, so a busy reserve looks idle until this long afterwards.
+/// Requests that the store failed count as no demand, so a busy reserve may look idle for this long.
 const DEMAND_KNOWN_AFTER: Micros = Micros::seconds(5);
 
 /// Tracks the buckets that the limiter has flagged, and takes those due in this round.

@@ -123,8 +123,8 @@ impl Policies {
             && self.slots.len().saturating_add(policies.len()) <= POLICIES_MAX.saturating_mul(4)
     }
 
-    /// Drops the removed quotas that return changed in `policies`, so that they start as new ones. Returns their
-    /// sorted ids.
+    /// Drops the removed quotas that return changed in `policies`, so that they start as new ones. Returns
+    /// their sorted ids.
     ///
     /// Settling would drop them too, after waiting for leases to expire. Allotments do not expire.
     pub(super) fn drop_replaced_quotas(&mut self, policies: &[Policy]) -> Vec<u32> {
