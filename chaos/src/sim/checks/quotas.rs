@@ -160,8 +160,11 @@ impl Inner {
     fn read_quota(&mut self, pool: &Pool) {
         let view = pool.policies().find(|view| &*view.policy.name == NAME);
         if view.as_ref().is_some_and(|view| self.id.replace(view.id).is_some_and(|was| was != view.id)) {
-            // The policy returns after its removal settled. It is a new policy, whose windows start full.
-            self.windows.values_mut().for_each(|usage| *usage = WindowUsage::default());
+            // The policy returns as a new one, whose windows start full. Regions keep their allotments of
+            // the former, so its unspent tokens stay allowed.
+            for usage in self.windows.values_mut() {
+                *usage = WindowUsage { admitted: usage.admitted - usage.quota_max, ..WindowUsage::default() };
+            }
         }
         let division = view.and_then(|view| view.division);
         let whole = division.map_or(Tokens::ZERO, |division| division.burst + division.overshoot());
