@@ -1,7 +1,9 @@
 //! After a limit is lowered or restored, idle tenants get all of it. Tenants that spent it before do not.
 
 use crate::support::client::Api;
+use crate::support::cluster::{Cluster, Plan};
 use crate::support::daemon::{Daemon, Settings};
+use crate::support::load::unix_ms;
 use crate::support::redis::Redis;
 use crate::support::{eventually, hold};
 use std::time::Duration;
@@ -84,4 +86,32 @@ policies:
     assert_eq!(answer.status, 200, "{}", answer.text);
     let limits = daemon.api().check("api", &[("tenant", "busy")], 80).await.json()["limits"].clone();
     assert!((0..5).all(|at| limits[at]["allowed"] == false), "spent tokens stay spent: {limits}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_quota_that_is_removed_and_added_in_another_mode_is_new() {
+    const STRICT: &str = "
+policies:
+  - { name: plan, domain: api, match: [ { key: tenant } ], limit: { quota: 60, per: year }, mode: strict }
+";
+    let cluster = Cluster::start(Plan { policies: STRICT.to_owned(), ..Plan::default() }).await;
+    let apply = async |policies: &str| {
+        let answer = cluster.daemons[0].admin().put_yaml("/v1/policies", policies).await?;
+        hold(answer.status == 200, || answer.text.clone())?;
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        Ok::<_, String>(())
+    };
+    // A region that acknowledges the removal late spoils an attempt.
+    eventually("a new tenant has its whole share", KNOWN_WITHIN, || async {
+        for policies in [STRICT, "policies: []", &STRICT.replace("strict", "split")] {
+            apply(policies).await?;
+        }
+        let tenant = unix_ms().to_string();
+        for api in cluster.apis() {
+            let admitted = (spends(&api, &tenant, 20).await, spends(&api, &tenant, 1).await);
+            hold(admitted == (true, false), || format!("20 tokens and one more: {admitted:?}"))?;
+        }
+        Ok(())
+    })
+    .await;
 }
