@@ -76,7 +76,7 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
     let request = client::with_token(request, args.token_file.as_deref())?;
     let text = client::runtime()?.block_on(send(&base, request, &body))?;
     let answer: Answer =
-        serde_json::from_str(&text).with_context(|| format!("{base} answered what is no decision"))?;
+        serde_json::from_str(&text).with_context(|| format!("{base} did not answer with a decision"))?;
     if args.json {
         outln!("{text}");
     } else {

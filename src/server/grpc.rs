@@ -23,7 +23,9 @@ use crate::limiter::Decide;
 use crate::limiter::new_buckets::Caller;
 use crate::quota::amount::Tokens;
 use crate::quota::limit::{TokenBucket, Unit};
-use crate::quota::matching::{COST_MAX, DESCRIPTORS_MAX, Descriptor, Request, RequestError, Subject};
+use crate::quota::matching::{
+    COST_MAX, DESCRIPTORS_MAX, Descriptor, ENTRIES_MAX, Request, RequestError, Subject,
+};
 use crate::quota::verdict::{HeaderFamilies, Verdict};
 use crate::telemetry::metrics::{Protocol, RequestOutcome};
 use crate::telemetry::{Metrics, trace};
@@ -254,7 +256,7 @@ impl<D: Decide> Decisions<D> {
         let mut reservation = BodyReservation::empty();
         let received = unary::receive(body, MESSAGE_MAX, &mut reservation).await;
         let decode = |body: bytes::Bytes| request::decode(unary::message(&body)?);
-        let message = match received.and_then(|body| body.map(decode).transpose()) {
+        let mut message = match received.and_then(|body| body.map(decode).transpose()) {
             Ok(Some(message)) => message,
             Ok(None) => {
                 let verdict =
@@ -267,7 +269,12 @@ impl<D: Decide> Decisions<D> {
         let result = self.decide(&message, deadline).await;
         let answer = match &result {
             Ok(verdict) if verdict.allowed => RequestOutcome::Allowed,
-            Ok(_) => RequestOutcome::Denied,
+            Ok(_) => {
+                // The response repeats the descriptors, and the denial may be for having too many.
+                message.descriptors.truncate(DESCRIPTORS_MAX);
+                message.descriptors.iter_mut().for_each(|each| each.entries.truncate(ENTRIES_MAX));
+                RequestOutcome::Denied
+            }
             Err(_) => RequestOutcome::Refused,
         };
         self.metrics.decided(Protocol::Grpc, answer, began.elapsed());

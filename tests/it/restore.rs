@@ -157,7 +157,7 @@ async fn an_invalid_copy_or_one_from_another_cluster_is_refused() {
     std::fs::write(&file, b"QRSAVE\x01 but no more than that").expect("a file");
     let (code, told) = snapshot(&["show", &file.display().to_string()]).await;
     assert_eq!(code, Some(1), "{told}");
-    assert!(told.contains("no.save: it is "), "{told}");
+    assert!(told.contains("no.save: it was not written by"), "{told}");
     assert!(Path::new(&file).exists());
     let (code, told) =
         snapshot(&["save", &file.display().to_string(), "--admin", "http://127.0.0.1:1"]).await;

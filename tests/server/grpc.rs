@@ -233,6 +233,13 @@ async fn overrides_apply_and_large_limits_saturate() {
 }
 
 #[tokio::test]
+async fn the_denial_of_an_oversized_request_stays_small() {
+    let front = Fixture::new(Limiter::new(vec![tenants(1, 1)])).await;
+    let response = front.should_rate_limit(request(vec![descriptor(&[]); 50_000])).await.unwrap();
+    assert_eq!((response.overall_code(), response.statuses.len()), (Code::OverLimit, 1_024));
+}
+
+#[tokio::test]
 async fn errors_name_the_invalid_field() {
     let front = Fixture::new(Limiter::new(vec![tenants(1, 1)])).await;
     let fine = descriptor(&[("tenant", "7")]);

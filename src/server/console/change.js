@@ -104,7 +104,7 @@ export function lead(region) {
     async (_, done) => {
       const answer = await api(`v1/regions/${encodeURIComponent(region)}/lead`, { method: "POST" });
       if (!answer.ok) return reason(answer);
-      if (answer.json?.done === false) return `not through yet: ${answer.json.waits_for ?? "ask again"}`;
+      if (answer.json?.done === false) return `waiting: ${answer.json.waits_for ?? "ask again"}`;
       say(`${region} leads.`);
       return done(true);
     },

@@ -396,7 +396,7 @@ mod tests {
         assert_eq!(found.iter().filter(|at| **at == tcp("asked", 1)).count(), SHARDS / 2);
         assert_eq!(found.last(), Some(&tcp("b", 2)));
         let half = Value::Array(vec![range(0, 8_191, master("a".into(), 1))]);
-        assert!(slot_owners(half, &tcp("asked", 9)).unwrap_err().to_string().contains("nobody has slot"));
+        assert!(slot_owners(half, &tcp("asked", 9)).unwrap_err().to_string().contains("no node serves slot"));
         assert!(slot_owners(Value::Null, &tcp("asked", 9)).is_err());
     }
 
