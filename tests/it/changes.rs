@@ -98,10 +98,10 @@ policies:
     let apply = async |policies: &str| {
         let answer = cluster.daemons[0].admin().put_yaml("/v1/policies", policies).await?;
         hold(answer.status == 200, || answer.text.clone())?;
-        tokio::time::sleep(Duration::from_secs(2)).await;
+        tokio::time::sleep(Duration::from_secs(6)).await;
         Ok::<_, String>(())
     };
-    // A region that acknowledges the removal late spoils an attempt.
+    // Regions acknowledge the removal after about 3 s. One that is much later spoils an attempt.
     eventually("a new tenant has its whole share", KNOWN_WITHIN, || async {
         for policies in [STRICT, "policies: []", &STRICT.replace("strict", "split")] {
             apply(policies).await?;

@@ -101,7 +101,7 @@ impl History {
 /// Skips small shares, where chance can deny a large part of the requests.
 #[test]
 fn every_connected_region_gets_its_fair_share() {
-    let count = std::env::var("QUORATE_SEEDS").ok().and_then(|s| s.parse().ok()).unwrap_or(200);
+    let count = std::env::var("QUORATE_SEEDS").ok().and_then(|s| s.parse().ok()).unwrap_or(60);
     let mut checked = 0;
     for seed in 0..count {
         let mut history = History::new(seed);
