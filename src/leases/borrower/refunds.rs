@@ -14,14 +14,20 @@ pub(super) fn extend_plan(
     s: &Situation<'_>,
     plan: Option<LeasePlan>,
 ) -> Option<LeasePlan> {
-    if plan.is_some() || !state.refunded.is_positive() || !s.pool.tracks_debts() {
+    if plan.is_some() || !are_pending(state, s) {
         return plan;
     }
     let lease = state.live_lease(s.now);
     let (hold_burst, hold_rate) = lease.map_or_else(Default::default, |lease| (lease.burst, lease.rate));
     let largest_cost = state.largest_cost(s);
     let demand = state.demand.rate(s.now, largest_cost);
-    Some(LeasePlan { hold_burst, hold_rate, demand, largest_cost, ..LeasePlan::default() })
+    // Without `want`, the pool would offer a smaller lease, and installing that destroys tokens.
+    Some(LeasePlan { hold_burst, hold_rate, demand, want: hold_burst, largest_cost, ..LeasePlan::default() })
+}
+
+/// Whether the region has refunds that the pool would accept.
+pub(super) fn are_pending(state: &BorrowerState, s: &Situation<'_>) -> bool {
+    state.refunded.is_positive() && s.pool.tracks_debts()
 }
 
 /// The shortfall to report. A negative shortfall delivers refunded tokens to the pool.

@@ -3,7 +3,7 @@
 use super::outlook::{Hold, Outlook};
 use super::state::{BorrowerState, CHECK_GAP_MIN, CHECK_INTERVAL, Spike};
 use super::types::{LeasePlan, Situation};
-use super::{lending, overflow, reasons, spikes};
+use super::{lending, overflow, reasons, refunds, spikes};
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::policy::Division;
 
@@ -74,6 +74,9 @@ pub(super) fn plan(
     let balances = overflow::applies(state, s) && (state.spike.is_none() || spike_ended.is_some());
     let hold =
         hold.or_else(|| overflow::to_request(state, s, &outlook, &preview, division).filter(|_| balances));
+    // A request that reports a shortfall cannot deliver refunds.
+    let delivers = refunds::are_pending(state, s) && !outlook.shortfall_for(&preview, s).is_positive();
+    let hold = hold.or(delivers.then_some(keep));
     state.held_back = hold.is_none() && state.starved && s.now < state.last_request + state.gap;
     if spike && hold.is_some() {
         state.spike = Some(Box::new(Spike::new(s, preview.demand_on_record)));
