@@ -77,7 +77,7 @@ pub(super) fn plan(state: &mut BorrowerState, s: &Situation<'_>) -> Option<Lease
         state.held_back = is_useful && !may_request;
         return (is_useful && may_request).then(|| plan(Tokens::MAX, stock + s.queued, lacks));
     }
-    if active && available < low && view.left.is_positive() {
+    if active && available < low.min(stock) && view.left.is_positive() {
         return may_request.then(|| plan(Tokens::MAX, stock, Tokens::ZERO));
     }
     if s.queued > s.denied {
