@@ -1,7 +1,7 @@
 //! Compiles the pool's policies for the limiter, and acknowledges them.
 
 use super::clock_reports::ClockReports;
-use super::retention::{AbsentBuckets, FullNote, RetentionChange, SCAN_WITHIN};
+use super::retention::{AbsentBuckets, RetentionChange, SCAN_WITHIN, ShareChange};
 use super::state::{LoopState, RETRY_INTERVAL};
 use crate::bugs::{Bug, planted};
 use crate::clock;
@@ -77,14 +77,14 @@ pub(super) fn refresh<L: Log, S: RegionStore>(state: &mut LoopState<L, S>) -> bo
         return false;
     }
     let (now, generation) = (state.store.now(), state.store.generation());
-    let (deadline, mut keep_for, mut full) = (clock::now() + SCAN_WITHIN, None, Vec::new());
+    let (deadline, mut keep_for, mut note) = (clock::now() + SCAN_WITHIN, None, Vec::new());
     let policies = pool
         .policies()
         .map(|view| {
             let share = pool.usable_reserve(view.id, me).unwrap_or_default();
             let lent = pool.may_lend(view.id);
             let in_pool = pool.initial_level(view.id, me);
-            let note = in_pool.map(|in_pool| FullNote::new(view.id, share.shape(), in_pool));
+            let change = in_pool.map(|in_pool| ShareChange::new(view.id, share.shape(), in_pool));
             let in_pool = in_pool.map(|initial| initial.on_clock(raft_time, now));
             let certain = |initial| AbsentBuckets { initial, ..AbsentBuckets::default() };
             let absent = if planted(Bug::FullAfterPolicyChange) || view.policy.period().is_some() {
@@ -96,10 +96,15 @@ pub(super) fn refresh<L: Log, S: RegionStore>(state: &mut LoopState<L, S>) -> bo
                 // regions is missing.
                 certain(in_pool)
             } else {
-                let in_pool = in_pool.filter(|_| !note.is_some_and(|full| state.retention.is_noted(&full)));
+                let noted = change.and_then(|change| state.retention.noted(&change));
+                let in_pool = noted.as_ref().map_or(in_pool, |noted| noted.initial);
                 let next = RetentionChange { shape: share.shape(), lent, in_pool, generation, now, deadline };
-                let absent = state.retention.absent(AbsentBuckets::previous_policy(&before, view.id), &next);
-                full.extend(note.filter(|_| absent.initial.is_none() && absent.scan_deadlines.is_empty()));
+                let absent = match (AbsentBuckets::previous_policy(&before, view.id), noted) {
+                    (None, Some(noted)) => noted,
+                    (previous, _) => state.retention.absent(previous, &next),
+                };
+                let scanned = change.filter(|_| absent.scan_deadlines.is_empty());
+                note.extend(scanned.map(|change| (absent.initial, change)));
                 absent
             };
             keep_for = keep_for.max(absent.keep_for);
@@ -128,7 +133,7 @@ pub(super) fn refresh<L: Log, S: RegionStore>(state: &mut LoopState<L, S>) -> bo
     let mut next = next.redacting(&state.core.redaction);
     next.awaits_store = awaits_store;
     state.core.active.store(next.into());
-    state.retention.mark_applied(full);
+    state.retention.mark_applied(note);
     if let Some(keep_for) = keep_for {
         state.retention.start_scan(state.store.clone(), state.core.clone(), keep_for, deadline);
     }

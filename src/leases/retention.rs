@@ -9,7 +9,7 @@
 //! region presumes that buckets expired early: see [`InitialLevel::after_change`] and
 //! [`ActivePolicy::scan_deadlines`].
 //!
-//! A [`FullNote`] in the store tells later daemons that the scan succeeded.
+//! A [`Note`] in the store tells later daemons that the scan succeeded.
 //!
 //! [`KEEP_MARGIN`]: crate::quota::bucket::KEEP_MARGIN
 
@@ -42,15 +42,18 @@ pub(super) struct RetentionScans {
     /// The deadlines of successful scans that the active policies do not yet reflect.
     finished: Vec<Micros>,
     /// The note in the store, or `None` until it is read.
-    noted: Option<Vec<FullNote>>,
+    noted: Option<Note>,
     /// The note that the store should hold.
-    to_note: Vec<FullNote>,
+    to_note: Note,
 }
 
-/// Records that a policy's absent buckets are full, which the pool cannot know. A later daemon trusts it
-/// if all fields still match.
+/// The level of absent buckets after each change whose scan has ended, which the pool cannot know. It is on
+/// the store's clock, and `None` means full.
+type Note = Vec<(Option<InitialLevel>, ShareChange)>;
+
+/// Identifies a change of the region's share. A later daemon trusts the note if all fields still match.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct FullNote {
+pub(super) struct ShareChange {
     policy: u32,
     rate: Rate,
     cap: Tokens,
@@ -59,7 +62,7 @@ pub(super) struct FullNote {
     in_pool: InitialLevel,
 }
 
-impl FullNote {
+impl ShareChange {
     pub(super) fn new(policy: u32, shape: ReserveShape, in_pool: InitialLevel) -> Self {
         Self { policy, rate: shape.rate, cap: shape.cap, in_pool }
     }
@@ -95,15 +98,16 @@ impl RetentionScans {
         !self.finished.is_empty()
     }
 
-    /// Records that the active policies reflect all finished scans. `full` becomes the next note.
-    pub(super) fn mark_applied(&mut self, full: Vec<FullNote>) {
+    /// Records that the active policies reflect all finished scans. The store gets `note` next.
+    pub(super) fn mark_applied(&mut self, note: Note) {
         self.finished.clear();
-        self.to_note = full;
+        self.to_note = note;
     }
 
-    /// Whether the store's note contains this entry.
-    pub(super) fn is_noted(&self, full: &FullNote) -> bool {
-        self.noted.as_ref().is_some_and(|noted| noted.contains(full))
+    /// What the store's note says of absent buckets after this change.
+    pub(super) fn noted(&self, change: &ShareChange) -> Option<AbsentBuckets> {
+        let (initial, _) = self.noted.as_ref()?.iter().find(|(_, noted)| noted == change)?;
+        Some(AbsentBuckets { initial: *initial, ..AbsentBuckets::default() })
     }
 
     pub(super) fn is_note_read(&self) -> bool {
