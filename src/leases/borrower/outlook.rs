@@ -4,6 +4,7 @@ use super::state::{BorrowerState, HEADROOM_PERCENT, LOW_PERCENT};
 use super::types::Situation;
 use crate::pool::{Preview, PreviewRequest, RegionId};
 use crate::quota::amount::{MICROS_PER_SECOND, Micros, Rate, Tokens};
+use crate::quota::lease_times::LEASE_MAX;
 
 /// A burst of this many requests is large enough for each region to hold two.
 const LARGE_BURST_REQUESTS: i64 = 10;
@@ -70,6 +71,10 @@ impl Outlook {
         if rate.is_positive() && surplus >= burst {
             // A full bucket proves that the leased rate is unused, so trust the fast average.
             demand = demand.min(state.demand.fast(s.now));
+        }
+        if !starved && s.now > state.demand.last() + LEASE_MAX {
+            // The estimate of a slow limit takes many minutes to fade, and its tokens would stay here.
+            demand = Rate::ZERO;
         }
         demand = demand.max(s.debt_rate(horizon));
         if starved {

@@ -135,7 +135,7 @@ pub(in crate::pool) fn preview(
     record.burst = request.held_burst.or_zero().min(record.burst);
     record.rate = request.held_rate.or_zero().min(record.rate);
     record.state.live = true;
-    let reported_demand = request.demand + if contended { request.steer } else { request.refill };
+    let reported_demand = (request.demand + if contended { request.steer } else { request.refill }).or_zero();
     note_demand(record, &capacity, now, reported_demand, request.want, request.largest_cost);
     let steady_rate =
         ledger.free_rate_until(&capacity, request.region, now + capacity.division.lease).or_zero();
