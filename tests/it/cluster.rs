@@ -58,7 +58,10 @@ async fn a_spike_gets_what_the_limit_allows_and_no_more() {
         flood(&ask, regions, 300, 24, TIME, &history).await;
         bound.must_hold(&history.admitted(name));
         let admitted = history.count(name, None, 200, start, start + TIME);
-        let ideal = 100 + 10 * 8;
+        // A full bucket gains nothing while the callers connect.
+        let answers = history.events().into_iter().filter(|event| event.name == name);
+        let first = answers.map(|event| event.answered).min().expect("an answer");
+        let ideal = 100 + (start + TIME - first).as_millis() as usize / 100;
         println!("{name}: {admitted} of {ideal} admitted in {TIME:?}; {:?}", history.statuses(name));
         assert!(
             admitted * 10 >= ideal * 9,

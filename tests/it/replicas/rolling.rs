@@ -15,16 +15,11 @@ use crate::support::{eventually, hold};
 use futures::future::join_all;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
-use std::sync::LazyLock;
 use std::time::{Duration, Instant};
-use tokio::runtime::Runtime;
 
 /// Requests are normally at most some 35 ms apart.
 const STALL: Duration = Duration::from_millis(150);
 const DRAIN: &str = "drain_wait: 1s\n";
-
-/// The load has its own threads. On the test's, a backlog would stall the links between the regions.
-static CALLERS: LazyLock<Runtime> = LazyLock::new(|| Runtime::new().expect("a runtime"));
 
 fn factor(variable: &str) -> u32 {
     std::env::var(variable).map_or(1, |text| text.parse().expect(variable))
@@ -84,7 +79,6 @@ async fn replace_every_daemon(regions: &mut [Region], shares: &[u64]) {
     let loads = [("within", 10), ("above", 25)].map(|(name, rate)| {
         let rates: Vec<u64> =
             shares.iter().map(|share| share * rate * u64::from(factor("ROLLING_SCALE"))).collect();
-        let _threads = CALLERS.enter();
         Steady::start(&LoadSpec::new(name, "api", &[]), &apis, &rates, &history)
     });
     admits(&history, "above", 0, (60.., Duration::from_secs(5)), DEADLINE).await;

@@ -8,10 +8,14 @@ use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::ops::RangeBounds;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, LazyLock, Mutex};
 use std::time::{Duration, Instant};
+use tokio::runtime::Runtime;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
+
+/// A steady load has its own threads. On the test's, a backlog would stall the links between the regions.
+static CALLERS: LazyLock<Runtime> = LazyLock::new(|| Runtime::new().expect("a runtime"));
 
 /// How often a steady load sends the requests that are due.
 const TICK: Duration = Duration::from_millis(10);
@@ -143,6 +147,7 @@ impl Steady {
     /// Starts `rates[i]` requests a second in region i.
     pub fn start(ask: &LoadSpec, regions: &[Api], rates: &[u64], history: &History) -> Self {
         assert_eq!(regions.len(), rates.len());
+        let _threads = CALLERS.enter();
         let mut steady = Self { rates: Vec::new(), tasks: JoinSet::new() };
         for (region, (api, rate)) in regions.iter().zip(rates).enumerate() {
             let rate = Arc::new(AtomicU64::new(*rate));
