@@ -80,9 +80,7 @@ impl SavedPool {
     /// Fails if the content is not a backup, is damaged, or has an unsupported format.
     pub fn read(content: &[u8]) -> io::Result<Self> {
         let damaged = |what: &str| io::Error::new(io::ErrorKind::InvalidData, what);
-        let (body, sum) = content
-            .split_at_checked(content.len().saturating_sub(CHECKSUM_BYTES))
-            .ok_or_else(|| damaged("it is too short to be a saved snapshot"))?;
+        let (body, sum) = content.split_at(content.len().saturating_sub(CHECKSUM_BYTES));
         let rest = body.strip_prefix(MAGIC).ok_or_else(|| {
             damaged("it was not written by `quorate snapshot save`, or comes from a newer version")
         })?;

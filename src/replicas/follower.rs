@@ -144,7 +144,7 @@ impl<S: ReplicaLink> Follower<S> {
         }
         let lacks_time = active.has_windows && self.core.time.now().is_none();
         lacks_time
-            .then(|| "it does not know the time of day yet, which quotas need; is there a leader?".into())
+            .then(|| "it does not know the cluster time yet, which quotas need; is there a leader?".into())
     }
 
     async fn follow(&self) -> Infallible {
