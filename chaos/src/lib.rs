@@ -18,3 +18,7 @@ pub mod oracle;
 pub mod report;
 pub mod sim;
 pub mod workload;
+
+/// The daemon's allocator, which also makes the simulation faster.
+#[global_allocator]
+static ALLOC: mimalloc::MiMalloc = mimalloc::MiMalloc;

@@ -4,6 +4,8 @@ use clap::{Parser, Subcommand};
 use quorate_chaos::cluster;
 use quorate_chaos::sim::command::{self, BugsArgs, SimArgs};
 use std::process::ExitCode;
+use tokio::time::Instant;
+use tracing_subscriber::fmt::{format::Writer, time::FormatTime};
 
 /// Injects faults into a Quorate cluster and checks its guarantees.
 #[derive(Debug, Parser)]
@@ -29,6 +31,15 @@ enum Command {
     Planted(cluster::Planted),
 }
 
+/// Stamps log lines with the seconds since the start, which in a simulation are simulated.
+struct Elapsed(Instant);
+
+impl FormatTime for Elapsed {
+    fn format_time(&self, line: &mut Writer<'_>) -> std::fmt::Result {
+        write!(line, "{:.3}", self.0.elapsed().as_secs_f64())
+    }
+}
+
 fn main() -> ExitCode {
     let Cli { command } = Cli::parse();
     // Every TLS client in the process uses this provider. The call fails only if one is installed already.
@@ -36,7 +47,11 @@ fn main() -> ExitCode {
     // A daemon sets up its own log.
     if !matches!(command, Command::Serve(_) | Command::Planted(_)) {
         let filter = tracing_subscriber::EnvFilter::from_default_env();
-        tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).init();
+        tracing_subscriber::fmt()
+            .with_timer(Elapsed(Instant::now()))
+            .with_env_filter(filter)
+            .with_writer(std::io::stderr)
+            .init();
     }
     let done = match command {
         Command::Sim(args) => command::sim(&args),

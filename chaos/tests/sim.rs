@@ -123,7 +123,7 @@ fn steady_demand_below_the_limit_is_admitted() {
 #[test]
 fn everyday_requests_within_the_limit_pass() {
     let options = Options { everyday: true, ..Options::default() };
-    for seed in [14, 33, 53, 113, 245] {
+    for seed in [14, 66, 237, 291, 394, 3_503, 3_969] {
         let outcome = run(seed, options).expect("the simulation starts");
         assert!(outcome.violation.is_none(), "{}: {:?}", options.replay_command(seed), outcome.violation);
         assert!(outcome.counts.judged > 20, "seed {seed}: {:?}", outcome.counts);

@@ -109,6 +109,7 @@ pub(super) fn plan<L: Log, S: RegionStore>(
         };
         tracked.demand.set_low_water(tracked.borrower.low_water());
         let free = tracked.publish_pool_level(&pool, raft_time);
+        tracing::trace!(%bucket, region = me.0, level = ?situation.level, ?sample, ?free, ?plan, "considered");
         match plan {
             // Keep the leased burst: shrinking would leave no space for the reset's tokens.
             Some(plan) if pending_fill.is_positive() => {

@@ -32,6 +32,7 @@ pub(super) fn read_records<L: Log, S: RegionStore>(state: &mut LoopState<L, S>, 
         state.borrowed.wake(bucket, now);
         let Some(tracked) = state.borrowed.get_mut(&bucket) else { continue };
         let Some(record) = pool.record(bucket, me) else { continue };
+        tracing::trace!(%bucket, ?record, "read");
         let Some(update) = tracked.borrower.on_record(record, epoch, now) else {
             if tracked.demand.request_state() == RequestState::InFlight
                 && !tracked.borrower.is_in_flight()

@@ -1,4 +1,8 @@
 //! The `--everyday` run, which looks for false denials in a well-run cluster.
 
-pub mod model;
+mod faults;
+mod model;
+mod pooled;
+mod requests;
 pub mod scenario;
+mod split;

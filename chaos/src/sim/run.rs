@@ -159,7 +159,7 @@ fn check_all(world: &World) {
     world.quotas.clocks(now, clocks);
     world.bound.check(now, world.consensus.stamp(), |pool, bucket| {
         let Some(target) = world.targets.iter().find(|t| t.bucket == bucket) else { return Vec::new() };
-        world.regions.iter().map(|region| holding(region, target, pool)).collect()
+        world.regions.iter().map(|region| holding(world, region, target, pool)).collect()
     });
 }
 
@@ -209,7 +209,7 @@ fn check_history(history: &oracle::History) -> Option<Violation> {
     })
 }
 
-fn holding(region: &Region, target: &Target, pool: &Pool) -> Holding {
+fn holding(world: &World, region: &Region, target: &Target, pool: &Pool) -> Holding {
     let (mut in_transit, mut lease, mut idle) = (Tokens::ZERO, (Rate::ZERO, Tokens::ZERO), Rate::MAX);
     for reserves in region.usable_reserves(&target.policy) {
         let UsableReserve { server, shape, initial } = &reserves[0];
@@ -229,7 +229,8 @@ fn holding(region: &Region, target: &Target, pool: &Pool) -> Holding {
         in_transit,
         lease,
         idle,
-        refunded: region.store.refunded(target.bucket),
+        // Only the everyday callers refund to token buckets, and that run has no resets.
+        refunded: if world.options.everyday { Tokens::ZERO } else { region.store.refunded(target.bucket) },
     }
 }
 

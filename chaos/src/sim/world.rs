@@ -13,7 +13,7 @@ use super::openraft::cluster::{OpenraftCluster, OpenraftConfig};
 use super::options::Options;
 use super::phase::{FAULTS_END, Phase};
 use super::policies::base::Target;
-use super::policies::{permits, quotas};
+use super::policies::{everyday, permits, quotas};
 use super::profile::FaultProfile;
 use super::raft::cluster::SmallRaft;
 use super::raft::entry::{LogEntry, Payload};
@@ -88,9 +88,8 @@ impl World {
         let (names, targets, delay) = (&setup.names, setup.targets.clone(), setup.delay);
         let (founders, regions_max) = (setup.founders, names.len());
         let pool = founded_pool(&names[..founders], setup.policies.clone());
-        let has_own_checker =
-            |target: &&Target| target.policy == quotas::NAME || target.policy == permits::NAME;
-        let token_buckets = || targets.iter().filter(|target| !has_own_checker(target));
+        let others = [quotas::NAME, permits::NAME, everyday::SLIDING];
+        let token_buckets = || targets.iter().filter(|target| !others.contains(&target.policy.as_str()));
         let bound =
             Arc::new(BoundChecker::new(pool.clone(), token_buckets().map(|t| (t.bucket, t.policy.clone()))));
         let quota_checker = Arc::new(QuotaChecker::default());

@@ -14,6 +14,6 @@ pub struct Holding {
     pub lease: (Rate, Tokens),
     /// The reserve rate that the region does not use.
     pub idle: Rate,
-    /// All tokens that refunds have added to the bucket during the run.
+    /// All tokens that resets have refunded to the bucket during the run.
     pub refunded: Tokens,
 }

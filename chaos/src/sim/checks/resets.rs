@@ -87,7 +87,7 @@ impl Resets {
         self.created.get(&bucket).copied().unwrap_or_default()
     }
 
-    /// B2. Simulated callers refund nothing to token buckets, so every refund comes from a reset.
+    /// B2.
     pub fn check_refills(&self, bucket: BucketId, held: &Holding) -> Option<String> {
         let share = self.shares.get(&(bucket, held.region.clone())).copied().unwrap_or_default();
         (held.refunded > share).then(|| {

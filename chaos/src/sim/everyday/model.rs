@@ -29,8 +29,8 @@ pub struct Balance {
 #[derive(Debug, Default)]
 pub struct Model {
     pub by_target: BTreeMap<usize, Balance>,
-    /// By region: the time by which the daemon has noticed its store's last data loss.
-    pub data_lost_at: BTreeMap<usize, Micros>,
+    /// By region: the times by which the daemon has noticed its store's data losses.
+    pub data_lost_at: BTreeMap<usize, Vec<Micros>>,
     /// The smallest burst ever in force. The model ignores raises, because they take effect late.
     pub burst_min: Option<Tokens>,
     /// A log for failure messages.
@@ -73,10 +73,9 @@ fn guaranteed(world: &World, model: &Model, target: &Target, window_start: Micro
         }
         quotas::NAME => {
             // A data loss costs the region its reserve in every window that has begun.
-            let lost = model
-                .data_lost_at
-                .iter()
-                .filter(|(_, at)| world.wall_start.unwrap_or_default() + **at >= window_start);
+            let lost = model.data_lost_at.iter().filter(|(_, times)| {
+                times.iter().any(|at| world.wall_start.unwrap_or_default() + *at >= window_start)
+            });
             let lost: Tokens = lost.map(|(region, _)| division.shares[*region].cap()).sum();
             (Rate::ZERO, division.burst - lost)
         }
@@ -84,21 +83,19 @@ fn guaranteed(world: &World, model: &Model, target: &Target, window_start: Micro
     }
 }
 
+/// The start of the target's window, or zero if it has none; `None` near a window boundary.
+pub fn window_start(world: &World, target: &Target) -> Option<Micros> {
+    let period =
+        world.committed_policies().iter().find(|p| *p.name == *target.policy).and_then(Policy::period);
+    let now = wall_time(world);
+    let Some(window) = period.map(|period| period.window_at(now)) else { return Some(Micros::ZERO) };
+    (window.start + WINDOW_MARGIN <= now && now + WINDOW_MARGIN <= window.end).then_some(window.start)
+}
+
 /// The target's current balance; `None` near a window boundary.
 pub fn balance_of(world: &World, model: &Model, at: usize) -> Option<Balance> {
     let (now, target) = (world.time.now(), &world.targets[at]);
-    let period =
-        world.committed_policies().iter().find(|p| *p.name == *target.policy).and_then(Policy::period);
-    let window_start = match period.map(|period| period.window_at(wall_time(world))) {
-        Some(window)
-            if wall_time(world) < window.start + WINDOW_MARGIN
-                || wall_time(world) + WINDOW_MARGIN > window.end =>
-        {
-            return None;
-        }
-        Some(window) => window.start,
-        None => Micros::ZERO,
-    };
+    let window_start = window_start(world, target)?;
     let (rate, whole) = guaranteed(world, model, target, window_start);
     let known = model.by_target.get(&at).filter(|balance| balance.window_start == window_start);
     let left =

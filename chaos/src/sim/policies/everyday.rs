@@ -10,6 +10,10 @@ use quorate::quota::policy::{Fraction, Mode, Policy};
 
 /// The name of the token bucket policy.
 pub const BUCKET: &str = "bucket";
+/// The name of the sliding window or log.
+pub const SLIDING: &str = "sliding";
+/// How often all limits of a run are `split`.
+const SPLIT_PERCENT: i64 = 20;
 /// Buckets per policy.
 pub const VALUES: usize = 10;
 
@@ -40,14 +44,22 @@ pub fn policies(rng: &SimRng, delay: Micros) -> Vec<Policy> {
     ]);
     let quota = Quota { quota, per: Period::Calendar(unit), algorithm: Algorithm::FixedWindow };
     let (permits, ttl) = (rng.pick(&[1, 3, 10]), Micros::seconds(rng.pick(&[10, 60])));
-    vec![
+    let mut policies = vec![
         Policy { wait, ..base_policy(BUCKET, bucket, mode()) },
         Policy { wait, ..base_policy(quotas::NAME, Limit::Quota(quota), mode()) },
         Policy {
             wait,
             ..base_policy(permits::NAME, Limit::Concurrent(Concurrent { permits, ttl }), Mode::Strict)
         },
-    ]
+    ];
+    if rng.percent(SPLIT_PERCENT) {
+        let (quota, seconds) = rng.pick(&[(20, 60), (100, 10), (1_000, 3_600)]);
+        let algorithm = rng.pick(&[Algorithm::SlidingWindow, Algorithm::SlidingLog]);
+        let sliding = Limit::Quota(Quota { quota, per: Period::Length { seconds }, algorithm });
+        policies.push(base_policy(SLIDING, sliding, Mode::Split));
+        policies.iter_mut().for_each(|policy| (policy.mode, policy.wait) = (Mode::Split, Micros::ZERO));
+    }
+    policies
 }
 
 /// Many buckets per policy, so that some requests meet an unused bucket.

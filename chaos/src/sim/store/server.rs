@@ -43,7 +43,7 @@ pub struct StoreServer {
 
 impl std::fmt::Debug for StoreServer {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Shelf").field("state", &self.state).finish_non_exhaustive()
+        f.debug_struct("StoreServer").field("state", &self.state).finish_non_exhaustive()
     }
 }
 
