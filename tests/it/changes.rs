@@ -1,4 +1,4 @@
-//! After a limit is lowered or restored, idle tenants get all of it. Tenants that spent it before do not.
+//! After a limit is changed or restored, idle tenants get what is theirs. What was spent stays spent.
 
 use crate::support::client::Api;
 use crate::support::cluster::{Cluster, Plan};
@@ -23,13 +23,25 @@ async fn spends(api: &Api, tenant: &str, cost: i64) -> bool {
     }
 }
 
+async fn start(redis: &Redis, policies: &str) -> Daemon {
+    let settings = Settings::alone(&redis.url(), policies);
+    // The longest store timeout that still keeps buckets through a policy change.
+    let env = vec![("QUORATE_STORE__REDIS__TIMEOUT".to_owned(), "250ms".to_owned())];
+    Daemon::start(Settings { env, ..settings }).await
+}
+
+async fn scan_is_noted(redis: &Redis) {
+    eventually("the region notes that its buckets are kept", KNOWN_WITHIN, || async {
+        let keys = redis.keys().await;
+        hold(keys.iter().any(|key| key.ends_with("note")), || format!("{keys:?}"))
+    })
+    .await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn idle_tenants_get_all_of_a_lowered_limit_even_after_a_restart() {
     let redis = Redis::start().await;
-    let settings = Settings::alone(&redis.url(), FAST);
-    // The longest store timeout that still keeps buckets through a policy change.
-    let env = vec![("QUORATE_STORE__REDIS__TIMEOUT".to_owned(), "250ms".to_owned())];
-    let mut daemon = Daemon::start(Settings { env, ..settings }).await;
+    let mut daemon = start(&redis, FAST).await;
     assert!(spends(&daemon.api(), "busy", 60).await);
     let slow = FAST.replace("60/s", "60/h");
     assert_eq!(daemon.admin().put_yaml("/v1/policies", &slow).await.expect("an answer").status, 200);
@@ -39,11 +51,7 @@ async fn idle_tenants_get_all_of_a_lowered_limit_even_after_a_restart() {
     })
     .await;
     assert!(spends(&daemon.api(), "at once", 60).await);
-    eventually("the region notes that its buckets are kept", KNOWN_WITHIN, || async {
-        let keys = redis.keys().await;
-        hold(keys.iter().any(|key| key.ends_with("note")), || format!("{keys:?}"))
-    })
-    .await;
+    scan_is_noted(&redis).await;
     assert!(spends(&daemon.api(), "later", 60).await);
     // Buckets under the old limit would have expired by this point.
     tokio::time::sleep(Duration::from_secs(12)).await;
@@ -55,6 +63,25 @@ async fn idle_tenants_get_all_of_a_lowered_limit_even_after_a_restart() {
     daemon.ready().await;
     assert!(spends(&daemon.api(), "after a restart", 60).await);
     assert!(!spends(&daemon.api(), "busy", 10).await);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn buckets_refill_after_a_raised_burst_and_a_restart() {
+    let redis = Redis::start().await;
+    let with_burst = |burst: u32| FAST.replace("60/s, burst: 60", &format!("1/s, burst: {burst}"));
+    let mut daemon = start(&redis, &with_burst(1_000)).await;
+    let applied = daemon.admin().put_yaml("/v1/policies", &with_burst(2_000)).await;
+    assert_eq!(applied.expect("an answer").status, 200);
+    scan_is_noted(&redis).await;
+    assert!(daemon.stop().await.success());
+    daemon.spawn();
+    daemon.ready().await;
+
+    let api = daemon.api();
+    assert!(!spends(&api, "new", 1_500).await, "a larger burst adds room, not tokens");
+    assert!(spends(&api, "new", 1_000).await);
+    let refills = || async { hold(spends(&api, "new", 5).await, || "denied".into()) };
+    eventually("the bucket refills", KNOWN_WITHIN, refills).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
