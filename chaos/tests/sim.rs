@@ -109,14 +109,14 @@ fn quotas_and_permits_hold_with_replicas() {
     assert!(counts.replica_spends > 5 * seeds && counts.windows + counts.permits > seeds, "{counts:?}");
 }
 
-/// Fixed seeds, because a rare denial is no violation. They cover quotas per second and small token buckets.
+/// At most 0.01% may be denied. Denials cluster in a few seeds, so it takes many to measure that.
 #[test]
 fn steady_demand_below_the_limit_is_admitted() {
     let options = Options { steady: true, ..Options::default() };
-    let summary = campaign(1..=12, options, cores(), false, |_, _| ()).expect("the simulations start");
+    let summary = campaign(1..=1_000, options, cores(), false, |_, _| ()).expect("the simulations start");
     assert!(summary.violations.is_empty(), "{:?}", summary.violations);
     let Counts { judged, denied, .. } = summary.counts;
-    assert!(judged > 10_000 && denied * 10_000 <= judged, "{denied} of {judged} were denied");
+    assert!(judged > 1_000_000 && denied * 10_000 <= judged, "{denied} of {judged} were denied");
 }
 
 /// Fixed seeds, because a fresh one may still show a rare denial.
