@@ -130,6 +130,13 @@ fn everyday_requests_within_the_limit_pass() {
     }
 }
 
+/// In this seed a region lends again while the pool still counts its loan from an earlier term.
+#[test]
+fn a_new_loan_does_not_undercut_a_void_one() {
+    let outcome = run(68, Options { replicas: true, ..Options::default() }).expect("the simulation starts");
+    assert!(outcome.violation.is_none() && outcome.counts.loans > 0, "{:?}", outcome.violation);
+}
+
 /// In this seed the lease loop persists acknowledgements through the daemon's own Raft node.
 #[test]
 fn the_simulation_runs_on_openraft() {

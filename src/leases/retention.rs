@@ -9,7 +9,7 @@
 //! region presumes that buckets expired early: see [`InitialLevel::after_change`] and
 //! [`ActivePolicy::scan_deadlines`].
 //!
-//! A [`Note`] in the store tells later daemons that the scan succeeded.
+//! A [`Note`] in the store tells later daemons the result.
 //!
 //! [`KEEP_MARGIN`]: crate::quota::bucket::KEEP_MARGIN
 

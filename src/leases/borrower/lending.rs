@@ -40,17 +40,26 @@ pub(super) fn rate_to_lend(state: &mut BorrowerState, s: &Situation<'_>, outlook
     // The rate is not idle while it refills a low bucket.
     let full = outlook.available >= s.share.burst.percent(50);
     // The store's rate is discounted for drift.
-    let idle = idle.min(s.share.rate.discount(DRIFT_PPM).percent(LENT_MAX_PERCENT));
+    let most = s.share.rate.discount(DRIFT_PPM).percent(LENT_MAX_PERCENT);
+    let idle = idle.min(most);
     let limit_rate = s.pool.division(s.policy).map_or(Rate::ZERO, |division| division.rate);
     let worth = idle >= least && idle >= limit_rate.mul_div(NEGLIGIBLE_PPM, 1_000_000);
     // A renewal extends the whole loan, so a loan that exceeds the idle rate is left to expire.
-    let lent = state.lent(s.now).max(loan.map_or(Rate::ZERO, |loan| loan.rate));
+    let recorded = recorded_loan(s);
+    let lent = state.lent(s.now).max(recorded);
     let no_less = idle >= lent - s.share.rate.percent(NOISE_PERCENT);
     if worth && no_less && full && idle.is_positive() && s.share.rate.is_positive() {
-        idle
+        idle.max(recorded).min(most)
     } else {
         Rate::ZERO
     }
+}
+
+/// The region's loan as the pool counts it, even if it is void. After an election the pool counts a loan and
+/// its leases for longer than they last, and a smaller loan in its place would look like overcommitment.
+fn recorded_loan(s: &Situation<'_>) -> Rate {
+    let balance = s.pool.balance(s.policy, s.bucket, s.raft_time());
+    balance.and_then(|balance| balance.on_loan.get(usize::from(s.region.0)).copied()).unwrap_or_default()
 }
 
 /// A partitioned region needs its reserve, and the pool would not learn of the loan. Lending thus
