@@ -2,7 +2,7 @@
 verify:
     ./tests/run
 
-# The full suite: every scenario with real processes, thousands of seeds, the release build.
+# The full suite: every scenario with real processes, more seeds, the release build.
 verify-all:
     ./tests/run all
 
