@@ -63,11 +63,8 @@ pub fn ratelimit(data: &[u8]) {
         text.lines().filter_map(|line| line.split_once('=')).map(|(name, value)| (name.into(), value.into()));
     let loaded = config::ratelimit_env::load(None, &variables.collect::<Vec<_>>());
     let Some(options) = loaded.ok().and_then(|(config, _)| config.ratelimit) else { return };
-    let dialect = crate::server::ratelimit::Dialect {
-        options,
-        ready: tokio::sync::watch::channel(true).1,
-        values: Arc::default(),
-    };
+    let ready = tokio::sync::watch::channel(true).1;
+    let dialect = crate::server::ratelimit::Dialect::new(options, ready, Arc::default(), Arc::default());
     let _ = futures::executor::block_on(crate::server::ratelimit::json::decide(&dialect, &StubLimiter, data));
 }
 

@@ -128,16 +128,16 @@ pub async fn start<D: Decide>(
     build: impl Fn(usize) -> D + Send + Sync + 'static,
 ) -> Result<Server, ServerError> {
     let (stop, stopping) = watch::channel(false);
+    let leaving = Arc::new(AtomicBool::new(false));
     let (mut acceptors, mut dialect) = (Vec::new(), None);
     if let Some((options, core)) = &options.ratelimit {
         let values = Arc::new(ratelimit::ValueStats::new(core.redaction.clone()));
         acceptors = ratelimit::debug::start(options, core, &values, &stopping)?;
-        dialect =
-            Some(Arc::new(ratelimit::Dialect { options: Arc::clone(options), ready: ready.clone(), values }));
+        let (options, leaving) = (Arc::clone(options), Arc::clone(&leaving));
+        dialect = Some(Arc::new(ratelimit::Dialect::new(options, ready.clone(), leaving, values)));
     }
     let routes = grpc::side_services(ready, stopping.clone()).await?;
     let (build, options) = (Arc::new(build), Arc::new(options));
-    let leaving = Arc::new(AtomicBool::new(false));
     let connections_max = options.connections_max.clamp(1, Semaphore::MAX_PERMITS);
     let mut workers = Vec::new();
     for index in 0..options.workers.max(1) {

@@ -76,7 +76,8 @@ fn probe(config: &Config) -> anyhow::Result<ExitCode> {
         .tls_backend_preconfigured(tls)
         .timeout(PROBE_TIMEOUT)
         .build()?;
-    let url = format!("http://{}/healthcheck", config.listen.http);
+    // A container may have no IPv6 loopback.
+    let url = format!("http://{}/healthcheck", config.listen.http).replace("[::]", "127.0.0.1");
     let answer = client::runtime()?.block_on(async { http.get(url).send().await });
     Ok(ExitCode::from(if answer.is_ok_and(|answer| answer.status().is_success()) { 0 } else { EXIT_NO }))
 }

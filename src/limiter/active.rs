@@ -15,6 +15,7 @@ use crate::store::{AccountedCharges, Charge, ChargeWindow, CountCharge, Take, Ta
 use crate::telemetry::{Metrics, PolicyMetrics};
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 /// An immutable set of policies. The lease loop replaces it as a whole.
 #[derive(Debug)]
@@ -79,6 +80,8 @@ pub struct ActivePolicy {
     pub pool_capacity: Tokens,
     /// What the region can expect from an empty pool, for retry hints.
     pub pool_prospect: PoolEstimate,
+    /// A gateway has asked without a cost of the descriptor's own, as it does before it reports usage.
+    pub(super) is_checked_first: AtomicBool,
     bound: Option<(Rate, Tokens)>,
     /// The policy's counters.
     pub metrics: PolicyMetrics,
@@ -194,6 +197,7 @@ impl ActivePolicy {
             pool_prospect: division
                 .map(|division| PoolEstimate::new(division, share, Tokens::ZERO, Micros::ZERO))
                 .unwrap_or_default(),
+            is_checked_first: AtomicBool::new(false),
             bound: division.map(|d| (d.rate, d.burst + d.overshoot())),
             count: CountKind::of(&policy.limit),
             metrics: metrics.policy(&policy.name, policy.mode_name()),

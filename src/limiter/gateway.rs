@@ -1,12 +1,13 @@
 //! What a gateway's policies add to the steps of a decision: `replaces`, `quota_mode` and reported usage.
 
-use super::charge::{PendingCharge, Usage};
+use super::charge::{BucketLimit, PendingCharge, Usage};
 use super::shared::Core;
 use super::wait;
 use crate::quota::matching::{Request, Subject};
 use crate::quota::policy::GatewayRule;
 use crate::quota::verdict::{LimitVerdict, Verdict};
 use crate::store::{Store, Taken};
+use std::sync::atomic::Ordering;
 use tokio::time::Instant;
 
 /// Whether any charge belongs to a gateway's policy.
@@ -18,21 +19,33 @@ fn rule<'a>(pending: &PendingCharge<'a>) -> Option<&'a GatewayRule> {
     pending.policy.policy.gateway.as_deref()
 }
 
-/// Drops the limits that others replace, and charges descriptors with their own cost unconditionally.
+/// Drops the limits that others replace, and charges usage unconditionally.
 pub(super) fn adjust(request: &Request<'_>, charges: &mut [PendingCharge<'_>]) {
     let replaced: Vec<_> = charges.iter().filter_map(rule).flat_map(|rule| &rule.replaces).collect();
     for pending in charges {
-        let Some(rule) = rule(pending) else { continue };
-        if replaced.contains(&&rule.name) {
-            pending.limit = None;
-        } else if rule.charges_usage
-            && pending.usage == Usage::Fitting
-            && let Subject::Descriptors(descriptors) = request.subject
-            && let Some(cost) = descriptors.get(pending.charge.descriptor).and_then(|d| d.cost)
-            && cost.is_positive()
-        {
+        match rule(pending) {
+            Some(rule) if replaced.contains(&&rule.name) => pending.limit = None,
+            Some(rule) if rule.charges_usage => charge_usage(request, pending),
+            None if pending.is_override => charge_usage(request, pending),
+            _ => {}
+        }
+    }
+}
+
+/// Charges a descriptor's own cost even if it does not fit, because Envoy reports usage that way.
+///
+/// A request's price looks the same. No window ends a token bucket's debt, so charging denied requests would
+/// keep it in debt under overload. There a cost counts as usage only if other requests come without one.
+fn charge_usage(request: &Request<'_>, pending: &mut PendingCharge<'_>) {
+    let Subject::Descriptors(descriptors) = request.subject else { return };
+    let own_cost = descriptors.get(pending.charge.descriptor).and_then(|descriptor| descriptor.cost);
+    let is_checked_first = pending.policy.is_checked_first.load(Ordering::Relaxed);
+    match own_cost.filter(|cost| cost.is_positive()) {
+        None if !is_checked_first => pending.policy.is_checked_first.store(true, Ordering::Relaxed),
+        Some(cost) if is_checked_first || !matches!(pending.limit, Some(BucketLimit::Bucket(_))) => {
             (pending.usage, pending.charge.cost) = (Usage::Always, cost);
         }
+        _ => {}
     }
 }
 

@@ -35,7 +35,8 @@ pub(super) fn charges<'a>(
         return Ok(None);
     }
     let Some(mut charges) = resolve(active, &matched, &core.time) else { return Ok(None) };
-    if gateway::applies(&charges) {
+    let has_override = charges.iter().any(|pending| pending.is_override);
+    if gateway::applies(&charges) || has_override && active.matcher.follows_gateway(request.domain) {
         gateway::adjust(request, &mut charges);
     }
     match intent {

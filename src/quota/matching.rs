@@ -61,6 +61,12 @@ impl Matcher {
         self.domains.contains_key(domain)
     }
 
+    /// True if a gateway's policy belongs to `domain`.
+    #[must_use]
+    pub fn follows_gateway(&self, domain: &str) -> bool {
+        self.domains.get(domain).is_some_and(DomainIndex::has_gateway)
+    }
+
     /// Finds the buckets that `request` is charged to.
     ///
     /// # Errors

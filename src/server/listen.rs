@@ -8,8 +8,9 @@ use super::socket::{Listening, Stream};
 use crate::config::CallerAddress;
 use crate::telemetry::metrics::Protocol;
 use prometheus_client::metrics::counter::Counter;
+use rustix::io::Errno;
 use std::io;
-use std::net::{SocketAddr, TcpListener};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
@@ -23,14 +24,18 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// each names an address, so a flood from many addresses consists of distinct lines.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Listens on an address; port 0 takes a free one.
+/// Listens on an address; port 0 takes a free one. `[::]` includes IPv4, also on a kernel without IPv6.
 ///
 /// # Errors
 /// [`ServerError::Bind`]
 pub fn bind(address: SocketAddr) -> Result<TcpListener, ServerError> {
+    let is_dual_stack = address.is_ipv6() && address.ip().is_unspecified();
     let listen = || {
         let kind = socket2::Type::STREAM;
         let socket = socket2::Socket::new(socket2::Domain::for_address(address), kind, None)?;
+        if is_dual_stack {
+            socket.set_only_v6(false)?;
+        }
         // A restarted daemon must not wait for its predecessor's sockets to leave TIME_WAIT.
         socket.set_reuse_address(true)?;
         socket.set_nonblocking(true)?;
@@ -38,7 +43,10 @@ pub fn bind(address: SocketAddr) -> Result<TcpListener, ServerError> {
         socket.listen(BACKLOG)?;
         Ok(socket.into())
     };
-    listen().map_err(|source| ServerError::Bind { address, source })
+    listen().or_else(|source: io::Error| match Errno::from_io_error(&source) {
+        Some(Errno::AFNOSUPPORT) if is_dual_stack => bind((Ipv4Addr::UNSPECIFIED, address.port()).into()),
+        _ => Err(ServerError::Bind { address, source }),
+    })
 }
 
 /// Like [`bind`], also for errors, for an address that may be a Unix socket.
@@ -159,4 +167,16 @@ fn is_due(warned_at: &mut Option<Instant>) -> bool {
         *warned_at = Some(Instant::now());
     }
     due
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::net::{Ipv6Addr, TcpStream};
+
+    #[test]
+    fn the_unspecified_ipv6_address_includes_ipv4() {
+        let listener = bind((Ipv6Addr::UNSPECIFIED, 0).into()).unwrap();
+        TcpStream::connect((Ipv4Addr::LOCALHOST, listener.local_addr().unwrap().port())).unwrap();
+    }
 }

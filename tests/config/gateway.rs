@@ -31,7 +31,7 @@ fn the_defaults_are_those_of_ratelimit() {
     let (config, notes) = load(None, "PORT= REDIS_PORT=tcp://redis:6379").unwrap();
     let options = config.ratelimit.unwrap();
     let ports = format!("{} {} {}", config.listen.http, config.listen.grpc, options.debug);
-    assert_eq!(ports, "0.0.0.0:8080 0.0.0.0:8081 0.0.0.0:6070");
+    assert_eq!(ports, "[::]:8080 [::]:8081 [::]:6070");
     assert_eq!(config.gateway.unwrap().sources[0].origin(), "/srv/runtime_data/current/config");
     assert!(options.standalone && options.statsd.is_none() && notes.is_empty());
 }
@@ -81,7 +81,7 @@ fn an_own_file_wins_and_unused_variables_are_reported() {
     let file = format!("{REGION}store: {{ redis: {{ url: 'redis://own' }} }}\npolicies: p.yaml");
     let (config, notes) =
         load(Some(&file), "REDIS_URL=r:1 RUNTIME_ROOT=/data PORT=81 REDIS_POOL_SIZE=9").unwrap();
-    assert_eq!((redis_url(&config), &*config.listen.http.to_string()), ("redis://own", "0.0.0.0:81"));
+    assert_eq!((redis_url(&config), &*config.listen.http.to_string()), ("redis://own", "[::]:81"));
     assert!(config.gateway.is_none() && !config.ratelimit.unwrap().standalone);
     let named: Vec<_> = notes.lines().filter_map(|note| note.split(": not used").next()).collect();
     assert_eq!(named, ["REDIS_URL", "RUNTIME_ROOT", "REDIS_POOL_SIZE"]);

@@ -1,18 +1,18 @@
 //! The variables that have no key in `region.yaml`.
 
-use super::variables::{Variables, host, port};
+use super::variables::{ALL_ADDRESSES, Variables, host, port};
 use crate::config::decode::ValueError;
 use crate::config::error::excerpt;
 use crate::config::gateway::RatelimitOptions;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::time::Duration;
 
 /// Must run before the variables fill in keys, because it asks which ones the operator has set.
 pub(super) fn read(variables: &mut Variables) -> RatelimitOptions {
     let standalone = variables.key("cluster").or(variables.key("role")).is_none();
     if !standalone {
-        let names = ["HEALTHY_WITH_AT_LEAST_ONE_CONFIG_LOADED", "REDIS_HEALTH_CHECK_ACTIVE_CONNECTION"];
-        variables.unused(&names, "in a cluster /healthcheck answers as /readyz does");
+        let names = ["HEALTHY_WITH_AT_LEAST_ONE_CONFIG_LOADED", "FORCE_START_WITHOUT_INITIAL_CONFIG"];
+        variables.unused(&names, "in a cluster /healthcheck waits for the cluster's policies");
     }
     let quota_mode = variables.flag("QUOTA_MODE");
     if quota_mode && variables.is_replica() {
@@ -58,7 +58,7 @@ fn prometheus(variables: &mut Variables) -> (SocketAddr, String) {
         let invalid = || ValueError::new(format!("is {}", excerpt(text)), "write a path such as `/metrics`");
         (is_plain && text.starts_with('/')).then(|| text.to_owned()).ok_or_else(invalid)
     });
-    (address.unwrap_or((Ipv4Addr::UNSPECIFIED, 9090).into()), path.unwrap_or_else(|| "/metrics".to_owned()))
+    (address.unwrap_or((ALL_ADDRESSES, 9090).into()), path.unwrap_or_else(|| "/metrics".to_owned()))
 }
 
 /// Upstream sends to localhost by default. Here some variable must ask for statsd.

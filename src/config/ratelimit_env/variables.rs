@@ -5,8 +5,11 @@ use crate::config::error::{Diagnostics, Mark, excerpt};
 use crate::config::yaml::{Key, Value, YamlNode};
 use std::collections::BTreeMap;
 use std::ffi::OsString;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
+
+/// Go listens on IPv4 and IPv6 when it is given `0.0.0.0` or no host.
+pub(super) const ALL_ADDRESSES: IpAddr = IpAddr::V6(Ipv6Addr::UNSPECIFIED);
 
 pub(super) struct Variables {
     /// An empty variable counts as unset.
@@ -72,7 +75,7 @@ impl Variables {
     }
 
     pub(super) fn address(&mut self, host_name: &str, port_name: &str, default: u16) -> SocketAddr {
-        let host = self.read(host_name, host).unwrap_or(Ipv4Addr::UNSPECIFIED.into());
+        let host = self.read(host_name, host).unwrap_or(ALL_ADDRESSES);
         SocketAddr::new(host, self.read(port_name, port).unwrap_or(default))
     }
 
@@ -167,7 +170,7 @@ fn insert(node: &mut YamlNode, path: &[&str], value: String, mark: &Mark) {
 pub(super) fn host(text: &str) -> Result<IpAddr, ValueError> {
     let invalid = |_| ValueError::new(format!("has the host {}", excerpt(text)), "write an IP address");
     match text {
-        "" => Ok(Ipv4Addr::UNSPECIFIED.into()),
+        "" | "0.0.0.0" => Ok(ALL_ADDRESSES),
         "localhost" => Ok(Ipv4Addr::LOCALHOST.into()),
         _ => text.trim_matches(['[', ']']).parse().map_err(invalid),
     }

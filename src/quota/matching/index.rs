@@ -139,6 +139,10 @@ impl DomainIndex {
         overridden.into_iter().chain(per_policy)
     }
 
+    pub(super) fn has_gateway(&self) -> bool {
+        self.gateway.is_some()
+    }
+
     /// The charge of a gateway's policy for one descriptor. A limit override replaces it.
     #[inline]
     pub(super) fn charge_gateway(

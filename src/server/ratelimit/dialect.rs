@@ -13,20 +13,43 @@ use envoy_types::pb::envoy::service::ratelimit::v3::rate_limit_response::{
 };
 use envoy_types::pb::google::protobuf::Duration;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::watch;
 
 /// The settings that the HTTP and gRPC front ends share.
 #[derive(Debug)]
 pub struct Dialect {
     pub options: Arc<RatelimitOptions>,
-    pub ready: watch::Receiver<bool>,
-    pub values: Arc<ValueStats>,
+    ready: watch::Receiver<bool>,
+    was_ready: AtomicBool,
+    leaving: Arc<AtomicBool>,
+    values: Arc<ValueStats>,
 }
 
 impl Dialect {
+    /// `leaving` is set when the daemon begins to drain.
+    #[must_use]
+    pub fn new(
+        options: Arc<RatelimitOptions>,
+        ready: watch::Receiver<bool>,
+        leaving: Arc<AtomicBool>,
+        values: Arc<ValueStats>,
+    ) -> Self {
+        Self { options, ready, was_ready: AtomicBool::new(false), leaving, values }
+    }
+
+    /// Gateways also use `/healthcheck` for liveness, and admit everything while their pods restart. So a
+    /// daemon of a cluster stays healthy once it was ready, unless the operator ties its health to Redis.
+    fn is_healthy(&self) -> bool {
+        let is_ready = *self.ready.borrow();
+        let was_ready = self.was_ready.fetch_or(is_ready, Ordering::Relaxed);
+        let stays_healthy = !self.options.standalone && !self.options.health_needs_redis;
+        !self.leaving.load(Ordering::Relaxed) && (is_ready || was_ready && stays_healthy)
+    }
+
     /// The answer of `/healthcheck`.
     pub fn health(&self) -> http::Response<http_body_util::Full<bytes::Bytes>> {
-        let (status, text) = if *self.ready.borrow() {
+        let (status, text) = if self.is_healthy() {
             (http::StatusCode::OK, "OK")
         } else {
             (http::StatusCode::INTERNAL_SERVER_ERROR, "not ready; the log says why")

@@ -130,7 +130,7 @@ async fn a_pod_answers_as_ratelimit_does() {
 /// Strict limits lease their tokens, so what remains is an estimate. The decisions are the same.
 #[tokio::test]
 async fn a_member_and_its_replica_decide_the_same_with_strict_limits() {
-    let (redis, root) = (Redis::start().await, tempfile::tempdir().unwrap());
+    let (mut redis, root) = (Redis::start().await, tempfile::tempdir().unwrap());
     mount(root.path(), LIMITS);
     std::fs::write(root.path().join("defaults"), "defaults: [{ wait: 5s }]").unwrap();
     let more = format!(
@@ -167,4 +167,34 @@ async fn a_member_and_its_replica_decide_the_same_with_strict_limits() {
     })
     .await;
     assert_eq!(replica.ask("shop", "misplaced=x").await.status, 429);
+
+    // A failed liveness probe would remove the pod, and the gateway would admit everything.
+    redis.kill();
+    replica.logs("not ready why=\"store").await;
+    assert_eq!(replica.http.get("/healthcheck").await.unwrap().status, 200);
+}
+
+#[tokio::test]
+async fn a_token_bucket_owes_for_usage_but_not_for_denied_requests() {
+    let (redis, root) = (Redis::start().await, tempfile::tempdir().unwrap());
+    mount(root.path(), LIMITS);
+    let pod = Pod::start(&redis, &[("RUNTIME_ROOT", root.path().to_str().unwrap())]).await;
+    let ask = async |key: &str, hits: u32, limit: Option<u32>| {
+        let limit = limit.map(|amount| json!({ "requestsPerUnit": amount, "unit": "DAY" }));
+        let entries = json!([{ "key": key, "value": "x" }]);
+        let descriptor = json!({ "entries": entries, "hitsAddend": hits, "limit": limit });
+        pod.http
+            .post("/json", &json!({ "domain": "shop", "descriptors": [descriptor] }))
+            .await
+            .unwrap()
+            .status
+    };
+    // Every request has a price. The denied ones leave no debt on this limit of 500 a second.
+    for (hits, status) in [(600, 429), (600, 429), (500, 200)] {
+        assert_eq!(ask("ping", hits, None).await, status);
+    }
+    // A budget that the gateway sends along: it checks with 0, and reports the tokens afterwards.
+    for (hits, status) in [(0, 200), (700, 200), (0, 200), (700, 429), (0, 429)] {
+        assert_eq!(ask("user", hits, Some(1_000)).await, status);
+    }
 }
