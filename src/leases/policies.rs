@@ -60,11 +60,12 @@ pub(super) fn refresh<L: Log, S: RegionStore>(state: &mut LoopState<L, S>) -> bo
     let shares = || pool.policies().map(|p| (p.id, pool.usable_reserve(p.id, me).unwrap_or_default()));
     let raft_time = state.raft.applied_at().raft_time(&pool, clock::now());
     let cluster_time = state.core.time.now();
-    let capped = |id| pool.capped_reserve_at(id, me, cluster_time);
+    let capped = |id| pool.capped_reserve(id, me, cluster_time);
     let lifetime = |id| pool.permit_lifetime(id, raft_time);
     let same = |(id, share): (u32, Share)| {
         before.policy(id).is_some_and(|p| {
             (p.share, p.previous_share, p.permit_lifetime) == (share, capped(id), lifetime(id))
+                && p.was_never_pooled == pool.was_never_pooled(id)
         })
     };
     // Buckets may have expired under newer policies of another daemon, long before these would refill them.
@@ -119,6 +120,7 @@ pub(super) fn refresh<L: Log, S: RegionStore>(state: &mut LoopState<L, S>) -> bo
                 .copied()
                 .unwrap_or(share);
             next.previous_share = capped(view.id);
+            next.was_never_pooled = pool.was_never_pooled(view.id);
             next.permit_lifetime = lifetime(view.id);
             next.lends_reserve = lent && pool.regions().len() > 1;
             next

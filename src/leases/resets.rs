@@ -263,7 +263,9 @@ fn fill_call<L: Log, S: RegionStore>(
         return None;
     }
     if policy.count.is_none() {
-        return charge(state, policy, due, -lacks);
+        let mut take = charge(state, policy, due, -lacks)?;
+        take.accounts.corrected_to = Some(due.tokens);
+        return Some(take);
     }
     let mut take = policy.take(due.bucket, lacks);
     if let [Charge::Count(count)] = &mut take.charges[..] {

@@ -72,6 +72,8 @@ pub struct ActivePolicy {
     pub permit_lifetime: Micros,
     /// Windows that began before this cluster time use this share instead of [`Self::share`].
     pub previous_share: Option<(Micros, Share)>,
+    /// The quota had no pool at any time in the windows that use [`Self::previous_share`].
+    pub was_never_pooled: bool,
     /// Whether the limit has a pool.
     pub pooled: bool,
     /// Whether the region may lend from its reserve, or recently could.
@@ -191,6 +193,7 @@ impl ActivePolicy {
             period,
             permit_lifetime: Micros::ZERO,
             previous_share: None,
+            was_never_pooled: false,
             pooled,
             lends_reserve: false,
             pool_capacity,
@@ -239,8 +242,9 @@ impl ActivePolicy {
     /// Ties the charge at this index to its bucket's account for a window.
     #[must_use]
     pub fn account(&self, charge: usize, window: Window, now: Micros) -> ChargeWindow {
-        let split_since_start = self.previous_share.is_none_or(|(before, _)| window.start >= before);
-        ChargeWindow { charge, window, now, split_since_start }
+        let is_capped = self.previous_share.is_some_and(|(before, _)| window.start < before);
+        let split_since_start = !is_capped || self.was_never_pooled;
+        ChargeWindow { charge, window, now, split_since_start, is_capped }
     }
 
     /// A store call that takes `cost` from a single bucket.

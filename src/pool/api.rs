@@ -209,16 +209,16 @@ impl Pool {
     }
 
     /// A cluster time, and the reserve that replaces [`Self::usable_reserve`] in windows that began before
-    /// it. `None` if no recent policy change caps the reserve.
+    /// it, if a change caps it. `now` is the region's own cluster time, since its log may be behind.
     #[must_use]
-    pub fn capped_reserve(&self, policy: u32, region: RegionId) -> Option<(Micros, Share)> {
-        self.state.capped_reserve(policy, region)
+    pub fn capped_reserve(&self, id: u32, me: RegionId, now: Option<Micros>) -> Option<(Micros, Share)> {
+        self.state.capped_reserve_at(id, me, || now)
     }
 
-    /// Like [`Self::capped_reserve`], at the region's own cluster time, since its log may be behind.
+    /// Whether the quota had no pool at any time in the windows that [`Self::capped_reserve`] applies to.
     #[must_use]
-    pub fn capped_reserve_at(&self, id: u32, me: RegionId, now: Option<Micros>) -> Option<(Micros, Share)> {
-        self.state.capped_reserve_at(id, me, || now)
+    pub fn was_never_pooled(&self, policy: u32) -> bool {
+        self.state.never_pooled.contains(&policy)
     }
 
     /// The gateway configurations that current members follow.

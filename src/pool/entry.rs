@@ -419,7 +419,7 @@ pub enum ResetRefusal {
     NoLimit,
     /// The bucket's ledger did not balance.
     #[error(
-        "the bucket's books did not balance: it is frozen until all that is lent has run out, and begins empty then"
+        "the bucket's ledger did not balance: it is frozen until its leases expire, and then starts empty"
     )]
     Frozen,
     /// Too many resets are pending, or the pool cannot create the ledger.

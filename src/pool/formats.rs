@@ -136,7 +136,10 @@ impl From<PoolV8> for Pool {
 }
 
 fn fits_v8(state: &PoolState) -> bool {
-    state.stores.is_empty() && state.corrections.is_empty() && state.trail.oldest_version().is_none()
+    state.stores.is_empty()
+        && state.corrections.is_empty()
+        && state.trail.oldest_version().is_none()
+        && state.never_pooled.is_empty()
 }
 
 /// Serializes like [`PoolV5`].

@@ -214,7 +214,7 @@ impl<'de> Visitor<'de> for LedgerMapVisitor {
     type Value = LedgerMap;
 
     fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("books by bucket")
+        f.write_str("ledgers by bucket")
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<LedgerMap, A::Error> {

@@ -77,7 +77,7 @@ pub(super) fn restored(
     state.advance(|_| true);
     let before = Windows::before_change(&state.policies);
     state.policies.redivide(&state.members, state.raft_time, state.feature_level());
-    state.windows.after_change(before, &state.policies);
+    state.cap_moved_shares(before);
     state.advance(|_| true);
     if spent == AssumeSpent::All {
         state.policies.set_counted_initial_levels(InitialLevel { level: Tokens::ZERO, at: state.raft_time });

@@ -15,12 +15,13 @@ use super::record::{LeaseRecord, TRACKS_DEBTS};
 use super::resets::{Reset, Resets};
 use super::stores::StoreIdentities;
 use super::trail::Trail;
-use super::windows::Windows;
+use super::windows::{QuotaBeforeChange, Windows};
 use crate::quota::amount::Micros;
 use crate::quota::bucket::BucketId;
 use crate::quota::calendar::Window;
 use crate::quota::policy::Share;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 
 /// The most buckets with a ledger. For further buckets the pool refuses lease requests, and regions use only
 /// their reserves.
@@ -50,6 +51,8 @@ pub(super) struct PoolState {
     pub(super) trail: Trail,
     pub(super) late_regions: LateRegions,
     pub(super) gateways: Vec<GatewayConfig>,
+    /// See [`Windows::after_change`].
+    pub(super) never_pooled: BTreeSet<u32>,
 }
 
 impl PoolState {
@@ -79,6 +82,15 @@ impl PoolState {
 
     pub(super) fn usable_reserve(&self, policy: u32, region: RegionId) -> Option<Share> {
         self.policies.slot(policy)?.usable(region)
+    }
+
+    /// Call this after policies or members have changed.
+    pub(super) fn cap_moved_shares(&mut self, before: Vec<QuotaBeforeChange>) {
+        self.windows.after_change(before, &self.policies, &mut self.never_pooled);
+        if !self.allots_quotas() {
+            // The snapshot formats of older members have no place for it.
+            self.never_pooled.clear();
+        }
     }
 
     pub(super) fn capped_reserve(&self, policy: u32, region: RegionId) -> Option<(Micros, Share)> {

@@ -25,7 +25,7 @@ use crate::quota::bucket::BucketId;
 use crate::quota::calendar::Window;
 use crate::quota::policy::{Division, Policy, Share};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// A region may start a window this long before the pool does.
@@ -152,17 +152,29 @@ impl Windows {
         before.collect()
     }
 
-    /// Caps the shares of each quota that the change redistributed.
-    pub(super) fn after_change(&mut self, before: Vec<QuotaBeforeChange>, policies: &Policies) {
+    /// Caps the shares of each quota that the change redistributed. `never_pooled` keeps the ids of the
+    /// capped quotas that had no pool before or after any of their changes.
+    pub(super) fn after_change(
+        &mut self,
+        before: Vec<QuotaBeforeChange>,
+        policies: &Policies,
+        never_pooled: &mut BTreeSet<u32>,
+    ) {
         if planted(Bug::QuotaMovedMidWindow) {
             return;
         }
+        never_pooled.retain(|id| self.caps.contains_key(id));
         for QuotaBeforeChange { id, policy, division, shares, pool } in before {
             let Some(slot) = policies.slot(id) else { continue };
             let same = slot.capacity().is_some_and(|capacity| *capacity.division == division);
             let size_only = |now: &Arc<Policy>| *now != policy && now.differs_only_in_quota(&policy);
             if same || slot.policy().is_some_and(size_only) {
                 continue;
+            }
+            if division.pooled || slot.capacity().is_none_or(|capacity| capacity.division.pooled) {
+                never_pooled.remove(&id);
+            } else if !self.caps.contains_key(&id) {
+                never_pooled.insert(id);
             }
             let caps = self.caps.entry(id).or_insert(ShareCaps { before: Micros::ZERO, shares, pool });
             caps.before = Micros::MAX;

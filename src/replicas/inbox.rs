@@ -14,7 +14,7 @@ use crate::store::StoreError;
 use crate::store::accounts::{Accounts, OpenRequest};
 use crate::store::link::{Mailbox, ReplicaLink, SharedClock};
 use bytes::Bytes;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, OptionFuture};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
 use std::collections::{BTreeMap, BTreeSet};
@@ -85,6 +85,11 @@ pub(super) async fn run<S: ReplicaLink>(
             _ = sweeps.tick(), if !inbox.waiting.is_empty() => {
                 let now = clock::now();
                 inbox.waiting.retain(|_, (_, until)| now < *until);
+            }
+            Some(credited) = OptionFuture::from(accounts.map(Accounts::next_credited)) => {
+                for request in &credited {
+                    inbox.open(request);
+                }
             }
             messages = &mut next => {
                 messages.iter().for_each(|message| inbox.on_message(message));

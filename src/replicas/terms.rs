@@ -32,6 +32,7 @@ struct PolicyTerms {
     share: Share,
     settled_share: Share,
     previous_share: Option<(Micros, Share)>,
+    was_never_pooled: bool,
     initial: Option<InitialLevel>,
     initial_if_overdue: Option<InitialLevel>,
     scan_deadlines: Vec<Micros>,
@@ -50,6 +51,7 @@ impl Terms {
             share: p.share,
             settled_share: p.settled_share,
             previous_share: p.previous_share,
+            was_never_pooled: p.was_never_pooled,
             initial: p.initial.map(shared),
             initial_if_overdue: p.initial_if_overdue.map(shared),
             scan_deadlines: p.scan_deadlines.iter().map(|at| *at + clock.ahead_of_daemon.0).collect(),
@@ -82,6 +84,7 @@ impl Terms {
             active.terms = self.number;
             active.settled_share = p.settled_share;
             active.previous_share = p.previous_share;
+            active.was_never_pooled = p.was_never_pooled;
             active.initial_if_overdue = p.initial_if_overdue.map(local);
             active.scan_deadlines = p.scan_deadlines.iter().map(|at| *at - clock.ahead_of_daemon.1).collect();
             active.permit_lifetime = p.permit_lifetime;

@@ -13,6 +13,9 @@
 //! exceeds its share, so the bound survives any loss. A loss costs the tokens opened but not spent: 1% of the
 //! share, plus requests in flight.
 //!
+//! **An operator's correction** may promise more than `share - lost`. The account then gets the difference as
+//! `credit`, which enlarges its share.
+//!
 //! **A bucket without an account** is full if the accounts are complete since before its window began.
 //! Otherwise the store's data must reach back that far, and the store's answer starts the account. If neither
 //! holds, the amount spent is unknown and the region admits nothing in that window.

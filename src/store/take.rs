@@ -161,6 +161,8 @@ pub struct CountCharge {
 pub struct AccountedCharges {
     /// One for each such charge.
     pub windows: Vec<ChargeWindow>,
+    /// For the refund that applies an operator's correction: the level that it must be able to reach.
+    pub corrected_to: Option<Tokens>,
     /// The only dataset that may serve the request, because the opened capacity depends on it.
     pub(super) data_id: Option<u64>,
     /// When the first attempt began, so that retries share its deadline.
@@ -182,8 +184,10 @@ pub struct ChargeWindow {
     pub window: Window,
     /// The cluster time of the request.
     pub now: Micros,
-    /// The region has held this share, in `split` mode, since the window began.
+    /// The quota has had no pool since the window began, so all spending went through the accounts.
     pub split_since_start: bool,
+    /// A change of policies or regions caps the share in this window.
+    pub is_capped: bool,
 }
 
 /// The answer to a [`Take`].

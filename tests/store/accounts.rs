@@ -29,8 +29,13 @@ pub fn quotas_request(all: &[TestBucket], cost: i64) -> Take {
     let charge =
         |b: &TestBucket| TakeCharge { shape: ReserveShape::windowed(b.shape.cap), initial, ..b.charge(cost) };
     let now = TODAY.start + Micros::seconds(3_600);
-    let windows =
-        (0..all.len()).map(|charge| ChargeWindow { charge, window: TODAY, now, split_since_start: true });
+    let windows = (0..all.len()).map(|charge| ChargeWindow {
+        charge,
+        window: TODAY,
+        now,
+        split_since_start: true,
+        is_capped: false,
+    });
     let accounts = AccountedCharges::new(windows);
     Take { charges: all.iter().map(charge).map(Charge::Bucket).collect(), accounts, terms: 0 }
 }

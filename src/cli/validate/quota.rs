@@ -95,7 +95,7 @@ pub(super) fn describe(
         }
         None => writeln!(
             text,
-            "  the daemon keeps an account: a Redis that loses its data costs a bucket a hundredth of its region's part, and what was under way"
+            "  the daemon keeps an account: a Redis that loses its data costs a bucket a hundredth of its region's part (with replicas a tenth), and what was under way"
         )?,
     }
     without_store(text, policy)

@@ -78,8 +78,9 @@ pub async fn bucket_view(daemon: &Daemon, policy: &str, id: u32, bucket: BucketI
     // The total is unknown if any region does not answer.
     let mut left = Some(balance.as_ref().map_or(Tokens::ZERO, |balance| balance.level));
     let regions = present.map(|Member { id: region, name, .. }| {
-        let capped =
-            pool.capped_reserve(id, region).filter(|(before, _)| window.is_some_and(|w| w.start < *before));
+        let capped = pool
+            .capped_reserve(id, region, daemon.core.time.now())
+            .filter(|(before, _)| window.is_some_and(|w| w.start < *before));
         let share =
             capped.map(|(_, share)| share).or_else(|| pool.usable_reserve(id, region)).unwrap_or_default();
         let stored = held.remove(&name);

@@ -89,7 +89,7 @@ pub(in crate::pool) fn set_policies(
     let before = Windows::before_change(&state.policies);
     let version =
         state.policies.set(&state.members, &policies, state.raft_time, state.feature_level(), returning);
-    state.windows.after_change(before, &state.policies);
+    state.cap_moved_shares(before);
     state.advance(|_| true); // Clips the levels to the new capacities.
     settle(state, applied);
     PolicyOutcome::Set(version)
@@ -118,7 +118,7 @@ pub(super) fn add_region(state: &mut PoolState, add: &AddRegion, applied: &mut A
     };
     let version = state.policies.redivide(&state.members, state.raft_time, state.feature_level());
     state.policies.add_region(region, state.feature_level());
-    state.windows.after_change(before, &state.policies);
+    state.cap_moved_shares(before);
     state.advance(|_| true);
     settle(state, applied);
     PolicyOutcome::Set(version)
@@ -168,7 +168,7 @@ pub(super) fn remove_region(
         let before = Windows::before_change(&state.policies);
         state.members.leave(member.id, next);
         state.policies.redivide(&state.members, state.raft_time, state.feature_level());
-        state.windows.after_change(before, &state.policies);
+        state.cap_moved_shares(before);
         clear_demand(state, member.id);
     }
     if remove.presume_dead && state.policies.is_awaited(member.id) {

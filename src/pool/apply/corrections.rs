@@ -56,7 +56,8 @@ pub(super) fn set_bucket(
         }
         None if pooled => set_token_bucket(state, reset, wanted, &regions)?,
         _ => {
-            let caps = regions.iter().map(|region| share_in(state, *id, *region, window).cap());
+            // The window's caps guard against unknown spending, and the operator's figure replaces that.
+            let caps = regions.iter().map(|region| share_in(state, *id, *region, None).cap());
             divide(wanted, &caps.collect::<Vec<_>>(), true)
         }
     };

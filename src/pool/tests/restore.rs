@@ -137,7 +137,7 @@ fn windows_begun_by_the_new_members_clocks_are_empty() {
             [A, B, C].map(|region| Op::ReportClock(ClockReport { region, wall_clock: later })).to_vec(),
         );
         apply(&mut new, 1, vec![]);
-        let (before, share) = new.capped_reserve(0, A).expect("windows that have begun are capped");
+        let (before, share) = new.capped_reserve(0, A, None).expect("windows that have begun are capped");
         assert_eq!((share, before > later), (Share::default(), true), "{mode:?}");
         assert!(before < later + Micros::seconds(10), "later windows are not capped");
         let granted = |new: &mut Pool, seq, start| {

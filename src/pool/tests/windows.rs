@@ -291,7 +291,7 @@ fn a_quota_removed_and_restored_keeps_its_remainder() {
     apply(&mut pool, 1, set(vec![quota(100, 30)]));
     assert_eq!(free(&pool), 69);
     let share = |pool: &Pool| {
-        let (usable, held) = (pool.usable_reserve(0, B).unwrap(), pool.capped_reserve(0, B));
+        let (usable, held) = (pool.usable_reserve(0, B).unwrap(), pool.capped_reserve(0, B, None));
         held.map_or(usable, |(_, share)| share).burst.floor()
     };
     assert_eq!(share(&pool), 0, "no reserve until the change settles");
@@ -320,7 +320,7 @@ fn a_quota_that_returns_in_another_mode_is_new_once_its_removal_is_acknowledged(
         apply(&mut pool, 1, acknowledged.iter().map(|region| ack(*region, 2)).collect());
         apply(&mut pool, 1_000, set(vec![Policy { mode: Mode::Split, ..quota(60, 5) }]));
         let id = pool.policies().next().unwrap().id;
-        (pool.usable_reserve(id, B).unwrap().burst.floor(), pool.capped_reserve(id, B).is_some())
+        (pool.usable_reserve(id, B).unwrap().burst.floor(), pool.capped_reserve(id, B, None).is_some())
     };
     assert_eq!(share_after(&[A, B, C]), (20, false));
     assert_eq!(share_after(&[A, B]), (0, true), "C may still spend under the old policy");
@@ -350,19 +350,19 @@ fn shares_do_not_move_within_a_window() {
     apply(&mut pool, 70_000, vec![]);
     assert!(pool.is_settled());
     assert_eq!((burst(&pool, A), burst(&pool, B)), (0, 15));
-    let (before, share) = pool.capped_reserve(0, B).unwrap();
-    assert_eq!((share.burst, pool.capped_reserve(0, A).unwrap().1.burst), (Tokens::ZERO, Tokens::ZERO));
+    let (before, share) = pool.capped_reserve(0, B, None).unwrap();
+    assert_eq!((share.burst, pool.capped_reserve(0, A, None).unwrap().1.burst), (Tokens::ZERO, Tokens::ZERO));
     assert_eq!(free(&pool), 54);
     // Reverting the change does not lift the cap in this window.
     apply(&mut pool, 1, set(vec![weighed([1, 0, 0])]));
     apply(&mut pool, 1, [A, B, C].map(|region| ack(region, 3)).to_vec());
     apply(&mut pool, 70_000, vec![]);
-    assert_eq!(pool.capped_reserve(0, A).unwrap().1.burst, Tokens::ZERO);
+    assert_eq!(pool.capped_reserve(0, A, None).unwrap().1.burst, Tokens::ZERO);
     // The next window starts with the whole quota.
     let wall_clock = pool.cluster_time(pool.raft_time()).unwrap();
     assert!(before > NOON && before < wall_clock);
     apply(&mut pool, 0, [A, B, C].map(|region| clock_report(region, NOON + Micros::seconds(3_600))).to_vec());
-    assert_eq!(pool.capped_reserve(0, A), None);
+    assert_eq!(pool.capped_reserve(0, A, None), None);
     let other = LeaseRequest { bucket: BucketId([1; 16]), ..request(A, 50) };
     let ops = window_ops(&pool, NOON + Micros::seconds(3_600), other);
     apply(&mut pool, 1, ops);
@@ -379,8 +379,8 @@ fn a_new_region_gets_its_share_in_the_next_window() {
     let added = pool.region("r3").unwrap();
     assert!(pool.is_settled());
     assert_eq!(pool.usable_reserve(0, added).unwrap().burst, Tokens::whole(11));
-    assert_eq!(pool.capped_reserve(0, added).unwrap().1, Share::default());
-    assert_eq!(pool.capped_reserve(0, A).unwrap().1.burst, pool.usable_reserve(0, A).unwrap().burst);
+    assert_eq!(pool.capped_reserve(0, added, None).unwrap().1, Share::default());
+    assert_eq!(pool.capped_reserve(0, A, None).unwrap().1.burst, pool.usable_reserve(0, A).unwrap().burst);
 }
 
 #[test]
@@ -394,6 +394,20 @@ fn a_plain_raise_is_not_capped() {
     apply(&mut pool, 1, [A, B, C].map(|region| ack(region, 2)).to_vec());
     apply(&mut pool, 70_000, vec![]);
     assert_eq!((reserve(&pool), free(&pool)), (40, 160), "reserves grow after settling");
-    assert_eq!(pool.capped_reserve(0, A), None);
+    assert_eq!(pool.capped_reserve(0, A, None), None);
     assert_eq!(Rate::ZERO, pool.division(0).unwrap().rate);
+}
+
+#[test]
+fn the_pool_knows_whether_a_capped_quota_has_had_a_pool() {
+    let add = |name: &str| vec![Op::AddRegion(AddRegion { name: name.into(), previous: 0 })];
+    let split = || vec![Policy { mode: Mode::Split, ..quota(90, 50) }];
+    let mut pool = cluster(split());
+    apply(&mut pool, 1, vec![Op::RaiseFeatureLevel(FEATURE_LEVEL)]);
+    apply(&mut pool, 1, add("r3"));
+    assert!(pool.was_never_pooled(0));
+    for change in [set(vec![quota(90, 50)]), set(split()), add("r4")] {
+        apply(&mut pool, 1, change);
+        assert!(!pool.was_never_pooled(0));
+    }
 }

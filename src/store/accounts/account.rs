@@ -34,11 +34,12 @@ impl Dataset {
     }
 }
 
-/// One bucket's account. The [parent module](super) explains `opened` and `lost`.
+/// One bucket's account. The [parent module](super) explains `opened`, `lost` and `credit`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Account {
     pub(super) opened: Tokens,
     pub(super) lost: Tokens,
+    pub(super) credit: Tokens,
     /// A lower bound on the tokens spent from this dataset, taken from the store's answers.
     pub(super) spent: Tokens,
     /// The total cost of requests in flight.
@@ -93,12 +94,20 @@ pub struct OpenRequest {
     pub needed: Tokens,
 }
 
+impl OpenRequest {
+    pub(super) fn new(charge: &TakeCharge, window: &ChargeWindow, needed: Tokens) -> Self {
+        let ChargeWindow { window, split_since_start, .. } = *window;
+        Self { bucket: charge.bucket, window, split_since_start, share: charge.shape.cap, needed }
+    }
+}
+
 /// An account as replicas see it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Opened {
     pub(super) data_id: u64,
     pub(super) opened: Tokens,
     pub(super) lost: Tokens,
+    pub(super) credit: Tokens,
     pub(super) is_overdue: bool,
     /// How long it is worth keeping.
     pub lifetime: Micros,

@@ -1,7 +1,7 @@
 //! The accounts' write-ahead journal: a file of fixed-size records.
 //!
 //! A completed write survives a crash of the process. Only a crash of the machine loses unsynced records.
-//! Records may repeat and come in any order: `opened` and `lost` only grow, so a bucket's largest record
+//! Records may repeat and come in any order: an account's amounts only grow, so a bucket's largest record
 //! wins. Compaction drops superseded records, at each start and while the daemon runs.
 
 use super::account::Account;
@@ -30,13 +30,14 @@ pub(super) enum JournalRecord {
 impl JournalRecord {
     pub(super) fn encode(&self) -> [u8; RECORD_BYTES] {
         let (kind, id, numbers) = match self {
-            Self::Began(boot) => (1_u32, boot.to_le_bytes(), [0; 4]),
+            Self::Began(boot) => (1_u32, boot.to_le_bytes(), [0; 5]),
             Self::Account(id, a) => {
                 let data_id = i64::from_le_bytes(a.data_id.to_le_bytes());
-                (if a.is_unverified { 5 } else { 2 }, id.0, [a.opened.0, a.lost.0, data_id, a.expires_at.0])
+                let numbers = [a.opened.0, a.lost.0, data_id, a.expires_at.0, a.credit.0];
+                (if a.is_unverified { 5 } else { 2 }, id.0, numbers)
             }
-            Self::CompleteSince(time) => (3, [0; 16], [time.0, 0, 0, 0]),
-            Self::Ended => (4, [0; 16], [0; 4]),
+            Self::CompleteSince(time) => (3, [0; 16], [time.0, 0, 0, 0, 0]),
+            Self::Ended => (4, [0; 16], [0; 5]),
         };
         let mut body = [0; RECORD_BYTES - 4];
         let numbers = numbers.iter().flat_map(|number| number.to_le_bytes());
@@ -63,9 +64,16 @@ impl JournalRecord {
             kind @ (2 | 5) => {
                 let (opened, lost) = (Tokens(next()?), Tokens(next()?));
                 let data_id = u64::from_le_bytes(next()?.to_le_bytes());
-                let (expires_at, is_unverified) = (Micros(next()?), kind == 5);
-                let account =
-                    Account { opened, lost, data_id, expires_at, is_unverified, ..Account::default() };
+                let (expires_at, credit, is_unverified) = (Micros(next()?), Tokens(next()?), kind == 5);
+                let account = Account {
+                    opened,
+                    lost,
+                    credit,
+                    data_id,
+                    expires_at,
+                    is_unverified,
+                    ..Account::default()
+                };
                 Self::Account(BucketId(*id), account)
             }
             3 => Self::CompleteSince(Micros(next()?)),
@@ -109,7 +117,7 @@ pub(super) fn read(path: &Path) -> io::Result<Recovered> {
             JournalRecord::Began(boot_id) => boot = boot_id,
             JournalRecord::Account(id, new) => {
                 let old = accounts.entry(id).or_insert(new);
-                if (new.opened, new.lost) >= (old.opened, old.lost) {
+                if (new.opened, new.lost, new.credit) >= (old.opened, old.lost, old.credit) {
                     *old = new;
                 }
             }

@@ -24,6 +24,8 @@ const REQUESTS_MAX: usize = 1_024;
 const POLLS_MS: [u64; 11] = [1, 2, 2, 5, 10, 20, 40, 60, 100, 120, 140];
 /// The least time between two early requests for one bucket.
 const EARLY_REQUEST_GAP: Micros = Micros::millis(250);
+/// How late a replica may learn that an operator has credited an account.
+const CREDIT_SEEN_WITHIN: Micros = Micros::seconds(1);
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Cached {
@@ -33,6 +35,7 @@ struct Cached {
     /// See [`OpenRequest::needed`].
     needed: Tokens,
     requested_at: Option<Micros>,
+    read_at: Option<Micros>,
 }
 
 /// The accounts that a replica has read, and its requests for more.
@@ -70,10 +73,7 @@ impl RemoteAccounts {
     fn request(&self, charge: &TakeCharge, window: &ChargeWindow, needed: Tokens) {
         let mut requests = lock(&self.requests);
         if requests.len() < REQUESTS_MAX {
-            let ChargeWindow { window, split_since_start, .. } = *window;
-            let (bucket, share) = (charge.bucket, charge.shape.cap);
-            let new = OpenRequest { bucket, window, split_since_start, share, needed };
-            let request = requests.entry(bucket).or_insert(new);
+            let request = requests.entry(charge.bucket).or_insert(OpenRequest::new(charge, window, needed));
             request.needed = request.needed.max(needed);
         }
         self.requested.notify_one();
@@ -91,6 +91,14 @@ impl RemoteAccounts {
         change(cached)
     }
 
+    /// Whether the account may have a credit that this replica has not seen. Only a window with lost data
+    /// or a capped share needs credits.
+    fn may_lack_credit(&self, charge: &TakeCharge, window: &ChargeWindow, dataset: &Dataset) -> bool {
+        let is_stale =
+            |cached: &mut Cached| cached.read_at.is_none_or(|at| clock::now() >= at + CREDIT_SEEN_WITHIN);
+        (window.is_capped || !dataset.covers(charge.initial)) && self.update(charge.bucket, dataset, is_stale)
+    }
+
     /// `None` if the bucket has no advance, and its account is unknown.
     fn capacity(&self, charge: &TakeCharge, window: &ChargeWindow, dataset: &Dataset) -> Option<Capacity> {
         let share = charge.shape.cap;
@@ -101,9 +109,10 @@ impl RemoteAccounts {
                 && (opened.is_overdue || !is_overdue(charge))
                 && clock::now() < *until
         };
-        let Some((Opened { opened, lost, is_overdue, .. }, _)) = cached.filter(applies) else {
+        let Some((Opened { opened, lost, credit, is_overdue, .. }, _)) = cached.filter(applies) else {
             return advance.map(|open| Capacity { open, most: share, is_overdue: false });
         };
+        let share = share + credit;
         let open = (opened.min(share) - lost).max(advance.unwrap_or_default());
         Some(Capacity { open, most: (share - lost).max(open), is_overdue })
     }
@@ -140,11 +149,13 @@ where
             let suffices =
                 || accounts.capacity(charge, window, dataset).is_some_and(|c| c.open >= needed.min(c.most));
             let mut polls = POLLS_MS.into_iter();
-            while !suffices() {
-                if let Some(opened) = (self.read)(charge.bucket).await? {
-                    let until = clock::now() + opened.lifetime;
-                    accounts.update(charge.bucket, dataset, |cached| cached.opened = Some((opened, until)));
-                }
+            while !suffices() || accounts.may_lack_credit(charge, window, dataset) {
+                let opened = (self.read)(charge.bucket).await?;
+                let now = clock::now();
+                accounts.update(charge.bucket, dataset, |cached| {
+                    cached.opened = opened.map(|opened| (opened, now + opened.lifetime)).or(cached.opened);
+                    cached.read_at = Some(now);
+                });
                 // A shadow charge or a report must not fail or delay its request.
                 let may_wait = charge.enforce;
                 if suffices() {

@@ -90,6 +90,12 @@ pub async fn take<S: AccountedStore>(
     accounts: &Accounts,
     take: Take,
 ) -> Result<Taken, StoreError> {
+    if let Some(level) = take.accounts.corrected_to {
+        let dataset = store.dataset().ok_or(StoreError::Unavailable)?;
+        for window in &take.accounts.windows {
+            accounted(&take, window).inspect(|charge| accounts.credit((charge, window), &dataset, level));
+        }
+    }
     take_with(store, accounts, take).await
 }
 
@@ -212,7 +218,7 @@ impl<'a, B: AccountBook> OpenedTake<'a, B> {
     fn for_store(&self, dataset: &Dataset, began: Instant) -> Take {
         let mut take = self.take.clone();
         take.accounts =
-            AccountedCharges { windows: Vec::new(), data_id: Some(dataset.id), started_at: Some(began) };
+            AccountedCharges { data_id: Some(dataset.id), started_at: Some(began), ..Default::default() };
         for ((_, window), opening) in self.charges().zip(&self.openings) {
             let Some(Charge::Bucket(charge)) = take.charges.get_mut(window.charge) else { continue };
             let (cap, is_overdue) = match opening {

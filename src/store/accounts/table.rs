@@ -1,10 +1,13 @@
 //! A region's accounts: how much to open for each charge, and the upkeep of their journal.
 
-use super::account::{Account, Dataset, OpenRequest, Opened, advance, is_overdue, still_needed};
+mod credit;
+mod for_replicas;
+
+use super::account::{Account, Dataset, OpenRequest, advance, is_overdue, still_needed};
 use super::journal::{self, Journal, JournalRecord, Recovered};
 use crate::bugs::{Bug, planted};
 use crate::quota::amount::{Micros, Tokens};
-use crate::quota::bucket::{BucketId, DebtRule, InitialLevel, ReserveShape};
+use crate::quota::bucket::BucketId;
 use crate::store::maps::BucketMap;
 use crate::store::{ChargeWindow, TakeCharge, TakenCharge};
 use std::io;
@@ -12,6 +15,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
+use tokio::sync::Notify;
 
 /// How much of its share the region opens beyond current demand.
 const OPEN_AHEAD_PERCENT: i64 = 1;
@@ -22,10 +26,6 @@ const SHARDS: usize = 64;
 const CLOCK_SLACK: Micros = Micros::seconds(60);
 /// The value of `complete_since` until the first request supplies the cluster time.
 const UNKNOWN_TIME: i64 = i64::MAX;
-/// How long replicas remember that a bucket is closed. The region's first join opens it.
-const CLOSED_LIFETIME: Micros = Micros::seconds(1);
-/// Exceeds the time by which a replica that follows this member can be ahead of it.
-const REPLICA_AHEAD_MAX: Micros = Micros::seconds(2);
 /// The journal's name in the region's data folder.
 const FILE: &str = "accounts";
 /// How often the journal is synced. A machine crash may lose this much of it.
@@ -51,6 +51,9 @@ pub struct Accounts {
     /// Replicas may spend, or may have spent, each bucket's [`advance`].
     has_advances: AtomicBool,
     journal: Journal,
+    /// The credited buckets that replicas have yet to learn of. `credited` is notified for each.
+    unpublished: Mutex<Vec<OpenRequest>>,
+    credited: Notify,
 }
 
 /// The capacity that the store is given for a bucket.
@@ -105,6 +108,8 @@ impl Accounts {
             now: AtomicI64::new(0),
             has_advances: AtomicBool::new(false),
             journal,
+            unpublished: Mutex::default(),
+            credited: Notify::new(),
         };
         for (bucket, account) in recovered.accounts.into_iter().take(ACCOUNTS_MAX) {
             accounts.shard(&bucket).accounts.insert(bucket, account);
@@ -145,7 +150,7 @@ impl Accounts {
         account: &mut Account,
         spent: Tokens,
     ) {
-        let (share, wanted) = (charge.shape.cap, account.lost + spent);
+        let (share, wanted) = (charge.shape.cap + account.credit, account.lost + spent);
         if wanted > account.opened && wanted <= share {
             let ahead = Tokens::whole(share.mul_div(OPEN_AHEAD_PERCENT, 100).floor());
             let ahead = ahead.max(self.advance(charge, window));
@@ -176,49 +181,6 @@ impl Accounts {
         }
     }
 
-    /// Opens what a replica needs, plus an advance. `now` is cluster time; `initial` is the window's.
-    pub fn open_for_replicas(
-        &self,
-        request: &OpenRequest,
-        (now, initial): (Micros, InitialLevel),
-        dataset: &Dataset,
-    ) -> Opened {
-        let &OpenRequest { bucket, window, split_since_start, share, needed } = request;
-        let lifetime = (window.end - now).or_zero() + CLOCK_SLACK;
-        if window.start > now + REPLICA_AHEAD_MAX {
-            // The replica entered this window by an earlier daemon's time, and may have spent in lost data.
-            let (data_id, lifetime) = (dataset.id, CLOSED_LIFETIME);
-            return Opened { data_id, opened: share, lost: share, is_overdue: true, lifetime };
-        }
-        let window = &ChargeWindow { charge: 0, window, now, split_since_start };
-        let (shape, initial, debt) = (ReserveShape::windowed(share), Some(initial), DebtRule::default());
-        let charge = &TakeCharge { bucket, shape, initial, cost: Tokens(1), enforce: true, debt };
-        self.open_for(charge, window, dataset);
-        self.finish(charge);
-        let opening = self.opening(charge, window, dataset);
-        let mut shard = self.shard(&bucket);
-        if opening == Opening::Probe {
-            shard.accounts.entry(bucket).or_insert(self.probed_account(charge, window, dataset));
-        }
-        let Some(account) = shard.accounts.get_mut(&bucket) else {
-            let all = Opened {
-                data_id: dataset.id,
-                opened: share,
-                lost: Tokens::ZERO,
-                is_overdue: is_overdue(charge),
-                lifetime,
-            };
-            let is_open = opening == Opening::Untracked && dataset.covers(initial);
-            return if is_open { all } else { Opened { lost: share, lifetime: CLOSED_LIFETIME, ..all } };
-        };
-        let wanted = (account.lost + needed + self.advance(charge, window)).min(share);
-        if wanted > account.opened {
-            self.set_opened(&bucket, account, wanted);
-        }
-        let Account { data_id, opened, lost, is_overdue, .. } = *account;
-        Opened { data_id, opened, lost, is_overdue, lifetime }
-    }
-
     /// Writes the journal first, so that the store never spends unrecorded tokens.
     fn set_opened(&self, bucket: &BucketId, account: &mut Account, opened: Tokens) {
         let new = Account { opened, ..*account };
@@ -241,7 +203,7 @@ impl Accounts {
     pub(super) fn opening(&self, charge: &TakeCharge, window: &ChargeWindow, dataset: &Dataset) -> Opening {
         let mut shard = self.shard(&charge.bucket);
         if let Some(account) = shard.accounts.get(&charge.bucket) {
-            let cap = (account.opened.min(charge.shape.cap) - account.lost).or_zero();
+            let cap = (account.opened.min(charge.shape.cap + account.credit) - account.lost).or_zero();
             return Opening::Open(cap, account.is_overdue);
         }
         let (is_complete, is_covered) = (self.is_complete(window), dataset.covers(charge.initial));
@@ -283,6 +245,7 @@ impl Accounts {
         if account.data_id != dataset.id {
             return (outcome.level, false);
         }
+        let share = share + account.credit;
         // With other requests in flight, this answer may be older than one already recorded.
         account.spent = if account.in_flight > cost { account.spent.max(spent) } else { spent.or_zero() };
         // The store shows what was spent, but not what replicas may still spend.
@@ -388,9 +351,9 @@ impl AccountShard {
             self.accounts.remove(&charge.bucket);
             return;
         }
-        let (opened, data_id, expires_at) = (account.opened, dataset.id, account.expires_at);
+        let (Account { opened, credit, expires_at, .. }, data_id) = (*account, dataset.id);
         let lost = if planted(Bug::OpenedBackAfterLoss) { Tokens::ZERO } else { opened };
-        *account = Account { opened, lost, data_id, expires_at, is_overdue, ..Account::default() };
+        *account = Account { opened, lost, credit, data_id, expires_at, is_overdue, ..Account::default() };
     }
 
     fn has_space(&mut self, now: Micros) -> bool {
@@ -455,8 +418,8 @@ impl Accounts {
     pub fn reading(saved: &Saved, is_complete: bool) -> Self {
         let read = |(id, a): &(BucketId, Account)| {
             let is_unverified = a.is_unverified || !is_complete;
-            let (opened, lost, data_id, expires_at) = (a.opened, a.lost, a.data_id, a.expires_at);
-            (*id, Account { opened, lost, data_id, expires_at, is_unverified, ..Account::default() })
+            let Account { opened, lost, credit, data_id, expires_at, .. } = *a;
+            (*id, Account { opened, lost, credit, data_id, expires_at, is_unverified, ..Account::default() })
         };
         let accounts = saved.accounts.iter().map(read).collect();
         let complete_since = saved.complete_since.filter(|_| is_complete);

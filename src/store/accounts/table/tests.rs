@@ -73,6 +73,14 @@ impl Region {
         self.spend_since(tenant, share, cost, clock::now() - DAY.mul_div(1, 2)).await
     }
 
+    /// Applies an operator's correction as the lease loop does, and returns the resulting level.
+    async fn correct(&self, tenant: u8, share: i64, level: i64) -> i64 {
+        let lacks = level - self.spend(tenant, share, 0).await.1;
+        let mut take = request(tenant, share, -lacks, clock::now() - DAY.mul_div(1, 2));
+        take.accounts.corrected_to = Some(Tokens::whole(level));
+        self.store.take(take).await.unwrap().outcomes[0].level().floor()
+    }
+
     /// Spends single tokens until one is denied.
     async fn spend_all(&self, tenant: u8, share: i64) -> i64 {
         let mut spent = 0;
@@ -94,7 +102,8 @@ fn request(tenant: u8, share: i64, cost: i64, began: Micros) -> Take {
         enforce: true,
         debt: DebtRule::default(),
     };
-    let window = ChargeWindow { charge: 0, window: TODAY, now: NOON, split_since_start: true };
+    let window =
+        ChargeWindow { charge: 0, window: TODAY, now: NOON, split_since_start: true, is_capped: false };
     Take {
         charges: vec![Charge::Bucket(charge)],
         accounts: AccountedCharges::new(std::iter::once(window)),
@@ -117,6 +126,31 @@ async fn data_loss_costs_one_percent_of_used_quotas_only() {
     assert_eq!(region.spend(4, 1_000, 1_000).await, (true, 0), "an unused quota loses nothing");
     region.lose_store_data();
     assert_eq!(region.spend(4, 1_000, 1).await, (false, 0));
+}
+
+#[tokio::test]
+async fn correction_restores_tokens_that_were_lost_with_the_data() {
+    let mut region = Region::new();
+    assert!(region.spend(1, 100, 80).await.0);
+    region.lose_store_data();
+    assert_eq!(region.spend(1, 100, 9).await, (true, 10));
+    assert_eq!(region.correct(1, 100, 60).await, 60);
+    assert_eq!(region.spend(1, 100, -50).await.1, 60, "nothing is spent that a caller could refund");
+    assert_eq!(region.spend(1, 100, 30).await, (true, 30));
+    region.restart(|_| {});
+    assert!((28..=30).contains(&region.spend_all(1, 100).await), "the credit survives, and is not repeated");
+}
+
+#[tokio::test]
+async fn correction_opens_a_closed_or_capped_bucket_only() {
+    let region = Region::unknown();
+    assert_eq!(region.correct(1, 100, 70).await, 70);
+    assert_eq!((region.spend_all(1, 100).await, region.spend_all(2, 100).await), (70, 0));
+
+    let region = Region::new();
+    assert_eq!(region.correct(1, 0, 25).await, 25);
+    assert_eq!(region.spend(1, 0, 25).await, (true, 0));
+    assert_eq!((region.spend_all(1, 0).await, region.spend_all(2, 0).await), (0, 0));
 }
 
 #[tokio::test]
