@@ -110,10 +110,8 @@ impl Node {
         }
         raft.set_metrics(metrics.raft.clone());
         store.set_metrics(&metrics.store);
-        let pool = raft.pool();
-        // A request must not block while the local pool applies an entry.
-        let peek =
-            move |policy, bucket| pool.try_read().map(|pool| pool.free(policy, bucket, pool.raft_time()));
+        let pool = raft.local_pool();
+        let peek = move |policy, bucket| pool.peek(policy, bucket);
         let core = Arc::new(parts::core(&config, Arc::clone(&metrics), Box::new(peek)));
         let lease_loop = LeaseLoop::new(
             raft.clone(),

@@ -151,7 +151,12 @@ fn token_bucket(
     let (mut estimate, mut left) = (None, None);
     let mut denial = Reason::OverLimit;
     if pending.is_pooled() {
-        let (pool, partitioned) = (pool_level(core, pending), is_partitioned(core, pending));
+        // The pool refills, and the lease loop rarely looks at a bucket without a lease.
+        let pool = match result.cap > policy.shape.cap {
+            true => pool_level(core, pending),
+            false => fresh_pool_level(core, pending),
+        };
+        let partitioned = is_partitioned(core, pending);
         let global_rate = limit.rate().discount(DRIFT_PPM);
         if result.fits {
             // Report what would pass in this region: its own tokens plus those it could lease.
@@ -283,7 +288,9 @@ fn fixed_window(
         &reading,
         denial,
     );
-    LimitVerdict { remaining: remaining_here.unwrap_or(verdict.remaining), ..verdict }
+    let fits_next_window = policy.pooled || cost <= policy.settled_share.cap();
+    let retry_after = verdict.retry_after.filter(|_| fits_next_window);
+    LimitVerdict { remaining: remaining_here.unwrap_or(verdict.remaining), retry_after, ..verdict }
 }
 
 /// The verdict on pooled permits, which counts those that the region could lease. A denied caller may
@@ -331,10 +338,16 @@ fn unlimited(pending: &PendingCharge<'_>) -> LimitVerdict {
 /// The last known free tokens in the pool. A zero-cost check asks for exactly this, so it reads the
 /// local pool.
 fn pool_level(core: &Core, pending: &PendingCharge<'_>) -> Tokens {
-    let Some(demand) = &pending.demand else { return core.pool_level(pending.policy, pending.bucket()) };
-    let is_zero_cost = pending.charge.cost == Tokens::ZERO;
-    let fresh = if is_zero_cost { (core.peek)(pending.policy.id, pending.bucket()) } else { None };
-    fresh.unwrap_or_else(|| demand.pool_level())
+    match &pending.demand {
+        Some(demand) if pending.charge.cost != Tokens::ZERO => demand.pool_level(),
+        _ => fresh_pool_level(core, pending),
+    }
+}
+
+/// The free tokens in the local pool, or the last known ones while it is busy.
+fn fresh_pool_level(core: &Core, pending: &PendingCharge<'_>) -> Tokens {
+    let known = || pending.demand.as_ref().map_or(pending.policy.pool_capacity, |demand| demand.pool_level());
+    core.peek_pool(pending.policy.id, pending.bucket()).unwrap_or_else(known)
 }
 
 /// Whether the region cannot reach the pool, or has a stale view of it.

@@ -2,10 +2,10 @@
 
 use super::active::ActivePolicies;
 use super::charge::{BucketLimit, PendingCharge, Usage};
-use super::demand::RequestState;
+use super::demand::{RequestState, WaitGuard};
 use super::shared::Core;
 use super::store_call;
-use crate::quota::amount::Micros;
+use crate::quota::amount::{Micros, Tokens};
 use crate::store::{Store, Taken};
 use crate::telemetry::metrics::WaitOutcome;
 use crate::telemetry::trace;
@@ -75,7 +75,7 @@ fn window_left(core: &Core, charges: &[&PendingCharge<'_>]) -> Option<Micros> {
 async fn try_wait<S: Store>(
     core: &Core,
     store: &S,
-    charges: &[PendingCharge<'_>],
+    charges: &mut [PendingCharge<'_>],
     taken: &Taken,
     deadline: Option<Instant>,
 ) -> Option<Waited> {
@@ -102,6 +102,8 @@ async fn try_wait<S: Store>(
         let (demand, cost) = (pending.demand.as_ref()?, pending.cost_to_await());
         let before = demand.waiting();
         guards.push(demand.wait(cost, pending.max_level())?);
+        // The take step has done this, unless only a retry found the bucket empty.
+        core.demand.flag(demand);
         if let Some(pool) = core.remote_pool.as_ref().filter(|_| before <= cost) {
             pool.hurry();
         } else if before.is_positive() && before <= cost {
@@ -112,10 +114,10 @@ async fn try_wait<S: Store>(
     }
     let (began, span) = (Instant::now(), trace::child(|| trace_span!("wait for lease", outcome = Empty)));
     let turn = window_left(core, &lacking).map_or(until, |left| began + (left + TURN_MARGIN).to_duration());
-    let granted = Box::pin(until_granted(core, store, charges, &lacking, until.min(turn)));
+    let granted = Box::pin(until_granted(core, store, charges, taken, until.min(turn)));
     let (outcome, retried) = granted.instrument(span.clone()).await;
     span.record("outcome", outcome.name());
-    for pending in lacking {
+    for pending in self::lacking(charges, taken) {
         pending.policy.metrics.waited(outcome, began.elapsed());
     }
     Some(Waited { outcome, retried, until })
@@ -126,14 +128,26 @@ async fn try_wait<S: Store>(
 async fn until_granted<S: Store>(
     core: &Core,
     store: &S,
-    charges: &[PendingCharge<'_>],
-    lacking: &[&PendingCharge<'_>],
+    charges: &mut [PendingCharge<'_>],
+    first: &Taken,
     until: Instant,
 ) -> (WaitOutcome, Option<Taken>) {
-    let demands = || lacking.iter().filter_map(|c| c.demand.as_ref());
-    let installs = || demands().map(|d| d.installs()).sum::<u64>();
-    let (mut installs_seen, mut retried) = (installs(), None);
+    let (mut installs_seen, mut has_insisted) = (installs(charges), false);
+    let (mut retried, mut claims) = (None, None);
     loop {
+        let latest = retried.as_ref().unwrap_or(first);
+        // A flood that one limit denies must not draw the tokens of the others into this region.
+        if claims.is_none() && lacking(charges, latest).into_iter().all(may_be_served) {
+            claims = Some(claim_others(core, charges, first, latest));
+        }
+        // By now one bucket may have its lease, and another may have run out.
+        let lacking = lacking(charges, latest);
+        if lacking.is_empty()
+            || lacking.iter().any(|c| c.demand.is_none() || !c.policy.policy.wait.is_positive())
+        {
+            break;
+        }
+        let demands = || lacking.iter().filter_map(|c| c.demand.as_ref());
         // Subscribe before checking the state, so that no notification is lost in between.
         let changed = demands().map(|d| {
             let mut changed = Box::pin(d.changed.notified());
@@ -142,12 +156,15 @@ async fn until_granted<S: Store>(
         });
         let changed = futures::future::select_all(changed.collect::<Vec<_>>());
         if demands().all(|d| d.request_state() == RequestState::Idle) {
-            if installs() == installs_seen {
-                let last = if retried.is_some() { retried } else { retry(core, store, charges).await };
-                return (WaitOutcome::Denied, last);
+            if installs(charges) != installs_seen {
+                // A lease arrived and other requests used it up. The pool may have more.
+                (installs_seen, has_insisted) = (installs(charges), false);
+            } else if !has_insisted && lacking.iter().all(|pending| has_quota_left(pending)) {
+                // Answers overtake each other, so the lease loop may have counted tokens that were spent.
+                has_insisted = true;
+            } else {
+                break;
             }
-            // A lease arrived and other requests used it up. The pool may have more.
-            installs_seen = installs();
             demands().for_each(|d| core.demand.flag(d));
         }
         if tokio::time::timeout_at(until, changed).await.is_err() {
@@ -163,6 +180,62 @@ async fn until_granted<S: Store>(
             None => return (WaitOutcome::Denied, None),
         }
     }
+    (WaitOutcome::Denied, if retried.is_some() { retried } else { retry(core, store, charges).await })
+}
+
+fn installs(charges: &[PendingCharge<'_>]) -> u64 {
+    charges.iter().filter_map(|pending| Some(pending.demand.as_ref()?.installs())).sum()
+}
+
+/// Whether the pool of a quota is within reach and has this charge's cost.
+fn has_quota_left(pending: &PendingCharge<'_>) -> bool {
+    let demand = pending.demand.as_ref().filter(|demand| demand.window.is_some() && !demand.is_partitioned());
+    demand.is_some_and(|demand| demand.pool_level() >= pending.cost_to_await())
+}
+
+/// Whether the bucket has denied nothing lately, or its pool covers all requests that wait for it.
+fn may_be_served(pending: &PendingCharge<'_>) -> bool {
+    pending.demand.as_ref().is_none_or(|demand| {
+        let obtainable = demand.level().0.or_zero() + demand.pool_level() + demand.incoming();
+        demand.totals().1 == Tokens::ZERO || demand.waiting() <= obtainable
+    })
+}
+
+/// Makes a request wait for the pooled buckets that it fitted at `first`, too.
+///
+/// It has taken nothing from them. Without a claim the region would return their tokens meanwhile, or lease
+/// too few for the crowd that retries with it.
+fn claim_others(
+    core: &Core,
+    charges: &mut [PendingCharge<'_>],
+    first: &Taken,
+    latest: &Taken,
+) -> Vec<WaitGuard> {
+    let mut claims = Vec::new();
+    let outcomes = first.outcomes.iter().zip(&latest.outcomes);
+    for (pending, (at_first, outcome)) in charges.iter_mut().filter(|c| c.is_limited()).zip(outcomes) {
+        let cost = pending.cost_to_take();
+        if !(at_first.fits() && pending.is_enforced() && pending.is_pooled() && cost.is_positive()) {
+            continue;
+        }
+        let is_new = pending.demand.is_none() && pending.limit.is_some();
+        if is_new {
+            let (policy, bucket) = (pending.policy, pending.bucket());
+            let pool = core.pool_level(policy, bucket);
+            pending.demand = core.demand.get_or_insert(policy.id, bucket, pending.window(), pool);
+            pending.demand.iter().for_each(|demand| demand.count(cost, true, outcome.level(), latest.now));
+        }
+        let Some(demand) = &pending.demand else { continue };
+        claims.push(demand.queue(cost));
+        let missing = demand.waiting() - outcome.level();
+        if is_new || missing.is_positive() {
+            core.demand.flag(demand);
+        }
+        if missing > cost && missing <= cost + cost {
+            core.demand.flag_again(demand);
+        }
+    }
+    claims
 }
 
 /// Retries under the current policies, because the region may have acknowledged a lower limit during the

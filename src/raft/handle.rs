@@ -4,7 +4,7 @@ use super::changes::ChangeFeed;
 use super::config::{LogLimits, RaftConfig};
 use super::environment::OsEnvironment;
 use super::error::{MemberError, ProposeError, RaftError};
-use super::local_pool::AppliedAt;
+use super::local_pool::{AppliedAt, LocalPool};
 use super::network::wire::MemberChange;
 use super::node::{QueryHandler, RaftNode};
 use super::replicated_log::Log;
@@ -78,6 +78,12 @@ impl Raft {
     #[must_use]
     pub fn pool(&self) -> SharedPool {
         self.node.local.pool()
+    }
+
+    /// The local pool, which does not keep this node alive.
+    #[must_use]
+    pub fn local_pool(&self) -> Arc<LocalPool> {
+        Arc::clone(&self.node.local)
     }
 
     /// Subscribes to changes of the local pool. A slow reader misses nothing and costs bounded memory.

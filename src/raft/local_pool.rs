@@ -5,7 +5,8 @@ use super::shared_pool::SharedPool;
 use crate::bugs::{Bug, planted};
 use crate::clock;
 use crate::pool::{Applied, Entry, Pool, RaftClock, Stamp};
-use crate::quota::amount::{DRIFT_PPM, Micros};
+use crate::quota::amount::{DRIFT_PPM, Micros, Tokens};
+use crate::quota::bucket::BucketId;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::{Notify, watch};
@@ -63,6 +64,13 @@ impl LocalPool {
     #[must_use]
     pub fn applied_at(&self) -> AppliedAt {
         *self.applied_at_mut()
+    }
+
+    /// The free tokens of a bucket, with the refill since the last entry. `None` while an entry is applied.
+    #[must_use]
+    pub fn peek(&self, policy: u32, bucket: BucketId) -> Option<Tokens> {
+        let pool = self.pool.try_read()?;
+        Some(pool.free(policy, bucket, self.applied_at().raft_time(&pool, clock::now())))
     }
 
     /// Applies the next entry of the log, which was written under leadership `term`.

@@ -302,9 +302,7 @@ async fn two_thousand_connections_at_once() {
     let open =
         futures::stream::iter(0..MANY).map(|_| async { TcpStream::connect(to).await.expect("it connects") });
     let mut streams: Vec<TcpStream> = open.buffer_unordered(128).collect().await;
-    // All connections send concurrently and repeatedly, first with a limit and then without. On a busy
-    // machine the store may time out, which the response reports.
-    let mut late = 0;
+    // All connections send concurrently and repeatedly, first with a limit and then without.
     for domain in ["api", "free", "free"] {
         let ask = |mut stream: TcpStream| {
             let request = request(domain);
@@ -312,25 +310,18 @@ async fn two_thousand_connections_at_once() {
                 stream.write_all(request.as_bytes()).await.expect("it is sent");
                 let mut head = [0; 12];
                 stream.read_exact(&mut head).await.unwrap_or_else(|e| panic!("{domain}: no answer: {e}"));
-                let decided = &head == b"HTTP/1.1 200";
-                assert!(decided || domain == "api" && &head == b"HTTP/1.1 503", "{domain}: {head:?}");
+                assert_eq!(String::from_utf8_lossy(&head), "HTTP/1.1 200", "{domain}");
                 let mut rest = vec![0; 4_096];
                 // The rest of the response arrives together with its head.
                 let read = stream.read(&mut rest).await.expect("the rest");
                 assert!(read > 0);
-                (decided, stream)
+                stream
             }
         };
         let all = futures::future::join_all(streams.into_iter().map(ask));
-        let answered = tokio::time::timeout(WITHIN, all).await.expect("all are answered");
-        late += answered.iter().filter(|(decided, _)| !decided).count();
-        streams = answered.into_iter().map(|(_, stream)| stream).collect();
+        streams = tokio::time::timeout(WITHIN, all).await.expect("all are answered");
     }
-    println!(
-        "{MANY} connections, {} requests, {late} too late for the store: {:?}",
-        3 * MANY,
-        began.elapsed()
-    );
+    println!("{MANY} connections, {} requests: {:?}", 3 * MANY, began.elapsed());
     let metrics = daemon.admin().get("/metrics").await.expect("metrics").text;
     assert!(
         metrics.contains(&format!("quorate_connections{{region=\"solo\",protocol=\"http\"}} {MANY}")),

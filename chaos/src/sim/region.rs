@@ -192,9 +192,13 @@ impl Region {
 
     /// Requests tokens; `None` if the daemon does not answer.
     pub async fn check(&self, key: &str, value: &str, cost: Tokens) -> Option<Verdict> {
+        self.check_all(&[(key, value)], cost).await
+    }
+
+    /// Like [`Self::check`], for a request that may match several policies.
+    pub async fn check_all(&self, attributes: &[(&str, &str)], cost: Tokens) -> Option<Verdict> {
         let daemon = self.next_daemon()?;
-        let attributes = [(key, value)];
-        let request = Request { domain: DOMAIN, subject: Subject::Attributes(&attributes), cost };
+        let request = Request { domain: DOMAIN, subject: Subject::Attributes(attributes), cost };
         let decided = daemon.machine.run(daemon.limiter.check(&request, Some(CALLER_TIMEOUT)));
         tokio::time::timeout(CALLER_TIMEOUT, decided).await.ok()??.ok()
     }

@@ -6,7 +6,7 @@ use super::requests::{
     request_at_once,
 };
 use crate::sim::machine::sleep;
-use crate::sim::policies::everyday::BUCKET;
+use crate::sim::policies::everyday::{BUCKET, VALUES};
 use crate::sim::policies::{permits, quotas};
 use crate::sim::violation::Violation;
 use crate::sim::world::World;
@@ -29,15 +29,7 @@ const USED_BUCKET_PERCENT: i64 = 90;
 pub async fn send_requests(world: &Arc<World>, model: &mut Model) -> Option<Violation> {
     let at = pick_target(world);
     let balance = balance_of(world, model, at)?;
-    let kept = match world.targets[at].policy.as_str() {
-        // A slow rate stays leased to the last caller's region until its leases expire.
-        BUCKET => LEASE_MAX + LEASE_MAX,
-        // The last caller's region keeps a few seconds' worth of tokens.
-        quotas::NAME => ALLOTMENT_KEPT_FOR,
-        _ => Micros::ZERO,
-    };
-    let last = balance.last_caller.filter(|(_, until)| world.time.now() < *until + kept);
-    let region = last.map_or_else(|| world.rng.index(world.regions.len()), |(region, _)| region);
+    let region = recent_region(world, at, &balance).unwrap_or_else(|| world.rng.index(world.regions.len()));
     let balance = Balance { last_caller: Some((region, world.time.now())), ..balance };
     let left = balance.left.floor();
     if left < 1 {
@@ -58,8 +50,56 @@ pub async fn send_requests(world: &Arc<World>, model: &mut Model) -> Option<Viol
             None
         }
         (_, 3 | 4) => trickle(world, model, region, at).await,
+        (BUCKET, 5 | 6) => spike_on_both(world, model, region, at, balance).await,
         _ => spike(world, model, region, at, balance).await,
     }
+}
+
+/// The region that may still hold a bucket's tokens for its last caller.
+fn recent_region(world: &World, at: usize, balance: &Balance) -> Option<usize> {
+    let kept = match world.targets[at].policy.as_str() {
+        // A slow rate stays leased to the last caller's region until its leases expire.
+        BUCKET => LEASE_MAX + LEASE_MAX,
+        // The last caller's region keeps a few seconds' worth of tokens.
+        quotas::NAME => ALLOTMENT_KEPT_FOR,
+        _ => Micros::ZERO,
+    };
+    balance.last_caller.filter(|(_, until)| world.time.now() < *until + kept).map(|(region, _)| region)
+}
+
+/// The whole tokens that simultaneous requests must get.
+fn left_for_spike(world: &World, model: &Model, at: usize, balance: &Balance) -> i64 {
+    // Other regions release their reserves only after learning of the demand, which is too late for some
+    // requests. A region that has used a bucket also keeps some burst that is not quite full.
+    let is_used = world.targets[at].policy == BUCKET && model.by_target.contains_key(&at);
+    let guaranteed_left = if is_used { balance.left.percent(USED_BUCKET_PERCENT) } else { balance.left };
+    (guaranteed_left - reserves(world, at)).floor()
+}
+
+/// D1 for simultaneous requests that match a token bucket and the quota with the same value.
+async fn spike_on_both(
+    world: &Arc<World>,
+    model: &mut Model,
+    region: usize,
+    bucket: usize,
+    balance: Balance,
+) -> Option<Violation> {
+    let quota = bucket + VALUES;
+    let of_quota = balance_of(world, model, quota)?;
+    let left =
+        left_for_spike(world, model, bucket, &balance).min(left_for_spike(world, model, quota, &of_quota));
+    if left < 1 || recent_region(world, quota, &of_quota).is_some_and(|recent| recent != region) {
+        return None;
+    }
+    let spent = match requests::spike(world, model, region, &[bucket, quota], left).await {
+        Ok(spent) => spent,
+        Err(violation) => return Some(violation),
+    };
+    let last_caller = balance.last_caller;
+    for (at, balance) in [(bucket, balance), (quota, of_quota)] {
+        model.by_target.insert(at, Balance { left: balance.left - spent, last_caller, ..balance });
+    }
+    None
 }
 
 /// D1 for simultaneous requests. Some of them are refunded a few seconds later.
@@ -70,15 +110,11 @@ async fn spike(
     at: usize,
     balance: Balance,
 ) -> Option<Violation> {
-    // Other regions release their reserves only after learning of the demand, which is too late for some
-    // requests. A region that has used a bucket also keeps some burst that is not quite full.
-    let is_used = world.targets[at].policy == BUCKET && model.by_target.contains_key(&at);
-    let guaranteed_left = if is_used { balance.left.percent(USED_BUCKET_PERCENT) } else { balance.left };
-    let left = (guaranteed_left - reserves(world, at)).floor();
+    let left = left_for_spike(world, model, at, &balance);
     if left < 1 {
         return None;
     }
-    let spent = match requests::spike(world, model, region, at, left).await {
+    let spent = match requests::spike(world, model, region, &[at], left).await {
         Ok(spent) => spent,
         Err(violation) => return Some(violation),
     };
@@ -109,7 +145,7 @@ async fn trickle(world: &Arc<World>, model: &mut Model, region: usize, at: usize
         // The last tokens may be in other regions' reserves, which arrive in time only for a slow caller.
         let reserves = if gap < SLOW_CALLER_GAP { reserves(world, at) } else { Tokens::ZERO };
         if balance.left >= one + in_transit.ceil_to_whole() + reserves {
-            let answer = request_at_once(world, region, at, one, 1, Micros::ZERO).await.pop().flatten();
+            let answer = request_at_once(world, region, &[at], one, 1, Micros::ZERO).await.pop().flatten();
             if !passes(&answer) {
                 let what = format!("a request for 1 of {} in r{region}", label(world, at));
                 return Some(false_denial(world, model, &what, &answer, at));

@@ -24,23 +24,26 @@ pub fn pick_target(world: &World) -> usize {
     }
 }
 
-/// D1 for simultaneous requests that cost at most `left` in all. Returns their cost.
+/// D1 for simultaneous requests that match all `targets` and cost at most `left` in all. Returns their cost.
 pub async fn spike(
     world: &Arc<World>,
     model: &mut Model,
     region: usize,
-    at: usize,
+    targets: &[usize],
     left: i64,
 ) -> Result<Tokens, Violation> {
     let all = world.rng.percent(50);
     let count = if all { left } else { world.rng.int(1, left) }.min(SPIKE_MAX);
     let cost = if all { left / count } else { 1 };
     let within = Micros::millis(world.rng.pick(&[0, 5, 50]));
-    let what = format!("{count} requests for {cost} of {}", label(world, at));
+    let labels: Vec<String> = targets.iter().map(|at| label(world, *at)).collect();
+    let what = format!("{count} requests for {cost} of {}", labels.join(" and "));
     model.record(world, format!("{what} at once in r{region}, where {left} are left"));
-    let answers = request_at_once(world, region, at, Tokens::whole(cost), count, within).await;
+    let answers = request_at_once(world, region, targets, Tokens::whole(cost), count, within).await;
     let denied: Vec<&Option<Verdict>> = answers.iter().filter(|answer| !passes(answer)).collect();
     let Some(first) = denied.first() else { return Ok(Tokens::whole(count * cost)) };
+    let denier = first.as_ref().and_then(|verdict| verdict.limits.iter().position(|limit| !limit.allowed));
+    let at = targets[denier.unwrap_or(0)];
     Err(false_denial(world, model, &format!("{} of {what} in r{region}", denied.len()), first, at))
 }
 
@@ -55,7 +58,7 @@ pub async fn refund(world: &World, model: &mut Model, region: usize, at: usize, 
 pub async fn request_at_once(
     world: &Arc<World>,
     region: usize,
-    at: usize,
+    targets: &[usize],
     cost: Tokens,
     count: i64,
     within: Micros,
@@ -63,10 +66,12 @@ pub async fn request_at_once(
     let mut requests = JoinSet::new();
     for _ in 0..count {
         let (world, later) = (Arc::clone(world), world.rng.time(Micros::ZERO, within));
+        let targets = targets.to_vec();
         requests.spawn(async move {
             sleep(later).await;
-            let target = &world.targets[at];
-            world.regions[region].check(&target.policy, &target.value, cost).await
+            let targets = targets.iter().map(|at| &world.targets[*at]);
+            let attributes: Vec<_> = targets.map(|target| (&*target.policy, &*target.value)).collect();
+            world.regions[region].check_all(&attributes, cost).await
         });
     }
     world.must_pass.fetch_add(count.unsigned_abs(), Ordering::Relaxed);

@@ -45,7 +45,7 @@ impl Shares {
         if world.targets[at].policy == permits::NAME {
             return hold_permits_once(world, model, region, at, left).await;
         }
-        let mut spent = match spike(world, model, region, at, left).await {
+        let mut spent = match spike(world, model, region, &[at], left).await {
             Ok(spent) => spent,
             Err(violation) => return Some(violation),
         };
