@@ -33,7 +33,7 @@ pub use secrets::{Secret, admin_token, caller_tokens};
 pub use settings::{
     AdminTls, AttributeSource, CallerAddress, CallerLimits, CallerTls, Cluster, Config, ForwardAuth,
     IPV6_PREFIX, LimitHeaders, Listen, LogFormat, Peer, PeerTls, REGIONS_MAX, RedisConfig, RedisTls, Role,
-    STANDBY_SUFFIX, StoreConfig, Telemetry, Unmatched,
+    StoreConfig, Telemetry, Unmatched,
 };
 pub use url::{PeerUrl, RedisUrl};
 

@@ -56,7 +56,7 @@ pub use handle::Raft;
 pub use local_pool::{AppliedAt, LocalPool};
 pub use members::VOTERS_MAX;
 pub use node::QueryHandler;
-pub use node_id::find_node_id;
+pub use node_id::{add_command, find_node_id};
 pub use replicated_log::Log;
 pub use save::{SavedHeader, SavedPool, restore};
 pub use shared_pool::{PoolGuard, SharedPool};

@@ -168,9 +168,10 @@ groups:
           description: Near `store.redis.timeout` decisions begin to fail.
           runbook_url: docs/runbooks.md#quoratestoreslow
       - alert: QuorateStoreLostData
+        # The second line catches a loss that a starting daemon counts before its first scrape.
         expr: |
-          max by (job, region) (increase(quorate_store_sessions_total[15m])) > 0
-            and on (job, region) max by (job, region) (quorate_store_sessions_total) > 1
+          max by (job, region) (increase(quorate_store_data_losses_total[15m])) > 0
+            or max by (job, region) (quorate_store_data_losses_total and on (job, instance) time() - process_start_time_seconds < 15 * 60) > 0
         labels: { severity: ticket }
         annotations:
           summary: "{{ $labels.region }}: Redis has lost its data"
@@ -203,6 +204,14 @@ groups:
           summary: "{{ $labels.region }} cannot enforce some limits"
           description: Calls to Redis fail, so `on_store_failure` admits or denies the requests.
           runbook_url: docs/runbooks.md#quoratenotenforcing
+      - alert: QuorateAtCapacity
+        expr: max by (job, region) (quorate_degraded{cause="capacity"}) == 1
+        for: 30s
+        labels: { severity: page }
+        annotations:
+          summary: "{{ $labels.region }} has no room for more buckets"
+          description: New tenants are denied, or get only the region's reserve.
+          runbook_url: docs/runbooks.md#quorateatcapacity
       - alert: QuorateFallbacks
         expr: sum by (job, region, policy, action) (rate(quorate_fallbacks_total[2m])) > 0
         for: 2m

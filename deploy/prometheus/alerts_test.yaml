@@ -264,8 +264,8 @@ tests:
   - name: a Redis that lost its data; a daemon that starts is none
     interval: 5s
     input_series:
-      - { series: 'quorate_store_sessions_total{job="quorate",region="us-east"}', values: "1x100 2x200" }
-      - { series: 'quorate_store_sessions_total{job="quorate",region="eu-west"}', values: "0x100 1x200" }
+      - { series: 'quorate_store_data_losses_total{job="quorate",region="us-east"}', values: "0x100 1x200" }
+      - { series: 'quorate_store_data_losses_total{job="quorate",region="eu-west"}', values: "1x100 0x200" }
     alert_rule_test:
       - { alertname: QuorateStoreLostData, eval_time: 8m, exp_alerts: [] }
       - alertname: QuorateStoreLostData
@@ -481,6 +481,21 @@ tests:
               summary: "us-east cannot enforce some limits"
               description: "Calls to Redis fail, so `on_store_failure` admits or denies the requests."
               runbook_url: "docs/runbooks.md#quoratenotenforcing"
+
+  - name: a region has no room for more buckets
+    interval: 5s
+    input_series:
+      - { series: 'quorate_degraded{cause="capacity",job="quorate",region="us-east"}', values: "0x20 1x60" }
+    alert_rule_test:
+      - { alertname: QuorateAtCapacity, eval_time: 90s, exp_alerts: [] }
+      - alertname: QuorateAtCapacity
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: { severity: page, job: quorate, region: us-east }
+            exp_annotations:
+              summary: "us-east has no room for more buckets"
+              description: "New tenants are denied, or get only the region's reserve."
+              runbook_url: "docs/runbooks.md#quorateatcapacity"
 
   - name: a region cannot write its data_dir
     interval: 5s

@@ -2,7 +2,7 @@
 
 use super::client;
 use super::out::EXIT_NO;
-use crate::config::STANDBY_SUFFIX;
+use crate::quota::policy::STANDBY_SUFFIX;
 use crate::raft::VOTERS_MAX;
 use crate::server::state::{RegionState, RegionStep, RegionsState};
 use anyhow::{Context as _, bail};
@@ -200,6 +200,7 @@ async fn add(
     }
     admin.settled(name).await?;
     admin.say(format_args!("{name} is in: it has its part of every limit"));
+    admin.say(format_args!("its share of a `split` quota begins with that quota's next window"));
     Ok(())
 }
 

@@ -3,6 +3,8 @@
 use super::client;
 use super::out::EXIT_NO;
 use super::screen::{self, Polling, printable, rate};
+use crate::quota::policy::STANDBY_SUFFIX;
+use crate::raft::VOTERS_MAX;
 use crate::server::state::{RegionView, State};
 use std::fmt::Write as _;
 use std::process::ExitCode;
@@ -86,6 +88,11 @@ fn describe(state: &State) -> String {
     let others: String = others.map(|(what, names)| format!("; {what} {}", names.join(", "))).collect();
     let voters: Vec<String> = raft.voters.iter().map(|name| format!("{name}{}", witness(name))).collect();
     let _ = writeln!(w, "members  voters {}{others}", voters.join(", "));
+    // An interrupted `quorate region add` leaves a learner behind.
+    let may_vote = |name: &&String| !name.ends_with(STANDBY_SUFFIX) && raft.voters.len() < VOTERS_MAX;
+    for name in raft.learners.iter().filter(may_vote) {
+        let _ = writeln!(w, "         {name} has no vote; `quorate region promote {name}` gives it one");
+    }
     let store = &state.store;
     let attached = if store.attached { "attached" } else { "DETACHED" };
     let _ = write!(w, "store    {}, {attached}", store.kind);

@@ -3,7 +3,7 @@
 use super::gateway::{Gateway, RatelimitOptions};
 use super::secrets::Secret;
 use super::url::{PeerUrl, RedisUrl};
-use crate::quota::policy::RegionName;
+use crate::quota::policy::{RegionName, STANDBY_SUFFIX};
 use crate::quota::verdict::HeaderFamilies;
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -15,8 +15,6 @@ use std::time::Duration;
 pub const REGIONS_MAX: usize = 64;
 /// The default IPv6 prefix length for `client-ip`. Providers give each customer at least a /64.
 pub const IPV6_PREFIX: u8 = 64;
-/// Follows a region's name in that of its standby.
-pub const STANDBY_SUFFIX: &str = "-standby";
 /// The default sampling rate: one request in a hundred.
 const SAMPLING_PPM: u32 = 10_000;
 

@@ -28,7 +28,9 @@ pub(super) fn check<L: Log, S: RegionStore>(state: &mut LoopState<L, S>, now: Mi
     state.memory_checked_at = now;
     state.ledgers_full = state.raft.pool().read().ledger_bytes() >= state.core.ledger_bytes_max;
     let (len, capacity) = (state.core.demand.len(), state.core.demand.capacity());
-    if state.ledgers_full || len >= capacity {
+    let lacks_memory = state.ledgers_full || len >= capacity;
+    state.progress.send_if_modified(|p| std::mem::replace(&mut p.lacks_memory, lacks_memory) != lacks_memory);
+    if lacks_memory {
         tracing::warn!(
             full = if state.ledgers_full { "ledgers" } else { "tracked buckets" },
             "the memory for leases is full, so further buckets have only their reserve; raise caller_limits.lease_memory_mib"

@@ -31,13 +31,15 @@ pub(super) const ROUND_MAX: usize = 512;
 /// A timestamp old enough that every retry interval has passed.
 pub(super) const LONG_AGO: Micros = Micros::seconds(-3_600);
 
-/// The lease loop's start-up progress, for readiness.
+/// The lease loop's condition, for readiness and health.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Progress {
     /// The policy version in use, or 0 until the cluster is founded and its policies are read.
     pub policies: u64,
     /// The region's epoch, once it has joined under the current store session.
     pub epoch: Option<u64>,
+    /// The memory for leases is full, so further buckets get no lease.
+    pub lacks_memory: bool,
 }
 
 /// A finished proposal, with the bucket and sequence number of each lease request in it.
@@ -164,6 +166,11 @@ impl<L: Log, S: RegionStore> LoopState<L, S> {
             return;
         }
         let (epoch, nonce) = self.raft.pool().read().epoch(me);
-        self.set_epoch((nonce == session.nonce && epoch > 0).then_some(epoch));
+        let joined = (nonce == session.nonce && epoch > 0).then_some(epoch);
+        // A region has no data to lose before its first epoch.
+        if joined != self.epoch && joined > Some(1) && !session.kept {
+            self.core.metrics.store_data_losses.inc();
+        }
+        self.set_epoch(joined);
     }
 }

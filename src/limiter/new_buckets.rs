@@ -137,7 +137,9 @@ impl NewBucketLimit {
         self.stored.load(Ordering::Relaxed)
     }
 
-    fn is_full(&self) -> bool {
+    /// Whether the store holds so many keys that no bucket is created.
+    #[must_use]
+    pub fn is_full(&self) -> bool {
         self.stored() >= self.stored_max.load(Ordering::Relaxed)
     }
 

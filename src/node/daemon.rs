@@ -9,7 +9,7 @@ use crate::leases::Progress;
 use crate::limiter::Core;
 use crate::pool::MemberPhase;
 use crate::quota::policy::Mode;
-use crate::raft::{Raft, RaftStatus};
+use crate::raft::{Raft, RaftStatus, add_command};
 use crate::replicas::Roster;
 use crate::server::state::Degradation;
 use crate::store::{AnyStore, RegionStore as _};
@@ -122,8 +122,9 @@ impl Daemon {
         let gone =
             member.as_ref().is_some_and(|m| m.node > status.id || mine && m.phase == MemberPhase::Removed);
         if gone || status.removed {
+            let command = add_command(region, "URL", self.config.is_witness());
             return Some(format!(
-                "raft: region `{region}` has been removed from the cluster; stop this daemon (to come back: empty its data_dir, `quorate region add {region} --url URL`, start it)"
+                "raft: region `{region}` has been removed from the cluster; stop this daemon (to come back: empty its data_dir, `{command}`, start it)"
             ));
         }
         if let Some(member) = member.as_ref().filter(|_| mine)

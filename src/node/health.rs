@@ -6,7 +6,7 @@
 use super::daemon::Daemon;
 use crate::pool::MemberPhase;
 use crate::quota::policy::OnStoreFailure;
-use crate::raft::RaftStatus;
+use crate::raft::{RaftStatus, add_command};
 use crate::server::state::Degradation;
 use crate::telemetry::metrics::CauseLabel;
 use std::sync::Arc;
@@ -32,10 +32,11 @@ struct Check {
 }
 
 /// The gravest cause comes first.
-const CHECKS: [Check; 6] = [
+const CHECKS: [Check; 7] = [
     Check { cause: "disk", after: Duration::ZERO, find: disk },
     Check { cause: Degradation::QUORUM, after: QUORUM_AFTER, find: quorum },
     Check { cause: "enforcement", after: Duration::from_secs(3), find: enforcement },
+    Check { cause: "capacity", after: Duration::from_secs(3), find: capacity },
     Check { cause: "standby", after: Duration::ZERO, find: standby },
     Check { cause: "peer", after: Duration::from_secs(2), find: peers },
     Check { cause: "change", after: Duration::from_secs(15), find: change },
@@ -163,6 +164,17 @@ fn enforcement(daemon: &Daemon, _: &RaftStatus) -> Option<String> {
         .then(|| format!("calls to Redis fail, so `on_store_failure` decides ({})", effects.join("; ")))
 }
 
+fn capacity(daemon: &Daemon, _: &RaftStatus) -> Option<String> {
+    let why = if daemon.core.new_buckets.is_full() {
+        "requests for new buckets are denied, because the store has reached caller_limits.buckets"
+    } else if daemon.progress.borrow().lacks_memory {
+        "new buckets have only their reserve, because caller_limits.lease_memory_mib is used up"
+    } else {
+        return None;
+    };
+    Some(format!("{why}; see docs/runbooks.md#quorateatcapacity"))
+}
+
 fn peers(_: &Daemon, status: &RaftStatus) -> Option<String> {
     let peers = status.peers.iter().filter(|_| !status.removed);
     let lost =
@@ -183,8 +195,8 @@ fn change(daemon: &Daemon, status: &RaftStatus) -> Option<String> {
     if let Some(member) = pool.members().find(|m| m.phase == MemberPhase::Active && !is_in_group(m.node))
         && !status.is_partitioned()
     {
-        let name = member.name;
-        return Some(format!("`{name}` is only half added; run `quorate region add {name} --url URL` again"));
+        let command = add_command(&member.name, "URL", member.witness);
+        return Some(format!("`{}` is only half added; run `{command}` again", member.name));
     }
     // A region that answers is only slow. Its own status says so if it cannot acknowledge.
     let is_lost = |name: &_| status.peers.iter().any(|peer| peer.region == *name && !peer.reachable);

@@ -45,7 +45,7 @@ impl Standalone {
     pub async fn start(config: Config, options: Arc<RatelimitOptions>) -> Result<Self, NodeError> {
         let credentials = Arc::new(Credentials::new(&config)?);
         let listeners = parts::listeners(&config)?;
-        let metrics = Arc::new(Metrics::new(&config.region));
+        let metrics = Arc::new(Metrics::of_standalone(&config.region));
         let store = match &config.store {
             StoreConfig::Redis(redis) => AnyStore::Redis(RedisStore::connect(&RedisConfig {
                 region: STANDALONE_REGION.into(),

@@ -4,6 +4,7 @@ use super::daemon::Daemon;
 use crate::config;
 use crate::pool::MemberPhase;
 use crate::quota::policy::Policy;
+use crate::raft::add_command;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -52,8 +53,9 @@ fn check_regions(daemon: &Daemon) {
     let pool = pool.read();
     for config::Peer { name, url } in &daemon.config.cluster.regions {
         if !pool.members().any(|member| member.name == *name && member.phase != MemberPhase::Removed) {
+            let command = add_command(name, &url.to_string(), daemon.config.cluster.witnesses.contains(name));
             tracing::warn!(
-                "`{name}` is in `cluster.regions` but not in the cluster; run `quorate region add {name} --url {url}`, or delete it from the file"
+                "`{name}` is in `cluster.regions` but not in the cluster; run `{command}`, or delete it from the file"
             );
         }
     }

@@ -34,6 +34,8 @@ pub const EXEMPT: &str = "exempt";
 
 /// A region's name, as in `region.yaml`.
 pub type RegionName = Arc<str>;
+/// Follows a region's name in that of its standby.
+pub const STANDBY_SUFFIX: &str = "-standby";
 
 /// One rate-limiting rule, identical in every region.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -11,7 +11,7 @@ use super::network::client::{Client, PeerCallError, PeerLane};
 use super::network::peers::{Peer, Peers};
 use super::network::wire::{self, MembershipReply, MembershipRequest, Refusal, path};
 use super::timing::Timing;
-use crate::quota::policy::RegionName;
+use crate::quota::policy::{RegionName, STANDBY_SUFFIX};
 use futures::future::join_all;
 use std::path::Path;
 use std::sync::Arc;
@@ -20,6 +20,17 @@ use tokio::sync::watch;
 
 /// The pause between lookups.
 const LOOKUP_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The command that adds a region in its role. To the cluster, a standby is a witness.
+#[must_use]
+pub fn add_command(region: &str, url: &str, is_witness: bool) -> String {
+    let flag = match is_witness {
+        true if region.ends_with(STANDBY_SUFFIX) => " --standby",
+        true => " --witness",
+        false => "",
+    };
+    format!("quorate region add {region} --url {url}{flag}")
+}
 
 /// Waits until the cluster assigns this region a node id, and publishes the reason for waiting in
 /// `wait_reason`.
@@ -61,16 +72,8 @@ pub(super) async fn find_in(
             }
             Some(None) => {
                 let region = &config.region;
-                let flag = if is_standby {
-                    " --standby"
-                } else if config.witnesses.contains(region) {
-                    " --witness"
-                } else {
-                    ""
-                };
-                let why = format!(
-                    "region `{region}` is not a member yet: run `quorate region add {region} --url URL{flag}`"
-                );
+                let command = add_command(region, "URL", is_standby || config.witnesses.contains(region));
+                let why = format!("region `{region}` is not a member yet: run `{command}`");
                 let changed =
                     wait_reason.send_if_modified(|reason| reason.replace(why.clone()).as_ref() != Some(&why));
                 if changed {

@@ -55,9 +55,10 @@ async fn full_ledgers_leave_new_tenants_their_reserve_and_known_ones_everything(
     futures::stream::iter(0..3_300).for_each_concurrent(64, |n| spend(&api, "quota", n)).await;
     daemon.reload("caller_limits: { lease_memory_mib: 1 }\n");
     daemon.upgrade().await;
-    eventually("the log names the setting", WITHIN, || async {
-        let log = daemon.log();
-        hold(log.contains("lease_memory_mib full=\"ledgers\""), || "no warning".into())
+    eventually("the log and /readyz name the setting", WITHIN, || async {
+        hold(daemon.log().contains("lease_memory_mib full=\"ledgers\""), || "no warning".into())?;
+        let ready = daemon.admin().get("/readyz").await?.text;
+        hold(ready.contains("\"capacity\"") && ready.contains("lease_memory_mib"), || ready)
     })
     .await;
     let api = api.fresh();

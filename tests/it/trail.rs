@@ -71,7 +71,7 @@ async fn changes_and_resets_leave_a_trail_in_every_region() {
     let details = run(first, "policies history 2", 0).await.0;
     assert!(["a&b=#1", "6/m", "9/m"].iter().all(|part| details.contains(part)), "{details}");
 
-    // A script gets no question, but it can set a limit and is told the way back.
+    // Without a terminal the command does not ask. It accepts a limit, and prints the rollback command.
     let empty = format!("policies apply {}", file(first, "policies: []"));
     assert!(run(first, &format!("{empty} --max-removals 2"), 1).await.1.contains("removes 3"));
     let (_, warning) = run(first, &empty, 0).await;
@@ -117,7 +117,7 @@ async fn changes_and_resets_leave_a_trail_in_every_region() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_terminal_is_asked_and_a_script_gets_json() {
     let mut daemon = Daemon::start(Settings { redis: None, ..Settings::alone("", POLICIES) }).await;
-    let apply = format!("'{QUORATE}' policies apply {}", file(&daemon, "policies: []"));
+    let apply = format!("'{QUORATE}' policies apply {} >/dev/null", file(&daemon, "policies: []"));
     for (answer, code, version) in [("\n", 1, 1), ("yes\n", 0, 2)] {
         // `script` runs the command on a pseudo-terminal.
         let mut script = Command::new("script");

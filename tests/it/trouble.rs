@@ -10,4 +10,5 @@ mod observe;
 mod prometheus;
 mod quorum;
 mod replicas;
+mod stalled_disk;
 mod store;

@@ -52,7 +52,7 @@ pub async fn run(
     args: &ChangeArgs,
 ) -> anyhow::Result<ExitCode> {
     let mut args = args.clone();
-    let asks = !(args.yes || args.json || args.dry_run) && is_interactive();
+    let asks = !(args.yes || args.dry_run) && is_interactive();
     if asks || args.max_removals.is_some() {
         let plan = match send(admin, target, &ChangeArgs { dry_run: true, ..args.clone() }).await? {
             Ok(plan) => plan,
@@ -79,14 +79,15 @@ pub async fn run(
     Ok(ExitCode::SUCCESS)
 }
 
+/// The question goes to stderr, so it is also asked when the output is piped.
 fn is_interactive() -> bool {
-    io::stdin().is_terminal() && io::stdout().is_terminal() && io::stderr().is_terminal()
+    io::stdin().is_terminal() && io::stderr().is_terminal()
 }
 
 fn confirm(plan: &AppliedPolicies) -> anyhow::Result<bool> {
-    outln!("{}", summary(plan));
+    errln!("{}", summary(plan));
     warn(plan);
-    out!("Apply this in every region? [y/N] ");
+    errln!("Apply this in every region? [y/N]");
     let mut answer = String::new();
     io::stdin().read_line(&mut answer).context("cannot read the answer; give --yes to skip the question")?;
     Ok(matches!(answer.trim().to_lowercase().as_str(), "y" | "yes"))

@@ -96,7 +96,7 @@ async fn a_member_is_alone_again_only_after_a_long_silence_and_without_a_fence()
     let config = HostConfig {
         admin_url: String::new(),
         new_buckets: NewBucketConfig { per_second: 10, stored_max: 10 },
-        progress: watch::channel(Progress { policies: 1, epoch: Some(1) }).1,
+        progress: watch::channel(Progress { policies: 1, epoch: Some(1), lacks_memory: false }).1,
         sessions: memory.session(),
     };
     let metrics = Arc::new(Metrics::new("here"));

@@ -47,7 +47,7 @@ pub struct Metrics {
     pub raft: RaftMetrics,
     pub pool: PoolMetrics,
     pub replicas: ReplicaMetrics,
-    is_replica: bool,
+    is_member: bool,
     /// Tokens requested from the busiest buckets.
     pub hot_buckets: ReportedFamily<BucketResult>,
     /// 1 for each region that answers pings.
@@ -60,6 +60,8 @@ pub struct Metrics {
     pub store_attached: Gauge,
     /// Sessions begun with the store.
     pub store_sessions: Counter,
+    /// Sessions that found the store without the region's earlier data.
+    pub store_data_losses: Counter,
     /// Requests that are waiting for a lease.
     pub waiting: Gauge,
     /// Lease requests sent to the pool.
@@ -119,6 +121,12 @@ impl Metrics {
 
     /// Like [`Self::new`], but encodes nothing about Raft, the pool and leases.
     #[must_use]
+    pub fn of_standalone(region: &str) -> Self {
+        Self { is_member: false, ..Self::new(region) }
+    }
+
+    /// Like [`Self::of_standalone`], for a replica.
+    #[must_use]
     pub fn of_replica(region: &str) -> Self {
         Self::register(region, true)
     }
@@ -168,13 +176,14 @@ impl Metrics {
             raft: RaftMetrics::register(r),
             pool: PoolMetrics::register(r),
             replicas: ReplicaMetrics::register(r, is_replica),
-            is_replica,
+            is_member: !is_replica,
             hot_buckets: add(r, HOT_BUCKETS, ReportedFamily::counters()),
             peers_reachable: add(r, PEER_REACHABLE, ReportedFamily::gauges()),
             peer_rtt: add_seconds(r, PEER_RTT, ReportedFamily::gauges()),
             raft_follower_lag: add(r, RAFT_FOLLOWER_LAG, ReportedFamily::gauges()),
             store_attached: add(r, STORE_ATTACHED, Gauge::default()),
             store_sessions: add(r, STORE_SESSIONS, Counter::default()),
+            store_data_losses: add(r, STORE_DATA_LOSSES, Counter::default()),
             waiting: add(r, WAITING, Gauge::default()),
             lease_requests: add(r, LEASE_REQUESTS, Counter::default()),
             lease_latency: add_seconds(r, LEASE_LATENCY, Histogram::unsharded_latencies()),
@@ -337,7 +346,7 @@ impl Metrics {
         self.spans.set(vec![span("exported", exported), span("lost", lost)]);
         let mut out = String::with_capacity(32 * 1024);
         encode(&mut out, &self.registry)?;
-        if self.is_replica {
+        if !self.is_member {
             return Ok(out.split_inclusive('\n').filter(|line| !is_of_members(line)).collect());
         }
         Ok(out)

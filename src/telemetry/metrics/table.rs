@@ -49,6 +49,7 @@ table! {
     STORE_BREAKER_OPENED: "quorate_store_breaker_opened", "Times that a worker thread began to do without the store because a call was overdue";
     STORE_ATTACHED: "quorate_store_attached", "1: the store serves this daemon";
     STORE_SESSIONS: "quorate_store_sessions", "Sessions begun with the store: the daemon started, or the store lost its data";
+    STORE_DATA_LOSSES: "quorate_store_data_losses", "Times that Redis had lost the region's data, also while the daemon was down";
     STORE_KEYS: "quorate_store_keys", "Keys of this region in its store, as estimated from a sample";
     STORE_MEMORY: "quorate_store_memory", "What they take of the store's memory, as estimated from a sample";
     REDIS_KEYS: "quorate_redis_keys", "Keys in the database of this region's Redis, including foreign ones";
@@ -115,11 +116,12 @@ const OF_MEMBERS: &[&str] = &[
     "quorate_buckets",
     "quorate_policies_settled",
     "quorate_store_sessions",
+    "quorate_store_data_losses",
     "quorate_replicas",
     "quorate_replica_decisions",
 ];
 
-/// Whether a line of encoded metrics belongs to a metric that replicas lack.
+/// Whether a line of encoded metrics belongs to a metric that only members have.
 pub(super) fn is_of_members(line: &str) -> bool {
     // A comment has the name as its third word.
     let name = if line.starts_with('#') { line.split(' ').nth(2).unwrap_or_default() } else { line };

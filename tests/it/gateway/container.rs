@@ -54,7 +54,8 @@ async fn pods_share_their_counts_and_can_be_replaced() {
     assert_eq!(admitted(&[&third, &fourth]).await, 10);
     let total = "ratelimit.service.rate_limit.d.k.total_hits:";
     assert!(third.debug.get("/stats").await.unwrap().text.contains(&format!("{total} 20\n")));
-    assert!(Api::new(metrics).get("/metrics").await.unwrap().text.contains("policy=\"d.k\""));
+    let scraped = Api::new(metrics).get("/metrics").await.unwrap().text;
+    assert!(scraped.contains("policy=\"d.k\"") && !scraped.contains("quorate_raft_"), "{scraped}");
     let (mut flush, mut lines) =
         (tokio::time::timeout(SOON, statsd.accept()).await.unwrap().unwrap().0, String::new());
     flush.read_to_string(&mut lines).await.unwrap();

@@ -27,4 +27,9 @@ async fn status_of_a_waiting_witness_prints_the_command_that_adds_it() {
     let args: Vec<&str> = advice.split(' ').skip(1).collect();
     let (code, output) = command(&cluster.daemons[leader], &args).await;
     assert!(code == Some(0) && output.contains("a witness"), "{advice}: {output}");
+
+    let leader = &cluster.daemons[leader];
+    assert_eq!(command(leader, &["region", "demote", "tie"]).await.0, Some(0));
+    let (_, status) = command(leader, &["status"]).await;
+    assert!(status.contains("`quorate region promote tie`"), "{status}");
 }

@@ -73,3 +73,25 @@ async fn unmatched_requests_resets_strangers_and_few_files_raise_alerts() {
     prlimit(Some(daemon.pid()), Resource::Nofile, limit).expect("a lower limit");
     prometheus.fires(&["QuorateFilesShort"]).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_full_store_and_a_loss_while_the_daemon_is_down_raise_alerts() {
+    let redis = Redis::start().await;
+    let more = "caller_limits: { buckets: 1000 }\n".into();
+    let mut daemon = Daemon::start(Settings { more, ..Settings::alone(&redis.url(), POLICIES) }).await;
+    let prometheus = Prometheus::start(std::slice::from_ref(&daemon)).await;
+    redis.cli(&["EVAL", "for key = 1, 1000 do redis.call('SET', key, '') end", "0"]).await;
+    degraded(&daemon, "capacity", "caller_limits.buckets").await;
+    assert_eq!(daemon.api().check("open", &[("k", "new")], 1).await.reason(), "too_many_buckets");
+    prometheus.fires(&["QuorateAtCapacity"]).await;
+
+    daemon.upgrade().await;
+    degraded(&daemon, "capacity", "caller_limits.buckets").await;
+    prometheus.is_quiet(&["QuorateStoreLostData"]).await;
+    daemon.kill();
+    redis.cli(&["FLUSHALL"]).await;
+    daemon.spawn();
+    prometheus.fires(&["QuorateStoreLostData"]).await;
+    healthy(&daemon).await;
+    prometheus.is_quiet(&["QuorateAtCapacity"]).await;
+}
