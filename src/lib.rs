@@ -9,12 +9,15 @@
 //! | term | meaning |
 //! | --- | --- |
 //! | reserve | the part of a limit that a region may spend without asking |
-//! | pool | the rest of the limit, which regions lease |
+//! | pool | the rest of the limit, which regions lease; also the state machine that accounts for it |
+//! | ledger | the pool's accounting of one bucket |
 //! | allotment | a region's tokens of one quota window; unlike a lease, it lasts as long as the window |
 //! | loan | idle reserve that a region lends to the pool |
 //! | member | the one daemon of a region that votes and leases |
 //! | replica | a stateless daemon that serves callers from its member's buckets: see [`replicas`] |
-//! | session | one daemon's hold on one set of store data; a restart or a loss of data starts a new one |
+//! | terms | the numbered policies that a member publishes for its replicas; a *fence* refuses older ones |
+//! | dataset | a store's data between two losses; its *generation* says how full absent buckets are |
+//! | session | one daemon's hold on one dataset; a restart or a loss of data starts a new one |
 //! | epoch | the pool's number for a session, which fences the leases of older ones |
 
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::unimplemented, clippy::todo)]

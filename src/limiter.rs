@@ -8,7 +8,7 @@
 //! | screen | `screen.rs` | refuses buckets that the caller may not create |
 //! | take | `take.rs` | takes all charges from the store or none, and reports demand to the lease loop |
 //! | wait | `wait.rs` | lets a denied request wait for a lease that is on its way, and retries |
-//! | answer | `answer.rs` | builds every verdict, and records it in the metrics |
+//! | answer | `answer.rs` | builds the verdict, and records it in the metrics |
 //!
 //! The usual request costs one store call, or none if the [`denials`] cache answers it. Only the wait step
 //! depends on other regions, and the policy's `wait` bounds it.

@@ -4,7 +4,7 @@
 //!
 //! 1. [`Borrower::consider`] makes a [`LeasePlan`].
 //! 2. `Store::prepare` *stops using* what the plan gives up, and reads the store's clock.
-//! 3. [`Borrower::request`] builds the lease request. The lease counts from here, so resending is safe.
+//! 3. [`Borrower::request`] builds the lease request. The lease's time counts from here.
 //! 4. The local pool applies the entry, and [`Borrower::on_record`] returns a [`LeaseUpdate`].
 //! 5. `Store::install` writes the update. It is idempotent.
 //!

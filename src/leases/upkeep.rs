@@ -18,7 +18,7 @@ pub(super) async fn run<L: Log, S: RegionStore>(state: &mut LoopState<L, S>) {
     }
     let lacks_policies = state.core.active.load().awaits_store || state.progress.borrow().policies == 0;
     if lacks_policies && state.core.replicas.are_expected() {
-        // They wait for the join, or for the version of the stored terms.
+        // Policies stay inactive until the region has joined, or has the version of the stored terms.
         policies::read(state);
     }
     let settling = state.progress.borrow().policies > 0 && !state.raft.pool().read().is_settled();

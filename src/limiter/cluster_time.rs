@@ -61,7 +61,7 @@ pub struct ClusterTime {
     /// The latest anchor and its history. It outlives `is_known`, because expiry times in the store derive
     /// from it.
     agreed: ArcSwapOption<Agreed>,
-    /// What this member's replicas go by.
+    /// The time that this member last published to its replicas.
     published: ArcSwapOption<Agreed>,
     /// Whether `agreed` is current.
     is_known: AtomicBool,

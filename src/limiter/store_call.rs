@@ -30,7 +30,7 @@ pub(super) fn build<'c, 'a: 'c>(charges: impl Iterator<Item = &'c PendingCharge<
         terms: 0,
     };
     for pending in charges {
-        // Only an override, which needs no terms, keeps older ones in a retry.
+        // Use the newest terms. A retry updates all charges but overrides, which do not depend on terms.
         take.terms = take.terms.max(pending.policy.terms);
         // A `split` quota has an account, because only the store would know its usage otherwise.
         if let Some(BucketLimit::Quota(_, current)) = &pending.limit

@@ -76,7 +76,7 @@ struct Published {
     bulletin: Bulletin,
     debt_changes: u64,
     at: Micros,
-    /// The terms that are to become the oldest, each with its time for that.
+    /// Published terms, each with the time from which the fence excludes all older ones.
     maturing: VecDeque<(Micros, u64, Fenced)>,
 }
 
@@ -184,7 +184,7 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
         })
     }
 
-    /// A starting member leaves the stored terms alone until its own are as good.
+    /// A starting member keeps the stored terms until it has joined, or its policies are at least as new.
     fn may_publish(&mut self, active: &ActivePolicies, published: &Published) -> bool {
         self.had_policies |= active.is_known();
         if !active.is_known() {

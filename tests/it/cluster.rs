@@ -1,5 +1,8 @@
 //! Three regions, each with a daemon and a Redis. The bound holds in every window and the limit stays usable
 //! through partitions, leader crashes and wiped stores.
+//!
+//! The chaos scenarios check the same faults against general invariants. These tests assert exact shares,
+//! reasons and remaining tokens.
 
 use crate::support::cluster::{Cluster, Plan, REGIONS};
 use crate::support::load::{History, LoadSpec, Steady, flood};

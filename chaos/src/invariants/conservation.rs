@@ -22,7 +22,7 @@ impl Invariant for Conservation {
     }
 
     fn promise(&self) -> &'static str {
-        "What is free, lent and reserved adds up to the whole limit at all times, and the pool's books are never frozen."
+        "Free, leased and reserved capacity always add up to the whole limit, and no ledger is frozen."
     }
 
     fn check(&self, history: &History) -> Verdict {
@@ -78,7 +78,7 @@ fn imbalance(sample: &PoolSample, may_shrink: bool) -> Option<String> {
     let lent: (Rate, Tokens) =
         (sample.lent.iter().map(|(r, _)| *r).sum(), sample.lent.iter().map(|(_, b)| *b).sum());
     if sample.frozen {
-        return Some("the bucket's books are frozen".into());
+        return Some("the bucket's ledger is frozen".into());
     }
     if rate + lent.0 + sample.reserved.0 != sample.whole.0 {
         let [free, lent, reserved, whole] = [rate, lent.0, sample.reserved.0, sample.whole.0].map(exact);

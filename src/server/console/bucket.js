@@ -128,13 +128,13 @@ function result(policyName, id) {
       typeof view.left === "number" && [h("b", {}, f.tokens(view.left)), " left in all regions together. "],
       view.books?.added ? `Operators have ${view.books.added < 0 ? "taken from" : "added to"} this window: ${f.tokens(Math.abs(view.books.added))}.` : "",
     ),
-    view.books && books(view.books),
+    view.books && ledger(view.books),
     table(view),
     h("p", { class: "muted small" }, "Refreshed every two seconds. Levels are what each region's own store says."),
   );
 }
 
-function books(all) {
+function ledger(all) {
   const bars = ["rate", "burst"].filter((unit) => all[`whole_${unit}`] > 0);
   return h(
     "div",

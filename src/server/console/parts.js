@@ -128,7 +128,7 @@ export function bar({ whole, segments, show, over, frozen }, label) {
           ),
         ),
       over > 0 && h("li", { key: "over" }, badge("warn", `${show(over)} lent above it, until leases end`)),
-      frozen && h("li", { key: "frozen" }, badge("bad", "frozen: the books do not balance")),
+      frozen && h("li", { key: "frozen" }, badge("bad", "frozen: the ledger does not balance")),
     ),
   );
 }

@@ -74,7 +74,7 @@ impl History {
         self.0.lock().expect("no caller panics while it writes").clone()
     }
 
-    /// What was admitted of one load, in all regions: for the meter.
+    /// One load's admitted requests in all regions, for the meter.
     pub fn admitted(&self, name: &str) -> Vec<Admitted> {
         let admitted = self.events().into_iter().filter(|e| e.name == name && e.status == 200);
         admitted.map(|e| Admitted { sent: e.sent, answered: e.answered, cost: 1 }).collect()
