@@ -268,13 +268,7 @@ impl MemoryStore {
         when: Moment,
     ) -> Bucket {
         let initial = initial.map(|initial| initial.on_store_clock(shape, when.now - clock::now()));
-        let mut bucket =
-            stored.unwrap_or_else(|| Bucket::absent(shape, initial, self.generation(), when.now));
-        if let Some(initial) = initial {
-            bucket.update_window_end(initial);
-        }
-        bucket.settle(shape, self.inner.session.nonce, when);
-        bucket
+        Bucket::load(stored, shape, initial, self.generation(), self.inner.session.nonce, when)
     }
 
     /// Locks each of these shards once, in ascending order to avoid deadlock.

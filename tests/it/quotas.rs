@@ -1,13 +1,15 @@
 //! Fixed-window quotas over three regions. No window exceeds its quota through partitions, wiped stores,
 //! restarts and wrong clocks, and nearly all of the quota is usable.
 
+use crate::members;
 use crate::support::client::{Grpc, descriptor, rls_request};
-use crate::support::cluster::{Cluster, Plan};
+use crate::support::cluster::{Cluster, Plan, REGIONS};
 use crate::support::daemon::{Daemon, Settings, quorate};
 use crate::support::load::{Event, History, LoadSpec, Steady, flood, unix_ms};
 use crate::support::redis::Redis;
 use crate::support::{eventually, hold};
 use envoy_types::pb::envoy::service::ratelimit::v3::rate_limit_response::{Code, rate_limit::Unit};
+use serde_json::json;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -164,6 +166,32 @@ async fn set_quota(cluster: &Cluster, quota: usize, rest: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_reserve_is_not_spent_again_after_a_reduction_a_data_loss_and_a_raise() {
+    const MODE: &str = "mode: strict, reserve: 30%";
+    let cluster = Cluster::start(plan("{ quota: 100, per: year }", MODE)).await;
+    let history = History::default();
+    assert_eq!(admitted_of(&cluster, &history, 100, 10).await, 100);
+    set_quota(&cluster, 10, MODE).await;
+    cluster.redis[0].cli(&["FLUSHALL"]).await;
+    // A report makes the new data hold the bucket at the lowered size.
+    eventually("the region takes a report", seconds(60), || async {
+        let report = json!({ "domain": "api", "attributes": { "tenant": "7" }, "cost": 1 });
+        let answer = cluster.apis()[0].post("/v1/report", &report).await?;
+        hold(answer.json()["limits"][0]["reason"] == "over_limit", || answer.text.clone())
+    })
+    .await;
+    set_quota(&cluster, 100, MODE).await;
+    eventually("the raise settles", seconds(100), || async {
+        let state = cluster.daemons[0].state().await?;
+        hold(state["policies_settled"] == true, || state.to_string())
+    })
+    .await;
+    // Each region learns of the settling a moment later.
+    tokio::time::sleep(seconds(3)).await;
+    assert_eq!(admitted_of(&cluster, &history, 0, 30).await, 0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn spent_quota_survives_the_loss_of_all_memory() {
     let mut cluster = Cluster::start(plan("{ quota: 300, per: day }", "mode: strict, reserve: 10%")).await;
     let history = History::default();
@@ -279,6 +307,38 @@ async fn keys_expire_with_their_window_and_the_next_starts_full() {
         hold(!now.contains(&old[0]), || format!("{now:?}"))
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn light_demand_passes_at_every_turn_of_a_quota_per_second() {
+    let (_redis, daemon) = region(&policies("{ quota: 50, per: second }", "mode: strict, wait: 5s")).await;
+    into_next_window(1, 0).await;
+    for _ in 0..50 {
+        let answer = daemon.api().check("api", &[("tenant", "7")], 1).await;
+        assert_eq!(answer.status, 200, "{}", answer.text);
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_leader_or_a_partition_costs_a_split_quota_nothing() {
+    let cluster = Cluster::start(plan("{ quota: 30, per: 20s }", "mode: split")).await;
+    let next = (cluster.agreed_leader(seconds(30), &[0, 1, 2]).await + 1) % 3;
+    let all_have_their_share = async |tenant| {
+        for api in cluster.apis() {
+            let answer = api.check("api", &[("tenant", tenant)], 10).await;
+            assert_eq!(answer.status, 200, "{tenant}: {}", answer.text);
+        }
+    };
+    into_next_window(20, 200).await;
+    members::region(&cluster.daemons[0].admin(), &["transfer-leader", REGIONS[next]]).await;
+    all_have_their_share("after the transfer").await;
+    cluster.cut_off(next);
+    tokio::time::sleep(seconds(6)).await;
+    all_have_their_share("in the partition").await;
+    cluster.heal(next);
+    cluster.agreed_leader(seconds(30), &[0, 1, 2]).await;
+    all_have_their_share("after the partition").await;
 }
 
 #[tokio::test]

@@ -113,7 +113,7 @@ impl World {
                     if spent.spent(now, taken.bucket, taken.cost) {
                         check_now.notify_one();
                     }
-                    of_quotas.spent(now, i, taken);
+                    of_quotas.spent(now, taken);
                 });
                 let clock = Clock::random(&rng, setup.drift_ppm);
                 let store = StoreServer::new(time, rng.clone(), clock, (i as u64 + 1) << 32, on_spent);

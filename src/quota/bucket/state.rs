@@ -34,10 +34,32 @@ pub struct Bucket {
     refills_from: Micros,
     pub(super) lease: Option<InstalledLease>,
     window_end: Option<Micros>,
+    /// The reserve of a quota may have been spent before the store lost its data, at any size that it has
+    /// had in this window. So a change of its size neither adds tokens nor removes them.
+    is_reserve_lost: bool,
     lent: Option<LentRate>,
 }
 
 impl Bucket {
+    /// A `stored` or absent bucket, settled at `when`.
+    #[must_use]
+    pub fn load(
+        stored: Option<Self>,
+        shape: ReserveShape,
+        initial: Option<InitialLevel>,
+        generation: Generation,
+        session: u64,
+        when: Moment,
+    ) -> Self {
+        let mut bucket = stored.unwrap_or_else(|| Self::absent(shape, initial, generation, when.now));
+        // The newest estimate of the window's end decides how long the bucket is kept.
+        if let Some(initial) = initial.filter(|_| bucket.shape.is_windowed()) {
+            bucket.window_end = Some(Micros(clamp_exact(initial.level.0)));
+        }
+        bucket.settle(bucket.usable_shape(shape, generation, when.now), session, when);
+        bucket
+    }
+
     /// Creates the state of a bucket that the store does not hold.
     #[must_use]
     pub fn absent(
@@ -47,34 +69,26 @@ impl Bucket {
         now: Micros,
     ) -> Self {
         let shape = shape.clamped();
+        let full = Self {
+            shape,
+            level: Level::new(shape.cap),
+            settled_at: now,
+            refills_from: now,
+            lease: None,
+            window_end: None,
+            is_reserve_lost: false,
+            lent: None,
+        };
         if shape.is_windowed() {
             let since = initial.map_or(Micros::ZERO, |initial| initial.at);
             let unspent = since > Micros::ZERO && (generation.full || since > generation.start);
-            let level = if unspent { shape.cap } else { Tokens::ZERO };
+            let level = if unspent { full.level } else { Level::new(Tokens::ZERO) };
             let window_end = initial.map(|initial| Micros(clamp_exact(initial.level.0)));
-            return Self {
-                shape,
-                level: Level::new(level),
-                settled_at: now,
-                refills_from: now,
-                lease: None,
-                window_end,
-                lent: None,
-            };
+            return Self { level, window_end, is_reserve_lost: !unspent, ..full };
         }
-        let (level, from) = match generation.initial_level(shape, initial, now) {
-            None => (shape.cap, now),
-            Some(initial) => (Tokens(clamp_exact(initial.level.0)).min(shape.cap), initial.at),
-        };
-        let (level, settled_at) = (Level::new(level), from.min(now));
-        Self { shape, level, settled_at, refills_from: from, lease: None, window_end: None, lent: None }
-    }
-
-    /// Adopts the newest estimate of the end of a quota's window, which decides how long the bucket is kept.
-    pub fn update_window_end(&mut self, initial: InitialLevel) {
-        if self.shape.is_windowed() {
-            self.window_end = Some(Micros(clamp_exact(initial.level.0)));
-        }
+        let Some(initial) = generation.initial_level(shape, initial, now) else { return full };
+        let level = Level::new(Tokens(clamp_exact(initial.level.0)).min(shape.cap));
+        Self { level, settled_at: initial.at.min(now), refills_from: initial.at, ..full }
     }
 
     /// The shape to settle under. Until its generation starts, the reserve may still be full on a replaced
@@ -94,9 +108,12 @@ impl Bucket {
     /// is idle through two changes misses the first, but never exceeds the latest capacity.
     pub fn settle(&mut self, shape: ReserveShape, session: u64, when: Moment) {
         let shape = shape.clamped();
+        self.is_reserve_lost &= shape.is_windowed();
         if shape.is_windowed() && self.shape.is_windowed() {
-            let level = self.level.tokens + (shape.cap - self.shape.cap);
-            self.level.tokens = level.max(Tokens(-EXACT_MAX));
+            if !self.is_reserve_lost {
+                let level = self.level.tokens + (shape.cap - self.shape.cap);
+                self.level.tokens = level.max(Tokens(-EXACT_MAX));
+            }
             self.shape.cap = shape.cap;
         }
         let (rate, cap) = (self.shape.rate.min(shape.rate), self.shape.cap.min(shape.cap));

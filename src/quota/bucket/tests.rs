@@ -395,6 +395,30 @@ fn a_window_is_full_only_if_it_began_after_a_loss_of_data() {
 }
 
 #[test]
+fn a_reserve_lost_with_the_data_stays_spent_at_any_size() {
+    let lost = Generation { start: Micros::seconds(15), full: false, loans_known: true };
+    let window = Window { start: Micros::seconds(10), end: Micros::seconds(40) };
+    let mut stored = None;
+    for cap in [1, 9, 4, 20] {
+        let shape = ReserveShape::windowed(Tokens::whole(cap));
+        let bucket =
+            Bucket::load(stored, shape, Some(InitialLevel::of_window(window)), lost, SESSION, at(20));
+        assert_eq!((bucket.level(), bucket.cap()), (Tokens::ZERO, shape.cap));
+        stored = Some(bucket);
+    }
+}
+
+#[test]
+fn a_quota_is_kept_until_the_newest_estimate_of_its_windows_end() {
+    let load = |stored, end| {
+        let initial = InitialLevel::of_window(Window { start: Micros::seconds(10), end });
+        Bucket::load(stored, ReserveShape::windowed(Tokens::whole(5)), Some(initial), FULL, SESSION, at(20))
+    };
+    let (first, later) = (Micros::seconds(40), Micros::seconds(70));
+    assert_eq!(load(Some(load(None, first)), later).keep_until(), later + KEEP_MARGIN);
+}
+
+#[test]
 fn expired_lease_in_a_window_is_clipped_to_the_reserve() {
     let s = ReserveShape::windowed(Tokens::whole(4));
     let mut b = Bucket::absent(s, None, Generation::default(), Micros::ZERO);

@@ -1,8 +1,6 @@
 //! Checks of quotas. Each window has its own bucket ids, so a bucket here is one window.
 //!
 //! - Q1: all regions together admit at most the largest quota in force since the window was first used.
-//!   docs/guarantees.md allows one excess: a region that lost its data may spend a lowered reserve again once
-//!   that grows back.
 //! - Q2: cluster time is not ahead of the furthest readings of a majority of the clocks. Past readings count,
 //!   because a partitioned region cannot report that its clock was set back.
 //! - Q3: reported usage counts against the quota in the region that received it, until that store loses its
@@ -15,7 +13,7 @@ use crate::sim::violation::Violation;
 use quorate::pool::{MemberPhase, Pool};
 use quorate::quota::amount::{Micros, Tokens};
 use quorate::quota::bucket::BucketId;
-use quorate::quota::policy::{RegionName, Share};
+use quorate::quota::policy::RegionName;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard};
 
@@ -35,8 +33,6 @@ struct Inner {
     others: BTreeSet<BucketId>,
     /// The largest quota that a region may be using, including overshoot.
     whole: Tokens,
-    /// The reserves of a pooled quota, by region.
-    reserves: Vec<Tokens>,
     windows: BTreeMap<BucketId, WindowUsage>,
     /// The furthest that each region's clock has ever been ahead of true time.
     ahead: BTreeMap<RegionName, Micros>,
@@ -56,18 +52,6 @@ struct WindowUsage {
     reported: BTreeMap<u64, Tokens>,
     /// The largest quota that was in force.
     quota_max: Tokens,
-    /// The regions that have spent in this window.
-    spenders: BTreeMap<usize, Spender>,
-}
-
-#[derive(Clone, Copy, Debug)]
-struct Spender {
-    /// The store's data and the reserve at the region's first spend.
-    data: u64,
-    reserve: Tokens,
-    /// The most by which that reserve has been lowered since.
-    lowered_by: Tokens,
-    has_lost_data: bool,
 }
 
 impl QuotaChecker {
@@ -80,17 +64,14 @@ impl QuotaChecker {
     }
 
     /// Records a spend and checks Q1 and Q3.
-    pub fn spent(&self, now: Micros, region: usize, spent: &Spent) {
+    pub fn spent(&self, now: Micros, spent: &Spent) {
         let mut inner = self.inner();
         if !inner.enabled || inner.others.contains(&spent.bucket) {
             return;
         }
-        let (whole, reserve) = (inner.whole, inner.reserves.get(region).copied().unwrap_or_default());
+        let whole = inner.whole;
         let used = inner.windows.entry(spent.bucket).or_default();
         used.quota_max = used.quota_max.max(whole);
-        let first = Spender { data: spent.data, reserve, lowered_by: Tokens::ZERO, has_lost_data: false };
-        let spender = used.spenders.entry(region).or_insert(first);
-        spender.has_lost_data |= spender.data != spent.data;
         if spent.reported {
             *used.reported.entry(spent.data).or_default() += spent.cost;
             return;
@@ -99,8 +80,7 @@ impl QuotaChecker {
         if !spent.cost.is_positive() {
             return;
         }
-        let forgotten = used.spenders.values().filter(|s| s.has_lost_data).map(|s| s.lowered_by).sum();
-        let (admitted, quota_max) = (used.admitted, used.quota_max + forgotten);
+        let (admitted, quota_max) = (used.admitted, used.quota_max);
         let reported = used.reported.get(&spent.data).copied().unwrap_or_default().or_zero();
         let (check, besides) = match admitted > quota_max {
             true => ("Q1", String::new()),
@@ -176,17 +156,6 @@ impl Inner {
         ahead.len().checked_sub(members.len() / 2 + 1).and_then(|at| ahead.get(at).copied())
     }
 
-    fn set_reserves(&mut self, reserves: Vec<Tokens>) {
-        if reserves == self.reserves {
-            return;
-        }
-        for (region, spender) in self.windows.values_mut().flat_map(|usage| &mut usage.spenders) {
-            let reserve = reserves.get(*region).copied().unwrap_or(spender.reserve);
-            spender.lowered_by = spender.lowered_by.max(spender.reserve - reserve);
-        }
-        self.reserves = reserves;
-    }
-
     /// Reads the quota in force. A raise applies to every window that has been used.
     fn read_quota(&mut self, pool: &Pool) {
         let view = pool.policies().find(|view| &*view.policy.name == NAME);
@@ -198,8 +167,6 @@ impl Inner {
             }
         }
         let division = view.and_then(|view| view.division);
-        let shares = division.filter(|division| division.pooled).map_or(&[][..], |division| &division.shares);
-        self.set_reserves(shares.iter().map(Share::cap).collect());
         let whole = division.map_or(Tokens::ZERO, |division| division.burst + division.overshoot());
         // Until a change settles, a region may still use the earlier quota.
         let whole = if pool.is_settled() { whole } else { whole.max(self.whole) };
@@ -222,7 +189,7 @@ mod tests {
         let checker = QuotaChecker::default();
         let (bucket, other) = (BucketId([1; 16]), BucketId([2; 16]));
         let spend = |at: i64, bucket, cost: i64, reported| {
-            checker.spent(Micros(at), 0, &Spent { bucket, cost: Tokens::whole(cost), reported, data: 1 });
+            checker.spent(Micros(at), &Spent { bucket, cost: Tokens::whole(cost), reported, data: 1 });
         };
         spend(0, bucket, 9, false);
         assert!(checker.violation().is_none(), "the checker is not enabled yet");
@@ -243,31 +210,13 @@ mod tests {
     }
 
     #[test]
-    fn only_a_lowered_reserve_may_be_spent_again_after_a_loss() {
-        for (lowered_to, data, again, is_breach) in
-            [(1, 2, 1, false), (1, 2, 2, true), (1, 1, 1, true), (2, 2, 1, true)]
-        {
-            let checker = QuotaChecker::default();
-            checker.enable(&Pool::default(), []);
-            checker.inner().whole = Tokens::whole(5);
-            for (reserve, cost, data) in [(2, 5, 1), (lowered_to, again, data)] {
-                checker.inner().set_reserves(vec![Tokens::whole(reserve)]);
-                let spent =
-                    Spent { bucket: BucketId([1; 16]), cost: Tokens::whole(cost), reported: false, data };
-                checker.spent(Micros::ZERO, 0, &spent);
-            }
-            assert_eq!(checker.violation().is_some(), is_breach, "{lowered_to}, {data}, {again}");
-        }
-    }
-
-    #[test]
     fn reported_usage_counts_until_its_store_loses_data() {
         let checker = QuotaChecker::default();
         checker.enable(&Pool::default(), []);
         checker.inner().whole = Tokens::whole(10);
         let spend = |cost: i64, reported, data| {
             let bucket = BucketId([1; 16]);
-            checker.spent(Micros::ZERO, 0, &Spent { bucket, cost: Tokens::whole(cost), reported, data });
+            checker.spent(Micros::ZERO, &Spent { bucket, cost: Tokens::whole(cost), reported, data });
         };
         spend(4, false, 1);
         spend(9, true, 1);

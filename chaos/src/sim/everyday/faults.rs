@@ -1,6 +1,6 @@
 //! Injects one fault or change at a time, and tells the model what it may cost.
 
-use super::model::Model;
+use super::model::{Model, usable_quota};
 use crate::sim::faults::inject::{partition, propose_policies};
 use crate::sim::liveness::unsettled_reason;
 use crate::sim::machine::sleep;
@@ -84,21 +84,22 @@ async fn change_limit(world: &Arc<World>, model: &mut Model, region: usize) -> S
     let (mut next, names) = (world.committed_policies(), world.member_names());
     let at = world.rng.index(2);
     let percent = u64::try_from(world.rng.pick(&[50, 80, 150, 300])).unwrap_or(100);
-    let before = next[at].divide(&names).map_or(Tokens::ZERO, |division| division.burst);
+    let before = next[at].divide(&names);
     match &mut next[at].limit {
         Limit::TokenBucket(bucket) => bucket.burst = (bucket.burst * percent / 100).max(1),
         Limit::Quota(quota) => quota.quota = (quota.quota * percent / 100).max(1),
         _ => {}
     }
     let what = format!("{} becomes {}", next[at].name, next[at].limit);
-    let after = next[at].divide(&names).map_or(Tokens::ZERO, |division| division.burst);
+    let Some((before, after)) = before.zip(next[at].divide(&names)) else { return what };
     if *next[at].name == *BUCKET {
-        let least = before.min(after);
+        let least = before.burst.min(after.burst);
         model.burst_min = Some(model.burst_min.map_or(least, |known| known.min(least)));
     } else {
         let quotas = |at: &usize| world.targets[*at].policy == quotas::NAME;
         for (_, balance) in model.by_target.iter_mut().filter(|(at, _)| quotas(at)) {
-            balance.left += after - before;
+            let usable = |division| usable_quota(world, &model.data_lost_at, division, balance.window_start);
+            balance.left += usable(&after) - usable(&before);
         }
     }
     propose_policies(world, region, next);

@@ -25,12 +25,14 @@ pub struct Balance {
     pub last_caller: Option<(usize, Micros)>,
 }
 
+/// By region: the times by which the daemon has noticed its store's data losses.
+pub type Losses = BTreeMap<usize, Vec<Micros>>;
+
 /// The expected state of all buckets.
 #[derive(Debug, Default)]
 pub struct Model {
     pub by_target: BTreeMap<usize, Balance>,
-    /// By region: the times by which the daemon has noticed its store's data losses.
-    pub data_lost_at: BTreeMap<usize, Vec<Micros>>,
+    pub data_lost_at: Losses,
     /// The smallest burst ever in force. The model ignores raises, because they take effect late.
     pub burst_min: Option<Tokens>,
     /// A log for failure messages.
@@ -71,16 +73,16 @@ fn guaranteed(world: &World, model: &Model, target: &Target, window_start: Micro
             let burst = division.burst - Tokens(reserved(|share| share.burst.0));
             (rate, model.burst_min.map_or(burst, |least| least.min(burst)))
         }
-        quotas::NAME => {
-            // A data loss costs the region its reserve in every window that has begun.
-            let lost = model.data_lost_at.iter().filter(|(_, times)| {
-                times.iter().any(|at| world.wall_start.unwrap_or_default() + *at >= window_start)
-            });
-            let lost: Tokens = lost.map(|(region, _)| division.shares[*region].cap()).sum();
-            (Rate::ZERO, division.burst - lost)
-        }
+        quotas::NAME => (Rate::ZERO, usable_quota(world, &model.data_lost_at, &division, window_start)),
         _ => (Rate::ZERO, division.burst),
     }
+}
+
+/// A window's quota, without the reserves of the regions that have lost their data since it began.
+pub fn usable_quota(world: &World, losses: &Losses, division: &Division, window_start: Micros) -> Tokens {
+    let is_in_window = |at: &Micros| world.wall_start.unwrap_or_default() + *at >= window_start;
+    let lost = losses.iter().filter(|(_, times)| times.iter().any(is_in_window));
+    division.burst - lost.map(|(region, _)| division.shares[*region].cap()).sum()
 }
 
 /// The start of the target's window, or zero if it has none; `None` near a window boundary.

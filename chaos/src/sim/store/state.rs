@@ -100,12 +100,7 @@ impl StoreState {
             initial = Some(InitialLevel { level, at: generation.start });
             generation.full = true;
         }
-        let mut bucket = stored.unwrap_or_else(|| Bucket::absent(shape, initial, generation, now));
-        if let Some(initial) = initial {
-            bucket.update_window_end(initial);
-        }
-        bucket.settle(bucket.usable_shape(shape, generation, now), session, Moment::at(now));
-        bucket
+        Bucket::load(stored, shape, initial, generation, session, Moment::at(now))
     }
 
     pub fn take(&mut self, take: &Take, session: Session, now: Micros) -> Taken {

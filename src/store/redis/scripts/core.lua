@@ -24,7 +24,8 @@
 --     until refill starts  refills_from
 --     with a reserve loan  lent_rate, lent_until
 --
--- A lease with a deadline of EXACT_MAX is an allotment of a quota, and `burst` is its total.
+-- A lease with a deadline of EXACT_MAX is an allotment of a quota, and `burst` is its total. RESERVE_LOST is
+-- added to a quota's remainder for `Bucket::is_reserve_lost`. Quotas never refill, so 0.1.0 ignores it.
 
 local EXACT_MAX = 9007199254740991
 local TOLERANCE = 250000
@@ -36,6 +37,7 @@ local LEASE_MAX = 60000000
 local LOAN_LENGTH = 30000000
 local PUSH_MAX = 4294967295
 local FENCE_AT = 162
+local RESERVE_LOST = 2147483648
 
 local floor, min, max = math.floor, math.min, math.max
 local pack, unpack_at, format = struct.pack, struct.unpack, string.format
@@ -123,8 +125,13 @@ local function settle(bucket, rate, cap)
     bucket.settled_at = now > bucket.settled_at and now or bucket.settled_at
     return
   end
-  if rate < 0 and bucket.rate < 0 and cap ~= bucket.cap then
-    bucket.level, bucket.cap, bucket.dirty = max(bucket.level + (cap - bucket.cap), -EXACT_MAX), cap, true
+  if rate >= 0 then
+    bucket.is_reserve_lost = nil
+  elseif bucket.rate < 0 and cap ~= bucket.cap then
+    if not bucket.is_reserve_lost then
+      bucket.level = max(bucket.level + (cap - bucket.cap), -EXACT_MAX)
+    end
+    bucket.cap, bucket.dirty = cap, true
   end
   local min_rate, min_cap = min(bucket.rate, rate), min(bucket.cap, cap)
   if bucket.seq and bucket.session ~= session then
@@ -167,7 +174,7 @@ local function absent(key, rate, cap, level, at)
   }
   if rate < 0 then
     if at <= 0 or not generation_full and at <= generation_start then
-      bucket.level = 0
+      bucket.level, bucket.is_reserve_lost = 0, true
     end
     return bucket
   end
@@ -204,6 +211,9 @@ local function read(i, value)
       key = key, level = old_level, settled_at = since, rate = old_rate, cap = old_cap, rem = rem,
       burst = 0, lease_rate = 0, refills_from = 0,
     }
+    if rem >= RESERVE_LOST then
+      bucket.rem, bucket.is_reserve_lost = rem - RESERVE_LOST, true
+    end
     local rest = size % 64 - PLAIN_BYTES -- a lease takes 64 bytes
     if rest >= 16 then
       size = size - 16
@@ -268,7 +278,8 @@ local function save(buckets)
       local keep_until = bucket.window_end and max(bucket.window_end, now)
         or max(bucket.settled_at, bucket.refills_from, bucket.lent_rate and bucket.lent_until or 0)
           + time_to_fill(bucket.level, bucket.rate, bucket.cap)
-      local value = pack('<ddddI4', bucket.level, bucket.settled_at, bucket.rate, bucket.cap, bucket.rem)
+      local value = pack('<ddddI4', bucket.level, bucket.settled_at, bucket.rate, bucket.cap,
+        bucket.is_reserve_lost and bucket.rem + RESERVE_LOST or bucket.rem)
       if bucket.seq then
         keep_until = max(keep_until, bucket.fenced_until)
         value = value .. pack('<dddddddd', bucket.session, bucket.seq, bucket.push, bucket.granted,
