@@ -346,8 +346,8 @@ fn pool_level(core: &Core, pending: &PendingCharge<'_>) -> Tokens {
 
 /// The free tokens in the local pool, or the last known ones while it is busy.
 fn fresh_pool_level(core: &Core, pending: &PendingCharge<'_>) -> Tokens {
-    let known = || pending.demand.as_ref().map_or(pending.policy.pool_capacity, |demand| demand.pool_level());
-    core.peek_pool(pending.policy.id, pending.bucket()).unwrap_or_else(known)
+    let Some(demand) = &pending.demand else { return core.pool_level(pending.policy, pending.bucket()) };
+    core.peek_pool(pending.policy.id, pending.bucket()).unwrap_or_else(|| demand.pool_level())
 }
 
 /// Whether the region cannot reach the pool, or has a stale view of it.

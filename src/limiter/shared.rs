@@ -3,7 +3,7 @@
 use super::active::{ActivePolicies, ActivePolicy};
 use super::cluster_time::ClusterTime;
 use super::debts::RemoteDebts;
-use super::demand::DemandTable;
+use super::demand::{BucketDemand, DemandTable};
 use super::denials::DenialCache;
 use super::fallback::Fallback;
 use super::meter::Meter;
@@ -12,6 +12,7 @@ use super::remote_pool::RemotePool;
 use super::replica_state::ReplicaState;
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::BucketId;
+use crate::quota::calendar::Window;
 use crate::quota::policy::RegionName;
 use crate::quota::redaction::Redaction;
 use crate::store::memory::MemoryStore;
@@ -213,6 +214,16 @@ impl Core {
 
     /// The free tokens in a bucket's pool. Other regions may have spent some even if this one has no demand.
     pub fn pool_level(&self, policy: &ActivePolicy, bucket: BucketId) -> Tokens {
-        (self.peek)(policy.id, bucket).unwrap_or(policy.pool_capacity)
+        self.peek_pool(policy.id, bucket).unwrap_or(policy.pool_capacity)
+    }
+
+    /// Starts to record a bucket's demand. Returns `None` if the table is full.
+    pub fn track_demand(
+        &self,
+        policy: &ActivePolicy,
+        bucket: BucketId,
+        window: Option<Window>,
+    ) -> Option<Arc<BucketDemand>> {
+        self.demand.get_or_insert(policy.id, bucket, window, self.pool_level(policy, bucket))
     }
 }

@@ -269,10 +269,7 @@ fn report_demand(core: &Core, charges: &mut [PendingCharge<'_>], taken: &Taken) 
         let low = !result.fits || result.level < cap.mul_div(1, 2) || has_lease || overflow.is_positive();
         let (id, bucket) = (pending.policy.id, pending.bucket());
         pending.demand = match core.demand.get(id, &bucket) {
-            None if low => {
-                let pool = core.pool_level(pending.policy, bucket);
-                core.demand.get_or_insert(id, bucket, pending.window(), pool)
-            }
+            None if low => core.track_demand(pending.policy, bucket, pending.window()),
             known => known,
         };
         let Some(demand) = &pending.demand else {
@@ -321,10 +318,7 @@ pub(super) fn report_permit_demand(
     let left = Tokens::whole(result.remaining);
     let low = !result.fits || left <= policy.shape.cap.percent(50) || core.is_replica();
     let demand = match core.demand.get(policy.id, &bucket) {
-        None if low => {
-            let pool = core.pool_level(policy, bucket);
-            core.demand.get_or_insert(policy.id, bucket, None, pool)
-        }
+        None if low => core.track_demand(policy, bucket, None),
         known => known,
     }?;
     demand.mark_permits();

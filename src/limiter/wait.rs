@@ -137,7 +137,7 @@ async fn until_granted<S: Store>(
     loop {
         let latest = retried.as_ref().unwrap_or(first);
         // A flood that one limit denies must not draw the tokens of the others into this region.
-        if claims.is_none() && lacking(charges, latest).into_iter().all(may_be_served) {
+        if charges.len() > 1 && claims.is_none() && lacking(charges, latest).into_iter().all(may_be_served) {
             claims = Some(claim_others(core, charges, first, latest));
         }
         // By now one bucket may have its lease, and another may have run out.
@@ -220,9 +220,7 @@ fn claim_others(
         }
         let is_new = pending.demand.is_none() && pending.limit.is_some();
         if is_new {
-            let (policy, bucket) = (pending.policy, pending.bucket());
-            let pool = core.pool_level(policy, bucket);
-            pending.demand = core.demand.get_or_insert(policy.id, bucket, pending.window(), pool);
+            pending.demand = core.track_demand(pending.policy, pending.bucket(), pending.window());
             pending.demand.iter().for_each(|demand| demand.count(cost, true, outcome.level(), latest.now));
         }
         let Some(demand) = &pending.demand else { continue };

@@ -212,7 +212,7 @@ impl Pool {
     /// it, if a change caps it. `now` is the region's own cluster time, since its log may be behind.
     #[must_use]
     pub fn capped_reserve(&self, id: u32, me: RegionId, now: Option<Micros>) -> Option<(Micros, Share)> {
-        self.state.capped_reserve_at(id, me, || now)
+        self.state.capped_reserve(id, me, || now)
     }
 
     /// Whether the quota had no pool at any time in the windows that [`Self::capped_reserve`] applies to.

@@ -93,11 +93,11 @@ impl PoolState {
         }
     }
 
-    pub(super) fn capped_reserve(&self, policy: u32, region: RegionId) -> Option<(Micros, Share)> {
-        self.capped_reserve_at(policy, region, || self.cluster_time(self.raft_time))
+    pub(super) fn capped_reserve_now(&self, policy: u32, region: RegionId) -> Option<(Micros, Share)> {
+        self.capped_reserve(policy, region, || self.cluster_time(self.raft_time))
     }
 
-    pub(super) fn capped_reserve_at(
+    pub(super) fn capped_reserve(
         &self,
         policy: u32,
         region: RegionId,

@@ -144,9 +144,7 @@ impl<'a, S: ReplicaLink> Inbox<'a, S> {
             Some(demand) => (demand, false),
             // Replicas report all use of permits, because they cannot tell which buckets have a lease.
             None if policy.count.is_some() && !lacks && level > policy.shape.cap.percent(50) => return None,
-            None => {
-                (core.demand.get_or_insert(policy.id, bucket, window, core.pool_level(policy, bucket))?, true)
-            }
+            None => (core.track_demand(policy, bucket, window)?, true),
         };
         if policy.count.is_some() {
             demand.mark_permits();

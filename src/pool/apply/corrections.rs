@@ -74,7 +74,7 @@ fn holders(state: &PoolState) -> impl Iterator<Item = Member> {
 
 /// The share that a region may use, within `window` for a quota.
 fn share_in(state: &PoolState, policy: u32, region: RegionId, window: Option<Window>) -> Share {
-    let capped = state.capped_reserve(policy, region).zip(window);
+    let capped = state.capped_reserve_now(policy, region).zip(window);
     let capped = capped.filter(|((before, _), window)| window.start < *before).map(|((_, share), _)| share);
     capped.or_else(|| state.usable_reserve(policy, region)).unwrap_or_default()
 }
@@ -107,7 +107,7 @@ fn set_quota(
 fn holder(state: &PoolState, set: &SetBucket, region: RegionId, window: Window) -> QuotaHolder {
     let policy = set.reset.policy;
     let share = share_in(state, policy, region, Some(window));
-    let moved = state.capped_reserve(policy, region).is_some_and(|(before, _)| window.start < before);
+    let moved = state.capped_reserve_now(policy, region).is_some_and(|(before, _)| window.start < before);
     // While a raise settles, the region's reserve has yet to grow to the counted size.
     let counted = state.policies.reserved_of(policy, region).1;
     let reserve = if moved { share.cap() } else { counted.max(share.cap()) };
