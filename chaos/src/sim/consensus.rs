@@ -5,7 +5,7 @@ use super::openraft::cluster::OpenraftCluster;
 use super::raft::cluster::SmallRaft;
 use super::raft::log::SimLog;
 use quorate::pool::{Applied, Op, Stamp};
-use quorate::raft::{AppliedAt, ChangeFeed, Log, ProposeError, Raft, SharedPool};
+use quorate::raft::{AppliedAt, ChangeFeed, LocalPool, Log, ProposeError, Raft, SharedPool};
 use std::sync::Arc;
 use tokio::time::Instant;
 
@@ -156,6 +156,16 @@ impl Consensus {
 pub enum AnyLog {
     Small(SimLog),
     Openraft(Raft),
+}
+
+impl AnyLog {
+    #[must_use]
+    pub fn local_pool(&self) -> Arc<LocalPool> {
+        match self {
+            Self::Small(log) => log.local_pool(),
+            Self::Openraft(log) => log.local_pool(),
+        }
+    }
 }
 
 impl Log for AnyLog {

@@ -10,7 +10,6 @@ use quorate::limiter::{Core, Limiter};
 use quorate::quota::amount::{Micros, Tokens};
 use quorate::quota::bucket::BucketId;
 use quorate::quota::policy::RegionName;
-use quorate::raft::Log as _;
 use quorate::replicas::{HostConfig, ReplicaStore};
 use quorate::store::memory::MemoryStore;
 use quorate::store::{Install, Prepare, Prepared, Store, StoreError, Take, Taken};
@@ -42,10 +41,8 @@ impl Daemon {
 /// A core without policies. A replica has no `log`.
 pub fn new_core(region: &RegionName, log: Option<&AnyLog>) -> Core {
     let metrics = Arc::new(Metrics::new(region));
-    let pool = log.map(AnyLog::pool);
-    let peek = move |policy, bucket| {
-        pool.as_ref()?.try_read().map(|pool| pool.free(policy, bucket, pool.raft_time()))
-    };
+    let pool = log.map(AnyLog::local_pool);
+    let peek = move |policy, bucket| pool.as_ref()?.peek(policy, bucket);
     let local = MemoryStore::monotonic(Micros::seconds(1_000_000));
     let active = ActivePolicies::none(true, &metrics);
     Core::new(active, metrics, local, Box::new(peek)).with_region(region.clone())

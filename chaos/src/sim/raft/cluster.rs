@@ -13,7 +13,7 @@ use quorate::clock;
 use quorate::pool::{Applied, Entry, Op, Pool, RaftClock, Stamp};
 use quorate::quota::amount::Micros;
 use quorate::raft::{LocalPool, ProposeError};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard};
 use tokio::sync::oneshot;
 
@@ -35,6 +35,8 @@ pub struct SmallRaft {
     nodes: Vec<Mutex<Node>>,
     /// The last proposal id, and the waiting proposers by id.
     pub(super) calls: Mutex<(u64, BTreeMap<u64, oneshot::Sender<ProposeResult>>)>,
+    /// With [`SmallRaftConfig::in_order`], the messages in flight by sender and receiver.
+    in_flight: Mutex<BTreeMap<(usize, usize), VecDeque<Message>>>,
     committed: Mutex<Committed>,
     on_commit: OnCommit,
 }
@@ -67,8 +69,20 @@ impl SmallRaft {
         on_commit: OnCommit,
     ) -> Arc<Self> {
         let nodes = (0..machines.len()).map(|_| Mutex::new(Node::new(genesis.clone()))).collect();
-        let (calls, committed) = (Mutex::default(), Mutex::default());
-        Arc::new(Self { time, rng, net, machines, config, genesis, nodes, calls, committed, on_commit })
+        let (calls, in_flight, committed) = Default::default();
+        Arc::new(Self {
+            time,
+            rng,
+            net,
+            machines,
+            config,
+            genesis,
+            nodes,
+            calls,
+            in_flight,
+            committed,
+            on_commit,
+        })
     }
 
     /// Starts a region's node from its disk.
@@ -87,6 +101,7 @@ impl SmallRaft {
     /// Stops a region's node, after [`Machine::crash`].
     pub fn crash(&self, region: usize) {
         self.node(region).crash();
+        lock(&self.in_flight).retain(|(_, to), _| *to != region);
     }
 
     /// Wipes the disk of a region, which must not be a voter.
@@ -222,11 +237,17 @@ impl SmallRaft {
             return;
         }
         for delay in self.net.delivery_delays(from, to).into_iter().flatten() {
-            let (cluster, message) = (Arc::clone(self), message.clone());
+            let (cluster, mut message) = (Arc::clone(self), Some(message.clone()));
+            if self.config.in_order {
+                lock(&self.in_flight).entry((from, to)).or_default().extend(message.take());
+            }
             // The message is lost if the receiver crashes first.
             let arrive = self.machines[to].run(async move {
                 sleep(delay).await;
-                cluster.receive(to, from, message);
+                let oldest = || lock(&cluster.in_flight).get_mut(&(from, to))?.pop_front();
+                if let Some(message) = message.or_else(oldest) {
+                    cluster.receive(to, from, message);
+                }
             });
             tokio::spawn(arrive);
         }

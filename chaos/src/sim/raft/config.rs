@@ -12,6 +12,8 @@ pub struct SmallRaftConfig {
     pub sync_max: Micros,
     /// The leader announces a commit at once, as the daemon does, instead of with its next message.
     pub announce_commits: bool,
+    /// Each link delivers its messages in the order of sending, like a healthy connection.
+    pub in_order: bool,
     /// Entries in the log before it is compacted.
     pub log_max: usize,
     /// Lease requests that arrive a second time, much later.

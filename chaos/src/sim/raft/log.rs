@@ -30,6 +30,10 @@ impl SimLog {
         Self { cluster, region, node, local }
     }
 
+    pub fn local_pool(&self) -> Arc<LocalPool> {
+        Arc::clone(&self.local)
+    }
+
     async fn try_until(&self, ops: Vec<Op>, deadline: Instant) -> ProposeResult {
         loop {
             let outcome = self.try_once(ops.clone(), deadline).await;
