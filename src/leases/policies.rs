@@ -135,7 +135,7 @@ pub(super) fn refresh<L: Log, S: RegionStore>(state: &mut LoopState<L, S>) -> bo
     let mut next = next.redacting(&state.core.redaction);
     next.awaits_store = awaits_store;
     state.core.active.store(next.into());
-    state.retention.mark_applied(note);
+    state.retention.mark_applied((!awaits_store).then_some(note));
     if let Some(keep_for) = keep_for {
         state.retention.start_scan(state.store.clone(), state.core.clone(), keep_for, deadline);
     }

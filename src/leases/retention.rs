@@ -43,8 +43,9 @@ pub(super) struct RetentionScans {
     finished: Vec<Micros>,
     /// The note in the store, or `None` until it is read.
     noted: Option<Note>,
-    /// The note that the store should hold.
-    to_note: Note,
+    /// The note that the store should hold. `None` until the daemon has caught up with the policies and read
+    /// the stored note, which it must not erase before.
+    to_note: Option<Note>,
 }
 
 /// The level of absent buckets after each change whose scan has ended, which the pool cannot know. It is on
@@ -99,7 +100,7 @@ impl RetentionScans {
     }
 
     /// Records that the active policies reflect all finished scans. The store gets `note` next.
-    pub(super) fn mark_applied(&mut self, note: Note) {
+    pub(super) fn mark_applied(&mut self, note: Option<Note>) {
         self.finished.clear();
         self.to_note = note;
     }
@@ -116,7 +117,7 @@ impl RetentionScans {
 
     /// Call this when another daemon may have written the note.
     pub(super) fn forget_note(&mut self) {
-        self.noted = None;
+        (self.noted, self.to_note) = (None, None);
     }
 
     /// Call this when the store has lost its data.
@@ -211,12 +212,13 @@ impl RetentionScans {
 
     /// Writes the note for later daemons if it has changed.
     pub(super) async fn write_note(&mut self, store: &impl RegionStore) {
-        if self.noted.as_ref().is_none_or(|noted| *noted == self.to_note) {
+        let (Some(noted), Some(to_note)) = (&self.noted, &self.to_note) else { return };
+        if noted == to_note {
             return;
         }
-        let Ok(note) = postcard::to_stdvec(&self.to_note) else { return };
+        let Ok(note) = postcard::to_stdvec(to_note) else { return };
         match store.write_note(note).await {
-            Ok(()) => self.noted = Some(self.to_note.clone()),
+            Ok(()) => self.noted.clone_from(&self.to_note),
             Err(error) => tracing::debug!(%error, "nothing can be noted for later daemons yet"),
         }
     }
