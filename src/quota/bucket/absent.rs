@@ -57,6 +57,22 @@ impl Generation {
             _ => Some(InitialLevel { level: Tokens::ZERO, at: from }),
         }
     }
+
+    /// The store time from which absent buckets are full, or zero if they always or never are.
+    ///
+    /// Leases and refunds can fill a stored bucket sooner. Evicting it before this time would lose tokens.
+    #[must_use]
+    pub fn absent_full_at(self, shape: ReserveShape, initial: Option<InitialLevel>) -> Micros {
+        if !shape.rate.is_positive() || self.full && initial.is_none() {
+            return Micros::ZERO;
+        }
+        let after_loss = (!self.full).then(|| InitialLevel { level: Tokens::ZERO, at: self.refills_from() });
+        let full_at = |from: Option<InitialLevel>| {
+            let from = from?;
+            Some(from.at + shape.rate.time_for(shape.cap - from.level)?.min(KEEP_MAX))
+        };
+        full_at(after_loss).max(full_at(initial)).unwrap_or_default()
+    }
 }
 
 /// The state of an absent bucket, one that the store does not hold.

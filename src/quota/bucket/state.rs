@@ -34,6 +34,8 @@ pub struct Bucket {
     refills_from: Micros,
     pub(super) lease: Option<InstalledLease>,
     window_end: Option<Micros>,
+    /// See [`Generation::absent_full_at`].
+    absent_full_at: Micros,
     /// The reserve of a quota may have been spent before the store lost its data, at any size that it has
     /// had in this window. So a change of its size neither adds tokens nor removes them.
     is_reserve_lost: bool,
@@ -56,6 +58,7 @@ impl Bucket {
         if let Some(initial) = initial.filter(|_| bucket.shape.is_windowed()) {
             bucket.window_end = Some(Micros(clamp_exact(initial.level.0)));
         }
+        bucket.absent_full_at = generation.absent_full_at(shape, initial);
         bucket.settle(bucket.usable_shape(shape, generation, when.now), session, when);
         bucket
     }
@@ -76,6 +79,7 @@ impl Bucket {
             refills_from: now,
             lease: None,
             window_end: None,
+            absent_full_at: Micros::ZERO,
             is_reserve_lost: false,
             lent: None,
         };
@@ -280,7 +284,7 @@ impl Bucket {
         let lent = self.lent.map_or(self.settled_at, |lent| lent.until);
         let full =
             self.settled_at.max(self.refills_from).max(lent) + fill.map_or(KEEP_MAX, |t| t.min(KEEP_MAX));
-        let full = self.window_end.unwrap_or(full);
+        let full = self.window_end.unwrap_or(full.max(self.absent_full_at));
         self.lease.map_or(full, |lease| full.max(lease.fenced_until)) + KEEP_MARGIN
     }
 

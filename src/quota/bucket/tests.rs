@@ -419,6 +419,17 @@ fn a_quota_is_kept_until_the_newest_estimate_of_its_windows_end() {
 }
 
 #[test]
+fn a_full_bucket_is_kept_until_absent_ones_are_full() {
+    let lost = Generation { start: Micros::seconds(15), full: false, loans_known: true };
+    let raised = InitialLevel { level: Tokens::whole(50), at: Micros::seconds(10) };
+    let s = shape(1, 100);
+    for (generation, initial, until) in [(FULL, None, 20), (lost, None, 115), (FULL, Some(raised), 60)] {
+        let kept = Bucket::load(Some(bucket(s, 100)), s, initial, generation, SESSION, at(20));
+        assert_eq!(kept.keep_until(), Micros::seconds(until) + KEEP_MARGIN);
+    }
+}
+
+#[test]
 fn expired_lease_in_a_window_is_clipped_to_the_reserve() {
     let s = ReserveShape::windowed(Tokens::whole(4));
     let mut b = Bucket::absent(s, None, Generation::default(), Micros::ZERO);

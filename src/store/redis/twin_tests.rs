@@ -180,3 +180,28 @@ async fn bucket_key_lives_until_the_bucket_is_full() {
         assert!(left > seconds(50) && left <= seconds(50) + margin + 1, "{left}");
     }
 }
+
+#[tokio::test]
+async fn after_data_loss_a_refunded_key_lives_until_absent_buckets_are_full() {
+    let (_server, client) = Server::start().await;
+    let scripts = Scripts::with_clock(TEST_CLOCK);
+    let mut trace = Trace::begin(&client, &scripts, 3).await;
+    trace.model.generation = Generation { start: Micros(trace.now), full: false, loans_known: true };
+    trace.write_meta().await;
+    let _: () = client.set("now", trace.now.to_string(), None, None, false).await.unwrap();
+    let (bucket, debt) = (BucketId([1; 16]), DebtRule::default());
+    let shape = ReserveShape { rate: Rate::per_second(1), cap: Tokens::whole(1_000) };
+    // The general path, and the short ones of uniform and mixed batches.
+    for costs in [&[-1_000][..], &[1], &[1, 2]] {
+        let mut batch = TakeBatch::default();
+        for cost in costs.iter().copied().map(Tokens::whole) {
+            let charge = TakeCharge { bucket, shape, initial: None, cost, enforce: true, debt };
+            batch.push(&Take::of([Charge::Bucket(charge)]));
+        }
+        let (_, call, layout) = batch.into_call(&trace.keys, (Micros(trace.now), Micros(trace.now)));
+        let answer = trace.run(&scripts.take, call).await.unwrap();
+        assert!(wire::decode_take(answer, &layout).unwrap()[0].allowed);
+        let left: i64 = client.pttl(trace.keys.bucket(&bucket)).await.unwrap();
+        assert!((900_000..=1_010_001).contains(&left), "{costs:?}: {left}");
+    }
+}

@@ -193,6 +193,22 @@ local function absent(key, rate, cap, level, at)
   return bucket
 end
 
+local function time_to_fill(level, rate, cap)
+  if level >= cap then
+    return 0
+  end
+  return rate > 0 and min((cap - level) / rate * 1000000, KEEP_MAX) or KEEP_MAX
+end
+
+-- See Generation::absent_full_at. `level` and `at` are those of an absent bucket.
+local function absent_full_at(rate, cap, level, at)
+  if rate <= 0 then
+    return 0
+  end
+  local after_loss = generation_full and 0 or generation_refills + time_to_fill(0, rate, cap)
+  return level < 0 and after_loss or max(after_loss, at + time_to_fill(level, rate, cap))
+end
+
 -- Returns the stored values of KEYS[2..last]. `last` defaults to the last key.
 local function fetch(last)
   return (last or #KEYS) > 1 and redis.call('MGET', unpack(KEYS, 2, last)) or {}
@@ -201,7 +217,7 @@ end
 -- Decodes and settles the bucket of KEYS[i + 1]. `value` is false if the bucket is absent.
 local function read(i, value)
   local rate, cap, level, at = unpack_at('<dddd', ARGV[3], #ARGV[3] > 32 and i * 32 - 31 or 1)
-  local key, bucket = KEYS[i + 1]
+  local key, needed_until, bucket = KEYS[i + 1], absent_full_at(rate, cap, level, at)
   if not value then
     bucket = absent(key, rate, cap, level, at)
   else
@@ -231,6 +247,7 @@ local function read(i, value)
       end
     end
   end
+  bucket.absent_full_at = needed_until
   if rate < 0 and level >= 0 then
     bucket.window_end = level
   end
@@ -247,13 +264,6 @@ local function load(last)
     buckets[i] = by_key[key]
   end
   return buckets
-end
-
-local function time_to_fill(level, rate, cap)
-  if level >= cap then
-    return 0
-  end
-  return rate > 0 and min((cap - level) / rate * 1000000, KEEP_MAX) or KEEP_MAX
 end
 
 -- Caches the last formatted TTL. Most buckets are nearly full, and so get the same one.
@@ -275,9 +285,9 @@ local function save(buckets)
     local bucket = buckets[i]
     if bucket.dirty then
       bucket.dirty = nil
-      local keep_until = bucket.window_end and max(bucket.window_end, now)
-        or max(bucket.settled_at, bucket.refills_from, bucket.lent_rate and bucket.lent_until or 0)
-          + time_to_fill(bucket.level, bucket.rate, bucket.cap)
+      local keep_until = bucket.window_end and max(bucket.window_end, now) or max(bucket.absent_full_at,
+        max(bucket.settled_at, bucket.refills_from, bucket.lent_rate and bucket.lent_until or 0)
+          + time_to_fill(bucket.level, bucket.rate, bucket.cap))
       local value = pack('<ddddI4', bucket.level, bucket.settled_at, bucket.rate, bucket.cap,
         bucket.is_reserve_lost and bucket.rem + RESERVE_LOST or bucket.rem)
       if bucket.seq then

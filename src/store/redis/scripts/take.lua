@@ -85,13 +85,14 @@ local function take_uniform(cost)
     end
   end
   -- Absent buckets mostly end in the same state, so reuse the encoded value.
-  local last, keep_until, value = -1
+  local needed_until, last, keep_until, value = absent_full_at(rate, cap, -1), -1
   for i = 1, #stored do
     if changed[i] then
       local left, at = levels[i], since[i]
       if stored[i] or left ~= last then
         last = stored[i] and -1 or left
-        keep_until, value = at + time_to_fill(left, rate, cap), pack('<ddddI4', left, at, rate, cap, rems[i])
+        keep_until = max(at + time_to_fill(left, rate, cap), needed_until)
+        value = pack('<ddddI4', left, at, rate, cap, rems[i])
       end
       put(KEYS[i + 1], keep_until, value)
     end

@@ -104,7 +104,9 @@ end
 for i = 1, #stored do
   if changed[i] then
     local left, at, rate, cap = levels[i], since[i], rates[i], caps[i]
-    put(KEYS[i + 1], at + time_to_fill(left, rate, cap), pack('<ddddI4', left, at, rate, cap, rems[i]))
+    local keep_until =
+      max(at + time_to_fill(left, rate, cap), absent_full_at(unpack_at('<dddd', ARGV[3], i * 32 - 31)))
+    put(KEYS[i + 1], keep_until, pack('<ddddI4', left, at, rate, cap, rems[i]))
   end
 end
 save(others)
