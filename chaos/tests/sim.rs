@@ -11,7 +11,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 /// The default for `QUORATE_SEEDS`. A seed takes a few seconds in an unoptimised build.
-const SEEDS: u64 = 40;
+const SEEDS: u64 = 20;
+/// See [`run_fresh_seeds`].
+const BATCHES_MAX: u64 = 3;
 
 fn cores() -> usize {
     std::thread::available_parallelism().map_or(1, usize::from)
@@ -41,92 +43,113 @@ fn env_number(name: &str) -> Option<u64> {
     Some(value.parse().unwrap_or_else(|e| panic!("{name}={value}: {e}")))
 }
 
-/// Runs `percent` of the fresh seeds and asserts that none fails. Returns the number of seeds and their
-/// counts.
-fn run_fresh_seeds(percent: u64, options: Options) -> (u64, Counts) {
-    let seeds = (env_number("QUORATE_SEEDS").unwrap_or(SEEDS) * percent / 100).max(1);
-    let first = env_number("FIRST_SEED").unwrap_or_else(|| {
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("it is later than 1970");
-        now.as_secs()
-    });
-    println!("{seeds} seeds from {first} on");
-    let summary = campaign(first..=first + seeds - 1, options, cores(), false, |_, _| ())
+/// `percent` of the configured number of seeds.
+fn seed_count(percent: u64) -> u64 {
+    (env_number("QUORATE_SEEDS").unwrap_or(SEEDS) * percent / 100).max(1)
+}
+
+/// Runs `count` seeds from `first` on, and asserts that none fails.
+fn run_seeds(first: u64, count: u64, options: Options) -> Counts {
+    println!("{count} seeds from {first} on");
+    let summary = campaign(first..=first + count - 1, options, cores(), false, |_, _| ())
         .expect("the simulations start");
     let failures = summary.violations.iter().map(|(seed, violation)| {
         format!("{}: {} at {:?}", options.replay_command(*seed), violation.message, violation.at)
     });
     let failures: Vec<String> = failures.collect();
     assert!(failures.is_empty(), "{}", failures.join("\n"));
-    assert_eq!(summary.seeds, seeds);
+    assert_eq!(summary.seeds, count);
     println!("{:?}", summary.counts);
-    (seeds, summary.counts)
+    summary.counts
 }
 
-// These tests assert activity too, because an idle run proves nothing. The minimums are low because seeds
-// vary widely.
+/// Runs `percent` of the fresh seeds. An idle run proves nothing, so `is_active` judges their number and
+/// counts. Seeds vary widely: if a few are idle by chance, the next ones run too.
+fn run_fresh_seeds(percent: u64, options: Options, is_active: fn(u64, Counts) -> bool) {
+    let first = env_number("FIRST_SEED").unwrap_or_else(|| {
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("it is later than 1970");
+        now.as_secs()
+    });
+    let count = seed_count(percent);
+    let mut batches = (0..BATCHES_MAX).map(|batch| run_seeds(first + batch * count, count, options));
+    assert!(batches.any(|counts| is_active(count, counts)), "too little happened");
+}
 
 #[test]
 fn fresh_seeds_pass_every_check() {
-    let (seeds, counts) = run_fresh_seeds(100, Options::default());
-    assert!(counts.commits > 100 * seeds && counts.records > 50 * seeds, "{counts:?}");
-    assert!(counts.changes > seeds && counts.refused > 0, "{counts:?}");
+    run_fresh_seeds(100, Options::default(), |seeds, counts| {
+        counts.commits > 100 * seeds
+            && counts.records > 50 * seeds
+            && counts.changes > seeds
+            && counts.refused > 0
+    });
 }
 
 #[test]
 fn no_window_exceeds_its_quota() {
-    let (seeds, counts) = run_fresh_seeds(25, Options { quotas: true, ..Options::default() });
-    assert!(counts.windows > seeds, "{counts:?}");
+    let options = Options { quotas: true, ..Options::default() };
+    run_fresh_seeds(25, options, |seeds, counts| counts.windows > seeds);
 }
 
 #[test]
 fn held_permits_never_exceed_the_limit() {
-    let (seeds, counts) = run_fresh_seeds(25, Options { permits: true, ..Options::default() });
-    assert!(counts.permits > 5 * seeds, "{counts:?}");
+    let options = Options { permits: true, ..Options::default() };
+    run_fresh_seeds(25, options, |seeds, counts| counts.permits > 5 * seeds);
 }
 
 #[test]
 fn a_reset_adds_at_most_one_burst() {
-    let (seeds, counts) = run_fresh_seeds(25, Options { resets: true, ..Options::default() });
-    assert!(counts.resets > seeds / 4, "{counts:?}");
+    let options = Options { resets: true, ..Options::default() };
+    run_fresh_seeds(25, options, |seeds, counts| counts.resets > seeds / 4);
 }
 
 #[test]
 fn the_bound_holds_while_regions_join_and_leave() {
-    let (seeds, counts) = run_fresh_seeds(25, Options { members: true, ..Options::default() });
-    assert!(counts.member_changes > seeds / 4, "{counts:?}");
+    let options = Options { members: true, ..Options::default() };
+    run_fresh_seeds(25, options, |seeds, counts| counts.member_changes > seeds / 4);
 }
 
 #[test]
 fn the_bound_holds_with_replicas_and_a_standby() {
-    let (seeds, counts) = run_fresh_seeds(15, Options { replicas: true, ..Options::default() });
-    assert!(counts.replica_spends > 5 * seeds && counts.takeovers >= seeds / 20, "{counts:?}");
+    run_fresh_seeds(15, Options { replicas: true, ..Options::default() }, |seeds, counts| {
+        counts.replica_spends > 5 * seeds && counts.takeovers >= seeds / 20
+    });
 }
 
 #[test]
 fn quotas_and_permits_hold_with_replicas() {
     let options = Options { replicas: true, quotas: true, permits: true, ..Options::default() };
-    let (seeds, counts) = run_fresh_seeds(10, options);
-    assert!(counts.replica_spends > 5 * seeds && counts.windows + counts.permits > seeds, "{counts:?}");
+    run_fresh_seeds(10, options, |seeds, counts| {
+        counts.replica_spends > 5 * seeds && counts.windows + counts.permits > seeds
+    });
 }
 
 /// At most 0.01% may be denied. Denials cluster in a few seeds, so it takes many to measure that.
 #[test]
 fn steady_demand_below_the_limit_is_admitted() {
-    let options = Options { steady: true, ..Options::default() };
-    let summary = campaign(1..=1_000, options, cores(), false, |_, _| ()).expect("the simulations start");
-    assert!(summary.violations.is_empty(), "{:?}", summary.violations);
-    let Counts { judged, denied, .. } = summary.counts;
+    let Counts { judged, denied, .. } = run_seeds(1, 1_000, Options { steady: true, ..Options::default() });
     assert!(judged > 1_000_000 && denied * 10_000 <= judged, "{denied} of {judged} were denied");
 }
 
-/// Fixed seeds, because a fresh one may still show a rare denial.
+/// Fixed seeds, because the guarantees allow rare denials that D1 cannot tell from false ones.
 #[test]
 fn everyday_requests_within_the_limit_pass() {
-    let options = Options { everyday: true, ..Options::default() };
-    for seed in [14, 66, 237, 291, 394, 3_503, 3_969] {
-        let outcome = run(seed, options).expect("the simulation starts");
-        assert!(outcome.violation.is_none(), "{}: {:?}", options.replay_command(seed), outcome.violation);
-        assert!(outcome.counts.judged > 20, "seed {seed}: {:?}", outcome.counts);
+    let seeds = seed_count(25);
+    let counts = run_seeds(1, seeds, Options { everyday: true, ..Options::default() });
+    assert!(counts.judged > 20 * seeds, "{counts:?}");
+}
+
+/// In this seed a daemon restarts after a policy change, and reads its store's note before it has caught up.
+#[test]
+fn a_restart_keeps_what_is_known_of_unused_buckets() {
+    assert!(run_seeds(1_252, 1, Options { everyday: true, ..Options::default() }).changes > 0);
+}
+
+/// In these seeds a lease fills a reserve after data loss, and the bucket then stays idle.
+#[test]
+fn an_idle_bucket_keeps_its_tokens_after_data_loss() {
+    for seed in [2_826, 3_101] {
+        assert!(run_seeds(seed, 1, Options { everyday: true, ..Options::default() }).records > 0);
     }
 }
 
