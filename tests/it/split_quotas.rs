@@ -55,6 +55,8 @@ async fn an_operator_restores_a_quota_that_was_spent_before_redis_restarted() {
     let replica = Daemon::start(member.replica_settings()).await;
     has_left(&replica, "a", 0).await;
     redis.cli(&["FLUSHALL"]).await;
+    // Until the member has noticed the loss, what it opens for a replica is lost too.
+    has_left(&member, "a", 0).await;
     has_left(&replica, "new", 1_080).await;
     has_left(&replica, "a", 0).await;
     correct(&member, "set --left 500 tenant=a").await;
