@@ -12,7 +12,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 /// The default for `QUORATE_SEEDS`. A seed takes a few seconds in an unoptimised build.
 const SEEDS: u64 = 20;
-/// See [`run_fresh_seeds`].
+/// The most batches of fresh seeds that a test runs until one is active enough.
 const BATCHES_MAX: u64 = 3;
 
 fn cores() -> usize {
@@ -134,9 +134,11 @@ fn steady_demand_below_the_limit_is_admitted() {
 /// Fixed seeds, because the guarantees allow rare denials that D1 cannot tell from false ones.
 #[test]
 fn everyday_requests_within_the_limit_pass() {
-    let seeds = seed_count(25);
-    let counts = run_seeds(1, seeds, Options { everyday: true, ..Options::default() });
-    assert!(counts.judged > 20 * seeds, "{counts:?}");
+    let (seeds, options) = (seed_count(25), Options { everyday: true, ..Options::default() });
+    assert!(run_seeds(1, seeds, options).judged > 20 * seeds);
+    for seed in [14, 66, 237, 291, 394, 3_503, 3_969] {
+        assert!(run_seeds(seed, 1, options).judged > 20, "seed {seed}");
+    }
 }
 
 /// In this seed a daemon restarts after a policy change, and reads its store's note before it has caught up.
