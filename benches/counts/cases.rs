@@ -43,6 +43,8 @@ pub enum Case {
     Limiter,
     /// The same, denied.
     LimiterDenied,
+    /// The same, denied by the store each time instead of the cache.
+    LimiterUncached,
     /// Attributes that three policies match.
     LimiterThree,
     /// Envoy's service, from the caller's bytes to the answer's, in memory.
@@ -58,9 +60,10 @@ pub enum Case {
 }
 
 impl Case {
-    pub const ALL: [Self; 8] = [
+    pub const ALL: [Self; 9] = [
         Self::Limiter,
         Self::LimiterDenied,
+        Self::LimiterUncached,
         Self::LimiterThree,
         Self::GrpcMemory,
         Self::GrpcDenied,
@@ -73,6 +76,7 @@ impl Case {
         match self {
             Self::Limiter => "limiter",
             Self::LimiterDenied => "limiter_denied",
+            Self::LimiterUncached => "limiter_uncached",
             Self::LimiterThree => "limiter_three",
             Self::GrpcMemory => "grpc_memory",
             Self::GrpcDenied => "grpc_denied",
@@ -82,7 +86,13 @@ impl Case {
         }
     }
 
-    pub fn has_redis(self) -> bool {
+    /// Whether the count is the same on a busy machine. There, calls to Redis are batched differently, and
+    /// cached denials expire after fewer requests.
+    pub fn is_repeatable(self) -> bool {
+        !self.has_redis() && !matches!(self, Self::LimiterDenied | Self::GrpcDenied)
+    }
+
+    fn has_redis(self) -> bool {
         matches!(self, Self::GrpcRedis | Self::GrpcRedisBatch)
     }
 }
@@ -95,8 +105,9 @@ pub fn run(case: Case, decisions: u32) {
         let (core, store) = region(redis.as_ref()).await;
         let decisions = usize::try_from(decisions).expect("a number of times");
         match case {
-            Case::Limiter => descriptors(&Limiter::new(store, core), "api", decisions, true).await,
-            Case::LimiterDenied => descriptors(&Limiter::new(store, core), "none", decisions, false).await,
+            Case::Limiter | Case::LimiterDenied | Case::LimiterUncached => {
+                descriptors(case, &core, store, decisions).await;
+            }
             Case::LimiterThree => attributes(&Limiter::new(store, core), decisions).await,
             Case::GrpcMemory
             | Case::GrpcDenied
@@ -177,9 +188,14 @@ fn tenants() -> Vec<String> {
     (0..TENANTS).map(|n| format!("tenant-{n:06}")).collect()
 }
 
-async fn descriptors(limiter: &Limiter<AnyStore>, domain: &str, decisions: usize, allowed: bool) {
-    let tenants = tenants();
+async fn descriptors(case: Case, core: &Arc<Core>, store: AnyStore, decisions: usize) {
+    let (limiter, tenants) = (Limiter::new(store, Arc::clone(core)), tenants());
+    let (allowed, is_uncached) = (case == Case::Limiter, case == Case::LimiterUncached);
+    let domain = if allowed { "api" } else { "none" };
     for n in 0..decisions {
+        if is_uncached {
+            core.denials.invalidate_all();
+        }
         // A limit that denies has one bucket, so that all requests but the first are denied.
         let tenant = if allowed { &tenants[n % TENANTS] } else { &tenants[0] };
         let entries = [("tenant", tenant.as_str())];

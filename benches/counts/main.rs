@@ -71,14 +71,14 @@ fn case_of(name: &str) -> anyhow::Result<Case> {
     case.with_context(|| format!("no case `{name}`; there are {}", names().join(", ")))
 }
 
-/// The cases that `tests/run all` checks. Batching of Redis calls varies between runs.
+/// The cases that `tests/run all` checks.
 fn guard() -> anyhow::Result<ExitCode> {
     let (here, there) = (compiler()?, compiler_of_table()?);
     if here != there {
         println!("not counted: the table was made with {there}, and this is {here}");
         return Ok(ExitCode::SUCCESS);
     }
-    let repeats: Vec<Case> = Case::ALL.into_iter().filter(|case| !case.has_redis()).collect();
+    let repeats: Vec<Case> = Case::ALL.into_iter().filter(|case| case.is_repeatable()).collect();
     compare(&repeats)
 }
 
