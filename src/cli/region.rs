@@ -208,9 +208,11 @@ async fn remove(admin: &RegionsClient, name: &str, presume_dead: bool) -> anyhow
     let promise = if presume_dead { "?presume_dead=1" } else { "" };
     let url = format!("{}/{}{promise}", admin.url, client::segment(name));
     admin.finish(name, |a| a.http.delete(&url)).await?;
-    admin.say(format_args!(
-        "{name} is removed; stop its member, replicas and standby, if they still run, and take it out of `cluster.regions`"
-    ));
+    let next = match presume_dead {
+        true => "delete its keys in Redis before any of its daemons starts again",
+        false => "stop its member, replicas and standby, if they still run",
+    };
+    admin.say(format_args!("{name} is removed; {next}, and take it out of `cluster.regions`"));
     Ok(())
 }
 
