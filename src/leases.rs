@@ -24,6 +24,7 @@
 //! | `session.rs` | joins under a new epoch when the store has a new session |
 //! | `policies.rs` | activates and acknowledges policies |
 //! | `retention.rs` | keeps stored buckets long enough after a policy change |
+//! | `lowered.rs`, `lowered_progress.rs` | finds the buckets that a lowered quota has overdrawn |
 //! | `clock_reports.rs` | reports the wall clock and reads cluster time |
 //! | `resets.rs`, `reset_progress.rs` | applies an operator's resets and corrections |
 //! | `handover.rs` | resumes the previous daemon's leases, and renews them for the next |
@@ -37,6 +38,8 @@ mod demand;
 mod drain;
 mod handover;
 mod install;
+mod lowered;
+mod lowered_progress;
 mod memory;
 mod policies;
 mod request;

@@ -9,6 +9,7 @@
 pub mod accounts;
 mod any;
 mod claimant;
+mod debts;
 mod interface;
 mod lease;
 pub mod link;
@@ -21,6 +22,7 @@ mod take;
 pub use crate::quota::matching::CHARGES_MAX;
 pub use any::AnyStore;
 pub use claimant::{Claimant, Owner, TAKEOVER_AFTER};
+pub use debts::{DEBTS_MAX, DebtSearch, FoundDebt};
 pub use interface::{RegionStore, Store, StoreError};
 pub use lease::{Install, Prepare, Prepared};
 pub use session::{Session, SessionState, StoreHealth};

@@ -27,7 +27,7 @@ use tokio::time::{sleep, timeout};
 
 /// Decisions under the old policies may queue for 2 s and write to the store until this time. The scan must
 /// see their writes.
-const SCAN_AFTER: Duration = Duration::from_millis(2_750);
+pub(super) const SCAN_AFTER: Duration = Duration::from_millis(2_750);
 /// The scan's deadline. A decision made just before it may reach the store equally late, and must still find
 /// its bucket.
 pub(super) const SCAN_WITHIN: Micros = Micros::millis(4_750);

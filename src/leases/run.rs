@@ -161,7 +161,8 @@ fn publish_debts<L: Log, S: RegionStore>(state: &LoopState<L, S>, changes: &Chan
     let pool = pool.read();
     let raft_time = state.raft.applied_at().raft_time(&pool, clock::now());
     let publish = |bucket: BucketId| debts.set(bucket, pool.uncovered_debt(me, bucket, raft_time));
-    if changes.everything || changes.policies {
+    // An acknowledgement gives the pool what a region's reserve has shrunk by, which may cover a debt.
+    if changes.everything || changes.policies || changes.acknowledged {
         debts.buckets().into_iter().for_each(publish);
     }
     if changes.everything {

@@ -2,6 +2,7 @@
 
 use super::borrowed::Borrowed;
 use super::clock_reports::ClockReports;
+use super::lowered_progress::LoweredProgress;
 use super::reset_progress::ResetProgress;
 use super::retention::RetentionScans;
 use super::standby::Takeover;
@@ -87,6 +88,7 @@ pub(super) struct LoopState<L, S> {
     /// When reading the pool's policies last changed the active ones.
     pub(super) activated_at: Micros,
     pub(super) retention: RetentionScans,
+    pub(super) lowered: LoweredProgress,
     pub(super) resets: ResetProgress,
     pub(super) clock_reports: ClockReports,
 
@@ -134,6 +136,7 @@ impl<L: Log, S: RegionStore> LoopState<L, S> {
             data_reported_at: LONG_AGO,
             activated_at: LONG_AGO,
             retention: RetentionScans::default(),
+            lowered: LoweredProgress::default(),
             clock_reports: ClockReports::default(),
             rtt: Micros::millis(300),
 

@@ -1,7 +1,7 @@
 //! The lease loop's periodic duties besides leases.
 
 use super::state::{LoopState, RETRY_INTERVAL};
-use super::{handover, memory, policies, request, resets, session};
+use super::{handover, lowered, memory, policies, request, resets, session};
 use crate::clock;
 use crate::pool::{FEATURE_LEVEL, Op};
 use crate::quota::amount::Micros;
@@ -29,6 +29,7 @@ pub(super) async fn run<L: Log, S: RegionStore>(state: &mut LoopState<L, S>) {
     state.settling = settling;
     memory::check(state, now);
     handover::resume(state);
+    lowered::step(state, now);
     let mut ops = Vec::new();
     ops.extend(session::join(state, now));
     ops.extend(session::report_data(state, now));

@@ -162,7 +162,12 @@ impl ActivePolicy {
     /// The region's bucket in a window.
     #[must_use]
     pub fn shape_in(&self, window: Window) -> ReserveShape {
-        ReserveShape::windowed(self.share_in(window).cap())
+        let cap = self.share_in(window).cap();
+        if self.pooled {
+            ReserveShape::labelled(cap, self.id, window.start)
+        } else {
+            ReserveShape::windowed(cap)
+        }
     }
 
     /// A policy of which the region may use `share`. An unlimited policy has no `division`.

@@ -137,7 +137,8 @@ impl DenialCache {
             return;
         }
         let (bucket, shape, initial) = (charge.bucket, charge.shape, charge.initial);
-        let fastest = if may_be_lent { result.rate + shape.rate } else { result.rate.max(shape.rate) };
+        let reserve = shape.unlabelled_rate();
+        let fastest = if may_be_lent { result.rate + reserve } else { result.rate.max(reserve) };
         let Ticket { sent, epoch, invalidations } = ticket;
         let at = taken.now;
         let denial = Denial { bucket, shape, initial, result, at, sent, answered, fastest, epoch };

@@ -26,7 +26,7 @@ pub use id::BucketId;
 pub use lease::{ALLOTMENT_DEADLINE, Lease, LentRate, SESSIONS_PER_NODE, Shrunk};
 pub use retention::Retention;
 pub use shape::{EXACT_MAX, KEEP_MARGIN, KEEP_MAX, ReserveShape};
-pub use state::{Bucket, Moment};
+pub use state::{Bucket, Moment, StoredLevel};
 
 #[cfg(test)]
 mod tests;

@@ -1,6 +1,7 @@
 //! Dispatch to the store that a region is configured with.
 
 use super::accounts::Accounts;
+use super::debts::{DebtSearch, FoundDebt};
 use super::interface::{RegionStore, Store, StoreError};
 use super::lease::{Install, Prepare, Prepared};
 use super::memory::{BUCKET_BYTES, MemoryStore};
@@ -135,6 +136,13 @@ impl RegionStore for AnyStore {
                 Ok(true)
             }
             Self::Redis(store) => store.keep_for(min_ttl).await,
+        }
+    }
+
+    async fn find_debts(&self, search: &DebtSearch) -> Result<Vec<FoundDebt>, StoreError> {
+        match self {
+            Self::Memory(store) => Ok(store.find_debts(search).await),
+            Self::Redis(store) => store.find_debts(search).await,
         }
     }
 

@@ -1,5 +1,6 @@
 //! The traits that a store implements, and their error.
 
+use super::debts::{DebtSearch, FoundDebt};
 use super::lease::{Install, Prepare, Prepared};
 use super::session::{Session, SessionState};
 use super::take::{Take, Taken};
@@ -71,6 +72,17 @@ pub trait RegionStore: Store {
     /// # Errors
     /// If it may have missed buckets: see [`StoreError`].
     fn keep_for(&self, min_ttl: Micros) -> impl Future<Output = Result<bool, StoreError>> + Send;
+
+    /// Returns up to [`DEBTS_MAX`](super::DEBTS_MAX) buckets that `search` looks for, and changes none. It
+    /// may return one twice, or miss one that a request writes concurrently. A store that cannot be searched
+    /// has none.
+    ///
+    /// # Errors
+    /// If a retry may help: see [`StoreError`].
+    fn find_debts(
+        &self,
+        search: &DebtSearch,
+    ) -> impl Future<Output = Result<Vec<FoundDebt>, StoreError>> + Send;
 
     /// Replaces the note for later daemons of the region. The note is lost whenever the buckets are.
     ///

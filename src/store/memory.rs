@@ -3,6 +3,7 @@
 //! Nothing outlives the process, so each start is a new session without data.
 
 use super::accounts::{self, AccountedStore, Accounts, Dataset};
+use super::debts::{DEBTS_MAX, DebtSearch, FoundDebt};
 use super::interface::{Store, StoreError};
 use super::lease::{Install, Prepare, Prepared};
 use super::maps::BucketMap;
@@ -141,6 +142,17 @@ impl MemoryStore {
     pub fn keep_for(&self, min_ttl: Micros) {
         let now = self.now();
         self.inner.shards.iter().for_each(|shard| lock_shard(shard).retention.keep_for(min_ttl, now));
+    }
+
+    /// See [`RegionStore::find_debts`](super::RegionStore::find_debts).
+    pub async fn find_debts(&self, search: &DebtSearch) -> Vec<FoundDebt> {
+        let mut found = Vec::new();
+        for shard in &self.inner.shards {
+            let check = |(id, bucket): (&BucketId, &Bucket)| search.check(*id, bucket.stored_level());
+            found.extend(lock_shard(shard).buckets.iter().filter_map(check).take(DEBTS_MAX - found.len()));
+            tokio::task::yield_now().await;
+        }
+        found
     }
 
     fn mark(&self, session: Session, flag: &AtomicBool) -> Result<(), StoreError> {

@@ -142,3 +142,60 @@ policies:
     })
     .await;
 }
+
+fn quotas(first: u32) -> String {
+    let policy = |name: &str, quota: u32| {
+        format!(
+            "  - {{ name: {name}, domain: {name}, match: [ {{ key: tenant }} ], \
+             limit: {{ quota: {quota}, per: year }}, mode: strict, wait: 5s }}\n"
+        )
+    };
+    format!("policies:\n{}{}", policy("lowered", first), policy("same", 5_000))
+}
+
+/// The first region spends from its reserve, which the pool does not see, and then stays idle.
+async fn lowered_quota_counts_idle_reserves(is_down_meanwhile: bool) {
+    let mut cluster =
+        Cluster::start(Plan { policies: quotas(5_000), env: Plan::patient(), ..Plan::default() }).await;
+    let apis = cluster.apis();
+    for (domain, tenant, cost) in [("lowered", "over", 35), ("lowered", "under", 4), ("same", "over", 35)] {
+        assert_eq!(apis[0].check(domain, &[("tenant", tenant)], cost).await.status, 200);
+    }
+    if is_down_meanwhile {
+        assert!(cluster.daemons[0].stop().await.success());
+    }
+    eventually("the quota is lowered", KNOWN_WITHIN, || async {
+        let answer = cluster.daemons[1].admin().put_yaml("/v1/policies", &quotas(10)).await?;
+        hold(answer.status == 200, || answer.text.clone())
+    })
+    .await;
+    if is_down_meanwhile {
+        cluster.daemons[0].spawn();
+        cluster.daemons[0].ready().await;
+    }
+    for api in &apis[1..] {
+        let is_left = async |domain, tenant, left: &[u64]| {
+            let answer = api.check(domain, &[("tenant", tenant)], 0).await;
+            hold(left.contains(&answer.remaining()), || format!("{domain} {tenant}: {}", answer.text))
+        };
+        eventually("the other regions know what is left", KNOWN_WITHIN, || async {
+            // Nothing is left for anybody until all regions have acknowledged. Reserves hold fractions.
+            is_left("lowered", "under", &[5, 6]).await?;
+            is_left("lowered", "over", &[0]).await
+        })
+        .await;
+        assert_eq!(api.check("lowered", &[("tenant", "over")], 1).await.status, 429);
+    }
+    assert_eq!(apis[1].check("lowered", &[("tenant", "under")], 5).await.status, 200);
+    assert_eq!(apis[1].check("same", &[("tenant", "over")], 4_500).await.status, 200);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_lowered_quota_counts_what_an_idle_region_has_spent() {
+    lowered_quota_counts_idle_reserves(false).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_region_that_was_down_reports_its_spending_under_a_lowered_quota() {
+    lowered_quota_counts_idle_reserves(true).await;
+}

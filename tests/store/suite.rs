@@ -3,10 +3,12 @@
 use crate::counted;
 use crate::support::*;
 use quorate::quota::amount::{Micros, Rate, Tokens};
-use quorate::quota::bucket::InitialLevel;
-use quorate::quota::bucket::Lease;
+use quorate::quota::bucket::{BucketId, InitialLevel, Lease, ReserveShape};
+use quorate::quota::calendar::Window;
 use quorate::store::memory::MemoryStore;
-use quorate::store::{AnyStore, Charge, Install, Prepare, RegionStore, Session, Store, StoreError, Take};
+use quorate::store::{
+    AnyStore, Charge, DebtSearch, FoundDebt, Install, Prepare, RegionStore, Session, Store, StoreError, Take,
+};
 
 #[tokio::test]
 async fn memory() {
@@ -38,6 +40,7 @@ pub async fn suite(store: &AnyStore) {
     absent_bucket_starts_at_its_initial_level(store).await;
     large_calls_are_limited_or_split(store).await;
     contains_reports_stored_buckets(store).await;
+    finds_the_debts_of_a_lowered_quota(store).await;
     counted::suite(store).await;
 }
 
@@ -281,4 +284,38 @@ async fn large_calls_are_limited_or_split(store: &AnyStore) {
     let many: Vec<Prepare> =
         (0..600).map(|i| prepare(bucket(u8::try_from(i % 200).unwrap(), 0, 5), 0, 0)).collect();
     assert_eq!(store.prepare(many).await.unwrap().1.len(), 600);
+}
+
+async fn finds_the_debts_of_a_lowered_quota(store: &AnyStore) {
+    let now = quorate::clock::now();
+    let window = Window { start: now, end: now + Micros::seconds(3_600) };
+    let shape = |cap, policy, start| ReserveShape::labelled(Tokens::whole(cap), policy, start);
+    let of = |number: u16, shape| {
+        let id = BucketId((1_u128 << 64 | u128::from(number)).to_le_bytes());
+        TestBucket { id, shape, initial: Some(InitialLevel::of_window(window)) }
+    };
+    // More keys than one step of a scan covers. Every second bucket spends more than the lowered reserve.
+    let mut expected = Vec::new();
+    for number in 0..600 {
+        let (b, cost) = (of(number, shape(80, 1, now)), 10 + i64::from(number % 2) * 25);
+        assert_eq!(spend(store, b, cost).await, Ok((true, 80 - cost)));
+        expected.extend((cost > 10).then_some(FoundDebt {
+            bucket: b.id,
+            shape: 1,
+            level: Tokens::whole(-25),
+        }));
+    }
+    let other_policy = shape(80, 2, now);
+    let other_window = shape(80, 1, now - Micros::seconds(1));
+    for (number, shape) in
+        (600..).zip([other_policy, other_window, ReserveShape::windowed(Tokens::whole(80))])
+    {
+        assert_eq!(spend(store, of(number, shape), 35).await, Ok((true, 45)));
+    }
+    let mut found = store.find_debts(&DebtSearch::new([other_policy, shape(10, 1, now)])).await.unwrap();
+    found.sort_unstable();
+    found.dedup();
+    expected.sort_unstable();
+    assert_eq!(found, expected);
+    assert_eq!(spend(store, of(1, shape(10, 1, now)), 0).await, Ok((false, -25)), "a request sees the same");
 }

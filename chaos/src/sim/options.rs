@@ -58,6 +58,7 @@ impl Options {
             resets: bug == Bug::ResetTwice,
             members: matches!(bug, Bug::RemovedUnacknowledged | Bug::FormerIncarnation),
             replicas: (Bug::OldTermsAccepted..=Bug::TakeoverOnOldPrimary).contains(&bug),
+            everyday: bug == Bug::LoweringNotSearched,
             ..Self::default()
         }
     }

@@ -51,6 +51,7 @@ impl Violation {
             ("P1", "too many permits are held (P1)"),
             ("D1", "a request is denied although enough is left (D1)"),
             ("D2", "an overdrawn quota admits a request (D2)"),
+            ("D2", "an overdrawn quota admits a request (D2)"),
             ("L1", "the healed cluster does not settle (L1)"),
             ("L2", "the healed cluster underuses a limit (L2)"),
             ("L3", "an idle pool keeps a ledger (L3)"),

@@ -1,6 +1,6 @@
 //! The rate and capacity of a region's reserve, and the bounds on a bucket's amounts and lifetime.
 
-use crate::quota::amount::{Micros, Rate, Tokens};
+use crate::quota::amount::{MICROS_PER_SECOND, Micros, Rate, Tokens};
 use crate::quota::lease_times::LOAN_LENGTH;
 
 /// The largest amount in a bucket, 2^53 - 1: Lua's doubles hold it exactly.
@@ -16,10 +16,14 @@ pub const KEEP_MARGIN: Micros = Micros::seconds(10);
 /// too much for too long.
 const RETENTION_MAX: Micros = Micros::seconds(31 * 86_400);
 
+/// A label holds a window's start modulo this many seconds, so that it stays within [`EXACT_MAX`]. A key
+/// that outlives its window by twelve days may be taken for a current one, which only wastes a lease request.
+const LABEL_SECONDS: i64 = 1 << 20;
+
 /// The rate and capacity of a region's bucket without a lease.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ReserveShape {
-    /// The refill rate, discounted for clock drift.
+    /// The refill rate, discounted for clock drift. A negative number marks a quota, and may label it.
     pub rate: Rate,
     /// The capacity, including the overdraft.
     pub cap: Tokens,
@@ -35,21 +39,33 @@ impl ReserveShape {
         Self { rate: Self::WINDOWED, cap }
     }
 
+    /// Like [`Self::windowed`], with the policy's id and the window's start encoded in the rate. A bucket's
+    /// id is a hash, so only this label tells a search of the store what a bucket belongs to.
+    #[must_use]
+    pub fn labelled(cap: Tokens, policy: u32, window_start: Micros) -> Self {
+        let second = window_start.0.div_euclid(MICROS_PER_SECOND).rem_euclid(LABEL_SECONDS);
+        let label = i64::from(policy).saturating_mul(LABEL_SECONDS).saturating_add(second);
+        Self { rate: Self::WINDOWED - Rate(1) - Rate(label), cap }
+    }
+
+    /// The rate without a quota's label.
+    #[must_use]
+    pub fn unlabelled_rate(&self) -> Rate {
+        self.rate.max(Self::WINDOWED)
+    }
+
     /// See [`Self::windowed`].
     #[must_use]
     pub fn is_windowed(&self) -> bool {
         self.rate < Rate::ZERO
     }
 
-    /// Clamps rate and capacity to `0..=EXACT_MAX`, preserving the windowed sentinel.
+    /// Clamps rate and capacity to `0..=EXACT_MAX`, preserving a quota's negative rate.
     #[must_use]
     pub fn clamped(self) -> Self {
-        // Keep this a single clamp. At `opt-level = 1`, rustc 1.95 wrongly treats a choice between -1 and a
-        // clamp to `0..` as non-negative.
-        Self {
-            rate: Rate(self.rate.0.clamp(Self::WINDOWED.0, EXACT_MAX)),
-            cap: Tokens(clamp_exact(self.cap.0)),
-        }
+        // Keep this a single clamp. At `opt-level = 1`, rustc 1.95 wrongly treats a choice between a negative
+        // number and a clamp to `0..` as non-negative.
+        Self { rate: Rate(self.rate.0.clamp(-EXACT_MAX, EXACT_MAX)), cap: Tokens(clamp_exact(self.cap.0)) }
     }
 
     /// The time after which an empty bucket has been full for [`KEEP_MARGIN`], even with its reserve on loan.

@@ -24,6 +24,26 @@ impl Moment {
     }
 }
 
+/// The level of a quota's bucket as it was last stored.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct StoredLevel {
+    pub shape: ReserveShape,
+    pub level: Tokens,
+    /// The reserve counts as spent at any size, because the store has lost its data.
+    pub is_reserve_lost: bool,
+}
+
+impl StoredLevel {
+    /// The level under a reserve of `cap`. What was spent stays spent.
+    #[must_use]
+    pub fn under(self, cap: Tokens) -> Tokens {
+        if self.is_reserve_lost {
+            return self.level;
+        }
+        (self.level + (cap - self.shape.cap)).max(Tokens(-EXACT_MAX))
+    }
+}
+
 /// One bucket of a region. Call [`Bucket::settle`] before any other operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Bucket {
@@ -114,11 +134,7 @@ impl Bucket {
         let shape = shape.clamped();
         self.is_reserve_lost &= shape.is_windowed();
         if shape.is_windowed() && self.shape.is_windowed() {
-            if !self.is_reserve_lost {
-                let level = self.level.tokens + (shape.cap - self.shape.cap);
-                self.level.tokens = level.max(Tokens(-EXACT_MAX));
-            }
-            self.shape.cap = shape.cap;
+            (self.level.tokens, self.shape.cap) = (self.stored_level().under(shape.cap), shape.cap);
         }
         let (rate, cap) = (self.shape.rate.min(shape.rate), self.shape.cap.min(shape.cap));
         self.lease = self.lease.and_then(|lease| lease.in_session(session));
@@ -164,6 +180,12 @@ impl Bucket {
         self.level.tokens
     }
 
+    /// What a search of the store reads. The bucket need not be settled.
+    #[must_use]
+    pub fn stored_level(&self) -> StoredLevel {
+        StoredLevel { shape: self.shape, level: self.level.tokens, is_reserve_lost: self.is_reserve_lost }
+    }
+
     /// The store time from which the reserve refills. Some policy changes put it in the future.
     #[must_use]
     pub fn refills_from(&self) -> Micros {
@@ -179,7 +201,8 @@ impl Bucket {
     /// The current refill rate, including a live lease's rate and excluding any reserve loan.
     #[must_use]
     pub fn rate(&self) -> Rate {
-        let reserve = self.lent.map_or(self.shape.rate, |lent| (self.shape.rate - lent.rate).or_zero());
+        let reserve = self.shape.unlabelled_rate();
+        let reserve = self.lent.map_or(reserve, |lent| (reserve - lent.rate).or_zero());
         rate_sum(reserve, self.leased().0)
     }
 

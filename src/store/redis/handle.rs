@@ -9,13 +9,14 @@ use super::shards::Shards;
 use super::state::{ConnectionCell, RedisState, Sharing};
 use super::timeouts::QUEUE_WAIT_MAX;
 use super::wire::{GenerationMark, KeyPrefix};
-use super::{control, pump, retention, slots, worker};
+use super::{control, debts, pump, retention, slots, worker};
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::{BucketId, Generation};
 use crate::quota::matching::CHARGES_MAX;
 use crate::store::accounts::{self, AccountedStore, Accounts, Dataset};
 use crate::store::{
-    Claimant, Install, Prepare, Prepared, Session, SessionState, Store, StoreError, StoreHealth, Take, Taken,
+    Claimant, DebtSearch, FoundDebt, Install, Prepare, Prepared, Session, SessionState, Store, StoreError,
+    StoreHealth, Take, Taken,
 };
 use crate::telemetry::metrics::StoreMetrics;
 use futures::future::join_all;
@@ -201,6 +202,11 @@ impl RedisStore {
     /// See [`RegionStore::keep_for`](crate::store::RegionStore::keep_for), also for errors.
     pub async fn keep_for(&self, min_ttl: Micros) -> Result<bool, StoreError> {
         retention::keep_for(&self.shards, min_ttl).await
+    }
+
+    /// See [`RegionStore::find_debts`](crate::store::RegionStore::find_debts), also for errors.
+    pub async fn find_debts(&self, search: &DebtSearch) -> Result<Vec<FoundDebt>, StoreError> {
+        debts::find(&self.shards, search).await
     }
 
     /// See [`RegionStore::write_note`](crate::store::RegionStore::write_note), also for errors.

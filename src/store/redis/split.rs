@@ -84,7 +84,8 @@ pub(super) fn undo(take: &Take, taken: &Taken) -> Take {
             // Other requests may have opened and spent more of the quota since. The old capacity could not
             // hold the refund.
             let opened = take.accounts.data_id.is_some() && charge.shape.is_windowed();
-            let shape = if opened { ReserveShape::windowed(Tokens(EXACT_MAX)) } else { charge.shape };
+            let shape =
+                if opened { ReserveShape { cap: Tokens(EXACT_MAX), ..charge.shape } } else { charge.shape };
             Charge::Bucket(TakeCharge { cost, shape, enforce: false, debt: DebtRule::default(), ..*charge })
         }
         Charge::Count(charge) => {

@@ -33,8 +33,8 @@ pub(super) struct RedisState {
     pub(super) metrics: Arc<OnceLock<StoreMetrics>>,
     pub(super) accounts: OnceLock<Arc<Accounts>>,
     pub(super) sharing: Sharing,
-    /// The warning that Redis forbids extending key lifetimes is logged once per daemon.
-    pub(super) keep_refusal_logged: AtomicBool,
+    /// The warning that Redis forbids scans is logged once per daemon.
+    pub(super) scan_refusal_logged: AtomicBool,
     /// See [`Self::clock_offset`].
     clock_offset: OnceLock<Micros>,
     rtt_us: AtomicU64,
@@ -195,7 +195,7 @@ impl RedisState {
             metrics,
             accounts: OnceLock::new(),
             sharing: Sharing::default(),
-            keep_refusal_logged: AtomicBool::new(false),
+            scan_refusal_logged: AtomicBool::new(false),
             clock_offset: OnceLock::new(),
             rtt_us: AtomicU64::new(0),
         }

@@ -173,15 +173,40 @@ async fn overuse(
         + beyond;
     model.record(world, format!("{} is reported in r{region} of {}", used.floor(), label(world, at)));
     world.regions[region].report(&target.policy, &target.value, used).await;
+    model.overused.insert(at);
     // A later raise of the quota pays this debt first.
     model.by_target.insert(at, Balance { left: balance.left - used, ..balance });
     if let Some(violation) = world.run_until(world.time.now() + DEBT_SPREAD_TIME).await {
         return Some(violation);
     }
+    expect_denials(world, model, at, Tokens::ZERO).await
+}
+
+/// D2 for strict quotas that a reduction has overdrawn. An approximate one still admits its overshoot.
+pub async fn check_overdrawn(world: &World, model: &Model) -> Option<Violation> {
+    let one = Tokens::whole(1);
+    // After a data loss a request may pass, and would spend a token behind the model's back.
+    if !model.data_lost_at.is_empty() {
+        return None;
+    }
+    let is_judged = |at: &&usize| world.targets[**at].policy == quotas::NAME && !model.overused.contains(at);
+    for &at in model.by_target.keys().filter(is_judged) {
+        if division_of(world, &world.targets[at])?.overshoot() == Tokens::ZERO
+            && balance_of(world, model, at)?.left <= -one
+            && let Some(violation) = expect_denials(world, model, at, one).await
+        {
+            return Some(violation);
+        }
+    }
+    None
+}
+
+async fn expect_denials(world: &World, model: &Model, at: usize, cost: Tokens) -> Option<Violation> {
+    let target = &world.targets[at];
     for other in 0..world.regions.len() {
         // After a data loss the model underestimates the balance, so tokens may be left.
         let is_sure = model.data_lost_at.is_empty();
-        let answer = world.regions[other].check(&target.policy, &target.value, Tokens::ZERO).await;
+        let answer = world.regions[other].check(&target.policy, &target.value, cost).await;
         if is_sure && passes(&answer) && balance_of(world, model, at).is_some() {
             let what = format!(
                 "D2: a request passes in r{other} although more than all of {} is used; before: {}",

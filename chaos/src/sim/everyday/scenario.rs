@@ -25,7 +25,10 @@ pub async fn run_everyday(world: Arc<World>) -> Option<Violation> {
     while violation.is_none() && world.time.now() < RUN_LENGTH {
         shares.read_limits(&world);
         violation = match world.rng.int(0, 9) {
-            0 => disturb(&world, &mut model).await,
+            0 => match disturb(&world, &mut model).await {
+                None => pooled::check_overdrawn(&world, &model).await,
+                violation => violation,
+            },
             _ if is_split => shares.send_requests(&world, &mut model).await,
             _ => pooled::send_requests(&world, &mut model).await,
         };

@@ -9,7 +9,8 @@ use quorate::quota::amount::{Micros, Tokens};
 use quorate::quota::bucket::{BucketId, Generation};
 use quorate::store::accounts::{self, AccountedStore, Accounts};
 use quorate::store::{
-    Charge, Install, Prepare, Prepared, RegionStore, Session, SessionState, Store, StoreError, Take, Taken,
+    Charge, DebtSearch, FoundDebt, Install, Prepare, Prepared, RegionStore, Session, SessionState, Store,
+    StoreError, Take, Taken,
 };
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -201,6 +202,19 @@ impl RegionStore for SimStore {
         let work = move |state: &mut StoreState, _: Session, now| {
             state.data.kept.keep_for(least, now);
             true
+        };
+        self.call(self.attached(), work).await
+    }
+
+    async fn find_debts(&self, search: &DebtSearch) -> Result<Vec<FoundDebt>, StoreError> {
+        let search = search.clone();
+        let work = move |state: &mut StoreState, _: Session, _| {
+            state
+                .data
+                .buckets
+                .iter()
+                .filter_map(|(id, bucket)| search.check(*id, bucket.stored_level()))
+                .collect()
         };
         self.call(self.attached(), work).await
     }

@@ -26,6 +26,7 @@
 --
 -- A lease with a deadline of EXACT_MAX is an allotment of a quota, and `burst` is its total. RESERVE_LOST is
 -- added to a quota's remainder for `Bucket::is_reserve_lost`. Quotas never refill, so 0.1.0 ignores it.
+-- A rate below -1 is a quota's label (`ReserveShape::labelled`). 0.1.0 reads it as any quota's rate.
 
 local EXACT_MAX = 9007199254740991
 local TOLERANCE = 250000
@@ -111,7 +112,7 @@ local function refill(bucket, reserve, leased_rate, up_to, cap)
 end
 
 local function current_rate(bucket)
-  local reserve = bucket.lent_rate and max(bucket.rate - bucket.lent_rate, 0) or bucket.rate
+  local reserve = bucket.lent_rate and max(bucket.rate - bucket.lent_rate, 0) or max(bucket.rate, -1)
   return min(reserve + bucket.lease_rate, EXACT_MAX)
 end
 

@@ -100,7 +100,10 @@ impl<'a> Trace<'a> {
     fn reshape(&mut self, i: usize) {
         let mut shape = ReserveShape { rate: Rate(self.amount()), cap: Tokens(self.amount()) };
         if self.rng.random_bool(0.3) {
-            shape = ReserveShape::windowed(shape.cap);
+            shape = match self.rng.random_range(0..3) {
+                0 => ReserveShape::windowed(shape.cap),
+                policy => ReserveShape::labelled(shape.cap, u32::MAX / policy, Micros(self.now)),
+            };
         }
         let at = self.now + self.rng.random_range(-10_000_000..10_000_000);
         let initial =

@@ -1,0 +1,155 @@
+//! Makes a lowered quota count what its window has already spent.
+//!
+//! The pool does not know what a region has spent of its reserve, and a region looks at a bucket only when a
+//! request comes. So after a reduction each region searches for two kinds of buckets, and tracks them as if
+//! one had come:
+//!
+//! | bucket | its borrower then |
+//! | --- | --- |
+//! | its level in the store is negative under the new reserve | reports the debt to the other regions |
+//! | its level in the pool is negative | returns the region's reserve |
+//!
+//! It searches at once, and again in each later [`Stage`] of the change. The bound does not depend on this,
+//! because the former quota holds until its window ends.
+
+use super::lowered_progress::{Overdrawn, Stage};
+use super::retention::SCAN_AFTER;
+use super::state::{LoopState, ROUND_MAX};
+use crate::bugs::{Bug, planted};
+use crate::limiter::active::ActivePolicies;
+use crate::pool::Pool;
+use crate::quota::amount::{Micros, Tokens};
+use crate::quota::bucket::BucketId;
+use crate::quota::calendar::Window;
+use crate::quota::policy::Share;
+use crate::raft::Log;
+use crate::store::{DEBTS_MAX, DebtSearch, RegionStore};
+use std::time::Duration;
+use tokio::time::sleep;
+
+/// The retry interval for a failed search.
+const RETRY: Duration = Duration::from_secs(1);
+/// The ledgers that a search reads at a time.
+const LEDGER_PAGE: usize = 1_024;
+/// Found buckets wait while the demand table is this full. Eviction begins earlier, and makes room.
+const DEMAND_PERCENT_MAX: usize = 80;
+/// A debt needs a ledger until its window ends, so debts may take only this part of the ledgers' memory.
+const LEDGER_PERCENT_MAX: usize = 50;
+
+/// Notices reductions, starts the search that is due, and tracks some of the buckets that it has found.
+pub(super) fn step<L: Log, S: RegionStore>(state: &mut LoopState<L, S>, now: Micros) {
+    let active = state.core.active.load_full();
+    state.lowered.note_policies(&active, state.raft.acknowledged_version(), now);
+    if state.epoch.is_none() || planted(Bug::LoweringNotSearched) {
+        return;
+    }
+    let stage = |lowered_at: Micros| {
+        let is_recent = now < lowered_at + Micros::from_duration(SCAN_AFTER);
+        if is_recent || !state.core.replicas.has_fenced_changes_until(lowered_at) {
+            return Stage::Active;
+        }
+        let is_awaited = state.raft.pool().read().unacked(active.version).next().is_some();
+        if is_awaited { Stage::Quiet } else { Stage::Acknowledged }
+    };
+    if let Some(cluster_time) = state.core.time.now()
+        && state.lowered.begins_search(stage)
+    {
+        start_search(state, &active, cluster_time);
+    }
+    track_found(state, now);
+}
+
+fn start_search<L: Log, S: RegionStore>(
+    state: &mut LoopState<L, S>,
+    active: &ActivePolicies,
+    cluster_time: Micros,
+) {
+    let pooled = active.in_order().filter(|policy| policy.pooled);
+    let (windows, shapes): (Vec<(u32, Window)>, Vec<_>) = pooled
+        .filter_map(|policy| {
+            let window = policy.policy.window_at(cluster_time)?;
+            Some(((policy.id, window), policy.shape_in(window)))
+        })
+        .unzip();
+    let (raft, store, search) = (state.raft.clone(), state.store.clone(), DebtSearch::new(shapes));
+    state.lowered.search.spawn(async move {
+        let mut found = overdrawn_ledgers(raft).await;
+        let debts = loop {
+            match store.find_debts(&search).await {
+                Ok(debts) => break debts,
+                Err(error) => tracing::debug!(%error, "the store cannot be searched for debts yet"),
+            }
+            sleep(RETRY).await;
+        };
+        if debts.len() == DEBTS_MAX {
+            warn_of_too_many();
+        }
+        found.extend(debts.into_iter().filter_map(|debt| {
+            let &(policy, window) = windows.get(debt.shape)?;
+            Some(Overdrawn { bucket: debt.bucket, policy, window, level: Some(debt.level) })
+        }));
+        found
+    });
+}
+
+/// Reads the pool a page at a time, because Raft cannot apply entries meanwhile.
+async fn overdrawn_ledgers(raft: impl Log) -> Vec<Overdrawn> {
+    let (mut found, mut after) = (Vec::new(), None);
+    loop {
+        {
+            let pool = raft.pool();
+            let pool = pool.read();
+            let page: Vec<_> = pool.buckets_after(after).take(LEDGER_PAGE).collect();
+            found.extend(page.iter().filter_map(|&(bucket, policy)| overdrawn_ledger(&pool, bucket, policy)));
+            after = page.get(LEDGER_PAGE - 1).map(|(bucket, _)| *bucket);
+        }
+        if after.is_none() {
+            return found;
+        }
+        tokio::task::yield_now().await;
+    }
+}
+
+fn overdrawn_ledger(pool: &Pool, bucket: BucketId, policy: u32) -> Option<Overdrawn> {
+    let window = pool.window_of(bucket)?;
+    // The pool gets this much back once all regions have acknowledged their smaller reserves.
+    let withheld = pool.reserved(policy)?.1 - pool.division(policy)?.shares.iter().map(Share::cap).sum();
+    let is_overdrawn = pool.free(policy, bucket, pool.raft_time()) + withheld < Tokens::ZERO;
+    is_overdrawn.then_some(Overdrawn { bucket, policy, window, level: None })
+}
+
+/// Tracks one round of buckets, unless callers' own buckets are overdue.
+fn track_found<L: Log, S: RegionStore>(state: &mut LoopState<L, S>, now: Micros) {
+    state.lowered.collect();
+    if state.lowered.found.is_empty() || state.borrowed.is_behind(now) {
+        return;
+    }
+    let (core, store_now) = (&state.core, state.store.now());
+    let pool = state.raft.pool();
+    let pool = pool.read();
+    let may_open_ledgers = pool.ledger_bytes() < core.ledger_bytes_max / 100 * LEDGER_PERCENT_MAX;
+    for _ in 0..ROUND_MAX {
+        if core.demand.len() * 100 >= core.demand.capacity() * DEMAND_PERCENT_MAX {
+            return;
+        }
+        let Some(Overdrawn { bucket, policy, window, level }) = state.lowered.found.pop() else { return };
+        if !may_open_ledgers && pool.policy_of(bucket).is_none() {
+            state.lowered.found.retain(|other| pool.policy_of(other.bucket).is_some());
+            warn_of_too_many();
+            continue;
+        }
+        let free = pool.free(policy, bucket, pool.raft_time());
+        let Some(demand) = core.demand.get_or_insert(policy, bucket, Some(window), free) else { continue };
+        if let Some(level) = level {
+            demand.count_charged(Tokens::ZERO, level, store_now);
+        }
+        state.borrowed.track(demand, now);
+    }
+}
+
+fn warn_of_too_many() {
+    tracing::warn!(
+        "a lowered quota has overdrawn too many buckets to report them all; other regions may admit the new \
+         quota of the rest until this region gets a request for them"
+    );
+}
