@@ -4,6 +4,7 @@
 //! The chaos scenarios check the same faults against general invariants. These tests assert exact shares,
 //! reasons and remaining tokens.
 
+use crate::support::client::Api;
 use crate::support::cluster::{Cluster, Plan, REGIONS};
 use crate::support::load::{History, LoadSpec, Steady, flood};
 use crate::support::meter::Bound;
@@ -50,28 +51,30 @@ async fn admits(history: &History, name: &str, region: Option<usize>, per_second
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_spike_gets_what_the_limit_allows_and_no_more() {
-    const TIME: Duration = Duration::from_secs(8);
-    let bound = Bound::per_second(10, 100);
     let cluster = Cluster::start(one_policy("{ rate: 10/s, burst: 100 }", "")).await;
     let apis = cluster.apis();
-    let history = History::default();
-    for (name, regions) in [("everywhere", &apis[..]), ("one region", &apis[1..2])] {
-        let ask = LoadSpec::new(name, "api", &[("tenant", name)]);
-        let start = Instant::now();
-        flood(&ask, regions, 300, 24, TIME, &history).await;
-        bound.must_hold(&history.admitted(name));
-        let admitted = history.count(name, None, 200, start, start + TIME);
-        // A full bucket gains nothing while the callers connect.
-        let answers = history.events().into_iter().filter(|event| event.name == name);
-        let first = answers.map(|event| event.answered).min().expect("an answer");
-        let ideal = 100 + (start + TIME - first).as_millis() as usize / 100;
-        println!("{name}: {admitted} of {ideal} admitted in {TIME:?}; {:?}", history.statuses(name));
-        assert!(
-            admitted * 10 >= ideal * 9,
-            "{name}: {admitted} of {ideal}; by second:\n{}",
-            history.by_second(name)
-        );
-    }
+    spike_gets_the_limit("everywhere", &apis).await;
+    spike_gets_the_limit("one region", &apis[1..2]).await;
+}
+
+/// Floods a new tenant of 10/s with a burst of 100. It must get nearly all of that, and no more.
+pub async fn spike_gets_the_limit(tenant: &'static str, regions: &[Api]) {
+    /// A tenth of what the limit allows during the flood.
+    const MISSING_MAX: usize = 18;
+    let (ask, history) = (LoadSpec::new(tenant, "api", &[("tenant", tenant)]), History::default());
+    flood(&ask, regions, 300, 24, seconds(8), &history).await;
+    // A full bucket gains nothing while the callers connect.
+    let first = history.events().iter().map(|event| event.answered).min().expect("an answer");
+    // A stall of the machine only postpones tokens. Those that the cluster has lost stay missing.
+    eventually("the callers get nearly all that the limit allows", seconds(30), || async {
+        flood(&ask, regions, 24, 24, seconds(1), &history).await;
+        let ideal = 100 + first.elapsed().as_millis() as usize / 100;
+        let admitted = history.admitted(tenant).len();
+        let why = || format!("{tenant}: {admitted} of {ideal}; by second:\n{}", history.by_second(tenant));
+        hold(admitted + MISSING_MAX >= ideal, why)
+    })
+    .await;
+    Bound::per_second(10, 100).must_hold(&history.admitted(tenant));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

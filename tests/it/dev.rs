@@ -1,9 +1,8 @@
 //! `quorate dev`: three regions in one process, with nothing to install.
 
+use crate::cluster::spike_gets_the_limit;
 use crate::support::client::Api;
 use crate::support::daemon::QUORATE;
-use crate::support::load::{History, LoadSpec, flood};
-use crate::support::meter::Bound;
 use crate::support::process::Process;
 use crate::support::{eventually, free_address, hold};
 use rustix::process::Signal;
@@ -22,7 +21,6 @@ pub fn free_base_port() -> u16 {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn dev_starts_three_regions_that_share_one_limit() {
-    const TIME: Duration = Duration::from_secs(8);
     let base = free_base_port();
     let folder = tempfile::tempdir().expect("a temporary folder");
     let mut command = Command::new(QUORATE);
@@ -41,19 +39,8 @@ async fn dev_starts_three_regions_that_share_one_limit() {
     }
 
     // The example's first policy: strict, 10/s, burst 100.
-    for (name, regions) in [("everywhere", &apis[..]), ("one region", &apis[2..])] {
-        let history = History::default();
-        let start = Instant::now();
-        flood(&LoadSpec::new(name, "api", &[("tenant", name)]), regions, 300, 24, TIME, &history).await;
-        Bound::per_second(10, 100).must_hold(&history.admitted(name));
-        let admitted = history.count(name, None, 200, start, start + TIME);
-        println!("{name}: {admitted} of 180 admitted in {TIME:?}; {:?}", history.statuses(name));
-        assert!(
-            admitted * 10 >= 180 * 9,
-            "{name}: {admitted} of 180; by second:\n{}",
-            history.by_second(name)
-        );
-    }
+    spike_gets_the_limit("everywhere", &apis).await;
+    spike_gets_the_limit("one region", &apis[2..]).await;
     cuts_and_joins(base).await;
     dev.signal(Signal::INT);
     assert_eq!(dev.ended(Duration::from_secs(10)).await.code(), Some(0), "Ctrl-C stops it: {}", dev.log());
