@@ -63,6 +63,8 @@ pub async fn spike_gets_the_limit(tenant: &'static str, regions: &[Api]) {
     const MISSING_MAX: usize = 18;
     let (ask, history) = (LoadSpec::new(tenant, "api", &[("tenant", tenant)]), History::default());
     flood(&ask, regions, 300, 24, seconds(8), &history).await;
+    let early = history.admitted(tenant).len();
+    assert!(early >= 100, "{tenant}: the burst is late; by second:\n{}", history.by_second(tenant));
     // A full bucket gains nothing while the callers connect.
     let first = history.events().iter().map(|event| event.answered).min().expect("an answer");
     // A stall of the machine only postpones tokens. Those that the cluster has lost stay missing.
