@@ -57,7 +57,7 @@ mod tests;
 
 pub use allocate::contention::refills_slowly;
 pub use allocate::fair_share::SLOW_RATE;
-pub use api::{PolicyView, Pool};
+pub use api::Pool;
 pub use apply::APPLIED_OPS_MAX;
 pub use clock::RaftClock;
 pub use cluster_time::ClockSample;
@@ -73,7 +73,7 @@ pub use formats::{PoolV4, PoolV5, PoolV7, PoolV8};
 pub use ledger::Breach;
 pub use loans::{LENT_MAX_PERCENT, ReserveLoan};
 pub use members::{Member, MemberPhase, NAMES_MAX, NODE_IDS, REGIONS_MAX};
-pub use policies::{POLICIES_MAX, VERSIONS_MAX};
+pub use policies::{POLICIES_MAX, PolicyView, VERSIONS_MAX};
 pub use query::balance::{LedgerBalance, LedgerView};
 pub use query::debts::UncoveredDebt;
 pub use query::preview::{PermitsView, Preview, PreviewRequest, QuotaView};

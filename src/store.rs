@@ -22,7 +22,7 @@ mod take;
 pub use crate::quota::matching::CHARGES_MAX;
 pub use any::AnyStore;
 pub use claimant::{Claimant, Owner, TAKEOVER_AFTER};
-pub use debts::{DEBTS_MAX, DebtSearch, FoundDebt};
+pub use debts::{DebtSearch, FoundDebt};
 pub use interface::{RegionStore, Store, StoreError};
 pub use lease::{Install, Prepare, Prepared};
 pub use session::{Session, SessionState, StoreHealth};

@@ -155,6 +155,12 @@ fn an_idle_bucket_keeps_its_tokens_after_data_loss() {
     }
 }
 
+/// In this seed a quota's window outlasts its bucket, and the answer that recreates the bucket is lost.
+#[test]
+fn an_expired_allotment_is_not_granted_again() {
+    assert!(run_seeds(1_798_253_613, 1, Options { quotas: true, ..Options::default() }).windows > 0);
+}
+
 /// In this seed a region lends again while the pool still counts its loan from an earlier term.
 #[test]
 fn a_new_loan_does_not_undercut_a_void_one() {

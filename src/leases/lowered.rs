@@ -17,18 +17,17 @@ use super::retention::SCAN_AFTER;
 use super::state::{LoopState, ROUND_MAX};
 use crate::bugs::{Bug, planted};
 use crate::limiter::active::ActivePolicies;
-use crate::pool::Pool;
 use crate::quota::amount::{Micros, Tokens};
-use crate::quota::bucket::BucketId;
 use crate::quota::calendar::Window;
-use crate::quota::policy::Share;
 use crate::raft::Log;
-use crate::store::{DEBTS_MAX, DebtSearch, RegionStore};
+use crate::store::{DebtSearch, RegionStore};
 use std::time::Duration;
 use tokio::time::sleep;
 
 /// The retry interval for a failed search.
 const RETRY: Duration = Duration::from_secs(1);
+/// A search of the store ends once it has found this many debts.
+const FOUND_MAX: usize = 250_000;
 /// The ledgers that a search reads at a time.
 const LEDGER_PAGE: usize = 1_024;
 /// Found buckets wait while the demand table is this full. Eviction begins earlier, and makes room.
@@ -71,7 +70,7 @@ fn start_search<L: Log, S: RegionStore>(
             Some(((policy.id, window), policy.shape_in(window)))
         })
         .unzip();
-    let (raft, store, search) = (state.raft.clone(), state.store.clone(), DebtSearch::new(shapes));
+    let (raft, store, search) = (state.raft.clone(), state.store.clone(), DebtSearch::new(shapes, FOUND_MAX));
     state.lowered.search.spawn(async move {
         let mut found = overdrawn_ledgers(raft).await;
         let debts = loop {
@@ -81,7 +80,7 @@ fn start_search<L: Log, S: RegionStore>(
             }
             sleep(RETRY).await;
         };
-        if debts.len() == DEBTS_MAX {
+        if debts.len() == FOUND_MAX {
             warn_of_too_many();
         }
         found.extend(debts.into_iter().filter_map(|debt| {
@@ -100,7 +99,10 @@ async fn overdrawn_ledgers(raft: impl Log) -> Vec<Overdrawn> {
             let pool = raft.pool();
             let pool = pool.read();
             let page: Vec<_> = pool.buckets_after(after).take(LEDGER_PAGE).collect();
-            found.extend(page.iter().filter_map(|&(bucket, policy)| overdrawn_ledger(&pool, bucket, policy)));
+            found.extend(page.iter().filter_map(|&(bucket, policy)| {
+                let window = pool.overdrawn_window(policy, bucket)?;
+                Some(Overdrawn { bucket, policy, window, level: None })
+            }));
             after = page.get(LEDGER_PAGE - 1).map(|(bucket, _)| *bucket);
         }
         if after.is_none() {
@@ -108,14 +110,6 @@ async fn overdrawn_ledgers(raft: impl Log) -> Vec<Overdrawn> {
         }
         tokio::task::yield_now().await;
     }
-}
-
-fn overdrawn_ledger(pool: &Pool, bucket: BucketId, policy: u32) -> Option<Overdrawn> {
-    let window = pool.window_of(bucket)?;
-    // The pool gets this much back once all regions have acknowledged their smaller reserves.
-    let withheld = pool.reserved(policy)?.1 - pool.division(policy)?.shares.iter().map(Share::cap).sum();
-    let is_overdrawn = pool.free(policy, bucket, pool.raft_time()) + withheld < Tokens::ZERO;
-    is_overdrawn.then_some(Overdrawn { bucket, policy, window, level: None })
 }
 
 /// Tracks one round of buckets, unless callers' own buckets are overdue.

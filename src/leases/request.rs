@@ -57,12 +57,22 @@ pub(super) async fn prepare<L: Log, S: RegionStore>(
     for (bucket, plan) in plans {
         let Some(tracked) = state.borrowed.get(&bucket) else { continue };
         let Some(spec) = tracked.spec(&active, &state.core.time) else { continue };
+        let mut allotted = None;
+        if allots && spec.shape.is_windowed() {
+            allotted = counted_allotment(state, bucket);
+            if allotted.is_none() {
+                // The pool has yet to learn which data the store has, and would ignore the request.
+                let now = clock::now();
+                state.borrowed.reschedule(bucket, now + RETRY_INTERVAL, now);
+                continue;
+            }
+        }
         prepares.push(Prepare {
             bucket,
             shape: spec.shape,
             initial: spec.initial,
             seq: tracked.borrower.next_seq(),
-            allotted: allots && spec.shape.is_windowed(),
+            allotted,
             hold_burst: if bug_stops_late { Tokens::MAX } else { plan.hold_burst },
             hold_rate: if bug_stops_late { Rate::MAX } else { plan.hold_rate.discount(DRIFT_PPM) },
             permits: spec.permits(),
@@ -154,6 +164,12 @@ pub(super) async fn prepare<L: Log, S: RegionStore>(
         });
     }
     Ok(())
+}
+
+/// This region's total allotment according to the pool. The store's total is never higher, because it
+/// installs only what this copy of the pool has applied.
+fn counted_allotment<L: Log, S: RegionStore>(state: &LoopState<L, S>, bucket: BucketId) -> Option<Tokens> {
+    state.raft.pool().read().allotment(bucket, state.me?, state.epoch?)
 }
 
 /// The least rate that is still `rate` after the discount for drift.

@@ -126,7 +126,7 @@ pub(super) async fn mark_loans_known<L: Log, S: RegionStore>(state: &mut LoopSta
             shape,
             initial,
             seq: 0,
-            allotted: false,
+            allotted: None,
             hold_burst,
             hold_rate,
             permits,

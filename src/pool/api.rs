@@ -7,11 +7,12 @@ use super::entry::{Applied, Entry, GatewayConfig, RegionId};
 use super::ledger::{Breach, Ledger};
 use super::loans::ReserveLoan;
 use super::members::{Member, MemberPhase};
+use super::policies::PolicyView;
 use super::policies::slot::PolicySlot;
 use super::query::balance::{LedgerBalance, LedgerView};
 use super::query::debts::UncoveredDebt;
 use super::query::preview::{PermitsView, Preview, PreviewRequest, QuotaView};
-use super::query::{balance, debts, preview};
+use super::query::{allotments, balance, debts, preview};
 use super::record::LeaseRecord;
 use super::resets::Reset;
 use super::restore::AssumeSpent;
@@ -23,19 +24,8 @@ use crate::quota::bucket::{BucketId, InitialLevel};
 use crate::quota::calendar::Window;
 use crate::quota::counted::CountKind;
 use crate::quota::limit::Period;
-use crate::quota::policy::{Division, Policy, RegionName, Share};
+use crate::quota::policy::{Division, RegionName, Share};
 use serde::{Deserialize, Serialize};
-use std::sync::Arc;
-
-/// A policy in force.
-#[derive(Clone, Copy, Debug)]
-pub struct PolicyView<'a> {
-    /// Names the policy in lease requests. A cluster never reuses an id.
-    pub id: u32,
-    pub policy: &'a Arc<Policy>,
-    /// How the limit is divided, or `None` if the policy is unlimited.
-    pub division: Option<&'a Division>,
-}
 
 /// One copy of the cluster's replicated state.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -296,14 +286,23 @@ impl Pool {
         preview::quota(&self.state, policy, bucket, raft_time, region)
     }
 
+    /// The total allotted to the data that the region's store has in `epoch`, once it has identified that.
+    #[must_use]
+    pub fn allotment(&self, bucket: BucketId, region: RegionId, epoch: u64) -> Option<Tokens> {
+        allotments::total(&self.state, bucket, region, epoch)
+    }
+
+    /// The window of a quota's bucket, if the pool has allotted more of it than a lowered quota allows.
+    #[must_use]
+    pub fn overdrawn_window(&self, policy: u32, bucket: BucketId) -> Option<Window> {
+        allotments::overdrawn_window(&self.state, policy, bucket)
+    }
+
     /// Whether the policy is a pooled limit on permits.
     #[must_use]
     pub fn leases_permits(&self, policy: u32) -> bool {
-        self.state
-            .policies
-            .slot(policy)
-            .and_then(|slot| slot.capacity())
-            .is_some_and(|capacity| capacity.permits)
+        let slot = self.state.policies.slot(policy);
+        slot.and_then(PolicySlot::capacity).is_some_and(|capacity| capacity.permits)
     }
 
     /// A bucket's permits as `region` sees them at `raft_time`, or `None` if the policy leases none.

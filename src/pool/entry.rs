@@ -163,11 +163,11 @@ pub struct LeaseRequest {
     pub read_seq: u64,
     /// The granted tokens that the region saw in that record.
     pub read_granted: Tokens,
-    /// The leased burst that the region keeps.
+    /// The leased burst that the region keeps. For an allotment: its total, less what the region returned.
     pub held_burst: Tokens,
     /// The leased rate that the region keeps.
     pub held_rate: Rate,
-    /// Unspent tokens that the region returns. For an allotment, this may be [`Self::FORGOTTEN`].
+    /// Unspent tokens that the region returns. Not used for an allotment.
     pub returned: Tokens,
     /// Advisory: the bucket's level minus the reserve's cap. Negative if the reserve is not full.
     /// Burst that the region wants without tokens counts as filled.
@@ -187,12 +187,6 @@ pub struct LeaseRequest {
     pub seen: Stamp,
     /// The time since the region applied `seen`, on its own clock.
     pub age: Micros,
-}
-
-impl LeaseRequest {
-    /// The value of [`Self::returned`] when the store knows no allotment: it never had one, or has forgotten
-    /// it.
-    pub const FORGOTTEN: Tokens = Tokens(-1);
 }
 
 /// A [`LeaseRequest`] for one window of a quota.

@@ -45,6 +45,16 @@ const CANCELS_REMOVALS: u32 = 5;
 /// The acknowledged version of witnesses and removed regions, which never delay settling.
 const NOT_AWAITED: u64 = u64::MAX;
 
+/// A policy in force.
+#[derive(Clone, Copy, Debug)]
+pub struct PolicyView<'a> {
+    /// Names the policy in lease requests. A cluster never reuses an id.
+    pub id: u32,
+    pub policy: &'a Arc<Policy>,
+    /// How the limit is divided, or `None` if the policy is unlimited.
+    pub division: Option<&'a Division>,
+}
+
 /// All policies, by id.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Policies {

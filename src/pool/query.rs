@@ -1,5 +1,6 @@
 //! Read-only queries. Each works on a copy of a ledger, so reading never changes a pool.
 
+pub(super) mod allotments;
 pub(super) mod balance;
 pub(super) mod debts;
 pub(super) mod preview;

@@ -101,6 +101,11 @@ impl LeaseRecord {
         self.lease == ALLOTMENT_DEADLINE
     }
 
+    /// Whether this is an allotment to the data that the region's store has had since epoch `since`.
+    pub(super) fn is_allotment_since(&self, since: u64) -> bool {
+        self.is_allotment() && self.epoch >= since
+    }
+
     /// The region's unpaid debt. For a token bucket, this ignores refill since the lease request.
     #[must_use]
     pub fn debt(&self) -> Tokens {

@@ -4,14 +4,13 @@ use crate::quota::amount::{Rate, Tokens};
 use crate::quota::bucket::{BucketId, ReserveShape, StoredLevel};
 use std::collections::BTreeMap;
 
-/// A search ends once it has found this many debts.
-pub const DEBTS_MAX: usize = 250_000;
-
 /// What a search looks for.
 #[derive(Clone, Debug)]
 pub struct DebtSearch {
     /// By the label in a shape's rate: its index and capacity.
     shapes: BTreeMap<Rate, (usize, Tokens)>,
+    /// The search ends once it has found this many debts.
+    pub found_max: usize,
 }
 
 /// A bucket that a search has found.
@@ -26,9 +25,9 @@ pub struct FoundDebt {
 
 impl DebtSearch {
     /// Looks for the buckets of these [labelled](ReserveShape::labelled) shapes.
-    pub fn new(shapes: impl IntoIterator<Item = ReserveShape>) -> Self {
+    pub fn new(shapes: impl IntoIterator<Item = ReserveShape>, found_max: usize) -> Self {
         let entries = shapes.into_iter().enumerate().map(|(index, shape)| (shape.rate, (index, shape.cap)));
-        Self { shapes: entries.collect() }
+        Self { shapes: entries.collect(), found_max }
     }
 
     /// The bucket's debt, if the search looks for its label and it has one.

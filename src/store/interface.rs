@@ -73,7 +73,7 @@ pub trait RegionStore: Store {
     /// If it may have missed buckets: see [`StoreError`].
     fn keep_for(&self, min_ttl: Micros) -> impl Future<Output = Result<bool, StoreError>> + Send;
 
-    /// Returns up to [`DEBTS_MAX`](super::DEBTS_MAX) buckets that `search` looks for, and changes none. It
+    /// Returns up to [`DebtSearch::found_max`] buckets that `search` looks for, and changes none. It
     /// may return one twice, or miss one that a request writes concurrently. A store that cannot be searched
     /// has none.
     ///

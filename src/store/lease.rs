@@ -15,9 +15,9 @@ pub struct Prepare {
     /// The sequence number of the coming lease request. The store then ignores any [`Install`] with a smaller
     /// one.
     pub seq: u64,
-    /// The bucket holds an allotment of a quota: keep at most [`Self::hold_burst`] tokens in total, and
-    /// return the rest.
-    pub allotted: bool,
+    /// For an allotment of a quota: its total as the pool counts it (see [`Bucket::shrink_allotment`]). The
+    /// bucket then keeps at most [`Self::hold_burst`] tokens in total, and returns the rest.
+    pub allotted: Option<Tokens>,
     /// The most burst of the lease to keep.
     pub hold_burst: Tokens,
     /// The most rate of the lease to keep, discounted for drift like the installed rate.
@@ -34,8 +34,8 @@ pub struct Prepare {
 impl Prepare {
     /// Applies this to a settled token bucket. Not for permits.
     pub fn apply_to(&self, bucket: &mut Bucket, session: u64, when: Moment) -> Prepared {
-        let shrunk = if self.allotted {
-            bucket.shrink_allotment(self.hold_burst, self.seq, session, when)
+        let shrunk = if let Some(counted) = self.allotted {
+            bucket.shrink_allotment(self.hold_burst, counted, self.seq, session, when)
         } else {
             let shrunk = bucket.shrink(self.hold_burst, self.hold_rate);
             bucket.fence(self.seq, session, when);

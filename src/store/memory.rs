@@ -3,7 +3,7 @@
 //! Nothing outlives the process, so each start is a new session without data.
 
 use super::accounts::{self, AccountedStore, Accounts, Dataset};
-use super::debts::{DEBTS_MAX, DebtSearch, FoundDebt};
+use super::debts::{DebtSearch, FoundDebt};
 use super::interface::{Store, StoreError};
 use super::lease::{Install, Prepare, Prepared};
 use super::maps::BucketMap;
@@ -149,7 +149,9 @@ impl MemoryStore {
         let mut found = Vec::new();
         for shard in &self.inner.shards {
             let check = |(id, bucket): (&BucketId, &Bucket)| search.check(*id, bucket.stored_level());
-            found.extend(lock_shard(shard).buckets.iter().filter_map(check).take(DEBTS_MAX - found.len()));
+            found.extend(
+                lock_shard(shard).buckets.iter().filter_map(check).take(search.found_max - found.len()),
+            );
             tokio::task::yield_now().await;
         }
         found

@@ -244,7 +244,7 @@ async fn leases_reach_every_shard(store: &RedisStore) {
         shape: b.shape,
         initial: None,
         seq: 1,
-        allotted: false,
+        allotted: None,
         hold_burst: Tokens::ZERO,
         hold_rate: Rate::ZERO,
         permits,

@@ -130,7 +130,7 @@ async fn leased_permits(store: &AnyStore) {
             shape: ReserveShape::default(),
             initial: None,
             seq,
-            allotted: false,
+            allotted: None,
             hold_burst: Tokens::whole(hold),
             hold_rate: Rate::ZERO,
             permits: Some(c.allowance),

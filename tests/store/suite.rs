@@ -150,7 +150,7 @@ fn prepare(b: TestBucket, burst: i64, rate: i64) -> Prepare {
         shape: b.shape,
         initial: b.initial,
         seq: 0,
-        allotted: false,
+        allotted: None,
         hold_burst: Tokens::whole(burst),
         hold_rate: Rate::per_second(rate),
         permits: None,
@@ -312,7 +312,13 @@ async fn finds_the_debts_of_a_lowered_quota(store: &AnyStore) {
     {
         assert_eq!(spend(store, of(number, shape), 35).await, Ok((true, 45)));
     }
-    let mut found = store.find_debts(&DebtSearch::new([other_policy, shape(10, 1, now)])).await.unwrap();
+    // A reserve that is presumed spent has no size, so lowering it makes no debt.
+    let long_ago = InitialLevel::of_window(Window { start: Micros::seconds(-4_000_000_000), ..window });
+    let lost = TestBucket { initial: Some(long_ago), ..of(700, shape(80, 1, now)) };
+    assert_eq!(spend(store, lost, -5).await, Ok((true, 5)));
+    let search = |found_max| DebtSearch::new([other_policy, shape(10, 1, now)], found_max);
+    assert_eq!(store.find_debts(&search(7)).await.unwrap().len(), 7);
+    let mut found = store.find_debts(&search(1_000)).await.unwrap();
     found.sort_unstable();
     found.dedup();
     expected.sort_unstable();

@@ -118,7 +118,6 @@ pub(super) fn request(
     state.next_request = context.now;
     LeaseRequest {
         held_burst: allotted,
-        returned: if store.leased { Tokens::ZERO } else { LeaseRequest::FORGOTTEN },
         level: store.level - context.share.overdraft,
         want: if plan.reports_debt && store.level < Tokens::ZERO { store.level } else { plan.want },
         ..context.base_request(state.seq, plan)

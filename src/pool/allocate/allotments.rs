@@ -8,8 +8,8 @@
 //!
 //! **Data loss.** When a store loses its data, its allotment is presumed spent. A region identifies its
 //! store's data with [`StoreData`](crate::pool::StoreData) before its first request in an epoch. A store also
-//! forgets a bucket whose window outlasts the key's expiry. The region reports that with
-//! [`LeaseRequest::FORGOTTEN`].
+//! forgets a bucket whose window outlasts the key's expiry. It then starts from the pool's count
+//! ([`Pool::allotment`](crate::pool::Pool::allotment)), so that allotment is presumed spent too.
 //!
 //! **Amounts.** A sole requester gets what its waiting callers need, plus enough for a spike that has just
 //! begun. With several requesters, each gets what its waiting callers need, or up to a fair share of the
@@ -51,8 +51,7 @@ pub(in crate::pool) fn answer(
     if record.epoch == request.epoch && request.seq <= record.seq && !planted(Bug::NoSeqCheck) {
         return None;
     }
-    let forgotten = request.returned < Tokens::ZERO && !planted(Bug::AllotmentBackAfterLoss);
-    let known = record.is_allotment() && record.epoch >= since && !forgotten;
+    let known = record.is_allotment_since(since);
     let counted = if known { record.burst } else { Tokens::ZERO };
     let is_new_demand = !known || !record.demand.is_positive();
     let held = request.held_burst;

@@ -163,22 +163,6 @@ impl QuotaCluster {
         allotted: i64,
         shortfall: i64,
     ) -> Option<i64> {
-        self.request_with(region, seq, Tokens::whole(allotted), shortfall, Tokens::ZERO)
-    }
-
-    /// Like [`Self::request`], for a store that knows no allotment.
-    fn request_forgotten(&mut self, region: RegionId, seq: u64, shortfall: i64) -> Option<i64> {
-        self.request_with(region, seq, Tokens::ZERO, shortfall, LeaseRequest::FORGOTTEN)
-    }
-
-    fn request_with(
-        &mut self,
-        region: RegionId,
-        seq: u64,
-        held_burst: Tokens,
-        shortfall: i64,
-        returned: Tokens,
-    ) -> Option<i64> {
         let seen = Stamp { term: 1, raft_time: self.0.raft_time() };
         let (epoch, shortfall) = (self.0.epoch(region).0, Tokens::whole(shortfall));
         let request = LeaseRequest {
@@ -186,8 +170,7 @@ impl QuotaCluster {
             epoch,
             bucket: BUCKET,
             seq,
-            held_burst,
-            returned,
+            held_burst: Tokens::whole(allotted),
             shortfall,
             seen,
             ..LeaseRequest::default()
@@ -292,14 +275,32 @@ fn a_reserve_returned_before_a_reduction_is_not_counted_twice() {
     );
 }
 
-/// A store expires a bucket early if its clock advances while cluster time pauses.
+/// A bucket that has expired early starts from this total.
 #[test]
-fn a_forgotten_allotment_is_presumed_spent() {
+fn a_region_reads_the_total_that_the_pool_counts_for_its_data() {
     let mut pool = QuotaCluster::new(without_reserve(100), 1);
-    let first = pool.request_forgotten(A, 1, 30).unwrap();
-    assert!(first >= 30);
+    let counted = |pool: &QuotaCluster| pool.0.allotment(BUCKET, A, pool.0.epoch(A).0).map(Tokens::floor);
+    assert_eq!(counted(&pool), Some(0));
+    assert!(pool.request(A, 1, 0, 30) >= Some(30));
     assert_eq!(pool.request(A, 2, 30, 0), Some(30), "A returned the rest");
-    assert_eq!(pool.left(), 70);
-    assert_eq!(pool.request_forgotten(A, 3, 0), Some(0));
-    assert_eq!(pool.left(), 70);
+    pool.join(A, 2, 1);
+    assert_eq!(counted(&pool), Some(30));
+    assert_eq!((pool.request(A, 1, 30, 0), pool.left()), (Some(30), 70));
+    pool.join(A, 3, 9);
+    assert_eq!(counted(&pool), Some(0), "other data starts a new count");
+    let join = Join { region: A, previous: pool.0.epoch(A).0, nonce: 4 };
+    pool.apply(vec![Op::Join(join)]);
+    assert_eq!(counted(&pool), None);
+}
+
+#[test]
+fn a_reduction_overdraws_a_window_that_has_allotted_more() {
+    for (size, is_overdrawn) in [(30, false), (29, true)] {
+        let mut pool = QuotaCluster::new(without_reserve(100), 1);
+        pool.request(A, 1, 0, 30);
+        assert_eq!(pool.request(A, 2, 30, 0), Some(30));
+        let set = SetPolicies { expected: None, policies: vec![without_reserve(size)] };
+        pool.apply(vec![Op::SetPolicies(set)]);
+        assert_eq!(pool.0.overdrawn_window(0, BUCKET).is_some(), is_overdrawn, "lowered to {size}");
+    }
 }

@@ -106,9 +106,18 @@ impl StoreBucket {
     ) -> PreparedBucket {
         let bucket = self.bucket(params, now);
         if params.shape.is_windowed() {
-            let back = bucket.shrink_allotment(plan.hold_burst, fence, params.session, Moment::at(now));
-            let (leased, allotted) = (back.had_lease, Some(back.burst));
-            return PreparedBucket { leased, allotted, level: bucket.level(), ..PreparedBucket::default() };
+            let back = bucket.shrink_allotment(
+                plan.hold_burst,
+                Tokens::ZERO,
+                fence,
+                params.session,
+                Moment::at(now),
+            );
+            return PreparedBucket {
+                allotted: Some(back.burst),
+                level: bucket.level(),
+                ..PreparedBucket::default()
+            };
         }
         let shrunk = bucket.shrink(plan.hold_burst, rate);
         bucket.fence(fence, params.session, Moment::at(now));

@@ -315,14 +315,22 @@ impl Bucket {
     /// older than `seq`.
     ///
     /// [`Shrunk::burst`] is the region's net allotment, negative if it has returned part of its reserve.
-    /// [`Shrunk::had_lease`] is false if the bucket did not know its allotment, because it is new or the
-    /// store lost it.
-    pub fn shrink_allotment(&mut self, keep: Tokens, seq: u64, session: u64, when: Moment) -> Shrunk {
+    ///
+    /// A bucket without an allotment is new or has expired early. It starts from the total that the pool has
+    /// `counted` and gets none of those tokens, so the pool never takes a forgotten allotment for a return.
+    pub fn shrink_allotment(
+        &mut self,
+        keep: Tokens,
+        counted: Tokens,
+        seq: u64,
+        session: u64,
+        when: Moment,
+    ) -> Shrunk {
         let known = self.lease.filter(InstalledLease::is_allotment);
         let mut allotment = known.unwrap_or_else(|| {
-            // Tokens of an expiring lease belong to that lease and do not carry over.
-            self.level.clip(self.shape.cap);
-            InstalledLease::empty(session, ALLOTMENT_DEADLINE, when.now)
+            // Neither a returned reserve nor the tokens of an expiring lease carry over.
+            self.level.clip(self.shape.cap + counted.min(Tokens::ZERO));
+            InstalledLease { burst: counted, ..InstalledLease::empty(session, ALLOTMENT_DEADLINE, when.now) }
         });
         let returned = (self.level.tokens - keep.or_zero()).or_zero();
         if !planted(Bug::ReturnedAndKept) {

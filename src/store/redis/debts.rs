@@ -6,7 +6,7 @@ use super::lane::Lane;
 use super::scan::{Scan, in_time, unless_refused};
 use super::shards::Shards;
 use super::wire::decode_stored_level;
-use crate::store::{DEBTS_MAX, DebtSearch, FoundDebt, StoreError};
+use crate::store::{DebtSearch, FoundDebt, StoreError};
 use fred::types::Value;
 
 /// Reads one shard at a time, because no caller waits for the result.
@@ -17,7 +17,7 @@ pub(super) async fn find(shards: &Shards, search: &DebtSearch) -> Result<Vec<Fou
             break;
         }
     }
-    found.truncate(DEBTS_MAX);
+    found.truncate(search.found_max);
     Ok(found)
 }
 
@@ -26,10 +26,10 @@ async fn find_in_shard(
     search: &DebtSearch,
     found: &mut Vec<FoundDebt>,
 ) -> Result<(), CallError> {
-    let live = lane.live().map_err(|_| CallError::Unknown("there is no connection".to_owned()))?;
+    let live = lane.live().map_err(|_| CallError::disconnected())?;
     let session_keys = &live.attached.keys;
     let mut scan = Scan::new(&live.client, &session_keys.prefix);
-    while found.len() < DEBTS_MAX
+    while found.len() < search.found_max
         && let Some(keys) = scan.next_page().await?
     {
         let arguments = keys.iter().cloned().map(Value::Bytes).collect();

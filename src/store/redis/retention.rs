@@ -55,12 +55,11 @@ async fn note_command<T: FromValue>(
 }
 
 async fn keep_shard_for(lane: &Lane, min_ttl: Micros) -> Result<(), CallError> {
-    let disconnected = |_| CallError::Unknown("there is no connection".to_owned());
-    let live = lane.live().map_err(disconnected)?;
+    let live = lane.live().map_err(|_| CallError::disconnected())?;
     let session_keys = &live.attached.keys;
     let millis = (min_ttl.0 / 1_000).saturating_add(1).to_string();
     let keep = async |found: Vec<Bytes>| {
-        let time_range = lane.time_range().map_err(disconnected)?;
+        let time_range = lane.time_range().map_err(|_| CallError::disconnected())?;
         let keys = found.into_iter().map(Key::from).collect();
         let call = session_keys.call_on_keys(time_range, keys, millis.clone().into_bytes());
         in_time(run(&live.client, &SCRIPTS.keep, call)).await.and_then(AnswerReader::open).map(drop)

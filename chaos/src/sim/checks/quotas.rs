@@ -4,7 +4,7 @@
 //! - Q2: cluster time is not ahead of the furthest readings of a majority of the clocks. Past readings count,
 //!   because a partitioned region cannot report that its clock was set back.
 //! - Q3: reported usage counts against the quota in the region that received it, until that store loses its
-//!   data.
+//!   data. A debt also ends when its bucket expires.
 
 use crate::sim::lock::lock;
 use crate::sim::policies::quotas::NAME;

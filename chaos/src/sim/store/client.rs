@@ -214,6 +214,7 @@ impl RegionStore for SimStore {
                 .buckets
                 .iter()
                 .filter_map(|(id, bucket)| search.check(*id, bucket.stored_level()))
+                .take(search.found_max)
                 .collect()
         };
         self.call(self.attached(), work).await

@@ -169,12 +169,24 @@ impl StoreServer {
         self.state().overdrafts.insert(bucket, overdraft);
     }
 
-    /// Drops expired buckets, as Redis does.
+    /// Drops expired buckets, as Redis does. A quota's debt ends with its bucket, so the checkers see it as
+    /// refunded.
     pub fn expire(&self) {
         let mut state = self.state();
         let now = state.clock.at(self.time.now());
-        let kept = state.data.kept;
-        state.data.buckets.retain(|_, bucket| !kept.may_evict(bucket, now));
+        let (kept, data) = (state.data.kept, state.data.name);
+        let mut debts = Vec::new();
+        state.data.buckets.retain(|id, bucket| {
+            let expires = kept.may_evict(bucket, now);
+            if expires && bucket.shape().is_windowed() && bucket.level() < Tokens::ZERO {
+                debts.push(Spent { bucket: *id, cost: bucket.level(), reported: true, data });
+            }
+            !expires
+        });
+        drop(state);
+        for debt in &debts {
+            (self.on_spent)(self.time.now(), debt);
+        }
     }
 
     /// The tokens that a request could take now.

@@ -27,7 +27,7 @@ fn allotted(seq: u64, push: u32, tokens: i64) -> Lease {
 #[test]
 fn allotment_installs_once_and_lasts_until_returned() {
     let (shape, mut b) = bucket(5);
-    let first = b.shrink_allotment(Tokens::whole(5), 1, 7, at(1));
+    let first = b.shrink_allotment(Tokens::whole(5), Tokens::ZERO, 1, 7, at(1));
     assert_eq!((first.had_lease, first.burst), (false, Tokens::ZERO));
     b.install(&allotted(1, 0, 20), 7, at(1));
     b.install(&allotted(1, 0, 20), 7, at(2));
@@ -37,7 +37,7 @@ fn allotment_installs_once_and_lasts_until_returned() {
     // The allotment outlasts any lease and survives a new session.
     b.settle(shape, 8, at(3_000));
     assert_eq!(b.level(), Tokens::whole(27));
-    let shrunk = b.shrink_allotment(Tokens::whole(2), 1, 8, at(3_000));
+    let shrunk = b.shrink_allotment(Tokens::whole(2), Tokens::ZERO, 1, 8, at(3_000));
     assert!(shrunk.had_lease);
     assert_eq!(
         (shrunk.returned, shrunk.burst),
@@ -50,8 +50,8 @@ fn allotment_installs_once_and_lasts_until_returned() {
 #[test]
 fn answer_to_an_older_lease_request_is_ignored() {
     let (_, mut b) = bucket(0);
-    b.shrink_allotment(Tokens::ZERO, 4, 7, at(1));
-    b.shrink_allotment(Tokens::ZERO, 5, 7, at(1));
+    b.shrink_allotment(Tokens::ZERO, Tokens::ZERO, 4, 7, at(1));
+    b.shrink_allotment(Tokens::ZERO, Tokens::ZERO, 5, 7, at(1));
     b.install(&allotted(4, 9, 20), 7, at(1));
     assert_eq!(b.level(), Tokens::ZERO);
     b.install(&allotted(5, 0, 3), 7, at(1));
@@ -61,15 +61,32 @@ fn answer_to_an_older_lease_request_is_ignored() {
 #[test]
 fn refunds_restore_at_most_the_spent_tokens() {
     let (_, mut b) = bucket(5);
-    b.shrink_allotment(Tokens::MAX, 1, 7, at(1));
+    b.shrink_allotment(Tokens::MAX, Tokens::ZERO, 1, 7, at(1));
     b.install(&allotted(1, 0, 95), 7, at(1));
     let debt = DebtRule::default();
     let cost = |cost| BucketCharge { bucket: 0, cost: Tokens::whole(cost), enforce: true, debt };
     let mut all = [b];
     assert!(take(&mut all, &[cost(60)]).0);
-    assert_eq!(all[0].shrink_allotment(Tokens::whole(10), 2, 7, at(5)).burst, Tokens::whole(65));
+    assert_eq!(
+        all[0].shrink_allotment(Tokens::whole(10), Tokens::ZERO, 2, 7, at(5)).burst,
+        Tokens::whole(65)
+    );
     assert!(take(&mut all, &[cost(-55)]).0);
     assert_eq!(all[0].level(), Tokens::whole(65));
     assert!(take(&mut all, &[cost(-55)]).0);
     assert_eq!(all[0].level(), Tokens::whole(70), "capped at reserve plus allotment");
+}
+
+#[test]
+fn a_new_bucket_starts_from_the_pools_total_without_its_tokens() {
+    for (counted, level) in [(20, 5), (-3, 2)] {
+        let (_, mut b) = bucket(5);
+        let first = b.shrink_allotment(Tokens::MAX, Tokens::whole(counted), 1, 7, at(1));
+        assert_eq!((first.burst.floor(), b.level().floor()), (counted, level));
+        // That answer is lost. From now on the bucket's own total counts.
+        let second = b.shrink_allotment(Tokens::MAX, Tokens::whole(99), 2, 7, at(2));
+        assert_eq!(second.burst.floor(), counted);
+        b.install(&allotted(2, 0, counted + 4), 7, at(2));
+        assert_eq!(b.level().floor(), level + 4);
+    }
 }

@@ -12,14 +12,16 @@ local function fence(bucket, seq, keep_until)
   bucket.fenced_until, bucket.dirty = max(bucket.fenced_until, keep_until), true
 end
 
--- Leaves at most `keep` tokens in a quota's bucket. Returns the number removed.
-local function shrink_allotment(bucket, keep)
+-- Leaves at most `keep` tokens in a quota's bucket. Returns the number removed. A bucket without an
+-- allotment starts from the total that the pool has `counted`, all of it spent.
+local function shrink_allotment(bucket, keep, counted)
   if not bucket.seq or bucket.deadline ~= EXACT_MAX then
-    if bucket.level >= bucket.cap then
-      bucket.level, bucket.rem = bucket.cap, 0
+    local cap = bucket.cap + min(counted, 0)
+    if bucket.level >= cap then
+      bucket.level, bucket.rem = cap, 0
     end
     bucket.session, bucket.seq, bucket.push, bucket.granted, bucket.burst, bucket.lease_rate,
-      bucket.deadline, bucket.fenced_until = session, 0, 0, 0, 0, 0, EXACT_MAX, now
+      bucket.deadline, bucket.fenced_until = session, 0, 0, 0, counted, 0, EXACT_MAX, now
   end
   local returned = max(bucket.level - keep, 0)
   bucket.level, bucket.burst, bucket.dirty = bucket.level - returned, bucket.burst - returned, true

@@ -1,8 +1,8 @@
 -- Reads token buckets and shrinks their leases, before lease requests. Follows core.lua and leases.lua.
 --
--- ARGV[4]  for each bucket '<ddddd': the seq of the coming lease request; the most burst and rate to keep
+-- ARGV[4]  for each bucket '<dddddd': the seq of the coming lease request; the most burst and rate to keep
 --          (a negative rate marks an allotment, which keeps `burst` tokens in total); the reserve rate to
---          lend, and for how long (0: no new loan)
+--          lend, and for how long (0: no new loan); the allotment's total as the pool counts it
 -- Answer   K, '<d': now; for each bucket '<Bddddd': whether it had a lease or allotment; the new level; the
 --          tokens removed; the lease's new burst and rate; the rate on loan
 local refusal = enter()
@@ -14,13 +14,13 @@ local answer, offset = { 'K', pack('<d', now) }, 1
 
 for i = 1, #buckets do
   local bucket = buckets[i]
-  local seq, burst, lease_rate, lend, length
-  seq, burst, lease_rate, lend, length, offset = unpack_at('<ddddd', ARGV[4], offset)
+  local seq, burst, lease_rate, lend, length, counted
+  seq, burst, lease_rate, lend, length, counted, offset = unpack_at('<dddddd', ARGV[4], offset)
   local had_lease = (bucket.burst > 0 or bucket.lease_rate > 0) and 1 or 0
   local returned = 0
   if lease_rate < 0 then
     had_lease = bucket.seq and bucket.deadline == EXACT_MAX and 1 or 0
-    returned = shrink_allotment(bucket, burst)
+    returned = shrink_allotment(bucket, burst, counted)
   else
     if burst < bucket.burst or lease_rate < bucket.lease_rate then
       bucket.burst, bucket.lease_rate, bucket.dirty =

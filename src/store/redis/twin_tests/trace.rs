@@ -257,7 +257,9 @@ impl<'a> Trace<'a> {
             let lend_rate = Rate(hold_rate.0 / 2);
             let lends = seq % 3 == 0 && !shape.is_windowed();
             let lend_for = if lends { Micros(hold_burst.0 % 5_000_000 + 1) } else { Micros::ZERO };
-            let (permits, allotted) = (None, shape.is_windowed() && self.rng.random());
+            // The pool counts nothing, an allotment, or a returned reserve.
+            let counted = Tokens([0, self.amount() / 4, -shape.cap.0 / 2][self.rng.random_range(0..3_usize)]);
+            let (permits, allotted) = (None, (shape.is_windowed() && self.rng.random()).then_some(counted));
             prepares.push(Prepare {
                 bucket,
                 shape,
@@ -379,7 +381,7 @@ impl<'a> Trace<'a> {
                 shape: ReserveShape::default(),
                 initial: None,
                 seq: self.seq,
-                allotted: false,
+                allotted: None,
                 hold_burst,
                 hold_rate: Rate::ZERO,
                 permits: Some(allowance),

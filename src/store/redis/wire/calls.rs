@@ -190,9 +190,10 @@ impl SessionKeys {
             put_shape(&mut shapes, prepare.shape, prepare.initial);
             put(&mut rest, exact_u64(prepare.seq));
             put(&mut rest, exact(prepare.hold_burst.0));
-            put(&mut rest, if prepare.allotted { -1 } else { exact(prepare.hold_rate.0) });
+            put(&mut rest, if prepare.allotted.is_some() { -1 } else { exact(prepare.hold_rate.0) });
             put(&mut rest, exact(prepare.lend_rate.0));
             put(&mut rest, exact(prepare.lend_for.0));
+            put(&mut rest, prepare.allotted.unwrap_or_default().0);
         }
         self.call(time_range, keys, shapes, rest)
     }
