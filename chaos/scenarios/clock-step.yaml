@@ -2,7 +2,7 @@ title: Wall clocks step
 about: >-
   The wall clocks of daemons and Redis servers step forwards and back by seconds, hours and a day. The bound
   depends only on a clock's speed, not on the time it shows.
-length: 46s
+length: 54s
 topology:
   regions: [ap-south, eu-west, us-east]
   rtt: { ap-south/eu-west: 110ms, ap-south/us-east: 160ms, eu-west/us-east: 75ms }

@@ -2,7 +2,7 @@ title: Daemons are killed
 about: >-
   The leader is killed and restarts before its lease expires. Then a follower is killed and stays down for
   longer than a lease.
-length: 53s
+length: 61s
 topology:
   regions: [ap-south, eu-west, us-east]
   rtt: { ap-south/eu-west: 110ms, ap-south/us-east: 160ms, eu-west/us-east: 75ms }

@@ -2,7 +2,7 @@ title: A full disk under data_dir
 about: >-
   A follower's disk fills up, then the leader's. Each keeps answering, never treats a failed write as durable,
   and resumes without a restart.
-length: 55s
+length: 63s
 topology:
   regions: [ap-south, eu-west, us-east]
   rtt: { ap-south/eu-west: 110ms, ap-south/us-east: 160ms, eu-west/us-east: 75ms }

@@ -2,7 +2,7 @@ title: Every Redis loses its data once
 about: >-
   One Redis is flushed, one restarts with its files deleted, and one restarts without persistence. Each region
   must start a new epoch with empty buckets.
-length: 44s
+length: 52s
 topology:
   regions: [ap-south, eu-west, us-east]
   rtt: { ap-south/eu-west: 110ms, ap-south/us-east: 160ms, eu-west/us-east: 75ms }

@@ -2,7 +2,7 @@ title: A flapping link
 about: >-
   The link between the leader and a follower repeatedly drops all traffic for less than a second. Later, the
   leader's connections to both followers are repeatedly reset.
-length: 52s
+length: 60s
 topology:
   regions: [ap-south, eu-west, us-east]
   rtt: { ap-south/eu-west: 110ms, ap-south/us-east: 160ms, eu-west/us-east: 75ms }

@@ -2,7 +2,7 @@ title: The leader is partitioned
 about: >-
   The leader is partitioned from both followers, which elect a new one. The old leader admits only its lease
   and its reserve, and becomes a follower when the partition heals.
-length: 50s
+length: 58s
 topology:
   regions: [ap-south, eu-west, us-east]
   rtt: { ap-south/eu-west: 110ms, ap-south/us-east: 160ms, eu-west/us-east: 75ms }

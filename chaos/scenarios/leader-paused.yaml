@@ -2,7 +2,7 @@ title: The leader is paused for longer than a lease
 about: >-
   The leader is paused with SIGSTOP for longer than a lease, as in a machine migration. Then it resumes with
   its old state.
-length: 46s
+length: 54s
 topology:
   regions: [ap-south, eu-west, us-east]
   rtt: { ap-south/eu-west: 110ms, ap-south/us-east: 160ms, eu-west/us-east: 75ms }

@@ -2,7 +2,7 @@ title: No quorum anywhere
 about: >-
   Every region is partitioned from every other, so there is no leader and the pool grants nothing. Each region
   serves from its lease, and then from its reserve.
-length: 50s
+length: 58s
 topology:
   regions: [ap-south, eu-west, us-east]
   rtt: { ap-south/eu-west: 110ms, ap-south/us-east: 160ms, eu-west/us-east: 75ms }

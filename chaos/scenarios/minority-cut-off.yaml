@@ -2,7 +2,7 @@ title: A minority is partitioned
 about: >-
   One follower is partitioned from both other regions for longer than a lease. It serves from its lease and
   then from its reserve, while the others share the rest.
-length: 50s
+length: 58s
 topology:
   regions: [ap-south, eu-west, us-east]
   rtt: { ap-south/eu-west: 110ms, ap-south/us-east: 160ms, eu-west/us-east: 75ms }

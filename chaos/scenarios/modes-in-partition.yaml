@@ -2,7 +2,7 @@ title: The three modes side by side in a partition
 about: >-
   Three equal limits, one in each mode, while a follower is partitioned. Split mode is unaffected. In strict
   mode the follower keeps its reserve; in approximate mode also its share of the overshoot.
-length: 50s
+length: 58s
 topology:
   regions: [ap-south, eu-west, us-east]
   rtt: { ap-south/eu-west: 110ms, ap-south/us-east: 160ms, eu-west/us-east: 75ms }

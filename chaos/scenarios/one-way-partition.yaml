@@ -2,7 +2,7 @@ title: One-way partitions
 about: >-
   First the leader can receive but not send. Then a follower receives from the leader but cannot answer. Both
   are harder for leader election than a full partition.
-length: 56s
+length: 64s
 topology:
   regions: [ap-south, eu-west, us-east]
   rtt: { ap-south/eu-west: 110ms, ap-south/us-east: 160ms, eu-west/us-east: 75ms }

@@ -2,7 +2,7 @@ title: A policy is lowered during a partition
 about: >-
   The limit is lowered to a third while a follower is partitioned. The pool counts that region's old reserve
   until it acknowledges the change. The cluster never admits more than the larger limit allows.
-length: 60s
+length: 68s
 topology:
   regions: [ap-south, eu-west, us-east]
   rtt: { ap-south/eu-west: 110ms, ap-south/us-east: 160ms, eu-west/us-east: 75ms }

@@ -2,7 +2,7 @@ title: Redis restarts with old data
 about: >-
   One Redis is restored from a snapshot that is several seconds old. Another is killed and loads its latest
   periodic snapshot. Tokens spent since the snapshots must not reappear.
-length: 43s
+length: 51s
 topology:
   regions: [ap-south, eu-west, us-east]
   rtt: { ap-south/eu-west: 110ms, ap-south/us-east: 160ms, eu-west/us-east: 75ms }

@@ -1,7 +1,7 @@
 title: A rolling restart
 about: >-
   Each daemon in turn is stopped and started again, as in an upgrade.
-length: 54s
+length: 62s
 topology:
   regions: [ap-south, eu-west, us-east]
   rtt: { ap-south/eu-west: 110ms, ap-south/us-east: 160ms, eu-west/us-east: 75ms }

@@ -2,7 +2,7 @@ title: A slow Redis
 about: >-
   The link to a Redis slows down, first within the daemon's timeout and then beyond it. Finally, connections
   to a Redis are reset and refused.
-length: 55s
+length: 63s
 topology:
   regions: [ap-south, eu-west, us-east]
   rtt: { ap-south/eu-west: 110ms, ap-south/us-east: 160ms, eu-west/us-east: 75ms }

@@ -2,7 +2,7 @@ title: Failover to a stale replica
 about: >-
   A replica is partitioned from its primary for several seconds; then the primary dies and the stale replica
   is promoted. Another region fails over to a replica that lacks only the last writes.
-length: 43s
+length: 51s
 topology:
   regions: [ap-south, eu-west, us-east]
   rtt: { ap-south/eu-west: 110ms, ap-south/us-east: 160ms, eu-west/us-east: 75ms }

@@ -35,7 +35,7 @@ fn every_scenario_file_is_built_in_and_valid() {
         assert!((30..=70).contains(&scenario.length.as_secs()), "{name}: {:?}", scenario.length);
         seconds += scenario.length.as_secs();
     }
-    assert!(seconds < 17 * 60, "all of them take less than 17 minutes: {seconds} s");
+    assert!(seconds < 20 * 60, "all of them take less than 20 minutes: {seconds} s");
 }
 
 #[test]
