@@ -18,12 +18,18 @@ async fn every_region_can_propose_and_applies_the_same_entries() {
     for i in 0..NAMES.len() {
         cluster.propose(i, vec![], TIMEOUT).await.unwrap();
     }
+    until("all members to apply the last entry", || {
+        let raft_time = cluster.raft(0).pool().read().raft_time();
+        let agrees = |i| {
+            let in_pool = cluster.raft(i).pool().read().raft_time();
+            in_pool == raft_time && cluster.raft(i).applied_at().stamp.raft_time == raft_time
+        };
+        (0..NAMES.len()).all(agrees).then_some(())
+    })
+    .await;
     cluster.settled().await;
-    let raft_time = cluster.raft(0).pool().read().raft_time();
     for i in 0..NAMES.len() {
         assert_eq!(cluster.raft(i).pool().read().regions(), regions);
-        assert_eq!(cluster.raft(i).pool().read().raft_time(), raft_time, "all members agree");
-        assert_eq!(cluster.raft(i).applied_at().stamp.raft_time, raft_time);
         let status = cluster.status(i);
         assert_eq!(status.leader, cluster.status(0).leader);
         until("pings", || {
