@@ -5,7 +5,8 @@ use super::out::EXIT_NO;
 use super::screen::{self, Polling, printable, rate};
 use crate::quota::policy::STANDBY_SUFFIX;
 use crate::raft::VOTERS_MAX;
-use crate::server::state::{RegionView, State};
+use crate::server::state::{AMBIGUOUS_VERSION, RegionView, State, release_after_first};
+use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::process::ExitCode;
 
@@ -39,7 +40,8 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
             return check_ready(&args.endpoint).await;
         }
         let polling = Polling { count: if args.watch { None } else { Some(1) }, redraw: args.watch };
-        let show = |state: &State, text: &str| if args.json { text.to_owned() } else { describe(state) };
+        let show =
+            |state: &State, text: &str| if args.json { text.to_owned() } else { describe(state, text) };
         let state = screen::poll(&args.endpoint, polling, show).await?;
         let is_well = state.not_ready.is_empty() && state.degraded.is_empty();
         Ok(ExitCode::from(if is_well { 0 } else { EXIT_NO }))
@@ -58,7 +60,7 @@ async fn check_ready(endpoint: &client::Endpoint) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::from(code))
 }
 
-fn describe(state: &State) -> String {
+fn describe(state: &State, json: &str) -> String {
     let mut out = String::new();
     let w = &mut out;
     let ready = headline(state);
@@ -66,7 +68,12 @@ fn describe(state: &State) -> String {
     let is_witness = |name: &str| state.regions.get(name).is_some_and(|region| region.witness);
     let witness = |name: &str| if is_witness(name) { " (witness)" } else { "" };
     let (me, what) = (&state.region, witness(&state.region));
-    let _ = writeln!(w, "region   {me}{what} of {}, quorate {}, {ready}", state.cluster, state.version);
+    let _ = writeln!(
+        w,
+        "region   {me}{what} of {}, quorate {}, {ready}",
+        state.cluster,
+        own_release(state, json)
+    );
     for degradation in state.degraded.iter().skip(1) {
         let _ = writeln!(w, "degraded {}", degradation.detail);
     }
@@ -106,8 +113,8 @@ fn describe(state: &State) -> String {
         let how = if peer.reachable { "reachable" } else { "UNREACHABLE" };
         let notes = state.regions.get(&peer.region).map(peer_notes).unwrap_or_default();
         let why = peer.why.as_ref().map(|why| format!(": {why}")).unwrap_or_default();
-        let _ =
-            writeln!(w, "peer     {:<16} {how}, round trip {rtt}, {}{notes}{why}", peer.region, peer.address);
+        let (name, address, release) = (&peer.region, &peer.address, peer_release(state, &peer.region));
+        let _ = writeln!(w, "peer     {name:<16} {how}, round trip {rtt}, {address}{release}{notes}{why}");
     }
     for (name, region) in state.regions.iter().filter(|(_, region)| !region.witness) {
         let rates = state.traffic.values().filter_map(|traffic| traffic.regions.get(name));
@@ -154,10 +161,14 @@ fn describe(state: &State) -> String {
 fn replicas(state: &State) -> String {
     let mut out = String::new();
     for (name, region) in state.regions.iter().filter(|(_, region)| region.said.replica_count > 0) {
+        let releases: BTreeSet<_> =
+            region.said.replicas.iter().map(|r| release_after_first(&r.version)).collect();
         let _ = writeln!(
             out,
-            "replicas {name:<16} {} of {} ready",
-            region.said.replicas_ready, region.said.replica_count
+            "replicas {name:<16} {} of {} ready, quorate {}",
+            region.said.replicas_ready,
+            region.said.replica_count,
+            printable(&Vec::from_iter(releases).join(" and "))
         );
         for replica in region.said.replicas.iter().filter(|_| region.me) {
             let _ = writeln!(
@@ -165,7 +176,7 @@ fn replicas(state: &State) -> String {
                 "  {:<24} {}, quorate {}, policies version {}, allows {} and denies {} requests/s",
                 printable(&replica.name),
                 if replica.ready { "ready" } else { "NOT READY" },
-                printable(&replica.version),
+                printable(release_after_first(&replica.version)),
                 replica.policies_version,
                 replica.allowed_per_s,
                 replica.denied_per_s
@@ -173,6 +184,23 @@ fn replicas(state: &State) -> String {
         }
     }
     out
+}
+
+/// The release of the answering daemon. The state of 0.1.0 lacks the field `degraded`.
+fn own_release<'s>(state: &'s State, json: &str) -> &'s str {
+    let is_first = state.version == AMBIGUOUS_VERSION
+        && serde_json::from_str::<serde_json::Value>(json).is_ok_and(|json| json.get("degraded").is_none());
+    if is_first { &state.version } else { release_after_first(&state.version) }
+}
+
+/// A peer's release, for its line; empty until it has reported.
+fn peer_release(state: &State, peer: &str) -> String {
+    match state.regions.get(peer).map_or("", |region| &region.said.version) {
+        "" => String::new(),
+        // Only later daemons tell the two apart.
+        AMBIGUOUS_VERSION if state.version == AMBIGUOUS_VERSION => ", quorate 0.1.0 or 0.2.0".into(),
+        version => format!(", quorate {}", printable(version)),
+    }
 }
 
 /// The end of the first line: `ready`, or what is most wrong.
@@ -207,6 +235,20 @@ fn tokens(micro: i64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_first_two_releases_are_told_apart_where_the_state_allows_it() {
+        let releases = |own: &str, peer: &str| {
+            let json = format!(r#"{{{own}, "regions": {{"b": {{"said": {{"version": "{peer}"}}}}}}}}"#);
+            let state: State = serde_json::from_str(&json).unwrap();
+            format!("{}{}", own_release(&state, &json), peer_release(&state, "b"))
+        };
+        let (first, second) = (r#""version": "0.1.0""#, r#""version": "0.1.0", "degraded": []"#);
+        assert_eq!(releases(first, "0.1.0"), "0.1.0, quorate 0.1.0 or 0.2.0");
+        assert_eq!(releases(second, "0.3.0"), "0.2.0, quorate 0.3.0");
+        assert_eq!(releases(second, ""), "0.2.0");
+        assert_eq!(releases(r#""version": "0.3.0""#, "0.1.0"), "0.3.0, quorate 0.1.0");
+    }
 
     #[test]
     fn tokens_keep_their_sign_and_round_down() {

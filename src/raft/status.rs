@@ -88,6 +88,8 @@ pub struct PeerStatus {
     pub rtt: Option<Duration>,
     /// Leader only: index of the last entry known to be in the peer's log.
     pub matched: Option<u64>,
+    /// The feature level that the peer last announced.
+    pub feature_level: Option<u32>,
 }
 
 /// A member of the Raft group.
@@ -116,6 +118,7 @@ pub(super) fn collect(node: &RaftNode) -> RaftStatus {
             why: peer.failure().filter(|_| !peer.reachable(silence)),
             rtt: peer.rtt(),
             matched: matched.map(|log_id| log_id.index),
+            feature_level: peer.feature_level(),
         }
     };
     let fatal_error = node.fatal_error();
@@ -177,6 +180,7 @@ mod tests {
             why: None,
             rtt: None,
             matched: None,
+            feature_level: None,
         };
         RaftStatus {
             id: 1,

@@ -8,6 +8,7 @@ mod bucket;
 mod cluster;
 mod gateway;
 mod history;
+mod release;
 
 pub use bucket::{
     BucketRegion, BucketReset, BucketState, BucketView, LeaseState, LeasedState, LedgerState, WindowState,
@@ -19,6 +20,7 @@ pub use cluster::{
 };
 pub use gateway::GatewayState;
 pub use history::{HistoryEntry, PolicyHistory, rfc3339};
+pub use release::{AMBIGUOUS_VERSION, release_after_first};
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;

@@ -6,7 +6,7 @@ labels:
   - pairs: { app.kubernetes.io/instance: us-east }
     includeTemplates: true
 images:
-  - { name: quorate, newName: registry.example/quorate, newTag: 0.1.0 }
+  - { name: quorate, newName: registry.example/quorate, newTag: 0.3.0 }
 secretGenerator:
   # Created by deploy/certificates.sh; never commit them. A renewal renames the Secret and restarts the
   # daemon.
