@@ -1,8 +1,9 @@
-//! A cluster of the last release is upgraded region by region, under load, as docs/operating/upgrade.md says.
+//! A cluster of the last release, with replicas, is upgraded region by region and under load, as
+//! docs/operating/upgrade.md says.
 
 use crate::support::client::{Api, check_body};
 use crate::support::cluster::{Cluster, Plan, REGIONS};
-use crate::support::daemon::{quorate, released_binary};
+use crate::support::daemon::{Daemon, quorate, released_binary};
 use crate::support::load::{History, LoadSpec, Steady};
 use crate::support::meter::Bound;
 use crate::support::{eventually, hold};
@@ -17,6 +18,8 @@ const POLICIES: &str = "
 policies:
   - { name: rate, domain: rate, match: [{ key: k }], limit: { rate: 20/s, burst: 40 }, mode: strict }
   - { name: quota, domain: quota, match: [{ key: k }], limit: { quota: 600, per: year }, mode: strict }
+  - { name: spent, domain: spent, match: [{ key: k }], limit: { quota: 600, per: year }, mode: strict }
+  - { name: owed, domain: owed, match: [{ key: k }], limit: { quota: 600, per: year }, mode: strict }
   - { name: shared, domain: shared, match: [{ key: k }], limit: { rate: 1/d, burst: 60 }, mode: strict }
   - { name: slow, domain: slow, match: [{ key: k }], limit: { rate: 3/d, burst: 90 }, mode: split }
   - { name: split, domain: split, match: [{ key: k }], limit: { quota: 90, per: year }, mode: split }
@@ -26,8 +29,12 @@ policies:
 ";
 /// Applied to the old cluster, so that only its log has it.
 const ADDED: &str = "  - { name: added, domain: added, match: [{ key: k }], unlimited: true }\n";
-/// The release cannot apply this.
-const TOO_NEW: &str = "  - { name: exempt, domain: exempt, match: [{ key: k }], exempt: true }\n";
+/// Applied while the versions are mixed.
+const MIXED: &str = "  - { name: mixed, domain: mixed, match: [{ key: k }], exempt: true }\n";
+/// Applied once every daemon is upgraded.
+const LATER: &str = "  - { name: later, domain: later, match: [{ key: k }], unlimited: true }\n";
+const RELEASE: &str = "0.2.0";
+const THIS_BUILD: &str = env!("CARGO_PKG_VERSION");
 /// Each region has 30 tokens of each of these.
 const SPLIT: [&str; 3] = ["slow", "split", "log"];
 const KEY: &[(&str, &str)] = &[("k", "7")];
@@ -42,74 +49,142 @@ async fn a_released_cluster_is_upgraded_under_load_and_forgets_nothing() {
         ..Plan::default()
     })
     .await;
-    let apis = cluster.apis();
-    let mut permits = Vec::new();
-    for api in &apis {
-        permits.push(spend_split_limits(api).await);
-    }
-    spend(&apis[0], "shared", 40).await;
-    apply(&cluster.daemons[0].admin(), &[POLICIES, ADDED].concat()).await.expect("the release applies it");
-
+    let mut replicas = released_replicas(&cluster).await;
+    // The members, then their replicas.
+    let apis: Vec<Api> = cluster.daemons.iter().chain(&replicas).map(Daemon::api).collect();
+    let permits = use_the_release(&cluster, &apis).await;
     let history = History::default();
-    let loads = [("rate", 15), ("quota", 1)]
-        .map(|(name, rate)| Steady::start(&LoadSpec::new(name, name, KEY), &apis, &[rate; 3], &history));
+    let loads = [("rate", [8; 6]), ("quota", [1, 0, 0, 0, 1, 1])]
+        .map(|(name, rates)| Steady::start(&LoadSpec::new(name, name, KEY), &apis, &rates, &history));
     every_region_admits(&history).await;
 
-    let newest = [POLICIES, ADDED, TOO_NEW].concat();
     let leader = cluster.agreed_leader(DEADLINE, &[0, 1, 2]).await;
     let first = (leader + 1) % 3;
+    let admin = cluster.daemons[first].admin();
     for region in [first, (leader + 2) % 3, leader] {
         if region == leader {
             // Until here new daemons followed an old leader. This is the other mix.
-            let admin = cluster.daemons[first].admin();
             let output =
                 quorate(&["region", "transfer-leader", REGIONS[first], "--admin", &admin.url()]).await;
             assert!(output.status.success(), "{output:?}");
             every_region_admits(&history).await;
-            let answer =
-                admin.put_yaml("/v1/policies", &[POLICIES, ADDED].concat()).await.expect("an answer");
-            assert!(answer.status == 200 && answer.text.contains("not in the history"), "{}", answer.text);
-            let refusal = apply(&admin, &newest).await.expect_err("one region is too old");
-            assert!(refusal.contains("too old"), "{refusal}");
+            apply(&admin, &[ADDED, MIXED]).await;
+            status_shows(&admin, leader, [RELEASE, RELEASE]).await;
         }
         cluster.daemons[region].upgrade().await;
         every_region_admits(&history).await;
+        assert_remembered(&apis[3 + region], &permits[region]).await;
+        status_shows(&admin, region, [THIS_BUILD, RELEASE]).await;
+        replicas[region].upgrade().await;
         assert_remembered(&apis[region], &permits[region]).await;
+        status_shows(&admin, region, [THIS_BUILD, THIS_BUILD]).await;
     }
-    let admin = cluster.daemons[leader].admin();
-    eventually("new features work", DEADLINE, || apply(&admin, &newest)).await;
+    apply(&admin, &[ADDED, MIXED, LATER]).await;
     every_region_admits(&history).await;
     drop(loads);
 
-    for (api, permit) in apis.iter().zip(&permits) {
+    for (api, permit) in apis.iter().zip(permits.iter().cycle()) {
         assert_remembered(api, permit).await;
     }
+    let changes = admin.get("/v1/policies/history").await.expect("an answer").text;
+    assert!(["added", "mixed", "later"].iter().all(|name| changes.contains(name)), "{changes}");
+    assert_limits_held(&apis, &history).await;
+    for daemon in cluster.daemons.iter().chain(&replicas) {
+        assert!(!daemon.log().contains(" ERROR "), "{}", daemon.log());
+    }
+    assert_accounts_remain(&cluster).await;
+}
+
+async fn released_replicas(cluster: &Cluster) -> Vec<Daemon> {
+    let mut replicas: Vec<_> = cluster.daemons.iter().map(|m| Daemon::down(m.replica_settings())).collect();
+    for replica in &mut replicas {
+        replica.binary = released_binary();
+        replica.spawn();
+    }
+    for replica in &mut replicas {
+        replica.ready().await;
+    }
+    replicas
+}
+
+/// Leaves what the upgrade must not forget. Returns the handle of each region's permit.
+async fn use_the_release(cluster: &Cluster, apis: &[Api]) -> Vec<Value> {
+    let mut permits = Vec::new();
+    for (member, replica) in apis.iter().zip(&apis[3..]) {
+        permits.push(spend_split_limits(member, replica).await);
+    }
+    spend(&apis[0], "shared", 40).await;
+    spend(&apis[1], "spent", 250).await;
+    spend(&apis[5], "spent", 250).await;
+    let report = apis[3].post("/v1/report", &check_body("owed", KEY, 900)).await.expect("an answer");
+    assert_eq!(report.status, 200, "{}", report.text);
+    apply(&cluster.daemons[0].admin(), &[ADDED]).await;
+    permits
+}
+
+async fn assert_limits_held(apis: &[Api], history: &History) {
     Bound::per_second(20, 40).must_hold(&history.admitted("rate"));
     // The lower ends allow for what was leased or in flight when a daemon stopped: that counts as spent.
-    let shared = 40 + exhaust(&apis, "shared").await;
+    let shared = 40 + exhaust(&apis[..REGIONS.len()], "shared", &[]).await;
     assert!((50..=60).contains(&shared), "{shared} of a burst of 60 were admitted");
-    let quota = exhaust(&apis, "quota").await + history.admitted("quota").len();
+    let quota = exhaust(apis, "quota", &[50, 10]).await + history.admitted("quota").len();
     assert!((540..=600).contains(&quota), "{quota} of a quota of 600 were admitted");
     println!("admitted over the whole upgrade: {shared} of 60, {quota} of 600");
-    for daemon in &cluster.daemons {
-        assert!(!daemon.log().contains(" ERROR "), "{}", daemon.log());
+    assert_eq!(exhaust(apis, "spent", &[10]).await, 100, "the release had admitted 500 of 600");
+    assert_eq!(exhaust(apis, "owed", &[]).await, 0, "the release was told of 900 of 600");
+}
+
+/// Once Redis has lost its data, only the accounts know what a `split` quota has spent.
+async fn assert_accounts_remain(cluster: &Cluster) {
+    let api = cluster.daemons[0].api();
+    cluster.redis[0].cli(&["FLUSHALL"]).await;
+    // With replicas, the loss may cost two steps of a tenth.
+    for (key, left) in [("never seen", 24..=30), ("untouched", 4..=10)] {
+        eventually(&format!("{key} has {left:?} left"), DEADLINE, || async {
+            let answer = api.check("split", &[("k", key)], 0).await;
+            hold(answer.status == 200 && left.contains(&answer.remaining()), || answer.text.clone())
+        })
+        .await;
     }
 }
 
+/// Waits until `quorate status` shows these versions for a region's member and its replica.
+async fn status_shows(admin: &Api, region: usize, [member, replica]: [&str; 2]) {
+    eventually(&format!("status shows {member} and {replica}"), DEADLINE, || async {
+        let output = quorate(&["status", "--admin", &admin.url()]).await;
+        let status = String::from_utf8_lossy(&output.stdout);
+        let shows = |kinds: &[&str], version: &str| {
+            status.lines().any(|line| {
+                let words: Vec<_> = line.split([' ', ',']).filter(|word| !word.is_empty()).collect();
+                matches!(words[..], [kind, name, ..] if kinds.contains(&kind) && name == REGIONS[region])
+                    && words.windows(2).any(|pair| pair == ["quorate", version])
+            })
+        };
+        hold(shows(&["region", "peer"], member) && shows(&["replicas"], replica), || status.to_string())
+    })
+    .await;
+}
+
 async fn spend(api: &Api, domain: &str, cost: i64) {
+    spend_of(api, domain, KEY, cost).await;
+}
+
+async fn spend_of(api: &Api, domain: &str, key: &[(&str, &str)], cost: i64) {
     eventually(&format!("{domain} admits {cost}"), DEADLINE, || async {
-        let answer = api.check(domain, KEY, cost).await;
+        let answer = api.check(domain, key, cost).await;
         hold(answer.status == 200, || answer.text)
     })
     .await;
 }
 
 /// Spends 20 of the region's 30 tokens of each split limit, and returns the handle of its only permit.
-async fn spend_split_limits(api: &Api) -> Value {
+async fn spend_split_limits(member: &Api, replica: &Api) -> Value {
     for domain in SPLIT {
-        spend(api, domain, 20).await;
+        spend(member, domain, 10).await;
+        spend(replica, domain, 10).await;
     }
-    let answer = api.post("/v1/acquire", &check_body("permits", KEY, 1)).await.expect("an answer");
+    spend_of(member, "split", &[("k", "untouched")], 20).await;
+    let answer = replica.post("/v1/acquire", &check_body("permits", KEY, 1)).await.expect("an answer");
     assert_eq!(answer.status, 200, "{}", answer.text);
     json!({ "lease": answer.json()["lease"] })
 }
@@ -128,21 +203,34 @@ async fn assert_remembered(api: &Api, permit: &Value) {
 async fn every_region_admits(history: &History) {
     let from = Instant::now();
     eventually("every region admits requests", DEADLINE, || async {
-        let admits = |region| history.admitted_in("rate", region, from, Instant::now()) >= 20;
+        let by = |daemon| history.admitted_in("rate", daemon, from, Instant::now());
+        let admits = |region| by(region) + by(3 + region) >= 20 && by(region) > 0 && by(3 + region) > 0;
         hold((0..REGIONS.len()).all(admits), || history.by_second("rate"))
     })
     .await;
 }
 
-async fn apply(admin: &Api, policies: &str) -> Result<(), String> {
-    let answer = admin.put_yaml("/v1/policies", policies).await?;
-    hold(answer.status == 200, || answer.text)
+/// Applies the first policies and these.
+async fn apply(admin: &Api, more: &[&str]) {
+    let policies = POLICIES.to_owned() + &more.concat();
+    eventually("the policies are applied", DEADLINE, || async {
+        let answer = admin.put_yaml("/v1/policies", &policies).await?;
+        hold(answer.status == 200, || answer.text)
+    })
+    .await;
 }
 
-/// Spends until each region answers `over_limit`, and returns how many tokens that took.
-async fn exhaust(apis: &[Api], domain: &str) -> usize {
+/// Spends until each daemon answers `over_limit`, and returns how many tokens that took.
+async fn exhaust(apis: &[Api], domain: &str, large_costs: &[u8]) -> usize {
     let (mut admitted, end) = (0, Instant::now() + DEADLINE);
     for api in apis {
+        // Large costs first, which saves hundreds of leases.
+        for &cost in large_costs {
+            while api.check(domain, KEY, i64::from(cost)).await.status == 200 {
+                admitted += usize::from(cost);
+                assert!(Instant::now() < end, "{domain}: {admitted} admitted");
+            }
+        }
         loop {
             let answer = api.check(domain, KEY, 1).await;
             assert!(Instant::now() < end, "{domain}: {admitted} admitted, then {}", answer.text);

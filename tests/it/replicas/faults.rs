@@ -2,7 +2,7 @@
 
 use super::fixture::{DEADLINE, answers, check, exhaust, metric, not_ready, replica_of};
 use crate::support::cluster::Plan;
-use crate::support::daemon::{Daemon, Settings, released_binary};
+use crate::support::daemon::{Daemon, Settings};
 use crate::support::load::{History, LoadSpec, Steady, admits};
 use crate::support::meter::Bound;
 use crate::support::redis::Redis;
@@ -145,38 +145,17 @@ async fn old_terms_are_fenced_off_and_the_documented_rights_suffice() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn replicas_wait_for_a_released_member_to_be_upgraded() {
+async fn a_member_and_its_replicas_share_the_limit_on_new_buckets() {
     let redis = Redis::start().await;
     let more = "caller_limits: { new_buckets_per_second: 3 }\n".to_owned();
-    let released = |more| {
-        let mut daemon = Daemon::down(Settings { more, ..settings(&redis.url()) });
-        daemon.binary = released_binary();
-        daemon.spawn();
-        daemon
-    };
-    let mut member = released(more);
-    member.ready().await;
-    answers(&member, ("slow", "7", 4), 200).await;
-    let mut one = Daemon::down(member.replica_settings());
-    one.spawn();
-    not_ready(&one, "new enough").await;
-    assert_eq!(check(&one, "slow", "7", 1).await.status, 503);
-    member.upgrade().await;
-    one.ready().await;
-    assert_eq!(exhaust(&[&one], "slow", "7").await, 6);
+    let member = Daemon::start(Settings { more, ..settings(&redis.url()) }).await;
+    let (one, two) = (replica_of(&member).await, replica_of(&member).await);
+    metric(&member, "quorate_replicas_ready", |count| count == 2.0).await;
 
     // The region may create 30 buckets at once. Each daemon alone would allow at least 15.
-    let two = replica_of(&member).await;
-    metric(&member, "quorate_replicas_ready", |count| count == 2.0).await;
     let (began, mut created) = (std::time::Instant::now(), 0);
     for (key, daemon) in (100..190).zip([&member, &one, &two].iter().cycle()) {
         created += u64::from(check(daemon, "slow", &key.to_string(), 1).await.status == 200);
     }
     assert!((5..=33 + 3 * began.elapsed().as_secs()).contains(&created), "{created}");
-
-    // A released member removes the fence, since it would acknowledge policies without it.
-    member.kill();
-    let _member = released(String::new());
-    not_ready(&one, "new enough").await;
-    assert_eq!(check(&one, "slow", "7", 0).await.status, 503);
 }

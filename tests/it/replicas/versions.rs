@@ -1,6 +1,6 @@
-//! Replicas stay up and under load while members move between the last release and this build.
+//! A replica stays up and under load while its member moves between the last release and this build.
 
-use super::fixture::{DEADLINE, answers, check, exhaust, not_ready};
+use super::fixture::{DEADLINE, answers, exhaust};
 use crate::support::cluster::{Cluster, Plan};
 use crate::support::daemon::{Daemon, released_binary};
 use crate::support::load::{History, LoadSpec, Steady, admits};
@@ -24,7 +24,9 @@ async fn the_bound_holds_while_a_member_is_upgraded_and_rolled_back_under_its_re
     let mut cluster = Cluster::start(Plan { policies, binary, env, ..Plan::default() }).await;
     let [member, second, third] = &mut cluster.daemons[..] else { unreachable!() };
     let mut replica = Daemon::down(member.replica_settings());
+    replica.binary = released_binary();
     replica.spawn();
+    replica.ready().await;
     let (history, apis) = (History::default(), [replica.api(), member.api(), second.api()]);
     let loads = [("strict", 20), ("plan", 3)].map(|(name, rate)| {
         Steady::start(&LoadSpec::new(name, name, &[("k", "7")]), &apis, &[rate; 3], &history)
@@ -37,13 +39,16 @@ async fn the_bound_holds_while_a_member_is_upgraded_and_rolled_back_under_its_re
         }
     };
 
-    not_ready(&replica, "new enough").await;
     spend(member, "old").await;
+    // The first round has a replica of the release, the second one of this build.
     for is_killed in [false, true] {
         member.upgrade().await;
+        if is_killed {
+            replica.upgrade().await;
+        }
         tokio::join!(has_leases(0), spend(&replica, "old"), spend(&replica, "new"));
 
-        // The leases stay in Redis either way, and the replica spends them until the release attaches.
+        // The leases stay in Redis either way, and the replica goes on spending them.
         if is_killed {
             member.kill();
         } else {
@@ -52,9 +57,7 @@ async fn the_bound_holds_while_a_member_is_upgraded_and_rolled_back_under_its_re
         member.binary = released_binary();
         member.spawn();
         member.ready().await;
-        assert_eq!(check(&replica, "bucket", "unused", 1).await.status, 503);
-        not_ready(&replica, "new enough").await;
-        tokio::join!(has_leases(1), spend(member, "old"), spend(member, "new"));
+        tokio::join!(has_leases(0), has_leases(1), spend(member, "old"), spend(member, "new"));
     }
     for daemon in [&mut *second, &mut *third, &mut *member] {
         daemon.upgrade().await;
