@@ -28,6 +28,7 @@ mod metrics;
 mod permits;
 mod quotas;
 mod region;
+mod released;
 mod replicas;
 mod resets;
 mod restart;

@@ -1,0 +1,5 @@
+//! This build against what releases stored and answered. `tests/released/README.md` describes the inputs.
+
+mod answers;
+mod facts;
+mod script;

@@ -1,0 +1,294 @@
+# Calls that must mean the same to the last release and to this build. Both run them side by side, each on three
+# regions with Redis. Use only what the release has, and limits that gain no token during the run.
+#
+#   name      names the step in excuses.yaml
+#   region    0 (the default), 1 or 2
+#   http      a method and a path for the callers' listener, with `headers` and `body`; `$LEASE` is the last permit
+#   admin     the same for the admin listener
+#   grpc      ShouldRateLimit
+#   run       a command
+#   status    the release's HTTP status, gRPC code or exit code
+#   until     repeats the call until these paths have these values; that of a list is `[its length]`
+#   reads     `json-or-lines` (the default); `words`: lines without their numbers; `yaml`; `nothing`;
+#             `flags`: those of the command and of all below it; `metrics`: types, labels, and the values of `series`
+#   leeway    paths that cannot be equal: `seconds` and `millis` must be close, `varies` keeps its type, and
+#             `skips` may be missing
+
+settings: |
+  redact: [email]
+  forward_auth:
+    domain: web
+    trusted_proxies: 1
+    attributes: { tenant: "header:x-tenant", ip: client-ip, path: path }
+
+files:
+  policies.yaml: |
+    policies:
+      - { name: rate, domain: rate, match: [{ key: k }], limit: { rate: 3/d, burst: 30 }, mode: split }
+      - { name: quota, domain: quota, match: [{ key: k }], limit: { quota: 30, per: month }, mode: split }
+      - { name: clock, domain: clock, match: [{ key: k }], limit: { quota: 30, per: month }, mode: split }
+      - { name: zoned, domain: zoned, match: [{ key: k }], mode: split,
+          limit: { quota: 30, per: day, time_zone: Asia/Tokyo } }
+      - { name: log, domain: log, match: [{ key: k }], mode: split,
+          limit: { quota: 30, per: day, algorithm: sliding_log } }
+      - { name: sliding, domain: sliding, match: [{ key: k }], mode: split,
+          limit: { quota: 30, per: day, algorithm: sliding_window } }
+      - { name: permits, domain: permits, match: [{ key: k }], limit: { concurrent: 6, ttl: 60m }, mode: split }
+      - { name: always, domain: always, match: [{ key: k }], limit: { quota: 30, per: year }, mode: split, charge: always }
+      - { name: shadow, domain: shadow, match: [{ key: k }], limit: { rate: 3/d, burst: 3 }, mode: split, shadow: true }
+      - { name: secret, domain: secret, match: [{ key: email }], limit: { rate: 3/d, burst: 30 }, mode: split }
+      - { name: strict-rate, domain: strict-rate, match: [{ key: k }], limit: { rate: 6/d, burst: 600 }, mode: strict, wait: 5s }
+      - { name: strict-quota, domain: strict-quota, match: [{ key: k }], limit: { quota: 600, per: year }, mode: strict, wait: 5s }
+      - { name: strict-permits, domain: strict-permits, match: [{ key: k }], limit: { concurrent: 9, ttl: 60s }, mode: strict, wait: 5s }
+      - { name: small, domain: small, match: [{ key: k }], limit: { quota: 20, per: day }, mode: strict, wait: 5s }
+      - { name: loose, domain: loose, match: [{ key: k }], limit: { quota: 600, per: year }, mode: approximate, max_overshoot: 10% }
+      - { name: tenant, domain: api, match: [{ key: tenant }], limit: { quota: 30, per: year }, mode: split }
+      - { name: gold, domain: api, match: [{ key: tenant, value: "gold*" }], limit: { quota: 300, per: year }, mode: split }
+      - { name: search, domain: api, match: [{ key: tenant }, { key: op, value: search }], limit: { rate: 3/d, burst: 6 }, mode: split }
+      - { name: everyone, domain: api, match: [{ key: ip, shared: true }], limit: { quota: 9, per: year }, mode: split }
+      - { name: free, domain: api, match: [{ key: health }], unlimited: true }
+      - { name: staff, domain: api, match: [{ key: staff }], exempt: true }
+      - { name: web, domain: web, match: [{ key: ip }], limit: { rate: 3/d, burst: 3 }, mode: split }
+  smaller.yaml: |
+    policies:
+      - { name: rate, domain: rate, match: [{ key: k }], limit: { rate: 3/d, burst: 15 }, mode: split }
+      - { name: quota, domain: quota, match: [{ key: k }], limit: { quota: 30, per: month }, mode: split }
+      - { name: added, domain: added, match: [{ key: k }], unlimited: true }
+  typical.yaml: |
+    policies:
+      - { name: large, domain: api, match: [{ key: a }], limit: { rate: 1000/s, burst: 2000 }, mode: strict }
+      - { name: small, domain: api, match: [{ key: b }], limit: { rate: 20/m }, mode: strict }
+      - { name: loose, domain: api, match: [{ key: c }], limit: { rate: 100/s }, mode: approximate, max_overshoot: 10% }
+      - { name: plan, domain: api, match: [{ key: d }], limit: { quota: 1000000, per: month }, mode: strict, reserve: 10% }
+      - { name: split, domain: api, match: [{ key: e }], limit: { rate: 30/s }, mode: split, on_store_failure: local }
+  wrong.yaml: |
+    policies:
+      - { name: wrong, domain: api, match: [{ key: k }], limit: { rate: fast }, mode: strict }
+  region.yaml: |
+    region: us-east
+    data_dir: data
+    cluster: { name: prod, regions: { us-east: "http://127.0.0.1:8082" } }
+    policies: typical.yaml
+  envoy.yaml: |
+    domain: edge
+    descriptors:
+      - { key: user, rate_limit: { unit: minute, requests_per_unit: 60 } }
+      - { key: path, value: /health, rate_limit: { unlimited: true } }
+
+leeway:
+  seconds: [headers.ratelimit.t, headers.x-ratelimit-reset, headers.retry-after, "*.duration_until_reset"]
+  millis: ["*reset_ms", "*retry_after_ms", "*at_ms"]
+  # Errors may be reworded.
+  varies: [headers.date, headers.content-length, body.lease, body.detail, "*.faults.*.what", "*.faults.*.mend", "*.waits_for"]
+  skips: ["*.waits_for.*"]
+
+steps:
+  # Commands that need no cluster
+  - { name: flags, run: quorate, reads: flags, status: 0 }
+  - { name: version, run: quorate --version, reads: words, status: 0 }
+  - { name: unknown-flag, run: quorate status --nonsense, status: 2 }
+  - { name: validate, run: "quorate validate typical.yaml --regions 3", status: 0 }
+  - { name: validate-json, run: "quorate validate typical.yaml --regions 3 --json", status: 0 }
+  - { name: validate-region, run: quorate validate region.yaml --json, status: 0 }
+  - { name: validate-wrong, run: quorate validate wrong.yaml --json, status: 1 }
+  - { name: validate-missing, run: quorate validate missing.yaml, status: 2 }
+  - { name: import, run: quorate import envoy-ratelimit envoy.yaml, reads: yaml, status: 0 }
+  - { name: policies-schema, run: quorate schema policies, status: 0, leeway: &schema { varies: ["*.description"] } }
+  - { name: region-schema, run: quorate schema region, status: 0, leeway: *schema }
+
+  # The cluster
+  - { name: lead, run: quorate region transfer-leader ap-south, reads: nothing, status: 0, until: { status: 0 } }
+  - { name: healthz, admin: GET /healthz, status: 200 }
+  - { name: readyz, admin: GET /readyz, status: 200, until: { status: 200 } }
+  - { name: ready, run: quorate status --ready, status: 0 }
+  - { name: regions, admin: GET /v1/regions, status: 200 }
+  - { name: region-list, run: quorate region list, reads: words, status: 0 }
+  - { name: region-list-json, run: quorate region list --json, status: 0 }
+  - { name: region-unknown, run: quorate region promote nowhere, status: 1 }
+  - name: state
+    admin: GET /v1/state
+    status: 200
+    until:
+      body.degraded: [0]
+      body.regions.eu-west.said.leader: ap-south
+      body.regions.eu-west.said.not_ready: [0]
+      body.regions.eu-west.said.degraded: [0]
+      body.regions.us-east.said.leader: ap-south
+      body.regions.us-east.said.not_ready: [0]
+      body.regions.us-east.said.degraded: [0]
+    leeway:
+      millis: [body.now_ms, body.time_of_day_ms]
+      varies: [body.version, "*.said.version", "*_us", "*age_ms", "*uptime_ms", "*.session", "*.term", "*.applied", "*.last",
+               "*.matched", "*.epoch", "body.events.0.*", body.events, "body.history.*"]
+      skips: ["body.events.1*", "body.events.2*", "body.events.3*", "body.events.4*", "body.events.5*", "body.events.6*",
+              "body.events.7*", "body.events.8*", "body.events.9*", "body.history.regions.*.*"]
+  - { name: status, run: quorate status, reads: words, status: 0, until: { status: 0 } }
+  # Quotas work once a region knows the cluster time.
+  - { name: clock-0, region: 0, http: POST /v1/check, body: &clock { domain: clock, attributes: { k: a } }, status: 200, until: { status: 200 } }
+  - { name: clock-1, region: 1, http: POST /v1/check, body: *clock, status: 200, until: { status: 200 } }
+  - { name: clock-2, region: 2, http: POST /v1/check, body: *clock, status: 200, until: { status: 200 } }
+
+  # Decisions over HTTP
+  - { name: rate, http: POST /v1/check, body: { domain: rate, attributes: { k: a } }, status: 200 }
+  - { name: rate-cost, http: POST /v1/check, body: { domain: rate, attributes: { k: a }, cost: 7 }, status: 200 }
+  - { name: rate-denied, http: POST /v1/check, body: { domain: rate, attributes: { k: a }, cost: 4 }, status: 429 }
+  - { name: rate-never, http: POST /v1/check, body: { domain: rate, attributes: { k: a }, cost: 99 }, status: 429 }
+  - { name: rate-refund, http: POST /v1/check, body: { domain: rate, attributes: { k: a }, cost: -3 }, status: 200 }
+  - { name: rate-ask, http: POST /v1/check, body: { domain: rate, attributes: { k: a }, cost: 0 }, status: 200 }
+  - { name: rate-elsewhere, region: 1, http: POST /v1/check, body: { domain: rate, attributes: { k: a } }, status: 200 }
+  - { name: quota, http: POST /v1/check, body: { domain: quota, attributes: { k: a }, cost: 8 }, status: 200 }
+  - { name: quota-denied, http: POST /v1/check, body: { domain: quota, attributes: { k: a }, cost: 3 }, status: 429 }
+  - { name: quota-refund, http: POST /v1/check, body: { domain: quota, attributes: { k: a }, cost: -2 }, status: 200 }
+  - { name: zoned, http: POST /v1/check, body: { domain: zoned, attributes: { k: a } }, status: 200 }
+  - { name: log, http: POST /v1/check, body: { domain: log, attributes: { k: a }, cost: 8 }, status: 200 }
+  - { name: log-denied, http: POST /v1/check, body: { domain: log, attributes: { k: a }, cost: 3 }, status: 429 }
+  - { name: sliding, http: POST /v1/check, body: { domain: sliding, attributes: { k: a }, cost: 8 }, status: 200 }
+  - { name: sliding-denied, http: POST /v1/check, body: { domain: sliding, attributes: { k: a }, cost: 3 }, status: 429 }
+  - { name: shadow, http: POST /v1/check, body: { domain: shadow, attributes: { k: a }, cost: 2 }, status: 200 }
+  - { name: report, http: POST /v1/report, body: { domain: quota, attributes: { k: b }, cost: 14 }, status: 200 }
+  - { name: in-debt, http: POST /v1/check, body: { domain: quota, attributes: { k: b }, cost: 0 }, status: 429 }
+  - { name: always, http: POST /v1/check, body: { domain: always, attributes: { k: a }, cost: 14 }, status: 429 }
+  - { name: always-after, http: POST /v1/check, body: { domain: always, attributes: { k: a }, cost: 0 }, status: 429 }
+
+  # Matching
+  - { name: two-limits, http: POST /v1/check, body: { domain: api, attributes: { tenant: t, op: search }, cost: 2 }, status: 200 }
+  - { name: one-denies, http: POST /v1/check, body: { domain: api, attributes: { tenant: t, op: search } }, status: 429 }
+  - { name: none-charged, http: POST /v1/check, body: { domain: api, attributes: { tenant: t }, cost: 0 }, status: 200 }
+  - { name: prefix, http: POST /v1/check, body: { domain: api, descriptors: [[{ key: tenant, value: golden }]] }, status: 200 }
+  - { name: shared, http: POST /v1/check, body: { domain: api, attributes: { ip: x }, cost: 3 }, status: 200 }
+  - { name: shared-other, http: POST /v1/check, body: { domain: api, attributes: { ip: z } }, status: 429 }
+  - { name: unlimited, http: POST /v1/check, body: { domain: api, attributes: { health: x } }, status: 200 }
+  - { name: exempt, http: POST /v1/check, body: { domain: api, attributes: { staff: x, ip: z } }, status: 200 }
+  - { name: unmatched, http: POST /v1/check, body: { domain: other, attributes: { k: a } }, status: 200 }
+
+  # Mistakes
+  - { name: not-json, http: POST /v1/check, body: "{", headers: { content-type: application/json }, status: 400 }
+  - { name: unknown-field, http: POST /v1/check, body: { domain: rate, attributes: { k: a }, weight: 1 }, status: 400 }
+  - { name: no-domain, http: POST /v1/check, body: { domain: "", attributes: { k: a } }, status: 400 }
+  - { name: huge-cost, http: POST /v1/check, body: { domain: rate, attributes: { k: a }, cost: 4294967296 }, status: 400 }
+  - { name: web-page, http: POST /v1/check, body: { domain: rate, attributes: { k: a } }, headers: { origin: "https://example.com" }, status: 403 }
+  - { name: wrong-method, http: GET /v1/check, status: 405 }
+  - { name: wrong-path, http: GET /v1/nothing, status: 404 }
+
+  # Permits
+  - { name: acquire, http: POST /v1/acquire, body: { domain: permits, attributes: { k: a }, cost: 2 }, status: 200 }
+  - { name: acquire-denied, http: POST /v1/acquire, body: { domain: permits, attributes: { k: a } }, status: 429 }
+  - { name: renew, http: POST /v1/renew, body: { lease: $LEASE }, status: 200 }
+  - { name: renew-elsewhere, region: 1, http: POST /v1/renew, body: { lease: $LEASE }, status: 404 }
+  - { name: release, http: POST /v1/release, body: { lease: $LEASE }, status: 200 }
+  - { name: renew-released, http: POST /v1/renew, body: { lease: $LEASE }, status: 404 }
+
+  # Forward-auth
+  - { name: forward, http: GET /v1/forward-auth, headers: { x-forwarded-for: "2001:db8::1", x-forwarded-uri: /a }, status: 200 }
+  - { name: forward-denied, http: POST /v1/forward-auth, headers: { x-forwarded-for: "2001:db8::2", x-forwarded-uri: /a }, status: 429 }
+  - { name: forward-forged, http: GET /v1/forward-auth, headers: { x-forwarded-uri: /a, x-original-uri: /b }, status: 400 }
+
+  # gRPC
+  - { name: grpc, grpc: { domain: rate, descriptors: [{ entries: [[k, g]] }] }, status: 0 }
+  - { name: grpc-hits, grpc: { domain: rate, hits: 8, descriptors: [{ entries: [[k, g]] }] }, status: 0 }
+  - { name: grpc-denied, grpc: { domain: rate, descriptors: [{ entries: [[k, g]], hits: 3 }] }, status: 0 }
+  - { name: grpc-refund, grpc: { domain: rate, descriptors: [{ entries: [[k, g]], hits: 2, negative: true }] }, status: 0 }
+  - { name: grpc-ask, grpc: { domain: rate, descriptors: [{ entries: [[k, g]], hits: 0 }] }, status: 0 }
+  - { name: grpc-quota, grpc: { domain: quota, descriptors: [{ entries: [[k, g]] }] }, status: 0 }
+  - { name: grpc-shadow, grpc: { domain: shadow, hits: 2, descriptors: [{ entries: [[k, g]] }] }, status: 0 }
+  - { name: grpc-override, grpc: { domain: rate, descriptors: [{ entries: [[k, o]], limit: [5, DAY] }] }, status: 0 }
+  - name: grpc-several
+    grpc: { domain: api, descriptors: [{ entries: [[tenant, g], [op, search]] }, { entries: [[nothing, x]] }, { entries: [[health, x]] }] }
+    status: 0
+  - { name: grpc-exempt, grpc: { domain: api, descriptors: [{ entries: [[ip, x]] }, { entries: [[staff, x]] }] }, status: 0 }
+  - { name: grpc-no-domain, grpc: { descriptors: [{ entries: [[k, g]] }] }, status: 3 }
+
+  # The counts are known until requests begin to wait.
+  - name: counts
+    admin: GET /metrics
+    reads: metrics
+    series: [quorate_decisions_total, quorate_cost_tokens_total, quorate_bad_requests_total, quorate_unmatched_total]
+    status: 200
+    leeway: { skips: ['*policy="clock"*', "label.*", "type.*"] }
+
+  # Pooled limits. What is left after a lease depends on when the lease arrives.
+  - { name: pooled-rate-unused, http: POST /v1/check, body: { domain: strict-rate, attributes: { k: unused }, cost: 0 }, status: 200 }
+  - { name: pooled-rate, http: POST /v1/check, body: { domain: strict-rate, attributes: { k: a } }, status: 200 }
+  - { name: pooled-rate-never, http: POST /v1/check, body: { domain: strict-rate, attributes: { k: b }, cost: 601 }, status: 429 }
+  - { name: pooled-quota-unused, http: POST /v1/check, body: { domain: strict-quota, attributes: { k: unused }, cost: 0 }, status: 200 }
+  - { name: pooled-quota, http: POST /v1/check, body: { domain: strict-quota, attributes: { k: a } }, status: 200 }
+  - { name: pooled-grpc, grpc: { domain: strict-quota, descriptors: [{ entries: [[k, g]] }] }, status: 0 }
+  - { name: pooled-loose, http: POST /v1/check, body: { domain: loose, attributes: { k: a } }, status: 200 }
+  - { name: pooled-small-unused, http: POST /v1/check, body: { domain: small, attributes: { k: unused }, cost: 0 }, status: 200 }
+  - name: leased-rate
+    region: 1
+    http: POST /v1/check
+    body: { domain: strict-rate, attributes: { k: leased }, cost: 400 }
+    status: 200
+    leeway: &leased { varies: ["*remaining", "*reset*", "*retry*after*", "headers.ratelimit.*", body.expires_ms] }
+  - { name: leased-quota, region: 1, http: POST /v1/check, body: { domain: strict-quota, attributes: { k: leased }, cost: 400 }, status: 200, leeway: *leased }
+  - { name: leased-quota-spent, region: 2, http: POST /v1/check, body: { domain: strict-quota, attributes: { k: leased }, cost: 400 }, status: 429, leeway: *leased, until: { body.limits.0.reason: over_limit } }
+  - { name: leased-small, region: 2, http: POST /v1/check, body: { domain: small, attributes: { k: a } }, status: 200, leeway: *leased }
+  - { name: leased-permit, region: 2, http: POST /v1/acquire, body: { domain: strict-permits, attributes: { k: a } }, status: 200, leeway: *leased }
+
+  # Decisions by command
+  - { name: check, run: quorate check --domain rate --cost 9 k=c, reads: words, status: 0 }
+  - { name: check-denied, run: quorate check --domain rate --cost 2 k=c, reads: words, status: 1 }
+  - { name: check-json, run: quorate check --domain rate --json k=c, status: 0 }
+  - { name: check-report, run: quorate check --domain quota --cost 12 --report --json k=c, status: 1 }
+  - { name: check-wrong, run: quorate check --domain rate k, status: 2 }
+
+  # Metrics. Some appear a second after the traffic.
+  - name: metrics
+    admin: GET /metrics
+    reads: metrics
+    status: 200
+    until: { label.quorate_hot_bucket_tokens_total.bucket: true, label.quorate_pool_tokens.holder: true }
+
+  # Buckets
+  - { name: bucket, admin: "GET /v1/buckets/quota?k=a", status: 200 }
+  - { name: bucket-pooled-rate, admin: "GET /v1/buckets/strict-rate?k=idle", status: 200 }
+  - { name: bucket-pooled-quota, admin: "GET /v1/buckets/strict-quota?k=idle", status: 200 }
+  - { name: bucket-small, admin: "GET /v1/buckets/small?k=idle", status: 200 }
+  - { name: bucket-permits, admin: "GET /v1/buckets/permits?k=idle", status: 200 }
+  - { name: bucket-redacted, admin: "GET /v1/buckets/secret?email=a", status: 200 }
+  - { name: bucket-unknown, admin: "GET /v1/buckets/nothing?k=a", status: 404 }
+  - { name: bucket-wrong-key, admin: "GET /v1/buckets/quota?other=a", status: 400 }
+  - { name: bucket-show, run: quorate bucket show --policy quota k=a, reads: words, status: 0 }
+  - { name: bucket-show-json, run: quorate bucket show --policy log --json k=a, status: 0 }
+  - { name: reset, admin: "POST /v1/buckets/quota/reset?k=a", body: { reason: asked }, status: 200 }
+  - { name: after-reset, http: POST /v1/check, body: { domain: quota, attributes: { k: a }, cost: 0 }, status: 200, until: { body.limits.0.remaining: 10 } }
+  - { name: set, run: quorate bucket set --policy quota --left 12 --reason asked --json k=d, status: 0 }
+  - { name: after-set, http: POST /v1/check, body: { domain: quota, attributes: { k: d }, cost: 0 }, status: 200, until: { body.limits.0.remaining: 4 } }
+  - { name: set-too-much, admin: "POST /v1/buckets/quota/set?k=d", body: { left: 31, reason: asked }, status: 409 }
+  - { name: reset-pooled, run: quorate bucket reset --policy strict-quota --reason asked --json k=a, status: 0 }
+
+  # The state, with traffic
+  - name: status-json
+    run: quorate status --json
+    status: 0
+    until: { status: 0 }
+    leeway: { varies: ["*"], skips: ["stdout.events.*", "stdout.history.*", "stdout.hottest.*", "stdout.buckets.*", "stdout.traffic.*"] }
+  - { name: top, run: quorate top --count 1, reads: nothing, status: 0 }
+  - { name: console, admin: GET /console, reads: nothing, status: 200 }
+  - { name: log-filter, admin: GET /v1/log-filter, status: 200 }
+  - { name: snapshot-save, run: quorate snapshot save pool.snapshot --json, status: 0,
+      leeway: &saved { varies: [stdout.snapshot.version, stdout.snapshot.applied] } }
+  - { name: snapshot-show, run: quorate snapshot show pool.snapshot --json, status: 0, leeway: *saved }
+  - { name: snapshot-wrong, run: quorate snapshot show wrong.yaml, status: 1 }
+
+  # Policies
+  - { name: policies, admin: GET /v1/policies, reads: yaml, status: 200 }
+  - { name: policies-show, run: quorate policies show --json, status: 0 }
+  - { name: diff-same, run: quorate policies diff policies.yaml, status: 0 }
+  - { name: diff, run: quorate policies diff smaller.yaml, status: 1 }
+  - { name: diff-json, run: quorate policies diff smaller.yaml --json, status: 1 }
+  - { name: apply-wrong, run: quorate policies apply wrong.yaml, status: 1 }
+  - { name: apply-too-many, run: quorate policies apply smaller.yaml --max-removals 1, status: 1 }
+  - { name: apply-dry-run, run: quorate policies apply smaller.yaml --dry-run --json, status: 0 }
+  - { name: put-wrong, admin: PUT /v1/policies, body: "policies: 1", headers: { content-type: application/yaml }, status: 400 }
+  - { name: put-stale, admin: PUT /v1/policies, body: "policies: []", headers: { content-type: application/yaml, if-match: '"9"' }, status: 412 }
+  - { name: apply, run: quorate policies apply smaller.yaml --reason smaller --if-version 1 --json, status: 0 }
+  - { name: after-apply, region: 2, http: POST /v1/check, body: { domain: added, attributes: { k: a } }, status: 200, until: { body.limits.0.policy: added } }
+  - { name: quota-kept, http: POST /v1/check, body: { domain: quota, attributes: { k: g }, cost: 0 }, status: 200 }
+  - { name: rollback, run: quorate policies rollback 1 --reason back, status: 0 }
+  - { name: rollback-unknown, admin: POST /v1/policies/rollback/99, status: 404 }
+  - { name: history, admin: GET /v1/policies/history, status: 200, leeway: &dated { varies: ["*.at"] } }
+  - { name: history-version, run: quorate policies history 2 --json, status: 0, leeway: *dated }
+  - { name: demote, run: quorate region demote us-east --json, status: 0 }
+  - { name: promote, run: quorate region promote us-east --json, status: 0 }
