@@ -5,7 +5,7 @@
 //!
 //! | layer | modules |
 //! | --- | --- |
-//! | entry points | `command`, `campaign`, `run` |
+//! | entry points | `command`, `campaign`, `run`, `replay` |
 //! | tasks of a run | `callers`, `faults`, `liveness`, `everyday`, `steady` |
 //! | shared state | `world`, `setup`, `options` |
 //! | observers | `checks`, `outcome`, `violation` |
@@ -32,6 +32,7 @@ mod policies;
 mod profile;
 mod raft;
 mod region;
+mod replay;
 mod replica;
 mod rng;
 mod run;

@@ -4,6 +4,7 @@ use super::campaign::{Summary, campaign};
 use super::consensus::LogKind;
 use super::options::Options;
 use super::outcome::Outcome;
+use super::replay::command::ReplayArgs;
 use super::run::{CLIENT_INVARIANTS, run};
 use super::violation::Violation;
 use crate::{invariants, report};
@@ -15,8 +16,27 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
-/// Runs the daemon's code in simulated time, over many seeds.
+/// The flags that mean nothing in a replay.
+const CAMPAIGN_FLAGS: &[&str] = &[
+    "seeds",
+    "regions",
+    "log",
+    "bug",
+    "quotas",
+    "permits",
+    "resets",
+    "members",
+    "replicas",
+    "everyday",
+    "steady",
+    "threads",
+    "keep_going",
+    "report",
+];
+
+/// Runs the daemon's code in simulated time, over many seeds or on a trace of requests.
 #[derive(Debug, clap::Args)]
+#[command(group = clap::ArgGroup::new("campaign").multiple(true).args(CAMPAIGN_FLAGS))]
 pub struct SimArgs {
     /// Run these seeds: `1..5000`, both ends included.
     #[arg(long, value_parser = parse_seeds, default_value = "1..500", conflicts_with = "seed")]
@@ -63,6 +83,8 @@ pub struct SimArgs {
     /// Write an HTML report of the seed, or of the first seed that fails.
     #[arg(long, value_name = "FILE.html")]
     report: Option<PathBuf>,
+    #[command(flatten)]
+    replay: ReplayArgs,
 }
 
 /// Plants each deliberate bug and finds the first seed that catches it.
@@ -86,6 +108,10 @@ pub struct BugsArgs {
 /// # Errors
 /// If the simulation cannot run or the report cannot be written.
 pub fn sim(args: &SimArgs) -> anyhow::Result<ExitCode> {
+    let seed = args.seed.unwrap_or(1);
+    if let Some(trace) = args.replay.trace(seed)? {
+        return args.replay.run(&trace, seed);
+    }
     match args.seed {
         Some(seed) => run_one(args, seed),
         None => run_many(args),

@@ -3,6 +3,7 @@
 use super::consensus::AnyLog;
 use super::machine::Machine;
 use super::store::client::SimStore;
+use quorate::config::CallerLimits;
 use quorate::leases::Progress;
 use quorate::limiter::active::ActivePolicies;
 use quorate::limiter::new_buckets::NewBucketConfig;
@@ -45,7 +46,9 @@ pub fn new_core(region: &RegionName, log: Option<&AnyLog>) -> Core {
     let peek = move |policy, bucket| pool.as_ref()?.peek(policy, bucket);
     let local = MemoryStore::monotonic(Micros::seconds(1_000_000));
     let active = ActivePolicies::none(true, &metrics);
-    Core::new(active, metrics, local, Box::new(peek)).with_region(region.clone())
+    Core::new(active, metrics, local, Box::new(peek))
+        .with_lease_memory(CallerLimits::default().lease_memory_mib, log.is_some())
+        .with_region(region.clone())
 }
 
 pub fn host_config(store: &SimStore, progress: watch::Receiver<Progress>) -> HostConfig {

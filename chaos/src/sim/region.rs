@@ -295,6 +295,19 @@ impl Region {
         Some(self.daemon()?.core.active.load().version)
     }
 
+    /// Cluster time as the member knows it.
+    #[must_use]
+    pub fn cluster_time(&self) -> Option<Micros> {
+        let daemon = self.daemon()?;
+        daemon.machine.with_clocks(|| daemon.core.time.now())
+    }
+
+    /// The lease requests that the member has sent since it started.
+    #[must_use]
+    pub fn lease_requests(&self) -> u64 {
+        self.daemon().map_or(0, |daemon| daemon.core.metrics.lease_requests.get())
+    }
+
     fn daemon(&self) -> Option<Daemon> {
         self.lock().as_ref().map(|(daemon, _)| daemon.clone())
     }

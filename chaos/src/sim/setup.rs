@@ -119,6 +119,19 @@ impl Setup {
         Self { targets, policies, delay, ..Self::everyday(rng, options) }
     }
 
+    /// Three well-run regions with round trips of 80 ms. No bucket is watched, because a trace has thousands.
+    pub fn replay(rng: &SimRng, policy: Policy) -> Self {
+        let everyday = Self::everyday(rng, &Options { regions: Some(3), ..Options::default() });
+        Self {
+            policies: vec![policy],
+            targets: Vec::new(),
+            delay: Micros::millis(40),
+            drift_ppm: 0,
+            raft: SmallRaftConfig { sync_max: Micros::ZERO, ..everyday.raft },
+            ..everyday
+        }
+    }
+
     /// Draws the clocks of one machine.
     pub fn clocks(&self, rng: &SimRng) -> Clocks {
         let monotonic = Clock::random(rng, self.drift_ppm);

@@ -83,8 +83,15 @@ pub struct World {
 
 impl World {
     pub fn new(seed: u64, options: Options) -> anyhow::Result<Arc<Self>> {
-        let (time, rng) = (TrueTime::begin(), SimRng::new(seed));
+        let rng = SimRng::new(seed);
         let setup = Setup::of(&rng, &options);
+        let world = Self::with_setup(rng, &setup, options)?;
+        world.write_title(seed, options, &setup.names);
+        Ok(world)
+    }
+
+    pub fn with_setup(rng: SimRng, setup: &Setup, options: Options) -> anyhow::Result<Arc<Self>> {
+        let time = TrueTime::begin();
         let (names, targets, delay) = (&setup.names, setup.targets.clone(), setup.delay);
         let (founders, regions_max) = (setup.founders, names.len());
         let pool = founded_pool(&names[..founders], setup.policies.clone());
@@ -123,7 +130,7 @@ impl World {
                 }
                 let mut region = Region::new(i, names[i].clone(), machine, store);
                 if options.replicas {
-                    add_daemons(&mut region, (time, &rng), &setup, has_standby && i == 0);
+                    add_daemons(&mut region, (time, &rng), setup, has_standby && i == 0);
                 }
                 let member = pool.members().find(|member| member.name == names[i]);
                 region.set_node(member.map_or(0, |member| member.node));
@@ -210,7 +217,6 @@ impl World {
             options,
             history,
         };
-        world.write_title(seed, options, &setup.names);
         Ok(Arc::new(world))
     }
 
@@ -232,19 +238,20 @@ impl World {
     pub async fn run_until(&self, at: Micros) -> Option<Violation> {
         while self.time.now() < at {
             sleep(Micros::millis(100).min(at - self.time.now())).await;
-            if let Some(violation) = self
-                .bound
-                .violation()
-                .or_else(|| self.quotas.violation())
-                .or_else(|| self.permits.violation())
-            {
+            if let Some(violation) = self.violation() {
                 return Some(violation);
-            }
-            if let Some(message) = self.consensus.violation().or_else(|| self.check_members()) {
-                return Some(Violation { at: self.time.now(), message });
             }
         }
         None
+    }
+
+    /// The first check that has failed.
+    pub fn violation(&self) -> Option<Violation> {
+        let found = self.bound.violation().or_else(|| self.quotas.violation());
+        found.or_else(|| self.permits.violation()).or_else(|| {
+            let message = self.consensus.violation().or_else(|| self.check_members())?;
+            Some(Violation { at: self.time.now(), message })
+        })
     }
 
     fn check_members(&self) -> Option<String> {

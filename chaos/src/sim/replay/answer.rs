@@ -1,0 +1,27 @@
+//! What a caller saw of one request.
+
+use quorate::quota::amount::{Micros, Tokens};
+
+#[derive(Clone, Copy, Debug)]
+pub struct Answer {
+    pub tenant: usize,
+    pub cost: Tokens,
+    pub admitted: bool,
+    pub sent: Moment,
+    pub answered: Moment,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub struct Moment {
+    /// True time.
+    pub at: Micros,
+    /// For a quota, the start of the region's current window.
+    pub window: Option<Micros>,
+}
+
+impl Answer {
+    /// The store answers at once, so all of this time is spent waiting for a lease.
+    pub fn wait(&self) -> Micros {
+        self.answered.at - self.sent.at
+    }
+}

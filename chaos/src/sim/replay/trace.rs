@@ -1,0 +1,140 @@
+//! A trace of requests, and its CSV format.
+
+use anyhow::{Context as _, anyhow, bail, ensure};
+use csv::{ByteRecord, ReaderBuilder, Trim};
+use quorate::quota::amount::{Micros, TOKENS_MAX, Tokens};
+use std::collections::HashMap;
+use std::io::Read as _;
+use std::path::Path;
+
+const FILE_MIB_MAX: u64 = 64;
+const REQUESTS_MAX: usize = 1_000_000;
+/// The longest time between the first request and the last.
+const LENGTH_MAX: Micros = Micros::seconds(86_400);
+/// Leaves room for milliseconds since the Unix epoch.
+const TIME_MS_MAX: i64 = 999_999_999_999_999;
+const COLUMNS: [&str; 3] = ["t_ms", "tenant", "cost"];
+
+/// One request of a trace.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Arrival {
+    pub at: Micros,
+    /// Tenants are numbered from 0.
+    pub tenant: usize,
+    pub cost: Tokens,
+}
+
+/// Requests in the order of their times, which start at zero.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Trace {
+    arrivals: Vec<Arrival>,
+}
+
+impl Trace {
+    pub(super) fn new(mut arrivals: Vec<Arrival>) -> Self {
+        arrivals.sort_by_key(|arrival| arrival.at);
+        let start = arrivals.first().map_or(Micros::ZERO, |first| first.at);
+        arrivals.iter_mut().for_each(|arrival| arrival.at -= start);
+        Self { arrivals }
+    }
+
+    /// Reads a CSV file with the columns `t_ms`, `tenant` and `cost`. Other columns are ignored, and rows may
+    /// come in any order.
+    ///
+    /// # Errors
+    /// The file is unreadable, invalid or too large. The message names the line and what to do.
+    pub fn read(path: &Path) -> anyhow::Result<Self> {
+        let (name, bytes_max, mut text) = (path.display(), FILE_MIB_MAX << 20, Vec::new());
+        std::fs::File::open(path).and_then(|file| file.take(bytes_max + 1).read_to_end(&mut text)).map_err(
+            |error| anyhow!("{name}: cannot read it: {error}; check the path and its permissions"),
+        )?;
+        ensure!(
+            text.len() as u64 <= bytes_max,
+            "{name}: it has over {FILE_MIB_MAX} MiB; replay a part of it"
+        );
+        Self::parse(&text).with_context(|| name.to_string())
+    }
+
+    fn parse(text: &[u8]) -> anyhow::Result<Self> {
+        let mut reader = ReaderBuilder::new().flexible(true).trim(Trim::All).from_reader(text);
+        let header = reader.byte_headers()?;
+        let mut rows = Rows::new(header).with_context(|| line_of(header, text))?;
+        for record in reader.byte_records() {
+            let record = record?;
+            // Spreadsheets save an empty row as commas.
+            if !record.as_slice().is_empty() {
+                rows.add(&record).with_context(|| line_of(&record, text))?;
+            }
+        }
+        ensure!(!rows.arrivals.is_empty(), "it has no requests; add rows such as `0,acme,1`");
+        Ok(Self::new(rows.arrivals))
+    }
+
+    pub(super) fn arrivals(&self) -> &[Arrival] {
+        &self.arrivals
+    }
+}
+
+/// The rows of a file that have been read so far.
+struct Rows {
+    /// Where each of [`COLUMNS`] is.
+    columns: [usize; 3],
+    width: usize,
+    tenants: HashMap<Vec<u8>, usize>,
+    arrivals: Vec<Arrival>,
+    /// The earliest and the latest time.
+    span: Option<(Micros, Micros)>,
+}
+
+impl Rows {
+    fn new(header: &ByteRecord) -> anyhow::Result<Self> {
+        let mut columns = [0; 3];
+        for (column, name) in columns.iter_mut().zip(COLUMNS) {
+            let Some(at) = header.iter().position(|field| field.eq_ignore_ascii_case(name.as_bytes())) else {
+                bail!("there is no column `{name}`; begin with `t_ms,tenant,cost`, in UTF-8 and with commas");
+            };
+            *column = at;
+        }
+        Ok(Self { columns, width: header.len(), tenants: HashMap::new(), arrivals: Vec::new(), span: None })
+    }
+
+    fn add(&mut self, record: &ByteRecord) -> anyhow::Result<()> {
+        ensure!(self.arrivals.len() < REQUESTS_MAX, "there are over {REQUESTS_MAX} requests; cut it here");
+        ensure!(
+            record.len() == self.width,
+            "the row has {} fields and the header {}; fill in each, and quote one that holds a comma",
+            record.len(),
+            self.width
+        );
+        let [at, tenant, cost] = self.columns.map(|column| &record[column]);
+        let at = Micros::millis(whole_number("t_ms", at, TIME_MS_MAX)?);
+        let cost = Tokens::whole(whole_number("cost", cost, TOKENS_MAX)?);
+        ensure!(!tenant.is_empty(), "`tenant` is empty; write a name or a number");
+        let (first, last) = self.span.map_or((at, at), |(first, last)| (first.min(at), last.max(at)));
+        ensure!(
+            last - first <= LENGTH_MAX,
+            "with this row the trace lasts over a day; check that `t_ms` is in milliseconds, or replay a part"
+        );
+        self.span = Some((first, last));
+        let next = self.tenants.len();
+        let tenant = *self.tenants.entry(tenant.to_vec()).or_insert(next);
+        self.arrivals.push(Arrival { at, tenant, cost });
+        Ok(())
+    }
+}
+
+fn whole_number(column: &str, field: &[u8], max: i64) -> anyhow::Result<i64> {
+    let text = String::from_utf8_lossy(field);
+    text.parse().ok().filter(|number| (0..=max).contains(number)).with_context(|| {
+        let shown: String = text.chars().take(40).collect();
+        format!("`{column}` is {shown:?}; write a whole number from 0 to {max}, without separators")
+    })
+}
+
+/// The reader's own line numbers point before blank lines, and before the second half of a CRLF.
+fn line_of(record: &ByteRecord, text: &[u8]) -> String {
+    let offset = record.position().and_then(|position| usize::try_from(position.byte()).ok()).unwrap_or(0);
+    let breaks = text.iter().skip(offset).take_while(|byte| b"\r\n".contains(byte)).count();
+    let before = String::from_utf8_lossy(text.get(..offset + breaks).unwrap_or(text)).replace("\r\n", "\n");
+    format!("line {}", before.matches(['\r', '\n']).count() + 1)
+}
