@@ -5,7 +5,7 @@
 #![allow(clippy::disallowed_methods, reason = "the clock chooses seeds, and nothing in a simulation")]
 
 use quorate::bugs::Bug;
-use quorate_chaos::sim::{Counts, Options, campaign::campaign, run};
+use quorate_chaos::sim::{Counts, LogKind, Options, campaign::campaign, run};
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -19,9 +19,16 @@ fn cores() -> usize {
     std::thread::available_parallelism().map_or(1, usize::from)
 }
 
+/// For a seed that is kept for its history.
+fn on_small_raft() -> Options {
+    Options { log: Some(LogKind::Small), ..Options::default() }
+}
+
 #[test]
 fn a_seed_repeats_bit_for_bit() {
-    for (seed, replicas) in [(1, false), (5, false), (21, false), (29, false), (2, true), (3, true)] {
+    for (seed, replicas) in
+        [(1, false), (5, false), (10, false), (21, false), (29, false), (2, true), (3, true)]
+    {
         let runs = [(); 2].map(|()| {
             run(seed, Options { record: true, replicas, ..Options::default() })
                 .expect("the simulation starts")
@@ -71,6 +78,9 @@ fn run_fresh_seeds(percent: u64, options: Options, is_active: fn(u64, Counts) ->
         now.as_secs()
     });
     let count = seed_count(percent);
+    // Openraft is five times slower, so an unoptimised build uses it only in the test with the most seeds.
+    let log = (cfg!(debug_assertions) && percent < 100).then_some(LogKind::Small);
+    let options = Options { log, ..options };
     let mut batches = (0..BATCHES_MAX).map(|batch| run_seeds(first + batch * count, count, options));
     assert!(batches.any(|counts| is_active(count, counts)), "too little happened");
 }
@@ -127,14 +137,14 @@ fn quotas_and_permits_hold_with_replicas() {
 /// At most 0.01% may be denied. Denials cluster in a few seeds, so it takes many to measure that.
 #[test]
 fn steady_demand_below_the_limit_is_admitted() {
-    let Counts { judged, denied, .. } = run_seeds(1, 1_000, Options { steady: true, ..Options::default() });
+    let Counts { judged, denied, .. } = run_seeds(1, 1_000, Options { steady: true, ..on_small_raft() });
     assert!(judged > 1_000_000 && denied * 10_000 <= judged, "{denied} of {judged} were denied");
 }
 
 /// Fixed seeds, because the guarantees allow rare denials that D1 cannot tell from false ones.
 #[test]
 fn everyday_requests_within_the_limit_pass() {
-    let (seeds, options) = (seed_count(25), Options { everyday: true, ..Options::default() });
+    let (seeds, options) = (seed_count(25), Options { everyday: true, ..on_small_raft() });
     assert!(run_seeds(1, seeds, options).judged > 20 * seeds);
     for seed in [14, 66, 237, 291, 394, 3_503, 3_969, 4_987] {
         assert!(run_seeds(seed, 1, options).judged > 20, "seed {seed}");
@@ -144,36 +154,49 @@ fn everyday_requests_within_the_limit_pass() {
 /// In this seed a daemon restarts after a policy change, and reads its store's note before it has caught up.
 #[test]
 fn a_restart_keeps_what_is_known_of_unused_buckets() {
-    assert!(run_seeds(1_252, 1, Options { everyday: true, ..Options::default() }).changes > 0);
+    assert!(run_seeds(1_252, 1, Options { everyday: true, ..on_small_raft() }).changes > 0);
 }
 
 /// In these seeds a lease fills a reserve after data loss, and the bucket then stays idle.
 #[test]
 fn an_idle_bucket_keeps_its_tokens_after_data_loss() {
     for seed in [2_826, 3_101] {
-        assert!(run_seeds(seed, 1, Options { everyday: true, ..Options::default() }).records > 0);
+        assert!(run_seeds(seed, 1, Options { everyday: true, ..on_small_raft() }).records > 0);
     }
 }
 
 /// In this seed a quota's window outlasts its bucket, and the answer that recreates the bucket is lost.
 #[test]
 fn an_expired_allotment_is_not_granted_again() {
-    assert!(run_seeds(1_798_253_613, 1, Options { quotas: true, ..Options::default() }).windows > 0);
+    assert!(run_seeds(1_798_253_613, 1, Options { quotas: true, ..on_small_raft() }).windows > 0);
 }
 
 /// In this seed a region lends again while the pool still counts its loan from an earlier term.
 #[test]
 fn a_new_loan_does_not_undercut_a_void_one() {
-    let outcome = run(68, Options { replicas: true, ..Options::default() }).expect("the simulation starts");
+    let outcome = run(68, Options { replicas: true, ..on_small_raft() }).expect("the simulation starts");
     assert!(outcome.violation.is_none() && outcome.counts.loans > 0, "{:?}", outcome.violation);
 }
 
 /// In this seed the lease loop persists acknowledgements through the daemon's own Raft node.
 #[test]
 fn the_simulation_runs_on_openraft() {
-    let log = "openraft".parse().expect("a kind of log");
+    let log = Some(LogKind::Openraft);
     let outcome = run(7, Options { log, ..Options::default() }).expect("the simulation starts");
     assert!(outcome.violation.is_none() && outcome.counts.changes > 0, "{:?}", outcome.violation);
+}
+
+#[test]
+fn every_tenth_seed_runs_on_openraft_unless_the_options_need_the_small_raft() {
+    let on_openraft = |options: Options| {
+        (1..=30).filter(|seed| options.log_for(*seed) == LogKind::Openraft).collect::<Vec<u64>>()
+    };
+    assert_eq!(on_openraft(Options::default()), [10, 20, 30]);
+    for options in
+        [on_small_raft(), Options::to_catch(Bug::NoEpoch), Options { members: true, ..Options::default() }]
+    {
+        assert!(on_openraft(options).is_empty(), "{options:?}");
+    }
 }
 
 /// Reads the bugs and their seeds from the README's table.

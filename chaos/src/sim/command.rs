@@ -47,9 +47,10 @@ pub struct SimArgs {
     /// The number of regions (2 to 9); by default the seed chooses.
     #[arg(long, value_parser = clap::value_parser!(u8).range(2..=9))]
     regions: Option<u8>,
-    /// The Raft implementation: `small` (the simulation's) or `openraft` (the daemon's).
-    #[arg(long, default_value = "small")]
-    log: LogKind,
+    /// The Raft implementation: `small` (the simulation's) or `openraft` (the daemon's); by default every
+    /// tenth seed runs on openraft.
+    #[arg(long)]
+    log: Option<LogKind>,
     /// Plant this deliberate bug, which must be caught.
     #[arg(long)]
     bug: Option<Bug>,
@@ -252,7 +253,7 @@ fn options(args: &SimArgs) -> Options {
     Options {
         regions,
         bug: args.bug,
-        log: args.log,
+        log: args.log.or_else(|| Options::to_catch(args.bug?).log),
         record: false,
         quotas: args.quotas,
         permits: args.permits,

@@ -10,12 +10,11 @@ use std::sync::Arc;
 use tokio::time::Instant;
 
 /// A Raft implementation.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LogKind {
     /// The simulation's small, fast Raft.
-    #[default]
     Small,
-    /// The daemon's openraft, with its batching, forwarding, snapshots and wire format. About three times
+    /// The daemon's openraft, with its batching, forwarding, snapshots and wire format. About five times
     /// slower.
     Openraft,
 }

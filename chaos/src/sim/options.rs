@@ -4,6 +4,9 @@ use super::consensus::LogKind;
 use super::profile::FaultProfile;
 use quorate::bugs::Bug;
 
+/// Seeds that are multiples of this run on openraft.
+const OPENRAFT_EVERY: u64 = 10;
+
 /// Together with the seed, these determine a run.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Options {
@@ -11,8 +14,8 @@ pub struct Options {
     pub regions: Option<usize>,
     /// The deliberate bug to plant.
     pub bug: Option<Bug>,
-    /// The Raft implementation.
-    pub log: LogKind,
+    /// The Raft implementation; `None` lets the seed choose.
+    pub log: Option<LogKind>,
     /// Keep a history for the report.
     pub record: bool,
     /// Add a quota with short windows.
@@ -52,6 +55,8 @@ impl Options {
         let profile = FaultProfile::to_catch(bug);
         Self {
             bug: Some(bug),
+            // Some bugs are planted in the small Raft.
+            log: Some(LogKind::Small),
             quotas,
             permits,
             profile,
@@ -63,12 +68,24 @@ impl Options {
         }
     }
 
+    /// The Raft implementation for `seed`. This draws no random number, so naming the same one repeats the
+    /// run. Members change only on the small Raft.
+    #[must_use]
+    pub fn log_for(&self, seed: u64) -> LogKind {
+        let is_openraft = seed.is_multiple_of(OPENRAFT_EVERY) && !self.members;
+        self.log.unwrap_or(if is_openraft { LogKind::Openraft } else { LogKind::Small })
+    }
+
     /// The command that repeats this run.
     #[must_use]
     pub fn replay_command(&self, seed: u64) -> String {
         let regions = self.regions.map(|n| format!(" --regions {n}")).unwrap_or_default();
         let bug = self.bug.map(|bug| format!(" --bug {bug}")).unwrap_or_default();
-        let log = if self.log == LogKind::Openraft { " --log openraft" } else { "" };
+        let log = match self.log {
+            Some(LogKind::Small) => " --log small",
+            Some(LogKind::Openraft) => " --log openraft",
+            None => "",
+        };
         let flags: String = self.flags().flat_map(|flag| [" ", flag]).collect();
         format!("quorate-chaos sim --seed {seed}{log}{regions}{flags}{bug}")
     }

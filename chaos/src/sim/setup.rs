@@ -25,22 +25,23 @@ pub struct Setup {
     pub targets: Vec<Target>,
     /// The largest one-way base delay between regions.
     pub delay: Micros,
+    pub log: LogKind,
     pub raft: SmallRaftConfig,
 }
 
 impl Setup {
-    pub fn of(rng: &SimRng, options: &Options) -> Self {
+    pub fn of(rng: &SimRng, options: &Options, log: LogKind) -> Self {
         if options.steady {
-            Self::steady(rng, options)
+            Self::steady(rng, options, log)
         } else if options.everyday {
-            Self::everyday(rng, options)
+            Self::everyday(rng, options, log)
         } else {
-            Self::adversarial(rng, options)
+            Self::adversarial(rng, options, log)
         }
     }
 
     /// Any conditions under which the guarantees must hold.
-    fn adversarial(rng: &SimRng, options: &Options) -> Self {
+    fn adversarial(rng: &SimRng, options: &Options, log: LogKind) -> Self {
         let founders = options.regions.unwrap_or_else(|| match rng.int(0, 9) {
             0 => 2,
             1..6 => 3,
@@ -54,7 +55,7 @@ impl Setup {
         });
         let drift_ppm = rng.pick(&[0, 10_000, 10_000, 10_000]);
         // Sometimes add a region that can join later.
-        let has_spare = founders < 9 && rng.percent(30) && options.log == LogKind::Small;
+        let has_spare = founders < 9 && rng.percent(30) && log == LogKind::Small;
         let names = names(founders + usize::from(has_spare));
         let mut policies: Vec<Policy> =
             (0..rng.int(1, 2)).map(|i| buckets::random(rng, profile, &format!("p{i}"), &names)).collect();
@@ -80,11 +81,22 @@ impl Setup {
             replay_percent: profile.replay_percent(),
             stale_stamp_percent: profile.stale_stamp_percent(),
         };
-        Self { names, founders, profile, drift_ppm, wall_start: None, policies, targets, delay, raft: config }
+        Self {
+            names,
+            founders,
+            profile,
+            drift_ppm,
+            wall_start: None,
+            policies,
+            targets,
+            delay,
+            log,
+            raft: config,
+        }
     }
 
     /// A well-run cluster.
-    fn everyday(rng: &SimRng, options: &Options) -> Self {
+    fn everyday(rng: &SimRng, options: &Options, log: LogKind) -> Self {
         let founders = options.regions.unwrap_or_else(|| rng.pick(&[2, 3, 3, 3, 5]));
         let delay = Micros::millis(rng.pick(&[1, 20, 40]));
         let policies = everyday::policies(rng, delay);
@@ -108,20 +120,22 @@ impl Setup {
             targets: everyday::targets(&policies),
             policies,
             delay,
+            log,
             raft: config,
         }
     }
 
     /// A well-run cluster with one limit, and round trips of 40 to 80 ms.
-    fn steady(rng: &SimRng, options: &Options) -> Self {
+    fn steady(rng: &SimRng, options: &Options, log: LogKind) -> Self {
         let policies = vec![steady::policy(rng)];
         let (targets, delay) = (Target::of(rng, &policies), Micros::millis(40));
-        Self { targets, policies, delay, ..Self::everyday(rng, options) }
+        Self { targets, policies, delay, ..Self::everyday(rng, options, log) }
     }
 
     /// Three well-run regions with round trips of 80 ms. No bucket is watched, because a trace has thousands.
     pub fn replay(rng: &SimRng, policy: Policy) -> Self {
-        let everyday = Self::everyday(rng, &Options { regions: Some(3), ..Options::default() });
+        let everyday =
+            Self::everyday(rng, &Options { regions: Some(3), ..Options::default() }, LogKind::Small);
         Self {
             policies: vec![policy],
             targets: Vec::new(),

@@ -84,7 +84,7 @@ pub struct World {
 impl World {
     pub fn new(seed: u64, options: Options) -> anyhow::Result<Arc<Self>> {
         let rng = SimRng::new(seed);
-        let setup = Setup::of(&rng, &options);
+        let setup = Setup::of(&rng, &options, options.log_for(seed));
         let world = Self::with_setup(rng, &setup, options)?;
         world.write_title(seed, options, &setup.names);
         Ok(world)
@@ -107,7 +107,7 @@ impl World {
         }
         let idle_until = (0..regions_max).map(|_| AtomicI64::new(setup.profile.idle_until(&rng).0)).collect();
         let check_now = Arc::new(Notify::new());
-        let has_standby = options.replicas && options.log == LogKind::Small;
+        let has_standby = options.replicas && setup.log == LogKind::Small;
         let nodes = regions_max + usize::from(has_standby);
         let net = Arc::new(SimNetwork::new(rng.clone(), nodes, |_, _| rng.time(delay.percent(50), delay)));
         let regions: Vec<Arc<Region>> = (0..regions_max)
@@ -154,7 +154,7 @@ impl World {
         let standbys = regions.iter().flat_map(|r| &r.standby).map(|standby| &standby.machine);
         let machines = regions.iter().map(|r| &r.machine).chain(standbys).cloned().collect();
         let (links, time_and_rng) = (Arc::clone(&net), (time, rng.clone()));
-        let consensus = match options.log {
+        let consensus = match setup.log {
             LogKind::Small => {
                 let on_item = move |_, item: &LogEntry| {
                     if let Payload::Pool(entry, stamped) = &item.payload {
