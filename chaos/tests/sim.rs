@@ -114,6 +114,14 @@ fn a_reset_adds_at_most_one_burst() {
 }
 
 #[test]
+fn a_correction_adds_only_what_it_states() {
+    let options = Options { corrections: true, quotas: true, ..Options::default() };
+    run_fresh_seeds(15, options, |seeds, counts| {
+        counts.resets > seeds / 4 && counts.corrections > counts.resets
+    });
+}
+
+#[test]
 fn the_bound_holds_while_regions_join_and_leave() {
     let options = Options { members: true, ..Options::default() };
     run_fresh_seeds(25, options, |seeds, counts| counts.member_changes > seeds / 4);

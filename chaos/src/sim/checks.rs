@@ -1,6 +1,7 @@
 //! Safety checkers. They observe spends and commits, and draw no random numbers.
 
 pub mod bound;
+pub mod corrections;
 pub mod holding;
 pub mod members;
 pub mod meter;

@@ -25,6 +25,7 @@ const CAMPAIGN_FLAGS: &[&str] = &[
     "quotas",
     "permits",
     "resets",
+    "corrections",
     "members",
     "replicas",
     "everyday",
@@ -63,6 +64,9 @@ pub struct SimArgs {
     /// Reset token buckets during the faults.
     #[arg(long)]
     resets: bool,
+    /// Set what is left of token buckets, and with `--quotas` of quotas, during the faults.
+    #[arg(long)]
+    corrections: bool,
     /// Add and remove regions often, and partition them meanwhile.
     #[arg(long)]
     members: bool,
@@ -70,10 +74,10 @@ pub struct SimArgs {
     #[arg(long)]
     replicas: bool,
     /// Use typical limits, spikes and rare faults, and check that no request is denied while enough is left.
-    #[arg(long, conflicts_with_all = ["quotas", "permits", "resets", "members", "replicas"])]
+    #[arg(long, conflicts_with_all = ["quotas", "permits", "resets", "corrections", "members", "replicas"])]
     everyday: bool,
     /// Send steady demand at 80% of a typical limit, without faults, and count the denials.
-    #[arg(long, conflicts_with_all = ["quotas", "permits", "resets", "members", "everyday"])]
+    #[arg(long, conflicts_with_all = ["quotas", "permits", "resets", "corrections", "members", "everyday"])]
     steady: bool,
     /// How many seeds run in parallel; by default one per core.
     #[arg(long)]
@@ -258,6 +262,7 @@ fn options(args: &SimArgs) -> Options {
         quotas: args.quotas,
         permits: args.permits,
         resets: args.resets,
+        corrections: args.corrections,
         members: args.members,
         replicas: args.replicas,
         everyday: args.everyday,

@@ -1,5 +1,6 @@
 //! Injected faults and operator actions.
 
+pub mod corrections;
 pub mod inject;
 pub mod members;
 pub mod profiles;

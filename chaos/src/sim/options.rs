@@ -24,6 +24,8 @@ pub struct Options {
     pub permits: bool,
     /// Reset token buckets during the faults.
     pub resets: bool,
+    /// Set what is left of token buckets and quotas during the faults.
+    pub corrections: bool,
     /// Add and remove regions often, and partition them meanwhile.
     pub members: bool,
     /// Give every region replicas, and the first a standby.
@@ -96,6 +98,7 @@ impl Options {
             (self.quotas, "--quotas"),
             (self.permits, "--permits"),
             (self.resets, "--resets"),
+            (self.corrections, "--corrections"),
             (self.members, "--members"),
             (self.replicas, "--replicas"),
             (self.everyday, "--everyday"),

@@ -44,8 +44,10 @@ pub struct Counts {
     pub judged: u64,
     /// Those of them that a steady run saw denied.
     pub denied: u64,
-    /// Bucket resets that the pool accepted.
+    /// Resets and corrections of token buckets that the pool accepted.
     pub resets: u64,
+    /// Corrections of any bucket that the pool accepted.
+    pub corrections: u64,
     /// Completed joins and removals of regions.
     pub member_changes: u64,
     /// Requests that a store allowed a replica.
@@ -67,6 +69,7 @@ impl Counts {
         self.judged += other.judged;
         self.denied += other.denied;
         self.resets += other.resets;
+        self.corrections += other.corrections;
         self.member_changes += other.member_changes;
         self.replica_spends += other.replica_spends;
         self.takeovers += other.takeovers;

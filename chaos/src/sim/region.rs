@@ -14,11 +14,13 @@ use super::store::server::StoreServer;
 use quorate::leases::LeaseLoop;
 use quorate::limiter::Decide as _;
 use quorate::quota::amount::{Micros, Tokens};
-use quorate::quota::bucket::{InitialLevel, ReserveShape};
+use quorate::quota::bucket::{BucketId, InitialLevel, ReserveShape};
+use quorate::quota::calendar::Window;
 use quorate::quota::matching::{Request, Subject};
 use quorate::quota::policy::RegionName;
 use quorate::quota::verdict::Verdict;
 use quorate::replicas::Host;
+use quorate::store::Store as _;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -211,6 +213,19 @@ impl Region {
         let reported = daemon.machine.run(daemon.limiter.report(&request));
         // The report may fail: the checkers observe the store.
         let _ = tokio::time::timeout(CALLER_TIMEOUT, reported).await;
+    }
+
+    /// What the member tells an operator that the region has spent of a quota's window.
+    pub async fn spent_of(&self, policy: u32, bucket: BucketId, window: Window) -> Option<Tokens> {
+        let daemon = self.daemon()?;
+        let read = daemon.machine.run(async {
+            let (active, time) = (daemon.core.active.load_full(), &daemon.core.time);
+            let (now, initial) = (time.now()?, time.initial_level(window)?);
+            let take = active.policy(policy)?.take_in((window, now), initial, bucket, Tokens::ZERO);
+            let taken = daemon.store.take(take).await.ok()?;
+            taken.outcomes.first()?.as_bucket().map(|held| held.cap - held.level)
+        });
+        tokio::time::timeout(CALLER_TIMEOUT, read).await.ok()??
     }
 
     /// Acquires permits. Returns their handle and lifetime, or `None` if denied or unanswered.

@@ -5,6 +5,7 @@ use super::callers::permits::spawn_holders;
 use super::callers::quotas::run_quota_callers;
 use super::checks::holding::Holding;
 use super::everyday::scenario::run_everyday;
+use super::faults::corrections::correct_buckets;
 use super::faults::inject::heal;
 use super::faults::profiles::inject_profile_faults;
 use super::faults::replicas::inject_replica_faults;
@@ -88,6 +89,9 @@ async fn drive(world: Arc<World>) -> Option<Violation> {
     if world.options.resets {
         tokio::spawn(reset_buckets(Arc::clone(&world)));
     }
+    if world.options.corrections {
+        tokio::spawn(correct_buckets(Arc::clone(&world)));
+    }
     if world.options.members {
         tokio::spawn(churn_members(Arc::clone(&world)));
     }
@@ -167,6 +171,7 @@ fn collect_outcome(world: &World, violation: Option<Violation>) -> Outcome {
     let counts = Counts {
         windows: world.quotas.windows(),
         permits: world.permits.taken(),
+        corrections: world.corrections.count(),
         judged: world.must_pass.load(Ordering::Relaxed),
         denied: world.denied.load(Ordering::Relaxed),
         member_changes: world.member_changes.load(Ordering::Relaxed),

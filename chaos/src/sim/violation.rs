@@ -41,6 +41,8 @@ impl Violation {
             ("S6", "reserves and leases exceed the limit (S6)"),
             ("B1", "a reset creates more than a burst (B1)"),
             ("B2", "a region refills more than its share of a reset (B2)"),
+            ("C1", "a correction hands out too much (C1)"),
+            ("C2", "a region fills more than a correction gave it (C2)"),
             ("M1", "a removed region uses a reserve (M1)"),
             ("M2", "a region uses policies from before it joined (M2)"),
             ("T1", "a daemon can spend under policies older than acknowledged (T1)"),

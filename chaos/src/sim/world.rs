@@ -1,9 +1,11 @@
 //! Builds the regions, network, log and checkers of a run, and connects them.
 
 use super::checks::bound::BoundChecker;
+use super::checks::corrections::CorrectionChecker;
 use super::checks::members::check_member;
 use super::checks::permits::PermitChecker;
 use super::checks::quotas::QuotaChecker;
+use super::checks::resets::Accepted;
 use super::checks::terms::check_terms;
 use super::consensus::{Consensus, LogKind};
 use super::lock::lock;
@@ -23,7 +25,7 @@ use super::rng::SimRng;
 use super::setup::Setup;
 use super::standby::Standby;
 use super::store::route::Route;
-use super::store::server::{OnSpent, StoreServer};
+use super::store::server::{OnFill, OnSpent, StoreServer};
 use super::violation::Violation;
 use crate::oracle;
 use crate::oracle::FaultSpan;
@@ -66,6 +68,7 @@ pub struct World {
     pub bound: Arc<BoundChecker>,
     pub quotas: Arc<QuotaChecker>,
     pub permits: Arc<PermitChecker>,
+    pub corrections: Arc<CorrectionChecker>,
     pub targets: Vec<Target>,
     phase: AtomicU8,
     /// True while a region joins or leaves.
@@ -101,6 +104,7 @@ impl World {
             Arc::new(BoundChecker::new(pool.clone(), token_buckets().map(|t| (t.bucket, t.policy.clone()))));
         let quota_checker = Arc::new(QuotaChecker::default());
         let permit_checker = Arc::new(PermitChecker::default());
+        let corrections = Arc::new(CorrectionChecker::default());
         permit_checker.committed(Micros::ZERO, &pool);
         if options.quotas || options.everyday || options.steady {
             quota_checker.enable(&pool, token_buckets().map(|target| target.bucket));
@@ -124,6 +128,7 @@ impl World {
                 });
                 let clock = Clock::random(&rng, setup.drift_ppm);
                 let store = StoreServer::new(time, rng.clone(), clock, (i as u64 + 1) << 32, on_spent);
+                store.on_fill.get_or_init(|| on_fill(time, &names[i], &corrections, &quota_checker));
                 for target in &targets {
                     let reserve = bound.shares(&target.policy).get(i).copied().unwrap_or_default();
                     store.set_overdraft(target.bucket, reserve.overdraft);
@@ -139,10 +144,15 @@ impl World {
             .collect();
         let config = setup.raft;
         let (bound_checker, of_quotas) = (Arc::clone(&bound), Arc::clone(&quota_checker));
-        let of_permits = Arc::clone(&permit_checker);
+        let (of_permits, of_corrections) = (Arc::clone(&permit_checker), Arc::clone(&corrections));
         let all_machines: Vec<(RegionName, Arc<Machine>)> =
             regions.iter().map(|r| (r.name.clone(), Arc::clone(&r.machine))).collect();
         let on_commit = move |term, entry: &Entry, stamped| {
+            for accepted in bound_checker.with_pool(|pool| Accepted::of_entry(pool, term, entry)) {
+                let Some(set) = accepted.correction else { continue };
+                of_corrections.accepted(time.now(), set, &accepted.after);
+                of_quotas.corrected(set, &accepted.after);
+            }
             bound_checker.committed(time.now(), term, entry, stamped);
             let clocks = all_machines.iter().map(|(name, m)| (name.clone(), m.clocks().wall.at(time.now())));
             of_quotas.clocks(time.now(), clocks);
@@ -207,6 +217,7 @@ impl World {
             bound,
             quotas: quota_checker,
             permits: permit_checker,
+            corrections,
             targets,
             phase: AtomicU8::new(Phase::Faults as u8),
             members_changing: AtomicBool::new(false),
@@ -248,7 +259,7 @@ impl World {
     /// The first check that has failed.
     pub fn violation(&self) -> Option<Violation> {
         let found = self.bound.violation().or_else(|| self.quotas.violation());
-        found.or_else(|| self.permits.violation()).or_else(|| {
+        found.or_else(|| self.permits.violation()).or_else(|| self.corrections.violation()).or_else(|| {
             let message = self.consensus.violation().or_else(|| self.check_members())?;
             Some(Violation { at: self.time.now(), message })
         })
@@ -350,6 +361,19 @@ pub fn spendable(region: &Region, target: &Target) -> Tokens {
         reserves.iter().map(|r| r.server.spendable(target.bucket, r.shape, r.initial)).max()
     });
     most.sum()
+}
+
+fn on_fill(
+    time: TrueTime,
+    region: &RegionName,
+    corrections: &Arc<CorrectionChecker>,
+    quotas: &Arc<QuotaChecker>,
+) -> OnFill {
+    let (region, corrections, quotas) = (region.clone(), Arc::clone(corrections), Arc::clone(quotas));
+    Box::new(move |fill| {
+        corrections.filled(time.now(), &region, fill);
+        quotas.filled(time.now(), fill);
+    })
 }
 
 fn add_daemons(region: &mut Region, (time, rng): (TrueTime, &SimRng), setup: &Setup, has_standby: bool) {

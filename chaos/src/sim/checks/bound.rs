@@ -98,11 +98,10 @@ impl BoundChecker {
     /// Records a spend and checks S1. Returns whether the spend is large enough to trigger [`Self::check`].
     pub fn spent(&self, now: Micros, bucket: BucketId, cost: Tokens) -> bool {
         let mut inner = self.inner();
-        let from_resets = inner.resets.created(bucket);
-        if cost < Tokens::ZERO && from_resets.is_positive() {
-            // A region applies a reset as a refund, which `from_resets` already allows for.
+        if cost < Tokens::ZERO && inner.resets.refill(bucket, -cost) {
             return false;
         }
+        let from_resets = inner.resets.created(bucket);
         inner.counts.spent += cost.or_zero();
         *inner.spent.entry(bucket).or_default() += cost;
         let Inner { by_policy, buckets, .. } = &mut *inner;

@@ -5,12 +5,14 @@
 //!   because a partitioned region cannot report that its clock was set back.
 //! - Q3: reported usage counts against the quota in the region that received it, until that store loses its
 //!   data. A debt also ends when its bucket expires.
+//!
+//! After a correction a window may admit what had been used of it, plus the stated amount and the overshoot.
 
 use crate::sim::lock::lock;
 use crate::sim::policies::quotas::NAME;
-use crate::sim::store::spent::Spent;
+use crate::sim::store::spent::{Fill, Spent};
 use crate::sim::violation::Violation;
-use quorate::pool::{MemberPhase, Pool};
+use quorate::pool::{MemberPhase, Pool, SetBucket};
 use quorate::quota::amount::{Micros, Tokens};
 use quorate::quota::bucket::BucketId;
 use quorate::quota::policy::RegionName;
@@ -33,6 +35,8 @@ struct Inner {
     others: BTreeSet<BucketId>,
     /// The largest quota that a region may be using, including overshoot.
     whole: Tokens,
+    /// The smallest such quota.
+    least: Tokens,
     windows: BTreeMap<BucketId, WindowUsage>,
     /// The furthest that each region's clock has ever been ahead of true time.
     ahead: BTreeMap<RegionName, Micros>,
@@ -52,6 +56,24 @@ struct WindowUsage {
     reported: BTreeMap<u64, Tokens>,
     /// The largest quota that was in force.
     quota_max: Tokens,
+    /// What corrections have added to the quota.
+    created: Tokens,
+    /// By [`Spent::data`].
+    datasets: BTreeMap<u64, DatasetUsage>,
+}
+
+/// What one store has recorded of a window, between two losses of its data.
+#[derive(Clone, Copy, Debug, Default)]
+struct DatasetUsage {
+    /// Admitted and reported tokens, less refunds.
+    used: Tokens,
+    peak: Tokens,
+}
+
+impl WindowUsage {
+    fn allowed(&self) -> Tokens {
+        self.quota_max + self.created
+    }
 }
 
 impl QuotaChecker {
@@ -72,6 +94,9 @@ impl QuotaChecker {
         let whole = inner.whole;
         let used = inner.windows.entry(spent.bucket).or_default();
         used.quota_max = used.quota_max.max(whole);
+        let dataset = used.datasets.entry(spent.data).or_default();
+        dataset.used += spent.cost;
+        dataset.peak = dataset.peak.max(dataset.used);
         if spent.reported {
             *used.reported.entry(spent.data).or_default() += spent.cost;
             return;
@@ -80,7 +105,7 @@ impl QuotaChecker {
         if !spent.cost.is_positive() {
             return;
         }
-        let (admitted, quota_max) = (used.admitted, used.quota_max);
+        let (admitted, quota_max) = (used.admitted, used.allowed());
         let reported = used.reported.get(&spent.data).copied().unwrap_or_default().or_zero();
         let (check, besides) = match admitted > quota_max {
             true => ("Q1", String::new()),
@@ -93,6 +118,33 @@ impl QuotaChecker {
                 quota_max.floor(),
                 spent.bucket
             );
+            inner.violation.get_or_insert(Violation { at: now, message });
+        }
+    }
+
+    /// Allows for a correction of a pooled quota, which left the pool as `after`.
+    pub fn corrected(&self, set: &SetBucket, after: &Pool) {
+        let division = after.division(set.reset.policy).filter(|division| division.pooled);
+        let (Some(division), Some(_)) = (division, set.start) else { return };
+        let current = set.spent.iter().filter(|(region, epoch, _)| after.epoch(*region).0 == *epoch);
+        let stated = current.filter_map(|(region, _, spent)| Some((after.store_data(*region)?, *spent)));
+        let left = set.left.unwrap_or(division.burst) + division.overshoot();
+        self.inner().allow(set.reset.bucket, &stated.collect(), left);
+    }
+
+    /// Allows for a region's part of a corrected `split` quota. The fill is a refund, which [`Self::spent`]
+    /// counts. But the store's data may also spend its level in all, whatever was lost with earlier data.
+    pub fn filled(&self, now: Micros, fill: &Fill) {
+        let mut inner = self.inner();
+        if !inner.enabled || inner.others.contains(&fill.bucket) || fill.is_refused {
+            return;
+        }
+        let usage = inner.windows.entry(fill.bucket).or_default();
+        let used = usage.datasets.get(&fill.data).map_or(Tokens::ZERO, |dataset| dataset.used);
+        usage.created += (fill.level - used.or_zero()).or_zero();
+        // No debt is larger than the usage behind it.
+        if fill.tokens > fill.level + usage.datasets.values().map(|dataset| dataset.peak).sum() {
+            let message = format!("C2: a region adds more than its bucket can lack: {fill:?}");
             inner.violation.get_or_insert(Violation { at: now, message });
         }
     }
@@ -148,6 +200,18 @@ fn members(pool: &Pool) -> Vec<RegionName> {
 }
 
 impl Inner {
+    /// Lets a window admit `left` more than it has used. `stated` is what regions have told the operator,
+    /// by dataset. Of other regions the pool may know any earlier usage, and so may miss their refunds.
+    fn allow(&mut self, bucket: BucketId, stated: &BTreeMap<u64, Tokens>, left: Tokens) {
+        let usage = self.windows.entry(bucket).or_default();
+        let unstated = usage.datasets.iter().filter(|(data, _)| !stated.contains_key(data));
+        let used: Tokens = unstated
+            .map(|(_, dataset)| dataset.peak)
+            .chain(stated.values().map(|spent| spent.or_zero()))
+            .sum();
+        usage.created = usage.created.max(used + left - self.least);
+    }
+
     /// How far ahead of true time a majority of these regions' clocks has been.
     fn agreed(&self, members: &[RegionName]) -> Option<Micros> {
         let mut ahead: Vec<Micros> =
@@ -163,11 +227,14 @@ impl Inner {
             // The policy returns as a new one, whose windows start full. Regions keep their allotments of
             // the former, so its unspent tokens stay allowed.
             for usage in self.windows.values_mut() {
-                *usage = WindowUsage { admitted: usage.admitted - usage.quota_max, ..WindowUsage::default() };
+                let (admitted, datasets) =
+                    (usage.admitted - usage.allowed(), std::mem::take(&mut usage.datasets));
+                *usage = WindowUsage { admitted, datasets, ..WindowUsage::default() };
             }
         }
         let division = view.and_then(|view| view.division);
         let whole = division.map_or(Tokens::ZERO, |division| division.burst + division.overshoot());
+        self.least = if pool.is_settled() { whole } else { whole.min(self.least) };
         // Until a change settles, a region may still use the earlier quota.
         let whole = if pool.is_settled() { whole } else { whole.max(self.whole) };
         if whole == self.whole {

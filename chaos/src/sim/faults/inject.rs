@@ -157,7 +157,7 @@ pub fn reset_bucket(world: &World, index: usize, target: &Target) {
     propose_in_background(world, index, Op::ResetBucket(reset));
 }
 
-fn propose_in_background(world: &World, index: usize, op: Op) {
+pub fn propose_in_background(world: &World, index: usize, op: Op) {
     let Some(log) = world.consensus.log(index, 0) else { return };
     tokio::spawn(async move {
         // The proposal may fail: the checkers follow the committed log.

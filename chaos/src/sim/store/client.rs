@@ -1,7 +1,7 @@
 //! The daemon's store traits, implemented on the simulated store.
 
 use super::route::Route;
-use super::spent::Spent;
+use super::spent::{Fill, Spent};
 use super::state::{FOLLOWS, StoreState};
 use crate::sim::lock::lock;
 use crate::sim::machine::sleep;
@@ -116,11 +116,19 @@ impl AccountedStore for SimStore {
 
 impl Store for SimStore {
     async fn take(&self, take: Take) -> Result<Taken, StoreError> {
-        let Some(accounts) = self.accounts.as_ref().filter(|_| !take.accounts.windows.is_empty()) else {
-            return self.take_direct(take).await;
+        let fill = Fill::of(&take, self.attached().map_or(0, |session| session.data_id));
+        self.route.report(fill);
+        let taken = match self.accounts.as_ref().filter(|_| !take.accounts.windows.is_empty()) {
+            Some(accounts) => {
+                self.route.server().disk.sync(self.route.server().time.now());
+                Box::pin(accounts::take(self, accounts, take)).await
+            }
+            None => self.take_direct(take).await,
         };
-        self.route.server().disk.sync(self.route.server().time.now());
-        Box::pin(accounts::take(self, accounts, take)).await
+        if matches!(taken, Err(StoreError::Unavailable)) {
+            self.route.report(fill.map(|fill| Fill { is_refused: true, ..fill }));
+        }
+        taken
     }
 
     async fn contains(&self, buckets: Vec<BucketId>) -> Result<(u64, Vec<bool>), StoreError> {

@@ -1,6 +1,7 @@
 //! A machine's way to its region's store.
 
 use super::server::StoreServer;
+use super::spent::Fill;
 use crate::sim::lock::lock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -30,6 +31,13 @@ impl Route {
     /// `None` if the route is cut or the server is down.
     pub fn reach(&self) -> Option<Arc<StoreServer>> {
         Some(self.server()).filter(|server| !self.is_cut() && server.state().up)
+    }
+
+    /// Tells the checkers, whichever server the route leads to.
+    pub(super) fn report(&self, fill: Option<Fill>) {
+        if let Some((fill, on_fill)) = fill.zip(self.primary.on_fill.get()) {
+            on_fill(&fill);
+        }
     }
 
     pub fn is_cut(&self) -> bool {

@@ -1,7 +1,7 @@
 //! The stand-in for a Redis server: sessions, faults, and read access for the checkers.
 
 use super::disk::AccountsDisk;
-use super::spent::Spent;
+use super::spent::{Fill, Spent};
 use super::state::{StoreState, StoredData};
 use crate::sim::lock::lock;
 use crate::sim::machine::{Clock, TrueTime, sleep};
@@ -16,7 +16,7 @@ use quorate::quota::policy::RegionName;
 use quorate::store::link::{FAILOVER_GRACE, Mailbox};
 use quorate::store::{Owner, Session, StoreError};
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 use tokio::sync::{Notify, oneshot};
 
@@ -27,6 +27,8 @@ const COMMAND_EXPIRY: Micros = Micros::millis(500);
 
 /// Called for every spend, with the true time.
 pub type OnSpent = Arc<dyn Fn(Micros, &Spent) + Send + Sync>;
+/// Called before every fill after a correction, and again if it is refused.
+pub type OnFill = Box<dyn Fn(&Fill) + Send + Sync>;
 
 /// A region's store, which outlives its daemons.
 pub struct StoreServer {
@@ -39,6 +41,7 @@ pub struct StoreServer {
     /// The daemon's own disk, kept here because it also outlives daemons.
     pub disk: AccountsDisk,
     pub(super) on_spent: OnSpent,
+    pub on_fill: OnceLock<OnFill>,
 }
 
 impl std::fmt::Debug for StoreServer {
@@ -68,7 +71,16 @@ impl StoreServer {
             last_refund: None,
         };
         let (state, changed, disk) = (Mutex::new(state), Notify::new(), AccountsDisk::default());
-        Arc::new(Self { time, rng, state, changed, doorbells: Mutex::default(), disk, on_spent })
+        Arc::new(Self {
+            time,
+            rng,
+            state,
+            changed,
+            doorbells: Mutex::default(),
+            disk,
+            on_spent,
+            on_fill: OnceLock::new(),
+        })
     }
 
     pub fn set_can_fail_over(&self, can_fail_over: bool) {

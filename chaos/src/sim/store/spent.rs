@@ -2,7 +2,7 @@
 
 use quorate::quota::amount::Tokens;
 use quorate::quota::bucket::BucketId;
-use quorate::store::{Charge, Taken};
+use quorate::store::{Charge, Take, Taken};
 
 /// Tokens taken from a bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,5 +30,27 @@ impl Spent {
             Some(Self { bucket: charge.bucket, cost, reported: charge.debt.debt_max.is_some(), data })
         });
         spent.collect()
+    }
+}
+
+/// A region's attempt to add what its bucket lacks after a correction.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Fill {
+    pub bucket: BucketId,
+    /// The region's part of the correction.
+    pub level: Tokens,
+    /// What it adds.
+    pub tokens: Tokens,
+    /// See [`Spent::data`].
+    pub data: u64,
+    /// Takes back an attempt that the store certainly did not run.
+    pub is_refused: bool,
+}
+
+impl Fill {
+    /// `None` for any other call.
+    pub fn of(take: &Take, data: u64) -> Option<Self> {
+        let (level, charge) = (take.accounts.corrected_to?, take.charges.first()?.as_bucket()?);
+        Some(Self { bucket: charge.bucket, level, tokens: -charge.cost, data, is_refused: false })
     }
 }
