@@ -33,6 +33,8 @@ mod node;
 mod node_id;
 mod observer;
 mod propose;
+#[cfg(test)]
+mod released_tests;
 mod replicated_log;
 mod routes;
 mod save;

@@ -95,6 +95,11 @@ impl SavedPool {
         Ok(Self { header: serde_json::from_slice(header)?, pool })
     }
 
+    #[cfg(test)]
+    pub(super) fn pool(&self) -> &Pool {
+        &self.pool
+    }
+
     fn write(&self, out: impl Write) -> io::Result<()> {
         let mut sum = blake3::Hasher::new();
         let inspect = |bytes: &[u8]| {

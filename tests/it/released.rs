@@ -3,3 +3,4 @@
 mod answers;
 mod facts;
 mod script;
+mod stored;

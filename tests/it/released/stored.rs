@@ -1,0 +1,180 @@
+//! A cluster starts on the folders and Redis data that a release left, and finds the same levels in them.
+
+use crate::support::client::{Api, check_body};
+use crate::support::cluster::Plan;
+use crate::support::daemon::{Daemon, Settings};
+use crate::support::redis::Redis;
+use crate::support::tools::{root, run};
+use crate::support::{eventually, hold};
+use futures::future::join_all;
+use serde::Deserialize;
+use serde_json::Value;
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::net::SocketAddr;
+use std::path::Path;
+use std::process::Command;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+const DEADLINE: Duration = Duration::from_secs(90);
+/// How long the cluster was down, by its wall clocks. No lease lasts that long.
+const DOWN_S: i64 = 120;
+/// By then a release has taken back the leases that it finds.
+const SETTLED_AFTER: Duration = Duration::from_secs(30);
+const WITNESS: &str = "w";
+/// Places in the meta key, as `attach.lua` lays it out.
+const SERVER_IDS_AT: &str = "33";
+const BOOT_ID_AT: usize = 113;
+
+/// `about.json` of a recording.
+#[derive(Deserialize)]
+struct About {
+    /// Seconds since the Unix epoch.
+    stopped_at: i64,
+    peers: BTreeMap<String, SocketAddr>,
+    /// Policy and key.
+    buckets: Vec<(String, String)>,
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn data_of_0_1_0_gives_the_same_levels() {
+    reopen("0.1.0").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn data_of_0_2_0_gives_the_same_levels() {
+    reopen("0.2.0").await;
+}
+
+async fn reopen(version: &str) {
+    let (release, unpacked) = (root().join("tests/released").join(version), tempfile::tempdir().unwrap());
+    let folder = unpacked.path();
+    run(Command::new("tar").arg("-xJf").arg(release.join("stopped.tar.xz")).arg("-C").arg(folder));
+    let about: About = serde_json::from_slice(&fs::read(folder.join("about.json")).unwrap()).unwrap();
+    // The log names the peers' ports, so test runs on one machine take turns.
+    let turn = File::create(std::env::temp_dir().join(format!("quorate-test-{version}.lock"))).unwrap();
+    turn.lock().unwrap();
+    let (daemons, _redis) = start(folder, &about).await;
+    let (split, pooled): (Vec<_>, Vec<_>) = about.buckets.iter().partition(|(p, _)| p.starts_with("split"));
+    let (admin, apis) = (daemons[0].admin(), [daemons[0].api(), daemons[1].api()]);
+    let admitted = join_all(split.iter().map(|(policy, key)| admits(&apis, policy, key))).await.concat();
+    let describe = || async {
+        let mut lines = admitted.clone();
+        for (policy, key) in &pooled {
+            lines +=
+                &eventually("both regions show a bucket", DEADLINE, || has_left(&admin, policy, key)).await;
+        }
+        lines
+    };
+
+    let path = release.join("stopped.txt");
+    if !path.exists() && std::env::var_os("WRITE_SAMPLES").is_some() {
+        tokio::time::sleep(SETTLED_AFTER).await;
+        fs::write(&path, describe().await).unwrap();
+    }
+    let expected = fs::read_to_string(&path).unwrap_or_else(|e| panic!("{}: {e}", path.display()));
+    // Tokens on their way back to the pool are missing from a total.
+    eventually(&format!("this build agrees with {version}"), DEADLINE, || async {
+        let found = describe().await;
+        let different: Vec<_> = expected.lines().zip(found.lines()).filter(|(a, b)| a != b).collect();
+        hold(expected == found, || format!("expected and found: {different:#?}"))
+    })
+    .await;
+    for daemon in &daemons {
+        assert!(!daemon.log().contains(" ERROR "), "{}", daemon.log());
+    }
+}
+
+/// Starts the recorded regions, with every wall clock set back to the time of the recording.
+async fn start(folder: &Path, about: &About) -> (Vec<Daemon>, Vec<Redis>) {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
+    let clock = about.stopped_at + DOWN_S - i64::try_from(now).unwrap();
+    let (mut daemons, mut stores) = (Vec::new(), Vec::new());
+    for (region, peer) in &about.peers {
+        let redis = if region == WITNESS { None } else { Some(restore(folder, region, clock).await) };
+        let mut daemon = Daemon::down(Settings {
+            region: region.clone(),
+            regions: about
+                .peers
+                .iter()
+                .map(|(name, peer)| (name.clone(), format!("http://{peer}")))
+                .collect(),
+            witnesses: vec![WITNESS.to_owned()],
+            redis: redis.as_ref().map(Redis::url),
+            // Only the log has them.
+            policies: "policies: []".to_owned(),
+            more: String::new(),
+            // A witness has no store to be patient with.
+            env: Vec::from_iter(
+                Plan::patient().into_iter().filter(|(name, _)| redis.is_some() || !name.contains("STORE")),
+            ),
+            peer: *peer,
+            clock: Some(clock),
+        });
+        fs::rename(folder.join(region), daemon.data_dir()).unwrap();
+        daemon.spawn();
+        daemons.push(daemon);
+        stores.extend(redis);
+    }
+    for daemon in &mut daemons {
+        daemon.ready().await;
+    }
+    (daemons, stores)
+}
+
+/// A Redis with a region's recorded keys. They now say that this server had them in an earlier boot.
+async fn restore(folder: &Path, region: &str, clock: i64) -> Redis {
+    let redis = Redis::start_with_clock(clock).await;
+    let commands = File::open(folder.join(format!("{region}.redis"))).unwrap();
+    run(Command::new("redis-cli").args(["-u", &redis.url(), "--pipe"]).stdin(commands));
+    let info = redis.cli(&["INFO"]).await;
+    let id = |name| info.lines().find_map(|line| line.strip_prefix(name)).expect("an id").trim();
+    let meta = format!("q2:test:{region}:meta");
+    let length: usize = redis.cli(&["STRLEN", &meta]).await.parse().unwrap();
+    redis.cli(&["SETRANGE", &meta, SERVER_IDS_AT, &[id("run_id:"), id("master_replid:")].concat()]).await;
+    if length > BOOT_ID_AT {
+        redis.cli(&["SETRANGE", &meta, &BOOT_ID_AT.to_string(), "an earlier boot."]).await;
+    }
+    redis
+}
+
+/// A line with the whole tokens that a pooled bucket has left, in the pool and all regions.
+async fn has_left(admin: &Api, policy: &str, key: &str) -> Result<String, String> {
+    let answer = admin.get(&format!("/v1/buckets/{policy}?k={key}")).await?;
+    hold(answer.status == 200, || answer.text.clone())?;
+    let view = answer.json();
+    let levels = view["regions"].as_array().into_iter().flatten().map(|region| &region["level"]);
+    let total: Option<i64> = levels.chain([&view["pool_level"]]).map(Value::as_i64).sum();
+    Ok(format!("{policy} {key}: {} left\n", total.ok_or(answer.text)?.div_euclid(1_000_000)))
+}
+
+/// A line with what each region admits of a `split` bucket.
+async fn admits(apis: &[Api], policy: &str, key: &str) -> String {
+    let mut admitted = Vec::new();
+    for api in apis {
+        // Only a refund shows the size of a debt.
+        if key == "owing" && !policy.ends_with("permits") {
+            api.check(policy, &[("k", key)], -30).await;
+        }
+        admitted.push(exhaust(api, policy, key).await);
+    }
+    format!("{policy} {key}: admits {admitted:?}\n")
+}
+
+/// Takes tokens or permits until not one fits.
+async fn exhaust(api: &Api, policy: &str, key: &str) -> i64 {
+    let path = if policy.ends_with("permits") { "/v1/acquire" } else { "/v1/check" };
+    let mut admitted = 0;
+    // These add up to more than the whole limit.
+    for cost in [32, 16, 8, 4, 2, 1] {
+        let passes = eventually("a decision", DEADLINE, || async {
+            let answer = api.post(path, &check_body(policy, &[("k", key)], cost)).await?;
+            hold(answer.status == 200 || answer.status == 429 && answer.reason() == "over_limit", || {
+                answer.text.clone()
+            })?;
+            Ok(answer.status == 200)
+        });
+        admitted += if passes.await { cost } else { 0 };
+    }
+    admitted
+}

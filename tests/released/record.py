@@ -1,0 +1,435 @@
+#!/usr/bin/env python3
+"""Records what a release stores, for the tests that open it with today's code. README.md says how to use it."""
+
+import argparse
+import contextlib
+import json
+import pathlib
+import random
+import shutil
+import signal
+import socket
+import subprocess
+import tarfile
+import tempfile
+import threading
+import time
+import urllib.error
+import urllib.request
+
+DEADLINE_S = 90
+SNAPSHOT_INTERVAL_S = 0.5
+
+BUSY = {
+    "rate": "limit: { rate: 40/s, burst: 80 }, mode: strict, reserve: 30%",
+    "loose": "limit: { rate: 20/s, burst: 40 }, mode: approximate, max_overshoot: 10%",
+    "small": "limit: { rate: 20/m, burst: 5 }, mode: strict, weights: { a: 2, b: 1, c: 1 }",
+    "year": "limit: { quota: 4000, per: year }, mode: strict",
+    "window": "limit: { quota: 120, per: 10s }, mode: strict",
+    "day": "limit: { quota: 900, per: day }, mode: approximate, max_overshoot: 10%",
+    "permits": "limit: { concurrent: 6, ttl: 4s }, mode: strict",
+    "split": "limit: { quota: 3000, per: month }, mode: split",
+    "log": "limit: { quota: 30, per: 5s, algorithm: sliding_log }, mode: split",
+}
+LOWERED = {
+    "rate": "limit: { rate: 15/s, burst: 30 }, mode: strict, reserve: 30%",
+    "year": "limit: { quota: 2500, per: year }, mode: strict, reserve: 20%",
+    "permits": "limit: { concurrent: 4, ttl: 2s }, mode: strict",
+    "split": "limit: { quota: 3000, per: month }, mode: strict",
+    "loose": None,
+}
+RAISED = {
+    "rate": "limit: { rate: 60/s, burst: 200 }, mode: approximate, max_overshoot: 5%",
+    "year": "limit: { quota: 9000, per: year }, mode: strict",
+    "window": "limit: { quota: 80, per: 7s }, mode: strict",
+    "small": "limit: { rate: 20/m, burst: 6 }, mode: split",
+}
+SINCE_0_2 = {
+    "day": "limit: { quota: 900, per: day, time_zone: Asia/Tokyo }, mode: approximate, max_overshoot: 10%",
+    "usage": "limit: { rate: 10/s, burst: 50 }, mode: strict, charge: always",
+    "staff": "exempt: true",
+}
+
+# None of these gains a whole token within an hour.
+QUIET = {
+    "split-rate": "limit: { rate: 2/d, burst: 40 }, mode: split",
+    "split-quota": "limit: { quota: 40, per: year }, mode: split",
+    "split-log": "limit: { quota: 40, per: day, algorithm: sliding_log }, mode: split",
+    "split-window": "limit: { quota: 40, per: 300d, algorithm: sliding_window }, mode: split",
+    "split-permits": "limit: { concurrent: 40, ttl: 600m }, mode: split",
+    "rate": "limit: { rate: 2/d, burst: 40 }, mode: strict, reserve: 30%",
+    "quota": "limit: { quota: 40, per: year }, mode: strict, reserve: 30%",
+}
+
+
+def until(what, condition):
+    end = time.monotonic() + DEADLINE_S
+    while not (result := condition()):
+        assert time.monotonic() < end, f"not within {DEADLINE_S} s: {what}"
+        time.sleep(0.1)
+    return result
+
+
+def free_port(port=0):
+    with socket.create_server(("127.0.0.1", port)) as listener:
+        return listener.getsockname()[1]
+
+
+def call(port, method, path, body=None):
+    """Returns the status and the body; the status is 0 without an answer."""
+    kind = "application/yaml" if isinstance(body, str) else "application/json"
+    data = None if body is None else (body if isinstance(body, str) else json.dumps(body)).encode()
+    request = urllib.request.Request(f"http://127.0.0.1:{port}{path}", data, {"content-type": kind}, method=method)
+    try:
+        with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=5) as answer:
+            return answer.status, answer.read()
+    except urllib.error.HTTPError as error:
+        return error.code, error.read()
+    except OSError:
+        return 0, b""
+
+
+def policy_file(policies):
+    lines = (f"  - {{ name: {n}, domain: {n}, match: [{{ key: k }}], {p} }}\n" for n, p in policies.items() if p)
+    return "policies:\n" + "".join(lines)
+
+
+def resp(*words):
+    words = [word if isinstance(word, bytes) else str(word).encode() for word in words]
+    return b"*%d\r\n" % len(words) + b"".join(b"$%d\r\n%s\r\n" % (len(word), word) for word in words)
+
+
+def read_resp(stream):
+    line = stream.readline().rstrip()
+    kind, rest = line[:1], line[1:]
+    assert kind != b"-", rest
+    if kind == b"*":
+        return [read_resp(stream) for _ in range(int(rest))]
+    return stream.read(int(rest) + 2)[:-2] if kind == b"$" and int(rest) >= 0 else rest
+
+
+class Region:
+    """A daemon and its Redis."""
+
+    def __init__(self, cluster, name, peer, is_witness):
+        self.cluster, self.name, self.peer, self.is_witness = cluster, name, peer, is_witness
+        self.http, self.grpc, self.admin, self.redis_port = (free_port() for _ in range(4))
+        self.folder = cluster.folder / name
+        self.folder.mkdir()
+        self.url = f"http://127.0.0.1:{peer}"
+        self.policies = str(cluster.folder / "policies.yaml")
+        self.daemon = None
+        if not is_witness:
+            self.run("redis-server", "--bind", "127.0.0.1", "--port", str(self.redis_port), "--save", "")
+
+    def run(self, *command):
+        with open(self.folder / "output", "ab") as output:
+            process = subprocess.Popen(command, cwd=self.folder, stdout=output, stderr=output)
+        self.cluster.cleanup.callback(lambda: (process.kill(), process.wait()))
+        return process
+
+    def start(self, binary):
+        regions = self.cluster.regions.values()
+        config = {
+            "region": self.name,
+            "listen": {"peer": f"127.0.0.1:{self.peer}", "admin": f"127.0.0.1:{self.admin}"},
+            "data_dir": str(self.folder / "data"),
+            "cluster": {
+                "name": "test",
+                "regions": {region.name: region.url for region in regions},
+                "witnesses": [region.name for region in regions if region.is_witness],
+            },
+            "policies": self.policies,
+        }
+        if not self.is_witness:
+            config["listen"] |= {"http": f"127.0.0.1:{self.http}", "grpc": f"127.0.0.1:{self.grpc}"}
+            config["store"] = {"redis": {"url": f"redis://127.0.0.1:{self.redis_port}", "timeout": "250ms"}}
+        (self.folder / "region.yaml").write_text(json.dumps(config))
+        self.daemon = self.run(binary, "serve", "--config", "region.yaml")
+
+    def await_ready(self):
+        def is_ready():
+            assert self.daemon.poll() is None, (self.folder / "output").read_text()
+            return call(self.admin, "GET", "/readyz")[0] == 200
+
+        until(f"{self.name} is ready", is_ready)
+
+    def stop(self, how=signal.SIGTERM):
+        self.daemon.send_signal(how)
+        self.daemon.wait(DEADLINE_S)
+
+    def post(self, path, policy, key, cost):
+        return call(self.http, "POST", path, {"domain": policy, "attributes": {"k": key}, "cost": cost})
+
+    def spend(self, policy, key, cost, path="/v1/check"):
+        path = "/v1/acquire" if "permits" in policy else path
+        until(f"{self.name} charges {cost} to {policy} {key}", lambda: self.post(path, policy, key, cost)[0] == 200)
+
+    def redis(self, *words):
+        with socket.create_connection(("127.0.0.1", self.redis_port)) as connection:
+            connection.sendall(resp(*words))
+            return read_resp(connection.makefile("rb"))
+
+    def redis_data(self):
+        """The commands that write this Redis' keys again, on any version of Redis."""
+        commands = []
+        for key in sorted(self.redis("KEYS", "*")):
+            kind, ttl = self.redis("TYPE", key), int(self.redis("PTTL", key))
+            if kind == b"list":
+                commands.append(resp("RPUSH", key, *self.redis("LRANGE", key, 0, -1)))
+            elif kind == b"zset":
+                members_and_scores = self.redis("ZRANGE", key, 0, -1, "WITHSCORES")
+                commands.append(resp("ZADD", key, *reversed(members_and_scores)))
+            else:
+                commands.append(resp("SET", key, self.redis("GET", key)))
+            if ttl > 0:
+                commands.append(resp("PEXPIRE", key, ttl))
+        return b"".join(commands)
+
+
+class Cluster:
+    """Regions of one release. What is recorded goes to the folder `out`."""
+
+    def __init__(self, cleanup, binary, policies):
+        self.cleanup, self.binary, self.regions = cleanup, binary, {}
+        self.folder = pathlib.Path(cleanup.enter_context(tempfile.TemporaryDirectory(prefix="quorate-record-")))
+        self.out = self.folder / "out"
+        (self.out / "snapshots").mkdir(parents=True)
+        (self.folder / "policies.yaml").write_text(policy_file(policies))
+
+    def add(self, name, is_witness=False, peer=0):
+        self.regions[name] = Region(self, name, free_port(peer), is_witness)
+        return self.regions[name]
+
+    def found(self):
+        for region in self.regions.values():
+            region.start(self.binary)
+        for region in self.regions.values():
+            region.await_ready()
+
+    def command(self, words):
+        command = [self.binary, *words.split(), "--admin", f"http://127.0.0.1:{self.regions['a'].admin}"]
+        until(words, lambda: subprocess.run(command, stdin=subprocess.DEVNULL).returncode == 0)
+
+    def apply(self, policies):
+        text = policy_file(policies)
+        until("policies apply", lambda: call(self.regions["a"].admin, "PUT", "/v1/policies", text)[0] == 200)
+
+    def save_snapshot(self):
+        status, snapshot = call(self.regions["a"].admin, "GET", "/v1/snapshot")
+        if status == 200:
+            folder = self.out / "snapshots"
+            (folder / f"{len(list(folder.iterdir())):04}").write_bytes(snapshot)
+
+    @contextlib.contextmanager
+    def repeating(self, *steps):
+        """Repeats each step on a thread of its own."""
+        done = threading.Event()
+
+        def repeat(step):
+            while not done.wait(step()):
+                pass
+
+        threads = [threading.Thread(target=repeat, args=[step]) for step in steps]
+        for thread in threads:
+            thread.start()
+        try:
+            yield
+        finally:
+            done.set()
+            for thread in threads:
+                thread.join()
+
+    def pack(self, path):
+        def anonymous(info):
+            info.uid, info.gid, info.uname, info.gname, info.mtime = 0, 0, "", "", 0
+            return info
+
+        path.parent.mkdir(exist_ok=True)
+        with tarfile.open(path, "w:xz", preset=9) as archive:
+            for entry in sorted(self.out.iterdir()):
+                archive.add(entry, entry.name, filter=anonymous)
+
+
+def caller(region, is_first_release):
+    """Requests for every policy, mostly on few buckets, with refunds, reports and abandoned permits."""
+
+    def step():
+        policy = random.choice([*BUSY, "usage"])
+        key = random.choice(["hot", "hot", "hot", region.name, region.name, f"rare-{random.randrange(4)}"])
+        chance = random.random()
+        if policy == "permits":
+            status, body = region.post("/v1/acquire", policy, key, 1)
+            if status == 200 and chance < 0.7:
+                call(region.http, "POST", "/v1/release", {"lease": json.loads(body)["lease"]})
+        elif chance < 0.06:
+            region.post("/v1/check", policy, key, -random.choice([3, 30]))
+        elif chance < 0.1 and not is_first_release():
+            region.post("/v1/report", policy, key, random.choice([20, 150, 600]))
+        else:
+            region.post("/v1/check", policy, key, random.choice([1, 1, 1, 2, 5, 20]))
+        return random.choice([0.01, 0.05, 0.2])
+
+    return step
+
+
+def flood(region):
+    """More than the limit in one region, so that the others lend their reserves."""
+
+    def step():
+        region.post("/v1/check", "rate", "flooded", 2)
+        return 0.02
+
+    return step
+
+
+def record_busy(cleanup, args):
+    """Two minutes of a cluster to which everything happens: one log, and the pool twice a second."""
+    cluster = Cluster(cleanup, args.upgraded_from or args.binary, BUSY)
+    a, b, c = (cluster.add(name) for name in "abc")
+    cluster.found()
+    is_first_release = lambda: args.version == "0.1.0" or cluster.binary != args.binary
+    callers = [caller(region, is_first_release) for region in (a, b, c)]
+    with cluster.repeating(lambda: cluster.save_snapshot() or SNAPSHOT_INTERVAL_S):
+        with cluster.repeating(flood(a), *callers):
+            time.sleep(12)
+            if args.upgraded_from:
+                for region in (c, b, a):
+                    region.stop()
+                    region.start(args.binary)
+                    region.await_ready()
+                cluster.binary = args.binary
+                time.sleep(10)
+            correct_buckets(cluster, is_first_release())
+            injure(cluster)
+            change_policies(cluster, is_first_release())
+            change_members(cluster, is_first_release())
+        # Leases expire, and the pool drops their ledgers.
+        time.sleep(75)
+        if not is_first_release():
+            # This change is large enough to be compressed.
+            cluster.apply({f"{'long-' * 11}{n}": "unlimited: true" for n in range(600)})
+            time.sleep(1.5)
+    a.stop()
+    shutil.copytree(a.folder / "data" / "log", cluster.out / "a" / "log")
+    return cluster
+
+
+def correct_buckets(cluster, is_first_release):
+    changes = ["reset --policy rate", "reset --policy small"]
+    if not is_first_release:
+        changes += ["reset --policy day", "reset --policy split", "reset --policy permits"]
+        changes += ["set --left 700 --policy year", "set --left 9 --policy rate", "set --left 90 --policy split"]
+    for change in changes:
+        cluster.command(f"bucket {change} --reason recording k=hot")
+        time.sleep(0.7)
+
+
+def injure(cluster):
+    b, c = cluster.regions["b"], cluster.regions["c"]
+    b.redis("FLUSHALL")
+    time.sleep(5)
+    c.stop(signal.SIGKILL)
+    c.start(cluster.binary)
+    c.await_ready()
+    cluster.command("region transfer-leader c")
+    time.sleep(2)
+    # The leader stands still for longer than a lease.
+    c.daemon.send_signal(signal.SIGSTOP)
+    time.sleep(14)
+    c.daemon.send_signal(signal.SIGCONT)
+    time.sleep(3)
+
+
+def change_policies(cluster, is_first_release):
+    newer = {} if is_first_release else SINCE_0_2
+    for change, seconds in [(LOWERED, 12), (newer, 5), (newer | RAISED, 14)]:
+        cluster.apply(BUSY | change)
+        time.sleep(seconds)
+    if not is_first_release:
+        cluster.command("policies rollback 3 --yes")
+        time.sleep(5)
+
+
+def change_members(cluster, is_first_release):
+    d = cluster.add("d")
+    if not is_first_release:
+        (d.folder / "gateway").mkdir()
+        limits = "domain: edge\ndescriptors: [{ key: k, rate_limit: { unit: minute, requests_per_unit: 60 } }]\n"
+        (d.folder / "gateway" / "edge.yaml").write_text(limits)
+        d.policies = {"envoy_ratelimit": str(d.folder / "gateway")}
+    d.start(cluster.binary)
+    cluster.command(f"region add d --url {d.url}")
+    d.await_ready()
+    with cluster.repeating(caller(d, lambda: is_first_release)):
+        witness = cluster.add("w", is_witness=True)
+        witness.start(cluster.binary)
+        cluster.command(f"region add w --witness --url {witness.url}")
+        time.sleep(6)
+        cluster.command("region remove b")
+    d.stop(signal.SIGKILL)
+    cluster.command("region remove d --presume-dead")
+    time.sleep(5)
+
+
+def record_stopped(cleanup, args):
+    """Two regions and a witness that have spent slow limits and stopped: their folders and Redis data."""
+    cluster = Cluster(cleanup, args.binary, QUIET)
+    # The log names these ports, so the test listens on the same. Each release has its own.
+    port = 14_000 + 10 * int(args.version.split(".")[1])
+    a, b, witness = (cluster.add(name, name == "w", port + i) for i, name in enumerate("abw"))
+    cluster.found()
+    keys = spend_quiet_limits(a, b, args.version)
+    cluster.save_snapshot()
+    # The last one has no quorum, so what it holds stays in its Redis.
+    for region in (witness, a, b):
+        region.stop()
+        shutil.copytree(region.folder / "data", cluster.out / region.name)
+    for region in (a, b):
+        (cluster.out / f"{region.name}.redis").write_bytes(region.redis_data())
+    about = {
+        "stopped_at": int(time.time()),
+        "peers": {region.name: f"127.0.0.1:{region.peer}" for region in (a, b, witness)},
+        "buckets": [[policy, key] for policy in QUIET for key in keys],
+    }
+    (cluster.out / "about.json").write_text(json.dumps(about))
+    return cluster
+
+
+def spend_quiet_limits(a, b, version):
+    """Returns the keys of the buckets."""
+    for policy in QUIET:
+        a.spend(policy, "little", 2)
+        b.spend(policy, "little", 3)
+        a.spend(policy, "much", 17)
+        b.spend(policy, "much", 11)
+        b.spend(policy, "all", 20)
+        a.spend(policy, "all", 20 if policy.startswith("split") else 12)
+        if "permits" in policy:
+            continue
+        b.spend(policy, "refunded", 5)
+        b.spend(policy, "refunded", -4)
+        if version != "0.1.0":
+            b.spend(policy, "owing", 47, "/v1/report")
+    time.sleep(8)
+    for policy in ("rate", "quota"):
+        b.spend(policy, "leased", 15)
+    return ["unused", "little", "much", "all", "refunded", "leased"] + ([] if version == "0.1.0" else ["owing"])
+
+
+def main():
+    recordings = {"busy": record_busy, "stopped": record_stopped}
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("recording", choices=recordings)
+    parser.add_argument("version", help="the release's number, such as 0.2.0")
+    parser.add_argument("binary", type=lambda path: pathlib.Path(path).resolve(), help="the release's binary")
+    parser.add_argument("--upgraded-from", type=lambda path: pathlib.Path(path).resolve(), metavar="BINARY",
+                        help="the release before it, on which `busy` begins")
+    args = parser.parse_args()
+    with contextlib.ExitStack() as cleanup:
+        cluster = recordings[args.recording](cleanup, args)
+        cluster.pack(pathlib.Path(__file__).parent / args.version / f"{args.recording}.tar.xz")
+
+
+if __name__ == "__main__":
+    main()
