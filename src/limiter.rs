@@ -63,3 +63,5 @@ pub use shared::{Core, PeekPool};
 mod testing;
 #[cfg(test)]
 mod tests;
+#[cfg(test)]
+mod zero_limit_tests;

@@ -117,13 +117,15 @@ fn without_store(charges: &[PendingCharge<'_>], local: Option<&Taken>) -> Vec<Li
             |allow| LimitVerdict::unavailable(pending.reported_limit(), descriptor, cost, allow);
         match pending.policy.policy.on_store_failure {
             _ if !pending.is_limited() => unlimited(pending),
+            OnStoreFailure::Allow if pending.meets_zero_limit() => zero_limit(pending),
             OnStoreFailure::Allow => unavailable(true),
             OnStoreFailure::Deny => unavailable(false),
             OnStoreFailure::Local => match outcomes.next() {
+                _ if pending.meets_zero_limit() => zero_limit(pending),
                 None => unavailable(false),
                 Some(ChargeOutcome::Count(result)) => counted(pending, result),
                 Some(&ChargeOutcome::Bucket(TakenCharge { fits, level, rate, cap })) => {
-                    let fits = fits || pending.usage == Usage::Reported && level >= Tokens::ZERO;
+                    let fits = fits || pending.usage == Usage::Reported && level >= pending.least_to_pass();
                     let (reported, reading) =
                         (pending.reported_limit(), ObservedBucket { fits, level, rate, cap });
                     LimitVerdict::token_bucket(reported, descriptor, cost, reading, None, Reason::OverLimit)
@@ -132,6 +134,12 @@ fn without_store(charges: &[PendingCharge<'_>], local: Option<&Taken>) -> Vec<Li
         }
     };
     charges.iter().map(limit).collect()
+}
+
+/// The denial by a limit of 0, which needs no store.
+fn zero_limit(pending: &PendingCharge<'_>) -> LimitVerdict {
+    let (reported, descriptor) = (pending.reported_limit(), pending.charge.descriptor);
+    LimitVerdict::counted(reported, descriptor, &CountOutcome::default(), Reason::OverLimit)
 }
 
 fn token_bucket(
@@ -299,7 +307,7 @@ fn pooled_permits(core: &Core, pending: &PendingCharge<'_>, mut result: CountOut
     let policy = pending.policy;
     let limit = policy.policy.permits().map_or(Tokens::ZERO, |permits| permits.tokens());
     let pool = pool_level(core, pending).or_zero();
-    let (cost, left) = (pending.charge.cost, Tokens::whole(result.remaining));
+    let (cost, left) = (pending.cost_to_judge(), Tokens::whole(result.remaining));
     let mut denial = Reason::OverLimit;
     if is_partitioned(core, pending) {
         if cost <= limit {
@@ -324,7 +332,7 @@ fn pooled_permits(core: &Core, pending: &PendingCharge<'_>, mut result: CountOut
 }
 
 fn counted(pending: &PendingCharge<'_>, result: &CountOutcome) -> LimitVerdict {
-    let (cost, policy) = (pending.charge.cost, pending.policy);
+    let (cost, policy) = (pending.charge.cost.max(pending.least_to_pass()), pending.policy);
     let fits_once_settled = cost > policy.share.burst && cost <= policy.settled_share.burst;
     let result =
         CountOutcome { wait: result.wait.or(fits_once_settled.then_some(SETTLE_TIME_MIN)), ..*result };

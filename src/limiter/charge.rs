@@ -127,7 +127,7 @@ impl PendingCharge<'_> {
 
     /// Whether the region could ever hold enough for this cost.
     pub(super) fn fits_ever(&self) -> bool {
-        self.charge.cost <= self.max_level()
+        self.cost_to_judge() <= self.max_level()
     }
 
     /// The most that the region could ever hold: a full reserve plus the whole pool.
@@ -162,7 +162,27 @@ impl PendingCharge<'_> {
 
     /// The cost that the verdict refers to. A usage report is answered like a zero-cost check.
     pub(super) fn cost_to_judge(&self) -> Tokens {
-        if self.usage == Usage::Reported { Tokens::ZERO } else { self.charge.cost }
+        let is_check = self.usage == Usage::Reported || self.charge.cost == Tokens::ZERO;
+        if is_check { self.least_to_pass() } else { self.charge.cost }
+    }
+
+    /// The tokens that a zero-cost check must find.
+    ///
+    /// Usually none, because the debt of later usage denies the next check. A limit of 0, or a `split` share
+    /// below one token, has no room for that debt and would pass every check.
+    pub(super) fn least_to_pass(&self) -> Tokens {
+        let one = Tokens::whole(1);
+        if self.is_limited() && self.max_debt() < one { one } else { Tokens::ZERO }
+    }
+
+    /// The tokens that the store must find although it is to take none.
+    pub(super) fn tokens_to_find(&self) -> Tokens {
+        if self.cost_to_take() == Tokens::ZERO { self.least_to_pass() } else { Tokens::ZERO }
+    }
+
+    /// Whether a limit of 0 refuses this charge, which is known without the store.
+    pub(super) fn meets_zero_limit(&self) -> bool {
+        self.cost_to_judge().is_positive() && self.reported_limit().cost_max() == Tokens::ZERO
     }
 
     /// A bucket's debt may be as large as the whole limit.

@@ -3,7 +3,7 @@
 use super::charge::{BucketLimit, PendingCharge, Usage};
 use crate::quota::amount::Tokens;
 use crate::quota::bucket::{DebtRule, ReserveShape};
-use crate::quota::counted::CountKind;
+use crate::quota::counted::{CountAction, CountKind};
 use crate::store::{AccountedCharges, Charge, CountCharge, Store, StoreError, Take, TakeCharge, Taken};
 use crate::telemetry::trace;
 use crate::trace_span;
@@ -57,10 +57,9 @@ pub(super) fn bucket_charge(pending: &PendingCharge<'_>) -> TakeCharge {
         _ => (pending.policy.shape, pending.policy.initial_now()),
     };
     let (bucket, cost) = (pending.charge.bucket, pending.cost_to_take());
-    let debt = if pending.usage == Usage::Charged {
-        DebtRule { debt_max: None, ..pending.debt }
-    } else {
-        pending.debt
+    let debt = DebtRule {
+        must_leave: pending.debt.must_leave + pending.tokens_to_find(),
+        debt_max: pending.debt.debt_max.filter(|_| pending.usage != Usage::Charged),
     };
     TakeCharge { bucket, shape, initial, cost, enforce: pending.is_enforced(), debt }
 }
@@ -69,7 +68,7 @@ fn count_charge(pending: &PendingCharge<'_>) -> Option<CountCharge> {
     let (kind, span) = pending.count?;
     // A usage report only checks whether permits are free.
     let checks_only = kind == CountKind::Permits && pending.usage == Usage::Reported;
-    Some(CountCharge {
+    let charge = CountCharge {
         bucket: pending.bucket(),
         kind,
         allowance: pending.policy.allowance(span),
@@ -77,5 +76,11 @@ fn count_charge(pending: &PendingCharge<'_>) -> Option<CountCharge> {
         action: pending.action,
         enforce: pending.is_enforced(),
         debt_max: pending.max_count_debt(),
-    })
+    };
+    if charge.cost == Tokens::ZERO && pending.least_to_pass().is_positive() {
+        // Nothing is counted: the allowance is empty, and this action holds no permit.
+        let cost = pending.least_to_pass();
+        return Some(CountCharge { cost, action: CountAction::Count, debt_max: None, ..charge });
+    }
+    Some(charge)
 }

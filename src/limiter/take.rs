@@ -133,7 +133,8 @@ fn set_debt_rules(core: &Core, charges: &mut [PendingCharge<'_>]) {
         if !is_plain(pending) {
             let spare = if pending.is_pooled() { obtainable(core, pending) } else { Tokens::ZERO };
             let takes_nothing = pending.charge.cost == Tokens::ZERO || pending.usage == Usage::Reported;
-            if uncovered.is_none() && takes_nothing {
+            // What the pool still shows of a limit that is now 0 cannot be leased.
+            if uncovered.is_none() && takes_nothing && !pending.meets_zero_limit() {
                 must_leave = -spare;
             }
             // The pool covers `spare` of the debt.
@@ -222,7 +223,7 @@ fn cap_bucket_debt(pending: &PendingCharge<'_>, result: &mut TakenCharge) -> Tok
     let excess = (-debt_max - result.level).or_zero().min(cost.or_zero());
     result.level += excess;
     if pending.usage == Usage::Reported {
-        result.fits = result.level >= pending.debt.must_leave;
+        result.fits = result.level >= pending.debt.must_leave + pending.least_to_pass();
     }
     excess
 }
@@ -234,7 +235,7 @@ fn cap_count_debt(pending: &PendingCharge<'_>, result: &mut CountOutcome) -> Tok
         (-debt_max - Tokens::whole(result.remaining)).or_zero().min(pending.cost_to_take().or_zero());
     result.remaining = result.remaining.saturating_add(excess.floor());
     if pending.usage == Usage::Reported {
-        result.fits = result.remaining >= 0;
+        result.fits = result.remaining >= pending.least_to_pass().floor();
     }
     excess
 }
@@ -354,7 +355,10 @@ async fn from_fallback(core: &Core, charges: &[PendingCharge<'_>], error: StoreE
         core.meter.fell_back(pending.policy.id, &pending.charge.bucket);
         pending.policy.metrics.fell_back(pending.policy.policy.on_store_failure);
     }
-    if limited().any(|c| c.policy.policy.on_store_failure == OnStoreFailure::Deny && c.is_enforced()) {
+    let denies = |c: &PendingCharge<'_>| {
+        c.policy.policy.on_store_failure == OnStoreFailure::Deny || c.meets_zero_limit()
+    };
+    if limited().any(|c| denies(c) && c.is_enforced()) {
         return None;
     }
     let is_local = |c: &&PendingCharge<'_>| c.policy.policy.on_store_failure == OnStoreFailure::Local;

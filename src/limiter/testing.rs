@@ -1,9 +1,11 @@
 //! Fixtures for the limiter's tests.
 
 use super::active::{ActivePolicies, ActivePolicy};
+use super::cluster_time::Anchor;
 use super::decide::Decide as _;
 use super::decide::Limiter;
 use super::shared::Core;
+use crate::clock;
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::BucketId;
 use crate::quota::limit::{Limit, TokenBucket, Unit};
@@ -79,6 +81,13 @@ pub struct Region {
 impl Region {
     pub fn new(policies: &[Policy]) -> Self {
         Self::at(policies, Micros::seconds(1_000))
+    }
+
+    /// A region that knows the cluster time, as quotas need.
+    pub fn with_time(policies: &[Policy]) -> Self {
+        let (region, wall) = (Self::new(policies), clock::wall());
+        region.core.time.set_anchor(Some(Anchor { wall, unpaused: wall, mono: clock::now() }));
+        region
     }
 
     /// A region whose store clock starts at `start`.

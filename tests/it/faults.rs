@@ -6,3 +6,4 @@ mod matching;
 mod policy_changes;
 mod redaction;
 mod store;
+mod zero_limits;
