@@ -42,6 +42,7 @@ mod ledger;
 mod ledger_map;
 mod loans;
 mod members;
+mod peaks;
 mod policies;
 mod query;
 mod record;
@@ -69,7 +70,7 @@ pub use entry::{
     RemoveRegion, ResetBucket, ResetNote, ResetRefusal, SetBucket, SetPolicies, Stamp, StoreData, TakeReset,
     WindowLeaseRequest,
 };
-pub use formats::{PoolV4, PoolV5, PoolV7, PoolV8};
+pub use formats::{PoolV4, PoolV5, PoolV7, PoolV8, PoolV9};
 pub use ledger::Breach;
 pub use loans::{LENT_MAX_PERCENT, ReserveLoan};
 pub use members::{Member, MemberPhase, NAMES_MAX, NODE_IDS, REGIONS_MAX};
@@ -77,6 +78,7 @@ pub use policies::{POLICIES_MAX, PolicyView, VERSIONS_MAX};
 pub use query::balance::{LedgerBalance, LedgerView};
 pub use query::debts::UncoveredDebt;
 pub use query::preview::{PermitsView, Preview, PreviewRequest, QuotaView};
+pub use query::withheld::{ChangePreview, Withheld};
 pub use record::{LeaseFlags, LeaseRecord, OrphanedLease, REQUEST_AGE_MAX};
 pub use resets::{RESET_TEXT_MAX, RESETS_MAX, Reset};
 pub use restore::AssumeSpent;

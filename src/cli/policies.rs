@@ -91,7 +91,7 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
                 }
                 Ok(ExitCode::SUCCESS)
             }
-            Action::Diff { file, json } => diff(&show(&http, &url).await?.1, file, *json),
+            Action::Diff { file, json } => diff(&args.admin, &show(&http, &url).await?.1, file, *json).await,
             Action::Apply { file, change } => {
                 let text = config::read(file)?;
                 config::warnings::of_text(file, &text).to_string().lines().for_each(|line| errln!("{line}"));
@@ -132,7 +132,12 @@ pub(super) fn as_json(yaml: &str) -> anyhow::Result<Value> {
 }
 
 /// Compares the parsed policies, so formatting does not matter, and prints those that only one side has.
-fn diff(in_force: &str, file: &Path, json: bool) -> anyhow::Result<ExitCode> {
+async fn diff(
+    admin: &client::AdminArgs,
+    in_force: &str,
+    file: &Path,
+    json: bool,
+) -> anyhow::Result<ExitCode> {
     let text = config::read(file)?;
     let meaning = |name: &Path, text: &str| -> anyhow::Result<Vec<String>> {
         let policies = config::policies::parse(name, text, None)?;
@@ -147,11 +152,20 @@ fn diff(in_force: &str, file: &Path, json: bool) -> anyhow::Result<ExitCode> {
     }
     let removed: Vec<&String> = old.iter().filter(|policy| !new.contains(policy)).collect();
     let added: Vec<&String> = new.iter().filter(|policy| !old.contains(policy)).collect();
+    let withheld = if added.is_empty() { Ok(Vec::new()) } else { change::withheld(admin, text).await };
     if json {
-        outln!("{:#}", json!({ "same": old == new, "only_in_force": removed, "only_in_file": added }));
+        let mut answer = json!({ "same": old == new, "only_in_force": removed, "only_in_file": added });
+        if let Some(withheld) = withheld.as_ref().ok().filter(|withheld| !withheld.is_empty()) {
+            answer["withheld"] = json!(withheld);
+        }
+        outln!("{answer:#}");
     } else {
         removed.iter().for_each(|removed| outln!("- {removed}"));
         added.iter().for_each(|added| outln!("+ {added}"));
+    }
+    match withheld {
+        Ok(withheld) => withheld.iter().for_each(|withheld| errln!("warning: {withheld}")),
+        Err(error) => errln!("note: cannot tell whether this would withhold part of a quota: {error:#}"),
     }
     Ok(ExitCode::from(if old == new { 0 } else { EXIT_NO }))
 }

@@ -61,7 +61,7 @@ fn apply_op(state: &mut PoolState, op: &Op, applied: &mut Applied) {
             applied.policies = changes::found(state, members, witnesses, policies).or(applied.policies);
             raise_feature_level(state, op);
         }
-        Op::RaiseFeatureLevel(level) => state.feature_level = state.feature_level.max(*level),
+        Op::RaiseFeatureLevel(level) => state.raise_feature_level(*level),
         Op::AddWitness(add) => applied.policies = Some(changes::add_witness(state, add)),
         Op::RequestLease(request) => leases::request_lease(state, request, None, applied),
         // Allotments replace window leases once all members support them.
@@ -115,7 +115,7 @@ fn apply_op(state: &mut PoolState, op: &Op, applied: &mut Applied) {
 fn raise_feature_level(state: &mut PoolState, op: &Op) {
     let level = op.feature_level();
     if level > 1 {
-        state.feature_level = state.feature_level.max(level);
+        state.raise_feature_level(level);
     }
 }
 
@@ -133,6 +133,7 @@ fn report_clock(state: &mut PoolState, report: &ClockReport) {
     state.windows.clocks.advance(&state.members, state.raft_time);
     if let Some(cluster_time) = state.cluster_time(state.raft_time) {
         state.windows.drop_expired_caps(&state.policies, cluster_time);
+        state.peaks.drop_ended(&state.policies, cluster_time);
         state.late_regions.sweep(&state.policies, cluster_time);
     }
 }

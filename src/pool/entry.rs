@@ -90,7 +90,7 @@ pub enum Op {
 ///
 /// When you extend [`Op`] or a type inside it, including policies, raise this and update
 /// [`Op::feature_level`].
-pub const FEATURE_LEVEL: u32 = 5;
+pub const FEATURE_LEVEL: u32 = 6;
 
 impl Op {
     /// The feature level that a member needs to apply this operation.

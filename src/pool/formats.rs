@@ -6,13 +6,16 @@
 //! | 5 | witnesses and the feature level |
 //! | 7 | reserve loans |
 //! | 8 | former permit lifetimes |
-//! | 9 | store identities, corrections, the audit trail, time zones, gateways; this is [`Pool`] itself |
+//! | 9 | store identities, corrections, the audit trail, time zones, gateways |
+//! | 10 | the holdings of changed quotas; this is [`Pool`] itself |
 //!
 //! Postcard writes fields in order and without framing, so nested structs and tuples encode like their
 //! flattened fields.
 
 use super::api::Pool;
-use super::entry::LendReserve;
+use super::calendars::LateRegions;
+use super::corrections::Corrections;
+use super::entry::{GatewayConfig, LendReserve};
 use super::former_ttls::FormerTtls;
 use super::ledger_map::LedgerMap;
 use super::loans::Loans;
@@ -20,10 +23,13 @@ use super::members::{Members, MembersV4};
 use super::policies::Policies;
 use super::resets::Resets;
 use super::state::PoolState;
+use super::stores::StoreIdentities;
+use super::trail::Trail;
 use super::windows::Windows;
 use crate::quota::amount::Micros;
 use crate::quota::bucket::BucketId;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 
 /// The fields that follow the members in every format.
 #[derive(Debug, Deserialize)]
@@ -135,8 +141,42 @@ impl From<PoolV8> for Pool {
     }
 }
 
+/// Snapshot format 9.
+#[derive(Debug, Deserialize)]
+pub struct PoolV9 {
+    v8: PoolV8,
+    stores: StoreIdentities,
+    corrections: Corrections,
+    trail: Trail,
+    late_regions: LateRegions,
+    gateways: Vec<GatewayConfig>,
+    never_pooled: BTreeSet<u32>,
+}
+
+impl PoolV9 {
+    /// The pool in this format, or `None` if it has state that only later formats hold.
+    #[must_use]
+    pub fn downgrade(Pool { state }: &Pool) -> Option<impl Serialize + '_> {
+        let PoolState { stores, corrections, trail, late_regions, gateways, never_pooled, .. } = state;
+        let v8 = (v5_fields(state), &state.loans, &state.former_ttls);
+        fits_v9(state).then_some((v8, stores, corrections, trail, late_regions, gateways, never_pooled))
+    }
+}
+
+impl From<PoolV9> for Pool {
+    fn from(PoolV9 { v8, stores, corrections, trail, late_regions, gateways, never_pooled }: PoolV9) -> Self {
+        let v8 = Self::from(v8).state;
+        Self { state: PoolState { stores, corrections, trail, late_regions, gateways, never_pooled, ..v8 } }
+    }
+}
+
+fn fits_v9(state: &PoolState) -> bool {
+    state.peaks.is_empty()
+}
+
 fn fits_v8(state: &PoolState) -> bool {
-    state.stores.is_empty()
+    fits_v9(state)
+        && state.stores.is_empty()
         && state.corrections.is_empty()
         && state.trail.oldest_version().is_none()
         && state.never_pooled.is_empty()

@@ -375,6 +375,19 @@ impl Policies {
         self.slots.get(at)
     }
 
+    /// The policy in force and its division, if it is a fixed-window quota.
+    pub(super) fn quota(&self, id: u32) -> Option<(&Policy, &Division)> {
+        let revision = self.slot(id)?.revisions.last()?;
+        revision.policy.as_deref().filter(|policy| policy.period().is_some()).zip(revision.division.as_ref())
+    }
+
+    /// The quotas whose division may have changed since the cluster was founded.
+    pub(super) fn changed_quotas(&self) -> impl Iterator<Item = u32> {
+        let changed =
+            self.slots.iter().filter(|slot| slot.revisions.last().is_some_and(|last| last.from > 1));
+        changed.map(|slot| slot.id).filter(|id| self.quota(*id).is_some())
+    }
+
     /// A predicate for the ids of policies with an unsettled change.
     pub(super) fn changing(&self) -> impl Fn(u32) -> bool + use<> {
         let ids: Vec<u32> = self.slots.iter().filter(|s| s.revisions.len() > 1).map(|s| s.id).collect();

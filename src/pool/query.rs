@@ -5,3 +5,4 @@ pub(super) mod balance;
 pub(super) mod debts;
 pub(super) mod preview;
 pub(super) mod resumable;
+pub(super) mod withheld;

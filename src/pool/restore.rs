@@ -47,7 +47,7 @@ pub(super) fn restored(
     if state.members.names().is_empty() || serving == 0 || members.len() > REGIONS_MAX {
         return None;
     }
-    state.feature_level = state.feature_level.max(FEATURE_LEVEL);
+    state.raise_feature_level(FEATURE_LEVEL);
     let policies: Vec<Policy> = state.policies.iter().map(|(_, policy, _)| Policy::clone(policy)).collect();
     replace_members(&mut state, members, witnesses)?;
     state.resets.clear();
@@ -72,7 +72,8 @@ pub(super) fn restored(
     });
     let kept = kept.collect();
     try_set_policies(&mut state, kept)?;
-    state.windows.exhaust_removed(&state.policies);
+    let exhausted = state.windows.exhaust_removed(&state.policies);
+    state.peaks.distrust(exhausted.into_iter());
     try_set_policies(&mut state, policies)?;
     state.advance(|_| true);
     let before = Windows::before_change(&state.policies);

@@ -9,6 +9,7 @@ use super::ledger::Ledger;
 use super::ledger_map::LedgerMap;
 use super::loans::{BucketLoans, Loans};
 use super::members::{MemberPhase, Members};
+use super::peaks::{Peaks, RECORDS_PEAKS};
 use super::policies::Policies;
 use super::policies::slot::{KEEPS_UNSPENT, PolicySlot};
 use super::record::{LeaseRecord, TRACKS_DEBTS};
@@ -53,11 +54,19 @@ pub(super) struct PoolState {
     pub(super) gateways: Vec<GatewayConfig>,
     /// See [`Windows::after_change`].
     pub(super) never_pooled: BTreeSet<u32>,
+    pub(super) peaks: Peaks,
 }
 
 impl PoolState {
     pub(super) fn feature_level(&self) -> u32 {
         self.feature_level.max(1)
+    }
+
+    pub(super) fn raise_feature_level(&mut self, level: u32) {
+        if self.feature_level < RECORDS_PEAKS && level >= RECORDS_PEAKS {
+            self.peaks.distrust(self.policies.changed_quotas());
+        }
+        self.feature_level = self.feature_level.max(level);
     }
 
     pub(super) fn allots_quotas(&self) -> bool {
@@ -86,11 +95,25 @@ impl PoolState {
 
     /// Call this after policies or members have changed.
     pub(super) fn cap_moved_shares(&mut self, before: Vec<QuotaBeforeChange>) {
-        self.windows.after_change(before, &self.policies, &mut self.never_pooled);
+        let moved = if self.feature_level() >= RECORDS_PEAKS {
+            let now = self.agreed_cluster_time();
+            self.peaks.after_change(before, &mut self.windows, &self.policies, now)
+        } else {
+            before.into_iter().filter(|quota| quota.is_frozen_by(&self.policies)).collect()
+        };
+        self.windows.after_change(moved, &self.policies, &mut self.never_pooled);
+        self.peaks.set_caps(&mut self.windows, &self.policies);
+        self.tighten_caps(None);
         if !self.allots_quotas() {
             // The snapshot formats of older members have no place for it.
             self.never_pooled.clear();
         }
+    }
+
+    /// Call this after reserves have changed. See [`Windows::tighten_caps`].
+    pub(super) fn tighten_caps(&mut self, cluster_time: Option<Micros>) {
+        self.windows.tighten_caps(&self.policies, cluster_time, |id| !self.peaks.is_recorded(id));
+        self.peaks.note_settled(&self.policies, cluster_time);
     }
 
     pub(super) fn capped_reserve_now(&self, policy: u32, region: RegionId) -> Option<(Micros, Share)> {
@@ -119,6 +142,13 @@ impl PoolState {
         self.windows.clocks.at(&self.members, raft_time.max(self.raft_time))
     }
 
+    /// The cluster time, if a current majority has reported clocks. After a restore, the stored cluster time
+    /// comes from the old cluster.
+    pub(super) fn agreed_cluster_time(&self) -> Option<Micros> {
+        self.windows.clocks.agreed(&self.members, self.raft_time)?;
+        self.cluster_time(self.raft_time)
+    }
+
     pub(super) fn correction(&self, bucket: &BucketId) -> Option<&Correction> {
         let reset = self.resets.get(bucket)?;
         self.corrections.get(bucket, reset)
@@ -127,6 +157,21 @@ impl PoolState {
     /// A bucket's current capacity.
     pub(super) fn capacity<'a>(&'a self, slot: &'a PolicySlot, bucket: BucketId) -> Option<PoolCapacity<'a>> {
         capacity_of(&self.windows, &self.corrections, &self.loans, self.term, slot, bucket)
+    }
+
+    /// For queries: applies the running window's caps to the `capacity` of a bucket without a ledger.
+    pub(super) fn as_if_opened<'a>(
+        &self,
+        slot: &PolicySlot,
+        bucket: BucketId,
+        capacity: PoolCapacity<'a>,
+    ) -> PoolCapacity<'a> {
+        if self.windows.capped_before(slot.id).is_none() || self.windows.get(bucket).is_some() {
+            return capacity;
+        }
+        let window =
+            slot.policy().zip(self.cluster_time(self.raft_time)).and_then(|(p, now)| p.window_at(now));
+        window.map_or(capacity, |window| self.windows.capacity_in(slot.id, window, capacity))
     }
 
     /// The window that begins at `start`, or `None` for a policy without windows. Fails if the window is not

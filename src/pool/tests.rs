@@ -14,6 +14,7 @@ mod members;
 mod net;
 mod permits;
 mod quotas;
+mod raises;
 mod replay;
 mod resets;
 mod restarts;

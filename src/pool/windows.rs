@@ -10,8 +10,8 @@
 //! binds immediately.
 //!
 //! Changing weights, reserve, mode or members moves shares between holders, who may already have spent them.
-//! So no share grows in a window that began before such a change settled. Each holder keeps its smallest
-//! share until the next window.
+//! So *caps* bound the shares in windows that began before such a change settled. `peaks.rs` decides how far
+//! they may grow. Where it has no record, each holder keeps its smallest share until the next window.
 
 use super::capacity::PoolCapacity;
 use super::cluster_time::WallClocks;
@@ -57,12 +57,50 @@ struct ShareCaps {
     pool: Tokens,
 }
 
+impl ShareCaps {
+    fn lower_to(&mut self, slot: &PolicySlot) {
+        let now = slot.all_usable_ignoring_removal();
+        self.shares.resize(now.len(), Share::default());
+        for (share, now) in self.shares.iter_mut().zip(&now) {
+            *share = share.capped_by(now);
+        }
+        if let Some(capacity) = slot.capacity() {
+            self.pool = self.pool.min(capacity.burst);
+        }
+    }
+}
+
 pub(super) struct QuotaBeforeChange {
-    id: u32,
-    policy: Arc<Policy>,
-    division: Division,
+    pub(super) id: u32,
+    pub(super) policy: Arc<Policy>,
+    pub(super) division: Division,
     shares: Vec<Share>,
     pool: Tokens,
+}
+
+impl QuotaBeforeChange {
+    pub(super) fn has_other_division(&self, policies: &Policies) -> bool {
+        let division =
+            |slot: &PolicySlot| slot.capacity().map(|capacity| *capacity.division == self.division);
+        policies.slot(self.id).is_some_and(|slot| division(slot) != Some(true))
+    }
+
+    /// Whether the change needs caps below feature level 6: it does unless only the quota's size differs.
+    pub(super) fn is_frozen_by(&self, policies: &Policies) -> bool {
+        let size_only = |now: &Arc<Policy>| *now != self.policy && now.differs_only_in_quota(&self.policy);
+        let now = policies.slot(self.id).and_then(PolicySlot::policy);
+        self.has_other_division(policies) && !now.is_some_and(size_only)
+    }
+}
+
+/// The latest start of a window that a region may be using at this cluster time.
+pub(super) fn last_start(cluster_time: Micros) -> Micros {
+    cluster_time + EARLY_START_MAX
+}
+
+/// Whether the window at `cluster_time` started before `before`. True for a policy without windows.
+pub(super) fn is_running(policy: &Policy, before: Micros, cluster_time: Micros) -> bool {
+    policy.window_at(cluster_time).is_none_or(|window| window.start < before)
 }
 
 impl Windows {
@@ -97,6 +135,30 @@ impl Windows {
     pub(super) fn caps(&self, policy: u32, region: RegionId) -> Option<(Micros, Share)> {
         let caps = self.caps.get(&policy)?;
         Some((caps.before, caps.shares.get(usize::from(region.0)).copied().unwrap_or_default()))
+    }
+
+    /// The policy's caps apply to windows that start before this cluster time.
+    pub(super) fn capped_before(&self, policy: u32) -> Option<Micros> {
+        self.caps.get(&policy).map(|caps| caps.before)
+    }
+
+    /// Makes the policy's caps, if any, apply until its change has settled.
+    pub(super) fn extend_caps(&mut self, policy: u32) {
+        self.caps.entry(policy).and_modify(|caps| caps.before = Micros::MAX);
+    }
+
+    /// Replaces the amounts of the policy's caps, if it has any.
+    pub(super) fn replace_caps(&mut self, policy: u32, shares: Vec<Share>, pool: Tokens) {
+        self.caps.entry(policy).and_modify(|caps| (caps.shares, caps.pool) = (shares, pool));
+    }
+
+    pub(super) fn lift_caps(&mut self, policy: u32) {
+        self.caps.remove(&policy);
+    }
+
+    /// A copy that knows no bucket.
+    pub(super) fn without_buckets(&self) -> Self {
+        Self { clocks: self.clocks.clone(), by_bucket: BTreeMap::new(), caps: self.caps.clone() }
     }
 
     /// Whether the pool accepts requests for the window at this cluster time.
@@ -152,11 +214,11 @@ impl Windows {
         before.collect()
     }
 
-    /// Caps the shares of each quota that the change redistributed. `never_pooled` keeps the ids of the
-    /// capped quotas that had no pool before or after any of their changes.
+    /// Caps the shares of the quotas that a change has `moved`. `never_pooled` keeps the ids of the capped
+    /// quotas that had no pool before or after any of their changes.
     pub(super) fn after_change(
         &mut self,
-        before: Vec<QuotaBeforeChange>,
+        moved: Vec<QuotaBeforeChange>,
         policies: &Policies,
         never_pooled: &mut BTreeSet<u32>,
     ) {
@@ -164,13 +226,8 @@ impl Windows {
             return;
         }
         never_pooled.retain(|id| self.caps.contains_key(id));
-        for QuotaBeforeChange { id, policy, division, shares, pool } in before {
+        for QuotaBeforeChange { id, division, shares, pool, .. } in moved {
             let Some(slot) = policies.slot(id) else { continue };
-            let same = slot.capacity().is_some_and(|capacity| *capacity.division == division);
-            let size_only = |now: &Arc<Policy>| *now != policy && now.differs_only_in_quota(&policy);
-            if same || slot.policy().is_some_and(size_only) {
-                continue;
-            }
             if division.pooled || slot.capacity().is_none_or(|capacity| capacity.division.pooled) {
                 never_pooled.remove(&id);
             } else if !self.caps.contains_key(&id) {
@@ -179,39 +236,40 @@ impl Windows {
             let caps = self.caps.entry(id).or_insert(ShareCaps { before: Micros::ZERO, shares, pool });
             caps.before = Micros::MAX;
         }
-        self.tighten_caps(policies, None);
     }
 
-    /// Lowers the caps to the current shares. Given `cluster_time`, limits the caps of settled changes to
-    /// windows that have begun by then.
-    pub(super) fn tighten_caps(&mut self, policies: &Policies, cluster_time: Option<Micros>) {
+    /// Lowers the caps of `frozen` quotas to the current shares. Given `cluster_time`, limits the caps of
+    /// settled changes to windows that have begun by then.
+    pub(super) fn tighten_caps(
+        &mut self,
+        policies: &Policies,
+        cluster_time: Option<Micros>,
+        frozen: impl Fn(u32) -> bool,
+    ) {
         self.caps.retain(|id, _| policies.slot(*id).is_some());
         for (id, caps) in &mut self.caps {
             // A removal redistributes nothing, and the policy may return.
             let Some(slot) = policies.slot(*id).filter(|slot| slot.policy().is_some()) else { continue };
-            let now = slot.all_usable_ignoring_removal();
-            caps.shares.resize(now.len(), Share::default());
-            for (share, now) in caps.shares.iter_mut().zip(&now) {
-                *share = share.capped_by(now);
-            }
-            if let Some(capacity) = slot.capacity() {
-                caps.pool = caps.pool.min(capacity.burst);
+            if frozen(*id) {
+                caps.lower_to(slot);
             }
             if let Some(cluster_time) =
                 cluster_time.filter(|_| caps.before == Micros::MAX && slot.is_settled())
             {
-                caps.before = cluster_time + EARLY_START_MAX + Micros(1);
+                caps.before = last_start(cluster_time) + Micros(1);
             }
         }
     }
 
-    /// Caps removed quotas at zero, so that their current windows are empty if they return.
-    pub(super) fn exhaust_removed(&mut self, policies: &Policies) {
+    /// Caps removed quotas at zero, so that their current windows are empty if they return. Returns their
+    /// ids.
+    pub(super) fn exhaust_removed(&mut self, policies: &Policies) -> Vec<u32> {
         let removed = |id: u32| policies.slot(id).is_some_and(|slot| slot.policy().is_none());
         for (_, caps) in self.caps.iter_mut().filter(|(id, _)| removed(**id)) {
             caps.shares.fill(Share::default());
             caps.pool = Tokens::ZERO;
         }
+        self.caps.keys().copied().filter(|id| removed(*id)).collect()
     }
 
     /// Drops caps that apply to no current window.
@@ -219,8 +277,7 @@ impl Windows {
         self.caps.retain(|id, caps| {
             let Some(slot) = policies.slot(*id) else { return false };
             // A policy without windows may become a quota again.
-            let window = slot.policy().and_then(|policy| policy.window_at(cluster_time));
-            window.is_none_or(|window| caps.before > window.start)
+            slot.policy().is_none_or(|policy| is_running(policy, caps.before, cluster_time))
         });
     }
 }

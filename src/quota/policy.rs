@@ -247,6 +247,12 @@ impl Policy {
         Self { limit, calendar: other.calendar.clone(), ..self.clone() } == *other
     }
 
+    /// True if both policies would divide the same limit in the same way.
+    #[must_use]
+    pub fn divides_like(&self, other: &Self) -> bool {
+        (self.mode, self.reserve, &self.weights) == (other.mode, other.reserve, &other.weights)
+    }
+
     #[must_use]
     pub fn weight(&self, region: &str) -> u32 {
         if self.weights.is_empty() { 1 } else { self.weights.get(region).copied().unwrap_or(0) }

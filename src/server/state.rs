@@ -227,6 +227,34 @@ pub struct AppliedPolicies {
     /// Describes a removal so large that a client should ask its user first.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub large_removal: Option<String>,
+    /// The changed limits that cannot be used in full at first. [`Self::warnings`] has them as text.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub withheld: Vec<WithheldState>,
+}
+
+/// The part of a changed limit that each bucket lacks for a while.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct WithheldState {
+    /// The policy's name.
+    pub policy: String,
+    /// Whole tokens or permits.
+    pub tokens: i64,
+    /// The limit with its overshoot, in the same unit.
+    pub of: i64,
+    /// When all of it is available, in milliseconds since the Unix epoch.
+    pub until_ms: u64,
+}
+
+impl std::fmt::Display for WithheldState {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let (Self { policy, tokens, of, .. }, until) = (self, rfc3339(self.until_ms));
+        write!(
+            f,
+            "`{policy}` withholds {tokens} of {of} from every caller until {until}, because they may have been \
+             spent under the former shares"
+        )
+    }
 }
 
 /// `GET /v1/policies/history/{version}`.

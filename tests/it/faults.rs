@@ -4,6 +4,7 @@ mod fixture;
 mod limits;
 mod matching;
 mod policy_changes;
+mod raises;
 mod redaction;
 mod store;
 mod zero_limits;

@@ -2,7 +2,7 @@
 
 use crate::cli::client;
 use crate::cli::out::{EXIT_ERROR, EXIT_NO};
-use crate::server::state::AppliedPolicies;
+use crate::server::state::{AppliedPolicies, WithheldState};
 use anyhow::{Context as _, bail};
 use reqwest::StatusCode;
 use serde_json::Value;
@@ -77,6 +77,22 @@ pub async fn run(
     outln!("{}", if args.json { serde_json::to_string(&done)? } else { summary(&done) });
     warn(&done);
     Ok(ExitCode::SUCCESS)
+}
+
+/// Asks by a dry run what a policy file would withhold.
+pub async fn withheld(admin: &client::AdminArgs, text: String) -> anyhow::Result<Vec<WithheldState>> {
+    let url = format!("{}/v1/policies", admin.endpoint.base()?);
+    let request = admin.endpoint.http()?.put(format!("{url}?dry_run=true"));
+    let request = admin.authorize(request.header("content-type", "application/yaml").body(text))?;
+    let answer = request.send().await.map_err(|e| client::no_answer(&url, &e))?;
+    let status = answer.status();
+    let body = answer.text().await.context("the answer broke off")?;
+    if matches!(status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN) {
+        bail!("{}; give --token-file the file with the admin token", client::detail(&body));
+    } else if !status.is_success() {
+        bail!("a dry run was refused: {}", client::detail(&body));
+    }
+    Ok(serde_json::from_str::<AppliedPolicies>(&body).context("the answer is not JSON")?.withheld)
 }
 
 /// The question goes to stderr, so it is also asked when the output is piped.

@@ -2,10 +2,11 @@
 
 use crate::config;
 use crate::node::status::text::guarantee_text;
+use crate::pool::Withheld;
 use crate::quota::limit::Limit;
 use crate::quota::policy::Policy;
-use crate::server::state::PolicyChangeState;
-use std::collections::HashMap;
+use crate::server::state::{PolicyChangeState, WithheldState};
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 /// Removing this many policies is a large removal, however many remain.
@@ -57,7 +58,19 @@ impl<'a> Differences<'a> {
         is_large.then(|| format!("this removes {removed} of {total} policies"))
     }
 
-    pub fn warnings(&self) -> Vec<String> {
+    /// The part of `all` that concerns the policies that differ.
+    pub fn withheld(&self, all: Vec<Withheld>) -> Vec<WithheldState> {
+        let names: HashSet<_> = self.added().chain(self.changed()).map(|policy| &policy.name).collect();
+        let state = |withheld: Withheld| WithheldState {
+            policy: withheld.policy.to_string(),
+            tokens: withheld.tokens.floor(),
+            of: withheld.whole.floor(),
+            until_ms: u64::try_from(withheld.until.ceil_millis()).unwrap_or(0),
+        };
+        all.into_iter().filter(|withheld| names.contains(&withheld.policy)).map(state).collect()
+    }
+
+    pub fn warnings(&self, withheld: &[WithheldState]) -> Vec<String> {
         let removed = self.removed().filter(|policy| allowance(policy).is_some());
         let removed: HashMap<_, _> = removed.map(|old| ((&old.domain, &old.matches), old)).collect();
         let warnings = self.0.iter().filter_map(|&(old, new)| {
@@ -78,7 +91,7 @@ impl<'a> Differences<'a> {
                 format!("`{name}` keeps its running window; the next one ends by the current rules of {zone}")
             })
         });
-        let mut warnings: Vec<String> = warnings.collect();
+        let mut warnings: Vec<String> = withheld.iter().map(ToString::to_string).chain(warnings).collect();
         if warnings.len() > WARNINGS_MAX {
             let more = warnings.split_off(WARNINGS_MAX).len();
             warnings.push(format!("{more} more warnings are left out"));

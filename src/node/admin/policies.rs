@@ -3,10 +3,13 @@
 use super::differences::Differences;
 use super::history::InForce;
 use super::proposal::{POLL_INTERVAL, note, propose_noted};
+use crate::clock;
 use crate::config;
 use crate::gateway::blocking;
 use crate::node::daemon::Daemon;
-use crate::pool::{ChangeNote, MemberPhase, Op, POLICIES_MAX, PolicyOutcome, SetPolicies, compress};
+use crate::pool::{
+    ChangeNote, ChangePreview, MemberPhase, Op, POLICIES_MAX, PolicyOutcome, SetPolicies, Withheld, compress,
+};
 use crate::quota::limit::Limit;
 use crate::quota::policy::{Policy, RegionName};
 use crate::raft::ENTRY_BYTES_MAX;
@@ -37,19 +40,21 @@ pub async fn apply_policies(daemon: &Daemon, change: PolicyChange) -> Result<App
     let policies = with_followed(&in_force, own).map_err(ApplyError::Refused)?;
     let differences = Differences::between(&in_force.policies, &policies);
     let total = in_force.policies.iter().filter(|policy| !in_force.is_followed(policy)).count();
+    let written: Vec<Policy> = policies.iter().map(|policy| policy.as_written()).collect();
+    let withheld = differences.withheld(withheld_by(daemon, written.clone()).await?);
     let mut answer = AppliedPolicies {
         version: in_force.version.saturating_add(1),
         dry_run: change.dry_run,
         changes: differences.states(),
-        warnings: differences.warnings(),
+        warnings: differences.warnings(&withheld),
         large_removal: differences.large_removal(total),
+        withheld,
     };
     if change.dry_run {
         return Ok(answer);
     }
     // Always expect the version that was compared, so that concurrent changes cannot overwrite each other.
-    let policies = policies.iter().map(|policy| policy.as_written()).collect();
-    let set = SetPolicies { expected: Some(in_force.version), policies };
+    let set = SetPolicies { expected: Some(in_force.version), policies: written };
     let PolicyChange { by, reason, restores, .. } = change;
     let note = ChangeNote { restores, ..note(daemon, by.clone(), reason.clone()) };
     let noted = Op::ChangePolicies(set.clone(), Box::new(note));
@@ -67,6 +72,13 @@ pub async fn apply_policies(daemon: &Daemon, change: PolicyChange) -> Result<App
         Some(PolicyOutcome::Conflict(version)) => Err(ApplyError::Conflict(version)),
         _ => Err(ApplyError::Refused(REFUSED.into())),
     }
+}
+
+/// What the pool would withhold of these policies' limits.
+async fn withheld_by(daemon: &Daemon, policies: Vec<Policy>) -> Result<Vec<Withheld>, ApplyError> {
+    let preview = ChangePreview::of(&daemon.raft.pool().read());
+    let now = daemon.core.time.now().unwrap_or_else(clock::wall);
+    blocking(move || Ok(preview.withheld(policies, now))).await.map_err(ApplyError::Refused)
 }
 
 async fn catch_up(daemon: &Daemon, version: u64) {

@@ -134,7 +134,7 @@ fn sum(amounts: &[i64]) -> i64 {
 
 /// Divides `total` among `needs`, max-min fair, by progressive filling (Bertsekas and Gallager, Data
 /// Networks, 6.5.2). The shares never add up to more than `total`.
-pub(super) fn max_min(total: i64, needs: impl Iterator<Item = i64>) -> Vec<i64> {
+pub(in crate::pool) fn max_min(total: i64, needs: impl Iterator<Item = i64>) -> Vec<i64> {
     let needs: Vec<i64> = needs.collect();
     let mut shares = vec![0; needs.len()];
     let mut by_need: Vec<(i64, &mut i64)> = needs.iter().copied().zip(&mut shares).collect();

@@ -175,7 +175,7 @@ pub(super) fn remove_region(
         state.advance(|_| true);
         state.members.retire(member.id);
         state.policies.retire(member.id, state.raft_time, state.feature_level());
-        state.windows.tighten_caps(&state.policies, None);
+        state.tighten_caps(None);
         applied.joined.push(member.id);
     }
     state.advance(|_| true);
@@ -191,7 +191,7 @@ fn clear_demand(state: &mut PoolState, region: RegionId) {
     }
 }
 
-pub(super) fn ack(state: &mut PoolState, ack: &Ack, applied: &mut Applied) {
+pub(in crate::pool) fn ack(state: &mut PoolState, ack: &Ack, applied: &mut Applied) {
     if !state.policies.awaits(ack.region, ack.version) {
         return;
     }
@@ -199,7 +199,7 @@ pub(super) fn ack(state: &mut PoolState, ack: &Ack, applied: &mut Applied) {
     let changing = state.policies.changing();
     state.advance(&changing);
     state.policies.ack(ack.region, ack.version, state.raft_time, state.feature_level());
-    state.windows.tighten_caps(&state.policies, None);
+    state.tighten_caps(None);
     state.advance(&changing);
     settle(state, applied);
     applied.acknowledged = true;
@@ -216,22 +216,16 @@ fn drop_ledgers(state: &mut PoolState, policies: &[u32]) {
 
 /// Settles policy versions and removes regions whose departure has settled. A removal may unblock further
 /// versions, hence the loop.
-pub(super) fn settle(state: &mut PoolState, applied: &mut Applied) {
+pub(in crate::pool) fn settle(state: &mut PoolState, applied: &mut Applied) {
     loop {
         let settlement = state.policies.settle(state.raft_time, state.feature_level());
         state.former_ttls.settled(&settlement, state.raft_time);
         drop_ledgers(state, &settlement.dropped);
-        // Require a current majority of clock reports: after a restore, the stored cluster time comes
-        // from the old cluster.
         let cluster_time = match state.feature_level() {
             1 => Some(state.cluster_time(state.raft_time).unwrap_or_default()),
-            _ => state
-                .windows
-                .clocks
-                .agreed(&state.members, state.raft_time)
-                .and_then(|_| state.cluster_time(state.raft_time)),
+            _ => state.agreed_cluster_time(),
         };
-        state.windows.tighten_caps(&state.policies, cluster_time);
+        state.tighten_caps(cluster_time);
         let removed = state.members.complete_departures(state.policies.settled());
         if removed.is_empty() {
             return;

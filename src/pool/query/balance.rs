@@ -58,7 +58,7 @@ pub(in crate::pool) fn free_in_term(
     let Some(slot) = state.policies.slot(policy) else { return Tokens::ZERO };
     let capacity = capacity_of(&state.windows, &state.corrections, &state.loans, term, slot, bucket);
     let Some(capacity) = capacity else { return Tokens::ZERO };
-    state.ledger_at(slot, &capacity, bucket, raft_time).level.tokens
+    state.ledger_at(slot, &state.as_if_opened(slot, bucket, capacity), bucket, raft_time).level.tokens
 }
 
 /// Implements [`Pool::bucket`](crate::pool::Pool::bucket).
@@ -82,6 +82,7 @@ pub(in crate::pool) fn balance(
 ) -> Option<LedgerBalance> {
     let slot = state.policies.slot(policy)?;
     let capacity = state.capacity(slot, bucket).filter(|capacity| capacity.division.pooled)?;
+    let capacity = state.as_if_opened(slot, bucket, capacity);
     let ledger = state.ledger_at(slot, &capacity, bucket, raft_time);
     let mut leased = vec![(Rate::ZERO, Tokens::ZERO); state.members.names().len()];
     for record in ledger.records.iter() {

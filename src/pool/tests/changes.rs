@@ -39,7 +39,7 @@ fn an_untouched_pool_is_full_after_a_large_reduction_settles() {
     let mut pool = lowered(FEATURE_LEVEL);
     settle(&mut pool);
     assert_eq!(in_pool(&pool), Tokens::whole(6));
-    let mut old = lowered(FEATURE_LEVEL - 1);
+    let mut old = lowered(LendReserve::FEATURE_LEVEL);
     settle(&mut old);
     assert!(in_pool(&old) < Tokens::whole(1), "a lower feature level clips the pool");
 }

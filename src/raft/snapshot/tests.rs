@@ -174,6 +174,21 @@ fn every_format_is_read_and_written_byte_for_byte() {
     assert_eq!((&pool, written(&pool, 12)), (&replayed, frozen));
     assert!(pool.knows_store_data(RegionId(1)));
     assert_eq!(pool.correction(&planned).and_then(|correction| correction.left), left);
+
+    // Format 10: the holdings of a raised quota.
+    let mut raised =
+        Policy { name: "trial".into(), ..(**replayed.policies().next().unwrap().policy).clone() };
+    let mut ops = vec![Op::RaiseFeatureLevel(6)];
+    for quota in [100, 1_000] {
+        let per = Period::Calendar(Unit::Year);
+        raised.limit = Limit::Quota(Quota { quota, per, algorithm: Algorithm::FixedWindow });
+        ops.push(Op::SetPolicies(SetPolicies { expected: None, policies: vec![raised.clone()] }));
+    }
+    assert!(!replayed.apply(65_537, &Entry { stamp, ops }).refused);
+    let frozen = sample("pool-10.snapshot", || written(&replayed, 13));
+    assert!(frozen.starts_with(MAGIC));
+    let (_, pool) = decode(&frozen).unwrap();
+    assert_eq!((&pool, written(&pool, 13)), (&replayed, frozen));
 }
 
 #[test]
