@@ -11,7 +11,8 @@
 //! | answer | `answer.rs` | builds the verdict, and records it in the metrics |
 //!
 //! The usual request costs one store call, or none if the [`denials`] cache answers it. Only the wait step
-//! depends on other regions, and the policy's `wait` bounds it.
+//! depends on other regions, and the policy's `wait` bounds it. `outlook.rs` predicts what a wait would
+//! bring, and `shadow.rs` acts on that prediction for policies that must not wait.
 //!
 //! The steps pass along a list of `PendingCharge` (`charge.rs`), which `store_call.rs` converts for the
 //! store. [`permits`] renews and releases the permits that a request has acquired.
@@ -46,11 +47,13 @@ mod gateway;
 mod matching;
 pub mod meter;
 pub mod new_buckets;
+mod outlook;
 mod permit_token;
 pub mod permits;
 pub mod remote_pool;
 pub mod replica_state;
 mod screen;
+mod shadow;
 mod shared;
 mod store_call;
 mod take;

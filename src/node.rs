@@ -112,7 +112,9 @@ impl Node {
         store.set_metrics(&metrics.store);
         let pool = raft.local_pool();
         let peek = move |policy, bucket| pool.peek(policy, bucket);
-        let core = Arc::new(parts::core(&config, Arc::clone(&metrics), Box::new(peek)));
+        let core = parts::core(&config, Arc::clone(&metrics), Box::new(peek));
+        let pool = raft.local_pool();
+        let core = Arc::new(core.with_reach(move |policy, bucket, me| pool.reach(policy, bucket, me)));
         let lease_loop = LeaseLoop::new(
             raft.clone(),
             store.clone(),

@@ -78,6 +78,7 @@ pub use policies::{POLICIES_MAX, PolicyView, VERSIONS_MAX};
 pub use query::balance::{LedgerBalance, LedgerView};
 pub use query::debts::UncoveredDebt;
 pub use query::preview::{PermitsView, Preview, PreviewRequest, QuotaView};
+pub use query::reach::Reach;
 pub use query::withheld::{ChangePreview, Withheld};
 pub use record::{LeaseFlags, LeaseRecord, OrphanedLease, REQUEST_AGE_MAX};
 pub use resets::{RESET_TEXT_MAX, RESETS_MAX, Reset};

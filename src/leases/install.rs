@@ -48,6 +48,7 @@ pub(super) fn read_records<L: Log, S: RegionStore>(state: &mut LoopState<L, S>, 
             state.core.metrics.lease_latency.observe(waited.to_duration());
             state.rtt = Micros((state.rtt.0 * 7 + waited.0) / 8);
             state.core.set_lease_latency(state.rtt);
+            state.core.note_lease(waited);
         }
         tracked.demand.set_partitioned(false);
         tracked.demand.set_incoming(update.granted);

@@ -143,6 +143,7 @@ pub(super) async fn prepare<L: Log, S: RegionStore>(
             },
         );
         tracked.demand.set_level(prepared.level, store_now);
+        tracked.demand.set_last_return(request.seq, request.returned);
         tracked.demand.set_request_state(RequestState::InFlight);
         let window = tracked.demand.window;
         let next = tracked.borrower.next_wake(now);

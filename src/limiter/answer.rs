@@ -183,10 +183,6 @@ fn token_bucket(
             // The pool grants either enough to repay the overdraft too, or nothing.
             if cost > result.level + pool - policy.share.overdraft {
                 left = Some((result.level + pool).min(cost - Tokens(1)).min(limit.burst()));
-            } else if policy.policy.shadow && policy.policy.wait.is_positive() {
-                // A shadow policy never waits. If it were enforced, this request would wait for a lease
-                // and pass.
-                (reading.fits, reading.level) = (true, result.level + pool - cost);
             } else if pending.is_enforced() && (pending.lacks_lease || pending.max_wait() == Micros::ZERO) {
                 // The local pool shows enough tokens, but no lease arrived in time.
                 let reason = if strict || pending.lacks_lease { Reason::NoLease } else { denial };
@@ -391,7 +387,9 @@ fn record(core: &Core, request: &Request<'_>, charges: &[PendingCharge<'_>], ver
             cost: pending.charge.cost,
             fits: reported || fits,
             admitted: reported || admitted,
-            checked: limit.reason != Reason::StoreUnavailable && pending.usage == Usage::Fitting,
+            checked: limit.reason != Reason::StoreUnavailable
+                && pending.usage == Usage::Fitting
+                && !limit.shadow,
             remaining: limit.remaining,
         };
         core.meter.count(&metered, pending.entries(request, &core.redaction));

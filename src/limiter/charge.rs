@@ -37,6 +37,8 @@ pub(super) struct PendingCharge<'a> {
     pub(super) demand: Option<Arc<BucketDemand>>,
     /// The denial is for want of a lease: the wait timed out on a pending one, or the demand table is full.
     pub(super) lacks_lease: bool,
+    /// A zero-cost check found a debt, which other regions seem to hold the tokens for.
+    pub(super) awaits_returns: bool,
     /// The request may pass without this `quota_mode` limit.
     pub(super) waived: bool,
     pub(super) usage: Usage,
@@ -114,14 +116,17 @@ impl PendingCharge<'_> {
 
     /// How long the charge may wait for a lease. Zero if it may not wait.
     pub(super) fn max_wait(&self) -> Micros {
-        // A zero-cost check is denied only if the pool is empty too, so waiting cannot help it.
-        let may_help = self.charge.cost != Tokens::ZERO && self.fits_ever() && !self.has_remote_debt();
-        match &self.demand {
-            Some(demand) if may_help && !self.is_override && demand.is_partitioned() => {
-                self.policy.policy.wait.min(PARTITIONED_WAIT_MAX)
-            }
-            Some(_) if may_help && !self.is_override => self.policy.policy.wait,
-            _ => Micros::ZERO,
+        // A zero-cost check has counted the pool's tokens already.
+        let needs_lease = self.charge.cost != Tokens::ZERO || self.awaits_returns;
+        if needs_lease && !self.has_remote_debt() { self.wait_allowed() } else { Micros::ZERO }
+    }
+
+    /// How long the policy lets a cost of this size wait.
+    pub(super) fn wait_allowed(&self) -> Micros {
+        match self.demand.as_ref().filter(|_| self.fits_ever() && !self.is_override) {
+            Some(demand) if demand.is_partitioned() => self.policy.policy.wait.min(PARTITIONED_WAIT_MAX),
+            Some(_) => self.policy.policy.wait,
+            None => Micros::ZERO,
         }
     }
 
@@ -154,10 +159,10 @@ impl PendingCharge<'_> {
         }
     }
 
-    /// The tokens that a waiting request needs. Once its cost is charged, any lease that pays the debt is
-    /// enough.
+    /// The tokens that a waiting request needs. If it has no cost left to take, any lease that pays the debt
+    /// is enough.
     pub(super) fn cost_to_await(&self) -> Tokens {
-        if self.usage == Usage::Charged { Tokens(1) } else { self.charge.cost }
+        if self.usage == Usage::Charged || self.awaits_returns { Tokens(1) } else { self.charge.cost }
     }
 
     /// The cost that the verdict refers to. A usage report is answered like a zero-cost check.

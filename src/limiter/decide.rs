@@ -6,7 +6,7 @@ use super::permits::{PermitError, PermitHandle};
 use super::screen::Screening;
 use super::shared::Core;
 use super::take::TakeOutcome;
-use super::{answer, gateway, matching, permits, screen, take, wait};
+use super::{answer, gateway, matching, permits, screen, shadow, take, wait};
 use crate::quota::amount::Micros;
 use crate::quota::counted::PermitId;
 use crate::quota::matching::{Request, RequestError};
@@ -127,6 +127,12 @@ impl<S: Store> Limiter<S> {
                 if is_whole && gateway::applies(accepted) {
                     Box::pin(gateway::waive_exhausted(core, store, accepted, taken, deadline)).await;
                 }
+            }
+
+            if let TakeOutcome::Store(taken) = &mut outcome
+                && shadow::applies(accepted, taken)
+            {
+                Box::pin(shadow::as_if_enforced(core, store, accepted, taken, deadline)).await;
             }
 
             let limits = answer::per_limit(core, accepted, &outcome);

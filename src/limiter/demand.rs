@@ -3,6 +3,7 @@
 //! A bucket of a pooled policy gets an entry only when its reserve runs low, so sparse demand costs no
 //! memory. Everything except [`BucketDemand::changed`] is advisory.
 
+use crate::clock;
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::BucketId;
 use crate::quota::calendar::Window;
@@ -49,7 +50,11 @@ pub struct BucketDemand {
     pool_level: AtomicI64,
     incoming: AtomicI64,
     refunded: AtomicI64,
+    sent_seq: AtomicU64,
+    returned: AtomicI64,
     request_state: AtomicU8,
+    /// When the request state last left [`RequestState::Idle`].
+    awaited_since: AtomicI64,
     partitioned: AtomicBool,
     permits: AtomicBool,
     installs: AtomicU64,
@@ -99,7 +104,10 @@ impl BucketDemand {
             pool_level: AtomicI64::new(pool_level.0),
             incoming: AtomicI64::new(0),
             refunded: AtomicI64::new(0),
+            sent_seq: AtomicU64::new(0),
+            returned: AtomicI64::new(0),
             request_state: AtomicU8::new(0),
+            awaited_since: AtomicI64::new(0),
             partitioned: AtomicBool::new(false),
             permits: AtomicBool::new(false),
             installs: AtomicU64::new(0),
@@ -227,6 +235,17 @@ impl BucketDemand {
         self.incoming.store(tokens.0, Ordering::Relaxed);
     }
 
+    /// The `seq` of the last lease request, and the tokens that it returned.
+    pub fn last_return(&self) -> (u64, Tokens) {
+        (self.sent_seq.load(Ordering::Relaxed), Tokens(self.returned.load(Ordering::Relaxed)))
+    }
+
+    /// See [`Self::last_return`].
+    pub fn set_last_return(&self, seq: u64, returned: Tokens) {
+        self.returned.store(returned.0, Ordering::Relaxed);
+        self.sent_seq.store(seq, Ordering::Relaxed);
+    }
+
     /// Whether the bucket's last lease request failed.
     pub fn is_partitioned(&self) -> bool {
         self.partitioned.load(Ordering::Relaxed)
@@ -273,9 +292,23 @@ impl BucketDemand {
             RequestState::Flagged => 1,
             RequestState::InFlight => 2,
         };
-        self.request_state.store(to, Ordering::Release);
+        let was_idle = self.request_state.swap(to, Ordering::AcqRel) == 0;
         if request_state == RequestState::Idle {
             self.changed.notify_waiters();
+        } else if was_idle {
+            self.begin_awaiting();
+        }
+    }
+
+    fn begin_awaiting(&self) {
+        self.awaited_since.store(clock::now().0, Ordering::Relaxed);
+    }
+
+    /// The longest that a lease may have been on its way.
+    pub fn awaited_for(&self) -> Micros {
+        match self.request_state() {
+            RequestState::Idle => Micros::ZERO,
+            _ => clock::now() - Micros(self.awaited_since.load(Ordering::Relaxed)),
         }
     }
 
@@ -386,6 +419,7 @@ impl DemandTable {
     /// flight.
     pub fn flag(&self, demand: &Arc<BucketDemand>) {
         if demand.request_state.compare_exchange(0, 1, Ordering::AcqRel, Ordering::Acquire).is_ok() {
+            demand.begin_awaiting();
             lock(&self.flagged).push(demand.clone());
             self.wake.notify_one();
         }

@@ -102,6 +102,7 @@ fn resolve<'a>(
             is_override,
             demand: None,
             lacks_lease: false,
+            awaits_returns: false,
             waived: false,
             usage,
             debt: DebtRule::default(),

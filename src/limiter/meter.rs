@@ -49,8 +49,8 @@ pub struct MeteredCharge {
     pub fits: bool,
     /// The whole request was allowed, so its tokens were taken.
     pub admitted: bool,
-    /// The store checked that the cost fits. False if the store was unavailable or the charge was
-    /// unconditional.
+    /// The store checked that the cost fits. False for a shadow policy, if the store was unavailable, or if
+    /// the charge was unconditional.
     pub checked: bool,
     /// The remaining whole tokens, as reported to the caller.
     pub remaining: u64,

@@ -10,6 +10,7 @@ use super::meter::Meter;
 use super::new_buckets::{NewBucketConfig, NewBucketLimit};
 use super::remote_pool::RemotePool;
 use super::replica_state::ReplicaState;
+use crate::pool::Reach;
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::BucketId;
 use crate::quota::calendar::Window;
@@ -31,6 +32,9 @@ const TRACKED_BUCKET_BYTES: usize = 1_024;
 /// Reads the free tokens in a bucket's pool, by policy id and bucket. Returns `None`
 /// if the pool is busy.
 pub type PeekPool = dyn Fn(u32, BucketId) -> Option<Tokens> + Send + Sync;
+
+/// Like [`PeekPool`], for all the tokens that the named region could get.
+type PeekReach = dyn Fn(u32, BucketId, &str) -> Option<Reach> + Send + Sync;
 
 /// State that the worker threads and the lease loop of a daemon share.
 pub struct Core {
@@ -62,7 +66,10 @@ pub struct Core {
     pub(super) fallback: Fallback,
     pub(super) peek: Box<PeekPool>,
     pub(super) waiting: AtomicUsize,
+    reach: Box<PeekReach>,
     lease_latency: AtomicI64,
+    /// Zero until a lease has arrived.
+    quickest_lease: AtomicI64,
     store_failed_at: AtomicI64,
     partitioned: AtomicBool,
 }
@@ -99,7 +106,9 @@ impl Core {
             fallback: Fallback::new(local),
             peek,
             waiting: AtomicUsize::new(0),
+            reach: Box::new(|_, _, _| None),
             lease_latency: AtomicI64::new(INITIAL_LEASE_LATENCY.0),
+            quickest_lease: AtomicI64::new(0),
             store_failed_at: AtomicI64::new(i64::MIN),
             partitioned: AtomicBool::new(false),
         }
@@ -139,6 +148,19 @@ impl Core {
     /// See [`PeekPool`].
     pub fn peek_pool(&self, policy: u32, bucket: BucketId) -> Option<Tokens> {
         (self.peek)(policy, bucket)
+    }
+
+    /// Lets the limiter see what other regions hold. Without this it knows only the pool's level.
+    #[must_use]
+    pub fn with_reach(
+        self,
+        reach: impl Fn(u32, BucketId, &str) -> Option<Reach> + Send + Sync + 'static,
+    ) -> Self {
+        Self { reach: Box::new(reach), ..self }
+    }
+
+    pub(super) fn reach(&self, policy: u32, bucket: BucketId) -> Option<Reach> {
+        (self.reach)(policy, bucket, &self.region)
     }
 
     /// Replaces the meter.
@@ -190,6 +212,23 @@ impl Core {
 
     pub fn lease_latency(&self) -> Micros {
         Micros(self.lease_latency.load(Ordering::Relaxed))
+    }
+
+    /// Records how long one lease took. [`Self::quickest_lease`] falls at once and rises slowly, so that one
+    /// slow lease keeps no request from waiting.
+    pub fn note_lease(&self, took: Micros) {
+        let before = Micros(self.quickest_lease.load(Ordering::Relaxed));
+        let risen = before + (took - before).mul_div(1, 8);
+        self.set_quickest_lease(if before.is_positive() { took.min(risen) } else { took });
+    }
+
+    pub fn set_quickest_lease(&self, time: Micros) {
+        self.quickest_lease.store(time.0, Ordering::Relaxed);
+    }
+
+    /// The least time that a lease can be expected to take. Zero while it is unknown.
+    pub fn quickest_lease(&self) -> Micros {
+        Micros(self.quickest_lease.load(Ordering::Relaxed)).min(self.lease_latency())
     }
 
     /// Records that a call to the store failed at `now`.

@@ -68,10 +68,13 @@ fn count_charge(pending: &PendingCharge<'_>) -> Option<CountCharge> {
     let (kind, span) = pending.count?;
     // A usage report only checks whether permits are free.
     let checks_only = kind == CountKind::Permits && pending.usage == Usage::Reported;
+    let mut allowance = pending.policy.allowance(span);
+    // A shadow policy's credit.
+    allowance.limit -= pending.debt.must_leave.floor();
     let charge = CountCharge {
         bucket: pending.bucket(),
         kind,
-        allowance: pending.policy.allowance(span),
+        allowance,
         cost: if checks_only { Tokens::ZERO } else { pending.cost_to_take() },
         action: pending.action,
         enforce: pending.is_enforced(),

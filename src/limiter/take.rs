@@ -145,7 +145,7 @@ fn set_debt_rules(core: &Core, charges: &mut [PendingCharge<'_>]) {
 }
 
 /// Tokens that the region could lease, plus those granted but not yet installed.
-fn obtainable(core: &Core, pending: &PendingCharge<'_>) -> Tokens {
+pub(super) fn obtainable(core: &Core, pending: &PendingCharge<'_>) -> Tokens {
     match core.demand.get(pending.policy.id, &pending.bucket()) {
         Some(demand) if demand.is_partitioned() => demand.incoming(),
         Some(demand) => demand.pool_level().or_zero() + demand.incoming(),

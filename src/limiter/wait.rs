@@ -3,13 +3,15 @@
 use super::active::ActivePolicies;
 use super::charge::{BucketLimit, PendingCharge, Usage};
 use super::demand::{RequestState, WaitGuard};
+use super::remote_pool::RemotePool;
 use super::shared::Core;
-use super::store_call;
+use super::{outlook, store_call};
 use crate::quota::amount::{Micros, Tokens};
 use crate::store::{Store, Taken};
 use crate::telemetry::metrics::WaitOutcome;
 use crate::telemetry::trace;
 use crate::trace_span;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use tokio::time::Instant;
 use tracing::Instrument as _;
@@ -30,7 +32,13 @@ pub(super) async fn for_lease<S: Store>(
     taken: &mut Taken,
     deadline: Option<Instant>,
 ) -> Option<Instant> {
-    let Waited { outcome, retried, until } = try_wait(core, store, charges, taken, deadline).await?;
+    await_returns(core, charges, taken);
+    let time = outlook::time_left(max_wait(core, charges, taken)?, deadline);
+    if is_too_short(core, charges, taken, time) {
+        return None;
+    }
+    let until = Instant::now() + time.to_duration();
+    let Waited { outcome, retried } = try_wait(core, store, charges, taken, until).await?;
     // Only a request that was certainly not charged may start again.
     let is_uncharged = retried.as_ref().is_some_and(|retried| !retried.allowed)
         && charges.iter().all(|pending| pending.usage == Usage::Fitting);
@@ -54,8 +62,6 @@ struct Waited {
     outcome: WaitOutcome,
     /// The last retry's answer, unless it failed.
     retried: Option<Taken>,
-    /// How long the policies and the caller allowed.
-    until: Instant,
 }
 
 /// The enforced charges that did not fit.
@@ -70,32 +76,52 @@ fn window_left(core: &Core, charges: &[&PendingCharge<'_>]) -> Option<Micros> {
     Some((end - core.time.now()?).or_zero())
 }
 
-/// Waits and retries if leases can supply everything that the request lacks. Returns `None` if it does
-/// not wait.
+/// Lets a zero-cost check wait as a real request would, if other regions hold the tokens for its debt.
+fn await_returns(core: &Core, charges: &mut [PendingCharge<'_>], taken: &Taken) {
+    for (pending, outcome) in charges.iter_mut().filter(|c| c.is_limited()).zip(&taken.outcomes) {
+        let is_check = pending.charge.cost == Tokens::ZERO && pending.limit.is_some();
+        if is_check && !outcome.fits() && pending.is_enforced() && !pending.has_remote_debt() {
+            pending.awaits_returns = outlook::tokens_in_reach(core, pending, outcome) >= -outcome.level();
+            // The pool's tokens would count twice once they arrive.
+            pending.debt.must_leave = Tokens::ZERO;
+        }
+    }
+}
+
+/// How long the policies let the request wait. `None` unless leases can supply everything that it lacks.
+fn max_wait(core: &Core, charges: &[PendingCharge<'_>], taken: &Taken) -> Option<Micros> {
+    let lacking = lacking(charges, taken);
+    if lacking.iter().any(|c| c.count.is_some() && !c.is_pooled_permits()) {
+        return None;
+    }
+    let wait = lacking.iter().map(|c| c.max_wait()).min().filter(|wait| wait.is_positive())?;
+    let may_lease = |pool: &Arc<RemotePool>| lacking.iter().all(|c| pool.may_lease(&c.bucket(), wait));
+    core.remote_pool.as_ref().is_none_or(may_lease).then_some(wait)
+}
+
+/// Whether some charge cannot fit within `time`. The request is then denied at once for want of a lease,
+/// which the take step has asked for.
+fn is_too_short(core: &Core, charges: &mut [PendingCharge<'_>], taken: &Taken, time: Micros) -> bool {
+    let mut limited = charges.iter().filter(|c| c.is_limited()).zip(&taken.outcomes);
+    if limited.all(|(c, got)| got.fits() || !c.is_enforced() || outlook::may_fit_within(core, c, got, time)) {
+        return false;
+    }
+    for (pending, outcome) in charges.iter_mut().filter(|c| c.is_limited()).zip(&taken.outcomes) {
+        pending.lacks_lease |= !outcome.fits() && pending.is_enforced();
+    }
+    core.remote_pool.iter().for_each(|pool| pool.hurry());
+    true
+}
+
+/// Waits and retries until `until`. Returns `None` if too many requests wait already.
 async fn try_wait<S: Store>(
     core: &Core,
     store: &S,
     charges: &mut [PendingCharge<'_>],
     taken: &Taken,
-    deadline: Option<Instant>,
+    until: Instant,
 ) -> Option<Waited> {
     let lacking = lacking(charges, taken);
-    if lacking.iter().any(|c| c.count.is_some() && !c.is_pooled_permits()) {
-        return None;
-    }
-    let wait = lacking.iter().map(|c| c.max_wait()).min()?;
-    if wait <= Micros::ZERO {
-        return None;
-    }
-    if core
-        .remote_pool
-        .as_ref()
-        .is_some_and(|pool| !lacking.iter().all(|c| pool.may_lease(&c.bucket(), wait)))
-    {
-        return None;
-    }
-    let until = Instant::now() + wait.to_duration();
-    let until = deadline.map_or(until, |d| until.min(d));
     let _slot = WaitSlot::reserve(&core.waiting)?;
     let mut guards = Vec::with_capacity(lacking.len());
     for pending in &lacking {
@@ -120,7 +146,7 @@ async fn try_wait<S: Store>(
     for pending in self::lacking(charges, taken) {
         pending.policy.metrics.waited(outcome, began.elapsed());
     }
-    Some(Waited { outcome, retried, until })
+    Some(Waited { outcome, retried })
 }
 
 /// Retries on every change until the request fits, no lease is coming, or `until`. The answer is `None`
@@ -283,3 +309,6 @@ impl Drop for WaitSlot<'_> {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -211,7 +211,9 @@ impl Standby {
         store.set_metrics(metrics.store.clone());
         let peek =
             move |policy, bucket| pool.try_read().map(|pool| pool.free(policy, bucket, pool.raft_time()));
-        let core = Arc::new(parts::core(config, Arc::clone(metrics), Box::new(peek)));
+        let core = parts::core(config, Arc::clone(metrics), Box::new(peek));
+        let pool = raft.local_pool();
+        let core = Arc::new(core.with_reach(move |policy, bucket, me| pool.reach(policy, bucket, me)));
         let (any, unmatched_allowed) = (AnyStore::Redis(store.clone()), config.unmatched == Unmatched::Allow);
         let lease_loop =
             LeaseLoop::new(raft.clone(), any, Arc::clone(&core), config.region.clone(), unmatched_allowed)

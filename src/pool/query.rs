@@ -4,5 +4,6 @@ pub(super) mod allotments;
 pub(super) mod balance;
 pub(super) mod debts;
 pub(super) mod preview;
+pub(super) mod reach;
 pub(super) mod resumable;
 pub(super) mod withheld;

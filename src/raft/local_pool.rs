@@ -4,7 +4,7 @@ use super::changes::{ChangeFeed, Feeds};
 use super::shared_pool::SharedPool;
 use crate::bugs::{Bug, planted};
 use crate::clock;
-use crate::pool::{Applied, Entry, Pool, RaftClock, Stamp};
+use crate::pool::{Applied, Entry, Pool, RaftClock, Reach, Stamp};
 use crate::quota::amount::{DRIFT_PPM, Micros, Tokens};
 use crate::quota::bucket::BucketId;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -71,6 +71,14 @@ impl LocalPool {
     pub fn peek(&self, policy: u32, bucket: BucketId) -> Option<Tokens> {
         let pool = self.pool.try_read()?;
         Some(pool.free(policy, bucket, self.applied_at().raft_time(&pool, clock::now())))
+    }
+
+    /// Like [`Self::peek`], for all the tokens that this region could get.
+    #[must_use]
+    pub fn reach(&self, policy: u32, bucket: BucketId, region: &str) -> Option<Reach> {
+        let pool = self.pool.try_read()?;
+        let raft_time = self.applied_at().raft_time(&pool, clock::now());
+        Some(Reach::of(&pool, policy, bucket, pool.region(region)?, raft_time))
     }
 
     /// Applies the next entry of the log, which was written under leadership `term`.

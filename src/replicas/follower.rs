@@ -220,6 +220,7 @@ impl<S: ReplicaLink> Follower<S> {
         }
         core.set_partitioned(bulletin.is_partitioned || age > AWAY_AFTER);
         core.set_lease_latency(bulletin.lease_latency);
+        core.set_quickest_lease(bulletin.quickest_lease);
         core.replicas.set_alive(usize::try_from(bulletin.replicas).unwrap_or(usize::MAX));
         let limits = bulletin.new_buckets;
         let per_second = limits.share(bulletin.replicas.max(1), state.new_buckets);

@@ -42,6 +42,13 @@ pub(super) struct Bulletin {
     pub replicas: u32,
     pub new_buckets: NewBuckets,
     pub debts: Vec<Debt>,
+    #[serde(deserialize_with = "if_present")]
+    pub quickest_lease: Micros,
+}
+
+/// Reads a last field, which the messages of 0.2.0 lack.
+fn if_present<'de, D: serde::Deserializer<'de>>(input: D) -> Result<Micros, D::Error> {
+    Ok(Micros::deserialize(input).unwrap_or_default())
 }
 
 /// The region's limits on new buckets, and their use.
@@ -162,5 +169,13 @@ mod tests {
             let region = NewBuckets { per_second: 600, wanted: wanted.iter().sum(), ..NewBuckets::default() };
             assert_eq!(wanted.map(|wanted| region.share(2, wanted)), shares);
         }
+    }
+
+    #[test]
+    fn a_bulletin_without_its_last_field_is_read() {
+        let bytes = encode(&Bulletin { version: 7, quickest_lease: Micros(5), ..Bulletin::default() });
+        let read = |bytes| decode::<Bulletin>(bytes).map(|read| (read.version, read.quickest_lease));
+        assert_eq!(read(&bytes), Some((7, Micros(5))));
+        assert_eq!(read(&bytes[..bytes.len() - 1]), Some((7, Micros::ZERO)));
     }
 }

@@ -264,6 +264,7 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
             time: core.time.export(shared.ahead_of_daemon.0).or_else(|| before.time.clone()),
             is_partitioned: core.is_partitioned(),
             lease_latency: core.lease_latency(),
+            quickest_lease: core.quickest_lease(),
             replicas,
             new_buckets,
             debts: core.debts.list(DEBTS_MAX).into_iter().map(debt).collect(),

@@ -6,5 +6,6 @@ mod matching;
 mod policy_changes;
 mod raises;
 mod redaction;
+mod shadows;
 mod store;
 mod zero_limits;

@@ -15,7 +15,7 @@ use crate::quota::amount::{Level, Tokens};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DebtRule {
     /// The tokens that must remain after the charge, to cover other regions' debts. A negative value credits
-    /// tokens that have not arrived yet, and is valid only for a zero cost.
+    /// tokens that have not arrived yet, and is valid only for a zero cost or a shadow policy.
     pub must_leave: Tokens,
     /// If set, the cost is charged even if it does not fit, and the bucket's debt is capped at this amount.
     pub debt_max: Option<Tokens>,

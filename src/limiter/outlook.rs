@@ -1,0 +1,53 @@
+//! Predicts what waiting for a lease would bring a charge, and whether it would come in time.
+
+use super::charge::PendingCharge;
+use super::shared::Core;
+use super::take;
+use crate::quota::amount::{Micros, Tokens};
+use crate::store::ChargeOutcome;
+use tokio::time::Instant;
+
+/// The tokens that the region could get beyond those in its store: the pool's, those that other regions would
+/// return, and those on their way.
+pub(super) fn tokens_in_reach(core: &Core, pending: &PendingCharge<'_>, outcome: &ChargeOutcome) -> Tokens {
+    let is_cut_off = core.is_partitioned() || pending.demand.as_ref().is_none_or(|d| d.is_partitioned());
+    if !pending.is_pooled() || is_cut_off {
+        return Tokens::ZERO;
+    }
+    let ChargeOutcome::Bucket(result) = outcome else {
+        return core.pool_level(pending.policy, pending.bucket()).or_zero();
+    };
+    let tokens = match core.reach(pending.policy.id, pending.bucket()) {
+        Some(reach) => {
+            let last_return = pending.demand.as_ref().map(|demand| demand.last_return());
+            reach.beyond(result.cap - pending.shape().cap, last_return.unwrap_or_default())
+        }
+        None => take::obtainable(core, pending) - pending.debt.must_leave.or_zero(),
+    };
+    // A token bucket's pool grants either enough to repay the overdraft too, or nothing.
+    let overdraft = if pending.window().is_none() { pending.policy.share.overdraft } else { Tokens::ZERO };
+    (tokens - overdraft).or_zero()
+}
+
+/// How long a request may wait, if its policies allow `wait` and its caller has this `deadline`.
+pub(super) fn time_left(wait: Micros, deadline: Option<Instant>) -> Micros {
+    let left = |deadline: Instant| Micros::from_duration(deadline.saturating_duration_since(Instant::now()));
+    deadline.map_or(wait, |deadline| wait.min(left(deadline)))
+}
+
+/// Whether the charge can fit within `time`: by a lease, by refill, or in the next window.
+pub(super) fn may_fit_within(
+    core: &Core,
+    pending: &PendingCharge<'_>,
+    outcome: &ChargeOutcome,
+    time: Micros,
+) -> bool {
+    let awaited = pending.demand.as_ref().map_or(Micros::ZERO, |demand| demand.awaited_for());
+    let by_lease = core.quickest_lease() - awaited;
+    let by_itself = match (pending.window(), outcome) {
+        (Some(window), _) => core.time.now().map(|now| window.end - now),
+        (None, ChargeOutcome::Bucket(result)) => result.rate.time_for(pending.cost_to_take() - result.level),
+        (None, ChargeOutcome::Count(result)) => result.wait,
+    };
+    time.is_positive() && by_itself.map_or(by_lease, |by_itself| by_itself.min(by_lease)) <= time
+}

@@ -1,0 +1,63 @@
+//! Which requests wait, in a region whose leases never arrive.
+
+use crate::limiter::Decide as _;
+use crate::limiter::testing::{self, Region};
+use crate::quota::amount::{Micros, Tokens};
+use crate::quota::limit::{Limit, TokenBucket, Unit};
+use crate::quota::matching::{Request, Subject};
+use crate::quota::policy::{Mode, Policy};
+use crate::quota::verdict::{Reason, Verdict};
+use futures::FutureExt as _;
+use std::time::Duration;
+
+/// The reserve is 10, and a lease takes a minute.
+fn far_region(policy: Policy) -> Region {
+    let region = Region::new(&[policy]);
+    region.core.set_lease_latency(Micros::seconds(60));
+    region.core.note_lease(Micros::seconds(60));
+    region
+}
+
+fn waiting(seconds: i64) -> Policy {
+    testing::policy("tenant", Mode::Strict, Micros::seconds(seconds))
+}
+
+/// The verdict, unless the request waits.
+fn at_once(region: &Region, cost: i64, deadline_s: Option<u64>) -> Option<Verdict> {
+    let subject = Subject::Attributes(&[("tenant", "7")]);
+    let request = Request { domain: "api", subject, cost: Tokens::whole(cost) };
+    region.limiter.check(&request, deadline_s.map(Duration::from_secs)).now_or_never().map(Result::unwrap)
+}
+
+#[tokio::test]
+async fn a_request_with_too_little_time_is_answered_at_once_and_starts_the_lease() {
+    for (wait, deadline) in [(100, Some(5)), (5, None), (5, Some(100))] {
+        let region = far_region(waiting(wait));
+        let denied = at_once(&region, 50, deadline).expect("no wait").limits.remove(0);
+        assert_eq!((denied.reason, denied.retry_after), (Reason::NoLease, Some(Micros::seconds(60))));
+        let demand = region.core.demand.take_flagged().pop().expect("the bucket is flagged");
+        assert_eq!(demand.take_sample().denied, Tokens::whole(50));
+    }
+}
+
+#[tokio::test]
+async fn a_request_waits_if_its_tokens_can_come_in_time() {
+    assert_eq!(at_once(&far_region(waiting(100)), 50, Some(100)), None, "by a lease");
+    assert_eq!(at_once(&Region::new(&[waiting(5)]), 50, Some(1)), None, "no lease has been timed yet");
+
+    let limit = Limit::TokenBucket(TokenBucket { amount: 100, per: Unit::Second, burst: 400 });
+    let refilling = far_region(Policy { limit, ..waiting(30) });
+    assert!(at_once(&refilling, 10, None).is_some_and(|verdict| verdict.allowed));
+    assert_eq!(at_once(&refilling, 10, None), None, "by refill");
+}
+
+#[tokio::test]
+async fn one_slow_lease_keeps_no_request_from_waiting() {
+    let region = Region::new(&[waiting(5)]);
+    region.core.set_lease_latency(Micros::seconds(60));
+    region.core.note_lease(Micros::millis(80));
+    region.core.note_lease(Micros::seconds(20));
+    assert_eq!(at_once(&region, 50, None), None);
+    (0..5).for_each(|_| region.core.note_lease(Micros::seconds(20)));
+    assert!(at_once(&region, 50, None).is_some());
+}
