@@ -9,6 +9,7 @@
 use quorate::pool::*;
 use quorate::quota::amount::{Micros, Rate, Tokens};
 use quorate::quota::bucket::BucketId;
+use quorate::quota::lease_times::LEASE_MAX;
 use quorate::quota::limit::{Limit, TokenBucket, Unit};
 use quorate::quota::policy::*;
 use std::collections::BTreeMap;
@@ -81,8 +82,18 @@ impl World {
             gateway: None,
         };
         let regions: Vec<RegionName> = ["a", "b", "c"].map(RegionName::from).to_vec();
-        let mut ops = vec![Op::Found { regions, policies: vec![policy] }];
+        let mut ops =
+            vec![Op::RaiseFeatureLevel(FEATURE_LEVEL), Op::Found { regions, policies: vec![policy] }];
         ops.extend((0..3).map(|i| Op::Join(Join { region: RegionId(i), previous: 0, nonce: 1 })));
+        let (region, sent, length) = (RegionId(0), Micros::ZERO, LEASE_MAX);
+        ops.push(Op::StoreData(StoreData { region, nonce: 1, data: 1 }));
+        ops.push(Op::RenewLiveness(RenewLiveness {
+            region,
+            nonce: 1,
+            sent,
+            length,
+            distrusts_leases: false,
+        }));
         let mut pool = Pool::default();
         pool.apply(1, &Entry { stamp: Stamp { term: 1, raft_time: Micros::ZERO }, ops });
         Self { pool, many, seq: 0, next: 0 }
@@ -101,7 +112,7 @@ impl World {
         let ask = |n: usize| {
             let mut id = [0; 16];
             id[..8].copy_from_slice(&(n as u64).wrapping_mul(0x9E37_79B9_7F4A_7C15).to_be_bytes());
-            Op::RequestLease(LeaseRequest {
+            let request = LeaseRequest {
                 region: RegionId(0),
                 epoch: 1,
                 bucket: BucketId(id),
@@ -111,7 +122,8 @@ impl World {
                 largest_cost: Tokens::whole(1),
                 seen: stamp,
                 ..LeaseRequest::default()
-            })
+            };
+            Op::RequestRate(RateRequest { request, ..RateRequest::default() })
         };
         let ops = (0..BATCH).map(|i| ask((self.next + i) % self.many)).collect();
         self.next = (self.next + BATCH) % self.many;

@@ -21,7 +21,7 @@ policies:
       burst: 1000                # what a full bucket holds
     mode: approximate
     max_overshoot: 10%           # of the burst, for all regions together
-    # What the regions keep out of the pool.
+    # What the regions keep out of the pool. No region can use another's reserve.
     reserve: { rate: 4%, burst: 10% }
     # Each region's share of the reserve.
     weights: { us-east: 2, eu-west: 1, ap-south: 1 }

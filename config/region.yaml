@@ -43,6 +43,10 @@ drain_wait: 0s
 # How long it may then spend returning leases.
 drain_within: 10s
 
+# How long the region keeps its leases once it cannot reach a majority.
+liveness: 12s
+
+
 cluster:
   # Peers with another cluster name are refused.
   name: prod

@@ -29,7 +29,9 @@ static_resources:
                       # The `domain` of your policies.
                       domain: api
                       # Must exceed the policies' longest `wait` (default 1 s), or Envoy abandons requests
-                      # that are waiting for a lease. With `wait: 0`, Envoy's default of 20 ms is enough.
+                      # that are waiting for a lease. A new tenant, or one that changes region, may wait one
+                      # or two round trips to the leader; a returning one normally does not wait.
+                      # With `wait: 0`, Envoy's default of 20 ms is enough.
                       timeout: 1.1s
                       # If Quorate does not answer, false admits the request and true answers 500 (or
                       # `status_on_error`). A policy's `on_store_failure` covers failures of Redis.

@@ -101,16 +101,16 @@ bugs! {
     PermitsGivenUpInUse = "permits-given-up-in-use",
     /// Absent buckets are full after a policy change.
     FullAfterPolicyChange = "full-after-policy-change",
-    /// A reserve loan still counts in a later term, whose Raft clock did not measure it.
-    LoanOutlivesTerm = "loan-outlives-term",
-    /// A reserve loan backs leases that outlast it.
-    LoanBacksLongerLease = "loan-backs-longer-lease",
-    /// A region keeps using reserve that it has lent.
-    ReserveUsedWhileLent = "reserve-used-while-lent",
-    /// A store that lost its data presumes that no reserve is lent.
-    LoansForgottenOnLoss = "loans-forgotten-on-loss",
-    /// A region promises the pool a longer loan than its store observes.
-    LoanTooLong = "loan-too-long",
+    /// A store extends the leases of any incarnation to its region's deadline.
+    IncarnationIgnored = "incarnation-ignored",
+    /// A region counts its liveness from reading the renewal, instead of from before sending it.
+    LivenessFromReply = "liveness-from-reply",
+    /// The pool goes on with an incarnation whose liveness has lapsed.
+    LapseForgotten = "lapse-forgotten",
+    /// The pool ends the leases of lost data at once, although replicas may still use them.
+    LostLeasesEndAtOnce = "lost-leases-end-at-once",
+    /// A region acknowledges a lower limit while it holds leases of the higher one.
+    AckBeforeShrinking = "ack-before-shrinking",
     /// A region applies its share of a reset again in each new session.
     ResetTwice = "reset-twice",
     /// A live region is removed as if it were dead, without its acknowledgement.

@@ -22,6 +22,9 @@
 //! | --- | --- |
 //! | `upkeep.rs` | runs the periodic duties, and repeats proposals until they take effect |
 //! | `session.rs` | joins under a new epoch when the store has a new session |
+//! | `liveness.rs` | renews the one deadline of the region's leases |
+//! | `sweep.rs` | finds idle leases that must shrink or go back |
+//! | `memory.rs` | keeps tracked buckets and ledgers within their memory |
 //! | `policies.rs` | activates and acknowledges policies |
 //! | `retention.rs` | keeps stored buckets long enough after a policy change |
 //! | `lowered.rs`, `lowered_progress.rs` | finds the buckets that a lowered quota has overdrawn |
@@ -38,6 +41,7 @@ mod demand;
 mod drain;
 mod handover;
 mod install;
+mod liveness;
 mod lowered;
 mod lowered_progress;
 mod memory;
@@ -50,6 +54,7 @@ mod run;
 mod session;
 mod standby;
 mod state;
+mod sweep;
 mod upkeep;
 
 pub use run::LeaseLoop;

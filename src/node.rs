@@ -111,7 +111,8 @@ impl Node {
         raft.set_metrics(metrics.raft.clone());
         store.set_metrics(&metrics.store);
         let pool = raft.local_pool();
-        let peek = move |policy, bucket| pool.peek(policy, bucket);
+        let region = config.region.clone();
+        let peek = move |policy, bucket| pool.peek(policy, bucket, &region);
         let core = parts::core(&config, Arc::clone(&metrics), Box::new(peek));
         let pool = raft.local_pool();
         let core = Arc::new(core.with_reach(move |policy, bucket, me| pool.reach(policy, bucket, me)));
@@ -122,7 +123,8 @@ impl Node {
             config.region.clone(),
             unmatched_allowed,
         )
-        .draining_within(config.drain_within);
+        .draining_within(config.drain_within)
+        .live_for(config.liveness);
         let (stop_tasks, stopping) = watch::channel(false);
         let overview = overview::Overview::open(&config.data_dir);
         let daemon = Arc::new(Daemon {

@@ -11,13 +11,14 @@
 //! | modules | job |
 //! | --- | --- |
 //! | `entry`, `clock`, `members`, `cluster_time` | log entries, membership and time |
-//! | `record`, `loans` | one region's lease on a bucket, and its loan to it |
+//! | `liveness`, `record` | the deadline of all a region's leases, and its lease on one bucket |
 //! | `capacity` | the rate and burst that a bucket's pool can lease |
 //! | `ledger`, `ledger_map` | the accounting of one bucket, and of all |
 //! | `policies` | policy versions, and reserves while a change settles |
 //! | `windows`, `resets`, `corrections`, `stores`, `former_ttls` | the other components of the state |
 //! | `calendars`, `trail` | changes of time zone, and the audit trail |
-//! | `allocate` | the answer to a lease request: rate, window, permits or allotment |
+//! | `allocate` | the answer to a lease request: rate, allotment or permits |
+//! | `legacy` | the rules that only older logs need |
 //! | `state` | all components together |
 //! | `apply`, `restore`, `query` | functions that write and read the state |
 //! | `api`, `formats` | [`Pool`], and its older snapshot layouts |
@@ -40,7 +41,8 @@ mod formats;
 mod former_ttls;
 mod ledger;
 mod ledger_map;
-mod loans;
+mod legacy;
+mod liveness;
 mod members;
 mod peaks;
 mod policies;
@@ -54,10 +56,8 @@ mod trail;
 mod windows;
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 
-pub use allocate::contention::refills_slowly;
-pub use allocate::fair_share::SLOW_RATE;
 pub use api::Pool;
 pub use apply::APPLIED_OPS_MAX;
 pub use clock::RaftClock;
@@ -66,21 +66,22 @@ pub use compression::compress;
 pub use corrections::Correction;
 pub use entry::{
     Ack, AddRegion, Applied, ChangeNote, ClockReport, Entry, FEATURE_LEVEL, FollowGateway,
-    FoundWithWitnesses, GatewayConfig, Join, LeaseRequest, LendReserve, Op, PolicyOutcome, RegionId,
-    RemoveRegion, ResetBucket, ResetNote, ResetRefusal, SetBucket, SetPolicies, Stamp, StoreData, TakeReset,
-    WindowLeaseRequest,
+    FoundWithWitnesses, GatewayConfig, Join, LEASES_STAY, LeaseRequest, LendReserve, Op, PolicyOutcome,
+    RateRequest, RegionId, RemoveRegion, RenewLiveness, ResetBucket, ResetNote, ResetRefusal, SetBucket,
+    SetPolicies, Stamp, StoreData, TakeReset, WindowLeaseRequest,
 };
 pub use formats::{PoolV4, PoolV5, PoolV7, PoolV8, PoolV9};
 pub use ledger::Breach;
-pub use loans::{LENT_MAX_PERCENT, ReserveLoan};
+
 pub use members::{Member, MemberPhase, NAMES_MAX, NODE_IDS, REGIONS_MAX};
 pub use policies::{POLICIES_MAX, PolicyView, VERSIONS_MAX};
 pub use query::balance::{LedgerBalance, LedgerView};
 pub use query::debts::UncoveredDebt;
-pub use query::preview::{PermitsView, Preview, PreviewRequest, QuotaView};
+pub use query::leases::StayingLease;
 pub use query::reach::Reach;
+pub use query::views::{PermitsView, QuotaView, RateView};
 pub use query::withheld::{ChangePreview, Withheld};
-pub use record::{LeaseFlags, LeaseRecord, OrphanedLease, REQUEST_AGE_MAX};
+pub use record::{LeaseFlags, LeaseRecord, OrphanedLease, REQUEST_AGE_MAX, Tenure};
 pub use resets::{RESET_TEXT_MAX, RESETS_MAX, Reset};
 pub use restore::AssumeSpent;
 pub use state::BUCKETS_MAX;

@@ -1,7 +1,8 @@
 //! A region's store, which holds its buckets: [`redis`] or [`memory`]. [`AnyStore`] is either.
 //!
 //! The limiter sends a [`Take`] for each request. The lease loop sends a [`Prepare`] before each lease
-//! request, and an [`Install`] for each lease that the pool grants.
+//! request, and an [`Install`] for each lease that the pool grants. Leases that stay all last as long as the
+//! region's liveness: see [`RegionStore::renew`].
 //!
 //! Times are on the *store's* clock (Redis' `TIME`) unless stated otherwise: microseconds since the Unix
 //! epoch, the same for every daemon of the region.
@@ -24,7 +25,7 @@ pub use any::AnyStore;
 pub use claimant::{Claimant, Owner, TAKEOVER_AFTER};
 pub use debts::{DebtSearch, FoundDebt};
 pub use interface::{RegionStore, Store, StoreError};
-pub use lease::{Install, Prepare, Prepared};
+pub use lease::{Install, Keep, Prepare, Prepared};
 pub use session::{Session, SessionState, StoreHealth};
 pub use take::{
     AccountedCharges, Charge, ChargeOutcome, ChargeWindow, ChargedBucket, ChargedCount, CountCharge, Take,

@@ -11,7 +11,6 @@ mod charges;
 mod conservation;
 pub mod figures;
 mod floor;
-mod loans;
 mod no_false_denial;
 mod quiet_logs;
 mod recovery;

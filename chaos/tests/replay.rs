@@ -23,40 +23,40 @@ const CASES: &[Case] = &[
     Case {
         flags: "--long-tail web --tenants 6 --rate 10/s --burst 20 --again-after 3m",
         ceilings: &[
-            (WAITED, &[51.0, 51.0]),
+            (WAITED, &[8.0, 0.5]),
             (WRONGLY_DENIED, &[0.5, 0.5]),
-            (LEASE_REQUESTS, &[5.6, 5.6]),
-            (IDLE_LEASE_REQUESTS, &[0.0, 17.0]),
+            (LEASE_REQUESTS, &[1.1, 0.1]),
+            (IDLE_LEASE_REQUESTS, &[0.0, 0.0]),
         ],
         floors: &[(ADMITTED, &[99.5, 99.5])],
     },
     Case {
         flags: "--long-tail web --tenants 8 --rate 60/m --roam 0.1 --again-after 3m",
         ceilings: &[
-            (WAITED, &[6.0, 21.0]),
+            (WAITED, &[5.5, 0.5]),
             (WRONGLY_DENIED, &[0.5, 0.5]),
-            (LEASE_REQUESTS, &[17.0, 17.0]),
-            (IDLE_LEASE_REQUESTS, &[0.0, 40.0]),
+            (LEASE_REQUESTS, &[1.3, 0.3]),
+            (IDLE_LEASE_REQUESTS, &[0.0, 0.0]),
         ],
         floors: &[(ADMITTED, &[99.5, 99.5])],
     },
     Case {
         flags: "--long-tail web --tenants 60 --quota 10 --per second --roam 0.1 --again-after 3m",
         ceilings: &[
-            (WAITED, &[90.0, 90.0]),
+            (WAITED, &[12.0, 10.5]),
             (WRONGLY_DENIED, &[0.5, 0.5]),
-            (LEASE_REQUESTS, &[3.6, 3.6]),
-            (IDLE_LEASE_REQUESTS, &[0.0, 4.0]),
+            (LEASE_REQUESTS, &[3.1, 3.1]),
+            (IDLE_LEASE_REQUESTS, &[0.0, 2.0]),
         ],
         floors: &[(ADMITTED, &[99.5, 99.5])],
     },
     Case {
         flags: "--long-tail chat --tenants 12 --rate 100000/m --again-after 3m",
         ceilings: &[
-            (WAITED, &[78.0, 78.0]),
+            (WAITED, &[78.0, 0.5]),
             (WRONGLY_DENIED, &[0.5, 0.5]),
-            (LEASE_REQUESTS, &[16.0, 16.0]),
-            (IDLE_LEASE_REQUESTS, &[0.0, 54.0]),
+            (LEASE_REQUESTS, &[1.1, 0.2]),
+            (IDLE_LEASE_REQUESTS, &[0.0, 2.0]),
         ],
         floors: &[(ADMITTED, &[99.5, 99.5])],
     },
@@ -65,20 +65,20 @@ const CASES: &[Case] = &[
         ceilings: &[
             (WAITED, &[87.0, 87.0]),
             (WRONGLY_DENIED, &[0.5, 0.5]),
-            (LEASE_REQUESTS, &[2.4, 2.4]),
-            (IDLE_LEASE_REQUESTS, &[0.0, 6.0]),
+            (LEASE_REQUESTS, &[1.7, 1.7]),
+            (IDLE_LEASE_REQUESTS, &[0.0, 0.0]),
         ],
         floors: &[(ADMITTED, &[99.5, 99.5])],
     },
     Case {
         flags: "--long-tail web --tenants 8 --rate 10/s --burst 20 --max-overshoot 100%",
-        ceilings: &[(WAITED, &[0.0]), (LEASE_REQUESTS, &[0.8])],
+        ceilings: &[(WAITED, &[0.0]), (LEASE_REQUESTS, &[0.3])],
         floors: &[(ADMITTED, &[99.5])],
     },
     Case {
         flags: "--long-tail busy --tenants 1 --rate 100000/m --roam 0.1",
-        ceilings: &[(WAITED, &[38.0]), (DENIALS_WAITED, &[76.0]), (LEASE_REQUESTS, &[80.0])],
-        floors: &[(ADMITTED, &[91.0])],
+        ceilings: &[(WAITED, &[19.0]), (DENIALS_WAITED, &[33.0]), (LEASE_REQUESTS, &[78.0])],
+        floors: &[(ADMITTED, &[94.5])],
     },
 ];
 

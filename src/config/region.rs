@@ -22,6 +22,7 @@ use super::settings::{
 use super::url::RedisUrl;
 use super::yaml::{self, Value, YamlNode};
 use super::{env, file};
+use crate::quota::lease_times::{LEASE_MAX, LIVENESS_DEFAULT, LIVENESS_MIN};
 use crate::quota::policy::RegionName;
 use paths::path;
 use std::collections::BTreeSet;
@@ -43,6 +44,7 @@ pub const KEYS: &[&str] = &[
     "data_dir",
     "drain_wait",
     "drain_within",
+    "liveness",
     "cluster",
     "policies",
     "unmatched",
@@ -162,6 +164,9 @@ impl RegionReader<'_> {
             |key, default| top.read_or(key, default, self.errors, |text| decode::duration(text, min, max));
         let (drain_wait, drain_within) =
             (time("drain_wait", Duration::ZERO), time("drain_within", DRAIN_WITHIN_DEFAULT));
+        let liveness = top.read_or("liveness", LIVENESS_DEFAULT.to_duration(), self.errors, |text| {
+            decode::duration(text, LIVENESS_MIN.to_duration(), LEASE_MAX.to_duration())
+        });
         let followed = top.get("policies").filter(|node| matches!(node.value, Value::Map(_)));
         let gateway = followed.map(|node| gateway::read(node, self.folder, self.errors));
         let policies = if followed.is_some() { Some(None) } else { self.optional(&top, "policies", path) };
@@ -197,6 +202,7 @@ impl RegionReader<'_> {
             data_dir: data_dir?,
             drain_wait: drain_wait?,
             drain_within: drain_within?,
+            liveness: liveness?,
             cluster: cluster?,
             policies: policies?.filter(|_| !is_replica),
             gateway: transpose(gateway)?.filter(|_| !is_replica),

@@ -39,6 +39,8 @@ pub struct Config {
     pub drain_wait: Duration,
     /// The longest time a stopping daemon then spends returning its leases, provided it makes progress.
     pub drain_within: Duration,
+    /// How long the region keeps its leases once it cannot reach a majority.
+    pub liveness: Duration,
     /// The regions that share the limits.
     pub cluster: Cluster,
     /// The policy file that is committed once, when the cluster has no policies.

@@ -1,13 +1,15 @@
 //! The buckets that the lease loop tracks, with two queues: when to consider each, and which leases to
 //! install.
 
-use super::borrower::{Borrower, LeasePlan, LeaseUpdate};
-use crate::limiter::active::{ActivePolicies, ActivePolicy};
+use super::borrower::{Borrower, Kind, LeaseUpdate};
+use crate::limiter::Core;
+use crate::limiter::active::ActivePolicies;
 use crate::limiter::cluster_time::ClusterTime;
 use crate::limiter::demand::{BucketDemand, DemandTable};
-use crate::pool::Pool;
-use crate::quota::amount::{DRIFT_PPM, Level, Micros, Rate, Tokens};
+use crate::pool::{Pool, RegionId};
+use crate::quota::amount::{DRIFT_PPM, Level, Micros, Tokens};
 use crate::quota::bucket::{BucketId, InitialLevel, Lease, ReserveShape};
+use crate::quota::calendar::Window;
 use crate::quota::counted::Allowance;
 use crate::quota::policy::Share;
 use crate::store::Install;
@@ -47,33 +49,34 @@ pub struct BorrowedBucket {
 
 /// The parameters of a bucket for calls to the store.
 #[derive(Clone, Copy, Debug)]
-pub struct BucketSpec<'a> {
-    pub policy: &'a ActivePolicy,
+pub struct BucketSpec {
+    pub kind: Kind,
     /// The bucket without a lease.
     pub shape: ReserveShape,
     /// The level if the bucket is absent.
     pub initial: Option<InitialLevel>,
     /// The region's usable reserve.
     pub share: Share,
+    /// The region's allowance, if the bucket holds permits.
+    pub permits: Option<Allowance>,
+    /// False if the policy has no pool any more, so that a lease can only be returned.
+    pub is_pooled: bool,
 }
 
-impl BucketSpec<'_> {
-    /// The region's allowance, if the bucket holds permits.
-    pub fn permits(&self) -> Option<Allowance> {
-        self.policy.count.map(|(_, span)| self.policy.allowance(span))
+impl BucketSpec {
+    /// A token bucket whose policy is gone, or limits something else.
+    fn retired() -> Self {
+        let (shape, initial, share, permits, is_pooled) = Default::default();
+        Self { kind: Kind::Rate, shape, initial, share, permits, is_pooled }
     }
 
     /// The reserve to plan with. A leased token bucket has none until the store's generation `has_started`.
     pub fn share_if(&self, has_started: bool) -> Share {
-        let is_token_bucket = !self.shape.is_windowed() && self.policy.count.is_none();
-        if has_started || !is_token_bucket { self.share } else { Share::default() }
+        if has_started || self.kind != Kind::Rate { self.share } else { Share::default() }
     }
 
-    /// Converts a lease update for the store, discounting its rate for clock drift.
-    pub fn install(&self, bucket: BucketId, update: &LeaseUpdate) -> Install {
-        let &LeaseUpdate { seq, push, granted, burst, rate, deadline, .. } = update;
-        let lease = Lease { seq, push, granted, burst, rate: rate.discount(DRIFT_PPM), deadline };
-        Install { bucket, shape: self.shape, initial: self.initial, lease, permits: self.permits() }
+    pub fn install(&self, bucket: BucketId, lease: Lease) -> Install {
+        Install { bucket, shape: self.shape, initial: self.initial, lease, permits: self.permits }
     }
 }
 
@@ -82,39 +85,36 @@ impl BorrowedBucket {
         self.install.is_some()
     }
 
-    /// The bucket's current parameters. Returns `None` if its policy is gone or has changed kind, or its
-    /// window is over.
-    pub fn spec<'a>(&self, active: &'a ActivePolicies, time: &ClusterTime) -> Option<BucketSpec<'a>> {
-        let policy = active.policy(self.demand.policy)?;
-        if policy.count.is_some() != self.demand.is_permits() {
-            return None;
+    /// The bucket's current parameters. `None` for permits or a quota whose policy is gone or has changed
+    /// kind, and once a window is over.
+    pub fn spec(&self, active: &ActivePolicies, time: &ClusterTime) -> Option<BucketSpec> {
+        let policy = active.policy(self.demand.policy).filter(|policy| policy.bound().is_some());
+        let spec = policy.map(|policy| BucketSpec {
+            kind: Kind::Rate,
+            shape: policy.shape,
+            initial: policy.initial_now(),
+            share: policy.share,
+            permits: policy.count.map(|(_, span)| policy.allowance(span)),
+            is_pooled: policy.pooled,
+        });
+        if let Some(window) = self.demand.window {
+            let policy = policy.filter(|p| p.policy.window_starting_at(window.start) == Some(window))?;
+            let (shape, share) = (policy.shape_in(window), policy.share_in(window));
+            let initial = Some(time.initial_level(window).filter(|_| !self.is_window_over(time))?);
+            return Some(BucketSpec { kind: Kind::Quota, shape, initial, share, ..spec? });
         }
-        match (policy.period, self.demand.window) {
-            (None, None) => {
-                let (shape, initial, share) = (policy.shape, policy.initial_now(), policy.share);
-                Some(BucketSpec { policy, shape, initial, share })
-            }
-            (Some(_), Some(window))
-                if policy.policy.window_starting_at(window.start) == Some(window)
-                    && !self.is_window_over(time) =>
-            {
-                let initial = Some(time.initial_level(window)?);
-                Some(BucketSpec {
-                    policy,
-                    shape: policy.shape_in(window),
-                    initial,
-                    share: policy.share_in(window),
-                })
-            }
-            _ => None,
+        if self.demand.is_permits() {
+            return spec
+                .filter(|spec| spec.permits.is_some())
+                .map(|spec| BucketSpec { kind: Kind::Permits, ..spec });
         }
+        let spec = spec.filter(|spec| spec.permits.is_none() && !spec.shape.is_windowed());
+        spec.or(active.is_known().then(BucketSpec::retired))
     }
 
-    /// Publishes the pool's free tokens to the limiter, and returns them.
-    pub fn publish_pool_level(&self, pool: &Pool, raft_time: Micros) -> Tokens {
-        let free = pool.free(self.demand.policy, self.demand.bucket, raft_time);
-        self.demand.set_pool_level(free);
-        free
+    /// Tells the limiter how many tokens the region could get.
+    pub fn publish_pool_level(&self, pool: &Pool, raft_time: Micros, me: RegionId) {
+        self.demand.set_pool_level(pool.obtainable(self.demand.policy, self.demand.bucket, raft_time, me));
     }
 
     pub fn is_window_over(&self, time: &ClusterTime) -> bool {
@@ -127,8 +127,7 @@ impl BorrowedBucket {
         if shape.is_windowed() {
             return level;
         }
-        let lease = self.borrower.lease(now);
-        let (rate, burst) = lease.map_or((Rate::ZERO, Tokens::ZERO), |s| (s.0, s.1));
+        let (rate, burst) = self.borrower.lease(now);
         let mut level = Level::new(level);
         let rate = shape.rate + rate.discount(DRIFT_PPM);
         level.accrue(rate, store_now - at, shape.cap + burst);
@@ -141,7 +140,7 @@ impl Borrowed {
     pub fn track(&mut self, demand: Arc<BucketDemand>, now: Micros) {
         let bucket = demand.bucket;
         if self.buckets.get(&bucket).is_some_and(|tracked| tracked.demand.policy != demand.policy) {
-            // The policy was removed and added again under a new id. Its old leases have long expired.
+            // The policy was removed and added again under a new id. Its old leases have long ended.
             self.remove(&bucket);
         }
         let tracked = self.buckets.entry(bucket);
@@ -157,6 +156,18 @@ impl Borrowed {
             })
         });
         self.wake(bucket, now);
+    }
+
+    /// Tracks a bucket that no caller has flagged, and returns it. `None` if the demand table is full.
+    pub fn track_unflagged(
+        &mut self,
+        core: &Core,
+        (policy, bucket, window): (u32, BucketId, Option<Window>),
+        pool_level: Tokens,
+        now: Micros,
+    ) -> Option<&mut BorrowedBucket> {
+        self.track(core.demand.get_or_insert(policy, bucket, window, pool_level)?, now);
+        self.get_mut(&bucket)
     }
 
     pub fn get(&self, bucket: &BucketId) -> Option<&BorrowedBucket> {
@@ -229,11 +240,9 @@ impl Borrowed {
     /// Queues a lease for installation at `at`, unless a newer one is queued.
     pub fn queue_install(&mut self, bucket: BucketId, update: LeaseUpdate, at: Micros) {
         let Some(tracked) = self.buckets.get_mut(&bucket) else { return };
-        if tracked
-            .install
-            .as_ref()
-            .is_some_and(|queued| (queued.1.seq, queued.1.push) > (update.seq, update.push))
-        {
+        if tracked.install.as_ref().is_some_and(|queued| {
+            (queued.1.lease.seq, queued.1.lease.push) > (update.lease.seq, update.lease.push)
+        }) {
             return;
         }
         if let Some(before) = tracked.install.replace(Box::new((at, update))) {
@@ -261,7 +270,7 @@ impl Borrowed {
         batch
     }
 
-    /// Drops all leases, because the region's epoch has changed.
+    /// Forgets all leases, because the region's epoch or incarnation has changed.
     pub fn restart(&mut self, now: Micros) {
         self.installs.clear();
         self.wakes.clear();
@@ -289,38 +298,5 @@ impl Borrowed {
                 self.installs.remove(&(install.0, *bucket));
             }
         }
-    }
-
-    /// Plans to return every lease, including those that are still on their way.
-    pub fn plan_return_all(&mut self, now: Micros) -> Vec<(BucketId, LeasePlan)> {
-        let may_hold = |tracked: &BorrowedBucket| {
-            tracked.borrower.lease(now).is_some() || tracked.borrower.is_in_flight()
-        };
-        let leased = self.buckets.iter_mut().filter(|(_, tracked)| may_hold(tracked));
-        leased.map(|(bucket, tracked)| (*bucket, tracked.borrower.plan_return_all())).collect()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn urgent_buckets_are_due_first() {
-        let (table, mut borrowed) = (DemandTable::default(), Borrowed::default());
-        let now = Micros::seconds(100);
-        for n in 0..9 {
-            let demand =
-                table.get_or_insert(1, BucketId([n; 16]), None, Tokens::ZERO).expect("the table has space");
-            borrowed.track(demand, now);
-        }
-        borrowed.wake(BucketId([7; 16]), URGENT);
-        assert_eq!(borrowed.take_due(now, 3), [7, 0, 1].map(|n| BucketId([n; 16])));
-        borrowed.reschedule(BucketId([7; 16]), now, now);
-        assert_eq!(
-            borrowed.take_due(now, 9),
-            [2, 3, 4, 5, 6, 8].map(|n| BucketId([n; 16])),
-            "7 is not due again"
-        );
     }
 }

@@ -1,9 +1,12 @@
-//! Returns leases at shutdown, so that other regions need not wait for them to expire.
+//! Returns the leases of tracked buckets at shutdown, so that other regions need not wait for them to end.
 //!
-//! The pool presumes the tokens of an expired lease spent, and a slow limit takes long to refill them. As for
-//! any lease request, the store stops using a lease before the region returns it. The store prepares the next
-//! buckets while earlier proposals are in flight.
+//! The pool presumes the tokens of an ended lease spent, and a slow limit takes long to refill them. The
+//! leases of idle buckets are small or refill fast, and stay for a daemon that returns in time.
+//!
+//! As for any lease request, the store stops using a lease before the region returns it. The store prepares
+//! the next buckets while earlier proposals are in flight.
 
+use super::borrowed::BorrowedBucket;
 use super::borrower::LeasePlan;
 use super::request;
 use super::request::{PROPOSE_WITHIN, Round};
@@ -13,6 +16,7 @@ use crate::limiter::Core;
 use crate::pool::{Op, RegionId};
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::BucketId;
+use crate::quota::policy::Division;
 use crate::raft::{Log, ProposeError};
 use crate::store::{RegionStore, StoreError};
 use std::cmp::Reverse;
@@ -65,39 +69,31 @@ pub(super) async fn run<L: Log, S: RegionStore>(
 }
 
 /// Plans for all buckets that may hold a lease, the costliest to lose first.
-fn plans_by_loss<L: Log, S: RegionStore>(state: &mut LoopState<L, S>) -> Vec<(BucketId, LeasePlan)> {
-    let now = clock::now();
-    let plans = state.borrowed.plan_return_all(now).into_iter().map(|(bucket, plan)| {
-        (loss(state, &bucket, now), (bucket, LeasePlan { hold_burst: burst_to_keep(state, &bucket), ..plan }))
-    });
-    let mut plans: Vec<_> = plans.collect();
-    plans.sort_by_key(|((time, burst_ppm), (bucket, _))| (Reverse(*time), Reverse(*burst_ppm), *bucket));
-    plans.into_iter().map(|(_, plan)| plan).collect()
-}
-
-/// An allotted quota keeps its reserve for the next daemon. Other buckets keep nothing.
-fn burst_to_keep<L: Log, S: RegionStore>(state: &LoopState<L, S>, bucket: &BucketId) -> Tokens {
-    let active = state.core.active.load();
-    let spec = state.borrowed.get(bucket).and_then(|tracked| tracked.spec(&active, &state.core.time));
-    let quota = spec.filter(|spec| spec.shape.is_windowed() && state.raft.pool().read().allots_quotas());
-    quota.map_or(Tokens::ZERO, |spec| spec.shape.cap)
-}
-
-fn loss<L: Log, S: RegionStore>(state: &LoopState<L, S>, bucket: &BucketId, now: Micros) -> Loss {
-    let active = state.core.active.load();
-    let Some(tracked) = state.borrowed.get(bucket) else { return Loss::default() };
-    let Some(spec) = tracked.spec(&active, &state.core.time) else { return Loss::default() };
+fn plans_by_loss<L: Log, S: RegionStore>(state: &LoopState<L, S>) -> Vec<(BucketId, LeasePlan)> {
+    let (now, store_now, active) = (clock::now(), state.store.now(), state.core.active.load());
     let pool = state.raft.pool();
     let pool = pool.read();
-    // No permit is lost: it returns when its lease expires or its holder is done.
-    let Some(division) = pool.division(spec.policy.id).filter(|_| spec.permits().is_none()) else {
-        return Loss::default();
+    let plan = |tracked: &BorrowedBucket| {
+        let may_hold =
+            tracked.borrower.lease(now) != Default::default() || tracked.borrower.awaits_answer(now);
+        let spec = tracked.spec(&active, &state.core.time).filter(|_| may_hold)?;
+        let leased = (tracked.level(spec.shape, store_now, now) - spec.shape.cap).or_zero();
+        // No permit is lost: it returns when its lease expires or its holder is done.
+        let division = pool.division(tracked.demand.policy).filter(|_| spec.permits.is_none());
+        let loss = division.map(|division| loss(division, leased)).unwrap_or_default();
+        Some((Reverse(loss), tracked.demand.bucket, tracked.borrower.plan_return(spec.kind, spec.shape.cap)))
     };
-    let level = tracked.level(spec.shape, state.store.now(), now);
-    let leased = (level - spec.shape.cap).or_zero();
-    let burst_ppm = Tokens(1_000_000).mul_div(leased.0, division.burst.0);
+    let mut plans: Vec<_> = state.borrowed.iter().filter_map(plan).collect();
+    plans.sort_by_key(|(loss, bucket, _)| (*loss, *bucket));
+    plans.into_iter().map(|(_, bucket, plan)| (bucket, plan)).collect()
+}
+
+fn loss(division: &Division, leased: Tokens) -> Loss {
     // A quota never refills.
-    (division.rate.time_for(leased).unwrap_or(Micros(i64::MAX)), burst_ppm.0)
+    (
+        division.rate.time_for(leased).unwrap_or(Micros::MAX),
+        Tokens(1_000_000).mul_div(leased.0, division.burst.0).0,
+    )
 }
 
 /// Prepares the buckets and adds their lease requests to the round. Returns `false` if the drain must

@@ -1,8 +1,9 @@
 //! Passes the region's leases from one daemon to the next, so that replicas keep spending them in between.
 //!
-//! The leases stay in the store. A daemon that stops renews them, and a daemon that starts finds them in the
-//! pool's records and renews them under its own epoch.
+//! The leases stay in the store. A daemon that stops renews its liveness and its timed leases. A daemon that
+//! starts finds the timed ones in the pool's records, and renews them under its own epoch.
 
+use super::borrower::Chore;
 use super::state::LoopState;
 use crate::clock;
 use crate::quota::amount::Micros;
@@ -14,10 +15,12 @@ use std::time::Duration;
 
 /// A daemon has heard all live replicas this long after its join.
 const HEARD_WITHIN: Micros = Micros::seconds(2);
+/// A bucket is in use for this long after a request.
+const IN_USE: Micros = Micros::seconds(10);
 /// A stopping daemon waits this long for the next renewal.
 const STALL_TIMEOUT: Micros = Micros::seconds(2);
 
-/// Resumes the leases of earlier daemons, once the pool knows that the store has kept its data.
+/// Resumes the timed leases of earlier daemons, once the pool knows that the store has kept its data.
 pub(super) fn resume<L: Log, S: RegionStore>(state: &mut LoopState<L, S>) {
     let (Some(me), Some(_)) = (state.me, state.epoch) else { return };
     if state.resumed_in == state.epoch || state.core.active.load().version == 0 {
@@ -30,17 +33,15 @@ pub(super) fn resume<L: Log, S: RegionStore>(state: &mut LoopState<L, S>) {
     }
     state.resumed_in = state.epoch;
     let now = clock::now();
-    let raft_time = state.raft.applied_at().raft_time(&pool, now);
     let mut leases = 0_usize;
-    for (bucket, policy, record) in pool.resumable_leases(me) {
-        let free = pool.free(policy, bucket, raft_time);
-        let Some(demand) = state.core.demand.get_or_insert(policy, bucket, None, free) else { continue };
-        if pool.leases_permits(policy) {
-            demand.mark_permits();
-        }
-        state.borrowed.track(demand, now);
-        if let Some(tracked) = state.borrowed.get_mut(&bucket) {
-            tracked.borrower.resume(record, now + (record.expires - raft_time), now);
+    for (bucket, policy) in pool.resumable_leases(me) {
+        let free = pool.free(policy, bucket, pool.raft_time());
+        if let Some(tracked) = state.borrowed.track_unflagged(&state.core, (policy, bucket, None), free, now)
+        {
+            if pool.leases_permits(policy) {
+                tracked.demand.mark_permits();
+            }
+            tracked.borrower.assign(Chore::Renew);
             leases += 1;
         }
     }
@@ -54,6 +55,7 @@ pub(super) struct LastRenewals {
     /// The buckets whose leases stay in the store.
     pub(super) kept: BTreeSet<BucketId>,
     pending: Vec<BucketId>,
+    renews_liveness: bool,
     progress_at: Micros,
     until: Micros,
 }
@@ -65,23 +67,28 @@ impl LastRenewals {
         let replicas = &state.core.replicas;
         let may_be_unheard = replicas.are_expected() && now < state.joined_at + HEARD_WITHIN;
         let has_replicas = (replicas.alive() > 0 || may_be_unheard) && state.epoch.is_some();
-        let mut kept: BTreeSet<BucketId> = state.borrowed.buckets().filter(|_| has_replicas).collect();
-        kept.retain(|bucket| {
-            state.borrowed.get_mut(bucket).is_some_and(|tracked| {
-                let Some((rate, ..)) = tracked.borrower.lease(now) else {
-                    let is_open =
-                        tracked.demand.window.is_some() && !tracked.is_window_over(&state.core.time);
-                    return is_open && tracked.borrower.renew_if_in_demand(now);
-                };
-                // Tokens on demand would expire within seconds, and count as spent.
-                let lasts =
-                    rate.is_positive() || tracked.demand.is_permits() || tracked.demand.window.is_some();
-                lasts && tracked.borrower.renew_if_in_demand(now)
-            })
-        });
-        kept.iter().for_each(|bucket| state.borrowed.wake(*bucket, now));
-        let pending = kept.iter().rev().copied().collect();
-        Self { kept, pending, progress_at: now, until: now + Micros::from_duration(within) }
+        let (mut kept, mut pending) = (BTreeSet::new(), Vec::new());
+        for bucket in state.borrowed.buckets().filter(|_| has_replicas).collect::<BTreeSet<_>>() {
+            let Some(tracked) = state.borrowed.get_mut(&bucket) else { continue };
+            let is_in_use = now < tracked.borrower.last_demand() + IN_USE;
+            let is_timed = tracked.borrower.has_timed_lease(now);
+            // An allotment does not expire, but it runs out.
+            if is_in_use
+                && (is_timed || tracked.demand.window.is_some() && !tracked.is_window_over(&state.core.time))
+            {
+                tracked.borrower.assign(Chore::Renew);
+                state.borrowed.wake(bucket, now);
+                pending.push(bucket);
+            }
+            if is_in_use || !is_timed {
+                kept.insert(bucket);
+            }
+        }
+        let renews_liveness = has_replicas && state.needs_liveness();
+        if renews_liveness {
+            state.liveness.hurry();
+        }
+        Self { kept, pending, renews_liveness, progress_at: now, until: now + Micros::from_duration(within) }
     }
 
     /// Whether all renewals are installed, they have stalled, or the time is up.
@@ -89,12 +96,13 @@ impl LastRenewals {
         let now = clock::now();
         let is_renewed = |bucket: &mut BucketId| {
             let tracked = state.borrowed.get(bucket);
-            tracked.is_none_or(|tracked| !tracked.borrower.is_renewing() && !tracked.is_installing())
+            tracked.is_none_or(|tracked| !tracked.borrower.is_busy() && !tracked.is_installing())
         };
         while self.pending.pop_if(is_renewed).is_some() {
             self.progress_at = now;
         }
-        let is_over = self.pending.is_empty() || now >= self.until.min(self.progress_at + STALL_TIMEOUT);
+        let is_done = self.pending.is_empty() && (!self.renews_liveness || state.liveness.is_stored());
+        let is_over = is_done || now >= self.until.min(self.progress_at + STALL_TIMEOUT);
         if is_over && !self.kept.is_empty() {
             let (leases, unconfirmed) = (self.kept.len(), self.pending.len());
             tracing::info!(leases, unconfirmed, "renewed leases for the replicas");

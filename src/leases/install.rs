@@ -4,7 +4,9 @@
 use super::borrowed::URGENT;
 use super::borrower::LeaseUpdate;
 use super::state::{BATCH, LoopState, RETRY_STORE, ROUND_MAX};
+use crate::bugs::{Bug, planted};
 use crate::limiter::demand::RequestState;
+use crate::pool::LeaseRecord;
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::BucketId;
 use crate::raft::Log;
@@ -23,19 +25,20 @@ pub(super) fn read_records<L: Log, S: RegionStore>(state: &mut LoopState<L, S>, 
     let pool = state.raft.pool();
     let pool = pool.read();
     let raft_time = pool.raft_time();
+    let liveness = pool.liveness(me, epoch);
     let exceeds_batch = buckets.len() > BATCH;
     for bucket in buckets {
         let Some(tracked) = state.borrowed.get_mut(&bucket) else { continue };
-        tracked.borrower.set_demand_lag(state.core.replicas.demand_lag());
-        tracked.publish_pool_level(&pool, raft_time);
+        tracked.publish_pool_level(&pool, raft_time, me);
         // Other regions may need what this one can spare.
         state.borrowed.wake(bucket, now);
         let Some(tracked) = state.borrowed.get_mut(&bucket) else { continue };
-        let Some(record) = pool.record(bucket, me) else { continue };
+        let is_own = |record: &&LeaseRecord| record.epoch == epoch || planted(Bug::NoEpoch);
+        let Some(record) = pool.record(bucket, me).filter(is_own) else { continue };
         tracing::trace!(%bucket, ?record, "read");
-        let Some(update) = tracked.borrower.on_record(record, epoch, now) else {
+        let Some(update) = tracked.borrower.on_record(record, liveness, now) else {
             if tracked.demand.request_state() == RequestState::InFlight
-                && !tracked.borrower.is_in_flight()
+                && !tracked.borrower.awaits_answer(now)
                 && !tracked.is_installing()
             {
                 // The lease request brought nothing. The next round decides whether requests keep
@@ -51,7 +54,7 @@ pub(super) fn read_records<L: Log, S: RegionStore>(state: &mut LoopState<L, S>, 
             state.core.note_lease(waited);
         }
         tracked.demand.set_partitioned(false);
-        tracked.demand.set_incoming(update.granted);
+        tracked.demand.set_incoming(update.lease.granted);
         let at = if exceeds_batch && tracked.demand.waiting().is_positive() { URGENT } else { now };
         state.borrowed.queue_install(bucket, update, at);
     }
@@ -72,7 +75,7 @@ pub(super) async fn queued<L: Log, S: RegionStore>(state: &mut LoopState<L, S>) 
             let Some(tracked) = state.borrowed.get(&bucket) else { continue };
             // The bucket ends with its policy or window.
             let Some(spec) = tracked.spec(&active, &state.core.time) else { continue };
-            installs.push(spec.install(bucket, &update));
+            installs.push(spec.install(bucket, update.lease));
             buckets.push((bucket, update));
         }
         if installs.is_empty() {
@@ -121,10 +124,10 @@ fn install_spans<L: Log, S: RegionStore>(
             continue;
         };
         if spans.len() < CAUSES_MAX {
-            let granted = update.granted.0;
+            let (seq, granted) = (update.lease.seq, update.lease.granted.0);
             spans.push(trace::caused_by(
                 &cause,
-                || trace_span!("install lease", "otel.kind" = "client", %bucket, seq = update.seq, granted),
+                || trace_span!("install lease", "otel.kind" = "client", %bucket, seq, granted),
             ));
         }
     }

@@ -13,6 +13,7 @@
 //! because the former quota holds until its window ends.
 
 use super::lowered_progress::{Overdrawn, Stage};
+use super::memory;
 use super::retention::SCAN_AFTER;
 use super::state::{LoopState, ROUND_MAX};
 use crate::bugs::{Bug, planted};
@@ -30,11 +31,6 @@ const RETRY: Duration = Duration::from_secs(1);
 const FOUND_MAX: usize = 250_000;
 /// The ledgers that a search reads at a time.
 const LEDGER_PAGE: usize = 1_024;
-/// Found buckets wait while the demand table is this full. Eviction begins earlier, and makes room.
-const DEMAND_PERCENT_MAX: usize = 80;
-/// A debt needs a ledger until its window ends, so debts may take only this part of the ledgers' memory.
-const LEDGER_PERCENT_MAX: usize = 50;
-
 /// Notices reductions, starts the search that is due, and tracks some of the buckets that it has found.
 pub(super) fn step<L: Log, S: RegionStore>(state: &mut LoopState<L, S>, now: Micros) {
     let active = state.core.active.load_full();
@@ -121,9 +117,10 @@ fn track_found<L: Log, S: RegionStore>(state: &mut LoopState<L, S>, now: Micros)
     let (core, store_now) = (&state.core, state.store.now());
     let pool = state.raft.pool();
     let pool = pool.read();
-    let may_open_ledgers = pool.ledger_bytes() < core.ledger_bytes_max / 100 * LEDGER_PERCENT_MAX;
+    // A debt needs a ledger until its window ends.
+    let may_open_ledgers = !state.memory.is_short();
     for _ in 0..ROUND_MAX {
-        if core.demand.len() * 100 >= core.demand.capacity() * DEMAND_PERCENT_MAX {
+        if !memory::has_room_for_chores(&core.demand) {
             return;
         }
         let Some(Overdrawn { bucket, policy, window, level }) = state.lowered.found.pop() else { return };
@@ -133,11 +130,10 @@ fn track_found<L: Log, S: RegionStore>(state: &mut LoopState<L, S>, now: Micros)
             continue;
         }
         let free = pool.free(policy, bucket, pool.raft_time());
-        let Some(demand) = core.demand.get_or_insert(policy, bucket, Some(window), free) else { continue };
-        if let Some(level) = level {
-            demand.count_charged(Tokens::ZERO, level, store_now);
+        let tracked = state.borrowed.track_unflagged(core, (policy, bucket, Some(window)), free, now);
+        if let Some((tracked, level)) = tracked.zip(level) {
+            tracked.demand.count_charged(Tokens::ZERO, level, store_now);
         }
-        state.borrowed.track(demand, now);
     }
 }
 

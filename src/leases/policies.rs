@@ -158,7 +158,8 @@ fn leave<L: Log, S: RegionStore>(state: &mut LoopState<L, S>) {
     state.progress.send_modify(|p| p.policies = 0);
 }
 
-/// Acknowledges the active policy version, once no decision under an older one can be in flight.
+/// Acknowledges the active policy version, once the region's leases fit it and no decision under an older one
+/// can be in flight.
 pub(super) async fn acknowledge<L: Log, S: RegionStore>(
     state: &mut LoopState<L, S>,
     now: Micros,
@@ -168,7 +169,11 @@ pub(super) async fn acknowledge<L: Log, S: RegionStore>(
     let may_be_in_flight = now < state.activated_at + ACK_AFTER && !planted(Bug::AckAtOnce);
     let is_fenced =
         state.core.replicas.has_fenced_version(in_use, state.session) || planted(Bug::AckBeforeFence);
-    if may_be_in_flight || !is_fenced || now < state.acked_at + RETRY_INTERVAL {
+    if may_be_in_flight
+        || !is_fenced
+        || !state.sweep.has_fitted(in_use)
+        || now < state.acked_at + RETRY_INTERVAL
+    {
         return None;
     }
     let version = {

@@ -3,17 +3,16 @@
 //! Safety depends on this order. The pool may grant returned capacity to another region at once, so this
 //! region must have stopped using it.
 
-use super::borrower::{LeasePlan, PreparedBucket, RequestContext};
+use super::borrowed::BucketSpec;
+use super::borrower::{Chore, Holding, Kind, LeasePlan, PreparedBucket, RequestContext};
 use super::state::{LoopState, Proposed, RETRY_INTERVAL, RETRY_STORE};
 use crate::bugs::{Bug, planted};
 use crate::limiter::demand::RequestState;
-use crate::pool::{Applied, LendReserve, Op, WindowLeaseRequest};
-use crate::quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
-use crate::quota::bucket::BucketId;
-use crate::quota::lease_times::LOAN_LENGTH;
-use crate::quota::policy::Share;
+use crate::pool::{Applied, Op};
+use crate::quota::amount::{DRIFT_PPM, Micros};
+use crate::quota::bucket::{BucketId, Hold};
 use crate::raft::{Log, ProposeError};
-use crate::store::{Prepare, Prepared, RegionStore, StoreError};
+use crate::store::{Keep, Prepare, Prepared, RegionStore, StoreError};
 use crate::telemetry::trace;
 use crate::telemetry::trace::CAUSES_MAX;
 use crate::{clock, trace_span};
@@ -37,8 +36,7 @@ pub(super) struct Round {
 struct Preparing {
     bucket: BucketId,
     plan: LeasePlan,
-    share: Share,
-    is_permits: bool,
+    spec: BucketSpec,
 }
 
 /// Makes the store stop using what the plans give up, and only then adds their lease requests to the
@@ -48,135 +46,120 @@ pub(super) async fn prepare<L: Log, S: RegionStore>(
     plans: Vec<(BucketId, LeasePlan)>,
     round: &mut Round,
 ) -> Result<(), StoreError> {
-    let bug_stops_late = planted(Bug::StopAfterSending);
-    let active = state.core.active.load_full();
-    let allots = state.raft.pool().read().allots_quotas();
-    let has_started = state.has_generation_started();
-    let mut prepares = Vec::with_capacity(plans.len());
-    let mut preparing = Vec::with_capacity(plans.len());
-    for (bucket, plan) in plans {
-        let Some(tracked) = state.borrowed.get(&bucket) else { continue };
-        let Some(spec) = tracked.spec(&active, &state.core.time) else { continue };
-        let mut allotted = None;
-        if allots && spec.shape.is_windowed() {
-            allotted = counted_allotment(state, bucket);
-            if allotted.is_none() {
-                // The pool has yet to learn which data the store has, and would ignore the request.
-                let now = clock::now();
-                state.borrowed.reschedule(bucket, now + RETRY_INTERVAL, now);
-                continue;
-            }
+    let (prepares, preparing): (Vec<_>, Vec<_>) = store_calls(state, plans).into_iter().unzip();
+    match state.session_store().prepare(prepares).await {
+        Ok((store_now, prepared)) => {
+            let span = proposal_span(state, &preparing);
+            round.span.get_or_insert(span);
+            add_requests(state, preparing.into_iter().zip(prepared), store_now, round);
+            Ok(())
         }
-        prepares.push(Prepare {
+        Err(error) => {
+            // Nothing was sent. Tokens that the store may have removed are never returned, which is safe.
+            tracing::debug!(%error, "buckets could not be prepared; trying again");
+            let now = clock::now();
+            let later = if error == StoreError::Fenced { now + RETRY_INTERVAL } else { now + RETRY_STORE };
+            for Preparing { bucket, .. } in preparing {
+                if let Some(tracked) =
+                    state.borrowed.get_mut(&bucket).filter(|_| error == StoreError::Unknown)
+                {
+                    // The lease may have shrunk, and the pool must learn that even if the plan is dropped.
+                    tracked.borrower.assign(Chore::Renew);
+                }
+                state.borrowed.reschedule(bucket, later, now);
+            }
+            Err(error)
+        }
+    }
+}
+
+/// What the store must do for each plan.
+fn store_calls<L: Log, S: RegionStore>(
+    state: &LoopState<L, S>,
+    plans: Vec<(BucketId, LeasePlan)>,
+) -> Vec<(Prepare, Preparing)> {
+    let (active, pool) = (state.core.active.load_full(), state.raft.pool());
+    let pool = pool.read();
+    let call = |(bucket, plan): (BucketId, LeasePlan)| {
+        let tracked = state.borrowed.get(&bucket)?;
+        let spec = tracked.spec(&active, &state.core.time)?;
+        let keep = match if planted(Bug::StopAfterSending) { plan.hold.everything() } else { plan.hold } {
+            Holding::Rate(hold) => Keep::Lease(Hold { rate: hold.rate.discount(DRIFT_PPM), ..hold }),
+            // The store's total is never above this one: it installs only what this copy of the pool has
+            // applied.
+            Holding::Quota(tokens) => {
+                Keep::Allotment { tokens, counted: pool.allotment(bucket, state.me?, state.epoch?)? }
+            }
+            Holding::Permits(permits) => Keep::Permits { allowance: spec.permits?, permits },
+        };
+        let prepare = Prepare {
             bucket,
             shape: spec.shape,
             initial: spec.initial,
             seq: tracked.borrower.next_seq(),
-            allotted,
-            hold_burst: if bug_stops_late { Tokens::MAX } else { plan.hold_burst },
-            hold_rate: if bug_stops_late { Rate::MAX } else { plan.hold_rate.discount(DRIFT_PPM) },
-            permits: spec.permits(),
-            lend_rate: plan.lend,
-            lend_for: if plan.lend.is_positive() { LOAN_LENGTH } else { Micros::ZERO },
-        });
-        preparing.push(Preparing {
-            bucket,
-            plan,
-            share: spec.share_if(has_started),
-            is_permits: spec.permits().is_some(),
-        });
-    }
-    // The pool's side of a loan counts from before the store stops using the reserve, so it ends first.
-    let (lent_seen, lent_at) = (state.raft.applied_at(), clock::now());
-    let lent_until = LendReserve::until(lent_seen.stamp, lent_at - lent_seen.at);
-    let prepared = state.session_store().prepare(prepares).await;
-    let now = clock::now();
-    let (store_now, prepared) = match prepared {
-        Ok(prepared) => prepared,
-        Err(error) => {
-            // Nothing was sent. Tokens that the store may have removed are never returned, which is safe.
-            tracing::debug!(%error, "buckets could not be prepared; trying again");
-            state.core.note_store_failure(now);
-            let later = if error == StoreError::Fenced { now + RETRY_INTERVAL } else { now + RETRY_STORE };
-            for Preparing { bucket, .. } in preparing {
-                state.borrowed.reschedule(bucket, later, now);
-            }
-            return Err(error);
-        }
+            keep,
+        };
+        Some((prepare, Preparing { bucket, plan, spec }))
     };
-    let (Some(me), Some(epoch)) = (state.me, state.epoch) else { return Ok(()) };
-    let seen = state.raft.applied_at();
-    let span = proposal_span(state, &preparing);
-    if round.ops.is_empty() {
-        round.span = Some(span);
-    }
+    plans.into_iter().filter_map(call).collect()
+}
+
+/// Adds the lease requests of buckets that the store prepared at `store_now`.
+fn add_requests<L: Log, S: RegionStore>(
+    state: &mut LoopState<L, S>,
+    prepared: impl Iterator<Item = (Preparing, Prepared)>,
+    store_now: Micros,
+    round: &mut Round,
+) {
+    let (Some(region), Some(epoch)) = (state.me, state.epoch) else { return };
+    let (now, seen, has_started) = (clock::now(), state.raft.applied_at(), state.has_generation_started());
     let pool = state.raft.pool();
     let pool = pool.read();
-    for (Preparing { bucket, plan, share, is_permits }, prepared) in preparing.into_iter().zip(prepared) {
+    for (Preparing { bucket, plan, spec }, prepared) in prepared {
         let Some(tracked) = state.borrowed.get_mut(&bucket) else { continue };
-        let held = is_permits.then_some(if bug_stops_late { plan.hold_burst } else { prepared.burst });
-        let Prepared { had_lease, returned, lent, .. } = prepared;
-        let level = prepared.level + state.resets.pending_fill(&pool, &bucket, me, epoch);
-        let allotted = tracked.demand.window.filter(|_| allots).map(|_| prepared.burst);
-        let kept = if bug_stops_late || planted(Bug::InheritedLeaseUnreported) {
-            Default::default()
-        } else {
-            (prepared.burst, undiscounted(prepared.rate))
+        let mut store = PreparedBucket {
+            level: prepared.level + state.resets.pending_fill(&pool, &bucket, region, epoch),
+            returned: prepared.returned,
+            burst: prepared.burst,
+            rate: prepared.rate.undiscount(DRIFT_PPM),
         };
-        let mut store = PreparedBucket { leased: had_lease, level, returned, held, lent, allotted, kept };
-        if bug_stops_late && !is_permits {
-            store.returned = (prepared.level - share.cap() - plan.hold_burst).or_zero();
-        }
-        let request = tracked.borrower.request(
-            &plan,
-            &store,
-            &RequestContext {
-                region: me,
-                epoch,
-                policy: tracked.demand.policy,
-                bucket,
-                share,
-                now,
-                store_now,
-                seen: seen.stamp,
-                age: (now - seen.at).or_zero(),
-            },
-        );
+        plant_bugs(&mut store, &plan, spec.kind, tracked.borrower.has_asked());
+        let context = RequestContext {
+            region,
+            epoch,
+            policy: tracked.demand.policy,
+            bucket,
+            window_start: tracked.demand.window.map_or(Micros::ZERO, |window| window.start),
+            leases_stay: pool.leases_stay(),
+            share: spec.share_if(has_started),
+            now,
+            store_now,
+            seen: seen.stamp,
+            age: now - seen.at,
+        };
+        round.requests.push((bucket, tracked.borrower.next_seq()));
+        tracked.demand.set_last_return(tracked.borrower.next_seq(), store.returned);
+        round.ops.push(tracked.borrower.request(&plan, &store, &context));
         tracked.demand.set_level(prepared.level, store_now);
-        tracked.demand.set_last_return(request.seq, request.returned);
-        tracked.demand.set_request_state(RequestState::InFlight);
-        let window = tracked.demand.window;
-        let next = tracked.borrower.next_wake(now);
-        state.borrowed.reschedule(bucket, next, now);
+        if plan.serves_waiting {
+            tracked.demand.set_request_state(RequestState::InFlight);
+        }
+        let timeout_at = tracked.borrower.timeout_at();
+        state.borrowed.wake(bucket, timeout_at.unwrap_or(now));
         state.core.metrics.lease_requests.inc();
-        round.requests.push((bucket, request.seq));
-        round.ops.push(match window {
-            None if plan.lend.is_positive() => Op::LendReserve(LendReserve {
-                request,
-                rate: lent,
-                until: lent_until,
-                seen_term: lent_seen.stamp.term,
-            }),
-            Some(window) => {
-                let request = WindowLeaseRequest { start: window.start, request };
-                if allots { Op::RequestAllotment(request) } else { Op::RequestWindowLease(request) }
-            }
-            None => Op::RequestLease(request),
-        });
     }
-    Ok(())
 }
 
-/// This region's total allotment according to the pool. The store's total is never higher, because it
-/// installs only what this copy of the pool has applied.
-fn counted_allotment<L: Log, S: RegionStore>(state: &LoopState<L, S>, bucket: BucketId) -> Option<Tokens> {
-    state.raft.pool().read().allotment(bucket, state.me?, state.epoch?)
-}
-
-/// The least rate that is still `rate` after the discount for drift.
-fn undiscounted(rate: Rate) -> Rate {
-    let below = rate.mul_div(1_000_000, Rate(1_000_000).discount(DRIFT_PPM).0);
-    if below.discount(DRIFT_PPM) < rate { below + Rate(1) } else { below }
+/// Reports less than the store holds, if such a bug is planted.
+fn plant_bugs(store: &mut PreparedBucket, plan: &LeasePlan, kind: Kind, is_own: bool) {
+    if planted(Bug::InheritedLeaseUnreported) && kind == Kind::Rate && !is_own {
+        (store.burst, store.rate) = Default::default();
+    }
+    if planted(Bug::StopAfterSending)
+        && let Holding::Rate(hold) = plan.hold
+    {
+        (store.burst, store.rate) = (store.burst.min(hold.burst), store.rate.min(hold.rate));
+    }
 }
 
 /// Opens the proposal's span within the traces of the waiting requests. The resulting installs join the
@@ -209,17 +192,10 @@ fn proposal_span<L: Log, S: RegionStore>(state: &mut LoopState<L, S>, preparing:
     span
 }
 
-/// Proposes the round's lease requests. A cluster's first loans go in a separate proposal, so that only
-/// they fail if a member does not support them.
+/// Proposes the round's lease requests, if it has any.
 pub(super) fn propose_round<L: Log, S: RegionStore>(state: &mut LoopState<L, S>, round: Round) {
-    let span = round.span.unwrap_or_else(Span::none);
-    let first = state.raft.pool().read().feature_level() < LendReserve::FEATURE_LEVEL;
-    let all = round.ops.into_iter().zip(round.requests);
-    let (loans, requests): (Vec<_>, Vec<_>) =
-        all.partition(|(op, _)| first && matches!(op, Op::LendReserve(_)));
-    for group in [requests, loans].into_iter().filter(|group| !group.is_empty()) {
-        let (ops, requests) = group.into_iter().unzip();
-        propose(state, ops, requests, span.clone());
+    if !round.ops.is_empty() {
+        propose(state, round.ops, round.requests, round.span.unwrap_or_else(Span::none));
     }
 }
 
@@ -266,8 +242,7 @@ pub(super) fn on_proposed<L: Log, S: RegionStore>(state: &mut LoopState<L, S>, d
         if matches!(done.result, Err(ProposeError::NotSent { .. } | ProposeError::Refused)) {
             tracked.borrower.void_request();
         }
-        let next = tracked.borrower.next_wake(now);
-        state.borrowed.reschedule(*bucket, next, now);
+        state.borrowed.wake(*bucket, now + RETRY_INTERVAL);
     }
 }
 

@@ -134,14 +134,14 @@ fn has_returned<L: Log, S: RegionStore>(state: &mut LoopState<L, S>, due: &DueRe
         let pool = state.raft.pool();
         let pool = pool.read();
         if let Some(tracked) = state.borrowed.get(&due.bucket) {
-            tracked.publish_pool_level(&pool, pool.raft_time());
+            tracked.publish_pool_level(&pool, pool.raft_time(), me);
         }
         pool.quota(due.policy, due.bucket, pool.raft_time(), me)
     };
     if view.is_none_or(|view| !view.overdrawn || !view.claimed.is_positive()) {
         return true;
     }
-    demand::track_scarce_quotas(state, &[due.bucket].into());
+    demand::track_claimed(state, &[due.bucket].into());
     state.borrowed.wake(due.bucket, clock::now() + RECHECK_AFTER);
     false
 }

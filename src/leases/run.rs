@@ -1,6 +1,7 @@
 //! The lease loop's task: waits for an event, then runs the steps.
 
 use super::handover::LastRenewals;
+use super::liveness::Renewals;
 use super::request::Round;
 use super::standby::Takeover;
 use super::state::{BATCH, LoopState, Progress, RETRY_INTERVAL, ROUND_GAP};
@@ -8,6 +9,7 @@ use super::{demand, drain, install, policies, request, session, upkeep};
 use crate::clock;
 use crate::limiter::Core;
 use crate::pool::RegionId;
+use crate::quota::amount::Micros;
 use crate::quota::bucket::BucketId;
 use crate::quota::policy::RegionName;
 use crate::raft::{Changes, Log};
@@ -37,6 +39,13 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
     #[must_use]
     pub fn draining_within(self, drain_within: Duration) -> Self {
         Self { drain_within, ..self }
+    }
+
+    /// Sets how long one renewal keeps the region live.
+    #[must_use]
+    pub fn live_for(mut self, length: Duration) -> Self {
+        self.state.liveness = Renewals::new(Micros::from_duration(length));
+        self
     }
 
     /// Makes this the loop of a standby for the member `node`. It reports its wall clock as `own_id`.
@@ -148,8 +157,7 @@ fn on_applied<L: Log, S: RegionStore>(state: &mut LoopState<L, S>, changes: &Cha
         changes.records.iter().map(|(_, bucket)| *bucket).collect()
     };
     publish_debts(state, changes);
-    demand::track_lendable(state, &buckets);
-    demand::track_scarce_quotas(state, &buckets);
+    demand::track_claimed(state, &buckets);
     install::read_records(state, buckets);
 }
 
@@ -175,7 +183,7 @@ fn publish_debts<L: Log, S: RegionStore>(state: &LoopState<L, S>, changes: &Chan
 /// When the loop must run again if no event wakes it.
 fn wake_at<L: Log, S: RegionStore>(state: &LoopState<L, S>) -> Instant {
     let now = clock::now();
-    let mut at = now + RETRY_INTERVAL;
+    let mut at = state.sweep.next_at().clamp(now + ROUND_GAP, now + RETRY_INTERVAL);
     if let Some(due) = state.borrowed.next_wake() {
         at = at.min(due.max(state.last_round + ROUND_GAP));
     }

@@ -1,14 +1,12 @@
 //! Starts a new epoch for each store session, and tells the store what to presume about absent buckets.
 
 use super::policies;
-use super::state::{BATCH, LONG_AGO, LoopState, RETRY_INTERVAL};
+use super::state::{LONG_AGO, LoopState, RETRY_INTERVAL};
 use crate::bugs::{Bug, planted};
 use crate::pool::{Join, Op, StoreData};
-use crate::quota::amount::{Micros, Rate, Tokens};
-use crate::quota::bucket::BucketId;
-use crate::quota::lease_times::LOAN_LENGTH;
+use crate::quota::amount::Micros;
 use crate::raft::Log;
-use crate::store::{Prepare, RegionStore, Session};
+use crate::store::{RegionStore, Session};
 
 /// Handles a change of store session. The loop forgets its leases, and resumes those that the store kept.
 pub(super) fn on_change<L: Log, S: RegionStore>(state: &mut LoopState<L, S>, session: Option<Session>) {
@@ -35,6 +33,7 @@ pub(super) fn on_change<L: Log, S: RegionStore>(state: &mut LoopState<L, S>, ses
             policies::read(state);
         }
         state.marked_known = false;
+        state.liveness.restart();
         state.joined_at = LONG_AGO;
         state.data_reported_at = LONG_AGO;
         if planted(Bug::NoEpoch) && state.epoch.is_some() {
@@ -59,7 +58,7 @@ pub(super) fn join<L: Log, S: RegionStore>(state: &mut LoopState<L, S>, now: Mic
     Some(Op::Join(Join { region, previous, nonce: session.nonce }))
 }
 
-/// Reports the store's data id with or after the join. Allotted quotas need it.
+/// Reports the store's data id with or after the join. Allotments and liveness need it.
 pub(super) fn report_data<L: Log, S: RegionStore>(state: &mut LoopState<L, S>, now: Micros) -> Option<Op> {
     let (Some(region), Some(session)) = (state.me, state.session) else { return None };
     let due = {
@@ -95,58 +94,30 @@ pub(super) async fn mark_full<L: Log, S: RegionStore>(state: &mut LoopState<L, S
     }
 }
 
-/// Tells a store that lost its data which reserves are lent. Until then it presumes that all are.
+/// Tells a store that lost its data that none of its reserves is on loan. Until then it presumes that a
+/// daemon of 0.2.0 has just lent them all.
 ///
-/// After the join, the local pool has every loan that may still be live. Those buckets are stored as
-/// presumed: empty until the loans end. All others were not lent.
+/// The local pool has every loan that may still run once the region has joined, or all members have stopped
+/// lending.
 pub(super) async fn mark_loans_known<L: Log, S: RegionStore>(state: &mut LoopState<L, S>) {
-    let (Some(session), Some(_), Some(me), false) =
-        (state.session, state.epoch, state.me, state.marked_known)
-    else {
-        return;
-    };
+    let (Some(session), false) = (state.session, state.marked_known) else { return };
     let generation = state.store.generation();
-    let over = state.store.now() >= generation.start + LOAN_LENGTH;
-    if generation.loans_known || generation.full || over {
+    if generation.loans_known || generation.full {
         state.marked_known = true;
         return;
     }
-    let active = state.core.active.load_full();
-    if active.version == 0 {
-        return;
-    }
-    let lent: Vec<(BucketId, u32)> = state.raft.pool().read().loans_by(me).collect();
-    let pin = |(bucket, policy): (BucketId, u32)| {
-        let policy = active.policy(policy)?;
-        let (shape, initial) = (policy.shape, policy.initial_now());
-        let (hold_burst, hold_rate) = (Tokens::MAX, Rate::MAX);
-        let (permits, lend_rate, lend_for) = (None, Rate::ZERO, Micros::ZERO);
-        Some(Prepare {
-            bucket,
-            shape,
-            initial,
-            seq: 0,
-            allotted: None,
-            hold_burst,
-            hold_rate,
-            permits,
-            lend_rate,
-            lend_for,
-        })
+    let may_be_lent = {
+        let pool = state.raft.pool();
+        let pool = pool.read();
+        !pool.leases_stay() && (state.epoch.is_none() || pool.has_loans(pool.raft_time()))
     };
-    // An inactive policy may return while its loans last, and the store could not tell which of its
-    // buckets are lent.
-    let Some(pins) = lent.into_iter().map(pin).collect::<Option<Vec<_>>>() else { return };
-    for batch in pins.chunks(BATCH) {
-        if let Err(error) = state.store.prepare(batch.to_vec()).await {
-            tracing::debug!(%error, "cannot restore reserve loans in the store yet");
-            return;
-        }
+    if may_be_lent {
+        return;
     }
     let marked = state.store.mark_known(session).await;
     state.core.denials.invalidate_all();
     match marked {
         Ok(()) => state.marked_known = true,
-        Err(error) => tracing::debug!(%error, "cannot mark reserve loans as restored yet"),
+        Err(error) => tracing::debug!(%error, "the store cannot be told yet that nothing is on loan"),
     }
 }

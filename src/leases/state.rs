@@ -2,16 +2,20 @@
 
 use super::borrowed::Borrowed;
 use super::clock_reports::ClockReports;
+use super::liveness::Renewals;
 use super::lowered_progress::LoweredProgress;
+use super::memory::LedgerMemory;
 use super::reset_progress::ResetProgress;
 use super::retention::RetentionScans;
 use super::standby::Takeover;
+use super::sweep::Sweep;
 use crate::bugs::{Bug, planted};
 use crate::clock;
 use crate::limiter::Core;
 use crate::pool::{Applied, RegionId};
 use crate::quota::amount::Micros;
 use crate::quota::bucket::BucketId;
+use crate::quota::lease_times::LIVENESS_DEFAULT;
 use crate::quota::policy::RegionName;
 use crate::raft::{Log, ProposeError};
 use crate::store::{RegionStore, Session};
@@ -71,15 +75,15 @@ pub(super) struct LoopState<L, S> {
     pub(super) resumed_in: Option<u64>,
     /// Absent buckets are marked as full, or must not be.
     pub(super) marked_full: bool,
-    /// The store knows which reserves were lent when its data began.
+    /// The store knows that none of its reserves is on loan.
     pub(super) marked_known: bool,
 
     pub(super) borrowed: Borrowed,
     pub(super) proposals: JoinSet<Proposed>,
     pub(super) last_round: Micros,
-    pub(super) memory_checked_at: Micros,
-    /// The pool's ledgers have reached their memory limit.
-    pub(super) ledgers_full: bool,
+    pub(super) memory: LedgerMemory,
+    pub(super) liveness: Renewals,
+    pub(super) sweep: Sweep,
     /// A moving average of the time from a lease request to its record.
     pub(super) rtt: Micros,
 
@@ -126,8 +130,9 @@ impl<L: Log, S: RegionStore> LoopState<L, S> {
             borrowed: Borrowed::default(),
             proposals: JoinSet::new(),
             last_round: LONG_AGO,
-            memory_checked_at: LONG_AGO,
-            ledgers_full: false,
+            memory: LedgerMemory::default(),
+            liveness: Renewals::new(LIVENESS_DEFAULT),
+            sweep: Sweep::default(),
             joined_at: LONG_AGO,
             acked_at: LONG_AGO,
             resets: ResetProgress::default(),
@@ -147,6 +152,11 @@ impl<L: Log, S: RegionStore> LoopState<L, S> {
     /// Until the store's generation starts, replicas on a replaced server may use the region's reserves.
     pub(super) fn has_generation_started(&self) -> bool {
         self.store.generation().start <= self.store.now()
+    }
+
+    /// Whether the region may hold leases that stay.
+    pub(super) fn needs_liveness(&self) -> bool {
+        self.core.active.load().leases_rate && self.raft.pool().read().leases_stay()
     }
 
     /// The store, restricted to the session that the loop knows.

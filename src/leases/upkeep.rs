@@ -3,11 +3,14 @@
 use super::state::{LoopState, RETRY_INTERVAL};
 use super::{handover, lowered, memory, policies, request, resets, session};
 use crate::clock;
-use crate::pool::{FEATURE_LEVEL, Op};
+use crate::pool::{FEATURE_LEVEL, Op, RegionId};
 use crate::quota::amount::Micros;
 use crate::raft::Log;
 use crate::store::RegionStore;
 use tracing::Span;
+
+/// The sweep pauses while more proposals than this are in flight.
+const PROPOSALS_MAX: usize = 32;
 
 /// Refreshes the policies, proposes operations that have not taken effect, and updates the store.
 pub(super) async fn run<L: Log, S: RegionStore>(state: &mut LoopState<L, S>) {
@@ -30,9 +33,12 @@ pub(super) async fn run<L: Log, S: RegionStore>(state: &mut LoopState<L, S>) {
     memory::check(state, now);
     handover::resume(state);
     lowered::step(state, now);
+    store_liveness(state, now).await;
+    sweep(state, now);
     let mut ops = Vec::new();
     ops.extend(session::join(state, now));
     ops.extend(session::report_data(state, now));
+    ops.extend(renew_liveness(state, now).await);
     if let Some(me) = state.me {
         let me = state.takeover.as_ref().map_or(me, |takeover| takeover.clock);
         ops.extend(state.clock_reports.sync(&state.raft, &state.core, me, state.rtt, now));
@@ -49,6 +55,52 @@ pub(super) async fn run<L: Log, S: RegionStore>(state: &mut LoopState<L, S>) {
     resets::fill(state).await;
     if state.session.is_some() {
         state.retention.write_note(&state.store).await;
+    }
+}
+
+async fn renew_liveness<L: Log, S: RegionStore>(state: &mut LoopState<L, S>, now: Micros) -> Option<Op> {
+    let (me, session) = state.me.zip(state.session).filter(|_| state.needs_liveness())?;
+    state.liveness.next(&state.store, me, session, now).await
+}
+
+/// Passes the region's newest deadline from the pool to the store.
+async fn store_liveness<L: Log, S: RegionStore>(state: &mut LoopState<L, S>, now: Micros) {
+    let (Some(me), Some(epoch), Some(session)) = (state.me, state.epoch, state.session) else { return };
+    let (granted, raft_time) = {
+        let pool = state.raft.pool();
+        let pool = pool.read();
+        (pool.liveness(me, epoch), pool.raft_time())
+    };
+    if let Some(granted) = granted
+        && state.liveness.store(&state.store, session, granted, (now, raft_time)).await
+    {
+        tracing::info!("the region could not renew its liveness in time, so its buckets ask for new leases");
+        state.borrowed.restart(now);
+    }
+}
+
+/// Assigns chores to the next leases that need one, unless the loop has enough to do.
+fn sweep<L: Log, S: RegionStore>(state: &mut LoopState<L, S>, now: Micros) {
+    let (pool, version) = (state.raft.pool(), state.core.active.load().version);
+    let pool = pool.read();
+    if let Some(me) = state.me {
+        state.sweep.note_version(&pool, me, version);
+    }
+    if now < state.sweep.next_at() {
+        return;
+    }
+    let is_busy = state.borrowed.is_behind(now)
+        || state.proposals.len() > PROPOSALS_MAX
+        || !memory::has_room_for_chores(&state.core.demand);
+    // Until then the pool does not know which of its records the store holds.
+    let has_joined = |me: &RegionId| state.epoch.is_some() && pool.knows_store_data(*me);
+    let Some(me) = state.me.filter(|me| has_joined(me) && !is_busy) else { return state.sweep.postpone(now) };
+    for (bucket, policy, chore) in state.sweep.step(&pool, me, state.memory.is_short(), now) {
+        let level = pool.obtainable(policy, bucket, pool.raft_time(), me);
+        let tracked = state.borrowed.track_unflagged(&state.core, (policy, bucket, None), level, now);
+        if let Some(tracked) = tracked.filter(|tracked| !tracked.borrower.awaits_answer(now)) {
+            tracked.borrower.assign(chore);
+        }
     }
 }
 
@@ -72,7 +124,9 @@ fn raise_feature_level<L: Log, S: RegionStore>(state: &mut LoopState<L, S>, now:
     let founded_below = {
         let pool = state.raft.pool();
         let pool = pool.read();
-        !pool.regions().is_empty() && pool.feature_level() < FEATURE_LEVEL
+        // The new level knows no loans.
+        let is_lent = || pool.has_loans(state.raft.applied_at().raft_time(&pool, now));
+        !pool.regions().is_empty() && pool.feature_level() < FEATURE_LEVEL && !is_lent()
     };
     let due = founded_below && now >= state.level_raised_at + RETRY_INTERVAL && state.raft.is_leader();
     if !due || !state.raft.all_members_support(FEATURE_LEVEL) {

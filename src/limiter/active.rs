@@ -30,6 +30,8 @@ pub struct ActivePolicies {
     pub overrides: ActivePolicy,
     /// Whether any policy is a fixed-window quota.
     pub has_windows: bool,
+    /// Whether any policy is a token bucket with a pool.
+    pub leases_rate: bool,
     /// The store's clock or note is still unread, so the level of absent buckets is unknown. The limiter must
     /// not take from the store.
     pub awaits_store: bool,
@@ -112,6 +114,7 @@ impl ActivePolicies {
     ) -> Self {
         let matcher = Matcher::new(policies.iter().map(|p| (p.id, &*p.policy)));
         let has_windows = policies.iter().any(|policy| policy.period.is_some());
+        let leases_rate = policies.iter().any(|policy| policy.policy.leases_rate());
         let order = policies.iter().map(|p| p.id).collect();
         let policies = policies.into_iter().map(|p| (p.id, p)).collect();
         let overrides = override_policy(metrics);
@@ -121,6 +124,7 @@ impl ActivePolicies {
             unmatched_allowed,
             overrides,
             has_windows,
+            leases_rate,
             awaits_store: false,
             policies,
             order,

@@ -343,7 +343,7 @@ fn unlimited(pending: &PendingCharge<'_>) -> LimitVerdict {
 /// local pool.
 fn pool_level(core: &Core, pending: &PendingCharge<'_>) -> Tokens {
     match &pending.demand {
-        Some(demand) if pending.charge.cost != Tokens::ZERO => demand.pool_level(),
+        Some(demand) if pending.charge.cost != Tokens::ZERO => core.recent_pool_level(demand),
         _ => fresh_pool_level(core, pending),
     }
 }

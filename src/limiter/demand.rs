@@ -1,6 +1,6 @@
 //! Per-bucket state between the limiter and the lease loop: demand flows one way, news of leases the other.
 //!
-//! A bucket of a pooled policy gets an entry only when its reserve runs low, so sparse demand costs no
+//! A bucket of a pooled policy gets an entry only when it runs low, so sparse demand costs no
 //! memory. Everything except [`BucketDemand::changed`] is advisory.
 
 use crate::clock;
@@ -48,6 +48,7 @@ pub struct BucketDemand {
     level_at: AtomicI64,
     low_water: AtomicI64,
     pool_level: AtomicI64,
+    pool_level_at: AtomicI64,
     incoming: AtomicI64,
     refunded: AtomicI64,
     sent_seq: AtomicU64,
@@ -102,6 +103,7 @@ impl BucketDemand {
             level_at: AtomicI64::new(0),
             low_water: AtomicI64::new(i64::MAX),
             pool_level: AtomicI64::new(pool_level.0),
+            pool_level_at: AtomicI64::new(clock::now().0),
             incoming: AtomicI64::new(0),
             refunded: AtomicI64::new(0),
             sent_seq: AtomicU64::new(0),
@@ -215,7 +217,7 @@ impl BucketDemand {
         Tokens(self.queued.load(Ordering::Relaxed))
     }
 
-    /// The free tokens in the pool, as last read.
+    /// The tokens that the region could get, as last read.
     pub fn pool_level(&self) -> Tokens {
         Tokens(self.pool_level.load(Ordering::Relaxed))
     }
@@ -223,6 +225,12 @@ impl BucketDemand {
     /// See [`Self::pool_level`].
     pub fn set_pool_level(&self, tokens: Tokens) {
         self.pool_level.store(tokens.0, Ordering::Relaxed);
+        self.pool_level_at.store(clock::now().0, Ordering::Relaxed);
+    }
+
+    /// The time since [`Self::set_pool_level`].
+    pub fn pool_level_age(&self) -> Micros {
+        clock::now() - Micros(self.pool_level_at.load(Ordering::Relaxed))
     }
 
     /// Tokens that the pool has granted but the store has not installed.

@@ -26,11 +26,17 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicUsize, Ordering};
 /// The assumed latency of a lease request until the lease loop has measured one.
 const INITIAL_LEASE_LATENCY: Micros = Micros::millis(250);
 
+/// The most that one lease adds to the time that a lease is expected to take at least.
+const QUICKEST_LEASE_STEP: Micros = Micros::millis(25);
+
+/// How old a demand entry's copy of the pool's level may be.
+const POOL_LEVEL_AGE_MAX: Micros = Micros::millis(100);
+
 /// The memory of a bucket's demand entry and borrower, with their maps and queues.
 const TRACKED_BUCKET_BYTES: usize = 1_024;
 
-/// Reads the free tokens in a bucket's pool, by policy id and bucket. Returns `None`
-/// if the pool is busy.
+/// Reads the tokens that the region could get of a bucket, by policy id and bucket: see
+/// [`Pool::obtainable`](crate::pool::Pool::obtainable). Returns `None` if the pool is busy.
 pub type PeekPool = dyn Fn(u32, BucketId) -> Option<Tokens> + Send + Sync;
 
 /// Like [`PeekPool`], for all the tokens that the named region could get.
@@ -70,7 +76,6 @@ pub struct Core {
     lease_latency: AtomicI64,
     /// Zero until a lease has arrived.
     quickest_lease: AtomicI64,
-    store_failed_at: AtomicI64,
     partitioned: AtomicBool,
 }
 
@@ -109,7 +114,6 @@ impl Core {
             reach: Box::new(|_, _, _| None),
             lease_latency: AtomicI64::new(INITIAL_LEASE_LATENCY.0),
             quickest_lease: AtomicI64::new(0),
-            store_failed_at: AtomicI64::new(i64::MIN),
             partitioned: AtomicBool::new(false),
         }
     }
@@ -218,8 +222,7 @@ impl Core {
     /// slow lease keeps no request from waiting.
     pub fn note_lease(&self, took: Micros) {
         let before = Micros(self.quickest_lease.load(Ordering::Relaxed));
-        let risen = before + (took - before).mul_div(1, 8);
-        self.set_quickest_lease(if before.is_positive() { took.min(risen) } else { took });
+        self.set_quickest_lease(took.min(before + QUICKEST_LEASE_STEP));
     }
 
     pub fn set_quickest_lease(&self, time: Micros) {
@@ -229,16 +232,6 @@ impl Core {
     /// The least time that a lease can be expected to take. Zero while it is unknown.
     pub fn quickest_lease(&self) -> Micros {
         Micros(self.quickest_lease.load(Ordering::Relaxed)).min(self.lease_latency())
-    }
-
-    /// Records that a call to the store failed at `now`.
-    pub fn note_store_failure(&self, now: Micros) {
-        self.store_failed_at.store(now.0, Ordering::Relaxed);
-    }
-
-    /// When a call to the store last failed, or the distant past.
-    pub fn store_failed_at(&self) -> Micros {
-        Micros(self.store_failed_at.load(Ordering::Relaxed))
     }
 
     /// In a partition the local pool is stale, so verdicts report only the region's own tokens.
@@ -254,6 +247,18 @@ impl Core {
     /// The free tokens in a bucket's pool. Other regions may have spent some even if this one has no demand.
     pub fn pool_level(&self, policy: &ActivePolicy, bucket: BucketId) -> Tokens {
         self.peek_pool(policy.id, bucket).unwrap_or(policy.pool_capacity)
+    }
+
+    /// Like [`Self::pool_level`], but reads the pool only if the entry's copy is old. The lease loop does not
+    /// look at a bucket that has enough.
+    pub(super) fn recent_pool_level(&self, demand: &BucketDemand) -> Tokens {
+        if !self.is_replica()
+            && demand.pool_level_age() > POOL_LEVEL_AGE_MAX
+            && let Some(level) = self.peek_pool(demand.policy, demand.bucket)
+        {
+            demand.set_pool_level(level);
+        }
+        demand.pool_level()
     }
 
     /// Starts to record a bucket's demand. Returns `None` if the table is full.

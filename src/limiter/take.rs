@@ -10,7 +10,7 @@ use crate::clock;
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::{BucketId, DebtRule};
 use crate::quota::counted::CountOutcome;
-use crate::quota::policy::OnStoreFailure;
+use crate::quota::policy::{OnStoreFailure, SHORT_WINDOW_MAX};
 use crate::store::{ChargeOutcome, Store, StoreError, Taken, TakenCharge};
 use crate::telemetry::metrics::InvariantCheck;
 use crate::telemetry::trace;
@@ -23,7 +23,6 @@ const INSTALL_WAIT_MAX: Duration = Duration::from_millis(100);
 const POOL_AGE_FOR_DEBTS: Micros = Micros::millis(100);
 /// The same for a long quota, whose callers budget by what remains.
 const POOL_AGE_FOR_BUDGETS: Micros = Micros::seconds(2);
-const SHORT_WINDOW_MAX: Micros = Micros::seconds(60);
 
 /// The result of this step.
 pub(super) enum TakeOutcome {
@@ -148,7 +147,7 @@ fn set_debt_rules(core: &Core, charges: &mut [PendingCharge<'_>]) {
 pub(super) fn obtainable(core: &Core, pending: &PendingCharge<'_>) -> Tokens {
     match core.demand.get(pending.policy.id, &pending.bucket()) {
         Some(demand) if demand.is_partitioned() => demand.incoming(),
-        Some(demand) => demand.pool_level().or_zero() + demand.incoming(),
+        Some(demand) => core.recent_pool_level(&demand).or_zero() + demand.incoming(),
         None => core.pool_level(pending.policy, pending.bucket()).or_zero(),
     }
 }
@@ -263,11 +262,11 @@ fn report_demand(core: &Core, charges: &mut [PendingCharge<'_>], taken: &Taken) 
         if !pending.is_pooled() {
             continue;
         }
-        let cap = pending.shape().cap;
         let level = result.stored_level();
         let overflow = if refunded.contains(&pending.bucket()) { Tokens::ZERO } else { result.level - level };
-        let has_lease = result.cap > cap;
-        let low = !result.fits || result.level < cap.mul_div(1, 2) || has_lease || overflow.is_positive();
+        // A refund may have ended a debt that the pool still tells other regions of.
+        let is_refund = pending.charge.cost < Tokens::ZERO || overflow.is_positive();
+        let low = !result.fits || result.level < result.cap.mul_div(1, 2) || is_refund;
         let (id, bucket) = (pending.policy.id, pending.bucket());
         pending.demand = match core.demand.get(id, &bucket) {
             None if low => core.track_demand(pending.policy, bucket, pending.window()),
@@ -348,7 +347,6 @@ fn count_request(
 /// Records a store failure, and takes the `on_store_failure: local` charges unless another policy denies.
 async fn from_fallback(core: &Core, charges: &[PendingCharge<'_>], error: StoreError) -> Option<Taken> {
     core.metrics.store_error(error.name());
-    core.note_store_failure(clock::now());
     core.denials.invalidate_all();
     let limited = || charges.iter().filter(|c| c.is_limited());
     for pending in limited() {

@@ -209,8 +209,8 @@ impl Standby {
         let name = raft.status().region;
         let Some(own_id) = pool.read().region(&name) else { return };
         store.set_metrics(metrics.store.clone());
-        let peek =
-            move |policy, bucket| pool.try_read().map(|pool| pool.free(policy, bucket, pool.raft_time()));
+        let (local, region) = (raft.local_pool(), config.region.clone());
+        let peek = move |policy, bucket| local.peek(policy, bucket, &region);
         let core = parts::core(config, Arc::clone(metrics), Box::new(peek));
         let pool = raft.local_pool();
         let core = Arc::new(core.with_reach(move |policy, bucket, me| pool.reach(policy, bucket, me)));
@@ -218,6 +218,7 @@ impl Standby {
         let lease_loop =
             LeaseLoop::new(raft.clone(), any, Arc::clone(&core), config.region.clone(), unmatched_allowed)
                 .draining_within(config.drain_within)
+                .live_for(config.liveness)
                 .standing_in_for(node, own_id);
         let mut progress = lease_loop.progress();
         let settings = HostConfig {

@@ -5,14 +5,15 @@ use super::cluster_time::ClockSample;
 use super::corrections::Correction;
 use super::entry::{Applied, Entry, GatewayConfig, RegionId};
 use super::ledger::{Breach, Ledger};
-use super::loans::ReserveLoan;
+
 use super::members::{Member, MemberPhase};
 use super::policies::PolicyView;
 use super::policies::slot::PolicySlot;
 use super::query::balance::{LedgerBalance, LedgerView};
 use super::query::debts::UncoveredDebt;
-use super::query::preview::{PermitsView, Preview, PreviewRequest, QuotaView};
-use super::query::{allotments, balance, debts, preview};
+use super::query::leases::StayingLease;
+use super::query::views::{PermitsView, QuotaView, RateView};
+use super::query::{allotments, balance, debts, leases, views};
 use super::record::LeaseRecord;
 use super::resets::Reset;
 use super::restore::AssumeSpent;
@@ -20,7 +21,7 @@ use super::state::PoolState;
 use super::trail::Trail;
 use super::{apply, restore};
 use crate::quota::amount::{Micros, Rate, Tokens};
-use crate::quota::bucket::{BucketId, InitialLevel};
+use crate::quota::bucket::{BucketId, InitialLevel, Liveness};
 use crate::quota::calendar::Window;
 use crate::quota::counted::CountKind;
 use crate::quota::limit::Period;
@@ -263,9 +264,76 @@ impl Pool {
         self.state.stores.data(region)
     }
 
-    /// The live leases of the region's earlier epochs that its store still has, each with its policy.
-    pub fn resumable_leases(&self, region: RegionId) -> impl Iterator<Item = (BucketId, u32, &LeaseRecord)> {
-        super::query::resumable::leases(&self.state, region)
+    /// Whether leases of token buckets stay, which requires that all members support it.
+    #[must_use]
+    pub fn leases_stay(&self) -> bool {
+        self.state.leases_stay()
+    }
+
+    /// The deadline that the region's store may use, if the region is live and has renewed in `epoch`.
+    #[must_use]
+    pub fn liveness(&self, region: RegionId, epoch: u64) -> Option<Liveness> {
+        self.state.liveness.for_store(region, epoch)
+    }
+
+    /// The Raft time at which a record's lease ends, unless its region renews it or its liveness.
+    #[must_use]
+    pub fn lease_end(&self, record: &LeaseRecord) -> Micros {
+        let live_until = record.stays_in().map(|own| self.state.liveness.deadline(record.region, own));
+        record.expires.max(live_until.unwrap_or_default())
+    }
+
+    /// The lease of a token bucket or of permits that the region holds in its store's present data.
+    #[must_use]
+    pub fn lease(&self, bucket: BucketId, region: RegionId) -> Option<&LeaseRecord> {
+        leases::held(&self.state, self.state.buckets.get(&bucket)?, region)
+    }
+
+    /// Whether the region's store may still use leases of an incarnation that has ended.
+    #[must_use]
+    pub fn has_former_leases(&self, region: RegionId) -> bool {
+        self.state.liveness.former_until(region) > self.state.raft_time
+    }
+
+    /// The timed leases of the region's earlier epochs that its store still has, each with its policy.
+    pub fn resumable_leases(&self, region: RegionId) -> impl Iterator<Item = (BucketId, u32)> {
+        leases::resumable(&self.state, region)
+    }
+
+    /// The buckets with a ledger, starting after `after`, each with the region's lease of a token bucket.
+    pub fn staying_leases(
+        &self,
+        region: RegionId,
+        after: Option<BucketId>,
+    ) -> impl Iterator<Item = (BucketId, Option<StayingLease>)> {
+        leases::staying(&self.state, region, after)
+    }
+
+    /// The sorted ids of the policies whose leases a region must resize before it acknowledges.
+    #[must_use]
+    pub fn outdated_policies(&self) -> Vec<u32> {
+        self.state.policies.outdated()
+    }
+
+    /// A token bucket as `region` sees it at `raft_time` if its demand is `demand`. `None` if the policy
+    /// leases no rate.
+    #[must_use]
+    pub fn rate(
+        &self,
+        policy: u32,
+        bucket: BucketId,
+        raft_time: Micros,
+        region: RegionId,
+        demand: Rate,
+    ) -> Option<RateView> {
+        views::rate(&self.state, (policy, bucket), raft_time, (region, demand))
+    }
+
+    /// The tokens that `region` could get at `raft_time`: those in the pool, and those that other regions
+    /// hold beyond their reserves, as far as the pool knows.
+    #[must_use]
+    pub fn obtainable(&self, policy: u32, bucket: BucketId, raft_time: Micros, region: RegionId) -> Tokens {
+        views::obtainable(&self.state, (policy, bucket), raft_time, region).unwrap_or_default()
     }
 
     /// The window of a quota's bucket, if the bucket has a ledger.
@@ -283,7 +351,7 @@ impl Pool {
         raft_time: Micros,
         region: RegionId,
     ) -> Option<QuotaView> {
-        preview::quota(&self.state, policy, bucket, raft_time, region)
+        views::quota(&self.state, policy, bucket, raft_time, region)
     }
 
     /// The total allotted to the data that the region's store has in `epoch`, once it has identified that.
@@ -314,7 +382,7 @@ impl Pool {
         raft_time: Micros,
         region: RegionId,
     ) -> Option<PermitsView> {
-        preview::permits(&self.state, policy, bucket, raft_time, region)
+        views::permits(&self.state, policy, bucket, raft_time, region)
     }
 
     /// Maps a bucket to the key of its ledger, and back. Permits have separate keys so that they never mix
@@ -332,35 +400,22 @@ impl Pool {
         now.max(self.state.former_ttls.lifetime(policy, raft_time))
     }
 
-    /// Whether a live version of the policy allows reserve loans.
+    /// Whether a region of 0.2.0 may have lent part of a reserve of this policy.
     #[must_use]
     pub fn may_lend(&self, policy: u32) -> bool {
-        self.state.policies.slot(policy).is_some_and(PolicySlot::may_lend)
+        self.state.policies.slot(policy).is_some_and(|slot| slot.may_lend(self.feature_level()))
     }
 
-    /// The region's loan to a bucket's pool, if it is valid at `raft_time`.
+    /// Whether such a loan may be in use after `raft_time`.
     #[must_use]
-    pub fn loan(&self, bucket: BucketId, region: RegionId, raft_time: Micros) -> Option<ReserveLoan> {
-        let policy = self.policy_of(bucket)?;
-        self.state.loans.of(bucket, policy, self.state.term).by(region, raft_time)
-    }
-
-    /// The buckets, with their policies, in which a loan from this region may still be in use.
-    pub fn loans_by(&self, region: RegionId) -> impl Iterator<Item = (BucketId, u32)> {
-        self.state.loans.by_lender(region, self.state.raft_time)
+    pub fn has_loans(&self, raft_time: Micros) -> bool {
+        self.state.loans.is_any_running(raft_time)
     }
 
     /// The policy of a bucket that has a ledger.
     #[must_use]
     pub fn policy_of(&self, bucket: BucketId) -> Option<u32> {
         self.state.buckets.get(&bucket).map(|ledger| ledger.policy)
-    }
-
-    /// Whether other regions need nearly all of the pool's own rate at `raft_time`, so that a loan would
-    /// help. Ignores demand reported more than a lease length ago.
-    #[must_use]
-    pub fn wants_loan(&self, policy: u32, bucket: BucketId, region: RegionId, raft_time: Micros) -> bool {
-        preview::wants_loan(&self.state, policy, bucket, region, raft_time)
     }
 
     /// The part of a region's reported debt that remains at `raft_time`.
@@ -398,57 +453,10 @@ impl Pool {
         self.state.correction(bucket)
     }
 
-    /// Predicts the answer to a lease request applied at `raft_time`. `None` if the policy is split,
-    /// unlimited or unknown.
-    #[must_use]
-    pub fn preview(
-        &self,
-        policy: u32,
-        bucket: BucketId,
-        raft_time: Micros,
-        request: &PreviewRequest,
-    ) -> Option<Preview> {
-        preview::preview(&self.state, policy, bucket, raft_time, request)
-    }
-
     /// The level of a bucket's pool at `raft_time`.
     #[must_use]
     pub fn free(&self, policy: u32, bucket: BucketId, raft_time: Micros) -> Tokens {
-        self.free_in_term(self.state.term, policy, bucket, raft_time)
-    }
-
-    /// Like [`Self::free`], for an entry of `term`. Loans of other terms are void.
-    #[must_use]
-    pub fn free_in_term(&self, term: u64, policy: u32, bucket: BucketId, raft_time: Micros) -> Tokens {
-        balance::free_in_term(&self.state, term, policy, bucket, raft_time)
-    }
-
-    /// The burst leased to other regions, which bounds the tokens that they could return.
-    #[must_use]
-    pub fn leased_elsewhere(&self, bucket: BucketId, region: RegionId) -> Tokens {
-        let records = self.state.buckets.get(&bucket).map_or(&[][..], |ledger| &*ledger.records);
-        records.iter().filter(|r| r.region != region && r.state.live).map(|r| r.burst).sum()
-    }
-
-    /// Whether the region's last request needed tokens that the pool did not have. Other regions then return
-    /// their spare tokens.
-    #[must_use]
-    pub fn lacks_tokens(&self, bucket: BucketId, region: RegionId) -> bool {
-        self.record(bucket, region).is_some_and(|record| record.state.waits)
-    }
-
-    /// Whether another region with demand has requested at least `least` burst since Raft time `since`.
-    #[must_use]
-    pub fn requested_elsewhere(
-        &self,
-        bucket: BucketId,
-        region: RegionId,
-        since: Micros,
-        least: Tokens,
-    ) -> bool {
-        let records = self.state.buckets.get(&bucket).map_or(&[][..], |ledger| &*ledger.records);
-        let others = records.iter().filter(|r| r.region != region && r.demand.is_positive());
-        others.into_iter().any(|r| r.requested_at >= since && r.want >= least)
+        balance::free(&self.state, policy, bucket, raft_time)
     }
 
     /// The number of buckets with a ledger.
@@ -466,7 +474,7 @@ impl Pool {
     /// Whether Raft time must advance even without operations, to settle a change or to evict ledgers.
     #[must_use]
     pub fn needs_ticks(&self) -> bool {
-        !self.is_settled() || apply::evict::scans_by_time(&self.state)
+        !self.is_settled() || apply::evict::scans_by_time(&self.state) && !self.state.liveness.is_any_live()
     }
 
     /// All buckets with a ledger, at the pool's Raft time.

@@ -7,12 +7,12 @@ mod gateways;
 mod leases;
 mod resets;
 
-use super::compression;
 use super::entry::{
     Applied, ChangeNote, ClockReport, Entry, FoundWithWitnesses, Join, Op, PolicyOutcome, WindowLeaseRequest,
 };
 use super::members::MemberPhase;
 use super::state::PoolState;
+use super::{compression, legacy};
 use crate::bugs::{Bug, planted};
 
 /// The most operations applied from one entry. The pool ignores the rest, and their proposers retry.
@@ -36,6 +36,7 @@ pub(super) fn apply(state: &mut PoolState, term: u64, entry: &Entry) -> Applied 
     if !(stale && planted(Bug::StaleStampOpsApplied)) {
         state.raft_time = state.raft_time.max(entry.stamp.raft_time);
     }
+    state.liveness.lapse(state.raft_time);
     changes::settle(state, &mut applied);
     for op in entry.ops.iter().take(APPLIED_OPS_MAX) {
         apply_op(state, op, &mut applied);
@@ -55,35 +56,47 @@ fn apply_op(state: &mut PoolState, op: &Op, applied: &mut Applied) {
     match op {
         Op::Found { regions, policies } => {
             applied.policies = changes::found(state, regions, &[], policies).or(applied.policies);
-            raise_feature_level(state, op);
+            raise_feature_level(state, op, applied);
         }
         Op::FoundWithWitnesses(FoundWithWitnesses { members, witnesses, policies }) => {
             applied.policies = changes::found(state, members, witnesses, policies).or(applied.policies);
-            raise_feature_level(state, op);
+            raise_feature_level(state, op, applied);
         }
-        Op::RaiseFeatureLevel(level) => state.raise_feature_level(*level),
+        Op::RaiseFeatureLevel(level) => changes::raise_feature_level(state, *level, applied),
         Op::AddWitness(add) => applied.policies = Some(changes::add_witness(state, add)),
-        Op::RequestLease(request) => leases::request_lease(state, request, None, applied),
+        Op::RenewLiveness(renewal) => {
+            raise_feature_level(state, op, applied);
+            leases::renew_liveness(state, renewal);
+        }
+        Op::RequestRate(request) => leases::request_rate(state, request, applied),
+        Op::RequestLease(request) => leases::request_timed(state, request, None, applied),
         // Allotments replace window leases once all members support them.
         Op::RequestWindowLease(_) if state.allots_quotas() => {}
         Op::RequestWindowLease(WindowLeaseRequest { start, request }) => {
-            leases::request_lease(state, request, Some(*start), applied)
+            leases::request_timed(state, request, Some(*start), applied)
         }
         Op::RequestAllotment(request) => leases::request_allotment(state, request, applied),
-        Op::StoreData(data) => state.stores.note(data, state.members.epoch(data.region)),
+        Op::StoreData(data) => {
+            if state.stores.note(data, state.members.epoch(data.region)) {
+                state.liveness.lose(data.region);
+            }
+        }
         Op::ReportClock(report) => report_clock(state, report),
         Op::LendReserve(lend) => {
-            raise_feature_level(state, op);
-            leases::lend(state, lend, applied);
+            raise_feature_level(state, op, applied);
+            if leases::is_valid(state, &lend.request, None) && !state.leases_stay() {
+                legacy::lend(state, lend);
+            }
+            leases::request_timed(state, &lend.request, None, applied);
         }
         Op::Join(op) => join(state, op, applied),
         Op::SetPolicies(set) => changes::change_policies(state, set, &ChangeNote::default(), applied),
         Op::ChangePolicies(set, note) => {
-            raise_feature_level(state, op);
+            raise_feature_level(state, op, applied);
             changes::change_policies(state, set, note, applied);
         }
         Op::FollowGateway(follow) => {
-            raise_feature_level(state, op);
+            raise_feature_level(state, op, applied);
             gateways::follow(state, follow, applied);
         }
         Op::Compressed(bytes) => match compression::expand(bytes) {
@@ -91,7 +104,7 @@ fn apply_op(state: &mut PoolState, op: &Op, applied: &mut Applied) {
             None => applied.policies = Some(PolicyOutcome::Refused),
         },
         Op::NoteReset(note) => {
-            raise_feature_level(state, op);
+            raise_feature_level(state, op, applied);
             if let Some(PolicyOutcome::Reset(number)) = applied.policies {
                 state.trail.add_reset(number, note);
             }
@@ -105,17 +118,17 @@ fn apply_op(state: &mut PoolState, op: &Op, applied: &mut Applied) {
         }
         Op::TakeReset(take) => resets::take_reset(state, take, applied),
         Op::SetBucket(set) => {
-            raise_feature_level(state, op);
+            raise_feature_level(state, op, applied);
             let outcome = corrections::set_bucket(state, set, applied);
             applied.policies = Some(outcome.map_or_else(PolicyOutcome::NotReset, PolicyOutcome::Reset));
         }
     }
 }
 
-fn raise_feature_level(state: &mut PoolState, op: &Op) {
+fn raise_feature_level(state: &mut PoolState, op: &Op, applied: &mut Applied) {
     let level = op.feature_level();
     if level > 1 {
-        state.raise_feature_level(level);
+        changes::raise_feature_level(state, level, applied);
     }
 }
 

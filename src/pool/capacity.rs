@@ -1,7 +1,8 @@
 //! The capacity against which a ledger is balanced.
 
 use super::entry::RegionId;
-use super::loans::BucketLoans;
+use super::legacy::loans::BucketLoans;
+use super::liveness::Lives;
 use crate::quota::amount::{Rate, Tokens};
 use crate::quota::policy::{Division, Share};
 
@@ -19,6 +20,8 @@ pub(super) struct PoolCapacity<'a> {
     pub(super) permits: bool,
     /// Reserve rate that regions lend on top of `rate`.
     pub(super) loans: BucketLoans<'a>,
+    /// Decides which leases still stay. `None` where the ledger can have none.
+    pub(super) liveness: Option<&'a Lives>,
     /// The cluster's feature level when allocating, and 0 otherwise.
     pub(super) feature_level: u32,
 }

@@ -1,9 +1,9 @@
 //! The entries of the replicated log and their results. They are stored and sent between regions, so only
 //! append fields and variants.
 
-use crate::quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
+use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::bucket::BucketId;
-use crate::quota::lease_times::LOAN_LENGTH;
+
 use crate::quota::limit::Limit;
 use crate::quota::policy::{Charging, Policy, RegionName};
 use serde::{Deserialize, Serialize};
@@ -41,7 +41,8 @@ pub enum Op {
         /// Version 1 of the policies.
         policies: Vec<Policy>,
     },
-    /// A region requests, renews or returns a lease.
+    /// A region requests, renews or returns a timed lease: of permits, or below [`LEASES_STAY`] of a token
+    /// bucket.
     RequestLease(LeaseRequest),
     /// A region begins a new epoch.
     Join(Join),
@@ -67,7 +68,7 @@ pub enum Op {
     FoundWithWitnesses(FoundWithWitnesses),
     /// Adds a witness to the cluster.
     AddWitness(AddRegion),
-    /// A region lends idle reserve along with a lease request.
+    /// A region of 0.2.0 lends idle reserve along with a lease request.
     LendReserve(LendReserve),
     /// A region identifies its store's data.
     StoreData(StoreData),
@@ -83,6 +84,10 @@ pub enum Op {
     FollowGateway(Box<FollowGateway>),
     /// A large [`Self::ChangePolicies`] or [`Self::FollowGateway`], encoded and compressed with DEFLATE.
     Compressed(Vec<u8>),
+    /// A region renews its liveness, and with it all its leases of token buckets.
+    RenewLiveness(RenewLiveness),
+    /// A region takes, resizes or returns its lease of a token bucket.
+    RequestRate(RateRequest),
 }
 
 /// The highest feature level that this build supports. A region proposes an operation only when all members
@@ -91,6 +96,9 @@ pub enum Op {
 /// When you extend [`Op`] or a type inside it, including policies, raise this and update
 /// [`Op::feature_level`].
 pub const FEATURE_LEVEL: u32 = 6;
+
+/// From this feature level on, leases stay, nobody lends reserve, and a default reserve holds a token.
+pub const LEASES_STAY: u32 = 6;
 
 impl Op {
     /// The feature level that a member needs to apply this operation.
@@ -111,6 +119,7 @@ impl Op {
             | Self::ReportClock(_) => 1,
             Self::RaiseFeatureLevel(level) => (*level).max(2),
             Self::AddWitness(_) => 2,
+            Self::RenewLiveness(_) | Self::RequestRate(_) => LEASES_STAY,
             Self::ChangePolicies(..) | Self::NoteReset(_) | Self::FollowGateway(_) | Self::Compressed(_) => {
                 ChangeNote::FEATURE_LEVEL
             }
@@ -189,6 +198,31 @@ pub struct LeaseRequest {
     pub age: Micros,
 }
 
+/// A [`LeaseRequest`] for a lease of a token bucket, which stays.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RateRequest {
+    /// Its `want` and `shortfall` are never negative.
+    pub request: LeaseRequest,
+    /// How far reported usage has taken the region's bucket below zero.
+    pub debt: Tokens,
+    /// Refunded tokens that did not fit the region's bucket.
+    pub refund: Tokens,
+}
+
+/// Keeps a region live. Ignored until its epoch has named its store's data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RenewLiveness {
+    pub region: RegionId,
+    /// The nonce of the [`Join`] that began the region's epoch.
+    pub nonce: u64,
+    /// The store's time before the region sent this.
+    pub sent: Micros,
+    /// How long the region stays live: at the store from `sent`, and at the pool from the entry's stamp.
+    pub length: Micros,
+    /// The store may have undone a return of an earlier epoch unnoticed, so that epoch's leases must end.
+    pub distrusts_leases: bool,
+}
+
 /// A [`LeaseRequest`] for one window of a quota.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WindowLeaseRequest {
@@ -205,7 +239,7 @@ pub struct LendReserve {
     pub request: LeaseRequest,
     /// The total reserve rate that the store leaves unused, including earlier loans.
     pub rate: Rate,
-    /// The Raft time until which the pool may use the rate (see [`Self::until()`]).
+    /// The Raft time until which the pool may use the rate.
     pub until: Micros,
     /// The term whose Raft clock `until` refers to.
     pub seen_term: u64,
@@ -214,13 +248,6 @@ pub struct LendReserve {
 impl LendReserve {
     /// The feature level from which regions lend reserve.
     pub const FEATURE_LEVEL: u32 = 4;
-
-    /// The Raft time until which the pool may use rate that a store suspends for [`LOAN_LENGTH`]. The region
-    /// must have applied `seen` at least `age` before the store suspended it. `pool/loans.rs` has the proof.
-    #[must_use]
-    pub fn until(seen: Stamp, age: Micros) -> Micros {
-        seen.raft_time + (age.or_zero() + LOAN_LENGTH).discount(DRIFT_PPM.saturating_mul(3))
-    }
 }
 
 /// Identifies the data in a region's store, so that the pool can tell a daemon restart from data loss.

@@ -7,7 +7,7 @@
 //! | 7 | reserve loans |
 //! | 8 | former permit lifetimes |
 //! | 9 | store identities, corrections, the audit trail, time zones, gateways |
-//! | 10 | the holdings of changed quotas; this is [`Pool`] itself |
+//! | 10 | the liveness of regions, leases that stay, the holdings of changed quotas; this is [`Pool`] itself |
 //!
 //! Postcard writes fields in order and without framing, so nested structs and tuples encode like their
 //! flattened fields.
@@ -18,7 +18,7 @@ use super::corrections::Corrections;
 use super::entry::{GatewayConfig, LendReserve};
 use super::former_ttls::FormerTtls;
 use super::ledger_map::LedgerMap;
-use super::loans::Loans;
+use super::legacy::loans::Loans;
 use super::members::{Members, MembersV4};
 use super::policies::Policies;
 use super::resets::Resets;
@@ -171,7 +171,7 @@ impl From<PoolV9> for Pool {
 }
 
 fn fits_v9(state: &PoolState) -> bool {
-    state.peaks.is_empty()
+    !state.leases_stay()
 }
 
 fn fits_v8(state: &PoolState) -> bool {

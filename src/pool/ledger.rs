@@ -56,33 +56,18 @@ impl Ledger {
         leased.fold(whole, |(rate, burst), (r, b)| (rate - r, burst - b))
     }
 
-    /// The free burst that holds no tokens. Leasing more burst than this without tokens would clip the pool's
-    /// level.
-    pub(super) fn unfilled_burst(&self, capacity: &PoolCapacity<'_>) -> Tokens {
-        (self.free(capacity).1 - self.level.tokens).or_zero()
-    }
-
-    /// The most that this record's region could hold until Raft time `end`, including its current lease.
-    pub(super) fn free_for(
-        &self,
-        capacity: &PoolCapacity<'_>,
-        record: &LeaseRecord,
-        end: Micros,
-    ) -> (Rate, Tokens) {
-        let (_, burst) = self.free(capacity);
-        let rate = self.free_rate_until(capacity, record.region, end.max(record.expires));
-        (rate, burst + record.burst)
-    }
-
     /// Advances to `raft_time`. Leases expire in order, and the level refills between expiries.
     pub(super) fn advance(&mut self, capacity: &PoolCapacity<'_>, raft_time: Micros) {
+        if let Some(lives) = capacity.liveness {
+            self.records.iter_mut().for_each(|record| record.note_liveness(lives));
+        }
         while let Some(end) = self.next_end(capacity)
             && end <= raft_time
         {
             let end = end.max(self.at);
             self.accrue(capacity, end);
             for record in self.records.iter_mut() {
-                if record.state.live && record.expires <= end {
+                if record.timed_end().is_some_and(|expires| expires <= end) {
                     if planted(Bug::UnspentPresumed) {
                         self.level.tokens += record.granted;
                     }
@@ -118,6 +103,10 @@ impl Ledger {
         self.level.clip(burst.or_zero());
     }
 
+    pub(super) fn record(&self, region: RegionId) -> Option<&LeaseRecord> {
+        self.records.iter().find(|record| record.region == region)
+    }
+
     /// The region's record, created if absent.
     pub(super) fn record_mut(&mut self, region: RegionId) -> Option<&mut LeaseRecord> {
         if !self.records.iter().any(|r| r.region == region) {
@@ -148,7 +137,7 @@ impl Ledger {
         let mut expires = if record.state.live && continues { record.expires } else { now };
         if !continues && record.state.live {
             // An empty lease must not extend an earlier orphaned lease.
-            if (record.burst, record.rate) != Default::default() {
+            if record.holds_any() {
                 let orphan = record.orphan.get_or_insert_default();
                 orphan.burst += record.burst;
                 orphan.rate += record.rate;
@@ -211,43 +200,15 @@ impl Ledger {
     /// The next Raft time at which a lease or loan ends.
     fn next_end(&self, capacity: &PoolCapacity<'_>) -> Option<Micros> {
         let loans = capacity.loans.valid_after(self.at).map(|loan| loan.until);
-        let leases = self.records.iter().filter(|r| r.state.live).map(|r| r.expires);
+        let leases = self.records.iter().filter_map(LeaseRecord::timed_end);
         let orphans = self.records.iter().filter_map(|r| r.orphan.as_ref()).map(|orphan| orphan.until);
         leases.chain(orphans).chain(loans).min()
     }
 
-    /// The most rate that `me` could hold until Raft time `end`. A loan backs a lease only if it lasts as
-    /// long.
-    pub(super) fn free_rate_until(&self, capacity: &PoolCapacity<'_>, me: RegionId, end: Micros) -> Rate {
-        let end = if planted(Bug::LoanBacksLongerLease) { self.at } else { end };
-        let ends = capacity.loans.valid_after(self.at).map(|loan| loan.until).filter(|until| *until < end);
-        let free =
-            |at: Micros| capacity.rate + capacity.loans.rate(at) - self.leased_rate_after(at, Some(me));
-        ends.map(free).fold(free(self.at), Rate::min)
-    }
-
-    /// The minimum of the free rate at present and at the end of each loan.
-    pub(super) fn least_free_rate(&self, capacity: &PoolCapacity<'_>) -> Rate {
-        let free = |at: Micros| capacity.rate + capacity.loans.rate(at) - self.leased_rate_after(at, None);
-        capacity.loans.valid_after(self.at).map(|loan| free(loan.until)).fold(free(self.at), Rate::min)
-    }
-
-    /// The rate still leased after `at`, leaving out the current lease of `except`. `at` must not precede
-    /// [`Self::at`].
-    fn leased_rate_after(&self, at: Micros, except: Option<RegionId>) -> Rate {
-        let leased_rate = |record: &LeaseRecord| {
-            let lease = record.state.live && record.expires > at && Some(record.region) != except;
-            let orphan = record.orphan.as_deref().filter(|orphan| orphan.until > at);
-            let lease = if lease { record.rate } else { Rate::ZERO };
-            lease + orphan.map_or(Rate::ZERO, |orphan| orphan.rate)
-        };
-        self.records.iter().map(leased_rate).sum()
-    }
-
     /// Records the debt that the request reports.
-    pub(super) fn note_debt(&mut self, request: &LeaseRequest) {
-        if let Some(record) = self.record_mut(request.region) {
-            record.want = request.want;
+    pub(super) fn note_debt(&mut self, region: RegionId, debt: Tokens) {
+        if let Some(record) = self.record_mut(region).filter(|_| debt.is_positive()) {
+            record.want = -debt;
         }
     }
 
@@ -258,7 +219,8 @@ impl Ledger {
         }
     }
 
-    /// Fills the pool and grants each live lease its burst again. Returns the regions whose records changed.
+    /// Fills the pool and grants each timed lease its burst again. Returns the regions whose records changed.
+    /// A region fills a lease that stays by itself, along with its reserve.
     ///
     /// An unconfirmed offer to shrink is withdrawn, because that burst is not back in the pool yet.
     pub(super) fn reset(&mut self, capacity: &PoolCapacity<'_>) -> Vec<RegionId> {
@@ -268,7 +230,7 @@ impl Ledger {
             // Permits become free only when their holders release them.
             return pushed;
         }
-        for record in self.records.iter_mut().filter(|r| r.state.live && r.burst.is_positive()) {
+        for record in self.records.iter_mut().filter(|r| r.timed_end().is_some() && r.burst.is_positive()) {
             record.offer_burst = record.burst;
             record.granted += record.burst;
             record.push = record.push.saturating_add(1);

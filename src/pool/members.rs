@@ -4,7 +4,7 @@
 //! messages from its earlier incarnation. It gets a new Raft node id, because a node that lost its disk must
 //! not vote under its old identity.
 
-use super::entry::RegionId;
+use super::entry::{LEASES_STAY, RegionId};
 use crate::quota::policy::{Division, Policy, RegionName, Share};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -227,15 +227,9 @@ impl Members {
         out
     }
 
-    /// Divides a policy's limit among the active regions. All other members get empty shares.
-    pub(super) fn divide(&self, policy: &Policy) -> Option<Division> {
-        let serves = |member: &Member| member.phase == MemberPhase::Active && !member.witness;
-        let serving: Vec<RegionName> = self.all().filter(serves).map(|member| member.name).collect();
-        let mut division = policy.divide(&serving)?;
-        let mut shares = std::mem::take(&mut division.shares).into_iter();
-        let spread = self.all().map(|member| if serves(&member) { shares.next() } else { None });
-        division.shares = spread.map(|share: Option<Share>| share.unwrap_or_default()).collect();
-        Some(division)
+    /// Divides limits as a cluster of this feature level does.
+    pub(super) fn divider(&self, feature_level: u32) -> Divider<'_> {
+        Divider { members: self, floors: feature_level >= LEASES_STAY }
     }
 
     fn state(&self, id: RegionId) -> Option<&MemberState> {
@@ -244,5 +238,32 @@ impl Members {
 
     fn state_mut(&mut self, id: RegionId) -> Option<&mut MemberState> {
         self.states.get_mut(usize::from(id.0))
+    }
+}
+
+/// Divides limits among the members.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Divider<'a> {
+    members: &'a Members,
+    /// A default reserve holds at least one token.
+    floors: bool,
+}
+
+impl Divider<'_> {
+    /// The number of shares in a division.
+    pub(super) fn shares(self) -> usize {
+        self.members.names.len()
+    }
+
+    /// Divides a policy's limit among the active regions. All other members get empty shares.
+    pub(super) fn divide(self, policy: &Policy) -> Option<Division> {
+        let serves = |member: &Member| member.phase == MemberPhase::Active && !member.witness;
+        let serving: Vec<RegionName> = self.members.all().filter(serves).map(|member| member.name).collect();
+        let mut division =
+            if self.floors { policy.divide(&serving) } else { policy.divide_without_floor(&serving) }?;
+        let mut shares = std::mem::take(&mut division.shares).into_iter();
+        let spread = self.members.all().map(|member| if serves(&member) { shares.next() } else { None });
+        division.shares = spread.map(|share: Option<Share>| share.unwrap_or_default()).collect();
+        Some(division)
     }
 }

@@ -11,7 +11,7 @@
 //! Take any run of consecutive versions. The holdings of its largest quota cover all others in the run, so
 //! together they admit at most that quota. If only the size changes, the holdings equal the division.
 
-use super::allocate::fair_share::max_min;
+use super::allocate::offer::max_min;
 use super::policies::Policies;
 use super::windows::{QuotaBeforeChange, Windows, is_running, last_start};
 use crate::quota::amount::{Micros, Tokens};
@@ -100,10 +100,6 @@ impl History {
 }
 
 impl Peaks {
-    pub(super) fn is_empty(&self) -> bool {
-        self.0.is_empty()
-    }
-
     /// Whether the quota's holdings are on record, and so decide its caps.
     pub(super) fn is_recorded(&self, policy: u32) -> bool {
         self.0.get(&policy).is_some_and(|history| !history.steps.is_empty())

@@ -5,10 +5,10 @@
 //! - The region may use the **smallest** reserve of all live versions.
 //! - The pool counts the **largest** reserve from the region's last acknowledged version on.
 //!
-//! A version *settles* once every region has acknowledged it and the longest lease length has passed since it
-//! was set. By then all leases of older versions have expired. Whichever versions the regions have read,
-//! reserves and leases together never exceed the largest live limit. All of this follows from applied entries
-//! alone, so a restarted daemon reaches the same result.
+//! A version *settles* once every region has acknowledged it and the longest timed lease has passed since it
+//! was set. A region acknowledges only after it has fitted its leases to the version. Whichever versions the
+//! regions have read, reserves and leases together never exceed the largest live limit. All of this follows
+//! from applied entries alone, so a restarted daemon reaches the same result.
 //!
 //! Adding or removing a region also creates a version, with the same policies divided differently. A new
 //! region's share is empty in earlier versions, so it uses nothing until the change settles. A removed region
@@ -21,7 +21,7 @@ pub(super) mod slot;
 use self::revision::{PolicyRevision, largest_reserve, permit_lifetime_of};
 use self::slot::PolicySlot;
 use super::entry::RegionId;
-use super::members::Members;
+use super::members::{Divider, Members};
 use crate::bugs::{Bug, planted};
 use crate::quota::amount::{Micros, Rate, TOKENS_MAX, Tokens};
 use crate::quota::bucket::InitialLevel;
@@ -98,13 +98,18 @@ pub(super) struct Settlement {
 
 impl Policies {
     /// Creates version 1, or returns `None` if the policies are invalid.
-    pub(super) fn found(members: &Members, policies: &[Policy], raft_time: Micros) -> Option<Self> {
+    pub(super) fn found(
+        members: &Members,
+        policies: &[Policy],
+        raft_time: Micros,
+        feature_level: u32,
+    ) -> Option<Self> {
         are_valid(policies).then_some(())?;
         // Witnesses have no reserve, so they need not acknowledge.
         let acked = members.all().map(|member| if member.witness { NOT_AWAITED } else { 1 }).collect();
         let mut new = Self { version: 1, settled: 1, acked, ..Self::default() };
         for policy in policies {
-            new.add(members, policy, raft_time)?;
+            new.add(members.divider(feature_level), policy, raft_time)?;
         }
         Some(new)
     }
@@ -159,6 +164,7 @@ impl Policies {
         self.advance(raft_time);
         self.version = self.version.saturating_add(1);
         self.order.clear();
+        let divider = members.divider(feature_level);
         let by_name: BTreeMap<&str, &Policy> = policies.iter().map(|p| (&*p.name, p)).collect();
         let mut kept: BTreeMap<Arc<str>, u32> = BTreeMap::new();
         let mut full = Vec::new();
@@ -167,8 +173,8 @@ impl Policies {
             // The removal has emptied the buckets without a ledger, so they start full as in a new policy.
             let resumes = returning == Returning::Resumes
                 && feature_level >= CANCELS_REMOVALS
-                && policy.is_some_and(|policy| slot.cancel_removal(policy, members));
-            if resumes || slot.revise(policy, members, self.version) {
+                && policy.is_some_and(|policy| slot.cancel_removal(policy, divider));
+            if resumes || slot.revise(policy, divider, self.version) {
                 full.push(slot.id);
             }
             kept.insert(slot.name.clone(), slot.id);
@@ -177,7 +183,7 @@ impl Policies {
             match kept.get(&policy.name) {
                 Some(id) => self.order.push(*id),
                 None => {
-                    self.add(members, policy, raft_time);
+                    self.add(divider, policy, raft_time);
                 }
             }
         }
@@ -198,11 +204,19 @@ impl Policies {
         self.advance(raft_time);
         self.version = self.version.saturating_add(1);
         for slot in &mut self.slots {
-            slot.redivide(members, self.version);
+            slot.redivide(members.divider(feature_level), self.version);
         }
         self.await_settling(raft_time);
         self.recount(feature_level);
         self.version
+    }
+
+    /// Whether [`Self::redivide`] would change a division.
+    pub(super) fn would_redivide(&self, divider: Divider<'_>) -> bool {
+        self.iter().any(|(_, policy, division)| {
+            let (now, next) = (division.map(Division::pool), divider.divide(policy));
+            now != next.as_ref().map(Division::pool)
+        })
     }
 
     /// Registers a region added in the newest version. It has used no reserve, so it need only acknowledge
@@ -250,7 +264,7 @@ impl Policies {
         if let Some(acked) = self.acked.get_mut(usize::from(region.0)) {
             *acked = NOT_AWAITED;
         }
-        self.await_holders(NOT_AWAITED, raft_time);
+        self.await_holders(NOT_AWAITED, raft_time, feature_level);
         self.recount(feature_level);
     }
 
@@ -270,7 +284,7 @@ impl Policies {
         if let Some(acked) = self.acked.get_mut(usize::from(region.0)) {
             *acked = (*acked).max(version.min(self.version));
         }
-        self.await_holders(version, raft_time);
+        self.await_holders(version, raft_time, feature_level);
         self.recount(feature_level);
     }
 
@@ -278,11 +292,11 @@ impl Policies {
     ///
     /// Callers keep permits for their full TTL, and [`largest_reserve`] counts
     /// them meanwhile. A loan also runs to its end, even if the new policy allows none.
-    fn await_holders(&mut self, acked: u64, raft_time: Micros) {
+    fn await_holders(&mut self, acked: u64, raft_time: Micros, feature_level: u32) {
         let changed = || self.slots.iter().filter(|slot| slot.revisions.len() > 1);
         let holders = changed().filter(|slot| slot.leases_permits());
         let permits = holders.flat_map(PolicySlot::limits).filter_map(permit_lifetime_of).max();
-        let lent = changed().any(PolicySlot::stopped_lending).then_some(LOAN_LENGTH);
+        let lent = changed().any(|slot| slot.stopped_lending(feature_level)).then_some(LOAN_LENGTH);
         let Some(longest) = permits.max(lent) else { return };
         for unsettled in self.unsettled.iter_mut().filter(|unsettled| unsettled.version <= acked) {
             unsettled.settles_at = unsettled.settles_at.max(raft_time + stored_ttl(longest));
@@ -375,6 +389,11 @@ impl Policies {
         self.slots.get(at)
     }
 
+    /// The sorted ids of the policies whose leases an unsettled change has outdated.
+    pub(super) fn outdated(&self) -> Vec<u32> {
+        self.slots.iter().filter(|slot| slot.outdates_leases()).map(|slot| slot.id).collect()
+    }
+
     /// The policy in force and its division, if it is a fixed-window quota.
     pub(super) fn quota(&self, id: u32) -> Option<(&Policy, &Division)> {
         let revision = self.slot(id)?.revisions.last()?;
@@ -426,10 +445,10 @@ impl Policies {
         }
     }
 
-    fn add(&mut self, members: &Members, policy: &Policy, raft_time: Micros) -> Option<()> {
+    fn add(&mut self, divider: Divider<'_>, policy: &Policy, raft_time: Micros) -> Option<()> {
         let id = self.next_id;
         self.next_id = self.next_id.checked_add(1)?;
-        let revision = PolicyRevision::of(policy, members, self.version);
+        let revision = PolicyRevision::of(policy, divider, self.version);
         let slot = PolicySlot::new(id, policy.name.clone(), revision, &self.acked, raft_time);
         self.slots.push(slot);
         self.order.push(id);

@@ -3,7 +3,7 @@
 pub(super) mod allotments;
 pub(super) mod balance;
 pub(super) mod debts;
-pub(super) mod preview;
+pub(super) mod leases;
 pub(super) mod reach;
-pub(super) mod resumable;
+pub(super) mod views;
 pub(super) mod withheld;

@@ -1,9 +1,12 @@
 //! The pool's record of one region's lease on one bucket.
 
+mod wire;
+
 use super::entry::{LeaseRequest, RegionId};
+use super::liveness::Lives;
 use crate::bugs::{Bug, planted};
 use crate::quota::amount::{Micros, Rate, Tokens};
-use crate::quota::bucket::ALLOTMENT_DEADLINE;
+use crate::quota::bucket::Incarnation;
 use serde::{Deserialize, Serialize};
 
 /// The pool drops lease requests older than this, in Raft time. It keeps a record at least this long to
@@ -16,7 +19,7 @@ pub(super) const TRACKS_DEBTS: u32 = 5;
 
 /// A region's lease on one bucket, as the pool keeps it. The record is also the reply to the lease request:
 /// the region reads it from its local pool, any number of times.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LeaseRecord {
     pub region: RegionId,
     pub state: LeaseFlags,
@@ -29,27 +32,51 @@ pub struct LeaseRecord {
     pub burst: Tokens,
     /// Liability: the most rate that the region may hold or come to hold.
     pub rate: Rate,
-    /// The burst that the region should hold after reading this. At most the liability.
+    /// Timed: the burst that the region should hold after reading this, at most the liability. Otherwise the
+    /// pool never offers less than it counts, and this is [`Self::unspent`].
     pub offer_burst: Tokens,
     /// The rate that the region should hold after reading this. At most the liability.
     pub offer_rate: Rate,
     /// Tokens granted under `seq`. The count is cumulative, so reading it twice adds nothing.
     pub granted: Tokens,
-    /// The lease length. The region counts from before it sent the request, the pool from the entry's stamp.
-    /// Zero keeps the end of the current lease.
-    pub lease: Micros,
-    /// The Raft time at which the pool reclaims the lease.
+    pub tenure: Tenure,
+    /// The Raft time at which the pool reclaims a timed lease. One that stays lasts at least as long.
     pub expires: Micros,
     /// The Raft time of the request. The advisory fields and the tombstone expire relative to it.
     pub requested_at: Micros,
     /// Advisory: [`LeaseRequest::demand`].
     pub demand: Rate,
-    /// Advisory: [`LeaseRequest::want`].
+    /// Advisory. Timed: [`LeaseRequest::want`]. Otherwise the tokens that the region asked for in vain.
+    /// Always negative for a [`Self::debt`].
     pub want: Tokens,
     /// Advisory: [`LeaseRequest::largest_cost`], and at least one token.
     pub largest_cost: Tokens,
     /// The unexpired leases of this region's earlier epochs.
     pub orphan: Option<Box<OrphanedLease>>,
+}
+
+/// How long a region may keep what a record grants.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Tenure {
+    /// For this many microseconds. The region counts from before it sent the request, the pool from the
+    /// entry's stamp. Zero keeps the end of the current lease.
+    Timed(u32),
+    /// As long as this incarnation of the region lasts.
+    Stays(Incarnation),
+    /// Until the quota's window ends. [`LeaseRecord::burst`] is then the total allotted.
+    Allotment,
+}
+
+impl Tenure {
+    pub(super) fn timed(length: Micros) -> Self {
+        Self::Timed(u32::try_from(length.or_zero().0).unwrap_or(u32::MAX))
+    }
+}
+
+impl Default for Tenure {
+    fn default() -> Self {
+        Self::Timed(0)
+    }
 }
 
 /// Serialized as one byte, so that snapshots with a plain `live` boolean decode too.
@@ -92,13 +119,49 @@ impl LeaseRecord {
         (self.rate + orphan.rate, self.burst + orphan.burst)
     }
 
-    /// Whether this records a quota allotment, which gives three fields another meaning.
-    ///
-    /// [`Self::burst`] is the total allotted, [`Self::offer_burst`] bounds the unspent tokens, and
-    /// [`Self::want`] is the unmet shortfall.
     #[must_use]
     pub fn is_allotment(&self) -> bool {
-        self.lease == ALLOTMENT_DEADLINE
+        self.tenure == Tenure::Allotment
+    }
+
+    /// The incarnation of a lease that stays.
+    #[must_use]
+    pub fn stays_in(&self) -> Option<Incarnation> {
+        if let Tenure::Stays(incarnation) = self.tenure { Some(incarnation) } else { None }
+    }
+
+    /// The rate and burst that the region should hold after reading this. For an allotment, the total.
+    #[must_use]
+    pub fn offer(&self) -> (Rate, Tokens) {
+        (self.offer_rate, if let Tenure::Timed(_) = self.tenure { self.offer_burst } else { self.burst })
+    }
+
+    /// The tokens that the region had at its last request, and those granted since. Only an allotment's
+    /// include the reserve.
+    #[must_use]
+    pub fn unspent(&self) -> Tokens {
+        if let Tenure::Timed(_) = self.tenure { self.granted } else { self.offer_burst }
+    }
+
+    /// Whether the region holds any rate or burst under this record.
+    #[must_use]
+    pub fn holds_any(&self) -> bool {
+        (self.rate, self.burst) != Default::default()
+    }
+
+    /// The Raft time at which the pool reclaims the lease, unless it stays or has ended.
+    pub(super) fn timed_end(&self) -> Option<Micros> {
+        (self.state.live && self.stays_in().is_none()).then_some(self.expires)
+    }
+
+    /// Gives a lease that stays a fixed end, once its incarnation is over.
+    pub(super) fn note_liveness(&mut self, lives: &Lives) {
+        if let Some(incarnation) = self.stays_in()
+            && lives.incarnation(self.region) != Some(incarnation)
+        {
+            (self.tenure, self.offer_burst) = (Tenure::default(), self.burst);
+            self.expires = self.expires.max(lives.deadline(self.region, incarnation));
+        }
     }
 
     /// Whether this is an allotment to the data that the region's store has had since epoch `since`.
@@ -114,6 +177,9 @@ impl LeaseRecord {
 
     /// The Raft time from which the pool may drop this record.
     pub(super) fn obsolete_at(&self, advisory_ttl: Micros) -> Micros {
+        if self.stays_in().is_some() && self.holds_any() {
+            return Micros::MAX;
+        }
         let orphan = self.orphan.as_ref().map_or(Micros(i64::MIN), |orphan| orphan.until);
         if planted(Bug::TombstoneDroppedEarly) {
             return self.expires.max(orphan);

@@ -1,7 +1,7 @@
 //! Resets: an operator refills a bucket.
 //!
-//! One operation refills the pool and pushes a full burst of tokens to every live lease. Each region then
-//! claims its part with [`TakeReset`], and refills its reserve only after that commits. A crash in between
+//! One operation refills the pool. Each region then claims its part with [`TakeReset`], and refills its
+//! reserve and lease only after that commits. A crash in between
 //! loses the region's part, but no part is ever added twice.
 //!
 //! A reset therefore creates at most one burst plus overshoot, because free burst, leases and reserves

@@ -9,14 +9,14 @@
 //!   passed. Removing the policies and adding them again achieves this.
 //! - **Windows** that have begun have no tokens left. The clocks of the *new* members decide which windows
 //!   those are.
-//! - **Loans** are void.
+//! - **Leases** end at the last deadline that the backup knows, and loans are void.
 //! - **Counted limits** are treated as used up for one span. Pooled permits are assigned to one region until
 //!   the restore settles, when the old cluster's permits have expired.
 //! - **Epochs and node ids** skip past any that the old cluster can have used, so its messages are ignored.
 
 use super::apply::changes;
 use super::entry::{Applied, FEATURE_LEVEL, PolicyOutcome, RegionId, SetPolicies};
-use super::loans::Loans;
+use super::legacy::loans::Loans;
 use super::members::{MemberPhase, REGIONS_MAX};
 use super::policies::Returning;
 use super::state::PoolState;
@@ -51,6 +51,7 @@ pub(super) fn restored(
     let policies: Vec<Policy> = state.policies.iter().map(|(_, policy, _)| Policy::clone(policy)).collect();
     replace_members(&mut state, members, witnesses)?;
     state.resets.clear();
+    state.liveness.end_all();
     state.windows.clocks.forget();
     // Loans are timed by the old leaders' clocks.
     state.loans = Loans::default();

@@ -3,11 +3,12 @@
 use super::calendars::{self, LateRegions};
 use super::capacity::PoolCapacity;
 use super::corrections::{Correction, Corrections};
-use super::entry::{GatewayConfig, RegionId, StoreData};
+use super::entry::{GatewayConfig, LEASES_STAY, RegionId, StoreData};
 use super::former_ttls::FormerTtls;
 use super::ledger::Ledger;
 use super::ledger_map::LedgerMap;
-use super::loans::{BucketLoans, Loans};
+use super::legacy::loans::{BucketLoans, Loans};
+use super::liveness::Lives;
 use super::members::{MemberPhase, Members};
 use super::peaks::{Peaks, RECORDS_PEAKS};
 use super::policies::Policies;
@@ -55,6 +56,7 @@ pub(super) struct PoolState {
     /// See [`Windows::after_change`].
     pub(super) never_pooled: BTreeSet<u32>,
     pub(super) peaks: Peaks,
+    pub(super) liveness: Lives,
 }
 
 impl PoolState {
@@ -73,6 +75,10 @@ impl PoolState {
         self.feature_level() >= StoreData::FEATURE_LEVEL
     }
 
+    pub(super) fn leases_stay(&self) -> bool {
+        self.feature_level() >= LEASES_STAY
+    }
+
     pub(super) fn tracks_debts(&self) -> bool {
         self.feature_level() >= TRACKS_DEBTS
     }
@@ -86,7 +92,7 @@ impl PoolState {
     }
 
     pub(super) fn record(&self, bucket: BucketId, region: RegionId) -> Option<&LeaseRecord> {
-        self.buckets.get(&bucket)?.records.iter().find(|r| r.region == region)
+        self.buckets.get(&bucket)?.record(region)
     }
 
     pub(super) fn usable_reserve(&self, policy: u32, region: RegionId) -> Option<Share> {
@@ -156,7 +162,7 @@ impl PoolState {
 
     /// A bucket's current capacity.
     pub(super) fn capacity<'a>(&'a self, slot: &'a PolicySlot, bucket: BucketId) -> Option<PoolCapacity<'a>> {
-        capacity_of(&self.windows, &self.corrections, &self.loans, self.term, slot, bucket)
+        capacity_of(&self.windows, &self.corrections, (&self.loans, self.term), &self.liveness, slot, bucket)
     }
 
     /// For queries: applies the running window's caps to the `capacity` of a bucket without a ledger.
@@ -227,7 +233,8 @@ impl PoolState {
             }
             None => PoolCapacity { loans: self.loans.of(bucket, slot.id, self.term), ..capacity },
         };
-        let capacity = PoolCapacity { feature_level: self.feature_level(), ..capacity };
+        let capacity =
+            PoolCapacity { liveness: Some(&self.liveness), feature_level: self.feature_level(), ..capacity };
         let later = self.feature_level() >= KEEPS_UNSPENT && window.is_none() && slot.grants_after_settling();
         if (later || self.buckets.len() >= BUCKETS_MAX) && !self.buckets.contains_key(&bucket) {
             return None;
@@ -254,7 +261,14 @@ impl PoolState {
         for (id, ledger) in self.buckets.of_policies_mut(selected) {
             let slot = self.policies.slot(ledger.policy);
             let capacity = slot.and_then(|slot| {
-                capacity_of(&self.windows, &self.corrections, &self.loans, self.term, slot, *id)
+                capacity_of(
+                    &self.windows,
+                    &self.corrections,
+                    (&self.loans, self.term),
+                    &self.liveness,
+                    slot,
+                    *id,
+                )
             });
             if let Some(capacity) = capacity {
                 Windows::rebase(self.windows.get_mut(id), &capacity, ledger);
@@ -267,7 +281,14 @@ impl PoolState {
     pub(super) fn advance_one(&mut self, bucket: BucketId) {
         let Some(ledger) = self.buckets.get_mut(&bucket) else { return };
         let Some(slot) = self.policies.slot(ledger.policy) else { return };
-        let capacity = capacity_of(&self.windows, &self.corrections, &self.loans, self.term, slot, bucket);
+        let capacity = capacity_of(
+            &self.windows,
+            &self.corrections,
+            (&self.loans, self.term),
+            &self.liveness,
+            slot,
+            bucket,
+        );
         if let Some(capacity) = capacity.filter(|capacity| !capacity.windowed) {
             ledger.advance(&capacity, self.raft_time);
         }
@@ -280,13 +301,13 @@ impl PoolState {
 pub(super) fn capacity_of<'a>(
     windows: &Windows,
     corrections: &Corrections,
-    loans: &'a Loans,
-    term: u64,
+    (loans, term): (&'a Loans, u64),
+    liveness: &'a Lives,
     slot: &'a PolicySlot,
     bucket: BucketId,
 ) -> Option<PoolCapacity<'a>> {
     let capacity = corrections.correct(bucket, windows.capacity(slot, bucket)?);
     let none = capacity.windowed || capacity.permits;
     let lent = if none { BucketLoans::default() } else { loans.of(bucket, slot.id, term) };
-    Some(PoolCapacity { loans: lent, ..capacity })
+    Some(PoolCapacity { loans: lent, liveness: Some(liveness), ..capacity })
 }

@@ -19,18 +19,17 @@ struct StoreIdentity {
 }
 
 impl StoreIdentities {
-    /// Records a region's report, if it carries the nonce of the region's current epoch.
-    pub(super) fn note(&mut self, report: &StoreData, (epoch, nonce): (u64, u64)) {
+    /// Records a region's report, if it carries the nonce of the region's current epoch. Returns whether the
+    /// store has other data than before.
+    pub(super) fn note(&mut self, report: &StoreData, (epoch, nonce): (u64, u64)) -> bool {
         if nonce != report.nonce || epoch == 0 {
-            return;
+            return false;
         }
         let new = StoreIdentity { data: report.data, first_epoch: epoch, last_epoch: epoch };
         let identity = self.0.entry(report.region).or_insert(new);
-        if identity.data == report.data || planted(Bug::AllotmentBackAfterLoss) {
-            identity.last_epoch = epoch;
-        } else {
-            *identity = new;
-        }
+        let is_same = identity.data == report.data || planted(Bug::AllotmentBackAfterLoss);
+        *identity = if is_same { StoreIdentity { last_epoch: epoch, ..*identity } } else { new };
+        !is_same
     }
 
     /// The first epoch in which the store had the data that it has in `epoch`. `None` until the region

@@ -45,6 +45,13 @@ macro_rules! amount {
                 self.mul_div(1_000_000_i64.saturating_sub(ppm), 1_000_000)
             }
 
+            /// The least amount that is still `self` after [`Self::discount`].
+            #[must_use]
+            pub fn undiscount(self, ppm: i64) -> Self {
+                let below = self.mul_div(1_000_000, Self(1_000_000).discount(ppm).0);
+                if below.discount(ppm) < self { below + Self(1) } else { below }
+            }
+
             /// `percent` percent of the amount, rounded down.
             #[must_use]
             pub fn percent(self, percent: i64) -> Self {

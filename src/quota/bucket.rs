@@ -23,7 +23,9 @@ mod state;
 pub use absent::{Generation, InitialLevel};
 pub use charge::{BucketCharge, DebtRule, take, take_unconditional, write_off};
 pub use id::BucketId;
-pub use lease::{ALLOTMENT_DEADLINE, Lease, LentRate, SESSIONS_PER_NODE, Shrunk};
+pub use lease::{
+    ALLOTMENT_DEADLINE, Hold, Incarnation, Lease, LentRate, Liveness, SESSIONS_PER_NODE, Shrunk,
+};
 pub use retention::Retention;
 pub use shape::{EXACT_MAX, KEEP_MARGIN, KEEP_MAX, ReserveShape};
 pub use state::{Bucket, Moment, StoredLevel};

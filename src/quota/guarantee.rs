@@ -3,6 +3,7 @@
 pub mod counted;
 
 use super::amount::{DRIFT_PPM, MICROS_PER_SECOND, MICROS_PER_TOKEN, Micros, Rate, Tokens};
+use super::lease_times::LIVENESS_DEFAULT;
 use super::limit::{Limit, Quota, TokenBucket, spike_allotment};
 use super::policy::{Division, Policy, RegionName, Share};
 
@@ -11,6 +12,8 @@ pub const RTT_ASSUMED: Micros = Micros::millis(250);
 /// The shortest interval between a region's lease requests for one bucket, while no caller waits. See
 /// `docs/design/protocol.md`.
 pub const LEASE_REQUEST_GAP: Micros = Micros::millis(200);
+/// The most of a long window's quota that a region holds beyond what waits.
+pub const ALLOTMENT_MAX_PERCENT: i64 = 10;
 
 /// The guarantee of a token bucket policy. Amounts are per bucket.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -35,7 +38,7 @@ pub struct PoolThroughput {
     pub rate: Rate,
     /// The burst available for leases.
     pub burst: Tokens,
-    /// The longest lease, and therefore how long a partitioned region may hold part of the pool.
+    /// How long a partitioned region keeps its lease, unless its `liveness` is set.
     pub lease: Micros,
     /// The time to move tokens between regions: a round trip plus [`LEASE_REQUEST_GAP`].
     pub move_time: Micros,
@@ -83,11 +86,14 @@ impl QuotaGuarantee {
         policy.period()?;
         let division = policy.divide(regions)?;
         let reserved: Tokens = division.shares.iter().map(|share| share.burst).sum();
+        let rest = (division.burst - reserved).or_zero();
+        let unspent = match policy.has_short_windows() {
+            true => spike_allotment(rest, Tokens::whole(1)),
+            false => division.burst.percent(ALLOTMENT_MAX_PERCENT).min(rest),
+        };
         let pool = QuotaPool {
-            pool: (division.burst - reserved).or_zero(),
-            unspent_max: Tokens::whole(
-                spike_allotment((division.burst - reserved).or_zero(), Tokens::whole(1)).floor(),
-            ),
+            pool: rest,
+            unspent_max: Tokens::whole(unspent.floor()),
             held_for: quota.per.shortest(),
         };
         Some(Self {
@@ -163,7 +169,7 @@ impl PoolThroughput {
         Self {
             rate,
             burst,
-            lease: division.lease,
+            lease: LIVENESS_DEFAULT,
             move_time,
             alone_max: (rate + smallest_reserve).discount(DRIFT_PPM),
             moving_max: by_tokens.min(division.rate).max(reserved).discount(DRIFT_PPM),

@@ -1,12 +1,20 @@
-//! How long leases, reserve loans and permits last.
+//! How long liveness, leases and permits last.
 
 use super::amount::Micros;
 
-/// The shortest and most common lease length of a policy.
+/// How long one renewal keeps a region live, unless the cluster is set otherwise.
+pub const LIVENESS_DEFAULT: Micros = Micros::seconds(12);
+/// The shortest liveness that outlasts an election.
+pub const LIVENESS_MIN: Micros = Micros::seconds(8);
+/// The least time that a policy change takes to settle.
 pub const LEASE_MIN: Micros = Micros::seconds(10);
-/// The longest lease of tokens. Buckets that fill slowly get longer leases, up to this.
+/// The furthest that the deadline of a region, or of a lease of tokens, lies ahead.
 pub const LEASE_MAX: Micros = Micros::seconds(60);
-/// How long a region lends idle reserve to the pool, on its store's clock.
+/// A region returns a lease that has needed no lease request for this long.
+pub const IDLE_LEASE_MAX: Micros = Micros::seconds(6 * 3_600);
+/// A store drops a lease this long after its last install, so that every key expires.
+pub const STORED_LEASE_MAX: Micros = Micros::seconds(12 * 3_600);
+/// How long 0.2.0 lent idle reserve to the pool, on its store's clock.
 pub const LOAN_LENGTH: Micros = Micros::seconds(30);
 /// The longest `ttl` of strict permits. Their leases last a little more than twice as long.
 pub const LEASED_TTL_MAX: Micros = Micros::seconds(300);

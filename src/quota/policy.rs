@@ -27,6 +27,9 @@ pub const RESERVE_RATE_DEFAULT: Fraction = Fraction::percent(2);
 /// The default reserve of the burst.
 pub const RESERVE_BURST_DEFAULT: Fraction = Fraction::percent(5);
 
+/// The longest window that counts as short. A longer one is a budget, of which data loss must cost little.
+pub const SHORT_WINDOW_MAX: Micros = Micros::seconds(60);
+
 /// The mode reported for a policy without a limit.
 pub const UNLIMITED: &str = "unlimited";
 /// The mode reported for a policy that exempts requests.
@@ -258,9 +261,37 @@ impl Policy {
         if self.weights.is_empty() { 1 } else { self.weights.get(region).copied().unwrap_or(0) }
     }
 
+    /// Whether this is a quota whose windows last a minute or less.
+    #[must_use]
+    pub fn has_short_windows(&self) -> bool {
+        self.period().is_some_and(|period| period.shortest() <= SHORT_WINDOW_MAX)
+    }
+
+    /// Whether this is a token bucket that regions lease from a pool.
+    #[must_use]
+    pub fn leases_rate(&self) -> bool {
+        matches!(self.limit, Limit::TokenBucket(_)) && self.mode != Mode::Split
+    }
+
     /// Divides the limit among `regions`. Returns `None` if the policy has no limit.
     #[must_use]
     pub fn divide(&self, regions: &[RegionName]) -> Option<Division> {
+        let mut division = self.divide_without_floor(regions)?;
+        if division.pooled && self.reserve == Reserve::default() {
+            let weights: Vec<u32> = regions.iter().map(|region| self.weight(region)).collect();
+            if self.leases_rate() {
+                division.floor_token_bucket(self.reserve.rate, &weights);
+            } else if self.has_short_windows() {
+                division.floor_quota(&weights);
+            }
+        }
+        Some(division)
+    }
+
+    /// Like [`Self::divide`], but a default reserve may be too small for one request. Clusters divide so
+    /// until all their members know the floor.
+    #[must_use]
+    pub fn divide_without_floor(&self, regions: &[RegionName]) -> Option<Division> {
         let (rate, burst) = match &self.limit {
             Limit::TokenBucket(bucket) => (bucket.rate(), bucket.burst()),
             Limit::Quota(quota) => (Rate::ZERO, quota.tokens()),

@@ -4,7 +4,7 @@ use super::error::ProposeError;
 use super::network::wire::HelloReply;
 use super::node::RaftNode;
 use super::propose::propose;
-use crate::pool::{FoundWithWitnesses, Op};
+use crate::pool::{FoundWithWitnesses, LEASES_STAY, Op};
 use crate::quota::policy::Policy;
 use openraft::async_runtime::watch::WatchReceiver;
 use std::sync::Arc;
@@ -29,9 +29,9 @@ pub(super) async fn found_cluster(node: Arc<RaftNode>, policies: Vec<Policy>) {
         if timeout_at(Instant::now() + RETRY_INTERVAL, until_leader(&node)).await.is_err() {
             continue;
         }
-        let op = founding_op(&node, policies.clone());
+        let ops = founding_ops(&node, policies.clone());
         let deadline = Instant::now() + node.client.timing.append_timeout();
-        match propose(&node, vec![op], deadline).await {
+        match propose(&node, ops, deadline).await {
             Ok(_) => {
                 tracing::info!("founded the cluster");
                 return;
@@ -55,6 +55,16 @@ async fn until_leader(node: &RaftNode) {
             return std::future::pending().await;
         }
     }
+}
+
+/// Founds at the highest feature level that no member has announced to be below. One that is still down can
+/// then join only with that level, and until it does, the others need not run by older rules.
+fn founding_ops(node: &RaftNode, policies: Vec<Policy>) -> Vec<Op> {
+    let peers = &node.client.peers;
+    let announced = peers.all().into_iter().filter_map(|peer| peer.feature_level());
+    let level = announced.fold(peers.feature_level, u32::min);
+    let raise = (level >= LEASES_STAY).then_some(Op::RaiseFeatureLevel(level));
+    raise.into_iter().chain([founding_op(node, policies)]).collect()
 }
 
 fn founding_op(node: &RaftNode, policies: Vec<Policy>) -> Op {

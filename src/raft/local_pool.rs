@@ -66,11 +66,13 @@ impl LocalPool {
         *self.applied_at_mut()
     }
 
-    /// The free tokens of a bucket, with the refill since the last entry. `None` while an entry is applied.
+    /// The tokens of a bucket that `region` could get, with the refill since the last entry. `None` while an
+    /// entry is applied.
     #[must_use]
-    pub fn peek(&self, policy: u32, bucket: BucketId) -> Option<Tokens> {
+    pub fn peek(&self, policy: u32, bucket: BucketId, region: &str) -> Option<Tokens> {
         let pool = self.pool.try_read()?;
-        Some(pool.free(policy, bucket, self.applied_at().raft_time(&pool, clock::now())))
+        let raft_time = self.applied_at().raft_time(&pool, clock::now());
+        Some(pool.obtainable(policy, bucket, raft_time, pool.region(region)?))
     }
 
     /// Like [`Self::peek`], for all the tokens that this region could get.

@@ -9,7 +9,7 @@ use super::redis::RedisStore;
 use super::session::{Session, SessionState, StoreHealth};
 use super::take::{Take, Taken};
 use crate::quota::amount::{Micros, Tokens};
-use crate::quota::bucket::{BucketId, Generation};
+use crate::quota::bucket::{BucketId, Generation, Liveness};
 use crate::telemetry::metrics::StoreMetrics;
 use std::path::Path;
 use std::time::Duration;
@@ -126,6 +126,20 @@ impl RegionStore for AnyStore {
         match self {
             Self::Memory(store) => store.mark_known(session),
             Self::Redis(store) => store.mark_known(session).await,
+        }
+    }
+
+    async fn renew(&self, session: Session, liveness: Option<Liveness>) -> Result<Micros, StoreError> {
+        match self {
+            Self::Memory(store) => store.renew(session, liveness),
+            Self::Redis(store) => store.renew(session, liveness).await,
+        }
+    }
+
+    fn hides_failovers(&self) -> bool {
+        match self {
+            Self::Memory(_) => false,
+            Self::Redis(store) => store.hides_failovers(),
         }
     }
 

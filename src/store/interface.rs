@@ -5,7 +5,7 @@ use super::lease::{Install, Prepare, Prepared};
 use super::session::{Session, SessionState};
 use super::take::{Take, Taken};
 use crate::quota::amount::{Micros, Tokens};
-use crate::quota::bucket::{BucketId, Generation};
+use crate::quota::bucket::{BucketId, Generation, Liveness};
 use tokio::sync::watch;
 
 /// Operations on a region's buckets. A handle is cheap to clone; each worker thread has its own.
@@ -57,12 +57,28 @@ pub trait RegionStore: Store {
     /// [`StoreError`].
     fn mark_full(&self, session: Session) -> impl Future<Output = Result<(), StoreError>> + Send;
 
-    /// Declares that the store holds every bucket whose reserve was on loan when this generation began: see
-    /// [`Generation::loans_known`].
+    /// Declares that no reserve of this region is on loan: see [`Generation::loans_known`].
     ///
     /// # Errors
     /// [`StoreError::Fenced`] if `session` is not current. Otherwise see [`StoreError`].
     fn mark_known(&self, session: Session) -> impl Future<Output = Result<(), StoreError>> + Send;
+
+    /// Proves that every shard accepts writes and still has every confirmed [`Store::prepare`]. If `liveness`
+    /// is given, it replaces the stored one, even a later one. The liveness is lost whenever the buckets are.
+    ///
+    /// Returns a store time that has passed, so the next liveness may count from it.
+    ///
+    /// # Errors
+    /// [`StoreError::Fenced`] if `session` is not current. After any error, some shards may have the new
+    /// liveness.
+    fn renew(
+        &self,
+        session: Session,
+        liveness: Option<Liveness>,
+    ) -> impl Future<Output = Result<Micros, StoreError>> + Send;
+
+    /// Whether the store may fail over to older data without showing it in its identity.
+    fn hides_failovers(&self) -> bool;
 
     /// Extends the lifetime of every stored bucket to at least `min_ttl`. Safe to repeat. It may miss a
     /// bucket that a request writes concurrently.

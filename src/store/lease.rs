@@ -1,8 +1,10 @@
 //! The two operations with which the lease loop changes a bucket's lease.
 
-use crate::quota::amount::{Micros, Rate, Tokens};
-use crate::quota::bucket::{Bucket, BucketId, InitialLevel, Lease, Moment, ReserveShape, Shrunk};
-use crate::quota::counted::Allowance;
+use crate::quota::amount::{Rate, Tokens};
+use crate::quota::bucket::{Bucket, BucketId, Hold, InitialLevel, Lease, Moment, ReserveShape, Shrunk};
+use crate::quota::counted::leased::{self, ShrunkPermits};
+use crate::quota::counted::{Allowance, CountState};
+use crate::quota::lease_times::PERMIT_LEASE_MAX;
 
 /// Reads a bucket and shrinks its lease, before the region sends a lease request. Idempotent.
 #[derive(Clone, Copy, Debug)]
@@ -15,35 +17,64 @@ pub struct Prepare {
     /// The sequence number of the coming lease request. The store then ignores any [`Install`] with a smaller
     /// one.
     pub seq: u64,
-    /// For an allotment of a quota: its total as the pool counts it (see [`Bucket::shrink_allotment`]). The
-    /// bucket then keeps at most [`Self::hold_burst`] tokens in total, and returns the rest.
-    pub allotted: Option<Tokens>,
-    /// The most burst of the lease to keep.
-    pub hold_burst: Tokens,
-    /// The most rate of the lease to keep, discounted for drift like the installed rate.
-    pub hold_rate: Rate,
-    /// The region's allowance, if the bucket counts permits. The store then ignores shape and rate, and never
-    /// returns leased permits that callers hold.
-    pub permits: Option<Allowance>,
-    /// The part of the reserve's rate that the region lends to the pool.
-    pub lend_rate: Rate,
-    /// The duration of the loan. Zero starts no loan and leaves a running one unchanged.
-    pub lend_for: Micros,
+    pub keep: Keep,
+}
+
+/// What a bucket keeps in a [`Prepare`]. It gives up the rest.
+#[derive(Clone, Copy, Debug)]
+pub enum Keep {
+    /// Part of a lease. The rate is discounted for drift, like the installed one.
+    Lease(Hold),
+    /// At most `tokens` of a quota, the reserve included. `counted` is the allotment's total as the pool
+    /// counts it: see [`Bucket::shrink_allotment`].
+    Allotment { tokens: Tokens, counted: Tokens },
+    /// At most `permits` leased permits, but all that callers hold. The store ignores the shape.
+    Permits { allowance: Allowance, permits: Tokens },
 }
 
 impl Prepare {
-    /// Applies this to a settled token bucket. Not for permits.
-    pub fn apply_to(&self, bucket: &mut Bucket, session: u64, when: Moment) -> Prepared {
-        let shrunk = if let Some(counted) = self.allotted {
-            bucket.shrink_allotment(self.hold_burst, counted, self.seq, session, when)
-        } else {
-            let shrunk = bucket.shrink(self.hold_burst, self.hold_rate);
-            bucket.fence(self.seq, session, when);
-            shrunk
+    /// The region's allowance, if the bucket counts permits.
+    #[must_use]
+    pub fn allowance(&self) -> Option<Allowance> {
+        match self.keep {
+            Keep::Permits { allowance, .. } => Some(allowance),
+            Keep::Lease(_) | Keep::Allotment { .. } => None,
+        }
+    }
+
+    /// Applies this to its bucket, settled under [`Self::reserve`]. For permits, `in_use` returns those in
+    /// use and the effective allowance.
+    pub fn apply_to(
+        &self,
+        bucket: &mut Bucket,
+        in_use: impl FnOnce(&Allowance) -> (CountState, Allowance),
+        session: u64,
+        when: Moment,
+    ) -> Prepared {
+        let Shrunk { had_lease, returned, burst, rate } = match self.keep {
+            Keep::Lease(hold) => {
+                let shrunk = bucket.shrink(hold);
+                bucket.fence(self.seq, session, when);
+                shrunk
+            }
+            Keep::Allotment { tokens, counted } => {
+                bucket.shrink_allotment(tokens, counted, self.seq, session, when)
+            }
+            Keep::Permits { allowance, permits } => {
+                let (count, allowance) = in_use(&allowance);
+                let ShrunkPermits { had_lease, held, available } =
+                    leased::shrink(bucket, &count, &allowance, permits, when.now);
+                bucket.fence_for(PERMIT_LEASE_MAX, self.seq, session, when);
+                return Prepared { had_lease, level: available, burst: held, ..Prepared::default() };
+            }
         };
-        let lent = bucket.lend(self.lend_rate, self.lend_for, when);
-        let Shrunk { had_lease, returned, burst, rate } = shrunk;
-        Prepared { had_lease, level: bucket.level(), returned, burst, rate, lent }
+        Prepared { had_lease, level: bucket.level(), returned, burst, rate }
+    }
+
+    /// The reserve and the initial level under which a store loads the bucket. Permits have neither.
+    #[must_use]
+    pub fn reserve(&self) -> (ReserveShape, Option<InitialLevel>) {
+        if self.allowance().is_some() { Default::default() } else { (self.shape, self.initial) }
     }
 }
 
@@ -54,15 +85,13 @@ pub struct Prepared {
     pub had_lease: bool,
     /// The level after shrinking.
     pub level: Tokens,
-    /// Tokens above the new capacity. The store has removed them, so the region may return them to the pool.
+    /// The tokens that the store has removed, so that the region may return them to the pool.
     pub returned: Tokens,
     /// The lease's burst after shrinking. For an allotment: its total. For permits: how many the region must
     /// report as held.
     pub burst: Tokens,
     /// The lease's rate after shrinking.
     pub rate: Rate,
-    /// The part of the reserve's rate that is on loan, for at least [`Prepare::lend_for`].
-    pub lent: Rate,
 }
 
 /// Puts a lease into a bucket. Idempotent by (session, seq, push).

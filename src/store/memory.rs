@@ -12,13 +12,13 @@ use super::take::{ChargedCount, Take, Taken, TakenCharge};
 use crate::clock;
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::{
-    self, Bucket, BucketId, Generation, InitialLevel, Moment, ReserveShape, Retention, take_unconditional,
-    write_off,
+    self, Bucket, BucketId, Generation, InitialLevel, Liveness, Moment, ReserveShape, Retention,
+    take_unconditional, write_off,
 };
 use crate::quota::counted::leased;
 use crate::quota::counted::{self, Allowance, CountKind, CountState, LeasedPermits};
-use crate::quota::lease_times;
 use crate::quota::matching::CHARGES_MAX;
+use arc_swap::ArcSwapOption;
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -49,6 +49,7 @@ struct Inner {
     start: Micros,
     full: AtomicBool,
     loans_known: AtomicBool,
+    liveness: ArcSwapOption<Liveness>,
     accounts: OnceLock<Arc<Accounts>>,
 }
 
@@ -77,6 +78,7 @@ impl MemoryStore {
             state: watch::Sender::new(SessionState::Attached(session)),
             full: AtomicBool::new(false),
             loans_known: AtomicBool::new(false),
+            liveness: ArcSwapOption::empty(),
             accounts: OnceLock::new(),
         };
         Self { inner: Arc::new(inner) }
@@ -136,6 +138,20 @@ impl MemoryStore {
     /// [`StoreError::Fenced`] if `session` is not its own.
     pub fn mark_known(&self, session: Session) -> Result<(), StoreError> {
         self.mark(session, &self.inner.loans_known)
+    }
+
+    /// See [`RegionStore::renew`](super::RegionStore::renew).
+    ///
+    /// # Errors
+    /// [`StoreError::Fenced`] if `session` is not its own.
+    pub fn renew(&self, session: Session, liveness: Option<Liveness>) -> Result<Micros, StoreError> {
+        if session != self.inner.session {
+            return Err(StoreError::Fenced);
+        }
+        if let Some(liveness) = liveness {
+            self.inner.liveness.store(Some(Arc::new(liveness)));
+        }
+        Ok(self.now())
     }
 
     /// See [`RegionStore::keep_for`](super::RegionStore::keep_for).
@@ -246,17 +262,11 @@ impl MemoryStore {
     fn prepare_one(&self, prepare: &Prepare, when: Moment) -> Result<Prepared, StoreError> {
         let mut shard = self.shard(&prepare.bucket);
         let stored = shard.buckets.get(&prepare.bucket).copied();
-        if let Some(allowance) = &prepare.permits {
-            let mut bucket = self.settle(stored, ReserveShape::default(), None, when);
-            let (count, allowance) = shard.permits(&prepare.bucket, allowance, self.generation(), when);
-            let shrunk = leased::shrink(&mut bucket, &count, &allowance, prepare.hold_burst, when.now);
-            bucket.fence_for(lease_times::PERMIT_LEASE_MAX, prepare.seq, self.inner.session.nonce, when);
-            shard.put(prepare.bucket, bucket, true, when.now)?;
-            let (had_lease, level, burst) = (shrunk.had_lease, shrunk.available, shrunk.held);
-            return Ok(Prepared { had_lease, level, burst, ..Prepared::default() });
-        }
-        let mut bucket = self.settle(stored, prepare.shape, prepare.initial, when);
-        let prepared = prepare.apply_to(&mut bucket, self.inner.session.nonce, when);
+        let (shape, initial) = prepare.reserve();
+        let mut bucket = self.settle(stored, shape, initial, when);
+        let in_use =
+            |allowance: &Allowance| shard.permits(&prepare.bucket, allowance, self.generation(), when);
+        let prepared = prepare.apply_to(&mut bucket, in_use, self.inner.session.nonce, when);
         shard.put(prepare.bucket, bucket, true, when.now)?;
         Ok(prepared)
     }
@@ -282,6 +292,7 @@ impl MemoryStore {
         when: Moment,
     ) -> Bucket {
         let initial = initial.map(|initial| initial.on_store_clock(shape, when.now - clock::now()));
+        let stored = stored.map(|bucket| bucket.extended(self.inner.liveness.load().as_deref().copied()));
         Bucket::load(stored, shape, initial, self.generation(), self.inner.session.nonce, when)
     }
 

@@ -5,7 +5,8 @@
 //!
 //! **Sessions.** A meta key records which daemon owns the buckets, on which run of which server, and when the
 //! data began. Every script checks it first. The `control` task claims it (`attach`). If the server, the data
-//! or the clock has changed, a new session starts with empty buckets and never reads the old ones.
+//! or the clock has changed, a new session starts with empty buckets and never reads the old ones. So it does
+//! if Redis has lost `writes` that it had confirmed.
 //!
 //! **Replicas** claim nothing: they `follow` the member's generation, within a fence that it sets (`link`).
 //!
@@ -53,6 +54,7 @@ mod tls_names;
 mod twin_tests;
 mod wire;
 mod worker;
+mod writes;
 
 pub use config::{RedisConfig, RedisConfigError, STANDALONE_REGION};
 pub use handle::RedisStore;

@@ -49,9 +49,10 @@ tenant-requests (strict): 10/s, burst 100
     ap-south: 0.066/s, burst 1.667
     eu-west: 0.066/s, burst 1.667
     us-east: 0.066/s, burst 1.667
-    and what is left of its lease, for at most 10 s
-  the pool lends the rest: 9.8/s, burst 95; one region alone can have 9.768/s
+    and its lease, until its `liveness` ends: 12 s by default
+  the pool leases the rest: 9.8/s, burst 95; one region alone can have 9.768/s, burst 96.667
   demand that moves between regions is carried up to 9.9/s (tokens take 450 ms to move: a round trip and the gap between asks)
+  in a region that has no lease for the bucket, a request after the first may wait for a round trip; a larger `reserve` or `max_overshoot` avoids that
   matches tenant=* in domain api";
     assert_eq!(first, expected);
     let block =
@@ -81,8 +82,9 @@ plan-month (strict): 1000000 per month
     ap-south: 16667
     eu-west: 16667
     us-east: 16666
-    and what it has been allotted of the rest and not spent, mostly no more than 114000, until the window ends
+    and what it has been allotted of the rest and not spent, mostly no more than 100000, until the window ends
   the rest, 950000, is allotted to the regions that ask for it; when little is left, idle regions return what they have, reserves too
+  in each window, a request beyond the first 16666 tokens may wait for a round trip; a larger `reserve` or `max_overshoot` avoids that
   matches tenant=* in domain billing";
     assert_eq!(month, expected);
     assert!(out.contains("admit at most 1000 + 100 + 500·T (burst + overshoot + rate·T)"), "{out}");
@@ -180,7 +182,7 @@ fn caveats_of_a_policy_are_reported() {
          - { name: tight, domain: d, match: [{ key: b }], limit: { rate: 100/s, burst: 20 }, mode: strict }\n\
          - name: open\n  domain: d\n  match: [{ key: c }]\n  limit: { rate: 100/s }\n  mode: approximate\n  \
            max_overshoot: 10%\n  on_store_failure: allow\n  shadow: true\n\
-         - { name: small, domain: d, match: [{ key: e }], limit: { rate: 10/m, burst: 9 }, mode: approximate, max_overshoot: 10%, wait: 0 }\n",
+         - { name: small, domain: d, match: [{ key: e }], limit: { rate: 10/m, burst: 5 }, mode: approximate, max_overshoot: 10%, wait: 0 }\n",
     );
     let (outcome, out, _) = validate(&[file], &["a", "b"], false);
     assert_eq!(outcome, Outcome::Valid);
@@ -230,7 +232,7 @@ fn json_output_has_bounds_and_errors() {
     assert_eq!(month["quota"]["quota_micro"], 1_000_000_000_000_i64);
     assert_eq!(month["quota"]["around_a_turn_micro"], 2_000_000_000_000_i64);
     assert_eq!(month["in_a_partition"][2]["burst_micro"], 16_666_000_000_i64);
-    assert_eq!(month["pool"]["loan_max_micro"], 114_000_000_000_i64);
+    assert_eq!(month["pool"]["loan_max_micro"], 100_000_000_000_i64);
     assert_eq!(json["files"][1]["region"], "us-east");
     let error = &json["files"][2]["faults"][0];
     assert_eq!((&error["line"], &error["column"]), (&5.into(), &5.into()));

@@ -13,8 +13,10 @@ use std::time::{Duration, Instant};
 
 /// Round trip between regions: across a continent.
 const RTT: Duration = Duration::from_millis(80);
-/// The minimum lease duration, which applies to limits that refill faster than this.
-const LEASE: Duration = Duration::from_secs(10);
+/// How long a region keeps its leases without a majority: the default `liveness`.
+const LEASE: Duration = Duration::from_secs(12);
+/// A region that is back has its share within this.
+const RECOVERED_WITHIN: Duration = Duration::from_secs(20);
 /// The deadline for electing a new leader.
 const NEW_LEADER_WITHIN: Duration = Duration::from_secs(5);
 
@@ -247,10 +249,9 @@ async fn a_partitioned_region_keeps_its_share_and_the_others_divide_the_rest() {
     }
     assert!(others_of("split") >= 40.0 * time * 0.9, "{}", seconds_of("split"));
 
-    // The others hold the pool when the partition heals. The region regains its third within two lease
-    // durations.
+    // The others hold the pool when the partition heals. The region regains its third.
     for (mode, _) in MODE_BURSTS {
-        let left = (2 * LEASE).saturating_sub(healed.elapsed()).max(seconds(1));
+        let left = RECOVERED_WITHIN.saturating_sub(healed.elapsed()).max(seconds(1));
         admits(&history, mode, Some(alone), 16, left).await;
     }
     println!("its share was back {:?} after healing", healed.elapsed());
@@ -293,7 +294,7 @@ async fn the_leader_is_killed_and_the_others_go_on() {
         history.by_second("all")
     );
     // When the dead region's lease has ended, the others have all but its reserve.
-    admits(&history, "all", None, 52, LEASE + seconds(8)).await;
+    admits(&history, "all", None, 52, LEASE + seconds(6)).await;
 
     cluster.daemons[leader].spawn();
     cluster.daemons[leader].ready().await;
@@ -304,7 +305,7 @@ async fn the_leader_is_killed_and_the_others_go_on() {
         assert!(was.is_some() && is >= was, "it comes back with what it had: {what} was {was:?}, is {is:?}");
     }
     flood(&spent, &apis[leader..=leader], 20, 0, Duration::ZERO, &history).await;
-    admits(&history, "all", Some(leader), 16, 2 * LEASE).await;
+    admits(&history, "all", Some(leader), 16, RECOVERED_WITHIN).await;
     drop(load);
     let bound = Bound::per_second(60, 60);
     bound.must_hold(&history.admitted("all"));

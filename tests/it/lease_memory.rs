@@ -40,8 +40,7 @@ async fn a_flood_of_tenants_in_one_region_leaves_room_in_the_others() {
     let cluster = Cluster::start_with(plan, "caller_limits: { lease_memory_mib: 1 }\n").await;
     let (apis, idle) = (cluster.apis(), &cluster.daemons[1]);
     futures::stream::iter(0..3 * TRACKED_MAX).for_each_concurrent(16, |n| spend(&apis[0], "daily", n)).await;
-    let lending = tracked(idle).await;
-    assert!((1..=TRACKED_MAX / 2).contains(&lending), "{lending}");
+    assert_eq!(tracked(idle).await, 0);
     spend(&apis[1], "fast", 0).await;
     assert!(!idle.log().contains("the memory for leases is full"));
 }

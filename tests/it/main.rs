@@ -36,6 +36,7 @@ mod restore;
 mod safety;
 mod smoke;
 mod split_quotas;
+mod staying;
 mod stores;
 mod supply;
 mod support;

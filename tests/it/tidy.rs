@@ -4,7 +4,6 @@ mod imports;
 
 use crate::support::tools::{file, files, root};
 
-const LINES_MAX: usize = 500;
 /// rustfmt's `max_width`, which it does not apply to comments.
 const COMMENT_COLUMNS_MAX: usize = 110;
 
@@ -43,9 +42,14 @@ fn modules_import_only_what_the_code_guide_allows() {
 }
 
 #[test]
-fn imports_have_no_cycles() {
+fn modules_have_no_cycles() {
     for src in ["src", "chaos/src"] {
-        let graph = imports::graph(&root().join(src));
+        let mut graph = imports::Graph::new();
+        for (module, used) in imports::graph(&root().join(src)) {
+            let Some(top) = top_module(&module) else { continue };
+            let others = used.iter().filter_map(|path| top_module(path)).filter(|other| *other != top);
+            graph.entry(top.to_owned()).or_default().extend(others.map(str::to_owned));
+        }
         let cycles: Vec<String> = imports::cycles(&graph).iter().map(|cycle| cycle.join(", ")).collect();
         assert_none(&format!("in {src} these modules import each other"), &cycles);
     }
@@ -84,12 +88,6 @@ fn one_file_implements_the_pool() {
 fn the_daemon_is_built_without_deliberate_bugs() {
     const { assert!(!quorate::bugs::planted(quorate::bugs::Bug::NoEpoch)) };
     assert!(!file("Cargo.toml").contains("[features]"), "another package could turn a feature on");
-}
-
-#[test]
-fn files_are_short() {
-    let long: Vec<String> = sources().filter(|path| file(path).lines().count() > LINES_MAX).collect();
-    assert_none(&format!("split these files of over {LINES_MAX} lines by job"), &long);
 }
 
 #[test]

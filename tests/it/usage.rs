@@ -84,8 +84,8 @@ async fn refunded_tokens_are_available_in_every_region() {
     let rtt = Duration::from_millis(80);
     let cluster = Cluster::start(Plan { policies: POLICIES.to_owned(), rtt, ..Plan::default() }).await;
     let apis = cluster.apis();
-    // Refund in the region that took the tokens, after its lease expires. A token bucket also accepts refunds
-    // elsewhere.
+    // Refund in the region that took the tokens, after its lease has shrunk. A token bucket also accepts
+    // refunds elsewhere.
     for (domain, regions) in [("quota", 0..1), ("slow", 0..2)] {
         for back in regions {
             let tenant = [("tenant", ["here", "elsewhere"][back])];

@@ -6,3 +6,11 @@
 
 - reason: A peer's line now ends with the peer's version.
   answers: ["status: stdout: peer *"]
+- reason: A cut-off region keeps its leases for as long as its liveness lasts, whatever the policy.
+  answers: ["validate: stdout: and what is left of its lease*", "validate-json: stdout.files.0.policies.*.pool.lease_us"]
+- reason: A region holds at most a tenth of a long quota.
+  answers:
+    - "validate: stdout: and what it has been allotted*"
+    - "validate-json: stdout.files.0.policies.*.pool.loan_max_micro"
+- reason: The pool's line says "leases" and ends with the burst that one region reaches.
+  answers: ["validate: stdout: the pool lends the rest*"]

@@ -4,12 +4,14 @@ use crate::accounts::quotas_request;
 use crate::suite::suite;
 use crate::support::*;
 use fred::prelude::*;
-use quorate::quota::amount::{Micros, Rate, Tokens};
-use quorate::quota::bucket::{BucketId, Lease};
+use quorate::quota::amount::{Micros, Tokens};
+use quorate::quota::bucket::{BucketId, Hold, Lease};
 use quorate::quota::counted::{Allowance, CountAction, CountKind, LeasedPermits, PermitId};
 use quorate::store::accounts::Accounts;
 use quorate::store::redis::{RedisConfig, RedisStore};
-use quorate::store::{AnyStore, Charge, CountCharge, Install, Prepare, Session, Store, StoreError, Take};
+use quorate::store::{
+    AnyStore, Charge, CountCharge, Install, Keep, Prepare, Session, Store, StoreError, Take,
+};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -130,6 +132,14 @@ async fn passes_the_suite_and_handles_requests_across_shards() {
     concurrent_requests_get_exactly_the_limit(&worker).await;
     concurrent_requests_get_exactly_the_quota(&worker).await;
     leases_reach_every_shard(&worker).await;
+    one_full_master_fails_a_renewal(&cluster, &store).await;
+}
+
+async fn one_full_master_fails_a_renewal(cluster: &Cluster, store: &RedisStore) {
+    let session = session(store, None).await;
+    store.renew(session, None).await.unwrap();
+    let _: () = command(&cluster.masters[2].admin().await, "CONFIG", &["SET", "maxmemory", "1"]).await;
+    assert_eq!(store.renew(session, None).await, Err(StoreError::Unavailable));
 }
 
 async fn a_request_before_the_first_connection_is_rolled_back(store: &RedisStore) {
@@ -244,12 +254,10 @@ async fn leases_reach_every_shard(store: &RedisStore) {
         shape: b.shape,
         initial: None,
         seq: 1,
-        allotted: None,
-        hold_burst: Tokens::ZERO,
-        hold_rate: Rate::ZERO,
-        permits,
-        lend_rate: Rate::ZERO,
-        lend_for: Micros::ZERO,
+        keep: permits.map_or(Keep::Lease(Hold::RESERVE), |allowance| Keep::Permits {
+            allowance,
+            permits: Tokens::ZERO,
+        }),
     });
     let two_or_none = |shard: i64| if shard % 2 == 0 { 2 } else { 0 };
     let (now, prepared) = store.prepare(requests.collect()).await.unwrap();

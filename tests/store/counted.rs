@@ -2,12 +2,12 @@
 
 use crate::support::*;
 use fred::interfaces::KeysInterface;
-use quorate::quota::amount::{Micros, Rate, Tokens};
+use quorate::quota::amount::{Micros, Tokens};
 use quorate::quota::bucket::{BucketId, KEEP_MARGIN, Lease, ReserveShape};
 use quorate::quota::counted::{Allowance, CountAction, CountKind, CountOutcome, LeasedPermits, PermitId};
 use quorate::store::{
-    AnyStore, Charge, ChargeOutcome, CountCharge, Install, Prepare, Store, StoreError, Take, TakeCharge,
-    Taken,
+    AnyStore, Charge, ChargeOutcome, CountCharge, Install, Keep, Prepare, Store, StoreError, Take,
+    TakeCharge, Taken,
 };
 
 /// A bucket of a counted limit.
@@ -130,12 +130,7 @@ async fn leased_permits(store: &AnyStore) {
             shape: ReserveShape::default(),
             initial: None,
             seq,
-            allotted: None,
-            hold_burst: Tokens::whole(hold),
-            hold_rate: Rate::ZERO,
-            permits: Some(c.allowance),
-            lend_rate: Rate::ZERO,
-            lend_for: Micros::ZERO,
+            keep: Keep::Permits { allowance: c.allowance, permits: Tokens::whole(hold) },
         };
         let (now, prepared) = store.prepare(vec![request]).await.unwrap();
         (now, prepared[0].had_lease, prepared[0].level.floor(), prepared[0].burst.floor())

@@ -6,6 +6,7 @@ mod clock;
 mod cluster;
 mod counted;
 mod full;
+mod liveness;
 mod managed;
 mod proxy;
 mod redis;

@@ -10,10 +10,10 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 const NO_IDS: &[&str] = &["run_id", "master_replid", "master_replid2", "role"];
-const NO_REPLICATION_ID: &[&str] = &["master_replid", "master_replid2", "maxmemory"];
+pub const NO_REPLICATION_ID: &[&str] = &["master_replid", "master_replid2", "maxmemory"];
 const NO_RUN_ID: &[&str] = &["run_id", "master_replid2"];
 
-async fn hiding(redis: &Redis, fields: &'static [&'static str]) -> RedisConfig {
+pub async fn hiding(redis: &Redis, fields: &'static [&'static str]) -> RedisConfig {
     let proxy = RedisProxy::start(redis.port, fields, Duration::ZERO).await;
     RedisConfig { url: format!("redis://127.0.0.1:{}", proxy.port), ..redis.config() }
 }

@@ -1,12 +1,13 @@
 //! Failovers under Redis Sentinel.
 
+use crate::suite::suite;
 use crate::support::*;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use fred::prelude::*;
 use quorate::quota::amount::{Rate, Tokens};
 use quorate::store::redis::{RedisConfig, RedisStore};
-use quorate::store::{Session, Store};
+use quorate::store::{AnyStore, Session, Store, StoreError};
 use std::process::{Child, Command, Stdio};
 use tempfile::TempDir;
 
@@ -74,6 +75,16 @@ async fn expect_empty_session(store: &RedisStore, before: Session) -> Session {
     session
 }
 
+#[tokio::test]
+async fn passes_the_suite() {
+    let redis = Redis::start(&[]).await;
+    let sentinels = [Sentinel::watch(redis.port, 1, "")];
+    let store =
+        RedisStore::connect(&RedisConfig { url: config(&sentinels, "").url, ..redis.config() }).unwrap();
+    session(&store, None).await;
+    suite(&AnyStore::Redis(store)).await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn buckets_do_not_survive_a_failover() {
     let auth = ["--requirepass", "right-one", "--masterauth", "right-one", "--repl-diskless-sync-delay", "0"];
@@ -112,6 +123,7 @@ async fn buckets_do_not_survive_a_failover() {
     })
     .await;
     let second = expect_empty_session(&store, session).await;
+    assert_eq!(store.renew(session, None).await, Err(StoreError::Fenced));
     let now = sentinels[0].primary().await.unwrap();
     assert_ne!(now, servers[0].port);
     let at = servers.iter().position(|server| server.port == now).unwrap();

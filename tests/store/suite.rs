@@ -1,13 +1,14 @@
 //! The behaviour that every store must have.
 
-use crate::counted;
 use crate::support::*;
+use crate::{counted, liveness};
 use quorate::quota::amount::{Micros, Rate, Tokens};
-use quorate::quota::bucket::{BucketId, InitialLevel, Lease, ReserveShape};
+use quorate::quota::bucket::{BucketId, Hold, InitialLevel, Lease, ReserveShape};
 use quorate::quota::calendar::Window;
 use quorate::store::memory::MemoryStore;
 use quorate::store::{
-    AnyStore, Charge, DebtSearch, FoundDebt, Install, Prepare, RegionStore, Session, Store, StoreError, Take,
+    AnyStore, Charge, DebtSearch, FoundDebt, Install, Keep, Prepare, RegionStore, Session, Store, StoreError,
+    Take,
 };
 
 #[tokio::test]
@@ -35,7 +36,7 @@ pub async fn suite(store: &AnyStore) {
     refills_with_time(store).await;
     policy_change_creates_no_tokens(store).await;
     leases_install_shrink_and_expire(store).await;
-    lent_rate_does_not_refill(store).await;
+    liveness::leases_last_as_long_as_the_liveness(store, session).await;
     superseded_lease_is_ignored(store).await;
     absent_bucket_starts_at_its_initial_level(store).await;
     large_calls_are_limited_or_split(store).await;
@@ -144,24 +145,14 @@ async fn policy_change_creates_no_tokens(store: &AnyStore) {
     assert_eq!(spend(store, large, 4).await, Ok((true, 0)));
 }
 
-fn prepare(b: TestBucket, burst: i64, rate: i64) -> Prepare {
-    Prepare {
-        bucket: b.id,
-        shape: b.shape,
-        initial: b.initial,
-        seq: 0,
-        allotted: None,
-        hold_burst: Tokens::whole(burst),
-        hold_rate: Rate::per_second(rate),
-        permits: None,
-        lend_rate: Rate::ZERO,
-        lend_for: Micros::ZERO,
-    }
+pub fn prepare(b: TestBucket, burst: i64, rate: i64) -> Prepare {
+    let hold = Hold { burst: Tokens::whole(burst), rate: Rate::per_second(rate), ..Hold::ALL };
+    Prepare { bucket: b.id, shape: b.shape, initial: b.initial, seq: 0, keep: Keep::Lease(hold) }
 }
 
 fn install(b: TestBucket, (seq, push): (u64, u32), granted: i64, burst: i64, deadline: Micros) -> Install {
     let (granted, burst) = (Tokens::whole(granted), Tokens::whole(burst));
-    let lease = Lease { seq, push, granted, burst, rate: Rate::ZERO, deadline };
+    let lease = Lease { seq, push, granted, burst, rate: Rate::ZERO, deadline, stays_in: None };
     Install { bucket: b.id, shape: b.shape, initial: b.initial, lease, permits: None }
 }
 
@@ -204,44 +195,6 @@ async fn leases_install_shrink_and_expire(store: &AnyStore) {
     assert!(!prepared[0].had_lease);
     assert!(store.prepare(Vec::new()).await.unwrap().1.is_empty());
     assert!(store.install(Vec::new()).await.unwrap().is_empty());
-}
-
-async fn lent_rate_does_not_refill(store: &AnyStore) {
-    // Large enough not to fill up during the test.
-    let b = bucket(15, 1_000, 1_000_000);
-    assert!(spend(store, b, 1_000_000).await.unwrap().0);
-    let lend = |rate, seconds| Prepare {
-        lend_rate: Rate::per_second(rate),
-        lend_for: Micros::seconds(seconds),
-        ..prepare(b, 0, 0)
-    };
-    let lent = async |request| store.prepare(vec![request]).await.unwrap().1[0].lent;
-    assert_eq!(lent(prepare(b, 0, 0)).await, Rate::ZERO);
-    assert_eq!(lent(lend(900, 60)).await, Rate::per_second(900));
-    assert_eq!(lent(lend(100, 1)).await, Rate::per_second(900), "a running loan never shrinks");
-    assert_eq!(lent(prepare(b, 0, 0)).await, Rate::per_second(900), "a plain prepare keeps the loan");
-    let outcome = async |b: TestBucket| store.take(b.take(0)).await.unwrap().outcomes[0].as_bucket().unwrap();
-    let read = async || store.take(b.take(0)).await.unwrap();
-    let before = read().await;
-    assert_eq!(before.outcomes[0].as_bucket().unwrap().rate, Rate::per_second(100));
-    until("half a second passes in the store", || async {
-        read().await.now >= before.now + Micros::millis(500)
-    })
-    .await;
-    let after = read().await;
-    let refilled = after.outcomes[0].level() - before.outcomes[0].level();
-    let at_full_rate = b.shape.rate.during(after.now - before.now);
-    assert!(refilled.is_positive() && refilled <= at_full_rate.percent(12), "a tenth of the rate refills");
-    // The loan ends by itself.
-    let short = bucket(17, 1_000, 1_000);
-    assert!(spend(store, short, 1_000).await.unwrap().0);
-    let request = Prepare { bucket: short.id, shape: short.shape, initial: short.initial, ..lend(1_000, 1) };
-    until("the whole rate is seen on loan", || async {
-        assert_eq!(lent(request).await, Rate::per_second(1_000));
-        outcome(short).await.rate == Rate::ZERO
-    })
-    .await;
-    until("the loan ends", || async { outcome(short).await.rate == short.shape.rate }).await;
 }
 
 async fn superseded_lease_is_ignored(store: &AnyStore) {

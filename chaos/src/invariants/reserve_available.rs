@@ -3,12 +3,10 @@
 use super::charges::{RunningTotal, charged_by};
 use super::figures::{count, tokens};
 use super::floor::LevelFloor;
-use super::loans::{may_have_lent, unlent_rate};
 use super::spans::{Joined, Spans, disabled, isolated, join};
 use super::verdict::{Breach, Invariant, Verdict};
 use crate::oracle::{History, Outcome, Request, WatchedLimit};
 use quorate::quota::amount::{Micros, Tokens};
-use quorate::quota::lease_times::LOAN_LENGTH;
 
 /// A region that is not disabled never refuses a request that its reserve alone must be able to cover.
 ///
@@ -18,11 +16,7 @@ use quorate::quota::lease_times::LOAN_LENGTH;
 ///
 /// - It is empty until [`restart`](crate::oracle::Params::restart) after the start, and after each disabling
 ///   fault.
-/// - If the region was also partitioned, it stays empty for one more loan: the region cannot learn what it
-///   had lent.
-/// - After a policy change it is empty until the old reserve would have filled and a loan would have ended.
-/// - While the region may have lent its reserve, it refills with only the tenth of the rate that is never
-///   lent.
+/// - After a policy change it is empty until the old reserve would have filled.
 ///
 /// `Unavailable` answers count as refusals once they exceed
 /// [`unavailable_ppm`](crate::oracle::Params::unavailable_ppm) of the region's requests.
@@ -35,8 +29,7 @@ impl Invariant for ReserveAvailable {
     }
 
     fn promise(&self) -> &'static str {
-        "A region whose daemon and store are alive always admits its reserve, also when it is cut off from all others \
-         (of the rate, nine tenths may be lent, for 30 s, to others that are short of it while the region is not)."
+        "A region whose daemon and store are alive always admits its reserve, also when it is cut off from all others."
     }
 
     fn check(&self, history: &History) -> Verdict {
@@ -87,9 +80,7 @@ impl ReserveFindings {
 
         let request_count = requests.iter().filter(alive).count();
         let (mut denied, mut unavailable) = (Vec::new(), Vec::new());
-        let lent = may_have_lent(history, limit, region, watched);
-        let impairments = Impairments { disabled, isolated, lent };
-        for (request, held) in false_refusals(history, region, watched, &requests, &refused, &impairments) {
+        for (request, held) in false_refusals(history, region, watched, &requests, &refused, &disabled) {
             let one = FalseRefusals { requests: 1, cost: request.cost, held };
             let into = if request.outcome == Outcome::Denied { &mut denied } else { &mut unavailable };
             into.push(((request.sent, request.answered), one));
@@ -135,18 +126,10 @@ fn is_refusal(request: &Request) -> bool {
     matches!(request.outcome, Outcome::Denied | Outcome::Unavailable) && request.cost.is_positive()
 }
 
-/// The times at which a region may lack some of its reserve.
-struct Impairments {
-    disabled: Spans,
-    isolated: Spans,
-    lent: Spans,
-}
-
 /// An event in the model of a reserve. Simultaneous events apply in the order of these variants.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum ReserveEvent {
     Version(usize),
-    Lent(bool),
     Disabled { until: Micros },
     Refused(usize),
     Sent { cost: Tokens, answered: Micros },
@@ -161,7 +144,7 @@ fn false_refusals<'a>(
     watched: &WatchedLimit,
     requests: &[&Request],
     refused: &[&'a Request],
-    impairments: &Impairments,
+    disabled: &Spans,
 ) -> Vec<(&'a Request, Tokens)> {
     let mut events: Vec<(Micros, ReserveEvent)> = Vec::with_capacity(2 * requests.len());
     for request in requests {
@@ -171,16 +154,7 @@ fn false_refusals<'a>(
         }
     }
     events.extend(refused.iter().enumerate().map(|(i, request)| (request.sent, ReserveEvent::Refused(i))));
-    events.extend(impairments.disabled.iter().map(|(from, until)| {
-        let until = if impairments.isolated.overlaps(from, until) { until + LOAN_LENGTH } else { until };
-        (from, ReserveEvent::Disabled { until })
-    }));
-    events.extend(
-        impairments
-            .lent
-            .iter()
-            .flat_map(|(from, until)| [(from, ReserveEvent::Lent(true)), (until, ReserveEvent::Lent(false))]),
-    );
+    events.extend(disabled.iter().map(|(from, until)| (from, ReserveEvent::Disabled { until })));
     events.extend(
         watched.editions.iter().enumerate().map(|(i, version)| (version.from, ReserveEvent::Version(i))),
     );
@@ -189,17 +163,13 @@ fn false_refusals<'a>(
     let spent = RunningTotal::of(requests.iter().copied().filter(|r| charged_by(r).is_some()));
     let changes = Spans::new(watched.editions.iter().skip(1).map(|version| (version.from, version.from)));
     let mut floor = LevelFloor::default();
-    let (mut found, mut version, mut lends) = (Vec::new(), 0, false);
+    let mut found = Vec::new();
     for (now, event) in events {
         match event {
             ReserveEvent::Version(i) => {
-                version = i;
-                reshape(&mut floor, history, (watched, i, region), now, lends);
+                let (rate, cap) = watched.editions[i].reserve(region);
+                floor.reshape(now.or_zero(), history.params.rate_min(rate), cap);
                 empty_after_change(&mut floor, history, watched, i, region);
-            }
-            ReserveEvent::Lent(now_lent) => {
-                lends = now_lent;
-                reshape(&mut floor, history, (watched, version, region), now, lends);
             }
             ReserveEvent::Disabled { until } => floor.empty_until(until),
             ReserveEvent::Sent { cost, answered } => floor.sent(now, cost, answered),
@@ -228,24 +198,8 @@ fn empty_after_change(
 ) {
     let from = watched.editions[version].from.or_zero();
     let before = version.checked_sub(1).map(|i| watched.editions[i].reserve(region));
-    let fill =
-        before.and_then(|(rate, cap)| rate.time_for(cap)).map_or(Micros::ZERO, |fill| fill + LOAN_LENGTH);
+    let fill = before.and_then(|(rate, cap)| rate.time_for(cap)).unwrap_or_default();
     floor.empty_until(from + history.params.restart + fill);
-}
-
-/// Gives the floor the reserve's burst and rate, or only the unlent rate if `lends`.
-fn reshape(
-    floor: &mut LevelFloor,
-    history: &History,
-    of: (&WatchedLimit, usize, usize),
-    now: Micros,
-    lends: bool,
-) {
-    let (watched, version, region) = of;
-    let Some(version) = watched.editions.get(version) else { return };
-    let (rate, cap) = version.reserve(region);
-    let rate = if lends { unlent_rate(rate) } else { rate };
-    floor.reshape(now.or_zero(), history.params.rate_min(rate), cap);
 }
 
 fn slack(history: &History, watched: &WatchedLimit, region: usize, now: Micros) -> Tokens {
@@ -316,37 +270,14 @@ mod tests {
         assert!(breach.detail.contains("in us-east: denied"), "{}", breach.detail);
     }
 
-    /// Region 0 is idle while region 1 requests the whole limit. A second later, region 0 is partitioned.
-    fn lender() -> History {
+    #[test]
+    fn an_idle_region_keeps_its_whole_reserve_while_others_are_short() {
         let mut history = history();
-        history.end = ms(100_000);
         load(&mut history, 1, 0, 29_000, 2);
-        load(&mut history, 1, 0, 29_000, 2);
-        history.fault(0, ms(30_000), ms(100_000), "partitioned").isolates = true;
-        history
-    }
-
-    #[test]
-    fn a_partitioned_lender_needs_only_its_burst_and_a_tenth_of_its_rate() {
-        let mut history = lender();
+        history.fault(0, ms(30_000), ms(60_000), "partitioned").isolates = true;
         load(&mut history, 0, 30_000, 30_100, 1);
-        load(&mut history, 0, 31_000, 60_000, 50);
-        // The loan has ended, and the reserve has refilled at its full rate.
-        load(&mut history, 0, 75_000, 75_100, 1);
-        load(&mut history, 0, 75_100, 100_000, 5);
-        let verdict = ReserveAvailable.check(&history);
-        assert!(!verdict.is_broken(), "{verdict:?}");
-    }
-
-    #[test]
-    fn a_lender_that_keeps_less_than_a_tenth_or_lends_for_longer_is_a_breach() {
-        let mut history = lender();
-        load(&mut history, 0, 30_000, 30_100, 1);
-        load(&mut history, 0, 31_000, 60_000, 150);
-        assert!(ReserveAvailable.check(&history).is_broken());
-        let mut history = lender();
-        load(&mut history, 0, 30_000, 30_100, 1);
-        load(&mut history, 0, 31_000, 95_000, 50);
+        assert!(!ReserveAvailable.check(&history).is_broken());
+        load(&mut history, 0, 31_000, 35_000, 50);
         assert!(ReserveAvailable.check(&history).is_broken());
     }
 

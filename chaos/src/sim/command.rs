@@ -28,6 +28,7 @@ const CAMPAIGN_FLAGS: &[&str] = &[
     "corrections",
     "members",
     "replicas",
+    "upgrade",
     "everyday",
     "steady",
     "threads",
@@ -73,6 +74,10 @@ pub struct SimArgs {
     /// Give every region two replicas and the first a standby, with faults of their own.
     #[arg(long)]
     replicas: bool,
+    /// Begin with the timed leases of the last release, and upgrade during the faults; by default every fifth
+    /// seed does.
+    #[arg(long, conflicts_with_all = ["everyday", "steady"])]
+    upgrade: bool,
     /// Use typical limits, spikes and rare faults, and check that no request is denied while enough is left.
     #[arg(long, conflicts_with_all = ["quotas", "permits", "resets", "corrections", "members", "replicas"])]
     everyday: bool,
@@ -113,6 +118,11 @@ pub struct BugsArgs {
 /// # Errors
 /// If the simulation cannot run or the report cannot be written.
 pub fn sim(args: &SimArgs) -> anyhow::Result<ExitCode> {
+    let is_on_openraft = args.log == Some(LogKind::Openraft);
+    anyhow::ensure!(
+        !(args.upgrade && is_on_openraft),
+        "--upgrade needs the small Raft; remove `--log openraft`"
+    );
     let seed = args.seed.unwrap_or(1);
     if let Some(trace) = args.replay.trace(seed)? {
         return args.replay.run(&trace, seed);
@@ -265,6 +275,7 @@ fn options(args: &SimArgs) -> Options {
         corrections: args.corrections,
         members: args.members,
         replicas: args.replicas,
+        upgrade: args.upgrade,
         everyday: args.everyday,
         steady: args.steady,
         profile: args.bug.and_then(|bug| Options::to_catch(bug).profile),

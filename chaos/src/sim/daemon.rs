@@ -43,7 +43,8 @@ impl Daemon {
 pub fn new_core(region: &RegionName, log: Option<&AnyLog>) -> Core {
     let metrics = Arc::new(Metrics::new(region));
     let pool = log.map(AnyLog::local_pool);
-    let peek = move |policy, bucket| pool.as_ref()?.peek(policy, bucket);
+    let name = region.clone();
+    let peek = move |policy, bucket| pool.as_ref()?.peek(policy, bucket, &name);
     let local = MemoryStore::monotonic(Micros::seconds(1_000_000));
     let active = ActivePolicies::none(true, &metrics);
     let pool = log.map(AnyLog::local_pool);

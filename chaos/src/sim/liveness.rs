@@ -2,16 +2,17 @@
 //!
 //! - L1: the cluster settles in time.
 //! - L2: callers can use most of each limit.
-//! - L3: an idle pool drops its records and ledgers.
+//! - L3: the leases of dead regions end with their liveness, and the pool drops their records and ledgers.
 //! - L4: regions with replicas do not overstate their demand.
+//! - L5: idle leases shrink to half of the pool, and then cause no lease requests.
 
 use super::policies::base::{Target, request_cost};
 use super::violation::Violation;
 use super::world::World;
-use quorate::pool::{Entry, Pool, Stamp};
+use quorate::pool::{Entry, LeaseRecord, LedgerView, Pool, RegionId, Stamp};
 use quorate::quota::amount::{Micros, Rate, Tokens};
 use quorate::quota::guarantee::Guarantee;
-use quorate::quota::lease_times::{LEASE_MAX, LEASE_MIN};
+use quorate::quota::lease_times::{LEASE_MAX, LIVENESS_DEFAULT};
 use quorate::quota::policy::{RESERVE_BURST_DEFAULT, RESERVE_RATE_DEFAULT, Reserve};
 use std::sync::atomic::Ordering;
 
@@ -26,6 +27,11 @@ pub const MEASURE_FOR: Micros = Micros::seconds(8);
 const UTILISATION_MIN_PERCENT: i64 = 60;
 /// L4 allows a region to report this much of its callers' demand. Replicas get two thirds of the requests.
 const DEMAND_MAX_PERCENT: i64 = 150;
+/// Idle leases have found their size after this long.
+const SHRUNK_AFTER: Micros = Micros::seconds(12);
+/// An idle lease has at most this part of the pool's burst, unless one request needs more. It shrinks only by
+/// more than a tenth.
+const IDLE_LEASE_MAX_PERCENT: i64 = 56;
 /// L3 leaves the pool idle for this long, which refills even the slowest limits.
 const IDLE_FOR: Micros = Micros::seconds(10_000_000);
 
@@ -114,10 +120,56 @@ pub fn check_utilisation(world: &World, before: &[Tokens]) -> Option<Violation> 
     None
 }
 
-/// L3: lets time pass in a copy of the committed pool, and looks for token buckets that it still remembers.
-pub fn check_idle_pool(world: &World) -> Option<Violation> {
+/// L5: watches the token buckets' leases for one liveness, once callers have stopped.
+pub async fn check_idle_leases(world: &World) -> Option<Violation> {
+    let leases = || -> Vec<(&Target, LeaseRecord)> {
+        world.bound.with_pool(|pool| {
+            let of = |target| pool.members().filter_map(move |member| staying_lease(pool, target, member.id));
+            world.targets.iter().flat_map(of).collect()
+        })
+    };
+    if let Some(violation) = world.run_until(world.time.now() + SHRUNK_AFTER).await {
+        return Some(violation);
+    }
+    let (version, since) = world.bound.with_pool(|pool| (pool.version(), pool.raft_time()));
+    if let Some(violation) = world.run_until(world.time.now() + LIVENESS_DEFAULT).await {
+        return Some(violation);
+    }
+    // A long-delayed policy change makes the regions resize their leases.
+    if world.bound.with_pool(|pool| pool.version() != version || !pool.is_settled()) {
+        return None;
+    }
+    leases().into_iter().find_map(|(target, lease)| {
+        let pooled =
+            world.bound.with_pool(|pool| Some(pool.division(pool.policy_of(target.bucket)?)?.pool().1))?;
+        let most = pooled.percent(IDLE_LEASE_MAX_PERCENT).max(lease.largest_cost.percent(110));
+        let what = match lease {
+            _ if lease.requested_at > since => "causes lease requests",
+            _ if lease.burst > most => "keeps more than half of the pool",
+            _ => return None,
+        };
+        let message = format!("L5: the idle lease of {:?} {what}: {}", lease.region, world.describe(target));
+        Some(Violation { at: world.time.now(), message })
+    })
+}
+
+fn staying_lease<'t>(pool: &Pool, target: &'t Target, region: RegionId) -> Option<(&'t Target, LeaseRecord)> {
+    let lease = pool.lease(target.bucket, region).filter(|lease| lease.stays_in().is_some())?;
+    Some((target, lease.clone()))
+}
+
+/// L3: lets time pass in a copy of the committed pool, in which no region renews its liveness. Looks for
+/// leases that outlast it, and then for token buckets that the pool still remembers.
+pub fn check_dead_regions(world: &World) -> Option<Violation> {
     let mut pool = world.bound.with_pool(Pool::clone);
     let term = pool.term() + 1;
+    let stamp = Stamp { term, raft_time: pool.raft_time() + LIVENESS_DEFAULT };
+    pool.apply(term, &Entry { stamp, ops: Vec::new() });
+    let is_leased = |ledger: &LedgerView| ledger.records.iter().any(LeaseRecord::holds_any);
+    if let Some(left) = world.targets.iter().filter_map(|target| pool.bucket(target.bucket)).find(is_leased) {
+        let message = format!("L3: a lease outlasts its region's liveness: {left:?}");
+        return Some(Violation { at: world.time.now(), message });
+    }
     // Each entry evicts only some of the ledgers.
     for _ in 0..pool.buckets().count() + 2 {
         let stamp = Stamp { term, raft_time: pool.raft_time() + IDLE_FOR };
@@ -144,8 +196,8 @@ pub fn check_demand(world: &World) -> Option<Violation> {
                     recent.filter(|r| (r.region, r.limit) == (region.number, *index)).map(|r| r.cost).sum();
                 let reported = world.bound.with_pool(|pool| {
                     let record = pool.record(target.bucket, pool.region(&region.name)?)?;
-                    // A longer lease may date from the spike at the start of this phase.
-                    (record.lease <= LEASE_MIN).then_some(record.demand)
+                    // An older report may date from the spike at the start of this phase.
+                    (record.requested_at + MEASURE_FOR > pool.raft_time()).then_some(record.demand)
                 });
                 reported.is_some_and(|rate| rate.during(MEASURE_FOR) > offered.percent(DEMAND_MAX_PERCENT))
             })

@@ -6,6 +6,8 @@ use quorate::bugs::Bug;
 
 /// Seeds that are multiples of this run on openraft.
 const OPENRAFT_EVERY: u64 = 10;
+/// Seeds that precede a multiple of this begin before an upgrade.
+const UPGRADE_EVERY: u64 = 5;
 
 /// Together with the seed, these determine a run.
 #[derive(Clone, Copy, Debug, Default)]
@@ -30,6 +32,8 @@ pub struct Options {
     pub members: bool,
     /// Give every region replicas, and the first a standby.
     pub replicas: bool,
+    /// Begin with timed leases, and raise the feature level during the faults. Some seeds always do.
+    pub upgrade: bool,
     /// The fault profile; `None` lets the seed choose.
     pub profile: Option<FaultProfile>,
     /// Run the everyday scenario instead, which checks for false denials.
@@ -64,18 +68,29 @@ impl Options {
             profile,
             resets: bug == Bug::ResetTwice,
             members: matches!(bug, Bug::RemovedUnacknowledged | Bug::FormerIncarnation),
-            replicas: (Bug::OldTermsAccepted..=Bug::TakeoverOnOldPrimary).contains(&bug),
-            everyday: bug == Bug::LoweringNotSearched,
+            replicas: (Bug::OldTermsAccepted..=Bug::TakeoverOnOldPrimary).contains(&bug)
+                || bug == Bug::LostLeasesEndAtOnce,
+            upgrade: matches!(
+                bug,
+                Bug::LeaseFromReply | Bug::TransitNotCounted | Bug::ShrinkAtOnce | Bug::ShorterLeaseAtOnce
+            ),
+            everyday: matches!(bug, Bug::LoweringNotSearched | Bug::AckBeforeShrinking),
             ..Self::default()
         }
     }
 
     /// The Raft implementation for `seed`. This draws no random number, so naming the same one repeats the
-    /// run. Members change only on the small Raft.
+    /// run. Members change and upgrade only on the small Raft.
     #[must_use]
     pub fn log_for(&self, seed: u64) -> LogKind {
-        let is_openraft = seed.is_multiple_of(OPENRAFT_EVERY) && !self.members;
+        let is_openraft = seed.is_multiple_of(OPENRAFT_EVERY) && !self.members && !self.upgrade;
         self.log.unwrap_or(if is_openraft { LogKind::Openraft } else { LogKind::Small })
+    }
+
+    /// Whether `seed` begins before an upgrade, if it injects faults on the small Raft.
+    #[must_use]
+    pub fn upgrades(&self, seed: u64) -> bool {
+        self.upgrade || seed % UPGRADE_EVERY == UPGRADE_EVERY - 1
     }
 
     /// The command that repeats this run.
@@ -101,6 +116,7 @@ impl Options {
             (self.corrections, "--corrections"),
             (self.members, "--members"),
             (self.replicas, "--replicas"),
+            (self.upgrade, "--upgrade"),
             (self.everyday, "--everyday"),
             (self.steady, "--steady"),
         ];

@@ -38,8 +38,10 @@ pub struct Counts {
     pub windows: u64,
     /// Permits acquired.
     pub permits: u64,
-    /// Loans of idle reserve.
-    pub loans: u64,
+    /// Requests for leases that stay.
+    pub staying: u64,
+    /// Clusters that went from timed leases to leases that stay.
+    pub upgrades: u64,
     /// Requests that were within their limit.
     pub judged: u64,
     /// Those of them that a steady run saw denied.
@@ -65,7 +67,8 @@ impl Counts {
         self.spent += other.spent;
         self.windows += other.windows;
         self.permits += other.permits;
-        self.loans += other.loans;
+        self.staying += other.staying;
+        self.upgrades += other.upgrades;
         self.judged += other.judged;
         self.denied += other.denied;
         self.resets += other.resets;

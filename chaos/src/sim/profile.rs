@@ -52,18 +52,20 @@ impl FaultProfile {
     pub fn to_catch(bug: Bug) -> Option<Self> {
         Some(match bug {
             Bug::TombstoneDroppedEarly => Self::Replays,
-            Bug::ForgetUnanswered | Bug::RaiseUnacknowledged | Bug::ShrinkUnacknowledged => Self::SlowInbound,
+            Bug::ForgetUnanswered
+            | Bug::RaiseUnacknowledged
+            | Bug::ShrinkUnacknowledged
+            | Bug::LivenessFromReply => Self::SlowInbound,
             Bug::StaleStampOpsApplied | Bug::StaleStampAccepted => Self::StaleStamps,
             Bug::FullAfterPolicyChange | Bug::RaiseAtOnce => Self::IdleRegions,
             Bug::AckAtOnce | Bug::WordForgotten | Bug::OldTermsAccepted | Bug::AckBeforeFence => {
                 Self::RacingChanges
             }
             Bug::NoFence => Self::SlowStores,
-            // A loan must expire within one term, which needs idle regions and few elections.
-            Bug::LoanTooLong => Self::SlowStores,
-            Bug::NoFailoverGrace | Bug::LeaseResumedAfterLoss | Bug::TakeoverOnOldPrimary => {
-                Self::TwoPrimaries
-            }
+            Bug::NoFailoverGrace
+            | Bug::LostLeasesEndAtOnce
+            | Bug::LeaseResumedAfterLoss
+            | Bug::TakeoverOnOldPrimary => Self::TwoPrimaries,
             Bug::TwoSessions | Bug::InheritedLeaseUnreported | Bug::DemandCountedTwice => Self::Takeovers,
             _ => return None,
         })

@@ -11,8 +11,8 @@ use super::faults::profiles::inject_profile_faults;
 use super::faults::replicas::inject_replica_faults;
 use super::faults::schedule::{churn_members, churn_policy, inject_faults, isolate_regions, reset_buckets};
 use super::liveness::{
-    MEASURE_FOR, check_demand, check_idle_pool, check_utilisation, spent_by_target, unsettled_reason,
-    wait_until_settled,
+    MEASURE_FOR, check_dead_regions, check_demand, check_idle_leases, check_utilisation, spent_by_target,
+    unsettled_reason, wait_until_settled,
 };
 use super::machine::sleep;
 use super::options::Options;
@@ -135,9 +135,12 @@ async fn run_phases(world: Arc<World>) -> Option<Violation> {
         // A long-delayed policy change restarts the measurement. The loop ends because no new changes are
         // proposed.
         if unsettled_reason(&world).is_none() {
-            return check_utilisation(&world, &before)
-                .or_else(|| check_idle_pool(&world))
-                .or_else(|| check_demand(&world));
+            let found = check_utilisation(&world, &before).or_else(|| check_demand(&world));
+            if found.is_some() {
+                return found;
+            }
+            world.enter(Phase::Quiet);
+            return check_idle_leases(&world).await.or_else(|| check_dead_regions(&world));
         }
     }
 }
@@ -215,7 +218,7 @@ fn check_history(history: &oracle::History) -> Option<Violation> {
 }
 
 fn holding(world: &World, region: &Region, target: &Target, pool: &Pool) -> Holding {
-    let (mut in_transit, mut lease, mut idle) = (Tokens::ZERO, (Rate::ZERO, Tokens::ZERO), Rate::MAX);
+    let (mut in_transit, mut lease) = (Tokens::ZERO, (Rate::ZERO, Tokens::ZERO));
     for reserves in region.usable_reserves(&target.policy) {
         let UsableReserve { server, shape, initial } = &reserves[0];
         if Arc::ptr_eq(server, &region.store) {
@@ -223,17 +226,12 @@ fn holding(world: &World, region: &Region, target: &Target, pool: &Pool) -> Hold
         }
         let (rate, burst) = server.lease(target.bucket, *shape, *initial);
         lease = (lease.0 + rate, lease.1 + burst);
-        idle = reserves
-            .iter()
-            .map(|r| server.idle_reserve(target.bucket, r.shape, r.initial))
-            .fold(idle, Rate::min);
     }
     Holding {
         region: region.name.clone(),
         spendable: spendable(region, target),
         in_transit,
         lease,
-        idle,
         // Only the everyday callers refund to token buckets, and that run has no resets.
         refunded: if world.options.everyday { Tokens::ZERO } else { region.store.refunded(target.bucket) },
     }

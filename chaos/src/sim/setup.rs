@@ -3,6 +3,7 @@
 use super::consensus::LogKind;
 use super::machine::{Clock, Clocks};
 use super::options::Options;
+use super::phase::FAULTS_END;
 use super::policies::base::Target;
 use super::policies::{buckets, everyday, permits, quotas, steady};
 use super::profile::FaultProfile;
@@ -80,6 +81,8 @@ impl Setup {
             log_max: rng.pick(&[20_usize, 100, 1_000]),
             replay_percent: profile.replay_percent(),
             stale_stamp_percent: profile.stale_stamp_percent(),
+            upgraded_at: (options.upgrade && log == LogKind::Small)
+                .then(|| rng.time(FAULTS_END.percent(30), FAULTS_END.percent(95))),
         };
         Self {
             names,
@@ -109,6 +112,7 @@ impl Setup {
             log_max: 1_000,
             replay_percent: 0,
             stale_stamp_percent: 0,
+            upgraded_at: None,
         };
         Self {
             names: names(founders),

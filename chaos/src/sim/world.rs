@@ -29,7 +29,7 @@ use super::store::server::{OnFill, OnSpent, StoreServer};
 use super::violation::Violation;
 use crate::oracle;
 use crate::oracle::FaultSpan;
-use quorate::pool::{Entry, MemberPhase, Op, Pool, Stamp};
+use quorate::pool::{Entry, FEATURE_LEVEL, LEASES_STAY, MemberPhase, Op, Pool, Stamp};
 use quorate::quota::amount::{Micros, Tokens};
 use quorate::quota::policy::{Policy, RegionName};
 use quorate::raft::LogLimits;
@@ -87,7 +87,8 @@ pub struct World {
 impl World {
     pub fn new(seed: u64, options: Options) -> anyhow::Result<Arc<Self>> {
         let rng = SimRng::new(seed);
-        let setup = Setup::of(&rng, &options, options.log_for(seed));
+        let setup =
+            Setup::of(&rng, &Options { upgrade: options.upgrades(seed), ..options }, options.log_for(seed));
         let world = Self::with_setup(rng, &setup, options)?;
         world.write_title(seed, options, &setup.names);
         Ok(world)
@@ -97,7 +98,8 @@ impl World {
         let time = TrueTime::begin();
         let (names, targets, delay) = (&setup.names, setup.targets.clone(), setup.delay);
         let (founders, regions_max) = (setup.founders, names.len());
-        let pool = founded_pool(&names[..founders], setup.policies.clone());
+        let level = if setup.raft.upgraded_at.is_some() { LEASES_STAY - 1 } else { FEATURE_LEVEL };
+        let pool = founded_pool(&names[..founders], setup.policies.clone(), level);
         let others = [quotas::NAME, permits::NAME, everyday::SLIDING];
         let token_buckets = || targets.iter().filter(|target| !others.contains(&target.policy.as_str()));
         let bound =
@@ -394,9 +396,9 @@ fn add_daemons(region: &mut Region, (time, rng): (TrueTime, &SimRng), setup: &Se
     }
 }
 
-fn founded_pool(regions: &[RegionName], policies: Vec<Policy>) -> Pool {
+fn founded_pool(regions: &[RegionName], policies: Vec<Policy>, feature_level: u32) -> Pool {
     let mut pool = Pool::default();
-    let ops = vec![Op::Found { regions: regions.to_vec(), policies }];
+    let ops = vec![Op::RaiseFeatureLevel(feature_level), Op::Found { regions: regions.to_vec(), policies }];
     pool.apply(0, &Entry { stamp: Stamp { term: 0, raft_time: Micros::ZERO }, ops });
     pool
 }

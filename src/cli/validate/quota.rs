@@ -1,6 +1,6 @@
 //! The guarantee of a fixed-window quota, as text and as JSON.
 
-use super::caveats::{charge_name, holds_without_store, without_store};
+use super::caveats::{charge_name, holds_without_store, which_requests_wait, without_store};
 use super::numbers::{exact, tokens};
 use super::topology::Topology;
 use crate::quota::guarantee::QuotaGuarantee;
@@ -86,6 +86,7 @@ pub(super) fn describe(
                 "  the rest, {}, is allotted to the regions that ask for it; when little is left, idle regions return what they have, reserves too",
                 tokens(allotments.pool)
             )?;
+            which_requests_wait(text, policy, parts, "each window")?;
             if guarantee.is_too_short_for_pool(topology.rtt) {
                 writeln!(
                     text,

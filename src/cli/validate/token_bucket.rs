@@ -1,6 +1,6 @@
 //! The guarantee of a token bucket, as text and as JSON.
 
-use super::caveats::{charge_name, holds_without_store, without_store};
+use super::caveats::{charge_name, holds_without_store, least_reserve, which_requests_wait, without_store};
 use super::numbers::{exact, number, per_second, tokens};
 use super::topology::Topology;
 use crate::quota::amount::{DRIFT_PPM, Tokens};
@@ -83,6 +83,7 @@ pub fn describe(
     }
     if let Some(throughput) = pool {
         describe_pool(text, guarantee, throughput)?;
+        which_requests_wait(text, policy, parts, "a region that has no lease for the bucket")?;
         let little = parts.iter().any(|(_, share)| share.cap() < Tokens::whole(1));
         if little && limit.burst > 0 && !policy.wait.is_positive() {
             writeln!(
@@ -97,13 +98,14 @@ pub fn describe(
 
 fn describe_pool(text: &mut String, guarantee: &Guarantee, throughput: &PoolThroughput) -> std::fmt::Result {
     let lease = throughput.lease.ceil_seconds();
-    writeln!(text, "    and what is left of its lease, for at most {lease} s")?;
+    writeln!(text, "    and its lease, until its `liveness` ends: {lease} s by default")?;
     writeln!(
         text,
-        "  the pool lends the rest: {}, burst {}; one region alone can have {}",
+        "  the pool leases the rest: {}, burst {}; one region alone can have {}, burst {}",
         per_second(throughput.rate),
         tokens(throughput.burst),
         per_second(throughput.alone_max),
+        tokens(throughput.burst + least_reserve(&guarantee.shares)),
     )?;
     let move_ms = throughput.move_time.ceil_millis();
     writeln!(

@@ -1,133 +1,389 @@
-//! Builds lease requests and reads the records that answer them.
+//! Builds lease requests, spaces them, and reads the records that answer them.
 //!
-//! The global bound depends on this file. A request never reports less than the store may still use, and a
-//! lease counts from before its request was sent.
+//! The global bound depends on this file. A request reports what the store may still use, and no deadline
+//! counts from later than the request that earned it.
 
-use super::refunds;
-use super::state::{BorrowerState, GAP_MAX, GAP_MIN, HeldLease, InFlight, LastRecord, SentAt};
-use super::types::{LeasePlan, LeaseUpdate, PreparedBucket, RequestContext};
+use super::legacy;
+use super::types::{Holding, LeasePlan, LeaseUpdate, PreparedBucket, RequestContext, Situation};
 use crate::bugs::{Bug, planted};
-use crate::pool::{LeaseRecord, LeaseRequest};
-use crate::quota::amount::{DRIFT_PPM, Micros, Tokens};
-use crate::quota::lease_times::LOAN_LENGTH;
+use crate::pool::{LeaseRecord, LeaseRequest, Op, RateRequest, Tenure, WindowLeaseRequest};
+use crate::quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
+use crate::quota::bucket::{ALLOTMENT_DEADLINE, Lease, Liveness};
+use crate::quota::lease_times::LEASE_MAX;
 
-const BACKOFF_MIN: Micros = Micros::seconds(1);
-const BACKOFF_MAX: Micros = Micros::seconds(4);
+/// The least time between two lease requests, unless callers wait for the second.
+const GAP_MIN: Micros = Micros::millis(200);
+/// The longest backoff after lease requests that brought nothing.
+const GAP_MAX: Micros = Micros::seconds(2);
+/// The most lease requests that skip the spacing without a [`PAUSE`] in between.
+const EARLY_MAX: u8 = 4;
+const PAUSE: Micros = Micros::millis(500);
+/// A lease request without an answer is superseded after this time, which doubles up to [`TIMEOUT_MAX`].
+const TIMEOUT_MIN: Micros = Micros::millis(1_500);
+const TIMEOUT_MAX: Micros = Micros::seconds(6);
 
-/// Shrinks the held lease as the store did, and reports the result under the next `seq`.
-pub(super) fn request(
-    state: &mut BorrowerState,
-    plan: &LeasePlan,
-    store: &PreparedBucket,
-    context: &RequestContext,
-) -> LeaseRequest {
-    let until = state.lease.map_or(context.now, |lease| lease.until);
-    // An unanswered install may still deliver a lease that the store does not have. The whole lease thus
-    // counts as held until it expires on the store's clock.
-    state.lease = state.lease.filter(|lease| lease.deadline > context.store_now);
-    if let Some(lease) = state.lease.as_mut().filter(|_| store.leased) {
-        lease.burst = lease.burst.min(store.held.unwrap_or(plan.hold_burst.or_zero()));
-        lease.rate = lease.rate.min(plan.hold_rate.or_zero());
+/// One bucket's exchange with the pool. Times are on the daemon's monotonic clock.
+#[derive(Clone, Debug)]
+pub(super) struct Exchange {
+    /// The newest request's sequence number. It starts from the clock, so it keeps growing when a borrower
+    /// is dropped and recreated.
+    seq: u64,
+    /// The newest request. `None` before the first.
+    sent: Option<Sent>,
+    /// Whether `sent` is unanswered. Until it is answered, the region must ignore pushes of the previous
+    /// record: the pool may have granted to others what the request gave up.
+    is_in_flight: bool,
+    read: ReadRecord,
+    held: Held,
+    /// When this exchange began, or its newest request was sent.
+    requested_at: Micros,
+    answered_at: Micros,
+    /// The wait before asking for more, which doubles while requests bring nothing.
+    gap: Micros,
+    timeout: Micros,
+    /// The recent requests that skipped the spacing.
+    early: u8,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Sent {
+    /// The store's clock before the request was sent.
+    store_time: Micros,
+    want: Tokens,
+    asks_more: bool,
+    serves_waiting: bool,
+    /// The request certainly never takes effect.
+    is_void: bool,
+}
+
+/// The lease record that was read last, and the times of its request.
+#[derive(Clone, Copy, Debug, Default)]
+struct ReadRecord {
+    seq: u64,
+    push: u32,
+    granted: Tokens,
+    requested_at: Micros,
+    store_time: Micros,
+}
+
+/// The lease, for planning. For an allotment, `burst` is the amount beyond the reserve.
+#[derive(Clone, Copy, Debug, Default)]
+struct Held {
+    rate: Rate,
+    burst: Tokens,
+    /// The end of a timed lease: on the daemon's clock, and on the store's if this daemon installed it.
+    timed: Option<(Micros, Micros)>,
+}
+
+impl Exchange {
+    pub(super) fn new(now: Micros) -> Self {
+        let seq = u64::try_from(now.0).unwrap_or(0);
+        Self {
+            seq,
+            sent: None,
+            is_in_flight: false,
+            read: ReadRecord { seq, ..ReadRecord::default() },
+            held: Held::default(),
+            requested_at: now,
+            answered_at: now,
+            gap: Micros::ZERO,
+            timeout: TIMEOUT_MIN,
+            early: 0,
+        }
     }
-    // The store may have a lease that this daemon did not install.
-    let (kept_burst, kept_rate) = store.kept;
-    if state.lease.is_none() && store.leased && store.kept != Default::default() {
-        state.lease = Some(HeldLease::inherited(kept_burst, kept_rate, until));
+
+    pub(super) fn restart(&mut self, now: Micros) {
+        let seq = self.seq;
+        *self = Self::new(now);
+        self.seq = self.seq.max(seq);
+        self.read.seq = self.seq;
     }
-    let (burst, rate) = state.lease.map_or_else(Default::default, |l| (l.burst, l.rate));
-    let (mut held_burst, held_rate) = (kept_burst.max(burst), kept_rate.max(rate));
-    let in_debt = plan.reports_debt && store.level < Tokens::ZERO;
-    let mut want = if in_debt { store.level } else { plan.want };
-    if let Some(held) = store.held {
-        held_burst = held_burst.max(held);
-        want = (held - store.level + plan.want).or_zero();
+
+    pub(super) fn adopt(&mut self, record: &LeaseRecord, until: Micros) {
+        if self.sent.is_none() {
+            let timed = record.stays_in().is_none().then_some((until, Micros::ZERO));
+            let (rate, burst) = record.offer();
+            self.held = Held { rate, burst, timed };
+        }
     }
-    // A spike supersedes a request before the pool could answer it, which is no reason to back off.
-    let unanswered = |request: InFlight| {
-        !request.void && !request.returns_all && context.now > request.sent.mono + GAP_MIN
-    };
-    if state.in_flight.is_some_and(unanswered) {
-        state.backoff = (state.backoff + state.backoff).clamp(BACKOFF_MIN, BACKOFF_MAX);
+
+    /// Drops a timed lease that has ended, and with it the reason to back off.
+    pub(super) fn expire(&mut self, now: Micros) {
+        if self.held.timed.is_some_and(|(until, _)| until <= now) {
+            (self.held, self.gap) = Default::default();
+        }
     }
-    state.seq = state.next_seq();
-    let sent = SentAt { mono: context.now, store: context.store_now };
-    // The pool grants tokens on demand only for a shortfall, but permits also for expected demand.
-    let returns_all = state.on_demand && store.held.is_none() && plan.returns_all();
-    let wants_no_more = store.held.is_some() && want <= held_burst;
-    state.in_flight = Some(InFlight { seq: state.seq, sent, void: false, returns_all, want, wants_no_more });
-    if store.lent.is_positive() {
-        state.lent = Some((store.lent, context.now + LOAN_LENGTH));
+
+    /// The rate and burst of the lease.
+    pub(super) fn held(&self, now: Micros) -> (Rate, Tokens) {
+        let has_ended = self.held.timed.is_some_and(|(until, _)| until <= now);
+        if has_ended { Default::default() } else { (self.held.rate, self.held.burst) }
     }
-    state.last_request = context.now;
-    state.next_request = context.now + if returns_all { Micros::ZERO } else { GAP_MIN };
-    let base = context.base_request(state.seq, plan);
-    LeaseRequest {
-        shortfall: if store.held.is_some() {
-            base.shortfall
-        } else {
-            refunds::take_shortfall(state, base.shortfall)
-        },
-        read_seq: state.last_record.seq,
-        read_granted: state.last_record.granted,
-        held_burst,
-        held_rate,
-        returned: if store.leased { store.returned.or_zero() } else { Tokens::ZERO },
-        level: store.level - context.share.cap() + if in_debt { Tokens::ZERO } else { plan.room },
-        want,
-        ..base
+
+    /// The end of a timed lease that has not ended.
+    pub(super) fn timed_until(&self, now: Micros) -> Option<Micros> {
+        self.held.timed.map(|(until, _)| until).filter(|_| self.held(now) != Default::default())
+    }
+
+    /// When a timed lease is half over. One of an earlier daemon is due at once.
+    pub(super) fn renew_at(&self, now: Micros) -> Option<Micros> {
+        let (from, until) = (self.read.requested_at, self.timed_until(now)?);
+        Some(if self.sent.is_some() { from + (until - from).percent(50) } else { now })
+    }
+
+    pub(super) fn next_seq(&self) -> u64 {
+        self.seq.saturating_add(1)
+    }
+
+    pub(super) fn has_asked(&self) -> bool {
+        self.sent.is_some()
+    }
+
+    pub(super) fn requested_at(&self) -> Micros {
+        self.requested_at
+    }
+
+    /// Whether `time` is later than the newest request, if there is one.
+    pub(super) fn is_after_request(&self, time: Micros) -> bool {
+        time > self.requested_at || self.sent.is_none() && time == self.requested_at
+    }
+
+    pub(super) fn unanswered(&self) -> Option<u64> {
+        self.is_in_flight.then_some(self.seq)
+    }
+
+    pub(super) fn is_answered(&self, seq: u64) -> bool {
+        self.read.seq >= seq
+    }
+
+    fn in_flight(&self) -> Option<Sent> {
+        self.sent.filter(|sent| self.is_in_flight && !sent.is_void)
+    }
+
+    /// When the request in flight is given up.
+    pub(super) fn timeout_at(&self) -> Option<Micros> {
+        self.in_flight().map(|_| self.requested_at + self.timeout)
+    }
+
+    pub(super) fn awaits_answer(&self, now: Micros) -> bool {
+        self.timeout_at().is_some_and(|at| now < at)
+    }
+
+    /// Whether the request in flight may bring tokens for waiting requests.
+    pub(super) fn serves_waiting(&self, now: Micros) -> bool {
+        self.awaits_answer(now) && self.sent.is_some_and(|sent| sent.serves_waiting)
+    }
+
+    /// Whether other regions may still give something back in response to the last request. That takes them
+    /// one more round trip, and a new request would void what the pool pushes.
+    pub(super) fn awaits_pushes(&self, s: &Situation<'_>) -> bool {
+        let took = (self.answered_at - self.requested_at).max(s.rtt);
+        self.sent.is_some_and(|sent| sent.asks_more) && s.now < self.answered_at + took + took.max(GAP_MIN)
+    }
+
+    /// Whether the pool still counts what a lost request gave up, and could hear of it now. A lease that
+    /// stays would otherwise be of use to nobody.
+    pub(super) fn has_lost_return(&self, s: &Situation<'_>) -> bool {
+        let is_lost = self.is_in_flight && !self.awaits_answer(s.now) && s.stamp_age < TIMEOUT_MAX;
+        let counted = || s.pool.lease(s.bucket, s.region).filter(|record| record.stays_in().is_some());
+        is_lost && counted().is_some_and(|record| record.burst > self.held.burst)
+    }
+
+    pub(super) fn void(&mut self) {
+        self.sent.iter_mut().for_each(|sent| sent.is_void = true);
+    }
+
+    /// The earliest time at which `plan` may be sent.
+    pub(super) fn next_chance(&self, s: &Situation<'_>, plan: &LeasePlan) -> Micros {
+        let Some(sent) = self.sent else { return s.now };
+        let age = s.now - self.requested_at;
+        let may_hurry = plan.is_urgent && (self.early < EARLY_MAX || age >= PAUSE);
+        if let Some(timeout_at) = self.timeout_at() {
+            // A crowd has grown beyond a request that has only just left, or callers have come after one that
+            // brings them nothing.
+            let is_outgrown = age <= s.rtt.percent(50)
+                && plan.want > sent.want.percent(110)
+                && plan.waiting.mul_div(s.rtt.0, age.max(s.rtt.percent(10)).0) > sent.want;
+            // The first of a flood's requests showed too little of its demand.
+            let is_understated = age <= s.rtt.percent(50)
+                && !sent.serves_waiting
+                && self.early < EARLY_MAX
+                && plan.asks_more
+                && plan.shortfall > sent.want + sent.want;
+            let supersedes =
+                is_understated || may_hurry && plan.serves_waiting && (is_outgrown || !sent.serves_waiting);
+            // The local pool has applied an entry that the request should have preceded.
+            let is_lost = age - s.stamp_age > PAUSE.max(s.rtt.percent(300));
+            return if supersedes || is_lost { s.now } else { timeout_at };
+        }
+        if may_hurry && !sent.is_void {
+            return s.now;
+        }
+        self.requested_at + if plan.asks_more { self.gap.max(GAP_MIN) } else { GAP_MIN }
+    }
+
+    /// Reports what the store has kept, under the next `seq`.
+    pub(super) fn request(
+        &mut self,
+        plan: &LeasePlan,
+        store: &PreparedBucket,
+        refund: Tokens,
+        context: &RequestContext,
+    ) -> Op {
+        self.note_request(plan, context);
+        let (debt, available) = ((-store.level).or_zero(), store.level - context.share.overdraft);
+        let request = LeaseRequest {
+            region: context.region,
+            epoch: context.epoch,
+            policy: context.policy,
+            bucket: context.bucket,
+            seq: self.seq,
+            read_seq: self.read.seq,
+            read_granted: self.read.granted,
+            held_burst: store.burst,
+            held_rate: store.rate,
+            returned: store.returned,
+            level: available - context.share.burst,
+            demand: plan.demand,
+            want: plan.want,
+            shortfall: plan.shortfall,
+            largest_cost: plan.largest_cost,
+            seen: context.seen,
+            age: context.age.or_zero(),
+        };
+        (self.held.rate, self.held.burst) = (store.rate, store.burst);
+        match plan.hold {
+            Holding::Rate(_) if !context.leases_stay => legacy::timed_request(request, debt, refund),
+            Holding::Rate(_) => {
+                let request = LeaseRequest { level: request.level - plan.waiting, ..request };
+                Op::RequestRate(RateRequest { request, debt, refund })
+            }
+            Holding::Quota(_) => {
+                self.held.burst = request.level.or_zero();
+                // The log packs a quota's debt into `want`.
+                let want = if debt.is_positive() { -debt } else { plan.want };
+                let request = LeaseRequest { level: available, want, ..request };
+                Op::RequestAllotment(WindowLeaseRequest { start: context.window_start, request })
+            }
+            Holding::Permits(_) => {
+                let in_use = store.burst - store.level;
+                Op::RequestLease(LeaseRequest { want: (in_use + plan.want).or_zero(), ..request })
+            }
+        }
+    }
+
+    fn note_request(&mut self, plan: &LeasePlan, context: &RequestContext) {
+        let age = context.now - self.requested_at;
+        if self.in_flight().is_some() && age >= self.timeout {
+            self.timeout = (self.timeout + self.timeout).min(TIMEOUT_MAX);
+        }
+        let is_early = self.sent.is_some() && age < self.gap.max(GAP_MIN);
+        self.early = if age >= PAUSE { 0 } else { self.early }.saturating_add(is_early.into());
+        let &LeasePlan { want, asks_more, serves_waiting, .. } = plan;
+        self.sent =
+            Some(Sent { store_time: context.store_now, want, asks_more, serves_waiting, is_void: false });
+        (self.seq, self.is_in_flight, self.requested_at) = (self.next_seq(), true, context.now);
+    }
+
+    /// If the record answers the request in flight, or with none in flight is a later push of the last
+    /// record: what reading it leaves, and the tokens that it adds.
+    fn accept(&self, record: &LeaseRecord) -> Option<(ReadRecord, Tokens)> {
+        let &LeaseRecord { seq, push, granted, .. } = record;
+        let is_awaited = self.is_in_flight && !(planted(Bug::ForgetUnanswered) && seq != self.seq);
+        match self.sent {
+            Some(Sent { store_time, .. }) if is_awaited && seq == self.seq => Some((
+                ReadRecord { seq, push, granted, requested_at: self.requested_at, store_time },
+                granted,
+            )),
+            Some(_) if !is_awaited && seq == self.read.seq && push > self.read.push => {
+                Some((ReadRecord { push, granted, ..self.read }, granted - self.read.granted))
+            }
+            _ => None,
+        }
+    }
+
+    #[cfg(test)]
+    pub(super) fn unread(&self, record: &LeaseRecord) -> Tokens {
+        self.accept(record).map_or(Tokens::ZERO, |(_, tokens)| tokens)
+    }
+
+    pub(super) fn on_record(
+        &mut self,
+        record: &LeaseRecord,
+        liveness: Option<Liveness>,
+        now: Micros,
+    ) -> Option<LeaseUpdate> {
+        let (read, tokens) = self.accept(record)?;
+        let is_answer = self.is_in_flight && record.seq == self.seq;
+        let before = self.held;
+        self.read = read;
+        let lease = self.hold(record, tokens, liveness, now);
+        let has_gained =
+            tokens.is_positive() || self.held.burst > before.burst || self.held.rate > before.rate;
+        if has_gained {
+            self.gap = Micros::ZERO;
+        } else if is_answer && self.sent.is_some_and(|sent| sent.asks_more) {
+            self.gap = (self.gap + self.gap).clamp(GAP_MIN, GAP_MAX);
+        }
+        if is_answer {
+            (self.is_in_flight, self.answered_at, self.timeout) = (false, now, TIMEOUT_MIN);
+        }
+        let mut lease = lease.filter(|_| has_gained || !record.is_allotment() && before.is_any())?;
+        if planted(Bug::ForgetUnanswered) && self.seq > lease.seq {
+            // The store's fence would reject the record's own `seq`.
+            (lease.seq, lease.granted) = (self.seq, tokens);
+        }
+        Some(LeaseUpdate { lease, waited: is_answer.then(|| now - self.requested_at) })
+    }
+
+    /// Notes what a record with `tokens` more lets the region hold. Returns that as a lease, unless it has
+    /// ended.
+    fn hold(
+        &mut self,
+        record: &LeaseRecord,
+        tokens: Tokens,
+        liveness: Option<Liveness>,
+        now: Micros,
+    ) -> Option<Lease> {
+        let (before, read) = (std::mem::take(&mut self.held), self.read);
+        let (rate, burst) = record.offer();
+        let lease = Lease {
+            seq: record.seq,
+            push: record.push,
+            granted: record.granted,
+            burst,
+            rate: rate.discount(DRIFT_PPM),
+            deadline: ALLOTMENT_DEADLINE,
+            stays_in: None,
+        };
+        match record.tenure {
+            Tenure::Allotment => {
+                self.held.burst = before.burst + tokens;
+                Some(lease)
+            }
+            Tenure::Stays(incarnation) => {
+                let liveness = liveness.filter(|liveness| liveness.incarnation == incarnation)?;
+                self.held = Held { rate, burst, timed: None };
+                // The store's fence must outlast the deadline, or a late install could add its tokens twice.
+                let deadline = liveness.until.min(read.store_time + LEASE_MAX);
+                Some(Lease { deadline, stays_in: self.held.is_any().then_some(incarnation), ..lease })
+            }
+            Tenure::Timed(length) => {
+                let late = if planted(Bug::LeaseFromReply) { now - read.requested_at } else { Micros::ZERO };
+                let lasts = Micros(length.into()).discount(DRIFT_PPM) + late;
+                let kept = before.timed.filter(|_| length == 0 && rate.is_positive());
+                let (until, deadline) = kept.unwrap_or((read.requested_at + lasts, read.store_time + lasts));
+                (now < until).then(|| {
+                    self.held = Held { rate, burst, timed: Some((until, deadline)) };
+                    Lease { deadline, ..lease }
+                })
+            }
+        }
     }
 }
 
-/// Accepts the answer to the request in flight. With none in flight, it accepts later pushes of the last
-/// record.
-pub(super) fn on_record(state: &mut BorrowerState, record: &LeaseRecord, now: Micros) -> Option<LeaseUpdate> {
-    let (sent, before) = match &state.in_flight {
-        Some(in_flight) if in_flight.seq == record.seq => (in_flight.sent, Tokens::ZERO),
-        None if record.seq == state.last_record.seq && record.push > state.last_record.push => {
-            (state.last_record.sent, state.last_record.granted)
-        }
-        _ => return None,
-    };
-    let wants_no_more = state.in_flight.is_some_and(|request| request.returns_all || request.wants_no_more);
-    let waited = state.in_flight.take().map(|request| now - request.sent.mono);
-    state.last_record = LastRecord { seq: record.seq, push: record.push, granted: record.granted, sent };
-    let previous = state.lease.take();
-    let (had_burst, had_rate) = previous.map_or_else(Default::default, |l| (l.burst, l.rate));
-    let better = record.granted > before || record.offer_rate > had_rate || record.offer_burst > had_burst;
-    let in_vain = !better && !wants_no_more;
-    state.gap = if in_vain { (state.gap + state.gap).clamp(GAP_MIN, GAP_MAX) } else { Micros::ZERO };
-    if waited.is_some() {
-        state.answered_at = now;
-        state.backoff = Micros::ZERO;
-        if state.spike.is_some() && better {
-            // A spike elsewhere may need the surplus at once. After an empty answer the region waits
-            // instead, for pushes under this `seq`.
-            state.next_request = now;
-        }
+impl Held {
+    fn is_any(self) -> bool {
+        (self.rate, self.burst) != Default::default()
     }
-    let mut length = record.lease.discount(DRIFT_PPM);
-    if planted(Bug::LeaseFromReply) {
-        length += now - sent.mono;
-    }
-    let (mut until, mut deadline) = (sent.mono + length, sent.store + length);
-    if let Some(previous) =
-        previous.filter(|_| record.lease == Micros::ZERO && record.offer_rate.is_positive())
-    {
-        (until, deadline) = (previous.until, previous.deadline);
-    }
-    if now >= until {
-        // The lease has expired, so the backoff no longer applies.
-        state.gap = Micros::ZERO;
-        return None;
-    }
-    let (burst, rate) = (record.offer_burst, record.offer_rate);
-    state.lease =
-        (burst.is_positive() || rate.is_positive()).then_some(HeldLease { burst, rate, deadline, until });
-    let nothing = state.lease.is_none() && previous.is_none() && !better;
-    let (mut seq, mut granted) = (record.seq, record.granted);
-    if planted(Bug::ForgetUnanswered) && state.seq > seq {
-        // The store's fence would reject the record's own `seq`.
-        (seq, granted) = (state.seq, granted - before);
-    }
-    (!nothing).then_some(LeaseUpdate { seq, push: record.push, granted, burst, rate, deadline, waited })
 }

@@ -1,89 +1,114 @@
-//! Plans lease requests for permits.
+//! Plans the lease of permits, which is timed.
 //!
 //! An unused permit costs nothing to return. A region therefore leases what its requests wait for plus a few
 //! spares, and returns spares as soon as another region waits. The store keeps the permits in use regardless
 //! of the plan, so the plan decides only about spares.
 
-use super::state::{BorrowerState, LOW_PERCENT};
-use super::types::{LeasePlan, Situation};
+use super::outlook::{Advice, IDLE_AFTER, Outlook};
+use super::types::{Chore, Holding, LeasePlan};
+use crate::pool::PermitsView;
 use crate::quota::amount::{Micros, Rate, Tokens};
 
 /// A region holds spare permits for this much demand.
 const HORIZON: Micros = Micros::seconds(1);
 /// Spares are capped at this part of the limit, or at one request if that is more.
 const SPARE_PERCENT: i64 = 10;
-/// Permits expire silently, so the region polls its store this often while another region waits.
+/// Permits are released and expire silently, so the region looks at a lease this often.
+const CHECK_EVERY: Micros = Micros::millis(250);
+/// It asks its store this often while another region waits.
 const POLL_EVERY: Micros = Micros::seconds(1);
-/// Unused permits return to the pool after this time.
-const UNUSED: Micros = Micros::seconds(5);
 
-/// In the plan, [`LeasePlan::want`] counts the permits wanted on top of those in use.
-pub(super) fn plan(state: &mut BorrowerState, s: &Situation<'_>, limit: Tokens) -> Option<LeasePlan> {
-    // Callers keep their permits when demand falls, so detecting a fall gains nothing.
-    state.demand.ignore_falls();
-    let largest_cost = state.largest_cost(s);
-    let rate = state.demand.rate(s.now, largest_cost);
-    let lease = state.live_lease(s.now);
-    let held = lease.map_or(Tokens::ZERO, |lease| lease.burst);
-    let starved = s.queued.is_positive();
-    let active = starved || rate.is_positive();
-    let low = rate.during(s.rtt.mul_div(LOW_PERCENT, 100)) + largest_cost;
-    (state.low_water, state.on_demand) = (low, true);
-    if !active && !held.is_positive() {
-        return None;
-    }
-    let view = s.pool.permits(s.policy, s.bucket, s.raft_time_at_apply(), s.region)?;
-    let left = s.level.or_zero();
-    let spare_max = limit.percent(SPARE_PERCENT).max(largest_cost);
-    let spare = rate.during(HORIZON).ceil_to_whole().max(largest_cost).min(spare_max);
-    let may_request = state.may_request_more(s.now);
-    let plan = |hold_burst: Tokens, want: Tokens| LeasePlan {
-        hold_burst: Tokens::whole(hold_burst.or_zero().floor()),
-        hold_rate: Rate::ZERO,
-        demand: if active { rate.max(Rate(1)) } else { Rate::ZERO },
-        want: want.ceil_to_whole(),
-        shortfall: (s.queued - left).or_zero().ceil_to_whole(),
-        largest_cost,
-        ..LeasePlan::default()
-    };
-    state.yielded = false;
-    if starved && left < s.queued {
-        let is_known = !view.free.is_positive() && view.unmet >= s.queued - left;
-        let may_request = may_request && !(is_known && state.awaits_pushes(s));
-        // Other regions return their spares when they see that a request waits here.
-        let is_useful = view.free.is_positive() || view.elsewhere.is_positive();
-        state.held_back = is_useful && !may_request;
-        return (is_useful && may_request).then(|| plan(held, s.queued));
-    }
-    let renew_due = lease.is_some_and(|lease| s.now >= state.renew_at(&lease));
-    let unused = left.min(held);
-    let should_poll = unused.is_positive() || s.now >= state.last_request + POLL_EVERY;
-    if held.is_positive() && view.missing.is_positive() && should_poll {
-        state.yielded = true;
-        return Some(plan(held - view.missing, Tokens::ZERO));
-    }
-    // The estimate takes a minute to fade. Without new callers, the region does not take spares back.
-    let is_used = state.demand.last() + HORIZON > s.now;
-    if is_used && left < low.min(spare) && view.free.is_positive() && may_request {
-        return Some(plan(held, spare.min(left + view.free)));
-    }
-    if held.is_positive() && renew_due {
-        let keep = if active { spare } else { Tokens::ZERO };
-        return Some(plan(keep, keep));
-    }
-    let idle = unused > spare + spare && s.now >= state.last_request + UNUSED;
-    idle.then(|| plan(held - unused + spare, spare))
+/// One evaluation of a bucket.
+struct Planner<'a> {
+    o: &'a Outlook<'a>,
+    view: PermitsView,
+    held: Tokens,
+    /// The permits that are not in use, reserve included.
+    left: Tokens,
+    /// The permits to have beyond those in use.
+    spare: Tokens,
+    low: Tokens,
 }
 
-/// Whether a lease request would move permits to waiting callers, here or in another region.
-pub(super) fn is_urgent(state: &BorrowerState, s: &Situation<'_>) -> bool {
-    let Some(view) = s.pool.permits(s.policy, s.bucket, s.raft_time_at_apply(), s.region) else {
-        return false;
-    };
-    let lacks = s.lacks();
-    if lacks.is_positive() {
-        return view.free.is_positive() || view.elsewhere.is_positive() && view.unmet < lacks;
+pub(super) fn advise(o: &Outlook<'_>) -> Advice {
+    let s = o.s;
+    let Some(p) = Planner::new(o) else { return Advice::default() };
+    let is_starved = s.queued > p.left;
+    let plan = if is_starved { p.take() } else { p.give().or_else(|| p.stock_up()) };
+    Advice {
+        plan: plan.or_else(|| p.renew()),
+        low_water: p.low,
+        tokens_may_come: is_starved && p.view.elsewhere >= s.queued_max.max(Tokens::whole(1)),
+        again_at: p.held.is_positive().then_some(s.now + CHECK_EVERY),
+        ..Advice::default()
     }
-    let has_spares = s.level > s.queued && state.live_lease(s.now).is_some_and(|l| l.burst.is_positive());
-    has_spares && view.missing.is_positive() && !(state.yielded && state.is_in_flight())
+}
+
+impl<'a> Planner<'a> {
+    fn new(o: &'a Outlook<'a>) -> Option<Self> {
+        let s = o.s;
+        let view = s.pool.permits(s.policy, s.bucket, s.raft_time(), s.region)?;
+        let most = s.pool.division(s.policy)?.burst.percent(SPARE_PERCENT).max(o.largest_cost);
+        let spare = o.demand.during(HORIZON).ceil_to_whole().clamp(o.largest_cost, most);
+        let low = o.ahead(o.demand) + o.largest_cost;
+        Some(Self { o, view, held: o.exchange.held(s.now).1, left: s.level.or_zero(), spare, low })
+    }
+
+    fn is_active(&self) -> bool {
+        self.o.s.queued.is_positive() || self.o.demand.is_positive()
+    }
+
+    /// A plan that keeps at most `held` leased permits, and wants `want` beyond those in use.
+    fn keep(&self, held: Tokens, want: Tokens) -> LeasePlan {
+        let demand = if self.is_active() { self.o.demand.max(Rate(1)) } else { Rate::ZERO };
+        let plan = self.o.plan(Holding::Permits(Tokens::whole(held.or_zero().floor())), demand);
+        let shortfall = (self.o.s.queued - self.left).or_zero().ceil_to_whole();
+        LeasePlan { want: want.ceil_to_whole(), shortfall, ..plan }
+    }
+
+    fn take(&self) -> Option<LeasePlan> {
+        let (s, view) = (self.o.s, &self.view);
+        let is_known = view.unmet >= s.queued - self.left;
+        // Other regions return their spares when they see that a request waits here.
+        let may_ask_others = view.elsewhere.is_positive() && !(is_known && self.o.exchange.awaits_pushes(s));
+        let is_urgent = s.waiting() > self.left && (view.free.is_positive() || !is_known);
+        (view.free.is_positive() || may_ask_others).then(|| LeasePlan {
+            asks_more: true,
+            serves_waiting: true,
+            is_urgent,
+            ..self.keep(self.held, s.queued)
+        })
+    }
+
+    fn give(&self) -> Option<LeasePlan> {
+        let (s, unused) = (self.o.s, self.left.min(self.held));
+        let age = s.now - self.o.exchange.requested_at();
+        if self.held.is_positive()
+            && self.view.missing.is_positive()
+            && (unused.is_positive() || age >= POLL_EVERY)
+        {
+            let plan = self.keep(self.held - self.view.missing, Tokens::ZERO);
+            return Some(LeasePlan { is_urgent: self.left > s.queued, ..plan });
+        }
+        (unused > self.spare + self.spare && age >= IDLE_AFTER)
+            .then(|| self.keep(self.held - unused + self.spare, self.spare))
+    }
+
+    fn stock_up(&self) -> Option<LeasePlan> {
+        let is_used = self.o.s.now < self.o.last_demand + HORIZON;
+        (is_used && self.left < self.low.min(self.spare) && self.view.free.is_positive()).then(|| {
+            let plan = self.keep(self.held, self.spare.min(self.left + self.view.free));
+            LeasePlan { asks_more: true, serves_waiting: true, ..plan }
+        })
+    }
+
+    fn renew(&self) -> Option<LeasePlan> {
+        let now = self.o.s.now;
+        if self.o.chore == Some(Chore::Renew) && self.held.is_positive() {
+            return Some(self.keep(self.held, Tokens::ZERO));
+        }
+        self.o.exchange.renew_at(now).filter(|at| *at <= now)?;
+        let spare = if self.is_active() { self.spare } else { Tokens::ZERO };
+        Some(self.keep(spare, spare))
+    }
 }

@@ -1,19 +1,37 @@
 //! The borrower's inputs and outputs, in the order of the protocol.
 
-use crate::pool::{LeaseRequest, Pool, RegionId, Stamp};
-use crate::quota::amount::{MICROS_PER_SECOND, Micros, Rate, Tokens};
-use crate::quota::bucket::BucketId;
+use crate::pool::{Pool, RegionId, Stamp};
+use crate::quota::amount::{Micros, Rate, Tokens};
+use crate::quota::bucket::{BucketId, Hold, Lease};
 use crate::quota::policy::Share;
+
+/// What a region leases of a limit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Kind {
+    /// A fraction of a token bucket.
+    Rate,
+    /// An allotment of one window.
+    Quota,
+    Permits,
+}
+
+/// A lease request that demand does not call for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Chore {
+    /// Confirms the lease, and fits it to the policy in force.
+    Renew,
+    /// Returns the lease, unless it is in use.
+    Return,
+}
 
 /// The input of [`Borrower::consider`](super::Borrower::consider).
 #[derive(Clone, Copy, Debug)]
 pub struct Situation<'a> {
     /// The local pool.
     pub pool: &'a Pool,
-    /// The bucket's policy.
     pub policy: u32,
-    /// The bucket's id.
     pub bucket: BucketId,
+    pub kind: Kind,
     /// This region.
     pub region: RegionId,
     /// The region's usable reserve: see [`Pool::usable_reserve`].
@@ -32,8 +50,11 @@ pub struct Situation<'a> {
     pub rtt: Micros,
     /// The time since the local pool applied its newest stamp.
     pub stamp_age: Micros,
-    /// All members support loans of idle reserve.
-    pub may_lend: bool,
+    /// The store may have dropped a lease that was requested before this Raft time, because the region's
+    /// deadline passed there while the pool stood still.
+    pub doubted_before: Micros,
+    /// Ledgers are running out, so a bucket gets its first lease only for a request that needs it.
+    pub saves_ledgers: bool,
 }
 
 impl Situation<'_> {
@@ -42,89 +63,124 @@ impl Situation<'_> {
         self.pool.raft_time() + self.stamp_age.or_zero()
     }
 
-    /// The expected Raft time at which the pool applies a lease request sent at this moment.
-    pub(super) fn raft_time_at_apply(&self) -> Micros {
-        self.raft_time() + self.rtt.mul_div(1, 2)
+    /// The cost of the requests that wait.
+    pub(super) fn waiting(&self) -> Tokens {
+        (self.queued - self.denied).or_zero()
     }
 
-    /// The tokens that the bucket lacks for its waiting requests.
-    pub(super) fn lacks(&self) -> Tokens {
-        let waiting = self.queued - self.denied;
-        if waiting.is_positive() { (waiting - self.level).or_zero() } else { Tokens::ZERO }
+    /// The level without the overdraft, which regions plan not to use.
+    pub(super) fn available(&self) -> Tokens {
+        self.level - self.share.overdraft
     }
 
     /// The region's debt on the bucket.
     pub(super) fn debt(&self) -> Tokens {
         (-self.level).or_zero()
     }
+}
 
-    /// The rate that repays the debt `within` this time. Zero for a quota, which does not refill.
-    pub(super) fn debt_rate(&self, within: Micros) -> Rate {
-        let refills = self.pool.period(self.policy).is_none();
-        if refills { Rate(self.debt().mul_div(MICROS_PER_SECOND, within.0).0) } else { Rate::ZERO }
+/// The result of [`Borrower::consider`](super::Borrower::consider).
+#[derive(Clone, Copy, Debug)]
+pub struct Decision {
+    pub plan: Option<LeasePlan>,
+    /// The level below which the bucket should be considered again.
+    pub low_water: Tokens,
+    /// Tokens may be on their way to the waiting requests.
+    pub keeps_waiting: bool,
+    /// The bucket's own refill has enough for a waiting request.
+    pub has_refilled: bool,
+    /// When to consider the bucket again if nothing else prompts it.
+    pub again_at: Micros,
+}
+
+/// The most that a region keeps. Rates are undiscounted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Holding {
+    Rate(Hold),
+    /// The level of a quota's bucket, reserve included.
+    Quota(Tokens),
+    /// Leased permits. The store keeps those in use regardless.
+    Permits(Tokens),
+}
+
+impl Holding {
+    /// Nothing beyond the `reserve`.
+    #[must_use]
+    pub fn reserve(kind: Kind, reserve: Tokens) -> Self {
+        match kind {
+            Kind::Rate => Self::Rate(Hold::RESERVE),
+            Kind::Quota => Self::Quota(reserve),
+            Kind::Permits => Self::Permits(Tokens::ZERO),
+        }
+    }
+
+    /// Gives up nothing.
+    #[must_use]
+    pub fn everything(self) -> Self {
+        match self {
+            Self::Rate(_) => Self::Rate(Hold::ALL),
+            Self::Quota(_) => Self::Quota(Tokens::MAX),
+            Self::Permits(_) => Self::Permits(Tokens::MAX),
+        }
     }
 }
 
 /// The decision to send a lease request.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeasePlan {
-    /// The most leased burst to keep.
-    pub hold_burst: Tokens,
-    /// The most leased rate to keep, undiscounted.
-    pub hold_rate: Rate,
+    pub hold: Holding,
     /// The demand to report.
     pub demand: Rate,
-    /// The burst that the region wants to hold.
+    /// The burst to lease, the level of a quota to reach, or the permits to have beyond those in use.
     pub want: Tokens,
-    /// The part of `want` that should come without tokens, so that the leased rate has space to fill.
-    pub room: Tokens,
     /// The tokens that the region lacks.
     pub shortfall: Tokens,
     /// The largest cost of one request.
     pub largest_cost: Tokens,
-    /// The reserve rate to lend for [`LOAN_LENGTH`](crate::quota::lease_times::LOAN_LENGTH), or zero.
-    pub lend: Rate,
-    /// Whether the request reports a debt, if the store finds one.
-    pub reports_debt: bool,
+    /// The cost of the requests that wait. Those tokens are as good as spent.
+    pub waiting: Tokens,
+    /// The request asks for more than the region holds, so an empty answer is a reason to back off.
+    pub asks_more: bool,
+    /// The answer may bring tokens for requests that wait, or soon will.
+    pub serves_waiting: bool,
+    /// The request moves tokens to callers that wait, here or elsewhere, and skips the usual spacing.
+    pub is_urgent: bool,
 }
 
 impl LeasePlan {
-    /// Whether the region keeps nothing and lacks nothing.
-    pub(super) fn returns_all(&self) -> bool {
-        !self.hold_burst.is_positive() && !self.hold_rate.is_positive() && !self.shortfall.is_positive()
+    /// A plan that asks for nothing.
+    #[must_use]
+    pub fn holding(hold: Holding, largest_cost: Tokens) -> Self {
+        let (demand, want, shortfall, waiting, asks_more, serves_waiting, is_urgent) = Default::default();
+        Self { hold, demand, want, shortfall, largest_cost, waiting, asks_more, serves_waiting, is_urgent }
     }
 }
 
 /// The store's answer after it has stopped using what the plan gives up.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PreparedBucket {
-    /// Whether the bucket had a live lease before it shrank.
-    pub leased: bool,
     /// The level after shrinking.
     pub level: Tokens,
     /// Tokens that the store removed, which the region may return.
     pub returned: Tokens,
-    /// For permits: the leased permits that the region must report as held, because callers use them.
-    pub held: Option<Tokens>,
-    /// The reserve rate that is lent.
-    pub lent: Rate,
-    /// For an allotted quota: the region's total allotment.
-    pub allotted: Option<Tokens>,
-    /// The leased burst and the undiscounted leased rate that the store still uses.
-    pub kept: (Tokens, Rate),
+    /// The leased burst that the store still uses. For an allotment: its total. For permits: those that the
+    /// region must report as held.
+    pub burst: Tokens,
+    /// The undiscounted leased rate that the store still uses.
+    pub rate: Rate,
 }
 
 /// The sender, bucket and time of a lease request.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RequestContext {
-    /// This region.
     pub region: RegionId,
-    /// The region's epoch.
     pub epoch: u64,
-    /// The bucket's policy.
     pub policy: u32,
-    /// The bucket's id.
     pub bucket: BucketId,
+    /// The start of a quota's window.
+    pub window_start: Micros,
+    /// See [`Pool::leases_stay`].
+    pub leases_stay: bool,
     /// The reserve that was passed to `Store::prepare`.
     pub share: Share,
     /// The daemon's clock, before anything is sent.
@@ -137,40 +193,11 @@ pub struct RequestContext {
     pub age: Micros,
 }
 
-impl RequestContext {
-    /// The fields that all kinds of lease request share.
-    pub(super) fn base_request(&self, seq: u64, plan: &LeasePlan) -> LeaseRequest {
-        LeaseRequest {
-            region: self.region,
-            epoch: self.epoch,
-            policy: self.policy,
-            bucket: self.bucket,
-            seq,
-            demand: plan.demand,
-            shortfall: plan.shortfall,
-            largest_cost: plan.largest_cost,
-            seen: self.seen,
-            age: self.age.or_zero(),
-            ..LeaseRequest::default()
-        }
-    }
-}
-
 /// A new or changed lease for the store to install.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaseUpdate {
-    /// The sequence number of the lease request that this answers.
-    pub seq: u64,
-    /// Orders the updates under one `seq`.
-    pub push: u32,
-    /// Tokens granted under `seq` so far.
-    pub granted: Tokens,
-    /// The leased burst.
-    pub burst: Tokens,
-    /// The leased rate, undiscounted.
-    pub rate: Rate,
-    /// Store time at which the lease ends.
-    pub deadline: Micros,
+    /// Its rate is discounted for drift.
+    pub lease: Lease,
     /// The request's round trip, for the region's average. `None` for a later push.
     pub waited: Option<Micros>,
 }

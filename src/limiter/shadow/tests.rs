@@ -5,7 +5,7 @@ use crate::limiter::testing::{self, Region};
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::limit::{Algorithm, Concurrent, Limit, Period, Quota, TokenBucket, Unit};
 use crate::quota::matching::{Request, Subject};
-use crate::quota::policy::{Charging, Mode, Policy};
+use crate::quota::policy::{Charging, Fraction, Mode, Policy, Reserve};
 use crate::quota::verdict::Reason;
 use std::time::Duration;
 
@@ -15,7 +15,8 @@ const QUOTA: Limit =
 
 /// The whole limit is in the pool.
 fn shadow(limit: Limit) -> Policy {
-    Policy { limit, shadow: true, ..testing::policy("tenant", Mode::Strict, Micros::seconds(1)) }
+    let reserve = Reserve { rate: Fraction::NONE, burst: Fraction::NONE };
+    Policy { limit, reserve, shadow: true, ..testing::policy("tenant", Mode::Strict, Micros::seconds(1)) }
 }
 
 fn request(cost: i64) -> Request<'static> {

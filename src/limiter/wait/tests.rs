@@ -14,7 +14,7 @@ use std::time::Duration;
 fn far_region(policy: Policy) -> Region {
     let region = Region::new(&[policy]);
     region.core.set_lease_latency(Micros::seconds(60));
-    region.core.note_lease(Micros::seconds(60));
+    region.core.set_quickest_lease(Micros::seconds(60));
     region
 }
 
@@ -55,9 +55,9 @@ async fn a_request_waits_if_its_tokens_can_come_in_time() {
 async fn one_slow_lease_keeps_no_request_from_waiting() {
     let region = Region::new(&[waiting(5)]);
     region.core.set_lease_latency(Micros::seconds(60));
-    region.core.note_lease(Micros::millis(80));
+
     region.core.note_lease(Micros::seconds(20));
     assert_eq!(at_once(&region, 50, None), None);
-    (0..5).for_each(|_| region.core.note_lease(Micros::seconds(20)));
+    (0..400).for_each(|_| region.core.note_lease(Micros::seconds(20)));
     assert!(at_once(&region, 50, None).is_some());
 }

@@ -16,20 +16,22 @@ pub struct PoolAtTime<'a> {
 
 impl PoolAtTime<'_> {
     fn record(&self, bucket: BucketId, region: RegionId) -> Option<&LeaseRecord> {
-        self.pool.record(bucket, region).filter(|r| r.state.live && r.expires > self.raft_time)
+        self.pool.record(bucket, region).filter(|r| r.state.live && self.pool.lease_end(r) > self.raft_time)
     }
 
     pub fn lease(&self, bucket: BucketId, region: RegionId) -> Option<LeaseState> {
         let record = self.record(bucket, region)?;
-        let mut left = record.expires - self.raft_time;
+        let mut left = self.pool.lease_end(record) - self.raft_time;
+        let (rate, mut burst) = record.offer();
         if record.is_allotment() {
+            burst = record.unspent();
             // An allotment lasts until its window ends.
             let window = self.pool.window_of(bucket).unwrap_or_default();
             left = window.end - self.pool.cluster_time(self.raft_time).unwrap_or(window.start);
         }
         Some(LeaseState {
-            burst: record.offer_burst.0,
-            rate: record.offer_rate.0,
+            burst: burst.0,
+            rate: rate.0,
             left_ms: u64::try_from(left.ceil_millis()).unwrap_or(0),
         })
     }

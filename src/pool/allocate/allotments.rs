@@ -11,21 +11,20 @@
 //! forgets a bucket whose window outlasts the key's expiry. It then starts from the pool's count
 //! ([`Pool::allotment`](crate::pool::Pool::allotment)), so that allotment is presumed spent too.
 //!
-//! **Amounts.** A sole requester gets what its waiting callers need, plus enough for a spike that has just
-//! begun. With several requesters, each gets what its waiting callers need, or up to a fair share of the
-//! remainder. When the pool is empty, regions with unspent tokens see in their local pools that callers wait
-//! elsewhere, and return them. The same entry allots them to the waiting regions.
+//! **Amounts.** A sole requester gets what its waiting callers need, and in a short window enough for a spike
+//! that has just begun. With several requesters, each gets what its waiting callers need, or up to a fair
+//! share of the remainder. When the pool is empty, regions with unspent tokens see in their local pools that
+//! callers wait elsewhere, and return them. The same entry allots them to the waiting regions.
 
-use super::fair_share::max_min;
-use super::offer::{Answer, note_demand};
+use super::offer::{Answer, max_min, note_demand};
 use crate::bugs::{Bug, planted};
 use crate::pool::capacity::PoolCapacity;
 use crate::pool::entry::{LeaseRequest, RegionId};
 use crate::pool::ledger::Ledger;
 use crate::pool::members::MemberPhase;
-use crate::pool::record::{LeaseFlags, LeaseRecord};
+use crate::pool::record::{LeaseFlags, LeaseRecord, Tenure};
 use crate::quota::amount::{Micros, Tokens};
-use crate::quota::bucket::ALLOTMENT_DEADLINE;
+
 use crate::quota::limit::spike_allotment;
 use crate::quota::policy::Share;
 
@@ -38,13 +37,15 @@ const ACTIVE_WINDOW: Micros = Micros::seconds(10);
 const SHORTFALL_TTL: Micros = Micros::seconds(1);
 
 /// Frees the tokens that the region no longer holds and allots what it needs. `since` is the first epoch with
-/// the store's current data.
+/// the store's current data. Of a budget, which is a quota with long windows, a region gets no more than it
+/// asks for.
 pub(in crate::pool) fn answer(
     capacity: &PoolCapacity<'_>,
     ledger: &mut Ledger,
     request: &LeaseRequest,
     phase: MemberPhase,
     since: u64,
+    is_budget: bool,
 ) -> Option<Answer> {
     let now = ledger.at;
     let record = ledger.record_mut(request.region)?;
@@ -53,7 +54,7 @@ pub(in crate::pool) fn answer(
     }
     let known = record.is_allotment_since(since);
     let counted = if known { record.burst } else { Tokens::ZERO };
-    let is_new_demand = !known || !record.demand.is_positive();
+    let expects_spike = !is_budget && (!known || !record.demand.is_positive());
     let held = request.held_burst;
     *record = LeaseRecord {
         region: request.region,
@@ -61,7 +62,7 @@ pub(in crate::pool) fn answer(
         epoch: request.epoch,
         seq: request.seq,
         burst: held,
-        lease: ALLOTMENT_DEADLINE,
+        tenure: Tenure::Allotment,
         // A record with a net allotment of zero may expire.
         expires: if held == Tokens::ZERO { now } else { Micros::MAX },
         ..LeaseRecord::default()
@@ -79,7 +80,7 @@ pub(in crate::pool) fn answer(
         (request.region, left),
         (wants.1 - request.level).max(shortfall),
         shortfall,
-        is_new_demand,
+        expects_spike,
     );
     let record = ledger.record_mut(request.region)?;
     record.offer_burst = request.level.or_zero();
@@ -122,7 +123,7 @@ fn share(
     (region, left): (RegionId, Tokens),
     lacks: Tokens,
     shortfall: Tokens,
-    is_new_demand: bool,
+    expects_spike: bool,
 ) -> Tokens {
     let Some(record) = ledger.records.iter().find(|r| r.region == region) else { return Tokens::ZERO };
     if ledger.frozen || !lacks.is_positive() {
@@ -134,7 +135,7 @@ fn share(
     let amount = if others == 0 {
         let spike = spike_allotment(left, largest_cost);
         // Callers that wait without earlier demand suggest the start of a spike.
-        let lacks = if is_new_demand && shortfall.is_positive() { lacks.max(spike) } else { lacks };
+        let lacks = if expects_spike && shortfall.is_positive() { lacks.max(spike) } else { lacks };
         lacks.min(spike).max(shortfall)
     } else {
         let regions = i64::try_from(others).unwrap_or(i64::MAX).saturating_add(1);

@@ -8,7 +8,7 @@ use crate::quota::amount::{MICROS_PER_TOKEN, Micros, Rate, Tokens};
 
 /// From this feature level on, a push divides the pool's tokens among its recipients. Below it, the first
 /// recipient may take them all.
-pub(super) const SHARES_TOKENS: u32 = 5;
+pub(in crate::pool) const SHARES_TOKENS: u32 = 5;
 
 /// The pool's offer to one region.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -18,8 +18,6 @@ pub(in crate::pool) struct Allocation {
     pub(in crate::pool) tokens: Tokens,
     /// The lease length, counted from the request. Zero keeps the end of the current lease.
     pub(in crate::pool) lease: Micros,
-    /// The offer has tokens for waiting callers, but no rate.
-    pub(in crate::pool) on_demand: bool,
 }
 
 /// The effect of one lease request on a ledger.
@@ -44,4 +42,37 @@ pub(in crate::pool) fn note_demand(
     record.demand = demand.or_zero();
     record.want = want.or_zero();
     record.largest_cost = largest_cost.clamp(one, capacity.division.burst.max(one));
+}
+
+/// Divides `total` among `needs`, max-min fair, by progressive filling (Bertsekas and Gallager, Data
+/// Networks, 6.5.2). The shares never add up to more than `total`.
+pub(in crate::pool) fn max_min(total: i64, needs: impl Iterator<Item = i64>) -> Vec<i64> {
+    let needs: Vec<i64> = needs.collect();
+    let mut shares = vec![0; needs.len()];
+    let mut by_need: Vec<(i64, &mut i64)> = needs.iter().copied().zip(&mut shares).collect();
+    by_need.retain(|(need, _)| *need > 0);
+    by_need.sort_by_key(|(need, _)| *need);
+    let mut left = total;
+    let mut count = i64::try_from(by_need.len()).unwrap_or(i64::MAX);
+    for (need, share) in by_need {
+        *share = need.min(left.checked_div(count).unwrap_or(0));
+        left = left.saturating_sub(*share);
+        count = count.saturating_sub(1);
+    }
+    shares
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn shares_are_max_min_fair() {
+        let shares = |total, needs: &[i64]| max_min(total, needs.iter().copied());
+        assert_eq!(shares(100, &[10, 100, 100]), [10, 45, 45]);
+        assert_eq!(shares(100, &[0, 30, 20]), [0, 30, 20]);
+        assert_eq!(shares(10, &[7, 7, 7]), [3, 3, 4]);
+        assert_eq!(shares(0, &[7]), [0]);
+        assert_eq!(shares(i64::MAX, &[i64::MAX, i64::MAX]), [i64::MAX / 2, i64::MAX / 2 + 1]);
+    }
 }

@@ -5,14 +5,15 @@
 //! another region waits, and returns them. The pool then pushes them to the waiting region.
 //! [`crate::quota::counted`] enforces the limit in the stores.
 
-use super::contention::RETRY_WINDOW;
-use super::fair_share::max_min;
-use super::offer::Allocation;
+use super::offer::{Allocation, max_min};
 use crate::pool::capacity::PoolCapacity;
 use crate::pool::entry::RegionId;
 use crate::pool::ledger::Ledger;
-use crate::pool::record::{LeaseRecord, REQUEST_AGE_MAX};
-use crate::quota::amount::{Rate, Tokens};
+use crate::pool::record::LeaseRecord;
+use crate::quota::amount::{Micros, Rate, Tokens};
+
+/// Callers that got nothing are presumed to keep retrying for this long.
+const RETRY_WINDOW: Micros = Micros::seconds(3);
 
 /// Grants free permits up to the region's shortfall or its fair share, whichever is larger.
 pub(super) fn decide(
@@ -35,13 +36,7 @@ pub(super) fn decide(
         held + (due - held).max(shortfall).min(wants(record) - held).min(free).or_zero()
     };
     let burst = Tokens::whole(burst.floor());
-    Allocation {
-        rate: Rate::ZERO,
-        burst,
-        tokens: Tokens::ZERO,
-        lease: capacity.division.lease,
-        on_demand: true,
-    }
+    Allocation { rate: Rate::ZERO, burst, tokens: Tokens::ZERO, lease: capacity.division.lease }
 }
 
 /// Pushes free permits to waiting regions other than `requester`. Returns the regions served.
@@ -76,7 +71,7 @@ fn wants(record: &LeaseRecord) -> Tokens {
 
 /// The region's recent unmet demand.
 pub(in crate::pool) fn unmet_demand(ledger: &Ledger, record: &LeaseRecord) -> Tokens {
-    let recent = ledger.at - record.requested_at < RETRY_WINDOW.min(REQUEST_AGE_MAX);
+    let recent = ledger.at - record.requested_at < RETRY_WINDOW;
     if recent { (wants(record) - record.offer_burst).or_zero() } else { Tokens::ZERO }
 }
 

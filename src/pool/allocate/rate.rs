@@ -1,173 +1,214 @@
-//! Allocation for token buckets: rate, burst and tokens under a lease.
+//! Leases of token buckets. A lease is one fraction of the pool, of its rate and its burst alike, and stays
+//! until its region returns it or its [incarnation](crate::pool::liveness) ends.
+//!
+//! The pool only ever adds to what a region says it holds, and only from what is free. Tokens travel with
+//! burst that can hold them. What a region asks for in vain stays on its record as a *claim*: the holders see
+//! it in their own copies of the pool and give something back, which the same entry passes on.
 
-use super::contention::{PUSH_WINDOW, lacks_tokens, others_lack_tokens};
-use super::fair_share::{FairShare, fair_shares, need, on_demand};
-use super::offer::{Allocation, SHARES_TOKENS};
+use super::offer::{Answer, max_min, note_demand};
+
 use crate::pool::capacity::PoolCapacity;
-use crate::pool::entry::RegionId;
-use crate::pool::ledger::Ledger;
-use crate::pool::record::LeaseRecord;
+use crate::pool::entry::{LeaseRequest, RateRequest, RegionId};
+use crate::pool::ledger::{Breach, Ledger};
+use crate::pool::members::MemberPhase;
+use crate::pool::record::{LeaseFlags, LeaseRecord, Tenure};
 use crate::quota::amount::{Micros, Rate, Tokens};
-use crate::quota::lease_times::LEASE_MIN;
+use crate::quota::bucket::Incarnation;
 
-/// Do not shorten a lease to gain less than this part of the fair share.
-const LEASE_GAIN_PPM: i64 = 2_000;
+/// A claim counts for this long. A region that is silent for longer may be partitioned, and would keep what
+/// it gets until its liveness lapses.
+const CLAIM_TTL: Micros = Micros::millis(1_500);
+/// Rate is pushed only this soon after a claim. It costs the others far more than tokens if it is stranded.
+const SHARE_TTL: Micros = Micros::millis(700);
+/// A fair share is this much of a region's demand, if the pool has enough for all.
+const HEADROOM_PERCENT: i64 = 125;
 
-/// The lease length for tokens on demand: long enough for them to arrive and be spent.
-const LEASE_ON_DEMAND: Micros = Micros::seconds(3);
-
-/// Rounding makes successive shares of a burst differ by up to this much.
-const ROUNDING_SLACK: Tokens = Tokens(8);
-
-/// Grants the region its fair share as far as that is free, or tokens on demand where rate is useless.
-pub(super) fn decide(
-    capacity: &PoolCapacity<'_>,
-    ledger: &Ledger,
-    region: RegionId,
-    level: Tokens,
-    shortfall: Tokens,
-) -> Allocation {
-    let fair = fair_shares(capacity, ledger, region);
-    let mut pairs = ledger.records.iter().zip(&fair);
-    let Some((record, due)) = pairs.find(|(r, _)| r.region == region) else { return Allocation::default() };
-    let largest_cost = record.largest_cost;
-    if on_demand(capacity, record, due.burst) {
-        let lease = lease_for(capacity, ledger, record, Rate::ZERO, LEASE_ON_DEMAND);
-        let (_, free_burst) = ledger.free_for(capacity, record, ledger.at + lease);
-        let share = due.burst.max(shortfall.min(Tokens(largest_cost.0.saturating_mul(4)))).max(largest_cost);
-        let mut tokens =
-            shortfall.min(share).min(ledger.level.tokens).min(free_burst - record.burst).or_zero();
-        if tokens < shortfall.min(largest_cost) {
-            tokens = Tokens::ZERO; // Less than one request's cost is useless.
-        }
-        let burst = (record.burst + tokens).min(free_burst.or_zero());
-        return Allocation { rate: Rate::ZERO, burst, tokens, lease, on_demand: true };
-    }
-    let lease = lease_for(capacity, ledger, record, due.rate, capacity.division.lease);
-    let (free_rate, free_burst) = ledger.free_for(capacity, record, ledger.at + lease);
-    let least = largest_cost.min(need(capacity, ledger, record).burst);
-    let mut burst = due.burst.max(least).min(free_burst.or_zero());
-    let mut rate = due.rate.min(free_rate.or_zero());
-    if burst < largest_cost {
-        // A burst below one request's cost is useless, so leave the capacity to other regions.
-        burst = burst.min(record.burst);
-        rate = rate.min(record.rate);
-    }
-    // The pool is overcommitted when a new term voids loans or a limit shrinks. The first requester should
-    // not bear the whole loss, so it keeps its fair share until its current lease ends.
-    let retained = due.rate.min(record.rate);
-    let (rate, lease) =
-        if rate < retained && record.expires > ledger.at { (retained, Micros::ZERO) } else { (rate, lease) };
-    let missing = if burst >= largest_cost { (burst - level).or_zero() } else { Tokens::ZERO };
-    // A region does not stock up while others lack tokens.
-    let scarce = others_lack_tokens(ledger, region);
-    let missing = if scarce { missing.min(shortfall) } else { missing };
-    let tokens = missing.min(ledger.level.tokens);
-    if rate == Rate::ZERO || scarce {
-        burst = burst.min(record.burst + tokens); // Leave unfilled burst in the pool.
-    }
-    if capacity.feature_level >= SHARES_TOKENS {
-        burst = burst.min(record.burst + tokens + ledger.unfilled_burst(capacity));
-    }
-    Allocation { rate, burst, tokens, lease, on_demand: false }
+/// The sender of a request.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::pool) struct Holder {
+    pub(in crate::pool) phase: MemberPhase,
+    /// Its first epoch with its store's current data.
+    pub(in crate::pool) since: u64,
+    pub(in crate::pool) incarnation: Incarnation,
 }
 
-/// The longest lease, up to `full`, under which the region can have its fair rate `due`.
-///
-/// A loan cannot back a lease that outlasts it. That also applies to the rate already held, which the region
-/// may use until it reads its record. The pool counts that rate until the lease ends.
-fn lease_for(
-    capacity: &PoolCapacity<'_>,
-    ledger: &Ledger,
-    record: &LeaseRecord,
-    due: Rate,
-    full: Micros,
-) -> Micros {
-    let free = |lease: Micros| ledger.free_for(capacity, record, ledger.at + lease).0;
-    let least = due.min(free(Micros::ZERO));
-    let enough = |lease: &Micros| free(*lease).min(due) >= least - due.mul_div(LEASE_GAIN_PPM, 1_000_000);
-    let held = record.rate.min(free(Micros::ZERO));
-    let fits = |lease: &Micros| free(*lease) >= held;
-    if fits(&full) && enough(&full) {
-        return full;
-    }
-    let ends = capacity.loans.valid_after(ledger.at).map(|loan| loan.until - ledger.at);
-    let shorter: Vec<Micros> = ends.filter(|lease| *lease < full && fits(lease)).collect();
-    let worthwhile = shorter.iter().filter(|lease| **lease >= LEASE_MIN && enough(lease)).max();
-    let longest = if fits(&full) { Some(full) } else { shorter.iter().max().copied() };
-    // The held rate always fits until the current lease ends.
-    worthwhile.copied().or(longest).unwrap_or_else(|| (record.expires - ledger.at).or_zero().min(full))
-}
-
-/// Pushes free capacity to regions below their fair share, except `requester`. Their records keep their
-/// expiry and get the next push number. Returns the regions served.
-pub(super) fn distribute(
+/// Takes back what the region releases, and divides what is free among the claims, its own included.
+pub(in crate::pool) fn answer(
     capacity: &PoolCapacity<'_>,
     ledger: &mut Ledger,
-    requester: RegionId,
+    RateRequest { request, debt, refund }: &RateRequest,
+    holder: Holder,
+) -> Option<Answer> {
+    let (now, before) = (ledger.at, ledger.level.tokens);
+    let released = ledger.release(capacity, request, holder.since)?;
+    ledger.level.tokens += refund.or_zero();
+    ledger.clip(capacity);
+    let (free_before, tokens_before) = (ledger.free(capacity), ledger.level.tokens);
+
+    // A leaving region gets nothing.
+    let claims = |amount: Tokens| if holder.phase == MemberPhase::Active { amount } else { Tokens::ZERO };
+    let demand = if holder.phase == MemberPhase::Active { request.demand } else { Rate::ZERO };
+    let record = ledger.record_mut(request.region)?;
+    record.tenure = Tenure::Stays(holder.incarnation);
+    (record.epoch, record.seq, record.push) = (request.epoch, request.seq, 0);
+    (record.state, record.expires) = (LeaseFlags { live: true, waits: false }, released.expires);
+    (record.offer_rate, record.granted) = (record.rate, Tokens::ZERO);
+    note_demand(record, capacity, now, demand, claims(request.shortfall.max(*debt)), request.largest_cost);
+
+    let granted = |ledger: &Ledger| ledger.records.iter().map(|record| record.granted).sum::<Tokens>();
+    let granted_before = granted(ledger);
+    let regions = serve_claims(capacity, ledger, (request.region, claims(request.want)));
+    let record = ledger.record_mut(request.region)?;
+    record.offer_burst = (request.level + record.granted).min(record.burst).or_zero();
+    ledger.note_debt(request.region, claims(*debt));
+
+    let (rate, burst) = ledger.free(capacity);
+    let balance = if tokens_before > before + released.returned + refund.or_zero()
+        || ledger.level.tokens + granted(ledger) - granted_before > tokens_before
+    {
+        Err(Breach::Tokens)
+    } else if rate < free_before.0.min(Rate::ZERO) || burst < free_before.1.min(Tokens::ZERO) {
+        Err(Breach::Overcommitted)
+    } else {
+        Ok(())
+    };
+    Some(Answer { regions, balance })
+}
+
+/// Ends the region's lease on a bucket that no longer has a pool, if the region says it holds nothing.
+/// Returns whether it did.
+pub(in crate::pool) fn take_back(ledger: &mut Ledger, request: &LeaseRequest, since: u64) -> bool {
+    let is_older = |r: &LeaseRecord| r.epoch >= since && (r.epoch, r.seq) < (request.epoch, request.seq);
+    let holds_nothing = (request.held_burst, request.held_rate) == Default::default();
+    let record = ledger.records.iter_mut().find(|r| r.region == request.region && is_older(r));
+    let Some(record) = record.filter(|record| holds_nothing && record.stays_in().is_some()) else {
+        return false;
+    };
+    (record.epoch, record.seq, record.push) = (request.epoch, request.seq, 0);
+    (record.burst, record.rate, record.offer_burst, record.offer_rate) = Default::default();
+    (record.granted, record.demand, record.want) = Default::default();
+    true
+}
+
+/// Grants what is free, max-min fair among the claims. The requester wants to hold a burst of `want`. Returns
+/// it and the other regions served.
+fn serve_claims(
+    capacity: &PoolCapacity<'_>,
+    ledger: &mut Ledger,
+    (requester, want): (RegionId, Tokens),
 ) -> Vec<RegionId> {
-    let mut pushed = Vec::new();
-    let fair = fair_shares(capacity, ledger, requester);
-    let due = ledger.records.iter().zip(&fair);
-    let mut recipients =
-        due.filter(|(r, due)| push_for(capacity, ledger, r, requester, **due).is_some()).count();
-    for (at, due) in fair.into_iter().enumerate() {
-        let Some(mut push) =
-            ledger.records.get(at).and_then(|r| push_for(capacity, ledger, r, requester, due))
+    let mut regions = vec![requester];
+    let (free_burst, level) = (ledger.free(capacity).1.or_zero(), ledger.level.tokens);
+    let passed_over = passed_over(ledger);
+    let is_crowded = ledger.records.iter().any(|r| r.region != requester && is_claiming(ledger, r));
+    let is_served = |record: &LeaseRecord| {
+        let is_open = record.stays_in().is_some() && is_claiming(ledger, record);
+        is_open && !ledger.frozen && !passed_over.contains(&record.region)
+    };
+    let asked = |(record, due): (&LeaseRecord, Rate)| {
+        let lacks = lacks(ledger, record);
+        let wanted = match record.region == requester {
+            // Regions that start together each ask for half of the same free burst.
+            true if is_crowded && !lacks.is_positive() => (want - record.burst).min(free_burst.percent(50)),
+            true => (want - record.burst).max(lacks.min(level)),
+            // More requests have come to wait since the claim.
+            false => {
+                (lacks + lacks).max(if lacks.is_positive() { level.percent(50) } else { lacks }).min(level)
+            }
+        };
+        let due = if ledger.at - record.requested_at < SHARE_TTL { due } else { Rate::ZERO };
+        if is_served(record) { wanted.max(burst_for(capacity, due) - record.burst).0 } else { 0 }
+    };
+    let dues = fair_rates(capacity, ledger.records.iter().map(|r| (r.region, r.demand)));
+    let asked: Vec<i64> = ledger.records.iter().zip(dues).map(asked).collect();
+    // Waiting callers come before stock.
+    let lacked = ledger.records.iter().zip(&asked).map(|(record, asked)| lacks(ledger, record).0.min(*asked));
+    let urgent = max_min(level.min(free_burst).0, lacked);
+    let spent: Tokens = urgent.iter().copied().map(Tokens).sum();
+    let bursts = max_min(
+        (free_burst - spent).0,
+        asked.iter().zip(&urgent).map(|(a, urgent)| a.saturating_sub(*urgent)),
+    );
+    let stock = max_min((level - spent).0, bursts.iter().copied());
+    for (at, ((burst, urgent), stock)) in bursts.into_iter().zip(urgent).zip(stock).enumerate() {
+        let free_rate = if ledger.frozen { Rate::ZERO } else { ledger.free(capacity).0.or_zero() };
+        let (burst, tokens) = (Tokens(urgent) + Tokens(burst), Tokens(urgent) + Tokens(stock));
+        let Some(record) =
+            ledger.records.get_mut(at).filter(|r| burst.is_positive() || r.region == requester)
         else {
             continue;
         };
-        if capacity.feature_level >= SHARES_TOKENS {
-            let each = ledger.level.tokens.mul_div(1, i64::try_from(recipients.max(1)).unwrap_or(i64::MAX));
-            push.tokens = push.tokens.min(each);
-            push.burst = push.burst.min(push.tokens + ledger.unfilled_burst(capacity));
+        let rate = (rate_for(capacity, record.burst + burst) - record.rate).or_zero().min(free_rate);
+        grant(record, (rate, burst), tokens);
+        if record.region != requester {
+            record.push = record.push.saturating_add(1);
+            regions.push(record.region);
         }
-        recipients = recipients.saturating_sub(1);
-        let Some(record) = ledger.records.get_mut(at) else { continue };
-        record.rate += push.rate;
-        record.burst += push.burst;
-        record.offer_rate = record.rate;
-        record.offer_burst = record.burst;
-        record.granted += push.tokens;
-        record.push = record.push.saturating_add(1);
-        record.state.waits &= !push.tokens.is_positive();
-        pushed.push(record.region);
-        ledger.level.tokens -= push.tokens;
-        ledger.clip(capacity);
+        ledger.level.tokens -= tokens;
     }
-    pushed
+    ledger.clip(capacity);
+    regions
 }
 
-/// The increment to push to this record's region, if it is large enough to be useful.
-fn push_for(
+/// The regions that claim only tokens, and whose next request the pool cannot complete, with earlier claims
+/// served first. A part of a request would serve nobody there.
+fn passed_over(ledger: &Ledger) -> Vec<RegionId> {
+    let mut claims: Vec<_> = ledger.records.iter().filter(|record| record.demand == Rate::ZERO).collect();
+    claims.sort_by_key(|record| record.requested_at);
+    let mut left = ledger.level.tokens;
+    claims.retain(|record| {
+        let needs = lacks(ledger, record).min(record.largest_cost);
+        let fits = needs <= left || record.debt().is_positive();
+        left -= if fits { needs.min(left) } else { Tokens::ZERO };
+        !fits
+    });
+    claims.into_iter().map(|record| record.region).collect()
+}
+
+fn grant(record: &mut LeaseRecord, (rate, burst): (Rate, Tokens), tokens: Tokens) {
+    let lacked = record.want.or_zero().min(tokens);
+    record.rate += rate;
+    record.offer_rate = record.rate;
+    record.burst += burst;
+    record.granted += tokens;
+    record.offer_burst = (record.offer_burst + tokens - lacked).min(record.burst);
+    record.want -= lacked;
+}
+
+/// Whether the record's region asked so recently that it counts as connected.
+pub(in crate::pool) fn is_claiming(ledger: &Ledger, record: &LeaseRecord) -> bool {
+    ledger.at - record.requested_at < CLAIM_TTL
+}
+
+/// The tokens that the record's region has just asked for in vain.
+pub(in crate::pool) fn lacks(ledger: &Ledger, record: &LeaseRecord) -> Tokens {
+    match record.tenure {
+        _ if !is_claiming(ledger, record) => Tokens::ZERO,
+        Tenure::Stays(_) => record.want.max(record.debt()),
+        Tenure::Timed(_) if record.state.waits => record.largest_cost,
+        Tenure::Timed(_) | Tenure::Allotment => Tokens::ZERO,
+    }
+}
+
+/// The max-min fair shares of the pool's rate for these demands, with as much headroom as it can spare.
+pub(in crate::pool) fn fair_rates(
     capacity: &PoolCapacity<'_>,
-    ledger: &Ledger,
-    record: &LeaseRecord,
-    requester: RegionId,
-    due: FairShare,
-) -> Option<Allocation> {
-    // Skip a record until its region confirms that it shrank to the last offer.
-    let confirmed = record.burst - record.offer_burst <= ROUNDING_SLACK && record.offer_rate == record.rate;
-    let recent = ledger.at - record.requested_at < PUSH_WINDOW;
-    if record.region == requester
-        || !record.state.live
-        || !confirmed
-        || !recent
-        || on_demand(capacity, record, due.burst)
-    {
-        return None;
-    }
-    let (free_rate, free_burst) = ledger.free_for(capacity, record, record.expires);
-    let rate = (due.rate.min(free_rate) - record.rate).or_zero();
-    let mut burst = (due.burst.min(free_burst) - record.burst).or_zero();
-    if lacks_tokens(ledger, record) {
-        // Tokens in transit count as leased burst, even if the region's own bucket could hold them.
-        let room = due.burst.min(free_burst - record.burst).or_zero();
-        burst = burst.max(room.min(ledger.level.tokens));
-    }
-    let tokens = ledger.level.tokens.min(burst);
-    let more = rate > due.rate.percent(2) || burst > due.burst.percent(10);
-    let useful = record.burst + burst >= record.largest_cost
-        && (more || lacks_tokens(ledger, record) && tokens >= record.largest_cost);
-    useful.then_some(Allocation { rate, burst, tokens, ..Allocation::default() })
+    demands: impl Iterator<Item = (RegionId, Rate)>,
+) -> Vec<Rate> {
+    let beyond_reserve = |(region, demand): (RegionId, Rate)| (demand - capacity.share_of(region).rate).0;
+    let bare: Vec<Rate> =
+        max_min(capacity.rate.or_zero().0, demands.map(beyond_reserve)).into_iter().map(Rate).collect();
+    let all: Rate = bare.iter().copied().sum();
+    let with_headroom = all.percent(HEADROOM_PERCENT).min(capacity.rate.or_zero());
+    bare.into_iter().map(|rate| rate.mul_div(with_headroom.0, all.0)).collect()
+}
+
+/// The burst of the fraction that has this rate.
+pub(in crate::pool) fn burst_for(capacity: &PoolCapacity<'_>, rate: Rate) -> Tokens {
+    capacity.burst.or_zero().mul_div(rate.0, capacity.rate.0)
+}
+
+/// The rate of the fraction that has this burst.
+fn rate_for(capacity: &PoolCapacity<'_>, burst: Tokens) -> Rate {
+    capacity.rate.or_zero().mul_div(burst.0, capacity.burst.0)
 }

@@ -6,7 +6,7 @@
 use super::evict;
 use crate::pool::calendars;
 use crate::pool::entry::{
-    Ack, AddRegion, Applied, ChangeNote, PolicyOutcome, RegionId, RemoveRegion, SetPolicies,
+    Ack, AddRegion, Applied, ChangeNote, LEASES_STAY, PolicyOutcome, RegionId, RemoveRegion, SetPolicies,
 };
 use crate::pool::members::{MemberPhase, Members, REGIONS_MAX};
 use crate::pool::policies::slot::KEEPS_UNSPENT;
@@ -34,7 +34,7 @@ pub(super) fn found(
     if members.serving() == 0 {
         return Some(PolicyOutcome::Refused);
     }
-    let Some(policies) = Policies::found(&members, policies, state.raft_time) else {
+    let Some(policies) = Policies::found(&members, policies, state.raft_time, state.feature_level()) else {
         return Some(PolicyOutcome::Refused);
     };
     (state.policies, state.members) = (policies, members);
@@ -93,6 +93,22 @@ pub(in crate::pool) fn set_policies(
     state.advance(|_| true); // Clips the levels to the new capacities.
     settle(state, applied);
     PolicyOutcome::Set(version)
+}
+
+/// Raises the feature level. From [`LEASES_STAY`] on, a default reserve holds a token: that is a policy
+/// version of its own, because the pool must shrink before the reserves grow.
+pub(super) fn raise_feature_level(state: &mut PoolState, level: u32, applied: &mut Applied) {
+    let gets_floors = state.feature_level < LEASES_STAY && level >= LEASES_STAY;
+    state.raise_feature_level(level);
+    if !gets_floors || !state.policies.would_redivide(state.members.divider(level)) {
+        return;
+    }
+    state.advance(|_| true);
+    let before = Windows::before_change(&state.policies);
+    state.policies.redivide(&state.members, state.raft_time, level);
+    state.cap_moved_shares(before);
+    state.advance(|_| true);
+    applied.acknowledged = true;
 }
 
 pub(super) fn add_region(state: &mut PoolState, add: &AddRegion, applied: &mut Applied) -> PolicyOutcome {

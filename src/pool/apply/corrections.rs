@@ -172,7 +172,8 @@ impl QuotaHolder {
             // The record is a window lease, written below the feature level of allotments.
             (Some(record), _) if !record.is_allotment() => (self.reserve + record.liability().1).or_zero(),
             (record, Some((since, spent))) => {
-                let allotted = record.filter(|record| record.epoch >= since).map(|record| record.burst);
+                let allotted =
+                    record.filter(|record| record.is_allotment_since(since)).map(|record| record.burst);
                 // A negative result is a debt that the pool has yet to cover.
                 self.reserve + allotted.unwrap_or_default() - spent
             }

@@ -3,7 +3,7 @@
 use crate::pool::capacity::PoolCapacity;
 use crate::pool::entry::StoreData;
 use crate::pool::ledger::Ledger;
-use crate::pool::loans::BucketLoans;
+use crate::pool::legacy::loans::BucketLoans;
 use crate::pool::policies::slot::KEEPS_UNSPENT;
 use crate::pool::record::LeaseRecord;
 use crate::pool::state::{PoolState, capacity_of};
@@ -63,7 +63,14 @@ pub(super) fn evict(state: &mut PoolState, count: usize) {
     for (id, ledger) in state.buckets.after_mut(state.evict_after).take(count) {
         last = Some(*id);
         let Some(slot) = state.policies.slot(ledger.policy) else { continue };
-        let capacity = capacity_of(&state.windows, &state.corrections, &state.loans, state.term, slot, *id);
+        let capacity = capacity_of(
+            &state.windows,
+            &state.corrections,
+            (&state.loans, state.term),
+            &state.liveness,
+            slot,
+            *id,
+        );
         let Some(capacity) = capacity else { continue };
         Windows::rebase(state.windows.get_mut(id), &capacity, ledger);
         ledger.advance(&capacity, state.raft_time);

@@ -1,28 +1,60 @@
-//! Validates lease requests and loans, finds their ledger, and hands them to [`allocate`].
+//! Validates lease requests, finds their ledger, and hands them to the allocator of their kind.
 
 use crate::bugs::{Bug, planted};
 use crate::pool::allocate::offer::Answer;
-use crate::pool::allocate::{self, allotments};
+use crate::pool::allocate::rate::{self, Holder};
+use crate::pool::allocate::{allotments, timed};
 use crate::pool::capacity::PoolCapacity;
-use crate::pool::entry::{Applied, LeaseRequest, LendReserve, WindowLeaseRequest};
+use crate::pool::entry::{Applied, LeaseRequest, RateRequest, RenewLiveness, WindowLeaseRequest};
 use crate::pool::ledger::Ledger;
-use crate::pool::loans::ReserveLoan;
 use crate::pool::members::MemberPhase;
+use crate::pool::policies::slot::PolicySlot;
 use crate::pool::record::REQUEST_AGE_MAX;
 use crate::pool::resets::Reset;
 use crate::pool::state::PoolState;
 use crate::quota::amount::{Micros, Tokens};
-use crate::quota::lease_times::LOAN_LENGTH;
 
-pub(super) fn request_lease(
+pub(super) fn renew_liveness(state: &mut PoolState, renewal: &RenewLiveness) {
+    let (epoch, nonce) = state.members.epoch(renewal.region);
+    // A region that has left has a new epoch too.
+    if nonce == renewal.nonce && state.stores.first_epoch_with_data(renewal.region, epoch).is_some() {
+        state.liveness.renew(renewal, epoch, state.raft_time);
+    }
+}
+
+/// Answers a live region. One may return its lease even if the policy no longer leases anything.
+pub(super) fn request_rate(state: &mut PoolState, op: &RateRequest, applied: &mut Applied) {
+    let LeaseRequest { region, epoch, policy, bucket, .. } = op.request;
+    let since = state.stores.first_epoch_with_data(region, epoch);
+    let Some((since, incarnation)) = since.zip(state.liveness.incarnation(region)) else { return };
+    if !is_current(state, &op.request) {
+        return;
+    }
+    let corrected = without_corrected_tokens(state, &op.request);
+    let op = &RateRequest { request: corrected.unwrap_or_else(|| op.request.clone()), ..*op };
+    if !state.policies.slot(policy).is_some_and(PolicySlot::leases_rate) {
+        let ledger = state.buckets.get_mut(&bucket).filter(|ledger| ledger.policy == policy);
+        if ledger.is_some_and(|ledger| rate::take_back(ledger, &op.request, since)) {
+            applied.records.push((region, bucket));
+        }
+        return;
+    }
+    answer_with(state, &op.request, None, applied, |capacity, ledger, phase, _| {
+        rate::answer(capacity, ledger, op, Holder { phase, since, incarnation })
+    });
+}
+
+pub(super) fn request_timed(
     state: &mut PoolState,
     request: &LeaseRequest,
     start: Option<Micros>,
     applied: &mut Applied,
 ) {
+    if state.leases_stay() && state.policies.slot(request.policy).is_some_and(PolicySlot::leases_rate) {
+        return;
+    }
     let corrected = without_corrected_tokens(state, request);
     let request = corrected.as_ref().unwrap_or(request);
-    let tracks_debts = state.tracks_debts();
     let since = match state.stores.first_epoch_with_data(request.region, request.epoch) {
         Some(since) => since,
         // A lease in unidentified data could later pass for one in the data before it.
@@ -30,13 +62,7 @@ pub(super) fn request_lease(
         None => request.epoch,
     };
     answer_with(state, request, start, applied, |capacity, ledger, phase, reset| {
-        let plain = allocate::without_debt(request, capacity).filter(|_| tracks_debts);
-        let written =
-            allocate::answer(capacity, ledger, plain.as_ref().unwrap_or(request), phase, reset, since)?;
-        if plain.is_some() && phase == MemberPhase::Active {
-            ledger.note_debt(request);
-        }
-        Some(written)
+        timed::answer(capacity, ledger, request, phase, reset, since)
     });
 }
 
@@ -46,32 +72,11 @@ pub(super) fn request_allotment(
     applied: &mut Applied,
 ) {
     let Some(since) = state.stores.first_epoch_with_data(request.region, request.epoch) else { return };
+    let policy = state.policies.slot(request.policy).and_then(PolicySlot::policy);
+    let is_budget = state.leases_stay() && policy.is_some_and(|policy| !policy.has_short_windows());
     answer_with(state, request, Some(*start), applied, |capacity, ledger, phase, _| {
-        allotments::answer(capacity, ledger, request, phase, since)
+        allotments::answer(capacity, ledger, request, phase, since, is_budget)
     });
-}
-
-pub(super) fn lend(state: &mut PoolState, lend: &LendReserve, applied: &mut Applied) {
-    let LendReserve { request, rate, seen_term, until } = lend;
-    let same_term = *seen_term == state.term || planted(Bug::LoanOutlivesTerm);
-    let phase = state.members.phase(request.region);
-    let known = state.buckets.contains_key(&request.bucket);
-    let newer = state.record(request.bucket, request.region).is_none_or(|record| {
-        record.epoch != request.epoch && request.epoch == state.members.epoch(request.region).0
-            || request.seq > record.seq
-    });
-    let valid = is_valid(state, request, None) && newer;
-    let until = (*until).min(state.raft_time + LOAN_LENGTH);
-    if valid && same_term && known && phase == MemberPhase::Active && until > state.raft_time {
-        let most = state.policies.reserved_of(request.policy, request.region).0;
-        let (policy, term) = (request.policy, state.term);
-        let rate = rate.or_zero().min(most);
-        let loan = ReserveLoan { region: request.region, policy, rate, until, term, kept_until: until };
-        // Advance first, so that the loan does not refill the pool retroactively.
-        state.advance_one(request.bucket);
-        state.loans.put(request.bucket, loan);
-    }
-    request_lease(state, request, None, applied);
 }
 
 /// Runs `answer` on the request's ledger, and freezes the ledger if it does not balance afterwards.
@@ -102,18 +107,20 @@ fn answer_with(
 }
 
 /// Whether the request is valid, apart from its sequence number, which the ledger checks.
-fn is_valid(state: &PoolState, request: &LeaseRequest, start: Option<Micros>) -> bool {
+pub(super) fn is_valid(state: &PoolState, request: &LeaseRequest, start: Option<Micros>) -> bool {
+    let slot = state.policies.slot(request.policy);
+    let slot = slot.filter(|slot| slot.capacity().is_some_and(|capacity| capacity.division.pooled));
+    is_current(state, request) && slot.is_some_and(|slot| state.open_window(slot, start).is_ok())
+}
+
+/// Whether the request comes from a member's current epoch, and is not too old.
+fn is_current(state: &PoolState, request: &LeaseRequest) -> bool {
     let sent = request.seen.raft_time + request.age.or_zero();
     let stale_epoch = request.epoch != state.members.epoch(request.region).0
         && !planted(Bug::NoEpoch)
         && !planted(Bug::TwoSessions);
     let too_late = state.raft_time - sent > REQUEST_AGE_MAX;
-    if state.members.phase(request.region) == MemberPhase::Removed || stale_epoch || too_late {
-        return false;
-    }
-    let slot = state.policies.slot(request.policy);
-    let slot = slot.filter(|slot| slot.capacity().is_some_and(|capacity| capacity.division.pooled));
-    slot.is_some_and(|slot| state.open_window(slot, start).is_ok())
+    state.members.phase(request.region) != MemberPhase::Removed && !stale_epoch && !too_late
 }
 
 /// The request without its returned tokens, if the region has yet to take a correction whose target
@@ -122,5 +129,5 @@ fn without_corrected_tokens(state: &PoolState, request: &LeaseRequest) -> Option
     state.correction(&request.bucket)?;
     state.resets.get(&request.bucket)?.pending_for(request.region)?;
     // The maximal `read_seq` makes the ledger treat unread tokens as spent.
-    Some(LeaseRequest { returned: request.returned.min(Tokens::ZERO), read_seq: u64::MAX, ..request.clone() })
+    Some(LeaseRequest { returned: Tokens::ZERO, read_seq: u64::MAX, ..request.clone() })
 }

@@ -1,9 +1,11 @@
 //! Applies [resets](crate::pool::resets).
 
+use crate::pool::capacity::PoolCapacity;
 use crate::pool::entry::{Applied, ResetBucket, ResetRefusal, TakeReset};
 use crate::pool::members::{Member, MemberPhase};
 use crate::pool::resets::RESET_TEXT_MAX;
 use crate::pool::state::{BUCKETS_MAX, PoolState};
+use crate::quota::amount::Tokens;
 
 pub(super) fn reset_bucket(
     state: &mut PoolState,
@@ -20,6 +22,7 @@ pub(super) fn reset_bucket(
         return Err(ResetRefusal::NoLimit);
     }
     let capacity = slot.capacity().ok_or(ResetRefusal::NoLimit)?;
+    let capacity = PoolCapacity { liveness: Some(&state.liveness), ..capacity };
     if !state.resets.has_room(*bucket, state.raft_time, |policy| state.policies.slot(policy).is_some()) {
         return Err(ResetRefusal::TooMany);
     }
@@ -40,7 +43,11 @@ pub(super) fn reset_bucket(
         applied.records.extend(pushed.into_iter().map(|region| (region, *bucket)));
     }
     let present = state.members.all().filter(|member| member.phase != MemberPhase::Removed);
-    let share = |member: Member| (member.id, slot.usable(member.id).unwrap_or_default().cap());
+    let share = |member: Member| {
+        let lease = state.record(*bucket, member.id).filter(|record| record.stays_in().is_some());
+        let leased = lease.map_or(Tokens::ZERO, |record| record.burst);
+        (member.id, slot.usable(member.id).unwrap_or_default().cap() + leased)
+    };
     let pending = present.map(share).filter(|(_, share)| share.is_positive()).collect();
     Ok(state.resets.add(reset, pending, state.raft_time))
 }

@@ -1,7 +1,7 @@
 //! One policy as of one version, and the bounds on reserves across several revisions.
 
 use crate::bugs::{Bug, planted};
-use crate::pool::members::Members;
+use crate::pool::members::Divider;
 use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::counted::CountKind;
 use crate::quota::limit::Limit;
@@ -20,8 +20,8 @@ pub(super) struct PolicyRevision {
 }
 
 impl PolicyRevision {
-    pub(super) fn of(policy: &Policy, members: &Members, from: u64) -> Self {
-        Self { from, policy: Some(Arc::new(policy.clone())), division: members.divide(policy) }
+    pub(super) fn of(policy: &Policy, divider: Divider<'_>, from: u64) -> Self {
+        Self { from, policy: Some(Arc::new(policy.clone())), division: divider.divide(policy) }
     }
 
     pub(super) fn leases_permits(&self) -> bool {

@@ -2,14 +2,14 @@
 
 use super::revision::{PolicyRevision, largest_reserve, smallest_reserve};
 use crate::pool::capacity::PoolCapacity;
-use crate::pool::entry::RegionId;
+use crate::pool::entry::{LEASES_STAY, RegionId};
 use crate::pool::ledger::Ledger;
-use crate::pool::loans::BucketLoans;
-use crate::pool::members::Members;
+use crate::pool::legacy::loans::BucketLoans;
+use crate::pool::members::Divider;
 use crate::quota::amount::{Level, Micros, Rate, Tokens};
 use crate::quota::bucket::InitialLevel;
 use crate::quota::limit::Limit;
-use crate::quota::policy::{Mode, Policy, Share};
+use crate::quota::policy::{Division, Mode, Policy, Share};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
@@ -72,7 +72,16 @@ impl PolicySlot {
         let windowed = self.policy().is_some_and(|policy| policy.period().is_some());
         let permits = division.pooled && self.policy().is_some_and(|policy| policy.permits().is_some());
         let ((rate, burst), lent) = (self.pool, BucketLoans::default());
-        Some(PoolCapacity { division, rate, burst, windowed, permits, loans: lent, feature_level: 0 })
+        Some(PoolCapacity {
+            division,
+            rate,
+            burst,
+            windowed,
+            permits,
+            loans: lent,
+            liveness: None,
+            feature_level: 0,
+        })
     }
 
     /// The limits of all live revisions.
@@ -81,14 +90,33 @@ impl PolicySlot {
     }
 
     /// Whether a reserve loan may be running. A revision that allows loans stays live until they have ended.
-    pub(in crate::pool) fn may_lend(&self) -> bool {
-        self.revisions.iter().any(PolicyRevision::allows_loans)
+    pub(in crate::pool) fn may_lend(&self, feature_level: u32) -> bool {
+        feature_level < LEASES_STAY && self.revisions.iter().any(PolicyRevision::allows_loans)
     }
 
     /// Whether the policy changed from a pooled token bucket to a split one, which keeps the same buckets.
-    pub(super) fn stopped_lending(&self) -> bool {
+    pub(super) fn stopped_lending(&self, feature_level: u32) -> bool {
         let split = |p: &Arc<Policy>| p.mode == Mode::Split && matches!(p.limit, Limit::TokenBucket(_));
-        self.may_lend() && self.policy().is_some_and(split)
+        self.may_lend(feature_level) && self.policy().is_some_and(split)
+    }
+
+    /// Whether the policy in force is a token bucket with a pool.
+    pub(in crate::pool) fn leases_rate(&self) -> bool {
+        self.policy().is_some_and(|policy| policy.leases_rate())
+    }
+
+    /// Whether an unsettled change leaves the pool or a reserve less than leases and stored buckets were
+    /// sized for.
+    pub(in crate::pool) fn outdates_leases(&self) -> bool {
+        let now = self.capacity().filter(|_| self.leases_rate()).map(|capacity| capacity.division);
+        let is_larger = |before: &Division| {
+            let Some(now) = now else { return true };
+            let ((rate, burst), (new_rate, new_burst)) = (before.pool(), now.pool());
+            let shrinks = |(old, new): (&Share, &Share)| old.rate > new.rate || old.cap() > new.cap();
+            rate > new_rate || burst > new_burst || before.shares.iter().zip(&now.shares).any(shrinks)
+        };
+        let leased = self.revisions.iter().filter(|r| r.policy.as_ref().is_some_and(|p| p.leases_rate()));
+        leased.filter_map(|revision| revision.division.as_ref()).any(is_larger)
     }
 
     /// Whether any live revision leases permits.
@@ -153,14 +181,14 @@ impl PolicySlot {
     /// whether it did.
     ///
     /// Every region then uses either that one reserve or none, so nothing has to wait for acknowledgements.
-    pub(super) fn cancel_removal(&mut self, policy: &Policy, members: &Members) -> bool {
+    pub(super) fn cancel_removal(&mut self, policy: &Policy, divider: Divider<'_>) -> bool {
         let [before, removal] = &mut self.revisions[..] else { return false };
         let is_same = |old: &Arc<Policy>| {
             (&old.limit, old.mode, &old.calendar) == (&policy.limit, policy.mode, &policy.calendar)
         };
         let cancels = removal.policy.is_none()
             && before.policy.as_ref().is_some_and(is_same)
-            && before.division == members.divide(policy);
+            && before.division == divider.divide(policy);
         if cancels {
             before.policy = Some(Arc::new(policy.clone()));
             self.revisions.pop();
@@ -178,14 +206,14 @@ impl PolicySlot {
 
     /// Applies the policy of `version`. Returns true if an unlimited policy gained a limit, which starts full
     /// like a new one.
-    pub(super) fn revise(&mut self, policy: Option<&Policy>, members: &Members, version: u64) -> bool {
+    pub(super) fn revise(&mut self, policy: Option<&Policy>, divider: Divider<'_>, version: u64) -> bool {
         let Some(last) = self.revisions.last_mut() else { return false };
         if policy == last.policy.as_deref() {
             return false;
         }
         let new = match policy {
-            Some(policy) => PolicyRevision::of(policy, members, version),
-            None => PolicyRevision::removed(members.names().len(), version),
+            Some(policy) => PolicyRevision::of(policy, divider, version),
+            None => PolicyRevision::removed(divider.shares(), version),
         };
         let (before, after) = (last.permit_lifetime(), new.permit_lifetime());
         if before.is_positive() && after.is_positive() {
@@ -204,10 +232,10 @@ impl PolicySlot {
     }
 
     /// Divides the limit among changed members from `version` on.
-    pub(super) fn redivide(&mut self, members: &Members, version: u64) {
+    pub(super) fn redivide(&mut self, divider: Divider<'_>, version: u64) {
         let Some(last) = self.revisions.last() else { return };
         let Some(policy) = last.policy.clone() else { return };
-        let division = members.divide(&policy);
+        let division = divider.divide(&policy);
         if division != last.division {
             self.revisions.push(PolicyRevision { from: version, policy: Some(policy), division });
         }
@@ -237,8 +265,7 @@ impl PolicySlot {
 
     /// The sum of all counted reserves.
     pub(super) fn reserved(&self, acked: &[u64]) -> (Rate, Tokens) {
-        let counted = acked.iter().enumerate().map(|(i, acked)| largest_reserve(&self.revisions, *acked, i));
-        counted.fold(Default::default(), |(r, b): (Rate, Tokens), (rate, cap)| (r + rate, b + cap))
+        reserved(&self.revisions, acked)
     }
 
     /// Recomputes the usable reserves, the pool's capacity and the initial levels.
@@ -256,6 +283,9 @@ impl PolicySlot {
         self.usable = (0..acked.len()).map(|i| smallest_reserve(&self.revisions, whole, i)).collect();
         let (rate, burst) = self.reserved(acked);
         self.pool = (whole.rate - rate, whole.burst + whole.overshoot() - burst);
+        if feature_level >= LEASES_STAY && self.leases_rate() {
+            self.pool = self.pool_while_settling(whole.pool(), acked);
+        }
         if !whole.pooled {
             self.pool = (self.pool.0.min(Rate::ZERO), self.pool.1.min(Tokens::ZERO)); // Rounding residue.
         }
@@ -266,11 +296,23 @@ impl PolicySlot {
                 .iter_mut()
                 .for_each(|initial| *initial = initial.filter(|u| u.at + span > raft_time));
         }
-        let lent = self.may_lend();
+        let lent = self.may_lend(feature_level);
         for (initial, (old, new)) in self.initial_levels.iter_mut().zip(before.iter().zip(&self.usable)) {
             *initial = InitialLevel::after_change(old.shape(), new.shape(), lent, *initial, raft_time);
         }
         self.clip_unspent(feature_level);
+    }
+
+    /// The largest live limit holds until its version is superseded, so it has room for the old reserves.
+    /// Versions settle one by one, and the pool must fit at each step, because no settlement can take a lease
+    /// back.
+    fn pool_while_settling(&self, settled: (Rate, Tokens), acked: &[u64]) -> (Rate, Tokens) {
+        let steps = (0..self.revisions.len()).filter_map(|first| self.revisions.get(first..));
+        steps.fold(settled, |(rate, burst), live| {
+            let ((most_rate, most_burst), (own_rate, own_burst)) =
+                (largest_token_bucket(live), reserved(live, acked));
+            (rate.min(most_rate - own_rate), burst.min(most_burst - own_burst))
+        })
     }
 
     /// Fills the pool and reserves of a new policy.
@@ -310,4 +352,20 @@ impl PolicySlot {
         let room = if feature_level < KEEPS_UNSPENT { counted } else { counted.max(settled) };
         self.initial_ledger.level.clip(room.or_zero());
     }
+}
+
+/// The sum of the reserves that count while these revisions are live.
+fn reserved(live: &[PolicyRevision], acked: &[u64]) -> (Rate, Tokens) {
+    let counted = acked.iter().enumerate().map(|(i, acked)| largest_reserve(live, *acked, i));
+    counted.fold(Default::default(), |(r, b): (Rate, Tokens), (rate, cap)| (r + rate, b + cap))
+}
+
+/// The largest rate, and the largest burst with its overshoot, of the revisions that are token buckets.
+fn largest_token_bucket(live: &[PolicyRevision]) -> (Rate, Tokens) {
+    let is_bucket =
+        |r: &&PolicyRevision| r.policy.as_ref().is_some_and(|p| matches!(p.limit, Limit::TokenBucket(_)));
+    let divisions = live.iter().filter(is_bucket).filter_map(|revision| revision.division.as_ref());
+    divisions.fold(Default::default(), |(rate, burst): (Rate, Tokens), division| {
+        (rate.max(division.rate), burst.max(division.burst + division.overshoot()))
+    })
 }

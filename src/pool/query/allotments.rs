@@ -27,6 +27,6 @@ pub(in crate::pool) fn overdrawn_window(state: &PoolState, policy: u32, bucket: 
     let shares = &state.policies.slot(policy)?.capacity()?.division.shares;
     // The pool gets this much back once all regions have acknowledged their smaller reserves.
     let withheld = state.policies.reserved(policy)?.1 - shares.iter().map(Share::cap).sum();
-    let free = balance::free_in_term(state, state.term, policy, bucket, state.raft_time);
+    let free = balance::free(state, policy, bucket, state.raft_time);
     (free + withheld < Tokens::ZERO).then_some(window)
 }

@@ -2,7 +2,7 @@
 
 use crate::pool::ledger::Breach;
 use crate::pool::record::LeaseRecord;
-use crate::pool::state::{PoolState, capacity_of};
+use crate::pool::state::PoolState;
 use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::bucket::BucketId;
 use crate::quota::calendar::Window;
@@ -29,7 +29,8 @@ pub struct LedgerView {
 /// The balance of one bucket: `reserved + leased + free = whole`. Bursts include the overshoot.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LedgerBalance {
-    /// The whole limit, including [`Self::added`].
+    /// The whole limit, including [`Self::added`]. Until regions acknowledge a reduction, also their old
+    /// reserves.
     pub whole: (Rate, Tokens),
     /// An operator's signed adjustment to a quota's window.
     pub added: Tokens,
@@ -47,17 +48,10 @@ pub struct LedgerBalance {
     pub frozen: bool,
 }
 
-/// Implements [`Pool::free_in_term`](crate::pool::Pool::free_in_term).
-pub(in crate::pool) fn free_in_term(
-    state: &PoolState,
-    term: u64,
-    policy: u32,
-    bucket: BucketId,
-    raft_time: Micros,
-) -> Tokens {
+/// Implements [`Pool::free`](crate::pool::Pool::free).
+pub(in crate::pool) fn free(state: &PoolState, policy: u32, bucket: BucketId, raft_time: Micros) -> Tokens {
     let Some(slot) = state.policies.slot(policy) else { return Tokens::ZERO };
-    let capacity = capacity_of(&state.windows, &state.corrections, &state.loans, term, slot, bucket);
-    let Some(capacity) = capacity else { return Tokens::ZERO };
+    let Some(capacity) = state.capacity(slot, bucket) else { return Tokens::ZERO };
     state.ledger_at(slot, &state.as_if_opened(slot, bucket, capacity), bucket, raft_time).level.tokens
 }
 
@@ -100,8 +94,9 @@ pub(in crate::pool) fn balance(
     let (free, free_burst) = ledger.free(&capacity);
     let added = state.corrections.added(&bucket);
     let (reserved, reserved_burst) = state.policies.reserved(policy)?;
+    let (rate, burst) = (capacity.division.rate, capacity.division.burst + capacity.division.overshoot());
     Some(LedgerBalance {
-        whole: (capacity.division.rate, capacity.division.burst + capacity.division.overshoot() + added),
+        whole: (rate.max(reserved + capacity.rate), (burst + added).max(reserved_burst + capacity.burst)),
         added,
         reserved: (reserved - on_loan.iter().copied().sum(), reserved_burst),
         on_loan,

@@ -52,7 +52,7 @@ pub(in crate::pool) fn uncovered_debt(
     if !debt.tokens.is_positive() {
         return None;
     }
-    let tokens = debt.tokens - balance::free_in_term(state, state.term, ledger.policy, bucket, raft_time);
+    let tokens = debt.tokens - balance::free(state, ledger.policy, bucket, raft_time);
     let refilled = debt.rate.time_for(tokens).unwrap_or(Micros::MAX);
     let window = state.windows.get(bucket).zip(state.cluster_time(raft_time));
     let lasts = window.map_or(refilled, |(open, cluster_time)| (open.window.end - cluster_time).or_zero());

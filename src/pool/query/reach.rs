@@ -1,9 +1,9 @@
 //! Estimates the tokens that a region would get by waiting for leases.
 
-use super::{allotments, balance, debts};
+use super::{allotments, debts};
 use crate::pool::api::Pool;
 use crate::pool::entry::RegionId;
-use crate::pool::record::LeaseRecord;
+
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::BucketId;
 
@@ -23,30 +23,25 @@ impl Reach {
     #[must_use]
     pub fn of(pool: &Pool, policy: u32, bucket: BucketId, me: RegionId, raft_time: Micros) -> Self {
         let state = &pool.state;
-        let is_quota = pool.period(policy).is_some();
-        let spare = |region: RegionId| {
-            let unspent = match state.record(bucket, region) {
-                // Tokens that pay a debt are spent on arrival.
-                Some(record) if is_quota => (record.offer_burst + record.want.min(Tokens::ZERO)).or_zero(),
-                Some(record) => leased_tokens(record),
-                None if is_quota => reserve(pool, policy, region, raft_time),
-                None => Tokens::ZERO,
+        let others = || state.members.all().map(|member| member.id).filter(|region| *region != me);
+        let debts: Tokens = others().map(|region| debts::debt_of(state, region, bucket, raft_time)).sum();
+        if pool.period(policy).is_none() {
+            let own = state.record(bucket, me);
+            return Self {
+                elsewhere: pool.obtainable(policy, bucket, raft_time, me) - debts,
+                counted: own.map_or(Tokens::ZERO, |own| own.offer().1),
+                granted: Some(own.map(|own| (own.seq, own.granted)).unwrap_or_default()),
             };
-            unspent - debts::debt_of(state, region, bucket, raft_time)
-        };
-        let others = state.members.all().map(|member| member.id).filter(|region| *region != me);
-        let free = balance::free_in_term(state, state.term, policy, bucket, raft_time);
-        let elsewhere = free + others.map(spare).sum();
-        if is_quota {
-            let counted = allotments::total(state, bucket, me, pool.epoch(me).0).unwrap_or_default();
-            return Self { elsewhere, counted, granted: None };
         }
-        let own = state.record(bucket, me);
-        let counted = own.map_or(Tokens::ZERO, |record| record.offer_burst);
+        let unspent = |region: RegionId| match state.record(bucket, region) {
+            // Tokens that pay a debt are spent on arrival.
+            Some(record) => (record.offer_burst + record.want.min(Tokens::ZERO)).or_zero(),
+            None => reserve(pool, policy, region, raft_time),
+        };
         Self {
-            elsewhere,
-            counted,
-            granted: Some(own.map(|own| (own.seq, leased_tokens(own))).unwrap_or_default()),
+            elsewhere: pool.free(policy, bucket, raft_time) + others().map(unspent).sum() - debts,
+            counted: allotments::total(state, bucket, me, pool.epoch(me).0).unwrap_or_default(),
+            granted: None,
         }
     }
 
@@ -63,11 +58,6 @@ impl Reach {
         };
         self.elsewhere + tokens
     }
-}
-
-/// The tokens of a lease's last grant, which may be unspent.
-fn leased_tokens(record: &LeaseRecord) -> Tokens {
-    record.granted.min(record.offer_burst)
 }
 
 /// A region's reserve in the running window, which it returns when the quota runs out.

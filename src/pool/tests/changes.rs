@@ -36,7 +36,7 @@ fn settle(pool: &mut Pool) {
 
 #[test]
 fn an_untouched_pool_is_full_after_a_large_reduction_settles() {
-    let mut pool = lowered(FEATURE_LEVEL);
+    let mut pool = lowered(StoreData::FEATURE_LEVEL);
     settle(&mut pool);
     assert_eq!(in_pool(&pool), Tokens::whole(6));
     let mut old = lowered(LendReserve::FEATURE_LEVEL);
@@ -46,7 +46,7 @@ fn an_untouched_pool_is_full_after_a_large_reduction_settles() {
 
 #[test]
 fn a_request_during_a_reduction_loses_no_tokens() {
-    let mut pool = lowered(FEATURE_LEVEL);
+    let mut pool = lowered(StoreData::FEATURE_LEVEL);
     let first = request_ops(&pool, request(A, 1));
     apply(&mut pool, 100, first);
     assert_eq!(pool.record(BUCKET, A), None);
@@ -59,7 +59,7 @@ fn a_request_during_a_reduction_loses_no_tokens() {
 #[test]
 fn refilled_ledgers_keep_their_tokens_through_a_reduction() {
     let mut pool = cluster(vec![per(Unit::Second, 100, 5_000)]);
-    apply(&mut pool, 1, vec![Op::RaiseFeatureLevel(FEATURE_LEVEL)]);
+    apply(&mut pool, 1, vec![Op::RaiseFeatureLevel(StoreData::FEATURE_LEVEL)]);
     let buckets = (0..100).map(|id| BucketId([id; 16]));
     let requests = buckets
         .clone()
@@ -77,7 +77,7 @@ fn refilled_ledgers_keep_their_tokens_through_a_reduction() {
 #[test]
 fn a_ledger_emptied_by_a_change_is_not_evicted_until_full() {
     let mut pool = cluster(vec![per(Unit::Hour, 1, 100)]);
-    apply(&mut pool, 1, vec![Op::RaiseFeatureLevel(FEATURE_LEVEL)]);
+    apply(&mut pool, 1, vec![Op::RaiseFeatureLevel(StoreData::FEATURE_LEVEL)]);
     let first = request_ops(&pool, request(A, 1));
     apply(&mut pool, 1, first);
     // The lease expires, and its tokens count as spent.

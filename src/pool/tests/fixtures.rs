@@ -7,12 +7,12 @@ use crate::quota::bucket::BucketId;
 use crate::quota::limit::Unit;
 use crate::quota::policy::*;
 
-pub(super) const BUCKET: BucketId = BucketId([9; 16]);
-pub(super) const A: RegionId = RegionId(0);
-pub(super) const B: RegionId = RegionId(1);
+pub(crate) const BUCKET: BucketId = BucketId([9; 16]);
+pub(crate) const A: RegionId = RegionId(0);
+pub(crate) const B: RegionId = RegionId(1);
 
 /// A cluster of two regions that have joined.
-pub(super) fn cluster(policies: Vec<Policy>) -> Pool {
+pub(crate) fn cluster(policies: Vec<Policy>) -> Pool {
     let mut pool = Pool::default();
     let mut ops = vec![Op::Found { regions: regions(2), policies }];
     ops.extend([A, B].map(|region| Op::Join(Join { region, previous: 0, nonce: 5 })));
@@ -23,27 +23,27 @@ pub(super) fn cluster(policies: Vec<Policy>) -> Pool {
 }
 
 /// Applies operations this long after the last entry.
-pub(super) fn apply(pool: &mut Pool, millis: i64, ops: Vec<Op>) -> Applied {
+pub(crate) fn apply(pool: &mut Pool, millis: i64, ops: Vec<Op>) -> Applied {
     let raft_time = pool.raft_time() + Micros::millis(millis);
     let applied = pool.apply(1, &Entry { stamp: Stamp { term: 1, raft_time }, ops });
     assert_eq!(pool.check(), Ok(()));
     applied
 }
 
-pub(super) fn limit(amount: u64, burst: u64, reserve_percent: u32) -> Policy {
+pub(crate) fn limit(amount: u64, burst: u64, reserve_percent: u32) -> Policy {
     let fraction = Fraction::percent(reserve_percent);
     policy("p", amount, Unit::Second, burst, Mode::Strict, Reserve { rate: fraction, burst: fraction })
 }
 
-pub(super) fn set(policies: Vec<Policy>) -> Vec<Op> {
+pub(crate) fn set(policies: Vec<Policy>) -> Vec<Op> {
     vec![Op::SetPolicies(SetPolicies { expected: None, policies })]
 }
 
-pub(super) fn ack(region: RegionId, version: u64) -> Op {
+pub(crate) fn ack(region: RegionId, version: u64) -> Op {
     Op::Ack(Ack { region, version })
 }
 
-pub(super) fn request(region: RegionId, seq: u64) -> LeaseRequest {
+pub(crate) fn request(region: RegionId, seq: u64) -> LeaseRequest {
     let demand = Rate::per_second(50);
     let (want, largest_cost) = (Tokens::whole(50), Tokens::whole(1));
     LeaseRequest {
@@ -58,12 +58,23 @@ pub(super) fn request(region: RegionId, seq: u64) -> LeaseRequest {
     }
 }
 
-pub(super) fn request_ops(pool: &Pool, request: LeaseRequest) -> Vec<Op> {
+pub(crate) fn request_ops(pool: &Pool, request: LeaseRequest) -> Vec<Op> {
     let seen = Stamp { term: 1, raft_time: pool.raft_time() };
     vec![Op::RequestLease(LeaseRequest { seen, ..request })]
 }
 
-pub(super) fn usable(pool: &Pool, region: RegionId) -> (i64, i64) {
+pub(crate) fn usable(pool: &Pool, region: RegionId) -> (i64, i64) {
     let share = pool.usable_reserve(0, region).unwrap();
     (share.rate.0 / 1_000_000, share.burst.floor())
+}
+
+/// Renews for 12 s from store time 1,000 s.
+pub(crate) fn renewal(region: RegionId, nonce: u64) -> Op {
+    let (sent, length) = (Micros::seconds(1_000), Micros::seconds(12));
+    Op::RenewLiveness(RenewLiveness { region, nonce, sent, length, distrusts_leases: false })
+}
+
+pub(crate) fn rate_ops(pool: &Pool, request: LeaseRequest) -> Vec<Op> {
+    let request = LeaseRequest { seen: Stamp { term: 1, raft_time: pool.raft_time() }, ..request };
+    vec![Op::RequestRate(RateRequest { request, ..RateRequest::default() })]
 }

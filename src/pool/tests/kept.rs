@@ -26,9 +26,10 @@ fn a_shrinking_lease_loses_neither_tokens_nor_refill() {
                 let first = net.outcomes.len();
                 let passed = spike(&mut net, 1, burst as usize);
                 let ideal = net.outcomes[first..].iter().filter(|outcome| outcome.ideal).count();
-                // The other regions keep their reserves, and rate is lost while a lease travels.
+                // The other regions keep their reserves of a token or more, and rate is lost while a lease
+                // travels.
                 assert!(
-                    passed + burst as usize / 10 >= ideal,
+                    passed + (burst as usize / 10).max(2) >= ideal,
                     "burst {burst}, every {gap} ms for {seconds} s, {rest} s later: {passed} of {ideal}"
                 );
             }
@@ -39,7 +40,7 @@ fn a_shrinking_lease_loses_neither_tokens_nor_refill() {
 #[test]
 fn the_end_of_a_spike_gets_the_pools_last_tokens() {
     for rtt in [2, 40, 80] {
-        let mut net = Net::apart(strict(50, Unit::Second, 50), 3, rtt);
+        let mut net = Net::apart(unreserved(strict(50, Unit::Second, 50)), 3, rtt);
         net.wait = Micros::millis(250);
         net.run(s(1), |_, _| 0);
         // Three waiting requests lease 48 tokens.

@@ -91,10 +91,6 @@ fn a_leaving_region_is_removed_when_the_change_settles() {
     let returns_all = request_ops(&pool, request(B, 3));
     apply(&mut pool, 1, returns_all);
     assert_eq!(pool.record(BUCKET, B).unwrap().burst, Tokens::ZERO);
-    let preview = pool
-        .preview(0, BUCKET, pool.raft_time(), &PreviewRequest { region: B, ..preview_request() })
-        .unwrap();
-    assert_eq!((preview.rate, preview.burst, preview.tokens), Default::default());
 
     apply(&mut pool, 60_000, vec![ack(A, 2)]);
     assert_eq!((usable(&pool, A), pool.is_settled()), ((30, 30), false), "B has not acknowledged");
@@ -114,17 +110,6 @@ fn a_leaving_region_is_removed_when_the_change_settles() {
     assert_eq!(pool.unacked(3).collect::<Vec<_>>(), [A]);
     apply(&mut pool, 60_000, vec![ack(A, 3)]);
     assert_eq!(usable(&pool, A), (80, 80));
-}
-
-fn preview_request() -> PreviewRequest {
-    let (tokens, demand) = (Tokens::whole(9), Rate::per_second(9));
-    PreviewRequest {
-        demand,
-        want: tokens,
-        shortfall: tokens,
-        largest_cost: Tokens::whole(1),
-        ..PreviewRequest::default()
-    }
 }
 
 #[test]

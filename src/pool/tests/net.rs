@@ -10,6 +10,7 @@ use crate::leases::borrower::RequestContext;
 use crate::pool::*;
 use crate::quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
 use crate::quota::calendar::Window;
+use crate::quota::lease_times::LIVENESS_DEFAULT;
 use crate::quota::limit::Unit;
 use crate::quota::policy::*;
 use crate::quota::verdict::{ObservedBucket, PoolEstimate, retry_after};
@@ -23,6 +24,8 @@ const NOON: Micros = Micros::seconds(1_709_208_000);
 /// The simulation's time step, in microseconds.
 pub const STEP: i64 = MS;
 const BATCH: i64 = 5 * MS;
+/// The least time between two runs of a borrower, as in the lease loop.
+const ROUND: i64 = 10 * MS;
 
 /// The requests per second offered to a region at a time in microseconds.
 pub type Load = fn(region: usize, time: i64) -> i64;
@@ -70,7 +73,7 @@ pub struct Net {
     pub term: u64,
     undelivered: Vec<(usize, Entry)>,
     pub lease_requests: i64,
-    pub loans: i64,
+
     /// The encoded size of all lease requests.
     pub bytes: usize,
     pub entries: i64,
@@ -91,14 +94,13 @@ impl Net {
         let n = rtt.len();
         let mut pool = Pool::default();
         let window = policy.period().map(|period| period.window_at(NOON));
-        let mut ops = vec![Op::Found { regions: regions(n), policies: vec![policy] }];
-        ops.push(Op::RaiseFeatureLevel(FEATURE_LEVEL));
+        let found = Op::Found { regions: regions(n), policies: vec![policy] };
+        let mut ops = vec![Op::RaiseFeatureLevel(FEATURE_LEVEL), found];
         for region in (0..n as u16).map(RegionId) {
             ops.push(Op::Join(Join { region, previous: 0, nonce: 1 }));
-            if window.is_some() {
-                ops.push(Op::ReportClock(ClockReport { region, wall_clock: NOON }));
-                ops.push(Op::StoreData(StoreData { region, nonce: 1, data: 1 }));
-            }
+            ops.push(Op::ReportClock(ClockReport { region, wall_clock: NOON }));
+            ops.push(Op::StoreData(StoreData { region, nonce: 1, data: 1 }));
+            ops.push(renewal(region, Micros::ZERO));
         }
         pool.apply(1, &Entry { stamp: Stamp { term: 1, raft_time: Micros(0) }, ops });
         let division = pool.division(0).unwrap();
@@ -118,7 +120,7 @@ impl Net {
             term: 1,
             undelivered: Vec::new(),
             lease_requests: 0,
-            loans: 0,
+
             bytes: 0,
             entries: 0,
             admitted: Vec::new(),
@@ -189,6 +191,7 @@ impl Net {
                     self.request(i);
                 }
                 self.end_waits(i);
+                self.renew(i);
                 self.run_borrower(i);
             }
             self.now += STEP;
@@ -219,7 +222,7 @@ impl Net {
             r.waiting.push_back(Waiter { number, until: (now + self.wait).0, seen: r.installs });
             r.wake(self.now);
         }
-        if !admitted || r.store.level(&r.params, now) < r.borrower.low_water() {
+        if !admitted || r.store.level(&r.params, now) < r.low_water {
             r.next_run = self.now;
         }
         admitted
@@ -236,7 +239,8 @@ impl Net {
         let bucket = r.store.peek(&r.params, now);
         let sight =
             ObservedBucket { fits: false, level: bucket.level(), rate: bucket.rate(), cap: bucket.cap() };
-        let level = r.local.free(0, BUCKET, r.local.raft_time() + (now - Micros(r.seen_at)));
+        let raft_time = r.local.raft_time() + (now - Micros(r.seen_at));
+        let level = r.local.obtainable(0, BUCKET, raft_time, RegionId(i as u16));
         retry_after(self.cost, sight, Some(PoolEstimate::new(division, r.share, level, r.rtt)))
     }
 
@@ -263,7 +267,7 @@ impl Net {
         let pool = newest.free(0, BUCKET, now.discount(DRIFT_PPM));
         let in_region = |(i, r): (usize, &Region)| {
             let record = newest.record(BUCKET, RegionId(i as u16));
-            let in_transit = record.map_or(Tokens::ZERO, |record| r.borrower.unread(record, now));
+            let in_transit = record.map_or(Tokens::ZERO, |record| r.borrower.unread(record));
             r.store.level(&r.params, now) + in_transit
         };
         (pool, pool + self.regions.iter().enumerate().map(in_region).sum::<Tokens>())
@@ -297,54 +301,58 @@ impl Net {
         }
     }
 
+    fn renew(&mut self, i: usize) {
+        let (r, region) = (&mut self.regions[i], RegionId(i as u16));
+        if self.window.is_none() && self.now >= r.renews_at {
+            let until = r.local.liveness(region, 1).map_or(0, |liveness| liveness.until.0);
+            r.renews_at = self.now + if until > self.now { 3 * SECOND } else { 500 * MS };
+            self.propose(i, renewal(region, Micros(self.now)));
+        }
+    }
+
     fn run_borrower(&mut self, i: usize) {
-        if self.regions[i].next_run > self.now {
+        let (now, region, r) = (Micros(self.now), RegionId(i as u16), &mut self.regions[i]);
+        if r.next_run > self.now || self.now < r.ran_at + ROUND {
             return;
         }
-        let now = Micros(self.now);
-        let r = &mut self.regions[i];
-        let region = RegionId(i as u16);
-        let (plan, queued) = r.plan(region, self.cost, now);
-        let Some(plan) = plan else {
-            if !r.expects_tokens(region, self.limit.0, self.cost, queued, now) {
+        let decision = r.consider(region, self.cost, now);
+        let Some(plan) = decision.plan else {
+            if !decision.keeps_waiting {
                 r.request_state = RequestState::Idle;
+            }
+            if !decision.keeps_waiting || decision.has_refilled {
                 self.retry_waiters(i);
             }
             return;
         };
         r.request_state = RequestState::InFlight;
-        let rate = plan.hold_rate.discount(DRIFT_PPM);
-        let store = r.store.prepare(&r.params, &plan, rate, r.borrower.next_seq(), now);
-        let seen = Stamp { term: r.local.term(), raft_time: r.local.raft_time() };
+        r.next_run = self.now;
+        let store = r.store.prepare(&r.params, &plan, r.borrower.next_seq(), now);
         let context = RequestContext {
             region,
             epoch: r.local.epoch(region).0,
             policy: 0,
             bucket: BUCKET,
+            window_start: self.window.map_or(Micros::ZERO, |window| window.start),
+            leases_stay: true,
             share: r.share,
             now,
             store_now: now,
-            seen,
+            seen: Stamp { term: r.local.term(), raft_time: r.local.raft_time() },
             age: now - Micros(r.seen_at),
         };
-        let request = r.borrower.request(&plan, &store, &context);
+        let op = r.borrower.request(&plan, &store, &context);
         self.lease_requests += 1;
+        self.bytes += postcard::to_stdvec(&op).unwrap().len();
         if std::env::var("VERBOSE").is_ok() {
-            eprintln!("{:8} r{i} lends {:?} with {request:?}", self.now, plan.lend);
+            eprintln!("{:8} r{i} sends {plan:?} after {store:?}", self.now);
         }
+        self.propose(i, op);
+    }
+
+    fn propose(&mut self, i: usize, op: Op) {
         if self.partitioned != Some(i) && self.mute != Some(i) {
-            let delay = self.rtt[i][0] * MS / 2;
-            let op = if plan.lend.is_positive() {
-                self.loans += 1;
-                let (until, seen_term) = (LendReserve::until(seen, context.age), seen.term);
-                Op::LendReserve(LendReserve { request, rate: store.lent, until, seen_term })
-            } else if let Some(Window { start, .. }) = self.window {
-                Op::RequestAllotment(WindowLeaseRequest { start, request })
-            } else {
-                Op::RequestLease(request)
-            };
-            self.bytes += postcard::to_stdvec(&op).unwrap().len();
-            self.at(self.now + delay + 300, Event::Arrive(op));
+            self.at(self.now + self.rtt[i][0] * MS / 2 + 300, Event::Arrive(op));
         }
     }
 
@@ -442,8 +450,23 @@ impl Net {
     }
 }
 
+fn renewal(region: RegionId, sent: Micros) -> Op {
+    Op::RenewLiveness(RenewLiveness {
+        region,
+        nonce: 1,
+        sent,
+        length: LIVENESS_DEFAULT,
+        distrusts_leases: false,
+    })
+}
+
 pub fn strict(amount: u64, per: Unit, burst: u64) -> Policy {
     policy("p", amount, per, burst, Mode::Strict, Reserve::default())
+}
+
+/// The policy without reserves, so that every token can be spent in any region.
+pub fn unreserved(policy: Policy) -> Policy {
+    Policy { reserve: Reserve { rate: Fraction::NONE, burst: Fraction::NONE }, ..policy }
 }
 
 pub const fn s(seconds: i64) -> Micros {

@@ -2,7 +2,7 @@
 
 use super::fixtures::{A, B, ack, apply, cluster, set};
 use super::support::*;
-use crate::leases::borrower::{Borrower, PreparedBucket, RequestContext, Situation};
+use crate::leases::borrower::{Borrower, Holding, Kind, PreparedBucket, RequestContext, Situation};
 use crate::pool::*;
 use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::bucket::BucketId;
@@ -122,32 +122,37 @@ fn a_reduced_reserve_is_freed_after_its_permits_expire() {
 fn run_borrower(borrower: &mut Borrower, pool: &mut Pool, later: i64, queued: i64) -> Option<i64> {
     apply(pool, later, vec![]);
     let (now, queued) = (pool.raft_time(), Tokens::whole(queued));
-    let held = borrower.lease(now).map_or(Tokens::ZERO, |(_, burst, _)| burst);
-    borrower.observe(now, queued, queued.min(Tokens::whole(1)));
-    let plan = borrower.consider(&Situation {
-        pool,
-        policy: 0,
-        bucket: ID,
-        region: A,
-        share: Share::default(),
-        now,
-        level: held,
-        queued,
-        denied: Tokens::ZERO,
-        queued_max: queued.min(Tokens::whole(1)),
-        rtt: Micros::millis(50),
-        stamp_age: Micros::ZERO,
-        may_lend: false,
-    })?;
-    let held = held.min(plan.hold_burst);
-    let store = PreparedBucket { leased: true, level: held, held: Some(held), ..PreparedBucket::default() };
+    let held = borrower.lease(now).1;
+    borrower.observe(now, queued, queued.min(Tokens::whole(1)), Micros::ZERO);
+    let plan = borrower
+        .consider(&Situation {
+            pool,
+            policy: 0,
+            bucket: ID,
+            region: A,
+            share: Share::default(),
+            now,
+            level: held,
+            queued,
+            denied: Tokens::ZERO,
+            queued_max: queued.min(Tokens::whole(1)),
+            rtt: Micros::millis(50),
+            stamp_age: Micros::ZERO,
+            kind: Kind::Permits,
+            doubted_before: Micros::ZERO,
+            saves_ledgers: false,
+        })
+        .plan?;
+    let Holding::Permits(kept) = plan.hold else { panic!("{plan:?}") };
+    let held = held.min(kept);
+    let store = PreparedBucket { level: held, burst: held, ..PreparedBucket::default() };
     let epoch = pool.epoch(A).0;
     let context =
         RequestContext { region: A, epoch, bucket: ID, now, store_now: now, ..RequestContext::default() };
     let context = RequestContext { seen: Stamp { term: 0, raft_time: now }, ..context };
     let request = borrower.request(&plan, &store, &context);
-    apply(pool, 0, vec![Op::RequestLease(request)]);
-    borrower.on_record(pool.record(ID, A)?, epoch, now);
+    apply(pool, 0, vec![request]);
+    borrower.on_record(pool.record(ID, A)?, None, now);
     Some(offer(pool, A))
 }
 
@@ -157,7 +162,7 @@ fn returning_permits_does_not_delay_the_next_request() {
     let mut borrower = Borrower::new(pool.raft_time());
     assert_eq!(run_borrower(&mut borrower, &mut pool, 1_000, 9), Some(9));
     let mut requests = (0..1_000).filter_map(|_| run_borrower(&mut borrower, &mut pool, 100, 0));
-    assert!(requests.nth(2).is_some(), "one return and two renewals");
+    assert!(requests.nth(1).is_some(), "the spares go back in two steps");
     assert_eq!(run_borrower(&mut borrower, &mut pool, 250, 9), Some(9), "returns cause no backoff");
 }
 

@@ -119,7 +119,7 @@ fn state(pool: &Pool) -> String {
             r.offer_burst.0,
             r.offer_rate.0,
             r.granted.0,
-            r.lease.0,
+            if let Tenure::Timed(length) = r.tenure { length.into() } else { -1 },
             r.expires.0,
             orphan.burst.0,
             orphan.rate.0,

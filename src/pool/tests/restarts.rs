@@ -7,7 +7,7 @@ use crate::quota::amount::{Rate, Tokens};
 /// A pool in which region A holds a lease in dataset 1, and has then joined again.
 fn rejoined() -> (Pool, LeaseRecord) {
     let mut pool = cluster(vec![limit(100, 100, 10)]);
-    apply(&mut pool, 1, vec![Op::RaiseFeatureLevel(FEATURE_LEVEL), data(5, 1)]);
+    apply(&mut pool, 1, vec![Op::RaiseFeatureLevel(LEASES_STAY - 1), data(5, 1)]);
     let before = answer(&mut pool, request(A, 900));
     assert!(before.rate > Rate::per_second(50) && before.granted.is_positive(), "{before:?}");
     apply(&mut pool, 1_000, vec![Op::Join(Join { region: A, previous: 1, nonce: 6 })]);

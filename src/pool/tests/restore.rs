@@ -1,6 +1,8 @@
 //! Restoring a pool from a backup that may be stale.
 
-use super::fixtures::{A, B, BUCKET, ack, apply, limit, request, request_ops, set, usable};
+use super::fixtures::{
+    A, B, BUCKET, ack, apply, limit, rate_ops, renewal, request, request_ops, set, usable,
+};
 use super::support::*;
 use crate::pool::*;
 use crate::quota::amount::{Micros, Rate, Tokens};
@@ -87,11 +89,13 @@ fn requests_from_the_old_cluster_are_ignored() {
     assert_eq!(new.epoch(A), (1 + (1 << 32) + 1, 0));
     // A late request from the old cluster changes nothing, and the saved lease counts until it expires.
     let before = new.record(BUCKET, A).cloned();
-    let late = request_ops(&new, request(A, 2));
+    let late = rate_ops(&new, request(A, 2));
     apply(&mut new, 1, late);
     assert_eq!(new.record(BUCKET, A).cloned(), before);
     let epoch = join(&mut new, A);
-    let fresh = request_ops(&new, LeaseRequest { epoch, ..request(A, 1) });
+    let nonce = new.epoch(A).1;
+    apply(&mut new, 1, vec![Op::StoreData(StoreData { region: A, nonce, data: 1 }), renewal(A, nonce)]);
+    let fresh = rate_ops(&new, LeaseRequest { epoch, ..request(A, 1) });
     apply(&mut new, 1, fresh);
     let record = new.record(BUCKET, A).unwrap();
     assert!(record.orphan.is_some() && record.granted <= Tokens::whole(1), "{record:?}");

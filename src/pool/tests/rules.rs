@@ -307,12 +307,7 @@ fn malformed_entries_are_harmless() {
             if rng.percent(5) {
                 copy = postcard::from_bytes(&postcard::to_allocvec(&copy).unwrap()).unwrap();
             }
-            let preview = PreviewRequest {
-                demand: Rate(amount(&mut rng)),
-                want: Tokens(amount(&mut rng)),
-                ..PreviewRequest::default()
-            };
-            let _ = pool.preview(0, BUCKET, Micros(amount(&mut rng)), &preview);
+            let _ = pool.rate(0, BUCKET, Micros(amount(&mut rng)), A, Rate(amount(&mut rng)));
         }
         assert!(copy == pool, "seed {seed}");
         for view in pool.buckets() {

@@ -2,8 +2,7 @@
 
 use super::net::*;
 use super::support::Rng;
-use crate::pool::*;
-use crate::quota::amount::{Micros, Rate, Tokens};
+use crate::quota::amount::{Micros, Tokens};
 use crate::quota::limit::Unit;
 use crate::quota::policy::*;
 
@@ -65,7 +64,7 @@ const CEILING: i64 = 990;
 
 /// Covers 3 to 9 regions, near and far. `FIGURES=all` prints the figures for `benches/README.md`.
 #[test]
-fn idle_reserve_is_used_by_others() {
+fn only_idle_reserves_go_unused() {
     type Spread = fn(usize, usize) -> i64;
     let spreads: [(&str, Spread); 3] = [
         ("even", |_, count| 1_500 / count as i64),
@@ -78,121 +77,28 @@ fn idle_reserve_is_used_by_others() {
         for (name, spread) in spreads {
             let mut net = Net::apart(strict(1_000, Unit::Second, 2_000), count, rtt);
             net.drive(s(10), spread);
-            let (requests, entries, bytes) = (net.lease_requests, net.entries, net.bytes);
+            let (requests, bytes) = (net.lease_requests, net.bytes);
             net.drive(s(70), spread);
             let used = net.used(s(10), s(70));
-            let (requests, entries, bytes) =
-                (net.lease_requests - requests, net.entries - entries, net.bytes - bytes);
+            let (requests, bytes) = (net.lease_requests - requests, net.bytes - bytes);
             println!(
-                "{count} regions, {rtt} ms, {name}: {used} thousandths used; in a minute {requests} lease requests, {} loans, {entries} entries, {bytes} bytes",
-                net.loans
+                "{count} regions, {rtt} ms, {name}: {used} thousandths used; in a minute {requests} lease requests, {bytes} bytes"
             );
-            assert!(used >= CEILING - 5, "{count} regions, {rtt} ms, {name}: {used}");
-            assert!((net.loans > 0) == (spread(0, count) < 10), "{name}: {} loans", net.loans);
+            // The reserves are 20 thousandths of the rate.
+            let idle = (0..count).filter(|i| spread(*i, count) == 0).count();
+            let unused = (20 * idle).div_ceil(count) as i64;
+            assert!(used >= CEILING - 5 - unused, "{count} regions, {rtt} ms, {name}: {used}");
         }
     }
 }
 
 #[test]
-fn reserve_is_lent_only_while_a_region_is_short() {
-    let mut net = Net::three(strict(1_000, Unit::Second, 2_000));
-    net.run(s(60), |i, _| i64::from(i == 1) * 700);
-    assert_eq!(net.loans, 0);
-    net.run(s(90), solo);
-    assert!((2..=8).contains(&net.loans), "{} loans of two regions in 30 s", net.loans);
-    let loans = net.loans;
-    net.run(s(110), |i, _| i64::from(i == 1) * 500);
-    let after = net.loans;
-    net.run(s(200), |i, _| i64::from(i == 1) * 500);
-    assert!(net.loans == after && after - loans <= 2, "{loans} {after} {}", net.loans);
-}
-
-/// Three regions with 30% of the rate in reserves.
-fn reserved() -> Net {
-    let fraction = Fraction::percent(30);
-    let limit = strict(1_000, Unit::Second, 2_000);
-    Net::three(Policy { reserve: Reserve { rate: fraction, burst: Fraction::percent(3) }, ..limit })
-}
-
-/// When a loan is not renewed, the lease holder keeps its other rate without a gap.
-#[test]
-fn the_end_of_a_loan_removes_only_the_lent_rate() {
-    let mut net = reserved();
-    net.run(s(20), solo);
-    assert!(net.loans >= 2);
-    net.partitioned = Some(2);
-    net.run(s(70), solo);
-    for second in 20..70 {
-        let admitted = net.count(s(second), s(second + 1), Some(1));
-        assert!(admitted >= 800, "{admitted} at {second} s");
-    }
-}
-
-/// The lender needs the rate that it lent, and gradually leases it back like any other region.
-#[test]
-fn a_lender_whose_own_demand_is_within_its_reserve_is_served() {
-    let mut net = reserved();
-    net.run(s(20), solo);
-    let loans = net.loans;
-    assert!(loans >= 2);
-    net.run(s(45), |i, time| if i == 2 { 80 } else { solo(i, time) });
-    let admitted = [(21, 45), (40, 45)].map(|(from, to)| net.count(s(from), s(to), Some(2)) / (to - from));
-    assert!(admitted[0] >= 45 && admitted[1] >= 65, "{admitted:?} a second");
-}
-
-/// Demand returns to a region that has lent its reserve.
-#[test]
-fn a_lender_gets_its_fair_share() {
+fn a_region_whose_demand_returns_gets_its_fair_share() {
     let mut net = Net::three(strict(1_000, Unit::Second, 2_000));
     net.run(s(20), solo);
-    assert!(net.loans >= 2);
-    net.run(s(23), |i, _| 700 * i64::from(i < 2));
     net.run(s(40), |i, _| 700 * i64::from(i < 2));
-    let (lender, other) = (net.count(s(23), s(40), Some(0)), net.count(s(23), s(40), Some(1)));
-    assert!(lender * 100 >= 17_000 * 45 && other * 100 >= 17_000 * 45, "{lender} {other}");
-}
-
-/// Overloads region 1, and offers region 2 about half of its reserve rate of 6.7/s.
-fn solo_and_some(i: usize, _: i64) -> i64 {
-    [0, 1_500, 3][i]
-}
-
-#[test]
-fn a_partitioned_lender_regains_its_reserve_when_the_loan_ends() {
-    for (mute, after) in [(false, s(0)), (true, s(60))] {
-        let mut net = Net::three(strict(1_000, Unit::Second, 2_000));
-        net.run(s(20), solo);
-        assert!(net.loans >= 2);
-        (net.partitioned, net.mute) = if mute { (None, Some(2)) } else { (Some(2), None) };
-        let from = s(20) + after;
-        net.run(from, solo);
-        net.run(from + s(62), |i, _| [0, 1_500, 6][i]);
-        let (first, then) =
-            (net.count(from, from + s(30), Some(2)), net.count(from + s(32), from + s(62), Some(2)));
-        println!("mute: {mute}, after {after:?}: {first} and {then} of 180 each");
-        // The lender keeps its burst of 33 and a tenth of its rate. It regains the rest as soon as the loan
-        // ends.
-        let least = if after == s(0) { 33 + 20 } else { 180 * 9 / 10 };
-        assert!(first >= least - 2, "{first}");
-        assert!(then >= 180 * 9 / 10, "nothing is lent any more: {then}");
-    }
-}
-
-#[test]
-fn a_lender_keeps_the_rate_for_its_own_demand() {
-    let mut net = Net::three(strict(1_000, Unit::Second, 2_000));
-    let lent = |net: &Net| {
-        let pool = &net.regions[2].local;
-        pool.loan(BUCKET, RegionId(2), pool.raft_time()).map_or(Rate::ZERO, |loan| loan.rate)
-    };
-    net.run(s(20), solo);
-    assert!(lent(&net) > Rate(5_939_000), "the loan is 90% of the usable reserve");
-    net.run(s(52), solo_and_some);
-    assert!(lent(&net) < Rate::per_second(4), "{:?}", lent(&net));
-    net.run(s(110), solo_and_some);
-    let rest = lent(&net);
-    assert!(rest > Rate::per_second(1) && rest < Rate::per_second(5), "it lends the rest: {rest:?}");
-    assert!(net.count(s(60), s(110), Some(2)) >= 150 * 9 / 10);
+    let (new, old) = (net.count(s(23), s(40), Some(0)), net.count(s(23), s(40), Some(1)));
+    assert!(new * 100 >= 17_000 * 45 && old * 100 >= 17_000 * 45, "{new} {old}");
 }
 
 /// The milliseconds after `from` until admissions reach 95% of the demand, or of the limit if that is lower.
@@ -244,8 +150,7 @@ fn leases_follow_moving_demand() {
     }
 }
 
-/// A region is partitioned during a short spike. Its stale demand must not withhold rate from the others, and
-/// a brief lull must not trigger loans.
+/// A region is partitioned during a short spike. Its stale demand must not withhold rate from the others.
 #[test]
 fn a_partition_during_a_spike_does_not_starve_other_regions() {
     let fraction = Fraction::percent(15);
@@ -261,7 +166,7 @@ fn a_partition_during_a_spike_does_not_starve_other_regions() {
             let end = s(8) + Micros::millis(spike_ms);
             net.run(end, |_, _| 100);
             net.run(s(17), |_, _| 14);
-            assert_eq!(net.loans, 0, "spike of {spike_ms} ms, seed {seed}");
+
             for region in 0..2 {
                 let from = end + s(1);
                 let offered = net.outcomes.iter().filter(|o| o.at >= from.0 && o.region == region).count();
@@ -275,8 +180,6 @@ fn a_partition_during_a_spike_does_not_starve_other_regions() {
     }
 }
 
-/// A new term voids loans, so the pool is overcommitted until the leases that they backed expire. All regions
-/// continue at a lower rate.
 #[test]
 fn a_leader_change_does_not_starve_regions() {
     let fraction = Fraction::percent(30);
@@ -285,13 +188,12 @@ fn a_leader_change_does_not_starve_regions() {
     let mut net = Net::apart(policy, 5, 80);
     net.run(s(10), |i, _| 60 * i64::from(i == 3));
     net.run(s(18), |_, _| 60);
-    assert!(net.loans >= 4);
+
     net.term += 1;
     net.run(s(30), |_, _| 60);
     for second in 18..29 {
-        // 42/s of the pool, and 3.6/s of the reserve of the one region that has not lent it.
         let admitted = net.count(s(second), s(second + 1), None);
-        assert!(admitted >= 38, "{admitted} at {second} s");
+        assert!(admitted >= 54, "{admitted} at {second} s");
     }
 }
 
@@ -354,8 +256,8 @@ fn demand_within_the_reserve_sends_no_lease_request() {
 #[test]
 fn a_cold_bucket_gets_tokens_with_its_first_lease_request() {
     for (limit, cost) in [
-        (strict(10, Unit::Second, 10), 1),
-        (strict(10, Unit::Minute, 10), 1),
+        (unreserved(strict(10, Unit::Second, 10)), 1),
+        (unreserved(strict(10, Unit::Minute, 10)), 1),
         (strict(100, Unit::Second, 100), 10),
         (strict(5, Unit::Day, 5), 1),
         (strict(100, Unit::Hour, 20), 18),

@@ -1,11 +1,11 @@
 //! Test fixtures: a random generator, an exact meter and a single-bucket store.
 
-use crate::leases::borrower::{LeasePlan, PreparedBucket};
-use crate::quota::amount::{Micros, Rate, Tokens};
+use crate::leases::borrower::{Holding, LeasePlan, PreparedBucket};
+use crate::quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
 use crate::quota::bucket::{
-    self, Bucket, BucketCharge, DebtRule, Generation, InitialLevel, Moment, ReserveShape,
+    self, Bucket, BucketCharge, DebtRule, Generation, Hold, InitialLevel, Liveness, Moment, ReserveShape,
 };
-use crate::quota::lease_times::LOAN_LENGTH;
+
 use crate::quota::limit::{Limit, TokenBucket, Unit};
 use crate::quota::policy::*;
 use std::collections::BTreeMap;
@@ -69,6 +69,7 @@ pub struct BucketParams {
     pub initial: Option<InitialLevel>,
     pub generation: Generation,
     pub session: u64,
+    pub liveness: Option<Liveness>,
 }
 
 impl StoreBucket {
@@ -76,6 +77,7 @@ impl StoreBucket {
         let bucket = self
             .0
             .get_or_insert_with(|| Bucket::absent(params.shape, params.initial, params.generation, now));
+        *bucket = bucket.extended(params.liveness);
         bucket.settle(params.shape, params.session, Moment::at(now));
         bucket
     }
@@ -100,31 +102,20 @@ impl StoreBucket {
         &mut self,
         params: &BucketParams,
         plan: &LeasePlan,
-        rate: Rate,
         fence: u64,
         now: Micros,
     ) -> PreparedBucket {
-        let bucket = self.bucket(params, now);
-        if params.shape.is_windowed() {
-            let back = bucket.shrink_allotment(
-                plan.hold_burst,
-                Tokens::ZERO,
-                fence,
-                params.session,
-                Moment::at(now),
-            );
-            return PreparedBucket {
-                allotted: Some(back.burst),
-                level: bucket.level(),
-                ..PreparedBucket::default()
-            };
-        }
-        let shrunk = bucket.shrink(plan.hold_burst, rate);
-        bucket.fence(fence, params.session, Moment::at(now));
-        let length = if plan.lend.is_positive() { LOAN_LENGTH } else { Micros::ZERO };
-        let lent = bucket.lend(plan.lend, length, Moment::at(now));
-        let (leased, returned) = (shrunk.had_lease, shrunk.returned);
-        PreparedBucket { leased, returned, level: bucket.level(), lent, ..PreparedBucket::default() }
+        let (bucket, when) = (self.bucket(params, now), Moment::at(now));
+        let shrunk = match plan.hold {
+            Holding::Quota(tokens) => {
+                bucket.shrink_allotment(tokens, Tokens::ZERO, fence, params.session, when)
+            }
+            Holding::Rate(hold) => bucket.shrink(Hold { rate: hold.rate.discount(DRIFT_PPM), ..hold }),
+            Holding::Permits(_) => panic!("this store has no permits"),
+        };
+        bucket.fence(fence, params.session, when);
+        let (returned, burst, rate) = (shrunk.returned, shrunk.burst, shrunk.rate.undiscount(DRIFT_PPM));
+        PreparedBucket { level: bucket.level(), returned, burst, rate }
     }
 
     pub fn install(&mut self, params: &BucketParams, lease: &bucket::Lease, now: Micros) {

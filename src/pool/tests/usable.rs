@@ -163,6 +163,8 @@ fn demand_below_the_limit_is_admitted_without_waiting() {
         }
     }
     let fine = |(name, count, percent, ppm, shortfall): &(&str, usize, i64, usize, i64)| match percent {
+        // Idle regions leave their reserves unused, which are 20 thousandths of the rate in all.
+        150 if name.starts_with("all") => *shortfall <= (*count + 20 * (*count - 1) / *count) as i64,
         150 => *shortfall <= *count as i64,
         _ if name.starts_with("all") => *ppm == 0,
         _ => *ppm < 300,
@@ -227,37 +229,19 @@ fn a_second_region_gets_the_rest_of_a_slow_limit() {
     assert!(missed.is_empty(), "{} missed some: {missed:?}", missed.len());
 }
 
-/// A region without a reserve returns unused tokens. A caller that arrives just afterwards must not wait for
-/// the minimum gap between lease requests.
 #[test]
-fn a_caller_just_after_a_return_is_served_promptly() {
-    let none = Fraction::percent(0);
-    for later in [1, 15, 50, 90, 120, 190, 250] {
-        let limit = strict(10, Unit::Day, 100);
-        let mut net = Net::apart(Policy { reserve: Reserve { rate: none, burst: none }, ..limit }, 3, 80);
+fn a_returning_caller_does_not_wait() {
+    for (limit, later) in [(strict(10, Unit::Second, 20), 180), (strict(10, Unit::Day, 100), 600)] {
+        let mut net = Net::three(unreserved(limit.clone()));
         net.wait = WAIT;
-        let idle = |net: &mut Net, time: i64| {
-            let until = Micros(net.now + time);
-            net.arrive(until, &mut |_, _, _| 0);
-        };
-        net.request(1);
-        while net.regions[1].holds_one(net.now) || net.now < 1_000 * MS {
-            idle(&mut net, MS);
-        }
-        idle(&mut net, later * MS);
-        net.request(1);
-        idle(&mut net, 1_000 * MS);
-        let [_, last] = net.outcomes[..] else { panic!("expected two requests") };
-        assert!(
-            last.admitted && last.end - last.at < 200 * MS,
-            "{later} ms later: {:?}",
-            (last.admitted, (last.end - last.at) / MS)
-        );
+        assert!(!net.request(1), "the first caller waits");
+        net.arrive(s(later), &mut |_, _, _| 0);
+        assert!(net.outcomes[0].admitted && net.request(1), "{limit:?}");
+        assert_eq!(net.lease_requests, 1, "{limit:?}");
     }
 }
 
-/// Bucket k (10/s, burst 20) gets 90% of its limit divided by k. The default reserve of this burst holds no
-/// whole token, so regions depend on leases.
+/// Bucket k (10/s, burst 20) gets 90% of its limit divided by k.
 #[test]
 fn sparse_buckets_are_served_at_once() {
     let count = 20;
@@ -312,7 +296,8 @@ fn a_spike_on_an_idle_bucket_is_served() {
                     wait.0 / MS
                 );
                 if wait == WAIT {
-                    let least = if rtt > 100 { 720 } else { 885 };
+                    // Of the 30 tokens of the smallest limit, the floor leaves two in the other regions.
+                    let least = if rtt > 100 { 720 } else { 885 } - if limit.1 == 20 { 67 } else { 0 };
                     seen.push((rtt, limit, used, used >= least));
                 }
             }
@@ -393,12 +378,12 @@ fn every_token_of_a_slow_limit_is_usable_anywhere() {
         ("hopping", |number| (number / 5) % 3),
     ];
     let limits = [
-        (strict(10, Unit::Minute, 10), s(600)),
+        (unreserved(strict(10, Unit::Minute, 10)), s(600)),
         (strict(10, Unit::Minute, 1), s(600)),
         (strict(10, Unit::Minute, 60), s(600)),
         (strict(1, Unit::Minute, 5), s(1_800)),
         (strict(1, Unit::Minute, 1), s(1_800)),
-        (strict(100, Unit::Hour, 20), s(1_800)),
+        (unreserved(strict(100, Unit::Hour, 20)), s(1_800)),
     ];
     let (some, rtts) = if figures() { (limits.len(), vec![80, 200]) } else { (4, vec![80]) };
     for (limit, time) in limits.into_iter().take(some) {

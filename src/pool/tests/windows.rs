@@ -2,7 +2,6 @@
 
 use super::fixtures::{A, B, BUCKET, ack, apply, request, set};
 use super::support::*;
-use crate::leases::borrower::{Borrower, LeasePlan, PreparedBucket, RequestContext, Situation};
 use crate::pool::*;
 use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::bucket::BucketId;
@@ -198,66 +197,6 @@ fn window_leases_are_small_and_reach_the_last_token() {
         apply(&mut fresh, 1, ops);
         assert_eq!(free(&fresh), left);
     }
-}
-
-/// The plan of A's borrower at `at` milliseconds, with `level` tokens and `waiting` callers.
-fn plan_at(a: &mut Borrower, pool: &Pool, at: i64, level: i64, waiting: i64) -> Option<LeasePlan> {
-    let (now, one) = (Micros::millis(at), Tokens::whole(1));
-    a.observe(now, one, one);
-    a.consider(&Situation {
-        pool,
-        policy: 0,
-        bucket: BUCKET,
-        region: A,
-        share: pool.usable_reserve(0, A).unwrap(),
-        now,
-        level: Tokens::whole(level),
-        queued: Tokens::whole(waiting),
-        denied: Tokens::ZERO,
-        queued_max: Tokens::whole(waiting),
-        rtt: Micros::millis(80),
-        stamp_age: Micros::ZERO,
-        may_lend: true,
-    })
-}
-
-/// B has used 3 of a quota of 4. A holds the last token and must return it.
-#[test]
-fn the_last_token_goes_to_the_region_where_a_request_waits() {
-    let mut pool = cluster(vec![quota(4, 0)]);
-    let mut a = Borrower::new(Micros::ZERO);
-    let plan = plan_at(&mut a, &pool, 1_000, 0, 1).unwrap();
-    let (now, share) = (Micros::millis(1_000), pool.usable_reserve(0, A).unwrap());
-    let epoch = pool.epoch(A).0;
-    let context = RequestContext {
-        region: A,
-        epoch,
-        bucket: BUCKET,
-        share,
-        now,
-        store_now: now,
-        ..RequestContext::default()
-    };
-    let sent = a.request(&plan, &PreparedBucket::default(), &context);
-    let ops = window_ops(&pool, NOON, sent);
-    apply(&mut pool, 100, ops);
-    let grant = a.on_record(pool.record(BUCKET, A).unwrap(), epoch, Micros::millis(1_100)).unwrap();
-    assert_eq!(grant.granted, Tokens::whole(1));
-    let others: i64 = (1..=4).map(|seq| granted(&mut pool, B, seq, 1)).sum();
-    assert_eq!((others, free(&pool)), (3, 0), "B's fourth request gets nothing");
-    let gives = plan_at(&mut a, &pool, 2_600, 1, 0).expect("A returns the token");
-    assert_eq!(gives.hold_burst, Tokens::ZERO);
-    let now = Micros::millis(2_600);
-    let returned = PreparedBucket { leased: true, returned: Tokens::whole(1), ..PreparedBucket::default() };
-    let sent = a.request(&gives, &returned, &RequestContext { now, store_now: now, ..context });
-    let ops = window_ops(&pool, NOON, sent);
-    apply(&mut pool, 100, ops);
-    assert_eq!(
-        (pool.record(BUCKET, A).unwrap().granted, free(&pool)),
-        (Tokens::ZERO, 1),
-        "A does not get it again"
-    );
-    assert_eq!(granted(&mut pool, B, 5, 1), 1);
 }
 
 #[test]

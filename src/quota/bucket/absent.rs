@@ -4,7 +4,6 @@
 //! change that assumption would create tokens, so absent buckets start lower.
 
 use super::shape::{KEEP_MAX, ReserveShape};
-use crate::bugs::{Bug, planted};
 use crate::quota::amount::{Level, Micros, Tokens};
 use crate::quota::calendar::Window;
 use crate::quota::lease_times::LOAN_LENGTH;
@@ -30,8 +29,7 @@ impl Generation {
     /// set, it presumes that the whole reserve was lent just before the loss.
     #[must_use]
     pub fn refills_from(self) -> Micros {
-        let known = self.loans_known || planted(Bug::LoansForgottenOnLoss);
-        if known { self.start } else { self.start + LOAN_LENGTH }
+        if self.loans_known { self.start } else { self.start + LOAN_LENGTH }
     }
 
     /// Combines a policy's `initial` level with the effect of a data loss. `None` means that absent buckets

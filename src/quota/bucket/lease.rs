@@ -1,4 +1,8 @@
-//! Leases, allotments and reserve loans as a bucket holds them.
+//! Leases and allotments as a bucket holds them.
+//!
+//! A lease of a token bucket *stays*: whenever the store reads the bucket, it moves the lease's deadline to
+//! that of the region's [`Liveness`]. So one write renews all leases, and a daemon that does not know this
+//! rule only sees a lease that ends early.
 //!
 //! An allotment is a region's tokens of a quota window. Each token exists once per window, so the region may
 //! spend them until the window ends, unless it returns them. Unlike a lease, an allotment does not expire.
@@ -8,6 +12,8 @@
 
 use super::shape::EXACT_MAX;
 use crate::quota::amount::{Micros, Rate, Tokens};
+use serde::{Deserialize, Serialize};
+use std::num::NonZeroU32;
 
 /// The sentinel deadline that marks an allotment. An allotment lasts as long as its bucket, which expires
 /// with the window.
@@ -16,6 +22,43 @@ pub const ALLOTMENT_DEADLINE: Micros = Micros(EXACT_MAX);
 /// A session's number divided by this is the Raft node id of its region, or 0 if it has none. A restored
 /// cluster has new node ids, so it never inherits a lease that its pool does not count.
 pub const SESSIONS_PER_NODE: u64 = 1 << 32;
+
+/// One unbroken stretch of a region's liveness. The leases of an incarnation all end with it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct Incarnation(NonZeroU32);
+
+impl Incarnation {
+    /// The largest number. A store keeps it in the 21 bits of a double that [`Lease::push`] leaves.
+    pub const MAX: u32 = (1 << 21) - 1;
+
+    /// Numbers wrap after [`Self::MAX`]. Incarnations that far apart are months apart, and no lease is
+    /// stored for that long.
+    #[must_use]
+    pub fn numbered(number: u64) -> Self {
+        let wrapped = number.wrapping_sub(1).checked_rem(Self::MAX.into()).unwrap_or(0);
+        Self(NonZeroU32::MIN.saturating_add(u32::try_from(wrapped).unwrap_or(0)))
+    }
+
+    /// From 1 to [`Self::MAX`].
+    #[must_use]
+    pub fn number(self) -> u32 {
+        self.0.get()
+    }
+
+    #[must_use]
+    pub fn next(self) -> Self {
+        Self::numbered(u64::from(self.number()).saturating_add(1))
+    }
+}
+
+/// The one deadline of all leases that a region holds in this incarnation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Liveness {
+    pub incarnation: Incarnation,
+    /// In store time.
+    pub until: Micros,
+}
 
 /// A lease from the pool, in the form that a store installs in a bucket.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -28,8 +71,10 @@ pub struct Lease {
     pub granted: Tokens,
     pub burst: Tokens,
     pub rate: Rate,
-    /// The store time at which the lease ends.
+    /// The store time at which the lease ends, unless it stays.
     pub deadline: Micros,
+    /// Set if the lease stays: it then lasts as long as the [`Liveness`] of this incarnation.
+    pub stays_in: Option<Incarnation>,
 }
 
 /// The lease installed last, with the burst and rate that the bucket still holds.
@@ -42,15 +87,16 @@ pub(super) struct InstalledLease {
     pub(super) burst: Tokens,
     pub(super) rate: Rate,
     pub(super) deadline: Micros,
-    /// The latest deadline of any lease in this session. After it no stale lease can be installed, so the
-    /// bucket may forget `seq` and `push`.
+    pub(super) stays_in: Option<Incarnation>,
+    /// The latest deadline that any lease of this session has or can get. After it no stale lease can be
+    /// installed, so the bucket may forget `seq` and `push`.
     pub(super) fenced_until: Micros,
 }
 
 impl InstalledLease {
     pub(super) fn empty(session: u64, deadline: Micros, fenced_until: Micros) -> Self {
         let (granted, burst, rate) = Default::default();
-        Self { session, seq: 0, push: 0, granted, burst, rate, deadline, fenced_until }
+        Self { session, seq: 0, push: 0, granted, burst, rate, deadline, stays_in: None, fenced_until }
     }
 
     pub(super) fn is_allotment(&self) -> bool {
@@ -82,8 +128,26 @@ pub struct Shrunk {
     pub rate: Rate,
 }
 
-/// The part of the reserve's rate that the region has lent to the pool, and which therefore does not refill
-/// the bucket. A loan survives every change of session.
+/// What a token bucket keeps when it shrinks its lease.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Hold {
+    /// The most leased burst.
+    pub burst: Tokens,
+    /// The most leased rate.
+    pub rate: Rate,
+    /// The bucket returns tokens above this level, as far as the burst that it gives up can carry them.
+    pub tokens: Tokens,
+}
+
+impl Hold {
+    /// Gives up nothing.
+    pub const ALL: Self = Self { burst: Tokens::MAX, rate: Rate::MAX, tokens: Tokens::MAX };
+    /// Gives up the whole lease, and keeps what the reserve holds.
+    pub const RESERVE: Self = Self { burst: Tokens::ZERO, rate: Rate::ZERO, tokens: Tokens::MAX };
+}
+
+/// Reserve rate that a daemon of 0.2.0 has lent to the pool. It does not refill the bucket until the loan
+/// ends, whatever becomes of that daemon.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LentRate {
     pub rate: Rate,

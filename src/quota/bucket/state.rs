@@ -1,11 +1,11 @@
-//! The state of one token bucket: refilling, installing and shrinking leases, and lending reserve.
+//! The state of one token bucket: refilling, and installing and shrinking leases.
 
 use super::absent::{Generation, InitialLevel};
-use super::lease::{ALLOTMENT_DEADLINE, InstalledLease, Lease, LentRate, Shrunk};
+use super::lease::{ALLOTMENT_DEADLINE, Hold, InstalledLease, Lease, LentRate, Liveness, Shrunk};
 use super::shape::{EXACT_MAX, KEEP_MARGIN, KEEP_MAX, ReserveShape, clamp_exact};
 use crate::bugs::{Bug, planted};
 use crate::quota::amount::{Level, Micros, Rate, Tokens};
-use crate::quota::lease_times::LEASE_MAX;
+use crate::quota::lease_times::{LEASE_MAX, STORED_LEASE_MAX};
 
 /// One reading of the store's clock, as an interval that contains the true time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -81,6 +81,18 @@ impl Bucket {
         bucket.absent_full_at = generation.absent_full_at(shape, initial);
         bucket.settle(bucket.usable_shape(shape, generation, when.now), session, when);
         bucket
+    }
+
+    /// Moves the deadline of a lease that stays to the region's. Call this on a stored bucket before
+    /// [`Self::load`].
+    #[must_use]
+    pub fn extended(mut self, liveness: Option<Liveness>) -> Self {
+        if let (Some(lease), Some(Liveness { incarnation, until })) = (&mut self.lease, liveness)
+            && lease.stays_in.is_some_and(|own| own == incarnation || planted(Bug::IncarnationIgnored))
+        {
+            lease.deadline = lease.deadline.max(until.min(lease.fenced_until));
+        }
+        self
     }
 
     /// Creates the state of a bucket that the store does not hold.
@@ -212,22 +224,30 @@ impl Bucket {
         self.lease.map_or_else(Default::default, |lease| (lease.rate, lease.burst))
     }
 
+    /// Whether the bucket holds leased rate or burst that lasts as long as the region's liveness.
+    #[must_use]
+    pub fn has_staying_lease(&self) -> bool {
+        self.lease.is_some_and(|lease| lease.stays_in.is_some()) && self.leased() != Default::default()
+    }
+
     /// The current reserve loan.
     #[must_use]
     pub fn loan(&self) -> Option<LentRate> {
         self.lent
     }
 
-    /// Lends `rate` of the reserve for `length`, and returns the total rate on loan. An existing loan never
-    /// shrinks or shortens, because the pool may still count either loan.
-    pub fn lend(&mut self, rate: Rate, length: Micros, when: Moment) -> Rate {
-        let before = self.lent;
-        if length > Micros::ZERO && !planted(Bug::ReserveUsedWhileLent) {
-            let rate = before.map_or(Rate::ZERO, |lent| lent.rate).max(Rate(clamp_exact(rate.0)));
-            let until = before.map_or(Micros::ZERO, |lent| lent.until).max(when.late + length);
-            self.lent = Some(LentRate { rate, until });
-        }
-        if planted(Bug::ReserveUsedWhileLent) { rate } else { self.lent.map_or(Rate::ZERO, |lent| lent.rate) }
+    /// The bucket as 0.2.0 stored it when it lent reserve.
+    #[cfg(test)]
+    #[must_use]
+    pub fn with_loan(self, lent: LentRate) -> Self {
+        Self { lent: Some(lent), ..self }
+    }
+
+    /// The session that last wrote the lease.
+    #[cfg(test)]
+    #[must_use]
+    pub fn lease_session(&self) -> Option<u64> {
+        self.lease.map(|lease| lease.session)
     }
 
     /// The burst of a live lease and the store time at which it ends.
@@ -236,16 +256,20 @@ impl Bucket {
         self.lease.map_or_else(Default::default, |lease| (lease.burst, lease.deadline))
     }
 
-    /// Shrinks the lease to at most `hold_burst` and `hold_rate`, and removes the tokens that no longer fit.
-    /// Idempotent.
-    pub fn shrink(&mut self, hold_burst: Tokens, hold_rate: Rate) -> Shrunk {
+    /// Shrinks the lease to `hold`, and removes the tokens that go with it. Idempotent.
+    pub fn shrink(&mut self, hold: Hold) -> Shrunk {
         let Some(lease) = &mut self.lease else { return Shrunk::default() };
         let had_lease = lease.burst.is_positive() || lease.rate.is_positive();
-        lease.burst = lease.burst.min(hold_burst.or_zero());
-        lease.rate = lease.rate.min(hold_rate.or_zero());
+        let released = (lease.burst - hold.burst.or_zero()).or_zero();
+        lease.burst -= released;
+        lease.rate = lease.rate.min(hold.rate.or_zero());
         let (burst, rate) = (lease.burst, lease.rate);
+        if (burst, rate) == Default::default() && lease.stays_in.take().is_some() {
+            // Nothing stays, so the bucket need not be stored for long.
+            lease.fenced_until = self.settled_at;
+        }
         let before = self.level.tokens;
-        self.level.clip(self.cap());
+        self.level.clip(self.cap().min(hold.tokens.or_zero().max(before - released)));
         Shrunk { had_lease, returned: before - self.level.tokens, burst, rate }
     }
 
@@ -285,6 +309,7 @@ impl Bucket {
         let already_granted =
             last.filter(|last| last.seq == lease.seq).map_or(Tokens::ZERO, |last| last.granted);
         let granted = Tokens(clamp_exact(lease.granted.0));
+        let latest_end = lease.deadline + lease.stays_in.map_or(Micros::ZERO, |_| STORED_LEASE_MAX);
         self.lease = Some(InstalledLease {
             session,
             seq: lease.seq,
@@ -293,7 +318,8 @@ impl Bucket {
             burst: Tokens(clamp_exact(lease.burst.0)),
             rate: Rate(clamp_exact(lease.rate.0)),
             deadline: lease.deadline,
-            fenced_until: last.map_or(lease.deadline, |last| last.fenced_until.max(lease.deadline)),
+            stays_in: lease.stays_in,
+            fenced_until: last.map_or(latest_end, |last| last.fenced_until.max(latest_end)),
         });
         self.level.tokens += (granted - already_granted).or_zero();
         self.level.clip(self.cap());
@@ -349,7 +375,7 @@ impl Bucket {
         let more = (lease.burst - allotment.burst).or_zero();
         (allotment.seq, allotment.push) = (lease.seq, lease.push);
         allotment.burst += more;
-        self.level.tokens += more;
+        self.level.tokens = cap_sum(self.level.tokens, more);
     }
 }
 

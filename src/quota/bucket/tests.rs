@@ -2,6 +2,7 @@
 
 mod allotments;
 mod debts;
+mod liveness;
 
 use super::*;
 use crate::quota::amount::{Level, Micros, Rate, Tokens};
@@ -28,7 +29,7 @@ fn bucket(shape: ReserveShape, level: i64) -> Bucket {
 
 fn lease(seq: u64, push: u32, granted: i64, deadline: i64) -> Lease {
     let (granted, burst, rate) = (Tokens::whole(granted), Tokens::whole(10), Rate::per_second(2));
-    Lease { seq, push, granted, burst, rate, deadline: Micros::seconds(deadline) }
+    Lease { seq, push, granted, burst, rate, deadline: Micros::seconds(deadline), stays_in: None }
 }
 
 #[test]
@@ -90,16 +91,33 @@ fn new_session_voids_the_lease_but_keeps_the_reserve() {
 fn shrink_returns_excess_tokens_once() {
     let s = shape(0, 5);
     let mut b = bucket(s, 5);
-    assert_eq!(b.shrink(Tokens::ZERO, Rate::ZERO), Shrunk::default());
+    assert_eq!(b.shrink(Hold::RESERVE), Shrunk::default());
     b.install(&lease(1, 0, 8, 9), SESSION, at(0));
     let (burst, rate) = (Tokens::whole(4), Rate::per_second(1));
-    let first = b.shrink(burst, rate);
+    let first = b.shrink(Hold { burst, rate, ..Hold::ALL });
     assert_eq!(first, Shrunk { had_lease: true, returned: Tokens::whole(4), burst, rate });
-    assert_eq!(b.shrink(burst, rate), Shrunk { returned: Tokens::ZERO, ..first });
-    assert_eq!(b.shrink(Tokens::ZERO, Rate::ZERO).returned, Tokens::whole(4));
-    assert!(!b.shrink(Tokens::ZERO, Rate::ZERO).had_lease);
+    assert_eq!(b.shrink(Hold { burst, rate, ..Hold::ALL }), Shrunk { returned: Tokens::ZERO, ..first });
+    assert_eq!(b.shrink(Hold::RESERVE).returned, Tokens::whole(4));
+    assert!(!b.shrink(Hold::RESERVE).had_lease);
     b.install(&lease(1, 0, 8, 9), SESSION, at(1));
     assert_eq!(b.level(), Tokens::whole(5), "reinstalling does not restore returned tokens");
+}
+
+#[test]
+fn shrink_returns_no_more_tokens_than_the_burst_that_it_gives_up() {
+    let shrink = |burst, tokens| {
+        let mut b = bucket(shape(0, 5), 0);
+        b.install(&lease(1, 0, 8, 9), SESSION, at(0));
+        let hold = Hold { burst: Tokens::whole(burst), tokens: Tokens::whole(tokens), ..Hold::ALL };
+        let returned = b.shrink(hold).returned;
+        assert_eq!(b.shrink(hold).returned, Tokens::ZERO, "a second time");
+        (returned.floor(), b.level().floor())
+    };
+    assert_eq!(shrink(5, 99), (0, 8));
+    assert_eq!(shrink(5, 4), (4, 4));
+    assert_eq!(shrink(5, 0), (5, 3));
+    assert_eq!(shrink(10, 0), (0, 8));
+    assert_eq!(shrink(0, 99), (3, 5), "the capacity still bounds the level");
 }
 
 #[test]
@@ -320,7 +338,9 @@ proptest! {
                 Step::Lend(id, rate, time) => {
                     let mut b = stored.get(&id).map(|(b, _)| *b).unwrap_or_else(|| Bucket::absent(model.shape, initial, generation, now));
                     b.settle(model.shape, SESSION, Moment::at(now));
-                    b.lend(Rate(rate), Micros(time), Moment::at(now));
+                    // 0.2.0 never shrank or shortened a running loan.
+                    let before = b.loan().unwrap_or(LentRate { rate: Rate::ZERO, until: now });
+                    let b = b.with_loan(LentRate { rate: before.rate.max(Rate(rate)), until: before.until.max(now + Micros(time)) });
                     model.lend(id, Rate(rate), Micros(time));
                     stored.insert(id, (b, b.keep_until() - KEEP_MARGIN));
                 }

@@ -59,8 +59,8 @@ use super::allowance::LeasedPermits;
 use super::allowance::Allowance;
 use super::state::CountState;
 use crate::bugs::{Bug, planted};
-use crate::quota::amount::{Micros, Rate, Tokens};
-use crate::quota::bucket::Bucket;
+use crate::quota::amount::{Micros, Tokens};
+use crate::quota::bucket::{Bucket, Hold};
 
 /// The result of [`shrink`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -89,7 +89,8 @@ pub fn shrink(
     if planted(Bug::PermitsGivenUpInUse) {
         above_reserve = 0;
     }
-    let shrunk = bucket.shrink(Tokens::whole(above_reserve.max(hold.floor())), Rate::ZERO);
+    let burst = Tokens::whole(above_reserve.max(hold.floor()));
+    let shrunk = bucket.shrink(Hold { burst, ..Hold::RESERVE });
     let leased = shrunk.burst.floor();
     ShrunkPermits {
         had_lease: shrunk.had_lease,

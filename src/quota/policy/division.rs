@@ -87,6 +87,43 @@ impl Division {
     pub fn overshoot(&self) -> Tokens {
         self.shares.iter().map(|p| p.overdraft).sum()
     }
+
+    /// The rate and burst outside the reserves.
+    #[must_use]
+    pub fn pool(&self) -> (Rate, Tokens) {
+        let whole = if self.pooled { (self.rate, self.burst) } else { Default::default() };
+        let rest = |(rate, burst): (Rate, Tokens), share: &Share| (rate - share.rate, burst - share.burst);
+        let (rate, burst) = self.shares.iter().fold(whole, rest);
+        (rate.or_zero(), burst.or_zero())
+    }
+
+    /// Raises each reserve to one token, if the burst has three for each region with a weight. The reserves
+    /// together refill at `rate` of the limit's.
+    pub(super) fn floor_token_bucket(&mut self, rate: Fraction, weights: &[u32]) {
+        let regions = weighted(weights);
+        if self.burst < Tokens::whole(regions.saturating_mul(3)) {
+            return;
+        }
+        let rates = shares_of(rate.of_rate(self.rate).0, weights).map(Rate);
+        for ((share, rate), _) in self.shares.iter_mut().zip(rates).zip(weights).filter(|(_, w)| **w > 0) {
+            (share.rate, share.burst) = (rate, share.burst.max(Tokens::whole(1)));
+        }
+    }
+
+    /// Gives one token to each region with a weight that has none, while the pool keeps two for each. Neither
+    /// a share nor the pool thus shrinks when the quota grows, which raising a quota relies on.
+    pub(super) fn floor_quota(&mut self, weights: &[u32]) {
+        let spare = self.pool().1.floor().saturating_sub(weighted(weights).saturating_mul(2));
+        let empty = self.shares.iter_mut().zip(weights).filter(|(s, w)| **w > 0 && s.burst == Tokens::ZERO);
+        for (share, _) in empty.take(usize::try_from(spare).unwrap_or(0)) {
+            share.burst = Tokens::whole(1);
+        }
+    }
+}
+
+/// The number of regions with a weight.
+fn weighted(weights: &[u32]) -> i64 {
+    weights.iter().map(|weight| i64::from(*weight > 0)).fold(0, i64::saturating_add)
 }
 
 /// Divides `whole` by weight, rounding each share down.

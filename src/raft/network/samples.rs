@@ -11,8 +11,9 @@ use super::wire::{
 };
 use crate::pool::{
     Ack, AddRegion, Applied, ChangeNote, ClockReport, Entry, FollowGateway, FoundWithWitnesses,
-    GatewayConfig, Join, LeaseRequest, LendReserve, Op, PolicyOutcome, RegionId, RemoveRegion, ResetBucket,
-    ResetRefusal, SetBucket, SetPolicies, Stamp, StoreData, TakeReset, WindowLeaseRequest,
+    GatewayConfig, Join, LeaseRequest, LendReserve, Op, PolicyOutcome, RateRequest, RegionId, RemoveRegion,
+    RenewLiveness, ResetBucket, ResetRefusal, SetBucket, SetPolicies, Stamp, StoreData, TakeReset,
+    WindowLeaseRequest,
 };
 use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::bucket::BucketId;
@@ -98,6 +99,7 @@ fn proposals_match_their_samples() {
     samples.check("propose-allotments", &propose(allotments()));
     samples.check("propose-exemptions", &propose(exemptions()));
     samples.check("propose-corrections", &propose(corrections()));
+    samples.check("propose-staying-leases", &propose(staying_leases()));
     samples.check("propose-gateways", &propose(gateways()));
     let applied = Applied {
         refused: false,
@@ -281,6 +283,24 @@ fn allotments() -> Vec<Op> {
         Op::RequestAllotment(WindowLeaseRequest { start, request: lease_request() }),
     ];
     assert!(ops.iter().all(|op| op.feature_level() == StoreData::FEATURE_LEVEL));
+    ops
+}
+
+/// Operations of feature level 6.
+fn staying_leases() -> Vec<Op> {
+    let (sent, length) = (Micros::seconds(1_790_000_000), Micros::seconds(12));
+    let (debt, refund) = (Tokens::whole(3), Tokens::whole(4));
+    let ops = vec![
+        Op::RenewLiveness(RenewLiveness {
+            region: RegionId(1),
+            nonce: 77,
+            sent,
+            length,
+            distrusts_leases: true,
+        }),
+        Op::RequestRate(RateRequest { request: lease_request(), debt, refund }),
+    ];
+    assert!(ops.iter().all(|op| op.feature_level() == 6));
     ops
 }
 

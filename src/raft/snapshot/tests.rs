@@ -2,13 +2,13 @@
 
 use super::*;
 use crate::pool::{
-    Ack, AddRegion, ChangeNote, ClockReport, Entry, LeaseRequest, LendReserve, Op, RegionId, ResetBucket,
-    ResetNote, SetBucket, SetPolicies, Stamp, StoreData,
+    Ack, AddRegion, ChangeNote, ClockReport, Entry, LeaseRequest, LendReserve, Op, RateRequest, RegionId,
+    RenewLiveness, ResetBucket, ResetNote, SetBucket, SetPolicies, Stamp, StoreData,
 };
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::BucketId;
 use crate::quota::lease_times::stored_ttl;
-use crate::quota::limit::{Algorithm, Concurrent, Limit, Period, Quota, Unit};
+use crate::quota::limit::{Algorithm, Concurrent, Limit, Period, Quota, TokenBucket, Unit};
 use crate::quota::policy::{Mode, Policy};
 use crate::quota::zone::{Calendar, Shift, Zone};
 use crate::raft::types::{LeaderId, LogId};
@@ -175,7 +175,7 @@ fn every_format_is_read_and_written_byte_for_byte() {
     assert!(pool.knows_store_data(RegionId(1)));
     assert_eq!(pool.correction(&planned).and_then(|correction| correction.left), left);
 
-    // Format 10: the holdings of a raised quota.
+    // Format 10: the holdings of a raised quota, a liveness, and a lease that stays.
     let mut raised =
         Policy { name: "trial".into(), ..(**replayed.policies().next().unwrap().policy).clone() };
     let mut ops = vec![Op::RaiseFeatureLevel(6)];
@@ -184,7 +184,27 @@ fn every_format_is_read_and_written_byte_for_byte() {
         raised.limit = Limit::Quota(Quota { quota, per, algorithm: Algorithm::FixedWindow });
         ops.push(Op::SetPolicies(SetPolicies { expected: None, policies: vec![raised.clone()] }));
     }
+    let limit = Limit::TokenBucket(TokenBucket { amount: 10, per: Unit::Second, burst: 20 });
+    let policies = vec![raised.clone(), Policy { name: "rate".into(), limit, calendar: None, ..raised }];
+    ops.push(Op::SetPolicies(SetPolicies { expected: None, policies }));
     assert!(!replayed.apply(65_537, &Entry { stamp, ops }).refused);
+    let (region, leased, length) = (RegionId(1), BucketId([9; 16]), Micros::seconds(12));
+    let renewal = RenewLiveness { region, nonce: 1 << 50, sent: length, length, distrusts_leases: false };
+    let (policy, want) = (replayed.policies().last().unwrap().id, Tokens::whole(5));
+    let request = LeaseRequest {
+        region,
+        epoch: 1,
+        policy,
+        bucket: leased,
+        seq: 1,
+        want,
+        seen: stamp,
+        ..LeaseRequest::default()
+    };
+    let ops =
+        vec![Op::RenewLiveness(renewal), Op::RequestRate(RateRequest { request, ..RateRequest::default() })];
+    assert!(!replayed.apply(65_537, &Entry { stamp, ops }).refused);
+    assert_eq!(replayed.lease(leased, region).map(|lease| lease.burst), Some(want));
     let frozen = sample("pool-10.snapshot", || written(&replayed, 13));
     assert!(frozen.starts_with(MAGIC));
     let (_, pool) = decode(&frozen).unwrap();

@@ -129,6 +129,7 @@ pub(super) async fn inspect(
     connections: &[Connection],
     addresses: &[Address],
 ) -> Result<(), CallError> {
+    state.hides_failovers.store(connections.iter().any(|c| c.info.hides_failovers()), Ordering::SeqCst);
     let shards = state.shards.iter().zip(connections).zip(addresses);
     let inspected = shards.map(|((shard, connection), address)| async move {
         state.sharing.saw_replication.fetch_or(connection.info.is_replicated, Ordering::SeqCst);

@@ -255,8 +255,6 @@ async fn await_answer<T>(
 /// What earlier heartbeats on one connection saw.
 #[derive(Default)]
 struct HeartbeatTrail {
-    /// Redis' time of the last write that this daemon made or saw.
-    written_at: Micros,
     /// The meta key has left for another server of the cluster.
     migrating: bool,
 }
@@ -272,7 +270,12 @@ async fn heartbeat(
 ) -> Result<bool, CallError> {
     let ttl = if writes { META_TTL } else { Micros::ZERO };
     let checkpoint = if writes { shard.clock_checkpoint() } else { None };
-    let call = live.attached.keys.heartbeat(ttl, GenerationMark::Unchanged, checkpoint);
+    let call = live.attached.keys.heartbeat(
+        ttl,
+        live.attached.writes.written_at(),
+        GenerationMark::Unchanged,
+        checkpoint,
+    );
     let sent = clock::now();
     let outcome = run(&live.client, &SCRIPTS.heartbeat, call).await.and_then(decode_heartbeat);
     let received = clock::now();
@@ -303,11 +306,11 @@ async fn heartbeat(
         }
     };
     // A reversed migration may have left buckets on the other server.
-    if (trail.migrating || answer.written_at < trail.written_at) && !planted(Bug::RollbackUndetected) {
+    let has_migrated = trail.migrating && !planted(Bug::RollbackUndetected);
+    if has_migrated || live.attached.writes.confirm(answer.write).is_err() {
         shard.lost.store(true, Ordering::SeqCst);
-        return Err(CallError::NotPrimary("it may have lost writes that it had confirmed".to_owned()));
+        return Err(CallError::lost_writes());
     }
-    trail.written_at = if writes { answer.time } else { answer.written_at };
     live.attached.record_marks(answer);
     if proves_health {
         shard.health().down = None;

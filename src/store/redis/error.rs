@@ -22,6 +22,10 @@ pub(super) enum CallError {
 }
 
 impl CallError {
+    pub(super) fn lost_writes() -> Self {
+        Self::NotPrimary("it may have lost writes that it had confirmed".to_owned())
+    }
+
     pub(super) fn no_answer(within: Duration) -> Self {
         Self::Unknown(format!("no answer within {within:?}"))
     }

@@ -11,7 +11,7 @@ use super::timeouts::QUEUE_WAIT_MAX;
 use super::wire::{GenerationMark, KeyPrefix};
 use super::{control, debts, pump, retention, slots, worker};
 use crate::quota::amount::{Micros, Tokens};
-use crate::quota::bucket::{BucketId, Generation};
+use crate::quota::bucket::{BucketId, Generation, Liveness};
 use crate::quota::matching::CHARGES_MAX;
 use crate::store::accounts::{self, AccountedStore, Accounts, Dataset};
 use crate::store::{
@@ -191,6 +191,21 @@ impl RedisStore {
             lane.mark(session, mark).await?;
         }
         Ok(())
+    }
+
+    /// See [`RegionStore::renew`](crate::store::RegionStore::renew), also for errors.
+    pub async fn renew(&self, session: Session, liveness: Option<Liveness>) -> Result<Micros, StoreError> {
+        match &*self.shards.lanes {
+            _ if self.shards.state.sharing.is_replica => Err(StoreError::Fenced),
+            [lane] => lane.renew(session, liveness).await,
+            _ => self.shards.renew(session, liveness).await,
+        }
+    }
+
+    /// See [`RegionStore::hides_failovers`](crate::store::RegionStore::hides_failovers).
+    #[must_use]
+    pub fn hides_failovers(&self) -> bool {
+        self.shards.state.hides_failovers.load(Ordering::SeqCst)
     }
 
     /// See [`RegionStore::now`](crate::store::RegionStore::now).

@@ -7,8 +7,9 @@ use super::scripts::{SCRIPTS, ScriptCall, run};
 use super::state::{ConnectionCell, LiveConnection, ShardState};
 use super::timeouts::{BACKGROUND_TIMEOUT, META_TTL};
 use super::wire::{self, GenerationMark};
+use super::writes::MetaWrite;
 use crate::quota::amount::{Micros, Tokens};
-use crate::quota::bucket::BucketId;
+use crate::quota::bucket::{BucketId, Liveness};
 use crate::store::{Install, Prepare, Prepared, Session, StoreError, Take, Taken};
 use crate::telemetry::metrics::StoreCall;
 use fred::types::scripts::Script;
@@ -52,11 +53,29 @@ impl Lane {
         if live.attached.session != session || session.kept && mark == GenerationMark::Full {
             return Err(StoreError::Fenced);
         }
-        let call = live.attached.keys.heartbeat(META_TTL, mark, None);
-        let answer =
-            self.call(&SCRIPTS.heartbeat, &live, StoreCall::Heartbeat, call, wire::decode_heartbeat).await?;
+        let call = live.attached.keys.heartbeat(META_TTL, live.attached.writes.written_at(), mark, None);
+        let decode = |answer| wire::decode_heartbeat(answer).map(|answer| (answer.write, answer));
+        let answer = self.write(&SCRIPTS.heartbeat, &live, StoreCall::Heartbeat, call, decode).await?;
         live.attached.record_marks(answer);
         Ok(())
+    }
+
+    /// Writes the meta key, with `liveness` if given. It and the returned time are on this shard's clock.
+    pub(super) async fn renew(
+        &self,
+        session: Session,
+        liveness: Option<Liveness>,
+    ) -> Result<Micros, StoreError> {
+        let live = self.live()?;
+        let clock = (self.time_range()?, self.shard.clock_checkpoint().ok_or(StoreError::Unavailable)?);
+        let is_current = || !self.shard.lost.load(Ordering::SeqCst) && !live.attached.is_over();
+        if live.attached.session != session || !is_current() {
+            return Err(StoreError::Fenced);
+        }
+        let call = live.attached.keys.renew(clock, live.attached.writes.written_at(), liveness);
+        let now = self.write(&SCRIPTS.renew, &live, StoreCall::Heartbeat, call, wire::decode_renew).await?;
+        // Another call may have found a loss meanwhile.
+        if is_current() { Ok(now) } else { Err(StoreError::Fenced) }
     }
 
     /// Queues a request's charges on this shard for the pump, and waits for the answer.
@@ -90,6 +109,22 @@ impl Lane {
             self.shard.report_error(&error, &self.cell, live);
             error.to_store_error()
         })
+    }
+
+    /// Like [`Self::call`], for a script that writes the meta key.
+    async fn write<T>(
+        &self,
+        script: &Script,
+        live: &Arc<LiveConnection>,
+        kind: StoreCall,
+        call: ScriptCall,
+        decode: impl FnOnce(bytes::Bytes) -> Result<(MetaWrite, T), CallError>,
+    ) -> Result<T, StoreError> {
+        let confirm = |answer| {
+            let (write, rest) = decode(answer)?;
+            live.attached.writes.confirm(write).map(|()| rest)
+        };
+        self.call(script, live, kind, call, confirm).await
     }
 
     /// A lower bound on how far Redis' clock is ahead of the daemon's monotonic clock.
@@ -129,16 +164,16 @@ impl Lane {
         }
         let mut first = None;
         let mut all = Vec::with_capacity(prepares.len());
-        for prepares in chunks(&prepares, |prepare| prepare.permits.is_some()) {
+        for prepares in chunks(&prepares, |prepare| prepare.allowance().is_some()) {
             let (keys, time_range) = (&live.attached.keys, self.time_range()?);
-            let (now, prepared) = if prepares.iter().any(|prepare| prepare.permits.is_some()) {
+            let (now, prepared) = if prepares.iter().any(|prepare| prepare.allowance().is_some()) {
                 let call = keys.prepare_permits(time_range, prepares);
                 let decode = |answer| wire::decode_prepare_permits(answer, prepares.len());
                 self.call(&SCRIPTS.prepare_permits, &live, StoreCall::Prepare, call, decode).await?
             } else {
-                let call = keys.prepare(time_range, prepares);
+                let call = keys.prepare(time_range, live.attached.writes.written_at(), prepares);
                 let decode = |answer| wire::decode_prepare(answer, prepares.len());
-                self.call(&SCRIPTS.prepare, &live, StoreCall::Prepare, call, decode).await?
+                self.write(&SCRIPTS.prepare, &live, StoreCall::Prepare, call, decode).await?
             };
             first.get_or_insert(now);
             all.extend(prepared);

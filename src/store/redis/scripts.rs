@@ -20,6 +20,7 @@ pub(super) struct Scripts {
     pub(super) keep: Script,
     pub(super) prepare: Script,
     pub(super) install: Script,
+    pub(super) renew: Script,
     pub(super) prepare_permits: Script,
     pub(super) install_permits: Script,
     pub(super) probe: Script,
@@ -48,23 +49,26 @@ impl Scripts {
         let take_counts = [include_str!("scripts/debt.lua"), include_str!("scripts/take_counts.lua")];
         let leases = include_str!("scripts/leases.lua");
         let with_leases = |body: &str| format!("{leases}\n{body}");
+        let meta = include_str!("scripts/meta.lua");
+        let with_meta = |body: &str| format!("{meta}\n{body}");
         let plain = |body: &str| Script::from_lua(format!("{clock}\n{body}"));
         Self {
             take: on_buckets(&take.join("\n")),
             take_counts: on_counts(&take_counts.join("\n")),
             contains: on_buckets(include_str!("scripts/contains.lua")),
             keep: on_buckets(include_str!("scripts/keep.lua")),
-            prepare: on_buckets(&with_leases(include_str!("scripts/prepare.lua"))),
+            prepare: on_buckets(&with_meta(&with_leases(include_str!("scripts/prepare.lua")))),
             install: on_buckets(&with_leases(include_str!("scripts/install.lua"))),
+            renew: on_buckets(&with_meta(include_str!("scripts/renew.lua"))),
             prepare_permits: on_counts(&with_leases(include_str!("scripts/prepare_permits.lua"))),
             install_permits: on_counts(&with_leases(include_str!("scripts/install_permits.lua"))),
             probe: plain(include_str!("scripts/probe.lua")),
             attach: plain(include_str!("scripts/attach.lua")),
             attach_shared: plain(include_str!("scripts/attach_shared.lua")),
-            heartbeat: plain(include_str!("scripts/heartbeat.lua")),
+            heartbeat: plain(&with_meta(include_str!("scripts/heartbeat.lua"))),
             follow: plain(include_str!("scripts/follow.lua")),
-            publish: on_buckets(include_str!("scripts/publish.lua")),
-            board: on_buckets(include_str!("scripts/board.lua")),
+            publish: on_buckets(&with_meta(include_str!("scripts/publish.lua"))),
+            board: on_buckets(&with_meta(include_str!("scripts/board.lua"))),
             send: Script::from_lua(include_str!("scripts/send.lua")),
         }
     }

@@ -17,8 +17,8 @@ use super::split::{ShardCharges, as_dry_run, by_shard, frees, make_probe, scatte
 use super::state::{LiveConnection, RedisState};
 use super::wire::TakeBatch;
 use crate::quota::amount::{Micros, Tokens};
-use crate::quota::bucket::{ALLOTMENT_DEADLINE, BucketId, Generation};
-use crate::store::{ChargeOutcome, Install, Prepare, Prepared, StoreError, Take, Taken};
+use crate::quota::bucket::{ALLOTMENT_DEADLINE, BucketId, Generation, Liveness};
+use crate::store::{ChargeOutcome, Install, Keep, Prepare, Prepared, Session, StoreError, Take, Taken};
 use futures::future::{join_all, try_join_all};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -232,7 +232,9 @@ impl Shards {
             let (lane, clock) = self.lane(shard)?;
             for prepare in &mut prepares {
                 prepare.initial = prepare.initial.map(|initial| clock.initial_level(prepare.shape, initial));
-                prepare.permits = prepare.permits.map(|allowance| clock.allowance(allowance));
+                if let Keep::Permits { allowance, .. } = &mut prepare.keep {
+                    *allowance = clock.allowance(*allowance);
+                }
             }
             Ok::<_, StoreError>((indexes, lane.prepare(prepares).await?.1))
         });
@@ -260,6 +262,23 @@ impl Shards {
             scatter(&mut merged, &indexes, &levels);
         }
         Ok(merged)
+    }
+
+    pub(super) async fn renew(
+        &self,
+        session: Session,
+        liveness: Option<Liveness>,
+    ) -> Result<Micros, StoreError> {
+        // Read before anything is sent.
+        let now = self.now();
+        let renewed = (0..self.lanes.len()).map(|shard| async move {
+            let (lane, clock) = self.lane(shard)?;
+            let liveness = liveness.map(|live| Liveness { until: clock.earliest(live.until), ..live });
+            lane.renew(session, liveness).await
+        });
+        // The other shards get the liveness even if one fails.
+        join_all(renewed).await.into_iter().try_for_each(|renewed| renewed.map(drop))?;
+        Ok(now)
     }
 
     fn lane(&self, shard: usize) -> Result<(&Lane, ShardClock), StoreError> {

@@ -7,6 +7,7 @@ use super::deployment::Deployment;
 use super::error::CallError;
 use super::timeouts::BUSY_MAX;
 use super::wire::{HeartbeatAnswer, KeyPrefix, SessionKeys};
+use super::writes::ConfirmedWrites;
 use crate::quota::amount::{DRIFT_PPM, Micros};
 use crate::quota::bucket::Generation;
 use crate::store::accounts::Accounts;
@@ -33,6 +34,8 @@ pub(super) struct RedisState {
     pub(super) metrics: Arc<OnceLock<StoreMetrics>>,
     pub(super) accounts: OnceLock<Arc<Accounts>>,
     pub(super) sharing: Sharing,
+    /// See [`RegionStore::hides_failovers`](crate::store::RegionStore::hides_failovers).
+    pub(super) hides_failovers: AtomicBool,
     /// The warning that Redis forbids scans is logged once per daemon.
     pub(super) scan_refusal_logged: AtomicBool,
     /// See [`Self::clock_offset`].
@@ -86,6 +89,7 @@ pub(super) struct ShardSession {
     start: Micros,
     /// How far the server's clock was ahead of the daemon's when the session began.
     pub(super) clock_offset: Micros,
+    pub(super) writes: ConfirmedWrites,
     full: AtomicBool,
     loans_known: AtomicBool,
     over: AtomicBool,
@@ -107,6 +111,7 @@ impl ShardSession {
             address,
             start,
             clock_offset,
+            writes: ConfirmedWrites::default(),
             full,
             loans_known,
             over: AtomicBool::new(false),
@@ -195,6 +200,7 @@ impl RedisState {
             metrics,
             accounts: OnceLock::new(),
             sharing: Sharing::default(),
+            hides_failovers: AtomicBool::new(false),
             scan_refusal_logged: AtomicBool::new(false),
             clock_offset: OnceLock::new(),
             rtt_us: AtomicU64::new(0),

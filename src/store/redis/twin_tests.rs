@@ -3,6 +3,7 @@
 
 mod count_inputs;
 mod coverage;
+mod leases;
 mod model;
 mod trace;
 
@@ -12,6 +13,7 @@ use super::wire::{self, GenerationMark, SessionKeys, TakeBatch};
 use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::bucket::{self, BucketId, DebtRule, Generation, InitialLevel, Lease, ReserveShape};
 use crate::quota::calendar::Window;
+use crate::quota::lease_times::STORED_LEASE_MAX;
 use crate::store::{Charge, Install, Take, TakeCharge, TakenCharge};
 use coverage::Coverage;
 use fred::prelude::*;
@@ -84,16 +86,19 @@ async fn another_session_or_none_is_fenced() {
     let mut trace = Trace::begin(&client, &scripts, 1).await;
     let (time_range, _) = trace.tick().await;
     let others = SessionKeys::new(&trace.prefix, 2, trace.generation);
-    let answer = trace.run(&scripts.prepare, others.prepare(time_range, &[])).await.unwrap();
+    let answer = trace.run(&scripts.prepare, others.prepare(time_range, Micros::ZERO, &[])).await.unwrap();
     assert_eq!(wire::decode_prepare(answer, 0).unwrap_err(), CallError::Fenced);
     let answer = trace
-        .run(&scripts.heartbeat, others.heartbeat(Micros::ZERO, GenerationMark::Full, None))
+        .run(&scripts.heartbeat, others.heartbeat(Micros::ZERO, Micros::ZERO, GenerationMark::Full, None))
         .await
         .unwrap();
     assert_eq!(wire::decode_heartbeat(answer).unwrap_err(), CallError::Fenced);
     let _: () = client.flushall(false).await.unwrap();
     let answer = trace
-        .run(&scripts.heartbeat, trace.keys.heartbeat(Micros::ZERO, GenerationMark::Unchanged, None))
+        .run(
+            &scripts.heartbeat,
+            trace.keys.heartbeat(Micros::ZERO, Micros::ZERO, GenerationMark::Unchanged, None),
+        )
         .await;
     assert!(answer.is_err() || wire::decode_heartbeat(answer.unwrap()).unwrap_err() == CallError::Fenced);
 }
@@ -172,12 +177,29 @@ async fn bucket_key_lives_until_the_bucket_is_full() {
         // A lease keeps the key until a repeated install is impossible.
         let deadline = Micros(trace.now) + Micros::seconds(50);
         let (granted, burst) = (Tokens::whole(300), Tokens::whole(300));
-        let lease = Lease { seq: 1, push: 0, granted, burst, rate: Rate::ZERO, deadline };
+        let lease = Lease { seq: 1, push: 0, granted, burst, rate: Rate::ZERO, deadline, stays_in: None };
         let install = Install { bucket, shape, initial: None, lease, permits: None };
         let answer = trace.run(&scripts.install, trace.keys.install(time_range, &[install])).await.unwrap();
         assert_eq!(wire::decode_install(answer, 1).unwrap(), [Tokens::whole(300)]);
         let left: i64 = client.pttl(trace.keys.bucket(&bucket)).await.unwrap();
         assert!(left > seconds(50) && left <= seconds(50) + margin + 1, "{left}");
+        // One that stays keeps it for as long as it can last, also on the short paths of both batches.
+        let lease = Lease { seq: 2, stays_in: Some(bucket::Incarnation::numbered(1)), ..lease };
+        trace
+            .run(&scripts.install, trace.keys.install(time_range, &[Install { lease, ..install }]))
+            .await
+            .unwrap();
+        for costs in [&[][..], &[1], &[1, 2]] {
+            let mut batch = TakeBatch::default();
+            for cost in costs.iter().copied().map(Tokens::whole) {
+                let charge = TakeCharge { bucket, shape, initial: None, cost, enforce: true, debt };
+                batch.push(&Take::of([Charge::Bucket(charge)]));
+            }
+            trace.run(&scripts.take, batch.into_call(&trace.keys, time_range).1).await.unwrap();
+            let left: i64 = client.pttl(trace.keys.bucket(&bucket)).await.unwrap();
+            let lasts = seconds(50) + STORED_LEASE_MAX.0 / 1_000;
+            assert!(left > lasts && left <= lasts + margin + 1, "{costs:?}: {left}");
+        }
     }
 }
 

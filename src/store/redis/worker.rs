@@ -95,9 +95,9 @@ async fn check_session(
     connection: &Connection,
 ) -> Result<(), CallError> {
     let written_at = || async {
-        let check = attached.keys.heartbeat(Micros::ZERO, GenerationMark::Unchanged, None);
+        let check = attached.keys.heartbeat(Micros::ZERO, Micros::ZERO, GenerationMark::Unchanged, None);
         let answer = run(&connection.client, &SCRIPTS.heartbeat, check).await;
-        answer.and_then(decode_heartbeat).map(|answer| answer.written_at)
+        answer.and_then(decode_heartbeat).map(|answer| answer.write.before)
     };
     let first = written_at().await?;
     if connection.info.hides_failovers() {

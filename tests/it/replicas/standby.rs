@@ -182,7 +182,7 @@ async fn with_sentinel_a_standby_names_the_command_and_again_after_data_loss() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leases_allotments_and_permits_outlive_the_member() {
-    // No reserve covers a request, and every lease lasts at least a minute.
+    // No reserve covers a request. Only the lease of permits is timed, and must be resumed.
     let policies = "
 policies:
   - { name: rate, domain: rate, match: [{ key: k }], limit: { rate: 50/s, burst: 3000 }, mode: strict, reserve: 0% }
@@ -214,7 +214,7 @@ policies:
     assert!(member.stop().await.success());
     all_work().await;
     member.spawn();
-    logs(&member, "resuming the leases of the previous daemon leases=2").await;
+    logs(&member, "resuming the leases of the previous daemon leases=1").await;
     member.kill();
     all_work().await;
     member.spawn();

@@ -5,7 +5,7 @@
 //!   instant.
 //! - S3: no installed lease exceeds or outlives its liability in the committed pool.
 //! - S4: the pool's ledgers balance.
-//! - S5: no region uses lent reserve while a leader could stamp an entry that relies on the loan.
+//! - S5: no region uses a lease that the leader could end by stamping an entry now.
 //! - S6: outside policy changes, reserves and leases add up to at most the limit.
 
 use super::holding::Holding;
@@ -15,7 +15,7 @@ use crate::oracle::LimitVersion;
 use crate::sim::lock::lock;
 use crate::sim::outcome::Counts;
 use crate::sim::violation::Violation;
-use quorate::pool::{Entry, Op, Pool, Stamp};
+use quorate::pool::{Entry, LeaseRecord, Op, Pool, Stamp};
 use quorate::quota::amount::{MICROS_PER_SECOND, Micros, Rate, Tokens};
 use quorate::quota::bucket::BucketId;
 use quorate::quota::policy::Share;
@@ -125,11 +125,12 @@ impl BoundChecker {
     pub fn committed(&self, now: Micros, term: u64, entry: &Entry, stamped: Micros) {
         let mut inner = self.inner();
         inner.read_superseded(now, term, entry, stamped);
-        let version = inner.pool.version();
+        let (version, stayed) = (inner.pool.version(), inner.pool.leases_stay());
         let resets = ResetEffect::of_entry(&inner.pool, term, entry);
         let applied = inner.pool.apply(term, entry);
-        let lends = |op: &&Op| matches!(op, Op::LendReserve(_));
-        inner.counts.loans += entry.ops.iter().filter(lends).count() as u64;
+        let stays = |op: &&Op| matches!(op, Op::RequestRate(_));
+        inner.counts.staying += entry.ops.iter().filter(stays).count() as u64;
+        inner.counts.upgrades += u64::from(inner.pool.leases_stay() && !stayed);
         inner.counts.commits += 1;
         inner.counts.refused += u64::from(applied.refused);
         inner.counts.records += applied.records.len() as u64;
@@ -161,12 +162,16 @@ impl BoundChecker {
             inner.report(now, message);
         }
         let ids: Vec<BucketId> = inner.buckets.keys().copied().collect();
+        let (later, raft_time) = inner.at_stamp(stamp, &ids);
         for &id in &ids {
             let held = held(&inner.pool, id);
-            if let Some(message) = held.iter().find_map(|held| inner.check_lease(id, held)) {
+            if let Some(message) = held.iter().find_map(|held| inner.check_lease("S3", &inner.pool, id, held))
+            {
                 inner.report(now, message);
             }
-            if let Some(message) = held.iter().find_map(|held| inner.check_loan(id, held, stamp)) {
+            if let Some(later) = &later
+                && let Some(message) = held.iter().find_map(|held| inner.check_lease("S5", later, id, held))
+            {
                 inner.report(now, message);
             }
             if let Some(message) = held.iter().find_map(|held| inner.resets.check_refills(id, held)) {
@@ -175,7 +180,7 @@ impl BoundChecker {
             let from_resets = inner.resets.created(id);
             let parts: Vec<(Tokens, Tokens)> =
                 held.iter().map(|held| (held.spendable, held.in_transit)).collect();
-            let pooled = inner.pooled(id, stamp);
+            let pooled = inner.pooled(later.as_ref().unwrap_or(&inner.pool), id, raft_time);
             let Inner { by_policy, buckets, .. } = &mut *inner;
             let Some((policy, meter)) = buckets.get_mut(&id) else { continue };
             let Some(bound) = by_policy.get(policy) else { continue };
@@ -257,18 +262,32 @@ impl BoundChecker {
 }
 
 impl Inner {
-    /// The tokens that the pool could grant now.
-    fn pooled(&self, id: BucketId, stamp: Option<Stamp>) -> Tokens {
-        let raft_time = self.pool.raft_time();
+    /// The Raft time of an entry that the leader stamps now. If a lease of these `buckets` has ended by then,
+    /// also the pool after that entry.
+    fn at_stamp(&self, stamp: Option<Stamp>, buckets: &[BucketId]) -> (Option<Pool>, Micros) {
+        let pool = &self.pool;
         // Ignore a deposed leader: it commits nothing, and its clock may be ahead of its successor's.
-        let stamp = stamp.filter(|stamp| stamp.term >= self.pool.term());
-        let raft_time = stamp.map_or(raft_time, |stamp| stamp.raft_time.max(raft_time));
+        let stamp = stamp.filter(|stamp| stamp.term >= pool.term() && stamp.raft_time >= pool.raft_time());
+        let stamp = stamp.unwrap_or(Stamp { term: pool.term(), raft_time: pool.raft_time() });
+        let records_of = |id| pool.members().filter_map(move |member| pool.record(id, member.id));
+        let has_ended = |record: &LeaseRecord| {
+            record.holds_any() && pool.lease_end(record) <= stamp.raft_time
+                || record.orphan.as_ref().is_some_and(|orphan| orphan.until <= stamp.raft_time)
+        };
+        let later = buckets.iter().copied().flat_map(records_of).any(has_ended).then(|| {
+            let mut later = pool.clone();
+            later.apply(stamp.term, &Entry { stamp, ops: Vec::new() });
+            later
+        });
+        (later, stamp.raft_time)
+    }
+
+    /// The tokens that `pool` could grant at `raft_time`.
+    fn pooled(&self, pool: &Pool, id: BucketId, raft_time: Micros) -> Tokens {
         let Some((policy, _)) = self.buckets.get(&id) else { return Tokens::ZERO };
-        let view = self.pool.policies().find(|view| *view.policy.name == **policy);
+        let view = pool.policies().find(|view| *view.policy.name == **policy);
         let pooled = view.filter(|view| view.division.is_some_and(|division| division.pooled));
-        // A loan counts only in its own term, and only while a leader can stamp entries.
-        let term = stamp.map_or(u64::MAX, |stamp| stamp.term);
-        pooled.map_or(Tokens::ZERO, |view| self.pool.free_in_term(term, view.id, id, raft_time))
+        pooled.map_or(Tokens::ZERO, |view| pool.free(view.id, id, raft_time))
     }
 
     fn record_reset(&mut self, now: Micros, reset: &ResetEffect) {
@@ -295,35 +314,26 @@ impl Inner {
             .then(|| format!("S6: {policy}: reserves and leases exceed the limit: {balance:?}"))
     }
 
-    /// S5.
-    fn check_loan(&self, id: BucketId, held: &Holding, stamp: Option<Stamp>) -> Option<String> {
-        let stamp = stamp.filter(|stamp| stamp.term == self.pool.term())?;
-        let loan = self.pool.loan(id, self.pool.region(&held.region)?, stamp.raft_time)?;
-        (loan.rate > held.idle).then(|| {
-            let policy = self.buckets.get(&id).map_or("?", |(policy, _)| policy);
-            format!(
-                "S5: {policy}: {} has {:?} idle, where the pool counts on {loan:?}",
-                held.region, held.idle
-            )
-        })
-    }
-
-    /// S3.
-    fn check_lease(&self, id: BucketId, held: &Holding) -> Option<String> {
+    /// S3 and S5: compares an installed lease with the liability in `pool`.
+    fn check_lease(&self, check: &str, pool: &Pool, id: BucketId, held: &Holding) -> Option<String> {
         let (rate, burst) = held.lease;
         if rate == Rate::ZERO && burst == Tokens::ZERO {
             return None;
         }
-        let region = self.pool.region(&held.region);
-        let record = region.and_then(|region| self.pool.record(id, region));
-        let covered = record.is_some_and(|record| {
+        let region = pool.region(&held.region);
+        // A stored record still has the leases that have ended since its ledger was last used.
+        let record = match pool.bucket(id) {
+            Some(ledger) => ledger.records.into_iter().find(|record| Some(record.region) == region),
+            None => region.and_then(|region| pool.record(id, region)).cloned(),
+        };
+        let covered = record.as_ref().is_some_and(|record| {
             let liable = record.liability();
             liable.0 >= rate && liable.1 >= burst
         });
         (!covered).then(|| {
             let policy = self.buckets.get(&id).map_or("?", |(policy, _)| policy);
             format!(
-                "S3: {policy}: {} has {burst:?}, {rate:?} on lease, but the pool records {record:?}",
+                "{check}: {policy}: {} has {burst:?}, {rate:?} on lease, but the pool records {record:?}",
                 held.region
             )
         })

@@ -79,3 +79,52 @@ impl CorrectionChecker {
         lock(&self.0).violation.clone()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::sim::policies::base::base_policy;
+    use quorate::pool::{Entry, FEATURE_LEVEL, Op, ResetBucket, Stamp};
+    use quorate::quota::limit::{Limit, TokenBucket, Unit};
+    use quorate::quota::policy::Mode;
+
+    /// A pool in which a `split` bucket of two regions has been set to 10.
+    fn corrected() -> (SetBucket, Pool) {
+        let limit = Limit::TokenBucket(TokenBucket { amount: 1, per: Unit::Second, burst: 20 });
+        let (regions, policies) = (vec!["a".into(), "b".into()], vec![base_policy("p", limit, Mode::Split)]);
+        let (mut pool, stamp) = (Pool::default(), Stamp { term: 1, raft_time: Micros::ZERO });
+        let ops = vec![Op::Found { regions, policies }, Op::RaiseFeatureLevel(FEATURE_LEVEL)];
+        pool.apply(1, &Entry { stamp, ops });
+        let policy = pool.policies().next().expect("a policy").id;
+        let reset = ResetBucket { policy, bucket: BucketId([1; 16]), by: "a".into(), reason: "b".into() };
+        let set = SetBucket { reset, start: None, left: Some(Tokens::whole(10)), spent: Vec::new() };
+        pool.apply(1, &Entry { stamp, ops: vec![Op::SetBucket(set.clone())] });
+        (set, pool)
+    }
+
+    #[test]
+    fn handing_out_more_than_the_stated_amount_is_detected() {
+        let ((set, pool), checker) = (corrected(), CorrectionChecker::default());
+        checker.accepted(Micros::ZERO, &set, &pool);
+        assert!(checker.violation().is_none());
+        checker.accepted(Micros::ZERO, &SetBucket { left: Some(Tokens::whole(9)), ..set }, &pool);
+        assert!(checker.violation().is_some_and(|violation| violation.message.starts_with("C1")));
+    }
+
+    #[test]
+    fn a_second_fill_is_detected() {
+        let ((set, pool), checker) = (corrected(), CorrectionChecker::default());
+        checker.accepted(Micros::ZERO, &set, &pool);
+        let (bucket, level) = (set.reset.bucket, Tokens::whole(5));
+        let fill = |region: &str, is_refused| {
+            let fill = Fill { bucket, level, tokens: level, data: 1, is_refused };
+            checker.filled(Micros::ZERO, &region.into(), &fill);
+        };
+        for (region, is_refused) in [("a", false), ("b", false), ("b", true), ("b", false)] {
+            fill(region, is_refused);
+        }
+        assert!(checker.violation().is_none());
+        fill("a", false);
+        assert!(checker.violation().is_some_and(|violation| violation.message.starts_with("C2: a")));
+    }
+}

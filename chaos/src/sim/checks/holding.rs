@@ -12,8 +12,6 @@ pub struct Holding {
     pub in_transit: Tokens,
     /// The rate and burst of the installed lease.
     pub lease: (Rate, Tokens),
-    /// The reserve rate that the region does not use.
-    pub idle: Rate,
     /// All tokens that resets have refunded to the bucket during the run.
     pub refunded: Tokens,
 }

@@ -277,6 +277,27 @@ mod tests {
     }
 
     #[test]
+    fn a_correction_allows_its_amount_and_no_more() {
+        let (checker, bucket) = (QuotaChecker::default(), BucketId([1; 16]));
+        checker.enable(&Pool::default(), []);
+        checker.inner().whole = Tokens::whole(10);
+        checker.inner().least = Tokens::whole(10);
+        let spend = |cost: i64, data| {
+            checker.spent(Micros::ZERO, &Spent { bucket, cost: Tokens::whole(cost), reported: false, data });
+        };
+        spend(5, 1);
+        spend(3, 2);
+        let stated = BTreeMap::from([(1, Tokens::whole(5))]);
+        // Requests in flight count against the new amount.
+        spend(1, 1);
+        checker.inner().allow(bucket, &stated, Tokens::whole(6));
+        spend(5, 2);
+        assert!(checker.violation().is_none());
+        spend(1, 1);
+        assert!(checker.violation().is_some_and(|violation| violation.message.starts_with("Q1: 15 of 14")));
+    }
+
+    #[test]
     fn reported_usage_counts_until_its_store_loses_data() {
         let checker = QuotaChecker::default();
         checker.enable(&Pool::default(), []);

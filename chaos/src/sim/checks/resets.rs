@@ -18,9 +18,10 @@ use std::collections::BTreeMap;
 #[derive(Debug)]
 pub struct ResetEffect {
     pub bucket: BucketId,
-    /// Tokens added to the pool and to its leases.
+    /// Tokens added to the pool and to its timed leases.
     pooled: Tokens,
-    /// Tokens that each region may add to its own bucket: its reserve, or its level in a correction.
+    /// Tokens that each region may add to its own bucket: its reserve and a lease that stays, or its level in
+    /// a correction.
     reserves: Vec<(RegionName, Tokens)>,
 }
 
@@ -30,17 +31,14 @@ impl ResetEffect {
         Accepted::of_entry(pool, term, entry).iter().map(Self::of).collect()
     }
 
-    fn of(Accepted { reset, correction, before, after }: &Accepted<'_>) -> Self {
+    fn of(Accepted { reset, before, after, .. }: &Accepted<'_>) -> Self {
         let &&ResetBucket { policy, bucket, .. } = reset;
         let tokens = |pool: &Pool| {
             let records = pool.members().filter_map(|member| pool.record(bucket, member.id));
             pool.free(policy, bucket, pool.raft_time()) + records.map(|record| record.granted).sum()
         };
         let reserves = after.members().map(|member| {
-            let tokens = match correction {
-                Some(_) => after.reset(&bucket).and_then(|reset| reset.pending_for(member.id)),
-                None => after.usable_reserve(policy, member.id).map(|reserve| reserve.cap()),
-            };
+            let tokens = after.reset(&bucket).and_then(|reset| reset.pending_for(member.id));
             (member.name, tokens.unwrap_or_default())
         });
         Self { bucket, pooled: (tokens(after) - tokens(before)).or_zero(), reserves: reserves.collect() }

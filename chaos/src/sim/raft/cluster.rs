@@ -117,6 +117,12 @@ impl SmallRaft {
         Arc::clone(&self.node(region).local)
     }
 
+    /// Whether all members support the newest feature level.
+    #[must_use]
+    pub fn is_upgraded(&self) -> bool {
+        self.config.upgraded_at.is_none_or(|at| at <= self.time.now())
+    }
+
     /// Whether the region believes that it leads.
     #[must_use]
     pub fn leads(&self, region: usize) -> bool {
@@ -444,7 +450,13 @@ impl SmallRaft {
 
     /// Sometimes delivers a copy of these lease requests much later, to the leader of that time.
     pub(super) fn replay_later(self: &Arc<Self>, ops: &[Op]) {
-        let only_lease_requests = !ops.is_empty() && ops.iter().all(|op| matches!(op, Op::RequestLease(_)));
+        let is_lease_request = |op: &Op| {
+            matches!(
+                op,
+                Op::RequestLease(_) | Op::RequestRate(_) | Op::RequestAllotment(_) | Op::RenewLiveness(_)
+            )
+        };
+        let only_lease_requests = !ops.is_empty() && ops.iter().all(is_lease_request);
         if !only_lease_requests || !self.rng.percent(self.config.replay_percent) {
             return;
         }

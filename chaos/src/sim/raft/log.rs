@@ -6,7 +6,7 @@ use super::node::{Message, Reply};
 use crate::sim::lock::lock;
 use crate::sim::machine::sleep;
 use quorate::bugs::{Bug, planted};
-use quorate::pool::{Applied, Op};
+use quorate::pool::{Applied, LEASES_STAY, Op};
 use quorate::quota::amount::Micros;
 use quorate::raft::{AppliedAt, ChangeFeed, LocalPool, Log, ProposeError, SharedPool};
 use std::sync::Arc;
@@ -98,8 +98,8 @@ impl Log for SimLog {
         Ok(())
     }
 
-    fn all_members_support(&self, _: u32) -> bool {
-        true
+    fn all_members_support(&self, level: u32) -> bool {
+        level < LEASES_STAY || self.cluster.is_upgraded()
     }
 
     fn is_clock_new(&self) -> bool {
@@ -122,9 +122,7 @@ impl Log for SimLog {
 
 /// Corrupts an operation as a proposer with the planted bug would.
 fn apply_planted_bug(op: &mut Op) {
-    match op {
-        Op::LendReserve(loan) if planted(Bug::LoanTooLong) => loan.until += Micros::seconds(5),
-        Op::RemoveRegion(remove) if planted(Bug::RemovedUnacknowledged) => remove.presume_dead = true,
-        _ => {}
+    if let Op::RemoveRegion(remove) = op {
+        remove.presume_dead |= planted(Bug::RemovedUnacknowledged);
     }
 }

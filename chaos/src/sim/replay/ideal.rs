@@ -102,3 +102,58 @@ impl Ideal {
         excess
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::sim::policies::base::base_policy;
+    use quorate::quota::limit::{Algorithm, Period, Quota, TokenBucket, Unit};
+    use quorate::quota::policy::Fraction;
+
+    const BUCKET: Limit = Limit::TokenBucket(TokenBucket { amount: 1, per: Unit::Second, burst: 10 });
+    const QUOTA: Limit = Limit::Quota(Quota {
+        quota: 10,
+        per: Period::Length { seconds: 1 },
+        algorithm: Algorithm::FixedWindow,
+    });
+
+    fn ideal(limit: Limit, mode: Mode) -> Ideal {
+        Ideal::new(&base_policy("p", limit, mode)).expect("a limit")
+    }
+
+    fn answer(second: i64, cost: i64, admitted: bool) -> Answer {
+        let moment = Moment { at: Micros::seconds(second), window: None };
+        Answer { tenant: 0, cost: Tokens::whole(cost), admitted, sent: moment, answered: moment }
+    }
+
+    #[test]
+    fn a_denial_is_wrong_if_the_request_fitted_beside_those_admitted() {
+        let mut ideal = ideal(BUCKET, Mode::Strict);
+        for (answer, is_ideal, is_wrongly_denied) in [
+            (answer(0, 8, false), true, true),
+            (answer(0, 8, true), false, false),
+            (answer(0, 3, false), false, false),
+            (answer(1, 3, false), true, true),
+        ] {
+            assert_eq!(ideal.compare(&answer), Comparison { is_ideal, is_wrongly_denied }, "{answer:?}");
+        }
+    }
+
+    #[test]
+    fn tokens_above_the_burst_the_overshoot_and_the_rate_are_counted() {
+        let other = Answer { tenant: 1, ..answer(0, 10, true) };
+        let answers = [answer(0, 10, true), other, answer(1, 9, false), answer(2, 5, true)];
+        assert_eq!(ideal(BUCKET, Mode::Strict).excess(&answers), Tokens::whole(3));
+        let approximate = Mode::Approximate { max_overshoot: Fraction::percent(20) };
+        assert_eq!(ideal(BUCKET, approximate).excess(&answers), Tokens::whole(1));
+    }
+
+    #[test]
+    fn a_request_counts_towards_a_window_in_which_it_waited() {
+        let moment = |second| Moment { at: Micros::seconds(second), window: Some(Micros::seconds(second)) };
+        let between =
+            |from, to, cost| Answer { sent: moment(from), answered: moment(to), ..answer(0, cost, true) };
+        let answers = [between(0, 0, 6), between(0, 1, 4), between(1, 1, 10), between(2, 2, 12)];
+        assert_eq!(ideal(QUOTA, Mode::Strict).excess(&answers), Tokens::whole(2));
+    }
+}

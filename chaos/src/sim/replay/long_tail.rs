@@ -102,3 +102,19 @@ impl Quantiles {
         })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_seed_gives_one_trace_of_the_stated_size() {
+        for kind in [LongTail::Web, LongTail::Chat, LongTail::Busy] {
+            let trace = kind.generate(1, None);
+            let arrivals = trace.arrivals();
+            assert!((8_000..11_000).contains(&arrivals.len()), "{kind:?}: {}", arrivals.len());
+            assert!(arrivals.iter().all(|arrival| arrival.at <= LENGTH && arrival.cost.is_positive()));
+            assert!(trace == kind.generate(1, None) && trace != kind.generate(2, None), "{kind:?}");
+        }
+    }
+}

@@ -138,3 +138,52 @@ fn line_of(record: &ByteRecord, text: &[u8]) -> String {
     let before = String::from_utf8_lossy(text.get(..offset + breaks).unwrap_or(text)).replace("\r\n", "\n");
     format!("line {}", before.matches(['\r', '\n']).count() + 1)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_trace_is_read_as_spreadsheets_save_it() {
+        let arrival =
+            |ms, tenant, cost| Arrival { at: Micros::millis(ms), tenant, cost: Tokens::whole(cost) };
+        let expected = [arrival(0, 0, 1), arrival(250, 1, 7), arrival(900, 0, 0)];
+        for text in [
+            "t_ms,tenant,cost\n0,a,1\n250,b,7\n900,a,0",
+            "\u{feff}t_ms,tenant,cost\r\n0,a,1\r\n\r\n250,b,7\r\n900,a,0\r\n,,\r\n",
+            "\u{feff}\"t_ms\",\"tenant\",\"cost\"\n\"0\",\"a, \"\"b\"\"\",1\n250,\"a\nb\",7\n900,\"a, \"\"b\"\"\",0\n",
+            "Cost, path, Tenant, t_ms\n0, /, a, 1700000000900\n1, /, a, 1700000000000\n7, /, b, 1700000000250\n",
+        ] {
+            assert_eq!(Trace::parse(text.as_bytes()).expect(text).arrivals(), expected, "{text}");
+        }
+    }
+
+    #[test]
+    fn an_error_names_the_line_and_what_to_do() {
+        for (text, expected) in [
+            ("", "line 1: there is no column `t_ms`; begin with"),
+            ("t_ms;tenant;cost\n0;a;1\n", "line 1: there is no column `t_ms`; begin with"),
+            ("t_ms,tenant\n0,a\n", "line 1: there is no column `cost`"),
+            ("t_ms,tenant,cost\n", "it has no requests; add rows"),
+            ("t_ms,tenant,cost\n0,a,1\n5,a\n", "line 3: the row has 2 fields and the header 3; fill in"),
+            (
+                "t_ms,tenant,cost\r\n0,a,1\r\n\r\n1.5,a,1\r\n",
+                "line 4: `t_ms` is \"1.5\"; write a whole number",
+            ),
+            ("t_ms,tenant,cost\r0,a,1\r0,a,-1\r", "line 3: `cost` is \"-1\"; write a whole number"),
+            ("\u{feff}t_ms,tenant,cost\n0,\"a\nb\",1\n0,,1\n", "line 4: `tenant` is empty; write"),
+            ("t_ms,tenant,cost\n0,a,4294967297\n", "line 2: `cost` is \"4294967297\"; write"),
+            ("t_ms,tenant,cost\n86400001,a,1\n0,a,1\n", "line 3: with this row the trace lasts over a day"),
+        ] {
+            let error = format!("{:#}", Trace::parse(text.as_bytes()).expect_err(text));
+            assert!(error.starts_with(expected), "{text:?}: {error}");
+        }
+    }
+
+    #[test]
+    fn a_file_over_the_limit_is_refused() {
+        let file = tempfile::NamedTempFile::new().expect("a file");
+        file.as_file().set_len((FILE_MIB_MAX << 20) + 1).expect("a sparse file");
+        assert!(Trace::read(file.path()).is_err_and(|error| error.to_string().contains("over 64 MiB")));
+    }
+}

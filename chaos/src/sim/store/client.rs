@@ -6,7 +6,7 @@ use super::state::{FOLLOWS, StoreState};
 use crate::sim::lock::lock;
 use crate::sim::machine::sleep;
 use quorate::quota::amount::{Micros, Tokens};
-use quorate::quota::bucket::{BucketId, Generation};
+use quorate::quota::bucket::{BucketId, Generation, Liveness};
 use quorate::store::accounts::{self, AccountedStore, Accounts};
 use quorate::store::{
     Charge, DebtSearch, FoundDebt, Install, Prepare, Prepared, RegionStore, Session, SessionState, Store,
@@ -204,6 +204,18 @@ impl RegionStore for SimStore {
             }
         };
         self.call(Some(session), work).await
+    }
+
+    async fn renew(&self, session: Session, liveness: Option<Liveness>) -> Result<Micros, StoreError> {
+        let work = move |state: &mut StoreState, _: Session, now| {
+            state.data.liveness = liveness.or(state.data.liveness);
+            now
+        };
+        self.call(Some(session), work).await
+    }
+
+    fn hides_failovers(&self) -> bool {
+        false
     }
 
     async fn keep_for(&self, least: Micros) -> Result<bool, StoreError> {

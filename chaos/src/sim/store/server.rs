@@ -7,11 +7,12 @@ use crate::sim::lock::lock;
 use crate::sim::machine::{Clock, TrueTime, sleep};
 use crate::sim::rng::SimRng;
 use quorate::bugs::{Bug, planted};
-use quorate::pool::Pool;
+use quorate::pool::{Pool, Tenure};
 use quorate::quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
 use quorate::quota::bucket::{
     self, BucketCharge, BucketId, DebtRule, Generation, InitialLevel, Lease, Moment, ReserveShape,
 };
+use quorate::quota::lease_times::LEASE_MAX;
 use quorate::quota::policy::RegionName;
 use quorate::store::link::{FAILOVER_GRACE, Mailbox};
 use quorate::store::{Owner, Session, StoreError};
@@ -236,21 +237,6 @@ impl StoreServer {
         bucket.leased()
     }
 
-    /// The reserve rate that the bucket does not use: the lent part, or everything while its refill is
-    /// delayed.
-    #[must_use]
-    pub fn idle_reserve(&self, bucket: BucketId, shape: ReserveShape, initial: Option<InitialLevel>) -> Rate {
-        let state = self.state();
-        // Without a session the region uses nothing.
-        let Some(session) = state.session else { return Rate::MAX };
-        let now = state.clock.at(self.time.now());
-        let bucket = state.settled(bucket, shape, initial, session.nonce, now);
-        if bucket.refills_from() > now {
-            return Rate::MAX;
-        }
-        bucket.loan().map_or(Rate::ZERO, |loan| loan.rate)
-    }
-
     /// The tokens that the committed `pool` has granted to `region` and that this store may still install.
     #[must_use]
     pub fn in_transit(
@@ -273,13 +259,23 @@ impl StoreServer {
             return Tokens::ZERO;
         };
         let now = state.clock.at(self.time.now());
+        let deadline = match record.tenure {
+            Tenure::Timed(length) => *asked + Micros(length.into()).discount(DRIFT_PPM),
+            Tenure::Stays(own) => {
+                let liveness = pool.liveness(region, record.epoch).filter(|live| live.incarnation == own);
+                liveness.map_or(now, |live| live.until.min(*asked + LEASE_MAX))
+            }
+            Tenure::Allotment => now,
+        };
+        let (rate, burst) = record.offer();
         let lease = Lease {
             seq: record.seq,
             push: record.push,
             granted: record.granted,
-            burst: record.offer_burst,
-            rate: record.offer_rate.discount(DRIFT_PPM),
-            deadline: *asked + record.lease.discount(DRIFT_PPM),
+            burst,
+            rate: rate.discount(DRIFT_PPM),
+            deadline,
+            stays_in: record.stays_in(),
         };
         // The worst case: callers empty the bucket just before the lease arrives.
         let mut bucket = [state.settled(id, shape, initial, session.nonce, now)];
@@ -302,7 +298,8 @@ impl StoreServer {
     pub fn describe(&self, bucket: BucketId) -> String {
         let state = self.state();
         let now = state.clock.at(self.time.now());
-        format!("at {now:?} {:?}, {:?}", state.data.buckets.get(&bucket), state.data.generation)
+        let StoredData { buckets, generation, liveness, .. } = &state.data;
+        format!("at {now:?} {:?}, {generation:?}, {liveness:?}", buckets.get(&bucket))
     }
 
     /// Starts a session and fences the previous one; `None` if the store is down.

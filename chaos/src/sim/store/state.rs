@@ -4,12 +4,11 @@ use crate::sim::machine::Clock;
 use quorate::bugs::{Bug, planted};
 use quorate::quota::amount::{Micros, Tokens};
 use quorate::quota::bucket::{
-    self, Bucket, BucketId, Generation, InitialLevel, Moment, ReserveShape, Retention, take_unconditional,
-    write_off,
+    self, Bucket, BucketId, Generation, InitialLevel, Liveness, Moment, ReserveShape, Retention,
+    take_unconditional, write_off,
 };
 use quorate::quota::counted::leased;
 use quorate::quota::counted::{self, Allowance, CountKind, CountState, LeasedPermits};
-use quorate::quota::lease_times::PERMIT_LEASE_MAX;
 use quorate::store::link::{Bytes, Fence, Mailbox};
 use quorate::store::{
     ChargedBucket, ChargedCount, Install, Prepare, Prepared, Session, Take, Taken, TakenCharge,
@@ -60,6 +59,7 @@ pub struct StoredData {
     /// When the session's daemon last showed that it is alive.
     pub heartbeat: Micros,
     pub fence: Option<Fence>,
+    pub liveness: Option<Liveness>,
     pub terms: Bytes,
     pub bulletin: Bytes,
     /// What the member has opened of `split` quotas, and when each entry expires.
@@ -93,7 +93,7 @@ impl StoreState {
         now: Micros,
     ) -> Bucket {
         let mut generation = self.data.generation.unwrap_or_default();
-        let stored = self.data.buckets.get(&bucket).copied();
+        let stored = self.data.buckets.get(&bucket).map(|bucket| bucket.extended(self.data.liveness));
         let mut initial = initial;
         if planted(Bug::OverdraftForgottenOnLoss) && !generation.full {
             let level = self.overdrafts.get(&bucket).copied().unwrap_or_default();
@@ -146,7 +146,8 @@ impl StoreState {
                 *self.refunded.entry(id).or_default() += bucket.level() - before.level();
                 self.last_refund = planted(Bug::ResetTwice).then(|| take.clone());
             }
-            // Write a stored bucket back even after a denial, because its shape may have changed.
+            // Write a stored bucket back even after a denial, because its shape may have changed or its lease
+            // ended.
             if allowed || self.data.buckets.contains_key(&id) {
                 self.data.buckets.insert(id, bucket);
             }
@@ -155,17 +156,10 @@ impl StoreState {
     }
 
     pub fn prepare(&mut self, request: &Prepare, session: Session, now: Micros) -> Prepared {
-        if let Some(allowance) = &request.permits {
-            let mut bucket = self.settled(request.bucket, ReserveShape::default(), None, session.nonce, now);
-            let (count, allowance) = self.permits(&request.bucket, allowance, now);
-            let kept = leased::shrink(&mut bucket, &count, &allowance, request.hold_burst, now);
-            bucket.fence_for(PERMIT_LEASE_MAX, request.seq, session.nonce, Moment::at(now));
-            self.data.buckets.insert(request.bucket, bucket);
-            let (had_lease, level, burst) = (kept.had_lease, kept.available, kept.held);
-            return Prepared { had_lease, level, burst, ..Prepared::default() };
-        }
-        let mut bucket = self.settled(request.bucket, request.shape, request.initial, session.nonce, now);
-        let prepared = request.apply_to(&mut bucket, session.nonce, Moment::at(now));
+        let (shape, initial) = request.reserve();
+        let mut bucket = self.settled(request.bucket, shape, initial, session.nonce, now);
+        let in_use = |allowance: &Allowance| self.permits(&request.bucket, allowance, now);
+        let prepared = request.apply_to(&mut bucket, in_use, session.nonce, Moment::at(now));
         self.data.buckets.insert(request.bucket, bucket);
         prepared
     }

@@ -1,10 +1,10 @@
 //! One simulated region: a pool, the real [`Borrower`], and a single-bucket store.
 
-use crate::leases::borrower::{Borrower, LeasePlan, Situation};
+use crate::leases::borrower::{Borrower, Decision, Kind, Situation};
 use crate::pool::tests::support::{BucketParams, StoreBucket};
 use crate::pool::*;
-use crate::quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
-use crate::quota::bucket::{self, BucketId, Generation, InitialLevel, ReserveShape};
+use crate::quota::amount::{DRIFT_PPM, Micros, Tokens};
+use crate::quota::bucket::{BucketId, Generation, InitialLevel, Liveness, ReserveShape};
 use crate::quota::calendar::Window;
 use crate::quota::policy::Share;
 use std::collections::VecDeque;
@@ -25,6 +25,10 @@ pub struct Region {
     pub(super) waiting: VecDeque<Waiter>,
     pub(super) request_state: RequestState,
     pub(super) installs: u64,
+    pub(super) low_water: Tokens,
+    /// When the borrower last ran.
+    pub(super) ran_at: i64,
+    pub(super) renews_at: i64,
 }
 
 /// The progress of a lease request, modelled on the limiter's.
@@ -56,7 +60,7 @@ impl Region {
             seen_at: 0,
             borrower: Borrower::new(Micros(0)),
             store: StoreBucket::default(),
-            params: BucketParams { shape, initial, generation, session: 1 },
+            params: BucketParams { shape, initial, generation, session: 1, liveness: None },
             share,
             offered: Tokens::ZERO,
             queued: Tokens::ZERO,
@@ -65,12 +69,10 @@ impl Region {
             waiting: VecDeque::new(),
             request_state: RequestState::Idle,
             installs: 0,
+            low_water: share.cap().percent(50),
+            ran_at: i64::MIN / 2,
+            renews_at: 0,
         }
-    }
-
-    /// Whether the bucket holds a whole token.
-    pub fn holds_one(&self, now: i64) -> bool {
-        self.store.level(&self.params, Micros(now)) >= Tokens::whole(1)
     }
 
     pub(super) fn wake(&mut self, now: i64) {
@@ -80,61 +82,30 @@ impl Region {
         }
     }
 
-    /// Runs the borrower. Returns its plan and the cost of the denied and waiting requests.
-    pub(super) fn plan(
-        &mut self,
-        region: RegionId,
-        cost: Tokens,
-        now: Micros,
-    ) -> (Option<LeasePlan>, Tokens) {
-        self.borrower.observe(now, std::mem::take(&mut self.offered), cost);
-        let waiting = Tokens(cost.0 * self.waiting.len() as i64);
-        let queued = self.queued + waiting;
-        let stamp_age = now - Micros(self.seen_at);
+    pub(super) fn consider(&mut self, region: RegionId, cost: Tokens, now: Micros) -> Decision {
+        let offered = std::mem::take(&mut self.offered);
+        self.borrower.observe(now, offered, cost.min(offered), Micros::ZERO);
+        let queued = self.queued + Tokens(cost.0 * self.waiting.len() as i64);
         let situation = Situation {
             pool: &self.local,
             policy: 0,
             bucket: BUCKET,
+            kind: if self.params.shape.is_windowed() { Kind::Quota } else { Kind::Rate },
             region,
             share: self.share,
             now,
             level: self.store.level(&self.params, now),
             queued,
-            denied: self.queued,
+            denied: std::mem::take(&mut self.queued),
             queued_max: cost.min(queued),
             rtt: self.rtt,
-            stamp_age,
-            may_lend: true,
+            stamp_age: now - Micros(self.seen_at),
+            doubted_before: Micros::ZERO,
+            saves_ledgers: false,
         };
-        let plan = self.borrower.consider(&situation);
-        self.next_run = self.borrower.next_wake(now).0;
-        self.queued = Tokens::ZERO;
-        (plan, queued)
-    }
-
-    /// Whether waiting callers may still get tokens, although the borrower sends no request.
-    pub(super) fn expects_tokens(
-        &self,
-        region: RegionId,
-        limit: Rate,
-        cost: Tokens,
-        queued: Tokens,
-        now: Micros,
-    ) -> bool {
-        let waiting = Tokens(cost.0 * self.waiting.len() as i64);
-        let stamp_age = now - Micros(self.seen_at);
-        let free = self.local.free(0, BUCKET, self.local.raft_time() + stamp_age);
-        let useful = free.is_positive() && free >= cost.min(queued);
-        let lacks_tokens =
-            self.local.lacks_tokens(BUCKET, region) && self.borrower.may_be_returned(now, self.rtt);
-        let slow = limit < SLOW_RATE || self.borrower.is_on_demand() || lacks_tokens;
-        let elsewhere = match self.local.quota(0, BUCKET, self.local.raft_time(), region) {
-            Some(_) if !self.borrower.may_be_returned(now, self.rtt) => Tokens::ZERO,
-            Some(quota) => quota.elsewhere,
-            None => self.local.leased_elsewhere(BUCKET, region),
-        };
-        let may_come = slow && waiting.is_positive() && elsewhere >= cost;
-        self.borrower.is_in_flight() || useful && self.borrower.is_held_back() || may_come
+        let decision = self.borrower.consider(&situation);
+        (self.next_run, self.ran_at, self.low_water) = (decision.again_at.0, now.0, decision.low_water);
+        decision
     }
 
     /// Applies an entry as region `i`. Returns whether that installed a lease.
@@ -142,30 +113,34 @@ impl Region {
         let applied = self.local.apply(entry.stamp.term, entry);
         assert!(applied.breached.is_empty());
         self.seen_at = now.0;
-        self.next_run = now.0;
+        let liveness = self.local.liveness(RegionId(i as u16), 1);
+        if liveness.is_some() {
+            let incarnation = |liveness: Option<Liveness>| liveness.map(|liveness| liveness.incarnation);
+            if incarnation(self.params.liveness).is_some_and(|known| Some(known) != incarnation(liveness)) {
+                self.borrower.restart(now);
+            }
+            self.params.liveness = liveness;
+        }
+        if !applied.records.is_empty() || applied.policies.is_some() {
+            self.next_run = now.0;
+        }
         let mut installed = false;
         for (region, bucket) in applied.records {
-            if usize::from(region.0) != i {
-                continue;
-            }
-            let record = self.local.record(bucket, region).unwrap();
-            if std::env::var("VERBOSE").is_ok() {
-                eprintln!("{:8} r{i} reads {record:?}", now.0);
-            }
-            let Some(update) = self.borrower.on_record(record, record.epoch, now) else {
-                if self.request_state == RequestState::InFlight && !self.borrower.is_in_flight() {
+            let record = self.local.record(bucket, region).filter(|_| usize::from(region.0) == i);
+            let Some(update) = record.and_then(|record| self.borrower.on_record(record, liveness, now))
+            else {
+                if self.request_state == RequestState::InFlight && !self.borrower.awaits_answer(now) {
                     self.request_state = RequestState::Woken;
                 }
                 continue;
             };
+            if std::env::var("VERBOSE").is_ok() {
+                eprintln!("{:8} r{i} installs {:?}", now.0, update.lease);
+            }
             if let Some(waited) = update.waited {
                 self.rtt = Micros((self.rtt.0 * 7 + waited.0) / 8);
             }
-            let rate = update.rate.discount(DRIFT_PPM);
-            let (seq, push, granted) = (update.seq, update.push, update.granted);
-            let (burst, deadline) = (update.burst, update.deadline);
-            let lease = bucket::Lease { seq, push, granted, burst, rate, deadline };
-            self.store.install(&self.params, &lease, now);
+            self.store.install(&self.params, &update.lease, now);
             self.installs += 1;
             self.request_state = RequestState::Idle;
             installed = true;

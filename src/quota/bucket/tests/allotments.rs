@@ -21,7 +21,7 @@ fn bucket(reserve: i64) -> (ReserveShape, Bucket) {
 
 fn allotted(seq: u64, push: u32, tokens: i64) -> Lease {
     let burst = Tokens::whole(tokens);
-    Lease { seq, push, granted: burst, burst, rate: Rate::ZERO, deadline: ALLOTMENT_DEADLINE }
+    Lease { seq, push, granted: burst, burst, rate: Rate::ZERO, deadline: ALLOTMENT_DEADLINE, stays_in: None }
 }
 
 #[test]

@@ -1,8 +1,8 @@
 -- Claims a shard's buckets for a daemon, and decides whether their data can still be trusted.
 --
--- KEYS[1]  the meta key. Its value is '<ddddB': session, generation, generation start, last heartbeat, mark
---          (see heartbeat.lua); 40 bytes run id; 40 bytes replication id; optional clock checkpoint,
---          and behind it an optional fence (see publish.lua)
+-- KEYS[1]  the meta key. Its value is '<ddddB': session, generation, generation start, `written_at` (see
+--          meta.lua), mark (see heartbeat.lua); 40 bytes run id; 40 bytes replication id. Up to three parts
+--          follow: the clock checkpoint, the fence (see publish.lua) and the liveness (see renew.lua).
 -- ARGV[1]  '<ddd': the daemon's session (0: none yet); a new session and generation, to use if needed
 -- ARGV[2]  this server's run id, 40 bytes
 -- ARGV[3]  this server's replication id, 40 bytes
@@ -11,14 +11,14 @@
 -- ARGV[6]  1: the daemon was ousted, and yields to an owner that is alive
 -- ARGV[7]  '<ddd', in microseconds: the age up to which a heartbeat shows a live owner; the meta key's TTL;
 --          the delay before a new generation starts
--- Answer   a letter; '<ddddB': time, session, generation, generation start, mark; after A or R the checkpoint
+-- Answer   a letter; '<ddddB': time, session, generation, generation start, mark; after A or R those parts
 --          A: the daemon's session continues
 --          R: a new session that keeps the buckets
 --          L: a new session without data
 --          H: another daemon holds the buckets, and nothing changed
 local current_session, session, generation = struct.unpack('<ddd', ARGV[1])
 local alive_within, ttl, grace = struct.unpack('<ddd', ARGV[7])
-local answer, start, mark, checkpoint = 'L', TIME + grace, 0, ''
+local answer, start, written_at, mark, tail = 'L', TIME + grace, TIME, 0, ''
 local meta = redis.call('GET', KEYS[1])
 
 if meta and ARGV[5] ~= '1' then
@@ -28,15 +28,16 @@ if meta and ARGV[5] ~= '1' then
     string.sub(meta, offset, offset + 39), string.sub(meta, offset + 40, offset + 79)
   if run_id == ARGV[2] and (replication == ARGV[3] or ARGV[4] == '1') then
     if old_session == current_session then
-      answer, session = 'A', old_session
+      -- The next heartbeat must still see if writes were lost.
+      answer, session, written_at = 'A', old_session, last_heartbeat
     elseif ARGV[6] == '1' and math.abs(TIME - last_heartbeat) < alive_within then
       return 'H' .. struct.pack('<ddddB', TIME, old_session, old_generation, old_start, old_mark)
     else
       answer = 'R'
     end
-    generation, start, mark, checkpoint = old_generation, old_start, old_mark, string.sub(meta, offset + 80)
+    generation, start, mark, tail = old_generation, old_start, old_mark, string.sub(meta, offset + 80)
   end
 end
-local new = struct.pack('<ddddB', session, generation, start, TIME, mark) .. ARGV[2] .. ARGV[3] .. checkpoint
+local new = struct.pack('<ddddB', session, generation, start, written_at, mark) .. ARGV[2] .. ARGV[3] .. tail
 redis.call('SET', KEYS[1], new, 'PX', string.format('%.0f', ttl / 1000))
-return answer .. struct.pack('<ddddB', TIME, session, generation, start, mark) .. checkpoint
+return answer .. struct.pack('<ddddB', TIME, session, generation, start, mark) .. tail

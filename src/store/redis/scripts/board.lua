@@ -1,4 +1,4 @@
--- Reads the member's last publication, and changes nothing. Follows core.lua.
+-- Reads the member's last publication, and changes nothing. Follows core.lua and meta.lua.
 --
 -- KEYS[2..3]  the member's mailbox and the bulletin
 -- Answer      K, 'B': 1 if the member has mail; if there is one, the fence (see publish.lua); the bulletin
@@ -6,6 +6,9 @@ local refusal = enter(true)
 if refusal then
   return refusal
 end
-local fence = string.sub(redis.call('GET', KEYS[1]), FENCE_AT, FENCE_AT + 31)
+local fence = string.sub(meta, FENCE_AT, LIVENESS_AT - 1)
+if fence == NO_FENCE then
+  fence = ''
+end
 local bulletin = fence ~= '' and redis.call('GET', KEYS[3]) or ''
 return 'K' .. pack('B', redis.call('EXISTS', KEYS[2])) .. fence .. bulletin

@@ -14,6 +14,7 @@
 --     F  fenced: another session owns the buckets, or the data is gone. Nothing changed.
 --     C  the clock is outside the time range. Nothing changed.
 --     T  the fence (see publish.lua) does not admit a replica's terms. Nothing changed.
+--     B  the meta key is behind a write that Redis has confirmed (see meta.lua). Nothing changed.
 --
 -- All numbers are integers below 2^53, which doubles hold exactly. They travel packed, never as text. A
 -- script loads all its keys before its first write, so a failure to load changes nothing.
@@ -22,7 +23,10 @@
 --     always               level, settled_at, rate, cap, and the refill's remainder in 4 bytes
 --     with a lease         session, seq, push, granted, burst, lease_rate, deadline, fenced_until
 --     until refill starts  refills_from
---     with a reserve loan  lent_rate, lent_until
+--     with a loan of 0.2.0 lent_rate, lent_until
+--
+-- A lease that stays has its incarnation times PUSHES added to `push`. Its `deadline` is the region's as of
+-- the bucket's last write, so 0.2.0 reads it as a lease that ends then.
 --
 -- A lease with a deadline of EXACT_MAX is an allotment of a quota, and `burst` is its total. RESERVE_LOST is
 -- added to a quota's remainder for `Bucket::is_reserve_lost`. Quotas never refill, so 0.1.0 ignores it.
@@ -36,8 +40,9 @@ local PLAIN_BYTES = 36
 local LEASED_BYTES = 100
 local LEASE_MAX = 60000000
 local LOAN_LENGTH = 30000000
-local PUSH_MAX = 4294967295
+local PUSHES = 4294967296
 local FENCE_AT = 162
+local LIVENESS_AT = 194
 local RESERVE_LOST = 2147483648
 
 local floor, min, max = math.floor, math.min, math.max
@@ -45,10 +50,13 @@ local pack, unpack_at, format = struct.pack, struct.unpack, string.format
 
 -- Set by `enter`. Refill counts up to `now` and leases end by `late`, so a clock error favours denial.
 local now, late, session, generation_start, generation_full, generation_refills
+-- The region's liveness: the least stored `push` of its incarnation, and its deadline.
+local live_push, live_until = 0, 0
+local meta
 
 -- Checks the session and the clock. Returns the status letter if the script must stop.
 local function enter(needs_no_terms)
-  local meta = redis.call('GET', KEYS[1])
+  meta = redis.call('GET', KEYS[1])
   if not meta then
     return 'F'
   end
@@ -77,6 +85,19 @@ local function enter(needs_no_terms)
   session, _, generation_start, _, mark = unpack_at('<ddddB', meta)
   generation_full = mark == 1
   generation_refills = mark == 2 and generation_start or generation_start + LOAN_LENGTH
+  if #meta >= LIVENESS_AT then
+    live_push, live_until = unpack_at('<dd', meta, LIVENESS_AT)
+    live_push = live_push * PUSHES
+  end
+end
+
+-- The deadline of a stored lease under the region's liveness. See Bucket::extended.
+local function extended(push, deadline, fenced_until)
+  if push < live_push or push >= live_push + PUSHES then
+    return deadline
+  end
+  local last = live_until < fenced_until and live_until or fenced_until
+  return last > deadline and last or deadline
 end
 
 -- Returns the level and remainder after refilling at `rate` for `time`, up to `cap`. `rate * time` could be
@@ -119,13 +140,17 @@ end
 -- Advances a bucket to `now`, under the reserve `rate` and `cap`.
 local function settle(bucket, rate, cap)
   if bucket.rate == rate and bucket.cap == cap and bucket.refills_from <= bucket.settled_at
-    and not bucket.seq and not bucket.lent_rate
+    and not bucket.lent_rate
+    and (not bucket.seq
+      or bucket.session == session and bucket.deadline > late and bucket.fenced_until > late)
   then
     -- Fast path for nearly all buckets. The code below gives the same result, with a dozen calls.
-    accrue(bucket, rate, now - bucket.settled_at, cap)
+    accrue(bucket, min(rate + bucket.lease_rate, EXACT_MAX), now - bucket.settled_at,
+      min(cap + bucket.burst, EXACT_MAX))
     bucket.settled_at = now > bucket.settled_at and now or bucket.settled_at
     return
   end
+  local stayed = bucket.seq and bucket.incarnation > 0 and (bucket.burst > 0 or bucket.lease_rate > 0)
   if rate >= 0 then
     bucket.is_reserve_lost = nil
   elseif bucket.rate < 0 and cap ~= bucket.cap then
@@ -156,6 +181,10 @@ local function settle(bucket, rate, cap)
     if bucket.fenced_until <= late and bucket.deadline ~= EXACT_MAX then
       bucket.seq, bucket.burst, bucket.lease_rate = nil, 0, 0
     end
+  end
+  if stayed and bucket.burst == 0 and bucket.lease_rate == 0 then
+    -- The region has seen the lease end, so a later renewal must not bring it back.
+    bucket.dirty = true
   end
   bucket.settled_at = max(bucket.settled_at, min(bucket.refills_from, now))
   refill(bucket, min_rate, 0, now, min(min_cap + bucket.burst, EXACT_MAX))
@@ -224,10 +253,24 @@ local function read(i, value)
   else
     local size, old_level, since, old_rate, old_cap, rem = #value, unpack_at('<ddddI4', value)
     -- One constructor, because a growing table is rehashed repeatedly.
-    bucket = {
-      key = key, level = old_level, settled_at = since, rate = old_rate, cap = old_cap, rem = rem,
-      burst = 0, lease_rate = 0, refills_from = 0,
-    }
+    if size < LEASED_BYTES then
+      bucket = {
+        key = key, level = old_level, settled_at = since, rate = old_rate, cap = old_cap, rem = rem,
+        burst = 0, lease_rate = 0, refills_from = 0,
+      }
+    else
+      local owner, seq, push, granted, burst, lease_rate, deadline, fenced_until =
+        unpack_at('<dddddddd', value, PLAIN_BYTES + 1)
+      bucket = {
+        key = key, level = old_level, settled_at = since, rate = old_rate, cap = old_cap, rem = rem,
+        burst = burst, lease_rate = lease_rate, refills_from = 0, session = owner, seq = seq,
+        push = push % PUSHES, incarnation = (push - push % PUSHES) / PUSHES, granted = granted,
+        deadline = extended(push, deadline, fenced_until), fenced_until = fenced_until, dirty = false,
+      }
+      if now < generation_start and rate >= 0 then
+        cap = 0 -- see Bucket::usable_shape
+      end
+    end
     if rem >= RESERVE_LOST then
       bucket.rem, bucket.is_reserve_lost = rem - RESERVE_LOST, true
     end
@@ -237,15 +280,7 @@ local function read(i, value)
       bucket.lent_rate, bucket.lent_until = unpack_at('<dd', value, size + 1)
     end
     if rest % 16 == 8 then
-      size = size - 8
-      bucket.refills_from = unpack_at('<d', value, size + 1)
-    end
-    if size == LEASED_BYTES then
-      bucket.session, bucket.seq, bucket.push, bucket.granted, bucket.burst, bucket.lease_rate,
-        bucket.deadline, bucket.fenced_until = unpack_at('<dddddddd', value, PLAIN_BYTES + 1)
-      if now < generation_start and rate >= 0 then
-        cap = 0 -- see Bucket::usable_shape
-      end
+      bucket.refills_from = unpack_at('<d', value, size - 7)
     end
   end
   bucket.absent_full_at = needed_until
@@ -293,8 +328,9 @@ local function save(buckets)
         bucket.is_reserve_lost and bucket.rem + RESERVE_LOST or bucket.rem)
       if bucket.seq then
         keep_until = max(keep_until, bucket.fenced_until)
-        value = value .. pack('<dddddddd', bucket.session, bucket.seq, bucket.push, bucket.granted,
-          bucket.burst, bucket.lease_rate, bucket.deadline, bucket.fenced_until)
+        value = value .. pack('<dddddddd', bucket.session, bucket.seq,
+          bucket.push + bucket.incarnation * PUSHES, bucket.granted, bucket.burst, bucket.lease_rate,
+          bucket.deadline, bucket.fenced_until)
       end
       if bucket.refills_from > now then
         value = value .. pack('<d', bucket.refills_from)

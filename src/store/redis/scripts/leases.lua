@@ -1,15 +1,35 @@
 -- Functions for the scripts that prepare and install leases. Follows core.lua.
 
+local STORED_LEASE_MAX = 12 * 3600 * 1000000
+
 -- Blocks leases from lease requests before `seq`, and keeps the bucket at least until `keep_until`.
 local function fence(bucket, seq, keep_until)
   if not bucket.seq then
     bucket.session, bucket.seq, bucket.push, bucket.granted, bucket.burst, bucket.lease_rate,
-      bucket.deadline, bucket.fenced_until = session, 0, 0, 0, 0, 0, now, now
+      bucket.deadline, bucket.fenced_until, bucket.incarnation = session, 0, 0, 0, 0, 0, now, now, 0
   end
   if seq > bucket.seq then
-    bucket.seq, bucket.push = max(seq - 1, 0), PUSH_MAX
+    bucket.seq, bucket.push = max(seq - 1, 0), PUSHES - 1
   end
   bucket.fenced_until, bucket.dirty = max(bucket.fenced_until, keep_until), true
+end
+
+-- Shrinks a lease to at most `burst` and `lease_rate`. Returns the number of tokens removed: see `Hold`.
+local function shrink(bucket, burst, lease_rate, tokens)
+  if not bucket.seq then
+    return 0
+  end
+  local released, before = max(bucket.burst - burst, 0), bucket.level
+  bucket.burst, bucket.lease_rate = bucket.burst - released, min(bucket.lease_rate, lease_rate)
+  if bucket.burst == 0 and bucket.lease_rate == 0 and bucket.incarnation > 0 then
+    bucket.incarnation, bucket.fenced_until = 0, bucket.settled_at
+  end
+  local most = min(bucket.cap + bucket.burst, EXACT_MAX, max(tokens, before - released))
+  if before >= most then
+    bucket.level, bucket.rem = most, 0
+  end
+  bucket.dirty = true
+  return before - bucket.level
 end
 
 -- Leaves at most `keep` tokens in a quota's bucket. Returns the number removed. A bucket without an
@@ -21,30 +41,33 @@ local function shrink_allotment(bucket, keep, counted)
       bucket.level, bucket.rem = cap, 0
     end
     bucket.session, bucket.seq, bucket.push, bucket.granted, bucket.burst, bucket.lease_rate,
-      bucket.deadline, bucket.fenced_until = session, 0, 0, 0, counted, 0, EXACT_MAX, now
+      bucket.deadline, bucket.fenced_until, bucket.incarnation =
+      session, 0, 0, 0, counted, 0, EXACT_MAX, now, 0
   end
   local returned = max(bucket.level - keep, 0)
   bucket.level, bucket.burst, bucket.dirty = bucket.level - returned, bucket.burst - returned, true
   return returned
 end
 
--- Installs a lease, unless it has ended or is no newer than the last one.
-local function install(bucket, seq, push, granted, burst, lease_rate, deadline)
+-- Installs a lease, unless it has ended or is no newer than the last one. It stays if `incarnation` is not 0.
+local function install(bucket, seq, push, granted, burst, lease_rate, deadline, incarnation)
   local newer = not bucket.seq or seq > bucket.seq or seq == bucket.seq and push > bucket.push
   if not newer or deadline <= late then
     return
   end
   if deadline == EXACT_MAX then
     if bucket.seq and bucket.deadline == EXACT_MAX then
-      local more = max(burst - bucket.burst, 0)
+      local total = max(burst, bucket.burst)
       bucket.level, bucket.burst, bucket.seq, bucket.push, bucket.dirty =
-        bucket.level + more, bucket.burst + more, seq, push, true
+        min(bucket.level - bucket.burst + total, EXACT_MAX), total, seq, push, true
     end
     return
   end
   local counted = bucket.seq == seq and bucket.granted or 0
   bucket.level = bucket.level + max(granted - counted, 0)
-  bucket.fenced_until = bucket.seq and max(bucket.fenced_until, deadline) or deadline
+  local latest_end = incarnation > 0 and deadline + STORED_LEASE_MAX or deadline
+  bucket.fenced_until = bucket.seq and max(bucket.fenced_until, latest_end) or latest_end
+  bucket.incarnation = incarnation
   bucket.session, bucket.seq, bucket.push, bucket.granted = session, seq, push, max(granted, counted)
   bucket.burst, bucket.lease_rate, bucket.deadline, bucket.dirty = burst, lease_rate, deadline, true
   local cap = min(bucket.cap + burst, EXACT_MAX)

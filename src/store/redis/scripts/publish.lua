@@ -1,4 +1,4 @@
--- Sets the fence that admits replicas, and stores what they read. Follows core.lua.
+-- Sets the fence that admits replicas, and stores what they read. Follows core.lua and meta.lua.
 --
 -- The fence follows the clock checkpoint in the meta key. It is '<dddd': the numbers of the oldest and the
 -- newest terms that replicas may use, the time of this call, and the time until which they may spend.
@@ -13,7 +13,7 @@ local refusal = enter()
 if refusal then
   return refusal
 end
-local meta, fence = redis.call('GET', KEYS[1]), ''
+local fence = ''
 if ARGV[4] ~= '' then
   local oldest, newest, lasts = unpack_at('<ddd', ARGV[4])
   if #meta >= FENCE_AT then
@@ -35,5 +35,5 @@ if ARGV[4] ~= '' then
 elseif KEYS[2] then
   redis.call('DEL', KEYS[2], KEYS[3])
 end
-redis.call('PSETEX', KEYS[1], ARGV[6], string.sub(meta, 1, FENCE_AT - 1 - #ARGV[5]) .. ARGV[5] .. fence)
+redis.call('PSETEX', KEYS[1], ARGV[6], with_tail(meta, ARGV[5], fence, string.sub(meta, LIVENESS_AT)))
 return 'K'

@@ -9,96 +9,123 @@
 --
 -- In a uniform batch each request has one enforced charge, all with the same cost and reserve:
 --
--- ARGV[3]  one reserve for all buckets, without an initial level
+-- ARGV[3]  one reserve for all buckets
 -- ARGV[4]  '<d': the cost
--- ARGV[5]  for each request 'B': its bucket number
--- Answer   K, '<d': now; for each request '<d': the new level, or -1 - level if denied; then for each request
---          whose bucket is not plain '<BBddd': request number (from 1), fits, level, rate, cap
+-- ARGV[5]  for each bucket 'B': the number of its requests
+-- Answer   K, '<d': now; for each bucket '<ddd': its level before the first request, its rate and its cap
 local refusal = enter()
 if refusal then
   return refusal
 end
--- Nearly all buckets are plain: absent, or stored under their current reserve without a lease, loan or debt.
--- They use the arithmetic of core.lua on arrays, because a table for each would cost more than all the rest.
+-- Nearly all buckets are plain: absent, or stored under their current reserve without a loan, and with no
+-- lease or a live one. They use the arithmetic of core.lua on bare numbers, because a table for each would
+-- cost more than all the rest.
 local stored = fetch()
 
--- Returns the level, remainder and time of a stored bucket, or nothing if it is not plain.
+-- Returns the level, remainder, time, rate and cap of a stored bucket, or nothing if it is not plain. The
+-- rate and cap include the lease.
 local function settle_plain(value, rate, cap)
-  if #value ~= PLAIN_BYTES then
-    return
-  end
-  local level, at, old_rate, old_cap, rem = unpack_at('<ddddI4', value)
-  if rate >= 0 and rate == old_rate and cap == old_cap and level >= 0 then
-    level, rem = accrued(level, rem, rate, now - at, cap)
-    return level, rem, now > at and now or at
-  end
-end
-
--- Like `settle_plain`, for an absent bucket.
-local function settle_absent(rate, cap, initial_level)
-  if rate < 0 or initial_level >= 0 then
-    return
-  end
-  if generation_full then
-    return cap, 0, now
-  end
-  if generation_refills <= now then
-    local level, rem = accrued(0, 0, rate, now - generation_refills, cap)
-    return level, rem, now
+  local size, shown_rate = #value, rate < 0 and -1 or rate
+  if size == PLAIN_BYTES then
+    local level, at, old_rate, old_cap, rem = unpack_at('<ddddI4', value)
+    if rate == old_rate and cap == old_cap and rem < RESERVE_LOST then
+      level, rem = accrued(level, rem, rate, now - at, cap)
+      return level, rem, now > at and now or at, shown_rate, cap
+    end
+  elseif size == LEASED_BYTES and (now >= generation_start or rate < 0) then
+    local level, at, old_rate, old_cap, rem, owner, _, push, _, burst, lease_rate, deadline, fenced_until =
+      unpack_at('<ddddI4dddddddd', value)
+    local holds = deadline == EXACT_MAX or fenced_until > late
+      and (deadline > late or extended(push, deadline, fenced_until) > late or burst == 0 and lease_rate == 0)
+    if holds and owner == session and rate == old_rate and cap == old_cap and rem < RESERVE_LOST
+      and shown_rate + lease_rate < EXACT_MAX and cap + burst < EXACT_MAX
+    then
+      level, rem = accrued(level, rem, rate + lease_rate, now - at, cap + burst)
+      return level, rem, now > at and now or at, shown_rate + lease_rate, cap + burst
+    end
   end
 end
 
+-- Like `settle_plain`, for an absent bucket. The arguments are those of its reserve.
+local function settle_absent(rate, cap, level, at)
+  if rate < 0 then
+    if at > 0 and (generation_full or at > generation_start) then
+      return cap, 0, now, -1, cap
+    end
+  elseif level < 0 and generation_full then
+    return cap, 0, now, rate, cap
+  elseif level < 0 and generation_refills <= now then
+    local refilled, rem = accrued(0, 0, rate, now - generation_refills, cap)
+    return refilled, rem, now, rate, cap
+  end
+end
+
+-- Returns how long to keep a plain bucket, and its value, as `save` would write them. `old` is its stored
+-- value, and `needed_until` is `absent_full_at`. `window_end` is negative unless a quota's is known.
+local function encode_plain(old, level, rem, at, rate, cap, needed_until, window_end)
+  local keep_until
+  if window_end >= 0 then
+    keep_until = window_end > now and window_end or now
+  else
+    keep_until = at + time_to_fill(level, rate, cap)
+    keep_until = keep_until > needed_until and keep_until or needed_until
+  end
+  if not old or #old == PLAIN_BYTES then
+    return keep_until, pack('<ddddI4', level, at, rate, cap, rem)
+  end
+  local owner, seq, push, granted, burst, lease_rate, deadline, fenced_until =
+    unpack_at('<dddddddd', old, PLAIN_BYTES + 1)
+  return keep_until > fenced_until and keep_until or fenced_until,
+    pack('<ddddI4dddddddd', level, at, rate, cap, rem, owner, seq, push, granted, burst, lease_rate,
+      extended(push, deadline, fenced_until), fenced_until)
+end
+
+-- The buckets are independent, so each takes all its requests at once.
 local function take_uniform(cost)
-  local levels, rems, since, changed = {}, {}, {}, {}
-  local others, buckets, details = {}, {}, {}
-  local rate, cap = unpack_at('<dd', ARGV[3])
-  local new_level, new_rem = settle_absent(rate, cap, -1)
+  local rate, cap, initial_level, initial_at = unpack_at('<dddd', ARGV[3])
+  local needed_until = absent_full_at(rate, cap, initial_level, initial_at)
+  local window_end = rate < 0 and initial_level or -1
+  local requests, answer, keep_untils, values, others = { string.byte(ARGV[5], 1, -1) }, {}, {}, {}, {}
+  -- Absent buckets mostly end in the same state, so they reuse the encoded value of the last one.
+  local last_absent, last_left
   for i = 1, #stored do
-    local value = stored[i]
-    if value then
-      levels[i], rems[i], since[i] = settle_plain(value, rate, cap)
+    local old, bucket = stored[i], nil
+    local level, rem, at, shown_rate, shown_cap
+    if old then
+      level, rem, at, shown_rate, shown_cap = settle_plain(old, rate, cap)
     else
-      levels[i], rems[i], since[i] = new_level, new_rem, now
+      level, rem, at, shown_rate, shown_cap = settle_absent(rate, cap, initial_level, initial_at)
     end
-    if not levels[i] then
-      local bucket = read(i, value)
-      buckets[i], others[#others + 1] = bucket, bucket
+    if not level then
+      bucket = read(i, old)
+      level, shown_rate, shown_cap =
+        bucket.level, current_rate(bucket), min(bucket.cap + bucket.burst, EXACT_MAX)
     end
-  end
-  local answer = { string.byte(ARGV[5], 1, -1) }
-  for k = 1, #answer do
-    local i = answer[k]
-    local left, bucket = levels[i], buckets[i]
+    answer[3 * i - 2] = level
+    answer[3 * i - 1] = shown_rate
+    answer[3 * i] = shown_cap
+    local left = level
+    for _ = 1, requests[i] do
+      left = cost <= left and left - cost or left
+    end
     if bucket then
-      local fits = cost <= bucket.level
-      if fits then
-        bucket.level, bucket.dirty = bucket.level - cost, true
+      bucket.level, bucket.dirty, others[#others + 1] = left, bucket.dirty or left < level, bucket
+    elseif not old and left == last_left then
+      keep_untils[i], values[i] = keep_untils[last_absent], values[last_absent]
+    elseif left < level then
+      keep_untils[i], values[i] = encode_plain(old, left, rem, at, rate, cap, needed_until, window_end)
+      if not old then
+        last_absent, last_left = i, left
       end
-      answer[k] = 0
-      details[#details + 1] = pack('<BBddd', k, fits and 1 or 0, bucket.level, current_rate(bucket),
-        min(bucket.cap + bucket.burst, EXACT_MAX))
-    elseif cost <= left then
-      left = left - cost
-      levels[i], changed[i], answer[k] = left, true, left
-    else
-      answer[k] = -1 - left
     end
   end
-  -- Absent buckets mostly end in the same state, so reuse the encoded value.
-  local needed_until, last, keep_until, value = absent_full_at(rate, cap, -1), -1
   for i = 1, #stored do
-    if changed[i] then
-      local left, at = levels[i], since[i]
-      if stored[i] or left ~= last then
-        last = stored[i] and -1 or left
-        keep_until = max(at + time_to_fill(left, rate, cap), needed_until)
-        value = pack('<ddddI4', left, at, rate, cap, rems[i])
-      end
-      put(KEYS[i + 1], keep_until, value)
+    if values[i] then
+      put(KEYS[i + 1], keep_untils[i], values[i])
     end
   end
   save(others)
-  return 'K' .. pack('<d' .. string.rep('d', #answer), now, unpack(answer)) .. table.concat(details)
+  return 'K' .. pack('<d' .. string.rep('ddd', #stored), now, unpack(answer))
 end
 
 if ARGV[5] then

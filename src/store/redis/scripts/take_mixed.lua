@@ -5,15 +5,18 @@ local levels, rems, since, rates, caps, changed = {}, {}, {}, {}, {}, {}
 -- Buckets as tables: by bucket number, and as a list.
 local buckets, others = {}, {}
 
-for i = 1, #stored do
-  local value = stored[i]
-  local rate, cap, initial_level = unpack_at('<ddd', ARGV[3], i * 32 - 31)
-  if value then
-    levels[i], rems[i], since[i] = settle_plain(value, rate, cap)
-  else
-    levels[i], rems[i], since[i] = settle_absent(rate, cap, initial_level)
+-- Puts a bucket into the arrays if it is plain, and then returns its level.
+local function load_plain(i)
+  if buckets[i] then
+    return
   end
-  rates[i], caps[i] = rate, cap
+  local rate, cap, initial_level, initial_at = unpack_at('<dddd', ARGV[3], i * 32 - 31)
+  if stored[i] then
+    levels[i], rems[i], since[i], rates[i], caps[i] = settle_plain(stored[i], rate, cap)
+  else
+    levels[i], rems[i], since[i], rates[i], caps[i] = settle_absent(rate, cap, initial_level, initial_at)
+  end
+  return levels[i]
 end
 
 -- Returns a bucket as a table, for any request off the fast path. A plain bucket leaves the arrays.
@@ -41,7 +44,7 @@ while offset <= length do
     number, enforce, cost = unpack_at('<HBd', requests, offset)
   end
   size = size + 1
-  if n == 1 and cost > 0 and enforce < 2 and levels[number] then
+  if n == 1 and cost > 0 and enforce < 2 and (levels[number] or load_plain(number)) then
     offset = offset + 11
     local left, fit = levels[number], 0
     if cost <= left then
@@ -103,10 +106,9 @@ while offset <= length do
 end
 for i = 1, #stored do
   if changed[i] then
-    local left, at, rate, cap = levels[i], since[i], rates[i], caps[i]
-    local keep_until =
-      max(at + time_to_fill(left, rate, cap), absent_full_at(unpack_at('<dddd', ARGV[3], i * 32 - 31)))
-    put(KEYS[i + 1], keep_until, pack('<ddddI4', left, at, rate, cap, rems[i]))
+    local rate, cap, initial_level, initial_at = unpack_at('<dddd', ARGV[3], i * 32 - 31)
+    put(KEYS[i + 1], encode_plain(stored[i], levels[i], rems[i], since[i], rate, cap,
+      absent_full_at(rate, cap, initial_level, initial_at), rate < 0 and initial_level or -1))
   end
 end
 save(others)

@@ -22,6 +22,18 @@ pub(super) struct Coverage {
     pub(super) uniform: u64,
     /// Requests that found or left a token bucket in debt.
     pub(super) in_debt: u64,
+    /// Uniform batches on quotas.
+    pub(super) uniform_quotas: u64,
+    /// Leases that a request found past their stored deadline: ended, and kept by the liveness.
+    pub(super) overdue: [u64; 2],
+    /// Those of them that ended although another incarnation was live.
+    pub(super) of_other_incarnation: u64,
+    /// Leases that stay, and that a request found under a later session.
+    pub(super) inherited: u64,
+    /// Prepares that returned tokens which would have fitted.
+    pub(super) returned_by_hold: u64,
+    /// Loans of 0.2.0.
+    pub(super) loans: u64,
 }
 
 impl Coverage {
@@ -50,7 +62,11 @@ impl Coverage {
         assert!(self.fits.as_flattened().iter().all(|n| *n > 200));
         assert!(self.renewals.iter().all(|n| *n > 50) && self.refused > 0);
         assert!(self.cut_short > 10 && self.kept > 2 && self.forgotten > 50);
-        assert!(self.uniform > 50);
+        assert!(self.uniform > 50 && self.uniform_quotas > 50);
+        assert!(
+            self.overdue.iter().all(|n| *n > 100) && self.of_other_incarnation > 10 && self.inherited > 2
+        );
+        assert!(self.returned_by_hold > 10 && self.loans > 50);
         assert!(self.in_debt > 500 && self.beyond > 200);
     }
 }

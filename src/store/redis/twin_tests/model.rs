@@ -2,10 +2,10 @@
 
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::{
-    self, Bucket, BucketCharge, BucketId, Generation, InitialLevel, Moment, ReserveShape, take_unconditional,
-    write_off,
+    self, Bucket, BucketCharge, BucketId, Generation, InitialLevel, Liveness, Moment, ReserveShape,
+    take_unconditional, write_off,
 };
-use crate::quota::counted::{self, Allowance, CountState, LeasedPermits};
+use crate::quota::counted::{self, Allowance, CountKind, CountState, LeasedPermits};
 use crate::store::{Charge, Install, Prepare, Prepared, Take, Taken, TakenCharge};
 use std::collections::HashMap;
 
@@ -16,6 +16,7 @@ pub(super) struct BucketModel {
     pub(super) before_call: HashMap<BucketId, Bucket>,
     pub(super) session: u64,
     pub(super) generation: Generation,
+    pub(super) liveness: Option<Liveness>,
 }
 
 impl BucketModel {
@@ -26,7 +27,7 @@ impl BucketModel {
         initial: Option<InitialLevel>,
         when: Moment,
     ) -> Bucket {
-        let stored = self.buckets.get(&id).copied();
+        let stored = self.buckets.get(&id).map(|stored| stored.extended(self.liveness));
         let mut b = stored.unwrap_or_else(|| Bucket::absent(shape, initial, self.generation, when.now));
         let usable = self.before_call.get(&id).map(|b| b.usable_shape(shape, self.generation, when.now));
         b.settle(usable.unwrap_or(shape), self.session, when);
@@ -36,7 +37,8 @@ impl BucketModel {
     /// Like the scripts, skips a bucket that was only settled. The difference shows when time runs backwards.
     pub(super) fn put(&mut self, id: BucketId, changed: bool, after: Bucket) {
         let reshaped = self.buckets.get(&id).is_some_and(|stored| stored.shape() != after.shape());
-        if changed || reshaped {
+        let stayed = self.buckets.get(&id).is_some_and(Bucket::has_staying_lease);
+        if changed || reshaped || stayed && !after.has_staying_lease() {
             self.buckets.insert(id, after);
         }
     }
@@ -79,11 +81,12 @@ impl BucketModel {
         Taken { allowed, now: when.now, outcomes }
     }
 
-    pub(super) fn prepare(&mut self, prepare: &Prepare, when: Moment) -> Prepared {
-        let before = self.settle(prepare.bucket, prepare.shape, prepare.initial, when);
-        let mut b = before;
-        let prepared = prepare.apply_to(&mut b, self.session, when);
-        self.put(prepare.bucket, before != b, b);
+    pub(super) fn prepare(&mut self, prepare: &Prepare, counts: &CountModel, when: Moment) -> Prepared {
+        let (shape, initial) = prepare.reserve();
+        let mut b = self.settle(prepare.bucket, shape, initial, when);
+        let in_use = |allowance: &Allowance| counts.in_use(prepare.bucket, allowance, self.generation, when);
+        let prepared = prepare.apply_to(&mut b, in_use, self.session, when);
+        self.put(prepare.bucket, true, b);
         prepared
     }
 
@@ -107,6 +110,18 @@ pub(super) struct CountModel {
 impl CountModel {
     pub(super) fn stored(&self) -> impl Iterator<Item = &BucketId> {
         self.stored.keys()
+    }
+
+    /// The permits in use, with the effective allowance.
+    pub(super) fn in_use(
+        &self,
+        id: BucketId,
+        allowance: &Allowance,
+        generation: Generation,
+        when: Moment,
+    ) -> (CountState, Allowance) {
+        let count = self.stored.get(&id).cloned().unwrap_or_else(|| CountState::new(CountKind::Permits));
+        (count, allowance.in_generation(generation, when.now))
     }
 
     /// Checks a request's charges on counted limits. The caller commits them once the verdict is known.

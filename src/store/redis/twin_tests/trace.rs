@@ -5,15 +5,14 @@ use super::coverage::Coverage;
 use super::model::{BucketModel, CountModel};
 use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::bucket::{
-    ALLOTMENT_DEADLINE, BucketId, DebtRule, EXACT_MAX, Generation, InitialLevel, Lease, Moment, ReserveShape,
+    ALLOTMENT_DEADLINE, BucketId, DebtRule, EXACT_MAX, Generation, Hold, InitialLevel, Lease, Moment,
+    ReserveShape, SESSIONS_PER_NODE,
 };
 use crate::quota::counted::leased;
-use crate::quota::counted::{Allowance, CountKind, CountState};
-use crate::quota::lease_times::PERMIT_LEASE_MAX;
 use crate::store::redis::error::CallError;
 use crate::store::redis::scripts::{ScriptCall, Scripts, run};
 use crate::store::redis::wire::{self, KeyPrefix, SessionKeys, TakeBatch, TakeScript};
-use crate::store::{Charge, ChargeOutcome, Install, Prepare, Prepared, Take, TakeCharge};
+use crate::store::{Charge, ChargeOutcome, Install, Keep, Prepare, Take, TakeCharge};
 use bytes::Bytes;
 use fred::prelude::*;
 use rand::rngs::StdRng;
@@ -47,9 +46,16 @@ impl<'a> Trace<'a> {
         let start = Micros(now + grace - rng.random_range(0..20_000_000));
         let generation = Generation { start, full: rng.random(), loans_known: seed.is_multiple_of(2) };
         let prefix = KeyPrefix::new("twin", "here", None);
-        let model =
-            BucketModel { buckets: HashMap::new(), before_call: HashMap::new(), session: 1, generation };
-        let keys = SessionKeys::new(&prefix, 1, seed + 1);
+        // Node 0 inherits no leases.
+        let session = 1 + seed % 4 * SESSIONS_PER_NODE;
+        let model = BucketModel {
+            buckets: HashMap::new(),
+            before_call: HashMap::new(),
+            session,
+            generation,
+            liveness: None,
+        };
+        let keys = SessionKeys::new(&prefix, session, seed + 1);
         let shapes = vec![(ReserveShape::default(), None); 5];
         let (generation, counts) = (seed + 1, CountModel::default());
         let mut trace = Self {
@@ -69,6 +75,7 @@ impl<'a> Trace<'a> {
         };
         (0..5).for_each(|i| trace.reshape(i));
         trace.inputs.change_all_allowances(&mut trace.rng, now);
+        let _: () = client.del(trace.prefix.meta()).await.unwrap();
         trace.write_meta().await;
         trace
     }
@@ -83,6 +90,9 @@ impl<'a> Trace<'a> {
         meta.extend((self.now as f64).to_le_bytes());
         let Generation { full, loans_known: known, .. } = self.model.generation;
         meta.push(if full { 1 } else { 2 * u8::from(known) });
+        meta.extend([b'0'; 80]);
+        let stored: Option<Bytes> = self.client.get(self.prefix.meta()).await.unwrap();
+        meta.extend(stored.unwrap_or_default().iter().skip(meta.len()));
         let _: () = self.client.set(self.prefix.meta(), Bytes::from(meta), None, None, false).await.unwrap();
         self.keys = SessionKeys::new(&self.prefix, self.model.session, self.generation);
     }
@@ -111,7 +121,7 @@ impl<'a> Trace<'a> {
         self.shapes[i] = (shape, initial);
     }
 
-    fn bucket(&mut self) -> (BucketId, ReserveShape, Option<InitialLevel>) {
+    pub(super) fn bucket(&mut self) -> (BucketId, ReserveShape, Option<InitialLevel>) {
         let i = self.rng.random_range(0..5_usize);
         let (shape, initial) = self.shapes[i];
         (BucketId([u8::try_from(i).unwrap(); 16]), shape, initial)
@@ -152,10 +162,11 @@ impl<'a> Trace<'a> {
 
     /// Sends a uniform batch, after giving all buckets the same reserve if necessary.
     async fn take_uniform(&mut self) {
-        let (rate, cap) = (Rate(self.amount()), Tokens(self.amount()));
-        if self.shapes.iter().any(|shape| *shape != self.shapes[0] || shape.0.is_windowed()) {
-            self.shapes.fill((ReserveShape { rate, cap }, None));
+        if self.shapes.iter().any(|shape| *shape != self.shapes[0]) {
+            let one = self.shapes[self.rng.random_range(0..5_usize)];
+            self.shapes.fill(one);
         }
+        self.coverage.uniform_quotas += u64::from(self.shapes[0].0.is_windowed());
         let cost = Tokens(self.amount() / 3 + 1);
         let debt = DebtRule::default();
         let charge =
@@ -230,6 +241,7 @@ impl<'a> Trace<'a> {
             None => assert_eq!(taken.unwrap_err(), CallError::Clock),
             Some(when) => {
                 for (take, taken) in takes.iter().zip(taken.unwrap()) {
+                    self.count_leases(take, when);
                     let expected = self.model.take(take, &mut self.counts, when);
                     self.coverage.record(take, &taken);
                     let in_debt =
@@ -252,38 +264,35 @@ impl<'a> Trace<'a> {
         let mut prepares = Vec::new();
         for _ in 0..self.rng.random_range(0..4) {
             let (bucket, shape, initial) = self.bucket();
-            let (hold_burst, hold_rate) = (Tokens(self.amount() / 2), Rate(self.amount() / 2));
-            let seq = self.rng.random_range(1..6);
-            let lend_rate = Rate(hold_rate.0 / 2);
-            let lends = seq % 3 == 0 && !shape.is_windowed();
-            let lend_for = if lends { Micros(hold_burst.0 % 5_000_000 + 1) } else { Micros::ZERO };
+            let (burst, rate, tokens) =
+                (Tokens(self.amount() / 2), Rate(self.amount() / 2), Tokens(self.amount() / 2));
             // The pool counts nothing, an allotment, or a returned reserve.
             let counted = Tokens([0, self.amount() / 4, -shape.cap.0 / 2][self.rng.random_range(0..3_usize)]);
-            let (permits, allotted) = (None, (shape.is_windowed() && self.rng.random()).then_some(counted));
-            prepares.push(Prepare {
-                bucket,
-                shape,
-                initial,
-                seq,
-                allotted,
-                hold_burst,
-                hold_rate,
-                permits,
-                lend_rate,
-                lend_for,
-            });
+            let keep = match self.rng.random_range(0..8) {
+                4.. if shape.is_windowed() => Keep::Allotment { tokens, counted },
+                0 => Keep::Lease(Hold::RESERVE),
+                1 => Keep::Lease(Hold::ALL),
+                _ => Keep::Lease(Hold { burst, rate, tokens }),
+            };
+            prepares.push(Prepare { bucket, shape, initial, seq: self.rng.random_range(1..6), keep });
         }
-        let answer = self.run(&self.scripts.prepare, self.keys.prepare(time_range, &prepares)).await;
+        let call = self.keys.prepare(time_range, Micros::ZERO, &prepares);
+        let answer = self.run(&self.scripts.prepare, call).await;
         let prepared = answer.and_then(|answer| wire::decode_prepare(answer, prepares.len()));
-        match when {
-            None => assert_eq!(prepared.unwrap_err(), CallError::Clock),
-            Some(when) => {
-                let expected: Vec<_> =
-                    prepares.iter().map(|prepare| self.model.prepare(prepare, when)).collect();
-                // A bucket that appears twice is settled once, so both answers are for the same moment.
-                assert_eq!(prepared.unwrap(), (when.now, expected));
-            }
+        let Some(when) = when else { return assert_eq!(prepared.unwrap_err(), CallError::Clock) };
+        let mut expected = Vec::new();
+        for prepare in &prepares {
+            let prepared = self.model.prepare(prepare, &self.counts, when);
+            let has_room = prepared.level < self.model.buckets[&prepare.bucket].cap();
+            let is_lease = matches!(prepare.keep, Keep::Lease(_));
+            self.coverage.returned_by_hold +=
+                u64::from(is_lease && has_room && prepared.returned.is_positive());
+            expected.push(prepared);
         }
+        let (write, prepared) = prepared.unwrap();
+        assert!(write.after > write.before, "even if the clock runs backwards");
+        // A bucket that appears twice is settled once, so both answers are for the same moment.
+        assert_eq!(prepared, (when.now, expected), "{prepares:?}");
     }
 
     async fn installs(&mut self) {
@@ -309,6 +318,7 @@ impl<'a> Trace<'a> {
                 } else {
                     Micros(self.now + after)
                 },
+                stays_in: self.rng.random_bool(0.7).then(|| self.incarnation()),
             };
             installs.push(Install { bucket, shape, initial, lease, permits: None });
         }
@@ -339,6 +349,12 @@ impl<'a> Trace<'a> {
         if self.rng.random_bool(0.2) {
             self.take_uniform().await;
         }
+        if self.rng.random_bool(0.3) {
+            self.renew().await;
+        }
+        if self.rng.random_bool(0.02) {
+            self.lend_as_the_last_release().await;
+        }
         match self.rng.random_range(0..20) {
             0..10 => self.take_mixed().await,
             10..12 => self.prepares().await,
@@ -353,7 +369,7 @@ impl<'a> Trace<'a> {
             _ => {
                 if self.rng.random_bool(0.3) {
                     // Two sessions in a row belong to one node.
-                    self.model.session += crate::quota::bucket::SESSIONS_PER_NODE / 2;
+                    self.model.session += SESSIONS_PER_NODE / 2;
                 } else {
                     self.model.generation.full = true;
                 }
@@ -362,31 +378,19 @@ impl<'a> Trace<'a> {
         }
     }
 
-    /// The model's permits in use, with the effective allowance.
-    fn in_use(&self, id: BucketId, allowance: &Allowance, when: Moment) -> (CountState, Allowance) {
-        let count =
-            self.counts.stored.get(&id).cloned().unwrap_or_else(|| CountState::new(CountKind::Permits));
-        (count, allowance.in_generation(self.model.generation, when.now))
-    }
-
     async fn prepare_permits(&mut self) {
         let (time_range, when) = self.tick().await;
         let mut prepares = Vec::new();
         for _ in 0..self.rng.random_range(1..3) {
             let (bucket, allowance) = self.inputs.permits(&mut self.rng);
             self.seq += self.rng.random_range(0..2_u64);
-            let hold_burst = Tokens(self.rng.random_range(0..8_000_000));
+            let keep = Keep::Permits { allowance, permits: Tokens(self.rng.random_range(0..8_000_000)) };
             prepares.push(Prepare {
                 bucket,
                 shape: ReserveShape::default(),
                 initial: None,
                 seq: self.seq,
-                allotted: None,
-                hold_burst,
-                hold_rate: Rate::ZERO,
-                permits: Some(allowance),
-                lend_rate: Rate::ZERO,
-                lend_for: Micros::ZERO,
+                keep,
             });
         }
         let call = self.keys.prepare_permits(time_range, &prepares);
@@ -395,15 +399,11 @@ impl<'a> Trace<'a> {
         let Some(when) = when else { return assert_eq!(prepared.unwrap_err(), CallError::Clock) };
         let mut expected = Vec::new();
         for prepare in &prepares {
-            let before = self.model.settle(prepare.bucket, ReserveShape::default(), None, when);
-            let (count, allowance) = self.in_use(prepare.bucket, &prepare.permits.unwrap(), when);
-            let mut b = before;
-            let shrunk = leased::shrink(&mut b, &count, &allowance, prepare.hold_burst, when.now);
-            b.fence_for(PERMIT_LEASE_MAX, prepare.seq, self.model.session, when);
-            self.model.put(prepare.bucket, true, b);
-            self.coverage.kept += u64::from(shrunk.had_lease && shrunk.held > prepare.hold_burst);
-            let (had_lease, level, burst) = (shrunk.had_lease, shrunk.available, shrunk.held);
-            expected.push(Prepared { had_lease, level, burst, ..Prepared::default() });
+            let prepared = self.model.prepare(prepare, &self.counts, when);
+            let holds_more =
+                matches!(prepare.keep, Keep::Permits { permits, .. } if prepared.burst > permits);
+            self.coverage.kept += u64::from(prepared.had_lease && holds_more);
+            expected.push(prepared);
         }
         assert_eq!(prepared.unwrap(), (when.now, expected), "{prepares:?}");
         self.check_expiry().await;
@@ -422,6 +422,7 @@ impl<'a> Trace<'a> {
                 burst: Tokens::whole(self.rng.random_range(0..8)),
                 rate: Rate::ZERO,
                 deadline: Micros(self.now + self.rng.random_range(-1_000_000..60_000_000)),
+                stays_in: None,
             };
             let shape = ReserveShape::default();
             installs.push(Install { bucket, shape, initial: None, lease, permits: Some(allowance) });
@@ -438,7 +439,8 @@ impl<'a> Trace<'a> {
         }
         let expected = installs.iter().map(|install| {
             let b = self.model.settle(install.bucket, ReserveShape::default(), None, when);
-            let (count, allowance) = self.in_use(install.bucket, &install.permits.unwrap(), when);
+            let (count, allowance) =
+                self.counts.in_use(install.bucket, &install.permits.unwrap(), self.model.generation, when);
             leased::available(&b, &count, &allowance, when.now)
         });
         assert_eq!(levels.unwrap(), expected.collect::<Vec<_>>(), "{installs:?}");

@@ -6,6 +6,7 @@ use crate::quota::bucket::{ReserveShape, StoredLevel};
 use crate::store::Prepared;
 use crate::store::redis::checkpoint::{CHECKPOINT_BYTES, ClockCheckpoint};
 use crate::store::redis::error::CallError;
+use crate::store::redis::writes::MetaWrite;
 use bytes::Bytes;
 
 /// Decodes the answer of `contains.lua`: the number of keys, and whether each bucket is stored.
@@ -22,9 +23,9 @@ pub(in crate::store::redis) fn decode_contains(
 pub(in crate::store::redis) fn decode_prepare(
     answer: Bytes,
     count: usize,
-) -> Result<(Micros, Vec<Prepared>), CallError> {
+) -> Result<(MetaWrite, (Micros, Vec<Prepared>)), CallError> {
     let mut reader = AnswerReader::open(answer)?;
-    let now = Micros(reader.number()?);
+    let (now, write) = (Micros(reader.number()?), reader.meta_write()?);
     let one = |_| {
         Ok(Prepared {
             had_lease: reader.flag()?,
@@ -32,10 +33,16 @@ pub(in crate::store::redis) fn decode_prepare(
             returned: Tokens(reader.number()?),
             burst: Tokens(reader.number()?),
             rate: Rate(reader.number()?),
-            lent: Rate(reader.number()?),
         })
     };
-    Ok((now, (0..count).map(one).collect::<Result<_, CallError>>()?))
+    Ok((write, (now, (0..count).map(one).collect::<Result<_, CallError>>()?)))
+}
+
+/// Decodes the answer of `renew.lua`, which includes the time.
+pub(in crate::store::redis) fn decode_renew(answer: Bytes) -> Result<(MetaWrite, Micros), CallError> {
+    let mut reader = AnswerReader::open(answer)?;
+    let now = Micros(reader.number()?);
+    Ok((reader.meta_write()?, now))
 }
 
 /// Decodes the answer of `prepare_permits.lua` for `count` buckets.
@@ -68,8 +75,7 @@ pub(in crate::store::redis) fn decode_probe(answer: Bytes) -> Result<bool, CallE
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::store::redis) struct HeartbeatAnswer {
     pub time: Micros,
-    /// When the meta key was last written, before this call.
-    pub written_at: Micros,
+    pub write: MetaWrite,
     pub full: bool,
     pub loans_known: bool,
 }
@@ -77,12 +83,7 @@ pub(in crate::store::redis) struct HeartbeatAnswer {
 pub(in crate::store::redis) fn decode_heartbeat(answer: Bytes) -> Result<HeartbeatAnswer, CallError> {
     let mut reader = AnswerReader::open(answer)?;
     let (time, mark) = (Micros(reader.number()?), reader.byte()?);
-    Ok(HeartbeatAnswer {
-        time,
-        written_at: Micros(reader.number()?),
-        full: mark == 1,
-        loans_known: mark == 2,
-    })
+    Ok(HeartbeatAnswer { time, write: reader.meta_write()?, full: mark == 1, loans_known: mark == 2 })
 }
 
 /// The daemon's session continues.

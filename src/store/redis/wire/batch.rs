@@ -2,7 +2,7 @@
 
 use super::calls::SessionKeys;
 use super::encoding::{AnswerReader, SHAPE_BYTES, exact, malformed, put, put_allowance, put_shape};
-use crate::quota::amount::{Micros, Tokens};
+use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::bucket::{BucketId, DebtRule, EXACT_MAX, InitialLevel, ReserveShape};
 use crate::quota::counted::{self, Allowance, CountKind};
 use crate::store::maps::BucketMap;
@@ -10,7 +10,7 @@ use crate::store::redis::clock::TimeRange;
 use crate::store::redis::error::CallError;
 use crate::store::redis::scripts::ScriptCall;
 use crate::store::{CHARGES_MAX, Charge, ChargeOutcome, CountCharge, Take, TakeCharge, Taken, TakenCharge};
-use bytes::{Buf, BufMut, Bytes};
+use bytes::{BufMut, Bytes};
 use std::collections::hash_map::Entry;
 
 /// The most requests in one call.
@@ -49,31 +49,46 @@ pub(in crate::store::redis) struct TakeBatch {
 enum Uniformity {
     #[default]
     Empty,
-    /// The reserve, the cost, and the number of each request's bucket.
-    Uniform(ReserveShape, Tokens, Vec<u8>),
+    Uniform(UniformBatch),
     Mixed,
 }
+
+/// What the charges of a uniform batch share, and the bucket of each.
+#[derive(Debug)]
+struct UniformBatch {
+    shape: ReserveShape,
+    initial: Option<InitialLevel>,
+    cost: Tokens,
+    /// For each request, its bucket's index in the call.
+    indexes: Vec<usize>,
+    /// For each bucket, the number of its requests.
+    requests: Vec<u8>,
+}
+
+const _: () = assert!(TAKES_MAX <= 255, "`requests` counts them in a byte");
 
 impl Uniformity {
     fn add(&mut self, take: &Take, number: Option<u16>) {
         let earlier = std::mem::replace(self, Self::Mixed);
-        let ([Charge::Bucket(charge)], Some(Ok(number))) = (&*take.charges, number.map(u8::try_from)) else {
+        let ([Charge::Bucket(charge)], Some(number)) = (&*take.charges, number) else { return };
+        let TakeCharge { shape, initial, cost, enforce, debt, .. } = *charge;
+        if !enforce || !cost.is_positive() || debt != DebtRule::default() {
             return;
-        };
-        let TakeCharge { shape, cost, debt, .. } = *charge;
-        let plain = charge.enforce
-            && charge.initial.is_none()
-            && !shape.is_windowed()
-            && cost.is_positive()
-            && debt == DebtRule::default();
-        *self = match earlier {
-            Self::Empty if plain => Self::Uniform(shape, cost, vec![number]),
-            Self::Uniform(s, c, mut numbers) if plain && (s, c) == (shape, cost) => {
-                numbers.push(number);
-                Self::Uniform(s, c, numbers)
+        }
+        let mut batch = match earlier {
+            Self::Empty => UniformBatch { shape, initial, cost, indexes: Vec::new(), requests: Vec::new() },
+            Self::Uniform(batch) if (batch.shape, batch.initial, batch.cost) == (shape, initial, cost) => {
+                batch
             }
-            _ => Self::Mixed,
+            _ => return,
         };
+        let index = usize::from(number.saturating_sub(1));
+        batch.indexes.push(index);
+        match batch.requests.get_mut(index) {
+            Some(requests) => *requests += 1,
+            None => batch.requests.push(1),
+        }
+        *self = Self::Uniform(batch);
     }
 }
 
@@ -81,8 +96,7 @@ impl Uniformity {
 #[derive(Debug)]
 pub(in crate::store::redis) struct BatchLayout {
     layouts: Vec<RequestLayout>,
-    /// The reserve of all buckets, if the batch is uniform.
-    uniform: Option<ReserveShape>,
+    uniform: Option<UniformBatch>,
 }
 
 impl BatchLayout {
@@ -196,12 +210,12 @@ impl TakeBatch {
             let sizes = [self.order.len(), self.permit_leases.len(), usize::from(self.needs_memory)];
             let sizes = sizes.map(|n| u16::try_from(n).unwrap_or(u16::MAX).to_le_bytes());
             more = vec![self.allowances.into(), Bytes::copy_from_slice(sizes.as_flattened())];
-        } else if let Uniformity::Uniform(shape, cost, numbers) = self.uniformity {
-            uniform = Some(shape);
+        } else if let Uniformity::Uniform(batch) = self.uniformity {
             self.shapes.truncate(SHAPE_BYTES);
             self.requests.clear();
-            put(&mut self.requests, cost_on_wire(cost));
-            more = vec![numbers.into()];
+            put(&mut self.requests, cost_on_wire(batch.cost));
+            more = vec![Bytes::copy_from_slice(&batch.requests)];
+            uniform = Some(batch);
         }
         let mut call = session_keys.call(time_range, keys, self.shapes, self.requests);
         call.args.extend(more);
@@ -305,8 +319,8 @@ pub(in crate::store::redis) fn decode_take(
     layout: &BatchLayout,
 ) -> Result<Vec<Taken>, CallError> {
     let mut reader = AnswerReader::open(answer)?;
-    if let Some(shape) = layout.uniform {
-        return decode_uniform_take(reader, layout.len(), shape.clamped());
+    if let Some(batch) = &layout.uniform {
+        return decode_uniform_take(reader, batch);
     }
     let now = Micros(reader.number()?);
     let one = |&RequestLayout { buckets, mut count_mask }: &RequestLayout| {
@@ -331,30 +345,22 @@ pub(in crate::store::redis) fn decode_take(
     layout.layouts.iter().map(one).collect()
 }
 
-/// Decodes the answer to a uniform batch, which holds only a level for most requests.
-fn decode_uniform_take(
-    mut reader: AnswerReader,
-    count: usize,
-    ReserveShape { rate, cap }: ReserveShape,
-) -> Result<Vec<Taken>, CallError> {
+/// Decodes the answer to a uniform batch. It holds each bucket as the call found it, and the requests'
+/// outcomes follow from that.
+fn decode_uniform_take(mut reader: AnswerReader, batch: &UniformBatch) -> Result<Vec<Taken>, CallError> {
     let now = Micros(reader.number()?);
-    let one = |charge: TakenCharge| Taken {
-        allowed: charge.fits,
-        now,
-        outcomes: vec![ChargeOutcome::Bucket(charge)],
+    let found = |_| Ok((Tokens(reader.number()?), Rate(reader.number()?), Tokens(reader.number()?)));
+    let mut buckets = (0..batch.requests.len()).map(found).collect::<Result<Vec<_>, CallError>>()?;
+    let take = |index: &usize| {
+        let (level, rate, cap) = buckets.get_mut(*index).ok_or_else(malformed)?;
+        let fits = batch.cost <= *level;
+        if fits {
+            *level -= batch.cost;
+        }
+        let charge = TakenCharge { fits, level: *level, rate: *rate, cap: *cap };
+        Ok(Taken { allowed: fits, now, outcomes: vec![ChargeOutcome::Bucket(charge)] })
     };
-    let plain = |_| {
-        let encoded = reader.number()?;
-        let fits = encoded >= 0;
-        let level = Tokens(if fits { encoded } else { -1 - encoded });
-        Ok(one(TakenCharge { fits, level, rate, cap }))
-    };
-    let mut all = (0..count).map(plain).collect::<Result<Vec<_>, CallError>>()?;
-    while reader.0.has_remaining() {
-        let at = usize::from(reader.byte()?).wrapping_sub(1);
-        *all.get_mut(at).ok_or_else(malformed)? = one(reader.charge()?);
-    }
-    Ok(all)
+    batch.indexes.iter().map(take).collect()
 }
 
 /// A cost of 2^53 is exact in a double, and exceeds any capacity. A refund of twice that is exact too, being

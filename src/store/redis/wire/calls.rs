@@ -2,12 +2,13 @@
 
 use super::encoding::{doubles, exact, exact_u64, put, put_allowance, put_shape};
 use crate::quota::amount::Micros;
-use crate::quota::bucket::{ALLOTMENT_DEADLINE, BucketId, ReserveShape};
+use crate::quota::bucket::{ALLOTMENT_DEADLINE, BucketId, Hold, Liveness, ReserveShape};
 use crate::quota::counted::{Allowance, CountKind};
 use crate::store::redis::checkpoint::ClockCheckpoint;
 use crate::store::redis::clock::TimeRange;
 use crate::store::redis::scripts::ScriptCall;
-use crate::store::{Install, Prepare};
+use crate::store::redis::timeouts::META_TTL;
+use crate::store::{Install, Keep, Prepare};
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
@@ -139,9 +140,12 @@ impl SessionKeys {
     }
 
     /// A call of `heartbeat.lua`. A `ttl` of zero only reads. Without a `checkpoint` the stored one stays.
+    ///
+    /// Here and below, `confirmed` is the least `written_at` that the script accepts: see `meta.lua`.
     pub fn heartbeat(
         &self,
         ttl: Micros,
+        confirmed: Micros,
         mark: GenerationMark,
         checkpoint: Option<ClockCheckpoint>,
     ) -> ScriptCall {
@@ -153,8 +157,21 @@ impl SessionKeys {
         let checkpoint = checkpoint.map_or_else(Vec::new, |checkpoint| checkpoint.encode()).into();
         ScriptCall {
             keys: vec![self.meta.clone()],
-            args: vec![self.fence.clone(), doubles(&[ttl.0]), flag, checkpoint],
+            args: vec![self.fence.clone(), doubles(&[ttl.0, confirmed.0]), flag, checkpoint],
         }
+    }
+
+    /// A call of `renew.lua`. The liveness is on the shard's clock.
+    pub fn renew(
+        &self,
+        (time_range, checkpoint): (TimeRange, ClockCheckpoint),
+        confirmed: Micros,
+        liveness: Option<Liveness>,
+    ) -> ScriptCall {
+        let liveness = liveness.map(|live| doubles(&[live.incarnation.number().into(), live.until.0]));
+        let mut call = self.call_on_keys(time_range, Vec::new(), liveness.unwrap_or_default().into());
+        call.args.extend([doubles(&[META_TTL.0, confirmed.0]), checkpoint.encode().into()]);
+        call
     }
 
     pub(super) fn call(
@@ -183,19 +200,17 @@ impl SessionKeys {
         self.call(time_range, keys, Vec::new(), rest)
     }
 
-    pub fn prepare(&self, time_range: TimeRange, prepares: &[Prepare]) -> ScriptCall {
+    pub fn prepare(&self, time_range: TimeRange, confirmed: Micros, prepares: &[Prepare]) -> ScriptCall {
         let (mut keys, mut shapes, mut rest) = (vec![self.meta.clone()], Vec::new(), Vec::new());
         for prepare in prepares {
             keys.push(self.bucket(&prepare.bucket));
             put_shape(&mut shapes, prepare.shape, prepare.initial);
             put(&mut rest, exact_u64(prepare.seq));
-            put(&mut rest, exact(prepare.hold_burst.0));
-            put(&mut rest, if prepare.allotted.is_some() { -1 } else { exact(prepare.hold_rate.0) });
-            put(&mut rest, exact(prepare.lend_rate.0));
-            put(&mut rest, exact(prepare.lend_for.0));
-            put(&mut rest, prepare.allotted.unwrap_or_default().0);
+            keep_on_wire(prepare.keep).into_iter().for_each(|number| put(&mut rest, number));
         }
-        self.call(time_range, keys, shapes, rest)
+        let mut call = self.call(time_range, keys, shapes, rest);
+        call.args.push(doubles(&[META_TTL.0, confirmed.0]));
+        call
     }
 
     pub fn install(&self, time_range: TimeRange, installs: &[Install]) -> ScriptCall {
@@ -213,18 +228,21 @@ impl SessionKeys {
             for amount in [exact(lease.granted.0), burst, exact(lease.rate.0), exact(lease.deadline.0)] {
                 put(&mut rest, amount);
             }
+            put(&mut rest, lease.stays_in.map_or(0, |incarnation| incarnation.number().into()));
         }
         self.call(time_range, keys, shapes, rest)
     }
 
-    /// Like [`Self::prepare`], for buckets with [`Prepare::permits`].
+    /// Like [`Self::prepare`], for buckets with [`Keep::Permits`].
     pub fn prepare_permits(&self, time_range: TimeRange, prepares: &[Prepare]) -> ScriptCall {
         let mut rest = Vec::new();
         for prepare in prepares {
             put(&mut rest, exact_u64(prepare.seq));
-            put(&mut rest, exact(prepare.hold_burst.0));
+            let [permits, ..] = keep_on_wire(prepare.keep);
+            put(&mut rest, permits);
         }
-        let buckets = prepares.iter().map(|prepare| (prepare.bucket, prepare.permits.unwrap_or_default()));
+        let buckets =
+            prepares.iter().map(|prepare| (prepare.bucket, prepare.allowance().unwrap_or_default()));
         self.call_on_permits(time_range, buckets.collect(), rest)
     }
 
@@ -260,6 +278,15 @@ impl SessionKeys {
         let mut call = self.call(time_range, keys.collect(), shapes, rest);
         call.args.push(allowances.into());
         call
+    }
+}
+
+/// See `prepare.lua`. `prepare_permits.lua` takes only the first number.
+fn keep_on_wire(keep: Keep) -> [i64; 3] {
+    match keep {
+        Keep::Lease(Hold { burst, rate, tokens }) => [exact(burst.0), exact(rate.0), exact(tokens.0)],
+        Keep::Allotment { tokens, counted } => [counted.0, -1, exact(tokens.0)],
+        Keep::Permits { permits, .. } => [exact(permits.0), 0, 0],
     }
 }
 

@@ -1,10 +1,11 @@
 //! Writes and reads the packed values that all scripts use.
 
-use crate::quota::amount::{Rate, Tokens};
+use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::bucket::{EXACT_MAX, InitialLevel, ReserveShape};
 use crate::quota::counted::{Allowance, CountKind};
 use crate::store::TakenCharge;
 use crate::store::redis::error::CallError;
+use crate::store::redis::writes::MetaWrite;
 use bytes::{Buf, BufMut, Bytes};
 
 /// A cursor over a script's answer, after its status letter.
@@ -15,6 +16,7 @@ impl AnswerReader {
         match answer.try_get_u8() {
             Ok(b'K') => Ok(Self(answer)),
             Ok(b'F') => Err(CallError::Fenced),
+            Ok(b'B') => Err(CallError::lost_writes()),
             Ok(b'C') => Err(CallError::Clock),
             Ok(b'T') => Err(CallError::Refused("these terms are not in force".to_owned())),
             _ => Err(malformed()),
@@ -32,6 +34,10 @@ impl AnswerReader {
             rate: Rate(self.number()?),
             cap: Tokens(self.number()?),
         })
+    }
+
+    pub(super) fn meta_write(&mut self) -> Result<MetaWrite, CallError> {
+        Ok(MetaWrite { before: Micros(self.number()?), after: Micros(self.number()?) })
     }
 
     pub(super) fn byte(&mut self) -> Result<u8, CallError> {

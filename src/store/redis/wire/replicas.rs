@@ -83,7 +83,8 @@ pub(in crate::store::redis) fn decode_meta(answer: Bytes) -> Result<Meta, CallEr
         run_id,
         replication,
         checkpoint,
-        fence: fence(&mut reader)?,
+        // A fence of zeros only holds the place in front of the liveness.
+        fence: fence(&mut reader)?.filter(|fence| fence.until != Micros::ZERO),
     })
 }
 

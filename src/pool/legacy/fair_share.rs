@@ -1,5 +1,6 @@
 //! Max-min fair shares of a pool's rate and burst, computed from the recorded demands.
 
+use crate::pool::allocate::offer::max_min;
 use crate::pool::capacity::PoolCapacity;
 use crate::pool::entry::RegionId;
 use crate::pool::ledger::Ledger;
@@ -17,7 +18,7 @@ const UNRESPONSIVE_AFTER: Micros = Micros::seconds(2);
 const LENDERS_FIRST: u32 = 5;
 
 /// Slower limits are served with tokens on demand, unless the region's bucket can hold four requests.
-pub const SLOW_RATE: Rate = Rate::per_second(2);
+const SLOW_RATE: Rate = Rate::per_second(2);
 
 /// A region's max-min fair share of the pool.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -130,37 +131,4 @@ pub(super) fn on_demand(capacity: &PoolCapacity<'_>, record: &LeaseRecord, burst
 
 fn sum(amounts: &[i64]) -> i64 {
     amounts.iter().copied().fold(0, i64::saturating_add)
-}
-
-/// Divides `total` among `needs`, max-min fair, by progressive filling (Bertsekas and Gallager, Data
-/// Networks, 6.5.2). The shares never add up to more than `total`.
-pub(in crate::pool) fn max_min(total: i64, needs: impl Iterator<Item = i64>) -> Vec<i64> {
-    let needs: Vec<i64> = needs.collect();
-    let mut shares = vec![0; needs.len()];
-    let mut by_need: Vec<(i64, &mut i64)> = needs.iter().copied().zip(&mut shares).collect();
-    by_need.retain(|(need, _)| *need > 0);
-    by_need.sort_by_key(|(need, _)| *need);
-    let mut left = total;
-    let mut count = i64::try_from(by_need.len()).unwrap_or(i64::MAX);
-    for (need, share) in by_need {
-        *share = need.min(left.checked_div(count).unwrap_or(0));
-        left = left.saturating_sub(*share);
-        count = count.saturating_sub(1);
-    }
-    shares
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn shares_are_max_min_fair() {
-        let shares = |total, needs: &[i64]| max_min(total, needs.iter().copied());
-        assert_eq!(shares(100, &[10, 100, 100]), [10, 45, 45]);
-        assert_eq!(shares(100, &[0, 30, 20]), [0, 30, 20]);
-        assert_eq!(shares(10, &[7, 7, 7]), [3, 3, 4]);
-        assert_eq!(shares(0, &[7]), [0]);
-        assert_eq!(shares(i64::MAX, &[i64::MAX, i64::MAX]), [i64::MAX / 2, i64::MAX / 2 + 1]);
-    }
 }

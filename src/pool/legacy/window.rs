@@ -1,6 +1,7 @@
-//! Window leases: how a cluster shares a quota until all members support [allotments](super::allotments).
+//! Window leases: how a cluster shares a quota until all members support
+//! [allotments](crate::pool::allocate::allotments).
 
-use super::offer::Allocation;
+use crate::pool::allocate::offer::Allocation;
 use crate::pool::capacity::PoolCapacity;
 use crate::pool::ledger::Ledger;
 use crate::pool::record::LeaseRecord;
@@ -11,7 +12,7 @@ use crate::quota::amount::{Rate, Tokens};
 /// A partition must strand few tokens, and the first requester must not take all of the last ones. So the
 /// grant is at most 1% of the quota and half a fair share of the remainder. These caps always allow one
 /// request.
-pub(super) fn decide(
+pub(in crate::pool) fn decide(
     capacity: &PoolCapacity<'_>,
     ledger: &Ledger,
     record: &LeaseRecord,
@@ -34,11 +35,5 @@ pub(super) fn decide(
     let lacks = lacks.ceil_to_whole();
     // Grant the last tokens even if they are below the largest cost: cheaper requests can use them.
     let tokens = whole(lacks.min(most).min(left).min(free_burst)).or_zero();
-    Allocation {
-        rate: Rate::ZERO,
-        burst: record.burst + tokens,
-        tokens,
-        lease: capacity.division.lease,
-        on_demand: true,
-    }
+    Allocation { rate: Rate::ZERO, burst: record.burst + tokens, tokens, lease: capacity.division.lease }
 }

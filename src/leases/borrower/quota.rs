@@ -1,0 +1,135 @@
+//! Plans the allotments of a quota.
+//!
+//! An allotment stays until the window ends or another region needs it. Data loss destroys it, so it is
+//! small: a few seconds of demand, and at most a tenth of a long window's quota. While the pool has tokens,
+//! the region saves half of its reserve for a partition.
+
+use super::debts;
+use super::outlook::{Advice, IDLE_AFTER, Outlook};
+use super::types::{Holding, LeasePlan};
+use crate::pool::QuotaView;
+use crate::quota::amount::{Micros, Rate, Tokens};
+use crate::quota::guarantee::ALLOTMENT_MAX_PERCENT;
+
+/// A region holds tokens for this much demand.
+const STOCK: Micros = Micros::seconds(5);
+/// The part of the reserve that the region saves while the pool has tokens.
+const KEPT_PERCENT: i64 = 50;
+/// A quota is *scarce* when the pool has less than this part of it, or tokens for fewer than
+/// [`SCARCE_REQUESTS`]. The last tokens stay in the pool, where every region can get them: a region keeps
+/// only what it spends within a round trip, and returns even its reserve.
+const SCARCE_PERCENT: i64 = 10;
+const SCARCE_REQUESTS: i64 = 8;
+
+/// One evaluation of a bucket. Amounts include the reserve, but not the overdraft.
+struct Planner<'a> {
+    o: &'a Outlook<'a>,
+    view: QuotaView,
+    is_active: bool,
+    /// No other region uses this short window. The region takes half of the pool at a time, and keeps it.
+    is_alone: bool,
+    is_scarce: bool,
+
+    /// The level below which the region asks for more.
+    low: Tokens,
+    /// The level that it then asks for.
+    stock: Tokens,
+    /// The most that it holds beyond what waits.
+    most: Tokens,
+}
+
+pub(super) fn advise(o: &Outlook<'_>) -> Advice {
+    let s = o.s;
+    let Some(p) = Planner::new(o) else { return Advice::default() };
+    let plan = if p.view.overdrawn { p.clear() } else { p.take().or_else(|| p.give()) };
+    let is_payable = s.debt().is_positive() && p.view.left >= Tokens::whole(1);
+    let must_report = o.chore.is_some() || is_payable || debts::is_unreported(s);
+    let report = LeasePlan { want: p.stock, shortfall: s.debt(), ..p.keep(Tokens::MAX) };
+    Advice {
+        plan: plan.or(must_report.then_some(report)),
+        low_water: s.share.overdraft + p.low.max(o.largest_cost),
+        tokens_may_come: o.exchange.awaits_pushes(s)
+            && p.view.elsewhere >= s.queued_max.max(Tokens::whole(1)),
+        again_at: Some(o.exchange.requested_at() + IDLE_AFTER).filter(|at| *at > s.now).or_else(|| {
+            // Demand may stop unnoticed while the bucket is above its low-water mark.
+            (s.available() > s.share.burst && p.is_active).then_some(s.now + IDLE_AFTER)
+        }),
+        ..Advice::default()
+    }
+}
+
+impl<'a> Planner<'a> {
+    fn new(o: &'a Outlook<'a>) -> Option<Self> {
+        let s = o.s;
+        let view = s.pool.quota(s.policy, s.bucket, s.raft_time(), s.region)?;
+        let quota = s.pool.division(s.policy)?.burst;
+        let is_active = s.queued.is_positive() || s.now < o.last_demand + IDLE_AFTER;
+        let demand = if is_active { o.demand } else { Rate::ZERO };
+        let is_alone = !view.is_budget && !view.is_shared;
+        let is_scarce =
+            !is_alone && view.left < quota.percent(SCARCE_PERCENT).max(o.requests(SCARCE_REQUESTS));
+        let kept = s.share.burst.percent(KEPT_PERCENT);
+        let idle = s.share.burst + o.idle_stock(quota);
+        let idle = if is_alone { idle.max(view.left.percent(50).ceil_to_whole()) } else { idle };
+        let most = if view.is_budget { quota.percent(ALLOTMENT_MAX_PERCENT).max(idle) } else { quota };
+        // Keep whole tokens, because a leftover fraction could never be spent.
+        let soon = Tokens::whole(o.ahead(demand).floor()).min(most);
+        let (low, stock) = match is_scarce {
+            true => (soon, soon),
+            false => (
+                (soon + o.largest_cost).max(kept).min(most),
+                (demand.during(STOCK) + kept).clamp(idle.min(most), most),
+            ),
+        };
+        Some(Self { o, view, is_active, is_alone, is_scarce, low, stock, most })
+    }
+
+    /// A plan that returns the tokens above `level`.
+    fn keep(&self, level: Tokens) -> LeasePlan {
+        let demand = if self.is_active { self.o.demand.max(Rate(1)) } else { Rate::ZERO };
+        self.o.plan(Holding::Quota(level + self.o.s.share.overdraft), demand)
+    }
+
+    /// Returns everything, because regions hold more than the quota has left.
+    fn clear(&self) -> Option<LeasePlan> {
+        // No lease record shows tokens that callers refunded here.
+        (self.view.claimed.is_positive() || self.o.s.available().is_positive())
+            .then(|| self.keep(Tokens::ZERO))
+    }
+
+    fn take(&self) -> Option<LeasePlan> {
+        let (o, s, view) = (self.o, self.o.s, &self.view);
+        let lacks = (s.queued - s.available()).or_zero();
+        let plan = LeasePlan { asks_more: true, serves_waiting: true, ..self.keep(Tokens::MAX) };
+        // A region without callers may not know its level, and must not compete for the last tokens.
+        if lacks.is_positive() && (self.is_active || s.debt().is_positive()) {
+            let is_claimed = view.unmet >= lacks && o.exchange.awaits_pushes(s);
+            // Other regions return their spare tokens when they see that a request waits here.
+            let is_useful = view.left.is_positive() || view.elsewhere.is_positive() && !is_claimed;
+            let crowd = if self.is_scarce { Tokens::ZERO } else { o.crowd().min(self.most) };
+            let (want, is_urgent) = (s.queued + self.stock.max(crowd), view.left.is_positive());
+            return is_useful.then_some(LeasePlan { want, shortfall: lacks, is_urgent, ..plan });
+        }
+        let is_first_visit = s.saves_ledgers && s.pool.policy_of(s.bucket).is_none();
+        let is_low = self.is_active && s.available() < self.low && !is_first_visit;
+        (is_low && view.left.is_positive()).then_some(LeasePlan { want: self.stock, ..plan })
+    }
+
+    fn give(&self) -> Option<LeasePlan> {
+        let (o, s, view) = (self.o, self.o.s, &self.view);
+        if self.is_alone || s.waiting().is_positive() || s.queued > s.available() {
+            // Tokens that have just arrived belong to the requests that wait.
+            return None;
+        }
+        if self.is_scarce {
+            // Other regions wait for this region's recorded tokens until it reports them spent.
+            let is_urgent = view.others_wait && self.stock == Tokens::ZERO;
+            let has_more = s.available().max(view.claimed) > self.stock;
+            return has_more.then(|| LeasePlan { is_urgent, ..self.keep(self.stock) });
+        }
+        let keep = if self.is_active { (self.stock + self.stock).min(self.most) } else { self.stock }
+            .ceil_to_whole();
+        let is_unused = s.now >= o.exchange.requested_at() + IDLE_AFTER;
+        (is_unused && s.available() > keep + o.largest_cost).then(|| self.keep(keep))
+    }
+}

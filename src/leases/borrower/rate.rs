@@ -1,0 +1,339 @@
+//! Plans the lease of a token bucket, which is one fraction of the pool.
+//!
+//! | a region that | does |
+//! | --- | --- |
+//! | holds more than a lowered limit has | shrinks its lease to fit |
+//! | was flooded until a moment ago | returns its lease |
+//! | sees a claim of another | gives back what exceeds its fair share, and spare tokens; everything if it is idle |
+//! | is below half of its bucket | takes half of what is free, or more if requests wait |
+//! | is about to run out, and finds nothing free | claims spare tokens and its fair share |
+//! | is idle | shrinks its lease to half of the pool, or less if the bucket refills slowly |
+
+use super::outlook::{Advice, IDLE_AFTER, Outlook};
+use super::types::{Chore, Holding, LeasePlan};
+use super::{debts, legacy};
+use crate::pool::RateView;
+use crate::quota::amount::{Micros, Rate, Tokens};
+use crate::quota::bucket::Hold;
+
+/// A bucket that takes longer than this to fill is slow.
+const FILL_MAX: Micros = Micros::seconds(60);
+/// A slow bucket gives up its empty burst this soon. A refund in another region needs that room in the pool.
+const SLOW_IDLE_AFTER: Micros = Micros::seconds(2);
+/// A region leaves nothing free rather than less than this part of the pool.
+const REST_PERCENT: i64 = 10;
+/// A lease that holds this part of its burst is nearly full.
+const FULL_PERCENT: i64 = 75;
+/// A lease changes only by more than this part of its size.
+const SLACK_PERCENT: i64 = 10;
+/// A region that wants more than it has says so this often, or the pool would forget its demand.
+const REPORT_EVERY: Micros = Micros::seconds(4);
+/// A bucket that has been denying for this long is overloaded: its requests no longer wait.
+const OVERLOADED_AFTER: Micros = Micros::seconds(1);
+/// Demand is a flood if this much silence shows that it has stopped.
+const FLOOD_STOPS_WITHIN: Micros = Micros::millis(50);
+/// Requests wait for the region's own refill if it serves them within this time.
+const REFILL_WAIT_MAX: Micros = Micros::seconds(1);
+/// Regions take turns of this length with a burst that is too small to share.
+const TURN: Micros = Micros::seconds(1);
+
+/// One evaluation of a bucket.
+struct Planner<'a> {
+    o: &'a Outlook<'a>,
+    view: RateView,
+    /// The lease's rate and burst.
+    rate: Rate,
+    burst: Tokens,
+    /// The demand to report.
+    demand: Rate,
+    /// The tokens that callers spend before a lease request is answered.
+    ahead: Tokens,
+    is_slow: bool,
+    /// Several regions use the bucket, and a request takes seconds to refill. Leased rate would gather parts
+    /// of one in each region, so regions take only tokens.
+    is_scattered: bool,
+}
+
+pub(super) fn advise(o: &Outlook<'_>) -> Advice {
+    let Some(p) = Planner::new(o) else { return Advice::default() };
+    let rules =
+        [Planner::fit, Planner::pass_on, Planner::give, Planner::take, Planner::report, Planner::rest];
+    let plan = rules.iter().find_map(|rule| rule(&p));
+    let refill = p.awaited_refill();
+    let idle_at = if p.is_refilling() { p.idle_at().max(o.s.now + IDLE_AFTER) } else { p.idle_at() };
+    let timers =
+        [refill, o.exchange.renew_at(o.s.now), Some(idle_at), p.is_overloaded().then_some(o.stops_at)];
+    Advice {
+        plan,
+        low_water: o.s.share.overdraft + p.half().max(p.least()),
+        has_refilled: refill.is_some() && o.s.level >= o.largest_cost.min(o.s.waiting()),
+        tokens_may_come: refill.is_some() || p.awaits_returns(),
+        again_at: timers.into_iter().flatten().filter(|at| *at > o.s.now).min(),
+    }
+}
+
+impl<'a> Planner<'a> {
+    fn new(o: &'a Outlook<'a>) -> Option<Self> {
+        let s = o.s;
+        let division = s.pool.division(s.policy)?;
+        let view = |demand| s.pool.rate(s.policy, s.bucket, s.raft_time(), s.region, demand);
+        let is_scattered = division.rate.during(IDLE_AFTER) < o.largest_cost && view(Rate::ZERO)?.is_shared;
+        let is_slow = is_scattered || division.rate.during(FILL_MAX).percent(101) < division.burst;
+        // Nearly any demand exceeds a slow rate, but it needs that rate only once the tokens are gone.
+        let has_tokens = || s.pool.free(s.policy, s.bucket, s.raft_time()) >= o.largest_cost;
+        let demand = if is_scattered || is_slow && has_tokens() { Rate::ZERO } else { o.demand };
+        let (view, ahead) = (view(demand)?, Tokens::whole(o.ahead(o.demand.min(division.rate)).floor()));
+        let (rate, burst) = o.exchange.held(s.now);
+        Some(Self { o, view, rate, burst, demand, ahead, is_slow, is_scattered })
+    }
+
+    /// Half of what the bucket holds.
+    fn half(&self) -> Tokens {
+        (self.o.s.share.burst + self.burst).percent(50)
+    }
+
+    /// Below this level, callers may have to wait.
+    fn least(&self) -> Tokens {
+        self.ahead + self.o.largest_cost
+    }
+
+    /// The tokens beyond the reserve that no request waits for.
+    fn spare(&self) -> Tokens {
+        let s = self.o.s;
+        (s.available() - s.share.burst - s.waiting()).min(self.burst).or_zero()
+    }
+
+    /// The tokens that waiting requests lack.
+    fn lacks(&self) -> Tokens {
+        let s = self.o.s;
+        if s.waiting().is_positive() { (s.waiting() - s.level).or_zero() } else { Tokens::ZERO }
+    }
+
+    /// The tokens that would serve one more of them.
+    fn needs(&self) -> Tokens {
+        let cost = self.o.largest_cost;
+        let begun = Tokens(self.o.s.level.or_zero().0.checked_rem(cost.0).unwrap_or(0));
+        self.lacks().min(cost - begun)
+    }
+
+    fn is_overloaded(&self) -> bool {
+        self.o.denying_for > OVERLOADED_AFTER && self.view.is_contended
+    }
+
+    /// A plan that keeps the fraction with this `burst`, and returns the tokens above `level`.
+    fn keep(&self, burst: Tokens, level: Tokens) -> LeasePlan {
+        let burst = burst.clamp(Tokens::ZERO, self.burst);
+        let rate = if burst < self.burst { self.rate.mul_div(burst.0, self.burst.0) } else { Rate::MAX };
+        let hold = Holding::Rate(Hold { burst, rate, tokens: level });
+        LeasePlan { want: burst, ..self.o.plan(hold, self.demand) }
+    }
+
+    fn keep_all(&self) -> LeasePlan {
+        self.keep(self.burst, Tokens::MAX)
+    }
+
+    /// Like [`Self::keep`], and leaves the bucket as full as it was. Lease and pool then fill together, and
+    /// neither loses refill.
+    fn shrink_to(&self, burst: Tokens) -> LeasePlan {
+        let s = self.o.s;
+        let kept = self.spare().mul_div(burst.0, self.burst.0);
+        self.keep(burst, (s.share.cap() + kept).max(self.o.largest_cost) + s.waiting())
+    }
+
+    /// After a limit is lowered, all holders shrink in proportion.
+    fn fit(&self) -> Option<LeasePlan> {
+        let ((rate, burst), (other_rate, other_burst)) = (self.view.whole, self.view.held_elsewhere);
+        let (all_rate, all_burst) = (self.rate + other_rate, self.burst + other_burst);
+        let hold = Hold {
+            burst: self.burst.mul_div(burst.min(all_burst).0, all_burst.0),
+            rate: self.rate.mul_div(rate.min(all_rate).0, all_rate.0),
+            tokens: Tokens::MAX,
+        };
+        (hold.burst < self.burst || hold.rate < self.rate)
+            .then(|| LeasePlan { want: hold.burst, ..self.o.plan(Holding::Rate(hold), self.demand) })
+    }
+
+    /// A flood that stops at once has probably moved to another region.
+    fn pass_on(&self) -> Option<LeasePlan> {
+        let o = self.o;
+        let was_flood = o.denying_for > OVERLOADED_AFTER && o.stops_at < o.last_demand + FLOOD_STOPS_WITHIN;
+        (was_flood && o.s.now >= o.stops_at && self.burst.is_positive() && !self.is_slow)
+            .then(|| LeasePlan { is_urgent: true, ..o.plan(Holding::Rate(Hold::RESERVE), Rate::ZERO) })
+    }
+
+    /// Answers the claims of other regions.
+    fn give(&self) -> Option<LeasePlan> {
+        let (o, view) = (self.o, &self.view);
+        if !view.is_claimed() || !self.burst.is_positive() {
+            return None;
+        }
+        let is_urgent = view.lacked_elsewhere.is_positive();
+        let is_rare = o.demand.during(TURN) < o.largest_cost.percent(25) && o.s.now >= o.last_demand + TURN;
+        let is_unused = o.s.queued == Tokens::ZERO && (is_rare || o.demand == Rate::ZERO);
+        let is_turn_over = o.s.now >= o.exchange.requested_at() + TURN;
+        let needs_room = view.room_lacked_elsewhere > view.free_burst;
+        let can_share = o.s.share.cap() + view.due >= o.largest_cost.percent(150);
+        if is_unused && is_urgent || needs_room && !can_share && (is_turn_over || o.s.queued == Tokens::ZERO)
+        {
+            return Some(LeasePlan { is_urgent, ..o.plan(Holding::Rate(Hold::RESERVE), Rate::ZERO) });
+        }
+        // A bucket that is nearly full needs less than its demand's average says.
+        let is_full = self.spare() >= self.burst.percent(FULL_PERCENT);
+        let due =
+            if is_full { view.due_of_rest.min(self.burst.percent(FULL_PERCENT)) } else { view.due_of_rest };
+        let above_due = self.burst - due.max(o.largest_cost.percent(150) - o.s.share.cap());
+        let is_unfair =
+            view.is_short_elsewhere && above_due > self.burst.percent(SLACK_PERCENT).min(view.due);
+        let spare = (self.spare() - self.ahead).or_zero();
+        let kept = if o.s.now < o.stops_at { spare.percent(50) } else { Tokens::ZERO };
+        let tokens = (spare - kept).max(view.lacked_elsewhere).min(spare);
+        let missing = view.lacked_elsewhere.min(o.largest_cost) - view.free_tokens;
+        let helps = is_urgent && tokens.is_positive() && tokens >= missing.percent(25);
+        if !is_unfair && !helps {
+            return None;
+        }
+        let tokens = if helps { tokens } else { Tokens::ZERO };
+        let released = tokens.max(if is_unfair { above_due } else { Tokens::ZERO });
+        Some(LeasePlan { is_urgent: helps, ..self.keep(self.burst - released, o.s.level - tokens) })
+    }
+
+    /// Asks for more when the bucket runs low.
+    fn take(&self) -> Option<LeasePlan> {
+        let (o, s, view) = (self.o, self.o.s, &self.view);
+        let is_used = s.queued.is_positive() || s.debt().is_positive() || o.is_used_since_request();
+        let is_first_visit = s.saves_ledgers && !self.burst.is_positive() && !s.queued.is_positive();
+        if !is_used || is_first_visit || s.available() >= self.half().max(self.least()).max(s.queued) {
+            return None;
+        }
+        let shortfall = (s.queued.max(self.least()) - s.available()).or_zero();
+        let from_pool = self.is_pool_useful(shortfall);
+        let from_others = shortfall.is_positive() && self.are_others_useful();
+        let is_short =
+            view.due > self.burst.percent(100 + SLACK_PERCENT) + Tokens(1) && shortfall.is_positive();
+        let is_doubted = s.pool.lease(s.bucket, s.region).is_some_and(|r| r.requested_at < s.doubted_before);
+        let is_claimed = o.exchange.awaits_pushes(s) && view.lacked_here >= self.needs();
+        if !(from_pool || is_doubted || (from_others || is_short) && !is_claimed) {
+            return None;
+        }
+        // The empty burst of a slow bucket refills sooner in the pool.
+        let kept = if self.is_slow { (s.available() - s.share.burst).max(view.due) } else { self.burst };
+        let plan = self.keep(kept, Tokens::MAX);
+        let obtainable = view.free_tokens + if from_others { view.spare_elsewhere } else { Tokens::ZERO };
+        let serves_waiting = is_doubted || obtainable >= self.needs().max(Tokens(1));
+        Some(LeasePlan {
+            want: (plan.want + self.increase(shortfall)).min(view.whole.1),
+            shortfall: if from_others || s.queued.is_positive() { shortfall } else { Tokens::ZERO },
+            asks_more: true,
+            serves_waiting,
+            is_urgent: self.lacks().is_positive() && serves_waiting && !self.is_overloaded(),
+            ..plan
+        })
+    }
+
+    /// The burst to add to a lease that is `shortfall` tokens short.
+    fn increase(&self, shortfall: Tokens) -> Tokens {
+        let (o, whole) = (self.o, self.view.whole.1);
+        let free = if self.is_scattered { self.view.free_tokens } else { self.view.free_burst };
+        let half = free.percent(50);
+        let usual = if self.is_slow { half.min(o.idle_stock(whole).max(self.burst)) } else { half };
+        let crowd = if self.is_overloaded() { Tokens::ZERO } else { o.crowd() };
+        let debt = if o.s.debt().is_positive() { whole } else { Tokens::ZERO };
+        let more = usual.max(crowd).max(debt).max(shortfall + shortfall);
+        let leaves_little = free - more < whole.percent(REST_PERCENT) && !self.is_slow;
+        if leaves_little { free } else { more.min(free) }.max(shortfall)
+    }
+
+    /// Whether the pool has tokens or a fraction that is worth a lease request.
+    fn is_pool_useful(&self, shortfall: Tokens) -> bool {
+        let (o, view) = (self.o, &self.view);
+        if self.is_scattered {
+            return view.free_tokens >= o.largest_cost
+                || self.lacks().is_positive() && view.free_tokens >= self.needs();
+        }
+        let is_fraction = view.free_burst > self.burst.percent(1).max(Tokens(1_000));
+        if self.lacks().is_positive() && view.free_tokens >= self.needs() {
+            return true;
+        }
+        let needs_rate = !self.is_slow || shortfall.is_positive() && view.due > self.burst;
+        is_fraction && (needs_rate || view.free_tokens >= o.largest_cost)
+    }
+
+    /// Whether other regions probably have tokens that are worth a claim.
+    fn are_others_useful(&self) -> bool {
+        let (o, view) = (self.o, &self.view);
+        let least = if self.is_overloaded() {
+            // Only tokens that would otherwise overflow.
+            view.held_elsewhere.1.percent(50).max(o.largest_cost)
+        } else if self.lacks().is_positive() {
+            (self.needs() - view.free_tokens).max(Tokens(1))
+        } else {
+            self.least() + self.least()
+        };
+        view.spare_elsewhere >= least
+    }
+
+    /// Tells the pool what other regions need to know, or does a chore.
+    fn report(&self) -> Option<LeasePlan> {
+        let (o, s) = (self.o, self.o.s);
+        let is_in_use = s.now < o.last_demand + FILL_MAX;
+        if o.chore == Some(Chore::Return) && !is_in_use {
+            return Some(o.plan(Holding::Rate(Hold::RESERVE), Rate::ZERO));
+        }
+        let is_low = s.available() < self.least() && o.is_used_since_request() && self.burst.is_positive();
+        let is_hungry = self.demand > self.rate && s.now >= o.exchange.requested_at() + REPORT_EVERY;
+        let is_overrated =
+            self.view.spare_on_record - self.spare() > self.burst.percent(50).max(o.requests(2));
+        let is_due = is_low && (is_hungry || is_overrated) || o.has_refund || o.chore.is_some();
+        let keep = self.keep_all();
+        legacy::renewal(o, keep).or((is_due || debts::is_unreported(s)).then_some(keep))
+    }
+
+    /// Leaves enough in the pool for a request that lands in another region.
+    fn rest(&self) -> Option<LeasePlan> {
+        let (o, whole) = (self.o, self.view.whole.1);
+        let most = if self.is_slow { o.idle_stock(whole) } else { whole };
+        let most = most.min(whole.percent(50));
+
+        let is_useless =
+            o.s.share.cap() + most < o.largest_cost || self.is_scattered && self.spare() < o.largest_cost;
+        let most = if is_useless { Tokens::ZERO } else { most };
+        let is_idle = o.s.now >= self.idle_at() && !o.s.debt().is_positive() && !self.is_refilling();
+        let shrunk = || if self.is_slow { self.keep(most, Tokens::MAX) } else { self.shrink_to(most) };
+        (is_idle && self.burst > most.percent(100 + SLACK_PERCENT))
+            .then(|| LeasePlan { demand: Rate::ZERO, ..shrunk() })
+    }
+
+    /// When the bucket is idle, unless a request comes first.
+    fn idle_at(&self) -> Micros {
+        let after = if self.is_slow { SLOW_IDLE_AFTER } else { IDLE_AFTER };
+        self.o.last_demand.max(self.o.exchange.requested_at()) + after
+    }
+
+    /// Whether the lease is about to bring the request that a denied caller was promised.
+    fn is_refilling(&self) -> bool {
+        let can_be_halved = self.o.s.share.cap() + self.view.whole.1.percent(50) >= self.o.largest_cost;
+        can_be_halved && !self.is_slow && self.burst.is_positive() && self.o.s.level < self.o.largest_cost
+    }
+
+    /// Whether other regions may still return tokens for the requests that wait.
+    fn awaits_returns(&self) -> bool {
+        let is_claimed = self.o.exchange.awaits_pushes(self.o.s) && self.view.lacked_here.is_positive();
+        is_claimed && !self.is_overloaded() && self.are_others_useful()
+    }
+
+    /// When the region's own refill serves the next waiting request, if requests should wait for that.
+    ///
+    /// Regions that share a bucket each hold a part of its burst. By chance one part runs empty while the
+    /// whole is not. Its rate then brings a token sooner than another region could return one.
+    fn awaited_refill(&self) -> Option<Micros> {
+        let (o, s) = (self.o, self.o.s);
+        let is_elsewhere =
+            self.view.spare_elsewhere + self.view.free_tokens >= s.waiting().min(o.largest_cost);
+        if !s.waiting().is_positive() || self.is_overloaded() || !is_elsewhere {
+            return None;
+        }
+        let rate = s.share.rate + self.rate;
+        rate.time_for(self.lacks()).filter(|all| *all <= REFILL_WAIT_MAX)?;
+        Some(s.now + rate.time_for((o.largest_cost.min(s.waiting()) - s.level).or_zero())?)
+    }
+}

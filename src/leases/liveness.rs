@@ -1,0 +1,118 @@
+//! Renews the region's liveness, which keeps all its leases of token buckets.
+//!
+//! A renewal begins with a write to every shard of the store. A region that could not return a lease, because
+//! its store is full or a shard is dead, therefore stops renewing, and its leases end.
+
+use crate::bugs::{Bug, planted};
+use crate::pool::{Op, RegionId, RenewLiveness};
+use crate::quota::amount::{DRIFT_PPM, Micros};
+use crate::quota::bucket::Liveness;
+use crate::store::{RegionStore, Session};
+
+/// A region renews this many times within one length of its liveness.
+const RENEWALS: i64 = 6;
+/// The retry interval for a renewal or a write that has not taken effect.
+const RETRY: Micros = Micros::millis(500);
+
+/// The renewals of one daemon. Times are on its monotonic clock.
+#[derive(Debug)]
+pub(super) struct Renewals {
+    length: Micros,
+    /// The store's time before the oldest renewal that the pool has not applied.
+    unanswered: Option<Micros>,
+    proposed_at: Option<Micros>,
+    /// What the store holds, as far as this session has written it.
+    stored: Option<Liveness>,
+    write_at: Micros,
+    doubted_before: Micros,
+}
+
+impl Renewals {
+    pub(super) fn new(length: Micros) -> Self {
+        let (unanswered, proposed_at, stored, write_at, doubted_before) = Default::default();
+        Self { length, unanswered, proposed_at, stored, write_at, doubted_before }
+    }
+
+    /// Starts over under a new session.
+    pub(super) fn restart(&mut self) {
+        *self = Self::new(self.length);
+    }
+
+    /// Makes a renewal due at once.
+    pub(super) fn hurry(&mut self) {
+        (self.proposed_at, self.unanswered) = (None, None);
+    }
+
+    /// Whether the store has the result of every renewal, and none is overdue.
+    pub(super) fn is_stored(&self) -> bool {
+        self.proposed_at.is_some() && self.unanswered.is_none()
+    }
+
+    /// See [`Situation::doubted_before`](super::borrower::Situation::doubted_before).
+    pub(super) fn doubted_before(&self) -> Micros {
+        self.doubted_before
+    }
+
+    /// The next renewal, if it is due and the store takes writes.
+    pub(super) async fn next(
+        &mut self,
+        store: &impl RegionStore,
+        region: RegionId,
+        session: Session,
+        now: Micros,
+    ) -> Option<Op> {
+        let gap = if self.unanswered.is_some() || self.stored.is_none() {
+            RETRY
+        } else {
+            self.length.mul_div(1, RENEWALS)
+        };
+        if self.proposed_at.is_some_and(|at| now < at + gap) {
+            return None;
+        }
+        self.proposed_at = Some(now);
+        self.unanswered.get_or_insert(store.now());
+        let written = store.renew(session, None).await;
+        let sent = written
+            .inspect_err(|error| tracing::debug!(%error, "the region cannot renew its liveness"))
+            .ok()?;
+        let distrusts_leases = session.kept && store.hides_failovers();
+        Some(Op::RenewLiveness(RenewLiveness {
+            region,
+            nonce: session.nonce,
+            sent,
+            length: self.length,
+            distrusts_leases,
+        }))
+    }
+
+    /// Writes what the pool has `granted` to the store. Returns true if leases that the region held may have
+    /// ended. `raft_time` is the pool's.
+    pub(super) async fn store(
+        &mut self,
+        store: &impl RegionStore,
+        session: Session,
+        granted: Liveness,
+        (now, raft_time): (Micros, Micros),
+    ) -> bool {
+        if self.stored == Some(granted) || now < self.write_at {
+            return false;
+        }
+        let until = if planted(Bug::LivenessFromReply) { store.now() + self.length } else { granted.until };
+        let written_at = match store.renew(session, Some(Liveness { until, ..granted })).await {
+            Ok(written_at) => written_at,
+            Err(error) => {
+                tracing::debug!(%error, "the region's deadline cannot be stored yet");
+                self.write_at = now + RETRY;
+                return false;
+            }
+        };
+        self.unanswered.take_if(|sent| granted.until + RETRY >= *sent + self.length.discount(DRIFT_PPM));
+        let before = self.stored.replace(granted);
+        // An earlier daemon may have been away for longer than its last renewal lasted.
+        let had_gap = before.is_none_or(|before| before.until <= written_at);
+        if had_gap {
+            self.doubted_before = raft_time;
+        }
+        before.is_some_and(|before| had_gap || before.incarnation != granted.incarnation)
+    }
+}

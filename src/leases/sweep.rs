@@ -1,0 +1,120 @@
+//! Walks over the pool's ledgers to find leases that no caller makes the region look at.
+//!
+//! | it finds | pace | the region then |
+//! | --- | --- | --- |
+//! | leases of a policy that has shrunk or gone | as fast as the loop keeps up | fits or returns them, before it acknowledges |
+//! | the oldest leases, while ledgers take half of their memory | [`PAGE`] ledgers five times a second | returns them |
+//! | leases without a request for [`IDLE_LEASE_MAX`] | [`PAGE`] ledgers a second | returns them |
+//!
+//! The bound depends on the first: a lease stays at its old size until its region changes it.
+
+use super::borrower::Chore;
+use crate::bugs::{Bug, planted};
+use crate::pool::{Pool, RegionId, StayingLease};
+use crate::quota::amount::Micros;
+use crate::quota::bucket::BucketId;
+use crate::quota::lease_times::IDLE_LEASE_MAX;
+
+/// The ledgers that one step reads.
+const PAGE: usize = 512;
+const GAP_IDLE: Micros = Micros::seconds(1);
+const GAP_SHORT_OF_MEMORY: Micros = Micros::millis(200);
+const GAP_FITTING: Micros = Micros::millis(10);
+/// Short of memory, a region returns the oldest of this many leases, unless it is younger than [`YOUNG`].
+const ONE_IN: usize = 4;
+const YOUNG: Micros = Micros::seconds(30);
+
+#[derive(Debug, Default)]
+pub(super) struct Sweep {
+    /// The next step begins after this bucket.
+    after: Option<BucketId>,
+    /// On the daemon's clock.
+    next_at: Micros,
+    /// The newest policy version that the region uses.
+    version: u64,
+    /// Set until all leases fit that version.
+    fitting: Option<Fitting>,
+}
+
+#[derive(Debug)]
+struct Fitting {
+    /// The sorted ids of the policies that have shrunk or gone.
+    policies: Vec<u32>,
+    /// Leases requested until this Raft time were made for an earlier version.
+    changed_at: Micros,
+    /// The current pass has found a lease that does not fit.
+    has_found: bool,
+}
+
+impl Sweep {
+    /// Starts a pass if the region has yet to acknowledge `version`, and that outdates leases.
+    pub(super) fn note_version(&mut self, pool: &Pool, me: RegionId, version: u64) {
+        if version == self.version || version != pool.version() {
+            return;
+        }
+        let is_awaited = pool.leases_stay() && pool.unacked(version).any(|region| region == me);
+        let policies = if is_awaited { pool.outdated_policies() } else { Vec::new() };
+        let fitting = Fitting { policies, changed_at: pool.raft_time(), has_found: false };
+        *self =
+            Self { version, fitting: Some(fitting).filter(|f| !f.policies.is_empty()), ..Self::default() };
+    }
+
+    /// Whether a whole pass has found that the region's leases fit `version`.
+    pub(super) fn has_fitted(&self, version: u64) -> bool {
+        self.version == version && (self.fitting.is_none() || planted(Bug::AckBeforeShrinking))
+    }
+
+    pub(super) fn next_at(&self) -> Micros {
+        self.next_at
+    }
+
+    pub(super) fn postpone(&mut self, now: Micros) {
+        self.next_at = now + GAP_SHORT_OF_MEMORY;
+    }
+
+    /// Reads the next page. Returns the buckets that need a lease request, each with its policy.
+    pub(super) fn step(
+        &mut self,
+        pool: &Pool,
+        me: RegionId,
+        is_short_of_memory: bool,
+        now: Micros,
+    ) -> Vec<(BucketId, u32, Chore)> {
+        let page: Vec<_> = pool.staying_leases(me, self.after).take(PAGE).collect();
+        self.after = page.get(PAGE - 1).map(|(bucket, _)| *bucket);
+        let mut leases: Vec<(BucketId, StayingLease)> =
+            page.into_iter().filter_map(|(b, lease)| Some((b, lease?))).collect();
+        let (chore, gap) = if let Some(fitting) = &mut self.fitting {
+            leases.retain(|(_, lease)| fitting.is_outdated(lease) && !planted(Bug::AckBeforeShrinking));
+            // No request can shrink the leases of an ended incarnation, so they must run out.
+            fitting.has_found |= !leases.is_empty() || pool.has_former_leases(me);
+            if self.after.is_none() && !std::mem::take(&mut fitting.has_found) {
+                self.fitting = None;
+            }
+            // The answers to one pass are in before the next.
+            (Chore::Renew, if self.after.is_some() { GAP_FITTING } else { GAP_SHORT_OF_MEMORY })
+        } else if is_short_of_memory {
+            leases.sort_unstable_by_key(|(bucket, lease)| (lease.requested_at, *bucket));
+            leases.truncate(leases.len().div_ceil(ONE_IN));
+            leases.retain(|(_, lease)| lease.requested_at + YOUNG < pool.raft_time());
+            (Chore::Return, GAP_SHORT_OF_MEMORY)
+        } else {
+            leases.retain(|(_, lease)| lease.requested_at + IDLE_LEASE_MAX < pool.raft_time());
+            (Chore::Return, GAP_IDLE)
+        };
+        self.next_at = now + gap;
+        leases.into_iter().map(|(bucket, lease)| (bucket, lease.policy, chore)).collect()
+    }
+}
+
+impl Fitting {
+    /// A lease that fits needs a request too: its stored bucket may hold the tokens of a larger reserve, and
+    /// would still hold them if that reserve came back.
+    fn is_outdated(&self, lease: &StayingLease) -> bool {
+        (lease.is_oversized || lease.requested_at <= self.changed_at)
+            && self.policies.binary_search(&lease.policy).is_ok()
+    }
+}
+
+#[cfg(test)]
+mod tests;

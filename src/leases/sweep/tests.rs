@@ -1,0 +1,45 @@
+use super::*;
+use crate::pool::tests::fixtures::{A, B, BUCKET, apply, limit, set};
+use crate::pool::tests::staying::{ask, keeping, leased, live};
+use crate::pool::{Op, StoreData};
+
+fn chores(sweep: &mut Sweep, pool: &Pool, is_short_of_memory: bool) -> Vec<(BucketId, u32, Chore)> {
+    sweep.note_version(pool, A, pool.version());
+    sweep.step(pool, A, is_short_of_memory, Micros::ZERO)
+}
+
+#[test]
+fn a_region_acknowledges_a_reduction_only_once_its_leases_fit() {
+    let (mut pool, mut sweep) = (leased(), Sweep::default());
+    apply(&mut pool, 1, set(vec![limit(10, 10, 0)]));
+    for _ in 0..2 {
+        assert_eq!(chores(&mut sweep, &pool, false), [(BUCKET, 0, Chore::Renew)]);
+        assert!(!sweep.has_fitted(2));
+    }
+    ask(&mut pool, keeping(10));
+    assert_eq!(chores(&mut sweep, &pool, false), []);
+    assert!(sweep.has_fitted(2));
+}
+
+#[test]
+fn a_reduction_waits_for_the_leases_of_an_ended_incarnation() {
+    let (mut pool, mut sweep) = (leased(), Sweep::default());
+    apply(&mut pool, 1, set(vec![limit(10, 10, 0)]));
+    apply(&mut pool, 1, vec![Op::StoreData(StoreData { region: A, nonce: 5, data: 2 })]);
+    for (seconds, has_fitted) in [(11, false), (1, true)] {
+        live(&mut pool, seconds, &[A, B]);
+        chores(&mut sweep, &pool, false);
+        assert_eq!(sweep.has_fitted(2), has_fitted);
+    }
+}
+
+#[test]
+fn an_idle_lease_is_returned_after_hours_or_when_memory_is_short() {
+    let (mut pool, mut sweep) = (leased(), Sweep::default());
+    assert_eq!(chores(&mut sweep, &pool, true), [], "it is young");
+    live(&mut pool, 60, &[A, B]);
+    assert_eq!(chores(&mut sweep, &pool, false), []);
+    assert_eq!(chores(&mut sweep, &pool, true), [(BUCKET, 0, Chore::Return)]);
+    live(&mut pool, IDLE_LEASE_MAX.ceil_seconds(), &[A, B]);
+    assert_eq!(chores(&mut sweep, &pool, false), [(BUCKET, 0, Chore::Return)]);
+}

@@ -1,0 +1,171 @@
+//! Leases that end at a fixed time: those of permits, and in [older logs](crate::pool::legacy) all others.
+
+use super::offer::{Allocation, Answer, note_demand};
+use super::permits;
+use crate::bugs::{Bug, planted};
+use crate::pool::capacity::PoolCapacity;
+use crate::pool::entry::{LeaseRequest, RegionId};
+use crate::pool::ledger::{Breach, Ledger};
+use crate::pool::legacy::{contention, rate, window};
+use crate::pool::members::MemberPhase;
+use crate::pool::record::{LeaseRecord, TRACKS_DEBTS, Tenure};
+use crate::pool::resets::Reset;
+use crate::quota::amount::{Micros, Rate, Tokens};
+
+/// Takes back what the region releases, allocates, writes the record, and offers freed capacity to other
+/// regions.
+///
+/// A leaving region gets nothing. During a `reset`, the region keeps granted tokens that it has not installed
+/// yet. They and the reset's refill of its reserve count towards its level, so the lease leaves room for
+/// both. `since` is the first epoch with the store's current data.
+pub(in crate::pool) fn answer(
+    capacity: &PoolCapacity<'_>,
+    ledger: &mut Ledger,
+    request: &LeaseRequest,
+    phase: MemberPhase,
+    reset: Option<&Reset>,
+    since: u64,
+) -> Option<Answer> {
+    let plain = without_debt(request, capacity).filter(|_| capacity.feature_level >= TRACKS_DEBTS);
+    let answer = answer_plain(capacity, ledger, plain.as_ref().unwrap_or(request), phase, reset, since)?;
+    if plain.is_some() && phase == MemberPhase::Active {
+        ledger.note_debt(request.region, -request.want);
+    }
+    Some(answer)
+}
+
+/// Like [`answer`], for a request without a debt.
+fn answer_plain(
+    capacity: &PoolCapacity<'_>,
+    ledger: &mut Ledger,
+    request: &LeaseRequest,
+    phase: MemberPhase,
+    reset: Option<&Reset>,
+    since: u64,
+) -> Option<Answer> {
+    let now = ledger.at;
+    let before = ledger.level.tokens;
+    let released = ledger.release(capacity, request, since)?;
+    let refunded = refunded(request, capacity);
+    ledger.level.tokens += refunded;
+    ledger.clip(capacity);
+    let (free_before, least_before) = (ledger.free(capacity), ledger.least_free_rate(capacity));
+    let record = ledger.record_mut(request.region)?;
+    (record.epoch, record.seq, record.push, record.state.live) = (request.epoch, request.seq, 0, true);
+    record.granted = Tokens::ZERO;
+    let active = phase == MemberPhase::Active;
+    let (demand, want) = if active { (request.demand, request.want) } else { Default::default() };
+    note_demand(record, capacity, now, demand, want, request.largest_cost);
+    let held = record.burst;
+    let granted_before: Tokens = ledger.records.iter().map(|r| r.granted).sum();
+    let reset = reset.filter(|_| active && !capacity.permits);
+    let kept = if reset.is_some() { released.kept } else { Tokens::ZERO };
+    let level = request.level + kept + reset.map_or(Tokens::ZERO, |reset| reset.unreported(request));
+    let mut allocation = match active {
+        true => decide(capacity, ledger, request.region, level, (request.shortfall - kept).or_zero()),
+        false => Allocation::default(),
+    };
+    if reset.is_some() {
+        // Do not shrink the burst while tokens in transit need it.
+        allocation.burst = allocation.burst.max(level.min(held));
+    }
+    let record = ledger.record_mut(request.region)?;
+    write(record, now, released.expires, &allocation);
+    record.state.waits = active
+        && contention::leaves_waiting(capacity, request.shortfall - kept, record.largest_cost, &allocation);
+    record.granted += kept;
+    ledger.level.tokens -= allocation.tokens;
+    ledger.clip(capacity);
+    let mut regions = vec![request.region];
+    regions.extend(distribute(capacity, ledger, request.region));
+    let granted = ledger.records.iter().map(|r| r.granted).sum::<Tokens>() - granted_before;
+    let (rate, burst) = ledger.free(capacity);
+    // Checks that every lease backed by a loan ends before the loan does.
+    let least = ledger.least_free_rate(capacity);
+    let balance = if !capacity.permits
+        && ledger.level.tokens + granted > before + released.returned + kept + refunded
+    {
+        Err(Breach::Tokens)
+    } else if rate < free_before.0.min(Rate::ZERO)
+        || burst < free_before.1.min(Tokens::ZERO)
+        || least < least_before.min(Rate::ZERO)
+    {
+        Err(Breach::Overcommitted)
+    } else {
+        Ok(())
+    };
+    Some(Answer { regions, balance })
+}
+
+/// Allocates to a region whose record already has its holdings and demand. `level` and `shortfall` come from
+/// its lease request.
+fn decide(
+    capacity: &PoolCapacity<'_>,
+    ledger: &Ledger,
+    region: RegionId,
+    level: Tokens,
+    shortfall: Tokens,
+) -> Allocation {
+    let Some(record) = ledger.records.iter().find(|r| r.region == region) else {
+        return Allocation::default();
+    };
+    if ledger.frozen || !capacity.division.pooled {
+        return Allocation::default();
+    }
+    if capacity.permits {
+        return permits::decide(capacity, ledger, record, shortfall);
+    }
+    if capacity.windowed {
+        return window::decide(capacity, ledger, record, level, shortfall);
+    }
+    rate::decide(capacity, ledger, region, level, shortfall)
+}
+
+/// Pushes free capacity to regions other than `requester`. Returns the regions served.
+fn distribute(capacity: &PoolCapacity<'_>, ledger: &mut Ledger, requester: RegionId) -> Vec<RegionId> {
+    if ledger.frozen || ledger.records.len() < 2 || capacity.windowed {
+        return Vec::new();
+    }
+    if capacity.permits {
+        return permits::distribute(capacity, ledger, requester);
+    }
+    rate::distribute(capacity, ledger, requester)
+}
+
+/// Writes an allocation into the record.
+///
+/// The liability stays at the larger of held and offered until the region's next request confirms that it
+/// shrank. Tokens in transit add to the held burst, because the region can meanwhile refill to its old cap
+/// and spend that. The expiry never precedes `older`, because the region may use its previous lease until it
+/// reads this record.
+fn write(record: &mut LeaseRecord, now: Micros, older: Micros, allocation: &Allocation) {
+    record.offer_burst = allocation.burst;
+    record.offer_rate = allocation.rate;
+    record.granted = allocation.tokens;
+    record.burst = (record.burst + allocation.tokens).max(allocation.burst);
+    record.rate = record.rate.max(allocation.rate);
+    if planted(Bug::TransitNotCounted) {
+        record.burst = (record.burst - allocation.tokens).max(allocation.burst);
+    }
+    if planted(Bug::ShrinkAtOnce) {
+        (record.burst, record.rate) = (allocation.burst, allocation.rate);
+    }
+    record.tenure = Tenure::timed(allocation.lease);
+    record.expires = (now + allocation.lease).max(older);
+    if planted(Bug::ShorterLeaseAtOnce) {
+        record.expires = now + allocation.lease;
+    }
+}
+
+/// Tokens that callers refunded and the lease request passes on to the pool, as a negative `shortfall`.
+fn refunded(request: &LeaseRequest, capacity: &PoolCapacity<'_>) -> Tokens {
+    let accepted = capacity.feature_level >= TRACKS_DEBTS && !capacity.windowed && !capacity.permits;
+    if accepted { (-request.shortfall).or_zero() } else { Tokens::ZERO }
+}
+
+/// A negative `want` reports a debt. Returns the request with an ordinary `want`, or `None` without a debt.
+fn without_debt(request: &LeaseRequest, capacity: &PoolCapacity<'_>) -> Option<LeaseRequest> {
+    // A token bucket must want some burst, or it gets no rate to pay the debt with.
+    let want = if capacity.windowed { Tokens::ZERO } else { (-request.want).min(capacity.division.burst) };
+    (request.want < Tokens::ZERO).then(|| LeaseRequest { want, ..request.clone() })
+}

@@ -1,0 +1,44 @@
+//! Signals in a ledger that regions lack capacity.
+
+use crate::pool::allocate::offer::{Allocation, SHARES_TOKENS};
+use crate::pool::capacity::PoolCapacity;
+use crate::pool::entry::RegionId;
+use crate::pool::ledger::Ledger;
+use crate::pool::record::LeaseRecord;
+use crate::quota::amount::{Micros, Tokens};
+use crate::quota::policy::Division;
+
+/// Offer free capacity only to regions that sent a request this recently: a partitioned region would hold it
+/// until its lease expires. Other regions see the free capacity and request it.
+pub(super) const PUSH_WINDOW: Micros = Micros::millis(1_500);
+
+/// A bucket refills fast if it goes from empty to full within this time.
+const FAST_REFILL: Micros = Micros::seconds(3);
+
+/// Whether the bucket refills so slowly that moving tokens between regions beats waiting for refill.
+fn refills_slowly(division: &Division) -> bool {
+    division.rate.during(FAST_REFILL) < division.burst
+}
+
+/// Whether another region recently needed tokens that the pool did not have.
+pub(in crate::pool) fn others_lack_tokens(ledger: &Ledger, me: RegionId) -> bool {
+    ledger.records.iter().any(|r| r.region != me && lacks_tokens(ledger, r))
+}
+
+pub(super) fn lacks_tokens(ledger: &Ledger, record: &LeaseRecord) -> bool {
+    record.state.waits && ledger.at - record.requested_at < PUSH_WINDOW
+}
+
+/// Whether the allocation leaves a region's callers waiting on a slowly refilling token bucket.
+pub(in crate::pool) fn leaves_waiting(
+    capacity: &PoolCapacity<'_>,
+    shortfall: Tokens,
+    largest_cost: Tokens,
+    allocation: &Allocation,
+) -> bool {
+    let shares = capacity.feature_level >= SHARES_TOKENS && !capacity.permits && !capacity.windowed;
+    shares
+        && refills_slowly(capacity.division)
+        && shortfall.is_positive()
+        && allocation.tokens < shortfall.min(largest_cost)
+}

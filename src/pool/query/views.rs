@@ -1,0 +1,236 @@
+//! What a region sees of a bucket in its local pool, when it decides whether to send a lease request.
+
+use crate::pool::allocate::{allotments, permits, rate};
+use crate::pool::capacity::PoolCapacity;
+use crate::pool::entry::RegionId;
+use crate::pool::ledger::Ledger;
+use crate::pool::members::{Member, MemberPhase};
+use crate::pool::record::LeaseRecord;
+use crate::pool::state::PoolState;
+use crate::quota::amount::{Micros, Rate, Tokens};
+use crate::quota::bucket::BucketId;
+
+/// A token bucket as one region sees it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct RateView {
+    /// The pool's rate and burst once policy changes have settled.
+    pub whole: (Rate, Tokens),
+    /// The rate and burst that other regions hold.
+    pub held_elsewhere: (Rate, Tokens),
+    /// The unleased burst.
+    pub free_burst: Tokens,
+    /// The tokens in it.
+    pub free_tokens: Tokens,
+    /// The tokens that other regions probably have beyond their reserves.
+    pub spare_elsewhere: Tokens,
+    /// The burst of this region's fair share.
+    pub due: Tokens,
+    /// The same, of what regions that seem partitioned do not hold.
+    pub due_of_rest: Tokens,
+    /// Another region has asked lately.
+    pub is_shared: bool,
+    /// The demand of all regions exceeds the pool's rate.
+    pub is_contended: bool,
+    /// The tokens that other regions have just asked for in vain.
+    pub lacked_elsewhere: Tokens,
+    /// The burst that those regions lack to hold one request.
+    pub room_lacked_elsewhere: Tokens,
+    /// Another region has just asked in vain for its fair share.
+    pub is_short_elsewhere: bool,
+    /// The tokens that this region has just asked for in vain.
+    pub lacked_here: Tokens,
+    /// The tokens that other regions think this one has beyond its reserve.
+    pub spare_on_record: Tokens,
+}
+
+impl RateView {
+    /// Whether another region has just asked in vain for tokens or its fair share.
+    #[must_use]
+    pub fn is_claimed(&self) -> bool {
+        self.lacked_elsewhere.is_positive() || self.is_short_elsewhere
+    }
+}
+
+/// A quota's bucket as a region sees it when deciding whether to request or return tokens.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct QuotaView {
+    /// Tokens that can be allotted.
+    pub left: Tokens,
+    /// A caller waits in another region, and the pool had no tokens for it.
+    pub others_wait: bool,
+    /// An upper bound on other regions' unspent tokens, which they may return.
+    pub elsewhere: Tokens,
+    /// This region's unspent tokens, as far as the pool knows.
+    pub claimed: Tokens,
+    /// This region's debt, or its recent unmet shortfall.
+    pub unmet: Tokens,
+    /// Regions hold more than the quota has left, so each must return all its tokens.
+    pub overdrawn: bool,
+    /// The quota has long windows.
+    pub is_budget: bool,
+    /// Another region has asked in this window.
+    pub is_shared: bool,
+}
+
+/// A bucket's permits as a region sees them when deciding whether to request or return some.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct PermitsView {
+    /// Unleased permits.
+    pub free: Tokens,
+    /// Other regions' recent unmet demand, or the excess leased over a lowered limit.
+    pub missing: Tokens,
+    /// This region's recent unmet demand.
+    pub unmet: Tokens,
+    /// Permits leased to other regions.
+    pub elsewhere: Tokens,
+}
+
+/// Implements [`Pool::rate`](crate::pool::Pool::rate).
+pub(in crate::pool) fn rate(
+    state: &PoolState,
+    (policy, bucket): (u32, BucketId),
+    raft_time: Micros,
+    (me, demand): (RegionId, Rate),
+) -> Option<RateView> {
+    let slot = state.policies.slot(policy).filter(|slot| slot.leases_rate())?;
+    let capacity = state.capacity(slot, bucket)?;
+    let ledger = state.ledger_at(slot, &capacity, bucket, raft_time);
+    let others = || ledger.records.iter().filter(|r| r.region != me);
+    let demands = || others().map(|r| (r.region, r.demand)).chain([(me, demand)]);
+    let dues = rate::fair_rates(&capacity, demands());
+    let attainable = attainable_rates(&capacity, &ledger, (me, demand), &dues);
+    let is_short = |(r, due): (&LeaseRecord, &Rate)| {
+        // A claim is answered once: its region may be partitioned by now.
+        let is_new = ledger.record(me).is_none_or(|own| own.requested_at <= r.requested_at);
+        is_new && rate::is_claiming(&ledger, r) && r.rate < due.percent(SHORT_PERCENT).min(r.demand)
+    };
+    let lacking = || others().filter(|r| rate::lacks(&ledger, r).is_positive());
+    let room = |r: &LeaseRecord| (r.largest_cost - capacity.share_of(r.region).cap() - r.burst).or_zero();
+    let held = |(rate, burst): (Rate, Tokens), (r, b)| (rate + r, burst + b);
+    let own_due = |dues: &[Rate]| rate::burst_for(&capacity, dues.last().copied().unwrap_or_default());
+    let own = ledger.record(me);
+    Some(RateView {
+        whole: capacity.division.pool(),
+        held_elsewhere: others().map(LeaseRecord::liability).fold(Default::default(), held),
+        free_burst: ledger.free(&capacity).1.or_zero(),
+        free_tokens: ledger.level.tokens,
+        spare_elsewhere: others().map(|r| spare(&ledger, r)).sum(),
+        due: own_due(&dues),
+        due_of_rest: own_due(&attainable),
+        is_shared: others().next().is_some(),
+        is_contended: demands().map(|(_, demand)| demand).sum::<Rate>() > capacity.division.rate,
+        lacked_elsewhere: others().map(|r| rate::lacks(&ledger, r)).sum(),
+        room_lacked_elsewhere: lacking().map(room).max().unwrap_or_default(),
+        is_short_elsewhere: others().zip(&attainable).any(is_short),
+        lacked_here: own.map_or(Tokens::ZERO, |r| rate::lacks(&ledger, r)),
+        spare_on_record: own.map_or(Tokens::ZERO, |r| spare(&ledger, r)),
+    })
+}
+
+/// The fair shares of the rate that silent regions leave, in the order of `dues`: the others, then `me`.
+///
+/// A connected region soon gives back what exceeds its fair share. One that keeps it may be partitioned.
+fn attainable_rates(
+    capacity: &PoolCapacity<'_>,
+    ledger: &Ledger,
+    me: (RegionId, Rate),
+    dues: &[Rate],
+) -> Vec<Rate> {
+    let others = || ledger.records.iter().filter(|r| r.region != me.0).zip(dues);
+    let is_silent = |(r, due): (&LeaseRecord, &Rate)| {
+        r.rate.percent(SHORT_PERCENT) > *due && !rate::is_claiming(ledger, r)
+    };
+    let kept: Rate = others().filter(|other| is_silent(*other)).map(|(r, _)| r.rate).sum();
+    let demands =
+        others().map(|(r, due)| (r.region, if is_silent((r, due)) { Rate::ZERO } else { r.demand }));
+    rate::fair_rates(&PoolCapacity { rate: capacity.rate - kept, ..*capacity }, demands.chain([me]))
+}
+
+/// A region that uses all of its rate says so more often than this.
+const DEMAND_KNOWN_FOR: Micros = Micros::seconds(5);
+/// A region with less than this part of its fair share is short.
+const SHORT_PERCENT: i64 = 90;
+
+/// The tokens that a record's region probably has beyond its reserve: what it last reported, and the refill
+/// since that its demand has left.
+fn spare(ledger: &Ledger, record: &LeaseRecord) -> Tokens {
+    let age = ledger.at - record.requested_at;
+    let refilled = record.rate.during(age) - record.demand.min(record.rate).during(age.min(DEMAND_KNOWN_FOR));
+    (record.unspent() + refilled).min(record.burst).or_zero()
+}
+
+/// Implements [`Pool::obtainable`](crate::pool::Pool::obtainable).
+pub(in crate::pool) fn obtainable(
+    state: &PoolState,
+    (policy, bucket): (u32, BucketId),
+    raft_time: Micros,
+    me: RegionId,
+) -> Option<Tokens> {
+    let slot = state.policies.slot(policy)?;
+    let capacity = state.as_if_opened(slot, bucket, state.capacity(slot, bucket)?);
+    let ledger = state.ledger_at(slot, &capacity, bucket, raft_time);
+    let unspent = |record: &LeaseRecord| match record.stays_in() {
+        Some(_) => spare(&ledger, record),
+        None if record.is_allotment() => {
+            (record.unspent() - capacity.share_of(record.region).burst).or_zero()
+        }
+        None => Tokens::ZERO,
+    };
+    Some(ledger.level.tokens + ledger.records.iter().filter(|r| r.region != me).map(unspent).sum())
+}
+
+/// Implements [`Pool::quota`](crate::pool::Pool::quota).
+pub(in crate::pool) fn quota(
+    state: &PoolState,
+    policy: u32,
+    bucket: BucketId,
+    raft_time: Micros,
+    region: RegionId,
+) -> Option<QuotaView> {
+    let slot = state.policies.slot(policy).filter(|_| state.allots_quotas())?;
+    let capacity =
+        state.capacity(slot, bucket).filter(|capacity| capacity.windowed && capacity.division.pooled)?;
+    let ledger = state.ledger_at(slot, &capacity, bucket, raft_time);
+    let unspent = |member: &Member| {
+        let record = ledger.records.iter().find(|r| r.region == member.id);
+        // A region without a record may still have its whole reserve.
+        record.map_or_else(|| slot.usable(member.id).unwrap_or_default().burst, |r| r.offer_burst)
+    };
+    let serving = state.members.all().filter(|m| m.phase == MemberPhase::Active && !m.witness);
+    let (mine, others): (Vec<_>, Vec<_>) = serving.partition(|member| member.id == region);
+    let waits = |r: &&LeaseRecord| r.region != region && allotments::unmet_demand(&ledger, r).is_positive();
+    let own = ledger.records.iter().find(|r| r.region == region);
+    Some(QuotaView {
+        unmet: own.map_or(Tokens::ZERO, |r| allotments::unmet_demand(&ledger, r)),
+        left: allotments::left_for(&capacity, &ledger, Some(region)),
+        others_wait: ledger.records.iter().find(waits).is_some(),
+        elsewhere: others.iter().map(unspent).sum(),
+        claimed: mine.iter().map(unspent).sum(),
+        overdrawn: ledger.level.tokens < Tokens::ZERO,
+        is_shared: ledger.records.iter().any(|r| r.region != region),
+        is_budget: slot.policy().is_some_and(|policy| !policy.has_short_windows()),
+    })
+}
+
+/// Implements [`Pool::permits`](crate::pool::Pool::permits).
+pub(in crate::pool) fn permits(
+    state: &PoolState,
+    policy: u32,
+    bucket: BucketId,
+    raft_time: Micros,
+    region: RegionId,
+) -> Option<PermitsView> {
+    let slot = state.policies.slot(policy)?;
+    let capacity = slot.capacity().filter(|capacity| capacity.permits)?;
+    let ledger = state.ledger_at(slot, &capacity, bucket, raft_time);
+    let (_, free) = ledger.free(&capacity);
+    let others = || ledger.records.iter().filter(|r| r.region != region);
+    let lack = others().map(|r| permits::unmet_demand(&ledger, r)).sum::<Tokens>();
+    let own = ledger.records.iter().find(|r| r.region == region);
+    Some(PermitsView {
+        unmet: own.map_or(Tokens::ZERO, |r| permits::unmet_demand(&ledger, r)),
+        free: free.or_zero(),
+        missing: (lack - free.or_zero()).or_zero().max(-free.min(Tokens::ZERO)),
+        elsewhere: others().filter(|r| r.state.live).map(|r| r.burst).sum(),
+    })
+}

@@ -1,0 +1,64 @@
+//! A [`LeaseRecord`] in snapshots. Records that do not stay are encoded as in every earlier format.
+
+use super::{LeaseRecord, OrphanedLease, Tenure};
+use crate::quota::amount::Micros;
+use crate::quota::bucket::{ALLOTMENT_DEADLINE, Incarnation};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+/// The first two variants encode like an `Option` of the orphaned lease.
+#[derive(Serialize, Deserialize)]
+enum Tail {
+    Plain,
+    Orphan(OrphanedLease),
+    Stays(Option<OrphanedLease>, Incarnation),
+}
+
+impl Serialize for LeaseRecord {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let orphan = self.orphan.as_deref().copied();
+        let plain = orphan.map_or(Tail::Plain, Tail::Orphan);
+        let (length, tail) = match self.tenure {
+            Tenure::Timed(length) => (Micros(length.into()), plain),
+            Tenure::Allotment => (ALLOTMENT_DEADLINE, plain),
+            Tenure::Stays(incarnation) => (Micros::ZERO, Tail::Stays(orphan, incarnation)),
+        };
+        let identity = (self.region, self.state, self.push, self.epoch, self.seq);
+        let amounts = (self.burst, self.rate, self.offer_burst, self.offer_rate, self.granted);
+        let advice = (self.requested_at, self.demand, self.want, self.largest_cost);
+        (identity, amounts, length, self.expires, advice, tail).serialize(serializer)
+    }
+}
+
+impl<'de> Deserialize<'de> for LeaseRecord {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let (identity, amounts, length, expires, advice, tail) = Deserialize::deserialize(deserializer)?;
+        let (region, state, push, epoch, seq) = identity;
+        let (burst, rate, offer_burst, offer_rate, granted) = amounts;
+        let (requested_at, demand, want, largest_cost) = advice;
+        let timed = if ALLOTMENT_DEADLINE == length { Tenure::Allotment } else { Tenure::timed(length) };
+        let (tenure, orphan) = match tail {
+            Tail::Plain => (timed, None),
+            Tail::Orphan(orphan) => (timed, Some(orphan)),
+            Tail::Stays(orphan, incarnation) => (Tenure::Stays(incarnation), orphan),
+        };
+        Ok(Self {
+            region,
+            state,
+            push,
+            epoch,
+            seq,
+            burst,
+            rate,
+            offer_burst,
+            offer_rate,
+            granted,
+            tenure,
+            expires,
+            requested_at,
+            demand,
+            want,
+            largest_cost,
+            orphan: orphan.map(Box::new),
+        })
+    }
+}

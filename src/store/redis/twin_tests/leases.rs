@@ -1,0 +1,70 @@
+//! The steps of a trace that renew the region's liveness, or store what only 0.2.0 writes.
+
+use super::trace::Trace;
+use crate::quota::amount::{Micros, Rate};
+use crate::quota::bucket::{Incarnation, LentRate, Liveness, Moment};
+use crate::store::redis::checkpoint::{ClockCheckpoint, MachineClocks};
+use crate::store::redis::error::CallError;
+use crate::store::redis::wire;
+use crate::store::{Charge, Take};
+use bytes::Bytes;
+use fred::prelude::*;
+use rand::Rng;
+
+impl Trace<'_> {
+    /// Mostly the live one. The others include the largest, which needs every bit of a double.
+    pub(super) fn incarnation(&mut self) -> Incarnation {
+        let any = Incarnation::numbered([1, 2, Incarnation::MAX.into()][self.rng.random_range(0..3_usize)]);
+        self.model.liveness.filter(|_| self.rng.random_bool(0.85)).map_or(any, |live| live.incarnation)
+    }
+
+    pub(super) async fn renew(&mut self) {
+        let (time_range, when) = self.tick().await;
+        // Some end exactly at a later reading of the clock, and some only after every stored lease.
+        let lasts = match self.rng.random_range(0..10) {
+            0 => self.rng.random_range(-1..4) * 1_000_000,
+            1 => 100_000_000_000,
+            _ => self.rng.random_range(0..60_000_000),
+        };
+        let liveness = Liveness { incarnation: self.incarnation(), until: Micros(self.now + lasts) };
+        let liveness = self.rng.random_bool(0.9).then_some(liveness);
+        let checkpoint = ClockCheckpoint::new(MachineClocks::read(), time_range, Micros::ZERO);
+        let call = self.keys.renew((time_range, checkpoint), Micros::ZERO, liveness);
+        let renewed = self.run(&self.scripts.renew, call).await.and_then(wire::decode_renew);
+        assert_eq!(renewed.map(|(_, now)| now), when.map(|when| when.now).ok_or(CallError::Clock));
+        self.model.liveness = when.and(liveness).or(self.model.liveness);
+    }
+
+    /// Adds a reserve loan to a stored bucket.
+    pub(super) async fn lend_as_the_last_release(&mut self) {
+        let (id, ..) = self.bucket();
+        let Some(stored) = self.model.buckets.get_mut(&id) else { return };
+        if stored.loan().is_some() || stored.shape().is_windowed() {
+            return;
+        }
+        let rate = Rate(self.rng.random_range(1..30_000_000));
+        let until = Micros(self.now + self.rng.random_range(1..30_000_000));
+        *stored = stored.with_loan(LentRate { rate, until });
+        let loan = [rate.0, until.0].map(|number| (number as f64).to_le_bytes()).concat();
+        let size: usize = self.client.append(self.keys.bucket(&id), Bytes::from(loan)).await.unwrap();
+        assert!(size > 16, "the bucket is stored");
+        self.coverage.loans += 1;
+    }
+
+    /// Counts what a request is about to find of leases that stay.
+    pub(super) fn count_leases(&mut self, take: &Take, when: Moment) {
+        for charge in take.charges.iter().filter_map(Charge::as_bucket) {
+            let stored = self.model.buckets.get(&charge.bucket);
+            let Some(stored) = stored.filter(|stored| stored.has_staying_lease()) else { continue };
+            let stays =
+                self.model.settle(charge.bucket, charge.shape, charge.initial, when).has_staying_lease();
+            self.coverage.inherited += u64::from(stays && stored.lease_session() != Some(self.model.session));
+            if stored.lease_burst_and_deadline().1 <= when.late {
+                let is_live = self.model.liveness.is_some_and(|live| live.until > when.late);
+                let is_other = stored.extended(self.model.liveness) == *stored;
+                self.coverage.overdue[usize::from(stays)] += 1;
+                self.coverage.of_other_incarnation += u64::from(is_live && is_other);
+            }
+        }
+    }
+}
