@@ -27,8 +27,8 @@ pub const MEASURE_FOR: Micros = Micros::seconds(8);
 const UTILISATION_MIN_PERCENT: i64 = 60;
 /// L4 allows a region to report this much of its callers' demand. Replicas get two thirds of the requests.
 const DEMAND_MAX_PERCENT: i64 = 150;
-/// Idle leases have found their size after this long.
-const SHRUNK_AFTER: Micros = Micros::seconds(12);
+/// A lease is idle after 5 s. An empty bucket gets 5 s more to refill, and a lost request is sent again.
+const SHRUNK_AFTER: Micros = Micros::seconds(20);
 /// An idle lease has at most this part of the pool's burst, unless one request needs more. It shrinks only by
 /// more than a tenth.
 const IDLE_LEASE_MAX_PERCENT: i64 = 56;
