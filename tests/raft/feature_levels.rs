@@ -132,7 +132,7 @@ async fn raft_time_advances_while_a_witness_leads() {
         let pool = cluster.raft(0).pool();
         let pool = pool.read();
         let witness = pool.members().find(|member| member.witness).unwrap();
-        assert_eq!((&*witness.name, pool.feature_level()), (NAMES[2], 2));
+        assert_eq!((&*witness.name, pool.feature_level()), (NAMES[2], FEATURE_LEVEL));
     }
     if leader != 2 {
         cluster.raft(leader).transfer_leader(&NAMES[2].into()).await.unwrap();
