@@ -45,8 +45,9 @@ const CASES: &[Case] = &[
         ceilings: &[
             (WAITED, &[12.0, 10.5]),
             (WRONGLY_DENIED, &[0.5, 0.5]),
-            (LEASE_REQUESTS, &[3.1, 3.1]),
-            (IDLE_LEASE_REQUESTS, &[0.0, 2.0]),
+            (LEASE_REQUESTS, &[3.0, 3.0]),
+            // The last window's requests come after the last caller.
+            (IDLE_LEASE_REQUESTS, &[0.0, 4.0]),
         ],
         floors: &[(ADMITTED, &[99.5, 99.5])],
     },

@@ -156,7 +156,7 @@ fn steady_demand_below_the_limit_is_admitted() {
 fn everyday_requests_within_the_limit_pass() {
     let (seeds, options) = (seed_count(25), Options { everyday: true, ..on_small_raft() });
     assert!(run_seeds(1, seeds, options).judged > 20 * seeds);
-    for seed in [14, 66, 237, 291, 394, 3_503, 3_969, 4_987] {
+    for seed in [14, 66, 237, 291, 394, 3_503, 3_969, 4_987, 9_015] {
         assert!(run_seeds(seed, 1, options).judged > 20, "seed {seed}");
     }
 }

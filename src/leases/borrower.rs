@@ -141,7 +141,9 @@ impl Borrower {
         if s.denied.is_positive() || !keeps_waiting && s.waiting() > s.level {
             self.denying_since.get_or_insert(s.now);
         }
-        let poll = (keeps_waiting && s.waiting().is_positive()).then_some(s.now + WAITING_GAP);
+        // Callers cannot wake the lease loop while it keeps requests waiting, so it must look by itself.
+        let must_look = advice.tokens_may_come || keeps_waiting && s.waiting().is_positive();
+        let poll = must_look.then_some(s.now + WAITING_GAP);
         let forget = self.last_use() + FORGET_AFTER + Micros(1);
         let times = [due, poll, advice.again_at, self.exchange.timeout_at()].into_iter().flatten();
         Decision {
