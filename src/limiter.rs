@@ -25,7 +25,7 @@
 //! | --- | --- | --- |
 //! | [`active`] | the policies in force | lease loop |
 //! | [`cluster_time`] | the time that selects quota windows | lease loop |
-//! | `debts` | the debts of other regions | lease loop |
+//! | `pool_view` | the tokens in reach, `debts` of other regions, the time of a lease | lease loop |
 //! | [`demand`] | demand and lease request state per bucket | both |
 //! | [`denials`] | recent denials of the store | both |
 //! | [`new_buckets`] | each caller's budget for new buckets | limiter |
@@ -50,6 +50,7 @@ pub mod new_buckets;
 mod outlook;
 mod permit_token;
 pub mod permits;
+mod pool_view;
 pub mod remote_pool;
 pub mod replica_state;
 mod screen;
@@ -60,7 +61,8 @@ mod take;
 mod wait;
 
 pub use decide::{Decide, Limiter};
-pub use shared::{Core, PeekPool};
+pub use pool_view::PoolView;
+pub use shared::Core;
 
 #[cfg(test)]
 mod testing;

@@ -112,10 +112,8 @@ impl Node {
         store.set_metrics(&metrics.store);
         let pool = raft.local_pool();
         let region = config.region.clone();
-        let peek = move |policy, bucket| pool.peek(policy, bucket, &region);
-        let core = parts::core(&config, Arc::clone(&metrics), Box::new(peek));
-        let pool = raft.local_pool();
-        let core = Arc::new(core.with_reach(move |policy, bucket, me| pool.reach(policy, bucket, me)));
+        let core = parts::core(&config, Arc::clone(&metrics));
+        let core = Arc::new(core.with_pool(move |policy, bucket| pool.reach(policy, bucket, &region)));
         let lease_loop = LeaseLoop::new(
             raft.clone(),
             store.clone(),

@@ -131,7 +131,7 @@ pub async fn start<D: Decide>(
     let leaving = Arc::new(AtomicBool::new(false));
     let (mut acceptors, mut dialect) = (Vec::new(), None);
     if let Some((options, core)) = &options.ratelimit {
-        let values = Arc::new(ratelimit::ValueStats::new(core.redaction.clone()));
+        let values = Arc::new(ratelimit::ValueStats::new(core.redaction().clone()));
         acceptors = ratelimit::debug::start(options, core, &values, &stopping)?;
         let (options, leaving) = (Arc::clone(options), Arc::clone(&leaving));
         dialect = Some(Arc::new(ratelimit::Dialect::new(options, ready.clone(), leaving, values)));

@@ -155,7 +155,7 @@ async fn region(redis: Option<&Redis>) -> (Arc<Core>, AnyStore) {
         ActivePolicy::new(id, Arc::new(policy), cut.as_ref(), part, None, &metrics)
     });
     let active = ActivePolicies::new(1, active.collect(), true, &metrics);
-    let core = Core::new(active, metrics, memory(), Box::new(|_, _| None));
+    let core = Core::new(active, metrics, memory());
     // One second's allowance exceeds all requests of a run.
     let core = core.with_new_buckets(NewBucketConfig { per_second: 1_000_000, ..NewBucketConfig::default() });
     (Arc::new(core), store)
@@ -179,7 +179,7 @@ async fn serve(core: Arc<Core>, store: AnyStore) -> Server {
     let listeners = Listeners { http: bind(), grpc: bind() };
     let (_, ready) = watch::channel(true);
     let options = Options { workers: 1, ..Options::default() };
-    let metrics = Arc::clone(&core.metrics);
+    let metrics = Arc::clone(core.metrics());
     let build = move |_| Limiter::new(store.worker(), Arc::clone(&core));
     server::start(listeners, options, metrics, ready, build).await.expect("it starts")
 }
@@ -194,7 +194,7 @@ async fn descriptors(case: Case, core: &Arc<Core>, store: AnyStore, decisions: u
     let domain = if allowed { "api" } else { "none" };
     for n in 0..decisions {
         if is_uncached {
-            core.denials.invalidate_all();
+            core.denials().invalidate_all();
         }
         // A limit that denies has one bucket, so that all requests but the first are denied.
         let tenant = if allowed { &tenants[n % TENANTS] } else { &tenants[0] };

@@ -114,7 +114,7 @@ impl BorrowedBucket {
 
     /// Tells the limiter how many tokens the region could get.
     pub fn publish_pool_level(&self, pool: &Pool, raft_time: Micros, me: RegionId) {
-        self.demand.set_pool_level(pool.obtainable(self.demand.policy, self.demand.bucket, raft_time, me));
+        self.demand.set_pool_level(pool.reach(self.demand.policy, self.demand.bucket, raft_time, me).level());
     }
 
     pub fn is_window_over(&self, time: &ClusterTime) -> bool {
@@ -166,7 +166,7 @@ impl Borrowed {
         pool_level: Tokens,
         now: Micros,
     ) -> Option<&mut BorrowedBucket> {
-        self.track(core.demand.get_or_insert(policy, bucket, window, pool_level)?, now);
+        self.track(core.demand().get_or_insert(policy, bucket, window, pool_level)?, now);
         self.get_mut(&bucket)
     }
 

@@ -41,7 +41,7 @@ impl ClockReports {
         rtt: Micros,
         now: Micros,
     ) -> Option<Op> {
-        if !core.active.load().has_windows {
+        if !core.active().has_windows {
             return None;
         }
         let (sample, cluster_time, unpaused, raft_time) = {
@@ -58,7 +58,7 @@ impl ClockReports {
         self.confirmed |= sample.is_some_and(|sample| self.readings.contains(&sample.wall_clock));
         let anchor = cluster_time.zip(unpaused).filter(|_| self.confirmed);
         let anchor = anchor.map(|(wall, unpaused)| Anchor { wall, unpaused, mono: now });
-        core.time.set_anchor(anchor);
+        core.time().set_anchor(anchor);
         let wall = clock::wall();
         let is_off = |estimate: Micros| Micros((estimate - wall).0.saturating_abs()) > TOLERANCE + rtt;
         let is_stale = sample.is_none_or(|sample| {

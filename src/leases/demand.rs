@@ -20,7 +20,7 @@ const RETRY_JOINING: Micros = Micros::millis(50);
 /// Tracks the buckets that the limiter has flagged, and takes those due in this round.
 pub(super) fn due_buckets<L: Log, S: RegionStore>(state: &mut LoopState<L, S>, now: Micros) -> Vec<BucketId> {
     let behind = state.borrowed.is_behind(now);
-    for demand in state.core.demand.take_flagged() {
+    for demand in state.core.demand().take_flagged() {
         let bucket = demand.bucket;
         state.borrowed.track(demand, now);
         if behind {
@@ -54,7 +54,7 @@ pub(super) fn plan<L: Log, S: RegionStore>(
     buckets: &[BucketId],
     now: Micros,
 ) -> Vec<(BucketId, LeasePlan)> {
-    let (active, pool) = (state.core.active.load_full(), state.raft.pool());
+    let (active, pool) = (state.core.active(), state.raft.pool());
     let pool = pool.read();
     let batch = Batch {
         pool: &pool,
@@ -75,13 +75,13 @@ fn plan_one<L: Log, S: RegionStore>(
     let &Batch { pool, now, .. } = batch;
     let tracked = state.borrowed.get_mut(&bucket)?;
     let sample = tracked.demand.take_sample();
-    tracked.borrower.observe(now, sample.cost, sample.largest, state.core.replicas.demand_lag());
+    tracked.borrower.observe(now, sample.cost, sample.largest, state.core.replicas().demand_lag());
     tracked.borrower.add_refund(sample.refunded);
     let eviction = memory::next_step(tracked, &sample, now);
     let (Some(spec), Some(me), Some(epoch)) =
-        (tracked.spec(batch.active, &state.core.time), state.me, state.epoch)
+        (tracked.spec(batch.active, state.core.time()), state.me, state.epoch)
     else {
-        let is_over = tracked.is_window_over(&state.core.time) || tracked.borrower.is_idle(now);
+        let is_over = tracked.is_window_over(state.core.time()) || tracked.borrower.is_idle(now);
         return rest(state, bucket, is_over || eviction.is_some(), now);
     };
     if let Some(record) = pool.lease(bucket, me) {
@@ -98,7 +98,7 @@ fn plan_one<L: Log, S: RegionStore>(
         return rest(state, bucket, !stays, now).or(may_return.then_some(return_all));
     }
     if !is_answered {
-        if state.core.is_partitioned() {
+        if state.core.pool().is_partitioned() {
             return rest(state, bucket, false, now);
         }
         // The region's join or renewal is on its way, and requests wait for that.
@@ -113,7 +113,7 @@ fn plan_one<L: Log, S: RegionStore>(
     match eviction.filter(|_| !is_filling) {
         Some(Eviction::Forget) => rest(state, bucket, true, now),
         // A partitioned region would lose what it returns.
-        Some(Eviction::Return) if !state.core.is_partitioned() => {
+        Some(Eviction::Return) if !state.core.pool().is_partitioned() => {
             rest(state, bucket, false, now).or(Some(return_all))
         }
         _ if state.memory.is_full() && pool.policy_of(bucket).is_none() => {
@@ -136,7 +136,7 @@ fn rest<L: Log, S: RegionStore>(
     state.borrowed.get(&bucket)?.demand.set_request_state(RequestState::Idle);
     state.borrowed.reschedule(bucket, now + RETRY_INTERVAL, now);
     if is_over {
-        state.borrowed.forget(&bucket, &state.core.demand);
+        state.borrowed.forget(&bucket, state.core.demand());
     }
     None
 }
@@ -184,7 +184,7 @@ fn consider<L: Log, S: RegionStore>(
     let again_at = if pending_fill.is_positive() { again_at.min(now + RETRY_INTERVAL) } else { again_at };
     state.borrowed.reschedule(bucket, again_at, now);
     if is_idle {
-        state.borrowed.forget(&bucket, &state.core.demand);
+        state.borrowed.forget(&bucket, state.core.demand());
     }
     // Shrinking would leave no space for a reset's tokens.
     plan.map(|plan| {
@@ -215,7 +215,7 @@ pub(super) fn track_claimed<L: Log, S: RegionStore>(
             }
         };
         if is_claimed {
-            let level = pool.obtainable(policy, bucket, raft_time, me);
+            let level = pool.reach(policy, bucket, raft_time, me).level();
             state.borrowed.track_unflagged(&state.core, (policy, bucket, window), level, now);
         }
     }

@@ -70,13 +70,13 @@ pub(super) async fn run<L: Log, S: RegionStore>(
 
 /// Plans for all buckets that may hold a lease, the costliest to lose first.
 fn plans_by_loss<L: Log, S: RegionStore>(state: &LoopState<L, S>) -> Vec<(BucketId, LeasePlan)> {
-    let (now, store_now, active) = (clock::now(), state.store.now(), state.core.active.load());
+    let (now, store_now, active) = (clock::now(), state.store.now(), state.core.active());
     let pool = state.raft.pool();
     let pool = pool.read();
     let plan = |tracked: &BorrowedBucket| {
         let may_hold =
             tracked.borrower.lease(now) != Default::default() || tracked.borrower.awaits_answer(now);
-        let spec = tracked.spec(&active, &state.core.time).filter(|_| may_hold)?;
+        let spec = tracked.spec(&active, state.core.time()).filter(|_| may_hold)?;
         let leased = (tracked.level(spec.shape, store_now, now) - spec.shape.cap).or_zero();
         // No permit is lost: it returns when its lease expires or its holder is done.
         let division = pool.division(tracked.demand.policy).filter(|_| spec.permits.is_none());
@@ -187,8 +187,8 @@ async fn propose_returns<L: Log>(
     loop {
         let began = Instant::now();
         let result = raft.propose(ops.clone(), until.min(began + PROPOSE_WITHIN)).await;
-        core.metrics.proposal_latency.observe(began.elapsed());
-        core.metrics.proposed(request::outcome(&result));
+        core.metrics().proposal_latency.observe(began.elapsed());
+        core.metrics().proposed(request::outcome(&result));
         match result {
             Ok(_) if may_have_counted => return ops.len(),
             Ok(applied) => return applied.records.iter().filter(|(region, _)| *region == me).count(),

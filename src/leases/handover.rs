@@ -23,7 +23,7 @@ const STALL_TIMEOUT: Micros = Micros::seconds(2);
 /// Resumes the timed leases of earlier daemons, once the pool knows that the store has kept its data.
 pub(super) fn resume<L: Log, S: RegionStore>(state: &mut LoopState<L, S>) {
     let (Some(me), Some(_)) = (state.me, state.epoch) else { return };
-    if state.resumed_in == state.epoch || state.core.active.load().version == 0 {
+    if state.resumed_in == state.epoch || state.core.active().version == 0 {
         return;
     }
     let pool = state.raft.pool();
@@ -64,7 +64,7 @@ impl LastRenewals {
     /// Renews the leases that replicas need. A region without live replicas keeps none.
     pub(super) fn begin<L: Log, S: RegionStore>(state: &mut LoopState<L, S>, within: Duration) -> Self {
         let now = clock::now();
-        let replicas = &state.core.replicas;
+        let replicas = state.core.replicas();
         let may_be_unheard = replicas.are_expected() && now < state.joined_at + HEARD_WITHIN;
         let has_replicas = (replicas.alive() > 0 || may_be_unheard) && state.epoch.is_some();
         let (mut kept, mut pending) = (BTreeSet::new(), Vec::new());
@@ -74,7 +74,7 @@ impl LastRenewals {
             let is_timed = tracked.borrower.has_timed_lease(now);
             // An allotment does not expire, but it runs out.
             if is_in_use
-                && (is_timed || tracked.demand.window.is_some() && !tracked.is_window_over(&state.core.time))
+                && (is_timed || tracked.demand.window.is_some() && !tracked.is_window_over(state.core.time()))
             {
                 tracked.borrower.assign(Chore::Renew);
                 state.borrowed.wake(bucket, now);

@@ -48,10 +48,9 @@ pub(super) fn read_records<L: Log, S: RegionStore>(state: &mut LoopState<L, S>, 
             continue;
         };
         if let Some(waited) = update.waited {
-            state.core.metrics.lease_latency.observe(waited.to_duration());
+            state.core.metrics().lease_latency.observe(waited.to_duration());
             state.rtt = Micros((state.rtt.0 * 7 + waited.0) / 8);
-            state.core.set_lease_latency(state.rtt);
-            state.core.note_lease(waited);
+            state.core.pool().note_lease(waited, state.rtt);
         }
         tracked.demand.set_partitioned(false);
         tracked.demand.set_incoming(update.lease.granted);
@@ -68,13 +67,13 @@ pub(super) async fn queued<L: Log, S: RegionStore>(state: &mut LoopState<L, S>) 
         if batch.is_empty() {
             return;
         }
-        let active = state.core.active.load_full();
+        let active = state.core.active();
         let mut installs = Vec::with_capacity(batch.len());
         let mut buckets = Vec::with_capacity(batch.len());
         for (bucket, update) in batch {
             let Some(tracked) = state.borrowed.get(&bucket) else { continue };
             // The bucket ends with its policy or window.
-            let Some(spec) = tracked.spec(&active, &state.core.time) else { continue };
+            let Some(spec) = tracked.spec(&active, state.core.time()) else { continue };
             installs.push(spec.install(bucket, update.lease));
             buckets.push((bucket, update));
         }
@@ -85,7 +84,7 @@ pub(super) async fn queued<L: Log, S: RegionStore>(state: &mut LoopState<L, S>) 
         let installed = state.session_store().install(installs).await;
         drop(spans);
         // Even a failed call may have installed the leases.
-        buckets.iter().for_each(|(bucket, _)| state.core.denials.invalidate(bucket));
+        buckets.iter().for_each(|(bucket, _)| state.core.denials().invalidate(bucket));
         match installed {
             Ok(levels) => {
                 let at = state.store.now();
@@ -95,7 +94,7 @@ pub(super) async fn queued<L: Log, S: RegionStore>(state: &mut LoopState<L, S>) 
                     tracked.demand.set_incoming(Tokens::ZERO);
                     tracked.demand.notify_installed();
                     tracked.demand.set_request_state(RequestState::Idle);
-                    state.core.metrics.leases_installed.inc();
+                    state.core.metrics().leases_installed.inc();
                 }
                 // The borrowers may need more, or less, right away.
                 for (bucket, _) in buckets {

@@ -33,20 +33,20 @@ const FOUND_MAX: usize = 250_000;
 const LEDGER_PAGE: usize = 1_024;
 /// Notices reductions, starts the search that is due, and tracks some of the buckets that it has found.
 pub(super) fn step<L: Log, S: RegionStore>(state: &mut LoopState<L, S>, now: Micros) {
-    let active = state.core.active.load_full();
+    let active = state.core.active();
     state.lowered.note_policies(&active, state.raft.acknowledged_version(), now);
     if state.epoch.is_none() || planted(Bug::LoweringNotSearched) {
         return;
     }
     let stage = |lowered_at: Micros| {
         let is_recent = now < lowered_at + Micros::from_duration(SCAN_AFTER);
-        if is_recent || !state.core.replicas.has_fenced_changes_until(lowered_at) {
+        if is_recent || !state.core.replicas().has_fenced_changes_until(lowered_at) {
             return Stage::Active;
         }
         let is_awaited = state.raft.pool().read().unacked(active.version).next().is_some();
         if is_awaited { Stage::Quiet } else { Stage::Acknowledged }
     };
-    if let Some(cluster_time) = state.core.time.now()
+    if let Some(cluster_time) = state.core.time().now()
         && state.lowered.begins_search(stage)
     {
         start_search(state, &active, cluster_time);
@@ -120,7 +120,7 @@ fn track_found<L: Log, S: RegionStore>(state: &mut LoopState<L, S>, now: Micros)
     // A debt needs a ledger until its window ends.
     let may_open_ledgers = !state.memory.is_short();
     for _ in 0..ROUND_MAX {
-        if !memory::has_room_for_chores(&core.demand) {
+        if !memory::has_room_for_chores(core.demand()) {
             return;
         }
         let Some(Overdrawn { bucket, policy, window, level }) = state.lowered.found.pop() else { return };

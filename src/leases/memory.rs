@@ -51,9 +51,9 @@ pub(super) fn check<L: Log, S: RegionStore>(state: &mut LoopState<L, S>, now: Mi
     if state.memory.checked_at.is_some_and(|at| now < at + CHECK_INTERVAL) {
         return;
     }
-    let percent = state.raft.pool().read().ledger_bytes() / (state.core.ledger_bytes_max / 100).max(1);
+    let percent = state.core.ledger_percent(state.raft.pool().read().ledger_bytes());
     state.memory = LedgerMemory { checked_at: Some(now), percent };
-    let (len, capacity) = (state.core.demand.len(), state.core.demand.capacity());
+    let (len, capacity) = (state.core.demand().len(), state.core.demand().capacity());
     let lacks_memory = state.memory.is_full() || len >= capacity;
     state.progress.send_if_modified(|p| std::mem::replace(&mut p.lacks_memory, lacks_memory) != lacks_memory);
     if lacks_memory {

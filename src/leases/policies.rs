@@ -31,7 +31,7 @@ pub(super) fn read<L: Log, S: RegionStore>(state: &mut LoopState<L, S>) {
         state.me = me;
         // Clock reports belong to one membership.
         state.clock_reports = ClockReports::default();
-        state.core.time.set_anchor(None);
+        state.core.time().set_anchor(None);
         if me.is_none() {
             leave(state);
         }
@@ -49,7 +49,7 @@ pub(super) fn refresh<L: Log, S: RegionStore>(state: &mut LoopState<L, S>) -> bo
     if state.takeover.is_some() && state.epoch.is_none() {
         return false;
     }
-    let before = state.core.active.load_full();
+    let before = state.core.active();
     let pool = state.raft.pool();
     let pool = pool.read();
     let version = pool.version();
@@ -59,7 +59,7 @@ pub(super) fn refresh<L: Log, S: RegionStore>(state: &mut LoopState<L, S>) -> bo
     }
     let shares = || pool.policies().map(|p| (p.id, pool.usable_reserve(p.id, me).unwrap_or_default()));
     let raft_time = state.raft.applied_at().raft_time(&pool, clock::now());
-    let cluster_time = state.core.time.now();
+    let cluster_time = state.core.time().now();
     let capped = |id| pool.capped_reserve(id, me, cluster_time);
     let lifetime = |id| pool.permit_lifetime(id, raft_time);
     let same = |(id, share): (u32, Share)| {
@@ -70,7 +70,7 @@ pub(super) fn refresh<L: Log, S: RegionStore>(state: &mut LoopState<L, S>) -> bo
     };
     // Buckets may have expired under newer policies of another daemon, long before these would refill them.
     let is_behind = |session: Session| {
-        session.kept && state.epoch.is_none() && state.core.replicas.may_have_used_newer(version, session)
+        session.kept && state.epoch.is_none() && state.core.replicas().may_have_used_newer(version, session)
     };
     let awaits_store = state.session.is_none_or(is_behind) || !state.retention.is_note_read();
     let scanned = state.retention.has_finished_scans();
@@ -110,7 +110,7 @@ pub(super) fn refresh<L: Log, S: RegionStore>(state: &mut LoopState<L, S>) -> bo
             };
             keep_for = keep_for.max(absent.keep_for);
             let policy = view.policy.clone();
-            let (initial, metrics) = (absent.initial, &state.core.metrics);
+            let (initial, metrics) = (absent.initial, state.core.metrics());
             let mut next = ActivePolicy::new(view.id, policy, view.division, share, initial, metrics);
             (next.scan_deadlines, next.initial_if_overdue) =
                 (absent.scan_deadlines, absent.initial_if_overdue);
@@ -128,18 +128,17 @@ pub(super) fn refresh<L: Log, S: RegionStore>(state: &mut LoopState<L, S>) -> bo
         .collect();
     let names: BTreeSet<&str> = pool.policies().map(|view| &*view.policy.name).collect();
     for gone in before.policies().filter(|p| !names.contains(&*p.policy.name)) {
-        state.core.metrics.remove_policy(&gone.policy.name);
+        state.core.metrics().remove_policy(&gone.policy.name);
     }
     drop(pool);
-    let next = ActivePolicies::new(version, policies, state.unmatched_allowed, &state.core.metrics);
-    let mut next = next.redacting(&state.core.redaction);
+    let mut next = ActivePolicies::new(version, policies, state.unmatched_allowed, state.core.metrics());
     next.awaits_store = awaits_store;
-    state.core.active.store(next.into());
+    state.core.activate(next);
     state.retention.mark_applied((!awaits_store).then_some(note));
     if let Some(keep_for) = keep_for {
         state.retention.start_scan(state.store.clone(), state.core.clone(), keep_for, deadline);
     }
-    state.core.metrics.policies_version.set(i64::try_from(version).unwrap_or(i64::MAX));
+    state.core.metrics().policies_version.set(i64::try_from(version).unwrap_or(i64::MAX));
     if before.version != version {
         tracing::info!(version, "policies are in use");
     }
@@ -150,11 +149,11 @@ pub(super) fn refresh<L: Log, S: RegionStore>(state: &mut LoopState<L, S>) -> bo
 /// Drops all policies, because a removed region has no share of any limit.
 fn leave<L: Log, S: RegionStore>(state: &mut LoopState<L, S>) {
     tracing::warn!(region = %state.region, "the region has left the cluster and now denies all requests");
-    for gone in state.core.active.load_full().policies() {
-        state.core.metrics.remove_policy(&gone.policy.name);
+    for gone in state.core.active().policies() {
+        state.core.metrics().remove_policy(&gone.policy.name);
     }
-    let none = ActivePolicies::none(state.unmatched_allowed, &state.core.metrics);
-    state.core.active.store(none.into());
+    let none = ActivePolicies::none(state.unmatched_allowed, state.core.metrics());
+    state.core.activate(none);
     state.progress.send_modify(|p| p.policies = 0);
 }
 
@@ -165,10 +164,10 @@ pub(super) async fn acknowledge<L: Log, S: RegionStore>(
     now: Micros,
 ) -> Option<Op> {
     let me = state.me.filter(|_| state.takeover.is_none())?;
-    let in_use = state.core.active.load().version;
+    let in_use = state.core.active().version;
     let may_be_in_flight = now < state.activated_at + ACK_AFTER && !planted(Bug::AckAtOnce);
     let is_fenced =
-        state.core.replicas.has_fenced_version(in_use, state.session) || planted(Bug::AckBeforeFence);
+        state.core.replicas().has_fenced_version(in_use, state.session) || planted(Bug::AckBeforeFence);
     if may_be_in_flight
         || !is_fenced
         || !state.sweep.has_fitted(in_use)

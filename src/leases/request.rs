@@ -78,11 +78,11 @@ fn store_calls<L: Log, S: RegionStore>(
     state: &LoopState<L, S>,
     plans: Vec<(BucketId, LeasePlan)>,
 ) -> Vec<(Prepare, Preparing)> {
-    let (active, pool) = (state.core.active.load_full(), state.raft.pool());
+    let (active, pool) = (state.core.active(), state.raft.pool());
     let pool = pool.read();
     let call = |(bucket, plan): (BucketId, LeasePlan)| {
         let tracked = state.borrowed.get(&bucket)?;
-        let spec = tracked.spec(&active, &state.core.time)?;
+        let spec = tracked.spec(&active, state.core.time())?;
         let keep = match if planted(Bug::StopAfterSending) { plan.hold.everything() } else { plan.hold } {
             Holding::Rate(hold) => Keep::Lease(Hold { rate: hold.rate.discount(DRIFT_PPM), ..hold }),
             // The store's total is never above this one: it installs only what this copy of the pool has
@@ -146,7 +146,7 @@ fn add_requests<L: Log, S: RegionStore>(
         }
         let timeout_at = tracked.borrower.timeout_at();
         state.borrowed.wake(bucket, timeout_at.unwrap_or(now));
-        state.core.metrics.lease_requests.inc();
+        state.core.metrics().lease_requests.inc();
     }
 }
 
@@ -208,7 +208,7 @@ pub(super) fn propose<L: Log, S: RegionStore>(
 ) {
     let raft = state.raft.clone();
     let deadline = Instant::now() + PROPOSE_WITHIN;
-    let time = state.core.metrics.proposal_latency.clone();
+    let time = state.core.metrics().proposal_latency.clone();
     state.proposals.spawn(async move {
         let began = Instant::now();
         let result = raft.propose(ops, deadline).instrument(span.clone()).await;
@@ -223,7 +223,7 @@ pub(super) fn propose<L: Log, S: RegionStore>(
 pub(super) fn on_proposed<L: Log, S: RegionStore>(state: &mut LoopState<L, S>, done: &Proposed) {
     let now = clock::now();
     let outcome = outcome(&done.result);
-    state.core.metrics.proposed(outcome);
+    state.core.metrics().proposed(outcome);
     if done.result.is_ok() {
         return;
     }

@@ -77,7 +77,7 @@ async fn remove_excess<L: Log, S: RegionStore>(state: &mut LoopState<L, S>, due:
     if due.correction.is_none() || state.resets.lacks(&due.bucket, due.number).is_some() {
         return true;
     }
-    let active = state.core.active.load_full();
+    let active = state.core.active();
     let Some(policy) = active.policy(due.policy) else { return false };
     let permits = matches!(policy.count, Some((CountKind::Permits, _)));
     let lacks = if policy.pooled && policy.period.is_some() {
@@ -156,7 +156,7 @@ fn is_over<L: Log, S: RegionStore>(
     match (policy.period, start) {
         (None, None) => Some(false),
         (Some(_), Some(start)) => {
-            let now = state.core.time.now()?;
+            let now = state.core.time().now()?;
             Some(policy.policy.window_starting_at(start).is_none_or(|window| window.end <= now))
         }
         // The policy has changed kind, so it has other buckets.
@@ -177,8 +177,8 @@ fn charge<L: Log, S: RegionStore>(
         Some(start) => {
             let window = policy.policy.window_starting_at(start)?;
             Some(policy.take_in(
-                (window, state.core.time.now()?),
-                state.core.time.initial_level(window)?,
+                (window, state.core.time().now()?),
+                state.core.time().initial_level(window)?,
                 due.bucket,
                 cost,
             ))
@@ -190,7 +190,7 @@ fn charge<L: Log, S: RegionStore>(
 /// certainly had no effect.
 pub(super) async fn fill<L: Log, S: RegionStore>(state: &mut LoopState<L, S>) {
     for due in confirmed(state) {
-        let active = state.core.active.load_full();
+        let active = state.core.active();
         let Some(policy) = active.policy(due.policy) else { continue };
         state.resets.filled.insert(due.bucket, due.number);
         let mut filled = match fill_call(state, policy, &due) {
@@ -203,7 +203,7 @@ pub(super) async fn fill<L: Log, S: RegionStore>(state: &mut LoopState<L, S>) {
         {
             filled = state.store.take(policy.take(due.bucket, -debt)).await.map(Some);
         }
-        state.core.denials.invalidate(&due.bucket);
+        state.core.denials().invalidate(&due.bucket);
         let name = &policy.policy.name;
         let DueReset { bucket, number, by, reason, .. } = &due;
         match filled {
@@ -282,7 +282,7 @@ fn publish_level<L: Log, S: RegionStore>(
     taken: &Taken,
 ) {
     let key = state.raft.pool().read().ledger_key(policy.id, due.bucket);
-    if let (Some(demand), Some(level)) = (state.core.demand.get(policy.id, &key), level_of(taken)) {
+    if let (Some(demand), Some(level)) = (state.core.demand().get(policy.id, &key), level_of(taken)) {
         demand.set_level(level, taken.now);
         demand.notify_installed();
     }

@@ -170,7 +170,7 @@ impl RetentionScans {
         self.scans.spawn(async move {
             sleep(SCAN_AFTER).await;
             let scan = async {
-                while !core.replicas.has_fenced_changes_until(changed_at) {
+                while !core.replicas().has_fenced_changes_until(changed_at) {
                     sleep(RETRY).await;
                 }
                 loop {

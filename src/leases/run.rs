@@ -89,7 +89,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
                     continue;
                 }
                 changes = feed.next() => on_applied(state, &changes),
-                () = state.core.demand.flagged() => {}
+                () = state.core.demand().flagged() => {}
                 Ok(()) = sessions.changed() => {
                     let current = sessions.borrow_and_update().session();
                     session::on_change(state, current);
@@ -135,7 +135,7 @@ async fn run_round<L: Log, S: RegionStore>(state: &mut LoopState<L, S>) {
         }
     }
     request::propose_round(state, round);
-    state.core.metrics.buckets.set(i64::try_from(state.borrowed.len()).unwrap_or(i64::MAX));
+    state.core.metrics().buckets.set(i64::try_from(state.borrowed.len()).unwrap_or(i64::MAX));
 }
 
 /// Handles entries that the local pool has applied.
@@ -149,7 +149,7 @@ fn on_applied<L: Log, S: RegionStore>(state: &mut LoopState<L, S>, changes: &Cha
     }
     for bucket in &changes.breached {
         tracing::error!(%bucket, "a bucket's ledger does not balance, so it is frozen and grants no leases");
-        state.core.metrics.breached(InvariantCheck::Ledger);
+        state.core.metrics().breached(InvariantCheck::Ledger);
     }
     let buckets: BTreeSet<BucketId> = if changes.everything {
         state.borrowed.buckets().collect()
@@ -164,7 +164,7 @@ fn on_applied<L: Log, S: RegionStore>(state: &mut LoopState<L, S>, changes: &Cha
 /// Publishes the debts of other regions to the limiter, after records or policies have changed.
 fn publish_debts<L: Log, S: RegionStore>(state: &LoopState<L, S>, changes: &Changes) {
     let Some(me) = state.me else { return };
-    let debts = &state.core.debts;
+    let debts = state.core.pool().debts();
     let pool = state.raft.pool();
     let pool = pool.read();
     let raft_time = state.raft.applied_at().raft_time(&pool, clock::now());

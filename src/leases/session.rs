@@ -15,8 +15,8 @@ pub(super) fn on_change<L: Log, S: RegionStore>(state: &mut LoopState<L, S>, ses
     }
     if let Some(session) = session {
         tracing::info!(kept = session.kept, "a new session with the store");
-        state.core.metrics.store_sessions.inc();
-        state.core.denials.invalidate_all();
+        state.core.metrics().store_sessions.inc();
+        state.core.denials().invalidate_all();
         // The region may have spent tokens in an earlier session, even without joining.
         let forgets = planted(Bug::FullAfterLoss) || planted(Bug::NoEpoch);
         state.marked_full = state.session.is_some() && !forgets;
@@ -29,7 +29,7 @@ pub(super) fn on_change<L: Log, S: RegionStore>(state: &mut LoopState<L, S>, ses
             state.retention.clear_note();
         }
         // Policies that were read before the store's clock was known lack their initial levels.
-        if is_regained || state.core.active.load().awaits_store {
+        if is_regained || state.core.active().awaits_store {
             policies::read(state);
         }
         state.marked_known = false;
@@ -87,7 +87,7 @@ pub(super) async fn mark_full<L: Log, S: RegionStore>(state: &mut LoopState<L, S
         return;
     }
     let marked = state.store.mark_full(session).await;
-    state.core.denials.invalidate_all();
+    state.core.denials().invalidate_all();
     match marked {
         Ok(()) => state.marked_full = true,
         Err(error) => tracing::debug!(%error, "buckets cannot be marked as full yet"),
@@ -115,7 +115,7 @@ pub(super) async fn mark_loans_known<L: Log, S: RegionStore>(state: &mut LoopSta
         return;
     }
     let marked = state.store.mark_known(session).await;
-    state.core.denials.invalidate_all();
+    state.core.denials().invalidate_all();
     match marked {
         Ok(()) => state.marked_known = true,
         Err(error) => tracing::debug!(%error, "the store cannot be told yet that nothing is on loan"),

@@ -156,7 +156,7 @@ impl<L: Log, S: RegionStore> LoopState<L, S> {
 
     /// Whether the region may hold leases that stay.
     pub(super) fn needs_liveness(&self) -> bool {
-        self.core.active.load().leases_rate && self.raft.pool().read().leases_stay()
+        self.core.active().leases_rate && self.raft.pool().read().leases_stay()
     }
 
     /// The store, restricted to the session that the loop knows.
@@ -182,7 +182,7 @@ impl<L: Log, S: RegionStore> LoopState<L, S> {
         let joined = (nonce == session.nonce && epoch > 0).then_some(epoch);
         // A region has no data to lose before its first epoch.
         if joined != self.epoch && joined > Some(1) && !session.kept {
-            self.core.metrics.store_data_losses.inc();
+            self.core.metrics().store_data_losses.inc();
         }
         self.set_epoch(joined);
     }

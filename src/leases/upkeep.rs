@@ -19,8 +19,8 @@ pub(super) async fn run<L: Log, S: RegionStore>(state: &mut LoopState<L, S>) {
         // Peers report that the region was removed, or have stopped reporting it.
         policies::read(state);
     }
-    let lacks_policies = state.core.active.load().awaits_store || state.progress.borrow().policies == 0;
-    if lacks_policies && state.core.replicas.are_expected() {
+    let lacks_policies = state.core.active().awaits_store || state.progress.borrow().policies == 0;
+    if lacks_policies && state.core.replicas().are_expected() {
         // Policies stay inactive until the region has joined, or has the version of the stored terms.
         policies::read(state);
     }
@@ -81,7 +81,7 @@ async fn store_liveness<L: Log, S: RegionStore>(state: &mut LoopState<L, S>, now
 
 /// Assigns chores to the next leases that need one, unless the loop has enough to do.
 fn sweep<L: Log, S: RegionStore>(state: &mut LoopState<L, S>, now: Micros) {
-    let (pool, version) = (state.raft.pool(), state.core.active.load().version);
+    let (pool, version) = (state.raft.pool(), state.core.active().version);
     let pool = pool.read();
     if let Some(me) = state.me {
         state.sweep.note_version(&pool, me, version);
@@ -91,12 +91,12 @@ fn sweep<L: Log, S: RegionStore>(state: &mut LoopState<L, S>, now: Micros) {
     }
     let is_busy = state.borrowed.is_behind(now)
         || state.proposals.len() > PROPOSALS_MAX
-        || !memory::has_room_for_chores(&state.core.demand);
+        || !memory::has_room_for_chores(state.core.demand());
     // Until then the pool does not know which of its records the store holds.
     let has_joined = |me: &RegionId| state.epoch.is_some() && pool.knows_store_data(*me);
     let Some(me) = state.me.filter(|me| has_joined(me) && !is_busy) else { return state.sweep.postpone(now) };
     for (bucket, policy, chore) in state.sweep.step(&pool, me, state.memory.is_short(), now) {
-        let level = pool.obtainable(policy, bucket, pool.raft_time(), me);
+        let level = pool.reach(policy, bucket, pool.raft_time(), me).level();
         let tracked = state.borrowed.track_unflagged(&state.core, (policy, bucket, None), level, now);
         if let Some(tracked) = tracked.filter(|tracked| !tracked.borrower.awaits_answer(now)) {
             tracked.borrower.assign(chore);
@@ -108,7 +108,7 @@ fn sweep<L: Log, S: RegionStore>(state: &mut LoopState<L, S>, now: Micros) {
 fn tick_due<L: Log, S: RegionStore>(state: &mut LoopState<L, S>, now: Micros) -> bool {
     // An election loses the Raft time since the last entry. Regions notice that only from a new stamp. Until
     // they report their clocks again, the pool may refuse requests for the current window.
-    let has_lost_time = || state.raft.is_clock_new() && state.core.active.load().has_windows;
+    let has_lost_time = || state.raft.is_clock_new() && state.core.active().has_windows;
     let due = now >= state.ticked_at + RETRY_INTERVAL
         && (has_lost_time() || state.raft.pool().read().needs_ticks())
         && state.raft.is_leader();

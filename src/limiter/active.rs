@@ -133,7 +133,7 @@ impl ActivePolicies {
 
     /// Derives bucket ids from the redacted form of values.
     #[must_use]
-    pub fn redacting(self, redaction: &Redaction) -> Self {
+    pub(super) fn redacting(self, redaction: &Redaction) -> Self {
         Self { matcher: self.matcher.with_redaction(redaction.clone()), ..self }
     }
 

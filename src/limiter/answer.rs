@@ -159,12 +159,7 @@ fn token_bucket(
     let (mut estimate, mut left) = (None, None);
     let mut denial = Reason::OverLimit;
     if pending.is_pooled() {
-        // The pool refills, and the lease loop rarely looks at a bucket without a lease.
-        let pool = match result.cap > policy.shape.cap {
-            true => pool_level(core, pending),
-            false => fresh_pool_level(core, pending),
-        };
-        let partitioned = is_partitioned(core, pending);
+        let (pool, partitioned) = (pool_level(core, pending), core.pool().is_cut_off(pending));
         let global_rate = limit.rate().discount(DRIFT_PPM);
         if result.fits {
             // Report what would pass in this region: its own tokens plus those it could lease.
@@ -178,7 +173,7 @@ fn token_bucket(
                 denial = Reason::NoLease;
             }
         } else {
-            let latency = core.lease_latency();
+            let latency = core.pool().lease_latency();
             let strict = policy.policy.mode == Mode::Strict;
             // The pool grants either enough to repay the overdraft too, or nothing.
             if cost > result.level + pool - policy.share.overdraft {
@@ -223,7 +218,7 @@ fn pad_for_debt(
     if verdict.allowed || result.level >= Tokens::ZERO || !pending.is_pooled() {
         return verdict;
     }
-    let latency = core.lease_latency();
+    let latency = core.pool().lease_latency();
     let pad = |time: Micros| time + time.percent(10) + latency;
     LimitVerdict { reset: pad(verdict.reset), retry_after: verdict.retry_after.map(pad), ..verdict }
 }
@@ -238,7 +233,7 @@ fn remote_debt(
     if result.fits || !pending.has_remote_debt() {
         return None;
     }
-    let uncovered = core.debts.get(&pending.bucket(), clock::now()).unwrap_or_default();
+    let uncovered = core.pool().debts().get(&pending.bucket(), clock::now()).unwrap_or_default();
     let (reported, descriptor) = (pending.reported_limit(), pending.charge.descriptor);
     if let Some(BucketLimit::Quota(_, current)) = pending.limit {
         let (window, now) = (current.window, current.now);
@@ -270,7 +265,7 @@ fn fixed_window(
         let pool = pool_level(core, pending);
         let overdraft = policy.share_in(window).overdraft;
         let own = if result.fits { spendable(result.level, overdraft) } else { result.level };
-        if is_partitioned(core, pending) {
+        if core.pool().is_cut_off(pending) {
             reading.remaining = own;
             if policy.policy.mode == Mode::Strict && pool >= cost {
                 denial = Reason::NoLease;
@@ -282,7 +277,7 @@ fn fixed_window(
                 remaining_here = u64::try_from(own.or_zero().floor()).ok();
                 denial = if pending.lacks_lease { Reason::NoLease } else { denial };
             }
-            reading.grant_delay = Some(core.lease_latency());
+            reading.grant_delay = Some(core.pool().lease_latency());
         }
     }
     let verdict = LimitVerdict::fixed_window(
@@ -305,12 +300,12 @@ fn pooled_permits(core: &Core, pending: &PendingCharge<'_>, mut result: CountOut
     let pool = pool_level(core, pending).or_zero();
     let (cost, left) = (pending.cost_to_judge(), Tokens::whole(result.remaining));
     let mut denial = Reason::OverLimit;
-    if is_partitioned(core, pending) {
+    if core.pool().is_cut_off(pending) {
         if cost <= limit {
             denial = Reason::NoLease;
         }
     } else {
-        let latency = core.lease_latency();
+        let latency = core.pool().lease_latency();
         if !result.fits && cost <= left + pool {
             result.wait = Some(result.wait.map_or(latency, |wait| wait.min(latency)));
             if pending.lacks_lease {
@@ -339,24 +334,12 @@ fn unlimited(pending: &PendingCharge<'_>) -> LimitVerdict {
     LimitVerdict::unlimited(ReportedLimit::from(&*pending.policy.policy), pending.charge.descriptor)
 }
 
-/// The last known free tokens in the pool. A zero-cost check asks for exactly this, so it reads the
-/// local pool.
+/// The tokens that the region could lease. A zero-cost check asks for exactly this, so it takes no copy.
 fn pool_level(core: &Core, pending: &PendingCharge<'_>) -> Tokens {
-    match &pending.demand {
-        Some(demand) if pending.charge.cost != Tokens::ZERO => core.recent_pool_level(demand),
-        _ => fresh_pool_level(core, pending),
+    match pending.charge.cost {
+        Tokens::ZERO => core.pool().level(pending.policy, pending.bucket(), pending.demand.as_deref()),
+        _ => core.pool().recent_level(pending, pending.demand.as_deref()),
     }
-}
-
-/// The free tokens in the local pool, or the last known ones while it is busy.
-fn fresh_pool_level(core: &Core, pending: &PendingCharge<'_>) -> Tokens {
-    let Some(demand) = &pending.demand else { return core.pool_level(pending.policy, pending.bucket()) };
-    core.peek_pool(pending.policy.id, pending.bucket()).unwrap_or_else(|| demand.pool_level())
-}
-
-/// Whether the region cannot reach the pool, or has a stale view of it.
-fn is_partitioned(core: &Core, pending: &PendingCharge<'_>) -> bool {
-    core.is_partitioned() || pending.demand.as_ref().is_some_and(|d| d.is_partitioned())
 }
 
 /// The level to report to callers: without the overdraft, and negative only for a debt.
@@ -392,6 +375,6 @@ fn record(core: &Core, request: &Request<'_>, charges: &[PendingCharge<'_>], ver
                 && !limit.shadow,
             remaining: limit.remaining,
         };
-        core.meter.count(&metered, pending.entries(request, &core.redaction));
+        core.meter().count(&metered, pending.entries(request, core.redaction()));
     }
 }

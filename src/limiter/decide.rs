@@ -104,7 +104,7 @@ impl<S: Store> Limiter<S> {
     ) -> Result<(Verdict, Option<PermitHandle>), RequestError> {
         let (core, store) = (&*self.core, &self.store);
         loop {
-            let active = core.active.load_full();
+            let active = core.active();
 
             let Some(mut charges) = matching::charges(core, &active, request, intent)? else {
                 return Ok((answer::undecided(request), None));

@@ -12,11 +12,13 @@ use crate::telemetry::trace::Cause;
 use serde::{Deserialize, Serialize};
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU8, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, Semaphore, SemaphorePermit};
 
 /// The default capacity of the table. Further buckets have only their reserve.
 pub const BUCKETS_MAX: usize = 1_000_000;
 const SHARDS: usize = 64;
+/// The most requests that wait for a lease at once.
+const WAITING_MAX: usize = 10_000;
 
 /// The state of a bucket's lease request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -363,6 +365,7 @@ pub struct DemandTable {
     wake: Notify,
     len: AtomicUsize,
     capacity: usize,
+    wait_slots: Semaphore,
 }
 
 impl Default for DemandTable {
@@ -375,7 +378,18 @@ impl DemandTable {
     /// A table for at most `capacity` buckets.
     pub fn new(capacity: usize) -> Self {
         let shards = (0..SHARDS).map(|_| Mutex::default()).collect();
-        Self { shards, flagged: Mutex::default(), wake: Notify::new(), len: AtomicUsize::new(0), capacity }
+        let (flagged, wake, len) = Default::default();
+        Self { shards, flagged, wake, len, capacity, wait_slots: Semaphore::new(WAITING_MAX) }
+    }
+
+    /// A place among the waiting requests, unless too many wait already.
+    pub(super) fn reserve_wait(&self) -> Option<SemaphorePermit<'_>> {
+        self.wait_slots.try_acquire().ok()
+    }
+
+    /// The number of requests that are waiting for a lease.
+    pub fn waiting(&self) -> usize {
+        WAITING_MAX - self.wait_slots.available_permits()
     }
 
     /// The most entries.

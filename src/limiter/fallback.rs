@@ -352,7 +352,7 @@ mod tests {
         ] {
             let Region { mut store, core, .. } = Region::new(&[]);
             store.yields = true;
-            let (fallback, take) = (&core.fallback, || Take::of([charge]));
+            let (fallback, take) = (core.fallback(), || Take::of([charge]));
             let allowed = store.take(take()).await.unwrap();
             let use_locally = || fallback.record_debts(&take(), &allowed);
             let repay = || async { fallback.repay(&store, take).await.unwrap() };

@@ -34,7 +34,7 @@ pub(super) fn charges<'a>(
     if !active.is_known() {
         return Ok(None);
     }
-    let Some(mut charges) = resolve(active, &matched, &core.time) else { return Ok(None) };
+    let Some(mut charges) = resolve(active, &matched, core.time()) else { return Ok(None) };
     let has_override = charges.iter().any(|pending| pending.is_override);
     if gateway::applies(&charges) || has_override && active.matcher.follows_gateway(request.domain) {
         gateway::adjust(request, &mut charges);
@@ -56,7 +56,7 @@ pub(super) fn charges<'a>(
         Intent::Check | Intent::Acquire(_) => {}
     }
     if !matched.unmatched.is_empty() {
-        core.metrics.unmatched(request.domain);
+        core.metrics().unmatched(request.domain);
     }
     Ok(Some(charges))
 }

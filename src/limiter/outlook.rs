@@ -10,14 +10,13 @@ use tokio::time::Instant;
 /// The tokens that the region could get beyond those in its store: the pool's, those that other regions would
 /// return, and those on their way.
 pub(super) fn tokens_in_reach(core: &Core, pending: &PendingCharge<'_>, outcome: &ChargeOutcome) -> Tokens {
-    let is_cut_off = core.is_partitioned() || pending.demand.as_ref().is_none_or(|d| d.is_partitioned());
-    if !pending.is_pooled() || is_cut_off {
+    if !pending.is_pooled() || pending.demand.is_none() || core.pool().is_cut_off(pending) {
         return Tokens::ZERO;
     }
     let ChargeOutcome::Bucket(result) = outcome else {
-        return core.pool_level(pending.policy, pending.bucket()).or_zero();
+        return core.pool().level(pending.policy, pending.bucket(), None).or_zero();
     };
-    let tokens = match core.reach(pending.policy.id, pending.bucket()) {
+    let tokens = match core.pool().reach(pending.policy.id, pending.bucket()) {
         Some(reach) => {
             let last_return = pending.demand.as_ref().map(|demand| demand.last_return());
             reach.beyond(result.cap - pending.shape().cap, last_return.unwrap_or_default())
@@ -43,9 +42,9 @@ pub(super) fn may_fit_within(
     time: Micros,
 ) -> bool {
     let awaited = pending.demand.as_ref().map_or(Micros::ZERO, |demand| demand.awaited_for());
-    let by_lease = core.quickest_lease() - awaited;
+    let by_lease = core.pool().quickest_lease() - awaited;
     let by_itself = match (pending.window(), outcome) {
-        (Some(window), _) => core.time.now().map(|now| window.end - now),
+        (Some(window), _) => core.time().now().map(|now| window.end - now),
         (None, ChargeOutcome::Bucket(result)) => result.rate.time_for(pending.cost_to_take() - result.level),
         (None, ChargeOutcome::Count(result)) => result.wait,
     };

@@ -63,7 +63,7 @@ pub(super) fn issue(
     let entries = charges.iter().enumerate().filter(|(index, _)| acquired(*index));
     let entries = entries.filter_map(|(index, pending)| token_entry(pending, index)).collect();
     let expires = lifetime(charges, outcome).map_or(TTL_DEFAULT, lease_times::reported_ttl);
-    let token = HandleToken { id, region: Arc::clone(&core.region), entries }.encode();
+    let token = HandleToken { id, region: Arc::clone(core.region()), entries }.encode();
     PermitHandle { token, expires }
 }
 
@@ -119,7 +119,7 @@ pub(super) async fn release<S: Store>(core: &Core, store: &S, token: &str) -> Re
 
 fn decode(core: &Core, token: &str) -> Result<HandleToken, PermitError> {
     let token = HandleToken::decode(token).ok_or(PermitError::Unknown)?;
-    if token.region != core.region {
+    if token.region != *core.region() {
         return Err(PermitError::OtherRegion { region: token.region });
     }
     Ok(token)
@@ -131,7 +131,7 @@ fn claims_of(
     token: &HandleToken,
     action: impl Fn(PermitId) -> CountAction,
 ) -> Result<Vec<Claim>, PermitError> {
-    let active = core.active.load_full();
+    let active = core.active();
     if !active.is_known() {
         return Err(PermitError::Undecided);
     }
@@ -168,25 +168,25 @@ async fn send<'c, S: Store>(
     if all.is_empty() {
         return Ok(Vec::new());
     }
-    let taken = match core.fallback.repay(store, || take(&all)).await {
+    let taken = match core.fallback().repay(store, || take(&all)).await {
         Ok(()) => store.take(take(&all)).await,
         Err(error) => Err(error),
     };
     let error = match taken {
         Ok(taken) => {
-            core.fallback.store_is_back();
+            core.fallback().store_is_back();
             report_demand(core, claims, &taken);
             return Ok(all.into_iter().zip(counts(&taken)).collect());
         }
         Err(error) => error,
     };
-    core.metrics.store_error(error.name());
+    core.metrics().store_error(error.name());
     if claims.iter().any(|claim| claim.on_store_failure == OnStoreFailure::Deny) {
         return Err(PermitError::Unavailable);
     }
     let local = all.into_iter().filter(|claim| claim.on_store_failure == OnStoreFailure::Local);
     let local: Vec<&Claim> = local.collect();
-    let taken = core.fallback.take(take(&local), &HashSet::new()).await;
+    let taken = core.fallback().take(take(&local), &HashSet::new()).await;
     let result = taken.map_or_else(Vec::new, |taken| counts(&taken).collect());
     // Permits that the fallback does not hold may be in the store, so their state is unknown.
     if local.len() != result.len() || local.iter().zip(&result).any(|(c, result)| !c.shadow && !result.fits) {
@@ -201,15 +201,15 @@ fn counts(taken: &Taken) -> impl Iterator<Item = CountOutcome> {
 
 /// Tells the lease loop how many pooled permits remain, and where a renewal needs more.
 fn report_demand(core: &Core, claims: &[Claim], taken: &Taken) {
-    let active = core.active.load_full();
+    let active = core.active();
     for (claim, result) in claims.iter().zip(counts(taken)).filter(|(claim, _)| claim.is_pooled()) {
         let (bucket, cost) = (claim.charge.bucket, claim.charge.cost);
         let Some(policy) = active.policy(claim.policy) else { continue };
         if !result.fits && result.wait.is_some() {
             take::report_permit_demand(core, policy, bucket, cost, &result, taken.now);
-        } else if core.is_replica() {
+        } else if core.pool().is_replica() {
             take::report_permit_demand(core, policy, bucket, Tokens::ZERO, &result, taken.now);
-        } else if let Some(demand) = core.demand.get(policy.id, &bucket) {
+        } else if let Some(demand) = core.demand().get(policy.id, &bucket) {
             demand.set_level(Tokens::whole(result.remaining), taken.now);
         }
     }

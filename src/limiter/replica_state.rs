@@ -13,7 +13,7 @@ const GAP_PER_REPLICA: Micros = Micros::millis(1);
 /// Written by the task that hosts the replicas, and read by the lease loop.
 #[derive(Debug, Default)]
 pub struct ReplicaState {
-    pub(super) expected: AtomicBool,
+    expected: AtomicBool,
     alive: AtomicUsize,
     fenced: Mutex<Option<Fenced>>,
     /// The policy version of the terms that a session found in the store.
@@ -34,6 +34,10 @@ impl ReplicaState {
     /// Whether replicas may be spending, even if the member does not hear them.
     pub fn are_expected(&self) -> bool {
         self.expected.load(Ordering::SeqCst)
+    }
+
+    pub(super) fn expect(&self, expected: bool) {
+        self.expected.store(expected, Ordering::SeqCst);
     }
 
     /// The number of replicas heard in the last five seconds.

@@ -80,7 +80,7 @@ pub(super) async fn buckets<'a, S: Store>(
 
 /// The request's new buckets, if the caller has no credit for them. Almost always empty.
 fn without_credit(core: &Core, caller: Caller, charges: &[PendingCharge<'_>]) -> Vec<NewBucket> {
-    let limit = &core.new_buckets;
+    let limit = core.new_buckets();
     let now = limit.now();
     let mut new: Vec<NewBucket> = Vec::new();
     for pending in charges.iter().filter(|c| c.is_limited()) {
@@ -96,7 +96,7 @@ fn without_credit(core: &Core, caller: Caller, charges: &[PendingCharge<'_>]) ->
 
 /// Asks the store which of the buckets do not exist.
 async fn absent<S: Store>(core: &Core, store: &S, new: Vec<NewBucket>) -> Result<Vec<BucketId>, StoreError> {
-    let limit = &core.new_buckets;
+    let limit = core.new_buckets();
     let (stored, exists) = store.contains(new.iter().map(|new| new.bucket).collect()).await?;
     limit.set_stored(stored);
     let now = limit.now();
@@ -109,7 +109,7 @@ async fn absent<S: Store>(core: &Core, store: &S, new: Vec<NewBucket>) -> Result
         }
     }
     if !refused.is_empty() {
-        core.metrics.new_buckets_refused(refused.len());
+        core.metrics().new_buckets_refused(refused.len());
         limit.warn_refused(now);
     }
     Ok(refused)

@@ -82,7 +82,7 @@ async fn take_on_credit<S: Store>(
     }
     if let Some(demand) = &pending.demand {
         demand.count_charged(Tokens::ZERO, outcome.level(), taken.now);
-        core.demand.flag(demand);
+        core.demand().flag(demand);
     }
     Some(outcome)
 }

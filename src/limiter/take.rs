@@ -10,7 +10,7 @@ use crate::clock;
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::{BucketId, DebtRule};
 use crate::quota::counted::CountOutcome;
-use crate::quota::policy::{OnStoreFailure, SHORT_WINDOW_MAX};
+use crate::quota::policy::OnStoreFailure;
 use crate::store::{ChargeOutcome, Store, StoreError, Taken, TakenCharge};
 use crate::telemetry::metrics::InvariantCheck;
 use crate::telemetry::trace;
@@ -19,10 +19,6 @@ use std::time::Duration;
 
 /// The longest that a zero-cost request waits for a granted lease to reach the store.
 const INSTALL_WAIT_MAX: Duration = Duration::from_millis(100);
-/// How old a replica's copy of the pool's level may be where it decides whether a bucket in debt denies.
-const POOL_AGE_FOR_DEBTS: Micros = Micros::millis(100);
-/// The same for a long quota, whose callers budget by what remains.
-const POOL_AGE_FOR_BUDGETS: Micros = Micros::seconds(2);
 
 /// The result of this step.
 pub(super) enum TakeOutcome {
@@ -45,11 +41,9 @@ pub(super) async fn tokens<S: Store>(
         return TakeOutcome::Unlimited;
     }
     if store_error.is_none() {
-        if core.is_replica() && charges.iter().any(|pending| pool_age_max(pending).is_some()) {
-            Box::pin(refresh_pool_levels(core, charges)).await;
-        }
+        core.pool().await_levels(charges).await;
         set_debt_rules(core, charges);
-        store_error = core.fallback.repay(store, || store_call::build(charges.iter())).await.err();
+        store_error = core.fallback().repay(store, || store_call::build(charges.iter())).await.err();
     }
     let error = match store_error {
         Some(error) => error,
@@ -81,7 +75,7 @@ fn passed_in_debt(charges: &[PendingCharge<'_>], taken: &Taken) -> bool {
 async fn check_again<S: Store>(core: &Core, store: &S, charges: &mut [PendingCharge<'_>]) -> Option<Taken> {
     let deadline = tokio::time::Instant::now() + INSTALL_WAIT_MAX;
     for pending in charges.iter() {
-        let Some(demand) = core.demand.get(pending.policy.id, &pending.bucket()) else { continue };
+        let Some(demand) = core.demand().get(pending.policy.id, &pending.bucket()) else { continue };
         let installed = demand.changed.notified();
         if demand.incoming().is_positive() {
             tokio::time::timeout_at(deadline, installed).await.ok()?;
@@ -95,38 +89,17 @@ async fn check_again<S: Store>(core: &Core, store: &S, charges: &mut [PendingCha
     store_call::send(store, charges).await.ok()
 }
 
-/// How recent the pool's level must be on a replica, if the answer depends on it.
-fn pool_age_max(pending: &PendingCharge<'_>) -> Option<Micros> {
-    if !pending.is_pooled() {
-        return None;
-    }
-    if pending.charge.cost == Tokens::ZERO || pending.usage != Usage::Fitting {
-        return Some(POOL_AGE_FOR_DEBTS);
-    }
-    pending.window().filter(|window| window.length() > SHORT_WINDOW_MAX).map(|_| POOL_AGE_FOR_BUDGETS)
-}
-
-async fn refresh_pool_levels(core: &Core, charges: &[PendingCharge<'_>]) {
-    let Some(pool) = &core.remote_pool else { return };
-    let mut all = Vec::new();
-    for pending in charges {
-        all.extend(
-            pool_age_max(pending).map(|age_max| pool.refresh(pending.policy.id, pending.bucket(), age_max)),
-        );
-    }
-    futures::future::join_all(all).await;
-}
-
 /// Sets each charge's [`DebtRule`]: the debts of other regions, the most debt allowed, and the pool
 /// tokens that a zero-cost check may count on.
 fn set_debt_rules(core: &Core, charges: &mut [PendingCharge<'_>]) {
     let is_plain = |c: &PendingCharge<'_>| c.usage == Usage::Fitting && c.charge.cost != Tokens::ZERO;
-    if core.debts.is_empty() && charges.iter().all(is_plain) {
+    if core.pool().debts().is_empty() && charges.iter().all(is_plain) {
         return;
     }
     let now = clock::now();
     for pending in charges.iter_mut().filter(|c| c.limit.is_some()) {
-        let uncovered = if pending.is_pooled() { core.debts.get(&pending.bucket(), now) } else { None };
+        let uncovered =
+            if pending.is_pooled() { core.pool().debts().get(&pending.bucket(), now) } else { None };
         let mut must_leave = uncovered.map_or(Tokens::ZERO, |uncovered| uncovered.tokens);
         let mut debt_max = None;
         if !is_plain(pending) {
@@ -145,11 +118,12 @@ fn set_debt_rules(core: &Core, charges: &mut [PendingCharge<'_>]) {
 
 /// Tokens that the region could lease, plus those granted but not yet installed.
 pub(super) fn obtainable(core: &Core, pending: &PendingCharge<'_>) -> Tokens {
-    match core.demand.get(pending.policy.id, &pending.bucket()) {
-        Some(demand) if demand.is_partitioned() => demand.incoming(),
-        Some(demand) => core.recent_pool_level(&demand).or_zero() + demand.incoming(),
-        None => core.pool_level(pending.policy, pending.bucket()).or_zero(),
+    let demand = core.demand().get(pending.policy.id, &pending.bucket());
+    let incoming = demand.as_ref().map_or(Tokens::ZERO, |demand| demand.incoming());
+    if demand.as_ref().is_some_and(|demand| demand.is_partitioned()) {
+        return incoming;
     }
+    core.pool().recent_level(pending, demand.as_deref()).or_zero() + incoming
 }
 
 /// Calls the store, unless the request is a single token-bucket charge that the denial cache can answer.
@@ -158,12 +132,12 @@ async fn from_cache_or_store<S: Store>(
     store: &S,
     charges: &[PendingCharge<'_>],
 ) -> Result<Taken, StoreError> {
-    let denials = &core.denials;
+    let denials = core.denials();
     let ticket = match charges {
         [only] if is_cacheable(only) => {
             match denials.lookup(&store_call::bucket_charge(only), clock::now()) {
                 Lookup::Denied(taken) => {
-                    core.metrics.denials_from_memory.inc();
+                    core.metrics().denials_from_memory.inc();
                     return Ok(taken);
                 }
                 Lookup::Miss(ticket) => Some((only, ticket)),
@@ -176,7 +150,7 @@ async fn from_cache_or_store<S: Store>(
         denials.invalidate(&pending.bucket());
     }
     let taken = taken?;
-    core.fallback.store_is_back();
+    core.fallback().store_is_back();
     if !taken.allowed
         && let Some((only, ticket)) = ticket
     {
@@ -207,7 +181,7 @@ fn write_off(core: &Core, charges: &mut [PendingCharge<'_>], taken: &mut Taken) 
             ChargeOutcome::Count(result) => cap_count_debt(pending, result),
         };
         if excess.is_positive() {
-            core.metrics.written_off(&pending.policy.policy.name, excess);
+            core.metrics().written_off(&pending.policy.policy.name, excess);
         }
         if pending.usage == Usage::Always {
             pending.usage = Usage::Charged;
@@ -257,7 +231,7 @@ fn report_demand(core: &Core, charges: &mut [PendingCharge<'_>], taken: &Taken) 
             && pending.usage == Usage::Fitting
             && pending.charge.cost.is_positive()
         {
-            core.metrics.breached(InvariantCheck::Level);
+            core.metrics().breached(InvariantCheck::Level);
         }
         if !pending.is_pooled() {
             continue;
@@ -268,7 +242,7 @@ fn report_demand(core: &Core, charges: &mut [PendingCharge<'_>], taken: &Taken) 
         let is_refund = pending.charge.cost < Tokens::ZERO || overflow.is_positive();
         let low = !result.fits || result.level < result.cap.mul_div(1, 2) || is_refund;
         let (id, bucket) = (pending.policy.id, pending.bucket());
-        pending.demand = match core.demand.get(id, &bucket) {
+        pending.demand = match core.demand().get(id, &bucket) {
             None if low => core.track_demand(pending.policy, bucket, pending.window()),
             known => known,
         };
@@ -282,12 +256,12 @@ fn report_demand(core: &Core, charges: &mut [PendingCharge<'_>], taken: &Taken) 
             // all see the same level, so the overflow counts only once.
             demand.add_refund(overflow);
             refunded.push(pending.bucket());
-            core.demand.flag(demand);
+            core.demand().flag(demand);
         }
         if pending.usage != Usage::Fitting {
             demand.count_charged(pending.charge.cost, level, taken.now);
             if level < Tokens::ZERO || demand.is_low(level) {
-                core.demand.flag(demand);
+                core.demand().flag(demand);
             }
             continue;
         }
@@ -298,7 +272,7 @@ fn report_demand(core: &Core, charges: &mut [PendingCharge<'_>], taken: &Taken) 
             demand.set_level(level, taken.now);
             if is_new {
                 // The lease loop removes only entries that it has seen.
-                core.demand.flag(demand);
+                core.demand().flag(demand);
             }
             continue;
         }
@@ -316,8 +290,8 @@ pub(super) fn report_permit_demand(
     now: Micros,
 ) -> Option<Arc<BucketDemand>> {
     let left = Tokens::whole(result.remaining);
-    let low = !result.fits || left <= policy.shape.cap.percent(50) || core.is_replica();
-    let demand = match core.demand.get(policy.id, &bucket) {
+    let low = !result.fits || left <= policy.shape.cap.percent(50) || core.pool().is_replica();
+    let demand = match core.demand().get(policy.id, &bucket) {
         None if low => core.track_demand(policy, bucket, None),
         known => known,
     }?;
@@ -340,17 +314,17 @@ fn count_request(
         if let Some(cause) = trace::current_cause() {
             demand.set_cause(cause);
         }
-        core.demand.flag(demand);
+        core.demand().flag(demand);
     }
 }
 
 /// Records a store failure, and takes the `on_store_failure: local` charges unless another policy denies.
 async fn from_fallback(core: &Core, charges: &[PendingCharge<'_>], error: StoreError) -> Option<Taken> {
-    core.metrics.store_error(error.name());
-    core.denials.invalidate_all();
+    core.metrics().store_error(error.name());
+    core.denials().invalidate_all();
     let limited = || charges.iter().filter(|c| c.is_limited());
     for pending in limited() {
-        core.meter.fell_back(pending.policy.id, &pending.charge.bucket);
+        core.meter().fell_back(pending.policy.id, &pending.charge.bucket);
         pending.policy.metrics.fell_back(pending.policy.policy.on_store_failure);
     }
     let denies = |c: &PendingCharge<'_>| {
@@ -362,5 +336,5 @@ async fn from_fallback(core: &Core, charges: &[PendingCharge<'_>], error: StoreE
     let is_local = |c: &&PendingCharge<'_>| c.policy.policy.on_store_failure == OnStoreFailure::Local;
     let local = || limited().filter(is_local);
     let lent = local().filter(|c| c.may_lend_reserve()).map(PendingCharge::bucket).collect();
-    core.fallback.take(store_call::build(local()), &lent).await
+    core.fallback().take(store_call::build(local()), &lent).await
 }

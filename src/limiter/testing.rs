@@ -67,7 +67,7 @@ fn one_of_two(policies: &[Policy], at: Micros) -> (MemoryStore, Arc<Core>) {
         ActivePolicy::new(id, Arc::new(policy.clone()), division.as_ref(), share, None, &metrics)
     });
     let active = ActivePolicies::new(1, active.collect(), true, &metrics);
-    let core = Arc::new(Core::new(active, metrics, MemoryStore::monotonic(at), Box::new(|_, _| None)));
+    let core = Arc::new(Core::new(active, metrics, MemoryStore::monotonic(at)));
     (memory, core)
 }
 
@@ -86,7 +86,7 @@ impl Region {
     /// A region that knows the cluster time, as quotas need.
     pub fn with_time(policies: &[Policy]) -> Self {
         let (region, wall) = (Self::new(policies), clock::wall());
-        region.core.time.set_anchor(Some(Anchor { wall, unpaused: wall, mono: clock::now() }));
+        region.core.time().set_anchor(Some(Anchor { wall, unpaused: wall, mono: clock::now() }));
         region
     }
 
@@ -117,7 +117,7 @@ impl Region {
     }
 
     pub fn written_off(&self) -> Option<String> {
-        let text = self.core.metrics.encode().expect("text");
+        let text = self.core.metrics().encode().expect("text");
         let line = text.lines().find(|line| line.starts_with("quorate_written_off_tokens_total{"))?;
         line.rsplit_once(' ').map(|(_, value)| value.to_owned())
     }
@@ -127,7 +127,7 @@ impl Region {
     }
 
     pub fn cache_hits(&self) -> u64 {
-        self.core.metrics.denials_from_memory.get()
+        self.core.metrics().denials_from_memory.get()
     }
 
     /// Repeats the request until the cache answers it, so that a slow machine does not fail the test.

@@ -28,8 +28,8 @@ async fn a_request_denied_by_another_policy_is_not_counted_as_admitted() {
         allowed += u64::from(region.limiter.check(&both, None).await.unwrap().allowed);
     }
     assert_eq!(allowed, 10);
-    let active = region.core.active.load_full();
-    let reading = region.core.meter.read();
+    let active = region.core.active();
+    let reading = region.core.meter().read();
     let counted = |id| {
         let (metrics, tokens) = (&active.policy(id).unwrap().metrics, reading.policies[&id]);
         (metrics.admitted(), metrics.denied(), tokens.admitted.floor(), tokens.denied.floor())
@@ -46,7 +46,7 @@ async fn remaining_includes_the_pool_unless_partitioned() {
     let quota = Policy { limit: quota, ..bucket("quota", Mode::Strict, 400) };
     let region = Region::new(&[bucket("rate", Mode::Strict, 400), quota]);
     let wall = clock::wall();
-    region.core.time.set_anchor(Some(Anchor { wall, unpaused: wall, mono: clock::now() }));
+    region.core.time().set_anchor(Some(Anchor { wall, unpaused: wall, mono: clock::now() }));
     let remaining = async |key, cost| {
         let verdict = region.check(key, cost).await;
         (verdict.allowed, verdict.limits[0].remaining)
@@ -54,11 +54,11 @@ async fn remaining_includes_the_pool_unless_partitioned() {
     for key in ["rate", "quota"] {
         let (allowed, all) = remaining(key, 0).await;
         assert!(allowed && (380..=400).contains(&all), "{key}: {all}");
-        region.core.set_partitioned(true);
+        region.core.pool().set_partitioned(true);
         let (allowed, own) = remaining(key, 0).await;
         assert!(allowed && own <= 10, "{key}: {own}, and its reserve is ten");
         assert_eq!(remaining(key, 11).await, (false, own), "{key}");
-        region.core.set_partitioned(false);
+        region.core.pool().set_partitioned(false);
         assert_eq!(remaining(key, 11).await, (false, own), "{key}: no lease arrived in time");
         assert_eq!(remaining(key, 0).await, (true, all), "{key}");
     }
@@ -91,7 +91,7 @@ async fn a_handle_ends_with_the_lease_even_if_a_shadow_bucket_is_refused() {
     let attributes = [("exports", "7"), ("trial", "7")];
     let both = Request { domain: "api", subject: Subject::Attributes(&attributes), cost: Tokens::whole(1) };
 
-    let active = region.core.active.load_full();
+    let active = region.core.active();
     let charges = matching::charges(&region.core, &active, &both, Intent::Check).unwrap().unwrap();
     let pooled = charges.iter().find(|c| c.is_pooled_permits()).unwrap();
     let deadline = region.store.memory.now() + lease_length;
@@ -101,7 +101,7 @@ async fn a_handle_ends_with_the_lease_even_if_a_shadow_bucket_is_refused() {
     region.store.install(vec![install]).await.unwrap();
 
     // A full store admits only the bucket that it holds.
-    region.core.new_buckets.set_stored(u64::MAX);
+    region.core.new_buckets().set_stored(u64::MAX);
     let (verdict, handle) = region.limiter.acquire(&both).await.unwrap();
     assert!(verdict.allowed, "{verdict:?}");
     assert_eq!(region.store.memory.buckets(), 1, "the shadow bucket is refused");

@@ -12,13 +12,10 @@ use crate::telemetry::metrics::WaitOutcome;
 use crate::telemetry::trace;
 use crate::trace_span;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use tokio::time::Instant;
 use tracing::Instrument as _;
 use tracing::field::Empty;
 
-/// The most requests that wait for a lease at once, per daemon.
-const WAITING_MAX: usize = 10_000;
 /// This long after a window should end by the monotonic clock, it has ended in cluster time too.
 const TURN_MARGIN: Micros = Micros::millis(10);
 
@@ -51,7 +48,7 @@ pub(super) async fn for_lease<S: Store>(
             pending.lacks_lease = pending
                 .demand
                 .as_ref()
-                .is_some_and(|d| core.is_replica() || d.request_state() != RequestState::Idle);
+                .is_some_and(|d| core.pool().is_replica() || d.request_state() != RequestState::Idle);
         }
     }
     let has_turned = || window_left(core, &lacking(charges, taken)) == Some(Micros::ZERO);
@@ -73,7 +70,7 @@ fn lacking<'c, 'p>(charges: &'c [PendingCharge<'p>], taken: &Taken) -> Vec<&'c P
 /// The time until the first of these charges' windows ends. The pool grants nothing for it afterwards.
 fn window_left(core: &Core, charges: &[&PendingCharge<'_>]) -> Option<Micros> {
     let end = charges.iter().filter_map(|pending| pending.window()).map(|window| window.end).min()?;
-    Some((end - core.time.now()?).or_zero())
+    Some((end - core.time().now()?).or_zero())
 }
 
 /// Lets a zero-cost check wait as a real request would, if other regions hold the tokens for its debt.
@@ -96,7 +93,7 @@ fn max_wait(core: &Core, charges: &[PendingCharge<'_>], taken: &Taken) -> Option
     }
     let wait = lacking.iter().map(|c| c.max_wait()).min().filter(|wait| wait.is_positive())?;
     let may_lease = |pool: &Arc<RemotePool>| lacking.iter().all(|c| pool.may_lease(&c.bucket(), wait));
-    core.remote_pool.as_ref().is_none_or(may_lease).then_some(wait)
+    core.pool().remote().is_none_or(may_lease).then_some(wait)
 }
 
 /// Whether some charge cannot fit within `time`. The request is then denied at once for want of a lease,
@@ -109,7 +106,7 @@ fn is_too_short(core: &Core, charges: &mut [PendingCharge<'_>], taken: &Taken, t
     for (pending, outcome) in charges.iter_mut().filter(|c| c.is_limited()).zip(&taken.outcomes) {
         pending.lacks_lease |= !outcome.fits() && pending.is_enforced();
     }
-    core.remote_pool.iter().for_each(|pool| pool.hurry());
+    core.pool().remote().inspect(|pool| pool.hurry());
     true
 }
 
@@ -122,20 +119,20 @@ async fn try_wait<S: Store>(
     until: Instant,
 ) -> Option<Waited> {
     let lacking = lacking(charges, taken);
-    let _slot = WaitSlot::reserve(&core.waiting)?;
+    let _slot = core.demand().reserve_wait()?;
     let mut guards = Vec::with_capacity(lacking.len());
     for pending in &lacking {
         let (demand, cost) = (pending.demand.as_ref()?, pending.cost_to_await());
         let before = demand.waiting();
         guards.push(demand.wait(cost, pending.max_level())?);
         // The take step has done this, unless only a retry found the bucket empty.
-        core.demand.flag(demand);
-        if let Some(pool) = core.remote_pool.as_ref().filter(|_| before <= cost) {
+        core.demand().flag(demand);
+        if let Some(pool) = core.pool().remote().filter(|_| before <= cost) {
             pool.hurry();
         } else if before.is_positive() && before <= cost {
             // The lease request in flight was sized for one request. A second one may be the start of a
             // spike.
-            core.demand.flag_again(demand);
+            core.demand().flag_again(demand);
         }
     }
     let (began, span) = (Instant::now(), trace::child(|| trace_span!("wait for lease", outcome = Empty)));
@@ -191,7 +188,7 @@ async fn until_granted<S: Store>(
             } else {
                 break;
             }
-            demands().for_each(|d| core.demand.flag(d));
+            demands().for_each(|d| core.demand().flag(d));
         }
         if tokio::time::timeout_at(until, changed).await.is_err() {
             let last = retry(core, store, charges).await;
@@ -253,10 +250,10 @@ fn claim_others(
         claims.push(demand.queue(cost));
         let missing = demand.waiting() - outcome.level();
         if is_new || missing.is_positive() {
-            core.demand.flag(demand);
+            core.demand().flag(demand);
         }
         if missing > cost && missing <= cost + cost {
-            core.demand.flag_again(demand);
+            core.demand().flag_again(demand);
         }
     }
     claims
@@ -265,7 +262,7 @@ fn claim_others(
 /// Retries under the current policies, because the region may have acknowledged a lower limit during the
 /// wait.
 pub(super) async fn retry<S: Store>(core: &Core, store: &S, charges: &[PendingCharge<'_>]) -> Option<Taken> {
-    let active = core.active.load_full();
+    let active = core.active();
     let charges = rebind(charges, &active)?;
     let taken = store_call::send(store, &charges).await.ok()?;
     for (pending, result) in charges.iter().filter(|c| c.is_limited()).zip(&taken.outcomes) {
@@ -291,22 +288,6 @@ fn rebind<'n>(charges: &[PendingCharge<'n>], active: &'n ActivePolicies) -> Opti
 fn report_timeout(pending: &PendingCharge<'_>) {
     if let (Some(BucketLimit::Bucket(_)), Some(demand)) = (&pending.limit, &pending.demand) {
         demand.count_timeout(pending.charge.cost);
-    }
-}
-
-/// One of the [`WAITING_MAX`] slots for waiting requests.
-struct WaitSlot<'a>(&'a AtomicUsize);
-
-impl<'a> WaitSlot<'a> {
-    fn reserve(waiting: &'a AtomicUsize) -> Option<Self> {
-        let slot = Self(waiting);
-        (waiting.fetch_add(1, Ordering::Relaxed) < WAITING_MAX).then_some(slot)
-    }
-}
-
-impl Drop for WaitSlot<'_> {
-    fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::Relaxed);
     }
 }
 

@@ -60,12 +60,12 @@ impl AdminSource for Daemon {
     }
 
     fn metrics(&self, format: MetricsFormat) -> Result<String, std::fmt::Error> {
-        let m = &self.core.metrics;
+        let m = self.core.metrics();
         gauges::update_raft(m, &self.raft.status());
         let age = (clock::now() - self.raft.applied_at().at).or_zero();
         m.raft_age.set(age.to_duration().as_secs_f64());
         m.store_attached.set(i64::from(self.store.session().borrow().session().is_some()));
-        m.waiting.set(i64::try_from(self.core.waiting()).unwrap_or(i64::MAX));
+        m.waiting.set(i64::try_from(self.core.demand().waiting()).unwrap_or(i64::MAX));
         match format {
             MetricsFormat::OpenMetrics => m.encode(),
             MetricsFormat::Prometheus => m.encode_plain(),

@@ -75,7 +75,7 @@ impl Daemon {
             );
         }
         // A ready region stays ready while the first limits of a gateway that had none come into force.
-        if self.core.metrics.ready.get() == 0 && self.awaits_gateway() {
+        if self.core.metrics().ready.get() == 0 && self.awaits_gateway() {
             why.push("gateway: no configuration is in force yet; see `quorate status`".into());
         }
         if progress.epoch.is_some() {
@@ -90,11 +90,11 @@ impl Daemon {
         if lag > LAG_MAX {
             why.push(format!("raft: {lag} committed entries are still to be applied"));
         }
-        if self.core.active.load().has_windows && self.core.time.now().is_none() {
+        if self.core.active().has_windows && self.core.time().now().is_none() {
             why.push("raft: quotas need the time of day, and a majority of the regions has not reported its clocks yet".into());
         }
         if let Some(evicts) = health.evicts
-            && self.core.active.load().policies().any(|p| p.policy.mode == Mode::Strict)
+            && self.core.active().policies().any(|p| p.policy.mode == Mode::Strict)
         {
             why.push(format!("store: {evicts}; strict policies need a Redis that never evicts"));
         }
@@ -104,7 +104,7 @@ impl Daemon {
     /// True while the region has no policies only because its gateway's have not arrived.
     fn awaits_gateway(&self) -> bool {
         let is_forced = self.config.ratelimit.as_ref().is_some_and(|options| options.starts_without_config);
-        if self.config.gateway.is_none() || is_forced || self.core.active.load().policies().next().is_some() {
+        if self.config.gateway.is_none() || is_forced || self.core.active().policies().next().is_some() {
             return false;
         }
         let pool = self.raft.pool();

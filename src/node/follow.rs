@@ -197,7 +197,7 @@ fn publish(daemon: &Daemon, recorded: &Recorded, followed: &Followed, failure: O
     }
     states.sort_by(|a, b| (&a.region, &a.source).cmp(&(&b.region, &b.source)));
     let own = || states.iter().filter(|state| state.region == region);
-    let metrics = &daemon.core.metrics;
+    let metrics = daemon.core.metrics();
     metrics.gateway_failing.set(own().any(|state| state.problem.is_some()).into());
     metrics
         .gateway_differences

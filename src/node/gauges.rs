@@ -42,19 +42,19 @@ pub async fn run(daemon: Arc<Daemon>, mut stopping: watch::Receiver<bool>) {
             _ = ticks.tick() => {}
             _ = stopping.wait_for(|stop| *stop) => return,
         }
-        let active = daemon.core.active.load_full();
+        let active = daemon.core.active();
         pool.step(&daemon, &active).await;
         overdrafts.step(&daemon, &active);
         if number.is_multiple_of(TICKS_PER_KEY_COUNT) {
-            daemon.store.report_size(&daemon.core.metrics.store);
+            daemon.store.report_size(&daemon.core.metrics().store);
         }
         number = number.wrapping_add(1);
         let status = daemon.raft.status();
-        daemon.core.set_partitioned(status.is_partitioned());
+        daemon.core.pool().set_partitioned(status.is_partitioned());
         let now = status.leader;
         if now.is_some() && now != leader {
             if leader.is_some() {
-                daemon.core.metrics.raft_leader_changes.inc();
+                daemon.core.metrics().raft_leader_changes.inc();
             }
             if let Some(leader) = &now {
                 tracing::info!(%leader, "a leader is known");
@@ -67,9 +67,9 @@ pub async fn run(daemon: Arc<Daemon>, mut stopping: watch::Receiver<bool>) {
 /// Updates the hot bucket metrics from a meter reading.
 pub fn update_hot(daemon: &Daemon, reading: &MeterReading) {
     // Replicas report late and only their busiest buckets, which would make the check of the limit fail.
-    let settled = daemon.raft.pool().read().is_settled() && !daemon.core.replicas.are_expected();
-    let active = daemon.core.active.load();
-    daemon.hot.update(reading, &active, settled, clock::now(), &daemon.core.metrics);
+    let settled = daemon.raft.pool().read().is_settled() && !daemon.core.replicas().are_expected();
+    let active = daemon.core.active();
+    daemon.hot.update(reading, &active, settled, clock::now(), daemon.core.metrics());
 }
 
 /// Copies Raft's status into its gauges.
@@ -141,7 +141,7 @@ impl PoolWalk {
             tokio::task::yield_now().await;
         }
         let age = (clock::now() - self.previous_began).or_zero();
-        daemon.core.metrics.pool.walk_age.set(age.to_duration().as_secs_f64());
+        daemon.core.metrics().pool.walk_age.set(age.to_duration().as_secs_f64());
     }
 
     /// Scans the next batch. After the last one, publishes the sums and returns true.
@@ -163,14 +163,14 @@ impl PoolWalk {
             let Some(balance) = pool.balance(policy, bucket, raft_time) else { continue };
             let over = self.sums.entry(policy).or_default().add(&balance);
             if over && change_is_over(policy) {
-                daemon.core.metrics.breached(InvariantCheck::Committed);
+                daemon.core.metrics().breached(InvariantCheck::Committed);
                 let policy = active.policy(policy).map_or("", |policy| &*policy.policy.name);
                 tracing::error!(policy, %bucket, "regions may hold more of a bucket than its limit");
             }
         }
         let ended = scanned < BUCKETS_PER_LOCK;
         if ended {
-            publish(&self.sums, &pool, active, &daemon.core.metrics);
+            publish(&self.sums, &pool, active, daemon.core.metrics());
         }
         ended
     }
@@ -275,8 +275,8 @@ impl OverdraftWalk {
         let now = daemon.store.now();
         let mut scanned = 0;
         while scanned < DEMANDS_PER_TICK {
-            let Some(shard) = daemon.core.demand.shard_entries(self.shard) else {
-                self.publish(active, &daemon.core.metrics);
+            let Some(shard) = daemon.core.demand().shard_entries(self.shard) else {
+                self.publish(active, daemon.core.metrics());
                 *self = Self::default();
                 return;
             };

@@ -91,7 +91,7 @@ async fn run_checks(daemon: &Daemon) {
             gauges.push((CauseLabel { cause: check.cause }, f64::from(u8::from(found.is_some()))));
             degraded.extend(found);
         }
-        daemon.core.metrics.degraded.set(gauges);
+        daemon.core.metrics().degraded.set(gauges);
         daemon.degraded.send_replace(degraded);
         tokio::time::sleep(CHECK_INTERVAL).await;
     }
@@ -103,7 +103,7 @@ async fn measure_free_space(daemon: &Daemon) {
         let stats = tokio::task::spawn_blocking(move || rustix::fs::statvfs(dir).ok()).await.ok().flatten();
         daemon
             .core
-            .metrics
+            .metrics()
             .data_dir_free
             .set(stats.map(|stats| stats.f_bavail as f64 * stats.f_frsize as f64));
         tokio::time::sleep(FREE_SPACE_INTERVAL).await;
@@ -141,7 +141,7 @@ fn standby(daemon: &Daemon, _: &RaftStatus) -> Option<String> {
 
 fn enforcement(daemon: &Daemon, _: &RaftStatus) -> Option<String> {
     let is_store_down = daemon.store.health().down.is_some();
-    let (active, overview) = (daemon.core.active.load(), daemon.overview.data());
+    let (active, overview) = (daemon.core.active(), daemon.overview.data());
     let traffic = &overview.own_report.policies;
     if !is_store_down && traffic.values().all(|rate| rate.fallbacks == 0) {
         return None;
@@ -165,7 +165,7 @@ fn enforcement(daemon: &Daemon, _: &RaftStatus) -> Option<String> {
 }
 
 fn capacity(daemon: &Daemon, _: &RaftStatus) -> Option<String> {
-    let why = if daemon.core.new_buckets.is_full() {
+    let why = if daemon.core.new_buckets().is_full() {
         "requests for new buckets are denied, because the store has reached caller_limits.buckets"
     } else if daemon.progress.borrow().lacks_memory {
         "new buckets have only their reserve, because caller_limits.lease_memory_mib is used up"

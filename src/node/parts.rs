@@ -4,10 +4,9 @@ use super::credentials::Credentials;
 use super::open_files;
 use crate::clock;
 use crate::config::{self, Config, RedisTls, Secret, Unmatched};
+use crate::limiter::Core;
 use crate::limiter::active::ActivePolicies;
-use crate::limiter::meter::Meter;
 use crate::limiter::new_buckets::NewBucketConfig;
-use crate::limiter::{Core, PeekPool};
 use crate::quota::redaction::Redaction;
 use crate::server::listen::{Listener, bind_for_callers};
 use crate::server::{Listeners, Options, ServerError};
@@ -46,10 +45,9 @@ pub fn server_options(
 }
 
 /// A core without policies.
-pub fn core(config: &Config, metrics: Arc<Metrics>, peek: Box<PeekPool>) -> Core {
+pub fn core(config: &Config, metrics: Arc<Metrics>) -> Core {
     let active = ActivePolicies::none(config.unmatched == Unmatched::Allow, &metrics);
-    Core::new(active, metrics, MemoryStore::monotonic(clock::wall()), peek)
-        .with_meter(Meter::new(redaction(config)))
+    Core::new(active, metrics, MemoryStore::monotonic(clock::wall()))
         .with_new_buckets(new_buckets(config))
         .with_lease_memory(config.caller_limits.lease_memory_mib, config.role != crate::config::Role::Replica)
         .with_redaction(redaction(config))

@@ -61,7 +61,7 @@ impl ReplicaNode {
         let metrics = Arc::new(Metrics::of_replica(&config.region));
         let store = RedisStore::follow(&parts::redis(&config, redis))?;
         store.set_metrics(metrics.store.clone());
-        let core = Arc::new(parts::core(&config, Arc::clone(&metrics), Box::new(|_, _| None)).for_replica());
+        let core = Arc::new(parts::core(&config, Arc::clone(&metrics)).for_replica());
         let identity =
             Identity { id: rand::random(), name: config.name.clone().unwrap_or_else(parts::host_name) };
         let follower = Follower::new(store.clone(), Arc::clone(&core), identity);
@@ -143,7 +143,7 @@ impl Replica {
         let mut no_leases = Episode::default();
         loop {
             let why = self.not_ready();
-            let found = (why.is_empty() && self.core.is_partitioned()).then(|| NO_LEASES.to_owned());
+            let found = (why.is_empty() && self.core.pool().is_partitioned()).then(|| NO_LEASES.to_owned());
             self.degraded.send_replace(no_leases.update(Degradation::QUORUM, QUORUM_AFTER, found));
             is_starting &= !why.is_empty() && started_at.elapsed() < SLOW_START;
             if !is_starting && logged.as_ref() != Some(&why) {
@@ -154,7 +154,7 @@ impl Replica {
                     tracing::warn!(why = why.join("; "), "not ready");
                 }
                 ready.send_replace(why.is_empty());
-                self.core.metrics.ready.set(i64::from(why.is_empty()));
+                self.core.metrics().ready.set(i64::from(why.is_empty()));
                 self.follower.wake();
                 logged = Some(why);
             }
@@ -178,7 +178,7 @@ impl ReplicaSource for Replica {
             None => why.extend(self.follower.problem().map(|problem| format!("member: {problem}"))),
         }
         if let Some(evicts) = health.evicts
-            && self.core.active.load().policies().any(|p| p.policy.mode == Mode::Strict)
+            && self.core.active().policies().any(|p| p.policy.mode == Mode::Strict)
         {
             why.push(format!("store: {evicts}; strict policies need a Redis that never evicts"));
         }
@@ -190,9 +190,9 @@ impl ReplicaSource for Replica {
     }
 
     fn metrics(&self, format: MetricsFormat) -> Result<String, std::fmt::Error> {
-        let m = &self.core.metrics;
+        let m = self.core.metrics();
         m.store_attached.set(i64::from(self.store.session().borrow().session().is_some()));
-        m.waiting.set(i64::try_from(self.core.waiting()).unwrap_or(i64::MAX));
+        m.waiting.set(i64::try_from(self.core.demand().waiting()).unwrap_or(i64::MAX));
         let silence = self.follower.member_silence().unwrap_or_default();
         m.replicas.member_silence.set(silence.to_duration().as_secs_f64());
         match format {

@@ -56,7 +56,7 @@ impl Standalone {
             }
         };
         store.set_metrics(&metrics.store);
-        let core = Arc::new(parts::core(&config, Arc::clone(&metrics), Box::new(|_, _| None)));
+        let core = Arc::new(parts::core(&config, Arc::clone(&metrics)));
         let [(stop, stopping), (ready, is_ready), (decides, can_decide)] = [false; 3].map(watch::channel);
         let server_options = parts::server_options(&config, &credentials, &core, can_decide);
         let drain_wait = config.drain_wait;
@@ -112,7 +112,7 @@ impl Health {
         loop {
             sleep(HEALTH_INTERVAL).await;
             let problem = if *stopping.borrow() { Some("it is draining".to_owned()) } else { self.problem() };
-            self.core.metrics.store_attached.set(self.store.session().borrow().session().is_some().into());
+            self.core.metrics().store_attached.set(self.store.session().borrow().session().is_some().into());
             let is_starting = logged.is_none() && problem.is_some() && began.elapsed() < USUAL_START;
             if !is_starting && logged.as_ref() != Some(&problem) {
                 match &problem {
@@ -120,16 +120,16 @@ impl Health {
                     Some(why) => tracing::warn!(why, "not ready"),
                 }
                 self.ready.send_replace(problem.is_none());
-                self.core.metrics.ready.set(problem.is_none().into());
+                self.core.metrics().ready.set(problem.is_none().into());
                 logged = Some(problem);
             }
-            self.decides.send_replace(self.core.active.load().is_known() && self.core.time.now().is_some());
+            self.decides.send_replace(self.core.active().is_known() && self.core.time().now().is_some());
         }
     }
 
     fn problem(&self) -> Option<String> {
-        let (active, down) = (self.core.active.load(), self.store.health().down);
-        if self.core.time.now().is_none() || self.options.health_needs_redis && down.is_some() {
+        let (active, down) = (self.core.active(), self.store.health().down);
+        if self.core.time().now().is_none() || self.options.health_needs_redis && down.is_some() {
             return Some(format!("store: {}", down.as_deref().unwrap_or("not attached yet")));
         }
         let lacks_config = !active.is_known() && !self.options.starts_without_config;

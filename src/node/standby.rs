@@ -210,10 +210,8 @@ impl Standby {
         let Some(own_id) = pool.read().region(&name) else { return };
         store.set_metrics(metrics.store.clone());
         let (local, region) = (raft.local_pool(), config.region.clone());
-        let peek = move |policy, bucket| local.peek(policy, bucket, &region);
-        let core = parts::core(config, Arc::clone(metrics), Box::new(peek));
-        let pool = raft.local_pool();
-        let core = Arc::new(core.with_reach(move |policy, bucket, me| pool.reach(policy, bucket, me)));
+        let core = parts::core(config, Arc::clone(metrics));
+        let core = Arc::new(core.with_pool(move |policy, bucket| local.reach(policy, bucket, &region)));
         let (any, unmatched_allowed) = (AnyStore::Redis(store.clone()), config.unmatched == Unmatched::Allow);
         let lease_loop =
             LeaseLoop::new(raft.clone(), any, Arc::clone(&core), config.region.clone(), unmatched_allowed)
@@ -264,9 +262,9 @@ impl Standby {
 /// Does for a takeover's core what the daemon's tasks do for its own.
 async fn keep_informed(core: &Core, store: &RedisStore, raft: &Raft) -> Infallible {
     loop {
-        core.set_partitioned(raft.status().is_partitioned());
+        core.pool().set_partitioned(raft.status().is_partitioned());
         if let Ok((stored, _)) = store.contains(Vec::new()).await {
-            core.new_buckets.set_stored(stored);
+            core.new_buckets().set_stored(stored);
         }
         sleep(INFORM_INTERVAL).await;
     }

@@ -34,9 +34,9 @@ pub async fn signal_can_decide(
         let _ = progress.wait_for(|p| p.policies > 0).await;
         let _ = session.wait_for(|s| s.session().is_some()).await;
         let core = &daemon.core;
-        let _ = progress.wait_for(|_| !core.active.load().awaits_store).await;
+        let _ = progress.wait_for(|_| !core.active().awaits_store).await;
         // A proxy may not have noticed the restart, and would pass on a denial that no replica gives.
-        while core.replicas.are_expected() && core.active.load().has_windows && core.time.now().is_none() {
+        while core.replicas().are_expected() && core.active().has_windows && core.time().now().is_none() {
             tokio::time::sleep(READINESS_INTERVAL).await;
         }
     };
@@ -51,7 +51,7 @@ pub async fn count_keys(store: AnyStore, core: Arc<Core>, mut stopping: watch::R
     loop {
         // On failure keep the last count. The decision path detects an outage by itself.
         if let Ok((stored, _)) = store.contains(Vec::new()).await {
-            core.new_buckets.set_stored(stored);
+            core.new_buckets().set_stored(stored);
         }
         tokio::select! {
             () = tokio::time::sleep(KEY_COUNT_INTERVAL) => {}
@@ -82,7 +82,7 @@ pub async fn monitor_readiness(
             }
             was_ready |= why.is_empty();
             ready.send_replace(why.is_empty());
-            daemon.core.metrics.ready.set(i64::from(why.is_empty()));
+            daemon.core.metrics().ready.set(i64::from(why.is_empty()));
             last = Some(why);
         } else if !was_ready && !warned && daemon.started_at.elapsed() > SLOW_START {
             tracing::warn!(why = why.join("; "), "still not ready");

@@ -12,6 +12,7 @@ use super::policies::slot::PolicySlot;
 use super::query::balance::{LedgerBalance, LedgerView};
 use super::query::debts::UncoveredDebt;
 use super::query::leases::StayingLease;
+use super::query::reach::Reach;
 use super::query::views::{PermitsView, QuotaView, RateView};
 use super::query::{allotments, balance, debts, leases, views};
 use super::record::LeaseRecord;
@@ -329,11 +330,10 @@ impl Pool {
         views::rate(&self.state, (policy, bucket), raft_time, (region, demand))
     }
 
-    /// The tokens that `region` could get at `raft_time`: those in the pool, and those that other regions
-    /// hold beyond their reserves, as far as the pool knows.
+    /// The tokens that `region` could get at `raft_time`, as far as the pool knows.
     #[must_use]
-    pub fn obtainable(&self, policy: u32, bucket: BucketId, raft_time: Micros, region: RegionId) -> Tokens {
-        views::obtainable(&self.state, (policy, bucket), raft_time, region).unwrap_or_default()
+    pub fn reach(&self, policy: u32, bucket: BucketId, raft_time: Micros, region: RegionId) -> Reach {
+        Reach::of(self, (policy, bucket), raft_time, region).unwrap_or_default()
     }
 
     /// The window of a quota's bucket, if the bucket has a ledger.

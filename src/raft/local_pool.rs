@@ -5,7 +5,7 @@ use super::shared_pool::SharedPool;
 use crate::bugs::{Bug, planted};
 use crate::clock;
 use crate::pool::{Applied, Entry, Pool, RaftClock, Reach, Stamp};
-use crate::quota::amount::{DRIFT_PPM, Micros, Tokens};
+use crate::quota::amount::{DRIFT_PPM, Micros};
 use crate::quota::bucket::BucketId;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -69,18 +69,10 @@ impl LocalPool {
     /// The tokens of a bucket that `region` could get, with the refill since the last entry. `None` while an
     /// entry is applied.
     #[must_use]
-    pub fn peek(&self, policy: u32, bucket: BucketId, region: &str) -> Option<Tokens> {
-        let pool = self.pool.try_read()?;
-        let raft_time = self.applied_at().raft_time(&pool, clock::now());
-        Some(pool.obtainable(policy, bucket, raft_time, pool.region(region)?))
-    }
-
-    /// Like [`Self::peek`], for all the tokens that this region could get.
-    #[must_use]
     pub fn reach(&self, policy: u32, bucket: BucketId, region: &str) -> Option<Reach> {
         let pool = self.pool.try_read()?;
         let raft_time = self.applied_at().raft_time(&pool, clock::now());
-        Some(Reach::of(&pool, policy, bucket, pool.region(region)?, raft_time))
+        Some(pool.reach(policy, bucket, raft_time, pool.region(region)?))
     }
 
     /// Applies the next entry of the log, which was written under leadership `term`.

@@ -74,7 +74,7 @@ struct State {
 impl<S: ReplicaLink> Follower<S> {
     /// `core` comes from [`Core::for_replica`].
     pub fn new(store: S, core: Arc<Core>, identity: Identity) -> Self {
-        let pool = core.remote_pool.clone().unwrap_or_default();
+        let pool = core.pool().remote().cloned().unwrap_or_default();
         let (accounts, published, state) = Default::default();
         Self { store, core, identity, pool, accounts, published, started_at: clock::now(), state }
     }
@@ -118,7 +118,7 @@ impl<S: ReplicaLink> Follower<S> {
 
     /// What the replica lacks from its member. `None` if it can serve, provided that the store answers.
     pub fn problem(&self) -> Option<String> {
-        let (state, active) = (self.state(), self.core.active.load());
+        let (state, active) = (self.state(), self.core.active());
         if !state.has_sent {
             return Some(
                 "Redis takes no messages for it; is Redis full, or are +rpush +ltrim +lpop +blpop missing?"
@@ -142,7 +142,7 @@ impl<S: ReplicaLink> Follower<S> {
         if !active.is_known() {
             return Some("the region has been removed from the cluster".into());
         }
-        let lacks_time = active.has_windows && self.core.time.now().is_none();
+        let lacks_time = active.has_windows && self.core.time().now().is_none();
         lacks_time
             .then(|| "it does not know the cluster time yet, which quotas need; is there a leader?".into())
     }
@@ -159,7 +159,7 @@ impl<S: ReplicaLink> Follower<S> {
             // The member may have run for another period after its last publication.
             self.pool.set_member_is_away(is_away, silence - PERIOD);
             if is_away {
-                self.core.set_partitioned(true);
+                self.core.pool().set_partitioned(true);
             }
             self.send_status(false).await;
             let pause = if read.is_ok() && self.problem().is_none() {
@@ -201,14 +201,14 @@ impl<S: ReplicaLink> Follower<S> {
         let core = &self.core;
         let refusal = match decode::<Terms>(terms) {
             None => OTHER_FORMAT,
-            Some(terms) if terms.redaction != core.redaction.fingerprint() => OTHER_REDACTION,
+            Some(terms) if terms.redaction != core.redaction().fingerprint() => OTHER_REDACTION,
             Some(terms) => {
                 let number = terms.number;
                 terms.adopt(core, shared);
                 return (number, None);
             }
         };
-        core.active.store(ActivePolicies::none(false, &core.metrics).into());
+        core.activate(ActivePolicies::none(false, core.metrics()));
         (newest, Some(refusal))
     }
 
@@ -216,27 +216,26 @@ impl<S: ReplicaLink> Follower<S> {
         let (core, mut state) = (&self.core, self.state());
         state.admin_url = Some(bulletin.admin_url);
         if let Some(time) = &bulletin.time {
-            core.time.import(time, shared.ahead_of_daemon.0);
+            core.time().import(time, shared.ahead_of_daemon.0);
         }
-        core.set_partitioned(bulletin.is_partitioned || age > AWAY_AFTER);
-        core.set_lease_latency(bulletin.lease_latency);
-        core.set_quickest_lease(bulletin.quickest_lease);
-        core.replicas.set_alive(usize::try_from(bulletin.replicas).unwrap_or(usize::MAX));
+        core.pool().set_partitioned(bulletin.is_partitioned || age > AWAY_AFTER);
+        core.pool().set_lease_times(bulletin.lease_latency, bulletin.quickest_lease);
+        core.replicas().set_alive(usize::try_from(bulletin.replicas).unwrap_or(usize::MAX));
         let limits = bulletin.new_buckets;
         let per_second = limits.share(bulletin.replicas.max(1), state.new_buckets);
-        core.new_buckets.set_limits(NewBucketConfig { per_second, stored_max: limits.stored_max });
+        core.new_buckets().set_limits(NewBucketConfig { per_second, stored_max: limits.stored_max });
         if age <= AWAY_AFTER {
-            core.new_buckets.set_stored(limits.stored);
+            core.new_buckets().set_stored(limits.stored);
         }
-        let mut paid: BTreeSet<_> = core.debts.buckets().into_iter().collect();
+        let mut paid: BTreeSet<_> = core.pool().debts().buckets().into_iter().collect();
         for Debt { bucket, tokens, rate, lasts } in bulletin.debts {
             paid.remove(&bucket);
-            core.debts.set(
+            core.pool().debts().set(
                 bucket,
                 Some(UncoveredDebt { tokens: tokens - rate.during(age), rate, lasts: lasts - age }),
             );
         }
-        paid.into_iter().for_each(|bucket| core.debts.set(bucket, None));
+        paid.into_iter().for_each(|bucket| core.pool().debts().set(bucket, None));
     }
 
     async fn send_status(&self, has_stopped: bool) {
@@ -247,7 +246,7 @@ impl<S: ReplicaLink> Follower<S> {
             && status.new_buckets > 0
             && let Ok((stored, _)) = self.store.contains(Vec::new()).await
         {
-            self.core.new_buckets.set_stored(stored);
+            self.core.new_buckets().set_stored(stored);
         }
         let report = Report {
             from: self.identity.id,
@@ -264,15 +263,15 @@ impl<S: ReplicaLink> Follower<S> {
     /// `None` if no status is due.
     fn status(&self, has_stopped: bool) -> Option<Status> {
         let (core, now, mut state) = (&self.core, clock::now(), self.state());
-        let is_ready = core.metrics.ready.get() == 1;
+        let is_ready = core.metrics().ready.get() == 1;
         let (since, was_ready, before) = state.status.unwrap_or((self.started_at, false, [0; 2]));
         if state.has_sent && !has_stopped && is_ready == was_ready && now < since + PERIOD.percent(90) {
             return None;
         }
-        let requests = core.metrics.requests();
+        let requests = core.metrics().requests();
         state.status = Some((now, is_ready, requests));
-        state.new_buckets = core.new_buckets.take_wanted();
-        let mut traffic = core.meter.read();
+        state.new_buckets = core.new_buckets().take_wanted();
+        let mut traffic = core.meter().read();
         traffic.buckets.retain(|bucket| bucket.idle == 0);
         traffic.buckets.truncate(HOT_BUCKETS_MAX);
         Some(Status {
@@ -280,7 +279,7 @@ impl<S: ReplicaLink> Follower<S> {
             version: env!("CARGO_PKG_VERSION").into(),
             is_ready,
             has_stopped,
-            policies_version: core.active.load().version,
+            policies_version: core.active().version,
             uptime: now - self.started_at,
             span: now - since,
             requests: [0, 1].map(|result| requests[result].saturating_sub(before[result])),

@@ -40,7 +40,7 @@ impl<S: ReplicaLink, H: HistoryFile> Host<S, H> {
         loop {
             publisher.wait_for_replicas().await;
             let publish = async {
-                while core.replicas.are_expected() {
+                while core.replicas().are_expected() {
                     if let Err(error) = publisher.step().await {
                         tracing::debug!(%error, "the terms for replicas cannot be published yet");
                     }

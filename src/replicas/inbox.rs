@@ -8,6 +8,7 @@ use crate::clock;
 use crate::leases::Progress;
 use crate::limiter::Core;
 use crate::limiter::demand::{BucketDemand, RequestState, WaitGuard};
+use crate::pool::Reach;
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::BucketId;
 use crate::store::StoreError;
@@ -137,10 +138,10 @@ impl<'a, S: ReplicaLink> Inbox<'a, S> {
         let &Demand { bucket, window, sample, level: (level, seen_at), .. } = reported;
         let (core, waiter) = (self.core, (replica, bucket));
         let earlier = self.waiting.remove(&waiter);
-        let active = core.active.load();
+        let active = core.active();
         let policy = active.policy(reported.policy).filter(|policy| policy.pooled)?;
         let lacks = sample.denied.is_positive() || sample.queued.is_positive();
-        let (demand, is_new) = match core.demand.get(policy.id, &bucket) {
+        let (demand, is_new) = match core.demand().get(policy.id, &bucket) {
             Some(demand) => (demand, false),
             // Replicas report all use of permits, because they cannot tell which buckets have a lease.
             None if policy.count.is_some() && !lacks && level > policy.shape.cap.percent(50) => return None,
@@ -162,7 +163,7 @@ impl<'a, S: ReplicaLink> Inbox<'a, S> {
         if sample.queued.is_positive() {
             self.waiting.insert(waiter, (demand.queue(sample.queued), clock::now() + REPORT_LIFETIME));
             if before <= sample.largest && demand.waiting() > sample.largest {
-                core.demand.flag_again(&demand);
+                core.demand().flag_again(&demand);
             }
         }
         let installs = demand.installs();
@@ -173,7 +174,7 @@ impl<'a, S: ReplicaLink> Inbox<'a, S> {
             || sample.refunded.is_positive()
             || sample.cost == Tokens::ZERO
         {
-            core.demand.flag(&demand);
+            core.demand().flag(&demand);
         }
         if reported.awaits_outcome && self.watched.insert(waiter) {
             let mut progress = self.progress.clone();
@@ -183,7 +184,7 @@ impl<'a, S: ReplicaLink> Inbox<'a, S> {
                     // make all waiting requests retry.
                     if progress.borrow().epoch.is_none() {
                         let _ = progress.wait_for(|progress| progress.epoch.is_some()).await;
-                        core.demand.flag(&demand);
+                        core.demand().flag(&demand);
                     }
                     outcome(&demand, installs).await
                 };
@@ -200,8 +201,13 @@ impl<'a, S: ReplicaLink> Inbox<'a, S> {
     }
 
     fn reply(&mut self, (replica, bucket): Waiter, policy: u32, outcome: Option<LeaseOutcome>) {
-        let demand = self.core.demand.get(policy, &bucket);
-        let pool_level = self.core.peek_pool(policy, bucket).or(demand.as_ref().map(|d| d.pool_level()));
+        let demand = self.core.demand().get(policy, &bucket);
+        let pool_level = self
+            .core
+            .pool()
+            .reach(policy, bucket)
+            .map(Reach::level)
+            .or(demand.as_ref().map(|d| d.pool_level()));
         let Some(pool_level) = pool_level else { return };
         let (incoming, is_partitioned) =
             demand.map(|d| (d.incoming(), d.is_partitioned())).unwrap_or_default();
@@ -210,7 +216,7 @@ impl<'a, S: ReplicaLink> Inbox<'a, S> {
     }
 
     fn open(&mut self, request: &OpenRequest) -> Option<()> {
-        let time = (self.core.time.now()?, self.core.time.initial_level(request.window)?);
+        let time = (self.core.time().now()?, self.core.time().initial_level(request.window)?);
         let opened = self.accounts?.open_for_replicas(request, time, &self.store.dataset()?);
         self.write(self.store.write_opened(request.bucket, encode(&opened), opened.lifetime).boxed());
         Some(())

@@ -114,7 +114,7 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
 
     /// Returns once the region has replicas, and that is on disk.
     pub async fn wait_for_replicas(&mut self) {
-        let mut is_recorded = self.core.replicas.are_expected();
+        let mut is_recorded = self.core.replicas().are_expected();
         let mut sessions = self.config.sessions.clone();
         while !is_recorded {
             if self.store.read_board().await.is_ok_and(|board| board.has_mail || board.fence.is_some()) {
@@ -150,7 +150,7 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
         self.published = Some(published);
         result?;
         let now = clock::now();
-        self.alone_since = alone_since.or(Some(now)).filter(|_| self.core.replicas.alive() == 0);
+        self.alone_since = alone_since.or(Some(now)).filter(|_| self.core.replicas().alive() == 0);
         if self.alone_since.is_some_and(|since| now >= since + RETIRE_AFTER) {
             (self.published, self.alone_since) = (None, None);
             self.store.publish(session, None).await?;
@@ -158,8 +158,8 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
                 tracing::info!("this region no longer has replicas");
             }
             self.apply(History::Past);
-            self.core.time.set_published(None, Micros::ZERO);
-            self.core.new_buckets.set_limits(self.config.new_buckets);
+            self.core.time().set_published(None, Micros::ZERO);
+            self.core.new_buckets().set_limits(self.config.new_buckets);
         }
         Ok(())
     }
@@ -170,8 +170,8 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
         let board = self.store.read_board().await?;
         let bulletin: Bulletin = decode(&board.bulletin).unwrap_or_default();
         let shared = self.store.shared_clock().ok_or(StoreError::Unavailable)?;
-        self.core.time.set_published(bulletin.time.as_ref(), shared.ahead_of_daemon.0);
-        self.core.replicas.set_found_version(session, bulletin.version);
+        self.core.time().set_published(bulletin.time.as_ref(), shared.ahead_of_daemon.0);
+        self.core.replicas().set_found_version(session, bulletin.version);
         Ok(Published {
             session,
             oldest: board.fence.map(|Fence { oldest, .. }| oldest),
@@ -196,14 +196,14 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
 
     async fn publish(&mut self, published: &mut Published) -> Result<(), StoreError> {
         let now = clock::now();
-        let active = self.core.active.load_full();
+        let active = self.core.active();
         let shared = self.store.shared_clock().ok_or(StoreError::Unavailable)?;
         if !self.may_publish(&active, published) {
             return Err(StoreError::Unavailable);
         }
         let is_new = !published.active.as_ref().is_some_and(|before| Arc::ptr_eq(before, &active));
-        let debt_changes = self.core.debts.changes();
-        let has_first_time = published.bulletin.time.is_none() && self.core.time.now().is_some();
+        let debt_changes = self.core.pool().debts().changes();
+        let has_first_time = published.bulletin.time.is_none() && self.core.time().now().is_some();
         let is_news = is_new || has_first_time || debt_changes != published.debt_changes;
         let matured = published.maturing.iter().rfind(|(at, ..)| *at <= now).copied();
         let moves_fence = matured.is_some_and(|(_, number, _)| Some(number) != published.oldest);
@@ -219,7 +219,7 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
         let newest = published.newest;
         let oldest = matured.map(|(_, number, _)| number).or(published.oldest).unwrap_or(newest);
         let terms = is_new.then(|| encode(&Terms::of(newest, &active, &self.core, shared)));
-        self.core.time.set_published(published.bulletin.time.as_ref(), shared.ahead_of_daemon.0);
+        self.core.time().set_published(published.bulletin.time.as_ref(), shared.ahead_of_daemon.0);
         let bulletin = self.bulletin(active.version, shared, &published.bulletin);
         (published.oldest, published.active) = (Some(oldest), None);
         self.store
@@ -229,14 +229,14 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
         // Until the generation starts, replicas on a replaced server may use any terms.
         let has_started = self.store.dataset().is_some_and(|d| now + d.clock_offset >= d.generation.start);
         if let Some((.., fenced)) = matured.filter(|_| has_started) {
-            self.core.replicas.set_fenced(fenced);
+            self.core.replicas().set_fenced(fenced);
         }
         published.maturing.retain(|(at, ..)| *at > now);
         let fenced = Fenced { session, version: active.version, active_at: now };
         published.maturing.push_back((clock::now() + ADOPT_WITHIN, newest, fenced));
         (published.active, published.bulletin) = (Some(active), bulletin);
         (published.debt_changes, published.at) = (debt_changes, now);
-        if is_news && self.core.replicas.alive() <= NOTIFIED_MAX {
+        if is_news && self.core.replicas().alive() <= NOTIFIED_MAX {
             let news = encode(&News { has_published: true, ..News::default() });
             let ids = self.roster.ids().into_iter();
             join_all(ids.map(|id| self.store.send(Mailbox::Replica(id), news.clone()))).await;
@@ -248,26 +248,26 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
     fn bulletin(&mut self, version: u64, shared: SharedClock, before: &Bulletin) -> Bulletin {
         let (core, now) = (&self.core, clock::now());
         if now >= self.new_buckets.1 + PERIOD {
-            self.new_buckets = (core.new_buckets.take_wanted(), now);
+            self.new_buckets = (core.new_buckets().take_wanted(), now);
         }
-        let replicas = u32::try_from(core.replicas.alive()).unwrap_or(u32::MAX);
+        let replicas = u32::try_from(core.replicas().alive()).unwrap_or(u32::MAX);
         let NewBucketConfig { per_second, stored_max } = self.config.new_buckets;
         let wanted = self.roster.new_buckets().saturating_add(self.new_buckets.0);
-        let new_buckets = NewBuckets { per_second, stored_max, stored: core.new_buckets.stored(), wanted };
+        let new_buckets = NewBuckets { per_second, stored_max, stored: core.new_buckets().stored(), wanted };
         let per_second = new_buckets.share(replicas, self.new_buckets.0);
-        core.new_buckets.set_limits(NewBucketConfig { per_second, stored_max });
+        core.new_buckets().set_limits(NewBucketConfig { per_second, stored_max });
         let debt = |(bucket, UncoveredDebt { tokens, rate, lasts })| Debt { bucket, tokens, rate, lasts };
         Bulletin {
             version,
             admin_url: self.config.admin_url.clone(),
             // A restarted member needs a quorum to learn the time. The store's clock has kept it meanwhile.
-            time: core.time.export(shared.ahead_of_daemon.0).or_else(|| before.time.clone()),
-            is_partitioned: core.is_partitioned(),
-            lease_latency: core.lease_latency(),
-            quickest_lease: core.quickest_lease(),
+            time: core.time().export(shared.ahead_of_daemon.0).or_else(|| before.time.clone()),
+            is_partitioned: core.pool().is_partitioned(),
+            lease_latency: core.pool().lease_latency(),
+            quickest_lease: core.pool().quickest_lease(),
             replicas,
             new_buckets,
-            debts: core.debts.list(DEBTS_MAX).into_iter().map(debt).collect(),
+            debts: core.pool().debts().list(DEBTS_MAX).into_iter().map(debt).collect(),
         }
     }
 }

@@ -76,7 +76,7 @@ impl<S: ReplicaLink> Reporter<'_, S> {
                 buckets.forget_unused(self.core, now);
                 swept_at = now;
             }
-            let gap = self.core.replicas.report_gap(GAP_MIN);
+            let gap = self.core.replicas().report_gap(GAP_MIN);
             let due_at = if buckets.is_urgent || self.pool.is_awaited() {
                 sent_at + gap.mul_div(1, URGENT_DIVISOR)
             } else if buckets.is_short {
@@ -106,7 +106,7 @@ impl<S: ReplicaLink> Reporter<'_, S> {
                 }
                 () = self.accounts.requested.notified() => buckets.is_urgent = true,
                 () = self.pool.inquired.notified() => {}
-                () = self.core.demand.flagged() => {}
+                () = self.core.demand().flagged() => {}
             }
         }
     }
@@ -144,7 +144,7 @@ impl<S: ReplicaLink> Reporter<'_, S> {
             if let Some(tracked) =
                 buckets.tracked.get_mut(&news.bucket).filter(|t| t.demand.policy == news.policy)
             {
-                self.core.denials.invalidate(&news.bucket);
+                self.core.denials().invalidate(&news.bucket);
                 tracked.on_news(news, self.pool);
             }
         }
@@ -154,7 +154,7 @@ impl<S: ReplicaLink> Reporter<'_, S> {
 
 impl Buckets {
     fn track_flagged(&mut self, core: &Core, now: Micros) {
-        for demand in core.demand.take_flagged() {
+        for demand in core.demand().take_flagged() {
             let new = || Tracked {
                 demand: Arc::clone(&demand),
                 reported: Default::default(),
@@ -175,7 +175,7 @@ impl Buckets {
 
     fn forget_unused(&mut self, core: &Core, now: Micros) {
         self.tracked.retain(|bucket, tracked| {
-            now < tracked.used_at + FORGET_AFTER || !core.demand.remove_unused(bucket)
+            now < tracked.used_at + FORGET_AFTER || !core.demand().remove_unused(bucket)
         });
     }
 

@@ -59,7 +59,7 @@ impl Roster {
 
     pub(super) fn record(&self, core: &Core, id: u64, status: Status) {
         let Status { name, version, is_ready, policies_version, uptime, new_buckets, .. } = status;
-        for (counter, count) in core.metrics.replicas.decisions.iter().zip(status.requests) {
+        for (counter, count) in core.metrics().replicas.decisions.iter().zip(status.requests) {
             counter.inc_by(count);
         }
         let mut state = self.state();
@@ -89,7 +89,7 @@ impl Roster {
             };
             state.replicas.insert(id, known);
         }
-        core.replicas.set_alive(state.replicas.len());
+        core.replicas().set_alive(state.replicas.len());
     }
 
     /// Forgets silent replicas, and updates the meter and the gauges.
@@ -103,14 +103,14 @@ impl Roster {
             is_alive
         });
         state.traffic.retain_mut(|(reading, part)| {
-            core.meter.add_part(reading, *part, TICKS_PER_PERIOD);
+            core.meter().add_part(reading, *part, TICKS_PER_PERIOD);
             *part += 1;
             *part < TICKS_PER_PERIOD
         });
         let ready = state.replicas.values().filter(|replica| replica.is_ready).count();
-        core.replicas.set_alive(state.replicas.len());
-        core.metrics.replicas.alive.set(i64::try_from(state.replicas.len()).unwrap_or(i64::MAX));
-        core.metrics.replicas.ready.set(i64::try_from(ready).unwrap_or(i64::MAX));
+        core.replicas().set_alive(state.replicas.len());
+        core.metrics().replicas.alive.set(i64::try_from(state.replicas.len()).unwrap_or(i64::MAX));
+        core.metrics().replicas.ready.set(i64::try_from(ready).unwrap_or(i64::MAX));
     }
 
     fn state(&self) -> MutexGuard<'_, State> {

@@ -60,7 +60,7 @@ impl Terms {
         };
         Self {
             number,
-            redaction: core.redaction.fingerprint(),
+            redaction: core.redaction().fingerprint(),
             version: active.version,
             unmatched_allowed: active.unmatched_allowed,
             policies: active.in_order().map(terms).collect(),
@@ -69,8 +69,8 @@ impl Terms {
 
     /// Makes these the replica's active policies.
     pub fn adopt(self, core: &Core, clock: SharedClock) {
-        let metrics = &core.metrics;
-        let before = core.active.load_full();
+        let metrics = core.metrics();
+        let before = core.active();
         let ids: std::collections::BTreeSet<u32> = self.policies.iter().map(|p| p.id).collect();
         for gone in before.policies().filter(|p| !ids.contains(&p.id)) {
             metrics.remove_policy(&gone.policy.name);
@@ -94,7 +94,7 @@ impl Terms {
         let policies = self.policies.into_iter().map(activate).collect();
         let mut active = ActivePolicies::new(self.version, policies, self.unmatched_allowed, metrics);
         active.overrides.terms = self.number;
-        core.active.store(active.redacting(&core.redaction).into());
+        core.activate(active);
         metrics.policies_version.set(i64::try_from(self.version).unwrap_or(i64::MAX));
         if before.version != self.version {
             tracing::info!(version = self.version, "policies are in use");

@@ -80,8 +80,7 @@ impl Region {
         });
         let active = ActivePolicies::new(1, active.collect(), true, &metrics);
         let local = MemoryStore::new(move || Micros(local.load(Ordering::SeqCst)));
-        let core =
-            Core::new(active, Arc::clone(&metrics), local, Box::new(|_, _| None)).with_region(name.into());
+        let core = Core::new(active, Arc::clone(&metrics), local).with_region(name.into());
         let core = Arc::new(core);
         let any = SocketAddr::from(([127, 0, 0, 1], 0));
         let listeners = Listeners { http: listen::bind(any).unwrap(), grpc: listen::bind(any).unwrap() };

@@ -44,14 +44,12 @@ pub fn new_core(region: &RegionName, log: Option<&AnyLog>) -> Core {
     let metrics = Arc::new(Metrics::new(region));
     let pool = log.map(AnyLog::local_pool);
     let name = region.clone();
-    let peek = move |policy, bucket| pool.as_ref()?.peek(policy, bucket, &name);
     let local = MemoryStore::monotonic(Micros::seconds(1_000_000));
     let active = ActivePolicies::none(true, &metrics);
-    let pool = log.map(AnyLog::local_pool);
-    Core::new(active, metrics, local, Box::new(peek))
+    Core::new(active, metrics, local)
         .with_lease_memory(CallerLimits::default().lease_memory_mib, log.is_some())
         .with_region(region.clone())
-        .with_reach(move |policy, bucket, me| pool.as_ref()?.reach(policy, bucket, me))
+        .with_pool(move |policy, bucket| pool.as_ref()?.reach(policy, bucket, &name))
 }
 
 pub fn host_config(store: &SimStore, progress: watch::Receiver<Progress>) -> HostConfig {

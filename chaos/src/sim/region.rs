@@ -219,7 +219,7 @@ impl Region {
     pub async fn spent_of(&self, policy: u32, bucket: BucketId, window: Window) -> Option<Tokens> {
         let daemon = self.daemon()?;
         let read = daemon.machine.run(async {
-            let (active, time) = (daemon.core.active.load_full(), &daemon.core.time);
+            let (active, time) = (daemon.core.active(), daemon.core.time());
             let (now, initial) = (time.now()?, time.initial_level(window)?);
             let take = active.policy(policy)?.take_in((window, now), initial, bucket, Tokens::ZERO);
             let taken = daemon.store.take(take).await.ok()?;
@@ -257,7 +257,7 @@ impl Region {
     #[must_use]
     pub fn reserve(&self, policy: &str) -> Option<(ReserveShape, Option<InitialLevel>)> {
         let daemon = self.daemon()?;
-        let active = daemon.core.active.load();
+        let active = daemon.core.active();
         active.policies().find(|p| &*p.policy.name == policy).map(|p| (p.shape, p.initial_now()))
     }
 
@@ -266,7 +266,7 @@ impl Region {
     pub fn usable_reserves(&self, policy: &str) -> Vec<Vec<UsableReserve>> {
         let mut servers: Vec<Vec<UsableReserve>> = Vec::new();
         for daemon in self.daemons() {
-            let active = daemon.core.active.load();
+            let active = daemon.core.active();
             let found = active.policies().find(|p| &*p.policy.name == policy);
             let Some(found) = found.filter(|p| self.replicas.is_empty() || daemon.store.may_take(p.terms))
             else {
@@ -286,7 +286,7 @@ impl Region {
     #[must_use]
     pub fn oldest_usable_version(&self) -> Option<u64> {
         let usable = self.daemons().into_iter().filter_map(|daemon| {
-            let active = daemon.core.active.load();
+            let active = daemon.core.active();
             let terms = active.policies().next()?.terms;
             daemon.store.may_take(terms).then_some(active.version)
         });
@@ -307,20 +307,20 @@ impl Region {
     /// The policy version that the daemon uses.
     #[must_use]
     pub fn version(&self) -> Option<u64> {
-        Some(self.daemon()?.core.active.load().version)
+        Some(self.daemon()?.core.active().version)
     }
 
     /// Cluster time as the member knows it.
     #[must_use]
     pub fn cluster_time(&self) -> Option<Micros> {
         let daemon = self.daemon()?;
-        daemon.machine.with_clocks(|| daemon.core.time.now())
+        daemon.machine.with_clocks(|| daemon.core.time().now())
     }
 
     /// The lease requests that the member has sent since it started.
     #[must_use]
     pub fn lease_requests(&self) -> u64 {
-        self.daemon().map_or(0, |daemon| daemon.core.metrics.lease_requests.get())
+        self.daemon().map_or(0, |daemon| daemon.core.metrics().lease_requests.get())
     }
 
     fn daemon(&self) -> Option<Daemon> {

@@ -68,7 +68,7 @@ async fn a_zero_cost_check_passes_if_the_pool_covers_the_debt() {
     assert!(!region.check("tenant", 1).await.allowed, "a real cost needs a lease");
     assert_eq!(remaining(&region.report("tenant", 300).await), (false, 0));
     assert_eq!(remaining(&region.check("tenant", 0).await), (false, 0));
-    assert_eq!(region.core.demand.take_flagged().len(), 1, "the bucket is flagged");
+    assert_eq!(region.core.demand().take_flagged().len(), 1, "the bucket is flagged");
 }
 
 #[tokio::test]
@@ -76,24 +76,24 @@ async fn remote_debt_denies_unless_the_local_level_covers_it() {
     let region = new_region(&[policy("tenant", Mode::Strict, Charging::Fitting)]);
     assert!(region.check("tenant", 1).await.allowed);
     assert!(region.report("tenant", 5).await.allowed);
-    let demand = region.core.demand.take_flagged().pop().expect("the low bucket is flagged");
+    let demand = region.core.demand().take_flagged().pop().expect("the low bucket is flagged");
     let uncovered = |tokens| UncoveredDebt {
         tokens: Tokens::whole(tokens),
         rate: Rate::per_second(1),
         lasts: Micros::seconds(tokens),
     };
-    region.core.debts.set(demand.bucket, Some(uncovered(100)));
+    region.core.pool().debts().set(demand.bucket, Some(uncovered(100)));
     for cost in [0, 1] {
         let denied = region.check("tenant", cost).await;
         assert_eq!(remaining(&denied), (false, 0));
         let retry = denied.limits[0].retry_after.expect("a retry hint").ceil_seconds();
         assert!((90..=100).contains(&retry), "{retry} s");
     }
-    region.core.debts.set(demand.bucket, Some(uncovered(3)));
+    region.core.pool().debts().set(demand.bucket, Some(uncovered(3)));
     assert!(region.check("tenant", 0).await.allowed, "the level of 4 covers the debt");
     assert!(!region.check("tenant", 4).await.allowed);
-    region.core.debts.set(demand.bucket, None);
-    assert!(region.core.debts.is_empty());
+    region.core.pool().debts().set(demand.bucket, None);
+    assert!(region.core.pool().debts().is_empty());
     assert!(region.check("tenant", 4).await.allowed);
 }
 

@@ -196,12 +196,12 @@ async fn the_cache_does_not_hide_a_store_outage() {
 async fn cached_denials_count_as_demand() {
     let region = Region::new(&[policy("strict", Mode::Strict, Micros::ZERO)]);
     while region.check("strict", 1).await.allowed {}
-    let [demand] = &region.core.demand.take_flagged()[..] else { panic!("expected one flagged bucket") };
+    let [demand] = &region.core.demand().take_flagged()[..] else { panic!("expected one flagged bucket") };
     demand.set_request_state(RequestState::Idle);
     demand.take_sample();
     let before = region.takes() + region.cache_hits();
     region.deny_from_cache("strict", 1).await;
-    assert_eq!(region.core.demand.take_flagged().len(), 1, "the bucket is flagged again");
+    assert_eq!(region.core.demand().take_flagged().len(), 1, "the bucket is flagged again");
     let requests = i64::try_from(region.takes() + region.cache_hits() - before).expect("a small number");
     let offered = demand.take_sample();
     assert_eq!((offered.cost, offered.denied), (Tokens::whole(requests), Tokens::whole(requests)));
@@ -210,7 +210,7 @@ async fn cached_denials_count_as_demand() {
 #[tokio::test]
 async fn waiting_requests_bypass_the_cache() {
     let region = Arc::new(Region::new(&[policy("strict", Mode::Strict, Micros::seconds(60))]));
-    let active = region.core.active.load_full();
+    let active = region.core.active();
     let policy = active.policy(1).expect("present");
     let all = policy.shape.cap;
     assert!(region.check("strict", all.floor()).await.allowed);
@@ -222,8 +222,8 @@ async fn waiting_requests_bypass_the_cache() {
     }
     let most = usize::try_from(all.floor()).expect("a small number");
     assert!((2..=most).contains(&waiting.len()), "{} of {most}", waiting.len());
-    let [demand] = &region.core.demand.take_flagged()[..] else { panic!("expected one flagged bucket") };
-    assert_eq!(region.core.waiting(), waiting.len());
+    let [demand] = &region.core.demand().take_flagged()[..] else { panic!("expected one flagged bucket") };
+    assert_eq!(region.core.demand().waiting(), waiting.len());
     // Add tokens without invalidating the cache.
     region.store.memory.take(policy.take(demand.bucket, -all)).await.expect("present");
     demand.notify_installed();

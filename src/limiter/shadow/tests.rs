@@ -36,7 +36,7 @@ async fn costs_count_as_if_their_leases_had_arrived() {
             assert_eq!((verdict.allowed, limit.reason), (true, reason), "{cost}");
             assert!(reason == over || limit.remaining == left, "{cost}: {limit:?}");
         }
-        assert_eq!(region.core.demand.take_flagged().len(), 1, "the lease is asked for");
+        assert_eq!(region.core.demand().take_flagged().len(), 1, "the lease is asked for");
     }
 }
 
@@ -84,11 +84,11 @@ async fn there_is_no_credit_where_enforcement_would_get_no_lease() {
     assert_eq!(region.check("tenant", 1).await.limits[0].reason, Reason::Shadow, "it may not wait");
 
     let region = Region::with_time(&[shadow(QUOTA)]);
-    region.core.set_partitioned(true);
+    region.core.pool().set_partitioned(true);
     assert_eq!(region.check("tenant", 1).await.limits[0].reason, Reason::Shadow, "the pool is out of reach");
 
     let region = Region::with_time(&[shadow(QUOTA)]);
-    region.core.note_lease(Micros::millis(200));
+    region.core.pool().note_lease(Micros::millis(200), Micros::millis(200));
     let hurried = region.limiter.check(&request(1), Some(Duration::from_millis(15))).await.unwrap();
     assert_eq!(hurried.limits[0].reason, Reason::Shadow, "the caller would have given up");
 }

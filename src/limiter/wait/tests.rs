@@ -13,8 +13,7 @@ use std::time::Duration;
 /// The reserve is 10, and a lease takes a minute.
 fn far_region(policy: Policy) -> Region {
     let region = Region::new(&[policy]);
-    region.core.set_lease_latency(Micros::seconds(60));
-    region.core.set_quickest_lease(Micros::seconds(60));
+    region.core.pool().set_lease_times(Micros::seconds(60), Micros::seconds(60));
     region
 }
 
@@ -35,7 +34,7 @@ async fn a_request_with_too_little_time_is_answered_at_once_and_starts_the_lease
         let region = far_region(waiting(wait));
         let denied = at_once(&region, 50, deadline).expect("no wait").limits.remove(0);
         assert_eq!((denied.reason, denied.retry_after), (Reason::NoLease, Some(Micros::seconds(60))));
-        let demand = region.core.demand.take_flagged().pop().expect("the bucket is flagged");
+        let demand = region.core.demand().take_flagged().pop().expect("the bucket is flagged");
         assert_eq!(demand.take_sample().denied, Tokens::whole(50));
     }
 }
@@ -54,10 +53,9 @@ async fn a_request_waits_if_its_tokens_can_come_in_time() {
 #[tokio::test]
 async fn one_slow_lease_keeps_no_request_from_waiting() {
     let region = Region::new(&[waiting(5)]);
-    region.core.set_lease_latency(Micros::seconds(60));
 
-    region.core.note_lease(Micros::seconds(20));
+    region.core.pool().note_lease(Micros::seconds(20), Micros::seconds(60));
     assert_eq!(at_once(&region, 50, None), None);
-    (0..400).for_each(|_| region.core.note_lease(Micros::seconds(20)));
+    (0..400).for_each(|_| region.core.pool().note_lease(Micros::seconds(20), Micros::seconds(60)));
     assert!(at_once(&region, 50, None).is_some());
 }

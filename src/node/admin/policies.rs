@@ -77,7 +77,7 @@ pub async fn apply_policies(daemon: &Daemon, change: PolicyChange) -> Result<App
 /// What the pool would withhold of these policies' limits.
 async fn withheld_by(daemon: &Daemon, policies: Vec<Policy>) -> Result<Vec<Withheld>, ApplyError> {
     let preview = ChangePreview::of(&daemon.raft.pool().read());
-    let now = daemon.core.time.now().unwrap_or_else(clock::wall);
+    let now = daemon.core.time().now().unwrap_or_else(clock::wall);
     blocking(move || Ok(preview.withheld(policies, now))).await.map_err(ApplyError::Refused)
 }
 

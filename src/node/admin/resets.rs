@@ -24,7 +24,7 @@ pub async fn commit_reset(daemon: &Daemon, request: ResetRequest) -> Result<Buck
     let deadline = Instant::now() + COMMIT_TIMEOUT;
     let ResetRequest { policy, values, left, by, reason } = request;
     let (id, (bucket, window)) = (policy_id(daemon, &policy)?, find_bucket(daemon, &policy, &values)?);
-    let known = daemon.core.active.load().policy(id).map(|known| Arc::clone(&known.policy));
+    let known = daemon.core.active().policy(id).map(|known| Arc::clone(&known.policy));
     let known = known.ok_or_else(|| ApplyError::Unavailable("the policies have just changed".into()))?;
     check_settable(&known, left).map_err(ApplyError::Refused)?;
     if known.period().is_some() && window.is_none() {
@@ -68,7 +68,7 @@ pub async fn commit_reset(daemon: &Daemon, request: ResetRequest) -> Result<Buck
 /// The values that select a bucket, redacted and on one line.
 fn label(daemon: &Daemon, policy: &Policy, values: &[(String, String)]) -> String {
     let used = values.iter().filter(|(key, _)| policy.matches.iter().any(|m| *m.key == **key));
-    let pairs = used.map(|(key, value)| format!("{key}={}", daemon.core.redaction.display(key, value)));
+    let pairs = used.map(|(key, value)| format!("{key}={}", daemon.core.redaction().display(key, value)));
     pairs.collect::<Vec<_>>().join(", ").replace(char::is_control, " ")
 }
 

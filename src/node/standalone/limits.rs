@@ -37,7 +37,7 @@ pub(super) async fn follow(config: Config, core: Arc<Core>, store: AnyStore) {
         if let Some(next) = follower.poll(None) {
             let is_failing =
                 next.defaults_problem.is_some() || next.sources.iter().any(|s| s.problem.is_some());
-            core.metrics.gateway_failing.set(is_failing.into());
+            core.metrics().gateway_failing.set(is_failing.into());
             (followed, has_changed, save_at) = (next, true, Instant::now());
         }
         if store.session().borrow().session().is_none() {
@@ -45,7 +45,7 @@ pub(super) async fn follow(config: Config, core: Arc<Core>, store: AnyStore) {
         } else {
             // All daemons take the time from their Redis, so that they agree on the windows.
             let wall = store.now();
-            core.time.set_anchor(Some(Anchor { wall, unpaused: wall, mono: clock::now() }));
+            core.time().set_anchor(Some(Anchor { wall, unpaused: wall, mono: clock::now() }));
             if saves && save_at <= Instant::now() {
                 save_at = Instant::now() + SAVE_RETRY;
                 if let Ok(current) = save(&store, &followed).await {
@@ -102,7 +102,7 @@ fn whole(policy: Policy) -> Policy {
 }
 
 fn activate(config: &Config, core: &Core, policies: &BTreeMap<Arc<str>, Policy>) {
-    let before = core.active.load_full();
+    let before = core.active();
     // Ids outlive a change, because a request in flight may look its policy up again.
     let ids: BTreeMap<&str, u32> =
         before.policies().map(|active| (&*active.policy.name, active.id)).collect();
@@ -112,15 +112,15 @@ fn activate(config: &Config, core: &Core, policies: &BTreeMap<Arc<str>, Policy>)
         let division = policy.divide(std::slice::from_ref(&config.region));
         let share =
             division.as_ref().and_then(|division| division.shares.first()).copied().unwrap_or_default();
-        ActivePolicy::new(id, Arc::new(policy.clone()), division.as_ref(), share, None, &core.metrics)
+        ActivePolicy::new(id, Arc::new(policy.clone()), division.as_ref(), share, None, core.metrics())
     };
     let (version, compiled) = (before.version + 1, policies.values().map(compile).collect());
-    let next = ActivePolicies::new(version, compiled, config.unmatched == Unmatched::Allow, &core.metrics);
-    core.active.store(Arc::new(next.redacting(&core.redaction)));
-    core.denials.invalidate_all();
+    let next = ActivePolicies::new(version, compiled, config.unmatched == Unmatched::Allow, core.metrics());
+    core.activate(next);
+    core.denials().invalidate_all();
     for gone in before.policies().filter(|active| !policies.contains_key(&active.policy.name)) {
-        core.metrics.remove_policy(&gone.policy.name);
+        core.metrics().remove_policy(&gone.policy.name);
     }
-    core.metrics.policies_version.set(version.try_into().unwrap_or(i64::MAX));
+    core.metrics().policies_version.set(version.try_into().unwrap_or(i64::MAX));
     tracing::info!(version, policies = policies.len(), "policies are in use");
 }

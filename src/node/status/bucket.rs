@@ -22,7 +22,7 @@ const PEER_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The id of the policy with this name.
 pub fn policy_id(daemon: &Daemon, policy: &str) -> Result<u32, BucketError> {
-    let active = daemon.core.active.load();
+    let active = daemon.core.active();
     let known = active.policies().find(|p| &*p.policy.name == policy);
     known.map(|known| known.id).ok_or_else(|| BucketError::NoPolicy(policy.to_owned()))
 }
@@ -34,12 +34,12 @@ pub fn find_bucket(
     policy: &str,
     values: &[(String, String)],
 ) -> Result<(BucketId, Option<Window>), BucketError> {
-    let active = daemon.core.active.load_full();
+    let active = daemon.core.active();
     let known = active.policies().find(|p| &*p.policy.name == policy);
     let known = known.ok_or_else(|| BucketError::NoPolicy(policy.to_owned()))?;
     let values: Vec<(&str, &str)> = values.iter().map(|(k, v)| (k.as_str(), v.as_str())).collect();
-    let bucket = bucket_of(&daemon.core.redaction, &known.policy, &values);
-    let current = known.period.zip(daemon.core.time.now().and_then(|now| known.policy.window_at(now)));
+    let bucket = bucket_of(daemon.core.redaction(), &known.policy, &values);
+    let current = known.period.zip(daemon.core.time().now().and_then(|now| known.policy.window_at(now)));
     let in_window = |bucket| match current {
         Some((period, window)) => (window_bucket(bucket, period, window.start), Some(window)),
         None => (bucket, None),
@@ -79,7 +79,7 @@ pub async fn bucket_view(daemon: &Daemon, policy: &str, id: u32, bucket: BucketI
     let mut left = Some(balance.as_ref().map_or(Tokens::ZERO, |balance| balance.level));
     let regions = present.map(|Member { id: region, name, .. }| {
         let capped = pool
-            .capped_reserve(id, region, daemon.core.time.now())
+            .capped_reserve(id, region, daemon.core.time().now())
             .filter(|(before, _)| window.is_some_and(|w| w.start < *before));
         let share =
             capped.map(|(_, share)| share).or_else(|| pool.usable_reserve(id, region)).unwrap_or_default();
@@ -115,7 +115,7 @@ pub async fn bucket_view(daemon: &Daemon, policy: &str, id: u32, bucket: BucketI
 fn bucket_window(daemon: &Daemon, pool: &Pool, policy: u32, bucket: BucketId) -> Option<Window> {
     let quota = pool.policies().find(|view| view.id == policy && view.policy.period().is_some())?;
     let in_ledger = pool.bucket(bucket).and_then(|view| view.window);
-    in_ledger.or_else(|| quota.policy.window_at(daemon.core.time.now()?))
+    in_ledger.or_else(|| quota.policy.window_at(daemon.core.time().now()?))
 }
 
 /// Reads a bucket in all reachable regions concurrently.
@@ -143,7 +143,7 @@ pub async fn read_in_all_regions(
 /// Reads a bucket from this region's store; `None` if the store does not answer or the policy has no
 /// limit.
 pub async fn read_bucket(daemon: &Daemon, policy: &str, bucket: BucketId) -> Option<PeerBucket> {
-    let active = daemon.core.active.load_full();
+    let active = daemon.core.active();
     let known = active.policies().find(|p| &*p.policy.name == policy)?;
     let mut reads = BucketReads::default();
     reads.push(bucket, zero_cost_take(daemon, known, bucket)?);
@@ -152,7 +152,7 @@ pub async fn read_bucket(daemon: &Daemon, policy: &str, bucket: BucketId) -> Opt
 
 /// Reads the busiest buckets from the store in one call.
 pub async fn read_busiest(daemon: &Daemon, reading: &MeterReading) -> HashMap<BucketId, PeerBucket> {
-    let active = daemon.core.active.load_full();
+    let active = daemon.core.active();
     let busiest = reading.buckets.iter().take(BUCKETS_MAX.min(CHARGES_MAX));
     let mut reads = BucketReads::default();
     for bucket in busiest {
@@ -173,8 +173,8 @@ fn zero_cost_take(daemon: &Daemon, policy: &ActivePolicy, bucket: BucketId) -> O
     let take = if policy.period.is_some() {
         let window = bucket_window(daemon, &daemon.raft.pool().read(), policy.id, bucket)?;
         policy.take_in(
-            (window, daemon.core.time.now()?),
-            daemon.core.time.initial_level(window)?,
+            (window, daemon.core.time().now()?),
+            daemon.core.time().initial_level(window)?,
             bucket,
             Tokens::ZERO,
         )

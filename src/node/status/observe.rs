@@ -39,7 +39,7 @@ pub fn observe(daemon: &Daemon) -> Observed {
     let own_report = report_region(daemon);
     let overview = daemon.overview.data();
     let mut fallbacks = BTreeSet::new();
-    let active = daemon.core.active.load();
+    let active = daemon.core.active();
     let failure = |name: &str| {
         let policy = active.policies().find(|policy| &*policy.policy.name == name);
         policy.map_or("deny", |policy| on_store_failure(policy.policy.on_store_failure))
@@ -69,7 +69,7 @@ pub fn observe(daemon: &Daemon) -> Observed {
         settled,
         changes,
         resets,
-        breaches: daemon.core.metrics.breaches(),
+        breaches: daemon.core.metrics().breaches(),
         regions,
         fallbacks,
     }

@@ -104,12 +104,12 @@ async fn answer_query(daemon: &Daemon, query: &[u8]) -> Option<Vec<u8>> {
 
 /// Reads the meter, rebuilds this region's report and adds a sample to the history.
 async fn measure(daemon: &Daemon, time: Micros) {
-    let reading: MeterReading = daemon.core.meter.read();
+    let reading: MeterReading = daemon.core.meter().read();
     gauges::update_hot(daemon, &reading);
     let held = read_busiest(daemon, &reading).await;
     let region = report_region(daemon);
     let mut data = daemon.overview.data();
-    let active = daemon.core.active.load();
+    let active = daemon.core.active();
     let name = |id: u32| active.policy(id).map(|policy| policy.policy.name.to_string());
     data.own_report = report::report(&mut data.rates, &reading, &held, region, time, name);
     let busy = reading.buckets.iter();

@@ -28,7 +28,7 @@ pub fn report_region(daemon: &Daemon) -> RegionReport {
         leader: status.leader.as_deref().map(str::to_owned),
         term: status.term,
         applied: status.applied.unwrap_or(0),
-        policies_version: daemon.core.active.load().version,
+        policies_version: daemon.core.active().version,
         store: store_state(daemon),
         replica_count: replicas.len(),
         replicas_ready: replicas.iter().filter(|replica| replica.is_ready).count(),

@@ -76,7 +76,7 @@ pub fn describe(daemon: &Daemon) -> State {
         changes: if daemon.config.admin_token.is_some() { "token" } else { "loopback" }.into(),
         events,
         history,
-        time_of_day_ms: daemon.core.time.now().and_then(|now| u64::try_from(now.ceil_millis()).ok()),
+        time_of_day_ms: daemon.core.time().now().and_then(|now| u64::try_from(now.ceil_millis()).ok()),
         ..State::default()
     };
     describe_cluster(daemon, &mut state, mine, &status, &pool_at);
@@ -91,7 +91,7 @@ fn voters(status: &crate::raft::RaftStatus, voting: bool) -> Vec<String> {
 }
 
 fn policy_states(daemon: &Daemon, pool: &Pool) -> Vec<PolicyState> {
-    let active = daemon.core.active.load();
+    let active = daemon.core.active();
     pool.policies()
         .map(|view| {
             let policy = view.policy;
@@ -134,8 +134,8 @@ fn shares(pool: &Pool, policy: u32) -> Vec<ShareState> {
 
 /// This region's busiest buckets, and whether there are more.
 fn busiest_buckets(daemon: &Daemon, pool_at: &PoolAtTime<'_>) -> (Vec<BucketState>, bool) {
-    let active = daemon.core.active.load();
-    let (demands, more) = daemon.core.demand.busiest(BUCKETS_SHOWN);
+    let active = daemon.core.active();
+    let (demands, more) = daemon.core.demand().busiest(BUCKETS_SHOWN);
     let states = demands.into_iter().filter_map(|demand| {
         let policy = active.policy(demand.policy)?;
         let (admitted, refused) = demand.totals();

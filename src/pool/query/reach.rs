@@ -1,16 +1,17 @@
 //! Estimates the tokens that a region would get by waiting for leases.
 
-use super::{allotments, debts};
+use super::{allotments, debts, views};
 use crate::pool::api::Pool;
 use crate::pool::entry::RegionId;
-
+use crate::pool::record::LeaseRecord;
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::BucketId;
 
 /// The tokens of a quota or token bucket outside one region's store, as far as the pool knows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Reach {
-    /// The pool's level and what other regions may return, less their debts.
+    level: Tokens,
+    /// The most that the pool has and other regions may return, less their debts.
     elsewhere: Tokens,
     /// The region's allotment or leased burst, as the pool counts it.
     counted: Tokens,
@@ -19,30 +20,50 @@ pub struct Reach {
 }
 
 impl Reach {
-    /// The reach of region `me` at `raft_time`.
-    #[must_use]
-    pub fn of(pool: &Pool, policy: u32, bucket: BucketId, me: RegionId, raft_time: Micros) -> Self {
+    /// Implements [`Pool::reach`].
+    pub(in crate::pool) fn of(
+        pool: &Pool,
+        (policy, bucket): (u32, BucketId),
+        raft_time: Micros,
+        me: RegionId,
+    ) -> Option<Self> {
         let state = &pool.state;
-        let others = || state.members.all().map(|member| member.id).filter(|region| *region != me);
-        let debts: Tokens = others().map(|region| debts::debt_of(state, region, bucket, raft_time)).sum();
-        if pool.period(policy).is_none() {
-            let own = state.record(bucket, me);
-            return Self {
-                elsewhere: pool.obtainable(policy, bucket, raft_time, me) - debts,
-                counted: own.map_or(Tokens::ZERO, |own| own.offer().1),
-                granted: Some(own.map(|own| (own.seq, own.granted)).unwrap_or_default()),
-            };
+        let slot = state.policies.slot(policy)?;
+        let capacity = state.as_if_opened(slot, bucket, state.capacity(slot, bucket)?);
+        let ledger = state.ledger_at(slot, &capacity, bucket, raft_time);
+        let records = || ledger.records.iter().filter(|record| record.region != me);
+        let spare = |record: &LeaseRecord| match record.stays_in() {
+            Some(_) => views::spare(&ledger, record),
+            None if record.is_allotment() => {
+                (record.unspent() - capacity.share_of(record.region).burst).or_zero()
+            }
+            None => Tokens::ZERO,
+        };
+        let level = ledger.level.tokens + records().map(spare).sum();
+        let debtors = records().filter(|record| record.debt().is_positive());
+        let debts: Tokens =
+            debtors.map(|record| debts::debt_of(state, record.region, bucket, raft_time)).sum();
+        if !capacity.windowed {
+            let own = ledger.record(me);
+            let counted = own.map_or(Tokens::ZERO, |own| own.offer().1);
+            let granted = Some(own.map(|own| (own.seq, own.granted)).unwrap_or_default());
+            return Some(Self { level, elsewhere: level - debts, counted, granted });
         }
-        let unspent = |region: RegionId| match state.record(bucket, region) {
+        let unspent = |region: RegionId| match ledger.record(region) {
             // Tokens that pay a debt are spent on arrival.
             Some(record) => (record.offer_burst + record.want.min(Tokens::ZERO)).or_zero(),
             None => reserve(pool, policy, region, raft_time),
         };
-        Self {
-            elsewhere: pool.free(policy, bucket, raft_time) + others().map(unspent).sum() - debts,
-            counted: allotments::total(state, bucket, me, pool.epoch(me).0).unwrap_or_default(),
-            granted: None,
-        }
+        let others = state.members.all().map(|member| member.id).filter(|region| *region != me);
+        let elsewhere = ledger.level.tokens + others.map(unspent).sum() - debts;
+        let counted = allotments::total(state, bucket, me, pool.epoch(me).0).unwrap_or_default();
+        Some(Self { level, elsewhere, counted, granted: None })
+    }
+
+    /// The tokens in the pool, and those that other regions hold beyond their reserves.
+    #[must_use]
+    pub fn level(self) -> Tokens {
+        self.level
     }
 
     /// The tokens beyond those of a store that has `leased` this much capacity. What the pool counts beyond

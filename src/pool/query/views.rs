@@ -153,30 +153,10 @@ const SHORT_PERCENT: i64 = 90;
 
 /// The tokens that a record's region probably has beyond its reserve: what it last reported, and the refill
 /// since that its demand has left.
-fn spare(ledger: &Ledger, record: &LeaseRecord) -> Tokens {
+pub(super) fn spare(ledger: &Ledger, record: &LeaseRecord) -> Tokens {
     let age = ledger.at - record.requested_at;
     let refilled = record.rate.during(age) - record.demand.min(record.rate).during(age.min(DEMAND_KNOWN_FOR));
     (record.unspent() + refilled).min(record.burst).or_zero()
-}
-
-/// Implements [`Pool::obtainable`](crate::pool::Pool::obtainable).
-pub(in crate::pool) fn obtainable(
-    state: &PoolState,
-    (policy, bucket): (u32, BucketId),
-    raft_time: Micros,
-    me: RegionId,
-) -> Option<Tokens> {
-    let slot = state.policies.slot(policy)?;
-    let capacity = state.as_if_opened(slot, bucket, state.capacity(slot, bucket)?);
-    let ledger = state.ledger_at(slot, &capacity, bucket, raft_time);
-    let unspent = |record: &LeaseRecord| match record.stays_in() {
-        Some(_) => spare(&ledger, record),
-        None if record.is_allotment() => {
-            (record.unspent() - capacity.share_of(record.region).burst).or_zero()
-        }
-        None => Tokens::ZERO,
-    };
-    Some(ledger.level.tokens + ledger.records.iter().filter(|r| r.region != me).map(unspent).sum())
 }
 
 /// Implements [`Pool::quota`](crate::pool::Pool::quota).

@@ -240,7 +240,7 @@ impl Net {
         let sight =
             ObservedBucket { fits: false, level: bucket.level(), rate: bucket.rate(), cap: bucket.cap() };
         let raft_time = r.local.raft_time() + (now - Micros(r.seen_at));
-        let level = r.local.obtainable(0, BUCKET, raft_time, RegionId(i as u16));
+        let level = r.local.reach(0, BUCKET, raft_time, RegionId(i as u16)).level();
         retry_after(self.cost, sight, Some(PoolEstimate::new(division, r.share, level, r.rtt)))
     }
 

@@ -115,7 +115,7 @@ fn what_a_holder_returns_goes_to_a_claim_in_the_same_entry() {
 fn a_region_counts_what_another_holds_unspent() {
     let pool = leased();
     assert_eq!(pool.free(0, BUCKET, pool.raft_time()), Tokens::ZERO);
-    assert_eq!(pool.obtainable(0, BUCKET, pool.raft_time(), B), WHOLE);
+    assert_eq!(pool.reach(0, BUCKET, pool.raft_time(), B).level(), WHOLE);
 }
 
 #[test]

@@ -101,17 +101,17 @@ async fn a_member_is_alone_again_only_after_a_long_silence_and_without_a_fence()
     };
     let metrics = Arc::new(Metrics::new("here"));
     let active = ActivePolicies::new(1, Vec::new(), true, &metrics);
-    let core = Arc::new(Core::new(active, metrics, memory, Box::new(|_, _| None)));
+    let core = Arc::new(Core::new(active, metrics, memory));
     let (store, history) = (FenceStore::default(), HistoryOnDisk::new(folder.path()));
     let mut publisher = Publisher::new(store.clone(), Arc::clone(&core), None, history.clone(), config);
-    let state = || (history.read(), core.replicas.are_expected(), store.has_fence.load(SeqCst));
+    let state = || (history.read(), core.replicas().are_expected(), store.has_fence.load(SeqCst));
 
     // The second round is a replica that comes back.
     for _ in 0..2 {
         publisher.wait_for_replicas().await;
         assert_eq!(state(), (History::Present, true, false), "the disk knows before a replica can spend");
         for alive in [0, 1, 0] {
-            core.replicas.set_alive(alive);
+            core.replicas().set_alive(alive);
             pass(&mut publisher, RETIRE_AFTER.percent(60)).await.unwrap();
             assert_eq!(state(), (History::Present, true, true), "a replica restarts the count");
         }

@@ -57,7 +57,7 @@ pub fn start(
 async fn metrics(State(stats): State<Stats>) -> impl IntoResponse {
     let text = stats
         .core
-        .metrics
+        .metrics()
         .encode_plain()
         .map(|own| stats.prometheus() + &own)
         .map_err(|_| StatusCode::INTERNAL_SERVER_ERROR);
@@ -70,7 +70,7 @@ async fn counters(State(stats): State<Stats>) -> String {
 
 async fn limits(State(stats): State<Stats>) -> String {
     let mut lines: Vec<String> =
-        stats.core.active.load().policies().filter_map(|active| line(&active.policy)).collect();
+        stats.core.active().policies().filter_map(|active| line(&active.policy)).collect();
     lines.sort();
     lines.concat()
 }

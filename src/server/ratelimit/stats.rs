@@ -57,7 +57,7 @@ impl Stats {
     fn hits_by(&self, group: impl Fn(String) -> String) -> BTreeMap<String, Hits> {
         let mut sums = BTreeMap::<_, Hits>::new();
         let mut add = |key: &str, hits| sums.entry(group(sanitize(key))).or_default().add(hits);
-        for active in self.core.active.load().policies().filter(|active| active.bound().is_some()) {
+        for active in self.core.active().policies().filter(|active| active.bound().is_some()) {
             let ([admitted, denied], shadowed) = (active.metrics.whole_tokens(), active.metrics.shadowed());
             let is_by_value = active.policy.gateway.as_ref().is_some_and(|rule| rule.has_value_stats());
             let hits = if is_by_value { Hits::default() } else { Hits { admitted, denied, shadowed } };

@@ -1,0 +1,146 @@
+//! What the limiter knows of the pool: the tokens in reach, other regions' debts, and how long a lease takes.
+
+use super::active::ActivePolicy;
+use super::charge::{PendingCharge, Usage};
+use super::debts::RemoteDebts;
+use super::demand::BucketDemand;
+use super::remote_pool::RemotePool;
+use crate::pool::Reach;
+use crate::quota::amount::{Micros, Tokens};
+use crate::quota::bucket::BucketId;
+use crate::quota::policy::SHORT_WINDOW_MAX;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering::Relaxed};
+
+/// The assumed latency of a lease request until the lease loop has measured one.
+const INITIAL_LEASE_LATENCY: Micros = Micros::millis(250);
+/// The most that one lease adds to the time that a lease is expected to take at least.
+const QUICKEST_LEASE_STEP: Micros = Micros::millis(25);
+/// A copy of a bucket's level serves for this long.
+const LEVEL_AGE_MAX: Micros = Micros::millis(100);
+/// A replica waits for a long quota's level only if its copy is this old.
+const BUDGET_AGE_MAX: Micros = Micros::seconds(2);
+
+enum Source {
+    /// Reads the local pool, unless an entry is being applied.
+    Local(Box<dyn Fn(u32, BucketId) -> Option<Reach> + Send + Sync>),
+    Member(Arc<RemotePool>),
+}
+
+/// A daemon's view of the pool. It shapes waits and verdicts, and admits no token.
+pub struct PoolView {
+    source: Source,
+    debts: RemoteDebts,
+    lease_latency: AtomicI64,
+    /// Zero until a lease has arrived.
+    quickest_lease: AtomicI64,
+    partitioned: AtomicBool,
+}
+
+impl PoolView {
+    pub(super) fn local(read: impl Fn(u32, BucketId) -> Option<Reach> + Send + Sync + 'static) -> Self {
+        Self::of(Source::Local(Box::new(read)))
+    }
+
+    pub(super) fn through_member() -> Self {
+        Self::of(Source::Member(Arc::default()))
+    }
+
+    fn of(source: Source) -> Self {
+        let (debts, quickest_lease, partitioned) = Default::default();
+        Self { source, debts, lease_latency: INITIAL_LEASE_LATENCY.0.into(), quickest_lease, partitioned }
+    }
+
+    /// On a replica: what its member has told it.
+    pub fn remote(&self) -> Option<&Arc<RemotePool>> {
+        if let Source::Member(pool) = &self.source { Some(pool) } else { None }
+    }
+
+    pub(super) fn is_replica(&self) -> bool {
+        self.remote().is_some()
+    }
+
+    /// The tokens of a bucket outside the region's store, if the daemon has a local pool that is not busy.
+    pub fn reach(&self, policy: u32, bucket: BucketId) -> Option<Reach> {
+        if let Source::Local(read) = &self.source { read(policy, bucket) } else { None }
+    }
+
+    /// The newest [level](Reach::level) that is known. It renews the copy in the bucket's `demand` entry.
+    pub(super) fn level(
+        &self,
+        policy: &ActivePolicy,
+        bucket: BucketId,
+        demand: Option<&BucketDemand>,
+    ) -> Tokens {
+        let read = match &self.source {
+            Source::Local(read) => read(policy.id, bucket).map(Reach::level),
+            Source::Member(pool) => pool.level(policy.id, bucket),
+        };
+        let Some(demand) = demand else { return read.unwrap_or(policy.pool_capacity) };
+        read.inspect(|level| demand.set_pool_level(*level)).unwrap_or_else(|| demand.pool_level())
+    }
+
+    /// Like [`Self::level`], but a young copy will do. That keeps a busy bucket off the pool's lock.
+    pub(super) fn recent_level(&self, pending: &PendingCharge<'_>, demand: Option<&BucketDemand>) -> Tokens {
+        match demand {
+            Some(demand) if demand.pool_level_age() <= LEVEL_AGE_MAX => demand.pool_level(),
+            _ => self.level(pending.policy, pending.bucket(), demand),
+        }
+    }
+
+    /// On a replica, waits briefly for young copies of the levels that decide whether a bucket in debt denies,
+    /// or that callers budget by.
+    pub(super) async fn await_levels(&self, charges: &[PendingCharge<'_>]) {
+        let Some(pool) = self.remote() else { return };
+        let mut all = Vec::new();
+        for pending in charges.iter().filter(|pending| pending.is_pooled()) {
+            let is_budget = pending.window().is_some_and(|window| window.length() > SHORT_WINDOW_MAX);
+            let minds_debt = pending.charge.cost == Tokens::ZERO || pending.usage != Usage::Fitting;
+            let age_max = if minds_debt { Some(LEVEL_AGE_MAX) } else { is_budget.then_some(BUDGET_AGE_MAX) };
+            all.extend(age_max.map(|age_max| pool.refresh(pending.policy.id, pending.bucket(), age_max)));
+        }
+        if !all.is_empty() {
+            Box::pin(futures::future::join_all(all)).await;
+        }
+    }
+
+    pub fn debts(&self) -> &RemoteDebts {
+        &self.debts
+    }
+
+    /// The usual time from a lease request to its lease. Retry hints use it.
+    pub fn lease_latency(&self) -> Micros {
+        Micros(self.lease_latency.load(Relaxed))
+    }
+
+    /// The least time that a lease can be expected to take. Zero while it is unknown.
+    pub fn quickest_lease(&self) -> Micros {
+        Micros(self.quickest_lease.load(Relaxed)).min(self.lease_latency())
+    }
+
+    pub fn set_lease_times(&self, usual: Micros, quickest: Micros) {
+        self.lease_latency.store(usual.0, Relaxed);
+        self.quickest_lease.store(quickest.0, Relaxed);
+    }
+
+    /// Records what one lease `took`, and the `usual` time. The quickest falls at once and rises slowly, so
+    /// that one slow lease keeps no request from waiting.
+    pub fn note_lease(&self, took: Micros, usual: Micros) {
+        let before = Micros(self.quickest_lease.load(Relaxed));
+        self.set_lease_times(usual, took.min(before + QUICKEST_LEASE_STEP));
+    }
+
+    /// In a partition the local pool is stale, so verdicts report only the region's own tokens.
+    pub fn is_partitioned(&self) -> bool {
+        self.partitioned.load(Relaxed)
+    }
+
+    pub fn set_partitioned(&self, partitioned: bool) {
+        self.partitioned.store(partitioned, Relaxed);
+    }
+
+    /// Whether the region cannot reach the pool for this charge, or has a stale view of it.
+    pub(super) fn is_cut_off(&self, pending: &PendingCharge<'_>) -> bool {
+        self.is_partitioned() || pending.demand.as_ref().is_some_and(|demand| demand.is_partitioned())
+    }
+}
