@@ -1,7 +1,11 @@
-//! Wires one region together, runs it and drains it.
+//! Wires a daemon together, runs it and drains it.
 //!
-//! `daemon` holds the parts, and `tasks` runs in the background. `admin` carries out operators' changes.
-//! `status` builds what the console shows from the reports cached in `overview`, and `gauges` feeds metrics.
+//! [`Node`] does that in one way for every kind of daemon, out of the same `parts`. `role` lists what differs
+//! between a member, a `replica` and a `standalone` daemon. A witness is a member without callers, and a
+//! `standby` is a witness that can lease for another region.
+//!
+//! The rest belongs to members: `admin` carries out operators' changes, `status` builds what the console
+//! shows from the reports cached in `overview`, and `gauges` feeds metrics.
 
 mod admin;
 mod credentials;
@@ -10,186 +14,111 @@ mod error;
 mod follow;
 mod gauges;
 mod health;
-mod hosting;
 mod hot;
+mod membership;
 mod open_files;
 mod overview;
 mod parts;
+mod readiness;
 mod replica;
+mod role;
 mod standalone;
 mod standby;
-mod start_line;
 mod status;
-mod step_down;
 mod tasks;
 mod unused_files;
-mod waiting;
+mod wiring;
 
 pub use error::NodeError;
-pub use replica::ReplicaNode;
-pub use standalone::Standalone;
+pub use membership::raft_config;
+pub use wiring::{PoolAccess, Wiring};
 
-use crate::config::{Config, StoreConfig, Unmatched};
-use crate::leases::LeaseLoop;
-use crate::limiter::Limiter;
-use crate::pool::FEATURE_LEVEL;
-use crate::quota::amount::Micros;
+use crate::config::Config;
 use crate::quota::policy::Policy;
-use crate::raft::{self, Raft, RaftConfig};
-use crate::replicas::{History, HistoryFile as _, HistoryOnDisk};
-use crate::server::listen::bind;
-use crate::server::{self, Server};
-use crate::store::AnyStore;
-use crate::store::memory::MemoryStore;
-use crate::store::redis::RedisStore;
-use crate::telemetry::{Metrics, wall_clock};
+use crate::server::admin::HealthSource as _;
+use crate::server::listen::{bind, bind_for_callers};
+use crate::server::{self, Listeners, Server};
 use credentials::Credentials;
 use daemon::Daemon;
+use parts::{Kind, Parts};
+use replica::Replica;
+use role::Role;
 use standby::Standby;
+use std::net::TcpListener;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, UNIX_EPOCH};
-use tasks::{count_keys, monitor_readiness, serve_peers, signal_can_decide};
-use tokio::sync::watch;
-use tokio::task::JoinHandle;
-use tokio::time::Instant;
+use std::time::Duration;
+use tasks::Tasks;
 
 /// The time beyond [`Config::drain_within`] that the lease loop gets to finish its current round.
 const LEASE_LOOP_GRACE: Duration = Duration::from_secs(5);
+/// The time that the other tasks get to end.
+const TASKS_GRACE: Duration = Duration::from_secs(3);
 
-/// One running region.
-#[derive(Debug)]
+/// One running daemon.
 pub struct Node {
-    daemon: Arc<Daemon>,
+    role: Role,
     /// `None` for a witness, which serves no callers.
     server: Option<Server>,
-    lease_loop: JoinHandle<()>,
-    stop_lease_loop: watch::Sender<bool>,
-    stop_tasks: watch::Sender<bool>,
-    tasks: Vec<JoinHandle<()>>,
-    failed: watch::Receiver<Option<String>>,
+    /// The lease loops. They end first, because they need the other tasks.
+    leasing: Tasks,
+    tasks: Tasks,
 }
 
 impl Node {
-    /// Starts a region on the current runtime, with separate worker threads for callers. `first_policies`
+    /// Starts a daemon on the current runtime, with separate worker threads for callers. `first_policies`
     /// apply only if the cluster has none yet.
     ///
-    /// On return the listeners are bound. The region accepts callers once it can decide, or after two
-    /// seconds. A non-member with an empty data directory waits here until an operator adds it.
+    /// On return the listeners are bound. The daemon accepts callers once it can decide, or after two
+    /// seconds. A member with an empty data directory waits here until the cluster knows it.
     ///
     /// # Errors
     /// See [`NodeError`].
     pub async fn start(mut config: Config, first_policies: Vec<Policy>) -> Result<Self, NodeError> {
-        start_line::log(&config);
-        let standby = Standby::split_off(&mut config)?;
-        let credentials = Arc::new(Credentials::new(&config)?);
-        let (peer, admin) = (bind(config.listen.peer)?, bind(config.listen.admin)?);
-        if config.redact_key.is_none() && !config.redact.is_empty() {
-            tracing::warn!(
-                "`redact` has no `redact_key_file`: anyone who sees bucket ids can recover the values by guessing"
-            );
-        }
-        let mut raft_config = raft_config(&config);
-        raft_config.node_id =
-            waiting::wait_for_node_id(&raft_config, &admin, credentials.admin_tls.clone()).await?;
-        if !config.cluster.names().contains(&config.region) {
-            // A standby that was added later. Its peers know its URL from the log.
-            let scheme = if config.peer_tls.is_some() { "https" } else { "http" };
-            raft_config.regions.push((config.region.clone(), format!("{scheme}://{}", config.listen.peer)));
-        }
-        let listeners = match config.is_witness() {
-            true => None,
-            false => Some(parts::listeners(&config)?),
+        let kind = Kind::of(&config);
+        log_start(&config, kind);
+        let is_member = kind == Kind::Member;
+        let standby = if is_member { Standby::split_off(&mut config)? } else { None };
+        let (credentials, listen) = (Credentials::new(&config)?, &config.listen);
+        let peer = is_member.then(|| bind(listen.peer)).transpose()?;
+        let admin = (kind != Kind::Standalone).then(|| bind(listen.admin)).transpose()?;
+        let admitted = match admin.as_ref().filter(|_| is_member) {
+            Some(admin) => Some(membership::await_admission(&config, admin, &credentials).await?),
+            None => None,
         };
-        let metrics = Arc::new(Metrics::new(&config.region));
-        let unmatched_allowed = config.unmatched == Unmatched::Allow;
-        let raft = Raft::start(raft_config, first_policies).await?;
-        let store = open_store(&config, raft.node_id())?;
-        if !config.is_witness() {
-            store.open_accounts(&config.data_dir);
-        }
-        raft.set_metrics(metrics.raft.clone());
-        store.set_metrics(&metrics.store);
-        let pool = raft.local_pool();
-        let region = config.region.clone();
-        let core = parts::core(&config, Arc::clone(&metrics));
-        let core = Arc::new(core.with_pool(move |policy, bucket| pool.reach(policy, bucket, &region)));
-        let lease_loop = LeaseLoop::new(
-            raft.clone(),
-            store.clone(),
-            Arc::clone(&core),
-            config.region.clone(),
-            unmatched_allowed,
-        )
-        .draining_within(config.drain_within)
-        .live_for(config.liveness);
-        let (stop_tasks, stopping) = watch::channel(false);
-        let overview = overview::Overview::open(&config.data_dir);
-        let daemon = Arc::new(Daemon {
-            replicas: hosting::start(&config, &store, &core, lease_loop.progress(), stopping.clone()),
-            standby: standby.as_ref().map(|(standby, _)| Arc::clone(standby)),
-            progress: lease_loop.progress(),
-            raft: raft.clone(),
-            store: store.clone(),
-            core: Arc::clone(&core),
-            overview,
-            hot: hot::HotBuckets::default(),
-            gateways: Default::default(),
-            credentials: Arc::clone(&credentials),
-            stopping: AtomicBool::new(false),
-            joined: AtomicBool::new(false),
-            degraded: watch::Sender::default(),
-            started_at: Instant::now(),
-            config,
-        });
-        let (stop_lease_loop, stop) = watch::channel(false);
-        let standby = standby
-            .map(|(standby, owner)| standby.run(owner, raft.clone(), Arc::clone(&metrics), stop.clone()));
-        let lease_loop = tokio::spawn(async move {
-            tokio::join!(lease_loop.run(stop), futures::future::OptionFuture::from(standby));
-        });
-        let (fail, failed) = watch::channel(None);
-        let (ready, is_ready) = watch::channel(false);
-        let (set_can_decide, can_decide) = watch::channel(false);
-        let mut tasks = vec![
-            tokio::spawn(credentials::watch_files(
-                Arc::clone(&credentials),
-                Some(raft.clone()),
-                stopping.clone(),
-            )),
-            tokio::spawn(count_keys(store.clone(), Arc::clone(&core), stopping.clone())),
-            tokio::spawn(serve_peers(raft, peer, fail.clone())),
-            tokio::spawn(admin::serve(Arc::clone(&daemon), admin, stopping.clone(), fail.clone())),
-        ];
-        tasks.push(tokio::spawn(status::refresh::run(Arc::clone(&daemon), stopping.clone())));
-        tasks.push(tokio::spawn(signal_can_decide(Arc::clone(&daemon), set_can_decide, stopping.clone())));
-        tasks.push(tokio::spawn(health::run(Arc::clone(&daemon), stopping.clone())));
-        unused_files::check(&daemon);
-        tasks.push(tokio::spawn(follow::run(Arc::clone(&daemon), stopping.clone())));
-        tasks.push(tokio::spawn(gauges::run(Arc::clone(&daemon), stopping.clone())));
-        tasks.push(tokio::spawn(monitor_readiness(Arc::clone(&daemon), ready, stopping, fail)));
-        let Some(listeners) = listeners else {
-            if daemon.standby.is_none() {
-                tracing::info!("this is a witness: it votes, and serves nobody");
+        let for_callers = |address| (!config.is_witness()).then(|| bind_for_callers(address)).transpose();
+        let callers = for_callers(&listen.http)?.zip(for_callers(&listen.grpc)?);
+        let raft = match admitted.zip(peer) {
+            Some((admitted, peer)) => Some(membership::start_raft(admitted, peer, first_policies).await?),
+            None => None,
+        };
+        let parts = Arc::new(Parts::new(config, kind, credentials, raft.as_ref())?);
+        let (mut leasing, mut tasks) = (Tasks::default(), Tasks::default());
+        let role = match raft {
+            Some(raft) => Role::Member(Daemon::start(&parts, raft, standby, &mut leasing, &mut tasks)),
+            None if kind == Kind::Replica => Role::Replica(Replica::start(&parts, &mut tasks)?),
+            None => {
+                standalone::start(&parts, &mut tasks);
+                Role::Standalone(parts)
             }
-            return Ok(Self { daemon, server: None, lease_loop, stop_lease_loop, stop_tasks, tasks, failed });
         };
-        let options = parts::server_options(&daemon.config, &credentials, &core, can_decide);
-        let build = move |_| Limiter::new(store.worker(), Arc::clone(&core));
-        let server = Some(server::start(listeners, options, metrics, is_ready, build).await?);
-        Ok(Self { daemon, server, lease_loop, stop_lease_loop, stop_tasks, tasks, failed })
+        spawn_common_tasks(&role, admin, &mut tasks);
+        let server = match callers {
+            Some((http, grpc)) => Some(role.serve(Listeners { http, grpc }).await?),
+            None => None,
+        };
+        Ok(Self { role, server, leasing, tasks })
     }
 
-    /// The reasons why the region is not ready; empty if it is ready.
+    /// The reasons why the daemon is not ready; empty if it is ready.
     #[must_use]
     pub fn not_ready(&self) -> Vec<String> {
-        self.daemon.not_ready()
+        self.role.not_ready()
     }
 
-    /// The policies in force.
+    /// The policies in force in a member's cluster.
     #[must_use]
     pub fn policies(&self) -> Vec<Policy> {
-        unused_files::policies_in_force(&self.daemon)
+        self.role.member().map(|member| unused_files::policies_in_force(member)).unwrap_or_default()
     }
 
     /// Reloads certificates and tokens.
@@ -197,93 +126,73 @@ impl Node {
     /// # Errors
     /// One of them could not be loaded. Its previous value stays in use.
     pub fn reload(&self) -> Result<(), NodeError> {
-        unused_files::check(&self.daemon);
-        Ok(self.daemon.credentials.reload(Some(&self.daemon.raft))?)
+        if let Some(member) = self.role.member() {
+            unused_files::check(member);
+        }
+        Ok(self.role.parts().credentials().reload(self.role.raft())?)
     }
 
     /// Waits for a fatal failure and returns its description.
     pub async fn failed(&self) -> String {
-        let mut failed = self.failed.clone();
-        loop {
-            if let Some(why) = failed.borrow_and_update().clone() {
-                return why;
-            }
-            if failed.changed().await.is_err() {
-                return std::future::pending().await;
-            }
-        }
+        self.role.parts().failed().await
     }
 
-    /// Shuts the region down gracefully:
+    /// Shuts the daemon down gracefully:
     ///
     /// 1. For [`Config::drain_wait`], reports not ready and keeps serving, without keep-alive.
     /// 2. Stops accepting connections and finishes the requests in flight.
     /// 3. Renews its leases for its replicas or returns them, for at most [`Config::drain_within`].
-    /// 4. Hands leadership over, and stops Raft, the store and the background tasks.
-    pub async fn drain(self) {
+    /// 4. Stops the background tasks, leaves the cluster or its member, and closes the store.
+    pub async fn drain(mut self) {
         tracing::info!("draining");
-        self.daemon.stopping.store(true, Ordering::Relaxed);
+        let config = self.role.parts().config();
+        self.role.parts().begin_drain();
         if let Some(server) = &self.server {
             server.stop_keep_alive();
         }
-        tokio::time::sleep(self.daemon.config.drain_wait).await;
+        tokio::time::sleep(config.drain_wait).await;
         if let Some(server) = self.server
             && !server.drain().await
         {
             tracing::warn!("closed connections that did not finish in time");
         }
-        self.stop_lease_loop.send_replace(true);
-        let within = self.daemon.config.drain_within + LEASE_LOOP_GRACE;
-        if tokio::time::timeout(within, self.lease_loop).await.is_err() {
+        if !self.leasing.finish(config.drain_within + LEASE_LOOP_GRACE).await {
             tracing::warn!("leases were not returned in time; they will expire");
         }
-        self.stop_tasks.send_replace(true);
-        step_down::run(&self.daemon.raft).await;
-        self.daemon.raft.shutdown().await;
-        self.daemon.store.close().await;
-        for task in self.tasks {
-            // Each task has received the stop signal or lost its listener.
-            let _ = tokio::time::timeout(Duration::from_secs(3), task).await;
-        }
+        self.tasks.stop(TASKS_GRACE).await;
+        self.role.leave().await;
+        self.role.parts().store().close().await;
+        self.tasks.finish(TASKS_GRACE).await;
         tracing::info!("stopped");
     }
 }
 
-/// Derives the Raft configuration from the region file.
-#[must_use]
-pub fn raft_config(config: &Config) -> RaftConfig {
-    let config = &config.as_cluster_member();
-    RaftConfig {
-        region: config.region.clone(),
-        cluster: config.cluster.name.to_string(),
-        regions: config.cluster.regions.iter().map(|p| (p.name.clone(), p.url.to_string())).collect(),
-        witnesses: config.cluster.witnesses.clone(),
-        data_dir: config.data_dir.clone(),
-        node_id: None,
-        tls: config.peer_tls.as_ref().map(|tls| raft::PeerTls {
-            cert: tls.cert.clone(),
-            key: tls.key.clone(),
-            ca: tls.ca.clone(),
-        }),
-        rtt_max: config.cluster.rtt_max,
-        redaction: parts::redaction(config).fingerprint(),
-        feature_level: FEATURE_LEVEL,
+fn spawn_common_tasks(role: &Role, admin: Option<TcpListener>, tasks: &mut Tasks) {
+    let (credentials, monitored) = (role.parts().credentials(), role.clone());
+    tasks.spawn(Arc::clone(credentials).watch_files(role.raft().cloned()));
+    tasks.spawn(async move { monitored.parts().readiness().monitor(&monitored).await });
+    if let Some(listener) = admin {
+        let (role, tls) = (role.clone(), credentials.admin_tls());
+        tasks.spawn_graceful(|stopping| async move {
+            if let Err(error) = server::admin::serve(listener, tls, role.admin_routes(), stopping).await {
+                role.parts().fail(format!("admin listener: {error}"));
+            }
+        });
     }
 }
 
-fn open_store(config: &Config, node: u64) -> Result<AnyStore, NodeError> {
-    match &config.store {
-        // A witness's store stays empty.
-        StoreConfig::Embedded | StoreConfig::None => {
-            Ok(AnyStore::Memory(MemoryStore::monotonic(wall_micros())))
-        }
-        StoreConfig::Redis(redis) => {
-            let has_replicas = HistoryOnDisk::new(&config.data_dir).read() == History::Present;
-            Ok(AnyStore::Redis(RedisStore::connect_as(&parts::redis(config, redis), node, has_replicas)?))
-        }
-    }
-}
-
-fn wall_micros() -> Micros {
-    Micros::from_duration(wall_clock().duration_since(UNIX_EPOCH).unwrap_or_default())
+/// Logs what this daemon is and where it listens.
+fn log_start(config: &Config, kind: Kind) {
+    let (has_callers, is_member) = (!config.is_witness(), kind == Kind::Member);
+    tracing::info!(
+        version = env!("CARGO_PKG_VERSION"),
+        cluster = %config.cluster.name,
+        region = %config.region,
+        http = has_callers.then(|| display(&config.listen.http)),
+        grpc = has_callers.then(|| display(&config.listen.grpc)),
+        peer = is_member.then(|| display(config.listen.peer)),
+        admin = (kind != Kind::Standalone).then(|| display(config.listen.admin)),
+        data_dir = is_member.then(|| display(config.data_dir.display())),
+        "quorate starts"
+    );
 }

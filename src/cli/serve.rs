@@ -1,13 +1,11 @@
 //! `quorate serve`: one region's daemon.
 
-mod running;
-
 use super::notify::ServiceManager;
 use super::out::{EXIT_ERROR, EXIT_NO};
 use crate::config::{self, Config, ConfigError, LogFormat};
+use crate::node::Node;
 use crate::telemetry::{self, Telemetry};
 use anyhow::Context as _;
-use running::Running;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -71,7 +69,7 @@ pub(super) fn start(
             ServiceManager::default()
         });
         let node = tokio::select! {
-            node = Running::start(config, policies) => node?,
+            node = Node::start(config, policies) => node?,
             // The start may wait a long time for an operator to add the region.
             never = starting(&mut manager) => match never {},
             signalled = stop_signal(&mut terminate) => return signalled.map(|()| ExitCode::SUCCESS),
@@ -133,7 +131,7 @@ async fn starting(manager: &mut ServiceManager) -> std::convert::Infallible {
 
 async fn until_stopped(
     reload: &Reload,
-    node: &Running,
+    node: &Node,
     telemetry: &Telemetry,
     manager: &mut ServiceManager,
     terminate: &mut Signal,

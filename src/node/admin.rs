@@ -8,19 +8,14 @@ mod regions;
 mod resets;
 
 use super::daemon::Daemon;
-use super::gauges;
 use super::status::bucket::{bucket_view, find_bucket, parse_bucket_id, policy_id};
 use super::status::state::describe;
-use crate::clock;
 use crate::server::admin::{
-    self, AdminSource, ApplyError, BucketError, Feed, MetricsFormat, PolicyChange, RegionAction, ResetError,
-    ResetRequest,
+    AdminSource, ApplyError, BucketError, Feed, PolicyChange, RegionAction, ResetError, ResetRequest,
 };
 use crate::server::state::{
-    AppliedPolicies, BucketReset, BucketView, Degradation, PolicyHistory, PolicyVersion, RegionStep,
-    RegionsState, State,
+    AppliedPolicies, BucketReset, BucketView, PolicyHistory, PolicyVersion, RegionStep, RegionsState, State,
 };
-use crate::store::RegionStore as _;
 use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
@@ -30,48 +25,9 @@ use policies::apply_policies;
 use regions::{list_regions, step_region};
 use resets::commit_reset;
 use std::sync::Arc;
-use tokio::sync::{OwnedSemaphorePermit, watch};
-
-/// Serves the admin listener until `stopping`.
-pub async fn serve(
-    daemon: Arc<Daemon>,
-    listener: std::net::TcpListener,
-    stopping: watch::Receiver<bool>,
-    fail: watch::Sender<Option<String>>,
-) {
-    let (access, tls) = (daemon.credentials.access.clone(), daemon.credentials.admin_tls.clone());
-    let routes = admin::router(daemon, access);
-    if let Err(error) = admin::serve(listener, tls, routes, stopping).await {
-        fail.send_replace(Some(format!("admin listener: {error}")));
-    }
-}
+use tokio::sync::OwnedSemaphorePermit;
 
 impl AdminSource for Daemon {
-    fn not_ready(&self) -> Vec<String> {
-        Self::not_ready(self)
-    }
-
-    fn degraded(&self) -> Vec<Degradation> {
-        self.degraded.borrow().clone()
-    }
-
-    fn is_witness(&self) -> bool {
-        self.config.is_witness()
-    }
-
-    fn metrics(&self, format: MetricsFormat) -> Result<String, std::fmt::Error> {
-        let m = self.core.metrics();
-        gauges::update_raft(m, &self.raft.status());
-        let age = (clock::now() - self.raft.applied_at().at).or_zero();
-        m.raft_age.set(age.to_duration().as_secs_f64());
-        m.store_attached.set(i64::from(self.store.session().borrow().session().is_some()));
-        m.waiting.set(i64::try_from(self.core.demand().waiting()).unwrap_or(i64::MAX));
-        match format {
-            MetricsFormat::OpenMetrics => m.encode(),
-            MetricsFormat::Prometheus => m.encode_plain(),
-        }
-    }
-
     fn state(&self) -> BoxFuture<'_, State> {
         async { describe(self) }.boxed()
     }
@@ -148,11 +104,11 @@ impl AdminSource for Daemon {
     }
 
     fn feed(&self) -> Arc<Feed> {
-        Arc::clone(&self.overview.feed)
+        Arc::clone(&self.overview().feed)
     }
 
     fn save(&self, window: OwnedSemaphorePermit) -> BoxStream<'static, std::io::Result<Bytes>> {
-        self.raft.save(window)
+        self.raft().save(window)
     }
 
     fn reset_bucket(&self, request: ResetRequest) -> BoxFuture<'_, Result<BucketReset, ResetError>> {

@@ -8,18 +8,15 @@ use crate::tls::{TlsError, TlsFiles, WatchedFiles};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::watch;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The credentials in use, and the files that they come from.
 #[derive(Debug)]
 pub struct Credentials {
-    /// Authorizes changes on the admin listener.
-    pub access: Access,
-    pub admin_tls: Option<Arc<CallerTls>>,
-    /// How callers authenticate.
-    pub callers: CallerAuth,
+    access: Access,
+    admin_tls: Option<Arc<CallerTls>>,
+    callers: CallerAuth,
     peer_tls: Option<TlsFiles>,
     admin_token: Option<PathBuf>,
     caller_tokens: Option<PathBuf>,
@@ -73,6 +70,20 @@ impl Credentials {
         })
     }
 
+    /// Authorizes changes on the admin listener.
+    pub fn access(&self) -> Access {
+        self.access.clone()
+    }
+
+    pub fn admin_tls(&self) -> Option<Arc<CallerTls>> {
+        self.admin_tls.clone()
+    }
+
+    /// How callers authenticate.
+    pub fn callers(&self) -> CallerAuth {
+        self.callers.clone()
+    }
+
     /// Reloads every credential. One that fails to load keeps its previous value.
     ///
     /// # Errors
@@ -80,6 +91,43 @@ impl Credentials {
     pub fn reload(&self, raft: Option<&Raft>) -> Result<(), CredentialError> {
         let all = Credential::ALL.map(|credential| self.reload_one(credential, raft));
         all.into_iter().collect()
+    }
+
+    /// Polls the files for changes. Retries a failed reload at every poll, because a certificate may arrive
+    /// before its key.
+    pub async fn watch_files(self: Arc<Self>, raft: Option<Raft>) {
+        struct Followed {
+            credential: Credential,
+            watched: WatchedFiles,
+            failed: Option<String>,
+        }
+        let follow = |credential| Followed { credential, watched: self.watched(credential), failed: None };
+        let mut all = Credential::ALL.map(follow);
+        loop {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            for followed in &mut all {
+                if !followed.watched.changed() && followed.failed.is_none() {
+                    continue;
+                }
+                match self.reload_one(followed.credential, raft.as_ref()) {
+                    Ok(()) => {
+                        tracing::info!(what = followed.credential.key(), "a file has changed and is in use");
+                        followed.failed = None;
+                    }
+                    Err(error) => {
+                        let why = Some(error.why);
+                        if followed.failed != why {
+                            tracing::warn!(
+                                what = error.what,
+                                why,
+                                "a file has changed and cannot be used; the previous version stays in use"
+                            );
+                        }
+                        followed.failed = why;
+                    }
+                }
+            }
+        }
     }
 
     fn reload_one(&self, credential: Credential, raft: Option<&Raft>) -> Result<(), CredentialError> {
@@ -160,50 +208,6 @@ impl Credential {
             Self::AdminTls => "admin_tls",
             Self::AdminToken => "admin_token_file",
             Self::CallerTokens => "caller_tokens_file",
-        }
-    }
-}
-
-/// Polls the files until `stopping`. Retries a failed reload at every poll, because a certificate may arrive
-/// before its key.
-pub async fn watch_files(
-    credentials: Arc<Credentials>,
-    raft: Option<Raft>,
-    mut stopping: watch::Receiver<bool>,
-) {
-    struct Followed {
-        credential: Credential,
-        watched: WatchedFiles,
-        failed: Option<String>,
-    }
-    let follow = |credential| Followed { credential, watched: credentials.watched(credential), failed: None };
-    let mut all = Credential::ALL.map(follow);
-    loop {
-        tokio::select! {
-            () = tokio::time::sleep(POLL_INTERVAL) => {}
-            _ = stopping.wait_for(|stop| *stop) => return,
-        }
-        for followed in &mut all {
-            if !followed.watched.changed() && followed.failed.is_none() {
-                continue;
-            }
-            match credentials.reload_one(followed.credential, raft.as_ref()) {
-                Ok(()) => {
-                    tracing::info!(what = followed.credential.key(), "a file has changed and is in use");
-                    followed.failed = None;
-                }
-                Err(error) => {
-                    let why = Some(error.why);
-                    if followed.failed != why {
-                        tracing::warn!(
-                            what = error.what,
-                            why,
-                            "a file has changed and cannot be used; the previous version stays in use"
-                        );
-                    }
-                    followed.failed = why;
-                }
-            }
         }
     }
 }

@@ -1,110 +1,202 @@
-//! The shared state of a running region, and its readiness.
+//! The shared state of a running member, its tasks and its readiness.
 
-use super::credentials::Credentials;
 use super::hot::HotBuckets;
 use super::overview::Overview;
+use super::parts::{Parts, count_keys, watch_partition};
 use super::standby::Standby;
+use super::tasks::Tasks;
+use super::wiring::Wiring;
+use super::{follow, gauges, health, status, unused_files};
 use crate::config::Config;
 use crate::leases::Progress;
 use crate::limiter::Core;
 use crate::pool::MemberPhase;
-use crate::quota::policy::Mode;
 use crate::raft::{Raft, RaftStatus, add_command};
-use crate::replicas::Roster;
-use crate::server::state::Degradation;
-use crate::store::{AnyStore, RegionStore as _};
+use crate::replicas::{HistoryOnDisk, Host, KnownReplica, Roster};
+use crate::server::state::GatewayState;
+use crate::store::AnyStore;
+use crate::store::redis::OwnerWatch;
+use arc_swap::ArcSwap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::watch;
-use tokio::time::Instant;
 
 /// A member with more committed entries than this to apply is not ready.
 const LAG_MAX: u64 = 1_000;
 
-/// Shared by the node, its background tasks and the admin listener.
+/// Shared by a member's background tasks and its admin listener.
 pub struct Daemon {
-    pub config: Config,
-    pub raft: Raft,
-    pub store: AnyStore,
-    pub core: Arc<Core>,
-    pub credentials: Arc<Credentials>,
-    pub progress: watch::Receiver<Progress>,
-    pub overview: Overview,
-    pub hot: HotBuckets,
-    /// Kept up to date by [`super::follow`].
-    pub gateways: arc_swap::ArcSwap<Vec<crate::server::state::GatewayState>>,
-    pub replicas: Arc<Roster>,
+    parts: Arc<Parts>,
+    raft: Raft,
+    progress: watch::Receiver<Progress>,
+    overview: Overview,
+    hot: HotBuckets,
+    gateways: ArcSwap<Vec<GatewayState>>,
+    replicas: Arc<Roster>,
     /// Set on a standby. The other fields are then those of its witness.
-    pub standby: Option<Arc<Standby>>,
-    /// Set when the drain begins.
-    pub stopping: AtomicBool,
+    standby: Option<Arc<Standby>>,
     /// Set by the first join. From then on the region stays ready without a quorum, and serves from its
     /// reserve and leases.
-    pub joined: AtomicBool,
-    /// What the region lacks, whether or not it is ready.
-    pub degraded: watch::Sender<Vec<Degradation>>,
-    pub started_at: Instant,
+    joined: AtomicBool,
 }
 
 impl Daemon {
+    pub fn start(
+        parts: &Arc<Parts>,
+        raft: Raft,
+        standby: Option<(Arc<Standby>, OwnerWatch)>,
+        leasing: &mut Tasks,
+        tasks: &mut Tasks,
+    ) -> Arc<Self> {
+        let (config, store, core) = (parts.config(), parts.store(), parts.core());
+        let wiring = Wiring::of(config);
+        raft.set_metrics(core.metrics().raft.clone());
+        let lease_loop = wiring.lease_loop(raft.clone(), store.clone(), core);
+        let mut replicas = Arc::default();
+        if let AnyStore::Redis(store) = store {
+            let (accounts, history) = (store.accounts().cloned(), HistoryOnDisk::new(&config.data_dir));
+            let settings = wiring.host_config(&lease_loop, store.session());
+            let host = Host::new(store.clone(), Arc::clone(core), accounts, history, settings);
+            replicas = host.roster();
+            tasks.spawn(host.run());
+        }
+        let daemon = Arc::new(Self {
+            parts: Arc::clone(parts),
+            raft: raft.clone(),
+            progress: lease_loop.progress(),
+            overview: Overview::open(&config.data_dir),
+            hot: HotBuckets::default(),
+            gateways: ArcSwap::default(),
+            replicas,
+            standby: standby.as_ref().map(|(standby, _)| Arc::clone(standby)),
+            joined: AtomicBool::new(false),
+        });
+        leasing.spawn_graceful(|stop| lease_loop.run(stop));
+        if let Some((standby, owner)) = standby {
+            leasing.spawn_graceful(|stop| standby.run(owner, raft.clone(), Arc::clone(core.metrics()), stop));
+        } else if config.is_witness() {
+            tracing::info!("this is a witness: it votes, and serves nobody");
+        }
+        tasks.spawn(count_keys(store.clone(), Arc::clone(core)));
+        tasks.spawn(watch_partition(raft, Arc::clone(core)));
+        tasks.spawn(health::run(Arc::clone(&daemon)));
+        tasks.spawn(follow::run(Arc::clone(&daemon)));
+        tasks.spawn(gauges::run(Arc::clone(&daemon)));
+        tasks.spawn_graceful(|stopping| status::refresh::run(Arc::clone(&daemon), stopping));
+        unused_files::check(&daemon);
+        daemon
+    }
+
+    pub fn parts(&self) -> &Parts {
+        &self.parts
+    }
+
+    pub fn config(&self) -> &Config {
+        self.parts.config()
+    }
+
+    pub fn core(&self) -> &Core {
+        self.parts.core()
+    }
+
+    pub fn store(&self) -> &AnyStore {
+        self.parts.store()
+    }
+
+    pub fn raft(&self) -> &Raft {
+        &self.raft
+    }
+
+    /// The lease loop's progress.
+    pub fn progress(&self) -> &watch::Receiver<Progress> {
+        &self.progress
+    }
+
+    pub fn overview(&self) -> &Overview {
+        &self.overview
+    }
+
+    pub fn hot(&self) -> &HotBuckets {
+        &self.hot
+    }
+
+    pub fn standby(&self) -> Option<&Standby> {
+        self.standby.as_deref()
+    }
+
+    /// The replicas that report to this daemon.
+    pub fn replicas(&self) -> Vec<KnownReplica> {
+        self.standby().map_or_else(|| self.replicas.list(), Standby::replicas)
+    }
+
+    pub fn gateways(&self) -> Vec<GatewayState> {
+        self.gateways.load().to_vec()
+    }
+
+    pub fn set_gateways(&self, states: Vec<GatewayState>) {
+        self.gateways.store(Arc::new(states));
+    }
+
+    /// Whether the region knows the policies and has a store session. It may spend the tokens that it holds
+    /// before it has joined the cluster.
+    pub fn can_decide(&self) -> bool {
+        let (core, has_policies) = (self.core(), self.progress.borrow().policies > 0);
+        let active = core.active();
+        // A proxy may not have noticed the restart, and would pass on a denial that no replica gives.
+        let lacks_time = core.replicas().are_expected() && active.has_windows && core.time().now().is_none();
+        has_policies && self.parts.is_attached() && !active.awaits_store && !lacks_time
+    }
+
     /// The reasons why the region is not ready; empty if it is ready.
     pub fn not_ready(&self) -> Vec<String> {
-        let mut why = Vec::new();
-        if self.stopping.load(Ordering::Relaxed) {
-            why.push("the daemon is shutting down".into());
-        }
-        why.extend(self.standby.as_ref().and_then(|standby| standby.problem()));
-        let health = self.store.health();
-        if let Some(down) = health.down {
+        let mut why = Vec::from_iter(self.standby().and_then(Standby::problem));
+        if let Some(down) = self.store().health().down {
             why.push(format!("store: {down}"));
-        } else if self.store.session().borrow().session().is_none() {
+        } else if !self.parts.is_attached() {
             why.push("store: not attached yet".into());
         }
         let status = self.raft.status();
         if let Some(error) = &status.fatal_error {
             why.push(format!("raft: {error}"));
         }
-        if let Some(gone) = self.membership_problem(&status) {
-            why.push(gone);
-            return why;
+        match self.membership_problem(&status) {
+            Some(gone) => why.push(gone),
+            None => why.extend(self.awaited(&status)),
         }
-        let progress = self.progress.borrow().clone();
+        self.parts.not_ready(why)
+    }
+
+    /// What the region has yet to get from the cluster.
+    fn awaited(&self, status: &RaftStatus) -> Vec<String> {
+        let (core, progress, mut why) = (self.core(), self.progress.borrow().clone(), Vec::new());
         if progress.policies == 0 {
             why.push(
                 "raft: no policies yet; a quorum of regions must be up once to found the cluster".into(),
             );
         }
         // A ready region stays ready while the first limits of a gateway that had none come into force.
-        if self.core.metrics().ready.get() == 0 && self.awaits_gateway() {
+        if core.metrics().ready.get() == 0 && self.awaits_gateway() {
             why.push("gateway: no configuration is in force yet; see `quorate status`".into());
         }
         if progress.epoch.is_some() {
             self.joined.store(true, Ordering::Relaxed);
-        } else if !self.joined.load(Ordering::Relaxed)
-            && !status.suspended
-            && self.store.session().borrow().session().is_some()
-        {
+        } else if !self.joined.load(Ordering::Relaxed) && !status.suspended && self.parts.is_attached() {
             why.push("raft: the region has not joined the cluster yet; is there a leader?".into());
         }
         let lag = status.committed.unwrap_or(0).saturating_sub(status.applied.unwrap_or(0));
         if lag > LAG_MAX {
             why.push(format!("raft: {lag} committed entries are still to be applied"));
         }
-        if self.core.active().has_windows && self.core.time().now().is_none() {
+        if core.active().has_windows && core.time().now().is_none() {
             why.push("raft: quotas need the time of day, and a majority of the regions has not reported its clocks yet".into());
-        }
-        if let Some(evicts) = health.evicts
-            && self.core.active().policies().any(|p| p.policy.mode == Mode::Strict)
-        {
-            why.push(format!("store: {evicts}; strict policies need a Redis that never evicts"));
         }
         why
     }
 
     /// True while the region has no policies only because its gateway's have not arrived.
     fn awaits_gateway(&self) -> bool {
-        let is_forced = self.config.ratelimit.as_ref().is_some_and(|options| options.starts_without_config);
-        if self.config.gateway.is_none() || is_forced || self.core.active().policies().next().is_some() {
+        let is_forced = self.config().ratelimit.as_ref().is_some_and(|options| options.starts_without_config);
+        if self.config().gateway.is_none() || is_forced || self.core().active().policies().next().is_some() {
             return false;
         }
         let pool = self.raft.pool();
@@ -114,7 +206,7 @@ impl Daemon {
 
     /// Explains if the region is removed, is leaving, or disagrees with the cluster about being a witness.
     fn membership_problem(&self, status: &RaftStatus) -> Option<String> {
-        let region = &self.config.region;
+        let region = &self.config().region;
         let pool = self.raft.pool();
         let pool = pool.read();
         let member = pool.region(region).and_then(|id| pool.member(id));
@@ -122,13 +214,13 @@ impl Daemon {
         let gone =
             member.as_ref().is_some_and(|m| m.node > status.id || mine && m.phase == MemberPhase::Removed);
         if gone || status.removed {
-            let command = add_command(region, "URL", self.config.is_witness());
+            let command = add_command(region, "URL", self.config().is_witness());
             return Some(format!(
                 "raft: region `{region}` has been removed from the cluster; stop this daemon (to come back: empty its data_dir, `{command}`, start it)"
             ));
         }
         if let Some(member) = member.as_ref().filter(|_| mine)
-            && member.witness != self.config.is_witness()
+            && member.witness != self.config().is_witness()
         {
             let (is, is_not) = ("a witness, which serves nobody", "a region that serves callers");
             let (is, here) = if member.witness { (is, is_not) } else { (is_not, is) };
@@ -138,11 +230,5 @@ impl Daemon {
         }
         let leaves = mine && member.is_some_and(|m| matches!(m.phase, MemberPhase::Leaving { .. }));
         leaves.then(|| format!("raft: region `{region}` is leaving the cluster"))
-    }
-}
-
-impl std::fmt::Debug for Daemon {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Daemon").field("region", &self.config.region).finish_non_exhaustive()
     }
 }

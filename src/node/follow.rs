@@ -11,7 +11,6 @@ use crate::raft::{ENTRY_BYTES_MAX, ProposeError};
 use crate::server::state::GatewayState;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -24,18 +23,11 @@ const NAMES_SHOWN: usize = 20;
 const SPARE_BYTES: usize = 64 * 1_024;
 
 /// Runs on every member. One without a gateway withdraws what its region followed before.
-pub async fn run(daemon: Arc<Daemon>, mut stopping: watch::Receiver<bool>) {
-    tokio::select! {
-        () = follow(&daemon) => {}
-        _ = stopping.wait_for(|stop| *stop) => {}
-    }
-}
-
-async fn follow(daemon: &Arc<Daemon>) {
-    let config = &daemon.config;
+pub async fn run(daemon: Arc<Daemon>) {
+    let config = daemon.config();
     let gateway = config.gateway.clone().filter(|_| !config.is_witness()).unwrap_or_default();
     let all_quota_mode = config.ratelimit.as_ref().is_some_and(|options| options.quota_mode);
-    let member = Arc::clone(daemon);
+    let member = Arc::clone(&daemon);
     let size_check = Arc::new(move |source| check_size(&member, source));
     let mut follower = Follower::start(&gateway, all_quota_mode, Some(size_check));
     let (mut followed, mut recorded, mut version) = (Followed::default(), Recorded::default(), 0);
@@ -44,7 +36,7 @@ async fn follow(daemon: &Arc<Daemon>) {
         sleep(POLL_INTERVAL).await;
         let mut has_changed = false;
         let regions: Vec<_> = {
-            let pool = daemon.raft.pool();
+            let pool = daemon.raft().pool();
             let pool = pool.read();
             if pool.version() != version || !pool.gateway_configs().eq(&recorded.configs) {
                 (recorded, version, has_changed) = (recorded_in(&pool), pool.version(), true);
@@ -63,17 +55,17 @@ async fn follow(daemon: &Arc<Daemon>) {
             (followed, has_changed) = (next, true);
         }
         if has_changed {
-            publish(daemon, &recorded, &followed, failure.as_ref());
+            publish(&daemon, &recorded, &followed, failure.as_ref());
         }
         is_due |= has_changed;
-        // Once the daemon has joined, its replica has everything that its region proposed before.
-        if !(is_due && is_serving && daemon.progress.borrow().epoch.is_some()) {
+        // Once the daemon has joined, its local pool has everything that its region proposed before.
+        if !(is_due && is_serving && daemon.progress().borrow().epoch.is_some()) {
             continue;
         }
         let proposal = merge::propose(&recorded, &config.region, &followed.sources);
         is_due = proposal.is_some();
         let outcome = match proposal {
-            Some(proposal) => commit(daemon, version, proposal, &followed).await.err(),
+            Some(proposal) => commit(&daemon, version, proposal, &followed).await.err(),
             None => None,
         };
         if outcome != failure {
@@ -81,7 +73,7 @@ async fn follow(daemon: &Arc<Daemon>) {
                 .iter()
                 .for_each(|why| tracing::warn!(why, "the gateway's configuration is not in force yet"));
             failure = outcome;
-            publish(daemon, &recorded, &followed, failure.as_ref());
+            publish(&daemon, &recorded, &followed, failure.as_ref());
         }
         if is_due {
             sleep(PROPOSE_PAUSE).await;
@@ -101,15 +93,15 @@ fn has_value_stats(followed: &Followed) -> bool {
 
 /// Checks that a source's policies fit beside those of the operator and of all other gateways.
 fn check_size(daemon: &Daemon, source: SourceState) -> Result<(), String> {
-    let recorded = recorded_in(&daemon.raft.pool().read());
+    let recorded = recorded_in(&daemon.raft().pool().read());
     // The region's other sources count as silent, so that they keep their policies.
     let mut sources = vec![source];
     sources.resize(
-        daemon.config.gateway.as_ref().map_or(1, |gateway| gateway.sources.len()),
+        daemon.config().gateway.as_ref().map_or(1, |gateway| gateway.sources.len()),
         SourceState::default(),
     );
-    let Some(proposal) = merge::propose(&recorded, &daemon.config.region, &sources) else { return Ok(()) };
-    let note = ChangeNote { region: daemon.config.region.to_string(), ..ChangeNote::default() };
+    let Some(proposal) = merge::propose(&recorded, &daemon.config().region, &sources) else { return Ok(()) };
+    let note = ChangeNote { region: daemon.config().region.to_string(), ..ChangeNote::default() };
     compress(operation(proposal, 0, note)?, ENTRY_BYTES_MAX - SPARE_BYTES).map(drop)
 }
 
@@ -138,14 +130,14 @@ async fn commit(
     });
     let note = ChangeNote {
         by: "gateway".to_owned(),
-        region: daemon.config.region.to_string(),
+        region: daemon.config().region.to_string(),
         reason: format!("following {:.200}", sources.collect::<Vec<_>>().join("; ")),
         at: clock::wall(),
         ..ChangeNote::default()
     };
     let op = blocking(move || compress(operation(proposal, version, note)?, ENTRY_BYTES_MAX)).await?;
     match daemon
-        .raft
+        .raft()
         .propose(vec![op], Instant::now() + PROPOSE_TIMEOUT)
         .await
         .map(|applied| applied.policies)
@@ -179,7 +171,7 @@ fn publish(daemon: &Daemon, recorded: &Recorded, followed: &Followed, failure: O
         ..GatewayState::default()
     });
     let mut states: Vec<GatewayState> = states.collect();
-    let region = &*daemon.config.region;
+    let region = &*daemon.config().region;
     let failure = failure.map(|why| format!("not in force yet: {why}"));
     for source in &followed.sources {
         let at = states.iter().position(|state| state.region == region && state.source == *source.name);
@@ -197,10 +189,10 @@ fn publish(daemon: &Daemon, recorded: &Recorded, followed: &Followed, failure: O
     }
     states.sort_by(|a, b| (&a.region, &a.source).cmp(&(&b.region, &b.source)));
     let own = || states.iter().filter(|state| state.region == region);
-    let metrics = daemon.core.metrics();
+    let metrics = daemon.core().metrics();
     metrics.gateway_failing.set(own().any(|state| state.problem.is_some()).into());
     metrics
         .gateway_differences
         .set(own().map(|s| s.differences).sum::<usize>().try_into().unwrap_or(i64::MAX));
-    daemon.gateways.store(Arc::new(states));
+    daemon.set_gateways(states);
 }

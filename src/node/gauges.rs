@@ -11,14 +11,13 @@ use crate::pool::{LedgerBalance, Pool};
 use crate::quota::amount::{Level, Micros, Rate, Tokens};
 use crate::quota::bucket::BucketId;
 use crate::quota::policy::{Division, RegionName};
-use crate::raft::{RaftStatus, Role};
+use crate::raft::Role;
 use crate::store::RegionStore as _;
 use crate::telemetry::Metrics;
 use crate::telemetry::metrics::{InvariantCheck, PolicyLabel, PolicyOf, PolicyPart, RegionLabel};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::watch;
 use tokio::time::MissedTickBehavior;
 
 const TICK: Duration = Duration::from_millis(250);
@@ -31,30 +30,25 @@ const LOCKS_PER_TICK: usize = 8;
 /// A tick reads shards of the demand table until it has seen this many buckets.
 const DEMANDS_PER_TICK: usize = 4_096;
 
-/// Updates the gauges, and tells the limiter whether the region is partitioned, until `stopping`.
-pub async fn run(daemon: Arc<Daemon>, mut stopping: watch::Receiver<bool>) {
+/// Updates the gauges, and logs changes of the leader.
+pub async fn run(daemon: Arc<Daemon>) {
     let mut ticks = tokio::time::interval(TICK);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let (mut number, mut leader) = (0_u32, None);
     let (mut pool, mut overdrafts) = (PoolWalk::begin(), OverdraftWalk::default());
     loop {
-        tokio::select! {
-            _ = ticks.tick() => {}
-            _ = stopping.wait_for(|stop| *stop) => return,
-        }
-        let active = daemon.core.active();
+        ticks.tick().await;
+        let active = daemon.core().active();
         pool.step(&daemon, &active).await;
         overdrafts.step(&daemon, &active);
         if number.is_multiple_of(TICKS_PER_KEY_COUNT) {
-            daemon.store.report_size(&daemon.core.metrics().store);
+            daemon.store().report_size(&daemon.core().metrics().store);
         }
         number = number.wrapping_add(1);
-        let status = daemon.raft.status();
-        daemon.core.pool().set_partitioned(status.is_partitioned());
-        let now = status.leader;
+        let now = daemon.raft().status().leader;
         if now.is_some() && now != leader {
             if leader.is_some() {
-                daemon.core.metrics().raft_leader_changes.inc();
+                daemon.core().metrics().raft_leader_changes.inc();
             }
             if let Some(leader) = &now {
                 tracing::info!(%leader, "a leader is known");
@@ -67,13 +61,16 @@ pub async fn run(daemon: Arc<Daemon>, mut stopping: watch::Receiver<bool>) {
 /// Updates the hot bucket metrics from a meter reading.
 pub fn update_hot(daemon: &Daemon, reading: &MeterReading) {
     // Replicas report late and only their busiest buckets, which would make the check of the limit fail.
-    let settled = daemon.raft.pool().read().is_settled() && !daemon.core.replicas().are_expected();
-    let active = daemon.core.active();
-    daemon.hot.update(reading, &active, settled, clock::now(), daemon.core.metrics());
+    let settled = daemon.raft().pool().read().is_settled() && !daemon.core().replicas().are_expected();
+    let active = daemon.core().active();
+    daemon.hot().update(reading, &active, settled, clock::now(), daemon.core().metrics());
 }
 
 /// Copies Raft's status into its gauges.
-pub fn update_raft(metrics: &Metrics, status: &RaftStatus) {
+pub fn update_raft(daemon: &Daemon) {
+    let (metrics, status) = (daemon.core().metrics(), daemon.raft().status());
+    let age = (clock::now() - daemon.raft().applied_at().at).or_zero();
+    metrics.raft_age.set(age.to_duration().as_secs_f64());
     let index = |index: Option<u64>| i64::try_from(index.unwrap_or(0)).unwrap_or(i64::MAX);
     let leads = status.role == Role::Leader;
     metrics.raft_term.set(index(Some(status.term)));
@@ -141,12 +138,12 @@ impl PoolWalk {
             tokio::task::yield_now().await;
         }
         let age = (clock::now() - self.previous_began).or_zero();
-        daemon.core.metrics().pool.walk_age.set(age.to_duration().as_secs_f64());
+        daemon.core().metrics().pool.walk_age.set(age.to_duration().as_secs_f64());
     }
 
     /// Scans the next batch. After the last one, publishes the sums and returns true.
     fn scan(&mut self, daemon: &Daemon, active: &ActivePolicies) -> bool {
-        let pool = daemon.raft.pool();
+        let pool = daemon.raft().pool();
         let pool = pool.read();
         let (raft_time, now) = (pool.raft_time(), clock::now());
         self.settled = pool.is_settled().then(|| self.settled.unwrap_or(now));
@@ -163,14 +160,14 @@ impl PoolWalk {
             let Some(balance) = pool.balance(policy, bucket, raft_time) else { continue };
             let over = self.sums.entry(policy).or_default().add(&balance);
             if over && change_is_over(policy) {
-                daemon.core.metrics().breached(InvariantCheck::Committed);
+                daemon.core().metrics().breached(InvariantCheck::Committed);
                 let policy = active.policy(policy).map_or("", |policy| &*policy.policy.name);
                 tracing::error!(policy, %bucket, "regions may hold more of a bucket than its limit");
             }
         }
         let ended = scanned < BUCKETS_PER_LOCK;
         if ended {
-            publish(&self.sums, &pool, active, daemon.core.metrics());
+            publish(&self.sums, &pool, active, daemon.core().metrics());
         }
         ended
     }
@@ -272,11 +269,11 @@ struct OverdraftWalk {
 
 impl OverdraftWalk {
     fn step(&mut self, daemon: &Daemon, active: &ActivePolicies) {
-        let now = daemon.store.now();
+        let now = daemon.store().now();
         let mut scanned = 0;
         while scanned < DEMANDS_PER_TICK {
-            let Some(shard) = daemon.core.demand().shard_entries(self.shard) else {
-                self.publish(active, daemon.core.metrics());
+            let Some(shard) = daemon.core().demand().shard_entries(self.shard) else {
+                self.publish(active, daemon.core().metrics());
                 *self = Self::default();
                 return;
             };

@@ -10,9 +10,7 @@ use crate::raft::{RaftStatus, add_command};
 use crate::server::state::Degradation;
 use crate::telemetry::metrics::CauseLabel;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
-use tokio::sync::watch;
 use tokio::time::Instant;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -72,37 +70,36 @@ impl Episode {
     }
 }
 
-/// Keeps [`Daemon::degraded`] and its metrics up to date until `stopping`.
-pub async fn run(daemon: Arc<Daemon>, mut stopping: watch::Receiver<bool>) {
+/// Keeps the causes and their metrics up to date until the drain begins.
+pub async fn run(daemon: Arc<Daemon>) {
     tokio::select! {
         () = run_checks(&daemon) => {}
         () = measure_free_space(&daemon) => {}
-        _ = stopping.wait_for(|stop| *stop) => {}
     }
 }
 
 async fn run_checks(daemon: &Daemon) {
     let mut episodes = CHECKS.map(|check| (check, Episode::default()));
-    while !daemon.stopping.load(Ordering::Relaxed) {
-        let status = daemon.raft.status();
+    while !daemon.parts().is_draining() {
+        let status = daemon.raft().status();
         let (mut degraded, mut gauges) = (Vec::new(), Vec::new());
         for (check, episode) in &mut episodes {
             let found = episode.update(check.cause, check.after, (check.find)(daemon, &status));
             gauges.push((CauseLabel { cause: check.cause }, f64::from(u8::from(found.is_some()))));
             degraded.extend(found);
         }
-        daemon.core.metrics().degraded.set(gauges);
-        daemon.degraded.send_replace(degraded);
+        daemon.core().metrics().degraded.set(gauges);
+        daemon.parts().set_degraded(degraded);
         tokio::time::sleep(CHECK_INTERVAL).await;
     }
 }
 
 async fn measure_free_space(daemon: &Daemon) {
     loop {
-        let dir = daemon.config.data_dir.clone();
+        let dir = daemon.config().data_dir.clone();
         let stats = tokio::task::spawn_blocking(move || rustix::fs::statvfs(dir).ok()).await.ok().flatten();
         daemon
-            .core
+            .core()
             .metrics()
             .data_dir_free
             .set(stats.map(|stats| stats.f_bavail as f64 * stats.f_frsize as f64));
@@ -111,7 +108,7 @@ async fn measure_free_space(daemon: &Daemon) {
 }
 
 fn disk(daemon: &Daemon, status: &RaftStatus) -> Option<String> {
-    let (dir, problem) = (daemon.config.data_dir.display(), status.disk_problem.as_ref()?);
+    let (dir, problem) = (daemon.config().data_dir.display(), status.disk_problem.as_ref()?);
     Some(format!("data_dir {dir}: {problem}; see docs/runbooks.md#quoratediskfails"))
 }
 
@@ -135,13 +132,13 @@ fn quorum(_: &Daemon, status: &RaftStatus) -> Option<String> {
 }
 
 fn standby(daemon: &Daemon, _: &RaftStatus) -> Option<String> {
-    let region = daemon.standby.as_ref().filter(|standby| standby.is_in_charge())?.region();
+    let region = daemon.standby().filter(|standby| standby.is_in_charge())?.region();
     Some(format!("this standby leases for `{region}`; policy changes do not settle until its member is back"))
 }
 
 fn enforcement(daemon: &Daemon, _: &RaftStatus) -> Option<String> {
-    let is_store_down = daemon.store.health().down.is_some();
-    let (active, overview) = (daemon.core.active(), daemon.overview.data());
+    let is_store_down = daemon.store().health().down.is_some();
+    let (active, overview) = (daemon.core().active(), daemon.overview().data());
     let traffic = &overview.own_report.policies;
     if !is_store_down && traffic.values().all(|rate| rate.fallbacks == 0) {
         return None;
@@ -165,9 +162,9 @@ fn enforcement(daemon: &Daemon, _: &RaftStatus) -> Option<String> {
 }
 
 fn capacity(daemon: &Daemon, _: &RaftStatus) -> Option<String> {
-    let why = if daemon.core.new_buckets().is_full() {
+    let why = if daemon.core().new_buckets().is_full() {
         "requests for new buckets are denied, because the store has reached caller_limits.buckets"
-    } else if daemon.progress.borrow().lacks_memory {
+    } else if daemon.progress().borrow().lacks_memory {
         "new buckets have only their reserve, because caller_limits.lease_memory_mib is used up"
     } else {
         return None;
@@ -189,7 +186,7 @@ fn change(daemon: &Daemon, status: &RaftStatus) -> Option<String> {
                 .into(),
         );
     }
-    let pool = daemon.raft.pool();
+    let pool = daemon.raft().pool();
     let pool = pool.read();
     let is_in_group = |node: u64| status.members.iter().any(|member| member.node == node);
     if let Some(member) = pool.members().find(|m| m.phase == MemberPhase::Active && !is_in_group(m.node))

@@ -1,72 +1,212 @@
-//! Builds the parts that every kind of daemon has, from the region file.
+//! The parts that every kind of daemon has.
 
 use super::credentials::Credentials;
+use super::error::NodeError;
 use super::open_files;
+use super::readiness::Readiness;
+use super::wiring::{PoolAccess, Wiring};
 use crate::clock;
-use crate::config::{self, Config, RedisTls, Secret, Unmatched};
-use crate::limiter::Core;
-use crate::limiter::active::ActivePolicies;
-use crate::limiter::new_buckets::NewBucketConfig;
-use crate::quota::redaction::Redaction;
-use crate::server::listen::{Listener, bind_for_callers};
-use crate::server::{Listeners, Options, ServerError};
+use crate::config::{self, Config, RedisTls, StoreConfig};
+use crate::limiter::{Core, Limiter};
+use crate::quota::policy::Mode;
+use crate::raft::Raft;
+use crate::replicas::{History, HistoryFile as _, HistoryOnDisk};
+use crate::server::listen::Listener;
+use crate::server::state::Degradation;
+use crate::server::{self, Listeners, Options, Server, ServerError};
 use crate::store::memory::MemoryStore;
-use crate::store::redis::RedisConfig;
+use crate::store::redis::{RedisConfig, RedisStore, STANDALONE_REGION};
+use crate::store::{AnyStore, RegionStore as _, Store};
 use crate::telemetry::Metrics;
 use crate::tls::ClientFiles;
+use std::convert::Infallible;
 use std::sync::Arc;
-use tokio::sync::watch;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+use tokio::sync::{SetOnce, watch};
+use tokio::time::{Instant, sleep};
 
-pub fn listeners(config: &Config) -> Result<Listeners<Listener>, ServerError> {
-    Ok(Listeners {
-        http: bind_for_callers(&config.listen.http)?,
-        grpc: bind_for_callers(&config.listen.grpc)?,
-    })
+const KEY_COUNT_INTERVAL: Duration = Duration::from_secs(1);
+const PARTITION_INTERVAL: Duration = Duration::from_millis(250);
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Kind {
+    /// Takes part in Raft. Witnesses and standbys are members too.
+    Member,
+    Replica,
+    Standalone,
 }
 
-pub fn server_options(
-    config: &Config,
-    credentials: &Credentials,
-    core: &Arc<Core>,
-    can_decide: watch::Receiver<bool>,
-) -> Options {
-    let forward_auth = config.forward_auth.clone().map(Arc::new);
-    let mut options = Options { forward_auth, can_decide: Some(can_decide), ..Options::default() };
-    let (limits, to_usize) = (config.caller_limits, |n: u32| usize::try_from(n).unwrap_or(usize::MAX));
-    options.workers = config.workers.unwrap_or(options.workers);
-    options.connections_max = to_usize(limits.connections).min(open_files::connections_max(2));
-    options.connections_per_address_max = to_usize(limits.connections_per_address);
-    options.connection.streams_max = limits.streams;
-    options.callers = credentials.callers.clone();
-    options.ratelimit = config.ratelimit.clone().map(|options| (options, Arc::clone(core)));
-    options.connection.age_max = config.ratelimit.as_ref().map(|options| options.connection_age_max);
-    options.limit_headers = config.limit_headers;
-    options
+impl Kind {
+    pub fn of(config: &Config) -> Self {
+        match config.role {
+            _ if config.ratelimit.as_ref().is_some_and(|options| options.standalone) => Self::Standalone,
+            config::Role::Replica => Self::Replica,
+            config::Role::Member | config::Role::Standby => Self::Member,
+        }
+    }
 }
 
-/// A core without policies.
-pub fn core(config: &Config, metrics: Arc<Metrics>) -> Core {
-    let active = ActivePolicies::none(config.unmatched == Unmatched::Allow, &metrics);
-    Core::new(active, metrics, MemoryStore::monotonic(clock::wall()))
-        .with_new_buckets(new_buckets(config))
-        .with_lease_memory(config.caller_limits.lease_memory_mib, config.role != crate::config::Role::Replica)
-        .with_redaction(redaction(config))
-        .with_region(config.region.clone())
+/// Shared by the node, its role and their tasks.
+pub struct Parts {
+    config: Config,
+    credentials: Arc<Credentials>,
+    store: AnyStore,
+    core: Arc<Core>,
+    started_at: Instant,
+    readiness: Readiness,
+    is_draining: AtomicBool,
+    degraded: watch::Sender<Vec<Degradation>>,
+    failure: SetOnce<String>,
 }
 
-pub fn new_buckets(config: &Config) -> NewBucketConfig {
-    let limits = config.caller_limits;
-    NewBucketConfig { per_second: limits.new_buckets_per_second, stored_max: limits.buckets }
+impl Parts {
+    /// A member has `raft`.
+    pub fn new(
+        config: Config,
+        kind: Kind,
+        credentials: Credentials,
+        raft: Option<&Raft>,
+    ) -> Result<Self, NodeError> {
+        let (metrics, pool) = match raft {
+            Some(raft) => (Metrics::new(&config.region), PoolAccess::Local(raft.local_pool())),
+            None if kind == Kind::Replica => (Metrics::of_replica(&config.region), PoolAccess::ThroughMember),
+            None => (Metrics::of_standalone(&config.region), PoolAccess::Absent),
+        };
+        let store = open_store(&config, kind, raft)?;
+        if raft.is_some() && !config.is_witness() {
+            store.open_accounts(&config.data_dir);
+        }
+        store.set_metrics(&metrics.store);
+        Ok(Self {
+            core: Wiring::of(&config).core(Arc::new(metrics), pool),
+            config,
+            credentials: Arc::new(credentials),
+            store,
+            started_at: Instant::now(),
+            readiness: Readiness::default(),
+            is_draining: AtomicBool::new(false),
+            degraded: watch::Sender::default(),
+            failure: SetOnce::new(),
+        })
+    }
+
+    pub fn config(&self) -> &Config {
+        &self.config
+    }
+
+    pub fn readiness(&self) -> &Readiness {
+        &self.readiness
+    }
+
+    pub fn credentials(&self) -> &Arc<Credentials> {
+        &self.credentials
+    }
+
+    pub fn store(&self) -> &AnyStore {
+        &self.store
+    }
+
+    pub fn core(&self) -> &Arc<Core> {
+        &self.core
+    }
+
+    pub fn uptime_ms(&self) -> u64 {
+        u64::try_from(self.started_at.elapsed().as_millis()).unwrap_or(u64::MAX)
+    }
+
+    /// Whether the store has given this daemon a session.
+    pub fn is_attached(&self) -> bool {
+        self.store.session().borrow().session().is_some()
+    }
+
+    pub fn begin_drain(&self) {
+        self.is_draining.store(true, Ordering::Relaxed);
+    }
+
+    pub fn is_draining(&self) -> bool {
+        self.is_draining.load(Ordering::Relaxed)
+    }
+
+    /// Adds the reasons that keep any daemon from being ready to those of its role.
+    pub fn not_ready(&self, of_role: impl IntoIterator<Item = String>) -> Vec<String> {
+        let drains = self.is_draining().then(|| "the daemon is shutting down".to_owned());
+        let is_strict = || self.core.active().policies().any(|p| p.policy.mode == Mode::Strict);
+        let evicts = self.store.health().evicts.filter(|_| is_strict());
+        let evicts =
+            evicts.map(|why| format!("store: {why}; strict policies need a Redis that never evicts"));
+        drains.into_iter().chain(of_role).chain(evicts).collect()
+    }
+
+    /// What the daemon lacks, whether or not it is ready.
+    pub fn degraded(&self) -> Vec<Degradation> {
+        self.degraded.borrow().clone()
+    }
+
+    pub fn set_degraded(&self, causes: Vec<Degradation>) {
+        self.degraded.send_replace(causes);
+    }
+
+    /// Reports a failure that ends the daemon. The first one counts.
+    pub fn fail(&self, why: String) {
+        let _ = self.failure.set(why);
+    }
+
+    pub async fn failed(&self) -> String {
+        self.failure.wait().await.clone()
+    }
+
+    pub fn update_gauges(&self) {
+        let metrics = self.core.metrics();
+        metrics.store_attached.set(self.is_attached().into());
+        metrics.waiting.set(i64::try_from(self.core.demand().waiting()).unwrap_or(i64::MAX));
+    }
+
+    /// Starts the workers that serve callers. `connect` runs on each one's thread.
+    pub async fn serve<S: Store>(
+        &self,
+        listeners: Listeners<Listener>,
+        connect: impl Fn() -> S + Send + Sync + 'static,
+    ) -> Result<Server, ServerError> {
+        let (core, metrics) = (Arc::clone(&self.core), Arc::clone(self.core.metrics()));
+        let build = move |_| Limiter::new(connect(), Arc::clone(&core));
+        server::start(listeners, self.server_options(), metrics, self.readiness.is_ready(), build).await
+    }
+
+    fn server_options(&self) -> Options {
+        let (config, can_decide) = (&self.config, Some(self.readiness.can_decide()));
+        let forward_auth = config.forward_auth.clone().map(Arc::new);
+        let mut options = Options { forward_auth, can_decide, ..Options::default() };
+        let (limits, to_usize) = (config.caller_limits, |n: u32| usize::try_from(n).unwrap_or(usize::MAX));
+        options.workers = config.workers.unwrap_or(options.workers);
+        options.connections_max = to_usize(limits.connections).min(open_files::connections_max(2));
+        options.connections_per_address_max = to_usize(limits.connections_per_address);
+        options.connection.streams_max = limits.streams;
+        options.callers = self.credentials.callers();
+        options.ratelimit = config.ratelimit.clone().map(|options| (options, Arc::clone(&self.core)));
+        options.connection.age_max = config.ratelimit.as_ref().map(|options| options.connection_age_max);
+        options.limit_headers = config.limit_headers;
+        options
+    }
 }
 
-/// Without `redact_key_file` the key is the cluster's name, so anyone who knows that can guess redacted
-/// values.
-pub fn redaction(config: &Config) -> Redaction {
-    let secret = config.redact_key.as_ref().map(Secret::expose);
-    Redaction::new(config.redact.clone(), secret.unwrap_or(&config.cluster.name))
+fn open_store(config: &Config, kind: Kind, raft: Option<&Raft>) -> Result<AnyStore, NodeError> {
+    let StoreConfig::Redis(redis) = &config.store else {
+        // A witness's store stays empty.
+        return Ok(AnyStore::Memory(MemoryStore::monotonic(clock::wall())));
+    };
+    let redis = redis_config(config, redis);
+    Ok(AnyStore::Redis(match raft {
+        Some(raft) => {
+            let has_replicas = HistoryOnDisk::new(&config.data_dir).read() == History::Present;
+            RedisStore::connect_as(&redis, raft.node_id(), has_replicas)?
+        }
+        None if kind == Kind::Replica => RedisStore::follow(&redis)?,
+        None => RedisStore::connect(&RedisConfig { region: STANDALONE_REGION.into(), ..redis })?,
+    }))
 }
 
-pub fn redis(config: &Config, redis: &config::RedisConfig) -> RedisConfig {
+pub fn redis_config(config: &Config, redis: &config::RedisConfig) -> RedisConfig {
     RedisConfig {
         url: redis.url.expose().to_owned(),
         tls: redis.tls.clone().map(|RedisTls { ca, identity }| ClientFiles { ca, identity }),
@@ -76,16 +216,21 @@ pub fn redis(config: &Config, redis: &config::RedisConfig) -> RedisConfig {
     }
 }
 
-/// `admin_url`, or else the admin listener's own address.
-pub fn admin_url(config: &Config) -> String {
-    let (scheme, address) = (if config.admin_tls.is_some() { "https" } else { "http" }, config.listen.admin);
-    config.admin_url.clone().unwrap_or_else(|| match address.ip().is_unspecified() {
-        true => format!("{scheme}://{}:{}", host_name(), address.port()),
-        false => format!("{scheme}://{address}"),
-    })
+/// Reports the store's key count to the limit on new buckets. A replica gets it from its member.
+pub async fn count_keys(store: AnyStore, core: Arc<Core>) -> Infallible {
+    loop {
+        // On failure keep the last count. The decision path detects an outage by itself.
+        if let Ok((stored, _)) = store.contains(Vec::new()).await {
+            core.new_buckets().set_stored(stored);
+        }
+        sleep(KEY_COUNT_INTERVAL).await;
+    }
 }
 
-pub fn host_name() -> String {
-    let name = std::fs::read_to_string("/proc/sys/kernel/hostname").or_else(|_| std::env::var("HOSTNAME"));
-    name.map_or_else(|_| "localhost".into(), |name| name.trim().into())
+/// Tells the limiter whether the region is partitioned.
+pub async fn watch_partition(raft: Raft, core: Arc<Core>) -> Infallible {
+    loop {
+        sleep(PARTITION_INTERVAL).await;
+        core.pool().set_partitioned(raft.status().is_partitioned());
+    }
 }

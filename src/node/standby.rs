@@ -4,19 +4,18 @@
 //! For each takeover it runs a second lease loop, in the region's name and on the region's Redis.
 
 use super::error::NodeError;
-use super::parts;
+use super::parts::{count_keys, redis_config, watch_partition};
+use super::wiring::{PoolAccess, Wiring};
 use crate::clock;
-use crate::config::{Config, Role, StoreConfig, Unmatched};
-use crate::leases::LeaseLoop;
+use crate::config::{Config, Role, StoreConfig};
 use crate::limiter::Core;
 use crate::quota::policy::RegionName;
-use crate::raft::Raft;
-use crate::replicas::{Duty, Host, HostConfig, KnownReplica, Lookout, Roster, StandbyHistory};
+use crate::raft::{LocalPool, Raft};
+use crate::replicas::{Duty, Host, KnownReplica, Lookout, Roster, StandbyHistory};
+use crate::store::AnyStore;
 use crate::store::link::ReplicaLink as _;
 use crate::store::redis::{OwnerWatch, RedisConfig, RedisStore, Sighting};
-use crate::store::{AnyStore, Store as _};
 use crate::telemetry::Metrics;
-use std::convert::Infallible;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::watch;
@@ -25,7 +24,6 @@ use tokio::time::{Instant, sleep};
 const LOOK_INTERVAL: Duration = Duration::from_millis(200);
 /// While the member is silent, every look opens new connections.
 const BLOCKED_LOOK_INTERVAL: Duration = Duration::from_secs(1);
-const INFORM_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug, PartialEq, Eq)]
 enum State {
@@ -49,8 +47,8 @@ pub enum StandbyStore {
 
 /// A region's standby.
 pub struct Standby {
-    /// The region file as written.
-    config: Config,
+    /// The settings of the region, rather than of its witness.
+    wiring: Wiring,
     redis: RedisConfig,
     state: Mutex<State>,
     store: watch::Sender<StandbyStore>,
@@ -62,18 +60,20 @@ impl Standby {
         let (Role::Standby, StoreConfig::Redis(redis)) = (config.role, &config.store) else {
             return Ok(None);
         };
-        let redis = parts::redis(config, redis);
+        let redis = redis_config(config, redis);
         let owner = RedisStore::watch_owner(&redis)?;
         let why = "it has not read Redis yet";
         let state = Mutex::new(State::Blocked(why.into()));
         let store = watch::Sender::new(StandbyStore::Watched(Err(why.into())));
-        let standby = Arc::new(Self { config: config.clone(), redis, state, store });
+        // `admin_url` in a shared file names the member.
+        let wiring = Wiring::of(&Config { admin_url: None, ..config.clone() });
+        let standby = Arc::new(Self { wiring, redis, state, store });
         *config = config.as_cluster_member();
         Ok(Some((standby, owner)))
     }
 
     pub fn region(&self) -> &RegionName {
-        &self.config.region
+        self.wiring.region()
     }
 
     pub fn is_in_charge(&self) -> bool {
@@ -179,7 +179,7 @@ impl Standby {
             Ok(Duty::AskOperator { why, .. }) if *state != State::Approved => State::AwaitsOperator(format!(
                 "the member is silent, but {why}; make sure that it has stopped, then run \
                  `quorate region take-over {region} --presume-stopped --admin {}`",
-                self.admin_url()
+                self.wiring.admin_url()
             )),
             Ok(Duty::TakeOver { node } | Duty::AskOperator { node, .. }) => {
                 *state = State::Joining;
@@ -205,40 +205,30 @@ impl Standby {
         metrics: &Arc<Metrics>,
         stop: watch::Receiver<bool>,
     ) {
-        let (config, pool) = (&self.config, raft.pool());
         let name = raft.status().region;
-        let Some(own_id) = pool.read().region(&name) else { return };
+        let Some(own_id) = raft.pool().read().region(&name) else { return };
         store.set_metrics(metrics.store.clone());
-        let (local, region) = (raft.local_pool(), config.region.clone());
-        let core = parts::core(config, Arc::clone(metrics));
-        let core = Arc::new(core.with_pool(move |policy, bucket| local.reach(policy, bucket, &region)));
-        let (any, unmatched_allowed) = (AnyStore::Redis(store.clone()), config.unmatched == Unmatched::Allow);
+        let any = AnyStore::Redis(store.clone());
+        let core = self.core(metrics, raft.local_pool());
         let lease_loop =
-            LeaseLoop::new(raft.clone(), any, Arc::clone(&core), config.region.clone(), unmatched_allowed)
-                .draining_within(config.drain_within)
-                .live_for(config.liveness)
-                .standing_in_for(node, own_id);
-        let mut progress = lease_loop.progress();
-        let settings = HostConfig {
-            admin_url: self.admin_url(),
-            new_buckets: parts::new_buckets(config),
-            progress: progress.clone(),
-            sessions: store.session(),
-        };
+            self.wiring.lease_loop(raft.clone(), any.clone(), &core).standing_in_for(node, own_id);
+        let (mut progress, settings) =
+            (lease_loop.progress(), self.wiring.host_config(&lease_loop, store.session()));
         // The accounts of `split` quotas are on the member's disk, so the standby opens nothing.
         let host = Host::new(store.clone(), Arc::clone(&core), None, StandbyHistory, settings);
-        let taken = StandbyStore::TakenOver(AnyStore::Redis(store.clone()), host.roster());
+        let taken = StandbyStore::TakenOver(any.clone(), host.roster());
         let report = async {
             if progress.wait_for(|progress| progress.policies > 0).await.is_ok() {
                 self.store.send_replace(taken);
                 *self.state() = State::InCharge;
             }
-            keep_informed(&core, store, raft).await
+            count_keys(any, Arc::clone(&core)).await
         };
         tokio::select! {
             () = lease_loop.run(stop) => {}
             never = host.run() => match never {},
             never = report => match never {},
+            never = watch_partition(raft.clone(), Arc::clone(&core)) => match never {},
         }
         let is_removed = raft.pool().read().region_of_node(self.region(), node).is_none();
         let session = store.session().borrow().session().filter(|_| is_removed);
@@ -249,9 +239,9 @@ impl Standby {
         }
     }
 
-    /// `admin_url` in a shared file names the member.
-    fn admin_url(&self) -> String {
-        parts::admin_url(&Config { admin_url: None, ..self.config.clone() })
+    /// The core of one takeover.
+    fn core(&self, metrics: &Arc<Metrics>, pool: Arc<LocalPool>) -> Arc<Core> {
+        self.wiring.core(Arc::clone(metrics), PoolAccess::Local(pool))
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -259,13 +249,81 @@ impl Standby {
     }
 }
 
-/// Does for a takeover's core what the daemon's tasks do for its own.
-async fn keep_informed(core: &Core, store: &RedisStore, raft: &Raft) -> Infallible {
-    loop {
-        core.pool().set_partitioned(raft.status().is_partitioned());
-        if let Ok((stored, _)) = store.contains(Vec::new()).await {
-            core.new_buckets().set_stored(stored);
-        }
-        sleep(INFORM_INTERVAL).await;
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config;
+    use crate::pool::{
+        Entry, FEATURE_LEVEL, Join, LeaseRequest, Op, Pool, RateRequest, RegionId, RenewLiveness, Stamp,
+        StoreData,
+    };
+    use crate::quota::amount::{Micros, Rate, Tokens};
+    use crate::quota::bucket::BucketId;
+    use crate::quota::lease_times::LEASE_MAX;
+    use std::path::Path;
+
+    const REGION_FILE: &str = "
+region: a
+role: standby
+data_dir: data
+store: { redis: { url: 'redis://127.0.0.1:6379' } }
+cluster: { name: test, regions: { a: 'http://127.0.0.1:7001', b: 'http://127.0.0.1:7002' } }
+";
+    const POLICIES: &str = "policies: [{ name: p, domain: d, match: [{ key: k }], limit: { rate: 100/s, burst: 90000 }, mode: strict }]";
+    const BUCKET: BucketId = BucketId([1; 16]);
+
+    /// A pool in which region `b` has spent a lease and returned it empty.
+    fn drained_pool() -> Arc<LocalPool> {
+        let (region, nonce, stamp) = (RegionId(1), 1, Stamp { term: 1, raft_time: Micros::ZERO });
+        let (policies, tokens) =
+            (config::policies::parse(Path::new("p"), POLICIES, None).unwrap(), Tokens::whole(20_000));
+        let request = LeaseRequest {
+            region,
+            epoch: 1,
+            bucket: BUCKET,
+            seq: 1,
+            demand: Rate::per_second(1),
+            want: tokens,
+            shortfall: tokens,
+            largest_cost: tokens,
+            seen: stamp,
+            ..LeaseRequest::default()
+        };
+        let returned = LeaseRequest {
+            seq: 2,
+            read_seq: 1,
+            read_granted: tokens,
+            want: Tokens::ZERO,
+            shortfall: Tokens::ZERO,
+            demand: Rate::ZERO,
+            ..request.clone()
+        };
+        let (sent, length) = (Micros::ZERO, LEASE_MAX);
+        let ops = vec![
+            Op::RaiseFeatureLevel(FEATURE_LEVEL),
+            Op::Found { regions: vec!["a".into(), "b".into()], policies },
+            Op::Join(Join { region, previous: 0, nonce }),
+            Op::StoreData(StoreData { region, nonce, data: 1 }),
+            Op::RenewLiveness(RenewLiveness { region, nonce, sent, length, distrusts_leases: false }),
+            Op::RequestRate(RateRequest { request, ..RateRequest::default() }),
+            Op::RequestRate(RateRequest { request: returned, ..RateRequest::default() }),
+        ];
+        let pool = Arc::new(LocalPool::new(Pool::default()));
+        pool.apply(1, &Entry { stamp, ops });
+        pool
+    }
+
+    /// Its replicas report what it tells them as `remaining`.
+    #[tokio::test]
+    async fn a_standby_sees_the_pool_refill_between_log_entries() {
+        let mut config = config::region::parse(Path::new("region.yaml"), REGION_FILE, &[]).unwrap();
+        let (standby, _) = Standby::split_off(&mut config).unwrap().unwrap();
+        assert_eq!(&*config.region, "a-standby", "the pool has no tokens for this name");
+        let core = standby.core(&Arc::new(Metrics::new(&config.region)), drained_pool());
+        let before = core.pool().reach(0, BUCKET).unwrap().level();
+        assert!(before < Tokens::whole(80_000), "{before:?}");
+        sleep(Duration::from_millis(50)).await;
+        let after = core.pool().reach(0, BUCKET).unwrap().level();
+        assert!(after >= before + Tokens::whole(4), "{before:?}, then {after:?}");
     }
 }

@@ -13,12 +13,12 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The policies in force, as their author wrote them.
 pub fn policies_in_force(daemon: &Daemon) -> Vec<Policy> {
-    daemon.raft.pool().read().policies().map(|view| view.policy.as_written()).collect()
+    daemon.raft().pool().read().policies().map(|view| view.policy.as_written()).collect()
 }
 
 /// Compares the files with the cluster in the background, once the region has caught up.
 pub fn check(daemon: &Arc<Daemon>) {
-    let (mut progress, daemon) = (daemon.progress.clone(), Arc::downgrade(daemon));
+    let (mut progress, daemon) = (daemon.progress().clone(), Arc::downgrade(daemon));
     tokio::spawn(async move {
         let _ = progress.wait_for(|progress| progress.policies > 0).await;
         let _ =
@@ -31,9 +31,9 @@ pub fn check(daemon: &Arc<Daemon>) {
 }
 
 fn check_policies(daemon: &Daemon) {
-    let Some(file) = &daemon.config.policies else { return };
+    let Some(file) = &daemon.config().policies else { return };
     let own = daemon
-        .raft
+        .raft()
         .pool()
         .read()
         .policies()
@@ -49,11 +49,12 @@ fn check_policies(daemon: &Daemon) {
 }
 
 fn check_regions(daemon: &Daemon) {
-    let pool = daemon.raft.pool();
+    let pool = daemon.raft().pool();
     let pool = pool.read();
-    for config::Peer { name, url } in &daemon.config.cluster.regions {
+    for config::Peer { name, url } in &daemon.config().cluster.regions {
         if !pool.members().any(|member| member.name == *name && member.phase != MemberPhase::Removed) {
-            let command = add_command(name, &url.to_string(), daemon.config.cluster.witnesses.contains(name));
+            let command =
+                add_command(name, &url.to_string(), daemon.config().cluster.witnesses.contains(name));
             tracing::warn!(
                 "`{name}` is in `cluster.regions` but not in the cluster; run `{command}`, or delete it from the file"
             );

@@ -8,21 +8,21 @@ mod console;
 mod events;
 mod feed;
 mod handler;
+mod health;
 mod log_filter;
 mod policies;
-mod readiness;
 mod regions;
-mod replica;
 mod source;
 
 pub use access::Access;
 pub use events::document;
 pub use feed::{Feed, STREAMS_MAX};
 pub use handler::OPERATOR_HEADER;
+pub use health::router;
 pub use policies::POLICIES_MAX;
-pub use replica::{ReplicaSource, replica_router};
 pub use source::{
-    AdminSource, ApplyError, BucketError, MetricsFormat, PolicyChange, RegionAction, ResetError, ResetRequest,
+    AdminSource, ApplyError, BucketError, HealthSource, MetricsFormat, PolicyChange, RegionAction,
+    ResetError, ResetRequest,
 };
 
 use super::callers::CallerTls;
@@ -32,10 +32,10 @@ use super::problem::Problem;
 use super::state::{Readiness, State as DaemonState};
 use crate::telemetry::metrics::Protocol;
 use axum::extract::{ConnectInfo, State};
-use axum::http::{HeaderMap, HeaderValue, Request, StatusCode, Uri, header};
+use axum::http::{HeaderMap, HeaderValue, Request, StatusCode, header};
 use axum::middleware::{Next, from_fn, from_fn_with_state};
 use axum::response::{IntoResponse as _, Response};
-use axum::routing::get;
+use axum::routing::{any, get};
 use axum::{Json, Router};
 use connections::{CONNECTIONS_MAX, ConnectionUse, OpenConnections};
 use handler::AdminState;
@@ -52,13 +52,10 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long requests in flight may still take when the server stops.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The routes, for [`serve`].
-pub fn router(source: Arc<dyn AdminSource>, access: Access) -> Router {
+/// A member's own routes, for [`router`].
+pub fn member_routes(source: Arc<dyn AdminSource>, access: Access) -> Router {
     let state = AdminState { source, access, saving: Arc::new(Semaphore::new(1)) };
     Router::new()
-        .route("/healthz", get(|| async { "ok\n" }))
-        .route("/readyz", get(readyz))
-        .route("/metrics", get(metrics))
         .route("/v1/state", get(daemon_state))
         .route("/v1/policies", get(policies::get).put(policies::put))
         .route("/v1/policies/history", get(policies::history))
@@ -73,10 +70,21 @@ pub fn router(source: Arc<dyn AdminSource>, access: Access) -> Router {
         .route("/v1/buckets/{policy}/reset", axum::routing::post(buckets::reset))
         .route("/v1/buckets/{policy}/set", axum::routing::post(buckets::set))
         .route("/v1/buckets/{policy}/{id}", get(buckets::show_by_id))
-        .route("/v1/log-filter", get(log_filter::get).put(log_filter::put).with_state(state.access.clone()))
         .merge(console::router())
-        .layer(from_fn_with_state(state.access.clone(), access::check_host))
         .with_state(state)
+}
+
+/// A replica's own routes, for [`router`]. Everything about the cluster is its member's business.
+pub fn replica_routes(member_url: impl Fn() -> Option<String> + Clone + Send + Sync + 'static) -> Router {
+    let misdirected = any(move || {
+        let place = member_url().map(|url| format!(" at {url}")).unwrap_or_default();
+        let why = format!("this daemon is a replica; ask its region's member{place}");
+        std::future::ready(Problem::new(StatusCode::MISDIRECTED_REQUEST, why))
+    });
+    Router::new()
+        .route("/v1/{*rest}", misdirected.clone())
+        .route("/console", misdirected.clone())
+        .route("/", misdirected)
 }
 
 /// The routes of a daemon that waits to be added to the cluster. `/readyz` reports `waits_for`.
@@ -143,17 +151,6 @@ async fn connection(
     let limits = ConnectionLimits::default();
     let service = |_| TowerToHyperService::new(routes);
     super::connection::serve(accepted, (tls.as_deref(), None), service, &limits, stopping).await;
-}
-
-async fn readyz(State(AdminState { source, .. }): State<AdminState>, uri: Uri) -> Response {
-    readiness::answer(&uri, source.not_ready(), source.degraded(), source.is_witness())
-}
-
-async fn metrics(State(admin): State<AdminState>, headers: HeaderMap) -> Result<Response, Problem> {
-    let failed = |_| Problem::new(StatusCode::INTERNAL_SERVER_ERROR, "the metrics could not be written");
-    let format = MetricsFormat::wanted(&headers);
-    let text = admin.source.metrics(format).map_err(failed)?;
-    Ok(([(header::CONTENT_TYPE, format.content_type()), (header::VARY, "accept")], text).into_response())
 }
 
 async fn daemon_state(State(admin): State<AdminState>) -> Json<DaemonState> {

@@ -26,7 +26,7 @@ struct Source {
     feed: Arc<Feed>,
 }
 
-impl AdminSource for Source {
+impl admin::HealthSource for Source {
     fn not_ready(&self) -> Vec<String> {
         self.reasons.lock().unwrap().clone()
     }
@@ -37,7 +37,9 @@ impl AdminSource for Source {
             MetricsFormat::Prometheus => self.metrics.encode_plain(),
         }
     }
+}
 
+impl AdminSource for Source {
     fn state(&self) -> BoxFuture<'_, State> {
         async { State { region: "us-east".into(), ..State::default() } }.boxed()
     }
@@ -153,8 +155,9 @@ impl Admin {
         let listener = listen::bind(SocketAddr::from(([127, 0, 0, 1], 0))).unwrap();
         let address = listener.local_addr().unwrap();
         let (stop, stopping) = watch::channel(false);
-        let shared: Arc<dyn AdminSource> = Arc::clone(&source) as _;
-        let routes = admin::router(shared, Access::new(token.map(quorate::config::Secret::new)));
+        let access = Access::new(token.map(quorate::config::Secret::new));
+        let routes =
+            admin::router(source.clone(), admin::member_routes(source.clone(), access.clone()), access);
         let served = tokio::spawn(admin::serve(listener, None, routes, stopping));
         Self { source, address, client: client(), stop, served }
     }

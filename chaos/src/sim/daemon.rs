@@ -3,20 +3,16 @@
 use super::consensus::AnyLog;
 use super::machine::Machine;
 use super::store::client::SimStore;
-use quorate::config::CallerLimits;
-use quorate::leases::Progress;
-use quorate::limiter::active::ActivePolicies;
-use quorate::limiter::new_buckets::NewBucketConfig;
+use quorate::leases::LeaseLoop;
 use quorate::limiter::{Core, Limiter};
+use quorate::node::{PoolAccess, Wiring};
 use quorate::quota::amount::{Micros, Tokens};
 use quorate::quota::bucket::BucketId;
 use quorate::quota::policy::RegionName;
 use quorate::replicas::{HostConfig, ReplicaStore};
-use quorate::store::memory::MemoryStore;
 use quorate::store::{Install, Prepare, Prepared, Store, StoreError, Take, Taken};
 use quorate::telemetry::Metrics;
 use std::sync::Arc;
-use tokio::sync::watch;
 
 #[derive(Clone)]
 pub struct Daemon {
@@ -40,25 +36,22 @@ impl Daemon {
 }
 
 /// A core without policies. A replica has no `log`.
-pub fn new_core(region: &RegionName, log: Option<&AnyLog>) -> Core {
-    let metrics = Arc::new(Metrics::new(region));
-    let pool = log.map(AnyLog::local_pool);
-    let name = region.clone();
-    let local = MemoryStore::monotonic(Micros::seconds(1_000_000));
-    let active = ActivePolicies::none(true, &metrics);
-    Core::new(active, metrics, local)
-        .with_lease_memory(CallerLimits::default().lease_memory_mib, log.is_some())
-        .with_region(region.clone())
-        .with_pool(move |policy, bucket| pool.as_ref()?.reach(policy, bucket, &name))
+pub fn new_core(region: &RegionName, log: Option<&AnyLog>) -> Arc<Core> {
+    let pool = log.map_or(PoolAccess::ThroughMember, |log| PoolAccess::Local(log.local_pool()));
+    Wiring::with_defaults(region).core(Arc::new(Metrics::new(region)), pool)
 }
 
-pub fn host_config(store: &SimStore, progress: watch::Receiver<Progress>) -> HostConfig {
-    HostConfig {
-        admin_url: String::new(),
-        new_buckets: NewBucketConfig::default(),
-        progress,
-        sessions: store.reported_to_host.subscribe(),
-    }
+/// The lease loop of a member or a standby, and the settings of the host beside it.
+pub fn new_lease_loop(
+    region: &RegionName,
+    log: &AnyLog,
+    store: &SimStore,
+    core: &Arc<Core>,
+) -> (LeaseLoop<AnyLog, SimStore>, HostConfig) {
+    let wiring = Wiring::with_defaults(region);
+    let lease_loop = wiring.lease_loop(log.clone(), store.clone(), core);
+    let host = wiring.host_config(&lease_loop, store.reported_to_host.subscribe());
+    (lease_loop, host)
 }
 
 /// Gives the limiters of members and replicas one type.

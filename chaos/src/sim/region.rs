@@ -1,7 +1,7 @@
-//! A region: a store, a member made of the real limiter and [`LeaseLoop`], and maybe further daemons.
+//! A region: a store, a member made of the real limiter and lease loop, and maybe further daemons.
 
 use super::consensus::{AnyLog, Consensus};
-use super::daemon::{Daemon, host_config, new_core};
+use super::daemon::{Daemon, new_core, new_lease_loop};
 use super::lock::lock;
 use super::machine::Machine;
 use super::policies::base::DOMAIN;
@@ -11,7 +11,6 @@ use super::store::client::SimStore;
 use super::store::link::Claim;
 use super::store::route::Route;
 use super::store::server::StoreServer;
-use quorate::leases::LeaseLoop;
 use quorate::limiter::Decide as _;
 use quorate::quota::amount::{Micros, Tokens};
 use quorate::quota::bucket::{BucketId, InitialLevel, ReserveShape};
@@ -112,10 +111,9 @@ impl Region {
 
     fn build(&self, log: AnyLog) -> (Daemon, watch::Sender<bool>) {
         let store = SimStore::new(Arc::clone(&self.route), Some(self.store.disk.read()));
-        let core = Arc::new(new_core(&self.name, Some(&log)));
+        let core = new_core(&self.name, Some(&log));
         let daemon = Daemon::new(&self.machine, &core, &store, None);
-        let lease_loop = LeaseLoop::new(log, store.clone(), Arc::clone(&core), self.name.clone(), true);
-        let config = host_config(&store, lease_loop.progress());
+        let (lease_loop, config) = new_lease_loop(&self.name, &log, &store, &core);
         let (stop, stopping) = watch::channel(false);
         tokio::spawn(self.machine.run(lease_loop.run(stopping)));
         if self.replicas.is_empty() {

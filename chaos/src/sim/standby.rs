@@ -1,13 +1,12 @@
 //! A standby: a Raft learner with the real [`Lookout`], which runs a lease loop for each takeover.
 
 use super::consensus::{AnyLog, Consensus};
-use super::daemon::{host_config, new_core};
+use super::daemon::{new_core, new_lease_loop};
 use super::machine::{Machine, sleep};
 use super::store::client::SimStore;
 use super::store::link::Claim;
 use super::store::route::Route;
 use quorate::clock;
-use quorate::leases::LeaseLoop;
 use quorate::quota::amount::Micros;
 use quorate::quota::policy::RegionName;
 use quorate::raft::Log as _;
@@ -80,11 +79,9 @@ impl Standby {
         let Some(id) = log.pool().read().region(region) else { return };
         self.takeovers.fetch_add(1, Ordering::Relaxed);
         self.is_in_charge.store(true, Ordering::Relaxed);
-        let (store, core) =
-            (SimStore::new(Arc::clone(&self.route), None), Arc::new(new_core(region, Some(log))));
-        let lease_loop = LeaseLoop::new(log.clone(), store.clone(), Arc::clone(&core), region.clone(), true);
-        let host =
-            Host::new(store.clone(), core, None, StandbyHistory, host_config(&store, lease_loop.progress()));
+        let (store, core) = (SimStore::new(Arc::clone(&self.route), None), new_core(region, Some(log)));
+        let (lease_loop, config) = new_lease_loop(region, log, &store, &core);
+        let host = Host::new(store.clone(), core, None, StandbyHistory, config);
         let (_stop, stopping) = watch::channel(false);
         tokio::select! {
             biased;

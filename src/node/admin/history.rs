@@ -20,7 +20,7 @@ pub struct InForce {
 
 impl InForce {
     pub fn read(daemon: &Daemon) -> Self {
-        let pool = daemon.raft.pool();
+        let pool = daemon.raft().pool();
         let pool = pool.read();
         let policies = pool.policies().map(|view| Arc::clone(view.policy)).collect();
         let describe = |config: &GatewayConfig| format!("{}, which {} follows", config.origin, config.region);

@@ -76,14 +76,14 @@ pub async fn apply_policies(daemon: &Daemon, change: PolicyChange) -> Result<App
 
 /// What the pool would withhold of these policies' limits.
 async fn withheld_by(daemon: &Daemon, policies: Vec<Policy>) -> Result<Vec<Withheld>, ApplyError> {
-    let preview = ChangePreview::of(&daemon.raft.pool().read());
-    let now = daemon.core.time().now().unwrap_or_else(clock::wall);
+    let preview = ChangePreview::of(&daemon.raft().pool().read());
+    let now = daemon.core().time().now().unwrap_or_else(clock::wall);
     blocking(move || Ok(preview.withheld(policies, now))).await.map_err(ApplyError::Refused)
 }
 
 async fn catch_up(daemon: &Daemon, version: u64) {
     let deadline = Instant::now() + CATCH_UP_TIMEOUT;
-    while daemon.raft.pool().read().version() < version && Instant::now() < deadline {
+    while daemon.raft().pool().read().version() < version && Instant::now() < deadline {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
@@ -149,9 +149,9 @@ fn with_followed(in_force: &InForce, requested: Vec<Arc<Policy>>) -> Result<Vec<
 /// The regions that serve callers: the current members, or the configured ones before the cluster is
 /// founded.
 fn region_names(daemon: &Daemon) -> Vec<RegionName> {
-    let pool = daemon.raft.pool();
+    let pool = daemon.raft().pool();
     let pool = pool.read();
     let members = pool.members().filter(|member| member.phase == MemberPhase::Active && !member.witness);
     let names: Vec<RegionName> = members.map(|member| member.name).collect();
-    if names.is_empty() { daemon.config.cluster.serving() } else { names }
+    if names.is_empty() { daemon.config().cluster.serving() } else { names }
 }

@@ -23,7 +23,7 @@ const LOCAL_APPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The members, with the progress of any pending change.
 pub fn list_regions(daemon: &Daemon) -> RegionsState {
-    let status = daemon.raft.status();
+    let status = daemon.raft().status();
     let regions = members(daemon).into_iter().filter_map(|member| {
         let node = status.members.iter().find(|m| m.node == member.node);
         if member.phase == MemberPhase::Removed && node.is_none() {
@@ -41,7 +41,7 @@ pub fn list_regions(daemon: &Daemon) -> RegionsState {
             waits_for: pending_reason(daemon, &member),
         })
     });
-    RegionsState { region: daemon.config.region.to_string(), regions: regions.collect() }
+    RegionsState { region: daemon.config().region.to_string(), regions: regions.collect() }
 }
 
 /// Takes the next step of `action`.
@@ -55,13 +55,13 @@ pub async fn step_region(
         RegionAction::Add { url, witness } => add_region(daemon, name, &url, witness, deadline).await,
         RegionAction::Remove { presume_dead } => remove_region(daemon, name, presume_dead, deadline).await,
         RegionAction::SetUrl { url } => {
-            let tls = daemon.config.peer_tls.is_some();
+            let tls = daemon.config().peer_tls.is_some();
             let peer = config::peer(name, &url, tls).map_err(|error| ApplyError::Invalid(vec![error]))?;
             let node = node_of(daemon, name)?;
-            step_result(name, node, daemon.raft.set_url(node, &peer.url.to_string(), deadline).await)
+            step_result(name, node, daemon.raft().set_url(node, &peer.url.to_string(), deadline).await)
         }
         RegionAction::TakeOver => {
-            let standby = daemon.standby.as_ref().filter(|standby| &**standby.region() == name);
+            let standby = daemon.standby().filter(|standby| &**standby.region() == name);
             let elsewhere =
                 || format!("this daemon is not the standby of `{name}`; give --admin that standby's address");
             let done = standby
@@ -69,19 +69,19 @@ pub async fn step_region(
                 .and_then(|standby| standby.approve())
                 .map_err(ApplyError::Refused)?;
             let waits_for = (!done).then(|| "the standby to join".into());
-            Ok(RegionStep { region: name.into(), node: daemon.raft.node_id(), done, waits_for })
+            Ok(RegionStep { region: name.into(), node: daemon.raft().node_id(), done, waits_for })
         }
         RegionAction::Promote => {
             let node = node_of(daemon, name)?;
-            step_result(name, node, daemon.raft.promote(node, deadline).await)
+            step_result(name, node, daemon.raft().promote(node, deadline).await)
         }
         RegionAction::Demote => {
             let node = node_of(daemon, name)?;
-            step_result(name, node, daemon.raft.demote(node, deadline).await)
+            step_result(name, node, daemon.raft().demote(node, deadline).await)
         }
         RegionAction::Lead => {
             let node = node_of(daemon, name)?;
-            step_result(name, node, daemon.raft.make_leader(node, deadline).await)
+            step_result(name, node, daemon.raft().make_leader(node, deadline).await)
         }
     }
 }
@@ -93,7 +93,7 @@ async fn add_region(
     witness: bool,
     deadline: Instant,
 ) -> Result<RegionStep, ApplyError> {
-    let tls = daemon.config.peer_tls.is_some();
+    let tls = daemon.config().peer_tls.is_some();
     let peer = config::peer(name, url, tls).map_err(|error| ApplyError::Invalid(vec![error]))?;
     let known = find_member(daemon, name);
     if let Some(member) = known.as_ref().filter(|m| m.phase == MemberPhase::Active && m.witness != witness) {
@@ -102,7 +102,7 @@ async fn add_region(
     }
     if known.as_ref().is_none_or(|member| member.phase != MemberPhase::Active) {
         // A region is at most one Raft member, so its previous incarnation must be removed first.
-        if let Some(node) = daemon.raft.status().members.iter().find(|m| m.region == peer.name) {
+        if let Some(node) = daemon.raft().status().members.iter().find(|m| m.region == peer.name) {
             return Err(ApplyError::Refused(format!(
                 "`{name}` is still a member as node {}; run `quorate region remove {name}` and let it finish first",
                 node.node
@@ -115,7 +115,7 @@ async fn add_region(
     let Some(member) = find_member(daemon, name).filter(|member| member.phase == MemberPhase::Active) else {
         return Err(ApplyError::Unavailable(format!("`{name}` is not seen here yet")));
     };
-    let added = daemon.raft.add_learner(member.node, &peer.name, &peer.url.to_string(), deadline).await;
+    let added = daemon.raft().add_learner(member.node, &peer.name, &peer.url.to_string(), deadline).await;
     step_result(name, member.node, added)
 }
 
@@ -141,7 +141,7 @@ async fn remove_region(
         let waits_for = pending_reason(daemon, &member).or_else(|| Some("the log".into()));
         return Ok(RegionStep { region: name.into(), node: member.node, done: false, waits_for });
     }
-    step_result(name, member.node, daemon.raft.remove_member(member.node, deadline).await)
+    step_result(name, member.node, daemon.raft().remove_member(member.node, deadline).await)
 }
 
 /// Commits a pool operation and waits until this member has applied it.
@@ -151,11 +151,11 @@ async fn commit(
     deadline: Instant,
     why_refused: impl Fn() -> String,
 ) -> Result<(), ApplyError> {
-    let applied = daemon.raft.propose(vec![op], deadline).await.map_err(apply_error)?;
+    let applied = daemon.raft().propose(vec![op], deadline).await.map_err(apply_error)?;
     match applied.policies {
         Some(PolicyOutcome::Set(version)) => {
             let seen = Instant::now() + LOCAL_APPLY_TIMEOUT;
-            while daemon.raft.pool().read().version() < version {
+            while daemon.raft().pool().read().version() < version {
                 if Instant::now() >= seen {
                     let reason = "the change is committed, but this region has not applied it yet".into();
                     return Err(ApplyError::Unavailable(reason));
@@ -184,7 +184,7 @@ fn step_result(name: &str, node: u64, result: Result<(), MemberError>) -> Result
 /// Checks that a majority of the other voters is reachable, before the pool takes the member's share
 /// away.
 fn check_quorum_without(daemon: &Daemon, member: &Member) -> Result<(), ApplyError> {
-    let status = daemon.raft.status();
+    let status = daemon.raft().status();
     let rest: Vec<&MemberStatus> =
         status.members.iter().filter(|m| m.voter && m.node != member.node).collect();
     let unreachable: Vec<&str> =
@@ -197,7 +197,7 @@ fn check_quorum_without(daemon: &Daemon, member: &Member) -> Result<(), ApplyErr
         0 => format!("`{}` is the only voter", member.name),
         many => format!(
             "it would lose quorum: of the {many} other voters only {reachable} can be reached from `{}` (not: {})",
-            daemon.config.region,
+            daemon.config().region,
             unreachable.join(", ")
         ),
     }))
@@ -205,7 +205,7 @@ fn check_quorum_without(daemon: &Daemon, member: &Member) -> Result<(), ApplyErr
 
 fn why_not_added(daemon: &Daemon, name: &str) -> String {
     let known = find_member(daemon, name);
-    let pool = daemon.raft.pool();
+    let pool = daemon.raft().pool();
     let pool = pool.read();
     let is_in = |member: &Member| member.phase == MemberPhase::Active;
     match known {
@@ -228,7 +228,7 @@ fn why_not_removed() -> String {
 
 /// The reason why adding or removing `member` is not complete yet.
 fn pending_reason(daemon: &Daemon, member: &Member) -> Option<String> {
-    let pool = daemon.raft.pool();
+    let pool = daemon.raft().pool();
     let pool = pool.read();
     let version = match member.phase {
         MemberPhase::Leaving { version } => version,
@@ -248,11 +248,11 @@ fn pending_reason(daemon: &Daemon, member: &Member) -> Option<String> {
 }
 
 fn members(daemon: &Daemon) -> Vec<Member> {
-    daemon.raft.pool().read().members().collect()
+    daemon.raft().pool().read().members().collect()
 }
 
 fn find_member(daemon: &Daemon, name: &str) -> Option<Member> {
-    let pool = daemon.raft.pool();
+    let pool = daemon.raft().pool();
     let pool = pool.read();
     pool.member(pool.region(name)?)
 }
@@ -263,7 +263,7 @@ fn node_of(daemon: &Daemon, name: &str) -> Result<u64, ApplyError> {
 }
 
 fn reaches(daemon: &Daemon, status: &RaftStatus, region: &RegionName) -> bool {
-    *region == daemon.config.region || status.peers.iter().any(|p| p.region == *region && p.reachable)
+    *region == daemon.config().region || status.peers.iter().any(|p| p.region == *region && p.reachable)
 }
 
 fn role(node: Option<&MemberStatus>) -> &'static str {

@@ -24,7 +24,7 @@ pub async fn commit_reset(daemon: &Daemon, request: ResetRequest) -> Result<Buck
     let deadline = Instant::now() + COMMIT_TIMEOUT;
     let ResetRequest { policy, values, left, by, reason } = request;
     let (id, (bucket, window)) = (policy_id(daemon, &policy)?, find_bucket(daemon, &policy, &values)?);
-    let known = daemon.core.active().policy(id).map(|known| Arc::clone(&known.policy));
+    let known = daemon.core().active().policy(id).map(|known| Arc::clone(&known.policy));
     let known = known.ok_or_else(|| ApplyError::Unavailable("the policies have just changed".into()))?;
     check_settable(&known, left).map_err(ApplyError::Refused)?;
     if known.period().is_some() && window.is_none() {
@@ -68,14 +68,14 @@ pub async fn commit_reset(daemon: &Daemon, request: ResetRequest) -> Result<Buck
 /// The values that select a bucket, redacted and on one line.
 fn label(daemon: &Daemon, policy: &Policy, values: &[(String, String)]) -> String {
     let used = values.iter().filter(|(key, _)| policy.matches.iter().any(|m| *m.key == **key));
-    let pairs = used.map(|(key, value)| format!("{key}={}", daemon.core.redaction().display(key, value)));
+    let pairs = used.map(|(key, value)| format!("{key}={}", daemon.core().redaction().display(key, value)));
     pairs.collect::<Vec<_>>().join(", ").replace(char::is_control, " ")
 }
 
 /// The tokens that each responding region has spent of a quota's bucket in its current epoch.
 async fn spent_by_region(daemon: &Daemon, policy: &str, bucket: BucketId) -> Vec<(RegionId, u64, Tokens)> {
     let regions: Vec<_> = {
-        let pool = daemon.raft.pool();
+        let pool = daemon.raft().pool();
         let pool = pool.read();
         pool.members().map(|member| (member.name, member.id, pool.epoch(member.id).0)).collect()
     };
@@ -91,7 +91,7 @@ async fn spent_by_region(daemon: &Daemon, policy: &str, bucket: BucketId) -> Vec
 /// The regions that have not acknowledged a reset; all serving regions if this member has not applied it
 /// yet.
 fn unacknowledged(daemon: &Daemon, bucket: BucketId, number: u64) -> Vec<String> {
-    let pool = daemon.raft.pool();
+    let pool = daemon.raft().pool();
     let pool = pool.read();
     let name = |region: RegionId| pool.regions().get(usize::from(region.0)).map(ToString::to_string);
     match pool.reset(&bucket).filter(|reset| reset.number >= number) {

@@ -22,7 +22,7 @@ const PEER_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The id of the policy with this name.
 pub fn policy_id(daemon: &Daemon, policy: &str) -> Result<u32, BucketError> {
-    let active = daemon.core.active();
+    let active = daemon.core().active();
     let known = active.policies().find(|p| &*p.policy.name == policy);
     known.map(|known| known.id).ok_or_else(|| BucketError::NoPolicy(policy.to_owned()))
 }
@@ -34,12 +34,12 @@ pub fn find_bucket(
     policy: &str,
     values: &[(String, String)],
 ) -> Result<(BucketId, Option<Window>), BucketError> {
-    let active = daemon.core.active();
+    let active = daemon.core().active();
     let known = active.policies().find(|p| &*p.policy.name == policy);
     let known = known.ok_or_else(|| BucketError::NoPolicy(policy.to_owned()))?;
     let values: Vec<(&str, &str)> = values.iter().map(|(k, v)| (k.as_str(), v.as_str())).collect();
-    let bucket = bucket_of(daemon.core.redaction(), &known.policy, &values);
-    let current = known.period.zip(daemon.core.time().now().and_then(|now| known.policy.window_at(now)));
+    let bucket = bucket_of(daemon.core().redaction(), &known.policy, &values);
+    let current = known.period.zip(daemon.core().time().now().and_then(|now| known.policy.window_at(now)));
     let in_window = |bucket| match current {
         Some((period, window)) => (window_bucket(bucket, period, window.start), Some(window)),
         None => (bucket, None),
@@ -66,10 +66,10 @@ pub fn parse_bucket_id(hex: &str) -> Option<BucketId> {
 /// Combines a bucket's ledger with its state in each region's store.
 pub async fn bucket_view(daemon: &Daemon, policy: &str, id: u32, bucket: BucketId) -> BucketView {
     let mut held = read_in_all_regions(daemon, policy, bucket).await;
-    let status = daemon.raft.status();
-    let pool = daemon.raft.pool();
+    let status = daemon.raft().status();
+    let pool = daemon.raft().pool();
     let pool = pool.read();
-    let raft_time = daemon.raft.applied_at().raft_time(&pool, clock::now());
+    let raft_time = daemon.raft().applied_at().raft_time(&pool, clock::now());
     let pool_at = PoolAtTime { pool: &pool, me: None, raft_time };
     let present = pool.members().filter(|member| member.phase != MemberPhase::Removed && !member.witness);
     let window = bucket_window(daemon, &pool, id, bucket);
@@ -79,7 +79,7 @@ pub async fn bucket_view(daemon: &Daemon, policy: &str, id: u32, bucket: BucketI
     let mut left = Some(balance.as_ref().map_or(Tokens::ZERO, |balance| balance.level));
     let regions = present.map(|Member { id: region, name, .. }| {
         let capped = pool
-            .capped_reserve(id, region, daemon.core.time().now())
+            .capped_reserve(id, region, daemon.core().time().now())
             .filter(|(before, _)| window.is_some_and(|w| w.start < *before));
         let share =
             capped.map(|(_, share)| share).or_else(|| pool.usable_reserve(id, region)).unwrap_or_default();
@@ -94,7 +94,7 @@ pub async fn bucket_view(daemon: &Daemon, policy: &str, id: u32, bucket: BucketI
             cap: stored.map(|stored| stored.cap),
             // A store marks a quota's bucket, which never refills, with a negative rate.
             rate: stored.map(|stored| stored.rate.max(0)),
-            reachable: name == daemon.config.region
+            reachable: name == daemon.config().region
                 || status.peers.iter().any(|peer| peer.region == name && peer.reachable),
         }
     });
@@ -115,7 +115,7 @@ pub async fn bucket_view(daemon: &Daemon, policy: &str, id: u32, bucket: BucketI
 fn bucket_window(daemon: &Daemon, pool: &Pool, policy: u32, bucket: BucketId) -> Option<Window> {
     let quota = pool.policies().find(|view| view.id == policy && view.policy.period().is_some())?;
     let in_ledger = pool.bucket(bucket).and_then(|view| view.window);
-    in_ledger.or_else(|| quota.policy.window_at(daemon.core.time().now()?))
+    in_ledger.or_else(|| quota.policy.window_at(daemon.core().time().now()?))
 }
 
 /// Reads a bucket in all reachable regions concurrently.
@@ -126,9 +126,9 @@ pub async fn read_in_all_regions(
 ) -> BTreeMap<RegionName, PeerBucket> {
     let query = StatusQuery::Bucket { policy: policy.to_owned(), bucket: bucket.to_string() };
     let query = serde_json::to_vec(&query).unwrap_or_default();
-    let reachable = daemon.raft.status().peers.into_iter().filter(|peer| peer.reachable);
+    let reachable = daemon.raft().status().peers.into_iter().filter(|peer| peer.reachable);
     let others = reachable.map(|peer| {
-        let (raft, query) = (daemon.raft.clone(), query.clone());
+        let (raft, query) = (daemon.raft().clone(), query.clone());
         async move {
             let answer = raft.query_peer(&peer.region, query);
             let answer = tokio::time::timeout(PEER_QUERY_TIMEOUT, answer).await.ok().flatten()?;
@@ -136,23 +136,23 @@ pub async fn read_in_all_regions(
         }
     });
     let (mine, others) = tokio::join!(read_bucket(daemon, policy, bucket), futures::future::join_all(others));
-    let mine = mine.map(|mine| (daemon.config.region.clone(), mine));
+    let mine = mine.map(|mine| (daemon.config().region.clone(), mine));
     others.into_iter().flatten().chain(mine).collect()
 }
 
 /// Reads a bucket from this region's store; `None` if the store does not answer or the policy has no
 /// limit.
 pub async fn read_bucket(daemon: &Daemon, policy: &str, bucket: BucketId) -> Option<PeerBucket> {
-    let active = daemon.core.active();
+    let active = daemon.core().active();
     let known = active.policies().find(|p| &*p.policy.name == policy)?;
     let mut reads = BucketReads::default();
     reads.push(bucket, zero_cost_take(daemon, known, bucket)?);
-    reads.run(&daemon.store).await.next().map(|(_, held)| held)
+    reads.run(daemon.store()).await.next().map(|(_, held)| held)
 }
 
 /// Reads the busiest buckets from the store in one call.
 pub async fn read_busiest(daemon: &Daemon, reading: &MeterReading) -> HashMap<BucketId, PeerBucket> {
-    let active = daemon.core.active();
+    let active = daemon.core().active();
     let busiest = reading.buckets.iter().take(BUCKETS_MAX.min(CHARGES_MAX));
     let mut reads = BucketReads::default();
     for bucket in busiest {
@@ -162,19 +162,19 @@ pub async fn read_busiest(daemon: &Daemon, reading: &MeterReading) -> HashMap<Bu
             reads.push(bucket.bucket, take);
         }
     }
-    if reads.take.charges.is_empty() || daemon.store.session().borrow().session().is_none() {
+    if reads.take.charges.is_empty() || daemon.store().session().borrow().session().is_none() {
         return HashMap::new();
     }
-    reads.run(&daemon.store).await.collect()
+    reads.run(daemon.store()).await.collect()
 }
 
 /// A take that reads a bucket without changing its level.
 fn zero_cost_take(daemon: &Daemon, policy: &ActivePolicy, bucket: BucketId) -> Option<Take> {
     let take = if policy.period.is_some() {
-        let window = bucket_window(daemon, &daemon.raft.pool().read(), policy.id, bucket)?;
+        let window = bucket_window(daemon, &daemon.raft().pool().read(), policy.id, bucket)?;
         policy.take_in(
-            (window, daemon.core.time().now()?),
-            daemon.core.time().initial_level(window)?,
+            (window, daemon.core().time().now()?),
+            daemon.core().time().initial_level(window)?,
             bucket,
             Tokens::ZERO,
         )

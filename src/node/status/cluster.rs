@@ -33,9 +33,9 @@ pub fn describe_cluster(
     status: &RaftStatus,
     pool_at: &PoolAtTime<'_>,
 ) {
-    let overview = daemon.overview.data();
+    let overview = daemon.overview().data();
     state.regions = region_views(daemon, status, pool_at.pool, &overview);
-    if let Some(me) = state.regions.get_mut(&*daemon.config.region) {
+    if let Some(me) = state.regions.get_mut(&*daemon.config().region) {
         (me.said, me.age_ms) = (with_releases(own_report, None), Some(0));
     }
     let reports = latest_reports(daemon, &overview);
@@ -81,9 +81,9 @@ fn region_views(
     let mut names: BTreeSet<String> = members.keys().cloned().collect();
     names.extend(status.members.iter().map(|member| member.region.to_string()));
     names.extend(status.peers.iter().map(|peer| peer.region.to_string()));
-    names.insert(daemon.config.region.to_string());
+    names.insert(daemon.config().region.to_string());
     let view = |name: String| {
-        let me = *name == *daemon.config.region;
+        let me = *name == *daemon.config().region;
         let member = members.get(&name);
         let node = status.members.iter().find(|node| *node.region == *name);
         let peer = status.peers.iter().find(|peer| *peer.region == *name);
@@ -130,7 +130,7 @@ fn latest_reports<'s>(daemon: &'s Daemon, overview: &'s OverviewData) -> Vec<Lat
         fresh: at.elapsed() < STALE_AFTER,
     });
     let own_report =
-        LatestReport { region: &daemon.config.region, report: &overview.own_report, fresh: true };
+        LatestReport { region: &daemon.config().region, report: &overview.own_report, fresh: true };
     std::iter::once(own_report).chain(others).collect()
 }
 

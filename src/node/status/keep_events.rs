@@ -20,10 +20,10 @@ impl EventSaver {
             return;
         }
         self.join().await;
-        let data = daemon.overview.data();
+        let data = daemon.overview().data();
         let newest = data.journal.events().next_back().map_or(0, |event| event.id);
         if newest != self.saved {
-            let (data_dir, journal) = (daemon.config.data_dir.clone(), data.journal.clone());
+            let (data_dir, journal) = (daemon.config().data_dir.clone(), data.journal.clone());
             let write = move || event_file::save(&data_dir, &journal).map(|()| newest);
             self.running = Some(tokio::task::spawn_blocking(write));
         }

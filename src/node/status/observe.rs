@@ -12,17 +12,17 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// Takes the observation that the journal compares with the previous one.
 pub fn observe(daemon: &Daemon) -> Observed {
-    let status = daemon.raft.status();
+    let status = daemon.raft().status();
     let (seen_version, seen_reset) = {
-        let journal = &daemon.overview.data().journal;
+        let journal = &daemon.overview().data().journal;
         (journal.seen_version, journal.seen_reset)
     };
     let (policies, settled, changes, resets, mut regions) = {
-        let pool = daemon.raft.pool();
+        let pool = daemon.raft().pool();
         let pool = pool.read();
         let region = |member: Member| {
             let peer = status.peers.iter().find(|peer| peer.region == member.name);
-            let me = member.name == daemon.config.region;
+            let me = member.name == daemon.config().region;
             let observed = ObservedRegion {
                 me,
                 standing: standing(member.phase).into(),
@@ -37,9 +37,9 @@ pub fn observe(daemon: &Daemon) -> Observed {
         (pool.version(), pool.is_settled(), changes, resets, regions)
     };
     let own_report = report_region(daemon);
-    let overview = daemon.overview.data();
+    let overview = daemon.overview().data();
     let mut fallbacks = BTreeSet::new();
-    let active = daemon.core.active();
+    let active = daemon.core().active();
     let failure = |name: &str| {
         let policy = active.policies().find(|policy| &*policy.policy.name == name);
         policy.map_or("deny", |policy| on_store_failure(policy.policy.on_store_failure))
@@ -69,7 +69,7 @@ pub fn observe(daemon: &Daemon) -> Observed {
         settled,
         changes,
         resets,
-        breaches: daemon.core.metrics().breaches(),
+        breaches: daemon.core().metrics().breaches(),
         regions,
         fallbacks,
     }

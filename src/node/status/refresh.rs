@@ -27,7 +27,7 @@ const MEASURE_INTERVAL: Duration = Duration::from_secs(1);
 /// Keeps the overview up to date until `stopping`.
 pub async fn run(daemon: Arc<Daemon>, mut stopping: watch::Receiver<bool>) {
     let weak = Arc::downgrade(&daemon);
-    daemon.raft.set_query_handler(Box::new(move |query| {
+    daemon.raft().set_query_handler(Box::new(move |query| {
         let daemon = weak.upgrade();
         Box::pin(async move { answer_query(&*daemon?, &query).await })
     }));
@@ -45,7 +45,7 @@ pub async fn run(daemon: Arc<Daemon>, mut stopping: watch::Receiver<bool>) {
                 let Ok((region, at, report)) = done else { continue };
                 in_flight.remove(&region);
                 if let Some(report) = report {
-                    daemon.overview.data().peer_reports.insert(region, (at, report));
+                    daemon.overview().data().peer_reports.insert(region, (at, report));
                 }
             }
             _ = ticks.tick() => {
@@ -54,22 +54,22 @@ pub async fn run(daemon: Arc<Daemon>, mut stopping: watch::Receiver<bool>) {
                 if due {
                     measure(&daemon, now - measured).await;
                     measured = now;
-                    for peer in daemon.raft.status().peers {
+                    for peer in daemon.raft().status().peers {
                         let region = peer.region.to_string();
                         if in_flight.insert(region.clone()) {
-                            fetches.spawn(fetch_report(daemon.raft.clone(), region));
+                            fetches.spawn(fetch_report(daemon.raft().clone(), region));
                         }
                     }
                 }
                 update_journal(&daemon);
                 saver.step(&daemon).await;
-                if due && daemon.overview.feed.has_readers() {
-                    daemon.overview.feed.publish(crate::server::admin::document(&describe(&daemon)));
+                if due && daemon.overview().feed.has_readers() {
+                    daemon.overview().feed.publish(crate::server::admin::document(&describe(&daemon)));
                 }
             }
         }
     }
-    daemon.overview.feed.close();
+    daemon.overview().feed.close();
     // A disk that hangs must not hold up the shutdown.
     let _ = tokio::time::timeout(MEASURE_INTERVAL, saver.finish(&daemon)).await;
 }
@@ -92,7 +92,7 @@ async fn fetch_report(raft: crate::raft::Raft, region: String) -> (String, Insta
 async fn answer_query(daemon: &Daemon, query: &[u8]) -> Option<Vec<u8>> {
     match serde_json::from_slice(query).ok()? {
         StatusQuery::Report => {
-            let mine = daemon.overview.data().own_report.clone();
+            let mine = daemon.overview().data().own_report.clone();
             serde_json::to_vec(&mine).ok()
         }
         StatusQuery::Bucket { policy, bucket } => {
@@ -104,17 +104,17 @@ async fn answer_query(daemon: &Daemon, query: &[u8]) -> Option<Vec<u8>> {
 
 /// Reads the meter, rebuilds this region's report and adds a sample to the history.
 async fn measure(daemon: &Daemon, time: Micros) {
-    let reading: MeterReading = daemon.core.meter().read();
+    let reading: MeterReading = daemon.core().meter().read();
     gauges::update_hot(daemon, &reading);
     let held = read_busiest(daemon, &reading).await;
     let region = report_region(daemon);
-    let mut data = daemon.overview.data();
-    let active = daemon.core.active();
+    let mut data = daemon.overview().data();
+    let active = daemon.core().active();
     let name = |id: u32| active.policy(id).map(|policy| policy.policy.name.to_string());
     data.own_report = report::report(&mut data.rates, &reading, &held, region, time, name);
     let busy = reading.buckets.iter();
     data.descriptions = busy.map(|bucket| (bucket.bucket.to_string(), bucket.label.to_string())).collect();
-    let present: Vec<String> = daemon.raft.status().peers.iter().map(|p| p.region.to_string()).collect();
+    let present: Vec<String> = daemon.raft().status().peers.iter().map(|p| p.region.to_string()).collect();
     let OverviewData { own_report, peer_reports, history, .. } = &mut *data;
     peer_reports.retain(|region, _| present.contains(region));
     let mut sample = Sample::new();
@@ -124,7 +124,7 @@ async fn measure(daemon: &Daemon, time: Micros) {
         (region.as_str(), report)
     });
     let all: Vec<(&str, Option<&PeerReport>)> =
-        others.chain([(&*daemon.config.region, Some(&*own_report))]).collect();
+        others.chain([(&*daemon.config().region, Some(&*own_report))]).collect();
     let policies: BTreeSet<&str> =
         all.iter().filter_map(|(_, r)| *r).flat_map(|r| r.policies.keys().map(String::as_str)).collect();
     for policy in policies {
@@ -147,8 +147,8 @@ fn update_journal(daemon: &Daemon) {
     for (number, what) in &observed.resets {
         tracing::info!(number, what, "audit: bucket reset");
     }
-    let new = daemon.overview.data().journal.record(observed, now_ms());
+    let new = daemon.overview().data().journal.record(observed, now_ms());
     if !new.is_empty() {
-        daemon.overview.feed.publish_events(&new);
+        daemon.overview().feed.publish_events(&new);
     }
 }

@@ -11,24 +11,23 @@ const REPLICAS_LISTED: usize = 64;
 
 /// This region's current status.
 pub fn report_region(daemon: &Daemon) -> RegionReport {
-    let status = daemon.raft.status();
-    let replicas =
-        daemon.standby.as_ref().map_or_else(|| daemon.replicas.list(), |standby| standby.replicas());
+    let status = daemon.raft().status();
+    let replicas = daemon.replicas();
     let voters: Vec<_> = status.members.iter().filter(|member| member.voter).collect();
     let reached = voters.iter().filter(|voter| {
-        voter.region == daemon.config.region
+        voter.region == daemon.config().region
             || status.peers.iter().any(|peer| peer.region == voter.region && peer.reachable)
     });
     RegionReport {
         version: env!("CARGO_PKG_VERSION").into(),
-        uptime_ms: u64::try_from(daemon.started_at.elapsed().as_millis()).unwrap_or(u64::MAX),
+        uptime_ms: daemon.parts().uptime_ms(),
         not_ready: daemon.not_ready(),
-        degraded: daemon.degraded.borrow().clone(),
+        degraded: daemon.parts().degraded(),
         quorum: !status.suspended && reached.count() > voters.len() / 2,
         leader: status.leader.as_deref().map(str::to_owned),
         term: status.term,
         applied: status.applied.unwrap_or(0),
-        policies_version: daemon.core.active().version,
+        policies_version: daemon.core().active().version,
         store: store_state(daemon),
         replica_count: replicas.len(),
         replicas_ready: replicas.iter().filter(|replica| replica.is_ready).count(),
@@ -43,8 +42,8 @@ fn replica_view(replica: KnownReplica) -> ReplicaView {
 }
 
 pub fn store_state(daemon: &Daemon) -> StoreState {
-    match daemon.standby.as_ref().map(|standby| standby.store()) {
-        None => describe_store(&daemon.store, daemon.config.is_witness()),
+    match daemon.standby().map(|standby| standby.store()) {
+        None => describe_store(daemon.store(), daemon.config().is_witness()),
         Some(StandbyStore::TakenOver(store, _)) => describe_store(&store, false),
         Some(StandbyStore::Watched(look)) => StoreState {
             kind: "redis".into(),

@@ -19,21 +19,21 @@ const EVENTS_SHOWN: usize = 100;
 pub fn describe(daemon: &Daemon) -> State {
     // This locks the pool too, so it must run before the lock below is taken.
     let mine = report_region(daemon);
-    let status = daemon.raft.status();
+    let status = daemon.raft().status();
     let not_ready = mine.not_ready.clone();
-    let (events, history) = daemon.overview.recent(EVENTS_SHOWN);
-    let pool = daemon.raft.pool();
+    let (events, history) = daemon.overview().recent(EVENTS_SHOWN);
+    let pool = daemon.raft().pool();
     let pool = pool.read();
-    let (applied_at, now) = (daemon.raft.applied_at(), clock::now());
+    let (applied_at, now) = (daemon.raft().applied_at(), clock::now());
     let age = (now - applied_at.at).or_zero();
-    let me = pool.region(&daemon.config.region);
+    let me = pool.region(&daemon.config().region);
     let pool_at = PoolAtTime { pool: &pool, me, raft_time: applied_at.raft_time(&pool, now) };
     let (buckets, buckets_more) = busiest_buckets(daemon, &pool_at);
     let mut state = State {
         version: env!("CARGO_PKG_VERSION").into(),
-        cluster: daemon.config.cluster.name.to_string(),
-        region: daemon.config.region.to_string(),
-        uptime_ms: u64::try_from(daemon.started_at.elapsed().as_millis()).unwrap_or(u64::MAX),
+        cluster: daemon.config().cluster.name.to_string(),
+        region: daemon.config().region.to_string(),
+        uptime_ms: daemon.parts().uptime_ms(),
         not_ready,
         degraded: mine.degraded.clone(),
         raft: RaftState {
@@ -51,7 +51,7 @@ pub fn describe(daemon: &Daemon) -> State {
                 .filter(|member| matches!(member.phase, MemberPhase::Leaving { .. }))
                 .map(|member| member.name.to_string())
                 .collect(),
-            epoch: daemon.progress.borrow().epoch.unwrap_or(0),
+            epoch: daemon.progress().borrow().epoch.unwrap_or(0),
         },
         peers: status
             .peers
@@ -71,12 +71,12 @@ pub fn describe(daemon: &Daemon) -> State {
         policies: policy_states(daemon, &pool),
         buckets,
         buckets_more,
-        gateways: daemon.gateways.load().to_vec(),
+        gateways: daemon.gateways(),
         now_ms: now_ms(),
-        changes: if daemon.config.admin_token.is_some() { "token" } else { "loopback" }.into(),
+        changes: if daemon.config().admin_token.is_some() { "token" } else { "loopback" }.into(),
         events,
         history,
-        time_of_day_ms: daemon.core.time().now().and_then(|now| u64::try_from(now.ceil_millis()).ok()),
+        time_of_day_ms: daemon.core().time().now().and_then(|now| u64::try_from(now.ceil_millis()).ok()),
         ..State::default()
     };
     describe_cluster(daemon, &mut state, mine, &status, &pool_at);
@@ -91,7 +91,7 @@ fn voters(status: &crate::raft::RaftStatus, voting: bool) -> Vec<String> {
 }
 
 fn policy_states(daemon: &Daemon, pool: &Pool) -> Vec<PolicyState> {
-    let active = daemon.core.active();
+    let active = daemon.core().active();
     pool.policies()
         .map(|view| {
             let policy = view.policy;
@@ -134,8 +134,8 @@ fn shares(pool: &Pool, policy: u32) -> Vec<ShareState> {
 
 /// This region's busiest buckets, and whether there are more.
 fn busiest_buckets(daemon: &Daemon, pool_at: &PoolAtTime<'_>) -> (Vec<BucketState>, bool) {
-    let active = daemon.core.active();
-    let (demands, more) = daemon.core.demand().busiest(BUCKETS_SHOWN);
+    let active = daemon.core().active();
+    let (demands, more) = daemon.core().demand().busiest(BUCKETS_SHOWN);
     let states = demands.into_iter().filter_map(|demand| {
         let policy = active.policy(demand.policy)?;
         let (admitted, refused) = demand.totals();
@@ -144,7 +144,7 @@ fn busiest_buckets(daemon: &Daemon, pool_at: &PoolAtTime<'_>) -> (Vec<BucketStat
         Some(BucketState {
             policy: policy.policy.name.to_string(),
             bucket: demand.bucket.to_string(),
-            what: daemon.overview.description(&demand.bucket.to_string()),
+            what: daemon.overview().description(&demand.bucket.to_string()),
             demand: pool_at.demand(demand.bucket),
             admitted: whole(admitted),
             denied: whole(refused),

@@ -13,8 +13,8 @@ use futures::stream::{self, BoxStream};
 use std::sync::Arc;
 use tokio::sync::OwnedSemaphorePermit;
 
-/// The daemon as the admin listener sees it.
-pub trait AdminSource: Send + Sync + 'static {
+/// What the admin listener of any daemon shows.
+pub trait HealthSource: Send + Sync + 'static {
     /// The reasons why the daemon is not ready; empty if it is ready.
     fn not_ready(&self) -> Vec<String>;
 
@@ -33,7 +33,10 @@ pub trait AdminSource: Send + Sync + 'static {
     /// # Errors
     /// Encoding failed, which is a bug.
     fn metrics(&self, format: MetricsFormat) -> Result<String, std::fmt::Error>;
+}
 
+/// A member as its admin listener sees it.
+pub trait AdminSource: Send + Sync + 'static {
     /// Everything that the console shows.
     fn state(&self) -> BoxFuture<'_, DaemonState>;
 

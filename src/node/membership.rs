@@ -1,0 +1,119 @@
+//! How a member enters the Raft group at its start, and leaves it when it stops.
+
+use super::credentials::Credentials;
+use super::error::NodeError;
+use super::wiring;
+use crate::config::Config;
+use crate::pool::FEATURE_LEVEL;
+use crate::quota::policy::Policy;
+use crate::raft::{self, Raft, RaftConfig, Role};
+use crate::server::{ServerError, admin};
+use std::cmp::Reverse;
+use std::net::TcpListener;
+use std::pin::pin;
+use std::time::Duration;
+use tokio::sync::watch;
+
+/// Running peers answer within this time, so a normal start needs no temporary admin server.
+const QUIET_WAIT: Duration = Duration::from_millis(300);
+/// A handover takes two round trips. This allows for the successor's disk on top.
+const HANDOVER_SLACK: Duration = Duration::from_secs(1);
+
+/// Waits until the cluster knows this daemon, and returns what [`start_raft`] needs.
+pub async fn await_admission(
+    config: &Config,
+    admin: &TcpListener,
+    credentials: &Credentials,
+) -> Result<RaftConfig, NodeError> {
+    if config.redact_key.is_none() && !config.redact.is_empty() {
+        tracing::warn!(
+            "`redact` has no `redact_key_file`: anyone who sees bucket ids can recover the values by guessing"
+        );
+    }
+    let mut raft = raft_config(config);
+    raft.node_id = wait_for_node_id(&raft, admin, credentials).await?;
+    if !config.cluster.names().contains(&config.region) {
+        // A standby that was added later. Its peers know its URL from the log.
+        let scheme = if config.peer_tls.is_some() { "https" } else { "http" };
+        raft.regions.push((config.region.clone(), format!("{scheme}://{}", config.listen.peer)));
+    }
+    Ok(raft)
+}
+
+/// Starts Raft, which serves `peers` until [`leave`].
+pub async fn start_raft(
+    config: RaftConfig,
+    peers: TcpListener,
+    policies: Vec<Policy>,
+) -> Result<Raft, NodeError> {
+    let peers = tokio::net::TcpListener::from_std(peers).map_err(ServerError::Listener)?;
+    let raft = Raft::start(config, policies).await?;
+    let serving = raft.clone();
+    tokio::spawn(async move { serving.serve_peers(peers).await });
+    Ok(raft)
+}
+
+/// Derives the Raft configuration from the region file.
+#[must_use]
+pub fn raft_config(config: &Config) -> RaftConfig {
+    let config = &config.as_cluster_member();
+    RaftConfig {
+        region: config.region.clone(),
+        cluster: config.cluster.name.to_string(),
+        regions: config.cluster.regions.iter().map(|p| (p.name.clone(), p.url.to_string())).collect(),
+        witnesses: config.cluster.witnesses.clone(),
+        data_dir: config.data_dir.clone(),
+        node_id: None,
+        tls: config.peer_tls.as_ref().map(|tls| raft::PeerTls {
+            cert: tls.cert.clone(),
+            key: tls.key.clone(),
+            ca: tls.ca.clone(),
+        }),
+        rtt_max: config.cluster.rtt_max,
+        redaction: wiring::redaction(config).fingerprint(),
+        feature_level: FEATURE_LEVEL,
+    }
+}
+
+/// Meanwhile `/readyz` reports the reason for the wait.
+async fn wait_for_node_id(
+    config: &RaftConfig,
+    listener: &TcpListener,
+    credentials: &Credentials,
+) -> Result<Option<u64>, NodeError> {
+    let waits_for = watch::Sender::new(None);
+    let mut node_id = pin!(raft::find_node_id(config, &waits_for));
+    if let Ok(found) = tokio::time::timeout(QUIET_WAIT, node_id.as_mut()).await {
+        return Ok(found?);
+    }
+    let (stop, stopping) = watch::channel(false);
+    let listener = listener.try_clone().map_err(ServerError::Listener)?;
+    let routes = admin::waiting_router(waits_for.subscribe());
+    let serving = tokio::spawn(admin::serve(listener, credentials.admin_tls(), routes, stopping));
+    let found = node_id.await;
+    stop.send_replace(true);
+    // This closes only the clone; the admin server reuses the original listener.
+    let _ = serving.await;
+    Ok(found?)
+}
+
+/// Stops Raft. Call this after the last proposal: a leader accepts none once it has named a successor.
+pub async fn leave(raft: &Raft) {
+    step_down(raft).await;
+    raft.shutdown().await;
+}
+
+/// Hands leadership over. An election would leave every region without leases for seconds.
+async fn step_down(raft: &Raft) {
+    let status = raft.status();
+    if status.role != Role::Leader || status.is_partitioned() {
+        return;
+    }
+    let voters = status.peers.iter().filter(|peer| peer.voter && peer.reachable);
+    let Some(next) = voters.max_by_key(|peer| (peer.matched, Reverse(peer.rtt))) else { return };
+    let (to, within) = (&next.region, next.rtt.unwrap_or_default() * 2 + HANDOVER_SLACK);
+    match tokio::time::timeout(within, raft.transfer_leader(to)).await {
+        Ok(Ok(())) => tracing::info!(%to, "handed leadership over"),
+        _ => tracing::info!(%to, "the handover of leadership is unconfirmed; an election may follow"),
+    }
+}

@@ -1,0 +1,68 @@
+//! Publishes and logs whether the daemon is ready.
+
+use super::role::Role;
+use crate::server::admin::HealthSource as _;
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+const CHECK_INTERVAL: Duration = Duration::from_millis(50);
+/// The interval during a normal start, whose first callers wait.
+const STARTING_INTERVAL: Duration = Duration::from_millis(5);
+/// A daemon that is not ready by then logs a warning.
+const USUAL_START: Duration = Duration::from_secs(3);
+/// A member's start may include an election.
+const USUAL_MEMBER_START: Duration = Duration::from_secs(10);
+
+#[derive(Default)]
+pub struct Readiness {
+    is_ready: watch::Sender<bool>,
+    can_decide: watch::Sender<bool>,
+}
+
+impl Readiness {
+    pub fn is_ready(&self) -> watch::Receiver<bool> {
+        self.is_ready.subscribe()
+    }
+
+    /// Set for good once [`Role::can_decide`] holds.
+    pub fn can_decide(&self) -> watch::Receiver<bool> {
+        self.can_decide.subscribe()
+    }
+
+    /// Keeps both up to date, and reports a fatal error of Raft.
+    pub async fn monitor(&self, role: &Role) {
+        let (parts, began) = (role.parts(), Instant::now());
+        let usual_start = if role.member().is_some() { USUAL_MEMBER_START } else { USUAL_START };
+        let (mut why, mut is_starting, mut logged) = (role.not_ready(), true, None);
+        if !why.is_empty() {
+            tracing::info!(waits_for = why.join("; "), "starting");
+        }
+        loop {
+            let is_ready = why.is_empty();
+            is_starting &= !is_ready && began.elapsed() < usual_start;
+            if !is_starting && logged.replace(subjects(&why)) != logged {
+                match is_ready {
+                    true => tracing::info!(after_ms = parts.uptime_ms(), "ready"),
+                    false => tracing::warn!(why = why.join("; "), "not ready"),
+                }
+            }
+            parts.update_gauges();
+            parts.core().metrics().ready.set(is_ready.into());
+            self.is_ready.send_if_modified(|was| std::mem::replace(was, is_ready) != is_ready);
+            if !*self.can_decide.borrow() && role.can_decide() {
+                self.can_decide.send_replace(true);
+            }
+            if let Some(error) = role.raft().and_then(|raft| raft.status().fatal_error) {
+                parts.fail(format!("raft has stopped: {error}"));
+            }
+            tokio::time::sleep(if is_starting { STARTING_INTERVAL } else { CHECK_INTERVAL }).await;
+            why = role.not_ready();
+        }
+    }
+}
+
+/// What the reasons are about, such as `store`. Their details may change with every attempt.
+fn subjects(why: &[String]) -> Vec<String> {
+    why.iter().filter_map(|reason| reason.split(':').next()).map(str::to_owned).collect()
+}

@@ -1,0 +1,107 @@
+//! What differs between the kinds of daemon once they have their parts.
+
+use super::daemon::Daemon;
+use super::parts::Parts;
+use super::replica::Replica;
+use super::{membership, standalone};
+use crate::raft::Raft;
+use crate::server::admin::{self, HealthSource, MetricsFormat};
+use crate::server::listen::Listener;
+use crate::server::state::Degradation;
+use crate::server::{Listeners, Server, ServerError};
+use axum::Router;
+use std::sync::Arc;
+
+#[derive(Clone)]
+pub enum Role {
+    Member(Arc<Daemon>),
+    Replica(Arc<Replica>),
+    Standalone(Arc<Parts>),
+}
+
+impl Role {
+    pub fn parts(&self) -> &Parts {
+        match self {
+            Self::Member(member) => member.parts(),
+            Self::Replica(replica) => replica.parts(),
+            Self::Standalone(parts) => parts,
+        }
+    }
+
+    pub fn member(&self) -> Option<&Arc<Daemon>> {
+        if let Self::Member(member) = self { Some(member) } else { None }
+    }
+
+    pub fn raft(&self) -> Option<&Raft> {
+        self.member().map(|member| member.raft())
+    }
+
+    /// Whether the first callers would get proper answers.
+    pub fn can_decide(&self) -> bool {
+        match self {
+            Self::Member(member) => member.can_decide(),
+            Self::Replica(_) => self.not_ready().is_empty(),
+            Self::Standalone(parts) => standalone::can_decide(parts),
+        }
+    }
+
+    pub fn admin_routes(&self) -> Router {
+        let access = self.parts().credentials().access();
+        let own = match self.clone() {
+            Self::Member(member) => admin::member_routes(member, access.clone()),
+            Self::Replica(replica) => admin::replica_routes(move || replica.follower().admin_url()),
+            Self::Standalone(_) => Router::new(),
+        };
+        admin::router(Arc::new(self.clone()), own, access)
+    }
+
+    /// Starts the workers that serve callers.
+    pub async fn serve(&self, listeners: Listeners<Listener>) -> Result<Server, ServerError> {
+        let (parts, store) = (self.parts(), self.parts().store().clone());
+        match self.clone() {
+            Self::Member(_) | Self::Standalone(_) => parts.serve(listeners, move || store.worker()).await,
+            Self::Replica(replica) => parts.serve(listeners, move || replica.worker_store()).await,
+        }
+    }
+
+    /// Tells the other daemons that this one stops. Its tasks must have stopped.
+    pub async fn leave(&self) {
+        match self {
+            Self::Member(member) => membership::leave(member.raft()).await,
+            Self::Replica(replica) => replica.follower().sign_off().await,
+            Self::Standalone(_) => {}
+        }
+    }
+}
+
+impl HealthSource for Role {
+    fn not_ready(&self) -> Vec<String> {
+        match self {
+            Self::Member(member) => member.not_ready(),
+            Self::Replica(replica) => replica.parts().not_ready(replica.problem()),
+            Self::Standalone(parts) => parts.not_ready(standalone::problem(parts)),
+        }
+    }
+
+    fn degraded(&self) -> Vec<Degradation> {
+        self.parts().degraded()
+    }
+
+    fn is_witness(&self) -> bool {
+        self.parts().config().is_witness()
+    }
+
+    fn metrics(&self, format: MetricsFormat) -> Result<String, std::fmt::Error> {
+        self.parts().update_gauges();
+        match self {
+            Self::Member(member) => super::gauges::update_raft(member),
+            Self::Replica(replica) => replica.update_gauges(),
+            Self::Standalone(_) => {}
+        }
+        let metrics = self.parts().core().metrics();
+        match format {
+            MetricsFormat::OpenMetrics => metrics.encode(),
+            MetricsFormat::Prometheus => metrics.encode_plain(),
+        }
+    }
+}

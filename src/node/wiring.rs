@@ -1,0 +1,138 @@
+//! Builds the parts that decide and lease. The simulation builds its daemons with this too.
+
+use crate::clock;
+use crate::config::region::DRAIN_WITHIN_DEFAULT;
+use crate::config::{CallerLimits, Config, Secret, Unmatched};
+use crate::leases::LeaseLoop;
+use crate::limiter::Core;
+use crate::limiter::active::ActivePolicies;
+use crate::limiter::new_buckets::NewBucketConfig;
+use crate::quota::lease_times::LIVENESS_DEFAULT;
+use crate::quota::policy::RegionName;
+use crate::quota::redaction::Redaction;
+use crate::raft::{LocalPool, Log};
+use crate::replicas::HostConfig;
+use crate::store::memory::MemoryStore;
+use crate::store::{RegionStore, SessionState};
+use crate::telemetry::Metrics;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch;
+
+/// How a limiter learns what the pool has left.
+pub enum PoolAccess {
+    /// From the daemon's own copy.
+    Local(Arc<LocalPool>),
+    /// From the region's member, as a replica does.
+    ThroughMember,
+    /// There is no pool.
+    Absent,
+}
+
+/// The settings of a region's limiter and lease loop.
+pub struct Wiring {
+    region: RegionName,
+    unmatched_allowed: bool,
+    limits: CallerLimits,
+    redaction: Redaction,
+    drain_within: Duration,
+    liveness: Duration,
+    admin_url: String,
+}
+
+impl Wiring {
+    /// The defaults of a region file, with no admin listener.
+    #[must_use]
+    pub fn with_defaults(region: &RegionName) -> Self {
+        Self {
+            region: region.clone(),
+            unmatched_allowed: true,
+            limits: CallerLimits::default(),
+            redaction: Redaction::default(),
+            drain_within: DRAIN_WITHIN_DEFAULT,
+            liveness: LIVENESS_DEFAULT.to_duration(),
+            admin_url: String::new(),
+        }
+    }
+
+    pub(super) fn of(config: &Config) -> Self {
+        Self {
+            region: config.region.clone(),
+            unmatched_allowed: config.unmatched == Unmatched::Allow,
+            limits: config.caller_limits,
+            redaction: redaction(config),
+            drain_within: config.drain_within,
+            liveness: config.liveness,
+            admin_url: admin_url(config),
+        }
+    }
+
+    pub(super) fn region(&self) -> &RegionName {
+        &self.region
+    }
+
+    pub(super) fn admin_url(&self) -> &str {
+        &self.admin_url
+    }
+
+    /// A core without policies.
+    #[must_use]
+    pub fn core(&self, metrics: Arc<Metrics>, pool: PoolAccess) -> Arc<Core> {
+        let (active, region) = (ActivePolicies::none(self.unmatched_allowed, &metrics), self.region.clone());
+        let core = Core::new(active, metrics, MemoryStore::monotonic(clock::wall()))
+            .with_new_buckets(self.new_buckets())
+            .with_lease_memory(self.limits.lease_memory_mib, !matches!(pool, PoolAccess::ThroughMember))
+            .with_redaction(self.redaction.clone())
+            .with_region(region.clone());
+        Arc::new(match pool {
+            PoolAccess::Local(pool) => {
+                core.with_pool(move |policy, bucket| pool.reach(policy, bucket, &region))
+            }
+            PoolAccess::ThroughMember => core.for_replica(),
+            PoolAccess::Absent => core,
+        })
+    }
+
+    #[must_use]
+    pub fn lease_loop<L: Log, S: RegionStore>(&self, log: L, store: S, core: &Arc<Core>) -> LeaseLoop<L, S> {
+        LeaseLoop::new(log, store, Arc::clone(core), self.region.clone(), self.unmatched_allowed)
+            .draining_within(self.drain_within)
+            .live_for(self.liveness)
+    }
+
+    /// The settings of the [`Host`](crate::replicas::Host) that runs beside `lease_loop`.
+    #[must_use]
+    pub fn host_config<L: Log, S: RegionStore>(
+        &self,
+        lease_loop: &LeaseLoop<L, S>,
+        sessions: watch::Receiver<SessionState>,
+    ) -> HostConfig {
+        let (admin_url, new_buckets) = (self.admin_url.clone(), self.new_buckets());
+        HostConfig { admin_url, new_buckets, progress: lease_loop.progress(), sessions }
+    }
+
+    fn new_buckets(&self) -> NewBucketConfig {
+        NewBucketConfig { per_second: self.limits.new_buckets_per_second, stored_max: self.limits.buckets }
+    }
+}
+
+/// Without `redact_key_file` the key is the cluster's name, so anyone who knows that can guess redacted
+/// values.
+pub(super) fn redaction(config: &Config) -> Redaction {
+    let secret = config.redact_key.as_ref().map(Secret::expose);
+    Redaction::new(config.redact.clone(), secret.unwrap_or(&config.cluster.name))
+}
+
+/// `admin_url`, or else the admin listener's own address.
+fn admin_url(config: &Config) -> String {
+    let (scheme, address) = (if config.admin_tls.is_some() { "https" } else { "http" }, config.listen.admin);
+    config.admin_url.clone().unwrap_or_else(|| match address.ip().is_unspecified() {
+        true => format!("{scheme}://{}:{}", host_name(), address.port()),
+        false => format!("{scheme}://{address}"),
+    })
+}
+
+pub(super) fn host_name() -> String {
+    let name = std::fs::read_to_string("/proc/sys/kernel/hostname").or_else(|_| std::env::var("HOSTNAME"));
+    name.map_or_else(|_| "localhost".into(), |name| name.trim().into())
+}
