@@ -90,7 +90,7 @@ fn plan_one<L: Log, S: RegionStore>(
     let return_all = tracked.borrower.plan_return(spec.kind, spec.share.cap());
     let is_answered = match spec.kind {
         Kind::Rate if pool.leases_stay() => pool.liveness(me, epoch).is_some(),
-        _ => pool.knows_store_data(me) || !pool.allots_quotas(),
+        _ => pool.knows_store_data(me),
     };
     if !spec.is_pooled {
         let stays = pool.lease(bucket, me).is_some_and(|record| record.stays_in().is_some());

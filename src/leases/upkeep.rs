@@ -5,7 +5,7 @@ use super::{handover, lowered, memory, policies, request, resets, session};
 use crate::clock;
 use crate::pool::{FEATURE_LEVEL, Op, RegionId};
 use crate::quota::amount::Micros;
-use crate::raft::Log;
+use crate::raft::{Log, PEER_LEVEL_MIN};
 use crate::store::RegionStore;
 use tracing::Span;
 
@@ -121,17 +121,21 @@ fn tick_due<L: Log, S: RegionStore>(state: &mut LoopState<L, S>, now: Micros) ->
 /// The leader raises the feature level once all members support it. New rules thus start at the same log
 /// entry on every member.
 fn raise_feature_level<L: Log, S: RegionStore>(state: &mut LoopState<L, S>, now: Micros) -> Option<Op> {
-    let founded_below = {
+    let (current, newest) = {
         let pool = state.raft.pool();
         let pool = pool.read();
-        // The new level knows no loans.
-        let is_lent = || pool.has_loans(state.raft.applied_at().raft_time(&pool, now));
-        !pool.regions().is_empty() && pool.feature_level() < FEATURE_LEVEL && !is_lent()
+        if pool.regions().is_empty() || pool.feature_level() >= FEATURE_LEVEL {
+            return None;
+        }
+        // The newest level knows no loans. Leases need only the one before it.
+        let is_lent = pool.has_loans(state.raft.applied_at().raft_time(&pool, now));
+        (pool.feature_level(), if is_lent { PEER_LEVEL_MIN } else { FEATURE_LEVEL })
     };
-    let due = founded_below && now >= state.level_raised_at + RETRY_INTERVAL && state.raft.is_leader();
-    if !due || !state.raft.all_members_support(FEATURE_LEVEL) {
+    if now < state.level_raised_at + RETRY_INTERVAL || !state.raft.is_leader() {
         return None;
     }
+    let mut levels = (PEER_LEVEL_MIN..=newest).rev();
+    let level = levels.find(|level| *level > current && state.raft.all_members_support(*level))?;
     state.level_raised_at = now;
-    Some(Op::RaiseFeatureLevel(FEATURE_LEVEL))
+    Some(Op::RaiseFeatureLevel(level))
 }

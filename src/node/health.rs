@@ -6,7 +6,7 @@
 use super::daemon::Daemon;
 use crate::pool::MemberPhase;
 use crate::quota::policy::OnStoreFailure;
-use crate::raft::{RaftStatus, add_command};
+use crate::raft::{PEER_LEVEL_MIN, PeerStatus, RaftStatus, UPGRADE_ADVICE, add_command};
 use crate::server::state::Degradation;
 use crate::telemetry::metrics::CauseLabel;
 use std::sync::Arc;
@@ -30,8 +30,9 @@ struct Check {
 }
 
 /// The gravest cause comes first.
-const CHECKS: [Check; 7] = [
+const CHECKS: [Check; 8] = [
     Check { cause: "disk", after: Duration::ZERO, find: disk },
+    Check { cause: "upgrade", after: Duration::from_secs(2), find: upgrade },
     Check { cause: Degradation::QUORUM, after: QUORUM_AFTER, find: quorum },
     Check { cause: "enforcement", after: Duration::from_secs(3), find: enforcement },
     Check { cause: "capacity", after: Duration::from_secs(3), find: capacity },
@@ -110,6 +111,21 @@ async fn measure_free_space(daemon: &Daemon) {
 fn disk(daemon: &Daemon, status: &RaftStatus) -> Option<String> {
     let (dir, problem) = (daemon.config().data_dir.display(), status.disk_problem.as_ref()?);
     Some(format!("data_dir {dir}: {problem}; see docs/runbooks.md#quoratediskfails"))
+}
+
+fn upgrade(daemon: &Daemon, status: &RaftStatus) -> Option<String> {
+    let named =
+        |has: fn(&PeerStatus) -> bool| list(status.peers.iter().filter(|p| has(p)).map(|p| &p.region));
+    if let Some(old) = named(|peer| peer.feature_level.is_some_and(|level| level < PEER_LEVEL_MIN)) {
+        return Some(format!("0.1.0 runs in {old}: {UPGRADE_ADVICE}"));
+    }
+    let pool = daemon.raft().pool();
+    let pool = pool.read();
+    let is_old_log = !pool.regions().is_empty() && pool.feature_level() < PEER_LEVEL_MIN;
+    let unheard = named(|peer| peer.feature_level.is_none()).filter(|_| is_old_log)?;
+    Some(format!(
+        "the log keeps the format of 0.1.0, and pooled limits fall to this region's reserve, until a newer release answers in {unheard}; start it there, or remove the region; see docs/operating/upgrade.md#from-010"
+    ))
 }
 
 fn quorum(_: &Daemon, status: &RaftStatus) -> Option<String> {

@@ -90,12 +90,6 @@ impl Pool {
         self.state.allots_quotas()
     }
 
-    /// Whether the pool tracks debts, which requires that all members support it.
-    #[must_use]
-    pub fn tracks_debts(&self) -> bool {
-        self.state.tracks_debts()
-    }
-
     /// The cluster time at `raft_time`, in microseconds since the Unix epoch. `None` until a majority of
     /// members has reported a wall clock.
     #[must_use]

@@ -13,7 +13,7 @@ use super::members::{MemberPhase, Members};
 use super::peaks::{Peaks, RECORDS_PEAKS};
 use super::policies::Policies;
 use super::policies::slot::{KEEPS_UNSPENT, PolicySlot};
-use super::record::{LeaseRecord, TRACKS_DEBTS};
+use super::record::LeaseRecord;
 use super::resets::{Reset, Resets};
 use super::stores::StoreIdentities;
 use super::trail::Trail;
@@ -77,10 +77,6 @@ impl PoolState {
 
     pub(super) fn leases_stay(&self) -> bool {
         self.feature_level() >= LEASES_STAY
-    }
-
-    pub(super) fn tracks_debts(&self) -> bool {
-        self.feature_level() >= TRACKS_DEBTS
     }
 
     pub(super) fn has_member(&self, name: &str) -> bool {

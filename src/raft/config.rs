@@ -12,6 +12,14 @@ use std::time::Duration;
 /// The default of [`RaftConfig::rtt_max`].
 pub const RTT_MAX_DEFAULT: Duration = Duration::from_millis(250);
 
+/// The feature level of the previous release. A node takes no calls or answers from a peer below it, and a
+/// region leases only once the log has reached it.
+pub const PEER_LEVEL_MIN: u32 = 5;
+
+/// What to do about a peer below [`PEER_LEVEL_MIN`].
+pub const UPGRADE_ADVICE: &str = "this release does not run beside 0.1.0, so upgrade every region to 0.2.0 first, \
+     or stop all daemons and start them with this release; see docs/operating/upgrade.md#from-010";
+
 /// The Raft settings of one region.
 #[derive(Clone, Debug)]
 pub struct RaftConfig {

@@ -1,10 +1,11 @@
 //! Creates a new cluster: initialises Raft, then proposes the first regions and policies.
 
+use super::config::PEER_LEVEL_MIN;
 use super::error::ProposeError;
 use super::network::wire::HelloReply;
 use super::node::RaftNode;
 use super::propose::propose;
-use crate::pool::{FoundWithWitnesses, LEASES_STAY, Op};
+use crate::pool::{FoundWithWitnesses, Op};
 use crate::quota::policy::Policy;
 use openraft::async_runtime::watch::WatchReceiver;
 use std::sync::Arc;
@@ -57,14 +58,13 @@ async fn until_leader(node: &RaftNode) {
     }
 }
 
-/// Founds at the highest feature level that no member has announced to be below. One that is still down can
-/// then join only with that level, and until it does, the others need not run by older rules.
+/// Founds at the highest feature level that no member has announced to be below. One that is still down, or
+/// too old, can then join only with that level. Until it does, the others need not run by older rules.
 fn founding_ops(node: &RaftNode, policies: Vec<Policy>) -> Vec<Op> {
     let peers = &node.client.peers;
     let announced = peers.all().into_iter().filter_map(|peer| peer.feature_level());
-    let level = announced.fold(peers.feature_level, u32::min);
-    let raise = (level >= LEASES_STAY).then_some(Op::RaiseFeatureLevel(level));
-    raise.into_iter().chain([founding_op(node, policies)]).collect()
+    let level = announced.filter(|level| *level >= PEER_LEVEL_MIN).fold(peers.feature_level, u32::min);
+    vec![Op::RaiseFeatureLevel(level), founding_op(node, policies)]
 }
 
 fn founding_op(node: &RaftNode, policies: Vec<Policy>) -> Op {

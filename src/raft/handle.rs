@@ -184,12 +184,6 @@ impl Raft {
     /// # Errors
     /// See [`MemberError`].
     pub async fn set_url(&self, node: u64, url: &str, deadline: Instant) -> Result<(), MemberError> {
-        if !propose::all_members_support(&self.node, members::SETS_URLS) {
-            return Err(MemberError::Refused(
-                "a region may be too old for this; upgrade all regions, or edit `cluster.regions` in each"
-                    .into(),
-            ));
-        }
         self.change(MemberChange::SetUrl { node, url: url.to_owned() }, deadline).await
     }
 

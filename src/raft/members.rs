@@ -28,8 +28,6 @@ use tokio::time::{Instant, timeout};
 
 /// The most voters in a cluster. More would slow every commit and add little safety.
 pub const VOTERS_MAX: usize = 5;
-/// The feature level from which members follow [`MemberChange::SetUrl`].
-pub(super) const SETS_URLS: u32 = 5;
 /// A learner that lags by more entries than this is not promoted.
 const LAG_ENTRIES_MAX: u64 = 1_000;
 /// How long the leader waits for a change to commit before it reports an unknown outcome.

@@ -1,5 +1,6 @@
 //! The handlers of peers' calls, and the checks that precede them.
 
+use super::config::{PEER_LEVEL_MIN, UPGRADE_ADVICE};
 use super::error::ProposeError;
 use super::gate::CallGuard;
 use super::members;
@@ -97,7 +98,7 @@ async fn admit(State(node): State<Arc<RaftNode>>, request: Request, next: Next) 
 /// Returns the response that rejects a request, or `None` if it may proceed.
 ///
 /// Checks the caller's identity, certificate and call rate. The caller must also support `level`, the feature
-/// level of the log.
+/// level of the log, and [`PEER_LEVEL_MIN`].
 fn rejection<B>(peers: &Peers, level: u32, request: &http::Request<B>) -> Option<Response> {
     let headers = request.headers();
     let from = header_text(headers, header::REGION);
@@ -120,12 +121,14 @@ fn rejection<B>(peers: &Peers, level: u32, request: &http::Request<B>) -> Option
         },
     };
     let admitted = admitted.and_then(|()| {
-        let too_old = || "its version is too old: the cluster uses newer features; upgrade it".to_owned();
-        if announced_feature_level(headers) < level {
-            Err((Refusal::Protocol, Some(too_old())))
-        } else {
-            Ok(())
-        }
+        let why = match announced_feature_level(headers) {
+            ..PEER_LEVEL_MIN => UPGRADE_ADVICE,
+            announced if announced < level => {
+                "its version is too old: the cluster uses newer features; upgrade it"
+            }
+            _ => return Ok(()),
+        };
+        Err((Refusal::Protocol, Some(why.to_owned())))
     });
     if let Err((refusal, why)) = admitted {
         log_refusal(headers, refusal, why.as_deref());

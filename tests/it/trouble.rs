@@ -6,7 +6,7 @@ mod data_dir;
 mod disks;
 mod files;
 mod gateways;
-mod observe;
+pub mod observe;
 mod prometheus;
 mod quorum;
 mod replicas;

@@ -3,10 +3,13 @@
 
 use crate::support::client::{Api, check_body};
 use crate::support::cluster::{Cluster, Plan, REGIONS};
-use crate::support::daemon::{Daemon, quorate, released_binary};
+use crate::support::daemon::{Daemon, Settings, quorate, released_binary};
 use crate::support::load::{History, LoadSpec, Steady};
 use crate::support::meter::Bound;
-use crate::support::{eventually, hold};
+use crate::support::redis::Redis;
+use crate::support::{eventually, free_address, hold};
+use crate::trouble::observe::degraded;
+use quorate::raft::{RTT_MAX_DEFAULT, Raft, RaftConfig, UPGRADE_ADVICE};
 use serde_json::{Value, json};
 use std::time::{Duration, Instant};
 
@@ -93,6 +96,44 @@ async fn a_released_cluster_is_upgraded_under_load_and_forgets_nothing() {
         assert!(!daemon.log().contains(" ERROR "), "{}", daemon.log());
     }
     assert_accounts_remain(&cluster).await;
+}
+
+/// The peer is this build's Raft, which announces the feature level of 0.1.0.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn beside_a_member_of_0_1_0_a_daemon_stays_out_and_says_what_to_do() {
+    let (redis, folder) = (Redis::start().await, tempfile::tempdir().unwrap());
+    let (mut settings, old_address) = (Settings::alone(&redis.url(), POLICIES), free_address());
+    settings.regions.push(("old".into(), format!("http://{old_address}")));
+    let config = RaftConfig {
+        region: "old".into(),
+        cluster: "test".into(),
+        regions: settings.regions.iter().map(|(name, url)| (name.as_str().into(), url.clone())).collect(),
+        witnesses: Vec::new(),
+        data_dir: folder.path().join("data"),
+        node_id: None,
+        tls: None,
+        rtt_max: RTT_MAX_DEFAULT,
+        redaction: None,
+        feature_level: 4,
+    };
+    let listener = tokio::net::TcpListener::bind(old_address).await.unwrap();
+    let old = Raft::start(config, Vec::new()).await.unwrap();
+    let serving = old.clone();
+    tokio::spawn(async move { serving.serve_peers(listener).await });
+    let mut daemon = Daemon::down(settings);
+    daemon.spawn();
+
+    let headline = degraded(&daemon, "upgrade", "0.1.0 runs in old").await;
+    assert!(headline.contains("NOT READY"), "{headline}");
+    assert!(headline.contains("upgrade every region to 0.2.0 first, or stop all daemons"), "{headline}");
+    eventually("it logs an error with the advice", DEADLINE, || async {
+        let log = daemon.log();
+        hold(log.lines().any(|line| line.contains(" ERROR ") && line.contains(UPGRADE_ADVICE)), || log)
+    })
+    .await;
+    // Together they would have been a majority, and founded a cluster.
+    assert_eq!((old.status().last_log, daemon.leader().await.ok()), (None, None));
+    old.shutdown().await;
 }
 
 async fn released_replicas(cluster: &Cluster) -> Vec<Daemon> {

@@ -2,123 +2,99 @@
 //! refused afterwards.
 
 use crate::cluster::*;
-use quorate::pool::{AddRegion, Applied, FEATURE_LEVEL, Op, PolicyOutcome, SetPolicies};
+use quorate::pool::{AddRegion, Applied, FEATURE_LEVEL, Op, PolicyOutcome, RegionId, RenewLiveness};
 use quorate::quota::amount::Micros;
-use quorate::quota::limit::{Concurrent, Limit, TTL_DEFAULT, TokenBucket, Unit};
-use quorate::quota::policy::*;
-use quorate::raft::ProposeError;
-use std::collections::BTreeMap;
+use quorate::raft::{PEER_LEVEL_MIN, ProposeError};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-fn witness(name: &str) -> Vec<Op> {
-    vec![Op::AddWitness(AddRegion { name: name.into(), previous: 0 })]
+/// Region `i` proposes an operation of the newest feature level.
+async fn propose_newest(cluster: &Cluster, i: usize) -> Result<Applied, ProposeError> {
+    let (region, sent, length) = (RegionId(0), Micros::ZERO, Micros::seconds(12));
+    let op = Op::RenewLiveness(RenewLiveness { region, nonce: 1, sent, length, distrusts_leases: false });
+    assert_eq!(op.feature_level(), FEATURE_LEVEL);
+    cluster.propose(i, vec![op], TIMEOUT).await
 }
 
-/// Sets a policy that also charges requests that do not fit.
-fn set_always_charging() -> Op {
-    let Op::SetPolicies(mut set) = permits(Mode::Split) else { unreachable!("permits() sets policies") };
-    set.policies.iter_mut().for_each(|policy| {
-        policy.limit = Limit::TokenBucket(TokenBucket { amount: 1, per: Unit::Second, burst: 1 });
-        policy.charge = Charging::Always;
-    });
-    Op::SetPolicies(set)
-}
-
-fn permits(mode: Mode) -> Op {
-    let policy = Policy {
-        name: "jobs".into(),
-        domain: "test".into(),
-        matches: vec![KeyMatch { key: "tenant".into(), value: ValueMatch::Any }],
-        limit: Limit::Concurrent(Concurrent { permits: 3, ttl: TTL_DEFAULT }),
-        mode,
-        reserve: Reserve::default(),
-        weights: BTreeMap::new(),
-        charge: Charging::Fitting,
-        wait: Micros::ZERO,
-        on_store_failure: OnStoreFailure::Deny,
-        shadow: false,
-        calendar: None,
-        gateway: None,
-    };
-    Op::SetPolicies(SetPolicies { expected: None, policies: vec![policy] })
-}
-
-fn exemption() -> Op {
-    let Op::SetPolicies(mut set) = permits(Mode::Split) else { unreachable!("permits() sets policies") };
-    set.policies[0].limit = Limit::Exempt;
-    Op::SetPolicies(set)
-}
-
-/// Region `i` proposes a new witness, which needs feature level 2.
-async fn propose_witness(cluster: &Cluster, i: usize, name: &str) -> Result<Applied, ProposeError> {
-    cluster.propose(i, witness(name), TIMEOUT).await
+async fn is_cut_off(cluster: &Cluster, i: usize) {
+    let is_refused = || cluster.status(i).peers.iter().all(|peer| peer.why.is_some()).then_some(());
+    until("the old member to be refused", is_refused).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_older_member_blocks_operations_that_it_does_not_support() {
+async fn a_member_of_the_previous_release_blocks_operations_that_it_does_not_support() {
     let mut cluster = Cluster::new(NO_DELAY, SHORT_RTT).await;
-    cluster.feature_levels[1] = 1;
-    cluster.start_all().await;
+    cluster.feature_levels[1] = PEER_LEVEL_MIN;
+    // It is part of the majority that founds the cluster.
+    cluster.start(0).await.unwrap();
+    cluster.start(1).await.unwrap();
+    until("the founding", || (!cluster.raft(0).pool().read().regions().is_empty()).then_some(())).await;
+    cluster.start(2).await.unwrap();
     cluster.leader().await;
     cluster.settled().await;
     // The old member blocks the operations, whichever region leads or proposes.
     for i in 0..NAMES.len() {
-        let refused = propose_witness(&cluster, i, "tie").await;
-        assert_eq!(refused, Err(ProposeError::TooNew { node: 2 }), "from region {i}");
-        for newer in [permits(Mode::Strict), exemption(), set_always_charging()] {
-            let refused = cluster.propose(i, vec![newer], TIMEOUT).await;
-            assert_eq!(refused, Err(ProposeError::TooNew { node: 2 }), "from region {i}");
-        }
+        assert_eq!(
+            propose_newest(&cluster, i).await,
+            Err(ProposeError::TooNew { node: 2 }),
+            "from region {i}"
+        );
     }
-    assert_eq!(cluster.raft(0).pool().read().feature_level(), 1);
-    // Operations of feature level 1 still work.
-    let add = Op::AddRegion(AddRegion { name: "d-new".into(), previous: 0 });
-    assert!(cluster.propose(0, vec![add], TIMEOUT).await.is_ok());
-    assert!(cluster.propose(0, vec![permits(Mode::Split)], TIMEOUT).await.is_ok());
-    assert_eq!(cluster.raft(0).pool().read().feature_level(), 1);
+    // Those of its own level work.
+    let witness = Op::AddWitness(AddRegion { name: "tie".into(), previous: 0 });
+    let added = cluster.propose(0, vec![witness], TIMEOUT).await.unwrap();
+    assert!(matches!(added.policies, Some(PolicyOutcome::Set(_))), "{added:?}");
+    assert_eq!(cluster.raft(0).pool().read().feature_level(), PEER_LEVEL_MIN);
 
     // The old member also blocks them while it is down.
     cluster.kill(1).await;
-    let refused = propose_witness(&cluster, 0, "tie").await;
-    assert_eq!(refused, Err(ProposeError::TooNew { node: 2 }));
+    assert_eq!(propose_newest(&cluster, 0).await, Err(ProposeError::TooNew { node: 2 }));
 
     // Upgrade the old member.
     cluster.feature_levels[1] = FEATURE_LEVEL;
     cluster.start(1).await.unwrap();
     cluster.settled().await;
     let begun = Instant::now();
-    let applied = loop {
-        match propose_witness(&cluster, 0, "tie").await {
-            Err(ProposeError::TooNew { .. }) if begun.elapsed() < TIMEOUT => {
-                sleep(Duration::from_millis(50)).await
-            }
-            other => break other.unwrap(),
-        }
-    };
-    assert!(matches!(applied.policies, Some(PolicyOutcome::Set(_))), "{applied:?}");
-    let wait_for_level = async |level| {
-        let known = || (0..NAMES.len()).all(|i| cluster.raft(i).pool().read().feature_level() == level);
-        until("all members to reach the feature level", || known().then_some(())).await;
-    };
-    wait_for_level(2).await;
-    let set = cluster.propose(0, vec![permits(Mode::Strict)], TIMEOUT).await.unwrap();
-    assert!(matches!(set.policies, Some(PolicyOutcome::Set(_))), "{set:?}");
-    wait_for_level(3).await;
-    assert!(cluster.propose(0, vec![exemption()], TIMEOUT).await.is_ok());
-    let set = cluster.propose(0, vec![set_always_charging()], TIMEOUT).await.unwrap();
-    assert!(matches!(set.policies, Some(PolicyOutcome::Set(_))), "{set:?}");
-    wait_for_level(5).await;
+    while let Err(error) = propose_newest(&cluster, 0).await {
+        assert!(matches!(error, ProposeError::TooNew { .. }) && begun.elapsed() < TIMEOUT, "{error}");
+        sleep(Duration::from_millis(50)).await;
+    }
+    let known = || (0..NAMES.len()).all(|i| cluster.raft(i).pool().read().feature_level() == FEATURE_LEVEL);
+    until("all members to reach the feature level", || known().then_some(())).await;
 
     // A downgraded member is refused.
     cluster.kill(1).await;
-    cluster.feature_levels[1] = 1;
+    cluster.feature_levels[1] = PEER_LEVEL_MIN;
     cluster.start(1).await.unwrap();
-    until("the old member to be refused", || {
-        let status = cluster.status(1);
-        status.peers.iter().all(|peer| !peer.reachable).then_some(())
+    is_cut_off(&cluster, 1).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_from_before_the_previous_release_makes_no_majority() {
+    let mut cluster = Cluster::started(NO_DELAY, SHORT_RTT).await;
+    cluster.settled().await;
+    let leader = cluster.leader().await;
+    let (old, third) = ((leader + 1) % NAMES.len(), (leader + 2) % NAMES.len());
+    cluster.kill(old).await;
+    cluster.feature_levels[old] = PEER_LEVEL_MIN - 1;
+    cluster.start(old).await.unwrap();
+    is_cut_off(&cluster, old).await;
+    until("the leader to say why", || {
+        let mut reasons = cluster.status(leader).peers.into_iter().filter_map(|peer| peer.why);
+        reasons.find(|why| why.contains("it runs 0.1.0"))
     })
     .await;
+
+    cluster.kill(third).await;
+    assert!(cluster.propose(leader, vec![], Duration::from_secs(2)).await.is_err());
+
+    cluster.kill(old).await;
+    cluster.feature_levels[old] = FEATURE_LEVEL;
+    cluster.start(old).await.unwrap();
+    let begun = Instant::now();
+    while let Err(error) = cluster.propose(leader, vec![], TIMEOUT).await {
+        assert!(begun.elapsed() < TIMEOUT, "{error}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -2,7 +2,7 @@
 
 use super::differences::Differences;
 use super::history::InForce;
-use super::proposal::{POLL_INTERVAL, note, propose_noted};
+use super::proposal::{POLL_INTERVAL, apply_error, note};
 use crate::clock;
 use crate::config;
 use crate::gateway::blocking;
@@ -25,7 +25,6 @@ use tokio::time::Instant;
 const APPLY_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a request waits for this region to reach a version that is committed elsewhere.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(1_500);
-const UNRECORDED: &str = "this change is not in the history, which begins once every region is upgraded";
 const REFUSED: &str = "the cluster refused the policies: earlier changes wait for regions to acknowledge \
                        them, or it has not been founded; `quorate status` shows which regions are missing";
 
@@ -42,7 +41,7 @@ pub async fn apply_policies(daemon: &Daemon, change: PolicyChange) -> Result<App
     let total = in_force.policies.iter().filter(|policy| !in_force.is_followed(policy)).count();
     let written: Vec<Policy> = policies.iter().map(|policy| policy.as_written()).collect();
     let withheld = differences.withheld(withheld_by(daemon, written.clone()).await?);
-    let mut answer = AppliedPolicies {
+    let answer = AppliedPolicies {
         version: in_force.version.saturating_add(1),
         dry_run: change.dry_run,
         changes: differences.states(),
@@ -57,14 +56,12 @@ pub async fn apply_policies(daemon: &Daemon, change: PolicyChange) -> Result<App
     let set = SetPolicies { expected: Some(in_force.version), policies: written };
     let PolicyChange { by, reason, restores, .. } = change;
     let note = ChangeNote { restores, ..note(daemon, by.clone(), reason.clone()) };
-    let noted = Op::ChangePolicies(set.clone(), Box::new(note));
-    let noted = vec![blocking(|| compress(noted, ENTRY_BYTES_MAX)).await.map_err(ApplyError::Refused)?];
-    let deadline = Instant::now() + APPLY_TIMEOUT;
-    let (applied, is_recorded) = propose_noted(daemon, noted, Op::SetPolicies(set), deadline).await?;
-    match applied.policies {
+    let op = Op::ChangePolicies(set, Box::new(note));
+    let op = blocking(|| compress(op, ENTRY_BYTES_MAX)).await.map_err(ApplyError::Refused)?;
+    match daemon.raft().propose(vec![op], Instant::now() + APPLY_TIMEOUT).await.map_err(apply_error)?.policies
+    {
         Some(PolicyOutcome::Set(version)) => {
             tracing::info!(version, by, reason, "policies were changed through the admin listener");
-            answer.warnings.extend((!is_recorded).then(|| UNRECORDED.to_owned()));
             // The client's next request should see its own change.
             catch_up(daemon, version).await;
             Ok(answer)

@@ -2,12 +2,10 @@
 
 use crate::clock;
 use crate::node::daemon::Daemon;
-use crate::pool::{Applied, ChangeNote, Op};
-use crate::raft::Log as _;
+use crate::pool::ChangeNote;
 use crate::raft::ProposeError;
 use crate::server::admin::ApplyError;
 use std::time::Duration;
-use tokio::time::Instant;
 
 /// The time between two checks of this member while waiting for a change.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -15,22 +13,6 @@ pub const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The note for a change that this region proposes now.
 pub fn note(daemon: &Daemon, by: String, reason: String) -> ChangeNote {
     ChangeNote { by, region: daemon.config().region.to_string(), at: clock::wall(), reason, restores: None }
-}
-
-/// Proposes `noted`, or `plain` if some member keeps no audit trail. Also returns whether it was `noted`.
-pub async fn propose_noted(
-    daemon: &Daemon,
-    noted: Vec<Op>,
-    plain: Op,
-    deadline: Instant,
-) -> Result<(Applied, bool), ApplyError> {
-    if daemon.raft().all_members_support(ChangeNote::FEATURE_LEVEL) {
-        match daemon.raft().propose(noted, deadline).await {
-            Err(ProposeError::TooNew { .. }) => {}
-            outcome => return Ok((outcome.map_err(apply_error)?, true)),
-        }
-    }
-    Ok((daemon.raft().propose(vec![plain], deadline).await.map_err(apply_error)?, false))
 }
 
 /// Translates a failed proposal for the admin API.

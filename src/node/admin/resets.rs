@@ -1,6 +1,6 @@
 //! Resets a bucket or sets its remaining tokens, at an operator's request.
 
-use super::proposal::{POLL_INTERVAL, note, propose_noted};
+use super::proposal::{POLL_INTERVAL, apply_error, note};
 use crate::node::daemon::Daemon;
 use crate::node::status::bucket::{find_bucket, policy_id, read_in_all_regions};
 use crate::pool::{MemberPhase, Op, PolicyOutcome, RegionId, ResetBucket, ResetNote, SetBucket};
@@ -44,8 +44,8 @@ pub async fn commit_reset(daemon: &Daemon, request: ResetRequest) -> Result<Buck
     };
     let (values, note) = (label(daemon, &known, &values), note(daemon, by.clone(), reason.clone()));
     let note = ResetNote { policy: policy.clone(), bucket, values, left: left.map(whole), note };
-    let noted = vec![op.clone(), Op::NoteReset(Box::new(note))];
-    let number = match propose_noted(daemon, noted, op, deadline).await?.0.policies {
+    let ops = vec![op, Op::NoteReset(Box::new(note))];
+    let number = match daemon.raft().propose(ops, deadline).await.map_err(apply_error)?.policies {
         Some(PolicyOutcome::Reset(number)) => number,
         Some(PolicyOutcome::NotReset(why)) => return Err(ApplyError::Refused(why.to_string()).into()),
         _ => {

@@ -7,7 +7,7 @@ use crate::node::daemon::Daemon;
 use crate::node::overview::{OverviewData, STALE_AFTER};
 use crate::pool::{Member, MemberPhase, PolicyView, Pool};
 use crate::quota::bucket::BucketId;
-use crate::raft::{PeerStatus, RaftStatus};
+use crate::raft::RaftStatus;
 use crate::server::state::{
     HotBucket, HotRegion, LeasedState, LedgerState, PeerHotBucket, PeerReport, RegionReport, RegionView,
     State, TrafficState, release_after_first,
@@ -22,8 +22,6 @@ const HOTTEST_PER_POLICY: usize = 3;
 const HOTTEST_MAX: usize = 64;
 /// The most ledgers that are summed per policy.
 const LEDGERS_MAX: usize = 32;
-/// The feature level of 0.1.0.
-const FIRST_RELEASE_LEVEL: u32 = 4;
 
 /// Fills in the regions, the traffic and the hottest buckets of `state`.
 pub fn describe_cluster(
@@ -36,7 +34,7 @@ pub fn describe_cluster(
     let overview = daemon.overview().data();
     state.regions = region_views(daemon, status, pool_at.pool, &overview);
     if let Some(me) = state.regions.get_mut(&*daemon.config().region) {
-        (me.said, me.age_ms) = (with_releases(own_report, None), Some(0));
+        (me.said, me.age_ms) = (with_releases(own_report), Some(0));
     }
     let reports = latest_reports(daemon, &overview);
     let mut hottest = hottest(&reports);
@@ -104,18 +102,16 @@ fn region_views(
             witness: member.is_some_and(|member| member.witness),
             epoch: member.map_or(0, |member| pool.epoch(member.id).0),
             age_ms: latest.map(|(at, _)| u64::try_from(at.elapsed().as_millis()).unwrap_or(u64::MAX)),
-            said: latest.map(|(_, report)| with_releases(report.region.clone(), peer)).unwrap_or_default(),
+            said: latest.map(|(_, report)| with_releases(report.region.clone())).unwrap_or_default(),
         };
         (name, view)
     };
     names.into_iter().map(view).collect()
 }
 
-/// Corrects the version that daemons of 0.2.0 state. 0.1.0 has a lower feature level, and no replicas.
-fn with_releases(mut report: RegionReport, peer: Option<&PeerStatus>) -> RegionReport {
-    if peer.and_then(|peer| peer.feature_level).is_some_and(|level| level > FIRST_RELEASE_LEVEL) {
-        report.version = release_after_first(&report.version).to_owned();
-    }
+/// Corrects the version that daemons of 0.2.0 state. No report comes from 0.1.0.
+fn with_releases(mut report: RegionReport) -> RegionReport {
+    report.version = release_after_first(&report.version).to_owned();
     for replica in &mut report.replicas {
         replica.version = release_after_first(&replica.version).to_owned();
     }

@@ -27,6 +27,8 @@ use tokio::time::Instant;
 /// The HTTP/2 flow control window of one stream. A connection's window is twice as large.
 pub(crate) const STREAM_WINDOW_BYTES: u32 = 8 * 1_024 * 1_024;
 
+const TOO_OLD: &str = "it runs 0.1.0, which is too old for this release";
+
 /// Calls other regions. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(crate) struct Client {
@@ -188,7 +190,12 @@ impl Client {
         let reply = sent.map_err(|error| {
             if polled.load(Ordering::Acquire) { error } else { PeerCallError::NotSent(error.to_string()) }
         })?;
-        let reply = self.verify_response(peer, reply)?;
+        // Even a peer that is too old may say that the cluster exists, or this node would found a second one.
+        let reply = if path == path::WHO {
+            self.verify_sender(peer, reply)
+        } else {
+            self.verify_response(peer, reply)
+        }?;
         Ok(wire::decode(&read_body(reply, reply_bytes_max).await?)?)
     }
 
@@ -250,6 +257,10 @@ impl Client {
         lane: PeerLane,
         request: reqwest::RequestBuilder,
     ) -> Result<reqwest::Response, PeerCallError> {
+        // Pings go on, to notice its upgrade.
+        if lane != PeerLane::Control && peer.is_too_old() {
+            return Err(PeerCallError::NotSent(TOO_OLD.into()));
+        }
         if let Some(transport) = &self.transport {
             return transport.send(&peer.region, lane, request).await;
         }
@@ -275,8 +286,18 @@ impl Client {
         })
     }
 
-    /// Verifies the sender and the status of a response.
+    /// Verifies the sender, its release and the status of a response.
     pub fn verify_response(
+        &self,
+        peer: &Peer,
+        reply: reqwest::Response,
+    ) -> Result<reqwest::Response, PeerCallError> {
+        let reply = self.verify_sender(peer, reply)?;
+        // The peer has acted on the request, so this is no refusal.
+        if peer.is_too_old() { Err(PeerCallError::Lost(TOO_OLD.into())) } else { Ok(reply) }
+    }
+
+    fn verify_sender(
         &self,
         peer: &Peer,
         reply: reqwest::Response,

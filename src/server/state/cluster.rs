@@ -32,7 +32,7 @@ pub struct RegionView {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Degradation {
-    /// `disk`, `quorum`, `enforcement`, `standby`, `peer` or `change`.
+    /// `disk`, `upgrade`, `quorum`, `enforcement`, `capacity`, `standby`, `peer` or `change`.
     pub cause: String,
     /// What is wrong, and what to do.
     pub detail: String,

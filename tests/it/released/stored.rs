@@ -6,6 +6,7 @@ use crate::support::daemon::{Daemon, Settings};
 use crate::support::redis::Redis;
 use crate::support::tools::{root, run};
 use crate::support::{eventually, hold};
+use crate::trouble::observe::degraded;
 use futures::future::join_all;
 use serde::Deserialize;
 use serde_json::Value;
@@ -15,6 +16,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use tempfile::TempDir;
 
 const DEADLINE: Duration = Duration::from_secs(90);
 /// How long the cluster was down, by its wall clocks. No lease lasts that long.
@@ -46,15 +48,55 @@ async fn data_of_0_2_0_gives_the_same_levels() {
     reopen("0.2.0").await;
 }
 
-async fn reopen(version: &str) {
-    let (release, unpacked) = (root().join("tests/released").join(version), tempfile::tempdir().unwrap());
-    let folder = unpacked.path();
-    run(Command::new("tar").arg("-xJf").arg(release.join("stopped.tar.xz")).arg("-C").arg(folder));
-    let about: About = serde_json::from_slice(&fs::read(folder.join("about.json")).unwrap()).unwrap();
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn data_of_0_1_0_is_leased_once_every_member_has_started() {
+    let (folder, about, _turn) = unpack("0.1.0");
+    let (mut daemons, _redis) = prepare(folder.path(), &about).await;
+    let [first, second, witness] = &mut daemons[..] else { panic!("two regions and a witness") };
+    first.spawn();
+    second.spawn();
+    tokio::join!(first.ready(), second.ready());
+    degraded(first, "upgrade", &format!("until a newer release answers in {WITNESS};")).await;
+    // A region's reserve is 6 tokens.
+    let api = first.api();
+    let passes = async |policy, cost| {
+        eventually(&format!("{policy} admits {cost}"), DEADLINE, || async {
+            let answer = api.check(policy, &[("k", "new")], cost).await;
+            hold(answer.status == 200, || answer.text)
+        })
+        .await;
+    };
+    for policy in ["rate", "quota"] {
+        passes(policy, 1).await;
+        assert_ne!(api.check(policy, &[("k", "new")], 10).await.status, 200, "{policy}");
+    }
+
+    witness.spawn();
+    passes("rate", 10).await;
+    passes("quota", 10).await;
+    eventually("nothing is degraded", DEADLINE, || async {
+        let answer = first.admin().get("/readyz").await?;
+        hold(!answer.text.contains("degraded"), || answer.text)
+    })
+    .await;
+}
+
+/// A release's recording, and the lock on its ports.
+fn unpack(version: &str) -> (TempDir, About, File) {
+    let (release, folder) = (root().join("tests/released").join(version), tempfile::tempdir().unwrap());
+    run(Command::new("tar").arg("-xJf").arg(release.join("stopped.tar.xz")).arg("-C").arg(folder.path()));
+    let about = serde_json::from_slice(&fs::read(folder.path().join("about.json")).unwrap()).unwrap();
     // The log names the peers' ports, so test runs on one machine take turns.
     let turn = File::create(std::env::temp_dir().join(format!("quorate-test-{version}.lock"))).unwrap();
     turn.lock().unwrap();
-    let (daemons, _redis) = start(folder, &about).await;
+    (folder, about, turn)
+}
+
+async fn reopen(version: &str) {
+    let (folder, about, _turn) = unpack(version);
+    let (mut daemons, _redis) = prepare(folder.path(), &about).await;
+    daemons.iter_mut().for_each(Daemon::spawn);
+    join_all(daemons.iter_mut().map(Daemon::ready)).await;
     let (split, pooled): (Vec<_>, Vec<_>) = about.buckets.iter().partition(|(p, _)| p.starts_with("split"));
     let (admin, apis) = (daemons[0].admin(), [daemons[0].api(), daemons[1].api()]);
     let admitted = join_all(split.iter().map(|(policy, key)| admits(&apis, policy, key))).await.concat();
@@ -67,7 +109,7 @@ async fn reopen(version: &str) {
         lines
     };
 
-    let path = release.join("stopped.txt");
+    let path = root().join("tests/released").join(version).join("stopped.txt");
     if !path.exists() && std::env::var_os("WRITE_SAMPLES").is_some() {
         tokio::time::sleep(SETTLED_AFTER).await;
         fs::write(&path, describe().await).unwrap();
@@ -85,14 +127,14 @@ async fn reopen(version: &str) {
     }
 }
 
-/// Starts the recorded regions, with every wall clock set back to the time of the recording.
-async fn start(folder: &Path, about: &About) -> (Vec<Daemon>, Vec<Redis>) {
+/// The recorded regions, not yet started, with every wall clock set back to the time of the recording.
+async fn prepare(folder: &Path, about: &About) -> (Vec<Daemon>, Vec<Redis>) {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
     let clock = about.stopped_at + DOWN_S - i64::try_from(now).unwrap();
     let (mut daemons, mut stores) = (Vec::new(), Vec::new());
     for (region, peer) in &about.peers {
         let redis = if region == WITNESS { None } else { Some(restore(folder, region, clock).await) };
-        let mut daemon = Daemon::down(Settings {
+        let daemon = Daemon::down(Settings {
             region: region.clone(),
             regions: about
                 .peers
@@ -112,12 +154,8 @@ async fn start(folder: &Path, about: &About) -> (Vec<Daemon>, Vec<Redis>) {
             clock: Some(clock),
         });
         fs::rename(folder.join(region), daemon.data_dir()).unwrap();
-        daemon.spawn();
         daemons.push(daemon);
         stores.extend(redis);
-    }
-    for daemon in &mut daemons {
-        daemon.ready().await;
     }
     (daemons, stores)
 }

@@ -1,6 +1,7 @@
 //! One other region: its URL, its health and its call rate.
 
 use crate::quota::policy::RegionName;
+use crate::raft::config::PEER_LEVEL_MIN;
 use crate::raft::network::wire::header;
 use http::HeaderMap;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -107,6 +108,10 @@ impl Peer {
     /// The feature level that the peer last announced to this process.
     pub fn feature_level(&self) -> Option<u32> {
         Some(self.feature_level.load(Ordering::Relaxed)).filter(|feature_level| *feature_level > 0)
+    }
+
+    pub fn is_too_old(&self) -> bool {
+        self.feature_level().is_some_and(|level| level < PEER_LEVEL_MIN)
     }
 
     /// Whether the peer has answered a ping within `max_age`.
