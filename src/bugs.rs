@@ -52,6 +52,12 @@ bugs! {
     NoEpoch = "no-epoch",
     /// Buckets are full after their store has lost its data.
     FullAfterLoss = "full-after-loss",
+    /// A region uses its standing allotment in windows beyond its cover.
+    StandingBeyondCover = "standing-beyond-cover",
+    /// The pool counts a reduced standing allotment at once, in windows that the region may have entered.
+    StandingReducedAtOnce = "standing-reduced-at-once",
+    /// A store adds a standing allotment to a window that began before it lost its data.
+    StandingAfterLoss = "standing-after-loss",
     /// A region can use its overdraft again after a data loss.
     OverdraftForgottenOnLoss = "overdraft-forgotten-on-loss",
     /// The daemon does not notice that its store rolled back to an older state.

@@ -15,7 +15,7 @@
 //! | `capacity` | the rate and burst that a bucket's pool can lease |
 //! | `ledger`, `ledger_map` | the accounting of one bucket, and of all |
 //! | `policies` | policy versions, and reserves while a change settles |
-//! | `windows`, `resets`, `corrections`, `stores`, `former_ttls` | the other components of the state |
+//! | `windows`, `standing`, `resets`, `corrections`, `stores`, `former_ttls` | the other components of the state |
 //! | `calendars`, `trail` | changes of time zone, and the audit trail |
 //! | `allocate` | the answer to a lease request: rate, allotment or permits |
 //! | `legacy` | the rules that only older logs need |
@@ -50,6 +50,7 @@ mod query;
 mod record;
 mod resets;
 mod restore;
+mod standing;
 mod state;
 mod stores;
 mod trail;
@@ -58,7 +59,7 @@ mod windows;
 #[cfg(test)]
 pub(crate) mod tests;
 
-pub use api::Pool;
+pub use api::{Pool, PoolReader};
 pub use apply::APPLIED_OPS_MAX;
 pub use clock::RaftClock;
 pub use cluster_time::ClockSample;
@@ -66,15 +67,16 @@ pub use compression::compress;
 pub use corrections::Correction;
 pub use entry::{
     Ack, AddRegion, Applied, ChangeNote, ClockReport, Entry, FEATURE_LEVEL, FollowGateway,
-    FoundWithWitnesses, GatewayConfig, Join, LEASES_STAY, LeaseRequest, LendReserve, Op, PolicyOutcome,
-    RateRequest, RegionId, RemoveRegion, RenewLiveness, ResetBucket, ResetNote, ResetRefusal, SetBucket,
-    SetPolicies, Stamp, StoreData, TakeReset, WindowLeaseRequest,
+    FoundWithWitnesses, GatewayConfig, Join, LEASES_STAY, LeaseRequest, LendReserve, Op, OpenWindow,
+    PolicyOutcome, RateRequest, RegionId, RemoveRegion, RenewLiveness, ResetBucket, ResetNote, ResetRefusal,
+    SetBucket, SetPolicies, Stamp, StandingAsk, StoreData, TakeReset, WindowLeaseRequest,
 };
 pub use formats::{PoolV4, PoolV5, PoolV7, PoolV8, PoolV9};
 pub use ledger::Breach;
 
 pub use members::{Member, MemberPhase, NAMES_MAX, NODE_IDS, REGIONS_MAX};
 pub use policies::{POLICIES_MAX, PolicyView, VERSIONS_MAX};
+pub use query::allotments::Standing;
 pub use query::balance::{LedgerBalance, LedgerView};
 pub use query::debts::UncoveredDebt;
 pub use query::leases::StayingLease;

@@ -43,11 +43,10 @@ const CASES: &[Case] = &[
     Case {
         flags: "--long-tail web --tenants 60 --quota 10 --per second --roam 0.1 --again-after 3m",
         ceilings: &[
-            (WAITED, &[12.0, 10.5]),
+            (WAITED, &[8.0, 3.0]),
             (WRONGLY_DENIED, &[0.5, 0.5]),
-            (LEASE_REQUESTS, &[3.0, 3.0]),
-            // The last window's requests come after the last caller.
-            (IDLE_LEASE_REQUESTS, &[0.0, 4.0]),
+            (LEASE_REQUESTS, &[1.6, 0.6]),
+            (IDLE_LEASE_REQUESTS, &[0.0, 0.0]),
         ],
         floors: &[(ADMITTED, &[99.5, 99.5])],
     },
@@ -64,9 +63,9 @@ const CASES: &[Case] = &[
     Case {
         flags: "--long-tail chat --tenants 20 --quota 100000 --per minute --again-after 3m",
         ceilings: &[
-            (WAITED, &[87.0, 87.0]),
+            (WAITED, &[87.0, 1.0]),
             (WRONGLY_DENIED, &[0.5, 0.5]),
-            (LEASE_REQUESTS, &[1.7, 1.7]),
+            (LEASE_REQUESTS, &[1.7, 0.2]),
             (IDLE_LEASE_REQUESTS, &[0.0, 0.0]),
         ],
         floors: &[(ADMITTED, &[99.5, 99.5])],

@@ -337,13 +337,20 @@ fn equal_rate(amount: &str, unit: &str) -> Option<String> {
 
 /// Parses a percentage such as `10%` or `2.5%`, with at most four decimals and up to 100%.
 pub fn percent(text: &str) -> Result<Fraction, ValueError> {
+    percent_up_to(Fraction::ALL, text)
+}
+
+/// Like [`percent`], up to `max`.
+pub fn percent_up_to(max: Fraction, text: &str) -> Result<Fraction, ValueError> {
     let invalid = || {
-        let hint = "write a percentage from 0% to 100%, such as `10%` or `2.5%` (at most four decimals)";
+        let max = format_percent(max);
+        let hint =
+            format!("write a percentage from 0% to {max}, such as `10%` or `2.5%` (at most four decimals)");
         ValueError::new(format!("is not a percentage: {}", excerpt(text)), hint)
     };
     let number = text.strip_suffix('%').ok_or_else(invalid)?.trim_end();
     let (whole, decimals) = number.split_once('.').unwrap_or((number, "0"));
-    if decimals.is_empty() || decimals.len() > 4 || whole.is_empty() || whole.len() > 3 {
+    if decimals.is_empty() || decimals.len() > 4 || whole.is_empty() || whole.len() > 4 {
         return Err(invalid());
     }
     let all_digits = |s: &str| s.bytes().all(|b| b.is_ascii_digit());
@@ -351,7 +358,7 @@ pub fn percent(text: &str) -> Result<Fraction, ValueError> {
         return Err(invalid());
     }
     let ppm: u32 = format!("{whole}{decimals:0<4}").parse().map_err(|_| invalid())?;
-    if ppm > Fraction::ALL.0 { Err(invalid()) } else { Ok(Fraction(ppm)) }
+    if ppm > max.0 { Err(invalid()) } else { Ok(Fraction(ppm)) }
 }
 
 /// The inverse of [`percent`].

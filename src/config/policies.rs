@@ -9,7 +9,8 @@ use crate::quota::amount::Micros;
 use crate::quota::limit::Limit;
 use crate::quota::matching::{DOMAIN_BYTES_MAX, ENTRIES_MAX};
 use crate::quota::policy::{
-    Charging, Fraction, KeyMatch, Mode, OnStoreFailure, Policy, RegionName, Reserve, ValueMatch,
+    Charging, Fraction, KeyMatch, Mode, OVERSHOOT_MAX, OnStoreFailure, Policy, RegionName, Reserve,
+    ValueMatch,
 };
 use std::collections::{BTreeMap, HashMap};
 use std::path::Path;
@@ -229,8 +230,9 @@ impl PolicyReader<'_> {
         let hint = "add `mode: strict`, `mode: approximate` or `mode: split`";
         fields.require("mode", hint, self.errors)?;
         let overshoot = fields.read_or("max_overshoot", None, self.errors, |text| {
-            let fraction = decode::percent(text)?;
-            let hint = "write more than 0% and at most 100%; for none at all, `mode: strict`";
+            let fraction = decode::percent_up_to(OVERSHOOT_MAX, text)?;
+            let hint =
+                "write more than 0%, and at most 100% for each region; for none at all, `mode: strict`";
             if fraction == Fraction::NONE {
                 Err(ValueError::new("is nothing", hint))
             } else {

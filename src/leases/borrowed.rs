@@ -1,18 +1,19 @@
 //! The buckets that the lease loop tracks, with two queues: when to consider each, and which leases to
 //! install.
 
-use super::borrower::{Borrower, Kind, LeaseUpdate};
+use super::borrower::{Borrower, Kind, LeasePlan, LeaseUpdate};
+use crate::clock;
 use crate::limiter::Core;
-use crate::limiter::active::ActivePolicies;
+use crate::limiter::active::{ActivePolicies, ActivePolicy};
 use crate::limiter::cluster_time::ClusterTime;
 use crate::limiter::demand::{BucketDemand, DemandTable};
-use crate::pool::{Pool, RegionId};
+use crate::pool::{Op, OpenWindow, Pool, RegionId, Standing, StandingAsk};
 use crate::quota::amount::{DRIFT_PPM, Level, Micros, Tokens};
-use crate::quota::bucket::{BucketId, InitialLevel, Lease, ReserveShape};
+use crate::quota::bucket::{Bucket, BucketId, InitialLevel, Lease, ReserveShape};
 use crate::quota::calendar::Window;
 use crate::quota::counted::Allowance;
 use crate::quota::policy::Share;
-use crate::store::Install;
+use crate::store::{Install, RegionStore};
 use crate::telemetry::trace::Cause;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -42,6 +43,7 @@ pub struct BorrowedBucket {
     pub tracked_at: Micros,
     /// Marked for eviction: see [`super::memory`].
     pub evicting: bool,
+    has_standing: bool,
     wake: Option<Micros>,
     /// The queued install and its due time. Boxed, because few buckets have one.
     install: Option<Box<(Micros, LeaseUpdate)>>,
@@ -55,8 +57,12 @@ pub struct BucketSpec {
     pub shape: ReserveShape,
     /// The level if the bucket is absent.
     pub initial: Option<InitialLevel>,
-    /// The region's usable reserve.
+    /// The region's usable reserve, without its overdraft.
     pub share: Share,
+    /// The level at which the bucket has no tokens of its own and no debt.
+    pub credit: Tokens,
+    /// The store may have lost the bucket of this window.
+    pub is_lost: bool,
     /// The region's allowance, if the bucket holds permits.
     pub permits: Option<Allowance>,
     /// False if the policy has no pool any more, so that a lease can only be returned.
@@ -66,8 +72,50 @@ pub struct BucketSpec {
 impl BucketSpec {
     /// A token bucket whose policy is gone, or limits something else.
     fn retired() -> Self {
-        let (shape, initial, share, permits, is_pooled) = Default::default();
-        Self { kind: Kind::Rate, shape, initial, share, permits, is_pooled }
+        let (shape, initial, share, credit, is_lost, permits, is_pooled) = Default::default();
+        Self { kind: Kind::Rate, shape, initial, share, credit, is_lost, permits, is_pooled }
+    }
+
+    /// The parameters of a policy's buckets, in a `window` if it is a quota. `None` if it has no limit, or no
+    /// such window is running.
+    pub fn of(
+        policy: &ActivePolicy,
+        window: Option<Window>,
+        time: &ClusterTime,
+        store: &impl RegionStore,
+    ) -> Option<Self> {
+        policy.bound()?;
+        let (kind, shape, initial, share) = match window {
+            Some(window) => {
+                let is_running = time.now().is_none_or(|now| now < window.end);
+                policy.policy.window_starting_at(window.start).filter(|w| *w == window && is_running)?;
+                (
+                    Kind::Quota,
+                    policy.shape_in(window),
+                    Some(time.initial_level(window)?),
+                    policy.share_in(window),
+                )
+            }
+            None if policy.count.is_some() => {
+                (Kind::Permits, policy.shape, policy.initial_now(), policy.share)
+            }
+            None if policy.period.is_some() => return None,
+            None => (Kind::Rate, policy.shape, policy.initial_now(), policy.share),
+        };
+        let now = store.now();
+        let on_store_clock = initial.map(|initial| initial.on_store_clock(shape, now - clock::now()));
+        let absent = Bucket::absent(shape, on_store_clock, store.generation(), now);
+        Some(Self {
+            kind,
+            shape,
+            initial,
+            share: Share { overdraft: Tokens::ZERO, ..share },
+            // Credit that was lost with the store's data is no debt. Only the reserve's refill restores it.
+            credit: (absent.level() - share.burst).clamp(Tokens::ZERO, share.overdraft),
+            is_lost: absent.is_reserve_lost(),
+            permits: policy.count.map(|(_, span)| policy.allowance(span)),
+            is_pooled: policy.pooled,
+        })
     }
 
     /// The reserve to plan with. A leased token bucket has none until the store's generation `has_started`.
@@ -76,7 +124,8 @@ impl BucketSpec {
     }
 
     pub fn install(&self, bucket: BucketId, lease: Lease) -> Install {
-        Install { bucket, shape: self.shape, initial: self.initial, lease, permits: self.permits }
+        let shape = if lease.is_standing() { self.shape.with_standing(lease.granted) } else { self.shape };
+        Install { bucket, shape, initial: self.initial, lease, permits: self.permits }
     }
 }
 
@@ -87,29 +136,44 @@ impl BorrowedBucket {
 
     /// The bucket's current parameters. `None` for permits or a quota whose policy is gone or has changed
     /// kind, and once a window is over.
-    pub fn spec(&self, active: &ActivePolicies, time: &ClusterTime) -> Option<BucketSpec> {
-        let policy = active.policy(self.demand.policy).filter(|policy| policy.bound().is_some());
-        let spec = policy.map(|policy| BucketSpec {
-            kind: Kind::Rate,
-            shape: policy.shape,
-            initial: policy.initial_now(),
-            share: policy.share,
-            permits: policy.count.map(|(_, span)| policy.allowance(span)),
-            is_pooled: policy.pooled,
-        });
-        if let Some(window) = self.demand.window {
-            let policy = policy.filter(|p| p.policy.window_starting_at(window.start) == Some(window))?;
-            let (shape, share) = (policy.shape_in(window), policy.share_in(window));
-            let initial = Some(time.initial_level(window).filter(|_| !self.is_window_over(time))?);
-            return Some(BucketSpec { kind: Kind::Quota, shape, initial, share, ..spec? });
+    pub fn spec(
+        &self,
+        active: &ActivePolicies,
+        time: &ClusterTime,
+        store: &impl RegionStore,
+    ) -> Option<BucketSpec> {
+        let BucketDemand { policy, window, .. } = *self.demand;
+        let spec = active.policy(policy).and_then(|policy| BucketSpec::of(policy, window, time, store));
+        match window {
+            Some(_) => spec,
+            None if self.demand.is_permits() => spec.filter(|spec| spec.kind == Kind::Permits),
+            None => {
+                spec.filter(|spec| spec.kind == Kind::Rate).or(active.is_known().then(BucketSpec::retired))
+            }
         }
-        if self.demand.is_permits() {
-            return spec
-                .filter(|spec| spec.permits.is_some())
-                .map(|spec| BucketSpec { kind: Kind::Permits, ..spec });
-        }
-        let spec = spec.filter(|spec| spec.permits.is_none() && !spec.shape.is_windowed());
-        spec.or(active.is_known().then(BucketSpec::retired))
+    }
+
+    /// The region's standing allotment, if this is a window in which it has sent no lease request.
+    pub fn standing(&self, pool: &Pool, me: RegionId) -> Standing {
+        let BucketDemand { policy, bucket, window, .. } = *self.demand;
+        window
+            .map(|window| pool.standing((policy, self.demand.name()), (bucket, window), me))
+            .unwrap_or_default()
+    }
+
+    /// What puts the standing allotment into the store, once. Replicas cannot do that by themselves.
+    pub fn take_standing(&mut self, pool: &Pool, me: RegionId) -> Option<LeaseUpdate> {
+        let tokens = Some(self.standing(pool, me).usable).filter(|tokens| tokens.is_positive())?;
+        let is_new = !std::mem::replace(&mut self.has_standing, true);
+        is_new.then(|| LeaseUpdate { lease: Lease::standing(tokens), waited: None })
+    }
+
+    /// The operation that must precede a lease request for a short window.
+    pub fn open_window(&self, plan: &LeasePlan, region: RegionId, saves_memory: bool) -> Option<Op> {
+        let (name, window) = self.demand.name().zip(self.demand.window)?;
+        let is_awaited = plan.shortfall.is_positive();
+        let ask = plan.asks_more.then_some(StandingAsk { region, is_awaited, saves_memory });
+        Some(Op::OpenWindow(OpenWindow { policy: self.demand.policy, name, start: window.start, ask }))
     }
 
     /// Tells the limiter how many tokens the region could get.
@@ -151,6 +215,7 @@ impl Borrowed {
                 cause: None,
                 tracked_at: now,
                 evicting: false,
+                has_standing: false,
                 wake: None,
                 install: None,
             })

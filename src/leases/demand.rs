@@ -79,11 +79,16 @@ fn plan_one<L: Log, S: RegionStore>(
     tracked.borrower.add_refund(sample.refunded);
     let eviction = memory::next_step(tracked, &sample, now);
     let (Some(spec), Some(me), Some(epoch)) =
-        (tracked.spec(batch.active, state.core.time()), state.me, state.epoch)
+        (tracked.spec(batch.active, state.core.time(), &state.store), state.me, state.epoch)
     else {
         let is_over = tracked.is_window_over(state.core.time()) || tracked.borrower.is_idle(now);
         return rest(state, bucket, is_over || eviction.is_some(), now);
     };
+    if let Some(update) = tracked.take_standing(pool, me) {
+        state.borrowed.queue_install(bucket, update, now);
+        state.borrowed.reschedule(bucket, now + RETRY_INTERVAL, now);
+        return None;
+    }
     if let Some(record) = pool.lease(bucket, me) {
         tracked.borrower.adopt(record, now + (record.expires - batch.raft_time));
     }
@@ -160,7 +165,7 @@ fn consider<L: Log, S: RegionStore>(
         region: me,
         share: spec.share_if(batch.has_started),
         now,
-        level: tracked.level(spec.shape, batch.store_now, now) + pending_fill,
+        level: tracked.level(spec.shape, batch.store_now, now) - spec.credit + pending_fill,
         queued: sample.queued + sample.denied,
         denied: sample.denied,
         queued_max: tracked.borrower.largest_cost().min(sample.queued + sample.denied),
@@ -172,7 +177,7 @@ fn consider<L: Log, S: RegionStore>(
     let decision = tracked.borrower.consider(&situation);
     tracing::trace!(%bucket, region = me.0, level = ?situation.level, ?sample, ?decision, "considered");
     let Decision { plan, low_water, keeps_waiting, has_refilled, again_at } = decision;
-    tracked.demand.set_low_water(low_water);
+    tracked.demand.set_low_water(low_water + spec.credit);
     tracked.publish_pool_level(pool, raft_time, me);
     if has_refilled {
         tracked.demand.notify_installed();
@@ -206,9 +211,9 @@ pub(super) fn track_claimed<L: Log, S: RegionStore>(
         };
         let (window, raft_time) = (pool.window_of(bucket), pool.raft_time());
         let is_claimed = match window {
-            Some(_) => pool.quota(policy, bucket, raft_time, me).is_some_and(|view| {
-                (view.others_wait || !view.left.is_positive()) && view.claimed.is_positive()
-            }),
+            Some(_) => pool
+                .quota(policy, bucket, raft_time, me)
+                .is_some_and(|view| (view.others_wait || view.is_drained) && view.claimed.is_positive()),
             None => {
                 (pool.lease(bucket, me).and_then(|_| pool.rate(policy, bucket, raft_time, me, Rate::ZERO)))
                     .is_some_and(|view| view.is_claimed())

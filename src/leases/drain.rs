@@ -76,7 +76,7 @@ fn plans_by_loss<L: Log, S: RegionStore>(state: &LoopState<L, S>) -> Vec<(Bucket
     let plan = |tracked: &BorrowedBucket| {
         let may_hold =
             tracked.borrower.lease(now) != Default::default() || tracked.borrower.awaits_answer(now);
-        let spec = tracked.spec(&active, state.core.time()).filter(|_| may_hold)?;
+        let spec = tracked.spec(&active, state.core.time(), &state.store).filter(|_| may_hold)?;
         let leased = (tracked.level(spec.shape, store_now, now) - spec.shape.cap).or_zero();
         // No permit is lost: it returns when its lease expires or its holder is done.
         let division = pool.division(tracked.demand.policy).filter(|_| spec.permits.is_none());

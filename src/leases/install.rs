@@ -73,7 +73,7 @@ pub(super) async fn queued<L: Log, S: RegionStore>(state: &mut LoopState<L, S>) 
         for (bucket, update) in batch {
             let Some(tracked) = state.borrowed.get(&bucket) else { continue };
             // The bucket ends with its policy or window.
-            let Some(spec) = tracked.spec(&active, state.core.time()) else { continue };
+            let Some(spec) = tracked.spec(&active, state.core.time(), &state.store) else { continue };
             installs.push(spec.install(bucket, update.lease));
             buckets.push((bucket, update));
         }

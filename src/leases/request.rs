@@ -9,7 +9,7 @@ use super::state::{LoopState, Proposed, RETRY_INTERVAL, RETRY_STORE};
 use crate::bugs::{Bug, planted};
 use crate::limiter::demand::RequestState;
 use crate::pool::{Applied, Op};
-use crate::quota::amount::{DRIFT_PPM, Micros};
+use crate::quota::amount::{DRIFT_PPM, Micros, Tokens};
 use crate::quota::bucket::{BucketId, Hold};
 use crate::raft::{Log, ProposeError};
 use crate::store::{Keep, Prepare, Prepared, RegionStore, StoreError};
@@ -82,19 +82,30 @@ fn store_calls<L: Log, S: RegionStore>(
     let pool = pool.read();
     let call = |(bucket, plan): (BucketId, LeasePlan)| {
         let tracked = state.borrowed.get(&bucket)?;
-        let spec = tracked.spec(&active, state.core.time())?;
+        let spec = tracked.spec(&active, state.core.time(), &state.store)?;
+        let standing = tracked.standing(&pool, state.me?);
         let keep = match if planted(Bug::StopAfterSending) { plan.hold.everything() } else { plan.hold } {
-            Holding::Rate(hold) => Keep::Lease(Hold { rate: hold.rate.discount(DRIFT_PPM), ..hold }),
+            Holding::Rate(hold) => Keep::Lease(Hold {
+                rate: hold.rate.discount(DRIFT_PPM),
+                tokens: hold.tokens + spec.credit,
+                ..hold
+            }),
             // The store's total is never above this one: it installs only what this copy of the pool has
             // applied.
             Holding::Quota(tokens) => {
-                Keep::Allotment { tokens, counted: pool.allotment(bucket, state.me?, state.epoch?)? }
+                let lost = if spec.is_lost { standing.counted } else { Tokens::ZERO };
+                let counted = pool.allotment(bucket, state.me?, state.epoch?)? + lost;
+                Keep::Allotment { tokens: tokens + spec.credit, counted }
             }
             Holding::Permits(permits) => Keep::Permits { allowance: spec.permits?, permits },
         };
         let prepare = Prepare {
             bucket,
-            shape: spec.shape,
+            shape: if spec.kind == Kind::Quota {
+                spec.shape.with_standing(standing.usable)
+            } else {
+                spec.shape
+            },
             initial: spec.initial,
             seq: tracked.borrower.next_seq(),
             keep,
@@ -118,7 +129,7 @@ fn add_requests<L: Log, S: RegionStore>(
     for (Preparing { bucket, plan, spec }, prepared) in prepared {
         let Some(tracked) = state.borrowed.get_mut(&bucket) else { continue };
         let mut store = PreparedBucket {
-            level: prepared.level + state.resets.pending_fill(&pool, &bucket, region, epoch),
+            level: prepared.level - spec.credit + state.resets.pending_fill(&pool, &bucket, region, epoch),
             returned: prepared.returned,
             burst: prepared.burst,
             rate: prepared.rate.undiscount(DRIFT_PPM),
@@ -139,6 +150,9 @@ fn add_requests<L: Log, S: RegionStore>(
         };
         round.requests.push((bucket, tracked.borrower.next_seq()));
         tracked.demand.set_last_return(tracked.borrower.next_seq(), store.returned);
+        round.ops.extend(
+            tracked.open_window(&plan, region, state.memory.is_short()).filter(|_| pool.leases_stay()),
+        );
         round.ops.push(tracked.borrower.request(&plan, &store, &context));
         tracked.demand.set_level(prepared.level, store_now);
         if plan.serves_waiting {

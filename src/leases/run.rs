@@ -1,5 +1,6 @@
 //! The lease loop's task: waits for an event, then runs the steps.
 
+use super::borrowed::BucketSpec;
 use super::handover::LastRenewals;
 use super::liveness::Renewals;
 use super::request::Round;
@@ -8,7 +9,7 @@ use super::state::{BATCH, LoopState, Progress, RETRY_INTERVAL, ROUND_GAP};
 use super::{demand, drain, install, policies, request, session, upkeep};
 use crate::clock;
 use crate::limiter::Core;
-use crate::pool::RegionId;
+use crate::pool::{RegionId, UncoveredDebt};
 use crate::quota::amount::Micros;
 use crate::quota::bucket::BucketId;
 use crate::quota::policy::RegionName;
@@ -168,7 +169,18 @@ fn publish_debts<L: Log, S: RegionStore>(state: &LoopState<L, S>, changes: &Chan
     let pool = state.raft.pool();
     let pool = pool.read();
     let raft_time = state.raft.applied_at().raft_time(&pool, clock::now());
-    let publish = |bucket: BucketId| debts.set(bucket, pool.uncovered_debt(me, bucket, raft_time));
+    let active = state.core.active();
+    let with_closed_credit = |bucket: BucketId, debt: Option<UncoveredDebt>| {
+        let lasts = pool.closes_credit(bucket, raft_time, debts.closes_credit(&bucket))?;
+        let policy = active.policy(pool.policy_of(bucket)?)?;
+        let spec = BucketSpec::of(policy, pool.window_of(bucket), state.core.time(), &state.store)?;
+        let debt = debt.unwrap_or_default();
+        Some(UncoveredDebt { closed_credit: spec.credit, lasts: lasts.max(debt.lasts), ..debt })
+    };
+    let publish = |bucket: BucketId| {
+        let debt = pool.uncovered_debt(me, bucket, raft_time);
+        debts.set(bucket, with_closed_credit(bucket, debt).or(debt));
+    };
     // An acknowledgement gives the pool what a region's reserve has shrunk by, which may cover a debt.
     if changes.everything || changes.policies || changes.acknowledged {
         debts.buckets().into_iter().for_each(publish);

@@ -156,7 +156,7 @@ impl<L: Log, S: RegionStore> LoopState<L, S> {
 
     /// Whether the region may hold leases that stay.
     pub(super) fn needs_liveness(&self) -> bool {
-        self.core.active().leases_rate && self.raft.pool().read().leases_stay()
+        self.core.active().needs_liveness && self.raft.pool().read().leases_stay()
     }
 
     /// The store, restricted to the session that the loop knows.

@@ -30,8 +30,8 @@ pub struct ActivePolicies {
     pub overrides: ActivePolicy,
     /// Whether any policy is a fixed-window quota.
     pub has_windows: bool,
-    /// Whether any policy is a token bucket with a pool.
-    pub leases_rate: bool,
+    /// Whether any policy has leases or standing allotments that last as long as the region is live.
+    pub needs_liveness: bool,
     /// The store's clock or note is still unread, so the level of absent buckets is unknown. The limiter must
     /// not take from the store.
     pub awaits_store: bool,
@@ -114,7 +114,8 @@ impl ActivePolicies {
     ) -> Self {
         let matcher = Matcher::new(policies.iter().map(|p| (p.id, &*p.policy)));
         let has_windows = policies.iter().any(|policy| policy.period.is_some());
-        let leases_rate = policies.iter().any(|policy| policy.policy.leases_rate());
+        let needs_liveness =
+            policies.iter().any(|p| p.policy.leases_rate() || p.policy.has_standing_allotments());
         let order = policies.iter().map(|p| p.id).collect();
         let policies = policies.into_iter().map(|p| (p.id, p)).collect();
         let overrides = override_policy(metrics);
@@ -124,7 +125,7 @@ impl ActivePolicies {
             unmatched_allowed,
             overrides,
             has_windows,
-            leases_rate,
+            needs_liveness,
             awaits_store: false,
             policies,
             order,
@@ -167,11 +168,7 @@ impl ActivePolicy {
     #[must_use]
     pub fn shape_in(&self, window: Window) -> ReserveShape {
         let cap = self.share_in(window).cap();
-        if self.pooled {
-            ReserveShape::labelled(cap, self.id, window.start)
-        } else {
-            ReserveShape::windowed(cap)
-        }
+        ReserveShape::windowed(cap)
     }
 
     /// A policy of which the region may use `share`. An unlimited policy has no `division`.

@@ -163,7 +163,7 @@ fn token_bucket(
         let global_rate = limit.rate().discount(DRIFT_PPM);
         if result.fits {
             // Report what would pass in this region: its own tokens plus those it could lease.
-            reading.level = spendable(result.level, policy.share.overdraft);
+            reading.level = result.level - policy.share.overdraft;
             if !partitioned {
                 (reading.rate, reading.cap) = (global_rate, limit.burst());
                 reading.level = (reading.level + pool).min(reading.cap);
@@ -177,18 +177,21 @@ fn token_bucket(
             let strict = policy.policy.mode == Mode::Strict;
             // The pool grants either enough to repay the overdraft too, or nothing.
             if cost > result.level + pool - policy.share.overdraft {
-                left = Some((result.level + pool).min(cost - Tokens(1)).min(limit.burst()));
+                left = Some(
+                    (result.level - pending.withheld_credit() + pool)
+                        .min(cost - Tokens(1))
+                        .min(limit.burst()),
+                );
             } else if pending.is_enforced() && (pending.lacks_lease || pending.max_wait() == Micros::ZERO) {
                 // The local pool shows enough tokens, but no lease arrived in time.
                 let reason = if strict || pending.lacks_lease { Reason::NoLease } else { denial };
                 let (reported, descriptor) = (pending.reported_limit(), pending.charge.descriptor);
                 return LimitVerdict::lease_pending(reported, descriptor, result.level, latency, reason);
             }
-            estimate = Some(PoolEstimate {
-                level: pool + policy.pool_prospect.level,
-                grant_delay: latency + latency,
-                ..policy.pool_prospect
-            });
+            // Credit may be closed by then, so the hint allows for repaying it.
+            reading.level -= policy.share.overdraft;
+            estimate =
+                Some(PoolEstimate { level: pool, grant_delay: latency + latency, ..policy.pool_prospect });
         }
     } else if !pending.is_override && cost > result.cap {
         let ReserveShape { rate, cap } = policy.settled_share.shape();
@@ -242,7 +245,7 @@ fn remote_debt(
     }
     // The denial ends once the cost fits, and either the debtors have refilled or this bucket covers
     // their debt.
-    let level = result.level - uncovered.tokens;
+    let level = result.level - uncovered.tokens - uncovered.closed_credit;
     let reading =
         ObservedBucket { fits: false, level, rate: uncovered.rate.max(result.rate), cap: pending.max_debt() };
     Some(LimitVerdict::token_bucket(reported, descriptor, cost, reading, None, Reason::OverLimit))
@@ -262,9 +265,15 @@ fn fixed_window(
         ObservedQuota { fits: result.fits, remaining: result.level, window, now, ..ObservedQuota::default() };
     let (mut denial, mut remaining_here) = (Reason::OverLimit, None);
     if policy.pooled {
-        let pool = pool_level(core, pending);
-        let overdraft = policy.share_in(window).overdraft;
-        let own = if result.fits { spendable(result.level, overdraft) } else { result.level };
+        let mut pool = pool_level(core, pending) - pending.standing;
+        if pending.short_window().is_some() && core.pool().is_replica() {
+            // The pool counts a standing allotment as its own until the region sends a lease request.
+            pool = pool.min(policy.pool_capacity - (result.cap - pending.shape().cap));
+        }
+        let own = match result.fits {
+            true => result.level - policy.share_in(window).overdraft,
+            false => result.level - pending.withheld_credit(),
+        };
         if core.pool().is_cut_off(pending) {
             reading.remaining = own;
             if policy.policy.mode == Mode::Strict && pool >= cost {
@@ -340,11 +349,6 @@ fn pool_level(core: &Core, pending: &PendingCharge<'_>) -> Tokens {
         Tokens::ZERO => core.pool().level(pending.policy, pending.bucket(), pending.demand.as_deref()),
         _ => core.pool().recent_level(pending, pending.demand.as_deref()),
     }
-}
-
-/// The level to report to callers: without the overdraft, and negative only for a debt.
-fn spendable(level: Tokens, overdraft: Tokens) -> Tokens {
-    (level - overdraft).max(level.min(Tokens::ZERO))
 }
 
 /// Records the verdict in the metrics and the meter. No decision depends on them.

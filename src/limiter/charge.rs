@@ -4,6 +4,7 @@ use super::active::ActivePolicy;
 use super::cluster_time::CurrentWindow;
 use super::demand::BucketDemand;
 use super::meter::MatchedEntry;
+use super::shared::Core;
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::{BucketId, DebtRule, EXACT_MAX, ReserveShape};
 use crate::quota::calendar::Window;
@@ -43,6 +44,8 @@ pub(super) struct PendingCharge<'a> {
     pub(super) waived: bool,
     pub(super) usage: Usage,
     pub(super) debt: DebtRule,
+    /// The standing allotment, which the store adds to the window's bucket unless it has done so.
+    pub(super) standing: Tokens,
 }
 
 /// A limit that the store keeps as a bucket of tokens.
@@ -85,6 +88,11 @@ impl PendingCharge<'_> {
             Some(BucketLimit::Quota(_, current)) => Some(current.window),
             Some(BucketLimit::Bucket(_)) | None => None,
         }
+    }
+
+    /// The window, if regions may have standing allotments in it.
+    pub(super) fn short_window(&self) -> Option<Window> {
+        self.window().filter(|_| self.policy.policy.has_standing_allotments())
     }
 
     /// The region's bucket without a lease.
@@ -140,9 +148,26 @@ impl PendingCharge<'_> {
         self.shape().cap + self.policy.pool_capacity
     }
 
-    /// Whether other regions have more debt on this bucket than the pool covers.
+    /// Whether other regions have more debt on this bucket than the pool and this region's credit cover.
     pub(super) fn has_remote_debt(&self) -> bool {
-        self.debt.must_leave.is_positive()
+        self.debt.must_leave > self.policy.share.overdraft
+    }
+
+    /// The part of the region's credit that it must not give.
+    pub(super) fn withheld_credit(&self) -> Tokens {
+        self.debt.must_leave.clamp(Tokens::ZERO, self.policy.share.overdraft)
+    }
+
+    /// Starts to record the bucket's demand, unless the table is full.
+    pub(super) fn track_demand(&mut self, core: &Core) {
+        self.set_demand(core.track_demand(self.policy, self.bucket(), self.window()));
+    }
+
+    pub(super) fn set_demand(&mut self, demand: Option<Arc<BucketDemand>>) {
+        if let Some(demand) = demand.as_ref().filter(|_| self.short_window().is_some()) {
+            demand.set_name(self.name);
+        }
+        self.demand = demand;
     }
 
     /// Whether an unconditional charge is still outstanding.

@@ -24,7 +24,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 /// Expired debts are swept whenever the map's size reaches a multiple of this.
 const SWEEP_EVERY: usize = 1_024;
 
-/// The debts of other regions that the pool does not cover, according to the local pool.
+/// The debts of other regions that the pool does not cover, and the credit that debts have closed, according to
+/// the local pool.
 #[derive(Debug, Default)]
 pub struct RemoteDebts {
     /// The size of the map. It is usually zero, which lets readers skip the lock.
@@ -76,11 +77,19 @@ impl RemoteDebts {
         self.changes.load(Ordering::Relaxed)
     }
 
-    /// What remains of up to `max` debts.
+    /// Whether the region gives no credit on this bucket.
+    pub fn closes_credit(&self, bucket: &BucketId) -> bool {
+        self.get(bucket, clock::now()).is_some_and(|debt| debt.closed_credit.is_positive())
+    }
+
+    /// What remains of the `max` newest debts.
     pub fn list(&self, max: usize) -> Vec<(BucketId, UncoveredDebt)> {
         let (debts, now) = (self.lock(), clock::now());
-        let running = debts.iter().filter(|(_, debt)| debt.expires > now).take(max);
+        let mut running: Vec<_> = debts.iter().filter(|(_, debt)| debt.expires > now).collect();
+        running.sort_unstable_by_key(|(id, debt)| (std::cmp::Reverse(debt.at), **id));
         running
+            .into_iter()
+            .take(max)
             .map(|(id, debt)| (*id, UncoveredDebt { lasts: debt.expires - now, ..debt.remaining(now) }))
             .collect()
     }
@@ -100,7 +109,7 @@ impl RemoteDebts {
             return None;
         }
         let debt = self.lock().get(bucket).copied().filter(|debt| debt.expires > now)?;
-        Some(debt.remaining(now)).filter(|uncovered| uncovered.tokens.is_positive())
+        Some(debt.remaining(now)).filter(|debt| (debt.tokens + debt.closed_credit).is_positive())
     }
 
     fn lock(&self) -> MutexGuard<'_, BucketMap<RemoteDebt>> {

@@ -11,7 +11,7 @@ use crate::store::maps::BucketMap;
 use crate::telemetry::trace::Cause;
 use serde::{Deserialize, Serialize};
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU8, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use tokio::sync::{Notify, Semaphore, SemaphorePermit};
 
 /// The default capacity of the table. Further buckets have only their reserve.
@@ -40,6 +40,7 @@ pub struct BucketDemand {
     pub policy: u32,
     /// The bucket's window, if the policy is a fixed-window quota.
     pub window: Option<Window>,
+    name: OnceLock<BucketId>,
     offered: AtomicI64,
     largest: AtomicI64,
     denied: AtomicI64,
@@ -95,6 +96,7 @@ impl BucketDemand {
             bucket,
             policy,
             window,
+            name: OnceLock::new(),
             offered: AtomicI64::new(0),
             largest: AtomicI64::new(0),
             denied: AtomicI64::new(0),
@@ -118,6 +120,16 @@ impl BucketDemand {
             cause: Mutex::default(),
             changed: Notify::new(),
         }
+    }
+
+    /// The bucket's id without its window, if it may have standing allotments and a caller has named it.
+    pub fn name(&self) -> Option<BucketId> {
+        self.name.get().copied()
+    }
+
+    /// Call this before the bucket is first flagged.
+    pub fn set_name(&self, name: BucketId) {
+        self.name.get_or_init(|| name);
     }
 
     /// Counts a request that left the bucket at `level`, at store time `at`.

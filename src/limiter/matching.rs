@@ -55,6 +55,9 @@ pub(super) fn charges<'a>(
         }
         Intent::Check | Intent::Acquire(_) => {}
     }
+    for pending in &mut charges {
+        pending.standing = core.pool().standing(pending);
+    }
     if !matched.unmatched.is_empty() {
         core.metrics().unmatched(request.domain);
     }
@@ -106,6 +109,7 @@ fn resolve<'a>(
             waived: false,
             usage,
             debt: DebtRule::default(),
+            standing: Tokens::ZERO,
         });
     }
     Some(charges)

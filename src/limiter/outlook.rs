@@ -24,7 +24,8 @@ pub(super) fn tokens_in_reach(core: &Core, pending: &PendingCharge<'_>, outcome:
         None => take::obtainable(core, pending) - pending.debt.must_leave.or_zero(),
     };
     // A token bucket's pool grants either enough to repay the overdraft too, or nothing.
-    let overdraft = if pending.window().is_none() { pending.policy.share.overdraft } else { Tokens::ZERO };
+    let overdraft =
+        if pending.window().is_none() { pending.policy.share.overdraft } else { pending.withheld_credit() };
     (tokens - overdraft).or_zero()
 }
 
@@ -42,7 +43,11 @@ pub(super) fn may_fit_within(
     time: Micros,
 ) -> bool {
     let awaited = pending.demand.as_ref().map_or(Micros::ZERO, |demand| demand.awaited_for());
-    let by_lease = core.pool().quickest_lease() - awaited;
+    // The member has a standing allotment at hand.
+    let lacks_standing = core.pool().is_replica()
+        && pending.short_window().is_some()
+        && outcome.as_bucket().is_some_and(|result| result.cap == pending.shape().cap);
+    let by_lease = if lacks_standing { Micros::ZERO } else { core.pool().quickest_lease() - awaited };
     let by_itself = match (pending.window(), outcome) {
         (Some(window), _) => core.time().now().map(|now| window.end - now),
         (None, ChargeOutcome::Bucket(result)) => result.rate.time_for(pending.cost_to_take() - result.level),

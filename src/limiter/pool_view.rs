@@ -5,7 +5,7 @@ use super::charge::{PendingCharge, Usage};
 use super::debts::RemoteDebts;
 use super::demand::BucketDemand;
 use super::remote_pool::RemotePool;
-use crate::pool::Reach;
+use crate::pool::{Pool, PoolReader, Reach, RegionId};
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::BucketId;
 use crate::quota::policy::SHORT_WINDOW_MAX;
@@ -21,9 +21,11 @@ const LEVEL_AGE_MAX: Micros = Micros::millis(100);
 /// A replica waits for a long quota's level only if its copy is this old.
 const BUDGET_AGE_MAX: Micros = Micros::seconds(2);
 
+type Peek = dyn Fn(&mut PoolReader<'_>) + Send + Sync;
+
 enum Source {
     /// Reads the local pool, unless an entry is being applied.
-    Local(Box<dyn Fn(u32, BucketId) -> Option<Reach> + Send + Sync>),
+    Local(Box<Peek>),
     Member(Arc<RemotePool>),
 }
 
@@ -38,8 +40,8 @@ pub struct PoolView {
 }
 
 impl PoolView {
-    pub(super) fn local(read: impl Fn(u32, BucketId) -> Option<Reach> + Send + Sync + 'static) -> Self {
-        Self::of(Source::Local(Box::new(read)))
+    pub(super) fn local(peek: impl Fn(&mut PoolReader<'_>) + Send + Sync + 'static) -> Self {
+        Self::of(Source::Local(Box::new(peek)))
     }
 
     pub(super) fn through_member() -> Self {
@@ -62,7 +64,22 @@ impl PoolView {
 
     /// The tokens of a bucket outside the region's store, if the daemon has a local pool that is not busy.
     pub fn reach(&self, policy: u32, bucket: BucketId) -> Option<Reach> {
-        if let Source::Local(read) = &self.source { read(policy, bucket) } else { None }
+        self.read(|pool, raft_time, me| pool.reach(policy, bucket, raft_time, me))
+    }
+
+    /// The region's standing allotment in the charge's window. A replica has its member install that.
+    pub(super) fn standing(&self, pending: &PendingCharge<'_>) -> Tokens {
+        let Some(window) = pending.short_window() else { return Tokens::ZERO };
+        let (name, bucket) = ((pending.policy.id, Some(pending.name)), (pending.bucket(), window));
+        self.read(|pool, _, me| pool.standing(name, bucket, me).usable).unwrap_or_default()
+    }
+
+    fn read<T>(&self, read: impl Fn(&Pool, Micros, RegionId) -> T) -> Option<T> {
+        let mut answer = None;
+        if let Source::Local(peek) = &self.source {
+            peek(&mut |pool, raft_time, me| answer = Some(read(pool, raft_time, me)));
+        }
+        answer
     }
 
     /// The newest [level](Reach::level) that is known. It renews the copy in the bucket's `demand` entry.
@@ -73,7 +90,7 @@ impl PoolView {
         demand: Option<&BucketDemand>,
     ) -> Tokens {
         let read = match &self.source {
-            Source::Local(read) => read(policy.id, bucket).map(Reach::level),
+            Source::Local(_) => self.reach(policy.id, bucket).map(Reach::level),
             Source::Member(pool) => pool.level(policy.id, bucket),
         };
         let Some(demand) = demand else { return read.unwrap_or(policy.pool_capacity) };

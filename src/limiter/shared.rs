@@ -9,7 +9,7 @@ use super::meter::Meter;
 use super::new_buckets::{NewBucketConfig, NewBucketLimit};
 use super::pool_view::PoolView;
 use super::replica_state::ReplicaState;
-use crate::pool::Reach;
+use crate::pool::PoolReader;
 use crate::quota::bucket::BucketId;
 use crate::quota::calendar::Window;
 use crate::quota::policy::RegionName;
@@ -55,7 +55,7 @@ impl Core {
             redaction: Redaction::default(),
             region: RegionName::default(),
             time: ClusterTime::default(),
-            pool: PoolView::local(|_, _| None),
+            pool: PoolView::local(|_| {}),
             demand: DemandTable::default(),
             ledger_bytes_max: usize::MAX,
             new_buckets: NewBucketLimit::new(NewBucketConfig::default()),
@@ -67,10 +67,10 @@ impl Core {
         }
     }
 
-    /// Makes this the core of a member, which can `read` its local pool by policy id and bucket.
+    /// Makes this the core of a member, which can `peek` into its local pool.
     #[must_use]
-    pub fn with_pool(self, read: impl Fn(u32, BucketId) -> Option<Reach> + Send + Sync + 'static) -> Self {
-        Self { pool: PoolView::local(read), ..self }
+    pub fn with_pool(self, peek: impl Fn(&mut PoolReader<'_>) + Send + Sync + 'static) -> Self {
+        Self { pool: PoolView::local(peek), ..self }
     }
 
     /// Makes this the core of a replica, which asks its member about the pool.

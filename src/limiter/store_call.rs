@@ -53,7 +53,9 @@ pub(super) fn bucket_charge(pending: &PendingCharge<'_>) -> TakeCharge {
         Some(BucketLimit::Bucket(limit)) if pending.is_override => {
             (ReserveShape { rate: limit.discounted_rate(), cap: limit.burst() }, None)
         }
-        Some(BucketLimit::Quota(_, current)) => (pending.shape(), Some(current.initial)),
+        Some(BucketLimit::Quota(_, current)) => {
+            (pending.shape().with_standing(pending.standing), Some(current.initial))
+        }
         _ => (pending.policy.shape, pending.policy.initial_now()),
     };
     let (bucket, cost) = (pending.charge.bucket, pending.cost_to_take());

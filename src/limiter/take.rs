@@ -59,6 +59,8 @@ pub(super) async fn tokens<S: Store>(
             Err(error) => error,
         },
     };
+    // The store may hold the standing allotment already.
+    charges.iter_mut().for_each(|pending| pending.standing = Tokens::ZERO);
     TakeOutcome::StoreDown(from_fallback(core, charges, error).await)
 }
 
@@ -100,7 +102,7 @@ fn set_debt_rules(core: &Core, charges: &mut [PendingCharge<'_>]) {
     for pending in charges.iter_mut().filter(|c| c.limit.is_some()) {
         let uncovered =
             if pending.is_pooled() { core.pool().debts().get(&pending.bucket(), now) } else { None };
-        let mut must_leave = uncovered.map_or(Tokens::ZERO, |uncovered| uncovered.tokens);
+        let mut must_leave = uncovered.map_or(Tokens::ZERO, |debt| debt.tokens + debt.closed_credit);
         let mut debt_max = None;
         if !is_plain(pending) {
             let spare = if pending.is_pooled() { obtainable(core, pending) } else { Tokens::ZERO };
@@ -123,7 +125,7 @@ pub(super) fn obtainable(core: &Core, pending: &PendingCharge<'_>) -> Tokens {
     if demand.as_ref().is_some_and(|demand| demand.is_partitioned()) {
         return incoming;
     }
-    core.pool().recent_level(pending, demand.as_deref()).or_zero() + incoming
+    (core.pool().recent_level(pending, demand.as_deref()) - pending.standing).or_zero() + incoming
 }
 
 /// Calls the store, unless the request is a single token-bucket charge that the denial cache can answer.
@@ -240,12 +242,13 @@ fn report_demand(core: &Core, charges: &mut [PendingCharge<'_>], taken: &Taken) 
         let overflow = if refunded.contains(&pending.bucket()) { Tokens::ZERO } else { result.level - level };
         // A refund may have ended a debt that the pool still tells other regions of.
         let is_refund = pending.charge.cost < Tokens::ZERO || overflow.is_positive();
-        let low = !result.fits || result.level < result.cap.mul_div(1, 2) || is_refund;
+        let half = (result.cap + pending.policy.share.overdraft).percent(50);
+        let low = !result.fits || result.level < half || is_refund;
         let (id, bucket) = (pending.policy.id, pending.bucket());
-        pending.demand = match core.demand().get(id, &bucket) {
-            None if low => core.track_demand(pending.policy, bucket, pending.window()),
-            known => known,
-        };
+        match core.demand().get(id, &bucket) {
+            None if low => pending.track_demand(core),
+            known => pending.set_demand(known),
+        }
         let Some(demand) = &pending.demand else {
             // If the charge does not fit, the table is full, and the denial is for want of a lease.
             pending.lacks_lease = !result.fits;

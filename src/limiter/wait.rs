@@ -243,7 +243,7 @@ fn claim_others(
         }
         let is_new = pending.demand.is_none() && pending.limit.is_some();
         if is_new {
-            pending.demand = core.track_demand(pending.policy, pending.bucket(), pending.window());
+            pending.track_demand(core);
             pending.demand.iter().for_each(|demand| demand.count(cost, true, outcome.level(), latest.now));
         }
         let Some(demand) = &pending.demand else { continue };

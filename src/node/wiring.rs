@@ -86,7 +86,7 @@ impl Wiring {
             .with_region(region.clone());
         Arc::new(match pool {
             PoolAccess::Local(pool) => {
-                core.with_pool(move |policy, bucket| pool.reach(policy, bucket, &region))
+                core.with_pool(move |read| pool.peek(&region, read))
             }
             PoolAccess::ThroughMember => core.for_replica(),
             PoolAccess::Absent => core,

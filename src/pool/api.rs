@@ -9,6 +9,7 @@ use super::ledger::{Breach, Ledger};
 use super::members::{Member, MemberPhase};
 use super::policies::PolicyView;
 use super::policies::slot::PolicySlot;
+use super::query::allotments::Standing;
 use super::query::balance::{LedgerBalance, LedgerView};
 use super::query::debts::UncoveredDebt;
 use super::query::leases::StayingLease;
@@ -28,6 +29,9 @@ use crate::quota::counted::CountKind;
 use crate::quota::limit::Period;
 use crate::quota::policy::{Division, RegionName, Share};
 use serde::{Deserialize, Serialize};
+
+/// Reads a pool at an estimated Raft time, on behalf of a region.
+pub type PoolReader<'a> = dyn FnMut(&Pool, Micros, RegionId) + 'a;
 
 /// One copy of the cluster's replicated state.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -349,9 +353,21 @@ impl Pool {
     }
 
     /// The total allotted to the data that the region's store has in `epoch`, once it has identified that.
+    /// Leaves out a [standing allotment](Self::standing) that the store may not have taken.
     #[must_use]
     pub fn allotment(&self, bucket: BucketId, region: RegionId, epoch: u64) -> Option<Tokens> {
         allotments::total(&self.state, bucket, region, epoch)
+    }
+
+    /// The region's standing allotment of `bucket`, which is the bucket `name` in this `window`.
+    #[must_use]
+    pub fn standing(
+        &self,
+        (policy, name): (u32, Option<BucketId>),
+        (bucket, window): (BucketId, Window),
+        region: RegionId,
+    ) -> Standing {
+        allotments::standing(&self.state, (policy, name), (bucket, window), region).unwrap_or_default()
     }
 
     /// The window of a quota's bucket, if the pool has allotted more of it than a lowered quota allows.
@@ -422,6 +438,13 @@ impl Pool {
     #[must_use]
     pub fn uncovered_debt(&self, me: RegionId, bucket: BucketId, raft_time: Micros) -> Option<UncoveredDebt> {
         debts::uncovered_debt(&self.state, me, bucket, raft_time)
+    }
+
+    /// For how long no region may give credit on the bucket, because they owe more than is left anywhere. If
+    /// credit `is_closed`, it stays so while the demand exceeds the limit.
+    #[must_use]
+    pub fn closes_credit(&self, bucket: BucketId, raft_time: Micros, is_closed: bool) -> Option<Micros> {
+        debts::closes_credit(&self.state, bucket, raft_time, is_closed)
     }
 
     /// The buckets with a reported debt. Scans every ledger.

@@ -6,6 +6,7 @@ pub(super) mod evict;
 mod gateways;
 mod leases;
 mod resets;
+mod standing;
 
 use super::entry::{
     Applied, ChangeNote, ClockReport, Entry, FoundWithWitnesses, Join, Op, PolicyOutcome, WindowLeaseRequest,
@@ -47,6 +48,9 @@ pub(super) fn apply(state: &mut PoolState, term: u64, entry: &Entry) -> Applied 
     state.windows.clocks.advance(&state.members, state.raft_time);
     let step = EVICT_STEP.saturating_add(entry.ops.len().min(APPLIED_OPS_MAX));
     evict::evict(state, step.max(evict::due_since(state, previous_time)));
+    if let Some(now) = state.cluster_time(state.raft_time) {
+        state.standing.sweep(state.raft_time - previous_time, now);
+    }
     state.loans.sweep(step, state.raft_time);
     state.former_ttls.sweep(state.raft_time);
     applied
@@ -69,6 +73,7 @@ fn apply_op(state: &mut PoolState, op: &Op, applied: &mut Applied) {
             leases::renew_liveness(state, renewal);
         }
         Op::RequestRate(request) => leases::request_rate(state, request, applied),
+        Op::OpenWindow(open) => standing::open_window(state, open),
         Op::RequestLease(request) => leases::request_timed(state, request, None, applied),
         // Allotments replace window leases once all members support them.
         Op::RequestWindowLease(_) if state.allots_quotas() => {}

@@ -88,6 +88,8 @@ pub enum Op {
     RenewLiveness(RenewLiveness),
     /// A region takes, resizes or returns its lease of a token bucket.
     RequestRate(RateRequest),
+    /// Precedes every other operation on a window of a short quota.
+    OpenWindow(OpenWindow),
 }
 
 /// The highest feature level that this build supports. A region proposes an operation only when all members
@@ -119,7 +121,7 @@ impl Op {
             | Self::ReportClock(_) => 1,
             Self::RaiseFeatureLevel(level) => (*level).max(2),
             Self::AddWitness(_) => 2,
-            Self::RenewLiveness(_) | Self::RequestRate(_) => LEASES_STAY,
+            Self::RenewLiveness(_) | Self::RequestRate(_) | Self::OpenWindow(_) => LEASES_STAY,
             Self::ChangePolicies(..) | Self::NoteReset(_) | Self::FollowGateway(_) | Self::Compressed(_) => {
                 ChangeNote::FEATURE_LEVEL
             }
@@ -132,6 +134,8 @@ impl Op {
 /// The feature level that a member needs to enforce this policy.
 fn feature_level_of(policy: &Policy) -> u32 {
     match policy.limit {
+        // Members below level 6 refuse an overshoot above the burst.
+        _ if policy.overshoots_burst() => LEASES_STAY,
         // Members below level 5 cannot decode these.
         Limit::Exempt => 5,
         _ if policy.calendar.is_some() || policy.gateway.is_some() => 5,
@@ -228,8 +232,32 @@ pub struct RenewLiveness {
 pub struct WindowLeaseRequest {
     /// The start of the window, in microseconds since the Unix epoch.
     pub start: Micros,
-    /// Here [`LeaseRequest::want`] is the desired level, including the reserve.
+    /// Here [`LeaseRequest::want`] is the desired level and [`LeaseRequest::level`] the present one, both
+    /// including the reserve. From [`LEASES_STAY`] on, a negative level reports a debt.
     pub request: LeaseRequest,
+}
+
+/// Opens the ledger of a window, and takes the bucket's standing allotments out of it. A window's id is a
+/// hash, so the pool could not find those by itself.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OpenWindow {
+    /// The [policy's id](super::PolicyView::id).
+    pub policy: u32,
+    /// The bucket's id without a window.
+    pub name: BucketId,
+    /// The start of the window, in microseconds since the Unix epoch.
+    pub start: Micros,
+    pub ask: Option<StandingAsk>,
+}
+
+/// A region has run low in a window, and wants more in the following ones. Advisory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StandingAsk {
+    pub region: RegionId,
+    /// Requests lack tokens, so other regions should make room.
+    pub is_awaited: bool,
+    /// The region is short of memory, so no further bucket gets a standing allotment and old ones end.
+    pub saves_memory: bool,
 }
 
 /// A [`LeaseRequest`] with a loan of reserve rate. The store stops using that rate before the region sends

@@ -80,8 +80,12 @@ impl Ledger {
         }
         self.accrue(capacity, raft_time.max(self.at));
         let (now, advisory_ttl) = (self.at, capacity.division.lease);
-        // A quota's debt does not expire with the advisory fields.
-        let in_debt = |r: &LeaseRecord| capacity.windowed && r.want < Tokens::ZERO;
+        // A debt outlasts the advisory fields, unless renewals repeat it.
+        let in_debt = |r: &LeaseRecord| match r.stays_in() {
+            _ if r.want >= Tokens::ZERO => false,
+            Some(_) => r.debt_at(now, capacity.share_of(r.region).rate).0.is_positive(),
+            None => capacity.windowed,
+        };
         for record in self.records.iter_mut().filter(|r| r.requested_at + advisory_ttl <= now) {
             (record.demand, record.want) =
                 (Rate::ZERO, if in_debt(record) { record.want } else { Tokens::ZERO });

@@ -10,21 +10,22 @@ use serde::de::{MapAccess, Visitor};
 use serde::ser::SerializeMap;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::collections::BTreeMap;
+use std::marker::PhantomData;
 use std::sync::Arc;
 
 /// The first twelve bits of a bucket id.
 type ShardKey = u16;
 
 /// Leaves, indexed by the next four bits of a bucket id. An empty leaf is `None`.
-type Shard = [Option<Arc<Leaf>>; LEAVES];
+type Shard<T> = [Option<Arc<Leaf<T>>>; LEAVES];
 
 const LEAVES: usize = 16;
 
-/// Ledgers, ordered by bucket id.
+/// Ledgers, or whatever else the pool keeps for each bucket, ordered by bucket id.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct LedgerMap {
+pub(super) struct LedgerMap<T = Ledger> {
     /// No shard is empty.
-    shards: BTreeMap<ShardKey, Arc<Shard>>,
+    shards: BTreeMap<ShardKey, Arc<Shard<T>>>,
     len: usize,
 }
 
@@ -33,9 +34,9 @@ pub(super) struct LedgerMap {
 /// All leaves grow at the same pace, so the allocator cannot reuse the buffers that they outgrow. Boxing the
 /// ledgers keeps those buffers small.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct Leaf(Vec<(BucketId, Box<Ledger>)>);
+struct Leaf<T>(Vec<(BucketId, Box<T>)>);
 
-impl Leaf {
+impl<T> Leaf<T> {
     fn find(&self, bucket: &BucketId) -> Result<usize, usize> {
         self.0.binary_search_by(|(id, _)| id.cmp(bucket))
     }
@@ -45,11 +46,7 @@ impl Leaf {
         after.map_or(0, |after| self.0.partition_point(|(id, _)| *id <= after))
     }
 
-    fn has(&self, selected: impl Fn(u32) -> bool) -> bool {
-        self.0.iter().any(|(_, ledger)| selected(ledger.policy))
-    }
-
-    fn insert(&mut self, at: usize, bucket: BucketId, ledger: Ledger) {
+    fn insert(&mut self, at: usize, bucket: BucketId, ledger: T) {
         if self.0.len() == self.0.capacity() {
             // Doubling would waste a third of the memory.
             self.0.reserve_exact(2);
@@ -58,12 +55,12 @@ impl Leaf {
     }
 }
 
-impl LedgerMap {
+impl<T: Clone + Default> LedgerMap<T> {
     pub(super) fn len(&self) -> usize {
         self.len
     }
 
-    pub(super) fn get(&self, bucket: &BucketId) -> Option<&Ledger> {
+    pub(super) fn get(&self, bucket: &BucketId) -> Option<&T> {
         let (key, leaf) = locate(bucket);
         let leaf = self.shards.get(&key)?.get(leaf)?.as_deref()?;
         leaf.0.get(leaf.find(bucket).ok()?).map(|(_, ledger)| &**ledger)
@@ -73,7 +70,7 @@ impl LedgerMap {
         self.get(bucket).is_some()
     }
 
-    pub(super) fn get_mut(&mut self, bucket: &BucketId) -> Option<&mut Ledger> {
+    pub(super) fn get_mut(&mut self, bucket: &BucketId) -> Option<&mut T> {
         let (key, leaf) = locate(bucket);
         let shard = self.shards.get_mut(&key)?;
         let at = shard.get(leaf)?.as_ref()?.find(bucket).ok()?;
@@ -82,11 +79,7 @@ impl LedgerMap {
     }
 
     /// Always returns `Some`. The `Option` avoids indexing that could panic.
-    pub(super) fn get_or_insert_with(
-        &mut self,
-        bucket: BucketId,
-        new: impl FnOnce() -> Ledger,
-    ) -> Option<&mut Ledger> {
+    pub(super) fn get_or_insert_with(&mut self, bucket: BucketId, new: impl FnOnce() -> T) -> Option<&mut T> {
         let (key, leaf) = locate(&bucket);
         let shard = Arc::make_mut(self.shards.entry(key).or_default());
         let leaf = Arc::make_mut(shard.get_mut(leaf)?.get_or_insert_default());
@@ -113,12 +106,12 @@ impl LedgerMap {
         }
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = (&BucketId, &Ledger)> {
+    pub(super) fn iter(&self) -> impl Iterator<Item = (&BucketId, &T)> {
         self.after(None)
     }
 
     /// The ledgers of buckets greater than `after`.
-    pub(super) fn after(&self, after: Option<BucketId>) -> impl Iterator<Item = (&BucketId, &Ledger)> {
+    pub(super) fn after(&self, after: Option<BucketId>) -> impl Iterator<Item = (&BucketId, &T)> {
         let shards = self.shards.range(after.as_ref().map_or(0, |after| locate(after).0)..);
         let leaves = shards.flat_map(|(_, shard)| shard.iter().flatten());
         leaves.flat_map(move |leaf| {
@@ -127,10 +120,7 @@ impl LedgerMap {
     }
 
     /// Like [`Self::after`], but mutable. Copies a shared leaf only when the iterator reaches it.
-    pub(super) fn after_mut(
-        &mut self,
-        after: Option<BucketId>,
-    ) -> impl Iterator<Item = (&BucketId, &mut Ledger)> {
+    pub(super) fn after_mut(&mut self, after: Option<BucketId>) -> impl Iterator<Item = (&BucketId, &mut T)> {
         let shards = self.shards.range_mut(after.as_ref().map_or(0, |after| locate(after).0)..);
         let leaves = shards.flat_map(|(_, shard)| Arc::make_mut(shard).iter_mut().flatten());
         leaves
@@ -141,7 +131,15 @@ impl LedgerMap {
             })
             .map(|(id, ledger)| (&*id, &mut **ledger))
     }
+}
 
+impl Leaf<Ledger> {
+    fn has(&self, selected: impl Fn(u32) -> bool) -> bool {
+        self.0.iter().any(|(_, ledger)| selected(ledger.policy))
+    }
+}
+
+impl LedgerMap {
     /// The ledgers of the selected policies. Copies only leaves that contain one.
     pub(super) fn of_policies_mut<'a>(
         &'a mut self,
@@ -176,7 +174,7 @@ impl LedgerMap {
 }
 
 /// Retains the selected ledgers, and drops the leaf if none remain.
-fn retain(leaf: &mut Option<Arc<Leaf>>, selected: impl Fn(&BucketId, &Ledger) -> bool) {
+fn retain<T: Clone>(leaf: &mut Option<Arc<Leaf<T>>>, selected: impl Fn(&BucketId, &T) -> bool) {
     let Some(ledgers) = leaf.as_mut().map(Arc::make_mut) else { return };
     ledgers.0.retain(|(id, ledger)| selected(id, ledger));
     ledgers.0.shrink_to_fit();
@@ -191,7 +189,7 @@ fn locate(bucket: &BucketId) -> (ShardKey, usize) {
     (ShardKey::from(first) << 4 | ShardKey::from(second >> 4), usize::from(second) % LEAVES)
 }
 
-impl Serialize for LedgerMap {
+impl<T: Clone + Default + Serialize> Serialize for LedgerMap<T> {
     /// Writes the same bytes as a flat [`BTreeMap`], so sharding is not part of the snapshot format.
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut map = serializer.serialize_map(Some(self.len))?;
@@ -202,22 +200,22 @@ impl Serialize for LedgerMap {
     }
 }
 
-impl<'de> Deserialize<'de> for LedgerMap {
+impl<'de, T: Clone + Default + Deserialize<'de>> Deserialize<'de> for LedgerMap<T> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_map(LedgerMapVisitor)
+        deserializer.deserialize_map(LedgerMapVisitor(PhantomData))
     }
 }
 
-struct LedgerMapVisitor;
+struct LedgerMapVisitor<T>(PhantomData<T>);
 
-impl<'de> Visitor<'de> for LedgerMapVisitor {
-    type Value = LedgerMap;
+impl<'de, T: Clone + Default + Deserialize<'de>> Visitor<'de> for LedgerMapVisitor<T> {
+    type Value = LedgerMap<T>;
 
     fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("ledgers by bucket")
     }
 
-    fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<LedgerMap, A::Error> {
+    fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<LedgerMap<T>, A::Error> {
         let mut shards = LedgerMap::default();
         while let Some((bucket, ledger)) = entries.next_entry()? {
             shards.get_or_insert_with(bucket, || ledger);
@@ -265,7 +263,7 @@ mod tests {
         shards.get_mut(&bucket(7)).unwrap().policy = 9;
         shards.remove(&bucket(8));
         assert!(shards.get_mut(&bucket(10_001)).is_none());
-        let leaves = |shards: &LedgerMap| -> Vec<Arc<Leaf>> {
+        let leaves = |shards: &LedgerMap| -> Vec<Arc<Leaf<Ledger>>> {
             shards.shards.values().flat_map(|shard| shard.iter().flatten().cloned()).collect()
         };
         let (left, right) = (leaves(&shards), leaves(&copy));

@@ -27,7 +27,7 @@ use crate::quota::amount::{Micros, Rate, TOKENS_MAX, Tokens};
 use crate::quota::bucket::InitialLevel;
 use crate::quota::lease_times::{LOAN_LENGTH, stored_ttl};
 use crate::quota::limit::{LENGTH_MAX_S, Limit, Period};
-use crate::quota::policy::{Division, Fraction, Mode, Policy};
+use crate::quota::policy::{Division, Fraction, Mode, OVERSHOOT_MAX, Policy};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -479,7 +479,7 @@ fn are_valid(policies: &[Policy]) -> bool {
         Limit::Unlimited | Limit::Exempt => true,
     };
     let overshoot = |p: &Policy| match p.mode {
-        Mode::Approximate { max_overshoot } => fits(max_overshoot),
+        Mode::Approximate { max_overshoot } => max_overshoot <= OVERSHOOT_MAX,
         Mode::Strict | Mode::Split => true,
     };
     policies.len() <= POLICIES_MAX

@@ -5,7 +5,7 @@ mod wire;
 use super::entry::{LeaseRequest, RegionId};
 use super::liveness::Lives;
 use crate::bugs::{Bug, planted};
-use crate::quota::amount::{Micros, Rate, Tokens};
+use crate::quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
 use crate::quota::bucket::Incarnation;
 use serde::{Deserialize, Serialize};
 
@@ -124,6 +124,11 @@ impl LeaseRecord {
         self.tenure == Tenure::Allotment
     }
 
+    /// Whether this is a standing allotment, and its region has sent no lease request in the window.
+    pub(super) fn is_unasked(&self) -> bool {
+        self.is_allotment() && self.seq == 0
+    }
+
     /// The incarnation of a lease that stays.
     #[must_use]
     pub fn stays_in(&self) -> Option<Incarnation> {
@@ -173,6 +178,13 @@ impl LeaseRecord {
     #[must_use]
     pub fn debt(&self) -> Tokens {
         if self.want < Tokens::ZERO { (-(self.want + self.granted)).or_zero() } else { Tokens::ZERO }
+    }
+
+    /// What refill has left of the debt at `raft_time`, and the rate of that refill. `reserve` is the rate of
+    /// the region's reserve.
+    pub(super) fn debt_at(&self, raft_time: Micros, reserve: Rate) -> (Tokens, Rate) {
+        let rate = (reserve + self.offer_rate).discount(DRIFT_PPM);
+        ((self.debt() - rate.during((raft_time - self.requested_at).or_zero())).or_zero(), rate)
     }
 
     /// The Raft time from which the pool may drop this record.

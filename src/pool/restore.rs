@@ -9,7 +9,7 @@
 //!   passed. Removing the policies and adding them again achieves this.
 //! - **Windows** that have begun have no tokens left. The clocks of the *new* members decide which windows
 //!   those are.
-//! - **Leases** end at the last deadline that the backup knows, and loans are void.
+//! - **Leases** end at the last deadline that the backup knows, and loans and standing allotments are void.
 //! - **Counted limits** are treated as used up for one span. Pooled permits are assigned to one region until
 //!   the restore settles, when the old cluster's permits have expired.
 //! - **Epochs and node ids** skip past any that the old cluster can have used, so its messages are ignored.
@@ -19,6 +19,7 @@ use super::entry::{Applied, FEATURE_LEVEL, PolicyOutcome, RegionId, SetPolicies}
 use super::legacy::loans::Loans;
 use super::members::{MemberPhase, REGIONS_MAX};
 use super::policies::Returning;
+use super::standing::StandingAllotments;
 use super::state::PoolState;
 use super::windows::Windows;
 use crate::quota::amount::Tokens;
@@ -52,6 +53,7 @@ pub(super) fn restored(
     replace_members(&mut state, members, witnesses)?;
     state.resets.clear();
     state.liveness.end_all();
+    state.standing = StandingAllotments::default();
     state.windows.clocks.forget();
     // Loans are timed by the old leaders' clocks.
     state.loans = Loans::default();

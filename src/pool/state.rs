@@ -15,6 +15,7 @@ use super::policies::Policies;
 use super::policies::slot::{KEEPS_UNSPENT, PolicySlot};
 use super::record::LeaseRecord;
 use super::resets::{Reset, Resets};
+use super::standing::{Revision, StandingAllotments};
 use super::stores::StoreIdentities;
 use super::trail::Trail;
 use super::windows::{QuotaBeforeChange, Windows};
@@ -57,6 +58,7 @@ pub(super) struct PoolState {
     pub(super) never_pooled: BTreeSet<u32>,
     pub(super) peaks: Peaks,
     pub(super) liveness: Lives,
+    pub(super) standing: StandingAllotments,
 }
 
 impl PoolState {
@@ -67,6 +69,10 @@ impl PoolState {
     pub(super) fn raise_feature_level(&mut self, level: u32) {
         if self.feature_level < RECORDS_PEAKS && level >= RECORDS_PEAKS {
             self.peaks.distrust(self.policies.changed_quotas());
+        }
+        if self.feature_level < LEASES_STAY && level >= LEASES_STAY && self.buckets.len() > 0 {
+            // The last region of a running cluster may not have replaced its replicas yet.
+            self.standing.pause(self.raft_time);
         }
         self.feature_level = self.feature_level.max(level);
     }
@@ -190,6 +196,14 @@ impl PoolState {
         }
     }
 
+    /// The revision whose standing allotments regions may use in this window, if any. A change of the policy
+    /// ends them all, and may leave the windows that have begun less than the pool's share.
+    pub(super) fn standing_revision(&self, slot: &PolicySlot, window: Window) -> Option<Revision> {
+        let is_capped = self.windows.capped_before(slot.id).is_some_and(|before| window.start < before);
+        let is_usable = slot.has_standing_allotments() && slot.is_settled() && !is_capped;
+        is_usable.then(|| (slot.id, slot.divided_since()))
+    }
+
     /// A copy of a bucket's ledger, advanced to `raft_time`.
     pub(super) fn ledger_at(
         &self,
@@ -213,8 +227,26 @@ impl PoolState {
     /// time.
     ///
     /// Returns `None` if the policy is unlimited, no ledger can be created, or the ledger belongs to another
-    /// policy or window.
+    /// policy or window. Only [`OpenWindow`](super::OpenWindow) creates one that may have standing allotments.
     pub(super) fn with_ledger<R>(
+        &mut self,
+        policy: u32,
+        bucket: BucketId,
+        window: Option<Window>,
+        write: impl FnOnce(&PoolCapacity<'_>, &mut Ledger, Option<&Reset>) -> R,
+    ) -> Option<R> {
+        let is_short = self.leases_stay() && self.policies.slot(policy)?.has_standing_allotments();
+        if let Some(window) = window.filter(|_| is_short && !self.buckets.contains_key(&bucket)) {
+            self.standing.pause(self.raft_time);
+            if self.standing.may_apply_to(window) {
+                return None;
+            }
+        }
+        self.with_any_ledger(policy, bucket, window, write)
+    }
+
+    /// Like [`Self::with_ledger`], for a caller that takes the standing allotments out of a new ledger.
+    pub(super) fn with_any_ledger<R>(
         &mut self,
         policy: u32,
         bucket: BucketId,

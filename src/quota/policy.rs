@@ -27,6 +27,9 @@ pub const RESERVE_RATE_DEFAULT: Fraction = Fraction::percent(2);
 /// The default reserve of the burst.
 pub const RESERVE_BURST_DEFAULT: Fraction = Fraction::percent(5);
 
+/// The largest overshoot: the whole burst for each of the most regions that a cluster can have.
+pub const OVERSHOOT_MAX: Fraction = Fraction::percent(6_400);
+
 /// The longest window that counts as short. A longer one is a budget, of which data loss must cost little.
 pub const SHORT_WINDOW_MAX: Micros = Micros::seconds(60);
 
@@ -110,7 +113,7 @@ pub enum Mode {
     Strict,
     /// All regions together never exceed the limit plus `max_overshoot`.
     Approximate {
-        /// A fraction of the burst.
+        /// The credit of all regions together, as a fraction of the burst. Each gets at most the burst.
         max_overshoot: Fraction,
     },
     /// Each region has a fixed share of the limit and does not coordinate.
@@ -267,6 +270,18 @@ impl Policy {
         self.period().is_some_and(|period| period.shortest() <= SHORT_WINDOW_MAX)
     }
 
+    /// Whether regions keep an allotment of this quota from one window to the next.
+    #[must_use]
+    pub fn has_standing_allotments(&self) -> bool {
+        self.has_short_windows() && self.mode != Mode::Split
+    }
+
+    /// Whether all regions together may exceed the limit by more than its burst.
+    #[must_use]
+    pub fn overshoots_burst(&self) -> bool {
+        matches!(self.mode, Mode::Approximate { max_overshoot } if max_overshoot > Fraction::ALL)
+    }
+
     /// Whether this is a token bucket that regions lease from a pool.
     #[must_use]
     pub fn leases_rate(&self) -> bool {
@@ -310,9 +325,10 @@ impl Policy {
         };
         let rates = shares_of(reserve.rate.of_rate(rate).0, &weights).map(Rate);
         let bursts = by_weight(reserve.burst.of_tokens(burst));
-        let overdrafts = by_weight(overshoot);
+        // Credit for the whole burst lets every request within the limit pass, so more would serve nobody.
+        let (overdrafts, whole) = (by_weight(overshoot), burst);
         let shares = rates.zip(bursts).zip(overdrafts).map(|((rate, burst), overdraft)| {
-            let share = Share { rate, burst, overdraft };
+            let share = Share { rate, burst, overdraft: overdraft.min(whole) };
             // A reserve too small for one request is useless, so it stays in the pool.
             let useless = self.mode != Mode::Split && share.cap() < Tokens::whole(1);
             if useless { Share { overdraft: share.overdraft, ..Share::default() } } else { share }

@@ -4,9 +4,9 @@ use super::changes::{ChangeFeed, Feeds};
 use super::shared_pool::SharedPool;
 use crate::bugs::{Bug, planted};
 use crate::clock;
-use crate::pool::{Applied, Entry, Pool, RaftClock, Reach, Stamp};
+use crate::pool::{Applied, Entry, Pool, PoolReader, RaftClock, Stamp};
 use crate::quota::amount::{DRIFT_PPM, Micros};
-use crate::quota::bucket::BucketId;
+
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::{Notify, watch};
@@ -66,13 +66,13 @@ impl LocalPool {
         *self.applied_at_mut()
     }
 
-    /// The tokens of a bucket that `region` could get, with the refill since the last entry. `None` while an
-    /// entry is applied.
-    #[must_use]
-    pub fn reach(&self, policy: u32, bucket: BucketId, region: &str) -> Option<Reach> {
-        let pool = self.pool.try_read()?;
-        let raft_time = self.applied_at().raft_time(&pool, clock::now());
-        Some(pool.reach(policy, bucket, raft_time, pool.region(region)?))
+    /// Lets `read` see the pool, the estimated Raft time and the id of `region`, unless an entry is being
+    /// applied.
+    pub fn peek(&self, region: &str, read: &mut PoolReader<'_>) {
+        let Some(pool) = self.pool.try_read() else { return };
+        if let Some(me) = pool.region(region) {
+            read(&pool, self.applied_at().raft_time(&pool, clock::now()), me);
+        }
     }
 
     /// Applies the next entry of the log, which was written under leadership `term`.

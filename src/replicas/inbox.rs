@@ -120,8 +120,9 @@ impl<'a, S: ReplicaLink> Inbox<'a, S> {
         if let Some(status) = report.status {
             self.roster.record(self.core, report.from, status);
         }
-        for demand in &report.demand {
-            if self.add_demand(report.from, demand, shared).is_none() && demand.awaits_outcome {
+        for (at, demand) in report.demand.iter().enumerate() {
+            let name = report.names.get(at).copied().flatten();
+            if self.add_demand(report.from, (demand, name), shared).is_none() && demand.awaits_outcome {
                 self.reply((report.from, demand.bucket), demand.policy, Some(LeaseOutcome::Nothing));
             }
         }
@@ -134,7 +135,12 @@ impl<'a, S: ReplicaLink> Inbox<'a, S> {
     }
 
     /// Does what the limiter does for a request of its own. `None` if the bucket gets no lease.
-    fn add_demand(&mut self, replica: u64, reported: &Demand, shared: SharedClock) -> Option<()> {
+    fn add_demand(
+        &mut self,
+        replica: u64,
+        (reported, name): (&Demand, Option<BucketId>),
+        shared: SharedClock,
+    ) -> Option<()> {
         let &Demand { bucket, window, sample, level: (level, seen_at), .. } = reported;
         let (core, waiter) = (self.core, (replica, bucket));
         let earlier = self.waiting.remove(&waiter);
@@ -150,6 +156,7 @@ impl<'a, S: ReplicaLink> Inbox<'a, S> {
         if policy.count.is_some() {
             demand.mark_permits();
         }
+        name.into_iter().for_each(|name| demand.set_name(name));
         demand.add_sample(&sample);
         if planted(Bug::DemandCountedTwice) {
             demand.add_sample(&sample);

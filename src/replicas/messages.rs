@@ -44,11 +44,16 @@ pub(super) struct Bulletin {
     pub debts: Vec<Debt>,
     #[serde(deserialize_with = "if_present")]
     pub quickest_lease: Micros,
+    /// The closed credit of each of `debts`.
+    #[serde(deserialize_with = "if_present")]
+    pub closed_credit: Vec<Tokens>,
 }
 
-/// Reads a last field, which the messages of 0.2.0 lack.
-fn if_present<'de, D: serde::Deserializer<'de>>(input: D) -> Result<Micros, D::Error> {
-    Ok(Micros::deserialize(input).unwrap_or_default())
+/// Reads one of the last fields, which the messages of 0.2.0 lack.
+fn if_present<'de, D: serde::Deserializer<'de>, T: Deserialize<'de> + Default>(
+    input: D,
+) -> Result<T, D::Error> {
+    Ok(T::deserialize(input).unwrap_or_default())
 }
 
 /// The region's limits on new buckets, and their use.
@@ -92,6 +97,9 @@ pub(super) struct Report {
     pub inquiries: Vec<(u32, BucketId)>,
     pub open: Vec<OpenRequest>,
     pub status: Option<Status>,
+    /// The [name](crate::limiter::demand::BucketDemand::name) of each bucket in `demand`.
+    #[serde(deserialize_with = "if_present")]
+    pub names: Vec<Option<BucketId>>,
 }
 
 /// A replica's demand on one bucket since its last report.
@@ -172,10 +180,10 @@ mod tests {
     }
 
     #[test]
-    fn a_bulletin_without_its_last_field_is_read() {
+    fn a_bulletin_without_its_last_fields_is_read() {
         let bytes = encode(&Bulletin { version: 7, quickest_lease: Micros(5), ..Bulletin::default() });
         let read = |bytes| decode::<Bulletin>(bytes).map(|read| (read.version, read.quickest_lease));
         assert_eq!(read(&bytes), Some((7, Micros(5))));
-        assert_eq!(read(&bytes[..bytes.len() - 1]), Some((7, Micros::ZERO)));
+        assert_eq!(read(&bytes[..bytes.len() - 2]), Some((7, Micros::ZERO)));
     }
 }

@@ -32,7 +32,7 @@ const ADOPT_WITHIN: Micros = Micros::millis(2_000);
 const RETIRE_AFTER: Micros = Micros::seconds(600);
 /// Up to this many replicas are told of a change at once. More would hold Redis up by reading together.
 const NOTIFIED_MAX: usize = 32;
-/// The most debts in a bulletin. A replica that misses one spends only its region's own tokens.
+/// The most debts in a bulletin. A replica that misses one spends only its region's own tokens and credit.
 const DEBTS_MAX: usize = 1_024;
 
 /// The member's settings that concern its replicas.
@@ -256,7 +256,10 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
         let new_buckets = NewBuckets { per_second, stored_max, stored: core.new_buckets().stored(), wanted };
         let per_second = new_buckets.share(replicas, self.new_buckets.0);
         core.new_buckets().set_limits(NewBucketConfig { per_second, stored_max });
-        let debt = |(bucket, UncoveredDebt { tokens, rate, lasts })| Debt { bucket, tokens, rate, lasts };
+        let debt = |(bucket, UncoveredDebt { tokens, rate, lasts, closed_credit })| {
+            (Debt { bucket, tokens, rate, lasts }, closed_credit)
+        };
+        let (debts, closed_credit) = core.pool().debts().list(DEBTS_MAX).into_iter().map(debt).unzip();
         Bulletin {
             version,
             admin_url: self.config.admin_url.clone(),
@@ -267,7 +270,8 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
             quickest_lease: core.pool().quickest_lease(),
             replicas,
             new_buckets,
-            debts: core.pool().debts().list(DEBTS_MAX).into_iter().map(debt).collect(),
+            debts,
+            closed_credit,
         }
     }
 }

@@ -119,10 +119,12 @@ impl<S: ReplicaLink> Reporter<'_, S> {
         let mut demand = buckets.sample(self.pool, shared);
         let mut has_reported = false;
         while !(demand.is_empty() && inquiries.is_empty() && open.is_empty()) {
+            let demand = demand.split_off(demand.len().saturating_sub(MESSAGE_BUCKETS_MAX));
             let report = Report {
                 from: self.id,
                 sent_at: shared.now(),
-                demand: demand.split_off(demand.len().saturating_sub(MESSAGE_BUCKETS_MAX)),
+                names: demand.iter().map(|d| buckets.tracked.get(&d.bucket)?.demand.name()).collect(),
+                demand,
                 inquiries: std::mem::take(&mut inquiries),
                 open: std::mem::take(&mut open),
                 status: None,

@@ -231,7 +231,7 @@ impl Exchange {
         context: &RequestContext,
     ) -> Op {
         self.note_request(plan, context);
-        let (debt, available) = ((-store.level).or_zero(), store.level - context.share.overdraft);
+        let debt = (-store.level).or_zero();
         let request = LeaseRequest {
             region: context.region,
             epoch: context.epoch,
@@ -243,7 +243,7 @@ impl Exchange {
             held_burst: store.burst,
             held_rate: store.rate,
             returned: store.returned,
-            level: available - context.share.burst,
+            level: store.level - context.share.burst,
             demand: plan.demand,
             want: plan.want,
             shortfall: plan.shortfall,
@@ -260,9 +260,9 @@ impl Exchange {
             }
             Holding::Quota(_) => {
                 self.held.burst = request.level.or_zero();
-                // The log packs a quota's debt into `want`.
-                let want = if debt.is_positive() { -debt } else { plan.want };
-                let request = LeaseRequest { level: available, want, ..request };
+                // Members of 0.2.0 read a quota's debt from `want`.
+                let want = if debt.is_positive() && !context.leases_stay { -debt } else { plan.want };
+                let request = LeaseRequest { level: store.level, want, ..request };
                 Op::RequestAllotment(WindowLeaseRequest { start: context.window_start, request })
             }
             Holding::Permits(_) => {

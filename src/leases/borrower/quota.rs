@@ -2,7 +2,8 @@
 //!
 //! An allotment stays until the window ends or another region needs it. Data loss destroys it, so it is
 //! small: a few seconds of demand, and at most a tenth of a long window's quota. While the pool has tokens,
-//! the region saves half of its reserve for a partition.
+//! the region saves half of its reserve for a partition. In a short window, asking for more also enlarges the
+//! region's standing allotment.
 
 use super::debts;
 use super::outlook::{Advice, IDLE_AFTER, Outlook};
@@ -21,7 +22,7 @@ const KEPT_PERCENT: i64 = 50;
 const SCARCE_PERCENT: i64 = 10;
 const SCARCE_REQUESTS: i64 = 8;
 
-/// One evaluation of a bucket. Amounts include the reserve, but not the overdraft.
+/// One evaluation of a bucket. Amounts include the reserve.
 struct Planner<'a> {
     o: &'a Outlook<'a>,
     view: QuotaView,
@@ -47,12 +48,12 @@ pub(super) fn advise(o: &Outlook<'_>) -> Advice {
     let report = LeasePlan { want: p.stock, shortfall: s.debt(), ..p.keep(Tokens::MAX) };
     Advice {
         plan: plan.or(must_report.then_some(report)),
-        low_water: s.share.overdraft + p.low.max(o.largest_cost),
+        low_water: p.low.max(o.largest_cost),
         tokens_may_come: o.exchange.awaits_pushes(s)
             && p.view.elsewhere >= s.queued_max.max(Tokens::whole(1)),
         again_at: Some(o.exchange.requested_at() + IDLE_AFTER).filter(|at| *at > s.now).or_else(|| {
             // Demand may stop unnoticed while the bucket is above its low-water mark.
-            (s.available() > s.share.burst && p.is_active).then_some(s.now + IDLE_AFTER)
+            (s.level > s.share.burst && p.is_active).then_some(s.now + IDLE_AFTER)
         }),
         ..Advice::default()
     }
@@ -87,19 +88,18 @@ impl<'a> Planner<'a> {
     /// A plan that returns the tokens above `level`.
     fn keep(&self, level: Tokens) -> LeasePlan {
         let demand = if self.is_active { self.o.demand.max(Rate(1)) } else { Rate::ZERO };
-        self.o.plan(Holding::Quota(level + self.o.s.share.overdraft), demand)
+        self.o.plan(Holding::Quota(level), demand)
     }
 
     /// Returns everything, because regions hold more than the quota has left.
     fn clear(&self) -> Option<LeasePlan> {
         // No lease record shows tokens that callers refunded here.
-        (self.view.claimed.is_positive() || self.o.s.available().is_positive())
-            .then(|| self.keep(Tokens::ZERO))
+        (self.view.claimed.is_positive() || self.o.s.level.is_positive()).then(|| self.keep(Tokens::ZERO))
     }
 
     fn take(&self) -> Option<LeasePlan> {
         let (o, s, view) = (self.o, self.o.s, &self.view);
-        let lacks = (s.queued - s.available()).or_zero();
+        let lacks = (s.queued - s.level).or_zero();
         let plan = LeasePlan { asks_more: true, serves_waiting: true, ..self.keep(Tokens::MAX) };
         // A region without callers may not know its level, and must not compete for the last tokens.
         if lacks.is_positive() && (self.is_active || s.debt().is_positive()) {
@@ -111,25 +111,26 @@ impl<'a> Planner<'a> {
             return is_useful.then_some(LeasePlan { want, shortfall: lacks, is_urgent, ..plan });
         }
         let is_first_visit = s.saves_ledgers && s.pool.policy_of(s.bucket).is_none();
-        let is_low = self.is_active && s.available() < self.low && !is_first_visit;
+        let is_low = self.is_active && s.level < self.low && !is_first_visit;
         (is_low && view.left.is_positive()).then_some(LeasePlan { want: self.stock, ..plan })
     }
 
     fn give(&self) -> Option<LeasePlan> {
         let (o, s, view) = (self.o, self.o.s, &self.view);
-        if self.is_alone || s.waiting().is_positive() || s.queued > s.available() {
+        if self.is_alone || s.waiting().is_positive() || s.queued > s.level {
             // Tokens that have just arrived belong to the requests that wait.
             return None;
         }
         if self.is_scarce {
             // Other regions wait for this region's recorded tokens until it reports them spent.
             let is_urgent = view.others_wait && self.stock == Tokens::ZERO;
-            let has_more = s.available().max(view.claimed) > self.stock;
-            return has_more.then(|| LeasePlan { is_urgent, ..self.keep(self.stock) });
+            let has_more = s.level.max(view.claimed) > self.stock;
+            let is_wanted = view.is_budget || view.others_wait || view.is_drained;
+            return (has_more && is_wanted).then(|| LeasePlan { is_urgent, ..self.keep(self.stock) });
         }
         let keep = if self.is_active { (self.stock + self.stock).min(self.most) } else { self.stock }
             .ceil_to_whole();
         let is_unused = s.now >= o.exchange.requested_at() + IDLE_AFTER;
-        (is_unused && s.available() > keep + o.largest_cost).then(|| self.keep(keep))
+        (is_unused && s.level > keep + o.largest_cost).then(|| self.keep(keep))
     }
 }

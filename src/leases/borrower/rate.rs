@@ -65,7 +65,7 @@ pub(super) fn advise(o: &Outlook<'_>) -> Advice {
         [refill, o.exchange.renew_at(o.s.now), Some(idle_at), p.is_overloaded().then_some(o.stops_at)];
     Advice {
         plan,
-        low_water: o.s.share.overdraft + p.half().max(p.least()),
+        low_water: p.half().max(p.least()),
         has_refilled: refill.is_some() && o.s.level >= o.largest_cost.min(o.s.waiting()),
         tokens_may_come: refill.is_some() || p.awaits_returns(),
         again_at: timers.into_iter().flatten().filter(|at| *at > o.s.now).min(),
@@ -100,7 +100,7 @@ impl<'a> Planner<'a> {
     /// The tokens beyond the reserve that no request waits for.
     fn spare(&self) -> Tokens {
         let s = self.o.s;
-        (s.available() - s.share.burst - s.waiting()).min(self.burst).or_zero()
+        (s.level - s.share.burst - s.waiting()).min(self.burst).or_zero()
     }
 
     /// The tokens that waiting requests lack.
@@ -137,7 +137,7 @@ impl<'a> Planner<'a> {
     fn shrink_to(&self, burst: Tokens) -> LeasePlan {
         let s = self.o.s;
         let kept = self.spare().mul_div(burst.0, self.burst.0);
-        self.keep(burst, (s.share.cap() + kept).max(self.o.largest_cost) + s.waiting())
+        self.keep(burst, (s.share.burst + kept).max(self.o.largest_cost) + s.waiting())
     }
 
     /// After a limit is lowered, all holders shrink in proportion.
@@ -172,7 +172,7 @@ impl<'a> Planner<'a> {
         let is_unused = o.s.queued == Tokens::ZERO && (is_rare || o.demand == Rate::ZERO);
         let is_turn_over = o.s.now >= o.exchange.requested_at() + TURN;
         let needs_room = view.room_lacked_elsewhere > view.free_burst;
-        let can_share = o.s.share.cap() + view.due >= o.largest_cost.percent(150);
+        let can_share = o.s.share.burst + view.due >= o.largest_cost.percent(150);
         if is_unused && is_urgent || needs_room && !can_share && (is_turn_over || o.s.queued == Tokens::ZERO)
         {
             return Some(LeasePlan { is_urgent, ..o.plan(Holding::Rate(Hold::RESERVE), Rate::ZERO) });
@@ -181,7 +181,7 @@ impl<'a> Planner<'a> {
         let is_full = self.spare() >= self.burst.percent(FULL_PERCENT);
         let due =
             if is_full { view.due_of_rest.min(self.burst.percent(FULL_PERCENT)) } else { view.due_of_rest };
-        let above_due = self.burst - due.max(o.largest_cost.percent(150) - o.s.share.cap());
+        let above_due = self.burst - due.max(o.largest_cost.percent(150) - o.s.share.burst);
         let is_unfair =
             view.is_short_elsewhere && above_due > self.burst.percent(SLACK_PERCENT).min(view.due);
         let spare = (self.spare() - self.ahead).or_zero();
@@ -202,10 +202,10 @@ impl<'a> Planner<'a> {
         let (o, s, view) = (self.o, self.o.s, &self.view);
         let is_used = s.queued.is_positive() || s.debt().is_positive() || o.is_used_since_request();
         let is_first_visit = s.saves_ledgers && !self.burst.is_positive() && !s.queued.is_positive();
-        if !is_used || is_first_visit || s.available() >= self.half().max(self.least()).max(s.queued) {
+        if !is_used || is_first_visit || s.level >= self.half().max(self.least()).max(s.queued) {
             return None;
         }
-        let shortfall = (s.queued.max(self.least()) - s.available()).or_zero();
+        let shortfall = (s.queued.max(self.least()) - s.level).or_zero();
         let from_pool = self.is_pool_useful(shortfall);
         let from_others = shortfall.is_positive() && self.are_others_useful();
         let is_short =
@@ -216,7 +216,7 @@ impl<'a> Planner<'a> {
             return None;
         }
         // The empty burst of a slow bucket refills sooner in the pool.
-        let kept = if self.is_slow { (s.available() - s.share.burst).max(view.due) } else { self.burst };
+        let kept = if self.is_slow { (s.level - s.share.burst).max(view.due) } else { self.burst };
         let plan = self.keep(kept, Tokens::MAX);
         let obtainable = view.free_tokens + if from_others { view.spare_elsewhere } else { Tokens::ZERO };
         let serves_waiting = is_doubted || obtainable >= self.needs().max(Tokens(1));
@@ -237,7 +237,7 @@ impl<'a> Planner<'a> {
         let half = free.percent(50);
         let usual = if self.is_slow { half.min(o.idle_stock(whole).max(self.burst)) } else { half };
         let crowd = if self.is_overloaded() { Tokens::ZERO } else { o.crowd() };
-        let debt = if o.s.debt().is_positive() { whole } else { Tokens::ZERO };
+        let debt = if o.s.debt() > self.view.free_tokens { whole } else { Tokens::ZERO };
         let more = usual.max(crowd).max(debt).max(shortfall + shortfall);
         let leaves_little = free - more < whole.percent(REST_PERCENT) && !self.is_slow;
         if leaves_little { free } else { more.min(free) }.max(shortfall)
@@ -279,7 +279,7 @@ impl<'a> Planner<'a> {
         if o.chore == Some(Chore::Return) && !is_in_use {
             return Some(o.plan(Holding::Rate(Hold::RESERVE), Rate::ZERO));
         }
-        let is_low = s.available() < self.least() && o.is_used_since_request() && self.burst.is_positive();
+        let is_low = s.level < self.least() && o.is_used_since_request() && self.burst.is_positive();
         let is_hungry = self.demand > self.rate && s.now >= o.exchange.requested_at() + REPORT_EVERY;
         let is_overrated =
             self.view.spare_on_record - self.spare() > self.burst.percent(50).max(o.requests(2));
@@ -295,7 +295,7 @@ impl<'a> Planner<'a> {
         let most = most.min(whole.percent(50));
 
         let is_useless =
-            o.s.share.cap() + most < o.largest_cost || self.is_scattered && self.spare() < o.largest_cost;
+            o.s.share.burst + most < o.largest_cost || self.is_scattered && self.spare() < o.largest_cost;
         let most = if is_useless { Tokens::ZERO } else { most };
         let is_idle = o.s.now >= self.idle_at() && !o.s.debt().is_positive() && !self.is_refilling();
         let shrunk = || if self.is_slow { self.keep(most, Tokens::MAX) } else { self.shrink_to(most) };
@@ -311,7 +311,7 @@ impl<'a> Planner<'a> {
 
     /// Whether the lease is about to bring the request that a denied caller was promised.
     fn is_refilling(&self) -> bool {
-        let can_be_halved = self.o.s.share.cap() + self.view.whole.1.percent(50) >= self.o.largest_cost;
+        let can_be_halved = self.o.s.share.burst + self.view.whole.1.percent(50) >= self.o.largest_cost;
         can_be_halved && !self.is_slow && self.burst.is_positive() && self.o.s.level < self.o.largest_cost
     }
 

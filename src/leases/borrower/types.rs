@@ -38,7 +38,8 @@ pub struct Situation<'a> {
     pub share: Share,
     /// The daemon's monotonic clock.
     pub now: Micros,
-    /// The estimated level in the store, including the overdraft. A negative level is a debt.
+    /// The estimated level in the store. A negative level is a debt. Borrowers know nothing of credit, so
+    /// they plan the same under `approximate` as under `strict`.
     pub level: Tokens,
     /// The cost of all requests that are waiting or were just denied.
     pub queued: Tokens,
@@ -66,11 +67,6 @@ impl Situation<'_> {
     /// The cost of the requests that wait.
     pub(super) fn waiting(&self) -> Tokens {
         (self.queued - self.denied).or_zero()
-    }
-
-    /// The level without the overdraft, which regions plan not to use.
-    pub(super) fn available(&self) -> Tokens {
-        self.level - self.share.overdraft
     }
 
     /// The region's debt on the bucket.
@@ -179,6 +175,7 @@ pub struct RequestContext {
     pub bucket: BucketId,
     /// The start of a quota's window.
     pub window_start: Micros,
+
     /// See [`Pool::leases_stay`].
     pub leases_stay: bool,
     /// The reserve that was passed to `Store::prepare`.

@@ -3,10 +3,12 @@
 use super::proposal::{POLL_INTERVAL, apply_error, note};
 use crate::node::daemon::Daemon;
 use crate::node::status::bucket::{find_bucket, policy_id, read_in_all_regions};
-use crate::pool::{MemberPhase, Op, PolicyOutcome, RegionId, ResetBucket, ResetNote, SetBucket};
+use crate::pool::{MemberPhase, Op, OpenWindow, PolicyOutcome, RegionId, ResetBucket, ResetNote, SetBucket};
 use crate::quota::amount::Tokens;
 use crate::quota::bucket::BucketId;
+use crate::quota::calendar::Window;
 use crate::quota::limit::Limit;
+use crate::quota::matching::bucket_of;
 use crate::quota::policy::{Mode, Policy};
 use crate::server::admin::{ApplyError, ResetError, ResetRequest};
 use crate::server::state::BucketReset;
@@ -31,6 +33,7 @@ pub async fn commit_reset(daemon: &Daemon, request: ResetRequest) -> Result<Buck
         let message = "a majority of the regions has not reported its clocks yet";
         return Err(ApplyError::Unavailable(message.into()).into());
     }
+    let open = window.and_then(|window| open_window(daemon, (id, &known), &values, window));
     let reset = ResetBucket { policy: id, bucket, by: by.clone(), reason: reason.clone() };
     let op = match (&known.limit, left) {
         (Limit::TokenBucket(_), None) => Op::ResetBucket(reset),
@@ -44,7 +47,7 @@ pub async fn commit_reset(daemon: &Daemon, request: ResetRequest) -> Result<Buck
     };
     let (values, note) = (label(daemon, &known, &values), note(daemon, by.clone(), reason.clone()));
     let note = ResetNote { policy: policy.clone(), bucket, values, left: left.map(whole), note };
-    let ops = vec![op, Op::NoteReset(Box::new(note))];
+    let ops = open.into_iter().chain([op, Op::NoteReset(Box::new(note))]).collect();
     let number = match daemon.raft().propose(ops, deadline).await.map_err(apply_error)?.policies {
         Some(PolicyOutcome::Reset(number)) => number,
         Some(PolicyOutcome::NotReset(why)) => return Err(ApplyError::Refused(why.to_string()).into()),
@@ -63,6 +66,19 @@ pub async fn commit_reset(daemon: &Daemon, request: ResetRequest) -> Result<Buck
         tokio::time::sleep(POLL_INTERVAL).await;
     };
     Ok(BucketReset { policy, bucket: bucket.to_string(), number, left, waits_for })
+}
+
+/// The operation that must precede a correction of a window with standing allotments.
+fn open_window(
+    daemon: &Daemon,
+    (id, policy): (u32, &Policy),
+    values: &[(String, String)],
+    window: Window,
+) -> Option<Op> {
+    let values: Vec<(&str, &str)> = values.iter().map(|(key, value)| (&**key, &**value)).collect();
+    let name = bucket_of(daemon.core().redaction(), policy, &values)?;
+    let is_needed = policy.has_standing_allotments() && daemon.raft().pool().read().leases_stay();
+    is_needed.then_some(Op::OpenWindow(OpenWindow { policy: id, name, start: window.start, ask: None }))
 }
 
 /// The values that select a bucket, redacted and on one line.

@@ -19,7 +19,7 @@
 use super::offer::{Answer, max_min, note_demand};
 use crate::bugs::{Bug, planted};
 use crate::pool::capacity::PoolCapacity;
-use crate::pool::entry::{LeaseRequest, RegionId};
+use crate::pool::entry::{LEASES_STAY, LeaseRequest, RegionId};
 use crate::pool::ledger::Ledger;
 use crate::pool::members::MemberPhase;
 use crate::pool::record::{LeaseFlags, LeaseRecord, Tenure};
@@ -84,13 +84,29 @@ pub(in crate::pool) fn answer(
     );
     let record = ledger.record_mut(request.region)?;
     record.offer_burst = request.level.or_zero();
-    // A negative `want` is a debt, which the allotment pays off.
-    record.want = if request.want < Tokens::ZERO { request.want } else { (shortfall - more).or_zero() };
+    let debt = -if capacity.feature_level >= LEASES_STAY { request.level } else { request.want };
+    record.want = if debt.is_positive() { -debt } else { (shortfall - more).or_zero() };
     allot(record, more);
     ledger.level.tokens -= more;
     let mut regions = vec![request.region];
     regions.extend(distribute(capacity, ledger, Some(request.region)));
     Some(Answer { regions, balance: Ok(()) })
+}
+
+/// Takes a region's standing allotment out of a new ledger, even if that overdraws it: the region may have
+/// spent it already.
+pub(in crate::pool) fn allot_unasked(
+    capacity: &PoolCapacity<'_>,
+    ledger: &mut Ledger,
+    (region, epoch): (RegionId, u64),
+    tokens: Tokens,
+) {
+    let now = ledger.at;
+    let Some(record) = ledger.record_mut(region) else { return };
+    (record.epoch, record.tenure, record.requested_at) = (epoch, Tenure::Allotment, now);
+    record.offer_burst = capacity.share_of(region).burst;
+    allot(record, tokens);
+    ledger.level.tokens -= tokens;
 }
 
 fn allot(record: &mut LeaseRecord, more: Tokens) {

@@ -50,7 +50,8 @@ pub(in crate::pool) fn ledger_bytes(state: &PoolState) -> usize {
             .saturating_add(state.windows.get(*id).map_or(0, |_| WINDOW_BYTES))
     };
     let (count, sampled) = (state.buckets.len(), state.buckets.iter().take(SAMPLE).map(bytes).sum::<usize>());
-    sampled.saturating_mul(count).checked_div(count.min(SAMPLE)).unwrap_or(0)
+    let ledgers = sampled.saturating_mul(count).checked_div(count.min(SAMPLE)).unwrap_or(0);
+    ledgers.saturating_add(state.standing.bytes())
 }
 
 /// Examines the next `count` ledgers. Evicts idle ones that are at least as full as a new ledger, and

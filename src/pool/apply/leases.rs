@@ -13,12 +13,16 @@ use crate::pool::record::REQUEST_AGE_MAX;
 use crate::pool::resets::Reset;
 use crate::pool::state::PoolState;
 use crate::quota::amount::{Micros, Tokens};
+use crate::quota::lease_times::LEASE_MAX;
 
 pub(super) fn renew_liveness(state: &mut PoolState, renewal: &RenewLiveness) {
     let (epoch, nonce) = state.members.epoch(renewal.region);
     // A region that has left has a new epoch too.
     if nonce == renewal.nonce && state.stores.first_epoch_with_data(renewal.region, epoch).is_some() {
         state.liveness.renew(renewal, epoch, state.raft_time);
+        if let Some(now) = state.agreed_cluster_time() {
+            state.standing.cover(renewal.region, now + renewal.length.min(LEASE_MAX), state.raft_time);
+        }
     }
 }
 

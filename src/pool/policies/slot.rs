@@ -105,6 +105,16 @@ impl PolicySlot {
         self.policy().is_some_and(|policy| policy.leases_rate())
     }
 
+    /// Whether the policy in force is a quota with a pool and short windows.
+    pub(in crate::pool) fn has_standing_allotments(&self) -> bool {
+        self.policy().is_some_and(|policy| policy.has_standing_allotments())
+    }
+
+    /// The version since which the limit is divided as it is now.
+    pub(in crate::pool) fn divided_since(&self) -> u64 {
+        self.revisions.last().map_or(0, |revision| revision.from)
+    }
+
     /// Whether an unsettled change leaves the pool or a reserve less than leases and stored buckets were
     /// sized for.
     pub(in crate::pool) fn outdates_leases(&self) -> bool {

@@ -18,7 +18,44 @@ pub(in crate::pool) fn total(
 ) -> Option<Tokens> {
     let since = state.stores.first_epoch_with_data(region, epoch)?;
     let record = state.record(bucket, region).filter(|_| !planted(Bug::AllotmentBackAfterLoss));
-    Some(record.filter(|record| record.is_allotment_since(since)).map_or(Tokens::ZERO, |record| record.burst))
+    Some(record.filter(|r| r.is_allotment_since(since) && !r.is_unasked()).map_or(Tokens::ZERO, |r| r.burst))
+}
+
+/// A region's standing allotment in one window, until it sends a lease request there.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Standing {
+    /// What the region's store may add to the window's bucket.
+    pub usable: Tokens,
+    /// The most that it may have added.
+    pub counted: Tokens,
+}
+
+/// Implements [`Pool::standing`](crate::pool::Pool::standing).
+pub(in crate::pool) fn standing(
+    state: &PoolState,
+    (policy, name): (u32, Option<BucketId>),
+    (bucket, window): (BucketId, Window),
+    me: RegionId,
+) -> Option<Standing> {
+    let slot = state.policies.slot(policy).filter(|slot| slot.has_standing_allotments())?;
+    // The ledger of an ended window is gone, and with it what other regions have got.
+    state.cluster_time(state.raft_time).filter(|now| *now < window.end)?;
+    let counted = match state.buckets.get(&bucket) {
+        Some(ledger) => {
+            let since = state.stores.first_epoch_with_data(me, state.members.epoch(me).0)?;
+            ledger.record(me).filter(|r| r.is_unasked() && r.is_allotment_since(since))?.burst
+        }
+        None => match name {
+            Some(name) => {
+                state.standing.counted(name, window).find(|(of, _)| *of == me).unwrap_or_default().1
+            }
+            None => slot.capacity().filter(|_| state.standing.may_apply_to(window))?.burst,
+        },
+    };
+    let usable = name.zip(state.standing_revision(slot, window));
+    let usable = usable.map_or(Tokens::ZERO, |(name, revision)| state.standing.held(name, revision, me));
+    let most = if planted(Bug::StandingBeyondCover) { Tokens::MAX } else { counted };
+    Some(Standing { usable: usable.min(most), counted })
 }
 
 /// Implements [`Pool::overdrawn_window`](crate::pool::Pool::overdrawn_window).

@@ -57,10 +57,13 @@ impl Reach {
         let others = state.members.all().map(|member| member.id).filter(|region| *region != me);
         let elsewhere = ledger.level.tokens + others.map(unspent).sum() - debts;
         let counted = allotments::total(state, bucket, me, pool.epoch(me).0).unwrap_or_default();
-        Some(Self { level, elsewhere, counted, granted: None })
+        // A ledger that is not open holds the region's standing allotment too.
+        let unasked = ledger.record(me).filter(|own| own.is_unasked()).map_or(Tokens::ZERO, |own| own.burst);
+        Some(Self { level: level + unasked, elsewhere, counted: counted + unasked, granted: None })
     }
 
-    /// The tokens in the pool, and those that other regions hold beyond their reserves.
+    /// The tokens in the pool, and those that other regions hold beyond their reserves. Includes the
+    /// region's standing allotment until it sends a lease request.
     #[must_use]
     pub fn level(self) -> Tokens {
         self.level

@@ -58,6 +58,9 @@ pub struct QuotaView {
     pub left: Tokens,
     /// A caller waits in another region, and the pool had no tokens for it.
     pub others_wait: bool,
+    /// The pool is empty, and another region may soon need what this one has. A short window usually ends
+    /// first, unless requests keep coming there.
+    pub is_drained: bool,
     /// An upper bound on other regions' unspent tokens, which they may return.
     pub elsewhere: Tokens,
     /// This region's unspent tokens, as far as the pool knows.
@@ -147,7 +150,9 @@ fn attainable_rates(
 }
 
 /// A region that uses all of its rate says so more often than this.
-const DEMAND_KNOWN_FOR: Micros = Micros::seconds(5);
+pub(super) const DEMAND_KNOWN_FOR: Micros = Micros::seconds(5);
+/// A region is busy if its requests come at least this often.
+const BUSY_GAP: Micros = Micros::seconds(1);
 /// A region with less than this part of its fair share is short.
 const SHORT_PERCENT: i64 = 90;
 
@@ -180,15 +185,22 @@ pub(in crate::pool) fn quota(
     let (mine, others): (Vec<_>, Vec<_>) = serving.partition(|member| member.id == region);
     let waits = |r: &&LeaseRecord| r.region != region && allotments::unmet_demand(&ledger, r).is_positive();
     let own = ledger.records.iter().find(|r| r.region == region);
+    let left = allotments::left_for(&capacity, &ledger, Some(region));
+    let is_budget = slot.policy().is_some_and(|policy| !policy.has_short_windows());
+    let is_busy = |r: &LeaseRecord| {
+        r.region != region && !r.is_unasked() && r.demand.during(BUSY_GAP) >= r.largest_cost
+    };
     Some(QuotaView {
+        is_drained: !left.is_positive()
+            && (is_budget || ledger.level.tokens < Tokens::ZERO || ledger.records.iter().any(is_busy)),
         unmet: own.map_or(Tokens::ZERO, |r| allotments::unmet_demand(&ledger, r)),
-        left: allotments::left_for(&capacity, &ledger, Some(region)),
+        left,
         others_wait: ledger.records.iter().find(waits).is_some(),
         elsewhere: others.iter().map(unspent).sum(),
         claimed: mine.iter().map(unspent).sum(),
         overdrawn: ledger.level.tokens < Tokens::ZERO,
-        is_shared: ledger.records.iter().any(|r| r.region != region),
-        is_budget: slot.policy().is_some_and(|policy| !policy.has_short_windows()),
+        is_shared: ledger.records.iter().any(|r| r.region != region && !r.is_unasked()),
+        is_budget,
     })
 }
 

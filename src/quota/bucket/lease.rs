@@ -77,6 +77,20 @@ pub struct Lease {
     pub stays_in: Option<Incarnation>,
 }
 
+impl Lease {
+    /// A standing allotment of `tokens`, which answers no lease request. Installing it only stores the
+    /// bucket, whose [shape](super::ReserveShape::with_standing) brings the tokens.
+    #[must_use]
+    pub fn standing(tokens: Tokens) -> Self {
+        Self { push: 1, granted: tokens, deadline: ALLOTMENT_DEADLINE, ..Self::default() }
+    }
+
+    #[must_use]
+    pub fn is_standing(&self) -> bool {
+        *self == Self::standing(self.granted)
+    }
+}
+
 /// The lease installed last, with the burst and rate that the bucket still holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct InstalledLease {

@@ -48,6 +48,19 @@ impl ReserveShape {
         Self { rate: Self::WINDOWED - Rate(1) - Rate(label), cap }
     }
 
+    /// This shape of a window's bucket, with a standing allotment that the store adds to it once.
+    #[must_use]
+    pub fn with_standing(self, tokens: Tokens) -> Self {
+        Self { rate: Self::WINDOWED - Rate(tokens.or_zero().0), ..self }
+    }
+
+    /// The inverse of [`Self::with_standing`].
+    #[must_use]
+    pub fn without_standing(self) -> (Self, Tokens) {
+        let standing = Tokens((Self::WINDOWED - self.clamped().rate).0).or_zero();
+        (Self { rate: self.rate.max(Self::WINDOWED), ..self }, standing)
+    }
+
     /// The rate without a quota's label.
     #[must_use]
     pub fn unlabelled_rate(&self) -> Rate {

@@ -73,6 +73,7 @@ impl Bucket {
         session: u64,
         when: Moment,
     ) -> Self {
+        let (shape, standing) = shape.without_standing();
         let mut bucket = stored.unwrap_or_else(|| Self::absent(shape, initial, generation, when.now));
         // The newest estimate of the window's end decides how long the bucket is kept.
         if let Some(initial) = initial.filter(|_| bucket.shape.is_windowed()) {
@@ -80,7 +81,18 @@ impl Bucket {
         }
         bucket.absent_full_at = generation.absent_full_at(shape, initial);
         bucket.settle(bucket.usable_shape(shape, generation, when.now), session, when);
+        bucket.take_standing(standing, session, when);
         bucket
+    }
+
+    /// Starts a window's allotment with these `tokens`, unless it has one or may have had one.
+    pub fn take_standing(&mut self, tokens: Tokens, session: u64, when: Moment) {
+        let may_be_spent = self.is_reserve_lost && !planted(Bug::StandingAfterLoss);
+        if tokens.is_positive() && self.lease.is_none() && !may_be_spent {
+            let empty = InstalledLease::empty(session, ALLOTMENT_DEADLINE, when.now);
+            self.lease = Some(InstalledLease { burst: tokens, ..empty });
+            self.level.tokens = cap_sum(self.level.tokens, tokens);
+        }
     }
 
     /// Moves the deadline of a lease that stays to the region's. Call this on a stored bucket before
@@ -196,6 +208,12 @@ impl Bucket {
     #[must_use]
     pub fn stored_level(&self) -> StoredLevel {
         StoredLevel { shape: self.shape, level: self.level.tokens, is_reserve_lost: self.is_reserve_lost }
+    }
+
+    /// Whether a quota's reserve counts as spent, because the store may have lost the bucket.
+    #[must_use]
+    pub fn is_reserve_lost(&self) -> bool {
+        self.is_reserve_lost
     }
 
     /// The store time from which the reserve refills. Some policy changes put it in the future.

@@ -4,7 +4,7 @@ use crate::quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
 use crate::quota::bucket::ReserveShape;
 use serde::{Deserialize, Serialize};
 
-/// A fraction in parts per million (0 to 1,000,000).
+/// A fraction in parts per million. Only an overshoot exceeds [`Self::ALL`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Fraction(pub u32);

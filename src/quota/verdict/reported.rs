@@ -31,7 +31,7 @@ impl ReportedLimit<'_> {
         let whole = |limit: ReportedQuota| Tokens::whole(i64::try_from(limit.burst).unwrap_or(i64::MAX));
         let burst = self.limit.map_or(Tokens::MAX, whole);
         match self.mode {
-            Mode::Approximate { max_overshoot } => burst + max_overshoot.of_tokens(burst),
+            Mode::Approximate { max_overshoot } => burst + max_overshoot.of_tokens(burst).min(burst),
             Mode::Strict | Mode::Split => burst,
         }
     }

@@ -51,13 +51,12 @@ impl PoolEstimate {
     /// The estimate for the region with `share`, if the pool holds `level` and answers in `round_trip`.
     ///
     /// The delay is two round trips, because the pool refills spent tokens only after it learns of them.
-    /// Granted tokens first repay the region's overdraft.
     #[must_use]
     pub fn new(division: &Division, share: Share, level: Tokens, round_trip: Micros) -> Self {
         let other_rates = division.shares.iter().map(|share| share.rate).sum::<Rate>() - share.rate;
         let other_caps = division.shares.iter().map(Share::cap).sum::<Tokens>() - share.cap();
         Self {
-            level: level - share.overdraft,
+            level,
             rate: (division.rate - other_rates).discount(DRIFT_PPM.saturating_mul(2)),
             cap: division.burst + division.overshoot() - other_caps,
             grant_delay: round_trip + round_trip,

@@ -11,9 +11,9 @@ use super::wire::{
 };
 use crate::pool::{
     Ack, AddRegion, Applied, ChangeNote, ClockReport, Entry, FollowGateway, FoundWithWitnesses,
-    GatewayConfig, Join, LeaseRequest, LendReserve, Op, PolicyOutcome, RateRequest, RegionId, RemoveRegion,
-    RenewLiveness, ResetBucket, ResetRefusal, SetBucket, SetPolicies, Stamp, StoreData, TakeReset,
-    WindowLeaseRequest,
+    GatewayConfig, Join, LeaseRequest, LendReserve, Op, OpenWindow, PolicyOutcome, RateRequest, RegionId,
+    RemoveRegion, RenewLiveness, ResetBucket, ResetRefusal, SetBucket, SetPolicies, Stamp, StandingAsk,
+    StoreData, TakeReset, WindowLeaseRequest,
 };
 use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::bucket::BucketId;
@@ -299,6 +299,12 @@ fn staying_leases() -> Vec<Op> {
             distrusts_leases: true,
         }),
         Op::RequestRate(RateRequest { request: lease_request(), debt, refund }),
+        Op::OpenWindow(OpenWindow {
+            policy: 3,
+            name: BucketId([8; 16]),
+            start: sent,
+            ask: Some(StandingAsk { region: RegionId(1), is_awaited: true, saves_memory: false }),
+        }),
     ];
     assert!(ops.iter().all(|op| op.feature_level() == 6));
     ops

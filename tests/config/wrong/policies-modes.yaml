@@ -12,7 +12,7 @@ policies:
 # expect: 2:5: `mode` is missing; add `mode: strict`, `mode: approximate` or `mode: split`
 # expect: 3:76: `mode` is `stict`; write `strict`, `approximate` or `split`
 # expect: 4:5: `max_overshoot` is missing; say how far above the limit all regions together may go: `max_overshoot: 10%`
-# expect: 5:104: `max_overshoot` is nothing; write more than 0% and at most 100%; for none at all, `mode: strict`
+# expect: 5:104: `max_overshoot` is nothing; write more than 0%, and at most 100% for each region; for none at all, `mode: strict`
 # expect: 6:104: `max_overshoot` is not a percentage: `101%`; write a percentage from 0% to 100%, such as `10%` or `2.5%` (at most four decimals)
 # expect: 7:83: `max_overshoot` is for `mode: approximate`, and the mode is `split`; remove it, or change the mode
 # expect: 8:83: `reserve` means nothing in `mode: split`, where regions keep all of the limit; remove it, or change the mode

@@ -15,7 +15,7 @@ use crate::sim::violation::Violation;
 use quorate::pool::{MemberPhase, Pool, SetBucket};
 use quorate::quota::amount::{Micros, Tokens};
 use quorate::quota::bucket::BucketId;
-use quorate::quota::policy::RegionName;
+use quorate::quota::policy::{RegionName, SHORT_WINDOW_MAX};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard};
 
@@ -37,6 +37,8 @@ struct Inner {
     whole: Tokens,
     /// The smallest such quota.
     least: Tokens,
+    /// When a change of policies or members was last settling.
+    unsettled_at: Option<Micros>,
     windows: BTreeMap<BucketId, WindowUsage>,
     /// The furthest that each region's clock has ever been ahead of true time.
     ahead: BTreeMap<RegionName, Micros>,
@@ -139,11 +141,14 @@ impl QuotaChecker {
         if !inner.enabled || inner.others.contains(&fill.bucket) || fill.is_refused {
             return;
         }
+        let has_changed = inner.unsettled_at.is_some_and(|at| now < at + SHORT_WINDOW_MAX);
+        let whole = inner.whole;
         let usage = inner.windows.entry(fill.bucket).or_default();
         let used = usage.datasets.get(&fill.data).map_or(Tokens::ZERO, |dataset| dataset.used);
         usage.created += (fill.level - used.or_zero()).or_zero();
-        // No debt is larger than the usage behind it.
-        if fill.tokens > fill.level + usage.datasets.values().map(|dataset| dataset.peak).sum() {
+        // No debt is larger than the usage behind it, and what data loss has withheld of a former share.
+        let withheld = if has_changed { usage.quota_max.max(whole) } else { Tokens::ZERO };
+        if fill.tokens > fill.level + withheld + usage.datasets.values().map(|dataset| dataset.peak).sum() {
             let message = format!("C2: a region adds more than its bucket can lack: {fill:?}");
             inner.violation.get_or_insert(Violation { at: now, message });
         }
@@ -165,6 +170,7 @@ impl QuotaChecker {
             return;
         }
         inner.read_quota(pool);
+        inner.unsettled_at = if pool.is_settled() { inner.unsettled_at } else { Some(now) };
         let before = std::mem::replace(&mut inner.members, members(pool));
         let agreed = inner.agreed(&before).max(inner.agreed(&inner.members));
         inner.majority = inner.majority.max(agreed);

@@ -142,7 +142,7 @@ pub fn propose_policies(world: &Arc<World>, index: usize, next: Vec<Policy>) {
             }
         });
     }
-    propose_in_background(world, index, Op::SetPolicies(SetPolicies { expected, policies: next }));
+    propose_in_background(world, index, [Op::SetPolicies(SetPolicies { expected, policies: next })]);
 }
 
 /// Proposes a reset of `target` from a region, if its daemon is up and the policy exists.
@@ -154,14 +154,15 @@ pub fn reset_bucket(world: &World, index: usize, target: &Target) {
     let what = format!("{} {} is reset", target.policy, target.value);
     world.record_fault(Micros::ZERO, &[index], Effect::None, what);
     let reset = ResetBucket { policy, bucket: target.bucket, by: "operator".into(), reason: "test".into() };
-    propose_in_background(world, index, Op::ResetBucket(reset));
+    propose_in_background(world, index, [Op::ResetBucket(reset)]);
 }
 
-pub fn propose_in_background(world: &World, index: usize, op: Op) {
+pub fn propose_in_background(world: &World, index: usize, ops: impl IntoIterator<Item = Op>) {
     let Some(log) = world.consensus.log(index, 0) else { return };
+    let ops = ops.into_iter().collect();
     tokio::spawn(async move {
         // The proposal may fail: the checkers follow the committed log.
-        let _ = log.propose(vec![op], Instant::now() + Duration::from_secs(3)).await;
+        let _ = log.propose(ops, Instant::now() + Duration::from_secs(3)).await;
     });
 }
 

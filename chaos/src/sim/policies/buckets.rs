@@ -16,7 +16,7 @@ pub fn random(rng: &SimRng, profile: FaultProfile, name: &str, regions: &[Region
     let amount = (burst * percent / 100).max(1);
     let amount = if rng.percent(5) { 0 } else { amount };
     let mode = match rng.int(0, 9) {
-        0..3 => Mode::Approximate { max_overshoot: fraction(rng.int(1, 100)) },
+        0..3 => Mode::Approximate { max_overshoot: fraction(rng.int(1, 100) * rng.pick(&[1, 1, 4])) },
         3 => Mode::Split,
         _ => Mode::Strict,
     };

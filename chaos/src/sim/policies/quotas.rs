@@ -19,7 +19,7 @@ pub fn random(rng: &SimRng, names: &[RegionName]) -> Policy {
     let limit = Limit::Quota(Quota { quota, per, algorithm: Algorithm::FixedWindow });
     let mode = match rng.int(0, 3) {
         0 => Mode::Split,
-        1 => Mode::Approximate { max_overshoot: Fraction::percent(20) },
+        1 => Mode::Approximate { max_overshoot: Fraction::percent(rng.pick(&[20, 20, 300])) },
         _ => Mode::Strict,
     };
     let (reserve, weights) = (reserve(rng), weights(rng, names));

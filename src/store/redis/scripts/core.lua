@@ -6,8 +6,9 @@
 --            sends minus the number of its terms instead.
 -- ARGV[2]    '<dd': the range of store time in which this call may run
 -- ARGV[3]    for each bucket key, or once for all, '<dddd': the reserve's rate and cap; the level (negative:
---            full) and time of an absent bucket. A negative rate marks a quota. Its last two numbers are the
---            window's end (negative: unknown) and start (0: too long ago for an absent bucket to be full).
+--            full) and time of an absent bucket. A quota's rate is -1, less its standing allotment. Its
+--            last two numbers are the window's end (negative: unknown) and start (0: too long ago for an absent
+--            bucket to be full).
 --
 -- An answer begins with a status letter:
 --     K  success; the script's own answer follows
@@ -248,6 +249,8 @@ end
 local function read(i, value)
   local rate, cap, level, at = unpack_at('<dddd', ARGV[3], #ARGV[3] > 32 and i * 32 - 31 or 1)
   local key, needed_until, bucket = KEYS[i + 1], absent_full_at(rate, cap, level, at)
+  local standing = -1 - rate
+  rate = standing > 0 and -1 or rate
   if not value then
     bucket = absent(key, rate, cap, level, at)
   else
@@ -288,6 +291,11 @@ local function read(i, value)
     bucket.window_end = level
   end
   settle(bucket, rate, cap)
+  if standing > 0 and not bucket.seq and not bucket.is_reserve_lost then
+    bucket.session, bucket.seq, bucket.push, bucket.granted, bucket.burst, bucket.deadline,
+      bucket.fenced_until, bucket.incarnation = session, 0, 0, 0, standing, EXACT_MAX, now, 0
+    bucket.level = min(bucket.level + standing, EXACT_MAX)
+  end
   return bucket
 end
 

@@ -26,7 +26,7 @@ local stored = fetch()
 -- rate and cap include the lease.
 local function settle_plain(value, rate, cap)
   local size, shown_rate = #value, rate < 0 and -1 or rate
-  if size == PLAIN_BYTES then
+  if size == PLAIN_BYTES and rate == shown_rate then
     local level, at, old_rate, old_cap, rem = unpack_at('<ddddI4', value)
     if rate == old_rate and cap == old_cap and rem < RESERVE_LOST then
       level, rem = accrued(level, rem, rate, now - at, cap)
@@ -37,10 +37,10 @@ local function settle_plain(value, rate, cap)
       unpack_at('<ddddI4dddddddd', value)
     local holds = deadline == EXACT_MAX or fenced_until > late
       and (deadline > late or extended(push, deadline, fenced_until) > late or burst == 0 and lease_rate == 0)
-    if holds and owner == session and rate == old_rate and cap == old_cap and rem < RESERVE_LOST
+    if holds and owner == session and shown_rate == old_rate and cap == old_cap and rem < RESERVE_LOST
       and shown_rate + lease_rate < EXACT_MAX and cap + burst < EXACT_MAX
     then
-      level, rem = accrued(level, rem, rate + lease_rate, now - at, cap + burst)
+      level, rem = accrued(level, rem, shown_rate + lease_rate, now - at, cap + burst)
       return level, rem, now > at and now or at, shown_rate + lease_rate, cap + burst
     end
   end
@@ -50,6 +50,7 @@ end
 local function settle_absent(rate, cap, level, at)
   if rate < 0 then
     if at > 0 and (generation_full or at > generation_start) then
+      cap = min(cap + (-1 - rate), EXACT_MAX)
       return cap, 0, now, -1, cap
     end
   elseif level < 0 and generation_full then
@@ -70,6 +71,11 @@ local function encode_plain(old, level, rem, at, rate, cap, needed_until, window
     keep_until = at + time_to_fill(level, rate, cap)
     keep_until = keep_until > needed_until and keep_until or needed_until
   end
+  if rate < -1 and not old then
+    return keep_until,
+      pack('<ddddI4dddddddd', level, at, -1, cap, rem, session, 0, 0, 0, -1 - rate, 0, EXACT_MAX, now)
+  end
+  rate = rate < 0 and -1 or rate
   if not old or #old == PLAIN_BYTES then
     return keep_until, pack('<ddddI4', level, at, rate, cap, rem)
   end

@@ -27,10 +27,12 @@ impl BucketModel {
         initial: Option<InitialLevel>,
         when: Moment,
     ) -> Bucket {
+        let (shape, standing) = shape.without_standing();
         let stored = self.buckets.get(&id).map(|stored| stored.extended(self.liveness));
         let mut b = stored.unwrap_or_else(|| Bucket::absent(shape, initial, self.generation, when.now));
         let usable = self.before_call.get(&id).map(|b| b.usable_shape(shape, self.generation, when.now));
         b.settle(usable.unwrap_or(shape), self.session, when);
+        b.take_standing(standing, self.session, when);
         b
     }
 

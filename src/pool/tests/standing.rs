@@ -1,0 +1,203 @@
+//! Standing allotments of short quotas: their size, their cover, and what ends them.
+
+use super::fixtures::{A, B, BUCKET, ack, apply, cluster, renewal, request, set};
+use super::support::policy;
+use crate::pool::*;
+use crate::quota::amount::{Micros, Tokens};
+use crate::quota::bucket::BucketId;
+use crate::quota::calendar::Window;
+use crate::quota::limit::{Algorithm, Limit, Period, Quota, Unit};
+use crate::quota::matching::window_bucket;
+use crate::quota::policy::*;
+
+/// 2024-02-29T12:00:00Z
+const NOON: Micros = Micros::seconds(1_709_208_000);
+const PER: Period = Period::Length { seconds: 5 };
+
+/// A quota without reserves.
+pub(crate) fn quota(quota: u64, mode: Mode) -> Policy {
+    let limit = Limit::Quota(Quota { quota, per: PER, algorithm: Algorithm::FixedWindow });
+    let reserve = Reserve { rate: Fraction::NONE, burst: Fraction::NONE };
+    Policy { limit, ..policy("p", 1, Unit::Second, 1, mode, reserve) }
+}
+
+/// Two live regions whose clocks read noon.
+pub(crate) fn live_cluster(policy: Policy) -> Pool {
+    let mut pool = cluster(vec![policy]);
+    let mut ops = vec![Op::RaiseFeatureLevel(FEATURE_LEVEL)];
+    ops.extend([A, B].map(|region| Op::StoreData(StoreData { region, nonce: 5, data: 1 })));
+    ops.extend([A, B].map(|region| Op::ReportClock(ClockReport { region, wall_clock: NOON })));
+    ops.extend([A, B].map(|region| renewal(region, 5)));
+    apply(&mut pool, 0, ops);
+    pool
+}
+
+/// `A` has asked once of a quota of 100, and the next window has begun.
+fn warm() -> Pool {
+    let mut pool = live_cluster(quota(100, Mode::Strict));
+    ask(&mut pool, A, false);
+    live(&mut pool, 5, &[A, B]);
+    pool
+}
+
+fn live(pool: &mut Pool, seconds: i64, regions: &[RegionId]) {
+    for _ in 0..seconds {
+        apply(pool, 1_000, regions.iter().map(|region| renewal(*region, 5)).collect());
+    }
+}
+
+/// The window that runs `ahead` of the pool's time, and its bucket.
+pub(crate) fn window(pool: &Pool, ahead: Micros) -> (BucketId, Window) {
+    let window = PER.window_on(None, pool.cluster_time(pool.raft_time()).unwrap() + ahead);
+    (window_bucket(BUCKET, PER, window.start), window)
+}
+
+fn usable_in(pool: &Pool, region: RegionId, window: (BucketId, Window)) -> i64 {
+    pool.standing((0, Some(BUCKET)), window, region).usable.floor()
+}
+
+fn usable(pool: &Pool, region: RegionId) -> i64 {
+    usable_in(pool, region, window(pool, Micros::ZERO))
+}
+
+pub(crate) fn open(pool: &Pool, ask: Option<StandingAsk>) -> Op {
+    Op::OpenWindow(OpenWindow { policy: 0, name: BUCKET, start: window(pool, Micros::ZERO).1.start, ask })
+}
+
+fn ask(pool: &mut Pool, region: RegionId, is_awaited: bool) {
+    let op = open(pool, Some(StandingAsk { region, is_awaited, saves_memory: false }));
+    apply(pool, 0, vec![op]);
+}
+
+/// The request, for the running window.
+pub(crate) fn allotment(pool: &Pool, request: LeaseRequest) -> Op {
+    let ((bucket, window), seen) =
+        (window(pool, Micros::ZERO), Stamp { term: 1, raft_time: pool.raft_time() });
+    let request = LeaseRequest { bucket, seen, ..request };
+    Op::RequestAllotment(WindowLeaseRequest { start: window.start, request })
+}
+
+/// What the region holds of the running window after asking for all of it.
+fn obtains(pool: &mut Pool, region: RegionId, is_named: bool) -> i64 {
+    let all = LeaseRequest { shortfall: Tokens::whole(1_000), ..request(region, 1) };
+    let ops = is_named.then(|| open(pool, None)).into_iter().chain([allotment(pool, all)]).collect();
+    apply(pool, 0, ops);
+    pool.allotment(window(pool, Micros::ZERO).0, region, 1).unwrap().floor()
+}
+
+#[test]
+fn a_region_starts_each_later_window_with_half_of_the_pool_and_others_get_the_rest() {
+    let mut pool = warm();
+    live(&mut pool, 3_600, &[A, B]);
+    assert_eq!((usable(&pool, A), usable(&pool, B), pool.bucket_count()), (50, 0, 0));
+    assert_eq!(obtains(&mut pool, B, true), 50);
+    assert_eq!(usable(&pool, A), 50);
+}
+
+#[test]
+fn a_window_that_is_open_already_gets_none() {
+    let mut pool = live_cluster(quota(100, Mode::Strict));
+    assert_eq!(obtains(&mut pool, B, true), 100);
+    ask(&mut pool, A, true);
+    let given_away = window(&pool, Micros::ZERO);
+    assert_eq!(usable_in(&pool, A, given_away), 0);
+    live(&mut pool, 6, &[A, B]);
+    assert_eq!((pool.bucket_count(), usable_in(&pool, A, given_away), usable(&pool, A)), (0, 0, 50));
+}
+
+#[test]
+fn what_the_store_has_not_taken_is_free_at_the_regions_first_request() {
+    let mut pool = warm();
+    assert_eq!(obtains(&mut pool, A, true), 100);
+    assert_eq!(usable(&pool, A), 0);
+}
+
+#[test]
+fn a_quarter_of_the_pool_stays_free() {
+    let mut pool = warm();
+    (0..5).for_each(|_| ask(&mut pool, A, true));
+    live(&mut pool, 5, &[A, B]);
+    assert_eq!((usable(&pool, A), obtains(&mut pool, B, true)), (75, 25));
+}
+
+#[test]
+fn a_region_that_is_alone_takes_all_of_a_brief_window_once_its_requests_wait() {
+    let per = Period::Calendar(Unit::Second);
+    let limit = Limit::Quota(Quota { quota: 100, per, algorithm: Algorithm::FixedWindow });
+    for (is_awaited, expected) in [(false, 50), (true, 100)] {
+        let mut pool = live_cluster(Policy { limit: limit.clone(), ..quota(100, Mode::Strict) });
+        ask(&mut pool, A, is_awaited);
+        let next = per.window_on(None, NOON + Micros::seconds(1));
+        assert_eq!(usable_in(&pool, A, (window_bucket(BUCKET, per, next.start), next)), expected);
+    }
+}
+
+#[test]
+fn a_silent_region_uses_none_beyond_its_cover_and_the_pool_counts_none() {
+    let mut pool = warm();
+    let stale = pool.clone();
+    live(&mut pool, 10, &[B]);
+    assert_eq!((usable_in(&stale, A, window(&pool, Micros::ZERO)), obtains(&mut pool, B, true)), (50, 50));
+    live(&mut pool, 5, &[B]);
+    assert_eq!((usable_in(&stale, A, window(&pool, Micros::ZERO)), obtains(&mut pool, B, true)), (0, 100));
+    live(&mut pool, 1, &[A, B]);
+    assert_eq!((usable(&pool, A), usable_in(&pool, A, window(&pool, Micros::seconds(5)))), (0, 50));
+}
+
+#[test]
+fn a_reduction_frees_tokens_only_beyond_the_holders_cover() {
+    let mut pool = warm();
+    ask(&mut pool, A, false);
+    let stale = pool.clone();
+    ask(&mut pool, B, true);
+    live(&mut pool, 10, &[A, B]);
+    assert_eq!((usable_in(&stale, A, window(&pool, Micros::ZERO)), usable(&pool, A)), (75, 37));
+    ask(&mut pool, B, true);
+    assert_eq!(obtains(&mut pool, B, true), 25);
+    live(&mut pool, 5, &[A, B]);
+    ask(&mut pool, B, true);
+    live(&mut pool, 5, &[A, B]);
+    assert_eq!((usable(&pool, A), usable(&pool, B)), (37, 32));
+}
+
+#[test]
+fn a_change_of_the_quota_ends_them_at_the_region_first() {
+    let mut pool = warm();
+    apply(&mut pool, 0, set(vec![quota(60, Mode::Strict)]));
+    assert_eq!((usable(&pool, A), obtains(&mut pool, B, true)), (0, 10));
+    apply(&mut pool, 0, vec![ack(A, 2), ack(B, 2)]);
+    live(&mut pool, 30, &[A, B]);
+    assert_eq!(usable(&pool, A), 0);
+    ask(&mut pool, A, false);
+    live(&mut pool, 15, &[A, B]);
+    assert_eq!((usable(&pool, A), obtains(&mut pool, B, true)), (30, 30));
+}
+
+#[test]
+fn a_request_without_the_name_gets_tokens_once_the_covers_have_run_out() {
+    let mut pool = warm();
+    assert_eq!(obtains(&mut pool, B, false), 0);
+    live(&mut pool, 15, &[A, B]);
+    assert_eq!((usable(&pool, A), obtains(&mut pool, B, false)), (0, 100));
+    live(&mut pool, 610, &[A, B]);
+    assert_eq!(usable(&pool, A), 50);
+}
+
+#[test]
+fn idle_ones_end_after_hours_or_when_memory_is_short() {
+    let mut pool = warm();
+    assert!(pool.ledger_bytes() > 0);
+    for (idle, saves_memory) in [(Micros::seconds(7 * 3_600), false), (Micros::seconds(70), true)] {
+        let mut pool = pool.clone();
+        apply(&mut pool, idle.0 / 1_000, vec![]);
+        for _ in 0..4 {
+            let ask = saves_memory.then_some(StandingAsk { region: B, is_awaited: true, saves_memory });
+            let other = OpenWindow { policy: 0, name: BucketId([1; 16]), start: Micros::ZERO, ask };
+            apply(&mut pool, 0, vec![Op::OpenWindow(other)]);
+            live(&mut pool, 40, &[A, B]);
+        }
+        assert_eq!((usable(&pool, A), pool.ledger_bytes()), (0, 0));
+    }
+    live(&mut pool, 300, &[A, B]);
+    assert_eq!(usable(&pool, A), 50);
+}
