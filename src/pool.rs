@@ -83,7 +83,7 @@ pub use query::leases::StayingLease;
 pub use query::reach::Reach;
 pub use query::views::{PermitsView, QuotaView, RateView};
 pub use query::withheld::{ChangePreview, Withheld};
-pub use record::{LeaseFlags, LeaseRecord, OrphanedLease, REQUEST_AGE_MAX, Tenure};
+pub use record::{LeaseFlags, LeaseRecord, Need, OrphanedLease, REQUEST_AGE_MAX, Tenure};
 pub use resets::{RESET_TEXT_MAX, RESETS_MAX, Reset};
 pub use restore::AssumeSpent;
 pub use state::BUCKETS_MAX;

@@ -5,7 +5,7 @@
 
 use super::capacity::PoolCapacity;
 use super::entry::{LeaseRequest, RegionId};
-use super::record::LeaseRecord;
+use super::record::{LeaseRecord, Need};
 use crate::bugs::{Bug, planted};
 use crate::quota::amount::{Level, Micros, Rate, Tokens};
 use serde::{Deserialize, Deserializer, Serialize};
@@ -82,13 +82,13 @@ impl Ledger {
         let (now, advisory_ttl) = (self.at, capacity.division.lease);
         // A debt outlasts the advisory fields, unless renewals repeat it.
         let in_debt = |r: &LeaseRecord| match r.stays_in() {
-            _ if r.want >= Tokens::ZERO => false,
+            _ if !r.need.is_debt() => false,
             Some(_) => r.debt_at(now, capacity.share_of(r.region).rate).0.is_positive(),
             None => capacity.windowed,
         };
         for record in self.records.iter_mut().filter(|r| r.requested_at + advisory_ttl <= now) {
-            (record.demand, record.want) =
-                (Rate::ZERO, if in_debt(record) { record.want } else { Tokens::ZERO });
+            (record.demand, record.need) =
+                (Rate::ZERO, if in_debt(record) { record.need } else { Need::default() });
         }
         self.records.retain(|r| r.obsolete_at(advisory_ttl) > now || in_debt(r));
         self.records.shrink_to_fit();
@@ -123,13 +123,13 @@ impl Ledger {
     /// Takes back the rate, burst and tokens that a request releases. Returns `None` for a stale or duplicate
     /// request.
     ///
-    /// The store has had its current data `since` that epoch. The request accounts for any lease in that
-    /// data, because the store has fenced the daemon that took it. An older lease is orphaned.
+    /// The request accounts for any lease in the store's current data, because the store has fenced the daemon
+    /// that took it. An older lease is orphaned.
     pub(super) fn release(
         &mut self,
         capacity: &PoolCapacity<'_>,
         request: &LeaseRequest,
-        since: u64,
+        sender: Sender,
     ) -> Option<Released> {
         let now = self.at;
         let record = self.record_mut(request.region)?;
@@ -137,7 +137,7 @@ impl Ledger {
         if same_epoch && request.seq <= record.seq && !planted(Bug::NoSeqCheck) {
             return None;
         }
-        let continues = same_epoch || record.epoch >= since || planted(Bug::LeaseResumedAfterLoss);
+        let continues = same_epoch || record.epoch >= sender.since || planted(Bug::LeaseResumedAfterLoss);
         let mut expires = if record.state.live && continues { record.expires } else { now };
         if !continues && record.state.live {
             // An empty lease must not extend an earlier orphaned lease.
@@ -165,7 +165,8 @@ impl Ledger {
         // Returned tokens cannot exceed the released burst, so a duplicate that outlives its tombstone adds
         // nothing.
         let most = if planted(Bug::TombstoneDroppedEarly) { Tokens::MAX } else { record.burst - held };
-        let all = request.returned.or_zero() + unread.or_zero();
+        let all =
+            if sender.is_corrected { Tokens::ZERO } else { request.returned.or_zero() + unread.or_zero() };
         let returned = all.min(most);
         // A reset refills live leases. Those tokens count within the burst that the region keeps.
         let kept = (all - returned).min(unread.or_zero()).min(held);
@@ -212,14 +213,14 @@ impl Ledger {
     /// Records the debt that the request reports.
     pub(super) fn note_debt(&mut self, region: RegionId, debt: Tokens) {
         if let Some(record) = self.record_mut(region).filter(|_| debt.is_positive()) {
-            record.want = -debt;
+            record.need = Need::owing(debt);
         }
     }
 
     /// Clears all debts, at the end of a window or on a reset.
     pub(super) fn clear_debts(&mut self) {
         for record in self.records.iter_mut() {
-            record.want = record.want.or_zero();
+            record.need = Need::wanting(record.need.wanted());
         }
     }
 
@@ -244,6 +245,17 @@ impl Ledger {
         self.level = Level::new(burst.or_zero());
         pushed
     }
+}
+
+/// What the pool knows of a lease request's region.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Sender {
+    /// A leaving region gets nothing.
+    pub(super) is_active: bool,
+    /// Its first epoch with its store's current data.
+    pub(super) since: u64,
+    /// It has yet to take a correction, whose target includes the tokens that it returns or has not read.
+    pub(super) is_corrected: bool,
 }
 
 /// The result of [`Ledger::release`].

@@ -46,13 +46,48 @@ pub struct LeaseRecord {
     pub requested_at: Micros,
     /// Advisory: [`LeaseRequest::demand`].
     pub demand: Rate,
-    /// Advisory. Timed: [`LeaseRequest::want`]. Otherwise the tokens that the region asked for in vain.
-    /// Always negative for a [`Self::debt`].
-    pub want: Tokens,
+    /// Advisory.
+    pub need: Need,
     /// Advisory: [`LeaseRequest::largest_cost`], and at least one token.
     pub largest_cost: Tokens,
     /// The unexpired leases of this region's earlier epochs.
     pub orphan: Option<Box<OrphanedLease>>,
+}
+
+/// What a region wants or owes, never both. There are millions of records, so it takes one number.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct Need(Tokens);
+
+impl Need {
+    pub(super) fn wanting(tokens: Tokens) -> Self {
+        Self(tokens.or_zero())
+    }
+
+    pub(super) fn owing(debt: Tokens) -> Self {
+        Self(-debt.or_zero())
+    }
+
+    /// Timed: [`LeaseRequest::want`]. Otherwise the tokens that the region asked for in vain.
+    #[must_use]
+    pub fn wanted(self) -> Tokens {
+        self.0.or_zero()
+    }
+
+    /// The debt that the region reported.
+    #[must_use]
+    pub fn owed(self) -> Tokens {
+        (-self.0).or_zero()
+    }
+
+    pub(super) fn is_debt(self) -> bool {
+        self.owed().is_positive()
+    }
+
+    /// Notes that the region gets these tokens. A debt stays as it was reported.
+    pub(super) fn meet(&mut self, tokens: Tokens) {
+        self.0 -= self.wanted().min(tokens);
+    }
 }
 
 /// How long a region may keep what a record grants.
@@ -177,7 +212,7 @@ impl LeaseRecord {
     /// The region's unpaid debt. For a token bucket, this ignores refill since the lease request.
     #[must_use]
     pub fn debt(&self) -> Tokens {
-        if self.want < Tokens::ZERO { (-(self.want + self.granted)).or_zero() } else { Tokens::ZERO }
+        (self.need.owed() - self.granted).or_zero()
     }
 
     /// What refill has left of the debt at `raft_time`, and the rate of that refill. `reserve` is the rate of

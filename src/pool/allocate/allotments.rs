@@ -20,9 +20,9 @@ use super::offer::{Answer, max_min, note_demand};
 use crate::bugs::{Bug, planted};
 use crate::pool::capacity::PoolCapacity;
 use crate::pool::entry::{LEASES_STAY, LeaseRequest, RegionId};
-use crate::pool::ledger::Ledger;
-use crate::pool::members::MemberPhase;
-use crate::pool::record::{LeaseFlags, LeaseRecord, Tenure};
+use crate::pool::ledger::{Ledger, Sender};
+
+use crate::pool::record::{LeaseFlags, LeaseRecord, Need, Tenure};
 use crate::quota::amount::{Micros, Tokens};
 
 use crate::quota::limit::spike_allotment;
@@ -36,15 +36,13 @@ const ACTIVE_WINDOW: Micros = Micros::seconds(10);
 /// again.
 const SHORTFALL_TTL: Micros = Micros::seconds(1);
 
-/// Frees the tokens that the region no longer holds and allots what it needs. `since` is the first epoch with
-/// the store's current data. Of a budget, which is a quota with long windows, a region gets no more than it
-/// asks for.
+/// Frees the tokens that the region no longer holds and allots what it needs. Of a budget, which is a quota
+/// with long windows, a region gets no more than it asks for.
 pub(in crate::pool) fn answer(
     capacity: &PoolCapacity<'_>,
     ledger: &mut Ledger,
     request: &LeaseRequest,
-    phase: MemberPhase,
-    since: u64,
+    sender: Sender,
     is_budget: bool,
 ) -> Option<Answer> {
     let now = ledger.at;
@@ -52,7 +50,7 @@ pub(in crate::pool) fn answer(
     if record.epoch == request.epoch && request.seq <= record.seq && !planted(Bug::NoSeqCheck) {
         return None;
     }
-    let known = record.is_allotment_since(since);
+    let known = record.is_allotment_since(sender.since);
     let counted = if known { record.burst } else { Tokens::ZERO };
     let expects_spike = !is_budget && (!known || !record.demand.is_positive());
     let held = request.held_burst;
@@ -67,13 +65,12 @@ pub(in crate::pool) fn answer(
         expires: if held == Tokens::ZERO { now } else { Micros::MAX },
         ..LeaseRecord::default()
     };
-    let wants =
-        if phase == MemberPhase::Active { (request.demand, request.want) } else { Default::default() };
+    let wants = if sender.is_active { (request.demand, request.want) } else { Default::default() };
     note_demand(record, capacity, now, wants.0, Tokens::ZERO, request.largest_cost);
     ledger.level.tokens += counted - held;
     // A store that lost its data has forgotten that it returned part of its reserve.
     ledger.clip(capacity);
-    let shortfall = if phase == MemberPhase::Active { request.shortfall.or_zero() } else { Tokens::ZERO };
+    let shortfall = if sender.is_active { request.shortfall.or_zero() } else { Tokens::ZERO };
     let left = left_for(capacity, ledger, Some(request.region));
     let more = share(
         ledger,
@@ -85,7 +82,7 @@ pub(in crate::pool) fn answer(
     let record = ledger.record_mut(request.region)?;
     record.offer_burst = request.level.or_zero();
     let debt = -if capacity.feature_level >= LEASES_STAY { request.level } else { request.want };
-    record.want = if debt.is_positive() { -debt } else { (shortfall - more).or_zero() };
+    record.need = if debt.is_positive() { Need::owing(debt) } else { Need::wanting(shortfall - more) };
     allot(record, more);
     ledger.level.tokens -= more;
     let mut regions = vec![request.region];
@@ -183,9 +180,7 @@ pub(in crate::pool) fn distribute(
             continue;
         }
         allot(record, more);
-        if record.want.is_positive() {
-            record.want = (record.want - more).or_zero();
-        }
+        record.need.meet(more);
         record.push = record.push.saturating_add(1);
         given += more;
         pushed.push(record.region);
@@ -196,9 +191,9 @@ pub(in crate::pool) fn distribute(
 
 /// A region's debt, or its recent unmet shortfall.
 pub(in crate::pool) fn unmet_demand(ledger: &Ledger, record: &LeaseRecord) -> Tokens {
-    if record.want < Tokens::ZERO {
+    if record.need.is_debt() {
         return record.debt();
     }
     let recent = record.is_allotment() && ledger.at - record.requested_at < SHORTFALL_TTL;
-    if recent { record.want } else { Tokens::ZERO }
+    if recent { record.need.wanted() } else { Tokens::ZERO }
 }

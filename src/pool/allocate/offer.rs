@@ -3,7 +3,7 @@
 use crate::pool::capacity::PoolCapacity;
 use crate::pool::entry::RegionId;
 use crate::pool::ledger::Breach;
-use crate::pool::record::LeaseRecord;
+use crate::pool::record::{LeaseRecord, Need};
 use crate::quota::amount::{MICROS_PER_TOKEN, Micros, Rate, Tokens};
 
 /// From this feature level on, a push divides the pool's tokens among its recipients. Below it, the first
@@ -40,7 +40,7 @@ pub(in crate::pool) fn note_demand(
     let one = Tokens(MICROS_PER_TOKEN);
     record.requested_at = now;
     record.demand = demand.or_zero();
-    record.want = want.or_zero();
+    record.need = Need::wanting(want);
     record.largest_cost = largest_cost.clamp(one, capacity.division.burst.max(one));
 }
 

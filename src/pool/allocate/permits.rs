@@ -66,7 +66,7 @@ pub(super) fn distribute(
 }
 
 fn wants(record: &LeaseRecord) -> Tokens {
-    if record.demand.is_positive() { record.want } else { Tokens::ZERO }
+    if record.demand.is_positive() { record.need.wanted() } else { Tokens::ZERO }
 }
 
 /// The region's recent unmet demand.

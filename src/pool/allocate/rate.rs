@@ -9,8 +9,8 @@ use super::offer::{Answer, max_min, note_demand};
 
 use crate::pool::capacity::PoolCapacity;
 use crate::pool::entry::{LeaseRequest, RateRequest, RegionId};
-use crate::pool::ledger::{Breach, Ledger};
-use crate::pool::members::MemberPhase;
+use crate::pool::ledger::{Breach, Ledger, Sender};
+
 use crate::pool::record::{LeaseFlags, LeaseRecord, Tenure};
 use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::bucket::Incarnation;
@@ -23,33 +23,23 @@ const SHARE_TTL: Micros = Micros::millis(700);
 /// A fair share is this much of a region's demand, if the pool has enough for all.
 const HEADROOM_PERCENT: i64 = 125;
 
-/// The sender of a request.
-#[derive(Clone, Copy, Debug)]
-pub(in crate::pool) struct Holder {
-    pub(in crate::pool) phase: MemberPhase,
-    /// Its first epoch with its store's current data.
-    pub(in crate::pool) since: u64,
-    pub(in crate::pool) incarnation: Incarnation,
-}
-
 /// Takes back what the region releases, and divides what is free among the claims, its own included.
 pub(in crate::pool) fn answer(
     capacity: &PoolCapacity<'_>,
     ledger: &mut Ledger,
     RateRequest { request, debt, refund }: &RateRequest,
-    holder: Holder,
+    (sender, incarnation): (Sender, Incarnation),
 ) -> Option<Answer> {
     let (now, before) = (ledger.at, ledger.level.tokens);
-    let released = ledger.release(capacity, request, holder.since)?;
+    let released = ledger.release(capacity, request, sender)?;
     ledger.level.tokens += refund.or_zero();
     ledger.clip(capacity);
     let (free_before, tokens_before) = (ledger.free(capacity), ledger.level.tokens);
 
-    // A leaving region gets nothing.
-    let claims = |amount: Tokens| if holder.phase == MemberPhase::Active { amount } else { Tokens::ZERO };
-    let demand = if holder.phase == MemberPhase::Active { request.demand } else { Rate::ZERO };
+    let claims = |amount: Tokens| if sender.is_active { amount } else { Tokens::ZERO };
+    let demand = if sender.is_active { request.demand } else { Rate::ZERO };
     let record = ledger.record_mut(request.region)?;
-    record.tenure = Tenure::Stays(holder.incarnation);
+    record.tenure = Tenure::Stays(incarnation);
     (record.epoch, record.seq, record.push) = (request.epoch, request.seq, 0);
     (record.state, record.expires) = (LeaseFlags { live: true, waits: false }, released.expires);
     (record.offer_rate, record.granted) = (record.rate, Tokens::ZERO);
@@ -86,7 +76,7 @@ pub(in crate::pool) fn take_back(ledger: &mut Ledger, request: &LeaseRequest, si
     };
     (record.epoch, record.seq, record.push) = (request.epoch, request.seq, 0);
     (record.burst, record.rate, record.offer_burst, record.offer_rate) = Default::default();
-    (record.granted, record.demand, record.want) = Default::default();
+    (record.granted, record.demand, record.need) = Default::default();
     true
 }
 
@@ -166,13 +156,13 @@ fn passed_over(ledger: &Ledger) -> Vec<RegionId> {
 }
 
 fn grant(record: &mut LeaseRecord, (rate, burst): (Rate, Tokens), tokens: Tokens) {
-    let lacked = record.want.or_zero().min(tokens);
+    let lacked = record.need.wanted().min(tokens);
     record.rate += rate;
     record.offer_rate = record.rate;
     record.burst += burst;
     record.granted += tokens;
     record.offer_burst = (record.offer_burst + tokens - lacked).min(record.burst);
-    record.want -= lacked;
+    record.need.meet(tokens);
 }
 
 /// Whether the record's region asked so recently that it counts as connected.
@@ -184,7 +174,7 @@ pub(in crate::pool) fn is_claiming(ledger: &Ledger, record: &LeaseRecord) -> boo
 pub(in crate::pool) fn lacks(ledger: &Ledger, record: &LeaseRecord) -> Tokens {
     match record.tenure {
         _ if !is_claiming(ledger, record) => Tokens::ZERO,
-        Tenure::Stays(_) => record.want.max(record.debt()),
+        Tenure::Stays(_) => record.need.wanted().max(record.debt()),
         Tenure::Timed(_) if record.state.waits => record.largest_cost,
         Tenure::Timed(_) | Tenure::Allotment => Tokens::ZERO,
     }

@@ -5,9 +5,9 @@ use super::permits;
 use crate::bugs::{Bug, planted};
 use crate::pool::capacity::PoolCapacity;
 use crate::pool::entry::{LeaseRequest, RegionId};
-use crate::pool::ledger::{Breach, Ledger};
+use crate::pool::ledger::{Breach, Ledger, Sender};
 use crate::pool::legacy::{contention, rate, window};
-use crate::pool::members::MemberPhase;
+
 use crate::pool::record::{LeaseRecord, TRACKS_DEBTS, Tenure};
 use crate::pool::resets::Reset;
 use crate::quota::amount::{Micros, Rate, Tokens};
@@ -15,20 +15,19 @@ use crate::quota::amount::{Micros, Rate, Tokens};
 /// Takes back what the region releases, allocates, writes the record, and offers freed capacity to other
 /// regions.
 ///
-/// A leaving region gets nothing. During a `reset`, the region keeps granted tokens that it has not installed
+/// During a `reset`, the region keeps granted tokens that it has not installed
 /// yet. They and the reset's refill of its reserve count towards its level, so the lease leaves room for
-/// both. `since` is the first epoch with the store's current data.
+/// both.
 pub(in crate::pool) fn answer(
     capacity: &PoolCapacity<'_>,
     ledger: &mut Ledger,
     request: &LeaseRequest,
-    phase: MemberPhase,
+    sender: Sender,
     reset: Option<&Reset>,
-    since: u64,
 ) -> Option<Answer> {
     let plain = without_debt(request, capacity).filter(|_| capacity.feature_level >= TRACKS_DEBTS);
-    let answer = answer_plain(capacity, ledger, plain.as_ref().unwrap_or(request), phase, reset, since)?;
-    if plain.is_some() && phase == MemberPhase::Active {
+    let answer = answer_plain(capacity, ledger, plain.as_ref().unwrap_or(request), sender, reset)?;
+    if plain.is_some() && sender.is_active {
         ledger.note_debt(request.region, -request.want);
     }
     Some(answer)
@@ -39,13 +38,12 @@ fn answer_plain(
     capacity: &PoolCapacity<'_>,
     ledger: &mut Ledger,
     request: &LeaseRequest,
-    phase: MemberPhase,
+    sender: Sender,
     reset: Option<&Reset>,
-    since: u64,
 ) -> Option<Answer> {
     let now = ledger.at;
     let before = ledger.level.tokens;
-    let released = ledger.release(capacity, request, since)?;
+    let released = ledger.release(capacity, request, sender)?;
     let refunded = refunded(request, capacity);
     ledger.level.tokens += refunded;
     ledger.clip(capacity);
@@ -53,7 +51,7 @@ fn answer_plain(
     let record = ledger.record_mut(request.region)?;
     (record.epoch, record.seq, record.push, record.state.live) = (request.epoch, request.seq, 0, true);
     record.granted = Tokens::ZERO;
-    let active = phase == MemberPhase::Active;
+    let active = sender.is_active;
     let (demand, want) = if active { (request.demand, request.want) } else { Default::default() };
     note_demand(record, capacity, now, demand, want, request.largest_cost);
     let held = record.burst;

@@ -203,7 +203,7 @@ pub(super) fn remove_region(
 fn clear_demand(state: &mut PoolState, region: RegionId) {
     let records = state.buckets.of_policies_mut(&|_| true).flat_map(|(_, ledger)| ledger.records.iter_mut());
     for record in records.filter(|record| record.region == region) {
-        (record.demand, record.want) = Default::default();
+        (record.demand, record.need) = Default::default();
     }
 }
 

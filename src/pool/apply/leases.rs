@@ -2,17 +2,16 @@
 
 use crate::bugs::{Bug, planted};
 use crate::pool::allocate::offer::Answer;
-use crate::pool::allocate::rate::{self, Holder};
-use crate::pool::allocate::{allotments, timed};
+use crate::pool::allocate::{allotments, rate, timed};
 use crate::pool::capacity::PoolCapacity;
 use crate::pool::entry::{Applied, LeaseRequest, RateRequest, RenewLiveness, WindowLeaseRequest};
-use crate::pool::ledger::Ledger;
+use crate::pool::ledger::{Ledger, Sender};
 use crate::pool::members::MemberPhase;
 use crate::pool::policies::slot::PolicySlot;
 use crate::pool::record::REQUEST_AGE_MAX;
 use crate::pool::resets::Reset;
 use crate::pool::state::PoolState;
-use crate::quota::amount::{Micros, Tokens};
+use crate::quota::amount::Micros;
 use crate::quota::lease_times::LEASE_MAX;
 
 pub(super) fn renew_liveness(state: &mut PoolState, renewal: &RenewLiveness) {
@@ -34,8 +33,7 @@ pub(super) fn request_rate(state: &mut PoolState, op: &RateRequest, applied: &mu
     if !is_current(state, &op.request) {
         return;
     }
-    let corrected = without_corrected_tokens(state, &op.request);
-    let op = &RateRequest { request: corrected.unwrap_or_else(|| op.request.clone()), ..*op };
+
     if !state.policies.slot(policy).is_some_and(PolicySlot::leases_rate) {
         let ledger = state.buckets.get_mut(&bucket).filter(|ledger| ledger.policy == policy);
         if ledger.is_some_and(|ledger| rate::take_back(ledger, &op.request, since)) {
@@ -43,8 +41,9 @@ pub(super) fn request_rate(state: &mut PoolState, op: &RateRequest, applied: &mu
         }
         return;
     }
-    answer_with(state, &op.request, None, applied, |capacity, ledger, phase, _| {
-        rate::answer(capacity, ledger, op, Holder { phase, since, incarnation })
+    let sender = sender(state, &op.request, since);
+    answer_with(state, &op.request, None, applied, |capacity, ledger, _| {
+        rate::answer(capacity, ledger, op, (sender, incarnation))
     });
 }
 
@@ -57,16 +56,16 @@ pub(super) fn request_timed(
     if state.leases_stay() && state.policies.slot(request.policy).is_some_and(PolicySlot::leases_rate) {
         return;
     }
-    let corrected = without_corrected_tokens(state, request);
-    let request = corrected.as_ref().unwrap_or(request);
+
     let since = match state.stores.first_epoch_with_data(request.region, request.epoch) {
         Some(since) => since,
         // A lease in unidentified data could later pass for one in the data before it.
         None if state.stores.data(request.region).is_some() => return,
         None => request.epoch,
     };
-    answer_with(state, request, start, applied, |capacity, ledger, phase, reset| {
-        timed::answer(capacity, ledger, request, phase, reset, since)
+    let sender = sender(state, request, since);
+    answer_with(state, request, start, applied, |capacity, ledger, reset| {
+        timed::answer(capacity, ledger, request, sender, reset)
     });
 }
 
@@ -78,8 +77,9 @@ pub(super) fn request_allotment(
     let Some(since) = state.stores.first_epoch_with_data(request.region, request.epoch) else { return };
     let policy = state.policies.slot(request.policy).and_then(PolicySlot::policy);
     let is_budget = state.leases_stay() && policy.is_some_and(|policy| !policy.has_short_windows());
-    answer_with(state, request, Some(*start), applied, |capacity, ledger, phase, _| {
-        allotments::answer(capacity, ledger, request, phase, since, is_budget)
+    let sender = sender(state, request, since);
+    answer_with(state, request, Some(*start), applied, |capacity, ledger, _| {
+        allotments::answer(capacity, ledger, request, sender, is_budget)
     });
 }
 
@@ -89,16 +89,16 @@ fn answer_with(
     request: &LeaseRequest,
     start: Option<Micros>,
     applied: &mut Applied,
-    answer: impl FnOnce(&PoolCapacity<'_>, &mut Ledger, MemberPhase, Option<&Reset>) -> Option<Answer>,
+    answer: impl FnOnce(&PoolCapacity<'_>, &mut Ledger, Option<&Reset>) -> Option<Answer>,
 ) {
     if !is_valid(state, request, start) {
         return;
     }
-    let phase = state.members.phase(request.region);
+
     let Some(slot) = state.policies.slot(request.policy) else { return };
     let Ok(window) = state.open_window(slot, start) else { return };
     let written = state.with_ledger(request.policy, request.bucket, window, |capacity, ledger, reset| {
-        let written = answer(capacity, ledger, phase, reset)?;
+        let written = answer(capacity, ledger, reset)?;
         let balances = written.balance.and_then(|()| ledger.check(capacity)).is_ok();
         ledger.frozen |= !balances;
         Some((written.regions, balances))
@@ -127,11 +127,11 @@ fn is_current(state: &PoolState, request: &LeaseRequest) -> bool {
     state.members.phase(request.region) != MemberPhase::Removed && !stale_epoch && !too_late
 }
 
-/// The request without its returned tokens, if the region has yet to take a correction whose target
-/// includes them.
-fn without_corrected_tokens(state: &PoolState, request: &LeaseRequest) -> Option<LeaseRequest> {
-    state.correction(&request.bucket)?;
-    state.resets.get(&request.bucket)?.pending_for(request.region)?;
-    // The maximal `read_seq` makes the ledger treat unread tokens as spent.
-    Some(LeaseRequest { returned: Tokens::ZERO, read_seq: u64::MAX, ..request.clone() })
+fn sender(state: &PoolState, request: &LeaseRequest, since: u64) -> Sender {
+    let pending = state.correction(&request.bucket).and(state.resets.get(&request.bucket));
+    Sender {
+        is_active: state.members.phase(request.region) == MemberPhase::Active,
+        since,
+        is_corrected: pending.is_some_and(|reset| reset.pending_for(request.region).is_some()),
+    }
 }

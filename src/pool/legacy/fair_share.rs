@@ -110,8 +110,8 @@ pub(super) fn need(capacity: &PoolCapacity<'_>, ledger: &Ledger, record: &LeaseR
     let reserve = (capacity.share_of(record.region).rate - lent).or_zero();
     let with_headroom = (record.demand.percent(HEADROOM_PERCENT) - reserve).or_zero();
     let bare = (record.demand - reserve).or_zero().min(with_headroom);
-    let any = with_headroom.is_positive() || record.want.is_positive();
-    let burst = if any { record.want.max(record.largest_cost) } else { Tokens::ZERO };
+    let any = with_headroom.is_positive() || record.need.wanted().is_positive();
+    let burst = if any { record.need.wanted().max(record.largest_cost) } else { Tokens::ZERO };
     let loan =
         capacity.loans.by(record.region, ledger.at).filter(|_| capacity.feature_level >= LENDERS_FIRST);
     let own = loan.map_or(Rate::ZERO, |loan| loan.rate.min(bare));

@@ -28,7 +28,7 @@ pub(in crate::pool) fn decide(
         .max(largest_cost)
         .max(shortfall.min(Tokens(largest_cost.0.saturating_mul(4))));
     let has = level + reserve.cap() - reserve.overdraft;
-    let lacks = (record.want - has).max(shortfall).or_zero();
+    let lacks = (record.need.wanted() - has).max(shortfall).or_zero();
     let (_, free_burst) = ledger.free(capacity);
     // Grant whole tokens, because fractions would be stranded in every region.
     let whole = |tokens: Tokens| Tokens::whole(tokens.floor());

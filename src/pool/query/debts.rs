@@ -46,7 +46,7 @@ pub(in crate::pool) fn uncovered_debt(
     raft_time: Micros,
 ) -> Option<UncoveredDebt> {
     let ledger = state.buckets.get(&bucket)?;
-    let others = ledger.records.iter().filter(|record| record.region != me && record.want < Tokens::ZERO);
+    let others = ledger.records.iter().filter(|record| record.region != me && record.need.is_debt());
     let debt = others.map(|record| remaining_debt(state, record, bucket, raft_time)).fold(
         UncoveredDebt::default(),
         |all, (tokens, rate)| UncoveredDebt { tokens: all.tokens + tokens, rate: all.rate + rate, ..all },
@@ -77,7 +77,7 @@ pub(in crate::pool) fn closes_credit(
         None => capacity.share_of(region).burst,
         Some(record) if debt(record).0.is_positive() => -debt(record).0,
         // Tokens that pay a debt are spent on arrival.
-        Some(record) if capacity.windowed => record.unspent() + record.want.min(Tokens::ZERO),
+        Some(record) if capacity.windowed => record.unspent() - record.need.owed(),
         Some(record) => capacity.share_of(region).burst + views::spare(&ledger, record),
     };
     let owed = -(ledger.level.tokens + state.members.all().map(|member| unspent(member.id)).sum());

@@ -51,7 +51,7 @@ impl Reach {
         }
         let unspent = |region: RegionId| match ledger.record(region) {
             // Tokens that pay a debt are spent on arrival.
-            Some(record) => (record.offer_burst + record.want.min(Tokens::ZERO)).or_zero(),
+            Some(record) => (record.offer_burst - record.need.owed()).or_zero(),
             None => reserve(pool, policy, region, raft_time),
         };
         let others = state.members.all().map(|member| member.id).filter(|region| *region != me);

@@ -24,7 +24,7 @@ impl Serialize for LeaseRecord {
         };
         let identity = (self.region, self.state, self.push, self.epoch, self.seq);
         let amounts = (self.burst, self.rate, self.offer_burst, self.offer_rate, self.granted);
-        let advice = (self.requested_at, self.demand, self.want, self.largest_cost);
+        let advice = (self.requested_at, self.demand, self.need, self.largest_cost);
         (identity, amounts, length, self.expires, advice, tail).serialize(serializer)
     }
 }
@@ -34,7 +34,7 @@ impl<'de> Deserialize<'de> for LeaseRecord {
         let (identity, amounts, length, expires, advice, tail) = Deserialize::deserialize(deserializer)?;
         let (region, state, push, epoch, seq) = identity;
         let (burst, rate, offer_burst, offer_rate, granted) = amounts;
-        let (requested_at, demand, want, largest_cost) = advice;
+        let (requested_at, demand, need, largest_cost) = advice;
         let timed = if ALLOTMENT_DEADLINE == length { Tenure::Allotment } else { Tenure::timed(length) };
         let (tenure, orphan) = match tail {
             Tail::Plain => (timed, None),
@@ -56,7 +56,7 @@ impl<'de> Deserialize<'de> for LeaseRecord {
             expires,
             requested_at,
             demand,
-            want,
+            need,
             largest_cost,
             orphan: orphan.map(Box::new),
         })
