@@ -51,7 +51,7 @@ impl Prepare {
         session: u64,
         when: Moment,
     ) -> Prepared {
-        let Shrunk { had_lease, returned, burst, rate } = match self.keep {
+        let Shrunk { returned, burst, rate } = match self.keep {
             Keep::Lease(hold) => {
                 let shrunk = bucket.shrink(hold);
                 bucket.fence(self.seq, session, when);
@@ -62,13 +62,13 @@ impl Prepare {
             }
             Keep::Permits { allowance, permits } => {
                 let (count, allowance) = in_use(&allowance);
-                let ShrunkPermits { had_lease, held, available } =
+                let ShrunkPermits { held, available } =
                     leased::shrink(bucket, &count, &allowance, permits, when.now);
                 bucket.fence_for(PERMIT_LEASE_MAX, self.seq, session, when);
-                return Prepared { had_lease, level: available, burst: held, ..Prepared::default() };
+                return Prepared { level: available, burst: held, ..Prepared::default() };
             }
         };
-        Prepared { had_lease, level: bucket.level(), returned, burst, rate }
+        Prepared { level: bucket.level(), returned, burst, rate }
     }
 
     /// The reserve and the initial level under which a store loads the bucket. Permits have neither.
@@ -81,8 +81,6 @@ impl Prepare {
 /// The answer to a [`Prepare`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Prepared {
-    /// Whether a lease was live before shrinking. For an allotment: whether the store knew its total.
-    pub had_lease: bool,
     /// The level after shrinking.
     pub level: Tokens,
     /// The tokens that the store has removed, so that the region may return them to the pool.

@@ -133,7 +133,7 @@ async fn leased_permits(store: &AnyStore) {
             keep: Keep::Permits { allowance: c.allowance, permits: Tokens::whole(hold) },
         };
         let (now, prepared) = store.prepare(vec![request]).await.unwrap();
-        (now, prepared[0].had_lease, prepared[0].level.floor(), prepared[0].burst.floor())
+        (now, prepared[0].level.floor(), prepared[0].burst.floor())
     };
     let install = async |seq, burst, deadline| {
         let lease = Lease { seq, burst: Tokens::whole(burst), deadline, ..Lease::default() };
@@ -144,8 +144,8 @@ async fn leased_permits(store: &AnyStore) {
     let (span, none) = (c.allowance.span, Micros::ZERO);
     assert_eq!(act(3, CountAction::Acquire(permit(1))).await, (false, 2, none));
     assert_eq!(act(1, CountAction::Acquire(permit(1))).await, (true, 1, span), "from the reserve");
-    let (now, leased, left, held) = prepare(1, 0).await;
-    assert_eq!((leased, left, held), (false, 1, 0));
+    let (now, left, held) = prepare(1, 0).await;
+    assert_eq!((left, held), (1, 0));
     let deadline = now + Micros::seconds(40);
     assert_eq!(install(1, 3, deadline).await, 4);
     let (_, _, lifetime) = act(2, CountAction::Acquire(permit(2))).await;
@@ -162,8 +162,8 @@ async fn leased_permits(store: &AnyStore) {
     assert!(fits && left == 1 && lifetime <= deadline - now);
     assert_eq!(act(1, CountAction::Renew(permit(1))).await, (true, 1, span));
     // Shrinking the lease to zero keeps the permits that callers hold.
-    let (_, leased, left, held) = prepare(2, 0).await;
-    assert_eq!((leased, left, held), (true, 0, 2));
+    let (_, left, held) = prepare(2, 0).await;
+    assert_eq!((left, held), (0, 2));
     assert_eq!(install(1, 9, deadline).await, 0, "an older lease is ignored");
     assert!(!act(1, CountAction::Acquire(permit(4))).await.0);
     // The lease is smaller than its use: nothing is acquired or renewed, and the use is still reported as
@@ -171,9 +171,9 @@ async fn leased_permits(store: &AnyStore) {
     assert_eq!(install(2, 1, deadline).await, 0);
     let refused = c.act(store, 2, CountAction::Renew(permit(2))).await.unwrap();
     assert!(!refused.fits && refused.wait > Some(none));
-    assert_eq!(prepare(3, 0).await.3, 2);
+    assert_eq!(prepare(3, 0).await.2, 2);
     assert_eq!(act(2, CountAction::Release(permit(2))).await.1, 1);
-    let (_, _, left, held) = prepare(4, 0).await;
+    let (_, left, held) = prepare(4, 0).await;
     assert_eq!((left, held), (0, 0), "only the reserve is in use");
     // A lease that is about to end backs no new permits.
     let (now, ..) = prepare(5, 0).await;

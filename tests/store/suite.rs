@@ -159,7 +159,7 @@ fn install(b: TestBucket, (seq, push): (u64, u32), granted: i64, burst: i64, dea
 async fn leases_install_shrink_and_expire(store: &AnyStore) {
     let b = bucket(10, 0, 10);
     let (now, prepared) = store.prepare(vec![prepare(b, 0, 0)]).await.unwrap();
-    assert!(!prepared[0].had_lease && prepared[0].level == Tokens::whole(10));
+    assert_eq!((prepared[0].burst, prepared[0].level), (Tokens::ZERO, Tokens::whole(10)));
     assert!(now > Micros::ZERO);
 
     let long = now + Micros::seconds(60);
@@ -171,7 +171,7 @@ async fn leases_install_shrink_and_expire(store: &AnyStore) {
     assert_eq!(level(install(b, (2, 0), 5, 30, now)).await, 35, "an expired lease is ignored");
     let (_, prepared) = store.prepare(vec![prepare(b, 12, 0)]).await.unwrap();
     let p = prepared[0];
-    assert_eq!((p.had_lease, p.level.floor(), p.returned.floor(), p.burst.floor()), (true, 22, 13, 12));
+    assert_eq!((p.level.floor(), p.returned.floor(), p.burst.floor()), (22, 13, 12));
     let (_, prepared) = store.prepare(vec![prepare(b, 12, 0)]).await.unwrap();
     assert_eq!((prepared[0].returned, prepared[0].level.floor()), (Tokens::ZERO, 22));
     assert_eq!(spend(store, b, 20).await, Ok((true, 2)));
@@ -192,7 +192,7 @@ async fn leases_install_shrink_and_expire(store: &AnyStore) {
     // In a Redis Cluster, converting between clocks moves the deadline slightly earlier.
     assert!(store.take(b.take(0)).await.unwrap().now >= soon - Micros::millis(20));
     let (_, prepared) = store.prepare(vec![prepare(b, 99, 0)]).await.unwrap();
-    assert!(!prepared[0].had_lease);
+    assert_eq!(prepared[0].burst, Tokens::ZERO, "no lease is left to keep");
     assert!(store.prepare(Vec::new()).await.unwrap().1.is_empty());
     assert!(store.install(Vec::new()).await.unwrap().is_empty());
 }

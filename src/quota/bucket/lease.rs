@@ -132,8 +132,6 @@ impl InstalledLease {
 /// The result of shrinking a bucket's lease or allotment.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Shrunk {
-    /// True if a lease was live before the call.
-    pub had_lease: bool,
     /// The tokens removed from the bucket, which the region returns to the pool.
     pub returned: Tokens,
     /// The lease's burst afterwards.

@@ -277,7 +277,6 @@ impl Bucket {
     /// Shrinks the lease to `hold`, and removes the tokens that go with it. Idempotent.
     pub fn shrink(&mut self, hold: Hold) -> Shrunk {
         let Some(lease) = &mut self.lease else { return Shrunk::default() };
-        let had_lease = lease.burst.is_positive() || lease.rate.is_positive();
         let released = (lease.burst - hold.burst.or_zero()).or_zero();
         lease.burst -= released;
         lease.rate = lease.rate.min(hold.rate.or_zero());
@@ -288,7 +287,7 @@ impl Bucket {
         }
         let before = self.level.tokens;
         self.level.clip(self.cap().min(hold.tokens.or_zero().max(before - released)));
-        Shrunk { had_lease, returned: before - self.level.tokens, burst, rate }
+        Shrunk { returned: before - self.level.tokens, burst, rate }
     }
 
     /// Prepares for lease request `seq`: the bucket ignores leases that answer older requests, which may
@@ -383,7 +382,7 @@ impl Bucket {
         allotment.burst -= returned;
         self.lease = Some(allotment);
         self.fence(seq, session, when);
-        Shrunk { had_lease: known.is_some(), returned, burst: allotment.burst, rate: Rate::ZERO }
+        Shrunk { returned, burst: allotment.burst, rate: Rate::ZERO }
     }
 
     /// Raises the net allotment to [`Lease::burst`]. Has no effect before [`Self::shrink_allotment`], because

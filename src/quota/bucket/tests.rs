@@ -95,10 +95,10 @@ fn shrink_returns_excess_tokens_once() {
     b.install(&lease(1, 0, 8, 9), SESSION, at(0));
     let (burst, rate) = (Tokens::whole(4), Rate::per_second(1));
     let first = b.shrink(Hold { burst, rate, ..Hold::ALL });
-    assert_eq!(first, Shrunk { had_lease: true, returned: Tokens::whole(4), burst, rate });
+    assert_eq!(first, Shrunk { returned: Tokens::whole(4), burst, rate });
     assert_eq!(b.shrink(Hold { burst, rate, ..Hold::ALL }), Shrunk { returned: Tokens::ZERO, ..first });
     assert_eq!(b.shrink(Hold::RESERVE).returned, Tokens::whole(4));
-    assert!(!b.shrink(Hold::RESERVE).had_lease);
+    assert_eq!(b.shrink(Hold::ALL), Shrunk::default(), "no lease is left");
     b.install(&lease(1, 0, 8, 9), SESSION, at(1));
     assert_eq!(b.level(), Tokens::whole(5), "reinstalling does not restore returned tokens");
 }

@@ -65,8 +65,6 @@ use crate::quota::bucket::{Bucket, Hold};
 /// The result of [`shrink`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ShrunkPermits {
-    /// True if a lease was live before the call.
-    pub had_lease: bool,
     /// The amount to report as held: the lease, or the usage above the reserve if that is larger.
     pub held: Tokens,
     /// The permits that the region can still issue.
@@ -90,10 +88,8 @@ pub fn shrink(
         above_reserve = 0;
     }
     let burst = Tokens::whole(above_reserve.max(hold.floor()));
-    let shrunk = bucket.shrink(Hold { burst, ..Hold::RESERVE });
-    let leased = shrunk.burst.floor();
+    let leased = bucket.shrink(Hold { burst, ..Hold::RESERVE }).burst.floor();
     ShrunkPermits {
-        had_lease: shrunk.had_lease,
         held: Tokens::whole(leased.max(above_reserve)),
         available: Tokens::whole(reserve.saturating_add(leased).saturating_sub(used).max(0)),
     }

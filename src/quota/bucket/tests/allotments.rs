@@ -28,7 +28,7 @@ fn allotted(seq: u64, push: u32, tokens: i64) -> Lease {
 fn allotment_installs_once_and_lasts_until_returned() {
     let (shape, mut b) = bucket(5);
     let first = b.shrink_allotment(Tokens::whole(5), Tokens::ZERO, 1, 7, at(1));
-    assert_eq!((first.had_lease, first.burst), (false, Tokens::ZERO));
+    assert_eq!(first.burst, Tokens::ZERO);
     b.install(&allotted(1, 0, 20), 7, at(1));
     b.install(&allotted(1, 0, 20), 7, at(2));
     assert_eq!(b.level(), Tokens::whole(25));
@@ -38,7 +38,6 @@ fn allotment_installs_once_and_lasts_until_returned() {
     b.settle(shape, 8, at(3_000));
     assert_eq!(b.level(), Tokens::whole(27));
     let shrunk = b.shrink_allotment(Tokens::whole(2), Tokens::ZERO, 1, 8, at(3_000));
-    assert!(shrunk.had_lease);
     assert_eq!(
         (shrunk.returned, shrunk.burst),
         (Tokens::whole(25), Tokens::whole(-3)),

@@ -7,8 +7,8 @@
 -- ARGV[4]  for each bucket '<dddd': the seq of the coming lease request; the burst, rate and tokens of its
 --          `Hold`. For an allotment: the seq; its total as the pool counts it; -1; the tokens to keep.
 -- ARGV[5]  '<dd': the meta key's TTL in microseconds; the confirmed `written_at`
--- Answer   K, '<ddd': now, `written_at` before and after; for each bucket '<Bdddd': whether it had a lease or
---          allotment; the new level; the tokens removed; the lease's new burst and rate
+-- Answer   K, '<ddd': now, `written_at` before and after; for each bucket '<dddd': the new level; the tokens
+--          removed; the lease's new burst and rate
 local ttl, confirmed = unpack_at('<dd', ARGV[5])
 local refusal = enter() or written_at(meta) < confirmed and 'B'
 if refusal then
@@ -20,16 +20,14 @@ local answer = {}
 for i = 1, #buckets do
   local bucket = buckets[i]
   local seq, burst, lease_rate, tokens = unpack_at('<dddd', ARGV[4], i * 32 - 31)
-  local had_lease, returned
+  local returned
   if lease_rate < 0 then
-    had_lease = bucket.seq and bucket.deadline == EXACT_MAX
     returned = shrink_allotment(bucket, tokens, burst)
   else
-    had_lease = bucket.burst > 0 or bucket.lease_rate > 0
     returned = shrink(bucket, burst, lease_rate, tokens)
   end
   fence(bucket, seq, now + LEASE_MAX)
-  answer[i] = pack('<Bdddd', had_lease and 1 or 0, bucket.level, returned, bucket.burst, bucket.lease_rate)
+  answer[i] = pack('<dddd', bucket.level, returned, bucket.burst, bucket.lease_rate)
 end
 save(buckets)
 return 'K' .. pack('<d', now) .. write_meta(meta, ttl) .. table.concat(answer)

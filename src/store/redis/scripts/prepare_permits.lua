@@ -4,8 +4,7 @@
 -- KEYS[2..]  the lease of each bucket, then the permits of each bucket
 -- ARGV[4]    for each bucket '<dd': the seq of the coming lease request, the most burst to keep
 -- ARGV[5]    for each bucket: see load_counts
--- Answer     K, '<d': now; for each bucket '<Bdd': whether it had a lease, the permits still available, the
---            permits to report as held
+-- Answer     K, '<d': now; for each bucket '<dd': the permits still available, the permits to report as held
 local refusal = enter()
 if refusal then
   return refusal
@@ -19,7 +18,6 @@ for i = 1, n do
   local bucket, count = leases[i], counts[i]
   local seq, burst
   seq, burst, offset = unpack_at('<dd', ARGV[4], offset)
-  local had_lease = (bucket.burst > 0 or bucket.lease_rate > 0) and 1 or 0
   local reserve = own_limit(count)
   local above = max(count.stored - reserve, 0)
   burst = max(above, floor(burst / UNIT)) * UNIT
@@ -28,8 +26,7 @@ for i = 1, n do
   end
   fence(bucket, seq, now + PERMIT_LEASE_MAX)
   local leased = floor(bucket.burst / UNIT)
-  answer[i + 2] =
-    pack('<Bdd', had_lease, max(reserve + leased - count.stored, 0) * UNIT, max(leased, above) * UNIT)
+  answer[i + 2] = pack('<dd', max(reserve + leased - count.stored, 0) * UNIT, max(leased, above) * UNIT)
 end
 save(leases)
 return table.concat(answer)

@@ -402,7 +402,8 @@ impl<'a> Trace<'a> {
             let prepared = self.model.prepare(prepare, &self.counts, when);
             let holds_more =
                 matches!(prepare.keep, Keep::Permits { permits, .. } if prepared.burst > permits);
-            self.coverage.kept += u64::from(prepared.had_lease && holds_more);
+            let after = self.model.settle(prepare.bucket, ReserveShape::default(), None, when);
+            self.coverage.kept += u64::from(holds_more && after.lease_burst_and_deadline().0.is_positive());
             expected.push(prepared);
         }
         assert_eq!(prepared.unwrap(), (when.now, expected), "{prepares:?}");

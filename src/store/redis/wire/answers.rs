@@ -28,7 +28,6 @@ pub(in crate::store::redis) fn decode_prepare(
     let (now, write) = (Micros(reader.number()?), reader.meta_write()?);
     let one = |_| {
         Ok(Prepared {
-            had_lease: reader.flag()?,
             level: Tokens(reader.number()?),
             returned: Tokens(reader.number()?),
             burst: Tokens(reader.number()?),
@@ -53,8 +52,8 @@ pub(in crate::store::redis) fn decode_prepare_permits(
     let mut reader = AnswerReader::open(answer)?;
     let now = Micros(reader.number()?);
     let one = |_| {
-        let (had_lease, level) = (reader.flag()?, Tokens(reader.number()?));
-        Ok(Prepared { had_lease, level, burst: Tokens(reader.number()?), ..Prepared::default() })
+        let level = Tokens(reader.number()?);
+        Ok(Prepared { level, burst: Tokens(reader.number()?), ..Prepared::default() })
     };
     Ok((now, (0..count).map(one).collect::<Result<_, CallError>>()?))
 }
