@@ -37,6 +37,7 @@
 pub mod active;
 mod answer;
 mod charge;
+mod checked_first;
 pub mod cluster_time;
 mod debts;
 mod decide;

@@ -1,5 +1,6 @@
 //! The policies in force in this region, compiled for the decision path.
 
+use super::checked_first::CheckedFirst;
 use crate::clock;
 use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::bucket::{BucketId, DebtRule, InitialLevel, ReserveShape};
@@ -15,7 +16,6 @@ use crate::store::{AccountedCharges, Charge, ChargeWindow, CountCharge, Take, Ta
 use crate::telemetry::{Metrics, PolicyMetrics};
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 
 /// An immutable set of policies. The lease loop replaces it as a whole.
 #[derive(Debug)]
@@ -84,8 +84,8 @@ pub struct ActivePolicy {
     pub pool_capacity: Tokens,
     /// What the region can expect from an empty pool, for retry hints.
     pub pool_prospect: PoolEstimate,
-    /// A gateway has asked without a cost of the descriptor's own, as it does before it reports usage.
-    pub(super) is_checked_first: AtomicBool,
+    /// Whether a gateway has asked without a cost of the descriptor's own.
+    pub(super) checked_first: CheckedFirst,
     bound: Option<(Rate, Tokens)>,
     /// The policy's counters.
     pub metrics: PolicyMetrics,
@@ -206,7 +206,7 @@ impl ActivePolicy {
             pool_prospect: division
                 .map(|division| PoolEstimate::new(division, share, Tokens::ZERO, Micros::ZERO))
                 .unwrap_or_default(),
-            is_checked_first: AtomicBool::new(false),
+            checked_first: CheckedFirst::for_policy(),
             bound: division.map(|d| (d.rate, d.burst + d.overshoot())),
             count: CountKind::of(&policy.limit),
             metrics: metrics.policy(&policy.name, policy.mode_name()),
@@ -312,5 +312,6 @@ fn override_policy(metrics: &Metrics) -> ActivePolicy {
         calendar: None,
         gateway: None,
     };
-    ActivePolicy::new(u32::MAX, Arc::new(policy), None, Share::default(), None, metrics)
+    let policy = ActivePolicy::new(u32::MAX, Arc::new(policy), None, Share::default(), None, metrics);
+    ActivePolicy { checked_first: CheckedFirst::for_overrides(), ..policy }
 }

@@ -7,7 +7,6 @@ use crate::quota::matching::{Request, Subject};
 use crate::quota::policy::GatewayRule;
 use crate::quota::verdict::{LimitVerdict, Verdict};
 use crate::store::{Store, Taken};
-use std::sync::atomic::Ordering;
 use tokio::time::Instant;
 
 /// Whether any charge belongs to a gateway's policy.
@@ -38,14 +37,14 @@ pub(super) fn adjust(request: &Request<'_>, charges: &mut [PendingCharge<'_>]) {
 /// keep it in debt under overload. There a cost counts as usage only if other requests come without one.
 fn charge_usage(request: &Request<'_>, pending: &mut PendingCharge<'_>) {
     let Subject::Descriptors(descriptors) = request.subject else { return };
-    let own_cost = descriptors.get(pending.charge.descriptor).and_then(|descriptor| descriptor.cost);
-    let is_checked_first = pending.policy.is_checked_first.load(Ordering::Relaxed);
-    match own_cost.filter(|cost| cost.is_positive()) {
-        None if !is_checked_first => pending.policy.is_checked_first.store(true, Ordering::Relaxed),
-        Some(cost) if is_checked_first || !matches!(pending.limit, Some(BucketLimit::Bucket(_))) => {
-            (pending.usage, pending.charge.cost) = (Usage::Always, cost);
-        }
-        _ => {}
+    let Some(descriptor) = descriptors.get(pending.charge.descriptor) else { return };
+    let checked_first = &pending.policy.checked_first;
+    let Some(cost) = descriptor.cost.filter(|cost| cost.is_positive()) else {
+        return checked_first.set(request.domain, descriptor);
+    };
+    let refills = matches!(pending.limit, Some(BucketLimit::Bucket(_)));
+    if !refills || checked_first.is_set(request.domain, descriptor) {
+        (pending.usage, pending.charge.cost) = (Usage::Always, cost);
     }
 }
 
