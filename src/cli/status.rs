@@ -5,7 +5,7 @@ use super::out::EXIT_NO;
 use super::screen::{self, Polling, printable, rate};
 use crate::quota::policy::STANDBY_SUFFIX;
 use crate::raft::VOTERS_MAX;
-use crate::server::state::{AMBIGUOUS_VERSION, RegionView, State, release_after_first};
+use crate::server::state::{AMBIGUOUS_VERSION, RegionView, State, TrafficState, release_after_first};
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::process::ExitCode;
@@ -123,6 +123,7 @@ fn describe(state: &State, json: &str) -> String {
         let old = if region.reachable { "" } else { " (when last heard)" };
         let _ = writeln!(w, "passes   {name:<16} admits {}, denies {}{old}", rate(admitted), rate(denied));
     }
+    w.push_str(&waits(state));
     for gateway in &state.gateways {
         let _ = writeln!(w, "gateway  {}", printable(&gateway.to_string()));
     }
@@ -184,6 +185,31 @@ fn replicas(state: &State) -> String {
         }
     }
     out
+}
+
+/// The share of the last minute's decisions that did not wait for a lease, in all reachable regions: a line
+/// for all policies together, and one for each that had waits.
+fn waits(state: &State) -> String {
+    let add = |(all, waited): (u64, u64), more: (u64, u64)| {
+        (all.saturating_add(more.0), waited.saturating_add(more.1))
+    };
+    let is_heard = |name: &String| state.regions.get(name).is_some_and(|region| region.reachable);
+    let counts = |traffic: &TrafficState| {
+        let heard = traffic.regions.iter().filter(|(name, _)| is_heard(name));
+        heard.map(|(_, part)| (part.decisions, part.waited)).fold((0, 0), add)
+    };
+    let line = |what: &str, (all, waited): (u64, u64)| {
+        // Rounded down, so that 100% means none.
+        let permille = all.saturating_sub(waited).saturating_mul(1_000).checked_div(all)?;
+        let share = format!("{}.{}%", permille / 10, permille % 10);
+        Some(format!(
+            "waits    {what:<16} {share} decided without waiting; {waited} of {all} waited in the last minute\n"
+        ))
+    };
+    let total = ("all policies", state.traffic.values().map(counts).fold((0, 0), add));
+    let policies = state.traffic.iter().map(|(name, traffic)| (name.as_str(), counts(traffic)));
+    let shown = std::iter::once(total).chain(policies.filter(|(_, (_, waited))| *waited > 0));
+    shown.filter_map(|(what, counts)| line(what, counts)).collect()
 }
 
 /// The release of the answering daemon. The state of 0.1.0 lacks the field `degraded`.
@@ -248,6 +274,27 @@ mod tests {
         assert_eq!(releases(second, "0.3.0"), "0.2.0, quorate 0.3.0");
         assert_eq!(releases(second, ""), "0.2.0");
         assert_eq!(releases(r#""version": "0.3.0""#, "0.1.0"), "0.3.0, quorate 0.1.0");
+    }
+
+    #[test]
+    fn waits_are_summed_over_the_reachable_regions() {
+        let state = serde_json::json!({
+            "regions": { "a": { "reachable": true }, "b": { "reachable": true }, "cut-off": {} },
+            "traffic": {
+                "calm": { "regions": { "a": { "decisions": 99_960 } } },
+                "new": { "regions": {
+                    "a": { "decisions": 30, "waited": 3 },
+                    "b": { "decisions": 10, "waited": 2 },
+                    "cut-off": { "decisions": 500, "waited": 500 },
+                } },
+            },
+        });
+        let expected = "\
+waits    all policies     99.9% decided without waiting; 5 of 100000 waited in the last minute
+waits    new              87.5% decided without waiting; 5 of 40 waited in the last minute
+";
+        assert_eq!(waits(&serde_json::from_value(state).unwrap()), expected);
+        assert_eq!(waits(&State::default()), "");
     }
 
     #[test]

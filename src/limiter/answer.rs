@@ -7,13 +7,13 @@ use super::active::ActivePolicies;
 use super::charge::{BucketLimit, PendingCharge, Usage};
 use super::cluster_time::CurrentWindow;
 use super::gateway;
-use super::meter::MeteredCharge;
+use super::meter::{Decisions, MeteredCharge};
 use super::screen::RefusedBuckets;
 use super::shared::Core;
 use super::take::TakeOutcome;
 use crate::clock;
 use crate::quota::amount::{DRIFT_PPM, Micros, Tokens};
-use crate::quota::bucket::ReserveShape;
+use crate::quota::bucket::{BucketId, ReserveShape};
 use crate::quota::counted::CountOutcome;
 use crate::quota::limit::{Quota, TokenBucket};
 use crate::quota::matching::Request;
@@ -42,9 +42,8 @@ pub(super) fn per_limit(
     }
 }
 
-/// Combines the `limits` of the accepted charges and any refusals into the request's verdict, and records it.
+/// Combines the `limits` of the accepted charges and any refusals into the request's verdict.
 pub(super) fn verdict(
-    core: &Core,
     active: &ActivePolicies,
     request: &Request<'_>,
     charges: &[PendingCharge<'_>],
@@ -62,13 +61,11 @@ pub(super) fn verdict(
         };
         limits = charges.iter().filter_map(limit).collect();
     }
-    let verdict = if gateway::applies(charges) {
+    if gateway::applies(charges) {
         gateway::verdict(charges, limits, request.descriptors(), active.unmatched_allowed)
     } else {
         Verdict::new(limits, request.descriptors(), active.unmatched_allowed)
-    };
-    record(core, request, charges, &verdict);
-    verdict
+    }
 }
 
 fn from_store(core: &Core, charges: &[PendingCharge<'_>], taken: &Taken) -> Vec<LimitVerdict> {
@@ -351,14 +348,22 @@ fn pool_level(core: &Core, pending: &PendingCharge<'_>) -> Tokens {
     }
 }
 
-/// Records the verdict in the metrics and the meter. No decision depends on them.
-fn record(core: &Core, request: &Request<'_>, charges: &[PendingCharge<'_>], verdict: &Verdict) {
+/// Records the verdict in the metrics and the meter. No decision depends on them. `waited` names the buckets
+/// whose leases the request waited for.
+pub(super) fn record(
+    core: &Core,
+    request: &Request<'_>,
+    charges: &[PendingCharge<'_>],
+    verdict: &Verdict,
+    waited: &[BucketId],
+) {
     for (pending, limit) in charges.iter().zip(&verdict.limits) {
         let reported = pending.usage == Usage::Reported;
+        let has_waited = waited.contains(&pending.name);
         if reported {
             pending.policy.metrics.reported(pending.charge.cost);
         } else {
-            pending.policy.metrics.count(limit, pending.charge.cost, verdict.allowed);
+            pending.policy.metrics.count(limit, pending.charge.cost, verdict.allowed, has_waited);
         }
         if pending.is_override {
             continue;
@@ -368,6 +373,7 @@ fn record(core: &Core, request: &Request<'_>, charges: &[PendingCharge<'_>], ver
             let charged = pending.usage != Usage::Fitting;
             demand.count_verdict(pending.charge.cost, charged || fits, charged || admitted);
         }
+        let is_decision = !reported && (admitted || !limit.allowed);
         let metered = MeteredCharge {
             policy: pending.policy.id,
             bucket: pending.charge.bucket,
@@ -378,6 +384,7 @@ fn record(core: &Core, request: &Request<'_>, charges: &[PendingCharge<'_>], ver
                 && pending.usage == Usage::Fitting
                 && !limit.shadow,
             remaining: limit.remaining,
+            decisions: if is_decision { Decisions::one(has_waited) } else { Decisions::default() },
         };
         core.meter().count(&metered, pending.entries(request, core.redaction()));
     }

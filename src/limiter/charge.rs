@@ -38,6 +38,8 @@ pub(super) struct PendingCharge<'a> {
     pub(super) demand: Option<Arc<BucketDemand>>,
     /// The denial is for want of a lease: the wait timed out on a pending one, or the demand table is full.
     pub(super) lacks_lease: bool,
+    /// The request has waited for a lease of this bucket.
+    pub(super) has_waited: bool,
     /// A zero-cost check found a debt, which other regions seem to hold the tokens for.
     pub(super) awaits_returns: bool,
     /// The request may pass without this `quota_mode` limit.

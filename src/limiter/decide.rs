@@ -103,6 +103,8 @@ impl<S: Store> Limiter<S> {
         mut deadline: Option<Instant>,
     ) -> Result<(Verdict, Option<PermitHandle>), RequestError> {
         let (core, store) = (&*self.core, &self.store);
+        // The names of the buckets that the request has waited for, in any window.
+        let mut waited = Vec::new();
         loop {
             let active = core.active();
 
@@ -120,12 +122,14 @@ impl<S: Store> Limiter<S> {
             if let TakeOutcome::Store(taken) = &mut outcome
                 && !taken.allowed
             {
-                if let Some(until) = wait::for_lease(core, store, accepted, taken, deadline).await {
-                    deadline = Some(until);
-                    continue;
-                }
-                if is_whole && gateway::applies(accepted) {
+                let in_next_window = wait::for_lease(core, store, accepted, taken, deadline).await;
+                if in_next_window.is_none() && is_whole && gateway::applies(accepted) {
                     Box::pin(gateway::waive_exhausted(core, store, accepted, taken, deadline)).await;
+                }
+                waited.extend(accepted.iter().filter(|c| c.has_waited).map(|c| c.name));
+                if in_next_window.is_some() {
+                    deadline = in_next_window;
+                    continue;
                 }
             }
 
@@ -136,7 +140,8 @@ impl<S: Store> Limiter<S> {
             }
 
             let limits = answer::per_limit(core, accepted, &outcome);
-            let verdict = answer::verdict(core, &active, request, &charges, refusal.as_deref(), limits);
+            let verdict = answer::verdict(&active, request, &charges, refusal.as_deref(), limits);
+            answer::record(core, request, &charges, &verdict, &waited);
             let handle = match intent {
                 Intent::Acquire(id) if verdict.allowed => {
                     Some(permits::issue(core, id, &charges, &outcome, &verdict))

@@ -105,6 +105,7 @@ fn resolve<'a>(
             is_override,
             demand: None,
             lacks_lease: false,
+            has_waited: false,
             awaits_returns: false,
             waived: false,
             usage,

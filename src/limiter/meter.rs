@@ -43,7 +43,7 @@ pub struct MeteredCharge {
     pub policy: u32,
     /// The charged bucket.
     pub bucket: BucketId,
-    /// Negative for a refund. A zero cost is not counted.
+    /// Negative for a refund. A zero cost counts only as a decision.
     pub cost: Tokens,
     /// This limit allowed the charge. For a shadow policy: it would have.
     pub fits: bool,
@@ -54,6 +54,29 @@ pub struct MeteredCharge {
     pub checked: bool,
     /// The remaining whole tokens, as reported to the caller.
     pub remaining: u64,
+    /// None for a report, or if only another limit denied the request.
+    pub decisions: Decisions,
+}
+
+/// A policy's decisions, counted like `quorate_decisions_total`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Decisions {
+    pub all: u64,
+    /// Those that came after a wait for a lease.
+    pub waited: u64,
+}
+
+impl Decisions {
+    pub(super) fn one(has_waited: bool) -> Self {
+        Self { all: 1, waited: u64::from(has_waited) }
+    }
+}
+
+impl std::ops::AddAssign for Decisions {
+    fn add_assign(&mut self, more: Self) {
+        self.all = self.all.saturating_add(more.all);
+        self.waited = self.waited.saturating_add(more.waited);
+    }
 }
 
 /// A descriptor entry that selected a bucket.
@@ -81,6 +104,7 @@ struct Counts {
     unchecked: Tokens,
     refunded: Tokens,
     fallbacks: u64,
+    decisions: Decisions,
 }
 
 #[derive(Debug)]
@@ -101,6 +125,9 @@ pub struct MeterReading {
     pub policies: HashMap<u32, PolicyReading>,
     /// The tracked buckets, busiest first.
     pub buckets: Vec<BucketReading>,
+    /// By policy id. A replica sends them apart, because the rest has the format of 0.2.0.
+    #[serde(skip)]
+    pub decisions: HashMap<u32, Decisions>,
 }
 
 /// A policy's counts since the previous reading.
@@ -155,12 +182,11 @@ impl Meter {
 
     /// Counts a charge. `entries` is read only to label a newly tracked bucket.
     pub fn count<'e>(&self, charge: &MeteredCharge, entries: impl Iterator<Item = MatchedEntry<'e>>) {
-        let MeteredCharge { policy, bucket, cost, fits, admitted, checked, remaining } = *charge;
-        if cost == Tokens::ZERO {
-            return;
-        }
+        let MeteredCharge { policy, bucket, cost, fits, admitted, checked, remaining, decisions } = *charge;
         let mut shard = self.shard(&bucket);
-        if cost < Tokens::ZERO {
+        let of_policy = shard.policies.entry(policy).or_default();
+        of_policy.decisions += decisions;
+        if cost <= Tokens::ZERO {
             if let Some(tracked) = shard.buckets.get_mut(&bucket).filter(|t| t.policy == policy && admitted) {
                 tracked.counts.refunded -= cost;
             }
@@ -175,7 +201,7 @@ impl Meter {
             // Another limit denied the request, so this one took nothing.
             (true, false) => {}
         };
-        add(shard.policies.entry(policy).or_default());
+        add(of_policy);
         if let Some(tracked) = shard.track(bucket, policy, || self.describe(entries)) {
             add(&mut tracked.counts);
             (tracked.remaining, tracked.idle) = (remaining, 0);
@@ -197,6 +223,9 @@ impl Meter {
             counts.admitted += read.admitted.mul_div(1, parts);
             counts.denied += read.denied.mul_div(1, parts);
             counts.fallbacks = counts.fallbacks.saturating_add(if part == 0 { read.fallbacks } else { 0 });
+        }
+        for (policy, decisions) in reading.decisions.iter().filter(|_| part == 0) {
+            lock(&self.shards[0]).policies.entry(*policy).or_default().decisions += *decisions;
         }
         for read in &reading.buckets {
             let mut shard = self.shard(&read.bucket);
@@ -293,6 +322,9 @@ impl Shard {
     fn read(&mut self, reading: &mut MeterReading) {
         for (policy, counts) in &mut self.policies {
             let counts = std::mem::take(counts);
+            if counts.decisions.all > 0 {
+                *reading.decisions.entry(*policy).or_default() += counts.decisions;
+            }
             let policy = reading.policies.entry(*policy).or_default();
             policy.admitted += counts.admitted;
             policy.denied += counts.denied;
@@ -379,6 +411,7 @@ mod tests {
             admitted,
             checked: true,
             remaining: 7,
+            decisions: Decisions::one(false),
         };
         let value = n.to_string();
         meter.count(&charge, matched(&[("tenant", &value)]));
@@ -395,6 +428,7 @@ mod tests {
         let reading = meter.read();
         let policy = reading.policies[&1];
         assert_eq!((policy.admitted, policy.denied), (Tokens::whole(3), Tokens::whole(2)));
+        assert_eq!(reading.decisions[&1].all, 5, "whatever their cost");
         let bucket = &reading.buckets[0];
         assert_eq!((bucket.refunded, bucket.unchecked), (Tokens::whole(4), Tokens::ZERO));
         assert_eq!((&*bucket.label, bucket.remaining), ("tenant=1", 7));
@@ -462,11 +496,21 @@ mod tests {
             admitted: true,
             checked: true,
             remaining: 0,
+            decisions: Decisions::one(false),
         };
         meter.count(&charge, std::iter::empty());
         let reading = meter.read();
         assert_eq!(reading.buckets.len(), 1);
         assert_eq!((reading.buckets[0].policy, reading.buckets[0].admitted), (2, Tokens::whole(1)));
+    }
+
+    #[test]
+    fn the_decisions_of_a_replica_count_once() {
+        let (meter, decisions) = (Meter::default(), Decisions { all: 7, waited: 1 });
+        let replica = MeterReading { decisions: [(1, decisions)].into(), ..MeterReading::default() };
+        (0..10).for_each(|part| meter.add_part(&replica, part, 10));
+        assert_eq!(meter.read().decisions, replica.decisions);
+        assert!(meter.read().decisions.is_empty());
     }
 
     #[test]

@@ -140,8 +140,11 @@ async fn try_wait<S: Store>(
     let granted = Box::pin(until_granted(core, store, charges, taken, until.min(turn)));
     let (outcome, retried) = granted.instrument(span.clone()).await;
     span.record("outcome", outcome.name());
-    for pending in self::lacking(charges, taken) {
-        pending.policy.metrics.waited(outcome, began.elapsed());
+    for (pending, at_first) in charges.iter_mut().filter(|c| c.is_limited()).zip(&taken.outcomes) {
+        if !at_first.fits() && pending.is_enforced() {
+            pending.has_waited = true;
+            pending.policy.metrics.waited(outcome, began.elapsed());
+        }
     }
     Some(Waited { outcome, retried })
 }

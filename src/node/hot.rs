@@ -166,7 +166,7 @@ impl Ranked {
 mod tests {
     use super::*;
     use crate::limiter::active::ActivePolicy;
-    use crate::limiter::meter::{Meter, MeteredCharge};
+    use crate::limiter::meter::{Decisions, Meter, MeteredCharge};
     use crate::quota::limit::{Limit, TokenBucket, Unit};
     use crate::quota::policy::{Charging, Mode, OnStoreFailure, Policy, Reserve, Share};
     use std::collections::BTreeMap;
@@ -179,7 +179,16 @@ mod tests {
     fn count_request(meter: &Meter, n: u32, cost: i64, fits: bool) {
         let cost = Tokens::whole(cost);
         let (bucket, admitted) = (bucket(n), fits);
-        let answered = MeteredCharge { policy: 1, bucket, cost, fits, admitted, checked: true, remaining: 0 };
+        let answered = MeteredCharge {
+            policy: 1,
+            bucket,
+            cost,
+            fits,
+            admitted,
+            checked: true,
+            remaining: 0,
+            decisions: Decisions::default(),
+        };
         meter.count(&answered, std::iter::empty());
     }
 
@@ -312,6 +321,7 @@ mod tests {
                 admitted: true,
                 checked: false,
                 remaining: 0,
+                decisions: Decisions::default(),
             };
             meter.count(&open, std::iter::empty());
             hot.update(&meter.read(), &active, true, Micros::seconds(second), &metrics);

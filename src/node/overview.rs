@@ -2,6 +2,7 @@
 //!
 //! It only informs operators. No decision or lease depends on it.
 
+mod decisions;
 pub mod event_file;
 pub mod history;
 pub mod journal;

@@ -290,6 +290,7 @@ impl<S: ReplicaLink> Follower<S> {
             span: now - since,
             requests: [0, 1].map(|result| requests[result].saturating_sub(before[result])),
             new_buckets: state.new_buckets,
+            decisions: std::mem::take(&mut traffic.decisions),
             traffic,
         })
     }

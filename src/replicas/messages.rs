@@ -6,7 +6,7 @@
 
 use crate::limiter::cluster_time::Agreed;
 use crate::limiter::demand::DemandSample;
-use crate::limiter::meter::MeterReading;
+use crate::limiter::meter::{Decisions, MeterReading};
 use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::bucket::BucketId;
 use crate::quota::calendar::Window;
@@ -14,6 +14,7 @@ use crate::store::accounts::OpenRequest;
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use std::collections::HashMap;
 
 /// The first byte of every message.
 const FORMAT: u8 = 1;
@@ -130,6 +131,9 @@ pub(super) struct Status {
     pub requests: [u64; 2],
     pub new_buckets: u64,
     pub traffic: MeterReading,
+    /// See [`MeterReading::decisions`].
+    #[serde(deserialize_with = "if_present")]
+    pub decisions: HashMap<u32, Decisions>,
 }
 
 /// From the member to one replica.
@@ -177,6 +181,17 @@ mod tests {
             let region = NewBuckets { per_second: 600, wanted: wanted.iter().sum(), ..NewBuckets::default() };
             assert_eq!(wanted.map(|wanted| region.share(2, wanted)), shares);
         }
+    }
+
+    #[test]
+    fn a_status_without_its_decisions_is_read() {
+        let decisions = [(3, Decisions { all: 9, waited: 1 })].into();
+        let status = Some(Status { new_buckets: 7, decisions, ..Status::default() });
+        let bytes = encode(&Report { status, ..Report::default() });
+        let read =
+            |bytes| decode::<Report>(bytes)?.status.map(|read| (read.new_buckets, read.decisions.len()));
+        assert_eq!(read(&bytes), Some((7, 1)));
+        assert_eq!(read(&bytes[..bytes.len() - 5]), Some((7, 0)));
     }
 
     #[test]

@@ -64,7 +64,7 @@ impl Roster {
         }
         let mut state = self.state();
         if !status.traffic.policies.is_empty() && state.traffic.len() < REPLICAS_MAX {
-            state.traffic.push((status.traffic, 0));
+            state.traffic.push((MeterReading { decisions: status.decisions, ..status.traffic }, 0));
         }
         let is_new = state.replicas.remove(&id).is_none();
         if status.has_stopped {

@@ -8,3 +8,4 @@ mod history;
 mod overview;
 mod replicas;
 mod terminal;
+mod waiting;

@@ -50,6 +50,25 @@ async fn a_request_waits_if_its_tokens_can_come_in_time() {
     assert_eq!(at_once(&refilling, 10, None), None, "by refill");
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_decision_counts_as_waited_only_for_the_limit_that_held_it() {
+    let region = Region::new(&[waiting(5), testing::policy("split", Mode::Split, Micros::ZERO)]);
+    assert!(region.check_all(&["tenant", "split"], 1).await.allowed);
+    assert!(region.check("tenant", 0).await.allowed);
+    assert!(!region.check("tenant", 401).await.allowed, "no lease could cover it");
+    assert!(!region.check_all(&["tenant", "split"], 50).await.allowed, "no lease arrives");
+    region.report("tenant", 1).await;
+
+    let decisions = region.core.meter().read().decisions;
+    assert_eq!([1, 2].map(|id| (decisions[&id].all, decisions[&id].waited)), [(4, 1), (1, 0)]);
+    let text = region.core.metrics().encode().unwrap();
+    for (policy, waited) in [("tenant", 1), ("split", 0)] {
+        let line =
+            format!("quorate_decisions_waited_total{{region=\"here\",policy=\"{policy}\"}} {waited}\n");
+        assert!(text.contains(&line), "{text}");
+    }
+}
+
 #[tokio::test]
 async fn one_slow_lease_keeps_no_request_from_waiting() {
     let region = Region::new(&[waiting(5)]);

@@ -126,7 +126,7 @@ mod tests {
     use super::*;
 
     fn rate(admitted: u64) -> Option<RateState> {
-        Some(RateState { admitted, denied: 1, fallbacks: 0 })
+        Some(RateState { admitted, denied: 1, ..RateState::default() })
     }
 
     #[test]

@@ -1,5 +1,6 @@
 //! Turns meter readings into this region's traffic report.
 
+use super::decisions::RecentDecisions;
 use crate::limiter::meter::{MeterReading, per_second};
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::BucketId;
@@ -22,6 +23,7 @@ pub struct SmoothedRates {
     buckets: HashMap<BucketId, RateState>,
     /// By policy, the number of reports until it counts as complete again.
     incomplete: BTreeMap<String, u32>,
+    decisions: RecentDecisions,
 }
 
 /// Builds a report. `held` has the busiest buckets as the store holds them. `time` is the span that `reading`
@@ -65,6 +67,7 @@ pub fn report(
             admitted: thousandths(per_second(policy.admitted, time)),
             denied: thousandths(per_second(policy.denied, time)),
             fallbacks: thousandths(per_second(count(policy.fallbacks), time)),
+            ..RateState::default()
         };
         if policy.admitted + policy.denied > listed.get(id).copied().unwrap_or_default() {
             incomplete.push(name.clone());
@@ -72,6 +75,9 @@ pub fn report(
         policies.insert(name, rate);
     }
     averages.policies(&mut policies);
+    averages.decisions.add(reading.decisions.clone(), time);
+    averages.add_decisions(&mut policies, name);
+    keep_busiest(&mut policies, POLICIES_MAX);
     averages.incomplete.retain(|_, left| {
         *left = left.saturating_sub(1);
         *left > 0
@@ -91,26 +97,44 @@ impl SmoothedRates {
             *now = RateState { fallbacks, ..smoothed(Some(before), now.admitted, now.denied) };
         }
         measured.retain(|_, rate| *rate != RateState::default());
-        if measured.len() > POLICIES_MAX {
-            let mut rates: Vec<u64> =
-                measured.values().map(|r| r.admitted.saturating_add(r.denied)).collect();
-            rates.sort_unstable_by(|a, b| b.cmp(a));
-            let least = rates.get(POLICIES_MAX).copied().unwrap_or(0);
-            measured.retain(|_, rate| rate.admitted.saturating_add(rate.denied) > least);
-        }
         self.policies.clone_from(measured);
+    }
+
+    /// Adds the last minute's decisions, also of policies whose rates have decayed to zero.
+    fn add_decisions(
+        &self,
+        policies: &mut BTreeMap<String, RateState>,
+        name: impl Fn(u32) -> Option<String>,
+    ) {
+        for (id, decisions) in self.decisions.totals() {
+            let Some(name) = name(id) else { continue };
+            let state = policies.entry(name).or_default();
+            (state.decisions, state.waited) = (decisions.all, decisions.waited);
+        }
+    }
+}
+
+fn keep_busiest(policies: &mut BTreeMap<String, RateState>, most: usize) {
+    if policies.len() > most {
+        let mut all = Vec::from_iter(std::mem::take(policies));
+        all.sort_by_key(|(_, r)| std::cmp::Reverse((r.admitted.saturating_add(r.denied), r.decisions)));
+        policies.extend(all.into_iter().take(most));
     }
 }
 
 /// An exponential moving average that weights the new reading by 3/5. Rates below 0.01 tokens per second
 /// become zero.
 fn smoothed(before: Option<&RateState>, admitted: u64, denied: u64) -> RateState {
-    let Some(before) = before else { return RateState { admitted, denied, fallbacks: 0 } };
+    let Some(before) = before else { return RateState { admitted, denied, ..RateState::default() } };
     let mean = |old: u64, new: u64| {
         let mean = old.saturating_mul(2).saturating_add(new.saturating_mul(3)) / 5;
         if mean < 10 { 0 } else { mean }
     };
-    RateState { admitted: mean(before.admitted, admitted), denied: mean(before.denied, denied), fallbacks: 0 }
+    RateState {
+        admitted: mean(before.admitted, admitted),
+        denied: mean(before.denied, denied),
+        ..RateState::default()
+    }
 }
 
 fn thousandths(tokens: Tokens) -> u64 {
@@ -129,8 +153,9 @@ fn bounded(mut report: PeerReport) -> PeerReport {
         report.buckets.truncate(report.buckets.len() / 2);
         report.complete.clear();
     }
-    if size(&report) > PEER_REPORT_BYTES_MAX {
-        report.policies.clear();
+    while size(&report) > PEER_REPORT_BYTES_MAX && !report.policies.is_empty() {
+        let most = report.policies.len() / 2;
+        keep_busiest(&mut report.policies, most);
         report.complete.clear();
     }
     report
@@ -139,7 +164,7 @@ fn bounded(mut report: PeerReport) -> PeerReport {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::limiter::meter::{BucketReading, PolicyReading};
+    use crate::limiter::meter::{BucketReading, Decisions, PolicyReading};
 
     fn reading(buckets: u8, admitted: i64, all: i64) -> MeterReading {
         let bucket = |n: u8| BucketReading {
@@ -155,7 +180,11 @@ mod tests {
             idle: 0,
         };
         let policy = PolicyReading { admitted: Tokens::whole(all), ..PolicyReading::default() };
-        MeterReading { policies: [(1, policy)].into(), buckets: (0..buckets).map(bucket).collect() }
+        MeterReading {
+            policies: [(1, policy)].into(),
+            buckets: (0..buckets).map(bucket).collect(),
+            ..MeterReading::default()
+        }
     }
 
     fn report_after(averages: &mut SmoothedRates, reading: &MeterReading, millis: i64) -> PeerReport {
@@ -174,6 +203,33 @@ mod tests {
         let nothing =
             (0..40).map(|_| report_after(&mut averages, &MeterReading::default(), 1_000)).last().unwrap();
         assert!(nothing.policies.is_empty(), "it fades to nothing: {nothing:?}");
+    }
+
+    #[test]
+    fn decisions_are_summed_over_a_minute_even_without_tokens() {
+        let mut averages = SmoothedRates::default();
+        let mut after = |all, waited, millis| {
+            let decisions = (all > 0).then_some((1, Decisions { all, waited })).into_iter().collect();
+            let report =
+                report_after(&mut averages, &MeterReading { decisions, ..MeterReading::default() }, millis);
+            report.policies.get("p").map(|state| (state.decisions, state.waited))
+        };
+        assert_eq!(after(10, 2, 1_000), Some((10, 2)));
+        assert_eq!(after(5, 0, 59_000), Some((15, 2)));
+        assert_eq!(after(0, 0, 1_000), Some((5, 0)));
+        assert_eq!(after(0, 0, 59_000), None);
+    }
+
+    #[test]
+    fn a_report_that_is_too_long_keeps_the_busiest_policies() {
+        let decisions = (0..300).map(|id| (id, Decisions { all: u64::from(id) + 1, waited: 0 })).collect();
+        let reading = MeterReading { decisions, ..MeterReading::default() };
+        let (name, region) = (|id| format!("{id:0128}"), RegionReport::default());
+        let mut averages = SmoothedRates::default();
+        let report =
+            report(&mut averages, &reading, &HashMap::new(), region, Micros::seconds(1), |id| Some(name(id)));
+        assert!(serde_json::to_vec(&report).unwrap().len() <= PEER_REPORT_BYTES_MAX);
+        assert!(report.policies.contains_key(&name(299)) && !report.policies.contains_key(&name(0)));
     }
 
     #[test]

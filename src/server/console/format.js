@@ -42,6 +42,11 @@ export function count(n) {
   return digits(n);
 }
 
+/** Formats `part` of `whole`, rounded down so that 100% means all. */
+export function percent(part, whole) {
+  return whole > 0 ? `${Math.floor((part * 1000) / whole) / 10}%` : "–";
+}
+
 /** Formats milliseconds. */
 export function duration(ms) {
   if (ms === undefined || ms === null) return "–";

@@ -3,7 +3,7 @@
 import { h } from "./dom.js";
 import { model } from "./model.js";
 import * as f from "./format.js";
-import { badge, bar, bucketLink, busiest, empty, health, limitRate, limitWords, policyLink, regionName, regionNames, shares, stale, sums } from "./parts.js";
+import { badge, bar, bucketLink, busiest, empty, health, limitRate, limitWords, policyLink, regionName, regionNames, shares, stale, sums, withoutWaiting } from "./parts.js";
 import { sparkline } from "./chart.js";
 import { lead } from "./change.js";
 
@@ -56,6 +56,7 @@ function regionCard(name, region) {
       (!region.witness || store.kind === "redis") && fact("Store", storeWords(store)),
       !region.witness && fact("Admits", h("b", {}, f.rate(totals.admitted)), totals.buckets && ""),
       !region.witness && fact("Denies", totals.denied > 0 ? h("b", { class: "denies" }, f.rate(totals.denied)) : "0/s"),
+      !region.witness && fact("Decides without waiting", withoutWaiting(totals)),
     ),
     (store.limitations ?? []).map((limitation) => h("p", { class: "muted small limitation" }, badge("warn", "Redis"), ` ${limitation}`)),
     daemons(name, said, region.witness),
@@ -111,7 +112,7 @@ function storeWords(store) {
 function totalsOf(region) {
   const rates = Object.values(model.state.traffic ?? {}).map((traffic) => traffic.regions?.[region] ?? {});
   const sum = (field) => rates.reduce((total, rate) => total + (rate[field] ?? 0), 0);
-  return { admitted: sum("admitted"), denied: sum("denied") };
+  return { admitted: sum("admitted"), denied: sum("denied"), decisions: sum("decisions"), waited: sum("waited") };
 }
 
 function policiesHead(policies) {
@@ -157,7 +158,7 @@ function policyCards(policies) {
 
 function policyCard(policy) {
   const traffic = model.state.traffic?.[policy.name];
-  const { admitted, denied, fallbacks } = sums(traffic);
+  const { admitted, denied, fallbacks, decisions, waited } = sums(traffic);
   const limited = policy.rate !== undefined && policy.rate !== null;
   const limit = limited ? limitRate(policy, traffic) : undefined;
   return h(
@@ -194,6 +195,7 @@ function policyCard(policy) {
       ),
       sparkline(policy.name, limit),
       h("p", { class: "muted small" }, "last 5 min", limited && limitWords(policy, traffic) && ` · ${limitWords(policy, traffic)}`),
+      limited && policy.mode !== "split" && decisions > 0 && h("p", { class: "small" }, withoutWaiting({ decisions, waited }), h("span", { class: "muted" }, " decided without waiting")),
       limited && busiestWords(policy),
     ),
   );

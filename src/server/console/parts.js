@@ -133,11 +133,17 @@ export function bar({ whole, segments, show, over, frozen }, label) {
   );
 }
 
-/** The total traffic of all reporting regions, in thousandths of a token per second. */
+/** The traffic of all reporting regions: rates in thousandths of a token per second, and the last minute's decisions. */
 export function sums(traffic) {
   const rates = Object.entries(traffic?.regions ?? {}).filter(([name]) => model.state.regions?.[name]?.reachable).map(([, rate]) => rate);
   const sum = (field) => rates.reduce((total, rate) => total + (rate[field] ?? 0), 0);
-  return { admitted: sum("admitted"), denied: sum("denied"), fallbacks: sum("fallbacks") };
+  return { admitted: sum("admitted"), denied: sum("denied"), fallbacks: sum("fallbacks"), decisions: sum("decisions"), waited: sum("waited") };
+}
+
+/** The share of the last minute's decisions that did not wait for a lease. */
+export function withoutWaiting({ decisions = 0, waited = 0 }) {
+  const title = `${f.count(waited)} of ${f.plural(decisions, "decision")} waited for a lease in the last minute`;
+  return h("b", { class: "without-waiting", title }, f.percent(decisions - waited, decisions));
 }
 
 /**

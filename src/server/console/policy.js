@@ -3,7 +3,7 @@
 import { h } from "./dom.js";
 import { model } from "./model.js";
 import * as f from "./format.js";
-import { badge, bar, bound, empty, limitRate, limitWords, regionName, shares, stale } from "./parts.js";
+import { badge, bar, bound, empty, limitRate, limitWords, regionName, regionNames, shares, stale, sums, withoutWaiting } from "./parts.js";
 import { chart } from "./chart.js";
 import { hotTable } from "./overview.js";
 
@@ -30,6 +30,7 @@ export function policyView(name) {
       chart(name, limited ? limitRate(policy, traffic) : undefined, limited ? limitWords(policy, traffic) : ""),
     ),
     limited && h("section", { "aria-labelledby": "shared" }, h("h2", { id: "shared" }, "How it is shared", policy.mode !== "split" && stale() && h("small", { class: "muted" }, ` ${stale()}`)), sharedBars(policy, traffic)),
+    limited && policy.mode !== "split" && waiting(policy, traffic),
     limited && cutOff(policy, hot),
     h(
       "section",
@@ -67,6 +68,41 @@ function sharedBars(policy, traffic) {
     { class: "pair" },
     h("div", { class: "card" }, h("h3", {}, `Rate of ${of} with demand`), first),
     h("div", { class: "card" }, h("h3", {}, `Burst of ${of} with demand`), bar(burst, "Burst")),
+  );
+}
+
+/** The last minute's decisions by region, and how many of them waited for a lease. */
+function waiting(policy, traffic) {
+  const row = (key, name, counts = {}, silent = false) =>
+    h(
+      "tr",
+      { key, class: silent ? "silent" : "" },
+      h("th", { scope: "row" }, name),
+      h("td", { class: "n" }, withoutWaiting(counts)),
+      h("td", { class: "n" }, f.count(counts.decisions ?? 0)),
+      h("td", { class: "n" }, f.count(counts.waited ?? 0)),
+    );
+  const rule = policy.shadow || policy.wait_ms === 0 ? "This policy lets no request wait." : `A request that finds too little in its region waits up to ${f.count(policy.wait_ms)} ms for a lease.`;
+  return h(
+    "section",
+    { "aria-labelledby": "waiting" },
+    h("h2", { id: "waiting" }, "Decided without waiting"),
+    h("p", { class: "muted" }, `${rule} In the last minute:`),
+    h(
+      "div",
+      { class: "scroll", tabindex: "0", role: "region", "aria-label": "Decisions of the last minute" },
+      h(
+        "table",
+        {},
+        h("thead", {}, h("tr", {}, ["Region", "Without waiting", "Decisions", "Waited"].map((text, i) => h("th", { scope: "col", class: i ? "n" : "" }, text)))),
+        h(
+          "tbody",
+          {},
+          regionNames().map((name) => row(name, regionName(name), traffic?.regions?.[name], !model.state.regions[name].reachable)),
+          row("*", "Together", sums(traffic)),
+        ),
+      ),
+    ),
   );
 }
 

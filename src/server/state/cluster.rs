@@ -128,7 +128,7 @@ pub struct TrafficState {
     pub books: Option<LedgerState>,
 }
 
-/// Traffic, in thousandths of a token per second.
+/// A policy's traffic in one region. Rates are in thousandths of a token per second.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RateState {
@@ -138,6 +138,10 @@ pub struct RateState {
     pub denied: u64,
     /// Requests that `on_store_failure` decided because the store did not answer, in thousandths per second.
     pub fallbacks: u64,
+    /// The number of decisions in the last minute. Daemons before 0.3.0 count none.
+    pub decisions: u64,
+    /// How many of them came after a wait for a lease.
+    pub waited: u64,
 }
 
 /// The share of each of a policy's buckets that a region may spend without coordination.

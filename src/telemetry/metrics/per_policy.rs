@@ -2,7 +2,7 @@
 
 use super::labels::*;
 use super::policy::PolicyMetrics;
-use super::table::{COST, DECISIONS, FALLBACKS, WAIT, add, add_seconds};
+use super::table::{COST, DECISIONS, FALLBACKS, WAIT, WAITED, add, add_seconds};
 use crate::quota::verdict::Reason;
 use prometheus_client::encoding::{EncodeMetric, MetricEncoder};
 use prometheus_client::metrics::MetricType;
@@ -25,6 +25,7 @@ impl PolicyCounters {
         let counters = Self::default();
         let family = |series| PolicyFamily { counters: counters.clone(), series };
         add(registry, DECISIONS, family(Series::Decisions));
+        add(registry, WAITED, family(Series::Waited));
         add(registry, COST, family(Series::Cost));
         add_seconds(registry, WAIT, family(Series::Waits));
         add(registry, FALLBACKS, family(Series::Fallbacks));
@@ -66,6 +67,7 @@ impl PolicyCounters {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Series {
     Decisions,
+    Waited,
     Cost,
     Waits,
     Fallbacks,
@@ -111,6 +113,7 @@ impl Series {
                     }
                 }
             }
+            Self::Waited => metrics.waited.encode(to.encode_family(&PolicyLabel { policy: policy() })?)?,
             Self::Cost => {
                 for (cost, result) in metrics.cost.iter().zip(RESULTS) {
                     cost.encode(to.encode_family(&CostLabels { policy: policy(), mode, result })?)?;

@@ -13,6 +13,8 @@ use std::time::Duration;
 pub struct PolicyMetrics {
     pub(super) allowed: [Counter; Reason::ALL.len()],
     pub(super) denied: [Counter; Reason::ALL.len()],
+    /// The allowed and denied requests that waited for a lease.
+    pub(super) waited: Counter,
     pub(super) cost: [TokenCounter; 2],
     pub(super) fallbacks: [Counter; ACTIONS.len()],
     /// `None` for policies without a pool, whose requests never wait.
@@ -27,6 +29,7 @@ impl PolicyMetrics {
         Self {
             allowed: Default::default(),
             denied: Default::default(),
+            waited: previous.map(|previous| previous.waited.clone()).unwrap_or_default(),
             cost: Default::default(),
             fallbacks: previous.map(|previous| previous.fallbacks.clone()).unwrap_or_default(),
             waits: previous.and_then(|previous| previous.waits.clone()).or_else(waits),
@@ -42,12 +45,15 @@ impl PolicyMetrics {
     /// Counts this policy's verdict on a request. `admitted` is true if no limit denied the request.
     ///
     /// A request that only another limit denied counts here as neither allowed nor denied.
-    pub fn count(&self, verdict: &LimitVerdict, cost: Tokens, admitted: bool) {
+    pub fn count(&self, verdict: &LimitVerdict, cost: Tokens, admitted: bool, has_waited: bool) {
         if verdict.allowed && !admitted {
             return;
         }
         let counters = if verdict.allowed { &self.allowed } else { &self.denied };
         counters[verdict.reason as usize].inc();
+        if has_waited {
+            self.waited.inc();
+        }
         self.cost[usize::from(!verdict.allowed)].add(u64::try_from(cost.0).unwrap_or(0));
     }
 

@@ -28,6 +28,7 @@ table! {
     OVERDRAFT_BOUND: "quorate_overdraft_bound_tokens", "The most that a bucket of this region may be below zero";
     HOT_BUCKETS: "quorate_hot_bucket_tokens", "Tokens that the hottest buckets were asked for, by result (at most 20 buckets)";
     DECISIONS: "quorate_decisions", "Answers of limits, by policy, result and reason";
+    WAITED: "quorate_decisions_waited", "Answers of limits that came after a wait for a lease, by policy";
     COST: "quorate_cost_tokens", "Tokens that requests asked of limits, by policy and result";
     WRITTEN_OFF: "quorate_written_off_tokens", "Tokens that were used and not counted, because their bucket owed a whole quota or burst already, by policy";
     UNMATCHED: "quorate_unmatched", "Descriptors that no policy matched, by domain (the first 100 domains; then `other`)";

@@ -69,16 +69,17 @@ fn decisions_are_counted_by_reason() {
     let metrics = Metrics::new("r");
     let counters = metrics.policy("p", "split");
     let ok = LimitVerdict::unlimited((&policy).into(), 0);
-    counters.count(&ok, Tokens::whole(3), true);
+    counters.count(&ok, Tokens::whole(3), true, false);
     let over = LimitVerdict { allowed: false, reason: Reason::OverLimit, ..ok.clone() };
-    counters.count(&over, Tokens::whole(2), false);
-    counters.count(&over, Tokens(500_000), false);
+    counters.count(&over, Tokens::whole(2), false, true);
+    counters.count(&over, Tokens(500_000), false, false);
     // Another limit denied this request, so it is not counted.
-    counters.count(&ok, Tokens::whole(7), false);
+    counters.count(&ok, Tokens::whole(7), false, true);
     assert_eq!((counters.admitted(), counters.denied()), (1, 2));
     let line = "quorate_decisions_total{region=\"r\",policy=\"p\",mode=\"split\",result=\"denied\",reason=\"over_limit\"} 2";
     let text = metrics.encode().unwrap();
     assert!(text.contains(line), "{text}");
+    assert!(text.contains("quorate_decisions_waited_total{region=\"r\",policy=\"p\"} 1\n"), "{text}");
     let cost = |result, tokens| {
         format!(
             "quorate_cost_tokens_total{{region=\"r\",policy=\"p\",mode=\"split\",result=\"{result}\"}} {tokens}"

@@ -1,0 +1,33 @@
+//! Each policy's decisions in the last minute. Waits are rare, so a shorter average would mostly show none.
+
+use crate::limiter::meter::Decisions;
+use crate::quota::amount::Micros;
+use std::collections::{HashMap, VecDeque};
+
+const SPAN: Micros = Micros::seconds(60);
+
+#[derive(Debug, Default)]
+pub(super) struct RecentDecisions {
+    /// The time that all readings so far have covered.
+    elapsed: Micros,
+    /// Each with the value of `elapsed` at its end, oldest first.
+    readings: VecDeque<(Micros, HashMap<u32, Decisions>)>,
+}
+
+impl RecentDecisions {
+    /// Adds the counts, by policy id, of the `time` since the last ones.
+    pub(super) fn add(&mut self, counts: HashMap<u32, Decisions>, time: Micros) {
+        self.elapsed += time;
+        self.readings.retain(|(end, _)| *end + SPAN > self.elapsed);
+        self.readings.push_back((self.elapsed, counts));
+    }
+
+    /// By policy id.
+    pub(super) fn totals(&self) -> HashMap<u32, Decisions> {
+        let mut totals: HashMap<u32, Decisions> = HashMap::new();
+        for (policy, counts) in self.readings.iter().flat_map(|(_, counts)| counts) {
+            *totals.entry(*policy).or_default() += *counts;
+        }
+        totals
+    }
+}
