@@ -7,6 +7,7 @@ mod numbers;
 mod quota;
 mod token_bucket;
 mod topology;
+mod waits;
 
 use super::out::Stdout;
 use crate::config::yaml::{self, Value, YamlNode};
@@ -25,6 +26,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
 use topology::Topology;
+use waits::Waits;
 
 /// Check region and policy files, and print each policy's guarantee.
 #[derive(Clone, Debug, Default, clap::Args)]
@@ -323,6 +325,14 @@ fn error_json(diagnostic: &Diagnostic) -> Json {
 }
 
 fn policy_json(policy: &Policy, topology: &Topology) -> Json {
+    let mut json = guarantee_json(policy, topology);
+    if let Some(waits) = Waits::of(policy, topology) {
+        json["waits"] = waits.to_json();
+    }
+    json
+}
+
+fn guarantee_json(policy: &Policy, topology: &Topology) -> Json {
     let regions = topology.regions_of(policy);
     if let Some(guarantee) = CountedGuarantee::of(policy, &regions) {
         return counted::to_json(policy, &guarantee);

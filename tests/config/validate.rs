@@ -52,7 +52,9 @@ tenant-requests (strict): 10/s, burst 100
     and its lease, until its `liveness` ends: 12 s by default
   the pool leases the rest: 9.8/s, burst 95; one region alone can have 9.768/s, burst 96.667
   demand that moves between regions is carried up to 9.9/s (tokens take 450 ms to move: a round trip and the gap between asks)
-  in a region that has no lease for the bucket, a request after the first may wait for a round trip; a larger `reserve` or `max_overshoot` avoids that
+  waits: where a bucket is new to a region, a request beyond the first token may wait a round trip for a lease, at most 1000 ms
+    the lease stays, so later only a cost or spike beyond what the region holds waits; it takes two round trips if another region must give back
+    a larger `reserve` lets more pass at once; with `mode: approximate` and `max_overshoot: 300%` no request within the limit waits
   matches tenant=* in domain api";
     assert_eq!(first, expected);
     let block =
@@ -84,7 +86,9 @@ plan-month (strict): 1000000 per month
     us-east: 16666
     and what it has been allotted of the rest and not spent, mostly no more than 100000, until the window ends
   the rest, 950000, is allotted to the regions that ask for it; when little is left, idle regions return what they have, reserves too
-  in each window, a request beyond the first 16666 tokens may wait for a round trip; a larger `reserve` or `max_overshoot` avoids that
+  waits: in each window and region, a request beyond the first 16666 tokens may wait a round trip for a lease, at most 1000 ms
+    later only a cost or spike beyond the allotment waits, or one of the quota's last requests; it takes two round trips if another region must give back
+    a larger `reserve` lets more pass at once; with `mode: approximate` and `max_overshoot: 300%` no request within the limit waits
   matches tenant=* in domain billing";
     assert_eq!(month, expected);
     assert!(out.contains("admit at most 1000 + 100 + 500·T (burst + overshoot + rate·T)"), "{out}");
@@ -211,6 +215,68 @@ fn quota_report_covers_shares_account_and_overshoot() {
     assert!(out.contains("admit at most 100 + 10\n") && out.contains("a: 2, and 4 above the quota"), "{out}");
     assert!(out.contains("up to 220 may pass in a short time"), "{out}");
     assert_eq!(out.matches("hardly longer than tokens take to move").count(), 1, "{out}");
+}
+
+/// What `validate` says of one policy with these `settings` on `regions`: the text, and `waits` of the JSON.
+fn waits(settings: &str, regions: &[&str]) -> (String, serde_json::Value) {
+    let (_folder, file) =
+        Folder::with(&format!("policies: [{{ name: p, domain: d, match: [{{ key: k }}], {settings} }}]"));
+    let files = [file];
+    let (outcome, text, err) = validate(&files, regions, false);
+    assert_eq!((outcome, err.as_str()), (Outcome::Valid, ""), "{settings}");
+    let json: serde_json::Value = serde_json::from_str(&validate(&files, regions, true).1).unwrap();
+    (text, json["files"][0]["policies"][0]["waits"].clone())
+}
+
+#[test]
+fn it_says_which_requests_wait_and_what_prevents_that() {
+    let (rate, strict) =
+        ("limit: { rate: 10/s, burst: 20 }", "limit: { rate: 10/s, burst: 20 }, mode: strict");
+    let cases = [
+        (
+            format!("{strict}, reserve: 0%, wait: 200ms"),
+            true,
+            "the first request may wait a round trip for a lease, at most 200 ms",
+        ),
+        (
+            format!("{strict}, wait: 0"),
+            false,
+            "none (`wait: 0`); where a bucket is new to a region, a request beyond the first token is denied",
+        ),
+        (format!("{strict}, shadow: true"), false, "waits, once it is enforced: "),
+        (
+            format!("{strict}, weights: {{ a: 2, b: 1 }}"),
+            true,
+            "`max_overshoot: 200%` at equal `weights` no request",
+        ),
+        (format!("{rate}, mode: approximate, max_overshoot: 100%"), true, "the overshoot is credit"),
+        (
+            format!("{rate}, mode: approximate, max_overshoot: 100%"),
+            true,
+            "beyond the first 11 tokens may wait",
+        ),
+        ("limit: { quota: 10, per: 1s }, mode: strict".into(), true, "keeps its fraction of every window"),
+        (
+            "limit: { concurrent: 10 }, mode: strict, reserve: 40%".into(),
+            true,
+            "beyond the first 2 permits may wait",
+        ),
+    ];
+    for (settings, may_wait, words) in cases {
+        let (text, json) = waits(&settings, &["a", "b"]);
+        assert!(text.contains(words), "{text}");
+        assert_eq!(json["within_limit"], may_wait, "{settings}");
+    }
+    let never = [
+        (format!("{rate}, mode: split"), &["a", "b"][..]),
+        (format!("{strict}, reserve: 100%"), &["a", "b"]),
+        ("limit: { quota: 0, per: day }, mode: strict".into(), &["a", "b"]),
+        (strict.into(), &["a"]),
+    ];
+    for (settings, regions) in never {
+        let (text, json) = waits(&settings, regions);
+        assert!(!text.contains("waits") && json.is_null(), "{text}");
+    }
 }
 
 #[test]

@@ -2,6 +2,7 @@
 
 use crate::support::client::Api;
 use crate::support::cluster::{Cluster, Plan};
+use crate::support::daemon::Daemon;
 use crate::support::{eventually, hold};
 use std::time::Duration;
 
@@ -60,6 +61,21 @@ async fn other_regions_count_an_allotment_as_remaining_and_its_loss_costs_little
     spend(&apis[0], "7", 20_000).await;
     assert_eq!(cluster.redis[0].cli(&["FLUSHALL"]).await, "OK");
     spend(&apis[1], "7", 830_000).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn members_and_replicas_count_the_unspent_lease_of_another_region_as_remaining() {
+    let cluster = start("{ rate: 6/d, burst: 600 }").await;
+    let replica = Daemon::start(cluster.daemons[2].replica_settings()).await;
+    spend(&cluster.daemons[0].api(), "7", 50).await;
+    for api in [cluster.daemons[1].api(), replica.api()] {
+        // All but the 50, and what the two other regions have of their reserves of 10.
+        eventually("it counts the lease", WITHIN, || async {
+            let left = remaining(&api).await;
+            hold((530..=540).contains(&left), || left.to_string())
+        })
+        .await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

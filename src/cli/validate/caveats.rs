@@ -1,7 +1,7 @@
 //! The policy settings that weaken a bound, for every kind of limit.
 
 use crate::quota::amount::Tokens;
-use crate::quota::policy::{Charging, OnStoreFailure, Policy, RegionName, Share};
+use crate::quota::policy::{Charging, OnStoreFailure, Policy};
 use std::fmt::Write as _;
 
 /// The policy's `charge` setting, as spelled in JSON.
@@ -57,28 +57,14 @@ fn usage(text: &mut String, policy: &Policy) -> std::fmt::Result {
     Ok(())
 }
 
-/// The tokens that the region with the least can admit without a lease.
-pub(super) fn least_reserve(shares: &[(RegionName, Share)]) -> Tokens {
-    shares.iter().map(|(_, share)| share.cap()).min().unwrap_or_default()
-}
-
-/// Says which requests wait for another region in the `place` where only the reserve serves them.
-pub(super) fn which_requests_wait(
-    text: &mut String,
-    policy: &Policy,
-    shares: &[(RegionName, Share)],
-    place: &str,
-) -> std::fmt::Result {
-    if shares.len() < 2 || !policy.wait.is_positive() {
-        return Ok(());
+/// Describes how regions use the `overshoot` of an `approximate` policy.
+pub(super) fn credit(text: &mut String, overshoot: Tokens) -> std::fmt::Result {
+    if overshoot.is_positive() {
+        writeln!(
+            text,
+            "  the overshoot is credit: a region admits up to its share ahead of a lease, the pool pays that back, and none is given once the \
+             limit is known to be spent"
+        )?;
     }
-    let which = match least_reserve(shares).floor() {
-        0 => "the first request waits".to_owned(),
-        1 => "a request after the first may wait".to_owned(),
-        reserve => format!("a request beyond the first {reserve} tokens may wait"),
-    };
-    writeln!(
-        text,
-        "  in {place}, {which} for a round trip; a larger `reserve` or `max_overshoot` avoids that"
-    )
+    Ok(())
 }

@@ -2,6 +2,7 @@
 
 use super::caveats::{charge_name, describe_failure, holds_without_store};
 use super::topology::Topology;
+use super::waits;
 use crate::quota::counted::CountKind;
 use crate::quota::guarantee::counted::CountedGuarantee;
 use crate::quota::policy::Policy;
@@ -80,6 +81,7 @@ pub(super) fn describe(
              holders are told no more",
             lease.ceil_seconds()
         )?;
+        waits::describe(text, policy, topology)?;
     }
     writeln!(
         text,

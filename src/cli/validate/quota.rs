@@ -1,9 +1,11 @@
 //! The guarantee of a fixed-window quota, as text and as JSON.
 
-use super::caveats::{charge_name, holds_without_store, which_requests_wait, without_store};
+use super::caveats::{charge_name, credit, holds_without_store, without_store};
 use super::numbers::{exact, tokens};
 use super::topology::Topology;
-use crate::quota::guarantee::QuotaGuarantee;
+use super::waits;
+use crate::quota::guarantee::{QuotaGuarantee, QuotaPool};
+use crate::quota::lease_times::LIVENESS_DEFAULT;
 use crate::quota::policy::Policy;
 use serde_json::{Value as Json, json};
 use std::fmt::{Result, Write};
@@ -75,24 +77,16 @@ pub(super) fn describe(
         writeln!(text, "    {region}: {}{above}", tokens(share.burst))?;
     }
     match pool {
-        Some(allotments) => {
-            writeln!(
-                text,
-                "    and what it has been allotted of the rest and not spent, mostly no more than {}, until the window ends",
-                tokens(allotments.unspent_max)
-            )?;
-            writeln!(
-                text,
-                "  the rest, {}, is allotted to the regions that ask for it; when little is left, idle regions return what they have, reserves too",
-                tokens(allotments.pool)
-            )?;
-            which_requests_wait(text, policy, parts, "each window")?;
+        Some(pool) => {
+            describe_pool(text, policy, pool)?;
             if guarantee.is_too_short_for_pool(topology.rtt) {
                 writeln!(
                     text,
-                    "  that is hardly longer than tokens take to move between regions: a token bucket, or `mode: split`, carries more"
+                    "  a window is hardly longer than tokens take to move between regions: where demand moves, a token bucket carries more"
                 )?;
             }
+            credit(text, *overshoot)?;
+            waits::describe(text, policy, topology)?;
         }
         None => writeln!(
             text,
@@ -100,4 +94,24 @@ pub(super) fn describe(
         )?,
     }
     without_store(text, policy)
+}
+
+fn describe_pool(text: &mut String, policy: &Policy, pool: &QuotaPool) -> Result {
+    let (rest, unspent) = (tokens(pool.pool), tokens(pool.unspent_max));
+    if policy.has_short_windows() {
+        let lease = LIVENESS_DEFAULT.ceil_seconds();
+        writeln!(text, "    and its lease of every window, until its `liveness` ends: {lease} s by default")?;
+        return writeln!(
+            text,
+            "  the pool leases the rest, {rest}, in fractions that stay from one window to the next"
+        );
+    }
+    writeln!(
+        text,
+        "    and what it has been allotted of the rest and not spent, mostly no more than {unspent}, until the window ends"
+    )?;
+    writeln!(
+        text,
+        "  the rest, {rest}, is allotted to the regions that ask for it; when little is left, idle regions return what they have, reserves too"
+    )
 }

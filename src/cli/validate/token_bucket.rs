@@ -1,8 +1,9 @@
 //! The guarantee of a token bucket, as text and as JSON.
 
-use super::caveats::{charge_name, holds_without_store, least_reserve, which_requests_wait, without_store};
+use super::caveats::{charge_name, credit, holds_without_store, without_store};
 use super::numbers::{exact, number, per_second, tokens};
 use super::topology::Topology;
+use super::waits;
 use crate::quota::amount::{DRIFT_PPM, Tokens};
 use crate::quota::guarantee::{Guarantee, PoolThroughput};
 use crate::quota::limit::{TokenBucket, Unit};
@@ -83,7 +84,8 @@ pub fn describe(
     }
     if let Some(throughput) = pool {
         describe_pool(text, guarantee, throughput)?;
-        which_requests_wait(text, policy, parts, "a region that has no lease for the bucket")?;
+        credit(text, *overshoot)?;
+        waits::describe(text, policy, topology)?;
         let little = parts.iter().any(|(_, share)| share.cap() < Tokens::whole(1));
         if little && limit.burst > 0 && !policy.wait.is_positive() {
             writeln!(
@@ -98,6 +100,7 @@ pub fn describe(
 
 fn describe_pool(text: &mut String, guarantee: &Guarantee, throughput: &PoolThroughput) -> std::fmt::Result {
     let lease = throughput.lease.ceil_seconds();
+    let least_reserve = guarantee.shares.iter().map(|(_, share)| share.cap()).min().unwrap_or_default();
     writeln!(text, "    and its lease, until its `liveness` ends: {lease} s by default")?;
     writeln!(
         text,
@@ -105,7 +108,7 @@ fn describe_pool(text: &mut String, guarantee: &Guarantee, throughput: &PoolThro
         per_second(throughput.rate),
         tokens(throughput.burst),
         per_second(throughput.alone_max),
-        tokens(throughput.burst + least_reserve(&guarantee.shares)),
+        tokens(throughput.burst + least_reserve),
     )?;
     let move_ms = throughput.move_time.ceil_millis();
     writeln!(

@@ -1,0 +1,145 @@
+//! Which requests of a policy wait for another region, and what would prevent that, as text and as JSON.
+
+use super::topology::Topology;
+use crate::quota::amount::Tokens;
+use crate::quota::policy::{Division, Mode, Policy, Share};
+use serde_json::{Value as Json, json};
+use std::fmt::{Result, Write as _};
+
+/// The waits of a policy whose regions lease from each other.
+pub(super) struct Waits<'a> {
+    policy: &'a Policy,
+    division: Division,
+}
+
+impl<'a> Waits<'a> {
+    /// `None` if there is no other region, or nothing that it could give.
+    pub(super) fn of(policy: &'a Policy, topology: &Topology) -> Option<Self> {
+        let division = policy.divide(&topology.regions_of(policy))?;
+        // Regions return their reserves of a quota, but keep those of other limits.
+        let movable = if policy.period().is_some() { division.burst } else { division.pool().1 };
+        (division.pooled && division.shares.len() > 1 && movable.is_positive())
+            .then_some(Self { policy, division })
+    }
+
+    pub(super) fn to_json(&self) -> Json {
+        let may_wait = self.policy.wait.is_positive() && !self.policy.shadow && !self.credit_covers_limit();
+        json!({ "within_limit": may_wait, "at_once_micro": self.at_once().0, "max_us": self.policy.wait.0 })
+    }
+
+    pub(super) fn describe(&self, text: &mut String) -> Result {
+        if self.credit_covers_limit() {
+            return writeln!(
+                text,
+                "  waits: none within the limit, since each region's credit covers all of it"
+            );
+        }
+        let once_enforced = if self.policy.shadow { ", once it is enforced" } else { "" };
+        let (at_first, prevention) = (self.at_first(), self.prevention());
+        if !self.policy.wait.is_positive() {
+            writeln!(
+                text,
+                "  waits{once_enforced}: none (`wait: 0`); {at_first} is denied until a lease has come"
+            )?;
+            return writeln!(text, "    {prevention} is denied for that");
+        }
+        let most = self.policy.wait.ceil_millis();
+        writeln!(
+            text,
+            "  waits{once_enforced}: {at_first} may wait a round trip for a lease, at most {most} ms"
+        )?;
+        writeln!(text, "    {}; it takes two round trips if another region must give back", self.later())?;
+        writeln!(text, "    {prevention} waits")
+    }
+
+    /// What the region with the least admits without a lease.
+    fn at_once(&self) -> Tokens {
+        self.division.shares.iter().map(Share::cap).min().unwrap_or_default()
+    }
+
+    fn credit_covers_limit(&self) -> bool {
+        self.division.shares.iter().all(|share| share.overdraft >= self.division.burst)
+    }
+
+    /// The first request that needs a lease.
+    fn at_first(&self) -> String {
+        let (place, unit) = match self.policy.period() {
+            _ if self.policy.leases_permits() => ("in a region without a lease", "permit"),
+            Some(_) if !self.policy.has_short_windows() => ("in each window and region", "token"),
+            _ => ("where a bucket is new to a region", "token"),
+        };
+        match self.at_once().floor() {
+            0 => format!("{place}, the first request"),
+            1 => format!("{place}, a request beyond the first {unit}"),
+            many => format!("{place}, a request beyond the first {many} {unit}s"),
+        }
+    }
+
+    /// Which requests wait once the region has a lease.
+    fn later(&self) -> &'static str {
+        match self.policy.period() {
+            _ if self.policy.leases_permits() => {
+                "later a request waits while all permits of its region are in use"
+            }
+            None => "the lease stays, so later only a cost or spike beyond what the region holds waits",
+            Some(_) if self.policy.has_short_windows() => {
+                "the region keeps its fraction of every window, so later only a cost or spike beyond that waits"
+            }
+            Some(_) => {
+                "later only a cost or spike beyond the allotment waits, or one of the quota's last requests"
+            }
+        }
+    }
+
+    /// The settings that help, up to the verb of the last clause.
+    fn prevention(&self) -> String {
+        if self.policy.leases_permits() {
+            return "a larger `reserve` lets more pass at once; with `mode: split` no request".to_owned();
+        }
+        let (larger, mode) = match self.policy.mode {
+            Mode::Approximate { .. } => ("`reserve` or `max_overshoot`", ""),
+            Mode::Strict | Mode::Split => ("`reserve`", "`mode: approximate` and "),
+        };
+        let (regions, weights) = (self.division.shares.len(), &self.policy.weights);
+        let are_equal = weights.is_empty()
+            || weights.len() == regions && weights.values().min() == weights.values().max();
+        let weights = if are_equal { "" } else { " at equal `weights`" };
+        format!(
+            "a larger {larger} lets more pass at once; with {mode}`max_overshoot: {regions}00%`{weights} no request within the limit"
+        )
+    }
+}
+
+/// Describes the waits of `policy`, if it can have any.
+pub(super) fn describe(text: &mut String, policy: &Policy, topology: &Topology) -> Result {
+    Waits::of(policy, topology).map_or(Ok(()), |waits| waits.describe(text))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::policies;
+    use crate::quota::amount::Micros;
+    use crate::quota::policy::Fraction;
+    use std::path::Path;
+
+    #[test]
+    fn the_advised_overshoot_is_the_least_that_ends_all_waits() {
+        let topology =
+            Topology { known: None, regions: ["a", "b", "c"].map(Into::into).into(), rtt: Micros::ZERO };
+        for limit in ["{ rate: 10/s, burst: 20 }", "{ quota: 10, per: 1s }", "{ quota: 1000, per: day }"] {
+            let text = format!(
+                "policies: [{{ name: p, domain: d, match: [{{ key: k }}], limit: {limit}, mode: strict }}]"
+            );
+            let strict = policies::parse(Path::new("policies.yaml"), &text, None).unwrap().remove(0);
+            let said_with = |percent| {
+                let mode = Mode::Approximate { max_overshoot: Fraction::percent(percent) };
+                let mut text = String::new();
+                describe(&mut text, &Policy { mode, ..strict.clone() }, &topology).unwrap();
+                text
+            };
+            assert!(said_with(299).contains("with `max_overshoot: 300%` no request"), "{limit}");
+            assert!(said_with(300).starts_with("  waits: none within the limit"), "{limit}");
+        }
+    }
+}
