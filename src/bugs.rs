@@ -95,7 +95,7 @@ bugs! {
     ReturnedAndKept = "returned-and-kept",
     /// Usage beyond the rest of a quota is dropped instead of becoming debt.
     DebtForgotten = "debt-forgotten",
-    /// After a quota is lowered, no region searches for the buckets that it has overdrawn.
+    /// After a quota is lowered, no region looks for the ledgers that it has overdrawn.
     LoweringNotSearched = "lowering-not-searched",
     /// A region presumes the opened part of a `split` quota unspent after its store loses its data.
     OpenedBackAfterLoss = "opened-back-after-loss",

@@ -26,14 +26,14 @@
 //! | `sweep.rs` | finds idle leases that must shrink or go back |
 //! | `memory.rs` | keeps tracked buckets and ledgers within their memory |
 //! | `policies.rs` | activates and acknowledges policies |
-//! | `retention.rs` | keeps stored buckets long enough after a policy change |
-//! | `lowered.rs`, `lowered_progress.rs` | finds the buckets that a lowered quota has overdrawn |
+//! | `absent.rs` | knows what absent buckets hold after a policy change |
 //! | `clock_reports.rs` | reports the wall clock and reads cluster time |
 //! | `resets.rs`, `reset_progress.rs` | applies an operator's resets and corrections |
 //! | `handover.rs` | resumes the previous daemon's leases, and renews them for the next |
 //! | `drain.rs` | returns the other leases at shutdown |
 //! | `standby.rs` | limits what a standby does, and ends its takeover |
 
+mod absent;
 mod borrowed;
 pub mod borrower;
 mod clock_reports;
@@ -42,14 +42,11 @@ mod drain;
 mod handover;
 mod install;
 mod liveness;
-mod lowered;
-mod lowered_progress;
 mod memory;
 mod policies;
 mod request;
 mod reset_progress;
 mod resets;
-mod retention;
 mod run;
 mod session;
 mod standby;

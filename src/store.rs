@@ -10,7 +10,6 @@
 pub mod accounts;
 mod any;
 mod claimant;
-mod debts;
 mod interface;
 mod lease;
 pub mod link;
@@ -23,7 +22,6 @@ mod take;
 pub use crate::quota::matching::CHARGES_MAX;
 pub use any::AnyStore;
 pub use claimant::{Claimant, Owner, TAKEOVER_AFTER};
-pub use debts::{DebtSearch, FoundDebt};
 pub use interface::{RegionStore, Store, StoreError};
 pub use lease::{Install, Keep, Prepare, Prepared};
 pub use session::{Session, SessionState, StoreHealth};

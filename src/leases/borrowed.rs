@@ -97,10 +97,10 @@ impl BucketSpec {
                 )
             }
             None if policy.count.is_some() => {
-                (Kind::Permits, policy.shape, policy.initial_now(), policy.share)
+                (Kind::Permits, policy.shape, policy.initial, policy.share)
             }
             None if policy.period.is_some() => return None,
-            None => (Kind::Rate, policy.shape, policy.initial_now(), policy.share),
+            None => (Kind::Rate, policy.shape, policy.initial, policy.share),
         };
         let now = store.now();
         let on_store_clock = initial.map(|initial| initial.on_store_clock(shape, now - clock::now()));

@@ -1,7 +1,7 @@
 //! Compiles the pool's policies for the limiter, and acknowledges them.
 
+use super::absent::IN_FLIGHT_MAX;
 use super::clock_reports::ClockReports;
-use super::retention::{AbsentBuckets, RetentionChange, SCAN_WITHIN, ShareChange};
 use super::state::{LoopState, RETRY_INTERVAL};
 use crate::bugs::{Bug, planted};
 use crate::clock;
@@ -14,10 +14,6 @@ use crate::quota::policy::Share;
 use crate::raft::Log;
 use crate::store::{RegionStore, Session};
 use std::collections::BTreeSet;
-
-/// The acknowledgement waits this long for decisions under older policies to reach the store. It exceeds the
-/// queueing time, a usual store timeout and the commands' slack together.
-const ACK_AFTER: Micros = Micros::seconds(3);
 
 /// The level of absent buckets until the store's clock is read: empty and not refilling.
 const EMPTY: InitialLevel = InitialLevel { level: Tokens::ZERO, at: Micros(i64::MAX / 4) };
@@ -72,48 +68,33 @@ pub(super) fn refresh<L: Log, S: RegionStore>(state: &mut LoopState<L, S>) -> bo
     let is_behind = |session: Session| {
         session.kept && state.epoch.is_none() && state.core.replicas().may_have_used_newer(version, session)
     };
-    let awaits_store = state.session.is_none_or(is_behind) || !state.retention.is_note_read();
-    let scanned = state.retention.has_finished_scans();
-    if before.version == version && before.awaits_store == awaits_store && !scanned && shares().all(same) {
+    let awaits_store = state.session.is_none_or(is_behind) || !state.absent.is_note_read();
+    if before.version == version && before.awaits_store == awaits_store && shares().all(same) {
         return false;
     }
-    let (now, generation) = (state.store.now(), state.store.generation());
-    let (deadline, mut keep_for, mut note) = (clock::now() + SCAN_WITHIN, None, Vec::new());
+    if awaits_store {
+        state.absent.forget_levels();
+    } else {
+        state.absent.update(&pool, me, raft_time, &state.store);
+    }
     let policies = pool
         .policies()
         .map(|view| {
             let share = pool.usable_reserve(view.id, me).unwrap_or_default();
             let lent = pool.may_lend(view.id);
-            let in_pool = pool.initial_level(view.id, me);
-            let change = in_pool.map(|in_pool| ShareChange::new(view.id, share.shape(), in_pool));
-            let in_pool = in_pool.map(|initial| initial.on_clock(raft_time, now));
-            let certain = |initial| AbsentBuckets { initial, ..AbsentBuckets::default() };
-            let absent = if planted(Bug::FullAfterPolicyChange) || view.policy.period().is_some() {
-                certain(None)
+            let initial = if planted(Bug::FullAfterPolicyChange) || view.policy.period().is_some() {
+                None
             } else if awaits_store {
-                certain(Some(EMPTY))
+                Some(EMPTY)
             } else if CountKind::of(&view.policy.limit).is_some() {
                 // Local counts are in the store, or presumed used after a loss. Only the usage of other
                 // regions is missing.
-                certain(in_pool)
+                pool.initial_level(view.id, me).map(|level| level.on_clock(raft_time, state.store.now()))
             } else {
-                let noted = change.and_then(|change| state.retention.noted(&change));
-                let in_pool = noted.as_ref().map_or(in_pool, |noted| noted.initial);
-                let next = RetentionChange { shape: share.shape(), lent, in_pool, generation, now, deadline };
-                let absent = match (AbsentBuckets::previous_policy(&before, view.id), noted) {
-                    (None, Some(noted)) => noted,
-                    (previous, _) => state.retention.absent(previous, &next),
-                };
-                let scanned = change.filter(|_| absent.scan_deadlines.is_empty());
-                note.extend(scanned.map(|change| (absent.initial, change)));
-                absent
+                state.absent.level(view.id)
             };
-            keep_for = keep_for.max(absent.keep_for);
-            let policy = view.policy.clone();
-            let (initial, metrics) = (absent.initial, state.core.metrics());
+            let (policy, metrics) = (view.policy.clone(), state.core.metrics());
             let mut next = ActivePolicy::new(view.id, policy, view.division, share, initial, metrics);
-            (next.scan_deadlines, next.initial_if_overdue) =
-                (absent.scan_deadlines, absent.initial_if_overdue);
             next.settled_share = view
                 .division
                 .and_then(|division| division.shares.get(usize::from(me.0)))
@@ -134,10 +115,6 @@ pub(super) fn refresh<L: Log, S: RegionStore>(state: &mut LoopState<L, S>) -> bo
     let mut next = ActivePolicies::new(version, policies, state.unmatched_allowed, state.core.metrics());
     next.awaits_store = awaits_store;
     state.core.activate(next);
-    state.retention.mark_applied((!awaits_store).then_some(note));
-    if let Some(keep_for) = keep_for {
-        state.retention.start_scan(state.store.clone(), state.core.clone(), keep_for, deadline);
-    }
     state.core.metrics().policies_version.set(i64::try_from(version).unwrap_or(i64::MAX));
     if before.version != version {
         tracing::info!(version, "policies are in use");
@@ -152,6 +129,7 @@ fn leave<L: Log, S: RegionStore>(state: &mut LoopState<L, S>) {
     for gone in state.core.active().policies() {
         state.core.metrics().remove_policy(&gone.policy.name);
     }
+    state.absent.forget_levels();
     let none = ActivePolicies::none(state.unmatched_allowed, state.core.metrics());
     state.core.activate(none);
     state.progress.send_modify(|p| p.policies = 0);
@@ -165,7 +143,7 @@ pub(super) async fn acknowledge<L: Log, S: RegionStore>(
 ) -> Option<Op> {
     let me = state.me.filter(|_| state.takeover.is_none())?;
     let in_use = state.core.active().version;
-    let may_be_in_flight = now < state.activated_at + ACK_AFTER && !planted(Bug::AckAtOnce);
+    let may_be_in_flight = now < state.activated_at + IN_FLIGHT_MAX && !planted(Bug::AckAtOnce);
     let is_fenced =
         state.core.replicas().has_fenced_version(in_use, state.session) || planted(Bug::AckBeforeFence);
     if may_be_in_flight

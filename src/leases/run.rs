@@ -78,7 +78,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
                     return drain::run(state, &last.kept, last.time_left()).await;
                 }
             }
-            if state.session.is_some() && state.retention.read_note(&state.store).await {
+            if state.session.is_some() && state.absent.read_note(&state.store).await {
                 policies::read(state);
             }
             let wake = wake_at(state);
@@ -99,9 +99,6 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
                     if let Ok(done) = done {
                         request::on_proposed(state, &done);
                     }
-                }
-                Some(scan) = state.retention.scans.join_next(), if !state.retention.scans.is_empty() => {
-                    state.retention.on_scanned(scan.unwrap_or_default());
                 }
                 () = sleep_until(wake) => {}
             }

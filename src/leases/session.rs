@@ -23,10 +23,10 @@ pub(super) fn on_change<L: Log, S: RegionStore>(state: &mut LoopState<L, S>, ses
         // Another daemon had the store in between, so this one knows no more of it than after a restart.
         let is_regained = state.session.replace(session).is_some() && session.kept;
         if is_regained {
-            state.retention.forget_note();
+            state.absent.forget_note();
         }
         if !session.kept {
-            state.retention.clear_note();
+            state.absent.clear_note();
         }
         // Policies that were read before the store's clock was known lack their initial levels.
         if is_regained || state.core.active().awaits_store {

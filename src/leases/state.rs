@@ -1,12 +1,11 @@
 //! The state and the limits that the steps of the lease loop share.
 
+use super::absent::AbsentLevels;
 use super::borrowed::Borrowed;
 use super::clock_reports::ClockReports;
 use super::liveness::Renewals;
-use super::lowered_progress::LoweredProgress;
 use super::memory::LedgerMemory;
 use super::reset_progress::ResetProgress;
-use super::retention::RetentionScans;
 use super::standby::Takeover;
 use super::sweep::Sweep;
 use crate::bugs::{Bug, planted};
@@ -91,8 +90,7 @@ pub(super) struct LoopState<L, S> {
     pub(super) settling: bool,
     /// When reading the pool's policies last changed the active ones.
     pub(super) activated_at: Micros,
-    pub(super) retention: RetentionScans,
-    pub(super) lowered: LoweredProgress,
+    pub(super) absent: AbsentLevels,
     pub(super) resets: ResetProgress,
     pub(super) clock_reports: ClockReports,
 
@@ -140,8 +138,7 @@ impl<L: Log, S: RegionStore> LoopState<L, S> {
             level_raised_at: LONG_AGO,
             data_reported_at: LONG_AGO,
             activated_at: LONG_AGO,
-            retention: RetentionScans::default(),
-            lowered: LoweredProgress::default(),
+            absent: AbsentLevels::default(),
             clock_reports: ClockReports::default(),
             rtt: Micros::millis(300),
 

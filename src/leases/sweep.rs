@@ -3,6 +3,7 @@
 //! | it finds | pace | the region then |
 //! | --- | --- | --- |
 //! | leases of a policy that has shrunk or gone | as fast as the loop keeps up | fits or returns them, before it acknowledges |
+//! | windows that a lowered quota has overdrawn | the same, once after each change | returns its allotment and reserve |
 //! | the oldest leases, while ledgers take half of their memory | [`PAGE`] ledgers five times a second | returns them |
 //! | leases without a request for [`IDLE_LEASE_MAX`] | [`PAGE`] ledgers a second | returns them |
 //!
@@ -34,6 +35,8 @@ pub(super) struct Sweep {
     version: u64,
     /// Set until all leases fit that version.
     fitting: Option<Fitting>,
+    /// Set until a pass has looked for the windows that this version overdraws.
+    seeks_overdrawn: bool,
 }
 
 #[derive(Debug)]
@@ -55,8 +58,10 @@ impl Sweep {
         let is_awaited = pool.leases_stay() && pool.unacked(version).any(|region| region == me);
         let policies = if is_awaited { pool.outdated_policies() } else { Vec::new() };
         let fitting = Fitting { policies, changed_at: pool.raft_time(), has_found: false };
-        *self =
-            Self { version, fitting: Some(fitting).filter(|f| !f.policies.is_empty()), ..Self::default() };
+        let fitting = Some(fitting).filter(|fitting| !fitting.policies.is_empty());
+        let has_quotas = pool.policies().any(|view| view.policy.period().is_some());
+        let seeks_overdrawn = version > 1 && has_quotas && !planted(Bug::LoweringNotSearched);
+        *self = Self { version, fitting, seeks_overdrawn, ..Self::default() };
     }
 
     /// Whether a whole pass has found that the region's leases fit `version`.
@@ -80,6 +85,14 @@ impl Sweep {
         is_short_of_memory: bool,
         now: Micros,
     ) -> Vec<(BucketId, u32, Chore)> {
+        if self.fitting.is_none() && self.seeks_overdrawn {
+            let page: Vec<_> = pool.buckets_after(self.after).take(PAGE).collect();
+            self.after = page.get(PAGE - 1).map(|(bucket, _)| *bucket);
+            (self.seeks_overdrawn, self.next_at) = (self.after.is_some(), now + GAP_FITTING);
+            let overdrawn =
+                page.into_iter().filter(|&(bucket, policy)| pool.overdrawn_window(policy, bucket).is_some());
+            return overdrawn.map(|(bucket, policy)| (bucket, policy, Chore::Renew)).collect();
+        }
         let page: Vec<_> = pool.staying_leases(me, self.after).take(PAGE).collect();
         self.after = page.get(PAGE - 1).map(|(bucket, _)| *bucket);
         let mut leases: Vec<(BucketId, StayingLease)> =

@@ -1,7 +1,7 @@
 //! The lease loop's periodic duties besides leases.
 
 use super::state::{LoopState, RETRY_INTERVAL};
-use super::{handover, lowered, memory, policies, request, resets, session};
+use super::{handover, memory, policies, request, resets, session};
 use crate::clock;
 use crate::pool::{FEATURE_LEVEL, Op, RegionId};
 use crate::quota::amount::Micros;
@@ -25,14 +25,13 @@ pub(super) async fn run<L: Log, S: RegionStore>(state: &mut LoopState<L, S>) {
         policies::read(state);
     }
     let settling = state.progress.borrow().policies > 0 && !state.raft.pool().read().is_settled();
-    if settling || state.settling || state.retention.has_finished_scans() {
+    if settling || state.settling {
         // The usable reserve grows with Raft time while a change settles, and once more at the end.
         policies::refresh(state);
     }
     state.settling = settling;
     memory::check(state, now);
     handover::resume(state);
-    lowered::step(state, now);
     store_liveness(state, now).await;
     sweep(state, now);
     let mut ops = Vec::new();
@@ -54,7 +53,7 @@ pub(super) async fn run<L: Log, S: RegionStore>(state: &mut LoopState<L, S>) {
     session::mark_loans_known(state).await;
     resets::fill(state).await;
     if state.session.is_some() {
-        state.retention.write_note(&state.store).await;
+        state.absent.write_note(&state.store).await;
     }
 }
 
@@ -97,7 +96,8 @@ fn sweep<L: Log, S: RegionStore>(state: &mut LoopState<L, S>, now: Micros) {
     let Some(me) = state.me.filter(|me| has_joined(me) && !is_busy) else { return state.sweep.postpone(now) };
     for (bucket, policy, chore) in state.sweep.step(&pool, me, state.memory.is_short(), now) {
         let level = pool.reach(policy, bucket, pool.raft_time(), me).level();
-        let tracked = state.borrowed.track_unflagged(&state.core, (policy, bucket, None), level, now);
+        let tracked =
+            state.borrowed.track_unflagged(&state.core, (policy, bucket, pool.window_of(bucket)), level, now);
         if let Some(tracked) = tracked.filter(|tracked| !tracked.borrower.awaits_answer(now)) {
             tracked.borrower.assign(chore);
         }

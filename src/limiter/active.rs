@@ -1,7 +1,6 @@
 //! The policies in force in this region, compiled for the decision path.
 
 use super::checked_first::CheckedFirst;
-use crate::clock;
 use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::bucket::{BucketId, DebtRule, InitialLevel, ReserveShape};
 use crate::quota::calendar::Window;
@@ -63,11 +62,6 @@ pub struct ActivePolicy {
     /// after its time. Quotas use
     /// [`ClusterTime::initial_level`](super::cluster_time::ClusterTime::initial_level) instead.
     pub initial: Option<InitialLevel>,
-    /// [`Self::initial`] holds only if a scan extends the store's retention by each of these deadlines. There
-    /// is one per policy change, on the daemon's clock.
-    pub scan_deadlines: Vec<Micros>,
-    /// Replaces [`Self::initial`] once a scan misses its deadline.
-    pub initial_if_overdue: Option<InitialLevel>,
     /// The period of a fixed-window quota.
     pub period: Option<Period>,
     /// How long callers may still hold permits that the store has lost.
@@ -167,8 +161,7 @@ impl ActivePolicy {
     /// The region's bucket in a window.
     #[must_use]
     pub fn shape_in(&self, window: Window) -> ReserveShape {
-        let cap = self.share_in(window).cap();
-        ReserveShape::windowed(cap)
+        ReserveShape::windowed(self.share_in(window).cap())
     }
 
     /// A policy of which the region may use `share`. An unlimited policy has no `division`.
@@ -194,8 +187,6 @@ impl ActivePolicy {
             terms: 0,
             shape: if period.is_some() { ReserveShape::windowed(share.cap()) } else { share.shape() },
             initial,
-            scan_deadlines: Vec::new(),
-            initial_if_overdue: None,
             period,
             permit_lifetime: Micros::ZERO,
             previous_share: None,
@@ -212,20 +203,6 @@ impl ActivePolicy {
             metrics: metrics.policy(&policy.name, policy.mode_name()),
             policy,
         }
-    }
-
-    /// The current level of absent buckets; `None` means full.
-    #[must_use]
-    pub fn initial_now(&self) -> Option<InitialLevel> {
-        if self.is_overdue() { self.initial_if_overdue } else { self.initial }
-    }
-
-    /// Whether a retention scan has missed its deadline.
-    #[must_use]
-    pub fn is_overdue(&self) -> bool {
-        // There is almost never a deadline, so this almost never reads the clock.
-        !self.scan_deadlines.is_empty()
-            && self.scan_deadlines.iter().any(|deadline| *deadline <= clock::now())
     }
 
     /// The rate and burst (with overshoot) that all regions together may admit per bucket. `None` if
@@ -258,7 +235,7 @@ impl ActivePolicy {
     pub fn take(&self, bucket: BucketId, cost: Tokens) -> Take {
         let enforce = true;
         let Some((kind, span)) = self.count else {
-            let (shape, initial) = (self.shape, self.initial_now());
+            let (shape, initial) = (self.shape, self.initial);
             let charge = TakeCharge { bucket, shape, initial, cost, enforce, debt: DebtRule::default() };
             return Take::of([Charge::Bucket(charge)]);
         };

@@ -26,8 +26,6 @@ pub struct Fenced {
     /// The session that set the fence.
     pub session: Session,
     pub version: u64,
-    /// They were the member's active policies at this time on its clock.
-    pub active_at: Micros,
 }
 
 impl ReplicaState {
@@ -75,15 +73,7 @@ impl ReplicaState {
 
     /// Whether no replica can use policies older than `version`.
     pub fn has_fenced_version(&self, version: u64, session: Option<Session>) -> bool {
-        self.holds(|fenced| fenced.version >= version && Some(fenced.session) == session)
-    }
-
-    /// Whether no replica can use policies that the member had replaced by this time.
-    pub fn has_fenced_changes_until(&self, time: Micros) -> bool {
-        self.holds(|fenced| fenced.active_at > time)
-    }
-
-    fn holds(&self, check: impl FnOnce(Fenced) -> bool) -> bool {
-        !self.are_expected() || self.fenced.lock().unwrap_or_else(PoisonError::into_inner).is_some_and(check)
+        let fenced = self.fenced.lock().unwrap_or_else(PoisonError::into_inner);
+        !self.are_expected() || fenced.is_some_and(|f| f.version >= version && Some(f.session) == session)
     }
 }

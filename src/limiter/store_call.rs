@@ -56,7 +56,7 @@ pub(super) fn bucket_charge(pending: &PendingCharge<'_>) -> TakeCharge {
         Some(BucketLimit::Quota(_, current)) => {
             (pending.shape().with_standing(pending.standing), Some(current.initial))
         }
-        _ => (pending.policy.shape, pending.policy.initial_now()),
+        _ => (pending.policy.shape, pending.policy.initial),
     };
     let (bucket, cost) = (pending.charge.bucket, pending.cost_to_take());
     let debt = DebtRule {

@@ -13,22 +13,22 @@
 //! below [`EXACT_MAX`] for that reason.
 
 mod absent;
+mod changes;
 mod charge;
 mod id;
 mod lease;
-mod retention;
 mod shape;
 mod state;
 
 pub use absent::{Generation, InitialLevel};
+pub use changes::{AbsentLevel, Change};
 pub use charge::{BucketCharge, DebtRule, take, take_unconditional, write_off};
 pub use id::BucketId;
 pub use lease::{
     ALLOTMENT_DEADLINE, Hold, Incarnation, Lease, LentRate, Liveness, SESSIONS_PER_NODE, Shrunk,
 };
-pub use retention::Retention;
 pub use shape::{EXACT_MAX, KEEP_MARGIN, KEEP_MAX, ReserveShape};
-pub use state::{Bucket, Moment, StoredLevel};
+pub use state::{Bucket, Moment};
 
 #[cfg(test)]
 mod tests;

@@ -288,6 +288,12 @@ impl Policy {
         matches!(self.limit, Limit::TokenBucket(_)) && self.mode != Mode::Split
     }
 
+    /// The part of a token bucket's rate that all reserves together have, before rounding.
+    #[must_use]
+    pub fn reserved_rate(&self) -> Fraction {
+        if self.mode == Mode::Split { Fraction::ALL } else { self.reserve.rate }
+    }
+
     /// Divides the limit among `regions`. Returns `None` if the policy has no limit.
     #[must_use]
     pub fn divide(&self, regions: &[RegionName]) -> Option<Division> {

@@ -26,7 +26,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use tokio::sync::watch;
 
-/// How long replaced terms stay valid. It exceeds [`PERIOD`], and ends before a retention scan begins.
+/// How long replaced terms stay valid. It exceeds [`PERIOD`].
 const ADOPT_WITHIN: Micros = Micros::millis(2_000);
 /// A region that has had no replica for this long is treated as a single daemon again.
 const RETIRE_AFTER: Micros = Micros::seconds(600);
@@ -232,7 +232,7 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
             self.core.replicas().set_fenced(fenced);
         }
         published.maturing.retain(|(at, ..)| *at > now);
-        let fenced = Fenced { session, version: active.version, active_at: now };
+        let fenced = Fenced { session, version: active.version };
         published.maturing.push_back((clock::now() + ADOPT_WITHIN, newest, fenced));
         (published.active, published.bulletin) = (Some(active), bulletin);
         (published.debt_changes, published.at) = (debt_changes, now);

@@ -34,7 +34,8 @@ struct PolicyTerms {
     previous_share: Option<(Micros, Share)>,
     was_never_pooled: bool,
     initial: Option<InitialLevel>,
-    initial_if_overdue: Option<InitialLevel>,
+    /// A member of 0.2.0 scans its store after a change. Only this level is certain while a scan has a deadline.
+    initial_until_scanned: Option<InitialLevel>,
     scan_deadlines: Vec<Micros>,
     permit_lifetime: Micros,
     lends_reserve: bool,
@@ -53,8 +54,8 @@ impl Terms {
             previous_share: p.previous_share,
             was_never_pooled: p.was_never_pooled,
             initial: p.initial.map(shared),
-            initial_if_overdue: p.initial_if_overdue.map(shared),
-            scan_deadlines: p.scan_deadlines.iter().map(|at| *at + clock.ahead_of_daemon.0).collect(),
+            initial_until_scanned: None,
+            scan_deadlines: Vec::new(),
             permit_lifetime: p.permit_lifetime,
             lends_reserve: p.lends_reserve,
         };
@@ -78,15 +79,14 @@ impl Terms {
         let local =
             |initial: InitialLevel| InitialLevel { at: initial.at - clock.ahead_of_store.0, ..initial };
         let activate = |p: PolicyTerms| {
-            let initial = p.initial.map(local);
+            let initial =
+                if p.scan_deadlines.is_empty() { p.initial } else { p.initial_until_scanned }.map(local);
             let mut active =
                 ActivePolicy::new(p.id, p.policy, p.division.as_ref(), p.share, initial, metrics);
             active.terms = self.number;
             active.settled_share = p.settled_share;
             active.previous_share = p.previous_share;
             active.was_never_pooled = p.was_never_pooled;
-            active.initial_if_overdue = p.initial_if_overdue.map(local);
-            active.scan_deadlines = p.scan_deadlines.iter().map(|at| *at - clock.ahead_of_daemon.1).collect();
             active.permit_lifetime = p.permit_lifetime;
             active.lends_reserve = p.lends_reserve;
             active

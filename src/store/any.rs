@@ -1,7 +1,6 @@
 //! Dispatch to the store that a region is configured with.
 
 use super::accounts::Accounts;
-use super::debts::{DebtSearch, FoundDebt};
 use super::interface::{RegionStore, Store, StoreError};
 use super::lease::{Install, Prepare, Prepared};
 use super::memory::{BUCKET_BYTES, MemoryStore};
@@ -140,23 +139,6 @@ impl RegionStore for AnyStore {
         match self {
             Self::Memory(_) => false,
             Self::Redis(store) => store.hides_failovers(),
-        }
-    }
-
-    async fn keep_for(&self, min_ttl: Micros) -> Result<bool, StoreError> {
-        match self {
-            Self::Memory(store) => {
-                store.keep_for(min_ttl);
-                Ok(true)
-            }
-            Self::Redis(store) => store.keep_for(min_ttl).await,
-        }
-    }
-
-    async fn find_debts(&self, search: &DebtSearch) -> Result<Vec<FoundDebt>, StoreError> {
-        match self {
-            Self::Memory(store) => Ok(store.find_debts(search).await),
-            Self::Redis(store) => store.find_debts(search).await,
         }
     }
 

@@ -1,6 +1,5 @@
 //! The traits that a store implements, and their error.
 
-use super::debts::{DebtSearch, FoundDebt};
 use super::lease::{Install, Prepare, Prepared};
 use super::session::{Session, SessionState};
 use super::take::{Take, Taken};
@@ -44,9 +43,7 @@ pub trait RegionStore: Store {
     #[must_use]
     fn only_in(&self, session: Session) -> Self;
 
-    /// What the store assumes about absent buckets. Before a policy change, fold it in with
-    /// [`Generation::initial_level`]; see
-    /// [`InitialLevel::after_change`](crate::quota::bucket::InitialLevel::after_change).
+    /// What the store assumes about absent buckets.
     fn generation(&self) -> Generation;
 
     /// Declares absent buckets full, because the region has joined the cluster for the first time and has
@@ -79,26 +76,6 @@ pub trait RegionStore: Store {
 
     /// Whether the store may fail over to older data without showing it in its identity.
     fn hides_failovers(&self) -> bool;
-
-    /// Extends the lifetime of every stored bucket to at least `min_ttl`. Safe to repeat. It may miss a
-    /// bucket that a request writes concurrently.
-    ///
-    /// Returns `false` if this store cannot do so, and a retry would not help.
-    ///
-    /// # Errors
-    /// If it may have missed buckets: see [`StoreError`].
-    fn keep_for(&self, min_ttl: Micros) -> impl Future<Output = Result<bool, StoreError>> + Send;
-
-    /// Returns up to [`DebtSearch::found_max`] buckets that `search` looks for, and changes none. It
-    /// may return one twice, or miss one that a request writes concurrently. A store that cannot be searched
-    /// has none.
-    ///
-    /// # Errors
-    /// If a retry may help: see [`StoreError`].
-    fn find_debts(
-        &self,
-        search: &DebtSearch,
-    ) -> impl Future<Output = Result<Vec<FoundDebt>, StoreError>> + Send;
 
     /// Replaces the note for later daemons of the region. The note is lost whenever the buckets are.
     ///

@@ -3,7 +3,6 @@
 //! Nothing outlives the process, so each start is a new session without data.
 
 use super::accounts::{self, AccountedStore, Accounts, Dataset};
-use super::debts::{DebtSearch, FoundDebt};
 use super::interface::{Store, StoreError};
 use super::lease::{Install, Prepare, Prepared};
 use super::maps::BucketMap;
@@ -12,8 +11,8 @@ use super::take::{ChargedCount, Take, Taken, TakenCharge};
 use crate::clock;
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::{
-    self, Bucket, BucketId, Generation, InitialLevel, Liveness, Moment, ReserveShape, Retention,
-    take_unconditional, write_off,
+    self, Bucket, BucketId, Generation, InitialLevel, Liveness, Moment, ReserveShape, take_unconditional,
+    write_off,
 };
 use crate::quota::counted::leased;
 use crate::quota::counted::{self, Allowance, CountKind, CountState, LeasedPermits};
@@ -62,7 +61,6 @@ struct MemoryShard {
     entries: usize,
     /// One element for each stored bucket and count.
     sweep_queue: VecDeque<BucketId>,
-    retention: Retention,
 }
 
 impl MemoryStore {
@@ -152,25 +150,6 @@ impl MemoryStore {
             self.inner.liveness.store(Some(Arc::new(liveness)));
         }
         Ok(self.now())
-    }
-
-    /// See [`RegionStore::keep_for`](super::RegionStore::keep_for).
-    pub fn keep_for(&self, min_ttl: Micros) {
-        let now = self.now();
-        self.inner.shards.iter().for_each(|shard| lock_shard(shard).retention.keep_for(min_ttl, now));
-    }
-
-    /// See [`RegionStore::find_debts`](super::RegionStore::find_debts).
-    pub async fn find_debts(&self, search: &DebtSearch) -> Vec<FoundDebt> {
-        let mut found = Vec::new();
-        for shard in &self.inner.shards {
-            let check = |(id, bucket): (&BucketId, &Bucket)| search.check(*id, bucket.stored_level());
-            found.extend(
-                lock_shard(shard).buckets.iter().filter_map(check).take(search.found_max - found.len()),
-            );
-            tokio::task::yield_now().await;
-        }
-        found
     }
 
     fn mark(&self, session: Session, flag: &AtomicBool) -> Result<(), StoreError> {
@@ -412,7 +391,7 @@ impl MemoryShard {
     fn sweep(&mut self, now: Micros) {
         for _ in 0..SWEEP_STEP {
             let Some(id) = self.sweep_queue.pop_front() else { return };
-            if self.buckets.get(&id).is_some_and(|bucket| self.retention.may_evict(bucket, now)) {
+            if self.buckets.get(&id).is_some_and(|bucket| bucket.keep_until() <= now) {
                 self.buckets.remove(&id);
             } else if self.counts.get(&id).is_some_and(|(count, span)| count.keep_until(*span) <= now) {
                 self.counts.remove(&id).inspect(|(count, _)| self.entries -= count.entries());

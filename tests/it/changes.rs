@@ -24,14 +24,11 @@ async fn spends(api: &Api, tenant: &str, cost: i64) -> bool {
 }
 
 async fn start(redis: &Redis, policies: &str) -> Daemon {
-    let settings = Settings::alone(&redis.url(), policies);
-    // The longest store timeout that still keeps buckets through a policy change.
-    let env = vec![("QUORATE_STORE__REDIS__TIMEOUT".to_owned(), "250ms".to_owned())];
-    Daemon::start(Settings { env, ..settings }).await
+    Daemon::start(Settings::alone(&redis.url(), policies)).await
 }
 
-async fn scan_is_noted(redis: &Redis) {
-    eventually("the region notes that its buckets are kept", KNOWN_WITHIN, || async {
+async fn change_is_noted(redis: &Redis) {
+    eventually("the region notes the change", KNOWN_WITHIN, || async {
         let keys = redis.keys().await;
         hold(keys.iter().any(|key| key.ends_with("note")), || format!("{keys:?}"))
     })
@@ -51,11 +48,12 @@ async fn idle_tenants_get_all_of_a_lowered_limit_even_after_a_restart() {
     })
     .await;
     assert!(spends(&daemon.api(), "at once", 60).await);
-    scan_is_noted(&redis).await;
+    change_is_noted(&redis).await;
     assert!(spends(&daemon.api(), "later", 60).await);
-    // Buckets under the old limit would have expired by this point.
+    // Buckets under the old limit have expired by this point.
     tokio::time::sleep(Duration::from_secs(12)).await;
-    assert!(!spends(&daemon.api(), "busy", 10).await, "its bucket was emptied, and fills slowly");
+    assert!(!spends(&daemon.api(), "at once", 10).await, "its bucket was emptied, and fills slowly");
+    assert!(spends(&daemon.api(), "busy", 60).await, "the old limit has refilled its bucket");
     assert!(spends(&daemon.api(), "much later", 60).await);
 
     assert!(daemon.stop().await.success());
@@ -72,7 +70,7 @@ async fn buckets_refill_after_a_raised_burst_and_a_restart() {
     let mut daemon = start(&redis, &with_burst(1_000)).await;
     let applied = daemon.admin().put_yaml("/v1/policies", &with_burst(2_000)).await;
     assert_eq!(applied.expect("an answer").status, 200);
-    scan_is_noted(&redis).await;
+    change_is_noted(&redis).await;
     assert!(daemon.stop().await.success());
     daemon.spawn();
     daemon.ready().await;
@@ -153,7 +151,7 @@ fn quotas(first: u32) -> String {
     format!("policies:\n{}{}", policy("lowered", first), policy("same", 5_000))
 }
 
-/// The first region spends from its reserve, which the pool does not see, and then stays idle.
+/// The first region spends from its reserve, which the pool does not see until its next request.
 async fn lowered_quota_counts_idle_reserves(is_down_meanwhile: bool) {
     let mut cluster =
         Cluster::start(Plan { policies: quotas(5_000), env: Plan::patient(), ..Plan::default() }).await;
@@ -173,6 +171,12 @@ async fn lowered_quota_counts_idle_reserves(is_down_meanwhile: bool) {
         cluster.daemons[0].spawn();
         cluster.daemons[0].ready().await;
     }
+    eventually("the first region has had a request under the lowered quota", KNOWN_WITHIN, || async {
+        let answer = apis[0].check("lowered", &[("tenant", "over")], 0).await;
+        hold(answer.status == 429, || answer.text.clone())
+    })
+    .await;
+    apis[0].check("lowered", &[("tenant", "under")], 0).await;
     for api in &apis[1..] {
         let is_left = async |domain, tenant, left: &[u64]| {
             let answer = api.check(domain, &[("tenant", tenant)], 0).await;
@@ -191,7 +195,7 @@ async fn lowered_quota_counts_idle_reserves(is_down_meanwhile: bool) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lowered_quota_counts_what_an_idle_region_has_spent() {
+async fn a_lowered_quota_counts_a_spent_reserve_from_the_regions_next_request() {
     lowered_quota_counts_idle_reserves(false).await;
 }
 

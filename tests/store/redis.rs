@@ -335,32 +335,6 @@ async fn every_key_expires() {
 }
 
 #[tokio::test]
-async fn keep_for_extends_every_bucket() {
-    let redis = Redis::start(&[]).await;
-    let (store, _) = full_store(&redis.config()).await;
-    let admin = redis.admin().await;
-    // More keys than one SCAN step covers.
-    for some in 0..4_u8 {
-        let buckets = (0..250_u8).map(|number| {
-            let mut b = bucket(some, 1, 1_000);
-            b.id.0[0] = number;
-            b
-        });
-        let spent = buckets.map(|b| spend(&store, b, if b.id.0 == [0; 16] { 900 } else { 60 }));
-        let spent = futures::future::join_all(spent).await;
-        assert!(spent.iter().all(|spent| matches!(spent, Ok((true, _)))), "{spent:?}");
-    }
-    assert_eq!(bucket_ttls_ms(&admin).await.iter().filter(|left| **left < 75_000).count(), 999);
-    assert!(!keep_for_retrying(&store, 600).await, "the timeout is too long for keep_for");
-    store.close().await;
-    assert!(keep_for_retrying(&short_timeout_store(&redis.config()).await, 600).await);
-    let ttls = bucket_ttls_ms(&admin).await;
-    assert_eq!(ttls.len(), 1_000);
-    assert!(ttls.iter().all(|left| *left > 500_000), "{:?}", ttls.iter().min());
-    assert!(ttls.iter().any(|left| *left > 800_000), "no TTL is shortened");
-}
-
-#[tokio::test]
 async fn requests_share_calls() {
     let redis = Redis::start(&[]).await;
     let (store, _) = full_store(&redis.config()).await;

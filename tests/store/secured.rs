@@ -142,7 +142,6 @@ async fn a_cluster_works_over_tls_with_minimal_rights() {
     for shard in 0..12 {
         assert_eq!(spend_retrying(&worker, on_shard(shard, 10), 4).await, (true, 6));
     }
-    assert!(keep_for_retrying(&short_timeout_store(&config).await, 600).await);
     let health = store.health();
     assert!(health.evicts.is_some_and(|why| why.contains("volatile-lru")), "one of three evicts");
     for master in &cluster.masters {
@@ -151,8 +150,6 @@ async fn a_cluster_works_over_tls_with_minimal_rights() {
         assert_eq!(denied.collect::<Vec<_>>(), [""; 0]);
         let keys: i64 = command(&master.admin().await, "DBSIZE", &[]).await;
         assert!(keys >= 8, "a meta key and a bucket for each of four shards: {keys}");
-        let ttls = bucket_ttls_ms(&master.admin().await).await;
-        assert!(ttls.iter().all(|left| *left > 500_000), "{ttls:?}");
     }
 }
 
@@ -197,7 +194,6 @@ async fn documented_rights_are_sufficient_and_minimal() {
     assert_eq!(store.health().down, None);
     until("keys are sampled", || async { metrics.encode_plain().unwrap().contains("\nquorate_redis_keys{") })
         .await;
-    assert!(keep_for_retrying(&short_timeout_store(&config).await, 600).await);
     let log: Vec<fred::types::Value> = command(&admin, "ACL", &["LOG"]).await;
     // fred tries `CLIENT ID`, and works without it.
     let denied: Vec<String> =
@@ -219,35 +215,4 @@ async fn documented_rights_are_sufficient_and_minimal() {
             fred::interfaces::ClientLike::custom(&other, name, args).await;
         assert!(answer.unwrap_err().details().starts_with("NOPERM"), "{forbidden:?}");
     }
-}
-
-/// The user lacks rights, or the server has the command disabled.
-#[tokio::test]
-async fn forbidden_keep_for_is_logged_once() {
-    let without = async |settings: &[&str], refused: &[&str]| {
-        let redis = Redis::start(settings).await;
-        let rights = documented_rights();
-        let args: Vec<&str> = rights.iter().map(String::as_str).chain(refused.iter().copied()).collect();
-        let _: () = command(&redis.admin().await, "ACL", &args).await;
-        let path = redis.dir.path().join("log");
-        let log =
-            tracing_subscriber::fmt().with_writer(std::fs::File::create(&path).unwrap()).with_ansi(false);
-        let _logging = tracing::subscriber::set_default(log.finish());
-        let url = format!("redis://quorate:right-one@127.0.0.1:{}", redis.port);
-        let store = short_timeout_store(&RedisConfig { url, ..redis.config() }).await;
-        let session = store.session().borrow().session().unwrap();
-        store.mark_full(session).await.unwrap();
-        assert_eq!(spend_retrying(&store, bucket(1, 0, 10), 4).await, (true, 6));
-        for _ in 0..3 {
-            assert!(!keep_for_retrying(&store, 600).await, "{refused:?}");
-        }
-        assert_eq!(spend_retrying(&store, bucket(1, 0, 10), 4).await, (true, 2), "requests still work");
-        let log = std::fs::read_to_string(path).unwrap();
-        let warnings: Vec<&str> =
-            log.lines().filter(|line| line.contains("WARN") || line.contains("ERROR")).collect();
-        assert!(matches!(*warnings, [line] if line.contains("+scan +pttl")), "{log}");
-    };
-    without(&[], &["-scan", "-pttl"]).await;
-    without(&[], &["-pttl"]).await;
-    without(&["--rename-command", "SCAN", ""], &[]).await;
 }

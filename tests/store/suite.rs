@@ -7,8 +7,7 @@ use quorate::quota::bucket::{BucketId, Hold, InitialLevel, Lease, ReserveShape};
 use quorate::quota::calendar::Window;
 use quorate::store::memory::MemoryStore;
 use quorate::store::{
-    AnyStore, Charge, DebtSearch, FoundDebt, Install, Keep, Prepare, RegionStore, Session, Store, StoreError,
-    Take,
+    AnyStore, Charge, Install, Keep, Prepare, RegionStore, Session, Store, StoreError, Take,
 };
 
 #[tokio::test]
@@ -41,7 +40,7 @@ pub async fn suite(store: &AnyStore) {
     absent_bucket_starts_at_its_initial_level(store).await;
     large_calls_are_limited_or_split(store).await;
     contains_reports_stored_buckets(store).await;
-    finds_the_debts_of_a_lowered_quota(store).await;
+    a_lowered_quota_counts_what_was_spent(store).await;
     counted::suite(store).await;
 }
 
@@ -239,42 +238,18 @@ async fn large_calls_are_limited_or_split(store: &AnyStore) {
     assert_eq!(store.prepare(many).await.unwrap().1.len(), 600);
 }
 
-async fn finds_the_debts_of_a_lowered_quota(store: &AnyStore) {
+async fn a_lowered_quota_counts_what_was_spent(store: &AnyStore) {
     let now = quorate::clock::now();
     let window = Window { start: now, end: now + Micros::seconds(3_600) };
-    let shape = |cap, policy, start| ReserveShape::labelled(Tokens::whole(cap), policy, start);
-    let of = |number: u16, shape| {
-        let id = BucketId((1_u128 << 64 | u128::from(number)).to_le_bytes());
-        TestBucket { id, shape, initial: Some(InitialLevel::of_window(window)) }
+    let of = |number: u16, cap, window| TestBucket {
+        id: BucketId((1_u128 << 64 | u128::from(number)).to_le_bytes()),
+        shape: ReserveShape::windowed(Tokens::whole(cap)),
+        initial: Some(InitialLevel::of_window(window)),
     };
-    // More keys than one step of a scan covers. Every second bucket spends more than the lowered reserve.
-    let mut expected = Vec::new();
-    for number in 0..600 {
-        let (b, cost) = (of(number, shape(80, 1, now)), 10 + i64::from(number % 2) * 25);
-        assert_eq!(spend(store, b, cost).await, Ok((true, 80 - cost)));
-        expected.extend((cost > 10).then_some(FoundDebt {
-            bucket: b.id,
-            shape: 1,
-            level: Tokens::whole(-25),
-        }));
-    }
-    let other_policy = shape(80, 2, now);
-    let other_window = shape(80, 1, now - Micros::seconds(1));
-    for (number, shape) in
-        (600..).zip([other_policy, other_window, ReserveShape::windowed(Tokens::whole(80))])
-    {
-        assert_eq!(spend(store, of(number, shape), 35).await, Ok((true, 45)));
-    }
+    assert_eq!(spend(store, of(1, 80, window), 35).await, Ok((true, 45)));
+    assert_eq!(spend(store, of(1, 10, window), 0).await, Ok((false, -25)));
     // A reserve that is presumed spent has no size, so lowering it makes no debt.
-    let long_ago = InitialLevel::of_window(Window { start: Micros::seconds(-4_000_000_000), ..window });
-    let lost = TestBucket { initial: Some(long_ago), ..of(700, shape(80, 1, now)) };
-    assert_eq!(spend(store, lost, -5).await, Ok((true, 5)));
-    let search = |found_max| DebtSearch::new([other_policy, shape(10, 1, now)], found_max);
-    assert_eq!(store.find_debts(&search(7)).await.unwrap().len(), 7);
-    let mut found = store.find_debts(&search(1_000)).await.unwrap();
-    found.sort_unstable();
-    found.dedup();
-    expected.sort_unstable();
-    assert_eq!(found, expected);
-    assert_eq!(spend(store, of(1, shape(10, 1, now)), 0).await, Ok((false, -25)), "a request sees the same");
+    let long_ago = Window { start: Micros::seconds(-4_000_000_000), ..window };
+    assert_eq!(spend(store, of(2, 80, long_ago), -5).await, Ok((true, 5)));
+    assert_eq!(spend(store, of(2, 10, long_ago), 0).await, Ok((true, 5)));
 }

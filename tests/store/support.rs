@@ -200,26 +200,6 @@ pub async fn full_store(config: &RedisConfig) -> (RedisStore, Session) {
     (store, session)
 }
 
-/// Connects a store whose timeout is short enough for [`RedisStore::keep_for`].
-pub async fn short_timeout_store(config: &RedisConfig) -> RedisStore {
-    let config = RedisConfig { timeout: Duration::from_millis(250), ..config.clone() };
-    let store = RedisStore::connect(&config).unwrap();
-    session(&store, None).await;
-    store
-}
-
-/// Retries [`RedisStore::keep_for`] until the store answers.
-pub async fn keep_for_retrying(store: &RedisStore, seconds: i64) -> bool {
-    let end = Instant::now() + WAIT_MAX;
-    loop {
-        match store.keep_for(Micros::seconds(seconds)).await {
-            Ok(kept) => return kept,
-            Err(error) => assert!(Instant::now() < end, "{error}"),
-        }
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
-}
-
 /// Retries [`spend`] until the store answers.
 pub async fn spend_retrying(store: &RedisStore, b: TestBucket, cost: i64) -> (bool, i64) {
     let end = Instant::now() + WAIT_MAX;
@@ -230,15 +210,6 @@ pub async fn spend_retrying(store: &RedisStore, b: TestBucket, cost: i64) -> (bo
         assert!(Instant::now() < end, "no answer in time");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-}
-
-pub async fn bucket_ttls_ms(admin: &Client) -> Vec<i64> {
-    let keys: Vec<String> = command(admin, "KEYS", &["*"]).await;
-    let mut ttls = Vec::new();
-    for key in keys.iter().filter(|key| !key.ends_with(":meta")) {
-        ttls.push(admin.pttl(key).await.unwrap());
-    }
-    ttls
 }
 
 /// Waits for a session other than `not`.

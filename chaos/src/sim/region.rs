@@ -256,7 +256,7 @@ impl Region {
     pub fn reserve(&self, policy: &str) -> Option<(ReserveShape, Option<InitialLevel>)> {
         let daemon = self.daemon()?;
         let active = daemon.core.active();
-        active.policies().find(|p| &*p.policy.name == policy).map(|p| (p.shape, p.initial_now()))
+        active.policies().find(|p| &*p.policy.name == policy).map(|p| (p.shape, p.initial))
     }
 
     /// The reserves of `policy` under which a store would serve a daemon, grouped by server.
@@ -270,8 +270,11 @@ impl Region {
             else {
                 continue;
             };
-            let initial = daemon.machine.with_clocks(|| found.initial_now());
-            let reserve = UsableReserve { server: daemon.store.route.server(), shape: found.shape, initial };
+            let reserve = UsableReserve {
+                server: daemon.store.route.server(),
+                shape: found.shape,
+                initial: found.initial,
+            };
             match servers.iter_mut().find(|known| Arc::ptr_eq(&known[0].server, &reserve.server)) {
                 Some(known) => known.push(reserve),
                 None => servers.push(vec![reserve]),

@@ -321,6 +321,7 @@ impl PolicySlot {
         steps.fold(settled, |(rate, burst), live| {
             let ((most_rate, most_burst), (own_rate, own_burst)) =
                 (largest_token_bucket(live), reserved(live, acked));
+            let own_rate = own_rate.max(parts_of(most_rate, live, acked));
             (rate.min(most_rate - own_rate), burst.min(most_burst - own_burst))
         })
     }
@@ -368,6 +369,23 @@ impl PolicySlot {
 fn reserved(live: &[PolicyRevision], acked: &[u64]) -> (Rate, Tokens) {
     let counted = acked.iter().enumerate().map(|(i, acked)| largest_reserve(live, *acked, i));
     counted.fold(Default::default(), |(r, b): (Rate, Tokens), (rate, cap)| (r + rate, b + cap))
+}
+
+/// The reserves' part of a raised `rate`, under the revisions that some region may still use.
+///
+/// Such a region's expired buckets may count as refilled at its part of an earlier, higher rate: see
+/// [`AbsentLevel`](crate::quota::bucket::AbsentLevel). So the pool's part grows only once all have acknowledged.
+fn parts_of(rate: Rate, live: &[PolicyRevision], acked: &[u64]) -> Rate {
+    let acked_by_all = acked.iter().copied().min().unwrap_or_default();
+    let in_use = live.iter().zip(live.iter().skip(1)).filter(|(_, next)| next.from > acked_by_all);
+    let part = |(revision, _): (&PolicyRevision, _)| {
+        let (policy, division) = revision.policy.as_ref().zip(revision.division.as_ref())?;
+        let refills = division.shares.iter().any(|share| share.rate.is_positive());
+        // Each share is rounded down.
+        let rounding = Rate(i64::try_from(division.shares.len()).ok()?);
+        (refills && division.rate < rate).then(|| policy.reserved_rate().of_rate(rate) - rounding)
+    };
+    in_use.filter_map(part).max().unwrap_or_default()
 }
 
 /// The largest rate, and the largest burst with its overshoot, of the revisions that are token buckets.

@@ -91,3 +91,17 @@ fn a_ledger_emptied_by_a_change_is_not_evicted_until_full() {
     settle(&mut pool);
     assert!(in_pool(&pool) < Tokens::whole(1), "{:?}", in_pool(&pool));
 }
+
+#[test]
+fn the_pools_part_of_a_raised_rate_grows_only_once_all_regions_have_acknowledged() {
+    let pool_rate = |pool: &Pool| pool.balance(0, BUCKET, pool.raft_time()).unwrap().free.0.0 / 1_000_000;
+    for (reserve, at_once, acknowledged) in [(40, 60, 60), (10, 60, 90)] {
+        let mut pool = cluster(vec![limit(10, 100, 40)]);
+        apply(&mut pool, 1, vec![Op::RaiseFeatureLevel(FEATURE_LEVEL)]);
+        apply(&mut pool, 1, set(vec![limit(100, 100, reserve)]));
+        apply(&mut pool, 1, vec![ack(A, 2)]);
+        assert_eq!(pool_rate(&pool), at_once);
+        apply(&mut pool, 1, vec![ack(B, 2)]);
+        assert_eq!(pool_rate(&pool), acknowledged);
+    }
+}

@@ -34,8 +34,6 @@ impl Generation {
 
     /// Combines a policy's `initial` level with the effect of a data loss. `None` means that absent buckets
     /// are full.
-    ///
-    /// A policy change calls this with the *old* shape before it calls [`InitialLevel::after_change`].
     #[must_use]
     pub fn initial_level(
         self,
@@ -77,13 +75,14 @@ impl Generation {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InitialLevel {
     pub level: Tokens,
-    /// The store time from which `level` refills. It may lie in the future.
+    /// The store time from which `level` refills. If it lies in the future, a bucket that is stored before
+    /// then refills at once, unless it is empty.
     pub at: Micros,
 }
 
 impl InitialLevel {
-    /// The initial level after a policy change at `now`, if the store does not extend its expiries (compare
-    /// [`Self::after_retained_change`]). `None` means full.
+    /// The pool's estimate of the initial level after a policy change at `now`. `None` means full. A region
+    /// that sees the change knows better: see [`AbsentLevel`](super::AbsentLevel).
     ///
     /// A bucket expires once it would be full at the rate of its last use. With a lower rate or a higher
     /// capacity, it expires too early. This function assumes the worst case for a change from rate `r0` and
@@ -91,7 +90,7 @@ impl InitialLevel {
     /// holds `c0 * r1/r0` if the rate fell, and at least `c0` otherwise: a raise adds capacity, not tokens.
     ///
     /// If the reserve may be `lent`, the refill starts up to [`LOAN_LENGTH`] later. `before` is the result
-    /// for the previous change (see also [`Generation::initial_level`]).
+    /// for the previous change.
     #[must_use]
     pub fn after_change(
         old: ReserveShape,
@@ -122,32 +121,6 @@ impl InitialLevel {
         (level < new.cap).then_some(Self { level, at: from + fill })
     }
 
-    /// The initial level after a policy change at `now`, if the store keeps its buckets until they are full
-    /// under `new`. `None` means full.
-    ///
-    /// A raise adds capacity but no tokens, because another region may have spent the difference. `before` is
-    /// the previous initial level (see [`Generation::initial_level`]).
-    #[must_use]
-    pub fn after_retained_change(
-        old: ReserveShape,
-        new: ReserveShape,
-        before: Option<Self>,
-        now: Micros,
-    ) -> Option<Self> {
-        if old == new {
-            return before;
-        }
-        let (level, at) = match before {
-            None => (old.cap, now),
-            Some(initial) => {
-                let mut level = Level::new(initial.level.min(old.cap));
-                level.accrue(old.rate, now - initial.at, old.cap);
-                (level.tokens, initial.at.max(now))
-            }
-        };
-        (level < new.cap).then_some(Self { level, at })
-    }
-
     /// Encodes a quota window for the store: `at` carries its start and `level` its end. Both are on the
     /// daemon's monotonic clock (see [`Self::on_store_clock`]).
     ///
@@ -175,36 +148,5 @@ impl InitialLevel {
     #[must_use]
     pub fn on_clock(self, from: Micros, to: Micros) -> Self {
         Self { level: self.level, at: to + (self.at - from) }
-    }
-
-    /// The initial level when a region starts to use the reserve `new`. It exceeds neither the region's own
-    /// estimate nor `in_pool`, the replicated estimate. Both are on the store's clock.
-    ///
-    /// `before` is the previous reserve and initial level, which a freshly started daemon does not know. If
-    /// its store also lost data and the policy changed recently, absent buckets are presumed empty. `lent` is
-    /// true if part of the reserve may be on loan.
-    #[must_use]
-    pub fn adopt(
-        before: Option<(ReserveShape, Option<Self>)>,
-        new: ReserveShape,
-        lent: bool,
-        in_pool: Option<Self>,
-        generation: Generation,
-        now: Micros,
-    ) -> Option<Self> {
-        let known = match before {
-            Some((old, initial)) if old == new => initial,
-            Some((old, initial)) => {
-                Self::after_change(old, new, lent, generation.initial_level(old, initial, now), now)
-            }
-            None if in_pool.is_some() && !generation.full => {
-                Some(Self { level: Tokens::ZERO, at: if lent { now + LOAN_LENGTH } else { now } })
-            }
-            None => None,
-        };
-        match (known, in_pool) {
-            (Some(a), Some(b)) => Some(Self { level: a.level.min(b.level), at: a.at.max(b.at) }),
-            (one, other) => one.or(other),
-        }
     }
 }

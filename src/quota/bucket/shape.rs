@@ -1,7 +1,6 @@
 //! The rate and capacity of a region's reserve, and the bounds on a bucket's amounts and lifetime.
 
-use crate::quota::amount::{MICROS_PER_SECOND, Micros, Rate, Tokens};
-use crate::quota::lease_times::LOAN_LENGTH;
+use crate::quota::amount::{Micros, Rate, Tokens};
 
 /// The largest amount in a bucket, 2^53 - 1: Lua's doubles hold it exactly.
 pub const EXACT_MAX: i64 = 9_007_199_254_740_991;
@@ -9,21 +8,13 @@ pub const EXACT_MAX: i64 = 9_007_199_254_740_991;
 /// that takes longer to fill, or has rate 0, expires before it is full. A shorter limit would hand out spent
 /// tokens a second time.
 pub const KEEP_MAX: Micros = Micros::seconds(100 * 365 * 86_400);
-/// Extra time for which a store keeps every bucket. It exceeds all clock tolerances, and gives a region time
-/// to extend expiries after a policy change.
+/// Extra time for which a store keeps every bucket. It exceeds all clock tolerances.
 pub const KEEP_MARGIN: Micros = Micros::seconds(10);
-/// If buckets take longer than this to fill, a policy change does not extend expiries: the store would keep
-/// too much for too long.
-const RETENTION_MAX: Micros = Micros::seconds(31 * 86_400);
-
-/// A label holds a window's start modulo this many seconds, so that it stays within [`EXACT_MAX`]. A key
-/// that outlives its window by twelve days may be taken for a current one, which only wastes a lease request.
-const LABEL_SECONDS: i64 = 1 << 20;
 
 /// The rate and capacity of a region's bucket without a lease.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ReserveShape {
-    /// The refill rate, discounted for clock drift. A negative number marks a quota, and may label it.
+    /// The refill rate, discounted for clock drift. A negative number marks a quota.
     pub rate: Rate,
     /// The capacity, including the overdraft.
     pub cap: Tokens,
@@ -39,15 +30,6 @@ impl ReserveShape {
         Self { rate: Self::WINDOWED, cap }
     }
 
-    /// Like [`Self::windowed`], with the policy's id and the window's start encoded in the rate. A bucket's
-    /// id is a hash, so only this label tells a search of the store what a bucket belongs to.
-    #[must_use]
-    pub fn labelled(cap: Tokens, policy: u32, window_start: Micros) -> Self {
-        let second = window_start.0.div_euclid(MICROS_PER_SECOND).rem_euclid(LABEL_SECONDS);
-        let label = i64::from(policy).saturating_mul(LABEL_SECONDS).saturating_add(second);
-        Self { rate: Self::WINDOWED - Rate(1) - Rate(label), cap }
-    }
-
     /// This shape of a window's bucket, with a standing allotment that the store adds to it once.
     #[must_use]
     pub fn with_standing(self, tokens: Tokens) -> Self {
@@ -61,7 +43,7 @@ impl ReserveShape {
         (Self { rate: self.rate.max(Self::WINDOWED), ..self }, standing)
     }
 
-    /// The rate without a quota's label.
+    /// The rate without the label that 0.2.0 gave a quota's bucket.
     #[must_use]
     pub fn unlabelled_rate(&self) -> Rate {
         self.rate.max(Self::WINDOWED)
@@ -79,20 +61,6 @@ impl ReserveShape {
         // Keep this a single clamp. At `opt-level = 1`, rustc 1.95 wrongly treats a choice between a negative
         // number and a clamp to `0..` as non-negative.
         Self { rate: Rate(self.rate.0.clamp(-EXACT_MAX, EXACT_MAX)), cap: Tokens(clamp_exact(self.cap.0)) }
-    }
-
-    /// The time after which an empty bucket has been full for [`KEEP_MARGIN`], even with its reserve on loan.
-    /// `None` if that is too long to keep every bucket.
-    #[must_use]
-    pub fn retention(self) -> Option<Micros> {
-        let fill = self.rate.time_for(self.cap)?;
-        (fill <= RETENTION_MAX).then_some(fill + LOAN_LENGTH + KEEP_MARGIN)
-    }
-
-    /// True if, from some level, a bucket takes longer to fill than under `old`.
-    #[must_use]
-    pub fn fills_later_than(self, old: Self) -> bool {
-        self.rate < old.rate || self.cap > old.cap
     }
 }
 

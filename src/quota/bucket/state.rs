@@ -24,26 +24,6 @@ impl Moment {
     }
 }
 
-/// The level of a quota's bucket as it was last stored.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct StoredLevel {
-    pub shape: ReserveShape,
-    pub level: Tokens,
-    /// The reserve counts as spent at any size, because the store has lost its data.
-    pub is_reserve_lost: bool,
-}
-
-impl StoredLevel {
-    /// The level under a reserve of `cap`. What was spent stays spent.
-    #[must_use]
-    pub fn under(self, cap: Tokens) -> Tokens {
-        if self.is_reserve_lost {
-            return self.level;
-        }
-        (self.level + (cap - self.shape.cap)).max(Tokens(-EXACT_MAX))
-    }
-}
-
 /// One bucket of a region. Call [`Bucket::settle`] before any other operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Bucket {
@@ -136,7 +116,8 @@ impl Bucket {
         }
         let Some(initial) = generation.initial_level(shape, initial, now) else { return full };
         let level = Level::new(Tokens(clamp_exact(initial.level.0)).min(shape.cap));
-        Self { level, settled_at: initial.at.min(now), refills_from: initial.at, ..full }
+        let refills_from = if level.tokens.is_positive() { initial.at.min(now) } else { initial.at };
+        Self { level, settled_at: initial.at.min(now), refills_from, ..full }
     }
 
     /// The shape to settle under. Until its generation starts, the reserve may still be full on a replaced
@@ -158,7 +139,10 @@ impl Bucket {
         let shape = shape.clamped();
         self.is_reserve_lost &= shape.is_windowed();
         if shape.is_windowed() && self.shape.is_windowed() {
-            (self.level.tokens, self.shape.cap) = (self.stored_level().under(shape.cap), shape.cap);
+            // What was spent stays spent.
+            let gain = if self.is_reserve_lost { Tokens::ZERO } else { shape.cap - self.shape.cap };
+            (self.level.tokens, self.shape.cap) =
+                ((self.level.tokens + gain).max(Tokens(-EXACT_MAX)), shape.cap);
         }
         let (rate, cap) = (self.shape.rate.min(shape.rate), self.shape.cap.min(shape.cap));
         self.lease = self.lease.and_then(|lease| lease.in_session(session));
@@ -204,19 +188,13 @@ impl Bucket {
         self.level.tokens
     }
 
-    /// What a search of the store reads. The bucket need not be settled.
-    #[must_use]
-    pub fn stored_level(&self) -> StoredLevel {
-        StoredLevel { shape: self.shape, level: self.level.tokens, is_reserve_lost: self.is_reserve_lost }
-    }
-
     /// Whether a quota's reserve counts as spent, because the store may have lost the bucket.
     #[must_use]
     pub fn is_reserve_lost(&self) -> bool {
         self.is_reserve_lost
     }
 
-    /// The store time from which the reserve refills. Some policy changes put it in the future.
+    /// The store time from which the reserve refills. That of an empty bucket may lie in the future.
     #[must_use]
     pub fn refills_from(&self) -> Micros {
         self.refills_from
@@ -343,7 +321,7 @@ impl Bucket {
     }
 
     /// The store time after which the bucket equals an absent one, so the store may evict it.
-    /// [`InitialLevel::after_change`] compensates for later policy changes.
+    /// [`AbsentLevel`](super::AbsentLevel) compensates for later policy changes.
     #[must_use]
     pub fn keep_until(&self) -> Micros {
         let fill = self.shape.rate.time_for(self.shape.cap - self.level.tokens);

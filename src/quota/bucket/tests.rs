@@ -8,6 +8,7 @@ use super::*;
 use crate::quota::amount::{Level, Micros, Rate, Tokens};
 use crate::quota::calendar::Window;
 use crate::quota::lease_times::LOAN_LENGTH;
+use crate::quota::policy::Fraction;
 use proptest::prelude::*;
 use std::collections::BTreeMap;
 
@@ -212,28 +213,45 @@ fn lower_rate_scales_the_initial_level_and_a_raise_preserves_it() {
 }
 
 #[test]
-fn retained_change_preserves_the_level_of_absent_buckets() {
-    let now = Micros::seconds(50);
-    let after = |old, new, before| InitialLevel::after_retained_change(old, new, before, now);
+fn absent_buckets_refill_at_the_former_rate_while_the_region_keeps_its_part() {
+    let (half, third) = (Fraction::percent(50), Fraction::percent(33));
+    let at = |seconds| Change {
+        generation: FULL,
+        now: Micros::seconds(seconds),
+        delay: Micros::ZERO,
+        is_part_held: true,
+    };
+    let after = |old, new, part| AbsentLevel::new(old, half, [None; 2]).changed(new, part, at(50));
     let initial = |level, at| Some(InitialLevel { level: Tokens::whole(level), at: Micros::seconds(at) });
-    assert_eq!(after(shape(10, 100), shape(1, 100), None), None, "a lower rate");
-    assert_eq!(after(shape(10, 100), shape(1, 10), None), None, "a lower rate and burst");
-    assert_eq!(after(shape(1, 10), shape(1, 30), None), initial(10, 50), "a raise adds no tokens");
+    let lowered = after(shape(10, 100), shape(1, 100), half);
+    assert_eq!(lowered.levels(), [None, initial(10, 60)]);
+    assert_eq!(lowered.changed(shape(1, 100), third, at(51)).levels(), [initial(10, 60); 2]);
+    assert_eq!(after(shape(10, 100), shape(1, 100), third).levels(), [initial(10, 60); 2]);
+    assert_eq!(after(shape(10, 100), shape(5, 50), third).levels(), [None; 2], "both fall alike");
     assert_eq!(
-        after(shape(1, 100), shape(2, 100), initial(10, 30)),
-        initial(30, 50),
-        "the refill since the previous change counts"
+        after(shape(1, 10), shape(2, 30), half).levels(),
+        [initial(10, 55); 2],
+        "a raise adds no tokens"
     );
-    assert_eq!(after(shape(1, 100), shape(2, 100), initial(10, 70)), initial(10, 70));
-    assert_eq!(after(shape(1, 100), shape(2, 20), initial(10, 30)), None);
+    assert_eq!(after(shape(10, 10), shape(1, 30), half).levels(), [initial(10, 51), initial(1, 51)]);
+}
+
+#[test]
+fn a_bucket_that_starts_with_tokens_refills_at_once() {
+    for (level, later) in [(7, 12), (0, 0)] {
+        let initial = InitialLevel { level: Tokens::whole(level), at: Micros::seconds(3_600) };
+        let mut b = Bucket::absent(shape(1, 100), Some(initial), FULL, Micros::ZERO);
+        b.settle(shape(1, 100), SESSION, Moment::at(Micros::seconds(5)));
+        assert_eq!(b.level(), Tokens::whole(later));
+    }
 }
 
 #[derive(Clone, Copy, Debug)]
 enum Step {
     Wait(i64),
     Spend(u8, i64),
-    /// The new rate, the new capacity, and whether the store extends its expiries.
-    Change(i64, i64, bool),
+    /// The new rate and capacity.
+    Change(i64, i64),
     Lend(u8, i64, i64),
     Lose,
 }
@@ -243,7 +261,7 @@ fn step() -> impl Strategy<Value = Step> {
         4 => (0_i64..20_000_000).prop_map(Step::Wait),
         1 => (0_i64..200_000_000).prop_map(Step::Wait),
         6 => (0_u8..4, 1_i64..30_000_000).prop_map(|(id, cost)| Step::Spend(id, cost)),
-        2 => (0_i64..5_000_000, 0_i64..40_000_000, any::<bool>()).prop_map(|(rate, cap, retained)| Step::Change(rate, cap, retained)),
+        2 => (0_i64..5_000_000, 0_i64..40_000_000).prop_map(|(rate, cap)| Step::Change(rate, cap)),
         2 => (0_u8..4, 1_i64..5_000_000, 1_i64..=LOAN_LENGTH.0).prop_map(|(id, rate, time)| Step::Lend(id, rate, time)),
         1 => Just(Step::Lose),
     ]
@@ -252,6 +270,8 @@ fn step() -> impl Strategy<Value = Step> {
 /// Buckets that never expire and follow every policy change at once.
 struct Model {
     shape: ReserveShape,
+    /// If set, the fastest rate so far, at which the buckets refill instead.
+    fastest: Option<Rate>,
     buckets: BTreeMap<u8, Level>,
     /// Each bucket's reserve loans with their remaining time. The pool counts the largest.
     lent: BTreeMap<u8, Vec<(Rate, Micros)>>,
@@ -259,7 +279,7 @@ struct Model {
 
 impl Model {
     fn wait(&mut self, time: Micros) {
-        let ReserveShape { rate, cap } = self.shape;
+        let (rate, cap) = (self.fastest.unwrap_or(self.shape.rate), self.shape.cap);
         for (id, level) in &mut self.buckets {
             let loans = self.lent.entry(*id).or_default();
             let mut rest = time;
@@ -279,7 +299,7 @@ impl Model {
         self.lent.entry(id).or_default().push((rate, time));
     }
     fn change(&mut self, new: ReserveShape) {
-        self.shape = new;
+        (self.shape, self.fastest) = (new, self.fastest.map(|rate| rate.max(new.rate)));
         self.buckets.values_mut().for_each(|level| level.clip(new.cap));
     }
 }
@@ -290,10 +310,11 @@ proptest! {
     /// A bucket recreated from an `InitialLevel` never holds more than the model's, through any policy
     /// changes, expiries and data losses.
     #[test]
-    fn expiry_never_creates_tokens(steps in prop::collection::vec(step(), 1..60), rate in 1_i64..5_000_000, cap in 1_i64..40_000_000) {
+    fn expiry_never_creates_tokens(steps in prop::collection::vec(step(), 1..60), rate in 1_i64..5_000_000, cap in 1_i64..40_000_000, is_part_held: bool, asks_pool: bool) {
         let first = ReserveShape { rate: Rate(rate), cap: Tokens(cap) };
+        let mut absent = AbsentLevel::new(first, Fraction::ALL, [None; 2]);
         let buckets = (0..4).map(|id| (id, Level::new(first.cap))).collect();
-        let mut model = Model { shape: first, buckets, lent: BTreeMap::new() };
+        let mut model = Model { shape: first, fastest: (is_part_held && !asks_pool).then_some(first.rate), buckets, lent: BTreeMap::new() };
         // Each bucket with the expiry that its last use set.
         let mut stored: BTreeMap<u8, (Bucket, Micros)> = BTreeMap::new();
         let (mut now, mut initial, mut generation) = (Micros::seconds(1_000), None, FULL);
@@ -304,19 +325,11 @@ proptest! {
                     model.wait(Micros(time));
                     stored.retain(|_, (_, expires)| *expires > now);
                 }
-                Step::Change(rate, cap, retained) => {
+                Step::Change(rate, cap) => {
                     let new = ReserveShape { rate: Rate(rate), cap: Tokens(cap) };
                     let before = generation.initial_level(model.shape, initial, now);
-                    let keep_for = new.retention().filter(|_| retained);
-                    initial = match keep_for {
-                        Some(_) => InitialLevel::after_retained_change(model.shape, new, before, now),
-                        None => InitialLevel::after_change(model.shape, new, true, before, now),
-                    };
-                    if let Some(keep_for) = keep_for.filter(|_| new.fills_later_than(model.shape)) {
-                        // The worst case has no margin.
-                        let least = now + keep_for - KEEP_MARGIN;
-                        stored.values_mut().for_each(|(_, expires)| *expires = least.max(*expires));
-                    }
+                    absent = absent.changed(new, Fraction::ALL, Change { generation, now, delay: LOAN_LENGTH, is_part_held });
+                    initial = if asks_pool { InitialLevel::after_change(model.shape, new, true, before, now) } else { absent.levels()[0] };
                     // Settle every bucket, because one that is idle through two changes misses the first.
                     for (b, _) in stored.values_mut() {
                         b.settle(model.shape, SESSION, Moment::at(now));

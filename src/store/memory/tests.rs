@@ -34,28 +34,6 @@ fn full_buckets_are_evicted() {
 }
 
 #[test]
-fn keep_for_delays_eviction() {
-    let now = Arc::new(AtomicI64::new(0));
-    let clock = now.clone();
-    let store = MemoryStore::new(move || Micros(clock.load(Ordering::SeqCst)));
-    store.mark_full(store.inner.session).unwrap();
-    let stored = |seconds| {
-        now.store(Micros::seconds(seconds).0, Ordering::SeqCst);
-        // Each write sweeps a few buckets.
-        (0..100).for_each(|_| assert!(store.take_now(&take(200)).is_ok()));
-        lock_shard(&store.inner.shards[0]).buckets.contains_key(&take(1).charges[0].bucket())
-    };
-    assert!(store.take_now(&take(1)).unwrap().allowed);
-    store.keep_for(Micros::seconds(3_600));
-    store.keep_for(Micros::seconds(60));
-    assert!(stored(3_599), "the longer retention wins");
-    assert!(!stored(3_601));
-    assert!(store.take_now(&take(1)).unwrap().allowed);
-    assert!(stored(3_602));
-    assert!(!stored(3_700), "a later write gets the usual lifetime");
-}
-
-#[test]
 fn denied_request_stores_no_bucket() {
     let store = MemoryStore::new(|| Micros::ZERO);
     assert!(!store.take_now(&take(0)).unwrap().allowed);

@@ -30,10 +30,6 @@ impl CallError {
         Self::Unknown(format!("no answer within {within:?}"))
     }
 
-    pub(super) fn disconnected() -> Self {
-        Self::Unknown("there is no connection".to_owned())
-    }
-
     pub(super) fn to_store_error(&self) -> StoreError {
         match self {
             Self::Refused(_) | Self::NotPrimary(_) | Self::AwaitsMember(_) | Self::Clock => {

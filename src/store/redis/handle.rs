@@ -9,14 +9,13 @@ use super::shards::Shards;
 use super::state::{ConnectionCell, RedisState, Sharing};
 use super::timeouts::QUEUE_WAIT_MAX;
 use super::wire::{GenerationMark, KeyPrefix};
-use super::{control, debts, pump, retention, slots, worker};
+use super::{control, note, pump, slots, worker};
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::{BucketId, Generation, Liveness};
 use crate::quota::matching::CHARGES_MAX;
 use crate::store::accounts::{self, AccountedStore, Accounts, Dataset};
 use crate::store::{
-    Claimant, DebtSearch, FoundDebt, Install, Prepare, Prepared, Session, SessionState, Store, StoreError,
-    StoreHealth, Take, Taken,
+    Claimant, Install, Prepare, Prepared, Session, SessionState, Store, StoreError, StoreHealth, Take, Taken,
 };
 use crate::telemetry::metrics::StoreMetrics;
 use futures::future::join_all;
@@ -214,25 +213,15 @@ impl RedisStore {
         self.shards.now()
     }
 
-    /// See [`RegionStore::keep_for`](crate::store::RegionStore::keep_for), also for errors.
-    pub async fn keep_for(&self, min_ttl: Micros) -> Result<bool, StoreError> {
-        retention::keep_for(&self.shards, min_ttl).await
-    }
-
-    /// See [`RegionStore::find_debts`](crate::store::RegionStore::find_debts), also for errors.
-    pub async fn find_debts(&self, search: &DebtSearch) -> Result<Vec<FoundDebt>, StoreError> {
-        debts::find(&self.shards, search).await
-    }
-
     /// See [`RegionStore::write_note`](crate::store::RegionStore::write_note), also for errors.
     pub async fn write_note(&self, note: Vec<u8>) -> Result<(), StoreError> {
-        retention::write_note(&self.shards, note).await
+        note::write(&self.shards, note).await
     }
 
     /// See [`RegionStore::read_note`](crate::store::RegionStore::read_note), also for errors.
     pub async fn read_note(&self) -> Result<Vec<u8>, StoreError> {
         self.shards.state.sharing.must_read_note.store(false, Ordering::SeqCst);
-        retention::read_note(&self.shards).await
+        note::read(&self.shards).await
     }
 
     /// Uses these accounts, which carry quotas over a loss of Redis' data.

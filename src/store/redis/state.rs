@@ -36,8 +36,6 @@ pub(super) struct RedisState {
     pub(super) sharing: Sharing,
     /// See [`RegionStore::hides_failovers`](crate::store::RegionStore::hides_failovers).
     pub(super) hides_failovers: AtomicBool,
-    /// The warning that Redis forbids scans is logged once per daemon.
-    pub(super) scan_refusal_logged: AtomicBool,
     /// See [`Self::clock_offset`].
     clock_offset: OnceLock<Micros>,
     rtt_us: AtomicU64,
@@ -201,7 +199,6 @@ impl RedisState {
             accounts: OnceLock::new(),
             sharing: Sharing::default(),
             hides_failovers: AtomicBool::new(false),
-            scan_refusal_logged: AtomicBool::new(false),
             clock_offset: OnceLock::new(),
             rtt_us: AtomicU64::new(0),
         }

@@ -9,7 +9,6 @@ mod replicas;
 pub(super) use answers::{
     AttachAnswer, CONTINUED, HELD, HeartbeatAnswer, KEPT, LOST, decode_attach, decode_contains,
     decode_heartbeat, decode_install, decode_prepare, decode_prepare_permits, decode_probe, decode_renew,
-    decode_stored_level,
 };
 pub(super) use batch::{TakeBatch, TakeScript, decode_take};
 pub(super) use calls::{AttachCall, GenerationMark, KeyPrefix, SessionKeys};

@@ -11,13 +11,14 @@ use crate::sim::world::World;
 use quorate::quota::amount::{Micros, Tokens};
 use quorate::quota::lease_times::LEASE_MAX;
 use quorate::quota::limit::Limit;
+use quorate::quota::policy::Share;
 use std::sync::Arc;
 
 /// Time for regions to reconnect after a fault or a change.
 const RECOVERY_TIME: Micros = Micros::seconds(4);
 /// Far longer than any lease, and so than a change takes to settle.
 const RECOVERY_MAX: Micros = Micros::seconds(600);
-/// Time for regions to acknowledge a change and extend the expiry of their keys.
+/// Time for regions to acknowledge a change.
 const CHANGE_TIME: Micros = Micros::seconds(8);
 
 /// Injects one fault or change, and waits for the cluster to recover.
@@ -96,6 +97,8 @@ async fn change_limit(world: &Arc<World>, model: &mut Model, region: usize) -> S
         let least = before.burst.min(after.burst);
         model.burst_min = Some(model.burst_min.map_or(least, |known| known.min(least)));
     } else {
+        let reserves = before.shares.iter().map(Share::cap).sum();
+        model.former_reserves = model.former_reserves.max(reserves);
         let quotas = |at: &usize| world.targets[*at].policy == quotas::NAME;
         for (_, balance) in model.by_target.iter_mut().filter(|(at, _)| quotas(at)) {
             let usable = |division| usable_quota(world, &model.data_lost_at, division, balance.window_start);

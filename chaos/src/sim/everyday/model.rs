@@ -37,6 +37,8 @@ pub struct Model {
     pub overused: BTreeSet<usize>,
     /// The smallest burst ever in force. The model ignores raises, because they take effect late.
     pub burst_min: Option<Tokens>,
+    /// The largest sum of the quota's reserves before a change. The pool cannot see what was spent of them.
+    pub former_reserves: Tokens,
     /// A log for failure messages.
     pub events: Vec<String>,
 }

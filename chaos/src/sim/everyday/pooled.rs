@@ -191,8 +191,21 @@ pub async fn check_overdrawn(world: &World, model: &Model) -> Option<Violation> 
     }
     let is_judged = |at: &&usize| world.targets[**at].policy == quotas::NAME && !model.overused.contains(at);
     for &at in model.by_target.keys().filter(is_judged) {
-        if division_of(world, &world.targets[at])?.overshoot() == Tokens::ZERO
-            && balance_of(world, model, at)?.left <= -one
+        let (target, left) = (&world.targets[at], balance_of(world, model, at)?.left);
+        if division_of(world, target)?.overshoot() > Tokens::ZERO || left > -one {
+            continue;
+        }
+        if left + model.former_reserves > -one {
+            // Only a request makes a region report what it has spent of its reserve.
+            for region in &world.regions {
+                region.check(&target.policy, &target.value, Tokens::ZERO).await;
+            }
+            if let Some(violation) = world.run_until(world.time.now() + DEBT_SPREAD_TIME).await {
+                return Some(violation);
+            }
+        }
+        // The window may have ended meanwhile.
+        if balance_of(world, model, at)?.left == left
             && let Some(violation) = expect_denials(world, model, at, one).await
         {
             return Some(violation);

@@ -9,8 +9,7 @@ use quorate::quota::amount::{Micros, Tokens};
 use quorate::quota::bucket::{BucketId, Generation, Liveness};
 use quorate::store::accounts::{self, AccountedStore, Accounts};
 use quorate::store::{
-    Charge, DebtSearch, FoundDebt, Install, Prepare, Prepared, RegionStore, Session, SessionState, Store,
-    StoreError, Take, Taken,
+    Charge, Install, Prepare, Prepared, RegionStore, Session, SessionState, Store, StoreError, Take, Taken,
 };
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -216,28 +215,6 @@ impl RegionStore for SimStore {
 
     fn hides_failovers(&self) -> bool {
         false
-    }
-
-    async fn keep_for(&self, least: Micros) -> Result<bool, StoreError> {
-        let work = move |state: &mut StoreState, _: Session, now| {
-            state.data.kept.keep_for(least, now);
-            true
-        };
-        self.call(self.attached(), work).await
-    }
-
-    async fn find_debts(&self, search: &DebtSearch) -> Result<Vec<FoundDebt>, StoreError> {
-        let search = search.clone();
-        let work = move |state: &mut StoreState, _: Session, _| {
-            state
-                .data
-                .buckets
-                .iter()
-                .filter_map(|(id, bucket)| search.check(*id, bucket.stored_level()))
-                .take(search.found_max)
-                .collect()
-        };
-        self.call(self.attached(), work).await
     }
 
     async fn write_note(&self, note: Vec<u8>) -> Result<(), StoreError> {

@@ -187,10 +187,10 @@ impl StoreServer {
     pub fn expire(&self) {
         let mut state = self.state();
         let now = state.clock.at(self.time.now());
-        let (kept, data) = (state.data.kept, state.data.name);
+        let data = state.data.name;
         let mut debts = Vec::new();
         state.data.buckets.retain(|id, bucket| {
-            let expires = kept.may_evict(bucket, now);
+            let expires = bucket.keep_until() <= now;
             if expires && bucket.shape().is_windowed() && bucket.level() < Tokens::ZERO {
                 debts.push(Spent { bucket: *id, cost: bucket.level(), reported: true, data });
             }

@@ -4,8 +4,8 @@ use crate::sim::machine::Clock;
 use quorate::bugs::{Bug, planted};
 use quorate::quota::amount::{Micros, Tokens};
 use quorate::quota::bucket::{
-    self, Bucket, BucketId, Generation, InitialLevel, Liveness, Moment, ReserveShape, Retention,
-    take_unconditional, write_off,
+    self, Bucket, BucketId, Generation, InitialLevel, Liveness, Moment, ReserveShape, take_unconditional,
+    write_off,
 };
 use quorate::quota::counted::leased;
 use quorate::quota::counted::{self, Allowance, CountKind, CountState, LeasedPermits};
@@ -50,7 +50,6 @@ pub struct StoreState {
 pub struct StoredData {
     pub buckets: BTreeMap<BucketId, Bucket>,
     pub counts: BTreeMap<BucketId, CountState>,
-    pub kept: Retention,
     pub note: Vec<u8>,
     /// `None` until a daemon attaches.
     pub generation: Option<Generation>,

@@ -31,7 +31,7 @@
 --
 -- A lease with a deadline of EXACT_MAX is an allotment of a quota, and `burst` is its total. RESERVE_LOST is
 -- added to a quota's remainder for `Bucket::is_reserve_lost`. Quotas never refill, so 0.1.0 ignores it.
--- A rate below -1 is a quota's label (`ReserveShape::labelled`). 0.1.0 reads it as any quota's rate.
+-- A rate below -1 marks a quota too: 0.2.0 wrote its policy and window there.
 
 local EXACT_MAX = 9007199254740991
 local TOLERANCE = 250000
@@ -221,6 +221,9 @@ local function absent(key, rate, cap, level, at)
     bucket.level, bucket.refills_from = 0, generation_refills
   end
   bucket.settled_at = min(bucket.refills_from, now)
+  if bucket.level > 0 then
+    bucket.refills_from = bucket.settled_at
+  end
   return bucket
 end
 

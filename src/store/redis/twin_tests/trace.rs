@@ -112,7 +112,8 @@ impl<'a> Trace<'a> {
         if self.rng.random_bool(0.3) {
             shape = match self.rng.random_range(0..3) {
                 0 => ReserveShape::windowed(shape.cap),
-                policy => ReserveShape::labelled(shape.cap, u32::MAX / policy, Micros(self.now)),
+                // The label that 0.2.0 wrote.
+                policy => ReserveShape { rate: Rate(-(policy << 40)), ..shape },
             };
         }
         let at = self.now + self.rng.random_range(-10_000_000..10_000_000);

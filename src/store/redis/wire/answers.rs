@@ -2,7 +2,6 @@
 
 use super::encoding::AnswerReader;
 use crate::quota::amount::{Micros, Rate, Tokens};
-use crate::quota::bucket::{ReserveShape, StoredLevel};
 use crate::store::Prepared;
 use crate::store::redis::checkpoint::{CHECKPOINT_BYTES, ClockCheckpoint};
 use crate::store::redis::error::CallError;
@@ -127,17 +126,4 @@ pub(in crate::store::redis) fn decode_attach(answer: Bytes) -> Result<AttachAnsw
         loans_known: mark == 2,
         checkpoint,
     })
-}
-
-/// See `core.lua`.
-const RESERVE_LOST: u32 = 1 << 31;
-
-/// Reads the start of a stored bucket, whose layout `core.lua` describes. `None` if the value is too short.
-pub(in crate::store::redis) fn decode_stored_level(value: &[u8]) -> Option<StoredLevel> {
-    let (numbers, rest) = value.split_first_chunk::<32>()?;
-    let mut reader = AnswerReader(Bytes::copy_from_slice(numbers));
-    let mut next = || reader.number().ok();
-    let (level, _settled_at, rate, cap) = (Tokens(next()?), next()?, Rate(next()?), Tokens(next()?));
-    let is_reserve_lost = u32::from_le_bytes(*rest.first_chunk()?) >= RESERVE_LOST;
-    Some(StoredLevel { shape: ReserveShape { rate, cap }, level, is_reserve_lost })
 }

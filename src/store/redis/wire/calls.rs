@@ -126,12 +126,6 @@ impl SessionKeys {
         Key::from(Bytes::from(key))
     }
 
-    /// The inverse of [`Self::bucket`]. `None` for every other key.
-    pub fn bucket_of(&self, key: &[u8]) -> Option<BucketId> {
-        let id = URL_SAFE_NO_PAD.decode(key.strip_prefix(self.prefix.as_bytes())?).ok()?;
-        Some(BucketId(id.try_into().ok()?))
-    }
-
     /// The key of the region's lease on a bucket's permits.
     pub fn permit_lease(&self, id: &BucketId) -> Key {
         let mut key = self.bucket(id).as_bytes().to_vec();

@@ -1,0 +1,215 @@
+//! Keeps the [level of absent buckets](AbsentLevel) for each token bucket policy, and notes it in the store.
+//!
+//! The pool has an estimate too, but it must presume the worst of every change. A daemon uses that only if it
+//! has neither seen the change nor found a note of it.
+
+use crate::pool::{MemberPhase, PolicyView, Pool, RegionId};
+use crate::quota::amount::{Micros, Rate, Tokens};
+use crate::quota::bucket::{AbsentLevel, Change, InitialLevel, ReserveShape};
+use crate::quota::lease_times::LOAN_LENGTH;
+use crate::quota::limit::Limit;
+use crate::quota::policy::Fraction;
+use crate::store::RegionStore;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// Decisions under older policies reach the store within this time. It exceeds the queueing time, a usual
+/// store timeout and the commands' slack together.
+pub(super) const IN_FLIGHT_MAX: Micros = Micros::seconds(3);
+
+#[derive(Debug, Default)]
+pub(super) struct AbsentLevels {
+    /// By policy id. Empty while the daemon does not know the store.
+    by_policy: BTreeMap<u32, AbsentLevel>,
+    /// The note in the store, or `None` until it is read.
+    noted: Option<Note>,
+    /// The note that the store should hold. `None` until the daemon has caught up with the policies and read
+    /// the stored note, which it must not erase before.
+    to_note: Option<Note>,
+}
+
+/// The levels after each change that the pool still remembers, on the store's clock.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+struct Note {
+    levels: Vec<(Option<InitialLevel>, ShareChange)>,
+    /// For each of them: the region's part of the rate, and the level if that falls. 0.2.0 wrote none,
+    /// because its levels held for any part.
+    if_moved: Vec<(Fraction, Option<InitialLevel>)>,
+}
+
+/// Identifies a change of the region's share. A later daemon trusts the note if all fields still match.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct ShareChange {
+    policy: u32,
+    rate: Rate,
+    cap: Tokens,
+    /// The pool's [estimate](Pool::initial_level). Its time identifies the change.
+    in_pool: InitialLevel,
+}
+
+impl AbsentLevels {
+    /// The level of a token bucket policy's absent buckets. `None` means full.
+    pub(super) fn level(&self, policy: u32) -> Option<InitialLevel> {
+        let [level, _] = self.by_policy.get(&policy)?.levels();
+        level
+    }
+
+    /// Follows the pool's policies, as region `me` may use them. The pool's clock shows `raft_time`.
+    pub(super) fn update(&mut self, pool: &Pool, me: RegionId, raft_time: Micros, store: &impl RegionStore) {
+        let (before, mut note) = (std::mem::take(&mut self.by_policy), Note::default());
+        let (generation, now) = (store.generation(), store.now());
+        for view in pool.policies().filter(|view| matches!(view.policy.limit, Limit::TokenBucket(_))) {
+            let (policy, part) = (view.id, part_of_rate(pool, view, me));
+            let shape = pool.usable_reserve(policy, me).unwrap_or_default().shape();
+            let loan = if pool.may_lend(policy) { LOAN_LENGTH } else { Micros::ZERO };
+            let in_pool = pool.initial_level(policy, me);
+            let key =
+                in_pool.map(|in_pool| ShareChange { policy, rate: shape.rate, cap: shape.cap, in_pool });
+            let presumed = || {
+                // After a data loss, nothing says at which rates the lost buckets have refilled.
+                let empty = InitialLevel { level: Tokens::ZERO, at: now + loan };
+                let level =
+                    in_pool.map(|level| if generation.full { level.on_clock(raft_time, now) } else { empty });
+                AbsentLevel::new(shape, part, [level; 2])
+            };
+            let known = before.get(&policy).copied().or_else(|| self.noted.as_ref()?.find(key?));
+            let change =
+                Change { generation, now, delay: IN_FLIGHT_MAX + loan, is_part_held: pool.leases_stay() };
+            let absent = known.unwrap_or_else(presumed).changed(shape, part, change);
+            if let (Some(key), [level, if_moved]) = (key, absent.levels()) {
+                note.levels.push((level, key));
+                note.if_moved.push((part, if_moved));
+            }
+            self.by_policy.insert(policy, absent);
+        }
+        self.to_note = Some(note);
+    }
+
+    /// Forgets the levels, because the daemon no longer knows under which policies the store has been used.
+    pub(super) fn forget_levels(&mut self) {
+        (self.by_policy, self.to_note) = Default::default();
+    }
+
+    pub(super) fn is_note_read(&self) -> bool {
+        self.noted.is_some()
+    }
+
+    /// Call this when another daemon may have written the note.
+    pub(super) fn forget_note(&mut self) {
+        (self.noted, self.to_note) = (None, None);
+    }
+
+    /// Call this when the store has lost its data.
+    pub(super) fn clear_note(&mut self) {
+        self.noted = Some(Note::default());
+    }
+
+    /// Reads the note of an earlier daemon, which the limiter waits for. Returns whether this call read it.
+    pub(super) async fn read_note(&mut self, store: &impl RegionStore) -> bool {
+        if self.is_note_read() {
+            return false;
+        }
+        match store.read_note().await {
+            Ok(bytes) => self.noted = Some(Note::decode(&bytes).unwrap_or_default()),
+            Err(error) => tracing::debug!(%error, "what an earlier daemon noted cannot be read yet"),
+        }
+        self.is_note_read()
+    }
+
+    /// Writes the note for later daemons if it has changed.
+    pub(super) async fn write_note(&mut self, store: &impl RegionStore) {
+        let (Some(noted), Some(to_note)) = (&self.noted, &self.to_note) else { return };
+        if noted == to_note {
+            return;
+        }
+        let Ok(bytes) = postcard::to_stdvec(to_note) else { return };
+        match store.write_note(bytes).await {
+            Ok(()) => self.noted.clone_from(&self.to_note),
+            Err(error) => tracing::debug!(%error, "nothing can be noted for later daemons yet"),
+        }
+    }
+}
+
+impl Note {
+    fn decode(bytes: &[u8]) -> Option<Self> {
+        let (levels, rest) = postcard::take_from_bytes(bytes).ok()?;
+        let if_moved = if rest.is_empty() { Vec::new() } else { postcard::from_bytes(rest).ok()? };
+        Some(Self { levels, if_moved })
+    }
+
+    fn find(&self, key: ShareChange) -> Option<AbsentLevel> {
+        let at = self.levels.iter().position(|(_, noted)| *noted == key)?;
+        let (level, _) = self.levels[at];
+        let (part, if_moved) = self.if_moved.get(at).copied().unwrap_or((Fraction::NONE, level));
+        Some(AbsentLevel::new(ReserveShape { rate: key.rate, cap: key.cap }, part, [level, if_moved]))
+    }
+}
+
+/// The region's part of a token bucket's rate. It comes from the weights, because rates are rounded.
+fn part_of_rate(pool: &Pool, view: PolicyView<'_>, me: RegionId) -> Fraction {
+    let share = view.division.and_then(|division| division.shares.get(usize::from(me.0)));
+    let Some(own) = pool.member(me).filter(|_| share.is_some_and(|share| share.rate.is_positive())) else {
+        return Fraction::NONE;
+    };
+    let serving = pool.members().filter(|member| member.phase == MemberPhase::Active && !member.witness);
+    let total: u64 = serving.map(|member| u64::from(view.policy.weight(&member.name))).sum();
+    let part =
+        u64::from(view.policy.reserved_rate().0) * u64::from(view.policy.weight(&own.name)) / total.max(1);
+    u32::try_from(part).map_or(Fraction::NONE, Fraction)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::pool::tests::fixtures::{A, ack, apply, cluster, limit, set};
+    use crate::pool::{FEATURE_LEVEL, Op};
+    use crate::store::AnyStore;
+    use crate::store::memory::MemoryStore;
+
+    /// Region `A` of two, which has reserved half of 100/s, and has just read a reduction to 10/s.
+    async fn reduced(feature_level: u32) -> (Pool, AbsentLevels, AnyStore) {
+        let store = AnyStore::Memory(MemoryStore::new(|| Micros::seconds(1_000)));
+        let session = store.session().borrow().session().unwrap();
+        store.mark_full(session).await.unwrap();
+        let (mut pool, mut levels) = (cluster(vec![limit(100, 100, 100)]), AbsentLevels::default());
+        apply(&mut pool, 0, vec![Op::RaiseFeatureLevel(feature_level)]);
+        tokens(&mut levels, &pool, &store);
+        apply(&mut pool, 1, set(vec![limit(10, 100, 100)]));
+        tokens(&mut levels, &pool, &store);
+        (pool, levels, store)
+    }
+
+    fn tokens(levels: &mut AbsentLevels, pool: &Pool, store: &AnyStore) -> Option<i64> {
+        levels.update(pool, A, pool.raft_time(), store);
+        levels.level(0).map(|initial| initial.level.floor())
+    }
+
+    fn restarted(note: &[u8]) -> AbsentLevels {
+        AbsentLevels { noted: Note::decode(note), ..AbsentLevels::default() }
+    }
+
+    #[tokio::test]
+    async fn absent_buckets_are_full_after_a_reduction_until_the_regions_part_falls() {
+        let (mut pool, mut levels, store) = reduced(FEATURE_LEVEL).await;
+        assert_eq!(tokens(&mut levels, &pool, &store), None);
+        let note = postcard::to_stdvec(levels.to_note.as_ref().unwrap()).unwrap();
+        assert_eq!(tokens(&mut restarted(&note), &pool, &store), None);
+        assert_eq!(tokens(&mut restarted(&[]), &pool, &store), Some(5), "the pool presumes the worst");
+
+        // The region keeps its rate and capacity, while the pool gets the former rate.
+        let mut moved = limit(100, 100, 100);
+        moved.reserve.rate = Fraction::percent(10);
+        apply(&mut pool, 1, [vec![ack(A, 2)], set(vec![moved])].concat());
+        assert_eq!(tokens(&mut levels, &pool, &store), Some(5));
+        assert_eq!(tokens(&mut restarted(&note), &pool, &store), Some(5));
+    }
+
+    #[tokio::test]
+    async fn beside_an_earlier_release_only_its_note_makes_absent_buckets_full() {
+        let (pool, mut levels, store) = reduced(FEATURE_LEVEL - 1).await;
+        assert_eq!(tokens(&mut levels, &pool, &store), Some(5));
+        let (_, key) = levels.to_note.unwrap().levels[0];
+        let note = postcard::to_stdvec(&vec![(None::<InitialLevel>, key)]).unwrap();
+        assert_eq!(tokens(&mut restarted(&note), &pool, &store), None);
+    }
+}
