@@ -11,16 +11,16 @@
 //!
 //! Between request and install, every member applies the proposal to its [`crate::pool`].
 //!
-//! The steps do the I/O. The decisions are in [`borrower`], which has no I/O and no clock. The steps share
-//! `LoopState` (`state.rs`), which includes the tracked buckets and their timers (`borrowed.rs`).
+//! The steps do the I/O. The decisions are in [`borrower`], which has no I/O and no clock. The tracked buckets
+//! and their timers are in `borrowed.rs`, and what the store is told of each in `spec.rs`.
 //!
-//! # Other duties
+//! # Other parts
 //!
-//! The store and Raft meet only in this loop, so it also keeps them consistent:
+//! The store and Raft meet only in this loop, so it also keeps them consistent. Each part owns its state, and
+//! reads the region's log, store and identity in `region.rs`.
 //!
 //! | file | job |
 //! | --- | --- |
-//! | `upkeep.rs` | runs the periodic duties, and repeats proposals until they take effect |
 //! | `session.rs` | joins under a new epoch when the store has a new session |
 //! | `liveness.rs` | renews the one deadline of the region's leases |
 //! | `sweep.rs` | finds idle leases that must shrink or go back |
@@ -28,10 +28,11 @@
 //! | `policies.rs` | activates and acknowledges policies |
 //! | `absent.rs` | knows what absent buckets hold after a policy change |
 //! | `clock_reports.rs` | reports the wall clock and reads cluster time |
-//! | `resets.rs`, `reset_progress.rs` | applies an operator's resets and corrections |
+//! | `resets.rs` | applies an operator's resets and corrections |
+//! | `leader.rs` | advances Raft time and raises the feature level, on the leader |
 //! | `handover.rs` | resumes the previous daemon's leases, and renews them for the next |
 //! | `drain.rs` | returns the other leases at shutdown |
-//! | `standby.rs` | limits what a standby does, and ends its takeover |
+//! | `standby.rs` | ends a standby's takeover |
 
 mod absent;
 mod borrowed;
@@ -41,18 +42,18 @@ mod demand;
 mod drain;
 mod handover;
 mod install;
+mod leader;
 mod liveness;
 mod memory;
+mod pace;
 mod policies;
+mod region;
 mod request;
-mod reset_progress;
 mod resets;
 mod run;
 mod session;
+mod spec;
 mod standby;
-mod state;
 mod sweep;
-mod upkeep;
 
-pub use run::LeaseLoop;
-pub use state::Progress;
+pub use run::{LeaseLoop, Progress};

@@ -1,19 +1,18 @@
 //! The buckets that the lease loop tracks, with two queues: when to consider each, and which leases to
 //! install.
 
-use super::borrower::{Borrower, Kind, LeasePlan, LeaseUpdate};
+use super::borrower::{Borrower, LeasePlan, LeaseUpdate};
+use super::pace::{ROUND_GAP, ROUND_MAX};
+use super::region::Region;
 use crate::clock;
 use crate::limiter::Core;
-use crate::limiter::active::{ActivePolicies, ActivePolicy};
 use crate::limiter::cluster_time::ClusterTime;
-use crate::limiter::demand::{BucketDemand, DemandTable};
+use crate::limiter::demand::{BucketDemand, DemandSample, DemandTable};
 use crate::pool::{Op, OpenWindow, Pool, RegionId, Standing, StandingAsk};
-use crate::quota::amount::{DRIFT_PPM, Level, Micros, Tokens};
-use crate::quota::bucket::{Bucket, BucketId, InitialLevel, Lease, ReserveShape};
-use crate::quota::calendar::Window;
-use crate::quota::counted::Allowance;
-use crate::quota::policy::Share;
-use crate::store::{Install, RegionStore};
+use crate::quota::amount::{DRIFT_PPM, Level, Micros, Rate, Tokens};
+use crate::quota::bucket::{BucketId, Lease, ReserveShape};
+use crate::raft::Log;
+use crate::store::RegionStore;
 use crate::telemetry::trace::Cause;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -22,6 +21,8 @@ use std::sync::Arc;
 pub const URGENT: Micros = Micros::ZERO;
 /// The loop is overloaded if a bucket is overdue by this much.
 const BEHIND: Micros = Micros::millis(20);
+/// A bucket is in use this long after a request, so that a denied caller's retry finds the lease.
+const IN_USE: Micros = Micros::millis(1_500);
 
 /// All buckets that the lease loop tracks.
 #[derive(Debug, Default)]
@@ -30,6 +31,8 @@ pub struct Borrowed {
     buckets: HashMap<BucketId, Box<BorrowedBucket>>,
     wakes: BTreeSet<(Micros, BucketId)>,
     installs: BTreeSet<(Micros, BucketId)>,
+    /// No round begins before this time.
+    next_round: Micros,
 }
 
 /// One tracked bucket.
@@ -39,94 +42,20 @@ pub struct BorrowedBucket {
     pub demand: Arc<BucketDemand>,
     pub borrower: Borrower,
     /// The trace of the lease request in flight.
-    pub cause: Option<Box<Cause>>,
-    pub tracked_at: Micros,
+    cause: Option<Box<Cause>>,
+    tracked_at: Micros,
     /// Marked for eviction: see [`super::memory`].
-    pub evicting: bool,
     has_standing: bool,
+    evicting: bool,
     wake: Option<Micros>,
     /// The queued install and its due time. Boxed, because few buckets have one.
     install: Option<Box<(Micros, LeaseUpdate)>>,
 }
 
-/// The parameters of a bucket for calls to the store.
-#[derive(Clone, Copy, Debug)]
-pub struct BucketSpec {
-    pub kind: Kind,
-    /// The bucket without a lease.
-    pub shape: ReserveShape,
-    /// The level if the bucket is absent.
-    pub initial: Option<InitialLevel>,
-    /// The region's usable reserve, without its overdraft.
-    pub share: Share,
-    /// The level at which the bucket has no tokens of its own and no debt.
-    pub credit: Tokens,
-    /// The store may have lost the bucket of this window.
-    pub is_lost: bool,
-    /// The region's allowance, if the bucket holds permits.
-    pub permits: Option<Allowance>,
-    /// False if the policy has no pool any more, so that a lease can only be returned.
-    pub is_pooled: bool,
-}
-
-impl BucketSpec {
-    /// A token bucket whose policy is gone, or limits something else.
-    fn retired() -> Self {
-        let (shape, initial, share, credit, is_lost, permits, is_pooled) = Default::default();
-        Self { kind: Kind::Rate, shape, initial, share, credit, is_lost, permits, is_pooled }
-    }
-
-    /// The parameters of a policy's buckets, in a `window` if it is a quota. `None` if it has no limit, or no
-    /// such window is running.
-    pub fn of(
-        policy: &ActivePolicy,
-        window: Option<Window>,
-        time: &ClusterTime,
-        store: &impl RegionStore,
-    ) -> Option<Self> {
-        policy.bound()?;
-        let (kind, shape, initial, share) = match window {
-            Some(window) => {
-                let is_running = time.now().is_none_or(|now| now < window.end);
-                policy.policy.window_starting_at(window.start).filter(|w| *w == window && is_running)?;
-                (
-                    Kind::Quota,
-                    policy.shape_in(window),
-                    Some(time.initial_level(window)?),
-                    policy.share_in(window),
-                )
-            }
-            None if policy.count.is_some() => {
-                (Kind::Permits, policy.shape, policy.initial, policy.share)
-            }
-            None if policy.period.is_some() => return None,
-            None => (Kind::Rate, policy.shape, policy.initial, policy.share),
-        };
-        let now = store.now();
-        let on_store_clock = initial.map(|initial| initial.on_store_clock(shape, now - clock::now()));
-        let absent = Bucket::absent(shape, on_store_clock, store.generation(), now);
-        Some(Self {
-            kind,
-            shape,
-            initial,
-            share: Share { overdraft: Tokens::ZERO, ..share },
-            // Credit that was lost with the store's data is no debt. Only the reserve's refill restores it.
-            credit: (absent.level() - share.burst).clamp(Tokens::ZERO, share.overdraft),
-            is_lost: absent.is_reserve_lost(),
-            permits: policy.count.map(|(_, span)| policy.allowance(span)),
-            is_pooled: policy.pooled,
-        })
-    }
-
-    /// The reserve to plan with. A leased token bucket has none until the store's generation `has_started`.
-    pub fn share_if(&self, has_started: bool) -> Share {
-        if has_started || self.kind != Kind::Rate { self.share } else { Share::default() }
-    }
-
-    pub fn install(&self, bucket: BucketId, lease: Lease) -> Install {
-        let shape = if lease.is_standing() { self.shape.with_standing(lease.granted) } else { self.shape };
-        Install { bucket, shape, initial: self.initial, lease, permits: self.permits }
-    }
+/// The next step in evicting a bucket.
+pub enum Eviction {
+    Return,
+    Forget,
 }
 
 impl BorrowedBucket {
@@ -134,23 +63,29 @@ impl BorrowedBucket {
         self.install.is_some()
     }
 
-    /// The bucket's current parameters. `None` for permits or a quota whose policy is gone or has changed
-    /// kind, and once a window is over.
-    pub fn spec(
-        &self,
-        active: &ActivePolicies,
-        time: &ClusterTime,
-        store: &impl RegionStore,
-    ) -> Option<BucketSpec> {
-        let BucketDemand { policy, window, .. } = *self.demand;
-        let spec = active.policy(policy).and_then(|policy| BucketSpec::of(policy, window, time, store));
-        match window {
-            Some(_) => spec,
-            None if self.demand.is_permits() => spec.filter(|spec| spec.kind == Kind::Permits),
-            None => {
-                spec.filter(|spec| spec.kind == Kind::Rate).or(active.is_known().then(BucketSpec::retired))
-            }
+    /// Sets the trace of the lease request in flight, and returns the former one.
+    pub fn replace_cause(&mut self, cause: Option<Cause>) -> Option<Box<Cause>> {
+        std::mem::replace(&mut self.cause, cause.map(Box::new))
+    }
+
+    /// A bucket without requests may have just been tracked because another region needs its tokens.
+    fn last_used(&self) -> Micros {
+        self.borrower.last_demand().max(self.tracked_at)
+    }
+
+    /// A lease of permits must stay, because their holders renew them.
+    fn may_evict(&self, now: Micros) -> bool {
+        let holds_permits = self.demand.is_permits() && self.borrower.has_timed_lease(now);
+        self.last_used() + IN_USE < now && !self.borrower.owes_request() && !holds_permits
+    }
+
+    /// Returns `None` if the bucket is not marked, is in use again, or awaits the pool or the store.
+    pub fn next_eviction_step(&mut self, sample: &DemandSample, now: Micros) -> Option<Eviction> {
+        self.evicting = self.evicting && *sample == DemandSample::default() && self.may_evict(now);
+        if !self.evicting || self.is_installing() || self.borrower.awaits_answer(now) {
+            return None;
         }
+        Some(if self.borrower.has_timed_lease(now) { Eviction::Return } else { Eviction::Forget })
     }
 
     /// The region's standing allotment, if this is a window in which it has sent no lease request.
@@ -201,7 +136,7 @@ impl BorrowedBucket {
 
 impl Borrowed {
     /// Tracks the bucket if it is new, and makes it due.
-    pub fn track(&mut self, demand: Arc<BucketDemand>, now: Micros) {
+    fn track(&mut self, demand: Arc<BucketDemand>, now: Micros) {
         let bucket = demand.bucket;
         if self.buckets.get(&bucket).is_some_and(|tracked| tracked.demand.policy != demand.policy) {
             // The policy was removed and added again under a new id. Its old leases have long ended.
@@ -223,16 +158,59 @@ impl Borrowed {
         self.wake(bucket, now);
     }
 
-    /// Tracks a bucket that no caller has flagged, and returns it. `None` if the demand table is full.
+    /// Tracks a bucket of the pool that no caller has flagged, and returns it. `None` if the demand table is full.
     pub fn track_unflagged(
         &mut self,
         core: &Core,
-        (policy, bucket, window): (u32, BucketId, Option<Window>),
-        pool_level: Tokens,
+        pool: &Pool,
+        me: RegionId,
+        (policy, bucket): (u32, BucketId),
         now: Micros,
     ) -> Option<&mut BorrowedBucket> {
-        self.track(core.demand().get_or_insert(policy, bucket, window, pool_level)?, now);
+        let level = pool.reach(policy, bucket, pool.raft_time(), me).level();
+        self.track(core.demand().get_or_insert(policy, bucket, pool.window_of(bucket), level)?, now);
         self.get_mut(&bucket)
+    }
+
+    /// Tracks the buckets of which other regions need what this one holds, even without local demand.
+    pub(super) fn track_claimed(
+        &mut self,
+        region: &Region<impl Log, impl RegionStore>,
+        buckets: &BTreeSet<BucketId>,
+    ) {
+        let Some((me, _)) = region.joined() else { return };
+        let (now, pool) = (clock::now(), region.pool());
+        let raft_time = pool.raft_time();
+        for &bucket in buckets {
+            let Some(policy) = pool.policy_of(bucket).filter(|_| self.get(&bucket).is_none()) else {
+                continue;
+            };
+            let is_claimed = if pool.window_of(bucket).is_some() {
+                let view = pool.quota(policy, bucket, raft_time, me);
+                view.is_some_and(|view| (view.others_wait || view.is_drained) && view.claimed.is_positive())
+            } else {
+                let view =
+                    pool.lease(bucket, me).and_then(|_| pool.rate(policy, bucket, raft_time, me, Rate::ZERO));
+                view.is_some_and(|view| view.is_claimed())
+            };
+            if is_claimed {
+                self.track_unflagged(region.core(), &pool, me, (policy, bucket), now);
+            }
+        }
+    }
+
+    /// Marks up to `count` unused buckets for eviction, those that were used longest ago.
+    pub fn evict_oldest(&mut self, count: usize, now: Micros) {
+        let unused = self.iter().filter(|tracked| tracked.may_evict(now));
+        let mut unused: Vec<_> = unused.map(|tracked| (tracked.last_used(), tracked.demand.bucket)).collect();
+        if count < unused.len() {
+            unused.select_nth_unstable(count);
+            unused.truncate(count);
+        }
+        for (_, bucket) in unused {
+            self.buckets.entry(bucket).and_modify(|tracked| tracked.evicting = true);
+            self.wake(bucket, URGENT);
+        }
     }
 
     pub fn get(&self, bucket: &BucketId) -> Option<&BorrowedBucket> {
@@ -279,17 +257,28 @@ impl Borrowed {
 
     /// Whether the loop is overloaded. Flagged buckets then go first.
     pub fn is_behind(&self, now: Micros) -> bool {
-        self.next_wake().is_some_and(|due| due + BEHIND < now)
+        self.wakes.first().is_some_and(|(due, _)| *due + BEHIND < now)
     }
 
-    pub fn next_wake(&self) -> Option<Micros> {
-        self.wakes.first().map(|(at, _)| *at)
+    /// When the next round or install is due.
+    pub fn next_work(&self) -> Option<Micros> {
+        let round = self.wakes.first().map(|(at, _)| self.next_round.max(*at));
+        round.into_iter().chain(self.installs.first().map(|(at, _)| *at)).min()
     }
 
-    /// Takes up to `max` due buckets, earliest first.
-    pub fn take_due(&mut self, now: Micros, max: usize) -> Vec<BucketId> {
+    /// Tracks the buckets that the limiter has flagged, and takes those due in this round, earliest first.
+    pub fn take_due(&mut self, table: &DemandTable, now: Micros) -> Vec<BucketId> {
+        let is_behind = self.is_behind(now);
+        for demand in table.take_flagged() {
+            let bucket = demand.bucket;
+            self.track(demand, now);
+            if is_behind {
+                self.wake(bucket, URGENT);
+            }
+        }
         let mut due = Vec::new();
-        while due.len() < max
+        while due.len() < ROUND_MAX
+            && self.next_round <= now
             && let Some((at, bucket)) = self.wakes.first().copied()
             && at <= now
         {
@@ -298,6 +287,10 @@ impl Borrowed {
                 tracked.wake = None;
                 due.push(bucket);
             }
+        }
+        // After a full round, the next one follows without a gap.
+        if (1..ROUND_MAX).contains(&due.len()) {
+            self.next_round = now + ROUND_GAP;
         }
         due
     }
@@ -314,10 +307,6 @@ impl Borrowed {
             self.installs.remove(&(before.0, bucket));
         }
         self.installs.insert((at, bucket));
-    }
-
-    pub fn next_install(&self) -> Option<Micros> {
-        self.installs.first().map(|(at, _)| *at)
     }
 
     /// Takes up to `max` due installs.

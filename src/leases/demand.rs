@@ -1,227 +1,194 @@
-//! The demand step: finds the buckets that are due, and lets their borrowers plan lease requests.
+//! The demand step: lets the borrowers of due buckets plan lease requests.
 
-use super::borrowed::{BucketSpec, URGENT};
+use super::borrowed::{Borrowed, BorrowedBucket, Eviction};
 use super::borrower::{Decision, Kind, LeasePlan, Situation};
-use super::memory::{self, Eviction};
-use super::state::{LoopState, RETRY_INTERVAL, ROUND_GAP, ROUND_MAX};
-use crate::clock;
-use crate::limiter::active::ActivePolicies;
+use super::memory::LedgerMemory;
+use super::pace::RETRY_INTERVAL;
+use super::region::Region;
+use super::resets::Resets;
+use super::spec::{BucketSpec, Specs};
+use crate::limiter::Core;
 use crate::limiter::demand::{DemandSample, RequestState};
 use crate::pool::{Pool, RegionId};
-use crate::quota::amount::{Micros, Rate};
+use crate::quota::amount::Micros;
 use crate::quota::bucket::BucketId;
 use crate::raft::Log;
 use crate::store::RegionStore;
-use std::collections::BTreeSet;
 
 /// How soon a bucket is considered again while the pool does not answer the region yet.
 const RETRY_JOINING: Micros = Micros::millis(50);
 
-/// Tracks the buckets that the limiter has flagged, and takes those due in this round.
-pub(super) fn due_buckets<L: Log, S: RegionStore>(state: &mut LoopState<L, S>, now: Micros) -> Vec<BucketId> {
-    let behind = state.borrowed.is_behind(now);
-    for demand in state.core.demand().take_flagged() {
-        let bucket = demand.bucket;
-        state.borrowed.track(demand, now);
-        if behind {
-            state.borrowed.wake(bucket, URGENT);
-        }
-    }
-    if now < state.last_round + ROUND_GAP {
-        return Vec::new();
-    }
-    let due = state.borrowed.take_due(now, ROUND_MAX);
-    // After a full round, the next one follows without a gap.
-    if !due.is_empty() && due.len() < ROUND_MAX {
-        state.last_round = now;
-    }
-    due
-}
-
 /// What all buckets of a batch are planned with.
-struct Batch<'a> {
+pub(super) struct Planner<'a> {
+    core: &'a Core,
     pool: &'a Pool,
-    active: &'a ActivePolicies,
+    resets: &'a Resets,
+    memory: &'a LedgerMemory,
+    specs: Specs<'a>,
+    joined: Option<(RegionId, u64)>,
+    has_started: bool,
     now: Micros,
     store_now: Micros,
     raft_time: Micros,
-    has_started: bool,
+    rtt: Micros,
+    doubted_before: Micros,
 }
 
-/// Feeds each bucket's demand to its borrower, reschedules it, and collects the plans.
-pub(super) fn plan<L: Log, S: RegionStore>(
-    state: &mut LoopState<L, S>,
-    buckets: &[BucketId],
-    now: Micros,
-) -> Vec<(BucketId, LeasePlan)> {
-    let (active, pool) = (state.core.active(), state.raft.pool());
-    let pool = pool.read();
-    let batch = Batch {
-        pool: &pool,
-        active: &active,
-        now,
-        store_now: state.store.now(),
-        raft_time: state.raft.applied_at().raft_time(&pool, now),
-        has_started: state.has_generation_started(),
-    };
-    buckets.iter().filter_map(|bucket| Some((*bucket, plan_one(state, &batch, *bucket)?))).collect()
-}
-
-fn plan_one<L: Log, S: RegionStore>(
-    state: &mut LoopState<L, S>,
-    batch: &Batch<'_>,
-    bucket: BucketId,
-) -> Option<LeasePlan> {
-    let &Batch { pool, now, .. } = batch;
-    let tracked = state.borrowed.get_mut(&bucket)?;
-    let sample = tracked.demand.take_sample();
-    tracked.borrower.observe(now, sample.cost, sample.largest, state.core.replicas().demand_lag());
-    tracked.borrower.add_refund(sample.refunded);
-    let eviction = memory::next_step(tracked, &sample, now);
-    let (Some(spec), Some(me), Some(epoch)) =
-        (tracked.spec(batch.active, state.core.time(), &state.store), state.me, state.epoch)
-    else {
-        let is_over = tracked.is_window_over(state.core.time()) || tracked.borrower.is_idle(now);
-        return rest(state, bucket, is_over || eviction.is_some(), now);
-    };
-    if let Some(update) = tracked.take_standing(pool, me) {
-        state.borrowed.queue_install(bucket, update, now);
-        state.borrowed.reschedule(bucket, now + RETRY_INTERVAL, now);
-        return None;
-    }
-    if let Some(record) = pool.lease(bucket, me) {
-        tracked.borrower.adopt(record, now + (record.expires - batch.raft_time));
-    }
-    let return_all = tracked.borrower.plan_return(spec.kind, spec.share.cap());
-    let is_answered = match spec.kind {
-        Kind::Rate if pool.leases_stay() => pool.liveness(me, epoch).is_some(),
-        _ => pool.knows_store_data(me),
-    };
-    if !spec.is_pooled {
-        let stays = pool.lease(bucket, me).is_some_and(|record| record.stays_in().is_some());
-        let may_return = stays && is_answered && !tracked.borrower.awaits_answer(now);
-        return rest(state, bucket, !stays, now).or(may_return.then_some(return_all));
-    }
-    if !is_answered {
-        if state.core.pool().is_partitioned() {
-            return rest(state, bucket, false, now);
-        }
-        // The region's join or renewal is on its way, and requests wait for that.
-        state.borrowed.reschedule(
-            bucket,
-            now + if sample.queued.is_positive() { RETRY_JOINING } else { RETRY_INTERVAL },
-            now,
-        );
-        return None;
-    }
-    let is_filling = state.resets.pending_fill(pool, &bucket, me, epoch).is_positive();
-    match eviction.filter(|_| !is_filling) {
-        Some(Eviction::Forget) => rest(state, bucket, true, now),
-        // A partitioned region would lose what it returns.
-        Some(Eviction::Return) if !state.core.pool().is_partitioned() => {
-            rest(state, bucket, false, now).or(Some(return_all))
-        }
-        _ if state.memory.is_full() && pool.policy_of(bucket).is_none() => {
-            // The pool is out of this bucket's reach, as in a partition.
-            tracked.demand.set_partitioned(true);
-            let is_idle = tracked.borrower.is_idle(now);
-            rest(state, bucket, is_idle, now)
-        }
-        _ => consider(state, batch, (bucket, &spec), (me, epoch), &sample),
-    }
-}
-
-/// Ends the waits for a bucket that gets no tokens, and looks at it again later unless it `is_over`.
-fn rest<L: Log, S: RegionStore>(
-    state: &mut LoopState<L, S>,
-    bucket: BucketId,
+/// What becomes of one bucket.
+struct Step {
+    plan: Option<LeasePlan>,
+    again_at: Micros,
+    /// The loop need not track the bucket any more.
     is_over: bool,
-    now: Micros,
-) -> Option<LeasePlan> {
-    state.borrowed.get(&bucket)?.demand.set_request_state(RequestState::Idle);
-    state.borrowed.reschedule(bucket, now + RETRY_INTERVAL, now);
-    if is_over {
-        state.borrowed.forget(&bucket, state.core.demand());
-    }
-    None
 }
 
-/// Asks the bucket's borrower, and passes its decision on to the limiter.
-fn consider<L: Log, S: RegionStore>(
-    state: &mut LoopState<L, S>,
-    batch: &Batch<'_>,
-    (bucket, spec): (BucketId, &BucketSpec),
-    (me, epoch): (RegionId, u64),
-    sample: &DemandSample,
-) -> Option<LeasePlan> {
-    let &Batch { pool, now, raft_time, .. } = batch;
-    let pending_fill = state.resets.pending_fill(pool, &bucket, me, epoch);
-    let tracked = state.borrowed.get_mut(&bucket)?;
-    let situation = Situation {
-        pool,
-        policy: tracked.demand.policy,
-        bucket,
-        kind: spec.kind,
-        region: me,
-        share: spec.share_if(batch.has_started),
-        now,
-        level: tracked.level(spec.shape, batch.store_now, now) - spec.credit + pending_fill,
-        queued: sample.queued + sample.denied,
-        denied: sample.denied,
-        queued_max: tracked.borrower.largest_cost().min(sample.queued + sample.denied),
-        rtt: state.rtt,
-        stamp_age: raft_time - pool.raft_time(),
-        doubted_before: state.liveness.doubted_before(),
-        saves_ledgers: state.memory.is_short(),
-    };
-    let decision = tracked.borrower.consider(&situation);
-    tracing::trace!(%bucket, region = me.0, level = ?situation.level, ?sample, ?decision, "considered");
-    let Decision { plan, low_water, keeps_waiting, has_refilled, again_at } = decision;
-    tracked.demand.set_low_water(low_water + spec.credit);
-    tracked.publish_pool_level(pool, raft_time, me);
-    if has_refilled {
-        tracked.demand.notify_installed();
-    }
-    if !keeps_waiting && !pending_fill.is_positive() && !tracked.is_installing() {
-        tracked.demand.set_request_state(RequestState::Idle);
-    }
-    let is_idle = plan.is_none() && tracked.borrower.is_idle(now);
-    let again_at = if pending_fill.is_positive() { again_at.min(now + RETRY_INTERVAL) } else { again_at };
-    state.borrowed.reschedule(bucket, again_at, now);
-    if is_idle {
-        state.borrowed.forget(&bucket, state.core.demand());
-    }
-    // Shrinking would leave no space for a reset's tokens.
-    plan.map(|plan| {
-        if pending_fill.is_positive() { LeasePlan { hold: plan.hold.everything(), ..plan } } else { plan }
-    })
-}
-
-/// Tracks the buckets of which other regions need what this one holds, even without local demand.
-pub(super) fn track_claimed<L: Log, S: RegionStore>(
-    state: &mut LoopState<L, S>,
-    buckets: &BTreeSet<BucketId>,
-) {
-    let (Some(me), Some(_)) = (state.me, state.epoch) else { return };
-    let (now, pool) = (clock::now(), state.raft.pool());
-    let pool = pool.read();
-    for &bucket in buckets {
-        let Some(policy) = pool.policy_of(bucket).filter(|_| state.borrowed.get(&bucket).is_none()) else {
-            continue;
-        };
-        let (window, raft_time) = (pool.window_of(bucket), pool.raft_time());
-        let is_claimed = match window {
-            Some(_) => pool
-                .quota(policy, bucket, raft_time, me)
-                .is_some_and(|view| (view.others_wait || view.is_drained) && view.claimed.is_positive()),
-            None => {
-                (pool.lease(bucket, me).and_then(|_| pool.rate(policy, bucket, raft_time, me, Rate::ZERO)))
-                    .is_some_and(|view| view.is_claimed())
-            }
-        };
-        if is_claimed {
-            let level = pool.reach(policy, bucket, raft_time, me).level();
-            state.borrowed.track_unflagged(&state.core, (policy, bucket, window), level, now);
+impl<'a> Planner<'a> {
+    pub(super) fn new(
+        region: &'a Region<impl Log, impl RegionStore>,
+        pool: &'a Pool,
+        resets: &'a Resets,
+        memory: &'a LedgerMemory,
+        rtt: Micros,
+        doubted_before: Micros,
+        now: Micros,
+    ) -> Self {
+        let (core, joined, has_started) =
+            (&**region.core(), region.joined(), region.has_generation_started());
+        let (specs, store_now, raft_time) =
+            (Specs::new(region), region.store().now(), region.raft_time(pool, now));
+        Self {
+            core,
+            pool,
+            resets,
+            memory,
+            specs,
+            joined,
+            has_started,
+            now,
+            store_now,
+            raft_time,
+            rtt,
+            doubted_before,
         }
+    }
+
+    /// Feeds each bucket's demand to its borrower, reschedules it, and collects the plans.
+    pub(super) fn plan(&self, borrowed: &mut Borrowed, buckets: &[BucketId]) -> Vec<(BucketId, LeasePlan)> {
+        let plan = |&bucket: &BucketId| {
+            let tracked = borrowed.get_mut(&bucket)?;
+            if let Some(update) = self.joined.and_then(|(me, _)| tracked.take_standing(self.pool, me)) {
+                // The install makes the bucket due again.
+                borrowed.queue_install(bucket, update, self.now);
+                borrowed.reschedule(bucket, self.now + RETRY_INTERVAL, self.now);
+                return None;
+            }
+            let Step { plan, again_at, is_over } = self.step(tracked);
+            borrowed.reschedule(bucket, again_at, self.now);
+            if is_over {
+                borrowed.forget(&bucket, self.core.demand());
+            }
+            Some((bucket, plan?))
+        };
+        buckets.iter().filter_map(plan).collect()
+    }
+
+    fn step(&self, tracked: &mut BorrowedBucket) -> Step {
+        let (&Self { core, pool, now, .. }, bucket) = (self, tracked.demand.bucket);
+        let sample = tracked.demand.take_sample();
+        tracked.borrower.observe(now, sample.cost, sample.largest, core.replicas().demand_lag());
+        tracked.borrower.add_refund(sample.refunded);
+        let eviction = tracked.next_eviction_step(&sample, now);
+        let (Some(spec), Some((me, epoch))) = (self.specs.of(&tracked.demand), self.joined) else {
+            let is_over = tracked.is_window_over(core.time()) || tracked.borrower.is_idle(now);
+            return self.rest(tracked, is_over || eviction.is_some());
+        };
+        if let Some(record) = pool.lease(bucket, me) {
+            tracked.borrower.adopt(record, now + (record.expires - self.raft_time));
+        }
+        let return_all = tracked.borrower.plan_return(spec.kind, spec.share.burst);
+        let is_answered = match spec.kind {
+            Kind::Rate if pool.leases_stay() => pool.liveness(me, epoch).is_some(),
+            _ => pool.knows_store_data(me),
+        };
+        if !spec.is_pooled {
+            let stays = pool.lease(bucket, me).is_some_and(|record| record.stays_in().is_some());
+            let may_return = stays && is_answered && !tracked.borrower.awaits_answer(now);
+            return Step { plan: may_return.then_some(return_all), ..self.rest(tracked, !stays) };
+        }
+        if !is_answered {
+            if core.pool().is_partitioned() {
+                return self.rest(tracked, false);
+            }
+            // The region's join or renewal is on its way, and requests wait for that.
+            let pause = if sample.queued.is_positive() { RETRY_JOINING } else { RETRY_INTERVAL };
+            return Step { plan: None, again_at: now + pause, is_over: false };
+        }
+        let is_filling = self.resets.pending_fill(pool, &bucket, me, epoch).is_positive();
+        match eviction.filter(|_| !is_filling) {
+            Some(Eviction::Forget) => self.rest(tracked, true),
+            // A partitioned region would lose what it returns.
+            Some(Eviction::Return) if !core.pool().is_partitioned() => {
+                Step { plan: Some(return_all), ..self.rest(tracked, false) }
+            }
+            _ if self.memory.is_full() && pool.policy_of(bucket).is_none() => {
+                // The pool is out of this bucket's reach, as in a partition.
+                tracked.demand.set_partitioned(true);
+                self.rest(tracked, tracked.borrower.is_idle(now))
+            }
+            _ => self.consider(tracked, &spec, (me, epoch), &sample),
+        }
+    }
+
+    /// Ends the waits for a bucket that gets no tokens.
+    fn rest(&self, tracked: &BorrowedBucket, is_over: bool) -> Step {
+        tracked.demand.set_request_state(RequestState::Idle);
+        Step { plan: None, again_at: self.now + RETRY_INTERVAL, is_over }
+    }
+
+    /// Asks the bucket's borrower, and passes its decision on to the limiter.
+    fn consider(
+        &self,
+        tracked: &mut BorrowedBucket,
+        spec: &BucketSpec,
+        (me, epoch): (RegionId, u64),
+        sample: &DemandSample,
+    ) -> Step {
+        let (&Self { pool, now, raft_time, .. }, bucket) = (self, tracked.demand.bucket);
+        let pending_fill = self.resets.pending_fill(pool, &bucket, me, epoch);
+        let situation = Situation {
+            pool,
+            policy: tracked.demand.policy,
+            bucket,
+            kind: spec.kind,
+            region: me,
+            share: spec.share_if(self.has_started),
+            now,
+            level: tracked.level(spec.shape, self.store_now, now) - spec.credit + pending_fill,
+            queued: sample.queued + sample.denied,
+            denied: sample.denied,
+            queued_max: tracked.borrower.largest_cost().min(sample.queued + sample.denied),
+            rtt: self.rtt,
+            stamp_age: raft_time - pool.raft_time(),
+            doubted_before: self.doubted_before,
+            saves_ledgers: self.memory.is_short(),
+        };
+        let decision = tracked.borrower.consider(&situation);
+        tracing::trace!(%bucket, region = me.0, level = ?situation.level, ?sample, ?decision, "considered");
+        let Decision { plan, low_water, keeps_waiting, has_refilled, again_at } = decision;
+        tracked.demand.set_low_water(low_water + spec.credit);
+        tracked.publish_pool_level(pool, raft_time, me);
+        if has_refilled {
+            tracked.demand.notify_installed();
+        }
+        let is_over = plan.is_none() && tracked.borrower.is_idle(now);
+        if pending_fill.is_positive() {
+            // Shrinking would leave no space for a reset's tokens.
+            let plan = plan.map(|plan| LeasePlan { hold: plan.hold.everything(), ..plan });
+            return Step { plan, again_at: again_at.min(now + RETRY_INTERVAL), is_over };
+        }
+        if !keeps_waiting && !tracked.is_installing() {
+            tracked.demand.set_request_state(RequestState::Idle);
+        }
+        Step { plan, again_at, is_over }
     }
 }

@@ -6,11 +6,13 @@
 //! As for any lease request, the store stops using a lease before the region returns it. The store prepares
 //! the next buckets while earlier proposals are in flight.
 
-use super::borrowed::BorrowedBucket;
+use super::borrowed::{Borrowed, BorrowedBucket};
 use super::borrower::LeasePlan;
-use super::request;
-use super::request::{PROPOSE_WITHIN, Round};
-use super::state::{BATCH, LoopState};
+use super::pace::BATCH;
+use super::region::Region;
+use super::request::{self, PROPOSE_WITHIN, Proposals, Round};
+use super::resets::Resets;
+use super::spec::Specs;
 use crate::clock;
 use crate::limiter::Core;
 use crate::pool::{Op, RegionId};
@@ -40,85 +42,16 @@ const RETRY: Duration = Duration::from_millis(50);
 /// The cost of losing a lease: the time to refill its tokens, and their part of the burst in millionths.
 type Loss = (Micros, i64);
 
-/// Returns the leases that are not `kept`, until all are back, progress stalls, or the time is up.
-pub(super) async fn run<L: Log, S: RegionStore>(
-    state: &mut LoopState<L, S>,
-    kept: &BTreeSet<BucketId>,
-    within: Duration,
-) {
-    let mut drain = Drain::new(within);
-    let mut leased = plans_by_loss(state);
-    leased.retain(|(bucket, _)| !kept.contains(bucket));
-    for chunk in leased.chunks(BUCKETS_PER_PROPOSAL) {
-        let mut round = Round::default();
-        let continues =
-            drain.wait_for_slot().await && prepare_chunk(state, chunk, &mut round, &mut drain).await;
-        if !round.ops.is_empty()
-            && let Some(me) = state.me
-        {
-            let (raft, core) = (state.raft.clone(), Arc::clone(&state.core));
-            drain.sent.spawn(propose_returns(raft, core, me, round.ops, drain.until));
-        }
-        if !continues {
-            break;
-        }
-    }
-    while drain.next().await {}
-    drain.log(leased.len());
-    while let Ok(Some(_)) = timeout_at(drain.deadline(), state.proposals.join_next()).await {}
-}
-
-/// Plans for all buckets that may hold a lease, the costliest to lose first.
-fn plans_by_loss<L: Log, S: RegionStore>(state: &LoopState<L, S>) -> Vec<(BucketId, LeasePlan)> {
-    let (now, store_now, active) = (clock::now(), state.store.now(), state.core.active());
-    let pool = state.raft.pool();
-    let pool = pool.read();
-    let plan = |tracked: &BorrowedBucket| {
-        let may_hold =
-            tracked.borrower.lease(now) != Default::default() || tracked.borrower.awaits_answer(now);
-        let spec = tracked.spec(&active, state.core.time(), &state.store).filter(|_| may_hold)?;
-        let leased = (tracked.level(spec.shape, store_now, now) - spec.shape.cap).or_zero();
-        // No permit is lost: it returns when its lease expires or its holder is done.
-        let division = pool.division(tracked.demand.policy).filter(|_| spec.permits.is_none());
-        let loss = division.map(|division| loss(division, leased)).unwrap_or_default();
-        Some((Reverse(loss), tracked.demand.bucket, tracked.borrower.plan_return(spec.kind, spec.shape.cap)))
-    };
-    let mut plans: Vec<_> = state.borrowed.iter().filter_map(plan).collect();
-    plans.sort_by_key(|(loss, bucket, _)| (*loss, *bucket));
-    plans.into_iter().map(|(_, bucket, plan)| (bucket, plan)).collect()
-}
-
 fn loss(division: &Division, leased: Tokens) -> Loss {
     // A quota never refills.
-    (
-        division.rate.time_for(leased).unwrap_or(Micros::MAX),
-        Tokens(1_000_000).mul_div(leased.0, division.burst.0).0,
-    )
+    let refill = division.rate.time_for(leased).unwrap_or(Micros::MAX);
+    (refill, Tokens(1_000_000).mul_div(leased.0, division.burst.0).0)
 }
 
-/// Prepares the buckets and adds their lease requests to the round. Returns `false` if the drain must
-/// end.
-async fn prepare_chunk<L: Log, S: RegionStore>(
-    state: &mut LoopState<L, S>,
-    chunk: &[(BucketId, LeasePlan)],
-    round: &mut Round,
-    drain: &mut Drain,
-) -> bool {
-    for batch in chunk.chunks(BATCH) {
-        loop {
-            match timeout_at(drain.deadline(), request::prepare(state, batch.to_vec(), round)).await {
-                Ok(Ok(())) => break,
-                Ok(Err(StoreError::Fenced)) | Err(_) => return false,
-                Ok(Err(StoreError::Unavailable | StoreError::Unknown)) => sleep(RETRY).await,
-            }
-        }
-        drain.progress = Instant::now();
-    }
-    true
-}
-
-/// The proposals and progress of a drain.
-struct Drain {
+pub(super) struct Drain<'a, L, S> {
+    region: &'a Region<L, S>,
+    borrowed: &'a mut Borrowed,
+    resets: &'a Resets,
     began: Instant,
     until: Instant,
     progress: Instant,
@@ -126,10 +59,77 @@ struct Drain {
     returned: usize,
 }
 
-impl Drain {
-    fn new(within: Duration) -> Self {
-        let began = Instant::now();
-        Self { began, until: began + within, progress: began, sent: JoinSet::new(), returned: 0 }
+impl<'a, L: Log, S: RegionStore> Drain<'a, L, S> {
+    pub(super) fn new(
+        region: &'a Region<L, S>,
+        borrowed: &'a mut Borrowed,
+        resets: &'a Resets,
+        within: Duration,
+    ) -> Self {
+        let (began, sent) = (Instant::now(), JoinSet::new());
+        Self { region, borrowed, resets, began, until: began + within, progress: began, sent, returned: 0 }
+    }
+
+    /// Returns the leases that are not `kept`, until all are back, progress stalls, or the time is up. Then
+    /// waits for the loop's `earlier` proposals.
+    pub(super) async fn run(mut self, kept: &BTreeSet<BucketId>, earlier: &mut Proposals) {
+        let mut leased = self.plans_by_loss();
+        leased.retain(|(bucket, _)| !kept.contains(bucket));
+        for chunk in leased.chunks(BUCKETS_PER_PROPOSAL) {
+            let mut round = Round::default();
+            let continues = self.wait_for_slot().await && self.prepare(chunk, &mut round).await;
+            if let Some(me) = self.region.id().filter(|_| !round.is_empty()) {
+                let (raft, core) = (self.region.raft().clone(), Arc::clone(self.region.core()));
+                self.sent.spawn(propose_returns(raft, core, me, round.into_ops(), self.until));
+            }
+            if !continues {
+                break;
+            }
+        }
+        while self.next().await {}
+        self.log(leased.len());
+        while let Ok(Some(_)) = timeout_at(self.deadline(), earlier.next()).await {}
+    }
+
+    /// Plans for all buckets that may hold a lease, the costliest to lose first.
+    fn plans_by_loss(&self) -> Vec<(BucketId, LeasePlan)> {
+        let (now, store_now) = (clock::now(), self.region.store().now());
+        let (specs, pool) = (Specs::new(self.region), self.region.pool());
+        let plan = |tracked: &BorrowedBucket| {
+            let may_hold =
+                tracked.borrower.lease(now) != Default::default() || tracked.borrower.awaits_answer(now);
+            let spec = specs.of(&tracked.demand).filter(|_| may_hold)?;
+            let leased = (tracked.level(spec.shape, store_now, now) - spec.shape.cap).or_zero();
+            // No permit is lost: it returns when its lease expires or its holder is done.
+            let division = pool.division(tracked.demand.policy).filter(|_| spec.permits.is_none());
+            let loss = division.map(|division| loss(division, leased)).unwrap_or_default();
+            Some((
+                Reverse(loss),
+                tracked.demand.bucket,
+                tracked.borrower.plan_return(spec.kind, spec.share.burst),
+            ))
+        };
+        let mut plans: Vec<_> = self.borrowed.iter().filter_map(plan).collect();
+        plans.sort_by_key(|(loss, bucket, _)| (*loss, *bucket));
+        plans.into_iter().map(|(_, bucket, plan)| (bucket, plan)).collect()
+    }
+
+    /// Prepares the buckets and adds their lease requests to the round. Returns `false` if the drain must end.
+    async fn prepare(&mut self, chunk: &[(BucketId, LeasePlan)], round: &mut Round) -> bool {
+        for batch in chunk.chunks(BATCH) {
+            loop {
+                let deadline = self.deadline();
+                match timeout_at(deadline, round.prepare(self.region, self.borrowed, self.resets, batch))
+                    .await
+                {
+                    Ok(Ok(())) => break,
+                    Ok(Err(StoreError::Fenced)) | Err(_) => return false,
+                    Ok(Err(StoreError::Unavailable | StoreError::Unknown)) => sleep(RETRY).await,
+                }
+            }
+            self.progress = Instant::now();
+        }
+        true
     }
 
     /// When the drain ends unless it makes progress.

@@ -3,16 +3,17 @@
 //! A renewal begins with a write to every shard of the store. A region that could not return a lease, because
 //! its store is full or a shard is dead, therefore stops renewing, and its leases end.
 
+use super::pace::RETRY_INTERVAL;
+use super::region::Region;
 use crate::bugs::{Bug, planted};
-use crate::pool::{Op, RegionId, RenewLiveness};
+use crate::pool::{Op, RenewLiveness};
 use crate::quota::amount::{DRIFT_PPM, Micros};
 use crate::quota::bucket::Liveness;
-use crate::store::{RegionStore, Session};
+use crate::raft::Log;
+use crate::store::RegionStore;
 
 /// A region renews this many times within one length of its liveness.
 const RENEWALS: i64 = 6;
-/// The retry interval for a renewal or a write that has not taken effect.
-const RETRY: Micros = Micros::millis(500);
 
 /// The renewals of one daemon. Times are on its monotonic clock.
 #[derive(Debug)]
@@ -56,13 +57,13 @@ impl Renewals {
     /// The next renewal, if it is due and the store takes writes.
     pub(super) async fn next(
         &mut self,
-        store: &impl RegionStore,
-        region: RegionId,
-        session: Session,
+        region: &Region<impl Log, impl RegionStore>,
         now: Micros,
     ) -> Option<Op> {
+        let (store, me, session) =
+            (region.store(), region.id()?, region.session().filter(|_| region.needs_liveness())?);
         let gap = if self.unanswered.is_some() || self.stored.is_none() {
-            RETRY
+            RETRY_INTERVAL
         } else {
             self.length.mul_div(1, RENEWALS)
         };
@@ -76,37 +77,32 @@ impl Renewals {
             .inspect_err(|error| tracing::debug!(%error, "the region cannot renew its liveness"))
             .ok()?;
         let distrusts_leases = session.kept && store.hides_failovers();
-        Some(Op::RenewLiveness(RenewLiveness {
-            region,
-            nonce: session.nonce,
-            sent,
-            length: self.length,
-            distrusts_leases,
-        }))
+        let (nonce, length) = (session.nonce, self.length);
+        Some(Op::RenewLiveness(RenewLiveness { region: me, nonce, sent, length, distrusts_leases }))
     }
 
-    /// Writes what the pool has `granted` to the store. Returns true if leases that the region held may have
-    /// ended. `raft_time` is the pool's.
-    pub(super) async fn store(
-        &mut self,
-        store: &impl RegionStore,
-        session: Session,
-        granted: Liveness,
-        (now, raft_time): (Micros, Micros),
-    ) -> bool {
-        if self.stored == Some(granted) || now < self.write_at {
+    /// Passes the region's newest deadline from the pool to the store. Returns true if leases that the region
+    /// held may have ended.
+    pub(super) async fn store(&mut self, region: &Region<impl Log, impl RegionStore>, now: Micros) -> bool {
+        let (Some((me, epoch)), Some(session)) = (region.joined(), region.session()) else { return false };
+        let (store, granted, raft_time) = {
+            let pool = region.pool();
+            (region.store(), pool.liveness(me, epoch), pool.raft_time())
+        };
+        let Some(granted) = granted.filter(|_| self.stored != granted && now >= self.write_at) else {
             return false;
-        }
+        };
         let until = if planted(Bug::LivenessFromReply) { store.now() + self.length } else { granted.until };
         let written_at = match store.renew(session, Some(Liveness { until, ..granted })).await {
             Ok(written_at) => written_at,
             Err(error) => {
                 tracing::debug!(%error, "the region's deadline cannot be stored yet");
-                self.write_at = now + RETRY;
+                self.write_at = now + RETRY_INTERVAL;
                 return false;
             }
         };
-        self.unanswered.take_if(|sent| granted.until + RETRY >= *sent + self.length.discount(DRIFT_PPM));
+        self.unanswered
+            .take_if(|sent| granted.until + RETRY_INTERVAL >= *sent + self.length.discount(DRIFT_PPM));
         let before = self.stored.replace(granted);
         // An earlier daemon may have been away for longer than its last renewal lasted.
         let had_gap = before.is_none_or(|before| before.until <= written_at);

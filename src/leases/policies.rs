@@ -1,16 +1,17 @@
 //! Compiles the pool's policies for the limiter, and acknowledges them.
 
-use super::absent::IN_FLIGHT_MAX;
-use super::clock_reports::ClockReports;
-use super::state::{LoopState, RETRY_INTERVAL};
+use super::absent::{AbsentLevels, IN_FLIGHT_MAX};
+use super::pace::Last;
+use super::region::Region;
+use super::sweep::Sweep;
 use crate::bugs::{Bug, planted};
 use crate::clock;
+use crate::limiter::Core;
 use crate::limiter::active::{ActivePolicies, ActivePolicy};
-use crate::pool::{Ack, Op};
+use crate::pool::{Ack, Op, PolicyView, Pool, RegionId};
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::InitialLevel;
 use crate::quota::counted::CountKind;
-use crate::quota::policy::Share;
 use crate::raft::Log;
 use crate::store::{RegionStore, Session};
 use std::collections::BTreeSet;
@@ -18,152 +19,180 @@ use std::collections::BTreeSet;
 /// The level of absent buckets until the store's clock is read: empty and not refilling.
 const EMPTY: InitialLevel = InitialLevel { level: Tokens::ZERO, at: Micros(i64::MAX / 4) };
 
-/// Reads the region's membership and the policies from the local pool.
-pub(super) fn read<L: Log, S: RegionStore>(state: &mut LoopState<L, S>) {
-    state.node = state.raft.node_id();
-    let member = state.node.map(|own| state.takeover.as_ref().map_or(own, |takeover| takeover.node));
-    let me = member.and_then(|node| state.raft.pool().read().region_of_node(&state.region, node));
-    if me != state.me {
-        state.me = me;
-        // Clock reports belong to one membership.
-        state.clock_reports = ClockReports::default();
-        state.core.time().set_anchor(None);
-        if me.is_none() {
-            leave(state);
-        }
-        state.read_epoch();
-    }
-    if refresh(state) {
-        state.activated_at = clock::now();
-    }
+#[derive(Debug, Default)]
+pub(super) struct Policies {
+    unmatched_allowed: bool,
+    version: u64,
+    /// A policy change was settling at the last look.
+    was_settling: bool,
+    /// When reading the pool's policies last changed the active ones.
+    activated: Last,
+    acknowledged: Last,
+    absent: AbsentLevels,
 }
 
-/// Activates the pool's policies with the shares that the region may currently use. Returns whether
-/// anything changed.
-pub(super) fn refresh<L: Log, S: RegionStore>(state: &mut LoopState<L, S>) -> bool {
-    let Some(me) = state.me else { return false };
-    if state.takeover.is_some() && state.epoch.is_none() {
-        return false;
+impl Policies {
+    pub(super) fn new(unmatched_allowed: bool) -> Self {
+        Self { unmatched_allowed, ..Self::default() }
     }
-    let before = state.core.active();
-    let pool = state.raft.pool();
-    let pool = pool.read();
-    let version = pool.version();
-    if version < state.raft.acknowledged_version() && !planted(Bug::WordForgotten) {
-        // An earlier daemon acknowledged a newer version, and this one has yet to catch up with it.
-        return false;
+
+    /// The version in use, or 0 until the cluster is founded and its policies are read.
+    pub(super) fn version(&self) -> u64 {
+        self.version
     }
-    let shares = || pool.policies().map(|p| (p.id, pool.usable_reserve(p.id, me).unwrap_or_default()));
-    let raft_time = state.raft.applied_at().raft_time(&pool, clock::now());
-    let cluster_time = state.core.time().now();
-    let capped = |id| pool.capped_reserve(id, me, cluster_time);
-    let lifetime = |id| pool.permit_lifetime(id, raft_time);
-    let same = |(id, share): (u32, Share)| {
-        before.policy(id).is_some_and(|p| {
-            (p.share, p.previous_share, p.permit_lifetime) == (share, capped(id), lifetime(id))
-                && p.was_never_pooled == pool.was_never_pooled(id)
-        })
-    };
-    // Buckets may have expired under newer policies of another daemon, long before these would refill them.
-    let is_behind = |session: Session| {
-        session.kept && state.epoch.is_none() && state.core.replicas().may_have_used_newer(version, session)
-    };
-    let awaits_store = state.session.is_none_or(is_behind) || !state.absent.is_note_read();
-    if before.version == version && before.awaits_store == awaits_store && shares().all(same) {
-        return false;
+
+    /// Activates the policies of the local pool.
+    pub(super) fn read(&mut self, region: &Region<impl Log, impl RegionStore>) {
+        if self.refresh(region) {
+            self.activated.set(clock::now());
+        }
     }
-    if awaits_store {
-        state.absent.forget_levels();
-    } else {
-        state.absent.update(&pool, me, raft_time, &state.store);
+
+    /// The usable reserve grows with Raft time while a change settles, and once more at the end.
+    pub(super) fn follow_settling(&mut self, region: &Region<impl Log, impl RegionStore>) {
+        let is_settling = self.version > 0 && !region.pool().is_settled();
+        if std::mem::replace(&mut self.was_settling, is_settling) || is_settling {
+            self.refresh(region);
+        }
     }
-    let policies = pool
-        .policies()
-        .map(|view| {
-            let share = pool.usable_reserve(view.id, me).unwrap_or_default();
-            let lent = pool.may_lend(view.id);
-            let initial = if planted(Bug::FullAfterPolicyChange) || view.policy.period().is_some() {
+
+    /// Whether the policies wait for the region's join, or for the version of the terms in its store.
+    pub(super) fn await_replicas(&self, core: &Core) -> bool {
+        (core.active().awaits_store || self.version == 0) && core.replicas().are_expected()
+    }
+
+    /// Drops all policies, because a removed region has no share of any limit.
+    pub(super) fn leave(&mut self, core: &Core) {
+        self.absent.forget_levels();
+        self.activate(core, ActivePolicies::none(self.unmatched_allowed, core.metrics()));
+    }
+
+    pub(super) fn absent(&mut self) -> &mut AbsentLevels {
+        &mut self.absent
+    }
+
+    /// Activates the pool's policies with the shares that the region may currently use. Returns whether
+    /// anything changed.
+    fn refresh(&mut self, region: &Region<impl Log, impl RegionStore>) -> bool {
+        let Some(me) = region.id().filter(|_| !region.is_standby() || region.epoch().is_some()) else {
+            return false;
+        };
+        let (core, before, pool) = (region.core(), region.core().active(), region.pool());
+        let version = pool.version();
+        if version < region.raft().acknowledged_version() && !planted(Bug::WordForgotten) {
+            // An earlier daemon acknowledged a newer version, and this one has yet to catch up with it.
+            return false;
+        }
+        // Buckets may have expired under newer policies of another daemon, long before these would refill them.
+        let is_behind = |session: Session| {
+            session.kept && region.epoch().is_none() && core.replicas().may_have_used_newer(version, session)
+        };
+        let awaits_store = region.session().is_none_or(is_behind) || !self.absent.is_note_read();
+        let raft_time = region.raft_time(&pool, clock::now());
+        let shares = Shares { pool: &pool, me, raft_time, cluster_time: core.time().now() };
+        if (before.version, before.awaits_store) == (version, awaits_store) && shares.are_in(&before) {
+            return false;
+        }
+        if awaits_store {
+            self.absent.forget_levels();
+        } else {
+            self.absent.update(&pool, me, raft_time, region.store());
+        }
+        let initial = |view: PolicyView<'_>| {
+            if planted(Bug::FullAfterPolicyChange) || view.policy.period().is_some() {
                 None
             } else if awaits_store {
                 Some(EMPTY)
             } else if CountKind::of(&view.policy.limit).is_some() {
                 // Local counts are in the store, or presumed used after a loss. Only the usage of other
                 // regions is missing.
-                pool.initial_level(view.id, me).map(|level| level.on_clock(raft_time, state.store.now()))
+                pool.initial_level(view.id, me).map(|level| level.on_clock(raft_time, region.store().now()))
             } else {
-                state.absent.level(view.id)
-            };
-            let (policy, metrics) = (view.policy.clone(), state.core.metrics());
-            let mut next = ActivePolicy::new(view.id, policy, view.division, share, initial, metrics);
-            next.settled_share = view
-                .division
-                .and_then(|division| division.shares.get(usize::from(me.0)))
-                .copied()
-                .unwrap_or(share);
-            next.previous_share = capped(view.id);
-            next.was_never_pooled = pool.was_never_pooled(view.id);
-            next.permit_lifetime = lifetime(view.id);
-            next.lends_reserve = lent && pool.regions().len() > 1;
-            next
+                self.absent.level(view.id)
+            }
+        };
+        let policies = pool.policies().map(|view| shares.compile(view, initial(view), core)).collect();
+        drop(pool);
+        let mut next = ActivePolicies::new(version, policies, self.unmatched_allowed, core.metrics());
+        next.awaits_store = awaits_store;
+        self.activate(core, next);
+        core.metrics().policies_version.set(i64::try_from(version).unwrap_or(i64::MAX));
+        if before.version != version {
+            // The pool may apply a version before the loop is told so.
+            self.activated.set(clock::now());
+            tracing::info!(version, "policies are in use");
+        }
+        true
+    }
+
+    fn activate(&mut self, core: &Core, next: ActivePolicies) {
+        let names: BTreeSet<&str> = next.policies().map(|active| &*active.policy.name).collect();
+        for gone in core.active().policies().filter(|active| !names.contains(&*active.policy.name)) {
+            core.metrics().remove_policy(&gone.policy.name);
+        }
+        self.version = next.version;
+        core.activate(next);
+    }
+
+    /// Acknowledges the active version, once the region's leases fit it and no decision under an older one can
+    /// be in flight.
+    pub(super) async fn acknowledge(
+        &mut self,
+        region: &Region<impl Log, impl RegionStore>,
+        sweep: &Sweep,
+        now: Micros,
+    ) -> Option<Op> {
+        let (me, version) = (region.id().filter(|_| !region.is_standby())?, self.version);
+        let may_be_in_flight = self.activated.is_within(IN_FLIGHT_MAX, now) && !planted(Bug::AckAtOnce);
+        let is_fenced = region.core().replicas().has_fenced_version(version, region.session())
+            || planted(Bug::AckBeforeFence);
+        let is_ready = !may_be_in_flight && is_fenced && sweep.has_fitted(version);
+        let is_awaited =
+            |pool: &Pool| pool.version() == version && pool.unacked(version).any(|late| late == me);
+        if !is_ready || !is_awaited(&region.pool()) || !self.acknowledged.retry(now) {
+            return None;
+        }
+        if let Err(error) = region.raft().acknowledge(version).await {
+            tracing::warn!(%error, version, "policies cannot be acknowledged until data_dir is writable");
+            return None;
+        }
+        Some(Op::Ack(Ack { region: me, version }))
+    }
+}
+
+/// What one region may use of each policy at one moment.
+struct Shares<'a> {
+    pool: &'a Pool,
+    me: RegionId,
+    raft_time: Micros,
+    cluster_time: Option<Micros>,
+}
+
+impl Shares<'_> {
+    /// Whether `active` has the shares that [`Self::compile`] would give it.
+    fn are_in(&self, active: &ActivePolicies) -> bool {
+        let &Self { pool, me, raft_time, cluster_time } = self;
+        pool.policies().all(|PolicyView { id, .. }| {
+            active.policy(id).is_some_and(|active| {
+                active.share == pool.usable_reserve(id, me).unwrap_or_default()
+                    && active.previous_share == pool.capped_reserve(id, me, cluster_time)
+                    && active.was_never_pooled == pool.was_never_pooled(id)
+                    && active.permit_lifetime == pool.permit_lifetime(id, raft_time)
+            })
         })
-        .collect();
-    let names: BTreeSet<&str> = pool.policies().map(|view| &*view.policy.name).collect();
-    for gone in before.policies().filter(|p| !names.contains(&*p.policy.name)) {
-        state.core.metrics().remove_policy(&gone.policy.name);
     }
-    drop(pool);
-    let mut next = ActivePolicies::new(version, policies, state.unmatched_allowed, state.core.metrics());
-    next.awaits_store = awaits_store;
-    state.core.activate(next);
-    state.core.metrics().policies_version.set(i64::try_from(version).unwrap_or(i64::MAX));
-    if before.version != version {
-        tracing::info!(version, "policies are in use");
-    }
-    state.progress.send_modify(|p| p.policies = version);
-    true
-}
 
-/// Drops all policies, because a removed region has no share of any limit.
-fn leave<L: Log, S: RegionStore>(state: &mut LoopState<L, S>) {
-    tracing::warn!(region = %state.region, "the region has left the cluster and now denies all requests");
-    for gone in state.core.active().policies() {
-        state.core.metrics().remove_policy(&gone.policy.name);
+    fn compile(&self, view: PolicyView<'_>, initial: Option<InitialLevel>, core: &Core) -> ActivePolicy {
+        let (&Self { pool, me, raft_time, cluster_time }, id) = (self, view.id);
+        let share = pool.usable_reserve(id, me).unwrap_or_default();
+        let settled = view.division.and_then(|division| division.shares.get(usize::from(me.0)));
+        let mut active =
+            ActivePolicy::new(id, view.policy.clone(), view.division, share, initial, core.metrics());
+        active.settled_share = settled.copied().unwrap_or(share);
+        active.previous_share = pool.capped_reserve(id, me, cluster_time);
+        active.was_never_pooled = pool.was_never_pooled(id);
+        active.permit_lifetime = pool.permit_lifetime(id, raft_time);
+        active.lends_reserve = pool.may_lend(id) && pool.regions().len() > 1;
+        active
     }
-    state.absent.forget_levels();
-    let none = ActivePolicies::none(state.unmatched_allowed, state.core.metrics());
-    state.core.activate(none);
-    state.progress.send_modify(|p| p.policies = 0);
-}
-
-/// Acknowledges the active policy version, once the region's leases fit it and no decision under an older one
-/// can be in flight.
-pub(super) async fn acknowledge<L: Log, S: RegionStore>(
-    state: &mut LoopState<L, S>,
-    now: Micros,
-) -> Option<Op> {
-    let me = state.me.filter(|_| state.takeover.is_none())?;
-    let in_use = state.core.active().version;
-    let may_be_in_flight = now < state.activated_at + IN_FLIGHT_MAX && !planted(Bug::AckAtOnce);
-    let is_fenced =
-        state.core.replicas().has_fenced_version(in_use, state.session) || planted(Bug::AckBeforeFence);
-    if may_be_in_flight
-        || !is_fenced
-        || !state.sweep.has_fitted(in_use)
-        || now < state.acked_at + RETRY_INTERVAL
-    {
-        return None;
-    }
-    let version = {
-        let pool = state.raft.pool();
-        let pool = pool.read();
-        let version = pool.version();
-        let due = in_use == version && pool.unacked(version).any(|region| region == me);
-        due.then_some(version)?
-    };
-    state.acked_at = now;
-    if let Err(error) = state.raft.acknowledge(version).await {
-        tracing::warn!(%error, version, "policies cannot be acknowledged until data_dir is writable");
-        return None;
-    }
-    Some(Op::Ack(Ack { region: me, version }))
 }

@@ -3,10 +3,14 @@
 //! Safety depends on this order. The pool may grant returned capacity to another region at once, so this
 //! region must have stopped using it.
 
-use super::borrowed::BucketSpec;
+use super::borrowed::Borrowed;
 use super::borrower::{Chore, Holding, Kind, LeasePlan, PreparedBucket, RequestContext};
-use super::state::{LoopState, Proposed, RETRY_INTERVAL, RETRY_STORE};
+use super::pace::{RETRY_INTERVAL, RETRY_STORE};
+use super::region::Region;
+use super::resets::Resets;
+use super::spec::{BucketSpec, Specs};
 use crate::bugs::{Bug, planted};
+use crate::limiter::Core;
 use crate::limiter::demand::RequestState;
 use crate::pool::{Applied, Op};
 use crate::quota::amount::{DRIFT_PPM, Micros, Tokens};
@@ -17,6 +21,7 @@ use crate::telemetry::trace;
 use crate::telemetry::trace::CAUSES_MAX;
 use crate::{clock, trace_span};
 use std::time::Duration;
+use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tracing::field::Empty;
 use tracing::{Instrument as _, Span};
@@ -24,12 +29,14 @@ use tracing::{Instrument as _, Span};
 /// The timeout of a proposal.
 pub(super) const PROPOSE_WITHIN: Duration = Duration::from_secs(3);
 
-/// The lease requests of one round, which share a proposal.
+/// Operations that share a proposal.
 #[derive(Default)]
 pub(super) struct Round {
-    pub(super) ops: Vec<Op>,
+    ops: Vec<Op>,
+    /// The bucket and sequence number of each lease request.
     requests: Vec<(BucketId, u64)>,
     span: Option<Span>,
+    saves_memory: bool,
 }
 
 /// A bucket that the store is preparing.
@@ -39,51 +46,117 @@ struct Preparing {
     spec: BucketSpec,
 }
 
-/// Makes the store stop using what the plans give up, and only then adds their lease requests to the
-/// round.
-pub(super) async fn prepare<L: Log, S: RegionStore>(
-    state: &mut LoopState<L, S>,
-    plans: Vec<(BucketId, LeasePlan)>,
-    round: &mut Round,
-) -> Result<(), StoreError> {
-    let (prepares, preparing): (Vec<_>, Vec<_>) = store_calls(state, plans).into_iter().unzip();
-    match state.session_store().prepare(prepares).await {
-        Ok((store_now, prepared)) => {
-            let span = proposal_span(state, &preparing);
-            round.span.get_or_insert(span);
-            add_requests(state, preparing.into_iter().zip(prepared), store_now, round);
-            Ok(())
-        }
-        Err(error) => {
-            // Nothing was sent. Tokens that the store may have removed are never returned, which is safe.
-            tracing::debug!(%error, "buckets could not be prepared; trying again");
-            let now = clock::now();
-            let later = if error == StoreError::Fenced { now + RETRY_INTERVAL } else { now + RETRY_STORE };
-            for Preparing { bucket, .. } in preparing {
-                if let Some(tracked) =
-                    state.borrowed.get_mut(&bucket).filter(|_| error == StoreError::Unknown)
-                {
-                    // The lease may have shrunk, and the pool must learn that even if the plan is dropped.
-                    tracked.borrower.assign(Chore::Renew);
-                }
-                state.borrowed.reschedule(bucket, later, now);
+impl Round {
+    /// Operations other than lease requests.
+    pub(super) fn of(ops: Vec<Op>) -> Self {
+        Self { ops, ..Self::default() }
+    }
+
+    /// A round for lease requests. One that `saves_memory` begins no standing allotment.
+    pub(super) fn new(saves_memory: bool) -> Self {
+        Self { saves_memory, ..Self::default() }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.ops.is_empty()
+    }
+
+    pub(super) fn into_ops(self) -> Vec<Op> {
+        self.ops
+    }
+
+    /// Makes the store stop using what the plans give up, and only then adds their lease requests.
+    pub(super) async fn prepare(
+        &mut self,
+        region: &Region<impl Log, impl RegionStore>,
+        borrowed: &mut Borrowed,
+        resets: &Resets,
+        plans: &[(BucketId, LeasePlan)],
+    ) -> Result<(), StoreError> {
+        let (prepares, preparing) = store_calls(region, borrowed, plans);
+        let error = match region.session_store().prepare(prepares).await {
+            Ok((store_now, prepared)) => {
+                self.span.get_or_insert(proposal_span(borrowed, &preparing));
+                self.add_requests(region, borrowed, resets, preparing.into_iter().zip(prepared), store_now);
+                return Ok(());
             }
-            Err(error)
+            Err(error) => error,
+        };
+        // Nothing was sent. Tokens that the store may have removed are never returned, which is safe.
+        tracing::debug!(%error, "buckets could not be prepared; trying again");
+        let now = clock::now();
+        let later = if error == StoreError::Fenced { now + RETRY_INTERVAL } else { now + RETRY_STORE };
+        for Preparing { bucket, .. } in preparing {
+            if let Some(tracked) = borrowed.get_mut(&bucket).filter(|_| error == StoreError::Unknown) {
+                // The lease may have shrunk, and the pool must learn that even if the plan is dropped.
+                tracked.borrower.assign(Chore::Renew);
+            }
+            borrowed.reschedule(bucket, later, now);
+        }
+        Err(error)
+    }
+
+    /// Adds the lease requests of buckets that the store prepared at `store_now`.
+    fn add_requests(
+        &mut self,
+        region: &Region<impl Log, impl RegionStore>,
+        borrowed: &mut Borrowed,
+        resets: &Resets,
+        prepared: impl Iterator<Item = (Preparing, Prepared)>,
+        store_now: Micros,
+    ) {
+        let Some((me, epoch)) = region.joined() else { return };
+        let (now, seen, has_started) =
+            (clock::now(), region.raft().applied_at(), region.has_generation_started());
+        let pool = region.pool();
+        for (Preparing { bucket, plan, spec }, prepared) in prepared {
+            let Some(tracked) = borrowed.get_mut(&bucket) else { continue };
+            let mut store = PreparedBucket {
+                level: prepared.level - spec.credit + resets.pending_fill(&pool, &bucket, me, epoch),
+                returned: prepared.returned,
+                burst: prepared.burst,
+                rate: prepared.rate.undiscount(DRIFT_PPM),
+            };
+            plant_bugs(&mut store, &plan, spec.kind, tracked.borrower.has_asked());
+            let context = RequestContext {
+                region: me,
+                epoch,
+                policy: tracked.demand.policy,
+                bucket,
+                window_start: tracked.demand.window.map_or(Micros::ZERO, |window| window.start),
+                leases_stay: pool.leases_stay(),
+                share: spec.share_if(has_started),
+                now,
+                store_now,
+                seen: seen.stamp,
+                age: now - seen.at,
+            };
+            self.requests.push((bucket, tracked.borrower.next_seq()));
+            tracked.demand.set_last_return(tracked.borrower.next_seq(), store.returned);
+            self.ops.extend(tracked.open_window(&plan, me, self.saves_memory).filter(|_| pool.leases_stay()));
+            self.ops.push(tracked.borrower.request(&plan, &store, &context));
+            tracked.demand.set_level(prepared.level, store_now);
+            if plan.serves_waiting {
+                tracked.demand.set_request_state(RequestState::InFlight);
+            }
+            let timeout_at = tracked.borrower.timeout_at();
+            borrowed.wake(bucket, timeout_at.unwrap_or(now));
+            region.core().metrics().lease_requests.inc();
         }
     }
 }
 
 /// What the store must do for each plan.
-fn store_calls<L: Log, S: RegionStore>(
-    state: &LoopState<L, S>,
-    plans: Vec<(BucketId, LeasePlan)>,
-) -> Vec<(Prepare, Preparing)> {
-    let (active, pool) = (state.core.active(), state.raft.pool());
-    let pool = pool.read();
-    let call = |(bucket, plan): (BucketId, LeasePlan)| {
-        let tracked = state.borrowed.get(&bucket)?;
-        let spec = tracked.spec(&active, state.core.time(), &state.store)?;
-        let standing = tracked.standing(&pool, state.me?);
+fn store_calls(
+    region: &Region<impl Log, impl RegionStore>,
+    borrowed: &Borrowed,
+    plans: &[(BucketId, LeasePlan)],
+) -> (Vec<Prepare>, Vec<Preparing>) {
+    let (specs, pool) = (Specs::new(region), region.pool());
+    let call = |&(bucket, plan): &(BucketId, LeasePlan)| {
+        let tracked = borrowed.get(&bucket)?;
+        let spec = specs.of(&tracked.demand)?;
+        let mut shape = spec.shape;
         let keep = match if planted(Bug::StopAfterSending) { plan.hold.everything() } else { plan.hold } {
             Holding::Rate(hold) => Keep::Lease(Hold {
                 rate: hold.rate.discount(DRIFT_PPM),
@@ -93,75 +166,21 @@ fn store_calls<L: Log, S: RegionStore>(
             // The store's total is never above this one: it installs only what this copy of the pool has
             // applied.
             Holding::Quota(tokens) => {
+                let (me, epoch) = region.joined()?;
+                let standing = tracked.standing(&pool, me);
+                shape = shape.with_standing(standing.usable);
                 let lost = if spec.is_lost { standing.counted } else { Tokens::ZERO };
-                let counted = pool.allotment(bucket, state.me?, state.epoch?)? + lost;
-                Keep::Allotment { tokens: tokens + spec.credit, counted }
+                Keep::Allotment {
+                    tokens: tokens + spec.credit,
+                    counted: pool.allotment(bucket, me, epoch)? + lost,
+                }
             }
             Holding::Permits(permits) => Keep::Permits { allowance: spec.permits?, permits },
         };
-        let prepare = Prepare {
-            bucket,
-            shape: if spec.kind == Kind::Quota {
-                spec.shape.with_standing(standing.usable)
-            } else {
-                spec.shape
-            },
-            initial: spec.initial,
-            seq: tracked.borrower.next_seq(),
-            keep,
-        };
-        Some((prepare, Preparing { bucket, plan, spec }))
+        let (initial, seq) = (spec.initial, tracked.borrower.next_seq());
+        Some((Prepare { bucket, shape, initial, seq, keep }, Preparing { bucket, plan, spec }))
     };
-    plans.into_iter().filter_map(call).collect()
-}
-
-/// Adds the lease requests of buckets that the store prepared at `store_now`.
-fn add_requests<L: Log, S: RegionStore>(
-    state: &mut LoopState<L, S>,
-    prepared: impl Iterator<Item = (Preparing, Prepared)>,
-    store_now: Micros,
-    round: &mut Round,
-) {
-    let (Some(region), Some(epoch)) = (state.me, state.epoch) else { return };
-    let (now, seen, has_started) = (clock::now(), state.raft.applied_at(), state.has_generation_started());
-    let pool = state.raft.pool();
-    let pool = pool.read();
-    for (Preparing { bucket, plan, spec }, prepared) in prepared {
-        let Some(tracked) = state.borrowed.get_mut(&bucket) else { continue };
-        let mut store = PreparedBucket {
-            level: prepared.level - spec.credit + state.resets.pending_fill(&pool, &bucket, region, epoch),
-            returned: prepared.returned,
-            burst: prepared.burst,
-            rate: prepared.rate.undiscount(DRIFT_PPM),
-        };
-        plant_bugs(&mut store, &plan, spec.kind, tracked.borrower.has_asked());
-        let context = RequestContext {
-            region,
-            epoch,
-            policy: tracked.demand.policy,
-            bucket,
-            window_start: tracked.demand.window.map_or(Micros::ZERO, |window| window.start),
-            leases_stay: pool.leases_stay(),
-            share: spec.share_if(has_started),
-            now,
-            store_now,
-            seen: seen.stamp,
-            age: now - seen.at,
-        };
-        round.requests.push((bucket, tracked.borrower.next_seq()));
-        tracked.demand.set_last_return(tracked.borrower.next_seq(), store.returned);
-        round.ops.extend(
-            tracked.open_window(&plan, region, state.memory.is_short()).filter(|_| pool.leases_stay()),
-        );
-        round.ops.push(tracked.borrower.request(&plan, &store, &context));
-        tracked.demand.set_level(prepared.level, store_now);
-        if plan.serves_waiting {
-            tracked.demand.set_request_state(RequestState::InFlight);
-        }
-        let timeout_at = tracked.borrower.timeout_at();
-        state.borrowed.wake(bucket, timeout_at.unwrap_or(now));
-        state.core.metrics().lease_requests.inc();
-    }
+    plans.iter().filter_map(call).unzip()
 }
 
 /// Reports less than the store holds, if such a bug is planted.
@@ -178,14 +197,14 @@ fn plant_bugs(store: &mut PreparedBucket, plan: &LeasePlan, kind: Kind, is_own: 
 
 /// Opens the proposal's span within the traces of the waiting requests. The resulting installs join the
 /// same traces.
-fn proposal_span<L: Log, S: RegionStore>(state: &mut LoopState<L, S>, preparing: &[Preparing]) -> Span {
+fn proposal_span(borrowed: &mut Borrowed, preparing: &[Preparing]) -> Span {
     if !trace::is_enabled() {
         return Span::none();
     }
     let (mut causes, mut traced) = (Vec::new(), Vec::new());
     for Preparing { bucket, .. } in preparing {
-        let Some(tracked) = state.borrowed.get_mut(bucket) else { continue };
-        tracked.cause = None;
+        let Some(tracked) = borrowed.get_mut(bucket) else { continue };
+        tracked.replace_cause(None);
         if let Some(cause) = tracked.demand.take_cause().filter(|_| causes.len() < CAUSES_MAX) {
             causes.push(cause);
             traced.push(*bucket);
@@ -199,64 +218,70 @@ fn proposal_span<L: Log, S: RegionStore>(state: &mut LoopState<L, S>, preparing:
         traced.extend(preparing.iter().take(CAUSES_MAX).map(|p| p.bucket));
     }
     for bucket in traced {
-        if let Some(tracked) = state.borrowed.get_mut(&bucket) {
-            tracked.cause = cause.clone().map(Box::new);
+        if let Some(tracked) = borrowed.get_mut(&bucket) {
+            tracked.replace_cause(cause.clone());
         }
     }
     span
 }
 
-/// Proposes the round's lease requests, if it has any.
-pub(super) fn propose_round<L: Log, S: RegionStore>(state: &mut LoopState<L, S>, round: Round) {
-    if !round.ops.is_empty() {
-        propose(state, round.ops, round.requests, round.span.unwrap_or_else(Span::none));
+/// The proposals in flight.
+#[derive(Default)]
+pub(super) struct Proposals(JoinSet<Proposed>);
+
+impl Proposals {
+    /// Proposes in the background.
+    pub(super) fn send(&mut self, region: &Region<impl Log, impl RegionStore>, round: Round) {
+        let (raft, time) = (region.raft().clone(), region.core().metrics().proposal_latency.clone());
+        let (deadline, span) = (Instant::now() + PROPOSE_WITHIN, round.span.unwrap_or_else(Span::none));
+        self.0.spawn(async move {
+            let began = Instant::now();
+            let result = raft.propose(round.ops, deadline).instrument(span.clone()).await;
+            time.observe(began.elapsed());
+            span.record("outcome", outcome(&result));
+            Proposed { requests: round.requests, result }
+        });
+    }
+
+    /// The next proposal to finish, or `None` at once if there is none.
+    pub(super) async fn next(&mut self) -> Option<Proposed> {
+        self.0.join_next().await?.ok()
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.0.len()
     }
 }
 
-/// Proposes in the background. The result comes back to [`on_proposed`].
-pub(super) fn propose<L: Log, S: RegionStore>(
-    state: &mut LoopState<L, S>,
-    ops: Vec<Op>,
+/// A finished proposal.
+pub(super) struct Proposed {
     requests: Vec<(BucketId, u64)>,
-    span: Span,
-) {
-    let raft = state.raft.clone();
-    let deadline = Instant::now() + PROPOSE_WITHIN;
-    let time = state.core.metrics().proposal_latency.clone();
-    state.proposals.spawn(async move {
-        let began = Instant::now();
-        let result = raft.propose(ops, deadline).instrument(span.clone()).await;
-        time.observe(began.elapsed());
-        span.record("outcome", outcome(&result));
-        Proposed { requests, result }
-    });
+    result: Result<Applied, ProposeError>,
 }
 
-/// Wakes the waiting requests of a failed proposal. Success needs no action: leases come only from the
-/// local pool.
-pub(super) fn on_proposed<L: Log, S: RegionStore>(state: &mut LoopState<L, S>, done: &Proposed) {
-    let now = clock::now();
-    let outcome = outcome(&done.result);
-    state.core.metrics().proposed(outcome);
-    if done.result.is_ok() {
-        return;
-    }
-    tracing::debug!(outcome, buckets = done.requests.len(), "a proposal had no effect");
-    for (bucket, seq) in &done.requests {
-        let Some(tracked) = state.borrowed.get_mut(bucket) else { continue };
-        if tracked.borrower.is_answered(*seq) {
-            continue;
+impl Proposed {
+    /// Wakes the waiting requests if it has failed. Success needs no action: leases come only from the local
+    /// pool.
+    pub(super) fn report(&self, core: &Core, borrowed: &mut Borrowed) {
+        let (now, outcome) = (clock::now(), outcome(&self.result));
+        core.metrics().proposed(outcome);
+        let Err(error) = &self.result else { return };
+        tracing::debug!(outcome, buckets = self.requests.len(), "a proposal had no effect");
+        for &(bucket, seq) in &self.requests {
+            let Some(tracked) = borrowed.get_mut(&bucket).filter(|t| !t.borrower.is_answered(seq)) else {
+                continue;
+            };
+            tracked.demand.set_partitioned(true);
+            if tracked.borrower.unanswered() != Some(seq) {
+                // A newer lease request may still succeed.
+                continue;
+            }
+            tracked.demand.set_request_state(RequestState::Idle);
+            if matches!(error, ProposeError::NotSent { .. } | ProposeError::Refused) {
+                tracked.borrower.void_request();
+            }
+            borrowed.wake(bucket, now + RETRY_INTERVAL);
         }
-        tracked.demand.set_partitioned(true);
-        if tracked.borrower.unanswered() != Some(*seq) {
-            // A newer lease request may still succeed.
-            continue;
-        }
-        tracked.demand.set_request_state(RequestState::Idle);
-        if matches!(done.result, Err(ProposeError::NotSent { .. } | ProposeError::Refused)) {
-            tracked.borrower.void_request();
-        }
-        state.borrowed.wake(*bucket, now + RETRY_INTERVAL);
     }
 }
 

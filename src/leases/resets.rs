@@ -4,22 +4,117 @@
 //! confirms through the log, retrying as needed. It adds tokens only after the confirmation is committed, and
 //! at most once.
 
-use super::state::{LoopState, RETRY_INTERVAL};
-use super::{demand, install};
+use super::borrowed::Borrowed;
+use super::install::Installer;
+use super::pace::{Last, RETRY_INTERVAL};
+use super::region::Region;
 use crate::clock;
 use crate::limiter::active::ActivePolicy;
-use crate::pool::{Correction, Op, Pool, Reset, TakeReset};
+use crate::limiter::cluster_time::ClusterTime;
+use crate::pool::{Correction, Op, Pool, RegionId, Reset, TakeReset};
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::BucketId;
 use crate::quota::counted::{CountAction, CountKind};
 use crate::raft::Log;
 use crate::store::{Charge, ChargeOutcome, RegionStore, StoreError, Take, Taken};
+use std::collections::BTreeMap;
 
 /// How soon a region that holds too much of a corrected quota considers the bucket again.
 const RECHECK_AFTER: Micros = Micros::millis(100);
 
+/// The region's progress with resets and corrections.
+#[derive(Debug, Default)]
+pub(super) struct Resets {
+    /// Per bucket: the number of the last reset whose tokens were added, or may have been.
+    filled: BTreeMap<BucketId, u64>,
+    /// Per bucket: the number of the correction it was lowered for, and the tokens that it lacks.
+    lowered: BTreeMap<BucketId, (u64, Tokens)>,
+    confirmed: Last,
+}
+
+impl Resets {
+    /// The tokens that a reset has yet to add to this bucket.
+    ///
+    /// They need space, so the region keeps its lease and requests no tokens in their place. Resets add no
+    /// permits: their holders release them.
+    pub(super) fn pending_fill(&self, pool: &Pool, bucket: &BucketId, me: RegionId, epoch: u64) -> Tokens {
+        let reset = pool.reset(bucket).filter(|reset| !pool.leases_permits(reset.policy));
+        let Some(reset) = reset else { return Tokens::ZERO };
+        if pool.correction(bucket).is_some() {
+            let lacks = self.lacks(bucket, reset.number).filter(|_| self.is_unfilled(bucket, reset));
+            return lacks.unwrap_or_default();
+        }
+        let taken = || reset.taken(me, epoch).filter(|_| self.is_unfilled(bucket, reset));
+        reset.pending_for(me).or_else(taken).unwrap_or_default()
+    }
+
+    fn is_unfilled(&self, bucket: &BucketId, reset: &Reset) -> bool {
+        self.filled.get(bucket).is_none_or(|number| *number < reset.number)
+    }
+
+    /// The tokens that the bucket lacks, once it is lowered for this correction.
+    fn lacks(&self, bucket: &BucketId, number: u64) -> Option<Tokens> {
+        self.lowered.get(bucket).filter(|(of, _)| *of == number).map(|(_, lacks)| *lacks)
+    }
+
+    /// The operations that confirm pending resets. No tokens are added before they are committed.
+    pub(super) async fn confirm(
+        &mut self,
+        region: &Region<impl Log, impl RegionStore>,
+        borrowed: &mut Borrowed,
+        installer: &mut Installer,
+        now: Micros,
+    ) -> Vec<Op> {
+        let joined = region.joined().filter(|_| !self.confirmed.is_within(RETRY_INTERVAL, now));
+        let Some((me, epoch)) = joined else { return Vec::new() };
+        let pending = DueReset::all(&region.pool(), |_, reset| reset.pending_for(me));
+        let mut ops = Vec::new();
+        for due in pending {
+            let (bucket, number) = (due.bucket, due.number);
+            if due.correction.is_some() && self.lacks(&bucket, number).is_none() {
+                let Some(lacks) = due.remove_excess(region, borrowed, installer).await else { continue };
+                self.lowered.insert(bucket, (number, lacks));
+            }
+            ops.push(Op::TakeReset(TakeReset { region: me, epoch, bucket, number }));
+            self.confirmed.set(now);
+        }
+        ops
+    }
+
+    /// Adds the tokens of resets confirmed in the current epoch, at most once. It retries only calls that
+    /// certainly had no effect.
+    pub(super) async fn fill(
+        &mut self,
+        region: &Region<impl Log, impl RegionStore>,
+        borrowed: &mut Borrowed,
+    ) {
+        let Some((me, epoch)) = region.joined() else { return };
+        let confirmed = {
+            let pool = region.pool();
+            self.filled.retain(|bucket, _| pool.reset(bucket).is_some());
+            self.lowered.retain(|bucket, _| pool.reset(bucket).is_some());
+            DueReset::all(&pool, |bucket, reset| {
+                reset.taken(me, epoch).filter(|_| self.is_unfilled(bucket, reset))
+            })
+        };
+        for due in confirmed {
+            let active = region.core().active();
+            let Some(policy) = active.policy(due.policy) else { continue };
+            let filled =
+                due.fill(region, policy, self.lacks(&due.bucket, due.number).unwrap_or_default()).await;
+            region.core().denials().invalidate(&due.bucket);
+            match &filled {
+                Err(StoreError::Unavailable) => return,
+                Ok(Some(taken)) => due.publish_level(region, borrowed, taken),
+                _ => {}
+            }
+            self.filled.insert(due.bucket, due.number);
+            due.log(policy, filled.err());
+        }
+    }
+}
+
 /// A reset or correction that the region has yet to apply.
-#[derive(Clone)]
 struct DueReset {
     bucket: BucketId,
     number: u64,
@@ -32,266 +127,169 @@ struct DueReset {
 }
 
 impl DueReset {
-    fn new(pool: &Pool, bucket: BucketId, reset: &Reset, tokens: Tokens) -> Self {
-        Self {
-            bucket,
-            number: reset.number,
-            policy: reset.policy,
-            tokens,
-            correction: pool.correction(&bucket).cloned(),
-            by: reset.by.clone(),
-            reason: reset.reason.clone(),
-        }
-    }
-}
-
-/// The operations that confirm pending resets. No tokens are added before they are committed.
-pub(super) async fn confirm<L: Log, S: RegionStore>(state: &mut LoopState<L, S>, now: Micros) -> Vec<Op> {
-    let (Some(region), Some(epoch)) = (state.me, state.epoch) else { return Vec::new() };
-    if state.resets.confirmed_at.is_some_and(|at| now < at + RETRY_INTERVAL) {
-        return Vec::new();
-    }
-    let pending: Vec<DueReset> = {
-        let pool = state.raft.pool();
-        let pool = pool.read();
-        let pending = pool.resets().filter_map(|(bucket, reset)| {
-            reset.pending_for(region).map(|tokens| DueReset::new(&pool, bucket, reset, tokens))
-        });
-        pending.collect()
-    };
-    let mut ops = Vec::new();
-    for due in pending {
-        if remove_excess(state, &due).await {
-            let (bucket, number) = (due.bucket, due.number);
-            ops.push(Op::TakeReset(TakeReset { region, epoch, bucket, number }));
-        }
-    }
-    if !ops.is_empty() {
-        state.resets.confirmed_at = Some(now);
-    }
-    ops
-}
-
-/// Removes what exceeds the region's share of a correction. Returns `false` if that is not finished.
-async fn remove_excess<L: Log, S: RegionStore>(state: &mut LoopState<L, S>, due: &DueReset) -> bool {
-    if due.correction.is_none() || state.resets.lacks(&due.bucket, due.number).is_some() {
-        return true;
-    }
-    let active = state.core.active();
-    let Some(policy) = active.policy(due.policy) else { return false };
-    let permits = matches!(policy.count, Some((CountKind::Permits, _)));
-    let lacks = if policy.pooled && policy.period.is_some() {
-        if !has_returned(state, due) {
-            return false;
-        }
-        Tokens::ZERO
-    } else if permits {
-        Tokens::ZERO
-    } else {
-        if policy.pooled && !has_installed(state, &due.bucket) {
-            return false;
-        }
-        match lower(state, policy, due).await {
-            Some(lacks) => lacks,
-            None => return false,
-        }
-    };
-    state.resets.lowered.insert(due.bucket, (due.number, lacks));
-    true
-}
-
-/// Lowers the bucket and returns the tokens that it lacks, or `None` to retry later.
-async fn lower<L: Log, S: RegionStore>(
-    state: &mut LoopState<L, S>,
-    policy: &ActivePolicy,
-    due: &DueReset,
-) -> Option<Tokens> {
-    if is_over(state, policy, due)? {
-        return Some(Tokens::ZERO);
-    }
-    let probe = state.store.take(charge(state, policy, due, Tokens::ZERO)?).await.ok()?;
-    let above = level_of(&probe)? - due.tokens;
-    if above.is_positive() {
-        // If requests spend some tokens first, this charge does not fit and is retried.
-        let lowered = state.store.take(charge(state, policy, due, above)?).await.ok()?;
-        publish_level(state, policy, due, &lowered);
-        return lowered.allowed.then_some(Tokens::ZERO);
-    }
-    Some(-above)
-}
-
-/// Whether all leases granted before a correction are installed. A later install would add to the
-/// corrected level.
-fn has_installed<L: Log, S: RegionStore>(state: &mut LoopState<L, S>, bucket: &BucketId) -> bool {
-    install::read_records(state, [*bucket].into());
-    state.borrowed.get(bucket).is_none_or(|tracked| !tracked.is_installing())
-}
-
-/// Whether the region has returned its tokens, if regions hold more of a quota than remains.
-fn has_returned<L: Log, S: RegionStore>(state: &mut LoopState<L, S>, due: &DueReset) -> bool {
-    let Some(me) = state.me else { return false };
-    let view = {
-        let pool = state.raft.pool();
-        let pool = pool.read();
-        if let Some(tracked) = state.borrowed.get(&due.bucket) {
-            tracked.publish_pool_level(&pool, pool.raft_time(), me);
-        }
-        pool.quota(due.policy, due.bucket, pool.raft_time(), me)
-    };
-    if view.is_none_or(|view| !view.overdrawn || !view.claimed.is_positive()) {
-        return true;
-    }
-    demand::track_claimed(state, &[due.bucket].into());
-    state.borrowed.wake(due.bucket, clock::now() + RECHECK_AFTER);
-    false
-}
-
-/// Whether the correction's window has ended. Returns `None` while cluster time is unknown.
-fn is_over<L: Log, S: RegionStore>(
-    state: &LoopState<L, S>,
-    policy: &ActivePolicy,
-    due: &DueReset,
-) -> Option<bool> {
-    let start = due.correction.as_ref().and_then(|correction| correction.start);
-    match (policy.period, start) {
-        (None, None) => Some(false),
-        (Some(_), Some(start)) => {
-            let now = state.core.time().now()?;
-            Some(policy.policy.window_starting_at(start).is_none_or(|window| window.end <= now))
-        }
-        // The policy has changed kind, so it has other buckets.
-        _ => Some(true),
-    }
-}
-
-/// The store call that takes `cost` from the bucket.
-fn charge<L: Log, S: RegionStore>(
-    state: &LoopState<L, S>,
-    policy: &ActivePolicy,
-    due: &DueReset,
-    cost: Tokens,
-) -> Option<Take> {
-    let start = due.correction.as_ref().and_then(|correction| correction.start);
-    match policy.period.and(start) {
-        None => Some(policy.take(due.bucket, cost)),
-        Some(start) => {
-            let window = policy.policy.window_starting_at(start)?;
-            Some(policy.take_in(
-                (window, state.core.time().now()?),
-                state.core.time().initial_level(window)?,
-                due.bucket,
-                cost,
-            ))
-        }
-    }
-}
-
-/// Adds the tokens of resets confirmed in the current epoch, at most once. It retries only calls that
-/// certainly had no effect.
-pub(super) async fn fill<L: Log, S: RegionStore>(state: &mut LoopState<L, S>) {
-    for due in confirmed(state) {
-        let active = state.core.active();
-        let Some(policy) = active.policy(due.policy) else { continue };
-        state.resets.filled.insert(due.bucket, due.number);
-        let mut filled = match fill_call(state, policy, &due) {
-            Some(take) => state.store.take(take).await.map(Some),
-            None => Ok(None),
+    /// The pool's resets for which `tokens` returns some.
+    fn all(pool: &Pool, tokens: impl Fn(&BucketId, &Reset) -> Option<Tokens>) -> Vec<Self> {
+        let due = |(bucket, reset): (BucketId, &Reset)| {
+            let (tokens, correction) = (tokens(&bucket, reset)?, pool.correction(&bucket).cloned());
+            let (by, reason) = (reset.by.clone(), reset.reason.clone());
+            Some(Self { bucket, number: reset.number, policy: reset.policy, tokens, correction, by, reason })
         };
-        if due.correction.is_none()
-            && let Ok(Some(taken)) = &filled
-            && let Some(debt) = still_missing(taken, due.tokens)
-        {
-            filled = state.store.take(policy.take(due.bucket, -debt)).await.map(Some);
+        pool.resets().filter_map(due).collect()
+    }
+
+    /// Removes what exceeds the region's share of a correction. Returns the tokens that the bucket then lacks,
+    /// or `None` to retry later.
+    async fn remove_excess(
+        &self,
+        region: &Region<impl Log, impl RegionStore>,
+        borrowed: &mut Borrowed,
+        installer: &mut Installer,
+    ) -> Option<Tokens> {
+        let (active, time) = (region.core().active(), region.core().time());
+        let policy = active.policy(self.policy)?;
+        if policy.pooled && policy.period.is_some() {
+            return self.has_returned(region, borrowed).then_some(Tokens::ZERO);
         }
-        state.core.denials().invalidate(&due.bucket);
-        let name = &policy.policy.name;
-        let DueReset { bucket, number, by, reason, .. } = &due;
-        match filled {
-            Ok(taken) => {
-                match due.correction.as_ref().and_then(|correction| correction.left) {
-                    Some(left) => tracing::info!(
-                        policy = %name, %bucket, number, by, reason, left = left.floor(),
-                        "an operator has set what is left of a bucket"
-                    ),
-                    None => tracing::info!(
-                        policy = %name, %bucket, number, by, reason,
-                        "an operator has reset a bucket"
-                    ),
-                }
-                if let Some(taken) = taken {
-                    publish_level(state, policy, &due, &taken);
-                }
+        if matches!(policy.count, Some((CountKind::Permits, _))) {
+            return Some(Tokens::ZERO);
+        }
+        if policy.pooled {
+            // A lease that was granted before the correction would add to the corrected level.
+            installer.read_records(region, borrowed, [self.bucket].into());
+            if borrowed.get(&self.bucket).is_some_and(|tracked| tracked.is_installing()) {
+                return None;
             }
-            Err(StoreError::Unavailable) => {
-                state.resets.filled.remove(bucket);
-                return;
+        }
+        if self.is_over(policy, time)? {
+            return Some(Tokens::ZERO);
+        }
+        let probe = region.store().take(self.charge(policy, time, Tokens::ZERO)?).await.ok()?;
+        let above = level_of(&probe)? - self.tokens;
+        if !above.is_positive() {
+            return Some(-above);
+        }
+        // If requests spend some tokens first, this charge does not fit and is retried.
+        let lowered = region.store().take(self.charge(policy, time, above)?).await.ok()?;
+        self.publish_level(region, borrowed, &lowered);
+        lowered.allowed.then_some(Tokens::ZERO)
+    }
+
+    /// Whether the region has returned its tokens, if regions hold more of a quota than remains.
+    fn has_returned(&self, region: &Region<impl Log, impl RegionStore>, borrowed: &mut Borrowed) -> bool {
+        let Some(me) = region.id() else { return false };
+        let view = {
+            let pool = region.pool();
+            if let Some(tracked) = borrowed.get(&self.bucket) {
+                tracked.publish_pool_level(&pool, pool.raft_time(), me);
             }
-            Err(error @ (StoreError::Unknown | StoreError::Fenced)) => tracing::warn!(
+            pool.quota(self.policy, self.bucket, pool.raft_time(), me)
+        };
+        if view.is_none_or(|view| !view.overdrawn || !view.claimed.is_positive()) {
+            return true;
+        }
+        borrowed.track_claimed(region, &[self.bucket].into());
+        borrowed.wake(self.bucket, clock::now() + RECHECK_AFTER);
+        false
+    }
+
+    /// Adds the region's part, which for a correction is what the bucket `lacks`. `None` if nothing is missing.
+    async fn fill(
+        &self,
+        region: &Region<impl Log, impl RegionStore>,
+        policy: &ActivePolicy,
+        lacks: Tokens,
+    ) -> Result<Option<Taken>, StoreError> {
+        let store = region.store();
+        if self.correction.is_some() {
+            let Some(take) = self.correction_call(policy, region.core().time(), lacks) else {
+                return Ok(None);
+            };
+            return store.take(take).await.map(Some);
+        }
+        let taken = store.take(policy.take(self.bucket, -self.tokens)).await?;
+        // The tokens may have paid a debt.
+        let missing =
+            level_of(&taken).map(|level| self.tokens - level).filter(|missing| missing.is_positive());
+        let Some(missing) = missing else { return Ok(Some(taken)) };
+        // The first call has had its effect, so no error may lead to a retry.
+        store.take(policy.take(self.bucket, -missing)).await.map(Some).map_err(|_| StoreError::Unknown)
+    }
+
+    fn correction_call(&self, policy: &ActivePolicy, time: &ClusterTime, lacks: Tokens) -> Option<Take> {
+        let permits = matches!(policy.count, Some((CountKind::Permits, _)));
+        if !permits && !lacks.is_positive() || self.is_over(policy, time)? {
+            return None;
+        }
+        if policy.count.is_none() {
+            let mut take = self.charge(policy, time, -lacks)?;
+            take.accounts.corrected_to = Some(self.tokens);
+            return Some(take);
+        }
+        let mut take = policy.take(self.bucket, lacks);
+        if let [Charge::Count(count)] = &mut take.charges[..] {
+            count.action = CountAction::Forget;
+        }
+        Some(take)
+    }
+
+    fn window_start(&self) -> Option<Micros> {
+        self.correction.as_ref()?.start
+    }
+
+    /// Whether the correction's window has ended. Returns `None` while cluster time is unknown.
+    fn is_over(&self, policy: &ActivePolicy, time: &ClusterTime) -> Option<bool> {
+        match (policy.period, self.window_start()) {
+            (None, None) => Some(false),
+            (Some(_), Some(start)) => {
+                let now = time.now()?;
+                Some(policy.policy.window_starting_at(start).is_none_or(|window| window.end <= now))
+            }
+            // The policy has changed kind, so it has other buckets.
+            _ => Some(true),
+        }
+    }
+
+    /// The store call that takes `cost` from the bucket.
+    fn charge(&self, policy: &ActivePolicy, time: &ClusterTime, cost: Tokens) -> Option<Take> {
+        let Some(start) = policy.period.and(self.window_start()) else {
+            return Some(policy.take(self.bucket, cost));
+        };
+        let window = policy.policy.window_starting_at(start)?;
+        Some(policy.take_in((window, time.now()?), time.initial_level(window)?, self.bucket, cost))
+    }
+
+    /// Publishes the new level to waiting requests and to the borrower.
+    fn publish_level(
+        &self,
+        region: &Region<impl Log, impl RegionStore>,
+        borrowed: &mut Borrowed,
+        taken: &Taken,
+    ) {
+        let key = region.pool().ledger_key(self.policy, self.bucket);
+        if let (Some(demand), Some(level)) = (region.core().demand().get(self.policy, &key), level_of(taken))
+        {
+            demand.set_level(level, taken.now);
+            demand.notify_installed();
+        }
+        borrowed.wake(key, clock::now());
+    }
+
+    fn log(&self, policy: &ActivePolicy, error: Option<StoreError>) {
+        let (name, Self { bucket, number, by, reason, .. }) = (&policy.policy.name, self);
+        match (error, self.correction.as_ref().and_then(|correction| correction.left)) {
+            (Some(error), _) => tracing::warn!(
                 policy = %name, %bucket, number, by, reason, %error,
                 "an operator has reset a bucket, and this region's part of it may be lost"
             ),
+            (None, Some(left)) => tracing::info!(
+                policy = %name, %bucket, number, by, reason, left = left.floor(),
+                "an operator has set what is left of a bucket"
+            ),
+            (None, None) => {
+                tracing::info!(policy = %name, %bucket, number, by, reason, "an operator has reset a bucket")
+            }
         }
     }
-}
-
-fn confirmed<L: Log, S: RegionStore>(state: &mut LoopState<L, S>) -> Vec<DueReset> {
-    let (Some(me), Some(epoch)) = (state.me, state.epoch) else { return Vec::new() };
-    let pool = state.raft.pool();
-    let pool = pool.read();
-    let is_known = |bucket: &BucketId| pool.reset(bucket).is_some();
-    state.resets.filled.retain(|bucket, _| is_known(bucket));
-    state.resets.lowered.retain(|bucket, _| is_known(bucket));
-    let taken = pool.resets().filter_map(|(bucket, reset)| {
-        let tokens = reset.taken(me, epoch)?;
-        state.resets.is_unfilled(&bucket, reset).then(|| DueReset::new(&pool, bucket, reset, tokens))
-    });
-    taken.collect()
-}
-
-/// The store call that adds the region's part, or `None` if nothing is missing.
-fn fill_call<L: Log, S: RegionStore>(
-    state: &LoopState<L, S>,
-    policy: &ActivePolicy,
-    due: &DueReset,
-) -> Option<Take> {
-    if due.correction.is_none() {
-        return Some(policy.take(due.bucket, -due.tokens));
-    }
-    let lacks = state.resets.lacks(&due.bucket, due.number).unwrap_or_default();
-    let permits = matches!(policy.count, Some((CountKind::Permits, _)));
-    if !permits && !lacks.is_positive() || is_over(state, policy, due) != Some(false) {
-        return None;
-    }
-    if policy.count.is_none() {
-        let mut take = charge(state, policy, due, -lacks)?;
-        take.accounts.corrected_to = Some(due.tokens);
-        return Some(take);
-    }
-    let mut take = policy.take(due.bucket, lacks);
-    if let [Charge::Count(count)] = &mut take.charges[..] {
-        count.action = CountAction::Forget;
-    }
-    Some(take)
-}
-
-/// Publishes the new level to waiting requests and to the borrower.
-fn publish_level<L: Log, S: RegionStore>(
-    state: &mut LoopState<L, S>,
-    policy: &ActivePolicy,
-    due: &DueReset,
-    taken: &Taken,
-) {
-    let key = state.raft.pool().read().ledger_key(policy.id, due.bucket);
-    if let (Some(demand), Some(level)) = (state.core.demand().get(policy.id, &key), level_of(taken)) {
-        demand.set_level(level, taken.now);
-        demand.notify_installed();
-    }
-    state.borrowed.wake(key, clock::now());
-}
-
-/// The tokens that a bucket still lacks after a fill, because the fill paid a debt.
-fn still_missing(taken: &Taken, filled: Tokens) -> Option<Tokens> {
-    Some(filled - level_of(taken)?).filter(|missing| missing.is_positive())
 }
 
 /// The level in the answer to a single charge.

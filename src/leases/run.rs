@@ -1,30 +1,66 @@
-//! The lease loop's task: waits for an event, then runs the steps.
+//! The lease loop's task: waits for an event, then runs its parts.
 
-use super::borrowed::BucketSpec;
-use super::handover::LastRenewals;
+use super::borrowed::Borrowed;
+use super::clock_reports::ClockReports;
+use super::demand::Planner;
+use super::drain::{self, Drain};
+use super::handover::{LastRenewals, Resumption};
+use super::install::{self, Installer};
+use super::leader::Leader;
 use super::liveness::Renewals;
-use super::request::Round;
+use super::memory::LedgerMemory;
+use super::pace::{BATCH, RETRY_INTERVAL, ROUND_GAP};
+use super::policies::Policies;
+use super::region::Region;
+use super::request::{Proposals, Round};
+use super::resets::Resets;
+use super::session::Joining;
+use super::spec::Specs;
 use super::standby::Takeover;
-use super::state::{BATCH, LoopState, Progress, RETRY_INTERVAL, ROUND_GAP};
-use super::{demand, drain, install, policies, request, session, upkeep};
+use super::sweep::Sweep;
 use crate::clock;
 use crate::limiter::Core;
 use crate::pool::{RegionId, UncoveredDebt};
 use crate::quota::amount::Micros;
 use crate::quota::bucket::BucketId;
+use crate::quota::lease_times::LIVENESS_DEFAULT;
 use crate::quota::policy::RegionName;
 use crate::raft::{Changes, Log};
-use crate::store::RegionStore;
+use crate::store::{RegionStore, Session};
 use crate::telemetry::metrics::InvariantCheck;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::sleep;
 
-/// The lease loop of one region.
+/// The lease loop's condition, for readiness and health.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Progress {
+    /// The policy version in use, or 0 until the cluster is founded and its policies are read.
+    pub policies: u64,
+    /// The region's epoch, once it has joined under the current store session.
+    pub epoch: Option<u64>,
+    /// The memory for leases is full, so further buckets get no lease.
+    pub lacks_memory: bool,
+}
+
+/// The lease loop of one region. It owns the parts, and hands each what it needs of the others.
 pub struct LeaseLoop<L, S> {
-    state: LoopState<L, S>,
+    region: Region<L, S>,
+    borrowed: Borrowed,
+    proposals: Proposals,
+    installer: Installer,
+    joining: Joining,
+    liveness: Renewals,
+    policies: Policies,
+    sweep: Sweep,
+    memory: LedgerMemory,
+    resets: Resets,
+    clock_reports: ClockReports,
+    resumption: Resumption,
+    leader: Leader,
+    progress: watch::Sender<Progress>,
     drain_within: Duration,
 }
 
@@ -32,8 +68,23 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
     /// A loop that does nothing until [`Self::run`].
     #[must_use]
     pub fn new(raft: L, store: S, core: Arc<Core>, region: RegionName, unmatched_allowed: bool) -> Self {
-        let state = LoopState::new(raft, store, core, region, unmatched_allowed);
-        Self { state, drain_within: drain::WITHIN_DEFAULT }
+        Self {
+            region: Region::new(raft, store, core, region),
+            borrowed: Borrowed::default(),
+            proposals: Proposals::default(),
+            installer: Installer::default(),
+            joining: Joining::default(),
+            liveness: Renewals::new(LIVENESS_DEFAULT),
+            policies: Policies::new(unmatched_allowed),
+            sweep: Sweep::default(),
+            memory: LedgerMemory::default(),
+            resets: Resets::default(),
+            clock_reports: ClockReports::default(),
+            resumption: Resumption::default(),
+            leader: Leader::default(),
+            progress: watch::Sender::default(),
+            drain_within: drain::WITHIN_DEFAULT,
+        }
     }
 
     /// Limits the time spent returning leases at shutdown.
@@ -44,160 +95,242 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
 
     /// Sets how long one renewal keeps the region live.
     #[must_use]
-    pub fn live_for(mut self, length: Duration) -> Self {
-        self.state.liveness = Renewals::new(Micros::from_duration(length));
-        self
+    pub fn live_for(self, length: Duration) -> Self {
+        Self { liveness: Renewals::new(Micros::from_duration(length)), ..self }
     }
 
     /// Makes this the loop of a standby for the member `node`. It reports its wall clock as `own_id`.
     #[must_use]
     pub fn standing_in_for(mut self, node: u64, own_id: RegionId) -> Self {
-        self.state.takeover = Some(Takeover::new(node, own_id, clock::now()));
+        self.region.take_over(Takeover::new(node, own_id, clock::now()));
         self
     }
 
     /// Subscribes to the loop's progress.
     #[must_use]
     pub fn progress(&self) -> watch::Receiver<Progress> {
-        self.state.progress.subscribe()
+        self.progress.subscribe()
     }
 
     /// Runs until `stop` is set, then renews or returns the region's leases. A standby's loop also ends with
     /// its takeover.
     pub async fn run(mut self, mut stop: watch::Receiver<bool>) {
-        let state = &mut self.state;
-        let mut feed = state.raft.changes();
-        let mut sessions = state.store.session();
-        on_applied(state, &Changes { everything: true, policies: true, ..Changes::default() });
-        session::on_change(state, sessions.borrow_and_update().session());
+        let (mut feed, mut sessions) = (self.region.raft().changes(), self.region.store().session());
+        self.on_applied(&Changes { everything: true, policies: true, ..Changes::default() });
+        self.on_session(sessions.borrow_and_update().session());
         let (mut stops, mut renewals) = (*stop.borrow(), None);
         loop {
             if stops {
-                let last = renewals.get_or_insert_with(|| LastRenewals::begin(state, self.drain_within));
-                if last.are_over(state) {
-                    return drain::run(state, &last.kept, last.time_left()).await;
+                let last = renewals.get_or_insert_with(|| {
+                    let joined = self.joining.joined();
+                    LastRenewals::begin(
+                        &self.region,
+                        &mut self.borrowed,
+                        &mut self.liveness,
+                        joined,
+                        self.drain_within,
+                    )
+                });
+                if last.are_over(&self.borrowed, &self.liveness) {
+                    let drain = Drain::new(&self.region, &mut self.borrowed, &self.resets, last.time_left());
+                    return drain.run(last.kept(), &mut self.proposals).await;
                 }
             }
-            if state.session.is_some() && state.absent.read_note(&state.store).await {
-                policies::read(state);
+            if self.region.session().is_some() && self.policies.absent().read_note(self.region.store()).await
+            {
+                self.read_policies();
             }
-            let wake = wake_at(state);
-            // Biased, so that simulations are reproducible. All steps run after every event anyway.
+            let pause = self.pause();
+            // Biased, so that simulations are reproducible. All parts run after every event anyway.
             tokio::select! {
                 biased;
                 _ = stop.changed(), if !stops => {
                     stops = true;
                     continue;
                 }
-                changes = feed.next() => on_applied(state, &changes),
-                () = state.core.demand().flagged() => {}
-                Ok(()) = sessions.changed() => {
-                    let current = sessions.borrow_and_update().session();
-                    session::on_change(state, current);
-                }
-                Some(done) = state.proposals.join_next(), if !state.proposals.is_empty() => {
-                    if let Ok(done) = done {
-                        request::on_proposed(state, &done);
-                    }
-                }
-                () = sleep_until(wake) => {}
+                changes = feed.next() => self.on_applied(&changes),
+                () = self.region.core().demand().flagged() => {}
+                Ok(()) = sessions.changed() => self.on_session(sessions.borrow_and_update().session()),
+                Some(done) = self.proposals.next() => done.report(self.region.core(), &mut self.borrowed),
+                () = sleep(pause) => {}
             }
-            if let Some(takeover) = &mut state.takeover {
-                let current = sessions.borrow().session();
-                if let Some(why) = takeover.end(&state.raft.pool().read(), state.me, current, clock::now()) {
-                    tracing::info!(why, "the standby is no longer in charge");
-                    return;
-                }
+            let current = sessions.borrow().session();
+            if let Some(why) = self.region.takeover_end(current) {
+                tracing::info!(why, "the standby is no longer in charge");
+                return;
             }
-            upkeep::run(state).await;
+            self.keep_up().await;
             // Leases from earlier rounds go in first, so that this round plans with their tokens.
-            install::queued(state).await;
-            run_round(state).await;
+            install::write_queued(&self.region, &mut self.borrowed).await;
+            self.run_round().await;
         }
     }
-}
 
-/// Plans the due buckets and proposes their lease requests.
-async fn run_round<L: Log, S: RegionStore>(state: &mut LoopState<L, S>) {
-    let now = clock::now();
-    let due = demand::due_buckets(state, now);
-    if due.is_empty() {
-        return;
+    /// How long the loop may sleep if no event wakes it.
+    fn pause(&self) -> Duration {
+        let now = clock::now();
+        let at = self.sweep.next_at().clamp(now + ROUND_GAP, now + RETRY_INTERVAL);
+        (self.borrowed.next_work().map_or(at, |work| work.min(at)) - now).or_zero().to_duration()
     }
-    let mut round = Round::default();
-    for batch in due.chunks(BATCH) {
-        let plans = demand::plan(state, batch, now);
-        if !plans.is_empty() {
-            // On an error, `prepare` has already rescheduled the buckets.
-            let _ = request::prepare(state, plans, &mut round).await;
+
+    /// Plans the due buckets and proposes their lease requests.
+    async fn run_round(&mut self) {
+        let (region, now, mut round) = (&self.region, clock::now(), Round::new(self.memory.is_short()));
+        let due = self.borrowed.take_due(region.core().demand(), now);
+        if due.is_empty() {
+            return;
+        }
+        for batch in due.chunks(BATCH) {
+            let plans = {
+                let (pool, rtt, doubted_before) =
+                    (region.pool(), self.installer.rtt(), self.liveness.doubted_before());
+                let planner =
+                    Planner::new(region, &pool, &self.resets, &self.memory, rtt, doubted_before, now);
+                planner.plan(&mut self.borrowed, batch)
+            };
+            if !plans.is_empty() {
+                // On an error, `prepare` has already rescheduled the buckets.
+                let _ = round.prepare(region, &mut self.borrowed, &self.resets, &plans).await;
+            }
+        }
+        if !round.is_empty() {
+            self.proposals.send(region, round);
+        }
+        region.core().metrics().buckets.set(i64::try_from(self.borrowed.len()).unwrap_or(i64::MAX));
+    }
+
+    /// Follows the policies, proposes operations that have not taken effect, and updates the store.
+    async fn keep_up(&mut self) {
+        let now = clock::now();
+        if self.region.has_other_node() || self.policies.await_replicas(self.region.core()) {
+            self.read_policies();
+        }
+        self.policies.follow_settling(&self.region);
+        self.memory.check(&self.region, &mut self.borrowed, now);
+        self.publish();
+        let (region, borrowed) = (&self.region, &mut self.borrowed);
+        self.resumption.run(region, borrowed);
+        if self.liveness.store(region, now).await {
+            tracing::info!(
+                "the region could not renew its liveness in time, so its buckets ask for new leases"
+            );
+            borrowed.restart(now);
+        }
+        self.sweep.run(region, borrowed, &self.memory, self.proposals.len(), now);
+        let mut ops = Vec::new();
+        ops.extend(self.joining.join(region, now));
+        ops.extend(self.joining.report_data(region, now));
+        ops.extend(self.liveness.next(region, now).await);
+        ops.extend(self.clock_reports.sync(region, self.installer.rtt(), now));
+        ops.extend(self.policies.acknowledge(region, &self.sweep, now).await);
+        ops.extend(self.resets.confirm(region, borrowed, &mut self.installer, now).await);
+        ops.extend(self.leader.raise_level(region, now));
+        if self.leader.ticks(region, now) || !ops.is_empty() {
+            self.proposals.send(region, Round::of(ops));
+        }
+        self.joining.mark_full(region).await;
+        self.joining.mark_loans_known(region).await;
+        self.resets.fill(region, borrowed).await;
+        self.policies.absent().write_note(region.store()).await;
+    }
+
+    /// Handles entries that the local pool has applied.
+    fn on_applied(&mut self, changes: &Changes) {
+        let has_joined = self.region.id().is_some_and(|me| changes.joined.contains(&me));
+        if changes.policies || changes.acknowledged || changes.everything || has_joined {
+            self.read_policies();
+        }
+        if changes.everything || has_joined {
+            self.region.read_epoch();
+            self.publish();
+        }
+        for bucket in &changes.breached {
+            tracing::error!(%bucket, "a bucket's ledger does not balance, so it is frozen and grants no leases");
+            self.region.core().metrics().breached(InvariantCheck::Ledger);
+        }
+        let buckets: BTreeSet<BucketId> = if changes.everything {
+            self.borrowed.buckets().collect()
+        } else {
+            changes.records.iter().map(|(_, bucket)| *bucket).collect()
+        };
+        self.publish_debts(changes);
+        self.borrowed.track_claimed(&self.region, &buckets);
+        self.installer.read_records(&self.region, &mut self.borrowed, buckets);
+    }
+
+    /// Handles the store's session. In a new one the loop forgets its leases, and resumes those that the store
+    /// kept.
+    fn on_session(&mut self, session: Option<Session>) {
+        let before = self.region.session();
+        let Some(session) = session.filter(|new| before.is_none_or(|old| old.nonce != new.nonce)) else {
+            return;
+        };
+        tracing::info!(kept = session.kept, "a new session with the store");
+        self.region.core().metrics().store_sessions.inc();
+        self.region.core().denials().invalidate_all();
+        self.region.set_session(session);
+        self.joining = Joining::new(before.is_some());
+        self.liveness.restart();
+        // Another daemon had the store in between, so this one knows no more of it than after a restart.
+        let is_regained = before.is_some() && session.kept;
+        if is_regained {
+            self.policies.absent().forget_note();
+        } else if !session.kept {
+            self.policies.absent().clear_note();
+        }
+        // Policies that were read before the store's clock was known lack their initial levels.
+        if is_regained || self.region.core().active().awaits_store {
+            self.read_policies();
+        }
+        self.publish();
+    }
+
+    /// Reads the region's membership and the policies from the local pool.
+    fn read_policies(&mut self) {
+        if self.region.read_id() {
+            // Clock reports belong to one membership.
+            self.clock_reports = ClockReports::default();
+            self.region.core().time().set_anchor(None);
+            if self.region.id().is_none() {
+                self.policies.leave(self.region.core());
+            }
+        }
+        self.policies.read(&self.region);
+        self.publish();
+    }
+
+    /// Publishes the loop's progress. If the epoch is new, the buckets first forget their leases.
+    fn publish(&mut self) {
+        let (policies, epoch) = (self.policies.version(), self.region.epoch());
+        if self.progress.borrow().epoch != epoch {
+            self.borrowed.restart(clock::now());
+        }
+        let next = Progress { policies, epoch, lacks_memory: self.memory.is_lacking() };
+        self.progress.send_if_modified(|progress| std::mem::replace(progress, next.clone()) != next);
+    }
+
+    /// Tells the limiter of debts and closed credit, after records or policies have changed.
+    fn publish_debts(&self, changes: &Changes) {
+        let Some(me) = self.region.id() else { return };
+        let (debts, pool) = (self.region.core().pool().debts(), self.region.pool());
+        let raft_time = self.region.raft_time(&pool, clock::now());
+        let with_closed_credit = |bucket: BucketId, debt: UncoveredDebt| {
+            let lasts = pool.closes_credit(bucket, raft_time, debts.closes_credit(&bucket))?;
+            let spec = Specs::new(&self.region).of_policy(pool.policy_of(bucket)?, pool.window_of(bucket))?;
+            Some(UncoveredDebt { closed_credit: spec.credit, lasts: lasts.max(debt.lasts), ..debt })
+        };
+        let publish = |bucket: BucketId| {
+            let debt = pool.uncovered_debt(me, bucket, raft_time);
+            debts.set(bucket, with_closed_credit(bucket, debt.unwrap_or_default()).or(debt));
+        };
+        // An acknowledgement gives the pool what a region's reserve has shrunk by, which may cover a debt.
+        if changes.everything || changes.policies || changes.acknowledged {
+            debts.buckets().into_iter().for_each(publish);
+        }
+        if changes.everything {
+            pool.buckets_in_debt().for_each(publish);
+        } else {
+            changes.records.iter().for_each(|(_, bucket)| publish(*bucket));
         }
     }
-    request::propose_round(state, round);
-    state.core.metrics().buckets.set(i64::try_from(state.borrowed.len()).unwrap_or(i64::MAX));
-}
-
-/// Handles entries that the local pool has applied.
-fn on_applied<L: Log, S: RegionStore>(state: &mut LoopState<L, S>, changes: &Changes) {
-    let has_joined = state.me.is_some_and(|me| changes.joined.contains(&me));
-    if changes.policies || changes.acknowledged || changes.everything || has_joined {
-        policies::read(state);
-    }
-    if changes.everything || has_joined {
-        state.read_epoch();
-    }
-    for bucket in &changes.breached {
-        tracing::error!(%bucket, "a bucket's ledger does not balance, so it is frozen and grants no leases");
-        state.core.metrics().breached(InvariantCheck::Ledger);
-    }
-    let buckets: BTreeSet<BucketId> = if changes.everything {
-        state.borrowed.buckets().collect()
-    } else {
-        changes.records.iter().map(|(_, bucket)| *bucket).collect()
-    };
-    publish_debts(state, changes);
-    demand::track_claimed(state, &buckets);
-    install::read_records(state, buckets);
-}
-
-/// Publishes the debts of other regions to the limiter, after records or policies have changed.
-fn publish_debts<L: Log, S: RegionStore>(state: &LoopState<L, S>, changes: &Changes) {
-    let Some(me) = state.me else { return };
-    let debts = state.core.pool().debts();
-    let pool = state.raft.pool();
-    let pool = pool.read();
-    let raft_time = state.raft.applied_at().raft_time(&pool, clock::now());
-    let active = state.core.active();
-    let with_closed_credit = |bucket: BucketId, debt: Option<UncoveredDebt>| {
-        let lasts = pool.closes_credit(bucket, raft_time, debts.closes_credit(&bucket))?;
-        let policy = active.policy(pool.policy_of(bucket)?)?;
-        let spec = BucketSpec::of(policy, pool.window_of(bucket), state.core.time(), &state.store)?;
-        let debt = debt.unwrap_or_default();
-        Some(UncoveredDebt { closed_credit: spec.credit, lasts: lasts.max(debt.lasts), ..debt })
-    };
-    let publish = |bucket: BucketId| {
-        let debt = pool.uncovered_debt(me, bucket, raft_time);
-        debts.set(bucket, with_closed_credit(bucket, debt).or(debt));
-    };
-    // An acknowledgement gives the pool what a region's reserve has shrunk by, which may cover a debt.
-    if changes.everything || changes.policies || changes.acknowledged {
-        debts.buckets().into_iter().for_each(publish);
-    }
-    if changes.everything {
-        pool.buckets_in_debt().for_each(publish);
-    } else {
-        changes.records.iter().for_each(|(_, bucket)| publish(*bucket));
-    }
-}
-
-/// When the loop must run again if no event wakes it.
-fn wake_at<L: Log, S: RegionStore>(state: &LoopState<L, S>) -> Instant {
-    let now = clock::now();
-    let mut at = state.sweep.next_at().clamp(now + ROUND_GAP, now + RETRY_INTERVAL);
-    if let Some(due) = state.borrowed.next_wake() {
-        at = at.min(due.max(state.last_round + ROUND_GAP));
-    }
-    if let Some(retry) = state.borrowed.next_install() {
-        at = at.min(retry);
-    }
-    Instant::now() + (at - now).or_zero().to_duration()
 }

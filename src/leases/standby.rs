@@ -15,17 +15,25 @@ const DETACHED_MAX: Micros = Micros::seconds(3);
 #[derive(Debug)]
 pub(super) struct Takeover {
     /// The Raft node id of the region's member.
-    pub(super) node: u64,
+    member: u64,
     /// The standby's own id, under which its wall clock counts.
-    pub(super) clock: RegionId,
+    own_id: RegionId,
     session: Option<Session>,
     attached_at: Micros,
     has_joined: bool,
 }
 
 impl Takeover {
-    pub(super) fn new(node: u64, clock: RegionId, now: Micros) -> Self {
-        Self { node, clock, session: None, attached_at: now, has_joined: false }
+    pub(super) fn new(member: u64, own_id: RegionId, now: Micros) -> Self {
+        Self { member, own_id, session: None, attached_at: now, has_joined: false }
+    }
+
+    pub(super) fn member(&self) -> u64 {
+        self.member
+    }
+
+    pub(super) fn own_id(&self) -> RegionId {
+        self.own_id
     }
 
     /// Why the takeover has ended, if it has.

@@ -9,15 +9,22 @@
 //!
 //! The bound depends on the first: a lease stays at its old size until its region changes it.
 
+use super::borrowed::Borrowed;
 use super::borrower::Chore;
+use super::memory::{self, LedgerMemory};
+use super::region::Region;
 use crate::bugs::{Bug, planted};
 use crate::pool::{Pool, RegionId, StayingLease};
 use crate::quota::amount::Micros;
 use crate::quota::bucket::BucketId;
 use crate::quota::lease_times::IDLE_LEASE_MAX;
+use crate::raft::Log;
+use crate::store::RegionStore;
 
 /// The ledgers that one step reads.
 const PAGE: usize = 512;
+/// The sweep pauses while more proposals than this are in flight.
+const PROPOSALS_MAX: usize = 32;
 const GAP_IDLE: Micros = Micros::seconds(1);
 const GAP_SHORT_OF_MEMORY: Micros = Micros::millis(200);
 const GAP_FITTING: Micros = Micros::millis(10);
@@ -50,8 +57,40 @@ struct Fitting {
 }
 
 impl Sweep {
+    /// Assigns chores to the next buckets that need one, unless the loop has enough to do.
+    pub(super) fn run(
+        &mut self,
+        region: &Region<impl Log, impl RegionStore>,
+        borrowed: &mut Borrowed,
+        memory: &LedgerMemory,
+        proposals: usize,
+        now: Micros,
+    ) {
+        let (core, pool) = (region.core(), region.pool());
+        if let Some(me) = region.id() {
+            self.note_version(&pool, me, core.active().version);
+        }
+        if now < self.next_at {
+            return;
+        }
+        let is_busy = borrowed.is_behind(now)
+            || proposals > PROPOSALS_MAX
+            || !memory::has_room_for_chores(core.demand());
+        // Until then the pool does not know which of its records the store holds.
+        let Some((me, _)) = region.joined().filter(|(me, _)| pool.knows_store_data(*me) && !is_busy) else {
+            self.next_at = now + GAP_SHORT_OF_MEMORY;
+            return;
+        };
+        for (bucket, policy, chore) in self.step(&pool, me, memory.is_short(), now) {
+            let tracked = borrowed.track_unflagged(core, &pool, me, (policy, bucket), now);
+            if let Some(tracked) = tracked.filter(|tracked| !tracked.borrower.awaits_answer(now)) {
+                tracked.borrower.assign(chore);
+            }
+        }
+    }
+
     /// Starts a pass if the region has yet to acknowledge `version`, and that outdates leases.
-    pub(super) fn note_version(&mut self, pool: &Pool, me: RegionId, version: u64) {
+    fn note_version(&mut self, pool: &Pool, me: RegionId, version: u64) {
         if version == self.version || version != pool.version() {
             return;
         }
@@ -73,12 +112,8 @@ impl Sweep {
         self.next_at
     }
 
-    pub(super) fn postpone(&mut self, now: Micros) {
-        self.next_at = now + GAP_SHORT_OF_MEMORY;
-    }
-
     /// Reads the next page. Returns the buckets that need a lease request, each with its policy.
-    pub(super) fn step(
+    fn step(
         &mut self,
         pool: &Pool,
         me: RegionId,

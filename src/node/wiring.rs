@@ -85,9 +85,7 @@ impl Wiring {
             .with_redaction(self.redaction.clone())
             .with_region(region.clone());
         Arc::new(match pool {
-            PoolAccess::Local(pool) => {
-                core.with_pool(move |read| pool.peek(&region, read))
-            }
+            PoolAccess::Local(pool) => core.with_pool(move |read| pool.peek(&region, read)),
             PoolAccess::ThroughMember => core.for_replica(),
             PoolAccess::Absent => core,
         })

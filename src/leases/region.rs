@@ -1,0 +1,151 @@
+//! The region that the lease loop works for: its log, store and limiter, and who it is to each of them.
+
+use super::standby::Takeover;
+use crate::bugs::{Bug, planted};
+use crate::clock;
+use crate::limiter::Core;
+use crate::pool::{Pool, RegionId};
+use crate::quota::amount::Micros;
+use crate::quota::policy::RegionName;
+use crate::raft::{Log, PoolGuard, SharedPool};
+use crate::store::{RegionStore, Session};
+use std::sync::Arc;
+
+/// Only the loop changes this. Its parts read it.
+pub(super) struct Region<L, S> {
+    raft: L,
+    pool: SharedPool,
+    store: S,
+    core: Arc<Core>,
+    name: RegionName,
+    /// Set on a standby.
+    takeover: Option<Takeover>,
+    /// The Raft node id for which `id` was looked up.
+    node: Option<u64>,
+    id: Option<RegionId>,
+    session: Option<Session>,
+    epoch: Option<u64>,
+}
+
+impl<L: Log, S: RegionStore> Region<L, S> {
+    pub(super) fn new(raft: L, store: S, core: Arc<Core>, name: RegionName) -> Self {
+        let (pool, (takeover, node, id, session, epoch)) = (raft.pool(), Default::default());
+        Self { raft, pool, store, core, name, takeover, node, id, session, epoch }
+    }
+
+    pub(super) fn raft(&self) -> &L {
+        &self.raft
+    }
+
+    /// Locks the local pool. Raft applies nothing meanwhile, and a second lock could deadlock.
+    pub(super) fn pool(&self) -> PoolGuard<'_> {
+        self.pool.read()
+    }
+
+    /// The Raft time at `now`, as far as the locked `pool` tells.
+    pub(super) fn raft_time(&self, pool: &Pool, now: Micros) -> Micros {
+        self.raft.applied_at().raft_time(pool, now)
+    }
+
+    pub(super) fn store(&self) -> &S {
+        &self.store
+    }
+
+    /// The store, restricted to the session that the loop knows.
+    pub(super) fn session_store(&self) -> S {
+        self.session.map_or_else(|| self.store.clone(), |session| self.store.only_in(session))
+    }
+
+    pub(super) fn core(&self) -> &Arc<Core> {
+        &self.core
+    }
+
+    /// The region's id in the pool, while it is a member.
+    pub(super) fn id(&self) -> Option<RegionId> {
+        self.id
+    }
+
+    /// The id under which the daemon's wall clock counts.
+    pub(super) fn clock_id(&self) -> Option<RegionId> {
+        self.id.map(|id| self.takeover.as_ref().map_or(id, Takeover::own_id))
+    }
+
+    pub(super) fn session(&self) -> Option<Session> {
+        self.session
+    }
+
+    /// The region's epoch, once it has joined under its session.
+    pub(super) fn epoch(&self) -> Option<u64> {
+        self.epoch
+    }
+
+    /// The region's id and epoch, once it has both.
+    pub(super) fn joined(&self) -> Option<(RegionId, u64)> {
+        self.id.zip(self.epoch)
+    }
+
+    pub(super) fn is_standby(&self) -> bool {
+        self.takeover.is_some()
+    }
+
+    /// Until the store's generation starts, replicas on a replaced server may use the region's reserves.
+    pub(super) fn has_generation_started(&self) -> bool {
+        self.store.generation().start <= self.store.now()
+    }
+
+    /// Whether the region may hold leases or allotments that stay.
+    pub(super) fn needs_liveness(&self) -> bool {
+        self.core.active().needs_liveness && self.pool().leases_stay()
+    }
+
+    /// Whether peers have begun or stopped to report that the region was removed.
+    pub(super) fn has_other_node(&self) -> bool {
+        self.raft.node_id() != self.node
+    }
+
+    /// Looks the region up in the local pool. Returns whether its membership has changed.
+    pub(super) fn read_id(&mut self) -> bool {
+        self.node = self.raft.node_id();
+        let member = self.node.map(|own| self.takeover.as_ref().map_or(own, Takeover::member));
+        let id = member.and_then(|node| self.pool().region_of_node(&self.name, node));
+        if std::mem::replace(&mut self.id, id) == id {
+            return false;
+        }
+        if id.is_none() {
+            tracing::warn!(region = %self.name, "the region has left the cluster and now denies all requests");
+        }
+        self.read_epoch();
+        true
+    }
+
+    /// Begins a new session, under which the region must join again.
+    pub(super) fn set_session(&mut self, session: Session) {
+        self.session = Some(session);
+        self.epoch = self.epoch.filter(|_| planted(Bug::NoEpoch));
+        self.read_epoch();
+    }
+
+    /// Adopts the pool's epoch for this region if it belongs to the current session.
+    pub(super) fn read_epoch(&mut self) {
+        let (Some(id), Some(session)) = (self.id, self.session) else { return };
+        if (planted(Bug::NoEpoch) || planted(Bug::TwoSessions)) && self.epoch.is_some() {
+            return;
+        }
+        let (epoch, nonce) = self.pool().epoch(id);
+        let joined = (nonce == session.nonce && epoch > 0).then_some(epoch);
+        // A region has no data to lose before its first epoch.
+        if joined != self.epoch && joined > Some(1) && !session.kept {
+            self.core.metrics().store_data_losses.inc();
+        }
+        self.epoch = joined;
+    }
+
+    pub(super) fn take_over(&mut self, takeover: Takeover) {
+        self.takeover = Some(takeover);
+    }
+
+    /// Why a standby's takeover has ended, if it has. `current` is the store's session.
+    pub(super) fn takeover_end(&mut self, current: Option<Session>) -> Option<&'static str> {
+        self.takeover.as_mut()?.end(&self.pool.read(), self.id, current, clock::now())
+    }
+}

@@ -1,0 +1,117 @@
+//! What the store must be told of a bucket, and what its levels mean, under the policies in force.
+
+use super::borrower::Kind;
+use super::region::Region;
+use crate::clock;
+use crate::limiter::active::ActivePolicies;
+use crate::limiter::cluster_time::ClusterTime;
+use crate::limiter::demand::BucketDemand;
+use crate::quota::amount::{Micros, Tokens};
+use crate::quota::bucket::{Bucket, BucketId, Generation, InitialLevel, Lease, Moment, ReserveShape};
+use crate::quota::calendar::Window;
+use crate::quota::counted::Allowance;
+use crate::quota::policy::Share;
+use crate::raft::Log;
+use crate::store::{Install, RegionStore};
+use std::sync::Arc;
+
+/// The parameters of a bucket for calls to the store.
+#[derive(Clone, Copy, Debug)]
+pub struct BucketSpec {
+    pub kind: Kind,
+    /// The bucket without a lease.
+    pub shape: ReserveShape,
+    /// The level if the bucket is absent.
+    pub initial: Option<InitialLevel>,
+    /// The region's usable reserve, without its overdraft.
+    pub share: Share,
+    /// The level at which the bucket has no tokens of its own and no debt.
+    pub credit: Tokens,
+    /// The store may have lost the bucket of this window.
+    pub is_lost: bool,
+    /// The region's allowance, if the bucket holds permits.
+    pub permits: Option<Allowance>,
+    /// False if the policy has no pool any more, so that a lease can only be returned.
+    pub is_pooled: bool,
+}
+
+impl BucketSpec {
+    /// A token bucket whose policy is gone, or limits something else.
+    fn retired() -> Self {
+        let (shape, initial, share, credit, is_lost, permits, is_pooled) = Default::default();
+        Self { kind: Kind::Rate, shape, initial, share, credit, is_lost, permits, is_pooled }
+    }
+
+    /// The reserve to plan with. A leased token bucket has none until the store's generation `has_started`.
+    pub fn share_if(&self, has_started: bool) -> Share {
+        if has_started || self.kind != Kind::Rate { self.share } else { Share::default() }
+    }
+
+    pub fn install(&self, bucket: BucketId, lease: Lease) -> Install {
+        let shape = if lease.is_standing() { self.shape.with_standing(lease.granted) } else { self.shape };
+        Install { bucket, shape, initial: self.initial, lease, permits: self.permits }
+    }
+}
+
+/// Finds the parameters of buckets at one moment.
+pub struct Specs<'a> {
+    active: Arc<ActivePolicies>,
+    time: &'a ClusterTime,
+    generation: Generation,
+    store_now: Micros,
+}
+
+impl<'a> Specs<'a> {
+    pub(super) fn new(region: &'a Region<impl Log, impl RegionStore>) -> Self {
+        let (core, store) = (region.core(), region.store());
+        Self {
+            active: core.active(),
+            time: core.time(),
+            generation: store.generation(),
+            store_now: store.now(),
+        }
+    }
+
+    /// `None` for permits or a quota whose policy is gone or has changed kind, and once a window is over.
+    pub fn of(&self, bucket: &BucketDemand) -> Option<BucketSpec> {
+        let spec = self.of_policy(bucket.policy, bucket.window);
+        match bucket.window {
+            Some(_) => spec,
+            None if bucket.is_permits() => spec.filter(|spec| spec.kind == Kind::Permits),
+            None => spec
+                .filter(|spec| spec.kind == Kind::Rate)
+                .or(self.active.is_known().then(BucketSpec::retired)),
+        }
+    }
+
+    /// The parameters of a policy's buckets, in a `window` if it is a quota. `None` if it has no limit, or no
+    /// such window is running.
+    pub fn of_policy(&self, id: u32, window: Option<Window>) -> Option<BucketSpec> {
+        let policy = self.active.policy(id).filter(|policy| policy.bound().is_some())?;
+        let (kind, shape, initial, share) = match window {
+            Some(window) => {
+                let is_running = self.time.now().is_none_or(|now| now < window.end);
+                policy.policy.window_starting_at(window.start).filter(|w| *w == window && is_running)?;
+                let initial = self.time.initial_level(window)?;
+                (Kind::Quota, policy.shape_in(window), Some(initial), policy.share_in(window))
+            }
+            None if policy.count.is_some() => (Kind::Permits, policy.shape, policy.initial, policy.share),
+            None if policy.period.is_some() => return None,
+            None => (Kind::Rate, policy.shape, policy.initial, policy.share),
+        };
+        let now = self.store_now;
+        let on_store_clock = initial.map(|initial| initial.on_store_clock(shape, now - clock::now()));
+        let absent = Bucket::load(None, shape, on_store_clock, self.generation, 0, Moment::at(now));
+        Some(BucketSpec {
+            kind,
+            shape,
+            initial,
+            share: Share { overdraft: Tokens::ZERO, ..share },
+            // Credit that was lost with the store's data is no debt. Only the reserve's refill restores it.
+            credit: (absent.level() - share.burst).clamp(Tokens::ZERO, share.overdraft),
+            is_lost: absent.is_reserve_lost(),
+            permits: policy.count.map(|(_, span)| policy.allowance(span)),
+            is_pooled: policy.pooled,
+        })
+    }
+}
