@@ -3,7 +3,7 @@
 use super::answer::{Answer, Moment};
 use crate::sim::checks::meter::{Meter, slack};
 use anyhow::bail;
-use quorate::quota::amount::{MICROS_PER_SECOND, Micros, Rate, Tokens};
+use quorate::quota::amount::{DRIFT_PPM, MICROS_PER_SECOND, Micros, Rate, Tokens};
 use quorate::quota::limit::Limit;
 use quorate::quota::policy::{Mode, Policy};
 use std::collections::BTreeMap;
@@ -67,13 +67,25 @@ impl Ideal {
         })
     }
 
+    /// Lets the ideal limiter refill as slowly as the stores, which allow for drift.
+    pub fn discounted(mut self) -> Self {
+        self.ideal.rate = self.ideal.rate.discount(DRIFT_PPM);
+        self
+    }
+
+    /// Whether the ideal limiter admits this request. Takes requests in the order of sending.
+    pub fn decide(&mut self, tenant: usize, sent: Moment, cost: Tokens) -> bool {
+        let fits = self.ideal.left(tenant, sent) >= cost;
+        if fits {
+            self.ideal.charge(tenant, sent, cost);
+        }
+        fits
+    }
+
     /// Takes answers in the order in which their requests were sent.
     pub fn compare(&mut self, answer: &Answer) -> Comparison {
         let &Answer { tenant, cost, sent, admitted, .. } = answer;
-        let is_ideal = self.ideal.left(tenant, sent) >= cost;
-        if is_ideal {
-            self.ideal.charge(tenant, sent, cost);
-        }
+        let is_ideal = self.decide(tenant, sent, cost);
         let fits = self.real.left(tenant, sent) >= cost;
         if admitted {
             self.real.charge(tenant, sent, cost);

@@ -1,12 +1,12 @@
 //! Sends a trace to a simulated cluster, once and then again after each pause.
 
 use super::answer::{Answer, Moment};
+use super::cluster;
 use super::figures::{Figures, Traffic};
 use super::ideal::Ideal;
 use super::limit::KEY;
 use super::trace::{Arrival, Trace};
-use crate::sim::machine::{Clock, sleep};
-use crate::sim::network::Link;
+use crate::sim::machine::sleep;
 use crate::sim::options::Options;
 use crate::sim::rng::SimRng;
 use crate::sim::setup::Setup;
@@ -19,8 +19,6 @@ use std::sync::Arc;
 
 /// By this time the cluster has formed, and its first policies have settled.
 const START: Micros = Micros::seconds(120);
-/// How often the stores drop expired buckets.
-const EXPIRE_EVERY: Micros = Micros::seconds(10);
 
 /// How to replay a trace against three regions, 80 ms apart.
 #[derive(Clone, Debug)]
@@ -58,15 +56,16 @@ impl Replay {
     /// # Errors
     /// If the simulation cannot be set up, or a request gets no answer.
     pub fn run(&self, trace: &Trace) -> anyhow::Result<Replayed> {
-        let runtime =
-            tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build()?;
+        let runtime = cluster::runtime()?;
         let replayed = runtime.block_on(self.run_passes(trace));
         runtime.shutdown_background();
         replayed
     }
 
     async fn run_passes(&self, trace: &Trace) -> anyhow::Result<Replayed> {
-        let (world, mut ideal) = (self.start_cluster()?, Ideal::new(&self.policy)?);
+        let (rng, mut ideal) = (SimRng::new(self.seed), Ideal::new(&self.policy)?);
+        let setup = Setup::replay(&rng, self.policy.clone());
+        let world = cluster::start(rng, &setup, Options::default(), |_, _| setup.delay)?;
         // A stream of its own, so that a change to the daemon leaves the callers' choices alone.
         let routes = SimRng::new(!self.seed);
         let mut passes = Vec::new();
@@ -84,29 +83,6 @@ impl Replay {
             ));
         }
         Ok(Replayed { passes, violation: world.violation() })
-    }
-
-    fn start_cluster(&self) -> anyhow::Result<Arc<World>> {
-        let rng = SimRng::new(self.seed);
-        let setup = Setup::replay(&rng, self.policy.clone());
-        let world = World::with_setup(rng, &setup, Options::default())?;
-        for region in &world.regions {
-            for (from, to) in world.links_of(region.number) {
-                world.net.change(from, to, |link| {
-                    *link = Link { delay_max: setup.delay, ..Link::healthy(setup.delay) }
-                });
-            }
-            region.machine.clocks().wall = Clock::reading(setup.wall_start.unwrap_or_default());
-            region.start(&world.consensus);
-            let store = Arc::clone(&region.store);
-            tokio::spawn(async move {
-                loop {
-                    sleep(EXPIRE_EVERY).await;
-                    store.expire();
-                }
-            });
-        }
-        Ok(world)
     }
 
     /// Each request leaves when it is due, whatever became of earlier ones.
@@ -144,6 +120,5 @@ async fn request(
 
 /// The totals so far.
 fn traffic(world: &World) -> Traffic {
-    let lease_requests = world.regions.iter().map(|region| region.lease_requests()).sum();
-    Traffic { lease_requests, log_entries: world.bound.counts().commits }
+    Traffic { lease_requests: cluster::lease_requests(world), log_entries: world.bound.counts().commits }
 }

@@ -1,0 +1,50 @@
+//! Starts a cluster without faults, for replays and scripts.
+
+use crate::sim::machine::{Clock, sleep};
+use crate::sim::network::Link;
+use crate::sim::options::Options;
+use crate::sim::rng::SimRng;
+use crate::sim::setup::Setup;
+use crate::sim::world::World;
+use quorate::quota::amount::Micros;
+use std::sync::Arc;
+use tokio::runtime::{Builder, Runtime};
+
+/// How often the stores drop expired buckets.
+const EXPIRE_EVERY: Micros = Micros::seconds(10);
+
+/// A runtime whose clock jumps to the next timer whenever all tasks wait.
+pub fn runtime() -> std::io::Result<Runtime> {
+    Builder::new_current_thread().enable_time().start_paused(true).build()
+}
+
+/// Starts every region. Wall clocks are exact, and a message takes exactly `delay(from, to)`.
+pub fn start(
+    rng: SimRng,
+    setup: &Setup,
+    options: Options,
+    delay: impl Fn(usize, usize) -> Micros,
+) -> anyhow::Result<Arc<World>> {
+    let world = World::with_setup(rng, setup, options)?;
+    for region in &world.regions {
+        for (from, to) in world.links_of(region.number) {
+            let delay = delay(from, to);
+            world.net.change(from, to, |link| *link = Link { delay_max: delay, ..Link::healthy(delay) });
+        }
+        region.machine.clocks().wall = Clock::reading(setup.wall_start.unwrap_or_default());
+        region.start(&world.consensus);
+        let store = Arc::clone(&region.store);
+        tokio::spawn(async move {
+            loop {
+                sleep(EXPIRE_EVERY).await;
+                store.expire();
+            }
+        });
+    }
+    Ok(world)
+}
+
+/// The lease requests of all regions so far.
+pub fn lease_requests(world: &World) -> u64 {
+    world.regions.iter().map(|region| region.lease_requests()).sum()
+}

@@ -1,0 +1,254 @@
+//! Lets a test play the callers, the network and the operator of one bucket, step by step.
+
+use super::answer::Moment;
+use super::cluster;
+use super::ideal::Ideal;
+use crate::sim::faults::inject::propose_in_background;
+use crate::sim::network::Link;
+use crate::sim::options::Options;
+use crate::sim::policies::base::{Target, base_policy};
+use crate::sim::policies::{everyday, quotas};
+use crate::sim::rng::SimRng;
+use crate::sim::setup::Setup;
+use crate::sim::world::World;
+use anyhow::Context as _;
+use quorate::config::policies::WAIT_DEFAULT;
+use quorate::pool::{Op, ResetBucket, SetBucket};
+use quorate::quota::amount::{Micros, Rate, Tokens};
+use quorate::quota::limit::Limit;
+use quorate::quota::matching::{bucket_id, window_bucket};
+use quorate::quota::policy::{Mode, Policy, RegionName};
+use quorate::quota::verdict::Verdict;
+use std::sync::{Arc, mpsc};
+use tokio::runtime::Runtime;
+use tokio::task::JoinHandle;
+
+/// The cluster forms in this time, which precedes the script's.
+const START: Micros = Micros::seconds(5);
+/// The wall time at which the cluster starts, 2024-02-29T12:00:00Z. An hourly quota outlasts most scripts.
+const NOON: Micros = Micros::seconds(1_709_208_000);
+/// The descriptor value of the bucket.
+const VALUE: &str = "tenant";
+
+/// One request of a script, and its answer.
+#[derive(Clone, Copy, Debug)]
+pub struct Call {
+    pub region: usize,
+    pub sent: Micros,
+    /// `None` while the request waits.
+    pub answered: Option<Micros>,
+    pub admitted: bool,
+    pub retry_after: Option<Micros>,
+    /// One bucket for all regions would have admitted it, with its rate discounted for drift as theirs is.
+    pub is_ideal: bool,
+}
+
+impl Call {
+    #[must_use]
+    pub fn is_denied(&self) -> bool {
+        self.answered.is_some() && !self.admitted
+    }
+
+    /// Whether the answer did not come at once. The simulated store takes no time.
+    #[must_use]
+    pub fn has_waited(&self) -> bool {
+        self.answered != Some(self.sent)
+    }
+}
+
+/// A call's number, and the true time and verdict of its answer.
+type Answered = (usize, Micros, Option<Verdict>);
+
+/// A running cluster, in which region 0 leads. Its time begins at zero, and passes only in [`Self::play`],
+/// [`Self::request`] and [`Self::set_left`]. These panic if the cluster has broken the bound, or if a request
+/// got no verdict.
+pub struct Script {
+    runtime: Runtime,
+    world: Arc<World>,
+    policy: Policy,
+    cost: Tokens,
+    ideal: Ideal,
+    calls: Vec<Call>,
+    answers: (mpsc::Sender<Answered>, mpsc::Receiver<Answered>),
+}
+
+impl Script {
+    /// A `strict` policy with the daemon's defaults, under the name that the checkers of its kind watch.
+    #[must_use]
+    pub fn policy(limit: Limit) -> Policy {
+        let name = if matches!(limit, Limit::Quota(_)) { quotas::NAME } else { everyday::BUCKET };
+        Policy { wait: Micros::from_duration(WAIT_DEFAULT), ..base_policy(name, limit, Mode::Strict) }
+    }
+
+    /// Starts one region for each row of `round_trips`, which are in milliseconds.
+    ///
+    /// # Errors
+    /// If the limit is neither a token bucket nor a quota, or the simulation cannot be set up.
+    pub fn start(policy: Policy, round_trips: &[Vec<i64>], seed: u64) -> anyhow::Result<Self> {
+        let (runtime, rng) = (cluster::runtime()?, SimRng::new(seed));
+        let name = &*policy.name;
+        let bucket = bucket_id(name, [(name, VALUE)]);
+        let setup = Setup {
+            names: (0..round_trips.len()).map(|i| RegionName::from(format!("r{i}"))).collect(),
+            founders: round_trips.len(),
+            wall_start: Some(NOON),
+            targets: vec![Target { policy: name.into(), value: VALUE.into(), bucket }],
+            ..Setup::replay(&rng, policy.clone())
+        };
+        let world = runtime.block_on(async {
+            let delay = |from: usize, to: usize| Micros::millis(round_trips[from][to]).percent(50);
+            let world = cluster::start(rng, &setup, Options { quotas: true, ..Options::default() }, delay)?;
+            world.consensus.force_election(0);
+            world.time.until(START).await;
+            anyhow::Ok(world)
+        })?;
+        let (ideal, cost) = (Ideal::new(&policy)?.discounted(), Tokens::whole(1));
+        Ok(Self { runtime, world, policy, cost, ideal, calls: Vec::new(), answers: mpsc::channel() })
+    }
+
+    #[must_use]
+    pub fn now(&self) -> Micros {
+        let _context = self.runtime.enter();
+        self.world.time.now() - START
+    }
+
+    /// All requests so far, in the order of sending.
+    #[must_use]
+    pub fn calls(&self) -> &[Call] {
+        &self.calls
+    }
+
+    /// The lease requests of all regions so far.
+    #[must_use]
+    pub fn lease_requests(&self) -> u64 {
+        cluster::lease_requests(&self.world)
+    }
+
+    /// The rate that the committed pool has leased to a region.
+    #[must_use]
+    pub fn leased_rate(&self, region: usize) -> Rate {
+        self.world.bound.with_pool(|pool| {
+            let id = pool.region(&self.world.regions[region].name);
+            id.and_then(|id| pool.lease(self.world.targets[0].bucket, id))
+                .map_or(Rate::ZERO, |lease| lease.rate)
+        })
+    }
+
+    /// Sets the cost of the following requests. It is one token at first.
+    pub fn set_cost(&mut self, cost: Tokens) {
+        self.cost = cost;
+    }
+
+    /// Sends a request for each time and region, whatever becomes of earlier ones, and runs until `end`.
+    /// Times are rounded up to milliseconds. Returns these requests.
+    pub fn play(&mut self, arrivals: impl IntoIterator<Item = (Micros, usize)>, end: Micros) -> &[Call] {
+        let (first, mut arrivals) = (self.calls.len(), Vec::from_iter(arrivals));
+        arrivals.sort_unstable();
+        for (at, region) in arrivals {
+            if at > self.now() {
+                self.run_until(at);
+            }
+            self.send(region);
+        }
+        self.run_until(end);
+        self.read_answers();
+        &self.calls[first..]
+    }
+
+    /// Sends one request, and runs until it is answered.
+    pub fn request(&mut self, region: usize) -> Call {
+        let (number, task) = (self.calls.len(), self.send(region));
+        self.runtime.block_on(task).expect("a request does not panic");
+        self.read_answers();
+        self.calls[number]
+    }
+
+    /// Cuts all links of a region.
+    pub fn partition(&self, region: usize) {
+        self.change_links(region, |_, link| link.down = true);
+    }
+
+    /// Loses every message that a region sends, without its knowledge. It still receives.
+    pub fn mute(&self, region: usize) {
+        self.change_links(region, |from, link| link.lost_percent = if from == region { 100 } else { 0 });
+    }
+
+    /// Mends all links of a region.
+    pub fn heal(&self, region: usize) {
+        self.change_links(region, |_, link| (link.down, link.lost_percent) = (false, 0));
+    }
+
+    /// Makes a region campaign for the next term.
+    pub fn elect(&self, region: usize) {
+        let _context = self.runtime.enter();
+        self.world.consensus.force_election(region);
+    }
+
+    /// Sets what is left of a quota, as `quorate bucket set` does at region 0. The regions that it reaches
+    /// say at once what they have spent.
+    ///
+    /// # Errors
+    /// If the limit has no current window.
+    pub fn set_left(&mut self, left: Tokens) -> anyhow::Result<()> {
+        self.runtime.block_on(set_left(&self.world, &self.policy, left)).context("a quota's window")?;
+        self.read_answers();
+        Ok(())
+    }
+
+    fn change_links(&self, region: usize, change: impl Fn(usize, &mut Link)) {
+        for (from, to) in self.world.links_of(region) {
+            self.world.net.change(from, to, |link| change(from, link));
+        }
+    }
+
+    fn run_until(&self, at: Micros) {
+        self.runtime.block_on(self.world.time.until(START + at));
+    }
+
+    fn send(&mut self, region: usize) -> JoinHandle<()> {
+        let (number, sent, cost) = (self.calls.len(), self.now(), self.cost);
+        let window = self.policy.window_at(NOON + START + sent).map(|window| window.start);
+        let is_ideal = self.ideal.decide(0, Moment { at: sent, window }, cost);
+        self.calls.push(Call { region, sent, answered: None, admitted: false, retry_after: None, is_ideal });
+        let (world, answers) = (Arc::clone(&self.world), self.answers.0.clone());
+        self.runtime.spawn(async move {
+            let verdict = world.regions[region].check(&world.targets[0].policy, VALUE, cost).await;
+            // The script may have ended.
+            let _ = answers.send((number, world.time.now(), verdict));
+        })
+    }
+
+    fn read_answers(&mut self) {
+        for (number, at, verdict) in self.answers.1.try_iter() {
+            let call = &mut self.calls[number];
+            let Some(verdict) = verdict.filter(|verdict| !verdict.undecided) else {
+                panic!("no verdict for {call:?}")
+            };
+            (call.answered, call.admitted) = (Some(at - START), verdict.allowed);
+            call.retry_after = verdict.binding().and_then(|limit| limit.retry_after);
+        }
+        let _context = self.runtime.enter();
+        if let Some(violation) = self.world.violation() {
+            panic!("{} at {:?}", violation.message, violation.at - START);
+        }
+    }
+}
+
+async fn set_left(world: &World, policy: &Policy, left: Tokens) -> Option<()> {
+    let window = policy.window_at(world.regions[0].cluster_time()?)?;
+    let bucket = window_bucket(world.targets[0].bucket, policy.period()?, window.start);
+    let (id, members): (_, Vec<_>) = world.bound.with_pool(|pool| {
+        let members = pool.members().map(|member| (member.id, pool.epoch(member.id).0));
+        Some((pool.policies().next()?.id, members.collect()))
+    })?;
+    let mut spent = Vec::new();
+    for (region, (member, epoch)) in world.regions.iter().zip(members) {
+        if !world.net.link(0, region.number).down {
+            spent.push((member, epoch, region.spent_of(id, bucket, window).await?));
+        }
+    }
+    let reset = ResetBucket { policy: id, bucket, by: "operator".into(), reason: "test".into() };
+    let set = SetBucket { reset, start: Some(window.start), left: Some(left), spent };
+    propose_in_background(world, 0, Op::SetBucket(set));
+    Some(())
+}

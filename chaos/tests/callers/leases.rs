@@ -1,0 +1,85 @@
+//! A region takes a lease when it needs one, keeps it while idle, and loses no tokens on the way.
+
+use crate::support::*;
+
+#[test]
+fn demand_within_the_reserve_sends_no_lease_request() {
+    let mut sim = three(&strict(1_000, Second, 2_000));
+    let calls = offer(&mut sim, &SimRng::new(7), &per_second(&[1; 3]), s(300));
+    assert!(calls.len() > 600 && admitted(calls) == calls.len());
+    assert_eq!(sim.lease_requests(), 0);
+}
+
+#[test]
+fn a_cold_bucket_gets_tokens_with_its_first_lease_request() {
+    for (policy, cost) in [
+        (reserving(0, strict(10, Second, 10)), 1),
+        (reserving(0, strict(10, Minute, 10)), 1),
+        (strict(100, Second, 100), 10),
+        (strict(5, Day, 5), 1),
+        (strict(100, Hour, 20), 18),
+        (strict(1, Second, 1), 1),
+    ] {
+        let mut sim = three(&waiting(Micros::ZERO, policy.clone()));
+        sim.set_cost(Tokens::whole(cost));
+        assert!(!sim.request(2).admitted, "the reserve alone must not suffice");
+        idle(&mut sim, ms(400));
+        assert!(sim.lease_requests() <= 2, "one request for tokens and one to return the rest");
+        assert!(sim.request(2).admitted, "{}", name(&policy));
+    }
+}
+
+#[test]
+fn a_returning_caller_does_not_wait() {
+    for (policy, later) in [(strict(10, Second, 20), 180), (strict(10, Day, 100), 600)] {
+        let mut sim = three(&reserving(0, policy.clone()));
+        let first = sim.request(1);
+        idle(&mut sim, s(later));
+        assert_eq!(sim.lease_requests(), 1, "{}", name(&policy));
+        let second = sim.request(1);
+        assert!(first.admitted && first.has_waited(), "{first:?}");
+        assert!(second.admitted && !second.has_waited(), "{}: {second:?}", name(&policy));
+    }
+}
+
+#[test]
+fn a_shrinking_lease_loses_neither_tokens_nor_refill() {
+    let mut cases = Cases::default();
+    for (amount, per, burst) in [(10, Second, 100), (5, Second, 10), (1_000, Hour, 100)] {
+        for (gap, seconds) in [(20, 1), (100, 1), (100, 5), (700, 8)] {
+            for rest in [2, 4, 7, 40] {
+                let (mut sim, size) = (three(&strict(amount, per, burst)), burst as usize);
+                sim.play((0..seconds * 1_000).step_by(gap).map(|at| (ms(at), 1)), s(seconds + rest));
+                let calls = sim.play(vec![(sim.now(), 1); size], sim.now() + s(1));
+                let (passed, ideal) = (admitted(calls), count(calls, |call| call.is_ideal));
+                // The other regions keep their reserves of a token or more, and rate is lost while a lease
+                // travels.
+                let case = format!("burst {burst}, every {gap} ms for {seconds} s, {rest} s later");
+                cases.check(passed + (size / 10).max(2) >= ideal, format!("{case}: {passed} of {ideal}"));
+            }
+        }
+    }
+    cases.assert_all_met();
+}
+
+/// Region 1 leases the whole pool, and gives half of it back after five idle seconds. Region 2 can get
+/// only what the pool has heard of, since region 1 is cut off by then.
+#[test]
+fn the_pool_hears_of_a_return_whose_lease_request_was_lost() {
+    let passed_elsewhere = |muted_until| {
+        let mut sim = three(&reserving(0, strict(100, Second, 100)));
+        assert_eq!(spike(&mut sim, 1, 100), 100);
+        sim.play([], s(4));
+        let before = sim.lease_requests();
+        sim.mute(1);
+        sim.play([], s(6));
+        assert!(sim.lease_requests() > before, "the lease has shrunk");
+        sim.play([], muted_until);
+        sim.heal(1);
+        sim.play([], s(11));
+        sim.partition(1);
+        spike(&mut sim, 2, 45)
+    };
+    assert_eq!(passed_elsewhere(s(11)), 0, "the return is lost, and the lease has not ended");
+    assert_eq!(passed_elsewhere(s(6)), 45);
+}

@@ -1,0 +1,14 @@
+//! What callers get from one bucket, in scripted runs of the simulation. Every run also checks the bound.
+//!
+//! `--nocapture` prints each case's figures, and `FIGURES=all` adds the cases of `benches/README.md`.
+
+mod busy;
+mod corrections;
+mod fair;
+mod leases;
+mod quotas;
+mod retry_after;
+mod slow;
+mod spikes;
+mod steady;
+mod support;
