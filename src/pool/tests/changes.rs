@@ -18,13 +18,17 @@ fn in_pool(pool: &Pool) -> Tokens {
     pool.balance(0, BUCKET, pool.raft_time()).unwrap().level
 }
 
-/// A pool at this feature level whose limit just dropped from 100/s, burst 5,000, to 1/h, burst 10.
-fn lowered(feature_level: u32) -> Pool {
-    let mut pool = cluster(vec![per(Unit::Second, 100, 5_000)]);
-    apply(&mut pool, 1, vec![Op::RaiseFeatureLevel(feature_level)]);
+fn large() -> Policy {
+    per(Unit::Second, 100, 5_000)
+}
+
+/// Drops the [`large`] limit to 1/h, burst 10.
+fn lowered(mut pool: Pool) -> Pool {
     assert_eq!(in_pool(&pool), Tokens::whole(3_000));
     apply(&mut pool, 1, set(vec![per(Unit::Hour, 1, 10)]));
-    assert_eq!(pool.free(0, BUCKET, pool.raft_time()), Tokens::ZERO, "the old reserves may still be in use");
+    // The old reserves may still be in use. Earlier levels count them against the new limit.
+    let free = Tokens::whole(if pool.leases_stay() { 6 } else { 0 });
+    assert_eq!(pool.free(0, BUCKET, pool.raft_time()), free);
     pool
 }
 
@@ -34,62 +38,76 @@ fn settle(pool: &mut Pool) {
     assert!(pool.is_settled());
 }
 
-#[test]
-fn an_untouched_pool_is_full_after_a_large_reduction_settles() {
-    let mut pool = lowered(StoreData::FEATURE_LEVEL);
-    settle(&mut pool);
-    assert_eq!(in_pool(&pool), Tokens::whole(6));
-    let mut old = lowered(LendReserve::FEATURE_LEVEL);
-    settle(&mut old);
-    assert!(in_pool(&old) < Tokens::whole(1), "a lower feature level clips the pool");
+fn ask(pool: &mut Pool, request: LeaseRequest) {
+    let ops = live_request_ops(pool, request);
+    apply(pool, 1, ops);
 }
 
 #[test]
-fn a_request_during_a_reduction_loses_no_tokens() {
-    let mut pool = lowered(StoreData::FEATURE_LEVEL);
-    let first = request_ops(&pool, request(A, 1));
-    apply(&mut pool, 100, first);
+fn an_untouched_pool_is_full_after_a_large_reduction_settles() {
+    for level in LEVELS {
+        let mut pool = lowered(cluster_at(level, large()));
+        settle(&mut pool);
+        assert_eq!(in_pool(&pool), Tokens::whole(6), "level {level}");
+    }
+    let mut old = cluster(vec![large()]);
+    apply(&mut old, 1, vec![Op::RaiseFeatureLevel(LendReserve::FEATURE_LEVEL)]);
+    let mut old = lowered(old);
+    settle(&mut old);
+    assert!(in_pool(&old) < Tokens::whole(1), "the feature level of 0.1.0 clips the pool");
+}
+
+#[test]
+fn a_request_during_a_reduction_is_served_from_the_new_pool() {
+    let mut pool = lowered(cluster_at(FEATURE_LEVEL, large()));
+    ask(&mut pool, LeaseRequest { shortfall: Tokens::whole(1), ..request(A, 1) });
+    let granted = pool.record(BUCKET, A).unwrap().granted;
+    assert!(granted >= Tokens::whole(1), "{granted:?}");
+    assert_eq!(granted + in_pool(&pool), Tokens::whole(6));
+}
+
+#[test]
+fn a_request_for_a_timed_lease_during_a_reduction_loses_no_tokens() {
+    let mut pool = lowered(cluster_at(LEASES_STAY - 1, large()));
+    ask(&mut pool, request(A, 1));
     assert_eq!(pool.record(BUCKET, A), None);
     settle(&mut pool);
-    let again = request_ops(&pool, LeaseRequest { shortfall: Tokens::whole(1), ..request(A, 2) });
-    apply(&mut pool, 100, again);
+    ask(&mut pool, LeaseRequest { shortfall: Tokens::whole(1), ..request(A, 2) });
     assert!(pool.record(BUCKET, A).unwrap().granted >= Tokens::whole(1));
 }
 
 #[test]
 fn refilled_ledgers_keep_their_tokens_through_a_reduction() {
-    let mut pool = cluster(vec![per(Unit::Second, 100, 5_000)]);
-    apply(&mut pool, 1, vec![Op::RaiseFeatureLevel(StoreData::FEATURE_LEVEL)]);
-    let buckets = (0..100).map(|id| BucketId([id; 16]));
-    let requests = buckets
-        .clone()
-        .flat_map(|bucket| request_ops(&pool, LeaseRequest { bucket, ..request(A, 1) }))
-        .collect();
-    apply(&mut pool, 1, requests);
-    apply(&mut pool, 120_000, vec![]);
-    apply(&mut pool, 1, set(vec![per(Unit::Hour, 1, 10)]));
-    settle(&mut pool);
-    for bucket in buckets {
-        assert_eq!(pool.balance(0, bucket, pool.raft_time()).unwrap().level, Tokens::whole(6), "{bucket}");
+    for level in LEVELS {
+        let mut pool = cluster_at(level, large());
+        let buckets = (0..100).map(|id| BucketId([id; 16]));
+        buckets.clone().for_each(|bucket| ask(&mut pool, LeaseRequest { bucket, ..request(A, 1) }));
+        assert!(buckets.clone().all(|bucket| pool.lease(bucket, A).is_some()), "level {level}");
+        apply(&mut pool, 120_000, vec![]);
+        let mut pool = lowered(pool);
+        settle(&mut pool);
+        for bucket in buckets {
+            let left = pool.balance(0, bucket, pool.raft_time()).unwrap().level;
+            assert_eq!(left, Tokens::whole(6), "level {level}, {bucket}");
+        }
     }
 }
 
 #[test]
 fn a_ledger_emptied_by_a_change_is_not_evicted_until_full() {
-    let mut pool = cluster(vec![per(Unit::Hour, 1, 100)]);
-    apply(&mut pool, 1, vec![Op::RaiseFeatureLevel(StoreData::FEATURE_LEVEL)]);
-    let first = request_ops(&pool, request(A, 1));
-    apply(&mut pool, 1, first);
-    // The lease expires, and its tokens count as spent.
-    apply(&mut pool, 60_000, vec![]);
-    apply(&mut pool, 1, vec![]);
-    assert_eq!(pool.record(BUCKET, A), None);
-    let left = in_pool(&pool);
-    assert!(left < Tokens::whole(60));
-    apply(&mut pool, 1, set(vec![per(Unit::Hour, 1, 10)]));
-    (0..5).for_each(|_| drop(apply(&mut pool, 100, vec![])));
-    settle(&mut pool);
-    assert!(in_pool(&pool) < Tokens::whole(1), "{:?}", in_pool(&pool));
+    for level in LEVELS {
+        let mut pool = cluster_at(level, per(Unit::Hour, 1, 100));
+        ask(&mut pool, request(A, 1));
+        // The lease ends, and its tokens count as spent.
+        apply(&mut pool, 60_000, vec![]);
+        apply(&mut pool, 1, vec![]);
+        assert_eq!(pool.record(BUCKET, A), None, "level {level}");
+        assert!(in_pool(&pool) < Tokens::whole(60), "level {level}");
+        apply(&mut pool, 1, set(vec![per(Unit::Hour, 1, 10)]));
+        (0..5).for_each(|_| drop(apply(&mut pool, 100, vec![])));
+        settle(&mut pool);
+        assert!(in_pool(&pool) < Tokens::whole(1), "level {level}: {:?}", in_pool(&pool));
+    }
 }
 
 #[test]

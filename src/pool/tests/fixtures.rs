@@ -78,3 +78,23 @@ pub(crate) fn rate_ops(pool: &Pool, request: LeaseRequest) -> Vec<Op> {
     let request = LeaseRequest { seen: Stamp { term: 1, raft_time: pool.raft_time() }, ..request };
     vec![Op::RequestRate(RateRequest { request, ..RateRequest::default() })]
 }
+
+/// The last release's feature level, where token buckets have timed leases, and the newest.
+pub(super) const LEVELS: [u32; 2] = [LEASES_STAY - 1, FEATURE_LEVEL];
+
+/// A [`cluster`] at this feature level, whose stores have dataset 1.
+pub(super) fn cluster_at(feature_level: u32, policy: Policy) -> Pool {
+    let mut pool = cluster(vec![policy]);
+    let data = [A, B].map(|region| Op::StoreData(StoreData { region, nonce: 5, data: 1 }));
+    apply(&mut pool, 1, [Op::RaiseFeatureLevel(feature_level)].into_iter().chain(data).collect());
+    pool
+}
+
+/// A lease request for a token bucket, as a live region sends it at the pool's feature level.
+pub(super) fn live_request_ops(pool: &Pool, request: LeaseRequest) -> Vec<Op> {
+    if !pool.leases_stay() {
+        return request_ops(pool, request);
+    }
+    let (_, nonce) = pool.epoch(request.region);
+    [renewal(request.region, nonce)].into_iter().chain(rate_ops(pool, request)).collect()
+}

@@ -161,8 +161,10 @@ fn returning_permits_does_not_delay_the_next_request() {
     let mut pool = cluster(vec![permits(10, 0, [1, 1])]);
     let mut borrower = Borrower::new(pool.raft_time());
     assert_eq!(run_borrower(&mut borrower, &mut pool, 1_000, 9), Some(9));
-    let mut requests = (0..1_000).filter_map(|_| run_borrower(&mut borrower, &mut pool, 100, 0));
-    assert!(requests.nth(1).is_some(), "the spares go back in two steps");
+    // One caller a second keeps the lease from ending.
+    let callers = (1..1_000).map(|step| i64::from(step % 10 == 0));
+    let mut offers = callers.filter_map(|queued| run_borrower(&mut borrower, &mut pool, 100, queued));
+    assert!(offers.nth(2).is_some_and(|offer| offer < 9), "one return and two renewals");
     assert_eq!(run_borrower(&mut borrower, &mut pool, 250, 9), Some(9), "returns cause no backoff");
 }
 
