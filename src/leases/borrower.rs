@@ -265,10 +265,4 @@ impl Borrower {
     pub fn plan_return(&self, kind: Kind, reserve: Tokens) -> LeasePlan {
         LeasePlan::holding(Holding::reserve(kind, reserve), self.demand.largest())
     }
-
-    /// The tokens of a committed record that the borrower has not read but would still accept.
-    #[cfg(test)]
-    pub(crate) fn unread(&self, record: &LeaseRecord) -> Tokens {
-        self.exchange.unread(record)
-    }
 }

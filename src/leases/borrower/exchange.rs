@@ -302,11 +302,6 @@ impl Exchange {
         }
     }
 
-    #[cfg(test)]
-    pub(super) fn unread(&self, record: &LeaseRecord) -> Tokens {
-        self.accept(record).map_or(Tokens::ZERO, |(_, tokens)| tokens)
-    }
-
     pub(super) fn on_record(
         &mut self,
         record: &LeaseRecord,

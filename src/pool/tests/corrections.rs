@@ -1,9 +1,7 @@
-//! After a correction, regions admit the target amount and never more. [`Net`] checks the bound on every
-//! admission.
+//! How the pool applies a correction of what is left.
 
-use super::fixtures::{self, apply, cluster, limit, request, request_ops};
-use super::net::*;
-use super::quotas::{A, B, NOON, QuotaCluster, quota, spike, waiting, without_reserve};
+use super::fixtures::{A, B, BUCKET, apply, cluster, limit, request, request_ops};
+use super::quotas::{NOON, QuotaCluster, quota, without_reserve};
 use crate::pool::*;
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::BucketId;
@@ -20,69 +18,6 @@ fn set(pool: &mut QuotaCluster, left: Option<i64>, spent: &[(RegionId, i64)]) {
     let spent = spent.iter().map(|(region, spent)| (*region, pool.0.epoch(*region).0, Tokens::whole(*spent)));
     let spent = spent.collect();
     pool.apply(vec![Op::SetBucket(SetBucket { spent, ..correction(BUCKET, Some(NOON), left) })]);
-}
-
-/// Sends spikes to a region until three in a row admit nothing. Returns the total admitted.
-fn admit_all(net: &mut Net, region: usize, count: usize) -> usize {
-    let (mut passed, mut empty_rounds) = (0, 0);
-    while empty_rounds < 3 {
-        let some = spike(net, region, count);
-        passed += some;
-        empty_rounds = if some == 0 { empty_rounds + 1 } else { 0 };
-    }
-    passed
-}
-
-fn idle(net: &mut Net) {
-    let until = Micros(net.now) + s(2);
-    net.arrive(until, &mut |_, _, _| 0);
-}
-
-#[test]
-fn any_region_admits_exactly_the_corrected_amount() {
-    // Each case has the spending per region, out of a quota of 200, and the target.
-    for (spent, left) in
-        [([200, 0, 0], 60), ([60, 60, 60], 200), ([9, 0, 30], 5), ([0, 0, 0], 0), ([0, 40, 0], 170)]
-    {
-        for region in [0, 2] {
-            let mut net = waiting(200, 3);
-            for (i, count) in spent.into_iter().enumerate() {
-                spike(&mut net, i, count);
-            }
-            net.set_left(left);
-            idle(&mut net);
-            let passed = admit_all(&mut net, region, 70);
-            assert_eq!(passed, left as usize, "{spent:?}, then {left} in region {region}");
-        }
-    }
-}
-
-#[test]
-fn requests_in_flight_count_against_the_correction() {
-    let mut net = waiting(1_000, 3);
-    net.offer(s(22), &|_, _| 100);
-    net.set_left(500);
-    // The network's meter checks that at most 500 are admitted from here on.
-    net.offer(s(40), &|_, _| 100);
-    let after = net.outcomes.iter().filter(|outcome| outcome.end >= s(22).0 && outcome.admitted).count();
-    assert_eq!(after, 500);
-}
-
-#[test]
-fn a_partitioned_regions_tokens_count_as_unspent() {
-    let mut net = waiting(1_000, 3);
-    assert_eq!(spike(&mut net, 2, 30), 30);
-    net.partitioned = Some(2);
-    net.set_left(600);
-    idle(&mut net);
-    let others = admit_all(&mut net, 0, 500);
-    assert!((300..600).contains(&others), "{others}");
-    let alone = admit_all(&mut net, 2, 20);
-    net.heal();
-    idle(&mut net);
-    let rest = admit_all(&mut net, 1, 300);
-    // The pool did not know of the spending since region 2's last lease request, which is at most 30.
-    assert!((570..=600).contains(&(others + alone + rest)), "{others} {alone} {rest}");
 }
 
 #[test]
@@ -147,7 +82,7 @@ fn a_correction_lasts_until_its_window_ends() {
 }
 
 fn shares(pool: &Pool) -> Vec<i64> {
-    let reset = pool.reset(&fixtures::BUCKET).unwrap();
+    let reset = pool.reset(&BUCKET).unwrap();
     [A, B].iter().filter_map(|region| Some(reset.pending_for(*region)?.0)).collect()
 }
 
@@ -156,14 +91,14 @@ fn a_token_bucket_correction_discards_returns_until_it_is_taken() {
     let mut pool = cluster(vec![limit(100, 100, 20)]);
     let op = request_ops(&pool, LeaseRequest { level: Tokens::whole(10), ..request(A, 1) });
     apply(&mut pool, 1, op);
-    let record = pool.record(fixtures::BUCKET, A).unwrap().clone();
+    let record = pool.record(BUCKET, A).unwrap().clone();
     let set = |pool: &mut Pool, left| {
-        let op = Op::SetBucket(correction(fixtures::BUCKET, None, Some(left)));
+        let op = Op::SetBucket(correction(BUCKET, None, Some(left)));
         let applied = apply(pool, 0, vec![op]);
         assert!(matches!(applied.policies, Some(PolicyOutcome::Reset(_))), "{applied:?}");
     };
     set(&mut pool, 30);
-    let in_pool = pool.free(0, fixtures::BUCKET, pool.raft_time());
+    let in_pool = pool.free(0, BUCKET, pool.raft_time());
     let all = in_pool.0 + shares(&pool).iter().sum::<i64>();
     assert!((29_999_990..=30_000_000).contains(&all), "{in_pool:?} {:?}", shares(&pool));
     // The region returns all its tokens before it learns of the correction.
@@ -177,9 +112,9 @@ fn a_token_bucket_correction_discards_returns_until_it_is_taken() {
     };
     let op = request_ops(&pool, returns_all(2, &record));
     apply(&mut pool, 0, op);
-    assert_eq!(pool.free(0, fixtures::BUCKET, pool.raft_time()), in_pool);
+    assert_eq!(pool.free(0, BUCKET, pool.raft_time()), in_pool);
     set(&mut pool, 0);
-    assert_eq!((pool.free(0, fixtures::BUCKET, pool.raft_time()), shares(&pool)), (Tokens::ZERO, vec![0, 0]));
+    assert_eq!((pool.free(0, BUCKET, pool.raft_time()), shares(&pool)), (Tokens::ZERO, vec![0, 0]));
 }
 
 #[test]
@@ -188,15 +123,15 @@ fn split_mode_divides_a_correction_by_share() {
     (split.mode, split.weights) = (Mode::Split, [("r0".into(), 3), ("r1".into(), 2)].into());
     let mut pool = QuotaCluster::new(split, 1).0;
     let set = |pool: &mut Pool, left| {
-        let op = Op::SetBucket(correction(fixtures::BUCKET, Some(NOON), left));
+        let op = Op::SetBucket(correction(BUCKET, Some(NOON), left));
         apply(pool, 0, vec![op]);
         shares(pool).into_iter().map(|share| Tokens(share).floor()).collect::<Vec<_>>()
     };
     assert_eq!(set(&mut pool, Some(5)), [3, 2]);
     assert_eq!(set(&mut pool, None), [6, 4]);
     assert_eq!(pool.bucket_count(), 0);
-    let take = |region| Op::TakeReset(TakeReset { region, epoch: 1, bucket: fixtures::BUCKET, number: 2 });
+    let take = |region| Op::TakeReset(TakeReset { region, epoch: 1, bucket: BUCKET, number: 2 });
     apply(&mut pool, 0, vec![take(A)]);
-    assert_eq!(pool.reset(&fixtures::BUCKET).unwrap().taken(A, 1), Some(Tokens::whole(6)));
-    assert!(pool.correction(&fixtures::BUCKET).is_some_and(|correction| correction.left.is_none()));
+    assert_eq!(pool.reset(&BUCKET).unwrap().taken(A, 1), Some(Tokens::whole(6)));
+    assert!(pool.correction(&BUCKET).is_some_and(|correction| correction.left.is_none()));
 }

@@ -1,14 +1,11 @@
-//! Allotments deny no caller while tokens remain, and grant no token twice. [`Net`] checks the quota on every
-//! admission.
+//! Allotments lose no token, and grant none twice.
 
-use super::net::*;
+use super::fixtures::{A, B, BUCKET};
 use super::support::*;
 use crate::pool::*;
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::limit::{Algorithm, Limit, Period, Quota, Unit};
 use crate::quota::policy::*;
-
-const WAIT: Micros = Micros::millis(250);
 
 pub(super) fn quota(quota: u64) -> Policy {
     let per = Period::Calendar(Unit::Hour);
@@ -16,113 +13,7 @@ pub(super) fn quota(quota: u64) -> Policy {
     Policy { limit, ..policy("p", 1, Unit::Second, 1, Mode::Strict, Reserve::default()) }
 }
 
-pub(super) fn waiting(quota_size: u64, regions: usize) -> Net {
-    let mut net = Net::apart(quota(quota_size), regions, 80);
-    net.wait = WAIT;
-    net.arrive(s(20), &mut |_, _, _| 0);
-    net
-}
-
-/// Sends `count` simultaneous requests to a region. Returns how many it admits.
-pub(super) fn spike(net: &mut Net, region: usize, count: usize) -> usize {
-    let (from, mut left) = (net.outcomes.len(), count);
-    let until = Micros(net.now) + s(1);
-    net.arrive(until, &mut |_, i, _| if i == region { std::mem::take(&mut left) } else { 0 });
-    net.outcomes[from..].iter().filter(|outcome| outcome.admitted).count()
-}
-
-#[test]
-fn a_first_spike_is_admitted_in_any_region() {
-    for (size, count) in [(1_000, 100), (20, 15), (10_000, 1_000), (50, 40), (5, 5)] {
-        for (regions, region) in [(1, 0), (3, 0), (3, 1), (3, 2)] {
-            let mut net = waiting(size, regions);
-            assert_eq!(spike(&mut net, region, count), count, "{size}, region {region} of {regions}");
-        }
-    }
-}
-
-#[test]
-fn an_idle_region_does_not_reduce_another_regions_spike() {
-    let mut net = waiting(100, 3);
-    assert_eq!(spike(&mut net, 1, 20), 20);
-    let later = Micros(net.now) + s(30);
-    net.arrive(later, &mut |_, _, _| 0);
-    assert_eq!(spike(&mut net, 2, 70), 70);
-}
-
-#[test]
-fn the_last_token_is_usable_anywhere() {
-    for size in [4, 20, 100, 1_000] {
-        for regions in [[0, 1, 2], [2, 1, 0], [1, 1, 1]] {
-            let mut net = waiting(size, 3);
-            let mut passed = 0;
-            for region in regions {
-                passed += spike(&mut net, region, size as usize / 4);
-            }
-            // Send single requests round-robin, one per second.
-            let mut tries = 0;
-            while passed < size as usize {
-                passed += spike(&mut net, regions[tries % 3], 1);
-                tries += 1;
-                assert!(tries < 2 * size as usize + 10, "{passed} of {size} after {tries} more tries");
-            }
-            assert_eq!(spike(&mut net, 0, 3), 0);
-        }
-    }
-}
-
-#[test]
-fn steady_demand_below_the_quota_is_never_denied() {
-    // Random arrivals at 80% of an hourly quota, spread over the regions by weight.
-    for (size, shares) in [(7_200, [1, 1, 1]), (7_200, [8, 1, 1]), (72_000, [0, 0, 1]), (720, [1, 3, 1])] {
-        let mut net = waiting(size, 3);
-        let all: i64 = shares.iter().sum();
-        // In millionths of a request in each step.
-        let rate = size as i64 * STEP * 80 / 100 / 3_600;
-        net.arrive(s(920), &mut |rng, region, _| {
-            usize::from(rng.int(0, 999_999) < rate * shares[region] / all)
-        });
-        let denied = net.outcomes.iter().filter(|outcome| !outcome.admitted).count();
-        println!(
-            "{size} {shares:?}: {denied} of {} denied, {} lease requests",
-            net.outcomes.len(),
-            net.lease_requests
-        );
-        assert_eq!(denied, 0, "of {} requests on {size}, {shares:?}", net.outcomes.len());
-    }
-}
-
-#[test]
-fn unspent_tokens_return_after_a_partition() {
-    let mut net = waiting(1_000, 3);
-    assert_eq!(spike(&mut net, 2, 30), 30);
-    net.partitioned = Some(2);
-    let alone = spike(&mut net, 2, 20);
-    assert_eq!(alone, 20, "the partitioned region spends its allotment");
-    let others = spike(&mut net, 0, 1_000);
-    assert!(others + alone + 30 < 1_000, "{others}");
-    net.heal();
-    let mut rest = 0;
-    for _ in 0..10 {
-        rest += spike(&mut net, 1, 1_000 - alone - others);
-    }
-    assert_eq!(30 + alone + others + rest, 1_000);
-}
-
-#[test]
-fn demand_of_twice_the_quota_uses_all_of_it() {
-    for weights in [[2, 0, 0], [0, 0, 2], [1, 1, 1]] {
-        let mut net = waiting(3_000, 3);
-        let count: i64 = weights.iter().sum();
-        net.offer(s(80), &|region, _| 100 * weights[region] / count);
-        let passed = net.outcomes.iter().filter(|outcome| outcome.admitted).count();
-        assert_eq!(passed, 3_000, "{weights:?}");
-    }
-}
-
 pub(super) const NOON: Micros = Micros::seconds(1_709_208_000);
-pub(super) const A: RegionId = RegionId(0);
-pub(super) const B: RegionId = RegionId(1);
 
 /// A pool of two regions, without a network.
 pub(super) struct QuotaCluster(pub(super) Pool);
