@@ -44,6 +44,9 @@ pub use types::{
 const FORGET_AFTER: Micros = Micros::seconds(60);
 /// How often a bucket is considered while requests wait for it.
 const WAITING_GAP: Micros = Micros::millis(20);
+/// The same while their crowd may still outgrow the lease request in flight. A full pool loses its refill
+/// until the larger request arrives.
+const CROWD_GAP: Micros = Micros::millis(10);
 /// Requests wait for a lease request that is held back for at most this long.
 const HELD_BACK_MAX: Micros = Micros::millis(500);
 
@@ -143,7 +146,8 @@ impl Borrower {
         }
         // Callers cannot wake the lease loop while it keeps requests waiting, so it must look by itself.
         let must_look = advice.tokens_may_come || keeps_waiting && s.waiting().is_positive();
-        let poll = must_look.then_some(s.now + WAITING_GAP);
+        let gap = if self.exchange.has_just_left(s) { CROWD_GAP } else { WAITING_GAP };
+        let poll = must_look.then_some(s.now + gap);
         let forget = self.last_use() + FORGET_AFTER + Micros(1);
         let times = [due, poll, advice.again_at, self.exchange.timeout_at()].into_iter().flatten();
         Decision {

@@ -142,3 +142,21 @@ fn demand_of_twice_the_quota_uses_all_of_it() {
         assert_eq!(admitted(offer(&mut sim, &SimRng::new(7), &rates, s(60))), 3_000, "{spread:?}");
     }
 }
+
+#[test]
+fn five_times_the_limit_gets_most_of_the_first_second() {
+    let mut cases = Cases::default();
+    for (round_trip, least) in [(80, 885), (200, 720)] {
+        for (rate, burst) in [(1_000, 2_000), (1_000, 1_000), (100, 100), (10, 20)] {
+            let mut sim = start(&strict(rate, Second, burst), &apart(3, round_trip), 1);
+            let calls = offer(&mut sim, &SimRng::new(7), &per_second(&[0, 5 * rate as i64, 0]), s(1));
+            let used = admitted(calls) * 1_000 / count(calls, |call| call.is_ideal);
+            // Of the 30 tokens of the smallest limit, the floor leaves two in the other regions.
+            let least = least - if burst == 20 { 67 } else { 0 };
+            let figures =
+                format!("{rate}/s, burst {burst}, {round_trip} ms: {used} thousandths of the ideal");
+            cases.check(used >= least, figures);
+        }
+    }
+    cases.assert_all_met();
+}

@@ -169,6 +169,11 @@ impl Exchange {
         self.timeout_at().is_some_and(|at| now < at)
     }
 
+    /// Whether the request in flight is so new that a larger one may replace it.
+    pub(super) fn has_just_left(&self, s: &Situation<'_>) -> bool {
+        self.in_flight().is_some() && s.now - self.requested_at <= s.rtt.percent(50)
+    }
+
     /// Whether the request in flight may bring tokens for waiting requests.
     pub(super) fn serves_waiting(&self, now: Micros) -> bool {
         self.awaits_answer(now) && self.sent.is_some_and(|sent| sent.serves_waiting)
@@ -201,11 +206,11 @@ impl Exchange {
         if let Some(timeout_at) = self.timeout_at() {
             // A crowd has grown beyond a request that has only just left, or callers have come after one that
             // brings them nothing.
-            let is_outgrown = age <= s.rtt.percent(50)
+            let is_outgrown = self.has_just_left(s)
                 && plan.want > sent.want.percent(110)
                 && plan.waiting.mul_div(s.rtt.0, age.max(s.rtt.percent(10)).0) > sent.want;
             // The first of a flood's requests showed too little of its demand.
-            let is_understated = age <= s.rtt.percent(50)
+            let is_understated = self.has_just_left(s)
                 && !sent.serves_waiting
                 && self.early < EARLY_MAX
                 && plan.asks_more
