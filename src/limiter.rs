@@ -65,6 +65,11 @@ pub use decide::{Decide, Limiter};
 pub use pool_view::PoolView;
 pub use shared::Core;
 
+/// Ignores poisoning, so that one request's panic does not fail all later ones.
+fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+}
+
 #[cfg(test)]
 mod testing;
 #[cfg(test)]

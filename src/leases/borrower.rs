@@ -153,6 +153,7 @@ impl Borrower {
         Decision {
             plan: advice.plan.filter(|_| due.is_some_and(|due| due <= s.now)),
             low_water: advice.low_water,
+            least_claim: advice.least_claim,
             keeps_waiting,
             has_refilled: advice.has_refilled,
             again_at: times

@@ -24,11 +24,6 @@ use crate::quota::verdict::{
 };
 use crate::store::{ChargeOutcome, Taken, TakenCharge};
 
-/// The verdict while the policies or cluster time are unknown.
-pub(super) fn undecided(request: &Request<'_>) -> Verdict {
-    Verdict::undecided(request.descriptors())
-}
-
 /// One verdict per accepted charge.
 pub(super) fn per_limit(
     core: &Core,

@@ -119,11 +119,6 @@ impl PendingCharge<'_> {
         self.policy.pooled && self.count.is_some() && !self.is_override
     }
 
-    /// Whether the region may have lent some of this bucket's reserve to the pool.
-    pub(super) fn may_lend_reserve(&self) -> bool {
-        self.policy.lends_reserve && !self.is_override
-    }
-
     /// How long the charge may wait for a lease. Zero if it may not wait.
     pub(super) fn max_wait(&self) -> Micros {
         // A zero-cost check has counted the pool's tokens already.

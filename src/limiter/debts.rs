@@ -13,13 +13,14 @@
 //! Only `charge: always` charges a denied request. A retry after waiting for a lease is not charged again,
 //! and passes if the debt is gone.
 
+use super::lock;
 use crate::clock;
 use crate::pool::UncoveredDebt;
 use crate::quota::amount::Micros;
 use crate::quota::bucket::BucketId;
 use crate::store::maps::BucketMap;
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// Expired debts are swept whenever the map's size reaches a multiple of this.
 const SWEEP_EVERY: usize = 1_024;
@@ -57,7 +58,7 @@ impl RemoteDebts {
             return;
         }
         let now = clock::now();
-        let mut debts = self.lock();
+        let mut debts = lock(&self.debts);
         match uncovered {
             Some(uncovered) => {
                 debts.insert(bucket, RemoteDebt { uncovered, at: now, expires: now + uncovered.lasts });
@@ -84,7 +85,7 @@ impl RemoteDebts {
 
     /// What remains of the `max` newest debts.
     pub fn list(&self, max: usize) -> Vec<(BucketId, UncoveredDebt)> {
-        let (debts, now) = (self.lock(), clock::now());
+        let (debts, now) = (lock(&self.debts), clock::now());
         let mut running: Vec<_> = debts.iter().filter(|(_, debt)| debt.expires > now).collect();
         running.sort_unstable_by_key(|(id, debt)| (std::cmp::Reverse(debt.at), **id));
         running
@@ -96,7 +97,7 @@ impl RemoteDebts {
 
     /// The buckets that have a debt.
     pub fn buckets(&self) -> Vec<BucketId> {
-        if self.is_empty() { Vec::new() } else { self.lock().keys().copied().collect() }
+        if self.is_empty() { Vec::new() } else { lock(&self.debts).keys().copied().collect() }
     }
 
     /// Whether no bucket has a debt.
@@ -108,12 +109,8 @@ impl RemoteDebts {
         if self.is_empty() {
             return None;
         }
-        let debt = self.lock().get(bucket).copied().filter(|debt| debt.expires > now)?;
+        let debt = lock(&self.debts).get(bucket).copied().filter(|debt| debt.expires > now)?;
         Some(debt.remaining(now)).filter(|debt| (debt.tokens + debt.closed_credit).is_positive())
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BucketMap<RemoteDebt>> {
-        self.debts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -109,7 +109,7 @@ impl<S: Store> Limiter<S> {
             let active = core.active();
 
             let Some(mut charges) = matching::charges(core, &active, request, intent)? else {
-                return Ok((answer::undecided(request), None));
+                return Ok((Verdict::undecided(request.descriptors()), None));
             };
 
             let Screening { mut refusal, store_error } =

@@ -3,6 +3,7 @@
 //! A bucket of a pooled policy gets an entry only when it runs low, so sparse demand costs no
 //! memory. Everything except [`BucketDemand::changed`] is advisory.
 
+use super::lock;
 use crate::clock;
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::BucketId;
@@ -15,7 +16,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use tokio::sync::{Notify, Semaphore, SemaphorePermit};
 
 /// The default capacity of the table. Further buckets have only their reserve.
-pub const BUCKETS_MAX: usize = 1_000_000;
+pub(super) const BUCKETS_MAX: usize = 1_000_000;
 const SHARDS: usize = 64;
 /// The most requests that wait for a lease at once.
 const WAITING_MAX: usize = 10_000;
@@ -24,15 +25,15 @@ const WAITING_MAX: usize = 10_000;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RequestState {
     /// No lease is coming, so requests need not wait.
-    Idle,
+    Idle = 0,
     /// The limiter has flagged the bucket, and the lease loop has yet to act.
-    Flagged,
+    Flagged = 1,
     /// The lease loop has sent a lease request.
-    InFlight,
+    InFlight = 2,
 }
 
 /// One bucket's demand, and the last known state of its pool.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct BucketDemand {
     /// The bucket's id.
     pub bucket: BucketId,
@@ -50,6 +51,7 @@ pub struct BucketDemand {
     level: AtomicI64,
     level_at: AtomicI64,
     low_water: AtomicI64,
+    least_claim: AtomicI64,
     pool_level: AtomicI64,
     pool_level_at: AtomicI64,
     incoming: AtomicI64,
@@ -83,43 +85,11 @@ pub struct DemandSample {
     pub refunded: Tokens,
 }
 
-impl DemandSample {
-    /// An upper bound on the largest cost among waiting and denied requests.
-    pub fn largest_waiting(&self) -> Tokens {
-        self.largest.min(self.queued + self.denied)
-    }
-}
-
 impl BucketDemand {
     fn new(policy: u32, bucket: BucketId, window: Option<Window>, pool_level: Tokens) -> Self {
-        Self {
-            bucket,
-            policy,
-            window,
-            name: OnceLock::new(),
-            offered: AtomicI64::new(0),
-            largest: AtomicI64::new(0),
-            denied: AtomicI64::new(0),
-            queued: AtomicI64::new(0),
-            admitted_total: AtomicI64::new(0),
-            denied_total: AtomicI64::new(0),
-            level: AtomicI64::new(0),
-            level_at: AtomicI64::new(0),
-            low_water: AtomicI64::new(i64::MAX),
-            pool_level: AtomicI64::new(pool_level.0),
-            pool_level_at: AtomicI64::new(clock::now().0),
-            incoming: AtomicI64::new(0),
-            refunded: AtomicI64::new(0),
-            sent_seq: AtomicU64::new(0),
-            returned: AtomicI64::new(0),
-            request_state: AtomicU8::new(0),
-            awaited_since: AtomicI64::new(0),
-            partitioned: AtomicBool::new(false),
-            permits: AtomicBool::new(false),
-            installs: AtomicU64::new(0),
-            cause: Mutex::default(),
-            changed: Notify::new(),
-        }
+        let demand = Self { bucket, policy, window, low_water: i64::MAX.into(), ..Self::default() };
+        demand.set_pool_level(pool_level);
+        demand
     }
 
     /// The bucket's id without its window, if it may have standing allotments and a caller has named it.
@@ -288,9 +258,15 @@ impl BucketDemand {
         self.permits.store(true, Ordering::Release);
     }
 
-    /// Sets the level below which the limiter flags the bucket.
-    pub fn set_low_water(&self, level: Tokens) {
-        self.low_water.store(level.0, Ordering::Relaxed);
+    /// Sets the level below which the limiter flags the bucket, and [`Self::least_claim`].
+    pub fn set_marks(&self, low_water: Tokens, least_claim: Tokens) {
+        self.low_water.store(low_water.0, Ordering::Relaxed);
+        self.least_claim.store(least_claim.0, Ordering::Relaxed);
+    }
+
+    /// The lease loop claims no tokens of other regions unless they have this many to spare.
+    pub(super) fn least_claim(&self) -> Tokens {
+        Tokens(self.least_claim.load(Ordering::Relaxed))
     }
 
     /// Whether `level` is below the low-water mark.
@@ -309,12 +285,7 @@ impl BucketDemand {
 
     /// Sets the state. [`RequestState::Idle`] wakes the waiting requests.
     pub fn set_request_state(&self, request_state: RequestState) {
-        let to = match request_state {
-            RequestState::Idle => 0,
-            RequestState::Flagged => 1,
-            RequestState::InFlight => 2,
-        };
-        let was_idle = self.request_state.swap(to, Ordering::AcqRel) == 0;
+        let was_idle = self.request_state.swap(request_state as u8, Ordering::AcqRel) == 0;
         if request_state == RequestState::Idle {
             self.changed.notify_waiters();
         } else if was_idle {
@@ -378,12 +349,6 @@ pub struct DemandTable {
     len: AtomicUsize,
     capacity: usize,
     wait_slots: Semaphore,
-}
-
-impl Default for DemandTable {
-    fn default() -> Self {
-        Self::new(BUCKETS_MAX)
-    }
 }
 
 impl DemandTable {
@@ -515,11 +480,6 @@ impl DemandTable {
         let at = usize::from(bucket.0.first().copied().unwrap_or(0)) % SHARDS;
         lock(self.shards.get(at).unwrap_or(&self.shards[0]))
     }
-}
-
-/// Ignores poisoning, because the guarded data is advisory.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
 }
 
 #[cfg(test)]

@@ -19,11 +19,12 @@
 //! store clock that steps forward, or evictions. Entries therefore expire after [`DENIAL_TTL`], and a store
 //! outage may show that much later. The cache only denies, so it never widens a limit.
 
+use super::lock;
 use crate::quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
 use crate::quota::bucket::{BucketId, InitialLevel, ReserveShape};
 use crate::store::{ChargeOutcome, TakeCharge, Taken, TakenCharge};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
 /// The lifetime of a cached denial.
 pub const DENIAL_TTL: Micros = Micros::millis(100);
@@ -151,7 +152,7 @@ impl DenialCache {
 
     fn shard(&self, bucket: &BucketId) -> MutexGuard<'_, [Slot; SLOTS]> {
         let at = usize::from(bucket.0[0]) % SHARDS;
-        self.shards[at].lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.shards[at])
     }
 }
 

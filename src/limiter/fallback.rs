@@ -10,6 +10,7 @@
 //!   expired.
 //! - Permits still in use when the store returns are acquired there, under the same id.
 
+use super::lock;
 use crate::bugs::{Bug, planted};
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::{BucketId, DebtRule, InitialLevel};
@@ -20,7 +21,7 @@ use crate::store::memory::MemoryStore;
 use crate::store::{Charge, ChargeOutcome, CountCharge, Store, StoreError, Take, TakeCharge, Taken};
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use tokio::sync::OnceCell;
 
 /// The most buckets with usage to repay. At this limit the fallback denies.
@@ -111,7 +112,7 @@ impl Fallback {
         let now = self.local.now();
         let began = self.outage_began.compare_exchange(0, now.0, Ordering::Relaxed, Ordering::Relaxed);
         let began = Micros(began.map_or_else(|since| since, |_| now.0));
-        if self.debts().len().saturating_add(take.charges.len()) > DEBTS_MAX {
+        if lock(&self.debts).len().saturating_add(take.charges.len()) > DEBTS_MAX {
             return None;
         }
         let charges = take.charges.iter().map(|charge| match charge {
@@ -137,7 +138,7 @@ impl Fallback {
     }
 
     fn record_debts(&self, take: &Take, taken: &Taken) {
-        let mut debts = self.debts();
+        let mut debts = lock(&self.debts);
         for (charge, outcome) in take.charges.iter().zip(&taken.outcomes) {
             let is_taken = taken.allowed && outcome.fits();
             match charge {
@@ -178,22 +179,22 @@ impl Fallback {
             OutageDebt::Bucket { first, .. } => Some(Charge::Bucket(*first)),
             OutageDebt::Counts(all) => all.first().copied().map(Charge::Count),
         };
-        let mut take = Take::of(self.debts().values().filter_map(charge));
+        let mut take = Take::of(lock(&self.debts).values().filter_map(charge));
         take.charges.sort_by_key(Charge::bucket);
         self.pay_all(store, take).await?;
-        if self.debts().is_empty() { Ok(()) } else { Err(StoreError::Unavailable) }
+        if lock(&self.debts).is_empty() { Ok(()) } else { Err(StoreError::Unavailable) }
     }
 
     async fn pay_all<S: Store>(&self, store: &S, take: Take) -> Result<(), StoreError> {
         for charge in &take.charges {
             let bucket = charge.bucket();
-            if !self.debts().contains_key(&bucket) {
+            if !lock(&self.debts).contains_key(&bucket) {
                 continue;
             }
-            let repayment = Arc::clone(self.repayments().entry(bucket).or_default());
+            let repayment = Arc::clone(lock(&self.repayments).entry(bucket).or_default());
             let pay_once = || async {
                 let result = self.pay_one(store, charge).await;
-                self.repayments().remove(&bucket);
+                lock(&self.repayments).remove(&bucket);
                 result
             };
             (*repayment.get_or_init(pay_once).await)?;
@@ -204,7 +205,7 @@ impl Fallback {
     /// Repays the debt of one bucket. Usage that is added meanwhile remains for the next request.
     async fn pay_one<S: Store>(&self, store: &S, charge: &Charge) -> Result<(), StoreError> {
         let bucket = charge.bucket();
-        let Some(debt) = self.debts().get(&bucket).cloned() else { return Ok(()) };
+        let Some(debt) = lock(&self.debts).get(&bucket).cloned() else { return Ok(()) };
         let paid = match (&debt, charge) {
             (&OutageDebt::Bucket { tokens, debt_max, .. }, Charge::Bucket(current)) => {
                 pay(store, *current, tokens, debt_max).await?
@@ -213,20 +214,12 @@ impl Fallback {
             _ => false,
         };
         // If a concurrent request took the tokens first, the next request repays.
-        let mut debts = self.debts();
+        let mut debts = lock(&self.debts);
         if paid && debts.get_mut(&bucket).is_some_and(|current| current.subtract(&debt)) {
             debts.remove(&bucket);
             self.debt_count.store(debts.len(), Ordering::Relaxed);
         }
         Ok(())
-    }
-
-    fn repayments(&self) -> MutexGuard<'_, HashMap<BucketId, Repayment>> {
-        self.repayments.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn debts(&self) -> MutexGuard<'_, HashMap<BucketId, OutageDebt>> {
-        self.debts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -363,7 +356,7 @@ mod tests {
             assert_eq!(spend().await, 70, "two requests and one repayment: {charge:?}");
             repay().await;
             assert_eq!(spend().await, 50, "the later usage is repaid too: {charge:?}");
-            assert!(fallback.debts().is_empty() && fallback.repayments().is_empty());
+            assert!(lock(&fallback.debts).is_empty() && lock(&fallback.repayments).is_empty());
         }
     }
 }

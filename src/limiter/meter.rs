@@ -8,13 +8,14 @@
 //! Finding the least busy bucket and labelling its replacement dominate the cost. Requests for untracked
 //! buckets are therefore sampled: one in eight counts for eight.
 
+use super::lock;
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::BucketId;
 use crate::quota::redaction::Redaction;
 use crate::store::maps::{BucketMap, PolicyMap};
 use serde::{Deserialize, Serialize};
 use std::collections::HashMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
 /// The most buckets that the meter tracks.
 pub const TRACKED_MAX: usize = SHARDS * SHARD_MAX;
@@ -381,11 +382,6 @@ fn push_truncated(label: &mut String, value: &str, max: usize) {
 fn truncate(text: &str, max: usize) -> &str {
     let end = (0..=max.min(text.len())).rev().find(|end| text.is_char_boundary(*end)).unwrap_or(0);
     text.split_at(end).0
-}
-
-/// Ignores poisoning, because the guarded data is advisory.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

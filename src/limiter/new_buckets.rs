@@ -10,12 +10,13 @@
 //!
 //! [`Reason::TooManyBuckets`]: crate::quota::verdict::Reason::TooManyBuckets
 
+use super::lock;
 use crate::quota::amount::Micros;
 use crate::quota::bucket::BucketId;
 use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Mutex, OnceLock};
 use tokio::time::Instant;
 
 /// Credits accumulate for this long, to absorb a spike.
@@ -114,16 +115,12 @@ impl NewBucketLimit {
     /// Sets this daemon's part of the region's limits.
     pub fn set_limits(&self, limits: NewBucketConfig) {
         self.stored_max.store(limits.stored_max, Ordering::Relaxed);
-        self.budget().rate = limits.per_second.into();
+        lock(&self.budget).rate = limits.per_second.into();
     }
 
     /// The number of new buckets that callers have brought since the last call, admitted or not.
     pub fn take_wanted(&self) -> u64 {
-        u64::try_from(std::mem::take(&mut self.budget().wanted)).unwrap_or(u64::MAX)
-    }
-
-    fn budget(&self) -> MutexGuard<'_, Budget> {
-        self.budget.lock().unwrap_or_else(PoisonError::into_inner)
+        u64::try_from(std::mem::take(&mut lock(&self.budget).wanted)).unwrap_or(u64::MAX)
     }
 
     /// Records the number of keys in the store.
@@ -152,7 +149,7 @@ impl NewBucketLimit {
         if self.is_full() {
             return false;
         }
-        let mut budget = self.budget();
+        let mut budget = lock(&self.budget);
         budget.wanted = budget.wanted.saturating_add(buckets);
         budget.take(caller, buckets, now)
     }
@@ -170,7 +167,7 @@ impl NewBucketLimit {
                 "requests for new buckets are denied: the store has reached caller_limits.buckets"
             );
         } else if won {
-            let a_second = self.budget().rate;
+            let a_second = lock(&self.budget).rate;
             tracing::warn!(
                 a_second,
                 "requests for new buckets are denied: a caller exceeds its share of caller_limits.new_buckets_per_second"

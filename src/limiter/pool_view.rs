@@ -62,9 +62,14 @@ impl PoolView {
         self.remote().is_some()
     }
 
-    /// The tokens of a bucket outside the region's store, if the daemon has a local pool that is not busy.
-    pub fn reach(&self, policy: u32, bucket: BucketId) -> Option<Reach> {
-        self.read(|pool, raft_time, me| pool.reach(policy, bucket, raft_time, me))
+    /// What waiting could bring a bucket with this `demand`. `None` while the local pool is busy, or a replica
+    /// has no recent word of it.
+    pub fn reach(&self, policy: u32, bucket: BucketId, demand: Option<&BucketDemand>) -> Option<Reach> {
+        if let Some(pool) = self.remote() {
+            return pool.reach(&bucket);
+        }
+        let reach = self.read(|pool, raft_time, me| pool.reach(policy, bucket, raft_time, me))?;
+        Some(reach.claiming(demand.map_or(Tokens::ZERO, BucketDemand::least_claim)))
     }
 
     /// The region's standing allotment in the charge's window. A replica has its member install that.
@@ -90,7 +95,7 @@ impl PoolView {
         demand: Option<&BucketDemand>,
     ) -> Tokens {
         let read = match &self.source {
-            Source::Local(_) => self.reach(policy.id, bucket).map(Reach::level),
+            Source::Local(_) => self.reach(policy.id, bucket, None).map(Reach::level),
             Source::Member(pool) => pool.level(policy.id, bucket),
         };
         let Some(demand) = demand else { return read.unwrap_or(policy.pool_capacity) };

@@ -1,13 +1,13 @@
 //! A replica's cache of pool levels. It has no copy of the pool, so it asks its member.
-//!
-//! The levels shape `remaining`, retry hints and the answers to zero-cost checks. No level admits a token.
 
+use super::lock;
 use crate::clock;
+use crate::pool::Reach;
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::BucketId;
 use crate::store::maps::BucketMap;
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::Notify;
 
@@ -21,9 +21,8 @@ const BACKGROUND_MAX: usize = 32;
 const REFRESH_AFTER: Micros = Micros::millis(500);
 /// An older level says less than the presumption of a full pool, unless no newer one can come.
 const EXPIRE_AFTER: Micros = Micros::seconds(10);
-/// After the member had no lease for a bucket, its requests do not wait for this long. Otherwise each request
-/// above the limit would cost two messages and a second take.
-const DECLINED_FOR: Micros = Micros::millis(250);
+/// A reach denies requests without a wait for this long. Resets and refunds elsewhere go unseen meanwhile.
+const REACH_AGE_MAX: Micros = Micros::millis(250);
 /// The longest that a request waits for a level.
 const WAIT_MAX: Duration = Duration::from_millis(100);
 
@@ -49,8 +48,9 @@ struct State {
 struct Cached {
     /// With the time of its arrival.
     level: Option<(Tokens, Micros)>,
+    /// It came with the level.
+    reach: Option<Reach>,
     asked_at: Micros,
-    declined_until: Micros,
 }
 
 impl State {
@@ -65,7 +65,7 @@ impl State {
 impl RemotePool {
     /// The last known level. Asks for a newer one in the background.
     pub fn level(&self, policy: u32, bucket: BucketId) -> Option<Tokens> {
-        let (mut state, now) = (self.state(), clock::now());
+        let (mut state, now) = (lock(&self.state), clock::now());
         let cached = state.levels.get(&bucket).copied();
         if cached.is_none_or(|c| now >= c.asked_at + REFRESH_AFTER) && state.inquiries.len() < BACKGROUND_MAX
         {
@@ -85,13 +85,17 @@ impl RemotePool {
     pub(super) async fn refresh(&self, policy: u32, bucket: BucketId, age_max: Micros) {
         let now = clock::now();
         let is_fresh = || {
-            self.state().levels.get(&bucket).and_then(|c| c.level).is_some_and(|(_, at)| at + age_max >= now)
+            lock(&self.state)
+                .levels
+                .get(&bucket)
+                .and_then(|c| c.level)
+                .is_some_and(|(_, at)| at + age_max >= now)
         };
         if self.member_is_away() || is_fresh() {
             return;
         }
         {
-            let mut state = self.state();
+            let mut state = lock(&self.state);
             if state.inquiries.len() >= INQUIRIES_MAX {
                 return;
             }
@@ -114,43 +118,45 @@ impl RemotePool {
         let _ = tokio::time::timeout(WAIT_MAX, answered).await;
     }
 
-    /// Records that the bucket's pool is empty, and that no lease is coming.
-    pub fn decline(&self, bucket: BucketId) {
-        self.state().entry(bucket).declined_until = clock::now() + DECLINED_FOR;
+    pub(super) fn reach(&self, bucket: &BucketId) -> Option<Reach> {
+        let cached = *lock(&self.state).levels.get(bucket)?;
+        let age = Some(clock::now() - cached.level?.1).filter(|age| *age < REACH_AGE_MAX)?;
+        Some(cached.reach?.after(age))
     }
 
     /// Whether it is worth waiting for a lease. A member that is back within `wait` causes no denial.
-    pub(super) fn may_lease(&self, bucket: &BucketId, wait: Micros) -> bool {
-        let state = self.state();
-        (!self.member_is_away() || state.absence <= wait)
-            && state.levels.get(bucket).is_none_or(|c| c.declined_until <= clock::now())
+    pub(super) fn may_lease(&self, wait: Micros) -> bool {
+        !self.member_is_away() || lock(&self.state).absence <= wait
     }
 
     /// Asks for the next report to leave soon.
     pub(super) fn hurry(&self) {
-        self.state().is_awaited = true;
+        lock(&self.state).is_awaited = true;
         self.inquired.notify_one();
     }
 
     /// Whether a request waits for the next report.
     pub fn is_awaited(&self) -> bool {
-        self.state().is_awaited
+        lock(&self.state).is_awaited
     }
 
     pub fn has_inquiries(&self) -> bool {
-        !self.state().inquiries.is_empty()
+        !lock(&self.state).inquiries.is_empty()
     }
 
     /// Takes the policies and buckets to ask the member about.
     pub fn take_inquiries(&self) -> Vec<(u32, BucketId)> {
-        let mut state = self.state();
+        let mut state = lock(&self.state);
         state.is_awaited = false;
         std::mem::take(&mut state.inquiries)
     }
 
-    pub fn set_levels(&self, levels: impl Iterator<Item = (BucketId, Tokens)>) {
-        let (mut state, now) = (self.state(), clock::now());
-        levels.for_each(|(bucket, level)| state.entry(bucket).level = Some((level, now)));
+    pub fn set_levels(&self, levels: impl Iterator<Item = (BucketId, Tokens, Option<Reach>)>) {
+        let (mut state, now) = (lock(&self.state), clock::now());
+        for (bucket, level, reach) in levels {
+            let cached = state.entry(bucket);
+            (cached.level, cached.reach) = (Some((level, now)), reach);
+        }
         drop(state);
         self.answered.notify_waiters();
     }
@@ -161,11 +167,7 @@ impl RemotePool {
     }
 
     pub fn set_member_is_away(&self, is_away: bool, absence: Micros) {
-        self.state().absence = absence;
+        lock(&self.state).absence = absence;
         self.member_is_away.store(is_away, Ordering::Relaxed);
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -1,9 +1,10 @@
 //! What a member's tasks know about its region's replicas.
 
+use super::lock;
 use crate::quota::amount::Micros;
 use crate::store::Session;
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Mutex, PoisonError};
 
 /// The least time between a replica's reports of steady demand.
 pub const ROUTINE_GAP_MIN: Micros = Micros::millis(50);
@@ -58,22 +59,22 @@ impl ReplicaState {
     }
 
     pub fn set_fenced(&self, fenced: Fenced) {
-        *self.fenced.lock().unwrap_or_else(PoisonError::into_inner) = Some(fenced);
+        *lock(&self.fenced) = Some(fenced);
     }
 
     pub fn set_found_version(&self, session: Session, version: u64) {
-        *self.found.lock().unwrap_or_else(PoisonError::into_inner) = Some((session, version));
+        *lock(&self.found) = Some((session, version));
     }
 
     /// Whether replicas may have used policies newer than `version` before this session.
     pub fn may_have_used_newer(&self, version: u64, session: Session) -> bool {
-        let found = *self.found.lock().unwrap_or_else(PoisonError::into_inner);
+        let found = *lock(&self.found);
         self.are_expected() && found.is_none_or(|(by, newest)| by != session || newest > version)
     }
 
     /// Whether no replica can use policies older than `version`.
     pub fn has_fenced_version(&self, version: u64, session: Option<Session>) -> bool {
-        let fenced = self.fenced.lock().unwrap_or_else(PoisonError::into_inner);
+        let fenced = lock(&self.fenced);
         !self.are_expected() || fenced.is_some_and(|f| f.version >= version && Some(f.session) == session)
     }
 }

@@ -2,7 +2,7 @@
 
 use super::active::{ActivePolicies, ActivePolicy};
 use super::cluster_time::ClusterTime;
-use super::demand::{BucketDemand, DemandTable};
+use super::demand::{BUCKETS_MAX, BucketDemand, DemandTable};
 use super::denials::DenialCache;
 use super::fallback::Fallback;
 use super::meter::Meter;
@@ -56,7 +56,7 @@ impl Core {
             region: RegionName::default(),
             time: ClusterTime::default(),
             pool: PoolView::local(|_| {}),
-            demand: DemandTable::default(),
+            demand: DemandTable::new(BUCKETS_MAX),
             ledger_bytes_max: usize::MAX,
             new_buckets: NewBucketLimit::new(NewBucketConfig::default()),
             denials: DenialCache::default(),

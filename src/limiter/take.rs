@@ -338,6 +338,7 @@ async fn from_fallback(core: &Core, charges: &[PendingCharge<'_>], error: StoreE
     }
     let is_local = |c: &&PendingCharge<'_>| c.policy.policy.on_store_failure == OnStoreFailure::Local;
     let local = || limited().filter(is_local);
-    let lent = local().filter(|c| c.may_lend_reserve()).map(PendingCharge::bucket).collect();
+    let lent =
+        local().filter(|c| c.policy.lends_reserve && !c.is_override).map(PendingCharge::bucket).collect();
     core.fallback().take(store_call::build(local()), &lent).await
 }

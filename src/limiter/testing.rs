@@ -55,7 +55,7 @@ impl Store for CountingStore {
 }
 
 /// The store and shared state of one of two regions, with full buckets.
-fn one_of_two(policies: &[Policy], at: Micros) -> (MemoryStore, Arc<Core>) {
+fn one_of_two(policies: &[Policy], at: Micros) -> (MemoryStore, Core) {
     let memory = MemoryStore::monotonic(at);
     let session = memory.session().borrow().session().expect("a session");
     memory.mark_full(session).expect("a fresh store");
@@ -67,8 +67,7 @@ fn one_of_two(policies: &[Policy], at: Micros) -> (MemoryStore, Arc<Core>) {
         ActivePolicy::new(id, Arc::new(policy.clone()), division.as_ref(), share, None, &metrics)
     });
     let active = ActivePolicies::new(1, active.collect(), true, &metrics);
-    let core = Arc::new(Core::new(active, metrics, MemoryStore::monotonic(at)));
-    (memory, core)
+    (memory, Core::new(active, metrics, MemoryStore::monotonic(at)))
 }
 
 /// One of two regions, without a lease loop.
@@ -92,8 +91,12 @@ impl Region {
 
     /// A region whose store clock starts at `start`.
     pub fn at(policies: &[Policy], start: Micros) -> Self {
+        Self::wired(policies, start, |core| core)
+    }
+
+    pub fn wired(policies: &[Policy], start: Micros, wire: impl FnOnce(Core) -> Core) -> Self {
         let (memory, core) = one_of_two(policies, start);
-        let (takes, down) = (Arc::default(), Arc::default());
+        let (core, takes, down) = (Arc::new(wire(core)), Arc::default(), Arc::default());
         let store = CountingStore { memory, takes, down, yields: false };
         Self { limiter: Limiter::new(store.clone(), Arc::clone(&core)), store, core }
     }

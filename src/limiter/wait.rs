@@ -3,7 +3,6 @@
 use super::active::ActivePolicies;
 use super::charge::{BucketLimit, PendingCharge, Usage};
 use super::demand::{RequestState, WaitGuard};
-use super::remote_pool::RemotePool;
 use super::shared::Core;
 use super::{outlook, store_call};
 use crate::quota::amount::{Micros, Tokens};
@@ -11,7 +10,6 @@ use crate::store::{Store, Taken};
 use crate::telemetry::metrics::WaitOutcome;
 use crate::telemetry::trace;
 use crate::trace_span;
-use std::sync::Arc;
 use tokio::time::Instant;
 use tracing::Instrument as _;
 use tracing::field::Empty;
@@ -35,7 +33,7 @@ pub(super) async fn for_lease<S: Store>(
         return None;
     }
     let until = Instant::now() + time.to_duration();
-    let Waited { outcome, retried } = try_wait(core, store, charges, taken, until).await?;
+    let (outcome, retried) = try_wait(core, store, charges, taken, until).await?;
     // Only a request that was certainly not charged may start again.
     let is_uncharged = retried.as_ref().is_some_and(|retried| !retried.allowed)
         && charges.iter().all(|pending| pending.usage == Usage::Fitting);
@@ -53,12 +51,6 @@ pub(super) async fn for_lease<S: Store>(
     }
     let has_turned = || window_left(core, &lacking(charges, taken)) == Some(Micros::ZERO);
     (is_uncharged && Instant::now() < until && has_turned()).then_some(until)
-}
-
-struct Waited {
-    outcome: WaitOutcome,
-    /// The last retry's answer, unless it failed.
-    retried: Option<Taken>,
 }
 
 /// The enforced charges that did not fit.
@@ -92,8 +84,10 @@ fn max_wait(core: &Core, charges: &[PendingCharge<'_>], taken: &Taken) -> Option
         return None;
     }
     let wait = lacking.iter().map(|c| c.max_wait()).min().filter(|wait| wait.is_positive())?;
-    let may_lease = |pool: &Arc<RemotePool>| lacking.iter().all(|c| pool.may_lease(&c.bucket(), wait));
-    core.pool().remote().is_none_or(may_lease).then_some(wait)
+    let mut limited = charges.iter().filter(|c| c.is_limited()).zip(&taken.outcomes);
+    let is_over =
+        limited.any(|(c, got)| !got.fits() && c.is_enforced() && outlook::is_out_of_reach(core, c, got));
+    (!is_over && core.pool().remote().is_none_or(|pool| pool.may_lease(wait))).then_some(wait)
 }
 
 /// Whether some charge cannot fit within `time`. The request is then denied at once for want of a lease,
@@ -110,14 +104,14 @@ fn is_too_short(core: &Core, charges: &mut [PendingCharge<'_>], taken: &Taken, t
     true
 }
 
-/// Waits and retries until `until`. Returns `None` if too many requests wait already.
+/// Counts the request as waiting while [`until_granted`] runs. Returns `None` if too many requests wait already.
 async fn try_wait<S: Store>(
     core: &Core,
     store: &S,
     charges: &mut [PendingCharge<'_>],
     taken: &Taken,
     until: Instant,
-) -> Option<Waited> {
+) -> Option<(WaitOutcome, Option<Taken>)> {
     let lacking = lacking(charges, taken);
     let _slot = core.demand().reserve_wait()?;
     let mut guards = Vec::with_capacity(lacking.len());
@@ -146,11 +140,11 @@ async fn try_wait<S: Store>(
             pending.policy.metrics.waited(outcome, began.elapsed());
         }
     }
-    Some(Waited { outcome, retried })
+    Some((outcome, retried))
 }
 
-/// Retries on every change until the request fits, no lease is coming, or `until`. The answer is `None`
-/// if a retry fails.
+/// Retries on every change until the request fits, no lease is coming, or `until`. Returns the last retry's
+/// answer too, unless it failed.
 async fn until_granted<S: Store>(
     core: &Core,
     store: &S,

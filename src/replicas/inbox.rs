@@ -45,7 +45,7 @@ struct Inbox<'a, S> {
     /// The waiters that have a future in `outcomes`.
     watched: BTreeSet<Waiter>,
     outcomes: FuturesUnordered<BoxFuture<'a, (Waiter, u32, Option<LeaseOutcome>)>>,
-    unsent: BTreeMap<u64, Vec<BucketNews>>,
+    unsent: BTreeMap<u64, News>,
     writes: FuturesUnordered<BoxFuture<'a, Result<(), StoreError>>>,
 }
 
@@ -97,9 +97,8 @@ pub(super) async fn run<S: ReplicaLink>(
                 next = receive(store, Mailbox::Member).boxed();
             }
         }
-        for (replica, buckets) in std::mem::take(&mut inbox.unsent) {
-            let news = encode(&News { has_published: false, buckets });
-            inbox.write(store.send(Mailbox::Replica(replica), news).boxed());
+        for (replica, news) in std::mem::take(&mut inbox.unsent) {
+            inbox.write(store.send(Mailbox::Replica(replica), encode(&news)).boxed());
         }
     }
 }
@@ -124,6 +123,9 @@ impl<'a, S: ReplicaLink> Inbox<'a, S> {
             let name = report.names.get(at).copied().flatten();
             if self.add_demand(report.from, (demand, name), shared).is_none() && demand.awaits_outcome {
                 self.reply((report.from, demand.bucket), demand.policy, Some(LeaseOutcome::Nothing));
+            } else if demand.sample.denied.is_positive() {
+                // With a recent reach, the replica denies a tenant above its limit without a wait.
+                self.reply((report.from, demand.bucket), demand.policy, None);
             }
         }
         for (policy, bucket) in report.inquiries {
@@ -209,17 +211,15 @@ impl<'a, S: ReplicaLink> Inbox<'a, S> {
 
     fn reply(&mut self, (replica, bucket): Waiter, policy: u32, outcome: Option<LeaseOutcome>) {
         let demand = self.core.demand().get(policy, &bucket);
-        let pool_level = self
-            .core
-            .pool()
-            .reach(policy, bucket)
-            .map(Reach::level)
-            .or(demand.as_ref().map(|d| d.pool_level()));
+        let reach = self.core.pool().reach(policy, bucket, demand.as_deref());
+        let pool_level = reach.map(Reach::level).or(demand.as_ref().map(|d| d.pool_level()));
         let Some(pool_level) = pool_level else { return };
         let (incoming, is_partitioned) =
             demand.map(|d| (d.incoming(), d.is_partitioned())).unwrap_or_default();
         let news = BucketNews { policy, bucket, pool_level, incoming, is_partitioned, outcome };
-        self.unsent.entry(replica).or_default().push(news);
+        let unsent = self.unsent.entry(replica).or_default();
+        unsent.buckets.push(news);
+        unsent.reaches.push(reach);
     }
 
     fn open(&mut self, request: &OpenRequest) -> Option<()> {

@@ -7,6 +7,7 @@
 use crate::limiter::cluster_time::Agreed;
 use crate::limiter::demand::DemandSample;
 use crate::limiter::meter::{Decisions, MeterReading};
+use crate::pool::Reach;
 use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::bucket::BucketId;
 use crate::quota::calendar::Window;
@@ -142,6 +143,9 @@ pub(super) struct News {
     /// There is a publication that should not wait for the replica's next look.
     pub has_published: bool,
     pub buckets: Vec<BucketNews>,
+    /// What waiting could bring each of `buckets`.
+    #[serde(deserialize_with = "if_present")]
+    pub reaches: Vec<Option<Reach>>,
 }
 
 /// See [`BucketDemand`](crate::limiter::demand::BucketDemand).
@@ -168,7 +172,7 @@ mod tests {
 
     #[test]
     fn appended_fields_are_ignored_and_other_formats_are_refused() {
-        let news = encode(&(News { has_published: true, buckets: Vec::new() }, "a later field"));
+        let news = encode(&(News { has_published: true, ..News::default() }, "a later field"));
         assert!(decode::<News>(&news).unwrap().has_published);
         assert!(decode::<News>(&[&[FORMAT + 1], &news[1..]].concat()).is_none());
         assert!(decode::<News>(&news[..2]).is_none());
@@ -181,6 +185,12 @@ mod tests {
             let region = NewBuckets { per_second: 600, wanted: wanted.iter().sum(), ..NewBuckets::default() };
             assert_eq!(wanted.map(|wanted| region.share(2, wanted)), shares);
         }
+    }
+
+    #[test]
+    fn news_without_reaches_is_read() {
+        let bytes = encode(&(true, Vec::<BucketNews>::new()));
+        assert!(decode::<News>(&bytes).is_some_and(|news| news.has_published && news.reaches.is_empty()));
     }
 
     #[test]

@@ -10,6 +10,7 @@ use crate::limiter::Core;
 use crate::limiter::demand::{BucketDemand, DemandSample, RequestState};
 use crate::limiter::remote_pool::RemotePool;
 use crate::limiter::replica_state::ROUTINE_GAP_MIN;
+use crate::pool::Reach;
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::BucketId;
 use crate::store::accounts::RemoteAccounts;
@@ -142,15 +143,22 @@ impl<S: ReplicaLink> Reporter<'_, S> {
         if news.has_published || self.pool.member_is_away() {
             self.published.notify_one();
         }
+        let (mut levels, mut reaches) = (Vec::new(), news.reaches.iter());
         for news in &news.buckets {
+            let mut reach = reaches.next().copied().flatten();
             if let Some(tracked) =
                 buckets.tracked.get_mut(&news.bucket).filter(|t| t.demand.policy == news.policy)
             {
                 self.core.denials().invalidate(&news.bucket);
-                tracked.on_news(news, self.pool);
+                tracked.on_news(news);
             }
+            // The lease loop got nothing, whatever other regions seem to hold.
+            if news.outcome == Some(LeaseOutcome::Nothing) && news.pool_level < Tokens::whole(1) {
+                reach = Some(Reach::default());
+            }
+            levels.push((news.bucket, news.pool_level, reach));
         }
-        self.pool.set_levels(news.buckets.iter().map(|news| (news.bucket, news.pool_level)));
+        self.pool.set_levels(levels.into_iter());
     }
 }
 
@@ -237,7 +245,7 @@ impl Tracked {
         })
     }
 
-    fn on_news(&mut self, news: &BucketNews, pool: &RemotePool) {
+    fn on_news(&mut self, news: &BucketNews) {
         let demand = &self.demand;
         demand.set_pool_level(news.pool_level);
         demand.set_incoming(news.incoming);
@@ -249,8 +257,6 @@ impl Tracked {
         self.asked = None;
         if outcome == LeaseOutcome::Installed || pool_has_enough {
             demand.notify_installed();
-        } else if news.pool_level < Tokens::whole(1) && !demand.is_permits() {
-            pool.decline(news.bucket);
         }
         demand.set_request_state(RequestState::Idle);
     }

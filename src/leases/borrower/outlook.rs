@@ -37,6 +37,7 @@ pub(super) struct Advice {
     pub(super) plan: Option<LeasePlan>,
     /// See [`Decision`](super::Decision).
     pub(super) low_water: Tokens,
+    pub(super) least_claim: Tokens,
     pub(super) has_refilled: bool,
     /// Waiting requests may be served without a further lease request.
     pub(super) tokens_may_come: bool,

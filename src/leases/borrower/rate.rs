@@ -23,7 +23,11 @@ const SLOW_IDLE_AFTER: Micros = Micros::seconds(2);
 /// A region leaves nothing free rather than less than this part of the pool.
 const REST_PERCENT: i64 = 10;
 /// A lease that holds this part of its burst is nearly full.
-const FULL_PERCENT: i64 = 75;
+const NEARLY_FULL_PERCENT: i64 = 75;
+/// A lease that is nearly full needs at most this part of itself, whatever its demand's average says.
+const NEEDED_IF_FULL_PERCENT: i64 = 75;
+/// A lease is too small to use unless, with the reserve, it holds this part of a request.
+const ROOM_PERCENT: i64 = 150;
 /// A lease changes only by more than this part of its size.
 const SLACK_PERCENT: i64 = 10;
 /// A region that wants more than it has says so this often, or the pool would forget its demand.
@@ -66,6 +70,7 @@ pub(super) fn advise(o: &Outlook<'_>) -> Advice {
     Advice {
         plan,
         low_water: p.half().max(p.least()),
+        least_claim: p.least_claim(),
         has_refilled: refill.is_some() && o.s.level >= o.largest_cost.min(o.s.waiting()),
         tokens_may_come: refill.is_some() || p.awaits_returns(),
         again_at: timers.into_iter().flatten().filter(|at| *at > o.s.now).min(),
@@ -163,38 +168,58 @@ impl<'a> Planner<'a> {
 
     /// Answers the claims of other regions.
     fn give(&self) -> Option<LeasePlan> {
-        let (o, view) = (self.o, &self.view);
-        if !view.is_claimed() || !self.burst.is_positive() {
+        if !self.view.is_claimed() || !self.burst.is_positive() {
             return None;
         }
-        let is_urgent = view.lacked_elsewhere.is_positive();
-        let is_rare = o.demand.during(TURN) < o.largest_cost.percent(25) && o.s.now >= o.last_demand + TURN;
-        let is_unused = o.s.queued == Tokens::ZERO && (is_rare || o.demand == Rate::ZERO);
-        let is_turn_over = o.s.now >= o.exchange.requested_at() + TURN;
-        let needs_room = view.room_lacked_elsewhere > view.free_burst;
-        let can_share = o.s.share.burst + view.due >= o.largest_cost.percent(150);
-        if is_unused && is_urgent || needs_room && !can_share && (is_turn_over || o.s.queued == Tokens::ZERO)
-        {
-            return Some(LeasePlan { is_urgent, ..o.plan(Holding::Rate(Hold::RESERVE), Rate::ZERO) });
+        let is_urgent = self.view.lacked_elsewhere.is_positive();
+        if is_urgent && self.is_unused() || self.is_turn_over() {
+            return Some(LeasePlan { is_urgent, ..self.o.plan(Holding::Rate(Hold::RESERVE), Rate::ZERO) });
         }
-        // A bucket that is nearly full needs less than its demand's average says.
-        let is_full = self.spare() >= self.burst.percent(FULL_PERCENT);
-        let due =
-            if is_full { view.due_of_rest.min(self.burst.percent(FULL_PERCENT)) } else { view.due_of_rest };
-        let above_due = self.burst - due.max(o.largest_cost.percent(150) - o.s.share.burst);
-        let is_unfair =
-            view.is_short_elsewhere && above_due > self.burst.percent(SLACK_PERCENT).min(view.due);
+        let tokens = self.tokens_to_give();
+        let released = tokens.max(self.burst_above_share());
+        let plan = self.keep(self.burst - released, self.o.s.level - tokens);
+        released.is_positive().then_some(LeasePlan { is_urgent: tokens.is_positive(), ..plan })
+    }
+
+    /// Whether callers have stopped, or come too rarely to need a lease.
+    fn is_unused(&self) -> bool {
+        let o = self.o;
+        let is_rare = o.demand.during(TURN) < o.largest_cost.percent(25) && o.s.now >= o.last_demand + TURN;
+        o.s.queued == Tokens::ZERO && (is_rare || o.demand == Rate::ZERO)
+    }
+
+    /// The smallest leased burst that is of use.
+    fn room(&self) -> Tokens {
+        self.o.largest_cost.percent(ROOM_PERCENT) - self.o.s.share.burst
+    }
+
+    /// Whether the burst is too small to share, and it is another region's turn.
+    fn is_turn_over(&self) -> bool {
+        let (o, view) = (self.o, &self.view);
+        let must_take_turns = view.room_lacked_elsewhere > view.free_burst && view.due < self.room();
+        must_take_turns && (o.s.queued == Tokens::ZERO || o.s.now >= o.exchange.requested_at() + TURN)
+    }
+
+    /// The spare tokens for callers in other regions, unless they are too few to help.
+    fn tokens_to_give(&self) -> Tokens {
+        let (o, lacked) = (self.o, self.view.lacked_elsewhere);
         let spare = (self.spare() - self.ahead).or_zero();
         let kept = if o.s.now < o.stops_at { spare.percent(50) } else { Tokens::ZERO };
-        let tokens = (spare - kept).max(view.lacked_elsewhere).min(spare);
-        let missing = view.lacked_elsewhere.min(o.largest_cost) - view.free_tokens;
-        let helps = is_urgent && tokens.is_positive() && tokens >= missing.percent(25);
-        if !is_unfair && !helps {
-            return None;
-        }
-        let tokens = if helps { tokens } else { Tokens::ZERO };
-        let released = tokens.max(if is_unfair { above_due } else { Tokens::ZERO });
-        Some(LeasePlan { is_urgent: helps, ..self.keep(self.burst - released, o.s.level - tokens) })
+        let tokens = (spare - kept).max(lacked).min(spare);
+        let missing = lacked.min(o.largest_cost) - self.view.free_tokens;
+        if lacked.is_positive() && tokens >= missing.percent(25) { tokens } else { Tokens::ZERO }
+    }
+
+    /// The burst beyond the region's fair share, if another region is short of its own.
+    fn burst_above_share(&self) -> Tokens {
+        let view = &self.view;
+        let is_nearly_full = self.spare() >= self.burst.percent(NEARLY_FULL_PERCENT);
+        let needed = if is_nearly_full { self.burst.percent(NEEDED_IF_FULL_PERCENT) } else { Tokens::MAX };
+        // Tokens that have just arrived for waiting requests would leave with their burst.
+        let awaited = self.o.s.waiting().min(self.o.s.level);
+        let above = self.burst - view.due_of_rest.min(needed).max(self.room()).max(awaited);
+        let is_unfair = view.is_short_elsewhere && above > self.burst.percent(SLACK_PERCENT).min(view.due);
+        if is_unfair { above } else { Tokens::ZERO }
     }
 
     /// Asks for more when the bucket runs low.
@@ -258,12 +283,17 @@ impl<'a> Planner<'a> {
         is_fraction && (needs_rate || view.free_tokens >= o.largest_cost)
     }
 
+    /// An overloaded region claims only tokens that would otherwise overflow.
+    fn least_claim(&self) -> Tokens {
+        let overflowing = self.view.held_elsewhere.1.percent(50).max(self.o.largest_cost);
+        if self.is_overloaded() { overflowing } else { Tokens::ZERO }
+    }
+
     /// Whether other regions probably have tokens that are worth a claim.
     fn are_others_useful(&self) -> bool {
-        let (o, view) = (self.o, &self.view);
+        let view = &self.view;
         let least = if self.is_overloaded() {
-            // Only tokens that would otherwise overflow.
-            view.held_elsewhere.1.percent(50).max(o.largest_cost)
+            self.least_claim()
         } else if self.lacks().is_positive() {
             (self.needs() - view.free_tokens).max(Tokens(1))
         } else {

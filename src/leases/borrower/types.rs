@@ -81,6 +81,8 @@ pub struct Decision {
     pub plan: Option<LeasePlan>,
     /// The level below which the bucket should be considered again.
     pub low_water: Tokens,
+    /// Requests need not wait for other regions' tokens unless those have this many to spare.
+    pub least_claim: Tokens,
     /// Tokens may be on their way to the waiting requests.
     pub keeps_waiting: bool,
     /// The bucket's own refill has enough for a waiting request.

@@ -4,7 +4,7 @@ use super::*;
 
 #[test]
 fn a_flagged_bucket_is_queued_once() {
-    let table = DemandTable::default();
+    let table = DemandTable::new(1);
     let demand = table.get_or_insert(1, BucketId([7; 16]), None, Tokens::ZERO).expect("the table has space");
     table.flag(&demand);
     table.flag(&demand);
@@ -16,7 +16,7 @@ fn a_flagged_bucket_is_queued_once() {
 
 #[test]
 fn an_entry_in_use_is_not_removed() {
-    let table = DemandTable::default();
+    let table = DemandTable::new(1);
     let bucket = BucketId([7; 16]);
     let demand = table.get_or_insert(1, bucket, None, Tokens::ZERO).expect("the table has space");
     let other = table.get(1, &bucket).expect("present");
@@ -29,7 +29,7 @@ fn an_entry_in_use_is_not_removed() {
 
 #[test]
 fn a_recreated_policy_gets_new_entries() {
-    let table = DemandTable::default();
+    let table = DemandTable::new(1);
     let bucket = BucketId([7; 16]);
     let old = table.get_or_insert(1, bucket, None, Tokens::ZERO).expect("the table has space");
     assert!(table.get(2, &bucket).is_none());
@@ -40,7 +40,7 @@ fn a_recreated_policy_gets_new_entries() {
 
 #[test]
 fn totals_count_final_outcomes() {
-    let table = DemandTable::default();
+    let table = DemandTable::new(1);
     let demand = table.get_or_insert(1, BucketId([1; 16]), None, Tokens::ZERO).expect("the table has space");
     for (cost, fits, admitted) in [(1, true, true), (2, true, false), (4, false, false), (-8, true, true)] {
         demand.count_verdict(Tokens(cost), fits, admitted);
@@ -50,7 +50,7 @@ fn totals_count_final_outcomes() {
 
 #[test]
 fn waiting_ends_with_its_guard() {
-    let table = DemandTable::default();
+    let table = DemandTable::new(1);
     let demand = table.get_or_insert(1, BucketId([1; 16]), None, Tokens::ZERO).expect("the table has space");
     (0..2).for_each(|_| demand.count(Tokens(6), false, Tokens::ZERO, Micros(1)));
     let first = demand.wait(Tokens(6), Tokens(10));

@@ -1,7 +1,8 @@
 //! Which requests wait, in a region whose leases never arrive.
 
-use crate::limiter::Decide as _;
 use crate::limiter::testing::{self, Region};
+use crate::limiter::{Core, Decide as _};
+use crate::pool::Reach;
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::limit::{Limit, TokenBucket, Unit};
 use crate::quota::matching::{Request, Subject};
@@ -77,4 +78,22 @@ async fn one_slow_lease_keeps_no_request_from_waiting() {
     assert_eq!(at_once(&region, 50, None), None);
     (0..400).for_each(|_| region.core.pool().note_lease(Micros::seconds(20), Micros::seconds(60)));
     assert!(at_once(&region, 50, None).is_some());
+}
+
+#[tokio::test]
+async fn a_request_that_nothing_could_serve_is_denied_at_once_and_counts_as_demand() {
+    let member =
+        Region::wired(&[waiting(5)], Micros::ZERO, |core| core.with_pool(|_, _| Some(Reach::default())));
+    let denied = at_once(&member, 50, None).expect("no wait").limits.remove(0);
+    assert_eq!((denied.reason, denied.remaining), (Reason::OverLimit, 10));
+    let demand = member.core.demand().take_flagged().pop().expect("the bucket is flagged");
+    assert_eq!(demand.take_sample().denied, Tokens::whole(50));
+
+    let replica = Region::wired(&[waiting(5)], Micros::ZERO, Core::for_replica);
+    for (reach, waits) in [(None, true), (Some(Reach::default()), false)] {
+        replica.core.pool().remote().unwrap().set_levels([(demand.bucket, Tokens::ZERO, reach)].into_iter());
+        assert_eq!(at_once(&replica, 50, None).is_none(), waits);
+    }
+    std::thread::sleep(Duration::from_millis(260));
+    assert_eq!(at_once(&replica, 50, None), None, "the member's word is too old");
 }

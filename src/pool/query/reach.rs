@@ -3,20 +3,28 @@
 use super::{allotments, debts, views};
 use crate::pool::api::Pool;
 use crate::pool::entry::RegionId;
-use crate::pool::record::LeaseRecord;
-use crate::quota::amount::{Micros, Tokens};
+use crate::pool::record::{LeaseRecord, REQUEST_AGE_MAX};
+use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::bucket::BucketId;
+use serde::{Deserialize, Serialize};
 
-/// The tokens of a quota or token bucket outside one region's store, as far as the pool knows.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+/// The tokens of a quota or token bucket outside one region's store, as far as the pool knows. Members
+/// send it to their replicas.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reach {
     level: Tokens,
+    /// What other regions' leases of a token bucket can spare.
+    spare: Tokens,
     /// The most that the pool has and other regions may return, less their debts.
     elsewhere: Tokens,
+    /// The fastest that this grows.
+    refill: Rate,
     /// The region's allotment or leased burst, as the pool counts it.
     counted: Tokens,
     /// For a token bucket: the region's last request that the pool has answered, and the tokens granted.
     granted: Option<(u64, Tokens)>,
+    /// A reset or correction may have tokens on their way to the region.
+    is_reset: bool,
 }
 
 impl Reach {
@@ -39,15 +47,21 @@ impl Reach {
             }
             None => Tokens::ZERO,
         };
-        let level = ledger.level.tokens + records().map(spare).sum();
+        let is_reset = pool
+            .reset(&bucket)
+            .is_some_and(|reset| reset.pending_for(me).is_some() || raft_time - reset.at < REQUEST_AGE_MAX);
+        let reach =
+            Self { level: ledger.level.tokens + records().map(spare).sum(), is_reset, ..Self::default() };
         let debtors = records().filter(|record| record.debt().is_positive());
         let debts: Tokens =
             debtors.map(|record| debts::debt_of(state, record.region, bucket, raft_time)).sum();
         if !capacity.windowed {
             let own = ledger.record(me);
-            let counted = own.map_or(Tokens::ZERO, |own| own.offer().1);
+            let (rate, counted) = own.map(LeaseRecord::offer).unwrap_or_default();
             let granted = Some(own.map(|own| (own.seq, own.granted)).unwrap_or_default());
-            return Some(Self { level, elsewhere: level - debts, counted, granted });
+            let spare: Tokens = records().map(|record| views::spare(&ledger, record)).sum();
+            let (elsewhere, refill) = (ledger.level.tokens + spare - debts, (capacity.rate - rate).or_zero());
+            return Some(Self { spare, elsewhere, refill, counted, granted, ..reach });
         }
         let unspent = |region: RegionId| match ledger.record(region) {
             // Tokens that pay a debt are spent on arrival.
@@ -59,7 +73,7 @@ impl Reach {
         let counted = allotments::total(state, bucket, me, pool.epoch(me).0).unwrap_or_default();
         // A ledger that is not open holds the region's standing allotment too.
         let unasked = ledger.record(me).filter(|own| own.is_unasked()).map_or(Tokens::ZERO, |own| own.burst);
-        Some(Self { level: level + unasked, elsewhere, counted: counted + unasked, granted: None })
+        Some(Self { level: reach.level + unasked, elsewhere, counted: counted + unasked, ..reach })
     }
 
     /// The tokens in the pool, and those that other regions hold beyond their reserves. Includes the
@@ -67,6 +81,21 @@ impl Reach {
     #[must_use]
     pub fn level(self) -> Tokens {
         self.level
+    }
+
+    /// For a region that claims other regions' tokens only if they have at `least` this many.
+    #[must_use]
+    pub fn claiming(self, least: Tokens) -> Self {
+        if self.spare >= least {
+            return self;
+        }
+        Self { elsewhere: self.elsewhere - self.spare, refill: Rate::ZERO, ..self }
+    }
+
+    /// The most that refill can have made of it in this `time`.
+    #[must_use]
+    pub fn after(self, time: Micros) -> Self {
+        Self { elsewhere: self.elsewhere + self.refill.during(time), ..self }
     }
 
     /// The tokens beyond those of a store that has `leased` this much capacity. What the pool counts beyond
@@ -81,6 +110,12 @@ impl Reach {
             Some((_, granted)) => moving.min(granted).or_zero(),
         };
         self.elsewhere + tokens
+    }
+
+    /// Whether waiting may bring the tokens that such a store is `lacking`. In doubt it may.
+    #[must_use]
+    pub fn may_cover(self, lacking: Tokens, leased: Tokens, last_return: (u64, Tokens)) -> bool {
+        self.is_reset || lacking <= self.elsewhere.max(self.beyond(leased, last_return))
     }
 }
 

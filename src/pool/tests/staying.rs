@@ -115,7 +115,10 @@ fn what_a_holder_returns_goes_to_a_claim_in_the_same_entry() {
 fn a_region_counts_what_another_holds_unspent() {
     let pool = leased();
     assert_eq!(pool.free(0, BUCKET, pool.raft_time()), Tokens::ZERO);
-    assert_eq!(pool.reach(0, BUCKET, pool.raft_time(), B).level(), WHOLE);
+    let reach = pool.reach(0, BUCKET, pool.raft_time(), B);
+    assert_eq!(reach.level(), WHOLE);
+    let claiming = |least| reach.claiming(least).beyond(Tokens::ZERO, Default::default());
+    assert_eq!((claiming(WHOLE), claiming(WHOLE + Tokens(1))), (WHOLE, Tokens::ZERO));
 }
 
 #[test]
