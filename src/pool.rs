@@ -19,9 +19,9 @@
 //! | `calendars`, `trail` | changes of time zone, and the audit trail |
 //! | `allocate` | the answer to a lease request: rate, allotment or permits |
 //! | `legacy` | the rules that only older logs need |
-//! | `state` | all components together |
-//! | `apply`, `restore`, `query` | functions that write and read the state |
-//! | `api`, `formats` | [`Pool`], and its older snapshot layouts |
+//! | `state` | lookups and updates that span several components |
+//! | `apply`, `restore`, `query`, `api` | the methods that write and read the [`Pool`] |
+//! | `formats` | its older snapshot layouts |
 #![deny(clippy::float_arithmetic, clippy::arithmetic_side_effects, clippy::as_conversions)]
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing)]
 #![cfg_attr(test, allow(clippy::arithmetic_side_effects, clippy::as_conversions, clippy::unwrap_used))]
@@ -59,7 +59,6 @@ mod windows;
 #[cfg(test)]
 pub(crate) mod tests;
 
-pub use api::{Pool, PoolReader};
 pub use apply::APPLIED_OPS_MAX;
 pub use clock::RaftClock;
 pub use cluster_time::ClockSample;
@@ -79,7 +78,7 @@ pub use policies::{POLICIES_MAX, PolicyView, VERSIONS_MAX};
 pub use query::allotments::Standing;
 pub use query::balance::{LedgerBalance, LedgerView};
 pub use query::debts::UncoveredDebt;
-pub use query::leases::StayingLease;
+pub use query::leases::RateLease;
 pub use query::reach::Reach;
 pub use query::views::{PermitsView, QuotaView, RateView};
 pub use query::withheld::{ChangePreview, Withheld};
@@ -88,3 +87,55 @@ pub use resets::{RESET_TEXT_MAX, RESETS_MAX, Reset};
 pub use restore::AssumeSpent;
 pub use state::BUCKETS_MAX;
 pub use trail::{CHANGES_KEPT, RecordedChange, Trail};
+
+use crate::quota::amount::Micros;
+use crate::quota::bucket::BucketId;
+use calendars::LateRegions;
+use corrections::Corrections;
+use former_ttls::FormerTtls;
+use ledger_map::LedgerMap;
+use legacy::loans::Loans;
+use liveness::Lives;
+use members::Members;
+use peaks::Peaks;
+use policies::Policies;
+use resets::Resets;
+use serde::{Deserialize, Serialize};
+use standing::StandingAllotments;
+use std::collections::BTreeSet;
+use stores::StoreIdentities;
+use windows::Windows;
+
+/// One copy of the cluster's replicated state. Only [`Pool::apply`] changes that of a running cluster.
+///
+/// Snapshots serialize this struct field by field. Any change to its layout, or to a nested type, needs a new
+/// snapshot format (see `formats`).
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Pool {
+    members: Members,
+    raft_time: Micros,
+    term: u64,
+    policies: Policies,
+    buckets: LedgerMap,
+    /// The eviction scan resumes after this bucket.
+    evict_after: Option<BucketId>,
+    resets: Resets,
+    windows: Windows,
+    /// Zero until first raised. Read it through [`Self::feature_level()`].
+    feature_level: u32,
+    loans: Loans,
+    former_ttls: FormerTtls,
+    stores: StoreIdentities,
+    corrections: Corrections,
+    trail: Trail,
+    late_regions: LateRegions,
+    gateways: Vec<GatewayConfig>,
+    /// See `Windows::after_change`.
+    never_pooled: BTreeSet<u32>,
+    peaks: Peaks,
+    liveness: Lives,
+    standing: StandingAllotments,
+}
+
+/// Reads a pool at an estimated Raft time, on behalf of a region.
+pub type PoolReader<'a> = dyn FnMut(&Pool, Micros, RegionId) + 'a;

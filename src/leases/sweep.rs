@@ -14,7 +14,7 @@ use super::borrower::Chore;
 use super::memory::{self, LedgerMemory};
 use super::region::Region;
 use crate::bugs::{Bug, planted};
-use crate::pool::{Pool, RegionId, StayingLease};
+use crate::pool::{Pool, RateLease, RegionId};
 use crate::quota::amount::Micros;
 use crate::quota::bucket::BucketId;
 use crate::quota::lease_times::IDLE_LEASE_MAX;
@@ -128,9 +128,9 @@ impl Sweep {
                 page.into_iter().filter(|&(bucket, policy)| pool.overdrawn_window(policy, bucket).is_some());
             return overdrawn.map(|(bucket, policy)| (bucket, policy, Chore::Renew)).collect();
         }
-        let page: Vec<_> = pool.staying_leases(me, self.after).take(PAGE).collect();
+        let page: Vec<_> = pool.rate_leases(me, self.after).take(PAGE).collect();
         self.after = page.get(PAGE - 1).map(|(bucket, _)| *bucket);
-        let mut leases: Vec<(BucketId, StayingLease)> =
+        let mut leases: Vec<(BucketId, RateLease)> =
             page.into_iter().filter_map(|(b, lease)| Some((b, lease?))).collect();
         let (chore, gap) = if let Some(fitting) = &mut self.fitting {
             leases.retain(|(_, lease)| fitting.is_outdated(lease) && !planted(Bug::AckBeforeShrinking));
@@ -158,7 +158,7 @@ impl Sweep {
 impl Fitting {
     /// A lease that fits needs a request too: its stored bucket may hold the tokens of a larger reserve, and
     /// would still hold them if that reserve came back.
-    fn is_outdated(&self, lease: &StayingLease) -> bool {
+    fn is_outdated(&self, lease: &RateLease) -> bool {
         (lease.is_oversized || lease.requested_at <= self.changed_at)
             && self.policies.binary_search(&lease.policy).is_ok()
     }

@@ -12,7 +12,7 @@
 //! Postcard writes fields in order and without framing, so nested structs and tuples encode like their
 //! flattened fields.
 
-use super::api::Pool;
+use super::Pool;
 use super::calendars::LateRegions;
 use super::corrections::Corrections;
 use super::entry::{GatewayConfig, LendReserve};
@@ -22,7 +22,6 @@ use super::legacy::loans::Loans;
 use super::members::{Members, MembersV4};
 use super::policies::Policies;
 use super::resets::Resets;
-use super::state::PoolState;
 use super::stores::StoreIdentities;
 use super::trail::Trail;
 use super::windows::Windows;
@@ -53,8 +52,8 @@ pub struct PoolV4 {
 impl PoolV4 {
     /// The pool in this format, or `None` above feature level 1.
     #[must_use]
-    pub fn downgrade(Pool { state }: &Pool) -> Option<impl Serialize + '_> {
-        (state.feature_level() == 1).then(|| (MembersV4::from(state.members.clone()), common_fields(state)))
+    pub fn downgrade(pool: &Pool) -> Option<impl Serialize + '_> {
+        (pool.feature_level() == 1).then(|| (MembersV4::from(pool.members.clone()), pool.common_fields()))
     }
 }
 
@@ -75,15 +74,15 @@ pub struct PoolV5 {
 impl PoolV5 {
     /// The pool in this format, or `None` if its feature level allows loans.
     #[must_use]
-    pub fn downgrade(Pool { state }: &Pool) -> Option<impl Serialize + '_> {
-        (state.feature_level() < LendReserve::FEATURE_LEVEL).then(|| v5_fields(state))
+    pub fn downgrade(pool: &Pool) -> Option<impl Serialize + '_> {
+        (pool.feature_level() < LendReserve::FEATURE_LEVEL).then(|| pool.v5_fields())
     }
 }
 
 impl From<PoolV5> for Pool {
     fn from(PoolV5 { members, common, feature_level }: PoolV5) -> Self {
         let CommonFields { raft_time, term, policies, buckets, evict_after, resets, windows } = common;
-        let state = PoolState {
+        Pool {
             members,
             raft_time,
             term,
@@ -93,9 +92,8 @@ impl From<PoolV5> for Pool {
             resets,
             windows,
             feature_level,
-            ..PoolState::default()
-        };
-        Self { state }
+            ..Pool::default()
+        }
     }
 }
 
@@ -109,14 +107,14 @@ pub struct PoolV7 {
 impl PoolV7 {
     /// The pool in this format, or `None` if it has state that only later formats hold.
     #[must_use]
-    pub fn downgrade(Pool { state }: &Pool) -> Option<impl Serialize + '_> {
-        (state.former_ttls.is_empty() && fits_v8(state)).then(|| (v5_fields(state), &state.loans))
+    pub fn downgrade(pool: &Pool) -> Option<impl Serialize + '_> {
+        (pool.former_ttls.is_empty() && pool.fits_v8()).then(|| (pool.v5_fields(), &pool.loans))
     }
 }
 
 impl From<PoolV7> for Pool {
     fn from(PoolV7 { v5, loans }: PoolV7) -> Self {
-        Self { state: PoolState { loans, ..Self::from(v5).state } }
+        Self { loans, ..Self::from(v5) }
     }
 }
 
@@ -130,14 +128,14 @@ pub struct PoolV8 {
 impl PoolV8 {
     /// The pool in this format, or `None` if it has state that only later formats hold.
     #[must_use]
-    pub fn downgrade(Pool { state }: &Pool) -> Option<impl Serialize + '_> {
-        fits_v8(state).then(|| (v5_fields(state), &state.loans, &state.former_ttls))
+    pub fn downgrade(pool: &Pool) -> Option<impl Serialize + '_> {
+        pool.fits_v8().then(|| (pool.v5_fields(), &pool.loans, &pool.former_ttls))
     }
 }
 
 impl From<PoolV8> for Pool {
     fn from(PoolV8 { v7, former_ttls }: PoolV8) -> Self {
-        Self { state: PoolState { former_ttls, ..Self::from(v7).state } }
+        Self { former_ttls, ..Self::from(v7) }
     }
 }
 
@@ -156,39 +154,41 @@ pub struct PoolV9 {
 impl PoolV9 {
     /// The pool in this format, or `None` if it has state that only later formats hold.
     #[must_use]
-    pub fn downgrade(Pool { state }: &Pool) -> Option<impl Serialize + '_> {
-        let PoolState { stores, corrections, trail, late_regions, gateways, never_pooled, .. } = state;
-        let v8 = (v5_fields(state), &state.loans, &state.former_ttls);
-        fits_v9(state).then_some((v8, stores, corrections, trail, late_regions, gateways, never_pooled))
+    pub fn downgrade(pool: &Pool) -> Option<impl Serialize + '_> {
+        let Pool { stores, corrections, trail, late_regions, gateways, never_pooled, .. } = pool;
+        let v8 = (pool.v5_fields(), &pool.loans, &pool.former_ttls);
+        pool.fits_v9().then_some((v8, stores, corrections, trail, late_regions, gateways, never_pooled))
     }
 }
 
 impl From<PoolV9> for Pool {
     fn from(PoolV9 { v8, stores, corrections, trail, late_regions, gateways, never_pooled }: PoolV9) -> Self {
-        let v8 = Self::from(v8).state;
-        Self { state: PoolState { stores, corrections, trail, late_regions, gateways, never_pooled, ..v8 } }
+        let v8 = Self::from(v8);
+        Self { stores, corrections, trail, late_regions, gateways, never_pooled, ..v8 }
     }
 }
 
-fn fits_v9(state: &PoolState) -> bool {
-    !state.leases_stay()
-}
+impl Pool {
+    fn fits_v9(&self) -> bool {
+        !self.leases_stay()
+    }
 
-fn fits_v8(state: &PoolState) -> bool {
-    fits_v9(state)
-        && state.stores.is_empty()
-        && state.corrections.is_empty()
-        && state.trail.oldest_version().is_none()
-        && state.never_pooled.is_empty()
-}
+    fn fits_v8(&self) -> bool {
+        self.fits_v9()
+            && self.stores.is_empty()
+            && self.corrections.is_empty()
+            && self.trail.oldest_version().is_none()
+            && self.never_pooled.is_empty()
+    }
 
-/// Serializes like [`PoolV5`].
-fn v5_fields(state: &PoolState) -> impl Serialize + '_ {
-    (&state.members, common_fields(state), state.feature_level)
-}
+    /// Serializes like [`PoolV5`].
+    fn v5_fields(&self) -> impl Serialize + '_ {
+        (&self.members, self.common_fields(), self.feature_level)
+    }
 
-/// Serializes like [`CommonFields`].
-fn common_fields(state: &PoolState) -> impl Serialize + '_ {
-    let PoolState { raft_time, term, policies, buckets, evict_after, resets, windows, .. } = state;
-    (raft_time, term, policies, buckets, evict_after, resets, windows)
+    /// Serializes like [`CommonFields`].
+    fn common_fields(&self) -> impl Serialize + '_ {
+        let Pool { raft_time, term, policies, buckets, evict_after, resets, windows, .. } = self;
+        (raft_time, term, policies, buckets, evict_after, resets, windows)
+    }
 }

@@ -14,13 +14,12 @@
 //!   the restore settles, when the old cluster's permits have expired.
 //! - **Epochs and node ids** skip past any that the old cluster can have used, so its messages are ignored.
 
-use super::apply::changes;
+use super::Pool;
 use super::entry::{Applied, FEATURE_LEVEL, PolicyOutcome, RegionId, SetPolicies};
 use super::legacy::loans::Loans;
 use super::members::{MemberPhase, REGIONS_MAX};
 use super::policies::Returning;
 use super::standing::StandingAllotments;
-use super::state::PoolState;
 use super::windows::Windows;
 use crate::quota::amount::Tokens;
 use crate::quota::bucket::InitialLevel;
@@ -37,93 +36,102 @@ pub enum AssumeSpent {
     AsKnown,
 }
 
-/// Implements [`Pool::restored`](crate::pool::Pool::restored).
-pub(super) fn restored(
-    mut state: PoolState,
-    members: &[RegionName],
-    witnesses: &[RegionName],
-    spent: AssumeSpent,
-) -> Option<PoolState> {
-    let serving = members.iter().filter(|name| !witnesses.contains(name)).count();
-    if state.members.names().is_empty() || serving == 0 || members.len() > REGIONS_MAX {
-        return None;
-    }
-    state.raise_feature_level(FEATURE_LEVEL);
-    let policies: Vec<Policy> = state.policies.iter().map(|(_, policy, _)| Policy::clone(policy)).collect();
-    replace_members(&mut state, members, witnesses)?;
-    state.resets.clear();
-    state.liveness.end_all();
-    state.standing = StandingAllotments::default();
-    state.windows.clocks.forget();
-    // Loans are timed by the old leaders' clocks.
-    state.loans = Loans::default();
-    if spent == AssumeSpent::All {
-        state.corrections.clear();
-    }
-    // Counted limits keep their state in the stores. Quotas keep their ledgers only if known spending is
-    // trusted.
-    let stays = |policy: &Policy| match CountKind::of(&policy.limit) {
-        Some(_) => true,
-        None => policy.period().is_some() && spent == AssumeSpent::AsKnown,
-    };
-    let first = members.iter().find(|name| !witnesses.contains(name))?;
-    let kept = policies.iter().filter(|policy| stays(policy)).map(|policy| {
-        match policy.leases_permits() && spent == AssumeSpent::All {
-            true => assigned_to(policy, first),
-            false => policy.clone(),
-        }
-    });
-    let kept = kept.collect();
-    try_set_policies(&mut state, kept)?;
-    let exhausted = state.windows.exhaust_removed(&state.policies);
-    state.peaks.distrust(exhausted.into_iter());
-    try_set_policies(&mut state, policies)?;
-    state.advance(|_| true);
-    let before = Windows::before_change(&state.policies);
-    state.policies.redivide(&state.members, state.raft_time, state.feature_level());
-    state.cap_moved_shares(before);
-    state.advance(|_| true);
-    if spent == AssumeSpent::All {
-        state.policies.set_counted_initial_levels(InitialLevel { level: Tokens::ZERO, at: state.raft_time });
-    }
-    Some(state)
-}
-
-/// Gives each of `members` a new node id and epoch, and removes all others.
-fn replace_members(state: &mut PoolState, members: &[RegionName], witnesses: &[RegionName]) -> Option<()> {
-    state.advance(|_| true);
-    state.members.skip_ahead();
-    let removed: Vec<RegionId> =
-        state.members.all().filter(|m| !members.contains(&m.name)).map(|m| m.id).collect();
-    for region in removed {
-        state.members.dismiss(region);
-        state.policies.retire(region, state.raft_time, state.feature_level());
-    }
-    for name in members {
-        // Active and leaving members alike return as new incarnations.
-        if let Some(known) = state.members.find(name) {
-            state.members.dismiss(known);
-        }
-        if !state.members.has_room(name) {
+impl Pool {
+    /// Turns a backup into the first state of a new cluster. `members` must be sorted and include the
+    /// `witnesses`. The result is deterministic, so every member computes the same.
+    ///
+    /// Returns `None` if all members are witnesses or there are too many. It also does if the backup was
+    /// never founded, or has too many unsettled versions.
+    #[must_use]
+    pub fn restored(
+        mut self,
+        members: &[RegionName],
+        witnesses: &[RegionName],
+        spent: AssumeSpent,
+    ) -> Option<Pool> {
+        let serving = members.iter().filter(|name| !witnesses.contains(name)).count();
+        if self.members.names().is_empty() || serving == 0 || members.len() > REGIONS_MAX {
             return None;
         }
-        let region = state.members.add(name, witnesses.contains(name))?;
-        debug_assert_eq!(state.members.phase(region), MemberPhase::Active);
-        if witnesses.contains(name) {
-            state.policies.add_witness(region, state.feature_level());
-            state.policies.retire(region, state.raft_time, state.feature_level());
-        } else {
-            state.policies.require_ack(region, state.feature_level());
+        self.raise_feature_level(FEATURE_LEVEL);
+        let policies: Vec<Policy> =
+            self.policies.iter().map(|(_, policy, _)| Policy::clone(policy)).collect();
+        self.replace_members(members, witnesses)?;
+        self.resets.clear();
+        self.liveness.end_all();
+        self.standing = StandingAllotments::default();
+        self.windows.clocks.forget();
+        // Loans are timed by the old leaders' clocks.
+        self.loans = Loans::default();
+        if spent == AssumeSpent::All {
+            self.corrections.clear();
         }
+        // Counted limits keep their state in the stores. Quotas keep their ledgers only if known spending is
+        // trusted.
+        let stays = |policy: &Policy| match CountKind::of(&policy.limit) {
+            Some(_) => true,
+            None => policy.period().is_some() && spent == AssumeSpent::AsKnown,
+        };
+        let first = members.iter().find(|name| !witnesses.contains(name))?;
+        let kept = policies.iter().filter(|policy| stays(policy)).map(|policy| {
+            match policy.leases_permits() && spent == AssumeSpent::All {
+                true => assigned_to(policy, first),
+                false => policy.clone(),
+            }
+        });
+        let kept = kept.collect();
+        self.try_set_policies(kept)?;
+        let exhausted = self.windows.exhaust_removed(&self.policies);
+        self.peaks.distrust(exhausted.into_iter());
+        self.try_set_policies(policies)?;
+        self.advance(|_| true);
+        let before = Windows::before_change(&self.policies);
+        self.policies.redivide(&self.members, self.raft_time, self.feature_level());
+        self.cap_moved_shares(before);
+        self.advance(|_| true);
+        if spent == AssumeSpent::All {
+            self.policies
+                .set_counted_initial_levels(InitialLevel { level: Tokens::ZERO, at: self.raft_time });
+        }
+        Some(self)
     }
-    state.advance(|_| true);
-    Some(())
-}
 
-fn try_set_policies(state: &mut PoolState, policies: Vec<Policy>) -> Option<()> {
-    let set = SetPolicies { expected: None, policies };
-    let outcome = changes::set_policies(state, &set, Returning::StartsEmpty, &mut Applied::default());
-    matches!(outcome, PolicyOutcome::Set(_)).then_some(())
+    /// Gives each of `members` a new node id and epoch, and removes all others.
+    fn replace_members(&mut self, members: &[RegionName], witnesses: &[RegionName]) -> Option<()> {
+        self.advance(|_| true);
+        self.members.skip_ahead();
+        let removed: Vec<RegionId> =
+            self.members.all().filter(|m| !members.contains(&m.name)).map(|m| m.id).collect();
+        for region in removed {
+            self.members.dismiss(region);
+            self.policies.retire(region, self.raft_time, self.feature_level());
+        }
+        for name in members {
+            // Active and leaving members alike return as new incarnations.
+            if let Some(known) = self.members.find(name) {
+                self.members.dismiss(known);
+            }
+            if !self.members.has_room(name) {
+                return None;
+            }
+            let region = self.members.add(name, witnesses.contains(name))?;
+            debug_assert_eq!(self.members.phase(region), MemberPhase::Active);
+            if witnesses.contains(name) {
+                self.policies.add_witness(region, self.feature_level());
+                self.policies.retire(region, self.raft_time, self.feature_level());
+            } else {
+                self.policies.require_ack(region, self.feature_level());
+            }
+        }
+        self.advance(|_| true);
+        Some(())
+    }
+
+    fn try_set_policies(&mut self, policies: Vec<Policy>) -> Option<()> {
+        let set = SetPolicies { expected: None, policies };
+        let outcome = self.set_policies(&set, Returning::StartsEmpty, &mut Applied::default());
+        matches!(outcome, PolicyOutcome::Set(_)).then_some(())
+    }
 }
 
 /// The same limit assigned entirely to one region, which leaves the pool empty.

@@ -1,68 +1,34 @@
-//! The replicated state, and the lookups that span several of its components.
+//! The lookups and updates that span several components of the [`Pool`].
 
-use super::calendars::{self, LateRegions};
+use super::Pool;
+use super::calendars::{self};
 use super::capacity::PoolCapacity;
 use super::corrections::{Correction, Corrections};
 use super::entry::{GatewayConfig, LEASES_STAY, RegionId, StoreData};
-use super::former_ttls::FormerTtls;
 use super::ledger::Ledger;
-use super::ledger_map::LedgerMap;
 use super::legacy::loans::{BucketLoans, Loans};
 use super::liveness::Lives;
-use super::members::{MemberPhase, Members};
-use super::peaks::{Peaks, RECORDS_PEAKS};
-use super::policies::Policies;
+use super::members::MemberPhase;
+use super::peaks::RECORDS_PEAKS;
 use super::policies::slot::{KEEPS_UNSPENT, PolicySlot};
 use super::record::LeaseRecord;
-use super::resets::{Reset, Resets};
-use super::standing::{Revision, StandingAllotments};
-use super::stores::StoreIdentities;
-use super::trail::Trail;
+use super::resets::Reset;
+use super::standing::Revision;
 use super::windows::{QuotaBeforeChange, Windows};
 use crate::quota::amount::Micros;
 use crate::quota::bucket::BucketId;
 use crate::quota::calendar::Window;
 use crate::quota::policy::Share;
-use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
 
 /// The most buckets with a ledger. For further buckets the pool refuses lease requests, and regions use only
 /// their reserves.
 pub const BUCKETS_MAX: usize = 4_000_000;
 
-/// The components of the replicated state.
-///
-/// Snapshots serialize this struct field by field. Any change to its layout, or to a nested type, needs a new
-/// snapshot format (see [`formats`](super::formats)).
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct PoolState {
-    pub(super) members: Members,
-    pub(super) raft_time: Micros,
-    pub(super) term: u64,
-    pub(super) policies: Policies,
-    pub(super) buckets: LedgerMap,
-    /// The eviction scan resumes after this bucket.
-    pub(super) evict_after: Option<BucketId>,
-    pub(super) resets: Resets,
-    pub(super) windows: Windows,
-    /// Zero until first raised. Read it through [`Self::feature_level()`].
-    pub(super) feature_level: u32,
-    pub(super) loans: Loans,
-    pub(super) former_ttls: FormerTtls,
-    pub(super) stores: StoreIdentities,
-    pub(super) corrections: Corrections,
-    pub(super) trail: Trail,
-    pub(super) late_regions: LateRegions,
-    pub(super) gateways: Vec<GatewayConfig>,
-    /// See [`Windows::after_change`].
-    pub(super) never_pooled: BTreeSet<u32>,
-    pub(super) peaks: Peaks,
-    pub(super) liveness: Lives,
-    pub(super) standing: StandingAllotments,
-}
-
-impl PoolState {
-    pub(super) fn feature_level(&self) -> u32 {
+impl Pool {
+    /// The feature level that all members support, according to the log. A member below it cannot take part
+    /// in the cluster. See [`FEATURE_LEVEL`](super::FEATURE_LEVEL).
+    #[must_use]
+    pub fn feature_level(&self) -> u32 {
         self.feature_level.max(1)
     }
 
@@ -77,11 +43,15 @@ impl PoolState {
         self.feature_level = self.feature_level.max(level);
     }
 
-    pub(super) fn allots_quotas(&self) -> bool {
+    /// Whether the pool allots quotas, which requires that all members support it.
+    #[must_use]
+    pub fn allots_quotas(&self) -> bool {
         self.feature_level() >= StoreData::FEATURE_LEVEL
     }
 
-    pub(super) fn leases_stay(&self) -> bool {
+    /// Whether leases of token buckets stay, which requires that all members support it.
+    #[must_use]
+    pub fn leases_stay(&self) -> bool {
         self.feature_level() >= LEASES_STAY
     }
 
@@ -89,15 +59,21 @@ impl PoolState {
         self.members.find(name).is_some_and(|region| self.members.phase(region) != MemberPhase::Removed)
     }
 
-    pub(super) fn gateway_configs(&self) -> impl Iterator<Item = &GatewayConfig> {
+    /// The gateway configurations that current members follow.
+    pub fn gateway_configs(&self) -> impl Iterator<Item = &GatewayConfig> {
         self.gateways.iter().filter(|config| self.has_member(&config.region))
     }
 
-    pub(super) fn record(&self, bucket: BucketId, region: RegionId) -> Option<&LeaseRecord> {
+    /// A region's lease record for a bucket.
+    #[must_use]
+    pub fn record(&self, bucket: BucketId, region: RegionId) -> Option<&LeaseRecord> {
         self.buckets.get(&bucket)?.record(region)
     }
 
-    pub(super) fn usable_reserve(&self, policy: u32, region: RegionId) -> Option<Share> {
+    /// The reserve that a region may use: its share, or less while a policy change settles. `None` for an
+    /// unlimited policy, or an unknown policy or region.
+    #[must_use]
+    pub fn usable_reserve(&self, policy: u32, region: RegionId) -> Option<Share> {
         self.policies.slot(policy)?.usable(region)
     }
 
@@ -125,10 +101,10 @@ impl PoolState {
     }
 
     pub(super) fn capped_reserve_now(&self, policy: u32, region: RegionId) -> Option<(Micros, Share)> {
-        self.capped_reserve(policy, region, || self.cluster_time(self.raft_time))
+        self.capped_reserve_at(policy, region, || self.cluster_time(self.raft_time))
     }
 
-    pub(super) fn capped_reserve(
+    pub(super) fn capped_reserve_at(
         &self,
         policy: u32,
         region: RegionId,
@@ -146,7 +122,10 @@ impl PoolState {
         Some((before, share.capped_by(&self.usable_reserve(policy, region).unwrap_or_default())))
     }
 
-    pub(super) fn cluster_time(&self, raft_time: Micros) -> Option<Micros> {
+    /// The cluster time at `raft_time`, in microseconds since the Unix epoch. `None` until a majority of
+    /// members has reported a wall clock.
+    #[must_use]
+    pub fn cluster_time(&self, raft_time: Micros) -> Option<Micros> {
         self.windows.clocks.at(&self.members, raft_time.max(self.raft_time))
     }
 
@@ -157,7 +136,9 @@ impl PoolState {
         self.cluster_time(self.raft_time)
     }
 
-    pub(super) fn correction(&self, bucket: &BucketId) -> Option<&Correction> {
+    /// The details of a bucket's newest reset, if that is a correction.
+    #[must_use]
+    pub fn correction(&self, bucket: &BucketId) -> Option<&Correction> {
         let reset = self.resets.get(bucket)?;
         self.corrections.get(bucket, reset)
     }

@@ -2,7 +2,7 @@
 
 use crate::limiter::testing::{self, Region};
 use crate::limiter::{Core, Decide as _};
-use crate::pool::Reach;
+use crate::pool::{Pool, Reach, RegionId};
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::limit::{Limit, TokenBucket, Unit};
 use crate::quota::matching::{Request, Subject};
@@ -82,8 +82,8 @@ async fn one_slow_lease_keeps_no_request_from_waiting() {
 
 #[tokio::test]
 async fn a_request_that_nothing_could_serve_is_denied_at_once_and_counts_as_demand() {
-    let member =
-        Region::wired(&[waiting(5)], Micros::ZERO, |core| core.with_pool(|_, _| Some(Reach::default())));
+    let empty = |core: Core| core.with_pool(|read| read(&Pool::default(), Micros::ZERO, RegionId(0)));
+    let member = Region::wired(&[waiting(5)], Micros::ZERO, empty);
     let denied = at_once(&member, 50, None).expect("no wait").limits.remove(0);
     assert_eq!((denied.reason, denied.remaining), (Reason::OverLimit, 10));
     let demand = member.core.demand().take_flagged().pop().expect("the bucket is flagged");

@@ -16,142 +16,142 @@
 //! missing tokens once, after that commits. Until then the pool discards tokens that the region returns,
 //! because the target already includes them.
 
+use crate::pool::Pool;
 use crate::pool::allocate::allotments;
 use crate::pool::corrections::Correction;
 use crate::pool::entry::{Applied, RegionId, ResetBucket, ResetRefusal, SetBucket};
 use crate::pool::members::{Member, MemberPhase};
 use crate::pool::record::LeaseRecord;
 use crate::pool::resets::RESET_TEXT_MAX;
-use crate::pool::state::PoolState;
 use crate::quota::amount::{Level, Tokens};
 use crate::quota::calendar::Window;
 use crate::quota::policy::Share;
 
-pub(super) fn set_bucket(
-    state: &mut PoolState,
-    set: &SetBucket,
-    applied: &mut Applied,
-) -> Result<u64, ResetRefusal> {
-    let SetBucket { reset, start, left, .. } = set;
-    let ResetBucket { policy: id, bucket, by, reason } = reset;
-    if by.len() > RESET_TEXT_MAX || reason.len() > RESET_TEXT_MAX {
-        return Err(ResetRefusal::TooLong);
-    }
-    let slot = state.policies.slot(*id).ok_or(ResetRefusal::NoLimit)?;
-    let (capacity, policy) = slot.capacity().zip(slot.policy()).ok_or(ResetRefusal::NoLimit)?;
-    let window = state.open_window(slot, *start).map_err(|()| ResetRefusal::WindowOver)?;
-    if !state.resets.has_room(*bucket, state.raft_time, |policy| state.policies.slot(policy).is_some()) {
-        return Err(ResetRefusal::TooMany);
-    }
-    let (whole, pooled) = (capacity.division.burst, capacity.division.pooled);
-    let wanted = left.map_or(whole, |left| left.or_zero().min(whole));
-    let permits = policy.permits().is_some();
-    let regions: Vec<RegionId> = holders(state).map(|member| member.id).collect();
-    let targets = match window {
-        _ if permits => vec![Tokens::ZERO; regions.len()],
-        Some(window) if pooled => {
-            let served = set_quota(state, set, window, wanted, &regions)?;
-            applied.records.extend(served.into_iter().map(|region| (region, *bucket)));
-            vec![Tokens::ZERO; regions.len()]
+impl Pool {
+    pub(super) fn set_bucket(&mut self, set: &SetBucket, applied: &mut Applied) -> Result<u64, ResetRefusal> {
+        let SetBucket { reset, start, left, .. } = set;
+        let ResetBucket { policy: id, bucket, by, reason } = reset;
+        if by.len() > RESET_TEXT_MAX || reason.len() > RESET_TEXT_MAX {
+            return Err(ResetRefusal::TooLong);
         }
-        None if pooled => set_token_bucket(state, reset, wanted, &regions)?,
-        _ => {
-            // The window's caps guard against unknown spending, and the operator's figure replaces that.
-            let caps = regions.iter().map(|region| share_in(state, *id, *region, None).cap());
-            divide(wanted, &caps.collect::<Vec<_>>(), true)
+        let slot = self.policies.slot(*id).ok_or(ResetRefusal::NoLimit)?;
+        let (capacity, policy) = slot.capacity().zip(slot.policy()).ok_or(ResetRefusal::NoLimit)?;
+        let window = self.open_window(slot, *start).map_err(|()| ResetRefusal::WindowOver)?;
+        if !self.resets.has_room(*bucket, self.raft_time, |policy| self.policies.slot(policy).is_some()) {
+            return Err(ResetRefusal::TooMany);
         }
-    };
-    let number = state.resets.add(reset, regions.into_iter().zip(targets).collect(), state.raft_time);
-    let correction = Correction { number, start: *start, left: *left };
-    state.corrections.note(*bucket, correction, &state.resets);
-    Ok(number)
-}
-
-/// The regions that may hold part of a limit.
-fn holders(state: &PoolState) -> impl Iterator<Item = Member> {
-    state.members.all().filter(|member| member.phase != MemberPhase::Removed && !member.witness)
-}
-
-/// The share that a region may use, within `window` for a quota.
-fn share_in(state: &PoolState, policy: u32, region: RegionId, window: Option<Window>) -> Share {
-    let capped = state.capped_reserve_now(policy, region).zip(window);
-    let capped = capped.filter(|((before, _), window)| window.start < *before).map(|((_, share), _)| share);
-    capped.or_else(|| state.usable_reserve(policy, region)).unwrap_or_default()
-}
-
-/// Adjusts the window's total. Returns the waiting regions that received tokens.
-fn set_quota(
-    state: &mut PoolState,
-    set: &SetBucket,
-    window: Window,
-    wanted: Tokens,
-    regions: &[RegionId],
-) -> Result<Vec<RegionId>, ResetRefusal> {
-    let (policy, bucket) = (set.reset.policy, set.reset.bucket);
-    let holders: Vec<QuotaHolder> =
-        regions.iter().map(|region| holder(state, set, *region, window)).collect();
-    let left = state.with_ledger(policy, bucket, Some(window), |_, ledger, _| {
-        let unspent = holders.iter().map(|holder| holder.unspent(&ledger.records));
-        (!ledger.frozen).then(|| ledger.level.tokens + unspent.sum())
-    });
-    let left = left.ok_or(ResetRefusal::TooMany)?.ok_or(ResetRefusal::Frozen)?;
-    let overdrafts: Tokens = holders.iter().map(|holder| holder.share.overdraft).sum();
-    let added = state.corrections.added(&bucket) + wanted + overdrafts - left;
-    state.corrections.set_added(bucket, added);
-    let served = state.with_ledger(policy, bucket, Some(window), |capacity, ledger, _| {
-        allotments::distribute(capacity, ledger, None)
-    });
-    Ok(served.unwrap_or_default())
-}
-
-fn holder(state: &PoolState, set: &SetBucket, region: RegionId, window: Window) -> QuotaHolder {
-    let policy = set.reset.policy;
-    let share = share_in(state, policy, region, Some(window));
-    let moved = state.capped_reserve_now(policy, region).is_some_and(|(before, _)| window.start < before);
-    // While a raise settles, the region's reserve has yet to grow to the counted size.
-    let counted = state.policies.reserved_of(policy, region).1;
-    let reserve = if moved { share.cap() } else { counted.max(share.cap()) };
-    let epoch = state.members.epoch(region).0;
-    let spent = set.spent.iter().find(|(of, reported_epoch, _)| (*of, *reported_epoch) == (region, epoch));
-    let reported =
-        state.stores.first_epoch_with_data(region, epoch).zip(spent.map(|(.., spent)| spent.or_zero()));
-    QuotaHolder { region, share, reserve, reported }
-}
-
-/// Sets the pool's level. Returns each region's target level, including tokens under its lease.
-fn set_token_bucket(
-    state: &mut PoolState,
-    reset: &ResetBucket,
-    wanted: Tokens,
-    regions: &[RegionId],
-) -> Result<Vec<Tokens>, ResetRefusal> {
-    let reserves: Vec<Share> =
-        regions.iter().map(|region| share_in(state, reset.policy, *region, None)).collect();
-    let targets = state.with_ledger(reset.policy, reset.bucket, None, |capacity, ledger, _| {
-        if ledger.frozen {
-            return None;
-        }
-        // Each region clears its own debt when it sets its bucket.
-        ledger.clear_debts();
-        let leased = |region: &RegionId| {
-            let record = ledger.records.iter().find(|record| record.region == *region);
-            record.map_or(Tokens::ZERO, |record| record.burst)
+        let (whole, pooled) = (capacity.division.burst, capacity.division.pooled);
+        let wanted = left.map_or(whole, |left| left.or_zero().min(whole));
+        let permits = policy.permits().is_some();
+        let regions: Vec<RegionId> = self.holders().map(|member| member.id).collect();
+        let targets = match window {
+            _ if permits => vec![Tokens::ZERO; regions.len()],
+            Some(window) if pooled => {
+                let served = self.set_quota(set, window, wanted, &regions)?;
+                applied.records.extend(served.into_iter().map(|region| (region, *bucket)));
+                vec![Tokens::ZERO; regions.len()]
+            }
+            None if pooled => self.set_token_bucket(reset, wanted, &regions)?,
+            _ => {
+                // The window's caps guard against unknown spending, and the operator's figure replaces that.
+                let caps = regions.iter().map(|region| self.share_in(*id, *region, None).cap());
+                divide(wanted, &caps.collect::<Vec<_>>(), true)
+            }
         };
-        let leased: Vec<Tokens> = regions.iter().map(leased).collect();
-        let reserved: Tokens = reserves.iter().map(|reserve| reserve.burst).sum();
-        let whole = capacity.division.burst.max(reserved);
-        let targets: Vec<Tokens> =
-            reserves.iter().map(|reserve| reserve.burst.mul_div(wanted.0, whole.0)).collect();
-        let rest = wanted - targets.iter().copied().sum();
-        let in_pool = rest.min(ledger.free(capacity).1).or_zero();
-        ledger.level = Level::new(in_pool);
-        // Tokens beyond the pool's free burst go to the regions that lease the rest of the burst.
-        let extras = divide(rest - in_pool, &leased, false);
-        let targets = targets.iter().zip(extras).map(|(target, extras)| *target + extras);
-        let with_overdraft = targets.zip(&reserves).map(|(target, reserve)| target + reserve.overdraft);
-        Some(with_overdraft.collect())
-    });
-    targets.ok_or(ResetRefusal::TooMany)?.ok_or(ResetRefusal::Frozen)
+        let number = self.resets.add(reset, regions.into_iter().zip(targets).collect(), self.raft_time);
+        let correction = Correction { number, start: *start, left: *left };
+        self.corrections.note(*bucket, correction, &self.resets);
+        Ok(number)
+    }
+
+    /// The regions that may hold part of a limit.
+    fn holders(&self) -> impl Iterator<Item = Member> {
+        self.members.all().filter(|member| member.phase != MemberPhase::Removed && !member.witness)
+    }
+
+    /// The share that a region may use, within `window` for a quota.
+    fn share_in(&self, policy: u32, region: RegionId, window: Option<Window>) -> Share {
+        let capped = self.capped_reserve_now(policy, region).zip(window);
+        let capped =
+            capped.filter(|((before, _), window)| window.start < *before).map(|((_, share), _)| share);
+        capped.or_else(|| self.usable_reserve(policy, region)).unwrap_or_default()
+    }
+
+    /// Adjusts the window's total. Returns the waiting regions that received tokens.
+    fn set_quota(
+        &mut self,
+        set: &SetBucket,
+        window: Window,
+        wanted: Tokens,
+        regions: &[RegionId],
+    ) -> Result<Vec<RegionId>, ResetRefusal> {
+        let (policy, bucket) = (set.reset.policy, set.reset.bucket);
+        let holders: Vec<QuotaHolder> =
+            regions.iter().map(|region| self.quota_holder(set, *region, window)).collect();
+        let left = self.with_ledger(policy, bucket, Some(window), |_, ledger, _| {
+            let unspent = holders.iter().map(|holder| holder.unspent(&ledger.records));
+            (!ledger.frozen).then(|| ledger.level.tokens + unspent.sum())
+        });
+        let left = left.ok_or(ResetRefusal::TooMany)?.ok_or(ResetRefusal::Frozen)?;
+        let overdrafts: Tokens = holders.iter().map(|holder| holder.share.overdraft).sum();
+        let added = self.corrections.added(&bucket) + wanted + overdrafts - left;
+        self.corrections.set_added(bucket, added);
+        let served = self.with_ledger(policy, bucket, Some(window), |capacity, ledger, _| {
+            allotments::distribute(capacity, ledger, None)
+        });
+        Ok(served.unwrap_or_default())
+    }
+
+    fn quota_holder(&self, set: &SetBucket, region: RegionId, window: Window) -> QuotaHolder {
+        let policy = set.reset.policy;
+        let share = self.share_in(policy, region, Some(window));
+        let moved = self.capped_reserve_now(policy, region).is_some_and(|(before, _)| window.start < before);
+        // While a raise settles, the region's reserve has yet to grow to the counted size.
+        let counted = self.policies.reserved_of(policy, region).1;
+        let reserve = if moved { share.cap() } else { counted.max(share.cap()) };
+        let epoch = self.members.epoch(region).0;
+        let spent =
+            set.spent.iter().find(|(of, reported_epoch, _)| (*of, *reported_epoch) == (region, epoch));
+        let reported =
+            self.stores.first_epoch_with_data(region, epoch).zip(spent.map(|(.., spent)| spent.or_zero()));
+        QuotaHolder { region, share, reserve, reported }
+    }
+
+    /// Sets the pool's level. Returns each region's target level, including tokens under its lease.
+    fn set_token_bucket(
+        &mut self,
+        reset: &ResetBucket,
+        wanted: Tokens,
+        regions: &[RegionId],
+    ) -> Result<Vec<Tokens>, ResetRefusal> {
+        let reserves: Vec<Share> =
+            regions.iter().map(|region| self.share_in(reset.policy, *region, None)).collect();
+        let targets = self.with_ledger(reset.policy, reset.bucket, None, |capacity, ledger, _| {
+            if ledger.frozen {
+                return None;
+            }
+            // Each region clears its own debt when it sets its bucket.
+            ledger.clear_debts();
+            let leased = |region: &RegionId| {
+                let record = ledger.records.iter().find(|record| record.region == *region);
+                record.map_or(Tokens::ZERO, |record| record.burst)
+            };
+            let leased: Vec<Tokens> = regions.iter().map(leased).collect();
+            let reserved: Tokens = reserves.iter().map(|reserve| reserve.burst).sum();
+            let whole = capacity.division.burst.max(reserved);
+            let targets: Vec<Tokens> =
+                reserves.iter().map(|reserve| reserve.burst.mul_div(wanted.0, whole.0)).collect();
+            let rest = wanted - targets.iter().copied().sum();
+            let in_pool = rest.min(ledger.free(capacity).1).or_zero();
+            ledger.level = Level::new(in_pool);
+            // Tokens beyond the pool's free burst go to the regions that lease the rest of the burst.
+            let extras = divide(rest - in_pool, &leased, false);
+            let targets = targets.iter().zip(extras).map(|(target, extras)| *target + extras);
+            let with_overdraft = targets.zip(&reserves).map(|(target, reserve)| target + reserve.overdraft);
+            Some(with_overdraft.collect())
+        });
+        targets.ok_or(ResetRefusal::TooMany)?.ok_or(ResetRefusal::Frozen)
+    }
 }
 
 /// A region that may hold tokens of a quota.

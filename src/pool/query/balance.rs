@@ -1,8 +1,8 @@
 //! Levels and balances of ledgers, for verdicts, status pages and invariant checks.
 
+use crate::pool::Pool;
 use crate::pool::ledger::Breach;
 use crate::pool::record::LeaseRecord;
-use crate::pool::state::PoolState;
 use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::bucket::BucketId;
 use crate::quota::calendar::Window;
@@ -48,70 +48,73 @@ pub struct LedgerBalance {
     pub frozen: bool,
 }
 
-/// Implements [`Pool::free`](crate::pool::Pool::free).
-pub(in crate::pool) fn free(state: &PoolState, policy: u32, bucket: BucketId, raft_time: Micros) -> Tokens {
-    let Some(slot) = state.policies.slot(policy) else { return Tokens::ZERO };
-    let Some(capacity) = state.capacity(slot, bucket) else { return Tokens::ZERO };
-    state.ledger_at(slot, &state.as_if_opened(slot, bucket, capacity), bucket, raft_time).level.tokens
-}
-
-/// Implements [`Pool::bucket`](crate::pool::Pool::bucket).
-pub(in crate::pool) fn bucket(state: &PoolState, bucket: BucketId) -> Option<LedgerView> {
-    let policy = state.buckets.get(&bucket)?.policy;
-    let slot = state.policies.slot(policy)?;
-    let capacity = state.capacity(slot, bucket)?;
-    let ledger = state.ledger_at(slot, &capacity, bucket, state.raft_time);
-    let window = state.windows.get(bucket).map(|open| open.window);
-    let (free_rate, free_burst) = ledger.free(&capacity);
-    let (level, frozen, records) = (ledger.level.tokens, ledger.frozen, ledger.records.into_vec());
-    Some(LedgerView { bucket, policy, window, level, free_rate, free_burst, frozen, records })
-}
-
-/// Implements [`Pool::balance`](crate::pool::Pool::balance).
-pub(in crate::pool) fn balance(
-    state: &PoolState,
-    policy: u32,
-    bucket: BucketId,
-    raft_time: Micros,
-) -> Option<LedgerBalance> {
-    let slot = state.policies.slot(policy)?;
-    let capacity = state.capacity(slot, bucket).filter(|capacity| capacity.division.pooled)?;
-    let capacity = state.as_if_opened(slot, bucket, capacity);
-    let ledger = state.ledger_at(slot, &capacity, bucket, raft_time);
-    let mut leased = vec![(Rate::ZERO, Tokens::ZERO); state.members.names().len()];
-    for record in ledger.records.iter() {
-        let Some(leased) = leased.get_mut(usize::from(record.region.0)) else { continue };
-        let (rate, burst) = record.liability();
-        *leased = (leased.0 + rate, leased.1 + burst);
+impl Pool {
+    /// The level of a bucket's pool at `raft_time`.
+    #[must_use]
+    pub fn free(&self, policy: u32, bucket: BucketId, raft_time: Micros) -> Tokens {
+        let Some(slot) = self.policies.slot(policy) else { return Tokens::ZERO };
+        let Some(capacity) = self.capacity(slot, bucket) else { return Tokens::ZERO };
+        self.ledger_at(slot, &self.as_if_opened(slot, bucket, capacity), bucket, raft_time).level.tokens
     }
-    let mut on_loan = vec![Rate::ZERO; state.members.names().len()];
-    for loan in capacity.loans.kept(ledger.at) {
-        if let Some(sum) = on_loan.get_mut(usize::from(loan.region.0)) {
-            *sum += loan.rate;
+
+    /// A bucket at the pool's Raft time, if it has a ledger.
+    #[must_use]
+    pub fn bucket(&self, bucket: BucketId) -> Option<LedgerView> {
+        let policy = self.buckets.get(&bucket)?.policy;
+        let slot = self.policies.slot(policy)?;
+        let capacity = self.capacity(slot, bucket)?;
+        let ledger = self.ledger_at(slot, &capacity, bucket, self.raft_time);
+        let window = self.windows.get(bucket).map(|open| open.window);
+        let (free_rate, free_burst) = ledger.free(&capacity);
+        let (level, frozen, records) = (ledger.level.tokens, ledger.frozen, ledger.records.into_vec());
+        Some(LedgerView { bucket, policy, window, level, free_rate, free_burst, frozen, records })
+    }
+
+    /// A bucket's balance at `raft_time`, even if it has no ledger. `None` if the policy has no pool.
+    #[must_use]
+    pub fn balance(&self, policy: u32, bucket: BucketId, raft_time: Micros) -> Option<LedgerBalance> {
+        let slot = self.policies.slot(policy)?;
+        let capacity = self.capacity(slot, bucket).filter(|capacity| capacity.division.pooled)?;
+        let capacity = self.as_if_opened(slot, bucket, capacity);
+        let ledger = self.ledger_at(slot, &capacity, bucket, raft_time);
+        let mut leased = vec![(Rate::ZERO, Tokens::ZERO); self.members.names().len()];
+        for record in ledger.records.iter() {
+            let Some(leased) = leased.get_mut(usize::from(record.region.0)) else { continue };
+            let (rate, burst) = record.liability();
+            *leased = (leased.0 + rate, leased.1 + burst);
         }
+        let mut on_loan = vec![Rate::ZERO; self.members.names().len()];
+        for loan in capacity.loans.kept(ledger.at) {
+            if let Some(sum) = on_loan.get_mut(usize::from(loan.region.0)) {
+                *sum += loan.rate;
+            }
+        }
+        let void = on_loan.iter().copied().sum::<Rate>() - capacity.loans.rate(ledger.at);
+        let (free, free_burst) = ledger.free(&capacity);
+        let added = self.corrections.added(&bucket);
+        let (reserved, reserved_burst) = self.policies.reserved(policy)?;
+        let (rate, burst) = (capacity.division.rate, capacity.division.burst + capacity.division.overshoot());
+        Some(LedgerBalance {
+            whole: (rate.max(reserved + capacity.rate), (burst + added).max(reserved_burst + capacity.burst)),
+            added,
+            reserved: (reserved - on_loan.iter().copied().sum(), reserved_burst),
+            on_loan,
+            leased,
+            free: (free + void, free_burst),
+            level: ledger.level.tokens,
+            frozen: ledger.frozen,
+        })
     }
-    let void = on_loan.iter().copied().sum::<Rate>() - capacity.loans.rate(ledger.at);
-    let (free, free_burst) = ledger.free(&capacity);
-    let added = state.corrections.added(&bucket);
-    let (reserved, reserved_burst) = state.policies.reserved(policy)?;
-    let (rate, burst) = (capacity.division.rate, capacity.division.burst + capacity.division.overshoot());
-    Some(LedgerBalance {
-        whole: (rate.max(reserved + capacity.rate), (burst + added).max(reserved_burst + capacity.burst)),
-        added,
-        reserved: (reserved - on_loan.iter().copied().sum(), reserved_burst),
-        on_loan,
-        leased,
-        free: (free + void, free_burst),
-        level: ledger.level.tokens,
-        frozen: ledger.frozen,
-    })
-}
 
-/// Implements [`Pool::check`](crate::pool::Pool::check).
-pub(in crate::pool) fn check(state: &PoolState) -> Result<(), (BucketId, Breach)> {
-    state.buckets.iter().try_for_each(|(id, ledger)| {
-        let slot = state.policies.slot(ledger.policy);
-        let capacity = slot.and_then(|slot| state.capacity(slot, *id));
-        capacity.map_or(Ok(()), |capacity| ledger.check(&capacity)).map_err(|breach| (*id, breach))
-    })
+    /// Checks every ledger.
+    ///
+    /// # Errors
+    /// Returns the first bucket whose ledger does not balance.
+    pub fn check(&self) -> Result<(), (BucketId, Breach)> {
+        self.buckets.iter().try_for_each(|(id, ledger)| {
+            let slot = self.policies.slot(ledger.policy);
+            let capacity = slot.and_then(|slot| self.capacity(slot, *id));
+            capacity.map_or(Ok(()), |capacity| ledger.check(&capacity)).map_err(|breach| (*id, breach))
+        })
+    }
 }

@@ -1,7 +1,7 @@
 //! Estimates the tokens that a region would get by waiting for leases.
 
-use super::{allotments, debts, views};
-use crate::pool::api::Pool;
+use super::views;
+use crate::pool::Pool;
 use crate::pool::entry::RegionId;
 use crate::pool::record::{LeaseRecord, REQUEST_AGE_MAX};
 use crate::quota::amount::{Micros, Rate, Tokens};
@@ -27,18 +27,19 @@ pub struct Reach {
     is_reset: bool,
 }
 
+impl Pool {
+    /// The tokens that `region` could get at `raft_time`, as far as the pool knows.
+    #[must_use]
+    pub fn reach(&self, policy: u32, bucket: BucketId, raft_time: Micros, region: RegionId) -> Reach {
+        Reach::of(self, (policy, bucket), raft_time, region).unwrap_or_default()
+    }
+}
+
 impl Reach {
-    /// Implements [`Pool::reach`].
-    pub(in crate::pool) fn of(
-        pool: &Pool,
-        (policy, bucket): (u32, BucketId),
-        raft_time: Micros,
-        me: RegionId,
-    ) -> Option<Self> {
-        let state = &pool.state;
-        let slot = state.policies.slot(policy)?;
-        let capacity = state.as_if_opened(slot, bucket, state.capacity(slot, bucket)?);
-        let ledger = state.ledger_at(slot, &capacity, bucket, raft_time);
+    fn of(pool: &Pool, (policy, bucket): (u32, BucketId), raft_time: Micros, me: RegionId) -> Option<Self> {
+        let slot = pool.policies.slot(policy)?;
+        let capacity = pool.as_if_opened(slot, bucket, pool.capacity(slot, bucket)?);
+        let ledger = pool.ledger_at(slot, &capacity, bucket, raft_time);
         let records = || ledger.records.iter().filter(|record| record.region != me);
         let spare = |record: &LeaseRecord| match record.stays_in() {
             Some(_) => views::spare(&ledger, record),
@@ -53,8 +54,7 @@ impl Reach {
         let reach =
             Self { level: ledger.level.tokens + records().map(spare).sum(), is_reset, ..Self::default() };
         let debtors = records().filter(|record| record.debt().is_positive());
-        let debts: Tokens =
-            debtors.map(|record| debts::debt_of(state, record.region, bucket, raft_time)).sum();
+        let debts: Tokens = debtors.map(|record| pool.debt_of(record.region, bucket, raft_time)).sum();
         if !capacity.windowed {
             let own = ledger.record(me);
             let (rate, counted) = own.map(LeaseRecord::offer).unwrap_or_default();
@@ -68,9 +68,9 @@ impl Reach {
             Some(record) => (record.offer_burst - record.need.owed()).or_zero(),
             None => reserve(pool, policy, region, raft_time),
         };
-        let others = state.members.all().map(|member| member.id).filter(|region| *region != me);
+        let others = pool.members.all().map(|member| member.id).filter(|region| *region != me);
         let elsewhere = ledger.level.tokens + others.map(unspent).sum() - debts;
-        let counted = allotments::total(state, bucket, me, pool.epoch(me).0).unwrap_or_default();
+        let counted = pool.allotment(bucket, me, pool.epoch(me).0).unwrap_or_default();
         // A ledger that is not open holds the region's standing allotment too.
         let unasked = ledger.record(me).filter(|own| own.is_unasked()).map_or(Tokens::ZERO, |own| own.burst);
         Some(Self { level: reach.level + unasked, elsewhere, counted: counted + unasked, ..reach })

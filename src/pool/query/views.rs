@@ -1,12 +1,12 @@
 //! What a region sees of a bucket in its local pool, when it decides whether to send a lease request.
 
+use crate::pool::Pool;
 use crate::pool::allocate::{allotments, permits, rate};
 use crate::pool::capacity::PoolCapacity;
 use crate::pool::entry::RegionId;
 use crate::pool::ledger::Ledger;
 use crate::pool::members::{Member, MemberPhase};
 use crate::pool::record::LeaseRecord;
-use crate::pool::state::PoolState;
 use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::bucket::BucketId;
 
@@ -88,48 +88,6 @@ pub struct PermitsView {
     pub elsewhere: Tokens,
 }
 
-/// Implements [`Pool::rate`](crate::pool::Pool::rate).
-pub(in crate::pool) fn rate(
-    state: &PoolState,
-    (policy, bucket): (u32, BucketId),
-    raft_time: Micros,
-    (me, demand): (RegionId, Rate),
-) -> Option<RateView> {
-    let slot = state.policies.slot(policy).filter(|slot| slot.leases_rate())?;
-    let capacity = state.capacity(slot, bucket)?;
-    let ledger = state.ledger_at(slot, &capacity, bucket, raft_time);
-    let others = || ledger.records.iter().filter(|r| r.region != me);
-    let demands = || others().map(|r| (r.region, r.demand)).chain([(me, demand)]);
-    let dues = rate::fair_rates(&capacity, demands());
-    let attainable = attainable_rates(&capacity, &ledger, (me, demand), &dues);
-    let is_short = |(r, due): (&LeaseRecord, &Rate)| {
-        // A claim is answered once: its region may be partitioned by now.
-        let is_new = ledger.record(me).is_none_or(|own| own.requested_at <= r.requested_at);
-        is_new && rate::is_claiming(&ledger, r) && r.rate < due.percent(SHORT_PERCENT).min(r.demand)
-    };
-    let lacking = || others().filter(|r| rate::lacks(&ledger, r).is_positive());
-    let room = |r: &LeaseRecord| (r.largest_cost - capacity.share_of(r.region).cap() - r.burst).or_zero();
-    let held = |(rate, burst): (Rate, Tokens), (r, b)| (rate + r, burst + b);
-    let own_due = |dues: &[Rate]| rate::burst_for(&capacity, dues.last().copied().unwrap_or_default());
-    let own = ledger.record(me);
-    Some(RateView {
-        whole: capacity.division.pool(),
-        held_elsewhere: others().map(LeaseRecord::liability).fold(Default::default(), held),
-        free_burst: ledger.free(&capacity).1.or_zero(),
-        free_tokens: ledger.level.tokens,
-        spare_elsewhere: others().map(|r| spare(&ledger, r)).sum(),
-        due: own_due(&dues),
-        due_of_rest: own_due(&attainable),
-        is_shared: others().next().is_some(),
-        is_contended: demands().map(|(_, demand)| demand).sum::<Rate>() > capacity.division.rate,
-        lacked_elsewhere: others().map(|r| rate::lacks(&ledger, r)).sum(),
-        room_lacked_elsewhere: lacking().map(room).max().unwrap_or_default(),
-        is_short_elsewhere: others().zip(&attainable).any(is_short),
-        lacked_here: own.map_or(Tokens::ZERO, |r| rate::lacks(&ledger, r)),
-        spare_on_record: own.map_or(Tokens::ZERO, |r| spare(&ledger, r)),
-    })
-}
-
 /// The fair shares of the rate that silent regions leave, in the order of `dues`: the others, then `me`.
 ///
 /// A connected region soon gives back what exceeds its fair share. One that keeps it may be partitioned.
@@ -156,73 +114,124 @@ const BUSY_GAP: Micros = Micros::seconds(1);
 /// A region with less than this part of its fair share is short.
 const SHORT_PERCENT: i64 = 90;
 
+impl Pool {
+    /// A token bucket as `region` sees it at `raft_time` if its demand is `demand`. `None` if the policy
+    /// leases no rate.
+    #[must_use]
+    pub fn rate(
+        &self,
+        policy: u32,
+        bucket: BucketId,
+        raft_time: Micros,
+        me: RegionId,
+        demand: Rate,
+    ) -> Option<RateView> {
+        let slot = self.policies.slot(policy).filter(|slot| slot.leases_rate())?;
+        let capacity = self.capacity(slot, bucket)?;
+        let ledger = self.ledger_at(slot, &capacity, bucket, raft_time);
+        let others = || ledger.records.iter().filter(|r| r.region != me);
+        let demands = || others().map(|r| (r.region, r.demand)).chain([(me, demand)]);
+        let dues = rate::fair_rates(&capacity, demands());
+        let attainable = attainable_rates(&capacity, &ledger, (me, demand), &dues);
+        let is_short = |(r, due): (&LeaseRecord, &Rate)| {
+            // A claim is answered once: its region may be partitioned by now.
+            let is_new = ledger.record(me).is_none_or(|own| own.requested_at <= r.requested_at);
+            is_new && rate::is_claiming(&ledger, r) && r.rate < due.percent(SHORT_PERCENT).min(r.demand)
+        };
+        let lacking = || others().filter(|r| rate::lacks(&ledger, r).is_positive());
+        let room = |r: &LeaseRecord| (r.largest_cost - capacity.share_of(r.region).cap() - r.burst).or_zero();
+        let held = |(rate, burst): (Rate, Tokens), (r, b)| (rate + r, burst + b);
+        let own_due = |dues: &[Rate]| rate::burst_for(&capacity, dues.last().copied().unwrap_or_default());
+        let own = ledger.record(me);
+        Some(RateView {
+            whole: capacity.division.pool(),
+            held_elsewhere: others().map(LeaseRecord::liability).fold(Default::default(), held),
+            free_burst: ledger.free(&capacity).1.or_zero(),
+            free_tokens: ledger.level.tokens,
+            spare_elsewhere: others().map(|r| spare(&ledger, r)).sum(),
+            due: own_due(&dues),
+            due_of_rest: own_due(&attainable),
+            is_shared: others().next().is_some(),
+            is_contended: demands().map(|(_, demand)| demand).sum::<Rate>() > capacity.division.rate,
+            lacked_elsewhere: others().map(|r| rate::lacks(&ledger, r)).sum(),
+            room_lacked_elsewhere: lacking().map(room).max().unwrap_or_default(),
+            is_short_elsewhere: others().zip(&attainable).any(is_short),
+            lacked_here: own.map_or(Tokens::ZERO, |r| rate::lacks(&ledger, r)),
+            spare_on_record: own.map_or(Tokens::ZERO, |r| spare(&ledger, r)),
+        })
+    }
+
+    /// A quota's bucket as `region` sees it at `raft_time`, or `None` if the pool does not allot it.
+    #[must_use]
+    pub fn quota(
+        &self,
+        policy: u32,
+        bucket: BucketId,
+        raft_time: Micros,
+        region: RegionId,
+    ) -> Option<QuotaView> {
+        let slot = self.policies.slot(policy).filter(|_| self.allots_quotas())?;
+        let capacity =
+            self.capacity(slot, bucket).filter(|capacity| capacity.windowed && capacity.division.pooled)?;
+        let ledger = self.ledger_at(slot, &capacity, bucket, raft_time);
+        let unspent = |member: &Member| {
+            let record = ledger.records.iter().find(|r| r.region == member.id);
+            // A region without a record may still have its whole reserve.
+            record.map_or_else(|| slot.usable(member.id).unwrap_or_default().burst, |r| r.offer_burst)
+        };
+        let serving = self.members.all().filter(|m| m.phase == MemberPhase::Active && !m.witness);
+        let (mine, others): (Vec<_>, Vec<_>) = serving.partition(|member| member.id == region);
+        let waits =
+            |r: &&LeaseRecord| r.region != region && allotments::unmet_demand(&ledger, r).is_positive();
+        let own = ledger.records.iter().find(|r| r.region == region);
+        let left = allotments::left_for(&capacity, &ledger, Some(region));
+        let is_budget = slot.policy().is_some_and(|policy| !policy.has_short_windows());
+        let is_busy = |r: &LeaseRecord| {
+            r.region != region && !r.is_unasked() && r.demand.during(BUSY_GAP) >= r.largest_cost
+        };
+        Some(QuotaView {
+            is_drained: !left.is_positive()
+                && (is_budget || ledger.level.tokens < Tokens::ZERO || ledger.records.iter().any(is_busy)),
+            unmet: own.map_or(Tokens::ZERO, |r| allotments::unmet_demand(&ledger, r)),
+            left,
+            others_wait: ledger.records.iter().find(waits).is_some(),
+            elsewhere: others.iter().map(unspent).sum(),
+            claimed: mine.iter().map(unspent).sum(),
+            overdrawn: ledger.level.tokens < Tokens::ZERO,
+            is_shared: ledger.records.iter().any(|r| r.region != region && !r.is_unasked()),
+            is_budget,
+        })
+    }
+
+    /// A bucket's permits as `region` sees them at `raft_time`, or `None` if the policy leases none.
+    #[must_use]
+    pub fn permits(
+        &self,
+        policy: u32,
+        bucket: BucketId,
+        raft_time: Micros,
+        region: RegionId,
+    ) -> Option<PermitsView> {
+        let slot = self.policies.slot(policy)?;
+        let capacity = slot.capacity().filter(|capacity| capacity.permits)?;
+        let ledger = self.ledger_at(slot, &capacity, bucket, raft_time);
+        let (_, free) = ledger.free(&capacity);
+        let others = || ledger.records.iter().filter(|r| r.region != region);
+        let lack = others().map(|r| permits::unmet_demand(&ledger, r)).sum::<Tokens>();
+        let own = ledger.records.iter().find(|r| r.region == region);
+        Some(PermitsView {
+            unmet: own.map_or(Tokens::ZERO, |r| permits::unmet_demand(&ledger, r)),
+            free: free.or_zero(),
+            missing: (lack - free.or_zero()).or_zero().max(-free.min(Tokens::ZERO)),
+            elsewhere: others().filter(|r| r.state.live).map(|r| r.burst).sum(),
+        })
+    }
+}
+
 /// The tokens that a record's region probably has beyond its reserve: what it last reported, and the refill
 /// since that its demand has left.
 pub(super) fn spare(ledger: &Ledger, record: &LeaseRecord) -> Tokens {
     let age = ledger.at - record.requested_at;
     let refilled = record.rate.during(age) - record.demand.min(record.rate).during(age.min(DEMAND_KNOWN_FOR));
     (record.unspent() + refilled).min(record.burst).or_zero()
-}
-
-/// Implements [`Pool::quota`](crate::pool::Pool::quota).
-pub(in crate::pool) fn quota(
-    state: &PoolState,
-    policy: u32,
-    bucket: BucketId,
-    raft_time: Micros,
-    region: RegionId,
-) -> Option<QuotaView> {
-    let slot = state.policies.slot(policy).filter(|_| state.allots_quotas())?;
-    let capacity =
-        state.capacity(slot, bucket).filter(|capacity| capacity.windowed && capacity.division.pooled)?;
-    let ledger = state.ledger_at(slot, &capacity, bucket, raft_time);
-    let unspent = |member: &Member| {
-        let record = ledger.records.iter().find(|r| r.region == member.id);
-        // A region without a record may still have its whole reserve.
-        record.map_or_else(|| slot.usable(member.id).unwrap_or_default().burst, |r| r.offer_burst)
-    };
-    let serving = state.members.all().filter(|m| m.phase == MemberPhase::Active && !m.witness);
-    let (mine, others): (Vec<_>, Vec<_>) = serving.partition(|member| member.id == region);
-    let waits = |r: &&LeaseRecord| r.region != region && allotments::unmet_demand(&ledger, r).is_positive();
-    let own = ledger.records.iter().find(|r| r.region == region);
-    let left = allotments::left_for(&capacity, &ledger, Some(region));
-    let is_budget = slot.policy().is_some_and(|policy| !policy.has_short_windows());
-    let is_busy = |r: &LeaseRecord| {
-        r.region != region && !r.is_unasked() && r.demand.during(BUSY_GAP) >= r.largest_cost
-    };
-    Some(QuotaView {
-        is_drained: !left.is_positive()
-            && (is_budget || ledger.level.tokens < Tokens::ZERO || ledger.records.iter().any(is_busy)),
-        unmet: own.map_or(Tokens::ZERO, |r| allotments::unmet_demand(&ledger, r)),
-        left,
-        others_wait: ledger.records.iter().find(waits).is_some(),
-        elsewhere: others.iter().map(unspent).sum(),
-        claimed: mine.iter().map(unspent).sum(),
-        overdrawn: ledger.level.tokens < Tokens::ZERO,
-        is_shared: ledger.records.iter().any(|r| r.region != region && !r.is_unasked()),
-        is_budget,
-    })
-}
-
-/// Implements [`Pool::permits`](crate::pool::Pool::permits).
-pub(in crate::pool) fn permits(
-    state: &PoolState,
-    policy: u32,
-    bucket: BucketId,
-    raft_time: Micros,
-    region: RegionId,
-) -> Option<PermitsView> {
-    let slot = state.policies.slot(policy)?;
-    let capacity = slot.capacity().filter(|capacity| capacity.permits)?;
-    let ledger = state.ledger_at(slot, &capacity, bucket, raft_time);
-    let (_, free) = ledger.free(&capacity);
-    let others = || ledger.records.iter().filter(|r| r.region != region);
-    let lack = others().map(|r| permits::unmet_demand(&ledger, r)).sum::<Tokens>();
-    let own = ledger.records.iter().find(|r| r.region == region);
-    Some(PermitsView {
-        unmet: own.map_or(Tokens::ZERO, |r| permits::unmet_demand(&ledger, r)),
-        free: free.or_zero(),
-        missing: (lack - free.or_zero()).or_zero().max(-free.min(Tokens::ZERO)),
-        elsewhere: others().filter(|r| r.state.live).map(|r| r.burst).sum(),
-    })
 }

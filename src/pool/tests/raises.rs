@@ -110,7 +110,7 @@ fn a_raise_that_moves_shares_withholds_only_what_may_be_spent() {
     change(&mut pool, split(1_000));
     apply(&mut pool, 1, clocks(MIDNIGHT));
     assert_eq!(holdings(&pool), [0, 334, 333, 333]);
-    assert_eq!(pool.state.peaks, crate::pool::peaks::Peaks::default());
+    assert_eq!(pool.peaks, crate::pool::peaks::Peaks::default());
 }
 
 #[test]
