@@ -1,5 +1,5 @@
-//! The pool's rules, driven by plain operations. The simulation in `chaos/` checks the bound under faults, and
-//! what callers get.
+//! The pool's rules, driven by plain operations. The simulation in `chaos/` checks the bound under faults,
+//! and what callers get.
 
 mod changes;
 mod corrections;
