@@ -98,6 +98,12 @@ impl Redis {
         self.clock.as_ref().expect("it has a clock of its own").set(offset_seconds);
     }
 
+    /// Its process id.
+    #[allow(dead_code, reason = "for the benches")]
+    pub fn pid(&self) -> rustix::process::Pid {
+        self.running().pid()
+    }
+
     /// CPU time that it has used so far.
     #[allow(dead_code, reason = "for the benches")]
     pub fn cpu(&self) -> Duration {

@@ -1,0 +1,64 @@
+//! Three real regions, 80 ms apart, with a long tail of tenants: `cargo bench --bench regions`.
+//!
+//! | arguments | measures | takes |
+//! | --- | --- | --- |
+//! | none, or `-- decisions [TENANTS]` | `strict`, `split` and limitador side by side | four minutes |
+//! | `-- idle [TENANTS]` | what a million idle leases cost | up to ten minutes |
+//! | `-- faults [FAULT]` | how soon tenants are served after losing a region or its data | a minute |
+//!
+//! `DAEMON_BINARY` names another build of the daemon, and `LIMITADOR_BINARY` limitador's server.
+#![allow(clippy::disallowed_methods, reason = "tests and benchmarks measure with whatever clock they like")]
+
+mod cluster;
+mod decisions;
+mod faults;
+mod idle;
+mod limitador;
+
+#[allow(dead_code, reason = "the tests use more of it")]
+#[path = "../../tests/it/support/mod.rs"]
+mod support;
+
+use anyhow::{Context as _, anyhow, bail};
+use clap::ValueEnum as _;
+use faults::Fault;
+use std::num::NonZeroU32;
+
+#[tokio::main(worker_threads = 2)]
+async fn main() -> anyhow::Result<()> {
+    // What `cargo bench` itself adds.
+    let args: Vec<String> = std::env::args().skip(1).filter(|arg| arg != "--bench").collect();
+    match args.iter().map(String::as_str).collect::<Vec<_>>()[..] {
+        // The test runner and others list targets this way; there is nothing to list.
+        ["--list", ..] => {}
+        [] | ["decisions"] => decisions::compare(100_000).await,
+        ["decisions", tenants] => decisions::compare(number(tenants)?).await,
+        ["idle"] => idle::compare(1_000_000).await,
+        ["idle", tenants] => idle::compare(number(tenants)?).await,
+        ["faults"] => faults::measure(Fault::value_variants()).await,
+        ["faults", name] => faults::measure(&[fault(name)?]).await,
+        _ => bail!("want nothing, `decisions [TENANTS]`, `idle [TENANTS]` or `faults [FAULT]`"),
+    }
+    Ok(())
+}
+
+fn number(tenants: &str) -> anyhow::Result<u32> {
+    let number: NonZeroU32 =
+        tenants.parse().with_context(|| format!("`{tenants}`: want a number of tenants, such as 100000"))?;
+    Ok(number.get())
+}
+
+fn fault(name: &str) -> anyhow::Result<Fault> {
+    Fault::from_str(name, false)
+        .map_err(|_| anyhow!("`{name}`: want none, follower-dies, leader-dies or data-lost"))
+}
+
+fn median(values: impl IntoIterator<Item = f64>) -> f64 {
+    let mut values: Vec<f64> = values.into_iter().collect();
+    values.sort_by(f64::total_cmp);
+    values[values.len() / 2]
+}
+
+fn mib(bytes: u64) -> f64 {
+    bytes as f64 / f64::from(1 << 20)
+}
