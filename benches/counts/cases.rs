@@ -1,6 +1,7 @@
 //! The measured cases: the limiter alone, and the whole path from request bytes to response bytes, on both
 //! stores.
 
+use crate::leases;
 use crate::support::redis::Redis;
 use crate::wire::{Grpc, Http, http_request, message};
 use envoy_types::pb::envoy::service::ratelimit::v3::rate_limit_response::Code;
@@ -10,7 +11,7 @@ use quorate::limiter::new_buckets::NewBucketConfig;
 use quorate::limiter::{Core, Decide as _, Limiter};
 use quorate::quota::amount::{Micros, Tokens};
 use quorate::quota::matching::{Descriptor, Request, Subject};
-use quorate::quota::policy::RegionName;
+use quorate::quota::policy::{Mode, RegionName};
 use quorate::server::{self, Listeners, Options, Server, listen};
 use quorate::store::memory::MemoryStore;
 use quorate::store::redis::{RedisConfig, RedisStore};
@@ -33,6 +34,8 @@ policies:
   - { name: users, domain: api, match: [ { key: tenant }, { key: user } ], limit: { rate: 1000000/s, burst: 4000000000 }, mode: split }
   - { name: paths, domain: api, match: [ { key: path, value: "/v1/*" } ], limit: { rate: 1000000/s, burst: 4000000000 }, mode: split }
   - { name: none, domain: none, match: [ { key: tenant } ], limit: { rate: 1/day, burst: 1 }, mode: split }
+  - { name: leased, domain: leased, match: [ { key: tenant } ], limit: { rate: 1000/s, burst: 1000000 }, mode: strict, reserve: 0% }
+  - { name: allotted, domain: allotted, match: [ { key: tenant } ], limit: { quota: 1000000, per: year }, mode: strict, reserve: 0% }
 "#;
 const OTHERS: usize = 20;
 
@@ -45,6 +48,10 @@ pub enum Case {
     LimiterDenied,
     /// The same, denied by the store each time instead of the cache.
     LimiterUncached,
+    /// A `strict` token bucket that its lease admits.
+    LimiterLeased,
+    /// A `strict` quota that its allotment admits.
+    LimiterAllotted,
     /// Attributes that three policies match.
     LimiterThree,
     /// Envoy's service, from the caller's bytes to the answer's, in memory.
@@ -60,10 +67,12 @@ pub enum Case {
 }
 
 impl Case {
-    pub const ALL: [Self; 9] = [
+    pub const ALL: [Self; 11] = [
         Self::Limiter,
         Self::LimiterDenied,
         Self::LimiterUncached,
+        Self::LimiterLeased,
+        Self::LimiterAllotted,
         Self::LimiterThree,
         Self::GrpcMemory,
         Self::GrpcDenied,
@@ -77,6 +86,8 @@ impl Case {
             Self::Limiter => "limiter",
             Self::LimiterDenied => "limiter_denied",
             Self::LimiterUncached => "limiter_uncached",
+            Self::LimiterLeased => "limiter_leased",
+            Self::LimiterAllotted => "limiter_allotted",
             Self::LimiterThree => "limiter_three",
             Self::GrpcMemory => "grpc_memory",
             Self::GrpcDenied => "grpc_denied",
@@ -90,6 +101,16 @@ impl Case {
     /// cached denials expire after fewer requests.
     pub fn is_repeatable(self) -> bool {
         !self.has_redis() && !matches!(self, Self::LimiterDenied | Self::GrpcDenied)
+    }
+
+    /// The domain of a case that calls the limiter with a descriptor.
+    fn domain(self) -> &'static str {
+        match self {
+            Self::LimiterDenied | Self::LimiterUncached => "none",
+            Self::LimiterLeased => "leased",
+            Self::LimiterAllotted => "allotted",
+            _ => "api",
+        }
     }
 
     fn has_redis(self) -> bool {
@@ -106,6 +127,10 @@ pub fn run(case: Case, decisions: u32) {
         let decisions = usize::try_from(decisions).expect("a number of times");
         match case {
             Case::Limiter | Case::LimiterDenied | Case::LimiterUncached => {
+                descriptors(case, &core, store, decisions).await;
+            }
+            Case::LimiterLeased | Case::LimiterAllotted => {
+                leases::grant(&core, &store, case.domain(), &tenants()).await;
                 descriptors(case, &core, store, decisions).await;
             }
             Case::LimiterThree => attributes(&Limiter::new(store, core), decisions).await,
@@ -129,7 +154,7 @@ pub fn run(case: Case, decisions: u32) {
     });
 }
 
-/// A region that has all of the limits to itself.
+/// A region that has the `split` limits to itself, and shares the others with two more.
 async fn region(redis: Option<&Redis>) -> (Arc<Core>, AnyStore) {
     let store = match redis {
         None => AnyStore::Memory(memory()),
@@ -148,9 +173,9 @@ async fn region(redis: Option<&Redis>) -> (Arc<Core>, AnyStore) {
         ));
     }
     let policies = policies::parse(Path::new("counts"), &text, None).expect("good policies");
-    let regions: [RegionName; 1] = ["here".into()];
+    let regions = ["here", "near", "far"].map(RegionName::from);
     let active = policies.into_iter().zip(1..).map(|(policy, id)| {
-        let cut = policy.divide(&regions);
+        let cut = policy.divide(if policy.mode == Mode::Split { &regions[..1] } else { &regions });
         let part = cut.as_ref().map_or_else(Default::default, |cut| cut.shares[0]);
         ActivePolicy::new(id, Arc::new(policy), cut.as_ref(), part, None, &metrics)
     });
@@ -190,8 +215,8 @@ fn tenants() -> Vec<String> {
 
 async fn descriptors(case: Case, core: &Arc<Core>, store: AnyStore, decisions: usize) {
     let (limiter, tenants) = (Limiter::new(store, Arc::clone(core)), tenants());
-    let (allowed, is_uncached) = (case == Case::Limiter, case == Case::LimiterUncached);
-    let domain = if allowed { "api" } else { "none" };
+    let (domain, is_uncached) = (case.domain(), case == Case::LimiterUncached);
+    let allowed = domain != "none";
     for n in 0..decisions {
         if is_uncached {
             core.denials().invalidate_all();

@@ -16,6 +16,7 @@
 #![allow(clippy::disallowed_methods, reason = "tests and benchmarks measure with whatever clock they like")]
 
 mod cases;
+mod leases;
 mod wire;
 
 #[allow(dead_code, reason = "the tests use more of it")]

@@ -1,0 +1,62 @@
+//! Puts leases into the store as the lease loop would. A running loop would add its own instructions.
+
+use quorate::clock;
+use quorate::limiter::Core;
+use quorate::limiter::cluster_time::Anchor;
+use quorate::quota::amount::{Micros, Rate, Tokens};
+use quorate::quota::bucket::{ALLOTMENT_DEADLINE, BucketId, Incarnation, Lease, Liveness};
+use quorate::quota::matching::{Request, Subject, window_bucket};
+use quorate::store::{AnyStore, Install, Keep, Prepare, RegionStore as _, Store as _};
+
+/// Each tenant's tokens. No run spends half of them, so no bucket runs low.
+const GRANTED: Tokens = Tokens::whole(1_000);
+/// The region stays live for longer than a run takes under valgrind.
+const LIVE_FOR: Micros = Micros::seconds(3_600);
+
+/// Gives each tenant a lease or an allotment of the one policy in `domain`.
+pub async fn grant(core: &Core, store: &AnyStore, domain: &str, tenants: &[String]) {
+    let wall = store.now();
+    core.time().set_anchor(Some(Anchor { wall, unpaused: wall, mono: clock::now() }));
+    let session = store.session().borrow().session().expect("the store is attached");
+    let liveness = Liveness { incarnation: Incarnation::numbered(1), until: store.now() + LIVE_FOR };
+    store.renew(session, Some(liveness)).await.expect("the store is there");
+    for tenant in tenants {
+        let install = plan(core, domain, tenant, liveness);
+        if install.lease.deadline == ALLOTMENT_DEADLINE {
+            let Install { bucket, shape, initial, lease, .. } = install;
+            let keep = Keep::Allotment { tokens: Tokens::MAX, counted: Tokens::ZERO };
+            let prepare = Prepare { bucket, shape, initial, seq: lease.seq, keep };
+            store.prepare(vec![prepare]).await.expect("the store is there");
+        }
+        let levels = store.install(vec![install]).await.expect("the store is there");
+        assert_eq!(levels, [GRANTED]);
+    }
+}
+
+fn plan(core: &Core, domain: &str, tenant: &str, liveness: Liveness) -> Install {
+    let (id, bucket) = matched(core, domain, tenant);
+    let active = core.active();
+    let policy = active.policy(id).expect("an active policy");
+    let lease = Lease { seq: 1, granted: GRANTED, burst: GRANTED, ..Lease::default() };
+    let Some(period) = policy.period else {
+        let (deadline, stays_in) = (liveness.until, Some(liveness.incarnation));
+        let lease = Lease { rate: Rate::per_second(1), deadline, stays_in, ..lease };
+        return Install { bucket, shape: policy.shape, initial: None, lease, permits: None };
+    };
+    let current = core.time().current_window(period, None).expect("the time is known");
+    Install {
+        bucket: window_bucket(bucket, period, current.window.start),
+        shape: policy.shape_in(current.window),
+        initial: Some(current.initial),
+        lease: Lease { deadline: ALLOTMENT_DEADLINE, ..lease },
+        permits: None,
+    }
+}
+
+/// The policy and the bucket of a tenant.
+fn matched(core: &Core, domain: &str, tenant: &str) -> (u32, BucketId) {
+    let attributes = [("tenant", tenant)];
+    let request = Request { domain, subject: Subject::Attributes(&attributes), cost: Tokens::whole(1) };
+    let charge = core.active().matcher.charges(&request).expect("a good request").charges[0];
+    (charge.policy().expect("a policy"), charge.bucket)
+}
