@@ -9,6 +9,8 @@ use std::process::ExitCode;
 static ALLOC: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
+    #[cfg(target_os = "linux")]
+    avoid_huge_pages();
     let Cli { command } = match cli::args::read(cli::ratelimit::redirect(std::env::args_os().collect())) {
         Ok(cli) => cli,
         Err(code) => return code,
@@ -49,6 +51,16 @@ fn main() -> ExitCode {
             cli::out::write_error(format_args!("quorate: {}", in_one_line(&error)));
             ExitCode::from(cli::EXIT_ERROR)
         }
+    }
+}
+
+/// The allocator spreads a small heap over many huge pages, each of which is resident as a whole. That
+/// doubles a daemon's memory. `MIMALLOC_ALLOW_THP` leaves the choice to the allocator.
+#[cfg(target_os = "linux")]
+fn avoid_huge_pages() {
+    if std::env::var_os("MIMALLOC_ALLOW_THP").is_none() {
+        // A sandbox may refuse this, which costs only memory.
+        let _ = rustix::thread::disable_transparent_huge_pages(true);
     }
 }
 
