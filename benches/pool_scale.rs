@@ -86,7 +86,7 @@ impl World {
             vec![Op::RaiseFeatureLevel(FEATURE_LEVEL), Op::Found { regions, policies: vec![policy] }];
         ops.extend((0..3).map(|i| Op::Join(Join { region: RegionId(i), previous: 0, nonce: 1 })));
         let (region, sent, length) = (RegionId(0), Micros::ZERO, LEASE_MAX);
-        ops.push(Op::StoreData(StoreData { region, nonce: 1, data: 1 }));
+        ops.push(Op::NameDataset(NameDataset { region, nonce: 1, data: 1 }));
         ops.push(Op::RenewLiveness(RenewLiveness {
             region,
             nonce: 1,

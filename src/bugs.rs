@@ -123,9 +123,9 @@ bugs! {
     RemovedUnacknowledged = "removed-unacknowledged",
     /// A region that rejoins acts as its former incarnation until its log catches up.
     FormerIncarnation = "former-incarnation",
-    /// The store admits replicas whose terms are older than its fence.
+    /// The store admits replicas whose edition is older than its gate.
     OldTermsAccepted = "old-terms-accepted",
-    /// A member acknowledges policies before the store has fenced off the older terms.
+    /// A member acknowledges policies before the store has shut the older edition out.
     AckBeforeFence = "ack-before-fence",
     /// A member counts its replicas' demand twice.
     DemandCountedTwice = "demand-counted-twice",

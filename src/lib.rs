@@ -15,8 +15,8 @@
 //! | loan | idle reserve that a region lends to the pool |
 //! | member | the one daemon of a region that votes and leases |
 //! | replica | a stateless daemon that serves callers from its member's buckets: see [`replicas`] |
-//! | terms | the numbered policies that a member publishes for its replicas; a *fence* refuses older ones |
-//! | dataset | a store's data between two losses; its *generation* says how full absent buckets are |
+//! | edition | the numbered policies that a member publishes for its replicas; a *gate* refuses older ones |
+//! | dataset | a store's data between two losses; its *origin* says how full absent buckets are |
 //! | session | one daemon's hold on one dataset; a restart or a loss of data starts a new one |
 //! | epoch | the pool's number for a session, which fences the leases of older ones |
 

@@ -31,7 +31,7 @@
 //! | [`new_buckets`] | each caller's budget for new buckets | limiter |
 //! | `fallback` | local buckets for store outages | limiter |
 //! | [`meter`] | counts for the console | limiter |
-//! | [`replica_state`] | on a member: its replicas' fence | their host |
+//! | [`replica_state`] | on a member: its replicas' gate | their host |
 //! | [`remote_pool`] | on a replica: the pool's levels | its follower |
 
 pub mod active;

@@ -9,12 +9,12 @@
 
 mod admin;
 mod credentials;
-mod daemon;
 mod error;
 mod follow;
 mod gauges;
 mod health;
 mod hot;
+mod member;
 mod membership;
 mod open_files;
 mod overview;
@@ -39,7 +39,7 @@ use crate::server::admin::HealthSource as _;
 use crate::server::listen::{bind, bind_for_callers};
 use crate::server::{self, Listeners, Server};
 use credentials::Credentials;
-use daemon::Daemon;
+use member::MemberDaemon;
 use parts::{Kind, Parts};
 use replica::Replica;
 use role::Role;
@@ -94,7 +94,7 @@ impl Node {
         let parts = Arc::new(Parts::new(config, kind, credentials, raft.as_ref())?);
         let (mut leasing, mut tasks) = (Tasks::default(), Tasks::default());
         let role = match raft {
-            Some(raft) => Role::Member(Daemon::start(&parts, raft, standby, &mut leasing, &mut tasks)),
+            Some(raft) => Role::Member(MemberDaemon::start(&parts, raft, standby, &mut leasing, &mut tasks)),
             None if kind == Kind::Replica => Role::Replica(Replica::start(&parts, &mut tasks)?),
             None => {
                 standalone::start(&parts, &mut tasks);

@@ -15,7 +15,7 @@
 //! | `capacity` | the rate and burst that a bucket's pool can lease |
 //! | `ledger`, `ledger_map` | the accounting of one bucket, and of all |
 //! | `policies` | policy versions, and reserves while a change settles |
-//! | `windows`, `standing`, `resets`, `corrections`, `stores`, `former_ttls` | the other components of the state |
+//! | `windows`, `standing`, `resets`, `corrections`, `datasets`, `former_ttls` | the other components of the state |
 //! | `calendars`, `trail` | changes of time zone, and the audit trail |
 //! | `allocate` | the answer to a lease request: rate, allotment or permits |
 //! | `legacy` | the rules that only older logs need |
@@ -36,6 +36,7 @@ mod clock;
 mod cluster_time;
 mod compression;
 mod corrections;
+mod datasets;
 mod entry;
 mod formats;
 mod former_ttls;
@@ -52,7 +53,6 @@ mod resets;
 mod restore;
 mod standing;
 mod state;
-mod stores;
 mod trail;
 mod windows;
 
@@ -66,9 +66,9 @@ pub use compression::compress;
 pub use corrections::Correction;
 pub use entry::{
     Ack, AddRegion, Applied, ChangeNote, ClockReport, Entry, FEATURE_LEVEL, FollowGateway,
-    FoundWithWitnesses, GatewayConfig, Join, LEASES_STAY, LeaseRequest, LendReserve, Op, OpenWindow,
-    PolicyOutcome, RateRequest, RegionId, RemoveRegion, RenewLiveness, ResetBucket, ResetNote, ResetRefusal,
-    SetBucket, SetPolicies, Stamp, StandingAsk, StoreData, TakeReset, WindowLeaseRequest,
+    FoundWithWitnesses, GatewayConfig, Join, LEASES_STAY, LeaseRequest, LendReserve, NameDataset, Op,
+    OpenWindow, PolicyOutcome, RateRequest, RegionId, RemoveRegion, RenewLiveness, ResetBucket, ResetNote,
+    ResetRefusal, SetBucket, SetPolicies, Stamp, StandingAsk, TakeReset, WindowLeaseRequest,
 };
 pub use formats::{PoolV4, PoolV5, PoolV7, PoolV8, PoolV9};
 pub use ledger::Breach;
@@ -92,6 +92,7 @@ use crate::quota::amount::Micros;
 use crate::quota::bucket::BucketId;
 use calendars::LateRegions;
 use corrections::Corrections;
+use datasets::Datasets;
 use former_ttls::FormerTtls;
 use ledger_map::LedgerMap;
 use legacy::loans::Loans;
@@ -103,7 +104,6 @@ use resets::Resets;
 use serde::{Deserialize, Serialize};
 use standing::StandingAllotments;
 use std::collections::BTreeSet;
-use stores::StoreIdentities;
 use windows::Windows;
 
 /// One copy of the cluster's replicated state. Only [`Pool::apply`] changes that of a running cluster.
@@ -125,7 +125,7 @@ pub struct Pool {
     feature_level: u32,
     loans: Loans,
     former_ttls: FormerTtls,
-    stores: StoreIdentities,
+    datasets: Datasets,
     corrections: Corrections,
     trail: Trail,
     late_regions: LateRegions,

@@ -5,13 +5,15 @@
 //!
 //! | what travels | the member's side ([`Host`]) | the replica's side ([`Follower`]) |
 //! | --- | --- | --- |
-//! | `terms`, the policies in force, and a bulletin with the time | `publisher` | `follower` |
+//! | `edition`, the policies in force, and a bulletin with the time | `publisher` | `follower` |
 //! | demand one way, news of leases the other | `inbox` | `reporter` |
 //! | each replica's status and traffic | `roster` | `follower` |
 //!
-//! The bound rests on the store's [`Fence`](crate::store::link::Fence), and on the member's `history`. The
-//! `messages` may be lost or late. A standby's `lookout` decides when it runs the member's side.
+//! The bound rests on the store's [`ReplicaGate`](crate::store::link::ReplicaGate), and on the member's
+//! `history`. The `messages` may be lost or late. A standby's `lookout` decides when it runs the member's
+//! side.
 
+mod edition;
 mod follower;
 mod history;
 mod host;
@@ -22,7 +24,6 @@ mod publisher;
 mod reporter;
 mod roster;
 mod store;
-mod terms;
 
 pub use follower::{Follower, Identity};
 pub use history::{History, HistoryFile, HistoryOnDisk};

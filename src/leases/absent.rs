@@ -57,7 +57,7 @@ impl AbsentLevels {
     /// Follows the pool's policies, as region `me` may use them. The pool's clock shows `raft_time`.
     pub(super) fn update(&mut self, pool: &Pool, me: RegionId, raft_time: Micros, store: &impl RegionStore) {
         let (before, mut note) = (std::mem::take(&mut self.by_policy), Note::default());
-        let (generation, now) = (store.generation(), store.now());
+        let (dataset_origin, now) = (store.dataset_origin(), store.now());
         for view in pool.policies().filter(|view| matches!(view.policy.limit, Limit::TokenBucket(_))) {
             let (policy, part) = (view.id, part_of_rate(pool, view, me));
             let shape = pool.usable_reserve(policy, me).unwrap_or_default().shape();
@@ -68,13 +68,13 @@ impl AbsentLevels {
             let presumed = || {
                 // After a data loss, nothing says at which rates the lost buckets have refilled.
                 let empty = InitialLevel { level: Tokens::ZERO, at: now + loan };
-                let level =
-                    in_pool.map(|level| if generation.full { level.on_clock(raft_time, now) } else { empty });
+                let level = in_pool
+                    .map(|level| if dataset_origin.full { level.on_clock(raft_time, now) } else { empty });
                 AbsentLevel::new(shape, part, [level; 2])
             };
             let known = before.get(&policy).copied().or_else(|| self.noted.as_ref()?.find(key?));
             let change =
-                Change { generation, now, delay: IN_FLIGHT_MAX + loan, is_part_held: pool.leases_stay() };
+                Change { dataset_origin, now, delay: IN_FLIGHT_MAX + loan, is_part_held: pool.leases_stay() };
             let absent = known.unwrap_or_else(presumed).changed(shape, part, change);
             if let (Some(key), [level, if_moved]) = (key, absent.levels()) {
                 note.levels.push((level, key));

@@ -52,8 +52,7 @@ impl<'a> Planner<'a> {
         doubted_before: Micros,
         now: Micros,
     ) -> Self {
-        let (core, joined, has_started) =
-            (&**region.core(), region.joined(), region.has_generation_started());
+        let (core, joined, has_started) = (&**region.core(), region.joined(), region.has_dataset_started());
         let (specs, store_now, raft_time) =
             (Specs::new(region), region.store().now(), region.raft_time(pool, now));
         Self {
@@ -108,7 +107,7 @@ impl<'a> Planner<'a> {
         let return_all = tracked.borrower.plan_return(spec.kind, spec.share.burst);
         let is_answered = match spec.kind {
             Kind::Rate if pool.leases_stay() => pool.liveness(me, epoch).is_some(),
-            _ => pool.knows_store_data(me),
+            _ => pool.knows_dataset(me),
         };
         if !spec.is_pooled {
             let stays = pool.lease(bucket, me).is_some_and(|record| record.stays_in().is_some());

@@ -56,7 +56,7 @@ impl Policies {
         }
     }
 
-    /// Whether the policies wait for the region's join, or for the version of the terms in its store.
+    /// Whether the policies wait for the region's join, or for the version of the edition in its store.
     pub(super) fn await_replicas(&self, core: &Core) -> bool {
         (core.active().awaits_store || self.version == 0) && core.replicas().are_expected()
     }
@@ -83,7 +83,8 @@ impl Policies {
             // An earlier daemon acknowledged a newer version, and this one has yet to catch up with it.
             return false;
         }
-        // Buckets may have expired under newer policies of another daemon, long before these would refill them.
+        // Buckets may have expired under newer policies of another daemon, long before these would refill
+        // them.
         let is_behind = |session: Session| {
             session.kept && region.epoch().is_none() && core.replicas().may_have_used_newer(version, session)
         };
@@ -134,8 +135,8 @@ impl Policies {
         core.activate(next);
     }
 
-    /// Acknowledges the active version, once the region's leases fit it and no decision under an older one can
-    /// be in flight.
+    /// Acknowledges the active version, once the region's leases fit it and no decision under an older one
+    /// can be in flight.
     pub(super) async fn acknowledge(
         &mut self,
         region: &Region<impl Log, impl RegionStore>,
@@ -144,9 +145,9 @@ impl Policies {
     ) -> Option<Op> {
         let (me, version) = (region.id().filter(|_| !region.is_standby())?, self.version);
         let may_be_in_flight = self.activated.is_within(IN_FLIGHT_MAX, now) && !planted(Bug::AckAtOnce);
-        let is_fenced = region.core().replicas().has_fenced_version(version, region.session())
+        let is_enforced = region.core().replicas().has_enforced_version(version, region.session())
             || planted(Bug::AckBeforeFence);
-        let is_ready = !may_be_in_flight && is_fenced && sweep.has_fitted(version);
+        let is_ready = !may_be_in_flight && is_enforced && sweep.has_fitted(version);
         let is_awaited =
             |pool: &Pool| pool.version() == version && pool.unacked(version).any(|late| late == me);
         if !is_ready || !is_awaited(&region.pool()) || !self.acknowledged.retry(now) {

@@ -88,9 +88,9 @@ impl<L: Log, S: RegionStore> Region<L, S> {
         self.takeover.is_some()
     }
 
-    /// Until the store's generation starts, replicas on a replaced server may use the region's reserves.
-    pub(super) fn has_generation_started(&self) -> bool {
-        self.store.generation().start <= self.store.now()
+    /// Until the store's dataset starts, replicas on a replaced server may use the region's reserves.
+    pub(super) fn has_dataset_started(&self) -> bool {
+        self.store.dataset_origin().start <= self.store.now()
     }
 
     /// Whether the region may hold leases or allotments that stay.

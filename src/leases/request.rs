@@ -107,7 +107,7 @@ impl Round {
     ) {
         let Some((me, epoch)) = region.joined() else { return };
         let (now, seen, has_started) =
-            (clock::now(), region.raft().applied_at(), region.has_generation_started());
+            (clock::now(), region.raft().applied_at(), region.has_dataset_started());
         let pool = region.pool();
         for (Preparing { bucket, plan, spec }, prepared) in prepared {
             let Some(tracked) = borrowed.get_mut(&bucket) else { continue };

@@ -3,7 +3,7 @@
 use super::pace::Last;
 use super::region::Region;
 use crate::bugs::{Bug, planted};
-use crate::pool::{Join, Op, StoreData};
+use crate::pool::{Join, NameDataset, Op};
 use crate::quota::amount::Micros;
 use crate::raft::Log;
 use crate::store::RegionStore;
@@ -50,9 +50,13 @@ impl Joining {
         now: Micros,
     ) -> Option<Op> {
         let (me, session, pool) = (region.id()?, region.session()?, region.pool());
-        let is_known = pool.epoch(me).1 == session.nonce && pool.knows_store_data(me);
+        let is_known = pool.epoch(me).1 == session.nonce && pool.knows_dataset(me);
         let is_due = pool.allots_quotas() && !is_known && self.reported_data.retry(now);
-        is_due.then_some(Op::StoreData(StoreData { region: me, nonce: session.nonce, data: session.data_id }))
+        is_due.then_some(Op::NameDataset(NameDataset {
+            region: me,
+            nonce: session.nonce,
+            data: session.dataset_id,
+        }))
     }
 
     /// Marks absent buckets as full on the region's first join, because it cannot have spent anything.
@@ -72,12 +76,12 @@ impl Joining {
     /// Tells a store that lost its data that none of its reserves is on loan. Until then it presumes that a
     /// daemon of 0.2.0 has just lent them all.
     ///
-    /// The local pool has every loan that may still run once the region has joined, or all members have stopped
-    /// lending.
+    /// The local pool has every loan that may still run once the region has joined, or all members have
+    /// stopped lending.
     pub(super) async fn mark_loans_known(&mut self, region: &Region<impl Log, impl RegionStore>) {
         let Some(session) = region.session().filter(|_| !self.marked_known) else { return };
-        let generation = region.store().generation();
-        self.marked_known = generation.loans_known || generation.full;
+        let dataset_origin = region.store().dataset_origin();
+        self.marked_known = dataset_origin.loans_known || dataset_origin.full;
         let may_be_lent = {
             let pool = region.pool();
             !pool.leases_stay() && (region.epoch().is_none() || pool.has_loans(pool.raft_time()))

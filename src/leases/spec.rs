@@ -7,7 +7,7 @@ use crate::limiter::active::ActivePolicies;
 use crate::limiter::cluster_time::ClusterTime;
 use crate::limiter::demand::BucketDemand;
 use crate::quota::amount::{Micros, Tokens};
-use crate::quota::bucket::{Bucket, BucketId, Generation, InitialLevel, Lease, Moment, ReserveShape};
+use crate::quota::bucket::{Bucket, BucketId, DatasetOrigin, InitialLevel, Lease, Moment, ReserveShape};
 use crate::quota::calendar::Window;
 use crate::quota::counted::Allowance;
 use crate::quota::policy::Share;
@@ -42,7 +42,7 @@ impl BucketSpec {
         Self { kind: Kind::Rate, shape, initial, share, credit, is_lost, permits, is_pooled }
     }
 
-    /// The reserve to plan with. A leased token bucket has none until the store's generation `has_started`.
+    /// The reserve to plan with. A leased token bucket has none until the store's dataset `has_started`.
     pub fn share_if(&self, has_started: bool) -> Share {
         if has_started || self.kind != Kind::Rate { self.share } else { Share::default() }
     }
@@ -57,7 +57,7 @@ impl BucketSpec {
 pub struct Specs<'a> {
     active: Arc<ActivePolicies>,
     time: &'a ClusterTime,
-    generation: Generation,
+    dataset_origin: DatasetOrigin,
     store_now: Micros,
 }
 
@@ -67,7 +67,7 @@ impl<'a> Specs<'a> {
         Self {
             active: core.active(),
             time: core.time(),
-            generation: store.generation(),
+            dataset_origin: store.dataset_origin(),
             store_now: store.now(),
         }
     }
@@ -101,7 +101,7 @@ impl<'a> Specs<'a> {
         };
         let now = self.store_now;
         let on_store_clock = initial.map(|initial| initial.on_store_clock(shape, now - clock::now()));
-        let absent = Bucket::load(None, shape, on_store_clock, self.generation, 0, Moment::at(now));
+        let absent = Bucket::load(None, shape, on_store_clock, self.dataset_origin, 0, Moment::at(now));
         Some(BucketSpec {
             kind,
             shape,

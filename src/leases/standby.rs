@@ -55,7 +55,7 @@ impl Takeover {
         if *self.session.get_or_insert(current) != current {
             return Some("its session with Redis has ended");
         }
-        let is_same_data = pool.store_data(region) == Some(current.data_id);
+        let is_same_data = pool.dataset_id(region) == Some(current.dataset_id);
         self.has_joined |= is_same_data;
         (self.has_joined && !is_same_data).then_some("the member is back on another Redis server")
     }

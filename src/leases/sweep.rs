@@ -77,7 +77,7 @@ impl Sweep {
             || proposals > PROPOSALS_MAX
             || !memory::has_room_for_chores(core.demand());
         // Until then the pool does not know which of its records the store holds.
-        let Some((me, _)) = region.joined().filter(|(me, _)| pool.knows_store_data(*me) && !is_busy) else {
+        let Some((me, _)) = region.joined().filter(|(me, _)| pool.knows_dataset(*me) && !is_busy) else {
             self.next_at = now + GAP_SHORT_OF_MEMORY;
             return;
         };

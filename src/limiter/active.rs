@@ -48,8 +48,8 @@ pub struct ActivePolicy {
     pub policy: Arc<Policy>,
     /// How the limit is divided. `None` if unlimited.
     pub division: Option<Division>,
-    /// See [`Take::terms`]. Zero on a member.
-    pub terms: u64,
+    /// See [`Take::edition`]. Zero on a member.
+    pub edition: u64,
     /// The reserve that the region may currently use without coordination.
     pub share: Share,
     /// The reserve once pending policy changes have settled.
@@ -184,7 +184,7 @@ impl ActivePolicy {
             share,
             settled_share: share,
             division: division.cloned(),
-            terms: 0,
+            edition: 0,
             shape: if period.is_some() { ReserveShape::windowed(share.cap()) } else { share.shape() },
             initial,
             period,

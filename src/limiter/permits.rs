@@ -148,7 +148,7 @@ fn claims_of(
             debt_max: None,
         };
         let Policy { shadow, on_store_failure, .. } = *policy.policy;
-        Some(Claim { charge, policy: policy.id, terms: policy.terms, shadow, on_store_failure })
+        Some(Claim { charge, policy: policy.id, edition: policy.edition, shadow, on_store_failure })
     };
     Ok(token.entries.iter().filter_map(claim).collect())
 }
@@ -161,7 +161,7 @@ async fn send<'c, S: Store>(
     claims: &'c [Claim],
 ) -> Result<Vec<(&'c Claim, CountOutcome)>, PermitError> {
     let take = |claims: &[&Claim]| Take {
-        terms: claims.first().map_or(0, |claim| claim.terms),
+        edition: claims.first().map_or(0, |claim| claim.edition),
         ..Take::of(claims.iter().map(|claim| Charge::Count(claim.charge)))
     };
     let all: Vec<&Claim> = claims.iter().collect();
@@ -219,7 +219,7 @@ fn report_demand(core: &Core, claims: &[Claim], taken: &Taken) {
 struct Claim {
     charge: CountCharge,
     policy: u32,
-    terms: u64,
+    edition: u64,
     shadow: bool,
     on_store_failure: OnStoreFailure,
 }

@@ -16,15 +16,15 @@ const GAP_PER_REPLICA: Micros = Micros::millis(1);
 pub struct ReplicaState {
     expected: AtomicBool,
     alive: AtomicUsize,
-    fenced: Mutex<Option<Fenced>>,
-    /// The policy version of the terms that a session found in the store.
+    enforced: Mutex<Option<Enforced>>,
+    /// The policy version of the edition that a session found in the store.
     found: Mutex<Option<(Session, u64)>>,
 }
 
 /// The oldest policies that the store lets a replica use.
 #[derive(Clone, Copy, Debug)]
-pub struct Fenced {
-    /// The session that set the fence.
+pub struct Enforced {
+    /// The session that set the gate.
     pub session: Session,
     pub version: u64,
 }
@@ -58,8 +58,8 @@ impl ReplicaState {
         self.alive.store(count, Ordering::Relaxed);
     }
 
-    pub fn set_fenced(&self, fenced: Fenced) {
-        *lock(&self.fenced) = Some(fenced);
+    pub fn set_enforced(&self, enforced: Enforced) {
+        *lock(&self.enforced) = Some(enforced);
     }
 
     pub fn set_found_version(&self, session: Session, version: u64) {
@@ -73,8 +73,8 @@ impl ReplicaState {
     }
 
     /// Whether no replica can use policies older than `version`.
-    pub fn has_fenced_version(&self, version: u64, session: Option<Session>) -> bool {
-        let fenced = lock(&self.fenced);
-        !self.are_expected() || fenced.is_some_and(|f| f.version >= version && Some(f.session) == session)
+    pub fn has_enforced_version(&self, version: u64, session: Option<Session>) -> bool {
+        let enforced = lock(&self.enforced);
+        !self.are_expected() || enforced.is_some_and(|f| f.version >= version && Some(f.session) == session)
     }
 }

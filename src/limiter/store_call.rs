@@ -27,11 +27,12 @@ pub(super) fn build<'c, 'a: 'c>(charges: impl Iterator<Item = &'c PendingCharge<
     let mut take = Take {
         charges: Vec::with_capacity(charges.size_hint().0),
         accounts: AccountedCharges::default(),
-        terms: 0,
+        edition: 0,
     };
     for pending in charges {
-        // Use the newest terms. A retry updates all charges but overrides, which do not depend on terms.
-        take.terms = take.terms.max(pending.policy.terms);
+        // Use the newest edition. A retry updates all charges but overrides, which are the same in every
+        // edition.
+        take.edition = take.edition.max(pending.policy.edition);
         // A `split` quota has an account, because only the store would know its usage otherwise.
         if let Some(BucketLimit::Quota(_, current)) = &pending.limit
             && !pending.policy.pooled

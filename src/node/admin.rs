@@ -7,7 +7,7 @@ mod proposal;
 mod regions;
 mod resets;
 
-use super::daemon::Daemon;
+use super::member::MemberDaemon;
 use super::status::bucket::{bucket_view, find_bucket, parse_bucket_id, policy_id};
 use super::status::state::describe;
 use crate::server::admin::{
@@ -27,7 +27,7 @@ use resets::commit_reset;
 use std::sync::Arc;
 use tokio::sync::OwnedSemaphorePermit;
 
-impl AdminSource for Daemon {
+impl AdminSource for MemberDaemon {
     fn state(&self) -> BoxFuture<'_, State> {
         async { describe(self) }.boxed()
     }

@@ -1,6 +1,6 @@
 //! A member follows its gateway: it proposes the gateway's changes, and reports how regions differ.
 
-use super::daemon::Daemon;
+use super::member::MemberDaemon;
 use crate::clock;
 use crate::gateway::merge::{self, Proposal, Recorded};
 use crate::gateway::{Followed, Follower, SourceState, blocking};
@@ -23,7 +23,7 @@ const NAMES_SHOWN: usize = 20;
 const SPARE_BYTES: usize = 64 * 1_024;
 
 /// Runs on every member. One without a gateway withdraws what its region followed before.
-pub async fn run(daemon: Arc<Daemon>) {
+pub async fn run(daemon: Arc<MemberDaemon>) {
     let config = daemon.config();
     let gateway = config.gateway.clone().filter(|_| !config.is_witness()).unwrap_or_default();
     let all_quota_mode = config.ratelimit.as_ref().is_some_and(|options| options.quota_mode);
@@ -92,7 +92,7 @@ fn has_value_stats(followed: &Followed) -> bool {
 }
 
 /// Checks that a source's policies fit beside those of the operator and of all other gateways.
-fn check_size(daemon: &Daemon, source: SourceState) -> Result<(), String> {
+fn check_size(daemon: &MemberDaemon, source: SourceState) -> Result<(), String> {
     let recorded = recorded_in(&daemon.raft().pool().read());
     // The region's other sources count as silent, so that they keep their policies.
     let mut sources = vec![source];
@@ -119,7 +119,7 @@ fn operation(proposal: Proposal, version: u64, note: ChangeNote) -> Result<Op, S
 
 /// A conflict is no failure: the next round merges with the newer version.
 async fn commit(
-    daemon: &Daemon,
+    daemon: &MemberDaemon,
     version: u64,
     proposal: Proposal,
     followed: &Followed,
@@ -158,7 +158,7 @@ async fn commit(
 }
 
 /// Updates `/v1/state` and the metrics.
-fn publish(daemon: &Daemon, recorded: &Recorded, followed: &Followed, failure: Option<&String>) {
+fn publish(daemon: &MemberDaemon, recorded: &Recorded, followed: &Followed, failure: Option<&String>) {
     let shown = |names: &[&str]| names.iter().take(NAMES_SHOWN).map(ToString::to_string).collect();
     let states = merge::differences(recorded).map(|(config, [differs, lacks])| GatewayState {
         region: config.region.to_string(),

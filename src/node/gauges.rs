@@ -3,7 +3,7 @@
 //! A background task walks the buckets in batches, so its load does not depend on their number. A scrape only
 //! reads the result of the last complete walk.
 
-use super::daemon::Daemon;
+use super::member::MemberDaemon;
 use crate::clock;
 use crate::limiter::active::{ActivePolicies, ActivePolicy};
 use crate::limiter::meter::MeterReading;
@@ -31,7 +31,7 @@ const LOCKS_PER_TICK: usize = 8;
 const DEMANDS_PER_TICK: usize = 4_096;
 
 /// Updates the gauges, and logs changes of the leader.
-pub async fn run(daemon: Arc<Daemon>) {
+pub async fn run(daemon: Arc<MemberDaemon>) {
     let mut ticks = tokio::time::interval(TICK);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let (mut number, mut leader) = (0_u32, None);
@@ -59,7 +59,7 @@ pub async fn run(daemon: Arc<Daemon>) {
 }
 
 /// Updates the hot bucket metrics from a meter reading.
-pub fn update_hot(daemon: &Daemon, reading: &MeterReading) {
+pub fn update_hot(daemon: &MemberDaemon, reading: &MeterReading) {
     // Replicas report late and only their busiest buckets, which would make the check of the limit fail.
     let settled = daemon.raft().pool().read().is_settled() && !daemon.core().replicas().are_expected();
     let active = daemon.core().active();
@@ -67,7 +67,7 @@ pub fn update_hot(daemon: &Daemon, reading: &MeterReading) {
 }
 
 /// Copies Raft's status into its gauges.
-pub fn update_raft(daemon: &Daemon) {
+pub fn update_raft(daemon: &MemberDaemon) {
     let (metrics, status) = (daemon.core().metrics(), daemon.raft().status());
     let age = (clock::now() - daemon.raft().applied_at().at).or_zero();
     metrics.raft_age.set(age.to_duration().as_secs_f64());
@@ -127,7 +127,7 @@ impl PoolWalk {
         Self { began, previous_began: began, after: None, sums: BTreeMap::new(), settled: None }
     }
 
-    async fn step(&mut self, daemon: &Daemon, active: &ActivePolicies) {
+    async fn step(&mut self, daemon: &MemberDaemon, active: &ActivePolicies) {
         for _ in 0..LOCKS_PER_TICK {
             let ended = self.scan(daemon, active);
             if ended {
@@ -142,7 +142,7 @@ impl PoolWalk {
     }
 
     /// Scans the next batch. After the last one, publishes the sums and returns true.
-    fn scan(&mut self, daemon: &Daemon, active: &ActivePolicies) -> bool {
+    fn scan(&mut self, daemon: &MemberDaemon, active: &ActivePolicies) -> bool {
         let pool = daemon.raft().pool();
         let pool = pool.read();
         let (raft_time, now) = (pool.raft_time(), clock::now());
@@ -268,7 +268,7 @@ struct OverdraftWalk {
 }
 
 impl OverdraftWalk {
-    fn step(&mut self, daemon: &Daemon, active: &ActivePolicies) {
+    fn step(&mut self, daemon: &MemberDaemon, active: &ActivePolicies) {
         let now = daemon.store().now();
         let mut scanned = 0;
         while scanned < DEMANDS_PER_TICK {

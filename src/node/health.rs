@@ -3,7 +3,7 @@
 //!
 //! One list feeds the log, `/readyz`, `quorate status`, the console and the metrics, so they always agree.
 
-use super::daemon::Daemon;
+use super::member::MemberDaemon;
 use crate::pool::MemberPhase;
 use crate::quota::policy::OnStoreFailure;
 use crate::raft::{PEER_LEVEL_MIN, PeerStatus, RaftStatus, UPGRADE_ADVICE, add_command};
@@ -26,7 +26,7 @@ struct Check {
     cause: &'static str,
     /// The cause must last this long, which keeps ordinary elections and changes quiet.
     after: Duration,
-    find: fn(&Daemon, &RaftStatus) -> Option<String>,
+    find: fn(&MemberDaemon, &RaftStatus) -> Option<String>,
 }
 
 /// The gravest cause comes first.
@@ -72,14 +72,14 @@ impl Episode {
 }
 
 /// Keeps the causes and their metrics up to date until the drain begins.
-pub async fn run(daemon: Arc<Daemon>) {
+pub async fn run(daemon: Arc<MemberDaemon>) {
     tokio::select! {
         () = run_checks(&daemon) => {}
         () = measure_free_space(&daemon) => {}
     }
 }
 
-async fn run_checks(daemon: &Daemon) {
+async fn run_checks(daemon: &MemberDaemon) {
     let mut episodes = CHECKS.map(|check| (check, Episode::default()));
     while !daemon.parts().is_draining() {
         let status = daemon.raft().status();
@@ -95,7 +95,7 @@ async fn run_checks(daemon: &Daemon) {
     }
 }
 
-async fn measure_free_space(daemon: &Daemon) {
+async fn measure_free_space(daemon: &MemberDaemon) {
     loop {
         let dir = daemon.config().data_dir.clone();
         let stats = tokio::task::spawn_blocking(move || rustix::fs::statvfs(dir).ok()).await.ok().flatten();
@@ -108,12 +108,12 @@ async fn measure_free_space(daemon: &Daemon) {
     }
 }
 
-fn disk(daemon: &Daemon, status: &RaftStatus) -> Option<String> {
+fn disk(daemon: &MemberDaemon, status: &RaftStatus) -> Option<String> {
     let (dir, problem) = (daemon.config().data_dir.display(), status.disk_problem.as_ref()?);
     Some(format!("data_dir {dir}: {problem}; see docs/runbooks.md#quoratediskfails"))
 }
 
-fn upgrade(daemon: &Daemon, status: &RaftStatus) -> Option<String> {
+fn upgrade(daemon: &MemberDaemon, status: &RaftStatus) -> Option<String> {
     let named =
         |has: fn(&PeerStatus) -> bool| list(status.peers.iter().filter(|p| has(p)).map(|p| &p.region));
     if let Some(old) = named(|peer| peer.feature_level.is_some_and(|level| level < PEER_LEVEL_MIN)) {
@@ -128,7 +128,7 @@ fn upgrade(daemon: &Daemon, status: &RaftStatus) -> Option<String> {
     ))
 }
 
-fn quorum(_: &Daemon, status: &RaftStatus) -> Option<String> {
+fn quorum(_: &MemberDaemon, status: &RaftStatus) -> Option<String> {
     if !status.is_partitioned() || status.removed {
         return None;
     }
@@ -147,12 +147,12 @@ fn quorum(_: &Daemon, status: &RaftStatus) -> Option<String> {
     ))
 }
 
-fn standby(daemon: &Daemon, _: &RaftStatus) -> Option<String> {
+fn standby(daemon: &MemberDaemon, _: &RaftStatus) -> Option<String> {
     let region = daemon.standby().filter(|standby| standby.is_in_charge())?.region();
     Some(format!("this standby leases for `{region}`; policy changes do not settle until its member is back"))
 }
 
-fn enforcement(daemon: &Daemon, _: &RaftStatus) -> Option<String> {
+fn enforcement(daemon: &MemberDaemon, _: &RaftStatus) -> Option<String> {
     let is_store_down = daemon.store().health().down.is_some();
     let (active, overview) = (daemon.core().active(), daemon.overview().data());
     let traffic = &overview.own_report.policies;
@@ -177,7 +177,7 @@ fn enforcement(daemon: &Daemon, _: &RaftStatus) -> Option<String> {
         .then(|| format!("calls to Redis fail, so `on_store_failure` decides ({})", effects.join("; ")))
 }
 
-fn capacity(daemon: &Daemon, _: &RaftStatus) -> Option<String> {
+fn capacity(daemon: &MemberDaemon, _: &RaftStatus) -> Option<String> {
     let why = if daemon.core().new_buckets().is_full() {
         "requests for new buckets are denied, because the store has reached caller_limits.buckets"
     } else if daemon.progress().borrow().lacks_memory {
@@ -188,14 +188,14 @@ fn capacity(daemon: &Daemon, _: &RaftStatus) -> Option<String> {
     Some(format!("{why}; see docs/runbooks.md#quorateatcapacity"))
 }
 
-fn peers(_: &Daemon, status: &RaftStatus) -> Option<String> {
+fn peers(_: &MemberDaemon, status: &RaftStatus) -> Option<String> {
     let peers = status.peers.iter().filter(|_| !status.removed);
     let lost =
         peers.filter_map(|peer| Some(format!("{} at {} ({})", peer.region, peer.url, peer.why.as_ref()?)));
     Some(format!("unreachable: {}", list(lost)?))
 }
 
-fn change(daemon: &Daemon, status: &RaftStatus) -> Option<String> {
+fn change(daemon: &MemberDaemon, status: &RaftStatus) -> Option<String> {
     if status.changing_voters {
         return Some(
             "a change of voters waits for a majority of both the old and the new voters; bring them back"

@@ -1,6 +1,6 @@
 //! What differs between the kinds of daemon once they have their parts.
 
-use super::daemon::Daemon;
+use super::member::MemberDaemon;
 use super::parts::Parts;
 use super::replica::Replica;
 use super::{membership, standalone};
@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 #[derive(Clone)]
 pub enum Role {
-    Member(Arc<Daemon>),
+    Member(Arc<MemberDaemon>),
     Replica(Arc<Replica>),
     Standalone(Arc<Parts>),
 }
@@ -28,7 +28,7 @@ impl Role {
         }
     }
 
-    pub fn member(&self) -> Option<&Arc<Daemon>> {
+    pub fn member(&self) -> Option<&Arc<MemberDaemon>> {
         if let Self::Member(member) = self { Some(member) } else { None }
     }
 

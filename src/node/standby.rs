@@ -254,8 +254,8 @@ mod tests {
     use super::*;
     use crate::config;
     use crate::pool::{
-        Entry, FEATURE_LEVEL, Join, LeaseRequest, Op, Pool, RateRequest, RegionId, RenewLiveness, Stamp,
-        StoreData,
+        Entry, FEATURE_LEVEL, Join, LeaseRequest, NameDataset, Op, Pool, RateRequest, RegionId,
+        RenewLiveness, Stamp,
     };
     use crate::quota::amount::{Micros, Rate, Tokens};
     use crate::quota::bucket::BucketId;
@@ -303,7 +303,7 @@ cluster: { name: test, regions: { a: 'http://127.0.0.1:7001', b: 'http://127.0.0
             Op::RaiseFeatureLevel(FEATURE_LEVEL),
             Op::Found { regions: vec!["a".into(), "b".into()], policies },
             Op::Join(Join { region, previous: 0, nonce }),
-            Op::StoreData(StoreData { region, nonce, data: 1 }),
+            Op::NameDataset(NameDataset { region, nonce, data: 1 }),
             Op::RenewLiveness(RenewLiveness { region, nonce, sent, length, distrusts_leases: false }),
             Op::RequestRate(RateRequest { request, ..RateRequest::default() }),
             Op::RequestRate(RateRequest { request: returned, ..RateRequest::default() }),

@@ -1,6 +1,6 @@
 //! Warns about edits that have no effect, because the cluster's policies and regions live in its log.
 
-use super::daemon::Daemon;
+use super::member::MemberDaemon;
 use crate::config;
 use crate::pool::MemberPhase;
 use crate::quota::policy::Policy;
@@ -12,12 +12,12 @@ use std::time::Duration;
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The policies in force, as their author wrote them.
-pub fn policies_in_force(daemon: &Daemon) -> Vec<Policy> {
+pub fn policies_in_force(daemon: &MemberDaemon) -> Vec<Policy> {
     daemon.raft().pool().read().policies().map(|view| view.policy.as_written()).collect()
 }
 
 /// Compares the files with the cluster in the background, once the region has caught up.
-pub fn check(daemon: &Arc<Daemon>) {
+pub fn check(daemon: &Arc<MemberDaemon>) {
     let (mut progress, daemon) = (daemon.progress().clone(), Arc::downgrade(daemon));
     tokio::spawn(async move {
         let _ = progress.wait_for(|progress| progress.policies > 0).await;
@@ -30,7 +30,7 @@ pub fn check(daemon: &Arc<Daemon>) {
     });
 }
 
-fn check_policies(daemon: &Daemon) {
+fn check_policies(daemon: &MemberDaemon) {
     let Some(file) = &daemon.config().policies else { return };
     let own = daemon
         .raft()
@@ -48,7 +48,7 @@ fn check_policies(daemon: &Daemon) {
     }
 }
 
-fn check_regions(daemon: &Daemon) {
+fn check_regions(daemon: &MemberDaemon) {
     let pool = daemon.raft().pool();
     let pool = pool.read();
     for config::Peer { name, url } in &daemon.config().cluster.regions {

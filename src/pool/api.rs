@@ -165,14 +165,14 @@ impl Pool {
 
     /// Whether the region has identified its store's data in its current epoch.
     #[must_use]
-    pub fn knows_store_data(&self, region: RegionId) -> bool {
-        self.stores.first_epoch_with_data(region, self.epoch(region).0).is_some()
+    pub fn knows_dataset(&self, region: RegionId) -> bool {
+        self.datasets.first_epoch_with_data(region, self.epoch(region).0).is_some()
     }
 
     /// The id of the store's data that the region reported last.
     #[must_use]
-    pub fn store_data(&self, region: RegionId) -> Option<u64> {
-        self.stores.data(region)
+    pub fn dataset_id(&self, region: RegionId) -> Option<u64> {
+        self.datasets.data(region)
     }
 
     /// The deadline that the region's store may use, if the region is live and has renewed in `epoch`.

@@ -81,8 +81,8 @@ impl Pool {
                 self.request_timed(request, Some(*start), applied)
             }
             Op::RequestAllotment(request) => self.request_allotment(request, applied),
-            Op::StoreData(data) => {
-                if self.stores.note(data, self.members.epoch(data.region)) {
+            Op::NameDataset(data) => {
+                if self.datasets.note(data, self.members.epoch(data.region)) {
                     self.liveness.lose(data.region);
                 }
             }

@@ -71,7 +71,7 @@ pub enum Op {
     /// A region of 0.2.0 lends idle reserve along with a lease request.
     LendReserve(LendReserve),
     /// A region identifies its store's data.
-    StoreData(StoreData),
+    NameDataset(NameDataset),
     /// A region requests or returns tokens of a quota.
     RequestAllotment(WindowLeaseRequest),
     /// An operator sets how many tokens a bucket has left.
@@ -126,7 +126,9 @@ impl Op {
                 ChangeNote::FEATURE_LEVEL
             }
             Self::LendReserve(_) => LendReserve::FEATURE_LEVEL,
-            Self::StoreData(_) | Self::RequestAllotment(_) | Self::SetBucket(_) => StoreData::FEATURE_LEVEL,
+            Self::NameDataset(_) | Self::RequestAllotment(_) | Self::SetBucket(_) => {
+                NameDataset::FEATURE_LEVEL
+            }
         }
     }
 }
@@ -280,7 +282,7 @@ impl LendReserve {
 
 /// Identifies the data in a region's store, so that the pool can tell a daemon restart from data loss.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct StoreData {
+pub struct NameDataset {
     pub region: RegionId,
     /// The nonce of the [`Join`] that began the region's epoch.
     pub nonce: u64,
@@ -288,7 +290,7 @@ pub struct StoreData {
     pub data: u64,
 }
 
-impl StoreData {
+impl NameDataset {
     /// The feature level from which the pool allots quotas.
     pub const FEATURE_LEVEL: u32 = 5;
 }

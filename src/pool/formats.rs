@@ -15,6 +15,7 @@
 use super::Pool;
 use super::calendars::LateRegions;
 use super::corrections::Corrections;
+use super::datasets::Datasets;
 use super::entry::{GatewayConfig, LendReserve};
 use super::former_ttls::FormerTtls;
 use super::ledger_map::LedgerMap;
@@ -22,7 +23,6 @@ use super::legacy::loans::Loans;
 use super::members::{Members, MembersV4};
 use super::policies::Policies;
 use super::resets::Resets;
-use super::stores::StoreIdentities;
 use super::trail::Trail;
 use super::windows::Windows;
 use crate::quota::amount::Micros;
@@ -143,7 +143,7 @@ impl From<PoolV8> for Pool {
 #[derive(Debug, Deserialize)]
 pub struct PoolV9 {
     v8: PoolV8,
-    stores: StoreIdentities,
+    datasets: Datasets,
     corrections: Corrections,
     trail: Trail,
     late_regions: LateRegions,
@@ -155,16 +155,18 @@ impl PoolV9 {
     /// The pool in this format, or `None` if it has state that only later formats hold.
     #[must_use]
     pub fn downgrade(pool: &Pool) -> Option<impl Serialize + '_> {
-        let Pool { stores, corrections, trail, late_regions, gateways, never_pooled, .. } = pool;
+        let Pool { datasets, corrections, trail, late_regions, gateways, never_pooled, .. } = pool;
         let v8 = (pool.v5_fields(), &pool.loans, &pool.former_ttls);
-        pool.fits_v9().then_some((v8, stores, corrections, trail, late_regions, gateways, never_pooled))
+        pool.fits_v9().then_some((v8, datasets, corrections, trail, late_regions, gateways, never_pooled))
     }
 }
 
 impl From<PoolV9> for Pool {
-    fn from(PoolV9 { v8, stores, corrections, trail, late_regions, gateways, never_pooled }: PoolV9) -> Self {
+    fn from(
+        PoolV9 { v8, datasets, corrections, trail, late_regions, gateways, never_pooled }: PoolV9,
+    ) -> Self {
         let v8 = Self::from(v8);
-        Self { stores, corrections, trail, late_regions, gateways, never_pooled, ..v8 }
+        Self { datasets, corrections, trail, late_regions, gateways, never_pooled, ..v8 }
     }
 }
 
@@ -175,7 +177,7 @@ impl Pool {
 
     fn fits_v8(&self) -> bool {
         self.fits_v9()
-            && self.stores.is_empty()
+            && self.datasets.is_empty()
             && self.corrections.is_empty()
             && self.trail.oldest_version().is_none()
             && self.never_pooled.is_empty()

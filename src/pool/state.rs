@@ -4,7 +4,7 @@ use super::Pool;
 use super::calendars::{self};
 use super::capacity::PoolCapacity;
 use super::corrections::{Correction, Corrections};
-use super::entry::{GatewayConfig, LEASES_STAY, RegionId, StoreData};
+use super::entry::{GatewayConfig, LEASES_STAY, NameDataset, RegionId};
 use super::ledger::Ledger;
 use super::legacy::loans::{BucketLoans, Loans};
 use super::liveness::Lives;
@@ -46,7 +46,7 @@ impl Pool {
     /// Whether the pool allots quotas, which requires that all members support it.
     #[must_use]
     pub fn allots_quotas(&self) -> bool {
-        self.feature_level() >= StoreData::FEATURE_LEVEL
+        self.feature_level() >= NameDataset::FEATURE_LEVEL
     }
 
     /// Whether leases of token buckets stay, which requires that all members support it.
@@ -208,7 +208,8 @@ impl Pool {
     /// time.
     ///
     /// Returns `None` if the policy is unlimited, no ledger can be created, or the ledger belongs to another
-    /// policy or window. Only [`OpenWindow`](super::OpenWindow) creates one that may have standing allotments.
+    /// policy or window. Only [`OpenWindow`](super::OpenWindow) creates one that may have standing
+    /// allotments.
     pub(super) fn with_ledger<R>(
         &mut self,
         policy: u32,

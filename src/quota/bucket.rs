@@ -20,7 +20,7 @@ mod lease;
 mod shape;
 mod state;
 
-pub use absent::{Generation, InitialLevel};
+pub use absent::{DatasetOrigin, InitialLevel};
 pub use changes::{AbsentLevel, Change};
 pub use charge::{BucketCharge, DebtRule, take, take_unconditional, write_off};
 pub use id::BucketId;

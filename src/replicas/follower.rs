@@ -1,9 +1,9 @@
 //! A replica's task: adopts what the member publishes, and reports its own status.
 
+use super::edition::Edition;
 use super::messages::{Bulletin, Debt, PERIOD, Report, Status, decode, encode};
 use super::reporter::Reporter;
 use super::store::ReplicaStore;
-use super::terms::Terms;
 use crate::clock;
 use crate::limiter::Core;
 use crate::limiter::active::ActivePolicies;
@@ -13,7 +13,7 @@ use crate::pool::UncoveredDebt;
 use crate::quota::amount::Micros;
 use crate::store::StoreError;
 use crate::store::accounts::RemoteAccounts;
-use crate::store::link::{Fence, Mailbox, ReplicaLink, SharedClock, UNATTENDED_MAX};
+use crate::store::link::{Mailbox, ReplicaGate, ReplicaLink, SharedClock, UNATTENDED_MAX};
 use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -26,7 +26,7 @@ const RETRY_MIN: Micros = Micros::millis(10);
 /// The most buckets in a status.
 const HOT_BUCKETS_MAX: usize = 32;
 
-const NO_TERMS: &str =
+const NO_EDITION: &str =
     "it has not published its policies for replicas; is it ready, and new enough to have replicas?";
 const OTHER_FORMAT: &str = "its policies cannot be read; run the same version on all daemons of a region";
 const OTHER_REDACTION: &str = "its `redact` or `redact_key` differs; use the same on all daemons";
@@ -55,12 +55,12 @@ pub struct Follower<S> {
 
 #[derive(Debug, Default)]
 struct State {
-    fence: Option<Fence>,
-    /// The dataset of `fence`.
-    data_id: u64,
-    /// The number of the terms that were read last.
-    terms: u64,
-    /// Why those terms are not in use.
+    gate: Option<ReplicaGate>,
+    /// The dataset of `gate`.
+    dataset_id: u64,
+    /// The number of the edition that was read last.
+    edition: u64,
+    /// Why that edition is not in use.
     refusal: Option<&'static str>,
     admin_url: Option<String>,
     /// The store accepted the last status. No other call of an idle replica shows that it refuses writes.
@@ -113,7 +113,7 @@ impl<S: ReplicaLink> Follower<S> {
 
     /// The age of the last publication that the replica has seen.
     pub fn member_silence(&self) -> Option<Micros> {
-        Some((self.store.shared_clock()?.now() - self.state().fence?.published_at).or_zero())
+        Some((self.store.shared_clock()?.now() - self.state().gate?.published_at).or_zero())
     }
 
     /// What the replica lacks from its member. `None` if it can serve, provided that the store answers.
@@ -125,15 +125,15 @@ impl<S: ReplicaLink> Follower<S> {
                     .into(),
             );
         }
-        let is_current = self.store.dataset().is_some_and(|dataset| dataset.id == state.data_id);
-        let Some(fence) = state.fence.filter(|fence| is_current && fence.admits(state.terms, fence.until))
+        let is_current = self.store.dataset().is_some_and(|dataset| dataset.id == state.dataset_id);
+        let Some(gate) = state.gate.filter(|gate| is_current && gate.admits(state.edition, gate.until))
         else {
-            return Some(NO_TERMS.into());
+            return Some(NO_EDITION.into());
         };
         if let Some(refusal) = state.refusal {
             return Some(refusal.into());
         }
-        if self.store.shared_clock().is_none_or(|shared| shared.now() > fence.until) {
+        if self.store.shared_clock().is_none_or(|shared| shared.now() > gate.until) {
             let limit = UNATTENDED_MAX.to_duration();
             return Some(format!(
                 "it has been away for over {limit:?}, and this Redis may have been replaced; start it"
@@ -174,37 +174,37 @@ impl<S: ReplicaLink> Follower<S> {
     }
 
     async fn read(&self) -> Result<(), StoreError> {
-        let data_id = self.store.dataset().ok_or(StoreError::Unavailable)?.id;
+        let dataset_id = self.store.dataset().ok_or(StoreError::Unavailable)?.id;
         let board = self.store.read_board().await?;
         let shared = self.store.shared_clock().ok_or(StoreError::Unavailable)?;
-        let mut fence = board.fence;
+        let mut gate = board.gate;
         let mut read = None;
-        if let Some(fence) = &mut fence {
+        if let Some(gate) = &mut gate {
             if let Some(bulletin) = decode(&board.bulletin) {
-                self.apply(bulletin, (shared.now() - fence.published_at).or_zero(), shared);
+                self.apply(bulletin, (shared.now() - gate.published_at).or_zero(), shared);
             }
-            if fence.newest != self.state().terms {
-                let (number, refusal) = self.adopt(&self.store.read_terms().await?, fence.newest, shared);
+            if gate.newest != self.state().edition {
+                let (number, refusal) = self.adopt(&self.store.read_edition().await?, gate.newest, shared);
                 // The member may have published again in between.
-                fence.newest = fence.newest.max(number);
+                gate.newest = gate.newest.max(number);
                 read = Some((number, refusal));
             }
         }
         let mut state = self.state();
-        (state.fence, state.data_id) = (fence, data_id);
-        (state.terms, state.refusal) = read.unwrap_or((state.terms, state.refusal));
+        (state.gate, state.dataset_id) = (gate, dataset_id);
+        (state.edition, state.refusal) = read.unwrap_or((state.edition, state.refusal));
         Ok(())
     }
 
-    /// Returns the number of the terms, and why they cannot be used.
-    fn adopt(&self, terms: &[u8], newest: u64, shared: SharedClock) -> (u64, Option<&'static str>) {
+    /// Returns the number of the edition, and why it cannot be used.
+    fn adopt(&self, edition: &[u8], newest: u64, shared: SharedClock) -> (u64, Option<&'static str>) {
         let core = &self.core;
-        let refusal = match decode::<Terms>(terms) {
+        let refusal = match decode::<Edition>(edition) {
             None => OTHER_FORMAT,
-            Some(terms) if terms.redaction != core.redaction().fingerprint() => OTHER_REDACTION,
-            Some(terms) => {
-                let number = terms.number;
-                terms.adopt(core, shared);
+            Some(edition) if edition.redaction != core.redaction().fingerprint() => OTHER_REDACTION,
+            Some(edition) => {
+                let number = edition.number;
+                edition.adopt(core, shared);
                 return (number, None);
             }
         };

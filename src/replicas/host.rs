@@ -11,7 +11,7 @@ use crate::store::link::ReplicaLink;
 use std::convert::Infallible;
 use std::sync::Arc;
 
-/// Publishes the member's terms, and passes its replicas' demand to the lease loop.
+/// Publishes the member's edition, and passes its replicas' demand to the lease loop.
 pub struct Host<S, H>(Publisher<S, H>);
 
 impl<S: ReplicaLink, H: HistoryFile> Host<S, H> {

@@ -59,11 +59,11 @@ impl Lookout {
         let Some(member) = member.filter(|member| member.phase == MemberPhase::Active) else {
             return Duty::Unable("the region is not in the cluster");
         };
-        let (node, Some(data_id)) = (member.node, pool.store_data(member.id)) else {
+        let (node, Some(dataset_id)) = (member.node, pool.dataset_id(member.id)) else {
             return Duty::Unable("it must first join a cluster in which every region runs this version");
         };
         let ask = |why| Duty::AskOperator { node, why };
-        match owner.filter(|owner| owner.data_id == data_id).map(|owner| owner.unattended_for) {
+        match owner.filter(|owner| owner.dataset_id == dataset_id).map(|owner| owner.unattended_for) {
             None => ask("this Redis lacks the member's last data, or its clock disagrees"),
             Some(None) => Duty::Unable("the region has no replicas to serve callers"),
             Some(Some(time)) if time <= FAILOVER_GRACE && !planted(Bug::TakeoverOnOldPrimary) => {

@@ -32,10 +32,10 @@ pub(super) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
     postcard::from_bytes(bytes.strip_prefix(&[FORMAT])?).ok()
 }
 
-/// The member's state that changes too often for the terms.
+/// The member's state that changes too often for the edition.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Bulletin {
-    /// The policy version of the newest terms.
+    /// The policy version of the newest edition.
     pub version: u64,
     pub admin_url: String,
     pub time: Option<Agreed>,

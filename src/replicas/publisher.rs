@@ -1,32 +1,32 @@
-//! Publishes the member's terms and bulletin, and fences off older terms.
+//! Publishes the member's edition and bulletin, and shuts older editions out.
 //!
-//! A change takes three steps. The store admits the new terms beside the old. Replicas get [`ADOPT_WITHIN`]
-//! to read them. Then the fence excludes the old terms, and the lease loop may acknowledge the change.
+//! A change takes three steps. The store admits the new edition beside the old. Replicas get [`ADOPT_WITHIN`]
+//! to read it. Then the gate excludes the old edition, and the lease loop may acknowledge the change.
 
 #[cfg(test)]
 mod tests;
 
+use super::edition::Edition;
 use super::history::{History, HistoryFile};
 use super::messages::{Bulletin, Debt, NewBuckets, News, PERIOD, decode, encode};
 use super::roster::Roster;
-use super::terms::Terms;
 use crate::clock;
 use crate::leases::Progress;
 use crate::limiter::Core;
 use crate::limiter::active::ActivePolicies;
 use crate::limiter::new_buckets::NewBucketConfig;
-use crate::limiter::replica_state::Fenced;
+use crate::limiter::replica_state::Enforced;
 use crate::pool::UncoveredDebt;
 use crate::quota::amount::Micros;
 use crate::store::accounts::Accounts;
-use crate::store::link::{Fence, Mailbox, Publication, ReplicaLink, SharedClock};
+use crate::store::link::{Mailbox, Publication, ReplicaGate, ReplicaLink, SharedClock};
 use crate::store::{Session, SessionState, StoreError};
 use futures::future::join_all;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use tokio::sync::watch;
 
-/// How long replaced terms stay valid. It exceeds [`PERIOD`].
+/// How long a replaced edition stays valid. It exceeds [`PERIOD`].
 const ADOPT_WITHIN: Micros = Micros::millis(2_000);
 /// A region that has had no replica for this long is treated as a single daemon again.
 const RETIRE_AFTER: Micros = Micros::seconds(600);
@@ -68,16 +68,16 @@ pub(super) struct Publisher<S, H> {
 /// What the store holds.
 struct Published {
     session: Session,
-    /// The number of the oldest terms that it admits, if any.
+    /// The number of the oldest edition that it admits, if any.
     oldest: Option<u64>,
     newest: u64,
-    /// The policies of the newest terms. `None` if another session wrote them, or a publication failed.
+    /// The policies of the newest edition. `None` if another session wrote it, or a publication failed.
     active: Option<Arc<ActivePolicies>>,
     bulletin: Bulletin,
     debt_changes: u64,
     at: Micros,
-    /// Published terms, each with the time from which the fence excludes all older ones.
-    maturing: VecDeque<(Micros, u64, Fenced)>,
+    /// Published editions, each with the time from which the gate excludes all older ones.
+    maturing: VecDeque<(Micros, u64, Enforced)>,
 }
 
 impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
@@ -117,7 +117,7 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
         let mut is_recorded = self.core.replicas().are_expected();
         let mut sessions = self.config.sessions.clone();
         while !is_recorded {
-            if self.store.read_board().await.is_ok_and(|board| board.has_mail || board.fence.is_some()) {
+            if self.store.read_board().await.is_ok_and(|board| board.has_mail || board.gate.is_some()) {
                 self.apply(History::Present);
                 match self.history.write(History::Present).await {
                     Ok(()) => {
@@ -174,8 +174,8 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
         self.core.replicas().set_found_version(session, bulletin.version);
         Ok(Published {
             session,
-            oldest: board.fence.map(|Fence { oldest, .. }| oldest),
-            newest: board.fence.map_or(0, |Fence { newest, .. }| newest),
+            oldest: board.gate.map(|ReplicaGate { oldest, .. }| oldest),
+            newest: board.gate.map_or(0, |ReplicaGate { newest, .. }| newest),
             active: None,
             bulletin,
             debt_changes: 0,
@@ -184,7 +184,7 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
         })
     }
 
-    /// A starting member keeps the stored terms until it has joined, or its policies are at least as new.
+    /// A starting member keeps the stored edition until it has joined, or its policies are at least as new.
     fn may_publish(&mut self, active: &ActivePolicies, published: &Published) -> bool {
         self.had_policies |= active.is_known();
         if !active.is_known() {
@@ -206,34 +206,34 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
         let has_first_time = published.bulletin.time.is_none() && self.core.time().now().is_some();
         let is_news = is_new || has_first_time || debt_changes != published.debt_changes;
         let matured = published.maturing.iter().rfind(|(at, ..)| *at <= now).copied();
-        let moves_fence = matured.is_some_and(|(_, number, _)| Some(number) != published.oldest);
-        if !is_news && !moves_fence && now < published.at + PERIOD {
+        let moves_gate = matured.is_some_and(|(_, number, _)| Some(number) != published.oldest);
+        if !is_news && !moves_gate && now < published.at + PERIOD {
             return Ok(());
         }
         let session = published.session;
         if is_new {
             // The clock keeps numbers growing across sessions, and the id keeps those of two datasets apart.
-            let by_clock = session.data_id / 2 + shared.now().0.unsigned_abs();
+            let by_clock = session.dataset_id / 2 + shared.now().0.unsigned_abs();
             published.newest = by_clock.max(published.newest + 1);
         }
         let newest = published.newest;
         let oldest = matured.map(|(_, number, _)| number).or(published.oldest).unwrap_or(newest);
-        let terms = is_new.then(|| encode(&Terms::of(newest, &active, &self.core, shared)));
+        let edition = is_new.then(|| encode(&Edition::of(newest, &active, &self.core, shared)));
         self.core.time().set_published(published.bulletin.time.as_ref(), shared.ahead_of_daemon.0);
         let bulletin = self.bulletin(active.version, shared, &published.bulletin);
         (published.oldest, published.active) = (Some(oldest), None);
         self.store
-            .publish(session, Some(Publication { oldest, newest, terms, bulletin: encode(&bulletin) }))
+            .publish(session, Some(Publication { oldest, newest, edition, bulletin: encode(&bulletin) }))
             .await?;
 
-        // Until the generation starts, replicas on a replaced server may use any terms.
-        let has_started = self.store.dataset().is_some_and(|d| now + d.clock_offset >= d.generation.start);
-        if let Some((.., fenced)) = matured.filter(|_| has_started) {
-            self.core.replicas().set_fenced(fenced);
+        // Until the dataset starts, replicas on a replaced server may use any edition.
+        let has_started = self.store.dataset().is_some_and(|d| now + d.clock_offset >= d.origin.start);
+        if let Some((.., enforced)) = matured.filter(|_| has_started) {
+            self.core.replicas().set_enforced(enforced);
         }
         published.maturing.retain(|(at, ..)| *at > now);
-        let fenced = Fenced { session, version: active.version };
-        published.maturing.push_back((clock::now() + ADOPT_WITHIN, newest, fenced));
+        let enforced = Enforced { session, version: active.version };
+        published.maturing.push_back((clock::now() + ADOPT_WITHIN, newest, enforced));
         (published.active, published.bulletin) = (Some(active), bulletin);
         (published.debt_changes, published.at) = (debt_changes, now);
         if is_news && self.core.replicas().alive() <= NOTIFIED_MAX {

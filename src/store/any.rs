@@ -8,7 +8,7 @@ use super::redis::RedisStore;
 use super::session::{Session, SessionState, StoreHealth};
 use super::take::{Take, Taken};
 use crate::quota::amount::{Micros, Tokens};
-use crate::quota::bucket::{BucketId, Generation, Liveness};
+use crate::quota::bucket::{BucketId, DatasetOrigin, Liveness};
 use crate::telemetry::metrics::StoreMetrics;
 use std::path::Path;
 use std::time::Duration;
@@ -107,10 +107,10 @@ impl RegionStore for AnyStore {
         }
     }
 
-    fn generation(&self) -> Generation {
+    fn dataset_origin(&self) -> DatasetOrigin {
         match self {
-            Self::Memory(store) => store.generation(),
-            Self::Redis(store) => store.generation(),
+            Self::Memory(store) => store.dataset_origin(),
+            Self::Redis(store) => store.dataset_origin(),
         }
     }
 

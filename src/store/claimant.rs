@@ -42,8 +42,8 @@ impl Claimant {
 /// The last session on a store whose data is still valid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Owner {
-    /// See [`Session::data_id`](super::Session::data_id).
-    pub data_id: u64,
+    /// See [`Session::dataset_id`](super::Session::dataset_id).
+    pub dataset_id: u64,
     /// The age of its last heartbeat.
     pub silent_for: Micros,
     /// How much longer replicas may spend without it. `None` if the region has no replicas.

@@ -4,7 +4,7 @@ use super::lease::{Install, Prepare, Prepared};
 use super::session::{Session, SessionState};
 use super::take::{Take, Taken};
 use crate::quota::amount::{Micros, Tokens};
-use crate::quota::bucket::{BucketId, Generation, Liveness};
+use crate::quota::bucket::{BucketId, DatasetOrigin, Liveness};
 use tokio::sync::watch;
 
 /// Operations on a region's buckets. A handle is cheap to clone; each worker thread has its own.
@@ -44,7 +44,7 @@ pub trait RegionStore: Store {
     fn only_in(&self, session: Session) -> Self;
 
     /// What the store assumes about absent buckets.
-    fn generation(&self) -> Generation;
+    fn dataset_origin(&self) -> DatasetOrigin;
 
     /// Declares absent buckets full, because the region has joined the cluster for the first time and has
     /// spent nothing. The mark survives daemon restarts.
@@ -54,7 +54,7 @@ pub trait RegionStore: Store {
     /// [`StoreError`].
     fn mark_full(&self, session: Session) -> impl Future<Output = Result<(), StoreError>> + Send;
 
-    /// Declares that no reserve of this region is on loan: see [`Generation::loans_known`].
+    /// Declares that no reserve of this region is on loan: see [`DatasetOrigin::loans_known`].
     ///
     /// # Errors
     /// [`StoreError::Fenced`] if `session` is not current. Otherwise see [`StoreError`].

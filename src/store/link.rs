@@ -9,7 +9,7 @@ pub use bytes::Bytes;
 
 /// How long after a publication a store that can fail over admits replicas, on its own clock.
 pub const UNATTENDED_MAX: Micros = Micros::seconds(30);
-/// How much later a new generation starts if replicas may still use another server: [`UNATTENDED_MAX`], the
+/// How much later a new dataset starts if replicas may still use another server: [`UNATTENDED_MAX`], the
 /// drift of two clocks, and a publication in flight.
 pub const FAILOVER_GRACE: Micros = Micros::seconds(32);
 
@@ -20,17 +20,17 @@ pub trait ReplicaLink: Store + AccountedStore {
     /// `None` until the store's clock has been read.
     fn shared_clock(&self) -> Option<SharedClock>;
 
-    /// Says whether replicas may be spending. If so, and the store can fail over, a new generation starts
+    /// Says whether replicas may be spending. If so, and the store can fail over, a new dataset starts
     /// [`FAILOVER_GRACE`] late.
     fn expect_replicas(&self, expected: bool);
 
-    /// Reads the last publication, without its terms.
+    /// Reads the last publication, without its edition.
     fn read_board(&self) -> impl Future<Output = Result<Board, StoreError>> + Send;
 
-    /// Reads the last published terms. Empty if there are none.
-    fn read_terms(&self) -> impl Future<Output = Result<Bytes, StoreError>> + Send;
+    /// Reads the last published edition. Empty if there is none.
+    fn read_edition(&self) -> impl Future<Output = Result<Bytes, StoreError>> + Send;
 
-    /// Moves and renews the fence, or removes it with `None`. Its numbers never fall. Fails unless `session`
+    /// Moves and renews the gate, or removes it with `None`. Its numbers never fall. Fails unless `session`
     /// is current.
     fn publish(
         &self,
@@ -85,42 +85,42 @@ impl SharedClock {
 /// The condition under which the store runs a replica's [`Take`](super::Take). It outlives the member's
 /// session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Fence {
-    /// The number of the oldest terms that replicas may use.
+pub struct ReplicaGate {
+    /// The number of the oldest edition that replicas may use.
     pub oldest: u64,
-    /// The number of the last published terms.
+    /// The number of the last published edition.
     pub newest: u64,
     pub published_at: Micros,
     /// [`UNATTENDED_MAX`] after the publication, or in the far future if no other server can take over.
     pub until: Micros,
 }
 
-impl Fence {
+impl ReplicaGate {
     /// The twin of the check in `core.lua`.
     #[must_use]
-    pub fn admits(&self, terms: u64, now: Micros) -> bool {
-        (self.oldest..=self.newest).contains(&terms) && now <= self.until
+    pub fn admits(&self, edition: u64, now: Micros) -> bool {
+        (self.oldest..=self.newest).contains(&edition) && now <= self.until
     }
 }
 
 /// What the member writes for its replicas, once a second and after each change.
 #[derive(Clone, Debug)]
 pub struct Publication {
-    /// See [`Fence::oldest`].
+    /// See [`ReplicaGate::oldest`].
     pub oldest: u64,
-    /// See [`Fence::newest`].
+    /// See [`ReplicaGate::newest`].
     pub newest: u64,
-    /// The terms with the number `newest`, unless the store has them already.
-    pub terms: Option<Bytes>,
+    /// The edition with the number `newest`, unless the store has it already.
+    pub edition: Option<Bytes>,
     pub bulletin: Bytes,
 }
 
 /// The answer of [`ReplicaLink::read_board`].
 #[derive(Clone, Debug, Default)]
 pub struct Board {
-    pub fence: Option<Fence>,
+    pub gate: Option<ReplicaGate>,
     /// Whether a message waits for the member. This is how it learns of its first replica.
     pub has_mail: bool,
-    /// Empty without a fence.
+    /// Empty without a gate.
     pub bulletin: Bytes,
 }

@@ -11,7 +11,7 @@ use super::take::{ChargedCount, Take, Taken, TakenCharge};
 use crate::clock;
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::{
-    self, Bucket, BucketId, Generation, InitialLevel, Liveness, Moment, ReserveShape, take_unconditional,
+    self, Bucket, BucketId, DatasetOrigin, InitialLevel, Liveness, Moment, ReserveShape, take_unconditional,
     write_off,
 };
 use crate::quota::counted::leased;
@@ -67,7 +67,7 @@ impl MemoryStore {
     /// An empty store that reads its time from `clock`, which must not step.
     pub fn new(clock: impl Fn() -> Micros + Send + Sync + 'static) -> Self {
         let nonce = new_nonce();
-        let session = Session { nonce, kept: false, data_id: nonce };
+        let session = Session { nonce, kept: false, dataset_id: nonce };
         let inner = Inner {
             start: clock(),
             clock: Box::new(clock),
@@ -101,12 +101,12 @@ impl MemoryStore {
         self.inner.shards.iter().map(|shard| lock_shard(shard).buckets.len()).sum()
     }
 
-    /// See [`RegionStore::generation`](super::RegionStore::generation).
+    /// See [`RegionStore::dataset_origin`](super::RegionStore::dataset_origin).
     #[must_use]
-    pub fn generation(&self) -> Generation {
+    pub fn dataset_origin(&self) -> DatasetOrigin {
         let Inner { start, full, loans_known, .. } = &*self.inner;
         let (full, loans_known) = (full.load(Ordering::SeqCst), loans_known.load(Ordering::SeqCst));
-        Generation { start: *start, full, loans_known }
+        DatasetOrigin { start: *start, full, loans_known }
     }
 
     /// Uses these accounts, which carry quotas over a restart.
@@ -224,7 +224,7 @@ impl MemoryStore {
         charged: &[ChargedCount],
         when: Moment,
     ) -> Vec<(CountState, Allowance)> {
-        let generation = self.generation();
+        let dataset_origin = self.dataset_origin();
         let take_one = |(id, kind, allowance): &ChargedCount| {
             let shard = find_locked(shards, id);
             let lease = shard.as_ref().and_then(|shard| shard.buckets.get(id).copied());
@@ -233,7 +233,7 @@ impl MemoryStore {
             count.settle(allowance.span, when.now);
             let lease = lease.map(|lease| self.settle(Some(lease), ReserveShape::default(), None, when));
             let lease = lease.as_ref().map_or_else(LeasedPermits::default, LeasedPermits::of);
-            (count, allowance.in_generation(generation, when.now).with_leased(lease))
+            (count, allowance.in_dataset(dataset_origin, when.now).with_leased(lease))
         };
         charged.iter().map(take_one).collect()
     }
@@ -244,7 +244,7 @@ impl MemoryStore {
         let (shape, initial) = prepare.reserve();
         let mut bucket = self.settle(stored, shape, initial, when);
         let in_use =
-            |allowance: &Allowance| shard.permits(&prepare.bucket, allowance, self.generation(), when);
+            |allowance: &Allowance| shard.permits(&prepare.bucket, allowance, self.dataset_origin(), when);
         let prepared = prepare.apply_to(&mut bucket, in_use, self.inner.session.nonce, when);
         shard.put(prepare.bucket, bucket, true, when.now)?;
         Ok(prepared)
@@ -259,7 +259,7 @@ impl MemoryStore {
         bucket.install(&install.lease, self.inner.session.nonce, when);
         shard.put(install.bucket, bucket, bucket != before, when.now)?;
         let Some(allowance) = &install.permits else { return Ok(bucket.level()) };
-        let (count, allowance) = shard.permits(&install.bucket, allowance, self.generation(), when);
+        let (count, allowance) = shard.permits(&install.bucket, allowance, self.dataset_origin(), when);
         Ok(leased::available(&bucket, &count, &allowance, when.now))
     }
 
@@ -272,7 +272,7 @@ impl MemoryStore {
     ) -> Bucket {
         let initial = initial.map(|initial| initial.on_store_clock(shape, when.now - clock::now()));
         let stored = stored.map(|bucket| bucket.extended(self.inner.liveness.load().as_deref().copied()));
-        Bucket::load(stored, shape, initial, self.generation(), self.inner.session.nonce, when)
+        Bucket::load(stored, shape, initial, self.dataset_origin(), self.inner.session.nonce, when)
     }
 
     /// Locks each of these shards once, in ascending order to avoid deadlock.
@@ -291,7 +291,7 @@ impl MemoryStore {
 impl AccountedStore for MemoryStore {
     fn dataset(&self) -> Option<Dataset> {
         let (id, clock_offset) = (self.inner.session.nonce, self.now() - clock::now());
-        Some(Dataset { id, generation: self.generation(), clock_offset })
+        Some(Dataset { id, origin: self.dataset_origin(), clock_offset })
     }
 
     async fn take_direct(&self, take: Take) -> Result<Taken, StoreError> {
@@ -363,12 +363,12 @@ impl MemoryShard {
         &self,
         id: &BucketId,
         allowance: &Allowance,
-        generation: Generation,
+        dataset_origin: DatasetOrigin,
         when: Moment,
     ) -> (CountState, Allowance) {
         let stored = self.counts.get(id).map(|(count, _)| count.clone());
         let count = stored.unwrap_or_else(|| CountState::new(CountKind::Permits));
-        (count, allowance.in_generation(generation, when.now))
+        (count, allowance.in_dataset(dataset_origin, when.now))
     }
 
     /// Writes a count back: see [`Self::put`].

@@ -8,7 +8,7 @@
 //! or the clock has changed, a new session starts with empty buckets and never reads the old ones. So it does
 //! if Redis has lost `writes` that it had confirmed.
 //!
-//! **Replicas** claim nothing: they `follow` the member's generation, within a fence that it sets (`link`).
+//! **Replicas** claim nothing: they `follow` the member's dataset, behind a gate that it sets (`link`).
 //!
 //! **Connections.** The control task has one, and each `worker` thread has one on its own runtime. A lost
 //! connection is replaced, never resumed (`connection`).

@@ -11,7 +11,7 @@ pub struct Session {
     /// The store kept the buckets of an earlier session: only the daemon restarted.
     pub kept: bool,
     /// Identifies the dataset. It changes whenever the store loses data.
-    pub data_id: u64,
+    pub dataset_id: u64,
 }
 
 /// A random id that Lua's doubles represent exactly.

@@ -14,9 +14,9 @@ pub struct Take {
     pub charges: Vec<Charge>,
     /// The charges on quotas for which the region keeps accounts.
     pub accounts: AccountedCharges,
-    /// On a replica: the number of the terms that the charges follow. See
-    /// [`Fence`](crate::store::link::Fence).
-    pub terms: u64,
+    /// On a replica: the number of the edition that the charges follow. See
+    /// [`ReplicaGate`](crate::store::link::ReplicaGate).
+    pub edition: u64,
 }
 
 /// A token bucket that a request charges: its id, its reserve in this region, and its level if absent.
@@ -164,7 +164,7 @@ pub struct AccountedCharges {
     /// For the refund that applies an operator's correction: the level that it must be able to reach.
     pub corrected_to: Option<Tokens>,
     /// The only dataset that may serve the request, because the opened capacity depends on it.
-    pub(super) data_id: Option<u64>,
+    pub(super) dataset_id: Option<u64>,
     /// When the first attempt began, so that retries share its deadline.
     pub(super) started_at: Option<Instant>,
 }

@@ -25,10 +25,10 @@ const SINGLE: usize = 2;
 /// The deadline for a failover, a new session and the expiry of the old session's leases on a busy machine.
 const AGAIN_WITHIN: Duration = Duration::from_secs(120);
 
-/// A primary, a replica, and three Sentinels that watch them.
+/// A primary, a Redis replica, and three Sentinels that watch them.
 pub struct Watched {
     pub primary: Redis,
-    pub replica: Redis,
+    pub redis_replica: Redis,
     sentinels: Vec<(SocketAddr, Process, TempDir)>,
 }
 
@@ -37,9 +37,9 @@ impl Watched {
         let primary = Redis::start().await;
         let port = primary.address().port().to_string();
         let follow = ["--replicaof", "127.0.0.1", &port, "--repl-diskless-sync-delay", "0"];
-        let replica = Redis::start_as(&follow).await;
+        let redis_replica = Redis::start_as(&follow).await;
         let sentinels = (0..3).map(|_| sentinel(&port)).collect();
-        let watched = Self { primary, replica, sentinels };
+        let watched = Self { primary, redis_replica, sentinels };
         eventually("the Sentinels agree, and know the replica", AGAIN_WITHIN, || async {
             for (address, ..) in &watched.sentinels {
                 let quorum = cli(*address, &["SENTINEL", "CKQUORUM", "main"]).await?;
@@ -74,10 +74,10 @@ fn sentinel(primary: &str) -> (SocketAddr, Process, TempDir) {
     (address, process, folder)
 }
 
-/// Three masters, and a replica of the first.
+/// Three masters, and a Redis replica of the first.
 pub struct Shards {
     pub masters: Vec<Redis>,
-    replica: Redis,
+    redis_replica: Redis,
 }
 
 impl Shards {
@@ -90,16 +90,16 @@ impl Shards {
             let more = [&more[..], &["--cluster-require-full-coverage", "no"]].concat();
             nodes.push(Redis::start_as(&[&args[..], &more].concat()).await);
         }
-        let replica = nodes.pop().expect("four were started");
+        let redis_replica = nodes.pop().expect("four were started");
         let at: Vec<String> = nodes.iter().map(|node| node.address().to_string()).collect();
         let create = [&["--cluster", "create"][..], &at.iter().map(String::as_str).collect::<Vec<_>>()];
         let create = [&create.concat()[..], &["--cluster-yes"]].concat();
         nodes[0].cli(&create).await;
-        let (new, first) = (replica.address().to_string(), nodes[0].cli(&["CLUSTER", "MYID"]).await);
+        let (new, first) = (redis_replica.address().to_string(), nodes[0].cli(&["CLUSTER", "MYID"]).await);
         let join = ["--cluster", "add-node", &new, &at[0], "--cluster-slave", "--cluster-master-id", &first];
         eventually("the replica joins", AGAIN_WITHIN, || async {
             // The replica may have joined even if an earlier attempt timed out.
-            let info = replica.cli(&["INFO", "replication"]).await;
+            let info = redis_replica.cli(&["INFO", "replication"]).await;
             if info.contains("master_link_status:up") {
                 return Ok(());
             }
@@ -107,9 +107,9 @@ impl Shards {
             Err("it was told".to_owned())
         })
         .await;
-        let shards = Self { masters: nodes, replica };
+        let shards = Self { masters: nodes, redis_replica };
         eventually("all know all", AGAIN_WITHIN, || async {
-            for node in shards.masters.iter().chain([&shards.replica]) {
+            for node in shards.masters.iter().chain([&shards.redis_replica]) {
                 let info = node.cli(&["CLUSTER", "INFO"]).await;
                 let whole = info.contains("cluster_state:ok") && info.contains("cluster_known_nodes:4");
                 hold(whole, || info)?;
@@ -131,9 +131,9 @@ async fn admits(history: &History, region: usize, least: usize) {
 }
 
 /// Waits until this replica is a primary.
-async fn promoted(replica: &Redis) {
+async fn promoted(redis_replica: &Redis) {
     eventually("the replica is promoted", AGAIN_WITHIN, || async {
-        let role = replica.cli(&["ROLE"]).await;
+        let role = redis_replica.cli(&["ROLE"]).await;
         hold(role.starts_with("master"), || role)
     })
     .await;
@@ -159,13 +159,13 @@ async fn a_strict_limit_holds_while_sentinels_and_a_cluster_fail_over() {
 
     watched.primary.kill();
     admits(&history, SINGLE, 30).await;
-    promoted(&watched.replica).await;
+    promoted(&watched.redis_replica).await;
     admits(&history, SENTINELS, 30).await;
 
     // The first master may or may not hold the bucket. Data loss on one master counts as loss on all.
     shards.masters[0].kill();
     admits(&history, SINGLE, 30).await;
-    promoted(&shards.replica).await;
+    promoted(&shards.redis_replica).await;
     for region in [CLUSTER, SENTINELS, SINGLE] {
         admits(&history, region, 30).await;
     }

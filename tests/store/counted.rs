@@ -372,7 +372,7 @@ async fn in_redis_every_key_expires_and_a_loss_counts_as_used() {
     let short = count(4, CountKind::Log, 9, 2_000);
     until("the store answers", || async { all[0].act(&store, 0, CountAction::Count).await.is_ok() }).await;
     assert_eq!(all_take(1).await, [false; 3], "lost buckets start empty");
-    let lost_at = store.generation().start;
+    let lost_at = store.dataset_origin().start;
     let mut denied = 0;
     loop {
         let take = Take::of([Charge::Count(short.charge(1, CountAction::Count))]);

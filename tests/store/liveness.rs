@@ -91,16 +91,16 @@ async fn the_liveness_outlasts_every_other_write_of_the_meta_key() {
     store.mark_full(first).await.unwrap();
     store.renew(first, live(1, store.now() + HOUR)).await.unwrap();
     let deadline = lease(&store, &[b], 1).await;
-    let has_fence = async || {
+    let has_gate = async || {
         let seen = RedisStore::watch_owner(&redis.config()).unwrap().look().await.unwrap();
-        (store.read_board().await.unwrap().fence.is_some(), seen.owner.unwrap().unattended_for.is_some())
+        (store.read_board().await.unwrap().gate.is_some(), seen.owner.unwrap().unattended_for.is_some())
     };
-    assert_eq!(has_fence().await, (false, false));
+    assert_eq!(has_gate().await, (false, false));
     store.publish(first, Some(publication())).await.unwrap();
     store.renew(first, None).await.unwrap();
-    assert_eq!(has_fence().await, (true, true));
+    assert_eq!(has_gate().await, (true, true));
     store.publish(first, None).await.unwrap();
-    assert_eq!(has_fence().await, (false, false));
+    assert_eq!(has_gate().await, (false, false));
     store.mark_known(first).await.unwrap();
     store.close().await;
 
@@ -111,7 +111,7 @@ async fn the_liveness_outlasts_every_other_write_of_the_meta_key() {
 }
 
 fn publication() -> Publication {
-    Publication { oldest: 1, newest: 1, terms: Some(Bytes::from_static(b"terms")), bulletin: Bytes::new() }
+    Publication { oldest: 1, newest: 1, edition: Some(Bytes::from_static(b"terms")), bulletin: Bytes::new() }
 }
 
 /// The meta key and the only bucket's key, each with its value.

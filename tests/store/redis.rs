@@ -249,7 +249,7 @@ async fn daemon_restart_keeps_levels_but_drops_leases() {
     let second = session(&store, None).await;
     assert!(second.kept && second.nonce != first.nonce);
     assert_eq!(store.mark_full(second).await, Err(StoreError::Fenced));
-    assert!(store.generation().full, "the mark survives the restart");
+    assert!(store.dataset_origin().full, "the mark survives the restart");
     assert_eq!(spend(&store, b, 0).await, Ok((true, 10)), "the leased tokens are gone");
     let lease = Lease { seq: 1, granted: Tokens::whole(1), ..lease };
     let install = Install { lease, ..install };

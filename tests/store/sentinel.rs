@@ -62,14 +62,14 @@ fn config(sentinels: &[Sentinel], login: &str) -> RedisConfig {
     RedisConfig { url, timeout: FAILURE_TIMEOUT, ..Redis::absent().config() }
 }
 
-/// Waits for a new session, and checks that a bucket holds only the refill since its generation began.
+/// Waits for a new session, and checks that a bucket holds only the refill since its dataset began.
 async fn expect_empty_session(store: &RedisStore, before: Session) -> Session {
     let session = session(store, Some(before)).await;
     assert!(!session.kept);
     let b = bucket(9, 10, 1_000_000);
     until("the store answers", || async { spend(store, b, 0).await.is_ok() }).await;
     let taken = store.take(b.take(0)).await.unwrap();
-    let flowed = Rate::per_second(10).during((taken.now - store.generation().start).or_zero());
+    let flowed = Rate::per_second(10).during((taken.now - store.dataset_origin().start).or_zero());
     let level = taken.outcomes[0].level();
     assert!(level <= flowed && level < Tokens::whole(1_000), "{level:?} of {flowed:?}");
     session

@@ -2,10 +2,10 @@
 
 pub mod bound;
 pub mod corrections;
+pub mod edition;
 pub mod holding;
 pub mod members;
 pub mod meter;
 pub mod permits;
 pub mod quotas;
 pub mod resets;
-pub mod terms;

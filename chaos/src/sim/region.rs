@@ -266,7 +266,7 @@ impl Region {
         for daemon in self.daemons() {
             let active = daemon.core.active();
             let found = active.policies().find(|p| &*p.policy.name == policy);
-            let Some(found) = found.filter(|p| self.replicas.is_empty() || daemon.store.may_take(p.terms))
+            let Some(found) = found.filter(|p| self.replicas.is_empty() || daemon.store.may_take(p.edition))
             else {
                 continue;
             };
@@ -288,8 +288,8 @@ impl Region {
     pub fn oldest_usable_version(&self) -> Option<u64> {
         let usable = self.daemons().into_iter().filter_map(|daemon| {
             let active = daemon.core.active();
-            let terms = active.policies().next()?.terms;
-            daemon.store.may_take(terms).then_some(active.version)
+            let edition = active.policies().next()?.edition;
+            daemon.store.may_take(edition).then_some(active.version)
         });
         usable.min()
     }

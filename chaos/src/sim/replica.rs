@@ -15,7 +15,7 @@ pub struct Replica {
     /// Unique in its region.
     number: u64,
     pub machine: Arc<Machine>,
-    /// Runs the follower under the machine's clocks. Pausing it alone leaves the limiter with old terms.
+    /// Runs the follower under the machine's clocks. Pausing it alone leaves the limiter with an old edition.
     pub control_thread: Arc<Machine>,
     pub route: Arc<Route>,
     daemon: Mutex<Option<Daemon>>,

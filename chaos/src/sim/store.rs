@@ -1,7 +1,7 @@
 //! A simulated store that can answer late or never, lose its data, roll back and step its clock.
 //!
 //! It uses the daemon's bucket arithmetic and the session rules of the Redis scripts. It serves the daemon
-//! that attached last and fences all others. After a data loss it starts a generation of empty buckets.
+//! that attached last and fences all others. After a data loss it starts a dataset of empty buckets.
 
 pub mod client;
 pub mod disk;

@@ -2,11 +2,11 @@
 
 use super::checks::bound::BoundChecker;
 use super::checks::corrections::CorrectionChecker;
+use super::checks::edition::check_edition;
 use super::checks::members::check_member;
 use super::checks::permits::PermitChecker;
 use super::checks::quotas::QuotaChecker;
 use super::checks::resets::Accepted;
-use super::checks::terms::check_terms;
 use super::consensus::{Consensus, LogKind};
 use super::lock::lock;
 use super::machine::{Clock, Clocks, Machine, TrueTime, sleep};
@@ -272,7 +272,7 @@ impl World {
         self.bound.with_pool(|pool| {
             self.regions.iter().find_map(|region| {
                 let joined = members.then(|| check_member(pool, region, &self.targets)).flatten();
-                joined.or_else(|| replicas.then(|| check_terms(pool, region)).flatten())
+                joined.or_else(|| replicas.then(|| check_edition(pool, region)).flatten())
             })
         })
     }

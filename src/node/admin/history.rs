@@ -2,7 +2,7 @@
 
 use super::differences::Differences;
 use crate::config;
-use crate::node::daemon::Daemon;
+use crate::node::member::MemberDaemon;
 use crate::pool::{GatewayConfig, Trail};
 use crate::quota::policy::Policy;
 use crate::server::admin::ApplyError;
@@ -19,7 +19,7 @@ pub struct InForce {
 }
 
 impl InForce {
-    pub fn read(daemon: &Daemon) -> Self {
+    pub fn read(daemon: &MemberDaemon) -> Self {
         let pool = daemon.raft().pool();
         let pool = pool.read();
         let policies = pool.policies().map(|view| Arc::clone(view.policy)).collect();

@@ -6,7 +6,7 @@ use super::proposal::{POLL_INTERVAL, apply_error, note};
 use crate::clock;
 use crate::config;
 use crate::gateway::blocking;
-use crate::node::daemon::Daemon;
+use crate::node::member::MemberDaemon;
 use crate::pool::{
     ChangeNote, ChangePreview, MemberPhase, Op, POLICIES_MAX, PolicyOutcome, SetPolicies, Withheld, compress,
 };
@@ -28,7 +28,10 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(1_500);
 const REFUSED: &str = "the cluster refused the policies: earlier changes wait for regions to acknowledge \
                        them, or it has not been founded; `quorate status` shows which regions are missing";
 
-pub async fn apply_policies(daemon: &Daemon, change: PolicyChange) -> Result<AppliedPolicies, ApplyError> {
+pub async fn apply_policies(
+    daemon: &MemberDaemon,
+    change: PolicyChange,
+) -> Result<AppliedPolicies, ApplyError> {
     catch_up(daemon, change.expected.unwrap_or(0)).await;
     let in_force = InForce::read(daemon);
     let own = requested(&in_force, &change, &region_names(daemon))?;
@@ -72,13 +75,13 @@ pub async fn apply_policies(daemon: &Daemon, change: PolicyChange) -> Result<App
 }
 
 /// What the pool would withhold of these policies' limits.
-async fn withheld_by(daemon: &Daemon, policies: Vec<Policy>) -> Result<Vec<Withheld>, ApplyError> {
+async fn withheld_by(daemon: &MemberDaemon, policies: Vec<Policy>) -> Result<Vec<Withheld>, ApplyError> {
     let preview = ChangePreview::of(&daemon.raft().pool().read());
     let now = daemon.core().time().now().unwrap_or_else(clock::wall);
     blocking(move || Ok(preview.withheld(policies, now))).await.map_err(ApplyError::Refused)
 }
 
-async fn catch_up(daemon: &Daemon, version: u64) {
+async fn catch_up(daemon: &MemberDaemon, version: u64) {
     let deadline = Instant::now() + CATCH_UP_TIMEOUT;
     while daemon.raft().pool().read().version() < version && Instant::now() < deadline {
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -145,7 +148,7 @@ fn with_followed(in_force: &InForce, requested: Vec<Arc<Policy>>) -> Result<Vec<
 
 /// The regions that serve callers: the current members, or the configured ones before the cluster is
 /// founded.
-fn region_names(daemon: &Daemon) -> Vec<RegionName> {
+fn region_names(daemon: &MemberDaemon) -> Vec<RegionName> {
     let pool = daemon.raft().pool();
     let pool = pool.read();
     let members = pool.members().filter(|member| member.phase == MemberPhase::Active && !member.witness);

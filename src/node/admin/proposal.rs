@@ -1,7 +1,7 @@
 //! Helpers for the admin operations that go through the log.
 
 use crate::clock;
-use crate::node::daemon::Daemon;
+use crate::node::member::MemberDaemon;
 use crate::pool::ChangeNote;
 use crate::raft::ProposeError;
 use crate::server::admin::ApplyError;
@@ -11,7 +11,7 @@ use std::time::Duration;
 pub const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The note for a change that this region proposes now.
-pub fn note(daemon: &Daemon, by: String, reason: String) -> ChangeNote {
+pub fn note(daemon: &MemberDaemon, by: String, reason: String) -> ChangeNote {
     ChangeNote { by, region: daemon.config().region.to_string(), at: clock::wall(), reason, restores: None }
 }
 

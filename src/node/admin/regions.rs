@@ -5,7 +5,7 @@
 
 use super::proposal::{POLL_INTERVAL, apply_error};
 use crate::config;
-use crate::node::daemon::Daemon;
+use crate::node::member::MemberDaemon;
 use crate::node::status::text::standing;
 use crate::pool::{AddRegion, Member, MemberPhase, NAMES_MAX, Op, PolicyOutcome, REGIONS_MAX, RemoveRegion};
 use crate::quota::amount::Micros;
@@ -22,7 +22,7 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(7);
 const LOCAL_APPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The members, with the progress of any pending change.
-pub fn list_regions(daemon: &Daemon) -> RegionsState {
+pub fn list_regions(daemon: &MemberDaemon) -> RegionsState {
     let status = daemon.raft().status();
     let regions = members(daemon).into_iter().filter_map(|member| {
         let node = status.members.iter().find(|m| m.node == member.node);
@@ -46,7 +46,7 @@ pub fn list_regions(daemon: &Daemon) -> RegionsState {
 
 /// Takes the next step of `action`.
 pub async fn step_region(
-    daemon: &Daemon,
+    daemon: &MemberDaemon,
     name: &str,
     action: RegionAction,
 ) -> Result<RegionStep, ApplyError> {
@@ -87,7 +87,7 @@ pub async fn step_region(
 }
 
 async fn add_region(
-    daemon: &Daemon,
+    daemon: &MemberDaemon,
     name: &str,
     url: &str,
     witness: bool,
@@ -120,7 +120,7 @@ async fn add_region(
 }
 
 async fn remove_region(
-    daemon: &Daemon,
+    daemon: &MemberDaemon,
     name: &str,
     presume_dead: bool,
     deadline: Instant,
@@ -146,7 +146,7 @@ async fn remove_region(
 
 /// Commits a pool operation and waits until this member has applied it.
 async fn commit(
-    daemon: &Daemon,
+    daemon: &MemberDaemon,
     op: Op,
     deadline: Instant,
     why_refused: impl Fn() -> String,
@@ -183,7 +183,7 @@ fn step_result(name: &str, node: u64, result: Result<(), MemberError>) -> Result
 
 /// Checks that a majority of the other voters is reachable, before the pool takes the member's share
 /// away.
-fn check_quorum_without(daemon: &Daemon, member: &Member) -> Result<(), ApplyError> {
+fn check_quorum_without(daemon: &MemberDaemon, member: &Member) -> Result<(), ApplyError> {
     let status = daemon.raft().status();
     let rest: Vec<&MemberStatus> =
         status.members.iter().filter(|m| m.voter && m.node != member.node).collect();
@@ -203,7 +203,7 @@ fn check_quorum_without(daemon: &Daemon, member: &Member) -> Result<(), ApplyErr
     }))
 }
 
-fn why_not_added(daemon: &Daemon, name: &str) -> String {
+fn why_not_added(daemon: &MemberDaemon, name: &str) -> String {
     let known = find_member(daemon, name);
     let pool = daemon.raft().pool();
     let pool = pool.read();
@@ -227,7 +227,7 @@ fn why_not_removed() -> String {
 }
 
 /// The reason why adding or removing `member` is not complete yet.
-fn pending_reason(daemon: &Daemon, member: &Member) -> Option<String> {
+fn pending_reason(daemon: &MemberDaemon, member: &Member) -> Option<String> {
     let pool = daemon.raft().pool();
     let pool = pool.read();
     let version = match member.phase {
@@ -247,22 +247,22 @@ fn pending_reason(daemon: &Daemon, member: &Member) -> Option<String> {
     Some(format!("older leases to expire: {} s", left.ceil_millis().saturating_add(999) / 1_000))
 }
 
-fn members(daemon: &Daemon) -> Vec<Member> {
+fn members(daemon: &MemberDaemon) -> Vec<Member> {
     daemon.raft().pool().read().members().collect()
 }
 
-fn find_member(daemon: &Daemon, name: &str) -> Option<Member> {
+fn find_member(daemon: &MemberDaemon, name: &str) -> Option<Member> {
     let pool = daemon.raft().pool();
     let pool = pool.read();
     pool.member(pool.region(name)?)
 }
 
-fn node_of(daemon: &Daemon, name: &str) -> Result<u64, ApplyError> {
+fn node_of(daemon: &MemberDaemon, name: &str) -> Result<u64, ApplyError> {
     let member = find_member(daemon, name).filter(|member| member.phase != MemberPhase::Removed);
     member.map(|member| member.node).ok_or_else(|| no_region(name))
 }
 
-fn reaches(daemon: &Daemon, status: &RaftStatus, region: &RegionName) -> bool {
+fn reaches(daemon: &MemberDaemon, status: &RaftStatus, region: &RegionName) -> bool {
     *region == daemon.config().region || status.peers.iter().any(|p| p.region == *region && p.reachable)
 }
 

@@ -1,7 +1,7 @@
 //! Resets a bucket or sets its remaining tokens, at an operator's request.
 
 use super::proposal::{POLL_INTERVAL, apply_error, note};
-use crate::node::daemon::Daemon;
+use crate::node::member::MemberDaemon;
 use crate::node::status::bucket::{find_bucket, policy_id, read_in_all_regions};
 use crate::pool::{MemberPhase, Op, OpenWindow, PolicyOutcome, RegionId, ResetBucket, ResetNote, SetBucket};
 use crate::quota::amount::Tokens;
@@ -22,7 +22,7 @@ const COMMIT_TIMEOUT: Duration = Duration::from_secs(7);
 const ACKNOWLEDGE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Commits the reset to the log. Each region updates its own store when it applies the entry.
-pub async fn commit_reset(daemon: &Daemon, request: ResetRequest) -> Result<BucketReset, ResetError> {
+pub async fn commit_reset(daemon: &MemberDaemon, request: ResetRequest) -> Result<BucketReset, ResetError> {
     let deadline = Instant::now() + COMMIT_TIMEOUT;
     let ResetRequest { policy, values, left, by, reason } = request;
     let (id, (bucket, window)) = (policy_id(daemon, &policy)?, find_bucket(daemon, &policy, &values)?);
@@ -70,7 +70,7 @@ pub async fn commit_reset(daemon: &Daemon, request: ResetRequest) -> Result<Buck
 
 /// The operation that must precede a correction of a window with standing allotments.
 fn open_window(
-    daemon: &Daemon,
+    daemon: &MemberDaemon,
     (id, policy): (u32, &Policy),
     values: &[(String, String)],
     window: Window,
@@ -82,14 +82,18 @@ fn open_window(
 }
 
 /// The values that select a bucket, redacted and on one line.
-fn label(daemon: &Daemon, policy: &Policy, values: &[(String, String)]) -> String {
+fn label(daemon: &MemberDaemon, policy: &Policy, values: &[(String, String)]) -> String {
     let used = values.iter().filter(|(key, _)| policy.matches.iter().any(|m| *m.key == **key));
     let pairs = used.map(|(key, value)| format!("{key}={}", daemon.core().redaction().display(key, value)));
     pairs.collect::<Vec<_>>().join(", ").replace(char::is_control, " ")
 }
 
 /// The tokens that each responding region has spent of a quota's bucket in its current epoch.
-async fn spent_by_region(daemon: &Daemon, policy: &str, bucket: BucketId) -> Vec<(RegionId, u64, Tokens)> {
+async fn spent_by_region(
+    daemon: &MemberDaemon,
+    policy: &str,
+    bucket: BucketId,
+) -> Vec<(RegionId, u64, Tokens)> {
     let regions: Vec<_> = {
         let pool = daemon.raft().pool();
         let pool = pool.read();
@@ -106,7 +110,7 @@ async fn spent_by_region(daemon: &Daemon, policy: &str, bucket: BucketId) -> Vec
 
 /// The regions that have not acknowledged a reset; all serving regions if this member has not applied it
 /// yet.
-fn unacknowledged(daemon: &Daemon, bucket: BucketId, number: u64) -> Vec<String> {
+fn unacknowledged(daemon: &MemberDaemon, bucket: BucketId, number: u64) -> Vec<String> {
     let pool = daemon.raft().pool();
     let pool = pool.read();
     let name = |region: RegionId| pool.regions().get(usize::from(region.0)).map(ToString::to_string);

@@ -4,7 +4,7 @@ use super::ledger::{PoolAtTime, ledger_state, window_state};
 use crate::clock;
 use crate::limiter::active::ActivePolicy;
 use crate::limiter::meter::MeterReading;
-use crate::node::daemon::Daemon;
+use crate::node::member::MemberDaemon;
 use crate::node::overview::report::BUCKETS_MAX;
 use crate::pool::{Member, MemberPhase, Pool};
 use crate::quota::amount::Tokens;
@@ -21,7 +21,7 @@ use std::time::Duration;
 const PEER_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The id of the policy with this name.
-pub fn policy_id(daemon: &Daemon, policy: &str) -> Result<u32, BucketError> {
+pub fn policy_id(daemon: &MemberDaemon, policy: &str) -> Result<u32, BucketError> {
     let active = daemon.core().active();
     let known = active.policies().find(|p| &*p.policy.name == policy);
     known.map(|known| known.id).ok_or_else(|| BucketError::NoPolicy(policy.to_owned()))
@@ -30,7 +30,7 @@ pub fn policy_id(daemon: &Daemon, policy: &str) -> Result<u32, BucketError> {
 /// The policy's bucket for these values. For a quota, this is the bucket of the current window, which is
 /// returned too if the cluster time is known.
 pub fn find_bucket(
-    daemon: &Daemon,
+    daemon: &MemberDaemon,
     policy: &str,
     values: &[(String, String)],
 ) -> Result<(BucketId, Option<Window>), BucketError> {
@@ -64,7 +64,7 @@ pub fn parse_bucket_id(hex: &str) -> Option<BucketId> {
 }
 
 /// Combines a bucket's ledger with its state in each region's store.
-pub async fn bucket_view(daemon: &Daemon, policy: &str, id: u32, bucket: BucketId) -> BucketView {
+pub async fn bucket_view(daemon: &MemberDaemon, policy: &str, id: u32, bucket: BucketId) -> BucketView {
     let mut held = read_in_all_regions(daemon, policy, bucket).await;
     let status = daemon.raft().status();
     let pool = daemon.raft().pool();
@@ -112,7 +112,7 @@ pub async fn bucket_view(daemon: &Daemon, policy: &str, id: u32, bucket: BucketI
 }
 
 /// The window of a quota's bucket; the current window if the bucket has no ledger.
-fn bucket_window(daemon: &Daemon, pool: &Pool, policy: u32, bucket: BucketId) -> Option<Window> {
+fn bucket_window(daemon: &MemberDaemon, pool: &Pool, policy: u32, bucket: BucketId) -> Option<Window> {
     let quota = pool.policies().find(|view| view.id == policy && view.policy.period().is_some())?;
     let in_ledger = pool.bucket(bucket).and_then(|view| view.window);
     in_ledger.or_else(|| quota.policy.window_at(daemon.core().time().now()?))
@@ -120,7 +120,7 @@ fn bucket_window(daemon: &Daemon, pool: &Pool, policy: u32, bucket: BucketId) ->
 
 /// Reads a bucket in all reachable regions concurrently.
 pub async fn read_in_all_regions(
-    daemon: &Daemon,
+    daemon: &MemberDaemon,
     policy: &str,
     bucket: BucketId,
 ) -> BTreeMap<RegionName, PeerBucket> {
@@ -142,7 +142,7 @@ pub async fn read_in_all_regions(
 
 /// Reads a bucket from this region's store; `None` if the store does not answer or the policy has no
 /// limit.
-pub async fn read_bucket(daemon: &Daemon, policy: &str, bucket: BucketId) -> Option<PeerBucket> {
+pub async fn read_bucket(daemon: &MemberDaemon, policy: &str, bucket: BucketId) -> Option<PeerBucket> {
     let active = daemon.core().active();
     let known = active.policies().find(|p| &*p.policy.name == policy)?;
     let mut reads = BucketReads::default();
@@ -151,7 +151,7 @@ pub async fn read_bucket(daemon: &Daemon, policy: &str, bucket: BucketId) -> Opt
 }
 
 /// Reads the busiest buckets from the store in one call.
-pub async fn read_busiest(daemon: &Daemon, reading: &MeterReading) -> HashMap<BucketId, PeerBucket> {
+pub async fn read_busiest(daemon: &MemberDaemon, reading: &MeterReading) -> HashMap<BucketId, PeerBucket> {
     let active = daemon.core().active();
     let busiest = reading.buckets.iter().take(BUCKETS_MAX.min(CHARGES_MAX));
     let mut reads = BucketReads::default();
@@ -169,7 +169,7 @@ pub async fn read_busiest(daemon: &Daemon, reading: &MeterReading) -> HashMap<Bu
 }
 
 /// A take that reads a bucket without changing its level.
-fn zero_cost_take(daemon: &Daemon, policy: &ActivePolicy, bucket: BucketId) -> Option<Take> {
+fn zero_cost_take(daemon: &MemberDaemon, policy: &ActivePolicy, bucket: BucketId) -> Option<Take> {
     let take = if policy.period.is_some() {
         let window = bucket_window(daemon, &daemon.raft().pool().read(), policy.id, bucket)?;
         policy.take_in(

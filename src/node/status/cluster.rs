@@ -3,7 +3,7 @@
 use super::bucket::parse_bucket_id;
 use super::ledger::{PoolAtTime, ledger_state};
 use super::text::standing;
-use crate::node::daemon::Daemon;
+use crate::node::member::MemberDaemon;
 use crate::node::overview::{OverviewData, STALE_AFTER};
 use crate::pool::{Member, MemberPhase, PolicyView, Pool};
 use crate::quota::bucket::BucketId;
@@ -25,7 +25,7 @@ const LEDGERS_MAX: usize = 32;
 
 /// Fills in the regions, the traffic and the hottest buckets of `state`.
 pub fn describe_cluster(
-    daemon: &Daemon,
+    daemon: &MemberDaemon,
     state: &mut State,
     own_report: RegionReport,
     status: &RaftStatus,
@@ -70,7 +70,7 @@ pub fn describe_cluster(
 }
 
 fn region_views(
-    daemon: &Daemon,
+    daemon: &MemberDaemon,
     status: &RaftStatus,
     pool: &Pool,
     overview: &OverviewData,
@@ -119,7 +119,7 @@ fn with_releases(mut report: RegionReport) -> RegionReport {
 }
 
 /// The latest report of every region, this region's first.
-fn latest_reports<'s>(daemon: &'s Daemon, overview: &'s OverviewData) -> Vec<LatestReport<'s>> {
+fn latest_reports<'s>(daemon: &'s MemberDaemon, overview: &'s OverviewData) -> Vec<LatestReport<'s>> {
     let others = overview.peer_reports.iter().map(|(region, (at, report))| LatestReport {
         region,
         report,

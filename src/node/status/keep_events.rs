@@ -1,6 +1,6 @@
 //! Saves new events in the background, so that a slow or full disk delays no status.
 
-use crate::node::daemon::Daemon;
+use crate::node::member::MemberDaemon;
 use crate::node::overview::event_file;
 use std::io;
 use tokio::task::JoinHandle;
@@ -15,7 +15,7 @@ pub struct EventSaver {
 
 impl EventSaver {
     /// Starts a write if there are unsaved events and none is running.
-    pub async fn step(&mut self, daemon: &Daemon) {
+    pub async fn step(&mut self, daemon: &MemberDaemon) {
         if self.running.as_ref().is_some_and(|write| !write.is_finished()) {
             return;
         }
@@ -30,7 +30,7 @@ impl EventSaver {
     }
 
     /// Saves the remaining events.
-    pub async fn finish(mut self, daemon: &Daemon) {
+    pub async fn finish(mut self, daemon: &MemberDaemon) {
         self.join().await;
         self.step(daemon).await;
         self.join().await;

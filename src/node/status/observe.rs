@@ -4,14 +4,14 @@ use super::cluster::present;
 use super::region::report_region;
 use super::text::{on_store_failure, standing};
 use super::trail::{changes_after, resets_after};
-use crate::node::daemon::Daemon;
+use crate::node::member::MemberDaemon;
 use crate::node::overview::STALE_AFTER;
 use crate::node::overview::journal::{Observed, ObservedRegion};
 use crate::pool::Member;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Takes the observation that the journal compares with the previous one.
-pub fn observe(daemon: &Daemon) -> Observed {
+pub fn observe(daemon: &MemberDaemon) -> Observed {
     let status = daemon.raft().status();
     let (seen_version, seen_reset) = {
         let journal = &daemon.overview().data().journal;

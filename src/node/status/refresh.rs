@@ -7,8 +7,8 @@ use super::region::report_region;
 use super::state::describe;
 use crate::clock;
 use crate::limiter::meter::MeterReading;
-use crate::node::daemon::Daemon;
 use crate::node::gauges;
+use crate::node::member::MemberDaemon;
 use crate::node::overview::history::Sample;
 use crate::node::overview::{OverviewData, STALE_AFTER, now_ms, report};
 use crate::quota::amount::Micros;
@@ -25,7 +25,7 @@ const JOURNAL_INTERVAL: Duration = Duration::from_millis(250);
 const MEASURE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Keeps the overview up to date until `stopping`.
-pub async fn run(daemon: Arc<Daemon>, mut stopping: watch::Receiver<bool>) {
+pub async fn run(daemon: Arc<MemberDaemon>, mut stopping: watch::Receiver<bool>) {
     let weak = Arc::downgrade(&daemon);
     daemon.raft().set_query_handler(Box::new(move |query| {
         let daemon = weak.upgrade();
@@ -89,7 +89,7 @@ async fn fetch_report(raft: crate::raft::Raft, region: String) -> (String, Insta
 }
 
 /// Answers another region's [`StatusQuery`].
-async fn answer_query(daemon: &Daemon, query: &[u8]) -> Option<Vec<u8>> {
+async fn answer_query(daemon: &MemberDaemon, query: &[u8]) -> Option<Vec<u8>> {
     match serde_json::from_slice(query).ok()? {
         StatusQuery::Report => {
             let mine = daemon.overview().data().own_report.clone();
@@ -103,7 +103,7 @@ async fn answer_query(daemon: &Daemon, query: &[u8]) -> Option<Vec<u8>> {
 }
 
 /// Reads the meter, rebuilds this region's report and adds a sample to the history.
-async fn measure(daemon: &Daemon, time: Micros) {
+async fn measure(daemon: &MemberDaemon, time: Micros) {
     let reading: MeterReading = daemon.core().meter().read();
     gauges::update_hot(daemon, &reading);
     let held = read_busiest(daemon, &reading).await;
@@ -139,7 +139,7 @@ async fn measure(daemon: &Daemon, time: Micros) {
 }
 
 /// Records new events and publishes them to the feed.
-fn update_journal(daemon: &Daemon) {
+fn update_journal(daemon: &MemberDaemon) {
     let observed = observe(daemon);
     for (version, what) in &observed.changes {
         tracing::info!(version, what, "audit: policy change");

@@ -1,6 +1,6 @@
 //! This region's own status, as its peers and operators see it.
 
-use crate::node::daemon::Daemon;
+use crate::node::member::MemberDaemon;
 use crate::node::standby::StandbyStore;
 use crate::replicas::KnownReplica;
 use crate::server::state::{RegionReport, ReplicaView, StoreState};
@@ -10,7 +10,7 @@ use crate::store::{AnyStore, RegionStore as _};
 const REPLICAS_LISTED: usize = 64;
 
 /// This region's current status.
-pub fn report_region(daemon: &Daemon) -> RegionReport {
+pub fn report_region(daemon: &MemberDaemon) -> RegionReport {
     let status = daemon.raft().status();
     let replicas = daemon.replicas();
     let voters: Vec<_> = status.members.iter().filter(|member| member.voter).collect();
@@ -41,7 +41,7 @@ fn replica_view(replica: KnownReplica) -> ReplicaView {
     ReplicaView { name, version, ready, policies_version, uptime_s, allowed_per_s, denied_per_s }
 }
 
-pub fn store_state(daemon: &Daemon) -> StoreState {
+pub fn store_state(daemon: &MemberDaemon) -> StoreState {
     match daemon.standby().map(|standby| standby.store()) {
         None => describe_store(daemon.store(), daemon.config().is_witness()),
         Some(StandbyStore::TakenOver(store, _)) => describe_store(&store, false),

@@ -5,7 +5,7 @@ use super::ledger::{PoolAtTime, window_state};
 use super::region::{report_region, store_state};
 use super::text::{guarantee_text, on_store_failure};
 use crate::clock;
-use crate::node::daemon::Daemon;
+use crate::node::member::MemberDaemon;
 use crate::node::overview::now_ms;
 use crate::pool::{Member, MemberPhase, Pool};
 use crate::quota::amount::Tokens;
@@ -16,7 +16,7 @@ const BUCKETS_SHOWN: usize = 200;
 /// The most events in `/v1/state`.
 const EVENTS_SHOWN: usize = 100;
 
-pub fn describe(daemon: &Daemon) -> State {
+pub fn describe(daemon: &MemberDaemon) -> State {
     // This locks the pool too, so it must run before the lock below is taken.
     let mine = report_region(daemon);
     let status = daemon.raft().status();
@@ -90,7 +90,7 @@ fn voters(status: &crate::raft::RaftStatus, voting: bool) -> Vec<String> {
     names
 }
 
-fn policy_states(daemon: &Daemon, pool: &Pool) -> Vec<PolicyState> {
+fn policy_states(daemon: &MemberDaemon, pool: &Pool) -> Vec<PolicyState> {
     let active = daemon.core().active();
     pool.policies()
         .map(|view| {
@@ -133,7 +133,7 @@ fn shares(pool: &Pool, policy: u32) -> Vec<ShareState> {
 }
 
 /// This region's busiest buckets, and whether there are more.
-fn busiest_buckets(daemon: &Daemon, pool_at: &PoolAtTime<'_>) -> (Vec<BucketState>, bool) {
+fn busiest_buckets(daemon: &MemberDaemon, pool_at: &PoolAtTime<'_>) -> (Vec<BucketState>, bool) {
     let active = daemon.core().active();
     let (demands, more) = daemon.core().demand().busiest(BUCKETS_SHOWN);
     let states = demands.into_iter().filter_map(|demand| {

@@ -7,8 +7,8 @@
 //! allotment and returns the rest when it reconnects.
 //!
 //! **Data loss.** When a store loses its data, its allotment is presumed spent. A region identifies its
-//! store's data with [`StoreData`](crate::pool::StoreData) before its first request in an epoch. A store also
-//! forgets a bucket whose window outlasts the key's expiry. It then starts from the pool's count
+//! store's data with [`NameDataset`](crate::pool::NameDataset) before its first request in an epoch. A store
+//! also forgets a bucket whose window outlasts the key's expiry. It then starts from the pool's count
 //! ([`Pool::allotment`](crate::pool::Pool::allotment)), so that allotment is presumed spent too.
 //!
 //! **Amounts.** A sole requester gets what its waiting callers need, and in a short window enough for a spike

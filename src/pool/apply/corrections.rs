@@ -113,7 +113,7 @@ impl Pool {
         let spent =
             set.spent.iter().find(|(of, reported_epoch, _)| (*of, *reported_epoch) == (region, epoch));
         let reported =
-            self.stores.first_epoch_with_data(region, epoch).zip(spent.map(|(.., spent)| spent.or_zero()));
+            self.datasets.first_epoch_with_data(region, epoch).zip(spent.map(|(.., spent)| spent.or_zero()));
         QuotaHolder { region, share, reserve, reported }
     }
 

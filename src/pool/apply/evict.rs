@@ -2,7 +2,7 @@
 
 use crate::pool::Pool;
 use crate::pool::capacity::PoolCapacity;
-use crate::pool::entry::StoreData;
+use crate::pool::entry::NameDataset;
 use crate::pool::ledger::Ledger;
 use crate::pool::legacy::loans::BucketLoans;
 use crate::pool::policies::slot::KEEPS_UNSPENT;
@@ -87,7 +87,7 @@ impl Pool {
                 let full = ledger.level.tokens >= capacity.burst && !self.corrections.has_adjusted(id);
                 let over = ended || full;
                 // After a window ends, the pool refuses its requests and regions cannot spend its tokens.
-                let evict_immediately = ended && feature_level >= StoreData::FEATURE_LEVEL;
+                let evict_immediately = ended && feature_level >= NameDataset::FEATURE_LEVEL;
                 if evict_immediately || ledger.records.is_empty() && over && !ledger.frozen {
                     idle.push(*id);
                 }

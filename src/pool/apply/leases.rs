@@ -18,7 +18,7 @@ impl Pool {
     pub(super) fn renew_liveness(&mut self, renewal: &RenewLiveness) {
         let (epoch, nonce) = self.members.epoch(renewal.region);
         // A region that has left has a new epoch too.
-        if nonce == renewal.nonce && self.stores.first_epoch_with_data(renewal.region, epoch).is_some() {
+        if nonce == renewal.nonce && self.datasets.first_epoch_with_data(renewal.region, epoch).is_some() {
             self.liveness.renew(renewal, epoch, self.raft_time);
             if let Some(now) = self.agreed_cluster_time() {
                 self.standing.cover(renewal.region, now + renewal.length.min(LEASE_MAX), self.raft_time);
@@ -29,7 +29,7 @@ impl Pool {
     /// Answers a live region. One may return its lease even if the policy no longer leases anything.
     pub(super) fn request_rate(&mut self, op: &RateRequest, applied: &mut Applied) {
         let LeaseRequest { region, epoch, policy, bucket, .. } = op.request;
-        let since = self.stores.first_epoch_with_data(region, epoch);
+        let since = self.datasets.first_epoch_with_data(region, epoch);
         let Some((since, incarnation)) = since.zip(self.liveness.incarnation(region)) else { return };
         if !self.is_current(&op.request) {
             return;
@@ -58,10 +58,10 @@ impl Pool {
             return;
         }
 
-        let since = match self.stores.first_epoch_with_data(request.region, request.epoch) {
+        let since = match self.datasets.first_epoch_with_data(request.region, request.epoch) {
             Some(since) => since,
             // A lease in unidentified data could later pass for one in the data before it.
-            None if self.stores.data(request.region).is_some() => return,
+            None if self.datasets.data(request.region).is_some() => return,
             None => request.epoch,
         };
         let sender = self.sender(request, since);
@@ -75,7 +75,7 @@ impl Pool {
         WindowLeaseRequest { start, request }: &WindowLeaseRequest,
         applied: &mut Applied,
     ) {
-        let Some(since) = self.stores.first_epoch_with_data(request.region, request.epoch) else { return };
+        let Some(since) = self.datasets.first_epoch_with_data(request.region, request.epoch) else { return };
         let policy = self.policies.slot(request.policy).and_then(PolicySlot::policy);
         let is_budget = self.leases_stay() && policy.is_some_and(|policy| !policy.has_short_windows());
         let sender = self.sender(request, since);

@@ -22,7 +22,7 @@ impl Pool {
     /// Leaves out a [standing allotment](Self::standing) that the store may not have taken.
     #[must_use]
     pub fn allotment(&self, bucket: BucketId, region: RegionId, epoch: u64) -> Option<Tokens> {
-        let since = self.stores.first_epoch_with_data(region, epoch)?;
+        let since = self.datasets.first_epoch_with_data(region, epoch)?;
         let record = self.record(bucket, region).filter(|_| !planted(Bug::AllotmentBackAfterLoss));
         Some(
             record
@@ -53,7 +53,7 @@ impl Pool {
         self.cluster_time(self.raft_time).filter(|now| *now < window.end)?;
         let counted = match self.buckets.get(&bucket) {
             Some(ledger) => {
-                let since = self.stores.first_epoch_with_data(me, self.members.epoch(me).0)?;
+                let since = self.datasets.first_epoch_with_data(me, self.members.epoch(me).0)?;
                 ledger.record(me).filter(|r| r.is_unasked() && r.is_allotment_since(since))?.burst
             }
             None => match name {

@@ -21,14 +21,14 @@ pub struct RateLease {
 impl Pool {
     pub(in crate::pool) fn lease_in<'a>(&self, ledger: &'a Ledger, me: RegionId) -> Option<&'a LeaseRecord> {
         let (epoch, _) = self.members.epoch(me);
-        let since = self.stores.first_epoch_with_data(me, epoch).unwrap_or(epoch);
+        let since = self.datasets.first_epoch_with_data(me, epoch).unwrap_or(epoch);
         ledger.record(me).filter(|record| record.epoch >= since && record.holds_any() && self.lasts(record))
     }
 
     /// The timed leases of the region's earlier epochs that its store still has, each with its policy.
     pub fn resumable_leases(&self, me: RegionId) -> impl Iterator<Item = (BucketId, u32)> {
         let (epoch, _) = self.members.epoch(me);
-        let has_earlier = self.stores.first_epoch_with_data(me, epoch).is_some_and(|since| since < epoch);
+        let has_earlier = self.datasets.first_epoch_with_data(me, epoch).is_some_and(|since| since < epoch);
         let ledgers = has_earlier.then(|| self.buckets.iter()).into_iter().flatten();
         ledgers.filter_map(move |(bucket, ledger)| {
             let record = self.lease_in(ledger, me)?;

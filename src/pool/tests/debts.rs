@@ -23,7 +23,7 @@ fn cluster(level: u32, limit: Limit) -> Pool {
         apply(
             &mut pool,
             0,
-            [A, B].map(|region| Op::StoreData(StoreData { region, nonce: 5, data: 1 })).to_vec(),
+            [A, B].map(|region| Op::NameDataset(NameDataset { region, nonce: 5, data: 1 })).to_vec(),
         );
     }
     pool

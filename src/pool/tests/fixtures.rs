@@ -85,7 +85,7 @@ pub(super) const LEVELS: [u32; 2] = [LEASES_STAY - 1, FEATURE_LEVEL];
 /// A [`cluster`] at this feature level, whose stores have dataset 1.
 pub(super) fn cluster_at(feature_level: u32, policy: Policy) -> Pool {
     let mut pool = cluster(vec![policy]);
-    let data = [A, B].map(|region| Op::StoreData(StoreData { region, nonce: 5, data: 1 }));
+    let data = [A, B].map(|region| Op::NameDataset(NameDataset { region, nonce: 5, data: 1 }));
     apply(&mut pool, 1, [Op::RaiseFeatureLevel(feature_level)].into_iter().chain(data).collect());
     pool
 }

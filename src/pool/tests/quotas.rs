@@ -43,7 +43,7 @@ impl QuotaCluster {
     pub(super) fn join(&mut self, region: RegionId, nonce: u64, data: u64) {
         let previous = self.0.epoch(region).0;
         let join = Join { region, previous, nonce };
-        self.apply(vec![Op::Join(join), Op::StoreData(StoreData { region, nonce, data })]);
+        self.apply(vec![Op::Join(join), Op::NameDataset(NameDataset { region, nonce, data })]);
     }
 
     /// Requests `shortfall` tokens for a store that counts `allotted` so far. Returns the new total.

@@ -94,7 +94,7 @@ fn requests_from_the_old_cluster_are_ignored() {
     assert_eq!(new.record(BUCKET, A).cloned(), before);
     let epoch = join(&mut new, A);
     let nonce = new.epoch(A).1;
-    apply(&mut new, 1, vec![Op::StoreData(StoreData { region: A, nonce, data: 1 }), renewal(A, nonce)]);
+    apply(&mut new, 1, vec![Op::NameDataset(NameDataset { region: A, nonce, data: 1 }), renewal(A, nonce)]);
     let fresh = rate_ops(&new, LeaseRequest { epoch, ..request(A, 1) });
     apply(&mut new, 1, fresh);
     let record = new.record(BUCKET, A).unwrap();
@@ -154,7 +154,7 @@ fn windows_begun_by_the_new_members_clocks_are_empty() {
             new.record(bucket, A).map_or(Tokens::ZERO, |record| record.granted)
         };
         join(&mut new, A);
-        apply(&mut new, 0, vec![Op::StoreData(StoreData { region: A, nonce: 6, data: 1 })]);
+        apply(&mut new, 0, vec![Op::NameDataset(NameDataset { region: A, nonce: 6, data: 1 })]);
         let hour = NOON + Micros::seconds(3_600);
         assert_eq!(granted(&mut new, 1, hour), Tokens::ZERO, "{mode:?}");
         apply(&mut new, 3_600_000, vec![]);

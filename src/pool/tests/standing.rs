@@ -25,7 +25,7 @@ pub(crate) fn quota(quota: u64, mode: Mode) -> Policy {
 pub(crate) fn live_cluster(policy: Policy) -> Pool {
     let mut pool = cluster(vec![policy]);
     let mut ops = vec![Op::RaiseFeatureLevel(FEATURE_LEVEL)];
-    ops.extend([A, B].map(|region| Op::StoreData(StoreData { region, nonce: 5, data: 1 })));
+    ops.extend([A, B].map(|region| Op::NameDataset(NameDataset { region, nonce: 5, data: 1 })));
     ops.extend([A, B].map(|region| Op::ReportClock(ClockReport { region, wall_clock: NOON })));
     ops.extend([A, B].map(|region| renewal(region, 5)));
     apply(&mut pool, 0, ops);

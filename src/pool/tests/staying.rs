@@ -13,7 +13,7 @@ const WHOLE: Tokens = Tokens::whole(100);
 pub(crate) fn leased() -> Pool {
     let mut pool = cluster(vec![limit(100, 100, 0)]);
     let mut ops = vec![Op::RaiseFeatureLevel(FEATURE_LEVEL)];
-    ops.extend([A, B].map(|region| Op::StoreData(StoreData { region, nonce: 5, data: 1 })));
+    ops.extend([A, B].map(|region| Op::NameDataset(NameDataset { region, nonce: 5, data: 1 })));
     ops.extend([A, B].map(|region| renewal(region, 5)));
     apply(&mut pool, 0, ops);
     ask(&mut pool, LeaseRequest { want: WHOLE, ..request(A, 1) });
@@ -91,7 +91,7 @@ fn the_stores_deadline_counts_from_before_the_request_and_allows_for_drift() {
 #[test]
 fn the_leases_of_lost_data_last_until_their_deadline() {
     let mut pool = leased();
-    apply(&mut pool, 0, vec![Op::StoreData(StoreData { region: A, nonce: 5, data: 2 })]);
+    apply(&mut pool, 0, vec![Op::NameDataset(NameDataset { region: A, nonce: 5, data: 2 })]);
     live(&mut pool, 11, &[A, B]);
     assert!(pool.has_former_leases(A));
     ask(&mut pool, request(B, 1));

@@ -9,10 +9,10 @@ use crate::quota::calendar::Window;
 use crate::quota::lease_times::LOAN_LENGTH;
 use serde::{Deserialize, Serialize};
 
-/// The lifetime of a store's data since its last loss, which determines the level of absent buckets.
+/// How a store's dataset began, which determines the level of absent buckets.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Generation {
-    /// The store time at which this generation began.
+pub struct DatasetOrigin {
+    /// The store time at which the dataset began.
     pub start: Micros,
     /// True if nothing was spent before `start`, so absent buckets are full. Otherwise they are empty at
     /// `start` and refill from [`Self::refills_from`].
@@ -22,7 +22,7 @@ pub struct Generation {
     pub loans_known: bool,
 }
 
-impl Generation {
+impl DatasetOrigin {
     /// The store time at which absent buckets begin to refill.
     ///
     /// A store that lost its data does not know its region's reserve loans. Until [`Self::loans_known`] is
@@ -124,10 +124,10 @@ impl InitialLevel {
     /// Encodes a quota window for the store: `at` carries its start and `level` its end. Both are on the
     /// daemon's monotonic clock (see [`Self::on_store_clock`]).
     ///
-    /// An absent bucket is full if its window began after the store's generation did, or if the generation is
-    /// [`Generation::full`]. Otherwise its spending is unknown and it is empty. It is also empty if the start
-    /// is not after 1970 on the store's clock: the store may have evicted an overlong window. The store may
-    /// evict the bucket when the window ends.
+    /// An absent bucket is full if its window began after the store's dataset did, or if the dataset is
+    /// [`DatasetOrigin::full`]. Otherwise its spending is unknown and it is empty. It is also empty if the
+    /// start is not after 1970 on the store's clock: the store may have evicted an overlong window. The store
+    /// may evict the bucket when the window ends.
     #[must_use]
     pub const fn of_window(window: Window) -> Self {
         Self { level: Tokens(window.end.0), at: window.start }

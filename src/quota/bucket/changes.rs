@@ -5,10 +5,10 @@
 //!
 //! An expired bucket has refilled at the former rate, which the larger of the two limits allows. So a
 //! reduction leaves absent buckets full, as long as no other holder gets that rate too. That holds while the
-//! region keeps its [part](AbsentLevel::changed) of the limit's rate. Once the part falls, absent buckets hold
-//! only what the worst of them would have if it had never expired.
+//! region keeps its [part](AbsentLevel::changed) of the limit's rate. Once the part falls, absent buckets
+//! hold only what the worst of them would have if it had never expired.
 
-use super::absent::{Generation, InitialLevel};
+use super::absent::{DatasetOrigin, InitialLevel};
 use super::shape::{KEEP_MAX, ReserveShape};
 use crate::quota::amount::{Level, Micros, Rate, Tokens};
 use crate::quota::policy::Fraction;
@@ -26,7 +26,7 @@ pub struct AbsentLevel {
 /// The circumstances of a change.
 #[derive(Clone, Copy, Debug)]
 pub struct Change {
-    pub generation: Generation,
+    pub dataset_origin: DatasetOrigin,
     /// On the store's clock.
     pub now: Micros,
     /// Every bucket that was written under the former reserve refills from this long after `now`.
@@ -68,10 +68,10 @@ impl AbsentLevel {
     /// The worst one is empty at the change, and expires when the former rate would have filled it. So the
     /// level stays at what that bucket then holds, until it has caught up. A larger capacity adds no tokens.
     fn worst_bucket(&self, before: Option<InitialLevel>, rate: Rate, when: Change) -> InitialLevel {
-        let (old, Change { generation, now, delay, .. }) = (self.shape, when);
+        let (old, Change { dataset_origin, now, delay, .. }) = (self.shape, when);
         let at_expiry =
             |level: Tokens| if rate < old.rate { level.mul_div(rate.0, old.rate.0) } else { level };
-        let level = match generation.initial_level(old, before, now) {
+        let level = match dataset_origin.initial_level(old, before, now) {
             None => at_expiry(old.cap),
             // Buckets from before an earlier change are still to expire.
             Some(before) if before.at > now => at_expiry(before.level.min(old.cap)),

@@ -1,6 +1,6 @@
 //! The state of one token bucket: refilling, and installing and shrinking leases.
 
-use super::absent::{Generation, InitialLevel};
+use super::absent::{DatasetOrigin, InitialLevel};
 use super::lease::{ALLOTMENT_DEADLINE, Hold, InstalledLease, Lease, LentRate, Liveness, Shrunk};
 use super::shape::{EXACT_MAX, KEEP_MARGIN, KEEP_MAX, ReserveShape, clamp_exact};
 use crate::bugs::{Bug, planted};
@@ -34,7 +34,7 @@ pub struct Bucket {
     refills_from: Micros,
     pub(super) lease: Option<InstalledLease>,
     window_end: Option<Micros>,
-    /// See [`Generation::absent_full_at`].
+    /// See [`DatasetOrigin::absent_full_at`].
     absent_full_at: Micros,
     /// The reserve of a quota may have been spent before the store lost its data, at any size that it has
     /// had in this window. So a change of its size neither adds tokens nor removes them.
@@ -49,18 +49,18 @@ impl Bucket {
         stored: Option<Self>,
         shape: ReserveShape,
         initial: Option<InitialLevel>,
-        generation: Generation,
+        dataset_origin: DatasetOrigin,
         session: u64,
         when: Moment,
     ) -> Self {
         let (shape, standing) = shape.without_standing();
-        let mut bucket = stored.unwrap_or_else(|| Self::absent(shape, initial, generation, when.now));
+        let mut bucket = stored.unwrap_or_else(|| Self::absent(shape, initial, dataset_origin, when.now));
         // The newest estimate of the window's end decides how long the bucket is kept.
         if let Some(initial) = initial.filter(|_| bucket.shape.is_windowed()) {
             bucket.window_end = Some(Micros(clamp_exact(initial.level.0)));
         }
-        bucket.absent_full_at = generation.absent_full_at(shape, initial);
-        bucket.settle(bucket.usable_shape(shape, generation, when.now), session, when);
+        bucket.absent_full_at = dataset_origin.absent_full_at(shape, initial);
+        bucket.settle(bucket.usable_shape(shape, dataset_origin, when.now), session, when);
         bucket.take_standing(standing, session, when);
         bucket
     }
@@ -92,7 +92,7 @@ impl Bucket {
     pub fn absent(
         shape: ReserveShape,
         initial: Option<InitialLevel>,
-        generation: Generation,
+        dataset_origin: DatasetOrigin,
         now: Micros,
     ) -> Self {
         let shape = shape.clamped();
@@ -109,22 +109,27 @@ impl Bucket {
         };
         if shape.is_windowed() {
             let since = initial.map_or(Micros::ZERO, |initial| initial.at);
-            let unspent = since > Micros::ZERO && (generation.full || since > generation.start);
+            let unspent = since > Micros::ZERO && (dataset_origin.full || since > dataset_origin.start);
             let level = if unspent { full.level } else { Level::new(Tokens::ZERO) };
             let window_end = initial.map(|initial| Micros(clamp_exact(initial.level.0)));
             return Self { level, window_end, is_reserve_lost: !unspent, ..full };
         }
-        let Some(initial) = generation.initial_level(shape, initial, now) else { return full };
+        let Some(initial) = dataset_origin.initial_level(shape, initial, now) else { return full };
         let level = Level::new(Tokens(clamp_exact(initial.level.0)).min(shape.cap));
         let refills_from = if level.tokens.is_positive() { initial.at.min(now) } else { initial.at };
         Self { level, settled_at: initial.at.min(now), refills_from, ..full }
     }
 
-    /// The shape to settle under. Until its generation starts, the reserve may still be full on a replaced
+    /// The shape to settle under. Until its dataset starts, the reserve may still be full on a replaced
     /// server, so a lease must not fill the reserve's capacity here.
     #[must_use]
-    pub fn usable_shape(&self, shape: ReserveShape, generation: Generation, now: Micros) -> ReserveShape {
-        let is_early = self.lease.is_some() && now < generation.start && !shape.is_windowed();
+    pub fn usable_shape(
+        &self,
+        shape: ReserveShape,
+        dataset_origin: DatasetOrigin,
+        now: Micros,
+    ) -> ReserveShape {
+        let is_early = self.lease.is_some() && now < dataset_origin.start && !shape.is_windowed();
         if is_early { ReserveShape { cap: Tokens::ZERO, ..shape } } else { shape }
     }
 

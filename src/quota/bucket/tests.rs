@@ -13,7 +13,7 @@ use proptest::prelude::*;
 use std::collections::BTreeMap;
 
 const SESSION: u64 = 7;
-const FULL: Generation = Generation { start: Micros::ZERO, full: true, loans_known: true };
+const FULL: DatasetOrigin = DatasetOrigin { start: Micros::ZERO, full: true, loans_known: true };
 
 fn shape(rate: i64, cap: i64) -> ReserveShape {
     ReserveShape { rate: Rate::per_second(rate), cap: Tokens::whole(cap) }
@@ -163,7 +163,7 @@ fn request_is_charged_atomically() {
 
 #[test]
 fn absent_bucket_starts_empty_after_data_loss() {
-    let lost = Generation { start: Micros::seconds(100), full: false, loans_known: true };
+    let lost = DatasetOrigin { start: Micros::seconds(100), full: false, loans_known: true };
     let s = shape(2, 50);
     let level = |initial: Option<InitialLevel>, now| {
         let mut b = Bucket::absent(s, initial, lost, Micros::seconds(now));
@@ -216,7 +216,7 @@ fn lower_rate_scales_the_initial_level_and_a_raise_preserves_it() {
 fn absent_buckets_refill_at_the_former_rate_while_the_region_keeps_its_part() {
     let (half, third) = (Fraction::percent(50), Fraction::percent(33));
     let at = |seconds| Change {
-        generation: FULL,
+        dataset_origin: FULL,
         now: Micros::seconds(seconds),
         delay: Micros::ZERO,
         is_part_held: true,
@@ -317,7 +317,7 @@ proptest! {
         let mut model = Model { shape: first, fastest: (is_part_held && !asks_pool).then_some(first.rate), buckets, lent: BTreeMap::new() };
         // Each bucket with the expiry that its last use set.
         let mut stored: BTreeMap<u8, (Bucket, Micros)> = BTreeMap::new();
-        let (mut now, mut initial, mut generation) = (Micros::seconds(1_000), None, FULL);
+        let (mut now, mut initial, mut dataset_origin) = (Micros::seconds(1_000), None, FULL);
         for step in steps {
             match step {
                 Step::Wait(time) => {
@@ -327,8 +327,8 @@ proptest! {
                 }
                 Step::Change(rate, cap) => {
                     let new = ReserveShape { rate: Rate(rate), cap: Tokens(cap) };
-                    let before = generation.initial_level(model.shape, initial, now);
-                    absent = absent.changed(new, Fraction::ALL, Change { generation, now, delay: LOAN_LENGTH, is_part_held });
+                    let before = dataset_origin.initial_level(model.shape, initial, now);
+                    absent = absent.changed(new, Fraction::ALL, Change { dataset_origin, now, delay: LOAN_LENGTH, is_part_held });
                     initial = if asks_pool { InitialLevel::after_change(model.shape, new, true, before, now) } else { absent.levels()[0] };
                     // Settle every bucket, because one that is idle through two changes misses the first.
                     for (b, _) in stored.values_mut() {
@@ -339,17 +339,17 @@ proptest! {
                 }
                 Step::Lose => {
                     stored.clear();
-                    generation = Generation { start: now, full: false, loans_known: false };
+                    dataset_origin = DatasetOrigin { start: now, full: false, loans_known: false };
                     // The region stores every bucket that has a loan, at its presumed level.
                     for id in model.lent.keys() {
-                        let mut b = Bucket::absent(model.shape, initial, generation, now);
+                        let mut b = Bucket::absent(model.shape, initial, dataset_origin, now);
                         b.settle(model.shape, SESSION, Moment::at(now));
                         stored.insert(*id, (b, b.keep_until() - KEEP_MARGIN));
                     }
-                    generation.loans_known = true;
+                    dataset_origin.loans_known = true;
                 }
                 Step::Lend(id, rate, time) => {
-                    let mut b = stored.get(&id).map(|(b, _)| *b).unwrap_or_else(|| Bucket::absent(model.shape, initial, generation, now));
+                    let mut b = stored.get(&id).map(|(b, _)| *b).unwrap_or_else(|| Bucket::absent(model.shape, initial, dataset_origin, now));
                     b.settle(model.shape, SESSION, Moment::at(now));
                     // 0.2.0 never shrank or shortened a running loan.
                     let before = b.loan().unwrap_or(LentRate { rate: Rate::ZERO, until: now });
@@ -358,7 +358,7 @@ proptest! {
                     stored.insert(id, (b, b.keep_until() - KEEP_MARGIN));
                 }
                 Step::Spend(id, cost) => {
-                    let mut b = stored.get(&id).map(|(b, _)| *b).unwrap_or_else(|| Bucket::absent(model.shape, initial, generation, now));
+                    let mut b = stored.get(&id).map(|(b, _)| *b).unwrap_or_else(|| Bucket::absent(model.shape, initial, dataset_origin, now));
                     b.settle(model.shape, SESSION, Moment::at(now));
                     let expected = model.buckets.get_mut(&id).unwrap();
                     prop_assert!(b.level() <= expected.tokens, "{} > {}", b.level().0, expected.tokens.0);
@@ -417,10 +417,10 @@ fn window_remembers_spending_across_quota_changes() {
 #[test]
 fn a_window_is_full_only_if_it_began_after_a_loss_of_data() {
     let began = |start: i64, full| {
-        let generation = Generation { start: Micros::seconds(5), full, loans_known: true };
+        let dataset_origin = DatasetOrigin { start: Micros::seconds(5), full, loans_known: true };
         let initial =
             Some(InitialLevel::of_window(Window { start: Micros::seconds(start), end: Micros::seconds(99) }));
-        Bucket::absent(ReserveShape::windowed(Tokens::whole(3)), initial, generation, Micros::seconds(20))
+        Bucket::absent(ReserveShape::windowed(Tokens::whole(3)), initial, dataset_origin, Micros::seconds(20))
             .level()
             .floor()
     };
@@ -429,7 +429,7 @@ fn a_window_is_full_only_if_it_began_after_a_loss_of_data() {
 
 #[test]
 fn a_reserve_lost_with_the_data_stays_spent_at_any_size() {
-    let lost = Generation { start: Micros::seconds(15), full: false, loans_known: true };
+    let lost = DatasetOrigin { start: Micros::seconds(15), full: false, loans_known: true };
     let window = Window { start: Micros::seconds(10), end: Micros::seconds(40) };
     let mut stored = None;
     for cap in [1, 9, 4, 20] {
@@ -453,11 +453,11 @@ fn a_quota_is_kept_until_the_newest_estimate_of_its_windows_end() {
 
 #[test]
 fn a_full_bucket_is_kept_until_absent_ones_are_full() {
-    let lost = Generation { start: Micros::seconds(15), full: false, loans_known: true };
+    let lost = DatasetOrigin { start: Micros::seconds(15), full: false, loans_known: true };
     let raised = InitialLevel { level: Tokens::whole(50), at: Micros::seconds(10) };
     let s = shape(1, 100);
-    for (generation, initial, until) in [(FULL, None, 20), (lost, None, 115), (FULL, Some(raised), 60)] {
-        let kept = Bucket::load(Some(bucket(s, 100)), s, initial, generation, SESSION, at(20));
+    for (dataset_origin, initial, until) in [(FULL, None, 20), (lost, None, 115), (FULL, Some(raised), 60)] {
+        let kept = Bucket::load(Some(bucket(s, 100)), s, initial, dataset_origin, SESSION, at(20));
         assert_eq!(kept.keep_until(), Micros::seconds(until) + KEEP_MARGIN);
     }
 }
@@ -465,7 +465,7 @@ fn a_full_bucket_is_kept_until_absent_ones_are_full() {
 #[test]
 fn expired_lease_in_a_window_is_clipped_to_the_reserve() {
     let s = ReserveShape::windowed(Tokens::whole(4));
-    let mut b = Bucket::absent(s, None, Generation::default(), Micros::ZERO);
+    let mut b = Bucket::absent(s, None, DatasetOrigin::default(), Micros::ZERO);
     let tokens_only = |seq| Lease { rate: Rate::ZERO, ..lease(seq, 0, 6, 5) };
     b.install(&tokens_only(1), SESSION, at(0));
     assert_eq!((b.level(), b.cap(), b.rate()), (Tokens::whole(6), Tokens::whole(14), s.rate));

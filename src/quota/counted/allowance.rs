@@ -2,7 +2,7 @@
 
 use crate::bugs::{Bug, planted};
 use crate::quota::amount::Micros;
-use crate::quota::bucket::{Bucket, Generation, Moment};
+use crate::quota::bucket::{Bucket, DatasetOrigin, Moment};
 
 /// A new permit lasts at least its full lifetime divided by this.
 const NEW_LIFETIME_DIVISOR: i64 = 4;
@@ -29,9 +29,12 @@ pub struct Allowance {
 impl Allowance {
     /// Applies a data loss: the store presumes the whole allowance used until the lost usage has expired.
     #[must_use]
-    pub fn in_generation(self, generation: Generation, now: Micros) -> Self {
-        let loss_expiry = generation.start + self.span.max(self.loss_span);
-        if generation.full || now >= loss_expiry || self.leased.is_some() && planted(Bug::ReserveAfterLoss) {
+    pub fn in_dataset(self, dataset_origin: DatasetOrigin, now: Micros) -> Self {
+        let loss_expiry = dataset_origin.start + self.span.max(self.loss_span);
+        if dataset_origin.full
+            || now >= loss_expiry
+            || self.leased.is_some() && planted(Bug::ReserveAfterLoss)
+        {
             return self;
         }
         Self { cap: 0, capped_until: self.capped_until.max(loss_expiry), ..self }

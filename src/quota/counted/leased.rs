@@ -74,7 +74,7 @@ pub struct ShrunkPermits {
 /// Shrinks the lease in `bucket` to `hold` before a lease request, but keeps all permits in use above the
 /// reserve.
 ///
-/// `bucket` and `count` must be settled, and `allowance` must come from [`Allowance::in_generation`].
+/// `bucket` and `count` must be settled, and `allowance` must come from [`Allowance::in_dataset`].
 pub fn shrink(
     bucket: &mut Bucket,
     count: &CountState,

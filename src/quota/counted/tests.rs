@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::quota::amount::{Micros, Tokens};
-use crate::quota::bucket::{BucketId, Generation, Moment};
+use crate::quota::bucket::{BucketId, DatasetOrigin, Moment};
 use proptest::prelude::*;
 
 const SECOND: i64 = 1_000_000;
@@ -237,21 +237,21 @@ fn log_refunds_the_newest_usage_first() {
 fn data_loss_blocks_the_allowance_for_one_span() {
     for kind in [CountKind::Log, CountKind::Counters, CountKind::Permits] {
         let start = 1_700_000_000 * SECOND + 7;
-        let lost = Generation { start: Micros(start), full: false, loans_known: true };
+        let lost = DatasetOrigin { start: Micros(start), full: false, loans_known: true };
         let mut recorder = Recorder::new(kind, 5, 60 * SECOND);
         let act = if kind == CountKind::Permits { CountAction::Acquire(PERMIT) } else { CountAction::Count };
         let whole = recorder.allowance;
         for (after, fits) in [(0, false), (30 * SECOND, false), (60 * SECOND - 1, false), (60 * SECOND, true)]
         {
-            recorder.allowance = whole.in_generation(lost, Micros(start + after));
+            recorder.allowance = whole.in_dataset(lost, Micros(start + after));
             let outcome = recorder.act(start + after, 1, act);
             assert_eq!(outcome.fits, fits, "{kind:?} {after}");
             if !fits {
                 assert_eq!((outcome.remaining, outcome.wait), (0, Some(Micros(60 * SECOND - after))));
             }
         }
-        let intact = Generation { full: true, ..lost };
-        assert_eq!(whole.in_generation(intact, lost.start), whole);
+        let intact = DatasetOrigin { full: true, ..lost };
+        assert_eq!(whole.in_dataset(intact, lost.start), whole);
     }
 }
 

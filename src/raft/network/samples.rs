@@ -11,9 +11,9 @@ use super::wire::{
 };
 use crate::pool::{
     Ack, AddRegion, Applied, ChangeNote, ClockReport, Entry, FollowGateway, FoundWithWitnesses,
-    GatewayConfig, Join, LeaseRequest, LendReserve, Op, OpenWindow, PolicyOutcome, RateRequest, RegionId,
-    RemoveRegion, RenewLiveness, ResetBucket, ResetRefusal, SetBucket, SetPolicies, Stamp, StandingAsk,
-    StoreData, TakeReset, WindowLeaseRequest,
+    GatewayConfig, Join, LeaseRequest, LendReserve, NameDataset, Op, OpenWindow, PolicyOutcome, RateRequest,
+    RegionId, RemoveRegion, RenewLiveness, ResetBucket, ResetRefusal, SetBucket, SetPolicies, Stamp,
+    StandingAsk, TakeReset, WindowLeaseRequest,
 };
 use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::bucket::BucketId;
@@ -277,12 +277,12 @@ fn loans() -> Vec<Op> {
 /// Operations for quota allotments.
 fn allotments() -> Vec<Op> {
     let start = Micros::seconds(1_790_000_000);
-    let data = StoreData { region: RegionId(1), nonce: 77, data: 1 << 51 };
+    let data = NameDataset { region: RegionId(1), nonce: 77, data: 1 << 51 };
     let ops = vec![
-        Op::StoreData(data),
+        Op::NameDataset(data),
         Op::RequestAllotment(WindowLeaseRequest { start, request: lease_request() }),
     ];
-    assert!(ops.iter().all(|op| op.feature_level() == StoreData::FEATURE_LEVEL));
+    assert!(ops.iter().all(|op| op.feature_level() == NameDataset::FEATURE_LEVEL));
     ops
 }
 
@@ -326,7 +326,7 @@ fn corrections() -> Vec<Op> {
     let (start, left) = (Some(Micros::seconds(1_790_000_000)), Some(Tokens::whole(400)));
     let full = SetBucket { reset: reset.clone(), start: None, left: None, spent: Vec::new() };
     let ops = vec![Op::SetBucket(SetBucket { reset, start, left, spent }), Op::SetBucket(full)];
-    assert!(ops.iter().all(|op| op.feature_level() == StoreData::FEATURE_LEVEL));
+    assert!(ops.iter().all(|op| op.feature_level() == NameDataset::FEATURE_LEVEL));
     ops
 }
 

@@ -2,8 +2,8 @@
 
 use super::*;
 use crate::pool::{
-    Ack, AddRegion, ChangeNote, ClockReport, Entry, LeaseRequest, LendReserve, Op, RateRequest, RegionId,
-    RenewLiveness, ResetBucket, ResetNote, SetBucket, SetPolicies, Stamp, StoreData,
+    Ack, AddRegion, ChangeNote, ClockReport, Entry, LeaseRequest, LendReserve, NameDataset, Op, RateRequest,
+    RegionId, RenewLiveness, ResetBucket, ResetNote, SetBucket, SetPolicies, Stamp,
 };
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::BucketId;
@@ -142,7 +142,7 @@ fn every_format_is_read_and_written_byte_for_byte() {
     );
 
     // Format 9: a store's identity, a correction, a time zone and the audit trail.
-    let data = StoreData { region: RegionId(1), nonce: 1 << 50, data: 7 };
+    let data = NameDataset { region: RegionId(1), nonce: 1 << 50, data: 7 };
     let limit = Limit::Quota(Quota {
         quota: 1_000,
         per: Period::Calendar(Unit::Year),
@@ -162,8 +162,8 @@ fn every_format_is_read_and_written_byte_for_byte() {
     let (start, left) = (Some(Micros::seconds(1_072_915_200)), Some(Tokens::whole(400)));
     let set = SetBucket { reset, start, left, spent: vec![(RegionId(1), 1, Tokens::ZERO)] };
     let ops = vec![
-        Op::RaiseFeatureLevel(StoreData::FEATURE_LEVEL),
-        Op::StoreData(data),
+        Op::RaiseFeatureLevel(NameDataset::FEATURE_LEVEL),
+        Op::NameDataset(data),
         Op::ChangePolicies(set_policies, Box::new(note.clone())),
         Op::SetBucket(set),
         Op::NoteReset(Box::new(ResetNote { bucket: planned, left, note, ..ResetNote::default() })),
@@ -172,7 +172,7 @@ fn every_format_is_read_and_written_byte_for_byte() {
     let frozen = sample("pool-9.snapshot", || written(&replayed, 12));
     let (_, pool) = decode(&frozen).unwrap();
     assert_eq!((&pool, written(&pool, 12)), (&replayed, frozen));
-    assert!(pool.knows_store_data(RegionId(1)));
+    assert!(pool.knows_dataset(RegionId(1)));
     assert_eq!(pool.correction(&planned).and_then(|correction| correction.left), left);
 
     // Format 10: the holdings of a raised quota, a liveness, and a lease that stays.

@@ -20,14 +20,14 @@ use tokio::sync::watch;
 
 type Answer<T> = Result<T, StoreError>;
 
-/// A store that keeps only whether it has a fence. A replica's mail always waits in it.
+/// A store that keeps only whether it has a gate. A replica's mail always waits in it.
 #[derive(Clone, Default)]
-struct FenceStore {
-    has_fence: Arc<AtomicBool>,
+struct GateStore {
+    has_gate: Arc<AtomicBool>,
     refuses_removal: Arc<AtomicBool>,
 }
 
-impl ReplicaLink for FenceStore {
+impl ReplicaLink for GateStore {
     fn shared_clock(&self) -> Option<SharedClock> {
         Some(SharedClock::default())
     }
@@ -39,10 +39,10 @@ impl ReplicaLink for FenceStore {
         if publication.is_none() && self.refuses_removal.load(SeqCst) {
             return Err(StoreError::Unknown);
         }
-        self.has_fence.store(publication.is_some(), SeqCst);
+        self.has_gate.store(publication.is_some(), SeqCst);
         Ok(())
     }
-    async fn read_terms(&self) -> Answer<Bytes> {
+    async fn read_edition(&self) -> Answer<Bytes> {
         unreachable!()
     }
     async fn write_opened(&self, _: BucketId, _: Bytes, _: Micros) -> Answer<()> {
@@ -59,7 +59,7 @@ impl ReplicaLink for FenceStore {
     }
 }
 
-impl AccountedStore for FenceStore {
+impl AccountedStore for GateStore {
     fn dataset(&self) -> Option<Dataset> {
         None
     }
@@ -68,7 +68,7 @@ impl AccountedStore for FenceStore {
     }
 }
 
-impl Store for FenceStore {
+impl Store for GateStore {
     async fn take(&self, _: Take) -> Answer<Taken> {
         unreachable!()
     }
@@ -84,14 +84,14 @@ impl Store for FenceStore {
 }
 
 /// Runs a step, and another as if `time` had passed.
-async fn pass(publisher: &mut Publisher<FenceStore, HistoryOnDisk>, time: Micros) -> Answer<()> {
+async fn pass(publisher: &mut Publisher<GateStore, HistoryOnDisk>, time: Micros) -> Answer<()> {
     publisher.step().await?;
     publisher.alone_since = publisher.alone_since.map(|since| since - time);
     publisher.step().await
 }
 
 #[tokio::test]
-async fn a_member_is_alone_again_only_after_a_long_silence_and_without_a_fence() {
+async fn a_member_is_alone_again_only_after_a_long_silence_and_without_a_gate() {
     let (folder, memory) = (tempfile::tempdir().unwrap(), MemoryStore::monotonic(Micros::ZERO));
     let config = HostConfig {
         admin_url: String::new(),
@@ -102,9 +102,9 @@ async fn a_member_is_alone_again_only_after_a_long_silence_and_without_a_fence()
     let metrics = Arc::new(Metrics::new("here"));
     let active = ActivePolicies::new(1, Vec::new(), true, &metrics);
     let core = Arc::new(Core::new(active, metrics, memory));
-    let (store, history) = (FenceStore::default(), HistoryOnDisk::new(folder.path()));
+    let (store, history) = (GateStore::default(), HistoryOnDisk::new(folder.path()));
     let mut publisher = Publisher::new(store.clone(), Arc::clone(&core), None, history.clone(), config);
-    let state = || (history.read(), core.replicas().are_expected(), store.has_fence.load(SeqCst));
+    let state = || (history.read(), core.replicas().are_expected(), store.has_gate.load(SeqCst));
 
     // The second round is a replica that comes back.
     for _ in 0..2 {

@@ -1,7 +1,7 @@
 //! One bucket's account, and the dataset that it refers to.
 
 use crate::quota::amount::{Micros, Tokens};
-use crate::quota::bucket::{BucketId, Generation, InitialLevel};
+use crate::quota::bucket::{BucketId, DatasetOrigin, InitialLevel};
 use crate::quota::calendar::Window;
 use crate::store::{ChargeWindow, TakeCharge};
 use serde::{Deserialize, Serialize};
@@ -21,7 +21,7 @@ const SHORT_WINDOW: Micros = Micros::seconds(60);
 pub struct Dataset {
     /// Changes whenever the store loses data.
     pub id: u64,
-    pub generation: Generation,
+    pub origin: DatasetOrigin,
     /// How far the store's clock is ahead of the daemon's monotonic one.
     pub clock_offset: Micros,
 }
@@ -30,7 +30,7 @@ impl Dataset {
     /// Whether this dataset records everything spent in the window that `initial` describes.
     pub(super) fn covers(&self, initial: Option<InitialLevel>) -> bool {
         let Some(began) = initial.map(|initial| initial.at).filter(|at| *at > LONG_AGO) else { return false };
-        self.generation.full || began + self.clock_offset > self.generation.start
+        self.origin.full || began + self.clock_offset > self.origin.start
     }
 }
 
@@ -45,7 +45,7 @@ pub(super) struct Account {
     /// The total cost of requests in flight.
     pub(super) in_flight: Tokens,
     /// See [`Dataset::id`].
-    pub(super) data_id: u64,
+    pub(super) dataset_id: u64,
     /// The cluster time at which the account may be dropped, well after its window ends.
     pub(super) expires_at: Micros,
     /// Read from a journal whose end may be missing, so more may have been opened.
@@ -59,7 +59,7 @@ impl Account {
         // The margin grows with the window because clocks drift. A window that outlived its account would
         // look unused.
         let expires_at = window.window.end + window.window.length().mul_div(1, 32) + RETENTION;
-        Self { data_id: dataset.id, expires_at, is_overdue: is_overdue(charge), ..Self::default() }
+        Self { dataset_id: dataset.id, expires_at, is_overdue: is_overdue(charge), ..Self::default() }
     }
 }
 
@@ -104,7 +104,7 @@ impl OpenRequest {
 /// An account as replicas see it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Opened {
-    pub(super) data_id: u64,
+    pub(super) dataset_id: u64,
     pub(super) opened: Tokens,
     pub(super) lost: Tokens,
     pub(super) credit: Tokens,

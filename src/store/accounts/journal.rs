@@ -32,8 +32,8 @@ impl JournalRecord {
         let (kind, id, numbers) = match self {
             Self::Began(boot) => (1_u32, boot.to_le_bytes(), [0; 5]),
             Self::Account(id, a) => {
-                let data_id = i64::from_le_bytes(a.data_id.to_le_bytes());
-                let numbers = [a.opened.0, a.lost.0, data_id, a.expires_at.0, a.credit.0];
+                let dataset_id = i64::from_le_bytes(a.dataset_id.to_le_bytes());
+                let numbers = [a.opened.0, a.lost.0, dataset_id, a.expires_at.0, a.credit.0];
                 (if a.is_unverified { 5 } else { 2 }, id.0, numbers)
             }
             Self::CompleteSince(time) => (3, [0; 16], [time.0, 0, 0, 0, 0]),
@@ -63,13 +63,13 @@ impl JournalRecord {
             1 => Self::Began(u128::from_le_bytes(*id)),
             kind @ (2 | 5) => {
                 let (opened, lost) = (Tokens(next()?), Tokens(next()?));
-                let data_id = u64::from_le_bytes(next()?.to_le_bytes());
+                let dataset_id = u64::from_le_bytes(next()?.to_le_bytes());
                 let (expires_at, credit, is_unverified) = (Micros(next()?), Tokens(next()?), kind == 5);
                 let account = Account {
                     opened,
                     lost,
                     credit,
-                    data_id,
+                    dataset_id,
                     expires_at,
                     is_unverified,
                     ..Account::default()

@@ -29,7 +29,7 @@ const CREDIT_SEEN_WITHIN: Micros = Micros::seconds(1);
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Cached {
-    data_id: u64,
+    dataset_id: u64,
     /// With the time until which it may be used.
     opened: Option<(Opened, Micros)>,
     /// See [`OpenRequest::needed`].
@@ -85,8 +85,8 @@ impl RemoteAccounts {
             all.clear();
         }
         let cached = all.entry(bucket).or_default();
-        if cached.data_id != dataset.id {
-            *cached = Cached { data_id: dataset.id, ..Cached::default() };
+        if cached.dataset_id != dataset.id {
+            *cached = Cached { dataset_id: dataset.id, ..Cached::default() };
         }
         change(cached)
     }
@@ -105,7 +105,7 @@ impl RemoteAccounts {
         let advance = dataset.covers(charge.initial).then(|| advance(share, window.window));
         let cached = lock(&self.cached).get(&charge.bucket).and_then(|cached| cached.opened);
         let applies = |(opened, until): &(Opened, Micros)| {
-            opened.data_id == dataset.id
+            opened.dataset_id == dataset.id
                 && (opened.is_overdue || !is_overdue(charge))
                 && clock::now() < *until
         };

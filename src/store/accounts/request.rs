@@ -176,7 +176,7 @@ impl Attempt {
 
     /// An attempt with only these charges: the shadow charges of a request that is already allowed.
     fn only(&self, charges: &[usize]) -> Self {
-        let (mut take, mut positions) = (Take { terms: self.take.terms, ..Take::default() }, Vec::new());
+        let (mut take, mut positions) = (Take { edition: self.take.edition, ..Take::default() }, Vec::new());
         for at in charges {
             let window = self.take.accounts.windows.iter().find(|window| window.charge == *at);
             let position = self.positions.as_ref().map_or(Some(at), |positions| positions.get(*at));
@@ -218,7 +218,7 @@ impl<'a, B: AccountBook> OpenedTake<'a, B> {
     fn for_store(&self, dataset: &Dataset, began: Instant) -> Take {
         let mut take = self.take.clone();
         take.accounts =
-            AccountedCharges { data_id: Some(dataset.id), started_at: Some(began), ..Default::default() };
+            AccountedCharges { dataset_id: Some(dataset.id), started_at: Some(began), ..Default::default() };
         for ((_, window), opening) in self.charges().zip(&self.openings) {
             let Some(Charge::Bucket(charge)) = take.charges.get_mut(window.charge) else { continue };
             let (cap, is_overdue) = match opening {

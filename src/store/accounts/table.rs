@@ -242,7 +242,7 @@ impl Accounts {
             Opening::Probe | Opening::Open(..) => {}
         }
         let Some(account) = shard.accounts.get_mut(&charge.bucket) else { return (share - spent, false) };
-        if account.data_id != dataset.id {
+        if account.dataset_id != dataset.id {
             return (outcome.level, false);
         }
         let share = share + account.credit;
@@ -343,7 +343,7 @@ impl AccountShard {
     fn apply_loss(&mut self, charge: &TakeCharge, dataset: &Dataset) {
         let Some(account) = self.accounts.get_mut(&charge.bucket) else { return };
         let is_overdue = account.is_overdue || is_overdue(charge);
-        if account.data_id == dataset.id && account.is_overdue == is_overdue {
+        if account.dataset_id == dataset.id && account.is_overdue == is_overdue {
             return;
         }
         if account.is_unverified {
@@ -351,9 +351,9 @@ impl AccountShard {
             self.accounts.remove(&charge.bucket);
             return;
         }
-        let (Account { opened, credit, expires_at, .. }, data_id) = (*account, dataset.id);
+        let (Account { opened, credit, expires_at, .. }, dataset_id) = (*account, dataset.id);
         let lost = if planted(Bug::OpenedBackAfterLoss) { Tokens::ZERO } else { opened };
-        *account = Account { opened, lost, credit, data_id, expires_at, is_overdue, ..Account::default() };
+        *account = Account { opened, lost, credit, dataset_id, expires_at, is_overdue, ..Account::default() };
     }
 
     fn has_space(&mut self, now: Micros) -> bool {
@@ -418,8 +418,11 @@ impl Accounts {
     pub fn reading(saved: &Saved, is_complete: bool) -> Self {
         let read = |(id, a): &(BucketId, Account)| {
             let is_unverified = a.is_unverified || !is_complete;
-            let Account { opened, lost, credit, data_id, expires_at, .. } = *a;
-            (*id, Account { opened, lost, credit, data_id, expires_at, is_unverified, ..Account::default() })
+            let Account { opened, lost, credit, dataset_id, expires_at, .. } = *a;
+            (
+                *id,
+                Account { opened, lost, credit, dataset_id, expires_at, is_unverified, ..Account::default() },
+            )
         };
         let accounts = saved.accounts.iter().map(read).collect();
         let complete_since = saved.complete_since.filter(|_| is_complete);

@@ -12,7 +12,7 @@ use super::wire::{AttachAnswer, AttachCall, CONTINUED, HELD, KEPT, LOST, Session
 use crate::bugs::{Bug, planted};
 use crate::clock;
 use crate::quota::amount::Micros;
-use crate::quota::bucket::Generation;
+use crate::quota::bucket::DatasetOrigin;
 use crate::store::link::FAILOVER_GRACE;
 use crate::store::session::new_nonce;
 use crate::store::{Claimant, Session, StoreHealth, TAKEOVER_AFTER};
@@ -41,15 +41,15 @@ impl SessionHistory {
     }
 }
 
-/// The ids that a daemon proposes in case it needs a new session or generation.
+/// The ids that a daemon proposes in case it needs a new session or dataset.
 struct SessionClaim {
     session: u64,
-    generation: u64,
+    dataset_id: u64,
     /// The daemon already knows that the stored data is invalid.
     lost: bool,
     /// The daemon leaves the buckets to an owner that is alive.
     yields: bool,
-    /// Delays a new generation's start until calls on the previous server have ended.
+    /// Delays a new dataset's start until calls on the previous server have ended.
     grace: Micros,
 }
 
@@ -68,7 +68,7 @@ pub(super) async fn attach(
     let addresses = state.deployment.locate().await?;
     let opened = join_all(addresses.iter().map(|address| state.deployment.connect(address))).await;
     let connections = opened.into_iter().collect::<Result<Vec<_>, _>>()?;
-    if connections.iter().any(|connection| connection.info.replica) {
+    if connections.iter().any(|connection| connection.info.is_redis_replica) {
         state.lost.store(true, Ordering::SeqCst);
     }
     if let Some(why) = connections.iter().find_map(|connection| connection.info.unusable.clone()) {
@@ -92,7 +92,7 @@ pub(super) async fn attach(
     } else {
         Micros::ZERO
     };
-    // Replicas may still spend on a replaced server, and only their fence stops them.
+    // Replicas may still spend on a replaced server, and only their gate stops them.
     let has_replicas = state.sharing.expects_replicas.load(Ordering::SeqCst);
     let grace = if has_replicas && state.can_fail_over() { grace.max(FAILOVER_GRACE) } else { grace };
     let lost = state.lost.swap(false, Ordering::SeqCst);
@@ -111,12 +111,12 @@ pub(super) async fn attach(
         let same = |current: &Arc<ShardSession>| current.session == session && current.address == address;
         let current = shard.attached.borrow().clone().filter(same);
         let attached = current.unwrap_or_else(|| {
-            let keys = SessionKeys::new(&shard.prefix, answer.session, answer.generation);
-            let generation =
-                Generation { start: answer.start, full: answer.full, loans_known: answer.loans_known };
+            let keys = SessionKeys::new(&shard.prefix, answer.session, answer.dataset_id);
+            let dataset_origin =
+                DatasetOrigin { start: answer.start, full: answer.full, loans_known: answer.loans_known };
             let server = (connection.info.run_id.clone(), address.clone());
             let clock_offset = shard.offset().map_or(Micros::ZERO, |(low, _)| low);
-            Arc::new(ShardSession::new(session, keys, server, (generation, clock_offset)))
+            Arc::new(ShardSession::new(session, keys, server, (dataset_origin, clock_offset)))
         });
         (connection, attached)
     });
@@ -148,7 +148,7 @@ fn is_unverifiable(history: &SessionHistory, connections: &[Connection]) -> bool
     connections.iter().any(|c| c.info.hides_restarts() || reconnects && c.info.hides_failovers())
 }
 
-/// Claims each shard's meta key in order, so that all end with the same session and generation.
+/// Claims each shard's meta key in order, so that all end with the same session and dataset.
 async fn agree(
     state: &RedisState,
     history: &SessionHistory,
@@ -156,7 +156,7 @@ async fn agree(
     (lost, grace): (bool, Micros),
 ) -> Result<Vec<TimedAnswer>, CallError> {
     let (session, yields) = (history.claimant.nonce(new_nonce()), history.ousted || history.claimant.standby);
-    let mut claim = SessionClaim { session, generation: new_nonce(), lost, yields, grace };
+    let mut claim = SessionClaim { session, dataset_id: new_nonce(), lost, yields, grace };
     let mut answers: Vec<TimedAnswer> = Vec::with_capacity(connections.len());
     for (shard, connection) in state.shards.iter().zip(connections) {
         let mut answer = claim_shard(shard, history, connection, &claim).await?;
@@ -169,7 +169,7 @@ async fn agree(
         }
         answers.push(answer);
     }
-    let identity = |(_, answer): &TimedAnswer| (answer.kind, answer.session, answer.generation);
+    let identity = |(_, answer): &TimedAnswer| (answer.kind, answer.session, answer.dataset_id);
     let first = answers.first().map(identity);
     let step = answers.iter().find_map(|answer| resumed_clock(answer)?.err());
     if let Some(by) = step {
@@ -180,9 +180,9 @@ async fn agree(
     {
         return Ok(answers);
     }
-    // Start a new generation on every shard.
+    // Start a new dataset on every shard.
     claim.lost = true;
-    let fresh = (LOST, claim.session, claim.generation);
+    let fresh = (LOST, claim.session, claim.dataset_id);
     let shards = state.shards.iter().zip(connections);
     for ((shard, connection), answer) in
         shards.zip(&mut answers).filter(|(_, answer)| identity(answer) != fresh)
@@ -216,7 +216,7 @@ async fn claim_shard(
         let call = AttachCall {
             current_session: history.session.map_or(0, |session| session.nonce),
             new_session: claim.session,
-            new_generation: claim.generation,
+            new_dataset_id: claim.dataset_id,
             run_id: &run_id,
             replication: &replication,
             replication_may_change: info.replication_may_change,
@@ -254,7 +254,7 @@ fn session_of(
     let session = match (first.kind, history.session) {
         (CONTINUED, Some(session)) => session,
         (KEPT | LOST, _) => {
-            Session { nonce: first.session, kept: first.kind == KEPT, data_id: first.generation }
+            Session { nonce: first.session, kept: first.kind == KEPT, dataset_id: first.dataset_id }
         }
         _ => return Err(malformed()),
     };

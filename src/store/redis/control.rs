@@ -11,7 +11,7 @@ use super::scripts::{SCRIPTS, run};
 use super::server_info::{LONG_PAUSE_MS, ServerInfo};
 use super::state::{ConnectionCell, LiveConnection, RedisState, ShardState};
 use super::timeouts::{ABANDON_AFTER, META_TTL};
-use super::wire::{GenerationMark, decode_heartbeat};
+use super::wire::{DatasetMark, decode_heartbeat};
 use crate::bugs::{Bug, planted};
 use crate::clock;
 use crate::quota::amount::Micros;
@@ -200,7 +200,7 @@ async fn watch(
     // Where `INFO` hides failovers, only a missing write reveals one.
     let per_write = if connection.info.hides_failovers() { 1 } else { HEARTBEATS_PER_WRITE };
     loop {
-        // Only a write reveals that the server has become a replica.
+        // Only a write reveals that the server is no longer the primary.
         let writes = tokio::select! {
             () = connection.lost() => return CallError::Unknown("the connection was closed".to_owned()),
             () = live.broken.notified() => return CallError::Unknown("a call on it failed".to_owned()),
@@ -273,7 +273,7 @@ async fn heartbeat(
     let call = live.attached.keys.heartbeat(
         ttl,
         live.attached.writes.written_at(),
-        GenerationMark::Unchanged,
+        DatasetMark::Unchanged,
         checkpoint,
     );
     let sent = clock::now();

@@ -39,14 +39,14 @@ pub(super) async fn follow(
     let shards = state.shards.iter().zip(&connections);
     let known = *followed;
     let verified = try_join_all(shards.map(|(shard, connection)| verify(shard, connection, known))).await?;
-    let data_id = verified.first().map_or(0, |(meta, _)| meta.data_id);
-    if verified.iter().any(|(meta, _)| meta.data_id != data_id) {
+    let dataset_id = verified.first().map_or(0, |(meta, _)| meta.dataset_id);
+    if verified.iter().any(|(meta, _)| meta.dataset_id != dataset_id) {
         return Err(CallError::AwaitsMember("it has not claimed all shards yet"));
     }
-    *followed = Some(data_id);
+    *followed = Some(dataset_id);
     state.lost.store(false, Ordering::SeqCst);
     // The member's restarts do not concern a replica, so its session lasts as long as the data.
-    let session = Session { nonce: data_id, kept: true, data_id };
+    let session = Session { nonce: dataset_id, kept: true, dataset_id };
     let shards = state.shards.iter().zip(connections).zip(addresses.into_iter().zip(verified));
     let attached = shards.map(|((shard, connection), (address, (meta, clock)))| {
         let same = |current: &Arc<ShardSession>| current.session == session && current.address == address;
@@ -56,10 +56,10 @@ pub(super) async fn follow(
         }
         *shard.clock() = Some(clock);
         let attached = current.unwrap_or_else(|| {
-            let keys = SessionKeys::of_replica(&shard.prefix, data_id);
+            let keys = SessionKeys::of_replica(&shard.prefix, dataset_id);
             let server = (connection.info.run_id.clone(), address.clone());
             let clock_offset = shard.offset().map_or(Micros::ZERO, |(low, _)| low);
-            Arc::new(ShardSession::new(session, keys, server, (meta.generation, clock_offset)))
+            Arc::new(ShardSession::new(session, keys, server, (meta.dataset_origin, clock_offset)))
         });
         (connection, attached)
     });
@@ -73,12 +73,12 @@ async fn verify(
     followed: Option<u64>,
 ) -> Result<(Meta, ClockBounds), CallError> {
     let (first, sent, received) = read(shard, connection).await?;
-    if first.fence.is_none() {
+    if first.gate.is_none() {
         // Nothing can be spent before the next publication.
         let clock = ClockBounds::new(sent, received, first.time);
         return Ok((first, clock));
     }
-    let known = shard.clock().filter(|_| followed == Some(first.data_id));
+    let known = shard.clock().filter(|_| followed == Some(first.dataset_id));
     let clock = match known {
         Some(_) if shard.lost.load(Ordering::SeqCst) => None,
         Some(mut clock) => {
@@ -95,7 +95,7 @@ async fn verify(
     for _ in 0..POLLS_MAX {
         sleep(POLL_INTERVAL).await;
         let (meta, sent, received) = read(shard, connection).await?;
-        if meta.fence != first.fence {
+        if meta.gate != first.gate {
             let clock = ClockBounds::new(sent, received, meta.time);
             return Ok((meta, clock));
         }

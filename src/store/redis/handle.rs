@@ -8,10 +8,10 @@ use super::owner::{OwnerWatch, Sighting};
 use super::shards::Shards;
 use super::state::{ConnectionCell, RedisState, Sharing};
 use super::timeouts::QUEUE_WAIT_MAX;
-use super::wire::{GenerationMark, KeyPrefix};
+use super::wire::{DatasetMark, KeyPrefix};
 use super::{control, note, pump, slots, worker};
 use crate::quota::amount::{Micros, Tokens};
-use crate::quota::bucket::{BucketId, Generation, Liveness};
+use crate::quota::bucket::{BucketId, DatasetOrigin, Liveness};
 use crate::quota::matching::CHARGES_MAX;
 use crate::store::accounts::{self, AccountedStore, Accounts, Dataset};
 use crate::store::{
@@ -163,29 +163,30 @@ impl RedisStore {
     /// The assumptions about absent buckets that hold on every shard. Without a session, absent buckets are
     /// empty.
     #[must_use]
-    pub fn generation(&self) -> Generation {
-        let each: Option<Vec<Generation>> =
-            self.shards.lanes.iter().map(|lane| self.shards.generation_of(lane)).collect();
-        let start = each.iter().flatten().map(|generation| generation.start).max();
-        let all = |holds: fn(&Generation) -> bool| each.as_ref().is_some_and(|each| each.iter().all(holds));
+    pub fn dataset_origin(&self) -> DatasetOrigin {
+        let each: Option<Vec<DatasetOrigin>> =
+            self.shards.lanes.iter().map(|lane| self.shards.dataset_origin_of(lane)).collect();
+        let start = each.iter().flatten().map(|dataset_origin| dataset_origin.start).max();
+        let all =
+            |holds: fn(&DatasetOrigin) -> bool| each.as_ref().is_some_and(|each| each.iter().all(holds));
         let (full, loans_known) =
-            (all(|generation| generation.full), all(|generation| generation.loans_known));
-        Generation { start: start.unwrap_or_else(|| self.now()), full, loans_known }
+            (all(|dataset_origin| dataset_origin.full), all(|dataset_origin| dataset_origin.loans_known));
+        DatasetOrigin { start: start.unwrap_or_else(|| self.now()), full, loans_known }
     }
 
     /// See [`RegionStore::mark_full`](crate::store::RegionStore::mark_full), also for errors.
     pub async fn mark_full(&self, session: Session) -> Result<(), StoreError> {
-        self.mark(session, GenerationMark::Full).await?;
+        self.mark(session, DatasetMark::Full).await?;
         self.accounts().inspect(|accounts| accounts.mark_nothing_spent());
         Ok(())
     }
 
     /// See [`RegionStore::mark_known`](crate::store::RegionStore::mark_known), also for errors.
     pub async fn mark_known(&self, session: Session) -> Result<(), StoreError> {
-        self.mark(session, GenerationMark::Known).await
+        self.mark(session, DatasetMark::Known).await
     }
 
-    async fn mark(&self, session: Session, mark: GenerationMark) -> Result<(), StoreError> {
+    async fn mark(&self, session: Session, mark: DatasetMark) -> Result<(), StoreError> {
         for lane in &*self.shards.lanes {
             lane.mark(session, mark).await?;
         }
@@ -262,8 +263,8 @@ impl RedisStore {
 
 impl AccountedStore for RedisStore {
     fn dataset(&self) -> Option<Dataset> {
-        let id = self.shards.lanes.first()?.shard.attached.borrow().as_ref()?.keys.data_id;
-        Some(Dataset { id, generation: self.generation(), clock_offset: self.now() - crate::clock::now() })
+        let id = self.shards.lanes.first()?.shard.attached.borrow().as_ref()?.keys.dataset_id;
+        Some(Dataset { id, origin: self.dataset_origin(), clock_offset: self.now() - crate::clock::now() })
     }
 
     async fn take_direct(&self, take: Take) -> Result<Taken, StoreError> {

@@ -6,7 +6,7 @@ use super::pump;
 use super::scripts::{SCRIPTS, ScriptCall, run};
 use super::state::{ConnectionCell, LiveConnection, ShardState};
 use super::timeouts::{BACKGROUND_TIMEOUT, META_TTL};
-use super::wire::{self, GenerationMark};
+use super::wire::{self, DatasetMark};
 use super::writes::MetaWrite;
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::{BucketId, Liveness};
@@ -47,10 +47,10 @@ impl Lane {
         self.live()
     }
 
-    /// Marks the session's generation. A session that kept earlier buckets cannot be marked full.
-    pub(super) async fn mark(&self, session: Session, mark: GenerationMark) -> Result<(), StoreError> {
+    /// Marks the session's dataset. A session that kept earlier buckets cannot be marked full.
+    pub(super) async fn mark(&self, session: Session, mark: DatasetMark) -> Result<(), StoreError> {
         let live = self.live()?;
-        if live.attached.session != session || session.kept && mark == GenerationMark::Full {
+        if live.attached.session != session || session.kept && mark == DatasetMark::Full {
             return Err(StoreError::Fenced);
         }
         let call = live.attached.keys.heartbeat(META_TTL, live.attached.writes.written_at(), mark, None);

@@ -1,4 +1,4 @@
-//! [`ReplicaLink`] on Redis. The fence is in every shard's meta key; all else is on the first shard.
+//! [`ReplicaLink`] on Redis. The gate is in every shard's meta key; all else is on the first shard.
 
 use super::connection::send_command;
 use super::error::CallError;
@@ -85,8 +85,8 @@ impl ReplicaLink for RedisStore {
         within(CALL_TIMEOUT, async { decode_board(run(&live.client, &SCRIPTS.board, call).await?) }).await
     }
 
-    async fn read_terms(&self) -> Result<Bytes, StoreError> {
-        self.get(self.first_lane()?.shard.prefix.terms()).await
+    async fn read_edition(&self) -> Result<Bytes, StoreError> {
+        self.get(self.first_lane()?.shard.prefix.edition()).await
     }
 
     async fn publish(&self, session: Session, publication: Option<Publication>) -> Result<(), StoreError> {
@@ -94,7 +94,7 @@ impl ReplicaLink for RedisStore {
         for lane in self.shards.lanes.iter().enumerate().skip(1) {
             others.push(self.publish_on(lane, session, publication.as_ref()));
         }
-        // Every shard admits new terms before a replica can read them.
+        // Every shard admits a new edition before a replica can read it.
         try_join_all(others).await?;
         self.publish_on((0, self.first_lane()?), session, publication.as_ref()).await
     }

@@ -54,7 +54,7 @@ impl OwnerWatch {
         let shards = self.state.shards.iter().zip(&self.connections);
         let owners = try_join_all(shards.map(|(shard, connection)| read_owner(shard, connection))).await?;
         let common = owners.into_iter().reduce(|a, b| {
-            a.zip(b).filter(|(a, b)| a.data_id == b.data_id).map(|(a, b)| Owner {
+            a.zip(b).filter(|(a, b)| a.dataset_id == b.dataset_id).map(|(a, b)| Owner {
                 silent_for: a.silent_for.min(b.silent_for),
                 unattended_for: a.unattended_for.min(b.unattended_for),
                 ..a
@@ -77,9 +77,9 @@ async fn read_owner(shard: &ShardState, connection: &Connection) -> Result<Optio
         other => other?,
     };
     let owner = Owner {
-        data_id: meta.data_id,
+        dataset_id: meta.dataset_id,
         silent_for: meta.time - meta.written_at,
-        unattended_for: meta.fence.map(|fence| fence.until - meta.time),
+        unattended_for: meta.gate.map(|gate| gate.until - meta.time),
     };
     let is_alive = (Micros::ZERO..TAKEOVER_AFTER).contains(&owner.silent_for);
     // The checks by which an attach keeps the data.

@@ -238,7 +238,7 @@ pub(super) async fn take(
     if live.attached.is_over() {
         return Err(CallError::Fenced);
     }
-    if batch.data_id.is_some_and(|data| data != live.attached.keys.data_id) {
+    if batch.dataset_id.is_some_and(|data| data != live.attached.keys.dataset_id) {
         return Err(CallError::Refused("its data is not what it was a moment ago".to_owned()));
     }
     batch.convert_times(time_range.0 - sent);

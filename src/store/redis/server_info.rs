@@ -11,11 +11,11 @@ pub(super) struct ServerInfo {
     /// The replication id. It changes with every promotion; see also [`Self::replication_may_change`].
     pub(super) replication: String,
     /// The server lists no previous replication id, as it would after a promotion. A changed id is then
-    /// harmless: a first replica connected, or the backlog was freed.
+    /// harmless: a first Redis replica connected, or the backlog was freed.
     pub(super) replication_may_change: bool,
     /// Why the server cannot be used, if it cannot.
     pub(super) unusable: Option<String>,
-    pub(super) replica: bool,
+    pub(super) is_redis_replica: bool,
     /// A node of a Redis Cluster, and no proxy that imitates one.
     pub(super) is_cluster_node: bool,
     /// Another server copies this one or did so lately, or this one was promoted, or `INFO` does not say.
@@ -66,8 +66,8 @@ impl ServerInfo {
         let field = |name: &str| info_field(text, name);
         let id =
             |name: &str| field(name).filter(|id| id.len() == NO_ID.len() && id.is_ascii() && *id != NO_ID);
-        let replica = field("role").is_some_and(|role| role != "master");
-        let unusable = if replica {
+        let is_redis_replica = field("role").is_some_and(|role| role != "master");
+        let unusable = if is_redis_replica {
             Some("it is a replica; give the address of the primary".to_owned())
         } else {
             (field("loading") == Some("1")).then(|| "it is loading its data".to_owned())
@@ -80,7 +80,7 @@ impl ServerInfo {
             version: version(text),
             replication_may_change: field("master_replid2").is_some_and(|id| id.bytes().all(|b| b == b'0')),
             unusable,
-            replica,
+            is_redis_replica,
             is_cluster_node: field("cluster_enabled") == Some("1") && replication.and(id("run_id")).is_some(),
             is_replicated: ["connected_slaves", "repl_backlog_active", "master_replid2"]
                 .into_iter()
@@ -140,7 +140,7 @@ mod tests {
         };
         assert_eq!(info, expected);
         assert!(!parse(&format!("role:master\r\nmaster_replid2:{ID}\r\n")).replication_may_change);
-        assert!(parse("role:slave\r\n").replica);
+        assert!(parse("role:slave\r\n").is_redis_replica);
         assert!(parse("role:master\r\nloading:1\r\n").unusable.is_some());
         let evicts = |policy: &str| {
             parse(&format!("role:master\r\nmaxmemory:9\r\nmaxmemory_policy:{policy}\r\n")).evicts

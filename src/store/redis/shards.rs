@@ -17,7 +17,7 @@ use super::split::{ShardCharges, as_dry_run, by_shard, frees, make_probe, scatte
 use super::state::{LiveConnection, RedisState};
 use super::wire::TakeBatch;
 use crate::quota::amount::{Micros, Tokens};
-use crate::quota::bucket::{ALLOTMENT_DEADLINE, BucketId, Generation, Liveness};
+use crate::quota::bucket::{ALLOTMENT_DEADLINE, BucketId, DatasetOrigin, Liveness};
 use crate::store::{ChargeOutcome, Install, Keep, Prepare, Prepared, Session, StoreError, Take, Taken};
 use futures::future::{join_all, try_join_all};
 use std::collections::BTreeMap;
@@ -63,15 +63,15 @@ impl Shards {
         self.lanes.first().map_or(Duration::ZERO, |lane| lane.shard.timeout)
     }
 
-    /// A shard's generation, with its start in store time. `None` without a session.
-    pub(super) fn generation_of(&self, lane: &Lane) -> Option<Generation> {
+    /// The origin of a shard's dataset, with its start in store time. `None` without a session.
+    pub(super) fn dataset_origin_of(&self, lane: &Lane) -> Option<DatasetOrigin> {
         let attached = lane.shard.attached.borrow().clone()?;
-        let generation = attached.generation();
+        let dataset_origin = attached.dataset_origin();
         if self.lanes.len() == 1 {
-            return Some(generation);
+            return Some(dataset_origin);
         }
         let clock = ShardClock::of(&self.state, &lane.shard)?;
-        Some(Generation { start: clock.to_store_time(generation.start), ..generation })
+        Some(DatasetOrigin { start: clock.to_store_time(dataset_origin.start), ..dataset_origin })
     }
 
     pub(super) async fn take(&self, take: Take, until: Instant) -> Result<Taken, StoreError> {

@@ -27,7 +27,7 @@ impl ShardCharges {
     /// Builds this shard's part of `take`.
     pub(super) fn select(&self, take: &Take) -> Take {
         let charges = self.indexes.iter().filter_map(|index| take.charges.get(*index).copied());
-        Take { charges: charges.collect(), accounts: take.accounts.clone(), terms: take.terms }
+        Take { charges: charges.collect(), accounts: take.accounts.clone(), edition: take.edition }
     }
 
     /// Copies this shard's answer into the answer for the whole request.
@@ -83,7 +83,7 @@ pub(super) fn undo(take: &Take, taken: &Taken) -> Take {
             let cost = if taken { Tokens::ZERO - charge.cost.or_zero() } else { Tokens::ZERO };
             // Other requests may have opened and spent more of the quota since. The old capacity could not
             // hold the refund.
-            let opened = take.accounts.data_id.is_some() && charge.shape.is_windowed();
+            let opened = take.accounts.dataset_id.is_some() && charge.shape.is_windowed();
             let shape =
                 if opened { ReserveShape { cap: Tokens(EXACT_MAX), ..charge.shape } } else { charge.shape };
             Charge::Bucket(TakeCharge { cost, shape, enforce: false, debt: DebtRule::default(), ..*charge })
@@ -99,7 +99,7 @@ pub(super) fn undo(take: &Take, taken: &Taken) -> Take {
             Charge::Count(CountCharge { cost, action, enforce: false, debt_max: None, ..*charge })
         }
     });
-    Take { charges: charges.collect(), accounts: take.accounts.clone(), terms: take.terms }
+    Take { charges: charges.collect(), accounts: take.accounts.clone(), edition: take.edition }
 }
 
 /// Adds a charge that never fits, so that the shard evaluates the request and denies it.

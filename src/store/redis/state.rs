@@ -9,7 +9,7 @@ use super::timeouts::BUSY_MAX;
 use super::wire::{HeartbeatAnswer, KeyPrefix, SessionKeys};
 use super::writes::ConfirmedWrites;
 use crate::quota::amount::{DRIFT_PPM, Micros};
-use crate::quota::bucket::Generation;
+use crate::quota::bucket::DatasetOrigin;
 use crate::store::accounts::Accounts;
 use crate::store::{Session, SessionState, StoreHealth};
 use crate::telemetry::metrics::{StoreCall, StoreMetrics};
@@ -67,7 +67,7 @@ pub(super) struct ShardState {
     pub(super) attached: watch::Sender<Option<Arc<ShardSession>>>,
     /// Makes the control task send a heartbeat at once.
     pub(super) check_now: Notify,
-    /// The data cannot be trusted: for example, the server was a replica or its clock stepped. All shards
+    /// The data cannot be trusted: for example, the server was no primary or its clock stepped. All shards
     /// share this flag.
     pub(super) lost: Arc<AtomicBool>,
     pub(super) metrics: Arc<OnceLock<StoreMetrics>>,
@@ -98,9 +98,9 @@ impl ShardSession {
         session: Session,
         keys: SessionKeys,
         (run_id, address): (String, Address),
-        (generation, clock_offset): (Generation, Micros),
+        (dataset_origin, clock_offset): (DatasetOrigin, Micros),
     ) -> Self {
-        let Generation { start, full, loans_known } = generation;
+        let DatasetOrigin { start, full, loans_known } = dataset_origin;
         let (full, loans_known) = (AtomicBool::new(full), AtomicBool::new(loans_known));
         Self {
             session,
@@ -122,9 +122,9 @@ impl ShardSession {
         self.over.load(Ordering::SeqCst)
     }
 
-    pub(super) fn generation(&self) -> Generation {
+    pub(super) fn dataset_origin(&self) -> DatasetOrigin {
         let (full, loans_known) = (self.full.load(Ordering::SeqCst), self.loans_known.load(Ordering::SeqCst));
-        Generation { start: self.start, full, loans_known }
+        DatasetOrigin { start: self.start, full, loans_known }
     }
 
     pub(super) fn record_marks(&self, answer: HeartbeatAnswer) {

@@ -9,9 +9,9 @@ mod trace;
 
 use super::error::CallError;
 use super::scripts::Scripts;
-use super::wire::{self, GenerationMark, SessionKeys, TakeBatch};
+use super::wire::{self, DatasetMark, SessionKeys, TakeBatch};
 use crate::quota::amount::{Micros, Rate, Tokens};
-use crate::quota::bucket::{self, BucketId, DebtRule, Generation, InitialLevel, Lease, ReserveShape};
+use crate::quota::bucket::{self, BucketId, DatasetOrigin, DebtRule, InitialLevel, Lease, ReserveShape};
 use crate::quota::calendar::Window;
 use crate::quota::lease_times::STORED_LEASE_MAX;
 use crate::store::{Charge, Install, Take, TakeCharge, TakenCharge};
@@ -85,11 +85,11 @@ async fn another_session_or_none_is_fenced() {
     let scripts = Scripts::with_clock(TEST_CLOCK);
     let mut trace = Trace::begin(&client, &scripts, 1).await;
     let (time_range, _) = trace.tick().await;
-    let others = SessionKeys::new(&trace.prefix, 2, trace.generation);
+    let others = SessionKeys::new(&trace.prefix, 2, trace.dataset_id);
     let answer = trace.run(&scripts.prepare, others.prepare(time_range, Micros::ZERO, &[])).await.unwrap();
     assert_eq!(wire::decode_prepare(answer, 0).unwrap_err(), CallError::Fenced);
     let answer = trace
-        .run(&scripts.heartbeat, others.heartbeat(Micros::ZERO, Micros::ZERO, GenerationMark::Full, None))
+        .run(&scripts.heartbeat, others.heartbeat(Micros::ZERO, Micros::ZERO, DatasetMark::Full, None))
         .await
         .unwrap();
     assert_eq!(wire::decode_heartbeat(answer).unwrap_err(), CallError::Fenced);
@@ -97,7 +97,7 @@ async fn another_session_or_none_is_fenced() {
     let answer = trace
         .run(
             &scripts.heartbeat,
-            trace.keys.heartbeat(Micros::ZERO, Micros::ZERO, GenerationMark::Unchanged, None),
+            trace.keys.heartbeat(Micros::ZERO, Micros::ZERO, DatasetMark::Unchanged, None),
         )
         .await;
     assert!(answer.is_err() || wire::decode_heartbeat(answer.unwrap()).unwrap_err() == CallError::Fenced);
@@ -108,8 +108,8 @@ async fn quota_key_lives_until_its_window_ends() {
     let (_server, client) = Server::start().await;
     let scripts = Scripts::with_clock(TEST_CLOCK);
     let mut trace = Trace::begin(&client, &scripts, 3).await;
-    trace.model.generation =
-        Generation { start: Micros(trace.now - 1_000_000), full: false, loans_known: true };
+    trace.model.dataset_origin =
+        DatasetOrigin { start: Micros(trace.now - 1_000_000), full: false, loans_known: true };
     trace.write_meta().await;
     let _: () = client.set("now", trace.now.to_string(), None, None, false).await.unwrap();
     let time_range = (Micros(trace.now), Micros(trace.now));
@@ -153,7 +153,7 @@ async fn bucket_key_lives_until_the_bucket_is_full() {
     let (_server, client) = Server::start().await;
     let scripts = Scripts::with_clock(TEST_CLOCK);
     let mut trace = Trace::begin(&client, &scripts, 3).await;
-    trace.model.generation.full = true;
+    trace.model.dataset_origin.full = true;
     trace.write_meta().await;
     let _: () = client.set("now", trace.now.to_string(), None, None, false).await.unwrap();
     let time_range = (Micros(trace.now), Micros(trace.now));
@@ -208,7 +208,7 @@ async fn after_data_loss_a_refunded_key_lives_until_absent_buckets_are_full() {
     let (_server, client) = Server::start().await;
     let scripts = Scripts::with_clock(TEST_CLOCK);
     let mut trace = Trace::begin(&client, &scripts, 3).await;
-    trace.model.generation = Generation { start: Micros(trace.now), full: false, loans_known: true };
+    trace.model.dataset_origin = DatasetOrigin { start: Micros(trace.now), full: false, loans_known: true };
     trace.write_meta().await;
     let _: () = client.set("now", trace.now.to_string(), None, None, false).await.unwrap();
     let (bucket, debt) = (BucketId([1; 16]), DebtRule::default());

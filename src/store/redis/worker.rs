@@ -5,7 +5,7 @@ use super::connection::Connection;
 use super::error::CallError;
 use super::scripts::{SCRIPTS, run};
 use super::state::{ConnectionCell, LiveConnection, ShardSession, ShardState};
-use super::wire::{GenerationMark, decode_heartbeat};
+use super::wire::{DatasetMark, decode_heartbeat};
 use crate::bugs::{Bug, planted};
 use crate::quota::amount::Micros;
 use std::sync::Arc;
@@ -95,7 +95,7 @@ async fn check_session(
     connection: &Connection,
 ) -> Result<(), CallError> {
     let written_at = || async {
-        let check = attached.keys.heartbeat(Micros::ZERO, Micros::ZERO, GenerationMark::Unchanged, None);
+        let check = attached.keys.heartbeat(Micros::ZERO, Micros::ZERO, DatasetMark::Unchanged, None);
         let answer = run(&connection.client, &SCRIPTS.heartbeat, check).await;
         answer.and_then(decode_heartbeat).map(|answer| answer.write.before)
     };

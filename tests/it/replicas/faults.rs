@@ -50,7 +50,7 @@ async fn replicas_outlast_their_member_but_trust_neither_old_data_nor_a_stepped_
         assert_eq!(check(replica, "slow", "7", 1).await.status, 503);
     }
 
-    // Redis comes back with the full bucket and a valid fence.
+    // Redis comes back with the full bucket and a valid gate.
     redis.kill();
     redis.set_clock(0);
     redis.up().await;
@@ -103,7 +103,7 @@ async fn a_replica_on_a_replaced_primary_stops_before_the_new_one_refills() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn old_terms_are_fenced_off_and_the_documented_rights_suffice() {
+async fn an_old_edition_is_shut_out_and_the_documented_rights_suffice() {
     let redis = Redis::start().await;
     let docs = file("docs/operating/redis.md");
     let line = docs.lines().find(|line| line.contains("ACL SETUSER quorate")).expect("the rights");
@@ -127,7 +127,7 @@ async fn old_terms_are_fenced_off_and_the_documented_rights_suffice() {
     replica.ready().await;
     answers(&replica, ("year", "7", 50), 200).await;
 
-    // Without EXISTS the replica can still take, but cannot learn of new terms.
+    // Without EXISTS the replica can still take, but cannot learn of a new edition.
     redis.cli(&["ACL", "SETUSER", "replica", "-exists"]).await;
     assert_eq!(check(&replica, "slow", "before", 10).await.status, 200);
     replica.signal(Signal::STOP);

@@ -130,7 +130,7 @@ async fn a_standby_takes_over_from_a_paused_or_dead_member() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn on_a_cluster_a_standby_acts_alone_until_a_failover_and_fences_a_removed_region_off() {
+async fn on_a_cluster_a_standby_acts_alone_until_a_failover_and_shuts_a_removed_region_out() {
     let mut shards = Shards::start().await;
     let mut scene = Scene::start(Some(shards.url())).await;
     scene.cluster.daemons[0].kill();
@@ -175,7 +175,7 @@ async fn with_sentinel_a_standby_names_the_command_and_again_after_data_loss() {
 
     watched.primary.kill();
     scene.needs_the_command_after_data_loss("failed-over").await;
-    watched.replica.cli(&["FLUSHALL"]).await;
+    watched.redis_replica.cli(&["FLUSHALL"]).await;
     scene.needs_the_command_after_data_loss("flushed").await;
     scene.bound_must_hold();
 }

@@ -30,7 +30,7 @@ async fn region(url: &str) -> (Daemon, Daemon) {
 }
 
 /// Whether replicas stop spending on the first shard when their member is away.
-async fn fence_expires(redis: &Redis) -> bool {
+async fn gate_expires(redis: &Redis) -> bool {
     let script =
         "local at, last = struct.unpack('<dd', redis.call('GET', KEYS[1]), 178) return (last - at) / 1e6";
     let seconds = redis.cli(&["EVAL", script, "1", "q2:test:solo:{117}:meta"]).await;
@@ -53,7 +53,7 @@ async fn sentinel_fails_over_while_a_replica_stays_on_the_old_primary() {
     // Like a partition: the old primary refuses everyone but one replica, so no Sentinel can demote it.
     watched.primary.cli(&["ACL", "SETUSER", "default", "-@all"]).await;
     metric(&member, "quorate_store_sessions_total", |sessions| sessions >= 2.0).await;
-    assert!(watched.replica.cli(&["ROLE"]).await.starts_with("master"));
+    assert!(watched.redis_replica.cli(&["ROLE"]).await.starts_with("master"));
     answers(&left_behind, ("fast", "old", 1), 200).await;
     answers(&follower, ("leased", "new", 10), 200).await;
     not_ready(&left_behind, "away for over 30s").await;
@@ -69,9 +69,9 @@ async fn replicas_follow_a_slot_migration_and_a_failover_of_the_cluster() {
     let (member, mut replica) = region(&shards.url()).await;
     assert_eq!(exhaust(&[&replica, &member], "slow", "7").await, 10);
 
-    assert!(!fence_expires(&shards.masters[0]).await);
+    assert!(!gate_expires(&shards.masters[0]).await);
 
-    // This slot also holds the terms and the mailboxes.
+    // This slot also holds the edition and the mailboxes.
     let (slot, from, to) = ("645", &shards.masters[0], &shards.masters[1]);
     let (from_id, to_id) = (from.cli(&["CLUSTER", "MYID"]).await, to.cli(&["CLUSTER", "MYID"]).await);
     to.cli(&["CLUSTER", "SETSLOT", slot, "IMPORTING", &from_id]).await;
@@ -111,7 +111,7 @@ async fn a_replica_behind_a_proxy_without_ids_trusts_no_old_data() {
     assert_eq!(store["address"], format!("127.0.0.1:{}", proxy.port));
     assert!(store["version"].as_str().is_some_and(|version| version.starts_with("Redis ")), "{store}");
     assert!(store["limitations"].to_string().contains("no run_id"), "{store}");
-    assert!(fence_expires(&redis).await, "the URL alone does not make it a cluster");
+    assert!(gate_expires(&redis).await, "the URL alone does not make it a cluster");
     redis.cli(&["SAVE"]).await;
     // It gets ready only after further heartbeats of the member.
     let later = replica_of(&member).await;

@@ -129,7 +129,7 @@ impl QuotaChecker {
         let division = after.division(set.reset.policy).filter(|division| division.pooled);
         let (Some(division), Some(_)) = (division, set.start) else { return };
         let current = set.spent.iter().filter(|(region, epoch, _)| after.epoch(*region).0 == *epoch);
-        let stated = current.filter_map(|(region, _, spent)| Some((after.store_data(*region)?, *spent)));
+        let stated = current.filter_map(|(region, _, spent)| Some((after.dataset_id(*region)?, *spent)));
         let left = set.left.unwrap_or(division.burst) + division.overshoot();
         self.inner().allow(set.reset.bucket, &stated.collect(), left);
     }

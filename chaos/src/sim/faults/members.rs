@@ -82,7 +82,7 @@ async fn leave(world: &Arc<World>, index: usize, dead: bool) {
     }
     region.store.lose_data();
     if dead {
-        // The manual's step: a replica that starts on a replaced primary would find the region's old terms.
+        // The manual's step: a replica that starts on a replaced primary would find the region's old edition.
         region.replicas.iter().for_each(|replica| replica.route.server().lose_data());
     }
     world.member_changes.fetch_add(1, Ordering::Relaxed);

@@ -15,7 +15,7 @@ enum Fault {
     ReplicaCrashes,
     ReplicaPauses,
     ReplicaLosesStore,
-    OldTerms,
+    OldEdition,
     MemberCrashes,
     MemberRestarts,
     MemberPauses,
@@ -34,12 +34,12 @@ impl Fault {
             FaultProfile::Takeovers => {
                 &[MemberCrashes, MemberRestarts, MemberPauses, MemberLosesStore, UnseenLoss, StandbyFails]
             }
-            FaultProfile::RacingChanges => &[OldTerms, MemberLosesStore, MemberPauses, MemberCrashes],
+            FaultProfile::RacingChanges => &[OldEdition, MemberLosesStore, MemberPauses, MemberCrashes],
             _ => &[
                 ReplicaCrashes,
                 ReplicaPauses,
                 ReplicaLosesStore,
-                OldTerms,
+                OldEdition,
                 MemberCrashes,
                 MemberRestarts,
                 MemberPauses,
@@ -84,7 +84,7 @@ async fn inject_one(world: Arc<World>, index: usize) {
             record("a replica is paused");
             replica.machine.pause(time);
         }
-        (Fault::OldTerms, _) => {
+        (Fault::OldEdition, _) => {
             record("a replica keeps its old terms");
             replica.control_thread.pause(time);
             change_policies(&world, index);

@@ -6,7 +6,7 @@ use super::state::{FOLLOWS, StoreState};
 use crate::sim::lock::lock;
 use crate::sim::machine::sleep;
 use quorate::quota::amount::{Micros, Tokens};
-use quorate::quota::bucket::{BucketId, Generation, Liveness};
+use quorate::quota::bucket::{BucketId, DatasetOrigin, Liveness};
 use quorate::store::accounts::{self, AccountedStore, Accounts};
 use quorate::store::{
     Charge, Install, Prepare, Prepared, RegionStore, Session, SessionState, Store, StoreError, Take, Taken,
@@ -86,8 +86,8 @@ impl SimStore {
 
 impl AccountedStore for SimStore {
     fn dataset(&self) -> Option<accounts::Dataset> {
-        let (id, generation) = (self.attached()?.data_id, self.generation());
-        Some(accounts::Dataset { id, generation, clock_offset: self.clock_offset() })
+        let (id, dataset_origin) = (self.attached()?.dataset_id, self.dataset_origin());
+        Some(accounts::Dataset { id, origin: dataset_origin, clock_offset: self.clock_offset() })
     }
 
     async fn take_direct(&self, mut take: Take) -> Result<Taken, StoreError> {
@@ -100,11 +100,11 @@ impl AccountedStore for SimStore {
         let attached = self.attached().filter(|_| !self.must_read_note.load(Ordering::Relaxed));
         let is_replica = attached.is_some_and(|session| session.nonce == FOLLOWS);
         let work = move |state: &mut StoreState, session, now| {
-            if is_replica && !state.admits(take.terms, now) {
+            if is_replica && !state.admits(take.edition, now) {
                 return Err(StoreError::Unavailable);
             }
             let taken = state.take(&take, session, now);
-            let spent = Spent::of(&take.charges, &taken, session.data_id);
+            let spent = Spent::of(&take.charges, &taken, session.dataset_id);
             spent.iter().for_each(|spent| on_spent(server.time.now(), spent));
             state.replica_spends += u64::from(is_replica && taken.allowed);
             Ok(taken)
@@ -115,7 +115,7 @@ impl AccountedStore for SimStore {
 
 impl Store for SimStore {
     async fn take(&self, take: Take) -> Result<Taken, StoreError> {
-        let fill = Fill::of(&take, self.attached().map_or(0, |session| session.data_id));
+        let fill = Fill::of(&take, self.attached().map_or(0, |session| session.dataset_id));
         self.route.report(fill);
         let taken = match self.accounts.as_ref().filter(|_| !take.accounts.windows.is_empty()) {
             Some(accounts) => {
@@ -180,15 +180,15 @@ impl RegionStore for SimStore {
         Self { session: Arc::new(Mutex::new(Some(session))), ..self.clone() }
     }
 
-    fn generation(&self) -> Generation {
-        let known = self.attached().and_then(|_| self.route.server().state().data.generation);
+    fn dataset_origin(&self) -> DatasetOrigin {
+        let known = self.attached().and_then(|_| self.route.server().state().data.dataset_origin);
         known.unwrap_or_default()
     }
 
     async fn mark_full(&self, session: Session) -> Result<(), StoreError> {
         let work = move |state: &mut StoreState, _: Session, _: Micros| {
-            if let Some(generation) = state.data.generation.as_mut().filter(|_| !session.kept) {
-                generation.full = true;
+            if let Some(dataset_origin) = state.data.dataset_origin.as_mut().filter(|_| !session.kept) {
+                dataset_origin.full = true;
             }
         };
         self.call(Some(session), work).await?;
@@ -198,8 +198,8 @@ impl RegionStore for SimStore {
 
     async fn mark_known(&self, session: Session) -> Result<(), StoreError> {
         let work = move |state: &mut StoreState, _: Session, _: Micros| {
-            if let Some(generation) = state.data.generation.as_mut() {
-                generation.loans_known = true;
+            if let Some(dataset_origin) = state.data.dataset_origin.as_mut() {
+                dataset_origin.loans_known = true;
             }
         };
         self.call(Some(session), work).await

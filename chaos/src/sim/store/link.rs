@@ -1,4 +1,4 @@
-//! The simulated store as several daemons share it: their sessions, the fence and the mailboxes.
+//! The simulated store as several daemons share it: their sessions, the gate and the mailboxes.
 
 use super::client::SimStore;
 use super::state::FOLLOWS;
@@ -7,7 +7,7 @@ use quorate::bugs::{Bug, planted};
 use quorate::quota::amount::Micros;
 use quorate::quota::bucket::BucketId;
 use quorate::store::link::{
-    Board, Bytes, Fence, Mailbox, Publication, ReplicaLink, SharedClock, UNATTENDED_MAX,
+    Board, Bytes, Mailbox, Publication, ReplicaGate, ReplicaLink, SharedClock, UNATTENDED_MAX,
 };
 use quorate::store::{Session, SessionState, StoreError};
 use std::convert::Infallible;
@@ -67,12 +67,12 @@ impl SimStore {
         Some(session)
     }
 
-    /// Whether the store would run a take under these terms, if it arrived now.
-    pub fn may_take(&self, terms: u64) -> bool {
+    /// Whether the store would run a take under this edition, if it arrived now.
+    pub fn may_take(&self, edition: u64) -> bool {
         let server = self.route.server();
         let (now, state) = (server.now(), server.state());
         let is_admitted = |session: Session| {
-            state.serving(session).is_some() && (session.nonce != FOLLOWS || state.admits(terms, now))
+            state.serving(session).is_some() && (session.nonce != FOLLOWS || state.admits(edition, now))
         };
         self.attached().is_some_and(is_admitted) && !self.must_read_note.load(Ordering::Relaxed)
     }
@@ -90,31 +90,31 @@ impl ReplicaLink for SimStore {
 
     async fn read_board(&self) -> Result<Board, StoreError> {
         self.call(self.attached(), |state, _, _| Board {
-            fence: state.data.fence,
+            gate: state.data.gate,
             has_mail: state.data.mail.contains_key(&Mailbox::Member),
             bulletin: state.data.bulletin.clone(),
         })
         .await
     }
 
-    async fn read_terms(&self) -> Result<Bytes, StoreError> {
-        self.call(self.attached(), |state, _, _| state.data.terms.clone()).await
+    async fn read_edition(&self) -> Result<Bytes, StoreError> {
+        self.call(self.attached(), |state, _, _| state.data.edition.clone()).await
     }
 
     async fn publish(&self, session: Session, publication: Option<Publication>) -> Result<(), StoreError> {
         self.call(Some(session), |state, _, now| {
             let until = if state.can_fail_over { now + UNATTENDED_MAX } else { Micros(i64::MAX / 4) };
             let data = &mut state.data;
-            let Some(Publication { oldest, newest, terms, bulletin }) = publication else {
-                (data.fence, data.terms, data.bulletin) = Default::default();
+            let Some(Publication { oldest, newest, edition, bulletin }) = publication else {
+                (data.gate, data.edition, data.bulletin) = Default::default();
                 return Ok(());
             };
-            if data.fence.is_some_and(|fence| newest < fence.newest) {
+            if data.gate.is_some_and(|gate| newest < gate.newest) {
                 return Err(StoreError::Unavailable);
             }
-            let oldest = data.fence.map_or(oldest, |fence| fence.oldest.max(oldest));
-            data.fence = Some(Fence { oldest, newest, published_at: now, until });
-            (data.terms, data.bulletin) = (terms.unwrap_or_else(|| data.terms.clone()), bulletin);
+            let oldest = data.gate.map_or(oldest, |gate| gate.oldest.max(oldest));
+            data.gate = Some(ReplicaGate { oldest, newest, published_at: now, until });
+            (data.edition, data.bulletin) = (edition.unwrap_or_else(|| data.edition.clone()), bulletin);
             Ok(())
         })
         .await?

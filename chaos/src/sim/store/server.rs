@@ -10,7 +10,7 @@ use quorate::bugs::{Bug, planted};
 use quorate::pool::{Pool, Tenure};
 use quorate::quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
 use quorate::quota::bucket::{
-    self, BucketCharge, BucketId, DebtRule, Generation, InitialLevel, Lease, Moment, ReserveShape,
+    self, BucketCharge, BucketId, DatasetOrigin, DebtRule, InitialLevel, Lease, Moment, ReserveShape,
 };
 use quorate::quota::lease_times::LEASE_MAX;
 use quorate::quota::policy::RegionName;
@@ -103,18 +103,18 @@ impl StoreServer {
         old
     }
 
-    /// Whether the generation has started, so that its reserves may refill.
+    /// Whether the dataset has started, so that its reserves may refill.
     pub fn has_started(&self) -> bool {
         let now = self.now();
-        self.state().data.generation.is_some_and(|generation| generation.start <= now)
+        self.state().data.dataset_origin.is_some_and(|dataset_origin| dataset_origin.start <= now)
     }
 
     /// What a standby sees.
     pub fn owner(&self) -> Option<Owner> {
         let (now, state) = (self.now(), self.state());
-        let unattended_for = state.data.fence.map(|fence| fence.until - now);
+        let unattended_for = state.data.gate.map(|gate| gate.until - now);
         Some(Owner {
-            data_id: state.session?.data_id,
+            dataset_id: state.session?.dataset_id,
             silent_for: now - state.data.heartbeat,
             unattended_for,
         })
@@ -289,7 +289,7 @@ impl StoreServer {
     pub fn is_refill_delayed(&self, bucket: BucketId) -> bool {
         let now = self.now();
         let data = &self.state().data;
-        data.generation.is_some_and(|generation| generation.start > now)
+        data.dataset_origin.is_some_and(|dataset_origin| dataset_origin.start > now)
             || data.buckets.get(&bucket).is_some_and(|bucket| bucket.refills_from() > now)
     }
 
@@ -298,8 +298,8 @@ impl StoreServer {
     pub fn describe(&self, bucket: BucketId) -> String {
         let state = self.state();
         let now = state.clock.at(self.time.now());
-        let StoredData { buckets, generation, liveness, .. } = &state.data;
-        format!("at {now:?} {:?}, {generation:?}, {liveness:?}", buckets.get(&bucket))
+        let StoredData { buckets, dataset_origin, liveness, .. } = &state.data;
+        format!("at {now:?} {:?}, {dataset_origin:?}, {liveness:?}", buckets.get(&bucket))
     }
 
     /// Starts a session and fences the previous one; `None` if the store is down.
@@ -308,16 +308,16 @@ impl StoreServer {
         if !state.up {
             return None;
         }
-        let kept = state.data.generation.is_some();
+        let kept = state.data.dataset_origin.is_some();
         if !kept {
             let grace = if has_replicas && state.can_fail_over { FAILOVER_GRACE } else { Micros::ZERO };
             let start = state.clock.at(self.time.now()) + grace;
-            state.data.generation = Some(Generation { start, ..Generation::default() });
-            // Real ids are random, and the numbers of terms rely on that.
+            state.data.dataset_origin = Some(DatasetOrigin { start, ..DatasetOrigin::default() });
+            // Real ids are random, and the numbers of editions rely on that.
             state.data.name = (state.sessions + 1).wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 12;
         }
         state.sessions += 1;
-        let session = Session { nonce: state.sessions, kept, data_id: state.data.name };
+        let session = Session { nonce: state.sessions, kept, dataset_id: state.data.name };
         state.session = Some(session);
         if planted(Bug::ResetTwice)
             && let Some(refund) = state.last_refund.clone()

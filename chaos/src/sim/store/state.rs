@@ -4,12 +4,12 @@ use crate::sim::machine::Clock;
 use quorate::bugs::{Bug, planted};
 use quorate::quota::amount::{Micros, Tokens};
 use quorate::quota::bucket::{
-    self, Bucket, BucketId, Generation, InitialLevel, Liveness, Moment, ReserveShape, take_unconditional,
+    self, Bucket, BucketId, DatasetOrigin, InitialLevel, Liveness, Moment, ReserveShape, take_unconditional,
     write_off,
 };
 use quorate::quota::counted::leased;
 use quorate::quota::counted::{self, Allowance, CountKind, CountState, LeasedPermits};
-use quorate::store::link::{Bytes, Fence, Mailbox};
+use quorate::store::link::{Bytes, Mailbox, ReplicaGate};
 use quorate::store::{
     ChargedBucket, ChargedCount, Install, Prepare, Prepared, Session, Take, Taken, TakenCharge,
 };
@@ -52,14 +52,14 @@ pub struct StoredData {
     pub counts: BTreeMap<BucketId, CountState>,
     pub note: Vec<u8>,
     /// `None` until a daemon attaches.
-    pub generation: Option<Generation>,
-    /// See [`Session::data_id`].
+    pub dataset_origin: Option<DatasetOrigin>,
+    /// See [`Session::dataset_id`].
     pub name: u64,
     /// When the session's daemon last showed that it is alive.
     pub heartbeat: Micros,
-    pub fence: Option<Fence>,
+    pub gate: Option<ReplicaGate>,
     pub liveness: Option<Liveness>,
-    pub terms: Bytes,
+    pub edition: Bytes,
     pub bulletin: Bytes,
     /// What the member has opened of `split` quotas, and when each entry expires.
     pub opened: BTreeMap<BucketId, (Bytes, Micros)>,
@@ -69,18 +69,19 @@ pub struct StoredData {
 impl StoreState {
     /// The session under which a call of `session` runs; `None` if it is fenced.
     pub fn serving(&self, session: Session) -> Option<Session> {
-        let current = self.session.filter(|current| current.data_id == session.data_id)?;
+        let current = self.session.filter(|current| current.dataset_id == session.dataset_id)?;
         if session.nonce == FOLLOWS {
             return Some(current);
         }
         (session == current || planted(Bug::TwoSessions)).then_some(session)
     }
 
-    /// Whether a replica may take under these terms.
-    pub fn admits(&self, terms: u64, now: Micros) -> bool {
-        let terms =
-            |fence: Fence| if planted(Bug::OldTermsAccepted) { terms.max(fence.oldest) } else { terms };
-        self.data.fence.is_some_and(|fence| fence.admits(terms(fence), now))
+    /// Whether a replica may take under this edition.
+    pub fn admits(&self, edition: u64, now: Micros) -> bool {
+        let edition = |gate: ReplicaGate| {
+            if planted(Bug::OldTermsAccepted) { edition.max(gate.oldest) } else { edition }
+        };
+        self.data.gate.is_some_and(|gate| gate.admits(edition(gate), now))
     }
 
     pub fn settled(
@@ -91,15 +92,15 @@ impl StoreState {
         session: u64,
         now: Micros,
     ) -> Bucket {
-        let mut generation = self.data.generation.unwrap_or_default();
+        let mut dataset_origin = self.data.dataset_origin.unwrap_or_default();
         let stored = self.data.buckets.get(&bucket).map(|bucket| bucket.extended(self.data.liveness));
         let mut initial = initial;
-        if planted(Bug::OverdraftForgottenOnLoss) && !generation.full {
+        if planted(Bug::OverdraftForgottenOnLoss) && !dataset_origin.full {
             let level = self.overdrafts.get(&bucket).copied().unwrap_or_default();
-            initial = Some(InitialLevel { level, at: generation.start });
-            generation.full = true;
+            initial = Some(InitialLevel { level, at: dataset_origin.start });
+            dataset_origin.full = true;
         }
-        Bucket::load(stored, shape, initial, generation, session, Moment::at(now))
+        Bucket::load(stored, shape, initial, dataset_origin, session, Moment::at(now))
     }
 
     pub fn take(&mut self, take: &Take, session: Session, now: Micros) -> Taken {
@@ -113,7 +114,7 @@ impl StoreState {
                 LeasedPermits::of(&self.settled(*id, ReserveShape::default(), None, session.nonce, now));
             (
                 count,
-                allowance.in_generation(self.data.generation.unwrap_or_default(), now).with_leased(leased),
+                allowance.in_dataset(self.data.dataset_origin.unwrap_or_default(), now).with_leased(leased),
             )
         };
         let mut counts: Vec<_> = charged_counts.iter().map(load_count).collect();
@@ -173,9 +174,9 @@ impl StoreState {
         leased::available(&bucket, &count, &allowance, now)
     }
 
-    /// The permits in use and the allowance under the current generation.
+    /// The permits in use and the allowance under the current dataset.
     pub fn permits(&self, id: &BucketId, allowance: &Allowance, now: Micros) -> (CountState, Allowance) {
         let count = self.data.counts.get(id).cloned().unwrap_or_else(|| CountState::new(CountKind::Permits));
-        (count, allowance.in_generation(self.data.generation.unwrap_or_default(), now))
+        (count, allowance.in_dataset(self.data.dataset_origin.unwrap_or_default(), now))
     }
 }

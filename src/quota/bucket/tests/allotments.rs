@@ -2,7 +2,7 @@
 
 use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::bucket::{
-    ALLOTMENT_DEADLINE, Bucket, BucketCharge, DebtRule, Generation, InitialLevel, Lease, Moment,
+    ALLOTMENT_DEADLINE, Bucket, BucketCharge, DatasetOrigin, DebtRule, InitialLevel, Lease, Moment,
     ReserveShape, take,
 };
 use crate::quota::calendar::Window;
@@ -15,7 +15,7 @@ fn at(second: i64) -> Moment {
 
 fn bucket(reserve: i64) -> (ReserveShape, Bucket) {
     let shape = ReserveShape::windowed(Tokens::whole(reserve));
-    let full = Generation { full: true, ..Generation::default() };
+    let full = DatasetOrigin { full: true, ..DatasetOrigin::default() };
     (shape, Bucket::absent(shape, Some(InitialLevel::of_window(HOUR)), full, Micros::seconds(1)))
 }
 

@@ -2,11 +2,11 @@
 
 use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::bucket::{
-    Bucket, BucketCharge, DebtRule, Generation, InitialLevel, Moment, ReserveShape, take, write_off,
+    Bucket, BucketCharge, DatasetOrigin, DebtRule, InitialLevel, Moment, ReserveShape, take, write_off,
 };
 
 const SESSION: u64 = 7;
-const FULL: Generation = Generation { start: Micros::ZERO, full: true, loans_known: true };
+const FULL: DatasetOrigin = DatasetOrigin { start: Micros::ZERO, full: true, loans_known: true };
 
 fn bucket(rate: i64, cap: i64) -> Bucket {
     let shape = ReserveShape { rate: Rate::per_second(rate), cap: Tokens::whole(cap) };

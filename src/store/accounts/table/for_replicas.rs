@@ -22,7 +22,7 @@ impl Accounts {
         let &OpenRequest { bucket, window, split_since_start, share, needed } = request;
         let lifetime = (window.end - now).or_zero() + CLOCK_SLACK;
         let closed = Opened {
-            data_id: dataset.id,
+            dataset_id: dataset.id,
             opened: share,
             lost: share,
             credit: Tokens::ZERO,
@@ -52,7 +52,7 @@ impl Accounts {
         if wanted > account.opened {
             self.set_opened(&bucket, account, wanted);
         }
-        let Account { data_id, opened, lost, credit, is_overdue, .. } = *account;
-        Opened { data_id, opened, lost, credit, is_overdue, lifetime }
+        let Account { dataset_id, opened, lost, credit, is_overdue, .. } = *account;
+        Opened { dataset_id, opened, lost, credit, is_overdue, lifetime }
     }
 }

@@ -107,7 +107,7 @@ fn request(tenant: u8, share: i64, cost: i64, began: Micros) -> Take {
     Take {
         charges: vec![Charge::Bucket(charge)],
         accounts: AccountedCharges::new(std::iter::once(window)),
-        terms: 0,
+        edition: 0,
     }
 }
 
@@ -229,11 +229,14 @@ async fn machine_crash_leaves_accounts_valid_only_for_their_dataset() {
         std::fs::write(region.file(), bytes).unwrap();
     };
     reboot(&region);
-    let data_id = region.store.dataset().unwrap().id;
+    let dataset_id = region.store.dataset().unwrap().id;
     let recovered = journal::read(&region.file()).unwrap();
     assert_eq!(recovered.complete_since, None);
     assert!(
-        recovered.accounts.iter().all(|(_, account)| account.is_unverified && account.data_id == data_id)
+        recovered
+            .accounts
+            .iter()
+            .all(|(_, account)| account.is_unverified && account.dataset_id == dataset_id)
     );
     // The store has kept its data.
     region.accounts = Accounts::open(region.dir.path());

@@ -3,7 +3,7 @@
 --
 -- Keys, arguments and answer are those of attach.lua. The answer is always L, which rereads the clock.
 local _, ttl = struct.unpack('<dd', ARGV[7])
-local session, generation, start, mark = 1, 1, 0, 1
-local meta = struct.pack('<ddddB', session, generation, start, TIME, mark) .. ARGV[2] .. ARGV[3]
+local session, dataset_id, start, mark = 1, 1, 0, 1
+local meta = struct.pack('<ddddB', session, dataset_id, start, TIME, mark) .. ARGV[2] .. ARGV[3]
 redis.call('SET', KEYS[1], meta, 'PX', string.format('%.0f', ttl / 1000))
-return 'L' .. struct.pack('<ddddB', TIME, session, generation, start, mark)
+return 'L' .. struct.pack('<ddddB', TIME, session, dataset_id, start, mark)

@@ -2,19 +2,20 @@
 --
 -- KEYS[1]    the meta key
 -- KEYS[2..]  bucket keys
--- ARGV[1]    16 bytes: session and generation, as at the start of the meta key. A replica has no session, and
---            sends minus the number of its terms instead.
+-- ARGV[1]    16 bytes: session and dataset, as at the start of the meta key. A replica has no session, and
+--            sends minus the number of its edition instead.
 -- ARGV[2]    '<dd': the range of store time in which this call may run
 -- ARGV[3]    for each bucket key, or once for all, '<dddd': the reserve's rate and cap; the level (negative:
 --            full) and time of an absent bucket. A quota's rate is -1, less its standing allotment. Its
---            last two numbers are the window's end (negative: unknown) and start (0: too long ago for an absent
+--            last two numbers are the window's end (negative: unknown) and start (0: too long ago for an
+--            absent
 --            bucket to be full).
 --
 -- An answer begins with a status letter:
 --     K  success; the script's own answer follows
 --     F  fenced: another session owns the buckets, or the data is gone. Nothing changed.
 --     C  the clock is outside the time range. Nothing changed.
---     T  the fence (see publish.lua) does not admit a replica's terms. Nothing changed.
+--     T  the gate (see publish.lua) does not admit a replica's edition. Nothing changed.
 --     B  the meta key is behind a write that Redis has confirmed (see meta.lua). Nothing changed.
 --
 -- All numbers are integers below 2^53, which doubles hold exactly. They travel packed, never as text. A
@@ -42,7 +43,7 @@ local LEASED_BYTES = 100
 local LEASE_MAX = 60000000
 local LOAN_LENGTH = 30000000
 local PUSHES = 4294967296
-local FENCE_AT = 162
+local GATE_AT = 162
 local LIVENESS_AT = 194
 local RESERVE_LOST = 2147483648
 
@@ -50,28 +51,28 @@ local floor, min, max = math.floor, math.min, math.max
 local pack, unpack_at, format = struct.pack, struct.unpack, string.format
 
 -- Set by `enter`. Refill counts up to `now` and leases end by `late`, so a clock error favours denial.
-local now, late, session, generation_start, generation_full, generation_refills
+local now, late, session, dataset_start, dataset_full, dataset_refills
 -- The region's liveness: the least stored `push` of its incarnation, and its deadline.
 local live_push, live_until = 0, 0
 local meta
 
 -- Checks the session and the clock. Returns the status letter if the script must stop.
-local function enter(needs_no_terms)
+local function enter(needs_no_edition)
   meta = redis.call('GET', KEYS[1])
   if not meta then
     return 'F'
   end
   if string.sub(meta, 1, 16) ~= ARGV[1] then
-    local minus_terms, generation = unpack_at('<dd', ARGV[1])
-    if minus_terms > 0 or generation ~= unpack_at('<d', meta, 9) then
+    local minus_edition, dataset_id = unpack_at('<dd', ARGV[1])
+    if minus_edition > 0 or dataset_id ~= unpack_at('<d', meta, 9) then
       return 'F'
     end
-    if not needs_no_terms then
-      if #meta < FENCE_AT then
+    if not needs_no_edition then
+      if #meta < GATE_AT then
         return 'T'
       end
-      local oldest, newest, _, last = unpack_at('<dddd', meta, FENCE_AT)
-      if -minus_terms < oldest or -minus_terms > newest or TIME > last then
+      local oldest, newest, _, last = unpack_at('<dddd', meta, GATE_AT)
+      if -minus_edition < oldest or -minus_edition > newest or TIME > last then
         return 'T'
       end
     end
@@ -83,9 +84,9 @@ local function enter(needs_no_terms)
   now = min(max(TIME, lo), hi)
   late = max(TIME, now)
   local mark, _
-  session, _, generation_start, _, mark = unpack_at('<ddddB', meta)
-  generation_full = mark == 1
-  generation_refills = mark == 2 and generation_start or generation_start + LOAN_LENGTH
+  session, _, dataset_start, _, mark = unpack_at('<ddddB', meta)
+  dataset_full = mark == 1
+  dataset_refills = mark == 2 and dataset_start or dataset_start + LOAN_LENGTH
   if #meta >= LIVENESS_AT then
     live_push, live_until = unpack_at('<dd', meta, LIVENESS_AT)
     live_push = live_push * PUSHES
@@ -204,21 +205,21 @@ local function absent(key, rate, cap, level, at)
     burst = 0, lease_rate = 0,
   }
   if rate < 0 then
-    if at <= 0 or not generation_full and at <= generation_start then
+    if at <= 0 or not dataset_full and at <= dataset_start then
       bucket.level, bucket.is_reserve_lost = 0, true
     end
     return bucket
   end
-  if generation_full then
+  if dataset_full then
     if level >= 0 then
       bucket.level, bucket.refills_from = min(level, cap), at
     end
-  elseif level >= 0 and at > generation_refills then
+  elseif level >= 0 and at > dataset_refills then
     local refilled = { level = 0, rem = 0 }
-    accrue(refilled, rate, min(at, now) - generation_refills, EXACT_MAX)
+    accrue(refilled, rate, min(at, now) - dataset_refills, EXACT_MAX)
     bucket.level, bucket.refills_from = min(level, refilled.level, cap), at
   else
-    bucket.level, bucket.refills_from = 0, generation_refills
+    bucket.level, bucket.refills_from = 0, dataset_refills
   end
   bucket.settled_at = min(bucket.refills_from, now)
   if bucket.level > 0 then
@@ -234,12 +235,12 @@ local function time_to_fill(level, rate, cap)
   return rate > 0 and min((cap - level) / rate * 1000000, KEEP_MAX) or KEEP_MAX
 end
 
--- See Generation::absent_full_at. `level` and `at` are those of an absent bucket.
+-- See DatasetOrigin::absent_full_at. `level` and `at` are those of an absent bucket.
 local function absent_full_at(rate, cap, level, at)
   if rate <= 0 then
     return 0
   end
-  local after_loss = generation_full and 0 or generation_refills + time_to_fill(0, rate, cap)
+  local after_loss = dataset_full and 0 or dataset_refills + time_to_fill(0, rate, cap)
   return level < 0 and after_loss or max(after_loss, at + time_to_fill(level, rate, cap))
 end
 
@@ -273,7 +274,7 @@ local function read(i, value)
         push = push % PUSHES, incarnation = (push - push % PUSHES) / PUSHES, granted = granted,
         deadline = extended(push, deadline, fenced_until), fenced_until = fenced_until, dirty = false,
       }
-      if now < generation_start and rate >= 0 then
+      if now < dataset_start and rate >= 0 then
         cap = 0 -- see Bucket::usable_shape
       end
     end

@@ -212,8 +212,8 @@ local function load_counts(first, leases, skip)
         count.leased, count.leased_until = floor(lease.burst / UNIT), lease.deadline
       end
     end
-    local loss_ends = generation_start + max(count.span, loss_span)
-    if not generation_full and now < loss_ends then
+    local loss_ends = dataset_start + max(count.span, loss_span)
+    if not dataset_full and now < loss_ends then
       count.cap, count.capped_until = 0, max(count.capped_until, loss_ends)
     end
     if count.kind == COUNTERS then

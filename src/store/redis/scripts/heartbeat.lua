@@ -1,13 +1,13 @@
 -- Checks that the daemon still owns the session, and reads the clock. Follows meta.lua.
 --
 -- KEYS[1]  the meta key (see attach.lua)
--- ARGV[1]  16 bytes: session and generation. A replica sends session 0, and only reads.
+-- ARGV[1]  16 bytes: session and dataset. A replica sends session 0, and only reads.
 -- ARGV[2]  '<dd': the meta key's new TTL in microseconds (0: only read); the confirmed `written_at`
--- ARGV[3]  the mark to set on the generation (0: none)
+-- ARGV[3]  the mark to set on the dataset (0: none)
 --          1: nothing was spent before it, so absent buckets are full
 --          2: no reserve of the region is on loan
 -- ARGV[4]  the clock checkpoint (see checkpoint.rs); if empty, the stored one stays
--- Answer   F if fenced; B if writes were lost; otherwise K, '<dBdd': time, the generation's mark,
+-- Answer   F if fenced; B if writes were lost; otherwise K, '<dBdd': time, the dataset's mark,
 --          `written_at` before and after
 local meta = redis.call('GET', KEYS[1])
 local from = struct.unpack('<d', ARGV[1]) == 0 and 9 or 1
@@ -15,7 +15,7 @@ if not meta or string.sub(meta, from, 16) ~= string.sub(ARGV[1], from) then
   return 'F'
 end
 local ttl, confirmed = struct.unpack('<dd', ARGV[2])
-local session, generation, start, before, mark, offset = struct.unpack('<ddddB', meta)
+local session, dataset_id, start, before, mark, offset = struct.unpack('<ddddB', meta)
 if before < confirmed then
   return 'B'
 end
@@ -27,6 +27,6 @@ end
 if ttl == 0 then
   return 'K' .. struct.pack('<dBdd', TIME, mark, before, before)
 end
-local new = struct.pack('<ddddB', session, generation, start, before, mark)
+local new = struct.pack('<ddddB', session, dataset_id, start, before, mark)
   .. string.sub(meta, offset, CHECKPOINT_AT - 1) .. ARGV[4] .. string.sub(meta, CHECKPOINT_AT + #ARGV[4])
 return 'K' .. struct.pack('<dB', TIME, mark) .. write_meta(new, ttl)

@@ -5,8 +5,8 @@
 
 local WRITTEN_AT = 25
 local CHECKPOINT_AT = 114
--- Holds the place of a fence in front of the liveness. It admits nobody.
-local NO_FENCE = string.rep('\0', 32)
+-- Holds the place of a gate in front of the liveness. It admits nobody.
+local NO_GATE = string.rep('\0', 32)
 
 local function written_at(meta)
   return (struct.unpack('<d', meta, WRITTEN_AT))
@@ -22,10 +22,10 @@ local function write_meta(meta, ttl)
   return struct.pack('<dd', before, after)
 end
 
--- Replaces all that follows the server's ids. `fence` and `liveness` are empty if there is none.
-local function with_tail(meta, checkpoint, fence, liveness)
-  if fence == '' and liveness ~= '' then
-    fence = NO_FENCE
+-- Replaces all that follows the server's ids. `gate` and `liveness` are empty if there is none.
+local function with_tail(meta, checkpoint, gate, liveness)
+  if gate == '' and liveness ~= '' then
+    gate = NO_GATE
   end
-  return string.sub(meta, 1, CHECKPOINT_AT - 1) .. checkpoint .. fence .. liveness
+  return string.sub(meta, 1, CHECKPOINT_AT - 1) .. checkpoint .. gate .. liveness
 end

@@ -1,29 +1,29 @@
--- Sets the fence that admits replicas, and stores what they read. Follows core.lua and meta.lua.
+-- Sets the gate that admits replicas, and stores what they read. Follows core.lua and meta.lua.
 --
--- The fence follows the clock checkpoint in the meta key. It is '<dddd': the numbers of the oldest and the
--- newest terms that replicas may use, the time of this call, and the time until which they may spend.
+-- The gate follows the clock checkpoint in the meta key. It is '<dddd': the numbers of the oldest and the
+-- newest edition that replicas may use, the time of this call, and the time until which they may spend.
 --
--- KEYS[2..3]  on the first shard only: the terms and the bulletin
--- ARGV[4]     '<ddd': oldest, newest, and how long replicas may spend. Empty removes the fence.
+-- KEYS[2..3]  on the first shard only: the edition and the bulletin
+-- ARGV[4]     '<ddd': oldest, newest, and how long replicas may spend. Empty removes the gate.
 -- ARGV[5]     the clock checkpoint
 -- ARGV[6]     the TTL of all keys, in milliseconds
--- ARGV[7..8]  the terms (empty: unchanged) and the bulletin
+-- ARGV[7..8]  the edition (empty: unchanged) and the bulletin
 -- Answer      K
 local refusal = enter()
 if refusal then
   return refusal
 end
-local fence = ''
+local gate = ''
 if ARGV[4] ~= '' then
   local oldest, newest, lasts = unpack_at('<ddd', ARGV[4])
-  if #meta >= FENCE_AT then
-    local stored_oldest, stored_newest = unpack_at('<dd', meta, FENCE_AT)
+  if #meta >= GATE_AT then
+    local stored_oldest, stored_newest = unpack_at('<dd', meta, GATE_AT)
     if newest < stored_newest then
       return 'T'
     end
     oldest = max(oldest, stored_oldest)
   end
-  fence = pack('<dddd', oldest, newest, now, min(now + lasts, EXACT_MAX))
+  gate = pack('<dddd', oldest, newest, now, min(now + lasts, EXACT_MAX))
   if KEYS[2] then
     if ARGV[7] ~= '' then
       redis.call('PSETEX', KEYS[2], ARGV[6], ARGV[7])
@@ -35,5 +35,5 @@ if ARGV[4] ~= '' then
 elseif KEYS[2] then
   redis.call('DEL', KEYS[2], KEYS[3])
 end
-redis.call('PSETEX', KEYS[1], ARGV[6], with_tail(meta, ARGV[5], fence, string.sub(meta, LIVENESS_AT)))
+redis.call('PSETEX', KEYS[1], ARGV[6], with_tail(meta, ARGV[5], gate, string.sub(meta, LIVENESS_AT)))
 return 'K'

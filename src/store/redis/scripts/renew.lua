@@ -1,6 +1,6 @@
 -- Writes the meta key, and replaces the region's liveness in it. Follows core.lua and meta.lua.
 --
--- The liveness follows the fence. It is '<dd': the incarnation, and the deadline of its leases.
+-- The liveness follows the gate. It is '<dd': the incarnation, and the deadline of its leases.
 --
 -- ARGV[4]  the new liveness; if empty, the stored one stays
 -- ARGV[5]  '<dd': the meta key's TTL in microseconds; the confirmed `written_at`
@@ -12,5 +12,5 @@ if refusal then
   return refusal
 end
 local liveness = ARGV[4] ~= '' and ARGV[4] or string.sub(meta, LIVENESS_AT)
-local fence = string.sub(meta, FENCE_AT, LIVENESS_AT - 1)
-return 'K' .. pack('<d', now) .. write_meta(with_tail(meta, ARGV[6], fence, liveness), ttl)
+local gate = string.sub(meta, GATE_AT, LIVENESS_AT - 1)
+return 'K' .. pack('<d', now) .. write_meta(with_tail(meta, ARGV[6], gate, liveness), ttl)

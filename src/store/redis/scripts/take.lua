@@ -32,7 +32,7 @@ local function settle_plain(value, rate, cap)
       level, rem = accrued(level, rem, rate, now - at, cap)
       return level, rem, now > at and now or at, shown_rate, cap
     end
-  elseif size == LEASED_BYTES and (now >= generation_start or rate < 0) then
+  elseif size == LEASED_BYTES and (now >= dataset_start or rate < 0) then
     local level, at, old_rate, old_cap, rem, owner, _, push, _, burst, lease_rate, deadline, fenced_until =
       unpack_at('<ddddI4dddddddd', value)
     local holds = deadline == EXACT_MAX or fenced_until > late
@@ -49,14 +49,14 @@ end
 -- Like `settle_plain`, for an absent bucket. The arguments are those of its reserve.
 local function settle_absent(rate, cap, level, at)
   if rate < 0 then
-    if at > 0 and (generation_full or at > generation_start) then
+    if at > 0 and (dataset_full or at > dataset_start) then
       cap = min(cap + (-1 - rate), EXACT_MAX)
       return cap, 0, now, -1, cap
     end
-  elseif level < 0 and generation_full then
+  elseif level < 0 and dataset_full then
     return cap, 0, now, rate, cap
-  elseif level < 0 and generation_refills <= now then
-    local refilled, rem = accrued(0, 0, rate, now - generation_refills, cap)
+  elseif level < 0 and dataset_refills <= now then
+    local refilled, rem = accrued(0, 0, rate, now - dataset_refills, cap)
     return refilled, rem, now, rate, cap
   end
 end

@@ -2,7 +2,7 @@
 
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::{
-    self, Bucket, BucketCharge, BucketId, Generation, InitialLevel, Liveness, Moment, ReserveShape,
+    self, Bucket, BucketCharge, BucketId, DatasetOrigin, InitialLevel, Liveness, Moment, ReserveShape,
     take_unconditional, write_off,
 };
 use crate::quota::counted::{self, Allowance, CountKind, CountState, LeasedPermits};
@@ -15,7 +15,7 @@ pub(super) struct BucketModel {
     /// The buckets when the current call began. A script reads each one only once.
     pub(super) before_call: HashMap<BucketId, Bucket>,
     pub(super) session: u64,
-    pub(super) generation: Generation,
+    pub(super) dataset_origin: DatasetOrigin,
     pub(super) liveness: Option<Liveness>,
 }
 
@@ -29,8 +29,8 @@ impl BucketModel {
     ) -> Bucket {
         let (shape, standing) = shape.without_standing();
         let stored = self.buckets.get(&id).map(|stored| stored.extended(self.liveness));
-        let mut b = stored.unwrap_or_else(|| Bucket::absent(shape, initial, self.generation, when.now));
-        let usable = self.before_call.get(&id).map(|b| b.usable_shape(shape, self.generation, when.now));
+        let mut b = stored.unwrap_or_else(|| Bucket::absent(shape, initial, self.dataset_origin, when.now));
+        let usable = self.before_call.get(&id).map(|b| b.usable_shape(shape, self.dataset_origin, when.now));
         b.settle(usable.unwrap_or(shape), self.session, when);
         b.take_standing(standing, self.session, when);
         b
@@ -58,7 +58,7 @@ impl BucketModel {
             charges.push(BucketCharge { bucket, cost: c.cost, enforce: c.enforce, debt: c.debt });
         }
         let leased_permits = |id| LeasedPermits::of(&self.settle(id, ReserveShape::default(), None, when));
-        let drafted = counts.check(take, self.generation, leased_permits, when);
+        let drafted = counts.check(take, self.dataset_origin, leased_permits, when);
         let before = settled.clone();
         let (mut allowed, fits) = bucket::take(&mut settled, &charges);
         if allowed && !drafted.checked.allowed {
@@ -86,7 +86,8 @@ impl BucketModel {
     pub(super) fn prepare(&mut self, prepare: &Prepare, counts: &CountModel, when: Moment) -> Prepared {
         let (shape, initial) = prepare.reserve();
         let mut b = self.settle(prepare.bucket, shape, initial, when);
-        let in_use = |allowance: &Allowance| counts.in_use(prepare.bucket, allowance, self.generation, when);
+        let in_use =
+            |allowance: &Allowance| counts.in_use(prepare.bucket, allowance, self.dataset_origin, when);
         let prepared = prepare.apply_to(&mut b, in_use, self.session, when);
         self.put(prepare.bucket, true, b);
         prepared
@@ -119,18 +120,18 @@ impl CountModel {
         &self,
         id: BucketId,
         allowance: &Allowance,
-        generation: Generation,
+        dataset_origin: DatasetOrigin,
         when: Moment,
     ) -> (CountState, Allowance) {
         let count = self.stored.get(&id).cloned().unwrap_or_else(|| CountState::new(CountKind::Permits));
-        (count, allowance.in_generation(generation, when.now))
+        (count, allowance.in_dataset(dataset_origin, when.now))
     }
 
     /// Checks a request's charges on counted limits. The caller commits them once the verdict is known.
     pub(super) fn check(
         &self,
         take: &Take,
-        generation: Generation,
+        dataset_origin: DatasetOrigin,
         leased_permits: impl Fn(BucketId) -> LeasedPermits,
         when: Moment,
     ) -> CheckedCounts {
@@ -138,7 +139,7 @@ impl CountModel {
         let settled = charged.iter().map(|(id, kind, allowance)| {
             let mut count = self.stored.get(id).cloned().unwrap_or_else(|| CountState::new(*kind));
             count.settle(allowance.span, when.now);
-            (count, allowance.in_generation(generation, when.now).with_leased(leased_permits(*id)))
+            (count, allowance.in_dataset(dataset_origin, when.now).with_leased(leased_permits(*id)))
         });
         let settled: Vec<_> = settled.collect();
         let checked = counted::check(&settled, &charges, when);

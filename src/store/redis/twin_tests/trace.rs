@@ -5,7 +5,7 @@ use super::coverage::Coverage;
 use super::model::{BucketModel, CountModel};
 use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::bucket::{
-    ALLOTMENT_DEADLINE, BucketId, DebtRule, EXACT_MAX, Generation, Hold, InitialLevel, Lease, Moment,
+    ALLOTMENT_DEADLINE, BucketId, DatasetOrigin, DebtRule, EXACT_MAX, Hold, InitialLevel, Lease, Moment,
     ReserveShape, SESSIONS_PER_NODE,
 };
 use crate::quota::counted::leased;
@@ -28,7 +28,7 @@ pub(super) struct Trace<'a> {
     pub(super) scripts: &'a Scripts,
     pub(super) prefix: KeyPrefix,
     pub(super) keys: SessionKeys,
-    pub(super) generation: u64,
+    pub(super) dataset_id: u64,
     pub(super) model: BucketModel,
     pub(super) counts: CountModel,
     pub(super) shapes: Vec<(ReserveShape, Option<InitialLevel>)>,
@@ -44,7 +44,7 @@ impl<'a> Trace<'a> {
         let now = 1_700_000_000_000_000 + rng.random_range(0..1_000_000_000_i64);
         let grace = if seed.is_multiple_of(3) { 32_000_000 } else { 0 };
         let start = Micros(now + grace - rng.random_range(0..20_000_000));
-        let generation = Generation { start, full: rng.random(), loans_known: seed.is_multiple_of(2) };
+        let dataset_origin = DatasetOrigin { start, full: rng.random(), loans_known: seed.is_multiple_of(2) };
         let prefix = KeyPrefix::new("twin", "here", None);
         // Node 0 inherits no leases.
         let session = 1 + seed % 4 * SESSIONS_PER_NODE;
@@ -52,19 +52,19 @@ impl<'a> Trace<'a> {
             buckets: HashMap::new(),
             before_call: HashMap::new(),
             session,
-            generation,
+            dataset_origin,
             liveness: None,
         };
         let keys = SessionKeys::new(&prefix, session, seed + 1);
         let shapes = vec![(ReserveShape::default(), None); 5];
-        let (generation, counts) = (seed + 1, CountModel::default());
+        let (dataset_id, counts) = (seed + 1, CountModel::default());
         let mut trace = Self {
             rng,
             client,
             scripts,
             prefix,
             keys,
-            generation,
+            dataset_id,
             model,
             counts,
             shapes,
@@ -83,18 +83,18 @@ impl<'a> Trace<'a> {
     /// Writes the meta key as `attach.lua` does.
     pub(super) async fn write_meta(&mut self) {
         let mut meta = Vec::new();
-        for number in [self.model.session, self.generation] {
+        for number in [self.model.session, self.dataset_id] {
             meta.extend((number as f64).to_le_bytes());
         }
-        meta.extend((self.model.generation.start.0 as f64).to_le_bytes());
+        meta.extend((self.model.dataset_origin.start.0 as f64).to_le_bytes());
         meta.extend((self.now as f64).to_le_bytes());
-        let Generation { full, loans_known: known, .. } = self.model.generation;
+        let DatasetOrigin { full, loans_known: known, .. } = self.model.dataset_origin;
         meta.push(if full { 1 } else { 2 * u8::from(known) });
         meta.extend([b'0'; 80]);
         let stored: Option<Bytes> = self.client.get(self.prefix.meta()).await.unwrap();
         meta.extend(stored.unwrap_or_default().iter().skip(meta.len()));
         let _: () = self.client.set(self.prefix.meta(), Bytes::from(meta), None, None, false).await.unwrap();
-        self.keys = SessionKeys::new(&self.prefix, self.model.session, self.generation);
+        self.keys = SessionKeys::new(&self.prefix, self.model.session, self.dataset_id);
     }
 
     fn amount(&mut self) -> i64 {
@@ -372,7 +372,7 @@ impl<'a> Trace<'a> {
                     // Two sessions in a row belong to one node.
                     self.model.session += SESSIONS_PER_NODE / 2;
                 } else {
-                    self.model.generation.full = true;
+                    self.model.dataset_origin.full = true;
                 }
                 self.write_meta().await;
             }
@@ -441,8 +441,12 @@ impl<'a> Trace<'a> {
         }
         let expected = installs.iter().map(|install| {
             let b = self.model.settle(install.bucket, ReserveShape::default(), None, when);
-            let (count, allowance) =
-                self.counts.in_use(install.bucket, &install.permits.unwrap(), self.model.generation, when);
+            let (count, allowance) = self.counts.in_use(
+                install.bucket,
+                &install.permits.unwrap(),
+                self.model.dataset_origin,
+                when,
+            );
             leased::available(&b, &count, &allowance, when.now)
         });
         assert_eq!(levels.unwrap(), expected.collect::<Vec<_>>(), "{installs:?}");

@@ -69,7 +69,7 @@ pub(in crate::store::redis) fn decode_probe(answer: Bytes) -> Result<bool, CallE
     AnswerReader::open(answer)?.flag()
 }
 
-/// The answer of `heartbeat.lua`: Redis' time and the generation's mark.
+/// The answer of `heartbeat.lua`: Redis' time and the dataset's mark.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::store::redis) struct HeartbeatAnswer {
     pub time: Micros,
@@ -100,11 +100,11 @@ pub(in crate::store::redis) struct AttachAnswer {
     pub kind: u8,
     pub time: Micros,
     pub session: u64,
-    pub generation: u64,
+    pub dataset_id: u64,
     pub start: Micros,
     pub full: bool,
     pub loans_known: bool,
-    /// `None` if no daemon has written one for this generation.
+    /// `None` if no daemon has written one for this dataset.
     pub checkpoint: Option<ClockCheckpoint>,
 }
 
@@ -113,14 +113,14 @@ pub(in crate::store::redis) fn decode_attach(answer: Bytes) -> Result<AttachAnsw
     let mut reader = AnswerReader(answer.slice(answer.len().min(1)..));
     let time = Micros(reader.number()?);
     let session = u64::try_from(reader.number()?).unwrap_or(0);
-    let generation = u64::try_from(reader.number()?).unwrap_or(0);
+    let dataset_id = u64::try_from(reader.number()?).unwrap_or(0);
     let (start, mark) = (Micros(reader.number()?), reader.byte()?);
     let checkpoint = reader.0.get(..CHECKPOINT_BYTES).and_then(ClockCheckpoint::decode);
     Ok(AttachAnswer {
         kind,
         time,
         session,
-        generation,
+        dataset_id,
         start,
         full: mark == 1,
         loans_known: mark == 2,

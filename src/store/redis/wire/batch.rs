@@ -37,10 +37,10 @@ pub(in crate::store::redis) struct TakeBatch {
     layouts: Vec<RequestLayout>,
     charges: usize,
     uniformity: Uniformity,
-    /// See [`Take::terms`].
-    terms: u64,
+    /// See [`Take::edition`].
+    edition: u64,
     /// The only dataset that may serve the batch.
-    pub data_id: Option<u64>,
+    pub dataset_id: Option<u64>,
 }
 
 /// Tracks whether each request has one enforced charge, all with the same cost and reserve. Nearly all
@@ -136,8 +136,8 @@ impl TakeBatch {
         if full || len > CHARGES_MAX || self.conflicts_with(take) {
             return false;
         }
-        self.data_id = self.data_id.or(take.accounts.data_id);
-        self.terms = take.terms;
+        self.dataset_id = self.dataset_id.or(take.accounts.dataset_id);
+        self.edition = take.edition;
         let (mut buckets, mut counts, mut count_mask, mut number) = (0, 0, 0, None);
         let header = self.requests.len();
         self.requests.push(0);
@@ -219,14 +219,14 @@ impl TakeBatch {
         }
         let mut call = session_keys.call(time_range, keys, self.shapes, self.requests);
         call.args.extend(more);
-        if self.terms != 0 {
-            call.args[0] = session_keys.under_terms(self.terms);
+        if self.edition != 0 {
+            call.args[0] = session_keys.under_edition(self.edition);
         }
         (script, call, BatchLayout { layouts: self.layouts, uniform })
     }
 
     fn conflicts_with(&self, take: &Take) -> bool {
-        let data = take.accounts.data_id;
+        let data = take.accounts.dataset_id;
         let conflicts = |charge: &Charge| match charge {
             Charge::Bucket(c) => {
                 // A quota's account may have opened more between the two requests.
@@ -243,9 +243,9 @@ impl TakeBatch {
                 earlier.is_some_and(|(_, kind, allowance)| (*kind, *allowance) != (c.kind, c.allowance))
             }
         };
-        let other = data.is_some() && self.data_id.is_some() && data != self.data_id;
-        let other_terms = take.terms != self.terms && !self.layouts.is_empty();
-        other || other_terms || take.charges.iter().any(conflicts)
+        let other = data.is_some() && self.dataset_id.is_some() && data != self.dataset_id;
+        let other_edition = take.edition != self.edition && !self.layouts.is_empty();
+        other || other_edition || take.charges.iter().any(conflicts)
     }
 
     /// Returns the number of the charge's bucket, counted from 1.

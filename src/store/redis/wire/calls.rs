@@ -14,8 +14,8 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use fred::types::Key;
 
-/// The length of the generation's part of a key.
-const GENERATION_CHARS: usize = 6;
+/// The length of the dataset's part of a key.
+const DATASET_CHARS: usize = 6;
 /// The length of the bucket's part of a key: 22, plus the suffix of a permit lease.
 const BUCKET_CHARS_MAX: usize = 23;
 
@@ -39,7 +39,7 @@ impl KeyPrefix {
         self.root.split(':').nth(2) == Some(crate::store::redis::config::STANDALONE_REGION)
     }
 
-    /// Whether the key belongs to this region, in any session or generation.
+    /// Whether the key belongs to this region, in any session or dataset.
     pub fn is_ours(&self, key: &[u8]) -> bool {
         key.starts_with(self.root.as_bytes())
     }
@@ -49,8 +49,8 @@ impl KeyPrefix {
         ["a", "b"].map(|name| Key::from(format!("{}probe-{name}", self.base))).into()
     }
 
-    /// The key of the member's terms for replicas.
-    pub fn terms(&self) -> Key {
+    /// The key of the member's edition for replicas.
+    pub fn edition(&self) -> Key {
         Key::from(format!("{}terms", self.base))
     }
 
@@ -64,60 +64,57 @@ impl KeyPrefix {
     }
 }
 
-/// The mark that a heartbeat sets on the generation.
+/// The mark that a heartbeat sets on the dataset.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::store::redis) enum GenerationMark {
+pub(in crate::store::redis) enum DatasetMark {
     Unchanged,
-    /// See [`Generation::full`](crate::quota::bucket::Generation::full).
+    /// See [`DatasetOrigin::full`](crate::quota::bucket::DatasetOrigin::full).
     Full,
-    /// See [`Generation::loans_known`](crate::quota::bucket::Generation::loans_known).
+    /// See [`DatasetOrigin::loans_known`](crate::quota::bucket::DatasetOrigin::loans_known).
     Known,
 }
 
 /// Builds the keys and script calls of one session on one shard.
 #[derive(Clone, Debug)]
 pub(in crate::store::redis) struct SessionKeys {
-    /// The generation's id.
-    pub data_id: u64,
+    /// The dataset's id.
+    pub dataset_id: u64,
     pub(super) meta: Key,
-    fence: Bytes,
-    /// The prefix of all bucket keys in this generation.
+    caller: Bytes,
+    /// The prefix of all bucket keys in this dataset.
     pub prefix: String,
 }
 
 impl SessionKeys {
-    pub fn new(prefix: &KeyPrefix, session: u64, generation: u64) -> Self {
-        let mut fence = Vec::with_capacity(16);
-        put(&mut fence, exact_u64(session));
-        put(&mut fence, exact_u64(generation));
-        // 36 of the id's 52 random bits suffice to avoid a collision with an earlier generation.
-        let mark = URL_SAFE_NO_PAD
-            .encode(generation.to_le_bytes())
-            .chars()
-            .take(GENERATION_CHARS)
-            .collect::<String>();
+    pub fn new(prefix: &KeyPrefix, session: u64, dataset_id: u64) -> Self {
+        let mut caller = Vec::with_capacity(16);
+        put(&mut caller, exact_u64(session));
+        put(&mut caller, exact_u64(dataset_id));
+        // 36 of the id's 52 random bits suffice to avoid a collision with an earlier dataset.
+        let mark =
+            URL_SAFE_NO_PAD.encode(dataset_id.to_le_bytes()).chars().take(DATASET_CHARS).collect::<String>();
         Self {
-            data_id: generation,
+            dataset_id,
             meta: prefix.meta(),
-            fence: fence.into(),
+            caller: caller.into(),
             prefix: format!("{}{mark}", prefix.base),
         }
     }
 
-    /// The keys of a daemon without a session. It can read, and take under [`Self::under_terms`].
-    pub fn of_replica(prefix: &KeyPrefix, generation: u64) -> Self {
-        Self::new(prefix, 0, generation)
+    /// The keys of a daemon without a session. It can read, and take under [`Self::under_edition`].
+    pub fn of_replica(prefix: &KeyPrefix, dataset_id: u64) -> Self {
+        Self::new(prefix, 0, dataset_id)
     }
 
     /// The first argument of a replica's call.
-    pub(super) fn under_terms(&self, terms: u64) -> Bytes {
-        doubles(&[-exact_u64(terms), exact_u64(self.data_id)])
+    pub(super) fn under_edition(&self, edition: u64) -> Bytes {
+        doubles(&[-exact_u64(edition), exact_u64(self.dataset_id)])
     }
 
-    /// `q2:<cluster>:<region>:`, then 6 characters for the generation and 22 for the bucket, in URL-safe
+    /// `q2:<cluster>:<region>:`, then 6 characters for the dataset and 22 for the bucket, in URL-safe
     /// base64 (RFC 4648, section 5).
     ///
-    /// A generation therefore never reads the keys of an earlier one. Keys are short because they take more
+    /// A dataset therefore never reads the keys of an earlier one. Keys are short because they take more
     /// memory than their values.
     pub fn bucket(&self, id: &BucketId) -> Key {
         let mut key = String::with_capacity(self.prefix.len() + BUCKET_CHARS_MAX);
@@ -140,18 +137,18 @@ impl SessionKeys {
         &self,
         ttl: Micros,
         confirmed: Micros,
-        mark: GenerationMark,
+        mark: DatasetMark,
         checkpoint: Option<ClockCheckpoint>,
     ) -> ScriptCall {
         let flag = Bytes::from_static(match mark {
-            GenerationMark::Unchanged => b"0",
-            GenerationMark::Full => b"1",
-            GenerationMark::Known => b"2",
+            DatasetMark::Unchanged => b"0",
+            DatasetMark::Full => b"1",
+            DatasetMark::Known => b"2",
         });
         let checkpoint = checkpoint.map_or_else(Vec::new, |checkpoint| checkpoint.encode()).into();
         ScriptCall {
             keys: vec![self.meta.clone()],
-            args: vec![self.fence.clone(), doubles(&[ttl.0, confirmed.0]), flag, checkpoint],
+            args: vec![self.caller.clone(), doubles(&[ttl.0, confirmed.0]), flag, checkpoint],
         }
     }
 
@@ -176,7 +173,7 @@ impl SessionKeys {
         rest: Vec<u8>,
     ) -> ScriptCall {
         let args = vec![
-            self.fence.clone(),
+            self.caller.clone(),
             doubles(&[time_range.0.0, time_range.1.0]),
             Bytes::from(shapes),
             Bytes::from(rest),
@@ -289,7 +286,7 @@ fn keep_on_wire(keep: Keep) -> [i64; 3] {
 pub(in crate::store::redis) struct AttachCall<'a> {
     pub current_session: u64,
     pub new_session: u64,
-    pub new_generation: u64,
+    pub new_dataset_id: u64,
     pub run_id: &'a str,
     pub replication: &'a str,
     pub replication_may_change: bool,
@@ -307,7 +304,7 @@ impl AttachCall<'_> {
             doubles(&[
                 exact_u64(self.current_session),
                 exact_u64(self.new_session),
-                exact_u64(self.new_generation),
+                exact_u64(self.new_dataset_id),
             ]),
             Bytes::copy_from_slice(self.run_id.as_bytes()),
             Bytes::copy_from_slice(self.replication.as_bytes()),

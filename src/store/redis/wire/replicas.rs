@@ -3,8 +3,8 @@
 use super::calls::{KeyPrefix, SessionKeys};
 use super::encoding::{AnswerReader, doubles, exact_u64, malformed};
 use crate::quota::amount::Micros;
-use crate::quota::bucket::{BucketId, Generation};
-use crate::store::link::{Board, Fence, Mailbox, Publication};
+use crate::quota::bucket::{BucketId, DatasetOrigin};
+use crate::store::link::{Board, Mailbox, Publication, ReplicaGate};
 use crate::store::redis::checkpoint::{CHECKPOINT_BYTES, ClockCheckpoint};
 use crate::store::redis::clock::TimeRange;
 use crate::store::redis::error::CallError;
@@ -33,7 +33,7 @@ impl SessionKeys {
         self.call_on_keys(time_range, vec![self.mailbox(Mailbox::Member), prefix.bulletin()], Vec::new())
     }
 
-    /// A call of `publish.lua`. Only the first shard has a `prefix`, and stores the terms and the bulletin.
+    /// A call of `publish.lua`. Only the first shard has a `prefix`, and stores the edition and the bulletin.
     pub fn publish(
         &self,
         prefix: Option<&KeyPrefix>,
@@ -41,12 +41,12 @@ impl SessionKeys {
         publication: Option<&Publication>,
         lasts: Micros,
     ) -> ScriptCall {
-        let keys = prefix.map_or_else(Vec::new, |prefix| vec![prefix.terms(), prefix.bulletin()]);
-        let fence = publication.map(|p| doubles(&[exact_u64(p.oldest), exact_u64(p.newest), lasts.0]));
-        let mut call = self.call_on_keys(time_range, keys, fence.unwrap_or_default().into());
+        let keys = prefix.map_or_else(Vec::new, |prefix| vec![prefix.edition(), prefix.bulletin()]);
+        let gate = publication.map(|p| doubles(&[exact_u64(p.oldest), exact_u64(p.newest), lasts.0]));
+        let mut call = self.call_on_keys(time_range, keys, gate.unwrap_or_default().into());
         call.args.extend([Bytes::from(checkpoint.encode()), (META_TTL.0 / 1_000).to_string().into()]);
         if let Some(publication) = publication.filter(|_| prefix.is_some()) {
-            call.args.extend([publication.terms.clone().unwrap_or_default(), publication.bulletin.clone()]);
+            call.args.extend([publication.edition.clone().unwrap_or_default(), publication.bulletin.clone()]);
         }
         call
     }
@@ -58,47 +58,47 @@ pub(in crate::store::redis) struct Meta {
     pub time: Micros,
     /// The time of the owner's last heartbeat.
     pub written_at: Micros,
-    pub data_id: u64,
-    pub generation: Generation,
+    pub dataset_id: u64,
+    pub dataset_origin: DatasetOrigin,
     pub run_id: Bytes,
     pub replication: Bytes,
     pub checkpoint: Option<ClockCheckpoint>,
-    pub fence: Option<Fence>,
+    pub gate: Option<ReplicaGate>,
 }
 
 pub(in crate::store::redis) fn decode_meta(answer: Bytes) -> Result<Meta, CallError> {
     let mut reader = AnswerReader::open(answer)?;
     let (time, _session) = (Micros(reader.number()?), reader.number()?);
-    let (data_id, start) = (unsigned(&mut reader)?, Micros(reader.number()?));
+    let (dataset_id, start) = (unsigned(&mut reader)?, Micros(reader.number()?));
     let (written_at, mark) = (Micros(reader.number()?), reader.byte()?);
     let mut next = |length: usize| reader.0.split_to(length.min(reader.0.len()));
     let (run_id, replication) = (next(ID_BYTES), next(ID_BYTES));
     let checkpoint = ClockCheckpoint::decode(&next(CHECKPOINT_BYTES));
-    let generation = Generation { start, full: mark == 1, loans_known: mark == 2 };
+    let dataset_origin = DatasetOrigin { start, full: mark == 1, loans_known: mark == 2 };
     Ok(Meta {
         time,
         written_at,
-        data_id,
-        generation,
+        dataset_id,
+        dataset_origin,
         run_id,
         replication,
         checkpoint,
-        // A fence of zeros only holds the place in front of the liveness.
-        fence: fence(&mut reader)?.filter(|fence| fence.until != Micros::ZERO),
+        // A gate of zeros only holds the place in front of the liveness.
+        gate: gate(&mut reader)?.filter(|gate| gate.until != Micros::ZERO),
     })
 }
 
 pub(in crate::store::redis) fn decode_board(answer: Bytes) -> Result<Board, CallError> {
     let mut reader = AnswerReader::open(answer)?;
-    Ok(Board { has_mail: reader.flag()?, fence: fence(&mut reader)?, bulletin: reader.0 })
+    Ok(Board { has_mail: reader.flag()?, gate: gate(&mut reader)?, bulletin: reader.0 })
 }
 
-fn fence(reader: &mut AnswerReader) -> Result<Option<Fence>, CallError> {
+fn gate(reader: &mut AnswerReader) -> Result<Option<ReplicaGate>, CallError> {
     if reader.0.is_empty() {
         return Ok(None);
     }
     let (oldest, newest) = (unsigned(reader)?, unsigned(reader)?);
-    Ok(Some(Fence {
+    Ok(Some(ReplicaGate {
         oldest,
         newest,
         published_at: Micros(reader.number()?),

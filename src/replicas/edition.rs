@@ -1,4 +1,4 @@
-//! The terms: a member's active policies, in a form that its replicas can adopt.
+//! An edition: a member's active policies, in a form that its replicas can adopt.
 //!
 //! Only bounds on the clocks' offsets are known. Each conversion therefore moves the start of a refill later
 //! and a deadline earlier.
@@ -13,19 +13,19 @@ use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Terms {
-    /// See [`Fence`](crate::store::link::Fence).
+pub(super) struct Edition {
+    /// See [`ReplicaGate`](crate::store::link::ReplicaGate).
     pub number: u64,
     /// A replica that redacts differently would use other buckets.
     pub redaction: Option<u64>,
     version: u64,
     unmatched_allowed: bool,
-    policies: Vec<PolicyTerms>,
+    policies: Vec<PublishedPolicy>,
 }
 
 /// See [`ActivePolicy`].
 #[derive(Debug, Serialize, Deserialize)]
-struct PolicyTerms {
+struct PublishedPolicy {
     id: u32,
     policy: Arc<Policy>,
     division: Option<Division>,
@@ -34,18 +34,19 @@ struct PolicyTerms {
     previous_share: Option<(Micros, Share)>,
     was_never_pooled: bool,
     initial: Option<InitialLevel>,
-    /// A member of 0.2.0 scans its store after a change. Only this level is certain while a scan has a deadline.
+    /// A member of 0.2.0 scans its store after a change. Only this level is certain while a scan has a
+    /// deadline.
     initial_until_scanned: Option<InitialLevel>,
     scan_deadlines: Vec<Micros>,
     permit_lifetime: Micros,
     lends_reserve: bool,
 }
 
-impl Terms {
+impl Edition {
     pub fn of(number: u64, active: &ActivePolicies, core: &Core, clock: SharedClock) -> Self {
         let shared =
             |initial: InitialLevel| InitialLevel { at: initial.at + clock.ahead_of_store.1, ..initial };
-        let terms = |p: &ActivePolicy| PolicyTerms {
+        let edition = |p: &ActivePolicy| PublishedPolicy {
             id: p.id,
             policy: Arc::clone(&p.policy),
             division: p.division.clone(),
@@ -64,7 +65,7 @@ impl Terms {
             redaction: core.redaction().fingerprint(),
             version: active.version,
             unmatched_allowed: active.unmatched_allowed,
-            policies: active.in_order().map(terms).collect(),
+            policies: active.in_order().map(edition).collect(),
         }
     }
 
@@ -78,12 +79,12 @@ impl Terms {
         }
         let local =
             |initial: InitialLevel| InitialLevel { at: initial.at - clock.ahead_of_store.0, ..initial };
-        let activate = |p: PolicyTerms| {
+        let activate = |p: PublishedPolicy| {
             let initial =
                 if p.scan_deadlines.is_empty() { p.initial } else { p.initial_until_scanned }.map(local);
             let mut active =
                 ActivePolicy::new(p.id, p.policy, p.division.as_ref(), p.share, initial, metrics);
-            active.terms = self.number;
+            active.edition = self.number;
             active.settled_share = p.settled_share;
             active.previous_share = p.previous_share;
             active.was_never_pooled = p.was_never_pooled;
@@ -93,7 +94,7 @@ impl Terms {
         };
         let policies = self.policies.into_iter().map(activate).collect();
         let mut active = ActivePolicies::new(self.version, policies, self.unmatched_allowed, metrics);
-        active.overrides.terms = self.number;
+        active.overrides.edition = self.number;
         core.activate(active);
         metrics.policies_version.set(i64::try_from(self.version).unwrap_or(i64::MAX));
         if before.version != self.version {

@@ -9,7 +9,7 @@ use crate::sim::region::Region;
 use quorate::pool::{MemberPhase, Pool};
 
 /// Checks a region's running daemons against the committed `pool`.
-pub fn check_terms(pool: &Pool, region: &Region) -> Option<String> {
+pub fn check_edition(pool: &Pool, region: &Region) -> Option<String> {
     for view in pool.policies() {
         let servers = region.usable_reserves(&view.policy.name);
         if servers.iter().filter(|reserves| reserves[0].server.has_started()).count() > 1 {

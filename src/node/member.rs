@@ -25,7 +25,7 @@ use tokio::sync::watch;
 const LAG_MAX: u64 = 1_000;
 
 /// Shared by a member's background tasks and its admin listener.
-pub struct Daemon {
+pub struct MemberDaemon {
     parts: Arc<Parts>,
     raft: Raft,
     progress: watch::Receiver<Progress>,
@@ -40,7 +40,7 @@ pub struct Daemon {
     joined: AtomicBool,
 }
 
-impl Daemon {
+impl MemberDaemon {
     pub fn start(
         parts: &Arc<Parts>,
         raft: Raft,

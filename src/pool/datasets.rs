@@ -1,16 +1,16 @@
 //! Tracks data loss in the regions' stores, which decides whether leases and allotments survive a new epoch.
 
-use super::entry::{RegionId, StoreData};
+use super::entry::{NameDataset, RegionId};
 use crate::bugs::{Bug, planted};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
 /// The identity of the data in each region's store.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct StoreIdentities(BTreeMap<RegionId, StoreIdentity>);
+pub(super) struct Datasets(BTreeMap<RegionId, NamedDataset>);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct StoreIdentity {
+struct NamedDataset {
     data: u64,
     /// The region's first epoch with this data.
     first_epoch: u64,
@@ -18,17 +18,17 @@ struct StoreIdentity {
     last_epoch: u64,
 }
 
-impl StoreIdentities {
+impl Datasets {
     /// Records a region's report, if it carries the nonce of the region's current epoch. Returns whether the
     /// store has other data than before.
-    pub(super) fn note(&mut self, report: &StoreData, (epoch, nonce): (u64, u64)) -> bool {
+    pub(super) fn note(&mut self, report: &NameDataset, (epoch, nonce): (u64, u64)) -> bool {
         if nonce != report.nonce || epoch == 0 {
             return false;
         }
-        let new = StoreIdentity { data: report.data, first_epoch: epoch, last_epoch: epoch };
+        let new = NamedDataset { data: report.data, first_epoch: epoch, last_epoch: epoch };
         let identity = self.0.entry(report.region).or_insert(new);
         let is_same = identity.data == report.data || planted(Bug::AllotmentBackAfterLoss);
-        *identity = if is_same { StoreIdentity { last_epoch: epoch, ..*identity } } else { new };
+        *identity = if is_same { NamedDataset { last_epoch: epoch, ..*identity } } else { new };
         !is_same
     }
 
