@@ -52,6 +52,9 @@ impl Options {
                 | Bug::EndedWindowAccepted
                 | Bug::QuotaMovedMidWindow
                 | Bug::AllotmentBackAfterLoss
+                | Bug::StandingBeyondCover
+                | Bug::StandingReducedAtOnce
+                | Bug::StandingAfterLoss
                 | Bug::ReturnedAndKept
                 | Bug::DebtForgotten
                 | Bug::OpenedBackAfterLoss
