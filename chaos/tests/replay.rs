@@ -77,8 +77,8 @@ const CASES: &[Case] = &[
     },
     Case {
         flags: "--long-tail busy --tenants 1 --rate 100000/m --roam 0.1",
-        ceilings: &[(WAITED, &[19.0]), (DENIALS_WAITED, &[33.0]), (LEASE_REQUESTS, &[78.0])],
-        floors: &[(ADMITTED, &[94.5])],
+        ceilings: &[(WAITED, &[9.0]), (DENIALS_WAITED, &[7.5]), (LEASE_REQUESTS, &[78.0])],
+        floors: &[(ADMITTED, &[95.5])],
     },
 ];
 
@@ -163,5 +163,20 @@ fn wrong_flags_are_explained() {
         let output = sim(&words(flags));
         let error = String::from_utf8_lossy(&output.stderr);
         assert!(output.status.code() == Some(2) && error.contains(expected), "{flags}: {error}");
+    }
+}
+
+/// Each tenant leaves a small lease behind. Then 94 requests, which the burst covers, reach two regions at once.
+#[test]
+fn crowds_within_the_limit_pass_although_regions_must_give_back() {
+    let first = (0..6).map(|tenant| format!("0,{tenant},1\n"));
+    let crowds = (0..94 * 6).map(|request| format!("{},{},1\n", 3_000 + request / 30, request % 6));
+    let file = tempfile::NamedTempFile::new().expect("a file");
+    std::fs::write(&file, format!("t_ms,tenant,cost\n{}", first.chain(crowds).collect::<String>()))
+        .expect("a trace");
+    let path = file.path().to_str().expect("a path");
+    for rate in ["20/m", "10/s"] {
+        let table = replay(&["--trace", path, "--rate", rate, "--burst", "100", "--roam", "1"]);
+        assert_eq!(figure(&table, "denied"), [0.0], "{table}");
     }
 }

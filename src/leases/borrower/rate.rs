@@ -34,6 +34,8 @@ const SLACK_PERCENT: i64 = 10;
 const REPORT_EVERY: Micros = Micros::seconds(4);
 /// A bucket that has been denying for this long is overloaded: its requests no longer wait.
 const OVERLOADED_AFTER: Micros = Micros::seconds(1);
+/// Its demand must amount to this many of its largest requests in that time. Fewer are each worth a claim.
+const OVERLOAD_REQUESTS: i64 = 4;
 /// Demand is a flood if this much silence shows that it has stopped.
 const FLOOD_STOPS_WITHIN: Micros = Micros::millis(50);
 /// Requests wait for the region's own refill if it serves them within this time.
@@ -122,7 +124,8 @@ impl<'a> Planner<'a> {
     }
 
     fn is_overloaded(&self) -> bool {
-        self.o.denying_for > OVERLOADED_AFTER && self.view.is_contended
+        let is_frequent = self.o.demand.during(OVERLOADED_AFTER) >= self.o.requests(OVERLOAD_REQUESTS);
+        self.o.denying_for > OVERLOADED_AFTER && self.view.is_contended && is_frequent
     }
 
     /// A plan that keeps the fraction with this `burst`, and returns the tokens above `level`.
