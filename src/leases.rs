@@ -11,8 +11,8 @@
 //!
 //! Between request and install, every member applies the proposal to its [`crate::pool`].
 //!
-//! The steps do the I/O. The decisions are in [`borrower`], which has no I/O and no clock. The tracked buckets
-//! and their timers are in `borrowed.rs`, and what the store is told of each in `spec.rs`.
+//! The steps do the I/O. The decisions are in [`borrower`], which has no I/O and no clock. The tracked
+//! buckets and their timers are in `borrowed.rs`, and what the store is told of each in `spec.rs`.
 //!
 //! # Other parts
 //!

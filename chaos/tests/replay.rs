@@ -166,7 +166,8 @@ fn wrong_flags_are_explained() {
     }
 }
 
-/// Each tenant leaves a small lease behind. Then 94 requests, which the burst covers, reach two regions at once.
+/// Each tenant leaves a small lease behind. Then 94 requests, which the burst covers, reach two regions at
+/// once.
 #[test]
 fn crowds_within_the_limit_pass_although_regions_must_give_back() {
     let first = (0..6).map(|tenant| format!("0,{tenant},1\n"));

@@ -158,7 +158,8 @@ impl Borrowed {
         self.wake(bucket, now);
     }
 
-    /// Tracks a bucket of the pool that no caller has flagged, and returns it. `None` if the demand table is full.
+    /// Tracks a bucket of the pool that no caller has flagged, and returns it. `None` if the demand table is
+    /// full.
     pub fn track_unflagged(
         &mut self,
         core: &Core,

@@ -114,7 +114,8 @@ impl<'a, L: Log, S: RegionStore> Drain<'a, L, S> {
         plans.into_iter().map(|(_, bucket, plan)| (bucket, plan)).collect()
     }
 
-    /// Prepares the buckets and adds their lease requests to the round. Returns `false` if the drain must end.
+    /// Prepares the buckets and adds their lease requests to the round. Returns `false` if the drain must
+    /// end.
     async fn prepare(&mut self, chunk: &[(BucketId, LeasePlan)], round: &mut Round) -> bool {
         for batch in chunk.chunks(BATCH) {
             loop {

@@ -57,7 +57,8 @@ impl Installer {
             let Some(update) = tracked.borrower.on_record(record, liveness, now) else {
                 let is_over = !tracked.borrower.awaits_answer(now) && !tracked.is_installing();
                 if is_over && tracked.demand.request_state() == RequestState::InFlight {
-                    // The lease request brought nothing. The next round decides whether requests keep waiting.
+                    // The lease request brought nothing. The next round decides whether requests keep
+                    // waiting.
                     tracked.demand.set_request_state(RequestState::Flagged);
                 }
                 continue;

@@ -14,10 +14,11 @@ pub(super) struct Leader {
 }
 
 impl Leader {
-    /// Whether to propose an entry, even an empty one: see [`Pool::needs_ticks`](crate::pool::Pool::needs_ticks).
+    /// Whether to propose an entry, even an empty one: see
+    /// [`Pool::needs_ticks`](crate::pool::Pool::needs_ticks).
     pub(super) fn ticks(&mut self, region: &Region<impl Log, impl RegionStore>, now: Micros) -> bool {
-        // An election loses the Raft time since the last entry. Regions notice that only from a new stamp. Until
-        // they report their clocks again, the pool may refuse requests for the current window.
+        // An election loses the Raft time since the last entry. Regions notice that only from a new stamp.
+        // Until they report their clocks again, the pool may refuse requests for the current window.
         let has_lost_time = || region.raft().is_clock_new() && region.core().active().has_windows;
         !self.ticked.is_within(RETRY_INTERVAL, now)
             && (has_lost_time() || region.pool().needs_ticks())

@@ -137,8 +137,8 @@ impl DueReset {
         pool.resets().filter_map(due).collect()
     }
 
-    /// Removes what exceeds the region's share of a correction. Returns the tokens that the bucket then lacks,
-    /// or `None` to retry later.
+    /// Removes what exceeds the region's share of a correction. Returns the tokens that the bucket then
+    /// lacks, or `None` to retry later.
     async fn remove_excess(
         &self,
         region: &Region<impl Log, impl RegionStore>,
@@ -192,7 +192,8 @@ impl DueReset {
         false
     }
 
-    /// Adds the region's part, which for a correction is what the bucket `lacks`. `None` if nothing is missing.
+    /// Adds the region's part, which for a correction is what the bucket `lacks`. `None` if nothing is
+    /// missing.
     async fn fill(
         &self,
         region: &Region<impl Log, impl RegionStore>,

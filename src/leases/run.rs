@@ -258,8 +258,8 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
         self.installer.read_records(&self.region, &mut self.borrowed, buckets);
     }
 
-    /// Handles the store's session. In a new one the loop forgets its leases, and resumes those that the store
-    /// kept.
+    /// Handles the store's session. In a new one the loop forgets its leases, and resumes those that the
+    /// store kept.
     fn on_session(&mut self, session: Option<Session>) {
         let before = self.region.session();
         let Some(session) = session.filter(|new| before.is_none_or(|old| old.nonce != new.nonce)) else {

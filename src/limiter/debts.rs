@@ -25,8 +25,8 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 /// Expired debts are swept whenever the map's size reaches a multiple of this.
 const SWEEP_EVERY: usize = 1_024;
 
-/// The debts of other regions that the pool does not cover, and the credit that debts have closed, according to
-/// the local pool.
+/// The debts of other regions that the pool does not cover, and the credit that debts have closed, according
+/// to the local pool.
 #[derive(Debug, Default)]
 pub struct RemoteDebts {
     /// The size of the map. It is usually zero, which lets readers skip the lock.

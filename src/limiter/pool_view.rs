@@ -62,8 +62,8 @@ impl PoolView {
         self.remote().is_some()
     }
 
-    /// What waiting could bring a bucket with this `demand`. `None` while the local pool is busy, or a replica
-    /// has no recent word of it.
+    /// What waiting could bring a bucket with this `demand`. `None` while the local pool is busy, or a
+    /// replica has no recent word of it.
     pub fn reach(&self, policy: u32, bucket: BucketId, demand: Option<&BucketDemand>) -> Option<Reach> {
         if let Some(pool) = self.remote() {
             return pool.reach(&bucket);
@@ -110,8 +110,8 @@ impl PoolView {
         }
     }
 
-    /// On a replica, waits briefly for young copies of the levels that decide whether a bucket in debt denies,
-    /// or that callers budget by.
+    /// On a replica, waits briefly for young copies of the levels that decide whether a bucket in debt
+    /// denies, or that callers budget by.
     pub(super) async fn await_levels(&self, charges: &[PendingCharge<'_>]) {
         let Some(pool) = self.remote() else { return };
         let mut all = Vec::new();

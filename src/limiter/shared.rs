@@ -47,7 +47,8 @@ impl std::fmt::Debug for Core {
 }
 
 impl Core {
-    /// A core without a pool. While the store is down, `local` serves policies with `on_store_failure: local`.
+    /// A core without a pool. While the store is down, `local` serves policies with `on_store_failure:
+    /// local`.
     #[must_use]
     pub fn new(active: ActivePolicies, metrics: Arc<Metrics>, local: MemoryStore) -> Self {
         Self {

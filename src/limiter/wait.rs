@@ -104,7 +104,8 @@ fn is_too_short(core: &Core, charges: &mut [PendingCharge<'_>], taken: &Taken, t
     true
 }
 
-/// Counts the request as waiting while [`until_granted`] runs. Returns `None` if too many requests wait already.
+/// Counts the request as waiting while [`until_granted`] runs. Returns `None` if too many requests wait
+/// already.
 async fn try_wait<S: Store>(
     core: &Core,
     store: &S,

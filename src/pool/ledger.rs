@@ -123,8 +123,8 @@ impl Ledger {
     /// Takes back the rate, burst and tokens that a request releases. Returns `None` for a stale or duplicate
     /// request.
     ///
-    /// The request accounts for any lease in the store's current data, because the store has fenced the daemon
-    /// that took it. An older lease is orphaned.
+    /// The request accounts for any lease in the store's current data, because the store has fenced the
+    /// daemon that took it. An older lease is orphaned.
     pub(super) fn release(
         &mut self,
         capacity: &PoolCapacity<'_>,

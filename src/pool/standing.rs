@@ -1,7 +1,8 @@
 //! Standing allotments: tokens that a region has in every window of a short quota, so that none starts cold.
 //!
-//! The pool takes them out of a window when it opens the window's ledger. The region reads them from its local
-//! pool, and its store adds them once to the window's bucket. From there on they are an ordinary allotment.
+//! The pool takes them out of a window when it opens the window's ledger. The region reads them from its
+//! local pool, and its store adds them once to the window's bucket. From there on they are an ordinary
+//! allotment.
 //!
 //! A region uses one only in windows that start before its *cover*, a cluster time that each renewal of its
 //! liveness moves on. So the pool needs no consent to reduce one: it counts the former amount up to the
@@ -30,7 +31,8 @@ const PAUSE: Micros = Micros::seconds(600);
 /// The time for one sweep of all buckets, and the most that one step reads.
 const SWEEP_TIME: Micros = Micros::seconds(600);
 const SWEEP_STEP_MAX: usize = 4_096;
-/// Short of memory, a request ends the allotments of this many buckets, unless they are younger than a window.
+/// Short of memory, a request ends the allotments of this many buckets, unless they are younger than a
+/// window.
 const SAVING_STEP: usize = 4;
 /// The memory of a bucket with one holder.
 const BUCKET_BYTES: usize = 112;
@@ -98,7 +100,8 @@ pub(super) struct Circumstances<'a> {
 }
 
 impl Holders {
-    /// Gives the region half of what nobody holds. If there is no room although its requests wait, makes some.
+    /// Gives the region half of what nobody holds. If there is no room although its requests wait, makes
+    /// some.
     fn enlarge(&mut self, ask: &StandingAsk, c: &Circumstances<'_>, covers: &BTreeMap<RegionId, Micros>) {
         if std::mem::replace(&mut self.revision, c.revision) != c.revision {
             self.all.iter_mut().for_each(|holder| holder.reduce_to(Tokens::ZERO, covers));

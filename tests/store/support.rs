@@ -2,7 +2,7 @@
 
 use fred::prelude::*;
 use fred::types::CustomCommand;
-use quorate::quota::amount::{Micros, Rate, Tokens};
+use quorate::quota::amount::{Rate, Tokens};
 use quorate::quota::bucket::{BucketId, DebtRule, InitialLevel, ReserveShape};
 use quorate::store::redis::{RedisConfig, RedisStore};
 use quorate::store::{

@@ -94,6 +94,6 @@ async fn a_request_that_nothing_could_serve_is_denied_at_once_and_counts_as_dema
         replica.core.pool().remote().unwrap().set_levels([(demand.bucket, Tokens::ZERO, reach)].into_iter());
         assert_eq!(at_once(&replica, 50, None).is_none(), waits);
     }
-    std::thread::sleep(Duration::from_millis(260));
+    tokio::time::sleep(Duration::from_millis(260)).await;
     assert_eq!(at_once(&replica, 50, None), None, "the member's word is too old");
 }

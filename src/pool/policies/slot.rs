@@ -374,7 +374,8 @@ fn reserved(live: &[PolicyRevision], acked: &[u64]) -> (Rate, Tokens) {
 /// The reserves' part of a raised `rate`, under the revisions that some region may still use.
 ///
 /// Such a region's expired buckets may count as refilled at its part of an earlier, higher rate: see
-/// [`AbsentLevel`](crate::quota::bucket::AbsentLevel). So the pool's part grows only once all have acknowledged.
+/// [`AbsentLevel`](crate::quota::bucket::AbsentLevel). So the pool's part grows only once all have
+/// acknowledged.
 fn parts_of(rate: Rate, live: &[PolicyRevision], acked: &[u64]) -> Rate {
     let acked_by_all = acked.iter().copied().min().unwrap_or_default();
     let in_use = live.iter().zip(live.iter().skip(1)).filter(|(_, next)| next.from > acked_by_all);

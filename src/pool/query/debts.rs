@@ -1,9 +1,9 @@
 //! Regions' debts, as other regions see them.
 //!
 //! Usage charged afterwards, and requests admitted on credit, take a region's bucket below zero. The region
-//! then requests tokens and reports the debt. Granted tokens pay it off, and the rest stays on the record. Other
-//! regions read it there and deny requests that their own share does not cover. Once the debts exceed all that
-//! is left anywhere, no region gives credit.
+//! then requests tokens and reports the debt. Granted tokens pay it off, and the rest stays on the record.
+//! Other regions read it there and deny requests that their own share does not cover. Once the debts exceed
+//! all that is left anywhere, no region gives credit.
 //!
 //! A token bucket's debt shrinks as the bucket refills. A quota's stays until the region updates it or the
 //! window ends.

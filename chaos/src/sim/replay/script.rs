@@ -249,6 +249,6 @@ async fn set_left(world: &World, policy: &Policy, left: Tokens) -> Option<()> {
     }
     let reset = ResetBucket { policy: id, bucket, by: "operator".into(), reason: "test".into() };
     let set = SetBucket { reset, start: Some(window.start), left: Some(left), spent };
-    propose_in_background(world, 0, Op::SetBucket(set));
+    propose_in_background(world, 0, [Op::SetBucket(set)]);
     Some(())
 }
