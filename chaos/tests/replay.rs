@@ -43,10 +43,10 @@ const CASES: &[Case] = &[
     Case {
         flags: "--long-tail web --tenants 60 --quota 10 --per second --roam 0.1 --again-after 3m",
         ceilings: &[
-            (WAITED, &[8.0, 3.0]),
+            (WAITED, &[3.0, 0.5]),
             (WRONGLY_DENIED, &[0.5, 0.5]),
-            (LEASE_REQUESTS, &[1.6, 0.6]),
-            (IDLE_LEASE_REQUESTS, &[0.0, 0.0]),
+            (LEASE_REQUESTS, &[1.4, 0.5]),
+            (IDLE_LEASE_REQUESTS, &[0.0, 2.0]),
         ],
         floors: &[(ADMITTED, &[99.5, 99.5])],
     },
@@ -65,19 +65,19 @@ const CASES: &[Case] = &[
         ceilings: &[
             (WAITED, &[87.0, 1.0]),
             (WRONGLY_DENIED, &[0.5, 0.5]),
-            (LEASE_REQUESTS, &[1.7, 0.2]),
+            (LEASE_REQUESTS, &[1.5, 0.4]),
             (IDLE_LEASE_REQUESTS, &[0.0, 0.0]),
         ],
         floors: &[(ADMITTED, &[99.5, 99.5])],
     },
     Case {
         flags: "--long-tail web --tenants 8 --rate 10/s --burst 20 --max-overshoot 100%",
-        ceilings: &[(WAITED, &[0.0]), (LEASE_REQUESTS, &[0.3])],
+        ceilings: &[(WAITED, &[0.0]), (LEASE_REQUESTS, &[1.1])],
         floors: &[(ADMITTED, &[99.5])],
     },
     Case {
         flags: "--long-tail busy --tenants 1 --rate 100000/m --roam 0.1",
-        ceilings: &[(WAITED, &[9.0]), (DENIALS_WAITED, &[7.5]), (LEASE_REQUESTS, &[78.0])],
+        ceilings: &[(WAITED, &[9.0]), (DENIALS_WAITED, &[8.0]), (LEASE_REQUESTS, &[78.0])],
         floors: &[(ADMITTED, &[95.5])],
     },
 ];

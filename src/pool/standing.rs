@@ -211,7 +211,8 @@ impl StandingAllotments {
 
     fn retire(&mut self, count: usize, idle_since: Micros, now: Micros) {
         let (mut last, mut empty) = (None, Vec::new());
-        for ((name, holders), left) in self.buckets.after_mut(self.sweep_after).zip((0..count).rev()) {
+        let after = self.sweep_after.filter(|_| self.buckets.after(self.sweep_after).next().is_some());
+        for ((name, holders), left) in self.buckets.after_mut(after).zip((0..count).rev()) {
             last = (left == 0).then_some(*name);
             holders.retire(idle_since, now, &self.covers);
             empty.extend(holders.all.is_empty().then_some(*name));

@@ -409,6 +409,7 @@ mod tests {
             .header(header::TO, "a")
             .header(header::REGION, "b")
             .header(header::INSTANCE, instance)
+            .header(header::LEVEL, PEER_LEVEL_MIN)
             .extension(Some(Arc::new(PeerCertificate::new(issued.cert.der().clone()))))
             .body(())
             .unwrap()

@@ -14,3 +14,5 @@
     - "validate-json: stdout.files.0.policies.*.pool.loan_max_micro"
 - reason: The pool's line says "leases" and ends with the burst that one region reaches.
   answers: ["validate: stdout: the pool lends the rest*"]
+- reason: The schema allows a `max_overshoot` of four digits, and all that it allowed before.
+  answers: ["policies-schema: stdout.definitions.percent.pattern"]

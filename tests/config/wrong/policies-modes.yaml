@@ -3,7 +3,7 @@ policies:
   - { name: b, domain: d, match: [{ key: b }], limit: { rate: 1/s }, mode: stict }
   - { name: c, domain: d, match: [{ key: c }], limit: { rate: 1/s }, mode: approximate }
   - { name: d, domain: d, match: [{ key: d }], limit: { rate: 1/s }, mode: approximate, max_overshoot: 0% }
-  - { name: e, domain: d, match: [{ key: e }], limit: { rate: 1/s }, mode: approximate, max_overshoot: 101% }
+  - { name: e, domain: d, match: [{ key: e }], limit: { rate: 1/s }, mode: approximate, max_overshoot: 6401% }
   - { name: f, domain: d, match: [{ key: f }], limit: { rate: 1/s }, mode: split, max_overshoot: 10% }
   - { name: g, domain: d, match: [{ key: g }], limit: { rate: 1/s }, mode: split, reserve: 10% }
   - { name: h, domain: d, match: [{ key: h }], limit: { rate: 1/s }, mode: split, wait: 10ms }
@@ -13,7 +13,7 @@ policies:
 # expect: 3:76: `mode` is `stict`; write `strict`, `approximate` or `split`
 # expect: 4:5: `max_overshoot` is missing; say how far above the limit all regions together may go: `max_overshoot: 10%`
 # expect: 5:104: `max_overshoot` is nothing; write more than 0%, and at most 100% for each region; for none at all, `mode: strict`
-# expect: 6:104: `max_overshoot` is not a percentage: `101%`; write a percentage from 0% to 100%, such as `10%` or `2.5%` (at most four decimals)
+# expect: 6:104: `max_overshoot` is not a percentage: `6401%`; write a percentage from 0% to 6400%, such as `10%` or `2.5%` (at most four decimals)
 # expect: 7:83: `max_overshoot` is for `mode: approximate`, and the mode is `split`; remove it, or change the mode
 # expect: 8:83: `reserve` means nothing in `mode: split`, where regions keep all of the limit; remove it, or change the mode
 # expect: 9:89: `wait` means nothing in `mode: split`, where no region lends to another; remove it, or write 0

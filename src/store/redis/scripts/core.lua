@@ -8,8 +8,7 @@
 -- ARGV[3]    for each bucket key, or once for all, '<dddd': the reserve's rate and cap; the level (negative:
 --            full) and time of an absent bucket. A quota's rate is -1, less its standing allotment. Its
 --            last two numbers are the window's end (negative: unknown) and start (0: too long ago for an
---            absent
---            bucket to be full).
+--            absent bucket to be full).
 --
 -- An answer begins with a status letter:
 --     K  success; the script's own answer follows

@@ -58,8 +58,11 @@ local function install(bucket, seq, push, granted, burst, lease_rate, deadline, 
   if deadline == EXACT_MAX then
     if bucket.seq and bucket.deadline == EXACT_MAX then
       local total = max(burst, bucket.burst)
+      -- In this order no partial sum leaves the exact range, unless the result does.
+      local level = bucket.burst < 0 and bucket.level - bucket.burst + total
+        or bucket.level + (total - bucket.burst)
       bucket.level, bucket.burst, bucket.seq, bucket.push, bucket.dirty =
-        min(bucket.level - bucket.burst + total, EXACT_MAX), total, seq, push, true
+        min(level, EXACT_MAX), total, seq, push, true
     end
     return
   end
