@@ -180,10 +180,16 @@ fn token_bucket(
                 let (reported, descriptor) = (pending.reported_limit(), pending.charge.descriptor);
                 return LimitVerdict::lease_pending(reported, descriptor, result.level, latency, reason);
             }
-            // Credit may be closed by then, so the hint allows for repaying it.
-            reading.level -= policy.share.overdraft;
-            estimate =
-                Some(PoolEstimate { level: pool, grant_delay: latency + latency, ..policy.pool_prospect });
+            // An idle region returns a lease that is too small to halve. The next one must repay the credit.
+            let keeps_lease = cost + cost <= limit.burst();
+            let credit = policy.share.overdraft;
+            let unusable = if keeps_lease { pending.withheld_credit() } else { credit };
+            reading.level -= unusable;
+            estimate = Some(PoolEstimate {
+                level: pool - (credit - unusable),
+                grant_delay: latency + latency,
+                ..policy.pool_prospect
+            });
         }
     } else if !pending.is_override && cost > result.cap {
         let ReserveShape { rate, cap } = policy.settled_share.shape();

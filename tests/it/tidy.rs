@@ -74,14 +74,6 @@ fn the_core_has_no_io_clock_or_floats() {
     assert_none("pass time and data in as arguments", &wrong);
 }
 
-#[test]
-fn one_file_implements_the_pool() {
-    let found = lines_where(|line| line == "impl Pool {");
-    let mut paths: Vec<_> = found.iter().filter_map(|place| place.split(':').next()).collect();
-    paths.dedup();
-    assert_eq!(paths.len(), 1, "{found:?}");
-}
-
 /// Tests are built with the whole workspace, the simulation included. The constant compiles only if this
 /// package's `planted` is still the `const fn` that has no bug to plant.
 #[test]

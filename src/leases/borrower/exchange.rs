@@ -215,8 +215,9 @@ impl Exchange {
                 && self.early < EARLY_MAX
                 && plan.asks_more
                 && plan.shortfall > sent.want + sent.want;
-            let supersedes =
-                is_understated || may_hurry && plan.serves_waiting && (is_outgrown || !sent.serves_waiting);
+            let supersedes = is_understated
+                || plan.serves_waiting
+                    && (plan.is_urgent && is_outgrown || may_hurry && !sent.serves_waiting);
             // The local pool has applied an entry that the request should have preceded.
             let is_lost = age - s.stamp_age > PAUSE.max(s.rtt.percent(300));
             return if supersedes || is_lost { s.now } else { timeout_at };

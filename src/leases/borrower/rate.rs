@@ -345,7 +345,9 @@ impl<'a> Planner<'a> {
     /// Whether the lease is about to bring the request that a denied caller was promised.
     fn is_refilling(&self) -> bool {
         let can_be_halved = self.o.s.share.burst + self.view.whole.1.percent(50) >= self.o.largest_cost;
-        can_be_halved && !self.is_slow && self.burst.is_positive() && self.o.s.level < self.o.largest_cost
+        let lacks = self.o.largest_cost - self.o.s.level;
+        let is_coming = lacks.is_positive() && (self.o.s.share.rate + self.rate).during(FILL_MAX) >= lacks;
+        can_be_halved && !self.is_slow && self.burst.is_positive() && is_coming
     }
 
     /// Whether other regions may still return tokens for the requests that wait.
