@@ -318,7 +318,9 @@ impl<'a> Planner<'a> {
             self.view.spare_on_record - self.spare() > self.burst.percent(50).max(o.requests(2));
         let is_due = is_low && (is_hungry || is_overrated) || o.has_refund || o.chore.is_some();
         let keep = self.keep_all();
-        legacy::renewal(o, keep).or((is_due || debts::is_unreported(s)).then_some(keep))
+        // A report would void the claim of the requests that wait.
+        let has_new_debt = debts::is_unreported(s) && !(self.lacks().is_positive() && self.awaits_returns());
+        legacy::renewal(o, keep).or((is_due || has_new_debt).then_some(keep))
     }
 
     /// Leaves enough in the pool for a request that lands in another region.

@@ -50,7 +50,10 @@ pub(in crate::pool) fn answer(
     let regions = serve_claims(capacity, ledger, (request.region, claims(request.want)));
     let record = ledger.record_mut(request.region)?;
     record.offer_burst = (request.level + record.granted).min(record.burst).or_zero();
-    ledger.note_debt(request.region, claims(*debt));
+    // A debt that the grant pays must not displace the claim of the callers that wait.
+    if *debt > record.granted {
+        ledger.note_debt(request.region, claims(*debt));
+    }
 
     let (rate, burst) = ledger.free(capacity);
     let balance = if tokens_before > before + released.returned + refund.or_zero()
