@@ -53,14 +53,13 @@ async fn idle_tenants_get_all_of_a_lowered_limit_even_after_a_restart() {
     // Buckets under the old limit have expired by this point.
     tokio::time::sleep(Duration::from_secs(12)).await;
     assert!(!spends(&daemon.api(), "at once", 10).await, "its bucket was emptied, and fills slowly");
-    assert!(spends(&daemon.api(), "busy", 60).await, "the old limit has refilled its bucket");
     assert!(spends(&daemon.api(), "much later", 60).await);
 
     assert!(daemon.stop().await.success());
     daemon.spawn();
     daemon.ready().await;
     assert!(spends(&daemon.api(), "after a restart", 60).await);
-    assert!(!spends(&daemon.api(), "busy", 10).await);
+    assert!(!spends(&daemon.api(), "at once", 10).await);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

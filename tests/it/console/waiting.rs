@@ -55,7 +55,8 @@ async fn shows_the_share_of_decisions_made_without_waiting() {
     assert!(status.contains("tokens           85.7% decided without waiting; 2 of 14 waited"), "{status}");
     for (daemon, waited) in [(&cluster.daemons[0], 1), (&cluster.daemons[1], 0), (&replica, 1)] {
         let text = daemon.admin().get("/metrics").await.expect("an answer").text;
-        let line = text.lines().find(|line| line.starts_with("quorate_decisions_waited_total{"));
+        let mut lines = text.lines().filter(|line| line.starts_with("quorate_decisions_waited_total{"));
+        let line = lines.find(|line| line.contains("tokens"));
         assert!(line.is_some_and(|line| line.ends_with(&format!("\"tokens\"}} {waited}"))), "{line:?}");
     }
 }
