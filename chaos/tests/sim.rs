@@ -161,6 +161,12 @@ fn everyday_requests_within_the_limit_pass() {
     }
 }
 
+/// In this seed a store loses its data between a correction's confirmation and its tokens.
+#[test]
+fn a_correction_that_was_lost_keeps_no_lease_from_shrinking() {
+    run_seeds(10_134, 1, Options { quotas: true, corrections: true, ..Options::default() });
+}
+
 /// In this seed a daemon restarts after a policy change.
 #[test]
 fn a_restart_keeps_what_is_known_of_unused_buckets() {

@@ -40,12 +40,11 @@ impl Resets {
     pub(super) fn pending_fill(&self, pool: &Pool, bucket: &BucketId, me: RegionId, epoch: u64) -> Tokens {
         let reset = pool.reset(bucket).filter(|reset| !pool.leases_permits(reset.policy));
         let Some(reset) = reset else { return Tokens::ZERO };
-        if pool.correction(bucket).is_some() {
-            let lacks = self.lacks(bucket, reset.number).filter(|_| self.is_unfilled(bucket, reset));
-            return lacks.unwrap_or_default();
-        }
+        // What an earlier epoch has confirmed is never added.
         let taken = || reset.taken(me, epoch).filter(|_| self.is_unfilled(bucket, reset));
-        reset.pending_for(me).or_else(taken).unwrap_or_default()
+        let due = reset.pending_for(me).or_else(taken);
+        let is_correction = pool.correction(bucket).is_some();
+        if is_correction { due.and(self.lacks(bucket, reset.number)) } else { due }.unwrap_or_default()
     }
 
     fn is_unfilled(&self, bucket: &BucketId, reset: &Reset) -> bool {

@@ -35,7 +35,8 @@ pub(super) async fn propose(
             // A fixed polling order keeps the simulation deterministic.
             tokio::select! {
                 biased;
-                _ = metrics.changed() => (),
+                // Once Raft has stopped, this fails at once.
+                Ok(()) = metrics.changed() => (),
                 () = tokio::time::sleep(RETRY_INTERVAL) => (),
             }
         };

@@ -132,6 +132,10 @@ pub async fn check_idle_leases(world: &World) -> Option<Violation> {
         return Some(violation);
     }
     let (version, since) = world.bound.with_pool(|pool| (pool.version(), pool.raft_time()));
+    // A region that is still repaying its credit is not idle.
+    let owes = |(_, lease): &(&Target, LeaseRecord)| lease.debt().is_positive();
+    let debtors: Vec<_> =
+        leases().into_iter().filter(owes).map(|(of, lease)| (of.bucket, lease.region)).collect();
     if let Some(violation) = world.run_until(world.time.now() + LIVENESS_DEFAULT).await {
         return Some(violation);
     }
@@ -144,6 +148,9 @@ pub async fn check_idle_leases(world: &World) -> Option<Violation> {
             world.bound.with_pool(|pool| Some(pool.division(pool.policy_of(target.bucket)?)?.pool().1))?;
         let most = pooled.percent(IDLE_LEASE_MAX_PERCENT).max(lease.largest_cost.percent(110));
         let what = match lease {
+            _ if lease.debt().is_positive() || debtors.contains(&(target.bucket, lease.region)) => {
+                return None;
+            }
             _ if lease.requested_at > since => "causes lease requests",
             _ if lease.burst > most => "keeps more than half of the pool",
             _ => return None,
