@@ -82,7 +82,7 @@ pub fn unsettled_reason(world: &World) -> Option<String> {
         let voters = world.consensus.voters();
         return Some(format!("a region still joins or leaves: {members:?}, voters {voters:?}"));
     }
-    let version = world.bound.with_pool(Pool::version);
+    let version = world.bound.with_pool(|pool| pool.version());
     if !world.bound.with_pool(Pool::is_settled) {
         let late: Vec<_> = world.bound.with_pool(|pool| pool.unacked(version).collect());
         return Some(format!(
@@ -131,11 +131,15 @@ pub async fn check_idle_leases(world: &World) -> Option<Violation> {
     if let Some(violation) = world.run_until(world.time.now() + SHRUNK_AFTER).await {
         return Some(violation);
     }
-    let (version, since) = world.bound.with_pool(|pool| (pool.version(), pool.raft_time()));
-    // A region that is still repaying its credit is not idle.
-    let owes = |(_, lease): &(&Target, LeaseRecord)| lease.debt().is_positive();
-    let debtors: Vec<_> =
-        leases().into_iter().filter(owes).map(|(of, lease)| (of.bucket, lease.region)).collect();
+    let (version, before) = (world.bound.with_pool(|pool| pool.version()), leases());
+    // Regions that are still repaying their credit are not idle.
+    let has_debt = |target: &&Target| {
+        world.bound.with_pool(|pool| {
+            pool.members()
+                .any(|member| pool.debt_of(member.id, target.bucket, pool.raft_time()).is_positive())
+        })
+    };
+    let in_debt: Vec<_> = world.targets.iter().filter(has_debt).map(|target| target.bucket).collect();
     if let Some(violation) = world.run_until(world.time.now() + LIVENESS_DEFAULT).await {
         return Some(violation);
     }
@@ -147,11 +151,14 @@ pub async fn check_idle_leases(world: &World) -> Option<Violation> {
         let pooled =
             world.bound.with_pool(|pool| Some(pool.division(pool.policy_of(target.bucket)?)?.pool().1))?;
         let most = pooled.percent(IDLE_LEASE_MAX_PERCENT).max(lease.largest_cost.percent(110));
+        let earlier =
+            before.iter().find(|(of, old)| of.bucket == target.bucket && old.region == lease.region);
+        // The last callers may have emptied a slow bucket, which then asks once when the pool has tokens
+        // again.
+        let is_renewed = earlier.is_some_and(|(_, old)| lease.seq > old.seq + 1);
         let what = match lease {
-            _ if lease.debt().is_positive() || debtors.contains(&(target.bucket, lease.region)) => {
-                return None;
-            }
-            _ if lease.requested_at > since => "causes lease requests",
+            _ if in_debt.contains(&target.bucket) => return None,
+            _ if is_renewed => "causes lease requests",
             _ if lease.burst > most => "keeps more than half of the pool",
             _ => return None,
         };

@@ -83,10 +83,11 @@ impl Options {
     }
 
     /// The Raft implementation for `seed`. This draws no random number, so naming the same one repeats the
-    /// run. Members change and upgrade only on the small Raft.
+    /// run. Only the small Raft changes members, upgrades, and tells the everyday callers who leads.
     #[must_use]
     pub fn log_for(&self, seed: u64) -> LogKind {
-        let is_openraft = seed.is_multiple_of(OPENRAFT_EVERY) && !self.members && !self.upgrade;
+        let is_openraft =
+            seed.is_multiple_of(OPENRAFT_EVERY) && !(self.members || self.upgrade || self.everyday);
         self.log.unwrap_or(if is_openraft { LogKind::Openraft } else { LogKind::Small })
     }
 
