@@ -284,7 +284,9 @@ impl Exchange {
             self.timeout = (self.timeout + self.timeout).min(TIMEOUT_MAX);
         }
         let is_early = self.sent.is_some() && age < self.gap.max(GAP_MIN);
-        self.early = if age >= PAUSE { 0 } else { self.early }.saturating_add(is_early.into());
+        // A crowd that outgrows request after request must be able to ask once more after the answer.
+        let counts = is_early && !(self.in_flight().is_some() && self.early >= EARLY_MAX - 1);
+        self.early = if age >= PAUSE { 0 } else { self.early }.saturating_add(counts.into());
         let &LeasePlan { want, asks_more, serves_waiting, .. } = plan;
         self.sent =
             Some(Sent { store_time: context.store_now, want, asks_more, serves_waiting, is_void: false });
