@@ -132,11 +132,12 @@ pub async fn check_idle_leases(world: &World) -> Option<Violation> {
         return Some(violation);
     }
     let (version, before) = (world.bound.with_pool(|pool| pool.version()), leases());
-    // Regions that are still repaying their credit are not idle.
+    // A region that was in debt when the callers stopped keeps its lease until it has refilled a request.
     let has_debt = |target: &&Target| {
         world.bound.with_pool(|pool| {
-            pool.members()
-                .any(|member| pool.debt_of(member.id, target.bucket, pool.raft_time()).is_positive())
+            pool.members().any(|member| {
+                pool.debt_of(member.id, target.bucket, pool.raft_time() - SHRUNK_AFTER).is_positive()
+            })
         })
     };
     let in_debt: Vec<_> = world.targets.iter().filter(has_debt).map(|target| target.bucket).collect();
