@@ -4,7 +4,7 @@ use quorate::clock;
 use quorate::limiter::Core;
 use quorate::limiter::cluster_time::Anchor;
 use quorate::quota::amount::{Micros, Rate, Tokens};
-use quorate::quota::bucket::{ALLOTMENT_DEADLINE, BucketId, Incarnation, Lease, Liveness};
+use quorate::quota::bucket::{BucketId, Incarnation, Initial, Lease, LeaseEnd, Liveness};
 use quorate::quota::matching::{Request, Subject, window_bucket};
 use quorate::store::{AnyStore, Install, Keep, Prepare, RegionStore as _, Store as _};
 
@@ -22,7 +22,7 @@ pub async fn grant(core: &Core, store: &AnyStore, domain: &str, tenants: &[Strin
     store.renew(session, Some(liveness)).await.expect("the store is there");
     for tenant in tenants {
         let install = plan(core, domain, tenant, liveness);
-        if install.lease.deadline == ALLOTMENT_DEADLINE {
+        if install.lease.end == LeaseEnd::WithWindow {
             let Install { bucket, shape, initial, lease, .. } = install;
             let keep = Keep::Allotment { tokens: Tokens::MAX, counted: Tokens::ZERO };
             let prepare = Prepare { bucket, shape, initial, seq: lease.seq, keep };
@@ -39,16 +39,15 @@ fn plan(core: &Core, domain: &str, tenant: &str, liveness: Liveness) -> Install 
     let policy = active.policy(id).expect("an active policy");
     let lease = Lease { seq: 1, granted: GRANTED, burst: GRANTED, ..Lease::default() };
     let Some(period) = policy.period else {
-        let (deadline, stays_in) = (liveness.until, Some(liveness.incarnation));
-        let lease = Lease { rate: Rate::per_second(1), deadline, stays_in, ..lease };
-        return Install { bucket, shape: policy.shape, initial: None, lease, permits: None };
+        let lease = Lease { rate: Rate::per_second(1), end: LeaseEnd::WithLiveness(liveness), ..lease };
+        return Install { bucket, shape: policy.shape, initial: Initial::Full, lease, permits: None };
     };
     let current = core.time().current_window(period, None).expect("the time is known");
     Install {
         bucket: window_bucket(bucket, period, current.window.start),
         shape: policy.shape_in(current.window),
-        initial: Some(current.initial),
-        lease: Lease { deadline: ALLOTMENT_DEADLINE, ..lease },
+        initial: Initial::Window(current.kept),
+        lease: Lease { end: LeaseEnd::WithWindow, ..lease },
         permits: None,
     }
 }

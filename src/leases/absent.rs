@@ -64,7 +64,7 @@ impl AbsentLevels {
             let loan = if pool.may_lend(policy) { LOAN_LENGTH } else { Micros::ZERO };
             let in_pool = pool.initial_level(policy, me);
             let key =
-                in_pool.map(|in_pool| ShareChange { policy, rate: shape.rate, cap: shape.cap, in_pool });
+                in_pool.map(|in_pool| ShareChange { policy, rate: shape.rate(), cap: shape.cap, in_pool });
             let presumed = || {
                 // After a data loss, nothing says at which rates the lost buckets have refilled.
                 let empty = InitialLevel { level: Tokens::ZERO, at: now + loan };
@@ -141,7 +141,7 @@ impl Note {
         let at = self.levels.iter().position(|(_, noted)| *noted == key)?;
         let (level, _) = self.levels[at];
         let (part, if_moved) = self.if_moved.get(at).copied().unwrap_or((Fraction::NONE, level));
-        Some(AbsentLevel::new(ReserveShape { rate: key.rate, cap: key.cap }, part, [level, if_moved]))
+        Some(AbsentLevel::new(ReserveShape::refilling(key.rate, key.cap), part, [level, if_moved]))
     }
 }
 

@@ -128,7 +128,7 @@ impl BorrowedBucket {
         }
         let (rate, burst) = self.borrower.lease(now);
         let mut level = Level::new(level);
-        let rate = shape.rate + rate.discount(DRIFT_PPM);
+        let rate = shape.rate() + rate.discount(DRIFT_PPM);
         level.accrue(rate, store_now - at, shape.cap + burst);
         level.tokens
     }

@@ -255,7 +255,7 @@ impl DueReset {
             return Some(policy.take(self.bucket, cost));
         };
         let window = policy.policy.window_starting_at(start)?;
-        Some(policy.take_in((window, time.now()?), time.initial_level(window)?, self.bucket, cost))
+        Some(policy.take_in((window, time.now()?), time.kept(window)?, self.bucket, cost))
     }
 
     /// Publishes the new level to waiting requests and to the borrower.

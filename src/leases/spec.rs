@@ -7,7 +7,7 @@ use crate::limiter::active::ActivePolicies;
 use crate::limiter::cluster_time::ClusterTime;
 use crate::limiter::demand::BucketDemand;
 use crate::quota::amount::{Micros, Tokens};
-use crate::quota::bucket::{Bucket, BucketId, DatasetOrigin, InitialLevel, Lease, Moment, ReserveShape};
+use crate::quota::bucket::{Bucket, BucketId, DatasetOrigin, Initial, Lease, Moment, ReserveShape};
 use crate::quota::calendar::Window;
 use crate::quota::counted::Allowance;
 use crate::quota::policy::Share;
@@ -21,8 +21,8 @@ pub struct BucketSpec {
     pub kind: Kind,
     /// The bucket without a lease.
     pub shape: ReserveShape,
-    /// The level if the bucket is absent.
-    pub initial: Option<InitialLevel>,
+
+    pub initial: Initial,
     /// The region's usable reserve, without its overdraft.
     pub share: Share,
     /// The level at which the bucket has no tokens of its own and no debt.
@@ -92,15 +92,17 @@ impl<'a> Specs<'a> {
             Some(window) => {
                 let is_running = self.time.now().is_none_or(|now| now < window.end);
                 policy.policy.window_starting_at(window.start).filter(|w| *w == window && is_running)?;
-                let initial = self.time.initial_level(window)?;
-                (Kind::Quota, policy.shape_in(window), Some(initial), policy.share_in(window))
+                let initial = Initial::Window(self.time.kept(window)?);
+                (Kind::Quota, policy.shape_in(window), initial, policy.share_in(window))
             }
-            None if policy.count.is_some() => (Kind::Permits, policy.shape, policy.initial, policy.share),
+            None if policy.count.is_some() => {
+                (Kind::Permits, policy.shape, policy.initial.into(), policy.share)
+            }
             None if policy.period.is_some() => return None,
-            None => (Kind::Rate, policy.shape, policy.initial, policy.share),
+            None => (Kind::Rate, policy.shape, policy.initial.into(), policy.share),
         };
         let now = self.store_now;
-        let on_store_clock = initial.map(|initial| initial.on_store_clock(shape, now - clock::now()));
+        let on_store_clock = initial.on_store_clock(now - clock::now());
         let absent = Bucket::load(None, shape, on_store_clock, self.dataset_origin, 0, Moment::at(now));
         Some(BucketSpec {
             kind,

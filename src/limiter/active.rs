@@ -2,7 +2,7 @@
 
 use super::checked_first::CheckedFirst;
 use crate::quota::amount::{Micros, Rate, Tokens};
-use crate::quota::bucket::{BucketId, DebtRule, InitialLevel, ReserveShape};
+use crate::quota::bucket::{BucketId, DebtRule, Initial, InitialLevel, KeptWindow, ReserveShape};
 use crate::quota::calendar::Window;
 use crate::quota::counted::{Allowance, CountAction, CountKind, LeasedPermits};
 use crate::quota::limit::{Limit, Period, TokenBucket, Unit};
@@ -235,7 +235,7 @@ impl ActivePolicy {
     pub fn take(&self, bucket: BucketId, cost: Tokens) -> Take {
         let enforce = true;
         let Some((kind, span)) = self.count else {
-            let (shape, initial) = (self.shape, self.initial);
+            let (shape, initial) = (self.shape, self.initial.into());
             let charge = TakeCharge { bucket, shape, initial, cost, enforce, debt: DebtRule::default() };
             return Take::of([Charge::Bucket(charge)]);
         };
@@ -252,13 +252,12 @@ impl ActivePolicy {
         })])
     }
 
-    /// Like [`Self::take`], for a quota window. `initial` comes from
-    /// [`ClusterTime::initial_level`](super::cluster_time::ClusterTime::initial_level).
+    /// Like [`Self::take`], for a quota window.
     #[must_use]
     pub fn take_in(
         &self,
         (window, now): (Window, Micros),
-        initial: InitialLevel,
+        kept: KeptWindow,
         bucket: BucketId,
         cost: Tokens,
     ) -> Take {
@@ -267,7 +266,7 @@ impl ActivePolicy {
             take.accounts = AccountedCharges::new(std::iter::once(self.account(0, window, now)));
         }
         if let [Charge::Bucket(charge)] = &mut take.charges[..] {
-            (charge.shape, charge.initial) = (self.shape_in(window), Some(initial));
+            (charge.shape, charge.initial) = (self.shape_in(window), Initial::Window(kept));
         }
         take
     }

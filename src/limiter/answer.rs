@@ -13,7 +13,7 @@ use super::shared::Core;
 use super::take::TakeOutcome;
 use crate::clock;
 use crate::quota::amount::{DRIFT_PPM, Micros, Tokens};
-use crate::quota::bucket::{BucketId, ReserveShape};
+use crate::quota::bucket::BucketId;
 use crate::quota::counted::CountOutcome;
 use crate::quota::limit::{Quota, TokenBucket};
 use crate::quota::matching::Request;
@@ -180,8 +180,8 @@ fn token_bucket(
                 let (reported, descriptor) = (pending.reported_limit(), pending.charge.descriptor);
                 return LimitVerdict::lease_pending(reported, descriptor, result.level, latency, reason);
             }
-            // An idle region returns a lease that is too small to halve. The next one must repay the credit.
-            let keeps_lease = cost + cost <= limit.burst();
+            // If the region returns its idle lease, the next one must repay the credit.
+            let keeps_lease = policy.share.idle_lease(policy.pool_capacity, cost).is_positive();
             let credit = policy.share.overdraft;
             let unusable = if keeps_lease { pending.withheld_credit() } else { credit };
             reading.level -= unusable;
@@ -192,7 +192,8 @@ fn token_bucket(
             });
         }
     } else if !pending.is_override && cost > result.cap {
-        let ReserveShape { rate, cap } = policy.settled_share.shape();
+        let settled = policy.settled_share.shape();
+        let (rate, cap) = (settled.rate(), settled.cap);
         estimate = Some(PoolEstimate { level: Tokens::ZERO, rate, cap, grant_delay: SETTLE_TIME_MIN });
     }
     let verdict = LimitVerdict::token_bucket(

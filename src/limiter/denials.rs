@@ -21,7 +21,7 @@
 
 use super::lock;
 use crate::quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
-use crate::quota::bucket::{BucketId, InitialLevel, ReserveShape};
+use crate::quota::bucket::{BucketId, Initial, ReserveShape};
 use crate::store::{ChargeOutcome, TakeCharge, Taken, TakenCharge};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard};
@@ -31,7 +31,7 @@ pub const DENIAL_TTL: Micros = Micros::millis(100);
 /// The same where other daemons use the buckets, and their refunds go unseen. It still absorbs a flood.
 const SHARED_DENIAL_TTL: Micros = Micros::millis(2);
 const SHARDS: usize = 64;
-/// Slots per shard; all 2,048 take 272 KiB. Buckets that share a slot evict each other.
+/// Slots per shard; all 2,048 take 288 KiB. Buckets that share a slot evict each other.
 const SLOTS: usize = 32;
 /// The worst skew between a fast and a slow clock, plus a margin.
 const SKEW_PPM: i64 = 3 * DRIFT_PPM;
@@ -59,7 +59,7 @@ struct Denial {
     bucket: BucketId,
     /// The denial applies only to a charge with the same shape and initial level.
     shape: ReserveShape,
-    initial: Option<InitialLevel>,
+    initial: Initial,
     /// The store's answer at store time `at`.
     result: TakenCharge,
     at: Micros,
@@ -138,7 +138,7 @@ impl DenialCache {
             return;
         }
         let (bucket, shape, initial) = (charge.bucket, charge.shape, charge.initial);
-        let reserve = shape.unlabelled_rate();
+        let reserve = shape.rate();
         let fastest = if may_be_lent { result.rate + reserve } else { result.rate.max(reserve) };
         let Ticket { sent, epoch, invalidations } = ticket;
         let at = taken.now;

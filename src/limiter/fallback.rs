@@ -13,7 +13,7 @@
 use super::lock;
 use crate::bugs::{Bug, planted};
 use crate::quota::amount::{Micros, Tokens};
-use crate::quota::bucket::{BucketId, DebtRule, InitialLevel};
+use crate::quota::bucket::{BucketId, DebtRule, Initial, InitialLevel};
 use crate::quota::counted::{Allowance, CountAction, CountKind};
 use crate::quota::lease_times::LOAN_LENGTH;
 use crate::quota::matching::CHARGES_MAX;
@@ -118,7 +118,7 @@ impl Fallback {
         let charges = take.charges.iter().map(|charge| match charge {
             Charge::Bucket(charge) => {
                 let at = if lent.contains(&charge.bucket) { began + LOAN_LENGTH } else { began };
-                let initial = Some(InitialLevel { level: Tokens::ZERO, at });
+                let initial = Initial::Level(InitialLevel { level: Tokens::ZERO, at });
                 Charge::Bucket(TakeCharge { bucket: outage_bucket(charge.bucket, began), initial, ..*charge })
             }
             Charge::Count(charge) => {
@@ -308,12 +308,12 @@ mod tests {
         let clock = Arc::new(AtomicI64::new(Micros::seconds(1_000).0));
         let now = Arc::clone(&clock);
         let fallback = Fallback::new(MemoryStore::new(move || Micros(now.load(Ordering::Relaxed))));
-        let shape = ReserveShape { rate: Rate::per_second(10), cap: Tokens::whole(100) };
+        let shape = ReserveShape::refilling(Rate::per_second(10), Tokens::whole(100));
         let (own, lent) = (BucketId([1; 16]), BucketId([2; 16]));
         let charge = |bucket| TakeCharge {
             bucket,
             shape,
-            initial: None,
+            initial: Initial::Full,
             cost: Tokens::ZERO,
             enforce: true,
             debt: DebtRule::default(),
@@ -336,11 +336,11 @@ mod tests {
     #[tokio::test]
     async fn concurrent_requests_repay_once_and_keep_later_usage() {
         let (bucket, cost, enforce) = (BucketId([1; 16]), Tokens::whole(10), true);
-        let shape = ReserveShape { rate: Rate::ZERO, cap: Tokens::whole(100) };
+        let shape = ReserveShape::refilling(Rate::ZERO, Tokens::whole(100));
         let allowance = Allowance { limit: 100, span: Micros::seconds(600), ..Allowance::default() };
         let (kind, action, debt) = (CountKind::Log, CountAction::Count, DebtRule::default());
         for charge in [
-            Charge::Bucket(TakeCharge { bucket, shape, initial: None, cost, enforce, debt }),
+            Charge::Bucket(TakeCharge { bucket, shape, initial: Initial::Full, cost, enforce, debt }),
             Charge::Count(CountCharge { bucket, kind, allowance, cost, action, enforce, debt_max: None }),
         ] {
             let Region { mut store, core, .. } = Region::new(&[]);

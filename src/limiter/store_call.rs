@@ -2,7 +2,7 @@
 
 use super::charge::{BucketLimit, PendingCharge, Usage};
 use crate::quota::amount::Tokens;
-use crate::quota::bucket::{DebtRule, ReserveShape};
+use crate::quota::bucket::{DebtRule, Initial, ReserveShape};
 use crate::quota::counted::{CountAction, CountKind};
 use crate::store::{AccountedCharges, Charge, CountCharge, Store, StoreError, Take, TakeCharge, Taken};
 use crate::telemetry::trace;
@@ -52,12 +52,12 @@ pub(super) fn build<'c, 'a: 'c>(charges: impl Iterator<Item = &'c PendingCharge<
 pub(super) fn bucket_charge(pending: &PendingCharge<'_>) -> TakeCharge {
     let (shape, initial) = match &pending.limit {
         Some(BucketLimit::Bucket(limit)) if pending.is_override => {
-            (ReserveShape { rate: limit.discounted_rate(), cap: limit.burst() }, None)
+            (ReserveShape::refilling(limit.discounted_rate(), limit.burst()), Initial::Full)
         }
         Some(BucketLimit::Quota(_, current)) => {
-            (pending.shape().with_standing(pending.standing), Some(current.initial))
+            (pending.shape().with_standing(pending.standing), Initial::Window(current.kept))
         }
-        _ => (pending.policy.shape, pending.policy.initial),
+        _ => (pending.policy.shape, pending.policy.initial.into()),
     };
     let (bucket, cost) = (pending.charge.bucket, pending.cost_to_take());
     let debt = DebtRule {

@@ -6,7 +6,7 @@ use super::testing::{Region, policy};
 use crate::clock;
 use crate::limiter::cluster_time::Anchor;
 use crate::quota::amount::{Micros, Tokens};
-use crate::quota::bucket::{Lease, ReserveShape};
+use crate::quota::bucket::{Initial, Lease, LeaseEnd, ReserveShape};
 use crate::quota::limit::{Algorithm, Concurrent, Limit, Period, Quota, TokenBucket, Unit};
 use crate::quota::matching::{Request, Subject};
 use crate::quota::policy::{Fraction, Mode, Policy};
@@ -95,9 +95,9 @@ async fn a_handle_ends_with_the_lease_even_if_a_shadow_bucket_is_refused() {
     let charges = matching::charges(&region.core, &active, &both, Intent::Check).unwrap().unwrap();
     let pooled = charges.iter().find(|c| c.is_pooled_permits()).unwrap();
     let deadline = region.store.memory.now() + lease_length;
-    let lease = Lease { seq: 1, burst: Tokens::whole(3), deadline, ..Lease::default() };
+    let lease = Lease { seq: 1, burst: Tokens::whole(3), end: LeaseEnd::At(deadline), ..Lease::default() };
     let (shape, permits) = (ReserveShape::default(), Some(pooled.policy.allowance(ttl)));
-    let install = Install { bucket: pooled.bucket(), shape, initial: None, lease, permits };
+    let install = Install { bucket: pooled.bucket(), shape, initial: Initial::Full, lease, permits };
     region.store.install(vec![install]).await.unwrap();
 
     // A full store admits only the bucket that it holds.

@@ -303,7 +303,7 @@ impl OverdraftWalk {
 /// from the overdraft's floor.
 fn overdraft(policy: &ActivePolicy, level: Tokens, ago: Micros) -> Tokens {
     let mut level = Level::new(level);
-    level.accrue(policy.shape.rate, ago, Tokens::MAX);
+    level.accrue(policy.shape.rate(), ago, Tokens::MAX);
     (policy.share.overdraft - level.tokens).or_zero().min(policy.share.overdraft)
 }
 

@@ -6,7 +6,7 @@ use super::entry::{LeaseRequest, RegionId};
 use super::liveness::Lives;
 use crate::bugs::{Bug, planted};
 use crate::quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
-use crate::quota::bucket::Incarnation;
+use crate::quota::bucket::{Incarnation, Lease, LeaseEnd};
 use serde::{Deserialize, Serialize};
 
 /// The pool drops lease requests older than this, in Raft time. It keeps a record at least this long to
@@ -174,6 +174,13 @@ impl LeaseRecord {
     #[must_use]
     pub fn offer(&self) -> (Rate, Tokens) {
         (self.offer_rate, if let Tenure::Timed(_) = self.tenure { self.offer_burst } else { self.burst })
+    }
+
+    /// The offer as a store installs it.
+    #[must_use]
+    pub fn lease(&self, end: LeaseEnd) -> Lease {
+        let ((rate, burst), &Self { seq, push, granted, .. }) = (self.offer(), self);
+        Lease { seq, push, granted, burst, rate: rate.discount(DRIFT_PPM), end }
     }
 
     /// The tokens that the region had at its last request, and those granted since. Only an allotment's

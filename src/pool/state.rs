@@ -6,10 +6,12 @@ use super::capacity::PoolCapacity;
 use super::corrections::{Correction, Corrections};
 use super::entry::{GatewayConfig, LEASES_STAY, NameDataset, RegionId};
 use super::ledger::Ledger;
+use super::ledger_map::LedgerMap;
 use super::legacy::loans::{BucketLoans, Loans};
 use super::liveness::Lives;
 use super::members::MemberPhase;
 use super::peaks::RECORDS_PEAKS;
+use super::policies::Policies;
 use super::policies::slot::{KEEPS_UNSPENT, PolicySlot};
 use super::record::LeaseRecord;
 use super::resets::Reset;
@@ -145,7 +147,8 @@ impl Pool {
 
     /// A bucket's current capacity.
     pub(super) fn capacity<'a>(&'a self, slot: &'a PolicySlot, bucket: BucketId) -> Option<PoolCapacity<'a>> {
-        capacity_of(&self.windows, &self.corrections, (&self.loans, self.term), &self.liveness, slot, bucket)
+        let Self { policies, corrections, loans, liveness, term, .. } = self;
+        Capacities { policies, corrections, loans, liveness, term: *term }.under(&self.windows, slot, bucket)
     }
 
     /// For queries: applies the running window's caps to the `capacity` of a bucket without a ledger.
@@ -266,58 +269,56 @@ impl Pool {
 
     /// Advances the ledgers of the selected policies to the current Raft time, under their current capacity.
     pub(super) fn advance(&mut self, selected: impl Fn(u32) -> bool) {
-        let selected = &selected;
         self.loans.clamp_to_reserves(|loan| self.policies.reserved_of(loan.policy, loan.region).0);
-        for (id, ledger) in self.buckets.of_policies_mut(selected) {
-            let slot = self.policies.slot(ledger.policy);
-            let capacity = slot.and_then(|slot| {
-                capacity_of(
-                    &self.windows,
-                    &self.corrections,
-                    (&self.loans, self.term),
-                    &self.liveness,
-                    slot,
-                    *id,
-                )
-            });
-            if let Some(capacity) = capacity {
-                Windows::rebase(self.windows.get_mut(id), &capacity, ledger);
-                ledger.advance(&capacity, self.raft_time);
+        let now = self.raft_time;
+        let (ledgers, windows, capacities) = self.ledgers_mut();
+        for (id, ledger) in ledgers.of_policies_mut(&selected) {
+            if let Some(capacity) = capacities.of(windows, ledger.policy, *id) {
+                Windows::rebase(windows.get_mut(id), &capacity, ledger);
+                ledger.advance(&capacity, now);
             }
         }
     }
 
     /// Advances one ledger to the current Raft time.
     pub(super) fn advance_one(&mut self, bucket: BucketId) {
-        let Some(ledger) = self.buckets.get_mut(&bucket) else { return };
-        let Some(slot) = self.policies.slot(ledger.policy) else { return };
-        let capacity = capacity_of(
-            &self.windows,
-            &self.corrections,
-            (&self.loans, self.term),
-            &self.liveness,
-            slot,
-            bucket,
-        );
-        if let Some(capacity) = capacity.filter(|capacity| !capacity.windowed) {
-            ledger.advance(&capacity, self.raft_time);
+        let now = self.raft_time;
+        let (ledgers, windows, capacities) = self.ledgers_mut();
+        let Some(ledger) = ledgers.get_mut(&bucket) else { return };
+        if let Some(capacity) = capacities.of(windows, ledger.policy, bucket).filter(|found| !found.windowed)
+        {
+            ledger.advance(&capacity, now);
         }
+    }
+
+    /// The ledgers and their windows, beside the rest of what decides their capacity.
+    pub(super) fn ledgers_mut(&mut self) -> (&mut LedgerMap, &mut Windows, Capacities<'_>) {
+        let Self { buckets, windows, policies, corrections, loans, liveness, term, .. } = self;
+        (buckets, windows, Capacities { policies, corrections, loans, liveness, term: *term })
     }
 }
 
-/// A bucket's capacity for an entry of `term`, with its window's caps and corrections, or its loans.
-///
-/// Takes the components separately so that the caller can borrow ledgers mutably.
-pub(super) fn capacity_of<'a>(
-    windows: &Windows,
-    corrections: &Corrections,
-    (loans, term): (&'a Loans, u64),
+/// What decides a bucket's capacity, apart from its window.
+#[derive(Clone, Copy)]
+pub(super) struct Capacities<'a> {
+    pub(super) policies: &'a Policies,
+    pub(super) corrections: &'a Corrections,
+    loans: &'a Loans,
     liveness: &'a Lives,
-    slot: &'a PolicySlot,
-    bucket: BucketId,
-) -> Option<PoolCapacity<'a>> {
-    let capacity = corrections.correct(bucket, windows.capacity(slot, bucket)?);
-    let none = capacity.windowed || capacity.permits;
-    let lent = if none { BucketLoans::default() } else { loans.of(bucket, slot.id, term) };
-    Some(PoolCapacity { loans: lent, liveness: Some(liveness), ..capacity })
+    term: u64,
+}
+
+impl<'a> Capacities<'a> {
+    /// A bucket's capacity with its window's caps and corrections, or its loans.
+    pub(super) fn of(self, windows: &Windows, policy: u32, bucket: BucketId) -> Option<PoolCapacity<'a>> {
+        self.under(windows, self.policies.slot(policy)?, bucket)
+    }
+
+    fn under(self, windows: &Windows, slot: &'a PolicySlot, bucket: BucketId) -> Option<PoolCapacity<'a>> {
+        let capacity = self.corrections.correct(bucket, windows.capacity(slot, bucket)?);
+        let has_no_rate = capacity.windowed || capacity.permits;
+        let loans =
+            if has_no_rate { BucketLoans::default() } else { self.loans.of(bucket, slot.id, self.term) };
+        Some(PoolCapacity { loans, liveness: Some(self.liveness), ..capacity })
+    }
 }

@@ -20,14 +20,12 @@ mod lease;
 mod shape;
 mod state;
 
-pub use absent::{DatasetOrigin, InitialLevel};
+pub use absent::{DatasetOrigin, Initial, InitialLevel, KeptWindow, WindowStart};
 pub use changes::{AbsentLevel, Change};
 pub use charge::{BucketCharge, DebtRule, take, take_unconditional, write_off};
 pub use id::BucketId;
-pub use lease::{
-    ALLOTMENT_DEADLINE, Hold, Incarnation, Lease, LentRate, Liveness, SESSIONS_PER_NODE, Shrunk,
-};
-pub use shape::{EXACT_MAX, KEEP_MARGIN, KEEP_MAX, ReserveShape};
+pub use lease::{Hold, Incarnation, Lease, LeaseEnd, LentRate, Liveness, SESSIONS_PER_NODE, Shrunk};
+pub use shape::{EXACT_MAX, KEEP_MARGIN, KEEP_MAX, Refill, ReserveShape};
 pub use state::{Bucket, Moment};
 
 #[cfg(test)]

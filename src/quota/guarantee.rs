@@ -4,7 +4,7 @@ pub mod counted;
 
 use super::amount::{DRIFT_PPM, MICROS_PER_SECOND, MICROS_PER_TOKEN, Micros, Rate, Tokens};
 use super::lease_times::LIVENESS_DEFAULT;
-use super::limit::{Limit, Quota, TokenBucket, spike_allotment};
+use super::limit::{Limit, Quota, TokenBucket};
 use super::policy::{Division, Policy, RegionName, Share};
 
 /// The round trip between regions to assume if none is configured.
@@ -88,7 +88,8 @@ impl QuotaGuarantee {
         let reserved: Tokens = division.shares.iter().map(|share| share.burst).sum();
         let rest = (division.burst - reserved).or_zero();
         let unspent = match policy.has_short_windows() {
-            true => spike_allotment(rest, Tokens::whole(1)),
+            // A standing allotment may grow to all of it.
+            true => rest,
             false => division.burst.percent(ALLOTMENT_MAX_PERCENT).min(rest),
         };
         let pool = QuotaPool {

@@ -247,19 +247,3 @@ impl Unit {
         }
     }
 }
-
-/// A spike allotment never exceeds this percentage of the remaining quota.
-const SPIKE_CEILING_PERCENT: i64 = 80;
-/// The usual spike allotment. It is small, so a region that is partitioned right afterwards strands few
-/// tokens.
-const SPIKE_USUAL_PERCENT: i64 = 12;
-/// A spike allotment covers at least this many requests, if the ceiling allows.
-const SPIKE_REQUESTS_MIN: i64 = 64;
-
-/// The most of a quota's `remaining` tokens that the pool allots to a lone requesting region, beyond the
-/// needs of its waiting requests. The surplus covers a spike that may have just begun.
-#[must_use]
-pub fn spike_allotment(remaining: Tokens, largest_cost: Tokens) -> Tokens {
-    let floor = Tokens(largest_cost.0.saturating_mul(SPIKE_REQUESTS_MIN));
-    remaining.percent(SPIKE_CEILING_PERCENT).min(remaining.percent(SPIKE_USUAL_PERCENT).max(floor))
-}

@@ -1,7 +1,7 @@
 //! The two operations with which the lease loop changes a bucket's lease.
 
 use crate::quota::amount::{Rate, Tokens};
-use crate::quota::bucket::{Bucket, BucketId, Hold, InitialLevel, Lease, Moment, ReserveShape, Shrunk};
+use crate::quota::bucket::{Bucket, BucketId, Hold, Initial, Lease, Moment, ReserveShape, Shrunk};
 use crate::quota::counted::leased::{self, ShrunkPermits};
 use crate::quota::counted::{Allowance, CountState};
 use crate::quota::lease_times::PERMIT_LEASE_MAX;
@@ -13,7 +13,7 @@ pub struct Prepare {
     /// The bucket's reserve in this region.
     pub shape: ReserveShape,
     /// The bucket's level if the store does not hold it. `None` means full.
-    pub initial: Option<InitialLevel>,
+    pub initial: Initial,
     /// The sequence number of the coming lease request. The store then ignores any [`Install`] with a smaller
     /// one.
     pub seq: u64,
@@ -73,7 +73,7 @@ impl Prepare {
 
     /// The reserve and the initial level under which a store loads the bucket. Permits have neither.
     #[must_use]
-    pub fn reserve(&self) -> (ReserveShape, Option<InitialLevel>) {
+    pub fn reserve(&self) -> (ReserveShape, Initial) {
         if self.allowance().is_some() { Default::default() } else { (self.shape, self.initial) }
     }
 }
@@ -102,7 +102,7 @@ pub struct Install {
     /// The bucket's reserve in this region.
     pub shape: ReserveShape,
     /// The bucket's level if the store does not hold it. `None` means full.
-    pub initial: Option<InitialLevel>,
+    pub initial: Initial,
     /// Its rate is discounted for drift. The store ignores a lease that is past its deadline.
     pub lease: Lease,
     /// The region's allowance, if the bucket counts permits.

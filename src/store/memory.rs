@@ -11,7 +11,7 @@ use super::take::{ChargedCount, Take, Taken, TakenCharge};
 use crate::clock;
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::{
-    self, Bucket, BucketId, DatasetOrigin, InitialLevel, Liveness, Moment, ReserveShape, take_unconditional,
+    self, Bucket, BucketId, DatasetOrigin, Initial, Liveness, Moment, ReserveShape, take_unconditional,
     write_off,
 };
 use crate::quota::counted::leased;
@@ -231,7 +231,8 @@ impl MemoryStore {
             let stored = shard.and_then(|shard| shard.take_count(id));
             let mut count = stored.unwrap_or_else(|| CountState::new(*kind));
             count.settle(allowance.span, when.now);
-            let lease = lease.map(|lease| self.settle(Some(lease), ReserveShape::default(), None, when));
+            let lease =
+                lease.map(|lease| self.settle(Some(lease), ReserveShape::default(), Initial::Full, when));
             let lease = lease.as_ref().map_or_else(LeasedPermits::default, LeasedPermits::of);
             (count, allowance.in_dataset(dataset_origin, when.now).with_leased(lease))
         };
@@ -263,14 +264,8 @@ impl MemoryStore {
         Ok(leased::available(&bucket, &count, &allowance, when.now))
     }
 
-    fn settle(
-        &self,
-        stored: Option<Bucket>,
-        shape: ReserveShape,
-        initial: Option<InitialLevel>,
-        when: Moment,
-    ) -> Bucket {
-        let initial = initial.map(|initial| initial.on_store_clock(shape, when.now - clock::now()));
+    fn settle(&self, stored: Option<Bucket>, shape: ReserveShape, initial: Initial, when: Moment) -> Bucket {
+        let initial = initial.on_store_clock(when.now - clock::now());
         let stored = stored.map(|bucket| bucket.extended(self.inner.liveness.load().as_deref().copied()));
         Bucket::load(stored, shape, initial, self.dataset_origin(), self.inner.session.nonce, when)
     }

@@ -1,7 +1,7 @@
 //! A request as the store sees it, and the store's answer.
 
 use crate::quota::amount::{Micros, Rate, Tokens};
-use crate::quota::bucket::{BucketCharge, BucketId, DebtRule, InitialLevel, ReserveShape};
+use crate::quota::bucket::{BucketCharge, BucketId, DebtRule, Initial, ReserveShape};
 use crate::quota::calendar::Window;
 use crate::quota::counted::{self, Allowance, CountAction, CountKind, CountOutcome};
 use tokio::time::Instant;
@@ -20,7 +20,7 @@ pub struct Take {
 }
 
 /// A token bucket that a request charges: its id, its reserve in this region, and its level if absent.
-pub type ChargedBucket = (BucketId, ReserveShape, Option<InitialLevel>);
+pub type ChargedBucket = (BucketId, ReserveShape, Initial);
 
 /// A counted limit that a request charges: its bucket, its algorithm, and this region's allowance.
 pub type ChargedCount = (BucketId, CountKind, Allowance);
@@ -129,7 +129,7 @@ pub struct TakeCharge {
     /// The bucket's reserve in this region.
     pub shape: ReserveShape,
     /// The bucket's level if the store does not hold it. `None` means full.
-    pub initial: Option<InitialLevel>,
+    pub initial: Initial,
     /// Tokens to take. Zero only reads the bucket. A negative cost is a refund, up to the bucket's capacity.
     pub cost: Tokens,
     /// Whether the request is denied if this charge does not fit. False for shadow policies: the store then

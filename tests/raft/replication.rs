@@ -265,6 +265,22 @@ async fn a_proposer_does_not_wait_for_a_leader_that_is_gone() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_proposal_to_a_stopped_raft_sleeps_between_attempts() {
+    let mut cluster = Cluster::new(NO_DELAY, SHORT_RTT).await;
+    cluster.start(0).await.unwrap();
+    let raft = cluster.raft(0).clone();
+    cluster.kill(0).await;
+    let deadline = tokio::time::Instant::now() + std::time::Duration::from_millis(500);
+    let (mut proposal, mut polls) = (Box::pin(raft.propose(vec![], deadline)), 0);
+    let outcome = std::future::poll_fn(|context| {
+        polls += 1;
+        proposal.as_mut().poll(context)
+    });
+    assert_eq!(outcome.await, Err(ProposeError::NotSent { retry: true }));
+    assert!((2..=30).contains(&polls), "{polls}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn raft_time_advances_in_an_idle_cluster() {
     let cluster = Cluster::started(NO_DELAY, SHORT_RTT).await;
     cluster.settled().await;

@@ -8,7 +8,7 @@
   answers: ["status: stdout: peer *"]
 - reason: A cut-off region keeps its leases for as long as its liveness lasts, whatever the policy.
   answers: ["validate: stdout: and what is left of its lease*", "validate-json: stdout.files.0.policies.*.pool.lease_us"]
-- reason: A region holds at most a tenth of a long quota.
+- reason: A region holds at most a tenth of a long quota, and keeps a standing allotment of a short one.
   answers:
     - "validate: stdout: and what it has been allotted*"
     - "validate-json: stdout.files.0.policies.*.pool.loan_max_micro"

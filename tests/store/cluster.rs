@@ -5,7 +5,7 @@ use crate::suite::suite;
 use crate::support::*;
 use fred::prelude::*;
 use quorate::quota::amount::{Micros, Tokens};
-use quorate::quota::bucket::{BucketId, Hold, Lease};
+use quorate::quota::bucket::{BucketId, Hold, Initial, Lease, LeaseEnd};
 use quorate::quota::counted::{Allowance, CountAction, CountKind, LeasedPermits, PermitId};
 use quorate::store::accounts::Accounts;
 use quorate::store::redis::{RedisConfig, RedisStore};
@@ -233,12 +233,12 @@ async fn leases_reach_every_shard(store: &RedisStore) {
         push: 0,
         granted: Tokens::whole(5),
         burst: Tokens::whole(5),
-        deadline,
+        end: LeaseEnd::At(deadline),
         ..Lease::default()
     };
     let installs = (0..12).map(|shard| {
         let b = on_shard(shard + 24, 10);
-        Install { bucket: b.id, shape: b.shape, initial: None, lease, permits: None }
+        Install { bucket: b.id, shape: b.shape, initial: Initial::Full, lease, permits: None }
     });
     assert_eq!(store.install(installs.collect()).await.unwrap(), [Tokens::whole(15); 12]);
     // Permits and token buckets share a call, and the answers keep their order.
@@ -252,7 +252,7 @@ async fn leases_reach_every_shard(store: &RedisStore) {
     let requests = (0..12).map(of).map(|(b, permits)| Prepare {
         bucket: b.id,
         shape: b.shape,
-        initial: None,
+        initial: Initial::Full,
         seq: 1,
         keep: permits.map_or(Keep::Lease(Hold::RESERVE), |allowance| Keep::Permits {
             allowance,
@@ -263,11 +263,11 @@ async fn leases_reach_every_shard(store: &RedisStore) {
     let (now, prepared) = store.prepare(requests.collect()).await.unwrap();
     let left: Vec<i64> = prepared.iter().map(|prepared| prepared.level.floor()).collect();
     assert_eq!(left, (0..12).map(two_or_none).collect::<Vec<_>>());
-    let lease = Lease { deadline: now + Micros::seconds(60), ..lease };
+    let lease = Lease { end: LeaseEnd::At(now + Micros::seconds(60)), ..lease };
     let installs = (0..12).map(of).map(|(b, permits)| Install {
         bucket: b.id,
         shape: b.shape,
-        initial: None,
+        initial: Initial::Full,
         lease,
         permits,
     });

@@ -3,7 +3,7 @@
 use crate::support::*;
 use fred::interfaces::KeysInterface;
 use quorate::quota::amount::{Micros, Tokens};
-use quorate::quota::bucket::{BucketId, KEEP_MARGIN, Lease, ReserveShape};
+use quorate::quota::bucket::{BucketId, Initial, KEEP_MARGIN, Lease, LeaseEnd, ReserveShape};
 use quorate::quota::counted::{Allowance, CountAction, CountKind, CountOutcome, LeasedPermits, PermitId};
 use quorate::store::{
     AnyStore, Charge, ChargeOutcome, CountCharge, Install, Keep, Prepare, Store, StoreError, Take,
@@ -128,7 +128,7 @@ async fn leased_permits(store: &AnyStore) {
         let request = Prepare {
             bucket: c.id,
             shape: ReserveShape::default(),
-            initial: None,
+            initial: Initial::Full,
             seq,
             keep: Keep::Permits { allowance: c.allowance, permits: Tokens::whole(hold) },
         };
@@ -136,9 +136,11 @@ async fn leased_permits(store: &AnyStore) {
         (now, prepared[0].level.floor(), prepared[0].burst.floor())
     };
     let install = async |seq, burst, deadline| {
-        let lease = Lease { seq, burst: Tokens::whole(burst), deadline, ..Lease::default() };
+        let lease =
+            Lease { seq, burst: Tokens::whole(burst), end: LeaseEnd::At(deadline), ..Lease::default() };
         let shape = ReserveShape::default();
-        let install = Install { bucket: c.id, shape, initial: None, lease, permits: Some(c.allowance) };
+        let install =
+            Install { bucket: c.id, shape, initial: Initial::Full, lease, permits: Some(c.allowance) };
         store.install(vec![install]).await.unwrap()[0].floor()
     };
     let (span, none) = (c.allowance.span, Micros::ZERO);

@@ -5,7 +5,7 @@ use crate::suite::prepare;
 use crate::support::*;
 use fred::prelude::*;
 use quorate::quota::amount::{Micros, Tokens};
-use quorate::quota::bucket::{BucketId, Incarnation, Lease, Liveness};
+use quorate::quota::bucket::{BucketId, Incarnation, Initial, Lease, LeaseEnd, Liveness};
 use quorate::store::link::{Bytes, Publication, ReplicaLink};
 use quorate::store::redis::RedisStore;
 use quorate::store::{AnyStore, Install, RegionStore, Session, Store, StoreError};
@@ -24,10 +24,16 @@ async fn lease(store: &impl Store, buckets: &[TestBucket], incarnation: u64) -> 
     // A slow machine may miss the deadline, which installs nothing: retry with a longer lease.
     for seq in 1..10 {
         let deadline = store.prepare(Vec::new()).await.unwrap().0 + Micros::millis(100 << seq);
-        let (burst, stays_in) = (Tokens::whole(20), Some(Incarnation::numbered(incarnation)));
-        let lease = Lease { seq, granted: burst, burst, deadline, stays_in, ..Lease::default() };
-        let install =
-            |b: &TestBucket| Install { bucket: b.id, shape: b.shape, initial: None, lease, permits: None };
+        let liveness = Liveness { incarnation: Incarnation::numbered(incarnation), until: deadline };
+        let (burst, end) = (Tokens::whole(20), LeaseEnd::WithLiveness(liveness));
+        let lease = Lease { seq, granted: burst, burst, end, ..Lease::default() };
+        let install = |b: &TestBucket| Install {
+            bucket: b.id,
+            shape: b.shape,
+            initial: Initial::Full,
+            lease,
+            permits: None,
+        };
         let levels = store.install(buckets.iter().map(install).collect()).await.unwrap();
         if levels.iter().zip(buckets).all(|(level, b)| *level == b.shape.cap + burst) {
             return deadline;
@@ -173,7 +179,7 @@ async fn take_as_released(admin: &Client, script: &str, b: TestBucket, at: Micro
     let args = vec![
         Bytes::from([&doubles(&[-1])[..], &meta[8..16]].concat()),
         doubles(&[at.0, at.0]),
-        doubles(&[b.shape.rate.0, b.shape.cap.0, -1, 0]),
+        doubles(&[b.shape.rate().0, b.shape.cap.0, -1, 0]),
         doubles(&[Tokens::whole(1).0]),
         Bytes::from_static(&[1]),
         doubles(&[at.0]),

@@ -3,7 +3,7 @@
 use crate::support::*;
 use fred::prelude::*;
 use quorate::quota::amount::{Micros, Rate, Tokens};
-use quorate::quota::bucket::Lease;
+use quorate::quota::bucket::{Initial, Lease, LeaseEnd};
 use quorate::store::redis::{RedisConfig, RedisConfigError, RedisStore};
 use quorate::store::{AnyStore, Install, Store, StoreError};
 use quorate::telemetry::Metrics;
@@ -239,8 +239,8 @@ async fn daemon_restart_keeps_levels_but_drops_leases() {
     assert_eq!(spend(&store, b, 4).await, Ok((true, 6)));
     let deadline = store.prepare(Vec::new()).await.unwrap().0 + Micros::seconds(60);
     let (granted, burst) = (Tokens::whole(20), Tokens::whole(20));
-    let lease = Lease { seq: 9, push: 0, granted, burst, rate: Rate::ZERO, deadline, stays_in: None };
-    let install = Install { bucket: b.id, shape: b.shape, initial: None, lease, permits: None };
+    let lease = Lease { seq: 9, push: 0, granted, burst, rate: Rate::ZERO, end: LeaseEnd::At(deadline) };
+    let install = Install { bucket: b.id, shape: b.shape, initial: Initial::Full, lease, permits: None };
     assert_eq!(store.install(vec![install]).await.unwrap(), [Tokens::whole(26)]);
     store.close().await;
     assert_eq!(spend(&store, b, 1).await, Err(StoreError::Unavailable));

@@ -3,7 +3,9 @@
 use crate::support::*;
 use crate::{counted, liveness};
 use quorate::quota::amount::{Micros, Rate, Tokens};
-use quorate::quota::bucket::{BucketId, Hold, InitialLevel, Lease, ReserveShape};
+use quorate::quota::bucket::{
+    BucketId, Hold, Initial, InitialLevel, KeptWindow, Lease, LeaseEnd, ReserveShape,
+};
 use quorate::quota::calendar::Window;
 use quorate::store::memory::MemoryStore;
 use quorate::store::{
@@ -122,13 +124,13 @@ async fn refills_with_time(store: &AnyStore) {
         let taken = store.take(b.take(20)).await.unwrap();
         assert!(taken.now >= last, "time does not run backwards");
         last = taken.now;
-        let flowed = b.shape.rate.during(taken.now - first.now);
+        let flowed = b.shape.rate().during(taken.now - first.now);
         assert!(taken.outcomes[0].level() <= flowed);
         if taken.allowed {
             assert!(flowed >= Tokens::whole(20));
             assert_eq!(
                 (taken.outcomes[0].as_bucket().unwrap().rate, taken.outcomes[0].as_bucket().unwrap().cap),
-                (b.shape.rate, b.shape.cap)
+                (b.shape.rate(), b.shape.cap)
             );
             return;
         }
@@ -151,7 +153,7 @@ pub fn prepare(b: TestBucket, burst: i64, rate: i64) -> Prepare {
 
 fn install(b: TestBucket, (seq, push): (u64, u32), granted: i64, burst: i64, deadline: Micros) -> Install {
     let (granted, burst) = (Tokens::whole(granted), Tokens::whole(burst));
-    let lease = Lease { seq, push, granted, burst, rate: Rate::ZERO, deadline, stays_in: None };
+    let lease = Lease { seq, push, granted, burst, rate: Rate::ZERO, end: LeaseEnd::At(deadline) };
     Install { bucket: b.id, shape: b.shape, initial: b.initial, lease, permits: None }
 }
 
@@ -215,12 +217,12 @@ async fn superseded_lease_is_ignored(store: &AnyStore) {
 async fn absent_bucket_starts_at_its_initial_level(store: &AnyStore) {
     let now = store.take(bucket(11, 0, 1).take(0)).await.unwrap().now;
     let mut b = bucket(12, 1, 1_000);
-    b.initial = Some(InitialLevel { level: Tokens::whole(7), at: now - Micros::seconds(100) });
+    b.initial = Initial::Level(InitialLevel { level: Tokens::whole(7), at: now - Micros::seconds(100) });
     let (_, level) = spend(store, b, 0).await.unwrap();
     // In a Redis Cluster, converting between clocks costs a little refill.
     assert!((106..200).contains(&level), "{level}");
     let mut b = bucket(13, 1, 1_000);
-    b.initial = Some(InitialLevel { level: Tokens::whole(7), at: now + Micros::seconds(3_600) });
+    b.initial = Initial::Level(InitialLevel { level: Tokens::whole(7), at: now + Micros::seconds(3_600) });
     assert_eq!(spend(store, b, 8).await, Ok((false, 7)));
 }
 
@@ -241,10 +243,10 @@ async fn large_calls_are_limited_or_split(store: &AnyStore) {
 async fn a_lowered_quota_counts_what_was_spent(store: &AnyStore) {
     let now = quorate::clock::now();
     let window = Window { start: now, end: now + Micros::seconds(3_600) };
-    let of = |number: u16, cap, window| TestBucket {
+    let of = |number: u16, cap, window: Window| TestBucket {
         id: BucketId((1_u128 << 64 | u128::from(number)).to_le_bytes()),
         shape: ReserveShape::windowed(Tokens::whole(cap)),
-        initial: Some(InitialLevel::of_window(window)),
+        initial: Initial::Window(KeptWindow::between(window.start, window.end)),
     };
     assert_eq!(spend(store, of(1, 80, window), 35).await, Ok((true, 45)));
     assert_eq!(spend(store, of(1, 10, window), 0).await, Ok((false, -25)));

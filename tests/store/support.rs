@@ -3,7 +3,7 @@
 use fred::prelude::*;
 use fred::types::CustomCommand;
 use quorate::quota::amount::{Rate, Tokens};
-use quorate::quota::bucket::{BucketId, DebtRule, InitialLevel, ReserveShape};
+use quorate::quota::bucket::{BucketId, DebtRule, Initial, ReserveShape};
 use quorate::store::redis::{RedisConfig, RedisStore};
 use quorate::store::{
     Charge, ChargeOutcome, Session, SessionState, Store, StoreError, Take, TakeCharge, Taken,
@@ -258,13 +258,13 @@ pub async fn worker(store: &RedisStore) -> RedisStore {
 pub struct TestBucket {
     pub id: BucketId,
     pub shape: ReserveShape,
-    pub initial: Option<InitialLevel>,
+    pub initial: Initial,
 }
 
 /// Bucket `id`, with a rate and a capacity in whole tokens.
 pub fn bucket(id: u8, rate: i64, cap: i64) -> TestBucket {
-    let shape = ReserveShape { rate: Rate::per_second(rate), cap: Tokens::whole(cap) };
-    TestBucket { id: BucketId([id; 16]), shape, initial: None }
+    let shape = ReserveShape::refilling(Rate::per_second(rate), Tokens::whole(cap));
+    TestBucket { id: BucketId([id; 16]), shape, initial: Initial::Full }
 }
 
 impl TestBucket {

@@ -50,7 +50,7 @@ pub struct SimArgs {
     #[arg(long, value_parser = clap::value_parser!(u8).range(2..=9))]
     regions: Option<u8>,
     /// The Raft implementation: `small` (the simulation's) or `openraft` (the daemon's); by default every
-    /// tenth seed runs on openraft.
+    /// tenth seed runs on openraft, except with `--members`, `--upgrade` or `--everyday`.
     #[arg(long)]
     log: Option<LogKind>,
     /// Plant this deliberate bug, which must be caught.

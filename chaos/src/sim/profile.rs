@@ -29,6 +29,9 @@ pub enum FaultProfile {
     TwoPrimaries,
     /// With replicas: the member that has a standby is often away, and little else happens.
     Takeovers,
+    /// With quotas: the quota stays as it is, so regions keep standing allotments. They are cut off for longer
+    /// than their cover, or lose their data, while the others need more.
+    StandingAllotments,
 }
 
 impl FaultProfile {
@@ -48,6 +51,10 @@ impl FaultProfile {
         if rng.percent(40) { rng.pick(&[Self::TwoPrimaries, Self::Takeovers]) } else { Self::random(rng) }
     }
 
+    pub fn random_with_quotas(rng: &SimRng) -> Self {
+        if rng.percent(25) { Self::StandingAllotments } else { Self::random(rng) }
+    }
+
     /// The profile that exposes `bug`, if the others rarely do.
     pub fn to_catch(bug: Bug) -> Option<Self> {
         Some(match bug {
@@ -62,6 +69,9 @@ impl FaultProfile {
                 Self::RacingChanges
             }
             Bug::NoFence => Self::SlowStores,
+            Bug::StandingBeyondCover | Bug::StandingReducedAtOnce | Bug::StandingAfterLoss => {
+                Self::StandingAllotments
+            }
             Bug::NoFailoverGrace
             | Bug::LostLeasesEndAtOnce
             | Bug::LeaseResumedAfterLoss
@@ -83,6 +93,7 @@ impl FaultProfile {
             Self::SlowStores => "slow stores",
             Self::TwoPrimaries => "stores with two primaries",
             Self::Takeovers => "a standby that takes over",
+            Self::StandingAllotments => "standing allotments in regions that are cut off or lose their data",
         }
     }
 
@@ -90,7 +101,7 @@ impl FaultProfile {
     pub fn fault_gap_max_millis(self, rng: &SimRng) -> i64 {
         match self {
             Self::Mixed => rng.pick(&[500, 3_000, 8_000]),
-            Self::TwoPrimaries | Self::Takeovers => rng.pick(&[20_000, 60_000]),
+            Self::TwoPrimaries | Self::Takeovers | Self::StandingAllotments => rng.pick(&[20_000, 60_000]),
             _ => rng.pick(&[3_000, 8_000, 30_000]),
         }
     }

@@ -13,7 +13,7 @@ use super::store::route::Route;
 use super::store::server::StoreServer;
 use quorate::limiter::Decide as _;
 use quorate::quota::amount::{Micros, Tokens};
-use quorate::quota::bucket::{BucketId, InitialLevel, ReserveShape};
+use quorate::quota::bucket::{BucketId, Initial, InitialLevel, ReserveShape};
 use quorate::quota::calendar::Window;
 use quorate::quota::matching::{Request, Subject};
 use quorate::quota::policy::RegionName;
@@ -54,7 +54,7 @@ pub struct Region {
 pub struct UsableReserve {
     pub server: Arc<StoreServer>,
     pub shape: ReserveShape,
-    pub initial: Option<InitialLevel>,
+    pub initial: Initial,
 }
 
 impl std::fmt::Debug for Region {
@@ -218,7 +218,7 @@ impl Region {
         let daemon = self.daemon()?;
         let read = daemon.machine.run(async {
             let (active, time) = (daemon.core.active(), daemon.core.time());
-            let (now, initial) = (time.now()?, time.initial_level(window)?);
+            let (now, initial) = (time.now()?, time.kept(window)?);
             let take = active.policy(policy)?.take_in((window, now), initial, bucket, Tokens::ZERO);
             let taken = daemon.store.take(take).await.ok()?;
             taken.outcomes.first()?.as_bucket().map(|held| held.cap - held.level)
@@ -273,7 +273,7 @@ impl Region {
             let reserve = UsableReserve {
                 server: daemon.store.route.server(),
                 shape: found.shape,
-                initial: found.initial,
+                initial: found.initial.into(),
             };
             match servers.iter_mut().find(|known| Arc::ptr_eq(&known[0].server, &reserve.server)) {
                 Some(known) => known.push(reserve),

@@ -20,6 +20,7 @@ use super::outcome::{Counts, Outcome};
 use super::phase::{FAULTS_END, Phase};
 use super::policies::base::Target;
 use super::policies::{permits, quotas};
+use super::profile::FaultProfile;
 use super::region::{Region, UsableReserve};
 use super::steady::run_steady;
 use super::violation::Violation;
@@ -83,7 +84,7 @@ async fn drive(world: Arc<World>) -> Option<Violation> {
         tokio::spawn(isolate_regions(Arc::clone(&world)));
         tokio::spawn(churn_policy(Arc::clone(&world), permits::CHURN));
     }
-    if world.options.quotas {
+    if world.options.quotas && world.profile != FaultProfile::StandingAllotments {
         tokio::spawn(churn_policy(Arc::clone(&world), quotas::CHURN));
     }
     if world.options.resets {

@@ -51,8 +51,10 @@ impl Setup {
             6..8 => 5,
             _ => rng.index(8) + 2,
         });
-        let profile = options.profile.unwrap_or_else(|| {
-            if options.replicas { FaultProfile::random_with_replicas(rng) } else { FaultProfile::random(rng) }
+        let profile = options.profile.unwrap_or_else(|| match options {
+            Options { replicas: true, .. } => FaultProfile::random_with_replicas(rng),
+            Options { quotas: true, .. } => FaultProfile::random_with_quotas(rng),
+            _ => FaultProfile::random(rng),
         });
         let drift_ppm = rng.pick(&[0, 10_000, 10_000, 10_000]);
         // Sometimes add a region that can join later.
@@ -61,7 +63,12 @@ impl Setup {
         let mut policies: Vec<Policy> =
             (0..rng.int(1, 2)).map(|i| buckets::random(rng, profile, &format!("p{i}"), &names)).collect();
         if options.quotas {
-            policies.push(quotas::random(rng, &names));
+            let stands = profile == FaultProfile::StandingAllotments;
+            policies.push(if stands {
+                quotas::with_standing_allotments(rng)
+            } else {
+                quotas::random(rng, &names)
+            });
         }
         if options.replicas {
             policies.iter_mut().for_each(|policy| vary_for_replicas(rng, policy));

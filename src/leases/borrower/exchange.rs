@@ -8,14 +8,14 @@ use super::types::{Holding, LeasePlan, LeaseUpdate, PreparedBucket, RequestConte
 use crate::bugs::{Bug, planted};
 use crate::pool::{LeaseRecord, LeaseRequest, Op, RateRequest, Tenure, WindowLeaseRequest};
 use crate::quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
-use crate::quota::bucket::{ALLOTMENT_DEADLINE, Lease, Liveness};
+use crate::quota::bucket::{Lease, LeaseEnd, Liveness};
 use crate::quota::lease_times::LEASE_MAX;
 
 /// The least time between two lease requests, unless callers wait for the second.
 const GAP_MIN: Micros = Micros::millis(200);
 /// The longest backoff after lease requests that brought nothing.
 const GAP_MAX: Micros = Micros::seconds(2);
-/// The most lease requests that skip the spacing without a [`PAUSE`] in between.
+/// The most lease requests that follow an answer without that spacing, and without a [`PAUSE`] in between.
 const EARLY_MAX: u8 = 4;
 const PAUSE: Micros = Micros::millis(500);
 /// A lease request without an answer is superseded after this time, which doubles up to [`TIMEOUT_MAX`].
@@ -202,30 +202,30 @@ impl Exchange {
     pub(super) fn next_chance(&self, s: &Situation<'_>, plan: &LeasePlan) -> Micros {
         let Some(sent) = self.sent else { return s.now };
         let age = s.now - self.requested_at;
-        let may_hurry = plan.is_urgent && (self.early < EARLY_MAX || age >= PAUSE);
         if let Some(timeout_at) = self.timeout_at() {
-            // A crowd has grown beyond a request that has only just left, or callers have come after one that
-            // brings them nothing.
-            let is_outgrown = self.has_just_left(s)
-                && plan.want > sent.want.percent(110)
-                && plan.waiting.mul_div(s.rtt.0, age.max(s.rtt.percent(10)).0) > sent.want;
-            // The first of a flood's requests showed too little of its demand.
-            let is_understated = self.has_just_left(s)
-                && !sent.serves_waiting
-                && self.early < EARLY_MAX
-                && plan.asks_more
-                && plan.shortfall > sent.want + sent.want;
-            let supersedes = is_understated
-                || plan.serves_waiting
-                    && (plan.is_urgent && is_outgrown || may_hurry && !sent.serves_waiting);
             // The local pool has applied an entry that the request should have preceded.
             let is_lost = age - s.stamp_age > PAUSE.max(s.rtt.percent(300));
-            return if supersedes || is_lost { s.now } else { timeout_at };
+            return if self.supersedes(s, plan, sent) || is_lost { s.now } else { timeout_at };
         }
-        if may_hurry && !sent.is_void {
+        if plan.is_urgent && !sent.is_void && (self.early < EARLY_MAX || age >= PAUSE) {
             return s.now;
         }
         self.requested_at + if plan.asks_more { self.gap.max(GAP_MIN) } else { GAP_MIN }
+    }
+
+    /// Whether `plan` should replace the request in flight. That ends by itself: the new request serves
+    /// waiting requests, or is larger and follows within half a round trip.
+    fn supersedes(&self, s: &Situation<'_>, plan: &LeasePlan, sent: Sent) -> bool {
+        let age = (s.now - self.requested_at).max(s.rtt.percent(10));
+        let has_grown = if sent.serves_waiting {
+            let crowd = plan.waiting.mul_div(s.rtt.0, age.0);
+            plan.is_urgent && plan.serves_waiting && crowd > sent.want
+        } else {
+            // The first of a flood's requests shows too little of its demand.
+            plan.asks_more && plan.shortfall > sent.want + sent.want
+        };
+        let is_newly_awaited = plan.is_urgent && plan.serves_waiting && !sent.serves_waiting;
+        is_newly_awaited || has_grown && plan.want > sent.want.percent(110) && self.has_just_left(s)
     }
 
     /// Reports what the store has kept, under the next `seq`.
@@ -283,10 +283,8 @@ impl Exchange {
         if self.in_flight().is_some() && age >= self.timeout {
             self.timeout = (self.timeout + self.timeout).min(TIMEOUT_MAX);
         }
-        let is_early = self.sent.is_some() && age < self.gap.max(GAP_MIN);
-        // A crowd that outgrows request after request must be able to ask once more after the answer.
-        let counts = is_early && !(self.in_flight().is_some() && self.early >= EARLY_MAX - 1);
-        self.early = if age >= PAUSE { 0 } else { self.early }.saturating_add(counts.into());
+        let is_early = self.sent.is_some() && self.in_flight().is_none() && age < self.gap.max(GAP_MIN);
+        self.early = if age >= PAUSE { 0 } else { self.early }.saturating_add(is_early.into());
         let &LeasePlan { want, asks_more, serves_waiting, .. } = plan;
         self.sent =
             Some(Sent { store_time: context.store_now, want, asks_more, serves_waiting, is_void: false });
@@ -350,26 +348,18 @@ impl Exchange {
     ) -> Option<Lease> {
         let (before, read) = (std::mem::take(&mut self.held), self.read);
         let (rate, burst) = record.offer();
-        let lease = Lease {
-            seq: record.seq,
-            push: record.push,
-            granted: record.granted,
-            burst,
-            rate: rate.discount(DRIFT_PPM),
-            deadline: ALLOTMENT_DEADLINE,
-            stays_in: None,
-        };
         match record.tenure {
             Tenure::Allotment => {
                 self.held.burst = before.burst + tokens;
-                Some(lease)
+                Some(record.lease(LeaseEnd::WithWindow))
             }
             Tenure::Stays(incarnation) => {
                 let liveness = liveness.filter(|liveness| liveness.incarnation == incarnation)?;
                 self.held = Held { rate, burst, timed: None };
                 // The store's fence must outlast the deadline, or a late install could add its tokens twice.
-                let deadline = liveness.until.min(read.store_time + LEASE_MAX);
-                Some(Lease { deadline, stays_in: self.held.is_any().then_some(incarnation), ..lease })
+                let until = liveness.until.min(read.store_time + LEASE_MAX);
+                let stays = LeaseEnd::WithLiveness(Liveness { until, ..liveness });
+                Some(record.lease(if self.held.is_any() { stays } else { LeaseEnd::At(until) }))
             }
             Tenure::Timed(length) => {
                 let late = if planted(Bug::LeaseFromReply) { now - read.requested_at } else { Micros::ZERO };
@@ -378,7 +368,7 @@ impl Exchange {
                 let (until, deadline) = kept.unwrap_or((read.requested_at + lasts, read.store_time + lasts));
                 (now < until).then(|| {
                     self.held = Held { rate, burst, timed: Some((until, deadline)) };
-                    Lease { deadline, ..lease }
+                    record.lease(LeaseEnd::At(deadline))
                 })
             }
         }

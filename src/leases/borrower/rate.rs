@@ -7,7 +7,7 @@
 //! | sees a claim of another | gives back what exceeds its fair share, and spare tokens; everything if it is idle |
 //! | is below half of its bucket | takes half of what is free, or more if requests wait |
 //! | is about to run out, and finds nothing free | claims spare tokens and its fair share |
-//! | is idle | shrinks its lease to half of the pool, or less if the bucket refills slowly |
+//! | is idle | shrinks its lease to half of the pool or to one request, or less if the bucket refills slowly |
 
 use super::outlook::{Advice, IDLE_AFTER, Outlook};
 use super::types::{Chore, Holding, LeasePlan};
@@ -184,11 +184,11 @@ impl<'a> Planner<'a> {
         released.is_positive().then_some(LeasePlan { is_urgent: tokens.is_positive(), ..plan })
     }
 
-    /// Whether callers have stopped, or come too rarely to need a lease.
+    /// Whether callers have stopped, or come too rarely to need a lease, and have left no debt for it to pay.
     fn is_unused(&self) -> bool {
         let o = self.o;
         let is_rare = o.demand.during(TURN) < o.largest_cost.percent(25) && o.s.now >= o.last_demand + TURN;
-        o.s.queued == Tokens::ZERO && (is_rare || o.demand == Rate::ZERO)
+        o.s.queued == Tokens::ZERO && !o.s.debt().is_positive() && (is_rare || o.demand == Rate::ZERO)
     }
 
     /// The smallest leased burst that is of use.
@@ -327,10 +327,8 @@ impl<'a> Planner<'a> {
     fn rest(&self) -> Option<LeasePlan> {
         let (o, whole) = (self.o, self.view.whole.1);
         let most = if self.is_slow { o.idle_stock(whole) } else { whole };
-        let most = most.min(whole.percent(50));
-
-        let is_useless =
-            o.s.share.burst + most < o.largest_cost || self.is_scattered && self.spare() < o.largest_cost;
+        let most = most.min(o.s.share.idle_lease(whole, o.largest_cost));
+        let is_useless = self.is_scattered && self.spare() < o.largest_cost;
         let most = if is_useless { Tokens::ZERO } else { most };
         let is_idle = o.s.now >= self.idle_at() && !o.s.debt().is_positive() && !self.is_refilling();
         let shrunk = || if self.is_slow { self.keep(most, Tokens::MAX) } else { self.shrink_to(most) };
@@ -346,10 +344,10 @@ impl<'a> Planner<'a> {
 
     /// Whether the lease is about to bring the request that a denied caller was promised.
     fn is_refilling(&self) -> bool {
-        let can_be_halved = self.o.s.share.burst + self.view.whole.1.percent(50) >= self.o.largest_cost;
+        let is_kept = self.o.s.share.idle_lease(self.view.whole.1, self.o.largest_cost).is_positive();
         let lacks = self.o.largest_cost - self.o.s.level;
         let is_coming = lacks.is_positive() && (self.o.s.share.rate + self.rate).during(FILL_MAX) >= lacks;
-        can_be_halved && !self.is_slow && self.burst.is_positive() && is_coming
+        is_kept && !self.is_slow && self.burst.is_positive() && is_coming
     }
 
     /// Whether other regions may still return tokens for the requests that wait.

@@ -2,7 +2,7 @@ use super::*;
 use crate::limiter::Decide as _;
 use crate::limiter::demand::RequestState;
 use crate::limiter::testing::{Region, policy};
-use crate::quota::bucket::DebtRule;
+use crate::quota::bucket::{DebtRule, Initial, InitialLevel, Refill};
 use crate::quota::matching::{Request, Subject};
 use crate::quota::policy::{Mode, Policy};
 use crate::quota::verdict::Reason;
@@ -16,14 +16,21 @@ const NOW: Micros = Micros::seconds(5);
 const AT: Micros = Micros::seconds(1_000);
 
 fn charge(cost: Tokens) -> TakeCharge {
-    let shape = ReserveShape { rate: Rate::per_second(10), cap: Tokens::whole(10) };
-    TakeCharge { bucket: BUCKET, shape, initial: None, cost, enforce: true, debt: DebtRule::default() }
+    let shape = ReserveShape::refilling(Rate::per_second(10), Tokens::whole(10));
+    TakeCharge {
+        bucket: BUCKET,
+        shape,
+        initial: Initial::Full,
+        cost,
+        enforce: true,
+        debt: DebtRule::default(),
+    }
 }
 
 /// A store's denial at this level.
 fn denied(level: Tokens) -> Taken {
-    let ReserveShape { rate, cap } = charge(Tokens::ZERO).shape;
-    let result = TakenCharge { fits: false, level, rate, cap };
+    let shape = charge(Tokens::ZERO).shape;
+    let result = TakenCharge { fits: false, level, rate: shape.rate(), cap: shape.cap };
     Taken { allowed: false, now: AT, outcomes: vec![ChargeOutcome::Bucket(result)] }
 }
 
@@ -95,9 +102,9 @@ fn an_entry_matches_only_the_same_bucket_and_shape() {
         level(&denials, &other, Micros::ZERO)
     };
     assert!(other(&|_| ()).is_some());
-    assert_eq!(other(&|c| c.shape.rate = Rate::per_second(11)), None);
+    assert_eq!(other(&|c| c.shape.refill = Refill::At(Rate::per_second(11))), None);
     assert_eq!(other(&|c| c.shape.cap = Tokens::whole(9)), None);
-    assert_eq!(other(&|c| c.initial = Some(InitialLevel::default())), None);
+    assert_eq!(other(&|c| c.initial = Initial::Level(InitialLevel::default())), None);
     assert_eq!(other(&|c| c.bucket = BucketId([8; 16])), None);
     // Another bucket in the same slot.
     assert_eq!(other(&|c| c.bucket.0[15] = 0), None);
@@ -123,8 +130,8 @@ fn an_answer_in_flight_during_invalidation_is_not_cached() {
 }
 
 #[test]
-fn the_cache_takes_272_kib() {
-    assert_eq!(size_of::<Slot>() * SHARDS * SLOTS, 272 << 10);
+fn the_cache_takes_288_kib() {
+    assert_eq!(size_of::<Slot>() * SHARDS * SLOTS, 288 << 10);
 }
 
 fn split(name: &str) -> Policy {

@@ -25,7 +25,6 @@ use crate::pool::ledger::{Ledger, Sender};
 use crate::pool::record::{LeaseFlags, LeaseRecord, Need, Tenure};
 use crate::quota::amount::{Micros, Tokens};
 
-use crate::quota::limit::spike_allotment;
 use crate::quota::policy::Share;
 
 /// Only regions that sent a lease request this recently count for fair shares. An active region requests a
@@ -35,6 +34,13 @@ const ACTIVE_WINDOW: Micros = Micros::seconds(10);
 /// An unmet shortfall counts for this long. By then the callers have given up or the region has requested
 /// again.
 const SHORTFALL_TTL: Micros = Micros::seconds(1);
+/// A spike allotment never exceeds this percentage of the remaining quota.
+const SPIKE_CEILING_PERCENT: i64 = 80;
+/// The usual spike allotment. It is small, so a region that is partitioned right afterwards strands few
+/// tokens.
+const SPIKE_USUAL_PERCENT: i64 = 12;
+/// A spike allotment covers at least this many requests, if the ceiling allows.
+const SPIKE_REQUESTS_MIN: i64 = 64;
 
 /// Frees the tokens that the region no longer holds and allots what it needs. Of a budget, which is a quota
 /// with long windows, a region gets no more than it asks for.
@@ -196,4 +202,11 @@ pub(in crate::pool) fn unmet_demand(ledger: &Ledger, record: &LeaseRecord) -> To
     }
     let recent = record.is_allotment() && ledger.at - record.requested_at < SHORTFALL_TTL;
     if recent { record.need.wanted() } else { Tokens::ZERO }
+}
+
+/// The most of a quota's `remaining` tokens that the pool allots to a lone requesting region, beyond the
+/// needs of its waiting requests. The surplus covers a spike that may have just begun.
+fn spike_allotment(remaining: Tokens, largest_cost: Tokens) -> Tokens {
+    let floor = Tokens(largest_cost.0.saturating_mul(SPIKE_REQUESTS_MIN));
+    remaining.percent(SPIKE_CEILING_PERCENT).min(remaining.percent(SPIKE_USUAL_PERCENT).max(floor))
 }

@@ -26,21 +26,8 @@ pub(in crate::pool) fn answer(
     reset: Option<&Reset>,
 ) -> Option<Answer> {
     let plain = without_debt(request, capacity).filter(|_| capacity.feature_level >= TRACKS_DEBTS);
-    let answer = answer_plain(capacity, ledger, plain.as_ref().unwrap_or(request), sender, reset)?;
-    if plain.is_some() && sender.is_active {
-        ledger.note_debt(request.region, -request.want);
-    }
-    Some(answer)
-}
-
-/// Like [`answer`], for a request without a debt.
-fn answer_plain(
-    capacity: &PoolCapacity<'_>,
-    ledger: &mut Ledger,
-    request: &LeaseRequest,
-    sender: Sender,
-    reset: Option<&Reset>,
-) -> Option<Answer> {
+    let debt = plain.as_ref().filter(|_| sender.is_active).map(|_| -request.want);
+    let request = plain.as_ref().unwrap_or(request);
     let now = ledger.at;
     let before = ledger.level.tokens;
     let released = ledger.release(capacity, request, sender)?;
@@ -92,6 +79,7 @@ fn answer_plain(
     } else {
         Ok(())
     };
+    debt.into_iter().for_each(|debt| ledger.note_debt(request.region, debt));
     Some(Answer { regions, balance })
 }
 

@@ -5,9 +5,9 @@ use crate::pool::capacity::PoolCapacity;
 use crate::pool::entry::NameDataset;
 use crate::pool::ledger::Ledger;
 use crate::pool::legacy::loans::BucketLoans;
-use crate::pool::policies::slot::KEEPS_UNSPENT;
+use crate::pool::policies::slot::{KEEPS_UNSPENT, PolicySlot};
 use crate::pool::record::LeaseRecord;
-use crate::pool::state::capacity_of;
+
 use crate::pool::windows::Windows;
 use crate::quota::amount::{Level, Micros};
 use crate::quota::bucket::BucketId;
@@ -61,48 +61,32 @@ impl Pool {
     /// Examines the next `count` ledgers. Evicts idle ones that are at least as full as a new ledger, and
     /// those whose window has ended.
     pub(super) fn evict(&mut self, count: usize) {
-        let (cluster_time, feature_level) =
-            (self.cluster_time(self.raft_time).unwrap_or_default(), self.feature_level());
-        let mut idle = Vec::new();
-        let mut last = None;
-        for (id, ledger) in self.buckets.after_mut(self.evict_after).take(count) {
+        let (now, after, feature_level) = (self.raft_time, self.evict_after, self.feature_level());
+        let cluster_time = self.cluster_time(now).unwrap_or_default();
+        let (mut idle, mut last) = (Vec::new(), None);
+        let (ledgers, windows, capacities) = self.ledgers_mut();
+        for (id, ledger) in ledgers.after_mut(after).take(count) {
             last = Some(*id);
-            let Some(slot) = self.policies.slot(ledger.policy) else { continue };
-            let capacity = capacity_of(
-                &self.windows,
-                &self.corrections,
-                (&self.loans, self.term),
-                &self.liveness,
-                slot,
-                *id,
-            );
-            let Some(capacity) = capacity else { continue };
-            Windows::rebase(self.windows.get_mut(id), &capacity, ledger);
-            ledger.advance(&capacity, self.raft_time);
-            if let Some(open) = self.windows.get(*id) {
-                let ended = open.window.end <= cluster_time;
-                if ended {
-                    ledger.clear_debts();
-                }
-                let full = ledger.level.tokens >= capacity.burst && !self.corrections.has_adjusted(id);
-                let over = ended || full;
-                // After a window ends, the pool refuses its requests and regions cannot spend its tokens.
-                let evict_immediately = ended && feature_level >= NameDataset::FEATURE_LEVEL;
-                if evict_immediately || ledger.records.is_empty() && over && !ledger.frozen {
-                    idle.push(*id);
-                }
+            let slot = capacities.policies.slot(ledger.policy);
+            let Some((slot, capacity)) = slot.zip(capacities.of(windows, ledger.policy, *id)) else {
                 continue;
+            };
+            Windows::rebase(windows.get_mut(id), &capacity, ledger);
+            ledger.advance(&capacity, now);
+            let has_ended = windows.get(*id).map(|open| open.window.end <= cluster_time);
+            if has_ended == Some(true) {
+                ledger.clear_debts();
             }
-            let mut initial = slot.initial_ledger.clone();
-            initial.advance(&PoolCapacity { loans: BucketLoans::default(), ..capacity }, self.raft_time);
-            let amount = |level: Level| (level.tokens, level.remainder);
-            let mut if_evicted = amount(initial.level);
-            if feature_level >= KEEPS_UNSPENT && !capacity.permits {
-                // Evicting a ledger that an unsettled change has emptied would refill it.
-                if_evicted = if_evicted.max(amount(slot.unspent(self.raft_time)));
-            }
-            let full = amount(ledger.level) >= if_evicted;
-            if ledger.records.is_empty() && full && !ledger.frozen {
+            let is_as_new = match has_ended {
+                Some(true) => true,
+                Some(false) => {
+                    ledger.level.tokens >= capacity.burst && !capacities.corrections.has_adjusted(id)
+                }
+                None => is_as_full_as_new(ledger, slot, capacity, (now, feature_level)),
+            };
+            // After a window ends, the pool refuses its requests and regions cannot spend its tokens.
+            let is_over = has_ended == Some(true) && feature_level >= NameDataset::FEATURE_LEVEL;
+            if is_over || is_as_new && ledger.records.is_empty() && !ledger.frozen {
                 idle.push(*id);
             }
         }
@@ -113,4 +97,22 @@ impl Pool {
             self.corrections.forget(&id);
         }
     }
+}
+
+/// Whether a ledger without a window holds at least what a new one would.
+fn is_as_full_as_new(
+    ledger: &Ledger,
+    slot: &PolicySlot,
+    capacity: PoolCapacity<'_>,
+    (now, feature_level): (Micros, u32),
+) -> bool {
+    let mut initial = slot.initial_ledger.clone();
+    initial.advance(&PoolCapacity { loans: BucketLoans::default(), ..capacity }, now);
+    let amount = |level: Level| (level.tokens, level.remainder);
+    let mut if_evicted = amount(initial.level);
+    if feature_level >= KEEPS_UNSPENT && !capacity.permits {
+        // Evicting a ledger that an unsettled change has emptied would refill it.
+        if_evicted = if_evicted.max(amount(slot.unspent(now)));
+    }
+    amount(ledger.level) >= if_evicted
 }

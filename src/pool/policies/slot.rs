@@ -183,7 +183,7 @@ impl PolicySlot {
         let share = self.usable(region)?;
         let initial = self.initial_levels.get(usize::from(region.0)).copied()??;
         let mut level = Level::new(initial.level);
-        level.accrue(share.shape().rate, raft_time - initial.at, share.cap());
+        level.accrue(share.shape().rate(), raft_time - initial.at, share.cap());
         (level.tokens < share.cap()).then_some(initial)
     }
 

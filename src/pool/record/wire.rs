@@ -2,8 +2,11 @@
 
 use super::{LeaseRecord, OrphanedLease, Tenure};
 use crate::quota::amount::Micros;
-use crate::quota::bucket::{ALLOTMENT_DEADLINE, Incarnation};
+use crate::quota::bucket::{EXACT_MAX, Incarnation};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+/// The length of an allotment.
+const ENDLESS: Micros = Micros(EXACT_MAX);
 
 /// The first two variants encode like an `Option` of the orphaned lease.
 #[derive(Serialize, Deserialize)]
@@ -19,7 +22,7 @@ impl Serialize for LeaseRecord {
         let plain = orphan.map_or(Tail::Plain, Tail::Orphan);
         let (length, tail) = match self.tenure {
             Tenure::Timed(length) => (Micros(length.into()), plain),
-            Tenure::Allotment => (ALLOTMENT_DEADLINE, plain),
+            Tenure::Allotment => (ENDLESS, plain),
             Tenure::Stays(incarnation) => (Micros::ZERO, Tail::Stays(orphan, incarnation)),
         };
         let identity = (self.region, self.state, self.push, self.epoch, self.seq);
@@ -35,7 +38,7 @@ impl<'de> Deserialize<'de> for LeaseRecord {
         let (region, state, push, epoch, seq) = identity;
         let (burst, rate, offer_burst, offer_rate, granted) = amounts;
         let (requested_at, demand, need, largest_cost) = advice;
-        let timed = if ALLOTMENT_DEADLINE == length { Tenure::Allotment } else { Tenure::timed(length) };
+        let timed = if ENDLESS == length { Tenure::Allotment } else { Tenure::timed(length) };
         let (tenure, orphan) = match tail {
             Tail::Plain => (timed, None),
             Tail::Orphan(orphan) => (timed, Some(orphan)),

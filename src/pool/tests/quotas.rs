@@ -97,6 +97,19 @@ fn lost_requests_and_answers_lose_no_tokens() {
 }
 
 #[test]
+fn a_region_gets_no_allotment_until_it_has_named_its_dataset() {
+    let mut pool = QuotaCluster::new(without_reserve(1_000), 1);
+    let held = pool.request(A, 1, 0, 200).unwrap();
+    pool.apply(vec![Op::Join(Join { region: A, previous: 1, nonce: 2 })]);
+    // Without this total the lease loop prepares no request either.
+    assert_eq!(pool.0.allotment(BUCKET, A, 2), None);
+    assert_eq!((pool.request(A, 2, 0, 200), pool.left()), (None, 1_000 - held));
+    pool.apply(vec![Op::NameDataset(NameDataset { region: A, nonce: 2, data: 1 })]);
+    assert_eq!(pool.0.allotment(BUCKET, A, 2), Some(Tokens::whole(held)));
+    assert!(pool.request(A, 3, held, 200).is_some_and(|total| total > held));
+}
+
+#[test]
 fn an_allotment_survives_a_restart_but_not_data_loss() {
     let mut pool = QuotaCluster::new(without_reserve(1_000), 1);
     let had = pool.request(A, 1, 0, 200).unwrap();

@@ -5,7 +5,7 @@
 
 use super::shape::{KEEP_MAX, ReserveShape};
 use crate::quota::amount::{Level, Micros, Tokens};
-use crate::quota::calendar::Window;
+
 use crate::quota::lease_times::LOAN_LENGTH;
 use serde::{Deserialize, Serialize};
 
@@ -47,7 +47,7 @@ impl DatasetOrigin {
         let from = self.refills_from();
         match initial {
             Some(initial) if initial.at > from => {
-                let refilled = shape.rate.during(initial.at.min(now) - from).or_zero();
+                let refilled = shape.rate().during(initial.at.min(now) - from).or_zero();
                 Some(InitialLevel { level: initial.level.min(refilled), at: initial.at })
             }
             _ => Some(InitialLevel { level: Tokens::ZERO, at: from }),
@@ -59,19 +59,93 @@ impl DatasetOrigin {
     /// Leases and refunds can fill a stored bucket sooner. Evicting it before this time would lose tokens.
     #[must_use]
     pub fn absent_full_at(self, shape: ReserveShape, initial: Option<InitialLevel>) -> Micros {
-        if !shape.rate.is_positive() || self.full && initial.is_none() {
+        if !shape.rate().is_positive() || self.full && initial.is_none() {
             return Micros::ZERO;
         }
         let after_loss = (!self.full).then(|| InitialLevel { level: Tokens::ZERO, at: self.refills_from() });
         let full_at = |from: Option<InitialLevel>| {
             let from = from?;
-            Some(from.at + shape.rate.time_for(shape.cap - from.level)?.min(KEEP_MAX))
+            Some(from.at + shape.rate().time_for(shape.cap - from.level)?.min(KEEP_MAX))
         };
         full_at(after_loss).max(full_at(initial)).unwrap_or_default()
     }
 }
 
-/// The state of an absent bucket, one that the store does not hold.
+/// What a store assumes of a bucket that it does not hold.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Initial {
+    /// A token bucket that only data loss can have lowered.
+    #[default]
+    Full,
+    /// A token bucket after a policy change.
+    Level(InitialLevel),
+    /// A quota's bucket.
+    Window(KeptWindow),
+}
+
+impl From<Option<InitialLevel>> for Initial {
+    fn from(level: Option<InitialLevel>) -> Self {
+        level.map_or(Self::Full, Self::Level)
+    }
+}
+
+impl Initial {
+    #[must_use]
+    pub fn level(self) -> Option<InitialLevel> {
+        if let Self::Level(level) = self { Some(level) } else { None }
+    }
+
+    #[must_use]
+    pub fn window(self) -> Option<KeptWindow> {
+        if let Self::Window(window) = self { Some(window) } else { None }
+    }
+
+    /// Converts a window to the store's clock, which is `ahead` of the daemon's monotonic clock.
+    #[must_use]
+    pub fn on_store_clock(self, ahead: Micros) -> Self {
+        let Self::Window(KeptWindow { start, end }) = self else { return self };
+        let start = if let WindowStart::At(at) = start { WindowStart::At(at + ahead) } else { start };
+        Self::Window(KeptWindow { start, end: end + ahead })
+    }
+}
+
+/// A quota's window as a store must know it. The times are on the daemon's monotonic clock until a call is
+/// sent, because a window can outlive a session, and the next store may have another clock.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct KeptWindow {
+    pub start: WindowStart,
+    /// The store may evict the window's buckets after this.
+    pub end: Micros,
+}
+
+/// Tells whether an absent bucket of a window is unused, and so full. Otherwise it is empty.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WindowStart {
+    /// No earlier than this. It is unused if the store's dataset has recorded everything since.
+    At(Micros),
+    /// The window has lasted so long that the store may have evicted a used bucket.
+    LongAgo,
+    /// The region's account of the bucket knows what was spent in other datasets.
+    Accounted,
+}
+
+impl KeptWindow {
+    #[must_use]
+    pub const fn between(start: Micros, end: Micros) -> Self {
+        Self { start: WindowStart::At(start), end }
+    }
+
+    /// Whether a bucket that this dataset does not hold is unused. Takes times on the store's clock.
+    pub(super) fn is_recorded_by(self, dataset: DatasetOrigin) -> bool {
+        match self.start {
+            WindowStart::At(start) => start > Micros::ZERO && (dataset.full || start > dataset.start),
+            WindowStart::LongAgo => false,
+            WindowStart::Accounted => true,
+        }
+    }
+}
+
+/// The state of an absent token bucket that is not full.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InitialLevel {
     pub level: Tokens,
@@ -103,45 +177,22 @@ impl InitialLevel {
             return before;
         }
         // At rate 0 a bucket that is not full does not expire.
-        let fill = old.rate.time_for(old.cap).map_or(Micros::ZERO, |t| t.min(KEEP_MAX));
-        let fill = if lent && old.rate.is_positive() { fill + LOAN_LENGTH } else { fill };
+        let fill = old.rate().time_for(old.cap).map_or(Micros::ZERO, |t| t.min(KEEP_MAX));
+        let fill = if lent && old.rate().is_positive() { fill + LOAN_LENGTH } else { fill };
         let scaled = |level: Tokens| {
-            if new.rate < old.rate { level.mul_div(new.rate.0, old.rate.0) } else { level }
+            if new.rate() < old.rate() { level.mul_div(new.rate().0, old.rate().0) } else { level }
         };
         let (level, from) = match before {
             None => (scaled(old.cap), now),
             // Every bucket that could expire early after the previous change has expired.
             Some(initial) if initial.at <= now => {
                 let mut level = Level::new(initial.level.min(old.cap));
-                level.accrue(old.rate, now - initial.at, old.cap);
+                level.accrue(old.rate(), now - initial.at, old.cap);
                 (level.tokens.min(scaled(old.cap)), now)
             }
             Some(initial) => (scaled(initial.level.min(old.cap)), initial.at),
         };
         (level < new.cap).then_some(Self { level, at: from + fill })
-    }
-
-    /// Encodes a quota window for the store: `at` carries its start and `level` its end. Both are on the
-    /// daemon's monotonic clock (see [`Self::on_store_clock`]).
-    ///
-    /// An absent bucket is full if its window began after the store's dataset did, or if the dataset is
-    /// [`DatasetOrigin::full`]. Otherwise its spending is unknown and it is empty. It is also empty if the
-    /// start is not after 1970 on the store's clock: the store may have evicted an overlong window. The store
-    /// may evict the bucket when the window ends.
-    #[must_use]
-    pub const fn of_window(window: Window) -> Self {
-        Self { level: Tokens(window.end.0), at: window.start }
-    }
-
-    /// Converts a window to the store's clock, which is `ahead` of the daemon's monotonic clock. Only windows
-    /// use the daemon's clock, because they can outlive a session and the next store may have a different
-    /// clock.
-    #[must_use]
-    pub fn on_store_clock(self, shape: ReserveShape, ahead: Micros) -> Self {
-        if !shape.is_windowed() {
-            return self;
-        }
-        Self { level: Tokens(self.level.0.saturating_add(ahead.0)), at: self.at + ahead }
     }
 
     /// Converts to another clock, which reads `to` when the current clock reads `from`.

@@ -57,10 +57,10 @@ impl AbsentLevel {
         if shape == self.shape {
             return Self { part, level, ..self };
         }
-        let fastest = if keeps_part { shape.rate.max(self.shape.rate) } else { shape.rate };
+        let fastest = if keeps_part { shape.rate().max(self.shape.rate()) } else { shape.rate() };
         let after =
             |level, rate| Some(self.worst_bucket(level, rate, when)).filter(|worst| worst.level < shape.cap);
-        Self { shape, part, level: after(level, fastest), if_moved: after(self.if_moved, shape.rate) }
+        Self { shape, part, level: after(level, fastest), if_moved: after(self.if_moved, shape.rate()) }
     }
 
     /// The least that an absent bucket holds if buckets count as refilling at `rate` from the change on.
@@ -70,14 +70,14 @@ impl AbsentLevel {
     fn worst_bucket(&self, before: Option<InitialLevel>, rate: Rate, when: Change) -> InitialLevel {
         let (old, Change { dataset_origin, now, delay, .. }) = (self.shape, when);
         let at_expiry =
-            |level: Tokens| if rate < old.rate { level.mul_div(rate.0, old.rate.0) } else { level };
+            |level: Tokens| if rate < old.rate() { level.mul_div(rate.0, old.rate().0) } else { level };
         let level = match dataset_origin.initial_level(old, before, now) {
             None => at_expiry(old.cap),
             // Buckets from before an earlier change are still to expire.
             Some(before) if before.at > now => at_expiry(before.level.min(old.cap)),
             Some(before) => {
                 let mut level = Level::new(before.level.min(old.cap));
-                level.accrue(old.rate, now - before.at, old.cap);
+                level.accrue(old.rate(), now - before.at, old.cap);
                 level.tokens.min(at_expiry(old.cap))
             }
         };

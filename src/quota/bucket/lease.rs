@@ -10,14 +10,9 @@
 //! The bucket tracks its net allotment: all tokens allotted minus all returned. The region and the pool
 //! exchange only that total, so a lost message loses no tokens.
 
-use super::shape::EXACT_MAX;
 use crate::quota::amount::{Micros, Rate, Tokens};
 use serde::{Deserialize, Serialize};
 use std::num::NonZeroU32;
-
-/// The sentinel deadline that marks an allotment. An allotment lasts as long as its bucket, which expires
-/// with the window.
-pub const ALLOTMENT_DEADLINE: Micros = Micros(EXACT_MAX);
 
 /// A session's number divided by this is the Raft node id of its region, or 0 if it has none. A restored
 /// cluster has new node ids, so it never inherits a lease that its pool does not count.
@@ -60,6 +55,48 @@ pub struct Liveness {
     pub until: Micros,
 }
 
+/// When a lease ends, in store time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LeaseEnd {
+    At(Micros),
+    /// The lease stays: it lasts until this deadline, or a later one of the same incarnation.
+    WithLiveness(Liveness),
+    /// An allotment lasts as long as its bucket, which expires with the window.
+    WithWindow,
+}
+
+impl Default for LeaseEnd {
+    fn default() -> Self {
+        Self::At(Micros::ZERO)
+    }
+}
+
+impl LeaseEnd {
+    /// The end as far as it is known.
+    #[must_use]
+    pub fn deadline(self) -> Micros {
+        match self {
+            Self::At(until) | Self::WithLiveness(Liveness { until, .. }) => until,
+            Self::WithWindow => Micros::MAX,
+        }
+    }
+
+    #[must_use]
+    pub fn stays(self) -> bool {
+        matches!(self, Self::WithLiveness(_))
+    }
+
+    /// Converts the deadline to another clock.
+    #[must_use]
+    pub fn converted(self, convert: impl FnOnce(Micros) -> Micros) -> Self {
+        match self {
+            Self::At(until) => Self::At(convert(until)),
+            Self::WithLiveness(live) => Self::WithLiveness(Liveness { until: convert(live.until), ..live }),
+            Self::WithWindow => self,
+        }
+    }
+}
+
 /// A lease from the pool, in the form that a store installs in a bucket.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Lease {
@@ -71,10 +108,7 @@ pub struct Lease {
     pub granted: Tokens,
     pub burst: Tokens,
     pub rate: Rate,
-    /// The store time at which the lease ends, unless it stays.
-    pub deadline: Micros,
-    /// Set if the lease stays: it then lasts as long as the [`Liveness`] of this incarnation.
-    pub stays_in: Option<Incarnation>,
+    pub end: LeaseEnd,
 }
 
 impl Lease {
@@ -82,7 +116,7 @@ impl Lease {
     /// bucket, whose [shape](super::ReserveShape::with_standing) brings the tokens.
     #[must_use]
     pub fn standing(tokens: Tokens) -> Self {
-        Self { push: 1, granted: tokens, deadline: ALLOTMENT_DEADLINE, ..Self::default() }
+        Self { push: 1, granted: tokens, end: LeaseEnd::WithWindow, ..Self::default() }
     }
 
     #[must_use]
@@ -100,21 +134,20 @@ pub(super) struct InstalledLease {
     pub(super) granted: Tokens,
     pub(super) burst: Tokens,
     pub(super) rate: Rate,
-    pub(super) deadline: Micros,
-    pub(super) stays_in: Option<Incarnation>,
+    pub(super) end: LeaseEnd,
     /// The latest deadline that any lease of this session has or can get. After it no stale lease can be
     /// installed, so the bucket may forget `seq` and `push`.
     pub(super) fenced_until: Micros,
 }
 
 impl InstalledLease {
-    pub(super) fn empty(session: u64, deadline: Micros, fenced_until: Micros) -> Self {
+    pub(super) fn empty(session: u64, end: LeaseEnd, fenced_until: Micros) -> Self {
         let (granted, burst, rate) = Default::default();
-        Self { session, seq: 0, push: 0, granted, burst, rate, deadline, stays_in: None, fenced_until }
+        Self { session, seq: 0, push: 0, granted, burst, rate, end, fenced_until }
     }
 
     pub(super) fn is_allotment(&self) -> bool {
-        self.deadline == ALLOTMENT_DEADLINE
+        self.end == LeaseEnd::WithWindow
     }
 
     /// The lease as `session` sees it. A session inherits any allotment, and the leases of its own node.

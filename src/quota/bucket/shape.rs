@@ -11,56 +11,76 @@ pub const KEEP_MAX: Micros = Micros::seconds(100 * 365 * 86_400);
 /// Extra time for which a store keeps every bucket. It exceeds all clock tolerances.
 pub const KEEP_MARGIN: Micros = Micros::seconds(10);
 
-/// The rate and capacity of a region's bucket without a lease.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+/// A region's bucket without a lease.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReserveShape {
-    /// The refill rate, discounted for clock drift. A negative number marks a quota.
-    pub rate: Rate,
+    pub refill: Refill,
     /// The capacity, including the overdraft.
     pub cap: Tokens,
 }
 
-impl ReserveShape {
-    /// The sentinel rate that marks the bucket of a quota window.
-    const WINDOWED: Rate = Rate(-1);
+/// How a reserve gets tokens.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Refill {
+    /// A token bucket's rate, discounted for clock drift.
+    At(Rate),
+    /// A quota's window does not refill. The store adds the `standing` allotment to its bucket once.
+    Never { standing: Tokens },
+}
 
-    /// The shape of a quota window's bucket, which never refills.
+impl Default for ReserveShape {
+    fn default() -> Self {
+        Self::refilling(Rate::ZERO, Tokens::ZERO)
+    }
+}
+
+impl ReserveShape {
+    /// The shape of a token bucket.
     #[must_use]
-    pub const fn windowed(cap: Tokens) -> Self {
-        Self { rate: Self::WINDOWED, cap }
+    pub const fn refilling(rate: Rate, cap: Tokens) -> Self {
+        Self { refill: Refill::At(rate), cap }
     }
 
-    /// This shape of a window's bucket, with a standing allotment that the store adds to it once.
+    /// The shape of a quota window's bucket.
+    #[must_use]
+    pub const fn windowed(cap: Tokens) -> Self {
+        Self { refill: Refill::Never { standing: Tokens::ZERO }, cap }
+    }
+
+    /// This shape of a window's bucket, with a standing allotment.
     #[must_use]
     pub fn with_standing(self, tokens: Tokens) -> Self {
-        Self { rate: Self::WINDOWED - Rate(tokens.or_zero().0), ..self }
+        Self { refill: Refill::Never { standing: tokens.or_zero() }, ..self }
     }
 
     /// The inverse of [`Self::with_standing`].
     #[must_use]
     pub fn without_standing(self) -> (Self, Tokens) {
-        let standing = Tokens((Self::WINDOWED - self.clamped().rate).0).or_zero();
-        (Self { rate: self.rate.max(Self::WINDOWED), ..self }, standing)
+        match self.clamped().refill {
+            Refill::At(_) => (self, Tokens::ZERO),
+            Refill::Never { standing } => (Self::windowed(self.cap), standing),
+        }
     }
 
-    /// The rate without the label that 0.2.0 gave a quota's bucket.
     #[must_use]
-    pub fn unlabelled_rate(&self) -> Rate {
-        self.rate.max(Self::WINDOWED)
+    pub fn rate(&self) -> Rate {
+        if let Refill::At(rate) = self.refill { rate } else { Rate::ZERO }
     }
 
-    /// See [`Self::windowed`].
     #[must_use]
     pub fn is_windowed(&self) -> bool {
-        self.rate < Rate::ZERO
+        matches!(self.refill, Refill::Never { .. })
     }
 
-    /// Clamps rate and capacity to `0..=EXACT_MAX`, preserving a quota's negative rate.
+    /// Clamps the amounts to what the scripts hold exactly.
     #[must_use]
     pub fn clamped(self) -> Self {
-        // Keep this a single clamp. At `opt-level = 1`, rustc 1.95 wrongly treats a choice between a negative
-        // number and a clamp to `0..` as non-negative.
-        Self { rate: Rate(self.rate.0.clamp(-EXACT_MAX, EXACT_MAX)), cap: Tokens(clamp_exact(self.cap.0)) }
+        let refill = match self.refill {
+            Refill::At(rate) => Refill::At(Rate(clamp_exact(rate.0))),
+            // The scripts get one more than this.
+            Refill::Never { standing } => Refill::Never { standing: standing.min(Tokens(EXACT_MAX - 1)) },
+        };
+        Self { refill, cap: Tokens(clamp_exact(self.cap.0)) }
     }
 }
 

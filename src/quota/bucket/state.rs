@@ -1,7 +1,7 @@
 //! The state of one token bucket: refilling, and installing and shrinking leases.
 
-use super::absent::{DatasetOrigin, InitialLevel};
-use super::lease::{ALLOTMENT_DEADLINE, Hold, InstalledLease, Lease, LentRate, Liveness, Shrunk};
+use super::absent::{DatasetOrigin, Initial};
+use super::lease::{Hold, InstalledLease, Lease, LeaseEnd, LentRate, Liveness, Shrunk};
 use super::shape::{EXACT_MAX, KEEP_MARGIN, KEEP_MAX, ReserveShape, clamp_exact};
 use crate::bugs::{Bug, planted};
 use crate::quota::amount::{Level, Micros, Rate, Tokens};
@@ -48,7 +48,7 @@ impl Bucket {
     pub fn load(
         stored: Option<Self>,
         shape: ReserveShape,
-        initial: Option<InitialLevel>,
+        initial: Initial,
         dataset_origin: DatasetOrigin,
         session: u64,
         when: Moment,
@@ -56,10 +56,10 @@ impl Bucket {
         let (shape, standing) = shape.without_standing();
         let mut bucket = stored.unwrap_or_else(|| Self::absent(shape, initial, dataset_origin, when.now));
         // The newest estimate of the window's end decides how long the bucket is kept.
-        if let Some(initial) = initial.filter(|_| bucket.shape.is_windowed()) {
-            bucket.window_end = Some(Micros(clamp_exact(initial.level.0)));
+        if let Some(window) = initial.window().filter(|_| bucket.shape.is_windowed()) {
+            bucket.window_end = Some(Micros(clamp_exact(window.end.0)));
         }
-        bucket.absent_full_at = dataset_origin.absent_full_at(shape, initial);
+        bucket.absent_full_at = dataset_origin.absent_full_at(shape, initial.level());
         bucket.settle(bucket.usable_shape(shape, dataset_origin, when.now), session, when);
         bucket.take_standing(standing, session, when);
         bucket
@@ -69,7 +69,7 @@ impl Bucket {
     pub fn take_standing(&mut self, tokens: Tokens, session: u64, when: Moment) {
         let may_be_spent = self.is_reserve_lost && !planted(Bug::StandingAfterLoss);
         if tokens.is_positive() && self.lease.is_none() && !may_be_spent {
-            let empty = InstalledLease::empty(session, ALLOTMENT_DEADLINE, when.now);
+            let empty = InstalledLease::empty(session, LeaseEnd::WithWindow, when.now);
             self.lease = Some(InstalledLease { burst: tokens, ..empty });
             self.level.tokens = cap_sum(self.level.tokens, tokens);
         }
@@ -80,21 +80,17 @@ impl Bucket {
     #[must_use]
     pub fn extended(mut self, liveness: Option<Liveness>) -> Self {
         if let (Some(lease), Some(Liveness { incarnation, until })) = (&mut self.lease, liveness)
-            && lease.stays_in.is_some_and(|own| own == incarnation || planted(Bug::IncarnationIgnored))
+            && let LeaseEnd::WithLiveness(own) = &mut lease.end
+            && (own.incarnation == incarnation || planted(Bug::IncarnationIgnored))
         {
-            lease.deadline = lease.deadline.max(until.min(lease.fenced_until));
+            own.until = own.until.max(until.min(lease.fenced_until));
         }
         self
     }
 
     /// Creates the state of a bucket that the store does not hold.
     #[must_use]
-    pub fn absent(
-        shape: ReserveShape,
-        initial: Option<InitialLevel>,
-        dataset_origin: DatasetOrigin,
-        now: Micros,
-    ) -> Self {
+    pub fn absent(shape: ReserveShape, initial: Initial, dataset_origin: DatasetOrigin, now: Micros) -> Self {
         let shape = shape.clamped();
         let full = Self {
             shape,
@@ -108,13 +104,12 @@ impl Bucket {
             lent: None,
         };
         if shape.is_windowed() {
-            let since = initial.map_or(Micros::ZERO, |initial| initial.at);
-            let unspent = since > Micros::ZERO && (dataset_origin.full || since > dataset_origin.start);
+            let unspent = initial.window().is_some_and(|window| window.is_recorded_by(dataset_origin));
             let level = if unspent { full.level } else { Level::new(Tokens::ZERO) };
-            let window_end = initial.map(|initial| Micros(clamp_exact(initial.level.0)));
+            let window_end = initial.window().map(|window| Micros(clamp_exact(window.end.0)));
             return Self { level, window_end, is_reserve_lost: !unspent, ..full };
         }
-        let Some(initial) = dataset_origin.initial_level(shape, initial, now) else { return full };
+        let Some(initial) = dataset_origin.initial_level(shape, initial.level(), now) else { return full };
         let level = Level::new(Tokens(clamp_exact(initial.level.0)).min(shape.cap));
         let refills_from = if level.tokens.is_positive() { initial.at.min(now) } else { initial.at };
         Self { level, settled_at: initial.at.min(now), refills_from, ..full }
@@ -149,12 +144,12 @@ impl Bucket {
             (self.level.tokens, self.shape.cap) =
                 ((self.level.tokens + gain).max(Tokens(-EXACT_MAX)), shape.cap);
         }
-        let (rate, cap) = (self.shape.rate.min(shape.rate), self.shape.cap.min(shape.cap));
+        let (rate, cap) = (self.shape.rate().min(shape.rate()), self.shape.cap.min(shape.cap));
         self.lease = self.lease.and_then(|lease| lease.in_session(session));
         if let Some(lease) = &mut self.lease {
-            let until = when.now.min(lease.deadline);
+            let until = when.now.min(lease.end.deadline());
             let (leased_rate, burst) = (lease.rate, lease.burst);
-            if lease.deadline <= when.late {
+            if lease.end.deadline() <= when.late {
                 (lease.burst, lease.rate) = (Tokens::ZERO, Rate::ZERO);
             }
             let reserve_start = until.min(self.refills_from);
@@ -214,7 +209,7 @@ impl Bucket {
     /// The current refill rate, including a live lease's rate and excluding any reserve loan.
     #[must_use]
     pub fn rate(&self) -> Rate {
-        let reserve = self.shape.unlabelled_rate();
+        let reserve = self.shape.rate();
         let reserve = self.lent.map_or(reserve, |lent| (reserve - lent.rate).or_zero());
         rate_sum(reserve, self.leased().0)
     }
@@ -228,7 +223,7 @@ impl Bucket {
     /// Whether the bucket holds leased rate or burst that lasts as long as the region's liveness.
     #[must_use]
     pub fn has_staying_lease(&self) -> bool {
-        self.lease.is_some_and(|lease| lease.stays_in.is_some()) && self.leased() != Default::default()
+        self.lease.is_some_and(|lease| lease.end.stays()) && self.leased() != Default::default()
     }
 
     /// The current reserve loan.
@@ -254,7 +249,7 @@ impl Bucket {
     /// The burst of a live lease and the store time at which it ends.
     #[must_use]
     pub fn lease_burst_and_deadline(&self) -> (Tokens, Micros) {
-        self.lease.map_or_else(Default::default, |lease| (lease.burst, lease.deadline))
+        self.lease.map_or_else(Default::default, |lease| (lease.burst, lease.end.deadline()))
     }
 
     /// Shrinks the lease to `hold`, and removes the tokens that go with it. Idempotent.
@@ -264,9 +259,9 @@ impl Bucket {
         lease.burst -= released;
         lease.rate = lease.rate.min(hold.rate.or_zero());
         let (burst, rate) = (lease.burst, lease.rate);
-        if (burst, rate) == Default::default() && lease.stays_in.take().is_some() {
+        if (burst, rate) == Default::default() && lease.end.stays() {
             // Nothing stays, so the bucket need not be stored for long.
-            lease.fenced_until = self.settled_at;
+            (lease.end, lease.fenced_until) = (LeaseEnd::At(lease.end.deadline()), self.settled_at);
         }
         let before = self.level.tokens;
         self.level.clip(self.cap().min(hold.tokens.or_zero().max(before - released)));
@@ -286,7 +281,8 @@ impl Bucket {
         }
         let before = seq.saturating_sub(1);
         let fenced_until = when.now + longest;
-        let lease = self.lease.get_or_insert(InstalledLease::empty(session, when.now, fenced_until));
+        let lease =
+            self.lease.get_or_insert(InstalledLease::empty(session, LeaseEnd::At(when.now), fenced_until));
         if seq > lease.seq {
             (lease.seq, lease.push) = (before, u32::MAX);
         }
@@ -295,21 +291,22 @@ impl Bucket {
 
     /// Installs a lease, unless it has expired or is no newer than the last one installed in this session.
     pub fn install(&mut self, lease: &Lease, session: u64, when: Moment) {
-        if lease.deadline <= when.late {
+        if lease.end.deadline() <= when.late {
             return;
         }
         let last = self.lease;
         if last.is_some_and(|last| (lease.seq, lease.push) <= (last.seq, last.push)) {
             return;
         }
-        if lease.deadline == ALLOTMENT_DEADLINE {
+        if lease.end == LeaseEnd::WithWindow {
             self.install_allotment(lease);
             return;
         }
         let already_granted =
             last.filter(|last| last.seq == lease.seq).map_or(Tokens::ZERO, |last| last.granted);
         let granted = Tokens(clamp_exact(lease.granted.0));
-        let latest_end = lease.deadline + lease.stays_in.map_or(Micros::ZERO, |_| STORED_LEASE_MAX);
+        let latest_end =
+            lease.end.deadline() + if lease.end.stays() { STORED_LEASE_MAX } else { Micros::ZERO };
         self.lease = Some(InstalledLease {
             session,
             seq: lease.seq,
@@ -317,8 +314,7 @@ impl Bucket {
             granted: granted.max(already_granted),
             burst: Tokens(clamp_exact(lease.burst.0)),
             rate: Rate(clamp_exact(lease.rate.0)),
-            deadline: lease.deadline,
-            stays_in: lease.stays_in,
+            end: lease.end,
             fenced_until: last.map_or(latest_end, |last| last.fenced_until.max(latest_end)),
         });
         self.level.tokens += (granted - already_granted).or_zero();
@@ -329,7 +325,7 @@ impl Bucket {
     /// [`AbsentLevel`](super::AbsentLevel) compensates for later policy changes.
     #[must_use]
     pub fn keep_until(&self) -> Micros {
-        let fill = self.shape.rate.time_for(self.shape.cap - self.level.tokens);
+        let fill = self.shape.rate().time_for(self.shape.cap - self.level.tokens);
         let lent = self.lent.map_or(self.settled_at, |lent| lent.until);
         let full =
             self.settled_at.max(self.refills_from).max(lent) + fill.map_or(KEEP_MAX, |t| t.min(KEEP_MAX));
@@ -356,7 +352,10 @@ impl Bucket {
         let mut allotment = known.unwrap_or_else(|| {
             // Neither a returned reserve nor the tokens of an expiring lease carry over.
             self.level.clip(self.shape.cap + counted.min(Tokens::ZERO));
-            InstalledLease { burst: counted, ..InstalledLease::empty(session, ALLOTMENT_DEADLINE, when.now) }
+            InstalledLease {
+                burst: counted,
+                ..InstalledLease::empty(session, LeaseEnd::WithWindow, when.now)
+            }
         });
         let returned = (self.level.tokens - keep.or_zero()).or_zero();
         if !planted(Bug::ReturnedAndKept) {

@@ -16,7 +16,7 @@ const SESSION: u64 = 7;
 const FULL: DatasetOrigin = DatasetOrigin { start: Micros::ZERO, full: true, loans_known: true };
 
 fn shape(rate: i64, cap: i64) -> ReserveShape {
-    ReserveShape { rate: Rate::per_second(rate), cap: Tokens::whole(cap) }
+    ReserveShape::refilling(Rate::per_second(rate), Tokens::whole(cap))
 }
 
 fn at(seconds: i64) -> Moment {
@@ -25,12 +25,12 @@ fn at(seconds: i64) -> Moment {
 
 fn bucket(shape: ReserveShape, level: i64) -> Bucket {
     let initial = InitialLevel { level: Tokens::whole(level), at: Micros::ZERO };
-    Bucket::absent(shape, Some(initial), FULL, Micros::ZERO)
+    Bucket::absent(shape, Initial::Level(initial), FULL, Micros::ZERO)
 }
 
 fn lease(seq: u64, push: u32, granted: i64, deadline: i64) -> Lease {
     let (granted, burst, rate) = (Tokens::whole(granted), Tokens::whole(10), Rate::per_second(2));
-    Lease { seq, push, granted, burst, rate, deadline: Micros::seconds(deadline), stays_in: None }
+    Lease { seq, push, granted, burst, rate, end: LeaseEnd::At(Micros::seconds(deadline)) }
 }
 
 #[test]
@@ -166,7 +166,7 @@ fn absent_bucket_starts_empty_after_data_loss() {
     let lost = DatasetOrigin { start: Micros::seconds(100), full: false, loans_known: true };
     let s = shape(2, 50);
     let level = |initial: Option<InitialLevel>, now| {
-        let mut b = Bucket::absent(s, initial, lost, Micros::seconds(now));
+        let mut b = Bucket::absent(s, initial.into(), lost, Micros::seconds(now));
         b.settle(s, SESSION, at(now));
         b.level().floor()
     };
@@ -182,8 +182,8 @@ fn absent_bucket_starts_empty_after_data_loss() {
 
 #[test]
 fn extreme_values_do_not_overflow() {
-    let largest = ReserveShape { rate: Rate::MAX, cap: Tokens::MAX };
-    let mut b = Bucket::absent(largest, None, FULL, Micros::ZERO);
+    let largest = ReserveShape::refilling(Rate::MAX, Tokens::MAX);
+    let mut b = Bucket::absent(largest, Initial::Full, FULL, Micros::ZERO);
     let offer = Lease { granted: Tokens::MAX, burst: Tokens::MAX, rate: Rate::MAX, ..lease(1, 0, 0, 9) };
     b.install(&offer, SESSION, at(0));
     b.settle(largest, SESSION, Moment { now: Micros(i64::MIN), late: Micros(i64::MIN) });
@@ -240,7 +240,7 @@ fn absent_buckets_refill_at_the_former_rate_while_the_region_keeps_its_part() {
 fn a_bucket_that_starts_with_tokens_refills_at_once() {
     for (level, later) in [(7, 12), (0, 0)] {
         let initial = InitialLevel { level: Tokens::whole(level), at: Micros::seconds(3_600) };
-        let mut b = Bucket::absent(shape(1, 100), Some(initial), FULL, Micros::ZERO);
+        let mut b = Bucket::absent(shape(1, 100), Initial::Level(initial), FULL, Micros::ZERO);
         b.settle(shape(1, 100), SESSION, Moment::at(Micros::seconds(5)));
         assert_eq!(b.level(), Tokens::whole(later));
     }
@@ -279,7 +279,7 @@ struct Model {
 
 impl Model {
     fn wait(&mut self, time: Micros) {
-        let (rate, cap) = (self.fastest.unwrap_or(self.shape.rate), self.shape.cap);
+        let (rate, cap) = (self.fastest.unwrap_or(self.shape.rate()), self.shape.cap);
         for (id, level) in &mut self.buckets {
             let loans = self.lent.entry(*id).or_default();
             let mut rest = time;
@@ -299,7 +299,7 @@ impl Model {
         self.lent.entry(id).or_default().push((rate, time));
     }
     fn change(&mut self, new: ReserveShape) {
-        (self.shape, self.fastest) = (new, self.fastest.map(|rate| rate.max(new.rate)));
+        (self.shape, self.fastest) = (new, self.fastest.map(|rate| rate.max(new.rate())));
         self.buckets.values_mut().for_each(|level| level.clip(new.cap));
     }
 }
@@ -311,10 +311,10 @@ proptest! {
     /// changes, expiries and data losses.
     #[test]
     fn expiry_never_creates_tokens(steps in prop::collection::vec(step(), 1..60), rate in 1_i64..5_000_000, cap in 1_i64..40_000_000, is_part_held: bool, asks_pool: bool) {
-        let first = ReserveShape { rate: Rate(rate), cap: Tokens(cap) };
+        let first = ReserveShape::refilling(Rate(rate), Tokens(cap));
         let mut absent = AbsentLevel::new(first, Fraction::ALL, [None; 2]);
         let buckets = (0..4).map(|id| (id, Level::new(first.cap))).collect();
-        let mut model = Model { shape: first, fastest: (is_part_held && !asks_pool).then_some(first.rate), buckets, lent: BTreeMap::new() };
+        let mut model = Model { shape: first, fastest: (is_part_held && !asks_pool).then_some(first.rate()), buckets, lent: BTreeMap::new() };
         // Each bucket with the expiry that its last use set.
         let mut stored: BTreeMap<u8, (Bucket, Micros)> = BTreeMap::new();
         let (mut now, mut initial, mut dataset_origin) = (Micros::seconds(1_000), None, FULL);
@@ -326,7 +326,7 @@ proptest! {
                     stored.retain(|_, (_, expires)| *expires > now);
                 }
                 Step::Change(rate, cap) => {
-                    let new = ReserveShape { rate: Rate(rate), cap: Tokens(cap) };
+                    let new = ReserveShape::refilling(Rate(rate), Tokens(cap));
                     let before = dataset_origin.initial_level(model.shape, initial, now);
                     absent = absent.changed(new, Fraction::ALL, Change { dataset_origin, now, delay: LOAN_LENGTH, is_part_held });
                     initial = if asks_pool { InitialLevel::after_change(model.shape, new, true, before, now) } else { absent.levels()[0] };
@@ -342,14 +342,14 @@ proptest! {
                     dataset_origin = DatasetOrigin { start: now, full: false, loans_known: false };
                     // The region stores every bucket that has a loan, at its presumed level.
                     for id in model.lent.keys() {
-                        let mut b = Bucket::absent(model.shape, initial, dataset_origin, now);
+                        let mut b = Bucket::absent(model.shape, initial.into(), dataset_origin, now);
                         b.settle(model.shape, SESSION, Moment::at(now));
                         stored.insert(*id, (b, b.keep_until() - KEEP_MARGIN));
                     }
                     dataset_origin.loans_known = true;
                 }
                 Step::Lend(id, rate, time) => {
-                    let mut b = stored.get(&id).map(|(b, _)| *b).unwrap_or_else(|| Bucket::absent(model.shape, initial, dataset_origin, now));
+                    let mut b = stored.get(&id).map(|(b, _)| *b).unwrap_or_else(|| Bucket::absent(model.shape, initial.into(), dataset_origin, now));
                     b.settle(model.shape, SESSION, Moment::at(now));
                     // 0.2.0 never shrank or shortened a running loan.
                     let before = b.loan().unwrap_or(LentRate { rate: Rate::ZERO, until: now });
@@ -358,7 +358,7 @@ proptest! {
                     stored.insert(id, (b, b.keep_until() - KEEP_MARGIN));
                 }
                 Step::Spend(id, cost) => {
-                    let mut b = stored.get(&id).map(|(b, _)| *b).unwrap_or_else(|| Bucket::absent(model.shape, initial, dataset_origin, now));
+                    let mut b = stored.get(&id).map(|(b, _)| *b).unwrap_or_else(|| Bucket::absent(model.shape, initial.into(), dataset_origin, now));
                     b.settle(model.shape, SESSION, Moment::at(now));
                     let expected = model.buckets.get_mut(&id).unwrap();
                     prop_assert!(b.level() <= expected.tokens, "{} > {}", b.level().0, expected.tokens.0);
@@ -379,9 +379,9 @@ proptest! {
         deadline in 1_i64..9_000_000, mut times in prop::collection::vec(0_i64..10_000_000, 1..9),
     ) {
         times.sort_unstable();
-        let s = ReserveShape { rate: Rate(rate), cap: Tokens(cap) };
+        let s = ReserveShape::refilling(Rate(rate), Tokens(cap));
         let mut often = bucket(s, 0);
-        let offer = Lease { burst: Tokens(burst), rate: Rate(leased_rate), deadline: Micros(deadline), ..lease(1, 0, 1, 0) };
+        let offer = Lease { burst: Tokens(burst), rate: Rate(leased_rate), end: LeaseEnd::At(Micros(deadline)), ..lease(1, 0, 1, 0) };
         often.install(&offer, SESSION, at(0));
         let mut once = often;
         for time in &times {
@@ -396,7 +396,7 @@ proptest! {
 fn window_remembers_spending_across_quota_changes() {
     let of = |cap| ReserveShape::windowed(Tokens::whole(cap));
     let window = Window { start: Micros::seconds(10), end: Micros::seconds(40) };
-    let initial = Some(InitialLevel::of_window(window));
+    let initial = Initial::Window(KeptWindow::between(window.start, window.end));
     let mut b = Bucket::absent(of(10), initial, FULL, Micros::seconds(20));
     let mut level_after = |cap, cost: i64| {
         b.settle(of(cap), SESSION, at(20));
@@ -418,8 +418,7 @@ fn window_remembers_spending_across_quota_changes() {
 fn a_window_is_full_only_if_it_began_after_a_loss_of_data() {
     let began = |start: i64, full| {
         let dataset_origin = DatasetOrigin { start: Micros::seconds(5), full, loans_known: true };
-        let initial =
-            Some(InitialLevel::of_window(Window { start: Micros::seconds(start), end: Micros::seconds(99) }));
+        let initial = Initial::Window(KeptWindow::between(Micros::seconds(start), Micros::seconds(99)));
         Bucket::absent(ReserveShape::windowed(Tokens::whole(3)), initial, dataset_origin, Micros::seconds(20))
             .level()
             .floor()
@@ -434,8 +433,14 @@ fn a_reserve_lost_with_the_data_stays_spent_at_any_size() {
     let mut stored = None;
     for cap in [1, 9, 4, 20] {
         let shape = ReserveShape::windowed(Tokens::whole(cap));
-        let bucket =
-            Bucket::load(stored, shape, Some(InitialLevel::of_window(window)), lost, SESSION, at(20));
+        let bucket = Bucket::load(
+            stored,
+            shape,
+            Initial::Window(KeptWindow::between(window.start, window.end)),
+            lost,
+            SESSION,
+            at(20),
+        );
         assert_eq!((bucket.level(), bucket.cap()), (Tokens::ZERO, shape.cap));
         stored = Some(bucket);
     }
@@ -444,8 +449,8 @@ fn a_reserve_lost_with_the_data_stays_spent_at_any_size() {
 #[test]
 fn a_quota_is_kept_until_the_newest_estimate_of_its_windows_end() {
     let load = |stored, end| {
-        let initial = InitialLevel::of_window(Window { start: Micros::seconds(10), end });
-        Bucket::load(stored, ReserveShape::windowed(Tokens::whole(5)), Some(initial), FULL, SESSION, at(20))
+        let initial = Initial::Window(KeptWindow::between(Micros::seconds(10), end));
+        Bucket::load(stored, ReserveShape::windowed(Tokens::whole(5)), initial, FULL, SESSION, at(20))
     };
     let (first, later) = (Micros::seconds(40), Micros::seconds(70));
     assert_eq!(load(Some(load(None, first)), later).keep_until(), later + KEEP_MARGIN);
@@ -457,7 +462,7 @@ fn a_full_bucket_is_kept_until_absent_ones_are_full() {
     let raised = InitialLevel { level: Tokens::whole(50), at: Micros::seconds(10) };
     let s = shape(1, 100);
     for (dataset_origin, initial, until) in [(FULL, None, 20), (lost, None, 115), (FULL, Some(raised), 60)] {
-        let kept = Bucket::load(Some(bucket(s, 100)), s, initial, dataset_origin, SESSION, at(20));
+        let kept = Bucket::load(Some(bucket(s, 100)), s, initial.into(), dataset_origin, SESSION, at(20));
         assert_eq!(kept.keep_until(), Micros::seconds(until) + KEEP_MARGIN);
     }
 }
@@ -465,10 +470,10 @@ fn a_full_bucket_is_kept_until_absent_ones_are_full() {
 #[test]
 fn expired_lease_in_a_window_is_clipped_to_the_reserve() {
     let s = ReserveShape::windowed(Tokens::whole(4));
-    let mut b = Bucket::absent(s, None, DatasetOrigin::default(), Micros::ZERO);
+    let mut b = Bucket::absent(s, Initial::Full, DatasetOrigin::default(), Micros::ZERO);
     let tokens_only = |seq| Lease { rate: Rate::ZERO, ..lease(seq, 0, 6, 5) };
     b.install(&tokens_only(1), SESSION, at(0));
-    assert_eq!((b.level(), b.cap(), b.rate()), (Tokens::whole(6), Tokens::whole(14), s.rate));
+    assert_eq!((b.level(), b.cap(), b.rate()), (Tokens::whole(6), Tokens::whole(14), Rate::ZERO));
     b.settle(s, SESSION, at(6));
     assert_eq!(b.level(), Tokens::whole(4), "expiry clips the level to the reserve");
 }

@@ -61,7 +61,14 @@ impl Share {
     /// The share as the store uses it, with the rate discounted for clock drift.
     #[must_use]
     pub fn shape(&self) -> ReserveShape {
-        ReserveShape { rate: self.rate.discount(DRIFT_PPM), cap: self.cap() }
+        ReserveShape::refilling(self.rate.discount(DRIFT_PPM), self.cap())
+    }
+
+    /// The most burst that an idle region with this reserve keeps of the `pool`: half, or enough for one request
+    /// of this `cost`. Nothing if such a request exceeds the pool, because it would leave the others nothing.
+    #[must_use]
+    pub fn idle_lease(&self, pool: Tokens, cost: Tokens) -> Tokens {
+        if cost > pool { Tokens::ZERO } else { pool.percent(50).max(cost - self.burst) }
     }
 }
 

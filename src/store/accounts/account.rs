@@ -1,15 +1,13 @@
 //! One bucket's account, and the dataset that it refers to.
 
 use crate::quota::amount::{Micros, Tokens};
-use crate::quota::bucket::{BucketId, DatasetOrigin, InitialLevel};
+use crate::quota::bucket::{BucketId, DatasetOrigin, Initial, WindowStart};
 use crate::quota::calendar::Window;
 use crate::store::{ChargeWindow, TakeCharge};
 use serde::{Deserialize, Serialize};
 
 /// How long an account outlives its window.
 const RETENTION: Micros = Micros::seconds(600);
-/// The limiter reports a start no later than this for a window whose bucket may have expired in the store.
-const LONG_AGO: Micros = Micros(i64::MIN / 4);
 
 /// See [`advance`].
 const ADVANCE_PERCENT: i64 = 10;
@@ -28,8 +26,8 @@ pub struct Dataset {
 
 impl Dataset {
     /// Whether this dataset records everything spent in the window that `initial` describes.
-    pub(super) fn covers(&self, initial: Option<InitialLevel>) -> bool {
-        let Some(began) = initial.map(|initial| initial.at).filter(|at| *at > LONG_AGO) else { return false };
+    pub(super) fn covers(&self, initial: Initial) -> bool {
+        let Some(WindowStart::At(began)) = initial.window().map(|window| window.start) else { return false };
         self.origin.full || began + self.clock_offset > self.origin.start
     }
 }
@@ -65,7 +63,7 @@ impl Account {
 
 /// Whether cluster time has stalled for so long that the window's bucket may have expired in the store.
 pub(super) fn is_overdue(charge: &TakeCharge) -> bool {
-    charge.initial.is_some_and(|initial| initial.at <= LONG_AGO)
+    charge.initial.window().is_some_and(|window| window.start == WindowStart::LongAgo)
 }
 
 /// The part of a share that replicas may spend without an account, in the one dataset that covers the window.

@@ -6,7 +6,7 @@
 use super::account::Dataset;
 use super::table::{Accounts, Opening};
 use crate::quota::amount::{Micros, Tokens};
-use crate::quota::bucket::{InitialLevel, ReserveShape};
+use crate::quota::bucket::{Initial, ReserveShape, WindowStart};
 use crate::store::{
     AccountedCharges, Charge, ChargeOutcome, ChargeWindow, StoreError, Take, TakeCharge, Taken, TakenCharge,
 };
@@ -14,8 +14,6 @@ use tokio::time::Instant;
 
 /// A spike on one bucket may need several attempts.
 const ATTEMPTS_MAX: usize = 8;
-/// A window start later than any dataset's start, so that the store treats an absent bucket as full.
-const JUST_BEGUN: Micros = Micros(1 << 52);
 /// How much longer the store keeps the bucket of an overdue window.
 const OVERDUE_RETENTION: Micros = Micros::seconds(40 * 86_400);
 
@@ -230,10 +228,10 @@ impl<'a, B: AccountBook> OpenedTake<'a, B> {
             let unopened = (charge.shape.cap - cap).or_zero();
             charge.debt.debt_max = charge.debt.debt_max.map(|debt_max| debt_max + unopened);
             charge.shape = ReserveShape::windowed(cap);
-            let extension = if is_overdue { Tokens(OVERDUE_RETENTION.0) } else { Tokens::ZERO };
-            charge.initial = charge
-                .initial
-                .map(|initial| InitialLevel { level: initial.level + extension, at: JUST_BEGUN });
+            if let Initial::Window(window) = &mut charge.initial {
+                window.start = WindowStart::Accounted;
+                window.end += if is_overdue { OVERDUE_RETENTION } else { Micros::ZERO };
+            }
         }
         take
     }

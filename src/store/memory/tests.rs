@@ -1,15 +1,15 @@
 use super::*;
 use crate::quota::amount::Rate;
-use crate::quota::bucket::DebtRule;
+use crate::quota::bucket::{DebtRule, Initial};
 use crate::store::{Charge, TakeCharge};
 use std::sync::atomic::AtomicI64;
 
 fn take(id: u8) -> Take {
-    let shape = ReserveShape { rate: Rate::per_second(1), cap: Tokens::whole(10) };
+    let shape = ReserveShape::refilling(Rate::per_second(1), Tokens::whole(10));
     // The first byte selects the shard.
     let bucket = BucketId([0, id, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]);
     let (cost, debt) = (Tokens::whole(5), DebtRule::default());
-    let charge = TakeCharge { bucket, shape, initial: None, cost, enforce: true, debt };
+    let charge = TakeCharge { bucket, shape, initial: Initial::Full, cost, enforce: true, debt };
     Take::of([Charge::Bucket(charge)])
 }
 

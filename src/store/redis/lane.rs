@@ -159,8 +159,7 @@ impl Lane {
         let live = self.live()?;
         let clock_offset = self.clock_offset()?;
         for prepare in &mut prepares {
-            prepare.initial =
-                prepare.initial.map(|initial| initial.on_store_clock(prepare.shape, clock_offset));
+            prepare.initial = prepare.initial.on_store_clock(clock_offset);
         }
         let mut first = None;
         let mut all = Vec::with_capacity(prepares.len());
@@ -185,8 +184,7 @@ impl Lane {
         let live = self.live()?;
         let clock_offset = self.clock_offset()?;
         for install in &mut installs {
-            install.initial =
-                install.initial.map(|initial| initial.on_store_clock(install.shape, clock_offset));
+            install.initial = install.initial.on_store_clock(clock_offset);
         }
         let mut all = Vec::with_capacity(installs.len());
         for installs in chunks(&installs, |install| install.permits.is_some()) {

@@ -4,7 +4,7 @@
 
 use super::state::{RedisState, ShardState};
 use crate::quota::amount::Micros;
-use crate::quota::bucket::{InitialLevel, ReserveShape};
+use crate::quota::bucket::{Initial, InitialLevel};
 use crate::quota::counted::Allowance;
 use crate::store::{Charge, Take};
 
@@ -45,9 +45,7 @@ impl ShardClock {
     pub(super) fn convert_times(self, take: &mut Take) {
         for charge in &mut take.charges {
             match charge {
-                Charge::Bucket(c) => {
-                    c.initial = c.initial.map(|initial| self.initial_level(c.shape, initial))
-                }
+                Charge::Bucket(c) => c.initial = self.initial(c.initial),
                 Charge::Count(c) => c.allowance = self.allowance(c.allowance),
             }
         }
@@ -66,8 +64,9 @@ impl ShardClock {
     }
 
     /// Leaves quota windows alone: they are on the daemon's clock, and are converted when the call is sent.
-    pub(super) fn initial_level(self, shape: ReserveShape, initial: InitialLevel) -> InitialLevel {
-        if shape.is_windowed() { initial } else { InitialLevel { at: self.latest(initial.at), ..initial } }
+    pub(super) fn initial(self, initial: Initial) -> Initial {
+        let Initial::Level(from) = initial else { return initial };
+        Initial::Level(InitialLevel { at: self.latest(from.at), ..from })
     }
 }
 

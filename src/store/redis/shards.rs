@@ -17,7 +17,7 @@ use super::split::{ShardCharges, as_dry_run, by_shard, frees, make_probe, scatte
 use super::state::{LiveConnection, RedisState};
 use super::wire::TakeBatch;
 use crate::quota::amount::{Micros, Tokens};
-use crate::quota::bucket::{ALLOTMENT_DEADLINE, BucketId, DatasetOrigin, Liveness};
+use crate::quota::bucket::{BucketId, DatasetOrigin, Liveness};
 use crate::store::{ChargeOutcome, Install, Keep, Prepare, Prepared, Session, StoreError, Take, Taken};
 use futures::future::{join_all, try_join_all};
 use std::collections::BTreeMap;
@@ -231,7 +231,7 @@ impl Shards {
         let prepared = by_shard.into_iter().map(|(shard, (indexes, mut prepares))| async move {
             let (lane, clock) = self.lane(shard)?;
             for prepare in &mut prepares {
-                prepare.initial = prepare.initial.map(|initial| clock.initial_level(prepare.shape, initial));
+                prepare.initial = clock.initial(prepare.initial);
                 if let Keep::Permits { allowance, .. } = &mut prepare.keep {
                     *allowance = clock.allowance(*allowance);
                 }
@@ -250,11 +250,9 @@ impl Shards {
         let installed = by_shard.into_iter().map(|(shard, (indexes, mut installs))| async move {
             let (lane, clock) = self.lane(shard)?;
             for install in &mut installs {
-                install.initial = install.initial.map(|initial| clock.initial_level(install.shape, initial));
+                install.initial = clock.initial(install.initial);
                 install.permits = install.permits.map(|allowance| clock.allowance(allowance));
-                if install.lease.deadline != ALLOTMENT_DEADLINE {
-                    install.lease.deadline = clock.earliest(install.lease.deadline);
-                }
+                install.lease.end = install.lease.end.converted(|until| clock.earliest(until));
             }
             Ok::<_, StoreError>((indexes, lane.install(installs).await?))
         });

@@ -2,7 +2,7 @@
 
 use super::slots::shard_of;
 use crate::quota::amount::Tokens;
-use crate::quota::bucket::{BucketId, DebtRule, EXACT_MAX, ReserveShape};
+use crate::quota::bucket::{BucketId, DebtRule, EXACT_MAX, Initial, ReserveShape};
 use crate::quota::counted::CountAction;
 use crate::store::{Charge, CountCharge, Take, TakeCharge, Taken};
 use std::collections::BTreeMap;
@@ -106,7 +106,14 @@ pub(super) fn undo(take: &Take, taken: &Taken) -> Take {
 pub(super) fn as_dry_run(mut take: Take) -> Take {
     let (bucket, cost) = (BucketId([255; 16]), Tokens(EXACT_MAX.saturating_add(1)));
     let (shape, debt) = (ReserveShape::default(), DebtRule::default());
-    take.charges.push(Charge::Bucket(TakeCharge { bucket, shape, initial: None, cost, enforce: true, debt }));
+    take.charges.push(Charge::Bucket(TakeCharge {
+        bucket,
+        shape,
+        initial: Initial::Full,
+        cost,
+        enforce: true,
+        debt,
+    }));
     take
 }
 
@@ -120,7 +127,7 @@ mod tests {
         let charge = |cost| TakeCharge {
             bucket: BucketId([1; 16]),
             shape: ReserveShape::default(),
-            initial: None,
+            initial: Initial::Full,
             cost: Tokens::whole(cost),
             enforce: true,
             debt: DebtRule::default(),

@@ -11,7 +11,9 @@ use super::error::CallError;
 use super::scripts::Scripts;
 use super::wire::{self, DatasetMark, SessionKeys, TakeBatch};
 use crate::quota::amount::{Micros, Rate, Tokens};
-use crate::quota::bucket::{self, BucketId, DatasetOrigin, DebtRule, InitialLevel, Lease, ReserveShape};
+use crate::quota::bucket::{
+    self, BucketId, DatasetOrigin, DebtRule, Initial, KeptWindow, Lease, LeaseEnd, ReserveShape,
+};
 use crate::quota::calendar::Window;
 use crate::quota::lease_times::STORED_LEASE_MAX;
 use crate::store::{Charge, Install, Take, TakeCharge, TakenCharge};
@@ -119,7 +121,7 @@ async fn quota_key_lives_until_its_window_ends() {
     {
         let bucket = BucketId([u8::try_from(i).unwrap(); 16]);
         let window = Window { start: Micros(trace.now - began_ago), end: Micros(trace.now + ends_in) };
-        let initial = Some(InitialLevel::of_window(window));
+        let initial = Initial::Window(KeptWindow::between(window.start, window.end));
         let debt = DebtRule::default();
         let take =
             |cost| TakeCharge { bucket, shape, initial, cost: Tokens::whole(cost), enforce: true, debt };
@@ -135,7 +137,7 @@ async fn quota_key_lives_until_its_window_ends() {
                 TakenCharge {
                     fits: true,
                     level: Tokens::whole(level - cost),
-                    rate: Rate(-1),
+                    rate: Rate::ZERO,
                     cap: shape.cap
                 }
             );
@@ -162,11 +164,11 @@ async fn bucket_key_lives_until_the_bucket_is_full() {
         [(10, seconds(10)), (1, seconds(100)), (0, bucket::KEEP_MAX.0 / 1_000)].into_iter().enumerate()
     {
         let bucket = BucketId([u8::try_from(i).unwrap(); 16]);
-        let shape = ReserveShape { rate: Rate::per_second(rate), cap: Tokens::whole(100) };
+        let shape = ReserveShape::refilling(Rate::per_second(rate), Tokens::whole(100));
         let cost = Tokens::whole(100);
         let mut batch = TakeBatch::default();
         let debt = DebtRule::default();
-        let charges = vec![TakeCharge { bucket, shape, initial: None, cost, enforce: true, debt }];
+        let charges = vec![TakeCharge { bucket, shape, initial: Initial::Full, cost, enforce: true, debt }];
         batch.push(&Take::of(charges.into_iter().map(Charge::Bucket)));
         let (_, call, layout) = batch.into_call(&trace.keys, time_range);
         let answer = trace.run(&scripts.take, call).await.unwrap();
@@ -177,14 +179,15 @@ async fn bucket_key_lives_until_the_bucket_is_full() {
         // A lease keeps the key until a repeated install is impossible.
         let deadline = Micros(trace.now) + Micros::seconds(50);
         let (granted, burst) = (Tokens::whole(300), Tokens::whole(300));
-        let lease = Lease { seq: 1, push: 0, granted, burst, rate: Rate::ZERO, deadline, stays_in: None };
-        let install = Install { bucket, shape, initial: None, lease, permits: None };
+        let lease = Lease { seq: 1, push: 0, granted, burst, rate: Rate::ZERO, end: LeaseEnd::At(deadline) };
+        let install = Install { bucket, shape, initial: Initial::Full, lease, permits: None };
         let answer = trace.run(&scripts.install, trace.keys.install(time_range, &[install])).await.unwrap();
         assert_eq!(wire::decode_install(answer, 1).unwrap(), [Tokens::whole(300)]);
         let left: i64 = client.pttl(trace.keys.bucket(&bucket)).await.unwrap();
         assert!(left > seconds(50) && left <= seconds(50) + margin + 1, "{left}");
         // One that stays keeps it for as long as it can last, also on the short paths of both batches.
-        let lease = Lease { seq: 2, stays_in: Some(bucket::Incarnation::numbered(1)), ..lease };
+        let liveness = bucket::Liveness { incarnation: bucket::Incarnation::numbered(1), until: deadline };
+        let lease = Lease { seq: 2, end: LeaseEnd::WithLiveness(liveness), ..lease };
         trace
             .run(&scripts.install, trace.keys.install(time_range, &[Install { lease, ..install }]))
             .await
@@ -192,7 +195,7 @@ async fn bucket_key_lives_until_the_bucket_is_full() {
         for costs in [&[][..], &[1], &[1, 2]] {
             let mut batch = TakeBatch::default();
             for cost in costs.iter().copied().map(Tokens::whole) {
-                let charge = TakeCharge { bucket, shape, initial: None, cost, enforce: true, debt };
+                let charge = TakeCharge { bucket, shape, initial: Initial::Full, cost, enforce: true, debt };
                 batch.push(&Take::of([Charge::Bucket(charge)]));
             }
             trace.run(&scripts.take, batch.into_call(&trace.keys, time_range).1).await.unwrap();
@@ -212,12 +215,12 @@ async fn after_data_loss_a_refunded_key_lives_until_absent_buckets_are_full() {
     trace.write_meta().await;
     let _: () = client.set("now", trace.now.to_string(), None, None, false).await.unwrap();
     let (bucket, debt) = (BucketId([1; 16]), DebtRule::default());
-    let shape = ReserveShape { rate: Rate::per_second(1), cap: Tokens::whole(1_000) };
+    let shape = ReserveShape::refilling(Rate::per_second(1), Tokens::whole(1_000));
     // The general path, and the short ones of uniform and mixed batches.
     for costs in [&[-1_000][..], &[1], &[1, 2]] {
         let mut batch = TakeBatch::default();
         for cost in costs.iter().copied().map(Tokens::whole) {
-            let charge = TakeCharge { bucket, shape, initial: None, cost, enforce: true, debt };
+            let charge = TakeCharge { bucket, shape, initial: Initial::Full, cost, enforce: true, debt };
             batch.push(&Take::of([Charge::Bucket(charge)]));
         }
         let (_, call, layout) = batch.into_call(&trace.keys, (Micros(trace.now), Micros(trace.now)));

@@ -14,6 +14,9 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
+/// How long the report marks a region as impaired after a data loss, while its empty buckets refill.
+pub const REFILL_TIME: Micros = Micros::seconds(10);
+
 /// Partitions `side` from the other regions. With `one_way`, `side` still receives messages.
 pub fn partition(world: &Arc<World>, side: &[usize], one_way: bool, time: Micros) {
     let mut links = Vec::new();
@@ -78,6 +81,11 @@ pub fn restart(world: &Arc<World>, index: usize) {
         world.regions[index].drain(&world.consensus).await;
         world.regions[index].start(&world.consensus);
     });
+}
+
+pub fn lose_data(world: &World, index: usize) {
+    world.regions[index].store.lose_data();
+    world.record_fault(REFILL_TIME, &[index], Effect::Disables, format!("r{index}'s store loses its data"));
 }
 
 pub fn stop_store(world: &Arc<World>, index: usize, time: Micros) {

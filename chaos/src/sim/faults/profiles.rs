@@ -1,6 +1,6 @@
 //! The extra faults of each [`FaultProfile`].
 
-use super::inject::{change_policies, degrade_links, partition, slow_store};
+use super::inject::{change_policies, degrade_links, lose_data, partition, slow_store};
 use crate::sim::callers::buckets::spend_all;
 use crate::sim::machine::sleep;
 use crate::sim::phase::Phase;
@@ -20,6 +20,7 @@ pub async fn inject_profile_faults(world: Arc<World>) {
         FaultProfile::IdleRegions => Micros::seconds(40),
         FaultProfile::RacingChanges => Micros::seconds(8),
         FaultProfile::SlowStores => Micros::seconds(3),
+        FaultProfile::StandingAllotments => Micros::seconds(25),
     };
     loop {
         sleep(world.rng.time(Micros::millis(300), longest)).await;
@@ -39,6 +40,12 @@ pub async fn inject_profile_faults(world: Arc<World>) {
                 slow_store(&world, region, time, slow, world.rng.pick(&[0, 5, 30]));
             }
             FaultProfile::SlowStores => go_idle(&world, region, Micros::seconds(12)),
+            FaultProfile::StandingAllotments if world.rng.percent(35) => lose_data(&world, region),
+            FaultProfile::StandingAllotments => {
+                let time = world.rng.time(Micros::seconds(5), Micros::seconds(40));
+                partition(&world, &[region], false, time);
+                sleep(time).await;
+            }
             FaultProfile::StaleStamps => change_leader(&world, region).await,
             FaultProfile::IdleRegions => change_policies(&world, region),
             FaultProfile::RacingChanges => race_policy_change(&world, region).await,

@@ -1,8 +1,8 @@
 //! Tasks that decide which fault happens when.
 
 use super::inject::{
-    change_drift, change_policies, crash, degrade_links, partition, propose_policies, reset_bucket, restart,
-    slow_store, stop_store,
+    REFILL_TIME, change_drift, change_policies, crash, degrade_links, lose_data, partition, propose_policies,
+    reset_bucket, restart, slow_store, stop_store,
 };
 use super::members::change_members;
 use crate::sim::machine::sleep;
@@ -15,8 +15,6 @@ use quorate::quota::amount::Micros;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// How long the report marks a region as impaired after a data loss, while its empty buckets refill.
-const REFILL_TIME: Micros = Micros::seconds(10);
 /// Every reset loosens the checked bound for the rest of the run, so a run attempts only a few.
 const RESETS_MAX: usize = 5;
 
@@ -68,10 +66,7 @@ fn inject_one(world: &Arc<World>) {
         }
         9 | 10 => crash(world, a, duration),
         11 => restart(world, a),
-        12 | 13 => {
-            world.regions[a].store.lose_data();
-            world.record_fault(REFILL_TIME, &[a], Effect::Disables, format!("r{a}'s store loses its data"));
-        }
+        12 | 13 => lose_data(world, a),
         14 => {
             world.regions[a].store.roll_back();
             world.record_fault(

@@ -27,6 +27,14 @@ pub fn random(rng: &SimRng, names: &[RegionName]) -> Policy {
     Policy { reserve, weights, charge, wait: Micros::millis(250), ..base_policy(NAME, limit, mode) }
 }
 
+/// A strict quota whose pool is so large, and whose windows so short, that a standing allotment counted twice
+/// shows.
+pub fn with_standing_allotments(rng: &SimRng) -> Policy {
+    let (quota, per) = (unsigned(rng.pick(&[40, 400])), Period::Length { seconds: rng.pick(&[1_u32, 3, 8]) });
+    let limit = Limit::Quota(Quota { quota, per, algorithm: Algorithm::FixedWindow });
+    Policy { wait: Micros::millis(250), ..base_policy(NAME, limit, Mode::Strict) }
+}
+
 /// Changes the quota's size, reserve or weights.
 fn change(rng: &SimRng, policy: &mut Policy, names: &[RegionName]) {
     let Limit::Quota(quota) = &mut policy.limit else { return };

@@ -94,7 +94,7 @@ impl AccountedStore for SimStore {
         let clock_offset = self.clock_offset();
         for charge in &mut take.charges {
             let Charge::Bucket(charge) = charge else { continue };
-            charge.initial = charge.initial.map(|initial| initial.on_store_clock(charge.shape, clock_offset));
+            charge.initial = charge.initial.on_store_clock(clock_offset);
         }
         let (server, on_spent) = (self.route.server(), Arc::clone(&self.route.server().on_spent));
         let attached = self.attached().filter(|_| !self.must_read_note.load(Ordering::Relaxed));
@@ -141,8 +141,7 @@ impl Store for SimStore {
     async fn prepare(&self, mut requests: Vec<Prepare>) -> Result<(Micros, Vec<Prepared>), StoreError> {
         let clock_offset = self.clock_offset();
         for request in &mut requests {
-            request.initial =
-                request.initial.map(|initial| initial.on_store_clock(request.shape, clock_offset));
+            request.initial = request.initial.on_store_clock(clock_offset);
         }
         let numbers: Vec<_> = requests.iter().map(|request| (request.bucket, request.seq)).collect();
         let work = move |state: &mut StoreState, session, now| {
@@ -162,7 +161,7 @@ impl Store for SimStore {
     async fn install(&self, mut records: Vec<Install>) -> Result<Vec<Tokens>, StoreError> {
         let clock_offset = self.clock_offset();
         for record in &mut records {
-            record.initial = record.initial.map(|initial| initial.on_store_clock(record.shape, clock_offset));
+            record.initial = record.initial.on_store_clock(clock_offset);
         }
         let work = move |state: &mut StoreState, session, now| {
             records.iter().map(|record| state.install(record, session, now)).collect()

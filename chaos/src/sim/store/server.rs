@@ -10,7 +10,7 @@ use quorate::bugs::{Bug, planted};
 use quorate::pool::{Pool, Tenure};
 use quorate::quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
 use quorate::quota::bucket::{
-    self, BucketCharge, BucketId, DatasetOrigin, DebtRule, InitialLevel, Lease, Moment, ReserveShape,
+    self, BucketCharge, BucketId, DatasetOrigin, DebtRule, Initial, LeaseEnd, Liveness, Moment, ReserveShape,
 };
 use quorate::quota::lease_times::LEASE_MAX;
 use quorate::quota::policy::RegionName;
@@ -204,7 +204,7 @@ impl StoreServer {
 
     /// The tokens that a request could take now.
     #[must_use]
-    pub fn spendable(&self, bucket: BucketId, shape: ReserveShape, initial: Option<InitialLevel>) -> Tokens {
+    pub fn spendable(&self, bucket: BucketId, shape: ReserveShape, initial: Initial) -> Tokens {
         let state = self.state();
         let Some(session) = state.session else { return Tokens::ZERO };
         state.settled(bucket, shape, initial, session.nonce, state.clock.at(self.time.now())).level()
@@ -224,12 +224,7 @@ impl StoreServer {
 
     /// The rate and burst of the bucket's installed lease.
     #[must_use]
-    pub fn lease(
-        &self,
-        bucket: BucketId,
-        shape: ReserveShape,
-        initial: Option<InitialLevel>,
-    ) -> (Rate, Tokens) {
+    pub fn lease(&self, bucket: BucketId, shape: ReserveShape, initial: Initial) -> (Rate, Tokens) {
         let state = self.state();
         let Some(session) = state.session else { return Default::default() };
         let now = state.clock.at(self.time.now());
@@ -243,7 +238,7 @@ impl StoreServer {
         &self,
         id: BucketId,
         shape: ReserveShape,
-        initial: Option<InitialLevel>,
+        initial: Initial,
         pool: &Pool,
         region: &RegionName,
     ) -> Tokens {
@@ -259,24 +254,16 @@ impl StoreServer {
             return Tokens::ZERO;
         };
         let now = state.clock.at(self.time.now());
-        let deadline = match record.tenure {
-            Tenure::Timed(length) => *asked + Micros(length.into()).discount(DRIFT_PPM),
-            Tenure::Stays(own) => {
-                let liveness = pool.liveness(region, record.epoch).filter(|live| live.incarnation == own);
-                liveness.map_or(now, |live| live.until.min(*asked + LEASE_MAX))
+        let lease = record.lease(match record.tenure {
+            Tenure::Timed(length) => LeaseEnd::At(*asked + Micros(length.into()).discount(DRIFT_PPM)),
+            Tenure::Stays(incarnation) => {
+                let liveness =
+                    pool.liveness(region, record.epoch).filter(|live| live.incarnation == incarnation);
+                let until = liveness.map_or(now, |live| live.until.min(*asked + LEASE_MAX));
+                LeaseEnd::WithLiveness(Liveness { incarnation, until })
             }
-            Tenure::Allotment => now,
-        };
-        let (rate, burst) = record.offer();
-        let lease = Lease {
-            seq: record.seq,
-            push: record.push,
-            granted: record.granted,
-            burst,
-            rate: rate.discount(DRIFT_PPM),
-            deadline,
-            stays_in: record.stays_in(),
-        };
+            Tenure::Allotment => LeaseEnd::At(now),
+        });
         // The worst case: callers empty the bucket just before the lease arrives.
         let mut bucket = [state.settled(id, shape, initial, session.nonce, now)];
         let all =

@@ -4,8 +4,8 @@ use crate::sim::machine::Clock;
 use quorate::bugs::{Bug, planted};
 use quorate::quota::amount::{Micros, Tokens};
 use quorate::quota::bucket::{
-    self, Bucket, BucketId, DatasetOrigin, InitialLevel, Liveness, Moment, ReserveShape, take_unconditional,
-    write_off,
+    self, Bucket, BucketId, DatasetOrigin, Initial, InitialLevel, Liveness, Moment, ReserveShape,
+    take_unconditional, write_off,
 };
 use quorate::quota::counted::leased;
 use quorate::quota::counted::{self, Allowance, CountKind, CountState, LeasedPermits};
@@ -88,7 +88,7 @@ impl StoreState {
         &self,
         bucket: BucketId,
         shape: ReserveShape,
-        initial: Option<InitialLevel>,
+        initial: Initial,
         session: u64,
         now: Micros,
     ) -> Bucket {
@@ -97,7 +97,7 @@ impl StoreState {
         let mut initial = initial;
         if planted(Bug::OverdraftForgottenOnLoss) && !dataset_origin.full {
             let level = self.overdrafts.get(&bucket).copied().unwrap_or_default();
-            initial = Some(InitialLevel { level, at: dataset_origin.start });
+            initial = Initial::Level(InitialLevel { level, at: dataset_origin.start });
             dataset_origin.full = true;
         }
         Bucket::load(stored, shape, initial, dataset_origin, session, Moment::at(now))
@@ -110,8 +110,13 @@ impl StoreState {
         let load_count = |(id, kind, allowance): &ChargedCount| {
             let mut count = self.data.counts.get(id).cloned().unwrap_or_else(|| CountState::new(*kind));
             count.settle(allowance.span, now);
-            let leased =
-                LeasedPermits::of(&self.settled(*id, ReserveShape::default(), None, session.nonce, now));
+            let leased = LeasedPermits::of(&self.settled(
+                *id,
+                ReserveShape::default(),
+                Initial::Full,
+                session.nonce,
+                now,
+            ));
             (
                 count,
                 allowance.in_dataset(self.data.dataset_origin.unwrap_or_default(), now).with_leased(leased),

@@ -2,7 +2,7 @@
 
 use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::bucket::{
-    ALLOTMENT_DEADLINE, Bucket, BucketCharge, DatasetOrigin, DebtRule, InitialLevel, Lease, Moment,
+    Bucket, BucketCharge, DatasetOrigin, DebtRule, Initial, KeptWindow, Lease, LeaseEnd, Moment,
     ReserveShape, take,
 };
 use crate::quota::calendar::Window;
@@ -16,12 +16,20 @@ fn at(second: i64) -> Moment {
 fn bucket(reserve: i64) -> (ReserveShape, Bucket) {
     let shape = ReserveShape::windowed(Tokens::whole(reserve));
     let full = DatasetOrigin { full: true, ..DatasetOrigin::default() };
-    (shape, Bucket::absent(shape, Some(InitialLevel::of_window(HOUR)), full, Micros::seconds(1)))
+    (
+        shape,
+        Bucket::absent(
+            shape,
+            Initial::Window(KeptWindow::between(HOUR.start, HOUR.end)),
+            full,
+            Micros::seconds(1),
+        ),
+    )
 }
 
 fn allotted(seq: u64, push: u32, tokens: i64) -> Lease {
     let burst = Tokens::whole(tokens);
-    Lease { seq, push, granted: burst, burst, rate: Rate::ZERO, deadline: ALLOTMENT_DEADLINE, stays_in: None }
+    Lease { seq, push, granted: burst, burst, rate: Rate::ZERO, end: LeaseEnd::WithWindow }
 }
 
 #[test]

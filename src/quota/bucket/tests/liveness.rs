@@ -2,13 +2,17 @@
 
 use super::{FULL, SESSION, at, bucket, lease, shape};
 use crate::quota::amount::Micros;
-use crate::quota::bucket::{Bucket, Hold, Incarnation, KEEP_MARGIN, Lease, Liveness, SESSIONS_PER_NODE};
+use crate::quota::bucket::{
+    Bucket, Hold, Incarnation, Initial, KEEP_MARGIN, Lease, LeaseEnd, Liveness, SESSIONS_PER_NODE,
+};
 use crate::quota::lease_times::{LEASE_MAX, STORED_LEASE_MAX};
 
 /// An empty reserve of 5 that never refills, with a lease of 10 at 2 a second until second 4.
 fn leased(stays_in: Option<u64>, session: u64) -> Bucket {
     let mut b = bucket(shape(0, 5), 0);
-    b.install(&Lease { stays_in: stays_in.map(Incarnation::numbered), ..lease(1, 0, 0, 4) }, session, at(0));
+    let timed = lease(1, 0, 0, 4);
+    let end = stays_in.and_then(|number| live(number, 4)).map_or(timed.end, LeaseEnd::WithLiveness);
+    b.install(&Lease { end, ..timed }, session, at(0));
     b
 }
 
@@ -17,7 +21,7 @@ fn live(incarnation: u64, until: i64) -> Option<Liveness> {
 }
 
 fn load(b: Bucket, liveness: Option<Liveness>, session: u64, second: i64) -> Bucket {
-    Bucket::load(Some(b.extended(liveness)), shape(0, 5), None, FULL, session, at(second))
+    Bucket::load(Some(b.extended(liveness)), shape(0, 5), Initial::Full, FULL, session, at(second))
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use super::{Accounts, CLOCK_SLACK, Opening};
 use crate::quota::amount::{Micros, Tokens};
-use crate::quota::bucket::{DebtRule, InitialLevel, ReserveShape};
+use crate::quota::bucket::{DebtRule, Initial, KeptWindow, ReserveShape};
 use crate::store::accounts::account::{Account, Dataset, OpenRequest, Opened, is_overdue};
 use crate::store::{ChargeWindow, TakeCharge};
 
@@ -12,11 +12,11 @@ const CLOSED_LIFETIME: Micros = Micros::seconds(1);
 const REPLICA_AHEAD_MAX: Micros = Micros::seconds(2);
 
 impl Accounts {
-    /// Opens what a replica needs, plus an advance. `now` is cluster time; `initial` is the window's.
+    /// Opens what a replica needs, plus an advance. `now` is cluster time.
     pub fn open_for_replicas(
         &self,
         request: &OpenRequest,
-        (now, initial): (Micros, InitialLevel),
+        (now, kept): (Micros, KeptWindow),
         dataset: &Dataset,
     ) -> Opened {
         let &OpenRequest { bucket, window, split_since_start, share, needed } = request;
@@ -34,7 +34,8 @@ impl Accounts {
             return closed;
         }
         let window = &ChargeWindow { charge: 0, window, now, split_since_start, is_capped: false };
-        let (shape, initial, debt) = (ReserveShape::windowed(share), Some(initial), DebtRule::default());
+        let (shape, initial, debt) =
+            (ReserveShape::windowed(share), Initial::Window(kept), DebtRule::default());
         let charge = &TakeCharge { bucket, shape, initial, cost: Tokens(1), enforce: true, debt };
         self.open_for(charge, window, dataset);
         self.finish(charge);

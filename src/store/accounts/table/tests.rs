@@ -1,7 +1,7 @@
 use super::Accounts;
 use crate::clock;
 use crate::quota::amount::{Micros, Tokens};
-use crate::quota::bucket::{BucketId, DebtRule, InitialLevel, ReserveShape};
+use crate::quota::bucket::{BucketId, DebtRule, Initial, KeptWindow, ReserveShape, WindowStart};
 use crate::quota::calendar::Window;
 use crate::store::accounts;
 use crate::store::accounts::journal::{self, JournalRecord};
@@ -63,20 +63,20 @@ impl Region {
         self.lose_store_data();
     }
 
-    async fn spend_since(&self, tenant: u8, share: i64, cost: i64, began: Micros) -> (bool, i64) {
-        let taken = self.store.take(request(tenant, share, cost, began)).await.unwrap();
+    async fn spend_since(&self, tenant: u8, share: i64, cost: i64, start: WindowStart) -> (bool, i64) {
+        let taken = self.store.take(request(tenant, share, cost, start)).await.unwrap();
         (taken.allowed, taken.outcomes[0].level().floor())
     }
 
     /// Spends in a window that began half a day ago.
     async fn spend(&self, tenant: u8, share: i64, cost: i64) -> (bool, i64) {
-        self.spend_since(tenant, share, cost, clock::now() - DAY.mul_div(1, 2)).await
+        self.spend_since(tenant, share, cost, WindowStart::At(clock::now() - DAY.mul_div(1, 2))).await
     }
 
     /// Applies an operator's correction as the lease loop does, and returns the resulting level.
     async fn correct(&self, tenant: u8, share: i64, level: i64) -> i64 {
         let lacks = level - self.spend(tenant, share, 0).await.1;
-        let mut take = request(tenant, share, -lacks, clock::now() - DAY.mul_div(1, 2));
+        let mut take = request(tenant, share, -lacks, WindowStart::At(clock::now() - DAY.mul_div(1, 2)));
         take.accounts.corrected_to = Some(Tokens::whole(level));
         self.store.take(take).await.unwrap().outcomes[0].level().floor()
     }
@@ -92,12 +92,12 @@ impl Region {
     }
 }
 
-/// A request on a tenant's daily quota. `began` is the window's start on the daemon's clock.
-fn request(tenant: u8, share: i64, cost: i64, began: Micros) -> Take {
+/// A request on a tenant's daily quota.
+fn request(tenant: u8, share: i64, cost: i64, start: WindowStart) -> Take {
     let charge = TakeCharge {
         bucket: BucketId([tenant; 16]),
         shape: ReserveShape::windowed(Tokens::whole(share)),
-        initial: Some(InitialLevel::of_window(Window { start: began, end: clock::now() + DAY })),
+        initial: Initial::Window(KeptWindow { start, end: clock::now() + DAY }),
         cost: Tokens::whole(cost),
         enforce: true,
         debt: DebtRule::default(),
@@ -203,7 +203,7 @@ async fn account_started_mid_window_reads_earlier_spending_from_the_store() {
     region.accounts.set_complete_since(NOON);
     // Spend without an account, so that only the store records it.
     let unaccounted = |cost| {
-        let take = request(1, 100, cost, clock::now() - DAY);
+        let take = request(1, 100, cost, WindowStart::At(clock::now() - DAY));
         region.store.take(Take { accounts: AccountedCharges::default(), ..take })
     };
     assert!(unaccounted(70).await.unwrap().allowed);
@@ -214,7 +214,7 @@ async fn account_started_mid_window_reads_earlier_spending_from_the_store() {
     assert_eq!(region.spend(2, 100, 1).await, (false, 0), "unknown spending closes the window");
     let (began, tomorrow) = (clock::now() + Micros::seconds(1), 3);
     assert!(
-        region.spend_since(tomorrow, 100, 1, began).await.0,
+        region.spend_since(tomorrow, 100, 1, WindowStart::At(began)).await.0,
         "the store covers a window that began after its data"
     );
 }
@@ -241,9 +241,13 @@ async fn machine_crash_leaves_accounts_valid_only_for_their_dataset() {
     // The store has kept its data.
     region.accounts = Accounts::open(region.dir.path());
 
-    let taken = accounts::take(&region.store, &region.accounts, request(1, 100, 30, clock::now() - DAY))
-        .await
-        .unwrap();
+    let taken = accounts::take(
+        &region.store,
+        &region.accounts,
+        request(1, 100, 30, WindowStart::At(clock::now() - DAY)),
+    )
+    .await
+    .unwrap();
     assert!(taken.allowed && taken.outcomes[0].level() == Tokens::whole(60));
     // The store has lost its data too.
     region.restart(reboot);
@@ -320,7 +324,7 @@ async fn compaction_drops_superseded_and_expired_records() {
 async fn overdue_window_counts_opened_tokens_as_lost() {
     let region = Region::new();
     assert!(region.spend(1, 100, 30).await.0);
-    let late = Micros(i64::MIN / 2);
+    let late = WindowStart::LongAgo;
     assert_eq!(
         region.spend_since(1, 100, 1, late).await,
         (true, 38),

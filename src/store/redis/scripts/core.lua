@@ -129,12 +129,12 @@ local function refill(bucket, reserve, leased_rate, up_to, cap)
       last - bucket.settled_at, cap)
     bucket.settled_at = max(bucket.settled_at, last)
   end
-  accrue(bucket, min(reserve + leased_rate, EXACT_MAX), up_to - bucket.settled_at, cap)
+  accrue(bucket, min(max(reserve, 0) + leased_rate, EXACT_MAX), up_to - bucket.settled_at, cap)
   bucket.settled_at = max(bucket.settled_at, up_to)
 end
 
 local function current_rate(bucket)
-  local reserve = bucket.lent_rate and max(bucket.rate - bucket.lent_rate, 0) or max(bucket.rate, -1)
+  local reserve = max(bucket.rate - (bucket.lent_rate or 0), 0)
   return min(reserve + bucket.lease_rate, EXACT_MAX)
 end
 
@@ -146,7 +146,7 @@ local function settle(bucket, rate, cap)
       or bucket.session == session and bucket.deadline > late and bucket.fenced_until > late)
   then
     -- Fast path for nearly all buckets. The code below gives the same result, with a dozen calls.
-    accrue(bucket, min(rate + bucket.lease_rate, EXACT_MAX), now - bucket.settled_at,
+    accrue(bucket, min(max(rate, 0) + bucket.lease_rate, EXACT_MAX), now - bucket.settled_at,
       min(cap + bucket.burst, EXACT_MAX))
     bucket.settled_at = now > bucket.settled_at and now or bucket.settled_at
     return

@@ -25,8 +25,8 @@ local stored = fetch()
 -- Returns the level, remainder, time, rate and cap of a stored bucket, or nothing if it is not plain. The
 -- rate and cap include the lease.
 local function settle_plain(value, rate, cap)
-  local size, shown_rate = #value, rate < 0 and -1 or rate
-  if size == PLAIN_BYTES and rate == shown_rate then
+  local size, stored_rate, shown_rate = #value, rate < 0 and -1 or rate, rate < 0 and 0 or rate
+  if size == PLAIN_BYTES and rate == stored_rate then
     local level, at, old_rate, old_cap, rem = unpack_at('<ddddI4', value)
     if rate == old_rate and cap == old_cap and rem < RESERVE_LOST then
       level, rem = accrued(level, rem, rate, now - at, cap)
@@ -37,7 +37,7 @@ local function settle_plain(value, rate, cap)
       unpack_at('<ddddI4dddddddd', value)
     local holds = deadline == EXACT_MAX or fenced_until > late
       and (deadline > late or extended(push, deadline, fenced_until) > late or burst == 0 and lease_rate == 0)
-    if holds and owner == session and shown_rate == old_rate and cap == old_cap and rem < RESERVE_LOST
+    if holds and owner == session and stored_rate == old_rate and cap == old_cap and rem < RESERVE_LOST
       and shown_rate + lease_rate < EXACT_MAX and cap + burst < EXACT_MAX
     then
       level, rem = accrued(level, rem, shown_rate + lease_rate, now - at, cap + burst)
@@ -51,7 +51,7 @@ local function settle_absent(rate, cap, level, at)
   if rate < 0 then
     if at > 0 and (dataset_full or at > dataset_start) then
       cap = min(cap + (-1 - rate), EXACT_MAX)
-      return cap, 0, now, -1, cap
+      return cap, 0, now, 0, cap
     end
   elseif level < 0 and dataset_full then
     return cap, 0, now, rate, cap

@@ -2,7 +2,7 @@
 
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::{
-    self, Bucket, BucketCharge, BucketId, DatasetOrigin, InitialLevel, Liveness, Moment, ReserveShape,
+    self, Bucket, BucketCharge, BucketId, DatasetOrigin, Initial, Liveness, Moment, ReserveShape,
     take_unconditional, write_off,
 };
 use crate::quota::counted::{self, Allowance, CountKind, CountState, LeasedPermits};
@@ -20,13 +20,7 @@ pub(super) struct BucketModel {
 }
 
 impl BucketModel {
-    pub(super) fn settle(
-        &self,
-        id: BucketId,
-        shape: ReserveShape,
-        initial: Option<InitialLevel>,
-        when: Moment,
-    ) -> Bucket {
+    pub(super) fn settle(&self, id: BucketId, shape: ReserveShape, initial: Initial, when: Moment) -> Bucket {
         let (shape, standing) = shape.without_standing();
         let stored = self.buckets.get(&id).map(|stored| stored.extended(self.liveness));
         let mut b = stored.unwrap_or_else(|| Bucket::absent(shape, initial, self.dataset_origin, when.now));
@@ -57,7 +51,8 @@ impl BucketModel {
             });
             charges.push(BucketCharge { bucket, cost: c.cost, enforce: c.enforce, debt: c.debt });
         }
-        let leased_permits = |id| LeasedPermits::of(&self.settle(id, ReserveShape::default(), None, when));
+        let leased_permits =
+            |id| LeasedPermits::of(&self.settle(id, ReserveShape::default(), Initial::Full, when));
         let drafted = counts.check(take, self.dataset_origin, leased_permits, when);
         let before = settled.clone();
         let (mut allowed, fits) = bucket::take(&mut settled, &charges);

@@ -5,8 +5,8 @@ use super::coverage::Coverage;
 use super::model::{BucketModel, CountModel};
 use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::bucket::{
-    ALLOTMENT_DEADLINE, BucketId, DatasetOrigin, DebtRule, EXACT_MAX, Hold, InitialLevel, Lease, Moment,
-    ReserveShape, SESSIONS_PER_NODE,
+    BucketId, DatasetOrigin, DebtRule, EXACT_MAX, Hold, Initial, InitialLevel, KeptWindow, Lease, LeaseEnd,
+    Liveness, Moment, ReserveShape, SESSIONS_PER_NODE, WindowStart,
 };
 use crate::quota::counted::leased;
 use crate::store::redis::error::CallError;
@@ -31,7 +31,7 @@ pub(super) struct Trace<'a> {
     pub(super) dataset_id: u64,
     pub(super) model: BucketModel,
     pub(super) counts: CountModel,
-    pub(super) shapes: Vec<(ReserveShape, Option<InitialLevel>)>,
+    pub(super) shapes: Vec<(ReserveShape, Initial)>,
     pub(super) now: i64,
     pub(super) seq: u64,
     pub(super) inputs: CountInputs,
@@ -56,7 +56,7 @@ impl<'a> Trace<'a> {
             liveness: None,
         };
         let keys = SessionKeys::new(&prefix, session, seed + 1);
-        let shapes = vec![(ReserveShape::default(), None); 5];
+        let shapes = vec![(ReserveShape::default(), Initial::Full); 5];
         let (dataset_id, counts) = (seed + 1, CountModel::default());
         let mut trace = Self {
             rng,
@@ -108,21 +108,25 @@ impl<'a> Trace<'a> {
     }
 
     fn reshape(&mut self, i: usize) {
-        let mut shape = ReserveShape { rate: Rate(self.amount()), cap: Tokens(self.amount()) };
-        if self.rng.random_bool(0.3) {
-            shape = match self.rng.random_range(0..3) {
-                0 => ReserveShape::windowed(shape.cap),
-                // The label that 0.2.0 wrote.
-                policy => ReserveShape { rate: Rate(-(policy << 40)), ..shape },
-            };
-        }
-        let at = self.now + self.rng.random_range(-10_000_000..10_000_000);
-        let initial =
-            self.rng.random_bool(0.4).then(|| InitialLevel { level: Tokens(self.amount()), at: Micros(at) });
+        let (amount, cap) = (self.amount(), Tokens(self.amount()));
+        let shape = match self.rng.random_range(0..10) {
+            0 => ReserveShape::windowed(cap),
+            1 | 2 => ReserveShape::windowed(cap).with_standing(Tokens(amount)),
+            _ => ReserveShape::refilling(Rate(amount), cap),
+        };
+        let (amount, at) = (self.amount(), Micros(self.now + self.rng.random_range(-10_000_000..10_000_000)));
+        let window = |start| Initial::Window(KeptWindow { start, end: Micros(amount) });
+        let initial = match self.rng.random_range(0..10) {
+            0..5 => Initial::Full,
+            _ if !shape.is_windowed() => Initial::Level(InitialLevel { level: Tokens(amount), at }),
+            5 => window(WindowStart::LongAgo),
+            6 => window(WindowStart::Accounted),
+            _ => window(WindowStart::At(at)),
+        };
         self.shapes[i] = (shape, initial);
     }
 
-    pub(super) fn bucket(&mut self) -> (BucketId, ReserveShape, Option<InitialLevel>) {
+    pub(super) fn bucket(&mut self) -> (BucketId, ReserveShape, Initial) {
         let i = self.rng.random_range(0..5_usize);
         let (shape, initial) = self.shapes[i];
         (BucketId([u8::try_from(i).unwrap(); 16]), shape, initial)
@@ -314,12 +318,16 @@ impl<'a> Trace<'a> {
                 granted: Tokens(self.amount()),
                 burst: Tokens(self.amount()),
                 rate: Rate(self.amount()),
-                deadline: if shape.is_windowed() && self.rng.random() {
-                    ALLOTMENT_DEADLINE
+                end: if shape.is_windowed() && self.rng.random() {
+                    LeaseEnd::WithWindow
+                } else if self.rng.random_bool(0.7) {
+                    LeaseEnd::WithLiveness(Liveness {
+                        incarnation: self.incarnation(),
+                        until: Micros(self.now + after),
+                    })
                 } else {
-                    Micros(self.now + after)
+                    LeaseEnd::At(Micros(self.now + after))
                 },
-                stays_in: self.rng.random_bool(0.7).then(|| self.incarnation()),
             };
             installs.push(Install { bucket, shape, initial, lease, permits: None });
         }
@@ -389,7 +397,7 @@ impl<'a> Trace<'a> {
             prepares.push(Prepare {
                 bucket,
                 shape: ReserveShape::default(),
-                initial: None,
+                initial: Initial::Full,
                 seq: self.seq,
                 keep,
             });
@@ -403,7 +411,7 @@ impl<'a> Trace<'a> {
             let prepared = self.model.prepare(prepare, &self.counts, when);
             let holds_more =
                 matches!(prepare.keep, Keep::Permits { permits, .. } if prepared.burst > permits);
-            let after = self.model.settle(prepare.bucket, ReserveShape::default(), None, when);
+            let after = self.model.settle(prepare.bucket, ReserveShape::default(), Initial::Full, when);
             self.coverage.kept += u64::from(holds_more && after.lease_burst_and_deadline().0.is_positive());
             expected.push(prepared);
         }
@@ -423,24 +431,23 @@ impl<'a> Trace<'a> {
                 granted: Tokens::ZERO,
                 burst: Tokens::whole(self.rng.random_range(0..8)),
                 rate: Rate::ZERO,
-                deadline: Micros(self.now + self.rng.random_range(-1_000_000..60_000_000)),
-                stays_in: None,
+                end: LeaseEnd::At(Micros(self.now + self.rng.random_range(-1_000_000..60_000_000))),
             };
             let shape = ReserveShape::default();
-            installs.push(Install { bucket, shape, initial: None, lease, permits: Some(allowance) });
+            installs.push(Install { bucket, shape, initial: Initial::Full, lease, permits: Some(allowance) });
         }
         let call = self.keys.install_permits(time_range, &installs);
         let answer = self.run(&self.scripts.install_permits, call).await;
         let levels = answer.and_then(|answer| wire::decode_install(answer, installs.len()));
         let Some(when) = when else { return assert_eq!(levels.unwrap_err(), CallError::Clock) };
         for install in &installs {
-            let before = self.model.settle(install.bucket, ReserveShape::default(), None, when);
+            let before = self.model.settle(install.bucket, ReserveShape::default(), Initial::Full, when);
             let mut b = before;
             b.install(&install.lease, self.model.session, when);
             self.model.put(install.bucket, before != b, b);
         }
         let expected = installs.iter().map(|install| {
-            let b = self.model.settle(install.bucket, ReserveShape::default(), None, when);
+            let b = self.model.settle(install.bucket, ReserveShape::default(), Initial::Full, when);
             let (count, allowance) = self.counts.in_use(
                 install.bucket,
                 &install.permits.unwrap(),

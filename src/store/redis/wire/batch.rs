@@ -3,7 +3,7 @@
 use super::calls::SessionKeys;
 use super::encoding::{AnswerReader, SHAPE_BYTES, exact, malformed, put, put_allowance, put_shape};
 use crate::quota::amount::{Micros, Rate, Tokens};
-use crate::quota::bucket::{BucketId, DebtRule, EXACT_MAX, InitialLevel, ReserveShape};
+use crate::quota::bucket::{BucketId, DebtRule, EXACT_MAX, Initial, ReserveShape};
 use crate::quota::counted::{self, Allowance, CountKind};
 use crate::store::maps::BucketMap;
 use crate::store::redis::clock::TimeRange;
@@ -25,7 +25,7 @@ pub(in crate::store::redis) struct TakeBatch {
     counted: bool,
     /// A request on counted limits does more than release permits, so a full Redis must refuse the batch.
     needs_memory: bool,
-    buckets: BucketMap<(u16, ReserveShape, Option<InitialLevel>)>,
+    buckets: BucketMap<(u16, ReserveShape, Initial)>,
     order: Vec<BucketId>,
     shapes: Vec<u8>,
     counts: BucketMap<(u16, CountKind, Allowance)>,
@@ -57,7 +57,7 @@ enum Uniformity {
 #[derive(Debug)]
 struct UniformBatch {
     shape: ReserveShape,
-    initial: Option<InitialLevel>,
+    initial: Initial,
     cost: Tokens,
     /// For each request, its bucket's index in the call.
     indexes: Vec<usize>,
@@ -172,15 +172,11 @@ impl TakeBatch {
     }
 
     /// Converts quota windows from the daemon's monotonic clock to Redis' clock: see
-    /// [`InitialLevel::on_store_clock`].
+    /// [`Initial::on_store_clock`].
     pub fn convert_times(&mut self, clock_offset: Micros) {
         for (number, shape, initial) in self.buckets.values().filter(|(_, shape, _)| shape.is_windowed()) {
             let mut bytes = Vec::with_capacity(SHAPE_BYTES);
-            put_shape(
-                &mut bytes,
-                *shape,
-                initial.map(|initial| initial.on_store_clock(*shape, clock_offset)),
-            );
+            put_shape(&mut bytes, *shape, initial.on_store_clock(clock_offset));
             let from = usize::from(number.saturating_sub(1)) * SHAPE_BYTES;
             if let Some(encoded) = self.shapes.get_mut(from..from + SHAPE_BYTES) {
                 encoded.copy_from_slice(&bytes);
@@ -203,7 +199,9 @@ impl TakeBatch {
         keys.extend(self.order.iter().map(|id| session_keys.bucket(id)));
         keys.extend(self.permit_leases.iter().map(|id| session_keys.permit_lease(id)));
         keys.extend(self.count_order.iter().map(|id| session_keys.bucket(id)));
-        self.permit_leases.iter().for_each(|_| put_shape(&mut self.shapes, ReserveShape::default(), None));
+        self.permit_leases
+            .iter()
+            .for_each(|_| put_shape(&mut self.shapes, ReserveShape::default(), Initial::Full));
         let (mut uniform, mut more) = (None, Vec::new());
         let script = if self.counted { TakeScript::Counts } else { TakeScript::Buckets };
         if self.counted {

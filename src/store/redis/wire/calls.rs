@@ -2,7 +2,7 @@
 
 use super::encoding::{doubles, exact, exact_u64, put, put_allowance, put_shape};
 use crate::quota::amount::Micros;
-use crate::quota::bucket::{ALLOTMENT_DEADLINE, BucketId, Hold, Liveness, ReserveShape};
+use crate::quota::bucket::{BucketId, Hold, Initial, LeaseEnd, Liveness, ReserveShape};
 use crate::quota::counted::{Allowance, CountKind};
 use crate::store::redis::checkpoint::ClockCheckpoint;
 use crate::store::redis::clock::TimeRange;
@@ -214,12 +214,18 @@ impl SessionKeys {
                 put(&mut rest, number);
             }
             // An allotment is negative if the region has returned part of its reserve.
-            let burst =
-                if lease.deadline == ALLOTMENT_DEADLINE { lease.burst.0 } else { exact(lease.burst.0) };
-            for amount in [exact(lease.granted.0), burst, exact(lease.rate.0), exact(lease.deadline.0)] {
+            let burst = if lease.end == LeaseEnd::WithWindow { lease.burst.0 } else { exact(lease.burst.0) };
+            for amount in [exact(lease.granted.0), burst, exact(lease.rate.0), exact(lease.end.deadline().0)]
+            {
                 put(&mut rest, amount);
             }
-            put(&mut rest, lease.stays_in.map_or(0, |incarnation| incarnation.number().into()));
+            put(
+                &mut rest,
+                match lease.end {
+                    LeaseEnd::WithLiveness(live) => live.incarnation.number().into(),
+                    LeaseEnd::At(_) | LeaseEnd::WithWindow => 0,
+                },
+            );
         }
         self.call(time_range, keys, shapes, rest)
     }
@@ -244,7 +250,7 @@ impl SessionKeys {
             for number in [exact_u64(lease.seq), i64::from(lease.push)] {
                 put(&mut rest, number);
             }
-            for amount in [lease.burst.0, lease.rate.0, lease.deadline.0] {
+            for amount in [lease.burst.0, lease.rate.0, lease.end.deadline().0] {
                 put(&mut rest, exact(amount));
             }
         }
@@ -263,7 +269,7 @@ impl SessionKeys {
         let keys = keys.chain(buckets.iter().map(|(id, _)| self.bucket(id)));
         let (mut shapes, mut allowances) = (Vec::new(), Vec::new());
         for (_, allowance) in &buckets {
-            put_shape(&mut shapes, ReserveShape::default(), None);
+            put_shape(&mut shapes, ReserveShape::default(), Initial::Full);
             put_allowance(&mut allowances, CountKind::Permits, allowance);
         }
         let mut call = self.call(time_range, keys.collect(), shapes, rest);

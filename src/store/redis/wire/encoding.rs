@@ -1,7 +1,7 @@
 //! Writes and reads the packed values that all scripts use.
 
 use crate::quota::amount::{Micros, Rate, Tokens};
-use crate::quota::bucket::{EXACT_MAX, InitialLevel, ReserveShape};
+use crate::quota::bucket::{EXACT_MAX, Initial, Refill, ReserveShape, WindowStart};
 use crate::quota::counted::{Allowance, CountKind};
 use crate::store::TakenCharge;
 use crate::store::redis::error::CallError;
@@ -66,12 +66,27 @@ pub(super) fn put_allowance(to: &mut Vec<u8>, kind: CountKind, allowance: &Allow
 /// The length that [`put_shape`] writes.
 pub(super) const SHAPE_BYTES: usize = 32;
 
-pub(super) fn put_shape(to: &mut Vec<u8>, shape: ReserveShape, initial: Option<InitialLevel>) {
+/// Encodes a bucket's reserve as `core.lua` describes it.
+pub(super) fn put_shape(to: &mut Vec<u8>, shape: ReserveShape, initial: Initial) {
+    const UNSTATED: [i64; 2] = [-1, 0];
     let shape = shape.clamped();
-    put(to, shape.rate.0);
-    put(to, shape.cap.0);
-    put(to, initial.map_or(-1, |u| exact(u.level.0)));
-    put(to, initial.map_or(0, |u| exact(u.at.0)));
+    let (rate, absent) = match shape.refill {
+        Refill::At(rate) => (rate.0, initial.level().map(|from| [from.level.0, from.at.0])),
+        Refill::Never { standing } => {
+            (-1 - standing.0, initial.window().map(|window| [window.end.0, start_on_wire(window.start)]))
+        }
+    };
+    let [level, at] = absent.map_or(UNSTATED, |absent| absent.map(exact));
+    [rate, shape.cap.0, level, at].into_iter().for_each(|number| put(to, number));
+}
+
+/// The scripts compare a window's start with their dataset's.
+fn start_on_wire(start: WindowStart) -> i64 {
+    match start {
+        WindowStart::At(start) => start.0,
+        WindowStart::LongAgo => 0,
+        WindowStart::Accounted => EXACT_MAX,
+    }
 }
 
 /// `number` must be exactly representable as a double.
