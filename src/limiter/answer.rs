@@ -15,6 +15,7 @@ use crate::clock;
 use crate::quota::amount::{DRIFT_PPM, Micros, Tokens};
 use crate::quota::bucket::BucketId;
 use crate::quota::counted::CountOutcome;
+use crate::quota::lease_times;
 use crate::quota::limit::{Quota, TokenBucket};
 use crate::quota::matching::Request;
 use crate::quota::policy::{Mode, OnStoreFailure};
@@ -181,7 +182,8 @@ fn token_bucket(
                 return LimitVerdict::lease_pending(reported, descriptor, result.level, latency, reason);
             }
             // If the region returns its idle lease, the next one must repay the credit.
-            let keeps_lease = policy.share.idle_lease(policy.pool_capacity, cost).is_positive();
+            let is_slow = lease_times::is_slow(limit.rate(), limit.burst());
+            let keeps_lease = policy.share.idle_lease(policy.pool_capacity, cost, is_slow).is_positive();
             let credit = policy.share.overdraft;
             let unusable = if keeps_lease { pending.withheld_credit() } else { credit };
             reading.level -= unusable;

@@ -279,7 +279,11 @@ fn report_demand(core: &Core, charges: &mut [PendingCharge<'_>], taken: &Taken) 
             }
             continue;
         }
-        count_request(core, demand, pending.charge.cost, result.fits, level, taken.now);
+        // The wait step flags a denied charge, once it is known whether the request waits.
+        let may_wait = !result.fits && pending.is_enforced();
+        if count_request(demand, pending.charge.cost, result.fits, level, taken.now) && !may_wait {
+            core.demand().flag(demand);
+        }
     }
 }
 
@@ -299,26 +303,20 @@ pub(super) fn report_permit_demand(
         known => known,
     }?;
     demand.mark_permits();
-    count_request(core, &demand, cost.or_zero(), result.fits, left, now);
+    if count_request(&demand, cost.or_zero(), result.fits, left, now) {
+        core.demand().flag(&demand);
+    }
     Some(demand)
 }
 
-/// Counts one request, and flags the bucket if the request did not fit or left the level low.
-fn count_request(
-    core: &Core,
-    demand: &Arc<BucketDemand>,
-    cost: Tokens,
-    fits: bool,
-    level: Tokens,
-    at: Micros,
-) {
+/// Counts one request. Returns whether the lease loop should know: it did not fit, or left the level low.
+fn count_request(demand: &BucketDemand, cost: Tokens, fits: bool, level: Tokens, at: Micros) -> bool {
     demand.count(cost, fits, level, at);
-    if !fits || demand.is_low(level) {
-        if let Some(cause) = trace::current_cause() {
-            demand.set_cause(cause);
-        }
-        core.demand().flag(demand);
+    let needs_lease = !fits || demand.is_low(level);
+    if needs_lease && let Some(cause) = trace::current_cause() {
+        demand.set_cause(cause);
     }
+    needs_lease
 }
 
 /// Records a store failure, and takes the `on_store_failure: local` charges unless another policy denies.

@@ -6,10 +6,11 @@ use super::demand::{RequestState, WaitGuard};
 use super::shared::Core;
 use super::{outlook, store_call};
 use crate::quota::amount::{Micros, Tokens};
-use crate::store::{Store, Taken};
+use crate::store::{ChargeOutcome, Store, Taken};
 use crate::telemetry::metrics::WaitOutcome;
 use crate::telemetry::trace;
 use crate::trace_span;
+use tokio::sync::SemaphorePermit;
 use tokio::time::Instant;
 use tracing::Instrument as _;
 use tracing::field::Empty;
@@ -28,12 +29,22 @@ pub(super) async fn for_lease<S: Store>(
     deadline: Option<Instant>,
 ) -> Option<Instant> {
     await_returns(core, charges, taken);
-    let time = outlook::time_left(max_wait(core, charges, taken)?, deadline);
-    if is_too_short(core, charges, taken, time) {
-        return None;
+    let time = max_wait(core, charges, taken).map(|wait| outlook::time_left(wait, deadline));
+    let is_hasty = time.is_some_and(|time| is_too_short(core, charges, taken, time));
+    let place = time.filter(|_| !is_hasty).and_then(|_| Place::take(core, &lacking(charges, taken)));
+    // Only now, or the lease request could leave without the cost that waits for it.
+    for demand in lacking(charges, taken).iter().filter_map(|pending| pending.demand.as_ref()) {
+        core.demand().flag(demand);
     }
-    let until = Instant::now() + time.to_duration();
-    let (outcome, retried) = try_wait(core, store, charges, taken, until).await?;
+    if time.is_none() {
+        excuse_unleased(core, charges, taken);
+    }
+    if is_hasty || place.as_ref().is_some_and(|place| place.is_early) {
+        core.pool().remote().inspect(|pool| pool.hurry());
+    }
+    let (place, until) = (place?, Instant::now() + time?.to_duration());
+    let (outcome, retried) = observed_wait(core, store, charges, taken, until).await;
+    drop(place);
     // Only a request that was certainly not charged may start again.
     let is_uncharged = retried.as_ref().is_some_and(|retried| !retried.allowed)
         && charges.iter().all(|pending| pending.usage == Usage::Fitting);
@@ -90,8 +101,29 @@ fn max_wait(core: &Core, charges: &[PendingCharge<'_>], taken: &Taken) -> Option
     (!is_over && core.pool().remote().is_none_or(|pool| pool.may_lease(wait))).then_some(wait)
 }
 
+/// If one limit denies a request for certain, the others do not wait for their leases. Those that a lease
+/// would have served count as fitting, so that the answer names the right limit.
+fn excuse_unleased(core: &Core, charges: &[PendingCharge<'_>], taken: &mut Taken) {
+    let is_leasable = |pending: &PendingCharge<'_>, outcome: &ChargeOutcome| {
+        pending.max_wait().is_positive()
+            && pending.cost_to_take() <= outcome.level() + outlook::tokens_in_reach(core, pending, outcome)
+    };
+    let limited = || charges.iter().filter(|c| c.is_limited());
+    let mut outcomes = limited().zip(&taken.outcomes);
+    if !outcomes.any(|(c, got)| !got.fits() && c.is_enforced() && !is_leasable(c, got)) {
+        return;
+    }
+    for (pending, outcome) in limited().zip(&mut taken.outcomes) {
+        let fits = outcome.fits() || pending.is_enforced() && is_leasable(pending, outcome);
+        if let ChargeOutcome::Bucket(result) = outcome {
+            result.fits = fits;
+        }
+    }
+}
+
 /// Whether some charge cannot fit within `time`. The request is then denied at once for want of a lease,
-/// which the take step has asked for.
+/// which is
+/// fetched for its retry.
 fn is_too_short(core: &Core, charges: &mut [PendingCharge<'_>], taken: &Taken, time: Micros) -> bool {
     let mut limited = charges.iter().filter(|c| c.is_limited()).zip(&taken.outcomes);
     if limited.all(|(c, got)| got.fits() || !c.is_enforced() || outlook::may_fit_within(core, c, got, time)) {
@@ -100,36 +132,45 @@ fn is_too_short(core: &Core, charges: &mut [PendingCharge<'_>], taken: &Taken, t
     for (pending, outcome) in charges.iter_mut().filter(|c| c.is_limited()).zip(&taken.outcomes) {
         pending.lacks_lease |= !outcome.fits() && pending.is_enforced();
     }
-    core.pool().remote().inspect(|pool| pool.hurry());
     true
 }
 
-/// Counts the request as waiting while [`until_granted`] runs. Returns `None` if too many requests wait
-/// already.
-async fn try_wait<S: Store>(
+/// Counts a request as waiting until it is dropped.
+struct Place<'a> {
+    _slot: SemaphorePermit<'a>,
+    _guards: Vec<WaitGuard>,
+    /// At most one other request waits for one of the buckets.
+    is_early: bool,
+}
+
+impl<'a> Place<'a> {
+    /// Returns `None` if too many requests wait already.
+    fn take(core: &'a Core, lacking: &[&PendingCharge<'_>]) -> Option<Self> {
+        let (slot, mut guards, mut is_early) = (core.demand().reserve_wait()?, Vec::new(), false);
+        for pending in lacking {
+            let (demand, cost) = (pending.demand.as_ref()?, pending.cost_to_await());
+            let before = demand.waiting();
+            guards.push(demand.wait(cost, pending.max_level())?);
+            is_early |= before <= cost;
+            if before.is_positive() && before <= cost && core.pool().remote().is_none() {
+                // The lease request in flight was sized for one request. A second one may be the start of a
+                // spike.
+                core.demand().flag_again(demand);
+            }
+        }
+        Some(Self { _slot: slot, _guards: guards, is_early })
+    }
+}
+
+/// Runs [`until_granted`] in a span, and records the wait in the metrics.
+async fn observed_wait<S: Store>(
     core: &Core,
     store: &S,
     charges: &mut [PendingCharge<'_>],
     taken: &Taken,
     until: Instant,
-) -> Option<(WaitOutcome, Option<Taken>)> {
+) -> (WaitOutcome, Option<Taken>) {
     let lacking = lacking(charges, taken);
-    let _slot = core.demand().reserve_wait()?;
-    let mut guards = Vec::with_capacity(lacking.len());
-    for pending in &lacking {
-        let (demand, cost) = (pending.demand.as_ref()?, pending.cost_to_await());
-        let before = demand.waiting();
-        guards.push(demand.wait(cost, pending.max_level())?);
-        // The take step has done this, unless only a retry found the bucket empty.
-        core.demand().flag(demand);
-        if let Some(pool) = core.pool().remote().filter(|_| before <= cost) {
-            pool.hurry();
-        } else if before.is_positive() && before <= cost {
-            // The lease request in flight was sized for one request. A second one may be the start of a
-            // spike.
-            core.demand().flag_again(demand);
-        }
-    }
     let (began, span) = (Instant::now(), trace::child(|| trace_span!("wait for lease", outcome = Empty)));
     let turn = window_left(core, &lacking).map_or(until, |left| began + (left + TURN_MARGIN).to_duration());
     let granted = Box::pin(until_granted(core, store, charges, taken, until.min(turn)));
@@ -141,7 +182,7 @@ async fn try_wait<S: Store>(
             pending.policy.metrics.waited(outcome, began.elapsed());
         }
     }
-    Some((outcome, retried))
+    (outcome, retried)
 }
 
 /// Retries on every change until the request fits, no lease is coming, or `until`. Returns the last retry's

@@ -132,8 +132,8 @@ pub async fn check_idle_leases(world: &World) -> Option<Violation> {
         return Some(violation);
     }
     let (version, before) = (world.bound.with_pool(Pool::version), leases());
-    // A region that was in debt when the callers stopped keeps its lease until it has refilled a request. Then it
-    // reports that the debt is paid, and shrinks.
+    // A region that was in debt when the callers stopped keeps its lease until it has refilled a request.
+    // Then it reports that the debt is paid, and shrinks.
     let has_debt = |target: &&Target| {
         world.bound.with_pool(|pool| {
             pool.members().any(|member| {

@@ -29,8 +29,8 @@ pub enum FaultProfile {
     TwoPrimaries,
     /// With replicas: the member that has a standby is often away, and little else happens.
     Takeovers,
-    /// With quotas: the quota stays as it is, so regions keep standing allotments. They are cut off for longer
-    /// than their cover, or lose their data, while the others need more.
+    /// With quotas: the quota stays as it is, so regions keep standing allotments. They are cut off for
+    /// longer than their cover, or lose their data, while the others need more.
     StandingAllotments,
 }
 

@@ -135,6 +135,18 @@ fn a_crowd_that_retries_without_waiting_gets_the_burst_and_the_rate() {
     cases.assert_all_met();
 }
 
+/// A flood that seems to have stopped hands its lease on, and the refill is lost while that travels.
+#[test]
+fn a_flood_that_pauses_every_second_gets_the_rate() {
+    let mut sim = three(&waiting(Micros::ZERO, strict(10, Second, 100)));
+    for _ in 0..30 {
+        let now = sim.now();
+        sim.play((0..920).map(|millis| (now + ms(millis), 1)), now + s(1));
+    }
+    let passed = admitted(sim.calls());
+    assert!(passed >= 400 - 18, "{passed} of 400");
+}
+
 #[test]
 fn demand_of_twice_the_quota_uses_all_of_it() {
     for spread in [Spread::Only(0), Spread::Only(2), Spread::Even] {

@@ -14,6 +14,9 @@ const FEW_REQUESTS: i64 = 8;
 /// Each sample with a request leaves this much of the longest pause, and of a cost older than [`LARGE_FOR`].
 const DECAY_PERCENT: i64 = 90;
 const LARGE_FOR: Micros = Micros::seconds(2);
+/// A pause that was taken for a stop does not decay for this long. Each such mistake costs a round trip's
+/// refill.
+const MISTAKEN_FOR: Micros = Micros::seconds(10);
 /// Samples are at least this far apart.
 const SAMPLE_GAP: Micros = Micros::millis(10);
 
@@ -35,6 +38,8 @@ pub(super) struct DemandEstimate {
     large_at: Micros,
     /// The longest recent pause between requests, which may come in batches.
     pause: Micros,
+    /// When a pause was last taken for a stop, or such a pause came again.
+    mistaken_at: Micros,
     /// How late a request may enter the samples.
     lag: Micros,
 }
@@ -52,6 +57,7 @@ impl DemandEstimate {
             grain,
             large_at: now,
             pause,
+            mistaken_at: Micros(i64::MIN),
             lag,
         }
     }
@@ -69,9 +75,20 @@ impl DemandEstimate {
             && offered > self.average().during(now - previous).mul_div(FEW_REQUESTS, 1);
         let silence = now - self.last;
         let pause = Some(silence).filter(|pause| *pause < SPAN_MIN);
-        self.pause = self.pause.percent(DECAY_PERCENT).max(pause.unwrap_or_default());
+        let is_remembered = now < self.mistaken_at + MISTAKEN_FOR;
+        if pause.is_some_and(|pause| has_stopped || is_remembered && pause >= self.pause.percent(50)) {
+            self.mistaken_at = now;
+        }
+        let kept = if is_remembered { self.pause } else { self.pause.percent(DECAY_PERCENT) };
+        self.pause = kept.max(pause.unwrap_or_default());
         if is_rise || has_stopped && pause.is_none() {
-            *self = Self { lag, pause: self.pause, span: now - previous, ..Self::new(now) };
+            *self = Self {
+                lag,
+                pause: self.pause,
+                mistaken_at: self.mistaken_at,
+                span: now - previous,
+                ..Self::new(now)
+            };
         } else if has_stopped {
             (self.tokens, self.span) = (self.requests(FEW_REQUESTS), silence + silence);
         } else {

@@ -15,9 +15,8 @@ use super::{debts, legacy};
 use crate::pool::RateView;
 use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::bucket::Hold;
+use crate::quota::lease_times::{self, FILL_MAX};
 
-/// A bucket that takes longer than this to fill is slow.
-const FILL_MAX: Micros = Micros::seconds(60);
 /// A slow bucket gives up its empty burst this soon. A refund in another region needs that room in the pool.
 const SLOW_IDLE_AFTER: Micros = Micros::seconds(2);
 /// A region leaves nothing free rather than less than this part of the pool.
@@ -85,7 +84,7 @@ impl<'a> Planner<'a> {
         let division = s.pool.division(s.policy)?;
         let view = |demand| s.pool.rate(s.policy, s.bucket, s.raft_time(), s.region, demand);
         let is_scattered = division.rate.during(IDLE_AFTER) < o.largest_cost && view(Rate::ZERO)?.is_shared;
-        let is_slow = is_scattered || division.rate.during(FILL_MAX).percent(101) < division.burst;
+        let is_slow = is_scattered || lease_times::is_slow(division.rate, division.burst);
         // Nearly any demand exceeds a slow rate, but it needs that rate only once the tokens are gone.
         let has_tokens = || s.pool.free(s.policy, s.bucket, s.raft_time()) >= o.largest_cost;
         let demand = if is_scattered || is_slow && has_tokens() { Rate::ZERO } else { o.demand };
@@ -327,13 +326,17 @@ impl<'a> Planner<'a> {
     fn rest(&self) -> Option<LeasePlan> {
         let (o, whole) = (self.o, self.view.whole.1);
         let most = if self.is_slow { o.idle_stock(whole) } else { whole };
-        let most = most.min(o.s.share.idle_lease(whole, o.largest_cost));
+        let most = most.min(self.idle_lease());
         let is_useless = self.is_scattered && self.spare() < o.largest_cost;
         let most = if is_useless { Tokens::ZERO } else { most };
         let is_idle = o.s.now >= self.idle_at() && !o.s.debt().is_positive() && !self.is_refilling();
         let shrunk = || if self.is_slow { self.keep(most, Tokens::MAX) } else { self.shrink_to(most) };
         (is_idle && self.burst > most.percent(100 + SLACK_PERCENT))
             .then(|| LeasePlan { demand: Rate::ZERO, ..shrunk() })
+    }
+
+    fn idle_lease(&self) -> Tokens {
+        self.o.s.share.idle_lease(self.view.whole.1, self.o.largest_cost, self.is_slow)
     }
 
     /// When the bucket is idle, unless a request comes first.
@@ -344,10 +347,9 @@ impl<'a> Planner<'a> {
 
     /// Whether the lease is about to bring the request that a denied caller was promised.
     fn is_refilling(&self) -> bool {
-        let is_kept = self.o.s.share.idle_lease(self.view.whole.1, self.o.largest_cost).is_positive();
         let lacks = self.o.largest_cost - self.o.s.level;
         let is_coming = lacks.is_positive() && (self.o.s.share.rate + self.rate).during(FILL_MAX) >= lacks;
-        is_kept && !self.is_slow && self.burst.is_positive() && is_coming
+        self.idle_lease().is_positive() && !self.is_slow && self.burst.is_positive() && is_coming
     }
 
     /// Whether other regions may still return tokens for the requests that wait.

@@ -64,11 +64,14 @@ impl Share {
         ReserveShape::refilling(self.rate.discount(DRIFT_PPM), self.cap())
     }
 
-    /// The most burst that an idle region with this reserve keeps of the `pool`: half, or enough for one request
-    /// of this `cost`. Nothing if such a request exceeds the pool, because it would leave the others nothing.
+    /// The most burst that an idle region with this reserve keeps of the `pool`: half, or one request of this
+    /// `cost`. It returns a lease that cannot hold one. Empty burst would keep refunds out of a slow limit's
+    /// pool, so there half is the most.
     #[must_use]
-    pub fn idle_lease(&self, pool: Tokens, cost: Tokens) -> Tokens {
-        if cost > pool { Tokens::ZERO } else { pool.percent(50).max(cost - self.burst) }
+    pub fn idle_lease(&self, pool: Tokens, cost: Tokens, is_slow: bool) -> Tokens {
+        let (half, request) = (pool.percent(50), cost - self.burst);
+        let is_too_large = request > half && (is_slow || cost >= pool);
+        if is_too_large { Tokens::ZERO } else { half.max(request) }
     }
 }
 
