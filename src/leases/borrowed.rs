@@ -4,13 +4,14 @@
 use super::borrower::{Borrower, LeasePlan, LeaseUpdate};
 use super::pace::{ROUND_GAP, ROUND_MAX};
 use super::region::Region;
+use super::spec::BucketSpec;
 use crate::clock;
 use crate::limiter::Core;
 use crate::limiter::cluster_time::ClusterTime;
 use crate::limiter::demand::{BucketDemand, DemandSample, DemandTable};
 use crate::pool::{Op, OpenWindow, Pool, RegionId, Standing, StandingAsk};
 use crate::quota::amount::{DRIFT_PPM, Level, Micros, Rate, Tokens};
-use crate::quota::bucket::{BucketId, Lease, ReserveShape};
+use crate::quota::bucket::{BucketId, Lease};
 use crate::raft::Log;
 use crate::store::RegionStore;
 use crate::telemetry::trace::Cause;
@@ -120,11 +121,12 @@ impl BorrowedBucket {
         self.demand.window.zip(time.now()).is_some_and(|(window, now)| window.end <= now)
     }
 
-    /// Estimates the level at store time `store_now` from the last known level.
-    pub fn level(&self, shape: ReserveShape, store_now: Micros, now: Micros) -> Tokens {
-        let (level, at) = self.demand.level();
+    /// Estimates the level at store time `store_now` from the last known level. A quota's bucket that no
+    /// caller has used here counts as having neither tokens nor a debt.
+    pub fn level(&self, spec: &BucketSpec, store_now: Micros, now: Micros) -> Tokens {
+        let ((level, at), shape) = (self.demand.level(), spec.shape);
         if shape.is_windowed() {
-            return level;
+            return if at == Micros::ZERO { spec.credit } else { level };
         }
         let (rate, burst) = self.borrower.lease(now);
         let mut level = Level::new(level);

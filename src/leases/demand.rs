@@ -162,7 +162,7 @@ impl<'a> Planner<'a> {
             region: me,
             share: spec.share_if(self.has_started),
             now,
-            level: tracked.level(spec.shape, self.store_now, now) - spec.credit + pending_fill,
+            level: tracked.level(spec, self.store_now, now) - spec.credit + pending_fill,
             queued: sample.queued + sample.denied,
             denied: sample.denied,
             queued_max: tracked.borrower.largest_cost().min(sample.queued + sample.denied),

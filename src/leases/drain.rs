@@ -99,7 +99,7 @@ impl<'a, L: Log, S: RegionStore> Drain<'a, L, S> {
             let may_hold =
                 tracked.borrower.lease(now) != Default::default() || tracked.borrower.awaits_answer(now);
             let spec = specs.of(&tracked.demand).filter(|_| may_hold)?;
-            let leased = (tracked.level(spec.shape, store_now, now) - spec.shape.cap).or_zero();
+            let leased = (tracked.level(&spec, store_now, now) - spec.shape.cap).or_zero();
             // No permit is lost: it returns when its lease expires or its holder is done.
             let division = pool.division(tracked.demand.policy).filter(|_| spec.permits.is_none());
             let loss = division.map(|division| loss(division, leased)).unwrap_or_default();

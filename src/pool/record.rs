@@ -68,6 +68,11 @@ impl Need {
         Self(-debt.or_zero())
     }
 
+    /// A `debt` that the `granted` tokens pay must not displace the `claim` of the callers that wait.
+    pub(super) fn after_grant(claim: Tokens, debt: Tokens, granted: Tokens) -> Self {
+        if debt > granted { Self::owing(debt) } else { Self::wanting(claim) }
+    }
+
     /// Timed: [`LeaseRequest::want`]. Otherwise the tokens that the region asked for in vain.
     #[must_use]
     pub fn wanted(self) -> Tokens {

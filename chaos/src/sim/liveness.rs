@@ -150,9 +150,11 @@ pub async fn check_idle_leases(world: &World) -> Option<Violation> {
         return None;
     }
     leases().into_iter().find_map(|(target, lease)| {
-        let pooled =
-            world.bound.with_pool(|pool| Some(pool.division(pool.policy_of(target.bucket)?)?.pool().1))?;
-        let most = pooled.percent(IDLE_LEASE_MAX_PERCENT).max(lease.largest_cost.percent(110));
+        let division =
+            world.bound.with_pool(|pool| pool.division(pool.policy_of(target.bucket)?).cloned())?;
+        // The record's cost is that of the last lease request, and larger requests may have followed.
+        let cost = lease.largest_cost.max(request_cost(division.rate));
+        let most = division.pool().1.percent(IDLE_LEASE_MAX_PERCENT).max(cost.percent(110));
         let earlier =
             before.iter().find(|(of, old)| of.bucket == target.bucket && old.region == lease.region);
         // The last callers may have emptied a slow bucket, which then asks once when the pool has tokens

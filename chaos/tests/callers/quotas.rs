@@ -1,6 +1,8 @@
 //! A quota denies no caller while tokens remain.
 
 use crate::support::*;
+use quorate::quota::limit::{Algorithm, Limit, Period, Quota};
+use quorate::quota::policy::Mode;
 
 #[test]
 fn a_first_spike_is_admitted_in_any_region() {
@@ -20,6 +22,17 @@ fn an_idle_region_does_not_reduce_another_regions_spike() {
         idle(&mut sim, s(pause));
         assert_eq!(spike(&mut sim, 2, second), second);
     }
+}
+
+#[test]
+fn a_spike_on_credit_gets_the_standing_allotment_of_an_idle_region() {
+    let (per, algorithm) = (Period::Calendar(Minute), Algorithm::FixedWindow);
+    let limit = Limit::Quota(Quota { quota: 100, per, algorithm });
+    let mode = Mode::Approximate { max_overshoot: Fraction::percent(20) };
+    let mut sim = start(&Policy { limit, mode, ..hourly_quota(100) }, &apart(3, 40), 1);
+    assert_eq!(spike(&mut sim, 1, 16), 16);
+    idle(&mut sim, s(119));
+    assert_eq!(spike(&mut sim, 2, 95), 95);
 }
 
 #[test]

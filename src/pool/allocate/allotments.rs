@@ -87,8 +87,11 @@ pub(in crate::pool) fn answer(
     );
     let record = ledger.record_mut(request.region)?;
     record.offer_burst = request.level.or_zero();
-    let debt = -if capacity.feature_level >= LEASES_STAY { request.level } else { request.want };
-    record.need = if debt.is_positive() { Need::owing(debt) } else { Need::wanting(shortfall - more) };
+    record.need = match capacity.feature_level {
+        LEASES_STAY.. => Need::after_grant(shortfall - more, -request.level, more),
+        _ if request.want < Tokens::ZERO => Need::owing(-request.want),
+        _ => Need::wanting(shortfall - more),
+    };
     allot(record, more);
     ledger.level.tokens -= more;
     let mut regions = vec![request.region];

@@ -11,7 +11,7 @@ use crate::pool::capacity::PoolCapacity;
 use crate::pool::entry::{LeaseRequest, RateRequest, RegionId};
 use crate::pool::ledger::{Breach, Ledger, Sender};
 
-use crate::pool::record::{LeaseFlags, LeaseRecord, Tenure};
+use crate::pool::record::{LeaseFlags, LeaseRecord, Need, Tenure};
 use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::bucket::Incarnation;
 
@@ -50,10 +50,7 @@ pub(in crate::pool) fn answer(
     let regions = serve_claims(capacity, ledger, (request.region, claims(request.want)));
     let record = ledger.record_mut(request.region)?;
     record.offer_burst = (request.level + record.granted).min(record.burst).or_zero();
-    // A debt that the grant pays must not displace the claim of the callers that wait.
-    if *debt > record.granted {
-        ledger.note_debt(request.region, claims(*debt));
-    }
+    record.need = Need::after_grant(record.need.wanted(), claims(*debt), record.granted);
 
     let (rate, burst) = ledger.free(capacity);
     let balance = if tokens_before > before + released.returned + refund.or_zero()

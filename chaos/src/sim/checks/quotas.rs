@@ -35,7 +35,9 @@ struct Inner {
     others: BTreeSet<BucketId>,
     /// The largest quota that a region may be using, including overshoot.
     whole: Tokens,
-    /// The smallest such quota.
+    /// The largest that any region has used.
+    largest_ever: Tokens,
+    /// The smallest that a region may be using.
     least: Tokens,
     /// When a change of policies or members was last settling.
     unsettled_at: Option<Micros>,
@@ -142,12 +144,12 @@ impl QuotaChecker {
             return;
         }
         let has_changed = inner.unsettled_at.is_some_and(|at| now < at + SHORT_WINDOW_MAX);
-        let whole = inner.whole;
+        let largest_ever = inner.largest_ever;
         let usage = inner.windows.entry(fill.bucket).or_default();
         let used = usage.datasets.get(&fill.data).map_or(Tokens::ZERO, |dataset| dataset.used);
         usage.created += (fill.level - used.or_zero()).or_zero();
         // No debt is larger than the usage behind it, and what data loss has withheld of a former share.
-        let withheld = if has_changed { usage.quota_max.max(whole) } else { Tokens::ZERO };
+        let withheld = if has_changed { largest_ever } else { Tokens::ZERO };
         if fill.tokens > fill.level + withheld + usage.datasets.values().map(|dataset| dataset.peak).sum() {
             let message = format!("C2: a region adds more than its bucket can lack: {fill:?}");
             inner.violation.get_or_insert(Violation { at: now, message });
@@ -240,6 +242,7 @@ impl Inner {
         }
         let division = view.and_then(|view| view.division);
         let whole = division.map_or(Tokens::ZERO, |division| division.burst + division.overshoot());
+        self.largest_ever = self.largest_ever.max(whole);
         self.least = if pool.is_settled() { whole } else { whole.min(self.least) };
         // Until a change settles, a region may still use the earlier quota.
         let whole = if pool.is_settled() { whole } else { whole.max(self.whole) };

@@ -98,10 +98,22 @@ pub fn window_start(world: &World, target: &Target) -> Option<Micros> {
     (window.start + WINDOW_MARGIN <= now && now + WINDOW_MARGIN <= window.end).then_some(window.start)
 }
 
-/// The target's current balance; `None` near a window boundary.
+/// Whether a store has lost its data in this short window, and the target was used in an earlier one.
+fn may_have_lost_standing_allotment(world: &World, model: &Model, at: usize, window_start: Micros) -> bool {
+    let is_short = |policy: &Policy| *policy.name == *world.targets[at].policy && policy.has_short_windows();
+    let is_in_window = |at: &Micros| world.wall_start.unwrap_or_default() + *at >= window_start;
+    model.by_target.get(&at).is_some_and(|known| known.window_start != window_start)
+        && model.data_lost_at.values().flatten().any(is_in_window)
+        && world.committed_policies().iter().any(is_short)
+}
+
+/// The target's current balance; `None` near a window boundary, or if nothing is certain.
 pub fn balance_of(world: &World, model: &Model, at: usize) -> Option<Balance> {
     let (now, target) = (world.time.now(), &world.targets[at]);
     let window_start = window_start(world, target)?;
+    if may_have_lost_standing_allotment(world, model, at, window_start) {
+        return None;
+    }
     let (rate, whole) = guaranteed(world, model, target, window_start);
     let known = model.by_target.get(&at).filter(|balance| balance.window_start == window_start);
     let left =

@@ -73,6 +73,8 @@ impl Shares {
             losses.iter().all(|at| *at < start).then(|| share - spent_since(start))
         };
         match limit_of(world, at) {
+            // After a change, buckets that are not full yet pause until the worst of them has caught up.
+            Limit::TokenBucket(_) if share != share_max && !losses.is_empty() => None,
             Limit::TokenBucket(_) => {
                 // The bucket was last full before some spend, or empty after a loss.
                 let starts = spends.iter().map(|(at, _)| (*at, share));
