@@ -12,7 +12,8 @@
 //! | pool | the rest of the limit, which regions lease; also the state machine that accounts for it |
 //! | ledger | the pool's accounting of one bucket |
 //! | allotment | a region's tokens of one quota window; unlike a lease, it lasts as long as the window |
-//! | loan | idle reserve that a region lends to the pool |
+//! | liveness | the one deadline of a region's leases; an *incarnation* is one unbroken stretch of it |
+//! | loan | idle reserve that a region of 0.2.0 lent to the pool |
 //! | member | the one daemon of a region that votes and leases |
 //! | replica | a stateless daemon that serves callers from its member's buckets: see [`replicas`] |
 //! | edition | the numbered policies that a member publishes for its replicas; a *gate* refuses older ones |

@@ -15,7 +15,7 @@ use crate::clock;
 use crate::quota::amount::{DRIFT_PPM, Micros, Tokens};
 use crate::quota::bucket::BucketId;
 use crate::quota::counted::CountOutcome;
-use crate::quota::lease_times;
+
 use crate::quota::limit::{Quota, TokenBucket};
 use crate::quota::matching::Request;
 use crate::quota::policy::{Mode, OnStoreFailure};
@@ -181,17 +181,10 @@ fn token_bucket(
                 let (reported, descriptor) = (pending.reported_limit(), pending.charge.descriptor);
                 return LimitVerdict::lease_pending(reported, descriptor, result.level, latency, reason);
             }
-            // If the region returns its idle lease, the next one must repay the credit.
-            let is_slow = lease_times::is_slow(limit.rate(), limit.burst());
-            let keeps_lease = policy.share.idle_lease(policy.pool_capacity, cost, is_slow).is_positive();
-            let credit = policy.share.overdraft;
-            let unusable = if keeps_lease { pending.withheld_credit() } else { credit };
-            reading.level -= unusable;
-            estimate = Some(PoolEstimate {
-                level: pool - (credit - unusable),
-                grant_delay: latency + latency,
-                ..policy.pool_prospect
-            });
+            // Using credit may close it before the retry, so the hint does not count on any.
+            reading.level -= policy.share.overdraft;
+            estimate =
+                Some(PoolEstimate { level: pool, grant_delay: latency + latency, ..policy.pool_prospect });
         }
     } else if !pending.is_override && cost > result.cap {
         let settled = policy.settled_share.shape();

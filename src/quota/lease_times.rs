@@ -1,6 +1,6 @@
 //! How long liveness, leases and permits last.
 
-use super::amount::{Micros, Rate, Tokens};
+use super::amount::Micros;
 
 /// How long one renewal keeps a region live, unless the cluster is set otherwise.
 pub const LIVENESS_DEFAULT: Micros = Micros::seconds(12);
@@ -14,20 +14,12 @@ pub const LEASE_MAX: Micros = Micros::seconds(60);
 pub const IDLE_LEASE_MAX: Micros = Micros::seconds(6 * 3_600);
 /// A store drops a lease this long after its last install, so that every key expires.
 pub const STORED_LEASE_MAX: Micros = Micros::seconds(12 * 3_600);
-/// A token bucket that takes longer than this to fill is slow.
-pub const FILL_MAX: Micros = Micros::seconds(60);
 /// How long 0.2.0 lent idle reserve to the pool, on its store's clock.
 pub const LOAN_LENGTH: Micros = Micros::seconds(30);
 /// The longest `ttl` of strict permits. Their leases last a little more than twice as long.
 pub const LEASED_TTL_MAX: Micros = Micros::seconds(300);
 /// The longest lease of permits.
 pub const PERMIT_LEASE_MAX: Micros = permit_lease_length(LEASED_TTL_MAX);
-
-/// Whether a token bucket takes longer than [`FILL_MAX`] to fill.
-#[must_use]
-pub fn is_slow(rate: Rate, burst: Tokens) -> bool {
-    rate.during(FILL_MAX).percent(101) < burst
-}
 
 /// How long a store keeps a permit that it reports to last `ttl`. The extra 3% covers the drift of the
 /// store's and the holder's clocks.

@@ -30,7 +30,6 @@ struct Planner<'a> {
     /// No other region uses this short window. The region takes half of the pool at a time, and keeps it.
     is_alone: bool,
     is_scarce: bool,
-
     /// The level below which the region asks for more.
     low: Tokens,
     /// The level that it then asks for.
@@ -44,13 +43,16 @@ pub(super) fn advise(o: &Outlook<'_>) -> Advice {
     let Some(p) = Planner::new(o) else { return Advice::default() };
     let plan = if p.view.overdrawn { p.clear() } else { p.take().or_else(|| p.give()) };
     let is_payable = s.debt().is_positive() && p.view.left >= Tokens::whole(1);
-    let must_report = o.chore.is_some() || is_payable || debts::is_unreported(s);
+    let tokens_may_come =
+        o.exchange.awaits_pushes(s) && p.view.elsewhere >= s.queued_max.max(Tokens::whole(1));
+    // A report would void the claim of the requests that wait.
+    let is_awaiting = tokens_may_come && s.waiting().is_positive();
+    let must_report = o.chore.is_some() || !is_awaiting && (is_payable || debts::is_unreported(s));
     let report = LeasePlan { want: p.stock, shortfall: s.debt(), ..p.keep(Tokens::MAX) };
     Advice {
         plan: plan.or(must_report.then_some(report)),
         low_water: p.low.max(o.largest_cost),
-        tokens_may_come: o.exchange.awaits_pushes(s)
-            && p.view.elsewhere >= s.queued_max.max(Tokens::whole(1)),
+        tokens_may_come,
         again_at: Some(o.exchange.requested_at() + IDLE_AFTER).filter(|at| *at > s.now).or_else(|| {
             // Demand may stop unnoticed while the bucket is above its low-water mark.
             (s.level > s.share.burst && p.is_active).then_some(s.now + IDLE_AFTER)

@@ -15,8 +15,9 @@ use super::{debts, legacy};
 use crate::pool::RateView;
 use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::bucket::Hold;
-use crate::quota::lease_times::{self, FILL_MAX};
 
+/// A bucket that takes longer than this to fill is slow.
+const FILL_MAX: Micros = Micros::seconds(60);
 /// A slow bucket gives up its empty burst this soon. A refund in another region needs that room in the pool.
 const SLOW_IDLE_AFTER: Micros = Micros::seconds(2);
 /// A region leaves nothing free rather than less than this part of the pool.
@@ -84,7 +85,7 @@ impl<'a> Planner<'a> {
         let division = s.pool.division(s.policy)?;
         let view = |demand| s.pool.rate(s.policy, s.bucket, s.raft_time(), s.region, demand);
         let is_scattered = division.rate.during(IDLE_AFTER) < o.largest_cost && view(Rate::ZERO)?.is_shared;
-        let is_slow = is_scattered || lease_times::is_slow(division.rate, division.burst);
+        let is_slow = is_scattered || division.rate.during(FILL_MAX).percent(101) < division.burst;
         // Nearly any demand exceeds a slow rate, but it needs that rate only once the tokens are gone.
         let has_tokens = || s.pool.free(s.policy, s.bucket, s.raft_time()) >= o.largest_cost;
         let demand = if is_scattered || is_slow && has_tokens() { Rate::ZERO } else { o.demand };
@@ -335,8 +336,13 @@ impl<'a> Planner<'a> {
             .then(|| LeasePlan { demand: Rate::ZERO, ..shrunk() })
     }
 
+    /// The most burst that an idle region keeps: half of the pool, or one request. Empty burst would keep
+    /// refunds out of a slow bucket's pool, so there a lease goes back unless half holds a request.
     fn idle_lease(&self) -> Tokens {
-        self.o.s.share.idle_lease(self.view.whole.1, self.o.largest_cost, self.is_slow)
+        let (whole, cost) = (self.view.whole.1, self.o.largest_cost);
+        let (half, request) = (whole.percent(50), cost - self.o.s.share.burst);
+        let is_too_large = request > half && (self.is_slow || cost >= whole);
+        if is_too_large { Tokens::ZERO } else { half.max(request) }
     }
 
     /// When the bucket is idle, unless a request comes first.

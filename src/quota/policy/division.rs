@@ -63,16 +63,6 @@ impl Share {
     pub fn shape(&self) -> ReserveShape {
         ReserveShape::refilling(self.rate.discount(DRIFT_PPM), self.cap())
     }
-
-    /// The most burst that an idle region with this reserve keeps of the `pool`: half, or one request of this
-    /// `cost`. It returns a lease that cannot hold one. Empty burst would keep refunds out of a slow limit's
-    /// pool, so there half is the most.
-    #[must_use]
-    pub fn idle_lease(&self, pool: Tokens, cost: Tokens, is_slow: bool) -> Tokens {
-        let (half, request) = (pool.percent(50), cost - self.burst);
-        let is_too_large = request > half && (is_slow || cost >= pool);
-        if is_too_large { Tokens::ZERO } else { half.max(request) }
-    }
 }
 
 /// How a limit is divided among the regions of a cluster.
