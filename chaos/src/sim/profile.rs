@@ -64,10 +64,12 @@ impl FaultProfile {
             | Bug::ShrinkUnacknowledged
             | Bug::LivenessFromReply => Self::SlowInbound,
             Bug::StaleStampOpsApplied | Bug::StaleStampAccepted => Self::StaleStamps,
-            Bug::FullAfterPolicyChange | Bug::RaiseAtOnce => Self::IdleRegions,
-            Bug::AckAtOnce | Bug::WordForgotten | Bug::OldTermsAccepted | Bug::AckBeforeFence => {
-                Self::RacingChanges
-            }
+            Bug::FullAfterPolicyChange => Self::IdleRegions,
+            Bug::RaiseAtOnce
+            | Bug::AckAtOnce
+            | Bug::WordForgotten
+            | Bug::OldTermsAccepted
+            | Bug::AckBeforeFence => Self::RacingChanges,
             Bug::NoFence => Self::SlowStores,
             Bug::StandingBeyondCover | Bug::StandingReducedAtOnce | Bug::StandingAfterLoss => {
                 Self::StandingAllotments

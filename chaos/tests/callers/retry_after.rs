@@ -1,6 +1,7 @@
 //! A sole caller that waits for `Retry-After` is admitted.
 
 use crate::support::*;
+use quorate::quota::policy::Mode;
 
 /// How long each caller goes on. An unoptimised build has time only for the beginning.
 const LENGTH: Micros = s(if cfg!(debug_assertions) { 30 } else { 300 });
@@ -47,7 +48,9 @@ fn a_caller_that_obeys_retry_after_is_admitted() {
                 let longest = retries.iter().map(|(seconds, _)| *seconds).max().unwrap_or(0);
                 let figures =
                     format!("{denied} of {} retries denied, after up to {longest} s", retries.len());
-                let is_met = denied == 0 && (1..=refill + 2).contains(&longest);
+                // The hint lets the region repay its credit first, which shows only with a large burst.
+                let repay = i64::from(policy.mode != Mode::Strict && burst >= 20);
+                let is_met = denied == 0 && (1..=refill + repay + 2).contains(&longest);
                 cases.check(is_met, format!("{}, region {region}: {figures}", name(&policy)));
             }
         }
