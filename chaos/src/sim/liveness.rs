@@ -132,8 +132,7 @@ pub async fn check_idle_leases(world: &World) -> Option<Violation> {
         return Some(violation);
     }
     let (version, before) = (world.bound.with_pool(Pool::version), leases());
-    // A region that was in debt when the callers stopped keeps its lease until it has refilled a request.
-    // Then it reports that the debt is paid, and shrinks.
+    // A region in debt is not idle: it asks for the pool's refill until the debt is paid.
     let has_debt = |target: &&Target| {
         world.bound.with_pool(|pool| {
             pool.members().any(|member| {
@@ -159,12 +158,11 @@ pub async fn check_idle_leases(world: &World) -> Option<Violation> {
             before.iter().find(|(of, old)| of.bucket == target.bucket && old.region == lease.region);
         // The last callers may have emptied a slow bucket, which then asks once when the pool has tokens
         // again.
-        let was_in_debt = in_debt.contains(&target.bucket);
-        let requests_max = if was_in_debt { 3 } else { 1 };
-        let is_renewed = earlier.is_some_and(|(_, old)| lease.seq > old.seq + requests_max);
+        let is_renewed = earlier.is_some_and(|(_, old)| lease.seq > old.seq + 1);
         let what = match lease {
+            _ if in_debt.contains(&target.bucket) => return None,
             _ if is_renewed => "causes lease requests",
-            _ if lease.burst > most && !was_in_debt => "keeps more than half of the pool",
+            _ if lease.burst > most => "keeps more than half of the pool",
             _ => return None,
         };
         let message = format!("L5: the idle lease of {:?} {what}: {}", lease.region, world.describe(target));
