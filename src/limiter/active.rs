@@ -59,8 +59,7 @@ pub struct ActivePolicy {
     /// The kind and span of a counted limit.
     pub count: Option<(CountKind, Micros)>,
     /// The level of absent buckets; `None` means full. For a counted limit, it caps usage until one span
-    /// after its time. Quotas use
-    /// [`ClusterTime::initial_level`](super::cluster_time::ClusterTime::initial_level) instead.
+    /// after its time. Quotas use a [`KeptWindow`] instead.
     pub initial: Option<InitialLevel>,
     /// The period of a fixed-window quota.
     pub period: Option<Period>,

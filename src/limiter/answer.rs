@@ -15,7 +15,6 @@ use crate::clock;
 use crate::quota::amount::{DRIFT_PPM, Micros, Tokens};
 use crate::quota::bucket::BucketId;
 use crate::quota::counted::CountOutcome;
-
 use crate::quota::limit::{Quota, TokenBucket};
 use crate::quota::matching::Request;
 use crate::quota::policy::{Mode, OnStoreFailure};

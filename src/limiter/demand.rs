@@ -258,7 +258,7 @@ impl BucketDemand {
         self.permits.store(true, Ordering::Release);
     }
 
-    /// Sets the level below which the limiter flags the bucket, and [`Self::least_claim`].
+    /// Sets the level below which the limiter flags the bucket, and the least that is worth a claim.
     pub fn set_marks(&self, low_water: Tokens, least_claim: Tokens) {
         self.low_water.store(low_water.0, Ordering::Relaxed);
         self.least_claim.store(least_claim.0, Ordering::Relaxed);

@@ -3,7 +3,6 @@
 
 use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::bucket::BucketId;
-
 use crate::quota::limit::Limit;
 use crate::quota::policy::{Charging, Policy, RegionName};
 use serde::{Deserialize, Serialize};

@@ -9,13 +9,12 @@ mod gateway;
 pub use division::{Division, Fraction, Share};
 pub use gateway::{GatewayLevel, GatewayRule};
 
+use super::amount::{Micros, Rate, Tokens};
 use super::calendar::Window;
+use super::lease_times::permit_lease_length;
 use super::lease_times::{LEASE_MAX, LEASE_MIN};
 use super::limit::{Algorithm, Concurrent, Limit, Period, Quota};
 use super::zone::{Calendar, Zone, ZoneChange};
-
-use super::amount::{Micros, Rate, Tokens};
-use super::lease_times::permit_lease_length;
 use division::{shares_of, whole_shares};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;

@@ -6,7 +6,6 @@ use crate::bugs::{Bug, planted};
 use crate::clock;
 use crate::pool::{Applied, Entry, Pool, PoolReader, RaftClock, Stamp};
 use crate::quota::amount::{DRIFT_PPM, Micros};
-
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::{Notify, watch};

@@ -21,10 +21,8 @@ use crate::bugs::{Bug, planted};
 use crate::pool::capacity::PoolCapacity;
 use crate::pool::entry::{LEASES_STAY, LeaseRequest, RegionId};
 use crate::pool::ledger::{Ledger, Sender};
-
 use crate::pool::record::{LeaseFlags, LeaseRecord, Need, Tenure};
 use crate::quota::amount::{Micros, Tokens};
-
 use crate::quota::policy::Share;
 
 /// Only regions that sent a lease request this recently count for fair shares. An active region requests a

@@ -6,11 +6,9 @@
 //! it in their own copies of the pool and give something back, which the same entry passes on.
 
 use super::offer::{Answer, max_min, note_demand};
-
 use crate::pool::capacity::PoolCapacity;
 use crate::pool::entry::{LeaseRequest, RateRequest, RegionId};
 use crate::pool::ledger::{Breach, Ledger, Sender};
-
 use crate::pool::record::{LeaseFlags, LeaseRecord, Need, Tenure};
 use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::bucket::Incarnation;

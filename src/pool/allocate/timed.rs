@@ -7,7 +7,6 @@ use crate::pool::capacity::PoolCapacity;
 use crate::pool::entry::{LeaseRequest, RegionId};
 use crate::pool::ledger::{Breach, Ledger, Sender};
 use crate::pool::legacy::{contention, rate, window};
-
 use crate::pool::record::{LeaseRecord, TRACKS_DEBTS, Tenure};
 use crate::pool::resets::Reset;
 use crate::quota::amount::{Micros, Rate, Tokens};

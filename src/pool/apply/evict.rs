@@ -7,7 +7,6 @@ use crate::pool::ledger::Ledger;
 use crate::pool::legacy::loans::BucketLoans;
 use crate::pool::policies::slot::{KEEPS_UNSPENT, PolicySlot};
 use crate::pool::record::LeaseRecord;
-
 use crate::pool::windows::Windows;
 use crate::quota::amount::{Level, Micros};
 use crate::quota::bucket::BucketId;

@@ -6,7 +6,6 @@
 //! a store that has lost its data must not refill before.
 
 use crate::pool::entry::RegionId;
-
 use crate::quota::amount::{Micros, Rate};
 use crate::quota::bucket::BucketId;
 use serde::{Deserialize, Serialize};

@@ -5,7 +5,6 @@
 
 use super::shape::{KEEP_MAX, ReserveShape};
 use crate::quota::amount::{Level, Micros, Tokens};
-
 use crate::quota::lease_times::LOAN_LENGTH;
 use serde::{Deserialize, Serialize};
 

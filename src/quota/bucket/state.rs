@@ -30,7 +30,8 @@ pub struct Bucket {
     pub(super) shape: ReserveShape,
     pub(super) level: Level,
     pub(super) settled_at: Micros,
-    /// The reserve refills only from this time (see [`InitialLevel::at`]). A leased rate applies regardless.
+    /// The reserve refills only from this time (see [`super::InitialLevel::at`]). A leased rate applies
+    /// regardless.
     refills_from: Micros,
     pub(super) lease: Option<InstalledLease>,
     window_end: Option<Micros>,

@@ -54,9 +54,8 @@
 //! permit from before it sends its request. The store keeps a permit 3% longer than it reports
 //! ([`stored_ttl`](crate::quota::lease_times::stored_ttl)), which covers two clocks that each drift by 1%.
 
-use super::allowance::LeasedPermits;
-
 use super::allowance::Allowance;
+use super::allowance::LeasedPermits;
 use super::state::CountState;
 use crate::bugs::{Bug, planted};
 use crate::quota::amount::{Micros, Tokens};
