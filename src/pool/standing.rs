@@ -120,8 +120,12 @@ impl Holders {
         }
         let Some(own) = self.all.iter_mut().find(|holder| holder.region == ask.region) else { return };
         let before = own.tokens;
-        own.tokens = (before + unheld.percent(step).ceil_to_whole()).min(room).max(before);
         own.asked_at = c.now;
+        if own.counted_in(c.window) > before && before.is_positive() {
+            // It is being reduced for another region, and would take that room back.
+            return;
+        }
+        own.tokens = (before + unheld.percent(step).ceil_to_whole()).min(room).max(before);
         if own.tokens > before || !ask.is_awaited || is_room_coming {
             return;
         }

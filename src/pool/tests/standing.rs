@@ -151,6 +151,8 @@ fn a_reduction_frees_tokens_only_beyond_the_holders_cover() {
     let stale = pool.clone();
     ask(&mut pool, B, true);
     live(&mut pool, 10, &[A, B]);
+    // The holder must not take back the room that it is making.
+    ask(&mut pool, A, true);
     assert_eq!((usable_in(&stale, A, window(&pool, Micros::ZERO)), usable(&pool, A)), (75, 37));
     ask(&mut pool, B, true);
     assert_eq!(obtains(&mut pool, B, true), 25);
