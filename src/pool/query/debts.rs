@@ -2,8 +2,8 @@
 //!
 //! Usage charged afterwards, and requests admitted on credit, take a region's bucket below zero. The region
 //! then requests tokens and reports the debt. Granted tokens pay it off, and the rest stays on the record.
-//! Other regions read it there and deny requests that their own share does not cover. Once the debts exceed
-//! all that is left anywhere, no region gives credit.
+//! Other regions read it there. What exceeds the debtor's credit makes them deny requests that their own
+//! share does not cover. Once the debts exceed all that is left anywhere, no region gives credit.
 //!
 //! A token bucket's debt shrinks as the bucket refills. A quota's stays until the region updates it or the
 //! window ends.
@@ -35,15 +35,21 @@ impl Pool {
         record.map_or(Tokens::ZERO, |record| self.remaining_debt(record, bucket, raft_time).0)
     }
 
-    /// The debt of regions other than `me` that the pool cannot cover, if any.
+    /// What regions other than `me` owe beyond their credit and the pool cannot cover, if anything.
     #[must_use]
     pub fn uncovered_debt(&self, me: RegionId, bucket: BucketId, raft_time: Micros) -> Option<UncoveredDebt> {
         let ledger = self.buckets.get(&bucket)?;
         let others = ledger.records.iter().filter(|record| record.region != me && record.need.is_debt());
-        let debt = others.map(|record| self.remaining_debt(record, bucket, raft_time)).fold(
-            UncoveredDebt::default(),
-            |all, (tokens, rate)| UncoveredDebt { tokens: all.tokens + tokens, rate: all.rate + rate, ..all },
-        );
+        let beyond_credit = |record: &LeaseRecord| {
+            let (tokens, rate) = self.remaining_debt(record, bucket, raft_time);
+            // Members of 0.2.0 report only what exceeds their overdraft.
+            let reserve = self.usable_reserve(ledger.policy, record.region).filter(|_| self.leases_stay());
+            let credit = reserve.unwrap_or_default().overdraft;
+            (tokens > credit).then_some((tokens - credit, rate))
+        };
+        let debt = others.filter_map(beyond_credit).fold(UncoveredDebt::default(), |all, (tokens, rate)| {
+            UncoveredDebt { tokens: all.tokens + tokens, rate: all.rate + rate, ..all }
+        });
         if !debt.tokens.is_positive() {
             return None;
         }

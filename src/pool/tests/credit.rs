@@ -49,6 +49,15 @@ fn is_closed_after(pool: &Pool, seconds: i64, is_closed: bool) -> bool {
 }
 
 #[test]
+fn only_a_debt_beyond_the_credit_denies_requests_in_other_regions() {
+    let uncovered = |debt| {
+        let pool = in_debt(limit(1, 100, 0), debt, Rate::ZERO);
+        pool.uncovered_debt(B, BUCKET, pool.raft_time()).map(|debt| debt.tokens.floor())
+    };
+    assert_eq!([90, 100, 130].map(uncovered), [None, None, Some(30)]);
+}
+
+#[test]
 fn a_slow_bucket_gives_no_credit_until_its_refill_has_paid_the_debt() {
     let pool = in_debt(limit(1, 100, 0), 90, Rate::ZERO);
     assert_eq!([0, 85, 95].map(|seconds| is_closed_after(&pool, seconds, true)), [true, true, false]);
