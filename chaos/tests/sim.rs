@@ -161,12 +161,6 @@ fn everyday_requests_within_the_limit_pass() {
     }
 }
 
-/// In this seed a store loses its data between a correction's confirmation and its tokens.
-#[test]
-fn a_correction_that_was_lost_keeps_no_lease_from_shrinking() {
-    run_seeds(10_134, 1, Options { quotas: true, corrections: true, ..Options::default() });
-}
-
 /// In this seed a daemon restarts after a policy change.
 #[test]
 fn a_restart_keeps_what_is_known_of_unused_buckets() {
@@ -179,12 +173,6 @@ fn an_idle_bucket_keeps_its_tokens_after_data_loss() {
     for seed in [2_826, 3_101] {
         assert!(run_seeds(seed, 1, Options { everyday: true, ..on_small_raft() }).records > 0);
     }
-}
-
-/// In this seed a quota's window outlasts its bucket, and the answer that recreates the bucket is lost.
-#[test]
-fn an_expired_allotment_is_not_granted_again() {
-    assert!(run_seeds(1_798_253_613, 1, Options { quotas: true, ..on_small_raft() }).windows > 0);
 }
 
 /// In this seed the lease loop persists acknowledgements through the daemon's own Raft node.

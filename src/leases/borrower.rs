@@ -140,7 +140,7 @@ impl Borrower {
         let due = advice.plan.map(|plan| self.exchange.next_chance(s, &plan));
         let is_soon = |due: Micros| due <= s.now + HELD_BACK_MAX;
         let may_serve = advice.plan.is_some_and(|plan| plan.serves_waiting) && due.is_some_and(is_soon);
-        let keeps_waiting = advice.tokens_may_come || may_serve || self.exchange.serves_waiting(s.now);
+        let keeps_waiting = advice.tokens_may_come || may_serve || self.exchange.serves_waiting(s);
         if s.denied.is_positive() || !keeps_waiting && s.waiting() > s.level {
             self.denying_since.get_or_insert(s.now);
         }

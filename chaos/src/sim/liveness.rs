@@ -29,6 +29,8 @@ const UTILISATION_MIN_PERCENT: i64 = 60;
 const DEMAND_MAX_PERCENT: i64 = 150;
 /// A lease is idle after 5 s. An empty bucket gets 5 s more to refill, and a lost request is sent again.
 const SHRUNK_AFTER: Micros = Micros::seconds(20);
+/// L5 waits this long for debts to be paid, and skips the buckets that still have one.
+const REPAYMENT_MAX: Micros = Micros::seconds(60);
 /// An idle lease has at most this part of the pool's burst, unless one request needs more. It shrinks only by
 /// more than a tenth.
 const IDLE_LEASE_MAX_PERCENT: i64 = 56;
@@ -128,19 +130,28 @@ pub async fn check_idle_leases(world: &World) -> Option<Violation> {
             world.targets.iter().flat_map(of).collect()
         })
     };
+    // A region in debt is not idle: it asks for the pool's refill until the debt is paid.
+    let in_debt = || -> Vec<_> {
+        let buckets = world.targets.iter().map(|target| target.bucket);
+        world.bound.with_pool(|pool| {
+            let owes = |bucket, region| pool.debt_of(region, bucket, pool.raft_time()).is_positive();
+            let is_leased = |bucket| pool.window_of(bucket).is_none();
+            buckets
+                .filter(|&bucket| is_leased(bucket) && pool.members().any(|member| owes(bucket, member.id)))
+                .collect()
+        })
+    };
+    let repaid_by = world.time.now() + REPAYMENT_MAX;
+    while !in_debt().is_empty() && world.time.now() < repaid_by {
+        if let Some(violation) = world.run_until(world.time.now() + Micros::seconds(1)).await {
+            return Some(violation);
+        }
+    }
+    let in_debt = in_debt();
     if let Some(violation) = world.run_until(world.time.now() + SHRUNK_AFTER).await {
         return Some(violation);
     }
     let (version, before) = (world.bound.with_pool(Pool::version), leases());
-    // A region in debt is not idle: it asks for the pool's refill until the debt is paid.
-    let has_debt = |target: &&Target| {
-        world.bound.with_pool(|pool| {
-            pool.members().any(|member| {
-                pool.debt_of(member.id, target.bucket, pool.raft_time() - SHRUNK_AFTER).is_positive()
-            })
-        })
-    };
-    let in_debt: Vec<_> = world.targets.iter().filter(has_debt).map(|target| target.bucket).collect();
     if let Some(violation) = world.run_until(world.time.now() + LIVENESS_DEFAULT).await {
         return Some(violation);
     }

@@ -1,6 +1,7 @@
 //! A region takes a lease when it needs one, keeps it while idle, and loses no tokens on the way.
 
 use crate::support::*;
+use quorate::quota::policy::Mode;
 
 #[test]
 fn demand_within_the_reserve_sends_no_lease_request() {
@@ -82,4 +83,15 @@ fn the_pool_hears_of_a_return_whose_lease_request_was_lost() {
     };
     assert_eq!(passed_elsewhere(s(11)), 0, "the return is lost, and the lease has not ended");
     assert_eq!(passed_elsewhere(s(6)), 45);
+}
+
+/// The three regions owe 200 tokens, which take 40 s to refill.
+#[test]
+fn regions_without_callers_pay_their_debts_with_few_lease_requests() {
+    let mode = Mode::Approximate { max_overshoot: Fraction::percent(300) };
+    let mut sim = three(&Policy { mode, ..strict(5, Second, 100) });
+    assert_eq!(admitted(sim.play((0..3).flat_map(|region| [(s(0), region); 100]), s(1))), 300);
+    idle(&mut sim, s(80));
+    assert!(sim.lease_requests() <= 80, "{}", sim.lease_requests());
+    assert_eq!(spike(&mut sim, 1, 90), 90);
 }

@@ -24,15 +24,63 @@ fn an_idle_region_does_not_reduce_another_regions_spike() {
     }
 }
 
-#[test]
-fn a_spike_on_credit_gets_the_standing_allotment_of_an_idle_region() {
+fn per_minute(quota: u64) -> Policy {
     let (per, algorithm) = (Period::Calendar(Minute), Algorithm::FixedWindow);
-    let limit = Limit::Quota(Quota { quota: 100, per, algorithm });
-    let mode = Mode::Approximate { max_overshoot: Fraction::percent(20) };
-    let mut sim = start(&Policy { limit, mode, ..hourly_quota(100) }, &apart(3, 40), 1);
-    assert_eq!(spike(&mut sim, 1, 16), 16);
-    idle(&mut sim, s(119));
-    assert_eq!(spike(&mut sim, 2, 95), 95);
+    Policy { limit: Limit::Quota(Quota { quota, per, algorithm }), ..hourly_quota(quota) }
+}
+
+/// Region 1 was `busy` two minutes ago, so it holds most of this window as a standing allotment.
+fn held_by_idle_region(policy: &Policy, busy: usize) -> Script {
+    let mut sim = start(policy, &apart(3, 40), 1);
+    for _ in 0..2 {
+        assert_eq!(spike(&mut sim, 1, busy), busy);
+    }
+    idle(&mut sim, s(118));
+    sim
+}
+
+#[test]
+fn a_crowd_gets_the_standing_allotment_of_an_idle_region() {
+    let mut cases = Cases::default();
+    for mode in [Mode::Strict, Mode::Approximate { max_overshoot: Fraction::percent(20) }] {
+        for (quota, crowd) in [(100, 95), (20, 17)] {
+            for gap in [0, 1, 2, 3, 5, 10, 20] {
+                let mut sim =
+                    held_by_idle_region(&Policy { mode, ..per_minute(quota) }, quota as usize * 2 / 5);
+                let from = sim.now();
+                let passed = admitted(sim.play((0..crowd).map(|n| (from + ms(gap * n), 2)), from + s(3)));
+                let case = format!("{}, every {gap} ms: {passed} of {crowd}", mode.name());
+                cases.check(passed == crowd as usize, case);
+            }
+        }
+    }
+    cases.assert_all_met();
+}
+
+#[test]
+fn a_request_is_served_while_its_region_returns_its_tokens() {
+    for later in (0..200).step_by(20) {
+        let mut sim = held_by_idle_region(&reserving(0, per_minute(100)), 40);
+        sim.set_cost(Tokens::whole(25));
+        assert!(sim.request(2).admitted, "this empties the pool");
+        sim.set_cost(Tokens::whole(1));
+        let from = sim.now() + s(2);
+        assert_eq!(
+            admitted(sim.play([(from, 2), (from + ms(later), 1)], from + s(2))),
+            2,
+            "{later} ms later"
+        );
+    }
+}
+
+/// A key can expire within its window if cluster time stalls.
+#[test]
+fn an_expired_allotment_is_not_granted_again() {
+    let mut sim = three(&reserving(0, hourly_quota(100)));
+    assert_eq!(spike(&mut sim, 1, 30), 30);
+    sim.expire_keys(1);
+    let later: usize = (0..3).map(|_| spike(&mut sim, 1, 40)).sum();
+    assert!((50..=70).contains(&later), "{later}");
 }
 
 #[test]

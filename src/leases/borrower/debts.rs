@@ -7,8 +7,12 @@ use crate::quota::amount::Tokens;
 /// Growth of a debt is reported once it exceeds this part of the limit.
 const REPORT_PERCENT: i64 = 5;
 
-/// Whether a debt has begun, grown or ended since the pool heard of it.
-pub(super) fn is_unreported(s: &Situation<'_>) -> bool {
+/// Whether a debt has begun, grown or ended since the pool heard of it. While the region `awaits_returns` for
+/// requests that wait, a report would void their claim.
+pub(super) fn must_report(s: &Situation<'_>, awaits_returns: bool) -> bool {
+    if awaits_returns && s.waiting() > s.level.or_zero() {
+        return false;
+    }
     let (debt, reported) = (s.debt(), s.pool.debt_of(s.region, s.bucket, s.raft_time()));
     let limit = s.pool.division(s.policy).map_or(Tokens::ZERO, |division| division.burst);
     debt > reported + limit.percent(REPORT_PERCENT) || debt.is_positive() != reported.is_positive()

@@ -37,6 +37,8 @@ pub(super) struct Exchange {
     held: Held,
     /// When this exchange began, or its newest request was sent.
     requested_at: Micros,
+    /// When the first of the requests that have replaced each other was sent.
+    awaited_since: Micros,
     answered_at: Micros,
     /// The wait before asking for more, which doubles while requests bring nothing.
     gap: Micros,
@@ -50,8 +52,11 @@ struct Sent {
     /// The store's clock before the request was sent.
     store_time: Micros,
     want: Tokens,
+    waiting: Tokens,
     asks_more: bool,
     serves_waiting: bool,
+    /// It returns tokens or permits.
+    returns: bool,
     /// The request certainly never takes effect.
     is_void: bool,
 }
@@ -85,6 +90,7 @@ impl Exchange {
             read: ReadRecord { seq, ..ReadRecord::default() },
             held: Held::default(),
             requested_at: now,
+            awaited_since: now,
             answered_at: now,
             gap: Micros::ZERO,
             timeout: TIMEOUT_MIN,
@@ -169,14 +175,21 @@ impl Exchange {
         self.timeout_at().is_some_and(|at| now < at)
     }
 
-    /// Whether the request in flight is so new that a larger one may replace it.
+    /// Whether the region has waited so briefly that a larger request may replace the one in flight.
     pub(super) fn has_just_left(&self, s: &Situation<'_>) -> bool {
-        self.in_flight().is_some() && s.now - self.requested_at <= s.rtt.percent(50)
+        self.in_flight().is_some() && s.now - self.awaited_since <= s.rtt.percent(50)
     }
 
-    /// Whether the request in flight may bring tokens for waiting requests.
-    pub(super) fn serves_waiting(&self, now: Micros) -> bool {
-        self.awaits_answer(now) && self.sent.is_some_and(|sent| sent.serves_waiting)
+    /// Whether the request in flight may bring tokens for waiting requests. If it has returned some, those
+    /// that wait now can have them back.
+    pub(super) fn serves_waiting(&self, s: &Situation<'_>) -> bool {
+        let serves = |sent: Sent| sent.serves_waiting || sent.returns && s.waiting().is_positive();
+        self.awaits_answer(s.now) && self.sent.is_some_and(serves)
+    }
+
+    /// Whether the region has asked for more, and has got nothing since.
+    pub(super) fn has_asked_in_vain(&self) -> bool {
+        self.gap.is_positive()
     }
 
     /// Whether other regions may still give something back in response to the last request. That takes them
@@ -214,12 +227,12 @@ impl Exchange {
     }
 
     /// Whether `plan` should replace the request in flight. That ends by itself: the new request serves
-    /// waiting requests, or is larger and follows within half a round trip.
+    /// waiting requests, or is larger and follows within half a round trip of the first.
     fn supersedes(&self, s: &Situation<'_>, plan: &LeasePlan, sent: Sent) -> bool {
         let age = (s.now - self.requested_at).max(s.rtt.percent(10));
         let has_grown = if sent.serves_waiting {
             let crowd = plan.waiting.mul_div(s.rtt.0, age.0);
-            plan.is_urgent && plan.serves_waiting && crowd > sent.want
+            plan.is_urgent && plan.serves_waiting && plan.waiting > sent.waiting && crowd > sent.want
         } else {
             // The first of a flood's requests shows too little of its demand.
             plan.asks_more && plan.shortfall > sent.want + sent.want
@@ -236,7 +249,13 @@ impl Exchange {
         refund: Tokens,
         context: &RequestContext,
     ) -> Op {
-        self.note_request(plan, context);
+        let returns = match plan.hold {
+            Holding::Rate(_) => store.returned.is_positive(),
+            // The pool may count a standing allotment that the store never had.
+            Holding::Quota(kept) => kept < Tokens::MAX,
+            Holding::Permits(_) => store.burst < self.held.burst,
+        };
+        self.note_request(plan, returns, context);
         let debt = (-store.level).or_zero();
         let request = LeaseRequest {
             region: context.region,
@@ -278,16 +297,26 @@ impl Exchange {
         }
     }
 
-    fn note_request(&mut self, plan: &LeasePlan, context: &RequestContext) {
+    fn note_request(&mut self, plan: &LeasePlan, returns: bool, context: &RequestContext) {
         let age = context.now - self.requested_at;
         if self.in_flight().is_some() && age >= self.timeout {
             self.timeout = (self.timeout + self.timeout).min(TIMEOUT_MAX);
         }
+        if !self.in_flight().is_some_and(|sent| sent.asks_more && age < self.timeout) {
+            self.awaited_since = context.now;
+        }
         let is_early = self.sent.is_some() && self.in_flight().is_none() && age < self.gap.max(GAP_MIN);
         self.early = if age >= PAUSE { 0 } else { self.early }.saturating_add(is_early.into());
-        let &LeasePlan { want, asks_more, serves_waiting, .. } = plan;
-        self.sent =
-            Some(Sent { store_time: context.store_now, want, asks_more, serves_waiting, is_void: false });
+        let &LeasePlan { want, waiting, asks_more, serves_waiting, .. } = plan;
+        self.sent = Some(Sent {
+            store_time: context.store_now,
+            want,
+            waiting,
+            asks_more,
+            serves_waiting,
+            returns,
+            is_void: false,
+        });
         (self.seq, self.is_in_flight, self.requested_at) = (self.next_seq(), true, context.now);
     }
 

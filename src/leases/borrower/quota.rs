@@ -42,12 +42,10 @@ pub(super) fn advise(o: &Outlook<'_>) -> Advice {
     let s = o.s;
     let Some(p) = Planner::new(o) else { return Advice::default() };
     let plan = if p.view.overdrawn { p.clear() } else { p.take().or_else(|| p.give()) };
-    let is_payable = s.debt().is_positive() && p.view.left >= Tokens::whole(1);
+
     let tokens_may_come =
         o.exchange.awaits_pushes(s) && p.view.elsewhere >= s.queued_max.max(Tokens::whole(1));
-    // A report would void the claim of the requests that wait.
-    let is_awaiting = tokens_may_come && s.waiting().is_positive();
-    let must_report = o.chore.is_some() || !is_awaiting && (is_payable || debts::is_unreported(s));
+    let must_report = o.chore.is_some() || debts::must_report(s, tokens_may_come);
     let report = LeasePlan { want: p.stock, shortfall: s.debt(), ..p.keep(Tokens::MAX) };
     Advice {
         plan: plan.or(must_report.then_some(report)),
@@ -109,7 +107,9 @@ impl<'a> Planner<'a> {
             // Other regions return their spare tokens when they see that a request waits here.
             let is_useful = view.left.is_positive() || view.elsewhere.is_positive() && !is_claimed;
             let crowd = if self.is_scarce { Tokens::ZERO } else { o.crowd().min(self.most) };
-            let (want, is_urgent) = (s.queued + self.stock.max(crowd), view.left.is_positive());
+            let want = s.queued + self.stock.max(crowd);
+            let is_urgent =
+                view.left.is_positive() || s.waiting().is_positive() && !o.exchange.has_asked_in_vain();
             return is_useful.then_some(LeasePlan { want, shortfall: lacks, is_urgent, ..plan });
         }
         let is_first_visit = s.saves_ledgers && s.pool.policy_of(s.bucket).is_none();

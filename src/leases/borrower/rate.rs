@@ -32,6 +32,8 @@ const ROOM_PERCENT: i64 = 150;
 const SLACK_PERCENT: i64 = 10;
 /// A region that wants more than it has says so this often, or the pool would forget its demand.
 const REPORT_EVERY: Micros = Micros::seconds(4);
+/// A region without callers asks this often for tokens to pay its debt.
+const DEBT_EVERY: Micros = Micros::seconds(1);
 /// A bucket that has been denying for this long is overloaded: its requests no longer wait.
 const OVERLOADED_AFTER: Micros = Micros::seconds(1);
 /// Its demand must amount to this many of its largest requests in that time. Fewer are each worth a claim.
@@ -67,8 +69,8 @@ pub(super) fn advise(o: &Outlook<'_>) -> Advice {
     let plan = rules.iter().find_map(|rule| rule(&p));
     let refill = p.awaited_refill();
     let idle_at = if p.is_refilling() { p.idle_at().max(o.s.now + IDLE_AFTER) } else { p.idle_at() };
-    let timers =
-        [refill, o.exchange.renew_at(o.s.now), Some(idle_at), p.is_overloaded().then_some(o.stops_at)];
+    let stops_at = p.is_overloaded().then_some(o.stops_at);
+    let timers = [refill, o.exchange.renew_at(o.s.now), Some(idle_at), stops_at, p.debt_due_at()];
     Advice {
         plan,
         low_water: p.half().max(p.least()),
@@ -228,7 +230,8 @@ impl<'a> Planner<'a> {
     /// Asks for more when the bucket runs low.
     fn take(&self) -> Option<LeasePlan> {
         let (o, s, view) = (self.o, self.o.s, &self.view);
-        let is_used = s.queued.is_positive() || s.debt().is_positive() || o.is_used_since_request();
+        let is_debt_due = self.debt_due_at().is_some_and(|at| at <= s.now);
+        let is_used = s.queued.is_positive() || o.is_used_since_request() || is_debt_due;
         let is_first_visit = s.saves_ledgers && !self.burst.is_positive() && !s.queued.is_positive();
         if !is_used || is_first_visit || s.level >= self.half().max(self.least()).max(s.queued) {
             return None;
@@ -256,6 +259,13 @@ impl<'a> Planner<'a> {
             is_urgent: self.lacks().is_positive() && serves_waiting && !self.is_overloaded(),
             ..plan
         })
+    }
+
+    /// When a debt makes the region ask again, if no caller does.
+    fn debt_due_at(&self) -> Option<Micros> {
+        let (exchange, now) = (self.o.exchange, self.o.s.now);
+        let at = if exchange.has_asked() { exchange.requested_at() + DEBT_EVERY } else { now };
+        self.o.s.debt().is_positive().then_some(at)
     }
 
     /// The burst to add to a lease that is `shortfall` tokens short.
@@ -318,8 +328,7 @@ impl<'a> Planner<'a> {
             self.view.spare_on_record - self.spare() > self.burst.percent(50).max(o.requests(2));
         let is_due = is_low && (is_hungry || is_overrated) || o.has_refund || o.chore.is_some();
         let keep = self.keep_all();
-        // A report would void the claim of the requests that wait.
-        let has_new_debt = debts::is_unreported(s) && !(self.lacks().is_positive() && self.awaits_returns());
+        let has_new_debt = debts::must_report(s, self.awaits_returns());
         legacy::renewal(o, keep).or((is_due || has_new_debt).then_some(keep))
     }
 

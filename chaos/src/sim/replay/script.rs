@@ -178,6 +178,11 @@ impl Script {
         self.change_links(region, |_, link| (link.down, link.lost_percent) = (false, 0));
     }
 
+    /// Lets all keys in a region's store expire. The region does not learn of it.
+    pub fn expire_keys(&self, region: usize) {
+        self.world.regions[region].store.expire_all();
+    }
+
     /// Makes a region campaign for the next term.
     pub fn elect(&self, region: usize) {
         let _context = self.runtime.enter();

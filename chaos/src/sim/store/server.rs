@@ -137,6 +137,11 @@ impl StoreServer {
         self.changed.notify_one();
     }
 
+    /// Drops all buckets, as if their keys had expired.
+    pub fn expire_all(&self) {
+        self.state().data.buckets.clear();
+    }
+
     /// Saves a copy of the data for [`Self::roll_back`].
     pub fn save(&self) {
         let mut state = self.state();
