@@ -46,7 +46,7 @@ fn plan(core: &Core, domain: &str, tenant: &str, liveness: Liveness) -> Install 
     Install {
         bucket: window_bucket(bucket, period, current.window.start),
         shape: policy.shape_in(current.window),
-        initial: Initial::Window(current.kept),
+        initial: Initial::Window(current.for_store),
         lease: Lease { end: LeaseEnd::WithWindow, ..lease },
         permits: None,
     }

@@ -255,7 +255,7 @@ impl DueReset {
             return Some(policy.take(self.bucket, cost));
         };
         let window = policy.policy.window_starting_at(start)?;
-        Some(policy.take_in((window, time.now()?), time.kept(window)?, self.bucket, cost))
+        Some(policy.take_in((window, time.now()?), time.for_store(window)?, self.bucket, cost))
     }
 
     /// Publishes the new level to waiting requests and to the borrower.
@@ -295,4 +295,24 @@ impl DueReset {
 /// The level in the answer to a single charge.
 fn level_of(taken: &Taken) -> Option<Tokens> {
     taken.outcomes.first().map(ChargeOutcome::level)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::pool::tests::fixtures::{A, BUCKET, apply, cluster, limit};
+    use crate::pool::{FEATURE_LEVEL, ResetBucket, SetBucket};
+
+    /// Tokens that stay pending for ever would keep the bucket's lease from shrinking.
+    #[test]
+    fn a_correction_that_an_earlier_epoch_confirmed_adds_nothing() {
+        let mut pool = cluster(vec![limit(10, 100, 20)]);
+        let reset = ResetBucket { policy: 0, bucket: BUCKET, by: "operator".into(), reason: "test".into() };
+        let set = SetBucket { reset, start: None, left: Some(Tokens::whole(80)), spent: Vec::new() };
+        apply(&mut pool, 1, vec![Op::RaiseFeatureLevel(FEATURE_LEVEL), Op::SetBucket(set)]);
+        let (number, lacks) = (pool.reset(&BUCKET).unwrap().number, Tokens::whole(5));
+        let resets = Resets { lowered: [(BUCKET, (number, lacks))].into(), ..Resets::default() };
+        apply(&mut pool, 1, vec![Op::TakeReset(TakeReset { region: A, epoch: 1, bucket: BUCKET, number })]);
+        assert_eq!([1, 2].map(|epoch| resets.pending_fill(&pool, &BUCKET, A, epoch)), [lacks, Tokens::ZERO]);
+    }
 }

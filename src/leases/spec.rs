@@ -21,7 +21,7 @@ pub struct BucketSpec {
     pub kind: Kind,
     /// The bucket without a lease.
     pub shape: ReserveShape,
-
+    /// The bucket's level if the store does not hold it.
     pub initial: Initial,
     /// The region's usable reserve, without its overdraft.
     pub share: Share,
@@ -92,7 +92,7 @@ impl<'a> Specs<'a> {
             Some(window) => {
                 let is_running = self.time.now().is_none_or(|now| now < window.end);
                 policy.policy.window_starting_at(window.start).filter(|w| *w == window && is_running)?;
-                let initial = Initial::Window(self.time.kept(window)?);
+                let initial = Initial::Window(self.time.for_store(window)?);
                 (Kind::Quota, policy.shape_in(window), initial, policy.share_in(window))
             }
             None if policy.count.is_some() => {

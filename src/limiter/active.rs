@@ -2,7 +2,7 @@
 
 use super::checked_first::CheckedFirst;
 use crate::quota::amount::{Micros, Rate, Tokens};
-use crate::quota::bucket::{BucketId, DebtRule, Initial, InitialLevel, KeptWindow, ReserveShape};
+use crate::quota::bucket::{BucketId, DebtRule, Initial, InitialLevel, ReserveShape, StoreWindow};
 use crate::quota::calendar::Window;
 use crate::quota::counted::{Allowance, CountAction, CountKind, LeasedPermits};
 use crate::quota::limit::{Limit, Period, TokenBucket, Unit};
@@ -59,7 +59,7 @@ pub struct ActivePolicy {
     /// The kind and span of a counted limit.
     pub count: Option<(CountKind, Micros)>,
     /// The level of absent buckets; `None` means full. For a counted limit, it caps usage until one span
-    /// after its time. Quotas use a [`KeptWindow`] instead.
+    /// after its time. Quotas use a [`StoreWindow`] instead.
     pub initial: Option<InitialLevel>,
     /// The period of a fixed-window quota.
     pub period: Option<Period>,
@@ -256,7 +256,7 @@ impl ActivePolicy {
     pub fn take_in(
         &self,
         (window, now): (Window, Micros),
-        kept: KeptWindow,
+        for_store: StoreWindow,
         bucket: BucketId,
         cost: Tokens,
     ) -> Take {
@@ -265,7 +265,7 @@ impl ActivePolicy {
             take.accounts = AccountedCharges::new(std::iter::once(self.account(0, window, now)));
         }
         if let [Charge::Bucket(charge)] = &mut take.charges[..] {
-            (charge.shape, charge.initial) = (self.shape_in(window), Initial::Window(kept));
+            (charge.shape, charge.initial) = (self.shape_in(window), Initial::Window(for_store));
         }
         take
     }

@@ -23,7 +23,7 @@
 
 use crate::clock;
 use crate::quota::amount::Micros;
-use crate::quota::bucket::{KeptWindow, WindowStart};
+use crate::quota::bucket::{StoreWindow, WindowStart};
 use crate::quota::calendar::Window;
 use crate::quota::limit::Period;
 use crate::quota::zone::Calendar;
@@ -101,7 +101,7 @@ pub struct CurrentWindow {
     pub window: Window,
     /// The current cluster time.
     pub now: Micros,
-    pub kept: KeptWindow,
+    pub for_store: StoreWindow,
 }
 
 /// The current anchor, and the earlier ones that still matter.
@@ -180,7 +180,7 @@ impl Agreed {
     }
 
     /// The window as a store must know it at monotonic time `now`.
-    fn kept(&self, window: Window, now: Micros) -> KeptWindow {
+    fn for_store(&self, window: Window, now: Micros) -> StoreWindow {
         let ahead = self.anchor.ahead();
         let entered = self.former.iter().filter(|former| former.reached >= window.start);
         let furthest = entered.map(|former| former.ahead).fold(ahead, Micros::max);
@@ -189,7 +189,7 @@ impl Agreed {
         let may_have_expired = window.end - furthest + KEPT_FOR <= now;
         // Two clocks may each be off by the slack: the region's and the store's.
         let start = WindowStart::At(window.start - furthest - SLACK - SLACK);
-        KeptWindow { start: if may_have_expired { WindowStart::LongAgo } else { start }, end }
+        StoreWindow { start: if may_have_expired { WindowStart::LongAgo } else { start }, end }
     }
 }
 
@@ -254,13 +254,13 @@ impl ClusterTime {
     pub fn current_window(&self, period: Period, calendar: Option<&Calendar>) -> Option<CurrentWindow> {
         let now = self.now()?;
         let window = period.window_on(calendar, now);
-        Some(CurrentWindow { window, now, kept: self.kept(window)? })
+        Some(CurrentWindow { window, now, for_store: self.for_store(window)? })
     }
 
-    /// The level of the window's absent buckets.
+    /// The window as a store must know it.
     #[must_use]
-    pub fn kept(&self, window: Window) -> Option<KeptWindow> {
-        self.agreed(|agreed| agreed.kept(window, clock::now()))
+    pub fn for_store(&self, window: Window) -> Option<StoreWindow> {
+        self.agreed(|agreed| agreed.for_store(window, clock::now()))
     }
 }
 
@@ -286,14 +286,14 @@ mod tests {
         Agreed::first(anchor, anchor.unpaused)
     }
 
-    fn start_of(window: KeptWindow) -> Micros {
+    fn start_of(window: StoreWindow) -> Micros {
         let WindowStart::At(start) = window.start else { panic!("{window:?}") };
         start
     }
 
     /// Whether a store that has kept its data treats the window's absent buckets as full.
     fn is_full(agreed: &Agreed, window: Window, seconds: i64) -> bool {
-        agreed.kept(window, Micros::seconds(seconds)).start != WindowStart::LongAgo
+        agreed.for_store(window, Micros::seconds(seconds)).start != WindowStart::LongAgo
     }
 
     #[test]
@@ -307,7 +307,7 @@ mod tests {
         replica.import(&earlier, Micros::ZERO);
         replica.import(&later, Micros::ZERO);
         unaware.import(&later, Micros::ZERO);
-        let is_full = |time: ClusterTime| time.kept(window).unwrap().start != WindowStart::LongAgo;
+        let is_full = |time: ClusterTime| time.for_store(window).unwrap().start != WindowStart::LongAgo;
         assert_eq!([member, replica, unaware].map(is_full), [false, false, true]);
     }
 
@@ -325,7 +325,7 @@ mod tests {
         time.set_anchor(at(own));
         assert!(time.now().unwrap() >= now, "time never goes back");
         let window = Period::Length { seconds: 60 }.window_at(now);
-        let began = start_of(time.kept(window).unwrap());
+        let began = start_of(time.for_store(window).unwrap());
         let extrapolated = clock::now() - (clock::wall() - window.start);
         assert!(
             extrapolated - began > Micros::seconds(7_190),
@@ -339,7 +339,7 @@ mod tests {
     fn a_window_prolonged_by_paused_time_does_not_refill() {
         let stands_still = |seconds| Anchor { wall: NOON, ..noon(seconds, 0) };
         let time = started(noon(-1_000, 0)).advance(stands_still(20));
-        let began = start_of(time.kept(MINUTE, Micros::seconds(20)));
+        let began = start_of(time.for_store(MINUTE, Micros::seconds(20)));
         assert!(began <= Micros::ZERO, "a pause does not move the window's start");
         assert!(is_full(&time, MINUTE, 64), "the store still holds used buckets");
         assert!(!is_full(&time, MINUTE, 65), "used buckets may have expired");
@@ -375,7 +375,7 @@ mod tests {
         assert!((660..724).all(|seconds| is_full(&time, later, seconds)));
         assert!(!is_full(&time, MINUTE, 65));
         // Its start does not move earlier either.
-        let began = start_of(time.kept(later, Micros::seconds(700)));
+        let began = start_of(time.for_store(later, Micros::seconds(700)));
         assert_eq!(began, Micros::seconds(660) - SLACK - SLACK);
     }
 
@@ -415,14 +415,14 @@ mod tests {
         time.set_anchor(at(clock::wall()));
         let period = Period::Calendar(crate::quota::limit::Unit::Year);
         let first = time.current_window(period, None).unwrap();
-        let (start, end) = (start_of(first.kept), first.kept.end);
+        let (start, end) = (start_of(first.for_store), first.for_store.end);
         let kept = first.window.length().mul_div(1, 32);
         assert!(end - start >= first.window.length() + kept + SLACK + SLACK + SLACK);
         for drift in 0..20 {
             let wall = clock::wall() + Micros::millis(drift);
             let drifted = Anchor { wall, unpaused: wall, mono: clock::now() };
             time.set_anchor(Some(drifted));
-            assert_eq!(time.current_window(period, None).unwrap().kept, first.kept);
+            assert_eq!(time.current_window(period, None).unwrap().for_store, first.for_store);
         }
     }
 }

@@ -55,7 +55,7 @@ pub(super) fn bucket_charge(pending: &PendingCharge<'_>) -> TakeCharge {
             (ReserveShape::refilling(limit.discounted_rate(), limit.burst()), Initial::Full)
         }
         Some(BucketLimit::Quota(_, current)) => {
-            (pending.shape().with_standing(pending.standing), Initial::Window(current.kept))
+            (pending.shape().with_standing(pending.standing), Initial::Window(current.for_store))
         }
         _ => (pending.policy.shape, pending.policy.initial.into()),
     };

@@ -31,12 +31,12 @@ pub(super) async fn for_lease<S: Store>(
     await_returns(core, charges, taken);
     let time = max_wait(core, charges, taken).map(|wait| outlook::time_left(wait, deadline));
     let is_hasty = time.is_some_and(|time| is_too_short(core, charges, taken, time));
-    let place = time.filter(|_| !is_hasty).and_then(|_| Place::take(core, &lacking(charges, taken)));
+    let place = time.filter(|_| !is_hasty).and_then(|_| Place::take(core, lacking(charges, taken)));
     // Only now, or the lease request could leave without the cost that waits for it.
-    for demand in lacking(charges, taken).iter().filter_map(|pending| pending.demand.as_ref()) {
+    for demand in lacking(charges, taken).filter_map(|pending| pending.demand.as_ref()) {
         core.demand().flag(demand);
     }
-    if time.is_none() {
+    if time.is_none() && charges.len() > 1 {
         excuse_unleased(core, charges, taken);
     }
     if is_hasty || place.as_ref().is_some_and(|place| place.is_early) {
@@ -60,19 +60,22 @@ pub(super) async fn for_lease<S: Store>(
                 .is_some_and(|d| core.pool().is_replica() || d.request_state() != RequestState::Idle);
         }
     }
-    let has_turned = || window_left(core, &lacking(charges, taken)) == Some(Micros::ZERO);
+    let has_turned = || window_left(core, lacking(charges, taken)) == Some(Micros::ZERO);
     (is_uncharged && Instant::now() < until && has_turned()).then_some(until)
 }
 
 /// The enforced charges that did not fit.
-fn lacking<'c, 'p>(charges: &'c [PendingCharge<'p>], taken: &Taken) -> Vec<&'c PendingCharge<'p>> {
+fn lacking<'c, 'p>(
+    charges: &'c [PendingCharge<'p>],
+    taken: &Taken,
+) -> impl Iterator<Item = &'c PendingCharge<'p>> {
     let limited = charges.iter().filter(|c| c.is_limited()).zip(&taken.outcomes);
-    limited.filter(|(c, result)| !result.fits() && c.is_enforced()).map(|(c, _)| c).collect()
+    limited.filter(|(c, result)| !result.fits() && c.is_enforced()).map(|(c, _)| c)
 }
 
 /// The time until the first of these charges' windows ends. The pool grants nothing for it afterwards.
-fn window_left(core: &Core, charges: &[&PendingCharge<'_>]) -> Option<Micros> {
-    let end = charges.iter().filter_map(|pending| pending.window()).map(|window| window.end).min()?;
+fn window_left<'c>(core: &Core, charges: impl Iterator<Item = &'c PendingCharge<'c>>) -> Option<Micros> {
+    let end = charges.filter_map(PendingCharge::window).map(|window| window.end).min()?;
     Some((end - core.time().now()?).or_zero())
 }
 
@@ -90,11 +93,11 @@ fn await_returns(core: &Core, charges: &mut [PendingCharge<'_>], taken: &Taken) 
 
 /// How long the policies let the request wait. `None` unless leases can supply everything that it lacks.
 fn max_wait(core: &Core, charges: &[PendingCharge<'_>], taken: &Taken) -> Option<Micros> {
-    let lacking = lacking(charges, taken);
-    if lacking.iter().any(|c| c.count.is_some() && !c.is_pooled_permits()) {
+    if lacking(charges, taken).any(|c| c.count.is_some() && !c.is_pooled_permits()) {
         return None;
     }
-    let wait = lacking.iter().map(|c| c.max_wait()).min().filter(|wait| wait.is_positive())?;
+    let wait =
+        lacking(charges, taken).map(PendingCharge::max_wait).min().filter(|wait| wait.is_positive())?;
     let mut limited = charges.iter().filter(|c| c.is_limited()).zip(&taken.outcomes);
     let is_over =
         limited.any(|(c, got)| !got.fits() && c.is_enforced() && outlook::is_out_of_reach(core, c, got));
@@ -122,8 +125,7 @@ fn excuse_unleased(core: &Core, charges: &[PendingCharge<'_>], taken: &mut Taken
 }
 
 /// Whether some charge cannot fit within `time`. The request is then denied at once for want of a lease,
-/// which is
-/// fetched for its retry.
+/// which is fetched for its retry.
 fn is_too_short(core: &Core, charges: &mut [PendingCharge<'_>], taken: &Taken, time: Micros) -> bool {
     let mut limited = charges.iter().filter(|c| c.is_limited()).zip(&taken.outcomes);
     if limited.all(|(c, got)| got.fits() || !c.is_enforced() || outlook::may_fit_within(core, c, got, time)) {
@@ -145,7 +147,7 @@ struct Place<'a> {
 
 impl<'a> Place<'a> {
     /// Returns `None` if too many requests wait already.
-    fn take(core: &'a Core, lacking: &[&PendingCharge<'_>]) -> Option<Self> {
+    fn take<'c>(core: &'a Core, lacking: impl Iterator<Item = &'c PendingCharge<'c>>) -> Option<Self> {
         let (slot, mut guards, mut is_early) = (core.demand().reserve_wait()?, Vec::new(), false);
         for pending in lacking {
             let (demand, cost) = (pending.demand.as_ref()?, pending.cost_to_await());
@@ -170,9 +172,9 @@ async fn observed_wait<S: Store>(
     taken: &Taken,
     until: Instant,
 ) -> (WaitOutcome, Option<Taken>) {
-    let lacking = lacking(charges, taken);
     let (began, span) = (Instant::now(), trace::child(|| trace_span!("wait for lease", outcome = Empty)));
-    let turn = window_left(core, &lacking).map_or(until, |left| began + (left + TURN_MARGIN).to_duration());
+    let turn = window_left(core, lacking(charges, taken))
+        .map_or(until, |left| began + (left + TURN_MARGIN).to_duration());
     let granted = Box::pin(until_granted(core, store, charges, taken, until.min(turn)));
     let (outcome, retried) = granted.instrument(span.clone()).await;
     span.record("outcome", outcome.name());
@@ -199,11 +201,11 @@ async fn until_granted<S: Store>(
     loop {
         let latest = retried.as_ref().unwrap_or(first);
         // A flood that one limit denies must not draw the tokens of the others into this region.
-        if charges.len() > 1 && claims.is_none() && lacking(charges, latest).into_iter().all(may_be_served) {
+        if charges.len() > 1 && claims.is_none() && lacking(charges, latest).all(may_be_served) {
             claims = Some(claim_others(core, charges, first, latest));
         }
         // By now one bucket may have its lease, and another may have run out.
-        let lacking = lacking(charges, latest);
+        let lacking: Vec<_> = lacking(charges, latest).collect();
         if lacking.is_empty()
             || lacking.iter().any(|c| c.demand.is_none() || !c.policy.policy.wait.is_positive())
         {

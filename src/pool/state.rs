@@ -314,7 +314,12 @@ impl<'a> Capacities<'a> {
         self.under(windows, self.policies.slot(policy)?, bucket)
     }
 
-    fn under(self, windows: &Windows, slot: &'a PolicySlot, bucket: BucketId) -> Option<PoolCapacity<'a>> {
+    pub(super) fn under(
+        self,
+        windows: &Windows,
+        slot: &'a PolicySlot,
+        bucket: BucketId,
+    ) -> Option<PoolCapacity<'a>> {
         let capacity = self.corrections.correct(bucket, windows.capacity(slot, bucket)?);
         let has_no_rate = capacity.windowed || capacity.permits;
         let loans =

@@ -20,7 +20,7 @@ mod lease;
 mod shape;
 mod state;
 
-pub use absent::{DatasetOrigin, Initial, InitialLevel, KeptWindow, WindowStart};
+pub use absent::{DatasetOrigin, Initial, InitialLevel, StoreWindow, WindowStart};
 pub use changes::{AbsentLevel, Change};
 pub use charge::{BucketCharge, DebtRule, take, take_unconditional, write_off};
 pub use id::BucketId;

@@ -223,7 +223,7 @@ impl<'a, S: ReplicaLink> Inbox<'a, S> {
     }
 
     fn open(&mut self, request: &OpenRequest) -> Option<()> {
-        let time = (self.core.time().now()?, self.core.time().kept(request.window)?);
+        let time = (self.core.time().now()?, self.core.time().for_store(request.window)?);
         let opened = self.accounts?.open_for_replicas(request, time, &self.store.dataset()?);
         self.write(self.store.write_opened(request.bucket, encode(&opened), opened.lifetime).boxed());
         Some(())

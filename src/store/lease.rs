@@ -12,7 +12,7 @@ pub struct Prepare {
     pub bucket: BucketId,
     /// The bucket's reserve in this region.
     pub shape: ReserveShape,
-    /// The bucket's level if the store does not hold it. `None` means full.
+    /// The bucket's level if the store does not hold it.
     pub initial: Initial,
     /// The sequence number of the coming lease request. The store then ignores any [`Install`] with a smaller
     /// one.
@@ -101,7 +101,7 @@ pub struct Install {
     pub bucket: BucketId,
     /// The bucket's reserve in this region.
     pub shape: ReserveShape,
-    /// The bucket's level if the store does not hold it. `None` means full.
+    /// The bucket's level if the store does not hold it.
     pub initial: Initial,
     /// Its rate is discounted for drift. The store ignores a lease that is past its deadline.
     pub lease: Lease,

@@ -128,7 +128,7 @@ pub struct TakeCharge {
     pub bucket: BucketId,
     /// The bucket's reserve in this region.
     pub shape: ReserveShape,
-    /// The bucket's level if the store does not hold it. `None` means full.
+    /// The bucket's level if the store does not hold it.
     pub initial: Initial,
     /// Tokens to take. Zero only reads the bucket. A negative cost is a refund, up to the bucket's capacity.
     pub cost: Tokens,

@@ -4,7 +4,7 @@ use crate::support::*;
 use crate::{counted, liveness};
 use quorate::quota::amount::{Micros, Rate, Tokens};
 use quorate::quota::bucket::{
-    BucketId, Hold, Initial, InitialLevel, KeptWindow, Lease, LeaseEnd, ReserveShape,
+    BucketId, Hold, Initial, InitialLevel, Lease, LeaseEnd, ReserveShape, StoreWindow,
 };
 use quorate::quota::calendar::Window;
 use quorate::store::memory::MemoryStore;
@@ -246,7 +246,7 @@ async fn a_lowered_quota_counts_what_was_spent(store: &AnyStore) {
     let of = |number: u16, cap, window: Window| TestBucket {
         id: BucketId((1_u128 << 64 | u128::from(number)).to_le_bytes()),
         shape: ReserveShape::windowed(Tokens::whole(cap)),
-        initial: Initial::Window(KeptWindow::between(window.start, window.end)),
+        initial: Initial::Window(StoreWindow::between(window.start, window.end)),
     };
     assert_eq!(spend(store, of(1, 80, window), 35).await, Ok((true, 45)));
     assert_eq!(spend(store, of(1, 10, window), 0).await, Ok((false, -25)));

@@ -218,7 +218,7 @@ impl Region {
         let daemon = self.daemon()?;
         let read = daemon.machine.run(async {
             let (active, time) = (daemon.core.active(), daemon.core.time());
-            let (now, initial) = (time.now()?, time.kept(window)?);
+            let (now, initial) = (time.now()?, time.for_store(window)?);
             let take = active.policy(policy)?.take_in((window, now), initial, bucket, Tokens::ZERO);
             let taken = daemon.store.take(take).await.ok()?;
             taken.outcomes.first()?.as_bucket().map(|held| held.cap - held.level)

@@ -174,7 +174,7 @@ fn zero_cost_take(daemon: &MemberDaemon, policy: &ActivePolicy, bucket: BucketId
         let window = bucket_window(daemon, &daemon.raft().pool().read(), policy.id, bucket)?;
         policy.take_in(
             (window, daemon.core().time().now()?),
-            daemon.core().time().kept(window)?,
+            daemon.core().time().for_store(window)?,
             bucket,
             Tokens::ZERO,
         )

@@ -67,7 +67,9 @@ impl Pool {
         for (id, ledger) in ledgers.after_mut(after).take(count) {
             last = Some(*id);
             let slot = capacities.policies.slot(ledger.policy);
-            let Some((slot, capacity)) = slot.zip(capacities.of(windows, ledger.policy, *id)) else {
+            let Some((slot, capacity)) =
+                slot.and_then(|slot| Some((slot, capacities.under(windows, slot, *id)?)))
+            else {
                 continue;
             };
             Windows::rebase(windows.get_mut(id), &capacity, ledger);

@@ -79,7 +79,7 @@ pub enum Initial {
     /// A token bucket after a policy change.
     Level(InitialLevel),
     /// A quota's bucket.
-    Window(KeptWindow),
+    Window(StoreWindow),
 }
 
 impl From<Option<InitialLevel>> for Initial {
@@ -95,23 +95,23 @@ impl Initial {
     }
 
     #[must_use]
-    pub fn window(self) -> Option<KeptWindow> {
+    pub fn window(self) -> Option<StoreWindow> {
         if let Self::Window(window) = self { Some(window) } else { None }
     }
 
     /// Converts a window to the store's clock, which is `ahead` of the daemon's monotonic clock.
     #[must_use]
     pub fn on_store_clock(self, ahead: Micros) -> Self {
-        let Self::Window(KeptWindow { start, end }) = self else { return self };
+        let Self::Window(StoreWindow { start, end }) = self else { return self };
         let start = if let WindowStart::At(at) = start { WindowStart::At(at + ahead) } else { start };
-        Self::Window(KeptWindow { start, end: end + ahead })
+        Self::Window(StoreWindow { start, end: end + ahead })
     }
 }
 
 /// A quota's window as a store must know it. The times are on the daemon's monotonic clock until a call is
 /// sent, because a window can outlive a session, and the next store may have another clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct KeptWindow {
+pub struct StoreWindow {
     pub start: WindowStart,
     /// The store may evict the window's buckets after this.
     pub end: Micros,
@@ -128,7 +128,7 @@ pub enum WindowStart {
     Accounted,
 }
 
-impl KeptWindow {
+impl StoreWindow {
     #[must_use]
     pub const fn between(start: Micros, end: Micros) -> Self {
         Self { start: WindowStart::At(start), end }

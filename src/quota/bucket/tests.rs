@@ -396,7 +396,7 @@ proptest! {
 fn window_remembers_spending_across_quota_changes() {
     let of = |cap| ReserveShape::windowed(Tokens::whole(cap));
     let window = Window { start: Micros::seconds(10), end: Micros::seconds(40) };
-    let initial = Initial::Window(KeptWindow::between(window.start, window.end));
+    let initial = Initial::Window(StoreWindow::between(window.start, window.end));
     let mut b = Bucket::absent(of(10), initial, FULL, Micros::seconds(20));
     let mut level_after = |cap, cost: i64| {
         b.settle(of(cap), SESSION, at(20));
@@ -418,7 +418,7 @@ fn window_remembers_spending_across_quota_changes() {
 fn a_window_is_full_only_if_it_began_after_a_loss_of_data() {
     let began = |start: i64, full| {
         let dataset_origin = DatasetOrigin { start: Micros::seconds(5), full, loans_known: true };
-        let initial = Initial::Window(KeptWindow::between(Micros::seconds(start), Micros::seconds(99)));
+        let initial = Initial::Window(StoreWindow::between(Micros::seconds(start), Micros::seconds(99)));
         Bucket::absent(ReserveShape::windowed(Tokens::whole(3)), initial, dataset_origin, Micros::seconds(20))
             .level()
             .floor()
@@ -436,7 +436,7 @@ fn a_reserve_lost_with_the_data_stays_spent_at_any_size() {
         let bucket = Bucket::load(
             stored,
             shape,
-            Initial::Window(KeptWindow::between(window.start, window.end)),
+            Initial::Window(StoreWindow::between(window.start, window.end)),
             lost,
             SESSION,
             at(20),
@@ -449,7 +449,7 @@ fn a_reserve_lost_with_the_data_stays_spent_at_any_size() {
 #[test]
 fn a_quota_is_kept_until_the_newest_estimate_of_its_windows_end() {
     let load = |stored, end| {
-        let initial = Initial::Window(KeptWindow::between(Micros::seconds(10), end));
+        let initial = Initial::Window(StoreWindow::between(Micros::seconds(10), end));
         Bucket::load(stored, ReserveShape::windowed(Tokens::whole(5)), initial, FULL, SESSION, at(20))
     };
     let (first, later) = (Micros::seconds(40), Micros::seconds(70));

@@ -12,7 +12,7 @@ use super::scripts::Scripts;
 use super::wire::{self, DatasetMark, SessionKeys, TakeBatch};
 use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::bucket::{
-    self, BucketId, DatasetOrigin, DebtRule, Initial, KeptWindow, Lease, LeaseEnd, ReserveShape,
+    self, BucketId, DatasetOrigin, DebtRule, Initial, Lease, LeaseEnd, ReserveShape, StoreWindow,
 };
 use crate::quota::calendar::Window;
 use crate::quota::lease_times::STORED_LEASE_MAX;
@@ -121,7 +121,7 @@ async fn quota_key_lives_until_its_window_ends() {
     {
         let bucket = BucketId([u8::try_from(i).unwrap(); 16]);
         let window = Window { start: Micros(trace.now - began_ago), end: Micros(trace.now + ends_in) };
-        let initial = Initial::Window(KeptWindow::between(window.start, window.end));
+        let initial = Initial::Window(StoreWindow::between(window.start, window.end));
         let debt = DebtRule::default();
         let take =
             |cost| TakeCharge { bucket, shape, initial, cost: Tokens::whole(cost), enforce: true, debt };

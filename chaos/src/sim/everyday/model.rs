@@ -84,9 +84,14 @@ fn guaranteed(world: &World, model: &Model, target: &Target, window_start: Micro
 
 /// A window's quota, without the reserves of the regions that have lost their data since it began.
 pub fn usable_quota(world: &World, losses: &Losses, division: &Division, window_start: Micros) -> Tokens {
-    let is_in_window = |at: &Micros| world.wall_start.unwrap_or_default() + *at >= window_start;
-    let lost = losses.iter().filter(|(_, times)| times.iter().any(is_in_window));
+    let lost = losses.iter().filter(|(_, times)| times.iter().any(is_since(world, window_start)));
     division.burst - lost.map(|(region, _)| division.shares[*region].cap()).sum()
+}
+
+/// Tells whether a simulated time lies at or after the wall time `start`.
+fn is_since(world: &World, start: Micros) -> impl Fn(&Micros) -> bool {
+    let wall_start = world.wall_start.unwrap_or_default();
+    move |at| wall_start + *at >= start
 }
 
 /// The start of the target's window, or zero if it has none; `None` near a window boundary.
@@ -101,9 +106,9 @@ pub fn window_start(world: &World, target: &Target) -> Option<Micros> {
 /// Whether a store has lost its data in this short window, and the target was used in an earlier one.
 fn may_have_lost_standing_allotment(world: &World, model: &Model, at: usize, window_start: Micros) -> bool {
     let is_short = |policy: &Policy| *policy.name == *world.targets[at].policy && policy.has_short_windows();
-    let is_in_window = |at: &Micros| world.wall_start.unwrap_or_default() + *at >= window_start;
+
     model.by_target.get(&at).is_some_and(|known| known.window_start != window_start)
-        && model.data_lost_at.values().flatten().any(is_in_window)
+        && model.data_lost_at.values().flatten().any(is_since(world, window_start))
         && world.committed_policies().iter().any(is_short)
 }
 

@@ -2,8 +2,8 @@
 
 use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::bucket::{
-    Bucket, BucketCharge, DatasetOrigin, DebtRule, Initial, KeptWindow, Lease, LeaseEnd, Moment,
-    ReserveShape, take,
+    Bucket, BucketCharge, DatasetOrigin, DebtRule, Initial, Lease, LeaseEnd, Moment, ReserveShape,
+    StoreWindow, take,
 };
 use crate::quota::calendar::Window;
 
@@ -20,7 +20,7 @@ fn bucket(reserve: i64) -> (ReserveShape, Bucket) {
         shape,
         Bucket::absent(
             shape,
-            Initial::Window(KeptWindow::between(HOUR.start, HOUR.end)),
+            Initial::Window(StoreWindow::between(HOUR.start, HOUR.end)),
             full,
             Micros::seconds(1),
         ),

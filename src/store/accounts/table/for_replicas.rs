@@ -2,7 +2,7 @@
 
 use super::{Accounts, CLOCK_SLACK, Opening};
 use crate::quota::amount::{Micros, Tokens};
-use crate::quota::bucket::{DebtRule, Initial, KeptWindow, ReserveShape};
+use crate::quota::bucket::{DebtRule, Initial, ReserveShape, StoreWindow};
 use crate::store::accounts::account::{Account, Dataset, OpenRequest, Opened, is_overdue};
 use crate::store::{ChargeWindow, TakeCharge};
 
@@ -16,7 +16,7 @@ impl Accounts {
     pub fn open_for_replicas(
         &self,
         request: &OpenRequest,
-        (now, kept): (Micros, KeptWindow),
+        (now, for_store): (Micros, StoreWindow),
         dataset: &Dataset,
     ) -> Opened {
         let &OpenRequest { bucket, window, split_since_start, share, needed } = request;
@@ -35,7 +35,7 @@ impl Accounts {
         }
         let window = &ChargeWindow { charge: 0, window, now, split_since_start, is_capped: false };
         let (shape, initial, debt) =
-            (ReserveShape::windowed(share), Initial::Window(kept), DebtRule::default());
+            (ReserveShape::windowed(share), Initial::Window(for_store), DebtRule::default());
         let charge = &TakeCharge { bucket, shape, initial, cost: Tokens(1), enforce: true, debt };
         self.open_for(charge, window, dataset);
         self.finish(charge);

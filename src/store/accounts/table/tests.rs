@@ -1,7 +1,7 @@
 use super::Accounts;
 use crate::clock;
 use crate::quota::amount::{Micros, Tokens};
-use crate::quota::bucket::{BucketId, DebtRule, Initial, KeptWindow, ReserveShape, WindowStart};
+use crate::quota::bucket::{BucketId, DebtRule, Initial, ReserveShape, StoreWindow, WindowStart};
 use crate::quota::calendar::Window;
 use crate::store::accounts;
 use crate::store::accounts::journal::{self, JournalRecord};
@@ -97,7 +97,7 @@ fn request(tenant: u8, share: i64, cost: i64, start: WindowStart) -> Take {
     let charge = TakeCharge {
         bucket: BucketId([tenant; 16]),
         shape: ReserveShape::windowed(Tokens::whole(share)),
-        initial: Initial::Window(KeptWindow { start, end: clock::now() + DAY }),
+        initial: Initial::Window(StoreWindow { start, end: clock::now() + DAY }),
         cost: Tokens::whole(cost),
         enforce: true,
         debt: DebtRule::default(),

@@ -5,8 +5,8 @@ use super::coverage::Coverage;
 use super::model::{BucketModel, CountModel};
 use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::bucket::{
-    BucketId, DatasetOrigin, DebtRule, EXACT_MAX, Hold, Initial, InitialLevel, KeptWindow, Lease, LeaseEnd,
-    Liveness, Moment, ReserveShape, SESSIONS_PER_NODE, WindowStart,
+    BucketId, DatasetOrigin, DebtRule, EXACT_MAX, Hold, Initial, InitialLevel, Lease, LeaseEnd, Liveness,
+    Moment, ReserveShape, SESSIONS_PER_NODE, StoreWindow, WindowStart,
 };
 use crate::quota::counted::leased;
 use crate::store::redis::error::CallError;
@@ -115,7 +115,7 @@ impl<'a> Trace<'a> {
             _ => ReserveShape::refilling(Rate(amount), cap),
         };
         let (amount, at) = (self.amount(), Micros(self.now + self.rng.random_range(-10_000_000..10_000_000)));
-        let window = |start| Initial::Window(KeptWindow { start, end: Micros(amount) });
+        let window = |start| Initial::Window(StoreWindow { start, end: Micros(amount) });
         let initial = match self.rng.random_range(0..10) {
             0..5 => Initial::Full,
             _ if !shape.is_windowed() => Initial::Level(InitialLevel { level: Tokens(amount), at }),
