@@ -16,6 +16,13 @@ import threading
 import time
 import urllib.error
 import urllib.request
+from collections.abc import Callable, Iterator
+from typing import Any, BinaryIO
+
+# The keys of each policy, by its name.
+Policies = dict[str, str]
+# Does one thing, and returns the seconds until the next time.
+Step = Callable[[], float]
 
 DEADLINE_S = 90
 SNAPSHOT_INTERVAL_S = 0.5
@@ -62,7 +69,7 @@ QUIET = {
 }
 
 
-def until(what, condition):
+def until(what: str, condition: Callable[[], object]) -> object:
     end = time.monotonic() + DEADLINE_S
     while not (result := condition()):
         assert time.monotonic() < end, f"not within {DEADLINE_S} s: {what}"
@@ -70,12 +77,12 @@ def until(what, condition):
     return result
 
 
-def free_port(port=0):
+def free_port(port: int = 0) -> int:
     with socket.create_server(("127.0.0.1", port)) as listener:
         return listener.getsockname()[1]
 
 
-def call(port, method, path, body=None):
+def call(port: int, method: str, path: str, body: object = None) -> tuple[int, bytes]:
     """Returns the status and the body; the status is 0 without an answer."""
     kind = "application/yaml" if isinstance(body, str) else "application/json"
     data = None if body is None else (body if isinstance(body, str) else json.dumps(body)).encode()
@@ -89,17 +96,17 @@ def call(port, method, path, body=None):
         return 0, b""
 
 
-def policy_file(policies):
+def policy_file(policies: Policies) -> str:
     lines = (f"  - {{ name: {n}, domain: {n}, match: [{{ key: k }}], {p} }}\n" for n, p in policies.items() if p)
     return "policies:\n" + "".join(lines)
 
 
-def resp(*words):
+def resp(*words: object) -> bytes:
     words = [word if isinstance(word, bytes) else str(word).encode() for word in words]
     return b"*%d\r\n" % len(words) + b"".join(b"$%d\r\n%s\r\n" % (len(word), word) for word in words)
 
 
-def read_resp(stream):
+def read_resp(stream: BinaryIO) -> Any:
     line = stream.readline().rstrip()
     kind, rest = line[:1], line[1:]
     assert kind != b"-", rest
@@ -111,7 +118,7 @@ def read_resp(stream):
 class Region:
     """A daemon and its Redis."""
 
-    def __init__(self, cluster, name, peer, is_witness):
+    def __init__(self, cluster: "Cluster", name: str, peer: int, is_witness: bool) -> None:
         self.cluster, self.name, self.peer, self.is_witness = cluster, name, peer, is_witness
         self.http, self.grpc, self.admin, self.redis_port = (free_port() for _ in range(4))
         self.folder = cluster.folder / name
@@ -122,13 +129,13 @@ class Region:
         if not is_witness:
             self.run("redis-server", "--bind", "127.0.0.1", "--port", str(self.redis_port), "--save", "")
 
-    def run(self, *command):
+    def run(self, *command: str) -> subprocess.Popen[bytes]:
         with open(self.folder / "output", "ab") as output:
             process = subprocess.Popen(command, cwd=self.folder, stdout=output, stderr=output)
         self.cluster.cleanup.callback(lambda: (process.kill(), process.wait()))
         return process
 
-    def start(self, binary):
+    def start(self, binary: str) -> None:
         regions = self.cluster.regions.values()
         config = {
             "region": self.name,
@@ -147,30 +154,30 @@ class Region:
         (self.folder / "region.yaml").write_text(json.dumps(config))
         self.daemon = self.run(binary, "serve", "--config", "region.yaml")
 
-    def await_ready(self):
-        def is_ready():
+    def await_ready(self) -> None:
+        def is_ready() -> bool:
             assert self.daemon.poll() is None, (self.folder / "output").read_text()
             return call(self.admin, "GET", "/readyz")[0] == 200
 
         until(f"{self.name} is ready", is_ready)
 
-    def stop(self, how=signal.SIGTERM):
+    def stop(self, how: signal.Signals = signal.SIGTERM) -> None:
         self.daemon.send_signal(how)
         self.daemon.wait(DEADLINE_S)
 
-    def post(self, path, policy, key, cost):
+    def post(self, path: str, policy: str, key: str, cost: int) -> tuple[int, bytes]:
         return call(self.http, "POST", path, {"domain": policy, "attributes": {"k": key}, "cost": cost})
 
-    def spend(self, policy, key, cost, path="/v1/check"):
+    def spend(self, policy: str, key: str, cost: int, path: str = "/v1/check") -> None:
         path = "/v1/acquire" if "permits" in policy else path
         until(f"{self.name} charges {cost} to {policy} {key}", lambda: self.post(path, policy, key, cost)[0] == 200)
 
-    def redis(self, *words):
+    def redis(self, *words: object) -> Any:
         with socket.create_connection(("127.0.0.1", self.redis_port)) as connection:
             connection.sendall(resp(*words))
             return read_resp(connection.makefile("rb"))
 
-    def redis_data(self):
+    def redis_data(self) -> bytes:
         """The commands that write this Redis' keys again, on any version of Redis."""
         commands = []
         for key in sorted(self.redis("KEYS", "*")):
@@ -190,43 +197,43 @@ class Region:
 class Cluster:
     """Regions of one release. What is recorded goes to the folder `out`."""
 
-    def __init__(self, cleanup, binary, policies):
+    def __init__(self, cleanup: contextlib.ExitStack, binary: str, policies: Policies) -> None:
         self.cleanup, self.binary, self.regions = cleanup, binary, {}
         self.folder = pathlib.Path(cleanup.enter_context(tempfile.TemporaryDirectory(prefix="quorate-record-")))
         self.out = self.folder / "out"
         (self.out / "snapshots").mkdir(parents=True)
         (self.folder / "policies.yaml").write_text(policy_file(policies))
 
-    def add(self, name, is_witness=False, peer=0):
+    def add(self, name: str, is_witness: bool = False, peer: int = 0) -> Region:
         self.regions[name] = Region(self, name, free_port(peer), is_witness)
         return self.regions[name]
 
-    def found(self):
+    def found(self) -> None:
         for region in self.regions.values():
             region.start(self.binary)
         for region in self.regions.values():
             region.await_ready()
 
-    def command(self, words):
+    def command(self, words: str) -> None:
         command = [self.binary, *words.split(), "--admin", f"http://127.0.0.1:{self.regions['a'].admin}"]
         until(words, lambda: subprocess.run(command, stdin=subprocess.DEVNULL).returncode == 0)
 
-    def apply(self, policies):
+    def apply(self, policies: Policies) -> None:
         text = policy_file(policies)
         until("policies apply", lambda: call(self.regions["a"].admin, "PUT", "/v1/policies", text)[0] == 200)
 
-    def save_snapshot(self):
+    def save_snapshot(self) -> None:
         status, snapshot = call(self.regions["a"].admin, "GET", "/v1/snapshot")
         if status == 200:
             folder = self.out / "snapshots"
             (folder / f"{len(list(folder.iterdir())):04}").write_bytes(snapshot)
 
     @contextlib.contextmanager
-    def repeating(self, *steps):
+    def repeating(self, *steps: Step) -> Iterator[None]:
         """Repeats each step on a thread of its own."""
         done = threading.Event()
 
-        def repeat(step):
+        def repeat(step: Step) -> None:
             while not done.wait(step()):
                 pass
 
@@ -240,8 +247,8 @@ class Cluster:
             for thread in threads:
                 thread.join()
 
-    def pack(self, path):
-        def anonymous(info):
+    def pack(self, path: pathlib.Path) -> None:
+        def anonymous(info: tarfile.TarInfo) -> tarfile.TarInfo:
             info.uid, info.gid, info.uname, info.gname, info.mtime = 0, 0, "", "", 0
             return info
 
@@ -251,10 +258,10 @@ class Cluster:
                 archive.add(entry, entry.name, filter=anonymous)
 
 
-def caller(region, is_first_release):
+def caller(region: Region, is_first_release: Callable[[], bool]) -> Step:
     """Requests for every policy, mostly on few buckets, with refunds, reports and abandoned permits."""
 
-    def step():
+    def step() -> float:
         policy = random.choice([*BUSY, "usage"])
         key = random.choice(["hot", "hot", "hot", region.name, region.name, f"rare-{random.randrange(4)}"])
         chance = random.random()
@@ -273,22 +280,25 @@ def caller(region, is_first_release):
     return step
 
 
-def flood(region):
+def flood(region: Region) -> Step:
     """More than the limit in one region, so that the others lend their reserves."""
 
-    def step():
+    def step() -> float:
         region.post("/v1/check", "rate", "flooded", 2)
         return 0.02
 
     return step
 
 
-def record_busy(cleanup, args):
+def record_busy(cleanup: contextlib.ExitStack, args: argparse.Namespace) -> Cluster:
     """Two minutes of a cluster to which everything happens: one log, and the pool twice a second."""
     cluster = Cluster(cleanup, args.upgraded_from or args.binary, BUSY)
     a, b, c = (cluster.add(name) for name in "abc")
     cluster.found()
-    is_first_release = lambda: args.version == "0.1.0" or cluster.binary != args.binary
+
+    def is_first_release() -> bool:
+        return args.version == "0.1.0" or cluster.binary != args.binary
+
     callers = [caller(region, is_first_release) for region in (a, b, c)]
     with cluster.repeating(lambda: cluster.save_snapshot() or SNAPSHOT_INTERVAL_S):
         with cluster.repeating(flood(a), *callers):
@@ -315,7 +325,7 @@ def record_busy(cleanup, args):
     return cluster
 
 
-def correct_buckets(cluster, is_first_release):
+def correct_buckets(cluster: Cluster, is_first_release: bool) -> None:
     changes = ["reset --policy rate", "reset --policy small"]
     if not is_first_release:
         changes += ["reset --policy day", "reset --policy split", "reset --policy permits"]
@@ -325,7 +335,7 @@ def correct_buckets(cluster, is_first_release):
         time.sleep(0.7)
 
 
-def injure(cluster):
+def injure(cluster: Cluster) -> None:
     b, c = cluster.regions["b"], cluster.regions["c"]
     b.redis("FLUSHALL")
     time.sleep(5)
@@ -341,7 +351,7 @@ def injure(cluster):
     time.sleep(3)
 
 
-def change_policies(cluster, is_first_release):
+def change_policies(cluster: Cluster, is_first_release: bool) -> None:
     newer = {} if is_first_release else SINCE_0_2
     for change, seconds in [(LOWERED, 12), (newer, 5), (newer | RAISED, 14)]:
         cluster.apply(BUSY | change)
@@ -351,7 +361,7 @@ def change_policies(cluster, is_first_release):
         time.sleep(5)
 
 
-def change_members(cluster, is_first_release):
+def change_members(cluster: Cluster, is_first_release: bool) -> None:
     d = cluster.add("d")
     if not is_first_release:
         (d.folder / "gateway").mkdir()
@@ -372,7 +382,7 @@ def change_members(cluster, is_first_release):
     time.sleep(5)
 
 
-def record_stopped(cleanup, args):
+def record_stopped(cleanup: contextlib.ExitStack, args: argparse.Namespace) -> Cluster:
     """Two regions and a witness that have spent slow limits and stopped: their folders and Redis data."""
     cluster = Cluster(cleanup, args.binary, QUIET)
     # The log names these ports, so the test listens on the same. Each release has its own.
@@ -396,7 +406,7 @@ def record_stopped(cleanup, args):
     return cluster
 
 
-def spend_quiet_limits(a, b, version):
+def spend_quiet_limits(a: Region, b: Region, version: str) -> list[str]:
     """Returns the keys of the buckets."""
     for policy in QUIET:
         a.spend(policy, "little", 2)
@@ -417,7 +427,7 @@ def spend_quiet_limits(a, b, version):
     return ["unused", "little", "much", "all", "refunded", "leased"] + ([] if version == "0.1.0" else ["owing"])
 
 
-def main():
+def main() -> None:
     recordings = {"busy": record_busy, "stopped": record_stopped}
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("recording", choices=recordings)

@@ -8,11 +8,16 @@ local CHECKPOINT_AT = 114
 -- Holds the place of a gate in front of the liveness. It admits nobody.
 local NO_GATE = string.rep('\0', 32)
 
+---@param meta string
+---@return number
 local function written_at(meta)
   return (struct.unpack('<d', meta, WRITTEN_AT))
 end
 
 -- Stores `meta` for `ttl` microseconds. Returns '<dd': `written_at` before and after.
+---@param meta string
+---@param ttl number
+---@return string
 local function write_meta(meta, ttl)
   local before = written_at(meta)
   local after = math.max(TIME, before + 1)
@@ -23,6 +28,11 @@ local function write_meta(meta, ttl)
 end
 
 -- Replaces all that follows the server's ids. `gate` and `liveness` are empty if there is none.
+---@param meta string
+---@param checkpoint string
+---@param gate string
+---@param liveness string
+---@return string
 local function with_tail(meta, checkpoint, gate, liveness)
   if gate == '' and liveness ~= '' then
     gate = NO_GATE
