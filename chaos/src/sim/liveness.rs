@@ -168,8 +168,9 @@ pub async fn check_idle_leases(world: &World) -> Option<Violation> {
         let earlier =
             before.iter().find(|(of, old)| of.bucket == target.bucket && old.region == lease.region);
         // The last callers may have emptied a slow bucket, which then asks once when the pool has tokens
-        // again.
-        let is_renewed = earlier.is_some_and(|(_, old)| lease.seq > old.seq + 1);
+        // again. A lease that refills slowly shrinks late, and that request may have to be sent twice.
+        let is_renewed =
+            earlier.is_some_and(|(_, old)| lease.seq > old.seq + if lease.burst < old.burst { 2 } else { 1 });
         let what = match lease {
             _ if in_debt.contains(&target.bucket) => return None,
             _ if is_renewed => "causes lease requests",

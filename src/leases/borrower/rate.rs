@@ -70,7 +70,9 @@ pub(super) fn advise(o: &Outlook<'_>) -> Advice {
     let refill = p.awaited_refill();
     let idle_at = if p.is_refilling() { p.idle_at().max(o.s.now + IDLE_AFTER) } else { p.idle_at() };
     let stops_at = p.is_overloaded().then_some(o.stops_at);
-    let timers = [refill, o.exchange.renew_at(o.s.now), Some(idle_at), stops_at, p.debt_due_at()];
+    // Refill pays a debt without telling anybody, and only then may the lease rest.
+    let debt_at = p.debt_due_at().map(|at| if at > o.s.now { at } else { o.s.now + IDLE_AFTER });
+    let timers = [refill, o.exchange.renew_at(o.s.now), Some(idle_at), stops_at, debt_at];
     Advice {
         plan,
         low_water: p.half().max(p.least()),
