@@ -147,7 +147,7 @@ pub async fn check_idle_leases(world: &World) -> Option<Violation> {
             return Some(violation);
         }
     }
-    let in_debt = in_debt();
+    let (mut in_debt, waited_until) = (in_debt(), world.bound.with_pool(Pool::raft_time));
     if let Some(violation) = world.run_until(world.time.now() + SHRUNK_AFTER).await {
         return Some(violation);
     }
@@ -155,6 +155,9 @@ pub async fn check_idle_leases(world: &World) -> Option<Violation> {
     if let Some(violation) = world.run_until(world.time.now() + LIVENESS_DEFAULT).await {
         return Some(violation);
     }
+    // After data loss, refill restores the lost credit first. A debt then outlasts the pool's estimate of it.
+    let still_owes = |lease: &LeaseRecord| lease.requested_at > waited_until && lease.debt().is_positive();
+    in_debt.extend(before.iter().filter(|(_, lease)| still_owes(lease)).map(|(target, _)| target.bucket));
     // A long-delayed policy change makes the regions resize their leases.
     if world.bound.with_pool(|pool| pool.version() != version || !pool.is_settled()) {
         return None;
