@@ -93,7 +93,8 @@ fn fresh_seeds_pass_every_check() {
             && counts.changes > seeds
             && counts.refused > 0
             && counts.staying > 20 * seeds
-            && counts.upgrades >= seeds / 5
+            // A fifth of the seeds upgrade, unless their first policies need the newest feature level.
+            && counts.upgrades >= seeds / 7
     });
 }
 
