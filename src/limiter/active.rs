@@ -286,7 +286,6 @@ fn override_policy(metrics: &Metrics) -> ActivePolicy {
         shadow: false,
         calendar: None,
         gateway: None,
-        cost: None,
     };
     let policy = ActivePolicy::new(u32::MAX, Arc::new(policy), None, Share::default(), None, metrics);
     ActivePolicy { checked_first: CheckedFirst::for_overrides(), ..policy }

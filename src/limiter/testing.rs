@@ -162,6 +162,5 @@ pub fn policy(name: &str, mode: Mode, wait: Micros) -> Policy {
         shadow: false,
         calendar: None,
         gateway: None,
-        cost: None,
     }
 }

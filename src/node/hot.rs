@@ -208,7 +208,6 @@ mod tests {
             shadow: false,
             calendar: None,
             gateway: None,
-            cost: None,
         };
         let division = policy.divide(&["r".into()]);
         let policy =

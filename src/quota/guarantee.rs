@@ -206,7 +206,6 @@ mod tests {
             shadow: false,
             calendar: None,
             gateway: None,
-            cost: None,
         }
     }
 

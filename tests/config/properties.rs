@@ -115,7 +115,6 @@ fn policy() -> impl Strategy<Value = Policy> {
                 shadow: limited && shadow,
                 calendar: None,
                 gateway: None,
-                cost: None,
             }
         },
     )

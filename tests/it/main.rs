@@ -27,7 +27,6 @@ mod members;
 mod metrics;
 mod permits;
 mod quotas;
-mod receipts;
 mod region;
 mod released;
 mod replicas;

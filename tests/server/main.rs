@@ -9,7 +9,6 @@ mod grpc;
 mod http;
 mod limiter;
 mod permits;
-mod receipts;
 
 use limiter::Limiter;
 use quorate::server::{self, Listeners, Options, Server, listen};

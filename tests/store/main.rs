@@ -9,7 +9,6 @@ mod full;
 mod liveness;
 mod managed;
 mod proxy;
-mod receipts;
 mod redis;
 mod secured;
 mod sentinel;

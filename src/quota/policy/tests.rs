@@ -19,7 +19,6 @@ fn policy(mode: Mode) -> Policy {
         shadow: false,
         calendar: None,
         gateway: None,
-        cost: None,
     }
 }
 
@@ -115,7 +114,6 @@ fn policy_with_flags(shadow: bool, charge: Charging) -> Policy {
         shadow,
         calendar: None,
         gateway: None,
-        cost: None,
     }
 }
 

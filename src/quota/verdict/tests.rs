@@ -27,7 +27,6 @@ fn policy(name: &str, bucket: TokenBucket) -> Policy {
         shadow: false,
         calendar: None,
         gateway: None,
-        cost: None,
     }
 }
 

@@ -51,7 +51,6 @@ pub fn base_policy(name: &str, limit: Limit, mode: Mode) -> Policy {
         shadow: false,
         calendar: None,
         gateway: None,
-        cost: None,
     }
 }
 

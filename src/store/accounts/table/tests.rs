@@ -108,7 +108,6 @@ fn request(tenant: u8, share: i64, cost: i64, start: WindowStart) -> Take {
         charges: vec![Charge::Bucket(charge)],
         accounts: AccountedCharges::new(std::iter::once(window)),
         edition: 0,
-        receipt: None,
     }
 }
 
