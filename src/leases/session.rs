@@ -59,7 +59,8 @@ impl Joining {
         }))
     }
 
-    /// Marks absent buckets as full on the region's first join, because it cannot have spent anything.
+    /// Marks absent buckets as full on the region's first join, unless this daemon had an earlier session.
+    /// It cannot know what a daemon before it spent without joining: docs/guarantees.md lists that excess.
     pub(super) async fn mark_full(&mut self, region: &Region<impl Log, impl RegionStore>) {
         let (Some(session), Some(epoch)) = (region.session(), region.epoch()) else { return };
         if self.marked_full || session.kept || epoch != 1 && !planted(Bug::FullAfterLoss) {

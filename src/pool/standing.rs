@@ -122,7 +122,7 @@ impl Holders {
         let before = own.tokens;
         own.asked_at = c.now;
         if own.counted_in(c.window) > before && before.is_positive() {
-            // It is being reduced for another region, and would take that room back.
+            // The pool is reducing this allotment for another region. Growing it would take that room back.
             return;
         }
         own.tokens = (before + unheld.percent(step).ceil_to_whole()).min(room).max(before);

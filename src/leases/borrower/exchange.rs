@@ -52,10 +52,11 @@ struct Sent {
     /// The store's clock before the request was sent.
     store_time: Micros,
     want: Tokens,
+    /// The cost of the callers that waited when the request left.
     waiting: Tokens,
     asks_more: bool,
     serves_waiting: bool,
-    /// It returns tokens or permits.
+    /// The request gives tokens or permits back to the pool.
     returns: bool,
     /// The request certainly never takes effect.
     is_void: bool,

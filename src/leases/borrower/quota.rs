@@ -42,7 +42,6 @@ pub(super) fn advise(o: &Outlook<'_>) -> Advice {
     let s = o.s;
     let Some(p) = Planner::new(o) else { return Advice::default() };
     let plan = if p.view.overdrawn { p.clear() } else { p.take().or_else(|| p.give()) };
-
     let tokens_may_come =
         o.exchange.awaits_pushes(s) && p.view.elsewhere >= s.queued_max.max(Tokens::whole(1));
     let must_report = o.chore.is_some() || debts::must_report(s, tokens_may_come);

@@ -70,7 +70,7 @@ pub(super) fn advise(o: &Outlook<'_>) -> Advice {
     let refill = p.awaited_refill();
     let idle_at = if p.is_refilling() { p.idle_at().max(o.s.now + IDLE_AFTER) } else { p.idle_at() };
     let stops_at = p.is_overloaded().then_some(o.stops_at);
-    // Refill pays a debt without telling anybody, and only then may the lease rest.
+    // No event tells of refill that pays a debt, so a timer checks whether the lease may shrink by now.
     let debt_at = p.debt_due_at().map(|at| if at > o.s.now { at } else { o.s.now + IDLE_AFTER });
     let timers = [refill, o.exchange.renew_at(o.s.now), Some(idle_at), stops_at, debt_at];
     Advice {

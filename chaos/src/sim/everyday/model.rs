@@ -106,7 +106,6 @@ pub fn window_start(world: &World, target: &Target) -> Option<Micros> {
 /// Whether a store has lost its data in this short window, and the target was used in an earlier one.
 fn may_have_lost_standing_allotment(world: &World, model: &Model, at: usize, window_start: Micros) -> bool {
     let is_short = |policy: &Policy| *policy.name == *world.targets[at].policy && policy.has_short_windows();
-
     model.by_target.get(&at).is_some_and(|known| known.window_start != window_start)
         && model.data_lost_at.values().flatten().any(is_since(world, window_start))
         && world.committed_policies().iter().any(is_short)
