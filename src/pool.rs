@@ -79,7 +79,7 @@ pub use query::allotments::Standing;
 pub use query::balance::{LedgerBalance, LedgerView};
 pub use query::debts::UncoveredDebt;
 pub use query::leases::RateLease;
-pub use query::reach::Reach;
+pub use query::reach::{LastRequest, Reach};
 pub use query::views::{PermitsView, QuotaView, RateView};
 pub use query::withheld::{ChangePreview, Withheld};
 pub use record::{LeaseFlags, LeaseRecord, Need, OrphanedLease, REQUEST_AGE_MAX, Tenure};

@@ -29,7 +29,7 @@ mod quota;
 mod rate;
 mod types;
 
-use crate::pool::{LeaseRecord, Op};
+use crate::pool::{LastRequest, LeaseRecord, Op};
 use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::bucket::Liveness;
 use estimate::DemandEstimate;
@@ -167,6 +167,12 @@ impl Borrower {
     #[must_use]
     pub fn next_seq(&self) -> u64 {
         self.exchange.next_seq()
+    }
+
+    /// What the limiter must know of the next request, if that has `returned` these tokens.
+    #[must_use]
+    pub fn next_request(&self, returned: Tokens) -> LastRequest {
+        LastRequest { seq: self.next_seq(), returned, read: self.exchange.last_read() }
     }
 
     /// Builds the lease request for a plan. The store must already have stopped using what the plan gives up.

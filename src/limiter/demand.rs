@@ -5,6 +5,7 @@
 
 use super::lock;
 use crate::clock;
+use crate::pool::LastRequest;
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::BucketId;
 use crate::quota::calendar::Window;
@@ -56,8 +57,7 @@ pub struct BucketDemand {
     pool_level_at: AtomicI64,
     incoming: AtomicI64,
     refunded: AtomicI64,
-    sent_seq: AtomicU64,
-    returned: AtomicI64,
+    last_request: Mutex<LastRequest>,
     request_state: AtomicU8,
     /// When the request state last left [`RequestState::Idle`].
     awaited_since: AtomicI64,
@@ -227,15 +227,14 @@ impl BucketDemand {
         self.incoming.store(tokens.0, Ordering::Relaxed);
     }
 
-    /// The `seq` of the last lease request, and the tokens that it returned.
-    pub fn last_return(&self) -> (u64, Tokens) {
-        (self.sent_seq.load(Ordering::Relaxed), Tokens(self.returned.load(Ordering::Relaxed)))
+    /// The bucket's last lease request.
+    pub fn last_request(&self) -> LastRequest {
+        *lock(&self.last_request)
     }
 
-    /// See [`Self::last_return`].
-    pub fn set_last_return(&self, seq: u64, returned: Tokens) {
-        self.returned.store(returned.0, Ordering::Relaxed);
-        self.sent_seq.store(seq, Ordering::Relaxed);
+    /// See [`Self::last_request`].
+    pub fn set_last_request(&self, request: LastRequest) {
+        *lock(&self.last_request) = request;
     }
 
     /// Whether the bucket's last lease request failed.

@@ -3,7 +3,7 @@
 use super::charge::PendingCharge;
 use super::shared::Core;
 use super::take;
-use crate::pool::Reach;
+use crate::pool::{LastRequest, Reach};
 use crate::quota::amount::{Micros, Tokens};
 use crate::store::ChargeOutcome;
 use tokio::time::Instant;
@@ -18,7 +18,7 @@ pub(super) fn tokens_in_reach(core: &Core, pending: &PendingCharge<'_>, outcome:
         return core.pool().level(pending.policy, pending.bucket(), None).or_zero();
     };
     let tokens = match reach(core, pending) {
-        Some(reach) => reach.beyond(result.cap - pending.shape().cap, last_return(pending)),
+        Some(reach) => reach.beyond(result.cap - pending.shape().cap, last_request(pending)),
         None => take::obtainable(core, pending) - pending.debt.must_leave.or_zero(),
     };
     // A token bucket's pool grants either enough to repay the overdraft too, or nothing.
@@ -32,15 +32,15 @@ pub(super) fn is_out_of_reach(core: &Core, pending: &PendingCharge<'_>, outcome:
     let ChargeOutcome::Bucket(result) = outcome else { return false };
     let (lacking, leased) =
         (pending.cost_to_take() + pending.withheld_credit() - result.level, result.cap - pending.shape().cap);
-    reach(core, pending).is_some_and(|reach| !reach.may_cover(lacking, leased, last_return(pending)))
+    reach(core, pending).is_some_and(|reach| !reach.may_cover(lacking, leased, last_request(pending)))
 }
 
 fn reach(core: &Core, pending: &PendingCharge<'_>) -> Option<Reach> {
     core.pool().reach(pending.policy.id, pending.bucket(), pending.demand.as_deref())
 }
 
-fn last_return(pending: &PendingCharge<'_>) -> (u64, Tokens) {
-    pending.demand.as_ref().map(|demand| demand.last_return()).unwrap_or_default()
+fn last_request(pending: &PendingCharge<'_>) -> LastRequest {
+    pending.demand.as_ref().map(|demand| demand.last_request()).unwrap_or_default()
 }
 
 /// How long a request may wait, if its policies allow `wait` and its caller has this `deadline`.

@@ -79,6 +79,22 @@ fn the_end_of_a_spike_gets_the_pools_last_tokens() {
     }
 }
 
+/// The other region's return reaches the pool while a further lease request is on its way.
+#[test]
+fn a_spike_waits_for_tokens_that_its_region_has_yet_to_read() {
+    let mut cases = Cases::default();
+    for round_trip in [2, 4, 6, 8, 12] {
+        for per_ms in [1, 2, 3] {
+            let mut sim = start(&strict(50, Second, 100), &apart(3, round_trip), 1);
+            assert_eq!(spike(&mut sim, 2, 85), 85);
+            let from = sim.now() + s(30);
+            let passed = admitted(sim.play((0..85).map(|n| (from + ms(n / per_ms), 1)), from + s(1)));
+            cases.check(passed == 85, format!("{round_trip} ms apart, {per_ms} a millisecond: {passed}"));
+        }
+    }
+    cases.assert_all_met();
+}
+
 #[test]
 fn a_caller_who_rotates_through_the_regions_gets_most_of_the_burst() {
     let mut cases = Cases::default();

@@ -142,6 +142,11 @@ impl Exchange {
         self.seq.saturating_add(1)
     }
 
+    /// The `seq` of the record that was read last, and the tokens granted in it.
+    pub(super) fn last_read(&self) -> (u64, Tokens) {
+        (self.read.seq, self.read.granted)
+    }
+
     pub(super) fn has_asked(&self) -> bool {
         self.sent.is_some()
     }

@@ -27,6 +27,23 @@ pub struct Reach {
     is_reset: bool,
 }
 
+/// A region's last lease request, as far as it tells which tokens are on their way.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct LastRequest {
+    pub seq: u64,
+    pub returned: Tokens,
+    /// The `seq` of the record that the region had read, and the tokens granted in it by then.
+    pub read: (u64, Tokens),
+}
+
+impl LastRequest {
+    /// What the answer may bring: the tokens returned, and those of the present record that are unread.
+    fn may_bring(self, answered: u64, granted: Tokens) -> Tokens {
+        let read = if answered == self.read.0 { self.read.1 } else { Tokens::ZERO };
+        self.returned + (granted - read).or_zero()
+    }
+}
+
 impl Pool {
     /// The tokens that `region` could get at `raft_time`, as far as the pool knows.
     #[must_use]
@@ -99,14 +116,16 @@ impl Reach {
     }
 
     /// The tokens beyond those of a store that has `leased` this much capacity. What the pool counts beyond
-    /// that is on its way, to the store or back. A token bucket's burst may travel back empty, so it takes
-    /// the `seq` of the region's last request, and the tokens that this `returned`.
+    /// that is on its way, to the store or back. A token bucket's burst may travel back empty, so its tokens
+    /// follow from the region's `last` request.
     #[must_use]
-    pub fn beyond(self, leased: Tokens, (seq, returned): (u64, Tokens)) -> Tokens {
+    pub fn beyond(self, leased: Tokens, last: LastRequest) -> Tokens {
         let moving = self.counted - leased;
         let tokens = match self.granted {
             None => moving,
-            Some((answered, _)) if answered < seq && moving.is_positive() => returned,
+            Some((answered, granted)) if answered < last.seq && moving.is_positive() => {
+                last.may_bring(answered, granted)
+            }
             Some((_, granted)) => moving.min(granted).or_zero(),
         };
         self.elsewhere + tokens
@@ -114,8 +133,8 @@ impl Reach {
 
     /// Whether waiting may bring the tokens that such a store is `lacking`. In doubt it may.
     #[must_use]
-    pub fn may_cover(self, lacking: Tokens, leased: Tokens, last_return: (u64, Tokens)) -> bool {
-        self.is_reset || lacking <= self.elsewhere.max(self.beyond(leased, last_return))
+    pub fn may_cover(self, lacking: Tokens, leased: Tokens, last: LastRequest) -> bool {
+        self.is_reset || lacking <= self.elsewhere.max(self.beyond(leased, last))
     }
 }
 
