@@ -329,7 +329,9 @@ impl<'a> Planner<'a> {
         let is_overrated =
             self.view.spare_on_record - self.spare() > self.burst.percent(50).max(o.requests(2));
         let is_due = is_low && (is_hungry || is_overrated) || o.has_refund || o.chore.is_some();
-        let keep = self.keep_all();
+        // Stale demand would get an idle lease back what it has given up.
+        let is_idle = o.chore.is_some() && s.now >= o.last_demand + IDLE_AFTER;
+        let keep = LeasePlan { demand: if is_idle { Rate::ZERO } else { self.demand }, ..self.keep_all() };
         let has_new_debt = debts::must_report(s, self.awaits_returns());
         legacy::renewal(o, keep).or((is_due || has_new_debt).then_some(keep))
     }
