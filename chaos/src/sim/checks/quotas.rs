@@ -72,6 +72,8 @@ struct DatasetUsage {
     /// Admitted and reported tokens, less refunds.
     used: Tokens,
     peak: Tokens,
+    /// The most that one charge had written off. An account counts that as spent once the data is lost.
+    written_off: Tokens,
 }
 
 impl WindowUsage {
@@ -101,6 +103,7 @@ impl QuotaChecker {
         let dataset = used.datasets.entry(spent.data).or_default();
         dataset.used += spent.cost;
         dataset.peak = dataset.peak.max(dataset.used);
+        dataset.written_off = dataset.written_off.max(spent.written_off);
         if spent.reported {
             *used.reported.entry(spent.data).or_default() += spent.cost;
             return;
@@ -150,7 +153,8 @@ impl QuotaChecker {
         usage.created += (fill.level - used.or_zero()).or_zero();
         // No debt is larger than the usage behind it, and what data loss has withheld of a former share.
         let withheld = if has_changed { largest_ever } else { Tokens::ZERO };
-        if fill.tokens > fill.level + withheld + usage.datasets.values().map(|dataset| dataset.peak).sum() {
+        let behind: Tokens = usage.datasets.values().map(|dataset| dataset.peak + dataset.written_off).sum();
+        if fill.tokens > fill.level + withheld + behind {
             let message = format!("C2: a region adds more than its bucket can lack: {fill:?}");
             inner.violation.get_or_insert(Violation { at: now, message });
         }
@@ -260,12 +264,16 @@ impl Inner {
 mod tests {
     use super::*;
 
+    fn usage(bucket: BucketId, cost: i64, reported: bool, data: u64) -> Spent {
+        Spent { bucket, cost: Tokens::whole(cost), written_off: Tokens::ZERO, reported, data }
+    }
+
     #[test]
     fn spending_beyond_the_quota_is_detected() {
         let checker = QuotaChecker::default();
         let (bucket, other) = (BucketId([1; 16]), BucketId([2; 16]));
         let spend = |at: i64, bucket, cost: i64, reported| {
-            checker.spent(Micros(at), &Spent { bucket, cost: Tokens::whole(cost), reported, data: 1 });
+            checker.spent(Micros(at), &usage(bucket, cost, reported, 1));
         };
         spend(0, bucket, 9, false);
         assert!(checker.violation().is_none(), "the checker is not enabled yet");
@@ -292,7 +300,7 @@ mod tests {
         checker.inner().whole = Tokens::whole(10);
         checker.inner().least = Tokens::whole(10);
         let spend = |cost: i64, data| {
-            checker.spent(Micros::ZERO, &Spent { bucket, cost: Tokens::whole(cost), reported: false, data });
+            checker.spent(Micros::ZERO, &usage(bucket, cost, false, data));
         };
         spend(5, 1);
         spend(3, 2);
@@ -313,7 +321,7 @@ mod tests {
         checker.inner().whole = Tokens::whole(10);
         let spend = |cost: i64, reported, data| {
             let bucket = BucketId([1; 16]);
-            checker.spent(Micros::ZERO, &Spent { bucket, cost: Tokens::whole(cost), reported, data });
+            checker.spent(Micros::ZERO, &usage(bucket, cost, reported, data));
         };
         spend(4, false, 1);
         spend(9, true, 1);

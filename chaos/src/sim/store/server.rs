@@ -197,7 +197,13 @@ impl StoreServer {
         state.data.buckets.retain(|id, bucket| {
             let expires = bucket.keep_until() <= now;
             if expires && bucket.shape().is_windowed() && bucket.level() < Tokens::ZERO {
-                debts.push(Spent { bucket: *id, cost: bucket.level(), reported: true, data });
+                debts.push(Spent {
+                    bucket: *id,
+                    cost: bucket.level(),
+                    written_off: Tokens::ZERO,
+                    reported: true,
+                    data,
+                });
             }
             !expires
         });

@@ -10,6 +10,8 @@ pub struct Spent {
     pub bucket: BucketId,
     /// Negative for a refund.
     pub cost: Tokens,
+    /// What the store has not recorded, because the debt was at its most.
+    pub written_off: Tokens,
     /// The usage was reported after the fact, and charged whether it fitted or not.
     pub reported: bool,
     /// Identifies the store's data. It changes with every data loss.
@@ -27,7 +29,8 @@ impl Spent {
                 None if taken.allowed && seen.fits => charge.cost,
                 None => return None,
             };
-            Some(Self { bucket: charge.bucket, cost, reported: charge.debt.debt_max.is_some(), data })
+            let (written_off, reported) = (charge.cost - cost, charge.debt.debt_max.is_some());
+            Some(Self { bucket: charge.bucket, cost, written_off, reported, data })
         });
         spent.collect()
     }
