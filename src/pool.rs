@@ -91,6 +91,7 @@ pub use trail::{CHANGES_KEPT, RecordedChange, Trail};
 use crate::quota::amount::Micros;
 use crate::quota::bucket::BucketId;
 use calendars::LateRegions;
+use cluster_time::Lead;
 use corrections::Corrections;
 use datasets::Datasets;
 use former_ttls::FormerTtls;
@@ -135,6 +136,7 @@ pub struct Pool {
     peaks: Peaks,
     liveness: Lives,
     standing: StandingAllotments,
+    lead: Lead,
 }
 
 /// Reads a pool at an estimated Raft time, on behalf of a region.

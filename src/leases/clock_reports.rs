@@ -43,6 +43,7 @@ impl ClockReports {
         let me = region.clock_id().filter(|_| core.active().has_windows)?;
         let (sample, raft_time) = (pool.clock_sample(me), region.raft_time(&pool, now));
         let (cluster_time, unpaused) = (pool.cluster_time(raft_time), pool.unpaused_cluster_time(raft_time));
+        let is_awaited = pool.awaits_clock(me);
         drop(pool);
         self.confirmed |= sample.is_some_and(|sample| self.readings.contains(&sample.wall_clock));
         let anchor = cluster_time.zip(unpaused).filter(|_| self.confirmed);
@@ -50,9 +51,10 @@ impl ClockReports {
         core.time().set_anchor(anchor);
         let wall = clock::wall();
         let is_off = |estimate: Micros| Micros((estimate - wall).0.saturating_abs()) > TOLERANCE + rtt;
-        let is_stale = sample.is_none_or(|sample| {
-            is_off(sample.at(raft_time)) || raft_time - sample.raft_time > REFRESH_AFTER
-        });
+        let is_stale = is_awaited
+            || sample.is_none_or(|sample| {
+                is_off(sample.at(raft_time)) || raft_time - sample.raft_time > REFRESH_AFTER
+            });
         let term = region.raft().applied_at().stamp.term;
         let pause = if self.confirmed && term == self.term { CORRECTION_GAP } else { RETRY_INTERVAL };
         if self.reported.is_within(pause, now) || self.confirmed && !is_stale {

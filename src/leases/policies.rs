@@ -12,6 +12,7 @@ use crate::pool::{Ack, Op, PolicyView, Pool, RegionId};
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::InitialLevel;
 use crate::quota::counted::CountKind;
+use crate::quota::policy::Share;
 use crate::raft::Log;
 use crate::store::{RegionStore, Session};
 use std::collections::BTreeSet;
@@ -150,14 +151,27 @@ impl Policies {
         let is_ready = !may_be_in_flight && is_enforced && sweep.has_fitted(version);
         let is_awaited =
             |pool: &Pool| pool.version() == version && pool.unacked(version).any(|late| late == me);
-        if !is_ready || !is_awaited(&region.pool()) || !self.acknowledged.retry(now) {
+        if !is_ready || !is_awaited(&region.pool()) {
             return None;
         }
+        let op = ack_op(region, Ack { region: me, version }).filter(|_| self.acknowledged.retry(now))?;
         if let Err(error) = region.raft().acknowledge(version).await {
             tracing::warn!(%error, version, "policies cannot be acknowledged until data_dir is writable");
             return None;
         }
-        Some(Op::Ack(Ack { region: me, version }))
+        Some(op)
+    }
+}
+
+/// An acknowledgement says which windows the region may have used with its former shares. So a region with
+/// quotas must know the time first.
+fn ack_op(region: &Region<impl Log, impl RegionStore>, ack: Ack) -> Option<Op> {
+    if !region.pool().tracks_lead() {
+        return Some(Op::Ack(ack));
+    }
+    match region.core().time().reached() {
+        Some(reached) => Some(Op::AckAt(ack, reached)),
+        None => (!region.core().active().has_windows).then_some(Op::Ack(ack)),
     }
 }
 
@@ -170,12 +184,18 @@ struct Shares<'a> {
 }
 
 impl Shares<'_> {
+    /// A region uses no reserve before its first join, which can therefore start with full buckets.
+    fn usable(&self, policy: u32) -> Share {
+        let has_joined = self.pool.epoch(self.me).0 > 0;
+        self.pool.usable_reserve(policy, self.me).filter(|_| has_joined).unwrap_or_default()
+    }
+
     /// Whether `active` has the shares that [`Self::compile`] would give it.
     fn are_in(&self, active: &ActivePolicies) -> bool {
         let &Self { pool, me, raft_time, cluster_time } = self;
         pool.policies().all(|PolicyView { id, .. }| {
             active.policy(id).is_some_and(|active| {
-                active.share == pool.usable_reserve(id, me).unwrap_or_default()
+                active.share == self.usable(id)
                     && active.previous_share == pool.capped_reserve(id, me, cluster_time)
                     && active.was_never_pooled == pool.was_never_pooled(id)
                     && active.permit_lifetime == pool.permit_lifetime(id, raft_time)
@@ -185,7 +205,7 @@ impl Shares<'_> {
 
     fn compile(&self, view: PolicyView<'_>, initial: Option<InitialLevel>, core: &Core) -> ActivePolicy {
         let (&Self { pool, me, raft_time, cluster_time }, id) = (self, view.id);
-        let share = pool.usable_reserve(id, me).unwrap_or_default();
+        let share = self.usable(id);
         let settled = view.division.and_then(|division| division.shares.get(usize::from(me.0)));
         let mut active =
             ActivePolicy::new(id, view.policy.clone(), view.division, share, initial, core.metrics());
@@ -195,5 +215,28 @@ impl Shares<'_> {
         active.permit_lifetime = pool.permit_lifetime(id, raft_time);
         active.lends_reserve = pool.may_lend(id) && pool.regions().len() > 1;
         active
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::pool::Join;
+    use crate::pool::tests::fixtures::{A, apply, limit};
+
+    #[test]
+    fn a_region_has_no_reserve_before_its_first_join() {
+        let mut pool = Pool::default();
+        apply(
+            &mut pool,
+            0,
+            vec![Op::Found { regions: vec!["r0".into()], policies: vec![limit(10, 100, 20)] }],
+        );
+        let burst = |pool: &Pool| {
+            Shares { pool, me: A, raft_time: pool.raft_time(), cluster_time: None }.usable(0).burst
+        };
+        assert_eq!(burst(&pool), Tokens::ZERO);
+        apply(&mut pool, 1, vec![Op::Join(Join { region: A, previous: 0, nonce: 5 })]);
+        assert!(burst(&pool).is_positive());
     }
 }

@@ -269,7 +269,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
         self.region.core().metrics().store_sessions.inc();
         self.region.core().denials().invalidate_all();
         self.region.set_session(session);
-        self.joining = Joining::new(before.is_some());
+        self.joining = Joining::default();
         self.liveness.restart();
         // Another daemon had the store in between, so this one knows no more of it than after a restart.
         let is_regained = before.is_some() && session.kept;

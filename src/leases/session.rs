@@ -13,19 +13,13 @@ use crate::store::RegionStore;
 pub(super) struct Joining {
     joined: Last,
     reported_data: Last,
-    /// Absent buckets are marked as full, or must not be.
+    /// Absent buckets are marked as full.
     marked_full: bool,
     /// The store knows that none of its reserves is on loan.
     marked_known: bool,
 }
 
 impl Joining {
-    /// In an earlier session the region may have spent tokens, even without joining.
-    pub(super) fn new(had_session: bool) -> Self {
-        let forgets = planted(Bug::FullAfterLoss) || planted(Bug::NoEpoch);
-        Self { marked_full: had_session && !forgets, ..Self::default() }
-    }
-
     /// When the join was last proposed.
     pub(super) fn joined(&self) -> Last {
         self.joined
@@ -59,8 +53,7 @@ impl Joining {
         }))
     }
 
-    /// Marks absent buckets as full on the region's first join, unless this daemon had an earlier session.
-    /// It cannot know what a daemon before it spent without joining: docs/guarantees.md lists that excess.
+    /// Marks absent buckets as full on the region's first join. It has had no reserve to spend before.
     pub(super) async fn mark_full(&mut self, region: &Region<impl Log, impl RegionStore>) {
         let (Some(session), Some(epoch)) = (region.session(), region.epoch()) else { return };
         if self.marked_full || session.kept || epoch != 1 && !planted(Bug::FullAfterLoss) {

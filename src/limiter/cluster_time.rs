@@ -63,6 +63,8 @@ pub struct ClusterTime {
     /// Whether `agreed` is current.
     is_known: AtomicBool,
     last: AtomicI64,
+    /// The latest time under any anchor that was replaced, or that replicas may use.
+    reached: AtomicI64,
 }
 
 /// Ties cluster time to the daemon's monotonic clock.
@@ -84,6 +86,11 @@ impl Anchor {
     /// How far unpaused cluster time is ahead of the monotonic clock.
     fn ahead(&self) -> Micros {
         self.unpaused - self.mono
+    }
+
+    /// Whether a wall clock that reads `own` is too far behind to reveal lost time.
+    fn is_ahead_of(&self, own: Micros) -> bool {
+        own + TRUSTED_LAG < self.unpaused
     }
 
     /// Whether `new` agrees with this anchor to within [`STEP`].
@@ -127,9 +134,10 @@ impl Agreed {
     /// The previous daemon may have used time that the cluster has since lost. The wall clock is then ahead
     /// of cluster time until the other regions report theirs.
     fn first(anchor: Anchor, own: Micros) -> Self {
-        let is_trusted = own + TRUSTED_LAG >= anchor.unpaused;
-        let before =
-            if is_trusted { anchor.unpaused.max(own) + TRUSTED_LAG } else { anchor.unpaused + PRESUMED_LOSS };
+        let before = match anchor.is_ahead_of(own) {
+            true => anchor.unpaused + PRESUMED_LOSS,
+            false => anchor.unpaused.max(own) + TRUSTED_LAG,
+        };
         let former = FormerAnchor { ahead: before - anchor.mono, reached: anchor.wall + STARTUP_SETTLING };
         Self { anchor, former: vec![former] }
     }
@@ -220,16 +228,36 @@ impl ClusterTime {
     pub fn set_published(&self, agreed: Option<&Agreed>, ahead: Micros) {
         let new = agreed.map(|agreed| Arc::new(agreed.on_clock(Micros::ZERO - ahead)));
         for used in [self.published.swap(new.clone()), new].into_iter().flatten() {
+            self.note_reached(used.anchor.at(clock::now()));
             self.agreed.rcu(|own| own.as_ref().map(|own| Arc::new(own.remembering(&used, clock::now()))));
         }
     }
 
+    fn note_reached(&self, time: Micros) {
+        self.reached.fetch_max(time.0, Ordering::Relaxed);
+    }
+
+    /// The latest cluster time that the region has reckoned with, or `None` until it first knows the time.
+    /// After a time without a leader, that may be later than the pool's.
+    #[must_use]
+    pub fn reached(&self) -> Option<Micros> {
+        let at = |agreed: &ArcSwapOption<Agreed>| Some(agreed.load().as_deref()?.anchor.at(clock::now()));
+        let before = Micros(self.reached.load(Ordering::Relaxed));
+        Some(at(&self.agreed)?.max(before).max(at(&self.published).unwrap_or_default()))
+    }
+
     fn update(&self, new: Anchor) {
+        let own = clock::wall() - (clock::now() - new.mono);
+        match self.agreed.load().as_deref() {
+            Some(old) => self.note_reached(old.anchor.at(new.mono)),
+            None if new.is_ahead_of(own) => self.note_reached(new.wall + PRESUMED_LOSS),
+            None => {}
+        }
         self.agreed.rcu(|old| {
             let agreed = match old {
                 Some(old) if old.anchor.is_near(&new) => return Some(Arc::clone(old)),
                 Some(old) => old.advance(new),
-                None => Agreed::first(new, clock::wall() - (clock::now() - new.mono)),
+                None => Agreed::first(new, own),
             };
             let merged = self.published.load().as_deref().map(|used| agreed.remembering(used, new.mono));
             Some(Arc::new(merged.unwrap_or(agreed)))
@@ -333,6 +361,25 @@ mod tests {
         );
         time.set_anchor(None);
         assert_eq!(time.now(), None);
+    }
+
+    #[test]
+    fn the_time_reached_covers_former_anchors_and_replicas() {
+        let (own, hour) = (clock::wall(), Micros::seconds(3_600));
+        let lead = |time: &ClusterTime| time.reached().map(|reached| (reached - own).0 / PRESUMED_LOSS.0);
+        let [member, publisher, restarted] = [(); 3].map(|()| ClusterTime::default());
+        assert_eq!(lead(&member), None);
+        member.set_anchor(at(own));
+        assert_eq!(lead(&member), Some(0));
+        member.set_anchor(at(own + hour));
+        member.set_anchor(at(own));
+        assert_eq!(lead(&member), Some(60));
+        publisher.set_anchor(at(own));
+        publisher.set_published(Some(&started(at(own + hour).unwrap())), Micros::ZERO);
+        publisher.set_published(None, Micros::ZERO);
+        assert_eq!(lead(&publisher), Some(60));
+        restarted.set_anchor(at(own + hour));
+        assert_eq!(lead(&restarted), Some(61), "its wall clock cannot tell how far the last daemon got");
     }
 
     #[test]

@@ -25,7 +25,9 @@ impl Pool {
     /// Applies one committed log entry of Raft term `term`. Nothing else changes a running cluster's state.
     pub fn apply(&mut self, term: u64, entry: &Entry) -> Applied {
         let mut applied = Applied::default();
-        self.term = term;
+        if std::mem::replace(&mut self.term, term) != term {
+            self.lead.forget_reports();
+        }
         let stale = entry.stamp.term != term;
         if stale && !planted(Bug::StaleStampAccepted) && !planted(Bug::StaleStampOpsApplied) {
             // The node stamped this entry in an earlier term, so the stamp may be ahead of this term's clock.
@@ -115,6 +117,13 @@ impl Pool {
                 }
             }
             Op::Ack(ack) => self.ack(ack, applied),
+            Op::AckAt(ack, reached) => {
+                self.raise_level_for(op, applied);
+                if self.policies.awaits(ack.region, ack.version) {
+                    self.lead.note_ack(*reached);
+                }
+                self.ack(ack, applied);
+            }
             Op::AddRegion(add) => applied.policies = Some(self.add_region(add, applied)),
             Op::RemoveRegion(remove) => applied.policies = Some(self.remove_region(remove, applied)),
             Op::ResetBucket(reset) => {
@@ -148,6 +157,9 @@ impl Pool {
             return;
         }
         self.windows.clocks.read(report.region, report.wall_clock, self.raft_time);
+        if self.tracks_lead() {
+            self.lead.note_report(report.region);
+        }
         self.windows.clocks.advance(&self.members, self.raft_time);
         if let Some(cluster_time) = self.cluster_time(self.raft_time) {
             self.windows.drop_expired_caps(&self.policies, cluster_time);

@@ -17,6 +17,7 @@ use crate::bugs::{Bug, planted};
 use crate::quota::amount::{DRIFT_PPM, Micros};
 use crate::quota::calendar::WALL_MAX;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 
 /// The members' clock reports and the cluster time derived from them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -78,12 +79,10 @@ impl WallClocks {
     /// The latest time that a majority of clocks has reached at `raft_time`, or `None` without a majority of
     /// reports.
     pub(super) fn agreed(&self, members: &Members, raft_time: Micros) -> Option<Micros> {
-        let present = || members.all().filter(|member| member.phase == MemberPhase::Active);
-        let majority = present().count().div_euclid(2).saturating_add(1);
         let mut clocks: Vec<Micros> =
-            present().filter_map(|member| Some(self.reading(member.id)?.at(raft_time))).collect();
+            present(members).filter_map(|member| Some(self.reading(member)?.at(raft_time))).collect();
         clocks.sort_unstable_by_key(|clock| std::cmp::Reverse(*clock));
-        let nth = if planted(Bug::FirstClockCounts) { 0 } else { majority.saturating_sub(1) };
+        let nth = if planted(Bug::FirstClockCounts) { 0 } else { majority(members).saturating_sub(1) };
         clocks.get(nth).copied()
     }
 
@@ -106,4 +105,52 @@ impl WallClocks {
         }
         self.reached = now;
     }
+}
+
+/// How far regions may be ahead of cluster time. A region that hears of no leader runs on by its own clock,
+/// while cluster time lags after an election and pauses for clocks that were set back.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Lead {
+    /// The latest time that any region had reached when it acknowledged a policy version.
+    acknowledged: Micros,
+    /// The members that have reported their clocks in the current term.
+    reported: BTreeSet<RegionId>,
+}
+
+impl Lead {
+    pub(super) fn note_ack(&mut self, reached: Micros) {
+        self.acknowledged = self.acknowledged.max(reached.min(WALL_MAX));
+    }
+
+    pub(super) fn note_report(&mut self, region: RegionId) {
+        self.reported.insert(region);
+    }
+
+    /// Call this when Raft time has lost time, which the reports so far do not show.
+    pub(super) fn forget_reports(&mut self) {
+        self.reported.clear();
+    }
+
+    pub(super) fn has_reported(&self, region: RegionId) -> bool {
+        self.reported.contains(&region)
+    }
+
+    /// Whether cluster time has made up for the last election. Only that covers a region that has restarted
+    /// or died, and so cannot say how far it had got.
+    pub(super) fn has_caught_up(&self, members: &Members) -> bool {
+        present(members).filter(|member| self.has_reported(*member)).count() >= majority(members)
+    }
+
+    pub(super) fn acknowledged(&self) -> Micros {
+        self.acknowledged
+    }
+}
+
+/// The members whose clocks count.
+fn present(members: &Members) -> impl Iterator<Item = RegionId> {
+    members.all().filter(|member| member.phase == MemberPhase::Active).map(|member| member.id)
+}
+
+fn majority(members: &Members) -> usize {
+    present(members).count().div_euclid(2).saturating_add(1)
 }

@@ -89,6 +89,8 @@ pub enum Op {
     RequestRate(RateRequest),
     /// Precedes every other operation on a window of a short quota.
     OpenWindow(OpenWindow),
+    /// A [`Self::Ack`] with the latest cluster time that the region has reached by its own reckoning.
+    AckAt(Ack, Micros),
 }
 
 /// The highest feature level that this build supports. A region proposes an operation only when all members
@@ -120,7 +122,9 @@ impl Op {
             | Self::ReportClock(_) => 1,
             Self::RaiseFeatureLevel(level) => (*level).max(2),
             Self::AddWitness(_) => 2,
-            Self::RenewLiveness(_) | Self::RequestRate(_) | Self::OpenWindow(_) => LEASES_STAY,
+            Self::RenewLiveness(_) | Self::RequestRate(_) | Self::OpenWindow(_) | Self::AckAt(..) => {
+                LEASES_STAY
+            }
             Self::ChangePolicies(..) | Self::NoteReset(_) | Self::FollowGateway(_) | Self::Compressed(_) => {
                 ChangeNote::FEATURE_LEVEL
             }

@@ -61,6 +61,7 @@ impl Pool {
         self.liveness.end_all();
         self.standing = StandingAllotments::default();
         self.windows.clocks.forget();
+        self.lead.forget_reports();
         // Loans are timed by the old leaders' clocks.
         self.loans = Loans::default();
         if spent == AssumeSpent::All {

@@ -82,7 +82,7 @@ impl Pool {
     /// Call this after policies or members have changed.
     pub(super) fn cap_moved_shares(&mut self, before: Vec<QuotaBeforeChange>) {
         let moved = if self.feature_level() >= RECORDS_PEAKS {
-            let now = self.agreed_cluster_time();
+            let now = self.caught_up_time();
             self.peaks.after_change(before, &mut self.windows, &self.policies, now)
         } else {
             before.into_iter().filter(|quota| quota.is_frozen_by(&self.policies)).collect()
@@ -136,6 +136,28 @@ impl Pool {
     pub(super) fn agreed_cluster_time(&self) -> Option<Micros> {
         self.windows.clocks.agreed(&self.members, self.raft_time)?;
         self.cluster_time(self.raft_time)
+    }
+
+    /// Whether the pool notes how far regions may be ahead of cluster time, which all members must support.
+    #[must_use]
+    pub fn tracks_lead(&self) -> bool {
+        self.feature_level() >= LEASES_STAY
+    }
+
+    /// Whether the pool needs this member's clock to make up for the last election.
+    #[must_use]
+    pub fn awaits_clock(&self, member: RegionId) -> bool {
+        self.tracks_lead() && !self.lead.has_reported(member)
+    }
+
+    /// The cluster time, unless it may still lag by what an election has lost.
+    fn caught_up_time(&self) -> Option<Micros> {
+        self.agreed_cluster_time().filter(|_| !self.tracks_lead() || self.lead.has_caught_up(&self.members))
+    }
+
+    /// The latest time at which a region may have used shares that it has given up, if that is known.
+    pub(super) fn furthest_time(&self) -> Option<Micros> {
+        Some(self.caught_up_time()?.max(self.lead.acknowledged()))
     }
 
     /// The details of a bucket's newest reset, if that is a correction.

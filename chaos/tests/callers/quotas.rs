@@ -112,3 +112,23 @@ fn unspent_tokens_return_after_a_partition() {
     }
     assert_eq!(admitted(sim.calls()), 1_000);
 }
+
+/// Cluster time stands still at 5 s past the minute for 100 s. Region 1 is cut off, and runs on.
+#[test]
+fn a_share_does_not_move_in_a_window_that_a_region_entered_early() {
+    let given_to = |region: usize| {
+        let weights = (0..3).map(|i| (format!("r{i}").into(), u32::from(i == region))).collect();
+        Policy { mode: Mode::Split, weights, ..per_minute(100) }
+    };
+    let mut sim = three(&given_to(1));
+    sim.partition(1);
+    [0, 2].into_iter().for_each(|region| sim.step_wall_clock(region, s(-100)));
+    sim.play([], s(60));
+    assert_eq!(spike(&mut sim, 1, 100), 100, "region 1 is in the second window");
+    sim.heal(1);
+    sim.change_policy(given_to(2));
+    sim.play([], s(160));
+    assert_eq!(spike(&mut sim, 2, 100), 0, "now the others are too");
+    sim.play([], s(220));
+    assert_eq!(spike(&mut sim, 2, 100), 100, "the third window has the new shares");
+}

@@ -230,11 +230,10 @@ impl Pool {
             let settlement = self.policies.settle(self.raft_time, self.feature_level());
             self.former_ttls.settled(&settlement, self.raft_time);
             self.drop_ledgers(&settlement.dropped);
-            let cluster_time = match self.feature_level() {
+            self.tighten_caps(match self.feature_level() {
                 1 => Some(self.cluster_time(self.raft_time).unwrap_or_default()),
-                _ => self.agreed_cluster_time(),
-            };
-            self.tighten_caps(cluster_time);
+                _ => self.furthest_time(),
+            });
             let removed = self.members.complete_departures(self.policies.settled());
             if removed.is_empty() {
                 return;

@@ -38,6 +38,7 @@ impl ChangePreview {
             windows: pool.windows.without_buckets(),
             feature_level: pool.feature_level,
             peaks: pool.peaks.clone(),
+            lead: pool.lead.clone(),
             ..Pool::default()
         })
     }

@@ -165,6 +165,42 @@ fn shares_do_not_return_into_a_window_that_a_region_has_begun_early() {
     assert_eq!(holdings(&pool), [0; 4], "B may have spent the next day's quota");
 }
 
+/// Moves the whole of a split quota from region 0 to region 1, and returns the version.
+fn moved(pool: &mut Pool) -> u64 {
+    apply(pool, 1, set(vec![weighed([0, 1, 0], split(100))]));
+    pool.version()
+}
+
+#[test]
+fn shares_do_not_move_in_a_window_that_a_region_had_reached_when_it_acknowledged() {
+    let mut pool = cluster(6, weighed([1, 0, 0], split(100)));
+    let version = moved(&mut pool);
+    apply(&mut pool, 1, vec![Op::AckAt(Ack { region: A, version }, MIDNIGHT + Micros::seconds(5))]);
+    settle(&mut pool);
+    apply(&mut pool, 1, clocks(MIDNIGHT + Micros::seconds(10)));
+    assert_eq!(holdings(&pool), [0, 0, 0, 0]);
+    apply(&mut pool, 1, clocks(MIDNIGHT + Micros::seconds(86_400)));
+    assert_eq!(holdings(&pool), [0, 0, 100, 0]);
+}
+
+#[test]
+fn shares_do_not_move_until_cluster_time_has_made_up_for_an_election() {
+    let mut pool = cluster(6, weighed([1, 0, 0], split(100)));
+    let version = moved(&mut pool);
+    let mut in_next_term = |ops| {
+        let stamp = Stamp { term: 2, raft_time: pool.raft_time() + Micros::seconds(1) };
+        assert!(!pool.apply(2, &Entry { stamp, ops }).refused);
+        assert!(pool.is_settled());
+        (holdings(&pool), REGIONS.map(|region| pool.awaits_clock(region)))
+    };
+    in_next_term(REGIONS.map(|region| ack(region, version)).to_vec());
+    let reports = clocks(MIDNIGHT + Micros::seconds(10));
+    assert_eq!(in_next_term(reports[..1].to_vec()).1, [false, true, true]);
+    assert_eq!(in_next_term(reports[1..2].to_vec()).0, [0, 0, 0, 0]);
+    assert_eq!(in_next_term(Vec::new()).0, [0, 0, 0, 0], "region 0 may have spent this window's share");
+    assert_eq!(in_next_term(clocks(MIDNIGHT + Micros::seconds(86_400))).0, [0, 0, 100, 0]);
+}
+
 #[test]
 fn a_sliding_limit_predicts_the_wait_for_moved_shares() {
     let sliding = |size| Policy { limit: counted_by(Algorithm::SlidingWindow, size), ..split(0) };

@@ -100,6 +100,8 @@ fn proposals_match_their_samples() {
     samples.check("propose-exemptions", &propose(exemptions()));
     samples.check("propose-corrections", &propose(corrections()));
     samples.check("propose-staying-leases", &propose(staying_leases()));
+    let ack = Op::AckAt(Ack { region: RegionId(1), version: 5 }, Micros::seconds(1_790_000_000));
+    samples.check("propose-ack-at", &propose(vec![ack]));
     samples.check("propose-gateways", &propose(gateways()));
     let applied = Applied {
         refused: false,

@@ -13,7 +13,7 @@ use crate::sim::setup::Setup;
 use crate::sim::world::World;
 use anyhow::Context as _;
 use quorate::config::policies::WAIT_DEFAULT;
-use quorate::pool::{Op, ResetBucket, SetBucket};
+use quorate::pool::{Op, ResetBucket, SetBucket, SetPolicies};
 use quorate::quota::amount::{Micros, Rate, Tokens};
 use quorate::quota::limit::Limit;
 use quorate::quota::matching::{bucket_id, window_bucket};
@@ -187,6 +187,20 @@ impl Script {
     pub fn elect(&self, region: usize) {
         let _context = self.runtime.enter();
         self.world.consensus.force_election(region);
+    }
+
+    /// Sets a region's wall clock forward, or back.
+    pub fn step_wall_clock(&self, region: usize, by: Micros) {
+        let _context = self.runtime.enter();
+        self.world.regions[region].machine.clocks().wall.step(self.world.time.now(), by);
+    }
+
+    /// Proposes another version of the policy at region 0. [`Call::is_ideal`] goes on with the first.
+    pub fn change_policy(&mut self, policy: Policy) {
+        let _context = self.runtime.enter();
+        let set = SetPolicies { expected: None, policies: vec![policy.clone()] };
+        propose_in_background(&self.world, 0, [Op::SetPolicies(set)]);
+        self.policy = policy;
     }
 
     /// Sets what is left of a quota, as `quorate bucket set` does at region 0. The regions that it reaches
