@@ -151,27 +151,15 @@ impl Policies {
         let is_ready = !may_be_in_flight && is_enforced && sweep.has_fitted(version);
         let is_awaited =
             |pool: &Pool| pool.version() == version && pool.unacked(version).any(|late| late == me);
-        if !is_ready || !is_awaited(&region.pool()) {
+        if !is_ready || !is_awaited(&region.pool()) || !self.acknowledged.retry(now) {
             return None;
         }
-        let op = ack_op(region, Ack { region: me, version }).filter(|_| self.acknowledged.retry(now))?;
         if let Err(error) = region.raft().acknowledge(version).await {
             tracing::warn!(%error, version, "policies cannot be acknowledged until data_dir is writable");
             return None;
         }
-        Some(op)
-    }
-}
-
-/// An acknowledgement says which windows the region may have used with its former shares. So a region with
-/// quotas must know the time first.
-fn ack_op(region: &Region<impl Log, impl RegionStore>, ack: Ack) -> Option<Op> {
-    if !region.pool().tracks_lead() {
-        return Some(Op::Ack(ack));
-    }
-    match region.core().time().reached() {
-        Some(reached) => Some(Op::AckAt(ack, reached)),
-        None => (!region.core().active().has_windows).then_some(Op::Ack(ack)),
+        let (ack, reached) = (Ack { region: me, version }, region.core().time().reached());
+        Some(if region.pool().tracks_lead() { Op::AckAt(ack, reached) } else { Op::Ack(ack) })
     }
 }
 

@@ -237,13 +237,13 @@ impl ClusterTime {
         self.reached.fetch_max(time.0, Ordering::Relaxed);
     }
 
-    /// The latest cluster time that the region has reckoned with, or `None` until it first knows the time.
-    /// After a time without a leader, that may be later than the pool's.
+    /// The latest cluster time that this daemon or its replicas have reckoned with, or zero. After a time
+    /// without a leader, that may be later than the pool's.
     #[must_use]
-    pub fn reached(&self) -> Option<Micros> {
+    pub fn reached(&self) -> Micros {
         let at = |agreed: &ArcSwapOption<Agreed>| Some(agreed.load().as_deref()?.anchor.at(clock::now()));
         let before = Micros(self.reached.load(Ordering::Relaxed));
-        Some(at(&self.agreed)?.max(before).max(at(&self.published).unwrap_or_default()))
+        [&self.agreed, &self.published].into_iter().filter_map(at).fold(before, Micros::max)
     }
 
     fn update(&self, new: Anchor) {
@@ -366,20 +366,20 @@ mod tests {
     #[test]
     fn the_time_reached_covers_former_anchors_and_replicas() {
         let (own, hour) = (clock::wall(), Micros::seconds(3_600));
-        let lead = |time: &ClusterTime| time.reached().map(|reached| (reached - own).0 / PRESUMED_LOSS.0);
+        let lead = |time: &ClusterTime| (time.reached() - own).0 / PRESUMED_LOSS.0;
         let [member, publisher, restarted] = [(); 3].map(|()| ClusterTime::default());
-        assert_eq!(lead(&member), None);
+        assert_eq!(member.reached(), Micros::ZERO);
         member.set_anchor(at(own));
-        assert_eq!(lead(&member), Some(0));
+        assert_eq!(lead(&member), 0);
         member.set_anchor(at(own + hour));
         member.set_anchor(at(own));
-        assert_eq!(lead(&member), Some(60));
+        assert_eq!(lead(&member), 60);
         publisher.set_anchor(at(own));
         publisher.set_published(Some(&started(at(own + hour).unwrap())), Micros::ZERO);
         publisher.set_published(None, Micros::ZERO);
-        assert_eq!(lead(&publisher), Some(60));
+        assert_eq!(lead(&publisher), 60);
         restarted.set_anchor(at(own + hour));
-        assert_eq!(lead(&restarted), Some(61), "its wall clock cannot tell how far the last daemon got");
+        assert_eq!(lead(&restarted), 61, "its wall clock cannot tell how far the last daemon got");
     }
 
     #[test]

@@ -147,7 +147,9 @@ impl Pool {
     /// Whether the pool needs this member's clock to make up for the last election.
     #[must_use]
     pub fn awaits_clock(&self, member: RegionId) -> bool {
-        self.tracks_lead() && !self.lead.has_reported(member)
+        self.tracks_lead()
+            && self.members.phase(member) == MemberPhase::Active
+            && !self.lead.has_reported(member)
     }
 
     /// The cluster time, unless it may still lag by what an election has lost.
