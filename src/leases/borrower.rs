@@ -169,10 +169,12 @@ impl Borrower {
         self.exchange.next_seq()
     }
 
-    /// What the limiter must know of the next request, if that has `returned` these tokens.
+    /// What the limiter must know of the request after `last`, if it has `returned` these tokens.
     #[must_use]
-    pub fn next_request(&self, returned: Tokens) -> LastRequest {
-        LastRequest { seq: self.next_seq(), returned, read: self.exchange.last_read() }
+    pub fn next_request(&self, returned: Tokens, last: LastRequest) -> LastRequest {
+        let is_replaced = self.unanswered() == Some(last.seq);
+        let returned_before = if is_replaced { last.returned + last.returned_before } else { Tokens::ZERO };
+        LastRequest { seq: self.next_seq(), returned, returned_before, read: self.exchange.last_read() }
     }
 
     /// Builds the lease request for a plan. The store must already have stopped using what the plan gives up.

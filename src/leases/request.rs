@@ -132,7 +132,8 @@ impl Round {
                 age: now - seen.at,
             };
             self.requests.push((bucket, tracked.borrower.next_seq()));
-            tracked.demand.set_last_request(tracked.borrower.next_request(store.returned));
+            let last = tracked.demand.last_request();
+            tracked.demand.set_last_request(tracked.borrower.next_request(store.returned, last));
             self.ops.extend(tracked.open_window(&plan, me, self.saves_memory).filter(|_| pool.leases_stay()));
             self.ops.push(tracked.borrower.request(&plan, &store, &context));
             tracked.demand.set_level(prepared.level, store_now);

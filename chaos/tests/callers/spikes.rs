@@ -95,6 +95,21 @@ fn a_spike_waits_for_tokens_that_its_region_has_yet_to_read() {
     cases.assert_all_met();
 }
 
+/// The lease of a slow bucket shrinks two seconds after its last request.
+#[test]
+fn a_spike_waits_for_tokens_that_its_region_is_returning() {
+    let mut cases = Cases::default();
+    for (later, gap) in (1_980..2_160).step_by(15).zip([0, 1].into_iter().cycle()) {
+        // A spike that builds up needs a second lease request.
+        let policy = strict(1_000, Hour, 100);
+        let mut sim = three(&waiting(if gap == 0 { policy.wait } else { WAIT_FOR_RETURN }, policy));
+        assert_eq!(spike(&mut sim, 1, 20), 20);
+        let passed = admitted(sim.play((0..70).map(|n| (ms(later + n * gap), 1)), s(4)));
+        cases.check(passed == 70, format!("{later} ms later, every {gap} ms: {passed}"));
+    }
+    cases.assert_all_met();
+}
+
 #[test]
 fn a_caller_who_rotates_through_the_regions_gets_most_of_the_burst() {
     let mut cases = Cases::default();

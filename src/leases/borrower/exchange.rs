@@ -313,7 +313,10 @@ impl Exchange {
         }
         let is_early = self.sent.is_some() && self.in_flight().is_none() && age < self.gap.max(GAP_MIN);
         self.early = if age >= PAUSE { 0 } else { self.early }.saturating_add(is_early.into());
-        let &LeasePlan { want, waiting, asks_more, serves_waiting, .. } = plan;
+        let &LeasePlan { want, waiting, asks_more, .. } = plan;
+        // The plan has not seen the tokens that the replaced request returns, and will get them back.
+        let follows_return = self.in_flight().is_some_and(|sent| sent.returns && age < self.timeout);
+        let serves_waiting = plan.serves_waiting || asks_more && follows_return;
         self.sent = Some(Sent {
             store_time: context.store_now,
             want,

@@ -32,6 +32,8 @@ pub struct Reach {
 pub struct LastRequest {
     pub seq: u64,
     pub returned: Tokens,
+    /// What earlier requests have returned whose answers were still to come.
+    pub returned_before: Tokens,
     /// The `seq` of the record that the region had read, and the tokens granted in it by then.
     pub read: (u64, Tokens),
 }
@@ -39,8 +41,12 @@ pub struct LastRequest {
 impl LastRequest {
     /// What the answer may bring: the tokens returned, and those of the present record that are unread.
     fn may_bring(self, answered: u64, granted: Tokens) -> Tokens {
-        let read = if answered == self.read.0 { self.read.1 } else { Tokens::ZERO };
-        self.returned + (granted - read).or_zero()
+        match self.read {
+            (seq, read) if seq == answered => {
+                self.returned + self.returned_before + (granted - read).or_zero()
+            }
+            _ => self.returned + granted,
+        }
     }
 }
 
