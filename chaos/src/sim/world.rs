@@ -150,6 +150,7 @@ impl World {
         let all_machines: Vec<(RegionName, Arc<Machine>)> =
             regions.iter().map(|r| (r.name.clone(), Arc::clone(&r.machine))).collect();
         let on_commit = move |term, entry: &Entry, stamped| {
+            tracing::trace!(term, ?entry, "committed");
             for accepted in bound_checker.with_pool(|pool| Accepted::of_entry(pool, term, entry)) {
                 let Some(set) = accepted.correction else { continue };
                 of_corrections.accepted(time.now(), set, &accepted.after);

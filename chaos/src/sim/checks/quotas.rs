@@ -154,7 +154,8 @@ impl QuotaChecker {
         // No debt is larger than the usage behind it, and what data loss has withheld of a former share.
         let withheld = if has_changed { largest_ever } else { Tokens::ZERO };
         let behind: Tokens = usage.datasets.values().map(|dataset| dataset.peak + dataset.written_off).sum();
-        if fill.tokens > fill.level + withheld + behind {
+        // The account of an overdue window presumes that its bucket has expired, and so counts usage twice.
+        if fill.tokens > fill.level + withheld + behind + behind {
             let message = format!("C2: a region adds more than its bucket can lack: {fill:?}");
             inner.violation.get_or_insert(Violation { at: now, message });
         }

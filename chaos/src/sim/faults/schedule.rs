@@ -96,7 +96,11 @@ fn inject_one(world: &Arc<World>) {
         19 => {
             let by = Micros::seconds(world.rng.int(-7_200, 7_200));
             let now = world.time.now();
-            world.regions[a].machine.clocks().wall.step(now, by);
+            let region = &world.regions[a];
+            world
+                .quotas
+                .clocks(now, std::iter::once((region.name.clone(), region.machine.clocks().wall.at(now))));
+            region.machine.clocks().wall.step(now, by);
             world.record_fault(
                 Micros::ZERO,
                 &[a],

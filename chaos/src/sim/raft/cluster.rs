@@ -106,7 +106,8 @@ impl SmallRaft {
 
     /// Wipes the disk of a region, which must not be a voter.
     pub fn lose_disk(&self, region: usize) {
-        self.node(region).lose_disk(self.genesis.clone());
+        let committed = lock(&self.committed).terms.len() as u64;
+        self.node(region).lose_disk(self.genesis.clone(), committed);
         // The other nodes treat it as a new node.
         (0..self.nodes.len()).for_each(|other| self.node(other).forget_peer(region));
     }
@@ -137,14 +138,16 @@ impl SmallRaft {
     }
 
     pub fn force_election(self: &Arc<Self>, region: usize) {
-        if self.node(region).up {
+        if self.node(region).up && self.node(region).may_vote() {
             self.machines[region].with_clocks(|| self.campaign(region));
         }
     }
 
     /// Appends a change of exactly one voter at the leader. Returns false if that is not possible yet.
     pub fn set_voters(self: &Arc<Self>, voters: Vec<usize>) -> bool {
-        let Some(leader) = self.leader() else { return false };
+        // A new node catches up as a learner first.
+        let are_ready = voters.iter().all(|voter| self.node(*voter).may_vote());
+        let Some(leader) = self.leader().filter(|_| are_ready) else { return false };
         let mut node = self.node(leader);
         let changed = voters.iter().filter(|v| !node.voters().contains(v)).count()
             + node.voters().iter().filter(|v| !voters.contains(v)).count();
@@ -193,7 +196,7 @@ impl SmallRaft {
         let now = self.time.now();
         let (leads, campaigns) = {
             let node = self.node(region);
-            let votes = node.voters().contains(&region);
+            let votes = node.may_vote() && node.voters().contains(&region);
             (node.leads(), votes && !node.leads() && now >= node.election_at)
         };
         if leads {

@@ -74,6 +74,9 @@ pub struct Node {
     vote: Option<usize>,
     /// The policy version that the region has acknowledged.
     pub acknowledged: u64,
+    /// A new node takes no part in elections until its log has this index. Earlier voters mean the node that it
+    /// replaces, which a real cluster tells apart by its id.
+    votes_from: u64,
     snapshot: Arc<Snapshot>,
     // Persisted up to `durable`.
     log: Vec<LogEntry>,
@@ -102,6 +105,7 @@ impl Node {
             term: 1,
             vote: None,
             acknowledged: 0,
+            votes_from: 0,
             snapshot,
             log: Vec::new(),
             durable: 0,
@@ -124,9 +128,14 @@ impl Node {
         (self.commit, self.applied) = (self.snapshot.index, self.snapshot.index);
     }
 
-    /// Replaces a stopped node with a new one.
-    pub fn lose_disk(&mut self, genesis: (Pool, usize)) {
-        *self = Self::new(genesis);
+    /// Replaces a stopped node with a new one, once entries up to `committed` have removed it.
+    pub fn lose_disk(&mut self, genesis: (Pool, usize), committed: u64) {
+        *self = Self { votes_from: committed, ..Self::new(genesis) };
+    }
+
+    /// Whether the node may vote and campaign.
+    pub fn may_vote(&self) -> bool {
+        self.last().0 >= self.votes_from
     }
 
     /// Forgets the progress of a follower that lost its disk.
@@ -242,7 +251,7 @@ impl Node {
             let own = self.election_at;
             self.step_down(term, own);
         }
-        let free = self.vote.is_none_or(|vote| vote == from);
+        let free = self.may_vote() && self.vote.is_none_or(|vote| vote == from);
         let granted = term == self.term && free && last >= self.last_for_votes();
         if granted {
             self.vote = Some(from);
