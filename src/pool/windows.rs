@@ -131,6 +131,12 @@ impl Windows {
         PoolCapacity { burst, windowed: true, ..capacity }
     }
 
+    /// What the pool of a capped `window` will gain once the regions have acknowledged a change.
+    pub(super) fn pool_gain(&self, slot: &PolicySlot, window: Window) -> Tokens {
+        let caps = self.caps.get(&slot.id).filter(|caps| window.start < caps.before);
+        caps.zip(slot.capacity()).map_or(Tokens::ZERO, |(caps, now)| (caps.pool - now.burst).or_zero())
+    }
+
     /// A cluster time, and the cap on the region's share in windows that began before it.
     pub(super) fn caps(&self, policy: u32, region: RegionId) -> Option<(Micros, Share)> {
         let caps = self.caps.get(&policy)?;

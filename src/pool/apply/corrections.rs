@@ -92,7 +92,9 @@ impl Pool {
             let unspent = holders.iter().map(|holder| holder.unspent(&ledger.records));
             (!ledger.frozen).then(|| ledger.level.tokens + unspent.sum())
         });
-        let left = left.ok_or(ResetRefusal::TooMany)?.ok_or(ResetRefusal::Frozen)?;
+        let gain =
+            self.policies.slot(policy).map_or(Tokens::ZERO, |slot| self.windows.pool_gain(slot, window));
+        let left = left.ok_or(ResetRefusal::TooMany)?.ok_or(ResetRefusal::Frozen)? + gain;
         let overdrafts: Tokens = holders.iter().map(|holder| holder.share.overdraft).sum();
         let added = self.corrections.added(&bucket) + wanted + overdrafts - left;
         self.corrections.set_added(bucket, added);
@@ -107,8 +109,13 @@ impl Pool {
         let share = self.share_in(policy, region, Some(window));
         let moved = self.capped_reserve_now(policy, region).is_some_and(|(before, _)| window.start < before);
         // While a raise settles, the region's reserve has yet to grow to the counted size.
-        let counted = self.policies.reserved_of(policy, region).1;
-        let reserve = if moved { share.cap() } else { counted.max(share.cap()) };
+        let counted = self.policies.reserved_of(policy, region).1.max(share.cap());
+        let capped = self.windows.caps(policy, region).filter(|(before, _)| window.start < *before);
+        let reserve = match capped {
+            Some((_, most)) => counted.min(most.cap()),
+            None if moved => share.cap(),
+            None => counted,
+        };
         let epoch = self.members.epoch(region).0;
         let spent =
             set.spent.iter().find(|(of, reported_epoch, _)| (*of, *reported_epoch) == (region, epoch));

@@ -1,6 +1,6 @@
 //! How the pool applies a correction of what is left.
 
-use super::fixtures::{A, B, BUCKET, apply, cluster, limit, request, request_ops};
+use super::fixtures::{A, B, BUCKET, ack, apply, cluster, limit, request, request_ops};
 use super::quotas::{NOON, QuotaCluster, quota, without_reserve};
 use crate::pool::*;
 use crate::quota::amount::{Micros, Tokens};
@@ -54,6 +54,30 @@ fn a_raise_after_a_full_reset_adds_only_the_difference() {
     // The target is capped at the quota.
     set(&mut pool, Some(5_000), &[(A, all)]);
     assert_eq!(pool.left(), 1_200);
+}
+
+#[test]
+fn a_correction_allows_for_what_a_settling_change_adds() {
+    let given_to = |name: &str| {
+        let weights = ["r0", "r1"].map(|region| (region.into(), u32::from(region == name))).into();
+        vec![Op::SetPolicies(SetPolicies {
+            expected: None,
+            policies: vec![Policy { weights, ..quota(1_000) }],
+        })]
+    };
+    let settle = |pool: &mut QuotaCluster| {
+        pool.apply([A, B].map(|region| ack(region, pool.0.version())).to_vec());
+        apply(&mut pool.0, 70_000, vec![]);
+        assert!(pool.0.is_settled());
+    };
+    let mut pool = QuotaCluster::new(quota(1_000), 1);
+    for (holder, region) in [("r0", A), ("r1", B)] {
+        pool.apply(given_to(holder));
+        set(&mut pool, Some(500), &[(A, 0), (B, 0)]);
+        settle(&mut pool);
+        let (_, reserve) = pool.0.capped_reserve(0, region, None).unwrap();
+        assert_eq!(pool.left() + reserve.cap().floor(), 500, "{holder}");
+    }
 }
 
 #[test]
