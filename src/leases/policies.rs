@@ -12,7 +12,7 @@ use crate::pool::{Ack, Op, PolicyView, Pool, RegionId};
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::InitialLevel;
 use crate::quota::counted::CountKind;
-use crate::quota::policy::Share;
+
 use crate::raft::Log;
 use crate::store::{RegionStore, Session};
 use std::collections::BTreeSet;
@@ -172,18 +172,12 @@ struct Shares<'a> {
 }
 
 impl Shares<'_> {
-    /// A region uses no reserve before its first join, which can therefore start with full buckets.
-    fn usable(&self, policy: u32) -> Share {
-        let has_joined = self.pool.epoch(self.me).0 > 0;
-        self.pool.usable_reserve(policy, self.me).filter(|_| has_joined).unwrap_or_default()
-    }
-
     /// Whether `active` has the shares that [`Self::compile`] would give it.
     fn are_in(&self, active: &ActivePolicies) -> bool {
         let &Self { pool, me, raft_time, cluster_time } = self;
         pool.policies().all(|PolicyView { id, .. }| {
             active.policy(id).is_some_and(|active| {
-                active.share == self.usable(id)
+                active.share == pool.usable_reserve(id, me).unwrap_or_default()
                     && active.previous_share == pool.capped_reserve(id, me, cluster_time)
                     && active.was_never_pooled == pool.was_never_pooled(id)
                     && active.permit_lifetime == pool.permit_lifetime(id, raft_time)
@@ -193,7 +187,7 @@ impl Shares<'_> {
 
     fn compile(&self, view: PolicyView<'_>, initial: Option<InitialLevel>, core: &Core) -> ActivePolicy {
         let (&Self { pool, me, raft_time, cluster_time }, id) = (self, view.id);
-        let share = self.usable(id);
+        let share = pool.usable_reserve(id, me).unwrap_or_default();
         let settled = view.division.and_then(|division| division.shares.get(usize::from(me.0)));
         let mut active =
             ActivePolicy::new(id, view.policy.clone(), view.division, share, initial, core.metrics());
@@ -203,28 +197,5 @@ impl Shares<'_> {
         active.permit_lifetime = pool.permit_lifetime(id, raft_time);
         active.lends_reserve = pool.may_lend(id) && pool.regions().len() > 1;
         active
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::pool::Join;
-    use crate::pool::tests::fixtures::{A, apply, limit};
-
-    #[test]
-    fn a_region_has_no_reserve_before_its_first_join() {
-        let mut pool = Pool::default();
-        apply(
-            &mut pool,
-            0,
-            vec![Op::Found { regions: vec!["r0".into()], policies: vec![limit(10, 100, 20)] }],
-        );
-        let burst = |pool: &Pool| {
-            Shares { pool, me: A, raft_time: pool.raft_time(), cluster_time: None }.usable(0).burst
-        };
-        assert_eq!(burst(&pool), Tokens::ZERO);
-        apply(&mut pool, 1, vec![Op::Join(Join { region: A, previous: 0, nonce: 5 })]);
-        assert!(burst(&pool).is_positive());
     }
 }

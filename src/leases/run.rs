@@ -14,7 +14,7 @@ use super::policies::Policies;
 use super::region::Region;
 use super::request::{Proposals, Round};
 use super::resets::Resets;
-use super::session::Joining;
+use super::session::{self, Joining};
 use super::spec::Specs;
 use super::standby::Takeover;
 use super::sweep::Sweep;
@@ -52,6 +52,8 @@ pub struct LeaseLoop<L, S> {
     proposals: Proposals,
     installer: Installer,
     joining: Joining,
+    /// This daemon or another of the region may have had a session with a store.
+    had_session: bool,
     liveness: Renewals,
     policies: Policies,
     sweep: Sweep,
@@ -69,6 +71,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
     #[must_use]
     pub fn new(raft: L, store: S, core: Arc<Core>, region: RegionName, unmatched_allowed: bool) -> Self {
         Self {
+            had_session: session::may_have_had_session(&raft),
             region: Region::new(raft, store, core, region),
             borrowed: Borrowed::default(),
             proposals: Proposals::default(),
@@ -103,6 +106,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
     #[must_use]
     pub fn standing_in_for(mut self, node: u64, own_id: RegionId) -> Self {
         self.region.take_over(Takeover::new(node, own_id, clock::now()));
+        self.had_session = true;
         self
     }
 
@@ -136,9 +140,11 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
                     return drain.run(last.kept(), &mut self.proposals).await;
                 }
             }
-            if self.region.session().is_some() && self.policies.absent().read_note(self.region.store()).await
-            {
-                self.read_policies();
+            if self.region.session().is_some() {
+                session::remember_session(self.region.raft()).await;
+                if self.policies.absent().read_note(self.region.store()).await {
+                    self.read_policies();
+                }
             }
             let pause = self.pause();
             // Biased, so that simulations are reproducible. All parts run after every event anyway.
@@ -269,7 +275,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
         self.region.core().metrics().store_sessions.inc();
         self.region.core().denials().invalidate_all();
         self.region.set_session(session);
-        self.joining = Joining::default();
+        self.joining = Joining::new(std::mem::replace(&mut self.had_session, true));
         self.liveness.restart();
         // Another daemon had the store in between, so this one knows no more of it than after a restart.
         let is_regained = before.is_some() && session.kept;

@@ -8,18 +8,38 @@ use crate::quota::amount::Micros;
 use crate::raft::Log;
 use crate::store::RegionStore;
 
+/// Whether an earlier daemon of the region may have had a session.
+pub(super) fn may_have_had_session(raft: &impl Log) -> bool {
+    raft.acknowledged_version() > 0
+}
+
+/// Tells later daemons of a session, by acknowledging the first version on disk. That promises nothing else.
+pub(super) async fn remember_session(raft: &impl Log) {
+    if !may_have_had_session(raft)
+        && let Err(error) = raft.acknowledge(1).await
+    {
+        tracing::debug!(%error, "the first session with the store cannot be noted yet");
+    }
+}
+
 /// How far the region is with one session.
 #[derive(Debug, Default)]
 pub(super) struct Joining {
     joined: Last,
     reported_data: Last,
-    /// Absent buckets are marked as full.
+    /// Absent buckets are marked as full, or must not be.
     marked_full: bool,
     /// The store knows that none of its reserves is on loan.
     marked_known: bool,
 }
 
 impl Joining {
+    /// A region that `had_session` may have spent its reserves, even without joining.
+    pub(super) fn new(had_session: bool) -> Self {
+        let forgets = planted(Bug::FullAfterLoss) || planted(Bug::NoEpoch);
+        Self { marked_full: had_session && !forgets, ..Self::default() }
+    }
+
     /// When the join was last proposed.
     pub(super) fn joined(&self) -> Last {
         self.joined
@@ -53,7 +73,7 @@ impl Joining {
         }))
     }
 
-    /// Marks absent buckets as full on the region's first join. It has had no reserve to spend before.
+    /// Marks absent buckets as full on the region's first join. An earlier session rules that out.
     pub(super) async fn mark_full(&mut self, region: &Region<impl Log, impl RegionStore>) {
         let (Some(session), Some(epoch)) = (region.session(), region.epoch()) else { return };
         if self.marked_full || session.kept || epoch != 1 && !planted(Bug::FullAfterLoss) {
