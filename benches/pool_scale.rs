@@ -80,6 +80,7 @@ impl World {
             shadow: false,
             calendar: None,
             gateway: None,
+            cost: None,
         };
         let regions: Vec<RegionName> = ["a", "b", "c"].map(RegionName::from).to_vec();
         let mut ops =

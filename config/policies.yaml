@@ -71,10 +71,12 @@ policies:
     mode: split                  # the only mode for sliding quotas
     weights: { us-east: 3, eu-west: 1, ap-south: 1 }
 
-  # Usage that is known afterwards: check with a cost of 0, then report the usage with POST /v1/report.
+  # Usage that is known afterwards: check with an estimate and settle it with POST /v1/settle.
+  # Or check with a cost of 0, then report the usage with POST /v1/report.
   - name: llm-tokens
     domain: llm
     match: [{ key: tenant }]
+    cost: tokens                 # which of a request's `costs` it charges
     limit: { quota: 1000000, per: hour }
     mode: strict
     charge: always               # a cost that does not fit becomes debt
@@ -101,6 +103,12 @@ policies:
   - name: preflights
     domain: api
     match: [{ key: method, value: OPTIONS }]
+    exempt: true
+
+  # Matches the addresses of an IPv4 or IPv6 network.
+  - name: office
+    domain: api
+    match: [{ key: ip, network: 198.51.100.16/28 }]
     exempt: true
 
   # Never denies. Other matching policies still apply.

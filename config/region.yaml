@@ -109,6 +109,11 @@ caller_limits:
   # No bucket is created while the store holds this many keys.
   buckets: 4000000
 
+# What the store remembers of requests with an `id` or `costs`.
+receipts:
+  ttl: 15m
+  memory_mib: 256
+
 # The rate limit headers of responses: RateLimit, X-RateLimit, all or none.
 limit_headers:
   http: all

@@ -15,7 +15,8 @@
 //! bring, and `shadow.rs` acts on that prediction for policies that must not wait.
 //!
 //! The steps pass along a list of `PendingCharge` (`charge.rs`), which `store_call.rs` converts for the
-//! store. [`permits`] renews and releases the permits that a request has acquired.
+//! store. [`permits`] renews and releases the permits that a request has acquired. [`calls`] adds named costs
+//! and ids to a request, and [`receipt`] settles its estimate.
 //!
 //! # Shared state
 //!
@@ -36,6 +37,7 @@
 
 pub mod active;
 mod answer;
+pub mod calls;
 mod charge;
 mod checked_first;
 pub mod cluster_time;
@@ -52,6 +54,7 @@ mod outlook;
 mod permit_token;
 pub mod permits;
 mod pool_view;
+pub mod receipt;
 pub mod remote_pool;
 pub mod replica_state;
 mod screen;

@@ -15,6 +15,7 @@ mod lease;
 pub mod link;
 pub mod maps;
 pub mod memory;
+mod receipt;
 pub mod redis;
 mod session;
 mod take;
@@ -24,6 +25,7 @@ pub use any::AnyStore;
 pub use claimant::{Claimant, Owner, TAKEOVER_AFTER};
 pub use interface::{RegionStore, Store, StoreError};
 pub use lease::{Install, Keep, Prepare, Prepared};
+pub use receipt::{FoundReceipt, ReceiptAction, ReceiptId, ReceiptLimits, ReceiptOutcome, ReceiptStep};
 pub use session::{Session, SessionState, StoreHealth};
 pub use take::{
     AccountedCharges, Charge, ChargeOutcome, ChargeWindow, ChargedBucket, ChargedCount, CountCharge, Take,

@@ -13,6 +13,8 @@ mod gateway;
 mod habits;
 #[path = "config/matching.rs"]
 mod matching;
+#[path = "config/networks.rs"]
+mod networks;
 #[path = "config/properties.rs"]
 mod properties;
 #[path = "config/schema.rs"]

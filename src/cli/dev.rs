@@ -378,6 +378,7 @@ fn config(args: &Args, me: u16, regions: Vec<Peer>, store: StoreConfig, data_dir
         caller_tokens_file: None,
         caller_limits: config::CallerLimits::default(),
         limit_headers: config::LimitHeaders::default(),
+        receipts: config::Receipts::default(),
         redact: BTreeSet::new(),
         redact_key: None,
         forward_auth: None,
@@ -391,6 +392,9 @@ fn example(key: &KeyMatch) -> String {
         ValueMatch::Exact(value) => format!("{}={value}", key.key),
         ValueMatch::Prefix(prefix) | ValueMatch::Shared(prefix) => format!("{}={prefix}42", key.key),
         ValueMatch::Any => format!("{}=42", key.key),
+        ValueMatch::Network(network) | ValueMatch::SharedNetwork(network) => {
+            format!("{}={}", key.key, network.net().addr())
+        }
     }
 }
 

@@ -272,9 +272,14 @@ impl Checked {
                 writeln!(out, "{file}: {} {many}: valid", policies.len())?;
                 policies.iter().try_for_each(|policy| {
                     let (text, matches) = (policy_text(policy, topology), matches(policy).join(", "));
+                    let cost = policy
+                        .cost
+                        .as_ref()
+                        .map(|name| format!(", and charges the cost `{name}`"))
+                        .unwrap_or_default();
                     writeln!(
                         out,
-                        "\n{text}  matches {} in domain {}",
+                        "\n{text}  matches {} in domain {}{cost}",
                         matches.escape_debug(),
                         policy.domain.escape_debug()
                     )

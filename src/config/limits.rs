@@ -154,6 +154,7 @@ fn check_algorithm(quota: &Quota, quota_mark: &Mark, per_mark: &Mark, errors: &m
     }
     let length = match quota.per {
         Period::Calendar(Unit::Month) => "30d",
+        Period::Calendar(Unit::Quarter) => "90d",
         Period::Calendar(Unit::Year) => "365d",
         Period::Calendar(_) | Period::Length { .. } => return true,
     };
@@ -307,17 +308,17 @@ mod tests {
             (
                 "{ quota: 5, per: 367d }",
                 Mode::Split,
-                "f:1:18: `limit.per` is out of range: `367d`; write `second`, `minute`, `hour`, `day`, `week`, `month` or `year`, or a length from 1s to 366d such as `15m` (s, m, h or d)",
+                "f:1:18: `limit.per` is out of range: `367d`; write `second`, `minute`, `hour`, `day`, `week`, `month`, `quarter` or `year`, or a length from 1s to 366d such as `15m` (s, m, h or d)",
             ),
             (
                 "{ quota: 5, per: fortnight }",
                 Mode::Split,
-                "f:1:18: `limit.per` is no window of time: `fortnight`; write `second`, `minute`, `hour`, `day`, `week`, `month` or `year`, or a length from 1s to 366d such as `15m` (s, m, h or d)",
+                "f:1:18: `limit.per` is no window of time: `fortnight`; write `second`, `minute`, `hour`, `day`, `week`, `month`, `quarter` or `year`, or a length from 1s to 366d such as `15m` (s, m, h or d)",
             ),
             (
                 "{ quota: 5, per: 0s }",
                 Mode::Split,
-                "f:1:18: `limit.per` is out of range: `0s`; write `second`, `minute`, `hour`, `day`, `week`, `month` or `year`, or a length from 1s to 366d such as `15m` (s, m, h or d)",
+                "f:1:18: `limit.per` is out of range: `0s`; write `second`, `minute`, `hour`, `day`, `week`, `month`, `quarter` or `year`, or a length from 1s to 366d such as `15m` (s, m, h or d)",
             ),
             (
                 "{ quota: 5, per: day, algorithm: gcra }",

@@ -9,8 +9,8 @@ use crate::quota::amount::Micros;
 use crate::quota::limit::Limit;
 use crate::quota::matching::{DOMAIN_BYTES_MAX, ENTRIES_MAX};
 use crate::quota::policy::{
-    Charging, Fraction, KeyMatch, Mode, OVERSHOOT_MAX, OnStoreFailure, Policy, RegionName, Reserve,
-    ValueMatch,
+    Charging, Fraction, KeyMatch, Mode, NetworkError, OVERSHOOT_MAX, OnStoreFailure, Policy, RegionName,
+    Reserve, ValueMatch,
 };
 use std::collections::{BTreeMap, HashMap};
 use std::path::Path;
@@ -29,6 +29,7 @@ pub const KEYS: &[&str] = &[
     "name",
     "domain",
     "match",
+    "cost",
     "limit",
     "unlimited",
     "exempt",
@@ -41,10 +42,20 @@ pub const KEYS: &[&str] = &[
     "on_store_failure",
     "shadow",
 ];
-const MATCH: &[&str] = &["key", "value", "shared"];
+const MATCH: &[&str] = &["key", "value", "network", "shared"];
 /// Keys that are valid only in a policy with a limit.
-const LIMIT_ONLY_KEYS: &[&str] =
-    &["limit", "mode", "max_overshoot", "reserve", "weights", "charge", "wait", "on_store_failure", "shadow"];
+const LIMIT_ONLY_KEYS: &[&str] = &[
+    "cost",
+    "limit",
+    "mode",
+    "max_overshoot",
+    "reserve",
+    "weights",
+    "charge",
+    "wait",
+    "on_store_failure",
+    "shadow",
+];
 
 const NAME_BYTES_MAX: usize = 128;
 pub(super) const VALUE_BYTES_MAX: usize = 4096;
@@ -167,8 +178,9 @@ impl PolicyReader<'_> {
         }
         let calendar =
             node.zip(limit.as_ref()).and_then(|(node, limit)| limits::calendar(node, limit, self.errors));
+        let cost = fields.read_or("cost", None, self.errors, |text| cost_name(text).map(Some));
         let policy = self.settings(fields, limit, mode)?;
-        Some(Policy { calendar: calendar?, ..policy })
+        Some(Policy { calendar: calendar?, cost: cost?, ..policy })
     }
 
     fn settings(&mut self, fields: &Mapping<'_>, limit: Option<Limit>, mode: Option<Mode>) -> Option<Policy> {
@@ -211,9 +223,16 @@ impl PolicyReader<'_> {
                 |_| fields.read("key", self.errors, |t| decode::plain(t, KEY_BYTES_MAX).map(Arc::from)),
             );
         let value = fields.read_or("value", ValueMatch::Any, self.errors, value_match);
+        let network = fields.read_or("network", None, self.errors, |text| match fields.get("value") {
+            Some(_) => Err(ValueError::new("stands beside `value`", "remove one of them")),
+            None => network(text).map(Some),
+        });
         let shared = fields.read_or("shared", false, self.errors, decode::boolean);
-        let value = match (value?, shared?) {
+        let value = match (network?.or(value)?, shared?) {
             (value, false) => value,
+            (ValueMatch::Network(network) | ValueMatch::SharedNetwork(network), true) => {
+                ValueMatch::SharedNetwork(network)
+            }
             (ValueMatch::Any, true) => ValueMatch::Shared("".into()),
             (ValueMatch::Prefix(start), true) => ValueMatch::Shared(start),
             (value @ (ValueMatch::Exact(_) | ValueMatch::Shared(_)), true) => {
@@ -423,6 +442,7 @@ pub(super) fn default_policy(limit: Limit, mode: Mode) -> Policy {
         shadow: false,
         calendar: None,
         gateway: None,
+        cost: None,
     }
 }
 
@@ -436,6 +456,24 @@ fn policy_name(text: &str) -> Result<Arc<str>, ValueError> {
     } else {
         Err(ValueError::new(format!("is not a name: {}", excerpt(text)), hint))
     }
+}
+
+fn cost_name(text: &str) -> Result<Arc<str>, ValueError> {
+    if text.parse::<f64>().is_ok_and(f64::is_finite) {
+        let hint = "name one of the request's `costs`, such as `cost: tokens`; the request says how much";
+        return Err(ValueError::new(format!("is a number: {}", excerpt(text)), hint));
+    }
+    policy_name(text)
+}
+
+fn network(text: &str) -> Result<ValueMatch, ValueError> {
+    text.parse().map(ValueMatch::Network).map_err(|error: NetworkError| {
+        let hint = match error {
+            NetworkError::Malformed => "write one such as `198.51.100.16/28` or `2001:db8::/32`".to_owned(),
+            NetworkError::HostBits(net) => format!("write `{net}`, or the address without a length"),
+        };
+        ValueError::new(format!("{error}: {}", excerpt(text)), hint)
+    })
 }
 
 /// Parses `x` as exact, `x*` as a prefix and `*` as any value. `x\*` ends in a literal star, and stars

@@ -39,11 +39,14 @@ pub(super) fn check(nodes: &[YamlNode], policies: &[Option<Policy>], errors: &mu
     }
 }
 
-/// The text that a value must start with, and whether it must end there.
-fn pattern(value: &ValueMatch) -> (&str, bool) {
+/// The values that match, whether or not they share a bucket.
+fn pattern(value: &ValueMatch) -> ValueMatch {
     match value {
-        ValueMatch::Exact(text) => (text, true),
-        ValueMatch::Prefix(text) | ValueMatch::Shared(text) => (text, false),
-        ValueMatch::Any => ("", false),
+        ValueMatch::Shared(text) if text.is_empty() => ValueMatch::Any,
+        ValueMatch::Shared(text) => ValueMatch::Prefix(text.clone()),
+        ValueMatch::SharedNetwork(network) => ValueMatch::Network(network.clone()),
+        ValueMatch::Exact(_) | ValueMatch::Prefix(_) | ValueMatch::Any | ValueMatch::Network(_) => {
+            value.clone()
+        }
     }
 }

@@ -74,6 +74,12 @@ pub(super) fn key_match(KeyMatch { key, value }: &KeyMatch) -> String {
         ValueMatch::Shared(text) => {
             return format!("{{ key: {key}, value: {}, shared: true }}", Quoted(&format!("{text}*")));
         }
+        ValueMatch::Network(network) => {
+            return format!("{{ key: {key}, network: {} }}", Quoted(network.as_str()));
+        }
+        ValueMatch::SharedNetwork(network) => {
+            return format!("{{ key: {key}, network: {}, shared: true }}", Quoted(network.as_str()));
+        }
         ValueMatch::Prefix(text) => format!("{text}*"),
         ValueMatch::Exact(text) => match text.strip_suffix('*') {
             Some(start) => format!("{start}\\*"),
@@ -105,6 +111,7 @@ fn push_limit_fields(policy: &Policy, limit: String, fields: &mut Vec<(&'static 
         Some(zone) => format!("{}, time_zone: {} }}", limit.trim_end_matches(" }"), Quoted(zone)),
         None => limit,
     };
+    fields.extend(policy.cost.as_ref().map(|name| ("cost", Quoted(name).to_string())));
     fields.push(("limit", limit));
     fields.push(("mode", policy.mode.name().to_owned()));
     if let Mode::Approximate { max_overshoot } = policy.mode {
@@ -145,7 +152,7 @@ fn rate(bucket: TokenBucket) -> String {
         Unit::Minute => (bucket.amount, "m"),
         Unit::Hour => (bucket.amount, "h"),
         Unit::Day => (bucket.amount, "d"),
-        longer @ (Unit::Week | Unit::Month | Unit::Year) => {
+        longer @ (Unit::Week | Unit::Month | Unit::Quarter | Unit::Year) => {
             (bucket.amount / (longer.seconds() / Unit::Day.seconds()).unsigned_abs(), "d")
         }
     };

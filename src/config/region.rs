@@ -56,6 +56,7 @@ pub const KEYS: &[&str] = &[
     "caller_tls",
     "caller_tokens_file",
     "caller_limits",
+    "receipts",
     "limit_headers",
     "redact",
     "redact_key",
@@ -73,6 +74,7 @@ const SERVING_KEYS: &[&str] = &[
     "caller_tls",
     "caller_tokens_file",
     "caller_limits",
+    "receipts",
     "limit_headers",
     "forward_auth",
 ];
@@ -186,6 +188,7 @@ impl RegionReader<'_> {
         let caller_tls = top.get("caller_tls").map(|node| self.caller_tls(node));
         let caller_tokens_file = self.caller_tokens_file(&top);
         let caller_limits = callers::caller_limits(&top, self.errors);
+        let receipts = callers::receipts(&top, self.errors);
         let limit_headers = callers::limit_headers(&top, self.errors);
         let redact = self.redact(&top);
         let redact_key = self.secret(&top, "redact_key", token);
@@ -216,6 +219,7 @@ impl RegionReader<'_> {
             caller_tls: transpose(caller_tls)?,
             caller_tokens_file: caller_tokens_file?,
             caller_limits: caller_limits?,
+            receipts: receipts?,
             limit_headers: limit_headers?,
             redact: redact?,
             redact_key: redact_key?,

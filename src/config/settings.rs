@@ -66,6 +66,7 @@ pub struct Config {
     /// [`caller_tokens`](super::secrets::caller_tokens).
     pub caller_tokens_file: Option<PathBuf>,
     pub caller_limits: CallerLimits,
+    pub receipts: Receipts,
     /// The header fields that report limits to callers.
     pub limit_headers: LimitHeaders,
     /// Descriptor keys whose values are stored, logged and shown only as a keyed hash.
@@ -285,6 +286,19 @@ impl Default for CallerLimits {
             new_buckets_per_second: 50_000,
             buckets: 4_000_000,
         }
+    }
+}
+
+/// What the store remembers of requests with an id or named costs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Receipts {
+    pub ttl: Duration,
+    pub memory_mib: u32,
+}
+
+impl Default for Receipts {
+    fn default() -> Self {
+        Self { ttl: Duration::from_secs(900), memory_mib: 256 }
     }
 }
 

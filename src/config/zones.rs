@@ -112,6 +112,8 @@ mod tests {
             ("America/New_York", Unit::Month, "2027-11-01T00:00-04", "2027-12-01T00:00-05"),
             ("Asia/Kolkata", Unit::Hour, "2027-01-01T10:30Z", "2027-01-01T11:30Z"),
             ("Asia/Tokyo", Unit::Week, "2027-01-04T00:00+09", "2027-01-11T00:00+09"),
+            ("Europe/Berlin", Unit::Quarter, "2027-01-01T00:00+01", "2027-04-01T00:00+02"),
+            ("+05:30", Unit::Quarter, "2027-10-01T00:00+05:30", "2028-01-01T00:00+05:30"),
             ("-03:30", Unit::Year, "2027-01-01T03:30Z", "2028-01-01T03:30Z"),
         ] {
             let window = named(name).window_at(Period::Calendar(unit), time(start) + Micros(5));

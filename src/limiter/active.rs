@@ -286,6 +286,7 @@ fn override_policy(metrics: &Metrics) -> ActivePolicy {
         shadow: false,
         calendar: None,
         gateway: None,
+        cost: None,
     };
     let policy = ActivePolicy::new(u32::MAX, Arc::new(policy), None, Share::default(), None, metrics);
     ActivePolicy { checked_first: CheckedFirst::for_overrides(), ..policy }

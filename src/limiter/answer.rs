@@ -33,7 +33,7 @@ pub(super) fn per_limit(
     match outcome {
         TakeOutcome::Unlimited => charges.iter().map(unlimited).collect(),
         TakeOutcome::Store(taken) => from_store(core, charges, taken),
-        TakeOutcome::StoreDown(local) => without_store(charges, local.as_ref()),
+        TakeOutcome::StoreDown(_, local) => without_store(charges, local.as_ref()),
     }
 }
 

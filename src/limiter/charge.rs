@@ -11,9 +11,10 @@ use crate::quota::calendar::Window;
 use crate::quota::counted::{COUNT_MAX, CountAction, CountKind};
 use crate::quota::limit::{Quota, TokenBucket};
 use crate::quota::matching::{MatchedCharge, Request, Subject, bucket_of};
-use crate::quota::policy::{Charging, ValueMatch};
+use crate::quota::policy::Charging;
 use crate::quota::redaction::Redaction;
 use crate::quota::verdict::ReportedLimit;
+use crate::store::ReceiptStep;
 use std::sync::Arc;
 
 /// The longest wait for a lease after a failed lease request: the next one probably fails too.
@@ -48,6 +49,8 @@ pub(super) struct PendingCharge<'a> {
     pub(super) debt: DebtRule,
     /// The standing allotment, which the store adds to the window's bucket unless it has done so.
     pub(super) standing: Tokens,
+    /// The same for all charges of a request.
+    pub(super) receipt: Option<Arc<ReceiptStep>>,
 }
 
 /// A limit that the store keeps as a bucket of tokens.
@@ -212,7 +215,7 @@ impl PendingCharge<'_> {
         self.cost_to_judge().is_positive() && self.reported_limit().cost_max() == Tokens::ZERO
     }
 
-    /// A bucket's debt may be as large as the whole limit.
+    /// The whole limit, which is also the most debt that a token bucket may have.
     pub(super) fn max_debt(&self) -> Tokens {
         match self.limit {
             Some(BucketLimit::Bucket(limit)) if self.is_override => limit.burst(),
@@ -256,9 +259,9 @@ impl PendingCharge<'_> {
         };
         let value = |key: &str| all.iter().find(|(k, _)| *k == key).map(|(_, value)| *value);
         self.policy.policy.matches.iter().filter_map(move |m| {
-            Some(match &m.value {
-                ValueMatch::Shared(prefix) => MatchedEntry { key: &m.key, value: prefix, shared: true },
-                _ => MatchedEntry { key: &m.key, value: value(&m.key)?, shared: false },
+            Some(match m.value.shared_as() {
+                Some(all) => MatchedEntry { key: &m.key, value: all, shared: true },
+                None => MatchedEntry { key: &m.key, value: value(&m.key)?, shared: false },
             })
         })
     }

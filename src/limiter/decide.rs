@@ -1,8 +1,10 @@
 //! The entry point of the decision path.
 
+use super::calls::{Answer, Call, CallError, IdConflict, Operation, Tab};
 use super::matching::Intent;
 use super::new_buckets::Caller;
 use super::permits::{PermitError, PermitHandle};
+use super::receipt::{self, ActualCosts, SettleError, Settlement};
 use super::screen::Screening;
 use super::shared::Core;
 use super::take::TakeOutcome;
@@ -11,7 +13,7 @@ use crate::quota::amount::Micros;
 use crate::quota::counted::PermitId;
 use crate::quota::matching::{Request, RequestError};
 use crate::quota::verdict::Verdict;
-use crate::store::Store;
+use crate::store::{Store, StoreError};
 use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
@@ -51,6 +53,37 @@ pub trait Decide: Clone + Send + Sync + 'static {
         request: &Request<'_>,
     ) -> impl Future<Output = Result<(Verdict, Option<PermitHandle>), RequestError>> + Send {
         async { Ok((self.check(request, None).await?, None)) }
+    }
+
+    /// Checks, reports or acquires with named costs or an id. The default implementation ignores both.
+    ///
+    /// # Errors
+    /// See [`CallError`].
+    fn call(
+        &self,
+        request: &Request<'_>,
+        call: Call<'_>,
+    ) -> impl Future<Output = Result<Answer, CallError>> + Send {
+        async move {
+            Ok(Answer::from(match call.operation {
+                Operation::Check => (self.check(request, None).await?, None),
+                Operation::Report => (self.report(request).await?, None),
+                Operation::Acquire => self.acquire(request).await?,
+            }))
+        }
+    }
+
+    /// Replaces the estimate of an admitted [`Call`] with its actual costs, once.
+    ///
+    /// # Errors
+    /// See [`SettleError`].
+    fn settle(
+        &self,
+        receipt: &str,
+        actual: ActualCosts<'_>,
+    ) -> impl Future<Output = Result<Settlement, SettleError>> + Send {
+        let _ = (receipt, actual);
+        std::future::ready(Err(SettleError::Malformed))
     }
 
     /// Renews the permits of a handle and returns their new lifetime.
@@ -101,6 +134,7 @@ impl<S: Store> Limiter<S> {
         request: &Request<'_>,
         intent: Intent,
         mut deadline: Option<Instant>,
+        mut tab: Option<&mut Tab<'_>>,
     ) -> Result<(Verdict, Option<PermitHandle>), RequestError> {
         let (core, store) = (&*self.core, &self.store);
         // The names of the buckets that the request has waited for, in any window.
@@ -108,7 +142,8 @@ impl<S: Store> Limiter<S> {
         loop {
             let active = core.active();
 
-            let Some(mut charges) = matching::charges(core, &active, request, intent)? else {
+            let Some(mut charges) = matching::charges(core, &active, request, intent, tab.as_deref_mut())?
+            else {
                 return Ok((Verdict::undecided(request.descriptors()), None));
             };
 
@@ -140,8 +175,14 @@ impl<S: Store> Limiter<S> {
             }
 
             let limits = answer::per_limit(core, accepted, &outcome);
-            let verdict = answer::verdict(&active, request, &charges, refusal.as_deref(), limits);
-            answer::record(core, request, &charges, &verdict, &waited);
+            let mut verdict = answer::verdict(&active, request, &charges, refusal.as_deref(), limits);
+            verdict.is_uncertain = matches!(outcome, TakeOutcome::StoreDown(StoreError::Unknown, _));
+            if let Some(tab) = &mut tab {
+                tab.note(&charges, &outcome, &verdict);
+            }
+            if !tab.is_some_and(|tab| tab.is_repeat()) {
+                answer::record(core, request, &charges, &verdict, &waited);
+            }
             let handle = match intent {
                 Intent::Acquire(id) if verdict.allowed => {
                     Some(permits::issue(core, id, &charges, &outcome, &verdict))
@@ -160,15 +201,39 @@ impl<S: Store> Decide for Limiter<S> {
         deadline: Option<Duration>,
     ) -> Result<Verdict, RequestError> {
         let deadline = deadline.map(|within| Instant::now() + within);
-        self.decide(request, Intent::Check, deadline).await.map(|(verdict, _)| verdict)
+        self.decide(request, Intent::Check, deadline, None).await.map(|(verdict, _)| verdict)
     }
 
     async fn report(&self, request: &Request<'_>) -> Result<Verdict, RequestError> {
-        self.decide(request, Intent::Report, None).await.map(|(verdict, _)| verdict)
+        self.decide(request, Intent::Report, None, None).await.map(|(verdict, _)| verdict)
     }
 
     async fn acquire(&self, request: &Request<'_>) -> Result<(Verdict, Option<PermitHandle>), RequestError> {
-        self.decide(request, Intent::Acquire(PermitId(rand::random())), None).await
+        self.decide(request, Intent::Acquire(PermitId(rand::random())), None, None).await
+    }
+
+    async fn call(&self, request: &Request<'_>, call: Call<'_>) -> Result<Answer, CallError> {
+        let mut tab = Tab::new(&self.core, request, call);
+        let intent = match call.operation {
+            Operation::Check => Intent::Check,
+            Operation::Report => Intent::Report,
+            Operation::Acquire => Intent::Acquire(tab.permit_id()),
+        };
+        let decided = self.decide(request, intent, None, Some(&mut tab)).await?;
+        let is_repeat = tab.is_repeat();
+        let mut answer = tab.answer(&self.core, decided.into())?;
+        if let Some(handle) = answer.permits.as_mut().filter(|_| is_repeat) {
+            // The caller counts their lifetime from this request.
+            handle.expires = self.renew(&handle.token).await.map_err(|error| match error {
+                PermitError::Unknown => IdConflict::Released.into(),
+                error => CallError::Permits(error),
+            })?;
+        }
+        Ok(answer)
+    }
+
+    async fn settle(&self, receipt: &str, actual: ActualCosts<'_>) -> Result<Settlement, SettleError> {
+        receipt::settle(&self.core, &self.store, self.caller, receipt, actual).await
     }
 
     async fn renew(&self, token: &str) -> Result<Micros, PermitError> {

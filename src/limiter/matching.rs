@@ -1,6 +1,7 @@
 //! The match step: turns a request into one charge per matching limit.
 
 use super::active::ActivePolicies;
+use super::calls::Tab;
 use super::charge::{BucketLimit, PendingCharge, Usage};
 use super::cluster_time::ClusterTime;
 use super::gateway;
@@ -29,10 +30,14 @@ pub(super) fn charges<'a>(
     active: &'a ActivePolicies,
     request: &Request<'_>,
     intent: Intent,
+    mut tab: Option<&mut Tab<'_>>,
 ) -> Result<Option<Vec<PendingCharge<'a>>>, RequestError> {
-    let matched = active.matcher.charges(request)?;
+    let mut matched = active.matcher.charges(request)?;
     if !active.is_known() {
         return Ok(None);
+    }
+    if let Some(tab) = &mut tab {
+        tab.price(active, &mut matched);
     }
     let Some(mut charges) = resolve(active, &matched, core.time()) else { return Ok(None) };
     let has_override = charges.iter().any(|pending| pending.is_override);
@@ -48,7 +53,9 @@ pub(super) fn charges<'a>(
         }
         Intent::Acquire(id) if !is_denied(active, &matched) => {
             for (pending, ordinal) in charges.iter_mut().zip(0..) {
-                if let Some((CountKind::Permits, _)) = pending.count {
+                if let Some((CountKind::Permits, _)) = pending.count
+                    && pending.charge.cost.is_positive()
+                {
                     pending.action = CountAction::Acquire(permit_token::entry_id(id, ordinal));
                 }
             }
@@ -57,6 +64,9 @@ pub(super) fn charges<'a>(
     }
     for pending in &mut charges {
         pending.standing = core.pool().standing(pending);
+    }
+    if let Some(tab) = tab.filter(|_| matches!(intent, Intent::Report) || !is_denied(active, &matched)) {
+        tab.attach(&mut charges);
     }
     if !matched.unmatched.is_empty() {
         core.metrics().unmatched(request.domain);
@@ -68,7 +78,7 @@ pub(super) fn charges<'a>(
 /// unknown.
 ///
 /// Every charge has an active policy, because the matcher is compiled from the active policies.
-fn resolve<'a>(
+pub(super) fn resolve<'a>(
     active: &'a ActivePolicies,
     matched: &Matched,
     time: &ClusterTime,
@@ -111,6 +121,7 @@ fn resolve<'a>(
             usage,
             debt: DebtRule::default(),
             standing: Tokens::ZERO,
+            receipt: None,
         });
     }
     Some(charges)

@@ -31,7 +31,8 @@ impl<'a> RefusedBuckets<'a> {
         if charges.iter().any(|c| refusal.refuses(c) && c.is_enforced()) {
             // The request is denied, so the other limits only report their levels.
             for pending in &mut refusal.accepted {
-                (pending.charge.cost, pending.action) = (Tokens::ZERO, CountAction::Count);
+                (pending.charge.cost, pending.action, pending.receipt) =
+                    (Tokens::ZERO, CountAction::Count, None);
             }
         }
         refusal

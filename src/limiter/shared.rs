@@ -1,6 +1,7 @@
 //! The state that the limiter shares between threads and with the lease loop.
 
 use super::active::{ActivePolicies, ActivePolicy};
+use super::calls::REPEAT_WITHIN;
 use super::cluster_time::ClusterTime;
 use super::demand::{BUCKETS_MAX, BucketDemand, DemandTable};
 use super::denials::DenialCache;
@@ -15,7 +16,7 @@ use crate::quota::calendar::Window;
 use crate::quota::policy::RegionName;
 use crate::quota::redaction::Redaction;
 use crate::store::memory::MemoryStore;
-use crate::store::{Store, StoreError};
+use crate::store::{ReceiptLimits, Store, StoreError};
 use crate::telemetry::Metrics;
 use arc_swap::ArcSwap;
 use std::sync::Arc;
@@ -33,6 +34,7 @@ pub struct Core {
     demand: DemandTable,
     ledger_bytes_max: usize,
     new_buckets: NewBucketLimit,
+    receipt_limits: ReceiptLimits,
     denials: DenialCache,
     fallback: Fallback,
     replicas: ReplicaState,
@@ -60,6 +62,7 @@ impl Core {
             demand: DemandTable::new(BUCKETS_MAX),
             ledger_bytes_max: usize::MAX,
             new_buckets: NewBucketLimit::new(NewBucketConfig::default()),
+            receipt_limits: ReceiptLimits { lifetime: REPEAT_WITHIN, max: 0 },
             denials: DenialCache::default(),
             fallback: Fallback::new(local),
             replicas: ReplicaState::default(),
@@ -87,6 +90,12 @@ impl Core {
         Self { new_buckets: NewBucketLimit::new(limits), ..self }
     }
 
+    /// Lets the store keep receipts.
+    #[must_use]
+    pub fn with_receipts(self, receipt_limits: ReceiptLimits) -> Self {
+        Self { receipt_limits, ..self }
+    }
+
     /// Limits the memory for buckets that need a lease. Beside ledgers, tracked buckets get only a fifth,
     /// because they can be evicted and ledgers cannot.
     #[must_use]
@@ -106,7 +115,8 @@ impl Core {
         Self { meter: Meter::new(redaction.clone()), redaction, ..self }
     }
 
-    /// Sets the region's name. Permit handles carry it, so that another region can name the issuer.
+    /// Sets the region's name. Permit handles and receipts carry it, so that another region can name their
+    /// issuer.
     #[must_use]
     pub fn with_region(self, region: RegionName) -> Self {
         Self { region, ..self }
@@ -190,6 +200,10 @@ impl Core {
 
     pub(super) fn region(&self) -> &RegionName {
         &self.region
+    }
+
+    pub(super) fn receipt_limits(&self) -> ReceiptLimits {
+        self.receipt_limits
     }
 
     pub(super) fn fallback(&self) -> &Fallback {

@@ -28,11 +28,15 @@ pub(super) fn build<'c, 'a: 'c>(charges: impl Iterator<Item = &'c PendingCharge<
         charges: Vec::with_capacity(charges.size_hint().0),
         accounts: AccountedCharges::default(),
         edition: 0,
+        receipt: None,
     };
     for pending in charges {
         // Use the newest edition. A retry updates all charges but overrides, which are the same in every
         // edition.
         take.edition = take.edition.max(pending.policy.edition);
+        if let Some(step) = pending.receipt.as_deref().filter(|_| take.receipt.is_none()) {
+            take.receipt = Some(Box::new(*step));
+        }
         // A `split` quota has an account, because only the store would know its usage otherwise.
         if let Some(BucketLimit::Quota(_, current)) = &pending.limit
             && !pending.policy.pooled

@@ -8,7 +8,7 @@ use super::shared::Core;
 use super::store_call;
 use crate::clock;
 use crate::quota::amount::{Micros, Tokens};
-use crate::quota::bucket::{BucketId, DebtRule};
+use crate::quota::bucket::{BucketId, DebtRule, EXACT_MAX};
 use crate::quota::counted::CountOutcome;
 use crate::quota::policy::OnStoreFailure;
 use crate::store::{ChargeOutcome, Store, StoreError, Taken, TakenCharge};
@@ -27,7 +27,7 @@ pub(super) enum TakeOutcome {
     /// The answer of the store or the denial cache.
     Store(Taken),
     /// The store failed. Holds the fallback's answer to the charges with `on_store_failure: local`, if any.
-    StoreDown(Option<Taken>),
+    StoreDown(StoreError, Option<Taken>),
 }
 
 /// Takes the charges. With a `store_error` from the screen step, it goes straight to the fallback.
@@ -48,9 +48,15 @@ pub(super) async fn tokens<S: Store>(
     let error = match store_error {
         Some(error) => error,
         None => match from_cache_or_store(core, store, charges).await {
+            Ok(mut taken) if taken.is_skipped() => {
+                answer_as_reported(charges, &mut taken);
+                return TakeOutcome::Store(taken);
+            }
             Ok(mut taken) => {
-                if passed_in_debt(charges, &taken) {
-                    taken = Box::pin(check_again(core, store, charges)).await.unwrap_or(taken);
+                if passed_in_debt(charges, &taken)
+                    && let Some(again) = Box::pin(check_again(core, store, charges)).await
+                {
+                    taken = Taken { receipt: taken.receipt.filter(|_| again.allowed), ..again };
                 }
                 write_off(core, charges, &mut taken);
                 report_demand(core, charges, &taken);
@@ -59,9 +65,19 @@ pub(super) async fn tokens<S: Store>(
             Err(error) => error,
         },
     };
-    // The store may hold the standing allotment already.
-    charges.iter_mut().for_each(|pending| pending.standing = Tokens::ZERO);
-    TakeOutcome::StoreDown(from_fallback(core, charges, error).await)
+    TakeOutcome::StoreDown(error, from_fallback(core, charges, error).await)
+}
+
+/// Says for each report that the store left out whether a check would pass, as its first answer did.
+fn answer_as_reported(charges: &[PendingCharge<'_>], taken: &mut Taken) {
+    let limited = charges.iter().filter(|c| c.is_limited()).zip(&mut taken.outcomes);
+    for (pending, outcome) in limited.filter(|(pending, _)| pending.usage == Usage::Reported) {
+        let fits = outcome.level() >= pending.debt.must_leave + pending.least_to_pass();
+        match outcome {
+            ChargeOutcome::Bucket(result) => result.fits = fits,
+            ChargeOutcome::Count(result) => result.fits = fits,
+        }
+    }
 }
 
 /// Whether a zero-cost request passed only because the pool seemed to cover a debt.
@@ -88,6 +104,8 @@ async fn check_again<S: Store>(core: &Core, store: &S, charges: &mut [PendingCha
     if charges.iter().map(|pending| pending.debt).eq(before) {
         return None;
     }
+    // The first attempt has left the receipt.
+    charges.iter_mut().for_each(|pending| pending.receipt = None);
     store_call::send(store, charges).await.ok()
 }
 
@@ -111,8 +129,11 @@ fn set_debt_rules(core: &Core, charges: &mut [PendingCharge<'_>]) {
             if uncovered.is_none() && takes_nothing && !pending.meets_zero_limit() {
                 must_leave = -spare;
             }
-            // The pool covers `spare` of the debt.
-            debt_max = pending.charges_always().then(|| pending.max_debt() + spare);
+            // A quota's debt ends with its window, so none of it need be forgiven. Of another, the pool
+            // covers `spare`.
+            let most =
+                if pending.window().is_some() { Tokens(EXACT_MAX) } else { pending.max_debt() + spare };
+            debt_max = pending.charges_always().then_some(most);
         }
         pending.debt = DebtRule { must_leave, debt_max };
     }
@@ -166,6 +187,7 @@ fn is_cacheable(pending: &PendingCharge<'_>) -> bool {
     let bucket = matches!(pending.limit, Some(BucketLimit::Bucket(_))) && pending.count.is_none();
     bucket
         && !pending.is_override
+        && pending.receipt.is_none()
         && pending.is_enforced()
         && pending.charge.cost.is_positive()
         && pending.debt == DebtRule::default()
@@ -320,7 +342,11 @@ fn count_request(demand: &BucketDemand, cost: Tokens, fits: bool, level: Tokens,
 }
 
 /// Records a store failure, and takes the `on_store_failure: local` charges unless another policy denies.
-async fn from_fallback(core: &Core, charges: &[PendingCharge<'_>], error: StoreError) -> Option<Taken> {
+async fn from_fallback(core: &Core, charges: &mut [PendingCharge<'_>], error: StoreError) -> Option<Taken> {
+    // Its caller will send such a report again, and the fallback would not know.
+    let is_repeatable = charges.iter().any(|c| c.usage == Usage::Reported && c.receipt.is_some());
+    // The store may hold the standing allotment already.
+    charges.iter_mut().for_each(|pending| (pending.standing, pending.receipt) = (Tokens::ZERO, None));
     core.metrics().store_error(error.name());
     core.denials().invalidate_all();
     let limited = || charges.iter().filter(|c| c.is_limited());
@@ -331,7 +357,7 @@ async fn from_fallback(core: &Core, charges: &[PendingCharge<'_>], error: StoreE
     let denies = |c: &PendingCharge<'_>| {
         c.policy.policy.on_store_failure == OnStoreFailure::Deny || c.meets_zero_limit()
     };
-    if limited().any(|c| denies(c) && c.is_enforced()) {
+    if is_repeatable || limited().any(|c| denies(c) && c.is_enforced()) {
         return None;
     }
     let is_local = |c: &&PendingCharge<'_>| c.policy.policy.on_store_failure == OnStoreFailure::Local;

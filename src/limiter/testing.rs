@@ -162,5 +162,6 @@ pub fn policy(name: &str, mode: Mode, wait: Micros) -> Policy {
         shadow: false,
         calendar: None,
         gateway: None,
+        cost: None,
     }
 }

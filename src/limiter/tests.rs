@@ -92,7 +92,7 @@ async fn a_handle_ends_with_the_lease_even_if_a_shadow_bucket_is_refused() {
     let both = Request { domain: "api", subject: Subject::Attributes(&attributes), cost: Tokens::whole(1) };
 
     let active = region.core.active();
-    let charges = matching::charges(&region.core, &active, &both, Intent::Check).unwrap().unwrap();
+    let charges = matching::charges(&region.core, &active, &both, Intent::Check, None).unwrap().unwrap();
     let pooled = charges.iter().find(|c| c.is_pooled_permits()).unwrap();
     let deadline = region.store.memory.now() + lease_length;
     let lease = Lease { seq: 1, burst: Tokens::whole(3), end: LeaseEnd::At(deadline), ..Lease::default() };

@@ -208,6 +208,7 @@ mod tests {
             shadow: false,
             calendar: None,
             gateway: None,
+            cost: None,
         };
         let division = policy.divide(&["r".into()]);
         let policy =

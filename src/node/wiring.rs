@@ -2,18 +2,19 @@
 
 use crate::clock;
 use crate::config::region::DRAIN_WITHIN_DEFAULT;
-use crate::config::{CallerLimits, Config, Secret, Unmatched};
+use crate::config::{CallerLimits, Config, Receipts, Secret, Unmatched};
 use crate::leases::LeaseLoop;
 use crate::limiter::Core;
 use crate::limiter::active::ActivePolicies;
 use crate::limiter::new_buckets::NewBucketConfig;
+use crate::quota::amount::Micros;
 use crate::quota::lease_times::LIVENESS_DEFAULT;
 use crate::quota::policy::RegionName;
 use crate::quota::redaction::Redaction;
 use crate::raft::{LocalPool, Log};
 use crate::replicas::HostConfig;
 use crate::store::memory::MemoryStore;
-use crate::store::{RegionStore, SessionState};
+use crate::store::{ReceiptLimits, RegionStore, SessionState};
 use crate::telemetry::Metrics;
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,6 +35,7 @@ pub struct Wiring {
     region: RegionName,
     unmatched_allowed: bool,
     limits: CallerLimits,
+    receipts: Receipts,
     redaction: Redaction,
     drain_within: Duration,
     liveness: Duration,
@@ -48,6 +50,7 @@ impl Wiring {
             region: region.clone(),
             unmatched_allowed: true,
             limits: CallerLimits::default(),
+            receipts: Receipts::default(),
             redaction: Redaction::default(),
             drain_within: DRAIN_WITHIN_DEFAULT,
             liveness: LIVENESS_DEFAULT.to_duration(),
@@ -60,6 +63,7 @@ impl Wiring {
             region: config.region.clone(),
             unmatched_allowed: config.unmatched == Unmatched::Allow,
             limits: config.caller_limits,
+            receipts: config.receipts,
             redaction: redaction(config),
             drain_within: config.drain_within,
             liveness: config.liveness,
@@ -82,6 +86,10 @@ impl Wiring {
         let core = Core::new(active, metrics, MemoryStore::monotonic(clock::wall()))
             .with_new_buckets(self.new_buckets())
             .with_lease_memory(self.limits.lease_memory_mib, !matches!(pool, PoolAccess::ThroughMember))
+            .with_receipts(ReceiptLimits::new(
+                Micros::from_duration(self.receipts.ttl),
+                self.receipts.memory_mib,
+            ))
             .with_redaction(self.redaction.clone())
             .with_region(region.clone());
         Arc::new(match pool {

@@ -3,7 +3,7 @@
 
 use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::bucket::BucketId;
-use crate::quota::limit::Limit;
+use crate::quota::limit::{Limit, Period, Quota, Unit};
 use crate::quota::policy::{Charging, Policy, RegionName};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -141,6 +141,9 @@ fn feature_level_of(policy: &Policy) -> u32 {
     match policy.limit {
         // Members below level 6 refuse an overshoot above the burst.
         _ if policy.overshoots_burst() => LEASES_STAY,
+        // Members below level 6 cannot decode these.
+        _ if policy.cost.is_some() || policy.matches.iter().any(|m| m.value.network().is_some()) => 6,
+        Limit::Quota(Quota { per: Period::Calendar(Unit::Quarter), .. }) => 6,
         // Members below level 5 cannot decode these.
         Limit::Exempt => 5,
         _ if policy.calendar.is_some() || policy.gateway.is_some() => 5,

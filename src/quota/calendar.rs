@@ -50,20 +50,9 @@ impl Period {
                 WEEK_DAYS.saturating_mul(DAY_S),
                 MONDAY_OFFSET_DAYS.saturating_mul(DAY_S),
             ),
-            Self::Calendar(Unit::Month) => {
-                let (year, month) = month_of(second.div_euclid(DAY_S));
-                let next =
-                    if month == 12 { (year.saturating_add(1), 1) } else { (year, month.saturating_add(1)) };
-                (
-                    first_day(year, month).saturating_mul(DAY_S),
-                    first_day(next.0, next.1).saturating_mul(DAY_S),
-                )
-            }
-            Self::Calendar(Unit::Year) => {
-                let (year, _) = month_of(second.div_euclid(DAY_S));
-                let first = |year| first_day(year, 1).saturating_mul(DAY_S);
-                (first(year), first(year.saturating_add(1)))
-            }
+            Self::Calendar(Unit::Month) => aligned_months(second, 1),
+            Self::Calendar(Unit::Quarter) => aligned_months(second, 3),
+            Self::Calendar(Unit::Year) => aligned_months(second, 12),
         };
         Window { start: Micros::seconds(start), end: Micros::seconds(end) }
     }
@@ -85,6 +74,15 @@ fn aligned_span(second: i64, length: i64, shift: i64) -> (i64, i64) {
     let offset = second.saturating_add(shift).rem_euclid(length);
     let start = second.saturating_sub(offset);
     (start, start.saturating_add(length))
+}
+
+/// The span of `count` months that contains `second`. Spans are aligned to January.
+fn aligned_months(second: i64, count: i64) -> (i64, i64) {
+    let (year, month) = month_of(second.div_euclid(DAY_S));
+    let (start, end) =
+        aligned_span(year.saturating_mul(12).saturating_add(month).saturating_sub(1), count, 0);
+    let first = |months: i64| first_day(months.div_euclid(12), months.rem_euclid(12).saturating_add(1));
+    (first(start).saturating_mul(DAY_S), first(end).saturating_mul(DAY_S))
 }
 
 /// Year and month (1 to 12) of a day, counted from 1970-01-01.

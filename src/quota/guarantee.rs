@@ -206,6 +206,7 @@ mod tests {
             shadow: false,
             calendar: None,
             gateway: None,
+            cost: None,
         }
     }
 

@@ -198,11 +198,24 @@ pub enum Unit {
     Month,
     /// 365 days when used in a rate.
     Year,
+    /// Three months from January, April, July or October. Only quotas use it.
+    Quarter,
 }
 
 impl Unit {
     /// Every unit, shortest first.
-    pub const ALL: [Self; 7] =
+    pub const ALL: [Self; 8] = [
+        Self::Second,
+        Self::Minute,
+        Self::Hour,
+        Self::Day,
+        Self::Week,
+        Self::Month,
+        Self::Quarter,
+        Self::Year,
+    ];
+    /// Those that Envoy has.
+    pub const OF_ENVOY: [Self; 7] =
         [Self::Second, Self::Minute, Self::Hour, Self::Day, Self::Week, Self::Month, Self::Year];
 
     /// The spelling in a rate.
@@ -215,6 +228,7 @@ impl Unit {
             Self::Day => "d",
             Self::Week => "week",
             Self::Month => "month",
+            Self::Quarter => "quarter",
             Self::Year => "year",
         }
     }
@@ -229,6 +243,7 @@ impl Unit {
             Self::Day => "day",
             Self::Week => "week",
             Self::Month => "month",
+            Self::Quarter => "quarter",
             Self::Year => "year",
         }
     }
@@ -243,6 +258,7 @@ impl Unit {
             Self::Day => 86_400,
             Self::Week => 604_800,
             Self::Month => 2_592_000,
+            Self::Quarter => 7_776_000,
             Self::Year => 31_536_000,
         }
     }

@@ -5,9 +5,11 @@
 
 mod division;
 mod gateway;
+mod network;
 
 pub use division::{Division, Fraction, Share};
 pub use gateway::{GatewayLevel, GatewayRule};
+pub use network::{Network, NetworkError};
 
 use super::amount::{Micros, Rate, Tokens};
 use super::calendar::Window;
@@ -70,6 +72,8 @@ pub struct Policy {
     pub calendar: Option<Arc<Calendar>>,
     /// Set if the policy comes from a gateway's configuration.
     pub gateway: Option<Arc<GatewayRule>>,
+    /// Which of a request's named costs it charges.
+    pub cost: Option<Arc<str>>,
 }
 
 /// One key of a policy's `match`.
@@ -91,6 +95,27 @@ pub enum ValueMatch {
     /// `value: x*` (or no value) with `shared: true`: all values with the prefix share one bucket. Sharing
     /// does not affect precedence.
     Shared(Arc<str>),
+    /// `network: x`: a bucket for each address in it.
+    Network(Network),
+    /// `network: x` with `shared: true`: one bucket for all of them.
+    SharedNetwork(Network),
+}
+
+impl ValueMatch {
+    /// What stands for all matching values in their bucket's id, if they share one.
+    #[must_use]
+    pub fn shared_as(&self) -> Option<&str> {
+        match self {
+            Self::Shared(prefix) => Some(prefix),
+            Self::SharedNetwork(network) => Some(network.as_str()),
+            Self::Exact(_) | Self::Prefix(_) | Self::Any | Self::Network(_) => None,
+        }
+    }
+
+    #[must_use]
+    pub fn network(&self) -> Option<&Network> {
+        if let Self::Network(network) | Self::SharedNetwork(network) = self { Some(network) } else { None }
+    }
 }
 
 impl std::fmt::Display for KeyMatch {
@@ -101,6 +126,8 @@ impl std::fmt::Display for KeyMatch {
             ValueMatch::Prefix(prefix) => write!(f, "{}={prefix}*", self.key),
             ValueMatch::Any => write!(f, "{}=*", self.key),
             ValueMatch::Shared(prefix) => write!(f, "{}={prefix}* (shared)", self.key),
+            ValueMatch::Network(network) => write!(f, "{} in {}", self.key, network.as_str()),
+            ValueMatch::SharedNetwork(network) => write!(f, "{} in {} (shared)", self.key, network.as_str()),
         }
     }
 }
@@ -382,16 +409,20 @@ enum Tail {
     Enforced,
     Shadow,
     Extended(bool, Charging, Option<Arc<Calendar>>, Option<Arc<GatewayRule>>),
+    WithCost(bool, Charging, Option<Arc<Calendar>>, Option<Arc<GatewayRule>>, Arc<str>),
 }
 
 impl From<Policy> for WirePolicy {
     fn from(policy: Policy) -> Self {
         let Policy { name, domain, matches, limit, mode, reserve, weights, wait, on_store_failure, .. } =
             policy;
-        let tail = match (policy.shadow, policy.charge, policy.calendar, policy.gateway) {
-            (false, Charging::Fitting, None, None) => Tail::Enforced,
-            (true, Charging::Fitting, None, None) => Tail::Shadow,
-            (shadow, charge, calendar, gateway) => Tail::Extended(shadow, charge, calendar, gateway),
+        let tail = match (policy.shadow, policy.charge, policy.calendar, policy.gateway, policy.cost) {
+            (false, Charging::Fitting, None, None, None) => Tail::Enforced,
+            (true, Charging::Fitting, None, None, None) => Tail::Shadow,
+            (shadow, charge, calendar, gateway, None) => Tail::Extended(shadow, charge, calendar, gateway),
+            (shadow, charge, calendar, gateway, Some(cost)) => {
+                Tail::WithCost(shadow, charge, calendar, gateway, cost)
+            }
         };
         Self { name, domain, matches, limit, mode, reserve, weights, wait, on_store_failure, tail }
     }
@@ -401,10 +432,13 @@ impl From<WirePolicy> for Policy {
     fn from(wire: WirePolicy) -> Self {
         let WirePolicy { name, domain, matches, limit, mode, reserve, weights, wait, on_store_failure, tail } =
             wire;
-        let (shadow, charge, calendar, gateway) = match tail {
-            Tail::Enforced => (false, Charging::Fitting, None, None),
-            Tail::Shadow => (true, Charging::Fitting, None, None),
-            Tail::Extended(shadow, charge, calendar, gateway) => (shadow, charge, calendar, gateway),
+        let (shadow, charge, calendar, gateway, cost) = match tail {
+            Tail::Enforced => (false, Charging::Fitting, None, None, None),
+            Tail::Shadow => (true, Charging::Fitting, None, None, None),
+            Tail::Extended(shadow, charge, calendar, gateway) => (shadow, charge, calendar, gateway, None),
+            Tail::WithCost(shadow, charge, calendar, gateway, cost) => {
+                (shadow, charge, calendar, gateway, Some(cost))
+            }
         };
         Self {
             name,
@@ -420,6 +454,7 @@ impl From<WirePolicy> for Policy {
             shadow,
             calendar,
             gateway,
+            cost,
         }
     }
 }

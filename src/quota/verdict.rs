@@ -23,6 +23,8 @@ pub struct Verdict {
     pub descriptors: Vec<DescriptorVerdict>,
     /// True if the region has no policies yet, so it cannot even tell whether one matches.
     pub undecided: bool,
+    /// True if the store gave no answer, but may have charged the request.
+    pub is_uncertain: bool,
 }
 
 /// The verdict for one descriptor.
@@ -79,7 +81,7 @@ impl Verdict {
             }
         }
         allowed &= per_descriptor.iter().all(|d| d.allowed);
-        Self { allowed, limits, descriptors: per_descriptor, undecided: false }
+        Self { allowed, limits, descriptors: per_descriptor, undecided: false, is_uncertain: false }
     }
 
     /// The verdict of a region with no policies yet, because it just started or its cluster is not founded.
@@ -87,7 +89,7 @@ impl Verdict {
     #[must_use]
     pub fn undecided(descriptors: usize) -> Self {
         let descriptors = vec![DescriptorVerdict { allowed: false, limit: None }; descriptors];
-        Self { allowed: false, limits: Vec::new(), descriptors, undecided: true }
+        Self { allowed: false, limits: Vec::new(), descriptors, undecided: true, is_uncertain: false }
     }
 
     #[must_use]

@@ -1,5 +1,5 @@
-//! The HTTP front end: `POST /v1/check`, `/v1/report`, `/v1/acquire`, `/v1/renew` and `/v1/release`, and
-//! `/v1/forward-auth` for proxies.
+//! The HTTP front end: `POST /v1/check`, `/v1/report`, `/v1/settle`, `/v1/acquire`, `/v1/renew` and
+//! `/v1/release`, and `/v1/forward-auth` for proxies.
 //!
 //! Every body is parsed as JSON regardless of its content type, so that a plain `curl -d` works.
 
@@ -16,6 +16,7 @@ use super::ratelimit::{self, Dialect};
 use super::span::record_verdict;
 use crate::config::ForwardAuth;
 use crate::limiter::Decide;
+use crate::limiter::calls::Operation;
 use crate::limiter::new_buckets::Caller;
 use crate::limiter::permits::PermitError;
 use crate::quota::amount::Tokens;
@@ -30,8 +31,11 @@ use futures::future::BoxFuture;
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header};
 use http_body_util::{BodyExt as _, Full};
 use hyper::body::{Body as _, Incoming};
-use request::{DecisionBody, Operation, PermitBody, parse};
-use response::{json, permit_json, permit_problem, too_large, undecided, verdict_head, verdict_response};
+use request::{DecisionBody, PermitBody, SettleBody, parse};
+use response::{
+    answer_response, json, permit_json, permit_problem, settlement_response, too_large, undecided,
+    verdict_head,
+};
 use std::convert::Infallible;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
@@ -174,9 +178,13 @@ impl<D: Decide> Endpoints<D> {
                 let span = span(request.headers(), "/json");
                 Box::pin(self.envoy_json(request)).instrument(span).await
             }
+            ("/v1/settle", &Method::POST) => {
+                let span = span(request.headers(), "POST /v1/settle");
+                Box::pin(self.settle(request)).instrument(span).await
+            }
             ("/v1/renew", &Method::POST) => self.renew(request).await,
             ("/v1/release", &Method::POST) => self.release(request).await,
-            ("/v1/check" | "/v1/report" | "/v1/acquire" | "/v1/renew" | "/v1/release", _) => {
+            ("/v1/check" | "/v1/report" | "/v1/settle" | "/v1/acquire" | "/v1/renew" | "/v1/release", _) => {
                 let problem = Problem::new(StatusCode::METHOD_NOT_ALLOWED, "use POST with a JSON body");
                 let mut response = problem.response();
                 response.headers_mut().insert(header::ALLOW, HeaderValue::from_static("POST"));
@@ -184,7 +192,7 @@ impl<D: Decide> Endpoints<D> {
             }
             _ => Err(Problem::new(
                 StatusCode::NOT_FOUND,
-                "there is nothing here; decisions are at POST /v1/check and /v1/forward-auth, usage is reported to POST /v1/report, permits at POST /v1/acquire, \
+                "there is nothing here; decisions are at POST /v1/check and /v1/forward-auth, usage is reported to POST /v1/report or /v1/settle, permits at POST /v1/acquire, \
                  /v1/renew and /v1/release",
             )),
         };
@@ -202,13 +210,14 @@ impl<D: Decide> Endpoints<D> {
         let bytes = self.read_body(request).await?;
         let began = Instant::now();
         let body: DecisionBody<'_> = parse(&bytes)?;
-        let (verdict, _) = self.with_timeout(body.decide(&self.decide, Operation::Check)).await?;
-        record_verdict(body.domain(), &verdict);
+        let answer = self.with_timeout(body.decide(&self.decide, Operation::Check)).await?;
+        let verdict = &answer.verdict;
+        record_verdict(body.domain(), verdict);
         if verdict.undecided {
             return Err(undecided());
         }
-        let response = verdict_response(&verdict, self.fields);
-        self.record_decision(&verdict, began);
+        let response = answer_response(&answer, self.fields);
+        self.record_decision(verdict, began);
         Ok(response)
     }
 
@@ -218,14 +227,15 @@ impl<D: Decide> Endpoints<D> {
         let bytes = self.read_body(request).await?;
         let began = Instant::now();
         let body: DecisionBody<'_> = parse(&bytes)?;
-        let (verdict, _) = self.with_timeout(body.decide(&self.decide, Operation::Report)).await?;
-        record_verdict(body.domain(), &verdict);
+        let answer = self.with_timeout(body.decide(&self.decide, Operation::Report)).await?;
+        let verdict = &answer.verdict;
+        record_verdict(body.domain(), verdict);
         if verdict.undecided {
             return Err(undecided());
         }
-        let mut response = verdict_response(&verdict, self.fields);
+        let mut response = answer_response(&answer, self.fields);
         *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
-        if is_counted(&verdict) {
+        if is_counted(verdict) {
             *response.status_mut() = StatusCode::OK;
             response.headers_mut().remove(HeaderFields::RETRY_AFTER);
         }
@@ -239,17 +249,28 @@ impl<D: Decide> Endpoints<D> {
         let bytes = self.read_body(request).await?;
         let began = Instant::now();
         let body: DecisionBody<'_> = parse(&bytes)?;
-        if body.cost.as_ref().is_some_and(|cost| cost.0 < 1) {
-            return Err(Problem::at("#/cost", "is less than 1; say how many permits to take"));
-        }
-        let (verdict, lease) = self.with_timeout(body.decide(&self.decide, Operation::Acquire)).await?;
-        record_verdict(body.domain(), &verdict);
-        if verdict.undecided {
+        let answer = self.with_timeout(body.decide(&self.decide, Operation::Acquire)).await?;
+        record_verdict(body.domain(), &answer.verdict);
+        if answer.verdict.undecided {
             return Err(permit_problem(&PermitError::Undecided));
         }
-        self.record_decision(&verdict, began);
-        let Some(lease) = lease else { return Ok(verdict_response(&verdict, self.fields)) };
-        Ok(json(verdict_head(&verdict, self.fields), permit_json(&lease.token, lease.expires)))
+        self.record_decision(&answer.verdict, began);
+        Ok(match answer.permits.as_ref().filter(|_| answer.is_remembered.is_none()) {
+            Some(permits) => {
+                json(verdict_head(&answer.verdict, self.fields), permit_json(&permits.token, permits.expires))
+            }
+            None => answer_response(&answer, self.fields),
+        })
+    }
+
+    /// `POST /v1/settle`: replaces the estimate of an admitted request with what it cost.
+    async fn settle(&self, request: http::Request<Incoming>) -> Result<Response<Full<Bytes>>, Problem> {
+        let bytes = self.read_body(request).await?;
+        let began = Instant::now();
+        let body: SettleBody<'_> = parse(&bytes)?;
+        let settlement = self.with_timeout(body.settle(&self.decide)).await?;
+        self.metrics.decided(Protocol::Http, RequestOutcome::Allowed, began.elapsed());
+        Ok(settlement_response(&settlement))
     }
 
     async fn envoy_json(&self, request: http::Request<Incoming>) -> Result<Response<Full<Bytes>>, Problem> {
@@ -411,7 +432,7 @@ pub(crate) async fn read_any<D: Decide>(bytes: &[u8], decide: &D) -> Response<Fu
     };
     decided.map_or_else(
         |problem| problem.response(),
-        |(verdict, _)| verdict_response(&verdict, HeaderFamilies::default()),
+        |answer| answer_response(&answer, HeaderFamilies::default()),
     )
 }
 

@@ -6,6 +6,7 @@ use super::accounts::{self, AccountedStore, Accounts, Dataset};
 use super::interface::{Store, StoreError};
 use super::lease::{Install, Prepare, Prepared};
 use super::maps::BucketMap;
+use super::receipt::Receipts;
 use super::session::{Session, SessionState, new_nonce};
 use super::take::{ChargedCount, Take, Taken, TakenCharge};
 use crate::clock;
@@ -50,6 +51,7 @@ struct Inner {
     loans_known: AtomicBool,
     liveness: ArcSwapOption<Liveness>,
     accounts: OnceLock<Arc<Accounts>>,
+    receipts: Mutex<Receipts>,
 }
 
 #[derive(Default)]
@@ -78,6 +80,7 @@ impl MemoryStore {
             loans_known: AtomicBool::new(false),
             liveness: ArcSwapOption::empty(),
             accounts: OnceLock::new(),
+            receipts: Mutex::default(),
         };
         Self { inner: Arc::new(inner) }
     }
@@ -167,6 +170,17 @@ impl MemoryStore {
     }
 
     fn take_now(&self, take: &Take) -> Result<Taken, StoreError> {
+        let Some(step) = &take.receipt else { return self.charge(take) };
+        let mut receipts = self.inner.receipts.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(refusal) = receipts.refuse(step, self.now()) {
+            return Ok(self.charge(&take.as_reading())?.with_receipt(Some(refusal)));
+        }
+        let taken = self.charge(take)?;
+        let outcome = taken.allowed.then(|| receipts.apply(step, taken.now));
+        Ok(taken.with_receipt(outcome))
+    }
+
+    fn charge(&self, take: &Take) -> Result<Taken, StoreError> {
         if take.charges.len() > CHARGES_MAX {
             return Err(StoreError::Unavailable);
         }
@@ -214,7 +228,7 @@ impl MemoryStore {
                 shard.put(*id, *new, old != new, when.now)?;
             }
         }
-        Ok(Taken { allowed, now: when.now, outcomes })
+        Ok(Taken { allowed, now: when.now, outcomes, receipt: None })
     }
 
     /// Moves counts out of their shards and settles them. Returns each with its effective allowance.

@@ -1,5 +1,6 @@
 //! A request as the store sees it, and the store's answer.
 
+use super::receipt::{ReceiptOutcome, ReceiptStep};
 use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::bucket::{BucketCharge, BucketId, DebtRule, Initial, ReserveShape};
 use crate::quota::calendar::Window;
@@ -17,6 +18,8 @@ pub struct Take {
     /// On a replica: the number of the edition that the charges follow. See
     /// [`ReplicaGate`](crate::store::link::ReplicaGate).
     pub edition: u64,
+    /// Makes the charges depend on a receipt.
+    pub receipt: Option<Box<ReceiptStep>>,
 }
 
 /// A token bucket that a request charges: its id, its reserve in this region, and its level if absent.
@@ -89,14 +92,38 @@ impl Take {
 
     /// Whether the request does nothing but release permits.
     pub(super) fn only_releases(&self) -> bool {
-        self.charges.iter().all(|charge| {
-            matches!(charge, Charge::Count(CountCharge { action: CountAction::Release(_), .. }))
-        })
+        self.receipt.is_none()
+            && self.charges.iter().all(|charge| {
+                matches!(charge, Charge::Count(CountCharge { action: CountAction::Release(_), .. }))
+            })
     }
 
-    /// Whether any charge is on a counted limit.
-    pub(super) fn has_counts(&self) -> bool {
-        self.charges.iter().any(|charge| matches!(charge, Charge::Count(_)))
+    /// Whether it has neither a receipt nor a charge on a counted limit.
+    pub(super) fn is_plain(&self) -> bool {
+        self.receipt.is_none() && self.charges.iter().all(|charge| matches!(charge, Charge::Bucket(_)))
+    }
+
+    /// A request without a receipt that only reads the same limits.
+    pub(super) fn as_reading(&self) -> Self {
+        let (cost, enforce) = (Tokens::ZERO, false);
+        let read = |charge: &Charge| match *charge {
+            Charge::Bucket(charge) => {
+                Charge::Bucket(TakeCharge { cost, enforce, debt: DebtRule::default(), ..charge })
+            }
+            Charge::Count(charge) => Charge::Count(CountCharge {
+                cost,
+                enforce,
+                action: CountAction::Count,
+                debt_max: None,
+                ..charge
+            }),
+        };
+        Self {
+            charges: self.charges.iter().map(read).collect(),
+            accounts: self.accounts.clone(),
+            edition: self.edition,
+            receipt: None,
+        }
     }
 }
 
@@ -108,6 +135,22 @@ pub enum Charge {
 }
 
 impl Charge {
+    /// Whether the store takes it even if the request is denied.
+    pub(super) fn is_unconditional(&self) -> bool {
+        match self {
+            Self::Bucket(charge) => charge.debt.debt_max.is_some(),
+            Self::Count(charge) => charge.debt_max.is_some(),
+        }
+    }
+
+    /// Whether it can deny the request.
+    pub(super) fn is_enforced(&self) -> bool {
+        match self {
+            Self::Bucket(charge) => charge.enforce,
+            Self::Count(charge) => charge.enforce,
+        }
+    }
+
     #[must_use]
     pub fn bucket(&self) -> BucketId {
         match self {
@@ -199,6 +242,29 @@ pub struct Taken {
     pub now: Micros,
     /// One for each of [`Take::charges`], in the same order and of the same variant.
     pub outcomes: Vec<ChargeOutcome>,
+    /// Set if the request had a [`Take::receipt`] and was not denied.
+    pub receipt: Option<ReceiptOutcome>,
+}
+
+impl Taken {
+    /// Whether a receipt made the store leave the charges out.
+    #[must_use]
+    pub fn is_skipped(&self) -> bool {
+        self.receipt.is_some_and(ReceiptOutcome::skips_charges)
+    }
+
+    /// Adds the outcome of the request's receipt. Charges that were left out count as fitting.
+    pub(super) fn with_receipt(mut self, receipt: Option<ReceiptOutcome>) -> Self {
+        self.receipt = receipt;
+        let is_skipped = self.is_skipped();
+        for outcome in &mut self.outcomes {
+            match outcome {
+                ChargeOutcome::Bucket(outcome) => outcome.fits |= is_skipped,
+                ChargeOutcome::Count(outcome) => outcome.fits |= is_skipped,
+            }
+        }
+        self
+    }
 }
 
 /// The outcome of one [`Charge`].

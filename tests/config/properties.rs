@@ -115,6 +115,7 @@ fn policy() -> impl Strategy<Value = Policy> {
                 shadow: limited && shadow,
                 calendar: None,
                 gateway: None,
+                cost: None,
             }
         },
     )

@@ -39,7 +39,7 @@ fn the_examples_are_valid_and_say_what_they_guarantee() {
         out.contains("region.yaml: region `us-east` of cluster `prod` (ap-south, eu-west, us-east): valid\n"),
         "{out}"
     );
-    assert!(out.contains("policies.yaml: 11 policies: valid\n"), "{out}");
+    assert!(out.contains("policies.yaml: 12 policies: valid\n"), "{out}");
     let first: String =
         out.split("\n\n").find(|block| block.starts_with("tenant-requests")).unwrap().to_owned();
     let expected = "\
@@ -70,6 +70,7 @@ password-resets (split): 5 per 15m, sliding_log
   matches account=*, op=reset in domain auth";
     assert_eq!(block("password-resets"), log);
     assert!(block("exports").contains("at any time at most 3 are in use, all regions together"), "{out}");
+    assert!(block("llm-tokens").contains("in domain llm, and charges the cost `tokens`"), "{out}");
     assert!(block("llm-tokens").contains("at most what was under way when the limit was reached"), "{out}");
     assert!(out.contains("health-checks (unlimited): matches and never denies"), "{out}");
     let exempt =
@@ -103,7 +104,7 @@ fn errors_go_to_stderr_with_exit_code_1() {
         err,
         format!("{}:5:5: unknown key `unlimied`; did you mean `unlimited`?\n", invalid.display())
     );
-    assert!(out.contains("11 policies: valid"), "the other file is still checked: {out}");
+    assert!(out.contains("12 policies: valid"), "the other file is still checked: {out}");
 }
 
 #[test]

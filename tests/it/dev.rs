@@ -4,19 +4,16 @@ use crate::cluster::spike_gets_the_limit;
 use crate::support::client::Api;
 use crate::support::daemon::QUORATE;
 use crate::support::process::Process;
-use crate::support::{eventually, free_address, hold};
+use crate::support::{eventually, free_ports, hold};
 use rustix::process::Signal;
 use serde_json::Value;
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
 /// Region i listens at base + 10 * i: +0 HTTP, +1 gRPC, +2 peer, +3 admin. Port base + 9 controls partitions.
 pub fn free_base_port() -> u16 {
-    let is_free = |port: u16| TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok();
-    let bases = std::iter::repeat_with(|| free_address().port()).take(1_000);
-    let mut free = bases.filter(|base| (0..3).all(|i| (0..10).all(|n| is_free(base + 10 * i + n))));
-    free.next().expect("thirty free ports in a row")
+    free_ports(30)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

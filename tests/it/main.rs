@@ -27,6 +27,7 @@ mod members;
 mod metrics;
 mod permits;
 mod quotas;
+mod receipts;
 mod region;
 mod released;
 mod replicas;

@@ -22,7 +22,8 @@ const IMPURE: &[&str] = &[
     "std::time::SystemTime",
 ];
 /// The only dependencies that they may use.
-const PURE_CRATES: &[&str] = &["blake3", "miniz_oxide", "postcard", "serde", "smallvec", "thiserror"];
+const PURE_CRATES: &[&str] =
+    &["blake3", "ipnet", "miniz_oxide", "postcard", "serde", "smallvec", "thiserror"];
 
 #[test]
 fn modules_import_only_what_the_code_guide_allows() {

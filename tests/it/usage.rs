@@ -103,3 +103,30 @@ async fn refunded_tokens_are_available_in_every_region() {
         }
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_quota_forgives_none_of_a_debt() {
+    let split = "  - { name: split, domain: split, match: [{ key: tenant }], limit: { quota: 3000, per: year }, mode: split }";
+    let cluster = Cluster::start(Plan { policies: format!("{POLICIES}{split}\n"), ..Plan::default() }).await;
+    let api = &cluster.apis()[1];
+    for domain in ["quota", "split"] {
+        for (tenant, reports, left) in
+            [("a", &[600, 100_000, -99_900][..], Some(300)), ("b", &[3_000, -1_500], None)]
+        {
+            for cost in reports {
+                report(api, domain, tenant, *cost).await;
+                tokio::time::sleep(Duration::from_millis(500)).await;
+            }
+            eventually("the region shows what is left", HEARD_WITHIN, || async {
+                let answer = api.check(domain, &[("tenant", tenant)], 0).await;
+                // Other regions may keep their reserves.
+                let is_right = match left {
+                    Some(left) => answer.status == 200 && (left - 50..=left).contains(&answer.remaining()),
+                    None => answer.status == 429,
+                };
+                hold(is_right, || format!("{domain}, {reports:?}: {answer:?}"))
+            })
+            .await;
+        }
+    }
+}

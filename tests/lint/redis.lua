@@ -22,6 +22,8 @@ meta = ''
 pack, unpack_at = struct.pack, struct.unpack
 ---@type fun(needs_no_edition?: boolean): string?
 enter = nil
+---@type fun(key: string, keep_until: number, value: string)
+put = nil
 
 -- meta.lua
 ---@type fun(meta: string): number

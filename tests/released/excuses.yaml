@@ -16,3 +16,7 @@
   answers: ["validate: stdout: the pool lends the rest*"]
 - reason: The schema allows a `max_overshoot` of four digits, and all that it allowed before.
   answers: ["policies-schema: stdout.definitions.percent.pattern"]
+- reason: The schema allows quarters, and all that it allowed before.
+  answers: ["policies-schema: stdout.definitions.limit.properties.per.pattern"]
+- reason: The error for an unknown field also lists the fields for named costs and ids.
+  answers: ["unknown-field: body.errors.0.detail"]

@@ -174,5 +174,6 @@ pub fn policy(name: &str, keys: &[&str], amount: u64, per: Unit, burst: u64) -> 
         shadow: false,
         calendar: None,
         gateway: None,
+        cost: None,
     }
 }

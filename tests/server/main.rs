@@ -9,6 +9,7 @@ mod grpc;
 mod http;
 mod limiter;
 mod permits;
+mod receipts;
 
 use limiter::Limiter;
 use quorate::server::{self, Listeners, Options, Server, listen};

@@ -10,7 +10,7 @@ use quorate::quota::limit::{Algorithm, Concurrent, Limit, Period, Quota, Unit};
 use quorate::quota::policy::{OnStoreFailure, Policy, RegionName};
 use quorate::server::{self, Listeners, Options, Server, listen};
 use quorate::store::memory::MemoryStore;
-use quorate::store::{Install, Prepare, Prepared, Store, StoreError, Take, Taken};
+use quorate::store::{Install, Prepare, Prepared, ReceiptLimits, Store, StoreError, Take, Taken};
 use quorate::telemetry::Metrics;
 use serde_json::{Value, json};
 use std::net::SocketAddr;
@@ -49,7 +49,7 @@ impl Store for FlakyStore {
     }
 }
 
-struct Region {
+pub struct Region {
     server: Server,
     client: reqwest::Client,
     now: Arc<AtomicI64>,
@@ -58,11 +58,11 @@ struct Region {
 
 impl Region {
     /// A single region that has the whole limit of each policy.
-    async fn new(policies: Vec<Policy>) -> Self {
+    pub async fn new(policies: Vec<Policy>) -> Self {
         Self::named("here", policies).await
     }
 
-    async fn named(name: &str, policies: Vec<Policy>) -> Self {
+    pub async fn named(name: &str, policies: Vec<Policy>) -> Self {
         let now = Arc::new(AtomicI64::new(Micros::seconds(1_700_000_000).0));
         let clock = Arc::clone(&now);
         let local = Arc::clone(&now);
@@ -80,7 +80,9 @@ impl Region {
         });
         let active = ActivePolicies::new(1, active.collect(), true, &metrics);
         let local = MemoryStore::new(move || Micros(local.load(Ordering::SeqCst)));
-        let core = Core::new(active, Arc::clone(&metrics), local).with_region(name.into());
+        let core = Core::new(active, Arc::clone(&metrics), local)
+            .with_region(name.into())
+            .with_receipts(ReceiptLimits::new(Micros::seconds(900), 1));
         let core = Arc::new(core);
         let any = SocketAddr::from(([127, 0, 0, 1], 0));
         let listeners = Listeners { http: listen::bind(any).unwrap(), grpc: listen::bind(any).unwrap() };
@@ -91,15 +93,15 @@ impl Region {
         Self { server, client: client(), now, down }
     }
 
-    fn advance(&self, time: Micros) {
+    pub fn advance(&self, time: Micros) {
         self.now.fetch_add(time.0, Ordering::SeqCst);
     }
 
-    fn set_store_down(&self, down: bool) {
+    pub fn set_store_down(&self, down: bool) {
         self.down.store(down, Ordering::SeqCst);
     }
 
-    async fn post(&self, path: &str, body: &Value) -> Answer {
+    pub async fn post(&self, path: &str, body: &Value) -> Answer {
         let url = format!("http://{}/v1/{path}", self.server.http());
         let request = self.client.post(url).body(body.to_string()).timeout(TEST_TIMEOUT);
         Answer::of(request.send().await.unwrap()).await
@@ -126,7 +128,7 @@ impl Region {
         (answer.status, answer.body["expires_ms"].as_i64())
     }
 
-    async fn release(&self, handle: &str) -> u16 {
+    pub async fn release(&self, handle: &str) -> u16 {
         self.post("release", &json!({ "lease": handle })).await.status
     }
 }
@@ -135,7 +137,7 @@ fn request_body(cost: i64) -> Value {
     json!({"domain": "api", "attributes": {"tenant": "7", "op": "export"}, "cost": cost})
 }
 
-fn permits(name: &str, permits: u64, ttl_s: i64) -> Policy {
+pub fn permits(name: &str, permits: u64, ttl_s: i64) -> Policy {
     let limit = Limit::Concurrent(Concurrent { permits, ttl: Micros::seconds(ttl_s) });
     Policy { limit, ..policy(name, &["tenant", "op"], 1, Unit::Second, 1) }
 }

@@ -37,7 +37,12 @@ pub fn quotas_request(all: &[TestBucket], cost: i64) -> Take {
         is_capped: false,
     });
     let accounts = AccountedCharges::new(windows);
-    Take { charges: all.iter().map(charge).map(Charge::Bucket).collect(), accounts, edition: 0 }
+    Take {
+        charges: all.iter().map(charge).map(Charge::Bucket).collect(),
+        accounts,
+        edition: 0,
+        receipt: None,
+    }
 }
 
 /// Retries until the store answers. Returns whether the charge fitted, and the level.

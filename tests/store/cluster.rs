@@ -1,6 +1,7 @@
 //! A Redis Cluster of three masters: requests across shards, slot migration and failover.
 
 use crate::accounts::quotas_request;
+use crate::receipts;
 use crate::suite::suite;
 use crate::support::*;
 use fred::prelude::*;
@@ -10,7 +11,8 @@ use quorate::quota::counted::{Allowance, CountAction, CountKind, LeasedPermits, 
 use quorate::store::accounts::Accounts;
 use quorate::store::redis::{RedisConfig, RedisStore};
 use quorate::store::{
-    AnyStore, Charge, CountCharge, Install, Keep, Prepare, Session, Store, StoreError, Take,
+    AnyStore, Charge, CountCharge, Install, Keep, Prepare, ReceiptAction, ReceiptOutcome, Session, Store,
+    StoreError, Take,
 };
 use std::time::Duration;
 use tokio::time::Instant;
@@ -133,6 +135,29 @@ async fn passes_the_suite_and_handles_requests_across_shards() {
     concurrent_requests_get_exactly_the_quota(&worker).await;
     leases_reach_every_shard(&worker).await;
     one_full_master_fails_a_renewal(&cluster, &store).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_retry_completes_a_request_that_broke_off_between_shards() {
+    let cluster = Cluster::start(0).await;
+    let store = RedisStore::connect(&cluster.config()).unwrap();
+    store.mark_full(session(&store, None).await).await.unwrap();
+    let store = worker(&store).await;
+    let admin = cluster.masters[2].admin().await;
+    // The last master has shards 8 to 11.
+    let report = [0, 11].map(|shard| receipts::reported(on_shard(shard, 10), 3));
+    let check = [1, 10].map(|shard| on_shard(shard, 10).charge(3));
+    let [report_id, check_id] = [2, 3].map(|id| receipts::step(id, ReceiptAction::Issue));
+    let _: () = command(&admin, "CONFIG", &["SET", "maxmemory", "1"]).await;
+    assert_eq!(receipts::take(&store, report_id, &report).await.err(), Some(StoreError::Unknown));
+    assert!(receipts::take(&store, check_id, &check).await.is_err());
+    assert_eq!(spend(&store, on_shard(0, 10), 0).await, Ok((true, 7)), "a report is not rolled back");
+    assert_eq!(spend(&store, on_shard(1, 10), 0).await, Ok((true, 10)));
+    let _: () = command(&admin, "CONFIG", &["SET", "maxmemory", "0"]).await;
+    assert_eq!(levels(&store).await[10..], [10, 10]);
+    for (id, charges) in [(report_id, report), (check_id, check)] {
+        assert_eq!(receipts::send(&store, id, &charges).await, (Some(ReceiptOutcome::Applied), vec![7, 7]));
+    }
 }
 
 async fn one_full_master_fails_a_renewal(cluster: &Cluster, store: &RedisStore) {

@@ -9,6 +9,7 @@ mod full;
 mod liveness;
 mod managed;
 mod proxy;
+mod receipts;
 mod redis;
 mod secured;
 mod sentinel;

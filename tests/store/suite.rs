@@ -1,7 +1,7 @@
 //! The behaviour that every store must have.
 
 use crate::support::*;
-use crate::{counted, liveness};
+use crate::{counted, liveness, receipts};
 use quorate::quota::amount::{Micros, Rate, Tokens};
 use quorate::quota::bucket::{
     BucketId, Hold, Initial, InitialLevel, Lease, LeaseEnd, ReserveShape, StoreWindow,
@@ -44,6 +44,7 @@ pub async fn suite(store: &AnyStore) {
     contains_reports_stored_buckets(store).await;
     a_lowered_quota_counts_what_was_spent(store).await;
     counted::suite(store).await;
+    receipts::suite(store).await;
 }
 
 async fn buckets_are_empty_until_marked_full(store: &AnyStore, session: Session) {

@@ -6,7 +6,7 @@ use super::topology::Topology;
 use super::waits;
 use crate::quota::amount::{DRIFT_PPM, Tokens};
 use crate::quota::guarantee::{Guarantee, PoolThroughput};
-use crate::quota::limit::{TokenBucket, Unit};
+use crate::quota::limit::TokenBucket;
 use crate::quota::policy::{Policy, Share};
 use serde_json::{Value as Json, json};
 use std::fmt::Write as _;
@@ -138,14 +138,5 @@ fn share_text(share: &Share) -> String {
 }
 
 fn written_rate(limit: &TokenBucket) -> String {
-    let unit = match limit.per {
-        Unit::Second => "s",
-        Unit::Minute => "m",
-        Unit::Hour => "h",
-        Unit::Day => "d",
-        Unit::Week => "week",
-        Unit::Month => "month",
-        Unit::Year => "year",
-    };
-    format!("{}/{unit}", limit.amount)
+    format!("{}/{}", limit.amount, limit.per.suffix())
 }

@@ -370,7 +370,7 @@ fn overlap(value: &ValueMatch, other: &ValueMatch) -> bool {
 /// The prefix that a pattern requires, or `None` for an exact value.
 fn prefix(value: &ValueMatch) -> Option<&str> {
     match value {
-        ValueMatch::Exact(_) => None,
+        ValueMatch::Exact(_) | ValueMatch::Network(_) | ValueMatch::SharedNetwork(_) => None,
         ValueMatch::Prefix(start) | ValueMatch::Shared(start) => Some(start),
         ValueMatch::Any => Some(""),
     }
@@ -389,7 +389,7 @@ fn limit_names(descriptors: &[UpstreamDescriptor]) -> BTreeSet<&str> {
 /// The name that upstream's statistics give a limit: `domain.key_value.key`.
 fn upstream_name(domain: &str, path: &[KeyMatch]) -> String {
     path.iter().fold(domain.to_owned(), |name, KeyMatch { key, value }| match value {
-        ValueMatch::Any => format!("{name}.{key}"),
+        ValueMatch::Any | ValueMatch::Network(_) | ValueMatch::SharedNetwork(_) => format!("{name}.{key}"),
         ValueMatch::Exact(value) => format!("{name}.{key}_{value}"),
         ValueMatch::Prefix(start) | ValueMatch::Shared(start) => format!("{name}.{key}_{start}"),
     })

@@ -137,7 +137,7 @@ fn limit((amount, unit): (u32, Unit)) -> Limit {
     let per = match unit {
         Unit::Second => return Limit::TokenBucket(TokenBucket { amount, per: unit, burst: amount }),
         Unit::Minute | Unit::Hour | Unit::Day => Period::Calendar(unit),
-        Unit::Week | Unit::Month | Unit::Year => {
+        Unit::Week | Unit::Month | Unit::Quarter | Unit::Year => {
             Period::Length { seconds: u32::try_from(unit.seconds()).unwrap_or(u32::MAX) }
         }
     };

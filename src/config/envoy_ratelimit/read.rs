@@ -205,7 +205,8 @@ impl UpstreamReader<'_> {
             (false, None) => {
                 if !misspelt {
                     let problem = "`rate_limit.unit` is missing";
-                    let hint = format!("add {}, or `unlimited: true`", one_of(&Unit::ALL.map(Unit::name)));
+                    let hint =
+                        format!("add {}, or `unlimited: true`", one_of(&Unit::OF_ENVOY.map(Unit::name)));
                     self.errors.push(&node.mark, problem, hint);
                 }
                 return None;
@@ -294,8 +295,8 @@ fn boolean(text: &str) -> Result<bool, ValueError> {
 }
 
 fn unit(text: &str) -> Result<Unit, ValueError> {
-    Unit::ALL.into_iter().find(|unit| unit.name().eq_ignore_ascii_case(text)).ok_or_else(|| {
-        let hint = format!("write {}", one_of(&Unit::ALL.map(Unit::name)));
+    Unit::OF_ENVOY.into_iter().find(|unit| unit.name().eq_ignore_ascii_case(text)).ok_or_else(|| {
+        let hint = format!("write {}", one_of(&Unit::OF_ENVOY.map(Unit::name)));
         ValueError::new(format!("is an unknown unit of time: {}", excerpt(text)), hint)
     })
 }

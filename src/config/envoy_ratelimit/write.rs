@@ -163,7 +163,9 @@ fn limit_yaml(amount: u32, unit: Unit, limits: LimitStyle) -> (String, Option<&'
             Unit::Year => {
                 (by_length, Some("365 days, counted from the epoch, as there; `year` is the calendar's"))
             }
-            Unit::Second | Unit::Minute | Unit::Hour | Unit::Day => (Period::Calendar(unit), None),
+            Unit::Second | Unit::Minute | Unit::Hour | Unit::Day | Unit::Quarter => {
+                (Period::Calendar(unit), None)
+            }
         };
         return (format!("{{ quota: {amount}, per: {per} }}"), note);
     }
@@ -189,6 +191,7 @@ const fn rate_unit(unit: Unit) -> (&'static str, u32) {
         Unit::Second | Unit::Minute | Unit::Hour | Unit::Day => (unit.suffix(), 1),
         Unit::Week => (Unit::Day.suffix(), 7),
         Unit::Month => (Unit::Day.suffix(), 30),
+        Unit::Quarter => (Unit::Day.suffix(), 90),
         Unit::Year => (Unit::Day.suffix(), 365),
     }
 }

@@ -1,9 +1,10 @@
-//! Reads `caller_limits` and `limit_headers`.
+//! Reads `caller_limits`, `receipts` and `limit_headers`.
 
 use crate::config::decode::{self, Mapping, ValueError, choice};
 use crate::config::error::Diagnostics;
-use crate::config::settings::{CallerLimits, LimitHeaders};
+use crate::config::settings::{CallerLimits, LimitHeaders, Receipts};
 use crate::quota::verdict::HeaderFamilies;
+use std::time::Duration;
 
 const CALLER_LIMITS: &[&str] = &[
     "connections",
@@ -13,6 +14,10 @@ const CALLER_LIMITS: &[&str] = &[
     "buckets",
     "lease_memory_mib",
 ];
+const RECEIPTS: &[&str] = &["ttl", "memory_mib"];
+/// A receipt must outlast the retries of its request.
+const RECEIPT_TTL_MIN: Duration = Duration::from_secs(60);
+const RECEIPT_TTL_MAX: Duration = Duration::from_secs(86_400);
 const LIMIT_HEADERS: &[&str] = &["http", "grpc"];
 
 pub(super) fn caller_limits(top: &Mapping<'_>, errors: &mut Diagnostics) -> Option<CallerLimits> {
@@ -42,6 +47,17 @@ pub(super) fn caller_limits(top: &Mapping<'_>, errors: &mut Diagnostics) -> Opti
         buckets: buckets?,
         lease_memory_mib: to_u32(lease_memory_mib?),
     })
+}
+
+pub(super) fn receipts(top: &Mapping<'_>, errors: &mut Diagnostics) -> Option<Receipts> {
+    let default = Receipts::default();
+    let Some(node) = top.get("receipts") else { return Some(default) };
+    let fields = Mapping::of(node, "receipts", RECEIPTS, errors)?;
+    let ttl = fields
+        .read_or("ttl", default.ttl, errors, |text| decode::duration(text, RECEIPT_TTL_MIN, RECEIPT_TTL_MAX));
+    let memory_mib = fields
+        .read_or("memory_mib", default.memory_mib.into(), errors, |text| decode::whole(text, 1_000_000));
+    Some(Receipts { ttl: ttl?, memory_mib: u32::try_from(memory_mib?).unwrap_or(u32::MAX) })
 }
 
 pub(super) fn limit_headers(top: &Mapping<'_>, errors: &mut Diagnostics) -> Option<LimitHeaders> {

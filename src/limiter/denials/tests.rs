@@ -31,7 +31,7 @@ fn charge(cost: Tokens) -> TakeCharge {
 fn denied(level: Tokens) -> Taken {
     let shape = charge(Tokens::ZERO).shape;
     let result = TakenCharge { fits: false, level, rate: shape.rate(), cap: shape.cap };
-    Taken { allowed: false, now: AT, outcomes: vec![ChargeOutcome::Bucket(result)] }
+    Taken { allowed: false, now: AT, outcomes: vec![ChargeOutcome::Bucket(result)], receipt: None }
 }
 
 fn ticket(denials: &DenialCache, charge: &TakeCharge, now: Micros) -> Ticket {

@@ -45,6 +45,7 @@ pub fn policy(name: &str, amount: u64, per: Unit, burst: u64, mode: Mode, reserv
         shadow: false,
         calendar: None,
         gateway: None,
+        cost: None,
     }
 }
 

@@ -75,6 +75,7 @@ mod tests {
             shadow: false,
             calendar: None,
             gateway: None,
+            cost: None,
         };
         let regions: Vec<RegionName> = ["a", "b"].map(Into::into).to_vec();
         let of = |limit| CountedGuarantee::of(&policy(limit), &regions);

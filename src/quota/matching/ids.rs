@@ -75,18 +75,16 @@ pub fn bucket_of(redaction: &Redaction, policy: &Policy, values: &[(&str, &str)]
     Some(policy_bucket_id(redaction, &policy.name, &policy.matches, entries?.into_iter()))
 }
 
-/// Hashes a shared value as its prefix. This is unambiguous, because all of a policy's buckets share at the
-/// same keys.
+/// Hashes a shared value as its prefix or network. This is unambiguous, because all of a policy's buckets
+/// share at the same keys.
 pub(super) fn policy_bucket_id<'a>(
     redaction: &Redaction,
     policy: &str,
     matches: &'a [KeyMatch],
     entries: impl Iterator<Item = (&'a str, &'a str)>,
 ) -> BucketId {
-    let named = matches.iter().zip(entries).map(|(m, (key, value))| match &m.value {
-        ValueMatch::Shared(prefix) => (key, &**prefix),
-        ValueMatch::Exact(_) | ValueMatch::Prefix(_) | ValueMatch::Any => (key, value),
-    });
+    let named =
+        matches.iter().zip(entries).map(|(m, (key, value))| (key, m.value.shared_as().unwrap_or(value)));
     redaction.bucket_id(policy, named)
 }
 
@@ -105,6 +103,7 @@ pub(super) fn value_matches(rule: &ValueMatch, value: &str) -> bool {
         ValueMatch::Exact(text) => **text == *value,
         ValueMatch::Prefix(text) | ValueMatch::Shared(text) => value.starts_with(&**text),
         ValueMatch::Any => true,
+        ValueMatch::Network(network) | ValueMatch::SharedNetwork(network) => network.contains(value),
     }
 }
 

@@ -6,8 +6,9 @@ use super::request::{CHARGES_MAX, ChargeLimit, Descriptor, MatchedCharge, Reques
 use super::validate::RequestError;
 use crate::quota::amount::Tokens;
 use crate::quota::limit::Limit;
-use crate::quota::policy::{KeyMatch, Policy, ValueMatch};
+use crate::quota::policy::{KeyMatch, Network, Policy, ValueMatch};
 use crate::quota::redaction::Redaction;
+use ipnet::IpNet;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -54,6 +55,8 @@ struct TrieNode {
 #[derive(Clone, Debug, Default)]
 struct ValueIndex<T> {
     exact: HashMap<Arc<str>, T>,
+    /// By the length of their prefix, the longest first.
+    networks: BTreeMap<Reverse<u8>, HashMap<IpNet, T>>,
     /// By length, the longest first.
     prefixes: BTreeMap<Reverse<usize>, HashMap<Arc<str>, T>>,
     any: Option<T>,
@@ -254,6 +257,10 @@ impl<T: Default> ValueIndex<T> {
     fn slot(&mut self, value: &ValueMatch) -> &mut T {
         match value {
             ValueMatch::Exact(text) => self.exact.entry(Arc::clone(text)).or_default(),
+            ValueMatch::Network(network) | ValueMatch::SharedNetwork(network) => {
+                let same_length = self.networks.entry(Reverse(network.net().prefix_len())).or_default();
+                same_length.entry(network.net()).or_default()
+            }
             ValueMatch::Any => self.any.get_or_insert_default(),
             ValueMatch::Shared(text) if text.is_empty() => self.any.get_or_insert_default(),
             ValueMatch::Prefix(text) | ValueMatch::Shared(text) => {
@@ -269,7 +276,12 @@ impl<T> ValueIndex<T> {
     fn matching<'s, 'v>(&'s self, value: &'v str) -> impl Iterator<Item = &'s T> + use<'s, 'v, T> {
         let prefixes =
             self.prefixes.iter().filter_map(move |(Reverse(length), map)| map.get(value.get(..*length)?));
-        self.exact.get(value).into_iter().chain(prefixes).chain(&self.any)
+        let address = if self.networks.is_empty() { None } else { Network::of_value(value) };
+        let networks = self.networks.iter().filter_map(move |(&Reverse(length), map)| {
+            let address = address.filter(|address| address.prefix_len() >= length)?;
+            map.get(&IpNet::new(address.addr(), length).ok()?.trunc())
+        });
+        self.exact.get(value).into_iter().chain(networks).chain(prefixes).chain(&self.any)
     }
 }
 
@@ -303,7 +315,10 @@ impl MatchedRules {
 const fn specificity_rank(value: &ValueMatch) -> u8 {
     match value {
         ValueMatch::Exact(_) => 0,
-        ValueMatch::Prefix(_) | ValueMatch::Shared(_) => 1,
+        ValueMatch::Prefix(_)
+        | ValueMatch::Shared(_)
+        | ValueMatch::Network(_)
+        | ValueMatch::SharedNetwork(_) => 1,
         ValueMatch::Any => 2,
     }
 }

@@ -19,6 +19,7 @@ fn policy(mode: Mode) -> Policy {
         shadow: false,
         calendar: None,
         gateway: None,
+        cost: None,
     }
 }
 
@@ -114,6 +115,7 @@ fn policy_with_flags(shadow: bool, charge: Charging) -> Policy {
         shadow,
         calendar: None,
         gateway: None,
+        cost: None,
     }
 }
 

@@ -27,6 +27,7 @@ fn policy(name: &str, bucket: TokenBucket) -> Policy {
         shadow: false,
         calendar: None,
         gateway: None,
+        cost: None,
     }
 }
 

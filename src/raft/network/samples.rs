@@ -94,6 +94,7 @@ fn proposals_match_their_samples() {
     samples.check("propose-resets", &propose(resets()));
     samples.check("propose-windows", &propose(windows()));
     samples.check("propose-limits", &propose(limits()));
+    samples.check("propose-metering", &propose(metering()));
     samples.check("propose-witnesses", &propose(witnesses()));
     samples.check("propose-loans", &propose(loans()));
     samples.check("propose-allotments", &propose(allotments()));
@@ -348,6 +349,22 @@ fn limits() -> Vec<Op> {
     vec![Op::SetPolicies(SetPolicies { expected: Some(9), policies })]
 }
 
+/// Policies with a named cost, networks and a quarter, each of which needs feature level 6.
+fn metering() -> Vec<Op> {
+    let (plain, network) = (policies().remove(0), |text: &str| text.parse().unwrap());
+    let matching = |value| Policy { matches: vec![KeyMatch { key: "ip".into(), value }], ..plain.clone() };
+    let (per, algorithm) = (Period::Calendar(Unit::Quarter), Algorithm::FixedWindow);
+    let policies = [
+        Policy { cost: Some("tokens".into()), ..plain.clone() },
+        matching(ValueMatch::Network(network("198.51.100.16/28"))),
+        matching(ValueMatch::SharedNetwork(network("2001:db8::/32"))),
+        Policy { limit: Limit::Quota(Quota { quota: 1_000, per, algorithm }), ..plain.clone() },
+    ];
+    let ops = policies.map(|policy| Op::SetPolicies(SetPolicies { expected: None, policies: vec![policy] }));
+    assert_eq!(ops.each_ref().map(Op::feature_level), [6; 4]);
+    ops.into()
+}
+
 /// Policies that cover each mode, each basic match and each action on store failure.
 fn policies() -> Vec<Policy> {
     let limit = |per| Limit::TokenBucket(TokenBucket { amount: 1_000, per, burst: 2_000 });
@@ -366,6 +383,7 @@ fn policies() -> Vec<Policy> {
         shadow: false,
         calendar: None,
         gateway: None,
+        cost: None,
     };
     let max_overshoot = Fraction::percent(10);
     let approximate = Policy {

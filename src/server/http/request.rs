@@ -1,10 +1,13 @@
 //! Parses JSON request bodies and passes them to the limiter. Errors carry a JSON pointer.
 
+use super::response::permit_problem;
 use crate::limiter::Decide;
-use crate::limiter::permits::PermitHandle;
+use crate::limiter::calls::{Answer, Call, CallError, Operation};
+use crate::limiter::receipt::{ActualCosts, SettleError, Settlement};
 use crate::quota::amount::Tokens;
-use crate::quota::matching::{Descriptor, Request, RequestError, RequestPart, Subject};
-use crate::quota::verdict::Verdict;
+use crate::quota::matching::{CHARGES_MAX, Descriptor, Request, RequestError, RequestPart, Subject};
+use http::StatusCode;
+
 use crate::server::problem::Problem;
 use serde::de::value::MapAccessDeserializer;
 use serde::de::{self, Deserialize, Deserializer, MapAccess, Visitor};
@@ -15,6 +18,7 @@ use std::marker::PhantomData;
 
 /// The largest cost or refund of one request.
 const COST_MAX: i64 = 1 << 31;
+const ID_BYTES_MAX: usize = 255;
 
 /// Parses a JSON object. On failure, a second, slower pass locates the error.
 pub fn parse<'b, T: Deserialize<'b>>(bytes: &'b [u8]) -> Result<T, Problem> {
@@ -29,26 +33,16 @@ pub fn parse<'b, T: Deserialize<'b>>(bytes: &'b [u8]) -> Result<T, Problem> {
     })
 }
 
-/// The limiter operation that an endpoint calls.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Operation {
-    Check,
-    Report,
-    Acquire,
-}
-
-impl Operation {
-    async fn run<D: Decide>(
-        self,
-        decide: &D,
-        request: &Request<'_>,
-    ) -> Result<(Verdict, Option<PermitHandle>), RequestError> {
-        match self {
-            Self::Check => Ok((decide.check(request, None).await?, None)),
-            Self::Report => Ok((Box::pin(decide.report(request)).await?, None)),
-            Self::Acquire => Box::pin(decide.acquire(request)).await,
-        }
+/// Runs the limiter operation of an endpoint. Only the plain check is not boxed, to keep its future small.
+async fn run<D: Decide>(decide: &D, request: &Request<'_>, call: Call<'_>) -> Result<Answer, CallError> {
+    if call.id.is_some() || call.costs.is_some() {
+        return Box::pin(decide.call(request, call)).await;
     }
+    Ok(Answer::from(match call.operation {
+        Operation::Check => (decide.check(request, None).await?, None),
+        Operation::Report => (Box::pin(decide.report(request)).await?, None),
+        Operation::Acquire => Box::pin(decide.acquire(request)).await?,
+    }))
 }
 
 /// The body of `/v1/check`, `/v1/report` and `/v1/acquire`.
@@ -58,10 +52,14 @@ pub struct DecisionBody<'a> {
     #[serde(borrow)]
     domain: Option<Text<'a>>,
     #[serde(borrow)]
-    attributes: Option<Attributes<'a>>,
+    attributes: Option<Members<'a, Text<'a>>>,
     #[serde(borrow)]
     descriptors: Option<Vec<Vec<Object<Entry<'a>>>>>,
-    pub cost: Option<Cost>,
+    cost: Option<Cost>,
+    #[serde(borrow)]
+    costs: Option<Members<'a, Cost>>,
+    #[serde(borrow)]
+    id: Option<Text<'a>>,
 }
 
 impl DecisionBody<'_> {
@@ -69,30 +67,27 @@ impl DecisionBody<'_> {
         self.domain.as_ref().map_or("", Text::as_str)
     }
 
-    pub async fn decide<D: Decide>(
-        &self,
-        decide: &D,
-        operation: Operation,
-    ) -> Result<(Verdict, Option<PermitHandle>), Problem> {
-        let domain = self.domain();
-        let cost = self.cost.as_ref().map_or(1, |cost| cost.0);
-        if !(-COST_MAX..=COST_MAX).contains(&cost) {
-            let error = format!("is out of range; it may be from -{COST_MAX} to {COST_MAX}");
-            return Err(Problem::at("#/cost", error));
+    pub async fn decide<D: Decide>(&self, decide: &D, operation: Operation) -> Result<Answer, Problem> {
+        let (domain, cost, id) = (self.domain(), self.cost(operation)?, self.id.as_ref().map(Text::as_str));
+        if id.is_some_and(|id| !(1..=ID_BYTES_MAX).contains(&id.len())) {
+            let error = format!("is empty or too long; use 1 to {ID_BYTES_MAX} bytes, such as a UUID");
+            return Err(Problem::at("#/id", error));
         }
-        let cost = Tokens::whole(cost);
+        let least = if operation == Operation::Acquire { 0 } else { -COST_MAX };
+        let costs = self.costs.as_ref().map(|costs| named_costs(costs, least)).transpose()?;
+        let call = Call { operation, id, costs: costs.as_deref() };
         let checked = match (&self.attributes, &self.descriptors) {
-            (Some(Attributes(none)), None) if none.is_empty() && !domain.is_empty() => {
-                Err(RequestError::NoEntries { place: RequestPart::Attributes })
+            (Some(Members(none)), None) if none.is_empty() && !domain.is_empty() => {
+                Err(RequestError::NoEntries { place: RequestPart::Attributes }.into())
             }
-            (Some(Attributes(attributes)), None) => {
+            (Some(Members(attributes)), None) => {
                 let attributes: Vec<_> = attributes.iter().map(|(k, v)| (k.as_str(), v.as_str())).collect();
                 let request = Request { domain, subject: Subject::Attributes(&attributes), cost };
-                operation.run(decide, &request).await
+                run(decide, &request, call).await
             }
             (None, Some(wire)) if wire.iter().any(Vec::is_empty) && !domain.is_empty() => {
                 let index = wire.iter().take_while(|entries| !entries.is_empty()).count();
-                Err(RequestError::NoEntries { place: RequestPart::Descriptor(index) })
+                Err(RequestError::NoEntries { place: RequestPart::Descriptor(index) }.into())
             }
             (None, Some(wire)) => {
                 let entries: Vec<_> =
@@ -105,16 +100,86 @@ impl DecisionBody<'_> {
                 };
                 let descriptors: Vec<_> = wire.iter().map(descriptor).collect();
                 let request = Request { domain, subject: Subject::Descriptors(&descriptors), cost };
-                operation.run(decide, &request).await
+                run(decide, &request, call).await
             }
             (Some(_), Some(_)) => {
                 return Err(Problem::at("#/attributes", "stands beside `descriptors`; send one of them"));
             }
-            (None, None) if domain.is_empty() => Err(RequestError::EmptyDomain),
-            (None, None) => Err(RequestError::NoDescriptors),
+            (None, None) if domain.is_empty() => Err(RequestError::EmptyDomain.into()),
+            (None, None) => Err(RequestError::NoDescriptors.into()),
         };
-        checked.map_err(|error| Problem::at(error_pointer(&error), error.to_string()))
+        checked.map_err(|error| match &error {
+            CallError::Request(invalid) => Problem::at(error_pointer(invalid), error.to_string()),
+            CallError::Conflict(_) => Problem::new(StatusCode::CONFLICT, error.to_string()),
+            CallError::Permits(error) => permit_problem(error),
+        })
     }
+
+    /// The cost at the limits that name none. A report with named costs does not count as a request again.
+    fn cost(&self, operation: Operation) -> Result<Tokens, Problem> {
+        match &self.cost {
+            None if operation == Operation::Report && self.costs.is_some() => Ok(Tokens::ZERO),
+            None => Ok(Tokens::whole(1)),
+            Some(Cost(..1)) if operation == Operation::Acquire => {
+                Err(Problem::at("#/cost", "is less than 1; say how many permits to take"))
+            }
+            Some(cost) => cost.tokens(-COST_MAX).map_err(|error| Problem::at("#/cost", error)),
+        }
+    }
+}
+
+/// The body of `/v1/settle`.
+#[derive(serde::Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct SettleBody<'a> {
+    #[serde(borrow)]
+    receipt: Text<'a>,
+    cost: Option<Cost>,
+    #[serde(borrow)]
+    costs: Option<Members<'a, Cost>>,
+}
+
+impl SettleBody<'_> {
+    pub async fn settle<D: Decide>(&self, decide: &D) -> Result<Settlement, Problem> {
+        let cost = self.cost.as_ref().map(|cost| cost.tokens(0)).transpose();
+        let cost = cost.map_err(|error| Problem::at("#/cost", error))?;
+        let costs = self.costs.as_ref().map(|costs| named_costs(costs, 0)).transpose()?.unwrap_or_default();
+        decide.settle(self.receipt.as_str(), ActualCosts { cost, costs: &costs }).await.map_err(|error| {
+            let status = match error {
+                SettleError::Malformed => return Problem::at("#/receipt", error.to_string()),
+                SettleError::OtherRegion { .. } => StatusCode::MISDIRECTED_REQUEST,
+                SettleError::OtherCosts => StatusCode::CONFLICT,
+                SettleError::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
+            };
+            Problem::new(status, error.to_string())
+        })
+    }
+}
+
+/// Checks the members of `costs`, of which none may be below `least`.
+fn named_costs<'m>(
+    Members(members): &'m Members<'_, Cost>,
+    least: i64,
+) -> Result<Vec<(&'m str, Tokens)>, Problem> {
+    if members.len() > CHARGES_MAX {
+        return Err(Problem::at(
+            "#/costs",
+            format!("has {} names; at most {CHARGES_MAX} are possible", members.len()),
+        ));
+    }
+    let mut costs: Vec<(&str, Tokens)> = Vec::with_capacity(members.len());
+    for (name, cost) in members {
+        let problem = |error: String| {
+            let mut pointer = String::from("#/costs/");
+            push_escaped(&mut pointer, name.as_str());
+            Problem::at(pointer, error)
+        };
+        if costs.iter().any(|(earlier, _)| *earlier == name.as_str()) {
+            return Err(problem("is there twice; give every cost once".to_owned()));
+        }
+        costs.push((name.as_str(), cost.tokens(least).map_err(problem)?));
+    }
+    Ok(costs)
 }
 
 #[derive(serde::Deserialize)]
@@ -162,8 +227,8 @@ struct Object<T>(T);
 
 impl<'de, T: Deserialize<'de>> Deserialize<'de> for Object<T> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Members<T>(PhantomData<T>);
-        impl<'de, T: Deserialize<'de>> Visitor<'de> for Members<T> {
+        struct Fields<T>(PhantomData<T>);
+        impl<'de, T: Deserialize<'de>> Visitor<'de> for Fields<T> {
             type Value = Object<T>;
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("an object")
@@ -172,12 +237,21 @@ impl<'de, T: Deserialize<'de>> Deserialize<'de> for Object<T> {
                 T::deserialize(MapAccessDeserializer::new(map)).map(Object)
             }
         }
-        deserializer.deserialize_map(Members(PhantomData))
+        deserializer.deserialize_map(Fields(PhantomData))
     }
 }
 
 /// A cost whose range is not checked yet.
-pub struct Cost(pub i64);
+struct Cost(i64);
+
+impl Cost {
+    fn tokens(&self, least: i64) -> Result<Tokens, String> {
+        let is_in_range = (least..=COST_MAX).contains(&self.0);
+        is_in_range
+            .then(|| Tokens::whole(self.0))
+            .ok_or_else(|| format!("is out of range; it may be from {least} to {COST_MAX}"))
+    }
+}
 
 impl<'de> Deserialize<'de> for Cost {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
@@ -198,26 +272,40 @@ impl<'de> Deserialize<'de> for Cost {
     }
 }
 
-/// A flat map in the order sent. It keeps duplicate keys, so that the limiter can reject them.
-struct Attributes<'a>(Vec<(Text<'a>, Text<'a>)>);
+/// A flat map in the order sent. It keeps duplicate keys, so that they can be rejected.
+struct Members<'a, T>(Vec<(Text<'a>, T)>);
 
-impl<'de: 'a, 'a> Deserialize<'de> for Attributes<'a> {
+/// The values of [`Members`].
+trait Member {
+    /// Describes a map of them in errors.
+    const MAP: &'static str;
+}
+
+impl Member for Text<'_> {
+    const MAP: &'static str = "an object of strings";
+}
+
+impl Member for Cost {
+    const MAP: &'static str = "an object of whole numbers";
+}
+
+impl<'de: 'a, 'a, T: Member + Deserialize<'de>> Deserialize<'de> for Members<'a, T> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Pairs;
-        impl<'de> Visitor<'de> for Pairs {
-            type Value = Attributes<'de>;
+        struct Pairs<'a, T>(PhantomData<(Text<'a>, T)>);
+        impl<'de: 'a, 'a, T: Member + Deserialize<'de>> Visitor<'de> for Pairs<'a, T> {
+            type Value = Members<'a, T>;
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("an object of strings")
+                f.write_str(T::MAP)
             }
             fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self::Value, A::Error> {
                 let mut pairs = Vec::new();
                 while let Some(pair) = map.next_entry()? {
                     pairs.push(pair);
                 }
-                Ok(Attributes(pairs))
+                Ok(Members(pairs))
             }
         }
-        deserializer.deserialize_map(Pairs)
+        deserializer.deserialize_map(Pairs(PhantomData))
     }
 }
 
@@ -256,21 +344,23 @@ fn pointer(path: &Path) -> String {
         out.push('/');
         match segment {
             Segment::Seq { index } => drop(write!(out, "{index}")),
-            Segment::Map { key } | Segment::Enum { variant: key } => {
-                for byte in key.bytes() {
-                    match byte {
-                        b'~' => out.push_str("~0"),
-                        b'/' => out.push_str("~1"),
-                        b'-' | b'.' | b'_' => out.push(char::from(byte)),
-                        _ if byte.is_ascii_alphanumeric() => out.push(char::from(byte)),
-                        _ => drop(write!(out, "%{byte:02X}")),
-                    }
-                }
-            }
+            Segment::Map { key } | Segment::Enum { variant: key } => push_escaped(&mut out, key),
             Segment::Unknown => {
                 out.pop();
             }
         }
     }
     out
+}
+
+fn push_escaped(pointer: &mut String, key: &str) {
+    for byte in key.bytes() {
+        match byte {
+            b'~' => pointer.push_str("~0"),
+            b'/' => pointer.push_str("~1"),
+            b'-' | b'.' | b'_' => pointer.push(char::from(byte)),
+            _ if byte.is_ascii_alphanumeric() => pointer.push(char::from(byte)),
+            _ => drop(write!(pointer, "%{byte:02X}")),
+        }
+    }
 }

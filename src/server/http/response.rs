@@ -1,6 +1,8 @@
 //! Renders verdicts, permit handles and errors as HTTP responses.
 
+use crate::limiter::calls::Answer;
 use crate::limiter::permits::PermitError;
+use crate::limiter::receipt::Settlement;
 use crate::quota::amount::Micros;
 use crate::quota::verdict::{HeaderFamilies, HeaderFields, LimitVerdict, Verdict};
 use crate::server::body_limits::BODY_MAX;
@@ -10,12 +12,25 @@ use http::{HeaderName, HeaderValue, Response, StatusCode, header};
 use http_body_util::Full;
 use serde::ser::{Serialize, Serializer};
 
-/// The full response for a verdict.
-pub fn verdict_response(verdict: &Verdict, fields: HeaderFamilies) -> Response<Full<Bytes>> {
-    let mut body = Vec::with_capacity(64 + verdict.limits.len() * 192);
-    // Serializing these types to memory cannot fail.
-    let _ = serde_json::to_writer(&mut body, &VerdictJson(verdict));
-    json(verdict_head(verdict, fields), body)
+/// The full response for a decision.
+pub fn answer_response(answer: &Answer, fields: HeaderFamilies) -> Response<Full<Bytes>> {
+    let (verdict, permits) = (&answer.verdict, answer.permits.as_ref());
+    let body = AnswerJson {
+        remembered: answer.is_remembered,
+        receipt: answer.receipt.as_deref(),
+        lease: permits.map(|permits| &*permits.token),
+        expires_ms: permits.map(|permits| permits.expires.ceil_millis()),
+        ..AnswerJson::of(verdict, &answer.unknown_costs)
+    };
+    json(verdict_head(verdict, fields), body.to_vec())
+}
+
+pub fn settlement_response(settlement: &Settlement) -> Response<Full<Bytes>> {
+    let body = AnswerJson {
+        settled: Some(settlement.is_settled),
+        ..AnswerJson::of(&settlement.verdict, &settlement.unknown_costs)
+    };
+    json(Response::default(), body.to_vec())
 }
 
 /// Attaches a JSON body to `head`.
@@ -86,16 +101,39 @@ pub fn too_large() -> Problem {
     Problem::new(StatusCode::PAYLOAD_TOO_LARGE, format!("the body is larger than {BODY_MAX} bytes"))
 }
 
-struct VerdictJson<'a>(&'a Verdict);
+#[derive(serde::Serialize)]
+struct AnswerJson<'a> {
+    allowed: bool,
+    limits: LimitsJson<'a>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    outcome: Option<&'static str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    remembered: Option<bool>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    receipt: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    settled: Option<bool>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    lease: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    expires_ms: Option<i64>,
+    #[serde(skip_serializing_if = "<[_]>::is_empty")]
+    unknown_costs: &'a [String],
+}
 
-impl Serialize for VerdictJson<'_> {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        #[derive(serde::Serialize)]
-        struct Body<'a> {
-            allowed: bool,
-            limits: LimitsJson<'a>,
-        }
-        Body { allowed: self.0.allowed, limits: LimitsJson(&self.0.limits) }.serialize(serializer)
+impl<'a> AnswerJson<'a> {
+    fn of(verdict: &'a Verdict, unknown_costs: &'a [String]) -> Self {
+        let (allowed, limits) = (verdict.allowed, LimitsJson(&verdict.limits));
+        let outcome = verdict.is_uncertain.then_some("unknown");
+        let (remembered, receipt, settled, lease, expires_ms) = Default::default();
+        Self { allowed, limits, outcome, remembered, receipt, settled, lease, expires_ms, unknown_costs }
+    }
+
+    fn to_vec(&self) -> Vec<u8> {
+        let mut body = Vec::with_capacity(64 + self.limits.0.len() * 192);
+        // Serializing these types to memory cannot fail.
+        let _ = serde_json::to_writer(&mut body, self);
+        body
     }
 }
 

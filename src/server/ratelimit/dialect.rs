@@ -138,6 +138,7 @@ pub fn wire_unit(period: Period) -> WireUnit {
         Unit::Day => WireUnit::Day,
         Unit::Week => WireUnit::Week,
         Unit::Month => WireUnit::Month,
+        Unit::Quarter => WireUnit::Unknown,
         Unit::Year => WireUnit::Year,
     }
 }

@@ -175,8 +175,8 @@ impl Waiter {
     }
 }
 
-/// Fills one batch for each script, and leaves the first request that does not fit in `waiting`. Requests
-/// without counted limits always use the shorter script.
+/// Fills one batch for each script, and leaves the first request that does not fit in `waiting`. Plain
+/// requests always use the shorter script.
 fn gather(
     shard: &ShardState,
     waiting: &mut Option<Job>,
@@ -192,7 +192,7 @@ fn gather(
             job.waiter.answer(Err(StoreError::Unavailable));
             continue;
         }
-        let (batch, waiters) = if job.take.has_counts() { &mut counted } else { &mut plain };
+        let (batch, waiters) = if job.take.is_plain() { &mut plain } else { &mut counted };
         // A full Redis refuses a whole call, unless it only releases permits.
         let needs_own_call = batch.would_mix_releases(&job.take) && *is_down;
         if !needs_own_call && batch.push(&job.take) {

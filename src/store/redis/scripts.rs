@@ -45,7 +45,11 @@ impl Scripts {
             include_str!("scripts/debt.lua"),
             include_str!("scripts/take_mixed.lua"),
         ];
-        let take_counts = [include_str!("scripts/debt.lua"), include_str!("scripts/take_counts.lua")];
+        let take_counts = [
+            include_str!("scripts/debt.lua"),
+            include_str!("scripts/receipts.lua"),
+            include_str!("scripts/take_counts.lua"),
+        ];
         let leases = include_str!("scripts/leases.lua");
         let with_leases = |body: &str| format!("{leases}\n{body}");
         let meta = include_str!("scripts/meta.lua");

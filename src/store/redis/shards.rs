@@ -8,6 +8,9 @@
 //! - A rollback runs under the session of the original charge, or not at all.
 //! - An unanswered call may have taken tokens. They are not rolled back.
 //! - The request's own refunds and releases run last, when no shard can deny any more.
+//! - A request with a [receipt](receipts) leaves one on each shard, so that its retry completes it.
+
+mod receipts;
 
 use super::lane::Lane;
 use super::pump;
@@ -18,7 +21,9 @@ use super::state::{LiveConnection, RedisState};
 use super::wire::TakeBatch;
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::{BucketId, DatasetOrigin, Liveness};
-use crate::store::{ChargeOutcome, Install, Keep, Prepare, Prepared, Session, StoreError, Take, Taken};
+use crate::store::{
+    Charge, ChargeOutcome, Install, Keep, Prepare, Prepared, Session, StoreError, Take, Taken,
+};
 use futures::future::{join_all, try_join_all};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -75,16 +80,25 @@ impl Shards {
     }
 
     pub(super) async fn take(&self, take: Take, until: Instant) -> Result<Taken, StoreError> {
+        match take.receipt.as_deref().copied() {
+            Some(step) => self.take_once(take, step, until).await,
+            None => self.take_parts(take, until).await,
+        }
+    }
+
+    async fn take_parts(&self, take: Take, until: Instant) -> Result<Taken, StoreError> {
         let parts = split_by_shard(&take, |_| true);
         let outcomes = take.outcomes(std::iter::empty(), &[]);
-        let mut merged = Taken { allowed: true, now: self.now(), outcomes };
-        let defers_refunds = parts.len() > 1 && take.charges.iter().any(frees);
+        let mut merged = Taken { allowed: true, now: self.now(), outcomes, receipt: None };
+        let may_deny = take.receipt.is_none() || take.charges.iter().any(Charge::is_enforced);
+        let defers_refunds = parts.len() > 1 && may_deny && take.charges.iter().any(frees);
         let mut done: Vec<ShardTake<'_>> = Vec::new();
         for (at, part) in parts.iter().enumerate() {
             let mut sent = part.select(&take);
             if defers_refunds {
                 sent.charges.iter_mut().filter(|charge| frees(charge)).for_each(make_probe);
             }
+            let sent = receipts::marked(sent, &take);
             let attempt = async {
                 // Read before the take, so that a rollback cannot run under a later session.
                 let live =
@@ -94,7 +108,7 @@ impl Shards {
             match attempt.await {
                 Ok((live, taken)) if taken.allowed => {
                     part.merge_into(&taken, &mut merged);
-                    done.push(ShardTake { live, part, take: sent, taken });
+                    done.extend((!taken.is_skipped()).then_some(ShardTake { live, part, take: sent, taken }));
                 }
                 Ok((_, taken)) => {
                     merged.allowed = false;
@@ -105,8 +119,13 @@ impl Shards {
                     return Ok(merged);
                 }
                 Err(error) => {
+                    let has_lasting =
+                        |done: &ShardTake<'_>| done.take.charges.iter().any(Charge::is_unconditional);
+                    let is_partial = done.iter().any(has_lasting);
+                    // Their receipts must stay, or a retry would repeat the unconditional charges.
+                    done.retain(|done| done.take.receipt.is_none() || !has_lasting(done));
                     self.roll_back(done, &mut merged).await;
-                    return Err(error);
+                    return Err(if is_partial { StoreError::Unknown } else { error });
                 }
             }
         }
@@ -131,7 +150,8 @@ impl Shards {
     async fn roll_back(&self, done: Vec<ShardTake<'_>>, merged: &mut Taken) {
         let until = Instant::now() + self.timeout();
         let rollbacks = done.into_iter().map(|ShardTake { live, part, take, taken }| async move {
-            let (store, shard, reversal) = (self.clone(), part.shard, undo(&take, &taken));
+            let (store, shard, reversal) =
+                (self.clone(), part.shard, receipts::revoking(undo(&take, &taken), &take, &taken));
             let rollback = tokio::spawn(async move { store.roll_back_on(shard, live, reversal).await });
             (part, taken, timeout_at(until, rollback).await)
         });
@@ -151,7 +171,9 @@ impl Shards {
     /// Applies refunds and releases, after every shard has allowed the request.
     async fn apply_refunds(&self, take: &Take, until: Instant, merged: &mut Taken) {
         let parts = split_by_shard(take, frees);
-        let refunds = parts.iter().map(|part| self.take_on(part.shard, part.select(take), until));
+        let refunds = parts
+            .iter()
+            .map(|part| self.take_on(part.shard, receipts::marked(part.select(take), take), until));
         for (part, answer) in parts.iter().zip(join_all(refunds).await) {
             if let Ok(answer) = answer {
                 part.merge_into(&answer, merged);
@@ -168,7 +190,7 @@ impl Shards {
     ) -> Option<Taken> {
         let (lane, clock) = self.lane(shard).ok()?;
         clock.convert_times(&mut reversal);
-        let mut batch = if reversal.has_counts() { TakeBatch::counted() } else { TakeBatch::default() };
+        let mut batch = if reversal.is_plain() { TakeBatch::default() } else { TakeBatch::counted() };
         if !batch.push(&reversal) {
             return None;
         }

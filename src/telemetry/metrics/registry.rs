@@ -94,6 +94,11 @@ pub struct Metrics {
     /// Version of the policies in force.
     pub policies_version: Gauge,
     new_buckets_refused: Counter,
+    unknown_costs: Counter,
+    /// Requests that were answered from the receipt of an earlier one.
+    pub retries_repeated: Counter,
+    /// Requests that were charged without the receipt that they asked for.
+    pub receipts_not_kept: Counter,
     /// Requests that were denied without asking the store.
     pub denials_from_memory: Counter,
     /// 1 while no change of policies or regions is in progress.
@@ -201,6 +206,9 @@ impl Metrics {
             raft_age: add_seconds(r, RAFT_AGE, Gauge::default()),
             policies_version: add(r, POLICIES_VERSION, Gauge::default()),
             new_buckets_refused: add(r, NEW_BUCKETS_REFUSED, Counter::default()),
+            unknown_costs: add(r, UNKNOWN_COSTS, Counter::default()),
+            retries_repeated: add(r, RETRIES_REPEATED, Counter::default()),
+            receipts_not_kept: add(r, RECEIPTS_NOT_KEPT, Counter::default()),
             denials_from_memory: add(r, DENIALS_FROM_MEMORY, Counter::default()),
             gateway_failing: add(r, GATEWAY_FAILING, Gauge::default()),
             gateway_differences: add(r, GATEWAY_DIFFERENCES, Gauge::default()),
@@ -314,6 +322,11 @@ impl Metrics {
     /// Counts buckets that the limit on new buckets refused to create.
     pub fn new_buckets_refused(&self, count: usize) {
         self.new_buckets_refused.inc_by(u64::try_from(count).unwrap_or(u64::MAX));
+    }
+
+    /// Counts named costs that no matching policy charges.
+    pub fn unknown_costs(&self, count: usize) {
+        self.unknown_costs.inc_by(u64::try_from(count).unwrap_or(u64::MAX));
     }
 
     /// Encodes all metrics as OpenMetrics text.

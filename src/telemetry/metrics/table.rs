@@ -30,7 +30,7 @@ table! {
     DECISIONS: "quorate_decisions", "Answers of limits, by policy, result and reason";
     WAITED: "quorate_decisions_waited", "Answers of limits that came after a wait for a lease, by policy";
     COST: "quorate_cost_tokens", "Tokens that requests asked of limits, by policy and result";
-    WRITTEN_OFF: "quorate_written_off_tokens", "Tokens that were used and not counted, because their bucket owed a whole quota or burst already, by policy";
+    WRITTEN_OFF: "quorate_written_off_tokens", "Tokens that were used and not counted, because their bucket owed as much as it may already, by policy";
     UNMATCHED: "quorate_unmatched", "Descriptors that no policy matched, by domain (the first 100 domains; then `other`)";
     BAD_REQUESTS: "quorate_bad_requests", "Requests that could not be checked as they were, by protocol";
     REQUESTS_TIMED_OUT: "quorate_requests_timed_out", "Requests that were not answered in time, by protocol";
@@ -39,6 +39,9 @@ table! {
     CONNECTIONS_REFUSED: "quorate_connections_refused", "Connections of callers that were hung up on because their address had too many, by protocol";
     UNAUTHENTICATED: "quorate_unauthenticated", "Requests of callers without a token that may ask, by protocol";
     NEW_BUCKETS_REFUSED: "quorate_new_buckets_refused", "Buckets that were not made because a caller brought too many, or the store holds too many keys";
+    UNKNOWN_COSTS: "quorate_unknown_costs", "Named costs that no matching policy charges";
+    RETRIES_REPEATED: "quorate_retries_repeated", "Requests with a known id, which were answered without a charge";
+    RECEIPTS_NOT_KEPT: "quorate_receipts_not_kept", "Requests that passed without a receipt, because the memory for receipts was full or the store failed";
     DENIALS_FROM_MEMORY: "quorate_denials_from_memory", "Requests that were denied without asking the store: it had just denied, and the bucket cannot have refilled";
     WAIT: "quorate_wait", "Time that requests waited for a lease, by policy and outcome";
     WAITING: "quorate_waiting", "Requests that wait for a lease now";

@@ -65,6 +65,7 @@ fn decisions_are_counted_by_reason() {
         shadow: false,
         calendar: None,
         gateway: None,
+        cost: None,
     };
     let metrics = Metrics::new("r");
     let counters = metrics.policy("p", "split");

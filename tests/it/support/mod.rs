@@ -55,21 +55,28 @@ pub fn hold(it_holds: bool, why: impl FnOnce() -> String) -> Result<(), String> 
 
 /// A free loopback address. A file lock reserves it for the lifetime of this process.
 pub fn free_address() -> SocketAddr {
+    SocketAddr::from((Ipv4Addr::LOCALHOST, free_ports(1)))
+}
+
+/// The first of `count` free ports in a row, which are reserved like a [`free_address`].
+pub fn free_ports(count: u16) -> u16 {
     static NEXT: AtomicU16 = AtomicU16::new(0);
     static MINE: Mutex<Vec<File>> = Mutex::new(Vec::new());
     let locks = std::env::temp_dir().join("quorate-test-ports");
     std::fs::create_dir_all(&locks).expect("a folder for locks");
+    let reserve = |port: u16| {
+        let lock = File::create(locks.join(port.to_string())).ok()?;
+        (lock.try_lock().is_ok() && TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok()).then_some(lock)
+    };
     let start = u16::try_from(std::process::id() % 997).unwrap_or(0).wrapping_mul(17);
     for _ in 0..PORTS.len() {
         let step = NEXT.fetch_add(1, Ordering::Relaxed);
         let offset = usize::from(start.wrapping_add(step)) % PORTS.len();
-        let port = PORTS.start + u16::try_from(offset).unwrap_or(0);
-        let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
-        let Ok(lock) = File::create(locks.join(port.to_string())) else { continue };
-        if lock.try_lock().is_ok() && TcpListener::bind(address).is_ok() {
-            MINE.lock().expect("no other test has panicked here").push(lock);
-            return address;
+        let first = PORTS.start + u16::try_from(offset).unwrap_or(0);
+        if let Some(locks) = (first..first + count).map(reserve).collect::<Option<Vec<File>>>() {
+            MINE.lock().expect("no other test has panicked here").extend(locks);
+            return first;
         }
     }
-    panic!("no free port in {PORTS:?}");
+    panic!("no {count} free ports in {PORTS:?}");
 }

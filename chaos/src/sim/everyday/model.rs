@@ -9,7 +9,7 @@ use crate::sim::policies::quotas;
 use crate::sim::world::{Effect, World};
 use quorate::quota::amount::{Micros, Rate, Tokens};
 use quorate::quota::policy::{Division, Policy, Share};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 /// This close to a window boundary, regions may be in different windows.
 const WINDOW_MARGIN: Micros = Micros::seconds(2);
@@ -33,8 +33,6 @@ pub type Losses = BTreeMap<usize, Vec<Micros>>;
 pub struct Model {
     pub by_target: BTreeMap<usize, Balance>,
     pub data_lost_at: Losses,
-    /// Targets with usage beyond their quota. Part of that debt may have been written off.
-    pub overused: BTreeSet<usize>,
     /// The smallest burst ever in force. The model ignores raises, because they take effect late.
     pub burst_min: Option<Tokens>,
     /// The largest sum of the quota's reserves before a change. The pool cannot see what was spent of them.

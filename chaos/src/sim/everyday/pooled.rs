@@ -173,7 +173,7 @@ async fn overuse(
         + beyond;
     model.record(world, format!("{} is reported in r{region} of {}", used.floor(), label(world, at)));
     world.regions[region].report(&target.policy, &target.value, used).await;
-    model.overused.insert(at);
+
     // A later raise of the quota pays this debt first.
     model.by_target.insert(at, Balance { left: balance.left - used, ..balance });
     if let Some(violation) = world.run_until(world.time.now() + DEBT_SPREAD_TIME).await {
@@ -189,7 +189,7 @@ pub async fn check_overdrawn(world: &World, model: &Model) -> Option<Violation> 
     if !model.data_lost_at.is_empty() {
         return None;
     }
-    let is_judged = |at: &&usize| world.targets[**at].policy == quotas::NAME && !model.overused.contains(at);
+    let is_judged = |at: &&usize| world.targets[**at].policy == quotas::NAME;
     for &at in model.by_target.keys().filter(is_judged) {
         let (target, left) = (&world.targets[at], balance_of(world, model, at)?.left);
         if division_of(world, target)?.overshoot() > Tokens::ZERO || left > -one {

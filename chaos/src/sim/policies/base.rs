@@ -51,6 +51,7 @@ pub fn base_policy(name: &str, limit: Limit, mode: Mode) -> Policy {
         shadow: false,
         calendar: None,
         gateway: None,
+        cost: None,
     }
 }
 

@@ -144,7 +144,7 @@ impl StoreState {
             let bucket = &buckets[charge.bucket];
             TakenCharge { fits, level: bucket.level(), rate: bucket.rate(), cap: bucket.cap() }
         });
-        let taken = Taken { allowed, now, outcomes: take.outcomes(seen, &counted) };
+        let taken = Taken { allowed, now, outcomes: take.outcomes(seen, &counted), receipt: None };
         write_off(&mut buckets, &charges);
         for (((id, ..), bucket), before) in charged.into_iter().zip(buckets).zip(before) {
             if bucket.level() > before.level() {

@@ -108,6 +108,7 @@ fn request(tenant: u8, share: i64, cost: i64, start: WindowStart) -> Take {
         charges: vec![Charge::Bucket(charge)],
         accounts: AccountedCharges::new(std::iter::once(window)),
         edition: 0,
+        receipt: None,
     }
 }
 

@@ -196,9 +196,9 @@ end
 -- Reads the counts of KEYS[first..]. ARGV[5] holds '<BdddddB' for each: the kind; limit, span, capped_until,
 -- cap and loss_span of its `Allowance`; 1 if it may have a lease. Those leases are in `leases`, in order,
 -- after the first `skip` elements.
-local function load_counts(first, leases, skip)
+local function load_counts(first, leases, skip, last)
   local counts, offset = {}, 1
-  for i = first, #KEYS do
+  for i = first, last or #KEYS do
     local count = {
       key = KEYS[i], carried = 0, stored = 0, added = 0, this_request = 0, leased = 0, leased_until = 0,
     }

@@ -1,6 +1,7 @@
--- Like take.lua, for requests that also charge counted limits. Follows core.lua, counted.lua and debt.lua.
+-- Like take.lua, for requests that also charge counted limits or have a receipt. Follows core.lua,
+-- counted.lua, debt.lua and receipts.lua.
 --
--- KEYS[2..]  token buckets, then leases of permits, then counts
+-- KEYS[2..]  token buckets, then leases of permits, then counts, then the keys of receipts.lua
 -- ARGV[4]    for each request: as in take.lua; then 'B': the number of charges on counts; for each '<HBBd':
 --            count number (from 1), flags, action (see counted.lua), cost; for actions 1 to 3 the 16-byte
 --            permit id; with flag 2 '<d': the debt limit of an unconditional charge
@@ -9,7 +10,8 @@
 --            permits, which a full Redis allows
 -- Answer     as in take.lua; after a request's charges, for each charge on a count '<Bdddd': fits; remaining
 --            (negative: the debt before write-off); wait until it fits (-1: never); time until more remains
---            (0: all does); lifetime of the permits acquired or renewed
+--            (0: all does); lifetime of the permits acquired or renewed; then the answer to its
+--            receipt's step, if it has one
 local refusal = enter()
 if refusal then
   return refusal
@@ -17,15 +19,18 @@ end
 local bucket_keys, lease_keys, needs_memory = unpack_at('<HHH', ARGV[6])
 memory_checked = needs_memory == 0
 local buckets = load(bucket_keys + lease_keys + 1)
-local counts = load_counts(bucket_keys + lease_keys + 2, buckets, bucket_keys)
+local counts = load_counts(bucket_keys + lease_keys + 2, buckets, bucket_keys, load_receipts())
 local answer, requests, offset = { 'K', pack('<d', now) }, ARGV[4], 1
-local size, length = 2, #requests
+local size, length, request = 2, #requests, 0
 
 while offset <= length do
   local n, m
   local allowed = 1
   local charges, claims, has_unconditional, has_refund = {}, {}, false, false
   local charged, costs, debt_maxes = {}, {}, {}
+  request = request + 1
+  local step = steps[request]
+  local refused = step and refuse_step(step)
   n, offset = unpack_at('B', requests, offset)
   for i = 1, n do
     local number, enforce, cost
@@ -35,6 +40,9 @@ while offset <= length do
       enforce = enforce - 2
       must_leave, debt_max, offset = unpack_at('<dd', requests, offset)
       has_unconditional = has_unconditional or debt_max >= 0
+    end
+    if refused then
+      enforce, cost, debt_max = 0, 0, -1
     end
     local bucket = buckets[number]
     local fits = (cost < 0 or cost + must_leave <= bucket.level) and 1 or 0
@@ -60,6 +68,9 @@ while offset <= length do
       enforce = enforce - 2
       claim.debt_max, offset = unpack_at('<d', requests, offset)
       has_unconditional = true
+    end
+    if refused then
+      enforce, claim.action, claim.cost, claim.debt_max = 0, 0, 0, -1
     end
     local count = counts[number]
     claim.count, claim.stored, claim.added, claim.touched = count, count.stored, count.added, count.touched
@@ -123,7 +134,12 @@ while offset <= length do
     local reset = max(wait(claim.count, max(claim.remaining, 0) + 1), 0)
     answer[size] = pack('<Bdddd', claim.fits, claim.remaining, claim.wait, reset, claim.lifetime or 0)
   end
+  if step then
+    size = size + 1
+    answer[size] = refused or apply_step(step, allowed)
+  end
 end
 save(buckets)
 save_counts(counts)
+save_receipts()
 return table.concat(answer)

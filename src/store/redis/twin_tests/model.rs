@@ -75,7 +75,7 @@ impl BucketModel {
             };
             self.put(*id, before[i] != settled[i] || charges.iter().zip(&fits).any(took), settled[i]);
         }
-        Taken { allowed, now: when.now, outcomes }
+        Taken { allowed, now: when.now, outcomes, receipt: None }
     }
 
     pub(super) fn prepare(&mut self, prepare: &Prepare, counts: &CountModel, when: Moment) -> Prepared {

@@ -1,7 +1,9 @@
 //! Encodes a batch of requests as one call, and decodes its answer.
 
 use super::calls::SessionKeys;
-use super::encoding::{AnswerReader, SHAPE_BYTES, exact, malformed, put, put_allowance, put_shape};
+use super::encoding::{
+    AnswerReader, SHAPE_BYTES, exact, malformed, put, put_allowance, put_receipt_step, put_shape,
+};
 use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::bucket::{BucketId, DebtRule, EXACT_MAX, Initial, ReserveShape};
 use crate::quota::counted::{self, Allowance, CountKind};
@@ -9,7 +11,9 @@ use crate::store::maps::BucketMap;
 use crate::store::redis::clock::TimeRange;
 use crate::store::redis::error::CallError;
 use crate::store::redis::scripts::ScriptCall;
-use crate::store::{CHARGES_MAX, Charge, ChargeOutcome, CountCharge, Take, TakeCharge, Taken, TakenCharge};
+use crate::store::{
+    CHARGES_MAX, Charge, ChargeOutcome, CountCharge, ReceiptId, Take, TakeCharge, Taken, TakenCharge,
+};
 use bytes::{BufMut, Bytes};
 use std::collections::hash_map::Entry;
 
@@ -21,7 +25,7 @@ const CALL_CHARGES_MAX: usize = 512;
 /// The requests of one call. The default batch accepts charges on token buckets only.
 #[derive(Debug, Default)]
 pub(in crate::store::redis) struct TakeBatch {
-    /// The batch is for `take_counts.lua`, and also accepts charges on counted limits.
+    /// The batch is for `take_counts.lua`, and also accepts receipts and charges on counted limits.
     counted: bool,
     /// A request on counted limits does more than release permits, so a full Redis must refuse the batch.
     needs_memory: bool,
@@ -33,6 +37,8 @@ pub(in crate::store::redis) struct TakeBatch {
     /// The counted limits for which the region may hold a lease.
     permit_leases: Vec<BucketId>,
     allowances: Vec<u8>,
+    receipts: Vec<ReceiptId>,
+    receipt_steps: Vec<u8>,
     requests: Vec<u8>,
     layouts: Vec<RequestLayout>,
     charges: usize,
@@ -118,6 +124,7 @@ struct RequestLayout {
     buckets: u8,
     /// Bit `i` is set if charge `i` is on a counted limit.
     count_mask: u64,
+    has_receipt: bool,
 }
 
 const _: () = assert!(CHARGES_MAX <= 64, "`count_mask` needs a bit for each charge");
@@ -162,7 +169,15 @@ impl TakeBatch {
             }
         }
         self.charges += len;
-        self.layouts.push(RequestLayout { buckets, count_mask });
+        self.layouts.push(RequestLayout { buckets, count_mask, has_receipt: take.receipt.is_some() });
+        if let Some(step) = &take.receipt {
+            self.receipts.push(step.id);
+            put_receipt_step(
+                &mut self.receipt_steps,
+                u16::try_from(self.layouts.len()).unwrap_or(u16::MAX),
+                step,
+            );
+        }
         true
     }
 
@@ -208,6 +223,11 @@ impl TakeBatch {
             let sizes = [self.order.len(), self.permit_leases.len(), usize::from(self.needs_memory)];
             let sizes = sizes.map(|n| u16::try_from(n).unwrap_or(u16::MAX).to_le_bytes());
             more = vec![self.allowances.into(), Bytes::copy_from_slice(sizes.as_flattened())];
+            if !self.receipts.is_empty() {
+                keys.push(session_keys.receipt_tally());
+                keys.extend(self.receipts.iter().map(|id| session_keys.receipt(*id)));
+                more.push(self.receipt_steps.into());
+            }
         } else if let Uniformity::Uniform(batch) = self.uniformity {
             self.shapes.truncate(SHAPE_BYTES);
             self.requests.clear();
@@ -243,7 +263,10 @@ impl TakeBatch {
         };
         let other = data.is_some() && self.dataset_id.is_some() && data != self.dataset_id;
         let other_edition = take.edition != self.edition && !self.layouts.is_empty();
-        other || other_edition || take.charges.iter().any(conflicts)
+        other
+            || other_edition
+            || take.receipt.is_some() && !self.counted
+            || take.charges.iter().any(conflicts)
     }
 
     /// Returns the number of the charge's bucket, counted from 1.
@@ -321,7 +344,7 @@ pub(in crate::store::redis) fn decode_take(
         return decode_uniform_take(reader, batch);
     }
     let now = Micros(reader.number()?);
-    let one = |&RequestLayout { buckets, mut count_mask }: &RequestLayout| {
+    let one = |&RequestLayout { buckets, mut count_mask, has_receipt }: &RequestLayout| {
         let allowed = reader.flag()?;
         let mut outcomes = Vec::with_capacity(usize::from(buckets));
         for _ in 0..buckets {
@@ -338,7 +361,8 @@ pub(in crate::store::redis) fn decode_take(
             outcomes.insert(count_mask.trailing_zeros() as usize, ChargeOutcome::Count(outcome));
             count_mask &= count_mask - 1;
         }
-        Ok(Taken { allowed, now, outcomes })
+        let taken = Taken { allowed, now, outcomes, receipt: None };
+        Ok(if has_receipt { taken.with_receipt(reader.receipt()?) } else { taken })
     };
     layout.layouts.iter().map(one).collect()
 }
@@ -356,7 +380,7 @@ fn decode_uniform_take(mut reader: AnswerReader, batch: &UniformBatch) -> Result
             *level -= batch.cost;
         }
         let charge = TakenCharge { fits, level: *level, rate: *rate, cap: *cap };
-        Ok(Taken { allowed: fits, now, outcomes: vec![ChargeOutcome::Bucket(charge)] })
+        Ok(Taken { allowed: fits, now, outcomes: vec![ChargeOutcome::Bucket(charge)], receipt: None })
     };
     batch.indexes.iter().map(take).collect()
 }

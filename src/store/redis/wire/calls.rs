@@ -8,7 +8,7 @@ use crate::store::redis::checkpoint::ClockCheckpoint;
 use crate::store::redis::clock::TimeRange;
 use crate::store::redis::scripts::ScriptCall;
 use crate::store::redis::timeouts::META_TTL;
-use crate::store::{Install, Keep, Prepare};
+use crate::store::{Install, Keep, Prepare, ReceiptId};
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
@@ -16,7 +16,7 @@ use fred::types::Key;
 
 /// The length of the dataset's part of a key.
 const DATASET_CHARS: usize = 6;
-/// The length of the bucket's part of a key: 22, plus the suffix of a permit lease.
+/// The length of the bucket's part of a key: 22, plus the suffix of a permit lease or a receipt.
 const BUCKET_CHARS_MAX: usize = 23;
 
 /// The prefix of a shard's keys. It starts with the format version, so a daemon with another format sees a
@@ -128,6 +128,17 @@ impl SessionKeys {
         let mut key = self.bucket(id).as_bytes().to_vec();
         key.push(b's');
         Key::from(Bytes::from(key))
+    }
+
+    pub fn receipt(&self, id: ReceiptId) -> Key {
+        let mut key = self.bucket(&BucketId(id.0)).as_bytes().to_vec();
+        key.push(b'r');
+        Key::from(Bytes::from(key))
+    }
+
+    /// The key that counts the shard's receipts.
+    pub fn receipt_tally(&self) -> Key {
+        Key::from(format!("{}receipts", self.prefix))
     }
 
     /// A call of `heartbeat.lua`. A `ttl` of zero only reads. Without a `checkpoint` the stored one stays.

@@ -1,0 +1,241 @@
+//! A request with named costs or an id.
+//!
+//! It takes the same five steps as any other. A `Tab` goes along: it prices the matched limits, asks the
+//! store for a receipt, and collects what the answer needs.
+
+use super::active::ActivePolicies;
+use super::charge::PendingCharge;
+use super::permits::{PermitError, PermitHandle};
+use super::receipt::{Estimate, Receipt};
+use super::shared::Core;
+use super::take::TakeOutcome;
+use crate::quota::amount::{Micros, Tokens};
+use crate::quota::counted::PermitId;
+use crate::quota::limit::Limit;
+use crate::quota::matching::{Matched, Request, RequestError, Subject, bucket_id};
+use crate::quota::verdict::{Reason, Verdict};
+use crate::store::{FoundReceipt, ReceiptAction, ReceiptId, ReceiptOutcome, ReceiptStep};
+use std::sync::Arc;
+
+/// A retry repeats an admission for this long. Later the id would be a free pass.
+pub const REPEAT_WITHIN: Micros = Micros::seconds(60);
+
+/// Costs by the name that policies give in `cost`. Each name occurs once.
+pub type Costs<'a> = &'a [(&'a str, Tokens)];
+
+/// What a caller wants done with a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Operation {
+    Check,
+    Report,
+    Acquire,
+}
+
+/// What a request brings beside its subject and its plain cost.
+#[derive(Clone, Copy, Debug)]
+pub struct Call<'a> {
+    pub operation: Operation,
+    /// Makes a retry safe.
+    pub id: Option<&'a str>,
+    pub costs: Option<Costs<'a>>,
+}
+
+/// The answer to a [`Call`].
+#[derive(Clone, Debug, Default)]
+pub struct Answer {
+    pub verdict: Verdict,
+    pub permits: Option<PermitHandle>,
+    /// Whether a retry is safe, and an estimate can be settled. `None` if nothing was to be remembered.
+    pub is_remembered: Option<bool>,
+    /// Settles the estimate of an admitted request.
+    pub receipt: Option<String>,
+    /// The names in [`Call::costs`] that no matching policy charges.
+    pub unknown_costs: Vec<String>,
+}
+
+impl From<(Verdict, Option<PermitHandle>)> for Answer {
+    fn from((verdict, permits): (Verdict, Option<PermitHandle>)) -> Self {
+        Self { verdict, permits, ..Self::default() }
+    }
+}
+
+/// Why a [`Call`] got no decision.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum CallError {
+    #[error(transparent)]
+    Request(#[from] RequestError),
+    #[error("{0}; give each request an id of its own")]
+    Conflict(#[from] IdConflict),
+    /// The permits of a repeated request could not be renewed.
+    #[error(transparent)]
+    Permits(PermitError),
+}
+
+/// Why a request with a known id is no retry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum IdConflict {
+    #[error("this id was used with other values or costs")]
+    OtherContent,
+    #[error("the request with this id is settled")]
+    Settled,
+    #[error("the request with this id was admitted over {} s ago", REPEAT_WITHIN.ceil_seconds())]
+    TooLate,
+    #[error("the permits of the request with this id have ended")]
+    Released,
+}
+
+/// One call on its way through the steps.
+pub(super) struct Tab<'a> {
+    call: Call<'a>,
+    /// `None` for a report without an id.
+    step: Option<ReceiptStep>,
+    unknown_costs: Vec<String>,
+    estimates: Vec<Estimate>,
+    needs_store: bool,
+    outcome: Option<ReceiptOutcome>,
+}
+
+impl<'a> Tab<'a> {
+    pub(super) fn new(core: &Core, request: &Request<'_>, call: Call<'a>) -> Self {
+        let kind = match call.operation {
+            Operation::Check => "check",
+            Operation::Report => "report",
+            Operation::Acquire => "acquire",
+        };
+        let named = call.id.map(|id| bucket_id(kind, [(request.domain, id)]).0);
+        let id = named.or_else(|| (call.operation != Operation::Report).then(rand::random));
+        let step = id.map(|id| ReceiptStep {
+            id: ReceiptId(id),
+            action: ReceiptAction::Issue,
+            digest: digest(core, Some(request.subject), Some(request.cost), call.costs),
+            windows_at: Micros::ZERO,
+            limits: core.receipt_limits(),
+        });
+        let (unknown_costs, estimates, needs_store, outcome) = Default::default();
+        Self { call, step, unknown_costs, estimates, needs_store, outcome }
+    }
+
+    /// The same for every retry, so that it finds the permits of the first.
+    pub(super) fn permit_id(&self) -> PermitId {
+        let mut id = PermitId([0; 16]);
+        if let Some(step) = &self.step {
+            blake3::Hasher::new().update(&step.id.0).update(&step.digest).finalize_xof().fill(&mut id.0);
+        }
+        id
+    }
+
+    /// Gives each policy that names a cost that one, or none if the request leaves it out.
+    pub(super) fn price(&mut self, active: &ActivePolicies, matched: &mut Matched) {
+        let Some(costs) = self.call.costs else { return };
+        let mut unknown: Vec<&str> = costs.iter().map(|(name, _)| *name).collect();
+        for charge in &mut matched.charges {
+            let Some(policy) = charge.policy().and_then(|id| active.policy(id)) else { continue };
+            if let Some(name) = &policy.policy.cost {
+                charge.cost = cost_of(costs, name).unwrap_or_default();
+                unknown.retain(|unknown| *unknown != &**name);
+            } else if policy.policy.limit == Limit::Exempt {
+                unknown.clear();
+            }
+        }
+        self.unknown_costs = unknown.into_iter().map(str::to_owned).collect();
+    }
+
+    /// Makes the store take these charges only once.
+    pub(super) fn attach(&mut self, charges: &mut [PendingCharge<'_>]) {
+        let Some(step) = &mut self.step else { return };
+        // The latest start lies in all windows.
+        let starts = charges.iter().filter_map(PendingCharge::window).map(|window| window.start);
+        step.windows_at = starts.max().unwrap_or_default();
+        let step = Arc::new(*step);
+        charges.iter_mut().for_each(|pending| pending.receipt = Some(Arc::clone(&step)));
+    }
+
+    /// Notes how the request was decided. `charges` parallel the verdict's limits.
+    pub(super) fn note(&mut self, charges: &[PendingCharge<'_>], outcome: &TakeOutcome, verdict: &Verdict) {
+        self.needs_store = charges.iter().any(PendingCharge::is_limited);
+        self.outcome = if let TakeOutcome::Store(taken) = outcome { taken.receipt } else { None };
+        let charged = charges.iter().zip(&verdict.limits).filter(|(_, limit)| limit.reason != Reason::Shadow);
+        let estimate = |(pending, _): (&PendingCharge<'_>, _)| {
+            (pending.is_limited() && pending.policy.policy.permits().is_none()).then(|| Estimate {
+                policy: pending.policy.id,
+                name: pending.name,
+                cost: pending.charge.cost,
+                is_named: self.call.costs.is_some() && pending.policy.policy.cost.is_some(),
+            })
+        };
+        self.estimates = charged.filter_map(estimate).collect();
+    }
+
+    /// Whether the store has found the receipt of an earlier request.
+    pub(super) fn is_repeat(&self) -> bool {
+        matches!(self.outcome, Some(ReceiptOutcome::Found(_)))
+    }
+
+    pub(super) fn answer(self, core: &Core, mut answer: Answer) -> Result<Answer, IdConflict> {
+        core.metrics().unknown_costs(self.unknown_costs.len());
+        answer.unknown_costs = self.unknown_costs;
+        let is_report = self.call.operation == Operation::Report;
+        let is_charged = if is_report { self.outcome.is_some() } else { answer.verdict.allowed };
+        let Some(step) = self.step.filter(|_| is_charged) else { return Ok(answer) };
+        let windows_at = match self.outcome {
+            Some(ReceiptOutcome::Found(found)) => {
+                check_retry(found, is_report)?;
+                core.metrics().retries_repeated.inc();
+                Some(found.windows_at)
+            }
+            Some(ReceiptOutcome::Applied) => Some(step.windows_at),
+            _ if !self.needs_store => Some(step.windows_at),
+            _ => {
+                core.metrics().receipts_not_kept.inc();
+                None
+            }
+        };
+        answer.is_remembered = Some(windows_at.is_some());
+        answer.receipt = windows_at.filter(|_| !is_report).map(|windows_at| {
+            let (region, estimates) = (Arc::clone(core.region()), self.estimates);
+            Receipt { id: step.id, region, windows_at, estimates }.encode()
+        });
+        Ok(answer)
+    }
+}
+
+/// A report admits nothing, so it may be repeated for as long as it is remembered.
+fn check_retry(found: FoundReceipt, is_report: bool) -> Result<(), IdConflict> {
+    match found {
+        FoundReceipt { is_settled: true, .. } => Err(IdConflict::Settled),
+        FoundReceipt { is_same: false, .. } => Err(IdConflict::OtherContent),
+        FoundReceipt { age, .. } if age > REPEAT_WITHIN && !is_report => Err(IdConflict::TooLate),
+        _ => Ok(()),
+    }
+}
+
+pub(super) fn cost_of(costs: Costs<'_>, name: &str) -> Option<Tokens> {
+    costs.iter().find(|(of, _)| *of == name).map(|(_, cost)| *cost)
+}
+
+/// Identifies a request's content, whatever the order of its attributes and costs.
+pub(super) fn digest(
+    core: &Core,
+    subject: Option<Subject<'_>>,
+    cost: Option<Tokens>,
+    costs: Option<Costs<'_>>,
+) -> [u8; 16] {
+    let of = |entries: &[(&str, &str)]| core.redaction().bucket_id("", entries.iter().copied()).0;
+    let sorted = |attributes: &[(&str, &str)]| {
+        let mut attributes = attributes.to_vec();
+        attributes.sort_unstable();
+        of(&attributes)
+    };
+    let parts: Vec<[u8; 16]> = match subject {
+        Some(Subject::Attributes(attributes)) => vec![sorted(attributes)],
+        Some(Subject::Descriptors(all)) => all.iter().map(|descriptor| of(descriptor.entries)).collect(),
+        Some(Subject::Readings(all)) => all.iter().map(|reading| sorted(reading)).collect(),
+        None => Vec::new(),
+    };
+    let mut costs = costs.map(<[_]>::to_vec);
+    costs.iter_mut().for_each(|costs| costs.sort_unstable());
+    let mut digest = [0; 16];
+    let encoded = postcard::to_stdvec(&(parts, cost, costs)).unwrap_or_default();
+    blake3::Hasher::new().update(&encoded).finalize_xof().fill(&mut digest);
+    digest
+}

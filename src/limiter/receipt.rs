@@ -1,0 +1,203 @@
+//! Receipts as callers hold them, and settling: replacing a request's estimate with what it really cost.
+//!
+//! A receipt lists the charges. The store knows only its id, and lets it settle once. It needs no signature:
+//! a forged one could do no more than a report.
+
+use super::active::ActivePolicies;
+use super::calls::{Costs, cost_of, digest};
+use super::charge::{PendingCharge, Usage};
+use super::new_buckets::Caller;
+use super::shared::Core;
+use super::take::TakeOutcome;
+use super::{answer, matching, screen, take};
+use crate::quota::amount::{Micros, Tokens};
+use crate::quota::bucket::BucketId;
+use crate::quota::matching::{CHARGES_MAX, COST_MAX, ChargeLimit, Matched, MatchedCharge};
+use crate::quota::policy::RegionName;
+use crate::quota::verdict::Verdict;
+use crate::store::{FoundReceipt, ReceiptAction, ReceiptId, ReceiptOutcome, ReceiptStep, Store, Take};
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use serde::{Deserialize, Serialize};
+use std::sync::Arc;
+
+/// The first byte of an encoded receipt.
+const VERSION: u8 = 1;
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Receipt {
+    pub(super) id: ReceiptId,
+    pub(super) region: RegionName,
+    /// See [`ReceiptStep::windows_at`].
+    pub(super) windows_at: Micros,
+    pub(super) estimates: Vec<Estimate>,
+}
+
+/// What a request was charged at one limit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Estimate {
+    pub(super) policy: u32,
+    /// The bucket's id without a window.
+    pub(super) name: BucketId,
+    pub(super) cost: Tokens,
+    /// It came from the request's named costs, so its plain cost does not replace it.
+    pub(super) is_named: bool,
+}
+
+/// What a request really cost. An estimate stays unless this replaces it.
+#[derive(Clone, Copy, Debug)]
+pub struct ActualCosts<'a> {
+    pub cost: Option<Tokens>,
+    pub costs: Costs<'a>,
+}
+
+/// The result of settling a receipt.
+#[derive(Clone, Debug, Default)]
+pub struct Settlement {
+    /// False if the store has forgotten the receipt. Its estimate then stays.
+    pub is_settled: bool,
+    /// As for a report. It leaves out the limits whose window has ended.
+    pub verdict: Verdict,
+    /// The names in [`ActualCosts::costs`] that no policy of the receipt charges.
+    pub unknown_costs: Vec<String>,
+}
+
+/// Why a receipt was not settled.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum SettleError {
+    #[error("is no receipt; send it as the check's answer had it")]
+    Malformed,
+    #[error("the receipt is one of region `{region}`; send it there")]
+    OtherRegion { region: RegionName },
+    #[error("the receipt is settled already, with other costs; send the difference to /v1/report")]
+    OtherCosts,
+    #[error("the region cannot settle the receipt now, or does not know whether it did; send it again")]
+    Unavailable,
+}
+
+impl Receipt {
+    pub(super) fn encode(&self) -> String {
+        // Serializing these types to memory cannot fail.
+        URL_SAFE_NO_PAD.encode(postcard::to_stdvec(&(VERSION, self)).unwrap_or_default())
+    }
+
+    fn decode(text: &str) -> Option<Self> {
+        let bytes = URL_SAFE_NO_PAD.decode(text).ok()?;
+        let ((version, receipt), rest): ((u8, Self), _) = postcard::take_from_bytes(&bytes).ok()?;
+        (version == VERSION && rest.is_empty() && receipt.estimates.len() <= CHARGES_MAX).then_some(receipt)
+    }
+
+    /// The differences to charge, at the limits that still count the request. `None` while cluster time is
+    /// unknown.
+    fn differences<'a>(
+        &self,
+        core: &Core,
+        active: &'a ActivePolicies,
+        actual: ActualCosts<'_>,
+    ) -> Option<Vec<PendingCharge<'a>>> {
+        let difference = |estimate: &Estimate| {
+            let policy = &active.policy(estimate.policy)?.policy;
+            let named = policy.cost.as_ref().and_then(|name| cost_of(actual.costs, name));
+            let cost = named.or(actual.cost.filter(|_| !estimate.is_named)).unwrap_or(estimate.cost);
+            let (limit, cost) =
+                (ChargeLimit::Policy(estimate.policy), (cost - estimate.cost).clamp(-COST_MAX, COST_MAX));
+            policy.permits().is_none().then_some(MatchedCharge {
+                limit,
+                bucket: estimate.name,
+                cost,
+                descriptor: 0,
+            })
+        };
+        let matched =
+            Matched { charges: self.estimates.iter().filter_map(difference).collect(), ..Matched::default() };
+        let mut charges = matching::resolve(active, &matched, core.time())?;
+        charges.retain(|c| c.is_limited() && c.window().is_none_or(|window| window.start <= self.windows_at));
+        for pending in &mut charges {
+            (pending.usage, pending.standing) = (Usage::Reported, core.pool().standing(pending));
+        }
+        Some(charges)
+    }
+
+    fn unknown_costs(&self, active: &ActivePolicies, costs: Costs<'_>) -> Vec<String> {
+        let known = || {
+            self.estimates
+                .iter()
+                .filter_map(|estimate| active.policy(estimate.policy)?.policy.cost.as_deref())
+        };
+        let unknown = costs.iter().filter(|(name, _)| known().all(|known| known != *name));
+        unknown.map(|(name, _)| (*name).to_owned()).collect()
+    }
+}
+
+pub(super) async fn settle<S: Store>(
+    core: &Core,
+    store: &S,
+    caller: Caller,
+    receipt: &str,
+    actual: ActualCosts<'_>,
+) -> Result<Settlement, SettleError> {
+    let receipt = Receipt::decode(receipt).ok_or(SettleError::Malformed)?;
+    if receipt.region != *core.region() {
+        return Err(SettleError::OtherRegion { region: receipt.region });
+    }
+    if receipt.estimates.is_empty() {
+        return Ok(Settlement {
+            is_settled: true,
+            verdict: Verdict::new(Vec::new(), 1, true),
+            ..Settlement::default()
+        });
+    }
+    let active = core.active();
+    let charges = receipt.differences(core, &active, actual).filter(|_| active.is_known());
+    let mut charges = charges.ok_or(SettleError::Unavailable)?;
+    let screening = screen::buckets(core, store, caller, &active, &charges).await;
+    if screening.refusal.is_some() || screening.store_error.is_some() {
+        return Err(SettleError::Unavailable);
+    }
+    let step = ReceiptStep {
+        id: receipt.id,
+        action: ReceiptAction::Settle,
+        digest: digest(core, None, actual.cost, Some(actual.costs)),
+        windows_at: receipt.windows_at,
+        limits: core.receipt_limits(),
+    };
+    let outcome = take_once(core, store, &active, &mut charges, step).await;
+    let TakeOutcome::Store(taken) = &outcome else { return Err(SettleError::Unavailable) };
+    let is_settled = match taken.receipt {
+        Some(ReceiptOutcome::Applied) => {
+            charges.iter().for_each(|pending| pending.policy.metrics.reported(pending.charge.cost));
+            true
+        }
+        Some(ReceiptOutcome::Found(FoundReceipt { is_same: true, .. })) => true,
+        Some(ReceiptOutcome::Found(_)) => return Err(SettleError::OtherCosts),
+        _ => false,
+    };
+    let unknown_costs = receipt.unknown_costs(&active, actual.costs);
+    core.metrics().unknown_costs(unknown_costs.len());
+    Ok(Settlement {
+        is_settled,
+        verdict: Verdict::new(answer::per_limit(core, &charges, &outcome), 1, true),
+        unknown_costs,
+    })
+}
+
+/// The receipt is settled even if no limit is left to charge.
+async fn take_once<S: Store>(
+    core: &Core,
+    store: &S,
+    active: &ActivePolicies,
+    charges: &mut [PendingCharge<'_>],
+    step: ReceiptStep,
+) -> TakeOutcome {
+    if charges.is_empty() {
+        let alone =
+            Take { receipt: Some(Box::new(step)), edition: active.overrides.edition, ..Take::default() };
+        return store
+            .take(alone)
+            .await
+            .map_or_else(|error| TakeOutcome::StoreDown(error, None), TakeOutcome::Store);
+    }
+    let step = Arc::new(step);
+    charges.iter_mut().for_each(|pending| pending.receipt = Some(Arc::clone(&step)));
+    take::tokens(core, store, charges, None).await
+}

@@ -1,0 +1,176 @@
+//! Retries and settlements with real daemons: through a slow Redis, restarts, replicas and other regions.
+
+use crate::dev::free_base_port;
+use crate::support::client::{Answer, Api};
+use crate::support::cluster::{Cluster, Plan};
+use crate::support::daemon::{Daemon, Settings, binary};
+use crate::support::process::Process;
+use crate::support::redis::Redis;
+use crate::support::{eventually, hold};
+use serde_json::{Value, json};
+use std::process::Command;
+use std::time::Duration;
+
+const POLICIES: &str = "
+x-tokens: &tokens { match: [{ key: customer }], cost: tokens }
+policies:
+  - { <<: *tokens, name: strict, domain: strict, limit: { quota: 1000, per: quarter }, mode: strict, wait: 5s }
+  - { <<: *tokens, name: split, domain: split, limit: { quota: 1000, per: year }, mode: split }
+  - { <<: *tokens, name: log, domain: log, limit: { quota: 1000, per: day, algorithm: sliding_log }, mode: split }
+  - { <<: *tokens, name: brief, domain: brief, limit: { quota: 1000, per: 5s }, mode: split }
+";
+const DEADLINE: Duration = Duration::from_secs(30);
+
+fn request(domain: &str, id: &str, tokens: i64) -> Value {
+    json!({"domain": domain, "attributes": {"customer": "acme"}, "id": id, "costs": {"tokens": tokens}})
+}
+
+/// Repeats a request until it is neither unavailable nor short of a lease, which its id makes safe.
+async fn post(api: &Api, path: &str, body: &Value) -> Answer {
+    eventually(path, DEADLINE, || async {
+        let answer = api.post(path, body).await?;
+        hold(answer.status != 503 && !answer.text.contains("no_lease"), || answer.text.clone())
+            .map(|()| answer)
+    })
+    .await
+}
+
+async fn settle(api: &Api, check: &Answer, tokens: i64) -> Answer {
+    post(api, "/v1/settle", &json!({"receipt": check.json()["receipt"], "costs": {"tokens": tokens}})).await
+}
+
+async fn assert_left(api: &Api, domain: &str, left: u64) {
+    eventually(domain, DEADLINE, || async {
+        let answer = api.check(domain, &[("customer", "acme")], 0).await;
+        hold(answer.status == 200 && answer.remaining() == left, || format!("not {left}: {}", answer.text))
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_retry_is_safe_on_a_replica_and_after_a_restart() {
+    let redis = Redis::start().await;
+    let mut member = Daemon::start(Settings::alone(&redis.url(), POLICIES)).await;
+    let replica = Daemon::start(member.replica_settings()).await;
+    let mut admitted = Vec::new();
+    for domain in ["strict", "split", "log"] {
+        let first = post(&member.api(), "/v1/check", &request(domain, "a", 700)).await;
+        let retry = post(&replica.api(), "/v1/check", &request(domain, "a", 700)).await;
+        assert_eq!((first.status, retry.status), (200, 200), "{first:?} {retry:?}");
+        assert_eq!(first.json()["receipt"], retry.json()["receipt"]);
+        assert_left(&member.api(), domain, 300).await;
+        admitted.push((domain, first));
+    }
+    member.kill();
+    member.spawn();
+    member.ready().await;
+    for (domain, check) in admitted {
+        for daemon in [&replica, &member] {
+            assert_eq!(settle(&daemon.api().fresh(), &check, 250).await.json()["settled"], true, "{domain}");
+        }
+        assert_left(&member.api().fresh(), domain, 750).await;
+    }
+}
+
+#[tokio::test]
+async fn a_report_that_redis_answers_too_late_says_so_and_its_retry_counts_once() {
+    let redis = Redis::start().await;
+    let mut settings = Settings::alone(&redis.url(), POLICIES);
+    settings.env.push(("QUORATE_STORE__REDIS__TIMEOUT".into(), "200ms".into()));
+    let daemon = Daemon::start(settings).await;
+    assert_eq!(post(&daemon.api(), "/v1/report", &request("split", "a", 100)).await.status, 200);
+    redis.freeze();
+    let late = daemon.api().post("/v1/report", &request("split", "b", 300)).await.expect("an answer");
+    redis.thaw();
+    assert_eq!((late.status, &late.json()["outcome"]), (503, &json!("unknown")), "{late:?}");
+    assert_eq!(post(&daemon.api(), "/v1/report", &request("split", "b", 300)).await.status, 200);
+    assert_left(&daemon.api(), "split", 600).await;
+}
+
+#[tokio::test]
+async fn a_settlement_stays_in_the_window_of_its_check() {
+    let redis = Redis::start().await;
+    let daemon = Daemon::start(Settings::alone(&redis.url(), POLICIES)).await;
+    let (api, ask) = (daemon.api(), |id| request("brief", id, 900));
+    let admitted = |id| {
+        let (api, body) = (&api, ask(id));
+        eventually("a window with room", DEADLINE, move || {
+            let body = body.clone();
+            async move {
+                let answer = api.post("/v1/check", &body).await?;
+                hold(answer.status == 200, || answer.text.clone()).map(|()| answer)
+            }
+        })
+    };
+    let before = admitted("a").await;
+    admitted("b").await;
+    // The retry of the first request finds its receipt in the next window, too.
+    assert_eq!(post(&api, "/v1/check", &ask("a")).await.json()["receipt"], before.json()["receipt"]);
+    assert_eq!(settle(&api, &before, 0).await.json()["settled"], true);
+    assert_eq!(post(&api, "/v1/check", &ask("c")).await.status, 429);
+}
+
+#[tokio::test]
+async fn without_memory_for_receipts_requests_are_decided_and_say_so() {
+    let redis = Redis::start().await;
+    let settings =
+        Settings { more: "receipts: { memory_mib: 0 }\n".into(), ..Settings::alone(&redis.url(), POLICIES) };
+    let daemon = Daemon::start(settings).await;
+    let answer = post(&daemon.api(), "/v1/check", &request("split", "a", 400)).await.json();
+    assert_eq!(
+        (&answer["allowed"], &answer["remembered"], answer.get("receipt")),
+        (&json!(true), &json!(false), None)
+    );
+    assert_left(&daemon.api(), "split", 600).await;
+    let metrics = daemon.admin().get("/metrics").await.expect("an answer").text;
+    let counted = |line: &str| line.starts_with("quorate_receipts_not_kept_total") && line.ends_with(" 1");
+    assert!(metrics.lines().any(counted), "{metrics}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn what_a_settlement_frees_can_be_spent_in_another_region() {
+    let rtt = Duration::from_millis(80);
+    let cluster = Cluster::start(Plan { policies: POLICIES.to_owned(), rtt, ..Plan::default() }).await;
+    let (apis, check) = (cluster.apis(), request("strict", "a", 900));
+    // The twins all wait for the same lease.
+    let twins = futures::future::join_all((0..4).map(|_| post(&apis[1], "/v1/check", &check))).await;
+    assert!(twins.iter().any(|twin| twin.status == 200), "{twins:?}");
+    let admitted = post(&apis[1], "/v1/check", &check).await;
+    assert_eq!(settle(&apis[2], &admitted, 100).await.status, 421);
+    assert_eq!(settle(&apis[1], &admitted, 100).await.json()["settled"], true);
+    eventually("another region gets the rest", DEADLINE, || async {
+        let answer = apis[2].post("/v1/check", &request("strict", "b", 850)).await?;
+        hold(answer.status == 200, || answer.text)
+    })
+    .await;
+    assert_eq!(post(&apis[0], "/v1/check", &request("strict", "c", 51)).await.status, 429);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_commands_of_the_guide_work() {
+    let guide = include_str!("../../docs/metering.md");
+    let policies =
+        guide.split("```yaml\n").nth(1).and_then(|rest| rest.split("```").next()).expect("policies");
+    let (folder, base) = (tempfile::tempdir().expect("a temporary folder"), free_base_port());
+    let file = folder.path().join("llm.yaml");
+    std::fs::write(&file, policies).expect("the folder is writable");
+    let mut command = Command::new(binary());
+    command.args(["dev", "--base-port", &base.to_string(), "--policies"]).arg(&file);
+    let dev = Process::start("quorate-dev", folder.path(), &mut command);
+    eventually("dev is ready", DEADLINE, || async { hold(dev.log().contains("check --addr"), || dev.log()) })
+        .await;
+
+    let commands: Vec<_> = guide.lines().filter_map(|line| line.strip_prefix("$ ")).collect();
+    let script = commands.join("\n").replace("localhost:8000", &format!("127.0.0.1:{base}"));
+    let output =
+        Command::new("bash").args(["-ec", &script]).env("no_proxy", "*").output().expect("bash runs");
+    let answers = serde_json::Deserializer::from_slice(&output.stdout).into_iter::<Value>();
+    let answers: Vec<Value> = answers.collect::<Result<_, _>>().expect("JSON");
+    let left: Vec<_> = answers.iter().map(|answer| answer["limits"][1]["remaining"].as_i64()).collect();
+    let [check, retry, settled] = &answers[..] else { panic!("{output:?}") };
+    assert!(
+        check["allowed"] == true && retry["receipt"] == check["receipt"] && settled["settled"] == true,
+        "{answers:?}"
+    );
+    assert_eq!(left, [0, 0, 1_350].map(|more| Some(left[0].expect("a number") + more)), "{answers:?}");
+}
