@@ -4,7 +4,7 @@
 //! closes. Load it with any client, and read its CPU time from `/proc/PID/stat`.
 #![allow(clippy::disallowed_methods, reason = "tests and benchmarks measure with whatever clock they like")]
 
-use quorate::quota::amount::{Rate, Tokens};
+use quorate::quota::amount::{Rate, Scale, Tokens};
 use quorate::quota::limit::{TokenBucket, Unit};
 use quorate::quota::matching::{Request, RequestError};
 use quorate::quota::policy::Mode;
@@ -34,6 +34,7 @@ impl Decide for Always {
             limit: Some(limit.into()),
             exempt: false,
             shadow: false,
+            scale: Scale::Micro,
         };
         let sight = ObservedBucket {
             fits: true,
@@ -42,8 +43,9 @@ impl Decide for Always {
             cap: limit.burst(),
         };
         let descriptors = request.descriptors();
-        let limits = (0..descriptors)
-            .map(|i| LimitVerdict::token_bucket(terms, i, request.cost, sight, None, Reason::OverLimit));
+        let limits = (0..descriptors).map(|i| {
+            LimitVerdict::token_bucket(terms, i, Tokens::whole(request.cost), sight, None, Reason::OverLimit)
+        });
         Ok(Verdict::new(limits.collect(), descriptors, true))
     }
 }

@@ -81,6 +81,11 @@ impl World {
             calendar: None,
             gateway: None,
             cost: None,
+            plans: None,
+            keeps_usage: None,
+            scale: Default::default(),
+            takes_overrides: false,
+            counted_as: None,
         };
         let regions: Vec<RegionName> = ["a", "b", "c"].map(RegionName::from).to_vec();
         let mut ops =

@@ -59,6 +59,8 @@ policies:
       algorithm: fixed_window
     mode: strict
     reserve: 5%                  # of the quota
+    limit_override: regional     # global makes a limit that Envoy sends hold over all regions
+
   # A sliding quota: at most 5 in any 15 minutes. Each region counts its own share.
   - name: password-resets
     domain: auth
@@ -80,6 +82,18 @@ policies:
     limit: { quota: 1000000, per: hour }
     mode: strict
     charge: always               # a cost that does not fit becomes debt
+
+  # A quota that is sold in plans. `quorate customers` gives a customer a plan, or a limit of its own.
+  - name: tokens-month
+    domain: llm
+    match: [{ key: customer }]
+    customer_key: customer       # this value names a customer
+    cost: tokens
+    limit: { quota: 1000000, per: month }
+    plans:
+      pro: { quota: 50000000 }
+    usage: { keep: 40d }         # for `quorate usage`, until 40 days after the window
+    mode: strict
 
   # A concurrency limit: POST /v1/acquire, /v1/renew, /v1/release.
   - name: exports

@@ -77,6 +77,8 @@ peer_tls:
 # The bearer token for changes through `listen.admin`.
 # admin_token_file: /run/secrets/quorate-admin-token
 # admin_token: …
+# A token for customers, top-ups and usage, and nothing else.
+# back_office_token_file: /run/secrets/quorate-back-office-token
 
 # The public names under which `listen.admin` may be read without the token, such as [quorate.example.com].
 admin_hosts: []

@@ -141,6 +141,24 @@ bugs! {
     TwoSessions = "two-sessions",
     /// A standby takes over by itself on a store that can fail over.
     TakeoverOnOldPrimary = "takeover-on-old-primary",
+    /// A customer's limit is divided by a new layout while regions may still use the former one.
+    LayoutAtOnce = "layout-at-once",
+    /// A region gives every customer the reserve of the policy's own limit.
+    DefaultReserveForAll = "default-reserve-for-all",
+    /// A new anchor ends a customer's running window at once.
+    AnchorAtOnce = "anchor-at-once",
+    /// After a customer's limit is lowered, no region looks for what it holds above that.
+    ReductionNotSearched = "reduction-not-searched",
+    /// A top-up is added as often as it is sent.
+    TopUpRepeated = "top-up-repeated",
+    /// A region's report of usage replaces the other regions' counts.
+    UsageOfOneRegion = "usage-of-one-region",
+    /// A late report of usage replaces a newer one.
+    OldUsageAccepted = "old-usage-accepted",
+    /// A count is marked as reported although it has changed since it was read.
+    ChangedUsageMarked = "changed-usage-marked",
+    /// The store counts the usage of a retried request again.
+    RetryCountedAgain = "retry-counted-again",
 }
 
 impl std::fmt::Display for Bug {

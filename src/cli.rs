@@ -19,6 +19,7 @@ pub mod bucket;
 pub mod check;
 pub mod client;
 pub mod completions;
+pub mod customers;
 pub mod dev;
 pub mod import;
 pub mod man;
@@ -32,7 +33,9 @@ pub mod screen;
 pub mod serve;
 pub mod snapshot;
 pub mod status;
+mod table;
 pub mod top;
+pub mod usage;
 pub mod validate;
 
 pub use args::{Cli, Command};

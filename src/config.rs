@@ -4,6 +4,7 @@
 //! [`yaml`] builds a tree, and [`mod@env`] applies overrides to it. [`region`] and [`policies`] then read the
 //! tree with the helpers in [`decode`].
 
+pub mod customers;
 pub mod decode;
 pub mod env;
 pub mod envoy_ratelimit;
@@ -12,6 +13,7 @@ mod file;
 mod gateway;
 mod limits;
 pub mod log_filter;
+mod plans;
 pub mod policies;
 mod policy_set;
 pub mod print;
@@ -26,7 +28,7 @@ mod zones;
 
 pub use decode::ValueError;
 pub use error::{ConfigError, Diagnostic, Diagnostics, Mark};
-pub(crate) use file::read;
+pub(crate) use file::{read, to_text};
 pub use gateway::{Gateway, GatewaySource, RatelimitOptions, Xds, XdsTls};
 pub use region::{load, peer};
 pub use secrets::{Secret, admin_token, caller_tokens};

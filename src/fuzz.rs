@@ -7,10 +7,12 @@
 use crate::config;
 use crate::limiter::Decide;
 use crate::quota::amount::{Rate, Tokens};
+use crate::quota::customers::{Catalogue, Terms};
 use crate::quota::matching::{Matcher, Request, RequestError};
 use crate::quota::policy::{Policy, RegionName};
 use crate::quota::verdict::{LimitVerdict, ObservedBucket, Reason, Verdict};
 use crate::server::{grpc, http};
+use serde_json::{Value, json};
 use std::path::Path;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
@@ -66,6 +68,18 @@ pub fn ratelimit(data: &[u8]) {
     let ready = tokio::sync::watch::channel(true).1;
     let dialect = crate::server::ratelimit::Dialect::new(options, ready, Arc::default(), Arc::default());
     let _ = futures::executor::block_on(crate::server::ratelimit::json::decide(&dialect, &StubLimiter, data));
+}
+
+/// Reads a file of customers. Accepted limits must survive printing and parsing unchanged.
+pub fn customers(data: &[u8]) {
+    use config::customers::{patched, to_json};
+    let catalogue = Catalogue::of(EXAMPLES.0.iter().map(|policy| &**policy));
+    let read = |row: &Value| patched(("name", None), Terms::default(), row, &catalogue);
+    for row in crate::cli::customers::read_any(data) {
+        let Ok(terms) = read(&serde_json::from_str(&row).unwrap_or_default()) else { continue };
+        let limits: Value = terms.limits.iter().map(|(policy, own)| (&**policy, to_json(*own))).collect();
+        assert_eq!(read(&json!({ "limits": limits })).map(|again| again.limits), Ok(terms.limits));
+    }
 }
 
 /// Handles a length-prefixed `ShouldRateLimit` message.
@@ -130,11 +144,12 @@ mod tests {
     /// A fuzz target's name and entry point.
     type Target = (&'static str, fn(&[u8]));
 
-    const TARGETS: [Target; 9] = [
+    const TARGETS: [Target; 10] = [
         ("policies", policies),
         ("region", region),
         ("http", http),
         ("ratelimit", ratelimit),
+        ("customers", customers),
         ("grpc", grpc),
         ("authority", authority),
         ("peer", peer),
@@ -220,7 +235,7 @@ mod tests {
 
     #[test]
     fn a_valid_request_reaches_the_example_policies() {
-        assert_eq!(EXAMPLES.0.len(), 12);
+        assert_eq!(EXAMPLES.0.len(), 13);
         let good = br#"{"domain":"api","attributes":{"tenant":"7"}}"#;
         let answer = futures::executor::block_on(http::read_any(good, &StubLimiter));
         assert!([200, 429].contains(&answer.status().as_u16()));

@@ -55,5 +55,6 @@ mod session;
 mod spec;
 mod standby;
 mod sweep;
+mod usage;
 
 pub use run::{LeaseLoop, Progress};

@@ -16,7 +16,8 @@
 //!
 //! The steps pass along a list of `PendingCharge` (`charge.rs`), which `store_call.rs` converts for the
 //! store. [`permits`] renews and releases the permits that a request has acquired. [`calls`] adds named costs
-//! and ids to a request, and [`receipt`] settles its estimate.
+//! and ids to a request, and [`receipt`] settles its estimate. [`customers`] gives a bucket its customer's
+//! quota, and `usage.rs` counts what it uses.
 //!
 //! # Shared state
 //!
@@ -41,6 +42,7 @@ pub mod calls;
 mod charge;
 mod checked_first;
 pub mod cluster_time;
+pub mod customers;
 mod debts;
 mod decide;
 pub mod demand;
@@ -51,6 +53,7 @@ mod matching;
 pub mod meter;
 pub mod new_buckets;
 mod outlook;
+pub mod overrides;
 mod permit_token;
 pub mod permits;
 mod pool_view;
@@ -62,6 +65,7 @@ mod shadow;
 mod shared;
 mod store_call;
 mod take;
+mod usage;
 mod wait;
 
 pub use decide::{Decide, Limiter};

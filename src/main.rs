@@ -31,6 +31,8 @@ fn main() -> ExitCode {
         Command::Validate(args) => return cli::validate::run(&args),
         Command::Policies(args) => cli::policies::run(&args),
         Command::Bucket(args) => cli::bucket::run(&args),
+        Command::Customers(args) => cli::customers::run(&args),
+        Command::Usage(args) => cli::usage::run(&args),
         Command::Region(args) => cli::region::run(&args),
         Command::Snapshot(args) => cli::snapshot::run(&args),
         Command::Import(args) => cli::import::run(&args),

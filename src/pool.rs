@@ -17,6 +17,7 @@
 //! | `policies` | policy versions, and reserves while a change settles |
 //! | `windows`, `standing`, `resets`, `corrections`, `datasets`, `former_ttls` | the other components of the state |
 //! | `calendars`, `trail` | changes of time zone, and the audit trail |
+//! | `customers`, `layouts`, `usage` | customers, how their quotas are divided, and what they have used |
 //! | `allocate` | the answer to a lease request: rate, allotment or permits |
 //! | `legacy` | the rules that only older logs need |
 //! | `state` | lookups and updates that span several components |
@@ -36,10 +37,12 @@ mod clock;
 mod cluster_time;
 mod compression;
 mod corrections;
+mod customers;
 mod datasets;
 mod entry;
 mod formats;
 mod former_ttls;
+mod layouts;
 mod ledger;
 mod ledger_map;
 mod legacy;
@@ -54,6 +57,7 @@ mod restore;
 mod standing;
 mod state;
 mod trail;
+mod usage;
 mod windows;
 
 #[cfg(test)]
@@ -64,14 +68,18 @@ pub use clock::RaftClock;
 pub use cluster_time::ClockSample;
 pub use compression::compress;
 pub use corrections::Correction;
+pub use customers::{CUSTOMERS_MAX, CustomerEvent, CustomerEventKind, OVERRIDES_MAX, TOP_UPS_MAX};
 pub use entry::{
-    Ack, AddRegion, Applied, ChangeNote, ClockReport, Entry, FEATURE_LEVEL, FollowGateway,
-    FoundWithWitnesses, GatewayConfig, Join, LEASES_STAY, LeaseRequest, LendReserve, NameDataset, Op,
-    OpenWindow, PolicyOutcome, RateRequest, RegionId, RemoveRegion, RenewLiveness, ResetBucket, ResetNote,
-    ResetRefusal, SetBucket, SetPolicies, Stamp, StandingAsk, TakeReset, WindowLeaseRequest,
+    Ack, AddRegion, Applied, ChangeNote, ClockReport, CustomerChange, CustomerRefusal, Entry, FEATURE_LEVEL,
+    FollowGateway, FoundWithWitnesses, GatewayConfig, Join, LEASES_STAY, LeaseRequest, LendReserve,
+    NameDataset, Op, OpenWindow, PolicyOutcome, RateRequest, RegionId, RemoveRegion, RenewLiveness,
+    ResetBucket, ResetNote, ResetRefusal, Resize, SetBucket, SetCustomers, SetPolicies, Stamp, StandingAsk,
+    TakeReset, TopUp, UsageCount, UsageReport, WindowLeaseRequest,
 };
 pub use formats::{PoolV4, PoolV5, PoolV7, PoolV8, PoolV9};
 pub use ledger::Breach;
+pub use query::customers::NeededByCustomers;
+pub use usage::{USAGE_ROWS_MAX, Usage, UsageRow};
 
 pub use members::{Member, MemberPhase, NAMES_MAX, NODE_IDS, REGIONS_MAX};
 pub use policies::{POLICIES_MAX, PolicyView, VERSIONS_MAX};
@@ -93,8 +101,10 @@ use crate::quota::bucket::BucketId;
 use calendars::LateRegions;
 use cluster_time::Lead;
 use corrections::Corrections;
+use customers::Customers;
 use datasets::Datasets;
 use former_ttls::FormerTtls;
+use layouts::PolicyLayouts;
 use ledger_map::LedgerMap;
 use legacy::loans::Loans;
 use liveness::Lives;
@@ -137,6 +147,9 @@ pub struct Pool {
     liveness: Lives,
     standing: StandingAllotments,
     lead: Lead,
+    customers: Customers,
+    layouts: PolicyLayouts,
+    usage: Usage,
 }
 
 /// Reads a pool at an estimated Raft time, on behalf of a region.

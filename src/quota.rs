@@ -15,6 +15,7 @@
 //! | [`bucket`] | a region's token bucket |
 //! | [`counted`] | sliding windows, sliding logs and permits |
 //! | [`policy`] | policies, and how a limit is divided among regions |
+//! | [`customers`], [`usage`] | each customer's quota and windows, and the labels of counted usage |
 //! | [`redaction`] | keyed hashes of sensitive values |
 //! | [`matching`], [`verdict`], [`guarantee`] | a request's charges, its answer, and a policy's bounds |
 #![deny(clippy::float_arithmetic, clippy::arithmetic_side_effects, clippy::as_conversions)]
@@ -26,11 +27,13 @@ pub mod amount;
 pub mod bucket;
 pub mod calendar;
 pub mod counted;
+pub mod customers;
 pub mod guarantee;
 pub mod lease_times;
 pub mod limit;
 pub mod matching;
 pub mod policy;
 pub mod redaction;
+pub mod usage;
 pub mod verdict;
 pub mod zone;

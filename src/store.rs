@@ -19,15 +19,19 @@ mod receipt;
 pub mod redis;
 mod session;
 mod take;
+mod usage;
 
 pub use crate::quota::matching::CHARGES_MAX;
 pub use any::AnyStore;
 pub use claimant::{Claimant, Owner, TAKEOVER_AFTER};
 pub use interface::{RegionStore, Store, StoreError};
 pub use lease::{Install, Keep, Prepare, Prepared};
-pub use receipt::{FoundReceipt, ReceiptAction, ReceiptId, ReceiptLimits, ReceiptOutcome, ReceiptStep};
+pub use receipt::{
+    FoundReceipt, ReceiptAction, ReceiptId, ReceiptLimits, ReceiptOutcome, ReceiptStep, Receipts,
+};
 pub use session::{Session, SessionState, StoreHealth};
 pub use take::{
     AccountedCharges, Charge, ChargeOutcome, ChargeWindow, ChargedBucket, ChargedCount, CountCharge, Take,
     TakeCharge, Taken, TakenCharge,
 };
+pub use usage::{StoredCount, Unreported, UsageCharge, UsageCounts};

@@ -9,7 +9,7 @@ use quorate::config::policies;
 use quorate::limiter::active::{ActivePolicies, ActivePolicy};
 use quorate::limiter::new_buckets::NewBucketConfig;
 use quorate::limiter::{Core, Decide as _, Limiter};
-use quorate::quota::amount::{Micros, Tokens};
+use quorate::quota::amount::Micros;
 use quorate::quota::matching::{Descriptor, Request, Subject};
 use quorate::quota::policy::{Mode, RegionName};
 use quorate::server::{self, Listeners, Options, Server, listen};
@@ -225,7 +225,7 @@ async fn descriptors(case: Case, core: &Arc<Core>, store: AnyStore, decisions: u
         let tenant = if allowed { &tenants[n % TENANTS] } else { &tenants[0] };
         let entries = [("tenant", tenant.as_str())];
         let descriptors = [Descriptor { entries: &entries, cost: None, limit: None }];
-        let request = Request { domain, subject: Subject::Descriptors(&descriptors), cost: Tokens::whole(1) };
+        let request = Request { domain, subject: Subject::Descriptors(&descriptors), cost: 1 };
         let verdict = limiter.check(&request, None).await.expect("a good request");
         assert_eq!(verdict.allowed, allowed || n == 0);
         assert!(std::hint::black_box(verdict.header_fields()).is_some());
@@ -237,8 +237,7 @@ async fn attributes(limiter: &Limiter<AnyStore>, decisions: usize) {
     for tenant in tenants.iter().cycle().take(decisions) {
         let attributes =
             [("method", "GET"), ("path", "/v1/things"), ("plan", "gold"), ("tenant", tenant), ("user", "u1")];
-        let request =
-            Request { domain: "api", subject: Subject::Attributes(&attributes), cost: Tokens::whole(1) };
+        let request = Request { domain: "api", subject: Subject::Attributes(&attributes), cost: 1 };
         let verdict = limiter.check(&request, None).await.expect("a good request");
         assert!(verdict.allowed && verdict.limits.len() == 3);
         assert!(std::hint::black_box(verdict.header_fields()).is_some());

@@ -42,7 +42,7 @@ fn plan(core: &Core, domain: &str, tenant: &str, liveness: Liveness) -> Install 
         let lease = Lease { rate: Rate::per_second(1), end: LeaseEnd::WithLiveness(liveness), ..lease };
         return Install { bucket, shape: policy.shape, initial: Initial::Full, lease, permits: None };
     };
-    let current = core.time().current_window(period, None).expect("the time is known");
+    let current = core.time().current_window(|now| Some(period.window_at(now))).expect("the time is known");
     Install {
         bucket: window_bucket(bucket, period, current.window.start),
         shape: policy.shape_in(current.window),
@@ -55,7 +55,7 @@ fn plan(core: &Core, domain: &str, tenant: &str, liveness: Liveness) -> Install 
 /// The policy and the bucket of a tenant.
 fn matched(core: &Core, domain: &str, tenant: &str) -> (u32, BucketId) {
     let attributes = [("tenant", tenant)];
-    let request = Request { domain, subject: Subject::Attributes(&attributes), cost: Tokens::whole(1) };
+    let request = Request { domain, subject: Subject::Attributes(&attributes), cost: 1 };
     let charge = core.active().matcher.charges(&request).expect("a good request").charges[0];
     (charge.policy().expect("a policy"), charge.bucket)
 }

@@ -42,6 +42,10 @@ impl Regions {
             "policies: [{{ name: p, domain: {DOMAIN}, match: [{{ key: tenant }}], mode: {mode}, \
              limit: {{ rate: {RATE}/s, burst: {BURST} }}, on_store_failure: deny }}]"
         );
+        Self::with_policies(policies, more).await
+    }
+
+    pub async fn with_policies(policies: String, more: &str) -> Self {
         let env = vec![("QUORATE_LOG".to_owned(), "info".to_owned())];
         let cluster = Cluster::start_with(Plan { policies, rtt: RTT, env, ..Plan::default() }, more).await;
         for redis in &cluster.redis {

@@ -5,11 +5,13 @@
 //! | none, or `-- decisions [TENANTS]` | `strict`, `split` and limitador side by side | four minutes |
 //! | `-- idle [TENANTS]` | what a million idle leases cost | up to ten minutes |
 //! | `-- faults [FAULT]` | how soon tenants are served after losing a region or its data | a minute |
+//! | `-- customers [CUSTOMERS]` | a million customers and their usage | a quarter of an hour |
 //!
 //! `DAEMON_BINARY` names another build of the daemon, and `LIMITADOR_BINARY` limitador's server.
 #![allow(clippy::disallowed_methods, reason = "tests and benchmarks measure with whatever clock they like")]
 
 mod cluster;
+mod customers;
 mod decisions;
 mod faults;
 mod idle;
@@ -37,7 +39,11 @@ async fn main() -> anyhow::Result<()> {
         ["idle", tenants] => idle::compare(number(tenants)?).await,
         ["faults"] => faults::measure(Fault::value_variants()).await,
         ["faults", name] => faults::measure(&[fault(name)?]).await,
-        _ => bail!("want nothing, `decisions [TENANTS]`, `idle [TENANTS]` or `faults [FAULT]`"),
+        ["customers"] => customers::measure(1_000_000).await,
+        ["customers", customers] => customers::measure(number(customers)?).await,
+        _ => bail!(
+            "want nothing, `decisions [TENANTS]`, `idle [TENANTS]`, `faults [FAULT]` or `customers [CUSTOMERS]`"
+        ),
     }
     Ok(())
 }

@@ -6,7 +6,7 @@
 //! | layer | modules |
 //! | --- | --- |
 //! | entry points | `command`, `campaign`, `run`, `replay` |
-//! | tasks of a run | `callers`, `faults`, `liveness`, `everyday`, `steady` |
+//! | tasks of a run | `callers`, `faults`, `liveness`, `everyday`, `steady`, `customers` |
 //! | shared state | `world`, `setup`, `options` |
 //! | observers | `checks`, `outcome`, `violation` |
 //! | cluster | `region`, `replica`, `standby`, `daemon`, `store`, `consensus`, `raft`, `openraft` |
@@ -17,6 +17,7 @@ pub mod campaign;
 mod checks;
 pub mod command;
 mod consensus;
+mod customers;
 mod daemon;
 mod everyday;
 mod faults;

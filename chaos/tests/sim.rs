@@ -111,6 +111,16 @@ fn held_permits_never_exceed_the_limit() {
 }
 
 #[test]
+fn each_customer_keeps_its_bound_and_is_billed_what_it_used() {
+    let options = Options { customers: true, ..Options::default() };
+    run_fresh_seeds(25, options, |seeds, counts| counts.windows > seeds && counts.bills > seeds / 4);
+    run_fresh_seeds(10, Options { replicas: true, ..options }, |seeds, counts| {
+        counts.replica_spends > 5 * seeds
+    });
+    run_fresh_seeds(10, Options { members: true, ..options }, |seeds, counts| counts.windows > seeds);
+}
+
+#[test]
 fn a_reset_adds_at_most_one_burst() {
     let options = Options { resets: true, ..Options::default() };
     run_fresh_seeds(25, options, |seeds, counts| counts.resets > seeds / 4);

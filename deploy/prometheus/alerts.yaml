@@ -250,6 +250,21 @@ groups:
           summary: "{{ $labels.region }}: {{ $value | humanize }} descriptors a second of domain {{ $labels.domain }} match no policy"
           description: They are answered by `unmatched`, which lets them through unless it is set.
           runbook_url: docs/runbooks.md#quorateunmatched
+      - alert: QuorateUsageLost
+        expr: max by (job) (increase(quorate_usage_dropped_total[1h])) > 0
+        labels: { severity: page }
+        annotations:
+          summary: Counts of usage were refused or dropped early
+          description: Invoices will lack them. Export what is there.
+          runbook_url: docs/runbooks.md#quorateusagelost
+      - alert: QuorateUsageLags
+        expr: max by (job, region) (quorate_usage_backlog_seconds) > 300
+        for: 15m
+        labels: { severity: ticket }
+        annotations:
+          summary: "{{ $labels.region }}: counts of usage wait {{ $value | humanizeDuration }} for a report"
+          description: If its Redis loses its data, that much usage is lost.
+          runbook_url: docs/runbooks.md#quorateusagelags
       - alert: QuorateGatewayFailing
         expr: max by (job, region) (quorate_gateway_failing) > 0
         for: 5m

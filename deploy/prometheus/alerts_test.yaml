@@ -383,6 +383,32 @@ tests:
               description: "They are answered by `unmatched`, which lets them through unless it is set."
               runbook_url: "docs/runbooks.md#quorateunmatched"
 
+  - name: usage that is dropped, or waits for a report
+    interval: 1m
+    input_series:
+      - { series: 'quorate_usage_dropped_total{job="quorate",region="us-east"}', values: "0x10 7x100" }
+      - { series: 'quorate_usage_backlog_seconds{job="quorate",region="us-east"}', values: "600x110" }
+      - { series: 'quorate_usage_backlog_seconds{job="quorate",region="eu-west"}', values: "30x110" }
+    alert_rule_test:
+      - { alertname: QuorateUsageLost, eval_time: 10m, exp_alerts: [] }
+      - alertname: QuorateUsageLost
+        eval_time: 12m
+        exp_alerts:
+          - exp_labels: { severity: page, job: quorate }
+            exp_annotations:
+              summary: "Counts of usage were refused or dropped early"
+              description: "Invoices will lack them. Export what is there."
+              runbook_url: "docs/runbooks.md#quorateusagelost"
+      - { alertname: QuorateUsageLags, eval_time: 14m, exp_alerts: [] }
+      - alertname: QuorateUsageLags
+        eval_time: 16m
+        exp_alerts:
+          - exp_labels: { severity: ticket, job: quorate, region: us-east }
+            exp_annotations:
+              summary: "us-east: counts of usage wait 10m 0s for a report"
+              description: "If its Redis loses its data, that much usage is lost."
+              runbook_url: "docs/runbooks.md#quorateusagelags"
+
   - name: a change of policies that a region does not acknowledge
     interval: 5s
     input_series:

@@ -2,8 +2,8 @@
 
 use super::out::EXIT_ERROR;
 use super::{
-    bench, bucket, check, completions, dev, import, man, policies, ratelimit, region, schema, serve,
-    snapshot, status, top, validate,
+    bench, bucket, check, completions, customers, dev, import, man, policies, ratelimit, region, schema,
+    serve, snapshot, status, top, usage, validate,
 };
 use clap::error::ErrorKind;
 use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
@@ -38,8 +38,12 @@ pub enum Command {
     Validate(validate::Args),
     /// Show or change the policies of a running cluster
     Policies(policies::Args),
-    /// Show a bucket, refill it, or set its remaining tokens
+    /// Show a bucket, refill it, top it up, or set its remaining tokens
     Bucket(bucket::Args),
+    /// Show, change or import customers: their plans, limits and anchors
+    Customers(customers::Args),
+    /// List or export what customers have used
+    Usage(usage::Args),
     /// Show or change which regions are in the cluster, and which of them vote
     Region(region::Args),
     /// Save the pool to a file, or restore from one after losing a majority of the regions

@@ -1,14 +1,15 @@
-//! `quorate bucket`: shows, resets or sets one bucket in every region.
+//! `quorate bucket`: shows, resets, tops up or sets one bucket in every region.
 
-use super::client;
+use super::client::{self, Admin};
 use crate::quota::amount::Tokens;
-use crate::server::state::{BucketReset, BucketView};
-use anyhow::{Context as _, bail};
-use serde_json::json;
+use crate::server::state::{BucketReset, BucketView, ToppedUp};
+use reqwest::{Method, RequestBuilder};
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
 use std::fmt::Write as _;
 use std::process::ExitCode;
 
-/// Show a bucket, refill it, or set its remaining tokens.
+/// Show a bucket, refill it, top it up, or set its remaining tokens.
 #[derive(Debug, clap::Args)]
 pub struct Args {
     /// The subcommand.
@@ -38,6 +39,24 @@ pub enum Action {
         bucket: BucketSelector,
         /// The reason, for the logs
         #[arg(long, value_name = "TEXT")]
+        reason: String,
+        /// Print JSON
+        #[arg(long)]
+        json: bool,
+    },
+    /// Raise a customer's quota in the running window, once for each id
+    Add {
+        /// The bucket.
+        #[command(flatten)]
+        bucket: BucketSelector,
+        /// The whole tokens to add
+        #[arg(long, value_name = "N")]
+        amount: u64,
+        /// Makes a repeat add nothing, such as the number of an invoice
+        #[arg(long, value_name = "TEXT")]
+        id: String,
+        /// The reason, for the audit trail
+        #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
         reason: String,
         /// Print JSON
         #[arg(long)]
@@ -76,76 +95,63 @@ pub struct BucketSelector {
 /// # Errors
 /// The arguments are invalid, or the daemon is unreachable or refuses.
 pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
-    let base = args.admin.endpoint.base()?;
+    let admin = args.admin.connect()?;
     client::runtime()?.block_on(async {
         match &args.action {
             Action::Show { bucket, json } => {
-                let request = args.admin.endpoint.http()?.get(bucket.url(&base, "")?);
-                let text = send(&base, args.admin.authorize(request)?).await?;
-                let view: BucketView =
-                    serde_json::from_str(&text).with_context(|| unexpected_response(&base))?;
-                if *json { outln!("{text}") } else { out!("{}", view_text(&view)) }
+                print(&admin, bucket.request(&admin, "", None)?, *json, view_text).await
             }
             Action::Reset { bucket, reason, json } => {
-                let body = json!({ "reason": reason });
-                change(args, bucket.url(&base, "/reset")?, &base, body, *json).await?;
+                let request = bucket.request(&admin, "/reset", Some(json!({ "reason": reason })))?;
+                print(&admin, request, *json, reset_text).await
+            }
+            Action::Add { bucket, amount, id, reason, json } => {
+                let request = bucket.request(
+                    &admin,
+                    "/add",
+                    Some(json!({ "amount": amount, "id": id, "reason": reason })),
+                )?;
+                print(&admin, request, *json, added_text).await
             }
             Action::Set { bucket, left, reason, json } => {
-                let body = json!({ "left": left, "reason": reason });
-                change(args, bucket.url(&base, "/set")?, &base, body, *json).await?;
+                let request =
+                    bucket.request(&admin, "/set", Some(json!({ "left": left, "reason": reason })))?;
+                print(&admin, request, *json, reset_text).await
             }
         }
-        Ok(ExitCode::SUCCESS)
     })
 }
 
-async fn change(
-    args: &Args,
-    url: reqwest::Url,
-    base: &str,
-    body: serde_json::Value,
+async fn print<T: DeserializeOwned>(
+    admin: &Admin,
+    request: RequestBuilder,
     json: bool,
-) -> anyhow::Result<()> {
-    let request = client::with_operator(args.admin.endpoint.http()?.post(url), None);
-    let request = request.header("content-type", "application/json").body(body.to_string());
-    let text = send(base, args.admin.authorize(request)?).await?;
-    let reset: BucketReset = serde_json::from_str(&text).with_context(|| unexpected_response(base))?;
+    describe: fn(&T) -> String,
+) -> anyhow::Result<ExitCode> {
+    let (text, answer) = admin.send(request).await?;
     if json {
         outln!("{text}")
     } else {
-        out!("{}", reset_text(&reset))
+        out!("{}", describe(&answer))
     }
-    Ok(())
+    Ok(ExitCode::SUCCESS)
 }
 
 impl BucketSelector {
-    fn url(&self, base: &str, action: &str) -> anyhow::Result<reqwest::Url> {
-        let mut url = reqwest::Url::parse(base).with_context(|| format!("--admin {base}: not a URL"))?;
-        let path = format!("v1/buckets/{}{action}", client::segment(&self.policy));
-        url.set_path(&format!("{}/{path}", url.path().trim_end_matches('/')));
-        for pair in &self.values {
-            let Some((key, value)) = pair.split_once('=') else {
-                bail!("`{pair}`: want KEY=VALUE, such as tenant=42");
-            };
-            url.query_pairs_mut().append_pair(key, value);
-        }
-        Ok(url)
+    /// Reads the bucket, or posts a `body` to its `action`.
+    fn request(&self, admin: &Admin, action: &str, body: Option<Value>) -> anyhow::Result<RequestBuilder> {
+        let (path, values) =
+            (format!("buckets/{}{action}", client::segment(&self.policy)), client::pairs(&self.values)?);
+        Ok(match body {
+            None => admin.request(Method::GET, &path, &values),
+            Some(body) => client::with_json(admin.request(Method::POST, &path, &values), &body),
+        })
     }
 }
 
-/// Sends a request and returns the body of a successful response.
-async fn send(base: &str, request: reqwest::RequestBuilder) -> anyhow::Result<String> {
-    let answer = request.send().await.map_err(|error| client::no_answer(base, &error))?;
-    let status = answer.status();
-    let text = answer.text().await.with_context(|| format!("the answer of {base} broke off"))?;
-    if !status.is_success() {
-        bail!("{base} refused ({status}): {}", client::detail(&text));
-    }
-    Ok(text)
-}
-
-fn unexpected_response(base: &str) -> String {
-    format!("{base} did not answer with a bucket")
+fn added_text(ToppedUp { policy, bucket, limit, end }: &ToppedUp) -> String {
+    let until = end.as_ref().map(|end| format!(" until {end}")).unwrap_or_default();
+    format!("bucket {bucket} of {policy} has a quota of {limit}{until}\n")
 }
 
 fn view_text(view: &BucketView) -> String {
@@ -222,13 +228,18 @@ mod tests {
     fn urls_carry_any_name_and_value() {
         let bucket =
             BucketSelector { policy: "a/b c".into(), values: vec!["tenant=x&y=z".into(), "op=é".into()] };
-        let url = bucket.url("http://127.0.0.1:8083", "/reset").unwrap();
+        let endpoint = client::Endpoint { admin: "8083".into(), ca: None };
+        let _ = rustls::crypto::ring::default_provider().install_default();
+        let admin = client::AdminArgs { endpoint, token_file: None }.connect().unwrap();
+        let request = bucket.request(&admin, "/reset", None).unwrap().build().unwrap();
         assert_eq!(
-            url.as_str(),
+            request.url().as_str(),
             "http://127.0.0.1:8083/v1/buckets/a%2Fb%20c/reset?tenant=x%26y%3Dz&op=%C3%A9"
         );
         assert!(
-            BucketSelector { policy: "p".into(), values: vec!["tenant".into()] }.url("http://h", "").is_err()
+            BucketSelector { policy: "p".into(), values: vec!["tenant".into()] }
+                .request(&admin, "", None)
+                .is_err()
         );
     }
 

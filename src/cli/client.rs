@@ -3,6 +3,7 @@
 use crate::config::ConfigError;
 use crate::server::admin::OPERATOR_HEADER;
 use anyhow::{Context as _, bail};
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
@@ -95,6 +96,96 @@ impl AdminArgs {
     pub fn authorize(&self, request: reqwest::RequestBuilder) -> anyhow::Result<reqwest::RequestBuilder> {
         with_token(request, self.token_file.as_deref())
     }
+
+    /// # Errors
+    /// The flags are invalid.
+    pub fn connect(&self) -> anyhow::Result<Admin> {
+        let token = self.token_file.as_deref().map(crate::config::read).transpose()?;
+        Ok(Admin { base: self.endpoint.base()?, http: self.endpoint.http()?, token })
+    }
+}
+
+/// A client of one admin listener.
+pub struct Admin {
+    base: String,
+    http: reqwest::Client,
+    token: Option<String>,
+}
+
+impl Admin {
+    /// A request for `path`, which names the operator and has the token.
+    pub fn request(
+        &self,
+        method: reqwest::Method,
+        path: &str,
+        query: &[(&str, &str)],
+    ) -> reqwest::RequestBuilder {
+        let query = url::form_urlencoded::Serializer::new(String::new()).extend_pairs(query).finish();
+        let url = format!("{}/v1/{path}{}{query}", self.base, if query.is_empty() { "" } else { "?" });
+        let request = with_operator(self.http.request(method, url), None);
+        self.token.iter().fold(request, |request, token| request.bearer_auth(token.trim()))
+    }
+
+    /// # Errors
+    /// The daemon does not answer.
+    pub async fn answer(&self, request: reqwest::RequestBuilder) -> anyhow::Result<reqwest::Response> {
+        request.send().await.map_err(|error| no_answer(&self.base, &error))
+    }
+
+    /// # Errors
+    /// The daemon has refused.
+    pub async fn accepted(&self, answer: reqwest::Response) -> anyhow::Result<reqwest::Response> {
+        let status = answer.status();
+        if !status.is_success() {
+            bail!("{} refused ({status}): {}", self.base, detail(&answer.text().await.unwrap_or_default()));
+        }
+        Ok(answer)
+    }
+
+    /// The body of a successful `answer`, as it is and parsed.
+    ///
+    /// # Errors
+    /// The daemon has refused, or the answer is something else.
+    pub async fn read<T: DeserializeOwned>(&self, answer: reqwest::Response) -> anyhow::Result<(String, T)> {
+        let text = self
+            .accepted(answer)
+            .await?
+            .text()
+            .await
+            .with_context(|| format!("the answer of {} broke off", self.base))?;
+        let parsed = serde_json::from_str(&text)
+            .with_context(|| format!("{} is no admin listener of this version", self.base))?;
+        Ok((text, parsed))
+    }
+
+    /// [`Self::answer`], then [`Self::read`].
+    ///
+    /// # Errors
+    /// Theirs.
+    pub async fn send<T: DeserializeOwned>(
+        &self,
+        request: reqwest::RequestBuilder,
+    ) -> anyhow::Result<(String, T)> {
+        self.read(self.answer(request).await?).await
+    }
+}
+
+/// Adds a JSON body to a request.
+pub fn with_json(request: reqwest::RequestBuilder, body: &Value) -> reqwest::RequestBuilder {
+    request.header("content-type", "application/json").body(body.to_string())
+}
+
+/// Splits arguments of the form `KEY=VALUE`.
+///
+/// # Errors
+/// One has no `=`.
+pub fn pairs(arguments: &[String]) -> anyhow::Result<Vec<(&str, &str)>> {
+    arguments
+        .iter()
+        .map(|pair| {
+            pair.split_once('=').with_context(|| format!("`{pair}`: want KEY=VALUE, such as tenant=42"))
+        })
+        .collect()
 }
 
 /// Adds the bearer token in `file`, if any, to a request.

@@ -372,6 +372,7 @@ fn config(args: &Args, me: u16, regions: Vec<Peer>, store: StoreConfig, data_dir
         peer_tls: None,
         admin_token: None,
         admin_token_file: None,
+        back_office_token_file: None,
         admin_tls: None,
         admin_hosts: std::collections::BTreeSet::new(),
         caller_tls: None,

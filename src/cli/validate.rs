@@ -3,6 +3,7 @@
 
 mod caveats;
 mod counted;
+mod customers;
 mod numbers;
 mod quota;
 mod token_bucket;
@@ -351,8 +352,11 @@ fn guarantee_json(policy: &Policy, topology: &Topology) -> Json {
     token_bucket::to_json(policy, &guarantee)
 }
 
-/// A policy's guarantee as text.
 fn policy_text(policy: &Policy, topology: &Topology) -> String {
+    guarantee_text(policy, topology) + &customers::describe(policy)
+}
+
+fn guarantee_text(policy: &Policy, topology: &Topology) -> String {
     let mut text = String::new();
     let regions = topology.regions_of(policy);
     if let Some(guarantee) = CountedGuarantee::of(policy, &regions) {

@@ -4,7 +4,7 @@ use super::decode::{self, Mapping, ValueError, choice};
 use super::error::{Diagnostics, Mark, excerpt, one_of};
 use super::yaml::YamlNode;
 use super::zones;
-use crate::quota::amount::{Micros, TOKENS_MAX};
+use crate::quota::amount::{Micros, QUOTA_MAX, TOKENS_MAX};
 use crate::quota::lease_times::LEASED_TTL_MAX;
 use crate::quota::limit::{
     Algorithm, Concurrent, LENGTH_MAX_S, LOG_QUOTA_MAX, Limit, PERMITS_MAX, Period, Quota, TTL_DEFAULT,
@@ -102,7 +102,7 @@ fn mode_conflict(limit: &Limit, mode: Mode) -> Option<(String, String)> {
     Some((problem, format!("the nearest that can be kept: {hint}")))
 }
 
-fn token_bucket(fields: &Mapping<'_>, errors: &mut Diagnostics) -> Option<TokenBucket> {
+pub(super) fn token_bucket(fields: &Mapping<'_>, errors: &mut Diagnostics) -> Option<TokenBucket> {
     fields.require("rate", "add a rate, such as `rate: 1000/s`", errors)?;
     let rate = fields.read("rate", errors, decode::rate);
     let burst = fields.read_or("burst", None, errors, |text| decode::whole(text, tokens_max()).map(Some));
@@ -127,7 +127,7 @@ fn token_bucket(fields: &Mapping<'_>, errors: &mut Diagnostics) -> Option<TokenB
 fn quota(fields: &Mapping<'_>, errors: &mut Diagnostics) -> Option<Quota> {
     let quota = fields
         .require("quota", "add what a window has, such as `quota: 1000`", errors)
-        .and_then(|_| fields.read("quota", errors, |text| decode::whole(text, tokens_max())));
+        .and_then(|_| fields.read("quota", errors, |text| decode::whole(text, QUOTA_MAX.unsigned_abs())));
     let hint = "add what the quota is for: `per: month`, or a length such as `per: 15m`";
     let per = fields.require("per", hint, errors).and_then(|_| fields.read("per", errors, period));
     let algorithm = fields.read_or("algorithm", Algorithm::FixedWindow, errors, |text| {
@@ -152,10 +152,17 @@ fn check_algorithm(quota: &Quota, quota_mark: &Mark, per_mark: &Mark, errors: &m
         errors.push(quota_mark, problem, hint);
         return false;
     }
+    if quota.algorithm == Algorithm::SlidingWindow && quota.quota > tokens_max() {
+        let hint = format!(
+            "at most {TOKENS_MAX} are possible; the nearest that can be more: `algorithm: fixed_window`"
+        );
+        errors.push(quota_mark, format!("`algorithm: {name}` cannot count a quota of {}", quota.quota), hint);
+        return false;
+    }
     let length = match quota.per {
         Period::Calendar(Unit::Month) => "30d",
         Period::Calendar(Unit::Quarter) => "90d",
-        Period::Calendar(Unit::Year) => "365d",
+        Period::Calendar(Unit::Year) | Period::Never => "365d",
         Period::Calendar(_) | Period::Length { .. } => return true,
     };
     if quota.algorithm == Algorithm::FixedWindow {
@@ -187,6 +194,9 @@ fn period(text: &str) -> Result<Period, ValueError> {
     let named = Unit::ALL.into_iter().find(|unit| unit.name() == text);
     if let Some(unit) = named {
         return Ok(Period::Calendar(unit));
+    }
+    if text == "never" {
+        return Ok(Period::Never);
     }
     let names = Unit::ALL.map(Unit::name);
     let form =
@@ -281,9 +291,14 @@ mod tests {
     fn invalid_limits_are_rejected_with_the_nearest_alternative() {
         for (text, mode, error) in [
             (
-                "{ quota: 4294967297, per: day }",
+                "{ quota: 1000000000000001, per: day }",
                 Mode::Split,
-                "f:1:10: `limit.quota` is too large: `4294967297`; write a whole number from 0 to 4294967296",
+                "f:1:10: `limit.quota` is too large: `1000000000000001`; write a whole number from 0 to 1000000000000000",
+            ),
+            (
+                "{ quota: 4294967297, per: day, algorithm: sliding_window }",
+                Mode::Split,
+                "f:1:3: `algorithm: sliding_window` cannot count a quota of 4294967297; at most 4294967296 are possible; the nearest that can be more: `algorithm: fixed_window`",
             ),
             (
                 "{ quota: 5 }",

@@ -4,7 +4,7 @@ use super::decode::{self, KEY_BYTES_MAX, Mapping, ValueError, choice};
 use super::error::{ConfigError, Diagnostics, Mark, did_you_mean, excerpt};
 use super::settings::REGIONS_MAX;
 use super::yaml::{self, Value, YamlNode};
-use super::{file, limits};
+use super::{file, limits, plans};
 use crate::quota::amount::Micros;
 use crate::quota::limit::Limit;
 use crate::quota::matching::{DOMAIN_BYTES_MAX, ENTRIES_MAX};
@@ -29,8 +29,11 @@ pub const KEYS: &[&str] = &[
     "name",
     "domain",
     "match",
+    "customer_key",
     "cost",
     "limit",
+    "plans",
+    "usage",
     "unlimited",
     "exempt",
     "mode",
@@ -41,12 +44,16 @@ pub const KEYS: &[&str] = &[
     "wait",
     "on_store_failure",
     "shadow",
+    "limit_override",
 ];
 const MATCH: &[&str] = &["key", "value", "network", "shared"];
 /// Keys that are valid only in a policy with a limit.
 const LIMIT_ONLY_KEYS: &[&str] = &[
+    "customer_key",
     "cost",
     "limit",
+    "plans",
+    "usage",
     "mode",
     "max_overshoot",
     "reserve",
@@ -55,6 +62,7 @@ const LIMIT_ONLY_KEYS: &[&str] = &[
     "wait",
     "on_store_failure",
     "shadow",
+    "limit_override",
 ];
 
 const NAME_BYTES_MAX: usize = 128;
@@ -152,7 +160,11 @@ impl PolicyReader<'_> {
                 None
             }
         };
-        Some(Policy { name: name?, domain: domain?, matches: matches?, ..policy? })
+        let policy = Policy { name: name?, domain: domain?, matches: matches?, ..policy? };
+        match policy.limit {
+            Limit::Unlimited | Limit::Exempt => Some(policy),
+            _ => plans::read(&fields, policy, self.errors),
+        }
     }
 
     /// Reads a policy that has the key `instead` in place of a limit. The caller fills in name, domain and
@@ -190,6 +202,9 @@ impl PolicyReader<'_> {
         let wait = self.wait(fields, mode);
         let on_store_failure = self.on_store_failure(fields, limit.as_ref(), mode);
         let shadow = fields.read_or("shadow", false, self.errors, decode::boolean);
+        let takes_overrides = fields.read_or("limit_override", false, self.errors, |text| {
+            choice(text, &[("regional", false), ("global", true)])
+        });
         Some(Policy {
             reserve: reserve?,
             weights: weights?,
@@ -197,6 +212,7 @@ impl PolicyReader<'_> {
             wait: wait?,
             on_store_failure: on_store_failure?,
             shadow: shadow?,
+            takes_overrides: takes_overrides?,
             ..default_policy(limit?, mode?)
         })
     }
@@ -443,11 +459,16 @@ pub(super) fn default_policy(limit: Limit, mode: Mode) -> Policy {
         calendar: None,
         gateway: None,
         cost: None,
+        plans: None,
+        keeps_usage: None,
+        scale: Default::default(),
+        takes_overrides: false,
+        counted_as: None,
     }
 }
 
 /// Restricts the characters, because the name appears in headers and metric labels.
-fn policy_name(text: &str) -> Result<Arc<str>, ValueError> {
+pub(super) fn policy_name(text: &str) -> Result<Arc<str>, ValueError> {
     let fits = (1..=NAME_BYTES_MAX).contains(&text.len())
         && text.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_./:".contains(&b));
     let hint = format!("use 1 to {NAME_BYTES_MAX} letters, digits and `-_./:`");

@@ -7,7 +7,7 @@
 use super::decode::{format_duration, format_percent};
 use super::policies::WAIT_DEFAULT;
 use crate::quota::amount::Micros;
-use crate::quota::limit::{Algorithm, Concurrent, Limit, Quota, TokenBucket, Unit};
+use crate::quota::limit::{Algorithm, Amount, Concurrent, Limit, Quota, TokenBucket, Unit};
 use crate::quota::policy::{Charging, KeyMatch, Mode, OnStoreFailure, Policy, Reserve, ValueMatch};
 use std::fmt::{self, Display, Formatter, Write};
 
@@ -111,8 +111,18 @@ fn push_limit_fields(policy: &Policy, limit: String, fields: &mut Vec<(&'static 
         Some(zone) => format!("{}, time_zone: {} }}", limit.trim_end_matches(" }"), Quoted(zone)),
         None => limit,
     };
+    fields.extend(policy.customer_key().map(|key| ("customer_key", Quoted(key).to_string())));
     fields.extend(policy.cost.as_ref().map(|name| ("cost", Quoted(name).to_string())));
     fields.push(("limit", limit));
+    if let Some(plans) = policy.plans.as_ref().filter(|plans| !plans.amounts.is_empty()) {
+        let plans: Vec<String> =
+            plans.amounts.iter().map(|(plan, own)| format!("{}: {}", Quoted(plan), amount(*own))).collect();
+        fields.push(("plans", format!("{{ {} }}", plans.join(", "))));
+    }
+    if let Some(hours) = policy.keeps_usage.map(|keep| keep.ceil_seconds() / 3_600) {
+        let keep = if hours % 24 == 0 { format!("{}d", hours / 24) } else { format!("{hours}h") };
+        fields.push(("usage", format!("{{ keep: {keep} }}")));
+    }
     fields.push(("mode", policy.mode.name().to_owned()));
     if let Mode::Approximate { max_overshoot } = policy.mode {
         fields.push(("max_overshoot", format_percent(max_overshoot)));
@@ -144,9 +154,22 @@ fn push_limit_fields(policy: &Policy, limit: String, fields: &mut Vec<(&'static 
     if policy.shadow {
         fields.push(("shadow", "true".to_owned()));
     }
+    if policy.takes_overrides {
+        fields.push(("limit_override", "global".to_owned()));
+    }
 }
 
-fn rate(bucket: TokenBucket) -> String {
+fn amount(amount: Amount) -> String {
+    match amount {
+        Amount::Quota(quota) => format!("{{ quota: {quota} }}"),
+        Amount::Rate(bucket) => format!("{{ rate: {}, burst: {} }}", rate(bucket), bucket.burst),
+        Amount::Permits(permits) => format!("{{ concurrent: {permits} }}"),
+    }
+}
+
+/// A token bucket's `rate`.
+#[must_use]
+pub fn rate(bucket: TokenBucket) -> String {
     let (amount, unit) = match bucket.per {
         Unit::Second => (bucket.amount, "s"),
         Unit::Minute => (bucket.amount, "m"),

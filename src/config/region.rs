@@ -51,6 +51,7 @@ pub const KEYS: &[&str] = &[
     "peer_tls",
     "admin_token",
     "admin_token_file",
+    "back_office_token_file",
     "admin_tls",
     "admin_hosts",
     "caller_tls",
@@ -183,6 +184,9 @@ impl RegionReader<'_> {
                 }
                 SecretSource::Inline(_) => None,
             });
+        let back_office_token_file = self.optional(&top, "back_office_token_file", |folder, text| {
+            path(folder, text).and_then(|file| super::admin_token(&file).map(|_| file))
+        });
         let admin_tls = top.get("admin_tls").map(|node| self.admin_tls(node));
         let admin_hosts = admin_hosts::read(&top, self.errors);
         let caller_tls = top.get("caller_tls").map(|node| self.caller_tls(node));
@@ -214,6 +218,7 @@ impl RegionReader<'_> {
             peer_tls: transpose(peer_tls)?,
             admin_token: admin_token?,
             admin_token_file,
+            back_office_token_file: back_office_token_file?,
             admin_tls: transpose(admin_tls)?,
             admin_hosts: admin_hosts?,
             caller_tls: transpose(caller_tls)?,

@@ -58,6 +58,8 @@ pub struct Config {
     pub admin_token: Option<Secret>,
     /// The file that `admin_token` came from, if any. The daemon reloads it when it changes.
     pub admin_token_file: Option<PathBuf>,
+    /// The file of a token that may only read and change customers, top them up, and read usage.
+    pub back_office_token_file: Option<PathBuf>,
     pub admin_tls: Option<AdminTls>,
     /// The public names under which the admin listener may be read, in lower case.
     pub admin_hosts: BTreeSet<Arc<str>>,

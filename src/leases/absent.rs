@@ -3,6 +3,7 @@
 //! The pool has an estimate too, but it must presume the worst of every change. A daemon uses that only if it
 //! has neither seen the change nor found a note of it.
 
+use crate::limiter::overrides::upgraded_at;
 use crate::pool::{MemberPhase, PolicyView, Pool, RegionId};
 use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::bucket::{AbsentLevel, Change, InitialLevel, ReserveShape};
@@ -26,6 +27,8 @@ pub(super) struct AbsentLevels {
     /// The note that the store should hold. `None` until the daemon has caught up with the policies and read
     /// the stored note, which it must not erase before.
     to_note: Option<Note>,
+    /// See [`upgraded_at`].
+    upgraded_at: Micros,
 }
 
 /// The levels after each change that the pool still remembers, on the store's clock.
@@ -35,6 +38,8 @@ struct Note {
     /// For each of them: the region's part of the rate, and the level if that falls. 0.2.0 wrote none,
     /// because its levels held for any part.
     if_moved: Vec<(Fraction, Option<InitialLevel>)>,
+    /// 0.2.0 wrote none.
+    upgraded_at: Option<Micros>,
 }
 
 /// Identifies a change of the region's share. A later daemon trusts the note if all fields still match.
@@ -56,7 +61,8 @@ impl AbsentLevels {
 
     /// Follows the pool's policies, as region `me` may use them. The pool's clock shows `raft_time`.
     pub(super) fn update(&mut self, pool: &Pool, me: RegionId, raft_time: Micros, store: &impl RegionStore) {
-        let (before, mut note) = (std::mem::take(&mut self.by_policy), Note::default());
+        let before = std::mem::take(&mut self.by_policy);
+        let mut note = Note { upgraded_at: Some(self.upgraded_at), ..Note::default() };
         let (dataset_origin, now) = (store.dataset_origin(), store.now());
         for view in pool.policies().filter(|view| matches!(view.policy.limit, Limit::TokenBucket(_))) {
             let (policy, part) = (view.id, part_of_rate(pool, view, me));
@@ -90,6 +96,10 @@ impl AbsentLevels {
         (self.by_policy, self.to_note) = Default::default();
     }
 
+    pub(super) fn upgraded_at(&self) -> Micros {
+        self.upgraded_at
+    }
+
     pub(super) fn is_note_read(&self) -> bool {
         self.noted.is_some()
     }
@@ -101,7 +111,7 @@ impl AbsentLevels {
 
     /// Call this when the store has lost its data.
     pub(super) fn clear_note(&mut self) {
-        self.noted = Some(Note::default());
+        (self.noted, self.upgraded_at) = (Some(Note::default()), Micros::ZERO);
     }
 
     /// Reads the note of an earlier daemon, which the limiter waits for. Returns whether this call read it.
@@ -110,7 +120,10 @@ impl AbsentLevels {
             return false;
         }
         match store.read_note().await {
-            Ok(bytes) => self.noted = Some(Note::decode(&bytes).unwrap_or_default()),
+            Ok(bytes) => {
+                let noted = self.noted.insert(Note::decode(&bytes).unwrap_or_default());
+                self.upgraded_at = noted.upgraded_at.unwrap_or_else(|| upgraded_at(store));
+            }
             Err(error) => tracing::debug!(%error, "what an earlier daemon noted cannot be read yet"),
         }
         self.is_note_read()
@@ -133,8 +146,9 @@ impl AbsentLevels {
 impl Note {
     fn decode(bytes: &[u8]) -> Option<Self> {
         let (levels, rest) = postcard::take_from_bytes(bytes).ok()?;
-        let if_moved = if rest.is_empty() { Vec::new() } else { postcard::from_bytes(rest).ok()? };
-        Some(Self { levels, if_moved })
+        let (if_moved, upgraded_at) =
+            if rest.is_empty() { Default::default() } else { postcard::from_bytes(rest).ok()? };
+        Some(Self { levels, if_moved, upgraded_at })
     }
 
     fn find(&self, key: ShareChange) -> Option<AbsentLevel> {

@@ -106,7 +106,7 @@ impl Borrower {
 
     /// Decides whether to send a lease request, and what becomes of the requests that wait.
     pub fn consider(&mut self, s: &Situation<'_>) -> Decision {
-        let largest_cost = self.demand.largest().max(s.queued_max).max(Tokens::whole(1));
+        let largest_cost = self.demand.largest().max(s.queued_max).max(s.scale().one());
         let denying_for = self.denying_since.map_or(Micros::ZERO, |since| self.demand.last() - since);
         let demand = self.demand.rate(s.now);
         if s.level >= s.queued + largest_cost + demand.during(WAITING_GAP) && !self.demand.is_pausing(s.now) {

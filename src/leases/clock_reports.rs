@@ -32,7 +32,7 @@ pub(super) struct ClockReports {
 
 impl ClockReports {
     /// Updates the limiter's cluster time, and returns a clock report if one is due. Only quotas with windows
-    /// need either.
+    /// need either, but a limit override may bring one at any time.
     pub(super) fn sync(
         &mut self,
         region: &Region<impl Log, impl RegionStore>,
@@ -40,7 +40,7 @@ impl ClockReports {
         now: Micros,
     ) -> Option<Op> {
         let (core, pool) = (region.core(), region.pool());
-        let me = region.clock_id().filter(|_| core.active().has_windows)?;
+        let me = region.clock_id().filter(|_| core.active().has_windows || pool.leases_stay())?;
         let (sample, raft_time) = (pool.clock_sample(me), region.raft_time(&pool, now));
         let (cluster_time, unpaused) = (pool.cluster_time(raft_time), pool.unpaused_cluster_time(raft_time));
         let is_awaited = pool.awaits_clock(me);

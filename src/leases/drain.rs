@@ -101,8 +101,10 @@ impl<'a, L: Log, S: RegionStore> Drain<'a, L, S> {
             let spec = specs.of(&tracked.demand).filter(|_| may_hold)?;
             let leased = (tracked.level(&spec, store_now, now) - spec.shape.cap).or_zero();
             // No permit is lost: it returns when its lease expires or its holder is done.
-            let division = pool.division(tracked.demand.policy).filter(|_| spec.permits.is_none());
-            let loss = division.map(|division| loss(division, leased)).unwrap_or_default();
+            let division = pool
+                .division_of(tracked.demand.policy, tracked.demand.bucket)
+                .filter(|_| spec.permits.is_none());
+            let loss = division.map(|division| loss(&division, leased)).unwrap_or_default();
             Some((
                 Reverse(loss),
                 tracked.demand.bucket,

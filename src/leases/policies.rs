@@ -8,14 +8,17 @@ use crate::bugs::{Bug, planted};
 use crate::clock;
 use crate::limiter::Core;
 use crate::limiter::active::{ActivePolicies, ActivePolicy};
+use crate::limiter::customers::ActiveCustomers;
 use crate::pool::{Ack, Op, PolicyView, Pool, RegionId};
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::InitialLevel;
 use crate::quota::counted::CountKind;
+use crate::quota::policy::Layouts;
 
 use crate::raft::Log;
 use crate::store::{RegionStore, Session};
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 /// The level of absent buckets until the store's clock is read: empty and not refilling.
 const EMPTY: InitialLevel = InitialLevel { level: Tokens::ZERO, at: Micros(i64::MAX / 4) };
@@ -26,6 +29,8 @@ pub(super) struct Policies {
     version: u64,
     /// A policy change was settling at the last look.
     was_settling: bool,
+    /// The active shares are capped in all windows, until the pool knows which ones a change concerns.
+    has_open_caps: bool,
     /// When reading the pool's policies last changed the active ones.
     activated: Last,
     acknowledged: Last,
@@ -51,7 +56,7 @@ impl Policies {
 
     /// The usable reserve grows with Raft time while a change settles, and once more at the end.
     pub(super) fn follow_settling(&mut self, region: &Region<impl Log, impl RegionStore>) {
-        let is_settling = self.version > 0 && !region.pool().is_settled();
+        let is_settling = self.version > 0 && (self.has_open_caps || !region.pool().is_settled());
         if std::mem::replace(&mut self.was_settling, is_settling) || is_settling {
             self.refresh(region);
         }
@@ -92,7 +97,14 @@ impl Policies {
         let awaits_store = region.session().is_none_or(is_behind) || !self.absent.is_note_read();
         let raft_time = region.raft_time(&pool, clock::now());
         let shares = Shares { pool: &pool, me, raft_time, cluster_time: core.time().now() };
+        core.metrics().customers.set(i64::try_from(pool.customers().size()).unwrap_or(i64::MAX));
         if (before.version, before.awaits_store) == (version, awaits_store) && shares.are_in(&before) {
+            if before.customers.book.revision() != pool.customers().revision() {
+                core.change_customers(|active| {
+                    active.customers.book = pool.customers().clone();
+                    true
+                });
+            }
             return false;
         }
         if awaits_store {
@@ -105,6 +117,8 @@ impl Policies {
                 None
             } else if awaits_store {
                 Some(EMPTY)
+            } else if view.policy.is_sized() {
+                None
             } else if CountKind::of(&view.policy.limit).is_some() {
                 // Local counts are in the store, or presumed used after a loss. Only the usage of other
                 // regions is missing.
@@ -114,9 +128,17 @@ impl Policies {
             }
         };
         let policies = pool.policies().map(|view| shares.compile(view, initial(view), core)).collect();
+        let (book, layouts) = (pool.customers().clone(), Arc::new(pool.layouts().clone()));
+        let customers = ActiveCustomers {
+            book,
+            layouts,
+            region: usize::from(me.0),
+            upgraded_at: self.absent.upgraded_at(),
+        };
+
         drop(pool);
         let mut next = ActivePolicies::new(version, policies, self.unmatched_allowed, core.metrics());
-        next.awaits_store = awaits_store;
+        (next.awaits_store, next.customers) = (awaits_store, customers);
         self.activate(core, next);
         core.metrics().policies_version.set(i64::try_from(version).unwrap_or(i64::MAX));
         if before.version != version {
@@ -132,6 +154,10 @@ impl Policies {
         for gone in core.active().policies().filter(|active| !names.contains(&*active.policy.name)) {
             core.metrics().remove_policy(&gone.policy.name);
         }
+        let is_open =
+            |active: &ActivePolicy| active.previous_share.is_some_and(|(before, _)| before == Micros::MAX);
+        self.has_open_caps =
+            next.policies().any(is_open) || next.customers.layouts.values().any(Layouts::is_changing);
         self.version = next.version;
         core.activate(next);
     }
@@ -175,14 +201,16 @@ impl Shares<'_> {
     /// Whether `active` has the shares that [`Self::compile`] would give it.
     fn are_in(&self, active: &ActivePolicies) -> bool {
         let &Self { pool, me, raft_time, cluster_time } = self;
-        pool.policies().all(|PolicyView { id, .. }| {
-            active.policy(id).is_some_and(|active| {
-                active.share == pool.usable_reserve(id, me).unwrap_or_default()
-                    && active.previous_share == pool.capped_reserve(id, me, cluster_time)
-                    && active.was_never_pooled == pool.was_never_pooled(id)
-                    && active.permit_lifetime == pool.permit_lifetime(id, raft_time)
+
+        *active.customers.layouts == *pool.layouts()
+            && pool.policies().all(|PolicyView { id, .. }| {
+                active.policy(id).is_some_and(|active| {
+                    active.share == pool.usable_reserve(id, me).unwrap_or_default()
+                        && active.previous_share == pool.capped_reserve(id, me, cluster_time)
+                        && active.was_never_pooled == pool.was_never_pooled(id)
+                        && active.permit_lifetime == pool.permit_lifetime(id, raft_time)
+                })
             })
-        })
     }
 
     fn compile(&self, view: PolicyView<'_>, initial: Option<InitialLevel>, core: &Core) -> ActivePolicy {

@@ -9,11 +9,12 @@ use super::install::Installer;
 use super::pace::{Last, RETRY_INTERVAL};
 use super::region::Region;
 use crate::clock;
+use crate::limiter::Core;
 use crate::limiter::active::ActivePolicy;
-use crate::limiter::cluster_time::ClusterTime;
 use crate::pool::{Correction, Op, Pool, RegionId, Reset, TakeReset};
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::BucketId;
+use crate::quota::calendar::Window;
 use crate::quota::counted::{CountAction, CountKind};
 use crate::raft::Log;
 use crate::store::{Charge, ChargeOutcome, RegionStore, StoreError, Take, Taken};
@@ -98,7 +99,8 @@ impl Resets {
         };
         for due in confirmed {
             let active = region.core().active();
-            let Some(policy) = active.policy(due.policy) else { continue };
+            let Some(policy) = active.policy_of(due.policy, due.bucket, due.window_start()) else { continue };
+            let policy = &*policy;
             let filled =
                 due.fill(region, policy, self.lacks(&due.bucket, due.number).unwrap_or_default()).await;
             region.core().denials().invalidate(&due.bucket);
@@ -144,8 +146,8 @@ impl DueReset {
         borrowed: &mut Borrowed,
         installer: &mut Installer,
     ) -> Option<Tokens> {
-        let (active, time) = (region.core().active(), region.core().time());
-        let policy = active.policy(self.policy)?;
+        let (core, active) = (&**region.core(), region.core().active());
+        let policy = &*active.policy_of(self.policy, self.bucket, self.window_start())?;
         if policy.pooled && policy.period.is_some() {
             return self.has_returned(region, borrowed).then_some(Tokens::ZERO);
         }
@@ -159,16 +161,16 @@ impl DueReset {
                 return None;
             }
         }
-        if self.is_over(policy, time)? {
+        if self.is_over(policy, core)? {
             return Some(Tokens::ZERO);
         }
-        let probe = region.store().take(self.charge(policy, time, Tokens::ZERO)?).await.ok()?;
+        let probe = region.store().take(self.charge(policy, core, Tokens::ZERO)?).await.ok()?;
         let above = level_of(&probe)? - self.tokens;
         if !above.is_positive() {
             return Some(-above);
         }
         // If requests spend some tokens first, this charge does not fit and is retried.
-        let lowered = region.store().take(self.charge(policy, time, above)?).await.ok()?;
+        let lowered = region.store().take(self.charge(policy, core, above)?).await.ok()?;
         self.publish_level(region, borrowed, &lowered);
         lowered.allowed.then_some(Tokens::ZERO)
     }
@@ -201,7 +203,7 @@ impl DueReset {
     ) -> Result<Option<Taken>, StoreError> {
         let store = region.store();
         if self.correction.is_some() {
-            let Some(take) = self.correction_call(policy, region.core().time(), lacks) else {
+            let Some(take) = self.correction_call(policy, region.core(), lacks) else {
                 return Ok(None);
             };
             return store.take(take).await.map(Some);
@@ -215,13 +217,13 @@ impl DueReset {
         store.take(policy.take(self.bucket, -missing)).await.map(Some).map_err(|_| StoreError::Unknown)
     }
 
-    fn correction_call(&self, policy: &ActivePolicy, time: &ClusterTime, lacks: Tokens) -> Option<Take> {
+    fn correction_call(&self, policy: &ActivePolicy, core: &Core, lacks: Tokens) -> Option<Take> {
         let permits = matches!(policy.count, Some((CountKind::Permits, _)));
-        if !permits && !lacks.is_positive() || self.is_over(policy, time)? {
+        if !permits && !lacks.is_positive() || self.is_over(policy, core)? {
             return None;
         }
         if policy.count.is_none() {
-            let mut take = self.charge(policy, time, -lacks)?;
+            let mut take = self.charge(policy, core, -lacks)?;
             take.accounts.corrected_to = Some(self.tokens);
             return Some(take);
         }
@@ -236,13 +238,17 @@ impl DueReset {
         self.correction.as_ref()?.start
     }
 
+    fn window(&self, policy: &ActivePolicy, core: &Core, start: Micros) -> Option<Window> {
+        core.active().customers.book.window_starting_at(&policy.policy, self.bucket, start)
+    }
+
     /// Whether the correction's window has ended. Returns `None` while cluster time is unknown.
-    fn is_over(&self, policy: &ActivePolicy, time: &ClusterTime) -> Option<bool> {
+    fn is_over(&self, policy: &ActivePolicy, core: &Core) -> Option<bool> {
         match (policy.period, self.window_start()) {
             (None, None) => Some(false),
             (Some(_), Some(start)) => {
-                let now = time.now()?;
-                Some(policy.policy.window_starting_at(start).is_none_or(|window| window.end <= now))
+                let now = core.time().now()?;
+                Some(self.window(policy, core, start).is_none_or(|window| window.end <= now))
             }
             // The policy has changed kind, so it has other buckets.
             _ => Some(true),
@@ -250,11 +256,11 @@ impl DueReset {
     }
 
     /// The store call that takes `cost` from the bucket.
-    fn charge(&self, policy: &ActivePolicy, time: &ClusterTime, cost: Tokens) -> Option<Take> {
+    fn charge(&self, policy: &ActivePolicy, core: &Core, cost: Tokens) -> Option<Take> {
         let Some(start) = policy.period.and(self.window_start()) else {
             return Some(policy.take(self.bucket, cost));
         };
-        let window = policy.policy.window_starting_at(start)?;
+        let (window, time) = (self.window(policy, core, start)?, core.time());
         Some(policy.take_in((window, time.now()?), time.for_store(window)?, self.bucket, cost))
     }
 
@@ -266,7 +272,9 @@ impl DueReset {
         taken: &Taken,
     ) {
         let key = region.pool().ledger_key(self.policy, self.bucket);
-        if let (Some(demand), Some(level)) = (region.core().demand().get(self.policy, &key), level_of(taken))
+        let stored = |first: &ChargeOutcome| first.as_bucket().map_or(first.level(), |b| b.stored_level());
+        if let Some((demand, level)) =
+            region.core().demand().get(self.policy, &key).zip(taken.outcomes.first().map(stored))
         {
             demand.set_level(level, taken.now);
             demand.notify_installed();
@@ -282,7 +290,7 @@ impl DueReset {
                 "an operator has reset a bucket, and this region's part of it may be lost"
             ),
             (None, Some(left)) => tracing::info!(
-                policy = %name, %bucket, number, by, reason, left = left.floor(),
+                policy = %name, %bucket, number, by, reason, left = policy.policy.scale.count(left),
                 "an operator has set what is left of a bucket"
             ),
             (None, None) => {

@@ -18,9 +18,10 @@ use super::session::{self, Joining};
 use super::spec::Specs;
 use super::standby::Takeover;
 use super::sweep::Sweep;
+use super::usage::UsageReports;
 use crate::clock;
 use crate::limiter::Core;
-use crate::pool::{RegionId, UncoveredDebt};
+use crate::pool::{Op, RegionId, UncoveredDebt};
 use crate::quota::amount::Micros;
 use crate::quota::bucket::BucketId;
 use crate::quota::lease_times::LIVENESS_DEFAULT;
@@ -62,6 +63,7 @@ pub struct LeaseLoop<L, S> {
     clock_reports: ClockReports,
     resumption: Resumption,
     leader: Leader,
+    usage: UsageReports,
     progress: watch::Sender<Progress>,
     drain_within: Duration,
 }
@@ -85,6 +87,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
             clock_reports: ClockReports::default(),
             resumption: Resumption::default(),
             leader: Leader::default(),
+            usage: UsageReports::default(),
             progress: watch::Sender::default(),
             drain_within: drain::WITHIN_DEFAULT,
         }
@@ -231,6 +234,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
         ops.extend(self.policies.acknowledge(region, &self.sweep, now).await);
         ops.extend(self.resets.confirm(region, borrowed, &mut self.installer, now).await);
         ops.extend(self.leader.raise_level(region, now));
+        ops.extend(Some(region.core().resizes().take()).filter(|due| !due.is_empty()).map(Op::Resize));
         if self.leader.ticks(region, now) || !ops.is_empty() {
             self.proposals.send(region, Round::of(ops));
         }
@@ -238,6 +242,9 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
         self.joining.mark_loans_known(region).await;
         self.resets.fill(region, borrowed).await;
         self.policies.absent().write_note(region.store()).await;
+        if let Some(report) = self.usage.next(region, clock::now()).await {
+            self.proposals.send(region, Round::of(vec![report]));
+        }
     }
 
     /// Handles entries that the local pool has applied.
@@ -322,7 +329,11 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
         let raft_time = self.region.raft_time(&pool, clock::now());
         let with_closed_credit = |bucket: BucketId, debt: UncoveredDebt| {
             let lasts = pool.closes_credit(bucket, raft_time, debts.closes_credit(&bucket))?;
-            let spec = Specs::new(&self.region).of_policy(pool.policy_of(bucket)?, pool.window_of(bucket))?;
+            let spec = Specs::new(&self.region).of_policy(
+                pool.policy_of(bucket)?,
+                bucket,
+                pool.window_of(bucket),
+            )?;
             Some(UncoveredDebt { closed_credit: spec.credit, lasts: lasts.max(debt.lasts), ..debt })
         };
         let publish = |bucket: BucketId| {

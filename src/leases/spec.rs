@@ -74,7 +74,7 @@ impl<'a> Specs<'a> {
 
     /// `None` for permits or a quota whose policy is gone or has changed kind, and once a window is over.
     pub fn of(&self, bucket: &BucketDemand) -> Option<BucketSpec> {
-        let spec = self.of_policy(bucket.policy, bucket.window);
+        let spec = self.of_policy(bucket.policy, bucket.bucket, bucket.window);
         match bucket.window {
             Some(_) => spec,
             None if bucket.is_permits() => spec.filter(|spec| spec.kind == Kind::Permits),
@@ -84,14 +84,17 @@ impl<'a> Specs<'a> {
         }
     }
 
-    /// The parameters of a policy's buckets, in a `window` if it is a quota. `None` if it has no limit, or no
-    /// such window is running.
-    pub fn of_policy(&self, id: u32, window: Option<Window>) -> Option<BucketSpec> {
-        let policy = self.active.policy(id).filter(|policy| policy.bound().is_some())?;
+    /// The parameters of a policy's `bucket`, in a `window` if it is a quota. `None` if it has no limit, or
+    /// no such window is running.
+    pub fn of_policy(&self, id: u32, bucket: BucketId, window: Option<Window>) -> Option<BucketSpec> {
+        let policy = self.active.policy_of(id, bucket, window.map(|window| window.start));
+        let policy = policy.filter(|policy| policy.bound().is_some())?;
         let (kind, shape, initial, share) = match window {
-            Some(window) => {
-                let is_running = self.time.now().is_none_or(|now| now < window.end);
-                policy.policy.window_starting_at(window.start).filter(|w| *w == window && is_running)?;
+            Some(known) => {
+                // A change of anchor may have lengthened the window since the region entered it.
+                let window = self.active.window_at(&policy, bucket, known.start)?;
+                let is_same = window == known || policy.policy.plans.is_some() && window.start == known.start;
+                (is_same && self.time.now().is_none_or(|now| now < window.end)).then_some(())?;
                 let initial = Initial::Window(self.time.for_store(window)?);
                 (Kind::Quota, policy.shape_in(window), initial, policy.share_in(window))
             }

@@ -3,6 +3,7 @@
 //! | it finds | pace | the region then |
 //! | --- | --- | --- |
 //! | leases of a policy that has shrunk or gone | as fast as the loop keeps up | fits or returns them, before it acknowledges |
+//! | leases above a customer's lowered limit | the same | fits them |
 //! | windows that a lowered quota has overdrawn | the same, once after each change | returns its allotment and reserve |
 //! | the oldest leases, while ledgers take half of their memory | [`PAGE`] ledgers five times a second | returns them |
 //! | leases without a request for [`IDLE_LEASE_MAX`] | [`PAGE`] ledgers a second | returns them |
@@ -44,14 +45,17 @@ pub(super) struct Sweep {
     fitting: Option<Fitting>,
     /// Set until a pass has looked for the windows that this version overdraws.
     seeks_overdrawn: bool,
+    /// [`Pool::customer_reductions`] when the last such pass began.
+    reductions: u64,
 }
 
 #[derive(Debug)]
 struct Fitting {
     /// The sorted ids of the policies that have shrunk or gone.
     policies: Vec<u32>,
-    /// Leases requested until this Raft time were made for an earlier version.
-    changed_at: Micros,
+    /// Leases requested until this Raft time were made for an earlier version. `None` if only customers have
+    /// changed, which no acknowledgement waits for.
+    changed_at: Option<Micros>,
     /// The current pass has found a lease that does not fit.
     has_found: bool,
 }
@@ -69,6 +73,16 @@ impl Sweep {
         let (core, pool) = (region.core(), region.pool());
         if let Some(me) = region.id() {
             self.note_version(&pool, me, core.active().version);
+        }
+        let is_lowered = self.reductions != pool.customer_reductions() && !planted(Bug::ReductionNotSearched);
+        if is_lowered && !self.seeks_overdrawn && self.fitting.is_none() {
+            (self.reductions, self.seeks_overdrawn) = (pool.customer_reductions(), true);
+            let sized = pool.policies().filter(|view| view.policy.is_sized() && view.policy.leases_rate());
+            let mut policies: Vec<u32> = sized.map(|view| view.id).collect();
+            policies.sort_unstable();
+            let fitting = Fitting { policies, changed_at: None, has_found: false };
+            self.fitting = Some(fitting).filter(|fitting| !fitting.policies.is_empty());
+            (self.after, self.next_at) = (None, now);
         }
         if now < self.next_at {
             return;
@@ -96,16 +110,19 @@ impl Sweep {
         }
         let is_awaited = pool.leases_stay() && pool.unacked(version).any(|region| region == me);
         let policies = if is_awaited { pool.outdated_policies() } else { Vec::new() };
-        let fitting = Fitting { policies, changed_at: pool.raft_time(), has_found: false };
+        let fitting = Fitting { policies, changed_at: Some(pool.raft_time()), has_found: false };
         let fitting = Some(fitting).filter(|fitting| !fitting.policies.is_empty());
         let has_quotas = pool.policies().any(|view| view.policy.period().is_some());
         let seeks_overdrawn = version > 1 && has_quotas && !planted(Bug::LoweringNotSearched);
+        // A pass for customers may have been under way, so it is repeated.
         *self = Self { version, fitting, seeks_overdrawn, ..Self::default() };
     }
 
     /// Whether a whole pass has found that the region's leases fit `version`.
     pub(super) fn has_fitted(&self, version: u64) -> bool {
-        self.version == version && (self.fitting.is_none() || planted(Bug::AckBeforeShrinking))
+        self.version == version
+            && (self.fitting.as_ref().is_none_or(|fitting| fitting.changed_at.is_none())
+                || planted(Bug::AckBeforeShrinking))
     }
 
     pub(super) fn next_at(&self) -> Micros {
@@ -159,7 +176,7 @@ impl Fitting {
     /// A lease that fits needs a request too: its stored bucket may hold the tokens of a larger reserve, and
     /// would still hold them if that reserve came back.
     fn is_outdated(&self, lease: &RateLease) -> bool {
-        (lease.is_oversized || lease.requested_at <= self.changed_at)
+        (lease.is_oversized || Some(lease.requested_at) <= self.changed_at)
             && self.policies.binary_search(&lease.policy).is_ok()
     }
 }

@@ -1,6 +1,7 @@
 //! The policies in force in this region, compiled for the decision path.
 
 use super::checked_first::CheckedFirst;
+use super::customers::ActiveCustomers;
 use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::bucket::{BucketId, DebtRule, Initial, InitialLevel, ReserveShape, StoreWindow};
 use crate::quota::calendar::Window;
@@ -16,27 +17,32 @@ use crate::telemetry::{Metrics, PolicyMetrics};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// An immutable set of policies. The lease loop replaces it as a whole.
-#[derive(Debug)]
+/// An immutable set of policies. The lease loop replaces it as a whole. Clones are cheap.
+#[derive(Clone, Debug)]
 pub struct ActivePolicies {
     /// The cluster's policy version, or 0 until the policies are read.
     pub version: u64,
     /// Turns requests into charges.
-    pub matcher: Matcher,
+    pub matcher: Arc<Matcher>,
     /// Whether a descriptor that matches no policy is allowed.
     pub unmatched_allowed: bool,
     /// The stand-in policy for Envoy overrides that match no policy.
-    pub overrides: ActivePolicy,
+    pub overrides: Arc<ActivePolicy>,
     /// Whether any policy is a fixed-window quota.
     pub has_windows: bool,
+    /// Whether any policy [takes overrides](Policy::takes_overrides).
+    pub takes_overrides: bool,
+    /// Whether any policy counts usage.
+    pub keeps_usage: bool,
     /// Whether any policy has leases or standing allotments that last as long as the region is live.
     pub needs_liveness: bool,
     /// The store's clock or note is still unread, so the level of absent buckets is unknown. The limiter must
     /// not take from the store.
     pub awaits_store: bool,
-    policies: PolicyMap<ActivePolicy>,
+    pub customers: ActiveCustomers,
+    policies: Arc<PolicyMap<ActivePolicy>>,
     /// The ids in the order of the policy file.
-    order: Vec<u32>,
+    order: Arc<[u32]>,
 }
 
 /// One policy in force.
@@ -105,21 +111,26 @@ impl ActivePolicies {
         unmatched_allowed: bool,
         metrics: &Metrics,
     ) -> Self {
-        let matcher = Matcher::new(policies.iter().map(|p| (p.id, &*p.policy)));
+        let matcher = Arc::new(Matcher::new(policies.iter().map(|p| (p.id, &*p.policy))));
+        let takes_overrides = policies.iter().any(|p| p.policy.takes_overrides);
         let has_windows = policies.iter().any(|policy| policy.period.is_some());
+        let keeps_usage = policies.iter().any(|p| p.policy.keeps_usage.is_some());
         let needs_liveness =
             policies.iter().any(|p| p.policy.leases_rate() || p.policy.has_standing_allotments());
         let order = policies.iter().map(|p| p.id).collect();
-        let policies = policies.into_iter().map(|p| (p.id, p)).collect();
-        let overrides = override_policy(metrics);
+        let policies = Arc::new(policies.into_iter().map(|p| (p.id, p)).collect());
+        let overrides = Arc::new(override_policy(metrics));
         Self {
             version,
             matcher,
             unmatched_allowed,
             overrides,
             has_windows,
+            takes_overrides,
+            keeps_usage,
             needs_liveness,
             awaits_store: false,
+            customers: ActiveCustomers::default(),
             policies,
             order,
         }
@@ -128,7 +139,16 @@ impl ActivePolicies {
     /// Derives bucket ids from the redacted form of values.
     #[must_use]
     pub(super) fn redacting(self, redaction: &Redaction) -> Self {
-        Self { matcher: self.matcher.with_redaction(redaction.clone()), ..self }
+        Self {
+            matcher: Arc::new(Arc::unwrap_or_clone(self.matcher).with_redaction(redaction.clone())),
+            ..self
+        }
+    }
+
+    /// Whether both are the same apart from their customers.
+    #[must_use]
+    pub fn has_policies_of(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.policies, &other.policies)
     }
 
     /// A policy by its id in the pool.
@@ -173,6 +193,25 @@ impl ActivePolicy {
         initial: Option<InitialLevel>,
         metrics: &Metrics,
     ) -> Self {
+        let metrics = metrics.policy(&policy.name, policy.mode_name());
+        Self::counting_in(id, policy, division, share, initial, metrics)
+    }
+
+    /// This policy with another limit.
+    pub(super) fn resized(&self, policy: Policy, division: &Division, share: Share) -> Self {
+        let resized =
+            Self::counting_in(self.id, Arc::new(policy), Some(division), share, None, self.metrics.clone());
+        Self { edition: self.edition, permit_lifetime: self.permit_lifetime, ..resized }
+    }
+
+    fn counting_in(
+        id: u32,
+        policy: Arc<Policy>,
+        division: Option<&Division>,
+        share: Share,
+        initial: Option<InitialLevel>,
+        metrics: PolicyMetrics,
+    ) -> Self {
         let period = policy.period();
         let pool_capacity = division.filter(|d| d.pooled).map_or(Tokens::ZERO, |d| {
             (d.burst + d.overshoot() - d.shares.iter().map(Share::cap).sum()).or_zero()
@@ -199,7 +238,7 @@ impl ActivePolicy {
             checked_first: CheckedFirst::for_policy(),
             bound: division.map(|d| (d.rate, d.burst + d.overshoot())),
             count: CountKind::of(&policy.limit),
-            metrics: metrics.policy(&policy.name, policy.mode_name()),
+            metrics,
             policy,
         }
     }
@@ -226,7 +265,7 @@ impl ActivePolicy {
     pub fn account(&self, charge: usize, window: Window, now: Micros) -> ChargeWindow {
         let is_capped = self.previous_share.is_some_and(|(before, _)| window.start < before);
         let split_since_start = !is_capped || self.was_never_pooled;
-        ChargeWindow { charge, window, now, split_since_start, is_capped }
+        ChargeWindow { charge, window, now, split_since_start, is_capped, scale: self.policy.scale }
     }
 
     /// A store call that takes `cost` from a single bucket.
@@ -287,6 +326,11 @@ fn override_policy(metrics: &Metrics) -> ActivePolicy {
         calendar: None,
         gateway: None,
         cost: None,
+        plans: None,
+        keeps_usage: None,
+        scale: Default::default(),
+        takes_overrides: false,
+        counted_as: None,
     };
     let policy = ActivePolicy::new(u32::MAX, Arc::new(policy), None, Share::default(), None, metrics);
     ActivePolicy { checked_first: CheckedFirst::for_overrides(), ..policy }

@@ -6,12 +6,13 @@
 use super::active::ActivePolicies;
 use super::charge::{BucketLimit, PendingCharge, Usage};
 use super::cluster_time::CurrentWindow;
-use super::gateway;
 use super::meter::{Decisions, MeteredCharge};
 use super::screen::RefusedBuckets;
 use super::shared::Core;
 use super::take::TakeOutcome;
+use super::{gateway, usage};
 use crate::clock;
+use crate::pool::Reach;
 use crate::quota::amount::{DRIFT_PPM, Micros, Tokens};
 use crate::quota::bucket::BucketId;
 use crate::quota::counted::CountOutcome;
@@ -30,11 +31,23 @@ pub(super) fn per_limit(
     charges: &[PendingCharge<'_>],
     outcome: &TakeOutcome,
 ) -> Vec<LimitVerdict> {
-    match outcome {
+    let mut limits = match outcome {
         TakeOutcome::Unlimited => charges.iter().map(unlimited).collect(),
         TakeOutcome::Store(taken) => from_store(core, charges, taken),
         TakeOutcome::StoreDown(_, local) => without_store(charges, local.as_ref()),
+    };
+    if let TakeOutcome::Store(taken) = outcome
+        && !taken.used.is_empty()
+    {
+        usage::tell(core, charges, taken, &mut limits);
     }
+    for (pending, limit) in charges.iter().zip(&mut limits) {
+        limit.is_override = pending.is_override;
+        if pending.is_suspended {
+            *limit = limit.clone().suspended();
+        }
+    }
+    limits
 }
 
 /// Combines the `limits` of the accepted charges and any refusals into the request's verdict.
@@ -87,17 +100,29 @@ fn from_store(core: &Core, charges: &[PendingCharge<'_>], taken: &Taken) -> Vec<
                 if let Some(denial) = remote_debt(core, pending, cost, &result) {
                     return denial;
                 }
-                match limit {
+                let verdict = match limit {
                     BucketLimit::Bucket(limit) => {
                         pad_for_debt(core, pending, &result, token_bucket(core, pending, limit, cost, result))
                     }
                     BucketLimit::Quota(quota, current) => {
                         fixed_window(core, pending, quota, *current, cost, result)
                     }
-                }
+                };
+                LimitVerdict { not_refunded: not_refunded(core, pending, &result), ..verdict }
             }
         })
         .collect()
+}
+
+/// The whole tokens of a refund that fit neither into the region's bucket nor into the pool.
+fn not_refunded(core: &Core, pending: &PendingCharge<'_>, result: &TakenCharge) -> u64 {
+    let overflow = (result.level - result.stored_level()).min(-pending.charge.cost);
+    if !overflow.is_positive() {
+        return 0;
+    }
+    let reach =
+        pending.is_pooled().then(|| core.pool().reach(pending.policy.id, pending.bucket(), None)).flatten();
+    u64::try_from(pending.scale().count(overflow - reach.map_or(Tokens::ZERO, Reach::room))).unwrap_or(0)
 }
 
 /// Applies each policy's `on_store_failure`. `local` is the fallback's answer.
@@ -141,7 +166,7 @@ fn token_bucket(
     cost: Tokens,
     result: TakenCharge,
 ) -> LimitVerdict {
-    let policy = pending.policy;
+    let policy = &*pending.policy;
     let mut reading = ObservedBucket {
         fits: result.fits,
         level: result.stored_level(),
@@ -253,7 +278,7 @@ fn fixed_window(
     cost: Tokens,
     result: TakenCharge,
 ) -> LimitVerdict {
-    let policy = pending.policy;
+    let (policy, result) = (&*pending.policy, TakenCharge { level: result.stored_level(), ..result });
     let mut reading =
         ObservedQuota { fits: result.fits, remaining: result.level, window, now, ..ObservedQuota::default() };
     let (mut denial, mut remaining_here) = (Reason::OverLimit, None);
@@ -273,10 +298,10 @@ fn fixed_window(
                 denial = Reason::NoLease;
             }
         } else {
-            reading.remaining = (own + pool.or_zero()).min(quota.tokens());
+            reading.remaining = (own + pool.or_zero()).min(quota.tokens_in(pending.scale()));
             if !result.fits && cost <= reading.remaining {
                 // The pool has enough, but the allotment did not arrive in time.
-                remaining_here = u64::try_from(own.or_zero().floor()).ok();
+                remaining_here = u64::try_from(pending.scale().count(own.or_zero())).ok();
                 denial = if pending.lacks_lease { Reason::NoLease } else { denial };
             }
             reading.grant_delay = Some(core.pool().lease_latency());
@@ -297,7 +322,7 @@ fn fixed_window(
 /// The verdict on pooled permits, which counts those that the region could lease. A denied caller may
 /// retry when a lease can have arrived or local permits expire, whichever is sooner.
 fn pooled_permits(core: &Core, pending: &PendingCharge<'_>, mut result: CountOutcome) -> LimitVerdict {
-    let policy = pending.policy;
+    let policy = &*pending.policy;
     let limit = policy.policy.permits().map_or(Tokens::ZERO, |permits| permits.tokens());
     let pool = pool_level(core, pending).or_zero();
     let (cost, left) = (pending.cost_to_judge(), Tokens::whole(result.remaining));
@@ -325,7 +350,7 @@ fn pooled_permits(core: &Core, pending: &PendingCharge<'_>, mut result: CountOut
 }
 
 fn counted(pending: &PendingCharge<'_>, result: &CountOutcome) -> LimitVerdict {
-    let (cost, policy) = (pending.charge.cost.max(pending.least_to_pass()), pending.policy);
+    let (cost, policy) = (pending.charge.cost.max(pending.least_to_pass()), &*pending.policy);
     let fits_once_settled = cost > policy.share.burst && cost <= policy.settled_share.burst;
     let result =
         CountOutcome { wait: result.wait.or(fits_once_settled.then_some(SETTLE_TIME_MIN)), ..*result };
@@ -339,7 +364,7 @@ fn unlimited(pending: &PendingCharge<'_>) -> LimitVerdict {
 /// The tokens that the region could lease. A zero-cost check asks for exactly this, so it takes no copy.
 fn pool_level(core: &Core, pending: &PendingCharge<'_>) -> Tokens {
     match pending.charge.cost {
-        Tokens::ZERO => core.pool().level(pending.policy, pending.bucket(), pending.demand.as_deref()),
+        Tokens::ZERO => core.pool().level(&pending.policy, pending.bucket(), pending.demand.as_deref()),
         _ => core.pool().recent_level(pending, pending.demand.as_deref()),
     }
 }
@@ -357,9 +382,9 @@ pub(super) fn record(
         let reported = pending.usage == Usage::Reported;
         let has_waited = waited.contains(&pending.name);
         if reported {
-            pending.policy.metrics.reported(pending.charge.cost);
+            pending.policy.metrics.reported(pending.shown_cost());
         } else {
-            pending.policy.metrics.count(limit, pending.charge.cost, verdict.allowed, has_waited);
+            pending.policy.metrics.count(limit, pending.shown_cost(), verdict.allowed, has_waited);
         }
         if pending.is_override {
             continue;
@@ -367,13 +392,13 @@ pub(super) fn record(
         let (fits, admitted) = (limit.allowed && limit.reason != Reason::Shadow, verdict.allowed);
         if let Some(demand) = &pending.demand {
             let charged = pending.usage != Usage::Fitting;
-            demand.count_verdict(pending.charge.cost, charged || fits, charged || admitted);
+            demand.count_verdict(pending.shown_cost(), charged || fits, charged || admitted);
         }
         let is_decision = !reported && (admitted || !limit.allowed);
         let metered = MeteredCharge {
             policy: pending.policy.id,
             bucket: pending.charge.bucket,
-            cost: pending.charge.cost,
+            cost: pending.shown_cost(),
             fits: reported || fits,
             admitted: reported || admitted,
             checked: limit.reason != Reason::StoreUnavailable

@@ -9,7 +9,7 @@ use super::permits::{PermitError, PermitHandle};
 use super::receipt::{Estimate, Receipt};
 use super::shared::Core;
 use super::take::TakeOutcome;
-use crate::quota::amount::{Micros, Tokens};
+use crate::quota::amount::Micros;
 use crate::quota::counted::PermitId;
 use crate::quota::limit::Limit;
 use crate::quota::matching::{Matched, Request, RequestError, Subject, bucket_id};
@@ -20,8 +20,8 @@ use std::sync::Arc;
 /// A retry repeats an admission for this long. Later the id would be a free pass.
 pub const REPEAT_WITHIN: Micros = Micros::seconds(60);
 
-/// Costs by the name that policies give in `cost`. Each name occurs once.
-pub type Costs<'a> = &'a [(&'a str, Tokens)];
+/// Whole tokens by the name that policies give in `cost`. Each name occurs once.
+pub type Costs<'a> = &'a [(&'a str, i64)];
 
 /// What a caller wants done with a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -131,7 +131,7 @@ impl<'a> Tab<'a> {
         for charge in &mut matched.charges {
             let Some(policy) = charge.policy().and_then(|id| active.policy(id)) else { continue };
             if let Some(name) = &policy.policy.cost {
-                charge.cost = cost_of(costs, name).unwrap_or_default();
+                charge.cost = policy.policy.scale.tokens(cost_of(costs, name).unwrap_or_default());
                 unknown.retain(|unknown| *unknown != &**name);
             } else if policy.policy.limit == Limit::Exempt {
                 unknown.clear();
@@ -159,7 +159,7 @@ impl<'a> Tab<'a> {
             (pending.is_limited() && pending.policy.policy.permits().is_none()).then(|| Estimate {
                 policy: pending.policy.id,
                 name: pending.name,
-                cost: pending.charge.cost,
+                cost: pending.scale().count(pending.charge.cost),
                 is_named: self.call.costs.is_some() && pending.policy.policy.cost.is_some(),
             })
         };
@@ -209,7 +209,7 @@ fn check_retry(found: FoundReceipt, is_report: bool) -> Result<(), IdConflict> {
     }
 }
 
-pub(super) fn cost_of(costs: Costs<'_>, name: &str) -> Option<Tokens> {
+pub(super) fn cost_of(costs: Costs<'_>, name: &str) -> Option<i64> {
     costs.iter().find(|(of, _)| *of == name).map(|(_, cost)| *cost)
 }
 
@@ -217,7 +217,7 @@ pub(super) fn cost_of(costs: Costs<'_>, name: &str) -> Option<Tokens> {
 pub(super) fn digest(
     core: &Core,
     subject: Option<Subject<'_>>,
-    cost: Option<Tokens>,
+    cost: Option<i64>,
     costs: Option<Costs<'_>>,
 ) -> [u8; 16] {
     let of = |entries: &[(&str, &str)]| core.redaction().bucket_id("", entries.iter().copied()).0;

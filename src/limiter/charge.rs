@@ -1,11 +1,12 @@
 //! A charge on its way through the steps of the decision path.
 
-use super::active::ActivePolicy;
 use super::cluster_time::CurrentWindow;
+use super::customers::PolicyRef;
 use super::demand::BucketDemand;
 use super::meter::MatchedEntry;
 use super::shared::Core;
-use crate::quota::amount::{Micros, Tokens};
+use super::usage::Counter;
+use crate::quota::amount::{Micros, Scale, Tokens};
 use crate::quota::bucket::{BucketId, DebtRule, EXACT_MAX, ReserveShape};
 use crate::quota::calendar::Window;
 use crate::quota::counted::{COUNT_MAX, CountAction, CountKind};
@@ -26,7 +27,7 @@ pub(super) struct PendingCharge<'a> {
     pub(super) charge: MatchedCharge,
     /// The bucket's id without a window, so that it is the same in all windows of a quota.
     pub(super) name: BucketId,
-    pub(super) policy: &'a ActivePolicy,
+    pub(super) policy: PolicyRef<'a>,
     /// `None` for a counted or unlimited policy.
     pub(super) limit: Option<BucketLimit>,
     /// The kind and span of a counted limit.
@@ -51,6 +52,9 @@ pub(super) struct PendingCharge<'a> {
     pub(super) standing: Tokens,
     /// The same for all charges of a request.
     pub(super) receipt: Option<Arc<ReceiptStep>>,
+    /// Set if the policy keeps usage.
+    pub(super) counter: Option<Box<Counter>>,
+    pub(super) is_suspended: bool,
 }
 
 /// A limit that the store keeps as a bucket of tokens.
@@ -114,12 +118,12 @@ impl PendingCharge<'_> {
     }
 
     pub(super) fn is_pooled(&self) -> bool {
-        self.policy.pooled && !self.is_override
+        self.policy.pooled
     }
 
     /// Whether the limit consists of permits that regions lease from the pool.
     pub(super) fn is_pooled_permits(&self) -> bool {
-        self.policy.pooled && self.count.is_some() && !self.is_override
+        self.policy.pooled && self.count.is_some()
     }
 
     /// How long the charge may wait for a lease. Zero if it may not wait.
@@ -131,7 +135,7 @@ impl PendingCharge<'_> {
 
     /// How long the policy lets a cost of this size wait.
     pub(super) fn wait_allowed(&self) -> Micros {
-        match self.demand.as_ref().filter(|_| self.fits_ever() && !self.is_override) {
+        match self.demand.as_ref().filter(|_| self.fits_ever()) {
             Some(demand) if demand.is_partitioned() => self.policy.policy.wait.min(PARTITIONED_WAIT_MAX),
             Some(_) => self.policy.policy.wait,
             None => Micros::ZERO,
@@ -160,7 +164,7 @@ impl PendingCharge<'_> {
 
     /// Starts to record the bucket's demand, unless the table is full.
     pub(super) fn track_demand(&mut self, core: &Core) {
-        self.set_demand(core.track_demand(self.policy, self.bucket(), self.window()));
+        self.set_demand(core.track_demand(&self.policy, self.bucket(), self.window()));
     }
 
     pub(super) fn set_demand(&mut self, demand: Option<Arc<BucketDemand>>) {
@@ -201,7 +205,7 @@ impl PendingCharge<'_> {
     /// Usually none, because the debt of later usage denies the next check. A limit of 0, or a `split` share
     /// below one token, has no room for that debt and would pass every check.
     pub(super) fn least_to_pass(&self) -> Tokens {
-        let one = Tokens::whole(1);
+        let one = self.scale().one();
         if self.is_limited() && self.max_debt() < one { one } else { Tokens::ZERO }
     }
 
@@ -217,10 +221,10 @@ impl PendingCharge<'_> {
 
     /// The whole limit, which is also the most debt that a token bucket may have.
     pub(super) fn max_debt(&self) -> Tokens {
-        match self.limit {
-            Some(BucketLimit::Bucket(limit)) if self.is_override => limit.burst(),
-            _ if self.policy.pooled => self.policy.bound().map_or(Tokens::ZERO, |(_, burst)| burst),
-            _ => self.shape().cap,
+        if self.policy.pooled {
+            self.policy.bound().map_or(Tokens::ZERO, |(_, burst)| burst)
+        } else {
+            self.shape().cap
         }
     }
 
@@ -232,15 +236,18 @@ impl PendingCharge<'_> {
             .then(|| Tokens::whole(limit.min(COUNT_MAX.saturating_sub(limit)).max(0)))
     }
 
-    /// The limit to report to the caller: the policy's, or the override's.
+    /// The limit to report to the caller.
     pub(super) fn reported_limit(&self) -> ReportedLimit<'_> {
-        let reported = ReportedLimit::from(&*self.policy.policy);
-        match self.limit {
-            Some(BucketLimit::Bucket(limit)) if self.is_override => {
-                ReportedLimit { limit: Some(limit.into()), ..reported }
-            }
-            _ => reported,
-        }
+        ReportedLimit::from(&*self.policy.policy)
+    }
+
+    pub(super) fn scale(&self) -> Scale {
+        self.policy.policy.scale
+    }
+
+    /// The cost in micro-tokens, for metrics.
+    pub(super) fn shown_cost(&self) -> Tokens {
+        self.scale().shown(self.charge.cost)
     }
 
     /// The descriptor entries that selected the bucket.

@@ -49,7 +49,7 @@ impl CheckedFirst {
 mod tests {
     use crate::limiter::Decide as _;
     use crate::limiter::testing::{Region, policy};
-    use crate::quota::amount::{Micros, Tokens};
+    use crate::quota::amount::Micros;
     use crate::quota::limit::{TokenBucket, Unit};
     use crate::quota::matching::{Descriptor, Request, Subject};
     use crate::quota::policy::{GatewayLevel, GatewayRule, Mode, Policy};
@@ -62,9 +62,9 @@ mod tests {
         let region = Region::new(&[Policy { gateway, ..policy("route", Mode::Split, Micros::ZERO) }]);
         let passes = async |key, tenant, cost: Option<i64>| {
             let limit = Some(TokenBucket { amount: 1, per: Unit::Day, burst: 10 });
-            let all = [Descriptor { entries: &[(key, tenant)], cost: cost.map(Tokens::whole), limit }];
+            let all = [Descriptor { entries: &[(key, tenant)], cost, limit }];
             let subject = Subject::Descriptors(&all);
-            let request = Request { domain: "api", subject, cost: Tokens::whole(1) };
+            let request = Request { domain: "api", subject, cost: 1 };
             region.limiter.check(&request, None).await.unwrap().allowed
         };
         assert!(passes("budget", "a", None).await);

@@ -25,8 +25,6 @@ use crate::clock;
 use crate::quota::amount::Micros;
 use crate::quota::bucket::{StoreWindow, WindowStart};
 use crate::quota::calendar::Window;
-use crate::quota::limit::Period;
-use crate::quota::zone::Calendar;
 use arc_swap::ArcSwapOption;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -277,11 +275,11 @@ impl ClusterTime {
         Some(Micros(self.last.fetch_max(now.0, Ordering::Relaxed)).max(now))
     }
 
-    /// The current window of a period.
+    /// The current window, which `window_at` finds from the time.
     #[must_use]
-    pub fn current_window(&self, period: Period, calendar: Option<&Calendar>) -> Option<CurrentWindow> {
+    pub fn current_window(&self, window_at: impl FnOnce(Micros) -> Option<Window>) -> Option<CurrentWindow> {
         let now = self.now()?;
-        let window = period.window_on(calendar, now);
+        let window = window_at(now)?;
         Some(CurrentWindow { window, now, for_store: self.for_store(window)? })
     }
 
@@ -295,6 +293,7 @@ impl ClusterTime {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::quota::limit::Period;
 
     const NOON: Micros = Micros::seconds(1_800_014_400);
     const MINUTE: Window = Window { start: NOON, end: Micros(NOON.0 + 60_000_000) };
@@ -342,7 +341,7 @@ mod tests {
     #[test]
     fn the_wall_clock_is_clamped_to_cluster_time() {
         let time = ClusterTime::default();
-        assert_eq!((time.now(), time.current_window(Period::Length { seconds: 60 }, None)), (None, None));
+        assert_eq!((time.now(), time.current_window(|now| Some(Period::Never.window_at(now)))), (None, None));
         let own = clock::wall();
         time.set_anchor(at(own + Micros::millis(300)));
         assert!(time.now().is_some_and(|now| now - own < Micros::millis(300)), "the wall clock is used");
@@ -461,7 +460,7 @@ mod tests {
         let time = ClusterTime::default();
         time.set_anchor(at(clock::wall()));
         let period = Period::Calendar(crate::quota::limit::Unit::Year);
-        let first = time.current_window(period, None).unwrap();
+        let first = time.current_window(|now| Some(period.window_at(now))).unwrap();
         let (start, end) = (start_of(first.for_store), first.for_store.end);
         let kept = first.window.length().mul_div(1, 32);
         assert!(end - start >= first.window.length() + kept + SLACK + SLACK + SLACK);
@@ -469,7 +468,10 @@ mod tests {
             let wall = clock::wall() + Micros::millis(drift);
             let drifted = Anchor { wall, unpaused: wall, mono: clock::now() };
             time.set_anchor(Some(drifted));
-            assert_eq!(time.current_window(period, None).unwrap().for_store, first.for_store);
+            assert_eq!(
+                time.current_window(|now| Some(period.window_at(now))).unwrap().for_store,
+                first.for_store
+            );
         }
     }
 }

@@ -8,7 +8,7 @@ use super::receipt::{self, ActualCosts, SettleError, Settlement};
 use super::screen::Screening;
 use super::shared::Core;
 use super::take::TakeOutcome;
-use super::{answer, gateway, matching, permits, screen, shadow, take, wait};
+use super::{answer, gateway, matching, overrides, permits, screen, shadow, take, wait};
 use crate::quota::amount::Micros;
 use crate::quota::counted::PermitId;
 use crate::quota::matching::{Request, RequestError};
@@ -146,6 +146,10 @@ impl<S: Store> Limiter<S> {
             else {
                 return Ok((Verdict::undecided(request.descriptors()), None));
             };
+
+            if active.takes_overrides {
+                Box::pin(overrides::await_resizes(core, &charges, deadline)).await;
+            }
 
             let Screening { mut refusal, store_error } =
                 screen::buckets(core, store, self.caller, &active, &charges).await;

@@ -460,6 +460,11 @@ impl DemandTable {
         std::mem::take(&mut *lock(&self.flagged))
     }
 
+    /// Wakes the lease loop for something else than a bucket.
+    pub fn wake(&self) {
+        self.wake.notify_one();
+    }
+
     /// Resolves once a bucket has been flagged since the previous call.
     pub async fn flagged(&self) {
         self.wake.notified().await;

@@ -177,7 +177,13 @@ impl Denial {
         let since = (now - self.answered).or_zero();
         let level = (self.result.level + self.result.rate.during(since)).min(self.result.cap);
         let outcomes = vec![ChargeOutcome::Bucket(TakenCharge { level, ..self.result })];
-        Some(Taken { allowed: false, now: self.at + since, outcomes, receipt: None })
+        Some(Taken {
+            allowed: false,
+            now: self.at + since,
+            outcomes,
+            receipt: None,
+            used: Default::default(),
+        })
     }
 }
 

@@ -1,6 +1,7 @@
 //! What a gateway's policies add to the steps of a decision: `replaces`, `quota_mode` and reported usage.
 
 use super::charge::{BucketLimit, PendingCharge, Usage};
+
 use super::shared::Core;
 use super::wait;
 use crate::quota::matching::{Request, Subject};
@@ -15,7 +16,7 @@ pub(super) fn applies(charges: &[PendingCharge<'_>]) -> bool {
 }
 
 fn rule<'a>(pending: &PendingCharge<'a>) -> Option<&'a GatewayRule> {
-    pending.policy.policy.gateway.as_deref()
+    pending.policy.shared.policy.gateway.as_deref()
 }
 
 /// Drops the limits that others replace, and charges usage unconditionally.
@@ -38,13 +39,13 @@ pub(super) fn adjust(request: &Request<'_>, charges: &mut [PendingCharge<'_>]) {
 fn charge_usage(request: &Request<'_>, pending: &mut PendingCharge<'_>) {
     let Subject::Descriptors(descriptors) = request.subject else { return };
     let Some(descriptor) = descriptors.get(pending.charge.descriptor) else { return };
-    let checked_first = &pending.policy.checked_first;
+    let checked_first = &pending.policy.shared.checked_first;
     let Some(cost) = descriptor.cost.filter(|cost| cost.is_positive()) else {
         return checked_first.set(request.domain, descriptor);
     };
     let refills = matches!(pending.limit, Some(BucketLimit::Bucket(_)));
     if !refills || checked_first.is_set(request.domain, descriptor) {
-        (pending.usage, pending.charge.cost) = (Usage::Always, cost);
+        (pending.usage, pending.charge.cost) = (Usage::Always, pending.scale().tokens(cost));
     }
 }
 

@@ -4,14 +4,17 @@ use super::active::ActivePolicies;
 use super::calls::Tab;
 use super::charge::{BucketLimit, PendingCharge, Usage};
 use super::cluster_time::ClusterTime;
+use super::customers::PolicyRef;
 use super::gateway;
+use super::overrides;
 use super::permit_token;
 use super::shared::Core;
+use super::usage::{self, Counter};
 use crate::quota::amount::Tokens;
 use crate::quota::bucket::DebtRule;
 use crate::quota::counted::{CountAction, CountKind, PermitId};
 use crate::quota::limit::Limit;
-use crate::quota::matching::{ChargeLimit, Matched, Request, RequestError, window_bucket};
+use crate::quota::matching::{ChargeLimit, Matched, MatchedCharge, Request, RequestError};
 
 /// What the caller wants done with a request's cost.
 #[derive(Clone, Copy, Debug)]
@@ -68,6 +71,7 @@ pub(super) fn charges<'a>(
     if let Some(tab) = tab.filter(|_| matches!(intent, Intent::Report) || !is_denied(active, &matched)) {
         tab.attach(&mut charges);
     }
+    usage::label(core, request, &mut charges);
     if !matched.unmatched.is_empty() {
         core.metrics().unmatched(request.domain);
     }
@@ -87,24 +91,38 @@ pub(super) fn resolve<'a>(
     // A request that is denied regardless of its limits costs nothing.
     let denied = is_denied(active, matched);
     for charge in &matched.charges {
-        let policy = charge.policy().map_or(Some(&active.overrides), |id| active.policy(id));
-        let Some(policy) = policy else { continue };
-        let (mut charge, name) = (*charge, charge.bucket);
-        let usage = Usage::of(policy.policy.charge);
+        let shared = charge.policy().map_or(Some(&*active.overrides), |id| active.policy(id));
+        let Some(shared) = shared else { continue };
+        let (is_suspended, mut charge, mut counter) = (is_suspended(active, charge), *charge, None);
+        let usage = Usage::of(shared.policy.charge);
         charge.cost = if denied && usage == Usage::Fitting { Tokens::ZERO } else { charge.cost };
-        let (limit, is_override) = match (charge.limit, &policy.policy.limit) {
-            (ChargeLimit::Override { limit, .. }, _) => (Some(BucketLimit::Bucket(limit)), true),
-            (ChargeLimit::Policy(_), Limit::TokenBucket(bucket)) => {
-                (Some(BucketLimit::Bucket(*bucket)), false)
+        let (mut policy, name) = match charge.limit {
+            ChargeLimit::Override { limit, former, .. } => {
+                overrides::regional((active, shared), limit, (charge.bucket, former), time)
             }
-            (ChargeLimit::Policy(_), Limit::Quota(quota)) if policy.period.is_some() => {
-                let current = time.current_window(quota.per, policy.policy.calendar.as_deref())?;
-                charge.bucket = window_bucket(charge.bucket, quota.per, current.window.start);
-                (Some(BucketLimit::Quota(*quota, current)), false)
-            }
-            (ChargeLimit::Policy(_), _) => (None, false),
+            _ if shared.period.is_some() => (PolicyRef { shared, own: None }, charge.bucket),
+            _ => (active.sized(shared, charge.bucket, None, None), charge.bucket),
         };
-        let count = policy.count.filter(|_| !is_override);
+        let is_override = matches!(charge.limit, ChargeLimit::Override { .. });
+        charge.bucket = name;
+        let limit = match policy.policy.limit {
+            Limit::TokenBucket(bucket) => Some(BucketLimit::Bucket(bucket)),
+            Limit::Quota(_) if policy.period.is_some() => {
+                let current = time.current_window(|now| active.window_at(&policy, name, now))?;
+                charge.bucket = policy.policy.window_bucket(name, current.window.start)?;
+                counter = policy
+                    .policy
+                    .keeps_usage
+                    .map(|_| Counter::new(charge.bucket, current.window, current.now));
+                if !is_override {
+                    policy = active.sized(shared, charge.bucket, Some(current.window.start), charge.quota());
+                }
+                let Limit::Quota(quota) = policy.policy.limit else { continue };
+                Some(BucketLimit::Quota(quota, current))
+            }
+            _ => None,
+        };
+        let count = policy.count;
         charges.push(PendingCharge {
             charge,
             name,
@@ -122,12 +140,27 @@ pub(super) fn resolve<'a>(
             debt: DebtRule::default(),
             standing: Tokens::ZERO,
             receipt: None,
+            counter,
+            is_suspended,
         });
     }
     Some(charges)
 }
 
-/// Whether the request is denied because a descriptor matches no policy.
+/// Whether the request is denied because a descriptor matches no policy, or its customer is suspended.
 fn is_denied(active: &ActivePolicies, matched: &Matched) -> bool {
-    !matched.unmatched.is_empty() && !active.unmatched_allowed
+    let denies = |charge: &MatchedCharge| {
+        is_suspended(active, charge)
+            && charge.policy().and_then(|id| active.policy(id)).is_some_and(|p| !p.policy.shadow)
+    };
+    !matched.unmatched.is_empty() && !active.unmatched_allowed || matched.charges.iter().any(denies)
+}
+
+fn is_suspended(active: &ActivePolicies, charge: &MatchedCharge) -> bool {
+    let book = &active.customers.book;
+    let policy = || match charge.limit {
+        ChargeLimit::Policy(id) | ChargeLimit::Resized { policy: id, .. } => active.policy(id),
+        ChargeLimit::Override { .. } => None,
+    };
+    book.size() > 0 && policy().is_some_and(|policy| book.is_suspended(&policy.policy, charge.bucket))
 }

@@ -15,7 +15,7 @@ pub(super) fn tokens_in_reach(core: &Core, pending: &PendingCharge<'_>, outcome:
         return Tokens::ZERO;
     }
     let ChargeOutcome::Bucket(result) = outcome else {
-        return core.pool().level(pending.policy, pending.bucket(), None).or_zero();
+        return core.pool().level(&pending.policy, pending.bucket(), None).or_zero();
     };
     let tokens = match reach(core, pending) {
         Some(reach) => reach.beyond(result.cap - pending.shape().cap, last_request(pending)),

@@ -136,7 +136,7 @@ fn claims_of(
         return Err(PermitError::Undecided);
     }
     let claim = |entry: &BucketPermits| {
-        let policy = active.policy(entry.policy)?;
+        let policy = active.policy_of(entry.policy, entry.bucket, None)?;
         let (kind, span) = policy.count.filter(|(kind, _)| *kind == CountKind::Permits)?;
         let charge = CountCharge {
             bucket: kind.bucket_id(entry.bucket, span),
@@ -204,11 +204,11 @@ fn report_demand(core: &Core, claims: &[Claim], taken: &Taken) {
     let active = core.active();
     for (claim, result) in claims.iter().zip(counts(taken)).filter(|(claim, _)| claim.is_pooled()) {
         let (bucket, cost) = (claim.charge.bucket, claim.charge.cost);
-        let Some(policy) = active.policy(claim.policy) else { continue };
+        let Some(policy) = active.policy_of(claim.policy, bucket, None) else { continue };
         if !result.fits && result.wait.is_some() {
-            take::report_permit_demand(core, policy, bucket, cost, &result, taken.now);
+            take::report_permit_demand(core, &policy, bucket, cost, &result, taken.now);
         } else if core.pool().is_replica() {
-            take::report_permit_demand(core, policy, bucket, Tokens::ZERO, &result, taken.now);
+            take::report_permit_demand(core, &policy, bucket, Tokens::ZERO, &result, taken.now);
         } else if let Some(demand) = core.demand().get(policy.id, &bucket) {
             demand.set_level(Tokens::whole(result.remaining), taken.now);
         }

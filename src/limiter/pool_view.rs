@@ -5,10 +5,11 @@ use super::charge::{PendingCharge, Usage};
 use super::debts::RemoteDebts;
 use super::demand::BucketDemand;
 use super::remote_pool::RemotePool;
-use crate::pool::{Pool, PoolReader, Reach, RegionId};
+use crate::pool::{self, Pool, PoolReader, Reach, RegionId};
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::BucketId;
 use crate::quota::policy::SHORT_WINDOW_MAX;
+use arc_swap::ArcSwap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering::Relaxed};
 
@@ -37,6 +38,8 @@ pub struct PoolView {
     /// Zero until a lease has arrived.
     quickest_lease: AtomicI64,
     partitioned: AtomicBool,
+    /// On a member: the pool's usage, and the region with the dataset of its store.
+    usage: ArcSwap<(pool::Usage, Option<(pool::RegionId, u64)>)>,
 }
 
 impl PoolView {
@@ -49,8 +52,15 @@ impl PoolView {
     }
 
     fn of(source: Source) -> Self {
-        let (debts, quickest_lease, partitioned) = Default::default();
-        Self { source, debts, lease_latency: INITIAL_LEASE_LATENCY.0.into(), quickest_lease, partitioned }
+        let (debts, quickest_lease, partitioned, usage) = Default::default();
+        Self {
+            source,
+            debts,
+            lease_latency: INITIAL_LEASE_LATENCY.0.into(),
+            quickest_lease,
+            partitioned,
+            usage,
+        }
     }
 
     /// On a replica: what its member has told it.
@@ -106,7 +116,7 @@ impl PoolView {
     pub(super) fn recent_level(&self, pending: &PendingCharge<'_>, demand: Option<&BucketDemand>) -> Tokens {
         match demand {
             Some(demand) if demand.pool_level_age() <= LEVEL_AGE_MAX => demand.pool_level(),
-            _ => self.level(pending.policy, pending.bucket(), demand),
+            _ => self.level(&pending.policy, pending.bucket(), demand),
         }
     }
 
@@ -115,7 +125,7 @@ impl PoolView {
     pub(super) async fn await_levels(&self, charges: &[PendingCharge<'_>]) {
         let Some(pool) = self.remote() else { return };
         let mut all = Vec::new();
-        for pending in charges.iter().filter(|pending| pending.is_pooled()) {
+        for pending in charges.iter().filter(|pending| pending.is_pooled() || pending.counter.is_some()) {
             let is_budget = pending.window().is_some_and(|window| window.length() > SHORT_WINDOW_MAX);
             let minds_debt = pending.charge.cost == Tokens::ZERO || pending.usage != Usage::Fitting;
             let age_max = if minds_debt { Some(LEVEL_AGE_MAX) } else { is_budget.then_some(BUDGET_AGE_MAX) };
@@ -123,6 +133,24 @@ impl PoolView {
         }
         if !all.is_empty() {
             Box::pin(futures::future::join_all(all)).await;
+        }
+    }
+
+    /// What the log has of a bucket's usage, apart from the count in the region's store. `None` on a replica
+    /// that has not heard of it.
+    pub fn used_elsewhere(&self, bucket: BucketId) -> Option<i64> {
+        let Some(pool) = self.remote() else {
+            let (usage, dataset) = &**self.usage.load();
+            return Some(usage.elsewhere(bucket, *dataset));
+        };
+        pool.used_elsewhere(&bucket)
+    }
+
+    /// Keeps a copy of the pool's `usage`. The region's store has this `dataset`.
+    pub fn set_usage(&self, usage: &pool::Usage, dataset: Option<(pool::RegionId, u64)>) {
+        let (known, of) = &**self.usage.load();
+        if (known.revision(), *of) != (usage.revision(), dataset) {
+            self.usage.store(Arc::new((usage.clone(), dataset)));
         }
     }
 

@@ -9,10 +9,11 @@ use super::charge::{PendingCharge, Usage};
 use super::new_buckets::Caller;
 use super::shared::Core;
 use super::take::TakeOutcome;
+use super::usage::{self, Counter};
 use super::{answer, matching, screen, take};
-use crate::quota::amount::{Micros, Tokens};
+use crate::quota::amount::Micros;
 use crate::quota::bucket::BucketId;
-use crate::quota::matching::{CHARGES_MAX, COST_MAX, ChargeLimit, Matched, MatchedCharge};
+use crate::quota::matching::{CHARGES_MAX, ChargeLimit, Matched, MatchedCharge};
 use crate::quota::policy::RegionName;
 use crate::quota::verdict::Verdict;
 use crate::store::{FoundReceipt, ReceiptAction, ReceiptId, ReceiptOutcome, ReceiptStep, Store, Take};
@@ -39,7 +40,8 @@ pub(super) struct Estimate {
     pub(super) policy: u32,
     /// The bucket's id without a window.
     pub(super) name: BucketId,
-    pub(super) cost: Tokens,
+    /// In whole tokens.
+    pub(super) cost: i64,
     /// It came from the request's named costs, so its plain cost does not replace it.
     pub(super) is_named: bool,
 }
@@ -47,7 +49,7 @@ pub(super) struct Estimate {
 /// What a request really cost. An estimate stays unless this replaces it.
 #[derive(Clone, Copy, Debug)]
 pub struct ActualCosts<'a> {
-    pub cost: Option<Tokens>,
+    pub cost: Option<i64>,
     pub costs: Costs<'a>,
 }
 
@@ -87,8 +89,7 @@ impl Receipt {
         (version == VERSION && rest.is_empty() && receipt.estimates.len() <= CHARGES_MAX).then_some(receipt)
     }
 
-    /// The differences to charge, at the limits that still count the request. `None` while cluster time is
-    /// unknown.
+    /// The differences to charge. `None` while cluster time is unknown.
     fn differences<'a>(
         &self,
         core: &Core,
@@ -99,8 +100,10 @@ impl Receipt {
             let policy = &active.policy(estimate.policy)?.policy;
             let named = policy.cost.as_ref().and_then(|name| cost_of(actual.costs, name));
             let cost = named.or(actual.cost.filter(|_| !estimate.is_named)).unwrap_or(estimate.cost);
-            let (limit, cost) =
-                (ChargeLimit::Policy(estimate.policy), (cost - estimate.cost).clamp(-COST_MAX, COST_MAX));
+            let (limit, cost) = (
+                ChargeLimit::Policy(estimate.policy),
+                policy.scale.tokens(cost.saturating_sub(estimate.cost)),
+            );
             policy.permits().is_none().then_some(MatchedCharge {
                 limit,
                 bucket: estimate.name,
@@ -111,7 +114,21 @@ impl Receipt {
         let matched =
             Matched { charges: self.estimates.iter().filter_map(difference).collect(), ..Matched::default() };
         let mut charges = matching::resolve(active, &matched, core.time())?;
-        charges.retain(|c| c.is_limited() && c.window().is_none_or(|window| window.start <= self.windows_at));
+        // A suspension makes checks free of charge, but not their settlement.
+        for (pending, difference) in charges.iter_mut().zip(&matched.charges) {
+            pending.charge.cost = difference.cost;
+        }
+        charges.retain(PendingCharge::is_limited);
+        for pending in
+            charges.iter_mut().filter(|c| c.window().is_some_and(|window| window.start > self.windows_at))
+        {
+            // The window has ended, so only its usage changes.
+            let window = active.window_at(&pending.policy, pending.name, self.windows_at)?;
+            let (bucket, now) =
+                (pending.policy.policy.window_bucket(pending.name, window.start)?, core.time().now()?);
+            (pending.limit, pending.counter) =
+                (None, pending.counter.take().map(|_| Counter::new(bucket, window, now)));
+        }
         for pending in &mut charges {
             (pending.usage, pending.standing) = (Usage::Reported, core.pool().standing(pending));
         }
@@ -165,20 +182,19 @@ pub(super) async fn settle<S: Store>(
     let TakeOutcome::Store(taken) = &outcome else { return Err(SettleError::Unavailable) };
     let is_settled = match taken.receipt {
         Some(ReceiptOutcome::Applied) => {
-            charges.iter().for_each(|pending| pending.policy.metrics.reported(pending.charge.cost));
+            charges.iter().for_each(|pending| pending.policy.metrics.reported(pending.shown_cost()));
             true
         }
         Some(ReceiptOutcome::Found(FoundReceipt { is_same: true, .. })) => true,
         Some(ReceiptOutcome::Found(_)) => return Err(SettleError::OtherCosts),
         _ => false,
     };
+    let mut limits = answer::per_limit(core, &charges, &outcome);
+    limits =
+        limits.into_iter().zip(&charges).filter(|(_, c)| c.is_limited()).map(|(limit, _)| limit).collect();
     let unknown_costs = receipt.unknown_costs(&active, actual.costs);
     core.metrics().unknown_costs(unknown_costs.len());
-    Ok(Settlement {
-        is_settled,
-        verdict: Verdict::new(answer::per_limit(core, &charges, &outcome), 1, true),
-        unknown_costs,
-    })
+    Ok(Settlement { is_settled, verdict: Verdict::new(limits, 1, true), unknown_costs })
 }
 
 /// The receipt is settled even if no limit is left to charge.
@@ -189,9 +205,14 @@ async fn take_once<S: Store>(
     charges: &mut [PendingCharge<'_>],
     step: ReceiptStep,
 ) -> TakeOutcome {
-    if charges.is_empty() {
-        let alone =
-            Take { receipt: Some(Box::new(step)), edition: active.overrides.edition, ..Take::default() };
+    if !charges.iter().any(PendingCharge::is_limited) {
+        let usage = charges.iter().filter_map(usage::charge).collect();
+        let alone = Take {
+            receipt: Some(Box::new(step)),
+            edition: active.overrides.edition,
+            usage,
+            ..Take::default()
+        };
         return store
             .take(alone)
             .await

@@ -50,6 +50,7 @@ struct Cached {
     level: Option<(Tokens, Micros)>,
     /// It came with the level.
     reach: Option<Reach>,
+    used_elsewhere: Option<i64>,
     asked_at: Micros,
 }
 
@@ -122,6 +123,16 @@ impl RemotePool {
         let cached = *lock(&self.state).levels.get(bucket)?;
         let age = Some(clock::now() - cached.level?.1).filter(|age| *age < REACH_AGE_MAX)?;
         Some(cached.reach?.after(age))
+    }
+
+    pub(super) fn used_elsewhere(&self, bucket: &BucketId) -> Option<i64> {
+        lock(&self.state).levels.get(bucket)?.used_elsewhere
+    }
+
+    /// Call this before [`Self::set_levels`], which wakes the requests that wait.
+    pub fn set_used_elsewhere(&self, used: impl Iterator<Item = (BucketId, i64)>) {
+        let mut state = lock(&self.state);
+        used.for_each(|(bucket, used)| state.entry(bucket).used_elsewhere = Some(used));
     }
 
     /// Whether it is worth waiting for a lease. A member that is back within `wait` causes no denial.

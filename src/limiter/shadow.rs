@@ -44,7 +44,7 @@ pub(super) async fn as_if_enforced<S: Store>(
             }
             // Only the store knows the permits that are held on credit, so it answers a mere check too.
             let action = if taken.allowed { pending.action } else { CountAction::Count };
-            let on_credit = PendingCharge { action, receipt: None, ..pending.clone() };
+            let on_credit = PendingCharge { action, receipt: None, counter: None, ..pending.clone() };
             let Some(retried) = take_on_credit(core, store, on_credit, credit).await else { break };
             *outcome = retried;
         }

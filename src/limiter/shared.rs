@@ -8,6 +8,7 @@ use super::denials::DenialCache;
 use super::fallback::Fallback;
 use super::meter::Meter;
 use super::new_buckets::{NewBucketConfig, NewBucketLimit};
+use super::overrides::Resizes;
 use super::pool_view::PoolView;
 use super::replica_state::ReplicaState;
 use crate::pool::PoolReader;
@@ -32,6 +33,7 @@ pub struct Core {
     time: ClusterTime,
     pool: PoolView,
     demand: DemandTable,
+    resizes: Resizes,
     ledger_bytes_max: usize,
     new_buckets: NewBucketLimit,
     receipt_limits: ReceiptLimits,
@@ -60,6 +62,7 @@ impl Core {
             time: ClusterTime::default(),
             pool: PoolView::local(|_| {}),
             demand: DemandTable::new(BUCKETS_MAX),
+            resizes: Resizes::default(),
             ledger_bytes_max: usize::MAX,
             new_buckets: NewBucketLimit::new(NewBucketConfig::default()),
             receipt_limits: ReceiptLimits { lifetime: REPEAT_WITHIN, max: 0 },
@@ -132,6 +135,14 @@ impl Core {
         self.active.store(Arc::new(policies.redacting(&self.redaction)));
     }
 
+    /// Changes the customers of the policies in force, which stay compiled. `change` returns whether it did.
+    pub fn change_customers(&self, change: impl FnOnce(&mut ActivePolicies) -> bool) {
+        let mut next = ActivePolicies::clone(&self.active());
+        if change(&mut next) {
+            self.active.store(Arc::new(next));
+        }
+    }
+
     /// Says whether other daemons may use the region's buckets.
     pub fn expect_replicas(&self, expected: bool) {
         self.replicas.expect(expected);
@@ -174,6 +185,10 @@ impl Core {
         &self.demand
     }
 
+    pub fn resizes(&self) -> &Resizes {
+        &self.resizes
+    }
+
     pub fn new_buckets(&self) -> &NewBucketLimit {
         &self.new_buckets
     }
@@ -202,7 +217,7 @@ impl Core {
         &self.region
     }
 
-    pub(super) fn receipt_limits(&self) -> ReceiptLimits {
+    pub fn receipt_limits(&self) -> ReceiptLimits {
         self.receipt_limits
     }
 

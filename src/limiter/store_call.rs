@@ -1,10 +1,11 @@
 //! Converts pending charges into a call to the store.
 
 use super::charge::{BucketLimit, PendingCharge, Usage};
+use super::usage;
 use crate::quota::amount::Tokens;
-use crate::quota::bucket::{DebtRule, Initial, ReserveShape};
+use crate::quota::bucket::{DebtRule, Initial};
 use crate::quota::counted::{CountAction, CountKind};
-use crate::store::{AccountedCharges, Charge, CountCharge, Store, StoreError, Take, TakeCharge, Taken};
+use crate::store::{Charge, CountCharge, Store, StoreError, Take, TakeCharge, Taken};
 use crate::telemetry::trace;
 use crate::trace_span;
 use tracing::Instrument as _;
@@ -24,12 +25,7 @@ pub(super) async fn send<S: Store>(store: &S, charges: &[PendingCharge<'_>]) -> 
 
 /// One charge for each of `charges` that has a limit.
 pub(super) fn build<'c, 'a: 'c>(charges: impl Iterator<Item = &'c PendingCharge<'a>>) -> Take {
-    let mut take = Take {
-        charges: Vec::with_capacity(charges.size_hint().0),
-        accounts: AccountedCharges::default(),
-        edition: 0,
-        receipt: None,
-    };
+    let mut take = Take { charges: Vec::with_capacity(charges.size_hint().0), ..Take::default() };
     for pending in charges {
         // Use the newest edition. A retry updates all charges but overrides, which are the same in every
         // edition.
@@ -44,6 +40,7 @@ pub(super) fn build<'c, 'a: 'c>(charges: impl Iterator<Item = &'c PendingCharge<
             let account = pending.policy.account(take.charges.len(), current.window, current.now);
             take.accounts.windows.push(account);
         }
+        take.usage.extend(usage::charge(pending));
         if pending.limit.is_some() {
             take.charges.push(Charge::Bucket(bucket_charge(pending)));
         } else {
@@ -55,9 +52,6 @@ pub(super) fn build<'c, 'a: 'c>(charges: impl Iterator<Item = &'c PendingCharge<
 
 pub(super) fn bucket_charge(pending: &PendingCharge<'_>) -> TakeCharge {
     let (shape, initial) = match &pending.limit {
-        Some(BucketLimit::Bucket(limit)) if pending.is_override => {
-            (ReserveShape::refilling(limit.discounted_rate(), limit.burst()), Initial::Full)
-        }
         Some(BucketLimit::Quota(_, current)) => {
             (pending.shape().with_standing(pending.standing), Initial::Window(current.for_store))
         }

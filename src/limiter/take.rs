@@ -205,7 +205,7 @@ fn write_off(core: &Core, charges: &mut [PendingCharge<'_>], taken: &mut Taken) 
             ChargeOutcome::Count(result) => cap_count_debt(pending, result),
         };
         if excess.is_positive() {
-            core.metrics().written_off(&pending.policy.policy.name, excess);
+            core.metrics().written_off(&pending.policy.policy.name, pending.scale().shown(excess));
         }
         if pending.usage == Usage::Always {
             pending.usage = Usage::Charged;
@@ -245,7 +245,7 @@ fn report_demand(core: &Core, charges: &mut [PendingCharge<'_>], taken: &Taken) 
             ChargeOutcome::Bucket(result) => result,
             ChargeOutcome::Count(result) if pending.is_pooled_permits() => {
                 let (bucket, cost) = (pending.bucket(), pending.charge.cost);
-                pending.demand = report_permit_demand(core, pending.policy, bucket, cost, result, taken.now);
+                pending.demand = report_permit_demand(core, &pending.policy, bucket, cost, result, taken.now);
                 continue;
             }
             ChargeOutcome::Count(_) => continue,
@@ -261,7 +261,9 @@ fn report_demand(core: &Core, charges: &mut [PendingCharge<'_>], taken: &Taken) 
             continue;
         }
         let level = result.stored_level();
-        let overflow = if refunded.contains(&pending.bucket()) { Tokens::ZERO } else { result.level - level };
+        // A quota's pool takes no more than it has allotted.
+        let is_dropped = pending.window().is_some() || refunded.contains(&pending.bucket());
+        let overflow = if is_dropped { Tokens::ZERO } else { result.level - level };
         // A refund may have ended a debt that the pool still tells other regions of.
         let is_refund = pending.charge.cost < Tokens::ZERO || overflow.is_positive();
         let half = (result.cap + pending.policy.share.overdraft).percent(50);
@@ -362,7 +364,6 @@ async fn from_fallback(core: &Core, charges: &mut [PendingCharge<'_>], error: St
     }
     let is_local = |c: &&PendingCharge<'_>| c.policy.policy.on_store_failure == OnStoreFailure::Local;
     let local = || limited().filter(is_local);
-    let lent =
-        local().filter(|c| c.policy.lends_reserve && !c.is_override).map(PendingCharge::bucket).collect();
+    let lent = local().filter(|c| c.policy.lends_reserve).map(PendingCharge::bucket).collect();
     core.fallback().take(store_call::build(local()), &lent).await
 }

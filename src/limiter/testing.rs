@@ -108,14 +108,14 @@ impl Region {
     pub async fn check_all(&self, keys: &[&str], cost: i64) -> Verdict {
         let attributes: Vec<_> = keys.iter().map(|key| (*key, "7")).collect();
         let subject = Subject::Attributes(&attributes);
-        let request = Request { domain: "api", subject, cost: Tokens::whole(cost) };
+        let request = Request { domain: "api", subject, cost };
         self.limiter.check(&request, None).await.expect("a valid request")
     }
 
     pub async fn report(&self, key: &str, cost: i64) -> Verdict {
         let attributes = [(key, "7")];
         let subject = Subject::Attributes(&attributes);
-        let request = Request { domain: "api", subject, cost: Tokens::whole(cost) };
+        let request = Request { domain: "api", subject, cost };
         self.limiter.report(&request).await.expect("a valid request")
     }
 
@@ -163,5 +163,10 @@ pub fn policy(name: &str, mode: Mode, wait: Micros) -> Policy {
         calendar: None,
         gateway: None,
         cost: None,
+        plans: None,
+        keeps_usage: None,
+        scale: Default::default(),
+        takes_overrides: false,
+        counted_as: None,
     }
 }

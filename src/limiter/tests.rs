@@ -22,7 +22,7 @@ async fn a_request_denied_by_another_policy_is_not_counted_as_admitted() {
     // The region has half of each burst.
     let region = Region::new(&[bucket("search", Mode::Split, 400), bucket("tenant", Mode::Split, 20)]);
     let attributes = [("search", "7"), ("tenant", "7")];
-    let both = Request { domain: "api", subject: Subject::Attributes(&attributes), cost: Tokens::whole(1) };
+    let both = Request { domain: "api", subject: Subject::Attributes(&attributes), cost: 1 };
     let mut allowed = 0;
     for _ in 0..25 {
         allowed += u64::from(region.limiter.check(&both, None).await.unwrap().allowed);
@@ -89,7 +89,7 @@ async fn a_handle_ends_with_the_lease_even_if_a_shadow_bucket_is_refused() {
     let exports = Policy { limit, ..bucket("exports", Mode::Strict, 1) };
     let region = Region::new(&[exports, Policy { shadow: true, ..bucket("trial", Mode::Split, 10) }]);
     let attributes = [("exports", "7"), ("trial", "7")];
-    let both = Request { domain: "api", subject: Subject::Attributes(&attributes), cost: Tokens::whole(1) };
+    let both = Request { domain: "api", subject: Subject::Attributes(&attributes), cost: 1 };
 
     let active = region.core.active();
     let charges = matching::charges(&region.core, &active, &both, Intent::Check, None).unwrap().unwrap();

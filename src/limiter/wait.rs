@@ -1,6 +1,6 @@
 //! The wait step: a denied request waits for a lease that is on its way, and retries.
 
-use super::active::ActivePolicies;
+use super::active::{ActivePolicies, ActivePolicy};
 use super::charge::{BucketLimit, PendingCharge, Usage};
 use super::demand::{RequestState, WaitGuard};
 use super::shared::Core;
@@ -317,8 +317,17 @@ pub(super) async fn retry<S: Store>(core: &Core, store: &S, charges: &[PendingCh
 /// The same charges under the `active` policies. Returns `None` if a policy is gone or has other buckets.
 fn rebind<'n>(charges: &[PendingCharge<'n>], active: &'n ActivePolicies) -> Option<Vec<PendingCharge<'n>>> {
     let one = |pending: &PendingCharge<'n>| {
-        let policy = if pending.is_override { pending.policy } else { active.policy(pending.policy.id)? };
-        let same = policy.count == pending.policy.count && policy.period == pending.policy.period;
+        let policy = match pending.is_override {
+            true => pending.policy.clone(),
+            false => active.sized(
+                active.policy(pending.policy.id)?,
+                pending.bucket(),
+                pending.window().map(|window| window.start),
+                pending.charge.quota(),
+            ),
+        };
+        let form = |of: &ActivePolicy| (of.count, of.period, of.policy.scale, of.policy.plans.is_some());
+        let same = form(&policy) == form(&pending.policy);
         let limited = policy.bound().is_some() == pending.policy.bound().is_some();
         (same && limited).then(|| PendingCharge { policy, ..pending.clone() })
     };

@@ -2,7 +2,7 @@
 
 use super::Decide as _;
 use super::testing::{self, Region};
-use crate::quota::amount::{Micros, Tokens};
+use crate::quota::amount::Micros;
 use crate::quota::limit::{Algorithm, Concurrent, Limit, Period, Quota, TokenBucket, Unit};
 use crate::quota::matching::{Descriptor, Request, Subject};
 use crate::quota::policy::{Charging, Fraction, Mode, OnStoreFailure, Policy};
@@ -98,11 +98,11 @@ async fn an_override_of_zero_denies_and_spares_the_other_limits() {
     let region = Region::new(&[testing::policy("tenant", Mode::Split, Micros::ZERO)]);
     let zero = TokenBucket { amount: 0, per: Unit::Hour, burst: 0 };
     let descriptors = [
-        Descriptor { entries: &[("tenant", "8")], cost: Some(Tokens::ZERO), limit: Some(zero) },
+        Descriptor { entries: &[("tenant", "8")], cost: Some(0), limit: Some(zero) },
         Descriptor { entries: &[("tenant", "7")], cost: None, limit: None },
     ];
     let subject = Subject::Descriptors(&descriptors);
-    let request = Request { domain: "api", subject, cost: Tokens::whole(5) };
+    let request = Request { domain: "api", subject, cost: 5 };
     let verdict = region.limiter.check(&request, None).await.unwrap();
     assert_eq!((verdict.allowed, verdict.limits[0].allowed, verdict.limits[1].allowed), (false, false, true));
     assert_eq!(region.check("tenant", 0).await.limits[0].remaining, 200);

@@ -1,11 +1,13 @@
 //! Connects the admin listener to the daemon.
 
+mod customers;
 mod differences;
 mod history;
 mod policies;
 mod proposal;
 mod regions;
 mod resets;
+mod usage;
 
 use super::member::MemberDaemon;
 use super::status::bucket::{bucket_view, find_bucket, parse_bucket_id, policy_id};

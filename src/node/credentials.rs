@@ -19,6 +19,7 @@ pub struct Credentials {
     callers: CallerAuth,
     peer_tls: Option<TlsFiles>,
     admin_token: Option<PathBuf>,
+    back_office_token: Option<PathBuf>,
     caller_tokens: Option<PathBuf>,
 }
 
@@ -53,7 +54,7 @@ impl Credentials {
         let tokens = config.caller_tokens_file.as_deref().map(config::caller_tokens).transpose();
         let tokens =
             tokens.map_err(|e| CredentialError { what: "caller_tokens_file", why: e.to_string() })?;
-        Ok(Self {
+        let all = Self {
             access: Access::of(config),
             admin_tls,
             callers: CallerAuth {
@@ -67,7 +68,9 @@ impl Credentials {
             }),
             admin_token: config.admin_token_file.clone(),
             caller_tokens: config.caller_tokens_file.clone(),
-        })
+            back_office_token: config.back_office_token_file.clone(),
+        };
+        all.reload_one(Credential::BackOfficeToken, None).map(|()| all)
     }
 
     /// Authorizes changes on the admin listener.
@@ -131,18 +134,22 @@ impl Credentials {
     }
 
     fn reload_one(&self, credential: Credential, raft: Option<&Raft>) -> Result<(), CredentialError> {
+        let token = |file: &Option<PathBuf>| {
+            file.as_deref()
+                .map(config::admin_token)
+                .transpose()
+                .map_err(|e| CredentialError { what: credential.key(), why: e.to_string() })
+        };
         match credential {
             Credential::PeerTls => raft
                 .map_or(Ok(()), Raft::reload_tls)
                 .map_err(|e| CredentialError { what: credential.key(), why: e.to_string() }),
             Credential::CallerTls => reloaded(self.callers.tls.as_deref()).map_err(unusable(credential)),
             Credential::AdminTls => reloaded(self.admin_tls.as_deref()).map_err(unusable(credential)),
-            Credential::AdminToken => {
-                let Some(file) = &self.admin_token else { return Ok(()) };
-                let token = config::admin_token(file);
-                self.access
-                    .set(token.map_err(|e| CredentialError { what: credential.key(), why: e.to_string() })?);
-                Ok(())
+            Credential::AdminToken => token(&self.admin_token)
+                .map(|token| token.into_iter().for_each(|token| self.access.set(token))),
+            Credential::BackOfficeToken => {
+                token(&self.back_office_token).map(|token| self.access.set_back_office(token))
             }
             Credential::CallerTokens => {
                 let (Some(file), Some(tokens)) = (&self.caller_tokens, &self.callers.tokens) else {
@@ -161,6 +168,7 @@ impl Credentials {
             Credential::CallerTls => WatchedFiles::new(paths(self.callers.tls.as_deref())),
             Credential::AdminTls => WatchedFiles::new(paths(self.admin_tls.as_deref())),
             Credential::AdminToken => WatchedFiles::new(self.admin_token.as_deref()),
+            Credential::BackOfficeToken => WatchedFiles::new(self.back_office_token.as_deref()),
             Credential::CallerTokens => WatchedFiles::new(self.caller_tokens.as_deref()),
         }
     }
@@ -193,12 +201,19 @@ enum Credential {
     CallerTls,
     AdminTls,
     AdminToken,
+    BackOfficeToken,
     CallerTokens,
 }
 
 impl Credential {
-    const ALL: [Self; 5] =
-        [Self::PeerTls, Self::CallerTls, Self::AdminTls, Self::AdminToken, Self::CallerTokens];
+    const ALL: [Self; 6] = [
+        Self::PeerTls,
+        Self::CallerTls,
+        Self::AdminTls,
+        Self::AdminToken,
+        Self::BackOfficeToken,
+        Self::CallerTokens,
+    ];
 
     /// The key in `region.yaml`.
     const fn key(self) -> &'static str {
@@ -207,6 +222,7 @@ impl Credential {
             Self::CallerTls => "caller_tls",
             Self::AdminTls => "admin_tls",
             Self::AdminToken => "admin_token_file",
+            Self::BackOfficeToken => "back_office_token_file",
             Self::CallerTokens => "caller_tokens_file",
         }
     }

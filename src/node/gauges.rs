@@ -159,7 +159,7 @@ impl PoolWalk {
             self.after = Some(bucket);
             let Some(balance) = pool.balance(policy, bucket, raft_time) else { continue };
             let over = self.sums.entry(policy).or_default().add(&balance);
-            if over && change_is_over(policy) {
+            if over && !balance.is_own && change_is_over(policy) {
                 daemon.core().metrics().breached(InvariantCheck::Committed);
                 let policy = active.policy(policy).map_or("", |policy| &*policy.policy.name);
                 tracing::error!(policy, %bucket, "regions may hold more of a bucket than its limit");
@@ -193,6 +193,8 @@ impl Sums {
             committed = (committed.0 + *rate, committed.1 + *burst);
         }
         let parts = ratios(committed, balance.whole);
+        // A customer may have used more than its lowered limit.
+        let parts = if balance.is_own { (parts.0.min(1.0), parts.1.min(1.0)) } else { parts };
         self.committed = (self.committed.0.max(parts.0), self.committed.1.max(parts.1));
         committed.0 > balance.whole.0 || committed.1 > balance.whole.1
     }
@@ -206,7 +208,7 @@ fn publish(sums: &BTreeMap<u32, Sums>, pool: &Pool, active: &ActivePolicies, met
     let (mut bursts, mut rates) = (Vec::new(), Vec::new());
     for policy in active.policies().filter(|p| metrics.exports(&p.metrics) || sums.contains_key(&p.id)) {
         let Some((rate, burst)) = policy.bound() else { continue };
-        bound.push((label(policy), tokens(burst)));
+        bound.push((label(policy), tokens_of(policy, burst)));
         bound_rate.push((label(policy), per_second(rate)));
         let (Some(division), Some(reserved)) = (pool.division(policy.id), pool.reserved(policy.id)) else {
             continue;
@@ -223,7 +225,7 @@ fn publish(sums: &BTreeMap<u32, Sums>, pool: &Pool, active: &ActivePolicies, met
         frozen.push((label(policy), f64::from(sums.frozen)));
         buckets.push((label(policy), f64::from(sums.buckets)));
         level.push((label(policy), sums.level));
-        for (part, holder, (rate, burst)) in parts(sums, division, pool.regions()) {
+        for (part, holder, (rate, burst)) in parts(sums, policy, division, pool.regions()) {
             let policy = policy.policy.name.to_string();
             bursts.push((PolicyPart { policy: policy.clone(), part, holder: holder.clone() }, burst));
             rates.push((PolicyPart { policy, part, holder }, rate));
@@ -244,6 +246,7 @@ fn publish(sums: &BTreeMap<u32, Sums>, pool: &Pool, active: &ActivePolicies, met
 /// Breaks a policy's rate and burst down by kind (free, reserve, leased) and region.
 fn parts(
     sums: &Sums,
+    policy: &ActivePolicy,
     division: &Division,
     regions: &[RegionName],
 ) -> Vec<(&'static str, String, (f64, f64))> {
@@ -252,7 +255,7 @@ fn parts(
         if let Some(part) = division.shares.get(index) {
             let n = f64::from(sums.buckets);
             let on_loan = sums.on_loan.get(index).copied().unwrap_or_default();
-            let reserve = (per_second(part.rate) * n - on_loan, tokens(part.cap()) * n);
+            let reserve = (per_second(part.rate) * n - on_loan, tokens_of(policy, part.cap()) * n);
             parts.push(("reserve", region.to_string(), reserve));
         }
         parts.push(("leased", region.to_string(), sums.leased.get(index).copied().unwrap_or_default()));
@@ -280,9 +283,14 @@ impl OverdraftWalk {
             self.shard += 1;
             scanned += shard.len();
             for demand in shard {
-                let Some(policy) = active.policy(demand.policy) else { continue };
+                let start = demand.window.map(|window| window.start);
+                let Some(policy) = active.policy_of(demand.policy, demand.bucket, start) else { continue };
                 let (level, at) = demand.level();
-                let used = overdraft(policy, level, if at == Micros::ZERO { at } else { now - at });
+                let used = overdraft(&policy, level, if at == Micros::ZERO { at } else { now - at });
+                // In proportion to the policy's own overdraft, which the gauge is compared with.
+                let usual =
+                    active.policy(demand.policy).map_or(Tokens::ZERO, |shared| shared.share.overdraft);
+                let used = used.mul_div(usual.0, policy.share.overdraft.0);
                 let most = self.most.entry(demand.policy).or_default();
                 *most = (*most).max(used);
             }
@@ -293,8 +301,8 @@ impl OverdraftWalk {
         let approximate =
             || active.policies().filter(|p| p.share.overdraft.is_positive() && metrics.exports(&p.metrics));
         let most = |policy: &ActivePolicy| self.most.get(&policy.id).copied().unwrap_or_default();
-        metrics.pool.overdraft.set(approximate().map(|p| (label(p), tokens(most(p)))).collect());
-        let bounds = approximate().map(|p| (label(p), tokens(p.share.overdraft)));
+        metrics.pool.overdraft.set(approximate().map(|p| (label(p), tokens_of(p, most(p)))).collect());
+        let bounds = approximate().map(|p| (label(p), tokens_of(p, p.share.overdraft)));
         metrics.pool.overdraft_bound.set(bounds.collect());
     }
 }
@@ -320,6 +328,10 @@ fn tokens(tokens: Tokens) -> f64 {
     tokens.0 as f64 / 1e6
 }
 
+fn tokens_of(policy: &ActivePolicy, tokens: Tokens) -> f64 {
+    tokens.0 as f64 / policy.policy.scale.one().0 as f64
+}
+
 fn per_second(rate: Rate) -> f64 {
     rate.0 as f64 / 1e6
 }
@@ -332,6 +344,7 @@ mod tests {
         let amounts = |n: i64| (Rate::per_second(n), Tokens::whole(10 * n));
         LedgerBalance {
             whole: amounts(100),
+            is_own: false,
             reserved: amounts(10),
             on_loan: Vec::new(),
             leased: vec![amounts(lent), amounts(20)],

@@ -141,8 +141,10 @@ impl Ranked {
         elapsed: Micros,
         steady: bool,
     ) -> bool {
-        let bound =
-            active.policy(policy).filter(|policy| policy.count.is_none()).and_then(|policy| policy.bound());
+        let bound = active
+            .policy(policy)
+            .filter(|policy| policy.count.is_none() && !policy.policy.is_sized())
+            .and_then(|policy| policy.bound());
         let Some((rate, burst)) = bound.filter(|_| steady) else {
             self.left = None;
             return true;
@@ -209,6 +211,11 @@ mod tests {
             calendar: None,
             gateway: None,
             cost: None,
+            plans: None,
+            keeps_usage: None,
+            scale: Default::default(),
+            takes_overrides: false,
+            counted_as: None,
         };
         let division = policy.divide(&["r".into()]);
         let policy =

@@ -48,7 +48,8 @@ impl Role {
     pub fn admin_routes(&self) -> Router {
         let access = self.parts().credentials().access();
         let own = match self.clone() {
-            Self::Member(member) => admin::member_routes(member, access.clone()),
+            Self::Member(member) => admin::member_routes(member.clone(), access.clone())
+                .merge(admin::customer_routes(member, access.clone())),
             Self::Replica(replica) => admin::replica_routes(move || replica.follower().admin_url()),
             Self::Standalone(_) => Router::new(),
         };

@@ -97,7 +97,7 @@ impl Pool {
     /// How a policy's limit is divided, or `None` if the policy is unlimited or unknown.
     #[must_use]
     pub fn division(&self, policy: u32) -> Option<&Division> {
-        self.policies.slot(policy)?.capacity().map(|capacity| capacity.division)
+        self.policies.slot(policy)?.division()
     }
 
     /// The level of a bucket absent from the region's store, in Raft time and including the overdraft.
@@ -278,7 +278,9 @@ impl Pool {
     /// Whether Raft time must advance even without operations, to settle a change or to evict ledgers.
     #[must_use]
     pub fn needs_ticks(&self) -> bool {
-        !self.is_settled() || self.scans_by_time() && !self.liveness.is_any_live()
+        !self.is_settled()
+            || self.layouts.awaits_time()
+            || self.scans_by_time() && !self.liveness.is_any_live()
     }
 
     /// All buckets with a ledger, at the pool's Raft time.

@@ -2,6 +2,7 @@
 
 pub(super) mod changes;
 mod corrections;
+mod customers;
 pub(super) mod evict;
 mod gateways;
 mod leases;
@@ -10,7 +11,8 @@ mod standing;
 use super::Pool;
 use super::compression;
 use super::entry::{
-    Applied, ChangeNote, ClockReport, Entry, FoundWithWitnesses, Join, Op, PolicyOutcome, WindowLeaseRequest,
+    Applied, ChangeNote, ClockReport, CustomerRefusal, Entry, FoundWithWitnesses, Join, Op, PolicyOutcome,
+    WindowLeaseRequest,
 };
 use super::members::MemberPhase;
 use crate::bugs::{Bug, planted};
@@ -86,6 +88,7 @@ impl Pool {
             Op::NameDataset(data) => {
                 if self.datasets.note(data, self.members.epoch(data.region)) {
                     self.liveness.lose(data.region);
+                    self.lose_usage(data.region);
                 }
             }
             Op::ReportClock(report) => self.report_clock(report),
@@ -130,6 +133,15 @@ impl Pool {
                 let outcome = self.reset_bucket(reset, applied);
                 applied.policies = Some(outcome.map_or_else(PolicyOutcome::NotReset, PolicyOutcome::Reset));
             }
+            Op::SetCustomers(set) => self.change_customers(op, applied, |pool| pool.set_customers(set)),
+            Op::TopUp(top_up) => self.change_customers(op, applied, |pool| pool.top_up(top_up)),
+            Op::Resize(all) => {
+                all.iter().for_each(|resize| applied.acknowledged |= self.resize(resize).is_some())
+            }
+            Op::ReportUsage(report) => {
+                self.raise_level_for(op, applied);
+                self.report_usage(report);
+            }
             Op::TakeReset(take) => self.take_reset(take, applied),
             Op::SetBucket(set) => {
                 self.raise_level_for(op, applied);
@@ -137,6 +149,18 @@ impl Pool {
                 applied.policies = Some(outcome.map_or_else(PolicyOutcome::NotReset, PolicyOutcome::Reset));
             }
         }
+    }
+
+    fn change_customers(
+        &mut self,
+        op: &Op,
+        applied: &mut Applied,
+        change: impl FnOnce(&mut Self) -> Result<u64, CustomerRefusal>,
+    ) {
+        self.raise_level_for(op, applied);
+        let outcome = change(self);
+        (applied.acknowledged, applied.policies) =
+            (applied.acknowledged || outcome.is_ok(), Some(PolicyOutcome::Customers(outcome)));
     }
 
     fn raise_level_for(&mut self, op: &Op, applied: &mut Applied) {
@@ -165,6 +189,9 @@ impl Pool {
             self.windows.drop_expired_caps(&self.policies, cluster_time);
             self.peaks.drop_ended(&self.policies, cluster_time);
             self.late_regions.sweep(&self.policies, cluster_time);
+            self.layouts.drop_ended(&self.policies, cluster_time);
+            self.customers.sweep(cluster_time);
         }
+        self.tidy_usage();
     }
 }

@@ -1,6 +1,10 @@
 //! The entries of the replicated log and their results. They are stored and sent between regions, so only
 //! append fields and variants.
 
+mod customers;
+
+pub use customers::{CustomerChange, CustomerRefusal, Resize, SetCustomers, TopUp, UsageCount, UsageReport};
+
 use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::bucket::BucketId;
 use crate::quota::limit::{Limit, Period, Quota, Unit};
@@ -91,6 +95,14 @@ pub enum Op {
     OpenWindow(OpenWindow),
     /// A [`Self::Ack`] with the latest cluster time that the region has reached by its own reckoning.
     AckAt(Ack, Micros),
+    /// Adds, changes or removes customers, all or none.
+    SetCustomers(Box<SetCustomers>),
+    /// Raises the quota of one window's bucket.
+    TopUp(Box<TopUp>),
+    /// A region states what it has counted.
+    ReportUsage(Box<UsageReport>),
+    /// Sets the quotas of buckets whose policies take overrides.
+    Resize(Vec<Resize>),
 }
 
 /// The highest feature level that this build supports. A region proposes an operation only when all members
@@ -102,6 +114,9 @@ pub const FEATURE_LEVEL: u32 = 6;
 
 /// From this feature level on, leases stay, nobody lends reserve, and a default reserve holds a token.
 pub const LEASES_STAY: u32 = 6;
+
+/// From this feature level on, there are named costs, customers and counted usage.
+const METERS: u32 = 6;
 
 impl Op {
     /// The feature level that a member needs to apply this operation.
@@ -125,6 +140,7 @@ impl Op {
             Self::RenewLiveness(_) | Self::RequestRate(_) | Self::OpenWindow(_) | Self::AckAt(..) => {
                 LEASES_STAY
             }
+            Self::SetCustomers(_) | Self::TopUp(_) | Self::ReportUsage(_) | Self::Resize(_) => METERS,
             Self::ChangePolicies(..) | Self::NoteReset(_) | Self::FollowGateway(_) | Self::Compressed(_) => {
                 ChangeNote::FEATURE_LEVEL
             }
@@ -142,8 +158,15 @@ fn feature_level_of(policy: &Policy) -> u32 {
         // Members below level 6 refuse an overshoot above the burst.
         _ if policy.overshoots_burst() => LEASES_STAY,
         // Members below level 6 cannot decode these.
-        _ if policy.cost.is_some() || policy.matches.iter().any(|m| m.value.network().is_some()) => 6,
-        Limit::Quota(Quota { per: Period::Calendar(Unit::Quarter), .. }) => 6,
+        _ if policy.cost.is_some()
+            || policy.is_sized()
+            || policy.counted_as.is_some()
+            || policy.keeps_usage.is_some() =>
+        {
+            METERS
+        }
+        _ if policy.matches.iter().any(|m| m.value.network().is_some()) => METERS,
+        Limit::Quota(Quota { per: Period::Calendar(Unit::Quarter), .. }) => METERS,
         // Members below level 5 cannot decode these.
         Limit::Exempt => 5,
         _ if policy.calendar.is_some() || policy.gateway.is_some() => 5,
@@ -462,7 +485,7 @@ pub struct Applied {
     pub joined: Vec<RegionId>,
     /// The outcome of the entry's last founding, policy change, membership change, reset or correction.
     pub policies: Option<PolicyOutcome>,
-    /// The pool accepted an [`Ack`] or a [`TakeReset`].
+    /// The pool accepted an [`Ack`] or a [`TakeReset`], or a customer has changed.
     pub acknowledged: bool,
     /// Buckets frozen because their ledgers did not balance. An operator must investigate.
     pub breached: Vec<BucketId>,
@@ -504,8 +527,11 @@ pub enum PolicyOutcome {
     /// - The cluster is not founded yet.
     /// - Too many changes await acknowledgement.
     /// - A quota's time zone changes while a region has missed its previous change.
+    /// - The policies lack something that [customers rely on](super::Pool::needed_by_customers).
     Refused,
     /// The bucket was reset, under this reset number.
     Reset(u64),
     NotReset(ResetRefusal),
+    /// The customers' new [revision](crate::quota::customers::Book::revision), or why nothing changed.
+    Customers(Result<u64, CustomerRefusal>),
 }

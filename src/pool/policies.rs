@@ -23,11 +23,11 @@ use self::slot::PolicySlot;
 use super::entry::RegionId;
 use super::members::{Divider, Members};
 use crate::bugs::{Bug, planted};
-use crate::quota::amount::{Micros, Rate, TOKENS_MAX, Tokens};
+use crate::quota::amount::{Micros, Rate, Scale, TOKENS_MAX, Tokens};
 use crate::quota::bucket::InitialLevel;
 use crate::quota::lease_times::{LOAN_LENGTH, stored_ttl};
 use crate::quota::limit::{LENGTH_MAX_S, Limit, Period};
-use crate::quota::policy::{Division, Fraction, Mode, OVERSHOOT_MAX, Policy};
+use crate::quota::policy::{Division, Fraction, Mode, OVERSHOOT_MAX, Policy, share_counts};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -389,6 +389,34 @@ impl Policies {
         self.slots.get(at)
     }
 
+    /// Whether two ids are the same, or those of quotas that [share their counts](share_counts).
+    pub(super) fn share_buckets(&self, one: u32, other: u32) -> bool {
+        let name = |id| self.slot(id)?.latest_policy().map(Policy::counting_name);
+        one == other || name(one).is_some_and(|own| Some(own) == name(other))
+    }
+
+    /// The policies `next`, with what each keeps of those in force.
+    pub(super) fn continued(&self, next: Vec<Policy>) -> Vec<Policy> {
+        let in_force: BTreeMap<&str, &Policy> = self.latest().map(|policy| (&*policy.name, policy)).collect();
+        let continued = |policy: Policy| match in_force.get(&*policy.name) {
+            Some(before) => policy.continuing(before),
+            None => policy,
+        };
+        let mut next: Vec<Policy> = next.into_iter().map(continued).collect();
+        share_counts(&mut next, |name| Some(in_force.get(name)?.counted_as.clone()));
+        next
+    }
+
+    /// For each removed policy that shared its counts, the one in force that continues them.
+    pub(super) fn heirs(&self) -> BTreeMap<u32, u32> {
+        let by_name: BTreeMap<_, _> =
+            self.iter().map(|(id, policy, _)| (policy.counting_name(), id)).collect();
+        let removed = self.slots.iter().filter(|slot| slot.policy().is_none());
+        removed
+            .filter_map(|slot| Some((slot.id, *by_name.get(slot.latest_policy()?.counting_name())?)))
+            .collect()
+    }
+
     /// The sorted ids of the policies whose leases an unsettled change has outdated.
     pub(super) fn outdated(&self) -> Vec<u32> {
         self.slots.iter().filter(|slot| slot.outdates_leases()).map(|slot| slot.id).collect()
@@ -468,12 +496,13 @@ fn are_valid(policies: &[Policy]) -> bool {
         }
         Limit::Quota(quota) => {
             let length = match quota.per {
-                Period::Calendar(_) => true,
+                Period::Calendar(_) | Period::Never => true,
                 Period::Length { seconds } => (1..=LENGTH_MAX_S).contains(&seconds),
             };
             length
                 && p.calendar.as_ref().is_none_or(|calendar| calendar.zone.is_valid())
-                && quota.tokens() <= Tokens::whole(TOKENS_MAX)
+                && quota.quota
+                    <= if p.scale == Scale::Whole { p.limit.size_max() } else { TOKENS_MAX.unsigned_abs() }
         }
         Limit::Concurrent(concurrent) => concurrent.tokens() <= Tokens::whole(TOKENS_MAX),
         Limit::Unlimited | Limit::Exempt => true,

@@ -2,6 +2,7 @@
 
 pub(super) mod allotments;
 pub(super) mod balance;
+pub(super) mod customers;
 pub(super) mod debts;
 pub(super) mod leases;
 pub(super) mod reach;

@@ -56,6 +56,12 @@ impl Pool {
         self.raise_feature_level(FEATURE_LEVEL);
         let policies: Vec<Policy> =
             self.policies.iter().map(|(_, policy, _)| Policy::clone(policy)).collect();
+        // The backup misses later reports, and the stores do not repeat them.
+        self.holders()
+            .map(|member| member.id)
+            .collect::<Vec<_>>()
+            .into_iter()
+            .for_each(|id| self.lose_usage(id));
         self.replace_members(members, witnesses)?;
         self.resets.clear();
         self.liveness.end_all();
@@ -66,6 +72,7 @@ impl Pool {
         self.loans = Loans::default();
         if spent == AssumeSpent::All {
             self.corrections.clear();
+            self.layouts.exhaust();
         }
         // Counted limits keep their state in the stores. Quotas keep their ledgers only if known spending is
         // trusted.

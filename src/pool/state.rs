@@ -5,6 +5,9 @@ use super::calendars::{self};
 use super::capacity::PoolCapacity;
 use super::corrections::{Correction, Corrections};
 use super::entry::{GatewayConfig, LEASES_STAY, NameDataset, RegionId};
+use super::layouts::PolicyLayouts;
+use crate::quota::customers::Book;
+
 use super::ledger::Ledger;
 use super::ledger_map::LedgerMap;
 use super::legacy::loans::{BucketLoans, Loans};
@@ -76,7 +79,12 @@ impl Pool {
     /// unlimited policy, or an unknown policy or region.
     #[must_use]
     pub fn usable_reserve(&self, policy: u32, region: RegionId) -> Option<Share> {
-        self.policies.slot(policy)?.usable(region)
+        let slot = self.policies.slot(policy)?;
+        match slot.is_sized() {
+            // Its layouts guard the buckets.
+            true => slot.division()?.shares.get(usize::from(region.0)).copied(),
+            false => slot.usable(region),
+        }
     }
 
     /// Call this after policies or members have changed.
@@ -89,6 +97,7 @@ impl Pool {
         };
         self.windows.after_change(moved, &self.policies, &mut self.never_pooled);
         self.peaks.set_caps(&mut self.windows, &self.policies);
+        self.layouts.after_change(&self.policies, &self.members);
         self.tighten_caps(None);
         if !self.allots_quotas() {
             // The snapshot formats of older members have no place for it.
@@ -100,6 +109,7 @@ impl Pool {
     pub(super) fn tighten_caps(&mut self, cluster_time: Option<Micros>) {
         self.windows.tighten_caps(&self.policies, cluster_time, |id| !self.peaks.is_recorded(id));
         self.peaks.note_settled(&self.policies, cluster_time);
+        self.layouts.settle_windows(&self.policies, cluster_time);
     }
 
     pub(super) fn capped_reserve_now(&self, policy: u32, region: RegionId) -> Option<(Micros, Share)> {
@@ -112,11 +122,13 @@ impl Pool {
         region: RegionId,
         now: impl FnOnce() -> Option<Micros>,
     ) -> Option<(Micros, Share)> {
-        let moved = self.policies.slot(policy)?.policy().filter(|policy| policy.zone_change().is_some());
+        let in_force = self.policies.slot(policy)?.policy();
+        let moved = in_force.filter(|policy| policy.zone_change().is_some());
         if moved.is_some_and(|moved| calendars::is_late(&self.policies, moved, region, now())) {
             return Some((Micros::MAX, Share::default()));
         }
-        let caps = self.windows.caps(policy, region);
+        let has_layouts = in_force.is_some_and(|policy| policy.is_sized());
+        let caps = self.windows.caps(policy, region).filter(|_| !has_layouts);
         if let Some(until) = self.late_regions.until(policy, region) {
             return Some((caps.map_or(until, |(before, _)| before.max(until)), Share::default()));
         }
@@ -153,7 +165,7 @@ impl Pool {
     }
 
     /// The cluster time, unless it may still lag by what an election has lost.
-    fn caught_up_time(&self) -> Option<Micros> {
+    pub(super) fn caught_up_time(&self) -> Option<Micros> {
         self.agreed_cluster_time().filter(|_| !self.tracks_lead() || self.lead.has_caught_up(&self.members))
     }
 
@@ -171,8 +183,18 @@ impl Pool {
 
     /// A bucket's current capacity.
     pub(super) fn capacity<'a>(&'a self, slot: &'a PolicySlot, bucket: BucketId) -> Option<PoolCapacity<'a>> {
-        let Self { policies, corrections, loans, liveness, term, .. } = self;
-        Capacities { policies, corrections, loans, liveness, term: *term }.under(&self.windows, slot, bucket)
+        let Self { policies, corrections, loans, liveness, layouts, customers, term, .. } = self;
+        let capacities = Capacities {
+            policies,
+            corrections,
+            loans,
+            liveness,
+            layouts,
+            book: customers.book(),
+            term: *term,
+        };
+        let base = self.own_capacity(slot.id, bucket).or_else(|| self.windows.capacity(slot, bucket))?;
+        Some(capacities.completed(base, slot, bucket))
     }
 
     /// For queries: applies the running window's caps to the `capacity` of a bucket without a ledger.
@@ -182,21 +204,32 @@ impl Pool {
         bucket: BucketId,
         capacity: PoolCapacity<'a>,
     ) -> PoolCapacity<'a> {
-        if self.windows.capped_before(slot.id).is_none() || self.windows.get(bucket).is_some() {
+        if capacity.is_own()
+            || self.windows.capped_before(slot.id).is_none()
+            || self.windows.get(bucket).is_some()
+        {
             return capacity;
         }
         let window =
             slot.policy().zip(self.cluster_time(self.raft_time)).and_then(|(p, now)| p.window_at(now));
-        window.map_or(capacity, |window| self.windows.capacity_in(slot.id, window, capacity))
+        match window {
+            Some(window) => self.windows.capacity_in(slot.id, window, capacity),
+            None => capacity,
+        }
     }
 
-    /// The window that begins at `start`, or `None` for a policy without windows. Fails if the window is not
-    /// open, or if `start` does not suit the policy.
-    pub(super) fn open_window(&self, slot: &PolicySlot, start: Option<Micros>) -> Result<Option<Window>, ()> {
+    /// The bucket's window that begins at `start`, or `None` for a policy without windows. Fails if the
+    /// window is not open, or if `start` does not suit the policy.
+    pub(super) fn open_window(
+        &self,
+        slot: &PolicySlot,
+        bucket: BucketId,
+        start: Option<Micros>,
+    ) -> Result<Option<Window>, ()> {
         match (slot.policy().filter(|policy| policy.period().is_some()), start) {
             (None, None) => Ok(None),
             (Some(policy), Some(start)) => {
-                let window = policy.window_starting_at(start).ok_or(())?;
+                let window = self.customers().window_starting_at(policy, bucket, start).ok_or(())?;
                 let cluster_time = self.cluster_time(self.raft_time).ok_or(())?;
                 if Windows::is_open(window, cluster_time) { Ok(Some(window)) } else { Err(()) }
             }
@@ -220,8 +253,9 @@ impl Pool {
         bucket: BucketId,
         raft_time: Micros,
     ) -> Ledger {
-        let kept = self.buckets.get(&bucket).filter(|ledger| ledger.policy == slot.id);
-        let mut ledger = kept.unwrap_or(&slot.initial_ledger).clone();
+        let kept =
+            self.buckets.get(&bucket).filter(|ledger| self.policies.share_buckets(ledger.policy, slot.id));
+        let mut ledger = kept.cloned().unwrap_or_else(|| slot.new_ledger(capacity));
         match self.windows.get(bucket) {
             Some(open) => Windows::rebase(Some(&mut open.clone()), capacity, &mut ledger),
             None if capacity.windowed => ledger.level.tokens = capacity.burst,
@@ -263,8 +297,10 @@ impl Pool {
         write: impl FnOnce(&PoolCapacity<'_>, &mut Ledger, Option<&Reset>) -> R,
     ) -> Option<R> {
         let slot = self.policies.slot(policy)?;
-        let capacity = slot.capacity()?;
+        let own = self.layouts.capacity(self.customers.book(), slot, bucket, || Some(window?.start));
+        let capacity = own.or_else(|| slot.capacity())?;
         let capacity = match window {
+            Some(_) if capacity.is_own() => self.corrections.correct(bucket, capacity),
             Some(window) => {
                 self.corrections.correct(bucket, self.windows.capacity_in(slot.id, window, capacity))
             }
@@ -279,12 +315,15 @@ impl Pool {
         let windows = &mut self.windows;
         let ledger = self.buckets.get_or_insert_with(bucket, || match window {
             Some(window) => windows.open(bucket, window, &capacity, slot.initial_ledger.clone()),
-            None => slot.initial_ledger.clone(),
+            None => slot.new_ledger(&capacity),
         })?;
         let open = windows.get_mut(&bucket);
-        if ledger.policy != policy || open.as_ref().map(|open| open.window) != window {
+        if !self.policies.share_buckets(ledger.policy, policy)
+            || open.as_ref().map(|open| open.window) != window
+        {
             return None;
         }
+        ledger.policy = policy;
         Windows::rebase(open, &capacity, ledger);
         ledger.advance(&capacity, self.raft_time);
         let reset = self.resets.get(&bucket).filter(|reset| self.corrections.get(&bucket, reset).is_none());
@@ -317,8 +356,11 @@ impl Pool {
 
     /// The ledgers and their windows, beside the rest of what decides their capacity.
     pub(super) fn ledgers_mut(&mut self) -> (&mut LedgerMap, &mut Windows, Capacities<'_>) {
-        let Self { buckets, windows, policies, corrections, loans, liveness, term, .. } = self;
-        (buckets, windows, Capacities { policies, corrections, loans, liveness, term: *term })
+        let Self {
+            buckets, windows, policies, corrections, loans, liveness, layouts, customers, term, ..
+        } = self;
+        let book = customers.book();
+        (buckets, windows, Capacities { policies, corrections, loans, liveness, layouts, book, term: *term })
     }
 }
 
@@ -329,6 +371,8 @@ pub(super) struct Capacities<'a> {
     pub(super) corrections: &'a Corrections,
     loans: &'a Loans,
     liveness: &'a Lives,
+    layouts: &'a PolicyLayouts,
+    book: &'a Book,
     term: u64,
 }
 
@@ -344,10 +388,15 @@ impl<'a> Capacities<'a> {
         slot: &'a PolicySlot,
         bucket: BucketId,
     ) -> Option<PoolCapacity<'a>> {
-        let capacity = self.corrections.correct(bucket, windows.capacity(slot, bucket)?);
+        let own = self.layouts.capacity(self.book, slot, bucket, || Some(windows.get(bucket)?.window.start));
+        Some(self.completed(own.or_else(|| windows.capacity(slot, bucket))?, slot, bucket))
+    }
+
+    fn completed(self, base: PoolCapacity<'a>, slot: &PolicySlot, bucket: BucketId) -> PoolCapacity<'a> {
+        let capacity = self.corrections.correct(bucket, base);
         let has_no_rate = capacity.windowed || capacity.permits;
         let loans =
             if has_no_rate { BucketLoans::default() } else { self.loans.of(bucket, slot.id, self.term) };
-        Some(PoolCapacity { loans, liveness: Some(self.liveness), ..capacity })
+        PoolCapacity { loans, liveness: Some(self.liveness), ..capacity }
     }
 }

@@ -5,6 +5,7 @@ mod changes;
 mod corrections;
 mod counted;
 mod credit;
+pub(crate) mod customers;
 mod debts;
 pub(crate) mod fixtures;
 mod loans;

@@ -133,7 +133,7 @@ fn undo_steps(before: &[Arc<Policy>], after: &[Arc<Policy>]) -> Vec<UndoStep> {
     steps
 }
 
-fn bounded(note: &ChangeNote) -> ChangeNote {
+pub(super) fn bounded(note: &ChangeNote) -> ChangeNote {
     ChangeNote { by: cut(&note.by), region: cut(&note.region), reason: cut(&note.reason), ..*note }
 }
 

@@ -214,7 +214,7 @@ impl Windows {
             let slot = policies.slot(id)?;
             let capacity = slot.capacity()?;
             let (division, shares, pool) =
-                (capacity.division.clone(), slot.all_usable().to_vec(), capacity.burst);
+                (capacity.division.into_owned(), slot.all_usable().to_vec(), capacity.burst);
             Some(QuotaBeforeChange { id, policy: policy.clone(), division, shares, pool })
         });
         before.collect()

@@ -14,6 +14,8 @@ pub const MICROS_PER_SECOND: i64 = 1_000_000;
 /// The largest burst, quota or per-second rate of a limit, in whole tokens. A limit plus an equal overshoot
 /// stays below 2^53 micro-tokens, so Lua's doubles hold it exactly.
 pub const TOKENS_MAX: i64 = 1 << 32;
+/// The largest fixed-window quota, in whole tokens. Above [`TOKENS_MAX`] it needs [`Scale::Whole`].
+pub const QUOTA_MAX: i64 = 1_000_000_000_000_000;
 /// The largest error in a clock's *speed* that the guarantees tolerate (1%).
 pub const DRIFT_PPM: i64 = 10_000;
 
@@ -107,7 +109,8 @@ macro_rules! amount {
 }
 
 amount! {
-    /// An amount of tokens, in micro-tokens (1 token = 1,000,000). Arithmetic saturates.
+    /// An amount of tokens, in micro-tokens (1 token = 1,000,000) unless its policy has another [`Scale`].
+    /// Arithmetic saturates.
     Tokens
 }
 amount! {
@@ -136,6 +139,61 @@ impl Tokens {
     #[must_use]
     pub fn floor(self) -> i64 {
         self.0.div_euclid(MICROS_PER_TOKEN)
+    }
+}
+
+/// What the [`Tokens`] of a policy's buckets count.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Scale {
+    /// Millionths of a token, which refill needs.
+    #[default]
+    Micro,
+    /// Whole tokens, which lets a fixed-window quota reach [`QUOTA_MAX`].
+    Whole,
+}
+
+impl Scale {
+    /// A cost or limit of this many tokens. One that exceeds every limit and its overshoot is cut down to the
+    /// least that does.
+    #[must_use]
+    pub fn tokens(self, count: i64) -> Tokens {
+        let (least, most) = match self {
+            Self::Micro => const { (-2 * TOKENS_MAX - 1, 2 * TOKENS_MAX + 1) },
+            Self::Whole => const { (-2 * QUOTA_MAX - 1, 2 * QUOTA_MAX + 1) },
+        };
+        Tokens(count.clamp(least, most).saturating_mul(self.one().0))
+    }
+
+    #[must_use]
+    pub const fn one(self) -> Tokens {
+        match self {
+            Self::Micro => Tokens::whole(1),
+            Self::Whole => Tokens(1),
+        }
+    }
+
+    /// The number of whole tokens, rounded down.
+    #[must_use]
+    pub fn count(self, tokens: Tokens) -> i64 {
+        if self == Self::Micro { tokens.floor() } else { tokens.0 }
+    }
+
+    /// Rounds down to whole tokens.
+    #[must_use]
+    pub fn down(self, tokens: Tokens) -> Tokens {
+        if self == Self::Micro { Tokens::whole(tokens.floor()) } else { tokens }
+    }
+
+    /// Rounds up to whole tokens.
+    #[must_use]
+    pub fn up(self, tokens: Tokens) -> Tokens {
+        if self == Self::Micro { tokens.ceil_to_whole() } else { tokens }
+    }
+
+    /// In micro-tokens, as metrics and status pages have them. Saturates.
+    #[must_use]
+    pub fn shown(self, tokens: Tokens) -> Tokens {
+        if self == Self::Micro { tokens } else { Tokens::whole(tokens.0) }
     }
 }
 

@@ -41,7 +41,7 @@ impl Period {
     pub fn window_at(self, wall: Micros) -> Window {
         let second = wall.max(Micros::ZERO).min(WALL_MAX).0.div_euclid(MICROS_PER_SECOND);
         let (start, end) = match self {
-            Self::Length { seconds } => aligned_span(second, i64::from(seconds), 0),
+            Self::Length { .. } | Self::Never => aligned_span(second, self.seconds(), 0),
             Self::Calendar(unit @ (Unit::Second | Unit::Minute | Unit::Hour | Unit::Day)) => {
                 aligned_span(second, unit.seconds(), 0)
             }
@@ -57,11 +57,33 @@ impl Period {
         Window { start: Micros::seconds(start), end: Micros::seconds(end) }
     }
 
+    /// Whether a customer's anchor moves its windows: those of calendar days and longer units.
+    #[must_use]
+    pub fn follows_anchors(self) -> bool {
+        matches!(self, Self::Calendar(unit) if unit.seconds() >= DAY_S)
+    }
+
+    /// Like [`Self::window_at`], for windows that begin on the day and at the hour of `anchor`. In a month
+    /// without that day, they begin on its last.
+    #[must_use]
+    pub fn window_from(self, anchor: Micros, wall: Micros) -> Window {
+        let [anchor, second] =
+            [anchor, wall].map(|time| time.max(Micros::ZERO).min(WALL_MAX).0.div_euclid(MICROS_PER_SECOND));
+        let (anchor, _) = aligned_span(anchor, Unit::Hour.seconds(), 0);
+        let (start, end) = match self {
+            Self::Calendar(Unit::Month) => anchored_months(second, 1, anchor),
+            Self::Calendar(Unit::Quarter) => anchored_months(second, 3, anchor),
+            Self::Calendar(Unit::Year) => anchored_months(second, 12, anchor),
+            _ => aligned_span(second, self.seconds(), anchor.saturating_neg()),
+        };
+        Window { start: Micros::seconds(start), end: Micros::seconds(end) }
+    }
+
     /// The length of the period's shortest window.
     #[must_use]
     pub fn shortest(self) -> Micros {
         match self {
-            Self::Length { seconds } => Micros::seconds(i64::from(seconds)),
+            Self::Length { .. } | Self::Never => Micros::seconds(self.seconds()),
             Self::Calendar(Unit::Month) => Micros::seconds(28 * DAY_S),
             Self::Calendar(unit) => Micros::seconds(unit.seconds()),
         }
@@ -78,11 +100,32 @@ fn aligned_span(second: i64, length: i64, shift: i64) -> (i64, i64) {
 
 /// The span of `count` months that contains `second`. Spans are aligned to January.
 fn aligned_months(second: i64, count: i64) -> (i64, i64) {
+    let (start, end) = aligned_span(month_number(second), count, 0);
+    (month_start(start), month_start(end))
+}
+
+/// The span of `count` months that contains `second`. One such span begins at `anchor`.
+fn anchored_months(second: i64, count: i64, anchor: i64) -> (i64, i64) {
+    let first = month_number(anchor);
+    let (day, hour) = (anchor.saturating_sub(month_start(first)).div_euclid(DAY_S), anchor.rem_euclid(DAY_S));
+    let begins = |month: i64| {
+        let last_day = month_start(month.saturating_add(1)).saturating_sub(DAY_S);
+        month_start(month).saturating_add(day.saturating_mul(DAY_S)).min(last_day).saturating_add(hour)
+    };
+    let (month, _) = aligned_span(month_number(second), count, first.saturating_neg());
+    let month = if begins(month) <= second { month } else { month.saturating_sub(count) };
+    (begins(month), begins(month.saturating_add(count)))
+}
+
+/// The month of a Unix time, counted from January of the year 0.
+fn month_number(second: i64) -> i64 {
     let (year, month) = month_of(second.div_euclid(DAY_S));
-    let (start, end) =
-        aligned_span(year.saturating_mul(12).saturating_add(month).saturating_sub(1), count, 0);
-    let first = |months: i64| first_day(months.div_euclid(12), months.rem_euclid(12).saturating_add(1));
-    (first(start).saturating_mul(DAY_S), first(end).saturating_mul(DAY_S))
+    year.saturating_mul(12).saturating_add(month).saturating_sub(1)
+}
+
+/// The Unix time at which the month with this [number](month_number) begins.
+fn month_start(month: i64) -> i64 {
+    first_day(month.div_euclid(12), month.rem_euclid(12).saturating_add(1)).saturating_mul(DAY_S)
 }
 
 /// Year and month (1 to 12) of a day, counted from 1970-01-01.

@@ -79,7 +79,7 @@ pub struct QuotaPool {
 }
 
 impl QuotaGuarantee {
-    /// Returns `None` unless the policy has a fixed-window quota.
+    /// Returns `None` unless the policy has a fixed-window quota. The amounts are in the policy's scale.
     #[must_use]
     pub fn of(policy: &Policy, regions: &[RegionName]) -> Option<Self> {
         let Limit::Quota(quota) = policy.limit else { return None };
@@ -87,16 +87,13 @@ impl QuotaGuarantee {
         let division = policy.divide(regions)?;
         let reserved: Tokens = division.shares.iter().map(|share| share.burst).sum();
         let rest = (division.burst - reserved).or_zero();
-        let unspent = match policy.has_short_windows() {
+        let unspent = match policy.has_standing_allotments() {
             // A standing allotment may grow to all of it.
             true => rest,
             false => division.burst.percent(ALLOTMENT_MAX_PERCENT).min(rest),
         };
-        let pool = QuotaPool {
-            pool: rest,
-            unspent_max: Tokens::whole(unspent.floor()),
-            held_for: quota.per.shortest(),
-        };
+        let pool =
+            QuotaPool { pool: rest, unspent_max: policy.scale.down(unspent), held_for: quota.per.shortest() };
         Some(Self {
             quota,
             per_window: division.burst,
@@ -207,6 +204,11 @@ mod tests {
             calendar: None,
             gateway: None,
             cost: None,
+            plans: None,
+            keeps_usage: None,
+            scale: Default::default(),
+            takes_overrides: false,
+            counted_as: None,
         }
     }
 

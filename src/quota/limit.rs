@@ -1,11 +1,13 @@
 //! The kinds of limit: a token bucket, a quota per window, or concurrent permits.
 
-use super::amount::{DRIFT_PPM, Micros, Rate, Tokens};
+use super::amount::{DRIFT_PPM, Micros, QUOTA_MAX, Rate, Scale, TOKENS_MAX, Tokens};
 use serde::{Deserialize, Serialize};
 use std::fmt::{self, Display, Formatter};
 
 /// The longest [`Period::Length`].
 pub const LENGTH_MAX_S: u32 = 366 * 86_400;
+/// The end of [`Period::Never`], in the year 2200. Its microseconds are still exact in a double.
+const NEVER_S: i64 = 7_258_118_400;
 /// The largest quota of a sliding log, which stores an entry per admitted request.
 pub const LOG_QUOTA_MAX: u64 = 10_000;
 /// The largest concurrency limit. Each permit in use is an entry in the store.
@@ -56,6 +58,16 @@ pub enum Period {
     Calendar(Unit),
     /// A fixed length from 1 to [`LENGTH_MAX_S`] seconds, aligned to the Unix epoch.
     Length { seconds: u32 },
+    /// One window that outlasts every cluster: prepaid credit.
+    Never,
+}
+
+/// The size of a limit, without its window or lifetime.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Amount {
+    Quota(u64),
+    Rate(TokenBucket),
+    Permits(u64),
 }
 
 /// How a quota is counted.
@@ -78,6 +90,75 @@ pub struct Concurrent {
     pub ttl: Micros,
 }
 
+impl Limit {
+    /// `None` if it limits nothing.
+    #[must_use]
+    pub fn amount(&self) -> Option<Amount> {
+        match *self {
+            Self::TokenBucket(bucket) => Some(Amount::Rate(bucket)),
+            Self::Quota(quota) => Some(Amount::Quota(quota.quota)),
+            Self::Concurrent(concurrent) => Some(Amount::Permits(concurrent.permits)),
+            Self::Unlimited | Self::Exempt => None,
+        }
+    }
+
+    /// This limit in another size. `None` if the `amount` is of another kind, or too large.
+    #[must_use]
+    pub fn resized(&self, amount: Amount) -> Option<Self> {
+        let (limit, size) = match (self, amount) {
+            (Self::TokenBucket(_), Amount::Rate(bucket)) => (
+                Self::TokenBucket(bucket),
+                bucket.burst.max(Tokens(bucket.rate().0).ceil_to_whole().floor().unsigned_abs()),
+            ),
+            (Self::Quota(own), Amount::Quota(quota)) => (Self::Quota(Quota { quota, ..*own }), quota),
+            (Self::Concurrent(own), Amount::Permits(permits)) => {
+                (Self::Concurrent(Concurrent { permits, ..*own }), permits)
+            }
+            _ => return None,
+        };
+        (size <= self.size_max()).then_some(limit)
+    }
+
+    /// The largest burst, quota or number of permits of this kind of limit.
+    #[must_use]
+    pub const fn size_max(&self) -> u64 {
+        match self {
+            Self::Quota(Quota { algorithm: Algorithm::FixedWindow, .. }) => QUOTA_MAX.unsigned_abs(),
+            Self::Quota(Quota { algorithm: Algorithm::SlidingLog, .. }) => LOG_QUOTA_MAX,
+            Self::Concurrent(_) => PERMITS_MAX,
+            _ => TOKENS_MAX.unsigned_abs(),
+        }
+    }
+
+    /// The limit of envoyproxy/ratelimit's `requests_per_unit` and `unit`. A second is too short a window for
+    /// regions to share, so it becomes a token bucket.
+    #[must_use]
+    pub fn of_envoy(amount: u64, unit: Unit) -> Self {
+        let per = match unit {
+            Unit::Second => return Self::TokenBucket(TokenBucket { amount, per: unit, burst: amount }),
+            Unit::Minute | Unit::Hour | Unit::Day => Period::Calendar(unit),
+            Unit::Week | Unit::Month | Unit::Quarter | Unit::Year => {
+                Period::Length { seconds: u32::try_from(unit.seconds()).unwrap_or(u32::MAX) }
+            }
+        };
+        Self::Quota(Quota { quota: amount, per, algorithm: Algorithm::FixedWindow })
+    }
+}
+
+impl Amount {
+    /// Whether it allows less than `other` in any respect.
+    #[must_use]
+    pub fn is_below(self, other: Self) -> bool {
+        match (self, other) {
+            (Self::Quota(own), Self::Quota(other)) | (Self::Permits(own), Self::Permits(other)) => {
+                own < other
+            }
+            (Self::Rate(own), Self::Rate(other)) => own.rate() < other.rate() || own.burst < other.burst,
+            _ => false,
+        }
+    }
+}
+
 impl Display for Limit {
     /// Formats as `10/s, burst 100`, `1000 per month`, `5 per 15m, sliding_log` or `3 at a time, ttl 60s`.
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
@@ -87,6 +168,7 @@ impl Display for Limit {
             }
             Self::Unlimited => f.write_str("unlimited"),
             Self::Exempt => f.write_str("exempt"),
+            Self::Quota(Quota { quota, per: Period::Never, .. }) => write!(f, "{quota} prepaid"),
             Self::Quota(Quota { quota, per, algorithm: Algorithm::FixedWindow }) => {
                 write!(f, "{quota} per {per}")
             }
@@ -126,10 +208,16 @@ impl TokenBucket {
 }
 
 impl Quota {
-    /// The tokens per window.
+    /// The tokens per window, in micro-tokens.
     #[must_use]
     pub fn tokens(&self) -> Tokens {
         whole(self.quota)
+    }
+
+    /// The tokens per window, as buckets of this `scale` hold them.
+    #[must_use]
+    pub fn tokens_in(&self, scale: Scale) -> Tokens {
+        scale.tokens(i64::try_from(self.quota).unwrap_or(i64::MAX))
     }
 }
 
@@ -164,6 +252,7 @@ impl Period {
         match self {
             Self::Calendar(unit) => unit.seconds(),
             Self::Length { seconds } => seconds.into(),
+            Self::Never => NEVER_S,
         }
     }
 }
@@ -174,6 +263,7 @@ impl Display for Period {
         let seconds = match *self {
             Self::Calendar(unit) => return f.write_str(unit.name()),
             Self::Length { seconds } => seconds,
+            Self::Never => return f.write_str("never"),
         };
         for unit in [Unit::Day, Unit::Hour, Unit::Minute] {
             let length = u32::try_from(unit.seconds()).unwrap_or(u32::MAX);

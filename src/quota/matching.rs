@@ -19,7 +19,7 @@ mod request;
 mod validate;
 
 pub use gateway::wildcard_matches;
-pub use ids::{bucket_id, bucket_of, override_bucket_id, window_bucket};
+pub use ids::{bucket_id, bucket_of, window_bucket};
 pub use request::{
     ATTRIBUTES_MAX, CHARGES_MAX, COST_MAX, ChargeLimit, DESCRIPTORS_MAX, DOMAIN_BYTES_MAX, Descriptor,
     ENTRIES_MAX, Matched, MatchedCharge, Request, Subject,

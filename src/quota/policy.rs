@@ -5,18 +5,23 @@
 
 mod division;
 mod gateway;
+mod layout;
 mod network;
+mod succession;
 
 pub use division::{Division, Fraction, Share};
 pub use gateway::{GatewayLevel, GatewayRule};
 pub use network::{Network, NetworkError};
 
-use super::amount::{Micros, Rate, Tokens};
+use super::amount::{Micros, Rate, Scale, Tokens};
 use super::calendar::Window;
 use super::lease_times::permit_lease_length;
 use super::lease_times::{LEASE_MAX, LEASE_MIN};
-use super::limit::{Algorithm, Concurrent, Limit, Period, Quota};
+use super::limit::{Algorithm, Amount, Concurrent, Limit, Period, Quota};
 use super::zone::{Calendar, Zone, ZoneChange};
+pub use layout::{Holdings, Layout, Layouts};
+pub use succession::share_counts;
+
 use division::{shares_of, whole_shares};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -74,6 +79,25 @@ pub struct Policy {
     pub gateway: Option<Arc<GatewayRule>>,
     /// Which of a request's named costs it charges.
     pub cost: Option<Arc<str>>,
+    /// Set if a key's value names a customer.
+    pub plans: Option<Arc<Plans>>,
+    /// How long a window's usage is kept after its end. `None` if usage is not counted.
+    pub keeps_usage: Option<Micros>,
+    /// Follows from the other fields, except that a running quota [keeps](Self::continuing) its own.
+    pub scale: Scale,
+    /// A descriptor's limit override in this quota's unit becomes its bucket's quota, in all regions.
+    pub takes_overrides: bool,
+    /// The policy whose buckets it uses: see [`share_counts`].
+    pub counted_as: Option<Arc<str>>,
+}
+
+/// What a policy offers its customers.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Plans {
+    /// The key of `match` whose value names the customer.
+    pub customer_key: Arc<str>,
+    /// By the plan's name.
+    pub amounts: BTreeMap<Arc<str>, Amount>,
 }
 
 /// One key of a policy's `match`.
@@ -249,11 +273,11 @@ impl Policy {
         self.calendar.as_ref()?.change.as_ref()
     }
 
-    /// The policy without [`Self::zone_change`], for comparison with one from a file.
+    /// The policy without what it has kept of earlier versions, for comparison with one from a file.
     #[must_use]
     pub fn as_written(&self) -> Self {
         let calendar = self.zone().map(|zone| Arc::new(Calendar { zone: zone.clone(), change: None }));
-        Self { calendar, ..self.clone() }
+        Self { calendar, scale: self.usual_scale(), counted_as: None, ..self.clone() }
     }
 
     /// The concurrency limit, or `None` for any other limit.
@@ -296,10 +320,28 @@ impl Policy {
         self.period().is_some_and(|period| period.shortest() <= SHORT_WINDOW_MAX)
     }
 
+    /// The key whose value names a customer.
+    #[must_use]
+    pub fn customer_key(&self) -> Option<&str> {
+        self.plans.as_deref().map(|plans| &*plans.customer_key)
+    }
+
+    /// Whether each bucket may have its limit in a size of its own. A [`Layout`] then divides it.
+    #[must_use]
+    pub fn is_sized(&self) -> bool {
+        self.plans.is_some() || self.scale == Scale::Whole
+    }
+
+    /// How it divides a limit of any size, if regions have these `weights`.
+    #[must_use]
+    pub fn layout(&self, weights: Vec<u32>) -> Layout {
+        Layout { mode: self.mode, reserve: self.reserve, weights }
+    }
+
     /// Whether regions keep an allotment of this quota from one window to the next.
     #[must_use]
     pub fn has_standing_allotments(&self) -> bool {
-        self.has_short_windows() && self.mode != Mode::Split
+        self.has_short_windows() && self.mode != Mode::Split && !self.is_sized()
     }
 
     /// Whether all regions together may exceed the limit by more than its burst.
@@ -324,12 +366,12 @@ impl Policy {
     #[must_use]
     pub fn divide(&self, regions: &[RegionName]) -> Option<Division> {
         let mut division = self.divide_without_floor(regions)?;
-        if division.pooled && self.reserve == Reserve::default() {
+        if division.pooled && self.reserve == Reserve::default() && !self.is_sized() {
             let weights: Vec<u32> = regions.iter().map(|region| self.weight(region)).collect();
             if self.leases_rate() {
                 division.floor_token_bucket(self.reserve.rate, &weights);
             } else if self.has_short_windows() {
-                division.floor_quota(&weights);
+                division.floor_quota(&weights, Scale::Micro);
             }
         }
         Some(division)
@@ -339,38 +381,48 @@ impl Policy {
     /// until all their members know the floor.
     #[must_use]
     pub fn divide_without_floor(&self, regions: &[RegionName]) -> Option<Division> {
-        let (rate, burst) = match &self.limit {
+        let weights: Vec<u32> = regions.iter().map(|region| self.weight(region)).collect();
+        match self.is_sized() {
+            true => self.layout(weights).divide(&self.limit, self.scale),
+            false => self.limit.divide(self.mode, self.reserve, &weights, Scale::Micro),
+        }
+    }
+}
+
+impl Limit {
+    /// Divides the limit among regions with these `weights`, or returns `None` if it limits nothing.
+    fn divide(&self, mode: Mode, reserve: Reserve, weights: &[u32], scale: Scale) -> Option<Division> {
+        let (rate, burst) = match self {
             Limit::TokenBucket(bucket) => (bucket.rate(), bucket.burst()),
-            Limit::Quota(quota) => (Rate::ZERO, quota.tokens()),
+            Limit::Quota(quota) => (Rate::ZERO, quota.tokens_in(scale)),
             Limit::Concurrent(concurrent) => (Rate::ZERO, concurrent.tokens()),
             Limit::Unlimited | Limit::Exempt => return None,
         };
-        let (reserve, overshoot) = match self.mode {
-            Mode::Strict => (self.reserve, Tokens::ZERO),
-            Mode::Approximate { max_overshoot } => (self.reserve, max_overshoot.of_tokens(burst)),
+        let (reserve, overshoot) = match mode {
+            Mode::Strict => (reserve, Tokens::ZERO),
+            Mode::Approximate { max_overshoot } => (reserve, max_overshoot.of_tokens(burst)),
             Mode::Split => (Reserve { rate: Fraction::ALL, burst: Fraction::ALL }, Tokens::ZERO),
         };
-        let weights: Vec<u32> = regions.iter().map(|region| self.weight(region)).collect();
-        let by_weight = |whole: Tokens| match self.limit {
-            Limit::Quota(_) | Limit::Concurrent(_) => whole_shares(whole, &weights),
-            _ => shares_of(whole.0, &weights).map(Tokens).collect(),
+        let by_weight = |whole: Tokens| match self {
+            Limit::Quota(_) | Limit::Concurrent(_) => whole_shares(whole, weights, scale),
+            _ => shares_of(whole.0, weights).map(Tokens).collect(),
         };
-        let rates = shares_of(reserve.rate.of_rate(rate).0, &weights).map(Rate);
+        let rates = shares_of(reserve.rate.of_rate(rate).0, weights).map(Rate);
         let bursts = by_weight(reserve.burst.of_tokens(burst));
         // Credit for the whole burst lets every request within the limit pass, so more would serve nobody.
         let (overdrafts, whole) = (by_weight(overshoot), burst);
         let shares = rates.zip(bursts).zip(overdrafts).map(|((rate, burst), overdraft)| {
             let share = Share { rate, burst, overdraft: overdraft.min(whole) };
             // A reserve too small for one request is useless, so it stays in the pool.
-            let useless = self.mode != Mode::Split && share.cap() < Tokens::whole(1);
+            let useless = mode != Mode::Split && share.cap() < scale.one();
             if useless { Share { overdraft: share.overdraft, ..Share::default() } } else { share }
         });
         let shares = shares.collect();
-        let fill = match &self.limit {
+        let fill = match self {
             // A quota does not refill before its window ends.
             Limit::Quota(quota) => quota.per.shortest(),
             // The lease must outlast the permits that it backs.
-            Limit::Concurrent(permits) if self.mode != Mode::Split => {
+            Limit::Concurrent(permits) if mode != Mode::Split => {
                 return Some(Division {
                     rate,
                     burst,
@@ -382,7 +434,7 @@ impl Policy {
             _ => rate.time_for(burst).unwrap_or(LEASE_MAX),
         };
         let lease = fill.clamp(LEASE_MIN, LEASE_MAX);
-        Some(Division { rate, burst, shares, lease, pooled: self.mode != Mode::Split })
+        Some(Division { rate, burst, shares, lease, pooled: mode != Mode::Split })
     }
 }
 
@@ -409,19 +461,33 @@ enum Tail {
     Enforced,
     Shadow,
     Extended(bool, Charging, Option<Arc<Calendar>>, Option<Arc<GatewayRule>>),
-    WithCost(bool, Charging, Option<Arc<Calendar>>, Option<Arc<GatewayRule>>, Arc<str>),
+    Metered(bool, Charging, Option<Arc<Calendar>>, Option<Arc<GatewayRule>>, Metering),
+}
+
+/// The fields of feature level 6.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct Metering {
+    cost: Option<Arc<str>>,
+    plans: Option<Arc<Plans>>,
+    keeps_usage: Option<Micros>,
+    scale: Scale,
+    takes_overrides: bool,
+    counted_as: Option<Arc<str>>,
 }
 
 impl From<Policy> for WirePolicy {
     fn from(policy: Policy) -> Self {
         let Policy { name, domain, matches, limit, mode, reserve, weights, wait, on_store_failure, .. } =
             policy;
-        let tail = match (policy.shadow, policy.charge, policy.calendar, policy.gateway, policy.cost) {
+        let Policy { cost, plans, keeps_usage, scale, takes_overrides, counted_as, .. } = policy;
+        let metering = Some(Metering { cost, plans, keeps_usage, scale, takes_overrides, counted_as })
+            .filter(|new| *new != Metering::default());
+        let tail = match (policy.shadow, policy.charge, policy.calendar, policy.gateway, metering) {
             (false, Charging::Fitting, None, None, None) => Tail::Enforced,
             (true, Charging::Fitting, None, None, None) => Tail::Shadow,
             (shadow, charge, calendar, gateway, None) => Tail::Extended(shadow, charge, calendar, gateway),
-            (shadow, charge, calendar, gateway, Some(cost)) => {
-                Tail::WithCost(shadow, charge, calendar, gateway, cost)
+            (shadow, charge, calendar, gateway, Some(metering)) => {
+                Tail::Metered(shadow, charge, calendar, gateway, metering)
             }
         };
         Self { name, domain, matches, limit, mode, reserve, weights, wait, on_store_failure, tail }
@@ -432,12 +498,19 @@ impl From<WirePolicy> for Policy {
     fn from(wire: WirePolicy) -> Self {
         let WirePolicy { name, domain, matches, limit, mode, reserve, weights, wait, on_store_failure, tail } =
             wire;
-        let (shadow, charge, calendar, gateway, cost) = match tail {
-            Tail::Enforced => (false, Charging::Fitting, None, None, None),
-            Tail::Shadow => (true, Charging::Fitting, None, None, None),
-            Tail::Extended(shadow, charge, calendar, gateway) => (shadow, charge, calendar, gateway, None),
-            Tail::WithCost(shadow, charge, calendar, gateway, cost) => {
-                (shadow, charge, calendar, gateway, Some(cost))
+        let none = Metering::default();
+        let (
+            shadow,
+            charge,
+            calendar,
+            gateway,
+            Metering { cost, plans, keeps_usage, scale, takes_overrides, counted_as },
+        ) = match tail {
+            Tail::Enforced => (false, Charging::Fitting, None, None, none),
+            Tail::Shadow => (true, Charging::Fitting, None, None, none),
+            Tail::Extended(shadow, charge, calendar, gateway) => (shadow, charge, calendar, gateway, none),
+            Tail::Metered(shadow, charge, calendar, gateway, metering) => {
+                (shadow, charge, calendar, gateway, metering)
             }
         };
         Self {
@@ -455,6 +528,11 @@ impl From<WirePolicy> for Policy {
             calendar,
             gateway,
             cost,
+            plans,
+            keeps_usage,
+            scale,
+            takes_overrides,
+            counted_as,
         }
     }
 }

@@ -43,6 +43,17 @@ impl Redaction {
         Cow::Owned(std::iter::once("#".to_owned()).chain(half).collect())
     }
 
+    /// Like [`Self::display`], for an operator's value, which may be in that form already.
+    #[must_use]
+    pub fn display_once<'v>(&self, key: &str, value: &'v str) -> Cow<'v, str> {
+        let is_hash = |hex: &str| hex.len() == 32 && hex.bytes().all(|byte| byte.is_ascii_hexdigit());
+        if value.strip_prefix('#').is_some_and(is_hash) {
+            Cow::Borrowed(value)
+        } else {
+            self.display(key, value)
+        }
+    }
+
     /// A digest of the settings, which regions compare to detect a mismatch. `None` if nothing is redacted.
     #[must_use]
     pub fn fingerprint(&self) -> Option<u64> {

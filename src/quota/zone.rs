@@ -18,8 +18,9 @@ const SHIFTS_MAX: usize = 1_024;
 /// Dates and weekdays repeat after this many years, so they suffice to find a yearly rule.
 const CYCLE_YEARS: usize = 28;
 const WEEK_S: i64 = 7 * DAY_S;
-/// A change of zone leaves alone the windows that begin within this time, so that regions can learn of it.
-const NOTICE: Micros = Micros::seconds(30);
+/// A change of zone or anchor leaves alone the windows that begin within this time, so that regions can learn
+/// of it.
+pub(super) const NOTICE: Micros = Micros::seconds(30);
 
 /// A time zone's rules. The default is UTC, without a name.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -120,6 +121,18 @@ impl Zone {
     /// or 25 hours when daylight saving time starts or ends. A repeated hour is a window of its own.
     #[must_use]
     pub fn window_at(&self, period: Period, wall: Micros) -> Window {
+        self.local_window(period, wall, |local| period.window_at(local))
+    }
+
+    /// Like [`Period::window_from`], by local days and hours.
+    #[must_use]
+    pub fn window_from(&self, period: Period, anchor: Micros, wall: Micros) -> Window {
+        let anchor = anchor + Micros::seconds(self.offset_at(anchor.0.div_euclid(MICROS_PER_SECOND)).0);
+        self.local_window(period, wall, |local| period.window_from(anchor, local))
+    }
+
+    /// The window that contains `wall`, if `window_at` finds those of local time.
+    fn local_window(&self, period: Period, wall: Micros, window_at: impl Fn(Micros) -> Window) -> Window {
         let wall = wall.max(Micros::ZERO).min(WALL_MAX);
         let length_s = period.seconds().max(1);
         let offset_at = |at: Micros| {
@@ -137,11 +150,11 @@ impl Zone {
                 from = next;
             }
         };
-        let local = period.window_at(wall + offset_at(wall).0);
+        let local = window_at(wall + offset_at(wall).0);
         match first_shows(local.end) {
             end if wall < end => Window { start: first_shows(local.start), end },
             // Clocks were set back across a boundary.
-            start => Window { start, end: first_shows(period.window_at(local.end).end) },
+            start => Window { start, end: first_shows(window_at(local.end).end) },
         }
     }
 }

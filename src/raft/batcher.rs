@@ -258,6 +258,8 @@ fn reports_policy_outcome(op: &Op) -> bool {
             | Op::RemoveRegion(_)
             | Op::ResetBucket(_)
             | Op::SetBucket(_)
+            | Op::SetCustomers(_)
+            | Op::TopUp(_)
     )
 }
 

@@ -3,10 +3,13 @@
 //! Only bounds on the clocks' offsets are known. Each conversion therefore moves the start of a refill later
 //! and a deadline earlier.
 
+use super::messages::if_present;
 use crate::limiter::Core;
 use crate::limiter::active::{ActivePolicies, ActivePolicy};
+use crate::limiter::customers::ActiveCustomers;
 use crate::quota::amount::Micros;
 use crate::quota::bucket::InitialLevel;
+use crate::quota::customers::Change;
 use crate::quota::policy::{Division, Policy, Share};
 use crate::store::link::SharedClock;
 use serde::{Deserialize, Serialize};
@@ -21,6 +24,30 @@ pub(super) struct Edition {
     version: u64,
     unmatched_allowed: bool,
     policies: Vec<PublishedPolicy>,
+    #[serde(deserialize_with = "if_present")]
+    customers: ActiveCustomers,
+}
+
+/// The changes of customers since an edition. They spare replicas from reading all customers again.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(super) struct LaterChanges {
+    pub edition: u64,
+    /// The customers' revision in that edition.
+    pub since: u64,
+    pub changes: Vec<Change>,
+}
+
+impl LaterChanges {
+    /// Applies those that `active` lacks, if it has their edition. Returns whether there were any.
+    pub fn apply_to(&self, active: &mut ActivePolicies) -> bool {
+        let book = &mut active.customers.book;
+        let known =
+            book.revision().checked_sub(self.since).filter(|_| active.overrides.edition == self.edition);
+        let new =
+            known.and_then(|known| self.changes.get(usize::try_from(known).ok()?..)).unwrap_or_default();
+        new.iter().for_each(|change| book.change(change.clone()));
+        !new.is_empty()
+    }
 }
 
 /// See [`ActivePolicy`].
@@ -66,11 +93,12 @@ impl Edition {
             version: active.version,
             unmatched_allowed: active.unmatched_allowed,
             policies: active.in_order().map(edition).collect(),
+            customers: active.customers.clone(),
         }
     }
 
-    /// Makes these the replica's active policies.
-    pub fn adopt(self, core: &Core, clock: SharedClock) {
+    /// Makes these the replica's active policies, with the `later` changes of customers.
+    pub fn adopt(self, later: &LaterChanges, core: &Core, clock: SharedClock) {
         let metrics = core.metrics();
         let before = core.active();
         let ids: std::collections::BTreeSet<u32> = self.policies.iter().map(|p| p.id).collect();
@@ -94,7 +122,9 @@ impl Edition {
         };
         let policies = self.policies.into_iter().map(activate).collect();
         let mut active = ActivePolicies::new(self.version, policies, self.unmatched_allowed, metrics);
-        active.overrides.edition = self.number;
+        Arc::get_mut(&mut active.overrides).into_iter().for_each(|overrides| overrides.edition = self.number);
+        active.customers = self.customers;
+        later.apply_to(&mut active);
         core.activate(active);
         metrics.policies_version.set(i64::try_from(self.version).unwrap_or(i64::MAX));
         if before.version != self.version {

@@ -1,6 +1,6 @@
 //! A replica's task: adopts what the member publishes, and reports its own status.
 
-use super::edition::Edition;
+use super::edition::{Edition, LaterChanges};
 use super::messages::{Bulletin, Debt, PERIOD, Report, Status, decode, encode};
 use super::reporter::Reporter;
 use super::store::ReplicaStore;
@@ -180,11 +180,16 @@ impl<S: ReplicaLink> Follower<S> {
         let mut gate = board.gate;
         let mut read = None;
         if let Some(gate) = &mut gate {
-            if let Some(bulletin) = decode(&board.bulletin) {
+            let mut later = LaterChanges::default();
+            if let Some(mut bulletin) = decode::<Bulletin>(&board.bulletin) {
+                later = std::mem::take(&mut bulletin.customers);
                 self.apply(bulletin, (shared.now() - gate.published_at).or_zero(), shared);
             }
-            if gate.newest != self.state().edition {
-                let (number, refusal) = self.adopt(&self.store.read_edition().await?, gate.newest, shared);
+            if gate.newest == self.state().edition {
+                self.core.change_customers(|active| later.apply_to(active));
+            } else {
+                let (number, refusal) =
+                    self.adopt(&self.store.read_edition().await?, &later, gate.newest, shared);
                 // The member may have published again in between.
                 gate.newest = gate.newest.max(number);
                 read = Some((number, refusal));
@@ -197,14 +202,20 @@ impl<S: ReplicaLink> Follower<S> {
     }
 
     /// Returns the number of the edition, and why it cannot be used.
-    fn adopt(&self, edition: &[u8], newest: u64, shared: SharedClock) -> (u64, Option<&'static str>) {
+    fn adopt(
+        &self,
+        edition: &[u8],
+        later: &LaterChanges,
+        newest: u64,
+        shared: SharedClock,
+    ) -> (u64, Option<&'static str>) {
         let core = &self.core;
         let refusal = match decode::<Edition>(edition) {
             None => OTHER_FORMAT,
             Some(edition) if edition.redaction != core.redaction().fingerprint() => OTHER_REDACTION,
             Some(edition) => {
                 let number = edition.number;
-                edition.adopt(core, shared);
+                edition.adopt(later, core, shared);
                 return (number, None);
             }
         };

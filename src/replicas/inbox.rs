@@ -131,8 +131,12 @@ impl<'a, S: ReplicaLink> Inbox<'a, S> {
         for (policy, bucket) in report.inquiries {
             self.reply((report.from, bucket), policy, None);
         }
-        for request in &report.open {
-            self.open(request);
+        for (at, request) in report.open.into_iter().enumerate() {
+            self.open(&OpenRequest { scale: report.scales.get(at).copied().unwrap_or_default(), ..request });
+        }
+        for resize in report.resizes {
+            self.core.resizes().add(resize);
+            self.core.demand().wake();
         }
     }
 
@@ -147,7 +151,9 @@ impl<'a, S: ReplicaLink> Inbox<'a, S> {
         let (core, waiter) = (self.core, (replica, bucket));
         let earlier = self.waiting.remove(&waiter);
         let active = core.active();
-        let policy = active.policy(reported.policy).filter(|policy| policy.pooled)?;
+        let policy = &*active
+            .policy_of(reported.policy, bucket, window.map(|window| window.start))
+            .filter(|policy| policy.pooled)?;
         let lacks = sample.denied.is_positive() || sample.queued.is_positive();
         let (demand, is_new) = match core.demand().get(policy.id, &bucket) {
             Some(demand) => (demand, false),
@@ -220,6 +226,7 @@ impl<'a, S: ReplicaLink> Inbox<'a, S> {
         let unsent = self.unsent.entry(replica).or_default();
         unsent.buckets.push(news);
         unsent.reaches.push(reach);
+        unsent.used_elsewhere.extend(self.core.pool().used_elsewhere(bucket));
     }
 
     fn open(&mut self, request: &OpenRequest) -> Option<()> {

@@ -4,11 +4,12 @@
 //! A reader ignores bytes behind the fields that it knows, so a later version may append to a message. Any
 //! other change needs a new [`FORMAT`].
 
+use super::edition::LaterChanges;
 use crate::limiter::cluster_time::Agreed;
 use crate::limiter::demand::DemandSample;
 use crate::limiter::meter::{Decisions, MeterReading};
-use crate::pool::Reach;
-use crate::quota::amount::{Micros, Rate, Tokens};
+use crate::pool::{Reach, Resize};
+use crate::quota::amount::{Micros, Rate, Scale, Tokens};
 use crate::quota::bucket::BucketId;
 use crate::quota::calendar::Window;
 use crate::store::accounts::OpenRequest;
@@ -49,10 +50,12 @@ pub(super) struct Bulletin {
     /// The closed credit of each of `debts`.
     #[serde(deserialize_with = "if_present")]
     pub closed_credit: Vec<Tokens>,
+    #[serde(deserialize_with = "if_present")]
+    pub customers: LaterChanges,
 }
 
 /// Reads one of the last fields, which the messages of 0.2.0 lack.
-fn if_present<'de, D: serde::Deserializer<'de>, T: Deserialize<'de> + Default>(
+pub(super) fn if_present<'de, D: serde::Deserializer<'de>, T: Deserialize<'de> + Default>(
     input: D,
 ) -> Result<T, D::Error> {
     Ok(T::deserialize(input).unwrap_or_default())
@@ -102,6 +105,11 @@ pub(super) struct Report {
     /// The [name](crate::limiter::demand::BucketDemand::name) of each bucket in `demand`.
     #[serde(deserialize_with = "if_present")]
     pub names: Vec<Option<BucketId>>,
+    /// The scale of each of `open`.
+    #[serde(deserialize_with = "if_present")]
+    pub scales: Vec<Scale>,
+    #[serde(deserialize_with = "if_present")]
+    pub resizes: Vec<Resize>,
 }
 
 /// A replica's demand on one bucket since its last report.
@@ -146,6 +154,9 @@ pub(super) struct News {
     /// What waiting could bring each of `buckets`.
     #[serde(deserialize_with = "if_present")]
     pub reaches: Vec<Option<Reach>>,
+    /// What the log has of the usage of each, apart from the count in the store.
+    #[serde(deserialize_with = "if_present")]
+    pub used_elsewhere: Vec<i64>,
 }
 
 /// See [`BucketDemand`](crate::limiter::demand::BucketDemand).
@@ -209,6 +220,6 @@ mod tests {
         let bytes = encode(&Bulletin { version: 7, quickest_lease: Micros(5), ..Bulletin::default() });
         let read = |bytes| decode::<Bulletin>(bytes).map(|read| (read.version, read.quickest_lease));
         assert_eq!(read(&bytes), Some((7, Micros(5))));
-        assert_eq!(read(&bytes[..bytes.len() - 2]), Some((7, Micros::ZERO)));
+        assert_eq!(read(&bytes[..bytes.len() - 5]), Some((7, Micros::ZERO)));
     }
 }

@@ -6,7 +6,7 @@
 #[cfg(test)]
 mod tests;
 
-use super::edition::Edition;
+use super::edition::{Edition, LaterChanges};
 use super::history::{History, HistoryFile};
 use super::messages::{Bulletin, Debt, NewBuckets, News, PERIOD, decode, encode};
 use super::roster::Roster;
@@ -28,6 +28,8 @@ use tokio::sync::watch;
 
 /// How long a replaced edition stays valid. It exceeds [`PERIOD`].
 const ADOPT_WITHIN: Micros = Micros::millis(2_000);
+/// An edition has all customers. If only they have changed, the next comes this much later for each.
+const GAP_PER_CUSTOMER: Micros = Micros(30);
 /// A region that has had no replica for this long is treated as a single daemon again.
 const RETIRE_AFTER: Micros = Micros::seconds(600);
 /// Up to this many replicas are told of a change at once. More would hold Redis up by reading together.
@@ -76,8 +78,24 @@ struct Published {
     bulletin: Bulletin,
     debt_changes: u64,
     at: Micros,
+    /// When the newest edition was made.
+    edition_at: Micros,
     /// Published editions, each with the time from which the gate excludes all older ones.
     maturing: VecDeque<(Micros, u64, Enforced)>,
+}
+
+impl Published {
+    /// What turns the newest edition into `active`. `None` if that takes a new edition.
+    fn changes_to(&self, active: &ActivePolicies, now: Micros) -> Option<LaterChanges> {
+        let (book, edition) =
+            (&active.customers.book, self.active.as_ref().filter(|last| last.has_policies_of(active))?);
+        let since = edition.customers.book.revision();
+        let gap = GAP_PER_CUSTOMER.mul_div(i64::try_from(book.size() + book.adjusted()).unwrap_or(0), 1);
+        match book.changes_since(since) {
+            Some(changes) => Some(LaterChanges { edition: self.newest, since, changes }),
+            None => (now < self.edition_at + gap).then(|| self.bulletin.customers.clone()),
+        }
+    }
 }
 
 impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
@@ -180,6 +198,7 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
             bulletin,
             debt_changes: 0,
             at: Micros::ZERO,
+            edition_at: Micros::ZERO,
             maturing: VecDeque::new(),
         })
     }
@@ -201,10 +220,14 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
         if !self.may_publish(&active, published) {
             return Err(StoreError::Unavailable);
         }
-        let is_new = !published.active.as_ref().is_some_and(|before| Arc::ptr_eq(before, &active));
+        let later = published.changes_to(&active, now);
+        let is_new = later.is_none();
+        let later = later.unwrap_or_default();
+        let active = published.active.clone().filter(|_| !is_new).unwrap_or(active);
+        let has_changes = later.changes.len() != published.bulletin.customers.changes.len();
         let debt_changes = self.core.pool().debts().changes();
         let has_first_time = published.bulletin.time.is_none() && self.core.time().now().is_some();
-        let is_news = is_new || has_first_time || debt_changes != published.debt_changes;
+        let is_news = is_new || has_changes || has_first_time || debt_changes != published.debt_changes;
         let matured = published.maturing.iter().rfind(|(at, ..)| *at <= now).copied();
         let moves_gate = matured.is_some_and(|(_, number, _)| Some(number) != published.oldest);
         if !is_news && !moves_gate && now < published.at + PERIOD {
@@ -214,13 +237,14 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
         if is_new {
             // The clock keeps numbers growing across sessions, and the id keeps those of two datasets apart.
             let by_clock = session.dataset_id / 2 + shared.now().0.unsigned_abs();
-            published.newest = by_clock.max(published.newest + 1);
+            (published.newest, published.edition_at) = (by_clock.max(published.newest + 1), now);
         }
         let newest = published.newest;
         let oldest = matured.map(|(_, number, _)| number).or(published.oldest).unwrap_or(newest);
         let edition = is_new.then(|| encode(&Edition::of(newest, &active, &self.core, shared)));
         self.core.time().set_published(published.bulletin.time.as_ref(), shared.ahead_of_daemon.0);
-        let bulletin = self.bulletin(active.version, shared, &published.bulletin);
+        let bulletin =
+            Bulletin { customers: later, ..self.bulletin(active.version, shared, &published.bulletin) };
         (published.oldest, published.active) = (Some(oldest), None);
         self.store
             .publish(session, Some(Publication { oldest, newest, edition, bulletin: encode(&bulletin) }))
@@ -272,6 +296,7 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
             new_buckets,
             debts,
             closed_credit,
+            customers: LaterChanges::default(),
         }
     }
 }

@@ -78,7 +78,7 @@ impl<S: ReplicaLink> Reporter<'_, S> {
                 swept_at = now;
             }
             let gap = self.core.replicas().report_gap(GAP_MIN);
-            let due_at = if buckets.is_urgent || self.pool.is_awaited() {
+            let due_at = if buckets.is_urgent || self.pool.is_awaited() || self.core.resizes().are_due() {
                 sent_at + gap.mul_div(1, URGENT_DIVISOR)
             } else if buckets.is_short {
                 sent_at + gap
@@ -117,9 +117,9 @@ impl<S: ReplicaLink> Reporter<'_, S> {
         let shared = self.store.shared_clock().unwrap_or_default();
         // Taken first, so that a request that begins to wait during the sample hurries the next report.
         let (mut inquiries, mut open) = (self.pool.take_inquiries(), self.accounts.take_requests());
-        let mut demand = buckets.sample(self.pool, shared);
-        let mut has_reported = false;
-        while !(demand.is_empty() && inquiries.is_empty() && open.is_empty()) {
+        let mut demand = buckets.sample(self.core, self.pool, shared);
+        let (mut resizes, mut has_reported) = (self.core.resizes().take(), false);
+        while !(demand.is_empty() && inquiries.is_empty() && open.is_empty() && resizes.is_empty()) {
             let demand = demand.split_off(demand.len().saturating_sub(MESSAGE_BUCKETS_MAX));
             let report = Report {
                 from: self.id,
@@ -127,7 +127,9 @@ impl<S: ReplicaLink> Reporter<'_, S> {
                 names: demand.iter().map(|d| buckets.tracked.get(&d.bucket)?.demand.name()).collect(),
                 demand,
                 inquiries: std::mem::take(&mut inquiries),
+                scales: open.iter().map(|request| request.scale).collect(),
                 open: std::mem::take(&mut open),
+                resizes: std::mem::take(&mut resizes),
                 status: None,
             };
             has_reported = true;
@@ -145,21 +147,28 @@ impl<S: ReplicaLink> Reporter<'_, S> {
         }
         let (mut levels, mut reaches) = (Vec::new(), news.reaches.iter());
         for news in &news.buckets {
-            let mut reach = reaches.next().copied().flatten();
+            let (mut reach, one) = (reaches.next().copied().flatten(), one_token(self.core, news.policy));
             if let Some(tracked) =
                 buckets.tracked.get_mut(&news.bucket).filter(|t| t.demand.policy == news.policy)
             {
                 self.core.denials().invalidate(&news.bucket);
-                tracked.on_news(news);
+                tracked.on_news(news, one);
             }
             // The lease loop got nothing, whatever other regions seem to hold.
-            if news.outcome == Some(LeaseOutcome::Nothing) && news.pool_level < Tokens::whole(1) {
+            if news.outcome == Some(LeaseOutcome::Nothing) && news.pool_level < one {
                 reach = Some(Reach::default());
             }
             levels.push((news.bucket, news.pool_level, reach));
         }
+        self.pool.set_used_elsewhere(
+            news.buckets.iter().map(|of| of.bucket).zip(news.used_elsewhere.iter().copied()),
+        );
         self.pool.set_levels(levels.into_iter());
     }
+}
+
+fn one_token(core: &Core, policy: u32) -> Tokens {
+    core.active().policy(policy).map(|active| active.policy.scale).unwrap_or_default().one()
 }
 
 impl Buckets {
@@ -189,7 +198,7 @@ impl Buckets {
         });
     }
 
-    fn sample(&mut self, pool: &RemotePool, shared: SharedClock) -> Vec<Demand> {
+    fn sample(&mut self, core: &Core, pool: &RemotePool, shared: SharedClock) -> Vec<Demand> {
         let (mut all, now) = (Vec::new(), clock::now());
         (self.is_urgent, self.is_short) = (false, false);
         self.due.retain(|bucket| {
@@ -199,7 +208,8 @@ impl Buckets {
             // This keeps the level fresh.
             pool.level(demand.policy, *bucket);
             let lacks = sampled.is_some_and(|d| (d.sample.denied + d.sample.queued).is_positive());
-            self.is_short |= lacks && demand.pool_level() >= Tokens::whole(1) && !pool.member_is_away();
+            self.is_short |=
+                lacks && demand.pool_level() >= one_token(core, demand.policy) && !pool.member_is_away();
             let is_busy = sampled.is_some() || demand.waiting().is_positive();
             if !is_busy {
                 // As after an install, a request that has just begun to wait flags the bucket again.
@@ -245,7 +255,7 @@ impl Tracked {
         })
     }
 
-    fn on_news(&mut self, news: &BucketNews) {
+    fn on_news(&mut self, news: &BucketNews, one_token: Tokens) {
         let demand = &self.demand;
         demand.set_pool_level(news.pool_level);
         demand.set_incoming(news.incoming);
@@ -253,7 +263,7 @@ impl Tracked {
         let Some(outcome) = news.outcome else { return };
         // The member judged by a level that other daemons have lowered since, and knew nothing of later
         // requests. While the pool has enough, waiting requests therefore retry and ask again.
-        let pool_has_enough = !news.is_partitioned && news.pool_level >= self.largest.max(Tokens::whole(1));
+        let pool_has_enough = !news.is_partitioned && news.pool_level >= self.largest.max(one_token);
         self.asked = None;
         if outcome == LeaseOutcome::Installed || pool_has_enough {
             demand.notify_installed();

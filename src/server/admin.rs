@@ -1,10 +1,11 @@
-//! The admin listener: health, readiness, metrics, state, events, policies, regions, buckets, log filter, and
-//! the console.
+//! The admin listener: health, readiness, metrics, state, events, policies, regions, buckets, customers,
+//! usage, log filter, and the console.
 
 mod access;
 mod buckets;
 mod connections;
 mod console;
+mod customers;
 mod events;
 mod feed;
 mod handler;
@@ -13,8 +14,13 @@ mod log_filter;
 mod policies;
 mod regions;
 mod source;
+mod usage;
 
 pub use access::Access;
+pub use customers::{
+    BATCH_MAX, CustomerEdit, CustomerError, CustomerSource, Expected, TopUpRequest, WriteOptions,
+    routes as customer_routes,
+};
 pub use events::document;
 pub use feed::{Feed, STREAMS_MAX};
 pub use handler::OPERATOR_HEADER;
@@ -24,6 +30,7 @@ pub use source::{
     AdminSource, ApplyError, BucketError, HealthSource, MetricsFormat, PolicyChange, RegionAction,
     ResetError, ResetRequest,
 };
+pub use usage::{UsageQuery, UsageScan};
 
 use super::callers::CallerTls;
 use super::connection::ConnectionLimits;

@@ -21,7 +21,6 @@ use super::ratelimit::Dialect;
 use super::span::record_verdict;
 use crate::limiter::Decide;
 use crate::limiter::new_buckets::Caller;
-use crate::quota::amount::Tokens;
 use crate::quota::limit::{TokenBucket, Unit};
 use crate::quota::matching::{
     COST_MAX, DESCRIPTORS_MAX, Descriptor, ENTRIES_MAX, Request, RequestError, Subject,
@@ -406,8 +405,8 @@ fn limit_override(wire: &RateLimitOverride) -> Option<TokenBucket> {
     Some(TokenBucket { amount, per, burst: amount })
 }
 
-fn cost(hits: u64, negative: bool) -> Tokens {
-    let cost = i64::try_from(hits).map_or(COST_MAX, Tokens::whole).min(COST_MAX);
+fn cost(hits: u64, negative: bool) -> i64 {
+    let cost = i64::try_from(hits).unwrap_or(COST_MAX).min(COST_MAX);
     if negative { -cost } else { cost }
 }
 
@@ -451,8 +450,8 @@ mod tests {
 
     #[test]
     fn costs_saturate() {
-        assert_eq!(cost(0, false), Tokens::ZERO);
-        assert_eq!(cost(7, true), Tokens::whole(-7));
+        assert_eq!(cost(0, false), 0);
+        assert_eq!(cost(7, true), -7);
         assert_eq!(cost(u64::MAX, false), COST_MAX);
         assert_eq!(cost(u64::MAX, true), -COST_MAX);
     }

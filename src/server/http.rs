@@ -19,7 +19,6 @@ use crate::limiter::Decide;
 use crate::limiter::calls::Operation;
 use crate::limiter::new_buckets::Caller;
 use crate::limiter::permits::PermitError;
-use crate::quota::amount::Tokens;
 use crate::quota::matching::{Request, Subject};
 use crate::quota::verdict::{HeaderFamilies, HeaderFields, Reason, Verdict};
 use crate::telemetry::metrics::{Protocol, RequestOutcome};
@@ -323,7 +322,7 @@ impl<D: Decide> Endpoints<D> {
             [only] => Subject::Attributes(only),
             several => Subject::Readings(several),
         };
-        let request = Request { domain: &config.domain, subject, cost: Tokens::whole(1) };
+        let request = Request { domain: &config.domain, subject, cost: 1 };
         let decided = self.decide.check(&request, None);
         let decided =
             async { decided.await.map_err(|f| Problem::new(StatusCode::BAD_REQUEST, f.to_string())) };

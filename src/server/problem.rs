@@ -4,6 +4,7 @@ use bytes::Bytes;
 use http::{HeaderValue, Response, StatusCode, header};
 use http_body_util::Full;
 use serde::Serialize;
+use std::fmt::Write as _;
 
 /// An error response.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -87,5 +88,25 @@ impl Problem {
 impl axum::response::IntoResponse for Problem {
     fn into_response(self) -> axum::response::Response {
         self.response().map(axum::body::Body::new)
+    }
+}
+
+/// The JSON pointer to the member `key` of what `pointer` leads to.
+#[must_use]
+pub fn child(mut pointer: String, key: &str) -> String {
+    pointer.push('/');
+    push_escaped(&mut pointer, key);
+    pointer
+}
+
+pub(super) fn push_escaped(pointer: &mut String, key: &str) {
+    for byte in key.bytes() {
+        match byte {
+            b'~' => pointer.push_str("~0"),
+            b'/' => pointer.push_str("~1"),
+            b'-' | b'.' | b'_' => pointer.push(char::from(byte)),
+            _ if byte.is_ascii_alphanumeric() => pointer.push(char::from(byte)),
+            _ => drop(write!(pointer, "%{byte:02X}")),
+        }
     }
 }

@@ -6,6 +6,7 @@
 
 mod bucket;
 mod cluster;
+mod customers;
 mod gateway;
 mod history;
 mod release;
@@ -17,6 +18,9 @@ pub use cluster::{
     Degradation, Event, HistoriesState, HistoryState, HotBucket, HotRegion, PEER_REPORT_BYTES_MAX,
     PeerBucket, PeerHotBucket, PeerReport, RateState, RegionReport, RegionView, ReplicaView, SeriesState,
     ShareState, StatusQuery, StoreState, TrafficState,
+};
+pub use customers::{
+    CustomerHistoryEntry, CustomerPage, CustomerState, CustomersChanged, ToppedUp, UsagePage, UsageState,
 };
 pub use gateway::GatewayState;
 pub use history::{HistoryEntry, PolicyHistory, rfc3339};
@@ -208,6 +212,12 @@ pub struct PolicyState {
     pub on_store_failure: String,
     /// How long a request may wait for a lease, in milliseconds.
     pub wait_ms: u64,
+    /// The key whose value names a customer, if any.
+    pub customer_key: Option<String>,
+    /// The names of its plans.
+    pub plans: Vec<String>,
+    /// Whether it counts usage.
+    pub keeps_usage: bool,
 }
 
 /// The response to a successful `PUT /v1/policies`.

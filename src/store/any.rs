@@ -7,6 +7,7 @@ use super::memory::{BUCKET_BYTES, MemoryStore};
 use super::redis::RedisStore;
 use super::session::{Session, SessionState, StoreHealth};
 use super::take::{Take, Taken};
+use super::usage::{StoredCount, Unreported};
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::{BucketId, DatasetOrigin, Liveness};
 use crate::telemetry::metrics::StoreMetrics;
@@ -155,6 +156,21 @@ impl RegionStore for AnyStore {
             Self::Memory(_) => Ok(Vec::new()),
             Self::Redis(store) => store.read_note().await,
         }
+    }
+
+    async fn unreported(&self, max: usize) -> Result<Unreported, StoreError> {
+        match self {
+            Self::Memory(store) => Ok(store.usage().unreported(max, store.now())),
+            Self::Redis(store) => store.unreported(max).await,
+        }
+    }
+
+    async fn mark_reported(&self, counts: Vec<StoredCount>, ago: Micros) -> Result<(), StoreError> {
+        match self {
+            Self::Memory(store) => store.usage().mark_reported(&counts, store.now() - ago),
+            Self::Redis(store) => store.mark_reported(counts, ago).await?,
+        }
+        Ok(())
     }
 
     fn now(&self) -> Micros {

@@ -3,6 +3,7 @@
 use super::lease::{Install, Prepare, Prepared};
 use super::session::{Session, SessionState};
 use super::take::{Take, Taken};
+use super::usage::{StoredCount, Unreported};
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::{BucketId, DatasetOrigin, Liveness};
 use tokio::sync::watch;
@@ -91,6 +92,23 @@ pub trait RegionStore: Store {
     /// # Errors
     /// See [`StoreError`].
     fn read_note(&self) -> impl Future<Output = Result<Vec<u8>, StoreError>> + Send;
+
+    /// Up to about `max` counts of usage that have changed since they were last reported, oldest first.
+    ///
+    /// # Errors
+    /// See [`StoreError`].
+    fn unreported(&self, max: usize) -> impl Future<Output = Result<Unreported, StoreError>> + Send;
+
+    /// Notes that the log has these `counts`, which were read this long `ago`. One that has changed since
+    /// stays unreported.
+    ///
+    /// # Errors
+    /// See [`StoreError`].
+    fn mark_reported(
+        &self,
+        counts: Vec<StoredCount>,
+        ago: Micros,
+    ) -> impl Future<Output = Result<(), StoreError>> + Send;
 
     /// An estimate of the store's clock. Zero until the clock has been read once.
     fn now(&self) -> Micros;

@@ -9,6 +9,7 @@ use super::maps::BucketMap;
 use super::receipt::Receipts;
 use super::session::{Session, SessionState, new_nonce};
 use super::take::{ChargedCount, Take, Taken, TakenCharge};
+use super::usage::UsageCounts;
 use crate::clock;
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::{
@@ -52,6 +53,7 @@ struct Inner {
     liveness: ArcSwapOption<Liveness>,
     accounts: OnceLock<Arc<Accounts>>,
     receipts: Mutex<Receipts>,
+    usage: Mutex<UsageCounts>,
 }
 
 #[derive(Default)]
@@ -81,6 +83,7 @@ impl MemoryStore {
             liveness: ArcSwapOption::empty(),
             accounts: OnceLock::new(),
             receipts: Mutex::default(),
+            usage: Mutex::default(),
         };
         Self { inner: Arc::new(inner) }
     }
@@ -169,15 +172,27 @@ impl MemoryStore {
         (self.inner.clock)()
     }
 
+    pub(super) fn usage(&self) -> MutexGuard<'_, UsageCounts> {
+        self.inner.usage.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     fn take_now(&self, take: &Take) -> Result<Taken, StoreError> {
-        let Some(step) = &take.receipt else { return self.charge(take) };
-        let mut receipts = self.inner.receipts.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(refusal) = receipts.refuse(step, self.now()) {
-            return Ok(self.charge(&take.as_reading())?.with_receipt(Some(refusal)));
+        let mut taken = self.take_once(take)?;
+        if !take.usage.is_empty() {
+            self.usage().add(take, &mut taken);
         }
-        let taken = self.charge(take)?;
-        let outcome = taken.allowed.then(|| receipts.apply(step, taken.now));
-        Ok(taken.with_receipt(outcome))
+        Ok(taken)
+    }
+
+    fn take_once(&self, take: &Take) -> Result<Taken, StoreError> {
+        if take.receipt.is_none() {
+            return self.charge(take);
+        }
+        self.inner
+            .receipts
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .once(take, self.now(), |take| self.charge(take))
     }
 
     fn charge(&self, take: &Take) -> Result<Taken, StoreError> {
@@ -228,7 +243,7 @@ impl MemoryStore {
                 shard.put(*id, *new, old != new, when.now)?;
             }
         }
-        Ok(Taken { allowed, now: when.now, outcomes, receipt: None })
+        Ok(Taken { allowed, now: when.now, outcomes, receipt: None, used: Default::default() })
     }
 
     /// Moves counts out of their shards and settles them. Returns each with its effective allowance.

@@ -4,6 +4,7 @@
 //! together, or neither. If the step does not apply, the store only reads the request's buckets, and reports
 //! every charge as fitting. `receipts.lua` is the twin of [`Receipts`].
 
+use super::take::{Take, Taken};
 use crate::quota::amount::Micros;
 use std::collections::{HashMap, VecDeque};
 
@@ -98,14 +99,33 @@ struct Receipt {
 }
 
 /// The receipts of the embedded store.
-#[derive(Debug, Default)]
-pub(super) struct Receipts {
+#[derive(Clone, Debug, Default)]
+pub struct Receipts {
     by_id: HashMap<ReceiptId, Receipt>,
     /// When each was issued, oldest first.
     issued: VecDeque<(Micros, ReceiptId)>,
 }
 
 impl Receipts {
+    /// Lets the store `charge` a take that has a receipt, unless that is a repeat. It then only reads.
+    ///
+    /// # Errors
+    /// Those of `charge`.
+    pub fn once<E>(
+        &mut self,
+        take: &Take,
+        now: Micros,
+        charge: impl FnOnce(&Take) -> Result<Taken, E>,
+    ) -> Result<Taken, E> {
+        let Some(step) = &take.receipt else { return charge(take) };
+        if let Some(refusal) = self.refuse(step, now) {
+            return Ok(charge(&take.as_reading())?.with_receipt(Some(refusal)));
+        }
+        let taken = charge(take)?;
+        let outcome = taken.allowed.then(|| self.apply(step, taken.now));
+        Ok(taken.with_receipt(outcome))
+    }
+
     /// The outcome if the step does not apply. Otherwise take the charges, and then call [`Self::apply`].
     pub(super) fn refuse(&mut self, step: &ReceiptStep, now: Micros) -> Option<ReceiptOutcome> {
         self.expire(now - step.limits.lifetime);

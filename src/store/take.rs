@@ -1,10 +1,12 @@
 //! A request as the store sees it, and the store's answer.
 
 use super::receipt::{ReceiptOutcome, ReceiptStep};
-use crate::quota::amount::{Micros, Rate, Tokens};
+use super::usage::UsageCharge;
+use crate::quota::amount::{Micros, Rate, Scale, Tokens};
 use crate::quota::bucket::{BucketCharge, BucketId, DebtRule, Initial, ReserveShape};
 use crate::quota::calendar::Window;
 use crate::quota::counted::{self, Allowance, CountAction, CountKind, CountOutcome};
+use thin_vec::ThinVec;
 use tokio::time::Instant;
 
 /// The charges of one request. The store applies all of them or none.
@@ -20,6 +22,8 @@ pub struct Take {
     pub edition: u64,
     /// Makes the charges depend on a receipt.
     pub receipt: Option<Box<ReceiptStep>>,
+    /// The usage to count, with the charges or not at all. Thin, since a request's future has several copies.
+    pub usage: ThinVec<UsageCharge>,
 }
 
 /// A token bucket that a request charges: its id, its reserve in this region, and its level if absent.
@@ -93,14 +97,17 @@ impl Take {
     /// Whether the request does nothing but release permits.
     pub(super) fn only_releases(&self) -> bool {
         self.receipt.is_none()
+            && self.usage.is_empty()
             && self.charges.iter().all(|charge| {
                 matches!(charge, Charge::Count(CountCharge { action: CountAction::Release(_), .. }))
             })
     }
 
-    /// Whether it has neither a receipt nor a charge on a counted limit.
+    /// Whether it has no receipt, no usage and no charge on a counted limit.
     pub(super) fn is_plain(&self) -> bool {
-        self.receipt.is_none() && self.charges.iter().all(|charge| matches!(charge, Charge::Bucket(_)))
+        self.receipt.is_none()
+            && self.usage.is_empty()
+            && self.charges.iter().all(|charge| matches!(charge, Charge::Bucket(_)))
     }
 
     /// A request without a receipt that only reads the same limits.
@@ -123,6 +130,7 @@ impl Take {
             accounts: self.accounts.clone(),
             edition: self.edition,
             receipt: None,
+            usage: self.usage.iter().map(UsageCharge::as_reading).collect(),
         }
     }
 }
@@ -203,7 +211,7 @@ pub struct CountCharge {
 #[derive(Clone, Debug, Default)]
 pub struct AccountedCharges {
     /// One for each such charge.
-    pub windows: Vec<ChargeWindow>,
+    pub windows: ThinVec<ChargeWindow>,
     /// For the refund that applies an operator's correction: the level that it must be able to reach.
     pub corrected_to: Option<Tokens>,
     /// The only dataset that may serve the request, because the opened capacity depends on it.
@@ -231,6 +239,7 @@ pub struct ChargeWindow {
     pub split_since_start: bool,
     /// A change of policies or regions caps the share in this window.
     pub is_capped: bool,
+    pub scale: Scale,
 }
 
 /// The answer to a [`Take`].
@@ -244,6 +253,8 @@ pub struct Taken {
     pub outcomes: Vec<ChargeOutcome>,
     /// Set if the request had a [`Take::receipt`] and was not denied.
     pub receipt: Option<ReceiptOutcome>,
+    /// For each of [`Take::usage`], what this dataset has counted.
+    pub used: ThinVec<i64>,
 }
 
 impl Taken {
@@ -312,7 +323,7 @@ pub struct TakenCharge {
     /// The level after the request, before the store clamps it.
     ///
     /// After an unconditional charge it may be below the debt limit: the store writes the excess off. After a
-    /// refund to a token bucket it may exceed [`Self::cap`]: the store drops the excess.
+    /// refund it may exceed [`Self::cap`]: the store drops the excess.
     pub level: Tokens,
     /// The current refill rate: the reserve's plus that of a live lease.
     pub rate: Rate,

@@ -4,7 +4,6 @@
 use proptest::prelude::*;
 use quorate::cli::import::{As, EnvoyRatelimit, Mode, Outcome, import};
 use quorate::config::policies;
-use quorate::quota::amount::Tokens;
 use quorate::quota::bucket::BucketId;
 use quorate::quota::limit::{Limit, TokenBucket};
 use quorate::quota::matching::{Descriptor, Matcher, Request, Subject};
@@ -184,7 +183,7 @@ fn imported_limit(
     entries: &[(&str, &str)],
 ) -> Option<(u32, BucketId)> {
     let descriptor = Descriptor { entries, cost: None, limit: None };
-    let request = Request { domain: "d", subject: Subject::Descriptors(&[descriptor]), cost: Tokens::ZERO };
+    let request = Request { domain: "d", subject: Subject::Descriptors(&[descriptor]), cost: 0 };
     let matched = matcher.charges(&request).unwrap();
     let charge = matched.charges.first()?;
     match policies[charge.policy()? as usize].limit {

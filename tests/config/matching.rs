@@ -8,7 +8,6 @@ use quorate::quota::limit::{Limit, TokenBucket, Unit};
 use quorate::quota::matching::{
     ATTRIBUTES_MAX, CHARGES_MAX, COST_MAX, ChargeLimit, DESCRIPTORS_MAX, Descriptor, ENTRIES_MAX, Matched,
     MatchedCharge, Matcher, Request, RequestError, RequestPart, Subject, bucket_id, bucket_of,
-    override_bucket_id,
 };
 use quorate::quota::policy::{KeyMatch, Policy, ValueMatch};
 use quorate::quota::redaction::Redaction;
@@ -44,12 +43,12 @@ fn descriptor<'a>(entries: &'a [(&'a str, &'a str)]) -> Descriptor<'a> {
 
 fn charge(matcher: &Matcher, domain: &str, descriptors: &[Descriptor<'_>]) -> Result<Matched, RequestError> {
     let subject = Subject::Descriptors(descriptors);
-    matcher.charges(&Request { domain, subject, cost: Tokens::whole(1) })
+    matcher.charges(&Request { domain, subject, cost: 1 })
 }
 
 fn charge_map(matcher: &Matcher, attributes: &[(&str, &str)]) -> Result<Matched, RequestError> {
     let subject = Subject::Attributes(attributes);
-    matcher.charges(&Request { domain: "d", subject, cost: Tokens::whole(1) })
+    matcher.charges(&Request { domain: "d", subject, cost: 1 })
 }
 
 fn ids(matched: &Matched) -> Vec<u32> {
@@ -191,13 +190,17 @@ fn an_override_has_a_bucket_of_its_own_in_known_domains_only() {
     let with = |entries| Descriptor { limit: Some(limit), ..descriptor(entries) };
     let matched = charge(&matcher, "d", &[descriptor(&hit), with(&hit), with(&miss)]).unwrap();
     let limits: Vec<_> = matched.charges.iter().map(|c| c.limit).collect();
-    let replaced = |policy| ChargeLimit::Override { limit, policy };
-    assert_eq!(limits, [ChargeLimit::Policy(0), replaced(Some(0)), replaced(None)]);
+    let id = |domain, entries, unit| Redaction::default().override_bucket_id(domain, entries, unit);
+    let replaced = |entries, policy| {
+        let former = Redaction::default().former_override_bucket_id("d", entries, &limit);
+        ChargeLimit::Override { limit, policy, former }
+    };
+    assert_eq!(limits, [ChargeLimit::Policy(0), replaced(&hit, Some(0)), replaced(&miss, None)]);
     let buckets: HashSet<BucketId> = matched.charges.iter().map(|c| c.bucket).collect();
     assert_eq!(buckets.len(), 3);
-    let other = TokenBucket { burst: 8, ..limit };
-    assert_ne!(override_bucket_id("d", &hit, &limit), override_bucket_id("d", &hit, &other));
-    assert_ne!(override_bucket_id("d", &hit, &limit), override_bucket_id("e", &hit, &limit));
+    assert_eq!(matched.charges[1].bucket, id("d", &hit, Unit::Minute));
+    assert_ne!(id("d", &hit, Unit::Minute), id("d", &hit, Unit::Hour));
+    assert_ne!(id("d", &hit, Unit::Minute), id("e", &hit, Unit::Minute));
     let matched = charge(&matcher, "elsewhere", &[with(&hit)]).unwrap();
     assert_eq!((matched.charges.len(), matched.unmatched.len()), (0, 1));
 }
@@ -206,15 +209,15 @@ fn an_override_has_a_bucket_of_its_own_in_known_domains_only() {
 fn costs_come_from_the_descriptor_or_the_request() {
     let matcher = matcher(&[policy("p", "d", keys(&[("a", "*")]))]);
     let hit = [("a", "1")];
-    let costs = [None, Some(Tokens::ZERO), Some(Tokens::whole(-5))];
+    let costs = [None, Some(0), Some(-5)];
     let descriptors = costs.map(|cost| Descriptor { cost, ..descriptor(&hit) });
     let matched = charge(&matcher, "d", &descriptors).unwrap();
     let charged: Vec<_> = matched.charges.iter().map(|c| c.cost).collect();
     assert_eq!(charged, [Tokens::whole(1), Tokens::ZERO, Tokens::whole(-5)]);
     let subject = Subject::Descriptors(&descriptors);
-    let too_much = Request { domain: "d", subject, cost: COST_MAX + Tokens(1) };
+    let too_much = Request { domain: "d", subject, cost: COST_MAX + 1 };
     assert_eq!(matcher.charges(&too_much), Err(RequestError::CostTooLarge { place: RequestPart::Request }));
-    let too_little = [Descriptor { cost: Some(-COST_MAX - Tokens(1)), ..descriptor(&hit) }];
+    let too_little = [Descriptor { cost: Some(-COST_MAX - 1), ..descriptor(&hit) }];
     let place = RequestPart::Descriptor(0);
     assert_eq!(charge(&matcher, "d", &too_little), Err(RequestError::CostTooLarge { place }));
     let most = Request { domain: "d", subject, cost: COST_MAX };

@@ -1,7 +1,6 @@
 //! Policies that match addresses by their network.
 
 use quorate::config::{policies, print};
-use quorate::quota::amount::Tokens;
 use quorate::quota::bucket::BucketId;
 use quorate::quota::matching::{Descriptor, Matcher, Request, Subject};
 use quorate::quota::policy::Policy;
@@ -26,8 +25,7 @@ fn parse(text: &str) -> Vec<Policy> {
 /// The policies that match, each with its bucket.
 fn charged(subject: Subject<'_>) -> Vec<(String, BucketId)> {
     let all = parse(POLICIES);
-    let matched =
-        Matcher::new((0..).zip(&all)).charges(&Request { domain: "d", subject, cost: Tokens::whole(1) });
+    let matched = Matcher::new((0..).zip(&all)).charges(&Request { domain: "d", subject, cost: 1 });
     let name = |id: Option<u32>| all[id.unwrap() as usize].name.to_string();
     matched.unwrap().charges.iter().map(|charge| (name(charge.policy()), charge.bucket)).collect()
 }

@@ -116,6 +116,11 @@ fn policy() -> impl Strategy<Value = Policy> {
                 calendar: None,
                 gateway: None,
                 cost: None,
+                plans: None,
+                keeps_usage: None,
+                scale: Default::default(),
+                takes_overrides: false,
+                counted_as: None,
             }
         },
     )

@@ -39,7 +39,7 @@ fn the_examples_are_valid_and_say_what_they_guarantee() {
         out.contains("region.yaml: region `us-east` of cluster `prod` (ap-south, eu-west, us-east): valid\n"),
         "{out}"
     );
-    assert!(out.contains("policies.yaml: 12 policies: valid\n"), "{out}");
+    assert!(out.contains("policies.yaml: 13 policies: valid\n"), "{out}");
     let first: String =
         out.split("\n\n").find(|block| block.starts_with("tenant-requests")).unwrap().to_owned();
     let expected = "\
@@ -104,7 +104,7 @@ fn errors_go_to_stderr_with_exit_code_1() {
         err,
         format!("{}:5:5: unknown key `unlimied`; did you mean `unlimited`?\n", invalid.display())
     );
-    assert!(out.contains("12 policies: valid"), "the other file is still checked: {out}");
+    assert!(out.contains("13 policies: valid"), "the other file is still checked: {out}");
 }
 
 #[test]

@@ -2,6 +2,7 @@
 
 mod accessibility;
 mod actions;
+mod customers;
 mod events;
 mod fixture;
 mod history;

@@ -76,9 +76,9 @@ async fn a_cost_over_http_charges_queries_or_refunds() {
         assert_eq!(spent(-1_000).await, (200, 10), "and no more than the bucket holds");
         let never = cost(11).await;
         assert_eq!((never.status, never.header("retry-after")), (429, None), "it never fits");
-        assert_eq!(spent(1 << 31).await.0, 429, "the largest cost there is");
-        assert_eq!(spent(-(1 << 31)).await, (200, 10));
-        for too_large in [(1 << 31) + 1, -(1 << 31) - 1, i64::MAX] {
+        assert_eq!(spent(10_i64.pow(15)).await.0, 429, "the largest cost there is");
+        assert_eq!(spent(-10_i64.pow(15)).await, (200, 10));
+        for too_large in [10_i64.pow(15) + 1, -10_i64.pow(15) - 1, i64::MAX] {
             let refused = cost(too_large).await;
             assert_eq!(refused.status, 400, "{too_large}");
             assert_eq!(refused.json()["errors"][0]["pointer"], json!("#/cost"));
@@ -136,7 +136,7 @@ async fn a_descriptor_override_replaces_the_policy_limit() {
         }
         assert_eq!(seen(&ask("api", overridden(3, RateLimitUnit::Day)).await), (Code::OverLimit, 0));
         let other = ask("api", overridden(4, RateLimitUnit::Day)).await;
-        assert_eq!(seen(&other), (Code::Ok, 3), "another limit has another bucket");
+        assert_eq!(seen(&other), (Code::Ok, 0), "another amount has the same count");
         let nothing = ask("api", overridden(0, RateLimitUnit::Hour)).await;
         assert_eq!(seen(&nothing), (Code::OverLimit, 0), "a limit of 0 denies");
         let plain = ask("api", descriptor(&[("tenant", "own")])).await;

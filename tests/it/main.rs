@@ -11,6 +11,7 @@ mod console;
 mod costs;
 mod counts;
 mod crowds;
+mod customers;
 mod denials;
 mod deploy;
 mod dev;

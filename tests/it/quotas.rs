@@ -420,13 +420,15 @@ async fn a_quota_of_zero_denies_all_without_a_retry_time() {
 
 #[tokio::test]
 async fn a_large_quota_is_exact_and_a_larger_one_refused() {
-    let (_redis, daemon) = region(&policies("{ quota: 4294967296, per: year }", "mode: strict")).await;
-    let asked = daemon.api().check("api", &[("tenant", "7")], 0).await;
-    assert_eq!((asked.status, asked.remaining()), (200, 4_294_967_296));
-    let spent = daemon.api().check("api", &[("tenant", "7")], 1).await;
-    assert_eq!((spent.status, spent.remaining()), (200, 4_294_967_295));
-    let larger = policies("{ quota: 4294967297, per: year }", "mode: strict");
+    let (_redis, daemon) = region(&policies("{ quota: 1000000000000000, per: year }", "mode: strict")).await;
+    for (cost, remaining) in
+        [(0, 1_000_000_000_000_000), (1, 999_999_999_999_999), (1 << 40, 998_900_488_372_223)]
+    {
+        let spent = daemon.api().check("api", &[("tenant", "7")], cost).await;
+        assert_eq!((spent.status, spent.remaining()), (200, remaining));
+    }
+    let larger = policies("{ quota: 1000000000000001, per: year }", "mode: strict");
     let refused = daemon.admin().put_yaml("/v1/policies", &larger).await.expect("an answer");
     assert!(refused.status == 422 || refused.status == 400, "{refused:?}");
-    assert!(refused.text.contains("4294967296"), "{refused:?}");
+    assert!(refused.text.contains("1000000000000000"), "{refused:?}");
 }

@@ -1,14 +1,11 @@
 //! Retries and settlements with real daemons: through a slow Redis, restarts, replicas and other regions.
 
-use crate::dev::free_base_port;
 use crate::support::client::{Answer, Api};
 use crate::support::cluster::{Cluster, Plan};
-use crate::support::daemon::{Daemon, Settings, binary};
-use crate::support::process::Process;
+use crate::support::daemon::{Daemon, Settings};
 use crate::support::redis::Redis;
-use crate::support::{eventually, hold};
+use crate::support::{eventually, guide, hold};
 use serde_json::{Value, json};
-use std::process::Command;
 use std::time::Duration;
 
 const POLICIES: &str = "
@@ -148,23 +145,8 @@ async fn what_a_settlement_frees_can_be_spent_in_another_region() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_commands_of_the_guide_work() {
-    let guide = include_str!("../../docs/metering.md");
-    let policies =
-        guide.split("```yaml\n").nth(1).and_then(|rest| rest.split("```").next()).expect("policies");
-    let (folder, base) = (tempfile::tempdir().expect("a temporary folder"), free_base_port());
-    let file = folder.path().join("llm.yaml");
-    std::fs::write(&file, policies).expect("the folder is writable");
-    let mut command = Command::new(binary());
-    command.args(["dev", "--base-port", &base.to_string(), "--policies"]).arg(&file);
-    let dev = Process::start("quorate-dev", folder.path(), &mut command);
-    eventually("dev is ready", DEADLINE, || async { hold(dev.log().contains("check --addr"), || dev.log()) })
-        .await;
-
-    let commands: Vec<_> = guide.lines().filter_map(|line| line.strip_prefix("$ ")).collect();
-    let script = commands.join("\n").replace("localhost:8000", &format!("127.0.0.1:{base}"));
-    let output =
-        Command::new("bash").args(["-ec", &script]).env("no_proxy", "*").output().expect("bash runs");
-    let answers = serde_json::Deserializer::from_slice(&output.stdout).into_iter::<Value>();
+    let output = guide::follow(include_str!("../../docs/metering.md")).await;
+    let answers = serde_json::Deserializer::from_str(&output).into_iter::<Value>();
     let answers: Vec<Value> = answers.collect::<Result<_, _>>().expect("JSON");
     let left: Vec<_> = answers.iter().map(|answer| answer["limits"][1]["remaining"].as_i64()).collect();
     let [check, retry, settled] = &answers[..] else { panic!("{output:?}") };

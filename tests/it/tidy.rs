@@ -23,7 +23,7 @@ const IMPURE: &[&str] = &[
 ];
 /// The only dependencies that they may use.
 const PURE_CRATES: &[&str] =
-    &["blake3", "ipnet", "miniz_oxide", "postcard", "serde", "smallvec", "thiserror"];
+    &["blake3", "immutable_chunkmap", "ipnet", "miniz_oxide", "postcard", "serde", "smallvec", "thiserror"];
 
 #[test]
 fn modules_import_only_what_the_code_guide_allows() {

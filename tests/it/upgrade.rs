@@ -1,6 +1,7 @@
 //! A cluster of the last release, with replicas, is upgraded region by region and under load, as
 //! docs/operating/upgrade.md says.
 
+use crate::customers::overrides::passes;
 use crate::support::client::{Api, check_body};
 use crate::support::cluster::{Cluster, Plan, REGIONS};
 use crate::support::daemon::{Daemon, Settings, quorate, released_binary};
@@ -28,6 +29,7 @@ policies:
   - { name: split, domain: split, match: [{ key: k }], limit: { quota: 90, per: year }, mode: split }
   - { name: log, domain: log, match: [{ key: k }], mode: split,
       limit: { quota: 90, per: day, algorithm: sliding_log } }
+  - { name: overridden, domain: d, match: [{ key: tenant }], limit: { rate: 1/d }, mode: split }
   - { name: permits, domain: permits, match: [{ key: k }], limit: { concurrent: 3, ttl: 60m }, mode: split }
 ";
 /// Applied to the old cluster, so that only its log has it.
@@ -92,6 +94,11 @@ async fn a_released_cluster_is_upgraded_under_load_and_forgets_nothing() {
     let changes = admin.get("/v1/policies/history").await.expect("an answer").text;
     assert!(["added", "mixed", "later"].iter().all(|name| changes.contains(name)), "{changes}");
     assert_limits_held(&apis, &history).await;
+    for (daemon, hits, pass) in
+        [(&cluster.daemons[0], 101, false), (&replicas[0], 101, false), (&replicas[0], 100, true)]
+    {
+        assert_eq!(passes(&daemon.grpc_url(), 1_000, hits).await, pass, "an override keeps what it had left");
+    }
     for daemon in cluster.daemons.iter().chain(&replicas) {
         assert!(!daemon.log().contains(" ERROR "), "{}", daemon.log());
     }
@@ -154,6 +161,7 @@ async fn use_the_release(cluster: &Cluster, apis: &[Api]) -> Vec<Value> {
     for (member, replica) in apis.iter().zip(&apis[3..]) {
         permits.push(spend_split_limits(member, replica).await);
     }
+    assert!(passes(&cluster.daemons[0].grpc_url(), 1_000, 900).await);
     spend(&apis[0], "shared", 40).await;
     spend(&apis[1], "spent", 250).await;
     spend(&apis[5], "spent", 250).await;

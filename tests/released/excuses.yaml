@@ -20,3 +20,7 @@
   answers: ["policies-schema: stdout.definitions.limit.properties.per.pattern"]
 - reason: The error for an unknown field also lists the fields for named costs and ids.
   answers: ["unknown-field: body.errors.0.detail"]
+- reason: Quotas and costs may reach 10^15. The schema allows all that it allowed before.
+  answers: ["policies-schema: stdout.definitions.limit.properties.quota.$ref", "huge-cost: body*.detail"]
+- reason: An override was a token bucket, and so admitted up to twice its amount in one unit. It now has windows.
+  answers: ["grpc-override: *reset*", "grpc-override: headers.ratelimit.t"]

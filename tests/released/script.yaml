@@ -165,7 +165,7 @@ steps:
   - { name: not-json, http: POST /v1/check, body: "{", headers: { content-type: application/json }, status: 400 }
   - { name: unknown-field, http: POST /v1/check, body: { domain: rate, attributes: { k: a }, weight: 1 }, status: 400 }
   - { name: no-domain, http: POST /v1/check, body: { domain: "", attributes: { k: a } }, status: 400 }
-  - { name: huge-cost, http: POST /v1/check, body: { domain: rate, attributes: { k: a }, cost: 4294967296 }, status: 400 }
+  - { name: huge-cost, http: POST /v1/check, body: { domain: rate, attributes: { k: a }, cost: 1000000000000001 }, status: 400 }
   - { name: web-page, http: POST /v1/check, body: { domain: rate, attributes: { k: a } }, headers: { origin: "https://example.com" }, status: 403 }
   - { name: wrong-method, http: GET /v1/check, status: 405 }
   - { name: wrong-path, http: GET /v1/nothing, status: 404 }

@@ -237,8 +237,8 @@ async fn errors_point_to_the_invalid_field() {
         (r#"{"domain":"api","attributes":{"":"b"}}"#, "#/attributes"),
         (r#"{"domain":"api","attributes":{"a":"b","a":"c"}}"#, "#/attributes"),
         (r#"{"domain":"api","attributes":{"a":"b"},"descriptors":[]}"#, "#/attributes"),
-        (r#"{"domain":"api","attributes":{"a":"b"},"cost":2147483649}"#, "#/cost"),
-        (r#"{"domain":"api","attributes":{"a":"b"},"cost":-2147483649}"#, "#/cost"),
+        (r#"{"domain":"api","attributes":{"a":"b"},"cost":1000000000000001}"#, "#/cost"),
+        (r#"{"domain":"api","attributes":{"a":"b"},"cost":-1000000000000001}"#, "#/cost"),
         (r#"{"domain":"api","attributes":{"a":"b"},"cost":99999999999999999999}"#, "#/cost"),
         (r#"{"domain":"api","attributes":{"a":"b"},"cost":1.5}"#, "#/cost"),
         (r#"{"domain":"api","attributes":{"a":"b"},"cost":"1"}"#, "#/cost"),
@@ -252,7 +252,7 @@ async fn errors_point_to_the_invalid_field() {
         assert_eq!(answer.body["status"], json!(400));
         assert!(answer.header("ratelimit").is_none());
     }
-    assert_eq!(front.check(cost("7", 1 << 31)).await.status, 429, "the largest cost is valid");
+    assert_eq!(front.check(cost("7", 10_i64.pow(15))).await.status, 429, "the largest cost is valid");
     let text = front.metrics.encode().unwrap();
     let line = format!("quorate_bad_requests_total{{region=\"test\",protocol=\"http\"}} {}", cases.len());
     assert!(text.contains(&line), "{text}");

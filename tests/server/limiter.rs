@@ -114,8 +114,8 @@ impl Limiter {
 
 fn reported_limit<'a>(policies: &'a [Policy], charge: &MatchedCharge) -> ReportedLimit<'a> {
     match charge.limit {
-        ChargeLimit::Policy(id) => (&policies[id as usize]).into(),
-        ChargeLimit::Override { limit, policy } => {
+        ChargeLimit::Policy(id) | ChargeLimit::Resized { policy: id, .. } => (&policies[id as usize]).into(),
+        ChargeLimit::Override { limit, policy, .. } => {
             let policy = &policies[policy.expect("tests override policies") as usize];
             ReportedLimit { limit: Some(limit.into()), ..policy.into() }
         }
@@ -175,5 +175,10 @@ pub fn policy(name: &str, keys: &[&str], amount: u64, per: Unit, burst: u64) -> 
         calendar: None,
         gateway: None,
         cost: None,
+        plans: None,
+        keeps_usage: None,
+        scale: Default::default(),
+        takes_overrides: false,
+        counted_as: None,
     }
 }

@@ -350,7 +350,7 @@ async fn errors_point_to_the_invalid_field() {
         ("release", json!([]), "#"),
         ("acquire", request_body(0), "#/cost"),
         ("acquire", request_body(-1), "#/cost"),
-        ("acquire", request_body((1 << 31) + 1), "#/cost"),
+        ("acquire", request_body(10_i64.pow(15) + 1), "#/cost"),
         ("acquire", json!({"domain": "api"}), "#/descriptors"),
     ];
     for (path, body, pointer) in cases {

@@ -190,7 +190,7 @@ async fn mistakes_are_named_and_charge_nothing() {
         ("check", json!({"id": 7}), "#/id: invalid type"),
         ("check", json!({"costs": [1]}), "an object of whole numbers"),
         ("check", json!({"costs": {"usd": 0.5}}), "#/costs/usd: invalid type"),
-        ("report", json!({"costs": {"a/b": 1_u64 << 40}}), "#/costs/a~1b: is out of range"),
+        ("report", json!({"costs": {"a/b": 1_u64 << 50}}), "#/costs/a~1b: is out of range"),
         ("acquire", json!({"costs": {"usd": -1}}), "#/costs/usd: is out of range"),
         ("check", json!({"costs": many}), "at most 64"),
     ] {

@@ -35,12 +35,14 @@ pub fn quotas_request(all: &[TestBucket], cost: i64) -> Take {
         now,
         split_since_start: true,
         is_capped: false,
+        scale: Default::default(),
     });
     let accounts = AccountedCharges::new(windows);
     Take {
         charges: all.iter().map(charge).map(Charge::Bucket).collect(),
         accounts,
         edition: 0,
+        usage: Default::default(),
         receipt: None,
     }
 }

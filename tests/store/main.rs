@@ -15,4 +15,5 @@ mod secured;
 mod sentinel;
 mod suite;
 mod support;
+mod usage;
 mod versions;

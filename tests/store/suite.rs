@@ -45,6 +45,7 @@ pub async fn suite(store: &AnyStore) {
     a_lowered_quota_counts_what_was_spent(store).await;
     counted::suite(store).await;
     receipts::suite(store).await;
+    crate::usage::suite(store).await;
 }
 
 async fn buckets_are_empty_until_marked_full(store: &AnyStore, session: Session) {

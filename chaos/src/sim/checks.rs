@@ -2,6 +2,7 @@
 
 pub mod bound;
 pub mod corrections;
+pub mod customers;
 pub mod edition;
 pub mod holding;
 pub mod members;

@@ -24,6 +24,7 @@ const CAMPAIGN_FLAGS: &[&str] = &[
     "bug",
     "quotas",
     "permits",
+    "customers",
     "resets",
     "corrections",
     "members",
@@ -62,6 +63,9 @@ pub struct SimArgs {
     /// Add a concurrency limit whose permits regions lease.
     #[arg(long)]
     permits: bool,
+    /// Add limits with customers, whose terms change during the faults, and check their usage.
+    #[arg(long, conflicts_with_all = ["quotas", "upgrade", "everyday", "steady"])]
+    customers: bool,
     /// Reset token buckets during the faults.
     #[arg(long)]
     resets: bool,
@@ -271,6 +275,7 @@ fn options(args: &SimArgs) -> Options {
         record: false,
         quotas: args.quotas,
         permits: args.permits,
+        customers: args.customers,
         resets: args.resets,
         corrections: args.corrections,
         members: args.members,

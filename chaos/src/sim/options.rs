@@ -24,6 +24,8 @@ pub struct Options {
     pub quotas: bool,
     /// Add a concurrency limit whose permits regions lease.
     pub permits: bool,
+    /// Add limits with customers, whose terms change during the faults.
+    pub customers: bool,
     /// Reset token buckets during the faults.
     pub resets: bool,
     /// Set what is left of token buckets and quotas during the faults.
@@ -68,6 +70,7 @@ impl Options {
             log: Some(LogKind::Small),
             quotas,
             permits,
+            customers: bug >= Bug::LayoutAtOnce,
             profile,
             resets: bug == Bug::ResetTwice,
             members: matches!(bug, Bug::RemovedUnacknowledged | Bug::FormerIncarnation),
@@ -94,7 +97,7 @@ impl Options {
     /// Whether `seed` begins before an upgrade, if it injects faults on the small Raft.
     #[must_use]
     pub fn upgrades(&self, seed: u64) -> bool {
-        self.upgrade || seed % UPGRADE_EVERY == UPGRADE_EVERY - 1
+        self.upgrade || seed % UPGRADE_EVERY == UPGRADE_EVERY - 1 && !self.customers
     }
 
     /// The command that repeats this run.
@@ -116,6 +119,7 @@ impl Options {
         let switches = [
             (self.quotas, "--quotas"),
             (self.permits, "--permits"),
+            (self.customers, "--customers"),
             (self.resets, "--resets"),
             (self.corrections, "--corrections"),
             (self.members, "--members"),

@@ -36,6 +36,8 @@ pub struct Counts {
     pub spent: Tokens,
     /// Quota windows with any usage.
     pub windows: u64,
+    /// Customers whose usage was compared with their callers' count.
+    pub bills: u64,
     /// Permits acquired.
     pub permits: u64,
     /// Requests for leases that stay.
@@ -66,6 +68,7 @@ impl Counts {
         self.changes += other.changes;
         self.spent += other.spent;
         self.windows += other.windows;
+        self.bills += other.bills;
         self.permits += other.permits;
         self.staying += other.staying;
         self.upgrades += other.upgrades;

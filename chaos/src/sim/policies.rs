@@ -2,6 +2,7 @@
 
 pub mod base;
 pub mod buckets;
+pub mod customers;
 pub mod everyday;
 pub mod permits;
 pub mod quotas;

@@ -12,6 +12,9 @@ use super::store::link::Claim;
 use super::store::route::Route;
 use super::store::server::StoreServer;
 use quorate::limiter::Decide as _;
+use quorate::limiter::active::ActivePolicies;
+use quorate::limiter::calls::{Answer, Call, Operation};
+use quorate::limiter::receipt::ActualCosts;
 use quorate::quota::amount::{Micros, Tokens};
 use quorate::quota::bucket::{BucketId, Initial, InitialLevel, ReserveShape};
 use quorate::quota::calendar::Window;
@@ -198,16 +201,43 @@ impl Region {
     /// Like [`Self::check`], for a request that may match several policies.
     pub async fn check_all(&self, attributes: &[(&str, &str)], cost: Tokens) -> Option<Verdict> {
         let daemon = self.next_daemon()?;
-        let request = Request { domain: DOMAIN, subject: Subject::Attributes(attributes), cost };
+        let request =
+            Request { domain: DOMAIN, subject: Subject::Attributes(attributes), cost: cost.floor() };
         let decided = daemon.machine.run(daemon.limiter.check(&request, Some(CALLER_TIMEOUT)));
         tokio::time::timeout(CALLER_TIMEOUT, decided).await.ok()??.ok()
+    }
+
+    /// Checks with an `id`. `None` if the daemon does not answer, or refuses the id.
+    pub async fn check_once(&self, attribute: (&str, &str), cost: i64, id: &str) -> Option<Answer> {
+        let (daemon, attributes) = (self.next_daemon()?, [attribute]);
+        let request = Request { domain: DOMAIN, subject: Subject::Attributes(&attributes), cost };
+        let call = Call { operation: Operation::Check, id: Some(id), costs: None };
+        tokio::time::timeout(CALLER_TIMEOUT, daemon.machine.run(daemon.limiter.call(&request, call)))
+            .await
+            .ok()??
+            .ok()
+    }
+
+    /// Returns whether the receipt is settled, or `None` if that is not known.
+    pub async fn settle(&self, receipt: &str, cost: i64) -> Option<bool> {
+        let daemon = self.next_daemon()?;
+        let settled =
+            daemon.machine.run(daemon.limiter.settle(receipt, ActualCosts { cost: Some(cost), costs: &[] }));
+        Some(tokio::time::timeout(CALLER_TIMEOUT, settled).await.ok()??.ok()?.is_settled)
+    }
+
+    /// The policies and customers of each running daemon.
+    #[must_use]
+    pub fn active(&self) -> Vec<Arc<ActivePolicies>> {
+        self.daemons().iter().map(|daemon| daemon.core.active()).collect()
     }
 
     /// Reports usage after the fact.
     pub async fn report(&self, key: &str, value: &str, cost: Tokens) {
         let Some(daemon) = self.next_daemon() else { return };
         let attributes = [(key, value)];
-        let request = Request { domain: DOMAIN, subject: Subject::Attributes(&attributes), cost };
+        let request =
+            Request { domain: DOMAIN, subject: Subject::Attributes(&attributes), cost: cost.floor() };
         let reported = daemon.machine.run(daemon.limiter.report(&request));
         // The report may fail: the checkers observe the store.
         let _ = tokio::time::timeout(CALLER_TIMEOUT, reported).await;
@@ -231,7 +261,7 @@ impl Region {
         let daemon = self.next_daemon()?;
         let attributes = [(key, value)];
         let subject = Subject::Attributes(&attributes);
-        let request = Request { domain: DOMAIN, subject, cost: Tokens::whole(cost) };
+        let request = Request { domain: DOMAIN, subject, cost };
         let acquired = daemon.machine.run(daemon.limiter.acquire(&request));
         let (_, handle) = tokio::time::timeout(CALLER_TIMEOUT, acquired).await.ok()??.ok()?;
         handle.map(|handle| (handle.token, handle.expires))

@@ -4,6 +4,7 @@ use super::callers::buckets::{run_callers, spend_everywhere};
 use super::callers::permits::spawn_holders;
 use super::callers::quotas::run_quota_callers;
 use super::checks::holding::Holding;
+use super::customers;
 use super::everyday::scenario::run_everyday;
 use super::faults::corrections::correct_buckets;
 use super::faults::inject::heal;
@@ -71,7 +72,10 @@ async fn drive(world: Arc<World>) -> Option<Violation> {
         checks.abort();
         return violation;
     }
-    for region in 0..world.regions.len() {
+    if world.options.customers {
+        customers::prepare(&world).await;
+    }
+    for region in (0..world.regions.len()).filter(|_| !world.options.customers) {
         tokio::spawn(run_callers(Arc::clone(&world), region));
         if world.options.permits {
             spawn_holders(&world, region);
@@ -99,10 +103,17 @@ async fn drive(world: Arc<World>) -> Option<Violation> {
     if world.options.replicas {
         tokio::spawn(inject_replica_faults(Arc::clone(&world)));
     }
-    tokio::spawn(spend_everywhere(Arc::clone(&world)));
-    tokio::spawn(inject_profile_faults(Arc::clone(&world)));
+    if !world.options.customers {
+        tokio::spawn(spend_everywhere(Arc::clone(&world)));
+    }
+    if !world.keeps_data {
+        tokio::spawn(inject_profile_faults(Arc::clone(&world)));
+    }
     let faults = tokio::spawn(inject_faults(Arc::clone(&world)));
-    let violation = run_phases(Arc::clone(&world)).await;
+    let violation = match world.options.customers {
+        true => customers::run(Arc::clone(&world)).await,
+        false => run_phases(Arc::clone(&world)).await,
+    };
     world.enter(Phase::Over);
     checks.abort();
     faults.abort();
@@ -173,7 +184,8 @@ fn check_all(world: &World) {
 
 fn collect_outcome(world: &World, violation: Option<Violation>) -> Outcome {
     let counts = Counts {
-        windows: world.quotas.windows(),
+        windows: world.quotas.windows() + world.customers.windows(),
+        bills: world.bills.load(Ordering::Relaxed),
         permits: world.permits.taken(),
         corrections: world.corrections.count(),
         judged: world.must_pass.load(Ordering::Relaxed),

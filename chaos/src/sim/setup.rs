@@ -5,13 +5,16 @@ use super::machine::{Clock, Clocks};
 use super::options::Options;
 use super::phase::FAULTS_END;
 use super::policies::base::Target;
-use super::policies::{buckets, everyday, permits, quotas, steady};
+use super::policies::{buckets, customers, everyday, permits, quotas, steady};
 use super::profile::FaultProfile;
 use super::raft::config::SmallRaftConfig;
 use super::rng::SimRng;
 use quorate::quota::amount::Micros;
 use quorate::quota::limit::{Limit, Period};
 use quorate::quota::policy::{Mode, OnStoreFailure, Policy, RegionName};
+
+/// 2027-01-31T00:00:00Z.
+const MIDNIGHT_S: i64 = 1_801_353_600;
 
 pub struct Setup {
     pub names: Vec<RegionName>,
@@ -78,6 +81,12 @@ impl Setup {
             // This policy has no targets, because only permit holders use it.
             policies.push(permits::random(rng, &names));
         }
+        if options.customers {
+            policies.extend(customers::policies(rng, &names));
+        }
+        // A day or only an hour ends during the faults.
+        let wall_start =
+            options.customers.then(|| Micros::seconds(MIDNIGHT_S + rng.pick(&[0, 7_200]) - rng.int(30, 100)));
         let delay = Micros::millis(rng.pick(&[1, 20, 40, 40, 100, 150]));
         let config = SmallRaftConfig {
             batch_wait_max: Micros::millis(rng.pick(&[1, 30, 600, 3_000])),
@@ -91,18 +100,7 @@ impl Setup {
             upgraded_at: (options.upgrade && log == LogKind::Small)
                 .then(|| rng.time(FAULTS_END.percent(30), FAULTS_END.percent(95))),
         };
-        Self {
-            names,
-            founders,
-            profile,
-            drift_ppm,
-            wall_start: None,
-            policies,
-            targets,
-            delay,
-            log,
-            raft: config,
-        }
+        Self { names, founders, profile, drift_ppm, wall_start, policies, targets, delay, log, raft: config }
     }
 
     /// A well-run cluster.

@@ -2,6 +2,7 @@
 
 use super::checks::bound::BoundChecker;
 use super::checks::corrections::CorrectionChecker;
+use super::checks::customers::CustomerChecker;
 use super::checks::edition::check_edition;
 use super::checks::members::check_member;
 use super::checks::permits::PermitChecker;
@@ -56,7 +57,7 @@ pub struct World {
     pub rng: SimRng,
     pub drift_ppm: i64,
     pub profile: FaultProfile,
-    /// Wall time at the start. Only everyday runs have it, because only their wall clocks are accurate.
+    /// Wall time at the start. Only runs whose wall clocks begin accurate have it.
     pub wall_start: Option<Micros>,
     /// By region: the true time until which its callers send nothing.
     pub idle_until: Vec<AtomicI64>,
@@ -69,6 +70,11 @@ pub struct World {
     pub quotas: Arc<QuotaChecker>,
     pub permits: Arc<PermitChecker>,
     pub corrections: Arc<CorrectionChecker>,
+    pub customers: Arc<CustomerChecker>,
+    /// The customers whose usage was compared with their callers' count.
+    pub bills: AtomicU64,
+    /// No fault makes a store lose data, so all usage must be reported.
+    pub keeps_data: bool,
     pub targets: Vec<Target>,
     phase: AtomicU8,
     /// True while a region joins or leaves.
@@ -149,6 +155,8 @@ impl World {
         let (of_permits, of_corrections) = (Arc::clone(&permit_checker), Arc::clone(&corrections));
         let all_machines: Vec<(RegionName, Arc<Machine>)> =
             regions.iter().map(|r| (r.name.clone(), Arc::clone(&r.machine))).collect();
+        let customers = Arc::new(CustomerChecker::default());
+        let of_customers = Arc::clone(&customers);
         let on_commit = move |term, entry: &Entry, stamped| {
             tracing::trace!(term, ?entry, "committed");
             for accepted in bound_checker.with_pool(|pool| Accepted::of_entry(pool, term, entry)) {
@@ -162,6 +170,7 @@ impl World {
             bound_checker.with_pool(|pool| {
                 of_quotas.committed(time.now(), pool);
                 of_permits.committed(time.now(), pool);
+                of_customers.committed(time.now(), entry, pool);
             });
         };
         let standbys = regions.iter().flat_map(|r| &r.standby).map(|standby| &standby.machine);
@@ -207,6 +216,9 @@ impl World {
         };
         let history = Mutex::new(oracle::History::default());
         let world = Self {
+            keeps_data: options.customers && !options.members && rng.percent(50),
+            customers,
+            bills: AtomicU64::new(0),
             time,
             rng,
             drift_ppm: setup.drift_ppm,
@@ -261,7 +273,8 @@ impl World {
 
     /// The first check that has failed.
     pub fn violation(&self) -> Option<Violation> {
-        let found = self.bound.violation().or_else(|| self.quotas.violation());
+        let found =
+            self.bound.violation().or_else(|| self.quotas.violation()).or_else(|| self.customers.violation());
         found.or_else(|| self.permits.violation()).or_else(|| self.corrections.violation()).or_else(|| {
             let message = self.consensus.violation().or_else(|| self.check_members())?;
             Some(Violation { at: self.time.now(), message })

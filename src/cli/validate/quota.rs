@@ -1,21 +1,22 @@
 //! The guarantee of a fixed-window quota, as text and as JSON.
 
 use super::caveats::{charge_name, credit, holds_without_store, without_store};
-use super::numbers::{exact, tokens};
 use super::topology::Topology;
 use super::waits;
 use crate::quota::guarantee::{QuotaGuarantee, QuotaPool};
 use crate::quota::lease_times::LIVENESS_DEFAULT;
+use crate::quota::limit::Period;
 use crate::quota::policy::Policy;
 use serde_json::{Value as Json, json};
 use std::fmt::{Result, Write};
 
 pub(super) fn to_json(policy: &Policy, guarantee: &QuotaGuarantee) -> Json {
+    let micro = |tokens| policy.scale.shown(tokens).0;
     let parts = guarantee.shares.iter().map(|(region, share)| {
-        json!({ "region": &**region, "burst_micro": share.burst.0, "overdraft_micro": share.overdraft.0 })
+        json!({ "region": &**region, "burst_micro": micro(share.burst), "overdraft_micro": micro(share.overdraft) })
     });
     let pool = guarantee.pool.map(|allotments| {
-        json!({ "burst_micro": allotments.pool.0, "loan_max_micro": allotments.unspent_max.0, "lease_us": allotments.held_for.0 })
+        json!({ "burst_micro": micro(allotments.pool), "loan_max_micro": micro(allotments.unspent_max), "lease_us": allotments.held_for.0 })
     });
     json!({
         "name": &*policy.name,
@@ -25,9 +26,9 @@ pub(super) fn to_json(policy: &Policy, guarantee: &QuotaGuarantee) -> Json {
         "quota": {
             "per": guarantee.quota.per.to_string(),
             "time_zone": policy.zone_name().unwrap_or("UTC"),
-            "quota_micro": guarantee.per_window.0,
-            "overshoot_micro": guarantee.overshoot.0,
-            "around_a_turn_micro": guarantee.around_boundary().0,
+            "quota_micro": micro(guarantee.per_window),
+            "overshoot_micro": micro(guarantee.overshoot),
+            "around_a_turn_micro": micro(guarantee.around_boundary()),
             "holds_without_store": holds_without_store(policy),
         },
         "in_a_partition": parts.collect::<Vec<_>>(),
@@ -43,7 +44,19 @@ pub(super) fn describe(
 ) -> Result {
     let QuotaGuarantee { quota, per_window: whole, overshoot, shares: parts, pool } = guarantee;
     writeln!(text, "{} ({}): {}", policy.name, policy.mode.name(), policy.limit)?;
-    let above = if overshoot.is_positive() { format!(" + {}", exact(overshoot.0)) } else { String::new() };
+    if quota.per == Period::Never {
+        writeln!(
+            text,
+            "  all regions together admit at most what a registered customer has been given and topped up"
+        )?;
+        writeln!(
+            text,
+            "  no region keeps a reserve: a request after a pause waits a round trip, and a partitioned region denies"
+        )?;
+        return without_store(text, policy);
+    }
+    let tokens = |tokens| policy.scale.count(tokens);
+    let above = if overshoot.is_positive() { format!(" + {}", tokens(*overshoot)) } else { String::new() };
     let turns = match pool {
         Some(_) => "which turns by the clocks of a majority of the regions",
         None => {
@@ -55,12 +68,12 @@ pub(super) fn describe(
         "  in any window ({}, {}), {turns}, all regions together admit at most {}{above}",
         quota.per,
         policy.zone_name().unwrap_or("UTC"),
-        exact(whole.0)
+        tokens(*whole)
     )?;
     writeln!(
         text,
         "  around a turn up to {} may pass in a short time, the end of one window's and the beginning of the next's",
-        exact(guarantee.around_boundary().0)
+        tokens(guarantee.around_boundary())
     )?;
     let which = if pool.is_some() {
         "in a partition each region keeps, as far as it has not spent it"
@@ -97,8 +110,8 @@ pub(super) fn describe(
 }
 
 fn describe_pool(text: &mut String, policy: &Policy, pool: &QuotaPool) -> Result {
-    let (rest, unspent) = (tokens(pool.pool), tokens(pool.unspent_max));
-    if policy.has_short_windows() {
+    let (rest, unspent) = (policy.scale.count(pool.pool), policy.scale.count(pool.unspent_max));
+    if policy.has_standing_allotments() {
         let lease = LIVENESS_DEFAULT.ceil_seconds();
         writeln!(text, "    and its lease of every window, until its `liveness` ends: {lease} s by default")?;
         return writeln!(

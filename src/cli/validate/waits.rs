@@ -24,7 +24,7 @@ impl<'a> Waits<'a> {
 
     pub(super) fn to_json(&self) -> Json {
         let may_wait = self.policy.wait.is_positive() && !self.policy.shadow && !self.credit_covers_limit();
-        json!({ "within_limit": may_wait, "at_once_micro": self.at_once().0, "max_us": self.policy.wait.0 })
+        json!({ "within_limit": may_wait, "at_once_micro": self.policy.scale.shown(self.at_once()).0, "max_us": self.policy.wait.0 })
     }
 
     pub(super) fn describe(&self, text: &mut String) -> Result {
@@ -65,10 +65,10 @@ impl<'a> Waits<'a> {
     fn at_first(&self) -> String {
         let (place, unit) = match self.policy.period() {
             _ if self.policy.leases_permits() => ("in a region without a lease", "permit"),
-            Some(_) if !self.policy.has_short_windows() => ("in each window and region", "token"),
+            Some(_) if !self.policy.has_standing_allotments() => ("in each window and region", "token"),
             _ => ("where a bucket is new to a region", "token"),
         };
-        match self.at_once().floor() {
+        match self.policy.scale.count(self.at_once()) {
             0 => format!("{place}, the first request"),
             1 => format!("{place}, a request beyond the first {unit}"),
             many => format!("{place}, a request beyond the first {many} {unit}s"),
@@ -82,7 +82,7 @@ impl<'a> Waits<'a> {
                 "later a request waits while all permits of its region are in use"
             }
             None => "the lease stays, so later only a cost or spike beyond what the region holds waits",
-            Some(_) if self.policy.has_short_windows() => {
+            Some(_) if self.policy.has_standing_allotments() => {
                 "the region keeps its fraction of every window, so later only a cost or spike beyond that waits"
             }
             Some(_) => {

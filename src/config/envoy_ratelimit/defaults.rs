@@ -23,6 +23,7 @@ const KEYS: &[&str] = &[
     "charge",
     "shadow",
     "quota_mode",
+    "limit_override",
 ];
 const ENTRIES_MAX: usize = 1_000;
 
@@ -86,7 +87,9 @@ impl Defaults {
             other => other,
         };
         let shadow = shadow || policy.shadow;
-        Policy { mode, reserve, weights, charge, wait, on_store_failure, shadow, ..policy }
+        let takes_overrides = is_quota && entry.settings.takes_overrides;
+        Policy { mode, reserve, weights, charge, wait, on_store_failure, shadow, takes_overrides, ..policy }
+            .as_written()
     }
 }
 

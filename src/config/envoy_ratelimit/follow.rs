@@ -7,7 +7,7 @@ use super::{metadata, misplaced};
 use crate::config::error::Diagnostics;
 use crate::config::policies::{POLICIES_MAX, default_policy};
 use crate::config::yaml::{self, YamlNode};
-use crate::quota::limit::{Algorithm, Limit, Period, Quota, TokenBucket, Unit};
+use crate::quota::limit::Limit;
 use crate::quota::matching::ENTRIES_MAX;
 use crate::quota::policy::{GatewayLevel, GatewayRule, KeyMatch, Mode, Policy, ValueMatch};
 use std::collections::HashMap;
@@ -127,21 +127,11 @@ fn policy(domain: &UpstreamDomain, of: &UpstreamDescriptor, path: &[(GatewayLeve
         matches,
         shadow: of.shadow && amount.is_some(),
         gateway: Some(Arc::new(rule)),
-        ..default_policy(amount.map_or(Limit::Unlimited, limit), Mode::Split)
+        ..default_policy(
+            amount.map_or(Limit::Unlimited, |(amount, unit)| Limit::of_envoy(amount.into(), unit)),
+            Mode::Split,
+        )
     }
-}
-
-/// A second is too short a window for regions to share, so it becomes a token bucket.
-fn limit((amount, unit): (u32, Unit)) -> Limit {
-    let amount = u64::from(amount);
-    let per = match unit {
-        Unit::Second => return Limit::TokenBucket(TokenBucket { amount, per: unit, burst: amount }),
-        Unit::Minute | Unit::Hour | Unit::Day => Period::Calendar(unit),
-        Unit::Week | Unit::Month | Unit::Quarter | Unit::Year => {
-            Period::Length { seconds: u32::try_from(unit.seconds()).unwrap_or(u32::MAX) }
-        }
-    };
-    Limit::Quota(Quota { quota: amount, per, algorithm: Algorithm::FixedWindow })
 }
 
 /// Names policies `domain.key_value.key`. Counts belong to the name, so it must not depend on the order of

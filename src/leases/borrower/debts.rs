@@ -2,7 +2,6 @@
 //! rest.
 
 use super::types::Situation;
-use crate::quota::amount::Tokens;
 
 /// Growth of a debt is reported once it exceeds this part of the limit.
 const REPORT_PERCENT: i64 = 5;
@@ -14,6 +13,6 @@ pub(super) fn must_report(s: &Situation<'_>, awaits_returns: bool) -> bool {
         return false;
     }
     let (debt, reported) = (s.debt(), s.pool.debt_of(s.region, s.bucket, s.raft_time()));
-    let limit = s.pool.division(s.policy).map_or(Tokens::ZERO, |division| division.burst);
+    let limit = s.pool.whole(s.policy, s.bucket).unwrap_or_default();
     debt > reported + limit.percent(REPORT_PERCENT) || debt.is_positive() != reported.is_positive()
 }

@@ -48,7 +48,7 @@ impl<'a> Planner<'a> {
     fn new(o: &'a Outlook<'a>) -> Option<Self> {
         let s = o.s;
         let view = s.pool.permits(s.policy, s.bucket, s.raft_time(), s.region)?;
-        let most = s.pool.division(s.policy)?.burst.percent(SPARE_PERCENT).max(o.largest_cost);
+        let most = s.pool.whole(s.policy, s.bucket)?.percent(SPARE_PERCENT).max(o.largest_cost);
         let spare = o.demand.during(HORIZON).ceil_to_whole().clamp(o.largest_cost, most);
         let low = o.ahead(o.demand) + o.largest_cost;
         Some(Self { o, view, held: o.exchange.held(s.now).1, left: s.level.or_zero(), spare, low })

@@ -18,7 +18,7 @@ const STOCK: Micros = Micros::seconds(5);
 const KEPT_PERCENT: i64 = 50;
 /// A quota is *scarce* when the pool has less than this part of it, or tokens for fewer than
 /// [`SCARCE_REQUESTS`]. The last tokens stay in the pool, where every region can get them: a region keeps
-/// only what it spends within a round trip, and returns even its reserve.
+/// only what it spends within a round trip, and returns even its reserve. Prepaid credit is always scarce.
 const SCARCE_PERCENT: i64 = 10;
 const SCARCE_REQUESTS: i64 = 8;
 
@@ -43,7 +43,7 @@ pub(super) fn advise(o: &Outlook<'_>) -> Advice {
     let Some(p) = Planner::new(o) else { return Advice::default() };
     let plan = if p.view.overdrawn { p.clear() } else { p.take().or_else(|| p.give()) };
     let tokens_may_come =
-        o.exchange.awaits_pushes(s) && p.view.elsewhere >= s.queued_max.max(Tokens::whole(1));
+        o.exchange.awaits_pushes(s) && p.view.elsewhere >= s.queued_max.max(s.scale().one());
     let must_report = o.chore.is_some() || debts::must_report(s, tokens_may_come);
     let report = LeasePlan { want: p.stock, shortfall: s.debt(), ..p.keep(Tokens::MAX) };
     Advice {
@@ -62,18 +62,18 @@ impl<'a> Planner<'a> {
     fn new(o: &'a Outlook<'a>) -> Option<Self> {
         let s = o.s;
         let view = s.pool.quota(s.policy, s.bucket, s.raft_time(), s.region)?;
-        let quota = s.pool.division(s.policy)?.burst;
+        let quota = s.pool.whole(s.policy, s.bucket)?;
         let is_active = s.queued.is_positive() || s.now < o.last_demand + IDLE_AFTER;
         let demand = if is_active { o.demand } else { Rate::ZERO };
         let is_alone = !view.is_budget && !view.is_shared;
-        let is_scarce =
-            !is_alone && view.left < quota.percent(SCARCE_PERCENT).max(o.requests(SCARCE_REQUESTS));
+        let is_scarce = view.is_prepaid
+            || !is_alone && view.left < quota.percent(SCARCE_PERCENT).max(o.requests(SCARCE_REQUESTS));
         let kept = s.share.burst.percent(KEPT_PERCENT);
         let idle = s.share.burst + o.idle_stock(quota);
-        let idle = if is_alone { idle.max(view.left.percent(50).ceil_to_whole()) } else { idle };
+        let idle = if is_alone { idle.max(s.scale().up(view.left.percent(50))) } else { idle };
         let most = if view.is_budget { quota.percent(ALLOTMENT_MAX_PERCENT).max(idle) } else { quota };
         // Keep whole tokens, because a leftover fraction could never be spent.
-        let soon = Tokens::whole(o.ahead(demand).floor()).min(most);
+        let soon = s.scale().down(o.ahead(demand)).min(most);
         let (low, stock) = match is_scarce {
             true => (soon, soon),
             false => (
@@ -129,8 +129,8 @@ impl<'a> Planner<'a> {
             let is_wanted = view.is_budget || view.others_wait || view.is_drained;
             return (has_more && is_wanted).then(|| LeasePlan { is_urgent, ..self.keep(self.stock) });
         }
-        let keep = if self.is_active { (self.stock + self.stock).min(self.most) } else { self.stock }
-            .ceil_to_whole();
+        let keep =
+            s.scale().up(if self.is_active { (self.stock + self.stock).min(self.most) } else { self.stock });
         let is_unused = s.now >= o.exchange.requested_at() + IDLE_AFTER;
         (is_unused && s.level > keep + o.largest_cost).then(|| self.keep(keep))
     }

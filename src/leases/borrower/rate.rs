@@ -86,7 +86,7 @@ pub(super) fn advise(o: &Outlook<'_>) -> Advice {
 impl<'a> Planner<'a> {
     fn new(o: &'a Outlook<'a>) -> Option<Self> {
         let s = o.s;
-        let division = s.pool.division(s.policy)?;
+        let division = s.pool.division_of(s.policy, s.bucket)?;
         let view = |demand| s.pool.rate(s.policy, s.bucket, s.raft_time(), s.region, demand);
         let is_scattered = division.rate.during(IDLE_AFTER) < o.largest_cost && view(Rate::ZERO)?.is_shared;
         let is_slow = is_scattered || division.rate.during(FILL_MAX).percent(101) < division.burst;

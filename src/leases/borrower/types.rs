@@ -1,7 +1,7 @@
 //! The borrower's inputs and outputs, in the order of the protocol.
 
 use crate::pool::{Pool, RegionId, Stamp};
-use crate::quota::amount::{Micros, Rate, Tokens};
+use crate::quota::amount::{Micros, Rate, Scale, Tokens};
 use crate::quota::bucket::{BucketId, Hold, Lease};
 use crate::quota::policy::Share;
 
@@ -62,6 +62,11 @@ impl Situation<'_> {
     /// The pool's estimate of the current Raft time.
     pub(super) fn raft_time(&self) -> Micros {
         self.pool.raft_time() + self.stamp_age.or_zero()
+    }
+
+    /// What the tokens count.
+    pub(super) fn scale(&self) -> Scale {
+        self.pool.scale(self.policy)
     }
 
     /// The cost of the requests that wait.

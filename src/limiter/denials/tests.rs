@@ -31,7 +31,13 @@ fn charge(cost: Tokens) -> TakeCharge {
 fn denied(level: Tokens) -> Taken {
     let shape = charge(Tokens::ZERO).shape;
     let result = TakenCharge { fits: false, level, rate: shape.rate(), cap: shape.cap };
-    Taken { allowed: false, now: AT, outcomes: vec![ChargeOutcome::Bucket(result)], receipt: None }
+    Taken {
+        allowed: false,
+        now: AT,
+        outcomes: vec![ChargeOutcome::Bucket(result)],
+        receipt: None,
+        used: Default::default(),
+    }
 }
 
 fn ticket(denials: &DenialCache, charge: &TakeCharge, now: Micros) -> Ticket {
@@ -166,7 +172,7 @@ async fn only_single_enforced_charges_are_cached() {
         assert!(region.check("shadow", 1).await.allowed);
         let attributes = [("shadow", "7"), ("tenant", "7")];
         let subject = Subject::Attributes(&attributes);
-        let both = Request { domain: "api", subject, cost: Tokens::whole(1) };
+        let both = Request { domain: "api", subject, cost: 1 };
         assert!(!region.limiter.check(&both, None).await.unwrap().allowed);
     }
     assert_eq!((region.takes() - takes, region.cache_hits()), (7, cache_hits));

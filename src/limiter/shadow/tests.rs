@@ -2,7 +2,7 @@
 
 use crate::limiter::Decide as _;
 use crate::limiter::testing::{self, Region};
-use crate::quota::amount::{Micros, Tokens};
+use crate::quota::amount::Micros;
 use crate::quota::limit::{Algorithm, Concurrent, Limit, Period, Quota, TokenBucket, Unit};
 use crate::quota::matching::{Request, Subject};
 use crate::quota::policy::{Charging, Fraction, Mode, Policy, Reserve};
@@ -20,7 +20,7 @@ fn shadow(limit: Limit) -> Policy {
 }
 
 fn request(cost: i64) -> Request<'static> {
-    Request { domain: "api", subject: Subject::Attributes(&[("tenant", "7")]), cost: Tokens::whole(cost) }
+    Request { domain: "api", subject: Subject::Attributes(&[("tenant", "7")]), cost }
 }
 
 #[tokio::test]

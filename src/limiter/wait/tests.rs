@@ -25,7 +25,7 @@ fn waiting(seconds: i64) -> Policy {
 /// The verdict, unless the request waits.
 fn at_once(region: &Region, cost: i64, deadline_s: Option<u64>) -> Option<Verdict> {
     let subject = Subject::Attributes(&[("tenant", "7")]);
-    let request = Request { domain: "api", subject, cost: Tokens::whole(cost) };
+    let request = Request { domain: "api", subject, cost };
     region.limiter.check(&request, deadline_s.map(Duration::from_secs)).now_or_never().map(Result::unwrap)
 }
 

@@ -3,6 +3,7 @@
 use crate::config;
 use crate::node::status::text::guarantee_text;
 use crate::pool::Withheld;
+use crate::quota::amount::{Scale, TOKENS_MAX};
 use crate::quota::limit::Limit;
 use crate::quota::policy::Policy;
 use crate::server::state::{PolicyChangeState, WithheldState};
@@ -63,8 +64,8 @@ impl<'a> Differences<'a> {
         let names: HashSet<_> = self.added().chain(self.changed()).map(|policy| &policy.name).collect();
         let state = |withheld: Withheld| WithheldState {
             policy: withheld.policy.to_string(),
-            tokens: withheld.tokens.floor(),
-            of: withheld.whole.floor(),
+            tokens: withheld.scale.count(withheld.tokens),
+            of: withheld.scale.count(withheld.whole),
             until_ms: u64::try_from(withheld.until.ceil_millis()).unwrap_or(0),
         };
         all.into_iter().filter(|withheld| names.contains(&withheld.policy)).map(state).collect()
@@ -85,6 +86,11 @@ impl<'a> Differences<'a> {
             };
             if allowance(old).is_some() && !counts_alike(old, new) {
                 return Some(format!("`{name}` has other keys, windows or another kind of limit: {effect}"));
+            }
+            if old.period().is_some() && old.scale == Scale::Micro && new.needs_whole_scale() {
+                return Some(format!(
+                    "`{name}` needs other buckets, for overrides or a quota above {TOKENS_MAX}: {effect}"
+                ));
             }
             let zone = new.zone_name().unwrap_or("UTC");
             (old.period().is_some() && old.zone() != new.zone()).then(|| {
@@ -116,5 +122,7 @@ fn counts_alike(old: &Policy, new: &Policy) -> bool {
         (Limit::Quota(old), Limit::Quota(new)) => (old.per, old.algorithm) == (new.per, new.algorithm),
         _ => allowance(old) == allowance(new),
     };
-    same_kind && old.matches.iter().map(|m| &m.key).eq(new.matches.iter().map(|m| &m.key))
+    same_kind
+        && old.customer_key() == new.customer_key()
+        && old.matches.iter().map(|m| &m.key).eq(new.matches.iter().map(|m| &m.key))
 }

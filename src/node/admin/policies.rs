@@ -40,6 +40,11 @@ pub async fn apply_policies(
         return Err(ApplyError::Conflict(in_force.version));
     }
     let policies = with_followed(&in_force, own).map_err(ApplyError::Refused)?;
+    if let Some(needed) =
+        daemon.raft().pool().read().needed_by_customers(policies.iter().map(|policy| &**policy))
+    {
+        return Err(ApplyError::Refused(needed.to_string()));
+    }
     let differences = Differences::between(&in_force.policies, &policies);
     let total = in_force.policies.iter().filter(|policy| !in_force.is_followed(policy)).count();
     let written: Vec<Policy> = policies.iter().map(|policy| policy.as_written()).collect();

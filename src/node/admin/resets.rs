@@ -26,7 +26,8 @@ pub async fn commit_reset(daemon: &MemberDaemon, request: ResetRequest) -> Resul
     let deadline = Instant::now() + COMMIT_TIMEOUT;
     let ResetRequest { policy, values, left, by, reason } = request;
     let (id, (bucket, window)) = (policy_id(daemon, &policy)?, find_bucket(daemon, &policy, &values)?);
-    let known = daemon.core().active().policy(id).map(|known| Arc::clone(&known.policy));
+    let start = window.map(|window| window.start);
+    let known = daemon.core().active().policy_of(id, bucket, start).map(|known| Arc::clone(&known.policy));
     let known = known.ok_or_else(|| ApplyError::Unavailable("the policies have just changed".into()))?;
     check_settable(&known, left).map_err(ApplyError::Refused)?;
     if known.period().is_some() && window.is_none() {
@@ -41,8 +42,8 @@ pub async fn commit_reset(daemon: &MemberDaemon, request: ResetRequest) -> Resul
             let pooled_quota = window.is_some() && known.mode != Mode::Split;
             let spent =
                 if pooled_quota { spent_by_region(daemon, &policy, bucket).await } else { Vec::new() };
-            let left = left.map(whole);
-            Op::SetBucket(SetBucket { reset, start: window.map(|window| window.start), left, spent })
+            let left = left.map(|left| known.scale.tokens(i64::try_from(left).unwrap_or(i64::MAX)));
+            Op::SetBucket(SetBucket { reset, start, left, spent })
         }
     };
     let (values, note) = (label(daemon, &known, &values), note(daemon, by.clone(), reason.clone()));

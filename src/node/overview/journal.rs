@@ -15,6 +15,9 @@ pub struct EventLog {
     /// The newest policy version and reset with an event. Replaying the log after a restart repeats neither.
     pub seen_version: u64,
     pub seen_reset: u64,
+    /// The same for the revision of the customers. Their changes are only logged, because events need no
+    /// token.
+    pub seen_customers: u64,
     #[serde(skip)]
     previous: Option<Observed>,
 }
@@ -34,6 +37,8 @@ pub struct Observed {
     pub changes: BTreeMap<u64, String>,
     /// A message for each reset after [`EventLog::seen_reset`], by reset number.
     pub resets: BTreeMap<u64, String>,
+    /// The same after [`EventLog::seen_customers`].
+    pub customers: BTreeMap<u64, String>,
     pub regions: BTreeMap<String, ObservedRegion>,
     /// Where requests fall back to `on_store_failure`: the region, the policy and the setting's value.
     pub fallbacks: BTreeSet<(String, String, &'static str)>,
@@ -73,6 +78,7 @@ impl EventLog {
         }
         drafts.extend(now.changes.values().map(|text| draft("policies", "info", None, text.clone())));
         drafts.extend(now.resets.values().map(|text| draft("reset", "warn", None, text.clone())));
+
         if let Some(before) = &self.previous {
             if now.policies > self.seen_version && !now.changes.contains_key(&now.policies) {
                 let text = format!("policies version {} is in force", now.policies);
@@ -82,6 +88,7 @@ impl EventLog {
         }
         self.seen_version = self.seen_version.max(now.policies);
         self.seen_reset = now.resets.keys().next_back().copied().unwrap_or(self.seen_reset);
+        self.seen_customers = now.customers.keys().next_back().copied().unwrap_or(self.seen_customers);
         self.previous = Some(now);
         drafts.into_iter().map(|draft| self.add(draft, at_ms)).collect()
     }

@@ -6,9 +6,11 @@ use crate::gateway::{Followed, Follower};
 use crate::limiter::Core;
 use crate::limiter::active::{ActivePolicies, ActivePolicy};
 use crate::limiter::cluster_time::Anchor;
+use crate::limiter::overrides::upgraded_at;
 use crate::quota::amount::Micros;
-use crate::quota::policy::{Mode, OnStoreFailure, Policy};
+use crate::quota::policy::{Mode, OnStoreFailure, Policy, share_counts};
 use crate::store::{AnyStore, RegionStore as _, StoreError};
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,14 +26,34 @@ const SAVED_MAX: usize = 16;
 /// The store's note: the last configuration of each node and management server, oldest first.
 type Saved = Vec<((Arc<str>, Arc<str>), Arc<[Policy]>)>;
 
+/// What follows [`Saved`] in the note. Earlier releases neither read nor write it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct Counts {
+    /// See [`upgraded_at`].
+    upgraded_at: Micros,
+    /// The [`Policy::counted_as`] of each policy. `None` if an earlier release has counted them all by name.
+    counted_as: Option<BTreeMap<Arc<str>, Option<Arc<str>>>>,
+}
+
+impl Counts {
+    /// Lets the policies that are new to this store continue the counts of wider ones.
+    fn assign(&mut self, policies: &mut [Policy]) {
+        share_counts(policies, |name| {
+            self.counted_as.as_ref().map_or(Some(None), |known| known.get(name).cloned())
+        });
+        self.counted_as =
+            Some(policies.iter().map(|policy| (policy.name.clone(), policy.counted_as.clone())).collect());
+    }
+}
+
 pub(super) async fn follow(config: Config, core: Arc<Core>, store: AnyStore) {
     let gateway = config.gateway.clone().unwrap_or_default();
     let mut follower =
         Follower::start(&gateway, config.ratelimit.as_ref().is_some_and(|o| o.quota_mode), None);
     // A folder is there when a pod starts, and its path does not identify a gateway.
     let saves = gateway.sources.iter().all(|source| matches!(source, GatewaySource::Xds(_)));
-    let (mut followed, mut saved, mut save_at) = (Followed::default(), Saved::new(), Instant::now());
-    let mut in_use = None;
+    let (mut followed, mut save_at) = (Followed::default(), Instant::now());
+    let (mut note, mut in_use) = (None, None);
     loop {
         let mut has_changed = false;
         if let Some(next) = follower.poll(None) {
@@ -46,62 +68,81 @@ pub(super) async fn follow(config: Config, core: Arc<Core>, store: AnyStore) {
             // All daemons take the time from their Redis, so that they agree on the windows.
             let wall = store.now();
             core.time().set_anchor(Some(Anchor { wall, unpaused: wall, mono: clock::now() }));
-            if saves && save_at <= Instant::now() {
+            if save_at <= Instant::now() {
                 save_at = Instant::now() + SAVE_RETRY;
-                if let Ok(current) = save(&store, &followed).await {
-                    (saved, has_changed, save_at) = (current, true, Instant::now() + SAVE_INTERVAL);
+                if let Ok(current) = save(&store, &followed, saves).await {
+                    (note, has_changed, save_at) = (Some(current), true, Instant::now() + SAVE_INTERVAL);
                 }
             }
         }
-        if has_changed
-            && let Some(next) = policies(&followed, &saved)
-            && in_use.as_ref() != Some(&next)
-        {
-            activate(&config, &core, in_use.insert(next));
+        let (saved, mut counts) = note.as_ref().filter(|_| has_changed).cloned().unwrap_or_default();
+        if has_changed && let Some(mut next) = policies(&followed, &saved) {
+            counts.assign(&mut next);
+            let next = (next, counts.upgraded_at);
+            if in_use.as_ref() != Some(&next) {
+                activate(&config, &core, in_use.insert(next));
+            }
         }
         sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Saves the configurations of the sources that are up to date, and returns all that the store has.
-async fn save(store: &AnyStore, followed: &Followed) -> Result<Saved, StoreError> {
-    let mut saved: Saved = postcard::from_bytes(&store.read_note().await?).unwrap_or_default();
-    let mut has_changed = false;
-    for source in followed.sources.iter().filter(|source| source.problem.is_none()) {
+/// Notes how the policies count and, if it `saves`, the configurations of the sources that are up to date.
+/// Returns all that the store has.
+async fn save(store: &AnyStore, followed: &Followed, saves: bool) -> Result<(Saved, Counts), StoreError> {
+    let before = store.read_note().await?;
+    let (mut saved, rest): (Saved, _) = postcard::take_from_bytes(&before).unwrap_or_default();
+    let mut counts = postcard::from_bytes(rest).unwrap_or_else(|_| {
+        let upgraded_at = upgraded_at(store);
+        Counts { upgraded_at, counted_as: (upgraded_at == Micros::ZERO).then(BTreeMap::new) }
+    });
+    for source in followed.sources.iter().filter(|source| saves && source.problem.is_none()) {
         let Some(policies) = &source.policies else { continue };
         let key = (source.name.clone(), source.origin.clone());
         saved.retain(|(other, _)| *other != key);
         saved.push((key, Arc::clone(policies)));
-        has_changed = true;
     }
-    if has_changed {
-        saved.drain(..saved.len().saturating_sub(SAVED_MAX));
-        store.write_note(postcard::to_stdvec(&saved).unwrap_or_default()).await?;
+    saved.drain(..saved.len().saturating_sub(SAVED_MAX));
+    if let Some(mut policies) = policies(followed, &saved) {
+        counts.assign(&mut policies);
     }
-    Ok(saved)
+    let note = postcard::to_stdvec(&(&saved, &counts)).unwrap_or_default();
+    if note[..] != before[..] {
+        store.write_note(note).await?;
+    }
+    Ok((saved, counts))
 }
 
 /// The policies of all sources by name, or `None` while one has neither delivered nor been saved.
-fn policies(followed: &Followed, saved: &Saved) -> Option<BTreeMap<Arc<str>, Policy>> {
+fn policies(followed: &Followed, saved: &Saved) -> Option<Vec<Policy>> {
     let mut all = BTreeMap::new();
     for source in &followed.sources {
         let last = saved.iter().find(|((name, origin), _)| *name == source.name && *origin == source.origin);
         let policies = source.policies.as_ref().or(last.map(|(_, policies)| policies))?;
         all.extend(policies.iter().map(|policy| (policy.name.clone(), whole(policy.clone()))));
     }
-    Some(all)
+    Some(all.into_values().collect())
 }
 
-/// Gives this Redis the whole limit. A local bucket in each daemon would multiply it.
+/// Gives this Redis the whole limit, and so all of each override. A local bucket in each daemon would
+/// multiply it.
 fn whole(policy: Policy) -> Policy {
     let on_store_failure = match policy.on_store_failure {
         OnStoreFailure::Local => OnStoreFailure::Deny,
         other => other,
     };
-    Policy { mode: Mode::Split, weights: BTreeMap::new(), wait: Micros::ZERO, on_store_failure, ..policy }
+    Policy {
+        mode: Mode::Split,
+        weights: BTreeMap::new(),
+        wait: Micros::ZERO,
+        on_store_failure,
+        takes_overrides: false,
+        ..policy
+    }
+    .as_written()
 }
 
-fn activate(config: &Config, core: &Core, policies: &BTreeMap<Arc<str>, Policy>) {
+fn activate(config: &Config, core: &Core, (policies, upgraded_at): &(Vec<Policy>, Micros)) {
     let before = core.active();
     // Ids outlive a change, because a request in flight may look its policy up again.
     let ids: BTreeMap<&str, u32> =
@@ -114,11 +155,16 @@ fn activate(config: &Config, core: &Core, policies: &BTreeMap<Arc<str>, Policy>)
             division.as_ref().and_then(|division| division.shares.first()).copied().unwrap_or_default();
         ActivePolicy::new(id, Arc::new(policy.clone()), division.as_ref(), share, None, core.metrics())
     };
-    let (version, compiled) = (before.version + 1, policies.values().map(compile).collect());
-    let next = ActivePolicies::new(version, compiled, config.unmatched == Unmatched::Allow, core.metrics());
+    let (version, compiled) = (before.version + 1, policies.iter().map(compile).collect());
+    let mut next =
+        ActivePolicies::new(version, compiled, config.unmatched == Unmatched::Allow, core.metrics());
+    next.customers.upgraded_at = *upgraded_at;
     core.activate(next);
     core.denials().invalidate_all();
-    for gone in before.policies().filter(|active| !policies.contains_key(&active.policy.name)) {
+    for gone in before
+        .policies()
+        .filter(|active| policies.binary_search_by_key(&&active.policy.name, |policy| &policy.name).is_err())
+    {
         core.metrics().remove_policy(&gone.policy.name);
     }
     core.metrics().policies_version.set(version.try_into().unwrap_or(i64::MAX));

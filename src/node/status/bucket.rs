@@ -10,7 +10,7 @@ use crate::pool::{Member, MemberPhase, Pool};
 use crate::quota::amount::Tokens;
 use crate::quota::bucket::BucketId;
 use crate::quota::calendar::Window;
-use crate::quota::matching::{CHARGES_MAX, bucket_of, window_bucket};
+use crate::quota::matching::{CHARGES_MAX, bucket_of};
 use crate::quota::policy::RegionName;
 use crate::server::admin::BucketError;
 use crate::server::state::{BucketRegion, BucketView, PeerBucket, StatusQuery};
@@ -39,10 +39,9 @@ pub fn find_bucket(
     let known = known.ok_or_else(|| BucketError::NoPolicy(policy.to_owned()))?;
     let values: Vec<(&str, &str)> = values.iter().map(|(k, v)| (k.as_str(), v.as_str())).collect();
     let bucket = bucket_of(daemon.core().redaction(), &known.policy, &values);
-    let current = known.period.zip(daemon.core().time().now().and_then(|now| known.policy.window_at(now)));
-    let in_window = |bucket| match current {
-        Some((period, window)) => (window_bucket(bucket, period, window.start), Some(window)),
-        None => (bucket, None),
+    let in_window = |name| {
+        let window = daemon.core().time().now().and_then(|now| active.window_at(known, name, now));
+        (window.and_then(|window| known.policy.window_bucket(name, window.start)).unwrap_or(name), window)
     };
     bucket.map(in_window).ok_or_else(|| {
         let keys: Vec<String> = known.policy.matches.iter().map(ToString::to_string).collect();
@@ -81,13 +80,15 @@ pub async fn bucket_view(daemon: &MemberDaemon, policy: &str, id: u32, bucket: B
         let capped = pool
             .capped_reserve(id, region, daemon.core().time().now())
             .filter(|(before, _)| window.is_some_and(|w| w.start < *before));
-        let share =
-            capped.map(|(_, share)| share).or_else(|| pool.usable_reserve(id, region)).unwrap_or_default();
-        let stored = held.remove(&name);
-        left = left.zip(stored.as_ref()).map(|(left, stored)| left + Tokens(stored.level) - share.overdraft);
+        let share = capped.map_or_else(|| pool.reserve(id, bucket, region), |(_, share)| share);
+        let shown = |tokens| pool.scale(id).shown(tokens);
+        let stored = held.remove(&name).map(|stored| stored.shown(pool.scale(id)));
+        left = left
+            .zip(stored.as_ref())
+            .map(|(left, stored)| left + Tokens(stored.level) - shown(share.overdraft));
         BucketRegion {
             region: name.to_string(),
-            reserve_cap: share.cap().0,
+            reserve_cap: shown(share.cap()).0,
             reserve_rate: share.rate.0,
             lease: pool_at.lease(key, region),
             level: stored.map(|stored| stored.level),
@@ -115,7 +116,7 @@ pub async fn bucket_view(daemon: &MemberDaemon, policy: &str, id: u32, bucket: B
 fn bucket_window(daemon: &MemberDaemon, pool: &Pool, policy: u32, bucket: BucketId) -> Option<Window> {
     let quota = pool.policies().find(|view| view.id == policy && view.policy.period().is_some())?;
     let in_ledger = pool.bucket(bucket).and_then(|view| view.window);
-    in_ledger.or_else(|| quota.policy.window_at(daemon.core().time().now()?))
+    in_ledger.or_else(|| pool.customers().window_at(quota.policy, bucket, daemon.core().time().now()?))
 }
 
 /// Reads a bucket in all reachable regions concurrently.
@@ -165,21 +166,33 @@ pub async fn read_busiest(daemon: &MemberDaemon, reading: &MeterReading) -> Hash
     if reads.take.charges.is_empty() || daemon.store().session().borrow().session().is_none() {
         return HashMap::new();
     }
-    reads.run(daemon.store()).await.collect()
+    let scale = |id| {
+        reading
+            .buckets
+            .iter()
+            .find(|of| of.bucket == id)
+            .and_then(|of| active.policy(of.policy))
+            .map(|p| p.policy.scale)
+    };
+    reads
+        .run(daemon.store())
+        .await
+        .map(|(id, held)| (id, held.shown(scale(id).unwrap_or_default())))
+        .collect()
 }
 
 /// A take that reads a bucket without changing its level.
 fn zero_cost_take(daemon: &MemberDaemon, policy: &ActivePolicy, bucket: BucketId) -> Option<Take> {
     let take = if policy.period.is_some() {
         let window = bucket_window(daemon, &daemon.raft().pool().read(), policy.id, bucket)?;
-        policy.take_in(
+        daemon.core().active().policy_of(policy.id, bucket, Some(window.start))?.take_in(
             (window, daemon.core().time().now()?),
             daemon.core().time().for_store(window)?,
             bucket,
             Tokens::ZERO,
         )
     } else {
-        policy.take(bucket, Tokens::ZERO)
+        daemon.core().active().policy_of(policy.id, bucket, None)?.take(bucket, Tokens::ZERO)
     };
     policy.bound().is_some().then_some(take)
 }

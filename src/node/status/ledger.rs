@@ -1,7 +1,7 @@
 //! Converts the pool's ledgers and lease records into admin types.
 
 use crate::pool::{LeaseRecord, LedgerBalance, Pool, RegionId};
-use crate::quota::amount::{Micros, Tokens};
+use crate::quota::amount::{Micros, Scale, Tokens};
 use crate::quota::bucket::BucketId;
 use crate::quota::calendar::Window;
 use crate::quota::policy::RegionName;
@@ -19,6 +19,10 @@ impl PoolAtTime<'_> {
         self.pool.record(bucket, region).filter(|r| r.state.live && self.pool.lease_end(r) > self.raft_time)
     }
 
+    fn scale(&self, bucket: BucketId) -> Scale {
+        self.pool.policy_of(bucket).map(|policy| self.pool.scale(policy)).unwrap_or_default()
+    }
+
     pub fn lease(&self, bucket: BucketId, region: RegionId) -> Option<LeaseState> {
         let record = self.record(bucket, region)?;
         let mut left = self.pool.lease_end(record) - self.raft_time;
@@ -30,7 +34,7 @@ impl PoolAtTime<'_> {
             left = window.end - self.pool.cluster_time(self.raft_time).unwrap_or(window.start);
         }
         Some(LeaseState {
-            burst: burst.0,
+            burst: self.scale(bucket).shown(burst).0,
             rate: rate.0,
             left_ms: u64::try_from(left.ceil_millis()).unwrap_or(0),
         })
@@ -39,7 +43,7 @@ impl PoolAtTime<'_> {
     /// The demand in this region's last lease request, in whole tokens per second.
     pub fn demand(&self, bucket: BucketId) -> u64 {
         let record = self.me.and_then(|me| self.record(bucket, me));
-        record.map_or(0, |r| u64::try_from(Tokens(r.demand.0).floor()).unwrap_or(0))
+        record.map_or(0, |r| u64::try_from(self.scale(bucket).count(Tokens(r.demand.0))).unwrap_or(0))
     }
 }
 

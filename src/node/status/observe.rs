@@ -3,7 +3,7 @@
 use super::cluster::present;
 use super::region::report_region;
 use super::text::{on_store_failure, standing};
-use super::trail::{changes_after, resets_after};
+use super::trail::{changes_after, customer_changes_after, resets_after};
 use crate::node::member::MemberDaemon;
 use crate::node::overview::STALE_AFTER;
 use crate::node::overview::journal::{Observed, ObservedRegion};
@@ -13,9 +13,9 @@ use std::collections::{BTreeMap, BTreeSet};
 /// Takes the observation that the journal compares with the previous one.
 pub fn observe(daemon: &MemberDaemon) -> Observed {
     let status = daemon.raft().status();
-    let (seen_version, seen_reset) = {
+    let (seen_version, seen_reset, seen_customers) = {
         let journal = &daemon.overview().data().journal;
-        (journal.seen_version, journal.seen_reset)
+        (journal.seen_version, journal.seen_reset, journal.seen_customers)
     };
     let (policies, settled, changes, resets, mut regions) = {
         let pool = daemon.raft().pool();
@@ -69,6 +69,7 @@ pub fn observe(daemon: &MemberDaemon) -> Observed {
         settled,
         changes,
         resets,
+        customers: customer_changes_after(&daemon.raft().pool().read(), seen_customers),
         breaches: daemon.core().metrics().breaches(),
         regions,
         fallbacks,

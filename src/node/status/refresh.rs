@@ -147,6 +147,9 @@ fn update_journal(daemon: &MemberDaemon) {
     for (number, what) in &observed.resets {
         tracing::info!(number, what, "audit: bucket reset");
     }
+    for (revision, what) in &observed.customers {
+        tracing::info!(revision, what, "audit: customer change");
+    }
     let new = daemon.overview().data().journal.record(observed, now_ms());
     if !new.is_empty() {
         daemon.overview().feed.publish_events(&new);

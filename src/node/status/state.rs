@@ -108,9 +108,17 @@ fn policy_states(daemon: &MemberDaemon, pool: &Pool) -> Vec<PolicyState> {
                 denied: counts.map_or(0, |c| c.1),
                 keys: policy.matches.iter().map(|m| m.key.to_string()).collect(),
                 rate: view.division.map(|division| division.rate.0),
-                burst: view.division.map(|division| division.burst.0),
-                overshoot: view.division.map_or(0, |division| division.overshoot().0),
+                burst: view.division.map(|division| policy.scale.shown(division.burst).0),
+                overshoot: view.division.map_or(0, |division| policy.scale.shown(division.overshoot()).0),
                 parts: shares(pool, view.id),
+                customer_key: policy.customer_key().map(str::to_owned),
+                plans: policy
+                    .plans
+                    .iter()
+                    .flat_map(|plans| plans.amounts.keys())
+                    .map(ToString::to_string)
+                    .collect(),
+                keeps_usage: policy.keeps_usage.is_some(),
                 on_store_failure: on_store_failure(policy.on_store_failure).into(),
                 wait_ms: u64::try_from(policy.wait.ceil_millis()).unwrap_or(0),
             }
@@ -125,8 +133,8 @@ fn shares(pool: &Pool, policy: u32) -> Vec<ShareState> {
         Some(ShareState {
             region: name.to_string(),
             rate: share.rate.0,
-            burst: share.burst.0,
-            overdraft: share.overdraft.0,
+            burst: pool.scale(policy).shown(share.burst).0,
+            overdraft: pool.scale(policy).shown(share.overdraft).0,
         })
     };
     present(pool).filter(|member| !member.witness).filter_map(share).collect()
@@ -137,7 +145,9 @@ fn busiest_buckets(daemon: &MemberDaemon, pool_at: &PoolAtTime<'_>) -> (Vec<Buck
     let active = daemon.core().active();
     let (demands, more) = daemon.core().demand().busiest(BUCKETS_SHOWN);
     let states = demands.into_iter().filter_map(|demand| {
-        let policy = active.policy(demand.policy)?;
+        let policy =
+            active.policy_of(demand.policy, demand.bucket, demand.window.map(|window| window.start))?;
+        let shown = |tokens| policy.policy.scale.shown(tokens);
         let (admitted, refused) = demand.totals();
         let lease = pool_at.lease(demand.bucket, pool_at.me?);
         let whole = |tokens: Tokens| u64::try_from(tokens.floor()).unwrap_or(0);
@@ -148,8 +158,8 @@ fn busiest_buckets(daemon: &MemberDaemon, pool_at: &PoolAtTime<'_>) -> (Vec<Buck
             demand: pool_at.demand(demand.bucket),
             admitted: whole(admitted),
             denied: whole(refused),
-            level: demand.level().0,
-            cap: demand.window.map_or(policy.shape, |window| policy.shape_in(window)).cap
+            level: shown(demand.level().0),
+            cap: shown(demand.window.map_or(policy.shape, |window| policy.shape_in(window)).cap)
                 + Tokens(lease.as_ref().map_or(0, |l| l.burst)),
             lease,
             window: demand.window.map(window_state),

@@ -4,7 +4,7 @@ use crate::pool::MemberPhase;
 use crate::quota::amount::Tokens;
 use crate::quota::counted::CountKind;
 use crate::quota::guarantee::counted::CountedGuarantee;
-use crate::quota::limit::Limit;
+use crate::quota::limit::{Limit, Period, Quota};
 use crate::quota::policy::{Mode, OnStoreFailure, Policy};
 
 /// The most that all regions admit in a window of T seconds, as text.
@@ -18,7 +18,9 @@ pub fn guarantee_text(policy: &Policy) -> String {
         };
     }
     let overshoot = |whole: Tokens| match policy.mode {
-        Mode::Approximate { max_overshoot } => format!(" + {}", max_overshoot.of_tokens(whole).floor()),
+        Mode::Approximate { max_overshoot } => {
+            format!(" + {}", policy.scale.count(max_overshoot.of_tokens(whole)))
+        }
         Mode::Strict | Mode::Split => String::new(),
     };
     match policy.limit {
@@ -26,7 +28,10 @@ pub fn guarantee_text(policy: &Policy) -> String {
             let overshoot = overshoot(limit.burst());
             format!("{}{overshoot} + {} T / {} s", limit.burst, limit.amount, limit.per.seconds())
         }
-        Limit::Quota(quota) => format!("{}{} per {}", quota.quota, overshoot(quota.tokens()), quota.per),
+        Limit::Quota(Quota { per: Period::Never, .. }) => "what is prepaid".into(),
+        Limit::Quota(quota) => {
+            format!("{}{} per {}", quota.quota, overshoot(quota.tokens_in(policy.scale)), quota.per)
+        }
         Limit::Concurrent(_) | Limit::Unlimited | Limit::Exempt => "no bound".into(),
     }
 }

@@ -1,7 +1,8 @@
-//! Describes the pool's recent policy changes and resets for the event journal.
+//! Describes the pool's recent changes of policies and customers, and its resets, for the event journal.
 
+use crate::config::error::excerpt;
 use crate::node::overview::now_ms;
-use crate::pool::{ChangeNote, Pool, ResetNote};
+use crate::pool::{ChangeNote, CustomerEvent, CustomerEventKind, Pool, ResetNote};
 use crate::server::state::rfc3339;
 use std::collections::BTreeMap;
 
@@ -34,12 +35,29 @@ pub fn resets_after(pool: &Pool, seen: u64) -> BTreeMap<u64, String> {
                 policy: policy.map(|view| view.policy.name.to_string()).unwrap_or_default(),
                 bucket,
                 values: bucket.to_string(),
-                left: pool.correction(&bucket).and_then(|correction| correction.left),
+                left: pool
+                    .correction(&bucket)
+                    .and_then(|correction| correction.left)
+                    .map(|left| pool.scale(reset.policy).shown(left)),
                 note: ChangeNote { by: reset.by.clone(), reason: reset.reason.clone(), ..Default::default() },
             })
         });
     }
     messages
+}
+
+/// A message for each change of customers after this revision.
+pub fn customer_changes_after(pool: &Pool, seen: u64) -> BTreeMap<u64, String> {
+    let describe = |CustomerEvent { revision, customer, count, change, note }: &CustomerEvent| {
+        let done = match change {
+            _ if *count > 1 => format!("and {} more were changed", count - 1),
+            CustomerEventKind::Set(_) => "was changed".into(),
+            CustomerEventKind::Removed => "was removed".into(),
+            CustomerEventKind::TopUp { policy, .. } => format!("got a top-up of `{policy}`"),
+        };
+        (*revision, format!("the customer {} {done} {}", excerpt(customer), credit(note)))
+    };
+    pool.customer_events().take_while(|event| event.revision > seen).map(describe).collect()
 }
 
 fn describe(ResetNote { policy, values, left, note, .. }: &ResetNote) -> String {

@@ -22,7 +22,7 @@ use crate::pool::capacity::PoolCapacity;
 use crate::pool::entry::{LEASES_STAY, LeaseRequest, RegionId};
 use crate::pool::ledger::{Ledger, Sender};
 use crate::pool::record::{LeaseFlags, LeaseRecord, Need, Tenure};
-use crate::quota::amount::{Micros, Tokens};
+use crate::quota::amount::{Micros, Scale, Tokens};
 use crate::quota::policy::Share;
 
 /// Only regions that sent a lease request this recently count for fair shares. An active region requests a
@@ -77,7 +77,7 @@ pub(in crate::pool) fn answer(
     let shortfall = if sender.is_active { request.shortfall.or_zero() } else { Tokens::ZERO };
     let left = left_for(capacity, ledger, Some(request.region));
     let more = share(
-        ledger,
+        (ledger, capacity.scale),
         (request.region, left),
         (wants.1 - request.level).max(shortfall),
         shortfall,
@@ -139,7 +139,7 @@ pub(in crate::pool) fn left_for(
 
 /// The allotment for a region that needs `lacks` tokens, `shortfall` of them for waiting callers.
 fn share(
-    ledger: &Ledger,
+    (ledger, scale): (&Ledger, Scale),
     (region, left): (RegionId, Tokens),
     lacks: Tokens,
     shortfall: Tokens,
@@ -163,7 +163,7 @@ fn share(
         lacks.min(left.mul_div(1, regions).max(shortfall))
     };
     // Allot whole tokens, because fractions would be stranded in every region.
-    Tokens::whole(amount.ceil_to_whole().min(left).floor())
+    scale.down(scale.up(amount).min(left))
 }
 
 /// Allots remaining tokens to regions with waiting callers or debts. Returns the regions served.
@@ -182,7 +182,7 @@ pub(in crate::pool) fn distribute(
     let shares = max_min(left.0, needs.into_iter());
     for (record, share) in ledger.records.iter_mut().zip(shares) {
         // Rounding favours the earlier records.
-        let more = Tokens::whole(Tokens(share).ceil_to_whole().min(left - given).floor());
+        let more = capacity.scale.down(capacity.scale.up(Tokens(share)).min(left - given));
         if Some(record.region) == requester || !more.is_positive() {
             continue;
         }

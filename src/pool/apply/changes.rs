@@ -12,7 +12,10 @@ use crate::pool::members::{MemberPhase, Members, REGIONS_MAX};
 use crate::pool::policies::slot::KEEPS_UNSPENT;
 use crate::pool::policies::{Policies, Returning};
 use crate::pool::windows::Windows;
+use crate::quota::amount::Micros;
+use crate::quota::counted::CountKind;
 use crate::quota::policy::{Policy, RegionName};
+use std::collections::BTreeMap;
 
 impl Pool {
     pub(super) fn found(
@@ -38,6 +41,7 @@ impl Pool {
             return Some(PolicyOutcome::Refused);
         };
         (self.policies, self.members) = (policies, members);
+        self.layouts.after_change(&self.policies, &self.members);
         Some(PolicyOutcome::Set(self.policies.version()))
     }
 
@@ -46,7 +50,10 @@ impl Pool {
         let list =
             |policies: &Policies| policies.iter().map(|(_, policy, _)| policy.clone()).collect::<Vec<_>>();
         let before = list(&self.policies);
-        let outcome = self.set_policies(set, Returning::Resumes, applied);
+        let outcome = match self.needed_by_customers(set.policies.iter()) {
+            Some(_) => PolicyOutcome::Refused,
+            None => self.set_policies(set, Returning::Resumes, applied),
+        };
         if let PolicyOutcome::Set(version) = outcome
             && self.feature_level() >= ChangeNote::FEATURE_LEVEL
         {
@@ -72,6 +79,7 @@ impl Pool {
         let Some(policies) = calendars::continued(&self.policies, &set.policies, now) else {
             return PolicyOutcome::Refused;
         };
+        let policies = if self.leases_stay() { self.policies.continued(policies) } else { policies };
         if returning == Returning::Resumes && self.allots_quotas() {
             let replaced = self.policies.drop_replaced_quotas(&policies);
             self.drop_ledgers(&replaced);
@@ -86,6 +94,10 @@ impl Pool {
         let version =
             self.policies.set(&self.members, &policies, self.raft_time, self.feature_level(), returning);
         self.cap_moved_shares(before);
+        let heirs = self.policies.heirs();
+        for (_, ledger) in self.buckets.of_policies_mut(&|policy| heirs.contains_key(&policy)) {
+            ledger.policy = heirs.get(&ledger.policy).copied().unwrap_or(ledger.policy);
+        }
         self.advance(|_| true); // Clips the levels to the new capacities.
         self.settle(applied);
         PolicyOutcome::Set(version)
@@ -223,6 +235,25 @@ impl Pool {
         }
     }
 
+    /// Ends the former layouts of the buckets without a window. Counts outlast them by their span, but pooled
+    /// permits have delayed the settling already.
+    fn settle_layouts(&mut self) {
+        if !self.layouts.awaits_time() || !self.policies.is_settled() {
+            return;
+        }
+        let span = |id: u32| {
+            let policy = self.policies.slot(id)?.policy().filter(|policy| !policy.leases_permits())?;
+            Some(CountKind::of(&policy.limit)?.1.max(self.permit_lifetime(id, self.raft_time)))
+        };
+        let capped = self.layouts.all().iter().filter(|(_, layouts)| layouts.is_capped(None));
+        let spans: BTreeMap<u32, Option<Micros>> = capped.map(|(id, _)| (*id, span(*id))).collect();
+        let ends_now = |id| spans.get(&id) == Some(&None);
+        if spans.values().any(Option::is_none) {
+            self.advance(ends_now);
+        }
+        self.layouts.settle(self.raft_time, |id| spans.get(&id).copied().flatten().unwrap_or_default());
+    }
+
     /// Settles policy versions and removes regions whose departure has settled. A removal may unblock further
     /// versions, hence the loop.
     pub(in crate::pool) fn settle(&mut self, applied: &mut Applied) {
@@ -234,12 +265,14 @@ impl Pool {
                 1 => Some(self.cluster_time(self.raft_time).unwrap_or_default()),
                 _ => self.furthest_time(),
             });
+            self.settle_layouts();
             let removed = self.members.complete_departures(self.policies.settled());
             if removed.is_empty() {
                 return;
             }
             self.resets.forget(|region| removed.contains(&region));
             for region in removed {
+                self.lose_usage(region);
                 if self.policies.is_awaited(region) {
                     self.members.retire(region);
                     // The region's share is zero in all remaining versions, so no ledger needs advancing.

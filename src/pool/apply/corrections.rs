@@ -23,7 +23,7 @@ use crate::pool::entry::{Applied, RegionId, ResetBucket, ResetRefusal, SetBucket
 use crate::pool::members::{Member, MemberPhase};
 use crate::pool::record::LeaseRecord;
 use crate::pool::resets::RESET_TEXT_MAX;
-use crate::quota::amount::{Level, Tokens};
+use crate::quota::amount::{Level, Scale, Tokens};
 use crate::quota::calendar::Window;
 use crate::quota::policy::Share;
 
@@ -36,11 +36,11 @@ impl Pool {
         }
         let slot = self.policies.slot(*id).ok_or(ResetRefusal::NoLimit)?;
         let (capacity, policy) = slot.capacity().zip(slot.policy()).ok_or(ResetRefusal::NoLimit)?;
-        let window = self.open_window(slot, *start).map_err(|()| ResetRefusal::WindowOver)?;
+        let window = self.open_window(slot, *bucket, *start).map_err(|()| ResetRefusal::WindowOver)?;
         if !self.resets.has_room(*bucket, self.raft_time, |policy| self.policies.slot(policy).is_some()) {
             return Err(ResetRefusal::TooMany);
         }
-        let (whole, pooled) = (capacity.division.burst, capacity.division.pooled);
+        let (whole, pooled) = (self.whole(*id, *bucket).unwrap_or_default(), capacity.division.pooled);
         let wanted = left.map_or(whole, |left| left.or_zero().min(whole));
         let permits = policy.permits().is_some();
         let regions: Vec<RegionId> = self.holders().map(|member| member.id).collect();
@@ -54,8 +54,13 @@ impl Pool {
             None if pooled => self.set_token_bucket(reset, wanted, &regions)?,
             _ => {
                 // The window's caps guard against unknown spending, and the operator's figure replaces that.
-                let caps = regions.iter().map(|region| self.share_in(*id, *region, None).cap());
-                divide(wanted, &caps.collect::<Vec<_>>(), true)
+                let own = self.customers().limit(policy, *bucket).zip(self.layouts().get(id));
+                let own = own.and_then(|(limit, layouts)| layouts.settled(&limit, policy.scale));
+                let caps = regions.iter().map(|region| match &own {
+                    Some(own) => own.shares.get(usize::from(region.0)).map_or(Tokens::ZERO, Share::cap),
+                    None => self.share_in(*id, *region, None).cap(),
+                });
+                divide(wanted, &caps.collect::<Vec<_>>(), policy.scale)
             }
         };
         let number = self.resets.add(reset, regions.into_iter().zip(targets).collect(), self.raft_time);
@@ -65,7 +70,7 @@ impl Pool {
     }
 
     /// The regions that may hold part of a limit.
-    fn holders(&self) -> impl Iterator<Item = Member> {
+    pub(in crate::pool) fn holders(&self) -> impl Iterator<Item = Member> {
         self.members.all().filter(|member| member.phase != MemberPhase::Removed && !member.witness)
     }
 
@@ -92,8 +97,8 @@ impl Pool {
             let unspent = holders.iter().map(|holder| holder.unspent(&ledger.records));
             (!ledger.frozen).then(|| ledger.level.tokens + unspent.sum())
         });
-        let gain =
-            self.policies.slot(policy).map_or(Tokens::ZERO, |slot| self.windows.pool_gain(slot, window));
+        let slot = self.policies.slot(policy).filter(|_| self.own_capacity(policy, bucket).is_none());
+        let gain = slot.map_or(Tokens::ZERO, |slot| self.windows.pool_gain(slot, window));
         let left = left.ok_or(ResetRefusal::TooMany)?.ok_or(ResetRefusal::Frozen)? + gain;
         let overdrafts: Tokens = holders.iter().map(|holder| holder.share.overdraft).sum();
         let added = self.corrections.added(&bucket) + wanted + overdrafts - left;
@@ -105,16 +110,12 @@ impl Pool {
     }
 
     fn quota_holder(&self, set: &SetBucket, region: RegionId, window: Window) -> QuotaHolder {
-        let policy = set.reset.policy;
-        let share = self.share_in(policy, region, Some(window));
-        let moved = self.capped_reserve_now(policy, region).is_some_and(|(before, _)| window.start < before);
-        // While a raise settles, the region's reserve has yet to grow to the counted size.
-        let counted = self.policies.reserved_of(policy, region).1.max(share.cap());
-        let capped = self.windows.caps(policy, region).filter(|(before, _)| window.start < *before);
-        let reserve = match capped {
-            Some((_, most)) => counted.min(most.cap()),
-            None if moved => share.cap(),
-            None => counted,
+        let (policy, bucket) = (set.reset.policy, set.reset.bucket);
+        let (share, reserve) = match self.own_share(policy, bucket, region) {
+            Some(share) => (share, share.cap()),
+            None => {
+                (self.share_in(policy, region, Some(window)), self.largest_reserve(policy, region, window))
+            }
         };
         let epoch = self.members.epoch(region).0;
         let spent =
@@ -122,6 +123,19 @@ impl Pool {
         let reported =
             self.datasets.first_epoch_with_data(region, epoch).zip(spent.map(|(.., spent)| spent.or_zero()));
         QuotaHolder { region, share, reserve, reported }
+    }
+
+    /// The most that a region's reserve can become in `window`, with its overdraft.
+    fn largest_reserve(&self, policy: u32, region: RegionId, window: Window) -> Tokens {
+        let share = self.share_in(policy, region, Some(window));
+        let moved = self.capped_reserve_now(policy, region).is_some_and(|(before, _)| window.start < before);
+        // While a raise settles, the region's reserve has yet to grow to the counted size.
+        let counted = self.policies.reserved_of(policy, region).1.max(share.cap());
+        match self.windows.caps(policy, region).filter(|(before, _)| window.start < *before) {
+            Some((_, most)) => counted.min(most.cap()),
+            None if moved => share.cap(),
+            None => counted,
+        }
     }
 
     /// Sets the pool's level. Returns each region's target level, including tokens under its lease.
@@ -132,7 +146,7 @@ impl Pool {
         regions: &[RegionId],
     ) -> Result<Vec<Tokens>, ResetRefusal> {
         let reserves: Vec<Share> =
-            regions.iter().map(|region| self.share_in(reset.policy, *region, None)).collect();
+            regions.iter().map(|region| self.reserve(reset.policy, reset.bucket, *region)).collect();
         let targets = self.with_ledger(reset.policy, reset.bucket, None, |capacity, ledger, _| {
             if ledger.frozen {
                 return None;
@@ -152,7 +166,7 @@ impl Pool {
             let in_pool = rest.min(ledger.free(capacity).1).or_zero();
             ledger.level = Level::new(in_pool);
             // Tokens beyond the pool's free burst go to the regions that lease the rest of the burst.
-            let extras = divide(rest - in_pool, &leased, false);
+            let extras = proportional(rest - in_pool, &leased).collect::<Vec<_>>();
             let targets = targets.iter().zip(extras).map(|(target, extras)| *target + extras);
             let with_overdraft = targets.zip(&reserves).map(|(target, reserve)| target + reserve.overdraft);
             Some(with_overdraft.collect())
@@ -190,17 +204,17 @@ impl QuotaHolder {
     }
 }
 
-/// Divides `tokens` in proportion to `caps`, never exceeding a cap. `in_whole` rounds to whole tokens.
-fn divide(tokens: Tokens, caps: &[Tokens], in_whole: bool) -> Vec<Tokens> {
+/// Divides `tokens` in proportion to `caps`, never exceeding a cap.
+fn proportional(tokens: Tokens, caps: &[Tokens]) -> impl Iterator<Item = Tokens> {
     let all: Tokens = caps.iter().copied().sum();
-    let tokens = tokens.min(all);
-    let shares = caps.iter().map(|cap| cap.mul_div(tokens.0, all.0));
-    if !in_whole {
-        return shares.collect();
-    }
-    let mut shares: Vec<Tokens> = shares.map(|share| Tokens::whole(share.floor())).collect();
-    let mut rest = tokens - shares.iter().copied().sum();
-    let one = Tokens::whole(1);
+    caps.iter().map(move |cap| cap.mul_div(tokens.min(all).0, all.0))
+}
+
+/// Like [`proportional`], in whole tokens.
+fn divide(tokens: Tokens, caps: &[Tokens], scale: Scale) -> Vec<Tokens> {
+    let mut shares: Vec<Tokens> = proportional(tokens, caps).map(|share| scale.down(share)).collect();
+    let mut rest = tokens.min(caps.iter().copied().sum()) - shares.iter().copied().sum();
+    let one = scale.one();
     for (share, cap) in shares.iter_mut().zip(caps) {
         if rest >= one && *share + one <= *cap {
             *share += one;
@@ -226,12 +240,12 @@ mod tests {
             (9, [0, 0, 0], [0, 0, 0]),
         ] {
             assert_eq!(
-                divide(Tokens::whole(tokens), &whole(&caps), true),
+                divide(Tokens::whole(tokens), &whole(&caps), Scale::Micro),
                 whole(&shares),
                 "{tokens} of {caps:?}"
             );
         }
-        let halves = divide(Tokens::whole(1), &whole(&[2, 2]), false);
+        let halves: Vec<_> = proportional(Tokens::whole(1), &whole(&[2, 2])).collect();
         assert_eq!(halves, [Tokens(500_000); 2]);
     }
 }

@@ -107,11 +107,12 @@ fn is_as_full_as_new(
     capacity: PoolCapacity<'_>,
     (now, feature_level): (Micros, u32),
 ) -> bool {
-    let mut initial = slot.initial_ledger.clone();
+    let (mut initial, is_own) = (slot.new_ledger(&capacity), capacity.is_own());
+    let keeps_unspent = feature_level >= KEEPS_UNSPENT && !capacity.permits && !is_own;
     initial.advance(&PoolCapacity { loans: BucketLoans::default(), ..capacity }, now);
     let amount = |level: Level| (level.tokens, level.remainder);
     let mut if_evicted = amount(initial.level);
-    if feature_level >= KEEPS_UNSPENT && !capacity.permits {
+    if keeps_unspent {
         // Evicting a ledger that an unsettled change has emptied would refill it.
         if_evicted = if_evicted.max(amount(slot.unspent(now)));
     }

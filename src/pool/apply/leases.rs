@@ -97,7 +97,7 @@ impl Pool {
         }
 
         let Some(slot) = self.policies.slot(request.policy) else { return };
-        let Ok(window) = self.open_window(slot, start) else { return };
+        let Ok(window) = self.open_window(slot, request.bucket, start) else { return };
         let written = self.with_ledger(request.policy, request.bucket, window, |capacity, ledger, reset| {
             let written = answer(capacity, ledger, reset)?;
             let balances = written.balance.and_then(|()| ledger.check(capacity)).is_ok();
@@ -115,7 +115,8 @@ impl Pool {
     pub(super) fn is_valid(&self, request: &LeaseRequest, start: Option<Micros>) -> bool {
         let slot = self.policies.slot(request.policy);
         let slot = slot.filter(|slot| slot.capacity().is_some_and(|capacity| capacity.division.pooled));
-        self.is_current(request) && slot.is_some_and(|slot| self.open_window(slot, start).is_ok())
+        self.is_current(request)
+            && slot.is_some_and(|slot| self.open_window(slot, request.bucket, start).is_ok())
     }
 
     /// Whether the request comes from a member's current epoch, and is not too old.

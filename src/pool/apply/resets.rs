@@ -23,7 +23,8 @@ impl Pool {
             // Quotas are reset through `SetBucket`.
             return Err(ResetRefusal::NoLimit);
         }
-        let capacity = slot.capacity().ok_or(ResetRefusal::NoLimit)?;
+        let own = self.layouts.capacity(self.customers.book(), slot, *bucket, || None);
+        let capacity = own.or_else(|| slot.capacity()).ok_or(ResetRefusal::NoLimit)?;
         let capacity = PoolCapacity { liveness: Some(&self.liveness), ..capacity };
         if !self.resets.has_room(*bucket, self.raft_time, |policy| self.policies.slot(policy).is_some()) {
             return Err(ResetRefusal::TooMany);
@@ -32,7 +33,7 @@ impl Pool {
             if self.buckets.len() >= BUCKETS_MAX && !self.buckets.contains_key(bucket) {
                 return Err(ResetRefusal::TooMany);
             }
-            let ledger = self.buckets.get_or_insert_with(*bucket, || slot.initial_ledger.clone());
+            let ledger = self.buckets.get_or_insert_with(*bucket, || slot.new_ledger(&capacity));
             let ledger = ledger.ok_or(ResetRefusal::TooMany)?;
             if ledger.policy != *policy {
                 return Err(ResetRefusal::NoLimit);
@@ -48,7 +49,7 @@ impl Pool {
         let share = |member: Member| {
             let lease = self.record(*bucket, member.id).filter(|record| record.stays_in().is_some());
             let leased = lease.map_or(Tokens::ZERO, |record| record.burst);
-            (member.id, slot.usable(member.id).unwrap_or_default().cap() + leased)
+            (member.id, self.reserve(*policy, *bucket, member.id).cap() + leased)
         };
         let pending = present.map(share).filter(|(_, share)| share.is_positive()).collect();
         Ok(self.resets.add(reset, pending, self.raft_time))

@@ -6,7 +6,6 @@ use crate::pool::entry::{OpenWindow, RegionId, StandingAsk};
 use crate::pool::members::MemberPhase;
 use crate::pool::standing::Circumstances;
 use crate::pool::state::BUCKETS_MAX;
-use crate::quota::matching::window_bucket;
 
 impl Pool {
     pub(super) fn open_short_window(&mut self, op: &OpenWindow) {
@@ -19,8 +18,8 @@ impl Pool {
 
     fn open_ledger(&mut self, &OpenWindow { policy, name, start, .. }: &OpenWindow) -> Option<()> {
         let slot = self.policies.slot(policy).filter(|slot| slot.has_standing_allotments())?;
-        let window = self.open_window(slot, Some(start)).ok()??;
-        let bucket = window_bucket(name, slot.policy()?.period()?, start);
+        let window = self.open_window(slot, name, Some(start)).ok()??;
+        let bucket = slot.policy()?.window_bucket(name, start)?;
         if self.buckets.contains_key(&bucket) {
             return None;
         }
@@ -38,7 +37,7 @@ impl Pool {
         let slot = self.policies.slot(op.policy).filter(|_| is_member)?;
         let (policy, now) = (slot.policy()?, self.cluster_time(self.raft_time)?);
         let window = policy.window_at(now)?;
-        let ledger = self.buckets.get(&window_bucket(op.name, policy.period()?, window.start));
+        let ledger = self.buckets.get(&policy.window_bucket(op.name, window.start)?);
         let records = ledger.into_iter().flat_map(|ledger| &ledger.records);
         let active: Vec<RegionId> = records.filter(|r| r.demand.is_positive()).map(|r| r.region).collect();
         let (revision, pool) = (self.standing_revision(slot, window)?, slot.capacity()?.burst);

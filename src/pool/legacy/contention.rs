@@ -38,7 +38,7 @@ pub(in crate::pool) fn leaves_waiting(
 ) -> bool {
     let shares = capacity.feature_level >= SHARES_TOKENS && !capacity.permits && !capacity.windowed;
     shares
-        && refills_slowly(capacity.division)
+        && refills_slowly(&capacity.division)
         && shortfall.is_positive()
         && allocation.tokens < shortfall.min(largest_cost)
 }

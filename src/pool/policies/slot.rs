@@ -11,6 +11,7 @@ use crate::quota::bucket::InitialLevel;
 use crate::quota::limit::Limit;
 use crate::quota::policy::{Division, Mode, Policy, Share};
 use serde::{Deserialize, Serialize};
+use std::borrow::Cow;
 use std::sync::Arc;
 
 /// From this feature level on, buckets without a ledger keep their pool tokens while a change settles.
@@ -68,12 +69,13 @@ impl PolicySlot {
 
     /// The base capacity of each bucket's pool, or `None` if the policy is unlimited.
     pub(in crate::pool) fn capacity(&self) -> Option<PoolCapacity<'_>> {
-        let division = self.revisions.last()?.division.as_ref()?;
+        let division = self.division()?;
         let windowed = self.policy().is_some_and(|policy| policy.period().is_some());
         let permits = division.pooled && self.policy().is_some_and(|policy| policy.permits().is_some());
         let ((rate, burst), lent) = (self.pool, BucketLoans::default());
         Some(PoolCapacity {
-            division,
+            division: Cow::Borrowed(division),
+            scale: self.policy().map(|policy| policy.scale).unwrap_or_default(),
             rate,
             burst,
             windowed,
@@ -82,6 +84,25 @@ impl PolicySlot {
             liveness: None,
             feature_level: 0,
         })
+    }
+
+    /// The ledger that a bucket with this `capacity` starts with.
+    pub(in crate::pool) fn new_ledger(&self, capacity: &PoolCapacity<'_>) -> Ledger {
+        let mut ledger = self.initial_ledger.clone();
+        if capacity.is_own() {
+            ledger.level = Level::new(capacity.burst);
+        }
+        ledger
+    }
+
+    /// Whether the policy in force [is sized](Policy::is_sized).
+    pub(in crate::pool) fn is_sized(&self) -> bool {
+        self.policy().is_some_and(|policy| policy.is_sized())
+    }
+
+    /// How the limit in force is divided, or `None` if the policy is unlimited.
+    pub(in crate::pool) fn division(&self) -> Option<&Division> {
+        self.revisions.last()?.division.as_ref()
     }
 
     /// The limits of all live revisions.
@@ -118,7 +139,8 @@ impl PolicySlot {
     /// Whether an unsettled change leaves the pool or a reserve less than leases and stored buckets were
     /// sized for.
     pub(in crate::pool) fn outdates_leases(&self) -> bool {
-        let now = self.capacity().filter(|_| self.leases_rate()).map(|capacity| capacity.division);
+        // The default size says nothing of the others.
+        let now = self.division().filter(|_| self.leases_rate() && (self.is_settled() || !self.is_sized()));
         let is_larger = |before: &Division| {
             let Some(now) = now else { return true };
             let ((rate, burst), (new_rate, new_burst)) = (before.pool(), now.pool());
@@ -232,7 +254,12 @@ impl PolicySlot {
         }
         // A change that keeps all amounts needs no acknowledgement. The exceptions are a shorter permit
         // lifetime (see `former_ttls.rs`) and a removed policy that returns.
-        if new.division == last.division && new.policy.is_some() && last.policy.is_some() && before <= after {
+        let keeps_sizes = new
+            .policy
+            .as_ref()
+            .zip(last.policy.as_ref())
+            .is_some_and(|(new, old)| !new.is_sized() || new.divides_like(old) && new.plans == old.plans);
+        if new.division == last.division && keeps_sizes && before <= after {
             last.policy = new.policy;
             return false;
         }
@@ -246,7 +273,7 @@ impl PolicySlot {
         let Some(last) = self.revisions.last() else { return };
         let Some(policy) = last.policy.clone() else { return };
         let division = divider.divide(&policy);
-        if division != last.division {
+        if division != last.division || policy.is_sized() {
             self.revisions.push(PolicyRevision { from: version, policy: Some(policy), division });
         }
     }
@@ -346,7 +373,7 @@ impl PolicySlot {
     /// would lose them.
     pub(in crate::pool) fn grants_after_settling(&self) -> bool {
         let holds = self.initial_ledger.level.tokens.is_positive();
-        holds && !self.pool.1.is_positive() && !self.leases_permits()
+        holds && !self.pool.1.is_positive() && !self.leases_permits() && !self.is_sized()
     }
 
     /// Clips the initial ledger to the larger of the current and the settled capacity.

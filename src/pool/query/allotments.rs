@@ -73,9 +73,12 @@ impl Pool {
     #[must_use]
     pub fn overdrawn_window(&self, policy: u32, bucket: BucketId) -> Option<Window> {
         let window = self.windows.get(bucket)?.window;
-        let shares = &self.policies.slot(policy)?.capacity()?.division.shares;
+        let shares = &self.division(policy)?.shares;
         // The pool gets this much back once all regions have acknowledged their smaller reserves.
-        let withheld = self.policies.reserved(policy)?.1 - shares.iter().map(Share::cap).sum();
+        let withheld = match self.own_capacity(policy, bucket) {
+            Some(_) => Tokens::ZERO,
+            None => self.policies.reserved(policy)?.1 - shares.iter().map(Share::cap).sum(),
+        };
         let free = self.free(policy, bucket, self.raft_time);
         (free + withheld < Tokens::ZERO).then_some(window)
     }

@@ -6,6 +6,7 @@ use crate::pool::record::LeaseRecord;
 use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::bucket::BucketId;
 use crate::quota::calendar::Window;
+use crate::quota::policy::Share;
 
 /// One bucket's pool, for status pages.
 #[derive(Clone, Debug)]
@@ -26,7 +27,8 @@ pub struct LedgerView {
     pub records: Vec<LeaseRecord>,
 }
 
-/// The balance of one bucket: `reserved + leased + free = whole`. Bursts include the overshoot.
+/// The balance of one bucket: `reserved + leased + free = whole`, in micro-tokens whatever its scale. Bursts
+/// include the overshoot.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LedgerBalance {
     /// The whole limit, including [`Self::added`]. Until regions acknowledge a reduction, also their old
@@ -46,6 +48,8 @@ pub struct LedgerBalance {
     pub level: Tokens,
     /// The ledger did not balance, so the pool grants nothing.
     pub frozen: bool,
+    /// The bucket has a size of its own. Its holders give up the excess only after that is lowered.
+    pub is_own: bool,
 }
 
 impl Pool {
@@ -92,17 +96,26 @@ impl Pool {
         let void = on_loan.iter().copied().sum::<Rate>() - capacity.loans.rate(ledger.at);
         let (free, free_burst) = ledger.free(&capacity);
         let added = self.corrections.added(&bucket);
-        let (reserved, reserved_burst) = self.policies.reserved(policy)?;
+        let shares = || capacity.division.shares.iter();
+        let (reserved, reserved_burst) = match capacity.is_own() {
+            true => (shares().map(|share| share.rate).sum(), shares().map(Share::cap).sum()),
+            false => self.policies.reserved(policy)?,
+        };
         let (rate, burst) = (capacity.division.rate, capacity.division.burst + capacity.division.overshoot());
+        let shown = |(rate, tokens): (Rate, Tokens)| (rate, capacity.scale.shown(tokens));
         Some(LedgerBalance {
-            whole: (rate.max(reserved + capacity.rate), (burst + added).max(reserved_burst + capacity.burst)),
-            added,
-            reserved: (reserved - on_loan.iter().copied().sum(), reserved_burst),
+            whole: shown((
+                rate.max(reserved + capacity.rate),
+                (burst + added).max(reserved_burst + capacity.burst),
+            )),
+            added: capacity.scale.shown(added),
+            reserved: shown((reserved - on_loan.iter().copied().sum(), reserved_burst)),
             on_loan,
-            leased,
-            free: (free + void, free_burst),
-            level: ledger.level.tokens,
+            leased: leased.into_iter().map(shown).collect(),
+            free: shown((free + void, free_burst)),
+            level: capacity.scale.shown(ledger.level.tokens),
             frozen: ledger.frozen,
+            is_own: capacity.is_own(),
         })
     }
 
@@ -112,9 +125,11 @@ impl Pool {
     /// Returns the first bucket whose ledger does not balance.
     pub fn check(&self) -> Result<(), (BucketId, Breach)> {
         self.buckets.iter().try_for_each(|(id, ledger)| {
-            let slot = self.policies.slot(ledger.policy);
-            let capacity = slot.and_then(|slot| self.capacity(slot, *id));
-            capacity.map_or(Ok(()), |capacity| ledger.check(&capacity)).map_err(|breach| (*id, breach))
+            let Some(slot) = self.policies.slot(ledger.policy) else { return Ok(()) };
+            let Some(capacity) = self.capacity(slot, *id) else { return Ok(()) };
+            // A bucket's ledger follows a change of its own size only when it is next used.
+            let rebased = capacity.is_own().then(|| self.ledger_at(slot, &capacity, *id, ledger.at));
+            rebased.as_ref().unwrap_or(ledger).check(&capacity).map_err(|breach| (*id, breach))
         })
     }
 }

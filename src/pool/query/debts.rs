@@ -43,8 +43,11 @@ impl Pool {
         let beyond_credit = |record: &LeaseRecord| {
             let (tokens, rate) = self.remaining_debt(record, bucket, raft_time);
             // Members of 0.2.0 report only what exceeds their overdraft.
-            let reserve = self.usable_reserve(ledger.policy, record.region).filter(|_| self.leases_stay());
-            let credit = reserve.unwrap_or_default().overdraft;
+            let credit = if self.leases_stay() {
+                self.reserve(ledger.policy, bucket, record.region).overdraft
+            } else {
+                Tokens::ZERO
+            };
             (tokens > credit).then_some((tokens - credit, rate))
         };
         let debt = others.filter_map(beyond_credit).fold(UncoveredDebt::default(), |all, (tokens, rate)| {
@@ -95,7 +98,7 @@ impl Pool {
             return (debt, Rate::ZERO);
         }
         let policy = self.buckets.get(&bucket).map_or(0, |ledger| ledger.policy);
-        let reserve = self.usable_reserve(policy, record.region).unwrap_or_default().rate;
+        let reserve = self.reserve(policy, bucket, record.region).rate;
         record.debt_at(raft_time, reserve)
     }
 }

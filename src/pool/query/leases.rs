@@ -50,16 +50,16 @@ impl Pool {
             let lease = record.map(|record| RateLease {
                 policy: ledger.policy,
                 requested_at: record.requested_at,
-                is_oversized: self.is_oversized(ledger),
+                is_oversized: self.is_oversized(*bucket, ledger),
             });
             (*bucket, lease)
         })
     }
 
-    fn is_oversized(&self, ledger: &Ledger) -> bool {
+    fn is_oversized(&self, bucket: BucketId, ledger: &Ledger) -> bool {
         let slot = self.policies.slot(ledger.policy).filter(|slot| slot.leases_rate());
         let (rate, burst) =
-            slot.and_then(|slot| slot.capacity()).map(|c| c.division.pool()).unwrap_or_default();
+            slot.and_then(|slot| self.capacity(slot, bucket)).map(|c| c.settled()).unwrap_or_default();
         let leases = || ledger.records.iter().filter(|record| self.lasts(record));
         leases().map(|r| r.rate).sum::<Rate>() > rate || leases().map(|r| r.burst).sum::<Tokens>() > burst
     }

@@ -23,6 +23,8 @@ pub struct Reach {
     counted: Tokens,
     /// For a token bucket: the region's last request that the pool has answered, and the tokens granted.
     granted: Option<(u64, Tokens)>,
+    /// What a token bucket's pool could take of a refund.
+    room: Tokens,
     /// A reset or correction may have tokens on their way to the region.
     is_reset: bool,
 }
@@ -84,12 +86,15 @@ impl Reach {
             let granted = Some(own.map(|own| (own.seq, own.granted)).unwrap_or_default());
             let spare: Tokens = records().map(|record| views::spare(&ledger, record)).sum();
             let (elsewhere, refill) = (ledger.level.tokens + spare - debts, (capacity.rate - rate).or_zero());
-            return Some(Self { spare, elsewhere, refill, counted, granted, ..reach });
+            let room = (ledger.free(&capacity).1 - ledger.level.tokens).or_zero();
+            return Some(Self { spare, elsewhere, refill, counted, granted, room, ..reach });
         }
         let unspent = |region: RegionId| match ledger.record(region) {
             // Tokens that pay a debt are spent on arrival.
             Some(record) => (record.offer_burst - record.need.owed()).or_zero(),
-            None => reserve(pool, policy, region, raft_time),
+            None => pool
+                .own_share(policy, bucket, region)
+                .map_or_else(|| reserve(pool, policy, region, raft_time), |own| own.burst),
         };
         let others = pool.members.all().map(|member| member.id).filter(|region| *region != me);
         let elsewhere = ledger.level.tokens + others.map(unspent).sum() - debts;
@@ -104,6 +109,12 @@ impl Reach {
     #[must_use]
     pub fn level(self) -> Tokens {
         self.level
+    }
+
+    /// The tokens that a token bucket's pool could take of a refund.
+    #[must_use]
+    pub fn room(self) -> Tokens {
+        self.room
     }
 
     /// For a region that claims other regions' tokens only if they have at `least` this many.

@@ -9,6 +9,7 @@ use crate::pool::members::{Member, MemberPhase};
 use crate::pool::record::LeaseRecord;
 use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::bucket::BucketId;
+use crate::quota::limit::Period;
 
 /// A token bucket as one region sees it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -71,6 +72,8 @@ pub struct QuotaView {
     pub overdrawn: bool,
     /// The quota has long windows.
     pub is_budget: bool,
+    /// It is prepaid credit, whose loss no window's end would mend.
+    pub is_prepaid: bool,
     /// Another region has asked in this window.
     pub is_shared: bool,
 }
@@ -104,7 +107,7 @@ fn attainable_rates(
     let kept: Rate = others().filter(|other| is_silent(*other)).map(|(r, _)| r.rate).sum();
     let demands =
         others().map(|(r, due)| (r.region, if is_silent((r, due)) { Rate::ZERO } else { r.demand }));
-    rate::fair_rates(&PoolCapacity { rate: capacity.rate - kept, ..*capacity }, demands.chain([me]))
+    rate::fair_rates(&PoolCapacity { rate: capacity.rate - kept, ..capacity.clone() }, demands.chain([me]))
 }
 
 /// A region that uses all of its rate says so more often than this.
@@ -144,7 +147,7 @@ impl Pool {
         let own_due = |dues: &[Rate]| rate::burst_for(&capacity, dues.last().copied().unwrap_or_default());
         let own = ledger.record(me);
         Some(RateView {
-            whole: capacity.division.pool(),
+            whole: capacity.settled(),
             held_elsewhere: others().map(LeaseRecord::liability).fold(Default::default(), held),
             free_burst: ledger.free(&capacity).1.or_zero(),
             free_tokens: ledger.level.tokens,
@@ -177,7 +180,8 @@ impl Pool {
         let unspent = |member: &Member| {
             let record = ledger.records.iter().find(|r| r.region == member.id);
             // A region without a record may still have its whole reserve.
-            record.map_or_else(|| slot.usable(member.id).unwrap_or_default().burst, |r| r.offer_burst)
+
+            record.map_or_else(|| self.reserve(policy, bucket, member.id).burst, |r| r.offer_burst)
         };
         let serving = self.members.all().filter(|m| m.phase == MemberPhase::Active && !m.witness);
         let (mine, others): (Vec<_>, Vec<_>) = serving.partition(|member| member.id == region);
@@ -200,6 +204,7 @@ impl Pool {
             overdrawn: ledger.level.tokens < Tokens::ZERO,
             is_shared: ledger.records.iter().any(|r| r.region != region && !r.is_unasked()),
             is_budget,
+            is_prepaid: slot.policy().is_some_and(|policy| policy.period() == Some(Period::Never)),
         })
     }
 
@@ -213,7 +218,7 @@ impl Pool {
         region: RegionId,
     ) -> Option<PermitsView> {
         let slot = self.policies.slot(policy)?;
-        let capacity = slot.capacity().filter(|capacity| capacity.permits)?;
+        let capacity = self.capacity(slot, bucket).filter(|capacity| capacity.permits)?;
         let ledger = self.ledger_at(slot, &capacity, bucket, raft_time);
         let (_, free) = ledger.free(&capacity);
         let others = || ledger.records.iter().filter(|r| r.region != region);

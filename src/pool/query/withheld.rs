@@ -5,9 +5,9 @@ use crate::pool::entry::{Ack, Applied, PolicyOutcome, RegionId, SetPolicies};
 use crate::pool::policies::slot::PolicySlot;
 use crate::pool::policies::{Returning, VERSIONS_MAX};
 use crate::pool::windows::last_start;
-use crate::quota::amount::{Micros, Tokens};
+use crate::quota::amount::{Micros, Scale, Tokens};
 use crate::quota::counted::CountKind;
-use crate::quota::policy::{Policy, Share};
+use crate::quota::policy::{Division, Policy, Share};
 use std::sync::Arc;
 
 /// The part of a limit that stays out of reach after a change has settled, because it may have been spent
@@ -20,6 +20,8 @@ pub struct Withheld {
     pub tokens: Tokens,
     /// The limit, with its overshoot.
     pub whole: Tokens,
+    /// Of both amounts.
+    pub scale: Scale,
     /// When all of it is available, in microseconds since the Unix epoch.
     pub until: Micros,
 }
@@ -39,6 +41,7 @@ impl ChangePreview {
             feature_level: pool.feature_level,
             peaks: pool.peaks.clone(),
             lead: pool.lead.clone(),
+            layouts: pool.layouts.clone(),
             ..Pool::default()
         })
     }
@@ -56,11 +59,18 @@ impl ChangePreview {
         let withheld = pool.policies.iter().filter_map(|(id, policy, division)| {
             let (slot, division) = (pool.policies.slot(id)?, division?);
             let (tokens, until) = match CountKind::of(&policy.limit) {
+                _ if policy.is_sized() => pool.withheld_by_layouts(id, policy, settled)?,
                 Some((_, span)) => pool.withheld_of_counts(slot, span + settled)?,
                 None => pool.withheld_of_windows(slot, settled)?,
             };
             let whole = division.burst + division.overshoot();
-            Some(Withheld { policy: Arc::clone(&policy.name), tokens: tokens.min(whole), whole, until })
+            Some(Withheld {
+                policy: Arc::clone(&policy.name),
+                tokens: tokens.min(whole),
+                whole,
+                scale: policy.scale,
+                until,
+            })
         });
         withheld.filter(|withheld| withheld.tokens.is_positive() && withheld.until > now).collect()
     }
@@ -87,12 +97,23 @@ impl Pool {
     fn withheld_of_windows(&self, slot: &PolicySlot, settled: Micros) -> Option<(Tokens, Micros)> {
         let last = (self.windows.capped_before(slot.id)? - Micros(1)).min(last_start(settled));
         let (window, capacity) = (slot.policy()?.window_at(last)?, slot.capacity()?);
-        let of_pool = capacity.burst - self.windows.capacity_in(slot.id, window, capacity).burst;
+        let of_pool = capacity.burst - self.windows.capacity_in(slot.id, window, capacity.clone()).burst;
         let of_regions = shares(slot).filter_map(|(region, share)| {
             Some((share.cap() - self.windows.caps(slot.id, region)?.1.cap()).or_zero())
         });
         let of_pool = if capacity.division.pooled { of_pool } else { Tokens::ZERO };
         Some((of_pool + of_regions.sum(), window.end))
+    }
+
+    /// What former layouts withhold of a sized policy's default limit, and until when.
+    fn withheld_by_layouts(&self, id: u32, policy: &Policy, settled: Micros) -> Option<(Tokens, Micros)> {
+        let (window, layouts) = (policy.window_at(settled), self.layouts.all().get(&id)?);
+        let held = layouts.holdings(&policy.limit, policy.scale, window.map(|window| window.start))?;
+        let all = |division: &Division, pool: Tokens| pool + division.shares.iter().map(Share::cap).sum();
+        let whole = layouts.settled(&policy.limit, policy.scale)?;
+        let until =
+            window.map(|window| window.end).or_else(|| Some(settled + CountKind::of(&policy.limit)?.1))?;
+        Some((all(&whole, whole.pool().1) - all(&held.division, held.pool.1), until))
     }
 
     /// What the caps of a counted limit withhold, and until when. A cap set at this moment lasts until `end`.

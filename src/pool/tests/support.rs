@@ -46,6 +46,11 @@ pub fn policy(name: &str, amount: u64, per: Unit, burst: u64, mode: Mode, reserv
         calendar: None,
         gateway: None,
         cost: None,
+        plans: None,
+        keeps_usage: None,
+        scale: Default::default(),
+        takes_overrides: false,
+        counted_as: None,
     }
 }
 

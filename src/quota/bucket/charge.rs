@@ -3,8 +3,9 @@
 //! Usage that a caller reports afterwards is charged unconditionally and can take a level below zero.
 //! Refills, leases and refunds pay off that debt. A quota's debt ends with its window.
 //!
-//! A refund can exceed the capacity if the tokens came from another region or an expired lease. A token
-//! bucket then reports its unclipped level, and the region returns the excess to the pool.
+//! A refund can exceed the capacity if the tokens came from another region, an expired lease or an earlier
+//! window. The bucket then reports its unclipped level. A token bucket's region returns the excess to the
+//! pool.
 
 use super::shape::EXACT_MAX;
 use super::state::Bucket;
@@ -36,14 +37,10 @@ pub struct BucketCharge {
 impl BucketCharge {
     /// Takes the cost from `level` if it fits or the charge is unconditional. Returns whether it fits; a
     /// refund always does.
-    fn take(&self, bucket: &Bucket, level: &mut Level) -> bool {
+    fn take(&self, level: &mut Level) -> bool {
         let fits = self.cost < Tokens::ZERO || self.cost + self.debt.must_leave <= level.tokens;
         if fits || self.debt.debt_max.is_some() {
             level.tokens = (level.tokens - self.cost).clamp(Tokens(-EXACT_MAX), Tokens(EXACT_MAX));
-            if bucket.shape.is_windowed() {
-                // The refunded tokens may belong to the previous window.
-                level.clip(bucket.cap());
-            }
         }
         fits
     }
@@ -58,8 +55,7 @@ pub fn take(buckets: &mut [Bucket], charges: &[BucketCharge]) -> (bool, Vec<bool
     let mut allowed = true;
     let mut fits = Vec::with_capacity(charges.len());
     for charge in charges {
-        let found = buckets.get(charge.bucket).zip(after.get_mut(charge.bucket));
-        let fit = found.is_some_and(|(bucket, level)| charge.take(bucket, level));
+        let fit = after.get_mut(charge.bucket).is_some_and(|level| charge.take(level));
         allowed &= fit || !charge.enforce;
         fits.push(fit);
     }
@@ -78,9 +74,7 @@ pub fn take(buckets: &mut [Bucket], charges: &[BucketCharge]) -> (bool, Vec<bool
 pub fn take_unconditional(buckets: &mut [Bucket], charges: &[BucketCharge]) {
     for charge in charges.iter().filter(|charge| charge.debt.debt_max.is_some()) {
         let Some(bucket) = buckets.get_mut(charge.bucket) else { continue };
-        let mut level = bucket.level;
-        charge.take(bucket, &mut level);
-        bucket.level = level;
+        charge.take(&mut bucket.level);
     }
 }
 

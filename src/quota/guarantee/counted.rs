@@ -76,6 +76,11 @@ mod tests {
             calendar: None,
             gateway: None,
             cost: None,
+            plans: None,
+            keeps_usage: None,
+            scale: Default::default(),
+            takes_overrides: false,
+            counted_as: None,
         };
         let regions: Vec<RegionName> = ["a", "b"].map(Into::into).to_vec();
         let of = |limit| CountedGuarantee::of(&policy(limit), &regions);

@@ -2,9 +2,10 @@
 //!
 //! Stores and the Raft log contain these ids, so they must be the same in every region and every version.
 
-use crate::quota::amount::Micros;
+use crate::quota::amount::{Micros, Scale};
 use crate::quota::bucket::BucketId;
-use crate::quota::limit::{Period, TokenBucket};
+use crate::quota::customers::CustomerId;
+use crate::quota::limit::{Period, TokenBucket, Unit};
 use crate::quota::policy::{KeyMatch, Policy, ValueMatch};
 use crate::quota::redaction::Redaction;
 
@@ -15,13 +16,6 @@ use crate::quota::redaction::Redaction;
 #[must_use]
 pub fn bucket_id<'a>(policy: &str, entries: impl IntoIterator<Item = (&'a str, &'a str)>) -> BucketId {
     Redaction::default().bucket_id(policy, entries)
-}
-
-/// The id of a limit override's bucket. It differs from that of every policy, and of every other domain,
-/// descriptor or limit.
-#[must_use]
-pub fn override_bucket_id(domain: &str, entries: &[(&str, &str)], limit: &TokenBucket) -> BucketId {
-    Redaction::default().override_bucket_id(domain, entries, limit)
 }
 
 impl Redaction {
@@ -40,9 +34,20 @@ impl Redaction {
         hash.finish()
     }
 
-    /// Like [`override_bucket_id`], but replaces redacted values with their keyed hashes.
+    /// The id of a limit override's bucket, which is the same for all amounts. It differs from that of every
+    /// policy, and of every other domain, descriptor or unit.
     #[must_use]
-    pub fn override_bucket_id(
+    pub fn override_bucket_id(&self, domain: &str, entries: &[(&str, &str)], unit: Unit) -> BucketId {
+        self.former_override_bucket_id(
+            domain,
+            entries,
+            &TokenBucket { amount: u64::MAX, per: unit, burst: 0 },
+        )
+    }
+
+    /// The id that releases before 0.3.0 gave it, which depends on the amount.
+    #[must_use]
+    pub fn former_override_bucket_id(
         &self,
         domain: &str,
         entries: &[(&str, &str)],
@@ -72,20 +77,42 @@ pub fn bucket_of(redaction: &Redaction, policy: &Policy, values: &[(&str, &str)]
             value_matches(&m.value, entry.1).then_some(entry)
         })
         .collect();
-    Some(policy_bucket_id(redaction, &policy.name, &policy.matches, entries?.into_iter()))
+    Some(policy_bucket_id(
+        redaction,
+        (policy.counting_name(), policy.customer_key()),
+        &policy.matches,
+        entries?.into_iter(),
+    ))
 }
 
 /// Hashes a shared value as its prefix or network. This is unambiguous, because all of a policy's buckets
 /// share at the same keys.
 pub(super) fn policy_bucket_id<'a>(
     redaction: &Redaction,
-    policy: &str,
+    (policy, customer_key): (&str, Option<&str>),
     matches: &'a [KeyMatch],
     entries: impl Iterator<Item = (&'a str, &'a str)>,
 ) -> BucketId {
     let named =
         matches.iter().zip(entries).map(|(m, (key, value))| (key, m.value.shared_as().unwrap_or(value)));
-    redaction.bucket_id(policy, named)
+    let Some(customer_key) = customer_key else { return redaction.bucket_id(policy, named) };
+    let mut customer = "";
+    let named = named.inspect(|(key, value)| customer = if *key == customer_key { value } else { customer });
+    let bucket = redaction.bucket_id(policy, named);
+    CustomerId::of(&redaction.display(customer_key, customer)).mark(bucket)
+}
+
+impl Policy {
+    /// The id of the bucket `name` in the window that begins at `start`. It stays its customer's.
+    #[must_use]
+    pub fn window_bucket(&self, name: BucketId, start: Micros) -> Option<BucketId> {
+        let mut bucket = window_bucket(name, self.period()?, start);
+        if let (Scale::Whole, [first, ..]) = (self.scale, &mut bucket.0) {
+            // No bucket is read in two scales.
+            *first ^= 1;
+        }
+        Some(if self.plans.is_some() { CustomerId::in_bucket(name).mark(bucket) } else { bucket })
+    }
 }
 
 /// Derives the id of one quota window's bucket from its [`bucket_id`]. Different periods get different

@@ -4,8 +4,8 @@ use super::gateway::GatewayTree;
 use super::ids::{policy_bucket_id, value_matches};
 use super::request::{CHARGES_MAX, ChargeLimit, Descriptor, MatchedCharge, Request, Subject};
 use super::validate::RequestError;
-use crate::quota::amount::Tokens;
-use crate::quota::limit::Limit;
+use crate::quota::amount::Scale;
+use crate::quota::limit::{Limit, Period, TokenBucket};
 use crate::quota::policy::{KeyMatch, Network, Policy, ValueMatch};
 use crate::quota::redaction::Redaction;
 use ipnet::IpNet;
@@ -36,7 +36,12 @@ type Anchors = HashMap<Arc<str>, ValueIndex<Vec<usize>>>;
 #[derive(Clone, Debug)]
 struct Rule {
     id: u32,
+    /// See [`Policy::counting_name`].
     name: Arc<str>,
+    scale: Scale,
+    /// The period of a quota that takes overrides.
+    overridable: Option<Period>,
+    customer_key: Option<Box<str>>,
     matches: Vec<KeyMatch>,
     shadow: bool,
     exempts: bool,
@@ -84,8 +89,19 @@ impl DomainIndex {
             let anchors = if exempts { &mut self.exempt_anchors } else { &mut self.anchors };
             anchors.entry(Arc::clone(key)).or_default().slot(value).push(rule);
         }
-        let (name, matches) = (Arc::clone(&policy.name), policy.matches.clone());
-        self.rules.push(Rule { id, name, matches, shadow: policy.shadow, exempts });
+        let (name, matches) = (Arc::clone(policy.counting_name()), policy.matches.clone());
+        let (scale, overridable) = (policy.scale, policy.period().filter(|_| policy.takes_overrides));
+        let customer_key = policy.customer_key().map(Box::from);
+        self.rules.push(Rule {
+            id,
+            name,
+            scale,
+            overridable,
+            customer_key,
+            matches,
+            shadow: policy.shadow,
+            exempts,
+        });
     }
 
     /// The single charge of an exempt request. If several policies exempt it, the first descriptor wins, then
@@ -129,12 +145,21 @@ impl DomainIndex {
         let rules = rules.iter().filter_map(|&rule| self.rules.get(rule));
         let cost = cost.unwrap_or(request.cost);
         let overridden = limit.map(|limit| {
-            let bucket = redaction.override_bucket_id(request.domain, entries, &limit);
+            let of_gateway = self.gateway.as_ref().and_then(|tree| self.rules.get(tree.find(entries)?));
+            if let Some(rule) = rules.clone().chain(of_gateway).find(|rule| rule.takes(limit)) {
+                let limit = ChargeLimit::Resized { policy: rule.id, quota: limit.amount };
+                return MatchedCharge {
+                    limit,
+                    ..rule.charge(entries.iter().copied(), cost, index, redaction)
+                };
+            }
+            let bucket = redaction.override_bucket_id(request.domain, entries, limit.per);
+            let former = redaction.former_override_bucket_id(request.domain, entries, &limit);
             // Prefer an enforced policy, so that a shadow policy beside it does not make the override a
             // shadow.
             let policy = rules.clone().min_by_key(|rule| rule.shadow).map(|rule| rule.id);
-            let limit = ChargeLimit::Override { limit, policy };
-            MatchedCharge { limit, bucket, cost, descriptor: index }
+            let limit = ChargeLimit::Override { limit, policy, former };
+            MatchedCharge { limit, bucket, cost: Scale::Micro.tokens(cost), descriptor: index }
         });
         let per_policy = rules
             .filter(move |_| overridden.is_none())
@@ -150,7 +175,7 @@ impl DomainIndex {
     #[inline]
     pub(super) fn charge_gateway(
         &self,
-        cost: Tokens,
+        cost: i64,
         index: usize,
         descriptor: &Descriptor<'_>,
         redaction: &Redaction,
@@ -168,7 +193,7 @@ impl DomainIndex {
     /// One charge per matching policy, in policy order.
     pub(super) fn charge_attributes(
         &self,
-        cost: Tokens,
+        cost: i64,
         attributes: &[(&str, &str)],
         redaction: &Redaction,
     ) -> Result<Vec<MatchedCharge>, RequestError> {
@@ -187,7 +212,7 @@ impl DomainIndex {
     #[cold]
     pub(super) fn charge_readings(
         &self,
-        cost: Tokens,
+        cost: i64,
         readings: &[Vec<(&str, &str)>],
         redaction: &Redaction,
     ) -> Result<Vec<MatchedCharge>, RequestError> {
@@ -217,6 +242,10 @@ impl DomainIndex {
 }
 
 impl Rule {
+    fn takes(&self, limit: TokenBucket) -> bool {
+        self.overridable.is_some_and(|period| period.seconds() == limit.per.seconds())
+    }
+
     fn fits(&self, attributes: &[(&str, &str)]) -> bool {
         self.matches
             .iter()
@@ -231,12 +260,18 @@ impl Rule {
     fn charge<'a>(
         &'a self,
         entries: impl Iterator<Item = (&'a str, &'a str)>,
-        cost: Tokens,
+        cost: i64,
         descriptor: usize,
         redaction: &Redaction,
     ) -> MatchedCharge {
-        let bucket = policy_bucket_id(redaction, &self.name, &self.matches, entries);
-        MatchedCharge { limit: ChargeLimit::Policy(self.id), bucket, cost, descriptor }
+        let bucket =
+            policy_bucket_id(redaction, (&self.name, self.customer_key.as_deref()), &self.matches, entries);
+        MatchedCharge {
+            limit: ChargeLimit::Policy(self.id),
+            bucket,
+            cost: self.scale.tokens(cost),
+            descriptor,
+        }
     }
 }
 

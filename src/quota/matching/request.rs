@@ -1,6 +1,6 @@
 //! A caller's request, its size limits, and the charges that matching derives from it.
 
-use crate::quota::amount::{TOKENS_MAX, Tokens};
+use crate::quota::amount::{QUOTA_MAX, Tokens};
 use crate::quota::bucket::BucketId;
 use crate::quota::limit::TokenBucket;
 
@@ -15,7 +15,7 @@ pub const DOMAIN_BYTES_MAX: usize = 255;
 /// The most limits that one request may be charged against.
 pub const CHARGES_MAX: usize = 64;
 /// The largest cost or refund of one request. It exceeds every limit, including its overshoot.
-pub const COST_MAX: Tokens = Tokens::whole(2 * TOKENS_MAX + 1);
+pub const COST_MAX: i64 = 2 * QUOTA_MAX + 1;
 
 /// A caller's request for a decision.
 #[derive(Clone, Copy, Debug)]
@@ -23,9 +23,9 @@ pub struct Request<'a> {
     /// The namespace of the descriptors or attributes.
     pub domain: &'a str,
     pub subject: Subject<'a>,
-    /// The cost at each limit, unless a descriptor overrides it. Zero checks without spending, and a negative
-    /// cost is a refund.
-    pub cost: Tokens,
+    /// The whole tokens at each limit, unless a descriptor overrides it. Zero checks without spending, and a
+    /// negative cost is a refund.
+    pub cost: i64,
 }
 
 impl Request<'_> {
@@ -56,7 +56,7 @@ pub enum Subject<'a> {
 pub struct Descriptor<'a> {
     pub entries: &'a [(&'a str, &'a str)],
     /// Overrides the request's cost.
-    pub cost: Option<Tokens>,
+    pub cost: Option<i64>,
     /// Envoy's limit override, which replaces the policy's limit.
     pub limit: Option<TokenBucket>,
 }
@@ -78,18 +78,24 @@ pub struct Matched {
 pub struct MatchedCharge {
     pub limit: ChargeLimit,
     pub bucket: BucketId,
-    /// Zero checks without spending, and a negative cost is a refund.
+    /// In the bucket's [scale](crate::quota::amount::Scale).
     pub cost: Tokens,
     /// The index of the descriptor that caused the charge, or 0 for attributes.
     pub descriptor: usize,
 }
 
 impl MatchedCharge {
+    /// The quota that the descriptor brings for its policy's bucket.
+    #[must_use]
+    pub const fn quota(&self) -> Option<u64> {
+        if let ChargeLimit::Resized { quota, .. } = self.limit { Some(quota) } else { None }
+    }
+
     /// The id of the matching policy. An override may have none.
     #[must_use]
     pub const fn policy(&self) -> Option<u32> {
         match self.limit {
-            ChargeLimit::Policy(id) => Some(id),
+            ChargeLimit::Policy(id) | ChargeLimit::Resized { policy: id, .. } => Some(id),
             ChargeLimit::Override { policy, .. } => policy,
         }
     }
@@ -100,10 +106,14 @@ impl MatchedCharge {
 pub enum ChargeLimit {
     /// The policy with this id.
     Policy(u32),
+    /// A policy that [takes overrides](crate::quota::policy::Policy::takes_overrides), with the descriptor's.
+    Resized { policy: u32, quota: u64 },
     /// The descriptor's limit override, which applies in this region only.
     Override {
         limit: TokenBucket,
         /// The policy whose limit it replaces, if one matched.
         policy: Option<u32>,
+        /// The token bucket that releases before 0.3.0 kept for it.
+        former: BucketId,
     },
 }

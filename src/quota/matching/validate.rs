@@ -4,7 +4,7 @@ use super::request::{
     ATTRIBUTES_MAX, CHARGES_MAX, COST_MAX, DESCRIPTORS_MAX, DOMAIN_BYTES_MAX, Descriptor, ENTRIES_MAX,
     Request, Subject,
 };
-use crate::quota::amount::Tokens;
+
 use std::fmt;
 
 pub(super) fn check(request: &Request<'_>) -> Result<(), RequestError> {
@@ -25,8 +25,8 @@ fn check_domain(domain: &str) -> Result<(), RequestError> {
     }
 }
 
-fn check_cost(cost: Tokens, place: RequestPart) -> Result<(), RequestError> {
-    if cost > COST_MAX || cost < -COST_MAX {
+fn check_cost(cost: i64, place: RequestPart) -> Result<(), RequestError> {
+    if cost.unsigned_abs() > COST_MAX.unsigned_abs() {
         return Err(RequestError::CostTooLarge { place });
     }
     Ok(())
@@ -46,7 +46,7 @@ fn check_descriptors(descriptors: &[Descriptor<'_>]) -> Result<(), RequestError>
             count => return Err(RequestError::TooManyEntries { place, count, max: ENTRIES_MAX }),
         }
         check_entries(descriptor.entries, place)?;
-        check_cost(descriptor.cost.unwrap_or(Tokens::ZERO), place)?;
+        check_cost(descriptor.cost.unwrap_or(0), place)?;
     }
     Ok(())
 }
@@ -126,7 +126,7 @@ pub enum RequestError {
         /// The index of the second occurrence.
         entry: usize,
     },
-    #[error("the cost of {place} is out of range; it may be from -{max} to {max}", max = COST_MAX.floor())]
+    #[error("the cost of {place} is out of range; it may be from -{max} to {max}", max = COST_MAX)]
     CostTooLarge { place: RequestPart },
     #[error("the request matches more than {CHARGES_MAX} policies; send fewer attributes or merge policies")]
     TooManyCharges,

@@ -1,6 +1,6 @@
 //! The shares into which a limit is divided, and the arithmetic of dividing by weight.
 
-use crate::quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
+use crate::quota::amount::{DRIFT_PPM, Micros, Rate, Scale, Tokens};
 use crate::quota::bucket::ReserveShape;
 use serde::{Deserialize, Serialize};
 
@@ -112,11 +112,11 @@ impl Division {
 
     /// Gives one token to each region with a weight that has none, while the pool keeps two for each. Neither
     /// a share nor the pool thus shrinks when the quota grows, which raising a quota relies on.
-    pub(super) fn floor_quota(&mut self, weights: &[u32]) {
-        let spare = self.pool().1.floor().saturating_sub(weighted(weights).saturating_mul(2));
+    pub(super) fn floor_quota(&mut self, weights: &[u32], scale: Scale) {
+        let spare = scale.count(self.pool().1).saturating_sub(weighted(weights).saturating_mul(2));
         let empty = self.shares.iter_mut().zip(weights).filter(|(s, w)| **w > 0 && s.burst == Tokens::ZERO);
         for (share, _) in empty.take(usize::try_from(spare).unwrap_or(0)) {
-            share.burst = Tokens::whole(1);
+            share.burst = scale.one();
         }
     }
 }
@@ -136,8 +136,8 @@ pub(super) fn shares_of(whole: i64, weights: &[u32]) -> impl Iterator<Item = i64
 ///
 /// Each leftover token goes to the region that would then have the largest weight per token. No share shrinks
 /// when the total grows (Balinski and Young, *Fair Representation*, 1982). Raising a quota relies on that.
-pub(super) fn whole_shares(whole: Tokens, weights: &[u32]) -> Vec<Tokens> {
-    let tokens = whole.floor();
+pub(super) fn whole_shares(whole: Tokens, weights: &[u32], scale: Scale) -> Vec<Tokens> {
+    let tokens = scale.count(whole);
     let mut shares: Vec<i64> = shares_of(tokens, weights).collect();
     if total(weights) > 0 {
         for _ in sum(&shares)..tokens {
@@ -154,7 +154,7 @@ pub(super) fn whole_shares(whole: Tokens, weights: &[u32]) -> Vec<Tokens> {
             }
         }
     }
-    shares.into_iter().map(Tokens::whole).collect()
+    shares.into_iter().map(|count| scale.one().mul_div(count, 1)).collect()
 }
 
 fn sum(shares: &[i64]) -> i64 {

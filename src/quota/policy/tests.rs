@@ -20,6 +20,11 @@ fn policy(mode: Mode) -> Policy {
         calendar: None,
         gateway: None,
         cost: None,
+        plans: None,
+        keeps_usage: None,
+        scale: Default::default(),
+        takes_overrides: false,
+        counted_as: None,
     }
 }
 
@@ -116,6 +121,11 @@ fn policy_with_flags(shadow: bool, charge: Charging) -> Policy {
         calendar: None,
         gateway: None,
         cost: None,
+        plans: None,
+        keeps_usage: None,
+        scale: Default::default(),
+        takes_overrides: false,
+        counted_as: None,
     }
 }
 

@@ -2,6 +2,7 @@
 
 use super::per_limit::LimitVerdict;
 use crate::quota::amount::Micros;
+use crate::quota::limit::Period;
 
 /// Selects the header fields that report a limit. [`HeaderFields::RETRY_AFTER`] accompanies every temporary
 /// denial regardless.
@@ -73,6 +74,7 @@ impl HeaderFields {
         quoted(&mut policy, &limit.policy);
         number(&mut policy, ";q=", sf_integer(limit.limit));
         match limit.per {
+            Some(Period::Never) => {}
             Some(per) => {
                 let length = limit.window.map_or(per.seconds(), Micros::ceil_seconds);
                 number(&mut policy, ";w=", u64::try_from(length).unwrap_or(0));

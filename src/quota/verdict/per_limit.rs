@@ -25,16 +25,19 @@ pub enum Reason {
     Shadow,
     /// The bucket does not exist, and callers have reached the limit on new buckets.
     TooManyBuckets,
+    /// The customer is suspended.
+    Suspended,
 }
 
 impl Reason {
-    pub const ALL: [Self; 6] = [
+    pub const ALL: [Self; 7] = [
         Self::Ok,
         Self::OverLimit,
         Self::NoLease,
         Self::StoreUnavailable,
         Self::Shadow,
         Self::TooManyBuckets,
+        Self::Suspended,
     ];
 
     /// The name in responses and metrics.
@@ -47,6 +50,7 @@ impl Reason {
             Self::StoreUnavailable => "store_unavailable",
             Self::Shadow => "shadow",
             Self::TooManyBuckets => "too_many_buckets",
+            Self::Suspended => "suspended",
         }
     }
 
@@ -77,6 +81,12 @@ pub struct LimitVerdict {
     pub burst: u64,
     /// In whole tokens, rounded down.
     pub remaining: u64,
+    /// What all regions have used of the window, if the policy counts usage.
+    pub used: Option<i64>,
+    /// The whole tokens of a refund that the bucket had no room for.
+    pub not_refunded: u64,
+    /// The descriptor brought its own limit, which holds in this region.
+    pub is_override: bool,
     /// The time until `remaining` grows, which may be too soon to retry a large cost.
     pub reset: Micros,
     /// The time until a denied request can succeed. `None` if it never can, or if it was allowed.
@@ -139,6 +149,13 @@ impl LimitVerdict {
         }
     }
 
+    /// This verdict for a suspended customer, whom no wait helps.
+    #[must_use]
+    pub fn suspended(self) -> Self {
+        let reason = Reason::of(false, self.shadow, Reason::Suspended);
+        Self { allowed: self.shadow, remaining: 0, retry_after: None, reason, ..self }
+    }
+
     /// The verdict of a counted limit. `denial` is as for [`Self::token_bucket`].
     #[must_use]
     pub fn counted(
@@ -170,14 +187,15 @@ impl LimitVerdict {
         denial: Reason,
     ) -> Self {
         let allowed = quota.fits || reported.shadow;
-        let window_left = (quota.window.end - quota.now).or_zero();
+        let ends = reported.limit.is_none_or(|limit| limit.per != Some(Period::Never));
+        let window_left = ends.then(|| (quota.window.end - quota.now).or_zero());
         let grant_delay = quota.grant_delay.filter(|_| cost <= quota.remaining);
-        let wait = grant_delay.map_or(window_left, |after| window_left.min(after));
-        let retry = (!allowed && cost <= reported.cost_max()).then_some(wait.max(Micros(1)));
+        let wait = grant_delay.into_iter().chain(window_left).min().map(|wait| wait.max(Micros(1)));
+        let retry = wait.filter(|_| !allowed && cost <= reported.cost_max());
         Self {
             allowed,
             remaining: whole_tokens(reported, quota.remaining),
-            reset: retry.unwrap_or(window_left),
+            reset: retry.or(window_left).unwrap_or_default(),
             retry_after: retry,
             reason: Reason::of(quota.fits, reported.shadow, denial),
             window: Some(quota.window.length()),
@@ -221,6 +239,9 @@ impl LimitVerdict {
             window: None,
             burst: limit.map_or(u64::MAX, |l| l.burst),
             remaining: u64::MAX,
+            used: None,
+            not_refunded: 0,
+            is_override: false,
             reset: Micros::ZERO,
             retry_after: None,
             reason: Reason::Ok,
@@ -276,5 +297,5 @@ fn reset_time(more: Micros, retry: Option<Micros>) -> Micros {
 /// A level in whole tokens, capped at the burst so that callers do not rely on the overshoot.
 fn whole_tokens(reported: ReportedLimit<'_>, level: Tokens) -> u64 {
     let most = reported.limit.map_or(u64::MAX, |limit| limit.burst);
-    u64::try_from(level.floor()).unwrap_or(0).min(most)
+    u64::try_from(reported.scale.count(level)).unwrap_or(0).min(most)
 }

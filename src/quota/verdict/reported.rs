@@ -1,6 +1,6 @@
 //! A limit as verdicts report it to callers.
 
-use crate::quota::amount::Tokens;
+use crate::quota::amount::{Scale, Tokens};
 use crate::quota::limit::{Limit, Period, TokenBucket};
 use crate::quota::policy::{Mode, Policy};
 use std::sync::Arc;
@@ -15,12 +15,20 @@ pub struct ReportedLimit<'a> {
     pub limit: Option<ReportedQuota>,
     pub exempt: bool,
     pub shadow: bool,
+    pub scale: Scale,
 }
 
 impl<'a> From<&'a Policy> for ReportedLimit<'a> {
     fn from(policy: &'a Policy) -> Self {
         let (limit, exempt) = (ReportedQuota::of(&policy.limit), policy.limit == Limit::Exempt);
-        Self { policy: &policy.name, mode: policy.mode, limit, exempt, shadow: policy.shadow }
+        Self {
+            policy: &policy.name,
+            mode: policy.mode,
+            limit,
+            exempt,
+            shadow: policy.shadow,
+            scale: policy.scale,
+        }
     }
 }
 
@@ -28,7 +36,7 @@ impl ReportedLimit<'_> {
     /// The largest cost that this limit can ever admit.
     #[must_use]
     pub fn cost_max(&self) -> Tokens {
-        let whole = |limit: ReportedQuota| Tokens::whole(i64::try_from(limit.burst).unwrap_or(i64::MAX));
+        let whole = |limit: ReportedQuota| self.scale.tokens(i64::try_from(limit.burst).unwrap_or(i64::MAX));
         let burst = self.limit.map_or(Tokens::MAX, whole);
         match self.mode {
             Mode::Approximate { max_overshoot } => burst + max_overshoot.of_tokens(burst).min(burst),

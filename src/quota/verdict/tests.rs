@@ -28,6 +28,11 @@ fn policy(name: &str, bucket: TokenBucket) -> Policy {
         calendar: None,
         gateway: None,
         cost: None,
+        plans: None,
+        keeps_usage: None,
+        scale: Default::default(),
+        takes_overrides: false,
+        counted_as: None,
     }
 }
 

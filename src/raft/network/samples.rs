@@ -9,6 +9,7 @@ use super::wire::{
     self, Hello, HelloReply, MemberChange, MemberReply, MembershipReply, MembershipRequest, PeerQuery,
     PeerQueryReply, Propose, ProposeReply, SnapshotHead,
 };
+use crate::pool::tests::customers;
 use crate::pool::{
     Ack, AddRegion, Applied, ChangeNote, ClockReport, Entry, FollowGateway, FoundWithWitnesses,
     GatewayConfig, Join, LeaseRequest, LendReserve, NameDataset, Op, OpenWindow, PolicyOutcome, RateRequest,
@@ -95,6 +96,7 @@ fn proposals_match_their_samples() {
     samples.check("propose-windows", &propose(windows()));
     samples.check("propose-limits", &propose(limits()));
     samples.check("propose-metering", &propose(metering()));
+    samples.check("propose-customers", &propose(customers::ops()));
     samples.check("propose-witnesses", &propose(witnesses()));
     samples.check("propose-loans", &propose(loans()));
     samples.check("propose-allotments", &propose(allotments()));
@@ -384,6 +386,11 @@ fn policies() -> Vec<Policy> {
         calendar: None,
         gateway: None,
         cost: None,
+        plans: None,
+        keeps_usage: None,
+        scale: Default::default(),
+        takes_overrides: false,
+        counted_as: None,
     };
     let max_overshoot = Fraction::percent(10);
     let approximate = Policy {

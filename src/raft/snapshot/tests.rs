@@ -86,11 +86,6 @@ fn every_format_is_read_and_written_byte_for_byte() {
     };
     let ops = (0..3).map(report).collect();
     assert!(!replayed.apply(65_537, &Entry { stamp, ops }).refused);
-    let written = |pool: &Pool, index| {
-        let mut content = Vec::new();
-        write_to(&mut content, &meta(index), pool).unwrap();
-        content
-    };
     let frozen = sample("pool-4.snapshot", || written(&replayed, 8));
     assert_eq!(decode(&frozen).unwrap(), (meta(8), replayed.clone()));
     assert_eq!(written(&replayed, 8), frozen, "older members must be able to read the output");
@@ -212,12 +207,25 @@ fn every_format_is_read_and_written_byte_for_byte() {
 }
 
 #[test]
+fn customers_and_usage_match_their_sample() {
+    let shop = crate::pool::tests::customers::busy_shop();
+    let frozen = sample("pool-10-customers.snapshot", || written(&shop, 13));
+    assert_eq!((decode(&frozen).unwrap().1, written(&shop, 13)), (shop, frozen));
+}
+
+#[test]
 fn pre_release_formats_are_refused_by_number() {
     for format in 1..=3 {
         let magic = [&b"QRSNAP"[..], &[format]].concat();
         let error = decode(&file(&magic, &meta(1), &[])).unwrap_err();
         assert!(error.to_string().starts_with(&format!("snapshot format {format} predates")), "{error}");
     }
+}
+
+fn written(pool: &Pool, index: u64) -> Vec<u8> {
+    let mut content = Vec::new();
+    write_to(&mut content, &meta(index), pool).unwrap();
+    content
 }
 
 fn file(magic: &[u8], meta: &SnapshotMeta, pool: &[u8]) -> Vec<u8> {

@@ -18,6 +18,7 @@ use std::sync::Arc;
 #[derive(Clone, Debug, Default)]
 pub struct Access {
     token: Arc<ArcSwapOption<Secret>>,
+    back_office: Arc<ArcSwapOption<Secret>>,
     hosts: Arc<BTreeSet<Arc<str>>>,
     redacted_keys: Arc<BTreeSet<Arc<str>>>,
     has_tls: bool,
@@ -66,12 +67,35 @@ impl Access {
         let is_checked = !self.hosts.is_empty() || !self.has_tls && peer.to_canonical().is_loopback();
         !is_checked
             || browser::host_is(headers, |name| browser::is_private(name) || self.hosts.contains(name))
-            || self.check(peer, headers).is_ok()
+            || self.check_back_office(peer, headers).is_ok()
     }
 
     /// Replaces the token.
     pub fn set(&self, token: Secret) {
         self.token.store(Some(Arc::new(token)));
+    }
+
+    /// Replaces the token that is good only for customers and usage.
+    pub fn set_back_office(&self, token: Option<Secret>) {
+        self.back_office.store(token.map(Arc::new));
+    }
+
+    pub(super) fn is_back_office(&self, headers: &HeaderMap) -> bool {
+        let token = self.back_office.load();
+        token
+            .as_deref()
+            .zip(bearer(headers))
+            .is_some_and(|(token, sent)| constant_time_eq(sent, token.expose().as_bytes()))
+    }
+
+    /// Checks that the client may change customers.
+    pub(super) fn check_back_office(&self, peer: IpAddr, headers: &HeaderMap) -> Result<(), Problem> {
+        if self.is_back_office(headers) { Ok(()) } else { self.check(peer, headers) }
+    }
+
+    /// Checks that the client may read customers and usage.
+    pub(super) fn check_reader(&self, peer: IpAddr, headers: &HeaderMap) -> Result<(), Problem> {
+        if self.requires_token() { self.check_back_office(peer, headers) } else { Ok(()) }
     }
 
     pub(super) fn requires_token(&self) -> bool {
@@ -93,6 +117,10 @@ impl Access {
         };
         match bearer(headers) {
             Some(sent) if constant_time_eq(sent, token.expose().as_bytes()) => Ok(()),
+            Some(_) if self.is_back_office(headers) => Err(Problem::new(
+                StatusCode::FORBIDDEN,
+                "the back office's token is only for customers and usage; send the admin token",
+            )),
             Some(_) => Err(Problem::new(StatusCode::UNAUTHORIZED, "the bearer token is not the right one")),
             None => Err(Problem::new(
                 StatusCode::UNAUTHORIZED,

@@ -1,6 +1,6 @@
 //! `/v1/buckets`: shows a bucket, refills it (`reset`) or sets its remaining tokens (`set`) in every region.
 
-use super::handler::{AdminState, checked_reason, refusal};
+use super::handler::{AdminState, checked_reason, read, refusal, requester};
 use super::source::{BucketError, ResetError, ResetRequest};
 use crate::server::problem::Problem;
 use crate::server::state::{BucketReset, BucketView};
@@ -54,7 +54,7 @@ pub(super) async fn reset(
 ) -> Result<Json<BucketReset>, Problem> {
     admin.access.check(peer.ip(), &headers)?;
     let Reset { reason } = read(&body, r#"{"reason": "why"}"#)?;
-    submit(&admin, admin.requester(peer, &headers), policy, values, None, &reason).await
+    submit(&admin, requester(&admin.access, peer, &headers), policy, values, None, &reason).await
 }
 
 pub(super) async fn set(
@@ -67,15 +67,7 @@ pub(super) async fn set(
 ) -> Result<Json<BucketReset>, Problem> {
     admin.access.check(peer.ip(), &headers)?;
     let Set { left, reason } = read(&body, r#"{"left": 100, "reason": "why"}"#)?;
-    submit(&admin, admin.requester(peer, &headers), policy, values, Some(left), &reason).await
-}
-
-fn read<'a, T: Deserialize<'a>>(body: &'a [u8], example: &str) -> Result<T, Problem> {
-    serde_json::from_slice(body).map_err(|error| bad_request(format!("the body: {error}; send `{example}`")))
-}
-
-fn bad_request(detail: String) -> Problem {
-    Problem::new(StatusCode::BAD_REQUEST, detail)
+    submit(&admin, requester(&admin.access, peer, &headers), policy, values, Some(left), &reason).await
 }
 
 async fn submit(
@@ -94,7 +86,7 @@ async fn submit(
     }
 }
 
-fn bucket_problem(error: &BucketError) -> Problem {
+pub(super) fn bucket_problem(error: &BucketError) -> Problem {
     let status = match error {
         BucketError::NoPolicy(_) => StatusCode::NOT_FOUND,
         BucketError::NoMatch(_) => StatusCode::BAD_REQUEST,

@@ -36,6 +36,10 @@ const FILES: &[File] = files! {
     "/console/events.js", "text/javascript; charset=utf-8", "events.js";
     "/console/change.js", "text/javascript; charset=utf-8", "change.js";
     "/console/history.js", "text/javascript; charset=utf-8", "history.js";
+    "/console/office.js", "text/javascript; charset=utf-8", "office.js";
+    "/console/customers.js", "text/javascript; charset=utf-8", "customers.js";
+    "/console/terms.js", "text/javascript; charset=utf-8", "terms.js";
+    "/console/usage.js", "text/javascript; charset=utf-8", "usage.js";
 };
 
 /// Allows only same-origin resources, and forbids turning strings into markup or script.

@@ -3,7 +3,8 @@
 use super::access::Access;
 use super::source::{AdminSource, ApplyError};
 use crate::server::problem::{BodyError, Problem};
-use axum::http::{HeaderMap, StatusCode};
+use axum::http::{HeaderMap, StatusCode, header};
+use serde::Deserialize;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use tokio::sync::Semaphore;
@@ -22,15 +23,17 @@ pub struct AdminState {
     pub saving: Arc<Semaphore>,
 }
 
-impl AdminState {
-    /// Describes who sent a request, for the audit trail.
-    pub fn requester(&self, peer: SocketAddr, headers: &HeaderMap) -> String {
-        let name = headers.get(OPERATOR_HEADER).map(|name| String::from_utf8_lossy(name.as_bytes()));
-        let name: String = one_line(&name.unwrap_or_default()).take(OPERATOR_CHARS_MAX).collect();
-        let at = if name.is_empty() { "" } else { " at " };
-        let with = if self.access.requires_token() { " with the admin token" } else { "" };
-        format!("{name}{at}{}{with}", peer.ip().to_canonical())
-    }
+/// Describes who sent a request, for the audit trail.
+pub fn requester(access: &Access, peer: SocketAddr, headers: &HeaderMap) -> String {
+    let name = headers.get(OPERATOR_HEADER).map(|name| String::from_utf8_lossy(name.as_bytes()));
+    let name: String = one_line(&name.unwrap_or_default()).take(OPERATOR_CHARS_MAX).collect();
+    let at = if name.is_empty() { "" } else { " at " };
+    let with = match access.requires_token() {
+        _ if access.is_back_office(headers) => " with the back office's token",
+        true => " with the admin token",
+        false => "",
+    };
+    format!("{name}{at}{}{with}", peer.ip().to_canonical())
 }
 
 /// Puts an operator's reason on one line, and checks its length.
@@ -64,6 +67,28 @@ pub fn refusal(error: &ApplyError) -> Problem {
         }
         _ => problem,
     }
+}
+
+/// Parses `If-Match` (RFC 9110, section 13.1.1) for a version that `read` answers with. Returns `None` if it
+/// is absent or `*`.
+pub fn expected_version(headers: &HeaderMap, read: &str) -> Result<Option<u64>, Problem> {
+    let Some(value) = headers.get(header::IF_MATCH) else { return Ok(None) };
+    let text = value.to_str().unwrap_or_default().trim();
+    if text == "*" {
+        return Ok(None);
+    }
+    let digits = text.strip_prefix('"').and_then(|t| t.strip_suffix('"')).unwrap_or(text);
+    let invalid = |_| bad_request(format!("If-Match: is not a version; send the ETag of GET {read}"));
+    digits.parse().map(Some).map_err(invalid)
+}
+
+pub fn bad_request(detail: String) -> Problem {
+    Problem::new(StatusCode::BAD_REQUEST, detail)
+}
+
+/// Reads a JSON body, of which `example` shows the form.
+pub fn read<'a, T: Deserialize<'a>>(body: &'a [u8], example: &str) -> Result<T, Problem> {
+    serde_json::from_slice(body).map_err(|error| bad_request(format!("the body: {error}; send `{example}`")))
 }
 
 /// Parses a query whose only allowed parameter is the boolean `name`, false by default.

@@ -1,6 +1,6 @@
 //! `/v1/policies`: reads, replaces or rolls back the policies. The ETag is their version.
 
-use super::handler::{AdminState, checked_reason, flag, refusal};
+use super::handler::{AdminState, checked_reason, expected_version, flag, refusal, requester};
 use super::source::PolicyChange;
 use crate::server::problem::Problem;
 use crate::server::state::{PolicyHistory, PolicyVersion};
@@ -77,8 +77,8 @@ fn read_change(
     let reason = reasons.last().map(|(_, reason)| reason.trim()).filter(|reason| !reason.is_empty());
     Ok(PolicyChange {
         dry_run: flag(&flags, "dry_run")?,
-        expected: expected_version(headers)?,
-        by: admin.requester(peer, headers),
+        expected: expected_version(headers, "/v1/policies")?,
+        by: requester(&admin.access, peer, headers),
         reason: reason.map(checked_reason).transpose()?.unwrap_or_default(),
         ..PolicyChange::default()
     })
@@ -92,19 +92,4 @@ async fn apply(admin: &AdminState, change: PolicyChange) -> Result<Response, Pro
         }
         Err(error) => Err(refusal(&error)),
     }
-}
-
-/// Parses `If-Match` (RFC 9110, section 13.1.1). Returns `None` if it is absent or `*`.
-fn expected_version(headers: &HeaderMap) -> Result<Option<u64>, Problem> {
-    let Some(value) = headers.get(header::IF_MATCH) else { return Ok(None) };
-    let text = value.to_str().unwrap_or_default().trim();
-    if text == "*" {
-        return Ok(None);
-    }
-    let digits = text.strip_prefix('"').and_then(|t| t.strip_suffix('"')).unwrap_or(text);
-    let invalid = |_| {
-        let detail = "If-Match: is not a version; send the ETag of GET /v1/policies";
-        Problem::new(StatusCode::BAD_REQUEST, detail)
-    };
-    digits.parse().map(Some).map_err(invalid)
 }

@@ -25,7 +25,7 @@ export async function unlock() {
         "p",
         {},
         needsToken
-          ? "Changes need the admin token (admin_token_file in region.yaml). It is kept until this page is closed or reloaded."
+          ? "Changes need the admin token (admin_token_file in region.yaml); for customers and usage, the back office's is enough. It is kept until this page is closed or reloaded."
           : "This daemon has no admin token: whoever is on its machine may make changes.",
       ),
       needsToken && h("label", {}, "Admin token", h("input", { name: "token", type: "password", required: true, autocomplete: "off" })),
@@ -45,13 +45,12 @@ export function lock() {
   changed();
 }
 
-/** Returns why the daemon refuses this token, tested with a dry run of the current policies. */
+/** Returns why the daemon refuses this token, tested with a dry run. The back office's token passes too. */
 async function refused(token) {
   const before = model.token;
   try {
-    const now = await api("v1/policies");
     model.token = token;
-    const answer = await api("v1/policies?dry_run=1", { method: "PUT", body: now.text });
+    const answer = await api("v1/customers?dry_run=1", { method: "POST", body: '{"customers": []}' });
     return answer.ok ? undefined : reason(answer);
   } catch {
     return "the daemon gives no answer";

@@ -10,10 +10,14 @@ import { bucketView, leaveBucket } from "./bucket.js";
 import { eventsView } from "./events.js";
 import { changeView, fillEditor, lock, unlock } from "./change.js";
 import { historyView } from "./history.js";
+import { customersView } from "./customers.js";
+import { usageView } from "./usage.js";
 
 const VIEWS = [
   ["overview", "Overview"],
   ["buckets", "Buckets"],
+  ["customers", "Customers"],
+  ["usage", "Usage"],
   ["events", "Events"],
   ["history", "History"],
   ["change", "Change"],
@@ -54,6 +58,10 @@ function body() {
       return policyView(rest[0]);
     case "buckets":
       return bucketView(page, rest[0], rest[1]);
+    case "customers":
+      return customersView(rest[0]);
+    case "usage":
+      return usageView();
     case "events":
       return eventsView(page);
     case "history":

@@ -14,7 +14,7 @@ const EVENTS_MAX = 256;
 const OLD_MS = 5_000;
 
 export const model = {
-  state: undefined,
+  state: /** @type {any} */ (undefined),
   /** `connecting`, `live` or `lost`. */
   line: "connecting",
   /** When the last message came, by this machine's clock. */
@@ -25,7 +25,7 @@ export const model = {
   frames: [],
   step: 3_000,
   /** The admin token, for as long as this page is open; `""` where none is needed. */
-  token: undefined,
+  token: /** @type {string | undefined} */ (undefined),
 };
 
 const listeners = new Set();

@@ -211,7 +211,7 @@ fn message(out: &mut Vec<u8>, tag: u8, write: impl FnOnce(&mut Vec<u8>)) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::quota::amount::{Rate, Tokens};
+    use crate::quota::amount::{Rate, Scale, Tokens};
     use crate::quota::limit::{TokenBucket, Unit};
     use crate::quota::policy::Mode;
     use crate::quota::verdict::{ObservedBucket, Reason, ReportedLimit, ReportedQuota};
@@ -219,7 +219,7 @@ mod tests {
     use std::sync::Arc;
 
     fn reported_limit(policy: &Arc<str>, limit: Option<ReportedQuota>) -> ReportedLimit<'_> {
-        ReportedLimit { policy, mode: Mode::Split, limit, exempt: false, shadow: false }
+        ReportedLimit { policy, mode: Mode::Split, limit, exempt: false, shadow: false, scale: Scale::Micro }
     }
 
     fn limit(name: &str, descriptor: usize, fits: bool) -> LimitVerdict {

@@ -4,11 +4,11 @@ use super::response::permit_problem;
 use crate::limiter::Decide;
 use crate::limiter::calls::{Answer, Call, CallError, Operation};
 use crate::limiter::receipt::{ActualCosts, SettleError, Settlement};
-use crate::quota::amount::Tokens;
+use crate::quota::amount::QUOTA_MAX;
 use crate::quota::matching::{CHARGES_MAX, Descriptor, Request, RequestError, RequestPart, Subject};
 use http::StatusCode;
 
-use crate::server::problem::Problem;
+use crate::server::problem::{Problem, child, push_escaped};
 use serde::de::value::MapAccessDeserializer;
 use serde::de::{self, Deserialize, Deserializer, MapAccess, Visitor};
 use serde_path_to_error::{Path, Segment};
@@ -17,7 +17,7 @@ use std::fmt::{self, Write as _};
 use std::marker::PhantomData;
 
 /// The largest cost or refund of one request.
-const COST_MAX: i64 = 1 << 31;
+const COST_MAX: i64 = QUOTA_MAX;
 const ID_BYTES_MAX: usize = 255;
 
 /// Parses a JSON object. On failure, a second, slower pass locates the error.
@@ -116,10 +116,10 @@ impl DecisionBody<'_> {
     }
 
     /// The cost at the limits that name none. A report with named costs does not count as a request again.
-    fn cost(&self, operation: Operation) -> Result<Tokens, Problem> {
+    fn cost(&self, operation: Operation) -> Result<i64, Problem> {
         match &self.cost {
-            None if operation == Operation::Report && self.costs.is_some() => Ok(Tokens::ZERO),
-            None => Ok(Tokens::whole(1)),
+            None if operation == Operation::Report && self.costs.is_some() => Ok(0),
+            None => Ok(1),
             Some(Cost(..1)) if operation == Operation::Acquire => {
                 Err(Problem::at("#/cost", "is less than 1; say how many permits to take"))
             }
@@ -160,20 +160,16 @@ impl SettleBody<'_> {
 fn named_costs<'m>(
     Members(members): &'m Members<'_, Cost>,
     least: i64,
-) -> Result<Vec<(&'m str, Tokens)>, Problem> {
+) -> Result<Vec<(&'m str, i64)>, Problem> {
     if members.len() > CHARGES_MAX {
         return Err(Problem::at(
             "#/costs",
             format!("has {} names; at most {CHARGES_MAX} are possible", members.len()),
         ));
     }
-    let mut costs: Vec<(&str, Tokens)> = Vec::with_capacity(members.len());
+    let mut costs: Vec<(&str, i64)> = Vec::with_capacity(members.len());
     for (name, cost) in members {
-        let problem = |error: String| {
-            let mut pointer = String::from("#/costs/");
-            push_escaped(&mut pointer, name.as_str());
-            Problem::at(pointer, error)
-        };
+        let problem = |error: String| Problem::at(child("#/costs".into(), name.as_str()), error);
         if costs.iter().any(|(earlier, _)| *earlier == name.as_str()) {
             return Err(problem("is there twice; give every cost once".to_owned()));
         }
@@ -245,10 +241,10 @@ impl<'de, T: Deserialize<'de>> Deserialize<'de> for Object<T> {
 struct Cost(i64);
 
 impl Cost {
-    fn tokens(&self, least: i64) -> Result<Tokens, String> {
+    fn tokens(&self, least: i64) -> Result<i64, String> {
         let is_in_range = (least..=COST_MAX).contains(&self.0);
         is_in_range
-            .then(|| Tokens::whole(self.0))
+            .then_some(self.0)
             .ok_or_else(|| format!("is out of range; it may be from {least} to {COST_MAX}"))
     }
 }
@@ -351,16 +347,4 @@ fn pointer(path: &Path) -> String {
         }
     }
     out
-}
-
-fn push_escaped(pointer: &mut String, key: &str) {
-    for byte in key.bytes() {
-        match byte {
-            b'~' => pointer.push_str("~0"),
-            b'/' => pointer.push_str("~1"),
-            b'-' | b'.' | b'_' => pointer.push(char::from(byte)),
-            _ if byte.is_ascii_alphanumeric() => pointer.push(char::from(byte)),
-            _ => drop(write!(pointer, "%{byte:02X}")),
-        }
-    }
 }

@@ -149,6 +149,10 @@ impl Serialize for LimitsJson<'_> {
             /// `null` if the policy is unlimited.
             limit: Option<u64>,
             remaining: Option<u64>,
+            #[serde(skip_serializing_if = "Option::is_none")]
+            used: Option<i64>,
+            #[serde(skip_serializing_if = "Option::is_none")]
+            not_refunded: Option<u64>,
             reset_ms: i64,
             /// 0 if allowed; `null` if the cost can never fit.
             retry_after_ms: Option<i64>,
@@ -160,6 +164,8 @@ impl Serialize for LimitsJson<'_> {
             allowed: l.allowed,
             limit: (!l.unlimited).then_some(l.limit),
             remaining: (!l.unlimited).then_some(l.remaining),
+            used: l.used,
+            not_refunded: Some(l.not_refunded).filter(|tokens| *tokens > 0),
             reset_ms: l.reset.ceil_millis(),
             retry_after_ms: if l.allowed { Some(0) } else { l.retry_after.map(|t| t.ceil_millis()) },
             reason: l.reason.name(),

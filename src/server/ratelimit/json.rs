@@ -5,7 +5,7 @@
 use super::dialect::Dialect;
 use super::metadata;
 use crate::limiter::Decide;
-use crate::quota::amount::Tokens;
+
 use crate::quota::limit::{TokenBucket, Unit};
 use crate::quota::matching::{COST_MAX, Descriptor, Request, Subject};
 use crate::quota::verdict::Verdict;
@@ -68,8 +68,8 @@ impl TryFrom<Json> for Amount {
 }
 
 impl Amount {
-    fn cost(self) -> Tokens {
-        i64::try_from(self.0).map_or(COST_MAX, Tokens::whole).min(COST_MAX)
+    fn cost(self) -> i64 {
+        i64::try_from(self.0).unwrap_or(COST_MAX).min(COST_MAX)
     }
 
     fn saturated(self) -> u32 {
@@ -103,7 +103,7 @@ pub async fn decide<D: Decide>(
     let invalid = |why: String| Problem::new(StatusCode::BAD_REQUEST, why);
     let body: JsonRequest = serde_json::from_slice(body).map_err(|error| invalid(error.to_string()))?;
     let hits = body.hits_addend.unwrap_or(Amount(0));
-    let cost = hits.cost().max(Tokens::whole(1));
+    let cost = hits.cost().max(1);
     let entries: Vec<Vec<(&str, &str)>> = body.descriptors.iter().map(JsonDescriptor::entries).collect();
     let descriptors: Vec<_> = body.descriptors.iter().zip(&entries).map(|(d, e)| d.with(e, cost)).collect();
     let request = Request { domain: &body.domain, subject: Subject::Descriptors(&descriptors), cost };
@@ -121,7 +121,7 @@ impl JsonDescriptor {
         self.entries.iter().map(|entry| (&*entry.key, entry.value.as_deref().unwrap_or_default())).collect()
     }
 
-    fn with<'a>(&self, entries: &'a [(&'a str, &'a str)], request_cost: Tokens) -> Descriptor<'a> {
+    fn with<'a>(&self, entries: &'a [(&'a str, &'a str)], request_cost: i64) -> Descriptor<'a> {
         let own = self.hits_addend.map(Amount::cost);
         let cost = if self.is_negative_hits == Some(true) { Some(-own.unwrap_or(request_cost)) } else { own };
         let limit = self.limit.map(|limit| {

@@ -37,7 +37,7 @@ fn echo(descriptor: &Descriptor<'_>) -> Json {
             json!(format!("requests_per_unit:{} unit:{}", limit.amount, limit.per.name().to_uppercase())),
         )
     });
-    let cost = descriptor.cost.map(|cost| ("hitsAddend", json!(cost.floor())));
+    let cost = descriptor.cost.map(|cost| ("hitsAddend", json!(cost)));
     [("entries", entries.collect::<Json>())].into_iter().chain(limit).chain(cost).collect()
 }
 

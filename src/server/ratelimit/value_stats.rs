@@ -49,15 +49,31 @@ impl ValueStats {
     /// Like a policy's metrics, leaves out a request that only another limit denied.
     pub(super) fn count(&self, (domain, descriptors, hits_addend): Asked<'_>, verdict: &Verdict) {
         for limit in verdict.limits.iter().filter(|l| !l.unlimited && (verdict.allowed || !l.allowed)) {
-            let Some(rule) = limit.gateway.as_deref().filter(|rule| rule.has_value_stats()) else { continue };
+            let rule = limit.gateway.as_deref().filter(|rule| rule.has_value_stats());
+            if rule.is_none() && !limit.is_override {
+                continue;
+            }
             let Some(descriptor) = descriptors.get(limit.descriptor) else { continue };
-            let own_cost = descriptor.cost.map(|cost| u64::try_from(cost.floor()).unwrap_or(0));
+            let own_cost = descriptor.cost.map(|cost| u64::try_from(cost).unwrap_or(0));
             let cost_if = |applies| if applies { own_cost.unwrap_or(hits_addend.max(1).into()) } else { 0 };
             let [admitted, denied, shadowed] =
                 [limit.allowed, !limit.allowed, limit.reason == Reason::Shadow].map(cost_if);
-            let name = self.name(domain, rule, descriptor.entries);
-            self.add(name, || rule.full_key(domain), Hits { admitted, denied, shadowed });
+            let hits = Hits { admitted, denied, shadowed };
+            match rule {
+                Some(rule) => {
+                    self.add(self.name(domain, rule, descriptor.entries), || rule.full_key(domain), hits)
+                }
+                None => self.add(self.override_name(domain, descriptor.entries), || domain.to_owned(), hits),
+            }
         }
+    }
+
+    /// An override has no rule, so its name has all values.
+    fn override_name(&self, domain: &str, entries: &[(&str, &str)]) -> String {
+        entries.iter().fold(domain.to_owned(), |name, (key, value)| match value.is_empty() {
+            true => format!("{name}.{key}"),
+            false => format!("{name}.{key}_{}", self.redaction.display(key, value)),
+        })
     }
 
     fn name(&self, domain: &str, rule: &GatewayRule, entries: &[(&str, &str)]) -> String {

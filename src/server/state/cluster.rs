@@ -1,6 +1,7 @@
 //! The cluster-wide part of [`State`](super::State), and the reports that regions exchange to build it.
 
 use super::bucket::{LeaseState, LedgerState};
+use crate::quota::amount::{Scale, Tokens};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -310,6 +311,15 @@ pub struct PeerBucket {
     pub rate: i64,
     /// The capacity, in micro-tokens.
     pub cap: i64,
+}
+
+impl PeerBucket {
+    /// In micro-tokens, if it was read in this `scale`.
+    #[must_use]
+    pub fn shown(self, scale: Scale) -> Self {
+        let [level, cap] = [self.level, self.cap].map(|amount| scale.shown(Tokens(amount)).0);
+        Self { level, cap, ..self }
+    }
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! One bucket's account, and the dataset that it refers to.
 
-use crate::quota::amount::{Micros, Tokens};
+use crate::quota::amount::{Micros, Scale, Tokens};
 use crate::quota::bucket::{BucketId, DatasetOrigin, Initial, WindowStart};
 use crate::quota::calendar::Window;
 use crate::store::{ChargeWindow, TakeCharge};
@@ -67,11 +67,11 @@ pub(super) fn is_overdue(charge: &TakeCharge) -> bool {
 }
 
 /// The part of a share that replicas may spend without an account, in the one dataset that covers the window.
-pub(super) fn advance(share: Tokens, window: Window) -> Tokens {
+pub(super) fn advance(share: Tokens, &ChargeWindow { window, scale, .. }: &ChargeWindow) -> Tokens {
     if window.length() <= SHORT_WINDOW {
         return share;
     }
-    Tokens::whole(share.percent(ADVANCE_PERCENT).floor().max(1)).min(share)
+    scale.down(share.percent(ADVANCE_PERCENT)).max(scale.one()).min(share)
 }
 
 /// The tokens that a charge needs after it did not fit. The store has taken an unconditional one anyway.
@@ -90,12 +90,15 @@ pub struct OpenRequest {
     pub share: Tokens,
     /// What the store has spent, plus the cost of a request that waits.
     pub needed: Tokens,
+    /// It travels beside the request, because replicas of 0.2.0 send none.
+    #[serde(skip)]
+    pub scale: Scale,
 }
 
 impl OpenRequest {
     pub(super) fn new(charge: &TakeCharge, window: &ChargeWindow, needed: Tokens) -> Self {
-        let ChargeWindow { window, split_since_start, .. } = *window;
-        Self { bucket: charge.bucket, window, split_since_start, share: charge.shape.cap, needed }
+        let ChargeWindow { window, split_since_start, scale, .. } = *window;
+        Self { bucket: charge.bucket, window, split_since_start, share: charge.shape.cap, needed, scale }
     }
 }
 

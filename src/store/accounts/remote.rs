@@ -102,7 +102,7 @@ impl RemoteAccounts {
     /// `None` if the bucket has no advance, and its account is unknown.
     fn capacity(&self, charge: &TakeCharge, window: &ChargeWindow, dataset: &Dataset) -> Option<Capacity> {
         let share = charge.shape.cap;
-        let advance = dataset.covers(charge.initial).then(|| advance(share, window.window));
+        let advance = dataset.covers(charge.initial).then(|| advance(share, window));
         let cached = lock(&self.cached).get(&charge.bucket).and_then(|cached| cached.opened);
         let applies = |(opened, until): &(Opened, Micros)| {
             opened.dataset_id == dataset.id
@@ -198,7 +198,7 @@ where
             return (left, true);
         }
         // Ask early, so that later requests need not wait and a restart of the member goes unnoticed.
-        if open < most && open - spent < advance(charge.shape.cap, window.window).percent(50) {
+        if open < most && open - spent < advance(charge.shape.cap, window).percent(50) {
             let now = clock::now();
             let is_due = self.accounts.update(charge.bucket, dataset, |cached| {
                 let is_due = cached.requested_at.is_none_or(|at| now >= at + EARLY_REQUEST_GAP);

@@ -161,6 +161,7 @@ impl Attempt {
 
     /// The store applies unconditional charges whatever it answers, so a retry only checks for their debt.
     fn skip_unconditional(&mut self) {
+        self.take.usage.iter_mut().filter(|usage| usage.is_unconditional).for_each(|usage| usage.cost = 0);
         for charge in &mut self.take.charges {
             let (cost, debt_max) = match charge {
                 Charge::Bucket(charge) => (&mut charge.cost, &mut charge.debt.debt_max),
@@ -243,8 +244,12 @@ impl<'a, B: AccountBook> OpenedTake<'a, B> {
             let Some(ChargeOutcome::Bucket(outcome)) = taken.outcomes.get_mut(window.charge) else {
                 continue;
             };
+            let (stored, excess) = (outcome.stored_level(), outcome.level - outcome.stored_level());
+            outcome.level = stored;
             let (left, fits_now) = self.accounts.record_answer((charge, window), *opening, dataset, outcome);
-            (outcome.level, outcome.cap) = (left, charge.shape.cap);
+            // What was lost with a dataset takes no refund.
+            (outcome.level, outcome.cap) =
+                (left + excess, if excess.is_positive() { left } else { charge.shape.cap });
             if fits_now && (charge.enforce != taken.allowed) {
                 retry.push(window.charge);
             }

@@ -152,7 +152,7 @@ impl Accounts {
     ) {
         let (share, wanted) = (charge.shape.cap + account.credit, account.lost + spent);
         if wanted > account.opened && wanted <= share {
-            let ahead = Tokens::whole(share.mul_div(OPEN_AHEAD_PERCENT, 100).floor());
+            let ahead = window.scale.down(share.percent(OPEN_AHEAD_PERCENT));
             let ahead = ahead.max(self.advance(charge, window));
             self.set_opened(&charge.bucket, account, (wanted + ahead).min(share));
         }
@@ -168,7 +168,7 @@ impl Accounts {
     }
 
     fn advance(&self, charge: &TakeCharge, window: &ChargeWindow) -> Tokens {
-        if self.has_advances() { advance(charge.shape.cap, window.window) } else { Tokens::ZERO }
+        if self.has_advances() { advance(charge.shape.cap, window) } else { Tokens::ZERO }
     }
 
     /// An account that starts from the store's answer. If an earlier account may be missing, replicas may

@@ -6,6 +6,7 @@ use super::deployment::Deployment;
 use super::lane::Lane;
 use super::owner::{OwnerWatch, Sighting};
 use super::shards::Shards;
+use super::split::by_shard;
 use super::state::{ConnectionCell, RedisState, Sharing};
 use super::timeouts::QUEUE_WAIT_MAX;
 use super::wire::{DatasetMark, KeyPrefix};
@@ -15,10 +16,11 @@ use crate::quota::bucket::{BucketId, DatasetOrigin, Liveness};
 use crate::quota::matching::CHARGES_MAX;
 use crate::store::accounts::{self, AccountedStore, Accounts, Dataset};
 use crate::store::{
-    Claimant, Install, Prepare, Prepared, Session, SessionState, Store, StoreError, StoreHealth, Take, Taken,
+    Claimant, Install, Prepare, Prepared, Session, SessionState, Store, StoreError, StoreHealth, StoredCount,
+    Take, Taken, Unreported,
 };
 use crate::telemetry::metrics::StoreMetrics;
-use futures::future::join_all;
+use futures::future::{join_all, try_join_all};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -223,6 +225,27 @@ impl RedisStore {
     pub async fn read_note(&self) -> Result<Vec<u8>, StoreError> {
         self.shards.state.sharing.must_read_note.store(false, Ordering::SeqCst);
         note::read(&self.shards).await
+    }
+
+    /// See [`RegionStore::unreported`](crate::store::RegionStore::unreported), also for errors.
+    pub async fn unreported(&self, max: usize) -> Result<Unreported, StoreError> {
+        let lanes = &self.shards.lanes;
+        let each = try_join_all(lanes.iter().map(|lane| lane.unreported(max.div_ceil(lanes.len())))).await?;
+        let backlog = each.iter().map(|shard| shard.backlog).max().unwrap_or_default();
+        Ok(Unreported { counts: each.into_iter().flat_map(|shard| shard.counts).collect(), backlog })
+    }
+
+    /// See [`RegionStore::mark_reported`](crate::store::RegionStore::mark_reported), also for errors.
+    pub async fn mark_reported(&self, counts: Vec<StoredCount>, ago: Micros) -> Result<(), StoreError> {
+        let lanes = match &*self.shards.lanes {
+            [lane] => return lane.mark_reported(&counts, ago).await,
+            lanes => lanes,
+        };
+        let each =
+            by_shard(counts, |count| &count.bucket).into_iter().map(|(shard, (_, counts))| async move {
+                lanes.get(shard).ok_or(StoreError::Unavailable)?.mark_reported(&counts, ago).await
+            });
+        try_join_all(each).await.map(drop)
     }
 
     /// Uses these accounts, which carry quotas over a loss of Redis' data.

@@ -10,7 +10,7 @@ use super::wire::{self, DatasetMark};
 use super::writes::MetaWrite;
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::{BucketId, Liveness};
-use crate::store::{Install, Prepare, Prepared, Session, StoreError, Take, Taken};
+use crate::store::{Install, Prepare, Prepared, Session, StoreError, StoredCount, Take, Taken, Unreported};
 use crate::telemetry::metrics::StoreCall;
 use fred::types::scripts::Script;
 use std::sync::Arc;
@@ -149,6 +149,31 @@ impl Lane {
         let decode = |answer| wire::decode_contains(answer, buckets.len());
         let answer = self.call(&SCRIPTS.contains, &live, StoreCall::Known, call, decode);
         timeout(self.shard.timeout, answer).await.map_err(|_| StoreError::Unknown)?
+    }
+
+    pub(super) async fn unreported(&self, max: usize) -> Result<Unreported, StoreError> {
+        let live = self.live()?;
+        let (keys, script) = (&live.attached.keys, &SCRIPTS.report);
+        let call = keys.list_usage(self.time_range()?, max);
+        let (backlog, buckets) =
+            self.call(script, &live, StoreCall::Usage, call, wire::usage::decode_list).await?;
+        let mut counts = Vec::with_capacity(buckets.len());
+        for buckets in buckets.chunks(BUCKETS_PER_CALL) {
+            let call = keys.read_usage(self.time_range()?, buckets);
+            let decode = |answer| wire::usage::decode_read(answer, buckets);
+            counts.extend(self.call(script, &live, StoreCall::Usage, call, decode).await?);
+        }
+        Ok(Unreported { counts, backlog })
+    }
+
+    pub(super) async fn mark_reported(&self, counts: &[StoredCount], ago: Micros) -> Result<(), StoreError> {
+        let (live, read_at) = (self.live()?, crate::clock::now() - ago);
+        for counts in counts.chunks(BUCKETS_PER_CALL) {
+            let call =
+                live.attached.keys.confirm_usage(self.time_range()?, counts, crate::clock::now() - read_at);
+            self.call(&SCRIPTS.report, &live, StoreCall::Usage, call, wire::AnswerReader::open).await?;
+        }
+        Ok(())
     }
 
     /// Also returns the time of the first call, on this shard's clock.

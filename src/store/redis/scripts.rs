@@ -17,6 +17,7 @@ pub(super) struct Scripts {
     pub(super) take: Script,
     pub(super) take_counts: Script,
     pub(super) contains: Script,
+    pub(super) report: Script,
     pub(super) prepare: Script,
     pub(super) install: Script,
     pub(super) renew: Script,
@@ -48,6 +49,7 @@ impl Scripts {
         let take_counts = [
             include_str!("scripts/debt.lua"),
             include_str!("scripts/receipts.lua"),
+            include_str!("scripts/usage.lua"),
             include_str!("scripts/take_counts.lua"),
         ];
         let leases = include_str!("scripts/leases.lua");
@@ -59,6 +61,7 @@ impl Scripts {
             take: on_buckets(&take.join("\n")),
             take_counts: on_counts(&take_counts.join("\n")),
             contains: on_buckets(include_str!("scripts/contains.lua")),
+            report: on_buckets(include_str!("scripts/report.lua")),
             prepare: on_buckets(&with_meta(&with_leases(include_str!("scripts/prepare.lua")))),
             install: on_buckets(&with_leases(include_str!("scripts/install.lua"))),
             renew: on_buckets(&with_meta(include_str!("scripts/renew.lua"))),

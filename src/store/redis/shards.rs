@@ -8,6 +8,7 @@
 //! - A rollback runs under the session of the original charge, or not at all.
 //! - An unanswered call may have taken tokens. They are not rolled back.
 //! - The request's own refunds and releases run last, when no shard can deny any more.
+//! - Its usage is counted after that.
 //! - A request with a [receipt](receipts) leaves one on each shard, so that its retry completes it.
 
 mod receipts;
@@ -22,7 +23,7 @@ use super::wire::TakeBatch;
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::{BucketId, DatasetOrigin, Liveness};
 use crate::store::{
-    Charge, ChargeOutcome, Install, Keep, Prepare, Prepared, Session, StoreError, Take, Taken,
+    Charge, ChargeOutcome, Install, Keep, Prepare, Prepared, Session, StoreError, Take, Taken, UsageCharge,
 };
 use futures::future::{join_all, try_join_all};
 use std::collections::BTreeMap;
@@ -87,18 +88,51 @@ impl Shards {
     }
 
     async fn take_parts(&self, take: Take, until: Instant) -> Result<Taken, StoreError> {
-        let parts = split_by_shard(&take, |_| true);
+        let mut taken = self.take_charges(&take, until).await?;
+        if !take.usage.is_empty() {
+            taken.used =
+                self.count_usage(&take, taken.allowed, until).await.map_err(|_| StoreError::Unknown)?.into();
+        }
+        Ok(taken)
+    }
+
+    /// Counts the usage of a decided request. Returns the totals.
+    async fn count_usage(
+        &self,
+        take: &Take,
+        is_allowed: bool,
+        until: Instant,
+    ) -> Result<Vec<i64>, StoreError> {
+        let counts = |usage: &UsageCharge| {
+            if is_allowed || usage.is_unconditional { usage.clone() } else { usage.as_reading() }
+        };
+        let parts = by_shard(take.usage.iter().map(counts).collect(), |usage| &usage.bucket);
+        let counted = parts.into_iter().map(|(shard, (indexes, usage))| async move {
+            let part = Take { usage: usage.into(), edition: take.edition, ..Take::default() };
+            let part = if is_allowed { receipts::marked(part, take) } else { part };
+            Ok::<_, StoreError>((indexes, self.take_on(shard, part, until).await?.used))
+        });
+        let mut merged = vec![0; take.usage.len()];
+        for (indexes, used) in try_join_all(counted).await? {
+            scatter(&mut merged, &indexes, &used);
+        }
+        Ok(merged)
+    }
+
+    async fn take_charges(&self, take: &Take, until: Instant) -> Result<Taken, StoreError> {
+        let parts = split_by_shard(take, |_| true);
         let outcomes = take.outcomes(std::iter::empty(), &[]);
-        let mut merged = Taken { allowed: true, now: self.now(), outcomes, receipt: None };
+        let mut merged =
+            Taken { allowed: true, now: self.now(), outcomes, receipt: None, used: Default::default() };
         let may_deny = take.receipt.is_none() || take.charges.iter().any(Charge::is_enforced);
         let defers_refunds = parts.len() > 1 && may_deny && take.charges.iter().any(frees);
         let mut done: Vec<ShardTake<'_>> = Vec::new();
         for (at, part) in parts.iter().enumerate() {
-            let mut sent = part.select(&take);
+            let mut sent = part.select(take);
             if defers_refunds {
                 sent.charges.iter_mut().filter(|charge| frees(charge)).for_each(make_probe);
             }
-            let sent = receipts::marked(sent, &take);
+            let sent = receipts::marked(sent, take);
             let attempt = async {
                 // Read before the take, so that a rollback cannot run under a later session.
                 let live =
@@ -114,7 +148,7 @@ impl Shards {
                     merged.allowed = false;
                     part.merge_into(&taken, &mut merged);
                     let rest = parts.get(at + 1..).unwrap_or_default();
-                    self.dry_run(&take, rest, until, &mut merged).await;
+                    self.dry_run(take, rest, until, &mut merged).await;
                     self.roll_back(done, &mut merged).await;
                     return Ok(merged);
                 }
@@ -130,7 +164,7 @@ impl Shards {
             }
         }
         if defers_refunds {
-            self.apply_refunds(&take, until, &mut merged).await;
+            self.apply_refunds(take, until, &mut merged).await;
         }
         Ok(merged)
     }

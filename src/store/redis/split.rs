@@ -24,14 +24,14 @@ pub(super) fn split_by_shard(take: &Take, wanted: impl Fn(&Charge) -> bool) -> V
 }
 
 impl ShardCharges {
-    /// Builds this shard's part of `take`, without a receipt.
+    /// Builds this shard's part of `take`, without a receipt or usage.
     pub(super) fn select(&self, take: &Take) -> Take {
         let charges = self.indexes.iter().filter_map(|index| take.charges.get(*index).copied());
         Take {
             charges: charges.collect(),
             accounts: take.accounts.clone(),
             edition: take.edition,
-            receipt: None,
+            ..Take::default()
         }
     }
 
@@ -104,7 +104,12 @@ pub(super) fn undo(take: &Take, taken: &Taken) -> Take {
             Charge::Count(CountCharge { cost, action, enforce: false, debt_max: None, ..*charge })
         }
     });
-    Take { charges: charges.collect(), accounts: take.accounts.clone(), edition: take.edition, receipt: None }
+    Take {
+        charges: charges.collect(),
+        accounts: take.accounts.clone(),
+        edition: take.edition,
+        ..Take::default()
+    }
 }
 
 /// Adds a charge that never fits, so that the shard evaluates the request and denies it.

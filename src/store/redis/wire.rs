@@ -5,6 +5,7 @@ mod batch;
 mod calls;
 mod encoding;
 mod replicas;
+pub(super) mod usage;
 
 pub(super) use answers::{
     AttachAnswer, CONTINUED, HELD, HeartbeatAnswer, KEPT, LOST, decode_attach, decode_contains,

@@ -15,7 +15,7 @@ use std::time::Duration;
 /// The metrics that the store records. Clones share their values.
 #[derive(Clone, Debug)]
 pub struct StoreMetrics {
-    calls: [Histogram; 5],
+    calls: [Histogram; 6],
     /// Worker threads whose circuit breaker is open, so that they bypass the store.
     pub breakers: Gauge,
     /// How often a circuit breaker has opened.
@@ -39,7 +39,7 @@ pub struct StoreMetrics {
 impl StoreMetrics {
     pub(super) fn register(r: &mut Registry) -> Self {
         let calls = add_seconds(r, STORE_CALL, family::<OperationLabel>(Histogram::latencies));
-        let operations = ["take", "known", "prepare", "install", "beat"];
+        let operations = ["take", "known", "prepare", "install", "beat", "usage"];
         Self {
             calls: operations.map(|operation| calls.get_or_create_owned(&OperationLabel { operation })),
             breakers: add(r, STORE_BREAKERS, Gauge::default()),

@@ -130,6 +130,8 @@ pub enum StoreCall {
     Install,
     /// The session's heartbeat.
     Heartbeat,
+    /// The lease loop reads or confirms counts of usage.
+    Usage,
 }
 
 // Label values. Their order matters, because arrays of counters use the same indexes.

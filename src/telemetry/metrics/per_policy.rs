@@ -138,7 +138,7 @@ impl Series {
 fn is_possible(result: &str, reason: Reason) -> bool {
     match reason {
         Reason::Ok | Reason::Shadow => result == ALLOWED,
-        Reason::OverLimit | Reason::NoLease | Reason::TooManyBuckets => result == DENIED,
+        Reason::OverLimit | Reason::NoLease | Reason::TooManyBuckets | Reason::Suspended => result == DENIED,
         Reason::StoreUnavailable => true,
     }
 }

@@ -95,6 +95,14 @@ pub struct Metrics {
     pub policies_version: Gauge,
     new_buckets_refused: Counter,
     unknown_costs: Counter,
+    /// Entries in the table of customers.
+    pub customers: Gauge,
+    /// Rows in the table of usage.
+    pub usage_rows: Gauge,
+    /// Counts and rows of usage that the pool has refused or dropped early.
+    pub usage_dropped: Counter,
+    /// For how many seconds usage has waited for room in a report.
+    pub usage_backlog: Gauge,
     /// Requests that were answered from the receipt of an earlier one.
     pub retries_repeated: Counter,
     /// Requests that were charged without the receipt that they asked for.
@@ -207,6 +215,10 @@ impl Metrics {
             policies_version: add(r, POLICIES_VERSION, Gauge::default()),
             new_buckets_refused: add(r, NEW_BUCKETS_REFUSED, Counter::default()),
             unknown_costs: add(r, UNKNOWN_COSTS, Counter::default()),
+            customers: add(r, CUSTOMERS, Gauge::default()),
+            usage_rows: add(r, USAGE_ROWS, Gauge::default()),
+            usage_dropped: add(r, USAGE_DROPPED, Counter::default()),
+            usage_backlog: add_seconds(r, USAGE_BACKLOG, Gauge::default()),
             retries_repeated: add(r, RETRIES_REPEATED, Counter::default()),
             receipts_not_kept: add(r, RECEIPTS_NOT_KEPT, Counter::default()),
             denials_from_memory: add(r, DENIALS_FROM_MEMORY, Counter::default()),

@@ -40,6 +40,10 @@ table! {
     UNAUTHENTICATED: "quorate_unauthenticated", "Requests of callers without a token that may ask, by protocol";
     NEW_BUCKETS_REFUSED: "quorate_new_buckets_refused", "Buckets that were not made because a caller brought too many, or the store holds too many keys";
     UNKNOWN_COSTS: "quorate_unknown_costs", "Named costs that no matching policy charges";
+    CUSTOMERS: "quorate_customers", "Entries in the table of customers";
+    USAGE_ROWS: "quorate_usage_rows", "Rows in the table of usage: one for each bucket and window";
+    USAGE_DROPPED: "quorate_usage_dropped", "Counts of usage that were refused, and rows that were dropped early";
+    USAGE_BACKLOG: "quorate_usage_backlog", "How long the oldest count of usage has waited for room in a report";
     RETRIES_REPEATED: "quorate_retries_repeated", "Requests with a known id, which were answered without a charge";
     RECEIPTS_NOT_KEPT: "quorate_receipts_not_kept", "Requests that passed without a receipt, because the memory for receipts was full or the store failed";
     DENIALS_FROM_MEMORY: "quorate_denials_from_memory", "Requests that were denied without asking the store: it had just denied, and the bucket cannot have refilled";

@@ -66,6 +66,11 @@ fn decisions_are_counted_by_reason() {
         calendar: None,
         gateway: None,
         cost: None,
+        plans: None,
+        keeps_usage: None,
+        scale: Default::default(),
+        takes_overrides: false,
+        counted_as: None,
     };
     let metrics = Metrics::new("r");
     let counters = metrics.policy("p", "split");

@@ -10,7 +10,16 @@ async fn works_with_a_keyboard_a_screen_reader_and_a_small_screen() {
     let browser = &fixture.browser;
     browser.open(&fixture.console(0)).await;
     browser.shows("table", "tenant=42", SOON).await;
-    for hash in ["#/", "#/policies/requests", "#/buckets", "#/events", "#/history", "#/change"] {
+    for hash in [
+        "#/",
+        "#/policies/requests",
+        "#/buckets",
+        "#/customers",
+        "#/usage",
+        "#/events",
+        "#/history",
+        "#/change",
+    ] {
         fixture.go(hash).await;
         browser.shows("h1", "", SOON).await;
         let heard = browser.accessibility().await;

@@ -236,6 +236,12 @@ impl Daemon {
         self.process.as_ref().map(Process::memory).unwrap_or_default()
     }
 
+    /// The most memory that it has had in use.
+    #[allow(dead_code, reason = "for the benches")]
+    pub fn peak_memory(&self) -> u64 {
+        self.process.as_ref().map(Process::peak_memory).unwrap_or_default()
+    }
+
     /// What it has logged.
     pub fn log(&self) -> String {
         self.process.as_ref().map(Process::log).unwrap_or_default()

@@ -9,6 +9,7 @@ pub mod clock;
 pub mod cluster;
 pub mod daemon;
 pub mod envoy;
+pub mod guide;
 pub mod load;
 pub mod meter;
 pub mod otlp;

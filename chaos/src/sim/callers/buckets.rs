@@ -136,7 +136,7 @@ pub async fn spend_everywhere(world: Arc<World>) {
 
 pub fn spend_all(world: &Arc<World>, region: usize) {
     for index in 0..world.targets.len() {
-        let all = spendable(&world.regions[region], &world.targets[index]);
+        let all = Tokens::whole(spendable(&world.regions[region], &world.targets[index]).floor());
         if all.is_positive() {
             send_request(world, region, index, all);
         }

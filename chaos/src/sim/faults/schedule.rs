@@ -36,6 +36,7 @@ fn inject_one(world: &Arc<World>) {
     let longest = Micros::seconds(world.rng.pick(&[2, 25, 25, 80]));
     let duration = world.rng.time(Micros::millis(200), longest);
     match world.rng.int(0, 27) {
+        12..=14 | 17 | 19 | 25 | 26 if world.keeps_data => {}
         0 => partition(world, &[a], false, duration),
         1 => partition(world, &[a], true, duration),
         2 => {

@@ -52,6 +52,11 @@ pub fn base_policy(name: &str, limit: Limit, mode: Mode) -> Policy {
         calendar: None,
         gateway: None,
         cost: None,
+        plans: None,
+        keeps_usage: None,
+        scale: Default::default(),
+        takes_overrides: false,
+        counted_as: None,
     }
 }
 

@@ -36,8 +36,9 @@ pub fn changed(
     policies: &[Policy],
     regions: &[RegionName],
 ) -> Vec<Policy> {
-    // Quotas and permits change through their own `Churn`.
-    let is_token_bucket = |policy: &&Policy| policy.period().is_none() && policy.permits().is_none();
+    // Quotas and permits change through their own `Churn`, and limits with plans through their customers.
+    let is_token_bucket =
+        |policy: &&Policy| policy.period().is_none() && policy.permits().is_none() && policy.plans.is_none();
     let others: Vec<Policy> = policies.iter().filter(|policy| !is_token_bucket(policy)).cloned().collect();
     let mut policies: Vec<Policy> = policies.iter().filter(is_token_bucket).cloned().collect();
     if !others.is_empty() {

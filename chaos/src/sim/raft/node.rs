@@ -74,8 +74,8 @@ pub struct Node {
     vote: Option<usize>,
     /// The policy version that the region has acknowledged.
     pub acknowledged: u64,
-    /// A new node takes no part in elections until its log has this index. Earlier voters mean the node that it
-    /// replaces, which a real cluster tells apart by its id.
+    /// A new node takes no part in elections until its log has this index. Earlier voters mean the node that
+    /// it replaces, which a real cluster tells apart by its id.
     votes_from: u64,
     snapshot: Arc<Snapshot>,
     // Persisted up to `durable`.

@@ -9,7 +9,8 @@ use quorate::quota::amount::{Micros, Tokens};
 use quorate::quota::bucket::{BucketId, DatasetOrigin, Liveness};
 use quorate::store::accounts::{self, AccountedStore, Accounts};
 use quorate::store::{
-    Charge, Install, Prepare, Prepared, RegionStore, Session, SessionState, Store, StoreError, Take, Taken,
+    Charge, Install, Prepare, Prepared, RegionStore, Session, SessionState, Store, StoreError, StoredCount,
+    Take, Taken, Unreported,
 };
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -99,6 +100,7 @@ impl AccountedStore for SimStore {
         let (server, on_spent) = (self.route.server(), Arc::clone(&self.route.server().on_spent));
         let attached = self.attached().filter(|_| !self.must_read_note.load(Ordering::Relaxed));
         let is_replica = attached.is_some_and(|session| session.nonce == FOLLOWS);
+        let route = Arc::clone(&self.route);
         let work = move |state: &mut StoreState, session, now| {
             if is_replica && !state.admits(take.edition, now) {
                 return Err(StoreError::Unavailable);
@@ -106,6 +108,7 @@ impl AccountedStore for SimStore {
             let taken = state.take(&take, session, now);
             let spent = Spent::of(&take.charges, &taken, session.dataset_id);
             spent.iter().for_each(|spent| on_spent(server.time.now(), spent));
+            route.report_take(&take, &spent);
             state.replica_spends += u64::from(is_replica && taken.allowed);
             Ok(taken)
         };
@@ -223,6 +226,19 @@ impl RegionStore for SimStore {
     async fn read_note(&self) -> Result<Vec<u8>, StoreError> {
         self.must_read_note.store(false, Ordering::Relaxed);
         self.call(self.attached(), |state: &mut StoreState, _: Session, _| state.data.note.clone()).await
+    }
+
+    async fn unreported(&self, max: usize) -> Result<Unreported, StoreError> {
+        self.call(self.attached(), move |state: &mut StoreState, _: Session, now| {
+            state.data.usage.unreported(max, now)
+        })
+        .await
+    }
+
+    async fn mark_reported(&self, counts: Vec<StoredCount>, ago: Micros) -> Result<(), StoreError> {
+        let work =
+            move |state: &mut StoreState, _: Session, now| state.data.usage.mark_reported(&counts, now - ago);
+        self.call(self.attached(), work).await
     }
 
     fn now(&self) -> Micros {

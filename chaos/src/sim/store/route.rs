@@ -1,8 +1,9 @@
 //! A machine's way to its region's store.
 
 use super::server::StoreServer;
-use super::spent::Fill;
+use super::spent::{Fill, Spent};
 use crate::sim::lock::lock;
+use quorate::store::Take;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
@@ -38,6 +39,10 @@ impl Route {
         if let Some((fill, on_fill)) = fill.zip(self.primary.on_fill.get()) {
             on_fill(&fill);
         }
+    }
+
+    pub fn report_take(&self, take: &Take, spent: &[Spent]) {
+        self.primary.on_take.get().inspect(|on_take| on_take(take, spent));
     }
 
     pub fn is_cut(&self) -> bool {

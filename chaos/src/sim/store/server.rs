@@ -14,6 +14,7 @@ use quorate::quota::bucket::{
 };
 use quorate::quota::lease_times::LEASE_MAX;
 use quorate::quota::policy::RegionName;
+use quorate::store::Take;
 use quorate::store::link::{FAILOVER_GRACE, Mailbox};
 use quorate::store::{Owner, Session, StoreError};
 use std::collections::BTreeMap;
@@ -31,6 +32,9 @@ pub type OnSpent = Arc<dyn Fn(Micros, &Spent) + Send + Sync>;
 /// Called before every fill after a correction, and again if it is refused.
 pub type OnFill = Box<dyn Fn(&Fill) + Send + Sync>;
 
+/// Called for every call that has run, with what it has spent.
+pub type OnTake = Box<dyn Fn(&Take, &[Spent]) + Send + Sync>;
+
 /// A region's store, which outlives its daemons.
 pub struct StoreServer {
     pub(super) time: TrueTime,
@@ -43,6 +47,7 @@ pub struct StoreServer {
     pub disk: AccountsDisk,
     pub(super) on_spent: OnSpent,
     pub on_fill: OnceLock<OnFill>,
+    pub on_take: OnceLock<OnTake>,
 }
 
 impl std::fmt::Debug for StoreServer {
@@ -81,6 +86,7 @@ impl StoreServer {
             disk,
             on_spent,
             on_fill: OnceLock::new(),
+            on_take: OnceLock::new(),
         })
     }
 

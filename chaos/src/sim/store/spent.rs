@@ -21,17 +21,19 @@ pub struct Spent {
 impl Spent {
     /// The charges that took effect, according to the store's answer.
     pub fn of(charges: &[Charge], taken: &Taken, data: u64) -> Vec<Self> {
-        let spent = charges.iter().zip(&taken.outcomes).filter_map(|(charge, seen)| {
-            let (charge, seen) = (charge.as_bucket()?, seen.as_bucket()?);
-            let cost = match charge.debt.debt_max {
-                // Debt beyond `up_to` is written off.
-                Some(up_to) => charge.cost - (-up_to - seen.level).or_zero().min(charge.cost.or_zero()),
-                None if taken.allowed && seen.fits => charge.cost,
-                None => return None,
-            };
-            let (written_off, reported) = (charge.cost - cost, charge.debt.debt_max.is_some());
-            Some(Self { bucket: charge.bucket, cost, written_off, reported, data })
-        });
+        let spent = charges.iter().zip(&taken.outcomes).filter(|_| !taken.is_skipped()).filter_map(
+            |(charge, seen)| {
+                let (charge, seen) = (charge.as_bucket()?, seen.as_bucket()?);
+                let cost = match charge.debt.debt_max {
+                    // Debt beyond `up_to` is written off.
+                    Some(up_to) => charge.cost - (-up_to - seen.level).or_zero().min(charge.cost.or_zero()),
+                    None if taken.allowed && seen.fits => charge.cost,
+                    None => return None,
+                };
+                let (written_off, reported) = (charge.cost - cost, charge.debt.debt_max.is_some());
+                Some(Self { bucket: charge.bucket, cost, written_off, reported, data })
+            },
+        );
         spent.collect()
     }
 }

@@ -11,9 +11,11 @@ use quorate::quota::counted::leased;
 use quorate::quota::counted::{self, Allowance, CountKind, CountState, LeasedPermits};
 use quorate::store::link::{Bytes, Mailbox, ReplicaGate};
 use quorate::store::{
-    ChargedBucket, ChargedCount, Install, Prepare, Prepared, Session, Take, Taken, TakenCharge,
+    ChargedBucket, ChargedCount, Install, Prepare, Prepared, Receipts, Session, Take, Taken, TakenCharge,
+    UsageCounts,
 };
 use std::collections::{BTreeMap, VecDeque};
+use std::convert::Infallible;
 
 /// The nonce of a replica's session, which lasts as long as the data.
 pub const FOLLOWS: u64 = 0;
@@ -50,6 +52,8 @@ pub struct StoreState {
 pub struct StoredData {
     pub buckets: BTreeMap<BucketId, Bucket>,
     pub counts: BTreeMap<BucketId, CountState>,
+    pub receipts: Receipts,
+    pub usage: UsageCounts,
     pub note: Vec<u8>,
     /// `None` until a daemon attaches.
     pub dataset_origin: Option<DatasetOrigin>,
@@ -104,6 +108,15 @@ impl StoreState {
     }
 
     pub fn take(&mut self, take: &Take, session: Session, now: Micros) -> Taken {
+        let mut receipts = std::mem::take(&mut self.data.receipts);
+        let Ok(mut taken) =
+            receipts.once(take, now, |take| Ok::<_, Infallible>(self.charge(take, session, now)));
+        self.data.receipts = receipts;
+        self.data.usage.add(take, &mut taken);
+        taken
+    }
+
+    fn charge(&mut self, take: &Take, session: Session, now: Micros) -> Taken {
         let (charged, charges) = take.indexed();
         let when = Moment::at(now);
         let (charged_counts, claims) = take.indexed_counts();
@@ -144,7 +157,13 @@ impl StoreState {
             let bucket = &buckets[charge.bucket];
             TakenCharge { fits, level: bucket.level(), rate: bucket.rate(), cap: bucket.cap() }
         });
-        let taken = Taken { allowed, now, outcomes: take.outcomes(seen, &counted), receipt: None };
+        let taken = Taken {
+            allowed,
+            now,
+            outcomes: take.outcomes(seen, &counted),
+            receipt: None,
+            used: Default::default(),
+        };
         write_off(&mut buckets, &charges);
         for (((id, ..), bucket), before) in charged.into_iter().zip(buckets).zip(before) {
             if bucket.level() > before.level() {

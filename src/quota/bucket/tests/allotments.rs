@@ -3,7 +3,7 @@
 use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::bucket::{
     Bucket, BucketCharge, DatasetOrigin, DebtRule, Initial, Lease, LeaseEnd, Moment, ReserveShape,
-    StoreWindow, take,
+    StoreWindow, take, write_off,
 };
 use crate::quota::calendar::Window;
 
@@ -81,6 +81,8 @@ fn refunds_restore_at_most_the_spent_tokens() {
     assert!(take(&mut all, &[cost(-55)]).0);
     assert_eq!(all[0].level(), Tokens::whole(65));
     assert!(take(&mut all, &[cost(-55)]).0);
+    assert_eq!(all[0].level(), Tokens::whole(120), "the store reports the excess");
+    write_off(&mut all, &[cost(-55)]);
     assert_eq!(all[0].level(), Tokens::whole(70), "capped at reserve plus allotment");
 }
 

@@ -65,7 +65,7 @@ impl Region {
 
     async fn spend_since(&self, tenant: u8, share: i64, cost: i64, start: WindowStart) -> (bool, i64) {
         let taken = self.store.take(request(tenant, share, cost, start)).await.unwrap();
-        (taken.allowed, taken.outcomes[0].level().floor())
+        (taken.allowed, taken.outcomes[0].as_bucket().unwrap().stored_level().floor())
     }
 
     /// Spends in a window that began half a day ago.
@@ -78,7 +78,7 @@ impl Region {
         let lacks = level - self.spend(tenant, share, 0).await.1;
         let mut take = request(tenant, share, -lacks, WindowStart::At(clock::now() - DAY.mul_div(1, 2)));
         take.accounts.corrected_to = Some(Tokens::whole(level));
-        self.store.take(take).await.unwrap().outcomes[0].level().floor()
+        self.store.take(take).await.unwrap().outcomes[0].as_bucket().unwrap().stored_level().floor()
     }
 
     /// Spends single tokens until one is denied.
@@ -102,12 +102,19 @@ fn request(tenant: u8, share: i64, cost: i64, start: WindowStart) -> Take {
         enforce: true,
         debt: DebtRule::default(),
     };
-    let window =
-        ChargeWindow { charge: 0, window: TODAY, now: NOON, split_since_start: true, is_capped: false };
+    let window = ChargeWindow {
+        charge: 0,
+        window: TODAY,
+        now: NOON,
+        split_since_start: true,
+        is_capped: false,
+        scale: Default::default(),
+    };
     Take {
         charges: vec![Charge::Bucket(charge)],
         accounts: AccountedCharges::new(std::iter::once(window)),
         edition: 0,
+        usage: Default::default(),
         receipt: None,
     }
 }

@@ -3,10 +3,6 @@
 -- Subtracts a cost without checking that it fits.
 local function charge(bucket, cost)
   bucket.level = min(max(bucket.level - cost, -EXACT_MAX), EXACT_MAX)
-  local cap = min(bucket.cap + bucket.burst, EXACT_MAX)
-  if bucket.rate < 0 and bucket.level >= cap then
-    bucket.level, bucket.rem = cap, 0
-  end
 end
 
 -- Applies the unconditional ones among a denied request's `n` charges, after its buckets were restored.

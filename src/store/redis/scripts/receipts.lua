@@ -1,6 +1,6 @@
 -- Receipts, which make a request's charges happen once. Must match `store::receipt`. Follows core.lua.
 --
--- KEYS     at their end, if ARGV[7] is given: the tally's key, then one key for each step
+-- KEYS     at their end, if ARGV[7] is not empty: the tally's key, then one key for each step
 -- ARGV[7]  for each step '<HBc16ddd': the request's number (from 1), the action, the digest, the time of its
 --          windows, the lifetime, and the most receipts
 --
@@ -50,7 +50,7 @@ end
 -- Reads the steps and their receipts. Returns the number of the last key that is not theirs.
 ---@return number
 local function load_receipts()
-  if not ARGV[7] then
+  if not ARGV[7] or ARGV[7] == '' then
     return #KEYS
   end
   local first = #KEYS - #ARGV[7] / STEP_BYTES

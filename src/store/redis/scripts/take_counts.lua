@@ -1,7 +1,7 @@
--- Like take.lua, for requests that also charge counted limits or have a receipt. Follows core.lua,
--- counted.lua, debt.lua and receipts.lua.
+-- Like take.lua, for requests that also charge counted limits, have a receipt or count usage. Follows
+-- core.lua, counted.lua, debt.lua, receipts.lua and usage.lua.
 --
--- KEYS[2..]  token buckets, then leases of permits, then counts, then the keys of receipts.lua
+-- KEYS[2..]  token buckets, then leases of permits, then counts, then the keys of usage.lua and receipts.lua
 -- ARGV[4]    for each request: as in take.lua; then 'B': the number of charges on counts; for each '<HBBd':
 --            count number (from 1), flags, action (see counted.lua), cost; for actions 1 to 3 the 16-byte
 --            permit id; with flag 2 '<d': the debt limit of an unconditional charge
@@ -11,7 +11,7 @@
 -- Answer     as in take.lua; after a request's charges, for each charge on a count '<Bdddd': fits; remaining
 --            (negative: the debt before write-off); wait until it fits (-1: never); time until more remains
 --            (0: all does); lifetime of the permits acquired or renewed; then the answer to its
---            receipt's step, if it has one
+--            receipt's step, if it has one; then that of count_usage
 local refusal = enter()
 if refusal then
   return refusal
@@ -19,7 +19,7 @@ end
 local bucket_keys, lease_keys, needs_memory = unpack_at('<HHH', ARGV[6])
 memory_checked = needs_memory == 0
 local buckets = load(bucket_keys + lease_keys + 1)
-local counts = load_counts(bucket_keys + lease_keys + 2, buckets, bucket_keys, load_receipts())
+local counts = load_counts(bucket_keys + lease_keys + 2, buckets, bucket_keys, load_usage(load_receipts()))
 local answer, requests, offset = { 'K', pack('<d', now) }, ARGV[4], 1
 local size, length, request = 2, #requests, 0
 
@@ -138,8 +138,11 @@ while offset <= length do
     size = size + 1
     answer[size] = refused or apply_step(step, allowed)
   end
+  size = size + 1
+  answer[size] = count_usage(request, allowed == 1, refused and true or false)
 end
 save(buckets)
 save_counts(counts)
 save_receipts()
+save_usage()
 return table.concat(answer)

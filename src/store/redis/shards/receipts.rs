@@ -64,6 +64,9 @@ pub(super) fn marked(part: Take, whole: &Take) -> Take {
     for charge in &part.charges {
         hasher.update(&charge.bucket().0);
     }
+    for usage in &part.usage {
+        hasher.update(b"usage").update(&usage.bucket.0);
+    }
     let mut id = ReceiptId([0; 16]);
     hasher.finalize_xof().fill(&mut id.0);
     Take { receipt: Some(Box::new(ReceiptStep { id, action: ReceiptAction::Issue, ..*step })), ..part }

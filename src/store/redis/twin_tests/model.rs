@@ -75,7 +75,7 @@ impl BucketModel {
             };
             self.put(*id, before[i] != settled[i] || charges.iter().zip(&fits).any(took), settled[i]);
         }
-        Taken { allowed, now: when.now, outcomes, receipt: None }
+        Taken { allowed, now: when.now, outcomes, receipt: None, used: Default::default() }
     }
 
     pub(super) fn prepare(&mut self, prepare: &Prepare, counts: &CountModel, when: Moment) -> Prepared {

@@ -4,6 +4,7 @@ use super::calls::SessionKeys;
 use super::encoding::{
     AnswerReader, SHAPE_BYTES, exact, malformed, put, put_allowance, put_receipt_step, put_shape,
 };
+use super::usage::put_usage_charge;
 use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::bucket::{BucketId, DebtRule, EXACT_MAX, Initial, ReserveShape};
 use crate::quota::counted::{self, Allowance, CountKind};
@@ -39,6 +40,8 @@ pub(in crate::store::redis) struct TakeBatch {
     allowances: Vec<u8>,
     receipts: Vec<ReceiptId>,
     receipt_steps: Vec<u8>,
+    usage: Vec<BucketId>,
+    usage_charges: Vec<u8>,
     requests: Vec<u8>,
     layouts: Vec<RequestLayout>,
     charges: usize,
@@ -125,6 +128,8 @@ struct RequestLayout {
     /// Bit `i` is set if charge `i` is on a counted limit.
     count_mask: u64,
     has_receipt: bool,
+    /// The number of counts of usage.
+    usage: usize,
 }
 
 const _: () = assert!(CHARGES_MAX <= 64, "`count_mask` needs a bit for each charge");
@@ -138,7 +143,7 @@ impl TakeBatch {
     /// Adds a request. Returns `false` if the batch is full, or describes one of the request's buckets
     /// differently, as after a policy change.
     pub fn push(&mut self, take: &Take) -> bool {
-        let len = take.charges.len();
+        let len = take.charges.len().max(take.usage.len());
         let full = self.layouts.len() >= TAKES_MAX || self.charges + len > CALL_CHARGES_MAX;
         if full || len > CHARGES_MAX || self.conflicts_with(take) {
             return false;
@@ -169,14 +174,16 @@ impl TakeBatch {
             }
         }
         self.charges += len;
-        self.layouts.push(RequestLayout { buckets, count_mask, has_receipt: take.receipt.is_some() });
+        let (has_receipt, usage) = (take.receipt.is_some(), take.usage.len());
+        self.layouts.push(RequestLayout { buckets, count_mask, has_receipt, usage });
+        let number = u16::try_from(self.layouts.len()).unwrap_or(u16::MAX);
         if let Some(step) = &take.receipt {
             self.receipts.push(step.id);
-            put_receipt_step(
-                &mut self.receipt_steps,
-                u16::try_from(self.layouts.len()).unwrap_or(u16::MAX),
-                step,
-            );
+            put_receipt_step(&mut self.receipt_steps, number, step);
+        }
+        for charge in &take.usage {
+            self.usage.push(charge.bucket);
+            put_usage_charge(&mut self.usage_charges, number, charge);
         }
         true
     }
@@ -223,10 +230,18 @@ impl TakeBatch {
             let sizes = [self.order.len(), self.permit_leases.len(), usize::from(self.needs_memory)];
             let sizes = sizes.map(|n| u16::try_from(n).unwrap_or(u16::MAX).to_le_bytes());
             more = vec![self.allowances.into(), Bytes::copy_from_slice(sizes.as_flattened())];
+            if !self.usage.is_empty() {
+                keys.push(session_keys.unreported());
+                keys.extend(self.usage.iter().map(|id| session_keys.usage(id)));
+            }
             if !self.receipts.is_empty() {
                 keys.push(session_keys.receipt_tally());
                 keys.extend(self.receipts.iter().map(|id| session_keys.receipt(*id)));
-                more.push(self.receipt_steps.into());
+            }
+            more.push(self.receipt_steps.into());
+            if !self.usage.is_empty() {
+                let size = u16::try_from(self.usage.len()).unwrap_or(u16::MAX);
+                more.push([&size.to_le_bytes()[..], &self.usage_charges].concat().into());
             }
         } else if let Uniformity::Uniform(batch) = self.uniformity {
             self.shapes.truncate(SHAPE_BYTES);
@@ -265,7 +280,7 @@ impl TakeBatch {
         let other_edition = take.edition != self.edition && !self.layouts.is_empty();
         other
             || other_edition
-            || take.receipt.is_some() && !self.counted
+            || (take.receipt.is_some() || !take.usage.is_empty()) && !self.counted
             || take.charges.iter().any(conflicts)
     }
 
@@ -344,7 +359,7 @@ pub(in crate::store::redis) fn decode_take(
         return decode_uniform_take(reader, batch);
     }
     let now = Micros(reader.number()?);
-    let one = |&RequestLayout { buckets, mut count_mask, has_receipt }: &RequestLayout| {
+    let one = |&RequestLayout { buckets, mut count_mask, has_receipt, usage }: &RequestLayout| {
         let allowed = reader.flag()?;
         let mut outcomes = Vec::with_capacity(usize::from(buckets));
         for _ in 0..buckets {
@@ -361,8 +376,9 @@ pub(in crate::store::redis) fn decode_take(
             outcomes.insert(count_mask.trailing_zeros() as usize, ChargeOutcome::Count(outcome));
             count_mask &= count_mask - 1;
         }
-        let taken = Taken { allowed, now, outcomes, receipt: None };
-        Ok(if has_receipt { taken.with_receipt(reader.receipt()?) } else { taken })
+        let taken = Taken { allowed, now, outcomes, receipt: None, used: Default::default() };
+        let taken = if has_receipt { taken.with_receipt(reader.receipt()?) } else { taken };
+        Ok(Taken { used: (0..usage).map(|_| reader.number()).collect::<Result<_, _>>()?, ..taken })
     };
     layout.layouts.iter().map(one).collect()
 }
@@ -380,7 +396,13 @@ fn decode_uniform_take(mut reader: AnswerReader, batch: &UniformBatch) -> Result
             *level -= batch.cost;
         }
         let charge = TakenCharge { fits, level: *level, rate: *rate, cap: *cap };
-        Ok(Taken { allowed: fits, now, outcomes: vec![ChargeOutcome::Bucket(charge)], receipt: None })
+        Ok(Taken {
+            allowed: fits,
+            now,
+            outcomes: vec![ChargeOutcome::Bucket(charge)],
+            receipt: None,
+            used: Default::default(),
+        })
     };
     batch.indexes.iter().map(take).collect()
 }

@@ -1,0 +1,224 @@
+//! `quorate customers`: shows, changes, removes or imports customers.
+
+mod file;
+mod import;
+
+use super::client::{self, Admin};
+use super::table::{printable, table};
+use crate::server::state::{CustomerPage, CustomerState, CustomersChanged};
+use reqwest::Method;
+use serde_json::{Map, Value, json};
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+/// Show, change or import customers.
+#[derive(Debug, clap::Args)]
+pub struct Args {
+    /// The subcommand.
+    #[command(subcommand)]
+    pub action: Action,
+    /// The admin listener and token.
+    #[command(flatten)]
+    pub admin: client::AdminArgs,
+}
+
+/// The subcommand.
+#[derive(Debug, clap::Subcommand)]
+pub enum Action {
+    /// Register a customer, or change what the flags name
+    Set(Set),
+    /// Show a customer, its limits and its history
+    Show {
+        /// The value of the policies' `customer_key`
+        name: String,
+        /// Print JSON
+        #[arg(long)]
+        json: bool,
+    },
+    /// List the customers
+    List {
+        /// Only those with this plan
+        #[arg(long, value_name = "NAME")]
+        plan: Option<String>,
+        /// Print a line of JSON for each, which `import` reads
+        #[arg(long)]
+        json: bool,
+    },
+    /// Remove a customer. It keeps its counts, and gets the policies' own limits
+    Remove {
+        /// The value of the policies' `customer_key`
+        name: String,
+        /// The reason, for the audit trail
+        #[arg(long, value_name = "TEXT")]
+        reason: Option<String>,
+    },
+    /// Register or change the customers of a CSV or JSON Lines file. A fault in any row changes nothing
+    Import {
+        /// The file, or - for standard input
+        file: PathBuf,
+        /// Only check the file
+        #[arg(long)]
+        dry_run: bool,
+        /// The reason, for the audit trail
+        #[arg(long, value_name = "TEXT")]
+        reason: Option<String>,
+    },
+}
+
+/// The arguments of `set`. An empty value removes its setting.
+#[derive(Debug, clap::Args)]
+pub struct Set {
+    /// The value of the policies' `customer_key`
+    pub name: String,
+    /// One of the policies' `plans`, or "" for none
+    #[arg(long, value_name = "NAME")]
+    pub plan: Option<String>,
+    /// Its windows begin on this day and at this hour, such as 2026-03-17; "" for the calendar's
+    #[arg(long, value_name = "TIME")]
+    pub anchor: Option<String>,
+    /// Its own limit, such as tokens=5000 or "requests=10/s, burst 20"; without an amount, none
+    #[arg(long, value_name = "POLICY=AMOUNT")]
+    pub limit: Vec<String>,
+    /// Deny all of its checks
+    #[arg(long, conflicts_with = "resume")]
+    pub suspend: bool,
+    /// End its suspension
+    #[arg(long)]
+    pub resume: bool,
+    /// The reason, for the audit trail
+    #[arg(long, value_name = "TEXT")]
+    pub reason: Option<String>,
+    /// Print JSON
+    #[arg(long)]
+    pub json: bool,
+}
+
+/// Runs the command.
+///
+/// # Errors
+/// The arguments are invalid, or the daemon is unreachable or refuses.
+pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
+    let admin = args.admin.connect()?;
+    client::runtime()?.block_on(async {
+        match &args.action {
+            Action::Set(set) => change(&admin, set).await?,
+            Action::Show { name, json } => show(&admin, name, *json).await?,
+            Action::List { plan, json } => list(&admin, plan.as_deref(), *json).await?,
+            Action::Remove { name, reason } => {
+                let query = [("reason", reason.as_deref().unwrap_or_default())];
+                admin.send::<CustomersChanged>(admin.request(Method::DELETE, &path(name), &query)).await?;
+                outln!("{} is removed", printable(name));
+            }
+            Action::Import { file, dry_run, reason } => {
+                return import::run(&admin, file, *dry_run, reason.as_deref().unwrap_or_default()).await;
+            }
+        }
+        Ok(ExitCode::SUCCESS)
+    })
+}
+
+fn path(name: &str) -> String {
+    format!("customers/{}", client::segment(name))
+}
+
+async fn change(admin: &Admin, set: &Set) -> anyhow::Result<()> {
+    let value = |text: &str| if text.is_empty() { Value::Null } else { text.into() };
+    let limits: Map<_, _> = client::pairs(&set.limit)?
+        .into_iter()
+        .map(|(policy, amount)| (policy.to_owned(), value(amount)))
+        .collect();
+    let fields = [
+        ("name", Some(set.name.as_str().into())),
+        ("plan", set.plan.as_deref().map(value)),
+        ("anchor", set.anchor.as_deref().map(value)),
+        ("suspended", (set.suspend || set.resume).then_some(set.suspend.into())),
+        ("limits", Some(limits.into())),
+    ];
+    let fields: Map<_, _> =
+        fields.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?))).collect();
+    let request =
+        admin.request(Method::POST, "customers", &[("reason", set.reason.as_deref().unwrap_or_default())]);
+    let sent =
+        admin.send::<CustomersChanged>(client::with_json(request, &json!({ "customers": [fields] }))).await;
+    sent.map_err(|error| anyhow::Error::msg(format!("{error:#}").replace("#/customers/0/", "")))?;
+    show(admin, &set.name, set.json).await
+}
+
+async fn show(admin: &Admin, name: &str, json: bool) -> anyhow::Result<()> {
+    let (text, customer): (_, CustomerState) =
+        admin.send(admin.request(Method::GET, &path(name), &[])).await?;
+    if json {
+        outln!("{text}");
+        return Ok(());
+    }
+    let [name, plan, anchor, state, _] = cells(&customer);
+    outln!("{}: {state}, plan {plan}, anchor {anchor}", printable(&name));
+    for (policy, amount) in &customer.in_force {
+        let whose = if customer.limits.contains_key(policy) { " (its own)" } else { "" };
+        outln!("  {policy}: {}{whose}", amount_text(amount));
+    }
+    for entry in &customer.history {
+        let reason = if entry.reason.is_empty() { String::new() } else { format!(": {}", entry.reason) };
+        outln!(
+            "  {} {}",
+            entry.at.as_deref().unwrap_or_default(),
+            printable(&format!("{}, by {}{reason}", entry.change, entry.by))
+        );
+    }
+    Ok(())
+}
+
+async fn list(admin: &Admin, plan: Option<&str>, json: bool) -> anyhow::Result<()> {
+    let mut after: Option<String> = None;
+    loop {
+        let query = [("limit", Some("10000")), ("plan", plan), ("after", after.as_deref())];
+        let query: Vec<_> = query.into_iter().filter_map(|(key, value)| Some((key, value?))).collect();
+        let (_, CustomerPage { customers, next }) =
+            admin.send(admin.request(Method::GET, "customers", &query)).await?;
+        if json {
+            out!(
+                "{}",
+                customers
+                    .iter()
+                    .map(|row| serde_json::to_string(row).unwrap_or_default() + "\n")
+                    .collect::<String>()
+            );
+        } else {
+            out!("{}", table(["NAME", "PLAN", "ANCHOR", "STATE", "OWN LIMITS"], customers.iter().map(cells)));
+        }
+        after = next;
+        if after.is_none() {
+            return Ok(());
+        }
+    }
+}
+
+fn cells(customer: &CustomerState) -> [String; 5] {
+    let [plan, anchor] =
+        [&customer.plan, &customer.anchor].map(|text| text.clone().unwrap_or_else(|| "none".into()));
+    let state = if customer.suspended { "suspended" } else { "active" };
+    [customer.name.clone(), plan, anchor, state.into(), limits_text(&customer.limits)]
+}
+
+fn limits_text(limits: &BTreeMap<String, Value>) -> String {
+    limits
+        .iter()
+        .map(|(policy, amount)| format!("{policy}={}", amount_text(amount)))
+        .collect::<Vec<_>>()
+        .join("; ")
+}
+
+/// As `--limit` takes it.
+fn amount_text(amount: &Value) -> String {
+    match amount["rate"].as_str() {
+        Some(rate) => format!("{rate}, burst {}", amount["burst"]),
+        None => amount.get("quota").unwrap_or(&amount["concurrent"]).to_string(),
+    }
+}
+
+/// The JSON that an import would send for each row of this file.
+#[cfg(any(test, fuzzing))]
+pub(crate) fn read_any(bytes: &[u8]) -> Vec<Box<str>> {
+    file::parse(&file::decode(bytes.to_vec()).0).0.into_iter().map(|row| row.json).collect()
+}

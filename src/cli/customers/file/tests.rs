@@ -1,0 +1,71 @@
+//! Files as spreadsheets save them.
+
+use super::*;
+use serde_json::json;
+
+fn read(bytes: impl Into<Vec<u8>>) -> Result<Vec<Value>, Vec<(u64, String)>> {
+    let (rows, faults) = parse(&decode(bytes.into()).0);
+    if !faults.is_empty() {
+        return Err(faults.into_iter().map(|fault| (fault.line, fault.text)).collect());
+    }
+    Ok(rows.iter().map(|row| serde_json::from_str(&row.json).unwrap()).collect())
+}
+
+#[test]
+fn every_way_to_save_a_sheet_gives_the_same_customers() {
+    let plain = "name,plan,anchor,suspended,tokens\nMüller,pro,2026-03-17,true,1500000\nb,,,,\n";
+    let expected = vec![
+        json!({"name": "Müller", "plan": "pro", "anchor": "2026-03-17", "suspended": true, "limits": {"tokens": "1500000"}}),
+        json!({"name": "b", "plan": null, "anchor": null, "suspended": false, "limits": {"tokens": null}}),
+    ];
+    let tabs = format!("\u{feff}{}", plain.replace(',', "\t").replace('\n', "\r\n"));
+    let files: [Vec<u8>; 9] = [
+        plain.into(),
+        format!("\u{feff}{}", plain.replace('\n', "\r\n")).into(),
+        plain.replace('\n', "\r").into(),
+        encoding_rs::WINDOWS_1252.encode(plain).0.into(),
+        tabs.encode_utf16().flat_map(u16::to_le_bytes).collect(),
+        "sep=;\nName;Plan;Anchor;Suspended;tokens;;\nMüller;pro;17.03.2026;WAHR;1.500.000,00;;\nb\n;;;;;;\n".into(),
+        "\nCustomer, plan, anchor, suspended, limits.tokens\n\"Müller\",pro,3/17/2026,TRUE,\"1,500,000\"\n\nb".into(),
+        "name,plan,anchor,suspended,tokens\nMüller,pro,2026/03/17,1,1.50E+06\nb,,,0,".into(),
+        format!("{}\r\n\r\n{}", expected[0], expected[1]).into(),
+    ];
+    for file in files {
+        assert_eq!(read(&*file).as_ref(), Ok(&expected), "{}", String::from_utf8_lossy(&file));
+    }
+}
+
+#[test]
+fn names_stay_as_they_are() {
+    let rows = read("name\n007\n1E5\n\"a, \"\"b\"\"\"\n'=1+1\n'tis\n").unwrap();
+    assert_eq!(
+        Vec::from_iter(rows.iter().map(|row| &row["name"])),
+        ["007", "1E5", "a, \"b\"", "=1+1", "'tis"]
+    );
+}
+
+#[test]
+fn what_could_be_misread_is_refused_with_its_line() {
+    for (file, line, mend) in [
+        ("", 1, "names of its columns"),
+        ("PK\u{3}\u{4}", 1, "CSV UTF-8"),
+        ("acme,pro\n", 1, "no column `name`"),
+        ("name,plan,Plan\n", 1, "twice"),
+        ("name\na\n\n\na\n", 5, "line 2 too"),
+        ("name,plan\n\"a\nb\",pro\n,pro\n", 4, "`name` is missing"),
+        ("name,tokens\na,1,000\n", 2, "in quotes"),
+        ("name,tokens\na,1.000\n", 2, "without separators"),
+        ("name,tokens\na,1.23457E+12\n", 2, "lost digits"),
+        ("name\n1.23457E+12\n", 2, "as text"),
+        ("name,anchor\na,03/04/2026\n", 2, "2026-03-17"),
+        ("name,suspended\na,maybe\n", 2, "true or false"),
+        ("[{\"name\": \"a\"}]", 1, "one object on each line"),
+        ("{\"name\": \"a\"}\n{\"name\": 7}", 2, "no text"),
+    ] {
+        let faults = read(file).unwrap_err();
+        assert!(
+            matches!(&faults[..], [(at, text)] if *at == line && text.contains(mend)),
+            "{file}: {faults:?}"
+        );
+    }
+}

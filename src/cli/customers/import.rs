@@ -1,0 +1,152 @@
+//! Sends the customers of a file to the cluster: first all as a dry run, then in batches that are safe to
+//! repeat.
+
+use super::file::{self, Fault, Row};
+use crate::cli::EXIT_NO;
+use crate::cli::client::{self, Admin};
+use crate::cli::table::printable;
+use crate::server::admin::BATCH_MAX;
+use crate::server::state::CustomersChanged;
+use anyhow::{Context as _, bail};
+use futures::{StreamExt as _, stream};
+use reqwest::{Method, StatusCode};
+use serde_json::Value;
+use std::io::Read;
+use std::path::Path;
+use std::process::ExitCode;
+
+const FILE_BYTES_MAX: u64 = 1 << 30;
+/// A batch of this much JSON fits an entry of the log.
+const BATCH_BYTES_MAX: usize = 512 * 1_024;
+/// The batches on their way at once, which hides a round trip.
+const IN_FLIGHT: usize = 2;
+/// The most faults that are printed.
+const FAULTS_MAX: usize = 20;
+
+pub(super) async fn run(admin: &Admin, path: &Path, dry_run: bool, reason: &str) -> anyhow::Result<ExitCode> {
+    let (text, note) = file::decode(read(path)?);
+    note.inspect(|note| errln!("{}: {note}", path.display()));
+    let (rows, mut faults) = file::parse(&text);
+    drop(text);
+    let batches = batches(&rows);
+    let mut total = CustomersChanged::default();
+    let mut checks =
+        stream::iter(&batches).map(|batch| send(admin, batch, ("dry_run", "1"))).buffered(IN_FLIGHT);
+    while faults.len() < FAULTS_MAX
+        && let Some(checked) = checks.next().await
+    {
+        match checked? {
+            Ok(counts) => add(&mut total, counts),
+            Err(more) => faults.extend(more),
+        }
+    }
+    if !faults.is_empty() {
+        faults.sort_by_key(|fault| fault.line);
+        for Fault { line, text } in faults.iter().take(FAULTS_MAX) {
+            errln!("{}:{line}: {}", path.display(), printable(text));
+        }
+        errln!(
+            "{}: nothing was changed{}",
+            path.display(),
+            if faults.len() >= FAULTS_MAX { ", and there may be more faults" } else { "" }
+        );
+        return Ok(ExitCode::from(EXIT_NO));
+    }
+    if total.added > total.room {
+        bail!(
+            "the file has {} new customers, and the cluster has room for {}; remove some",
+            total.added,
+            total.room
+        );
+    }
+    if !dry_run {
+        total = apply(admin, &batches, reason).await?;
+    }
+    let CustomersChanged { added, changed, unchanged, .. } = total;
+    outln!(
+        "{added} added, {changed} changed, {unchanged} unchanged{}",
+        if dry_run { " (a dry run)" } else { "" }
+    );
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn apply(admin: &Admin, batches: &[&[Row]], reason: &str) -> anyhow::Result<CustomersChanged> {
+    let mut total = CustomersChanged::default();
+    let mut sent =
+        stream::iter(batches).map(|batch| send(admin, batch, ("reason", reason))).buffered(IN_FLIGHT);
+    while let Some(answer) = sent.next().await {
+        let answer = answer.and_then(|answer| answer.ok().context("the policies have changed meanwhile"));
+        let done = total.added + total.changed + total.unchanged;
+        add(
+            &mut total,
+            answer.with_context(|| {
+                format!("the import stopped after {done} customers, and is safe to repeat")
+            })?,
+        );
+    }
+    Ok(total)
+}
+
+fn add(total: &mut CustomersChanged, more: CustomersChanged) {
+    let (added, changed, unchanged) =
+        (total.added + more.added, total.changed + more.changed, total.unchanged + more.unchanged);
+    *total = CustomersChanged { added, changed, unchanged, ..more };
+}
+
+fn read(path: &Path) -> anyhow::Result<Vec<u8>> {
+    let unreadable = |error| client::unreadable(path, error);
+    let opened: Box<dyn Read> = match path.to_str() {
+        Some("-") => Box::new(std::io::stdin()),
+        _ => Box::new(std::fs::File::open(path).map_err(unreadable)?),
+    };
+    let mut bytes = Vec::new();
+    let mut limited = opened.take(FILE_BYTES_MAX);
+    limited.read_to_end(&mut bytes).map_err(unreadable)?;
+    if limited.limit() == 0 {
+        bail!("{}: has {FILE_BYTES_MAX} bytes or more; split it", path.display());
+    }
+    Ok(bytes)
+}
+
+fn batches(mut rows: &[Row]) -> Vec<&[Row]> {
+    let mut all = Vec::new();
+    while !rows.is_empty() {
+        let sizes = rows.iter().take(BATCH_MAX).scan(0, |bytes, row| {
+            *bytes += row.json.len();
+            Some(*bytes)
+        });
+        let (batch, rest) = rows.split_at(sizes.take_while(|bytes| *bytes <= BATCH_BYTES_MAX).count().max(1));
+        all.push(batch);
+        rows = rest;
+    }
+    all
+}
+
+/// Returns the faults of the batch's rows, if it has any.
+async fn send(
+    admin: &Admin,
+    batch: &[Row],
+    parameter: (&str, &str),
+) -> anyhow::Result<Result<CustomersChanged, Vec<Fault>>> {
+    let body =
+        format!(r#"{{"customers":[{}]}}"#, batch.iter().map(|row| &*row.json).collect::<Vec<_>>().join(","));
+    let request =
+        admin.request(Method::POST, "customers", &[parameter]).header("content-type", "application/json");
+    let answer = admin.answer(request.body(body)).await?;
+    if answer.status() != StatusCode::BAD_REQUEST {
+        return Ok(Ok(admin.read(answer).await?.1));
+    }
+    let text = answer.text().await.unwrap_or_default();
+    let fault = |error: &Value| {
+        let place = error["pointer"].as_str()?.strip_prefix("#/customers/")?;
+        let (index, field) = place.split_once('/').unwrap_or((place, "the row"));
+        let text = format!("`{}` {}", field.replace('/', ".").replace("~1", "/"), error["detail"].as_str()?);
+        Some(Fault { line: batch.get(index.parse::<usize>().ok()?)?.line, text })
+    };
+    let problem: Value = serde_json::from_str(&text).unwrap_or_default();
+    let faults: Vec<Fault> = problem["errors"].as_array().into_iter().flatten().filter_map(fault).collect();
+    if faults.is_empty() {
+        bail!("the daemon refused: {}", client::detail(&text));
+    }
+    Ok(Err(faults))
+}

@@ -1,0 +1,114 @@
+//! `quorate usage`: lists or exports what buckets have used.
+
+use super::client::{self, Admin};
+use super::out::Stdout;
+use super::table::table;
+use crate::server::state::{UsagePage, UsageState};
+use anyhow::Context as _;
+use reqwest::Method;
+use std::io::Write as _;
+use std::process::ExitCode;
+use std::time::Duration;
+
+/// How long the export of a full table may take.
+const EXPORT_TIMEOUT: Duration = Duration::from_secs(1_800);
+
+/// List or export what customers have used.
+#[derive(Debug, clap::Args)]
+pub struct Args {
+    /// Only this policy
+    #[arg(long, value_name = "NAME")]
+    pub policy: Option<String>,
+    /// Only this customer
+    #[arg(long, value_name = "NAME")]
+    pub customer: Option<String>,
+    /// Only windows that end after this time, such as 2026-03-01
+    #[arg(long, value_name = "TIME")]
+    pub from: Option<String>,
+    /// Only windows that begin before this time
+    #[arg(long, value_name = "TIME")]
+    pub to: Option<String>,
+    /// Only buckets with these values
+    #[arg(value_name = "KEY=VALUE")]
+    pub values: Vec<String>,
+    /// Print CSV
+    #[arg(long, conflicts_with = "json")]
+    pub csv: bool,
+    /// Print a line of JSON for each row
+    #[arg(long)]
+    pub json: bool,
+    /// The admin listener and token.
+    #[command(flatten)]
+    pub admin: client::AdminArgs,
+}
+
+/// Runs the command.
+///
+/// # Errors
+/// The arguments are invalid, or the daemon is unreachable or refuses.
+pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
+    let named =
+        [("policy", &args.policy), ("customer", &args.customer), ("from", &args.from), ("to", &args.to)];
+    let mut query = client::pairs(&args.values)?;
+    query.extend(named.into_iter().filter_map(|(name, value)| Some((name, value.as_deref()?))));
+    let admin = args.admin.connect()?;
+    client::runtime()?.block_on(async {
+        if args.csv { export(&admin, query).await } else { list(&admin, &query, args.json).await }
+    })?;
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn export(admin: &Admin, mut query: Vec<(&str, &str)>) -> anyhow::Result<()> {
+    query.push(("format", "csv"));
+    let request = admin.request(Method::GET, "usage", &query).timeout(EXPORT_TIMEOUT);
+    let mut answer = admin.accepted(admin.answer(request).await?).await?;
+    while let Some(chunk) =
+        answer.chunk().await.context("the export broke off, so what was written is not all")?
+    {
+        Stdout.write_all(&chunk).context("standard output")?;
+    }
+    Stdout.flush().context("standard output")
+}
+
+async fn list(admin: &Admin, query: &[(&str, &str)], json: bool) -> anyhow::Result<()> {
+    let mut after: Option<String> = None;
+    loop {
+        let paging = [("limit", "10000")].into_iter().chain(after.as_deref().map(|after| ("after", after)));
+        let query: Vec<_> = query.iter().copied().chain(paging).collect();
+        let (_, UsagePage { usage, next }) = admin.send(admin.request(Method::GET, "usage", &query)).await?;
+        if json {
+            out!(
+                "{}",
+                usage
+                    .iter()
+                    .map(|row| serde_json::to_string(row).unwrap_or_default() + "\n")
+                    .collect::<String>()
+            );
+        } else {
+            out!(
+                "{}",
+                table(
+                    ["POLICY", "BUCKET", "START", "END", "USED", "LIMIT", "STATE"],
+                    usage.into_iter().map(cells)
+                )
+            );
+        }
+        after = next;
+        if after.is_none() {
+            return Ok(());
+        }
+    }
+}
+
+fn cells(row: UsageState) -> [String; 7] {
+    let values: Vec<String> = row.values.iter().map(|(key, value)| format!("{key}={value}")).collect();
+    let mut state = String::from(if row.is_final { "final" } else { "open" });
+    if !row.lost.is_empty() {
+        state += &format!("; data was lost in {}", row.lost.join(", "));
+    }
+    if row.incomplete {
+        state += "; other buckets are missing";
+    }
+    let [start, end] = [row.start, row.end].map(|time| time.unwrap_or_else(|| "-".into()));
+    [row.policy, values.join(" "), start, end, row.used.to_string(), row.limit.to_string(), state]
+}

@@ -1,0 +1,138 @@
+//! Parses a policy's `customer_key`, `plans` and `usage`, and checks what prepaid credit needs.
+
+use super::decode::{self, Mapping, ValueError};
+use super::error::{Diagnostics, did_you_mean, excerpt};
+use super::limits;
+use super::policies::policy_name;
+use super::yaml::YamlNode;
+use crate::quota::amount::Micros;
+use crate::quota::limit::{Amount, Limit, Period};
+use crate::quota::policy::{Fraction, Mode, Plans, Policy, Reserve};
+use crate::quota::usage::WINDOW_MIN;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// The most plans of one policy.
+const PLANS_MAX: usize = 1_000;
+const KEEP_DAYS_MAX: u64 = 3_660;
+
+/// Adds to `policy` what `fields` say of customers and usage.
+pub(super) fn read(fields: &Mapping<'_>, policy: Policy, errors: &mut Diagnostics) -> Option<Policy> {
+    let key = fields.read_or("customer_key", None, errors, |text| customer_key(text, &policy).map(Some));
+    let amounts = fields
+        .get("plans")
+        .map_or(Some(BTreeMap::new()), |node| amounts(fields, node, &policy.limit, errors));
+    let keeps_usage = fields.get("usage").map_or(Some(None), |node| keep(node, &policy, errors).map(Some));
+    let reserve = if policy.period() == Some(Period::Never) {
+        prepaid(fields, &policy, errors)
+    } else {
+        Some(policy.reserve)
+    };
+    if let Some(mark) =
+        fields.key_mark("limit_override").filter(|_| policy.takes_overrides && policy.period().is_none())
+    {
+        errors.push(
+            mark,
+            "`limit_override: global` needs a fixed-window quota",
+            "remove it, or write a limit such as `quota: 1000, per: day`",
+        );
+    }
+    let amounts = amounts?;
+    let plans = key?.map(|customer_key| Arc::new(Plans { customer_key, amounts }));
+    Some(Policy { plans, keeps_usage: keeps_usage?, reserve: reserve?, ..policy }.as_written())
+}
+
+/// Returns its reserve, which is none: no window's end would mend the loss of one.
+fn prepaid(fields: &Mapping<'_>, policy: &Policy, errors: &mut Diagnostics) -> Option<Reserve> {
+    let none = Reserve { rate: Fraction::NONE, burst: Fraction::NONE };
+    let (key, needs, hint) = if fields.get("customer_key").is_none() {
+        ("limit", "a `customer_key`", "add the key of `match` whose value names the customer")
+    } else if policy.mode != Mode::Strict {
+        ("mode", "`mode: strict`", "change the mode")
+    } else if fields.get("reserve").is_some() && policy.reserve != none {
+        ("reserve", "all of its balance in the pool", "remove `reserve`")
+    } else {
+        return Some(none);
+    };
+    errors.push(
+        fields.key_mark(key).unwrap_or(fields.mark()),
+        format!("`per: never` is prepaid credit, which needs {needs}"),
+        hint,
+    );
+    None
+}
+
+fn customer_key(text: &str, policy: &Policy) -> Result<Arc<str>, ValueError> {
+    match policy.matches.iter().filter(|m| *m.key == *text).collect::<Vec<_>>()[..] {
+        [only] if only.value.shared_as().is_none() => Ok(Arc::clone(&only.key)),
+        [] => {
+            let keys: Vec<&str> = policy.matches.iter().map(|m| &*m.key).collect();
+            Err(ValueError::new(
+                format!("is no key of `match`: {}", excerpt(text)),
+                did_you_mean(text, &keys),
+            ))
+        }
+        _ => Err(ValueError::new(
+            format!("names {}, whose values share a bucket or occur twice", excerpt(text)),
+            "name a key that `match` has once, without `shared: true`",
+        )),
+    }
+}
+
+fn amounts(
+    fields: &Mapping<'_>,
+    node: &YamlNode,
+    limit: &Limit,
+    errors: &mut Diagnostics,
+) -> Option<BTreeMap<Arc<str>, Amount>> {
+    let mark = fields.key_mark("plans").unwrap_or(&node.mark);
+    let hint = "add `customer_key`, with the key of `match` whose value names the customer";
+    fields.require("customer_key", hint, errors)?;
+    let entries = decode::entries(node, "plans", errors)?;
+    if entries.len() > PLANS_MAX {
+        let hint = format!("at most {PLANS_MAX} are possible; give customers their own limits instead");
+        errors.push(mark, format!("there are {} plans", entries.len()), hint);
+        return None;
+    }
+    let plan = |(key, value): &(super::yaml::Key, YamlNode)| {
+        let name = policy_name(&key.name).inspect_err(|error| {
+            errors.push(&key.mark, format!("this plan {}", error.problem()), error.hint())
+        });
+        name.ok().zip(amount(value, &format!("plans.{}", key.name), limit, errors))
+    };
+    entries.iter().map(plan).collect::<Vec<_>>().into_iter().collect()
+}
+
+/// Reads another size of `limit`. Its kind, window and lifetime stay the policy's.
+fn amount(node: &YamlNode, path: &str, limit: &Limit, errors: &mut Diagnostics) -> Option<Amount> {
+    let (key, amount): (_, fn(u64) -> Amount) = match limit {
+        Limit::TokenBucket(_) => {
+            return limits::token_bucket(&Mapping::of(node, path, &["rate", "burst"], errors)?, errors)
+                .map(Amount::Rate);
+        }
+        Limit::Concurrent(_) => ("concurrent", Amount::Permits),
+        _ => ("quota", Amount::Quota),
+    };
+    let fields = Mapping::of(node, path, &[key], errors)?;
+    fields.require(key, &format!("add the plan's amount, such as `{key}: 500`"), errors)?;
+    fields.read(key, errors, |text| decode::whole(text, limit.size_max())).map(amount)
+}
+
+fn keep(node: &YamlNode, policy: &Policy, errors: &mut Diagnostics) -> Option<Micros> {
+    if policy.period().is_none_or(|period| period.shortest() < WINDOW_MIN) {
+        let problem = "`usage` needs a fixed-window quota with windows of an hour or more";
+        errors.push(&node.mark, problem, "remove it, or write a limit such as `quota: 1000, per: day`");
+        return None;
+    }
+    let fields = Mapping::of(node, "usage", &["keep"], errors)?;
+    fields.require("keep", "say for how long after a window's end, such as `keep: 40d`", errors)?;
+    fields.read("keep", errors, |text| {
+        let hours = |unit, hours: u64| text.strip_suffix(unit)?.parse::<u64>().ok()?.checked_mul(hours);
+        let hours = hours('d', 24).or(hours('h', 1)).filter(|hours| (1..=KEEP_DAYS_MAX * 24).contains(hours));
+        let hint = format!("write hours or days, from 1h to {KEEP_DAYS_MAX}d");
+        let hours = hours.ok_or_else(|| {
+            ValueError::new(format!("is no time to keep usage for: {}", excerpt(text)), hint)
+        })?;
+        Ok(Micros::seconds(hours.cast_signed() * 3_600))
+    })
+}

@@ -1,0 +1,111 @@
+//! A policy as it applies to a bucket with a limit of its own.
+
+use super::active::{ActivePolicies, ActivePolicy};
+use crate::bugs::{Bug, planted};
+use crate::quota::amount::Micros;
+use crate::quota::bucket::BucketId;
+use crate::quota::calendar::Window;
+use crate::quota::customers::Book;
+use crate::quota::limit::Limit;
+use crate::quota::policy::{Division, Layouts, Policy, Share};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::ops::Deref;
+use std::sync::Arc;
+
+/// The customers, and what a region needs to find its share of a bucket's own limit.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct ActiveCustomers {
+    pub book: Book,
+    /// By policy id.
+    pub layouts: Arc<BTreeMap<u32, Layouts>>,
+    /// The region's index in them.
+    pub region: usize,
+    /// See [`upgraded_at`](super::overrides::upgraded_at).
+    pub upgraded_at: Micros,
+}
+
+/// A policy in force, and its copy with a bucket's own limit if that differs.
+#[derive(Clone, Debug)]
+pub struct PolicyRef<'a> {
+    pub(super) shared: &'a ActivePolicy,
+    pub(super) own: Option<Arc<ActivePolicy>>,
+}
+
+impl Deref for PolicyRef<'_> {
+    type Target = ActivePolicy;
+
+    #[inline]
+    fn deref(&self) -> &ActivePolicy {
+        self.own.as_deref().unwrap_or(self.shared)
+    }
+}
+
+impl ActivePolicies {
+    /// The window of a quota's bucket at cluster time `now`.
+    #[must_use]
+    pub fn window_at(&self, policy: &ActivePolicy, bucket: BucketId, now: Micros) -> Option<Window> {
+        self.customers.book.window_at(&policy.policy, bucket, now)
+    }
+
+    /// The policy `id` as it applies to `bucket`. A quota's bucket is that of the window from `start`.
+    #[must_use]
+    pub fn policy_of(&self, id: u32, bucket: BucketId, start: Option<Micros>) -> Option<PolicyRef<'_>> {
+        Some(self.sized(self.policy(id)?, bucket, start, None))
+    }
+
+    /// Like [`Self::policy_of`], for a request that may bring a `quota` of its own.
+    #[inline]
+    pub(super) fn sized<'a>(
+        &self,
+        shared: &'a ActivePolicy,
+        bucket: BucketId,
+        start: Option<Micros>,
+        quota: Option<u64>,
+    ) -> PolicyRef<'a> {
+        let own =
+            if shared.policy.is_sized() { self.customers.own(shared, bucket, start, quota) } else { None };
+        PolicyRef { shared, own }
+    }
+}
+
+impl ActiveCustomers {
+    /// `None` if the policy applies to the bucket as it is.
+    fn own(
+        &self,
+        shared: &ActivePolicy,
+        bucket: BucketId,
+        start: Option<Micros>,
+        quota: Option<u64>,
+    ) -> Option<Arc<ActivePolicy>> {
+        let (policy, layouts) = (&*shared.policy, self.layouts.get(&shared.id)?);
+        let limit =
+            self.book.limit_with(policy, bucket, quota.or_else(|| self.book.adjustment(bucket).quota))?;
+        if (limit == policy.limit || planted(Bug::DefaultReserveForAll)) && !layouts.is_capped(start) {
+            return None;
+        }
+        let holdings = layouts.holdings(&limit, policy.scale, start)?;
+        let share = self.share_of(&holdings.division);
+        let settled = holdings.is_capped.then(|| layouts.settled(&limit, policy.scale)).flatten();
+        let mut own = shared.resized(with_limit(policy, limit), &holdings.division, share);
+        (own.initial, own.pool_capacity) = (shared.initial, holdings.pool.1);
+        own.settled_share = settled.map_or(share, |division| self.share_of(&division));
+        if let Some(start) = start {
+            // The policy's own cap stands for a missed change of time zone.
+            let is_late = shared.previous_share.is_some_and(|(before, _)| start < before);
+            let share = if is_late { Share::default() } else { share };
+            own.previous_share = (is_late || holdings.is_capped).then_some((Micros::MAX, share));
+            own.was_never_pooled = !holdings.has_had_pool;
+        }
+        Some(Arc::new(own))
+    }
+
+    fn share_of(&self, division: &Division) -> Share {
+        division.shares.get(self.region).copied().unwrap_or_default()
+    }
+}
+
+/// A copy for one bucket, which needs no weights.
+pub(super) fn with_limit(policy: &Policy, limit: Limit) -> Policy {
+    Policy { limit, weights: BTreeMap::new(), ..policy.clone() }
+}

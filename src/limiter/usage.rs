@@ -1,0 +1,74 @@
+//! Counts what requests use of the policies that keep usage, and tells callers the sum.
+
+use super::charge::{PendingCharge, Usage};
+use super::shared::Core;
+use crate::quota::amount::{Micros, Tokens};
+use crate::quota::bucket::BucketId;
+use crate::quota::calendar::Window;
+use crate::quota::matching::Request;
+use crate::quota::usage::{Label, UsagePeriod, Values};
+use crate::quota::verdict::LimitVerdict;
+use crate::store::{Taken, UsageCharge};
+use bytes::Bytes;
+use std::sync::Arc;
+
+/// How long the store keeps a count after its window, for a region that cannot report.
+const REPORT_WITHIN: Micros = Micros::seconds(7 * 86_400);
+
+/// The count that a charge goes to.
+#[derive(Clone, Debug)]
+pub(super) struct Counter {
+    bucket: BucketId,
+    window: Window,
+    ttl: Micros,
+    label: Bytes,
+}
+
+impl Counter {
+    /// The count of a window's `bucket`, at cluster time `now`.
+    pub(super) fn new(bucket: BucketId, window: Window, now: Micros) -> Box<Self> {
+        Box::new(Self {
+            bucket,
+            window,
+            ttl: (window.end - now).or_zero() + REPORT_WITHIN,
+            label: Bytes::new(),
+        })
+    }
+}
+
+/// Labels the counts that the request may start. One that only reads starts none, unless it can be settled.
+pub(super) fn label(core: &Core, request: &Request<'_>, charges: &mut [PendingCharge<'_>]) {
+    for pending in charges.iter_mut().filter(|c| c.charge.cost != Tokens::ZERO || c.receipt.is_some()) {
+        let Some((keep, counter)) = pending.policy.policy.keeps_usage.zip(pending.counter.as_deref()) else {
+            continue;
+        };
+        let redaction = core.redaction();
+        let entries = pending.entries(request, redaction).map(|entry| match entry.shared {
+            true => (entry.key, entry.value.into()),
+            false => (entry.key, redaction.display(entry.key, entry.value)),
+        });
+        let period =
+            UsagePeriod { policy: Arc::clone(&pending.policy.policy.name), window: counter.window, keep };
+        let label = Label { period, bucket: counter.bucket, values: Values::of(entries) }.encode().into();
+        if let Some(counter) = &mut pending.counter {
+            counter.label = label;
+        }
+    }
+}
+
+/// What the store has yet to count for this charge.
+pub(super) fn charge(pending: &PendingCharge<'_>) -> Option<UsageCharge> {
+    let Counter { bucket, ttl, ref label, .. } = *pending.counter.as_deref()?;
+    let cost = if pending.usage == Usage::Charged { 0 } else { pending.scale().count(pending.charge.cost) };
+    Some(UsageCharge { bucket, cost, is_unconditional: pending.charges_always(), ttl, label: label.clone() })
+}
+
+/// Adds what the other regions have reported to the store's totals. `limits` parallels `charges`.
+pub(super) fn tell(core: &Core, charges: &[PendingCharge<'_>], taken: &Taken, limits: &mut [LimitVerdict]) {
+    let counted =
+        charges.iter().zip(limits).filter_map(|(pending, limit)| Some((pending.counter.as_ref()?, limit)));
+    for ((counter, limit), here) in counted.zip(&taken.used) {
+        limit.used =
+            core.pool().used_elsewhere(counter.bucket).map(|elsewhere| here.saturating_add(elsewhere));
+    }
+}

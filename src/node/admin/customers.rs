@@ -1,0 +1,324 @@
+//! Shows and changes customers, and tops their buckets up, through the log.
+
+use super::proposal::{POLL_INTERVAL, apply_error, note};
+use super::usage::Selection;
+use crate::config::ValueError;
+use crate::config::customers::{FieldError, patched, to_json, to_text};
+use crate::config::error::excerpt;
+use crate::node::member::MemberDaemon;
+use crate::node::status::bucket::{find_bucket, policy_id};
+use crate::pool::{
+    CUSTOMERS_MAX, CustomerChange, CustomerEvent, CustomerEventKind, CustomerRefusal, Op, PolicyOutcome,
+    SetCustomers, TopUp,
+};
+use crate::quota::amount::Micros;
+use crate::quota::customers::{Book, Catalogue, Customer, CustomerId, Terms, limit_of};
+use crate::quota::limit::{Amount, Period};
+use crate::quota::matching::bucket_of;
+use crate::quota::policy::Policy;
+use crate::quota::redaction::Redaction;
+use crate::server::admin::{
+    ApplyError, CustomerEdit, CustomerError, CustomerSource, Expected, ResetError, TopUpRequest, UsageQuery,
+    UsageScan, WriteOptions,
+};
+use crate::server::state::{
+    CustomerHistoryEntry, CustomerPage, CustomerState, CustomersChanged, ToppedUp, rfc3339,
+};
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
+use std::collections::{BTreeSet, HashSet};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Together with [`CATCH_UP_TIMEOUT`], this stays below the admin listener's timeout.
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(8);
+/// How long an answer waits for this region to apply the change.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// The most faults in an answer.
+const FAULTS_MAX: usize = 100;
+/// The most entries of a customer's history in an answer.
+const HISTORY_MAX: usize = 50;
+
+/// The customers and the policies with a `customer_key`, at one log index.
+struct Shop<'a> {
+    book: Book,
+    policies: Vec<Arc<Policy>>,
+    redaction: &'a Redaction,
+}
+
+impl<'a> Shop<'a> {
+    fn of(daemon: &'a MemberDaemon) -> Self {
+        let pool = daemon.raft().pool();
+        let pool = pool.read();
+        let policies =
+            pool.policies().filter(|view| view.policy.plans.is_some()).map(|view| Arc::clone(view.policy));
+        Self {
+            book: pool.customers().clone(),
+            policies: policies.collect(),
+            redaction: daemon.core().redaction(),
+        }
+    }
+
+    /// The name under which a customer is stored, which hides a redacted one.
+    fn stored_name(&self, name: &str) -> Result<String, ApplyError> {
+        let keys = self.policies.iter().filter_map(|policy| policy.customer_key());
+        let mut names: BTreeSet<_> = keys.map(|key| self.redaction.display_once(key, name)).collect();
+        match (names.pop_first(), names.is_empty()) {
+            (first, true) => Ok(first.map_or_else(|| name.to_owned(), Into::into)),
+            _ => Err(ApplyError::Refused("a redacted `customer_key` differs from another policy's, so a customer would have two names; use the same key in all".into())),
+        }
+    }
+
+    fn find(&self, name: &str) -> Option<(&Customer, &Terms)> {
+        let known = self.book.get(CustomerId::of(name)).filter(|known| *known.name == *name)?;
+        Some((known, known.terms.as_ref()?))
+    }
+
+    /// The changes that `edits` ask for, and how many are of which kind.
+    fn plan(&self, edits: &[CustomerEdit]) -> Result<(Vec<CustomerChange>, CustomersChanged), CustomerError> {
+        let catalogue = Catalogue::of(self.policies.iter().map(|policy| &**policy));
+        let room = u64::try_from(CUSTOMERS_MAX.saturating_sub(self.book.size())).unwrap_or(0);
+        let mut counts = CustomersChanged { room, ..CustomersChanged::default() };
+        let (mut changes, mut faults, mut names) = (Vec::new(), Vec::new(), HashSet::new());
+        for (index, edit) in edits.iter().enumerate() {
+            let name = self.stored_name(&edit.name).map_err(CustomerError::Apply)?;
+            let (revision, before) =
+                self.find(&name).map_or((0, None), |(known, terms)| (known.revision, Some(terms)));
+            match edit.expected {
+                Expected::Revision(expected) if expected != revision => {
+                    return Err(CustomerError::Changed(revision));
+                }
+                Expected::Present if before.is_none() => return Err(CustomerError::Apply(unknown(&name))),
+                _ => {}
+            }
+            let base = before.filter(|_| edit.keeps_others).cloned().unwrap_or_default();
+            let terms =
+                edit.fields.as_ref().map(|fields| patched((&edit.name, before), base, fields, &catalogue));
+            match terms.transpose() {
+                Err(fault) => faults.push((index, fault)),
+                Ok(_) if !names.insert(name.clone()) => {
+                    let error = ValueError::new("is there twice", "give each customer once");
+                    faults.push((index, FieldError { path: vec!["name".into()], error }));
+                }
+                Ok(terms) => {
+                    *match before {
+                        None => &mut counts.added,
+                        _ if before == terms.as_ref() => &mut counts.unchanged,
+                        Some(_) => &mut counts.changed,
+                    } += 1;
+                    // Even an unchanged one goes through the log, because this copy may lag.
+                    let is_blind = !edit.keeps_others && edit.expected == Expected::Any;
+                    changes.push(CustomerChange { name, expected: (!is_blind).then_some(revision), terms });
+                }
+            }
+        }
+        faults.truncate(FAULTS_MAX);
+        if faults.is_empty() { Ok((changes, counts)) } else { Err(CustomerError::Invalid(faults)) }
+    }
+}
+
+impl CustomerSource for MemberDaemon {
+    fn customer(&self, name: &str) -> Result<CustomerState, ApplyError> {
+        let shop = Shop::of(self);
+        let name = shop.stored_name(name)?;
+        let (known, terms) = shop.find(&name).ok_or_else(|| unknown(&name))?;
+        let in_force = |policy: &Arc<Policy>| {
+            Some((policy.name.to_string(), to_json(limit_of(Some(terms), policy).amount()?)))
+        };
+        let pool = self.raft().pool();
+        let pool = pool.read();
+        let history = pool
+            .customer_events()
+            .filter(|event| event.customer == name)
+            .take(HISTORY_MAX)
+            .map(history_entry);
+        Ok(CustomerState {
+            in_force: shop.policies.iter().filter_map(in_force).collect(),
+            history: history.collect(),
+            ..state(known, terms)
+        })
+    }
+
+    fn customers(
+        &self,
+        plan: Option<&str>,
+        after: Option<&str>,
+        limit: usize,
+    ) -> Result<CustomerPage, ApplyError> {
+        let invalid =
+            |_| ApplyError::Invalid(vec!["after: is no cursor; send the `next` of the last page".into()]);
+        let after =
+            after.map(|after| u64::from_str_radix(after, 16).map(CustomerId)).transpose().map_err(invalid)?;
+        let book = self.raft().pool().read().customers().clone();
+        let present = book.after(after).filter_map(|(id, known)| Some((id, known, known.terms.as_ref()?)));
+        let mut selected = present.filter(|(.., terms)| plan.is_none() || terms.plan.as_deref() == plan);
+        let page: Vec<_> = selected.by_ref().take(limit).collect();
+        let next = selected.next().and(page.last()).map(|(id, ..)| format!("{:016x}", id.0));
+        let mut customers: Vec<_> = page.into_iter().map(|(_, known, terms)| state(known, terms)).collect();
+        customers.sort_by(|a, b| a.name.cmp(&b.name));
+        Ok(CustomerPage { customers, next })
+    }
+
+    fn edit(
+        &self,
+        edits: Vec<CustomerEdit>,
+        options: WriteOptions,
+    ) -> BoxFuture<'_, Result<CustomersChanged, CustomerError>> {
+        edit(self, edits, options).boxed()
+    }
+
+    fn top_up(&self, request: TopUpRequest) -> BoxFuture<'_, Result<ToppedUp, ResetError>> {
+        top_up(self, request).boxed()
+    }
+
+    fn usage(&self, query: UsageQuery) -> Result<Box<dyn UsageScan>, ApplyError> {
+        Ok(Box::new(Selection::new(self, query)?))
+    }
+}
+
+/// Plans again if another change came between, since the edits may build on what it changed.
+async fn edit(
+    daemon: &MemberDaemon,
+    edits: Vec<CustomerEdit>,
+    options: WriteOptions,
+) -> Result<CustomersChanged, CustomerError> {
+    let (WriteOptions { by, reason, dry_run }, deadline) = (options, Instant::now() + COMMIT_TIMEOUT);
+    if let [CustomerEdit { expected: Expected::Revision(revision), .. }] = edits[..] {
+        catch_up(daemon, revision).await;
+    }
+    loop {
+        let (changes, counts) = Shop::of(daemon).plan(&edits)?;
+        if dry_run || changes.is_empty() {
+            return Ok(CustomersChanged { dry_run, ..counts });
+        }
+        let set = SetCustomers { changes, note: note(daemon, by.clone(), reason.clone()) };
+        match commit(daemon, Op::SetCustomers(Box::new(set)), deadline).await.map_err(CustomerError::Apply)? {
+            Ok(()) => {
+                tracing::info!(
+                    counts.added,
+                    counts.changed,
+                    by,
+                    reason,
+                    "customers were changed through the admin listener"
+                );
+                return Ok(counts);
+            }
+            Err(CustomerRefusal::Conflict) if Instant::now() + CATCH_UP_TIMEOUT < deadline => {
+                tokio::time::sleep(POLL_INTERVAL).await
+            }
+            Err(refusal) => return Err(CustomerError::Apply(refused(refusal))),
+        }
+    }
+}
+
+async fn top_up(daemon: &MemberDaemon, request: TopUpRequest) -> Result<ToppedUp, ResetError> {
+    let TopUpRequest { policy: name, values, amount, id, by, reason } = request;
+    let (policy_id, _) = (policy_id(daemon, &name)?, find_bucket(daemon, &name, &values)?);
+    let (redaction, pairs) =
+        (daemon.core().redaction(), Vec::from_iter(values.iter().map(|(key, value)| (&**key, &**value))));
+    let policy = daemon.core().active().policy(policy_id).map(|known| Arc::clone(&known.policy));
+    let found = policy.as_ref().filter(|policy| policy.period().is_some()).and_then(|policy| {
+        let (key, value) = pairs.iter().find(|(key, _)| Some(*key) == policy.customer_key())?;
+        Some((policy, bucket_of(redaction, policy, &pairs)?, redaction.display(key, value).into_owned()))
+    });
+    let (policy, bucket, customer) = found.ok_or_else(|| {
+        ApplyError::Refused(format!("`{name}` is no fixed-window quota with a `customer_key`; `quorate bucket set` changes what is left of other limits"))
+    })?;
+    let note = note(daemon, by.clone(), reason.clone());
+    let op = Op::TopUp(Box::new(TopUp {
+        policy: policy_id,
+        name: bucket,
+        customer,
+        amount,
+        id: id.clone(),
+        note,
+    }));
+    commit(daemon, op, Instant::now() + COMMIT_TIMEOUT).await?.map_err(refused)?;
+    let (bucket, window) = find_bucket(daemon, &name, &values)?;
+    tracing::info!(policy = name, %bucket, amount, id, by, reason, "a bucket was topped up through the admin listener");
+    let limit = daemon.core().active().customers.book.limit(policy, bucket).and_then(|limit| limit.amount());
+    let limit = if let Some(Amount::Quota(quota)) = limit { quota } else { 0 };
+    let end = window.filter(|_| policy.period() != Some(Period::Never)).map(|window| time_text(window.end));
+    Ok(ToppedUp { policy: name, bucket: bucket.to_string(), limit, end })
+}
+
+/// Returns once this region's limiter goes by the change, so that the client's next request does.
+async fn commit(
+    daemon: &MemberDaemon,
+    op: Op,
+    deadline: Instant,
+) -> Result<Result<(), CustomerRefusal>, ApplyError> {
+    match daemon.raft().propose(vec![op], deadline).await.map_err(apply_error)?.policies {
+        Some(PolicyOutcome::Customers(Ok(revision))) => {
+            catch_up(daemon, revision).await;
+            Ok(Ok(()))
+        }
+        Some(PolicyOutcome::Customers(Err(refusal))) => Ok(Err(refusal)),
+        _ => Err(ApplyError::Unavailable("the cluster has not been founded yet".into())),
+    }
+}
+
+async fn catch_up(daemon: &MemberDaemon, revision: u64) {
+    let deadline = Instant::now() + CATCH_UP_TIMEOUT;
+    let applied = || match daemon.core().active() {
+        active if active.is_known() => active.customers.book.revision(),
+        _ => daemon.raft().pool().read().customers().revision(),
+    };
+    while applied() < revision && Instant::now() < deadline {
+        tokio::time::sleep(POLL_INTERVAL / 10).await;
+    }
+}
+
+fn refused(refusal: CustomerRefusal) -> ApplyError {
+    match refusal {
+        CustomerRefusal::NoTime => ApplyError::Unavailable(refusal.to_string()),
+        _ => ApplyError::Refused(refusal.to_string()),
+    }
+}
+
+fn unknown(name: &str) -> ApplyError {
+    ApplyError::NotFound(format!(
+        "there is no customer {}; `quorate customers set` registers one",
+        excerpt(name)
+    ))
+}
+
+pub(super) fn time_text(time: Micros) -> String {
+    rfc3339(u64::try_from(time.ceil_millis()).unwrap_or(0))
+}
+
+fn state(customer: &Customer, terms: &Terms) -> CustomerState {
+    CustomerState {
+        name: customer.name.to_string(),
+        plan: terms.plan.as_deref().map(str::to_owned),
+        anchor: terms.anchor.map(time_text),
+        suspended: terms.is_suspended,
+        limits: terms.limits.iter().map(|(policy, amount)| (policy.to_string(), to_json(*amount))).collect(),
+        revision: customer.revision,
+        ..CustomerState::default()
+    }
+}
+
+fn history_entry(CustomerEvent { change, note, .. }: &CustomerEvent) -> CustomerHistoryEntry {
+    let change = match change {
+        CustomerEventKind::Removed => "removed".into(),
+        CustomerEventKind::TopUp { policy, amount, id } => {
+            format!("{amount} added to {policy}, with the id {id}")
+        }
+        CustomerEventKind::Set(terms) => {
+            let plan = terms.plan.as_ref().map_or("no plan".into(), |plan| format!("plan {plan}"));
+            let anchor = terms.anchor.map(|anchor| format!("anchor {}", time_text(anchor)));
+            let limits =
+                terms.limits.iter().map(|(policy, amount)| format!("{policy}: {}", to_text(*amount)));
+            let parts = [plan]
+                .into_iter()
+                .chain(anchor)
+                .chain(terms.is_suspended.then(|| "suspended".into()))
+                .chain(limits);
+            parts.collect::<Vec<_>>().join(", ")
+        }
+    };
+    let (by, region, reason) = (note.by.clone(), note.region.clone(), note.reason.clone());
+    CustomerHistoryEntry { at: note.at_ms().map(rfc3339), by, region, reason, change }
+}

@@ -1,0 +1,153 @@
+//! Selects rows from a copy of the pool's usage.
+
+use super::customers::time_text;
+use crate::config::error::{did_you_mean, excerpt};
+use crate::node::member::MemberDaemon;
+use crate::node::status::bucket::parse_bucket_id;
+use crate::pool::{Usage, UsageRow};
+use crate::quota::amount::Micros;
+use crate::quota::bucket::BucketId;
+use crate::quota::customers::{Book, CustomerId};
+use crate::quota::limit::{Amount, Period};
+use crate::quota::policy::Policy;
+use crate::quota::redaction::Redaction;
+use crate::quota::usage::Values;
+use crate::server::admin::{ApplyError, UsageQuery, UsageScan};
+use crate::server::state::{UsagePage, UsageState};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+pub(super) struct Selection {
+    usage: Usage,
+    book: Book,
+    /// The selected policies in force, by name. Rows outlive their policy.
+    policies: BTreeMap<Arc<str>, Arc<Policy>>,
+    query: UsageQuery,
+    redaction: Redaction,
+    /// The customer that all rows belong to, if that is known.
+    owner: Option<CustomerId>,
+    now: Micros,
+}
+
+impl Selection {
+    pub(super) fn new(daemon: &MemberDaemon, query: UsageQuery) -> Result<Self, ApplyError> {
+        let (usage, book, mut policies) = {
+            let pool = daemon.raft().pool();
+            let pool = pool.read();
+            let policies: BTreeMap<_, _> = pool
+                .policies()
+                .map(|view| (Arc::clone(&view.policy.name), Arc::clone(view.policy)))
+                .collect();
+            (pool.usage().clone(), pool.customers().clone(), policies)
+        };
+        let counted = usage.policies();
+        if let Some(name) = query.policy.as_deref().filter(|name| !counted.contains(name)) {
+            match policies.get(name) {
+                None => return Err(ApplyError::NotFound(format!("there is no policy {}", excerpt(name)))),
+                Some(policy) if policy.keeps_usage.is_none() => {
+                    return Err(ApplyError::Refused(format!(
+                        "`{name}` counts no usage; add `usage: {{ keep: 40d }}` to it"
+                    )));
+                }
+                Some(_) => {}
+            }
+        }
+        let is_selected = |name: &str| query.policy.as_deref().is_none_or(|policy| policy == name);
+        policies.retain(|name, policy| {
+            is_selected(name) && (policy.keeps_usage.is_some() || counted.contains(&**name))
+        });
+        let has_removed = counted.iter().any(|name| is_selected(name) && !policies.contains_key(*name));
+        let (redaction, now) =
+            (daemon.core().redaction().clone(), daemon.core().time().now().unwrap_or_default());
+        let mut selection = Self { usage: usage.clone(), book, policies, query, redaction, owner: None, now };
+        if !has_removed {
+            selection.check_keys()?;
+            selection.owner = selection.only_owner();
+        }
+        Ok(selection)
+    }
+
+    /// A misspelt parameter must not look like a month without usage.
+    fn check_keys(&self) -> Result<(), ApplyError> {
+        let mut known: BTreeSet<&str> =
+            self.policies.values().flat_map(|policy| &policy.matches).map(|m| &*m.key).collect();
+        let Some((key, _)) = self.query.values.iter().find(|(key, _)| !known.contains(key.as_str())) else {
+            return Ok(());
+        };
+        known.extend(["policy", "customer", "from", "to", "after", "limit", "format"]);
+        let hint = did_you_mean(key, &Vec::from_iter(known));
+        Err(ApplyError::Invalid(vec![format!(
+            "{} is neither a parameter nor a key of these policies; {hint}",
+            excerpt(key)
+        )]))
+    }
+
+    fn only_owner(&self) -> Option<CustomerId> {
+        let owner = |policy: &Arc<Policy>| {
+            let key = policy.customer_key()?;
+            let given = self.query.values.iter().find(|(of, _)| of == key).map(|(_, value)| value);
+            Some(CustomerId::of(&self.redaction.display_once(key, self.query.customer.as_ref().or(given)?)))
+        };
+        self.policies.values().map(owner).reduce(|all, next| all.filter(|_| all == next))?
+    }
+
+    fn rows(&self, after: Option<BucketId>) -> impl Iterator<Item = UsageRow<'_>> {
+        let UsageQuery { policy, customer, values, from, to } = &self.query;
+        self.usage.rows(self.owner, after).filter(move |row| {
+            let (name, window) = (&row.period.policy, row.period.window);
+            let has = |key: &str, value: &str| {
+                let value = self.redaction.display_once(key, value);
+                row.values.entries().any(|entry| entry == (key, Values::shortened(&value)))
+            };
+            let customer_key =
+                || self.policies.get(name).and_then(|policy| policy.customer_key()).unwrap_or("customer");
+            policy.as_ref().is_none_or(|policy| **name == **policy)
+                && from.is_none_or(|from| from < window.end)
+                && to.is_none_or(|to| window.start < to)
+                && customer.as_ref().is_none_or(|customer| has(customer_key(), customer))
+                && values.iter().all(|(key, value)| has(key, value))
+        })
+    }
+
+    fn state(&self, row: &UsageRow<'_>) -> UsageState {
+        let (name, window) = (&row.period.policy, row.period.window);
+        let running = self.policies.get(name).filter(|_| self.now < window.end);
+        let limit = running.and_then(|policy| {
+            self.book.limit(policy, row.bucket).as_ref().unwrap_or(&policy.limit).amount()
+        });
+        let time = |time| (window != Period::Never.window_at(window.start)).then(|| time_text(time));
+        UsageState {
+            policy: name.to_string(),
+            values: row.values.entries().map(|(key, value)| (key.to_owned(), value.to_owned())).collect(),
+            start: time(window.start),
+            end: time(window.end),
+            used: row.used,
+            limit: if let Some(Amount::Quota(quota)) = limit { quota } else { row.limit },
+            is_final: row.is_final,
+            lost: self.usage.lost_in(window).iter().map(ToString::to_string).collect(),
+            incomplete: row.is_incomplete,
+        }
+    }
+}
+
+impl UsageScan for Selection {
+    fn page(&self, after: Option<&str>, limit: usize) -> Option<UsagePage> {
+        let mut rows = self.rows(match after {
+            Some(after) => Some(parse_bucket_id(after)?),
+            None => None,
+        });
+        let page: Vec<UsageRow<'_>> = rows.by_ref().take(limit).collect();
+        let next = rows.next().and(page.last()).map(|last| last.bucket.to_string());
+        let mut usage: Vec<UsageState> = page.iter().map(|row| self.state(row)).collect();
+        usage.sort_by(|a, b| (&a.values, &a.policy, &a.start).cmp(&(&b.values, &b.policy, &b.start)));
+        Some(UsagePage { usage, next })
+    }
+
+    fn keys(&self) -> Vec<String> {
+        let of_policies = self.policies.values().flat_map(|policy| &policy.matches).map(|m| &*m.key);
+        let of_rows = self.rows(None).flat_map(|row| row.values.entries()).map(|(key, _)| key);
+        let mut keys = BTreeSet::new();
+        of_policies.chain(of_rows).for_each(|key| _ = keys.insert(key));
+        keys.into_iter().map(str::to_owned).collect()
+    }
+}

@@ -1,0 +1,198 @@
+//! Changes customers, tops their buckets up, and adds the regions' counts of usage.
+
+use crate::pool::Pool;
+use crate::pool::customers::{CUSTOMERS_MAX, CustomerEvent, CustomerEventKind, OVERRIDES_MAX};
+use crate::pool::entry::{
+    CustomerChange, CustomerRefusal, RegionId, Resize, SetCustomers, TopUp, UsageReport,
+};
+use crate::pool::resets::RESET_TEXT_MAX;
+use crate::quota::amount::Micros;
+use crate::quota::calendar::WALL_MAX;
+use crate::quota::customers::{Adjustment, Catalogue, Customer, CustomerId, limit_of};
+use crate::quota::limit::{Limit, Period};
+use crate::quota::policy::Policy;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+impl Pool {
+    /// Returns the customers' revision.
+    pub(super) fn set_customers(&mut self, set: &SetCustomers) -> Result<u64, CustomerRefusal> {
+        let sold = self.policies.iter().filter(|(_, policy, _)| policy.plans.is_some());
+        let policies: Vec<Arc<Policy>> = sold.map(|(_, policy, _)| Arc::clone(policy)).collect();
+        let now = self.caught_up_time();
+        self.check_changes(&set.changes, &policies, now)?;
+        let (mut first, mut count) = (None, 0_u64);
+        for change in &set.changes {
+            if self.change_customer(change, &policies, now.unwrap_or_default()) {
+                (first, count) = (first.or(Some(change)), count.saturating_add(1));
+            }
+        }
+        if let Some(CustomerChange { name, terms, .. }) = first {
+            let change = terms.clone().map_or(CustomerEventKind::Removed, CustomerEventKind::Set);
+            self.customers.record(CustomerEvent {
+                revision: self.customers.book().revision(),
+                customer: name.clone(),
+                count,
+                change,
+                note: set.note.clone(),
+            });
+        }
+        Ok(self.customers.book().revision())
+    }
+
+    fn check_changes(
+        &self,
+        changes: &[CustomerChange],
+        policies: &[Arc<Policy>],
+        now: Option<Micros>,
+    ) -> Result<(), CustomerRefusal> {
+        let (book, catalogue) =
+            (self.customers.book(), Catalogue::of(policies.iter().map(|policy| &**policy)));
+        let (mut named, mut size) = (BTreeSet::new(), book.size());
+        let has_windows = policies.iter().any(|policy| policy.period().is_some());
+        for CustomerChange { name, expected, terms } in changes {
+            let (id, known) = (CustomerId::of(name), book.get(CustomerId::of(name)));
+            if !named.insert(id) || known.is_some_and(|known| *known.name != **name) {
+                return Err(CustomerRefusal::NameTaken);
+            }
+            let before = known.and_then(|known| known.terms.as_ref());
+            if expected
+                .is_some_and(|expected| expected != before.and(known).map_or(0, |known| known.revision))
+            {
+                return Err(CustomerRefusal::Conflict);
+            }
+            if terms.as_ref().is_some_and(|terms| catalogue.check(name, terms, before).is_err()) {
+                return Err(CustomerRefusal::Invalid);
+            }
+            let moves = terms.as_ref().and_then(|terms| terms.anchor) != known.and_then(Customer::anchor);
+            if moves && has_windows && now.is_none() {
+                return Err(CustomerRefusal::NoTime);
+            }
+            size = size.saturating_add((known.is_none() && terms.is_some()).into());
+        }
+        if size > CUSTOMERS_MAX { Err(CustomerRefusal::TooManyCustomers) } else { Ok(()) }
+    }
+
+    /// Returns whether anything changed.
+    fn change_customer(&mut self, change: &CustomerChange, policies: &[Arc<Policy>], now: Micros) -> bool {
+        let (id, unknown) = (CustomerId::of(&change.name), Customer::unknown(&change.name));
+        let before = self.customers.book().get(id).unwrap_or(&unknown);
+        if before.terms == change.terms {
+            return false;
+        }
+        // Only counted usage can show that a new customer has no running window to keep.
+        let is_running = |policy: &&Policy| {
+            let mut rows = self.usage.rows(Some(id), None);
+            policy.keeps_usage.is_none()
+                || self.customers.book().get(id).is_some()
+                || rows.any(|row| row.period.policy == policy.name && now < row.period.window.end)
+        };
+        let next = before.changed(
+            change.terms.clone(),
+            policies.iter().map(|policy| &**policy).filter(is_running),
+            now,
+        );
+        let amount =
+            |customer: &Customer, policy: &Policy| limit_of(customer.terms.as_ref(), policy).amount();
+        let falls = |policy: &Arc<Policy>| {
+            amount(&next, policy).zip(amount(before, policy)).is_some_and(|(new, old)| new.is_below(old))
+        };
+        if policies.iter().any(falls) {
+            self.customers.note_reduction();
+        }
+        self.customers.put(next);
+        true
+    }
+
+    /// Returns the customers' revision.
+    pub(super) fn top_up(&mut self, top_up: &TopUp) -> Result<u64, CustomerRefusal> {
+        let policy = self.policies.slot(top_up.policy).and_then(|slot| slot.policy()).cloned();
+        let policy = policy
+            .filter(|_| top_up.id.len().max(top_up.customer.len()) <= RESET_TEXT_MAX)
+            .ok_or(CustomerRefusal::Invalid)?;
+        let book = self.customers.book();
+        if self.customers.has_added(top_up)? {
+            return Ok(book.revision());
+        }
+        let now = self.caught_up_time().ok_or(CustomerRefusal::NoTime)?;
+        let window = book.window_at(&policy, top_up.name, now).ok_or(CustomerRefusal::Invalid)?;
+        let bucket = policy.window_bucket(top_up.name, window.start).ok_or(CustomerRefusal::Invalid)?;
+        let Some(limit @ Limit::Quota(quota)) = book.limit(&policy, bucket) else {
+            return Err(CustomerRefusal::Invalid);
+        };
+        if quota.quota.saturating_add(top_up.amount) > limit.size_max() {
+            return Err(CustomerRefusal::TooLarge);
+        }
+        let is_registered =
+            book.get(CustomerId::in_bucket(bucket)).is_some_and(|known| known.terms.is_some());
+        if quota.per == Period::Never && !is_registered {
+            return Err(CustomerRefusal::NotRegistered);
+        }
+        self.customers.add(top_up, (bucket, window), now);
+        let (policy, amount, id) = (Arc::clone(&policy.name), top_up.amount, top_up.id.clone());
+        let (customer, change) = (top_up.customer.clone(), CustomerEventKind::TopUp { policy, amount, id });
+        self.customers.record(CustomerEvent {
+            revision: self.customers.book().revision(),
+            customer,
+            count: 1,
+            change,
+            note: top_up.note.clone(),
+        });
+        Ok(self.customers.book().revision())
+    }
+
+    /// `None` if nothing changed.
+    pub(super) fn resize(&mut self, &Resize { policy, bucket, start, quota }: &Resize) -> Option<()> {
+        let slot = self.policies.slot(policy)?;
+        let (book, policy) = (self.customers.book(), slot.policy().filter(|policy| policy.takes_overrides)?);
+        let (window, before) = (self.open_window(slot, bucket, Some(start)).ok()??, book.adjustment(bucket));
+        let has_room = before != Adjustment::default() || book.adjusted() < OVERRIDES_MAX;
+        let (old, new) =
+            (book.limit(policy, bucket)?.amount()?, book.limit_with(policy, bucket, Some(quota))?.amount()?);
+        (has_room && old != new).then_some(())?;
+        if new.is_below(old) && self.buckets.contains_key(&bucket) {
+            self.customers.note_reduction();
+        }
+        self.customers.adjust(bucket, window, Adjustment { quota: Some(quota), ..before });
+        self.customers.sweep(self.cluster_time(self.raft_time)?);
+        Some(())
+    }
+
+    pub(super) fn report_usage(&mut self, report: &UsageReport) {
+        let is_current = report.epoch == self.members.epoch(report.region).0;
+        let named = self.datasets.first_epoch_with_data(report.region, report.epoch).filter(|_| is_current);
+        let Some(data) = named.and(self.datasets.data(report.region)) else { return };
+        let counted = self.policies.iter().filter(|(_, policy, _)| policy.keeps_usage.is_some());
+        let counted: BTreeMap<&str, &Policy> =
+            counted.map(|(_, policy, _)| (&*policy.name, &**policy)).collect();
+        let book = self.customers.book();
+        self.usage.add(report, data, |policy, bucket| {
+            let policy = counted.get(policy)?;
+            let Limit::Quota(quota) = book.limit(policy, bucket).unwrap_or_else(|| policy.limit.clone())
+            else {
+                return None;
+            };
+            Some(quota.quota)
+        });
+        self.tidy_usage();
+    }
+
+    /// Notes that the region's unreported usage is gone.
+    pub(in crate::pool) fn lose_usage(&mut self, region: RegionId) {
+        let is_counted = self.policies.iter().any(|(_, policy, _)| policy.keeps_usage.is_some());
+        if let Some(member) = self.members.get(region).filter(|member| is_counted && !member.witness) {
+            self.usage.lose(
+                region,
+                &member.name,
+                self.furthest_time().or(self.cluster_time(self.raft_time)).unwrap_or(WALL_MAX),
+            );
+        }
+    }
+
+    pub(super) fn tidy_usage(&mut self) {
+        if let Some(now) = self.cluster_time(self.raft_time) {
+            let regions: Vec<RegionId> = self.holders().map(|member| member.id).collect();
+            self.usage.tidy(regions.into_iter(), now);
+        }
+    }
+}

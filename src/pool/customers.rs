@@ -1,0 +1,187 @@
+//! The customers, and what keeps their table small, consistent and accountable.
+
+use super::entry::{ChangeNote, CustomerRefusal, TopUp};
+use super::trail;
+use crate::bugs::{Bug, planted};
+use crate::quota::amount::Micros;
+use crate::quota::bucket::BucketId;
+use crate::quota::calendar::Window;
+use crate::quota::customers::{Adjustment, Book, Change, Customer, CustomerId, SharedMap, Terms};
+use crate::quota::matching::bucket_id;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+
+/// The most customers of a cluster.
+pub const CUSTOMERS_MAX: usize = 2_000_000;
+/// The most top-ups whose ids are remembered.
+pub const TOP_UPS_MAX: usize = 1_000_000;
+/// The most buckets with the quota of a limit override.
+pub const OVERRIDES_MAX: usize = 1_000_000;
+/// A top-up's id is remembered until its window ends or for [`LONGEST_WINDOW`], and for this long after.
+const TOP_UP_MEMORY: Micros = Micros::seconds(40 * 86_400);
+const LONGEST_WINDOW: Micros = Micros::seconds(366 * 86_400);
+/// The most changes in the audit trail.
+const EVENTS_KEPT: usize = 1_000;
+/// An adjustment outlasts its window by this.
+const ADJUSTMENT_MEMORY: Micros = Micros::seconds(60);
+/// The most entries that one sweep drops.
+const SWEEP_STEP: usize = 4_096;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Customers {
+    book: Book,
+    /// How many customers have each plan.
+    subscribers: BTreeMap<Arc<str>, u64>,
+    /// How many have windows of their own.
+    anchored: u64,
+    /// Counts the changes that may have lowered a limit.
+    reductions: u64,
+    /// The amount of each top-up, by a hash of its bucket and id.
+    top_ups: SharedMap<BucketId, u64>,
+    /// What to drop, and from which cluster time.
+    expiring: SharedMap<(Micros, Expiring), ()>,
+    events: VecDeque<Arc<CustomerEvent>>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+enum Expiring {
+    Bridges(CustomerId),
+    TopUp(BucketId),
+    Adjustment(BucketId),
+}
+
+/// An entry of the audit trail.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CustomerEvent {
+    /// The book's revision after it.
+    pub revision: u64,
+    /// The first of the customers that changed together, and their number.
+    pub customer: String,
+    pub count: u64,
+    pub change: CustomerEventKind,
+    pub note: ChangeNote,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum CustomerEventKind {
+    Set(Terms),
+    Removed,
+    TopUp { policy: Arc<str>, amount: u64, id: String },
+}
+
+impl Customers {
+    pub(super) fn book(&self) -> &Book {
+        &self.book
+    }
+
+    pub(super) fn reductions(&self) -> u64 {
+        self.reductions
+    }
+
+    /// Each plan that customers have, with their number.
+    pub(super) fn subscribers(&self) -> &BTreeMap<Arc<str>, u64> {
+        &self.subscribers
+    }
+
+    pub(super) fn has_anchors(&self) -> bool {
+        self.anchored > 0
+    }
+
+    /// Newest first.
+    pub(super) fn events(&self) -> impl Iterator<Item = &CustomerEvent> {
+        self.events.iter().rev().map(|event| &**event)
+    }
+
+    pub(super) fn record(&mut self, event: CustomerEvent) {
+        self.events.push_back(Arc::new(CustomerEvent { note: trail::bounded(&event.note), ..event }));
+        if self.events.len() > EVENTS_KEPT {
+            self.events.pop_front();
+        }
+    }
+
+    pub(super) fn note_reduction(&mut self) {
+        self.reductions = self.reductions.saturating_add(1);
+    }
+
+    /// Replaces the customer's entry, or drops it if it says nothing.
+    pub(super) fn put(&mut self, customer: Customer) {
+        let id = CustomerId::of(&customer.name);
+        if let Some(before) = self.book.get(id).cloned() {
+            self.count(&before, -1);
+        }
+        self.count(&customer, 1);
+        let bridged_until = customer.bridged_until();
+        if let Some(until) = bridged_until {
+            self.expiring.insert_cow((until, Expiring::Bridges(id)), ());
+        }
+        match (&customer.terms, bridged_until) {
+            (None, None) => self.book.change(Change::Customer(id, None)),
+            _ => self.book.put(customer),
+        }
+    }
+
+    fn count(&mut self, customer: &Customer, more: i64) {
+        if let Some(until) = customer.bridged_until().filter(|_| more < 0) {
+            self.expiring.remove_cow(&(until, Expiring::Bridges(CustomerId::of(&customer.name))));
+        }
+        if customer.has_own_windows() {
+            self.anchored = self.anchored.saturating_add_signed(more);
+        }
+        if let Some(plan) = customer.terms.as_ref().and_then(|terms| terms.plan.as_ref()) {
+            let count = self.subscribers.entry(Arc::clone(plan)).or_default();
+            *count = count.saturating_add_signed(more);
+            if *count == 0 {
+                self.subscribers.remove(plan);
+            }
+        }
+    }
+
+    /// Whether this top-up has been added before.
+    pub(super) fn has_added(&self, top_up: &TopUp) -> Result<bool, CustomerRefusal> {
+        match self.top_ups.get(&receipt(top_up)).filter(|_| !planted(Bug::TopUpRepeated)) {
+            Some(amount) if *amount == top_up.amount => Ok(true),
+            Some(_) => Err(CustomerRefusal::OtherAmount),
+            None if self.top_ups.len() >= TOP_UPS_MAX => Err(CustomerRefusal::TooManyTopUps),
+            None => Ok(false),
+        }
+    }
+
+    /// Adds a top-up to the `bucket` of this `window`, at cluster time `now`.
+    pub(super) fn add(&mut self, top_up: &TopUp, (bucket, window): (BucketId, Window), now: Micros) {
+        let (receipt, before) = (receipt(top_up), self.book.adjustment(bucket));
+        self.top_ups.insert_cow(receipt, top_up.amount);
+        let forgotten = window.end.min(now + LONGEST_WINDOW) + TOP_UP_MEMORY;
+        self.expiring.insert_cow((forgotten, Expiring::TopUp(receipt)), ());
+        self.adjust(
+            bucket,
+            window,
+            Adjustment { added: before.added.saturating_add(top_up.amount), ..before },
+        );
+    }
+
+    pub(super) fn adjust(&mut self, bucket: BucketId, window: Window, adjustment: Adjustment) {
+        self.expiring.insert_cow((window.end + ADJUSTMENT_MEMORY, Expiring::Adjustment(bucket)), ());
+        self.book.change(Change::Bucket(bucket, Some(adjustment)));
+    }
+
+    /// Drops some of what has expired by cluster time `now`. That changes no quota and no window.
+    pub(super) fn sweep(&mut self, now: Micros) {
+        let expired = self.expiring.into_iter().map(|(key, ())| *key).take_while(|(at, _)| *at <= now);
+        for key in expired.take(SWEEP_STEP).collect::<Vec<_>>() {
+            self.expiring.remove_cow(&key);
+            match key.1 {
+                Expiring::TopUp(receipt) => drop(self.top_ups.remove_cow(&receipt)),
+                Expiring::Adjustment(bucket) => self.book.change(Change::Bucket(bucket, None)),
+                Expiring::Bridges(id) => {
+                    let Some(customer) = self.book.get(id) else { continue };
+                    self.put(customer.changed(customer.terms.clone(), std::iter::empty(), now));
+                }
+            }
+        }
+    }
+}
+
+fn receipt(top_up: &TopUp) -> BucketId {
+    bucket_id("top-up", [(&*top_up.name.to_string(), &*top_up.id)])
+}

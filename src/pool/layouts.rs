@@ -1,0 +1,94 @@
+//! Follows the [`Layouts`] of the [sized](Policy::is_sized) policies.
+//!
+//! For these they take the place of the usable reserves in `policies.rs` and the caps in `windows.rs`, which
+//! hold for one size only.
+
+use super::capacity::PoolCapacity;
+use super::members::{MemberPhase, Members};
+use super::policies::Policies;
+use super::policies::slot::PolicySlot;
+use super::windows::last_start;
+use crate::quota::amount::Micros;
+use crate::quota::bucket::BucketId;
+use crate::quota::customers::Book;
+use crate::quota::policy::{Layouts, Policy};
+use serde::{Deserialize, Serialize};
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+
+/// No window lasts longer than this part of its period's shortest, even one that bridges two anchors.
+const WINDOW_MAX_PERCENT: i64 = 250;
+
+/// By policy id. An entry stays as long as its policy, which may get its customers back.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct PolicyLayouts(BTreeMap<u32, Layouts>);
+
+impl PolicyLayouts {
+    pub(super) fn all(&self) -> &BTreeMap<u32, Layouts> {
+        &self.0
+    }
+
+    /// Call this after policies or members have changed.
+    pub(super) fn after_change(&mut self, policies: &Policies, members: &Members) {
+        for (id, policy, _) in policies.iter() {
+            if !policy.is_sized() && !self.0.contains_key(&id) {
+                continue;
+            }
+            let weights = members.all().map(|member| match member.phase {
+                MemberPhase::Active if !member.witness => policy.weight(&member.name),
+                _ => 0,
+            });
+            let next = policy.layout(weights.collect());
+            self.0.entry(id).or_insert_with(|| Layouts::new(next.clone())).change_to(next);
+        }
+    }
+
+    /// Ends the former layouts of new windows, once all regions have given them up. `furthest` is the latest
+    /// time at which one may have used them.
+    pub(super) fn settle_windows(&mut self, policies: &Policies, furthest: Option<Micros>) {
+        self.0.retain(|id, _| policies.slot(*id).is_some());
+        if let Some(furthest) = furthest.filter(|_| policies.is_settled()) {
+            self.0.values_mut().for_each(|layouts| layouts.settle_windows(last_start(furthest) + Micros(1)));
+        }
+    }
+
+    /// Whether a former layout waits for Raft time to pass.
+    pub(super) fn awaits_time(&self) -> bool {
+        self.0.values().any(|layouts| layouts.is_capped(None))
+    }
+
+    /// The same for the buckets without a window, after the `span` of their policy.
+    pub(super) fn settle(&mut self, now: Micros, span: impl Fn(u32) -> Micros) {
+        self.0.iter_mut().for_each(|(id, layouts)| layouts.settle(now, span(*id)));
+    }
+
+    /// Drops the former layouts that concern no running window.
+    pub(super) fn drop_ended(&mut self, policies: &Policies, cluster_time: Micros) {
+        for (id, layouts) in &mut self.0 {
+            let period = policies.slot(*id).and_then(PolicySlot::latest_policy).and_then(Policy::period);
+            let longest = period.map_or(Micros::ZERO, |period| period.shortest().percent(WINDOW_MAX_PERCENT));
+            layouts.forget_before(cluster_time - longest);
+        }
+    }
+
+    /// Leaves nothing of the windows that have begun, as after a restore.
+    pub(super) fn exhaust(&mut self) {
+        self.0.values_mut().for_each(Layouts::exhaust);
+    }
+
+    /// The capacity of a sized policy's bucket. A quota's is that of the window that begins at `start`.
+    pub(super) fn capacity<'a>(
+        &self,
+        book: &Book,
+        slot: &'a PolicySlot,
+        bucket: BucketId,
+        start: impl FnOnce() -> Option<Micros>,
+    ) -> Option<PoolCapacity<'a>> {
+        let policy = slot.policy()?;
+        let (limit, start) =
+            (book.limit(policy, bucket)?, policy.period().map(|_| start().unwrap_or_default()));
+        let holdings = self.0.get(&slot.id)?.holdings(&limit, policy.scale, start)?;
+        let (rate, burst) = holdings.pool;
+        Some(PoolCapacity { division: Cow::Owned(holdings.division), rate, burst, ..slot.capacity()? })
+    }
+}

@@ -1,0 +1,200 @@
+//! Customers, top-ups and usage in the pool.
+
+use super::fixtures::*;
+use crate::config::customers::time;
+use crate::pool::*;
+use crate::quota::amount::{Micros, Tokens};
+use crate::quota::bucket::BucketId;
+use crate::quota::calendar::Window;
+use crate::quota::customers::{CustomerId, Terms};
+use crate::quota::limit::Amount;
+use crate::quota::policy::Policy;
+use crate::quota::usage::{UsagePeriod, Values};
+
+fn sold(plans: &str) -> Policy {
+    let yaml = format!(
+        "policies: [{{ name: p, domain: d, match: [{{ key: c }}], customer_key: c, mode: strict,
+          limit: {{ quota: 1000, per: day }}, plans: {{ {plans} }}, usage: {{ keep: 2d }} }}]"
+    );
+    crate::config::policies::parse("p.yaml".as_ref(), &yaml, None).unwrap().remove(0)
+}
+
+/// So many hours after the first day's midnight.
+fn hour(hours: i64) -> Micros {
+    time("2026-03-17").unwrap() + Micros::seconds(hours * 3_600)
+}
+
+fn shop() -> Pool {
+    let mut pool = cluster_at(FEATURE_LEVEL, sold("pro: { quota: 100000 }"));
+    at(&mut pool, 12, []);
+    pool
+}
+
+fn at<const N: usize>(pool: &mut Pool, hours: i64, ops: [Op; N]) -> Option<Result<(), CustomerRefusal>> {
+    let clocks = [A, B].map(|region| Op::ReportClock(ClockReport { region, wall_clock: hour(hours) }));
+    match apply(pool, 1, [&clocks[..], &ops].concat()).policies {
+        Some(PolicyOutcome::Customers(outcome)) => Some(outcome.map(drop)),
+        _ => None,
+    }
+}
+
+fn on(plan: &str) -> Option<Terms> {
+    Some(Terms { plan: Some(plan.into()), ..Terms::default() })
+}
+
+fn change<const N: usize>(changes: [(&str, Option<u64>, Option<Terms>); N]) -> Op {
+    let changes =
+        changes.map(|(name, expected, terms)| CustomerChange { name: name.into(), expected, terms });
+    Op::SetCustomers(Box::new(SetCustomers { changes: changes.into(), note: ChangeNote::default() }))
+}
+
+fn name() -> BucketId {
+    CustomerId::of("acme").mark(BUCKET)
+}
+
+fn bucket(day: i64) -> BucketId {
+    sold("").window_bucket(name(), hour(day * 24)).unwrap()
+}
+
+fn quota(pool: &Pool, day: i64) -> Option<Amount> {
+    pool.customers().limit(pool.policies().next()?.policy, bucket(day))?.amount()
+}
+
+fn top_up(id: &str, amount: u64) -> Op {
+    let (customer, note) = ("acme".into(), ChangeNote::default());
+    Op::TopUp(Box::new(TopUp { policy: 0, name: name(), customer, amount, id: id.into(), note }))
+}
+
+fn first_day() -> Window {
+    Window { start: hour(0), end: hour(24) }
+}
+
+/// A report of the first day's `total`.
+fn report(pool: &Pool, region: RegionId, seq: u64, total: i64, complete_hours: i64) -> Op {
+    let period = UsagePeriod { policy: "p".into(), window: first_day(), keep: hour(48) - hour(0) };
+    let count = UsageCount { bucket: bucket(0), values: Values::of([("c", "acme")].into_iter()), total };
+    let (epoch, periods) = (pool.epoch(region).0, vec![(period, vec![count])]);
+    Op::ReportUsage(Box::new(UsageReport {
+        region,
+        epoch,
+        seq,
+        periods,
+        complete_until: hour(complete_hours),
+    }))
+}
+
+fn tell(pool: &mut Pool, hours: i64, (region, seq): (RegionId, u64), total: i64) -> Vec<(i64, bool)> {
+    let report = report(pool, region, seq, total, hours - 1);
+    at(pool, hours, [report]);
+    pool.usage().rows(Some(CustomerId::of("acme")), None).map(|row| (row.used, row.is_final)).collect()
+}
+
+/// One of each operation on customers, for the frozen samples.
+pub(crate) fn ops() -> Vec<Op> {
+    let limits = [("p".into(), Amount::Quota(70_000))].into();
+    let terms = Terms { plan: Some("pro".into()), anchor: Some(hour(-5)), is_suspended: true, limits };
+    let global = Policy { name: "global".into(), plans: None, takes_overrides: true, ..sold("") };
+    let ops = [
+        set(vec![sold("pro: { quota: 100000 }"), global]).remove(0),
+        report(&shop(), A, 1, 70, 11),
+        change([("acme", Some(0), Some(terms)), ("b", None, None)]),
+        top_up("invoice-7", 500),
+        Op::Resize(vec![Resize { policy: 1, bucket: BUCKET, start: hour(0), quota: 7 }]),
+    ];
+    assert_eq!(ops.each_ref().map(Op::feature_level), [6; 5]);
+    ops.into()
+}
+
+/// A pool after these [`ops`].
+pub(crate) fn busy_shop() -> Pool {
+    let mut pool = shop();
+    ops()
+        .into_iter()
+        .for_each(|op| assert_ne!(at(&mut pool, 12, [op]).map(|done| done.is_ok()), Some(false)));
+    assert_eq!((pool.customers().size(), pool.customers().adjusted(), pool.usage().size()), (1, 2, 1));
+    pool
+}
+
+#[test]
+fn a_batch_changes_all_customers_or_none() {
+    let mut pool = shop();
+    let version = pool.version();
+    for (second, refusal) in [
+        (("b", None, on("unknown")), CustomerRefusal::Invalid),
+        (("b", Some(1), on("pro")), CustomerRefusal::Conflict),
+        (("acme", None, None), CustomerRefusal::NameTaken),
+    ] {
+        assert_eq!(at(&mut pool, 12, [change([("acme", Some(0), on("pro")), second])]), Some(Err(refusal)));
+        assert_eq!(pool.customers().size(), 0);
+    }
+    assert_eq!(
+        at(&mut pool, 12, [change([("acme", Some(0), on("pro")), ("b", None, on("pro"))])]),
+        Some(Ok(()))
+    );
+    assert_eq!((pool.customers().size(), pool.version()), (2, version));
+}
+
+#[test]
+fn reserves_grow_with_the_customer_s_limit() {
+    let mut pool = shop();
+    let small = pool.reserve(0, bucket(0), A).burst;
+    at(&mut pool, 12, [change([("acme", None, on("pro"))])]);
+    assert!(small > Tokens::ZERO);
+    assert_eq!(pool.reserve(0, bucket(0), A).burst, Tokens(small.0 * 100));
+}
+
+#[test]
+fn a_plan_stays_while_a_customer_has_it() {
+    let mut pool = shop();
+    let version = pool.version();
+    at(&mut pool, 12, [change([("acme", None, on("pro"))])]);
+    apply(&mut pool, 1, set(vec![sold("")]));
+    assert_eq!(pool.version(), version);
+    at(&mut pool, 12, [change([("acme", None, None)])]);
+    apply(&mut pool, 1, set(vec![sold("")]));
+    assert_eq!(pool.version(), version + 1);
+}
+
+#[test]
+fn a_top_up_counts_once_and_in_one_window() {
+    let mut pool = shop();
+    for _ in 0..2 {
+        assert_eq!(at(&mut pool, 12, [top_up("invoice-7", 500)]), Some(Ok(())));
+    }
+    assert_eq!(at(&mut pool, 12, [top_up("invoice-7", 501)]), Some(Err(CustomerRefusal::OtherAmount)));
+    assert_eq!(at(&mut pool, 12, [top_up("all", 10_u64.pow(15))]), Some(Err(CustomerRefusal::TooLarge)));
+    assert_eq!(quota(&pool, 0), Some(Amount::Quota(1_500)));
+    assert_eq!(at(&mut pool, 36, [top_up("invoice-7", 500)]), Some(Ok(())));
+    assert_eq!(quota(&pool, 1), Some(Amount::Quota(1_000)));
+}
+
+#[test]
+fn usage_is_the_sum_of_each_region_s_latest_total() {
+    let mut pool = shop();
+    assert_eq!(tell(&mut pool, 12, (A, 2), 70), [(70, false)]);
+    assert_eq!(tell(&mut pool, 12, (A, 1), 50), [(70, false)], "an overtaken report");
+    assert_eq!(tell(&mut pool, 12, (B, 1), -20), [(50, false)], "a refund in another region");
+    assert_eq!(tell(&mut pool, 12, (A, 3), 70), [(50, false)], "a repeated count");
+}
+
+#[test]
+fn a_row_is_final_once_all_regions_have_closed_it_and_then_stays_as_it_is() {
+    let mut pool = shop();
+    assert_eq!(tell(&mut pool, 30, (A, 1), 70), [(70, false)]);
+    assert_eq!(tell(&mut pool, 30, (B, 1), 5), [(75, true)]);
+    assert_eq!((tell(&mut pool, 31, (B, 2), 5), pool.usage().dropped()), (vec![(75, true)], 0));
+    assert_eq!((tell(&mut pool, 71, (B, 3), 6), pool.usage().dropped()), (vec![(75, true)], 1));
+    assert_eq!(tell(&mut pool, 73, (B, 4), 5), [], "it is kept for two days");
+}
+
+#[test]
+fn a_region_that_loses_its_data_keeps_what_it_has_reported() {
+    let mut pool = shop();
+    tell(&mut pool, 12, (A, 1), 70);
+    assert_eq!(pool.usage().lost_in(first_day()), []);
+    let rejoin = Op::Join(Join { region: A, previous: 1, nonce: 6 });
+    at(&mut pool, 13, [rejoin, Op::NameDataset(NameDataset { region: A, nonce: 6, data: 2 })]);
+    assert_eq!(tell(&mut pool, 13, (A, 1), 4), [(74, false)]);
+    assert_eq!(pool.usage().lost_in(first_day()), [super::support::regions(1).remove(0)]);
+    assert_eq!(pool.usage().lost_in(Window { start: hour(24), end: hour(48) }), []);
+}

@@ -1,0 +1,325 @@
+//! What each bucket has used in each window, summed from the regions' reports.
+//!
+//! A row has one total for each dataset that has counted in it. A region that loses its data thus keeps what
+//! it had reported, and counts on from 0. A window is *final* once every region has reported it completely.
+
+use super::entry::{RegionId, UsageCount, UsageReport};
+use crate::bugs::{Bug, planted};
+use crate::quota::amount::Micros;
+use crate::quota::bucket::BucketId;
+use crate::quota::calendar::Window;
+use crate::quota::customers::{CustomerId, SharedMap};
+use crate::quota::policy::RegionName;
+use crate::quota::usage::{UsagePeriod, Values};
+use serde::{Deserialize, Serialize};
+use smallvec::SmallVec;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
+use std::sync::Arc;
+
+/// The most rows of all policies together.
+pub const USAGE_ROWS_MAX: usize = 4_000_000;
+/// The most rows that one sweep looks at.
+const SWEEP_STEP: usize = 16_384;
+/// The most losses on record. Beyond that, the oldest two of a region become one.
+const LOSSES_MAX: usize = 1_024;
+
+/// A region and one of its datasets.
+pub type Source = (RegionId, u64);
+
+/// A bucket's id with its halves swapped, so that a customer's rows are neighbours.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+struct RowKey([u8; 16]);
+
+impl RowKey {
+    fn of(BucketId(mut id): BucketId) -> Self {
+        id.rotate_left(8);
+        Self(id)
+    }
+
+    fn bucket(self) -> BucketId {
+        BucketId(Self::of(BucketId(self.0)).0)
+    }
+}
+
+/// The table of usage. Clones are cheap.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Usage {
+    rows: SharedMap<RowKey, Arc<Row>>,
+    /// By number. A row whose period is gone waits for the sweep.
+    periods: SharedMap<u64, Period>,
+    /// The periods' numbers, by their end, start and policy.
+    numbers: SharedMap<(Micros, Micros, Arc<str>), u64>,
+    /// Grows with every change, and numbers the periods.
+    revision: u64,
+    orphans: usize,
+    sweep_after: Option<RowKey>,
+    reporters: BTreeMap<RegionId, Reporter>,
+    losses: Arc<Vec<Loss>>,
+    /// Windows that end by this cluster time are final.
+    final_until: Micros,
+    dropped: u64,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Row {
+    period: u64,
+    values: Values,
+    /// The quota at the last report.
+    limit: u64,
+    totals: SmallVec<[(Source, i64); 1]>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Period {
+    of: UsagePeriod,
+    rows: usize,
+    /// The table had no room for some of its rows.
+    is_incomplete: bool,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct Reporter {
+    /// The epoch and number of its last report.
+    last: (u64, u64),
+    complete_until: Micros,
+}
+
+/// A region has lost what it had not reported, of the windows that overlap this `span`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Loss {
+    region: RegionName,
+    span: Window,
+}
+
+/// One bucket's usage in one window.
+#[derive(Clone, Debug)]
+pub struct UsageRow<'a> {
+    pub bucket: BucketId,
+    pub period: &'a UsagePeriod,
+    pub values: &'a Values,
+    pub used: i64,
+    /// The quota when a region last reported the row.
+    pub limit: u64,
+    pub is_final: bool,
+    /// The table had no room for other rows of this window.
+    pub is_incomplete: bool,
+}
+
+impl Usage {
+    /// Changes with every report.
+    #[must_use]
+    pub fn revision(&self) -> u64 {
+        self.revision
+    }
+
+    /// The number of rows.
+    #[must_use]
+    pub fn size(&self) -> usize {
+        self.rows.len().saturating_sub(self.orphans)
+    }
+
+    /// How many counts were refused, or rows dropped early: for want of room, or because their window was
+    /// final.
+    #[must_use]
+    pub fn dropped(&self) -> u64 {
+        self.dropped
+    }
+
+    /// The names of the policies that have rows.
+    #[must_use]
+    pub fn policies(&self) -> BTreeSet<&str> {
+        self.numbers.into_iter().map(|((.., policy), _)| &**policy).collect()
+    }
+
+    /// What datasets other than `own` have counted in a bucket.
+    #[must_use]
+    pub fn elsewhere(&self, bucket: BucketId, own: Option<Source>) -> i64 {
+        let totals = self.rows.get(&RowKey::of(bucket)).into_iter().flat_map(|row| &row.totals);
+        totals.filter(|(data, _)| Some(*data) != own).map(|(_, total)| *total).fold(0, i64::saturating_add)
+    }
+
+    /// The rows that follow the bucket `after`, of one `customer` or of all.
+    pub fn rows(
+        &self,
+        customer: Option<CustomerId>,
+        after: Option<BucketId>,
+    ) -> impl Iterator<Item = UsageRow<'_>> {
+        let bound = |fill| {
+            customer.map_or(Bound::Unbounded, |id| Bound::Included(RowKey::of(id.mark(BucketId([fill; 16])))))
+        };
+        let from = after.filter(|after| customer.is_none_or(|id| id == CustomerId::in_bucket(*after)));
+        let from = from.map_or(bound(0), |after| Bound::Excluded(RowKey::of(after)));
+        self.rows.range((from, bound(u8::MAX))).filter_map(|(key, row)| {
+            let period = self.periods.get(&row.period)?;
+            Some(UsageRow {
+                bucket: key.bucket(),
+                period: &period.of,
+                values: &row.values,
+                used: row.totals.iter().map(|(_, total)| *total).fold(0, i64::saturating_add),
+                limit: row.limit,
+                is_final: period.of.window.end <= self.final_until,
+                is_incomplete: period.is_incomplete,
+            })
+        })
+    }
+
+    /// The regions that may have lost usage of this window before they could report it.
+    #[must_use]
+    pub fn lost_in(&self, window: Window) -> Vec<RegionName> {
+        let overlaps = |loss: &&Loss| window.end > loss.span.start && window.start <= loss.span.end;
+        let mut regions: Vec<RegionName> =
+            self.losses.iter().filter(overlaps).map(|loss| Arc::clone(&loss.region)).collect();
+        regions.sort_unstable();
+        regions.dedup();
+        regions
+    }
+
+    /// The epoch and number of the region's last report.
+    #[must_use]
+    pub fn last_report(&self, region: RegionId) -> (u64, u64) {
+        self.reporter(region).last
+    }
+
+    /// Whether even an empty report of the region would help, if it is complete `until` this time.
+    #[must_use]
+    pub fn awaits(&self, region: RegionId, until: Micros) -> bool {
+        let closed = self.reporter(region).complete_until.max(self.final_until);
+        let mut open = self.numbers.range((closed + Micros(1), Micros::ZERO, Arc::from(""))..);
+        self.orphans > 0 || open.next().is_some_and(|((end, ..), _)| *end <= until)
+    }
+
+    fn reporter(&self, region: RegionId) -> Reporter {
+        self.reporters.get(&region).copied().unwrap_or_default()
+    }
+
+    /// Applies a report of the dataset `data`, unless a later one is applied. `limit` finds a bucket's quota.
+    pub(super) fn add(
+        &mut self,
+        report: &UsageReport,
+        data: u64,
+        limit: impl Fn(&str, BucketId) -> Option<u64>,
+    ) {
+        let (before, last) = (self.reporter(report.region), (report.epoch, report.seq));
+        if last <= before.last && !planted(Bug::OldUsageAccepted) {
+            return;
+        }
+        for (period, counts) in &report.periods {
+            for count in counts {
+                let is_kept =
+                    self.add_count(period, count, (report.region, data), limit(&period.policy, count.bucket));
+                self.dropped = self.dropped.saturating_add((!is_kept).into());
+            }
+        }
+        let complete_until = before.complete_until.max(report.complete_until);
+        self.reporters.insert(report.region, Reporter { last, complete_until });
+        self.revision = self.revision.saturating_add(1);
+    }
+
+    fn add_count(&mut self, of: &UsagePeriod, count: &UsageCount, data: Source, limit: Option<u64>) -> bool {
+        let key = RowKey::of(count.bucket);
+        if of.window.end <= self.final_until {
+            // The region may only repeat what it has told before.
+            return self.rows.get(&key).is_some_and(|row| row.totals.contains(&(data, count.total)));
+        }
+        let is_new = self.rows.get(&key).is_none();
+        let has_room = !is_new || self.size() < USAGE_ROWS_MAX || self.drop_oldest();
+        let number = self.number_of(of);
+        let Some(period) = self.periods.get_mut_cow(&number) else { return false };
+        (period.of.keep, period.is_incomplete) = (of.keep, period.is_incomplete || !has_room);
+        if !has_room {
+            return false;
+        }
+        period.rows = period.rows.saturating_add(is_new.into());
+        let new = || {
+            Arc::new(Row { period: number, values: count.values.clone(), limit: 0, totals: SmallVec::new() })
+        };
+        let row = Arc::make_mut(self.rows.get_or_insert_cow(key, new));
+        row.limit = limit.unwrap_or(row.limit);
+        row.totals.retain(|(of, _)| *of != data && !planted(Bug::UsageOfOneRegion));
+        row.totals.reserve_exact(1);
+        row.totals.push((data, count.total));
+        true
+    }
+
+    fn number_of(&mut self, of: &UsagePeriod) -> u64 {
+        let key = (of.window.end, of.window.start, Arc::clone(&of.policy));
+        if let Some(number) = self.numbers.get(&key) {
+            return *number;
+        }
+        self.revision = self.revision.saturating_add(1);
+        self.numbers.insert_cow(key, self.revision);
+        self.periods.insert_cow(self.revision, Period { of: of.clone(), rows: 0, is_incomplete: false });
+        self.revision
+    }
+
+    /// Drops the oldest final periods until there is room. Returns whether there is.
+    fn drop_oldest(&mut self) -> bool {
+        while self.size() >= USAGE_ROWS_MAX {
+            let Some(oldest) = self.final_periods().next().map(|(number, _)| number) else { return false };
+            let rows = self.drop_period(oldest);
+            self.dropped = self.dropped.saturating_add(u64::try_from(rows).unwrap_or(u64::MAX));
+        }
+        true
+    }
+
+    /// Oldest first.
+    fn final_periods(&self) -> impl Iterator<Item = (u64, &UsagePeriod)> {
+        let numbers = self.numbers.into_iter().take_while(|((end, ..), _)| *end <= self.final_until);
+        numbers.filter_map(|(_, number)| Some((*number, &self.periods.get(number)?.of)))
+    }
+
+    /// Returns the number of its rows.
+    fn drop_period(&mut self, number: u64) -> usize {
+        let Some(Period { of, rows, .. }) = self.periods.remove_cow(&number) else { return 0 };
+        self.numbers.remove_cow(&(of.window.end, of.window.start, of.policy));
+        self.orphans = self.orphans.saturating_add(rows);
+        rows
+    }
+
+    /// Notes that a region has lost, at cluster time `now`, whatever it had not reported.
+    pub(super) fn lose(&mut self, region: RegionId, name: &RegionName, now: Micros) {
+        let span = Window { start: self.reporter(region).complete_until.max(self.final_until), end: now };
+        let losses = Arc::make_mut(&mut self.losses);
+        losses.push(Loss { region: Arc::clone(name), span });
+        let mut own = losses.iter().enumerate().filter(|(_, loss)| loss.region == *name);
+        if let (true, Some((at, oldest)), Some((next, _))) =
+            (losses.len() > LOSSES_MAX, own.next(), own.next())
+        {
+            let start = oldest.span.start;
+            losses.get_mut(next).into_iter().for_each(|next| next.span.start = start);
+            losses.remove(at);
+        }
+        self.revision = self.revision.saturating_add(1);
+    }
+
+    /// Makes final what all `regions` have reported completely, and drops what has expired at cluster time
+    /// `now`.
+    pub(super) fn tidy(&mut self, regions: impl Iterator<Item = RegionId>, now: Micros) {
+        if self.reporters.is_empty() {
+            return;
+        }
+        let complete = regions.map(|region| self.reporter(region).complete_until).min().unwrap_or_default();
+        self.final_until = self.final_until.max(complete.min(now));
+        let expired = self.final_periods().filter(|(_, of)| of.window.end + of.keep <= now);
+        for number in expired.map(|(number, _)| number).collect::<Vec<_>>() {
+            self.drop_period(number);
+        }
+        self.sweep();
+        self.revision = self.revision.saturating_add(1);
+    }
+
+    fn sweep(&mut self) {
+        if self.orphans == 0 {
+            return;
+        }
+        let from = self.sweep_after.map_or(Bound::Unbounded, Bound::Excluded);
+        let page = self.rows.range((from, Bound::Unbounded)).take(SWEEP_STEP);
+        let page: Vec<_> = page.map(|(key, row)| (*key, self.periods.get(&row.period).is_none())).collect();
+        self.sweep_after = page.last().map(|(key, _)| *key).filter(|_| page.len() == SWEEP_STEP);
+        for (key, _) in page.into_iter().filter(|(_, is_orphan)| *is_orphan) {
+            self.rows.remove_cow(&key);
+            self.orphans = self.orphans.saturating_sub(1);
+        }
+    }
+}

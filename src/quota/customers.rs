@@ -1,0 +1,220 @@
+//! Customers, and the limit and windows that each has under a policy.
+//!
+//! The buckets of a policy with a `customer_key` end in their customer's id. So whoever has a bucket, in the
+//! limiter, the lease loop or the pool, finds its terms in the [`Book`] without further messages.
+
+mod terms;
+mod windows;
+
+pub use terms::{Catalogue, NAME_BYTES_MAX, Terms, TermsError};
+
+use super::amount::Micros;
+use super::bucket::BucketId;
+use super::calendar::Window;
+use super::limit::{Amount, Limit, Period};
+use super::policy::Policy;
+use serde::{Deserialize, Serialize};
+use std::ops::Bound;
+use std::sync::Arc;
+use windows::Bridge;
+
+/// An ordered map whose copies share their memory, so that readers of a large table need no lock.
+pub type SharedMap<K, V> = immutable_chunkmap::map::Map<K, V, 32>;
+
+/// The most changes that [`Book::changes_since`] can tell.
+const JOURNAL_MAX: u64 = 1_024;
+
+/// A hash of a customer's name. It must be the same in every region and every version.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct CustomerId(#[serde(with = "postcard::fixint::le")] pub u64);
+
+impl CustomerId {
+    #[must_use]
+    pub fn of(name: &str) -> Self {
+        let mut id = [0; 8];
+        blake3::Hasher::new().update(b"customer").update(name.as_bytes()).finalize_xof().fill(&mut id);
+        Self(u64::from_be_bytes(id))
+    }
+
+    /// The customer of a bucket whose policy has a `customer_key`.
+    #[must_use]
+    pub fn in_bucket(bucket: BucketId) -> Self {
+        Self(u64::from_be_bytes(bucket.0.last_chunk().copied().unwrap_or_default()))
+    }
+
+    /// Makes `bucket` this customer's. Its first half stays, which spreads buckets over shards.
+    #[must_use]
+    pub fn mark(self, mut bucket: BucketId) -> BucketId {
+        if let Some(end) = bucket.0.last_chunk_mut() {
+            *end = self.0.to_be_bytes();
+        }
+        bucket
+    }
+}
+
+/// One entry of the [`Book`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Customer {
+    pub name: Box<str>,
+    /// The book's revision at the customer's last change.
+    pub revision: u64,
+    /// `None` once it is removed. The entry then stays until its windows are on the calendar again.
+    pub terms: Option<Terms>,
+    bridges: Vec<Bridge>,
+}
+
+/// How one window's bucket differs from its customer's others.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Adjustment {
+    /// The quota of the last limit override.
+    pub quota: Option<u64>,
+    /// The sum of its top-ups.
+    pub added: u64,
+}
+
+/// All customers, and the buckets with an adjustment. Clones are cheap.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Book {
+    customers: SharedMap<CustomerId, Arc<Customer>>,
+    adjustments: SharedMap<BucketId, Adjustment>,
+    revision: u64,
+    /// The last changes, by their revision.
+    journal: SharedMap<u64, Change>,
+}
+
+/// The new state of one entry.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Change {
+    Customer(CustomerId, Option<Arc<Customer>>),
+    Bucket(BucketId, Option<Adjustment>),
+}
+
+impl Book {
+    /// Grows with every change.
+    #[must_use]
+    pub fn revision(&self) -> u64 {
+        self.revision
+    }
+
+    /// The number of entries.
+    #[must_use]
+    pub fn size(&self) -> usize {
+        self.customers.len()
+    }
+
+    #[must_use]
+    pub fn get(&self, id: CustomerId) -> Option<&Customer> {
+        self.customers.get(&id).map(|customer| &**customer)
+    }
+
+    /// The entries in the order of their ids.
+    pub fn after(&self, after: Option<CustomerId>) -> impl Iterator<Item = (CustomerId, &Customer)> {
+        let rest = self.customers.range((after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded));
+        rest.map(|(id, customer)| (*id, &**customer))
+    }
+
+    /// Adds or replaces an entry, under the next revision.
+    pub fn put(&mut self, customer: Customer) {
+        let customer = Customer { revision: self.revision.saturating_add(1), ..customer };
+        self.change(Change::Customer(CustomerId::of(&customer.name), Some(Arc::new(customer))));
+    }
+
+    /// Makes the next revision.
+    pub fn change(&mut self, change: Change) {
+        match &change {
+            Change::Customer(id, Some(customer)) => {
+                drop(self.customers.insert_cow(*id, Arc::clone(customer)))
+            }
+            Change::Customer(id, None) => drop(self.customers.remove_cow(id)),
+            Change::Bucket(id, Some(adjustment)) => drop(self.adjustments.insert_cow(*id, *adjustment)),
+            Change::Bucket(id, None) => drop(self.adjustments.remove_cow(id)),
+        }
+        self.revision = self.revision.saturating_add(1);
+        self.journal.insert_cow(self.revision, change);
+        self.journal.remove_cow(&self.revision.saturating_sub(JOURNAL_MAX));
+    }
+
+    /// The changes that lead from an earlier `revision` to this one, unless they are too many.
+    #[must_use]
+    pub fn changes_since(&self, revision: u64) -> Option<Vec<Change>> {
+        let later = || self.journal.range((Bound::Excluded(revision), Bound::Unbounded));
+        (self.revision.checked_sub(revision)? <= JOURNAL_MAX)
+            .then(|| later().map(|(_, change)| change.clone()).collect())
+    }
+
+    #[must_use]
+    pub fn adjustment(&self, bucket: BucketId) -> Adjustment {
+        self.adjustments.get(&bucket).copied().unwrap_or_default()
+    }
+
+    /// The number of buckets with an adjustment.
+    #[must_use]
+    pub fn adjusted(&self) -> usize {
+        self.adjustments.len()
+    }
+
+    #[must_use]
+    pub fn is_suspended(&self, policy: &Policy, bucket: BucketId) -> bool {
+        self.terms_of(policy, bucket).is_some_and(|terms| terms.is_suspended)
+    }
+
+    /// The limit of a bucket, with its top-ups. `None` unless the policy [is sized](Policy::is_sized).
+    #[must_use]
+    pub fn limit(&self, policy: &Policy, bucket: BucketId) -> Option<Limit> {
+        self.limit_with(policy, bucket, self.adjustment(bucket).quota)
+    }
+
+    /// Like [`Self::limit`], if the last limit override were this one.
+    #[must_use]
+    pub fn limit_with(&self, policy: &Policy, bucket: BucketId, overridden: Option<u64>) -> Option<Limit> {
+        let mut limit = policy.is_sized().then(|| limit_of(self.terms_of(policy, bucket), policy))?;
+        let most = limit.size_max();
+        if let Limit::Quota(own) = &mut limit {
+            let quota = overridden.filter(|_| policy.takes_overrides).unwrap_or(own.quota);
+            own.quota = quota.saturating_add(self.adjustment(bucket).added).min(most);
+        }
+        Some(limit)
+    }
+
+    /// Like [`Policy::window_at`], for a bucket with or without its window.
+    #[must_use]
+    pub fn window_at(&self, policy: &Policy, bucket: BucketId, wall: Micros) -> Option<Window> {
+        match self.customer_of(policy, bucket) {
+            Some(customer) => customer.window_at(policy, wall),
+            None => policy.window_at(wall),
+        }
+    }
+
+    /// The bucket's window that begins exactly at `start`, if there is one.
+    #[must_use]
+    pub fn window_starting_at(&self, policy: &Policy, bucket: BucketId, start: Micros) -> Option<Window> {
+        self.window_at(policy, bucket, start).filter(|window| window.start == start)
+    }
+
+    fn customer_of(&self, policy: &Policy, bucket: BucketId) -> Option<&Customer> {
+        policy.plans.as_ref().and_then(|_| self.get(CustomerId::in_bucket(bucket)))
+    }
+
+    fn terms_of(&self, policy: &Policy, bucket: BucketId) -> Option<&Terms> {
+        self.customer_of(policy, bucket)?.terms.as_ref()
+    }
+}
+
+/// The limit of a customer with these `terms`: its own, else its plan's, else the policy's. Only registered
+/// customers have prepaid credit.
+#[must_use]
+pub fn limit_of(terms: Option<&Terms>, policy: &Policy) -> Limit {
+    let Some(terms) = terms else {
+        let unpaid =
+            policy.limit.resized(Amount::Quota(0)).filter(|_| policy.period() == Some(Period::Never));
+        return unpaid.unwrap_or_else(|| policy.limit.clone());
+    };
+    let own = terms.limits.iter().find(|(name, _)| *name == policy.name).map(|(_, amount)| amount);
+    let of_plan =
+        policy.plans.as_ref().zip(terms.plan.as_ref()).and_then(|(plans, plan)| plans.amounts.get(plan));
+    let fitting = own.into_iter().chain(of_plan).find_map(|amount| policy.limit.resized(*amount));
+    fitting.unwrap_or_else(|| policy.limit.clone())
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,194 @@
+//! Divides a limit that each bucket may have in a size of its own.
+//!
+//! Under one layout no holder's part shrinks when the limit grows. So whichever of a bucket's sizes the pool
+//! and each region use, together they stay within the largest. A change of size therefore needs no
+//! acknowledgement. While several layouts concern a bucket, each holder has its smallest part of them all.
+
+use super::division::shares_of;
+use super::{Division, Fraction, Mode, Reserve, SHORT_WINDOW_MAX};
+use crate::bugs::{Bug, planted};
+use crate::quota::amount::{Micros, Rate, Scale, Tokens};
+use crate::quota::limit::{Algorithm, Limit, Period, Quota, TokenBucket};
+use serde::{Deserialize, Serialize};
+
+/// The most former layouts. One more leaves nothing until the change has settled, or the window ends.
+const FORMER_MAX: usize = 64;
+
+/// How a policy divides a limit of any size.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Layout {
+    pub mode: Mode,
+    pub reserve: Reserve,
+    /// Of all members, with 0 for those that serve no callers.
+    pub weights: Vec<u32>,
+}
+
+/// A policy's layout, and the former ones that still concern its buckets.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Layouts {
+    current: Layout,
+    former: Vec<Former>,
+}
+
+/// Both times are `Micros::MAX` until all regions have given the layout up.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Former {
+    layout: Layout,
+    /// It concerns the windows that start before this cluster time.
+    windows_before: Option<Micros>,
+    /// It concerns the buckets without a window until the pool reaches this Raft time.
+    until: Option<Micros>,
+}
+
+/// What the holders of one bucket may use.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Holdings {
+    /// With the shares that the regions may use now.
+    pub division: Division,
+    pub pool: (Rate, Tokens),
+    /// A former layout concerns the bucket.
+    pub is_capped: bool,
+    /// One of its layouts has a pool.
+    pub has_had_pool: bool,
+}
+
+impl Layout {
+    /// `None` if the `limit` limits nothing.
+    #[must_use]
+    pub fn divide(&self, limit: &Limit, scale: Scale) -> Option<Division> {
+        let mut division = limit.divide(self.mode, self.reserve, &self.weights, scale)?;
+        let is_brief = match limit {
+            Limit::TokenBucket(bucket) => {
+                division = self.divide_rate(bucket, &division)?;
+                true
+            }
+            Limit::Quota(quota) => quota.per.shortest() <= SHORT_WINDOW_MAX,
+            _ => false,
+        };
+        if is_brief && division.pooled && self.reserve == Reserve::default() {
+            division.floor_quota(&self.weights, scale);
+        }
+        Some(division)
+    }
+
+    /// Unlike the `usual` division, this has whole tokens, and rates that do not depend on the burst.
+    fn divide_rate(&self, bucket: &TokenBucket, usual: &Division) -> Option<Division> {
+        let burst = Limit::Quota(Quota {
+            quota: bucket.burst,
+            per: Period::Never,
+            algorithm: Algorithm::FixedWindow,
+        });
+        let mut shares = burst.divide(self.mode, self.reserve, &self.weights, Scale::Micro)?.shares;
+        let reserved = if usual.pooled { self.reserve.rate } else { Fraction::ALL };
+        for (share, rate) in shares.iter_mut().zip(shares_of(reserved.of_rate(usual.rate).0, &self.weights)) {
+            share.rate = Rate(rate);
+        }
+        // What rounding leaves of the reserves goes to nobody.
+        let rate = usual.rate - reserved.of_rate(usual.rate) + shares.iter().map(|share| share.rate).sum();
+        Some(Division { rate, shares, ..*usual })
+    }
+
+    /// A witness only lengthens the weights.
+    fn divides_like(&self, other: &Self) -> bool {
+        let serving = |layout: &Self| layout.weights.iter().rposition(|weight| *weight > 0);
+        (self.mode, self.reserve, serving(self)) == (other.mode, other.reserve, serving(other))
+            && self.weights.iter().zip(&other.weights).all(|(own, other)| own == other)
+    }
+}
+
+impl Former {
+    fn new(layout: Layout) -> Self {
+        Self { layout, windows_before: Some(Micros::MAX), until: Some(Micros::MAX) }
+    }
+
+    fn concerns(&self, start: Option<Micros>) -> bool {
+        start.map_or(self.until.is_some(), |start| self.windows_before.is_some_and(|before| start < before))
+    }
+}
+
+impl Layouts {
+    #[must_use]
+    pub fn new(current: Layout) -> Self {
+        Self { current, former: Vec::new() }
+    }
+
+    pub fn change_to(&mut self, next: Layout) {
+        let before = std::mem::replace(&mut self.current, next);
+        if !before.divides_like(&self.current) {
+            self.former.retain(|former| former.layout != before);
+            self.former.push(Former::new(before));
+        }
+        if self.former.len() > FORMER_MAX {
+            self.exhaust();
+        }
+    }
+
+    /// Leaves nothing until the change has settled, nor of the windows that begin before.
+    pub fn exhaust(&mut self) {
+        self.former =
+            vec![Former::new(Layout { mode: Mode::Split, reserve: Reserve::default(), weights: Vec::new() })];
+    }
+
+    /// Notes that no region has used a former layout in windows that start at `before` or later.
+    pub fn settle_windows(&mut self, before: Micros) {
+        let open = self.former.iter_mut().filter(|former| former.windows_before == Some(Micros::MAX));
+        open.for_each(|former| former.windows_before = Some(before));
+    }
+
+    /// Notes that all regions have given the former layouts up. What they have admitted under them counts for
+    /// this `span` after the Raft time `now`.
+    pub fn settle(&mut self, now: Micros, span: Micros) {
+        for former in &mut self.former {
+            former.until = former.until.map(|until| until.min(now + span)).filter(|until| now < *until);
+        }
+        self.former.retain(|former| former.until.or(former.windows_before).is_some());
+    }
+
+    /// Forgets the layouts of the windows before `start`.
+    pub fn forget_before(&mut self, start: Micros) {
+        for former in &mut self.former {
+            former.windows_before = former.windows_before.filter(|before| start < *before);
+        }
+        self.former.retain(|former| former.until.or(former.windows_before).is_some());
+    }
+
+    /// Whether a former layout concerns the window that begins at `start`, or the buckets without a window.
+    #[must_use]
+    pub fn is_capped(&self, start: Option<Micros>) -> bool {
+        self.former.iter().any(|former| former.concerns(start))
+    }
+
+    /// Whether time alone, or the regions' acknowledgements, will end a cap.
+    #[must_use]
+    pub fn is_changing(&self) -> bool {
+        self.is_capped(None) || self.is_capped(Some(Micros::MAX - Micros(1)))
+    }
+
+    /// How the `limit` is divided once no former layout concerns it.
+    #[must_use]
+    pub fn settled(&self, limit: &Limit, scale: Scale) -> Option<Division> {
+        self.current.divide(limit, scale)
+    }
+
+    /// Divides the `limit` of a bucket, whose window begins at `start` if it has one.
+    #[must_use]
+    pub fn holdings(&self, limit: &Limit, scale: Scale, start: Option<Micros>) -> Option<Holdings> {
+        let division = self.settled(limit, scale)?;
+        let (pool, has_had_pool) = (division.pool(), division.pooled);
+        let mut least = Holdings { division, pool, is_capped: false, has_had_pool };
+        for former in
+            self.former.iter().filter(|former| former.concerns(start) && !planted(Bug::LayoutAtOnce))
+        {
+            let former = former.layout.divide(limit, scale)?;
+            for (region, share) in least.division.shares.iter_mut().enumerate() {
+                *share = share.capped_by(&former.shares.get(region).copied().unwrap_or_default());
+            }
+            least.pool = (least.pool.0.min(former.pool().0), least.pool.1.min(former.pool().1));
+            (least.is_capped, least.has_had_pool) = (true, least.has_had_pool || former.pooled);
+        }
+        Some(least)
+    }
+}
+
+#[cfg(test)]
+mod tests;

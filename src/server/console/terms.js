@@ -1,0 +1,141 @@
+// @ts-check
+// The dialogs that change a customer.
+
+import { say } from "./dom.js";
+import { api, reason } from "./model.js";
+import { confirm, reasonField } from "./change.js";
+import { choice, customerLink, exact, field, policies, query } from "./office.js";
+
+/**
+ * @typedef {{ quota?: number, concurrent?: number, rate?: string, burst?: number }} Amount
+ * @typedef {{ at: string | null, by: string, reason: string, change: string }} Change
+ * @typedef {{ name: string, plan: string | null, anchor: string | null, suspended: boolean, limits: Record<string, Amount>, revision: number, in_force?: Record<string, Amount>, history?: Change[] }} Customer
+ * @typedef {{ path: string, method: string, body?: object, headers?: Record<string, string>, done: string, next?: string }} Request
+ */
+
+/** @returns {string[]} */
+export function plans() {
+  return [...new Set(policies().flatMap((policy) => policy.plans ?? []))].sort();
+}
+
+/**
+ * @param {string} name
+ * @returns {string}
+ */
+export function customerPath(name) {
+  return `v1/customers/${encodeURIComponent(name)}`;
+}
+
+/**
+ * @param {Amount} amount
+ * @param {(n: number) => string} [number]
+ * @returns {string}
+ */
+export function amountText({ quota, concurrent, rate, burst = 0 }, number = exact) {
+  return rate ? `${rate}, burst ${number(burst)}` : number(quota ?? concurrent ?? 0);
+}
+
+/**
+ * Shows a dialog, and sends the request that its fields ask for.
+ * @param {[string, string, string, string?]} words The title, the text, the button and its kind.
+ * @param {import("./office.js").Drawing[]} fields
+ * @param {(value: (name: string) => string) => Request} request
+ * @returns {Promise<unknown>}
+ */
+function dialog([title, text, button, kind], fields, request) {
+  /** @type {(elements: HTMLFormControlsCollection, close: (done: boolean) => void) => Promise<string | void>} */
+  const act = async (elements, close) => {
+    const { path, method, body, headers, done, next } = request((name) => /** @type {HTMLInputElement} */ (elements.namedItem(name)).value.trim());
+    const answer = await api(path, { method, body: JSON.stringify(body), headers: { "content-type": "application/json", ...headers } });
+    if (!answer.ok) return reason(answer).replace(/^#\//, "");
+    say(done);
+    if (next) location.hash = next;
+    return close(true);
+  };
+  return confirm(title, text, button, act, [...fields, reasonField()], kind);
+}
+
+/**
+ * Changes a customer unless somebody else has done so meanwhile, or registers one.
+ * @param {Customer | undefined} customer
+ * @param {string} name
+ * @returns {Promise<unknown>}
+ */
+export function edit(customer, name) {
+  const sold = policies().filter((policy) => policy.customer_key).map((policy) => policy.name);
+  const own = sold.map((policy) => {
+    const amount = customer?.limits[policy];
+    return field(`Own limit under ${policy} (empty: its plan's)`, `limit ${policy}`, amount ? amountText(amount, String) : "");
+  });
+  const fields = [
+    !customer && field("Name", "name", name, { required: true }),
+    choice("Plan", "plan", customer?.plan ?? "", plans(), "none"),
+    field("Anchor, such as 2026-03-17 (empty: the calendar's windows)", "anchor", customer?.anchor ?? ""),
+    own,
+  ];
+  const title = customer ? "Edit the customer" : "New customer";
+  return dialog([title, "What it has used stays counted. The change is in force within seconds.", "Save"], fields, (value) => {
+    const given = customer?.name ?? value("name");
+    const limits = Object.fromEntries(sold.map((policy) => [policy, value(`limit ${policy}`) || null]));
+    return {
+      path: `${customerPath(given)}?${query({ reason: value("reason") })}`,
+      method: customer ? "PATCH" : "PUT",
+      headers: { [customer ? "if-match" : "if-none-match"]: customer ? `"${customer.revision}"` : "*" },
+      body: { plan: value("plan") || null, anchor: value("anchor") || null, limits },
+      done: `${given} was saved.`,
+      next: customerLink(given),
+    };
+  });
+}
+
+/**
+ * Suspends a customer, or ends its suspension.
+ * @param {Customer} customer
+ * @returns {Promise<unknown>}
+ */
+export function suspend({ name, suspended }) {
+  const [verb, effect] = suspended ? ["Resume", "decided by its limits again"] : ["Suspend", "denied in every region"];
+  return dialog([`${verb} the customer`, `The checks of ${name} will be ${effect}.`, verb], [], (value) => ({
+    path: `${customerPath(name)}?${query({ reason: value("reason") })}`,
+    method: "PATCH",
+    body: { suspended: !suspended },
+    done: `${name} is ${suspended ? "active" : "suspended"}.`,
+  }));
+}
+
+/**
+ * @param {Customer} customer
+ * @returns {Promise<unknown>}
+ */
+export function remove({ name }) {
+  return dialog(["Remove the customer", `${name} keeps its counts, and gets the policies' own limits.`, "Remove", "danger"], [], (value) => ({
+    path: `${customerPath(name)}?${query({ reason: value("reason") })}`,
+    method: "DELETE",
+    done: `${name} was removed.`,
+    next: "#/customers",
+  }));
+}
+
+/**
+ * @param {Customer} customer
+ * @param {import("./office.js").Policy} policy
+ * @returns {Promise<unknown>}
+ */
+export function topUp({ name }, policy) {
+  // The page knows a redacted name only by its hash, which names no bucket.
+  const asked = policy.keys.filter((key) => key !== policy.customer_key || name.startsWith("#"));
+  const fields = [
+    asked.map((key) => field(key, `key ${key}`, "", { required: true })),
+    field("Amount", "amount", "", { type: "number", min: "1", required: true }),
+    field("Id, such as the invoice's number", "id", "", { required: true }),
+  ];
+  return dialog([`Top up ${policy.name}`, `${name} gets this much more in the running window. The same id adds only once.`, "Top up"], fields, (value) => {
+    const values = Object.fromEntries(policy.keys.map((key) => [key, asked.includes(key) ? value(`key ${key}`) : name]));
+    return {
+      path: `v1/buckets/${encodeURIComponent(policy.name)}/add?${query(values)}`,
+      method: "POST",
+      body: { amount: Number(value("amount")), id: value("id"), reason: value("reason") },
+      done: `${name} was topped up.`,
+    };
+  });
+}

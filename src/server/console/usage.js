@@ -1,0 +1,99 @@
+// @ts-check
+// What buckets have used in running and past windows.
+
+import { h, say } from "./dom.js";
+import { api, changed, reason } from "./model.js";
+import * as f from "./format.js";
+import { badge, empty } from "./parts.js";
+import { Listing, choice, customerLink, exact, field, locked, policies, query, shortTime, submitted, table } from "./office.js";
+
+/**
+ * @typedef {import("./office.js").Drawing} Drawing
+ * @typedef {{ policy: string, values: Record<string, string>, start: string | null, end: string | null, used: number, limit: number, final: boolean, lost: string[], incomplete: boolean }} Row
+ * @typedef {{ usage: Row[], next: string | null }} Page
+ */
+
+/** @type {Listing<Page>} */
+const listing = new Listing();
+/** @type {Record<string, string>} */
+let filter = {};
+let exportProblem = "";
+
+/** @returns {Drawing} */
+export function usageView() {
+  const [title, lock] = [h("h1", {}, "Usage"), locked()];
+  if (lock) return [title, lock];
+  listing.select("v1/usage", filter);
+  const rows = listing.value?.usage;
+  const counted = policies().filter((policy) => policy.keeps_usage).map((policy) => policy.name);
+  const form = h(
+    "form",
+    { class: "card lookup", key: "usage", role: "search", "aria-label": "Select usage", onsubmit: select },
+    choice("Policy", "policy", filter.policy ?? "", counted, "all"),
+    field("Customer", "customer", filter.customer ?? ""),
+    field("Ends after", "from", filter.from ?? "", { type: "date" }),
+    field("Begins before", "to", filter.to ?? "", { type: "date" }),
+    h("button", { type: "submit", class: "primary" }, "Show"),
+    h("button", { type: "button", class: "quiet", onclick: download }, "Download CSV"),
+  );
+  const none = empty("No usage to show.", counted.length === 0 && "A policy with `usage` counts it.");
+  const problem = h("p", { class: "problem", role: "alert" }, exportProblem);
+  return [title, form, problem, h("section", {}, listing.notice(), rows && (rows.length > 0 ? usageTable(rows) : none), listing.pager())];
+}
+
+/** @param {SubmitEvent} event */
+function select(event) {
+  filter = submitted(event);
+  listing.expire();
+  changed();
+}
+
+/** Saves all rows that the list pages through. A link could not send the token. */
+async function download() {
+  const answer = await api(`v1/usage?${query({ ...filter, format: "csv" })}`).catch(() => undefined);
+  exportProblem = answer?.ok ? "" : answer ? reason(answer) : "The export broke off.";
+  changed();
+  if (!answer?.ok) return;
+  // Without the byte order mark, spreadsheets misread UTF-8.
+  const href = URL.createObjectURL(new Blob(["\uFEFF", answer.text], { type: "text/csv" }));
+  h("a", { href, download: "usage.csv" }).click();
+  URL.revokeObjectURL(href);
+  say("The usage was saved as usage.csv.");
+}
+
+/**
+ * @param {Row[]} rows
+ * @returns {Drawing}
+ */
+export function usageTable(rows) {
+  const cells = rows.map((row) =>
+    h(
+      "tr",
+      { key: JSON.stringify([row.policy, row.values, row.start]) },
+      h("th", { scope: "row", class: "bucket" }, bucket(row)),
+      h("td", {}, row.policy),
+      h("td", { class: "window" }, row.start && row.end ? `${shortTime(row.start)} to ${shortTime(row.end)}` : "prepaid"),
+      h("td", { class: row.used > row.limit ? "n denies" : "n" }, exact(row.used)),
+      h("td", { class: "n" }, exact(row.limit)),
+      h("td", { class: "n" }, f.percent(row.used, row.limit)),
+      h(
+        "td",
+        {},
+        row.final ? badge("ok", "final") : badge("plain", "open"),
+        row.lost.length > 0 && badge("warn", `data was lost in ${row.lost.join(", ")}`),
+        row.incomplete && badge("bad", "other buckets are missing"),
+      ),
+    ),
+  );
+  return table("Usage by window", ["Bucket", "Policy", "Window (UTC)", "Used", "Limit", "Share", "State"], cells, ["Used", "Limit", "Share"]);
+}
+
+/**
+ * @param {Row} row
+ * @returns {Drawing}
+ */
+function bucket({ policy, values }) {
+  const text = Object.entries(values).map(([key, value]) => `${key}=${value}`).join(", ");
+  const customer = values[policies().find(({ name }) => name === policy)?.customer_key ?? ""];
+  return customer ? h("a", { href: customerLink(customer) }, text) : text;
+}

@@ -1,0 +1,100 @@
+//! The JSON types of `/v1/customers`, `/v1/usage` and top-ups. Times are in RFC 3339.
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use std::collections::BTreeMap;
+
+/// `GET /v1/customers/{name}`. A limit is written as in a policy's `plans`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct CustomerState {
+    pub name: String,
+    pub plan: Option<String>,
+    pub anchor: Option<String>,
+    pub suspended: bool,
+    /// Its own limits, by policy.
+    pub limits: BTreeMap<String, Value>,
+    /// The ETag.
+    pub revision: u64,
+    /// Its limit under each policy with a `customer_key`, without top-ups. Lists leave it out.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub in_force: BTreeMap<String, Value>,
+    /// Its entries in the audit trail, newest first. Lists leave it out.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub history: Vec<CustomerHistoryEntry>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct CustomerHistoryEntry {
+    pub at: Option<String>,
+    pub by: String,
+    pub region: String,
+    pub reason: String,
+    /// What was done, for people to read.
+    pub change: String,
+}
+
+/// `GET /v1/customers`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct CustomerPage {
+    pub customers: Vec<CustomerState>,
+    /// The `after` of the next page, if there is one.
+    pub next: Option<String>,
+}
+
+/// `POST /v1/customers`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct CustomersChanged {
+    pub added: u64,
+    pub changed: u64,
+    pub unchanged: u64,
+    /// How many more customers the cluster could hold before.
+    pub room: u64,
+    pub dry_run: bool,
+}
+
+/// `POST /v1/buckets/{policy}/add`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ToppedUp {
+    pub policy: String,
+    /// The id of the running window's bucket, in hex.
+    pub bucket: String,
+    /// That bucket's quota with all its top-ups.
+    pub limit: u64,
+    /// The window's end. Prepaid credit has none.
+    pub end: Option<String>,
+}
+
+/// `GET /v1/usage`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct UsagePage {
+    pub usage: Vec<UsageState>,
+    /// The `after` of the next page, if there is one.
+    pub next: Option<String>,
+}
+
+/// One bucket's usage in one window.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct UsageState {
+    pub policy: String,
+    /// By key of the policy's `match`.
+    pub values: BTreeMap<String, String>,
+    /// Prepaid credit has neither.
+    pub start: Option<String>,
+    pub end: Option<String>,
+    pub used: i64,
+    pub limit: u64,
+    /// All regions have closed the window, so `used` stays as it is.
+    #[serde(rename = "final")]
+    pub is_final: bool,
+    /// The regions that lost data or were presumed dead before they had reported all of the window.
+    pub lost: Vec<String>,
+    /// The table of usage was full, so other buckets of this window are missing.
+    pub incomplete: bool,
+}

@@ -1,0 +1,99 @@
+//! The keys, calls and answers of `usage.lua` and `report.lua`.
+
+use super::calls::SessionKeys;
+use super::encoding::{AnswerReader, malformed, put};
+use crate::quota::amount::Micros;
+use crate::quota::bucket::BucketId;
+use crate::store::redis::clock::TimeRange;
+use crate::store::redis::error::CallError;
+use crate::store::redis::scripts::ScriptCall;
+use crate::store::{StoredCount, UsageCharge};
+use bytes::{Buf as _, BufMut as _, Bytes};
+use fred::types::Key;
+
+/// The steps of `report.lua`.
+const LIST: u8 = 0;
+const READ: u8 = 1;
+const CONFIRM: u8 = 2;
+
+impl SessionKeys {
+    /// The key of a bucket's count of usage.
+    pub(super) fn usage(&self, id: &BucketId) -> Key {
+        Key::from(Bytes::from([self.bucket(id).as_bytes(), b"u"].concat()))
+    }
+
+    /// The key of the shard's unreported counts.
+    pub(super) fn unreported(&self) -> Key {
+        Key::from(format!("{}unreported", self.prefix))
+    }
+
+    pub fn list_usage(&self, time_range: TimeRange, max: usize) -> ScriptCall {
+        self.report(time_range, step(LIST, i64::try_from(max).unwrap_or(0)), std::iter::empty())
+    }
+
+    pub fn read_usage(&self, time_range: TimeRange, buckets: &[BucketId]) -> ScriptCall {
+        self.report(time_range, step(READ, 0), buckets.iter())
+    }
+
+    pub fn confirm_usage(&self, time_range: TimeRange, counts: &[StoredCount], ago: Micros) -> ScriptCall {
+        let mut rest = step(CONFIRM, ago.0);
+        for count in counts {
+            rest.extend_from_slice(&count.bucket.0);
+            put(&mut rest, count.total);
+        }
+        self.report(time_range, rest, counts.iter().map(|count| &count.bucket))
+    }
+
+    fn report<'a>(
+        &self,
+        time_range: TimeRange,
+        rest: Vec<u8>,
+        buckets: impl Iterator<Item = &'a BucketId>,
+    ) -> ScriptCall {
+        let keys = std::iter::once(self.unreported()).chain(buckets.map(|id| self.usage(id)));
+        self.call_on_keys(time_range, keys.collect(), rest)
+    }
+}
+
+fn step(step: u8, number: i64) -> Vec<u8> {
+    let mut rest = vec![step];
+    put(&mut rest, number);
+    rest
+}
+
+/// `request` counts from 1.
+pub(super) fn put_usage_charge(out: &mut Vec<u8>, request: u16, charge: &UsageCharge) {
+    out.put_u16_le(request);
+    out.push(charge.is_unconditional.into());
+    out.extend_from_slice(&charge.bucket.0);
+    put(out, charge.cost);
+    put(out, charge.ttl.0);
+    out.put_u32_le(u32::try_from(charge.label.len()).unwrap_or(u32::MAX));
+    out.extend_from_slice(&charge.label);
+}
+
+/// Returns the backlog and the buckets.
+pub(in crate::store::redis) fn decode_list(answer: Bytes) -> Result<(Micros, Vec<BucketId>), CallError> {
+    let mut reader = AnswerReader::open(answer)?;
+    let backlog = Micros(reader.number()?);
+    let (buckets, rest) = reader.0.as_chunks();
+    if rest.is_empty() {
+        Ok((backlog, buckets.iter().copied().map(BucketId).collect()))
+    } else {
+        Err(malformed())
+    }
+}
+
+pub(in crate::store::redis) fn decode_read(
+    answer: Bytes,
+    buckets: &[BucketId],
+) -> Result<Vec<StoredCount>, CallError> {
+    let mut reader = AnswerReader::open(answer)?;
+    let count = |&bucket: &BucketId| {
+        let total = reader.number()?;
+        let length = reader.0.try_get_u32_le().ok().and_then(|length| usize::try_from(length).ok());
+        let length = length.filter(|length| *length <= reader.0.len()).ok_or_else(malformed)?;
+        Ok(StoredCount { bucket, total, label: reader.0.split_to(length) })
+    };
+    buckets.iter().map(count).collect()
+}

@@ -1,0 +1,76 @@
+//! The pages of customers and usage.
+
+use super::fixture::{HOSTILE, SOON, TOKEN};
+use crate::customers::fixture::{POLICIES, check, spend};
+use crate::support::browser::Browser;
+use crate::support::daemon::{Daemon, Settings};
+use crate::support::redis::Redis;
+use serde_json::json;
+
+const ENTER: &str = "\u{e007}";
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_back_office_registers_a_customer_tops_it_up_and_sees_its_usage() {
+    let (redis, folder) = (Redis::start().await, tempfile::tempdir().unwrap());
+    std::fs::write(folder.path().join("token"), TOKEN).unwrap();
+    let more = format!(
+        "admin_token: another-long-secret\nback_office_token_file: {}/token\n",
+        folder.path().display()
+    );
+    let settings = Settings { more, ..Settings::alone(&redis.url(), POLICIES) };
+    let (daemon, browser) = tokio::join!(Daemon::start(settings), Browser::start());
+    let (api, bucket) = (daemon.api(), ("strict", HOSTILE));
+    let fill = async |button: &str, fields: &[(&str, &str)]| {
+        browser.shows("main button", button, SOON).await;
+        browser.click("main button", button).await;
+        for (name, text) in fields {
+            browser.type_into(&format!("dialog [name='{name}']"), text, false).await;
+        }
+        browser.press(ENTER).await;
+    };
+    browser.resize(1280, 800).await;
+    browser.open(&format!("{}/console#/customers", daemon.admin().url())).await;
+    fill("Enter the token", &[("token", TOKEN)]).await;
+    fill(
+        "New customer",
+        &[("name", HOSTILE), ("plan", "pro"), ("limit strict", "5000"), ("reason", "order 7")],
+    )
+    .await;
+    browser.shows("h1", HOSTILE, SOON).await;
+    browser.shows("tr", "1/d, burst 300", SOON).await;
+    browser.shows("td", "order 7", SOON).await;
+    spend(&api, bucket, 4_321).await;
+    browser.shows("td", "4,321", SOON).await;
+
+    fill("Top up strict", &[("amount", "700"), ("id", "invoice-7")]).await;
+    browser.shows("td", "5,700", SOON).await;
+    browser.picture("customer").await;
+    fill("Suspend", &[("reason", "unpaid")]).await;
+    browser.shows(".badge", "suspended", SOON).await;
+    assert_eq!(check(&api, bucket, 1).await.reason(), "suspended");
+    assert_eq!(browser.complaints().await, [""; 0]);
+    fill("Edit", &[("anchor", "soon")]).await;
+    browser.shows("dialog .problem", "anchor: is no time", SOON).await;
+    browser.click("dialog button", "Cancel").await;
+
+    browser.click("nav a", "Customers").await;
+    browser.shows("td", "strict: 5,000", SOON).await;
+    browser.picture("customers").await;
+    browser.click("nav a", "Usage").await;
+    browser.shows("tr", "75.8%", SOON).await;
+    browser.picture("usage").await;
+    let intercept = "URL.createObjectURL = (blob) => { blob.text().then((text) => (document.title = text)); return '#/usage' }";
+    browser.run(intercept, json!([])).await;
+    browser.click("button", "Download CSV").await;
+    browser.shows("title", ",4321,5700,false", SOON).await;
+
+    browser.resize(375, 800).await;
+    browser.click("th a", "customer=").await;
+    browser.shows("h2", "History", SOON).await;
+    browser.picture("customer-narrow").await;
+    assert_eq!(
+        browser.run("return document.documentElement.scrollWidth <= innerWidth", json!([])).await,
+        true
+    );
+    assert_eq!(browser.texts("img").await, [""; 0]);
+}

@@ -1,0 +1,9 @@
+//! Plans, customers and their usage, with real daemons.
+
+mod api;
+pub mod fixture;
+mod guide;
+mod import;
+pub mod overrides;
+mod plans;
+mod usage;

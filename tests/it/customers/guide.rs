@@ -1,0 +1,22 @@
+//! The guide *Sell plans*, command by command.
+
+use crate::support::guide;
+use serde_json::Value;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_commands_of_the_guide_lead_to_its_invoice() {
+    let page = include_str!("../../../docs/plans.md");
+    let printed = guide::follow(page).await;
+    let answers = printed.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
+    let allowed: Vec<_> = answers.map(|answer| answer["allowed"].clone()).collect();
+    assert_eq!(allowed, [true, true, true, false, true, false], "{printed}");
+    // The windows depend on the day.
+    let invoice = |text: &str| -> Vec<String> {
+        let rows =
+            text.lines().filter(|line| line.starts_with("policy,") || line.starts_with("tokens-month,"));
+        rows.map(|row| row.split(',').filter(|cell| !cell.ends_with('Z')).collect::<Vec<_>>().join(","))
+            .collect()
+    };
+    assert_eq!((invoice(&printed), invoice(page).len()), (invoice(page), 3), "{printed}");
+    assert!(printed.contains("-17T00:00:00Z,5000000"), "{printed}");
+}

@@ -1,0 +1,37 @@
+//! `quorate customers import`.
+
+use super::fixture::*;
+use crate::support::daemon::quorate;
+use serde_json::Value;
+use std::fmt::Write as _;
+
+#[tokio::test]
+async fn a_bad_row_changes_nothing_and_a_good_file_is_safe_to_repeat() {
+    let ((_redis, daemon), folder) = (alone().await, tempfile::tempdir().unwrap());
+    let (file, url) = (folder.path().join("customers.csv"), daemon.admin().url());
+    let run = async |args: &[&str]| {
+        let output = quorate(&[&["customers"], args, &["--admin", &url]].concat()).await;
+        (output.status.code(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
+    };
+    let import = async |text: &str| {
+        std::fs::write(&file, text).unwrap();
+        run(&["import", file.to_str().unwrap()]).await
+    };
+    let mut good = String::from("\u{feff}Name;Plan;strict;rate\r\n");
+    (0..4_500).for_each(|n| write!(good, "c{n};pro;1.500.000;\"2/s, burst 9\"\r\n").unwrap());
+
+    let (code, said) = import(&format!("{good}late;Pro;;\r\nlast;;many;\r\n")).await;
+    assert_eq!(code, Some(1), "{said}");
+    for part in ["customers.csv:4502: `plan`", "`pro`", ":4503: `limits.strict`", "nothing was changed"] {
+        assert!(said.contains(part), "{part} in {said}");
+    }
+    assert_eq!(run(&["list", "--json"]).await, (Some(0), String::new()));
+
+    assert_eq!(import(&good).await, (Some(0), "4500 added, 0 changed, 0 unchanged\n".into()));
+    assert_eq!(check(&daemon.api(), ("strict", "c4499"), 0).await.limit()["limit"], 1_500_000);
+    assert_eq!(import("name,suspended\nc7,yes\n").await.1, "0 added, 1 changed, 0 unchanged\n");
+    let shown: Value = serde_json::from_str(&run(&["show", "c7", "--json"]).await.1).unwrap();
+    assert!(shown["plan"] == "pro" && shown["suspended"] == true, "{shown}");
+    let listed = run(&["list", "--json"]).await.1;
+    assert_eq!(import(&listed).await.1, "0 added, 0 changed, 4500 unchanged\n");
+}

@@ -1,0 +1,135 @@
+//! Usage is exact, outlives its window and a restart, and is exported as text.
+
+use super::fixture::*;
+use crate::support::cluster::Plan;
+use crate::support::daemon::{Daemon, Settings, quorate};
+use crate::support::redis::Redis;
+use crate::support::{eventually, hold};
+use jiff::Timestamp;
+use serde_json::json;
+
+const MOST: i64 = 10_i64.pow(15);
+
+#[tokio::test]
+async fn reports_and_refunds_of_any_size_add_up_exactly() {
+    let (_redis, daemon) = alone().await;
+    let (apis, admin) = ([daemon.api()], daemon.admin());
+    for policy in ["strict", "split"] {
+        for cost in [600, 100_000, -99_900] {
+            report(&apis[0], (policy, "back"), cost).await;
+        }
+        answers(&apis, (policy, "back"), "remaining", 200).await;
+        usage(&admin, (policy, "back"), &[700]).await;
+
+        for cost in [3_000, -1_500] {
+            report(&apis[0], (policy, "over"), cost).await;
+        }
+        assert_eq!(exhaust(&apis, (policy, "over"), &[1]).await, 0, "{policy}");
+
+        put(&admin, policy, json!({"limits": {policy: MOST}})).await;
+        assert_eq!(spend(&apis[0], (policy, policy), MOST - 2).await.limit()["used"], MOST - 2);
+        assert_eq!(exhaust(&apis, (policy, policy), &[1]).await, 2, "{policy}");
+        usage(&admin, (policy, policy), &[MOST]).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_refund_in_another_region_is_credited_or_the_answer_says_that_it_was_not() {
+    let cluster = three_regions().await;
+    let apis = cluster.apis();
+    for (bucket, limit) in [(("strict", "a"), 900), (("split", "a"), 900), (("rate", "a"), 30)] {
+        let spent = limit / 3;
+        spend(&apis[0], bucket, spent).await;
+        let refund = report(&apis[1], bucket, -spent).await.limit();
+        let dropped = refund["not_refunded"].as_i64().unwrap_or(0);
+        let admitted = std::cell::Cell::new(0);
+        eventually(&format!("{refund} is credited"), DEADLINE, || async {
+            admitted.set(admitted.get() + exhaust(&apis, bucket, &[limit / 30, 1]).await);
+            hold(admitted.get() >= limit - dropped, || admitted.get().to_string())
+        })
+        .await;
+        assert!(admitted.get() <= limit, "{bucket:?}: {admitted:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_subscriber_s_month_turns_on_its_day_and_then_becomes_final() {
+    const MONTHLY: &str =
+        "policies: [{ name: p, domain: p, match: [{ key: customer }], customer_key: customer,
+        limit: { quota: 900, per: month }, usage: { keep: 40d }, mode: strict, wait: 5s }]";
+    let offset = |time: &str| time.parse::<Timestamp>().unwrap().as_second() - Timestamp::now().as_second();
+    let redis = Redis::start().await;
+    let (clock, more) = (Some(offset("2041-02-28T08:00Z")), "receipts: { ttl: 60s }\n".to_owned());
+    let settings = Settings { clock, more, env: Plan::patient(), ..Settings::alone(&redis.url(), MONTHLY) };
+    let mut daemon = Daemon::start(settings).await;
+    let (apis, admin, bucket) = ([daemon.api()], daemon.admin(), ("p", "acme"));
+    put(&admin, "acme", json!({"anchor": "2040-12-31T09:00:00Z"})).await;
+    assert_eq!(exhaust(&apis, bucket, &[100]).await, 900);
+    spend(&apis[0], ("p", "calendar"), 900).await;
+
+    daemon.set_clock(offset("2041-02-28T09:05Z"));
+    spend(&apis[0], bucket, 40).await;
+    assert_eq!(check(&apis[0], ("p", "calendar"), 1).await.status, 429);
+    let expected = json!([
+        ["2041-01-31T09:00:00Z", "2041-02-28T09:00:00Z", true],
+        ["2041-02-28T09:00:00Z", "2041-03-31T09:00:00Z", false],
+    ]);
+    eventually("the month is final", DEADLINE, || async {
+        let rows = usage(&admin, bucket, &[900, 40]).await;
+        let windows = rows.iter().map(|row| json!([row["start"], row["end"], row["final"]])).collect();
+        hold(expected == serde_json::Value::Array(windows), || format!("{rows:?}"))
+    })
+    .await;
+
+    // Another anchor gives no second quota.
+    put(&admin, "acme", json!({"anchor": "2041-02-28T09:04:00Z"})).await;
+    daemon.kill();
+    daemon.spawn();
+    daemon.ready().await;
+    let apis = [apis[0].fresh()];
+    answers(&apis, bucket, "used", 40).await;
+    assert_eq!(exhaust(&apis, bucket, &[10]).await, 860);
+    usage(&admin.fresh(), bucket, &[900, 900]).await;
+    let past = admin.fresh().get("/v1/usage?customer=acme&to=2041-02-28").await.unwrap().json();
+    assert_eq!(past["usage"].as_array().map(Vec::len), Some(1), "{past}");
+}
+
+#[tokio::test]
+async fn an_export_has_every_row_and_keeps_values_as_text_or_redacted() {
+    const BY_KEY: &str = "policies: [{ name: p, domain: p, match: [{ key: customer }, { key: api_key }],
+        limit: { quota: 900, per: year }, usage: { keep: 1d }, mode: split }]";
+    let (redis, folder) = (Redis::start().await, tempfile::tempdir().unwrap());
+    std::fs::write(folder.path().join("key"), "a-key-that-is-long-enough").unwrap();
+    let more = format!("redact: [api_key]\nredact_key_file: {}/key\n", folder.path().display());
+    let daemon = Daemon::start(Settings { more, ..Settings::alone(&redis.url(), BY_KEY) }).await;
+    let (admin, names) = (daemon.admin(), ["=1+1", "a,\"b\"\nc", "é"]);
+    for (name, cost) in names.into_iter().zip(1..) {
+        assert_eq!(
+            daemon.api().check("p", &[("customer", name), ("api_key", "secret")], cost).await.status,
+            200
+        );
+    }
+    usage(&admin, ("p", "%C3%A9"), &[3]).await;
+
+    let (mut paged, mut after) = (Vec::new(), Some(String::new()));
+    while let Some(cursor) = after {
+        let page = admin.get(&format!("/v1/usage?api_key=secret&limit=2{cursor}")).await.unwrap().json();
+        paged.extend(page["usage"].as_array().unwrap().iter().map(|row| row["used"].as_i64().unwrap()));
+        after = page["next"].as_str().map(|next| format!("&after={next}"));
+    }
+    paged.sort_unstable();
+    assert_eq!(paged, [1, 2, 3]);
+
+    let export = quorate(&["usage", "--csv", "--admin", &admin.url()]).await.stdout;
+    let rows: Vec<_> = csv::Reader::from_reader(&export[..]).into_records().map(Result::unwrap).collect();
+    assert_eq!(Vec::from_iter(rows.iter().map(|row| &row[2])), ["'=1+1", names[1], names[2]]);
+    assert!(rows.iter().all(|row| row[1].starts_with('#')), "{rows:?}");
+    assert!(!redis.cli(&["EVAL", DUMP, "0"]).await.contains("secret"));
+    let misspelt = admin.get("/v1/usage?costumer=acme").await.unwrap();
+    assert!(misspelt.status == 400 && misspelt.text.contains("`customer`"), "{misspelt:?}");
+}
+
+/// The printable bytes of all strings.
+const DUMP: &str = "local all = '' for _, key in ipairs(redis.call('KEYS', '*')) do
+    local value = redis.pcall('GET', key) if type(value) == 'string' then all = all .. value end end
+    return (all:gsub('[^%w]', ''))";

@@ -1,0 +1,90 @@
+//! Counts of usage: their part of the suite for every store.
+
+use crate::cluster::on_shard;
+use crate::receipts::step;
+use crate::support::*;
+use bytes::Bytes;
+use quorate::quota::amount::{Micros, QUOTA_MAX};
+use quorate::store::{AnyStore, Charge, ReceiptAction, RegionStore, Store, StoredCount, Take, UsageCharge};
+
+/// Charges the `bucket` one token, and counts `cost`.
+fn counting(all: &[(TestBucket, i64)]) -> Take {
+    let usage = all.iter().map(|&(bucket, cost)| UsageCharge {
+        bucket: bucket.id,
+        cost,
+        is_unconditional: false,
+        ttl: Micros::seconds(600),
+        label: Bytes::copy_from_slice(&bucket.id.0),
+    });
+    Take {
+        usage: usage.collect(),
+        ..Take::of(all.iter().map(|(bucket, _)| Charge::Bucket(bucket.charge(1))))
+    }
+}
+
+async fn used(store: &AnyStore, take: Take) -> (bool, Vec<i64>) {
+    let taken = store.take(take).await.unwrap();
+    (taken.allowed, taken.used.to_vec())
+}
+
+async fn unreported(store: &AnyStore) -> Vec<StoredCount> {
+    let mut counts = store.unreported(1_000).await.unwrap().counts;
+    counts.sort_by_key(|count| count.bucket);
+    assert!(counts.iter().all(|count| count.label == count.bucket.0[..]), "{counts:?}");
+    counts
+}
+
+pub async fn suite(store: &AnyStore) {
+    a_request_counts_in_all_buckets_or_none(store).await;
+    a_retry_is_not_counted(store).await;
+    a_count_stays_unreported_until_the_log_has_its_total(store).await;
+    the_backlog_is_read_in_parts(store).await;
+}
+
+async fn a_request_counts_in_all_buckets_or_none(store: &AnyStore) {
+    let (wide, narrow) = (on_shard(200, 10), on_shard(201, 1));
+    let both = || counting(&[(wide, QUOTA_MAX - 1), (narrow, 7)]);
+    assert_eq!(used(store, both()).await, (true, vec![QUOTA_MAX - 1, 7]));
+    assert_eq!(used(store, both()).await, (false, vec![QUOTA_MAX - 1, 7]));
+    let mut denied = counting(&[(wide, 1), (narrow, 5)]);
+    denied.usage[1].is_unconditional = true;
+    assert_eq!(used(store, denied).await, (false, vec![QUOTA_MAX - 1, 12]));
+    assert_eq!(used(store, counting(&[(wide, -QUOTA_MAX)])).await, (true, vec![-1]));
+}
+
+async fn a_retry_is_not_counted(store: &AnyStore) {
+    let charges = [(on_shard(202, 10), 3), (on_shard(203, 10), 4)];
+    for _ in 0..3 {
+        let take = Take { receipt: Some(Box::new(step(29, ReceiptAction::Issue))), ..counting(&charges) };
+        assert_eq!(used(store, take).await, (true, vec![3, 4]));
+    }
+}
+
+async fn a_count_stays_unreported_until_the_log_has_its_total(store: &AnyStore) {
+    let totals = |counts: &[StoredCount]| Vec::from_iter(counts.iter().map(|count| count.total));
+    let read = unreported(store).await;
+    assert_eq!((totals(&read), &unreported(store).await), (vec![-1, 12, 3, 4], &read));
+    used(store, counting(&[(on_shard(202, 10), 2)])).await;
+    store.mark_reported(read, Micros::ZERO).await.unwrap();
+    let changed = unreported(store).await;
+    assert_eq!(totals(&changed), [5]);
+    store.mark_reported(changed, Micros::ZERO).await.unwrap();
+    assert_eq!(used(store, counting(&[(on_shard(202, 10), 0)])).await, (true, vec![5]));
+    assert_eq!(unreported(store).await, []);
+}
+
+async fn the_backlog_is_read_in_parts(store: &AnyStore) {
+    for shard in 170..198 {
+        used(store, counting(&[(on_shard(shard, 10), shard.into())])).await;
+    }
+    until("the rest has waited", || async { store.unreported(12).await.unwrap().backlog > Micros::ZERO })
+        .await;
+    let mut totals = Vec::new();
+    while let counts @ [_, ..] = &store.unreported(12).await.unwrap().counts[..] {
+        assert!(counts.len() <= 24, "{counts:?}");
+        totals.extend(counts.iter().map(|count| count.total));
+        store.mark_reported(counts.to_vec(), Micros::ZERO).await.unwrap();
+    }
+    totals.sort_unstable();
+    assert_eq!(totals, Vec::from_iter(170..198));
+}
