@@ -153,8 +153,6 @@ bugs! {
     TopUpRepeated = "top-up-repeated",
     /// A region's report of usage replaces the other regions' counts.
     UsageOfOneRegion = "usage-of-one-region",
-    /// A late report of usage replaces a newer one.
-    OldUsageAccepted = "old-usage-accepted",
     /// A count is marked as reported although it has changed since it was read.
     ChangedUsageMarked = "changed-usage-marked",
     /// The store counts the usage of a retried request again.

@@ -78,13 +78,11 @@ pub use entry::{
 };
 pub use formats::{PoolV4, PoolV5, PoolV7, PoolV8, PoolV9};
 pub use ledger::Breach;
-pub use query::customers::NeededByCustomers;
-pub use usage::{USAGE_ROWS_MAX, Usage, UsageRow};
-
 pub use members::{Member, MemberPhase, NAMES_MAX, NODE_IDS, REGIONS_MAX};
 pub use policies::{POLICIES_MAX, PolicyView, VERSIONS_MAX};
 pub use query::allotments::Standing;
 pub use query::balance::{LedgerBalance, LedgerView};
+pub use query::customers::NeededByCustomers;
 pub use query::debts::UncoveredDebt;
 pub use query::leases::RateLease;
 pub use query::reach::{LastRequest, Reach};
@@ -95,6 +93,7 @@ pub use resets::{RESET_TEXT_MAX, RESETS_MAX, Reset};
 pub use restore::AssumeSpent;
 pub use state::BUCKETS_MAX;
 pub use trail::{CHANGES_KEPT, RecordedChange, Trail};
+pub use usage::{USAGE_ROWS_MAX, Usage, UsageRow};
 
 use crate::quota::amount::Micros;
 use crate::quota::bucket::BucketId;

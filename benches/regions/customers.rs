@@ -1,4 +1,4 @@
-//! Many customers with limits of their own: their import, decisions, changes, usage and memory.
+//! Many customers with limits and anchors of their own: their import, decisions, changes, usage and memory.
 //!
 //! A third of them is at home in each region. Two policies with `usage` stand for two months.
 
@@ -54,9 +54,11 @@ pub async fn measure(customers: u32) {
 
 async fn import(home: &Daemon, each: u32) {
     let (folder, mut csv) =
-        (tempfile::tempdir().expect("a temporary folder"), String::from("name,own,counted\n"));
+        (tempfile::tempdir().expect("a temporary folder"), String::from("name,anchor,own,counted\n"));
     for (region, key) in (0..3).flat_map(|region| (0..each).map(move |key| (region, key))) {
-        let _ = writeln!(csv, "customer-{region}-{key},{0},{0}", 2_000_000 + key);
+        let anchor =
+            jiff::Timestamp::from_second(1_767_225_600 + i64::from(3 * key + region)).expect("a time");
+        let _ = writeln!(csv, "customer-{region}-{key},{anchor},{0},{0}", 2_000_000 + key);
     }
     let file = folder.path().join("customers.csv");
     std::fs::write(&file, csv).expect("the folder is writable");

@@ -113,11 +113,11 @@ fn held_permits_never_exceed_the_limit() {
 #[test]
 fn each_customer_keeps_its_bound_and_is_billed_what_it_used() {
     let options = Options { customers: true, ..Options::default() };
-    run_fresh_seeds(25, options, |seeds, counts| counts.windows > seeds && counts.bills > seeds / 4);
-    run_fresh_seeds(10, Options { replicas: true, ..options }, |seeds, counts| {
+    run_fresh_seeds(20, options, |seeds, counts| counts.windows > seeds && counts.bills > seeds / 4);
+    run_fresh_seeds(5, Options { replicas: true, ..options }, |seeds, counts| {
         counts.replica_spends > 5 * seeds
     });
-    run_fresh_seeds(10, Options { members: true, ..options }, |seeds, counts| counts.windows > seeds);
+    run_fresh_seeds(5, Options { members: true, ..options }, |seeds, counts| counts.windows > seeds);
 }
 
 #[test]

@@ -220,5 +220,9 @@ fn amount_text(amount: &Value) -> String {
 /// The JSON that an import would send for each row of this file.
 #[cfg(any(test, fuzzing))]
 pub(crate) fn read_any(bytes: &[u8]) -> Vec<Box<str>> {
-    file::parse(&file::decode(bytes.to_vec()).0).0.into_iter().map(|row| row.json).collect()
+    file::parse(&file::decode(bytes.to_vec()).0, &["tokens-month"])
+        .0
+        .into_iter()
+        .map(|row| row.json)
+        .collect()
 }

@@ -113,7 +113,7 @@ fn explain(error: &TermsError, terms: &Terms, catalogue: &Catalogue) -> FieldErr
     match error {
         TermsError::Name => fault(
             &["name"],
-            "is empty, too long or has a control character",
+            "is empty, too long, `.` or `..`, or has a control character",
             format!("use 1 to {NAME_BYTES_MAX} bytes of text"),
         ),
         TermsError::Anchor => fault(&["anchor"], "is out of range", "write a time from 1970 to 9999"),

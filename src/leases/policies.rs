@@ -9,12 +9,11 @@ use crate::clock;
 use crate::limiter::Core;
 use crate::limiter::active::{ActivePolicies, ActivePolicy};
 use crate::limiter::customers::ActiveCustomers;
-use crate::pool::{Ack, Op, PolicyView, Pool, RegionId};
+use crate::pool::{Ack, OVERRIDES_MAX, Op, PolicyView, Pool, RegionId};
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::InitialLevel;
 use crate::quota::counted::CountKind;
 use crate::quota::policy::Layouts;
-
 use crate::raft::Log;
 use crate::store::{RegionStore, Session};
 use std::collections::BTreeSet;
@@ -100,6 +99,13 @@ impl Policies {
         core.metrics().customers.set(i64::try_from(pool.customers().size()).unwrap_or(i64::MAX));
         if (before.version, before.awaits_store) == (version, awaits_store) && shares.are_in(&before) {
             if before.customers.book.revision() != pool.customers().revision() {
+                if before.customers.book.adjusted() < OVERRIDES_MAX
+                    && pool.customers().adjusted() >= OVERRIDES_MAX
+                {
+                    tracing::error!(
+                        "{OVERRIDES_MAX} buckets have an override or a top-up; further ones keep their policy's quota"
+                    );
+                }
                 core.change_customers(|active| {
                     active.customers.book = pool.customers().clone();
                     true
@@ -135,7 +141,6 @@ impl Policies {
             region: usize::from(me.0),
             upgraded_at: self.absent.upgraded_at(),
         };
-
         drop(pool);
         let mut next = ActivePolicies::new(version, policies, self.unmatched_allowed, core.metrics());
         (next.awaits_store, next.customers) = (awaits_store, customers);
@@ -201,7 +206,6 @@ impl Shares<'_> {
     /// Whether `active` has the shares that [`Self::compile`] would give it.
     fn are_in(&self, active: &ActivePolicies) -> bool {
         let &Self { pool, me, raft_time, cluster_time } = self;
-
         *active.customers.layouts == *pool.layouts()
             && pool.policies().all(|PolicyView { id, .. }| {
                 active.policy(id).is_some_and(|active| {

@@ -1,7 +1,6 @@
 //! What a gateway's policies add to the steps of a decision: `replaces`, `quota_mode` and reported usage.
 
 use super::charge::{BucketLimit, PendingCharge, Usage};
-
 use super::shared::Core;
 use super::wait;
 use crate::quota::matching::{Request, Subject};

@@ -19,7 +19,7 @@ use std::sync::Arc;
 
 /// The most rows of all policies together.
 pub const USAGE_ROWS_MAX: usize = 4_000_000;
-/// The most rows that one sweep looks at.
+/// The most rows or periods that one sweep looks at.
 const SWEEP_STEP: usize = 16_384;
 /// The most losses on record. Beyond that, the oldest two of a region become one.
 const LOSSES_MAX: usize = 1_024;
@@ -50,6 +50,8 @@ pub struct Usage {
     periods: SharedMap<u64, Period>,
     /// The periods' numbers, by their end, start and policy.
     numbers: SharedMap<(Micros, Micros, Arc<str>), u64>,
+    /// The same numbers, by the time until which they are kept. With anchors, each customer may have its own.
+    expiring: SharedMap<(Micros, u64), ()>,
     /// Grows with every change, and numbers the periods.
     revision: u64,
     orphans: usize,
@@ -201,7 +203,7 @@ impl Usage {
         limit: impl Fn(&str, BucketId) -> Option<u64>,
     ) {
         let (before, last) = (self.reporter(report.region), (report.epoch, report.seq));
-        if last <= before.last && !planted(Bug::OldUsageAccepted) {
+        if last <= before.last {
             return;
         }
         for (period, counts) in &report.periods {
@@ -226,6 +228,10 @@ impl Usage {
         let has_room = !is_new || self.size() < USAGE_ROWS_MAX || self.drop_oldest();
         let number = self.number_of(of);
         let Some(period) = self.periods.get_mut_cow(&number) else { return false };
+        if period.of.keep != of.keep {
+            self.expiring.remove_cow(&(period.of.kept_until(), number));
+            self.expiring.insert_cow((of.kept_until(), number), ());
+        }
         (period.of.keep, period.is_incomplete) = (of.keep, period.is_incomplete || !has_room);
         if !has_room {
             return false;
@@ -249,6 +255,7 @@ impl Usage {
         }
         self.revision = self.revision.saturating_add(1);
         self.numbers.insert_cow(key, self.revision);
+        self.expiring.insert_cow((of.kept_until(), self.revision), ());
         self.periods.insert_cow(self.revision, Period { of: of.clone(), rows: 0, is_incomplete: false });
         self.revision
     }
@@ -256,22 +263,18 @@ impl Usage {
     /// Drops the oldest final periods until there is room. Returns whether there is.
     fn drop_oldest(&mut self) -> bool {
         while self.size() >= USAGE_ROWS_MAX {
-            let Some(oldest) = self.final_periods().next().map(|(number, _)| number) else { return false };
+            let oldest = self.numbers.into_iter().next().filter(|((end, ..), _)| *end <= self.final_until);
+            let Some(oldest) = oldest.map(|(_, number)| *number) else { return false };
             let rows = self.drop_period(oldest);
             self.dropped = self.dropped.saturating_add(u64::try_from(rows).unwrap_or(u64::MAX));
         }
         true
     }
 
-    /// Oldest first.
-    fn final_periods(&self) -> impl Iterator<Item = (u64, &UsagePeriod)> {
-        let numbers = self.numbers.into_iter().take_while(|((end, ..), _)| *end <= self.final_until);
-        numbers.filter_map(|(_, number)| Some((*number, &self.periods.get(number)?.of)))
-    }
-
     /// Returns the number of its rows.
     fn drop_period(&mut self, number: u64) -> usize {
         let Some(Period { of, rows, .. }) = self.periods.remove_cow(&number) else { return 0 };
+        self.expiring.remove_cow(&(of.kept_until(), number));
         self.numbers.remove_cow(&(of.window.end, of.window.start, of.policy));
         self.orphans = self.orphans.saturating_add(rows);
         rows
@@ -301,8 +304,10 @@ impl Usage {
         }
         let complete = regions.map(|region| self.reporter(region).complete_until).min().unwrap_or_default();
         self.final_until = self.final_until.max(complete.min(now));
-        let expired = self.final_periods().filter(|(_, of)| of.window.end + of.keep <= now);
-        for number in expired.map(|(number, _)| number).collect::<Vec<_>>() {
+        let expired = self.expiring.into_iter().take_while(|((until, _), ())| *until <= now).take(SWEEP_STEP);
+        let is_final =
+            |number: &u64| self.periods.get(number).is_some_and(|p| p.of.window.end <= self.final_until);
+        for number in expired.map(|((_, number), ())| *number).filter(is_final).collect::<Vec<_>>() {
             self.drop_period(number);
         }
         self.sweep();

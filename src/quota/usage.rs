@@ -21,6 +21,13 @@ pub struct UsagePeriod {
     pub keep: Micros,
 }
 
+impl UsagePeriod {
+    #[must_use]
+    pub fn kept_until(&self) -> Micros {
+        self.window.end + self.keep
+    }
+}
+
 /// Says what a count stands for. Stores keep it encoded.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Label {

@@ -2,7 +2,7 @@
 //!
 //! This only turns rows into the admin API's JSON. The daemon checks them against its policies.
 
-use crate::config::error::excerpt;
+use crate::config::error::{did_you_mean, excerpt};
 use crate::config::to_text;
 use serde_json::{Map, Value};
 use std::collections::HashMap;
@@ -51,7 +51,8 @@ pub(super) fn decode(bytes: Vec<u8>) -> (String, Option<&'static str>) {
     })
 }
 
-pub(super) fn parse(text: &str) -> (Vec<Row>, Vec<Fault>) {
+/// The columns of CSV may name these `policies`.
+pub(super) fn parse(text: &str, policies: &[&str]) -> (Vec<Row>, Vec<Fault>) {
     let (mut rows, mut faults, mut lines) = (Vec::new(), Vec::new(), HashMap::new());
     let mut add = |line: u64, fields: Result<Fields, String>| {
         let row = fields.and_then(|fields| {
@@ -83,12 +84,12 @@ pub(super) fn parse(text: &str) -> (Vec<Row>, Vec<Fault>) {
             );
         }
     } else {
-        read_csv(text, &mut add);
+        read_csv(text, policies, &mut add);
     }
     (rows, faults)
 }
 
-fn read_csv(text: &str, add: &mut impl FnMut(u64, Result<Fields, String>)) {
+fn read_csv(text: &str, policies: &[&str], add: &mut impl FnMut(u64, Result<Fields, String>)) {
     // Old spreadsheets for the Mac end lines with a carriage return alone.
     let text = text.replace("\r\n", "\n").replace('\r', "\n");
     let first = text.lines().find(|line| !line.trim().is_empty()).unwrap_or_default();
@@ -119,13 +120,16 @@ fn read_csv(text: &str, add: &mut impl FnMut(u64, Result<Fields, String>)) {
             Err("the file is empty; begin it with the names of its columns, such as `name,plan`".into()),
         );
     };
-    match columns(&head) {
+    match columns(&head, policies) {
         Ok(columns) => records.for_each(|record| add(line(&record), fields(&columns, &record, delimiter))),
         Err(text) => add(line(&head), Err(text)),
     }
 }
 
-fn columns(head: &csv::StringRecord) -> Result<Vec<Column>, String> {
+fn columns(head: &csv::StringRecord, policies: &[&str]) -> Result<Vec<Column>, String> {
+    if !head.iter().any(|title| ["name", "customer"].iter().any(|name| title.eq_ignore_ascii_case(name))) {
+        return Err("there is no column `name`; the first row names the columns: name, plan, anchor, suspended, and policies".into());
+    }
     let mut columns = Vec::new();
     for title in head {
         let column = match title.to_lowercase().as_str() {
@@ -134,17 +138,29 @@ fn columns(head: &csv::StringRecord) -> Result<Vec<Column>, String> {
             "anchor" => Column::Anchor,
             "suspended" => Column::Suspended,
             "" => Column::Unnamed,
-            _ => Column::Limit(title.strip_prefix("limits.").unwrap_or(title).to_owned()),
+            _ => Column::Limit(policy(title.strip_prefix("limits.").unwrap_or(title), policies)?),
         };
         if column != Column::Unnamed && columns.contains(&column) {
             return Err(format!("the column {} is there twice; remove one", excerpt(title)));
         }
         columns.push(column);
     }
-    if !columns.contains(&Column::Name) {
-        return Err("there is no column `name`; the first row names the columns: name, plan, anchor, suspended, and policies".into());
-    }
     Ok(columns)
+}
+
+/// Skipping an unknown column would lose the limits under a misspelt policy.
+fn policy(title: &str, policies: &[&str]) -> Result<String, String> {
+    let alike = || policies.iter().filter(|name| name.eq_ignore_ascii_case(title));
+    let found =
+        alike().find(|name| **name == title).or_else(|| alike().next().filter(|_| alike().count() == 1));
+    found.map(ToString::to_string).ok_or_else(|| {
+        let known = [&["plan", "anchor", "suspended"], policies].concat();
+        let hint = did_you_mean(title, &known);
+        format!(
+            "the column {} is no field and no policy with a `customer_key`, so remove or rename it; {hint}",
+            excerpt(title)
+        )
+    })
 }
 
 /// An empty cell removes its setting.
@@ -187,6 +203,12 @@ fn name(cell: &str) -> Result<&str, String> {
     if is_rounded {
         return Err(format!(
             "`name` is a number that the spreadsheet has rounded: {}; format the column as text",
+            excerpt(cell)
+        ));
+    }
+    if ["total", "grand total", "sum"].iter().any(|word| cell.eq_ignore_ascii_case(word)) {
+        return Err(format!(
+            "{} looks like a sum; remove the row, or use `customers set` for it",
             excerpt(cell)
         ));
     }

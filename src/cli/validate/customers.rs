@@ -8,7 +8,7 @@ use std::fmt::Write as _;
 
 /// A member's memory for a million rows of usage with short values, as `benches/regions/customers.rs`
 /// measures it.
-const MIB_PER_MILLION_ROWS: i64 = 150;
+const MIB_PER_MILLION_ROWS: i64 = 200;
 
 pub(super) fn describe(policy: &Policy) -> String {
     let mut text = String::new();

@@ -5,7 +5,7 @@ use crate::node::status::text::guarantee_text;
 use crate::pool::Withheld;
 use crate::quota::amount::{Scale, TOKENS_MAX};
 use crate::quota::limit::Limit;
-use crate::quota::policy::Policy;
+use crate::quota::policy::{KeyMatch, Policy};
 use crate::server::state::{PolicyChangeState, WithheldState};
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -124,5 +124,10 @@ fn counts_alike(old: &Policy, new: &Policy) -> bool {
     };
     same_kind
         && old.customer_key() == new.customer_key()
-        && old.matches.iter().map(|m| &m.key).eq(new.matches.iter().map(|m| &m.key))
+        && old.matches.iter().map(in_ids).eq(new.matches.iter().map(in_ids))
+}
+
+/// What a bucket's id has of a match, apart from the request's value.
+fn in_ids(key: &KeyMatch) -> (&str, Option<&str>) {
+    (&key.key, key.value.shared_as())
 }

@@ -18,6 +18,8 @@ pub struct EventLog {
     /// The same for the revision of the customers. Their changes are only logged, because events need no
     /// token.
     pub seen_customers: u64,
+    /// The last [`Observed::redaction`].
+    redaction: Option<u64>,
     #[serde(skip)]
     previous: Option<Observed>,
 }
@@ -39,6 +41,8 @@ pub struct Observed {
     pub resets: BTreeMap<u64, String>,
     /// The same after [`EventLog::seen_customers`].
     pub customers: BTreeMap<u64, String>,
+    /// A digest of the settings for redacted values.
+    pub redaction: u64,
     pub regions: BTreeMap<String, ObservedRegion>,
     /// Where requests fall back to `on_store_failure`: the region, the policy and the setting's value.
     pub fallbacks: BTreeSet<(String, String, &'static str)>,
@@ -75,6 +79,11 @@ impl EventLog {
         let mut drafts = Vec::new();
         if self.previous.is_none() {
             drafts.push(draft("region", "info", None, "this daemon has started".into()));
+        }
+        if self.redaction.replace(now.redaction).is_some_and(|before| before != now.redaction) {
+            let text = "`redact` or `redact_key` has changed: buckets and customers with such values start anew, so their callers get a second quota; restore the settings to keep the counts";
+            tracing::warn!("{text}");
+            drafts.push(draft("policies", "warn", None, text.into()));
         }
         drafts.extend(now.changes.values().map(|text| draft("policies", "info", None, text.clone())));
         drafts.extend(now.resets.values().map(|text| draft("reset", "warn", None, text.clone())));

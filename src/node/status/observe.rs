@@ -70,6 +70,7 @@ pub fn observe(daemon: &MemberDaemon) -> Observed {
         changes,
         resets,
         customers: customer_changes_after(&daemon.raft().pool().read(), seen_customers),
+        redaction: daemon.core().redaction().fingerprint().unwrap_or(0),
         breaches: daemon.core().metrics().breaches(),
         regions,
         fallbacks,

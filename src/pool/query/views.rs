@@ -180,7 +180,6 @@ impl Pool {
         let unspent = |member: &Member| {
             let record = ledger.records.iter().find(|r| r.region == member.id);
             // A region without a record may still have its whole reserve.
-
             record.map_or_else(|| self.reserve(policy, bucket, member.id).burst, |r| r.offer_burst)
         };
         let serving = self.members.all().filter(|m| m.phase == MemberPhase::Active && !m.witness);

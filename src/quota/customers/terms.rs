@@ -24,7 +24,7 @@ pub struct Terms {
 /// Why a customer cannot have these terms.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TermsError {
-    /// It is empty, too long, or has a control character.
+    /// It is empty or too long, has a control character, or cannot be part of a URL.
     Name,
     UnknownPlan,
     /// The anchor is before 1970 or after 9999.
@@ -59,7 +59,10 @@ impl Catalogue {
     /// # Errors
     /// The first fault.
     pub fn check(&self, name: &str, terms: &Terms, before: Option<&Terms>) -> Result<(), TermsError> {
-        if !(1..=NAME_BYTES_MAX).contains(&name.len()) || name.contains(char::is_control) {
+        if !(1..=NAME_BYTES_MAX).contains(&name.len())
+            || name.contains(char::is_control)
+            || [".", ".."].contains(&name)
+        {
             return Err(TermsError::Name);
         }
         if terms.plan.as_ref().is_some_and(|plan| !self.plans.contains(plan)) {

@@ -101,7 +101,7 @@ async fn an_export_has_every_row_and_keeps_values_as_text_or_redacted() {
     let (redis, folder) = (Redis::start().await, tempfile::tempdir().unwrap());
     std::fs::write(folder.path().join("key"), "a-key-that-is-long-enough").unwrap();
     let more = format!("redact: [api_key]\nredact_key_file: {}/key\n", folder.path().display());
-    let daemon = Daemon::start(Settings { more, ..Settings::alone(&redis.url(), BY_KEY) }).await;
+    let mut daemon = Daemon::start(Settings { more, ..Settings::alone(&redis.url(), BY_KEY) }).await;
     let (admin, names) = (daemon.admin(), ["=1+1", "a,\"b\"\nc", "é"]);
     for (name, cost) in names.into_iter().zip(1..) {
         assert_eq!(
@@ -127,6 +127,17 @@ async fn an_export_has_every_row_and_keeps_values_as_text_or_redacted() {
     assert!(!redis.cli(&["EVAL", DUMP, "0"]).await.contains("secret"));
     let misspelt = admin.get("/v1/usage?costumer=acme").await.unwrap();
     assert!(misspelt.status == 400 && misspelt.text.contains("`customer`"), "{misspelt:?}");
+
+    // Both changes give other buckets.
+    let shared = BY_KEY.replace("api_key }", "api_key, shared: true }");
+    assert!(admin.put_yaml("/v1/policies?dry_run=1", &shared).await.unwrap().text.contains("second quota"));
+    daemon.stop().await;
+    std::fs::write(folder.path().join("key"), "another-key-that-is-long-enough").unwrap();
+    daemon.spawn();
+    eventually("it warns", DEADLINE, || async {
+        hold(daemon.log().contains("second quota"), || daemon.log())
+    })
+    .await;
 }
 
 /// The printable bytes of all strings.

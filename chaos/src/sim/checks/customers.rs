@@ -20,10 +20,12 @@ use quorate::quota::policy::{Mode, Policy, RegionName};
 use quorate::quota::usage::Label;
 use quorate::store::Take;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, MutexGuard};
+use std::sync::{LazyLock, Mutex, MutexGuard};
 
 /// A request in flight may go by terms that its daemon had this long ago.
 const IN_FLIGHT_MAX: Micros = Micros::seconds(3);
+
+static IDS: LazyLock<[CustomerId; 3]> = LazyLock::new(|| CUSTOMERS.map(CustomerId::of));
 
 #[derive(Debug, Default)]
 pub struct CustomerChecker(Mutex<Inner>);
@@ -224,7 +226,7 @@ impl Inner {
         for (name, policy) in policies
             .filter_map(|policy| Some((POLICIES.into_iter().find(|name| **name == *policy.name)?, policy)))
         {
-            for customer in CUSTOMERS.map(CustomerId::of) {
+            for customer in *IDS {
                 let Some(size) = Size::of(policy, book, customer) else { continue };
                 let watched = self.by_customer.entry((name, customer)).or_default();
                 watched.recent.insert(size, now);

@@ -4,7 +4,7 @@ use super::*;
 use serde_json::json;
 
 fn read(bytes: impl Into<Vec<u8>>) -> Result<Vec<Value>, Vec<(u64, String)>> {
-    let (rows, faults) = parse(&decode(bytes.into()).0);
+    let (rows, faults) = parse(&decode(bytes.into()).0, &["tokens"]);
     if !faults.is_empty() {
         return Err(faults.into_iter().map(|fault| (fault.line, fault.text)).collect());
     }
@@ -25,7 +25,7 @@ fn every_way_to_save_a_sheet_gives_the_same_customers() {
         plain.replace('\n', "\r").into(),
         encoding_rs::WINDOWS_1252.encode(plain).0.into(),
         tabs.encode_utf16().flat_map(u16::to_le_bytes).collect(),
-        "sep=;\nName;Plan;Anchor;Suspended;tokens;;\nMüller;pro;17.03.2026;WAHR;1.500.000,00;;\nb\n;;;;;;\n".into(),
+        "sep=;\nName;Plan;Anchor;Suspended;Tokens;;\nMüller;pro;17.03.2026;WAHR;1.500.000,00;;\nb\n;;;;;;\n".into(),
         "\nCustomer, plan, anchor, suspended, limits.tokens\n\"Müller\",pro,3/17/2026,TRUE,\"1,500,000\"\n\nb".into(),
         "name,plan,anchor,suspended,tokens\nMüller,pro,2026/03/17,1,1.50E+06\nb,,,0,".into(),
         format!("{}\r\n\r\n{}", expected[0], expected[1]).into(),
@@ -50,6 +50,8 @@ fn what_could_be_misread_is_refused_with_its_line() {
         ("", 1, "names of its columns"),
         ("PK\u{3}\u{4}", 1, "CSV UTF-8"),
         ("acme,pro\n", 1, "no column `name`"),
+        ("name,token\na,1\nb,2\n", 1, "did you mean `tokens`"),
+        ("name,tokens\na,1\nTotal,1\n", 3, "looks like a sum"),
         ("name,plan,Plan\n", 1, "twice"),
         ("name\na\n\n\na\n", 5, "line 2 too"),
         ("name,plan\n\"a\nb\",pro\n,pro\n", 4, "`name` is missing"),

@@ -73,13 +73,13 @@ local function count_usage(request, is_allowed, is_skipped)
 end
 
 local function save_usage()
-  local changed = {}
+  local changed, now_ms = {}, string.format('%.0f', now / 1000)
   for _, count in ipairs(usage_counts) do
     if count.is_new or count.has_changed then
       put(count.key, now + count.ttl, pack('<d', count.total) .. count.label)
     end
     if count.has_changed then
-      changed[#changed + 1] = string.format('%.0f', now / 1000)
+      changed[#changed + 1] = now_ms
       changed[#changed + 1] = count.bucket
     end
   end
