@@ -6,8 +6,8 @@ use super::limits;
 use super::policies::policy_name;
 use super::yaml::YamlNode;
 use crate::quota::amount::Micros;
-use crate::quota::limit::{Amount, Limit, Period};
-use crate::quota::policy::{Fraction, Mode, Plans, Policy, Reserve};
+use crate::quota::limit::{Amount, Limit};
+use crate::quota::policy::{Mode, Plans, Policy, Reserve};
 use crate::quota::usage::WINDOW_MIN;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,11 +23,7 @@ pub(super) fn read(fields: &Mapping<'_>, policy: Policy, errors: &mut Diagnostic
         .get("plans")
         .map_or(Some(BTreeMap::new()), |node| amounts(fields, node, &policy.limit, errors));
     let keeps_usage = fields.get("usage").map_or(Some(None), |node| keep(node, &policy, errors).map(Some));
-    let reserve = if policy.period() == Some(Period::Never) {
-        prepaid(fields, &policy, errors)
-    } else {
-        Some(policy.reserve)
-    };
+    let reserve = if policy.is_prepaid() { prepaid(fields, &policy, errors) } else { Some(policy.reserve) };
     if let Some(mark) =
         fields.key_mark("limit_override").filter(|_| policy.takes_overrides && policy.period().is_none())
     {
@@ -44,15 +40,14 @@ pub(super) fn read(fields: &Mapping<'_>, policy: Policy, errors: &mut Diagnostic
 
 /// Returns its reserve, which is none: no window's end would mend the loss of one.
 fn prepaid(fields: &Mapping<'_>, policy: &Policy, errors: &mut Diagnostics) -> Option<Reserve> {
-    let none = Reserve { rate: Fraction::NONE, burst: Fraction::NONE };
     let (key, needs, hint) = if fields.get("customer_key").is_none() {
         ("limit", "a `customer_key`", "add the key of `match` whose value names the customer")
     } else if policy.mode != Mode::Strict {
         ("mode", "`mode: strict`", "change the mode")
-    } else if fields.get("reserve").is_some() && policy.reserve != none {
+    } else if fields.get("reserve").is_some() && policy.reserve != Reserve::NONE {
         ("reserve", "all of its balance in the pool", "remove `reserve`")
     } else {
-        return Some(none);
+        return Some(Reserve::NONE);
     };
     errors.push(
         fields.key_mark(key).unwrap_or(fields.mark()),

@@ -64,11 +64,6 @@ impl Corrections {
         self.added.retain(|bucket, _| has_ledger(bucket));
     }
 
-    /// Drops all adjustments.
-    pub(super) fn clear(&mut self) {
-        self.added.clear();
-    }
-
     /// Records a correction, and drops those whose reset is gone or superseded.
     pub(super) fn note(&mut self, bucket: BucketId, correction: Correction, resets: &Resets) {
         self.newest.insert(bucket, correction);

@@ -72,8 +72,8 @@ impl PolicyLayouts {
     }
 
     /// Leaves nothing of the windows that have begun, as after a restore.
-    pub(super) fn exhaust(&mut self) {
-        self.0.values_mut().for_each(Layouts::exhaust);
+    pub(super) fn exhaust(&mut self, of_policy: impl Fn(u32) -> bool) {
+        self.0.iter_mut().filter(|(id, _)| of_policy(**id)).for_each(|(_, layouts)| layouts.exhaust());
     }
 
     /// The capacity of a sized policy's bucket. A quota's is that of the window that begins at `start`.

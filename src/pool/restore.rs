@@ -9,6 +9,7 @@
 //!   passed. Removing the policies and adding them again achieves this.
 //! - **Windows** that have begun have no tokens left. The clocks of the *new* members decide which windows
 //!   those are.
+//! - **Prepaid credit** has the balance of the backup, because its window never ends.
 //! - **Leases** end at the last deadline that the backup knows, and loans and standing allotments are void.
 //! - **Counted limits** are treated as used up for one span. Pooled permits are assigned to one region until
 //!   the restore settles, when the old cluster's permits have expired.
@@ -71,14 +72,17 @@ impl Pool {
         // Loans are timed by the old leaders' clocks.
         self.loans = Loans::default();
         if spent == AssumeSpent::All {
-            self.corrections.clear();
-            self.layouts.exhaust();
+            let is_prepaid =
+                |id| self.policies.slot(id).and_then(|slot| slot.policy()).is_some_and(|p| p.is_prepaid());
+            self.corrections
+                .retain(|bucket| self.buckets.get(bucket).is_some_and(|ledger| is_prepaid(ledger.policy)));
+            self.layouts.exhaust(|id| !is_prepaid(id));
         }
         // Counted limits keep their state in the stores. Quotas keep their ledgers only if known spending is
         // trusted.
         let stays = |policy: &Policy| match CountKind::of(&policy.limit) {
             Some(_) => true,
-            None => policy.period().is_some() && spent == AssumeSpent::AsKnown,
+            None => policy.is_prepaid() || policy.period().is_some() && spent == AssumeSpent::AsKnown,
         };
         let first = members.iter().find(|name| !witnesses.contains(name))?;
         let kept = policies.iter().filter(|policy| stays(policy)).map(|policy| {

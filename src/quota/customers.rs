@@ -11,7 +11,7 @@ pub use terms::{Catalogue, NAME_BYTES_MAX, Terms, TermsError};
 use super::amount::Micros;
 use super::bucket::BucketId;
 use super::calendar::Window;
-use super::limit::{Amount, Limit, Period};
+use super::limit::{Amount, Limit};
 use super::policy::Policy;
 use serde::{Deserialize, Serialize};
 use std::ops::Bound;
@@ -205,8 +205,7 @@ impl Book {
 #[must_use]
 pub fn limit_of(terms: Option<&Terms>, policy: &Policy) -> Limit {
     let Some(terms) = terms else {
-        let unpaid =
-            policy.limit.resized(Amount::Quota(0)).filter(|_| policy.period() == Some(Period::Never));
+        let unpaid = policy.limit.resized(Amount::Quota(0)).filter(|_| policy.is_prepaid());
         return unpaid.unwrap_or_else(|| policy.limit.clone());
     };
     let own = terms.limits.iter().find(|(name, _)| *name == policy.name).map(|(_, amount)| amount);

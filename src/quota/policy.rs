@@ -189,6 +189,10 @@ pub struct Reserve {
     pub burst: Fraction,
 }
 
+impl Reserve {
+    pub const NONE: Self = Self { rate: Fraction::NONE, burst: Fraction::NONE };
+}
+
 impl Default for Reserve {
     fn default() -> Self {
         Self { rate: RESERVE_RATE_DEFAULT, burst: RESERVE_BURST_DEFAULT }
@@ -330,6 +334,12 @@ impl Policy {
     #[must_use]
     pub fn is_sized(&self) -> bool {
         self.plans.is_some() || self.scale == Scale::Whole
+    }
+
+    /// Whether it is prepaid credit, whose one window never ends.
+    #[must_use]
+    pub fn is_prepaid(&self) -> bool {
+        self.period() == Some(Period::Never)
     }
 
     /// How it divides a limit of any size, if regions have these `weights`.

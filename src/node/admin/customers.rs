@@ -13,7 +13,7 @@ use crate::pool::{
 };
 use crate::quota::amount::Micros;
 use crate::quota::customers::{Book, Catalogue, Customer, CustomerId, Terms, limit_of};
-use crate::quota::limit::{Amount, Period};
+use crate::quota::limit::Amount;
 use crate::quota::matching::bucket_of;
 use crate::quota::policy::Policy;
 use crate::quota::redaction::Redaction;
@@ -239,7 +239,7 @@ async fn top_up(daemon: &MemberDaemon, request: TopUpRequest) -> Result<ToppedUp
     tracing::info!(policy = name, %bucket, amount, id, by, reason, "a bucket was topped up through the admin listener");
     let limit = daemon.core().active().customers.book.limit(policy, bucket).and_then(|limit| limit.amount());
     let limit = if let Some(Amount::Quota(quota)) = limit { quota } else { 0 };
-    let end = window.filter(|_| policy.period() != Some(Period::Never)).map(|window| time_text(window.end));
+    let end = window.filter(|_| !policy.is_prepaid()).map(|window| time_text(window.end));
     Ok(ToppedUp { policy: name, bucket: bucket.to_string(), limit, end })
 }
 

@@ -9,7 +9,6 @@ use crate::pool::members::{Member, MemberPhase};
 use crate::pool::record::LeaseRecord;
 use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::bucket::BucketId;
-use crate::quota::limit::Period;
 
 /// A token bucket as one region sees it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -203,7 +202,7 @@ impl Pool {
             overdrawn: ledger.level.tokens < Tokens::ZERO,
             is_shared: ledger.records.iter().any(|r| r.region != region && !r.is_unasked()),
             is_budget,
-            is_prepaid: slot.policy().is_some_and(|policy| policy.period() == Some(Period::Never)),
+            is_prepaid: slot.policy().is_some_and(|policy| policy.is_prepaid()),
         })
     }
 

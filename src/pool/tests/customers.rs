@@ -7,8 +7,8 @@ use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::BucketId;
 use crate::quota::calendar::Window;
 use crate::quota::customers::{CustomerId, Terms};
-use crate::quota::limit::Amount;
-use crate::quota::policy::Policy;
+use crate::quota::limit::{Algorithm, Amount, Limit, Period, Quota};
+use crate::quota::policy::{Policy, Reserve};
 use crate::quota::usage::{UsagePeriod, Values};
 
 fn sold(plans: &str) -> Policy {
@@ -166,6 +166,30 @@ fn a_top_up_counts_once_and_in_one_window() {
     assert_eq!(quota(&pool, 0), Some(Amount::Quota(1_500)));
     assert_eq!(at(&mut pool, 36, [top_up("invoice-7", 500)]), Some(Ok(())));
     assert_eq!(quota(&pool, 1), Some(Amount::Quota(1_000)));
+}
+
+#[test]
+fn prepaid_credit_outlives_restores_and_other_regions() {
+    let limit = Limit::Quota(Quota { quota: 0, per: Period::Never, algorithm: Algorithm::FixedWindow });
+    let prepaid = Policy { limit, reserve: Reserve::NONE, ..sold("") };
+    let (start, mut pool) =
+        (Period::Never.window_at(hour(0)).start, cluster_at(FEATURE_LEVEL, prepaid.clone()));
+    let bucket = prepaid.window_bucket(name(), start).unwrap();
+    at(&mut pool, 12, [change([("acme", None, Some(Terms::default()))]), top_up("a", 500)]);
+    let request = LeaseRequest {
+        bucket,
+        want: Tokens(200),
+        shortfall: Tokens(200),
+        largest_cost: Tokens(1),
+        ..request(A, 1)
+    };
+    let request = LeaseRequest { seen: Stamp { term: 1, raft_time: pool.raft_time() }, ..request };
+    at(&mut pool, 12, [Op::RequestAllotment(WindowLeaseRequest { start, request })]);
+    let mut pool = pool.restored(&super::support::regions(3), &[], AssumeSpent::All).unwrap();
+    assert_eq!(pool.free(0, bucket, pool.raft_time()), Tokens(300));
+    assert_eq!(at(&mut pool, 13, [top_up("b", 50)]), Some(Ok(())));
+    assert_eq!(pool.free(0, bucket, pool.raft_time()), Tokens(350));
+    assert!(!pool.layouts()[&0].is_capped(Some(start)));
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use super::*;
 use crate::config::customers::time;
 use crate::fuzz::examples;
-use crate::quota::limit::Unit;
+use crate::quota::limit::{Period, Unit};
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 

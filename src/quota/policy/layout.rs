@@ -88,8 +88,11 @@ impl Layout {
         Some(Division { rate, shares, ..*usual })
     }
 
-    /// A witness only lengthens the weights.
+    /// A witness only lengthens the weights, and they divide nothing if the pool has it all.
     fn divides_like(&self, other: &Self) -> bool {
+        if [self, other].iter().all(|layout| (layout.mode, layout.reserve) == (Mode::Strict, Reserve::NONE)) {
+            return true;
+        }
         let serving = |layout: &Self| layout.weights.iter().rposition(|weight| *weight > 0);
         (self.mode, self.reserve, serving(self)) == (other.mode, other.reserve, serving(other))
             && self.weights.iter().zip(&other.weights).all(|(own, other)| own == other)
