@@ -139,8 +139,12 @@ bugs! {
     InheritedLeaseUnreported = "inherited-lease-unreported",
     /// Neither the store nor the pool fences a daemon that another has replaced.
     TwoSessions = "two-sessions",
-    /// A standby takes over by itself on a store that can fail over.
+    /// A standby keeps replicas spending although the log no longer renews its liveness.
+    GateWithoutLiveness = "gate-without-liveness",
+    /// A member starts new data without a commit, while its standby takes over on the replaced primary.
     TakeoverOnOldPrimary = "takeover-on-old-primary",
+    /// Giving back what a quota withholds also hands out the reserves that no store has lost.
+    EveryReserveGivenBack = "every-reserve-given-back",
     /// A customer's limit is divided by a new layout while regions may still use the former one.
     LayoutAtOnce = "layout-at-once",
     /// A region gives every customer the reserve of the policy's own limit.

@@ -35,8 +35,10 @@ pub mod snapshot;
 pub mod status;
 mod table;
 pub mod top;
+pub mod upgrade;
 pub mod usage;
 pub mod validate;
+pub mod withheld;
 
 pub use args::{Cli, Command};
 pub use out::{EXIT_ERROR, EXIT_NO};

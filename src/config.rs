@@ -10,6 +10,7 @@ pub mod env;
 pub mod envoy_ratelimit;
 pub mod error;
 mod file;
+pub mod former_wait;
 mod gateway;
 mod limits;
 pub mod log_filter;

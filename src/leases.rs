@@ -45,6 +45,7 @@ mod install;
 mod leader;
 mod liveness;
 mod memory;
+mod offer;
 mod pace;
 mod policies;
 mod region;

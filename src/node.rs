@@ -10,9 +10,11 @@
 mod admin;
 mod credentials;
 mod error;
+mod expiries;
 mod follow;
 mod gauges;
 mod health;
+mod horizon;
 mod hot;
 mod member;
 mod membership;

@@ -17,6 +17,7 @@
 //! | `policies` | policy versions, and reserves while a change settles |
 //! | `windows`, `standing`, `resets`, `corrections`, `datasets`, `former_ttls` | the other components of the state |
 //! | `calendars`, `trail` | changes of time zone, and the audit trail |
+//! | `given_back`, `retired` | what operators have given back, and removed quotas whose windows still run |
 //! | `customers`, `layouts`, `usage` | customers, how their quotas are divided, and what they have used |
 //! | `allocate` | the answer to a lease request: rate, allotment or permits |
 //! | `legacy` | the rules that only older logs need |
@@ -42,6 +43,7 @@ mod datasets;
 mod entry;
 mod formats;
 mod former_ttls;
+mod given_back;
 mod layouts;
 mod ledger;
 mod ledger_map;
@@ -54,6 +56,7 @@ mod query;
 mod record;
 mod resets;
 mod restore;
+mod retired;
 mod standing;
 mod state;
 mod trail;
@@ -70,11 +73,12 @@ pub use compression::compress;
 pub use corrections::Correction;
 pub use customers::{CUSTOMERS_MAX, CustomerEvent, CustomerEventKind, OVERRIDES_MAX, TOP_UPS_MAX};
 pub use entry::{
-    Ack, AddRegion, Applied, ChangeNote, ClockReport, CustomerChange, CustomerRefusal, Entry, FEATURE_LEVEL,
-    FollowGateway, FoundWithWitnesses, GatewayConfig, Join, LEASES_STAY, LeaseRequest, LendReserve,
-    NameDataset, Op, OpenWindow, PolicyOutcome, RateRequest, RegionId, RemoveRegion, RenewLiveness,
-    ResetBucket, ResetNote, ResetRefusal, Resize, SetBucket, SetCustomers, SetPolicies, Stamp, StandingAsk,
-    TakeReset, TopUp, UsageCount, UsageReport, WindowLeaseRequest,
+    Ack, AddRegion, Applied, ChangeNote, ClockReport, CustomerChange, CustomerRefusal, DescribeDataset,
+    Entry, FEATURE_LEVEL, FollowGateway, FoundWithWitnesses, Gaps, GatewayConfig, GiveBack, Join,
+    LEASES_STAY, LeaseRequest, LendReserve, NameDataset, OfferDataset, Op, OpenWindow, PolicyOutcome,
+    RateRequest, RegionId, RemoveRegion, RenewLiveness, ResetBucket, ResetNote, ResetRefusal, Resize,
+    SetBucket, SetCustomers, SetPolicies, Stamp, StandingAsk, TakeOver, TakeReset, TopUp, UsageCount,
+    UsageReport, WindowLeaseRequest,
 };
 pub use formats::{PoolV4, PoolV5, PoolV7, PoolV8, PoolV9};
 pub use ledger::Breach;
@@ -85,9 +89,10 @@ pub use query::balance::{LedgerBalance, LedgerView};
 pub use query::customers::NeededByCustomers;
 pub use query::debts::UncoveredDebt;
 pub use query::leases::RateLease;
+pub use query::preview::{ChangePreview, Withheld};
 pub use query::reach::{LastRequest, Reach};
 pub use query::views::{PermitsView, QuotaView, RateView};
-pub use query::withheld::{ChangePreview, Withheld};
+pub use query::withheld::{WithheldBy, Withholding};
 pub use record::{LeaseFlags, LeaseRecord, Need, OrphanedLease, REQUEST_AGE_MAX, Tenure};
 pub use resets::{RESET_TEXT_MAX, RESETS_MAX, Reset};
 pub use restore::AssumeSpent;
@@ -101,8 +106,9 @@ use calendars::LateRegions;
 use cluster_time::Lead;
 use corrections::Corrections;
 use customers::Customers;
-use datasets::Datasets;
+use datasets::{DatasetNotes, Datasets};
 use former_ttls::FormerTtls;
+use given_back::GivenBack;
 use layouts::PolicyLayouts;
 use ledger_map::LedgerMap;
 use legacy::loans::Loans;
@@ -111,6 +117,7 @@ use members::Members;
 use peaks::Peaks;
 use policies::Policies;
 use resets::Resets;
+use retired::Retired;
 use serde::{Deserialize, Serialize};
 use standing::StandingAllotments;
 use std::collections::BTreeSet;
@@ -149,6 +156,9 @@ pub struct Pool {
     customers: Customers,
     layouts: PolicyLayouts,
     usage: Usage,
+    dataset_notes: DatasetNotes,
+    given_back: GivenBack,
+    retired: Retired,
 }
 
 /// Reads a pool at an estimated Raft time, on behalf of a region.

@@ -10,6 +10,7 @@
 pub mod accounts;
 mod any;
 mod claimant;
+mod consent;
 mod interface;
 mod lease;
 pub mod link;
@@ -24,6 +25,7 @@ mod usage;
 pub use crate::quota::matching::CHARGES_MAX;
 pub use any::AnyStore;
 pub use claimant::{Claimant, Owner, TAKEOVER_AFTER};
+pub use consent::{Consent, Ticket};
 pub use interface::{RegionStore, Store, StoreError};
 pub use lease::{Install, Keep, Prepare, Prepared};
 pub use receipt::{
@@ -32,6 +34,6 @@ pub use receipt::{
 pub use session::{Session, SessionState, StoreHealth};
 pub use take::{
     AccountedCharges, Charge, ChargeOutcome, ChargeWindow, ChargedBucket, ChargedCount, CountCharge, Take,
-    TakeCharge, Taken, TakenCharge,
+    TakeCharge, Taken, TakenCharge, WindowPast,
 };
 pub use usage::{StoredCount, Unreported, UsageCharge, UsageCounts};

@@ -5,6 +5,7 @@
 mod export;
 pub mod metrics;
 pub mod repeats;
+pub mod text;
 pub mod trace;
 
 pub use metrics::{Metrics, PolicyMetrics};
@@ -52,6 +53,8 @@ pub enum LogFormat {
 pub struct TelemetryOptions {
     /// The region's name, put on every span.
     pub region: String,
+    /// Tells the daemon from the others of its cluster.
+    pub instance: String,
     /// The cluster's name, put on every span.
     pub cluster: String,
     pub log: LogFormat,
@@ -123,7 +126,8 @@ pub fn init(options: &TelemetryOptions) -> Result<Telemetry, TelemetryError> {
                 .with_target(trace::TARGET, tracing_subscriber::filter::LevelFilter::OFF),
         ),
     );
-    let (export_runtime, tracer) = match &options.otlp {
+    let is_disabled = std::env::var("OTEL_SDK_DISABLED").is_ok_and(|text| text.eq_ignore_ascii_case("true"));
+    let (export_runtime, tracer) = match options.otlp.as_ref().filter(|_| !is_disabled) {
         Some(endpoint) => {
             let runtime = tokio::runtime::Builder::new_multi_thread()
                 .worker_threads(1)
@@ -231,7 +235,7 @@ fn filter_text(configured: Option<&str>) -> String {
     let shared = || variable("RUST_LOG").filter(|text| normalize(text).is_ok());
     variable("QUORATE_LOG")
         .or_else(shared)
-        .or_else(|| configured.map(str::to_owned))
+        .or_else(|| configured.filter(|text| normalize(text).is_ok()).map(str::to_owned))
         .unwrap_or_else(|| FILTER_DEFAULT.to_owned())
 }
 
@@ -272,14 +276,18 @@ fn tracer(endpoint: &str, options: &TelemetryOptions) -> Result<SdkTracerProvide
         .with_timeout(EXPORT_TIMEOUT)
         .build()
         .map_err(|e| TelemetryError::Otlp { endpoint: endpoint.into(), why: e.to_string() })?;
+    let service = std::env::var("OTEL_SERVICE_NAME").ok().filter(|name| !name.is_empty());
     // Names as in OpenTelemetry's semantic conventions for resources.
     let resource = Resource::builder()
         .with_service_name("quorate")
         .with_attribute(KeyValue::new("service.namespace", options.cluster.clone()))
-        .with_attribute(KeyValue::new("service.instance.id", options.region.clone()))
+        .with_attribute(KeyValue::new("service.instance.id", options.instance.clone()))
         .with_attribute(KeyValue::new("service.version", env!("CARGO_PKG_VERSION")))
         .with_attribute(KeyValue::new("quorate.cluster", options.cluster.clone()))
         .with_attribute(KeyValue::new("quorate.region", options.region.clone()))
+        // The environment's attributes override these, and its service name overrides those.
+        .with_detector(Box::new(opentelemetry_sdk::resource::EnvResourceDetector::new()))
+        .with_attributes(service.map(|name| KeyValue::new("service.name", name)))
         .build();
     Ok(SdkTracerProvider::builder()
         .with_span_processor(export::processor(exporter, endpoint))

@@ -3,6 +3,9 @@
 //! All listeners, peer calls and Redis connections use these configurations: rustls with *ring*, and TLS 1.2
 //! or 1.3. No session outlives the process.
 
+mod listed;
+
+use listed::ListedOrIssued;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::WebPkiClientVerifier;
@@ -29,6 +32,8 @@ pub struct TlsFiles {
 pub struct ClientFiles {
     /// The authorities that must have issued the server's certificate.
     pub ca: PathBuf,
+    /// The system's authorities count too.
+    pub trusts_system: bool,
     /// The client's certificate chain and private key, for mutual TLS.
     pub identity: Option<(PathBuf, PathBuf)>,
 }
@@ -100,10 +105,16 @@ pub fn client(files: Option<&TlsFiles>) -> Result<ClientConfig, TlsError> {
 /// # Errors
 /// A file is unusable.
 pub fn external_client(files: &ClientFiles) -> Result<Arc<ClientConfig>, TlsError> {
+    let mut roots = authorities(&files.ca)?;
+    if files.trusts_system {
+        roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+    }
+    let verifier = ListedOrIssued::new(certificates(&files.ca)?, roots, provider());
     let builder = ClientConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
         .map_err(|e| unusable(&files.ca, &e))?
-        .with_root_certificates(authorities(&files.ca)?);
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(verifier.map_err(|e| unusable(&files.ca, &e))?));
     let config = match &files.identity {
         None => builder.with_no_client_auth(),
         Some((cert, private)) => builder
@@ -111,6 +122,19 @@ pub fn external_client(files: &ClientFiles) -> Result<Arc<ClientConfig>, TlsErro
             .map_err(|e| unusable(cert, &e))?,
     };
     Ok(Arc::new(config))
+}
+
+/// When each certificate in a file ends, in seconds since the Unix epoch.
+#[must_use]
+pub fn expiries(path: &Path) -> Vec<i64> {
+    let all = certificates(path).unwrap_or_default();
+    all.iter().filter_map(|certificate| Some(validity(certificate)?.end)).collect()
+}
+
+/// In seconds since the Unix epoch.
+fn validity(certificate: &CertificateDer<'_>) -> Option<std::ops::Range<i64>> {
+    let (_, parsed) = x509_parser::parse_x509_certificate(certificate).ok()?;
+    Some(parsed.validity().not_before.timestamp()..parsed.validity().not_after.timestamp())
 }
 
 /// Detects changes to files by polling their metadata.

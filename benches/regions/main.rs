@@ -5,6 +5,7 @@
 //! | none, or `-- decisions [TENANTS]` | `strict`, `split` and limitador side by side | four minutes |
 //! | `-- idle [TENANTS]` | what a million idle leases cost | up to ten minutes |
 //! | `-- faults [FAULT]` | how soon tenants are served after losing a region or its data | a minute |
+//! | `-- outages [OUTAGE]` | what callers notice of faults, with replicas, a standby and Sentinel | nine minutes |
 //! | `-- customers [CUSTOMERS]` | a million customers and their usage | a quarter of an hour |
 //!
 //! `DAEMON_BINARY` names another build of the daemon, and `LIMITADOR_BINARY` limitador's server.
@@ -16,14 +17,16 @@ mod decisions;
 mod faults;
 mod idle;
 mod limitador;
+mod outages;
 
 #[allow(dead_code, reason = "the tests use more of it")]
 #[path = "../../tests/it/support/mod.rs"]
 mod support;
 
 use anyhow::{Context as _, anyhow, bail};
-use clap::ValueEnum as _;
+use clap::ValueEnum;
 use faults::Fault;
+use outages::Outage;
 use std::num::NonZeroU32;
 
 #[tokio::main(worker_threads = 2)]
@@ -38,11 +41,13 @@ async fn main() -> anyhow::Result<()> {
         ["idle"] => idle::compare(1_000_000).await,
         ["idle", tenants] => idle::compare(number(tenants)?).await,
         ["faults"] => faults::measure(Fault::value_variants()).await,
-        ["faults", name] => faults::measure(&[fault(name)?]).await,
+        ["faults", name] => faults::measure(&[named(name)?]).await,
+        ["outages"] => outages::measure(Outage::value_variants()).await,
+        ["outages", name] => outages::measure(&[named(name)?]).await,
         ["customers"] => customers::measure(1_000_000).await,
         ["customers", customers] => customers::measure(number(customers)?).await,
         _ => bail!(
-            "want nothing, `decisions [TENANTS]`, `idle [TENANTS]`, `faults [FAULT]` or `customers [CUSTOMERS]`"
+            "want nothing, `decisions [TENANTS]`, `idle [TENANTS]`, `faults [FAULT]`, `outages [OUTAGE]` or `customers [CUSTOMERS]`"
         ),
     }
     Ok(())
@@ -54,9 +59,10 @@ fn number(tenants: &str) -> anyhow::Result<u32> {
     Ok(number.get())
 }
 
-fn fault(name: &str) -> anyhow::Result<Fault> {
-    Fault::from_str(name, false)
-        .map_err(|_| anyhow!("`{name}`: want none, follower-dies, leader-dies or data-lost"))
+fn named<T: ValueEnum>(name: &str) -> anyhow::Result<T> {
+    let values = T::value_variants().iter().filter_map(T::to_possible_value);
+    let names: Vec<String> = values.map(|value| value.get_name().to_owned()).collect();
+    T::from_str(name, false).map_err(|_| anyhow!("`{name}`: want one of {}", names.join(", ")))
 }
 
 fn median(values: impl IntoIterator<Item = f64>) -> f64 {

@@ -182,7 +182,7 @@ groups:
         labels: { severity: page }
         annotations:
           summary: "{{ $labels.region }}: Redis evicts keys"
-          description: An evicted bucket counts as full, so limits do not hold.
+          description: Each eviction counts as data loss, so buckets there start empty.
           runbook_url: docs/runbooks.md#quorateredisevicts
       - alert: QuorateRedisFills
         expr: |
@@ -212,6 +212,14 @@ groups:
           summary: "{{ $labels.region }} has no room for more buckets"
           description: New tenants are denied, or get only the region's reserve.
           runbook_url: docs/runbooks.md#quorateatcapacity
+      - alert: QuorateWithholds
+        expr: max by (job, policy) (quorate_withheld_ratio) >= 0.01
+        for: 5m
+        labels: { severity: ticket }
+        annotations:
+          summary: "{{ $labels.policy }}: every caller lacks up to {{ $value | humanizePercentage }} of the quota"
+          description: It may have been spent before a data loss, a restore or a change. `quorate withheld give-back` returns it.
+          runbook_url: docs/runbooks.md#quoratewithholds
       - alert: QuorateFallbacks
         expr: sum by (job, region, policy, action) (rate(quorate_fallbacks_total[2m])) > 0
         for: 2m
@@ -304,6 +312,21 @@ groups:
           summary: "{{ $labels.region }} has logged an ERROR"
           description: ERROR means that a person must look.
           runbook_url: docs/runbooks.md#quoratelogserrors
+      - alert: QuorateCertificateEnds
+        expr: min by (job, region, certificate) (quorate_certificate_expiry_timestamp_seconds) - time() < 14 * 86400
+        labels: { severity: ticket }
+        annotations:
+          summary: "{{ $labels.region }}: the certificate in {{ $labels.certificate }} ends within 14 days"
+          description: Connections that use it will fail from then on.
+          runbook_url: docs/runbooks.md#quoratecertificateends
+      - alert: QuorateUpgradeUnfinished
+        expr: max by (job) (quorate_upgrade_unfinished) == 1
+        for: 1d
+        labels: { severity: ticket }
+        annotations:
+          summary: "The upgrade of {{ $labels.job }} is not finished"
+          description: The cluster keeps to the previous release's features until `quorate upgrade finish`.
+          runbook_url: docs/runbooks.md#quorateupgradeunfinished
       - alert: QuorateDiskFails
         expr: max by (job, region) (quorate_degraded{cause="disk"}) == 1
         for: 15s

@@ -289,7 +289,7 @@ tests:
           - exp_labels: { severity: page, job: quorate, region: us-east }
             exp_annotations:
               summary: "us-east: Redis evicts keys"
-              description: "An evicted bucket counts as full, so limits do not hold."
+              description: "Each eviction counts as data loss, so buckets there start empty."
               runbook_url: "docs/runbooks.md#quorateredisevicts"
 
   - name: a Redis that fills; one without a limit does not
@@ -614,3 +614,50 @@ tests:
               summary: "us-east: its gateway differs from the limits in force"
               description: "The latest change from any region's gateway applies in all regions."
               runbook_url: "docs/runbooks.md#quorategatewaysdiffer"
+
+  - name: one quota withholds a tenth, and another next to nothing
+    interval: 1m
+    input_series:
+      - { series: 'quorate_withheld_ratio{job="quorate",region="us-east",policy="plan"}', values: "_x2 0.1x20" }
+      - { series: 'quorate_withheld_ratio{job="quorate",region="eu-west",policy="plan"}', values: "_x2 0.1x20" }
+      - { series: 'quorate_withheld_ratio{job="quorate",region="us-east",policy="large"}', values: "0.001x22" }
+    alert_rule_test:
+      - { alertname: QuorateWithholds, eval_time: 6m, exp_alerts: [] }
+      - alertname: QuorateWithholds
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: { severity: ticket, job: quorate, policy: plan }
+            exp_annotations:
+              summary: "plan: every caller lacks up to 10% of the quota"
+              description: "It may have been spent before a data loss, a restore or a change. `quorate withheld give-back` returns it."
+              runbook_url: "docs/runbooks.md#quoratewithholds"
+
+  - name: a certificate has 14 days and ten minutes left
+    interval: 1m
+    input_series:
+      - { series: 'quorate_certificate_expiry_timestamp_seconds{job="quorate",region="us-east",certificate="peer_tls.cert"}', values: "1210200x20" }
+    alert_rule_test:
+      - { alertname: QuorateCertificateEnds, eval_time: 5m, exp_alerts: [] }
+      - alertname: QuorateCertificateEnds
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: { severity: ticket, job: quorate, region: us-east, certificate: peer_tls.cert }
+            exp_annotations:
+              summary: "us-east: the certificate in peer_tls.cert ends within 14 days"
+              description: "Connections that use it will fail from then on."
+              runbook_url: "docs/runbooks.md#quoratecertificateends"
+
+  - name: an upgrade stays unfinished
+    interval: 4m
+    input_series:
+      - { series: 'quorate_upgrade_unfinished{job="quorate",region="us-east"}', values: "1x400" }
+    alert_rule_test:
+      - { alertname: QuorateUpgradeUnfinished, eval_time: 1h, exp_alerts: [] }
+      - alertname: QuorateUpgradeUnfinished
+        eval_time: 25h
+        exp_alerts:
+          - exp_labels: { severity: ticket, job: quorate }
+            exp_annotations:
+              summary: "The upgrade of quorate is not finished"
+              description: "The cluster keeps to the previous release's features until `quorate upgrade finish`."
+              runbook_url: "docs/runbooks.md#quorateupgradeunfinished"

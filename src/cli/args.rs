@@ -46,6 +46,10 @@ pub enum Command {
     Usage(usage::Args),
     /// Show or change which regions are in the cluster, and which of them vote
     Region(region::Args),
+    /// Show what quotas withhold after data loss, a restore or a change, or give it back
+    Withheld(super::withheld::Args),
+    /// Finish an upgrade, which ends the way back
+    Upgrade(super::upgrade::Args),
     /// Save the pool to a file, or restore from one after losing a majority of the regions
     Snapshot(snapshot::Args),
     /// Write a policy file from another rate limiter's configuration

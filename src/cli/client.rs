@@ -42,6 +42,8 @@ pub fn runtime() -> anyhow::Result<tokio::runtime::Runtime> {
     tokio::runtime::Builder::new_current_thread().enable_all().build().context("cannot start a runtime")
 }
 
+const ADMIN_DEFAULT: &str = "http://127.0.0.1:8083";
+
 /// The flags that locate an admin listener.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Endpoint {
@@ -50,7 +52,7 @@ pub struct Endpoint {
         long,
         global = true,
         value_name = "URL",
-        default_value = "http://127.0.0.1:8083",
+        default_value = ADMIN_DEFAULT,
         env = "QUORATE_ADMIN"
     )]
     pub admin: String,
@@ -216,6 +218,8 @@ pub fn no_answer(url: &str, error: &reqwest::Error) -> anyhow::Error {
         "give --ca the authority of `admin_tls`, and --admin a name that its certificate has"
     } else if cause.contains("HTTP version") {
         "give --admin a region's admin address, with https:// if it has `admin_tls`"
+    } else if url.starts_with(ADMIN_DEFAULT) {
+        "start the daemon, or give --admin a region's admin address: that of `quorate dev` is http://127.0.0.1:8003"
     } else {
         "start the daemon, or give --admin a region's admin address"
     };

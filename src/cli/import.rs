@@ -83,8 +83,12 @@ pub enum Outcome {
 /// Writing failed.
 pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
     let From::EnvoyRatelimit(from) = &args.from;
-    let outcome =
-        if args.json { import_as_json(from)? } else { import(from, &mut Stdout, &mut io::stderr().lock())? };
+    let mut warnings = Vec::new();
+    let outcome = match args.json {
+        true => import_as_json(from, &mut warnings)?,
+        false => import(from, &mut Stdout, &mut io::stderr().lock(), &mut warnings)?,
+    };
+    warnings.iter().for_each(|warning| errln!("{warning}"));
     Ok(ExitCode::from(match outcome {
         Outcome::Done => 0,
         Outcome::Lost => EXIT_NO,
@@ -92,15 +96,15 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
     }))
 }
 
-/// Prints `policies`, which is null if they went to `--output` or the input is invalid, and `problems`.
-fn import_as_json(args: &EnvoyRatelimit) -> anyhow::Result<Outcome> {
+/// Prints `problems`, `warnings` and `policies`, which is null with `--output` or invalid input.
+fn import_as_json(args: &EnvoyRatelimit, warnings: &mut Vec<String>) -> anyhow::Result<Outcome> {
     let (mut yaml, mut problems) = (Vec::new(), Vec::new());
-    let outcome = import(args, &mut yaml, &mut problems)?;
+    let outcome = import(args, &mut yaml, &mut problems, warnings)?;
     let (yaml, problems) = (String::from_utf8(yaml)?, String::from_utf8(problems)?);
     let policies = (!yaml.is_empty()).then(|| super::policies::as_json(&yaml)).transpose()?;
     let problems: Vec<&str> = problems.lines().collect();
     problems.iter().for_each(|problem| errln!("{problem}"));
-    outln!("{:#}", serde_json::json!({ "policies": policies, "problems": problems }));
+    outln!("{:#}", serde_json::json!({ "policies": policies, "problems": problems, "warnings": warnings }));
     Ok(outcome)
 }
 
@@ -109,7 +113,12 @@ fn import_as_json(args: &EnvoyRatelimit) -> anyhow::Result<Outcome> {
 ///
 /// # Errors
 /// Writing failed.
-pub fn import(args: &EnvoyRatelimit, out: &mut impl Write, err: &mut impl Write) -> anyhow::Result<Outcome> {
+pub fn import(
+    args: &EnvoyRatelimit,
+    out: &mut impl Write,
+    err: &mut impl Write,
+    warnings: &mut Vec<String>,
+) -> anyhow::Result<Outcome> {
     let mut files = Vec::new();
     let mut outcome = Outcome::Done;
     for file in &args.files {
@@ -137,6 +146,7 @@ pub fn import(args: &EnvoyRatelimit, out: &mut impl Write, err: &mut impl Write)
             .with_context(|| format!("--output {}: cannot be written", file.display()))?,
     }
     imported.unsupported.iter().try_for_each(|lost| writeln!(err, "{lost}"))?;
+    *warnings = imported.warnings;
     Ok(if imported.unsupported.is_empty() { Outcome::Done } else { Outcome::Lost })
 }
 

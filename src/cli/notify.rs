@@ -96,9 +96,10 @@ impl ServiceManager {
         }
     }
 
-    /// Reports that the daemon is draining.
-    pub fn stopping(&mut self) {
-        self.send("STOPPING=1\nSTATUS=draining");
+    /// Reports that the daemon is draining, and asks for the `time` that its settings add to that.
+    pub fn stopping(&mut self, time: Duration) {
+        let time = (time + TIMEOUT_EXTENSION).as_micros();
+        self.send(&format!("STOPPING=1\nSTATUS=draining\nEXTEND_TIMEOUT_USEC={time}"));
     }
 
     fn send(&self, text: &str) {
@@ -178,11 +179,11 @@ mod tests {
         ours.report(Vec::new());
         ours.report(vec!["store: down".into()]);
         ours.reloaded();
-        ours.stopping();
+        ours.stopping(Duration::from_secs(60));
         let messages = received(&systemd);
         assert_eq!(messages[0], "WATCHDOG=1\nREADY=1\nSTATUS=ready");
         assert_eq!(messages[1..3], ["WATCHDOG=1", "WATCHDOG=1\nSTATUS=not ready: store: down"]);
-        assert_eq!(messages[3..], ["READY=1", "STOPPING=1\nSTATUS=draining"]);
+        assert_eq!(messages[3..], ["READY=1", "STOPPING=1\nSTATUS=draining\nEXTEND_TIMEOUT_USEC=90000000"]);
     }
 
     #[test]
@@ -195,7 +196,7 @@ mod tests {
         ours.report(Vec::new());
         assert_eq!(received(&systemd), ["WATCHDOG=1"], "sending resumes once the manager reads");
         drop(systemd);
-        ours.stopping();
+        ours.stopping(Duration::from_secs(60));
     }
 
     #[test]
@@ -206,7 +207,7 @@ mod tests {
         let systemd = UnixDatagram::bind_addr(&SocketAddr::from_abstract_name(&name).unwrap()).unwrap();
         systemd.set_nonblocking(true).unwrap();
         let mut ours = ServiceManager::at(OsStr::new(&format!("@{name}")), None).unwrap();
-        ours.stopping();
+        ours.stopping(Duration::from_secs(60));
         assert_eq!(received(&systemd).len(), 1);
         assert!(ServiceManager::at(OsStr::new("vsock:2:9"), None).is_err());
     }

@@ -143,7 +143,16 @@ async fn diff(
         let policies = config::policies::parse(name, text, None)?;
         Ok(policies.iter().map(config::print::policy).collect())
     };
-    let (mut old, mut new) = (meaning(Path::new("policies in force"), in_force)?, meaning(file, &text)?);
+    let before = config::policies::parse(Path::new("policies in force"), in_force, None)?;
+    let (mut after, noted) =
+        (config::policies::parse(file, &text, None)?, config::former_wait::noted(in_force));
+    config::former_wait::keep(
+        &mut after,
+        &text,
+        before.iter().filter(|policy| noted.contains(&*policy.name)),
+    );
+    let [mut old, mut new] =
+        [before, after].map(|all| all.iter().map(config::print::policy).collect::<Vec<_>>());
     // `apply` keeps a gateway's policies, whether or not the file repeats them.
     if let Some((_, followed)) = in_force.split_once(config::print::FOLLOWED_HEADING) {
         let followed = meaning(Path::new("policies in force"), &format!("policies:\n{followed}"))?;

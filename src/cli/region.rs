@@ -4,7 +4,7 @@ use super::client;
 use super::out::EXIT_NO;
 use crate::quota::policy::STANDBY_SUFFIX;
 use crate::raft::VOTERS_MAX;
-use crate::server::state::{RegionState, RegionStep, RegionsState};
+use crate::server::state::{RegionState, RegionStep, RegionsState, State};
 use anyhow::{Context as _, bail};
 use serde_json::{Value, json};
 use std::cell::Cell;
@@ -49,7 +49,8 @@ pub enum Action {
         /// Add it as a witness, which votes but has no share of any limit and serves no callers
         #[arg(long, conflicts_with = "learner")]
         witness: bool,
-        /// Add the standby of a region, under the name REGION-standby and without a vote
+        /// Add the standby of a region, under the name REGION-standby and without a vote. Waits until it
+        /// follows the log and sees the region's Redis
         #[arg(long, conflicts_with_all = ["learner", "witness"])]
         standby: bool,
     },
@@ -225,8 +226,33 @@ async fn add_standby(admin: &RegionsClient, name: &str, url: &str) -> anyhow::Re
     }
     let body = json!({ "region": name, "url": url, "witness": true });
     let step = admin.finish(name, |a| a.http.post(&a.url).json_body(&body)).await?;
-    admin.say(format_args!("{name} follows the log as node {}, without a vote", step.node));
+    let mut progress = ProgressPrinter::default();
+    let state = loop {
+        let state = admin.state().await?;
+        let Some(why) = standby_problem(&state, name) else { break state };
+        progress.print(name, &why);
+        admin.pause(&why).await?;
+    };
+    admin.say(format_args!(
+        "{name} follows the log as node {}, without a vote, and sees the Redis of {region}",
+        step.node
+    ));
+    if state.regions.get(region).is_some_and(|region| region.said.replica_count == 0) {
+        admin.say(format_args!("{region} has no replicas yet, and a standby serves no callers itself"));
+    }
     Ok(())
+}
+
+/// Why the standby `name` could not take over, as the region that has this `state` knows it.
+fn standby_problem(state: &State, name: &str) -> Option<String> {
+    let Some(standby) = state.regions.get(name).filter(|standby| standby.reachable) else {
+        let why = state.peers.iter().find(|peer| peer.region == name).and_then(|peer| peer.why.as_deref());
+        return Some(format!("it does not answer: {}", why.unwrap_or("start its daemon")));
+    };
+    match standby.age_ms {
+        None => Some("it has not reported yet".into()),
+        Some(_) => Some(standby.said.not_ready.join("; ")).filter(|why| !why.is_empty()),
+    }
 }
 
 async fn set_url(admin: &RegionsClient, name: &str, url: &str) -> anyhow::Result<()> {
@@ -289,6 +315,11 @@ impl RegionsClient {
             bail!("{} answered {status}: {why}; give --admin a region's admin address", self.url);
         }
         Ok((serde_json::from_str(&text).context("the answer is not a list of regions")?, text))
+    }
+
+    async fn state(&self) -> anyhow::Result<State> {
+        let admin = self.access.connect()?;
+        Ok(admin.send(admin.request(reqwest::Method::GET, "state", &[])).await?.1)
     }
 
     async fn act(&self, name: &str, action: &str) -> anyhow::Result<RegionStep> {

@@ -2,8 +2,9 @@
 
 use super::notify::ServiceManager;
 use super::out::{EXIT_ERROR, EXIT_NO};
-use crate::config::{self, Config, ConfigError, LogFormat};
+use crate::config::{self, Config, ConfigError, LogFormat, Role};
 use crate::node::Node;
+use crate::quota::policy::STANDBY_SUFFIX;
 use crate::telemetry::{self, Telemetry};
 use anyhow::Context as _;
 use std::path::PathBuf;
@@ -59,6 +60,9 @@ pub(super) fn start(
     for file in config.policies.iter().chain(&file) {
         config::warnings::of_file(file).to_string().lines().for_each(|line| tracing::warn!("{line}"));
     }
+    if let Some(Err(why)) = config.telemetry.log_filter.as_deref().map(config::log_filter::normalize) {
+        tracing::warn!(why, "`telemetry.log_filter` is ignored");
+    }
     notes.iter().for_each(|note| tracing::warn!("{note}"));
     let runtime = control_runtime()?;
     let done = runtime.block_on(async {
@@ -68,6 +72,7 @@ pub(super) fn start(
             tracing::warn!(%error, "cannot notify systemd");
             ServiceManager::default()
         });
+        let drain_time = config.drain_wait + config.drain_within;
         let node = tokio::select! {
             node = Node::start(config, policies) => node?,
             // The start may wait a long time for an operator to add the region.
@@ -75,7 +80,7 @@ pub(super) fn start(
             signalled = stop_signal(&mut terminate) => return signalled.map(|()| ExitCode::SUCCESS),
         };
         until_stopped(&reload, &node, &telemetry, &mut manager, &mut terminate, &mut hang_up).await?;
-        manager.stopping();
+        manager.stopping(drain_time);
         tokio::select! {
             () = node.drain() => Ok(ExitCode::SUCCESS),
             Ok(()) = stop_signal(&mut terminate) => {
@@ -101,6 +106,14 @@ pub(super) fn control_runtime() -> anyhow::Result<tokio::runtime::Runtime> {
 pub(super) fn telemetry_options(config: &Config) -> telemetry::TelemetryOptions {
     telemetry::TelemetryOptions {
         region: config.region.to_string(),
+        instance: match config.role {
+            Role::Standby => format!("{}{STANDBY_SUFFIX}", config.region),
+            // A region has any number of these.
+            _ if config.role == Role::Replica || config.ratelimit.is_some() => {
+                format!("{}-{:016x}", config.region, rand::random::<u64>())
+            }
+            _ => config.region.to_string(),
+        },
         cluster: config.cluster.name.to_string(),
         log: match config.telemetry.log {
             LogFormat::Text => telemetry::LogFormat::Text,

@@ -5,6 +5,7 @@ use super::out::EXIT_NO;
 use crate::config::{self, ConfigError};
 use crate::node;
 use crate::pool::AssumeSpent;
+use crate::quota::policy::STANDBY_SUFFIX;
 use crate::raft::{self, RaftError, SavedHeader, SavedPool};
 use crate::telemetry::wall_clock;
 use anyhow::{Context as _, bail};
@@ -97,9 +98,9 @@ async fn save(file: &Path, admin: &client::AdminArgs, json: bool) -> anyhow::Res
         let why = format!("{url} answered {status}: {}", client::detail(&String::from_utf8_lossy(&content)));
         return if status.is_client_error() { Ok(refuse(&why)) } else { Err(anyhow::anyhow!(why)) };
     }
-    let saved = SavedPool::read(&content).context("the answer is not a snapshot")?;
+    let header = SavedPool::verify(&content).context("the answer is not a snapshot")?;
     write(file, &content).with_context(|| format!("{}: cannot be written", file.display()))?;
-    print(file, &saved.header, json);
+    print(file, &header, json);
     Ok(ExitCode::SUCCESS)
 }
 
@@ -139,11 +140,22 @@ fn restore(
             let (dir, region) = (config.data_dir.display(), &config.region);
             outln!("{dir}: {region} is node {node} of a new cluster, from {}", summary(&header));
             let windows = match spent {
-                AssumeSpent::All => "running quota windows admit nothing more",
+                AssumeSpent::All => {
+                    "running quota windows admit nothing more, until `quorate withheld give-back`"
+                }
                 AssumeSpent::AsKnown => "running quota windows continue from the snapshot",
             };
             outln!("buckets begin empty; {windows}");
             outln!("do the same in every region of `cluster.regions`, then start the daemons");
+            for name in header.regions.iter().filter(|name| name.ends_with(STANDBY_SUFFIX)) {
+                let add = raft::add_command(name, "URL", true);
+                let then = if header.standbys.contains_key(name) {
+                    String::new()
+                } else {
+                    format!(", then run `{add}`")
+                };
+                outln!("start {name} with them, from an empty data_dir{then}");
+            }
             Ok(ExitCode::SUCCESS)
         }
         Err(error @ (RaftError::Config(_) | RaftError::DataDir { .. })) => Ok(refuse(&error.to_string())),

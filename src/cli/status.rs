@@ -2,15 +2,20 @@
 
 use super::client;
 use super::out::EXIT_NO;
-use super::screen::{self, Polling, printable, rate};
+use super::screen::{self, Polling, rate};
 use crate::quota::policy::STANDBY_SUFFIX;
 use crate::raft::VOTERS_MAX;
-use crate::server::state::{AMBIGUOUS_VERSION, RegionView, State, TrafficState, release_after_first};
+use crate::server::state::{
+    AMBIGUOUS_VERSION, PolicyState, RegionView, State, TrafficState, release_after_first,
+};
+use crate::telemetry::text::printable;
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::process::ExitCode;
 
 const BUCKETS_SHOWN: usize = 20;
+const POLICIES_SHOWN: usize = 40;
+const WITHHELD_SHOWN: usize = 5;
 
 /// Show a region's view of the cluster: leader, peers, store, policies, leases. Exit code 1: not ready, or
 /// degraded, for example without a quorum or a peer.
@@ -77,11 +82,14 @@ fn describe(state: &State, json: &str) -> String {
     for degradation in state.degraded.iter().skip(1) {
         let _ = writeln!(w, "degraded {}", degradation.detail);
     }
+    w.push_str(&warnings(state));
     let raft = &state.raft;
+    let is_cut_off = state.regions.get(me).is_some_and(|region| !region.said.quorum);
     let _ = writeln!(
         w,
-        "raft     {}, leader {}, term {}, applied {} of {}, clock {} s (heard {} ms ago), epoch {}",
+        "raft     {}{}, leader {}, term {}, applied {} of {}, clock {} s (heard {} ms ago), epoch {}",
         raft.role,
+        if is_cut_off { " without a majority" } else { "" },
         raft.leader.as_deref().unwrap_or("none"),
         raft.term,
         raft.applied,
@@ -127,14 +135,7 @@ fn describe(state: &State, json: &str) -> String {
     for gateway in &state.gateways {
         let _ = writeln!(w, "gateway  {}", printable(&gateway.to_string()));
     }
-    let _ = writeln!(w, "policies version {}", state.policies_version);
-    for policy in &state.policies {
-        let _ = writeln!(
-            w,
-            "  {:<24} {:<12} {:<20} admitted {}, denied {}",
-            policy.name, policy.mode, policy.limit, policy.admitted, policy.denied
-        );
-    }
+    w.push_str(&policies(state));
     if !state.buckets.is_empty() {
         let _ = writeln!(w, "buckets  (tokens in this region; lease: tokens a second, burst)");
     }
@@ -158,10 +159,51 @@ fn describe(state: &State, json: &str) -> String {
     out
 }
 
+/// What needs an operator: this region's warnings, those of the others, and what quotas withhold.
+fn warnings(state: &State) -> String {
+    let others = state.regions.iter().filter(|(_, region)| region.reachable && !region.me);
+    let others =
+        others.flat_map(|(name, region)| region.said.warnings.iter().map(move |w| format!("{name}: {w}")));
+    let mut lines: Vec<_> =
+        state.warnings.iter().cloned().chain(others).map(|w| format!("warning  {w}")).collect();
+    lines.extend(state.withheld.iter().take(WITHHELD_SHOWN).map(|part| format!("withheld {part}")));
+    if let more @ 1.. = state.withheld_count.saturating_sub(WITHHELD_SHOWN) {
+        lines.push(format!("         and {more} more: `quorate withheld list`"));
+    }
+    if state.withheld.iter().any(|part| part.can_be_given_back) {
+        lines.push("         `quorate withheld give-back --all --reason WHY` gives it back".into());
+    }
+    lines.iter().map(|line| format!("{}\n", printable(line))).collect()
+}
+
+/// A line for each policy, or for the busiest of many.
+fn policies(state: &State) -> String {
+    let mut out = format!("policies version {}\n", state.policies_version);
+    let mut shown: Vec<_> = state.policies.iter().collect();
+    if shown.len() > POLICIES_SHOWN {
+        shown.sort_by_key(|policy| std::cmp::Reverse(policy.admitted.saturating_add(policy.denied)));
+    }
+    for PolicyState { name, mode, limit, admitted, denied, .. } in shown.into_iter().take(POLICIES_SHOWN) {
+        let _ = writeln!(out, "  {name:<24} {mode:<12} {limit:<20} admitted {admitted}, denied {denied}");
+    }
+    if let more @ 1.. = state.policies.len().saturating_sub(POLICIES_SHOWN) {
+        let _ = writeln!(out, "  and {more} with less traffic: `quorate policies show`");
+    }
+    out
+}
+
 /// A line for each region that has replicas, and one for each replica of the answering region.
 fn replicas(state: &State) -> String {
     let mut out = String::new();
     for (name, region) in state.regions.iter().filter(|(_, region)| region.said.replica_count > 0) {
+        if !region.reachable {
+            let _ = writeln!(
+                out,
+                "replicas {name:<16} unknown; it had {} when last heard",
+                region.said.replica_count
+            );
+            continue;
+        }
         let releases: BTreeSet<_> =
             region.said.replicas.iter().map(|r| release_after_first(&r.version)).collect();
         let _ = writeln!(

@@ -1,8 +1,9 @@
 //! `quorate top`: the hottest buckets, live, by region.
 
 use super::client;
-use super::screen::{self, Polling, printable, rate};
+use super::screen::{self, Polling, rate};
 use crate::server::state::{HotBucket, RegionView, State};
+use crate::telemetry::text::printable;
 use serde_json::json;
 use std::collections::BTreeMap;
 use std::fmt::Write as _;

@@ -141,6 +141,9 @@ fn describe_unknown(key: &Key, known: &[&str]) -> (String, String) {
             format!("write `key: value` with a space after the colon; the key may be {}", one_of(known));
         return (excerpt(&format!("{start}…")), hint);
     }
+    if name.len() == 3 && name.bytes().all(|byte| byte.is_ascii_digit()) {
+        return (excerpt(name), "a comma separates keys here: write the number before it without any".into());
+    }
     let joins_levels = |separator: char| {
         let starts = |level: &&str| name.strip_prefix(*level).is_some_and(|rest| rest.starts_with(separator));
         nearest(name, known).is_none() && known.iter().any(starts)
@@ -295,7 +298,15 @@ pub fn rate(text: &str) -> Result<(u64, Unit), ValueError> {
         .ok_or_else(|| ValueError::new(format!("has no unit of time: {}", excerpt(text)), form))?;
     let (amount, unit) = (amount.trim(), unit.trim());
     let parsed = whole(amount, TOKENS_MAX.unsigned_abs()).and_then(|amount| {
-        let unknown = || ValueError::new(format!("has an unknown unit of time: {}", excerpt(unit)), form);
+        let unknown = || {
+            let is_long = matches!(unit, "week" | "month" | "quarter" | "year");
+            let hint = if is_long {
+                format!("write a quota: `quota: {amount}, per: {unit}`")
+            } else {
+                form.to_owned()
+            };
+            ValueError::new(format!("has an unknown unit of time: {}", excerpt(unit)), hint)
+        };
         Ok((amount, rate_unit(unit).ok_or_else(unknown)?))
     });
     parsed.map_err(|error| match equal_rate(amount, unit) {

@@ -39,6 +39,8 @@ pub struct Imported {
     pub policies: usize,
     /// In file and line order.
     pub unsupported: Vec<Unsupported>,
+    /// What was converted as it stands, but is unlikely to be meant.
+    pub warnings: Vec<String>,
 }
 
 /// Converts files, given as (name, text) in upstream's load order, to one policy file.
@@ -53,5 +55,12 @@ pub fn import(files: &[(PathBuf, String)], style: Style) -> Result<Imported, Vec
     let text = write::write(&names, &converted, style);
     let mut unsupported = converted.unsupported;
     unsupported.sort_by(|a, b| a.location.key().cmp(&b.location.key()));
-    Ok(Imported { text, policies: converted.limits.len(), unsupported })
+    let warnings = domains.iter().flat_map(|domain| warnings(&domain.descriptors)).collect();
+    Ok(Imported { text, policies: converted.limits.len(), unsupported, warnings })
+}
+
+fn warnings(descriptors: &[read::UpstreamDescriptor]) -> Vec<String> {
+    let own_and_below =
+        |d: &read::UpstreamDescriptor| d.warning().into_iter().chain(warnings(&d.descriptors));
+    descriptors.iter().flat_map(own_and_below).collect()
 }

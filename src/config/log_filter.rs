@@ -33,6 +33,13 @@ pub fn normalize(filter: &str) -> Result<String, String> {
     Ok(filter)
 }
 
+/// Whether a region file may have this filter although it is not [valid](normalize): 0.1.0 took an unknown
+/// word for a module.
+#[must_use]
+pub fn is_ignored(filter: &str) -> bool {
+    normalize(filter).is_err() && EnvFilter::builder().parse(filter).is_ok()
+}
+
 fn directive(text: &str) -> Result<String, String> {
     if let Some((target, name)) = text.rsplit_once('=') {
         return Ok(format!("{target}={}", level(name)));

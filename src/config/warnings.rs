@@ -3,6 +3,7 @@
 use super::env;
 use super::error::{Diagnostics, excerpt};
 use super::yaml::{self, YamlNode};
+use std::net::{Ipv4Addr, Ipv6Addr};
 use std::path::Path;
 
 /// Like [`of_text`], for a file that was loaded already. A pipe cannot be read again, and has none.
@@ -32,10 +33,16 @@ pub fn of_tree(file: &Path, root: &YamlNode) -> Diagnostics {
         check(policy.get("domain"), pasted);
         for entry in items(policy, "match") {
             check(entry.get("key"), pasted);
-            check(entry.get("value"), |text| pasted(text).or_else(|| pattern(text)));
+            check(entry.get("value"), |text| {
+                pasted(text).or_else(|| pattern(text)).or_else(|| address(text))
+            });
         }
     }
     items(root, "redact").iter().for_each(|key| check(Some(key), pasted));
+    check(root.get("telemetry").and_then(|section| section.get("log_filter")), |text| {
+        let hint = "write levels like `info` or `info,quorate::raft=debug`";
+        super::log_filter::is_ignored(text).then_some(("names no level or module, and is ignored", hint))
+    });
     check(root.get("forward_auth").and_then(|section| section.get("domain")), pasted);
     if root.get("cluster").is_some() {
         env::warn_of_ports(&env::of_process(), &mut warnings);
@@ -76,7 +83,29 @@ fn pattern(text: &str) -> Option<Suspicion> {
         Some(("has a `*` before its end, which matches only a literal star", hint))
     } else if text.starts_with('^') || text.ends_with("/.*") || text == ".*" {
         Some(("looks like a regular expression, but is compared as text", hint))
+    } else if text.contains("${") {
+        Some(("has a variable, which is not expanded", "write its value"))
+    } else if text.starts_with('/') && (text.contains("/{") && text.contains('}') || text.contains("/:")) {
+        Some(("has a placeholder, which is compared as text", hint))
     } else {
-        text.contains("${").then_some(("has a variable, which is not expanded", "write its value"))
+        let is_list = text.split('|').all(|word| !word.is_empty()) && text.contains('|');
+        is_list.then_some((
+            "has a `|`, which is compared as text",
+            "if it means either, write a policy for each value",
+        ))
+    }
+}
+
+/// An address in another form than requests have it.
+fn address(text: &str) -> Option<Suspicion> {
+    let hint = "write `network` in place of `value`";
+    match text.split_once('/') {
+        // `client-ip` sends an IPv6 address as its network.
+        Some((start, bits)) => (start.parse::<Ipv4Addr>().is_ok() && bits.parse::<u8>().is_ok())
+            .then_some(("looks like a network, but is compared as text", hint)),
+        None => text.parse::<Ipv6Addr>().is_ok().then_some((
+            "is one IPv6 address, which `client-ip` never sends unless it is `client-ip/128`",
+            "match its /64 network, or ignore this if the value has another source",
+        )),
     }
 }

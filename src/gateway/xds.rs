@@ -16,7 +16,6 @@ use futures::SinkExt as _;
 use hyper::client::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use prost::Name as _;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpStream;
@@ -27,25 +26,30 @@ use tonic::metadata::AsciiMetadataKey;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const BACKOFF_MIN: Duration = Duration::from_millis(200);
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
-/// go-control-plane answers a refusal by sending the same version again. This pause keeps that loop slow.
+/// The time between a refusal and the next stream, which brings the same version again until it is corrected.
 const REFUSAL_PAUSE: Duration = Duration::from_secs(1);
 /// TCP detects a vanished server. gRPC servers in Go hang up on clients that send frequent HTTP/2 pings.
 const KEEPALIVE: Duration = Duration::from_secs(10);
 const MESSAGE_BYTES_MAX: usize = 32 * 1024 * 1024;
+/// The longest reason for a refusal.
+const REFUSAL_CHARS_MAX: usize = 4_000;
 
 pub(super) async fn follow(xds: Xds, source: Source) {
     let mut backoff = BACKOFF_MIN;
     loop {
         let began = Instant::now();
-        let Err(error) = stream(&xds, &source).await;
+        let Err(error) = stream(&xds, &source).await else { continue };
         source.fail(format!("disconnected: {error:#}"));
         backoff = if began.elapsed() > BACKOFF_MAX { BACKOFF_MIN } else { BACKOFF_MAX.min(backoff * 2) };
         sleep(rand::random_range(backoff / 2..=backoff)).await;
     }
 }
 
-/// Acknowledges or refuses every response of one stream, until it fails.
-async fn stream(xds: &Xds, source: &Source) -> anyhow::Result<Infallible> {
+/// Acknowledges the responses of one stream, until it fails or one is refused.
+///
+/// After a refusal, a server may believe that the client holds parts of that version, and send only the rest
+/// of the next. It also sends nothing if it returns to the last good one. A new stream gets the whole state.
+async fn stream(xds: &Xds, source: &Source) -> anyhow::Result<()> {
     let mut connection = timeout(CONNECT_TIMEOUT, connect(xds)).await.context("cannot connect")??;
     let service = tower::service_fn(move |request| connection.send_request(request));
     let mut client = AggregatedDiscoveryServiceClient::with_origin(service, xds.url.to_string().parse()?)
@@ -73,20 +77,22 @@ async fn stream(xds: &Xds, source: &Source) -> anyhow::Result<Infallible> {
         );
         request.response_nonce = nonce;
         let checker = source.clone();
-        request.error_detail = match blocking(move || checker.check_size(from_resources(&resources)?)).await {
+        match blocking(move || checker.check_size(from_resources(&resources)?)).await {
             Ok(policies) => {
                 source.accept(&version_info, policies);
                 request.version_info = version_info;
-                None
+                requests.send(request.clone()).await?;
             }
-            Err(message) => {
-                if !source.fail(format!("refused version {version_info:.100}: {message}")) {
-                    sleep(REFUSAL_PAUSE).await;
-                }
-                Some(rpc::Status { code: tonic::Code::InvalidArgument.into(), message, details: Vec::new() })
+            Err(why) => {
+                let message = format!("{why:.REFUSAL_CHARS_MAX$}");
+                source.fail(format!("refused version {version_info:.100}: {message}"));
+                let code = tonic::Code::InvalidArgument.into();
+                request.error_detail = Some(rpc::Status { code, message, details: Vec::new() });
+                requests.send(request).await?;
+                sleep(REFUSAL_PAUSE).await;
+                return Ok(());
             }
-        };
-        requests.send(request.clone()).await?;
+        }
     }
 }
 
@@ -107,7 +113,8 @@ async fn connect(xds: &Xds) -> anyhow::Result<http2::SendRequest<tonic::body::Bo
         None => Either::Left(tcp),
         Some(files) => {
             let name = files.server_name.as_deref().unwrap_or(&xds.url.host).to_owned().try_into()?;
-            let files = ClientFiles { ca: files.ca.clone(), identity: files.identity.clone() };
+            let files =
+                ClientFiles { ca: files.ca.clone(), trusts_system: false, identity: files.identity.clone() };
             let mut config = tls::external_client(&files)?;
             Arc::make_mut(&mut config).alpn_protocols = vec![b"h2".to_vec()];
             Either::Right(tokio_rustls::TlsConnector::from(config).connect(name, tcp).await?)

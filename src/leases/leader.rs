@@ -2,7 +2,7 @@
 
 use super::pace::{Last, RETRY_INTERVAL};
 use super::region::Region;
-use crate::pool::{FEATURE_LEVEL, Op};
+use crate::pool::Op;
 use crate::quota::amount::Micros;
 use crate::raft::{Log, PEER_LEVEL_MIN};
 use crate::store::RegionStore;
@@ -26,24 +26,19 @@ impl Leader {
             && self.ticked.retry(now)
     }
 
-    /// Raises the feature level once all members support it. New rules thus start at the same log entry on
-    /// every member.
+    /// Raises the feature level to that of the previous release, once all members support it. Leases need no
+    /// more, and only an operator ends the way back to that release.
     pub(super) fn raise_level(
         &mut self,
         region: &Region<impl Log, impl RegionStore>,
         now: Micros,
     ) -> Option<Op> {
-        let (current, newest) = {
+        let is_below = {
             let pool = region.pool();
-            if pool.regions().is_empty() || pool.feature_level() >= FEATURE_LEVEL {
-                return None;
-            }
-            // The newest level knows no loans. Leases need only the one before it.
-            let is_lent = pool.has_loans(region.raft_time(&pool, now));
-            (pool.feature_level(), if is_lent { PEER_LEVEL_MIN } else { FEATURE_LEVEL })
+            !pool.regions().is_empty() && pool.feature_level() < PEER_LEVEL_MIN
         };
-        let mut levels = (PEER_LEVEL_MIN..=newest).rev().filter(|_| region.raft().is_leader());
-        let level = levels.find(|level| *level > current && region.raft().all_members_support(*level))?;
-        self.raised_level.retry(now).then_some(Op::RaiseFeatureLevel(level))
+        let is_due =
+            is_below && region.raft().is_leader() && region.raft().all_members_support(PEER_LEVEL_MIN);
+        (is_due && self.raised_level.retry(now)).then_some(Op::RaiseFeatureLevel(PEER_LEVEL_MIN))
     }
 }

@@ -26,12 +26,14 @@ pub(super) struct Renewals {
     stored: Option<Liveness>,
     write_at: Micros,
     doubted_before: Micros,
+    /// When the last renewal that has committed was sent.
+    renewed_at: Option<Micros>,
 }
 
 impl Renewals {
     pub(super) fn new(length: Micros) -> Self {
-        let (unanswered, proposed_at, stored, write_at, doubted_before) = Default::default();
-        Self { length, unanswered, proposed_at, stored, write_at, doubted_before }
+        let (unanswered, proposed_at, stored, write_at, doubted_before, renewed_at) = Default::default();
+        Self { length, unanswered, proposed_at, stored, write_at, doubted_before, renewed_at }
     }
 
     /// Starts over under a new session.
@@ -52,6 +54,11 @@ impl Renewals {
     /// See [`Situation::doubted_before`](super::borrower::Situation::doubted_before).
     pub(super) fn doubted_before(&self) -> Micros {
         self.doubted_before
+    }
+
+    /// A time at which no later epoch of the region had begun.
+    pub(super) fn renewed_at(&self) -> Option<Micros> {
+        self.renewed_at
     }
 
     /// The next renewal, if it is due and the store takes writes.
@@ -103,6 +110,7 @@ impl Renewals {
         };
         self.unanswered
             .take_if(|sent| granted.until + RETRY_INTERVAL >= *sent + self.length.discount(DRIFT_PPM));
+        self.renewed_at = Some(now - (written_at - (granted.until - self.length.discount(DRIFT_PPM))));
         let before = self.stored.replace(granted);
         // An earlier daemon may have been away for longer than its last renewal lasted.
         let had_gap = before.is_none_or(|before| before.until <= written_at);

@@ -21,6 +21,8 @@ const FILL_PERCENT: usize = 75;
 /// Work that no caller waits for pauses while the demand table is this full. Eviction begins earlier, and
 /// makes room.
 const CHORES_PERCENT: usize = 80;
+/// Eviction frees a little at a time, so memory counts as lacking until it has sufficed for this long.
+const LACK_LASTS: Micros = Micros::seconds(5);
 
 /// The result of the last check.
 #[derive(Debug, Default)]
@@ -28,7 +30,8 @@ pub(super) struct LedgerMemory {
     checked: Last,
     /// How much of their memory the ledgers took.
     percent: usize,
-    is_table_full: bool,
+    lacked: Last,
+    is_lacking: bool,
 }
 
 impl LedgerMemory {
@@ -42,7 +45,7 @@ impl LedgerMemory {
 
     /// Whether further buckets get no lease.
     pub(super) fn is_lacking(&self) -> bool {
-        self.is_full() || self.is_table_full
+        self.is_lacking
     }
 
     /// Measures the ledgers, and marks buckets for eviction.
@@ -58,13 +61,14 @@ impl LedgerMemory {
         self.checked.set(now);
         self.percent = region.core().ledger_percent(region.pool().ledger_bytes());
         let (len, capacity) = (region.core().demand().len(), region.core().demand().capacity());
-        self.is_table_full = len >= capacity;
-        if self.is_lacking() {
+        if region.core().demand().take_refusal() || len >= capacity || self.is_full() {
+            self.lacked.set(now);
             tracing::warn!(
                 full = if self.is_full() { "ledgers" } else { "tracked buckets" },
                 "the memory for leases is full, so further buckets have only their reserve; raise caller_limits.lease_memory_mib"
             );
         }
+        self.is_lacking = self.lacked.is_within(LACK_LASTS, now);
         if let excess @ 1.. = len.saturating_sub(capacity * FILL_PERCENT / 100) {
             borrowed.evict_oldest(excess, now);
         }

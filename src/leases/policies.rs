@@ -7,7 +7,7 @@ use super::sweep::Sweep;
 use crate::bugs::{Bug, planted};
 use crate::clock;
 use crate::limiter::Core;
-use crate::limiter::active::{ActivePolicies, ActivePolicy};
+use crate::limiter::active::{ActivePolicies, ActivePolicy, Past};
 use crate::limiter::customers::ActiveCustomers;
 use crate::pool::{Ack, OVERRIDES_MAX, Op, PolicyView, Pool, RegionId};
 use crate::quota::amount::{Micros, Tokens};
@@ -159,8 +159,10 @@ impl Policies {
         for gone in core.active().policies().filter(|active| !names.contains(&*active.policy.name)) {
             core.metrics().remove_policy(&gone.policy.name);
         }
-        let is_open =
-            |active: &ActivePolicy| active.previous_share.is_some_and(|(before, _)| before == Micros::MAX);
+        let is_open = |active: &ActivePolicy| {
+            active.previous_share.is_some_and(|(before, _)| before == Micros::MAX)
+                || active.past.largest_share.is_some_and(|(before, _)| before == Micros::MAX)
+        };
         self.has_open_caps =
             next.policies().any(is_open) || next.customers.layouts.values().any(Layouts::is_changing);
         self.version = next.version;
@@ -207,14 +209,24 @@ impl Shares<'_> {
     fn are_in(&self, active: &ActivePolicies) -> bool {
         let &Self { pool, me, raft_time, cluster_time } = self;
         *active.customers.layouts == *pool.layouts()
-            && pool.policies().all(|PolicyView { id, .. }| {
+            && pool.policies().all(|view @ PolicyView { id, .. }| {
                 active.policy(id).is_some_and(|active| {
                     active.share == pool.usable_reserve(id, me).unwrap_or_default()
                         && active.previous_share == pool.capped_reserve(id, me, cluster_time)
                         && active.was_never_pooled == pool.was_never_pooled(id)
+                        && active.past == self.past(view)
                         && active.permit_lifetime == pool.permit_lifetime(id, raft_time)
                 })
             })
+    }
+
+    fn past(&self, view: PolicyView<'_>) -> Past {
+        if view.division.is_none_or(|division| division.pooled) {
+            return Past::default();
+        }
+        // A customer's share does not follow from the policy's own.
+        let largest_share = self.pool.largest_share(view.id, self.me).filter(|_| !view.policy.is_sized());
+        Past { largest_share, given_back_at: self.pool.given_back_at(view.id) }
     }
 
     fn compile(&self, view: PolicyView<'_>, initial: Option<InitialLevel>, core: &Core) -> ActivePolicy {
@@ -226,6 +238,7 @@ impl Shares<'_> {
         active.settled_share = settled.copied().unwrap_or(share);
         active.previous_share = pool.capped_reserve(id, me, cluster_time);
         active.was_never_pooled = pool.was_never_pooled(id);
+        active.past = self.past(view);
         active.permit_lifetime = pool.permit_lifetime(id, raft_time);
         active.lends_reserve = pool.may_lend(id) && pool.regions().len() > 1;
         active

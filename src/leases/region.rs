@@ -60,6 +60,10 @@ impl<L: Log, S: RegionStore> Region<L, S> {
         &self.core
     }
 
+    pub(super) fn name(&self) -> &RegionName {
+        &self.name
+    }
+
     /// The region's id in the pool, while it is a member.
     pub(super) fn id(&self) -> Option<RegionId> {
         self.id
@@ -88,14 +92,24 @@ impl<L: Log, S: RegionStore> Region<L, S> {
         self.takeover.is_some()
     }
 
+    /// Whether this is a standby whose takeover rests on the member's offer.
+    pub(super) fn is_on_offer(&self) -> bool {
+        self.takeover.as_ref().is_some_and(Takeover::is_on_offer)
+    }
+
+    /// Whether the store is attached under the session that the loop knows.
+    pub(super) fn is_attached(&self) -> bool {
+        self.session.is_some() && self.store.session().borrow().session() == self.session
+    }
+
     /// Until the store's dataset starts, replicas on a replaced server may use the region's reserves.
     pub(super) fn has_dataset_started(&self) -> bool {
         self.store.dataset_origin().start <= self.store.now()
     }
 
-    /// Whether the region may hold leases or allotments that stay.
+    /// Whether the region may hold leases or allotments that stay, or its replicas rely on its liveness.
     pub(super) fn needs_liveness(&self) -> bool {
-        self.core.active().needs_liveness && self.pool().leases_stay()
+        (self.core.active().needs_liveness || self.is_on_offer()) && self.pool().leases_stay()
     }
 
     /// Whether peers have begun or stopped to report that the region was removed.

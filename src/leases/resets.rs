@@ -261,7 +261,8 @@ impl DueReset {
             return Some(policy.take(self.bucket, cost));
         };
         let (window, time) = (self.window(policy, core, start)?, core.time());
-        Some(policy.take_in((window, time.now()?), time.for_store(window)?, self.bucket, cost))
+        let for_store = time.for_store(policy.past_of(window).counted(window))?;
+        Some(policy.take_in((window, time.now()?), for_store, self.bucket, cost))
     }
 
     /// Publishes the new level to waiting requests and to the borrower.

@@ -9,6 +9,7 @@ use super::install::{self, Installer};
 use super::leader::Leader;
 use super::liveness::Renewals;
 use super::memory::LedgerMemory;
+use super::offer::Offer;
 use super::pace::{BATCH, RETRY_INTERVAL, ROUND_GAP};
 use super::policies::Policies;
 use super::region::Region;
@@ -19,6 +20,7 @@ use super::spec::Specs;
 use super::standby::Takeover;
 use super::sweep::Sweep;
 use super::usage::UsageReports;
+use crate::bugs::{Bug, planted};
 use crate::clock;
 use crate::limiter::Core;
 use crate::pool::{Op, RegionId, UncoveredDebt};
@@ -27,6 +29,7 @@ use crate::quota::bucket::BucketId;
 use crate::quota::lease_times::LIVENESS_DEFAULT;
 use crate::quota::policy::RegionName;
 use crate::raft::{Changes, Log};
+use crate::store::link::UNATTENDED_MAX;
 use crate::store::{RegionStore, Session};
 use crate::telemetry::metrics::InvariantCheck;
 use std::collections::BTreeSet;
@@ -44,6 +47,11 @@ pub struct Progress {
     pub epoch: Option<u64>,
     /// The memory for leases is full, so further buckets get no lease.
     pub lacks_memory: bool,
+    /// Whether a standby may continue the region's data. `None` until the member has caught up with the log.
+    pub has_standby: Option<bool>,
+    /// On a standby: the latest that it may keep replicas spending, on its monotonic clock. The member can
+    /// start other data only later.
+    pub vouches_until: Option<Micros>,
 }
 
 /// The lease loop of one region. It owns the parts, and hands each what it needs of the others.
@@ -53,6 +61,7 @@ pub struct LeaseLoop<L, S> {
     proposals: Proposals,
     installer: Installer,
     joining: Joining,
+    offer: Offer,
     /// This daemon or another of the region may have had a session with a store.
     had_session: bool,
     liveness: Renewals,
@@ -79,6 +88,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
             proposals: Proposals::default(),
             installer: Installer::default(),
             joining: Joining::default(),
+            offer: Offer::default(),
             liveness: Renewals::new(LIVENESS_DEFAULT),
             policies: Policies::new(unmatched_allowed),
             sweep: Sweep::default(),
@@ -105,12 +115,21 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
         Self { liveness: Renewals::new(Micros::from_duration(length)), ..self }
     }
 
-    /// Makes this the loop of a standby for the member `node`. It reports its wall clock as `own_id`.
+    /// Makes this the loop of a standby for the member `node`. It reports its wall clock as `own_id`. A
+    /// takeover `on_offer` lasts only as long as the member's [offer](crate::pool::OfferDataset).
     #[must_use]
-    pub fn standing_in_for(mut self, node: u64, own_id: RegionId) -> Self {
-        self.region.take_over(Takeover::new(node, own_id, clock::now()));
+    pub fn standing_in_for(mut self, node: u64, own_id: RegionId, on_offer: bool) -> Self {
+        self.region.take_over(Takeover::new(node, own_id, on_offer, clock::now()));
         self.had_session = true;
+        self.publish();
         self
+    }
+
+    /// Says whether the region has a standby that the pool does not know.
+    #[cfg(sim)]
+    #[must_use]
+    pub fn presuming_standby(self, has_standby: bool) -> Self {
+        Self { offer: Offer::presuming_standby(has_standby), ..self }
     }
 
     /// Subscribes to the loop's progress.
@@ -229,6 +248,8 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
         let mut ops = Vec::new();
         ops.extend(self.joining.join(region, now));
         ops.extend(self.joining.report_data(region, now));
+        ops.extend(self.joining.describe_data(region, now));
+        ops.extend(self.offer.next(region, now));
         ops.extend(self.liveness.next(region, now).await);
         ops.extend(self.clock_reports.sync(region, self.installer.rtt(), now));
         ops.extend(self.policies.acknowledge(region, &self.sweep, now).await);
@@ -318,7 +339,15 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
         if self.progress.borrow().epoch != epoch {
             self.borrowed.restart(clock::now());
         }
-        let next = Progress { policies, epoch, lacks_memory: self.memory.is_lacking() };
+        let vouched = self.liveness.renewed_at().map_or(Micros::ZERO, |at| at + UNATTENDED_MAX);
+        let next = Progress {
+            policies,
+            epoch,
+            lacks_memory: self.memory.is_lacking(),
+            has_standby: self.offer.has_standby(&self.region),
+            vouches_until: Some(vouched)
+                .filter(|_| self.region.is_on_offer() && !planted(Bug::GateWithoutLiveness)),
+        };
         self.progress.send_if_modified(|progress| std::mem::replace(progress, next.clone()) != next);
     }
 

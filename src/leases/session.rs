@@ -3,7 +3,7 @@
 use super::pace::Last;
 use super::region::Region;
 use crate::bugs::{Bug, planted};
-use crate::pool::{Join, NameDataset, Op};
+use crate::pool::{DescribeDataset, Gaps, Join, NameDataset, Op, TakeOver};
 use crate::quota::amount::Micros;
 use crate::raft::Log;
 use crate::store::RegionStore;
@@ -27,6 +27,7 @@ pub(super) async fn remember_session(raft: &impl Log) {
 pub(super) struct Joining {
     joined: Last,
     reported_data: Last,
+    described: Last,
     /// Absent buckets are marked as full, or must not be.
     marked_full: bool,
     /// The store knows that none of its reserves is on loan.
@@ -53,8 +54,15 @@ impl Joining {
             return None;
         }
         // A daemon that has lost the store must not end the epoch of one that has taken it over.
-        region.store().session().borrow().session()?;
-        self.joined.retry(now).then_some(Op::Join(Join { region: me, previous, nonce: session.nonce }))
+        if !region.is_attached() || !self.joined.retry(now) {
+            return None;
+        }
+        let join = Join { region: me, previous, nonce: session.nonce };
+        Some(if region.is_on_offer() {
+            Op::TakeOver(TakeOver { join, data: session.dataset_id })
+        } else {
+            Op::Join(join)
+        })
     }
 
     /// Reports the store's data id with or after the join. Allotments and liveness need it.
@@ -70,6 +78,36 @@ impl Joining {
             region: me,
             nonce: session.nonce,
             data: session.dataset_id,
+        }))
+    }
+
+    /// Tells the pool which windows the store and the accounts know nothing about, so that operators see what
+    /// that withholds.
+    pub(super) fn describe_data(
+        &mut self,
+        region: &Region<impl Log, impl RegionStore>,
+        now: Micros,
+    ) -> Option<Op> {
+        let ((me, epoch), session, store) = (region.joined()?, region.session()?, region.store());
+        let may_become_full = epoch == 1 && !self.marked_full && !session.kept;
+        let known = {
+            let pool = region.pool();
+            (pool.leases_stay() && pool.knows_dataset(me) && !may_become_full).then(|| pool.gaps(me))?
+        };
+        let (origin, time) = (store.dataset_origin(), region.core().time().now()?);
+        let starts_in = origin.start - store.now();
+        let until = known.map_or((!origin.full).then_some(time + starts_in), |known| known.store);
+        // A standby has no accounts to ask.
+        let accounts = store.accounts_coverage().or(known.map(|known| (known.accounts, known.has_advances)));
+        let (accounts, has_advances) = accounts.unwrap_or((Micros::MAX, true));
+        let gaps = Gaps { store: until, accounts: accounts.min(until.unwrap_or_default()), has_advances };
+        let is_due = known != Some(gaps) && region.is_attached() && self.described.retry(now);
+        let starts_in = (known.is_none() && !session.kept).then_some(starts_in);
+        is_due.then_some(Op::DescribeDataset(DescribeDataset {
+            region: me,
+            nonce: session.nonce,
+            gaps,
+            starts_in,
         }))
     }
 

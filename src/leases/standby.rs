@@ -3,6 +3,7 @@
 //! - It uses no policies until it has applied its own join, which follows all that the member acknowledged.
 //! - It acknowledges nothing, so the member may return with whatever its own disk allows.
 //! - It runs for one session, and ends without touching the leases once another daemon has the region.
+//! - On a store that can fail over, it keeps replicas spending only as long as the log renews its liveness.
 
 use crate::pool::{MemberPhase, Pool, RegionId};
 use crate::quota::amount::Micros;
@@ -18,14 +19,16 @@ pub(super) struct Takeover {
     member: u64,
     /// The standby's own id, under which its wall clock counts.
     own_id: RegionId,
+    /// It rests on the member's [offer](crate::pool::OfferDataset).
+    on_offer: bool,
     session: Option<Session>,
     attached_at: Micros,
     has_joined: bool,
 }
 
 impl Takeover {
-    pub(super) fn new(member: u64, own_id: RegionId, now: Micros) -> Self {
-        Self { member, own_id, session: None, attached_at: now, has_joined: false }
+    pub(super) fn new(member: u64, own_id: RegionId, on_offer: bool, now: Micros) -> Self {
+        Self { member, own_id, on_offer, session: None, attached_at: now, has_joined: false }
     }
 
     pub(super) fn member(&self) -> u64 {
@@ -34,6 +37,10 @@ impl Takeover {
 
     pub(super) fn own_id(&self) -> RegionId {
         self.own_id
+    }
+
+    pub(super) fn is_on_offer(&self) -> bool {
+        self.on_offer
     }
 
     /// Why the takeover has ended, if it has.
@@ -54,6 +61,9 @@ impl Takeover {
         self.attached_at = now;
         if *self.session.get_or_insert(current) != current {
             return Some("its session with Redis has ended");
+        }
+        if self.on_offer && pool.offered_dataset(region) != Some(current.dataset_id) {
+            return Some("the member is back");
         }
         let is_same_data = pool.dataset_id(region) == Some(current.dataset_id);
         self.has_joined |= is_same_data;

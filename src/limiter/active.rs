@@ -12,7 +12,7 @@ use crate::quota::policy::{Charging, Division, Mode, OnStoreFailure, Policy, Res
 use crate::quota::redaction::Redaction;
 use crate::quota::verdict::PoolEstimate;
 use crate::store::maps::PolicyMap;
-use crate::store::{AccountedCharges, Charge, ChargeWindow, CountCharge, Take, TakeCharge};
+use crate::store::{AccountedCharges, Charge, ChargeWindow, CountCharge, Take, TakeCharge, WindowPast};
 use crate::telemetry::{Metrics, PolicyMetrics};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -75,6 +75,8 @@ pub struct ActivePolicy {
     pub previous_share: Option<(Micros, Share)>,
     /// The quota had no pool at any time in the windows that use [`Self::previous_share`].
     pub was_never_pooled: bool,
+    /// What the region's accounts must know of a `split` quota's running windows.
+    pub past: Past,
     /// Whether the limit has a pool.
     pub pooled: bool,
     /// Whether the region may lend from its reserve, or recently could.
@@ -88,6 +90,14 @@ pub struct ActivePolicy {
     bound: Option<(Rate, Tokens)>,
     /// The policy's counters.
     pub metrics: PolicyMetrics,
+}
+
+/// See [`WindowPast`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct Past {
+    /// For the windows that start before this cluster time.
+    pub largest_share: Option<(Micros, Tokens)>,
+    pub given_back_at: Option<Micros>,
 }
 
 impl ActivePolicies {
@@ -201,7 +211,7 @@ impl ActivePolicy {
     pub(super) fn resized(&self, policy: Policy, division: &Division, share: Share) -> Self {
         let resized =
             Self::counting_in(self.id, Arc::new(policy), Some(division), share, None, self.metrics.clone());
-        Self { edition: self.edition, permit_lifetime: self.permit_lifetime, ..resized }
+        Self { edition: self.edition, permit_lifetime: self.permit_lifetime, past: self.past, ..resized }
     }
 
     fn counting_in(
@@ -229,6 +239,7 @@ impl ActivePolicy {
             permit_lifetime: Micros::ZERO,
             previous_share: None,
             was_never_pooled: false,
+            past: Past::default(),
             pooled,
             lends_reserve: false,
             pool_capacity,
@@ -265,7 +276,25 @@ impl ActivePolicy {
     pub fn account(&self, charge: usize, window: Window, now: Micros) -> ChargeWindow {
         let is_capped = self.previous_share.is_some_and(|(before, _)| window.start < before);
         let split_since_start = !is_capped || self.was_never_pooled;
-        ChargeWindow { charge, window, now, split_since_start, is_capped, scale: self.policy.scale }
+        ChargeWindow {
+            charge,
+            window,
+            now,
+            split_since_start,
+            is_capped,
+            scale: self.policy.scale,
+            past: self.past_of(window),
+        }
+    }
+
+    /// What has happened to a `split` quota in this window.
+    #[must_use]
+    pub fn past_of(&self, window: Window) -> WindowPast {
+        let largest = self.past.largest_share.filter(|(before, _)| window.start < *before);
+        WindowPast {
+            largest_share: largest.map_or(Tokens::ZERO, |(_, share)| share),
+            given_back_at: self.past.given_back_at.filter(|at| (window.start..window.end).contains(at)),
+        }
     }
 
     /// A store call that takes `cost` from a single bucket.

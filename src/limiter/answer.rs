@@ -343,8 +343,9 @@ fn pooled_permits(core: &Core, pending: &PendingCharge<'_>, mut result: CountOut
         }
     }
     if !result.fits && cost <= limit {
-        // Other holders may release permits.
-        result.wait = result.wait.or(Some(RETRY_HINT));
+        // Other holders may release permits, but nobody can release those that a store has lost.
+        let lost = || core.pool().reach(policy.id, pending.bucket(), None)?.lost_beyond(limit - cost);
+        result.wait = result.wait.or_else(|| Some(lost().unwrap_or_default().max(RETRY_HINT)));
     }
     LimitVerdict::counted(pending.reported_limit(), pending.charge.descriptor, &result, denial)
 }

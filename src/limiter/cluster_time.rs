@@ -19,7 +19,8 @@
 //! The region therefore remembers the furthest that cluster time was ahead while it could have been in the
 //! window (`FormerAnchor`). Until `KEPT_FOR` past the window's end by that time, the store holds every used
 //! bucket. Replicas keep using a published anchor after its daemon has gone, so each daemon also remembers
-//! the anchors that it finds published.
+//! the anchors that it finds published. A member also keeps the time that it has reached on its disk, for a
+//! successor whose wall clock has been set back.
 
 use crate::clock;
 use crate::quota::amount::Micros;
@@ -47,6 +48,9 @@ const PRESUMED_LOSS: Micros = Micros::seconds(60);
 /// After an outage, a majority of regions may need this long to report their clocks.
 const STARTUP_SETTLING: Micros = Micros::seconds(10);
 
+/// How often a member saves [`ClusterTime::horizon`].
+pub const SAVE_INTERVAL: Micros = Micros::seconds(1);
+
 /// Beyond this many former anchors, the oldest two are merged.
 const FORMER_MAX: usize = 8;
 
@@ -63,6 +67,8 @@ pub struct ClusterTime {
     last: AtomicI64,
     /// The latest time under any anchor that was replaced, or that replicas may use.
     reached: AtomicI64,
+    /// The last [`Self::horizon`] of an earlier daemon, or zero.
+    inherited: AtomicI64,
 }
 
 /// Ties cluster time to the daemon's monotonic clock.
@@ -130,13 +136,15 @@ impl Agreed {
     /// The daemon's first anchor, taken when its wall clock reads `own`.
     ///
     /// The previous daemon may have used time that the cluster has since lost. The wall clock is then ahead
-    /// of cluster time until the other regions report theirs.
-    fn first(anchor: Anchor, own: Micros) -> Self {
+    /// of cluster time until the other regions report theirs, unless it was set back: then only the time
+    /// that the daemon has `saved` tells.
+    fn first(anchor: Anchor, own: Micros, saved: Micros) -> Self {
         let before = match anchor.is_ahead_of(own) {
             true => anchor.unpaused + PRESUMED_LOSS,
             false => anchor.unpaused.max(own) + TRUSTED_LAG,
         };
-        let former = FormerAnchor { ahead: before - anchor.mono, reached: anchor.wall + STARTUP_SETTLING };
+        let (ahead, reached) = (before.max(saved) - anchor.mono, saved.max(anchor.wall + STARTUP_SETTLING));
+        let former = FormerAnchor { ahead, reached };
         Self { anchor, former: vec![former] }
     }
 
@@ -244,6 +252,19 @@ impl ClusterTime {
         [&self.agreed, &self.published].into_iter().filter_map(at).fold(before, Micros::max)
     }
 
+    /// A time that this daemon does not pass before it saves the next. `None` while it enters no window.
+    #[must_use]
+    pub fn horizon(&self) -> Option<Micros> {
+        let inherited = Micros(self.inherited.load(Ordering::Relaxed));
+        self.agreed(|agreed| inherited.max(agreed.anchor.at(clock::now()) + SLACK + SAVE_INTERVAL + SLACK))
+    }
+
+    /// Call this before the first anchor, with the last [`Self::horizon`] of the region's previous daemon.
+    pub fn inherit(&self, horizon: Micros) {
+        self.inherited.store(horizon.0, Ordering::Relaxed);
+        self.note_reached(horizon);
+    }
+
     fn update(&self, new: Anchor) {
         let own = clock::wall() - (clock::now() - new.mono);
         match self.agreed.load().as_deref() {
@@ -255,7 +276,7 @@ impl ClusterTime {
             let agreed = match old {
                 Some(old) if old.anchor.is_near(&new) => return Some(Arc::clone(old)),
                 Some(old) => old.advance(new),
-                None => Agreed::first(new, own),
+                None => Agreed::first(new, own, Micros(self.inherited.load(Ordering::Relaxed))),
             };
             let merged = self.published.load().as_deref().map(|used| agreed.remembering(used, new.mono));
             Some(Arc::new(merged.unwrap_or(agreed)))
@@ -310,7 +331,7 @@ mod tests {
     }
 
     fn started(anchor: Anchor) -> Agreed {
-        Agreed::first(anchor, anchor.unpaused)
+        Agreed::first(anchor, anchor.unpaused, Micros::ZERO)
     }
 
     fn start_of(window: StoreWindow) -> Micros {
@@ -442,14 +463,14 @@ mod tests {
     fn a_restart_costs_nothing_if_no_time_was_lost() {
         let anchor = noon(50, 0);
         for off in [-900, 0, 900].map(Micros::millis) {
-            let time = Agreed::first(anchor, anchor.unpaused + off);
+            let time = Agreed::first(anchor, anchor.unpaused + off, Micros::ZERO);
             assert!((50..60).all(|seconds| is_full(&time, MINUTE, seconds)), "{off:?}");
         }
         // All regions were down for an hour. Cluster time is an hour behind until they report their clocks.
-        let time = Agreed::first(noon(3_600, 3_600), NOON + Micros::seconds(3_600));
+        let time = Agreed::first(noon(3_600, 3_600), NOON + Micros::seconds(3_600), Micros::ZERO);
         assert!(!is_full(&time, MINUTE, 3_600));
         // A wall clock that is wrong cannot show whether time was lost.
-        let time = Agreed::first(anchor, anchor.unpaused - Micros::seconds(30));
+        let time = Agreed::first(anchor, anchor.unpaused - Micros::seconds(30), Micros::ZERO);
         assert!(!is_full(&time, MINUTE, 50));
         let later = Window { start: MINUTE.end + STARTUP_SETTLING, end: MINUTE.end + MINUTE.length() };
         assert!(is_full(&time, later, 100), "later windows are unaffected");

@@ -347,6 +347,7 @@ pub struct DemandTable {
     wake: Notify,
     len: AtomicUsize,
     capacity: usize,
+    has_refused: AtomicBool,
     wait_slots: Semaphore,
 }
 
@@ -354,8 +355,8 @@ impl DemandTable {
     /// A table for at most `capacity` buckets.
     pub fn new(capacity: usize) -> Self {
         let shards = (0..SHARDS).map(|_| Mutex::default()).collect();
-        let (flagged, wake, len) = Default::default();
-        Self { shards, flagged, wake, len, capacity, wait_slots: Semaphore::new(WAITING_MAX) }
+        let (flagged, wake, len, has_refused) = Default::default();
+        Self { shards, flagged, wake, len, capacity, has_refused, wait_slots: Semaphore::new(WAITING_MAX) }
     }
 
     /// A place among the waiting requests, unless too many wait already.
@@ -394,11 +395,19 @@ impl DemandTable {
         }
         if known.is_none() {
             let one_more = |len: usize| (len < self.capacity).then_some(len + 1);
-            self.len.fetch_update(Ordering::Relaxed, Ordering::Relaxed, one_more).ok()?;
+            if self.len.fetch_update(Ordering::Relaxed, Ordering::Relaxed, one_more).is_err() {
+                self.has_refused.store(true, Ordering::Relaxed);
+                return None;
+            }
         }
         let demand = Arc::new(BucketDemand::new(policy, bucket, window, pool_level));
         shard.insert(bucket, demand.clone());
         Some(demand)
+    }
+
+    /// Whether a bucket has found no room since the last call.
+    pub fn take_refusal(&self) -> bool {
+        self.has_refused.swap(false, Ordering::Relaxed)
     }
 
     /// Removes an entry unless a request is using it. Returns whether it did.

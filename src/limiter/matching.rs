@@ -108,7 +108,11 @@ pub(super) fn resolve<'a>(
         let limit = match policy.policy.limit {
             Limit::TokenBucket(bucket) => Some(BucketLimit::Bucket(bucket)),
             Limit::Quota(_) if policy.period.is_some() => {
-                let current = time.current_window(|now| active.window_at(&policy, name, now))?;
+                let mut current = time.current_window(|now| active.window_at(&policy, name, now))?;
+                if policy.past.given_back_at.is_some() {
+                    current.for_store =
+                        time.for_store(policy.past_of(current.window).counted(current.window))?;
+                }
                 charge.bucket = policy.policy.window_bucket(name, current.window.start)?;
                 counter = policy
                     .policy

@@ -5,6 +5,7 @@ mod differences;
 mod history;
 mod policies;
 mod proposal;
+mod recovery;
 mod regions;
 mod resets;
 mod usage;
@@ -12,11 +13,15 @@ mod usage;
 use super::member::MemberDaemon;
 use super::status::bucket::{bucket_view, find_bucket, parse_bucket_id, policy_id};
 use super::status::state::describe;
+use super::status::withheld::withheld;
+use crate::config::former_wait;
 use crate::server::admin::{
-    AdminSource, ApplyError, BucketError, Feed, PolicyChange, RegionAction, ResetError, ResetRequest,
+    AdminSource, ApplyError, BucketError, Feed, GiveBackRequest, PolicyChange, RegionAction, ResetError,
+    ResetRequest,
 };
 use crate::server::state::{
-    AppliedPolicies, BucketReset, BucketView, PolicyHistory, PolicyVersion, RegionStep, RegionsState, State,
+    AppliedPolicies, BucketReset, BucketView, GivenBack, PolicyHistory, PolicyVersion, RegionStep,
+    RegionsState, State, UpgradeStep, WithholdingState,
 };
 use bytes::Bytes;
 use futures::FutureExt as _;
@@ -36,7 +41,10 @@ impl AdminSource for MemberDaemon {
 
     fn policies(&self) -> (u64, String) {
         let in_force = InForce::read(self);
-        (in_force.version, in_force.yaml(&in_force.policies))
+        (
+            in_force.version,
+            in_force.yaml(&in_force.policies) + &former_wait::note(in_force.with_former_wait()),
+        )
     }
 
     fn history(&self) -> PolicyHistory {
@@ -115,5 +123,17 @@ impl AdminSource for MemberDaemon {
 
     fn reset_bucket(&self, request: ResetRequest) -> BoxFuture<'_, Result<BucketReset, ResetError>> {
         commit_reset(self, request).boxed()
+    }
+
+    fn withheld(&self) -> Vec<WithholdingState> {
+        withheld(self).1.into_iter().map(|(_, part)| part).collect()
+    }
+
+    fn give_back(&self, request: GiveBackRequest) -> BoxFuture<'_, Result<GivenBack, ApplyError>> {
+        recovery::give_back(self, request).boxed()
+    }
+
+    fn finish_upgrade(&self, by: String) -> BoxFuture<'_, Result<UpgradeStep, ApplyError>> {
+        recovery::finish_upgrade(self, by).boxed()
     }
 }

@@ -1,5 +1,6 @@
 //! Certificates and tokens, which the daemon reloads when their files change and on SIGHUP.
 
+use super::expiries::Expiries;
 use crate::config::{self, Config};
 use crate::raft::Raft;
 use crate::server::admin::Access;
@@ -10,6 +11,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// A certificate that ends soon is logged about once an hour.
+const POLLS_PER_WARNING: u32 = 720;
+const POLLS_PER_READ: u32 = 12;
 
 /// The credentials in use, and the files that they come from.
 #[derive(Debug)]
@@ -21,6 +25,7 @@ pub struct Credentials {
     admin_token: Option<PathBuf>,
     back_office_token: Option<PathBuf>,
     caller_tokens: Option<PathBuf>,
+    expiries: Expiries,
 }
 
 /// A credential could not be loaded.
@@ -68,6 +73,7 @@ impl Credentials {
             }),
             admin_token: config.admin_token_file.clone(),
             caller_tokens: config.caller_tokens_file.clone(),
+            expiries: Expiries::of(config),
             back_office_token: config.back_office_token_file.clone(),
         };
         all.reload_one(Credential::BackOfficeToken, None).map(|()| all)
@@ -80,6 +86,10 @@ impl Credentials {
 
     pub fn admin_tls(&self) -> Option<Arc<CallerTls>> {
         self.admin_tls.clone()
+    }
+
+    pub fn expiries(&self) -> &Expiries {
+        &self.expiries
     }
 
     /// How callers authenticate.
@@ -106,8 +116,18 @@ impl Credentials {
         }
         let follow = |credential| Followed { credential, watched: self.watched(credential), failed: None };
         let mut all = Credential::ALL.map(follow);
-        loop {
+        for poll in (0..POLLS_PER_WARNING).cycle() {
+            if poll == 0 {
+                self.expiries
+                    .warnings()
+                    .iter()
+                    .for_each(|why| tracing::warn!(why, "a certificate ends soon"));
+            }
             tokio::time::sleep(POLL_INTERVAL).await;
+            // Every connection to Redis reads its files.
+            if poll.is_multiple_of(POLLS_PER_READ) {
+                self.expiries.read("store.redis.tls");
+            }
             for followed in &mut all {
                 if !followed.watched.changed() && followed.failed.is_none() {
                     continue;
@@ -134,6 +154,10 @@ impl Credentials {
     }
 
     fn reload_one(&self, credential: Credential, raft: Option<&Raft>) -> Result<(), CredentialError> {
+        self.load(credential, raft).map(|()| self.expiries.read(credential.key()))
+    }
+
+    fn load(&self, credential: Credential, raft: Option<&Raft>) -> Result<(), CredentialError> {
         let token = |file: &Option<PathBuf>| {
             file.as_deref()
                 .map(config::admin_token)

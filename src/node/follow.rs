@@ -148,7 +148,8 @@ async fn commit(
                 .into())
         }
         Err(ProposeError::TooNew { .. }) => {
-            Err("every region must first be reached and run this version".into())
+            Err("every region must first run this version, and `quorate upgrade finish` must end the upgrade"
+                .into())
         }
         Err(ProposeError::TooLarge) => {
             Err("it is too large for one log entry; combine limits with `*`".into())

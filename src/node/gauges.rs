@@ -43,6 +43,8 @@ pub async fn run(daemon: Arc<MemberDaemon>) {
         overdrafts.step(&daemon, &active);
         if number.is_multiple_of(TICKS_PER_KEY_COUNT) {
             daemon.store().report_size(&daemon.core().metrics().store);
+            daemon.core().metrics().upgrade_unfinished.set(daemon.raft().pool().read().is_upgrading().into());
+            super::status::withheld::update_metrics(&daemon);
         }
         number = number.wrapping_add(1);
         let now = daemon.raft().status().leader;

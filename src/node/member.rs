@@ -71,6 +71,7 @@ impl MemberDaemon {
             standby: standby.as_ref().map(|(standby, _)| Arc::clone(standby)),
             joined: AtomicBool::new(false),
         });
+        tasks.spawn(super::horizon::keep(Arc::clone(core), &config.data_dir));
         leasing.spawn_graceful(|stop| lease_loop.run(stop));
         if let Some((standby, owner)) = standby {
             leasing.spawn_graceful(|stop| standby.run(owner, raft.clone(), Arc::clone(core.metrics()), stop));

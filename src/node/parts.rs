@@ -10,7 +10,7 @@ use crate::config::{self, Config, RedisTls, StoreConfig};
 use crate::limiter::{Core, Limiter};
 use crate::quota::policy::Mode;
 use crate::raft::Raft;
-use crate::replicas::{History, HistoryFile as _, HistoryOnDisk};
+use crate::replicas::{HistoryFile as _, HistoryOnDisk};
 use crate::server::listen::Listener;
 use crate::server::state::Degradation;
 use crate::server::{self, Listeners, Options, Server, ServerError};
@@ -198,8 +198,8 @@ fn open_store(config: &Config, kind: Kind, raft: Option<&Raft>) -> Result<AnySto
     let redis = redis_config(config, redis);
     Ok(AnyStore::Redis(match raft {
         Some(raft) => {
-            let has_replicas = HistoryOnDisk::new(&config.data_dir).read() == History::Present;
-            RedisStore::connect_as(&redis, raft.node_id(), has_replicas)?
+            let company = HistoryOnDisk::new(&config.data_dir).read().company();
+            RedisStore::connect_as(&redis, raft.node_id(), company)?
         }
         None if kind == Kind::Replica => RedisStore::follow(&redis)?,
         None => RedisStore::connect(&RedisConfig { region: STANDALONE_REGION.into(), ..redis })?,
@@ -209,7 +209,12 @@ fn open_store(config: &Config, kind: Kind, raft: Option<&Raft>) -> Result<AnySto
 pub fn redis_config(config: &Config, redis: &config::RedisConfig) -> RedisConfig {
     RedisConfig {
         url: redis.url.expose().to_owned(),
-        tls: redis.tls.clone().map(|RedisTls { ca, identity }| ClientFiles { ca, identity }),
+        tls: redis.tls.clone().map(|RedisTls { ca, identity }| ClientFiles {
+            ca,
+            // As in envoyproxy/ratelimit.
+            trusts_system: config.ratelimit.is_some(),
+            identity,
+        }),
         timeout: redis.timeout,
         cluster: config.cluster.name.to_string(),
         region: config.region.to_string(),

@@ -100,6 +100,7 @@ impl HealthSource for Role {
             Self::Standalone(_) => {}
         }
         let metrics = self.parts().core().metrics();
+        metrics.certificate_expiry.set(self.parts().credentials().expiries().gauges());
         match format {
             MetricsFormat::OpenMetrics => metrics.encode(),
             MetricsFormat::Prometheus => metrics.encode_plain(),

@@ -12,9 +12,9 @@ use crate::limiter::Core;
 use crate::quota::policy::RegionName;
 use crate::raft::{LocalPool, Raft};
 use crate::replicas::{Duty, Host, KnownReplica, Lookout, Roster, StandbyHistory};
-use crate::store::AnyStore;
 use crate::store::link::ReplicaLink as _;
 use crate::store::redis::{OwnerWatch, RedisConfig, RedisStore, Sighting};
+use crate::store::{AnyStore, Owner};
 use crate::telemetry::Metrics;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -127,7 +127,7 @@ impl Standby {
         mut stop: watch::Receiver<bool>,
     ) {
         loop {
-            let (node, seen) = tokio::select! {
+            let ((node, on_offer), seen) = tokio::select! {
                 biased;
                 _ = stop.wait_for(|stop| *stop) => return,
                 due = self.watch(&mut owner, &raft) => due,
@@ -135,7 +135,7 @@ impl Standby {
             tracing::warn!(region = %self.region(), "the member is silent: the standby takes over");
             match RedisStore::take_over(&self.redis, node, seen) {
                 Ok(store) => {
-                    self.stand_in(&store, node, &raft, &metrics, stop.clone()).await;
+                    self.stand_in(&store, (node, on_offer), &raft, &metrics, stop.clone()).await;
                     self.store.send_replace(StandbyStore::Watched(Ok(store.rtt())));
                     for gauge in [&metrics.replicas.alive, &metrics.replicas.ready, &metrics.buckets] {
                         gauge.set(0);
@@ -149,30 +149,50 @@ impl Standby {
     }
 
     /// Returns when a takeover is due.
-    async fn watch(&self, owner: &mut OwnerWatch, raft: &Raft) -> (u64, Sighting) {
+    async fn watch(&self, owner: &mut OwnerWatch, raft: &Raft) -> ((u64, bool), Sighting) {
         let mut lookout = Lookout::new(clock::now());
         loop {
             let (began, seen) = (Instant::now(), owner.look().await);
             self.store.send_replace(StandbyStore::Watched(seen.clone().map(|_| began.elapsed())));
-            let duty = seen.as_ref().map(|seen| {
-                let duty = lookout.judge(seen.owner, &raft.pool().read(), self.region(), clock::now());
-                let lacks_quorum = duty != Duty::Wait && raft.status().is_partitioned();
-                if lacks_quorum { Duty::Unable("no majority of the regions is reachable") } else { duty }
-            });
+            let duty = seen.clone().and_then(|seen| self.judge(&mut lookout, seen.owner, raft));
             let pause = if matches!(duty, Ok(Duty::AskOperator { .. }) | Err(_)) {
                 BLOCKED_LOOK_INTERVAL
             } else {
                 LOOK_INTERVAL
             };
-            if let Some(due) = self.advance(duty).zip(seen.ok()) {
+            if let Some(due) = self.advance(duty.as_ref().copied()).zip(seen.ok()) {
                 return due;
             }
             sleep(pause).await;
         }
     }
 
-    /// Records the result of a look. Returns the member's node id if a takeover begins.
-    fn advance(&self, duty: Result<Duty, &String>) -> Option<u64> {
+    /// What to do about the `owner` of the region's Redis, or why this Redis may be another.
+    fn judge(&self, lookout: &mut Lookout, owner: Option<Owner>, raft: &Raft) -> Result<Duty, String> {
+        let (region, status) = (self.region(), raft.status());
+        let (duty, named) = {
+            let pool = raft.pool();
+            let pool = pool.read();
+            (
+                lookout.judge(owner, &pool, region, clock::now()),
+                pool.region(region).and_then(|id| pool.dataset_id(id)),
+            )
+        };
+        let is_running = status.peers.iter().any(|peer| peer.region == *region && peer.reachable);
+        let has_data = owner.is_some_and(|owner| Some(owner.dataset_id) == named);
+        match duty {
+            _ if is_running && !has_data => Err(format!(
+                "the member of `{region}` runs, but this Redis lacks its data; if that lasts, give both the same `store.redis`"
+            )),
+            Duty::Wait if !has_data => Err(format!("it has not found the data of `{region}` in this Redis")),
+            Duty::Wait => Ok(duty),
+            _ if status.is_partitioned() => Ok(Duty::Unable("no majority of the regions is reachable")),
+            _ => Ok(duty),
+        }
+    }
+
+    /// Records the result of a look. If a takeover begins, returns the fields of [`Duty::TakeOver`].
+    fn advance(&self, duty: Result<Duty, &String>) -> Option<(u64, bool)> {
         let (region, mut state) = (self.region(), self.state());
         let next = match duty {
             Ok(Duty::Wait) => State::Watching,
@@ -181,9 +201,9 @@ impl Standby {
                  `quorate region take-over {region} --presume-stopped --admin {}`",
                 self.wiring.admin_url()
             )),
-            Ok(Duty::TakeOver { node } | Duty::AskOperator { node, .. }) => {
+            Ok(duty @ (Duty::TakeOver { node, .. } | Duty::AskOperator { node, .. })) => {
                 *state = State::Joining;
-                return Some(node);
+                return Some((node, matches!(duty, Duty::TakeOver { on_offer: true, .. })));
             }
             Ok(Duty::Unable(why)) => State::Blocked(format!("the member is silent, but {why}")),
             Err(why) => State::Blocked(why.clone()),
@@ -200,7 +220,7 @@ impl Standby {
     async fn stand_in(
         &self,
         store: &RedisStore,
-        node: u64,
+        (node, on_offer): (u64, bool),
         raft: &Raft,
         metrics: &Arc<Metrics>,
         stop: watch::Receiver<bool>,
@@ -211,7 +231,7 @@ impl Standby {
         let any = AnyStore::Redis(store.clone());
         let core = self.core(metrics, raft.local_pool());
         let lease_loop =
-            self.wiring.lease_loop(raft.clone(), any.clone(), &core).standing_in_for(node, own_id);
+            self.wiring.lease_loop(raft.clone(), any.clone(), &core).standing_in_for(node, own_id, on_offer);
         let (mut progress, settings) =
             (lease_loop.progress(), self.wiring.host_config(&lease_loop, store.session()));
         // The accounts of `split` quotas are on the member's disk, so the standby opens nothing.

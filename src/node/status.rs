@@ -10,3 +10,4 @@ mod region;
 pub mod state;
 pub mod text;
 mod trail;
+pub mod withheld;

@@ -175,6 +175,37 @@ impl Pool {
         self.datasets.data(region)
     }
 
+    /// False if the cluster is known to have been founded after 0.1.0, whose regions named no data.
+    #[must_use]
+    pub fn may_be_of_first_release(&self) -> bool {
+        self.members.all().all(|member| self.datasets.first_epoch(member.id) != Some(1))
+    }
+
+    /// The region's data, if its standby may [take it over](super::TakeOver).
+    #[must_use]
+    pub fn offered_dataset(&self, region: RegionId) -> Option<u64> {
+        self.dataset_id(region).filter(|data| self.dataset_notes.is_offered(region, *data))
+    }
+
+    /// What the region has said that its data lacks.
+    #[must_use]
+    pub fn gaps(&self, region: RegionId) -> Option<super::Gaps> {
+        self.dataset_notes.gaps(region, self.dataset_id(region)?)
+    }
+
+    /// The cluster time at which an operator last gave back what the quota withheld.
+    #[must_use]
+    pub fn given_back_at(&self, policy: u32) -> Option<Micros> {
+        self.given_back.of(policy).map(|gift| gift.at)
+    }
+
+    /// The largest share that the region has had of a changed quota, in the windows that start before a
+    /// cluster time.
+    #[must_use]
+    pub fn largest_share(&self, policy: u32, region: RegionId) -> Option<(Micros, Tokens)> {
+        self.peaks.largest_share(policy, region)
+    }
+
     /// The deadline that the region's store may use, if the region is live and has renewed in `epoch`.
     #[must_use]
     pub fn liveness(&self, region: RegionId, epoch: u64) -> Option<Liveness> {

@@ -3,15 +3,17 @@
 pub(super) mod changes;
 mod corrections;
 mod customers;
+mod datasets;
 pub(super) mod evict;
 mod gateways;
+mod give_back;
 mod leases;
 mod resets;
 mod standing;
 use super::Pool;
 use super::compression;
 use super::entry::{
-    Applied, ChangeNote, ClockReport, CustomerRefusal, Entry, FoundWithWitnesses, Join, Op, PolicyOutcome,
+    Applied, ChangeNote, ClockReport, CustomerRefusal, Entry, FoundWithWitnesses, Op, PolicyOutcome,
     WindowLeaseRequest,
 };
 use super::members::MemberPhase;
@@ -85,12 +87,11 @@ impl Pool {
                 self.request_timed(request, Some(*start), applied)
             }
             Op::RequestAllotment(request) => self.request_allotment(request, applied),
-            Op::NameDataset(data) => {
-                if self.datasets.note(data, self.members.epoch(data.region)) {
-                    self.liveness.lose(data.region);
-                    self.lose_usage(data.region);
-                }
-            }
+            Op::NameDataset(name) => self.name_dataset(name),
+            Op::DescribeDataset(describe) => self.describe_dataset(describe),
+            Op::OfferDataset(offer) => self.offer_dataset(offer),
+            Op::TakeOver(take_over) => self.take_over(take_over, applied),
+            Op::GiveBack(give) => applied.policies = Some(self.give_back(give, applied)),
             Op::ReportClock(report) => self.report_clock(report),
             Op::LendReserve(lend) => {
                 self.raise_level_for(op, applied);
@@ -170,12 +171,6 @@ impl Pool {
         }
     }
 
-    fn join(&mut self, join: &Join, applied: &mut Applied) {
-        if self.members.join(join.region, join.previous, join.nonce) {
-            applied.joined.push(join.region);
-        }
-    }
-
     fn report_clock(&mut self, report: &ClockReport) {
         if self.members.phase(report.region) != MemberPhase::Active {
             return;
@@ -191,6 +186,8 @@ impl Pool {
             self.late_regions.sweep(&self.policies, cluster_time);
             self.layouts.drop_ended(&self.policies, cluster_time);
             self.customers.sweep(cluster_time);
+            self.given_back.drop_ended(&self.policies, cluster_time);
+            self.drop_retired();
         }
         self.tidy_usage();
     }

@@ -39,6 +39,10 @@ impl LateRegions {
         }
     }
 
+    pub(super) fn forget(&mut self, policy: u32) {
+        self.0.retain(|(id, _), _| *id != policy);
+    }
+
     /// Drops the entries that apply to no current window.
     pub(super) fn sweep(&mut self, policies: &Policies, cluster_time: Micros) {
         self.0.retain(|(id, _), until| {

@@ -2,8 +2,10 @@
 //! append fields and variants.
 
 mod customers;
+mod recovery;
 
 pub use customers::{CustomerChange, CustomerRefusal, Resize, SetCustomers, TopUp, UsageCount, UsageReport};
+pub use recovery::{DescribeDataset, Gaps, GiveBack, OfferDataset, TakeOver};
 
 use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::bucket::BucketId;
@@ -103,6 +105,14 @@ pub enum Op {
     ReportUsage(Box<UsageReport>),
     /// Sets the quotas of buckets whose policies take overrides.
     Resize(Vec<Resize>),
+    /// A region says which windows its store knows nothing about.
+    DescribeDataset(DescribeDataset),
+    /// A member lets its standby take over by itself.
+    OfferDataset(OfferDataset),
+    /// A standby begins a new epoch on that offer.
+    TakeOver(TakeOver),
+    /// An operator gives back what quotas withhold.
+    GiveBack(Box<GiveBack>),
 }
 
 /// The highest feature level that this build supports. A region proposes an operation only when all members
@@ -137,9 +147,14 @@ impl Op {
             | Self::ReportClock(_) => 1,
             Self::RaiseFeatureLevel(level) => (*level).max(2),
             Self::AddWitness(_) => 2,
-            Self::RenewLiveness(_) | Self::RequestRate(_) | Self::OpenWindow(_) | Self::AckAt(..) => {
-                LEASES_STAY
-            }
+            Self::RenewLiveness(_)
+            | Self::RequestRate(_)
+            | Self::OpenWindow(_)
+            | Self::AckAt(..)
+            | Self::DescribeDataset(_)
+            | Self::OfferDataset(_)
+            | Self::TakeOver(_)
+            | Self::GiveBack(_) => LEASES_STAY,
             Self::SetCustomers(_) | Self::TopUp(_) | Self::ReportUsage(_) | Self::Resize(_) => METERS,
             Self::ChangePolicies(..) | Self::NoteReset(_) | Self::FollowGateway(_) | Self::Compressed(_) => {
                 ChangeNote::FEATURE_LEVEL
@@ -388,6 +403,18 @@ pub struct ResetNote {
     pub note: ChangeNote,
 }
 
+impl ResetNote {
+    /// The note of a [`GiveBack`] for these `policies`. It concerns all their buckets, and so names none.
+    pub(super) fn of_give_back(policies: String, note: ChangeNote) -> Self {
+        Self { policy: policies, note, ..Self::default() }
+    }
+
+    #[must_use]
+    pub fn is_give_back(&self) -> bool {
+        self.bucket == BucketId::default()
+    }
+}
+
 /// Applies `change`, if any. Unless that fails, also replaces all gateway configurations of `region`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FollowGateway {
@@ -485,7 +512,7 @@ pub struct Applied {
     pub joined: Vec<RegionId>,
     /// The outcome of the entry's last founding, policy change, membership change, reset or correction.
     pub policies: Option<PolicyOutcome>,
-    /// The pool accepted an [`Ack`] or a [`TakeReset`], or a customer has changed.
+    /// The pool accepted an [`Ack`], a [`TakeReset`] or a [`GiveBack`], or a customer has changed.
     pub acknowledged: bool,
     /// Buckets frozen because their ledgers did not balance. An operator must investigate.
     pub breached: Vec<BucketId>,
@@ -529,7 +556,7 @@ pub enum PolicyOutcome {
     /// - A quota's time zone changes while a region has missed its previous change.
     /// - The policies lack something that [customers rely on](super::Pool::needed_by_customers).
     Refused,
-    /// The bucket was reset, under this reset number.
+    /// The bucket was reset, or quotas have given back what they withheld, under this reset number.
     Reset(u64),
     NotReset(ResetRefusal),
     /// The customers' new [revision](crate::quota::customers::Book::revision), or why nothing changed.

@@ -7,7 +7,7 @@
 //! | 7 | reserve loans |
 //! | 8 | former permit lifetimes |
 //! | 9 | store identities, corrections, the audit trail, time zones, gateways |
-//! | 10 | liveness, leases that stay, standing allotments, changed quotas' holdings, the regions' lead, customers, usage; this is [`Pool`] itself |
+//! | 10 | liveness, leases that stay, standing allotments, changed quotas' holdings, the regions' lead, customers, usage, what was lost and given back; this is [`Pool`] itself |
 //!
 //! Postcard writes fields in order and without framing, so nested structs and tuples encode like their
 //! flattened fields.

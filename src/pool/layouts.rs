@@ -7,7 +7,7 @@ use super::capacity::PoolCapacity;
 use super::members::{MemberPhase, Members};
 use super::policies::Policies;
 use super::policies::slot::PolicySlot;
-use super::windows::last_start;
+use super::windows::{WINDOW_MAX_PERCENT, last_start};
 use crate::quota::amount::Micros;
 use crate::quota::bucket::BucketId;
 use crate::quota::customers::Book;
@@ -15,9 +15,6 @@ use crate::quota::policy::{Layouts, Policy};
 use serde::{Deserialize, Serialize};
 use std::borrow::Cow;
 use std::collections::BTreeMap;
-
-/// No window lasts longer than this part of its period's shortest, even one that bridges two anchors.
-const WINDOW_MAX_PERCENT: i64 = 250;
 
 /// By policy id. An entry stays as long as its policy, which may get its customers back.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -69,6 +66,11 @@ impl PolicyLayouts {
             let longest = period.map_or(Micros::ZERO, |period| period.shortest().percent(WINDOW_MAX_PERCENT));
             layouts.forget_before(cluster_time - longest);
         }
+    }
+
+    /// Lets the policy's running windows have the whole of its layout.
+    pub(super) fn give_back(&mut self, policy: u32) {
+        self.0.entry(policy).and_modify(|layouts| layouts.forget_before(Micros::MAX - Micros(1)));
     }
 
     /// Leaves nothing of the windows that have begun, as after a restore.

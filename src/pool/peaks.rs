@@ -12,6 +12,7 @@
 //! together they admit at most that quota. If only the size changes, the holdings equal the division.
 
 use super::allocate::offer::max_min;
+use super::entry::RegionId;
 use super::policies::Policies;
 use super::windows::{QuotaBeforeChange, Windows, is_running, last_start};
 use crate::quota::amount::{Micros, Tokens};
@@ -103,6 +104,29 @@ impl Peaks {
     /// Whether the quota's holdings are on record, and so decide its caps.
     pub(super) fn is_recorded(&self, policy: u32) -> bool {
         self.0.get(&policy).is_some_and(|history| !history.steps.is_empty())
+    }
+
+    /// The most that the region has had of the quota, in the windows that start before a cluster time.
+    pub(super) fn largest_share(&self, policy: u32, region: RegionId) -> Option<(Micros, Tokens)> {
+        let history = self.0.get(&policy)?;
+        Some((history.before, history.steps.first()?.part(usize::from(region.0).saturating_add(1))))
+    }
+
+    /// Gives each holder all of its share, if the quota's change has settled. The record keeps what holders
+    /// had before, so that a later change hands nothing out again.
+    pub(super) fn give_back(&mut self, policy: u32, windows: &mut Windows, policies: &Policies) {
+        let is_settled = windows.capped_before(policy).is_some_and(|before| before != Micros::MAX);
+        let Some((_, division)) = policies.quota(policy).filter(|_| is_settled) else { return };
+        let whole = Holdings::of(division);
+        let Some(history) = self.0.get_mut(&policy).filter(|history| !history.steps.is_empty()) else {
+            self.0.remove(&policy);
+            return windows.lift_caps(policy);
+        };
+        for step in &mut history.steps {
+            let holders = 0..step.parts.len().max(whole.parts.len());
+            step.parts = holders.map(|holder| step.part(holder).max(whole.part(holder))).collect();
+        }
+        windows.replace_caps(policy, division.shares.clone(), whole.part(0));
     }
 
     /// Notes that holders of these quotas may have had more in a running window than the record shows.

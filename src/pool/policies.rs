@@ -20,7 +20,7 @@ pub(super) mod slot;
 
 use self::revision::{PolicyRevision, largest_reserve, permit_lifetime_of};
 use self::slot::PolicySlot;
-use super::entry::RegionId;
+use super::entry::{LEASES_STAY, RegionId};
 use super::members::{Divider, Members};
 use crate::bugs::{Bug, planted};
 use crate::quota::amount::{Micros, Rate, Scale, TOKENS_MAX, Tokens};
@@ -29,7 +29,7 @@ use crate::quota::lease_times::{LOAN_LENGTH, stored_ttl};
 use crate::quota::limit::{LENGTH_MAX_S, Limit, Period};
 use crate::quota::policy::{Division, Fraction, Mode, OVERSHOOT_MAX, Policy, share_counts};
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 /// The most policies that a cluster has.
@@ -90,6 +90,8 @@ pub(super) enum Returning {
 /// The cleanup that remains after versions settle.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Settlement {
+    /// Some version has settled.
+    pub(super) has_settled: bool,
     /// The sorted ids of policies whose ledgers must be dropped.
     pub(super) dropped: Vec<u32>,
     /// Policies whose permit lifetime shrank, each with its former lifetime.
@@ -138,15 +140,16 @@ impl Policies {
             && self.slots.len().saturating_add(policies.len()) <= POLICIES_MAX.saturating_mul(4)
     }
 
-    /// Drops the removed quotas that return changed in `policies`, so that they start as new ones. Returns
-    /// their sorted ids.
-    ///
-    /// Settling would drop them too, after waiting for leases to expire. Allotments do not expire.
-    pub(super) fn drop_replaced_quotas(&mut self, policies: &[Policy]) -> Vec<u32> {
+    /// Drops the removed quotas that return in `policies` with other windows, so that they start as new ones.
+    /// Below [`LEASES_STAY`] any other limit or mode does that. Returns their sorted ids.
+    pub(super) fn drop_replaced_quotas(&mut self, policies: &[Policy], feature_level: u32) -> Vec<u32> {
         let by_name: BTreeMap<&str, &Policy> = policies.iter().map(|p| (&*p.name, p)).collect();
         let acked_by_all = self.acked.iter().copied().min().unwrap_or(0);
         let is_replaced = |slot: &mut PolicySlot| {
-            by_name.get(&*slot.name).is_some_and(|policy| slot.is_replaced_by(policy, acked_by_all))
+            by_name.get(&*slot.name).is_some_and(|policy| {
+                slot.is_replaced_by(policy, acked_by_all)
+                    && !(feature_level >= LEASES_STAY && slot.had_windows_of(policy))
+            })
         };
         self.slots.extract_if(.., is_replaced).map(|slot| slot.id).collect()
     }
@@ -174,7 +177,12 @@ impl Policies {
             let resumes = returning == Returning::Resumes
                 && feature_level >= CANCELS_REMOVALS
                 && policy.is_some_and(|policy| slot.cancel_removal(policy, divider));
-            if resumes || slot.revise(policy, divider, self.version) {
+            let continues = policy.filter(|policy| {
+                returning == Returning::Resumes && feature_level >= LEASES_STAY && slot.had_windows_of(policy)
+            });
+            if let Some(policy) = continues {
+                slot.continue_quota(policy, divider, self.version);
+            } else if resumes || slot.revise(policy, divider, self.version) {
                 full.push(slot.id);
             }
             kept.insert(slot.name.clone(), slot.id);
@@ -317,14 +325,14 @@ impl Policies {
             .count();
         let Some(last) = self.unsettled.drain(..ready).next_back() else { return settlement };
         self.advance(raft_time);
-        self.settled = last.version;
+        (self.settled, settlement.has_settled) = (last.version, true);
         let settled = self.settled;
         let counts =
             self.slots.iter().filter_map(|slot| Some((slot.id, counted::counted_change(slot, settled)?)));
         let counts: Vec<_> = counts.collect();
         self.slots.retain_mut(|slot| {
             let lifetime = slot.permit_lifetime();
-            let (alive, bucketless) = slot.forget_before(settled);
+            let (alive, bucketless) = slot.forget_before(settled, feature_level >= LEASES_STAY);
             if lifetime > slot.permit_lifetime() {
                 settlement.former_lifetimes.push((slot.id, lifetime));
             }
@@ -366,7 +374,24 @@ impl Policies {
         })
     }
 
-    /// The policies in force, and those whose removal has not settled.
+    /// The quotas whose removal has settled: see [`retired`](super::retired).
+    pub(super) fn retired(&self) -> impl Iterator<Item = (u32, &Policy)> {
+        let retired = self.slots.iter().filter(|slot| slot.is_retired(self.settled));
+        retired.filter_map(|slot| Some((slot.id, slot.latest_policy()?)))
+    }
+
+    /// Drops the policies with these sorted ids, none of which is in force.
+    pub(super) fn drop_slots(&mut self, ids: &[u32]) {
+        self.slots.retain(|slot| ids.binary_search(&slot.id).is_err());
+    }
+
+    /// The ids of the quotas that keep no usage.
+    pub(super) fn without_usage(&self) -> BTreeSet<u32> {
+        let lacks = |policy: &Policy| policy.period().is_some() && policy.keeps_usage.is_none();
+        self.slots.iter().filter(|slot| slot.latest_policy().is_some_and(lacks)).map(|slot| slot.id).collect()
+    }
+
+    /// The policies in force, and those whose removal has not settled or that are [retired](Self::retired).
     pub(super) fn latest(&self) -> impl Iterator<Item = &Policy> {
         self.slots.iter().filter_map(PolicySlot::latest_policy)
     }
@@ -445,7 +470,11 @@ impl Policies {
     fn await_settling(&mut self, raft_time: Micros) {
         // Permit leases can be long, so wait for them only if their policy changed.
         let relevant = |slot: &&PolicySlot| slot.revisions.len() > 1 || !slot.leases_permits();
-        let revisions = self.slots.iter().filter(relevant).flat_map(|slot| &slot.revisions);
+        let revisions = self
+            .slots
+            .iter()
+            .filter(|slot| relevant(slot) && !slot.is_retired(self.settled))
+            .flat_map(|slot| &slot.revisions);
         let lent =
             revisions.filter_map(|revision| revision.division.as_ref()).filter(|division| division.pooled);
         let longest = lent.map(|division| division.lease).max().unwrap_or_default();

@@ -5,6 +5,7 @@ pub(super) mod balance;
 pub(super) mod customers;
 pub(super) mod debts;
 pub(super) mod leases;
+pub(super) mod preview;
 pub(super) mod reach;
 pub(super) mod views;
 pub(super) mod withheld;

@@ -106,9 +106,8 @@ impl Resets {
         pending: Vec<(RegionId, Tokens)>,
         raft_time: Micros,
     ) -> u64 {
-        self.last = self.last.saturating_add(1);
         let reset = Reset {
-            number: self.last,
+            number: self.next_number(),
             policy: op.policy,
             at: raft_time,
             by: op.by.clone(),
@@ -117,6 +116,12 @@ impl Resets {
             taken: Vec::new(),
         };
         self.of.insert(op.bucket, reset);
+        self.last
+    }
+
+    /// The number of another entry in the audit trail.
+    pub(super) fn next_number(&mut self) -> u64 {
+        self.last = self.last.saturating_add(1);
         self.last
     }
 

@@ -65,6 +65,7 @@ impl Pool {
             .for_each(|id| self.lose_usage(id));
         self.replace_members(members, witnesses)?;
         self.resets.clear();
+        self.dataset_notes.withdraw_all();
         self.liveness.end_all();
         self.standing = StandingAllotments::default();
         self.windows.clocks.forget();
@@ -77,6 +78,7 @@ impl Pool {
             self.corrections
                 .retain(|bucket| self.buckets.get(bucket).is_some_and(|ledger| is_prepaid(ledger.policy)));
             self.layouts.exhaust(|id| !is_prepaid(id));
+            self.given_back.clear();
         }
         // Counted limits keep their state in the stores. Quotas keep their ledgers only if known spending is
         // trusted.
@@ -94,6 +96,7 @@ impl Pool {
         let kept = kept.collect();
         self.try_set_policies(kept)?;
         let exhausted = self.windows.exhaust_removed(&self.policies);
+        self.retired.note_restore(exhausted.iter().copied());
         self.peaks.distrust(exhausted.into_iter());
         self.try_set_policies(policies)?;
         self.advance(|_| true);

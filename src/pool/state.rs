@@ -5,9 +5,8 @@ use super::calendars::{self};
 use super::capacity::PoolCapacity;
 use super::corrections::{Correction, Corrections};
 use super::entry::{GatewayConfig, LEASES_STAY, NameDataset, RegionId};
+use super::given_back::GivenBack;
 use super::layouts::PolicyLayouts;
-use crate::quota::customers::Book;
-
 use super::ledger::Ledger;
 use super::ledger_map::LedgerMap;
 use super::legacy::loans::{BucketLoans, Loans};
@@ -23,7 +22,9 @@ use super::windows::{QuotaBeforeChange, Windows};
 use crate::quota::amount::Micros;
 use crate::quota::bucket::BucketId;
 use crate::quota::calendar::Window;
-use crate::quota::policy::Share;
+use crate::quota::customers::Book;
+use crate::quota::policy::{Policy, Share};
+use std::sync::Arc;
 
 /// The most buckets with a ledger. For further buckets the pool refuses lease requests, and regions use only
 /// their reserves.
@@ -46,6 +47,12 @@ impl Pool {
             self.standing.pause(self.raft_time);
         }
         self.feature_level = self.feature_level.max(level);
+    }
+
+    /// Whether the cluster is founded, and has yet to reach this build's feature level.
+    #[must_use]
+    pub fn is_upgrading(&self) -> bool {
+        self.policies.version() > 0 && self.feature_level() < super::FEATURE_LEVEL
     }
 
     /// Whether the pool allots quotas, which requires that all members support it.
@@ -183,10 +190,11 @@ impl Pool {
 
     /// A bucket's current capacity.
     pub(super) fn capacity<'a>(&'a self, slot: &'a PolicySlot, bucket: BucketId) -> Option<PoolCapacity<'a>> {
-        let Self { policies, corrections, loans, liveness, layouts, customers, term, .. } = self;
+        let Self { policies, corrections, given_back, loans, liveness, layouts, customers, term, .. } = self;
         let capacities = Capacities {
             policies,
             corrections,
+            given_back,
             loans,
             liveness,
             layouts,
@@ -194,28 +202,27 @@ impl Pool {
             term: *term,
         };
         let base = self.own_capacity(slot.id, bucket).or_else(|| self.windows.capacity(slot, bucket))?;
-        Some(capacities.completed(base, slot, bucket))
+        Some(capacities.completed(base, (slot, &self.windows), bucket))
     }
 
-    /// For queries: applies the running window's caps to the `capacity` of a bucket without a ledger.
+    /// For queries: applies the running window's caps, and what was given back, to the `capacity` of a bucket
+    /// without a ledger.
     pub(super) fn as_if_opened<'a>(
         &self,
         slot: &PolicySlot,
         bucket: BucketId,
         capacity: PoolCapacity<'a>,
     ) -> PoolCapacity<'a> {
-        if capacity.is_own()
-            || self.windows.capped_before(slot.id).is_none()
-            || self.windows.get(bucket).is_some()
-        {
+        let is_capped = !capacity.is_own() && self.windows.capped_before(slot.id).is_some();
+        if !is_capped && self.given_back.of(slot.id).is_none() || self.windows.get(bucket).is_some() {
             return capacity;
         }
-        let window =
-            slot.policy().zip(self.cluster_time(self.raft_time)).and_then(|(p, now)| p.window_at(now));
-        match window {
-            Some(window) => self.windows.capacity_in(slot.id, window, capacity),
-            None => capacity,
-        }
+        let running = |(policy, now): (&Arc<Policy>, _)| self.customers().window_at(policy, bucket, now);
+        let Some(window) = slot.policy().zip(self.cluster_time(self.raft_time)).and_then(running) else {
+            return capacity;
+        };
+        let capacity = if is_capped { self.windows.capacity_in(slot.id, window, capacity) } else { capacity };
+        self.given_back.added_to(capacity, (slot, &self.windows), (bucket, window.start))
     }
 
     /// The bucket's window that begins at `start`, or `None` for a policy without windows. Fails if the
@@ -300,9 +307,12 @@ impl Pool {
         let own = self.layouts.capacity(self.customers.book(), slot, bucket, || Some(window?.start));
         let capacity = own.or_else(|| slot.capacity())?;
         let capacity = match window {
-            Some(_) if capacity.is_own() => self.corrections.correct(bucket, capacity),
             Some(window) => {
-                self.corrections.correct(bucket, self.windows.capacity_in(slot.id, window, capacity))
+                let windows = &self.windows;
+                let capped =
+                    if capacity.is_own() { capacity } else { windows.capacity_in(slot.id, window, capacity) };
+                let given = self.given_back.added_to(capped, (slot, windows), (bucket, window.start));
+                self.corrections.correct(bucket, given)
             }
             None => PoolCapacity { loans: self.loans.of(bucket, slot.id, self.term), ..capacity },
         };
@@ -357,10 +367,24 @@ impl Pool {
     /// The ledgers and their windows, beside the rest of what decides their capacity.
     pub(super) fn ledgers_mut(&mut self) -> (&mut LedgerMap, &mut Windows, Capacities<'_>) {
         let Self {
-            buckets, windows, policies, corrections, loans, liveness, layouts, customers, term, ..
+            buckets,
+            windows,
+            policies,
+            corrections,
+            given_back,
+            loans,
+            liveness,
+            layouts,
+            customers,
+            term,
+            ..
         } = self;
         let book = customers.book();
-        (buckets, windows, Capacities { policies, corrections, loans, liveness, layouts, book, term: *term })
+        (
+            buckets,
+            windows,
+            Capacities { policies, corrections, given_back, loans, liveness, layouts, book, term: *term },
+        )
     }
 }
 
@@ -369,6 +393,7 @@ impl Pool {
 pub(super) struct Capacities<'a> {
     pub(super) policies: &'a Policies,
     pub(super) corrections: &'a Corrections,
+    given_back: &'a GivenBack,
     loans: &'a Loans,
     liveness: &'a Lives,
     layouts: &'a PolicyLayouts,
@@ -389,10 +414,19 @@ impl<'a> Capacities<'a> {
         bucket: BucketId,
     ) -> Option<PoolCapacity<'a>> {
         let own = self.layouts.capacity(self.book, slot, bucket, || Some(windows.get(bucket)?.window.start));
-        Some(self.completed(own.or_else(|| windows.capacity(slot, bucket))?, slot, bucket))
+        Some(self.completed(own.or_else(|| windows.capacity(slot, bucket))?, (slot, windows), bucket))
     }
 
-    fn completed(self, base: PoolCapacity<'a>, slot: &PolicySlot, bucket: BucketId) -> PoolCapacity<'a> {
+    fn completed(
+        self,
+        base: PoolCapacity<'a>,
+        (slot, windows): (&PolicySlot, &Windows),
+        bucket: BucketId,
+    ) -> PoolCapacity<'a> {
+        let base = match self.given_back.of(slot.id).and_then(|_| windows.get(bucket)) {
+            Some(open) => self.given_back.added_to(base, (slot, windows), (bucket, open.window.start)),
+            None => base,
+        };
         let capacity = self.corrections.correct(bucket, base);
         let has_no_rate = capacity.windowed || capacity.permits;
         let loans =

@@ -13,6 +13,7 @@ mod members;
 mod permits;
 mod quotas;
 mod raises;
+mod recovery;
 mod replay;
 mod resets;
 mod restarts;

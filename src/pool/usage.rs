@@ -101,6 +101,8 @@ pub struct UsageRow<'a> {
     pub period: &'a UsagePeriod,
     pub values: &'a Values,
     pub used: i64,
+    /// What each dataset has counted of it.
+    pub totals: &'a [(Source, i64)],
     /// The quota when a region last reported the row.
     pub limit: u64,
     pub is_final: bool,
@@ -159,6 +161,7 @@ impl Usage {
                 period: &period.of,
                 values: &row.values,
                 used: row.totals.iter().map(|(_, total)| *total).fold(0, i64::saturating_add),
+                totals: &row.totals,
                 limit: row.limit,
                 is_final: period.of.window.end <= self.final_until,
                 is_incomplete: period.is_incomplete,

@@ -30,6 +30,8 @@ use std::sync::Arc;
 
 /// A region may start a window this long before the pool does.
 const EARLY_START_MAX: Micros = Micros::seconds(1);
+/// No window lasts longer than this part of its period's shortest, even one that bridges two anchors.
+pub(super) const WINDOW_MAX_PERCENT: i64 = 250;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Windows {
@@ -98,6 +100,14 @@ pub(super) fn last_start(cluster_time: Micros) -> Micros {
     cluster_time + EARLY_START_MAX
 }
 
+/// When all windows of a quota have ended that a region may be using at this cluster time.
+pub(super) fn last_end(policy: &Policy, cluster_time: Micros) -> Option<Micros> {
+    let (period, start) = (policy.period()?, last_start(cluster_time));
+    let end = policy.window_at(start)?.end;
+    let may_have_anchors = policy.plans.is_some() && period.follows_anchors();
+    Some(if may_have_anchors { start + period.shortest().percent(WINDOW_MAX_PERCENT) } else { end })
+}
+
 /// Whether the window at `cluster_time` started before `before`. True for a policy without windows.
 pub(super) fn is_running(policy: &Policy, before: Micros, cluster_time: Micros) -> bool {
     policy.window_at(cluster_time).is_none_or(|window| window.start < before)
@@ -125,8 +135,7 @@ impl Windows {
         window: Window,
         capacity: PoolCapacity<'a>,
     ) -> PoolCapacity<'a> {
-        let caps = self.caps.get(&policy).filter(|caps| window.start < caps.before);
-        let burst = caps.map_or(capacity.burst, |caps| caps.pool.min(capacity.burst));
+        let burst = self.pool_cap(policy, window.start).map_or(capacity.burst, |cap| cap.min(capacity.burst));
         // The ledger stays windowed even if its policy is removed.
         PoolCapacity { burst, windowed: true, ..capacity }
     }
@@ -141,6 +150,17 @@ impl Windows {
     pub(super) fn caps(&self, policy: u32, region: RegionId) -> Option<(Micros, Share)> {
         let caps = self.caps.get(&policy)?;
         Some((caps.before, caps.shares.get(usize::from(region.0)).copied().unwrap_or_default()))
+    }
+
+    /// What the caps leave of a region's `share` in the window that begins at `start`.
+    pub(super) fn share_in(&self, policy: u32, start: Micros, region: RegionId, share: Share) -> Share {
+        let caps = self.caps(policy, region).filter(|(before, _)| start < *before);
+        caps.map_or(share, |(_, most)| share.capped_by(&most))
+    }
+
+    /// The cap on the pool in the window that begins at `start`.
+    pub(super) fn pool_cap(&self, policy: u32, start: Micros) -> Option<Tokens> {
+        self.caps.get(&policy).filter(|caps| start < caps.before).map(|caps| caps.pool)
     }
 
     /// The policy's caps apply to windows that start before this cluster time.

@@ -9,7 +9,7 @@ mod layout;
 mod network;
 mod succession;
 
-pub use division::{Division, Fraction, Share};
+pub use division::{Division, Fraction, Share, advance};
 pub use gateway::{GatewayLevel, GatewayRule};
 pub use network::{Network, NetworkError};
 

@@ -131,7 +131,12 @@ impl Identity {
 }
 
 fn create_dir(dir: &Path) -> Result<(), RaftError> {
-    fs::create_dir_all(dir).map_err(|error| {
+    let new: Vec<&Path> = dir.ancestors().take_while(|dir| !dir.exists()).collect();
+    // After a power failure the folder must still exist, or the region would have forgotten its vote.
+    let sync_parent = |new: &&Path| {
+        new.parent().map_or(Ok(()), |parent| File::open(Path::new(".").join(parent))?.sync_all())
+    };
+    fs::create_dir_all(dir).and_then(|()| new.iter().try_for_each(sync_parent)).map_err(|error| {
         let what = format!("it cannot be created ({error}); name a directory that the daemon may write to");
         RaftError::DataDir { path: dir.to_owned(), what }
     })

@@ -9,7 +9,7 @@ use crate::pool::{Entry, Op, Pool, Stamp};
 use crate::quota::amount::Micros;
 use bytes::Bytes;
 use openraft::EntryPayload;
-use openraft::raft::{SnapshotResponse, TransferLeaderRequest, VoteRequest, VoteResponse};
+use openraft::raft::{SnapshotResponse, TransferLeaderRequest};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::convert::Infallible;
@@ -25,8 +25,8 @@ pub fn peer(data: &[u8]) {
         3 => drop(round_trip::<wire::MembershipReply>(body)),
         4 => drop(round_trip::<wire::MemberChange>(body)),
         5 => drop(round_trip::<wire::MemberReply>(body)),
-        6 => drop(round_trip::<VoteRequest<TypeConfig>>(body)),
-        7 => drop(round_trip::<VoteResponse<TypeConfig>>(body)),
+        6 => drop(round_trip::<wire::VoteCall>(body)),
+        7 => drop(round_trip::<wire::VoteReply>(body)),
         8 => drop(round_trip::<AppendReply>(body)),
         9 => drop(round_trip::<wire::SnapshotHead>(body)),
         10 => drop(round_trip::<SnapshotResponse<TypeConfig>>(body)),

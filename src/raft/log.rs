@@ -197,6 +197,16 @@ mod tests {
         log.blocking_append([entry(19, 1)]).await.unwrap();
         drop(log);
 
+        for zeros in [7, 11, 30] {
+            let temp = tempfile::tempdir().unwrap();
+            let file = write_log(temp.path(), 20).await;
+            let mut zeroed = good[..good.len() - zeros].to_vec();
+            zeroed.resize(good.len(), 0);
+            std::fs::write(&file, &zeroed).unwrap();
+            let last = LogStore::open(temp.path()).unwrap().get_log_state().await.unwrap().last_log_id;
+            assert!((Some(log_id(17))..=Some(log_id(18))).contains(&last), "{zeros} zeros: {last:?}");
+        }
+
         let mut bad = good.clone();
         bad[good.len() / 2] ^= 1;
         std::fs::write(&file, &bad).unwrap();

@@ -12,6 +12,7 @@ use super::network::peers::{Peer, Peers};
 use super::network::wire::{self, MembershipReply, MembershipRequest, Refusal, path};
 use super::timing::Timing;
 use crate::quota::policy::{RegionName, STANDBY_SUFFIX};
+use crate::tls::{TlsFiles, WatchedFiles};
 use futures::future::join_all;
 use std::path::Path;
 use std::sync::Arc;
@@ -58,7 +59,10 @@ pub(super) async fn find_in(
     let me = Identity::unassigned(&config.cluster, &config.region);
     let peers = Peers::new(me, KnownPeers::disabled(), &config.regions);
     let peers = Arc::new(peers.with_redaction(config.redaction).with_feature_level(config.feature_level));
-    let client = environment.client(Client::new(peers, Timing::new(config.rtt_max), config.tls.as_ref())?);
+    let connect = || Client::new(Arc::clone(&peers), Timing::new(config.rtt_max), config.tls.as_ref());
+    let mut client = environment.client(connect()?);
+    let files = config.tls.as_ref().map(|tls| tls.files());
+    let mut watched = WatchedFiles::new(files.iter().flat_map(TlsFiles::paths));
     // Only a standby can be missing from its own list of regions. It never founds a cluster.
     let is_standby = config.regions.iter().all(|(name, _)| *name != config.region);
     let mut founded = is_standby;
@@ -73,17 +77,28 @@ pub(super) async fn find_in(
             Some(None) => {
                 let region = &config.region;
                 let command = add_command(region, "URL", is_standby || config.witnesses.contains(region));
-                let why = format!("region `{region}` is not a member yet: run `{command}`");
-                let changed =
-                    wait_reason.send_if_modified(|reason| reason.replace(why.clone()).as_ref() != Some(&why));
-                if changed {
-                    tracing::warn!("{why}");
-                }
+                wait(wait_reason, format!("region `{region}` is not a member yet: run `{command}`"));
             }
             None if !founded => return Ok(None),
-            None => (),
+            None => {
+                let why = client.peers.all().into_iter().find_map(|peer| peer.failure());
+                let why = why.unwrap_or_else(|| "check `cluster.regions` and `peer_tls`".into());
+                wait(wait_reason, format!("no region of the cluster answers: {why}"));
+            }
         }
         tokio::time::sleep(LOOKUP_INTERVAL).await;
+        // A certificate may be what keeps the daemon out. One that arrives before its key changes again.
+        if watched.changed()
+            && let Ok(renewed) = connect()
+        {
+            client = environment.client(renewed);
+        }
+    }
+}
+
+fn wait(wait_reason: &watch::Sender<Option<String>>, why: String) {
+    if wait_reason.send_if_modified(|reason| reason.replace(why.clone()).as_ref() != Some(&why)) {
+        tracing::warn!("{why}");
     }
 }
 

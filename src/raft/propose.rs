@@ -1,6 +1,7 @@
 //! Routes a proposal to the leader, and holds back operations that some member does not support.
 
 use super::batcher::check_size;
+use super::config::PEER_LEVEL_MIN;
 use super::error::ProposeError;
 use super::network::client::{PeerCallError, PeerLane};
 use super::network::wire::{self, Propose, ProposeReply, path};
@@ -107,8 +108,8 @@ async fn until_deposed(node: &RaftNode, leader: u64) {
 
 /// Prepends an operation that raises the log's feature level, if `ops` need a higher one.
 ///
-/// Fails unless every member has announced that level. The founding proposal is exempt, because the pool
-/// has no members yet.
+/// Fails unless every member has announced that level. A level that the previous release lacks must also be
+/// asked for. The founding proposal is exempt, because the pool has no members yet.
 fn raise_feature_level(node: &RaftNode, ops: &Arc<Vec<Op>>) -> Result<Arc<Vec<Op>>, ProposeError> {
     let level = required_feature_level(ops);
     if level <= node.local.feature_level() || node.local.pool().read().regions().is_empty() {
@@ -116,6 +117,9 @@ fn raise_feature_level(node: &RaftNode, ops: &Arc<Vec<Op>>) -> Result<Arc<Vec<Op
     }
     if let Some(id) = member_without_support(node, level) {
         return Err(ProposeError::TooNew { node: id });
+    }
+    if level > PEER_LEVEL_MIN && !ops.contains(&Op::RaiseFeatureLevel(level)) {
+        return Err(ProposeError::TooNew { node: node.client.peers.me.node_id });
     }
     let mut raised = vec![Op::RaiseFeatureLevel(level)];
     raised.extend(ops.iter().cloned());

@@ -27,7 +27,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::post;
 use futures::{Stream, StreamExt};
 use http::{HeaderMap, StatusCode};
-use openraft::raft::{AppendEntriesResponse, TransferLeaderRequest, VoteRequest};
+use openraft::raft::{AppendEntriesResponse, TransferLeaderRequest};
 use openraft::storage::Snapshot;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -205,15 +205,19 @@ async fn query(State(node): State<Arc<RaftNode>>, body: Body) -> Result<Bytes, R
 }
 
 async fn vote(State(node): State<Arc<RaftNode>>, body: Body) -> Result<Bytes, RouteError> {
-    let request: VoteRequest<TypeConfig> = read_request(body, CALL_BYTES_MAX).await?;
+    let request: wire::VoteCall = read_request(body, CALL_BYTES_MAX).await?;
     let _call = begin_call(&node)?;
-    encode_reply(&node.raft.vote(request).await.map_err(|_| RouteError::Stopped)?)
+    encode_reply(&wire::VoteReply::from(
+        node.raft.vote(request.into()).await.map_err(|_| RouteError::Stopped)?,
+    ))
 }
 
 async fn pre_vote(State(node): State<Arc<RaftNode>>, body: Body) -> Result<Bytes, RouteError> {
-    let request: VoteRequest<TypeConfig> = read_request(body, CALL_BYTES_MAX).await?;
+    let request: wire::VoteCall = read_request(body, CALL_BYTES_MAX).await?;
     let _call = begin_call(&node)?;
-    encode_reply(&node.raft.pre_vote(request).await.map_err(|_| RouteError::Stopped)?)
+    encode_reply(&wire::VoteReply::from(
+        node.raft.pre_vote(request.into()).await.map_err(|_| RouteError::Stopped)?,
+    ))
 }
 
 async fn append(State(node): State<Arc<RaftNode>>, body: Body) -> Result<Bytes, RouteError> {

@@ -21,9 +21,9 @@ use super::handle::Raft;
 use super::log::LogStore;
 use super::snapshot::{self, InspectWriter, SnapshotDir};
 use super::task;
-use super::types::{LeaderId, LogId, Membership, NODE_IDS, SnapshotMeta, Vote};
+use super::types::{LeaderId, LogId, Membership, NODE_IDS, PeerNode, SnapshotMeta, Vote};
 use crate::pool::{AssumeSpent, Pool};
-use crate::quota::policy::RegionName;
+use crate::quota::policy::{RegionName, STANDBY_SUFFIX};
 use crate::telemetry::wall_clock;
 use bytes::Bytes;
 use futures::StreamExt as _;
@@ -31,6 +31,7 @@ use futures::stream::{self, BoxStream};
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::storage::RaftLogStorage as _;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::io::{self, BufWriter, Write};
 use std::time::{Duration, UNIX_EPOCH};
 use tokio::runtime::Handle;
@@ -64,6 +65,20 @@ pub struct SavedHeader {
     pub regions: Vec<String>,
     /// A fingerprint of how bucket ids are derived (see [`RaftConfig::redaction`]).
     pub redaction: Option<u64>,
+    /// The peer URL of each standby, by its name.
+    pub standbys: BTreeMap<String, String>,
+}
+
+impl SavedHeader {
+    /// The standbys that a cluster of these `members` keeps, besides any among them.
+    fn standbys_of(&self, members: &[RegionName], witnesses: &[RegionName]) -> Vec<PeerNode> {
+        let is_in = |names: &[RegionName], name: &str| names.iter().any(|known| **known == *name);
+        let kept = self.standbys.iter().filter(|(name, _)| {
+            let region = name.strip_suffix(STANDBY_SUFFIX).unwrap_or_default();
+            is_in(members, region) && !is_in(witnesses, region) && !is_in(members, name)
+        });
+        kept.map(|(name, url)| PeerNode { region: name.as_str().into(), url: url.clone() }).collect()
+    }
 }
 
 /// A decoded backup.
@@ -79,6 +94,19 @@ impl SavedPool {
     /// # Errors
     /// Fails if the content is not a backup, is damaged, or has an unsupported format.
     pub fn read(content: &[u8]) -> io::Result<Self> {
+        let (header, rest) = Self::split(content)?;
+        Ok(Self { header, pool: snapshot::decode(rest)?.1 })
+    }
+
+    /// Verifies a backup without decoding its pool, which may have a newer format.
+    ///
+    /// # Errors
+    /// Fails if the content is not a backup, or is damaged.
+    pub fn verify(content: &[u8]) -> io::Result<SavedHeader> {
+        Ok(Self::split(content)?.0)
+    }
+
+    fn split(content: &[u8]) -> io::Result<(SavedHeader, &[u8])> {
         let damaged = |what: &str| io::Error::new(io::ErrorKind::InvalidData, what);
         let (body, sum) = content.split_at(content.len().saturating_sub(CHECKSUM_BYTES));
         let rest = body.strip_prefix(MAGIC).ok_or_else(|| {
@@ -91,8 +119,7 @@ impl SavedPool {
         let (length, rest) = rest.split_first_chunk::<4>().ok_or_else(cut_short)?;
         let length = usize::try_from(u32::from_be_bytes(*length)).map_err(io::Error::other)?;
         let (header, rest) = rest.split_at_checked(length).ok_or_else(cut_short)?;
-        let (_, pool) = snapshot::decode(rest)?;
-        Ok(Self { header: serde_json::from_slice(header)?, pool })
+        Ok((serde_json::from_slice(header)?, rest))
     }
 
     #[cfg(test)]
@@ -147,6 +174,11 @@ impl Raft {
         let members = pool.members().filter(|member| member.phase != crate::pool::MemberPhase::Removed);
         let mut regions: Vec<String> = members.map(|member| member.name.to_string()).collect();
         regions.sort();
+        let is_witness =
+            |name: &str| pool.region(name).and_then(|id| pool.member(id)).is_some_and(|m| m.witness);
+        let members = self.status().members.into_iter();
+        let standbys =
+            members.filter(|member| member.region.ends_with(STANDBY_SUFFIX) && is_witness(&member.region));
         let since = wall_clock().duration_since(UNIX_EPOCH).unwrap_or_default();
         let header = SavedHeader {
             cluster: me.cluster.clone(),
@@ -157,6 +189,7 @@ impl Raft {
             policies: pool.version(),
             regions,
             redaction: node.client.peers.redaction,
+            standbys: standbys.map(|member| (member.region.to_string(), member.url)).collect(),
         };
         let (to, mut chunks) = mpsc::channel(1);
         let out =
@@ -194,19 +227,26 @@ pub async fn restore(config: &RaftConfig, saved: SavedPool, spent: AssumeSpent) 
         );
     }
     let founders = initial_voters(config)?;
-    let names: Vec<RegionName> = founders.values().map(|node| node.region.clone()).collect();
+    let mut names: Vec<RegionName> = founders.values().map(|node| node.region.clone()).collect();
+    let standbys = header.standbys_of(&names, &config.witnesses);
+    let witnesses: Vec<RegionName> =
+        config.witnesses.iter().chain(standbys.iter().map(|node| &node.region)).cloned().collect();
+    names.extend(standbys.iter().map(|node| node.region.clone()));
+    names.sort_unstable();
     let term = pool.term().div_euclid(NODE_IDS).saturating_add(1);
-    let Some(pool) = pool.restored(&names, &config.witnesses, spent) else {
+    let Some(pool) = pool.restored(&names, &witnesses, spent) else {
         return refuse("the file cannot be restored with these regions: all are witnesses, there are too many, or too many policy changes were pending".into());
     };
     let node_of =
         |name: &str| pool.region(name).and_then(|id| pool.member(id)).map_or(0, |member| member.node);
-    let nodes: std::collections::BTreeMap<_, _> =
+    let mut nodes: BTreeMap<_, _> =
         founders.into_values().map(|node| (node_of(&node.region), node)).collect();
     let first = nodes.keys().next().copied().unwrap_or_default();
     let leader_id = LeaderId { term, node_id: first };
     let last = LogId { leader_id, index: header.applied.saturating_add(RESTORE_INDEX_GAP) };
-    let members = openraft::Membership::new(vec![nodes.keys().copied().collect()], nodes)
+    let voters = nodes.keys().copied().collect();
+    nodes.extend(standbys.into_iter().map(|node| (node_of(&node.region), node)));
+    let members = openraft::Membership::new(vec![voters], nodes)
         .map_err(|error| RaftError::Config(error.to_string()))?;
     let meta =
         SnapshotMeta { last_log_id: Some(last), last_membership: Membership::new(Some(last), members) };
@@ -243,5 +283,17 @@ mod tests {
             assert!(SavedPool::read(&bytes[..at]).is_err(), "cut at {at}");
         }
         assert!(SavedPool::read(b"QRSNAP\x05").is_err(), "a Raft snapshot is not a backup");
+    }
+
+    #[test]
+    fn a_backup_of_an_unknown_format_can_be_verified_but_not_read() {
+        let header = br#"{"cluster":"prod","later":true}"#;
+        let length = u32::try_from(header.len()).unwrap().to_be_bytes();
+        let mut content = [&MAGIC[..], &length, header, b"a pool of a later release"].concat();
+        content.extend(blake3::hash(&content).as_bytes());
+        assert_eq!(SavedPool::verify(&content).unwrap().cluster, "prod");
+        assert!(SavedPool::read(&content).is_err());
+        content[20] ^= 1;
+        assert!(SavedPool::verify(&content).is_err());
     }
 }

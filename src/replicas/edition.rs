@@ -5,7 +5,7 @@
 
 use super::messages::if_present;
 use crate::limiter::Core;
-use crate::limiter::active::{ActivePolicies, ActivePolicy};
+use crate::limiter::active::{ActivePolicies, ActivePolicy, Past};
 use crate::limiter::customers::ActiveCustomers;
 use crate::quota::amount::Micros;
 use crate::quota::bucket::InitialLevel;
@@ -13,6 +13,7 @@ use crate::quota::customers::Change;
 use crate::quota::policy::{Division, Policy, Share};
 use crate::store::link::SharedClock;
 use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -26,6 +27,9 @@ pub(super) struct Edition {
     policies: Vec<PublishedPolicy>,
     #[serde(deserialize_with = "if_present")]
     customers: ActiveCustomers,
+    /// By policy id.
+    #[serde(deserialize_with = "if_present")]
+    pasts: BTreeMap<u32, Past>,
 }
 
 /// The changes of customers since an edition. They spare replicas from reading all customers again.
@@ -94,6 +98,7 @@ impl Edition {
             unmatched_allowed: active.unmatched_allowed,
             policies: active.in_order().map(edition).collect(),
             customers: active.customers.clone(),
+            pasts: active.policies().filter(|p| p.past != Past::default()).map(|p| (p.id, p.past)).collect(),
         }
     }
 
@@ -101,7 +106,7 @@ impl Edition {
     pub fn adopt(self, later: &LaterChanges, core: &Core, clock: SharedClock) {
         let metrics = core.metrics();
         let before = core.active();
-        let ids: std::collections::BTreeSet<u32> = self.policies.iter().map(|p| p.id).collect();
+        let ids: BTreeSet<u32> = self.policies.iter().map(|p| p.id).collect();
         for gone in before.policies().filter(|p| !ids.contains(&p.id)) {
             metrics.remove_policy(&gone.policy.name);
         }
@@ -116,6 +121,7 @@ impl Edition {
             active.settled_share = p.settled_share;
             active.previous_share = p.previous_share;
             active.was_never_pooled = p.was_never_pooled;
+            active.past = self.pasts.get(&p.id).copied().unwrap_or_default();
             active.permit_lifetime = p.permit_lifetime;
             active.lends_reserve = p.lends_reserve;
             active

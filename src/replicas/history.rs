@@ -1,6 +1,7 @@
 //! A member's durable record that its region has replicas. After a loss of the store's data, nothing else
 //! tells it that they may still be spending.
 
+use crate::store::link::Company;
 use std::fs::File;
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
@@ -9,6 +10,7 @@ use std::path::{Path, PathBuf};
 const FILE: &str = "replicas";
 const PAST: &str = "past\n";
 const PRESENT: &str = "present\n";
+const STANDBY: &str = "present\nstandby\n";
 
 /// Whether the member has ever admitted replicas.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -18,6 +20,19 @@ pub enum History {
     /// None can spend any more, but they may have spent the advances of quotas.
     Past,
     Present,
+    /// A standby may also keep them spending.
+    Standby,
+}
+
+impl History {
+    #[must_use]
+    pub fn company(self) -> Company {
+        match self {
+            Self::Never | Self::Past => Company::None,
+            Self::Present => Company::Replicas,
+            Self::Standby => Company::Standby,
+        }
+    }
 }
 
 /// Where the [`History`] is kept.
@@ -40,12 +55,13 @@ impl HistoryOnDisk {
 }
 
 impl HistoryFile for HistoryOnDisk {
-    /// A damaged or unreadable file counts as [`History::Present`], which is always safe.
+    /// A damaged or unreadable file counts as [`History::Standby`], which is always safe.
     fn read(&self) -> History {
         match std::fs::read_to_string(self.0.join(FILE)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => History::Never,
             Ok(text) if text == PAST => History::Past,
-            _ => History::Present,
+            Ok(text) if text == PRESENT => History::Present,
+            _ => History::Standby,
         }
     }
 
@@ -53,7 +69,12 @@ impl HistoryFile for HistoryOnDisk {
         let folder = self.0.clone();
         let write = move || {
             let mut file = File::create(folder.join(FILE))?;
-            file.write_all(if history == History::Present { PRESENT } else { PAST }.as_bytes())?;
+            let text = match history {
+                History::Never | History::Past => PAST,
+                History::Present => PRESENT,
+                History::Standby => STANDBY,
+            };
+            file.write_all(text.as_bytes())?;
             file.sync_all()?;
             File::open(folder)?.sync_all()
         };

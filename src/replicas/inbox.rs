@@ -132,7 +132,8 @@ impl<'a, S: ReplicaLink> Inbox<'a, S> {
             self.reply((report.from, bucket), policy, None);
         }
         for (at, request) in report.open.into_iter().enumerate() {
-            self.open(&OpenRequest { scale: report.scales.get(at).copied().unwrap_or_default(), ..request });
+            let (scale, past) = report.windows.get(at).copied().unwrap_or_default();
+            self.open(&OpenRequest { scale, past, ..request });
         }
         for resize in report.resizes {
             self.core.resizes().add(resize);
@@ -230,7 +231,8 @@ impl<'a, S: ReplicaLink> Inbox<'a, S> {
     }
 
     fn open(&mut self, request: &OpenRequest) -> Option<()> {
-        let time = (self.core.time().now()?, self.core.time().for_store(request.window)?);
+        let time =
+            (self.core.time().now()?, self.core.time().for_store(request.past.counted(request.window))?);
         let opened = self.accounts?.open_for_replicas(request, time, &self.store.dataset()?);
         self.write(self.store.write_opened(request.bucket, encode(&opened), opened.lifetime).boxed());
         Some(())

@@ -1,10 +1,9 @@
 //! Decides when a standby takes its region over.
 //!
-//! The store fences a member that was only slow. So a takeover is safe whenever the member can have no other
-//! store, and needs an operator's word otherwise.
+//! The store fences a member that was only slow. So a takeover is safe if the member can have no other store,
+//! or has [offered](crate::pool::OfferDataset) this one's data. Otherwise it needs an operator's word.
 
 use super::history::{History, HistoryFile};
-use crate::bugs::{Bug, planted};
 use crate::pool::{MemberPhase, Pool};
 use crate::quota::amount::Micros;
 use crate::store::link::FAILOVER_GRACE;
@@ -20,12 +19,11 @@ pub enum Duty {
     Wait,
     TakeOver {
         node: u64,
+        /// The store can fail over, so the takeover lasts only as long as the offer.
+        on_offer: bool,
     },
     /// Take over if an operator promises that the member has stopped.
-    AskOperator {
-        node: u64,
-        why: &'static str,
-    },
+    AskOperator { node: u64, why: &'static str },
     /// The member is silent, and a takeover is impossible or useless.
     Unable(&'static str),
 }
@@ -66,10 +64,11 @@ impl Lookout {
         match owner.filter(|owner| owner.dataset_id == dataset_id).map(|owner| owner.unattended_for) {
             None => ask("this Redis lacks the member's last data, or its clock disagrees"),
             Some(None) => Duty::Unable("the region has no replicas to serve callers"),
-            Some(Some(time)) if time <= FAILOVER_GRACE && !planted(Bug::TakeoverOnOldPrimary) => {
-                ask("this Redis can fail over, so the member may be using another primary")
+            Some(Some(time)) if time > FAILOVER_GRACE => Duty::TakeOver { node, on_offer: false },
+            Some(Some(_)) if pool.offered_dataset(member.id).is_some() => {
+                Duty::TakeOver { node, on_offer: true }
             }
-            Some(Some(_)) => Duty::TakeOver { node },
+            Some(Some(_)) => ask("this Redis can fail over, and the member may be using another primary"),
         }
     }
 }

@@ -12,6 +12,7 @@ use crate::pool::{Reach, Resize};
 use crate::quota::amount::{Micros, Rate, Scale, Tokens};
 use crate::quota::bucket::BucketId;
 use crate::quota::calendar::Window;
+use crate::store::WindowPast;
 use crate::store::accounts::OpenRequest;
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
@@ -105,9 +106,9 @@ pub(super) struct Report {
     /// The [name](crate::limiter::demand::BucketDemand::name) of each bucket in `demand`.
     #[serde(deserialize_with = "if_present")]
     pub names: Vec<Option<BucketId>>,
-    /// The scale of each of `open`.
+    /// What 0.2.0 lacks of each of `open`.
     #[serde(deserialize_with = "if_present")]
-    pub scales: Vec<Scale>,
+    pub windows: Vec<(Scale, WindowPast)>,
     #[serde(deserialize_with = "if_present")]
     pub resizes: Vec<Resize>,
 }

@@ -19,7 +19,9 @@ use crate::limiter::replica_state::Enforced;
 use crate::pool::UncoveredDebt;
 use crate::quota::amount::Micros;
 use crate::store::accounts::Accounts;
-use crate::store::link::{Mailbox, Publication, ReplicaGate, ReplicaLink, SharedClock};
+use crate::store::link::{
+    Company, Mailbox, Publication, ReplicaGate, ReplicaLink, SharedClock, UNATTENDED_MAX,
+};
 use crate::store::{Session, SessionState, StoreError};
 use futures::future::join_all;
 use std::collections::VecDeque;
@@ -56,6 +58,8 @@ pub(super) struct Publisher<S, H> {
     pub accounts: Option<Arc<Accounts>>,
     pub roster: Arc<Roster>,
     history: H,
+    /// What `history` holds.
+    known: History,
     pub config: HostConfig,
     /// `None` before the first publication of a session.
     published: Option<Published>,
@@ -106,25 +110,28 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
         history: H,
         config: HostConfig,
     ) -> Self {
-        let publisher = Self {
+        let known = history.read();
+        let mut publisher = Self {
             store,
             core,
             accounts,
             roster: Arc::default(),
             history,
+            known,
             config,
             published: None,
             had_policies: false,
             alone_since: None,
             new_buckets: (0, clock::now()),
         };
-        publisher.apply(publisher.history.read());
+        publisher.apply(known);
         publisher
     }
 
-    fn apply(&self, history: History) {
-        self.store.expect_replicas(history == History::Present);
-        self.core.expect_replicas(history == History::Present);
+    fn apply(&mut self, history: History) {
+        self.known = history;
+        self.store.expect(history.company());
+        self.core.expect_replicas(history.company() != Company::None);
         if let Some(accounts) = self.accounts.as_ref().filter(|_| history != History::Never) {
             accounts.grant_advances();
         }
@@ -156,9 +163,21 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
         }
     }
 
+    /// Notes on disk whether the region has a standby. Only then may the lease loop offer it the data.
+    async fn follow_standby(&mut self) {
+        let has_standby = self.config.progress.borrow().has_standby;
+        let history = has_standby.map(|has| if has { History::Standby } else { History::Present });
+        if let Some(history) = history.filter(|history| *history != self.known)
+            && self.history.write(history).await.is_ok()
+        {
+            self.apply(history);
+        }
+    }
+
     /// Publishes if something has changed or the last publication is a period old.
     pub async fn step(&mut self) -> Result<(), StoreError> {
-        let alone_since = self.alone_since.take();
+        self.follow_standby().await;
+        let alone_since = self.alone_since.take().filter(|_| self.known != History::Standby);
         let session = self.config.sessions.borrow().session().ok_or(StoreError::Unavailable)?;
         let mut published = match self.published.take().filter(|published| published.session == session) {
             Some(published) => published,
@@ -217,7 +236,9 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
         let now = clock::now();
         let active = self.core.active();
         let shared = self.store.shared_clock().ok_or(StoreError::Unavailable)?;
-        if !self.may_publish(&active, published) {
+        let vouched = self.config.progress.borrow().vouches_until;
+        let lasts = vouched.map_or(UNATTENDED_MAX, |until| (until - now).min(UNATTENDED_MAX));
+        if !self.may_publish(&active, published) || !lasts.is_positive() {
             return Err(StoreError::Unavailable);
         }
         let later = published.changes_to(&active, now);
@@ -247,7 +268,10 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
             Bulletin { customers: later, ..self.bulletin(active.version, shared, &published.bulletin) };
         (published.oldest, published.active) = (Some(oldest), None);
         self.store
-            .publish(session, Some(Publication { oldest, newest, edition, bulletin: encode(&bulletin) }))
+            .publish(
+                session,
+                Some(Publication { oldest, newest, edition, bulletin: encode(&bulletin), lasts }),
+            )
             .await?;
 
         // Until the dataset starts, replicas on a replaced server may use any edition.

@@ -127,7 +127,7 @@ impl<S: ReplicaLink> Reporter<'_, S> {
                 names: demand.iter().map(|d| buckets.tracked.get(&d.bucket)?.demand.name()).collect(),
                 demand,
                 inquiries: std::mem::take(&mut inquiries),
-                scales: open.iter().map(|request| request.scale).collect(),
+                windows: open.iter().map(|request| (request.scale, request.past)).collect(),
                 open: std::mem::take(&mut open),
                 resizes: std::mem::take(&mut resizes),
                 status: None,

@@ -12,6 +12,7 @@ mod handler;
 mod health;
 mod log_filter;
 mod policies;
+mod recovery;
 mod regions;
 mod source;
 mod usage;
@@ -27,8 +28,8 @@ pub use handler::OPERATOR_HEADER;
 pub use health::router;
 pub use policies::POLICIES_MAX;
 pub use source::{
-    AdminSource, ApplyError, BucketError, HealthSource, MetricsFormat, PolicyChange, RegionAction,
-    ResetError, ResetRequest,
+    AdminSource, ApplyError, BucketError, GiveBackRequest, HealthSource, MetricsFormat, PolicyChange,
+    RegionAction, ResetError, ResetRequest,
 };
 pub use usage::{UsageQuery, UsageScan};
 
@@ -71,6 +72,9 @@ pub fn member_routes(source: Arc<dyn AdminSource>, access: Access) -> Router {
         .route("/v1/regions", get(regions::list).post(regions::add))
         .route("/v1/regions/{region}", axum::routing::delete(regions::remove))
         .route("/v1/regions/{region}/{action}", axum::routing::post(regions::act))
+        .route("/v1/withheld", get(recovery::withheld))
+        .route("/v1/withheld/give-back", axum::routing::post(recovery::give_back))
+        .route("/v1/upgrade/finish", axum::routing::post(recovery::finish_upgrade))
         .route("/v1/events", get(events::stream))
         .route("/v1/snapshot", get(snapshot))
         .route("/v1/buckets/{policy}", get(buckets::show))

@@ -21,6 +21,9 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::watch;
 
+/// The most calls of one connection that may be cancelled before they are read, as by a proxy's timeout
+/// during a pause. h2 takes more than 20 for an attack, and ends the calls beside them.
+const CANCELLED_MAX: usize = 10_000;
 /// At shutdown, a connection is cut after this long without a request. HTTP/2 would wait for the caller's
 /// goodbye, which a frozen or vanished caller never sends.
 const STOP_GRACE: Duration = Duration::from_secs(1);
@@ -223,6 +226,7 @@ fn builder(protocol: Protocol, limits: &ConnectionLimits) -> auto::Builder<Tokio
         .http2()
         .timer(TokioTimer::new())
         .max_concurrent_streams(limits.streams_max)
+        .max_pending_accept_reset_streams(CANCELLED_MAX)
         .max_header_list_size(u32::try_from(limits.head_max).unwrap_or(u32::MAX))
         .initial_connection_window_size(1 << 20)
         .keep_alive_interval(limits.ping_interval)

@@ -412,6 +412,7 @@ fn span(headers: &HeaderMap, name: &'static str) -> Span {
             "http",
             "otel.name" = name,
             "otel.kind" = "server",
+            "otel.status_code" = Empty,
             domain = Empty,
             allowed = Empty,
             policy = Empty,

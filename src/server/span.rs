@@ -1,6 +1,6 @@
 //! Trace fields that the HTTP and gRPC front ends share.
 
-use crate::quota::verdict::Verdict;
+use crate::quota::verdict::{Status, Verdict};
 use crate::telemetry::trace;
 
 /// Records the verdict in the request's span, if the request is traced.
@@ -11,6 +11,10 @@ pub fn record_verdict(domain: &str, verdict: &Verdict) {
     let span = tracing::Span::current();
     span.record("domain", domain);
     span.record("allowed", verdict.allowed);
+    if verdict.status() == Status::Unavailable {
+        // Only HTTP answers with an error then, and only its span has this field.
+        span.record("otel.status_code", "ERROR");
+    }
     if let Some(limit) = verdict.binding() {
         span.record("policy", &*limit.policy);
         span.record("reason", limit.reason.name());

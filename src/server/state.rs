@@ -10,6 +10,7 @@ mod customers;
 mod gateway;
 mod history;
 mod release;
+mod withheld;
 
 pub use bucket::{
     BucketRegion, BucketReset, BucketState, BucketView, LeaseState, LeasedState, LedgerState, WindowState,
@@ -25,6 +26,7 @@ pub use customers::{
 pub use gateway::GatewayState;
 pub use history::{HistoryEntry, PolicyHistory, rfc3339};
 pub use release::{AMBIGUOUS_VERSION, release_after_first};
+pub use withheld::{GivenBack, UpgradeStep, WithheldList, WithholdingCause, WithholdingState};
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -45,6 +47,12 @@ pub struct State {
     pub not_ready: Vec<String>,
     /// What the region lacks, gravest first.
     pub degraded: Vec<Degradation>,
+    /// What needs an operator, but impairs nothing yet.
+    pub warnings: Vec<String>,
+    /// Up to 20 quotas that withhold a part of their running windows, the largest part first.
+    pub withheld: Vec<WithholdingState>,
+    /// How many quotas do.
+    pub withheld_count: usize,
     /// This region's view of Raft.
     pub raft: RaftState,
     /// The other regions.
@@ -218,6 +226,11 @@ pub struct PolicyState {
     pub plans: Vec<String>,
     /// Whether it counts usage.
     pub keeps_usage: bool,
+    /// `burst`, `quota` or `permits`: what [`Self::burst`] counts.
+    pub holds: String,
+    /// The end of a quota's running window, in milliseconds since the Unix epoch. Customers may have their
+    /// own.
+    pub window_end_ms: Option<u64>,
 }
 
 /// The response to a successful `PUT /v1/policies`.

@@ -136,6 +136,21 @@ impl RegionStore for AnyStore {
         }
     }
 
+    fn consent(&self) -> Option<&super::Consent> {
+        match self {
+            Self::Memory(_) => None,
+            Self::Redis(store) => Some(store.consent()),
+        }
+    }
+
+    fn accounts_coverage(&self) -> Option<(Micros, bool)> {
+        let accounts = match self {
+            Self::Memory(store) => store.accounts(),
+            Self::Redis(store) => store.accounts(),
+        };
+        accounts.map(|accounts| accounts.coverage())
+    }
+
     fn hides_failovers(&self) -> bool {
         match self {
             Self::Memory(_) => false,

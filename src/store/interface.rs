@@ -1,5 +1,6 @@
 //! The traits that a store implements, and their error.
 
+use super::consent::Consent;
 use super::lease::{Install, Prepare, Prepared};
 use super::session::{Session, SessionState};
 use super::take::{Take, Taken};
@@ -77,6 +78,12 @@ pub trait RegionStore: Store {
 
     /// Whether the store may fail over to older data without showing it in its identity.
     fn hides_failovers(&self) -> bool;
+
+    /// What the store needs before it starts new data. `None` if no other daemon can use it.
+    fn consent(&self) -> Option<&Consent>;
+
+    /// See [`Accounts::coverage`](super::accounts::Accounts::coverage). `None` without accounts.
+    fn accounts_coverage(&self) -> Option<(Micros, bool)>;
 
     /// Replaces the note for later daemons of the region. The note is lost whenever the buckets are.
     ///

@@ -20,9 +20,8 @@ pub trait ReplicaLink: Store + AccountedStore {
     /// `None` until the store's clock has been read.
     fn shared_clock(&self) -> Option<SharedClock>;
 
-    /// Says whether replicas may be spending. If so, and the store can fail over, a new dataset starts
-    /// [`FAILOVER_GRACE`] late.
-    fn expect_replicas(&self, expected: bool);
+    /// Says which other daemons may use the store.
+    fn expect(&self, company: Company);
 
     /// Reads the last publication, without its edition.
     fn read_board(&self) -> impl Future<Output = Result<Board, StoreError>> + Send;
@@ -54,6 +53,17 @@ pub trait ReplicaLink: Store + AccountedStore {
 
     /// Waits for messages. Returns none after a few seconds.
     fn receive(&self, mailbox: Mailbox) -> impl Future<Output = Result<Vec<Bytes>, StoreError>> + Send;
+}
+
+/// The other daemons of a region, as far as they matter on a store that can fail over.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Company {
+    #[default]
+    None,
+    /// They may be spending, so a new dataset starts [`FAILOVER_GRACE`] late.
+    Replicas,
+    /// It may keep replicas spending, so a new dataset also needs [consent](super::Consent).
+    Standby,
 }
 
 /// The recipient of a message.
@@ -91,7 +101,7 @@ pub struct ReplicaGate {
     /// The number of the last published edition.
     pub newest: u64,
     pub published_at: Micros,
-    /// [`UNATTENDED_MAX`] after the publication, or in the far future if no other server can take over.
+    /// [`Publication::lasts`] after it, or in the far future if no other server can take over.
     pub until: Micros,
 }
 
@@ -113,6 +123,8 @@ pub struct Publication {
     /// The edition with the number `newest`, unless the store has it already.
     pub edition: Option<Bytes>,
     pub bulletin: Bytes,
+    /// How long a store that can fail over admits replicas; at most [`UNATTENDED_MAX`].
+    pub lasts: Micros,
 }
 
 /// The answer of [`ReplicaLink::read_board`].

@@ -240,6 +240,24 @@ pub struct ChargeWindow {
     /// A change of policies or regions caps the share in this window.
     pub is_capped: bool,
     pub scale: Scale,
+    pub past: WindowPast,
+}
+
+/// What has happened to a `split` quota in a window.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct WindowPast {
+    /// The region's share before a reduction, or zero.
+    pub largest_share: Tokens,
+    /// The cluster time at which an operator gave back what earlier data may have spent.
+    pub given_back_at: Option<Micros>,
+}
+
+impl WindowPast {
+    /// The part of the `window` that the store's data must cover.
+    #[must_use]
+    pub fn counted(self, window: Window) -> Window {
+        Window { start: self.given_back_at.unwrap_or(window.start), ..window }
+    }
 }
 
 /// The answer to a [`Take`].

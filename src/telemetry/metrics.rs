@@ -18,8 +18,8 @@ mod tests;
 pub use components::{PoolMetrics, RaftMetrics, StoreMetrics};
 pub use kinds::{Histogram, ReportedFamily, ReportedValue, TokenCounter};
 pub use labels::{
-    BucketResult, CauseLabel, InvariantCheck, PolicyLabel, PolicyOf, PolicyPart, Protocol, RegionLabel,
-    RequestOutcome, StoreCall, WaitOutcome,
+    BucketResult, CauseLabel, CertificateLabel, InvariantCheck, PolicyLabel, PolicyOf, PolicyPart, Protocol,
+    RegionLabel, RequestOutcome, StoreCall, WaitOutcome,
 };
 pub use policy::PolicyMetrics;
 pub use registry::Metrics;

@@ -122,7 +122,7 @@ fn output_file_equals_stdout() {
         limits: As::Auto,
     };
     let mut out = Vec::new();
-    assert_eq!(import(&args, &mut out, &mut Vec::new()).unwrap(), Outcome::Done);
+    assert_eq!(import(&args, &mut out, &mut Vec::new(), &mut Vec::new()).unwrap(), Outcome::Done);
     assert!(out.is_empty());
     assert_eq!(std::fs::read_to_string(output).unwrap(), run(&files, Mode::Split, As::Auto).1);
 }
@@ -264,7 +264,7 @@ fn to_yaml(level: &[Upstream], depth: usize) -> String {
 fn run(files: &[PathBuf], mode: Mode, limits: As) -> (Outcome, String, String) {
     let args = EnvoyRatelimit { files: files.to_vec(), output: None, mode, limits };
     let (mut out, mut err) = (Vec::new(), Vec::new());
-    let outcome = import(&args, &mut out, &mut err).unwrap();
+    let outcome = import(&args, &mut out, &mut err, &mut Vec::new()).unwrap();
     (outcome, String::from_utf8(out).unwrap(), String::from_utf8(err).unwrap())
 }
 

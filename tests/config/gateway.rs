@@ -53,6 +53,21 @@ fn redis_variables_become_one_url() {
 }
 
 #[test]
+fn authorities_and_node_metadata_are_read_as_ratelimit_reads_them() {
+    let authority = |variables: &str| {
+        let (config, _) = load(None, &format!("REDIS_URL=r:1 REDIS_TLS=true {variables}")).unwrap();
+        let StoreConfig::Redis(redis) = config.store else { panic!("no Redis") };
+        redis.tls.unwrap().ca.display().to_string()
+    };
+    let identity = "REDIS_TLS_CLIENT_CERT=/c REDIS_TLS_CLIENT_KEY=/k";
+    assert_eq!(authority(&format!("SSL_CERT_FILE=/system {identity}")), "/system");
+    assert_eq!(authority("SSL_CERT_FILE=/system REDIS_TLS_CACERT=/own"), "/own");
+    let (config, _) = load(None, "CONFIG_TYPE=GRPC_XDS_SOTW CONFIG_GRPC_XDS_NODE_METADATA=a:b,c=d").unwrap();
+    let sources = format!("{:?}", config.gateway.unwrap().sources);
+    assert!(sources.contains(r#""c""#) && !sources.contains("a:b"), "{sources}");
+}
+
+#[test]
 fn an_invalid_or_unsupported_variable_is_named() {
     for variables in [
         "BACKEND_TYPE=memcache",

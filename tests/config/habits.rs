@@ -66,6 +66,11 @@ fn values_that_would_never_match_get_a_warning() {
         ("re\u{200b}set", "invisible"),
         ("sign–up", "dash"),
         ("${OP}", "not expanded"),
+        ("free|pro", "has a `|`"),
+        ("/users/{id}", "placeholder"),
+        ("/users/:id", "placeholder"),
+        ("10.0.0.0/8", "write `network`"),
+        ("2001:db8::1", "one IPv6 address"),
     ] {
         let result = validate(policies([value]));
         assert_says(&result, 0, "-:7:16: warning: ");
@@ -95,10 +100,27 @@ fn an_odd_rate_points_to_an_equal_one() {
         ("10r/s", "`10/s`"),
         ("1,000/s", "a whole"),
         ("1/0s", "an amount"),
+        ("100/month", "a quota: `quota: 100, per: month`"),
     ] {
         let file = policies(["a"]).replace("1/s", &format!("'{rate}'"));
         assert_says(&validate(file), 1, &format!("write {hint}"));
     }
+}
+
+#[test]
+fn a_number_with_a_comma_gets_its_mend_and_amounts_are_rounded() {
+    let file = policies(["a"]).replace("rate: 1/s", "quota: 1,000, per: day");
+    assert_says(&validate(file), 1, "write the number before it without any");
+    let file = policies(["a"]).replace("split", "approximate, max_overshoot: 10%").replace("1/s", "40/s");
+    assert_says(&run(&["validate", "--regions", "a,b,c", "-"], &[], file), 0, "at most 40 + 4 + ");
+}
+
+#[test]
+fn import_reads_counts_as_helm_prints_them_and_warns_of_a_missing_one() {
+    let import = |input: String| run(&["import", "envoy-ratelimit", "-"], &[], input);
+    assert_says(&import(UPSTREAM.replace("20", "1e+06")), 0, "quota: 1000000");
+    assert_says(&import(UPSTREAM.replace("20", "1.5")), 1, "requests_per_unit");
+    assert_says(&import(UPSTREAM.replace(", requests_per_unit: 20", "")), 0, "so it denies everything");
 }
 
 #[test]
@@ -134,7 +156,7 @@ fn mistakes_in_a_region_file_get_their_fix_and_show_no_secret() {
         ("policies: missing.yaml", "-:4:11: `policies` names a file that cannot be read"),
         ("policies: input", "names an invalid file"),
         ("data_dir: $HOME/data", "only a shell would expand"),
-        ("telemetry: { log_filter: verbose }", "`verbose` is none of"),
+        ("telemetry: { log_filter: quorate=verbose }", "write levels like"),
         ("admin_hosts: [https://a.example]", "without scheme"),
     ] {
         let result = validate(format!("{REGION}{line}\n"));

@@ -234,7 +234,7 @@ fn malformed_requests_are_rejected_with_a_location() {
     let nameless = [("a", "1"), ("", "hunter2")];
     let valid = descriptor(&hit);
     assert_eq!(error("", &[valid]), "domain is empty; name the domain of the policies to check");
-    assert!(error(&"d".repeat(256), &[valid]).starts_with("domain has 256 bytes"));
+    assert!(error(&"d".repeat(1_025), &[valid]).starts_with("domain has 1025 bytes"));
     assert_eq!(error("d", &[]), "descriptors is empty; give at least one descriptor");
     assert!(charge(&matcher, "d", &[valid, descriptor(&[])]).unwrap().unmatched.contains(&1));
     assert_eq!(
@@ -245,7 +245,7 @@ fn malformed_requests_are_rejected_with_a_location() {
     assert!(charge(&matcher, "d", &vec![valid; CHARGES_MAX]).is_ok());
     assert!(charge(&matcher, "d", &vec![descriptor(&[]); DESCRIPTORS_MAX]).is_ok());
     let many = vec![("a", "1"); ENTRIES_MAX + 1];
-    assert!(error("d", &[descriptor(&many)]).starts_with("descriptors[0] has 33 keys; at most 32"));
+    assert!(error("d", &[descriptor(&many)]).starts_with("descriptors[0] has 161 keys; at most 160"));
     let large = "x".repeat(64 * 1024);
     assert!(charge(&matcher, "d", &[descriptor(&[("a", &large)])]).is_ok());
 

@@ -10,3 +10,4 @@ mod overview;
 mod replicas;
 mod terminal;
 mod waiting;
+mod withheld;

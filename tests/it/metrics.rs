@@ -7,6 +7,7 @@ use crate::support::load::{History, LoadSpec, flood};
 use crate::support::process::Process;
 use crate::support::redis::Redis;
 use crate::support::{eventually, free_address, hold};
+use crate::trouble::warnings::caller_tls;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write as _;
 use std::process::{Command, Stdio};
@@ -103,6 +104,16 @@ async fn scrapes(cluster: &Cluster) -> Vec<Scrape> {
     all
 }
 
+/// A daemon with a certificate, whose quota withholds its reserve.
+async fn with_warnings() -> (Daemon, Redis, tempfile::TempDir) {
+    let (redis, folder) = (Redis::start().await, tempfile::tempdir().expect("a folder"));
+    let quota = "policies: [{ name: p, domain: d, match: [{ key: k }], limit: { quota: 900, per: year }, mode: strict }]";
+    let more = caller_tls(folder.path(), 90);
+    let daemon = Daemon::start(Settings { more, ..Settings::alone(&redis.url(), quota) }).await;
+    redis.cli(&["FLUSHALL"]).await;
+    (daemon, redis, folder)
+}
+
 async fn three_regions_under_load() -> (Cluster, History) {
     let plan = Plan { policies: POLICIES.to_owned(), rtt: Duration::from_millis(40), ..Plan::default() };
     let cluster = Cluster::start(plan).await;
@@ -123,11 +134,11 @@ async fn three_regions_under_load() -> (Cluster, History) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn metrics_match_the_documentation_and_count_what_happened() {
     let (cluster, history) = three_regions_under_load().await;
-    let expected = documented();
+    let (expected, (troubled, _redis, _folder)) = (documented(), with_warnings().await);
     let all = eventually("all that is documented is exposed", SOON, || async {
-        let all = scrapes(&cluster).await;
+        let (all, warned) = (scrapes(&cluster).await, Scrape::of(&troubled.admin()).await);
         let mut exposed = BTreeMap::<String, (String, BTreeSet<String>)>::new();
-        for (name, (kind, labels)) in all.iter().flat_map(|scrape| scrape.families.clone()) {
+        for (name, (kind, labels)) in all.iter().chain([&warned]).flat_map(|scrape| scrape.families.clone()) {
             exposed.entry(name).or_insert((kind, BTreeSet::new())).1.extend(labels);
         }
         for (name, what) in &exposed {

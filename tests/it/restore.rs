@@ -7,6 +7,7 @@ use crate::support::daemon::quorate;
 use crate::support::load::{History, LoadSpec, Steady, unix_ms};
 use crate::support::meter::Bound;
 use crate::support::{eventually, hold};
+use crate::trouble::observe::command;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -134,6 +135,21 @@ async fn a_cluster_that_lost_its_majority_goes_on_from_a_copy() {
     for (minute, admitted) in by_minute(&history, began, began_ms) {
         assert!(admitted <= 300, "{admitted} in minute {minute}");
     }
+
+    let daemon = &cluster.daemons[0];
+    let told = command(daemon, &["withheld", "list"]).await.1;
+    assert!(told.contains("`year` withholds up to 300 of 300") && told.contains("a restore"), "{told}");
+    eventually("the year's quota is given back", Duration::from_secs(120), || async {
+        let (code, told) =
+            command(daemon, &["withheld", "give-back", "--policy", "year", "--reason", "x"]).await;
+        hold(code == Some(0), || told)
+    })
+    .await;
+    eventually("a new tenant has all but two reserves", Duration::from_secs(60), || async {
+        let answer = daemon.api().check("year", &[("tenant", "new")], 180).await;
+        hold(answer.status == 200, || answer.text)
+    })
+    .await;
 
     // The new cluster refuses a daemon started on its old data.
     let last = &mut cluster.daemons[2];

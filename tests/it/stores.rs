@@ -4,13 +4,10 @@
 use crate::support::cluster::{Cluster, Plan, REGIONS};
 use crate::support::load::{self, History, LoadSpec, Steady};
 use crate::support::meter::Bound;
-use crate::support::process::Process;
-use crate::support::redis::{Redis, cli};
+use crate::support::redis::Redis;
+use crate::support::sentinel::Watched;
 use crate::support::{eventually, free_address, hold};
-use std::net::SocketAddr;
-use std::process::Command;
 use std::time::Duration;
-use tempfile::TempDir;
 
 const POLICIES: &str = "
 policies:
@@ -24,55 +21,6 @@ const CLUSTER: usize = 1;
 const SINGLE: usize = 2;
 /// The deadline for a failover, a new session and the expiry of the old session's leases on a busy machine.
 const AGAIN_WITHIN: Duration = Duration::from_secs(120);
-
-/// A primary, a Redis replica, and three Sentinels that watch them.
-pub struct Watched {
-    pub primary: Redis,
-    pub redis_replica: Redis,
-    sentinels: Vec<(SocketAddr, Process, TempDir)>,
-}
-
-impl Watched {
-    pub async fn start() -> Self {
-        let primary = Redis::start().await;
-        let port = primary.address().port().to_string();
-        let follow = ["--replicaof", "127.0.0.1", &port, "--repl-diskless-sync-delay", "0"];
-        let redis_replica = Redis::start_as(&follow).await;
-        let sentinels = (0..3).map(|_| sentinel(&port)).collect();
-        let watched = Self { primary, redis_replica, sentinels };
-        eventually("the Sentinels agree, and know the replica", AGAIN_WITHIN, || async {
-            for (address, ..) in &watched.sentinels {
-                let quorum = cli(*address, &["SENTINEL", "CKQUORUM", "main"]).await?;
-                hold(quorum.contains("3 usable"), || quorum)?;
-                let replicas = cli(*address, &["SENTINEL", "REPLICAS", "main"]).await?;
-                hold(replicas.contains("master-link-status\nok"), || replicas)?;
-            }
-            Ok(())
-        })
-        .await;
-        watched
-    }
-
-    pub fn url(&self) -> String {
-        let hosts: Vec<String> = self.sentinels.iter().map(|(address, ..)| address.to_string()).collect();
-        format!("redis-sentinel://{}?sentinelServiceName=main", hosts.join(","))
-    }
-}
-
-fn sentinel(primary: &str) -> (SocketAddr, Process, TempDir) {
-    let (address, folder) = (free_address(), tempfile::tempdir().expect("a folder"));
-    let file = folder.path().join("sentinel.conf");
-    let lines = format!(
-        "port {}\nbind 127.0.0.1\nsentinel monitor main 127.0.0.1 {primary} 2\n\
-         sentinel down-after-milliseconds main 2000\nsentinel failover-timeout main 3000\n",
-        address.port()
-    );
-    std::fs::write(&file, lines).expect("a file");
-    let mut command = Command::new("redis-server");
-    command.arg(&file).arg("--sentinel");
-    let process = Process::start("sentinel", folder.path(), &mut command);
-    (address, process, folder)
-}
 
 /// Three masters, and a Redis replica of the first.
 pub struct Shards {

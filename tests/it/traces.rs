@@ -170,6 +170,32 @@ async fn the_callers_trace_decision_overrides_sampling() {
 }
 
 #[tokio::test]
+async fn each_daemon_is_an_instance_and_opentelemetrys_variables_apply() {
+    let (receiver, mut redis) = (Receiver::start().await, Redis::start().await);
+    let settings = Settings { more: telemetry(&receiver, "1"), ..Settings::alone(&redis.url(), POLICIES) };
+    let member = Daemon::start(settings).await;
+    let replica = |name: &str, value: &str| {
+        let mut settings = member.replica_settings();
+        settings.env.push((name.into(), value.into()));
+        Daemon::start(settings)
+    };
+    let (named, silent) =
+        tokio::join!(replica("OTEL_SERVICE_NAME", "edge"), replica("OTEL_SDK_DISABLED", "true"));
+    let mut daemons = [member, named, silent];
+    redis.kill();
+    for daemon in &mut daemons {
+        assert_eq!(daemon.api().check("api", &[("tenant", "7")], 1).await.status, 503);
+        daemon.stop().await;
+    }
+    let mut spans = receiver.spans();
+    spans.retain(|span| span.name == "POST /v1/check");
+    let [first, second] = &spans[..] else { panic!("{spans:?}") };
+    assert_eq!([&first.resource["service.name"], &second.resource["service.name"]], ["quorate", "edge"]);
+    assert_ne!(first.resource["service.instance.id"], second.resource["service.instance.id"]);
+    assert!(first.is_error && second.is_error);
+}
+
+#[tokio::test]
 async fn a_missing_collector_logs_one_line_and_fails_no_request() {
     let mut receiver = Receiver::down();
     let policies = POLICIES.replace("strict, wait: 2s", "split");

@@ -9,7 +9,7 @@ use crate::support::load::{History, LoadSpec, Steady};
 use crate::support::meter::Bound;
 use crate::support::redis::Redis;
 use crate::support::{eventually, free_address, hold};
-use crate::trouble::observe::degraded;
+use crate::trouble::observe::{command, degraded};
 use quorate::raft::{RTT_MAX_DEFAULT, Raft, RaftConfig, UPGRADE_ADVICE};
 use serde_json::{Value, json};
 use std::time::{Duration, Instant};
@@ -75,6 +75,8 @@ async fn a_released_cluster_is_upgraded_under_load_and_forgets_nothing() {
             every_region_admits(&history).await;
             apply(&admin, &[ADDED, MIXED]).await;
             status_shows(&admin, leader, [RELEASE, RELEASE]).await;
+            let (code, told) = command(&cluster.daemons[first], &["upgrade", "finish"]).await;
+            assert!(code == Some(1) && told.contains(REGIONS[leader]), "{told}");
         }
         cluster.daemons[region].upgrade().await;
         every_region_admits(&history).await;
@@ -84,6 +86,7 @@ async fn a_released_cluster_is_upgraded_under_load_and_forgets_nothing() {
         assert_remembered(&apis[region], &permits[region]).await;
         status_shows(&admin, region, [THIS_BUILD, THIS_BUILD]).await;
     }
+    goes_back_until_it_is_finished(&mut cluster.daemons[leader], &history).await;
     apply(&admin, &[ADDED, MIXED, LATER]).await;
     every_region_admits(&history).await;
     drop(loads);
@@ -141,6 +144,24 @@ async fn beside_a_member_of_0_1_0_a_daemon_stays_out_and_says_what_to_do() {
     // Together they would have been a majority, and founded a cluster.
     assert_eq!((old.status().last_log, daemon.leader().await.ok()), (None, None));
     old.shutdown().await;
+}
+
+/// Every daemon is upgraded. This member goes back to the release and forth again.
+async fn goes_back_until_it_is_finished(member: &mut Daemon, history: &History) {
+    const REMINDER: &str = "run `quorate upgrade finish`";
+    assert!(command(member, &["status"]).await.1.contains(REMINDER));
+    assert!(member.stop().await.success());
+    member.binary = released_binary();
+    member.spawn();
+    member.ready().await;
+    every_region_admits(history).await;
+    member.upgrade().await;
+    eventually("the upgrade is finished", DEADLINE, || async {
+        let (code, told) = command(member, &["upgrade", "finish"]).await;
+        hold(code == Some(0), || told)
+    })
+    .await;
+    assert!(!command(member, &["status"]).await.1.contains(REMINDER));
 }
 
 async fn released_replicas(cluster: &Cluster) -> Vec<Daemon> {

@@ -24,3 +24,5 @@
   answers: ["policies-schema: stdout.definitions.limit.properties.quota.$ref", "huge-cost: body*.detail"]
 - reason: An override was a token bucket, and so admitted up to twice its amount in one unit. It now has windows.
   answers: ["grpc-override: *reset*", "grpc-override: headers.ratelimit.t"]
+- reason: A limit without a unit cost Envoy's header its window. The rate is now given in a unit in which it reaches the burst.
+  answers: ["grpc*: body.statuses.0.current_limit.requests_per_unit", "grpc*: body.statuses.0.current_limit.unit"]

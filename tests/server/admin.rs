@@ -4,12 +4,13 @@ use crate::{Answer, client};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use quorate::server::admin::{
-    self, Access, AdminSource, ApplyError, BucketError, Feed, MetricsFormat, PolicyChange, RegionAction,
-    ResetError, ResetRequest,
+    self, Access, AdminSource, ApplyError, BucketError, Feed, GiveBackRequest, MetricsFormat, PolicyChange,
+    RegionAction, ResetError, ResetRequest,
 };
 use quorate::server::listen;
 use quorate::server::state::{
-    AppliedPolicies, BucketReset, BucketView, Readiness, RegionState, RegionStep, RegionsState, State,
+    AppliedPolicies, BucketReset, BucketView, GivenBack, Readiness, RegionState, RegionStep, RegionsState,
+    State, UpgradeStep, WithholdingState,
 };
 use quorate::telemetry::Metrics;
 use reqwest::{Method, RequestBuilder};
@@ -40,6 +41,18 @@ impl admin::HealthSource for Source {
 }
 
 impl AdminSource for Source {
+    fn withheld(&self) -> Vec<WithholdingState> {
+        Vec::new()
+    }
+
+    fn give_back(&self, request: GiveBackRequest) -> BoxFuture<'_, Result<GivenBack, ApplyError>> {
+        async move { Ok(GivenBack { dry_run: request.dry_run, ..GivenBack::default() }) }.boxed()
+    }
+
+    fn finish_upgrade(&self, _: String) -> BoxFuture<'_, Result<UpgradeStep, ApplyError>> {
+        async { Ok(UpgradeStep { done: true, waits_for: None }) }.boxed()
+    }
+
     fn state(&self) -> BoxFuture<'_, State> {
         async { State { region: "us-east".into(), ..State::default() } }.boxed()
     }

@@ -239,3 +239,32 @@ async fn a_slow_start_delays_callers_only_for_a_limited_time() {
     assert!(began.elapsed() >= FIRST_ACCEPT_DELAY_MAX / 2, "{:?}", began.elapsed());
     assert!(front.server.drain().await, "the server drains cleanly");
 }
+
+/// A paused daemon reads a proxy's calls together with their cancellations.
+#[tokio::test]
+async fn many_cancelled_calls_leave_their_connection_open() {
+    const HEADERS: u8 = 1;
+    const RESET: u8 = 3;
+    const SETTINGS: u8 = 4;
+    const PING: u8 = 6;
+    const GO_AWAY: u8 = 7;
+    let frame = |kind: u8, flags: u8, stream: u32, body: &[u8]| {
+        [&[0, 0, u8::try_from(body.len()).unwrap(), kind, flags][..], &stream.to_be_bytes(), body].concat()
+    };
+    let front = Fixture::with(Limiter::new(policies()), Options::default()).await;
+    let mut bytes = [&b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"[..], &frame(SETTINGS, 0, 0, &[])].concat();
+    for stream in (1..200).step_by(2) {
+        // `POST http://x/` from HPACK's static table, and the code `CANCEL`.
+        bytes.extend(frame(HEADERS, 4, stream, &[0x83, 0x86, 0x84, 0x01, 1, b'x']));
+        bytes.extend(frame(RESET, 0, stream, &8_u32.to_be_bytes()));
+    }
+    bytes.extend(frame(PING, 0, 0, &[0; 8]));
+    let mut stream = TcpStream::connect(front.server.grpc()).await.unwrap();
+    stream.write_all(&bytes).await.unwrap();
+    let mut head = [0; 9];
+    while head[3] != PING {
+        timeout(TEST_TIMEOUT, stream.read_exact(&mut head)).await.unwrap().unwrap();
+        assert_ne!(head[3], GO_AWAY);
+        stream.read_exact(&mut vec![0; usize::from(head[2])]).await.unwrap();
+    }
+}

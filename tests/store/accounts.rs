@@ -30,6 +30,7 @@ pub fn quotas_request(all: &[TestBucket], cost: i64) -> Take {
         |b: &TestBucket| TakeCharge { shape: ReserveShape::windowed(b.shape.cap), initial, ..b.charge(cost) };
     let now = TODAY.start + Micros::seconds(3_600);
     let windows = (0..all.len()).map(|charge| ChargeWindow {
+        past: Default::default(),
         charge,
         window: TODAY,
         now,

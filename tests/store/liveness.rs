@@ -6,7 +6,7 @@ use crate::support::*;
 use fred::prelude::*;
 use quorate::quota::amount::{Micros, Tokens};
 use quorate::quota::bucket::{BucketId, Incarnation, Initial, Lease, LeaseEnd, Liveness};
-use quorate::store::link::{Bytes, Publication, ReplicaLink};
+use quorate::store::link::{Bytes, Company, Publication, ReplicaLink, UNATTENDED_MAX};
 use quorate::store::redis::RedisStore;
 use quorate::store::{AnyStore, Install, RegionStore, Session, Store, StoreError};
 use std::process::Command;
@@ -91,7 +91,7 @@ pub async fn leases_last_as_long_as_the_liveness(store: &AnyStore, session: Sess
 #[tokio::test]
 async fn the_liveness_outlasts_every_other_write_of_the_meta_key() {
     let redis = Redis::start(&[]).await;
-    let connect = || RedisStore::connect_as(&redis.config(), 1, false).unwrap();
+    let connect = || RedisStore::connect_as(&redis.config(), 1, Company::None).unwrap();
     let (store, b) = (connect(), bucket(1, 0, 10));
     let first = session(&store, None).await;
     store.mark_full(first).await.unwrap();
@@ -117,7 +117,13 @@ async fn the_liveness_outlasts_every_other_write_of_the_meta_key() {
 }
 
 fn publication() -> Publication {
-    Publication { oldest: 1, newest: 1, edition: Some(Bytes::from_static(b"terms")), bulletin: Bytes::new() }
+    Publication {
+        oldest: 1,
+        newest: 1,
+        edition: Some(Bytes::from_static(b"terms")),
+        bulletin: Bytes::new(),
+        lasts: UNATTENDED_MAX,
+    }
 }
 
 /// The meta key and the only bucket's key, each with its value.

@@ -64,7 +64,7 @@ async fn tls_to_redis_and_to_sentinels() {
     ];
     let args: Vec<String> = files.iter().flat_map(|(k, v)| [format!("--tls-{k}"), (*v).to_owned()]).collect();
     let redis = Redis::start(&args.iter().map(String::as_str).collect::<Vec<_>>()).await;
-    let tls = |ca: PathBuf, identity| Some(ClientFiles { ca, identity });
+    let tls = |ca: PathBuf, identity| Some(ClientFiles { ca, trusts_system: false, identity });
     let url = format!("rediss://127.0.0.1:{port}");
     let config = RedisConfig { url: url.clone(), tls: tls(ca.clone(), identity.clone()), ..redis.config() };
     let (store, _) = full_store(&config).await;
@@ -104,6 +104,38 @@ async fn tls_to_redis_and_to_sentinels() {
     }
 }
 
+/// As `openssl req -x509` makes it, the certificate calls itself an authority.
+#[tokio::test]
+async fn a_self_signed_certificate_is_its_own_authority() {
+    let folder = tempfile::tempdir().unwrap();
+    let [cert, key, other] = ["crt", "key", "other"].map(|name| folder.path().join(name));
+    for file in [&other, &cert] {
+        let mut params = CertificateParams::new(vec!["127.0.0.1".to_owned()]).unwrap();
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        let pair = KeyPair::generate().unwrap();
+        std::fs::write(file, params.self_signed(&pair).unwrap().pem()).unwrap();
+        std::fs::write(&key, pair.serialize_pem()).unwrap();
+    }
+    let port = free_port().to_string();
+    let files = ["--tls-cert-file", text(&cert), "--tls-key-file", text(&key)];
+    let redis =
+        Redis::start(&[&files[..], &["--tls-port", &port, "--tls-auth-clients", "no"]].concat()).await;
+    let config = |host: &str, ca: &Path| RedisConfig {
+        url: format!("rediss://{host}:{port}"),
+        tls: Some(ClientFiles { ca: ca.to_owned(), trusts_system: false, identity: None }),
+        ..redis.config()
+    };
+    for wrong in [config("127.0.0.1", &other), config("localhost", &cert)] {
+        let store = RedisStore::connect(&wrong).unwrap();
+        until("a refusal", || async {
+            store.health().down.is_some_and(|why| why.contains("InvalidCertificate"))
+        })
+        .await;
+    }
+    let (store, _) = full_store(&config("127.0.0.1", &cert)).await;
+    assert_eq!(spend(&worker(&store).await, bucket(1, 0, 10), 4).await, Ok((true, 6)));
+}
+
 /// The arguments of `ACL` that create the user `quorate` with the rights in the manual.
 fn documented_rights() -> Vec<String> {
     let docs = include_str!("../../docs/operating/redis.md");
@@ -135,7 +167,7 @@ async fn a_cluster_works_over_tls_with_minimal_rights() {
     let _: () = command(&evicting, "CONFIG", &["SET", "maxmemory-policy", "volatile-lru"]).await;
 
     let url = format!("rediss-cluster://quorate:right-one@127.0.0.1:{}", ports[2]);
-    let tls = Some(ClientFiles { ca, identity });
+    let tls = Some(ClientFiles { ca, trusts_system: false, identity });
     let config = RedisConfig { url, tls, ..cluster.masters[0].config() };
     let (store, _) = full_store(&config).await;
     let worker = worker(&store).await;
@@ -164,7 +196,8 @@ async fn a_cluster_works_with_certificates_that_hold_only_names() {
     let (admin, (cert, key)) = (cluster.masters[2].admin().await, authority.issue("third", "third.invalid"));
     let _: () =
         command(&admin, "CONFIG", &["SET", "tls-cert-file", text(&cert), "tls-key-file", text(&key)]).await;
-    let tls = Some(ClientFiles { ca, identity: Some(authority.issue("daemon", "us-east")) });
+    let tls =
+        Some(ClientFiles { ca, trusts_system: false, identity: Some(authority.issue("daemon", "us-east")) });
     let url = format!("rediss-cluster://localhost:{}", ports[0]);
     let store = RedisStore::connect(&RedisConfig { url, tls, ..cluster.masters[0].config() }).unwrap();
     until("an unknown name is refused", || async {
@@ -195,10 +228,7 @@ async fn documented_rights_are_sufficient_and_minimal() {
     until("keys are sampled", || async { metrics.encode_plain().unwrap().contains("\nquorate_redis_keys{") })
         .await;
     let log: Vec<fred::types::Value> = command(&admin, "ACL", &["LOG"]).await;
-    // fred tries `CLIENT ID`, and works without it.
-    let denied: Vec<String> =
-        log.iter().map(|entry| format!("{entry:?}")).filter(|e| !e.contains("client")).collect();
-    assert!(denied.is_empty(), "{denied:?}");
+    assert!(log.is_empty(), "{log:?}");
     let stats: String = command(&admin, "INFO", &["commandstats"]).await;
     for right in args.iter().filter_map(|arg| arg.strip_prefix('+')) {
         let used = stats.contains(&format!("cmdstat_{right}:"));

@@ -3,6 +3,7 @@
 pub mod corrections;
 pub mod inject;
 pub mod members;
+pub mod operator;
 pub mod profiles;
 pub mod replicas;
 pub mod schedule;

@@ -60,6 +60,7 @@ impl Options {
                 | Bug::ReturnedAndKept
                 | Bug::DebtForgotten
                 | Bug::OpenedBackAfterLoss
+                | Bug::EveryReserveGivenBack
         );
         let permits =
             matches!(bug, Bug::PermitOutlivesLease | Bug::ReserveAfterLoss | Bug::PermitsGivenUpInUse);
@@ -73,6 +74,7 @@ impl Options {
             customers: bug >= Bug::LayoutAtOnce,
             profile,
             resets: bug == Bug::ResetTwice,
+            corrections: bug == Bug::EveryReserveGivenBack,
             members: matches!(bug, Bug::RemovedUnacknowledged | Bug::FormerIncarnation),
             replicas: (Bug::OldTermsAccepted..=Bug::TakeoverOnOldPrimary).contains(&bug)
                 || bug == Bug::LostLeasesEndAtOnce,

@@ -32,6 +32,9 @@ pub enum FaultProfile {
     /// With quotas: the quota stays as it is, so regions keep standing allotments. They are cut off for
     /// longer than their cover, or lose their data, while the others need more.
     StandingAllotments,
+    /// With quotas and corrections: the quota stays as it is and has large reserves, which regions lose and
+    /// an operator gives back.
+    LostReserves,
 }
 
 impl FaultProfile {
@@ -49,6 +52,10 @@ impl FaultProfile {
 
     pub fn random_with_replicas(rng: &SimRng) -> Self {
         if rng.percent(40) { rng.pick(&[Self::TwoPrimaries, Self::Takeovers]) } else { Self::random(rng) }
+    }
+
+    pub fn random_with_corrected_quotas(rng: &SimRng) -> Self {
+        if rng.percent(30) { Self::LostReserves } else { Self::random_with_quotas(rng) }
     }
 
     pub fn random_with_quotas(rng: &SimRng) -> Self {
@@ -71,12 +78,14 @@ impl FaultProfile {
             | Bug::OldTermsAccepted
             | Bug::AckBeforeFence => Self::RacingChanges,
             Bug::NoFence => Self::SlowStores,
+            Bug::EveryReserveGivenBack => Self::LostReserves,
             Bug::StandingBeyondCover | Bug::StandingReducedAtOnce | Bug::StandingAfterLoss => {
                 Self::StandingAllotments
             }
             Bug::NoFailoverGrace
             | Bug::LostLeasesEndAtOnce
             | Bug::LeaseResumedAfterLoss
+            | Bug::GateWithoutLiveness
             | Bug::TakeoverOnOldPrimary => Self::TwoPrimaries,
             Bug::TwoSessions | Bug::InheritedLeaseUnreported | Bug::DemandCountedTwice => Self::Takeovers,
             _ => return None,
@@ -96,6 +105,7 @@ impl FaultProfile {
             Self::TwoPrimaries => "stores with two primaries",
             Self::Takeovers => "a standby that takes over",
             Self::StandingAllotments => "standing allotments in regions that are cut off or lose their data",
+            Self::LostReserves => "reserves that are lost and given back",
         }
     }
 
@@ -103,7 +113,9 @@ impl FaultProfile {
     pub fn fault_gap_max_millis(self, rng: &SimRng) -> i64 {
         match self {
             Self::Mixed => rng.pick(&[500, 3_000, 8_000]),
-            Self::TwoPrimaries | Self::Takeovers | Self::StandingAllotments => rng.pick(&[20_000, 60_000]),
+            Self::TwoPrimaries | Self::Takeovers | Self::StandingAllotments | Self::LostReserves => {
+                rng.pick(&[20_000, 60_000])
+            }
             _ => rng.pick(&[3_000, 8_000, 30_000]),
         }
     }

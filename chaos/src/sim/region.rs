@@ -118,7 +118,8 @@ impl Region {
         let daemon = Daemon::new(&self.machine, &core, &store, None);
         let (lease_loop, config) = new_lease_loop(&self.name, &log, &store, &core);
         let (stop, stopping) = watch::channel(false);
-        tokio::spawn(self.machine.run(lease_loop.run(stopping)));
+        tokio::spawn(self.machine.run(self.store.disk.keep_horizon(Arc::clone(&core))));
+        tokio::spawn(self.machine.run(lease_loop.presuming_standby(self.standby.is_some()).run(stopping)));
         if self.replicas.is_empty() {
             tokio::spawn(self.machine.run(store.supervise()));
         } else {

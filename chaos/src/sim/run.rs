@@ -8,6 +8,7 @@ use super::customers;
 use super::everyday::scenario::run_everyday;
 use super::faults::corrections::correct_buckets;
 use super::faults::inject::heal;
+use super::faults::operator::{finish_upgrade, give_back};
 use super::faults::profiles::inject_profile_faults;
 use super::faults::replicas::inject_replica_faults;
 use super::faults::schedule::{churn_members, churn_policy, inject_faults, isolate_regions, reset_buckets};
@@ -88,14 +89,21 @@ async fn drive(world: Arc<World>) -> Option<Violation> {
         tokio::spawn(isolate_regions(Arc::clone(&world)));
         tokio::spawn(churn_policy(Arc::clone(&world), permits::CHURN));
     }
-    if world.options.quotas && world.profile != FaultProfile::StandingAllotments {
+    if world.options.quotas
+        && !matches!(world.profile, FaultProfile::StandingAllotments | FaultProfile::LostReserves)
+    {
         tokio::spawn(churn_policy(Arc::clone(&world), quotas::CHURN));
     }
+    tokio::spawn(finish_upgrade(Arc::clone(&world)));
     if world.options.resets {
         tokio::spawn(reset_buckets(Arc::clone(&world)));
     }
     if world.options.corrections {
-        tokio::spawn(correct_buckets(Arc::clone(&world)));
+        // What a correction allows would hide an excess of giving back.
+        if world.profile != FaultProfile::LostReserves {
+            tokio::spawn(correct_buckets(Arc::clone(&world)));
+        }
+        tokio::spawn(give_back(Arc::clone(&world)));
     }
     if world.options.members {
         tokio::spawn(churn_members(Arc::clone(&world)));

@@ -56,6 +56,9 @@ impl Setup {
         });
         let profile = options.profile.unwrap_or_else(|| match options {
             Options { replicas: true, .. } => FaultProfile::random_with_replicas(rng),
+            Options { quotas: true, corrections: true, .. } => {
+                FaultProfile::random_with_corrected_quotas(rng)
+            }
             Options { quotas: true, .. } => FaultProfile::random_with_quotas(rng),
             _ => FaultProfile::random(rng),
         });
@@ -66,11 +69,10 @@ impl Setup {
         let mut policies: Vec<Policy> =
             (0..rng.int(1, 2)).map(|i| buckets::random(rng, profile, &format!("p{i}"), &names)).collect();
         if options.quotas {
-            let stands = profile == FaultProfile::StandingAllotments;
-            policies.push(if stands {
-                quotas::with_standing_allotments(rng)
-            } else {
-                quotas::random(rng, &names)
+            policies.push(match profile {
+                FaultProfile::StandingAllotments => quotas::with_standing_allotments(rng),
+                FaultProfile::LostReserves => quotas::with_large_reserves(rng, &names),
+                _ => quotas::random(rng, &names),
             });
         }
         if options.replicas {

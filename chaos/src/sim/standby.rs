@@ -25,14 +25,16 @@ pub struct Standby {
     /// An operator promises that the member has stopped.
     pub is_approved: AtomicBool,
     pub is_in_charge: AtomicBool,
+    /// The last takeover rests on the member's offer.
+    pub is_on_offer: AtomicBool,
     pub takeovers: AtomicU64,
     is_up: AtomicBool,
 }
 
 impl Standby {
     pub fn new(number: usize, machine: Arc<Machine>, route: Arc<Route>) -> Arc<Self> {
-        let (is_approved, is_in_charge, takeovers, is_up) = Default::default();
-        Arc::new(Self { number, machine, route, is_approved, is_in_charge, takeovers, is_up })
+        let (is_approved, is_in_charge, is_on_offer, takeovers, is_up) = Default::default();
+        Arc::new(Self { number, machine, route, is_approved, is_in_charge, is_on_offer, takeovers, is_up })
     }
 
     /// Starts the daemon, unless it runs already.
@@ -44,8 +46,8 @@ impl Standby {
         consensus.start(self.number, 0, move |log| {
             tokio::spawn(machine.run(async move {
                 loop {
-                    let node = standby.watch(&region, &log).await;
-                    standby.stand_in(&region, &log, node).await;
+                    let due = standby.watch(&region, &log).await;
+                    standby.stand_in(&region, &log, due).await;
                 }
             }));
         });
@@ -59,34 +61,36 @@ impl Standby {
         }
     }
 
-    /// Returns the member's node id when a takeover is due.
-    async fn watch(&self, region: &str, log: &AnyLog) -> u64 {
+    /// Returns the fields of [`Duty::TakeOver`] when one is due.
+    async fn watch(&self, region: &str, log: &AnyLog) -> (u64, bool) {
         let mut lookout = Lookout::new(clock::now());
         loop {
             sleep(LOOK_INTERVAL).await;
             let Some(server) = self.route.reach() else { continue };
             let is_approved = self.is_approved.load(Ordering::Relaxed) && !self.route.is_stranded();
             match lookout.judge(server.owner(), &log.pool().read(), region, clock::now()) {
-                Duty::TakeOver { node } => return node,
-                Duty::AskOperator { node, .. } if is_approved => return node,
+                Duty::TakeOver { node, on_offer } => return (node, on_offer),
+                Duty::AskOperator { node, .. } if is_approved => return (node, false),
                 Duty::Wait | Duty::AskOperator { .. } | Duty::Unable(_) => {}
             }
         }
     }
 
-    async fn stand_in(&self, region: &RegionName, log: &AnyLog, node: u64) {
+    async fn stand_in(&self, region: &RegionName, log: &AnyLog, (node, on_offer): (u64, bool)) {
         // The simulated standby is no witness, so its clock counts as the region's.
         let Some(id) = log.pool().read().region(region) else { return };
         self.takeovers.fetch_add(1, Ordering::Relaxed);
         self.is_in_charge.store(true, Ordering::Relaxed);
+        self.is_on_offer.store(on_offer, Ordering::Relaxed);
         let (store, core) = (SimStore::new(Arc::clone(&self.route), None), new_core(region, Some(log)));
         let (lease_loop, config) = new_lease_loop(region, log, &store, &core);
+        let lease_loop = lease_loop.standing_in_for(node, id, on_offer);
         let host = Host::new(store.clone(), core, None, StandbyHistory, config);
         let (_stop, stopping) = watch::channel(false);
         tokio::select! {
             biased;
             never = store.supervise_as(Claim::Standby) => match never {},
-            () = lease_loop.standing_in_for(node, id).run(stopping) => {}
+            () = lease_loop.run(stopping) => {}
             never = host.run() => match never {},
         }
         self.is_in_charge.store(false, Ordering::Relaxed);

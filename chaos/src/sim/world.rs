@@ -164,6 +164,7 @@ impl World {
                 of_corrections.accepted(time.now(), set, &accepted.after);
                 of_quotas.corrected(set, &accepted.after);
             }
+            bound_checker.with_pool(|pool| of_quotas.gives_back(time.now(), pool, (term, entry)));
             bound_checker.committed(time.now(), term, entry, stamped);
             let clocks = all_machines.iter().map(|(name, m)| (name.clone(), m.clocks().wall.at(time.now())));
             of_quotas.clocks(time.now(), clocks);

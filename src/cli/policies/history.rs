@@ -2,8 +2,8 @@
 
 use super::change::names;
 use crate::cli::client;
-use crate::cli::screen::printable;
 use crate::server::state::{HistoryEntry, PolicyHistory, PolicyVersion};
+use crate::telemetry::text::printable;
 use anyhow::{Context as _, bail};
 use serde::de::DeserializeOwned;
 use serde_json::json;

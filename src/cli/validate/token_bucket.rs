@@ -61,7 +61,7 @@ pub fn describe(
     let Guarantee { limit, rate, burst, overshoot, shares: parts, pool } = guarantee;
     let mode = policy.mode.name();
     writeln!(text, "{} ({mode}): {}, burst {}", policy.name, written_rate(limit), limit.burst)?;
-    let above = if overshoot.is_positive() { format!(" + {}", exact(overshoot.0)) } else { String::new() };
+    let above = if overshoot.is_positive() { format!(" + {}", tokens(*overshoot)) } else { String::new() };
     writeln!(
         text,
         "  in any window of T seconds all regions together admit at most {}{above} + {}·T{}",

@@ -75,6 +75,7 @@ fn flatten(
         if converted.policies.len() == POLICIES_MAX {
             return Err(format!("{place}: there are over {POLICIES_MAX} limits; combine values with `*`"));
         }
+        converted.warnings.extend(descriptor.warning());
         let value = descriptor.value.as_deref().unwrap_or_default().into();
         let key = descriptor.key.as_str().into();
         let mut level = GatewayLevel { key, value, rank: 0, value_in_stats: descriptor.value_to_metric };

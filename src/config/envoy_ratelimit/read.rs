@@ -56,6 +56,8 @@ pub(super) struct UpstreamDescriptor {
 pub(super) struct RateLimit {
     /// Requests per window of [`Unit::seconds`], aligned to the Unix epoch. `None` means unlimited.
     pub(super) amount: Option<(u32, Unit)>,
+    /// It names a unit but no `requests_per_unit`, which means 0.
+    pub(super) lacks_count: bool,
     pub(super) name: Option<String>,
     pub(super) replaces: Vec<(String, SourceLocation)>,
 }
@@ -188,11 +190,15 @@ impl UpstreamReader<'_> {
         let unit = self
             .scalar(&fields, "unit", |text| if text.is_empty() { Ok(None) } else { unit(text).map(Some) });
         let amount = self.scalar(&fields, "requests_per_unit", |text| {
-            decode::whole(text, u64::from(u32::MAX)).map(|n| u32::try_from(n).unwrap_or(u32::MAX))
+            // Helm prints a million as `1e+06`.
+            let number = text.parse::<f64>().ok().filter(|_| text.contains(['e', 'E', '.']));
+            decode::whole(&number.map_or_else(|| text.to_owned(), |n| n.to_string()), u64::from(u32::MAX))
+                .map(|n| u32::try_from(n).unwrap_or(u32::MAX))
         });
         let name = self.scalar(&fields, "name", |text| Ok(text.to_owned()))?.filter(|name| !name.is_empty());
         let replaces = self.replaces(&fields, name.as_deref());
         let (unlimited, unit, amount) = (unlimited?, unit?.flatten(), amount?);
+        let lacks_count = !unlimited && amount.is_none();
         let amount = match (unlimited, unit) {
             (true, Some(_)) => {
                 let mark = fields.key_mark("unit").unwrap_or(&node.mark);
@@ -212,7 +218,7 @@ impl UpstreamReader<'_> {
                 return None;
             }
         };
-        Some(RateLimit { amount, name, replaces: replaces? })
+        Some(RateLimit { amount, lacks_count, name, replaces: replaces? })
     }
 
     fn replaces(&mut self, limit: &Mapping<'_>, own: Option<&str>) -> Option<Vec<(String, SourceLocation)>> {
@@ -303,4 +309,16 @@ fn unit(text: &str) -> Result<Unit, ValueError> {
 
 fn empty(node: &YamlNode) -> YamlNode {
     YamlNode { mark: node.mark.clone(), value: Value::Text(String::new()) }
+}
+
+impl UpstreamDescriptor {
+    /// What is valid about this descriptor, but probably not what its author meant.
+    pub(super) fn warning(&self) -> Option<String> {
+        let what =
+            "`rate_limit` has no `requests_per_unit`, so it denies everything; write 0 if you mean that";
+        self.limit
+            .as_ref()
+            .is_some_and(|limit| limit.lacks_count)
+            .then(|| format!("{}: warning: {what}", self.location))
+    }
 }

@@ -84,12 +84,16 @@ fn redis(variables: &mut Variables, standalone: bool) {
         variables.set(
             "store.redis.tls.ca",
             &["REDIS_TLS_CACERT"],
-            variables.get_or("REDIS_TLS_CACERT", SYSTEM_CA),
+            variables.get_or("REDIS_TLS_CACERT", &system_ca(variables)),
         );
         variables.copy("store.redis.tls.cert", "REDIS_TLS_CLIENT_CERT");
         variables.copy("store.redis.tls.key", "REDIS_TLS_CLIENT_KEY");
     }
     variables.set("store.redis.url", REDIS_URL, url);
+}
+
+fn system_ca(variables: &Variables) -> String {
+    variables.get_or("SSL_CERT_FILE", SYSTEM_CA)
 }
 
 fn redis_url(variables: &mut Variables) -> String {
@@ -155,17 +159,18 @@ fn source(variables: &mut Variables, standalone: bool) {
 
 fn xds(variables: &mut Variables) {
     let uses_tls = variables.flag("CONFIG_GRPC_XDS_SERVER_USE_TLS");
-    let mut set = |key, name, default| variables.set(key, &[name], variables.get_or(name, default));
+    let system_ca = system_ca(variables);
+    let mut set = |key, name, default: &str| variables.set(key, &[name], variables.get_or(name, default));
     set("policies.xds.url", "CONFIG_GRPC_XDS_SERVER_URL", "localhost:18000");
     set("policies.xds.node", "CONFIG_GRPC_XDS_NODE_ID", "default");
     if uses_tls {
-        set("policies.xds.tls.ca", "CONFIG_GRPC_XDS_SERVER_TLS_CACERT", SYSTEM_CA);
+        set("policies.xds.tls.ca", "CONFIG_GRPC_XDS_SERVER_TLS_CACERT", &system_ca);
         variables.copy("policies.xds.tls.cert", "CONFIG_GRPC_XDS_CLIENT_TLS_CERT");
         variables.copy("policies.xds.tls.key", "CONFIG_GRPC_XDS_CLIENT_TLS_KEY");
         variables.copy("policies.xds.tls.server_name", "CONFIG_GRPC_XDS_SERVER_TLS_SAN");
     }
-    variables.copy_pairs("policies.xds.node_metadata", "CONFIG_GRPC_XDS_NODE_METADATA", '=');
-    variables.copy_pairs("policies.xds.headers", "CONFIG_GRPC_XDS_CLIENT_ADDITIONAL_HEADERS", ':');
+    variables.copy_pairs("policies.xds.node_metadata", "CONFIG_GRPC_XDS_NODE_METADATA", '=', true);
+    variables.copy_pairs("policies.xds.headers", "CONFIG_GRPC_XDS_CLIENT_ADDITIONAL_HEADERS", ':', false);
 }
 
 fn telemetry(variables: &mut Variables) {

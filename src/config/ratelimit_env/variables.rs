@@ -132,10 +132,10 @@ impl Variables {
         }
     }
 
-    /// Sets a key to the mapping in a variable with comma-separated pairs.
-    pub(super) fn copy_pairs(&mut self, key: &str, name: &str, separator: char) {
+    /// Sets a key to the mapping in a variable with comma-separated pairs. Upstream `skips_others` in some.
+    pub(super) fn copy_pairs(&mut self, key: &str, name: &str, separator: char, skips_others: bool) {
         let Some(pairs) = self.get(name).filter(|_| !self.yields_to(key, &[name])) else { return };
-        for pair in pairs.split(',') {
+        for pair in pairs.split(',').filter(|pair| !skips_others || pair.contains(separator)) {
             let Some((entry, value)) = pair.split_once(separator) else {
                 return self.refuse(
                     name,

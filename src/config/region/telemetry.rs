@@ -40,6 +40,7 @@ fn log_filter(text: &str) -> Result<Arc<str>, ValueError> {
     match crate::config::log_filter::normalize(text) {
         Ok(_) if !text.trim().is_empty() => Ok(text.into()),
         Ok(_) => Err(ValueError::new("is empty", hint)),
+        Err(_) if crate::config::log_filter::is_ignored(text) => Ok(text.into()),
         Err(error) => Err(ValueError::new(format!("is {}: {error}", excerpt(text)), hint)),
     }
 }

@@ -1,12 +1,13 @@
 //! Reads the policy history from this region's copy of the pool.
 
 use super::differences::Differences;
-use crate::config;
+use crate::config::{self, former_wait};
 use crate::node::member::MemberDaemon;
 use crate::pool::{GatewayConfig, Trail};
 use crate::quota::policy::Policy;
 use crate::server::admin::ApplyError;
 use crate::server::state::{HistoryEntry, PolicyHistory, PolicyVersion, rfc3339};
+use std::collections::HashMap;
 use std::sync::Arc;
 
 /// The policies in force and their past, copied so that nothing slow happens under the pool's lock.
@@ -16,6 +17,7 @@ pub struct InForce {
     /// Names a gateway that some region follows.
     pub gateway: Option<String>,
     trail: Trail,
+    may_be_of_first_release: bool,
 }
 
 impl InForce {
@@ -25,7 +27,29 @@ impl InForce {
         let policies = pool.policies().map(|view| Arc::clone(view.policy)).collect();
         let describe = |config: &GatewayConfig| format!("{}, which {} follows", config.origin, config.region);
         let gateway = pool.gateway_configs().next().map(describe);
-        Self { version: pool.version(), policies, gateway, trail: pool.trail().clone() }
+        Self {
+            version: pool.version(),
+            policies,
+            gateway,
+            trail: pool.trail().clone(),
+            may_be_of_first_release: pool.may_be_of_first_release(),
+        }
+    }
+
+    /// The policies that have had the default `wait` of 0.1.0 since that release.
+    pub fn with_former_wait(&self) -> impl Iterator<Item = &Policy> {
+        let has_it = |policy: &&Arc<Policy>| self.may_be_of_first_release && policy.wait == former_wait::WAIT;
+        let mut candidates = self.policies.iter().filter(has_it).peekable();
+        let oldest = self.trail.oldest_version().filter(|_| candidates.peek().is_some());
+        let oldest = oldest.and_then(|version| self.trail.policies_at(version, self.policies.clone()));
+        let oldest: Option<HashMap<_, _>> =
+            oldest.map(|all| all.into_iter().map(|p| (Arc::clone(&p.name), p)).collect());
+        let is_unchanged = move |policy: &&Arc<Policy>| {
+            oldest.as_ref().is_none_or(|oldest| {
+                oldest.get(&policy.name).is_some_and(|old| old.as_written() == policy.as_written())
+            })
+        };
+        candidates.filter(is_unchanged).map(|policy| &**policy)
     }
 
     /// Whether a gateway owns this policy, so that operators cannot change it.

@@ -20,7 +20,7 @@ pub fn apply_error(error: ProposeError) -> ApplyError {
     match error {
         ProposeError::Unknown => ApplyError::Unknown("no answer from the leader in time".into()),
         ProposeError::TooNew { .. } => ApplyError::Refused(
-            "a region may be too old for this: upgrade all regions, check with `quorate status` that all are reachable, and try again"
+            "the cluster is too old for this: upgrade all regions, run `quorate upgrade finish`, and try again"
                 .into(),
         ),
         ProposeError::TooLarge => ApplyError::Refused("it is too large for one entry of the log".into()),

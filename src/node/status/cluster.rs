@@ -86,7 +86,8 @@ fn region_views(
         let node = status.members.iter().find(|node| *node.region == *name);
         let peer = status.peers.iter().find(|peer| *peer.region == *name);
         let latest = overview.peer_reports.get(&name);
-        let leads = status.leader.as_deref() == Some(name.as_str());
+        // Without a majority, the others may have another leader by now.
+        let leads = status.leader.as_deref() == Some(name.as_str()) && !status.is_partitioned();
         let view = RegionView {
             me,
             standing: member.map_or("", |member| standing(member.phase)).into(),

@@ -93,7 +93,8 @@ async fn answer_query(daemon: &MemberDaemon, query: &[u8]) -> Option<Vec<u8>> {
     match serde_json::from_slice(query).ok()? {
         StatusQuery::Report => {
             let mine = daemon.overview().data().own_report.clone();
-            serde_json::to_vec(&mine).ok()
+            // Before the first refresh it is blank, which would read as ready.
+            serde_json::to_vec(&mine).ok().filter(|_| !mine.region.version.is_empty())
         }
         StatusQuery::Bucket { policy, bucket } => {
             let held = read_bucket(daemon, &policy, parse_bucket_id(&bucket)?).await?;

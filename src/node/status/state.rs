@@ -4,21 +4,25 @@ use super::cluster::{describe_cluster, present};
 use super::ledger::{PoolAtTime, window_state};
 use super::region::{report_region, store_state};
 use super::text::{guarantee_text, on_store_failure};
+use super::withheld::withheld;
 use crate::clock;
 use crate::node::member::MemberDaemon;
 use crate::node::overview::now_ms;
 use crate::pool::{Member, MemberPhase, Pool};
 use crate::quota::amount::Tokens;
+use crate::quota::limit::Limit;
 use crate::server::state::{BucketState, PeerState, PolicyState, RaftState, ShareState, State};
 
 /// The most buckets in `/v1/state`.
 const BUCKETS_SHOWN: usize = 200;
 /// The most events in `/v1/state`.
 const EVENTS_SHOWN: usize = 100;
+/// The most quotas that `/v1/state` names as withholding.
+const WITHHELD_SHOWN: usize = 20;
 
 pub fn describe(daemon: &MemberDaemon) -> State {
-    // This locks the pool too, so it must run before the lock below is taken.
-    let mine = report_region(daemon);
+    // These lock the pool too, so they must run before the lock below is taken.
+    let (mine, (_, withheld)) = (report_region(daemon), withheld(daemon));
     let status = daemon.raft().status();
     let not_ready = mine.not_ready.clone();
     let (events, history) = daemon.overview().recent(EVENTS_SHOWN);
@@ -36,6 +40,9 @@ pub fn describe(daemon: &MemberDaemon) -> State {
         uptime_ms: daemon.parts().uptime_ms(),
         not_ready,
         degraded: mine.degraded.clone(),
+        warnings: unfinished_upgrade(&pool).into_iter().chain(mine.warnings.clone()).collect(),
+        withheld_count: withheld.len(),
+        withheld: withheld.into_iter().take(WITHHELD_SHOWN).map(|(_, part)| part).collect(),
         raft: RaftState {
             leader: status.leader.as_deref().map(str::to_owned),
             term: status.term,
@@ -83,6 +90,12 @@ pub fn describe(daemon: &MemberDaemon) -> State {
     state
 }
 
+fn unfinished_upgrade(pool: &Pool) -> Option<String> {
+    let note = "the cluster can still go back to the previous release, and so lacks this one's features; \
+                once every daemon is upgraded, run `quorate upgrade finish`";
+    pool.is_upgrading().then(|| note.to_owned())
+}
+
 fn voters(status: &crate::raft::RaftStatus, voting: bool) -> Vec<String> {
     let members = status.members.iter().filter(|member| member.voter == voting);
     let mut names: Vec<String> = members.map(|member| member.region.to_string()).collect();
@@ -91,7 +104,7 @@ fn voters(status: &crate::raft::RaftStatus, voting: bool) -> Vec<String> {
 }
 
 fn policy_states(daemon: &MemberDaemon, pool: &Pool) -> Vec<PolicyState> {
-    let active = daemon.core().active();
+    let (active, now) = (daemon.core().active(), daemon.core().time().now());
     pool.policies()
         .map(|view| {
             let policy = view.policy;
@@ -119,6 +132,15 @@ fn policy_states(daemon: &MemberDaemon, pool: &Pool) -> Vec<PolicyState> {
                     .map(ToString::to_string)
                     .collect(),
                 keeps_usage: policy.keeps_usage.is_some(),
+                holds: match policy.limit {
+                    Limit::Quota(_) => "quota",
+                    Limit::Concurrent(_) => "permits",
+                    _ => "burst",
+                }
+                .into(),
+                window_end_ms: now
+                    .filter(|_| !policy.is_prepaid())
+                    .and_then(|now| u64::try_from(policy.window_at(now)?.end.ceil_millis()).ok()),
                 on_store_failure: on_store_failure(policy.on_store_failure).into(),
                 wait_ms: u64::try_from(policy.wait.ceil_millis()).unwrap_or(0),
             }

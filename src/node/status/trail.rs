@@ -60,7 +60,14 @@ pub fn customer_changes_after(pool: &Pool, seen: u64) -> BTreeMap<u64, String> {
     pool.customer_events().take_while(|event| event.revision > seen).map(describe).collect()
 }
 
-fn describe(ResetNote { policy, values, left, note, .. }: &ResetNote) -> String {
+fn describe(reset @ ResetNote { policy, values, left, note, .. }: &ResetNote) -> String {
+    if reset.is_give_back() {
+        return format!(
+            "`{}`: what was withheld was given back {}",
+            policy.replace(", ", "`, `"),
+            credit(note)
+        );
+    }
     let done = left.map_or_else(|| "reset".into(), |left| format!("set to {}", left.floor()));
     format!("`{policy}`: the bucket {values} was {done} {}", credit(note))
 }

@@ -75,13 +75,14 @@ impl Pool {
         if self.members.names().is_empty() || !self.policies.accepts(&set.policies) {
             return PolicyOutcome::Refused;
         }
+        self.drop_retired();
         let now = self.cluster_time(self.raft_time);
         let Some(policies) = calendars::continued(&self.policies, &set.policies, now) else {
             return PolicyOutcome::Refused;
         };
         let policies = if self.leases_stay() { self.policies.continued(policies) } else { policies };
         if returning == Returning::Resumes && self.allots_quotas() {
-            let replaced = self.policies.drop_replaced_quotas(&policies);
+            let replaced = self.policies.drop_replaced_quotas(&policies, self.feature_level());
             self.drop_ledgers(&replaced);
         }
         self.advance(|_| true);
@@ -90,9 +91,14 @@ impl Pool {
             self.evict_after = None;
             self.evict(usize::MAX);
         }
-        let before = Windows::before_change(&self.policies);
+        let (before, uncounted) = (Windows::before_change(&self.policies), self.policies.without_usage());
         let version =
             self.policies.set(&self.members, &policies, self.raft_time, self.feature_level(), returning);
+        for (id, ..) in
+            self.policies.iter().filter(|(id, p, _)| p.keeps_usage.is_some() && uncounted.contains(id))
+        {
+            self.given_back.start_counting(id, now.unwrap_or_default());
+        }
         self.cap_moved_shares(before);
         let heirs = self.policies.heirs();
         for (_, ledger) in self.buckets.of_policies_mut(&|policy| heirs.contains_key(&policy)) {
@@ -227,7 +233,7 @@ impl Pool {
     }
 
     /// Drops the ledgers of these policies, whose ids are sorted.
-    fn drop_ledgers(&mut self, policies: &[u32]) {
+    pub(in crate::pool) fn drop_ledgers(&mut self, policies: &[u32]) {
         if !policies.is_empty() {
             self.buckets.remove_policies(|policy| policies.binary_search(&policy).is_ok());
             self.windows.retain(|bucket| self.buckets.contains_key(bucket));
@@ -266,6 +272,9 @@ impl Pool {
                 _ => self.furthest_time(),
             });
             self.settle_layouts();
+            if settlement.has_settled {
+                self.drop_retired();
+            }
             let removed = self.members.complete_departures(self.policies.settled());
             if removed.is_empty() {
                 return;

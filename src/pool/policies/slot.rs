@@ -236,6 +236,32 @@ impl PolicySlot {
             && self.latest_policy().is_some_and(|old| (&old.limit, old.mode) != (&policy.limit, policy.mode))
     }
 
+    /// Whether this is a removed quota that had the windows of `policy`.
+    pub(super) fn had_windows_of(&self, policy: &Policy) -> bool {
+        self.removed_quota().is_some_and(|quota| quota.period() == policy.period())
+    }
+
+    /// Whether this is a quota whose removal is among the `settled` versions.
+    pub(super) fn is_retired(&self, settled: u64) -> bool {
+        self.removed_quota().is_some() && self.divided_since() <= settled
+    }
+
+    fn removed_quota(&self) -> Option<&Policy> {
+        let [.., before, removal] = &self.revisions[..] else { return None };
+        before.policy.as_deref().filter(|policy| removal.policy.is_none() && policy.period().is_some())
+    }
+
+    /// Changes a removed quota to `policy`, as if it had stayed. Every region uses its former reserve or
+    /// none.
+    pub(super) fn continue_quota(&mut self, policy: &Policy, divider: Divider<'_>, version: u64) {
+        self.revisions.pop();
+        self.revise(Some(policy), divider, version);
+        if self.divided_since() != version {
+            // The regions may have changed meanwhile.
+            self.redivide(divider, version);
+        }
+    }
+
     /// Applies the policy of `version`. Returns true if an unlimited policy gained a limit, which starts full
     /// like a new one.
     pub(super) fn revise(&mut self, policy: Option<&Policy>, divider: Divider<'_>, version: u64) -> bool {
@@ -278,11 +304,12 @@ impl PolicySlot {
         }
     }
 
-    /// Drops revisions superseded by version `settled`. Returns whether to keep the slot, and whether to drop
-    /// its ledgers.
-    pub(super) fn forget_before(&mut self, settled: u64) -> (bool, bool) {
+    /// Drops revisions superseded by version `settled`, apart from the last of a quota that `retires`.
+    /// Returns whether to keep the slot, and whether to drop its ledgers.
+    pub(super) fn forget_before(&mut self, settled: u64, retires: bool) -> (bool, bool) {
         let was = self.revisions.len();
-        while self.revisions.get(1).is_some_and(|next| next.from <= settled) {
+        let kept = if retires && self.removed_quota().is_some() { 2 } else { 1 };
+        while self.revisions.len() > kept && self.revisions.get(1).is_some_and(|next| next.from <= settled) {
             self.revisions.remove(0);
         }
         let alive =

@@ -3,6 +3,7 @@
 use super::views;
 use crate::pool::Pool;
 use crate::pool::entry::RegionId;
+use crate::pool::ledger::Ledger;
 use crate::pool::record::{LeaseRecord, REQUEST_AGE_MAX};
 use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::bucket::BucketId;
@@ -27,6 +28,8 @@ pub struct Reach {
     room: Tokens,
     /// A reset or correction may have tokens on their way to the region.
     is_reset: bool,
+    /// The permits that are leased to data which a store has lost, and the time until they are free.
+    lost: (Tokens, Micros),
 }
 
 /// A region's last lease request, as far as it tells which tokens are on their way.
@@ -87,7 +90,8 @@ impl Reach {
             let spare: Tokens = records().map(|record| views::spare(&ledger, record)).sum();
             let (elsewhere, refill) = (ledger.level.tokens + spare - debts, (capacity.rate - rate).or_zero());
             let room = (ledger.free(&capacity).1 - ledger.level.tokens).or_zero();
-            return Some(Self { spare, elsewhere, refill, counted, granted, room, ..reach });
+            let lost = if capacity.permits { lost_permits(pool, &ledger) } else { Default::default() };
+            return Some(Self { spare, elsewhere, refill, counted, granted, room, lost, ..reach });
         }
         let unspent = |region: RegionId| match ledger.record(region) {
             // Tokens that pay a debt are spent on arrival.
@@ -115,6 +119,12 @@ impl Reach {
     #[must_use]
     pub fn room(self) -> Tokens {
         self.room
+    }
+
+    /// The time until more than this many permits can be had, if the others were lost with a store's data.
+    #[must_use]
+    pub fn lost_beyond(self, permits: Tokens) -> Option<Micros> {
+        (self.lost.0 > permits).then_some(self.lost.1)
     }
 
     /// For a region that claims other regions' tokens only if they have at `least` this many.
@@ -159,4 +169,16 @@ impl Reach {
 fn reserve(pool: &Pool, policy: u32, region: RegionId, raft_time: Micros) -> Tokens {
     let capped = pool.capped_reserve(policy, region, pool.cluster_time(raft_time)).map(|(_, share)| share);
     capped.or_else(|| pool.usable_reserve(policy, region)).unwrap_or_default().burst
+}
+
+/// See [`Reach::lost`].
+fn lost_permits(pool: &Pool, ledger: &Ledger) -> (Tokens, Micros) {
+    let lost = ledger.records.iter().flat_map(|record| {
+        let is_lost = pool.datasets.first_epoch(record.region).is_some_and(|since| record.epoch < since);
+        let orphan = record.orphan.as_ref().map(|orphan| (orphan.burst, orphan.until));
+        orphan.into_iter().chain(record.timed_end().filter(|_| is_lost).map(|end| (record.burst, end)))
+    });
+    lost.fold(Default::default(), |(all, time): (Tokens, Micros), (more, end)| {
+        (all + more, time.max(end - ledger.at))
+    })
 }

@@ -1,132 +1,187 @@
-//! Predicts what a change of policies withholds, by applying it to a copy of the pool without its ledgers.
+//! Finds what the quotas withhold of their running windows, because it may have been spent.
 
 use crate::pool::Pool;
-use crate::pool::entry::{Ack, Applied, PolicyOutcome, RegionId, SetPolicies};
-use crate::pool::policies::slot::PolicySlot;
-use crate::pool::policies::{Returning, VERSIONS_MAX};
-use crate::pool::windows::last_start;
+use crate::pool::entry::{Gaps, RegionId};
+use crate::pool::windows::last_end;
 use crate::quota::amount::{Micros, Scale, Tokens};
 use crate::quota::counted::CountKind;
-use crate::quota::policy::{Division, Policy, Share};
+use crate::quota::policy::{Division, Policy, RegionName, Share, advance};
 use std::sync::Arc;
 
-/// The part of a limit that stays out of reach after a change has settled, because it may have been spent
-/// under the former shares.
+/// A region counts a window from a time that it gives back only if its store's data is older by this.
+const CLOCK_SLACK: Micros = Micros::seconds(3);
+
+/// The part of a quota that its buckets cannot use.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Withheld {
-    /// The policy's name.
+pub struct Withholding {
+    /// See [`PolicyView::id`](crate::pool::PolicyView::id).
+    pub id: u32,
     pub policy: Arc<str>,
-    /// What each bucket lacks.
+    /// The most that a bucket of the policy's own size lacks, besides allotments that were lost.
     pub tokens: Tokens,
-    /// The limit, with its overshoot.
+    /// The quota, with its overshoot.
     pub whole: Tokens,
     /// Of both amounts.
     pub scale: Scale,
-    /// When all of it is available, in microseconds since the Unix epoch.
+    /// The cluster time at which all of it is available again.
     pub until: Micros,
+    pub causes: Vec<WithheldBy>,
+    /// False for sliding limits, and while the cause has yet to settle.
+    pub can_be_given_back: bool,
+    /// Giving it back deducts each bucket's reported usage.
+    pub knows_usage: bool,
 }
 
-/// A copy of the state that policy changes read, so that a prediction needs no lock.
-#[derive(Debug)]
-pub struct ChangePreview(Pool);
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum WithheldBy {
+    /// The region's store has lost its data.
+    DataLoss(RegionName),
+    /// The policy's shares, its time zone or the regions have changed.
+    Change,
+    Restore,
+}
 
-impl ChangePreview {
-    #[must_use]
-    pub fn of(pool: &Pool) -> Self {
-        Self(Pool {
-            members: pool.members.clone(),
-            raft_time: pool.raft_time,
-            policies: pool.policies.clone(),
-            windows: pool.windows.without_buckets(),
-            feature_level: pool.feature_level,
-            peaks: pool.peaks.clone(),
-            lead: pool.lead.clone(),
-            layouts: pool.layouts.clone(),
-            ..Pool::default()
-        })
-    }
+/// One cause's part of a [`Withholding`].
+struct Part {
+    cause: WithheldBy,
+    tokens: Tokens,
+    /// It concerns the windows that began by this cluster time. `Micros::MAX` until it has settled.
+    at: Micros,
+}
 
-    /// What `policies` would withhold, if they were set at the Unix time `now` and every region acknowledged
-    /// them at once. Empty if the pool would refuse them.
-    #[must_use]
-    pub fn withheld(self, policies: Vec<Policy>, now: Micros) -> Vec<Withheld> {
-        let Self(mut pool) = self;
-        let set_at = pool.raft_time;
-        if pool.set_and_settle(policies).is_none() {
-            return Vec::new();
-        }
-        let settled = now + (pool.raft_time - set_at);
-        let withheld = pool.policies.iter().filter_map(|(id, policy, division)| {
-            let (slot, division) = (pool.policies.slot(id)?, division?);
-            let (tokens, until) = match CountKind::of(&policy.limit) {
-                _ if policy.is_sized() => pool.withheld_by_layouts(id, policy, settled)?,
-                Some((_, span)) => pool.withheld_of_counts(slot, span + settled)?,
-                None => pool.withheld_of_windows(slot, settled)?,
-            };
-            let whole = division.burst + division.overshoot();
-            Some(Withheld {
-                policy: Arc::clone(&policy.name),
-                tokens: tokens.min(whole),
-                whole,
-                scale: policy.scale,
-                until,
-            })
-        });
-        withheld.filter(|withheld| withheld.tokens.is_positive() && withheld.until > now).collect()
-    }
+/// One quota, in its oldest running window.
+struct Running<'a> {
+    pool: &'a Pool,
+    id: u32,
+    policy: &'a Policy,
+    division: &'a Division,
+    start: Micros,
 }
 
 impl Pool {
-    fn set_and_settle(&mut self, policies: Vec<Policy>) -> Option<()> {
-        let (set, applied) = (SetPolicies { expected: None, policies }, &mut Applied::default());
-        let PolicyOutcome::Set(version) = self.set_policies(&set, Returning::Resumes, applied) else {
-            return None;
-        };
-        for region in self.policies.unacked(version).collect::<Vec<_>>() {
-            self.ack(&Ack { region, version }, applied);
-        }
-        for _ in 0..VERSIONS_MAX {
-            let Some(next) = self.policies.settles_at() else { break };
-            self.raft_time = self.raft_time.max(next);
-            self.settle(applied);
-        }
-        Some(())
-    }
-
-    /// What the caps of a fixed-window quota withhold, and the end of the last window that they apply to.
-    fn withheld_of_windows(&self, slot: &PolicySlot, settled: Micros) -> Option<(Tokens, Micros)> {
-        let last = (self.windows.capped_before(slot.id)? - Micros(1)).min(last_start(settled));
-        let (window, capacity) = (slot.policy()?.window_at(last)?, slot.capacity()?);
-        let of_pool = capacity.burst - self.windows.capacity_in(slot.id, window, capacity.clone()).burst;
-        let of_regions = shares(slot).filter_map(|(region, share)| {
-            Some((share.cap() - self.windows.caps(slot.id, region)?.1.cap()).or_zero())
+    /// What each quota withholds at cluster time `now`, in the order of the policies.
+    #[must_use]
+    pub fn withheld(&self, now: Micros) -> Vec<Withholding> {
+        let all = self.policies.iter().filter_map(|(id, policy, division)| {
+            let span = CountKind::of(&policy.limit).filter(|(kind, _)| *kind != CountKind::Permits);
+            let has_anchors = self.customers.has_anchors() && policy.plans.is_some();
+            let (start, end) = match (span, policy.window_at(now)) {
+                (Some((_, span)), _) => (now - span, None),
+                (None, Some(window)) if has_anchors && policy.period()?.follows_anchors() => {
+                    (now - window.length(), None)
+                }
+                (None, window) => (window?.start, Some(window?.end)),
+            };
+            let quota = Running { pool: self, id, policy, division: division?, start };
+            let parts = if span.is_some() { quota.of_counts(now) } else { quota.of_windows() };
+            let at = parts.iter().map(|part| part.at).max()?;
+            let whole = quota.division.burst + quota.division.overshoot();
+            Some(Withholding {
+                id,
+                policy: Arc::clone(&policy.name),
+                tokens: parts.iter().map(|part| part.tokens).sum::<Tokens>().min(whole),
+                whole,
+                scale: policy.scale,
+                until: end.unwrap_or(if at == Micros::MAX { now } else { at } + (now - start)),
+                causes: parts.into_iter().map(|part| part.cause).collect(),
+                can_be_given_back: span.is_none() && at + CLOCK_SLACK < now,
+                knows_usage: quota.knows_usage(),
+            })
         });
-        let of_pool = if capacity.division.pooled { of_pool } else { Tokens::ZERO };
-        Some((of_pool + of_regions.sum(), window.end))
-    }
-
-    /// What former layouts withhold of a sized policy's default limit, and until when.
-    fn withheld_by_layouts(&self, id: u32, policy: &Policy, settled: Micros) -> Option<(Tokens, Micros)> {
-        let (window, layouts) = (policy.window_at(settled), self.layouts.all().get(&id)?);
-        let held = layouts.holdings(&policy.limit, policy.scale, window.map(|window| window.start))?;
-        let all = |division: &Division, pool: Tokens| pool + division.shares.iter().map(Share::cap).sum();
-        let whole = layouts.settled(&policy.limit, policy.scale)?;
-        let until =
-            window.map(|window| window.end).or_else(|| Some(settled + CountKind::of(&policy.limit)?.1))?;
-        Some((all(&whole, whole.pool().1) - all(&held.division, held.pool.1), until))
-    }
-
-    /// What the caps of a counted limit withhold, and until when. A cap set at this moment lasts until `end`.
-    fn withheld_of_counts(&self, slot: &PolicySlot, end: Micros) -> Option<(Tokens, Micros)> {
-        let caps = shares(slot).filter_map(|(region, share)| {
-            let cap = slot.initial_level(region, self.raft_time)?;
-            Some((share.cap() - cap.level, end + (cap.at - self.raft_time)))
-        });
-        caps.reduce(|(tokens, until), (more, other)| (tokens + more, until.max(other)))
+        all.collect()
     }
 }
 
-/// Each region with its share.
-fn shares(slot: &PolicySlot) -> impl Iterator<Item = (RegionId, &Share)> {
-    (0..).map(RegionId).zip(slot.all_usable())
+impl Running<'_> {
+    fn knows_usage(&self) -> bool {
+        self.division.pooled && self.policy.keeps_usage.is_some()
+    }
+
+    fn of_windows(&self) -> Vec<Part> {
+        let Self { pool, id, policy, division, start } = *self;
+        let layouts = pool.layouts().get(&id).filter(|_| policy.is_sized());
+        let own = layouts.and_then(|layouts| layouts.holdings(&policy.limit, policy.scale, Some(start)));
+        let caps = pool.windows.capped_before(id).filter(|before| start < *before && own.is_none());
+        let late = |region| pool.late_regions.until(id, region).filter(|until| start < *until);
+        let held = |region: RegionId| match &own {
+            _ if late(region).is_some() => Share::default(),
+            Some(own) => share_of(&own.division, region),
+            None => pool.windows.share_in(id, start, region, share_of(division, region)),
+        };
+        let of_pool = match &own {
+            _ if !division.pooled => Tokens::ZERO,
+            Some(own) => division.pool().1 - own.pool.1,
+            None => division.pool().1 - pool.windows.pool_cap(id, start).unwrap_or(Tokens::MAX),
+        };
+        let regions = || pool.holders().map(|member| member.id);
+        let of_regions =
+            regions().map(|region| (share_of(division, region).cap() - held(region).cap()).or_zero());
+        let capped_before = layouts.and_then(|layouts| layouts.capped_before()).or(caps);
+        let moved = Part {
+            cause: if pool.retired.is_restored(id) { WithheldBy::Restore } else { WithheldBy::Change },
+            tokens: of_pool.or_zero() + of_regions.sum(),
+            at: regions().filter_map(late).chain(capped_before).max().unwrap_or_default(),
+        };
+        let has_had_pool =
+            own.as_ref().map_or(caps.is_some() && !pool.was_never_pooled(id), |own| own.has_had_pool);
+        let lost = self.losses().filter_map(|(region, name, gaps, at)| {
+            let tokens = self.lost_share((region, held(region)), (gaps, at), has_had_pool)?;
+            Some(Part { cause: WithheldBy::DataLoss(name), tokens, at })
+        });
+        Some(moved).filter(|moved| moved.tokens.is_positive()).into_iter().chain(lost).collect()
+    }
+
+    /// What a region lacks of its `share`, after it lost its data at cluster time `at`. `None` if nothing is
+    /// left to give back.
+    fn lost_share(
+        &self,
+        (region, share): (RegionId, Share),
+        (gaps, at): (Gaps, Micros),
+        has_had_pool: bool,
+    ) -> Option<Tokens> {
+        let gift = self.pool.given_back.of(self.id);
+        let is_new = gift.is_none_or(|gift| gift.at < at);
+        let tokens = match self.division.pooled {
+            true if gift.is_some_and(|gift| gift.has_reserve(region, self.start)) => Tokens::ZERO,
+            true => share.burst,
+            false if !is_new => Tokens::ZERO,
+            false if has_had_pool || self.start <= gaps.accounts => share.burst,
+            false if gaps.has_advances => {
+                let length = last_end(self.policy, self.start)? - self.start;
+                advance(share.burst, length, self.policy.scale)
+            }
+            false => Tokens::ZERO,
+        };
+        (tokens.is_positive() || is_new && self.knows_usage()).then_some(tokens)
+    }
+
+    /// A sliding limit's share counts as used for one span after a loss, and one that moves waits as long.
+    fn of_counts(&self, now: Micros) -> Vec<Part> {
+        let Self { pool, id, division, .. } = *self;
+        let lost = self.losses().map(|(region, name, _, at)| Part {
+            cause: WithheldBy::DataLoss(name),
+            tokens: share_of(division, region).burst,
+            at,
+        });
+        let caps = pool.holders().filter_map(|member| {
+            let cap = pool.initial_level(id, member.id)?;
+            Some((share_of(division, member.id).burst - cap.level, now + (cap.at - pool.raft_time)))
+        });
+        let moved =
+            caps.filter(|(_, at)| self.start < *at).reduce(|(a, one), (b, other)| (a + b, one.max(other)));
+        let moved = moved.map(|(tokens, at)| Part { cause: WithheldBy::Change, tokens, at });
+        moved.into_iter().chain(lost).filter(|part| part.tokens.is_positive()).collect()
+    }
+
+    /// The regions whose stores lack a part of the window, each with the end of its gap.
+    fn losses(&self) -> impl Iterator<Item = (RegionId, RegionName, Gaps, Micros)> {
+        self.pool.holders().filter_map(|member| {
+            let gaps = self.pool.gaps(member.id)?;
+            Some((member.id, member.name, gaps, gaps.store.filter(|until| self.start <= *until)?))
+        })
+    }
+}
+
+fn share_of(division: &Division, region: RegionId) -> Share {
+    division.shares.get(usize::from(region.0)).copied().unwrap_or_default()
 }

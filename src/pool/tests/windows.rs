@@ -250,19 +250,20 @@ fn a_quota_removed_and_restored_keeps_its_remainder() {
 }
 
 #[test]
-fn a_quota_that_returns_in_another_mode_is_new_once_its_removal_is_acknowledged() {
-    let share_after = |acknowledged: &[RegionId]| {
+fn a_quota_that_returns_in_another_mode_goes_on_unless_the_last_release_removed_it() {
+    let share_after = |level, acknowledged: &[RegionId]| {
         let mut pool = cluster(vec![quota(60, 5)]);
         assert_eq!(granted(&mut pool, A, 1, 1), 1);
-        apply(&mut pool, 1, vec![Op::RaiseFeatureLevel(FEATURE_LEVEL)]);
+        apply(&mut pool, 1, vec![Op::RaiseFeatureLevel(level)]);
         apply(&mut pool, 1, set(vec![]));
         apply(&mut pool, 1, acknowledged.iter().map(|region| ack(*region, 2)).collect());
         apply(&mut pool, 1_000, set(vec![Policy { mode: Mode::Split, ..quota(60, 5) }]));
         let id = pool.policies().next().unwrap().id;
         (pool.usable_reserve(id, B).unwrap().burst.floor(), pool.capped_reserve(id, B, None).is_some())
     };
-    assert_eq!(share_after(&[A, B, C]), (20, false));
-    assert_eq!(share_after(&[A, B]), (0, true), "C may still spend under the old policy");
+    assert_eq!(share_after(FEATURE_LEVEL, &[A, B, C]), (1, true), "B keeps its reserve, and no more");
+    assert_eq!(share_after(FEATURE_LEVEL - 1, &[A, B, C]), (20, false));
+    assert_eq!(share_after(FEATURE_LEVEL - 1, &[A, B]), (0, true), "C may still spend under the old policy");
 }
 
 #[test]

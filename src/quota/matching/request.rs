@@ -7,11 +7,11 @@ use crate::quota::limit::TokenBucket;
 /// The most descriptors in one request. Envoy sends one for each of a route's rules that the client meets.
 pub const DESCRIPTORS_MAX: usize = 1_024;
 /// The most entries in one descriptor, and the most keys in one policy's `match`.
-pub const ENTRIES_MAX: usize = 32;
+pub const ENTRIES_MAX: usize = 160;
 /// The most attributes in one request.
 pub const ATTRIBUTES_MAX: usize = 64;
 /// The longest domain name.
-pub const DOMAIN_BYTES_MAX: usize = 255;
+pub const DOMAIN_BYTES_MAX: usize = 1_024;
 /// The most limits that one request may be charged against.
 pub const CHARGES_MAX: usize = 64;
 /// The largest cost or refund of one request. It exceeds every limit, including its overshoot.

@@ -41,6 +41,17 @@ pub struct Share {
     pub overdraft: Tokens,
 }
 
+/// The part of a `split` quota's share that replicas may spend without an account, in a window of this
+/// `length`. Losing the rest of a short window costs less than asking the member about every bucket.
+#[must_use]
+pub fn advance(share: Tokens, length: Micros, scale: Scale) -> Tokens {
+    const PERCENT: i64 = 10;
+    if length <= super::SHORT_WINDOW_MAX {
+        return share;
+    }
+    scale.down(share.percent(PERCENT)).max(scale.one()).min(share)
+}
+
 impl Share {
     /// The capacity of the region's bucket. Stores represent a level that may fall to `-overdraft` as a
     /// bucket that holds `overdraft` more.

@@ -161,6 +161,12 @@ impl Layouts {
         self.former.iter().any(|former| former.concerns(start))
     }
 
+    /// Former layouts concern the windows that start before this cluster time.
+    #[must_use]
+    pub fn capped_before(&self) -> Option<Micros> {
+        self.former.iter().filter_map(|former| former.windows_before).max()
+    }
+
     /// Whether time alone, or the regions' acknowledgements, will end a cap.
     #[must_use]
     pub fn is_changing(&self) -> bool {

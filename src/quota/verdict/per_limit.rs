@@ -4,7 +4,7 @@ use super::reported::ReportedLimit;
 use super::retry::{ObservedBucket, ObservedQuota, PoolEstimate, RETRY_HINT, retry_after, until_next_token};
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::counted::CountOutcome;
-use crate::quota::limit::Period;
+use crate::quota::limit::{Period, Unit};
 use crate::quota::policy::{EXEMPT, GatewayRule, Mode, UNLIMITED};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -79,6 +79,8 @@ pub struct LimitVerdict {
     pub window: Option<Micros>,
     /// The bucket's capacity in whole tokens.
     pub burst: u64,
+    /// A token bucket's rate as it is written.
+    pub rate: Option<(u64, Unit)>,
     /// In whole tokens, rounded down.
     pub remaining: u64,
     /// What all regions have used of the window, if the policy counts usage.
@@ -89,6 +91,8 @@ pub struct LimitVerdict {
     pub is_override: bool,
     /// The time until `remaining` grows, which may be too soon to retry a large cost.
     pub reset: Micros,
+    /// The time until an idle token bucket or a quota has all of its limit again, if that is known.
+    pub until_full: Option<Micros>,
     /// The time until a denied request can succeed. `None` if it never can, or if it was allowed.
     pub retry_after: Option<Micros>,
     pub reason: Reason,
@@ -122,6 +126,7 @@ impl LimitVerdict {
         Self {
             allowed,
             remaining: whole_tokens(reported, bucket.level),
+            until_full: reported.limit.and_then(|limit| limit.time_to_fill(bucket.level)),
             reset,
             retry_after: retry.filter(|_| !allowed),
             reason: Reason::of(bucket.fits, reported.shadow, denial),
@@ -199,6 +204,7 @@ impl LimitVerdict {
             retry_after: retry,
             reason: Reason::of(quota.fits, reported.shadow, denial),
             window: Some(quota.window.length()),
+            until_full: window_left,
             ..Self::unlimited(reported, descriptor)
         }
     }
@@ -238,6 +244,8 @@ impl LimitVerdict {
             per: limit.and_then(|l| l.per),
             window: None,
             burst: limit.map_or(u64::MAX, |l| l.burst),
+            rate: limit.and_then(|l| l.rate),
+            until_full: None,
             remaining: u64::MAX,
             used: None,
             not_refunded: 0,
@@ -251,6 +259,20 @@ impl LimitVerdict {
             shadow: reported.shadow,
             gateway: None,
         }
+    }
+
+    /// The limit for a protocol that knows only units of time. A token bucket's rate is stated in the first
+    /// unit in which it reaches the burst, so that it is never less than what remains.
+    #[must_use]
+    pub fn in_unit(&self) -> (u64, Option<Period>) {
+        let Some((amount, per)) = self.rate.filter(|(amount, _)| (1..self.burst).contains(amount)) else {
+            return (self.limit, self.per);
+        };
+        let within = |unit: Unit| {
+            amount.saturating_mul(unit.seconds().checked_div(per.seconds()).unwrap_or(0).unsigned_abs())
+        };
+        let unit = Unit::OF_ENVOY.into_iter().find(|unit| within(*unit) >= self.burst).unwrap_or(Unit::Year);
+        (within(unit).max(self.burst), Some(Period::Calendar(unit)))
     }
 
     /// True for a gateway's descriptor that has no `rate_limit`, or whose limit another one has replaced.

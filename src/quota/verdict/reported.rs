@@ -1,7 +1,7 @@
 //! A limit as verdicts report it to callers.
 
-use crate::quota::amount::{Scale, Tokens};
-use crate::quota::limit::{Limit, Period, TokenBucket};
+use crate::quota::amount::{DRIFT_PPM, Micros, Scale, Tokens};
+use crate::quota::limit::{Limit, Period, TokenBucket, Unit};
 use crate::quota::policy::{Mode, Policy};
 use std::sync::Arc;
 
@@ -54,19 +54,32 @@ pub struct ReportedQuota {
     pub per: Option<Period>,
     /// The most whole tokens available at once.
     pub burst: u64,
+    /// A token bucket's rate as it is written.
+    pub rate: Option<(u64, Unit)>,
 }
 
 impl ReportedQuota {
+    /// How long the whole rate of a token bucket takes to bring it from `level` to its burst.
+    pub(super) fn time_to_fill(self, level: Tokens) -> Option<Micros> {
+        let (amount, per) = self.rate?;
+        let bucket = TokenBucket { amount, per, burst: self.burst };
+        if level >= bucket.burst() {
+            Some(Micros::ZERO)
+        } else {
+            bucket.rate().discount(DRIFT_PPM).time_for(bucket.burst() - level)
+        }
+    }
+
     /// Returns `None` for unlimited and exempting policies.
     #[must_use]
     pub fn of(limit: &Limit) -> Option<Self> {
         match limit {
             Limit::TokenBucket(bucket) => Some((*bucket).into()),
             Limit::Quota(quota) => {
-                Some(Self { amount: quota.quota, per: Some(quota.per), burst: quota.quota })
+                Some(Self { amount: quota.quota, per: Some(quota.per), burst: quota.quota, rate: None })
             }
             Limit::Concurrent(concurrent) => {
-                Some(Self { amount: concurrent.permits, per: None, burst: concurrent.permits })
+                Some(Self { amount: concurrent.permits, per: None, burst: concurrent.permits, rate: None })
             }
             Limit::Unlimited | Limit::Exempt => None,
         }
@@ -77,7 +90,7 @@ impl From<TokenBucket> for ReportedQuota {
     /// If the burst exceeds the amount per unit, reports the burst per fill time. `10/s` with a burst of 100
     /// becomes 100 per ten seconds.
     fn from(TokenBucket { amount, per, burst }: TokenBucket) -> Self {
-        let unit = Self { amount, per: Some(Period::Calendar(per)), burst };
+        let unit = Self { amount, per: Some(Period::Calendar(per)), burst, rate: Some((amount, per)) };
         if burst <= amount {
             return unit;
         }

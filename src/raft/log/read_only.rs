@@ -75,6 +75,28 @@ impl ReadOnlyLog {
     }
 }
 
+/// Cuts off the newest file's last record if only zeros complete it. A file system may record a file's length
+/// before its content, so such a record was never synced. Returns whether there was one.
+pub(super) fn cut_zeroed_tail(dir: &Path) -> io::Result<bool> {
+    let Some(path) = chunk_files(dir)?.pop() else { return Ok(false) };
+    let content = std::fs::read(&path)?;
+    let decode = |mut bytes: &[u8]| RaftLogRecord::<WalTypes>::decode(&mut bytes).map(|_| bytes.len());
+    let mut whole = 0;
+    while let Ok(rest) = decode(&content[whole..]) {
+        whole = content.len() - rest;
+    }
+    let written = content.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1).max(whole);
+    let is_short =
+        decode(&content[whole..written]).is_err_and(|error| error.kind() == io::ErrorKind::UnexpectedEof);
+    if !is_short || written == content.len() {
+        return Ok(false);
+    }
+    tracing::warn!(file = %path.display(), "the log ends in a record that was not completely written; it is dropped");
+    let file = File::options().write(true).open(path)?;
+    file.set_len(u64::try_from(whole).map_err(io::Error::other)?)?;
+    file.sync_all().map(|()| true)
+}
+
 /// The log's files, oldest first. Fails if there are none.
 pub(super) fn chunk_files(dir: &Path) -> io::Result<Vec<PathBuf>> {
     let paths = std::fs::read_dir(dir)?.map(|entry| Ok(entry?.path()));

@@ -4,7 +4,7 @@
 //! After an error, further writes wait. Once the disk works again, the log is reopened and the unsynced
 //! writes are repeated. openraft sees only a slow write, and nothing is acknowledged before it is on disk.
 
-use super::read_only::{LogPositions, ReadOnlyLog, chunk_files};
+use super::read_only::{LogPositions, ReadOnlyLog, chunk_files, cut_zeroed_tail};
 use super::record::{SyncCallback, WalRecord, WalTypes, payload_bytes};
 use crate::raft::disk::{Disk, RETRY_INTERVAL};
 use crate::raft::task;
@@ -327,7 +327,14 @@ fn open_files(dir: &Path) -> io::Result<Box<RaftLog<WalTypes>>> {
         log_cache_max_items: Some(CACHE_ENTRIES),
         log_cache_capacity: Some(CACHE_BYTES),
     };
-    RaftLog::open(Arc::new(config)).map(Box::new)
+    let config = Arc::new(config);
+    match RaftLog::open(Arc::clone(&config)) {
+        Err(error) if error.kind() == ErrorKind::InvalidData && cut_zeroed_tail(Path::new(dir))? => {
+            RaftLog::open(config)
+        }
+        opened => opened,
+    }
+    .map(Box::new)
 }
 
 fn positions(log: &RaftLog<WalTypes>) -> LogPositions {

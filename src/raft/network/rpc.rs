@@ -150,7 +150,8 @@ impl RaftNetworkV2<TypeConfig> for PeerRpc {
         request: VoteRequest<TypeConfig>,
         _option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.call(RPCTypes::Vote, path::VOTE, &request, self.client.timing.call_timeout()).await
+        let (call, timeout) = (wire::VoteCall::from(request), self.client.timing.call_timeout());
+        self.call(RPCTypes::Vote, path::VOTE, &call, timeout).await.map(wire::VoteReply::into)
     }
 
     async fn pre_vote(
@@ -158,7 +159,8 @@ impl RaftNetworkV2<TypeConfig> for PeerRpc {
         request: VoteRequest<TypeConfig>,
         _option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.call(RPCTypes::Vote, path::PRE_VOTE, &request, self.client.timing.call_timeout()).await
+        let (call, timeout) = (wire::VoteCall::from(request), self.client.timing.call_timeout());
+        self.call(RPCTypes::Vote, path::PRE_VOTE, &call, timeout).await.map(wire::VoteReply::into)
     }
 
     async fn full_snapshot(

@@ -11,10 +11,11 @@ use super::wire::{
 };
 use crate::pool::tests::customers;
 use crate::pool::{
-    Ack, AddRegion, Applied, ChangeNote, ClockReport, Entry, FollowGateway, FoundWithWitnesses,
-    GatewayConfig, Join, LeaseRequest, LendReserve, NameDataset, Op, OpenWindow, PolicyOutcome, RateRequest,
-    RegionId, RemoveRegion, RenewLiveness, ResetBucket, ResetRefusal, SetBucket, SetPolicies, Stamp,
-    StandingAsk, TakeReset, WindowLeaseRequest,
+    Ack, AddRegion, Applied, ChangeNote, ClockReport, DescribeDataset, Entry, FollowGateway,
+    FoundWithWitnesses, Gaps, GatewayConfig, GiveBack, Join, LeaseRequest, LendReserve, NameDataset,
+    OfferDataset, Op, OpenWindow, PolicyOutcome, RateRequest, RegionId, RemoveRegion, RenewLiveness,
+    ResetBucket, ResetRefusal, SetBucket, SetPolicies, Stamp, StandingAsk, TakeOver, TakeReset,
+    WindowLeaseRequest,
 };
 use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::bucket::BucketId;
@@ -29,8 +30,7 @@ use crate::raft::types::{
 };
 use openraft::entry::RaftEntry as _;
 use openraft::raft::{
-    AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse, VoteRequest,
-    VoteResponse,
+    AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
 };
 use openraft::{EntryPayload, Membership};
 use serde::Serialize;
@@ -57,14 +57,14 @@ fn raft_messages_match_their_samples() {
     samples.check("question", &PeerQuery { body: br#""report""#.to_vec() });
     samples.check("question-reply", &PeerQueryReply { body: br#"{"region":{},"policies":{}}"#.to_vec() });
 
-    let vote_request = |leadership_transfer| VoteRequest::<TypeConfig> {
+    let vote_request = |leadership_transfer| super::wire::VoteCall {
         vote: candidate,
         last_log_id: log_id(8),
         leadership_transfer,
     };
     samples.check("vote", &vote_request(false));
     samples.check("vote-transferred", &vote_request(true));
-    let reply = VoteResponse::<TypeConfig> { vote, vote_granted: true, last_log_id: None };
+    let reply = super::wire::VoteReply { vote, vote_granted: true, last_log_id: None };
     samples.check("vote-reply", &reply);
 
     samples.check("append", &append(vote));
@@ -105,6 +105,7 @@ fn proposals_match_their_samples() {
     samples.check("propose-staying-leases", &propose(staying_leases()));
     let ack = Op::AckAt(Ack { region: RegionId(1), version: 5 }, Micros::seconds(1_790_000_000));
     samples.check("propose-ack-at", &propose(vec![ack]));
+    samples.check("propose-recovery", &propose(recovery()));
     samples.check("propose-gateways", &propose(gateways()));
     let applied = Applied {
         refused: false,
@@ -333,6 +334,19 @@ fn corrections() -> Vec<Op> {
     let ops = vec![Op::SetBucket(SetBucket { reset, start, left, spent }), Op::SetBucket(full)];
     assert!(ops.iter().all(|op| op.feature_level() == NameDataset::FEATURE_LEVEL));
     ops
+}
+
+fn recovery() -> Vec<Op> {
+    let (region, nonce, at) = (RegionId(1), 1 << 50, Micros::seconds(1_790_000_000));
+    let gaps = Gaps { store: Some(at), accounts: at, has_advances: true };
+    let note =
+        ChangeNote { by: "10.0.0.7".into(), at, reason: "ticket 4711".into(), ..ChangeNote::default() };
+    vec![
+        Op::DescribeDataset(DescribeDataset { region, nonce, gaps, starts_in: Some(Micros::seconds(32)) }),
+        Op::OfferDataset(OfferDataset { region, nonce }),
+        Op::TakeOver(TakeOver { join: Join { region, previous: 2, nonce }, data: 9 }),
+        Op::GiveBack(Box::new(GiveBack { policies: vec![5, 6], version: 4, note })),
+    ]
 }
 
 /// Policies with quotas, counted limits and shared matches.

@@ -4,8 +4,9 @@ use crate::pool::{Applied, Op};
 use crate::quota::policy::RegionName;
 use crate::raft::error::{MemberError, ProposeError};
 use crate::raft::log;
-use crate::raft::types::{ENTRY_BYTES_MAX, SnapshotMeta, Vote};
+use crate::raft::types::{ENTRY_BYTES_MAX, LogId, SnapshotMeta, TypeConfig, Vote};
 use bytes::Bytes;
+use openraft::raft::{VoteRequest, VoteResponse};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -141,6 +142,47 @@ impl Refusal {
 
     pub fn from_name(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|refusal| refusal.name() == name)
+    }
+}
+
+/// Asks for a vote. openraft's own type differs between its versions.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct VoteCall {
+    pub vote: Vote,
+    pub last_log_id: Option<LogId>,
+    /// The leader has asked the candidate to succeed it.
+    pub leadership_transfer: bool,
+}
+
+/// The reply to a [`VoteCall`].
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct VoteReply {
+    pub vote: Vote,
+    pub vote_granted: bool,
+    pub last_log_id: Option<LogId>,
+}
+
+impl From<VoteRequest<TypeConfig>> for VoteCall {
+    fn from(VoteRequest { vote, last_log_id, leadership_transfer }: VoteRequest<TypeConfig>) -> Self {
+        Self { vote, last_log_id, leadership_transfer }
+    }
+}
+
+impl From<VoteCall> for VoteRequest<TypeConfig> {
+    fn from(VoteCall { vote, last_log_id, leadership_transfer }: VoteCall) -> Self {
+        Self { vote, last_log_id, leadership_transfer }
+    }
+}
+
+impl From<VoteResponse<TypeConfig>> for VoteReply {
+    fn from(VoteResponse { vote, vote_granted, last_log_id }: VoteResponse<TypeConfig>) -> Self {
+        Self { vote, vote_granted, last_log_id }
+    }
+}
+
+impl From<VoteReply> for VoteResponse<TypeConfig> {
+    fn from(VoteReply { vote, vote_granted, last_log_id }: VoteReply) -> Self {
+        Self { vote, vote_granted, last_log_id }
     }
 }
 

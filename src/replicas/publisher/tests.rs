@@ -9,7 +9,7 @@ use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::BucketId;
 use crate::replicas::history::{History, HistoryFile as _, HistoryOnDisk};
 use crate::store::accounts::{AccountedStore, Dataset};
-use crate::store::link::{Board, Bytes, Mailbox, Publication, ReplicaLink, SharedClock};
+use crate::store::link::{Board, Bytes, Company, Mailbox, Publication, ReplicaLink, SharedClock};
 use crate::store::memory::MemoryStore;
 use crate::store::{Install, Prepare, Prepared, Session, Store, StoreError, Take, Taken};
 use crate::telemetry::Metrics;
@@ -31,7 +31,7 @@ impl ReplicaLink for GateStore {
     fn shared_clock(&self) -> Option<SharedClock> {
         Some(SharedClock::default())
     }
-    fn expect_replicas(&self, _: bool) {}
+    fn expect(&self, _: Company) {}
     async fn read_board(&self) -> Answer<Board> {
         Ok(Board { has_mail: true, ..Board::default() })
     }
@@ -96,7 +96,7 @@ async fn a_member_is_alone_again_only_after_a_long_silence_and_without_a_gate() 
     let config = HostConfig {
         admin_url: String::new(),
         new_buckets: NewBucketConfig { per_second: 10, stored_max: 10 },
-        progress: watch::channel(Progress { policies: 1, epoch: Some(1), lacks_memory: false }).1,
+        progress: watch::channel(Progress { policies: 1, epoch: Some(1), ..Progress::default() }).1,
         sessions: memory.session(),
     };
     let metrics = Arc::new(Metrics::new("here"));

@@ -2,8 +2,8 @@
 
 use super::feed::Feed;
 use crate::server::state::{
-    AppliedPolicies, BucketReset, BucketView, Degradation, PolicyHistory, PolicyVersion, RegionStep,
-    RegionsState, State as DaemonState,
+    AppliedPolicies, BucketReset, BucketView, Degradation, GivenBack, PolicyHistory, PolicyVersion,
+    RegionStep, RegionsState, State as DaemonState, UpgradeStep, WithholdingState,
 };
 use axum::http::{HeaderMap, header};
 use bytes::Bytes;
@@ -95,6 +95,15 @@ pub trait AdminSource: Send + Sync + 'static {
 
     /// Resets or sets one bucket in every region.
     fn reset_bucket(&self, request: ResetRequest) -> BoxFuture<'_, Result<BucketReset, ResetError>>;
+
+    /// What the quotas withhold, the largest part first.
+    fn withheld(&self) -> Vec<WithholdingState>;
+
+    fn give_back(&self, request: GiveBackRequest) -> BoxFuture<'_, Result<GivenBack, ApplyError>>;
+
+    /// Ends the way back to the previous release, for the requester `by`. The client repeats the call until
+    /// the step reports `done`.
+    fn finish_upgrade(&self, by: String) -> BoxFuture<'_, Result<UpgradeStep, ApplyError>>;
 }
 
 /// The exposition format of `/metrics`.
@@ -185,6 +194,18 @@ pub struct ResetRequest {
     /// The requester, for the logs.
     pub by: String,
     /// The operator's reason; never empty.
+    pub reason: String,
+}
+
+/// An operator's request to give back what quotas withhold.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct GiveBackRequest {
+    /// `None` means all.
+    pub policy: Option<String>,
+    /// Says what it would give back, and changes nothing.
+    pub dry_run: bool,
+    /// The requester and the reason, for the audit trail.
+    pub by: String,
     pub reason: String,
 }
 

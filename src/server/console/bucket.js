@@ -3,7 +3,7 @@
 import { h } from "./dom.js";
 import { api, model, reason } from "./model.js";
 import * as f from "./format.js";
-import { badge, bar, ledgerShares, bucketLink, empty, regionName } from "./parts.js";
+import { badge, bar, bucketLink, empty, holds, ledgerShares, regionName } from "./parts.js";
 import { hotTable } from "./overview.js";
 import { reset } from "./change.js";
 
@@ -128,20 +128,20 @@ function result(policyName, id) {
       typeof view.left === "number" && [h("b", {}, f.tokens(view.left)), " left in all regions together. "],
       view.books?.added ? `Operators have ${view.books.added < 0 ? "taken from" : "added to"} this window: ${f.tokens(Math.abs(view.books.added))}.` : "",
     ),
-    view.books && ledger(view.books),
+    view.books && ledger(view.books, model.state.policies.find(({ name }) => name === view.policy)),
     table(view),
     h("p", { class: "muted small" }, "Refreshed every two seconds. Levels are what each region's own store says."),
   );
 }
 
-function ledger(all) {
+function ledger(all, policy) {
   const bars = ["rate", "burst"].filter((unit) => all[`whole_${unit}`] > 0);
   return h(
     "div",
     { class: "pair" },
     bars.map((unit) => {
       const share = ledgerShares(all, unit);
-      const name = unit === "rate" ? "Rate" : "Burst";
+      const name = unit === "rate" ? "Rate" : holds(policy);
       return h("div", { class: "card", key: unit }, h("h3", {}, name, " ", h("b", {}, share.show(share.whole))), bar(share, name));
     }),
   );

@@ -90,13 +90,13 @@ function gapBands(points, regions, x, height) {
   return bands;
 }
 
-/** A small chart without axes. */
-/** The top of the y axis. A limit far above the traffic is drawn at the edge and does not set the scale. */
+/** The top of the y axis. A limit far above the traffic does not set the scale, and is not drawn. */
 function ceiling(limit, ...lists) {
   const most = peak(...lists);
   return limit > most * 4 ? { top: most * 4, beyond: true } : { top: peak([most], [limit]), beyond: false };
 }
 
+/** A small chart without axes. */
 export function sparkline(policy, limit) {
   const width = 320;
   const height = 56;
@@ -115,7 +115,7 @@ export function sparkline(policy, limit) {
     { class: "spark", viewBox: `0 0 ${width} ${height}`, preserveAspectRatio: "none", role: "img", "aria-label": label },
     gapBands(points, regions, x, height),
     admitted.map(({ region, bottoms, tops }) => s("path", { class: "area", key: region, d: layer(points, bottoms, tops, x, y), style: { fill: colour(region) } })),
-    limit && s("path", { class: "limit", d: `M0,${Math.max(1, y(limit)).toFixed(1)}H${width}` }),
+    limit <= top && s("path", { class: "limit", d: `M0,${y(limit).toFixed(1)}H${width}` }),
     denied.some((v) => v > 0) && s("path", { class: "denied", d: line(points, denied, x, y) }),
   );
 }

@@ -26,11 +26,17 @@ function fill(element, props, children) {
   return element;
 }
 
+/** Spells out the characters that would reverse the text around them. An editor's text stays as it is. */
+function plain(element, text) {
+  if (element.tagName === "TEXTAREA") return text;
+  return text.replace(/[\u202a-\u202e\u2066-\u2069]/g, (mark) => `\\u${mark.charCodeAt(0).toString(16)}`);
+}
+
 function append(element, children) {
   for (const child of children) {
     if (child === undefined || child === null || child === false || child === "") continue;
     if (Array.isArray(child)) append(element, child);
-    else element.append(child instanceof Node ? child : document.createTextNode(String(child)));
+    else element.append(child instanceof Node ? child : document.createTextNode(plain(element, String(child))));
   }
 }
 

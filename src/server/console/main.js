@@ -3,7 +3,7 @@
 import { announce, draw, h } from "./dom.js";
 import { model, start, watch, watchEvents } from "./model.js";
 import * as f from "./format.js";
-import { badge } from "./parts.js";
+import { badge, withholds } from "./parts.js";
 import { overview } from "./overview.js";
 import { policyView } from "./policy.js";
 import { bucketView, leaveBucket } from "./bucket.js";
@@ -144,6 +144,13 @@ function banners() {
   for (const [name, region] of regions.filter(([, region]) => region.reachable && region.said?.store && region.said.store.kind && !region.said.store.attached)) {
     banner(`store-${name}`, "bad", "Store away", `${name}: ${region.said.store.why ?? "not attached"}. Requests there go by each policy's on_store_failure.`);
   }
+  if (state.withheld?.length > 0) {
+    const shown = state.withheld.slice(0, 3);
+    const more = state.withheld_count > shown.length ? ` ${f.count(state.withheld_count - shown.length)} more quotas do too.` : "";
+    banner("withheld", "warn", "Withheld", `${shown.map(withholds).join(" ")}${more} See: quorate withheld give-back --help`);
+  }
+  const others = regions.filter(([, region]) => region.reachable && !region.me).flatMap(([name, region]) => (region.said?.warnings ?? []).map((text) => `${name}: ${text}`));
+  [...(state.warnings ?? []), ...others].forEach((text, at) => banner(`warning-${at}`, "warn", "Warning", text));
   if ((state.hottest ?? []).some((bucket) => bucket.books?.frozen)) {
     banner("books", "bad", "Books do not balance", "A bucket is frozen: nothing is lent from it. A person must look: see docs/runbooks.md.");
   }

@@ -59,7 +59,7 @@ function regionCard(name, region) {
       !region.witness && fact("Decides without waiting", withoutWaiting(totals)),
     ),
     (store.limitations ?? []).map((limitation) => h("p", { class: "muted small limitation" }, badge("warn", "Redis"), ` ${limitation}`)),
-    daemons(name, said, region.witness),
+    !silent && daemons(name, said, region.witness),
     model.token !== undefined &&
       region.role === "voter" &&
       region.reachable &&
@@ -271,7 +271,7 @@ export function hotTable(hot, withPolicy = true) {
           withPolicy && column("Policy"),
           column("Admitted", { class: "n" }),
           column("Denied", { class: "n" }),
-          names.map((name) => h("th", { scope: "col", class: "n", key: name }, regionName(name), h("small", { class: "muted" }, " admits · left"))),
+          names.map((name) => h("th", { scope: "col", class: "n wide", key: name }, regionName(name), h("small", { class: "muted" }, " admits · left"))),
         ),
       ),
       h(
@@ -290,7 +290,7 @@ export function hotTable(hot, withPolicy = true) {
               const silent = !model.state.regions[name].reachable;
               const left = part?.remaining ?? undefined;
               const words = part?.admitted === undefined || left === undefined ? "–" : `${f.rate(part.admitted)} · ${left < 2 ** 63 ? f.count(left) : "no limit"}`;
-              return h("td", { class: `n ${silent ? "silent" : ""}`, key: name }, words);
+              return h("td", { class: `n wide ${silent ? "silent" : ""}`, key: name }, words);
             }),
           ),
         ),

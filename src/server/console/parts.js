@@ -170,6 +170,19 @@ export function busiest(policy) {
   return { bucket, part: bucket.admitted / (policy.rate / 1000) };
 }
 
+/** What a policy's bucket holds: "Burst", "Quota" or "Permits". */
+export function holds(policy) {
+  return { quota: "Quota", permits: "Permits" }[policy?.holds] ?? "Burst";
+}
+
+/** What a quota withholds, as a sentence. */
+export function withholds({ policy, tokens, of, until_ms: until, causes }) {
+  const what = tokens > 0 ? `up to ${f.count(tokens)} of ${f.count(of)} from every caller` : "what its callers had leased";
+  const words = { restore: "a restore", change: "a change of its shares" };
+  const why = causes.map(({ cause, region }) => words[cause] ?? `data loss in ${region}`).join(", ");
+  return `${policy} withholds ${what}${until ? ` until ${f.dateTime(until)}` : ""}, after ${why}.`;
+}
+
 /** The bound, as `100 + 10 T`. */
 export function bound(text) {
   return (text ?? "").replace(/ T \/ 1 s$/, " T");

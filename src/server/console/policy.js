@@ -3,7 +3,7 @@
 import { h } from "./dom.js";
 import { model } from "./model.js";
 import * as f from "./format.js";
-import { badge, bar, bound, empty, limitRate, limitWords, regionName, regionNames, shares, stale, sums, withoutWaiting } from "./parts.js";
+import { badge, bar, bound, empty, holds, limitRate, limitWords, regionName, regionNames, shares, stale, sums, withoutWaiting } from "./parts.js";
 import { chart } from "./chart.js";
 import { hotTable } from "./overview.js";
 
@@ -51,15 +51,16 @@ function promise(policy) {
     "div",
     { class: "promise" },
     h("p", {}, "In any window of T seconds all regions together admit at most ", h("b", {}, bound(policy.guarantee)), " tokens for each bucket."),
+    policy.window_end_ms && h("p", { class: "window-end" }, `The running window ends at ${f.dateTime(policy.window_end_ms)}${policy.customer_key ? ", unless a customer has an anchor" : ""}.`),
     h("p", { class: "muted" }, cut, ` While its store is away a region ${{ allow: "lets everything through", deny: "denies", local: "counts in memory" }[policy.on_store_failure]} (on_store_failure: ${policy.on_store_failure}).`),
   );
 }
 
 function sharedBars(policy, traffic) {
   const share = shares(policy, traffic);
-  const first = bar(share, share.unit === "rate" ? "Rate" : "Burst");
+  const first = bar(share, share.unit === "rate" ? "Rate" : holds(policy));
   if (share.unit !== "rate" || policy.mode === "split" || !traffic?.books) {
-    return h("div", { class: "card" }, h("h3", {}, share.unit === "rate" ? "Rate of each bucket" : "Burst of each bucket"), first);
+    return h("div", { class: "card" }, h("h3", {}, share.unit === "rate" ? "Rate of each bucket" : `${holds(policy)} of each bucket`), first);
   }
   const burst = shares({ ...policy, rate: 0 }, traffic);
   const of = share.buckets === undefined || share.buckets === null ? "the busiest buckets" : f.plural(share.buckets, "bucket");

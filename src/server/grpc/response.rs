@@ -80,8 +80,9 @@ fn status(out: &mut Vec<u8>, descriptor: &DescriptorVerdict, limit: Option<&Limi
         Some(limit) => {
             // RateLimitResponse.RateLimit
             message(out, 2, |out| {
-                number(out, 1, saturating(limit.limit));
-                number(out, 2, limit.per.map_or(WireUnit::Unknown, wire_unit) as u64);
+                let (amount, per) = limit.in_unit();
+                number(out, 1, saturating(amount));
+                number(out, 2, per.map_or(WireUnit::Unknown, wire_unit) as u64);
                 let named = limit.gateway.as_ref().filter(|rule| !rule.name.is_empty());
                 text(out, 3, named.map_or(&limit.policy, |rule| &rule.name));
             });
@@ -260,8 +261,8 @@ mod tests {
         let codes: Vec<i32> = read.statuses.iter().map(|s| s.code).collect();
         assert_eq!(codes, [Code::Ok, Code::OverLimit, Code::Ok].map(|code| code as i32));
         let of = read.statuses[1].current_limit.as_ref().unwrap();
-        // Envoy has no unit for two minutes.
-        assert_eq!((&*of.name, of.requests_per_unit, of.unit()), ("b", 2_000, WireUnit::Unknown));
+        // The rate of a minute is below the burst.
+        assert_eq!((&*of.name, of.requests_per_unit, of.unit()), ("b", 60_000, WireUnit::Hour));
         assert_eq!(read.statuses[1].limit_remaining, 41);
         let wait = read.statuses[1].duration_until_reset.unwrap();
         assert_eq!((wait.seconds, wait.nanos), (0, 90_000_000));
@@ -305,9 +306,9 @@ mod tests {
             let (of, until) = (status.current_limit.unwrap(), status.duration_until_reset.unwrap());
             (of.requests_per_unit, of.unit(), status.limit_remaining, (until.seconds, until.nanos))
         };
-        assert_eq!(reported(10, 100, 1, 94_950_000), (100, WireUnit::Unknown, 94, (1, 0)));
+        assert_eq!(reported(10, 100, 1, 94_950_000), (600, WireUnit::Minute, 94, (1, 0)));
         assert_eq!(reported(10, 600, 1, 94_950_000), (600, WireUnit::Minute, 94, (1, 0)));
-        assert_eq!(reported(1, 10, 3, 1_500_000), (10, WireUnit::Unknown, 1, (2, 0)), "a second and a half");
+        assert_eq!(reported(1, 10, 3, 1_500_000), (60, WireUnit::Minute, 1, (2, 0)), "a second and a half");
         assert_eq!(reported(10, 10, 3, 1_500_000), (10, WireUnit::Second, 1, (0, 150_000_000)));
     }
 

@@ -154,6 +154,8 @@ impl Serialize for LimitsJson<'_> {
             #[serde(skip_serializing_if = "Option::is_none")]
             not_refunded: Option<u64>,
             reset_ms: i64,
+            #[serde(skip_serializing_if = "Option::is_none")]
+            full_ms: Option<i64>,
             /// 0 if allowed; `null` if the cost can never fit.
             retry_after_ms: Option<i64>,
             reason: &'static str,
@@ -167,6 +169,7 @@ impl Serialize for LimitsJson<'_> {
             used: l.used,
             not_refunded: Some(l.not_refunded).filter(|tokens| *tokens > 0),
             reset_ms: l.reset.ceil_millis(),
+            full_ms: l.until_full.map(Micros::ceil_millis),
             retry_after_ms: if l.allowed { Some(0) } else { l.retry_after.map(|t| t.ceil_millis()) },
             reason: l.reason.name(),
         }))

@@ -56,6 +56,8 @@ pub struct RegionReport {
     pub not_ready: Vec<String>,
     /// What the region lacks, gravest first.
     pub degraded: Vec<Degradation>,
+    /// What needs an operator in this region, but impairs nothing yet.
+    pub warnings: Vec<String>,
     /// True if the region reaches a majority of the voters, counting itself if it votes.
     pub quorum: bool,
     /// The leader, if the region knows one.

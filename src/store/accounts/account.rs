@@ -3,16 +3,12 @@
 use crate::quota::amount::{Micros, Scale, Tokens};
 use crate::quota::bucket::{BucketId, DatasetOrigin, Initial, WindowStart};
 use crate::quota::calendar::Window;
-use crate::store::{ChargeWindow, TakeCharge};
+use crate::quota::policy;
+use crate::store::{ChargeWindow, TakeCharge, WindowPast};
 use serde::{Deserialize, Serialize};
 
 /// How long an account outlives its window.
 const RETENTION: Micros = Micros::seconds(600);
-
-/// See [`advance`].
-const ADVANCE_PERCENT: i64 = 10;
-/// Losing the rest of a window this short costs less than asking the member about every bucket.
-const SHORT_WINDOW: Micros = Micros::seconds(60);
 
 /// The data that a store holds between two losses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -67,11 +63,8 @@ pub(super) fn is_overdue(charge: &TakeCharge) -> bool {
 }
 
 /// The part of a share that replicas may spend without an account, in the one dataset that covers the window.
-pub(super) fn advance(share: Tokens, &ChargeWindow { window, scale, .. }: &ChargeWindow) -> Tokens {
-    if window.length() <= SHORT_WINDOW {
-        return share;
-    }
-    scale.down(share.percent(ADVANCE_PERCENT)).max(scale.one()).min(share)
+pub(super) fn advance(share: Tokens, window: &ChargeWindow) -> Tokens {
+    policy::advance(share, window.window.length(), window.scale)
 }
 
 /// The tokens that a charge needs after it did not fit. The store has taken an unconditional one anyway.
@@ -90,15 +83,25 @@ pub struct OpenRequest {
     pub share: Tokens,
     /// What the store has spent, plus the cost of a request that waits.
     pub needed: Tokens,
-    /// It travels beside the request, because replicas of 0.2.0 send none.
+    /// These two travel beside the request, because replicas of 0.2.0 send neither.
     #[serde(skip)]
     pub scale: Scale,
+    #[serde(skip)]
+    pub past: WindowPast,
 }
 
 impl OpenRequest {
     pub(super) fn new(charge: &TakeCharge, window: &ChargeWindow, needed: Tokens) -> Self {
-        let ChargeWindow { window, split_since_start, scale, .. } = *window;
-        Self { bucket: charge.bucket, window, split_since_start, share: charge.shape.cap, needed, scale }
+        let ChargeWindow { window, split_since_start, scale, past, .. } = *window;
+        Self {
+            bucket: charge.bucket,
+            window,
+            split_since_start,
+            share: charge.shape.cap,
+            needed,
+            scale,
+            past,
+        }
     }
 }
 

@@ -96,7 +96,8 @@ impl RemoteAccounts {
     fn may_lack_credit(&self, charge: &TakeCharge, window: &ChargeWindow, dataset: &Dataset) -> bool {
         let is_stale =
             |cached: &mut Cached| cached.read_at.is_none_or(|at| clock::now() >= at + CREDIT_SEEN_WITHIN);
-        (window.is_capped || !dataset.covers(charge.initial)) && self.update(charge.bucket, dataset, is_stale)
+        (window.is_capped || window.past.given_back_at.is_some() || !dataset.covers(charge.initial))
+            && self.update(charge.bucket, dataset, is_stale)
     }
 
     /// `None` if the bucket has no advance, and its account is unknown.
@@ -198,7 +199,8 @@ where
             return (left, true);
         }
         // Ask early, so that later requests need not wait and a restart of the member goes unnoticed.
-        if open < most && open - spent < advance(charge.shape.cap, window).percent(50) {
+        let may_get_credit = window.past.given_back_at.is_some() && most < charge.shape.cap;
+        if (open < most || may_get_credit) && open - spent < advance(charge.shape.cap, window).percent(50) {
             let now = clock::now();
             let is_due = self.accounts.update(charge.bucket, dataset, |cached| {
                 let is_due = cached.requested_at.is_none_or(|at| now >= at + EARLY_REQUEST_GAP);

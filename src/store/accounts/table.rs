@@ -135,8 +135,10 @@ impl Accounts {
         }
         let Some(account) = shard.accounts.get_mut(&charge.bucket) else { return };
         if !dataset.covers(charge.initial) {
-            account.lost = account.lost.max(self.advance(charge, window));
+            account.lost = account.lost.max(self.lost_advance(charge, window));
             account.opened = account.opened.max(account.lost);
+        } else if window.past.given_back_at.is_some() {
+            account.credit = account.credit.max(account.lost.min(self.advance(charge, window)));
         }
         account.in_flight += cost;
         self.open_up_to((charge, window), account, account.spent + account.in_flight);
@@ -169,6 +171,18 @@ impl Accounts {
 
     fn advance(&self, charge: &TakeCharge, window: &ChargeWindow) -> Tokens {
         if self.has_advances() { advance(charge.shape.cap, window) } else { Tokens::ZERO }
+    }
+
+    /// What replicas may have spent without an account, in data that is lost.
+    fn lost_advance(&self, charge: &TakeCharge, window: &ChargeWindow) -> Tokens {
+        let share = charge.shape.cap.max(window.past.largest_share);
+        if self.has_advances() { advance(share, window) } else { Tokens::ZERO }
+    }
+
+    /// The cluster time after which windows have all their accounts, and whether they have advances.
+    #[must_use]
+    pub fn coverage(&self) -> (Micros, bool) {
+        (Micros(self.complete_since.load(Ordering::Relaxed)), self.has_advances())
     }
 
     /// An account that starts from the store's answer. If an earlier account may be missing, replicas may

@@ -8,7 +8,9 @@ use super::probe::probe;
 use super::scripts::{SCRIPTS, run};
 use super::state::{RedisState, ShardSession, ShardState};
 use super::timeouts::{ABANDON_AFTER, META_TTL};
-use super::wire::{AttachAnswer, AttachCall, CONTINUED, HELD, KEPT, LOST, SessionKeys, decode_attach};
+use super::wire::{
+    AttachAnswer, AttachCall, CONTINUED, HELD, KEPT, LOST, NOT_STARTED, SessionKeys, decode_attach,
+};
 use crate::bugs::{Bug, planted};
 use crate::clock;
 use crate::quota::amount::Micros;
@@ -51,6 +53,8 @@ struct SessionClaim {
     yields: bool,
     /// Delays a new dataset's start until calls on the previous server have ended.
     grace: Micros,
+    /// A new dataset needs [consent](crate::store::Consent), which the daemon lacks.
+    keeps_only: bool,
 }
 
 /// An answer of `attach.lua`, with the times at which the call was sent and answered.
@@ -98,9 +102,13 @@ pub(super) async fn attach(
     let lost = state.lost.swap(false, Ordering::SeqCst);
     let agreed = agree(state, history, &connections, (lost, grace)).await;
     // If this attempt fails, the next one must still know of the loss.
-    let answers = agreed.inspect_err(|_| {
+    let answers = agreed.inspect_err(|error| {
         state.lost.fetch_or(lost, Ordering::SeqCst);
+        if *error == awaits_consent() {
+            state.sharing.consent.wait();
+        }
     })?;
+    state.sharing.consent.attached();
     let session = session_of(state, history, &answers)?;
     if history.session.is_some_and(|before| before != session) {
         state.sharing.must_read_note.store(session.kept && has_replicas, Ordering::SeqCst);
@@ -133,6 +141,7 @@ pub(super) async fn inspect(
     let shards = state.shards.iter().zip(connections).zip(addresses);
     let inspected = shards.map(|((shard, connection), address)| async move {
         state.sharing.saw_replication.fetch_or(connection.info.is_replicated, Ordering::SeqCst);
+        shard.check_evictions(&connection.info);
         let limitations = probe(connection, &shard.prefix).await?;
         let (evicts, version) = (connection.info.evicts.clone(), connection.info.version.clone());
         *shard.health() =
@@ -156,7 +165,8 @@ async fn agree(
     (lost, grace): (bool, Micros),
 ) -> Result<Vec<TimedAnswer>, CallError> {
     let (session, yields) = (history.claimant.nonce(new_nonce()), history.ousted || history.claimant.standby);
-    let mut claim = SessionClaim { session, dataset_id: new_nonce(), lost, yields, grace };
+    let keeps_only = state.may_have_two_primaries() && !state.sharing.consent.allows_new_data();
+    let mut claim = SessionClaim { session, dataset_id: new_nonce(), lost, yields, grace, keeps_only };
     let mut answers: Vec<TimedAnswer> = Vec::with_capacity(connections.len());
     for (shard, connection) in state.shards.iter().zip(connections) {
         let mut answer = claim_shard(shard, history, connection, &claim).await?;
@@ -225,11 +235,13 @@ async fn claim_shard(
             alive_within: if history.claimant.standby { TAKEOVER_AFTER } else { ALIVE_WITHIN },
             ttl: META_TTL,
             grace: claim.grace,
+            keeps_only: claim.keeps_only,
         };
         let sent = clock::now();
         let script = if shard.prefix.is_standalone() { &SCRIPTS.attach_shared } else { &SCRIPTS.attach };
         let answer = run(&connection.client, script, call.call(&shard.prefix)).await?;
-        Ok(((sent, clock::now()), decode_attach(answer)?))
+        let (received, answer) = (clock::now(), decode_attach(answer)?);
+        if answer.kind == NOT_STARTED { Err(awaits_consent()) } else { Ok(((sent, received), answer)) }
     };
     let late = |_| CallError::no_answer(ABANDON_AFTER);
     timeout(ABANDON_AFTER, exchange).await.map_err(late)?
@@ -274,6 +286,11 @@ fn session_of(
         }
     }
     Ok(session)
+}
+
+fn awaits_consent() -> CallError {
+    let why = "Redis has lost its data, and with a standby new data needs a majority of the regions";
+    CallError::Unknown(why.to_owned())
 }
 
 pub(super) fn clock_stepped(by: Micros) -> CallError {

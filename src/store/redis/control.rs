@@ -31,7 +31,7 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(200);
 const REPLICA_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// How often a heartbeat writes the meta key, which shows that the daemon is alive.
 const HEARTBEATS_PER_WRITE: u32 = 5;
-/// How often the task rereads `INFO`.
+/// How often the task rereads `INFO`, unless the server may evict keys: then every heartbeat does.
 const HEARTBEATS_PER_INFO: u32 = 50;
 const REPLICA_HEARTBEATS_PER_INFO: u32 = 10;
 /// How often the task samples keys and memory, and looks up the primaries.
@@ -216,12 +216,18 @@ async fn watch(
             Err(error) => return error,
         }
         heartbeats = heartbeats.wrapping_add(1);
-        if heartbeats.is_multiple_of(if is_replica {
-            REPLICA_HEARTBEATS_PER_INFO
-        } else {
-            HEARTBEATS_PER_INFO
-        }) {
+        let per_info = match (is_replica, shard.health().evicts.is_some()) {
+            (_, true) => 1,
+            (true, false) => REPLICA_HEARTBEATS_PER_INFO,
+            (false, false) => HEARTBEATS_PER_INFO,
+        };
+        if heartbeats.is_multiple_of(per_info) {
             match await_answer(shard, info(&client)).await {
+                Ok(now) if shard.check_evictions(&now) => {
+                    return CallError::Unknown(
+                        "Redis has evicted keys, so its data counts as lost".to_owned(),
+                    );
+                }
                 Ok(now) if now.run_id == connection.info.run_id && same_lineage(&connection.info, &now) => {
                     shard.health().evicts = now.evicts;
                     state.sharing.saw_replication.fetch_or(now.is_replicated, Ordering::SeqCst);

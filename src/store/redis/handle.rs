@@ -15,6 +15,7 @@ use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::{BucketId, DatasetOrigin, Liveness};
 use crate::quota::matching::CHARGES_MAX;
 use crate::store::accounts::{self, AccountedStore, Accounts, Dataset};
+use crate::store::link::Company;
 use crate::store::{
     Claimant, Install, Prepare, Prepared, Session, SessionState, Store, StoreError, StoreHealth, StoredCount,
     Take, Taken, Unreported,
@@ -44,21 +45,21 @@ impl RedisStore {
     /// # Panics
     /// Outside a tokio runtime.
     pub fn connect(config: &RedisConfig) -> Result<Self, RedisConfigError> {
-        Self::connect_as(config, 0, false)
+        Self::connect_as(config, 0, Company::None)
     }
 
     /// Like [`Self::connect`], also for errors, for the member with this Raft node id. Its sessions inherit
-    /// the leases of that node. `has_replicas` is the first value of
-    /// [`expect_replicas`](crate::store::link::ReplicaLink::expect_replicas).
-    pub fn connect_as(config: &RedisConfig, node: u64, has_replicas: bool) -> Result<Self, RedisConfigError> {
-        let sharing = Sharing { expects_replicas: has_replicas.into(), ..Sharing::default() };
+    /// the leases of that node. It [expects](crate::store::link::ReplicaLink::expect) this `company` at
+    /// first.
+    pub fn connect_as(config: &RedisConfig, node: u64, company: Company) -> Result<Self, RedisConfigError> {
+        let sharing = Sharing::expecting(company);
         Self::start(config, sharing, SessionHistory::new(Claimant { node, standby: false }, Vec::new()))
     }
 
     /// Like [`Self::connect_as`], also for errors, for the standby of `node`. It claims only the servers that
     /// it has `seen`, and only from a silent owner.
     pub fn take_over(config: &RedisConfig, node: u64, seen: Sighting) -> Result<Self, RedisConfigError> {
-        let sharing = Sharing { expects_replicas: true.into(), ..Sharing::default() };
+        let sharing = Sharing::expecting(Company::Replicas);
         Self::start(config, sharing, SessionHistory::new(Claimant { node, standby: true }, seen.run_ids))
     }
 

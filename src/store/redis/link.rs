@@ -9,7 +9,8 @@ use super::timeouts::ABANDON_AFTER;
 use super::wire::{AnswerReader, decode_board};
 use crate::quota::amount::Micros;
 use crate::quota::bucket::BucketId;
-use crate::store::link::{Board, Mailbox, Publication, ReplicaLink, SharedClock, UNATTENDED_MAX};
+use crate::store::Consent;
+use crate::store::link::{Board, Company, Mailbox, Publication, ReplicaLink, SharedClock};
 use crate::store::{Session, StoreError};
 use bytes::Bytes;
 use fred::clients::Client;
@@ -49,18 +50,19 @@ impl RedisStore {
         if live.attached.session != session || live.attached.is_over() {
             return Err(StoreError::Fenced);
         }
-        let lasts = if self.may_have_two_primaries() { UNATTENDED_MAX } else { Micros::MAX };
+        let lasts = publication
+            .filter(|_| self.shards.state.may_have_two_primaries())
+            .map_or(Micros::MAX, |p| p.lasts);
         let prefix = (index == 0).then_some(&lane.shard.prefix);
         let call = live.attached.keys.publish(prefix, clock, publication, lasts);
         let published = async { AnswerReader::open(run(&live.client, &SCRIPTS.publish, call).await?) };
         within(CALL_TIMEOUT, published).await.map(drop)
     }
 
-    /// Whether a primary can go on serving after it was replaced. Redis Cluster stops such a primary itself.
+    /// See [`RegionStore::consent`](crate::store::RegionStore::consent).
     #[must_use]
-    pub fn may_have_two_primaries(&self) -> bool {
-        let state = &self.shards.state;
-        state.can_fail_over() && !state.sharing.stops_old_primaries.load(Ordering::SeqCst)
+    pub fn consent(&self) -> &Consent {
+        &self.shards.state.sharing.consent
     }
 }
 
@@ -74,8 +76,8 @@ impl ReplicaLink for RedisStore {
         Some(SharedClock { ahead_of_daemon: (low, high), ahead_of_store })
     }
 
-    fn expect_replicas(&self, expected: bool) {
-        self.shards.state.sharing.expects_replicas.store(expected, Ordering::SeqCst);
+    fn expect(&self, company: Company) {
+        self.shards.state.sharing.expect(company);
     }
 
     async fn read_board(&self) -> Result<Board, StoreError> {

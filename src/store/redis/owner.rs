@@ -85,7 +85,8 @@ async fn read_owner(shard: &ShardState, connection: &Connection) -> Result<Optio
     // The checks by which an attach keeps the data.
     let same_server = meta.run_id == server.run_id
         && (server.replication_may_change || meta.replication == server.replication)
-        && !server.hides_restarts();
+        && !server.hides_restarts()
+        && !server.may_have_evicted();
     let clock =
         ClockCheckpoint::resume(meta.checkpoint, MachineClocks::read(), (sent, clock::now(), meta.time));
     Ok((is_alive || same_server && clock.is_ok()).then_some(owner))

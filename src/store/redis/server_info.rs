@@ -24,6 +24,8 @@ pub(super) struct ServerInfo {
     pub(super) version: Option<String>,
     /// Why the server may evict keys, if it may.
     pub(super) evicts: Option<String>,
+    /// How many keys the server has evicted since it started.
+    pub(super) evicted: u64,
     /// How long removing expired keys may block the server: a quarter of its tick, which is `1/hz`.
     pub(super) pause_ms: u32,
 }
@@ -45,6 +47,11 @@ impl ServerInfo {
     /// Whether a restart leaves `INFO` unchanged too.
     pub(super) fn hides_restarts(&self) -> bool {
         self.run_id == NO_ID
+    }
+
+    /// Whether a daemon that has not watched the server must presume that it has evicted buckets.
+    pub(super) fn may_have_evicted(&self) -> bool {
+        self.evicts.is_some() && self.evicted > 0
     }
 
     /// What the missing ids cost, for operators.
@@ -86,6 +93,7 @@ impl ServerInfo {
                 .into_iter()
                 .any(|name| field(name).is_none_or(|value| value.bytes().any(|b| b != b'0'))),
             evicts: eviction(text, replication.is_some()),
+            evicted: field("evicted_keys").and_then(|count| count.parse().ok()).unwrap_or_default(),
             pause_ms: field("configured_hz")
                 .and_then(|hz| 250_u32.checked_div(hz.parse().ok()?))
                 .unwrap_or_default(),

@@ -5,12 +5,15 @@ use super::clock::{ClockBounds, TOLERANCE, TimeRange};
 use super::connection::{Address, Connection};
 use super::deployment::Deployment;
 use super::error::CallError;
+use super::server_info::ServerInfo;
 use super::timeouts::BUSY_MAX;
 use super::wire::{HeartbeatAnswer, KeyPrefix, SessionKeys};
 use super::writes::ConfirmedWrites;
 use crate::quota::amount::{DRIFT_PPM, Micros};
 use crate::quota::bucket::DatasetOrigin;
+use crate::store::Consent;
 use crate::store::accounts::Accounts;
+use crate::store::link::Company;
 use crate::store::{Session, SessionState, StoreHealth};
 use crate::telemetry::metrics::{StoreCall, StoreMetrics};
 use arc_swap::ArcSwapOption;
@@ -45,8 +48,9 @@ pub(super) struct RedisState {
 #[derive(Default)]
 pub(super) struct Sharing {
     pub(super) is_replica: bool,
-    /// See [`ReplicaLink::expect_replicas`](crate::store::link::ReplicaLink::expect_replicas).
+    /// See [`Company`].
     pub(super) expects_replicas: AtomicBool,
+    pub(super) consent: Consent,
     /// See [`RegionStore::read_note`](crate::store::RegionStore::read_note).
     pub(super) must_read_note: AtomicBool,
     /// Some `INFO` has shown that Redis is replicated.
@@ -55,6 +59,19 @@ pub(super) struct Sharing {
     pub(super) stops_old_primaries: AtomicBool,
     /// The connection that blocks on this daemon's mailbox, while it is idle.
     pub(super) mail: tokio::sync::Mutex<Option<(Connection, Arc<ShardSession>)>>,
+}
+
+impl Sharing {
+    pub(super) fn expecting(company: Company) -> Self {
+        let sharing = Self::default();
+        sharing.expect(company);
+        sharing
+    }
+
+    pub(super) fn expect(&self, company: Company) {
+        self.expects_replicas.store(company != Company::None, Ordering::SeqCst);
+        self.consent.require(company == Company::Standby);
+    }
 }
 
 /// The state of one shard: the buckets behind one meta key.
@@ -75,6 +92,8 @@ pub(super) struct ShardState {
     overdue: Arc<AtomicUsize>,
     clock: Mutex<Option<ClockBounds>>,
     health: Mutex<StoreHealth>,
+    /// [`ServerInfo::evicted`] at the last look.
+    evicted: Mutex<Option<u64>>,
 }
 
 /// A session as established on one shard.
@@ -186,6 +205,7 @@ impl RedisState {
             overdue: Arc::clone(&overdue),
             clock: Mutex::new(None),
             health: Mutex::default(),
+            evicted: Mutex::default(),
         };
         let shards = (0..deployment.shards()).map(|index| Arc::new(shard(index))).collect();
         let why = "not connected to Redis yet".to_owned();
@@ -207,6 +227,11 @@ impl RedisState {
     /// Whether another server may take a primary's place.
     pub(super) fn can_fail_over(&self) -> bool {
         self.deployment.primary_may_move() || self.sharing.saw_replication.load(Ordering::SeqCst)
+    }
+
+    /// Whether a primary can go on serving after it was replaced. Redis Cluster stops such a primary itself.
+    pub(super) fn may_have_two_primaries(&self) -> bool {
+        self.can_fail_over() && !self.sharing.stops_old_primaries.load(Ordering::SeqCst)
     }
 
     /// Reports the first problem of each kind on any shard.
@@ -260,6 +285,16 @@ impl RedisState {
 }
 
 impl ShardState {
+    /// Counts the data as lost if the server has evicted keys since the last look, and says whether it has.
+    /// An evicted bucket would count as full. Standalone daemons promise no bound.
+    pub(super) fn check_evictions(&self, info: &ServerInfo) -> bool {
+        let before = self.evicted.lock().unwrap_or_else(PoisonError::into_inner).replace(info.evicted);
+        let has_evicted = before.map_or(info.may_have_evicted(), |before| info.evicted > before)
+            && !self.prefix.is_standalone();
+        self.lost.fetch_or(has_evicted, Ordering::SeqCst);
+        has_evicted
+    }
+
     /// Bounds on how far this server's clock is ahead of the daemon's.
     pub(super) fn offset(&self) -> Option<(Micros, Micros)> {
         let now = crate::clock::now();

@@ -8,7 +8,7 @@ mod replicas;
 pub(super) mod usage;
 
 pub(super) use answers::{
-    AttachAnswer, CONTINUED, HELD, HeartbeatAnswer, KEPT, LOST, decode_attach, decode_contains,
+    AttachAnswer, CONTINUED, HELD, HeartbeatAnswer, KEPT, LOST, NOT_STARTED, decode_attach, decode_contains,
     decode_heartbeat, decode_install, decode_prepare, decode_prepare_permits, decode_probe, decode_renew,
 };
 pub(super) use batch::{TakeBatch, TakeScript, decode_take};

@@ -8,6 +8,7 @@ use super::policy::PolicyMetrics;
 use super::process;
 use super::table::*;
 use crate::quota::amount::Tokens;
+use crate::telemetry::text::printable;
 use crate::telemetry::{export, repeats};
 use prometheus_client::encoding::{prometheus_text, text};
 use prometheus_client::metrics::counter::Counter;
@@ -123,6 +124,11 @@ pub struct Metrics {
     pub degraded: ReportedFamily<CauseLabel>,
     /// Free bytes on the disk under the data directory.
     pub data_dir_free: ReportedValue,
+    pub upgrade_unfinished: Gauge,
+    /// The part of each quota that is withheld, and until when.
+    pub withheld: ReportedFamily<super::PolicyLabel>,
+    pub withheld_until: ReportedFamily<super::PolicyLabel>,
+    pub certificate_expiry: ReportedFamily<super::CertificateLabel>,
 }
 
 impl Metrics {
@@ -228,6 +234,10 @@ impl Metrics {
             buckets: add(r, BUCKETS, Gauge::default()),
             degraded: add(r, DEGRADED, ReportedFamily::gauges()),
             data_dir_free: add(r, DATA_DIR_FREE, ReportedValue::gauge()),
+            upgrade_unfinished: add(r, UPGRADE_UNFINISHED, Gauge::default()),
+            withheld: add(r, WITHHELD, ReportedFamily::gauges()),
+            withheld_until: add_seconds(r, WITHHELD_UNTIL, ReportedFamily::gauges()),
+            certificate_expiry: add_seconds(r, CERTIFICATE_EXPIRY, ReportedFamily::gauges()),
             ready: add(r, READY, Gauge::default()),
             registry,
         }
@@ -266,7 +276,11 @@ impl Metrics {
             || (domains.len() < DOMAINS_MAX && domain.len() <= 128 && domains.insert(domain.into()));
         drop(domains);
         let domain = if known { domain } else { "other" };
-        self.unmatched.get_or_create(&DomainLabel { domain: domain.to_owned() }).inc();
+        self.unmatched
+            .get_or_create(&DomainLabel {
+                domain: domain.split('\n').map(printable).collect::<Vec<_>>().join("\n"),
+            })
+            .inc();
     }
 
     /// Records the time from reading a request to answering it.

@@ -94,6 +94,10 @@ table! {
     GATEWAY_FAILING: "quorate_gateway_failing", "1: the gateway cannot be reached, or its configuration cannot be applied";
     GATEWAY_DIFFERENCES: "quorate_gateway_differences", "Policies in which this region's gateway differs from those in force";
     POLICIES_SETTLED: "quorate_policies_settled", "1: no change of policies or regions is under way";
+    UPGRADE_UNFINISHED: "quorate_upgrade_unfinished", "1: the cluster can still go back to the previous release";
+    WITHHELD: "quorate_withheld_ratio", "The part of a quota that its running windows withhold, by policy (the 100 largest)";
+    WITHHELD_UNTIL: "quorate_withheld_until_timestamp", "When that part is available again, since the Unix epoch";
+    CERTIFICATE_EXPIRY: "quorate_certificate_expiry_timestamp", "When a certificate in use ends, since the Unix epoch, by its key in the region file";
     REPLICA: "quorate_replica", "1: this daemon is a replica";
     REPLICAS: "quorate_replicas", "Replicas that this member has heard in the last five seconds";
     REPLICAS_READY: "quorate_replicas_ready", "Those of them that are ready";
@@ -123,6 +127,8 @@ const OF_MEMBERS: &[&str] = &[
     "quorate_records",
     "quorate_buckets",
     "quorate_policies_settled",
+    "quorate_upgrade_",
+    "quorate_withheld_",
     "quorate_store_sessions",
     "quorate_store_data_losses",
     "quorate_replicas",

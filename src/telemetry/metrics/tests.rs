@@ -6,7 +6,7 @@ use crate::quota::policy::{Charging, Mode, OnStoreFailure, Policy, Reserve};
 use crate::quota::verdict::{LimitVerdict, Reason};
 use std::time::Duration;
 
-const REPORTED: [&str; 23] = [
+const REPORTED: [&str; 26] = [
     DEGRADED.name,
     DATA_DIR_FREE.name,
     COMMITTED.name,
@@ -30,6 +30,9 @@ const REPORTED: [&str; 23] = [
     RAFT_QUORUM_AGE.name,
     PEER_REACHABLE.name,
     PEER_RTT.name,
+    WITHHELD.name,
+    WITHHELD_UNTIL.name,
+    CERTIFICATE_EXPIRY.name,
 ];
 
 #[test]

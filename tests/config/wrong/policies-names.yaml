@@ -12,6 +12,6 @@ policies:
 # expect: 4:13: `name` is not a name: `quote\"`; use 1 to 128 letters, digits and `-_./:`
 # expect: 4:32: `domain` has control characters: `line\nbreak`; use printable characters
 # expect: 4:62: `match.key` has control characters: `tab\t`; use printable characters
-# expect: 5:35: `match` has 0 keys; name 1 to 32; for one bucket in all, a key that every request has
+# expect: 5:35: `match` has 0 keys; name 1 to 160; for one bucket in all, a key that every request has
 # expect: 6:36: `match` is a mapping; write a list: `- …` lines, or `[]` for none
 # expect: 7:37: `match` is a single value; write `key: value` entries there

@@ -72,6 +72,7 @@ async fn the_daemon_notifies_systemd_of_readiness_and_status() {
     assert!(!heard.messages.iter().any(|m| m.contains("EXTEND_TIMEOUT")), "{:?}", heard.messages);
     assert!(daemon.stop().await.success());
     heard.wait_for("STOPPING=1").await;
+    heard.wait_for("EXTEND_TIMEOUT_USEC=").await;
 }
 
 #[test]

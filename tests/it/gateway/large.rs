@@ -7,6 +7,7 @@ use crate::support::cluster::Plan;
 use crate::support::daemon::{Daemon, Settings};
 use crate::support::redis::Redis;
 use crate::support::{eventually, hold};
+use crate::trouble::observe::command;
 use envoy_types::pb::ratelimit::config::ratelimit::v3::{RateLimitConfig, RateLimitDescriptor};
 
 const OWN: &str =
@@ -61,4 +62,37 @@ async fn ten_thousand_policies_are_committed_and_more_are_refused_over_xds() {
     member.upgrade().await;
     enforces(&member, &route(9_998)).await;
     assert_eq!(member.api().check("api", &[("k", "v")], 1).await.status, 429);
+}
+
+#[tokio::test]
+async fn a_rule_with_128_headers_in_a_long_domain_works_and_survives_a_refused_version() {
+    let (redis, server) = (Redis::start().await, ManagementServer::start(None).await);
+    let (domain, keys) = ("d".repeat(300), (0..128).map(|n| format!("rule-0-match-{n}")).collect::<Vec<_>>());
+    let mut rule = RateLimitDescriptor {
+        key: keys[127].clone(),
+        ..envoy_gateway(&[0]).descriptors[0].descriptors[0].clone()
+    };
+    for key in keys.iter().rev().skip(1) {
+        rule = RateLimitDescriptor { key: key.clone(), descriptors: vec![rule], ..Default::default() };
+    }
+    let good = [RateLimitConfig { name: "deep".into(), domain: domain.clone(), descriptors: vec![rule] }];
+    let version = server.set("n", &good);
+    let more = format!("policies: {{ xds: {{ url: '{}', node: n }} }}\n", server.address);
+    let member = Daemon::start(Settings { more, ..Settings::alone(&redis.url(), "") }).await;
+    let entries: Vec<(&str, &str)> = keys.iter().map(|key| (key.as_str(), "a")).collect();
+    assert_eq!(member.api().check_descriptors(&domain, &[&entries], 1).await.status, 429);
+
+    let mut broken = config((0..500).map(route));
+    for route in &mut broken[0].descriptors {
+        route.descriptors[0].rate_limit.as_mut().unwrap().unit = 0;
+    }
+    let reason = server.push("n", &broken).await.unwrap_err();
+    assert!(reason.contains("`rate_limit.unit`") && reason.len() <= 4_000, "{reason}");
+    server.return_to("n", version, &good);
+    eventually("the source is healthy again", SOON, || async {
+        let status = command(&member, &["status"]).await.1;
+        hold(!status.contains("FAILING"), || status)
+    })
+    .await;
+    assert_eq!(member.api().check_descriptors(&domain, &[&entries], 1).await.status, 429);
 }

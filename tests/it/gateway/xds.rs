@@ -83,13 +83,17 @@ impl ManagementServer {
 
     /// Gives a node its next snapshot, and returns the version.
     pub fn set(&self, node: &str, configs: &[RateLimitConfig]) -> u32 {
-        let pack =
-            |config: &RateLimitConfig| Any { type_url: TYPE_URL.into(), value: config.encode_to_vec() };
         self.cache.snapshots.send_modify(|snapshots| {
             let snapshot = snapshots.entry(node.to_owned()).or_default();
             *snapshot = (snapshot.0 + 1, configs.iter().map(pack).collect());
         });
         self.cache.snapshots.borrow()[node].0
+    }
+
+    /// Returns to a version that the node has had before.
+    pub fn return_to(&self, node: &str, version: u32, configs: &[RateLimitConfig]) {
+        let snapshot = (version, configs.iter().map(pack).collect());
+        self.cache.snapshots.send_modify(|snapshots| drop(snapshots.insert(node.to_owned(), snapshot)));
     }
 
     /// Sets a snapshot, and waits until the node acknowledges or refuses it.
@@ -106,6 +110,10 @@ impl ManagementServer {
     pub fn refusals(&self) -> usize {
         self.cache.replies.lock().unwrap().iter().filter(|reply| reply.2.is_some()).count()
     }
+}
+
+fn pack(config: &RateLimitConfig) -> Any {
+    Any { type_url: TYPE_URL.into(), value: config.encode_to_vec() }
 }
 
 struct Ads(Arc<Cache>);

@@ -6,7 +6,7 @@ use crate::support::daemon::{Daemon, Settings};
 use crate::support::redis::Redis;
 use crate::support::tools::{root, run};
 use crate::support::{eventually, hold};
-use crate::trouble::observe::degraded;
+use crate::trouble::observe::{command, degraded};
 use futures::future::join_all;
 use serde::Deserialize;
 use serde_json::Value;
@@ -79,6 +79,27 @@ async fn data_of_0_1_0_is_leased_once_every_member_has_started() {
         hold(!answer.text.contains("degraded"), || answer.text)
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_file_that_0_1_0_has_applied_does_not_differ_for_its_default_wait() {
+    let (folder, about, _turn) = unpack("0.1.0");
+    let (mut daemons, _redis) = prepare(folder.path(), &about).await;
+    daemons.iter_mut().for_each(Daemon::spawn);
+    join_all(daemons.iter_mut().map(Daemon::ready)).await;
+    let shown = command(&daemons[0], &["policies", "show"]).await.1;
+    assert!(shown.contains("wait: 250ms"), "{shown}");
+    let lines = shown.lines().filter(|line| !line.starts_with('#') && !line.contains("wait: 250ms"));
+    let file = folder.path().join("policies.yaml").display().to_string();
+    fs::write(&file, lines.collect::<Vec<_>>().join("\n")).unwrap();
+    for action in ["diff", "apply", "diff"] {
+        let (code, told) = command(&daemons[0], &["policies", action, &file]).await;
+        assert_eq!(code, Some(0), "{told}");
+    }
+    assert_eq!(
+        command(&daemons[0], &["policies", "show"]).await.1.matches("250ms").count(),
+        shown.matches("250ms").count()
+    );
 }
 
 /// A release's recording, and the lock on its ports.

@@ -3,13 +3,14 @@
 //! `ROLLING_SCALE` multiplies the limit and the load, and `ROLLING_ROUNDS` repeats the replacements.
 
 use super::fixture::{DEADLINE, metric, replica_of};
-use crate::stores::{Shards, Watched};
+use crate::stores::Shards;
 use crate::support::cluster::{Cluster, Plan};
 use crate::support::daemon::{Daemon, Settings};
 use crate::support::envoy::Envoy;
 use crate::support::load::{Event, History, LoadSpec, Steady, admits};
 use crate::support::meter::Bound;
 use crate::support::redis::Redis;
+use crate::support::sentinel::Watched;
 use crate::support::tools::yaml;
 use crate::support::{eventually, hold};
 use futures::future::join_all;

@@ -1,13 +1,15 @@
 //! Leases outlive their member: the next daemon resumes them, or a standby does.
 
 use super::fixture::{DEADLINE, answers, check, metric, not_ready, post, replica_of};
-use crate::stores::{Shards, Watched};
+use crate::stores::Shards;
 use crate::support::cluster::{Cluster, Plan};
 use crate::support::daemon::{Daemon, Settings, quorate};
 use crate::support::load::{History, LoadSpec, Steady, admits};
 use crate::support::meter::Bound;
 use crate::support::redis::Redis;
-use crate::support::{eventually, free_address, hold};
+use crate::support::sentinel::Watched;
+use crate::support::{eventually, hold};
+use crate::trouble::observe::command;
 use rustix::process::Signal;
 use std::time::Duration;
 
@@ -36,8 +38,7 @@ impl Scene {
         let cluster =
             Cluster::start(Plan { policies: POLICIES.into(), rtt, stores, ..Plan::default() }).await;
         let member = &cluster.daemons[0];
-        let (env, peer) = (vec![("QUORATE_ROLE".into(), "standby".into())], free_address());
-        let mut standby = Daemon::down(Settings { env, peer, ..member.replica_settings() });
+        let mut standby = Daemon::down(member.standby_settings());
         standby.spawn();
         not_ready(&standby, "quorate region add ap-south-standby --url URL --standby").await;
         let url = standby.peer_url();
@@ -157,7 +158,7 @@ async fn on_a_cluster_a_standby_acts_alone_until_a_failover_and_shuts_a_removed_
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn with_sentinel_a_standby_names_the_command_and_again_after_data_loss() {
+async fn with_sentinel_a_standby_takes_over_by_itself_and_names_the_command_after_data_loss() {
     let mut watched = Watched::start().await;
     let mut scene = Scene::start(Some(watched.url())).await;
     assert_eq!(region(&scene.cluster.daemons[1], &TAKE_OVER).await, 1, "it is no standby");
@@ -165,18 +166,86 @@ async fn with_sentinel_a_standby_names_the_command_and_again_after_data_loss() {
     assert_eq!(region(&scene.standby, &TAKE_OVER[..2]).await, 2, "the promise is missing");
 
     scene.cluster.daemons[0].kill();
-    let command = format!("`quorate region {} --admin {}`", TAKE_OVER.join(" "), scene.standby.admin().url());
-    not_ready(&scene.standby, "this Redis can fail over").await;
-    not_ready(&scene.standby, &command).await;
-    logs(&scene.standby, &command).await;
-    assert_ne!(check(&scene.replica, "api", "replicated", 20).await.status, 200);
-    assert_eq!(region(&scene.standby, &TAKE_OVER).await, 0);
-    scene.leases_for("replicated").await;
+    scene.standby_is_in_charge(true).await;
+    // Without it, the replica would stop after 30 s.
+    scene.has_its_share_for(35).await;
 
     watched.primary.kill();
+    let command = format!("`quorate region {} --admin {}`", TAKE_OVER.join(" "), scene.standby.admin().url());
+    not_ready(&scene.standby, &command).await;
+    logs(&scene.standby, &command).await;
     scene.needs_the_command_after_data_loss("failed-over").await;
     watched.redis_replica.cli(&["FLUSHALL"]).await;
     scene.needs_the_command_after_data_loss("flushed").await;
+    scene.bound_must_hold();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn with_a_standby_a_member_starts_new_data_only_beside_a_majority() {
+    let mut watched = Watched::start().await;
+    let scene = Scene::start(Some(watched.url())).await;
+    scene.cluster.cut_off(0);
+    watched.primary.kill();
+    not_ready(&scene.cluster.daemons[0], "with a standby new data needs a majority").await;
+    scene.cluster.heal(0);
+    scene.leases_for("healed").await;
+    scene.bound_must_hold();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn adding_a_standby_fails_with_the_cause_until_it_follows_and_sees_the_regions_redis() {
+    let (redis, other) = (Redis::start().await, Redis::start().await);
+    let member = Daemon::start(Settings::alone(&redis.url(), POLICIES)).await;
+    let mut standby = Daemon::down(Settings { redis: Some(other.url()), ..member.standby_settings() });
+    let url = standby.peer_url();
+    let add = ["region", "add", "solo-standby", "--url", &url, "--standby", "--timeout", "15"];
+    let (code, told) = command(&member, &add).await;
+    assert!(code != Some(0) && told.contains("refused"), "{told}");
+
+    standby.spawn();
+    eventually("the command names the wrong Redis", DEADLINE, || async {
+        let (code, told) = command(&member, &add).await;
+        assert_ne!(code, Some(0), "{told}");
+        hold(told.contains("give both the same `store.redis`"), || told)
+    })
+    .await;
+    assert_eq!(region(&standby, &["take-over", "solo", "--presume-stopped"]).await, 1);
+
+    standby.kill();
+    let file = std::fs::read_to_string(standby.config_file()).expect("its file");
+    std::fs::write(standby.config_file(), file.replace(&other.url(), &redis.url())).expect("its file");
+    standby.spawn();
+    let (code, told) = command(&member, &add).await;
+    assert!(code == Some(0) && told.contains("sees the Redis of solo"), "{told}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_standby_survives_a_restore() {
+    let mut scene = Scene::start(None).await;
+    let folder = tempfile::tempdir().expect("a folder");
+    let file = folder.path().join("pool.save").display().to_string();
+    assert_eq!(command(&scene.cluster.daemons[1], &["snapshot", "save", &file]).await.0, Some(0));
+    scene.replica.kill();
+    for daemon in scene.cluster.daemons.iter_mut().chain([&mut scene.standby]) {
+        daemon.kill();
+        std::fs::remove_dir_all(daemon.data_dir()).expect("the disk is gone");
+    }
+    for daemon in &mut scene.cluster.daemons {
+        let config = daemon.config_file().display().to_string();
+        let output = quorate(&["snapshot", "restore", &file, "--config", &config, "--presume-stopped"]).await;
+        let told = String::from_utf8_lossy(&output.stdout);
+        assert!(told.contains("start ap-south-standby with them, from an empty data_dir\n"), "{output:?}");
+        daemon.spawn();
+    }
+    scene.standby.spawn();
+    scene.cluster.daemons[0].ready().await;
+    scene.replica.spawn();
+    tokio::join!(scene.standby.ready(), scene.replica.ready());
+    scene.leases_for("restored").await;
+
+    scene.cluster.daemons[0].kill();
+    scene.standby_is_in_charge(true).await;
+    scene.leases_for("taken-over").await;
     scene.bound_must_hold();
 }
 

@@ -5,12 +5,13 @@
 mod proxy;
 
 use super::fixture::{DEADLINE, answers, check, exhaust, metric, not_ready, replica_of};
-use crate::stores::{Shards, Watched};
+use crate::stores::Shards;
 use crate::support::cluster::Plan;
 use crate::support::daemon::{Daemon, Settings};
 use crate::support::load::{History, LoadSpec, Steady, admits};
 use crate::support::meter::Bound;
 use crate::support::redis::Redis;
+use crate::support::sentinel::Watched;
 use proxy::RedisProxy;
 use std::time::Duration;
 

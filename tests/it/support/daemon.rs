@@ -105,6 +105,13 @@ impl Daemon {
         settings
     }
 
+    /// The settings of a standby for this member.
+    pub fn standby_settings(&self) -> Settings {
+        let mut settings = Settings { peer: free_address(), ..self.settings.clone() };
+        settings.env.push(("QUORATE_ROLE".into(), "standby".into()));
+        settings
+    }
+
     /// Starts the process without waiting for it.
     pub fn spawn(&mut self) {
         let mut command = Command::new(&self.binary);

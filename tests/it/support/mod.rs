@@ -16,6 +16,7 @@ pub mod otlp;
 pub mod process;
 pub mod proxies;
 pub mod redis;
+pub mod sentinel;
 pub mod tools;
 
 use std::fs::File;

@@ -9,6 +9,7 @@ use opentelemetry_proto::tonic::collector::trace::v1::{
 };
 use opentelemetry_proto::tonic::common::v1::any_value::Value;
 use opentelemetry_proto::tonic::common::v1::{AnyValue, KeyValue};
+use opentelemetry_proto::tonic::trace::v1::status::StatusCode;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
@@ -31,6 +32,7 @@ pub struct Span {
     pub end: u64,
     /// The span's attributes.
     pub attributes: BTreeMap<String, String>,
+    pub is_error: bool,
 }
 
 impl Span {
@@ -119,6 +121,7 @@ impl TraceService for Collector {
                     start: span.start_time_unix_nano,
                     end: span.end_time_unix_nano,
                     attributes: texts(&span.attributes),
+                    is_error: span.status.is_some_and(|status| status.code() == StatusCode::Error),
                 });
             }
         }

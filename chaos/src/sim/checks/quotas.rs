@@ -7,12 +7,13 @@
 //!   data. A debt also ends when its bucket expires.
 //!
 //! After a correction a window may admit what had been used of it, plus the stated amount and the overshoot.
+//! What an operator gives back may pass twice, up to the amount that the pool has stated.
 
 use crate::sim::lock::lock;
 use crate::sim::policies::quotas::NAME;
 use crate::sim::store::spent::{Fill, Spent};
 use crate::sim::violation::Violation;
-use quorate::pool::{MemberPhase, Pool, SetBucket};
+use quorate::pool::{Entry, MemberPhase, Op, Pool, SetBucket};
 use quorate::quota::amount::{Micros, Tokens};
 use quorate::quota::bucket::BucketId;
 use quorate::quota::policy::{RegionName, SHORT_WINDOW_MAX};
@@ -42,6 +43,10 @@ struct Inner {
     /// When a change of policies or members was last settling.
     unsettled_at: Option<Micros>,
     windows: BTreeMap<BucketId, WindowUsage>,
+    /// What was given back, with the true time until which a window that it concerns may be new.
+    given_back: Vec<(Micros, Tokens)>,
+    /// The quota was removed before the cluster's upgrade was finished, so it may return as a new one.
+    may_be_forgotten: bool,
     /// The furthest that each region's clock has ever been ahead of true time.
     ahead: BTreeMap<RegionName, Micros>,
     /// The furthest that a majority has ever been ahead. It never falls, because cluster time keeps a lead
@@ -62,6 +67,8 @@ struct WindowUsage {
     quota_max: Tokens,
     /// What corrections have added to the quota.
     created: Tokens,
+    /// What may pass twice, because an operator has given it back.
+    given: Tokens,
     /// By [`Spent::data`].
     datasets: BTreeMap<u64, DatasetUsage>,
 }
@@ -78,7 +85,7 @@ struct DatasetUsage {
 
 impl WindowUsage {
     fn allowed(&self) -> Tokens {
-        self.quota_max + self.created
+        self.quota_max + self.created + self.given
     }
 }
 
@@ -98,7 +105,10 @@ impl QuotaChecker {
             return;
         }
         let whole = inner.whole;
-        let used = inner.windows.entry(spent.bucket).or_default();
+        let given =
+            inner.given_back.iter().filter(|(until, _)| now < *until).map(|(_, tokens)| *tokens).sum();
+        let used =
+            inner.windows.entry(spent.bucket).or_insert(WindowUsage { given, ..WindowUsage::default() });
         used.quota_max = used.quota_max.max(whole);
         let dataset = used.datasets.entry(spent.data).or_default();
         dataset.used += spent.cost;
@@ -137,6 +147,19 @@ impl QuotaChecker {
         let stated = current.filter_map(|(region, _, spent)| Some((after.dataset_id(*region)?, *spent)));
         let left = set.left.unwrap_or(division.burst) + division.overshoot();
         self.inner().allow(set.reset.bucket, &stated.collect(), left);
+    }
+
+    /// Allows for what an entry gives back. `pool` has yet to apply it.
+    pub fn gives_back(&self, now: Micros, pool: &Pool, (term, entry): (u64, &Entry)) {
+        for (index, _) in entry.ops.iter().enumerate().filter(|(_, op)| matches!(op, Op::GiveBack(_))) {
+            let mut before = pool.clone();
+            before.apply(term, &Entry { stamp: entry.stamp, ops: entry.ops[..index].to_vec() });
+            let withheld = before.cluster_time(before.raft_time()).map(|time| before.withheld(time));
+            let due = withheld.iter().flatten().filter(|withheld| withheld.can_be_given_back);
+            let (stated, mut inner) = (due.map(|withheld| withheld.tokens).sum(), self.inner());
+            inner.windows.values_mut().for_each(|usage| usage.given += stated);
+            inner.given_back.push((now + SHORT_WINDOW_MAX, stated));
+        }
     }
 
     /// Allows for a region's part of a corrected `split` quota. The fill is a refund, which [`Self::spent`]
@@ -236,7 +259,10 @@ impl Inner {
     /// Reads the quota in force. A raise applies to every window that has been used.
     fn read_quota(&mut self, pool: &Pool) {
         let view = pool.policies().find(|view| &*view.policy.name == NAME);
-        if view.as_ref().is_some_and(|view| self.id.replace(view.id).is_some_and(|was| was != view.id)) {
+        self.may_be_forgotten |= view.is_none() && !pool.leases_stay();
+        let is_new =
+            view.as_ref().is_some_and(|view| self.id.replace(view.id).is_some_and(|was| was != view.id));
+        if view.is_some() && std::mem::take(&mut self.may_be_forgotten) && is_new {
             // The policy returns as a new one, whose windows start full. Regions keep their allotments of
             // the former, so its unspent tokens stay allowed.
             for usage in self.windows.values_mut() {

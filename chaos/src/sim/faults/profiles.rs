@@ -20,7 +20,7 @@ pub async fn inject_profile_faults(world: Arc<World>) {
         FaultProfile::IdleRegions => Micros::seconds(40),
         FaultProfile::RacingChanges => Micros::seconds(8),
         FaultProfile::SlowStores => Micros::seconds(3),
-        FaultProfile::StandingAllotments => Micros::seconds(25),
+        FaultProfile::StandingAllotments | FaultProfile::LostReserves => Micros::seconds(25),
     };
     loop {
         sleep(world.rng.time(Micros::millis(300), longest)).await;
@@ -46,6 +46,7 @@ pub async fn inject_profile_faults(world: Arc<World>) {
                 partition(&world, &[region], false, time);
                 sleep(time).await;
             }
+            FaultProfile::LostReserves => lose_data(&world, region),
             FaultProfile::StaleStamps => change_leader(&world, region).await,
             FaultProfile::IdleRegions => change_policies(&world, region),
             FaultProfile::RacingChanges => race_policy_change(&world, region).await,

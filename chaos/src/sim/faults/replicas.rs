@@ -4,6 +4,7 @@ use super::inject::{change_policies, crash, degrade_links, partition, restart};
 use crate::sim::machine::sleep;
 use crate::sim::phase::Phase;
 use crate::sim::profile::FaultProfile;
+use crate::sim::standby::Standby;
 use crate::sim::store::route::Route;
 use crate::sim::world::{Effect, World};
 use quorate::quota::amount::Micros;
@@ -150,18 +151,35 @@ async fn cut(route: &Route, time: Micros) {
     route.set_cut(false);
 }
 
-/// Moves the member to a new primary. One replica, and a standby that only watches, stay with the old one.
+/// Moves the member to a new primary. One replica stays with the old one, and so does a standby that no
+/// operator has vouched for.
 async fn fail_over(world: &Arc<World>, index: usize) {
     let region = &world.regions[index];
     let time = world.rng.time(Micros::seconds(5), Micros::seconds(100));
     world.record_fault(time, &[index], Effect::Disables, format!("r{index}'s store has two primaries"));
-    if world.rng.percent(40) {
+    match (world.rng.int(0, 4), &region.standby) {
         // The log does not learn of the new primary.
-        partition(world, &[index], false, time);
+        (0, _) => partition(world, &[index], false, time),
+        // The standby takes over while the member is cut off, and then they change places.
+        (1 | 2, Some(standby)) => {
+            let (world, standby, first) = (Arc::clone(world), standby.number, time.percent(15));
+            let member = world.links_of(region.number);
+            degrade_links(&world, &member, first, "the member is cut off", |link| link.down = true);
+            tokio::spawn(async move {
+                sleep(first).await;
+                let (links, rest) = (world.links_of(standby), time - first);
+                if world.phase() == Phase::Faults {
+                    degrade_links(&world, &links, rest, "the standby is cut off", |link| link.down = true);
+                }
+            });
+        }
+        _ => {}
     }
     let old = region.store.fail_over();
-    let standby = region.standby.iter().filter(|standby| !standby.is_in_charge.load(Ordering::Relaxed));
-    let mut routes: Vec<_> = standby.map(|standby| &standby.route).collect();
+    let stays = |standby: &&Arc<Standby>| {
+        !standby.is_in_charge.load(Ordering::Relaxed) || standby.is_on_offer.load(Ordering::Relaxed)
+    };
+    let mut routes: Vec<_> = region.standby.iter().filter(stays).map(|standby| &standby.route).collect();
     routes.push(&region.replicas[world.rng.index(region.replicas.len())].route);
     routes.retain(|route| !route.is_stranded());
     routes.iter().for_each(|route| route.strand(Some(Arc::clone(&old))));

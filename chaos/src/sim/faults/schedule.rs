@@ -155,7 +155,9 @@ pub async fn churn_policy(world: Arc<World>, policy: Churn) {
         }
         let (mut next, names) = (world.committed_policies(), world.member_names());
         match next.iter().position(|known| &*known.name == policy.name) {
-            Some(at) if world.rng.percent(4) => drop(next.remove(at)),
+            Some(at) if world.rng.percent(if policy.name == quotas::NAME { 12 } else { 4 }) => {
+                drop(next.remove(at))
+            }
             Some(at) => (policy.change)(&world.rng, &mut next[at], &names),
             None => next.push((policy.random)(&world.rng, &names)),
         }

@@ -35,6 +35,14 @@ pub fn with_standing_allotments(rng: &SimRng) -> Policy {
     Policy { wait: Micros::millis(250), ..base_policy(NAME, limit, Mode::Strict) }
 }
 
+/// A quota in any mode whose windows outlast a data loss, and whose reserves show if they are spent twice.
+pub fn with_large_reserves(rng: &SimRng, names: &[RegionName]) -> Policy {
+    let (quota, per) = (unsigned(rng.pick(&[40, 400])), Period::Length { seconds: 40 });
+    let limit = Limit::Quota(Quota { quota, per, algorithm: Algorithm::FixedWindow });
+    let fraction = Fraction::percent(rng.pick(&[30_u32, 80]));
+    Policy { limit, reserve: Reserve { rate: fraction, burst: fraction }, ..random(rng, names) }
+}
+
 /// Changes the quota's size, reserve or weights.
 fn change(rng: &SimRng, policy: &mut Policy, names: &[RegionName]) {
     let Limit::Quota(quota) = &mut policy.limit else { return };

@@ -9,8 +9,8 @@ use quorate::quota::amount::{Micros, Tokens};
 use quorate::quota::bucket::{BucketId, DatasetOrigin, Liveness};
 use quorate::store::accounts::{self, AccountedStore, Accounts};
 use quorate::store::{
-    Charge, Install, Prepare, Prepared, RegionStore, Session, SessionState, Store, StoreError, StoredCount,
-    Take, Taken, Unreported,
+    Charge, Consent, Install, Prepare, Prepared, RegionStore, Session, SessionState, Store, StoreError,
+    StoredCount, Take, Taken, Unreported,
 };
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -28,6 +28,7 @@ pub struct SimStore {
     /// A copy of `reported` for the host of replicas, because one channel wakes its readers in random order.
     pub reported_to_host: Arc<watch::Sender<SessionState>>,
     pub(super) expects_replicas: Arc<AtomicBool>,
+    pub(super) consent: Arc<Consent>,
     /// See [`RegionStore::read_note`].
     pub(super) must_read_note: Arc<AtomicBool>,
 }
@@ -38,8 +39,17 @@ impl SimStore {
     pub fn new(route: Arc<Route>, accounts: Option<Arc<Accounts>>) -> Self {
         let [reported, reported_to_host] =
             [(); 2].map(|()| Arc::new(watch::Sender::new(SessionState::Detached { why: "not yet".into() })));
-        let (session, expects_replicas, must_read_note) = Default::default();
-        Self { route, accounts, session, reported, reported_to_host, expects_replicas, must_read_note }
+        let (session, expects_replicas, consent, must_read_note) = Default::default();
+        Self {
+            route,
+            accounts,
+            session,
+            reported,
+            reported_to_host,
+            expects_replicas,
+            consent,
+            must_read_note,
+        }
     }
 
     /// Attaches a region's only daemon, and reattaches whenever the store loses the session.
@@ -213,6 +223,14 @@ impl RegionStore for SimStore {
             now
         };
         self.call(Some(session), work).await
+    }
+
+    fn consent(&self) -> Option<&Consent> {
+        Some(&self.consent)
+    }
+
+    fn accounts_coverage(&self) -> Option<(Micros, bool)> {
+        self.accounts.as_ref().map(|accounts| accounts.coverage())
     }
 
     fn hides_failovers(&self) -> bool {

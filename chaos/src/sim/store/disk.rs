@@ -1,6 +1,9 @@
 //! The disk on which a daemon keeps its accounts of `split` quotas, and its record of replicas.
 
 use crate::sim::lock::lock;
+use crate::sim::machine::sleep;
+use quorate::limiter::Core;
+use quorate::limiter::cluster_time::SAVE_INTERVAL;
 use quorate::quota::amount::Micros;
 use quorate::replicas::{History, HistoryFile};
 use quorate::store::accounts::{Accounts, Saved};
@@ -20,6 +23,7 @@ struct Inner {
     /// The power has failed since the last daemon started.
     power_failed: bool,
     history: History,
+    horizon: Micros,
 }
 
 impl AccountsDisk {
@@ -44,6 +48,18 @@ impl AccountsDisk {
             && let Some(saved) = inner.accounts.as_ref().map(|accounts| accounts.saved())
         {
             (inner.synced, inner.synced_at) = (saved, now);
+        }
+    }
+
+    /// Tells a starting daemon the cluster time that its predecessor has saved. The task goes on saving.
+    pub fn keep_horizon(&self, core: Arc<Core>) -> impl Future<Output = ()> + use<> {
+        core.time().inherit(self.inner().horizon);
+        let disk = self.clone();
+        async move {
+            loop {
+                core.time().horizon().inspect(|horizon| disk.inner().horizon = *horizon);
+                sleep(SAVE_INTERVAL).await;
+            }
         }
     }
 

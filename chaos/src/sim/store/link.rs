@@ -7,7 +7,7 @@ use quorate::bugs::{Bug, planted};
 use quorate::quota::amount::Micros;
 use quorate::quota::bucket::BucketId;
 use quorate::store::link::{
-    Board, Bytes, Mailbox, Publication, ReplicaGate, ReplicaLink, SharedClock, UNATTENDED_MAX,
+    Board, Bytes, Company, Mailbox, Publication, ReplicaGate, ReplicaLink, SharedClock,
 };
 use quorate::store::{Session, SessionState, StoreError};
 use std::convert::Infallible;
@@ -51,9 +51,17 @@ impl SimStore {
                 Session { nonce: FOLLOWS, kept: true, ..server.state().session? }
             }
             None if claim == Claim::Standby && before.is_some() => return None,
+            None if server.would_replace_primary()
+                && !self.consent.allows_new_data()
+                && !planted(Bug::TakeoverOnOldPrimary) =>
+            {
+                self.consent.wait();
+                return None;
+            }
             None => {
                 let has_replicas = self.expects_replicas.load(Ordering::Relaxed);
                 let session = server.attach(has_replicas && !planted(Bug::NoFailoverGrace))?;
+                self.consent.attached();
                 self.must_read_note
                     .store(has_replicas && session.kept && before.is_some(), Ordering::Relaxed);
                 session
@@ -84,8 +92,9 @@ impl ReplicaLink for SimStore {
         Some(SharedClock { ahead_of_daemon: (offset, offset), ..SharedClock::default() })
     }
 
-    fn expect_replicas(&self, expected: bool) {
-        self.expects_replicas.store(expected, Ordering::Relaxed);
+    fn expect(&self, company: Company) {
+        self.expects_replicas.store(company != Company::None, Ordering::Relaxed);
+        self.consent.require(company == Company::Standby);
     }
 
     async fn read_board(&self) -> Result<Board, StoreError> {
@@ -103,9 +112,8 @@ impl ReplicaLink for SimStore {
 
     async fn publish(&self, session: Session, publication: Option<Publication>) -> Result<(), StoreError> {
         self.call(Some(session), |state, _, now| {
-            let until = if state.can_fail_over { now + UNATTENDED_MAX } else { Micros(i64::MAX / 4) };
             let data = &mut state.data;
-            let Some(Publication { oldest, newest, edition, bulletin }) = publication else {
+            let Some(Publication { oldest, newest, edition, bulletin, lasts }) = publication else {
                 (data.gate, data.edition, data.bulletin) = Default::default();
                 return Ok(());
             };
@@ -113,6 +121,7 @@ impl ReplicaLink for SimStore {
                 return Err(StoreError::Unavailable);
             }
             let oldest = data.gate.map_or(oldest, |gate| gate.oldest.max(oldest));
+            let until = if state.can_fail_over { now + lasts } else { Micros(i64::MAX / 4) };
             data.gate = Some(ReplicaGate { oldest, newest, published_at: now, until });
             (data.edition, data.bulletin) = (edition.unwrap_or_else(|| data.edition.clone()), bulletin);
             Ok(())

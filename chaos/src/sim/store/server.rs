@@ -98,6 +98,12 @@ impl StoreServer {
         self.state().can_fail_over
     }
 
+    /// Whether a new session would start new data, beside which another primary may run.
+    pub(super) fn would_replace_primary(&self) -> bool {
+        let state = self.state();
+        state.can_fail_over && state.data.dataset_origin.is_none()
+    }
+
     /// Makes this a new primary without valid data. Returns the old one, which keeps running.
     pub fn fail_over(&self) -> Arc<Self> {
         let state = self.state().clone();

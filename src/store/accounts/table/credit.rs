@@ -28,7 +28,7 @@ impl Accounts {
             Opening::Untracked => return,
             Opening::Closed => share,
             Opening::Open(..) | Opening::Probe if dataset.covers(charge.initial) => Tokens::ZERO,
-            Opening::Open(..) | Opening::Probe => self.advance(charge, window),
+            Opening::Open(..) | Opening::Probe => self.lost_advance(charge, window),
         };
         let is_unverified = !self.is_complete(window);
         let new = Account { opened: lost, lost, is_unverified, ..Account::new(charge, window, dataset) };

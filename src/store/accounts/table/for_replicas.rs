@@ -19,7 +19,7 @@ impl Accounts {
         (now, for_store): (Micros, StoreWindow),
         dataset: &Dataset,
     ) -> Opened {
-        let &OpenRequest { bucket, window, split_since_start, share, needed, scale } = request;
+        let &OpenRequest { bucket, window, split_since_start, share, needed, scale, past } = request;
         let lifetime = (window.end - now).or_zero() + CLOCK_SLACK;
         let closed = Opened {
             dataset_id: dataset.id,
@@ -33,7 +33,8 @@ impl Accounts {
             // The replica entered this window by an earlier daemon's time, and may have spent in lost data.
             return closed;
         }
-        let window = &ChargeWindow { charge: 0, window, now, split_since_start, is_capped: false, scale };
+        let window =
+            &ChargeWindow { charge: 0, window, now, split_since_start, is_capped: false, scale, past };
         let (shape, initial, debt) =
             (ReserveShape::windowed(share), Initial::Window(for_store), DebtRule::default());
         let charge = &TakeCharge { bucket, shape, initial, cost: Tokens(1), enforce: true, debt };

@@ -103,6 +103,7 @@ fn request(tenant: u8, share: i64, cost: i64, start: WindowStart) -> Take {
         debt: DebtRule::default(),
     };
     let window = ChargeWindow {
+        past: Default::default(),
         charge: 0,
         window: TODAY,
         now: NOON,

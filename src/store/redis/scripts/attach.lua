@@ -11,11 +11,13 @@
 -- ARGV[6]  1: the daemon was ousted, and yields to an owner that is alive
 -- ARGV[7]  '<ddd', in microseconds: the age up to which a heartbeat shows a live owner; the meta key's TTL;
 --          the delay before a new dataset starts
+-- ARGV[8]  1: the daemon may not start a new dataset
 -- Answer   a letter; '<ddddB': time, session, dataset, dataset start, mark; after A or R those parts
 --          A: the daemon's session continues
 --          R: a new session that keeps the buckets
 --          L: a new session without data
 --          H: another daemon holds the buckets, and nothing changed
+--          N: there is no data to keep, and nothing changed
 local current_session, session, dataset_id = struct.unpack('<ddd', ARGV[1])
 local alive_within, ttl, grace = struct.unpack('<ddd', ARGV[7])
 local answer, start, written_at, mark, tail = 'L', TIME + grace, TIME, 0, ''
@@ -37,6 +39,9 @@ if meta and ARGV[5] ~= '1' then
     end
     dataset_id, start, mark, tail = old_dataset_id, old_start, old_mark, string.sub(meta, offset + 80)
   end
+end
+if answer == 'L' and ARGV[8] == '1' then
+  return 'N' .. struct.pack('<ddddB', TIME, session, dataset_id, start, mark)
 end
 local new = struct.pack('<ddddB', session, dataset_id, start, written_at, mark) .. ARGV[2] .. ARGV[3] .. tail
 redis.call('SET', KEYS[1], new, 'PX', string.format('%.0f', ttl / 1000))

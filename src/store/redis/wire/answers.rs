@@ -92,11 +92,13 @@ pub(in crate::store::redis) const KEPT: u8 = b'R';
 pub(in crate::store::redis) const LOST: u8 = b'L';
 /// Another daemon holds the buckets.
 pub(in crate::store::redis) const HELD: u8 = b'H';
+/// There is no data to keep, and the daemon may start none.
+pub(in crate::store::redis) const NOT_STARTED: u8 = b'N';
 
 /// An answer of `attach.lua`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::store::redis) struct AttachAnswer {
-    /// One of [`CONTINUED`], [`KEPT`], [`LOST`] and [`HELD`].
+    /// One of [`CONTINUED`], [`KEPT`], [`LOST`], [`HELD`] and [`NOT_STARTED`].
     pub kind: u8,
     pub time: Micros,
     pub session: u64,

@@ -312,6 +312,7 @@ pub(in crate::store::redis) struct AttachCall<'a> {
     pub alive_within: Micros,
     pub ttl: Micros,
     pub grace: Micros,
+    pub keeps_only: bool,
 }
 
 impl AttachCall<'_> {
@@ -329,6 +330,7 @@ impl AttachCall<'_> {
             flag(self.lost),
             flag(self.yields),
             doubles(&[self.alive_within.0, self.ttl.0, self.grace.0]),
+            flag(self.keeps_only),
         ];
         ScriptCall { keys: vec![prefix.meta()], args }
     }

@@ -1,0 +1,67 @@
+//! A member's side of a takeover on a store that can fail over: it offers its data to the standby, and
+//! withdraws the offer before it starts other data.
+
+use super::pace::Last;
+use super::region::Region;
+use crate::clock;
+use crate::pool::{Join, MemberPhase, OfferDataset, Op};
+use crate::quota::amount::Micros;
+use crate::quota::policy::STANDBY_SUFFIX;
+use crate::raft::Log;
+use crate::store::{RegionStore, Session, Ticket};
+
+#[derive(Debug, Default)]
+pub(super) struct Offer {
+    /// The simulation's standby is no member of the pool.
+    presumes_standby: bool,
+    /// The last session whose data this daemon has proposed to offer.
+    offered_in: Option<Session>,
+    /// The wait that a join with this nonce ends.
+    withdrawal: Option<(Ticket, u64)>,
+    proposed: Last,
+}
+
+impl Offer {
+    #[cfg(sim)]
+    pub(super) fn presuming_standby(presumes_standby: bool) -> Self {
+        Self { presumes_standby, ..Self::default() }
+    }
+
+    /// See [`Progress::has_standby`](super::Progress::has_standby).
+    pub(super) fn has_standby(&self, region: &Region<impl Log, impl RegionStore>) -> Option<bool> {
+        region.epoch().filter(|_| !region.is_standby())?;
+        let pool = region.pool();
+        let standby =
+            pool.region(&format!("{}{STANDBY_SUFFIX}", region.name())).and_then(|id| pool.member(id));
+        let exists = standby.is_some_and(|standby| standby.witness && standby.phase == MemberPhase::Active);
+        // An offer may still be on its way. The next join withdraws it.
+        Some(pool.leases_stay() && (exists || self.presumes_standby) || self.offered_in == region.session())
+    }
+
+    /// The offer or its withdrawal, until the pool has applied it.
+    pub(super) fn next(&mut self, region: &Region<impl Log, impl RegionStore>, now: Micros) -> Option<Op> {
+        let (me, consent) = (region.id()?, region.store().consent().filter(|consent| consent.is_required())?);
+        let pool = region.pool();
+        let (previous, current) = pool.epoch(me);
+        if let Some(ticket) = consent.awaited() {
+            // No earlier daemon has used this nonce, so the local pool cannot show it before the commit.
+            let fresh = || (ticket, clock::wall().0.unsigned_abs());
+            let (_, nonce) = *self
+                .withdrawal
+                .insert(self.withdrawal.filter(|(of, _)| *of == ticket).unwrap_or_else(fresh));
+            if current == nonce {
+                consent.give(ticket);
+                return None;
+            }
+            return self.proposed.retry(now).then_some(Op::Join(Join { region: me, previous, nonce }));
+        }
+        // The store looks at the requirement only when it attaches, so it must have been attached since.
+        let session = region.session().filter(|_| region.is_attached() && pool.leases_stay())?;
+        let is_offered = current == session.nonce && pool.offered_dataset(me).is_some();
+        if is_offered || !self.proposed.retry(now) {
+            return None;
+        }
+        self.offered_in = Some(session);
+        Some(Op::OfferDataset(OfferDataset { region: me, nonce: session.nonce }))
+    }
+}

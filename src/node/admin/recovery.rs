@@ -1,0 +1,88 @@
+//! Gives back what quotas withhold, and finishes an upgrade, at an operator's request.
+
+use super::proposal::{POLL_INTERVAL, apply_error, note};
+use crate::clock;
+use crate::node::member::MemberDaemon;
+use crate::node::status::bucket::policy_id;
+use crate::node::status::withheld::withheld;
+use crate::pool::{FEATURE_LEVEL, GiveBack, Op, PolicyOutcome, Pool};
+use crate::raft::ProposeError;
+use crate::server::admin::{ApplyError, GiveBackRequest};
+use crate::server::state::{GivenBack, UpgradeStep};
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Together with [`LOCAL_APPLY_TIMEOUT`], this stays below the command line client's timeout.
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(7);
+const LOCAL_APPLY_TIMEOUT: Duration = Duration::from_secs(2);
+
+pub async fn give_back(daemon: &MemberDaemon, request: GiveBackRequest) -> Result<GivenBack, ApplyError> {
+    let GiveBackRequest { policy, dry_run, by, reason } = request;
+    let named = policy.map(|name| policy_id(daemon, &name)).transpose();
+    let named = named.map_err(|error| ApplyError::NotFound(error.to_string()))?;
+    let (version, mut all) = withheld(daemon);
+    all.retain(|(id, _)| named.is_none_or(|named| named == *id));
+    let (due, others): (Vec<_>, Vec<_>) = all.into_iter().partition(|(_, part)| part.can_be_given_back);
+    let (policies, given_back): (Vec<_>, Vec<_>) = due.into_iter().unzip();
+    let answer =
+        GivenBack { dry_run, given_back, still_withheld: others.into_iter().map(|(_, part)| part).collect() };
+    if dry_run || policies.is_empty() {
+        return Ok(answer);
+    }
+    let op = Op::GiveBack(Box::new(GiveBack { policies, version, note: note(daemon, by, reason) }));
+    let applied =
+        daemon.raft().propose(vec![op], Instant::now() + COMMIT_TIMEOUT).await.map_err(apply_error)?;
+    let Some(PolicyOutcome::Reset(number)) = applied.policies else {
+        return Err(ApplyError::Unavailable("what is withheld has just changed; try again".into()));
+    };
+    catch_up(daemon, |pool| pool.trail().resets().any(|(known, _)| known >= number)).await;
+    Ok(answer)
+}
+
+pub async fn finish_upgrade(daemon: &MemberDaemon, by: String) -> Result<UpgradeStep, ApplyError> {
+    let (raft, done) = (daemon.raft(), UpgradeStep { done: true, waits_for: None });
+    let waits_for = {
+        let pool = raft.pool();
+        let pool = pool.read();
+        if pool.feature_level() >= FEATURE_LEVEL {
+            return Ok(done);
+        }
+        // The newest level knows no loans, and no upgraded region makes one.
+        let is_lent = pool.has_loans(raft.applied_at().raft_time(&pool, clock::now()));
+        (pool.version() == 0)
+            .then_some("the cluster to be founded")
+            .or(is_lent.then_some("loans of reserve to end"))
+    };
+    let status = raft.status();
+    let behind =
+        status.peers.iter().filter(|peer| peer.feature_level.is_none_or(|level| level < FEATURE_LEVEL));
+    let behind: Vec<&str> = behind.map(|peer| &*peer.region).collect();
+    if !behind.is_empty() {
+        let (version, behind) = (env!("CARGO_PKG_VERSION"), behind.join(", "));
+        return Err(ApplyError::Refused(format!(
+            "{version} has not answered in {behind}; upgrade or remove these first"
+        )));
+    }
+    if let Some(waits_for) = waits_for {
+        return Ok(UpgradeStep { done: false, waits_for: Some(waits_for.into()) });
+    }
+    match raft.propose(vec![Op::RaiseFeatureLevel(FEATURE_LEVEL)], Instant::now() + COMMIT_TIMEOUT).await {
+        Ok(_) => {
+            tracing::info!(by, "audit: the upgrade is finished, and the cluster refuses earlier releases");
+            catch_up(daemon, |pool| pool.feature_level() >= FEATURE_LEVEL).await;
+            Ok(done)
+        }
+        Err(ProposeError::TooNew { .. }) => {
+            Ok(UpgradeStep { done: false, waits_for: Some("the leader to hear from every region".into()) })
+        }
+        Err(error) => Err(apply_error(error)),
+    }
+}
+
+/// Waits briefly for the local pool, so that the client's next request sees its change.
+async fn catch_up(daemon: &MemberDaemon, has_applied: impl Fn(&Pool) -> bool) {
+    let deadline = Instant::now() + LOCAL_APPLY_TIMEOUT;
+    while !has_applied(&daemon.raft().pool().read()) && Instant::now() < deadline {
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}

@@ -1,0 +1,68 @@
+//! When the certificates in use end.
+
+use crate::clock;
+use crate::config::{Config, StoreConfig};
+use crate::server::state::rfc3339;
+use crate::telemetry::metrics::CertificateLabel;
+use crate::tls;
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+/// A certificate is reported this long before it ends.
+const WARN_BEFORE_S: i64 = 14 * 86_400;
+
+/// The ends of a daemon's certificates, by their keys in the region file.
+#[derive(Debug)]
+pub struct Expiries {
+    files: Vec<(&'static str, PathBuf)>,
+    ends: Mutex<BTreeMap<&'static str, i64>>,
+}
+
+impl Expiries {
+    pub fn of(config: &Config) -> Self {
+        let redis = if let StoreConfig::Redis(redis) = &config.store { redis.tls.as_ref() } else { None };
+        let (peer, caller) = (config.peer_tls.as_ref(), config.caller_tls.as_ref());
+        let files = [
+            ("peer_tls.cert", peer.map(|tls| &tls.cert)),
+            ("peer_tls.ca", peer.map(|tls| &tls.ca)),
+            ("caller_tls.cert", caller.map(|tls| &tls.cert)),
+            ("caller_tls.client_ca", caller.and_then(|tls| tls.client_ca.as_ref())),
+            ("admin_tls.cert", config.admin_tls.as_ref().map(|tls| &tls.cert)),
+            ("store.redis.tls.cert", redis.and_then(|tls| tls.identity.as_ref()).map(|(cert, _)| cert)),
+            ("store.redis.tls.ca", redis.map(|tls| &tls.ca)),
+        ];
+        let files = files.into_iter().filter_map(|(key, path)| Some((key, path?.clone()))).collect();
+        let expiries = Self { files, ends: Mutex::default() };
+        expiries.read("");
+        expiries
+    }
+
+    /// Reads the files of a `section`. Call this when they have been put to use.
+    pub fn read(&self, section: &str) {
+        for (key, path) in self.files.iter().filter(|(key, _)| key.starts_with(section)) {
+            // A chain needs all its certificates, and a list of authorities only one.
+            let ends = tls::expiries(path).into_iter();
+            let end = if key.ends_with("ca") { ends.max() } else { ends.min() };
+            self.ends().extend(end.map(|end| (*key, end)));
+        }
+    }
+
+    pub fn gauges(&self) -> Vec<(CertificateLabel, f64)> {
+        self.ends().iter().map(|(certificate, end)| (CertificateLabel { certificate }, *end as f64)).collect()
+    }
+
+    /// One for each certificate that ends soon.
+    pub fn warnings(&self) -> Vec<String> {
+        let (now, ends) = (clock::wall().ceil_seconds(), self.ends());
+        let warning = |(key, end): (&&str, &i64)| {
+            let (verb, at) = (if *end < now { "ended" } else { "ends" }, rfc3339(end.unsigned_abs() * 1_000));
+            format!("the certificate in `{key}` {verb} at {at}; replace the file, which needs no restart")
+        };
+        ends.iter().filter(|(_, end)| **end - now < WARN_BEFORE_S).map(warning).collect()
+    }
+
+    fn ends(&self) -> MutexGuard<'_, BTreeMap<&'static str, i64>> {
+        self.ends.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

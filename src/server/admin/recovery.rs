@@ -1,0 +1,47 @@
+//! `/v1/withheld` and `/v1/upgrade`: the two decisions that a cluster leaves to its operator.
+
+use super::handler::{AdminState, checked_reason, flag, read, refusal, requester};
+use super::source::GiveBackRequest;
+use crate::server::problem::Problem;
+use crate::server::state::{GivenBack, UpgradeStep, WithheldList};
+use axum::Json;
+use axum::extract::{ConnectInfo, Query, State};
+use axum::http::HeaderMap;
+use bytes::Bytes;
+use serde::Deserialize;
+use std::net::SocketAddr;
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct GiveBack {
+    policy: Option<String>,
+    reason: String,
+}
+
+pub(super) async fn withheld(State(admin): State<AdminState>) -> Json<WithheldList> {
+    Json(WithheldList { withheld: admin.source.withheld() })
+}
+
+pub(super) async fn give_back(
+    State(admin): State<AdminState>,
+    ConnectInfo(peer): ConnectInfo<SocketAddr>,
+    Query(query): Query<Vec<(String, String)>>,
+    headers: HeaderMap,
+    body: Bytes,
+) -> Result<Json<GivenBack>, Problem> {
+    admin.access.check(peer.ip(), &headers)?;
+    let GiveBack { policy, reason } = read(&body, r#"{"policy": "NAME", "reason": "why"}"#)?;
+    let (reason, dry_run) = (checked_reason(&reason)?, flag(&query, "dry_run")?);
+    let request = GiveBackRequest { policy, dry_run, by: requester(&admin.access, peer, &headers), reason };
+    admin.source.give_back(request).await.map(Json).map_err(|error| refusal(&error))
+}
+
+pub(super) async fn finish_upgrade(
+    State(admin): State<AdminState>,
+    ConnectInfo(peer): ConnectInfo<SocketAddr>,
+    headers: HeaderMap,
+) -> Result<Json<UpgradeStep>, Problem> {
+    admin.access.check(peer.ip(), &headers)?;
+    let by = requester(&admin.access, peer, &headers);
+    admin.source.finish_upgrade(by).await.map(Json).map_err(|error| refusal(&error))
+}

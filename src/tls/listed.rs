@@ -1,0 +1,74 @@
+//! Accepts a server whose own certificate is one of the authorities, as OpenSSL and Go do.
+//!
+//! `openssl req -x509` marks a self-signed certificate as an authority, and webpki refuses one as a server's.
+
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::{VerifierBuilderError, WebPkiServerVerifier, verify_server_name};
+use rustls::crypto::CryptoProvider;
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::server::ParsedCertificate;
+use rustls::{CertificateError, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
+use std::sync::Arc;
+
+#[derive(Debug)]
+pub(super) struct ListedOrIssued {
+    listed: Vec<CertificateDer<'static>>,
+    issued: Arc<WebPkiServerVerifier>,
+}
+
+impl ListedOrIssued {
+    pub(super) fn new(
+        listed: Vec<CertificateDer<'static>>,
+        roots: RootCertStore,
+        provider: Arc<CryptoProvider>,
+    ) -> Result<Self, VerifierBuilderError> {
+        Ok(Self {
+            listed,
+            issued: WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider).build()?,
+        })
+    }
+}
+
+impl ServerCertVerifier for ListedOrIssued {
+    fn verify_server_cert(
+        &self,
+        own: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        ocsp: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        if !self.listed.contains(own) {
+            return self.issued.verify_server_cert(own, intermediates, name, ocsp, now);
+        }
+        let validity = super::validity(own).ok_or(CertificateError::BadEncoding)?;
+        match i64::try_from(now.as_secs()).unwrap_or(i64::MAX) {
+            now if now < validity.start => Err(CertificateError::NotValidYet.into()),
+            now if now > validity.end => Err(CertificateError::Expired.into()),
+            _ => verify_server_name(&ParsedCertificate::try_from(own)?, name)
+                .map(|()| ServerCertVerified::assertion()),
+        }
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.issued.verify_tls12_signature(message, certificate, signature)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.issued.verify_tls13_signature(message, certificate, signature)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.issued.supported_verify_schemes()
+    }
+}
