@@ -157,6 +157,8 @@ impl World {
             regions.iter().map(|r| (r.name.clone(), Arc::clone(&r.machine))).collect();
         let customers = Arc::new(CustomerChecker::default());
         let of_customers = Arc::clone(&customers);
+        let quota_buckets: Vec<_> =
+            targets.iter().filter(|t| t.policy == quotas::NAME).map(|t| t.bucket).collect();
         let on_commit = move |term, entry: &Entry, stamped| {
             tracing::trace!(term, ?entry, "committed");
             for accepted in bound_checker.with_pool(|pool| Accepted::of_entry(pool, term, entry)) {
@@ -164,7 +166,7 @@ impl World {
                 of_corrections.accepted(time.now(), set, &accepted.after);
                 of_quotas.corrected(set, &accepted.after);
             }
-            bound_checker.with_pool(|pool| of_quotas.gives_back(time.now(), pool, (term, entry)));
+            bound_checker.with_pool(|pool| of_quotas.gives_back(pool, (term, entry), &quota_buckets));
             bound_checker.committed(time.now(), term, entry, stamped);
             let clocks = all_machines.iter().map(|(name, m)| (name.clone(), m.clocks().wall.at(time.now())));
             of_quotas.clocks(time.now(), clocks);

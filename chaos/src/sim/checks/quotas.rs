@@ -16,6 +16,8 @@ use crate::sim::violation::Violation;
 use quorate::pool::{Entry, MemberPhase, Op, Pool, SetBucket};
 use quorate::quota::amount::{Micros, Tokens};
 use quorate::quota::bucket::BucketId;
+use quorate::quota::limit::Period;
+use quorate::quota::matching::window_bucket;
 use quorate::quota::policy::{RegionName, SHORT_WINDOW_MAX};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard};
@@ -43,8 +45,6 @@ struct Inner {
     /// When a change of policies or members was last settling.
     unsettled_at: Option<Micros>,
     windows: BTreeMap<BucketId, WindowUsage>,
-    /// What was given back, with the true time until which a window that it concerns may be new.
-    given_back: Vec<(Micros, Tokens)>,
     /// The quota was removed before the cluster's upgrade was finished, so it may return as a new one.
     may_be_forgotten: bool,
     /// The furthest that each region's clock has ever been ahead of true time.
@@ -105,10 +105,7 @@ impl QuotaChecker {
             return;
         }
         let whole = inner.whole;
-        let given =
-            inner.given_back.iter().filter(|(until, _)| now < *until).map(|(_, tokens)| *tokens).sum();
-        let used =
-            inner.windows.entry(spent.bucket).or_insert(WindowUsage { given, ..WindowUsage::default() });
+        let used = inner.windows.entry(spent.bucket).or_default();
         used.quota_max = used.quota_max.max(whole);
         let dataset = used.datasets.entry(spent.data).or_default();
         dataset.used += spent.cost;
@@ -149,16 +146,16 @@ impl QuotaChecker {
         self.inner().allow(set.reset.bucket, &stated.collect(), left);
     }
 
-    /// Allows for what an entry gives back. `pool` has yet to apply it.
-    pub fn gives_back(&self, now: Micros, pool: &Pool, (term, entry): (u64, &Entry)) {
+    /// Allows for what an entry gives back in the running window of these `buckets`. `pool` has yet to apply it.
+    pub fn gives_back(&self, pool: &Pool, (term, entry): (u64, &Entry), buckets: &[BucketId]) {
         for (index, _) in entry.ops.iter().enumerate().filter(|(_, op)| matches!(op, Op::GiveBack(_))) {
             let mut before = pool.clone();
             before.apply(term, &Entry { stamp: entry.stamp, ops: entry.ops[..index].to_vec() });
-            let withheld = before.cluster_time(before.raft_time()).map(|time| before.withheld(time));
-            let due = withheld.iter().flatten().filter(|withheld| withheld.can_be_given_back);
-            let (stated, mut inner) = (due.map(|withheld| withheld.tokens).sum(), self.inner());
-            inner.windows.values_mut().for_each(|usage| usage.given += stated);
-            inner.given_back.push((now + SHORT_WINDOW_MAX, stated));
+            let Some((period, start, stated)) = stated_to_give_back(&before) else { continue };
+            for bucket in buckets {
+                self.inner().windows.entry(window_bucket(*bucket, period, start)).or_default().given +=
+                    stated;
+            }
         }
     }
 
@@ -229,6 +226,13 @@ impl QuotaChecker {
     fn inner(&self) -> MutexGuard<'_, Inner> {
         lock(&self.0)
     }
+}
+
+fn stated_to_give_back(pool: &Pool) -> Option<(Period, Micros, Tokens)> {
+    let (now, quota) =
+        (pool.cluster_time(pool.raft_time())?, pool.policies().find(|view| &*view.policy.name == NAME)?);
+    let due = pool.withheld(now).into_iter().find(|part| part.id == quota.id && part.can_be_given_back)?;
+    Some((quota.policy.period()?, quota.policy.window_at(now)?.start, due.tokens))
 }
 
 fn members(pool: &Pool) -> Vec<RegionName> {
