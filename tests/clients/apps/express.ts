@@ -1,0 +1,23 @@
+/** The first part of a path names the domain. */
+
+import express from "express";
+import { Quorate } from "quorate";
+import { limit } from "quorate/express";
+
+const app = express();
+const quorate = new Quorate({ url: process.env.QUORATE_URL ?? "", onFailure: "open" });
+for (const domain of ["app", "slots"]) {
+  app.use(
+    `/${domain}`,
+    limit(quorate, domain, (req) => ({ customer: (req.get("x-customer") ?? "").repeat(req.path === "/huge" ? 2000 : 1) })),
+  );
+}
+app.get("/slots/stream", (_, res) => {
+  const timer = setInterval(() => res.write("more\n"), 100);
+  res.on("close", () => clearInterval(timer));
+});
+app.get("/slots/fails", () => {
+  throw new Error("on purpose");
+});
+app.use((_, res) => void res.send("hello"));
+app.listen(Number(process.env.PORT), "127.0.0.1");

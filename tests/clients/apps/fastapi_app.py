@@ -1,0 +1,44 @@
+"""The first part of a path names the domain."""
+
+import asyncio
+import os
+from collections.abc import AsyncIterator, Mapping
+
+from fastapi import FastAPI, Request
+from fastapi.responses import StreamingResponse
+from quorate import AsyncClient
+from quorate.asgi import QuorateMiddleware, Scope
+
+app = FastAPI()
+client = AsyncClient(os.environ["QUORATE_URL"], on_failure="open")
+
+for domain in ("app", "slots"):
+
+    def attributes(scope: Scope, start: str = f"/{domain}/") -> Mapping[str, str] | None:
+        customer = Request(scope).headers.get("x-customer", "")
+        return (
+            {"customer": customer * 2000 if "huge" in scope["path"] else customer} if start in scope["path"] else None
+        )
+
+    app.add_middleware(QuorateMiddleware, client=client, domain=domain, attributes=attributes)
+
+
+async def endless() -> AsyncIterator[str]:
+    while True:
+        yield "more\n"
+        await asyncio.sleep(0.1)
+
+
+@app.get("/slots/stream")
+def stream() -> StreamingResponse:
+    return StreamingResponse(endless())
+
+
+@app.get("/slots/fails")
+def fails() -> None:
+    raise RuntimeError("on purpose")
+
+
+@app.get("/{path:path}")
+def hello(path: str) -> str:
+    return "hello"

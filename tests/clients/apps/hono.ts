@@ -1,0 +1,28 @@
+/** The first part of a path names the domain. */
+
+import { serve } from "@hono/node-server";
+import { Hono } from "hono";
+import { stream } from "hono/streaming";
+import { Quorate } from "quorate";
+import { limit } from "quorate/hono";
+
+const app = new Hono();
+const quorate = new Quorate({ url: process.env.QUORATE_URL ?? "", onFailure: "open" });
+for (const domain of ["app", "slots"]) {
+  app.use(
+    `/${domain}/*`,
+    limit(quorate, domain, ({ req }) => ({
+      customer: (req.header("x-customer") ?? "").repeat(req.path.endsWith("/huge") ? 2000 : 1),
+    })),
+  );
+}
+app.get("/slots/stream", (c) =>
+  stream(c, async (body) => {
+    while (!body.aborted) await (await body.write("more\n")).sleep(100);
+  }),
+);
+app.get("/slots/fails", () => {
+  throw new Error("on purpose");
+});
+app.get("*", (c) => c.text("hello"));
+serve({ fetch: app.fetch, port: Number(process.env.PORT), hostname: "127.0.0.1" });

@@ -1,0 +1,30 @@
+"""One cluster for all tests. Each test has a customer of its own."""
+
+import os
+import uuid
+from collections.abc import Iterator
+
+import pytest
+from support import HERE, HTTP, Regions, eventually, free_ports, running
+
+
+@pytest.fixture(scope="session")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Regions]:
+    base, folder = free_ports(30), tmp_path_factory.mktemp("regions")
+    dev = [os.environ["DAEMON_BINARY"], "dev", "--base-port", base, "--data-dir", folder]
+    with running([*dev, "--policies", HERE / "policies.yaml"]):
+        regions = Regions(base)
+        eventually(lambda: all(HTTP.get(f"{admin}/readyz").is_success for admin in regions.admins), 60)
+        yield regions
+
+
+@pytest.fixture
+def regions(cluster: Regions) -> Regions:
+    for link in cluster.links:
+        link.losses, link.delay = 0, 0
+    return cluster
+
+
+@pytest.fixture
+def customer() -> str:
+    return str(uuid.uuid4())

@@ -1,0 +1,99 @@
+"""Processes on free ports, and a link that loses answers."""
+
+import socket
+import socketserver
+import subprocess
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from threading import Thread
+
+import httpx
+
+HERE = Path(__file__).parent
+HTTP = httpx.Client(trust_env=False, timeout=30, limits=httpx.Limits(max_keepalive_connections=0))
+
+
+def eventually(holds: Callable[[], object], seconds: float = 20) -> None:
+    end = time.monotonic() + seconds
+    while True:
+        with suppress(httpx.TransportError):
+            if holds():
+                return
+        assert time.monotonic() < end, f"not within {seconds} s"
+        time.sleep(0.1)
+
+
+def free_ports(count: int = 1) -> int:
+    """The first of `count` free ports in a row."""
+    while True:
+        with ExitStack() as stack, suppress(OSError, OverflowError):
+            first = stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1]
+            for port in range(first + 1, first + count):
+                stack.enter_context(socket.create_server(("127.0.0.1", port)))
+            return int(first)
+
+
+@contextmanager
+def running(command: Sequence[object], env: dict[str, str] | None = None, cwd: Path = HERE) -> Iterator[None]:
+    with subprocess.Popen([str(word) for word in command], env=env, cwd=cwd) as process:
+        try:
+            yield
+        finally:
+            process.kill()
+
+
+class Link(socketserver.ThreadingTCPServer):
+    """Passes calls on to a region. It closes the connection in place of the next `losses` answers."""
+
+    daemon_threads = True
+
+    def __init__(self, region: str) -> None:
+        super().__init__(("127.0.0.1", 0), _Relay)
+        self.target = ("127.0.0.1", httpx.URL(region).port)
+        self.url = f"http://127.0.0.1:{self.server_address[1]}"
+        self.losses = 0
+        self.delay = 0.0
+        Thread(target=self.serve_forever, daemon=True).start()
+
+
+class _Relay(socketserver.BaseRequestHandler):
+    server: Link
+
+    def handle(self) -> None:
+        with suppress(OSError), socket.create_connection(self.server.target) as region:
+            Thread(target=self.forward, args=(region,), daemon=True).start()
+            while answer := region.recv(65536):
+                time.sleep(self.server.delay)
+                if self.server.losses:
+                    self.server.losses -= 1
+                    break
+                self.request.sendall(answer)
+            self.request.shutdown(socket.SHUT_RDWR)
+
+    def forward(self, region: socket.socket) -> None:
+        with suppress(OSError):
+            while call := self.request.recv(65536):
+                region.sendall(call)
+            region.shutdown(socket.SHUT_WR)
+
+
+class Regions:
+    """The three regions of `quorate dev`, each also behind a link."""
+
+    def __init__(self, base_port: int) -> None:
+        self.urls = [f"http://127.0.0.1:{base_port + 10 * index}" for index in range(3)]
+        self.admins = [f"http://127.0.0.1:{base_port + 10 * index + 3}" for index in range(3)]
+        self.links = [Link(url) for url in self.urls]
+
+    def used(self, policy: str, customer: str) -> int:
+        rows = HTTP.get(f"{self.admins[0]}/v1/usage", params={"policy": policy, "customer": customer}).json()
+        return sum(row["used"] for row in rows["usage"])
+
+    def has_permit(self, customer: str) -> bool:
+        body = {"domain": "slots", "attributes": {"customer": customer}}
+        answer = HTTP.post(f"{self.urls[0]}/v1/acquire", json=body)
+        if answer.is_success:
+            HTTP.post(f"{self.urls[0]}/v1/release", json={"lease": answer.json()["lease"]})
+        return answer.is_success

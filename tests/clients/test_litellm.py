@@ -1,0 +1,67 @@
+"""A real LiteLLM proxy in front of each region. Its models' answers are mocked."""
+
+import os
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack
+
+import httpx
+import pytest
+from support import HERE, HTTP, Regions, eventually, free_ports, running
+
+#: What LiteLLM counts for a mocked answer.
+MOCK_TOKENS = 30
+
+
+@pytest.fixture(scope="module")
+def proxies(cluster: Regions) -> Iterator[list[str]]:
+    with ExitStack() as stack:
+        urls = []
+        for link in cluster.links:
+            port, serve = free_ports(), "import litellm; litellm.run_server()"
+            command = [sys.executable, "-c", serve, "--config", "litellm.yaml", "--host", "127.0.0.1", "--port", port]
+            environment = os.environ | {"QUORATE_URL": link.url, "LITELLM_LOCAL_MODEL_COST_MAP": "True"}
+            stack.enter_context(running(command, environment, HERE / "apps"))
+            urls.append(f"http://127.0.0.1:{port}")
+            eventually(lambda: HTTP.get(f"{urls[-1]}/health/liveliness").is_success, 240)
+        yield urls
+
+
+def chat(proxy: str, customer: str, **more: object) -> httpx.Response:
+    body = {"model": "mock", "user": customer, "messages": [{"role": "user", "content": "Hi"}], "max_tokens": 400}
+    key = {"authorization": "Bearer sk-only-for-this-test-0123456789"}
+    return HTTP.post(f"{proxy}/v1/chat/completions", json=body | more, headers=key)
+
+
+def test_a_budget_holds_across_regions(proxies: list[str], regions: Regions, customer: str) -> None:
+    for count, proxy in enumerate(proxies, 1):
+        answer = chat(proxy, customer)
+        assert answer.json()["usage"]["total_tokens"] == MOCK_TOKENS and "ratelimit" in answer.headers
+        eventually(lambda count=count: regions.used("tokens", customer) == count * MOCK_TOKENS)
+    cost = round(float(answer.headers["x-litellm-response-cost"]) * 1e6)
+    assert cost > 0 and regions.used("budget", customer) == 3 * cost
+    for proxy in proxies:
+        denied = chat(proxy, customer, max_tokens=910)
+        assert denied.status_code == 429 and "retry-after" in denied.headers
+
+
+def test_lost_answers_charge_once(proxies: list[str], regions: Regions, customer: str) -> None:
+    regions.links[0].losses = 2
+    assert chat(proxies[0], customer).is_success
+    eventually(lambda: regions.used("tokens", customer) == MOCK_TOKENS)
+
+
+def test_a_stream_is_settled_at_its_end(proxies: list[str], regions: Regions, customer: str) -> None:
+    answer = chat(proxies[1], customer, stream=True)
+    assert "[DONE]" in answer.text and "ratelimit" in answer.headers
+    eventually(lambda: 0 < regions.used("tokens", customer) < 100)
+
+
+def test_a_failed_call_is_refunded_whatever_its_caller_sends(
+    proxies: list[str], regions: Regions, customer: str
+) -> None:
+    forged = {"metadata": {"quorate_call": "another"}, "litellm_metadata": {"quorate_call": "another"}}
+    for _ in range(3):
+        assert chat(proxies[2], customer, model="broken", **forged).status_code == 500
+    assert chat(proxies[2], customer, **forged).is_success
+    eventually(lambda: regions.used("tokens", customer) == MOCK_TOKENS)

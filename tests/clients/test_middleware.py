@@ -1,0 +1,85 @@
+"""Real applications with the installed packages, one in front of each region. All of them fail open."""
+
+import os
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack, suppress
+from pathlib import Path
+
+import httpx
+import pytest
+from support import HERE, HTTP, Regions, eventually, free_ports, running
+
+NODE_APPS = Path(os.environ["NODE_APPS"])
+
+
+@pytest.fixture(scope="module", params=["fastapi", "express", "hono"])
+def apps(request: pytest.FixtureRequest, cluster: Regions) -> Iterator[list[str]]:
+    with ExitStack() as stack:
+        urls = []
+        for link in cluster.links:
+            port = free_ports()
+            uvicorn = [sys.executable, "-m", "uvicorn", "fastapi_app:app", "--port", port, "--no-access-log"]
+            command = uvicorn if request.param == "fastapi" else ["node", NODE_APPS / f"{request.param}.js"]
+            stack.enter_context(
+                running(command, os.environ | {"QUORATE_URL": link.url, "PORT": str(port)}, HERE / "apps")
+            )
+            urls.append(f"http://127.0.0.1:{port}")
+            eventually(lambda: HTTP.get(urls[-1]).is_success, 60)
+        yield urls
+
+
+def test_a_quota_holds_across_regions(apps: list[str], regions: Regions, customer: str) -> None:
+    answers = [HTTP.get(f"{app}/app/a", headers={"x-customer": customer}) for app in apps * 6]
+    assert [answer.status_code for answer in answers].count(200) == 12
+    assert answers[0].headers["ratelimit-policy"].startswith('"requests";q=12') and "hello" in answers[0].text
+    assert answers[-1].status_code == 429 and int(answers[-1].headers["retry-after"]) > 0
+
+
+def test_lost_answers_charge_once_and_leak_no_permit(apps: list[str], regions: Regions, customer: str) -> None:
+    regions.links[0].losses = 2
+    answer = HTTP.get(f"{apps[0]}/slots/a", headers={"x-customer": customer})
+    assert answer.status_code == 200 and "ratelimit" in answer.headers and regions.links[0].losses == 0
+    eventually(lambda: regions.used("calls", customer) > 0)
+    assert regions.used("calls", customer) == 1
+    eventually(lambda: regions.has_permit(customer))
+
+
+def test_a_stream_holds_its_permit_until_its_caller_leaves(apps: list[str], regions: Regions, customer: str) -> None:
+    headers = {"x-customer": customer}
+    with HTTP.stream("GET", f"{apps[1]}/slots/stream", headers=headers) as stream:
+        lines = stream.iter_lines()
+        assert [next(lines) for _ in range(3)] == ["more"] * 3
+        assert HTTP.get(f"{apps[2]}/slots/a", headers=headers).status_code == 429
+    eventually(lambda: regions.has_permit(customer))
+
+
+def test_a_caller_that_leaves_before_the_decision_leaks_no_permit(
+    apps: list[str], regions: Regions, customer: str
+) -> None:
+    regions.links[0].delay = 0.7
+    with suppress(httpx.TimeoutException):
+        HTTP.get(f"{apps[0]}/slots/stream", headers={"x-customer": customer}, timeout=0.2)
+    eventually(lambda: regions.used("calls", customer) == 1)
+    eventually(lambda: regions.has_permit(customer))
+
+
+@pytest.mark.parametrize(("method", "path"), [("GET", "fails"), ("HEAD", "a")])
+def test_an_answer_without_a_body_leaks_no_permit(
+    apps: list[str], regions: Regions, customer: str, method: str, path: str
+) -> None:
+    assert HTTP.request(method, f"{apps[0]}/slots/{path}", headers={"x-customer": customer}).status_code != 429
+    eventually(lambda: regions.has_permit(customer))
+
+
+def test_only_an_absent_region_fails_open(apps: list[str], regions: Regions, customer: str) -> None:
+    assert HTTP.get(f"{apps[0]}/app/huge", headers={"x-customer": customer}).status_code == 500
+    regions.links[0].losses = 1000
+    answer = HTTP.get(f"{apps[0]}/app/a", headers={"x-customer": customer})
+    assert answer.status_code == 200 and "ratelimit" not in answer.headers
+
+
+def test_the_typescript_client(regions: Regions) -> None:
+    environment = os.environ | {"QUORATE_URL": regions.urls[0]}
+    subprocess.run(["node", "--test", NODE_APPS / "client.test.js"], env=environment, check=True, timeout=120)

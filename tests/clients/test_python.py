@@ -1,0 +1,92 @@
+"""The Python clients against three regions."""
+
+import asyncio
+import time
+from contextlib import suppress
+
+import pytest
+from quorate import AsyncClient, Client, QuorateError
+from support import Regions, eventually, free_ports
+
+
+def test_a_lost_answer_is_charged_once_and_settled_once(regions: Regions, customer: str) -> None:
+    link = regions.links[0]
+    with Client(link.url, on_failure="closed") as client:
+        link.losses = 2
+        decision = client.check("llm", {"customer": customer}, costs={"tokens": 600})
+        assert decision.allowed and decision.decided and link.losses == 0
+        denied = client.check("llm", {"customer": customer}, costs={"tokens": 600})
+        assert denied.status == 429 and int(denied.headers["retry-after"]) > 0
+        link.losses = 1
+        assert client.settle(decision, {"tokens": 250})
+        with pytest.raises(QuorateError, match="409"):
+            client.settle(decision, {"tokens": 1})
+    eventually(lambda: regions.used("tokens", customer) == 250)
+
+
+def test_without_a_decision_the_choice_decides_within_the_timeout(regions: Regions, customer: str) -> None:
+    regions.links[0].delay = 30
+    for url in (f"http://127.0.0.1:{free_ports()}", regions.links[0].url):
+        closed = Client(url, on_failure="closed", timeout=0.3).check("app", {"customer": customer})
+        assert (closed.allowed, closed.status, closed.decided) == (False, 503, False)
+        opened = Client(url, on_failure="open", timeout=0.3).check("app", {"customer": customer})
+        assert (opened.allowed, opened.status, opened.decided) == (True, 200, False)
+
+
+def test_a_request_that_failed_open_reports_what_it_used(regions: Regions, customer: str) -> None:
+    absent = Client(f"http://127.0.0.1:{free_ports()}", on_failure="open")
+    decision = absent.check("llm", {"customer": customer}, costs={"tokens": 600})
+    assert not absent.settle(decision, {"tokens": 70})
+    back = Client(regions.urls[0], on_failure="open")
+    assert back.settle(decision, {"tokens": 70}) and back.settle(decision, {"tokens": 70})
+    eventually(lambda: regions.used("tokens", customer) == 70)
+
+
+@pytest.mark.parametrize(
+    ("domain", "value", "status"), [("", "a", 400), ("app", "a" * 70_000, 413)], ids=["400", "413"]
+)
+def test_a_refusal_never_fails_open(regions: Regions, domain: str, value: str, status: int) -> None:
+    with pytest.raises(QuorateError) as refusal:
+        Client(regions.urls[0], on_failure="open").check(domain, {"customer": value})
+    assert refusal.value.status == status
+
+
+def test_a_permit_is_renewed_until_its_block_ends_or_the_link_fails(regions: Regions, customer: str) -> None:
+    link, values = regions.links[0], {"customer": customer}
+    client, other = Client(link.url, on_failure="closed"), Client(regions.urls[0], on_failure="closed")
+    with suppress(KeyError), client.hold("brief", values) as permit:
+        time.sleep(3)
+        assert permit.held and not other.check("brief", values).allowed
+        raise KeyError
+    assert not permit.held
+    with client.hold("brief", values) as permit:
+        assert permit.held
+        link.losses = 1000
+        eventually(lambda: not permit.held)
+
+
+def test_an_async_permit_is_renewed(regions: Regions, customer: str) -> None:
+    async def work() -> None:
+        async with AsyncClient(regions.urls[0], on_failure="closed") as client:
+            async with client.hold("brief", {"customer": customer}) as permit:
+                await asyncio.sleep(3)
+                assert permit.held and not (await client.check("brief", {"customer": customer})).allowed
+            assert (await client.check("brief", {"customer": customer})).allowed
+
+    asyncio.run(work())
+
+
+def test_a_task_that_is_cancelled_while_it_acquires_leaks_no_permit(regions: Regions, customer: str) -> None:
+    async def work(client: AsyncClient) -> None:
+        async with client.hold("slots", {"customer": customer}):
+            pytest.fail("it was cancelled before")
+
+    async def cancel() -> None:
+        async with AsyncClient(regions.links[0].url, on_failure="closed", timeout=10) as client:
+            with pytest.raises(TimeoutError):
+                await asyncio.wait_for(work(client), 0.5)
+
+    regions.links[0].delay = 1
+    asyncio.run(cancel())
+    eventually(lambda: regions.used("calls", customer) == 1)
+    assert regions.has_permit(customer)
