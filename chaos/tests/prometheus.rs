@@ -19,8 +19,10 @@ policies:
   - { name: p, domain: d, match: [ { key: k } ], limit: { rate: 100/s, burst: 300 }, mode: strict }
   - { name: q, domain: d, match: [ { key: l } ], limit: { rate: 100/s, burst: 300 }, mode: approximate, max_overshoot: 10% }
 ";
-/// Metrics that appear only after their first event.
-const LAZY_METRICS: [&str; 4] = [
+/// Metrics that appear only after their first event, or with a certificate.
+const LAZY_METRICS: [&str; 6] = [
+    "quorate_certificate_expiry_timestamp_seconds",
+    "quorate_withheld_ratio",
     "quorate_fallbacks_total",
     "quorate_store_errors_total",
     "quorate_unmatched_total",

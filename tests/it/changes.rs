@@ -3,7 +3,6 @@
 use crate::support::client::Api;
 use crate::support::cluster::{Cluster, Plan};
 use crate::support::daemon::{Daemon, Settings};
-use crate::support::load::unix_ms;
 use crate::support::redis::Redis;
 use crate::support::{eventually, hold};
 use std::time::Duration;
@@ -113,31 +112,26 @@ policies:
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_quota_that_is_removed_and_added_in_another_mode_is_new() {
+async fn a_quota_that_is_removed_and_added_in_another_mode_is_not_spent_twice() {
     const STRICT: &str = "
 policies:
   - { name: plan, domain: api, match: [ { key: tenant } ], limit: { quota: 60, per: year }, mode: strict }
 ";
     let cluster = Cluster::start(Plan { policies: STRICT.to_owned(), ..Plan::default() }).await;
+    assert!(spends(&cluster.daemons[0].api(), "7", 45).await);
     let apply = async |policies: &str| {
-        let answer = cluster.daemons[0].admin().put_yaml("/v1/policies", policies).await?;
-        hold(answer.status == 200, || answer.text.clone())?;
+        let answer = cluster.daemons[0].admin().put_yaml("/v1/policies", policies).await.expect("an answer");
+        assert_eq!(answer.status, 200, "{}", answer.text);
+        // Regions acknowledge a change after about 3 s.
         tokio::time::sleep(Duration::from_secs(6)).await;
-        Ok::<_, String>(())
+        answer.json()
     };
-    // Regions acknowledge the removal after about 3 s. One that is much later spoils an attempt.
-    eventually("a new tenant has its whole share", KNOWN_WITHIN, || async {
-        for policies in [STRICT, "policies: []", &STRICT.replace("strict", "split")] {
-            apply(policies).await?;
-        }
-        let tenant = unix_ms().to_string();
-        for api in cluster.apis() {
-            let admitted = (spends(&api, &tenant, 20).await, spends(&api, &tenant, 1).await);
-            hold(admitted == (true, false), || format!("20 tokens and one more: {admitted:?}"))?;
-        }
-        Ok(())
-    })
-    .await;
+    apply("policies: []").await;
+    let applied = apply(&STRICT.replace("strict", "split")).await;
+    assert_eq!(applied["withheld"][0]["policy"], "plan", "{applied}");
+    for api in cluster.apis() {
+        assert!(!spends(&api, "7", 6).await, "only 15 are left for three regions");
+    }
 }
 
 fn quotas(first: u32) -> String {

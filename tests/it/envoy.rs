@@ -84,7 +84,11 @@ async fn envoys_own_headers_appear_once_and_agree_with_ours() {
     .await;
     let answer = envoy.api().get_with("/", &[("x-tenant", "42")]).await.expect("an answer");
     assert_eq!(answer.must_have("ratelimit-policy"), "\"tenant-requests\";q=10;w=100");
-    assert_eq!(answer.must_have("x-ratelimit-limit"), "10", "nothing is called 100 seconds");
+    assert_eq!(
+        answer.must_have("x-ratelimit-limit"),
+        "360, 360;w=3600;name=\"tenant-requests\"",
+        "the rate in a unit that holds the burst"
+    );
     let (left, reset) = (answer.must_have("x-ratelimit-remaining"), answer.must_have("x-ratelimit-reset"));
     assert_eq!(answer.must_have("ratelimit"), format!("\"tenant-requests\";r={left};t={reset}"));
 }

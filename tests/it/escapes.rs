@@ -251,7 +251,7 @@ async fn grpc_answers_odd_and_oversized_requests_without_an_error() {
     assert_eq!(code(long(3_000_000)).await, Code::OverLimit);
     let unmatched = |count| vec![descriptor(&[("other", "1")]); count];
     assert_eq!((code(unmatched(1_025)).await, code(unmatched(1_024)).await), (Code::OverLimit, Code::Ok));
-    assert_eq!(code(vec![descriptor(&[("other", "1"); 33])]).await, Code::OverLimit);
+    assert_eq!(code(vec![descriptor(&[("other", "1"); 161])]).await, Code::OverLimit);
     let limits = |count: u8| (0..count / 2).map(|n| descriptor(&[("twice", &n.to_string())])).collect();
     assert_eq!((code(limits(66)).await, code(limits(64)).await), (Code::OverLimit, Code::Ok));
 }

@@ -104,8 +104,8 @@ async fn grpc_and_http_spend_the_same_bucket() {
     assert_eq!((status.code(), status.limit_remaining), (Code::OverLimit, 0));
     assert_eq!(
         (limit.requests_per_unit, limit.unit(), limit.name.as_str()),
-        (20, Unit::Unknown, "tenant-requests"),
-        "nothing is called 200 seconds"
+        (360, Unit::Hour, "tenant-requests"),
+        "the rate in a unit that holds the burst"
     );
     let reset = status.duration_until_reset.as_ref().expect("duration_until_reset");
     assert!((0..=11).contains(&reset.seconds), "until this cost fits: {reset:?}");

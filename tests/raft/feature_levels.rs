@@ -8,12 +8,9 @@ use quorate::raft::{PEER_LEVEL_MIN, ProposeError};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// Region `i` proposes an operation of the newest feature level.
+/// Region `i` asks for the newest feature level.
 async fn propose_newest(cluster: &Cluster, i: usize) -> Result<Applied, ProposeError> {
-    let (region, sent, length) = (RegionId(0), Micros::ZERO, Micros::seconds(12));
-    let op = Op::RenewLiveness(RenewLiveness { region, nonce: 1, sent, length, distrusts_leases: false });
-    assert_eq!(op.feature_level(), FEATURE_LEVEL);
-    cluster.propose(i, vec![op], TIMEOUT).await
+    cluster.propose(i, vec![Op::RaiseFeatureLevel(FEATURE_LEVEL)], TIMEOUT).await
 }
 
 async fn is_cut_off(cluster: &Cluster, i: usize) {
@@ -54,6 +51,10 @@ async fn a_member_of_the_previous_release_blocks_operations_that_it_does_not_sup
     cluster.feature_levels[1] = FEATURE_LEVEL;
     cluster.start(1).await.unwrap();
     cluster.settled().await;
+    let (region, sent, length) = (RegionId(0), Micros::ZERO, Micros::seconds(12));
+    let op = Op::RenewLiveness(RenewLiveness { region, nonce: 1, sent, length, distrusts_leases: false });
+    let unasked = cluster.propose(0, vec![op], TIMEOUT).await;
+    assert!(matches!(unasked, Err(ProposeError::TooNew { .. })), "no operation raises the level by itself");
     let begun = Instant::now();
     while let Err(error) = propose_newest(&cluster, 0).await {
         assert!(matches!(error, ProposeError::TooNew { .. }) && begun.elapsed() < TIMEOUT, "{error}");

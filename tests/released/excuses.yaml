@@ -26,3 +26,5 @@
   answers: ["grpc-override: *reset*", "grpc-override: headers.ratelimit.t"]
 - reason: A limit without a unit cost Envoy's header its window. The rate is now given in a unit in which it reaches the burst.
   answers: ["grpc*: body.statuses.0.current_limit.requests_per_unit", "grpc*: body.statuses.0.current_limit.unit"]
+- reason: A domain may be longer, and a descriptor have more entries. The schemas allow all that they allowed before.
+  answers: ["*-schema: *.domain.maxLength", "policies-schema: *.match.maxItems"]

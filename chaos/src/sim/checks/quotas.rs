@@ -146,7 +146,7 @@ impl QuotaChecker {
         self.inner().allow(set.reset.bucket, &stated.collect(), left);
     }
 
-    /// Allows for what an entry gives back in the running window of these `buckets`. `pool` has yet to apply it.
+    /// Allows for what an entry gives back in these `buckets`' running window. `pool` has yet to apply it.
     pub fn gives_back(&self, pool: &Pool, (term, entry): (u64, &Entry), buckets: &[BucketId]) {
         for (index, _) in entry.ops.iter().enumerate().filter(|(_, op)| matches!(op, Op::GiveBack(_))) {
             let mut before = pool.clone();
