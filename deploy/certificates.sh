@@ -7,6 +7,7 @@
 #
 #   DIR/authority/ca.key            keep this one offline: whoever has it can join the cluster
 #   DIR/REGION/{ca.crt,region.crt,region.key,admin-token}    for that region's daemon, and for nobody else
+#   DIR/REGION/values.yaml          the same for the Helm chart
 #
 # A HOST is a DNS name or an IP address. Keys and tokens are kept, so the same command can add a region later.
 # A certificate lasts 397 days, and is made anew if its names or key have changed or it ends within 30 days. You
@@ -80,7 +81,21 @@ certificate() {
         sign "$@"
         outcome=new
     fi
+    chart_values "$2" "$3" > "$2/values.yaml"
     echo "$2: $outcome certificate for $4, $(openssl x509 -in "$2/region.crt" -noout -enddate)"
+}
+
+# chart_values FOLDER REGION
+chart_values() {
+    case $2 in
+        *-standby) echo "standby:" && indent='  ' ;;
+        *) echo "region: \"$2\"" && indent= ;;
+    esac
+    echo "${indent}keys:"
+    for pair in ca:ca.crt cert:region.crt key:region.key adminToken:admin-token; do
+        echo "$indent  ${pair%:*}: |"
+        sed "s/^/$indent    /" "$1/${pair#*:}"
+    done
 }
 
 # Compares with a throwaway certificate, so that openssl spells the names of both alike.

@@ -27,7 +27,12 @@ spec:
             httpGet: { path: /healthcheck, port: 8080 }
           resources:
             requests: { cpu: 100m, memory: 128Mi }
-          securityContext: { runAsNonRoot: true, readOnlyRootFilesystem: true, allowPrivilegeEscalation: false }
+          securityContext:
+            runAsNonRoot: true
+            readOnlyRootFilesystem: true
+            allowPrivilegeEscalation: false
+            capabilities: { drop: [ALL] }
+            seccompProfile: { type: RuntimeDefault }
 ---
 apiVersion: v1
 kind: Service

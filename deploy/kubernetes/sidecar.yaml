@@ -1,3 +1,4 @@
+# An example of a replica beside each Envoy, for the namespace of a region. See README.md.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -20,15 +21,13 @@ spec:
         seccompProfile: { type: RuntimeDefault }
       initContainers:
         - name: quorate
-          image: quorate
+          # Set your image.
+          image: quorate:0.3.0
           imagePullPolicy: IfNotPresent
           args: [serve]
           env:
             - { name: QUORATE_CONFIG, value: /etc/quorate/region.yaml }
             - { name: QUORATE_ROLE, value: replica }
-            # The overlay sets this label to the region's name.
-            - name: QUORATE_REGION
-              valueFrom: { fieldRef: { fieldPath: "metadata.labels['app.kubernetes.io/instance']" } }
             - { name: QUORATE_WORKERS, value: "1" }
             # Must fit the memory limit: see docs/operating/deploy.md.
             - { name: QUORATE_CALLER_LIMITS__LEASE_MEMORY_MIB, value: "64" }

@@ -5,7 +5,8 @@ import uuid
 from collections.abc import Iterator
 
 import pytest
-from support import HERE, HTTP, Regions, eventually, free_ports, running
+from processes import HTTP, eventually, free_ports, running
+from support import HERE, Regions
 
 
 @pytest.fixture(scope="session")

@@ -7,7 +7,8 @@ from contextlib import ExitStack
 
 import httpx
 import pytest
-from support import HERE, HTTP, Regions, eventually, free_ports, running
+from processes import HTTP, eventually, free_ports, running
+from support import HERE, Regions
 
 #: What LiteLLM counts for a mocked answer.
 MOCK_TOKENS = 30

@@ -9,7 +9,8 @@ from pathlib import Path
 
 import httpx
 import pytest
-from support import HERE, HTTP, Regions, eventually, free_ports, running
+from processes import HTTP, eventually, free_ports, running
+from support import HERE, Regions
 
 NODE_APPS = Path(os.environ["NODE_APPS"])
 

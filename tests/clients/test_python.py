@@ -5,8 +5,9 @@ import time
 from contextlib import suppress
 
 import pytest
+from processes import eventually, free_ports
 from quorate import AsyncClient, Client, QuorateError
-from support import Regions, eventually, free_ports
+from support import Regions
 
 
 def test_a_lost_answer_is_charged_once_and_settled_once(regions: Regions, customer: str) -> None:

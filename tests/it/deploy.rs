@@ -1,7 +1,6 @@
-//! Checks `deploy/` with systemd, promtool, Docker Compose, kubectl, hadolint and openssl. Its ports, keys
-//! and metrics must also match the daemon's.
+//! Checks `deploy/` with systemd, promtool, Docker Compose, hadolint and openssl. Its ports, keys and
+//! metrics must also match the daemon's. `tests/kubernetes` checks the chart.
 
 mod compose;
-mod kubernetes;
 mod prometheus;
 mod systemd;

@@ -28,7 +28,12 @@ spec:
             httpGet: { path: /healthcheck, port: 8080 }
           resources:
             requests: { cpu: 100m, memory: 128Mi }
-          securityContext: { runAsNonRoot: true, readOnlyRootFilesystem: true, allowPrivilegeEscalation: false }
+          securityContext:
+            runAsNonRoot: true
+            readOnlyRootFilesystem: true
+            allowPrivilegeEscalation: false
+            capabilities: { drop: [ALL] }
+            seccompProfile: { type: RuntimeDefault }
           volumeMounts: [{ name: limits, mountPath: /data/ratelimit/config, readOnly: true }]
       volumes: [{ name: limits, configMap: { name: ratelimit-config } }]
 ---

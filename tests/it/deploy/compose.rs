@@ -55,7 +55,7 @@ fn the_compose_file_is_valid_and_consistent() {
     for (i, region) in REGIONS.iter().enumerate() {
         let service = &services[*region];
         let bytes: u64 = service["mem_limit"].as_str().and_then(|text| text.parse().ok()).expect("bytes");
-        assert_leases_fit(bytes >> 20, None, false);
+        assert_leases_fit(bytes >> 20);
         let networks: Vec<_> = service["networks"].as_object().expect("networks").keys().collect();
         assert_eq!(
             networks.len(),
@@ -181,7 +181,7 @@ fn resolved_compose() -> Value {
 }
 
 /// The limit on buckets acts before Redis is full, at the 300 bytes a bucket that the manual gives.
-pub fn assert_buckets_fit(region_file: &str, redis_arguments: &Value) {
+fn assert_buckets_fit(region_file: &str, redis_arguments: &Value) {
     let buckets = yaml(&file(region_file))["caller_limits"]["buckets"].as_u64().expect("a limit");
     let mut arguments = redis_arguments.as_array().expect("arguments").iter().filter_map(Value::as_str);
     let mib: u64 =
@@ -189,21 +189,19 @@ pub fn assert_buckets_fit(region_file: &str, redis_arguments: &Value) {
     assert!(buckets * 300 <= mib << 20, "{buckets} buckets in {mib} MiB");
 }
 
-/// A daemon's memory limit is at least what the manual asks for its `lease_memory_mib`.
-pub fn assert_leases_fit(limit_mib: u64, lease_mib: Option<&str>, is_replica: bool) {
-    let default = quorate::config::CallerLimits::default().lease_memory_mib.into();
-    let lease_mib: u64 = lease_mib.map_or(default, |text| text.parse().expect("a number"));
-    let needed = if is_replica { 128 + 2 * lease_mib } else { 256 + 4 * lease_mib };
-    assert!(needed <= limit_mib, "{lease_mib} MiB of leases need {needed} MiB, not {limit_mib}");
+/// A member's memory limit is at least what the manual asks for the default `lease_memory_mib`.
+fn assert_leases_fit(limit_mib: u64) {
+    let needed = 256 + 4 * u64::from(quorate::config::CallerLimits::default().lease_memory_mib);
+    assert!(needed <= limit_mib, "it needs {needed} MiB, not {limit_mib}");
 }
 
-pub fn make_keys(folder: &Path, regions: &[&str]) {
+fn make_keys(folder: &Path, regions: &[&str]) {
     let script: PathBuf = root().join("deploy/certificates.sh");
     run(Command::new("sh").arg(script).arg(folder).args(regions));
 }
 
 /// `quorate validate`, as the daemon of this region would read the file.
-pub fn validate(path: &str, region: &str) -> String {
+fn validate(path: &str, region: &str) -> String {
     let token = tempfile::NamedTempFile::new().expect("a file");
     std::fs::write(token.path(), "0123456789abcdef0123456789abcdef").expect("a token");
     let mut command = Command::new(QUORATE);

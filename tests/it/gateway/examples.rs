@@ -8,10 +8,9 @@ use super::xds::ManagementServer;
 use crate::support::daemon::{Daemon, Settings};
 use crate::support::envoy::Envoy;
 use crate::support::redis::Redis;
-use crate::support::tools::{file, run, tool, yaml};
+use crate::support::tools::{file, yaml};
 use crate::support::{eventually, hold};
 use serde_json::{Value, json};
-use std::process::Command;
 
 const FIVE_PASS: [u16; 6] = [200, 200, 200, 200, 200, 429];
 const MANAGER: &str = "/static_resources/listeners/0/filter_chains/0/filters/0/typed_config";
@@ -197,21 +196,4 @@ async fn the_ai_gateways_quota_holds_in_a_pod_and_in_a_replica() {
         let envoy = envoy(&pod, &json!({ "domain": AI_DOMAIN }), &actions).await;
         assert_eq!(statuses(&envoy, "rule-1-match--1").await, FIVE_PASS);
     }
-}
-
-#[test]
-fn the_workloads_are_valid_for_kubernetes() {
-    let folder = tempfile::tempdir().unwrap();
-    run(Command::new("cp").args(["-r", "deploy/kubernetes/.", "deploy/gateways"]).arg(folder.path()));
-    let all = "resources: [base, gateways/service, gateways/envoy-ai-gateway.yaml]\ncomponents: [gateway]\n";
-    std::fs::write(folder.path().join("kustomization.yaml"), all).unwrap();
-    let rendered = run(Command::new("kubectl").arg("kustomize").arg(folder.path()));
-    assert!(rendered.contains("secretName: envoy-rate-limit") && rendered.contains("gateway-replicas"));
-    let built_in: Vec<_> =
-        rendered.split("\n---\n").filter(|text| !text.contains("kind: QuotaPolicy")).collect();
-    let objects = folder.path().join("objects.yaml");
-    std::fs::write(&objects, built_in.join("\n---\n")).unwrap();
-    let mut validate = Command::new("python3");
-    validate.env("PYTHONPATH", tool("kubernetes-validate"));
-    run(validate.args(["-m", "kubernetes_validate", "--strict", "-k", "1.32"]).arg(objects));
 }

@@ -111,5 +111,5 @@ fn upgrades_do_not_wait_for_a_daemon_that_is_not_ready() {
     assert!(configure("0.1.0").contains("--no-block try-restart quorate.service"));
     assert!(!configure("").contains("restart"));
     assert!(file("Cargo.toml").contains("restart-after-upgrade = false"), "cargo-deb's own restart waits");
-    assert!(file("deploy/kubernetes/base/quorate.yaml").contains("podManagementPolicy: Parallel"));
+    assert!(file("deploy/kubernetes/chart/templates/member.yaml").contains("podManagementPolicy: Parallel"));
 }

@@ -1,0 +1,190 @@
+{{/* Names and selectors do not depend on the release's name: callers and `--take-ownership` rely on them. */}}
+
+{{- define "quorate.selector" -}}
+app.kubernetes.io/name: quorate
+app.kubernetes.io/component: {{ . }}
+{{- end }}
+
+{{/* Each of these four is empty if it is false. */}}
+{{- define "quorate.hasPeers" }}{{ if or .Values.cluster.regions .Values.standby.url }}true{{ end }}{{ end }}
+{{- define "quorate.serves" }}{{ if not (has .Values.region .Values.cluster.witnesses) }}true{{ end }}{{ end }}
+{{- define "quorate.hasReplicas" }}{{ if and (include "quorate.serves" .) .Values.replicas.min }}true{{ end }}{{ end }}
+{{- define "quorate.hasRedis" }}
+{{- if and (include "quorate.serves" .) (not .Values.redis.url) (not .Values.redis.urlSecret) }}true{{ end }}
+{{- end }}
+
+{{/* The daemons that have a disk and peers. */}}
+{{- define "quorate.nodes" -}}
+all:
+  - name: quorate
+    component: daemon
+    node: {{ .Values.region | quote }}
+    url: {{ get .Values.cluster.regions .Values.region | quote }}
+    keys: {{ toJson .Values.keys }}
+  {{- if .Values.standby.url }}
+  - name: quorate-standby
+    component: standby
+    node: {{ .Values.region }}-standby
+    url: {{ .Values.standby.url | quote }}
+    keys: {{ toJson .Values.standby.keys }}
+  {{- end }}
+{{- end }}
+
+{{- define "quorate.regionFile" }}
+{{- $v := .Values }}
+{{- $hasPeers := include "quorate.hasPeers" . }}
+{{- $listen := dict "peer" (ternary "0.0.0.0:8082" "127.0.0.1:8082" (eq $hasPeers "true")) "admin" "0.0.0.0:8083" }}
+{{- $regions := $v.cluster.regions | default (dict $v.region "http://127.0.0.1:8082") }}
+{{- $cluster := dict "name" $v.cluster.name "regions" $regions "witnesses" $v.cluster.witnesses }}
+{{- $file := dict "region" $v.region "listen" $listen "cluster" $cluster "policies" "policies.yaml" }}
+{{- $_ := set $file "data_dir" "/var/lib/quorate" }}
+{{- $_ = set $file "telemetry" (dict "log" "json") }}
+{{- if include "quorate.serves" . }}
+  {{- $redis := ternary (dict "url_file" "/run/redis-url/url") (dict "url" ($v.redis.url | default "redis://redis:6379")) (ne $v.redis.urlSecret "") }}
+  {{- if $v.redis.caSecret }}{{ $_ = set $redis "tls" (dict "ca" "/run/redis-ca/ca.crt") }}{{ end }}
+  {{- $_ = set $file "store" (dict "redis" $redis) }}
+  {{- $_ = set $file "caller_limits" (dict "buckets" (int $v.redis.buckets)) }}
+  {{- /* A stopping daemon fails its health checks, and serves until endpoints and Envoy have noticed. */}}
+  {{- $_ = set $file "drain_wait" "10s" }}
+{{- end }}
+{{- if $hasPeers }}
+  {{- $folder := ternary "/run/quorate" "/run/quorate-tls" (empty $v.keys.issuer) }}
+  {{- $_ = set $file "peer_tls" (dict "cert" (print $folder "/tls.crt") "key" (print $folder "/tls.key") "ca" (print $folder "/ca.crt")) }}
+{{- end }}
+{{- $source := dict }}
+{{- if eq $v.gateway.type "envoy-gateway" }}
+  {{- $tls := dict "ca" "/certs/ca.crt" "cert" "/certs/tls.crt" "key" "/certs/tls.key" }}
+  {{- $source = dict "xds" (dict "url" (printf "https://envoy-gateway.%s:18001" $v.gateway.namespace) "tls" $tls) }}
+{{- else if eq $v.gateway.type "envoy-ai-gateway" }}
+  {{- $source = dict "xds" (dict "url" "http://ai-gateway-controller.envoy-ai-gateway-system:18002" "node" "envoy-ai-gateway-ratelimit") }}
+{{- else if eq $v.gateway.type "files" }}
+  {{- $source = dict "envoy_ratelimit" "/data/ratelimit/config" }}
+{{- end }}
+{{- if and $source $v.gateway.defaults }}{{ $_ = set $source "defaults" "defaults.yaml" }}{{ end }}
+{{- if and $source (include "quorate.serves" .) }}{{ $_ = set $file "policies" $source }}{{ end }}
+{{- toYaml (mergeOverwrite $file $v.config) }}
+{{- end }}
+
+{{- define "quorate.placement" -}}
+automountServiceAccountToken: false
+# A daemon could mistake service variables for settings.
+enableServiceLinks: false
+imagePullSecrets: {{ toJson .Values.image.pullSecrets }}
+nodeSelector: {{ toJson .Values.nodeSelector }}
+tolerations: {{ toJson .Values.tolerations }}
+priorityClassName: {{ .Values.priorityClassName | quote }}
+{{- end }}
+
+{{- define "quorate.containerSecurity" -}}
+securityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities: { drop: [ALL] }
+{{- end }}
+
+{{/* The pod of any daemon. `node` is one of `quorate.nodes`, or has only the component `replica`. */}}
+{{- define "quorate.pod" }}
+{{- $root := .root }}
+{{- $v := $root.Values }}
+{{- $node := .node }}
+{{- $isReplica := eq $node.component "replica" }}
+{{- $isMember := eq $node.component "daemon" }}
+{{- $serves := and (include "quorate.serves" $root) (ne $node.component "standby") }}
+{{- $volumes := list (dict "name" "config" "path" "/etc/quorate" "configMap" "quorate") }}
+{{- if not $isReplica }}
+  {{- $volumes = append $volumes (dict "name" "secrets" "path" "/run/quorate" "secret" ($node.keys.secret | default $node.name)) }}
+  {{- if and $v.keys.issuer $node.url }}
+    {{- $volumes = append $volumes (dict "name" "tls" "path" "/run/quorate-tls" "secret" (print $node.name "-tls")) }}
+  {{- end }}
+{{- end }}
+{{- with $v.redis.urlSecret }}{{ $volumes = append $volumes (dict "name" "redis-url" "path" "/run/redis-url" "secret" .) }}{{ end }}
+{{- with $v.redis.caSecret }}{{ $volumes = append $volumes (dict "name" "redis-ca" "path" "/run/redis-ca" "secret" .) }}{{ end }}
+{{- if and $isMember $serves (eq $v.gateway.type "envoy-gateway") }}
+  {{- $volumes = append $volumes (dict "name" "gateway-certs" "path" "/certs" "secret" "envoy-rate-limit") }}
+{{- else if and $isMember $serves (eq $v.gateway.type "files") }}
+  {{- $volumes = append $volumes (dict "name" "gateway-limits" "path" "/data/ratelimit/config" "configMap" $v.gateway.configMap) }}
+{{- end -}}
+metadata:
+  labels:
+    {{- include "quorate.selector" $node.component | nindent 4 }}
+    app.kubernetes.io/instance: {{ $v.region | quote }}
+    quorate-exports: metrics
+    {{- if $serves }}
+    quorate-serves: callers
+    {{- end }}
+  annotations:
+    # A daemon rereads its certificates and tokens, but not this file.
+    quorate/region-file: {{ include "quorate.regionFile" $root | sha256sum | quote }}
+    prometheus.io/scrape: "true"
+    prometheus.io/port: "8083"
+spec:
+  serviceAccountName: quorate
+  {{- include "quorate.placement" $root | nindent 2 }}
+  securityContext:
+    runAsNonRoot: true
+    runAsUser: 10001
+    runAsGroup: 10001
+    fsGroup: 10001
+    fsGroupChangePolicy: OnRootMismatch
+    seccompProfile: { type: RuntimeDefault }
+  # Covers `drain_wait`, 10 s for requests in flight, 10 s to return leases, and the exit.
+  terminationGracePeriodSeconds: 40
+  containers:
+    - name: quorate
+      image: {{ printf "%s:%s" $v.image.repository ($v.image.tag | default $root.Chart.AppVersion) | quote }}
+      imagePullPolicy: {{ $v.image.pullPolicy }}
+      args: [serve]
+      env:
+        - { name: QUORATE_CONFIG, value: /etc/quorate/region.yaml }
+        {{- if not $isMember }}
+        - { name: QUORATE_ROLE, value: {{ $node.component }} }
+        {{- end }}
+        {{- if $isReplica }}
+        - { name: QUORATE_WORKERS, value: {{ int $v.replicas.workers | quote }} }
+        - { name: QUORATE_CALLER_LIMITS__LEASE_MEMORY_MIB, value: {{ int $v.replicas.leaseMemoryMiB | quote }} }
+        {{- else }}
+        - { name: QUORATE_ADMIN_TOKEN_FILE, value: /run/quorate/admin-token }
+        {{- end }}
+      ports:
+        {{- if $serves }}
+        - { name: http, containerPort: 8080 }
+        - { name: grpc, containerPort: 8081 }
+        {{- end }}
+        {{- if not $isReplica }}
+        - { name: peer, containerPort: 8082 }
+        {{- end }}
+        - { name: admin, containerPort: 8083 }
+      {{- include "quorate.containerSecurity" . | nindent 6 }}
+      resources: {{ toJson (ternary $v.replicas $v.member $isReplica).resources }}
+      # A daemon that waits for Redis or a quorum is live. Restarting it would not help.
+      startupProbe:
+        httpGet: { path: /healthz, port: admin }
+        periodSeconds: 2
+        failureThreshold: 30
+      livenessProbe:
+        httpGet: { path: /healthz, port: admin }
+        periodSeconds: 10
+        timeoutSeconds: 5
+        failureThreshold: 3
+      readinessProbe:
+        httpGet: { path: /readyz, port: admin }
+        periodSeconds: 2
+        timeoutSeconds: 2
+        failureThreshold: 2
+      volumeMounts:
+        {{- range $volumes }}
+        - { name: {{ .name }}, mountPath: {{ .path }}, readOnly: true }
+        {{- end }}
+        {{- if not $isReplica }}
+        - { name: data, mountPath: /var/lib/quorate }
+        {{- end }}
+  volumes:
+    {{- range $volumes }}
+    - name: {{ .name }}
+      {{- if .secret }}
+      secret: { secretName: {{ quote .secret }}, defaultMode: 0440 }
+      {{- else }}
+      configMap: { name: {{ quote .configMap }} }
+      {{- end }}
+    {{- end }}
+{{- end }}

@@ -1,0 +1,98 @@
+{{- define "quorate.components" -}}
+podSelector:
+  matchLabels: { app.kubernetes.io/name: quorate }
+  matchExpressions: [{ key: app.kubernetes.io/component, operator: In, values: {{ toJson . }} }]
+{{- end }}
+{{- define "quorate.namespace" }}namespaceSelector: { matchLabels: { kubernetes.io/metadata.name: {{ quote . }} } }{{ end }}
+
+{{- $v := .Values }}
+{{- if $v.networkPolicy.enabled }}
+{{- $daemons := include "quorate.components" (list "daemon" "replica" "standby") }}
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: quorate
+spec:
+  {{- $daemons | nindent 2 }}
+  policyTypes: [Ingress, Egress]
+  ingress:
+    - from: {{ toJson $v.networkPolicy.callers }}
+      ports: [{ port: 8080 }, { port: 8081 }]
+    - from:
+        - {{ include "quorate.namespace" $v.monitoring.namespace }}
+      ports: [{ port: 8083 }]
+  egress:
+    # Clusters differ in where their resolver runs.
+    - ports: [{ port: 53, protocol: UDP }, { port: 53, protocol: TCP }]
+    {{- if include "quorate.hasRedis" . }}
+    - to:
+        - {{ include "quorate.components" (list "redis") | indent 10 | trim }}
+      ports: [{ port: 6379 }]
+    {{- else }}
+    {{- range $v.redis.ports }}
+    - ports: [{ port: {{ int . }} }]
+    {{- end }}
+    {{- end }}
+    # Traces.
+    - to:
+        - {{ include "quorate.namespace" $v.monitoring.namespace }}
+      ports: [{ port: 4317 }]
+    {{- if eq $v.gateway.type "envoy-gateway" }}
+    - to:
+        - {{ include "quorate.namespace" $v.gateway.namespace }}
+      ports: [{ port: 18001 }]
+    {{- else if eq $v.gateway.type "envoy-ai-gateway" }}
+    - to:
+        - {{ include "quorate.namespace" "envoy-ai-gateway-system" }}
+      ports: [{ port: 18002 }]
+    {{- end }}
+{{- if include "quorate.hasRedis" . }}
+---
+# Whoever reaches Redis can change counts.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: redis
+spec:
+  {{- include "quorate.components" (list "redis") | nindent 2 }}
+  policyTypes: [Ingress, Egress]
+  ingress:
+    - from:
+        - {{ $daemons | indent 10 | trim }}
+        {{- if $v.gateway.type }}
+        - {{ include "quorate.namespace" $v.gateway.namespace }}
+          podSelector: { matchLabels: { app.kubernetes.io/name: envoy-ratelimit } }
+        - {{ include "quorate.namespace" $v.gateway.namespace }}
+          podSelector:
+            matchExpressions: [{ key: app, operator: In, values: [ratelimit, envoy-ai-gateway-ratelimit] }]
+        {{- end }}
+      ports: [{ port: 6379 }]
+{{- end }}
+{{- if include "quorate.hasPeers" . }}
+{{- $nodes := include "quorate.components" (list "daemon" "standby") }}
+{{- /* Some network plugins match no pod by an `ipBlock`, and peers may be pods of this Kubernetes cluster. */}}
+{{- $peers := list (merge (fromYaml $nodes) (dict "namespaceSelector" dict)) }}
+{{- range $v.networkPolicy.peers }}{{ $peers = append $peers (dict "ipBlock" (dict "cidr" .)) }}{{ end }}
+{{- $ports := list 8082 }}
+{{- range compact (append (values $v.cluster.regions) $v.standby.url) }}
+{{- $ports = append $ports (splitList ":" . | last | int) }}
+{{- end }}
+---
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: quorate-peer
+spec:
+  {{- $nodes | nindent 2 }}
+  policyTypes: [Ingress, Egress]
+  ingress:
+    - from: {{ toJson $peers }}
+      ports: [{ port: 8082 }]
+  egress:
+    - to: {{ toJson $peers }}
+      ports:
+        {{- range sortAlpha $ports | uniq }}
+        - port: {{ . }}
+        {{- end }}
+{{- end }}
+{{- end }}

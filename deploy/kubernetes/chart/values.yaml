@@ -1,0 +1,116 @@
+# One release is one region, and needs a namespace of its own. Without any value it is a cluster of one region.
+
+region: local
+
+cluster:
+  name: prod
+  # Every founding region and its peer URL, the same everywhere:
+  #   us-east: https://quorate.us-east.example:8082
+  regions: {}
+  # Those of them that only vote. Their release has no Redis and no replicas.
+  witnesses: []
+
+image:
+  repository: quorate
+  # The default is the chart's version.
+  tag: ""
+  pullPolicy: IfNotPresent
+  pullSecrets: []
+
+# The policies of a new cluster. `quorate policies apply` makes later changes.
+policies:
+  - name: tenant-requests
+    domain: api
+    match: [{ key: tenant }]
+    limit: { rate: 1000/s, burst: 2000 }
+    mode: strict
+
+# Further keys of the region file, which win over the chart's: see docs/reference/region-file.md.
+config: {}
+
+# The member's certificate, from one of three sources. Several regions need it.
+keys:
+  # deploy/certificates.sh writes these four. Without a token the chart makes one.
+  ca: ""
+  cert: ""
+  key: ""
+  adminToken: ""
+  # A Secret of your own, with ca.crt, tls.crt, tls.key and admin-token.
+  secret: ""
+  # An issuer of cert-manager, such as { kind: ClusterIssuer, name: quorate }. All regions need one authority.
+  issuer: {}
+
+member:
+  storage: 2Gi
+  storageClass: ""
+  # No CPU limit: a throttled daemon answers after Envoy has timed out. The memory limit covers the default
+  # `caller_limits.lease_memory_mib`: see docs/operating/deploy.md. The standby gets the same.
+  resources:
+    requests: { cpu: 500m, memory: 768Mi }
+    limits: { memory: 1536Mi }
+
+# How other regions reach the member and the standby.
+peerService:
+  type: LoadBalancer
+  annotations: {}
+
+# They scale by CPU, which needs metrics-server. All share one Redis: check its CPU before you raise `max`.
+replicas:
+  min: 3
+  max: 12
+  workers: 2
+  leaseMemoryMiB: 192
+  resources:
+    requests: { cpu: 500m, memory: 128Mi }
+    limits: { memory: 512Mi }
+
+standby:
+  # Its peer URL, such as https://standby.us-east.example:8082. Empty: there is none.
+  url: ""
+  # As above. With `keys.issuer` it needs none.
+  keys: { ca: "", cert: "", key: "", adminToken: "", secret: "" }
+
+redis:
+  # A Redis of your own, or a Secret whose key `url` names it. Without either, the chart runs one.
+  url: ""
+  urlSecret: ""
+  # A Secret whose ca.crt is that server's authority.
+  caSecret: ""
+  # The ports that the network policy opens towards it.
+  ports: [6379, 26379]
+  # The most buckets. The chart's Redis gets 384 MiB for each million, and a third more as its limit.
+  buckets: 1000000
+  image: redis:7.2-bookworm
+
+# Takes the policies from a gateway in place of `policies`: see docs/gateways.md.
+gateway:
+  # envoy-gateway, envoy-ai-gateway, or files for all others.
+  type: ""
+  # Where its rate limit pods run.
+  namespace: envoy-gateway-system
+  # For files: your copy of their ConfigMap.
+  configMap: ratelimit-config
+  # The modes of its limits, such as [{ mode: approximate, max_overshoot: 10% }]. Without any they are strict.
+  defaults: []
+
+networkPolicy:
+  enabled: true
+  # Who may call: this namespace, and those with the label.
+  callers:
+    - podSelector: {}
+    - namespaceSelector: { matchLabels: { quorate-callers: allowed } }
+  # Mutual TLS authenticates other regions. Name their addresses if you know them.
+  peers: [0.0.0.0/0, "::/0"]
+
+monitoring:
+  # Where Prometheus and a collector of traces run.
+  namespace: monitoring
+  # Both need the Prometheus Operator, and the labels by which it selects them.
+  serviceMonitor: false
+  alerts: false
+  labels: {}
+
+# For every pod.
+nodeSelector: {}
+tolerations: []
+priorityClassName: ""

@@ -1,0 +1,119 @@
+"""The files of a release, used outside the checkout."""
+
+import json
+import os
+import re
+import subprocess
+import tarfile
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+from processes import HTTP, eventually, free_ports, running
+
+ROOT = Path(__file__).parents[2]
+POLICY = "{ name: p, domain: api, match: [{ key: tenant }], limit: { quota: 1, per: year }, mode: strict }"
+LIMITS = "{ domain: api, descriptors: [{ key: tenant, rate_limit: { unit: year, requests_per_unit: 1 } }] }"
+
+
+def run(*command: object, cwd: Path | None = None) -> str:
+    return subprocess.run(
+        [str(word) for word in command], cwd=cwd, check=True, stdout=subprocess.PIPE, text=True
+    ).stdout
+
+
+@pytest.fixture(scope="module")
+def release(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    folder = tmp_path_factory.mktemp("packages") / "release"
+    run(ROOT / "deploy/release", folder, os.environ["DAEMON_BINARY"])
+    return folder
+
+
+def test_every_file_has_its_checksum(release: Path) -> None:
+    checked = run("sha256sum", "--check", "SHA256SUMS", cwd=release).splitlines()
+    assert len(checked) == 6 == len(list(release.iterdir())) - 1
+
+
+def test_the_packed_chart_has_the_alerts(release: Path) -> None:
+    assert "QuorateDown" in run("helm", "template", *release.glob("*chart*"), "--set", "monitoring.alerts=true")
+
+
+@pytest.mark.parametrize("kind", ["tar.gz", "deb"])
+def test_the_readmes_tour_runs(release: Path, kind: str, tmp_path: Path) -> None:
+    (package,) = release.glob(f"*.{kind}")
+    run(*(["dpkg-deb", "-x", package, "."] if kind == "deb" else ["tar", "-xf", package]), cwd=tmp_path)
+    (binary,) = tmp_path.glob("usr/bin/quorate" if kind == "deb" else "*/quorate")
+    section, base = (ROOT / "README.md").read_text().split("## Try it")[1].split("\n## ")[0], free_ports(30)
+    tour = "".join(re.findall(r"```console\n(.*?)```", section, re.DOTALL))
+    script = re.sub(r"\b80[0-2]\d\b", lambda port: str(int(port[0]) - 8000 + base), tour)
+    script = re.sub(r"^\$ ", "", script, flags=re.MULTILINE).replace("cargo run -q --release --", str(binary))
+    with running([binary, "dev", "--base-port", base], cwd=tmp_path):
+        admins = [f"http://127.0.0.1:{base + 10 * index + 3}" for index in range(3)]
+        eventually(lambda: all(HTTP.get(f"{admin}/readyz").is_success for admin in admins), 60)
+        # Typing the next line takes a moment.
+        typed = re.sub(r"\n(?=\S)", "\nsleep 2\n", script)
+        output = run("env", "no_proxy=*", "bash", "-ec", typed, cwd=tmp_path)
+    statuses = re.findall(r"\d{3}", " ".join(re.findall(r"# ([\d, ]+):", tour)))
+    assert statuses and re.findall(r"^\d{3}$", output, re.MULTILINE) == statuses, output
+    assert '"used":2000000' in output.splitlines()[-1]
+
+
+@contextmanager
+def container(release: Path, folder: Path, command: list[str] | None, variables: dict[str, object]) -> Iterator[None]:
+    """Runs the image as its own user, with a read-only root and `folder/config` at /etc/quorate."""
+    run("tar", "-xf", *release.glob("*.oci.tar"), cwd=folder)
+
+    def blob(reference: dict[str, str]) -> Path:
+        return folder / "blobs" / reference["digest"].replace(":", "/")
+
+    manifest = json.loads(blob(json.loads((folder / "index.json").read_text())["manifests"][0]).read_text())
+    image = json.loads(blob(manifest["config"]).read_text())["config"]
+    for layer in manifest["layers"]:
+        with tarfile.open(blob(layer)) as files:
+            files.extractall(folder / "rootfs", numeric_owner=True, filter="fully_trusted")
+    run("runc", "spec", cwd=folder)
+    spec, (user, group) = json.loads((folder / "config.json").read_text()), map(int, image["User"].split(":"))
+    assert user != 0 and spec["root"]["readonly"]
+    spec["process"] |= {"terminal": False, "user": {"uid": user, "gid": group}, "capabilities": {}}
+    spec["process"]["args"] = command or image["Entrypoint"] + image["Cmd"]
+    spec["process"]["env"] = image["Env"] + [f"{name}={value}" for name, value in variables.items()]
+    spec["linux"]["namespaces"] = [space for space in spec["linux"]["namespaces"] if space["type"] != "network"]
+    volumes = {"/etc/quorate": "config", "/etc/hosts": "/etc/hosts"} | {
+        path: f"rootfs{path}" for path in image["Volumes"]
+    }
+    spec["mounts"] += [{"destination": to, "source": source, "options": ["bind"]} for to, source in volumes.items()]
+    (folder / "config.json").write_text(json.dumps(spec))
+    runc, name = ["runc", "--root", folder / "state"], f"quorate-test-{free_ports()}"
+    with running([*runc, "run", name], cwd=folder):
+        try:
+            yield
+        finally:
+            run(*runc, "delete", "--force", name)
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="runc needs root to run the image as its own user")
+@pytest.mark.parametrize("command", [None, ["/bin/ratelimit"]], ids=["quorate", "ratelimit"])
+def test_the_image_runs_without_root(release: Path, command: list[str] | None, tmp_path: Path) -> None:
+    port, limits = free_ports(5), tmp_path / "config/limits/config"
+    limits.mkdir(parents=True)
+    (limits / "api.yaml").write_text(LIMITS)
+    if command:
+        variables = dict.fromkeys(["HOST", "GRPC_HOST", "DEBUG_HOST"], "127.0.0.1") | {"REDIS_TIMEOUT": "2s"}
+        variables |= {"PORT": port, "GRPC_PORT": port + 1, "DEBUG_PORT": port + 2, "REDIS_URL": f"localhost:{port + 4}"}
+        variables |= {"REDIS_SOCKET_TYPE": "tcp", "RUNTIME_ROOT": "/etc/quorate", "RUNTIME_SUBDIRECTORY": "limits"}
+    else:
+        listen = {name: f"127.0.0.1:{port + index}" for index, name in enumerate(["http", "grpc", "peer", "admin"])}
+        region = {"region": "a", "listen": listen, "policies": "policies.yaml"}
+        region["cluster"] = {"name": "c", "regions": {"a": f"http://{listen['peer']}"}}
+        region["store"] = {"redis": {"url": f"redis://localhost:{port + 4}", "timeout": "2s"}}
+        (tmp_path / "config/region.yaml").write_text(json.dumps(region))
+        (tmp_path / "config/policies.yaml").write_text(f"policies: [{POLICY}]")
+        variables = {}
+    redis = ["redis-server", "--bind", "127.0.0.1", "--port", port + 4, "--save", ""]
+    body = {"domain": "api", "descriptors": [[{"key": "tenant", "value": "7"}]]}
+    with running(redis), container(release, tmp_path, command, variables):
+        for status in (200, 429):
+            eventually(
+                lambda wanted=status: HTTP.post(f"http://127.0.0.1:{port}/v1/check", json=body).status_code == wanted
+            )
