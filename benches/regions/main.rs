@@ -5,7 +5,7 @@
 //! | none, or `-- decisions [TENANTS]` | `strict`, `split` and limitador side by side | four minutes |
 //! | `-- idle [TENANTS]` | what a million idle leases cost | up to ten minutes |
 //! | `-- faults [FAULT]` | how soon tenants are served after losing a region or its data | a minute |
-//! | `-- outages [OUTAGE]` | what callers notice of faults, with replicas, a standby and Sentinel | nine minutes |
+//! | `-- outages [OUTAGE]` | what callers notice of faults, with replicas, a standby and Sentinel | ten minutes |
 //! | `-- customers [CUSTOMERS]` | a million customers and their usage | a quarter of an hour |
 //!
 //! `DAEMON_BINARY` names another build of the daemon, and `LIMITADOR_BINARY` limitador's server.

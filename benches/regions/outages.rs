@@ -5,7 +5,7 @@
 
 use crate::support::client::{Api, check_body};
 use crate::support::cluster::{Cluster, Plan};
-use crate::support::daemon::{Daemon, READY_WITHIN, quorate};
+use crate::support::daemon::{Daemon, quorate};
 use crate::support::sentinel::Watched;
 use crate::support::{eventually, hold};
 use quorate::wan::Link;
@@ -26,7 +26,7 @@ const RTT: Duration = Duration::from_millis(80);
 const TENANTS: f64 = 5_000.0;
 const PER_SECOND: u32 = 100;
 const BEFORE: Duration = Duration::from_secs(20);
-const AFTER: Duration = Duration::from_secs(70);
+const AFTER: Duration = Duration::from_secs(90);
 const PARTITION: Duration = Duration::from_secs(40);
 /// A caller gives up a little after the default `wait`.
 const TIMEOUT: Duration = Duration::from_millis(1_100);
@@ -101,8 +101,11 @@ async fn call(api: Api, region: usize, fault: Instant) -> Vec<Answer> {
 }
 
 async fn succeeds(args: &[&str]) {
-    eventually(&args.join(" "), READY_WITHIN, || async {
+    eventually(&args.join(" "), AFTER, || async {
         let output = quorate(args).await;
+        if !output.status.success() {
+            sleep(Duration::from_secs(1)).await;
+        }
         hold(output.status.success(), || format!("{output:?}"))
     })
     .await;

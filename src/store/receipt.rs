@@ -1,6 +1,6 @@
 //! Receipts: what the store remembers of a request, so that its retry is not charged again.
 //!
-//! A [`Take`](super::Take) may carry one [`ReceiptStep`]. The store applies the step and the charges
+//! A [`Take`] may carry one [`ReceiptStep`]. The store applies the step and the charges
 //! together, or neither. If the step does not apply, the store only reads the request's buckets, and reports
 //! every charge as fitting. `receipts.lua` is the twin of [`Receipts`].
 

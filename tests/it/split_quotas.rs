@@ -82,6 +82,8 @@ async fn adding_a_region_keeps_the_accounts_and_a_correction_opens_its_share() {
 
     has_left(&cluster.daemons[new], "a", 0).await;
     correct(&cluster.daemons[1], "set --left 400 tenant=a").await;
+    has_left(&cluster.daemons[new], "a", 100).await;
+    assert_eq!(cluster.daemons[new].api().check("api", &[("tenant", "a")], 0).await.status, 200);
     for daemon in &cluster.daemons {
         spends_exactly(daemon, "a", 100).await;
     }

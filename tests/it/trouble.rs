@@ -12,4 +12,5 @@ mod quorum;
 mod replicas;
 mod stalled_disk;
 mod store;
+mod usage;
 pub mod warnings;

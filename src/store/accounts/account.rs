@@ -67,9 +67,11 @@ pub(super) fn advance(share: Tokens, window: &ChargeWindow) -> Tokens {
     policy::advance(share, window.window.length(), window.scale)
 }
 
-/// The tokens that a charge needs after it did not fit. The store has taken an unconditional one anyway.
-pub(super) fn still_needed(charge: &TakeCharge) -> Tokens {
-    if charge.debt.debt_max.is_some() { Tokens::ZERO } else { charge.cost.or_zero() }
+/// The tokens that a charge needs after it did not fit. The store has taken an unconditional one anyway. One
+/// without a cost may have to find a token of those that are `left`.
+pub(super) fn still_needed(charge: &TakeCharge, left: Tokens) -> Tokens {
+    let needed = charge.cost.max(charge.debt.must_leave.min(left)).or_zero();
+    if charge.debt.debt_max.is_some() { Tokens::ZERO } else { needed }
 }
 
 /// A replica's request to open more of a bucket.

@@ -190,8 +190,9 @@ where
         let Some(Capacity { open, most, .. }) = self.accounts.capacity(charge, window, dataset) else {
             return (Tokens::ZERO, !outcome.fits);
         };
-        let (spent, cost) = (outcome.cap - outcome.level, still_needed(charge));
+        let spent = outcome.cap - outcome.level;
         let left = most - spent;
+        let cost = still_needed(charge, left);
         // Reported usage is charged already, and `left` answers it.
         let is_report = !charge.enforce && charge.debt.debt_max.is_some();
         if !outcome.fits && cost <= left && !is_report {

@@ -247,9 +247,9 @@ impl<'a, B: AccountBook> OpenedTake<'a, B> {
             let (stored, excess) = (outcome.stored_level(), outcome.level - outcome.stored_level());
             outcome.level = stored;
             let (left, fits_now) = self.accounts.record_answer((charge, window), *opening, dataset, outcome);
-            // What was lost with a dataset takes no refund.
+            // What was lost with a dataset takes no refund, and a credit may exceed the share.
             (outcome.level, outcome.cap) =
-                (left + excess, if excess.is_positive() { left } else { charge.shape.cap });
+                (left + excess, if excess.is_positive() { left } else { charge.shape.cap.max(left) });
             if fits_now && (charge.enforce != taken.allowed) {
                 retry.push(window.charge);
             }

@@ -268,7 +268,8 @@ impl Accounts {
             account.is_unverified &= !verifies;
             self.set_opened(&charge.bucket, account, account.opened.max(account.lost + spent));
         }
-        let (left, cost) = (share - account.lost - spent, still_needed(charge));
+        let left = share - account.lost - spent;
+        let cost = still_needed(charge, left);
         if outcome.fits || cost > left {
             return (left, false);
         }

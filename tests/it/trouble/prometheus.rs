@@ -28,7 +28,11 @@ impl Prometheus {
                 line.replace(&format!("[{minutes}m]"), &format!("[{}s]", minutes * 2))
             }),
         };
-        let rules: String = file(RULES).lines().map(shorten).collect();
+        let rules: String = file(RULES)
+            .replace("backlog_seconds) > 300", "backlog_seconds) > 3")
+            .lines()
+            .map(shorten)
+            .collect();
         let targets: Vec<String> = daemons.iter().map(|d| d.admin().url().replace("http://", "")).collect();
         let config = json!({
             "global": { "scrape_interval": "1s", "evaluation_interval": "500ms" },
