@@ -175,7 +175,7 @@ fn everyday_requests_within_the_limit_pass() {
 /// In this seed a daemon restarts after a policy change.
 #[test]
 fn a_restart_keeps_what_is_known_of_unused_buckets() {
-    assert!(run_seeds(11, 1, Options { everyday: true, ..on_small_raft() }).changes > 0);
+    assert!(run_seeds(20, 1, Options { everyday: true, ..on_small_raft() }).changes > 0);
 }
 
 /// In these seeds a lease fills a reserve after data loss, and the bucket then stays idle.
