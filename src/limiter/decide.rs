@@ -8,6 +8,7 @@ use super::receipt::{self, ActualCosts, SettleError, Settlement};
 use super::screen::Screening;
 use super::shared::Core;
 use super::take::TakeOutcome;
+use super::wait::Unanswered;
 use super::{answer, gateway, matching, overrides, permits, screen, shadow, take, wait};
 use crate::quota::amount::Micros;
 use crate::quota::counted::PermitId;
@@ -161,14 +162,21 @@ impl<S: Store> Limiter<S> {
             if let TakeOutcome::Store(taken) = &mut outcome
                 && !taken.allowed
             {
-                let in_next_window = wait::for_lease(core, store, accepted, taken, deadline).await;
-                if in_next_window.is_none() && is_whole && gateway::applies(accepted) {
-                    Box::pin(gateway::waive_exhausted(core, store, accepted, taken, deadline)).await;
+                let mut in_next_window = wait::for_lease(core, store, accepted, taken, deadline).await;
+                if matches!(in_next_window, Ok(None)) && is_whole && gateway::applies(accepted) {
+                    let waived = Box::pin(gateway::waive_exhausted(core, store, accepted, taken, deadline));
+                    in_next_window = waived.await.map(|()| None);
                 }
                 waited.extend(accepted.iter().filter(|c| c.has_waited).map(|c| c.name));
-                if in_next_window.is_some() {
-                    deadline = in_next_window;
-                    continue;
+                match in_next_window {
+                    Ok(None) => {}
+                    Ok(until) => {
+                        deadline = until;
+                        continue;
+                    }
+                    Err(Unanswered) => {
+                        outcome = Box::pin(take::without_store(core, accepted, StoreError::Unknown)).await;
+                    }
                 }
             }
 

@@ -2,7 +2,7 @@
 
 use super::charge::{BucketLimit, PendingCharge, Usage};
 use super::shared::Core;
-use super::wait;
+use super::wait::{self, Unanswered};
 use crate::quota::matching::{Request, Subject};
 use crate::quota::policy::GatewayRule;
 use crate::quota::verdict::{LimitVerdict, Verdict};
@@ -57,18 +57,19 @@ pub(super) async fn waive_exhausted<S: Store>(
     charges: &mut [PendingCharge<'_>],
     taken: &mut Taken,
     deadline: Option<Instant>,
-) {
+) -> Result<(), Unanswered> {
     while !taken.allowed && waive(charges, taken) {
-        let Some(retried) = wait::retry(core, store, charges).await else {
-            // Nothing is known to be charged, so the denial stands.
+        let Some(retried) = wait::retry(core, store, charges).await? else {
+            // Nothing is charged, so the denial stands.
             charges.iter_mut().for_each(|pending| pending.waived = false);
-            return;
+            break;
         };
         *taken = retried;
         if !taken.allowed && !charges.iter().any(|pending| pending.lacks_lease) {
-            wait::for_lease(core, store, charges, taken, deadline).await;
+            wait::for_lease(core, store, charges, taken, deadline).await?;
         }
     }
+    Ok(())
 }
 
 /// Waives the `quota_mode` charges that do not fit. If none fits, those that may get a lease stay enforced.

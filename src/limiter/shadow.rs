@@ -75,7 +75,7 @@ async fn take_on_credit<S: Store>(
     credit: Tokens,
 ) -> Option<ChargeOutcome> {
     pending.debt.must_leave = -credit;
-    let taken = wait::retry(core, store, std::slice::from_ref(&pending)).await?;
+    let taken = wait::retry(core, store, std::slice::from_ref(&pending)).await.ok()??;
     let mut outcome = taken.outcomes.first().copied()?;
     if let ChargeOutcome::Count(result) = &mut outcome {
         result.remaining += (-credit).floor();

@@ -65,6 +65,15 @@ pub(super) async fn tokens<S: Store>(
             Err(error) => error,
         },
     };
+    without_store(core, charges, error).await
+}
+
+/// Decides by `on_store_failure`.
+pub(super) async fn without_store(
+    core: &Core,
+    charges: &mut [PendingCharge<'_>],
+    error: StoreError,
+) -> TakeOutcome {
     TakeOutcome::StoreDown(error, from_fallback(core, charges, error).await)
 }
 

@@ -27,6 +27,8 @@ pub struct CountingStore {
     pub memory: MemoryStore,
     takes: Arc<AtomicU64>,
     pub down: Arc<AtomicBool>,
+    /// Takes have their effect, but their answers come too late.
+    pub late: Arc<AtomicBool>,
     /// Each take first lets other futures run, as a call over the network does.
     pub yields: bool,
 }
@@ -40,7 +42,8 @@ impl Store for CountingStore {
         if self.down.load(Ordering::Relaxed) {
             Err(StoreError::Unavailable)
         } else {
-            self.memory.take(take).await
+            let taken = self.memory.take(take).await;
+            if self.late.load(Ordering::Relaxed) { Err(StoreError::Unknown) } else { taken }
         }
     }
     async fn contains(&self, buckets: Vec<BucketId>) -> Result<(u64, Vec<bool>), StoreError> {
@@ -97,7 +100,7 @@ impl Region {
     pub fn wired(policies: &[Policy], start: Micros, wire: impl FnOnce(Core) -> Core) -> Self {
         let (memory, core) = one_of_two(policies, start);
         let (core, takes, down) = (Arc::new(wire(core)), Arc::default(), Arc::default());
-        let store = CountingStore { memory, takes, down, yields: false };
+        let store = CountingStore { memory, takes, down, late: Arc::default(), yields: false };
         Self { limiter: Limiter::new(store.clone(), Arc::clone(&core)), store, core }
     }
 

@@ -6,7 +6,7 @@ use super::demand::{RequestState, WaitGuard};
 use super::shared::Core;
 use super::{outlook, store_call};
 use crate::quota::amount::{Micros, Tokens};
-use crate::store::{ChargeOutcome, Store, Taken};
+use crate::store::{ChargeOutcome, Store, StoreError, Taken};
 use crate::telemetry::metrics::WaitOutcome;
 use crate::telemetry::trace;
 use crate::trace_span;
@@ -18,6 +18,12 @@ use tracing::field::Empty;
 /// This long after a window should end by the monotonic clock, it has ended in cluster time too.
 const TURN_MARGIN: Micros = Micros::millis(10);
 
+/// The store has not answered a retry in time, and may have charged it. So the earlier denial does not stand.
+pub(super) struct Unanswered;
+
+/// The answer to a retry. `None` if it was certainly not charged, because it did not reach the buckets.
+type Retried = Result<Option<Taken>, Unanswered>;
+
 /// Waits as long as the policies and the `deadline` allow, and replaces `taken` with the last retry's answer.
 ///
 /// If a quota's window ended first, returns until when the request may wait in the next window.
@@ -27,7 +33,7 @@ pub(super) async fn for_lease<S: Store>(
     charges: &mut [PendingCharge<'_>],
     taken: &mut Taken,
     deadline: Option<Instant>,
-) -> Option<Instant> {
+) -> Result<Option<Instant>, Unanswered> {
     await_returns(core, charges, taken);
     let time = max_wait(core, charges, taken).map(|wait| outlook::time_left(wait, deadline));
     let is_hasty = time.is_some_and(|time| is_too_short(core, charges, taken, time));
@@ -42,9 +48,11 @@ pub(super) async fn for_lease<S: Store>(
     if is_hasty || place.as_ref().is_some_and(|place| place.is_early) {
         core.pool().remote().inspect(|pool| pool.hurry());
     }
-    let (place, until) = (place?, Instant::now() + time?.to_duration());
+    let Some((place, time)) = place.zip(time) else { return Ok(None) };
+    let until = Instant::now() + time.to_duration();
     let (outcome, retried) = observed_wait(core, store, charges, taken, until).await;
     drop(place);
+    let retried = retried?;
     // Only a request that was certainly not charged may start again.
     let is_uncharged = retried.as_ref().is_some_and(|retried| !retried.allowed)
         && charges.iter().all(|pending| pending.usage == Usage::Fitting);
@@ -61,7 +69,7 @@ pub(super) async fn for_lease<S: Store>(
         }
     }
     let has_turned = || window_left(core, lacking(charges, taken)) == Some(Micros::ZERO);
-    (is_uncharged && Instant::now() < until && has_turned()).then_some(until)
+    Ok((is_uncharged && Instant::now() < until && has_turned()).then_some(until))
 }
 
 /// The enforced charges that did not fit.
@@ -171,7 +179,7 @@ async fn observed_wait<S: Store>(
     charges: &mut [PendingCharge<'_>],
     taken: &Taken,
     until: Instant,
-) -> (WaitOutcome, Option<Taken>) {
+) -> (WaitOutcome, Retried) {
     let (began, span) = (Instant::now(), trace::child(|| trace_span!("wait for lease", outcome = Empty)));
     let turn = window_left(core, lacking(charges, taken))
         .map_or(until, |left| began + (left + TURN_MARGIN).to_duration());
@@ -188,14 +196,14 @@ async fn observed_wait<S: Store>(
 }
 
 /// Retries on every change until the request fits, no lease is coming, or `until`. Returns the last retry's
-/// answer too, unless it failed.
+/// answer too.
 async fn until_granted<S: Store>(
     core: &Core,
     store: &S,
     charges: &mut [PendingCharge<'_>],
     first: &Taken,
     until: Instant,
-) -> (WaitOutcome, Option<Taken>) {
+) -> (WaitOutcome, Retried) {
     let (mut installs_seen, mut has_insisted) = (installs(charges), false);
     let (mut retried, mut claims) = (None, None);
     loop {
@@ -233,18 +241,18 @@ async fn until_granted<S: Store>(
         }
         if tokio::time::timeout_at(until, changed).await.is_err() {
             let last = retry(core, store, charges).await;
-            if last.as_ref().is_none_or(|taken| !taken.allowed) {
+            if !matches!(last, Ok(Some(Taken { allowed: true, .. }))) {
                 lacking.iter().for_each(|pending| report_timeout(pending));
             }
             return (WaitOutcome::TimedOut, last);
         }
         match retry(core, store, charges).await {
-            Some(tried) if tried.allowed => return (WaitOutcome::Granted, Some(tried)),
-            Some(tried) => retried = Some(tried),
-            None => return (WaitOutcome::Denied, None),
+            Ok(Some(tried)) if tried.allowed => return (WaitOutcome::Granted, Ok(Some(tried))),
+            Ok(Some(tried)) => retried = Some(tried),
+            failed => return (WaitOutcome::Denied, failed),
         }
     }
-    (WaitOutcome::Denied, if retried.is_some() { retried } else { retry(core, store, charges).await })
+    (WaitOutcome::Denied, if retried.is_some() { Ok(retried) } else { retry(core, store, charges).await })
 }
 
 fn installs(charges: &[PendingCharge<'_>]) -> u64 {
@@ -302,16 +310,20 @@ fn claim_others(
 
 /// Retries under the current policies, because the region may have acknowledged a lower limit during the
 /// wait.
-pub(super) async fn retry<S: Store>(core: &Core, store: &S, charges: &[PendingCharge<'_>]) -> Option<Taken> {
+pub(super) async fn retry<S: Store>(core: &Core, store: &S, charges: &[PendingCharge<'_>]) -> Retried {
     let active = core.active();
-    let charges = rebind(charges, &active)?;
-    let taken = store_call::send(store, &charges).await.ok()?;
+    let Some(charges) = rebind(charges, &active) else { return Ok(None) };
+    let taken = match store_call::send(store, &charges).await {
+        Ok(taken) => taken,
+        Err(StoreError::Unknown) => return Err(Unanswered),
+        Err(StoreError::Unavailable | StoreError::Fenced) => return Ok(None),
+    };
     for (pending, result) in charges.iter().filter(|c| c.is_limited()).zip(&taken.outcomes) {
         if let Some(demand) = &pending.demand {
             demand.set_level(result.level(), taken.now);
         }
     }
-    Some(taken)
+    Ok(Some(taken))
 }
 
 /// The same charges under the `active` policies. Returns `None` if a policy is gone or has other buckets.

@@ -6,9 +6,10 @@ use crate::pool::{Pool, Reach, RegionId};
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::limit::{Limit, TokenBucket, Unit};
 use crate::quota::matching::{Request, Subject};
-use crate::quota::policy::{Mode, Policy};
+use crate::quota::policy::{Mode, OnStoreFailure, Policy};
 use crate::quota::verdict::{Reason, Verdict};
 use futures::FutureExt as _;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// The reserve is 10, and a lease takes a minute.
@@ -67,6 +68,20 @@ async fn a_decision_counts_as_waited_only_for_the_limit_that_held_it() {
         let line =
             format!("quorate_decisions_waited_total{{region=\"here\",policy=\"{policy}\"}} {waited}\n");
         assert!(text.contains(&line), "{text}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_denial_stands_only_if_its_retry_was_certainly_not_charged() {
+    for is_late in [false, true] {
+        let region = Region::new(&[Policy { on_store_failure: OnStoreFailure::Deny, ..waiting(5) }]);
+        let mut request = std::pin::pin!(region.check("tenant", 50));
+        assert!((&mut request).now_or_never().is_none(), "it waits");
+        if is_late { &region.store.late } else { &region.store.down }.store(true, Ordering::Relaxed);
+
+        let verdict = request.await;
+        assert_eq!((verdict.allowed, verdict.is_uncertain), (false, is_late));
+        assert_eq!(verdict.limits[0].reason == Reason::StoreUnavailable, is_late);
     }
 }
 
