@@ -151,6 +151,8 @@ bugs! {
     DefaultReserveForAll = "default-reserve-for-all",
     /// A new anchor ends a customer's running window at once.
     AnchorAtOnce = "anchor-at-once",
+    /// A member applies a change of customers that it may lack after a restart.
+    CustomersForgotten = "customers-forgotten",
     /// After a customer's limit is lowered, no region looks for what it holds above that.
     ReductionNotSearched = "reduction-not-searched",
     /// A top-up is added as often as it is sent.

@@ -7,6 +7,7 @@ mod recovery;
 pub use customers::{CustomerChange, CustomerRefusal, Resize, SetCustomers, TopUp, UsageCount, UsageReport};
 pub use recovery::{DescribeDataset, Gaps, GiveBack, OfferDataset, TakeOver};
 
+use crate::bugs::{Bug, planted};
 use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::bucket::BucketId;
 use crate::quota::limit::{Limit, Period, Quota, Unit};
@@ -34,6 +35,15 @@ pub struct Entry {
     pub stamp: Stamp,
     /// An entry without operations only advances Raft time.
     pub ops: Vec<Op>,
+}
+
+impl Entry {
+    /// Whether a member may apply it only once a restart would apply it again, even without a majority. A
+    /// region that went back to a customer's former anchor would give it a second window.
+    #[must_use]
+    pub fn is_irrevocable(&self) -> bool {
+        self.ops.iter().any(|op| matches!(op, Op::SetCustomers(_))) && !planted(Bug::CustomersForgotten)
+    }
 }
 
 /// One operation on the pool.

@@ -18,7 +18,7 @@ pub(crate) struct Disk {
     /// The commit index that the log held when it was opened.
     commit_at_open: AtomicU64,
     /// The highest commit index that this process has synced.
-    commit_synced: AtomicU64,
+    commit_synced: watch::Sender<u64>,
 }
 
 #[derive(Debug, Default)]
@@ -120,17 +120,29 @@ impl Disk {
     }
 
     pub fn set_commit_synced(&self, index: u64) {
-        self.commit_synced.fetch_max(index, Ordering::SeqCst);
+        self.commit_synced.send_modify(|synced| *synced = index.max(*synced));
     }
 
     /// A commit index that the log will hold after any crash.
     pub fn commit_synced(&self) -> u64 {
-        self.commit_synced.load(Ordering::SeqCst)
+        *self.commit_synced.borrow()
     }
 
     /// At least every value that [`Self::commit_synced`] has returned for this directory, in any process.
     pub fn commit_held(&self) -> u64 {
         self.commit_synced().max(self.commit_at_open.load(Ordering::SeqCst))
+    }
+
+    /// Waits until a restart would find the entry `index` committed, or the node stops.
+    pub async fn holds_commit(&self, index: u64) {
+        let (mut synced, mut states) = (self.commit_synced.subscribe(), self.state.subscribe());
+        while self.commit_held() < index && self.retries() {
+            tokio::select! {
+                biased;
+                _ = synced.changed() => {}
+                _ = states.changed() => {}
+            }
+        }
     }
 }
 

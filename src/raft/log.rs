@@ -93,7 +93,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
         let Some(committed) = committed else { return Ok(()) };
         // Sync this too: after a power cut, the node must not revert to policies older than those it
-        // acknowledged.
+        // acknowledged, or to former terms of a customer.
         self.wal.write(LogWrite::Commit(committed), || ()).await
     }
 

@@ -61,7 +61,7 @@ impl StateMachine {
         Ok(machine)
     }
 
-    /// Reports failures to store a snapshot to `disk`, which retries them.
+    /// `disk` retries failures to store a snapshot, and knows which commits are synced.
     pub(super) fn on_disk(self, disk: Arc<Disk>) -> Self {
         Self { disk, ..self }
     }
@@ -130,6 +130,9 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             let response = match &entry.payload {
                 EntryPayload::Blank => Response::default(),
                 EntryPayload::Normal(command) => {
+                    if command.entry().is_irrevocable() {
+                        self.disk.holds_commit(entry.log_id.index).await;
+                    }
                     self.count_log_bytes(command.bytes());
                     Response(self.local.apply(leadership(&leader), command.entry()))
                 }
@@ -233,7 +236,7 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::pool::{Entry, Stamp};
+    use crate::pool::{ChangeNote, Entry, Op, SetCustomers, Stamp};
     use crate::quota::amount::Micros;
     use crate::raft::log::LogStore;
     use crate::raft::observer::NoObserver;
@@ -299,6 +302,26 @@ mod tests {
         assert_eq!(*local.clock().borrow(), stamped, "the clock starts once per term");
         assert_eq!(local.applied_at().stamp.raft_time, Micros(90));
         assert!(tokio::time::timeout(std::time::Duration::from_millis(5), feed.next()).await.is_err());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_change_of_customers_is_applied_once_its_commit_is_synced() {
+        let (temp, disk) = (tempfile::tempdir().unwrap(), Arc::new(Disk::retrying()));
+        let (_log, machine) = open(temp.path()).unwrap();
+        let mut machine = machine.on_disk(Arc::clone(&disk));
+        let local = machine.local();
+        let change =
+            Op::SetCustomers(Box::new(SetCustomers { changes: vec![], note: ChangeNote::default() }));
+        let stamp = Stamp { term: leadership(&log_id(1, 2, 2).leader_id), raft_time: Micros(90) };
+        let change = EntryPayload::Normal(Command::new(Entry { stamp, ops: vec![change] }));
+        let entries = vec![entry(log_id(1, 2, 1), 70), RaftEntry::new(log_id(1, 2, 2), change)];
+        let mut applying = std::pin::pin!(apply(&mut machine, entries));
+        disk.set_commit_synced(1);
+        assert!(tokio::time::timeout(std::time::Duration::from_secs(60), &mut applying).await.is_err());
+        assert_eq!(local.pool().read().raft_time(), Micros(70));
+        disk.set_commit_synced(2);
+        applying.await;
+        assert_eq!(local.pool().read().raft_time(), Micros(90));
     }
 
     #[tokio::test]

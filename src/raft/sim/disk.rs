@@ -2,6 +2,7 @@
 //! crash.
 
 use super::host::current_host;
+use crate::raft::disk::Disk;
 use crate::raft::log::{BATCH_BYTES, half_open, payload_bytes};
 use crate::raft::task;
 use crate::raft::types::{LogEntry, LogId, TypeConfig, Vote};
@@ -50,6 +51,10 @@ enum Write {
 }
 
 impl Contents {
+    fn commit_index(&self) -> u64 {
+        self.committed.map_or(0, |id| id.index)
+    }
+
     fn apply(&mut self, write: Write) {
         match write {
             Write::Vote(vote) => self.vote = Some(vote),
@@ -82,10 +87,12 @@ impl SimDisk {
         *self.lock() = DiskState::default();
     }
 
-    /// Opens the log. The calling task must run on the disk's host.
-    pub(super) fn open(&self) -> DiskLog {
+    /// Opens the log, and tells `watched` which commits are synced. The calling task must run on the disk's
+    /// host.
+    pub(super) fn open(&self, watched: Arc<Disk>) -> DiskLog {
         let (syncs, waiting) = mpsc::unbounded_channel();
-        task::spawn(sync(self.clone(), waiting));
+        watched.set_commit_at_open(self.lock().written.commit_index());
+        task::spawn(sync(self.clone(), waiting, watched));
         DiskLog { disk: self.clone(), syncs }
     }
 
@@ -123,7 +130,7 @@ enum Waiter {
 }
 
 /// Runs one sync at a time. Requests that arrive during a sync share the next one.
-async fn sync(disk: SimDisk, mut waiting: mpsc::UnboundedReceiver<SyncRequest>) {
+async fn sync(disk: SimDisk, mut waiting: mpsc::UnboundedReceiver<SyncRequest>, watched: Arc<Disk>) {
     while let Some(first) = waiting.recv().await {
         let mut group = vec![first];
         while let Ok(next) = waiting.try_recv() {
@@ -137,6 +144,7 @@ async fn sync(disk: SimDisk, mut waiting: mpsc::UnboundedReceiver<SyncRequest>) 
                 let mut state = disk.lock();
                 let due = writes.saturating_sub(state.synced);
                 state.sync(due.try_into().unwrap_or(usize::MAX));
+                watched.set_commit_synced(state.durable.commit_index());
             }
             match waiter {
                 Waiter::Nobody => (),
@@ -285,7 +293,7 @@ mod tests {
             let temp = tempfile::tempdir().unwrap();
             let snapshots = SnapshotDir::open(temp.path().join("snapshots")).unwrap();
             let machine = StateMachine::open(1, snapshots, None, Arc::new(NoObserver)).unwrap();
-            Ok((temp, SimDisk::default().open(), machine))
+            Ok((temp, SimDisk::default().open(Arc::default()), machine))
         }
     }
 
@@ -306,7 +314,7 @@ mod tests {
     #[tokio::test]
     async fn a_crash_loses_only_unsynced_writes() {
         let disk = SimDisk::default();
-        let mut log = disk.open();
+        let mut log = disk.open(Arc::default());
         log.blocking_append((1..=5).map(entry)).await.unwrap();
         log.truncate_after(Some(entry(4).log_id)).await.unwrap();
         log.purge(entry(1).log_id).await.unwrap();
@@ -315,14 +323,14 @@ mod tests {
         log.write((5..=9).map(|n| Write::Entry(entry(n))), Waiter::Nobody).unwrap();
         assert_eq!(last(&mut log).await, Some(9), "unsynced writes are readable");
         assert_eq!(disk.crash(|unsynced| unsynced - 3), 3);
-        let mut log = disk.open();
+        let mut log = disk.open(Arc::default());
         assert_eq!(last(&mut log).await, Some(6));
         assert_eq!(log.try_get_log_entries(..).await.unwrap(), (2..=6).map(entry).collect::<Vec<_>>());
         assert_eq!((log.purged(), log.read_vote().await.unwrap()), (Some(entry(1).log_id), Some(vote)));
         log.blocking_append([entry(7)]).await.unwrap();
         assert_eq!(disk.crash(|_| 0), 0, "acknowledged writes are durable");
-        assert_eq!(last(&mut disk.open()).await, Some(7));
+        assert_eq!(last(&mut disk.open(Arc::default())).await, Some(7));
         disk.wipe();
-        assert_eq!(last(&mut disk.open()).await, None);
+        assert_eq!(last(&mut disk.open(Arc::default())).await, None);
     }
 }

@@ -62,10 +62,10 @@ impl Raft {
 impl Environment for SimEnvironment {
     type Log = DiskLog;
 
-    fn open_log(&self, dir: &Path, _: &Arc<Disk>) -> io::Result<(Self::Log, Option<LogId>)> {
+    fn open_log(&self, dir: &Path, disk: &Arc<Disk>) -> io::Result<(Self::Log, Option<LogId>)> {
         // The folder stays empty, but resetting a data directory expects it.
         std::fs::create_dir_all(dir)?;
-        let log = self.disk.open();
+        let log = self.disk.open(Arc::clone(disk));
         let purged = log.purged();
         Ok((log, purged))
     }

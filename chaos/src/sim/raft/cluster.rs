@@ -88,7 +88,10 @@ impl SmallRaft {
     /// Starts a region's node from its disk.
     pub fn start(self: &Arc<Self>, region: usize) {
         let election_at = self.election_deadline();
-        self.machines[region].with_clocks(|| self.node(region).start(election_at));
+        self.machines[region].with_clocks(|| {
+            self.node(region).start(election_at);
+            self.apply_committed(region);
+        });
         let cluster = Arc::clone(self);
         tokio::spawn(self.machines[region].run(async move {
             loop {

@@ -78,6 +78,8 @@ pub struct Node {
     /// it replaces, which a real cluster tells apart by its id.
     votes_from: u64,
     snapshot: Arc<Snapshot>,
+    /// The commit index, as far as an irrevocable entry has needed it. A real log keeps nearly all of it.
+    kept_commit: u64,
     // Persisted up to `durable`.
     log: Vec<LogEntry>,
     durable: u64,
@@ -107,6 +109,7 @@ impl Node {
             acknowledged: 0,
             votes_from: 0,
             snapshot,
+            kept_commit: 0,
             log: Vec::new(),
             durable: 0,
             commit: 0,
@@ -125,7 +128,7 @@ impl Node {
         self.up = true;
         self.election_at = election_at;
         self.local = Arc::new(LocalPool::new(self.snapshot.pool.clone()));
-        (self.commit, self.applied) = (self.snapshot.index, self.snapshot.index);
+        (self.commit, self.applied) = (self.snapshot.index.max(self.kept_commit), self.snapshot.index);
     }
 
     /// Replaces a stopped node with a new one, once entries up to `committed` have removed it.
@@ -444,6 +447,10 @@ impl Node {
         let at = usize::try_from(self.applied - self.snapshot.index).ok()?;
         let entry = self.log.get(at)?.clone();
         self.applied += 1;
+        if matches!(&entry.payload, Payload::Pool(entry, _) if entry.is_irrevocable()) {
+            self.kept_commit = self.kept_commit.max(self.applied);
+            self.durable = self.durable.max(self.applied);
+        }
         Some((self.applied, entry, self.replies.remove(&self.applied).unwrap_or_default()))
     }
 
