@@ -165,7 +165,7 @@ pub fn bugs(args: &BugsArgs) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::from(u8::from(missed > 0)))
 }
 
-/// Skips seeds that fail only by a side effect of the bug: see [`Violation::exposes`].
+/// Skips seeds that fail without the bug too, or only by a side effect of it: see [`Violation::exposes`].
 fn first_catching_seed(
     bug: Bug,
     seeds: RangeInclusive<u64>,
@@ -177,8 +177,10 @@ fn first_catching_seed(
         let summary = campaign(from..=end, options, threads, true, |_, _| ())?;
         let Some((last, _)) = summary.violations.last() else { return Ok(None) };
         from = last + 1;
-        if let Some(found) = summary.violations.into_iter().find(|(_, violation)| violation.exposes(bug)) {
-            return Ok(Some(found));
+        for (seed, violation) in summary.violations {
+            if violation.exposes(bug) && run(seed, Options { bug: None, ..options })?.violation.is_none() {
+                return Ok(Some((seed, violation)));
+            }
         }
     }
     Ok(None)
