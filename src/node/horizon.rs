@@ -9,14 +9,18 @@ use std::io::{self, Write as _};
 use std::path::Path;
 use std::sync::Arc;
 
-/// Holds eight bytes, which are overwritten in place. That also works on a full disk.
+/// Holds the time and its checksum, which are overwritten in place. That also works on a full disk.
 const FILE: &str = "time";
 
 /// Tells `core` what an earlier daemon has saved, and returns the task that goes on saving.
 pub fn keep(core: Arc<Core>, data_dir: &Path) -> impl Future<Output = ()> + use<> {
     let path = data_dir.join(FILE);
-    if let Some(bytes) = std::fs::read(&path).ok().and_then(|bytes| bytes.try_into().ok()) {
-        core.time().inherit(Micros(i64::from_le_bytes(bytes)));
+    match std::fs::read(&path).ok().map(|bytes| decode(&bytes)) {
+        Some(Some(horizon)) => core.time().inherit(horizon),
+        Some(None) => {
+            tracing::warn!(path = %path.display(), "the saved cluster time is damaged, and is ignored")
+        }
+        None => {}
     }
     async move {
         loop {
@@ -33,6 +37,33 @@ pub fn keep(core: Arc<Core>, data_dir: &Path) -> impl Future<Output = ()> + use<
 
 fn save(path: &Path, horizon: Micros) -> io::Result<()> {
     let mut file = OpenOptions::new().write(true).create(true).truncate(false).open(path)?;
-    file.write_all(&horizon.0.to_le_bytes())?;
+    let time = horizon.0.to_le_bytes();
+    file.write_all(&[&time[..], &crc32fast::hash(&time).to_le_bytes()].concat())?;
     file.sync_data()
+}
+
+/// A wrong time would make the region presume windows spent until then.
+fn decode(bytes: &[u8]) -> Option<Micros> {
+    let (time, rest) = bytes.split_first_chunk()?;
+    rest.starts_with(&crc32fast::hash(time).to_le_bytes()).then(|| Micros(i64::from_le_bytes(*time)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_damaged_time_is_not_inherited() {
+        let (folder, horizon) = (tempfile::tempdir().unwrap(), Micros::seconds(1_800_000_000));
+        let path = folder.path().join(FILE);
+        std::fs::write(&path, [7; 40]).unwrap();
+        save(&path, horizon).unwrap();
+        let saved = std::fs::read(&path).unwrap();
+        assert_eq!(decode(&saved), Some(horizon));
+        for at in 0..12 {
+            let mut flipped = saved.clone();
+            flipped[at] ^= 16;
+            assert_eq!((decode(&flipped), decode(&saved[..at])), (None, None), "byte {at}");
+        }
+    }
 }
