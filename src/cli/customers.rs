@@ -4,7 +4,7 @@ mod file;
 mod import;
 
 use super::client::{self, Admin};
-use super::table::{printable, table};
+use super::table::{escaped, table};
 use crate::server::state::{CustomerPage, CustomerState, CustomersChanged};
 use reqwest::Method;
 use serde_json::{Map, Value, json};
@@ -108,7 +108,7 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
             Action::Remove { name, reason } => {
                 let query = [("reason", reason.as_deref().unwrap_or_default())];
                 admin.send::<CustomersChanged>(admin.request(Method::DELETE, &path(name), &query)).await?;
-                outln!("{} is removed", printable(name));
+                outln!("{} is removed", escaped(name));
             }
             Action::Import { file, dry_run, reason } => {
                 return import::run(&admin, file, *dry_run, reason.as_deref().unwrap_or_default()).await;
@@ -153,7 +153,7 @@ async fn show(admin: &Admin, name: &str, json: bool) -> anyhow::Result<()> {
         return Ok(());
     }
     let [name, plan, anchor, state, _] = cells(&customer);
-    outln!("{}: {state}, plan {plan}, anchor {anchor}", printable(&name));
+    outln!("{}: {state}, plan {plan}, anchor {anchor}", escaped(&name));
     for (policy, amount) in &customer.in_force {
         let whose = if customer.limits.contains_key(policy) { " (its own)" } else { "" };
         outln!("  {policy}: {}{whose}", amount_text(amount));
@@ -163,7 +163,7 @@ async fn show(admin: &Admin, name: &str, json: bool) -> anyhow::Result<()> {
         outln!(
             "  {} {}",
             entry.at.as_deref().unwrap_or_default(),
-            printable(&format!("{}, by {}{reason}", entry.change, entry.by))
+            escaped(&format!("{}, by {}{reason}", entry.change, entry.by))
         );
     }
     Ok(())

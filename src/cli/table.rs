@@ -1,12 +1,11 @@
 //! Aligned columns for a terminal.
 
+use crate::telemetry::text::misleads;
+
 /// Pads each column to its widest cell. A caller's text cannot move the cursor or reverse the line.
 pub fn table<const N: usize>(head: [&str; N], rows: impl Iterator<Item = [String; N]>) -> String {
-    let rows: Vec<[String; N]> = [head.map(str::to_owned)]
-        .into_iter()
-        .chain(rows)
-        .map(|row| row.map(|cell| printable(&cell)))
-        .collect();
+    let rows: Vec<[String; N]> =
+        [head.map(str::to_owned)].into_iter().chain(rows).map(|row| row.map(|cell| escaped(&cell))).collect();
     let widths: [usize; N] =
         std::array::from_fn(|column| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0));
     let line = |row: &[String; N]| {
@@ -17,9 +16,7 @@ pub fn table<const N: usize>(head: [&str; N], rows: impl Iterator<Item = [String
     rows.iter().map(line).collect()
 }
 
-/// Escapes what a terminal would act on.
-pub fn printable(text: &str) -> String {
-    let is_active =
-        |c: char| c.is_control() || matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
-    text.chars().map(|c| if is_active(c) { c.escape_default().to_string() } else { c.to_string() }).collect()
+/// Escapes what a terminal would act on or hide, so that names which differ only in that look different.
+pub fn escaped(text: &str) -> String {
+    text.chars().map(|c| if misleads(c) { c.escape_default().to_string() } else { c.to_string() }).collect()
 }

@@ -261,8 +261,7 @@ impl DueReset {
             return Some(policy.take(self.bucket, cost));
         };
         let (window, time) = (self.window(policy, core, start)?, core.time());
-        let for_store = time.for_store(policy.past_of(window).counted(window))?;
-        Some(policy.take_in((window, time.now()?), for_store, self.bucket, cost))
+        Some(policy.take_in((window, time.now()?), policy.store_window(window, time)?, self.bucket, cost))
     }
 
     /// Publishes the new level to waiting requests and to the borrower.

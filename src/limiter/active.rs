@@ -1,6 +1,7 @@
 //! The policies in force in this region, compiled for the decision path.
 
 use super::checked_first::CheckedFirst;
+use super::cluster_time::ClusterTime;
 use super::customers::ActiveCustomers;
 use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::bucket::{BucketId, DebtRule, Initial, InitialLevel, ReserveShape, StoreWindow};
@@ -287,9 +288,14 @@ impl ActivePolicy {
         }
     }
 
-    /// What has happened to a `split` quota in this window.
+    /// When the store counts this window from and until. `None` while cluster time is unknown.
     #[must_use]
-    pub fn past_of(&self, window: Window) -> WindowPast {
+    pub fn store_window(&self, window: Window, time: &ClusterTime) -> Option<StoreWindow> {
+        time.for_store(self.past_of(window).counted(window))
+    }
+
+    /// What has happened to a `split` quota in this window.
+    fn past_of(&self, window: Window) -> WindowPast {
         let largest = self.past.largest_share.filter(|(before, _)| window.start < *before);
         WindowPast {
             largest_share: largest.map_or(Tokens::ZERO, |(_, share)| share),

@@ -110,8 +110,7 @@ pub(super) fn resolve<'a>(
             Limit::Quota(_) if policy.period.is_some() => {
                 let mut current = time.current_window(|now| active.window_at(&policy, name, now))?;
                 if policy.past.given_back_at.is_some() {
-                    current.for_store =
-                        time.for_store(policy.past_of(current.window).counted(current.window))?;
+                    current.for_store = policy.store_window(current.window, time)?;
                 }
                 charge.bucket = policy.policy.window_bucket(name, current.window.start)?;
                 counter = policy

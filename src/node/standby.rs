@@ -54,6 +54,15 @@ pub struct Standby {
     store: watch::Sender<StandbyStore>,
 }
 
+/// A takeover that begins now, by the standby's own [duty](Duty::TakeOver) or an operator's word.
+#[derive(Clone, Copy)]
+struct Due {
+    /// The silent member.
+    node: u64,
+    /// It lasts only as long as the member's offer.
+    on_offer: bool,
+}
+
 impl Standby {
     /// For a standby, turns `config` into that of its witness.
     pub fn split_off(config: &mut Config) -> Result<Option<(Arc<Self>, OwnerWatch)>, NodeError> {
@@ -127,15 +136,15 @@ impl Standby {
         mut stop: watch::Receiver<bool>,
     ) {
         loop {
-            let ((node, on_offer), seen) = tokio::select! {
+            let (due, seen) = tokio::select! {
                 biased;
                 _ = stop.wait_for(|stop| *stop) => return,
                 due = self.watch(&mut owner, &raft) => due,
             };
             tracing::warn!(region = %self.region(), "the member is silent: the standby takes over");
-            match RedisStore::take_over(&self.redis, node, seen) {
+            match RedisStore::take_over(&self.redis, due.node, seen) {
                 Ok(store) => {
-                    self.stand_in(&store, (node, on_offer), &raft, &metrics, stop.clone()).await;
+                    self.stand_in(&store, due, &raft, &metrics, stop.clone()).await;
                     self.store.send_replace(StandbyStore::Watched(Ok(store.rtt())));
                     for gauge in [&metrics.replicas.alive, &metrics.replicas.ready, &metrics.buckets] {
                         gauge.set(0);
@@ -149,7 +158,7 @@ impl Standby {
     }
 
     /// Returns when a takeover is due.
-    async fn watch(&self, owner: &mut OwnerWatch, raft: &Raft) -> ((u64, bool), Sighting) {
+    async fn watch(&self, owner: &mut OwnerWatch, raft: &Raft) -> (Due, Sighting) {
         let mut lookout = Lookout::new(clock::now());
         loop {
             let (began, seen) = (Instant::now(), owner.look().await);
@@ -191,8 +200,8 @@ impl Standby {
         }
     }
 
-    /// Records the result of a look. If a takeover begins, returns the fields of [`Duty::TakeOver`].
-    fn advance(&self, duty: Result<Duty, &String>) -> Option<(u64, bool)> {
+    /// Records the result of a look. Returns the takeover, if one begins.
+    fn advance(&self, duty: Result<Duty, &String>) -> Option<Due> {
         let (region, mut state) = (self.region(), self.state());
         let next = match duty {
             Ok(Duty::Wait) => State::Watching,
@@ -203,7 +212,7 @@ impl Standby {
             )),
             Ok(duty @ (Duty::TakeOver { node, .. } | Duty::AskOperator { node, .. })) => {
                 *state = State::Joining;
-                return Some((node, matches!(duty, Duty::TakeOver { on_offer: true, .. })));
+                return Some(Due { node, on_offer: matches!(duty, Duty::TakeOver { on_offer: true, .. }) });
             }
             Ok(Duty::Unable(why)) => State::Blocked(format!("the member is silent, but {why}")),
             Err(why) => State::Blocked(why.clone()),
@@ -220,7 +229,7 @@ impl Standby {
     async fn stand_in(
         &self,
         store: &RedisStore,
-        (node, on_offer): (u64, bool),
+        Due { node, on_offer }: Due,
         raft: &Raft,
         metrics: &Arc<Metrics>,
         stop: watch::Receiver<bool>,

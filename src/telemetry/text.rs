@@ -1,13 +1,16 @@
 //! Callers' text where operators read it.
 
-/// Sanitizes callers' text for a terminal by replacing control, invisible and bidirectional characters.
+/// Sanitizes callers' text for a terminal, by replacing what [`misleads`].
 #[must_use]
 pub fn printable(text: &str) -> String {
-    let unsafe_in_terminals = |c: char| {
-        c.is_control()
-            || matches!(c, '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}' | '\u{feff}')
-    };
-    text.chars().map(|c| if unsafe_in_terminals(c) { '\u{fffd}' } else { c }).collect()
+    text.chars().map(|c| if misleads(c) { '\u{fffd}' } else { c }).collect()
+}
+
+/// Whether it is a control, invisible or bidirectional character.
+#[must_use]
+pub fn misleads(c: char) -> bool {
+    c.is_control()
+        || matches!(c, '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}' | '\u{feff}')
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@
 use super::file::{self, Fault, Row};
 use crate::cli::EXIT_NO;
 use crate::cli::client::{self, Admin};
-use crate::cli::table::printable;
+use crate::cli::table::escaped;
 use crate::server::admin::BATCH_MAX;
 use crate::server::state::{CustomersChanged, State};
 use anyhow::{Context as _, bail};
@@ -45,7 +45,7 @@ pub(super) async fn run(admin: &Admin, path: &Path, dry_run: bool, reason: &str)
     if !faults.is_empty() {
         faults.sort_by_key(|fault| fault.line);
         for Fault { line, text } in faults.iter().take(FAULTS_MAX) {
-            errln!("{}:{line}: {}", path.display(), printable(text));
+            errln!("{}:{line}: {}", path.display(), escaped(text));
         }
         errln!(
             "{}: nothing was changed{}",

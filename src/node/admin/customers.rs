@@ -1,6 +1,6 @@
 //! Shows and changes customers, and tops their buckets up, through the log.
 
-use super::proposal::{POLL_INTERVAL, apply_error, note};
+use super::proposal::{CATCH_UP_TIMEOUT, COMMIT_TIMEOUT, POLL_INTERVAL, apply_error, catch_up, note};
 use super::usage::Selection;
 use crate::config::ValueError;
 use crate::config::customers::{FieldError, patched, to_json, to_text};
@@ -28,13 +28,8 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
-use std::time::Duration;
 use tokio::time::Instant;
 
-/// Together with [`CATCH_UP_TIMEOUT`], this stays below the admin listener's timeout.
-const COMMIT_TIMEOUT: Duration = Duration::from_secs(8);
-/// How long an answer waits for this region to apply the change.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// The most faults in an answer.
 const FAULTS_MAX: usize = 100;
 /// The most entries of a customer's history in an answer.
@@ -185,7 +180,7 @@ async fn edit(
 ) -> Result<CustomersChanged, CustomerError> {
     let (WriteOptions { by, reason, dry_run }, deadline) = (options, Instant::now() + COMMIT_TIMEOUT);
     if let [CustomerEdit { expected: Expected::Revision(revision), .. }] = edits[..] {
-        catch_up(daemon, revision).await;
+        reach(daemon, revision).await;
     }
     loop {
         let (changes, counts) = Shop::of(daemon).plan(&edits)?;
@@ -251,7 +246,7 @@ async fn commit(
 ) -> Result<Result<(), CustomerRefusal>, ApplyError> {
     match daemon.raft().propose(vec![op], deadline).await.map_err(apply_error)?.policies {
         Some(PolicyOutcome::Customers(Ok(revision))) => {
-            catch_up(daemon, revision).await;
+            reach(daemon, revision).await;
             Ok(Ok(()))
         }
         Some(PolicyOutcome::Customers(Err(refusal))) => Ok(Err(refusal)),
@@ -259,15 +254,12 @@ async fn commit(
     }
 }
 
-async fn catch_up(daemon: &MemberDaemon, revision: u64) {
-    let deadline = Instant::now() + CATCH_UP_TIMEOUT;
+async fn reach(daemon: &MemberDaemon, revision: u64) {
     let applied = || match daemon.core().active() {
         active if active.is_known() => active.customers.book.revision(),
         _ => daemon.raft().pool().read().customers().revision(),
     };
-    while applied() < revision && Instant::now() < deadline {
-        tokio::time::sleep(POLL_INTERVAL / 10).await;
-    }
+    catch_up(|| applied() >= revision).await;
 }
 
 fn refused(refusal: CustomerRefusal) -> ApplyError {

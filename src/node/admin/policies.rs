@@ -2,7 +2,7 @@
 
 use super::differences::Differences;
 use super::history::InForce;
-use super::proposal::{POLL_INTERVAL, apply_error, note};
+use super::proposal::{apply_error, catch_up, note};
 use crate::clock;
 use crate::config;
 use crate::gateway::blocking;
@@ -23,8 +23,6 @@ use tokio::time::Instant;
 
 /// How long a change of policies may take to be committed.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a request waits for this region to reach a version that is committed elsewhere.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(1_500);
 const REFUSED: &str = "the cluster refused the policies: earlier changes wait for regions to acknowledge \
                        them, or it has not been founded; `quorate status` shows which regions are missing";
 
@@ -32,7 +30,7 @@ pub async fn apply_policies(
     daemon: &MemberDaemon,
     change: PolicyChange,
 ) -> Result<AppliedPolicies, ApplyError> {
-    catch_up(daemon, change.expected.unwrap_or(0)).await;
+    reach(daemon, change.expected.unwrap_or(0)).await;
     let in_force = InForce::read(daemon);
     let own = requested(&in_force, &change, &region_names(daemon))?;
     if let Some(expected) = change.expected.filter(|expected| *expected != in_force.version) {
@@ -71,7 +69,7 @@ pub async fn apply_policies(
         Some(PolicyOutcome::Set(version)) => {
             tracing::info!(version, by, reason, "policies were changed through the admin listener");
             // The client's next request should see its own change.
-            catch_up(daemon, version).await;
+            reach(daemon, version).await;
             Ok(answer)
         }
         Some(PolicyOutcome::Conflict(version)) => Err(ApplyError::Conflict(version)),
@@ -86,11 +84,8 @@ async fn withheld_by(daemon: &MemberDaemon, policies: Vec<Policy>) -> Result<Vec
     blocking(move || Ok(preview.withheld(policies, now))).await.map_err(ApplyError::Refused)
 }
 
-async fn catch_up(daemon: &MemberDaemon, version: u64) {
-    let deadline = Instant::now() + CATCH_UP_TIMEOUT;
-    while daemon.raft().pool().read().version() < version && Instant::now() < deadline {
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
+async fn reach(daemon: &MemberDaemon, version: u64) {
+    catch_up(|| daemon.raft().pool().read().version() >= version).await;
 }
 
 /// The policies of the request's file, or the operator's own in the version that it restores.

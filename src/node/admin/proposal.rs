@@ -6,9 +6,27 @@ use crate::pool::ChangeNote;
 use crate::raft::ProposeError;
 use crate::server::admin::ApplyError;
 use std::time::Duration;
+use tokio::time::Instant;
 
+/// How long a change may take to be committed. With [`CATCH_UP_TIMEOUT`], this stays below the command line
+/// client's timeout of 10 s.
+pub const COMMIT_TIMEOUT: Duration = Duration::from_secs(7);
+pub const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 /// The time between two checks of this member while waiting for a change.
-pub const POLL_INTERVAL: Duration = Duration::from_millis(20);
+pub const POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// Waits briefly for what is committed to take effect here, so that the client's next request sees it.
+/// Returns whether it has.
+pub async fn catch_up(is_there: impl Fn() -> bool) -> bool {
+    let deadline = Instant::now() + CATCH_UP_TIMEOUT;
+    while !is_there() {
+        if Instant::now() >= deadline {
+            return false;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    true
+}
 
 /// The note for a change that this region proposes now.
 pub fn note(daemon: &MemberDaemon, by: String, reason: String) -> ChangeNote {

@@ -1,20 +1,15 @@
 //! Gives back what quotas withhold, and finishes an upgrade, at an operator's request.
 
-use super::proposal::{POLL_INTERVAL, apply_error, note};
+use super::proposal::{COMMIT_TIMEOUT, apply_error, catch_up, note};
 use crate::clock;
 use crate::node::member::MemberDaemon;
 use crate::node::status::bucket::policy_id;
 use crate::node::status::withheld::withheld;
-use crate::pool::{FEATURE_LEVEL, GiveBack, Op, PolicyOutcome, Pool};
+use crate::pool::{FEATURE_LEVEL, GiveBack, Op, PolicyOutcome};
 use crate::raft::ProposeError;
 use crate::server::admin::{ApplyError, GiveBackRequest};
 use crate::server::state::{GivenBack, UpgradeStep};
-use std::time::Duration;
 use tokio::time::Instant;
-
-/// Together with [`LOCAL_APPLY_TIMEOUT`], this stays below the command line client's timeout.
-const COMMIT_TIMEOUT: Duration = Duration::from_secs(7);
-const LOCAL_APPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub async fn give_back(daemon: &MemberDaemon, request: GiveBackRequest) -> Result<GivenBack, ApplyError> {
     let GiveBackRequest { policy, dry_run, by, reason } = request;
@@ -35,7 +30,7 @@ pub async fn give_back(daemon: &MemberDaemon, request: GiveBackRequest) -> Resul
     let Some(PolicyOutcome::Reset(number)) = applied.policies else {
         return Err(ApplyError::Unavailable("what is withheld has just changed; try again".into()));
     };
-    catch_up(daemon, |pool| pool.trail().resets().any(|(known, _)| known >= number)).await;
+    catch_up(|| daemon.raft().pool().read().trail().resets().any(|(known, _)| known >= number)).await;
     Ok(answer)
 }
 
@@ -69,20 +64,12 @@ pub async fn finish_upgrade(daemon: &MemberDaemon, by: String) -> Result<Upgrade
     match raft.propose(vec![Op::RaiseFeatureLevel(FEATURE_LEVEL)], Instant::now() + COMMIT_TIMEOUT).await {
         Ok(_) => {
             tracing::info!(by, "audit: the upgrade is finished, and the cluster refuses earlier releases");
-            catch_up(daemon, |pool| pool.feature_level() >= FEATURE_LEVEL).await;
+            catch_up(|| daemon.raft().pool().read().feature_level() >= FEATURE_LEVEL).await;
             Ok(done)
         }
         Err(ProposeError::TooNew { .. }) => {
             Ok(UpgradeStep { done: false, waits_for: Some("the leader to hear from every region".into()) })
         }
         Err(error) => Err(apply_error(error)),
-    }
-}
-
-/// Waits briefly for the local pool, so that the client's next request sees its change.
-async fn catch_up(daemon: &MemberDaemon, has_applied: impl Fn(&Pool) -> bool) {
-    let deadline = Instant::now() + LOCAL_APPLY_TIMEOUT;
-    while !has_applied(&daemon.raft().pool().read()) && Instant::now() < deadline {
-        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

@@ -3,7 +3,7 @@
 //! Each step is one pool operation or one change of Raft's members. Steps are idempotent, so a client repeats
 //! its request until the change is complete.
 
-use super::proposal::{POLL_INTERVAL, apply_error};
+use super::proposal::{COMMIT_TIMEOUT, apply_error, catch_up};
 use crate::config;
 use crate::node::member::MemberDaemon;
 use crate::node::status::text::standing;
@@ -13,13 +13,7 @@ use crate::quota::policy::RegionName;
 use crate::raft::{MemberError, MemberStatus, RaftStatus};
 use crate::server::admin::{ApplyError, RegionAction};
 use crate::server::state::{RegionState, RegionStep, RegionsState};
-use std::time::Duration;
 use tokio::time::Instant;
-
-/// Stays below the command line client's timeout of 10 s.
-const STEP_TIMEOUT: Duration = Duration::from_secs(7);
-/// How long this member may take to apply a committed change.
-const LOCAL_APPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The members, with the progress of any pending change.
 pub fn list_regions(daemon: &MemberDaemon) -> RegionsState {
@@ -50,7 +44,7 @@ pub async fn step_region(
     name: &str,
     action: RegionAction,
 ) -> Result<RegionStep, ApplyError> {
-    let deadline = Instant::now() + STEP_TIMEOUT;
+    let deadline = Instant::now() + COMMIT_TIMEOUT;
     match action {
         RegionAction::Add { url, witness } => add_region(daemon, name, &url, witness, deadline).await,
         RegionAction::Remove { presume_dead } => remove_region(daemon, name, presume_dead, deadline).await,
@@ -154,13 +148,9 @@ async fn commit(
     let applied = daemon.raft().propose(vec![op], deadline).await.map_err(apply_error)?;
     match applied.policies {
         Some(PolicyOutcome::Set(version)) => {
-            let seen = Instant::now() + LOCAL_APPLY_TIMEOUT;
-            while daemon.raft().pool().read().version() < version {
-                if Instant::now() >= seen {
-                    let reason = "the change is committed, but this region has not applied it yet".into();
-                    return Err(ApplyError::Unavailable(reason));
-                }
-                tokio::time::sleep(POLL_INTERVAL).await;
+            if !catch_up(|| daemon.raft().pool().read().version() >= version).await {
+                let reason = "the change is committed, but this region has not applied it yet".into();
+                return Err(ApplyError::Unavailable(reason));
             }
             Ok(())
         }

@@ -1,6 +1,6 @@
 //! Resets a bucket or sets its remaining tokens, at an operator's request.
 
-use super::proposal::{POLL_INTERVAL, apply_error, note};
+use super::proposal::{COMMIT_TIMEOUT, apply_error, catch_up, note};
 use crate::node::member::MemberDaemon;
 use crate::node::status::bucket::{find_bucket, policy_id, read_in_all_regions};
 use crate::pool::{MemberPhase, Op, OpenWindow, PolicyOutcome, RegionId, ResetBucket, ResetNote, SetBucket};
@@ -13,13 +13,7 @@ use crate::quota::policy::{Mode, Policy};
 use crate::server::admin::{ApplyError, ResetError, ResetRequest};
 use crate::server::state::BucketReset;
 use std::sync::Arc;
-use std::time::Duration;
 use tokio::time::Instant;
-
-/// Together with [`ACKNOWLEDGE_TIMEOUT`], this stays below the command line client's timeout.
-const COMMIT_TIMEOUT: Duration = Duration::from_secs(7);
-/// Acknowledging takes a few round trips. The response lists the regions that take longer than this.
-const ACKNOWLEDGE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Commits the reset to the log. Each region updates its own store when it applies the entry.
 pub async fn commit_reset(daemon: &MemberDaemon, request: ResetRequest) -> Result<BucketReset, ResetError> {
@@ -58,14 +52,9 @@ pub async fn commit_reset(daemon: &MemberDaemon, request: ResetRequest) -> Resul
         }
     };
     tracing::info!(policy, %bucket, number, left, by, reason, "a bucket's reset was decided here");
-    let deadline = Instant::now() + ACKNOWLEDGE_TIMEOUT;
-    let waits_for = loop {
-        let late = unacknowledged(daemon, bucket, number);
-        if late.is_empty() || Instant::now() >= deadline {
-            break late;
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
-    };
+    // Acknowledging takes a few round trips. The answer lists the regions that take longer.
+    catch_up(|| unacknowledged(daemon, bucket, number).is_empty()).await;
+    let waits_for = unacknowledged(daemon, bucket, number);
     Ok(BucketReset { policy, bucket: bucket.to_string(), number, left, waits_for })
 }
 

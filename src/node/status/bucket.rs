@@ -187,7 +187,7 @@ fn zero_cost_take(daemon: &MemberDaemon, policy: &ActivePolicy, bucket: BucketId
         let window = bucket_window(daemon, &daemon.raft().pool().read(), policy.id, bucket)?;
         daemon.core().active().policy_of(policy.id, bucket, Some(window.start))?.take_in(
             (window, daemon.core().time().now()?),
-            daemon.core().time().for_store(policy.past_of(window).counted(window))?,
+            policy.store_window(window, daemon.core().time())?,
             bucket,
             Tokens::ZERO,
         )
