@@ -9,7 +9,9 @@ use crate::quota::customers::{Catalogue, NAME_BYTES_MAX, Terms, TermsError};
 use crate::quota::limit::{Amount, Limit, TokenBucket};
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
+use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde_json::{Map, Value, json};
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -17,6 +19,43 @@ use std::sync::Arc;
 const FIELDS: &[&str] = &["plan", "anchor", "suspended", "limits"];
 /// The others of an answer, which may be sent back as it is.
 const READ_ONLY: &[&str] = &["name", "revision", "in_force", "history"];
+
+/// Stands for what [`patched`] reads, in a JSON Schema.
+#[derive(Debug)]
+pub struct Fields;
+
+impl Fields {
+    #[must_use]
+    pub fn name_schema() -> Value {
+        json!({ "type": "string", "minLength": 1, "maxLength": NAME_BYTES_MAX })
+    }
+}
+
+impl JsonSchema for Fields {
+    fn schema_name() -> Cow<'static, str> {
+        "CustomerFields".into()
+    }
+
+    fn json_schema(_: &mut SchemaGenerator) -> Schema {
+        let mut properties = json!({
+            "plan": { "type": ["string", "null"], "description": "A name in some policy's `plans`." },
+            "anchor": {
+                "type": ["string", "null"],
+                "description": "When its periods begin: a date, or a time in RFC 3339.",
+            },
+            "suspended": { "type": ["boolean", "null"] },
+            "limits": {
+                "type": ["object", "null"],
+                "description": "Its own limits by policy, each as in `plans`, or as a number or `10/s, burst 20`.",
+                "additionalProperties": { "type": ["object", "integer", "string", "null"] },
+            },
+        });
+        for name in READ_ONLY {
+            properties[name] = json!({ "description": "An answer has this, and may be sent back as it is." });
+        }
+        json_schema!({ "type": "object", "properties": properties, "additionalProperties": false })
+    }
+}
 
 /// A fault in a customer's JSON.
 #[derive(Clone, Debug, PartialEq, Eq)]

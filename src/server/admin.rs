@@ -11,6 +11,7 @@ mod feed;
 mod handler;
 mod health;
 mod log_filter;
+mod operations;
 mod policies;
 mod recovery;
 mod regions;

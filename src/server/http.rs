@@ -1,9 +1,10 @@
 //! The HTTP front end: `POST /v1/check`, `/v1/report`, `/v1/settle`, `/v1/acquire`, `/v1/renew` and
-//! `/v1/release`, and `/v1/forward-auth` for proxies.
+//! `/v1/release`, `/v1/forward-auth` for proxies, and their OpenAPI document.
 //!
 //! Every body is parsed as JSON regardless of its content type, so that a plain `curl -d` works.
 
 mod forward_auth;
+mod operations;
 mod path;
 mod request;
 mod response;
@@ -11,6 +12,7 @@ mod response;
 use super::body_limits::{BODY_MAX, BodyReservation};
 use super::browser;
 use super::callers::ConnectionIdentity;
+use super::openapi;
 use super::problem::Problem;
 use super::ratelimit::{self, Dialect};
 use super::span::record_verdict;
@@ -32,8 +34,8 @@ use http_body_util::{BodyExt as _, Full};
 use hyper::body::{Body as _, Incoming};
 use request::{DecisionBody, PermitBody, SettleBody, parse};
 use response::{
-    answer_response, json, permit_json, permit_problem, settlement_response, too_large, undecided,
-    verdict_head,
+    answer_response, json, permit_json, permit_problem, released_json, settlement_response, too_large,
+    undecided, verdict_head,
 };
 use std::convert::Infallible;
 use std::net::{IpAddr, Ipv4Addr};
@@ -184,11 +186,12 @@ impl<D: Decide> Endpoints<D> {
             ("/v1/renew", &Method::POST) => self.renew(request).await,
             ("/v1/release", &Method::POST) => self.release(request).await,
             ("/v1/check" | "/v1/report" | "/v1/settle" | "/v1/acquire" | "/v1/renew" | "/v1/release", _) => {
-                let problem = Problem::new(StatusCode::METHOD_NOT_ALLOWED, "use POST with a JSON body");
-                let mut response = problem.response();
-                response.headers_mut().insert(header::ALLOW, HeaderValue::from_static("POST"));
-                return response;
+                return not_allowed("POST", "use POST with a JSON body");
             }
+            (openapi::PATH, &Method::GET) => {
+                Ok(json(Response::default(), operations::DOCUMENT.as_bytes().into()))
+            }
+            (openapi::PATH, _) => return not_allowed("GET", "use GET"),
             _ => Err(Problem::new(
                 StatusCode::NOT_FOUND,
                 "there is nothing here; decisions are at POST /v1/check and /v1/forward-auth, usage is reported to POST /v1/report or /v1/settle, permits at POST /v1/acquire, \
@@ -299,7 +302,7 @@ impl<D: Decide> Endpoints<D> {
         let released =
             async { self.decide.release(lease.as_str()).await.map_err(|error| permit_problem(&error)) };
         self.with_timeout(released).await?;
-        Ok(json(Response::default(), b"{\"released\":true}".to_vec()))
+        Ok(json(Response::default(), released_json()))
     }
 
     /// Does not read the body, because nginx announces one but never sends it.
@@ -392,6 +395,12 @@ impl<D: Decide> Endpoints<D> {
             Err(Problem::new(StatusCode::REQUEST_TIMEOUT, "the body did not arrive in time"))
         })
     }
+}
+
+fn not_allowed(method: &'static str, detail: &str) -> Response<Full<Bytes>> {
+    let mut response = Problem::new(StatusCode::METHOD_NOT_ALLOWED, detail).response();
+    response.headers_mut().insert(header::ALLOW, HeaderValue::from_static(method));
+    response
 }
 
 /// Any web page can make its visitor's browser send a POST. Forward-auth is not checked, because there the

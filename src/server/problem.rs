@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use http::{HeaderValue, Response, StatusCode, header};
 use http_body_util::Full;
+use schemars::JsonSchema;
 use serde::Serialize;
 use std::fmt::Write as _;
 
@@ -14,8 +15,21 @@ pub struct Problem {
     errors: Vec<BodyError>,
 }
 
+/// An error, as in RFC 9457.
+#[derive(Serialize, JsonSchema)]
+#[schemars(rename = "Problem")]
+pub(super) struct ProblemBody<'a> {
+    r#type: &'static str,
+    title: &'static str,
+    status: u16,
+    /// The error and how to fix it.
+    detail: &'a str,
+    #[serde(skip_serializing_if = "<[_]>::is_empty")]
+    errors: &'a [BodyError],
+}
+
 /// One error in a request's body: an item of `errors` in RFC 9457, section 3.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct BodyError {
     /// The location: a JSON pointer as a URI fragment (RFC 6901, section 6). Omitted if the body is not JSON.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -55,16 +69,7 @@ impl Problem {
     /// Renders the HTTP response.
     #[must_use]
     pub fn response(&self) -> Response<Full<Bytes>> {
-        #[derive(Serialize)]
-        struct Body<'a> {
-            r#type: &'static str,
-            title: &'static str,
-            status: u16,
-            detail: &'a str,
-            #[serde(skip_serializing_if = "<[_]>::is_empty")]
-            errors: &'a [BodyError],
-        }
-        let body = Body {
+        let body = ProblemBody {
             // The problem has no meaning beyond its status code (RFC 9457, section 4.2.1).
             r#type: "about:blank",
             title: self.status.canonical_reason().unwrap_or("Error"),

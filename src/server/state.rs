@@ -28,11 +28,12 @@ pub use history::{HistoryEntry, PolicyHistory, rfc3339};
 pub use release::{AMBIGUOUS_VERSION, release_after_first};
 pub use withheld::{GivenBack, UpgradeStep, WithheldList, WithholdingCause, WithholdingState};
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
 /// `GET /v1/state`.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct State {
     /// The daemon's version.
@@ -91,7 +92,7 @@ pub struct State {
 }
 
 /// One region's view of Raft.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct RaftState {
     /// The leading region, if one is known.
@@ -119,7 +120,7 @@ pub struct RaftState {
 }
 
 /// `GET /v1/regions`.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct RegionsState {
     /// The answering region.
@@ -129,7 +130,7 @@ pub struct RegionsState {
 }
 
 /// A region of the cluster.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct RegionState {
     /// The name.
@@ -153,7 +154,7 @@ pub struct RegionState {
 }
 
 /// The result of one step of a membership change.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct RegionStep {
     /// The region.
@@ -167,7 +168,7 @@ pub struct RegionStep {
 }
 
 /// Another region, as seen from here.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct PeerState {
     /// The name.
@@ -185,7 +186,7 @@ pub struct PeerState {
 }
 
 /// A policy in force.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct PolicyState {
     /// The name.
@@ -234,7 +235,7 @@ pub struct PolicyState {
 }
 
 /// The response to a successful `PUT /v1/policies`.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct AppliedPolicies {
     /// The new version; for a dry run, the version that the change would create.
@@ -256,7 +257,7 @@ pub struct AppliedPolicies {
 }
 
 /// The part of a changed limit that each bucket lacks for a while.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct WithheldState {
     /// The policy's name.
@@ -281,7 +282,7 @@ impl std::fmt::Display for WithheldState {
 }
 
 /// `GET /v1/policies/history/{version}`.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct PolicyVersion {
     pub version: u64,
@@ -292,7 +293,7 @@ pub struct PolicyVersion {
 }
 
 /// How a policy changes.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct PolicyChangeState {
     /// The name.
@@ -308,7 +309,7 @@ pub struct PolicyChangeState {
 }
 
 /// `GET /readyz`.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Readiness {
     /// True if the region is ready.

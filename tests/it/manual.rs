@@ -1,6 +1,7 @@
 //! The manual against the product: commands, keys, endpoints and links. `metrics` checks the metrics page.
 
-use crate::support::daemon::QUORATE;
+use crate::support::daemon::{Daemon, QUORATE, Settings};
+use crate::support::redis::Redis;
 use crate::support::tools::{file, files, root, run};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
@@ -52,14 +53,33 @@ fn the_file_pages_have_exactly_the_keys_of_the_schemas() {
 }
 
 #[test]
-fn the_http_page_names_every_endpoint() {
+fn the_http_page_and_the_openapi_documents_name_every_endpoint() {
     let page = file("docs/reference/http.md");
+    let documents = ["decisions", "admin"].map(|name| file(&format!("docs/reference/openapi/{name}.json")));
     let source: String = files(&["src/server"], &["rs"]).iter().map(|path| file(path)).collect();
     let endpoints: Vec<_> =
         source.split("(\"/v1/").skip(1).filter_map(|s| s.split(['"', ' ']).next()).collect();
     assert!(endpoints.contains(&"check") && endpoints.contains(&"state"), "{endpoints:?}");
     for endpoint in endpoints {
         assert!(page.contains(&format!("/v1/{endpoint}")), "/v1/{endpoint} is not documented");
+        // The documents have a path for each action, and none for what a replica refuses.
+        let path = format!("\"/v1/{}\"", endpoint.replace("{action}", "promote").replace("{*rest}", "state"));
+        assert!(documents.iter().any(|document| document.contains(&path)), "no operation has {path}");
+    }
+}
+
+#[tokio::test]
+async fn the_openapi_documents_are_those_that_the_daemon_serves() {
+    let redis = Redis::start().await;
+    let daemon = Daemon::start(Settings::alone(&redis.url(), "policies: []")).await;
+    for (name, listener, port) in [("decisions", daemon.api(), 8_000), ("admin", daemon.admin(), 8_003)] {
+        let served = listener.get("/v1/openapi.json").await.expect("an answer");
+        let path = format!("docs/reference/openapi/{name}.json");
+        assert_eq!(served.must_have("content-type"), "application/json");
+        assert!(
+            served.json() == serde_json::from_str::<Value>(&file(&path)).expect("JSON"),
+            "while `quorate dev` runs: curl localhost:{port}/v1/openapi.json >{path}"
+        );
     }
 }
 

@@ -253,6 +253,8 @@ async fn errors_point_to_the_invalid_field() {
         assert!(answer.header("ratelimit").is_none());
     }
     assert_eq!(front.check(cost("7", 10_i64.pow(15))).await.status, 429, "the largest cost is valid");
+    let whole = r#"{"domain":"api","attributes":{"tenant":"7"},"cost":1e15}"#;
+    assert_eq!(front.check(whole.to_owned()).await.status, 429, "so is a whole number as a float");
     let text = front.metrics.encode().unwrap();
     let line = format!("quorate_bad_requests_total{{region=\"test\",protocol=\"http\"}} {}", cases.len());
     assert!(text.contains(&line), "{text}");

@@ -1,26 +1,33 @@
 //! `/v1/buckets`: shows a bucket, refills it (`reset`) or sets its remaining tokens (`set`) in every region.
 
-use super::handler::{AdminState, checked_reason, read, refusal, requester};
+use super::handler::{AdminState, checked_reason, read, reason_schema, refusal, requester};
 use super::source::{BucketError, ResetError, ResetRequest};
+use crate::server::json;
 use crate::server::problem::Problem;
 use crate::server::state::{BucketReset, BucketView};
 use axum::Json;
 use axum::extract::{ConnectInfo, Path, Query, State};
 use axum::http::{HeaderMap, StatusCode};
 use bytes::Bytes;
+use schemars::JsonSchema;
 use serde::Deserialize;
 use std::net::SocketAddr;
 
-#[derive(Deserialize)]
+#[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-struct Reset {
+pub(super) struct Reset {
+    #[schemars(schema_with = "reason_schema")]
     reason: String,
 }
 
-#[derive(Deserialize)]
+#[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-struct Set {
+#[schemars(rename = "SetLeft")]
+pub(super) struct Set {
+    /// The whole tokens to leave in all regions together.
+    #[serde(deserialize_with = "json::unsigned")]
     left: u64,
+    #[schemars(schema_with = "reason_schema")]
     reason: String,
 }
 

@@ -2,12 +2,15 @@
 
 use super::access::Access;
 use super::buckets::bucket_problem;
-use super::handler::{bad_request, checked_reason, expected_version, flag, read, refusal, requester};
+use super::handler::{
+    REASON_MAX, bad_request, checked_reason, expected_version, flag, read, refusal, requester,
+};
 use super::source::{ApplyError, ResetError};
 use super::usage::{self, UsageQuery, UsageScan};
-use crate::config::customers::FieldError;
+use crate::config::customers::{FieldError, Fields};
 use crate::config::error::{did_you_mean, excerpt};
 use crate::quota::amount::QUOTA_MAX;
+use crate::server::json;
 use crate::server::problem::{BodyError, Problem, child};
 use crate::server::state::{CustomerPage, CustomerState, CustomersChanged, ToppedUp};
 use axum::extract::{ConnectInfo, Path, Query, State};
@@ -17,6 +20,7 @@ use axum::routing::{get, post};
 use axum::{Json, Router};
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::Value;
 use std::net::SocketAddr;
@@ -25,8 +29,8 @@ use tokio::sync::Semaphore;
 
 /// The most customers in one request.
 pub const BATCH_MAX: usize = 2_000;
-const PAGE_DEFAULT: usize = 1_000;
-const PAGE_MAX: usize = 10_000;
+pub(super) const PAGE_DEFAULT: usize = 1_000;
+pub(super) const PAGE_MAX: usize = 10_000;
 /// The longest id of a top-up.
 const ID_BYTES_MAX: usize = 256;
 /// How many walks over a whole table may run at once. Each takes a core.
@@ -111,6 +115,35 @@ pub struct TopUpRequest {
     pub id: String,
     pub by: String,
     pub reason: String,
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Batch {
+    #[schemars(with = "Vec<Fields>", length(max = BATCH_MAX), transform = require_names)]
+    customers: Vec<Value>,
+}
+
+fn require_names(customers: &mut schemars::Schema) {
+    let named = serde_json::json!({ "required": ["name"], "properties": { "name": Fields::name_schema() } });
+    if let Some(items) = customers.get_mut("items") {
+        *items = serde_json::json!({ "allOf": [items.take(), named] });
+    }
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct TopUp {
+    #[serde(deserialize_with = "json::unsigned")]
+    #[schemars(range(min = 1, max = QUOTA_MAX))]
+    amount: u64,
+    /// Makes the top-up count once, such as an invoice's number. Its length counts in bytes.
+    #[schemars(length(min = 1, max = ID_BYTES_MAX))]
+    id: String,
+    /// Why, for the audit trail.
+    #[serde(default)]
+    #[schemars(length(max = REASON_MAX))]
+    reason: String,
 }
 
 #[derive(Clone)]
@@ -243,11 +276,6 @@ async fn change_many(
     headers: HeaderMap,
     body: Bytes,
 ) -> Result<Json<CustomersChanged>, Problem> {
-    #[derive(Deserialize)]
-    #[serde(deny_unknown_fields)]
-    struct Batch {
-        customers: Vec<Value>,
-    }
     let options = office.write_options(peer, &query, &headers)?;
     let Batch { customers } = read(&body, r#"{"customers": [{"name": "acme", "plan": "pro"}]}"#)?;
     if customers.len() > BATCH_MAX {
@@ -294,16 +322,8 @@ async fn top_up(
     headers: HeaderMap,
     body: Bytes,
 ) -> Result<Json<ToppedUp>, Problem> {
-    #[derive(Deserialize)]
-    #[serde(deny_unknown_fields)]
-    struct Add {
-        amount: u64,
-        id: String,
-        #[serde(default)]
-        reason: String,
-    }
     office.access.check_back_office(peer.ip(), &headers)?;
-    let Add { amount, id, reason } =
+    let TopUp { amount, id, reason } =
         read(&body, r#"{"amount": 500000, "id": "invoice-7", "reason": "why"}"#)?;
     if !(1..=QUOTA_MAX.unsigned_abs()).contains(&amount) {
         return Err(Problem::at("#/amount", format!("is out of range; it may be from 1 to {QUOTA_MAX}")));

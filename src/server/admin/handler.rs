@@ -2,8 +2,10 @@
 
 use super::access::Access;
 use super::source::{AdminSource, ApplyError};
+use crate::server::json::Object;
 use crate::server::problem::{BodyError, Problem};
 use axum::http::{HeaderMap, StatusCode, header};
+use schemars::{Schema, SchemaGenerator, json_schema};
 use serde::Deserialize;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -13,7 +15,7 @@ use tokio::sync::Semaphore;
 pub const OPERATOR_HEADER: &str = "quorate-operator";
 const OPERATOR_CHARS_MAX: usize = 100;
 /// The longest reason, in bytes.
-const REASON_MAX: usize = 400;
+pub const REASON_MAX: usize = 400;
 
 #[derive(Clone)]
 pub struct AdminState {
@@ -44,6 +46,12 @@ pub fn checked_reason(reason: &str) -> Result<String, Problem> {
         return Err(Problem::new(StatusCode::BAD_REQUEST, detail));
     }
     Ok(reason)
+}
+
+/// Describes a field that must pass [`checked_reason`].
+pub fn reason_schema(_: &mut SchemaGenerator) -> Schema {
+    let description = "Why, for the audit trail. Its length counts in bytes.";
+    json_schema!({ "type": "string", "pattern": "\\S", "maxLength": REASON_MAX, "description": description })
 }
 
 fn one_line(text: &str) -> impl Iterator<Item = char> {
@@ -86,9 +94,10 @@ pub fn bad_request(detail: String) -> Problem {
     Problem::new(StatusCode::BAD_REQUEST, detail)
 }
 
-/// Reads a JSON body, of which `example` shows the form.
+/// Reads a JSON object, of which `example` shows the form.
 pub fn read<'a, T: Deserialize<'a>>(body: &'a [u8], example: &str) -> Result<T, Problem> {
-    serde_json::from_slice(body).map_err(|error| bad_request(format!("the body: {error}; send `{example}`")))
+    let object = serde_json::from_slice(body).map(|Object(fields)| fields);
+    object.map_err(|error| bad_request(format!("the body: {error}; send `{example}`")))
 }
 
 /// Parses a query whose only allowed parameter is the boolean `name`, false by default.

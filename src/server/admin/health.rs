@@ -1,8 +1,10 @@
-//! The routes that members and replicas share: health, readiness, metrics and the log filter.
+//! The routes that members and replicas share: health, readiness, metrics, the log filter and the OpenAPI
+//! document.
 
 use super::access::{self, Access};
-use super::log_filter;
 use super::source::{HealthSource, MetricsFormat};
+use super::{log_filter, operations};
+use crate::server::openapi;
 use crate::server::problem::Problem;
 use crate::server::state::{Degradation, Readiness};
 use axum::extract::State;
@@ -21,6 +23,10 @@ pub fn router(source: Arc<dyn HealthSource>, of_role: Router, access: Access) ->
         .route("/healthz", get(|| async { "ok\n" }))
         .route("/readyz", get(readyz))
         .route("/metrics", get(metrics))
+        .route(
+            openapi::PATH,
+            get(|| async { ([(header::CONTENT_TYPE, openapi::JSON)], &**operations::DOCUMENT) }),
+        )
         .route("/v1/log-filter", get(log_filter::get).put(log_filter::put).with_state(access.clone()))
         .with_state(source)
         .merge(of_role)

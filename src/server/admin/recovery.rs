@@ -1,6 +1,6 @@
 //! `/v1/withheld` and `/v1/upgrade`: the two decisions that a cluster leaves to its operator.
 
-use super::handler::{AdminState, checked_reason, flag, read, refusal, requester};
+use super::handler::{AdminState, checked_reason, flag, read, reason_schema, refusal, requester};
 use super::source::GiveBackRequest;
 use crate::server::problem::Problem;
 use crate::server::state::{GivenBack, UpgradeStep, WithheldList};
@@ -8,13 +8,16 @@ use axum::Json;
 use axum::extract::{ConnectInfo, Query, State};
 use axum::http::HeaderMap;
 use bytes::Bytes;
+use schemars::JsonSchema;
 use serde::Deserialize;
 use std::net::SocketAddr;
 
-#[derive(Deserialize)]
+#[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-struct GiveBack {
+pub(super) struct GiveBack {
+    /// One quota in place of all.
     policy: Option<String>,
+    #[schemars(schema_with = "reason_schema")]
     reason: String,
 }
 

@@ -1,6 +1,6 @@
 //! `/v1/regions`: lists and changes the cluster's members.
 
-use super::handler::{AdminState, flag, refusal};
+use super::handler::{AdminState, flag, read, refusal};
 use super::source::{ApplyError, RegionAction};
 use crate::server::problem::Problem;
 use crate::server::state::{RegionStep, RegionsState};
@@ -8,21 +8,25 @@ use axum::Json;
 use axum::extract::{ConnectInfo, Path, Query, State};
 use axum::http::{HeaderMap, StatusCode};
 use bytes::Bytes;
+use schemars::JsonSchema;
 use serde::Deserialize;
 use std::net::SocketAddr;
 
-#[derive(Deserialize)]
+#[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-struct Add {
+pub(super) struct NewRegion {
     region: String,
+    /// The URL of its peer listener.
     url: String,
+    /// A witness votes, but has no share of any limit and serves no callers.
     #[serde(default)]
     witness: bool,
 }
 
-#[derive(Deserialize)]
+#[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-struct SetUrl {
+pub(super) struct SetUrl {
+    /// The URL of its peer listener.
     url: String,
 }
 
@@ -37,11 +41,8 @@ pub(super) async fn add(
     body: Bytes,
 ) -> Result<Json<RegionStep>, Problem> {
     admin.access.check(peer.ip(), &headers)?;
-    let Add { region, url, witness } = serde_json::from_slice(&body).map_err(|error| {
-        let detail =
-            format!("the body: {error}; send `{{\"region\": \"NAME\", \"url\": \"https://HOST:PORT\"}}`");
-        Problem::new(StatusCode::BAD_REQUEST, detail)
-    })?;
+    let NewRegion { region, url, witness } =
+        read(&body, r#"{"region": "NAME", "url": "https://HOST:PORT"}"#)?;
     step(&admin, region, RegionAction::Add { url, witness }).await
 }
 
@@ -71,10 +72,7 @@ pub(super) async fn act(
         "take-over" => RegionAction::TakeOver,
         "lead" => RegionAction::Lead,
         "set-url" => {
-            let SetUrl { url } = serde_json::from_slice(&body).map_err(|error| {
-                let detail = format!("the body: {error}; send `{{\"url\": \"https://HOST:PORT\"}}`");
-                Problem::new(StatusCode::BAD_REQUEST, detail)
-            })?;
+            let SetUrl { url } = read(&body, r#"{"url": "https://HOST:PORT"}"#)?;
             RegionAction::SetUrl { url }
         }
         other => {

@@ -5,14 +5,18 @@ use crate::limiter::Decide;
 use crate::limiter::calls::{Answer, Call, CallError, Operation};
 use crate::limiter::receipt::{ActualCosts, SettleError, Settlement};
 use crate::quota::amount::QUOTA_MAX;
-use crate::quota::matching::{CHARGES_MAX, Descriptor, Request, RequestError, RequestPart, Subject};
-use http::StatusCode;
-
+use crate::quota::matching::{
+    ATTRIBUTES_MAX, CHARGES_MAX, DESCRIPTORS_MAX, DOMAIN_BYTES_MAX, Descriptor, ENTRIES_MAX, Request,
+    RequestError, RequestPart, Subject,
+};
+use crate::server::json::{Object, Whole};
 use crate::server::problem::{Problem, child, push_escaped};
-use serde::de::value::MapAccessDeserializer;
+use http::StatusCode;
+use schemars::JsonSchema;
 use serde::de::{self, Deserialize, Deserializer, MapAccess, Visitor};
 use serde_path_to_error::{Path, Segment};
 use std::borrow::Cow;
+use std::collections::BTreeMap;
 use std::fmt::{self, Write as _};
 use std::marker::PhantomData;
 
@@ -45,20 +49,40 @@ async fn run<D: Decide>(decide: &D, request: &Request<'_>, call: Call<'_>) -> Re
     }))
 }
 
-/// The body of `/v1/check`, `/v1/report` and `/v1/acquire`.
-#[derive(serde::Deserialize)]
+/// The body of `/v1/check`, `/v1/report` and `/v1/acquire`. It has either `attributes` or `descriptors`.
+#[derive(serde::Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
+#[schemars(rename = "Charge", extend("oneOf" = [
+    { "required": ["attributes"], "properties": { "attributes": { "type": "object" } } },
+    { "required": ["descriptors"], "properties": { "descriptors": { "type": "array" } } },
+]))]
 pub struct DecisionBody<'a> {
+    /// The domain of the policies to check. Its length counts in bytes.
     #[serde(borrow)]
+    #[schemars(with = "String", length(min = 1, max = DOMAIN_BYTES_MAX))]
     domain: Option<Text<'a>>,
+    /// Each policy picks the keys that it matches.
     #[serde(borrow)]
+    #[schemars(with = "Option<BTreeMap<String, String>>")]
+    #[schemars(extend("minProperties" = 1, "maxProperties" = ATTRIBUTES_MAX, "propertyNames" = { "minLength": 1 }))]
     attributes: Option<Members<'a, Text<'a>>>,
+    /// Each is matched as Envoy's are: with all of its entries, in their order.
     #[serde(borrow)]
+    #[schemars(with = "Option<Vec<Vec<Entry>>>")]
+    #[schemars(length(min = 1, max = DESCRIPTORS_MAX), inner(length(min = 1, max = ENTRIES_MAX)))]
     descriptors: Option<Vec<Vec<Object<Entry<'a>>>>>,
+    /// 1 by default, but 0 in a report with `costs`. 0 asks without spending, and a negative cost is a
+    /// refund.
+    #[schemars(with = "Option<i64>", range(min = -COST_MAX, max = COST_MAX))]
     cost: Option<Cost>,
+    /// What the policies that name a `cost` charge. One whose name is left out charges nothing.
     #[serde(borrow)]
+    #[schemars(with = "Option<BTreeMap<String, i64>>")]
+    #[schemars(extend("maxProperties" = CHARGES_MAX, "additionalProperties" = cost_schema(-COST_MAX)))]
     costs: Option<Members<'a, Cost>>,
+    /// Makes a retry safe. It is unique for its domain and endpoint, and its length counts in bytes.
     #[serde(borrow)]
+    #[schemars(with = "Option<String>", length(min = 1, max = ID_BYTES_MAX))]
     id: Option<Text<'a>>,
 }
 
@@ -120,7 +144,7 @@ impl DecisionBody<'_> {
         match &self.cost {
             None if operation == Operation::Report && self.costs.is_some() => Ok(0),
             None => Ok(1),
-            Some(Cost(..1)) if operation == Operation::Acquire => {
+            Some(Cost(Whole(..1))) if operation == Operation::Acquire => {
                 Err(Problem::at("#/cost", "is less than 1; say how many permits to take"))
             }
             Some(cost) => cost.tokens(-COST_MAX).map_err(|error| Problem::at("#/cost", error)),
@@ -128,14 +152,21 @@ impl DecisionBody<'_> {
     }
 }
 
-/// The body of `/v1/settle`.
-#[derive(serde::Deserialize)]
+/// What an admitted request really cost. Whatever is left out keeps its estimate.
+#[derive(serde::Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
+#[schemars(rename = "Settlement")]
 pub struct SettleBody<'a> {
+    /// From the answer that admitted the request.
     #[serde(borrow)]
+    #[schemars(with = "String")]
     receipt: Text<'a>,
+    /// Replaces what was charged as `cost`.
+    #[schemars(with = "Option<i64>", range(min = 0, max = COST_MAX))]
     cost: Option<Cost>,
     #[serde(borrow)]
+    #[schemars(with = "Option<BTreeMap<String, i64>>")]
+    #[schemars(extend("maxProperties" = CHARGES_MAX, "additionalProperties" = cost_schema(0)))]
     costs: Option<Members<'a, Cost>>,
 }
 
@@ -154,6 +185,10 @@ impl SettleBody<'_> {
             Problem::new(status, error.to_string())
         })
     }
+}
+
+fn cost_schema(least: i64) -> serde_json::Value {
+    serde_json::json!({ "type": "integer", "format": "int64", "minimum": least, "maximum": COST_MAX })
 }
 
 /// Checks the members of `costs`, of which none may be below `least`.
@@ -178,20 +213,25 @@ fn named_costs<'m>(
     Ok(costs)
 }
 
-#[derive(serde::Deserialize)]
+#[derive(serde::Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 struct Entry<'a> {
     #[serde(borrow)]
+    #[schemars(with = "String", length(min = 1))]
     key: Text<'a>,
     #[serde(borrow)]
+    #[schemars(with = "String")]
     value: Text<'a>,
 }
 
-/// The body of `/v1/renew` and `/v1/release`. `lease` is the permit handle.
-#[derive(serde::Deserialize)]
+/// The body of `/v1/renew` and `/v1/release`.
+#[derive(serde::Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
+#[schemars(rename = "Handle")]
 pub struct PermitBody<'a> {
+    /// The handle from `/v1/acquire`.
     #[serde(borrow)]
+    #[schemars(with = "String")]
     pub lease: Text<'a>,
 }
 
@@ -218,53 +258,18 @@ fn error_pointer(error: &RequestError) -> String {
     }
 }
 
-/// Accepts only a JSON object. By default serde also reads a struct from an array of its values.
-struct Object<T>(T);
-
-impl<'de, T: Deserialize<'de>> Deserialize<'de> for Object<T> {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Fields<T>(PhantomData<T>);
-        impl<'de, T: Deserialize<'de>> Visitor<'de> for Fields<T> {
-            type Value = Object<T>;
-            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("an object")
-            }
-            fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<Self::Value, A::Error> {
-                T::deserialize(MapAccessDeserializer::new(map)).map(Object)
-            }
-        }
-        deserializer.deserialize_map(Fields(PhantomData))
-    }
-}
-
 /// A cost whose range is not checked yet.
-struct Cost(i64);
+#[derive(serde::Deserialize)]
+#[serde(transparent)]
+struct Cost(Whole);
 
 impl Cost {
     fn tokens(&self, least: i64) -> Result<i64, String> {
-        let is_in_range = (least..=COST_MAX).contains(&self.0);
-        is_in_range
-            .then_some(self.0)
+        let Self(Whole(cost)) = *self;
+        (least..=COST_MAX)
+            .contains(&cost)
+            .then_some(cost)
             .ok_or_else(|| format!("is out of range; it may be from {least} to {COST_MAX}"))
-    }
-}
-
-impl<'de> Deserialize<'de> for Cost {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Whole;
-        impl Visitor<'_> for Whole {
-            type Value = Cost;
-            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("a whole number")
-            }
-            fn visit_i64<E: de::Error>(self, cost: i64) -> Result<Self::Value, E> {
-                Ok(Cost(cost))
-            }
-            fn visit_u64<E: de::Error>(self, cost: u64) -> Result<Self::Value, E> {
-                Ok(Cost(i64::try_from(cost).unwrap_or(i64::MAX)))
-            }
-        }
-        deserializer.deserialize_i64(Whole)
     }
 }
 

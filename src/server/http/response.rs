@@ -10,7 +10,8 @@ use crate::server::problem::Problem;
 use bytes::Bytes;
 use http::{HeaderName, HeaderValue, Response, StatusCode, header};
 use http_body_util::Full;
-use serde::ser::{Serialize, Serializer};
+use schemars::JsonSchema;
+use serde::{Serialize, Serializer};
 
 /// The full response for a decision.
 pub fn answer_response(answer: &Answer, fields: HeaderFamilies) -> Response<Full<Bytes>> {
@@ -74,13 +75,12 @@ pub fn verdict_head(verdict: &Verdict, families: HeaderFamilies) -> Response<Ful
 
 /// The response body for a permit handle and the time until it expires.
 pub fn permit_json(lease: &str, expires: Micros) -> Vec<u8> {
-    #[derive(serde::Serialize)]
-    struct Granted<'a> {
-        lease: &'a str,
-        expires_ms: i64,
-    }
     // Serializing a string and an integer cannot fail.
     serde_json::to_vec(&Granted { lease, expires_ms: expires.ceil_millis() }).unwrap_or_default()
+}
+
+pub fn released_json() -> Vec<u8> {
+    serde_json::to_vec(&Released { released: true }).unwrap_or_default()
 }
 
 pub fn permit_problem(error: &PermitError) -> Problem {
@@ -101,24 +101,79 @@ pub fn too_large() -> Problem {
     Problem::new(StatusCode::PAYLOAD_TOO_LARGE, format!("the body is larger than {BODY_MAX} bytes"))
 }
 
-#[derive(serde::Serialize)]
-struct AnswerJson<'a> {
+/// Permits that are held.
+#[derive(Serialize, JsonSchema)]
+pub struct Granted<'a> {
+    /// The handle to renew and release them with. It is empty if no `concurrent` limit matches.
+    lease: &'a str,
+    /// They are free again after this time, unless they are renewed.
+    expires_ms: i64,
+}
+
+#[derive(Serialize, JsonSchema)]
+pub struct Released {
+    released: bool,
+}
+
+/// A decision.
+#[derive(Serialize, JsonSchema)]
+#[schemars(rename = "Answer")]
+pub struct AnswerJson<'a> {
+    /// After a report or a settlement: whether a check with a cost of 0 would pass now.
     allowed: bool,
+    /// One for each matching limit.
+    #[schemars(with = "Vec<LimitJson>")]
     limits: LimitsJson<'a>,
+    /// `unknown` if the request may have been charged although it failed. Only an id makes its retry safe.
     #[serde(skip_serializing_if = "Option::is_none")]
     outcome: Option<&'static str>,
+    /// For an admission with `id` or `costs`: whether the region has a receipt of it.
     #[serde(skip_serializing_if = "Option::is_none")]
     remembered: Option<bool>,
+    /// For `/v1/settle`, in this region.
     #[serde(skip_serializing_if = "Option::is_none")]
     receipt: Option<&'a str>,
+    /// From `/v1/settle`. False if the receipt is forgotten, so that its estimate stays.
     #[serde(skip_serializing_if = "Option::is_none")]
     settled: Option<bool>,
+    /// From `/v1/acquire`: the handle of the permits.
     #[serde(skip_serializing_if = "Option::is_none")]
     lease: Option<&'a str>,
+    /// From `/v1/acquire`: the time until the permits expire.
     #[serde(skip_serializing_if = "Option::is_none")]
     expires_ms: Option<i64>,
+    /// The names in `costs` that no matching policy has.
     #[serde(skip_serializing_if = "<[_]>::is_empty")]
     unknown_costs: &'a [String],
+}
+
+/// One limit's part in a decision.
+#[derive(Serialize, JsonSchema)]
+#[schemars(rename = "Limit")]
+struct LimitJson<'a> {
+    policy: &'a str,
+    /// `strict`, `approximate`, `split`, `unlimited` or `exempt`.
+    mode: &'static str,
+    allowed: bool,
+    /// The quota, the number of permits, or the larger of rate and burst. `None` if the policy is unlimited.
+    limit: Option<u64>,
+    /// The whole tokens that this region could get.
+    remaining: Option<u64>,
+    /// What the bucket has used in its window, if the policy counts usage.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    used: Option<i64>,
+    /// The part of a refund that was dropped.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    not_refunded: Option<u64>,
+    /// The time until `remaining` grows.
+    reset_ms: i64,
+    /// The time until an unused token bucket or a quota has all of its limit again.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    full_ms: Option<i64>,
+    /// The time until the cost fits: 0 if it is allowed, and `None` if it never can.
+    retry_after_ms: Option<i64>,
+    /// `ok`, `shadow`, `over_limit`, `suspended`, `no_lease`, `too_many_buckets` or `store_unavailable`.
+    reason: &'static str,
 }
 
 impl<'a> AnswerJson<'a> {
@@ -141,26 +196,7 @@ struct LimitsJson<'a>(&'a [LimitVerdict]);
 
 impl Serialize for LimitsJson<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        #[derive(serde::Serialize)]
-        struct Limit<'a> {
-            policy: &'a str,
-            mode: &'static str,
-            allowed: bool,
-            /// `null` if the policy is unlimited.
-            limit: Option<u64>,
-            remaining: Option<u64>,
-            #[serde(skip_serializing_if = "Option::is_none")]
-            used: Option<i64>,
-            #[serde(skip_serializing_if = "Option::is_none")]
-            not_refunded: Option<u64>,
-            reset_ms: i64,
-            #[serde(skip_serializing_if = "Option::is_none")]
-            full_ms: Option<i64>,
-            /// 0 if allowed; `null` if the cost can never fit.
-            retry_after_ms: Option<i64>,
-            reason: &'static str,
-        }
-        serializer.collect_seq(self.0.iter().map(|l| Limit {
+        serializer.collect_seq(self.0.iter().map(|l| LimitJson {
             policy: &l.policy,
             mode: l.mode_name(),
             allowed: l.allowed,

@@ -1,10 +1,11 @@
 //! The admin types that describe one bucket.
 
 use crate::quota::amount::Tokens;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// A bucket in the answering region.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct BucketState {
     /// The policy's name.
@@ -20,8 +21,10 @@ pub struct BucketState {
     /// Tokens denied since the daemon started.
     pub denied: u64,
     /// The level, in micro-tokens, when last seen.
+    #[schemars(with = "i64")]
     pub level: Tokens,
     /// The capacity, in micro-tokens, when last seen.
+    #[schemars(with = "i64")]
     pub cap: Tokens,
     /// This region's lease.
     pub lease: Option<LeaseState>,
@@ -30,7 +33,7 @@ pub struct BucketState {
 }
 
 /// A window of a quota, in milliseconds since 1970-01-01T00:00:00Z.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct WindowState {
     /// The start of the window.
@@ -40,7 +43,7 @@ pub struct WindowState {
 }
 
 /// A region's lease from the pool.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct LeaseState {
     /// Micro-tokens of capacity.
@@ -52,7 +55,7 @@ pub struct LeaseState {
 }
 
 /// `GET /v1/buckets/{policy}?tenant=42`: one bucket in every region.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct BucketView {
     /// The policy's name.
@@ -77,7 +80,7 @@ pub struct BucketView {
 /// A bucket's ledger. For both rate and burst, `reserved + lent + free = whole`.
 ///
 /// Rates are in micro-tokens per second. Bursts are in micro-tokens and include the overshoot.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct LedgerState {
     /// The whole limit's rate.
@@ -103,7 +106,7 @@ pub struct LedgerState {
 }
 
 /// The pool's liability to one region: the most that the region holds or may still accept.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct LeasedState {
     /// The region.
@@ -115,7 +118,7 @@ pub struct LeasedState {
 }
 
 /// One region's share of a bucket.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct BucketRegion {
     /// The region.
@@ -137,7 +140,7 @@ pub struct BucketRegion {
 }
 
 /// The response to a successful `POST /v1/buckets/{policy}/reset` or `/set`.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct BucketReset {
     /// The policy's name.

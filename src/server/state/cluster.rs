@@ -2,11 +2,12 @@
 
 use super::bucket::{LeaseState, LedgerState};
 use crate::quota::amount::{Scale, Tokens};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
 /// A region as the answering region sees it, with its latest report.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct RegionView {
     /// True for the answering region.
@@ -30,7 +31,7 @@ pub struct RegionView {
 }
 
 /// Something that a region relies on and lacks. The region may still be ready.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Degradation {
     /// `disk`, `upgrade`, `quorum`, `enforcement`, `capacity`, `standby`, `peer` or `change`.
@@ -45,7 +46,7 @@ impl Degradation {
 }
 
 /// A region's own status. Regions exchange it once a second.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct RegionReport {
     /// The daemon's version.
@@ -79,7 +80,7 @@ pub struct RegionReport {
 }
 
 /// A replica, as its member last heard it.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct ReplicaView {
     pub name: String,
@@ -95,7 +96,7 @@ pub struct ReplicaView {
 }
 
 /// The region's store.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct StoreState {
     /// `redis`, `embedded`, or `none` for a witness.
@@ -119,7 +120,7 @@ pub struct StoreState {
 }
 
 /// The traffic of one policy.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct TrafficState {
     /// The latest reported values, by region.
@@ -132,7 +133,7 @@ pub struct TrafficState {
 }
 
 /// A policy's traffic in one region. Rates are in thousandths of a token per second.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct RateState {
     /// Admitted tokens.
@@ -148,7 +149,7 @@ pub struct RateState {
 }
 
 /// The share of each of a policy's buckets that a region may spend without coordination.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct ShareState {
     /// The region.
@@ -162,7 +163,7 @@ pub struct ShareState {
 }
 
 /// One of the busiest buckets of the cluster.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct HotBucket {
     /// The policy's name.
@@ -183,7 +184,7 @@ pub struct HotBucket {
 }
 
 /// A hot bucket in one region.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct HotRegion {
     /// Admitted, in thousandths of a token per second.
@@ -201,7 +202,7 @@ pub struct HotRegion {
 }
 
 /// The recent traffic of one policy.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct HistoryState {
     /// By region, oldest step first; the last step ends at [`HistoriesState::end_ms`]. A region that appeared
@@ -210,7 +211,7 @@ pub struct HistoryState {
 }
 
 /// One region's traffic over time, in thousandths of a token per second.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct SeriesState {
     /// Admitted tokens.
@@ -220,7 +221,7 @@ pub struct SeriesState {
 }
 
 /// The recent traffic of the busiest policies.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct HistoriesState {
     /// The length of a step. Each value is the average over one step.
@@ -232,7 +233,7 @@ pub struct HistoriesState {
 }
 
 /// An entry of the event journal.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Event {
     /// Counts up from 1 in each data folder.

@@ -1,11 +1,12 @@
 //! The JSON types of `/v1/customers`, `/v1/usage` and top-ups. Times are in RFC 3339.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::collections::BTreeMap;
 
 /// `GET /v1/customers/{name}`. A limit is written as in a policy's `plans`.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct CustomerState {
     pub name: String,
@@ -24,7 +25,7 @@ pub struct CustomerState {
     pub history: Vec<CustomerHistoryEntry>,
 }
 
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct CustomerHistoryEntry {
     pub at: Option<String>,
@@ -36,7 +37,7 @@ pub struct CustomerHistoryEntry {
 }
 
 /// `GET /v1/customers`.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct CustomerPage {
     pub customers: Vec<CustomerState>,
@@ -45,7 +46,7 @@ pub struct CustomerPage {
 }
 
 /// `POST /v1/customers`.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct CustomersChanged {
     pub added: u64,
@@ -57,7 +58,7 @@ pub struct CustomersChanged {
 }
 
 /// `POST /v1/buckets/{policy}/add`.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct ToppedUp {
     pub policy: String,
@@ -70,7 +71,7 @@ pub struct ToppedUp {
 }
 
 /// `GET /v1/usage`.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct UsagePage {
     pub usage: Vec<UsageState>,
@@ -79,7 +80,7 @@ pub struct UsagePage {
 }
 
 /// One bucket's usage in one window.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct UsageState {
     pub policy: String,

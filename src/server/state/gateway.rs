@@ -1,9 +1,10 @@
 //! The gateways that regions follow.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// One source of configuration in one region.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct GatewayState {
     pub region: String,

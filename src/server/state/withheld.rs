@@ -1,10 +1,11 @@
 //! What quotas withhold, and the answers of the endpoints that give it back and finish an upgrade.
 
 use super::rfc3339;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// The part of a quota that every caller lacks, because it may have been spent.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct WithholdingState {
     /// The policy's name.
@@ -22,7 +23,7 @@ pub struct WithholdingState {
     pub knows_usage: bool,
 }
 
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct WithholdingCause {
     /// `data_loss`, `change` or `restore`.
@@ -65,7 +66,7 @@ impl std::fmt::Display for WithholdingState {
 }
 
 /// `GET /v1/withheld`.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct WithheldList {
     /// The largest part first.
@@ -73,7 +74,7 @@ pub struct WithheldList {
 }
 
 /// `POST /v1/withheld/give-back`.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct GivenBack {
     pub dry_run: bool,
@@ -84,7 +85,7 @@ pub struct GivenBack {
 }
 
 /// `POST /v1/upgrade/finish`.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct UpgradeStep {
     /// The cluster uses this release's features, and refuses earlier daemons.

@@ -1,0 +1,62 @@
+//! Reads request bodies as JSON Schema describes them, where serde would differ.
+
+use serde::de::value::MapAccessDeserializer;
+use serde::de::{Deserialize, Deserializer, Error, MapAccess, Unexpected, Visitor};
+use std::fmt;
+use std::marker::PhantomData;
+
+/// Floats tell all whole numbers below this apart.
+const EXACT_FLOATS: f64 = (1_u64 << f64::MANTISSA_DIGITS) as f64;
+
+/// Accepts only an object. By default serde also reads a struct from an array of its values.
+pub struct Object<T>(pub T);
+
+impl<'de, T: Deserialize<'de>> Deserialize<'de> for Object<T> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        struct Fields<T>(PhantomData<T>);
+        impl<'de, T: Deserialize<'de>> Visitor<'de> for Fields<T> {
+            type Value = Object<T>;
+            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                f.write_str("an object")
+            }
+            fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<Self::Value, A::Error> {
+                T::deserialize(MapAccessDeserializer::new(map)).map(Object)
+            }
+        }
+        deserializer.deserialize_map(Fields(PhantomData))
+    }
+}
+
+/// A whole number, also if it is written as `2.0` or `1e6`. Its range is not checked yet, and saturates.
+pub struct Whole(pub i64);
+
+impl<'de> Deserialize<'de> for Whole {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        struct Number;
+        impl Visitor<'_> for Number {
+            type Value = Whole;
+            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                f.write_str("a whole number")
+            }
+            fn visit_i64<E: Error>(self, number: i64) -> Result<Whole, E> {
+                Ok(Whole(number))
+            }
+            fn visit_u64<E: Error>(self, number: u64) -> Result<Whole, E> {
+                Ok(Whole(i64::try_from(number).unwrap_or(i64::MAX)))
+            }
+            fn visit_f64<E: Error>(self, number: f64) -> Result<Whole, E> {
+                let is_whole = number.fract() == 0.0 && number.abs() < EXACT_FLOATS;
+                is_whole
+                    .then_some(Whole(number as i64))
+                    .ok_or_else(|| E::invalid_type(Unexpected::Float(number), &self))
+            }
+        }
+        deserializer.deserialize_i64(Number)
+    }
+}
+
+/// Reads a [`Whole`] number that is not negative, for `deserialize_with`.
+pub fn unsigned<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u64, D::Error> {
+    let Whole(number) = Whole::deserialize(deserializer)?;
+    u64::try_from(number).map_err(|_| D::Error::invalid_value(Unexpected::Signed(number), &"0 or more"))
+}

@@ -1,0 +1,167 @@
+//! Assembles an OpenAPI 3.1 document. Each listener has its own, because it serves other paths.
+//!
+//! schemars derives the schemas from the types that the handlers read and write, and takes their doc comments
+//! as descriptions. It knows which fields serde always writes, even if readers have a default for them.
+
+use super::problem::ProblemBody;
+use schemars::generate::SchemaSettings;
+use schemars::transform::RecursiveTransform;
+use schemars::{JsonSchema, Schema, SchemaGenerator};
+use serde_json::{Value, json};
+
+pub const PATH: &str = "/v1/openapi.json";
+pub const JSON: &str = "application/json";
+
+pub struct Document {
+    root: Value,
+    schemas: Schemas,
+}
+
+/// A field with a default is optional in a request, and yet always there in an answer.
+struct Schemas {
+    requests: SchemaGenerator,
+    answers: SchemaGenerator,
+}
+
+/// One method of one path.
+pub struct Operation<'d> {
+    fields: &'d mut Value,
+    schemas: &'d mut Schemas,
+}
+
+impl Document {
+    /// Every operation may take the `tokens`, each of which is a name and a description.
+    pub fn new(title: &str, description: &str, tokens: &[(&str, &str)]) -> Self {
+        let mut root = json!({
+            "openapi": "3.1.0",
+            "info": {
+                "title": title,
+                "description": description,
+                "version": env!("CARGO_PKG_VERSION"),
+                "license": { "name": env!("CARGO_PKG_LICENSE"), "identifier": env!("CARGO_PKG_LICENSE") },
+            },
+            "servers": [{ "url": "/" }],
+            "security": [{}],
+        });
+        for &(name, description) in tokens {
+            root["components"]["securitySchemes"][name] =
+                json!({ "type": "http", "scheme": "bearer", "description": description });
+            push(&mut root["security"], json!({ name: [] }));
+        }
+        let settings = SchemaSettings::draft2020_12()
+            .with(|settings| settings.definitions_path = "/components/schemas".into())
+            .with_transform(RecursiveTransform(describe_as_json));
+        let answers = settings.clone().for_serialize();
+        let answers =
+            answers.with_transform(RecursiveTransform(|schema: &mut Schema| drop(schema.remove("default"))));
+        Self { root, schemas: Schemas { requests: settings.into(), answers: answers.into() } }
+    }
+
+    /// Adds the operation for a `request` such as `GET /v1/state`.
+    pub fn operation(&mut self, request: &str, id: &str, summary: &str) -> Operation<'_> {
+        let (method, path) = request.split_once(' ').unwrap_or_default();
+        let fields = &mut self.root["paths"][path][method.to_lowercase()];
+        *fields = json!({ "operationId": id, "summary": summary });
+        Operation { fields, schemas: &mut self.schemas }
+    }
+
+    pub fn into_json(self) -> String {
+        let Self { mut root, schemas: Schemas { mut requests, mut answers } } = self;
+        let mut schemas = requests.take_definitions(true);
+        schemas.extend(answers.take_definitions(true));
+        root["components"]["schemas"] = schemas.into();
+        format!("{root:#}\n")
+    }
+}
+
+impl Operation<'_> {
+    /// Sets a field that has no method of its own, such as `tags`.
+    pub fn with(self, field: &str, value: Value) -> Self {
+        self.fields[field] = value;
+        self
+    }
+
+    /// `place` is `path`, `query` or `header`. An object in the query stands for any other keys.
+    pub fn parameter(self, (place, name): (&str, &str), schema: Value, description: &str) -> Self {
+        let parameter = json!({
+            "in": place,
+            "name": name,
+            "required": place == "path",
+            "schema": schema,
+            "description": description,
+        });
+        push(&mut self.fields["parameters"], parameter);
+        self
+    }
+
+    pub fn takes<T: JsonSchema>(self, example: Value) -> Self {
+        let schema = self.schemas.requests.subschema_for::<T>();
+        self.takes_as((JSON, schema.into()), example)
+    }
+
+    /// Lets the body have only what also fits `narrower`.
+    pub fn narrowed(self, narrower: Value) -> Self {
+        let schema = &mut self.fields["requestBody"]["content"][JSON]["schema"];
+        *schema = json!({ "allOf": [schema.take(), narrower] });
+        self
+    }
+
+    pub fn takes_as(self, (kind, schema): (&str, Value), example: Value) -> Self {
+        let content = json!({ kind: { "schema": schema, "example": example } });
+        self.with("requestBody", json!({ "required": true, "content": content }))
+    }
+
+    pub fn answers<T: JsonSchema>(self, status: u16, description: &str) -> Self {
+        let schema = self.schemas.answers.subschema_for::<T>();
+        self.answers_as(status, description, (JSON, schema.into()))
+    }
+
+    pub fn answers_text(self, kind: &str, description: &str) -> Self {
+        self.answers_as(200, description, (kind, json!({ "type": "string" })))
+    }
+
+    /// Adds a problem for each status and its meaning.
+    pub fn fails(self, problems: &[(u16, &str)]) -> Self {
+        let schema: Value = self.schemas.answers.subschema_for::<ProblemBody<'_>>().into();
+        problems.iter().fold(self, |operation, &(status, description)| {
+            operation.answers_as(status, description, ("application/problem+json", schema.clone()))
+        })
+    }
+
+    /// A status may have several kinds of body. Its first description stays.
+    pub fn answers_as(self, status: u16, description: &str, (kind, schema): (&str, Value)) -> Self {
+        let operation = self.answers_empty(status, description);
+        operation.fields["responses"][status.to_string()]["content"][kind] = json!({ "schema": schema });
+        operation
+    }
+
+    pub fn answers_empty(self, status: u16, description: &str) -> Self {
+        let answer = &mut self.fields["responses"][status.to_string()];
+        if answer.is_null() {
+            *answer = json!({ "description": description });
+        }
+        self
+    }
+
+    /// Adds a header, with a value of the JSON type `kind`, that the answer with this status may have.
+    pub fn sends(self, status: u16, (name, kind): (&str, &str), description: &str) -> Self {
+        self.fields["responses"][status.to_string()]["headers"][name] =
+            json!({ "schema": { "type": kind }, "description": description });
+        self
+    }
+}
+
+fn push(list: &mut Value, item: Value) {
+    match list {
+        Value::Array(items) => items.push(item),
+        _ => *list = json!([item]),
+    }
+}
+
+/// Rewrites a doc comment for readers who see JSON and not Rust.
+fn describe_as_json(schema: &mut Schema) {
+    let Some(Value::String(text)) = schema.get_mut("description") else { return };
+    let paragraphs: Vec<String> = text.split("\n\n").map(|lines| lines.replace('\n', " ")).collect();
+    let in_json = [("`None`", "`null`"), ("Self::", ""), ("::", "."), ("[`", "`"), ("`]", "`")];
+    *text = in_json.iter().fold(paragraphs.join("\n\n"), |text, (rust, json)| text.replace(rust, json));
+}

@@ -1,0 +1,13 @@
+policies:
+  - { name: tenants, domain: api, match: [{ key: tenant }], limit: { rate: 1/s, burst: 60 }, mode: strict }
+  - { name: slots, domain: api, match: [{ key: tenant }], limit: { concurrent: 5, ttl: 60s }, mode: split }
+  - { name: staff, domain: api, match: [{ key: staff }], unlimited: true }
+  - name: tokens
+    domain: llm
+    match: [{ key: customer }]
+    cost: tokens
+    customer_key: customer
+    limit: { quota: 100000, per: month }
+    plans: { pro: { quota: 900000 } }
+    mode: strict
+    usage: { keep: 40d }
