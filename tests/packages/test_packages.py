@@ -1,4 +1,4 @@
-"""The files of a release, used outside the checkout."""
+"""The files of a release and `cargo install`, used outside the checkout."""
 
 import json
 import os
@@ -39,11 +39,22 @@ def test_the_packed_chart_has_the_alerts(release: Path) -> None:
     assert "QuorateDown" in run("helm", "template", *release.glob("*chart*"), "--set", "monitoring.alerts=true")
 
 
-@pytest.mark.parametrize("kind", ["tar.gz", "deb"])
+def install(kind: str, release: Path, folder: Path) -> Path:
+    if kind == "git":
+        # The checkout's `target` has the dependencies already.
+        source = ["--locked", "--git", ROOT.as_uri(), "quorate", "--target-dir", ROOT / "target"]
+        run("cargo", "install", "--quiet", *source, "--root", folder, cwd=folder)
+    elif kind == "deb":
+        run("dpkg-deb", "-x", *release.glob("*.deb"), folder)
+    else:
+        run("tar", "-xf", *release.glob("*.tar.gz"), cwd=folder)
+    (binary,) = folder.glob("usr/bin/quorate" if kind == "deb" else "*/quorate")
+    return binary
+
+
+@pytest.mark.parametrize("kind", ["archive", "deb", "git"])
 def test_the_readmes_tour_runs(release: Path, kind: str, tmp_path: Path) -> None:
-    (package,) = release.glob(f"*.{kind}")
-    run(*(["dpkg-deb", "-x", package, "."] if kind == "deb" else ["tar", "-xf", package]), cwd=tmp_path)
-    (binary,) = tmp_path.glob("usr/bin/quorate" if kind == "deb" else "*/quorate")
+    binary = install(kind, release, tmp_path)
     section, base = (ROOT / "README.md").read_text().split("## Try it")[1].split("\n## ")[0], free_ports(30)
     tour = "".join(re.findall(r"```console\n(.*?)```", section, re.DOTALL))
     script = re.sub(r"\b80[0-2]\d\b", lambda port: str(int(port[0]) - 8000 + base), tour)
