@@ -7,6 +7,7 @@ use super::raft::log::SimLog;
 use quorate::pool::{Applied, Op, Stamp};
 use quorate::raft::{AppliedAt, ChangeFeed, LocalPool, Log, ProposeError, Raft, SharedPool};
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::time::Instant;
 
 /// A Raft implementation.
@@ -74,6 +75,18 @@ impl Consensus {
         match self {
             Self::Small(cluster) => Some(AnyLog::Small(SimLog::new(Arc::clone(cluster), region, node))),
             Self::Openraft(cluster) => cluster.raft(region).map(AnyLog::Openraft),
+        }
+    }
+
+    /// Proposes through a region's node, as long as that runs. The proposal may fail: the checkers follow the
+    /// committed log.
+    pub fn propose_in_background(&self, region: usize, ops: Vec<Op>) {
+        let Some(log) = self.log(region, 0) else { return };
+        let proposal = async move { drop(log.propose(ops, Instant::now() + Duration::from_secs(3)).await) };
+        match self {
+            // Its log moves to the machine by itself.
+            Self::Small(_) => drop(tokio::spawn(proposal)),
+            Self::Openraft(cluster) => drop(tokio::spawn(cluster.machine(region).run(proposal))),
         }
     }
 

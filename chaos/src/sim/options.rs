@@ -77,7 +77,7 @@ impl Options {
             corrections: bug == Bug::EveryReserveGivenBack,
             members: matches!(bug, Bug::RemovedUnacknowledged | Bug::FormerIncarnation),
             replicas: (Bug::OldTermsAccepted..=Bug::TakeoverOnOldPrimary).contains(&bug)
-                || bug == Bug::LostLeasesEndAtOnce,
+                || matches!(bug, Bug::LostLeasesEndAtOnce | Bug::CustomersForgotten),
             upgrade: matches!(
                 bug,
                 Bug::LeaseFromReply | Bug::TransitNotCounted | Bug::ShrinkAtOnce | Bug::ShorterLeaseAtOnce

@@ -9,10 +9,7 @@ use crate::sim::world::{Effect, World};
 use quorate::pool::{Op, ResetBucket, SetPolicies};
 use quorate::quota::amount::Micros;
 use quorate::quota::policy::Policy;
-use quorate::raft::Log as _;
 use std::sync::Arc;
-use std::time::Duration;
-use tokio::time::Instant;
 
 /// How long the report marks a region as impaired after a data loss, while its empty buckets refill.
 pub const REFILL_TIME: Micros = Micros::seconds(10);
@@ -166,12 +163,7 @@ pub fn reset_bucket(world: &World, index: usize, target: &Target) {
 }
 
 pub fn propose_in_background(world: &World, index: usize, ops: impl IntoIterator<Item = Op>) {
-    let Some(log) = world.consensus.log(index, 0) else { return };
-    let ops = ops.into_iter().collect();
-    tokio::spawn(async move {
-        // The proposal may fail: the checkers follow the committed log.
-        let _ = log.propose(ops, Instant::now() + Duration::from_secs(3)).await;
-    });
+    world.consensus.propose_in_background(index, ops.into_iter().collect());
 }
 
 /// Ends all faults.

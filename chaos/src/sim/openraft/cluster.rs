@@ -151,6 +151,11 @@ impl OpenraftCluster {
         *lock(&node.raft) = None;
     }
 
+    #[must_use]
+    pub fn machine(&self, region: usize) -> &Arc<Machine> {
+        &self.nodes[region].machine
+    }
+
     /// The region's node, if it runs.
     #[must_use]
     pub fn raft(&self, region: usize) -> Option<Raft> {
