@@ -3,7 +3,8 @@
 import os
 import sys
 from collections.abc import Iterator
-from contextlib import ExitStack
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, suppress
 
 import httpx
 import pytest
@@ -28,10 +29,10 @@ def proxies(cluster: Regions) -> Iterator[list[str]]:
         yield urls
 
 
-def chat(proxy: str, customer: str, **more: object) -> httpx.Response:
+def chat(proxy: str, customer: str, timeout: float = 30, **more: object) -> httpx.Response:
     body = {"model": "mock", "user": customer, "messages": [{"role": "user", "content": "Hi"}], "max_tokens": 400}
     key = {"authorization": "Bearer sk-only-for-this-test-0123456789"}
-    return HTTP.post(f"{proxy}/v1/chat/completions", json=body | more, headers=key)
+    return HTTP.post(f"{proxy}/v1/chat/completions", json=body | more, headers=key, timeout=timeout)
 
 
 def test_a_budget_holds_across_regions(proxies: list[str], regions: Regions, customer: str) -> None:
@@ -56,6 +57,28 @@ def test_a_stream_is_settled_at_its_end(proxies: list[str], regions: Regions, cu
     answer = chat(proxies[1], customer, stream=True)
     assert "[DONE]" in answer.text and "ratelimit" in answer.headers
     eventually(lambda: 0 < regions.used("tokens", customer) < 100)
+
+
+@pytest.mark.parametrize("stream", [False, True])
+def test_a_call_holds_its_permit_until_it_ends(
+    proxies: list[str], regions: Regions, customer: str, stream: bool
+) -> None:
+    with ThreadPoolExecutor() as threads:
+        first = threads.submit(chat, proxies[0], customer, model="slow", stream=stream)
+        eventually(lambda: regions.used("tokens", customer) > 0)
+        assert chat(proxies[0], customer, model="slow", max_tokens=1).status_code == 429
+        assert first.result().is_success
+    eventually(lambda: chat(proxies[1], customer, model="slow").is_success)
+
+
+@pytest.mark.parametrize("stream", [False, True])
+def test_a_caller_that_hangs_up_leaks_no_permit(
+    proxies: list[str], regions: Regions, customer: str, stream: bool
+) -> None:
+    with suppress(httpx.TimeoutException):
+        chat(proxies[0], customer, timeout=2, model="slow", stream=stream)
+    eventually(lambda: regions.used("tokens", customer) > 0)
+    eventually(lambda: chat(proxies[1], customer, model="slow").is_success)
 
 
 def test_a_failed_call_is_refunded_whatever_its_caller_sends(

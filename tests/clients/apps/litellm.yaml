@@ -1,6 +1,8 @@
 model_list:
   - model_name: mock
     litellm_params: { model: openai/gpt-4o, api_key: none, mock_response: Hello there }
+  - model_name: slow
+    litellm_params: { model: openai/gpt-4o, api_key: none, mock_response: Hello there, mock_delay: 4 }
   - model_name: broken
     litellm_params: { model: openai/gpt-4o, api_key: none, mock_response: litellm.InternalServerError }
 litellm_settings:

@@ -8,6 +8,6 @@ from quorate.litellm import QuorateHook
 hook = QuorateHook(
     AsyncClient(os.environ["QUORATE_URL"], on_failure="closed"),
     domain="llm",
-    attributes=lambda _key, request: {"customer": request["user"]},
+    attributes=lambda _key, request: {"customer": request["user"], "model": request["model"]},
     usd_per_million=10,
 )

@@ -4,6 +4,7 @@ import asyncio
 import math
 import uuid
 from collections.abc import Callable, Mapping
+from contextlib import AsyncExitStack
 from dataclasses import dataclass
 from typing import Any
 
@@ -12,7 +13,7 @@ from litellm import token_counter
 from litellm.integrations.custom_logger import CustomLogger
 
 from .aio import AsyncClient
-from .protocol import Decision, Json
+from .protocol import Costs, Decision, Json
 
 #: Finds a call again in its metadata. The hook always sets it, so a caller cannot.
 KEY = "quorate_call"
@@ -35,7 +36,7 @@ def by_owner(key: Any, _request: Json) -> Mapping[str, str]:
 
 
 class QuorateHook(CustomLogger):
-    """Charges one request and the costs `tokens` and `usd_micros`.
+    """Charges one request and the costs `tokens` and `usd_micros`, and holds permits while the request lasts.
 
     The estimate is the prompt plus the request's limit on its output, or else `output_tokens`. Each token is
     estimated at `usd_per_million`: give your highest price. `attributes` gets LiteLLM's key and the request.
@@ -54,6 +55,7 @@ class QuorateHook(CustomLogger):
         self._client, self._domain, self._attributes = client, domain, attributes
         self._output_tokens, self._usd_per_million = output_tokens, usd_per_million
         self._calls: dict[str, _Call] = {}
+        self._releases: set[asyncio.Task[None]] = set()
 
     async def async_pre_call_hook(self, user_api_key_dict: Any, cache: Any, data: Json, call_type: str) -> Json:
         name = str(uuid.uuid4())
@@ -61,7 +63,7 @@ class QuorateHook(CustomLogger):
             metadata[KEY] = name
         tokens = await asyncio.to_thread(self._estimate, data)
         costs = {"tokens": tokens, "usd_micros": math.ceil(tokens * self._usd_per_million)}
-        decision = await self._client.check(self._domain, self._attributes(user_api_key_dict, data), costs=costs)
+        decision = await self._hold(self._attributes(user_api_key_dict, data), costs)
         if not decision.allowed:
             detail = "a limit is used up" if decision.status == 429 else "the limits cannot be checked"
             raise HTTPException(decision.status, detail, dict(decision.headers))
@@ -91,6 +93,20 @@ class QuorateHook(CustomLogger):
         call = self._calls.get(_name(request_data))
         if call and not call.has_answered:
             await self._client.settle(call.decision, {"tokens": 0, "usd_micros": 0})
+
+    async def _hold(self, attributes: Mapping[str, str], costs: Costs) -> Decision:
+        """Holds permits until the request's task ends, because no hook is sure to see a caller hang up."""
+        held, request = AsyncExitStack(), asyncio.current_task()
+        permit = await held.enter_async_context(self._client.hold(self._domain, attributes, costs=costs))
+
+        def release(_: object) -> None:
+            task = asyncio.create_task(held.aclose())
+            self._releases.add(task)
+            task.add_done_callback(self._releases.discard)
+
+        assert request is not None
+        request.add_done_callback(release)
+        return permit.decision
 
     def _estimate(self, data: Json) -> int:
         if messages := data.get("messages"):
