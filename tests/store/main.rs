@@ -8,6 +8,8 @@ mod counted;
 mod full;
 mod liveness;
 mod managed;
+#[path = "../it/support/ports.rs"]
+mod ports;
 mod proxy;
 mod receipts;
 mod redis;

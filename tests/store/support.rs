@@ -9,7 +9,6 @@ use quorate::store::{
     Charge, ChargeOutcome, Session, SessionState, Store, StoreError, Take, TakeCharge, Taken,
 };
 use std::io::Write;
-use std::net::TcpListener;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
@@ -168,8 +167,9 @@ impl Drop for Redis {
     }
 }
 
+/// A node of a Redis Cluster also listens 10,000 ports higher.
 pub fn free_port() -> u16 {
-    TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port()
+    crate::ports::reserve(&[0, 10_000])
 }
 
 /// Runs a command by its name.

@@ -13,25 +13,20 @@ pub mod guide;
 pub mod load;
 pub mod meter;
 pub mod otlp;
+mod ports;
 pub mod process;
 pub mod proxies;
 pub mod redis;
 pub mod sentinel;
 pub mod tools;
 
-use std::fs::File;
 use std::future::Future;
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
-use std::sync::Mutex;
-use std::sync::atomic::{AtomicU16, Ordering};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 use tokio::time::Instant;
 
 /// The polling interval.
 const POLL: Duration = Duration::from_millis(50);
-/// Test servers listen below the range that the kernel takes for outgoing connections, which could otherwise
-/// sit on a port while its server is being restarted.
-const PORTS: std::ops::Range<u16> = 15_000..32_000;
 
 /// Polls `condition` until it gives a value; panics with `what` and the last reason once `deadline` has
 /// passed.
@@ -62,23 +57,5 @@ pub fn free_address() -> SocketAddr {
 
 /// The first of `count` free ports in a row, which are reserved like a [`free_address`].
 pub fn free_ports(count: u16) -> u16 {
-    static NEXT: AtomicU16 = AtomicU16::new(0);
-    static MINE: Mutex<Vec<File>> = Mutex::new(Vec::new());
-    let locks = std::env::temp_dir().join("quorate-test-ports");
-    std::fs::create_dir_all(&locks).expect("a folder for locks");
-    let reserve = |port: u16| {
-        let lock = File::create(locks.join(port.to_string())).ok()?;
-        (lock.try_lock().is_ok() && TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok()).then_some(lock)
-    };
-    let start = u16::try_from(std::process::id() % 997).unwrap_or(0).wrapping_mul(17);
-    for _ in 0..PORTS.len() {
-        let step = NEXT.fetch_add(1, Ordering::Relaxed);
-        let offset = usize::from(start.wrapping_add(step)) % PORTS.len();
-        let first = PORTS.start + u16::try_from(offset).unwrap_or(0);
-        if let Some(locks) = (first..first + count).map(reserve).collect::<Option<Vec<File>>>() {
-            MINE.lock().expect("no other test has panicked here").extend(locks);
-            return first;
-        }
-    }
-    panic!("no {count} free ports in {PORTS:?}");
+    ports::reserve(&Vec::from_iter(0..count))
 }

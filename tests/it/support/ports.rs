@@ -1,0 +1,34 @@
+//! Ports that no other test gets. The store's tests use this file too.
+
+use std::fs::File;
+use std::net::{Ipv4Addr, TcpListener};
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicU16, Ordering};
+
+/// Test servers listen below the range that the kernel takes for outgoing connections, which could otherwise
+/// sit on a port while its server is being restarted.
+const PORTS: std::ops::Range<u16> = 15_000..32_000;
+
+/// A port from which all `offsets` lead to free ports. File locks reserve them until this process ends.
+pub fn reserve(offsets: &[u16]) -> u16 {
+    static NEXT: AtomicU16 = AtomicU16::new(0);
+    static MINE: Mutex<Vec<File>> = Mutex::new(Vec::new());
+    let locks = std::env::temp_dir().join("quorate-test-ports");
+    std::fs::create_dir_all(&locks).expect("a folder for locks");
+    let lock = |port: u16| {
+        let lock = File::create(locks.join(port.to_string())).ok()?;
+        (lock.try_lock().is_ok() && TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok()).then_some(lock)
+    };
+    let start = u16::try_from(std::process::id() % 997).unwrap_or(0).wrapping_mul(17);
+    for _ in 0..PORTS.len() {
+        let step = NEXT.fetch_add(1, Ordering::Relaxed);
+        let place = usize::from(start.wrapping_add(step)) % PORTS.len();
+        let first = PORTS.start + u16::try_from(place).unwrap_or(0);
+        if let Some(locks) = offsets.iter().map(|offset| lock(first + offset)).collect::<Option<Vec<File>>>()
+        {
+            MINE.lock().expect("no other test has panicked here").extend(locks);
+            return first;
+        }
+    }
+    panic!("no free ports in {PORTS:?}");
+}
