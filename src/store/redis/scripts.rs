@@ -40,10 +40,11 @@ impl Scripts {
         let on_buckets = |body: &str| Script::from_lua(format!("{clock}\n{core}\n{body}"));
         let counted = include_str!("scripts/counted.lua");
         let on_counts = |body: &str| on_buckets(&format!("{counted}\n{body}"));
-        // `take.lua` returns early for uniform batches, so they skip the definitions in `debt.lua`.
+        // `take.lua` returns early for uniform batches, so they skip the definitions that follow.
         let take = [
             include_str!("scripts/take.lua"),
             include_str!("scripts/debt.lua"),
+            include_str!("scripts/usage.lua"),
             include_str!("scripts/take_mixed.lua"),
         ];
         let take_counts = [

@@ -24,7 +24,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use trace::Trace;
 
-const TRACES: u64 = 60;
+const TRACES: u64 = 80;
 const STEPS: usize = 250;
 /// Makes the scripts read their time from the key `now`.
 const TEST_CLOCK: &str = "local TIME = tonumber(redis.call('GET', 'now'))";

@@ -5,9 +5,11 @@
 --          (1: enforced, 2: debt fields follow), cost (0 reads, negative refunds). The debt fields are '<dd':
 --          the level that the charge must leave, and the debt limit of an unconditional charge (else -1).
 -- Answer   K, '<d': now; for each request 'B': allowed; for each charge '<Bddd': fits, and the new level,
---          rate and cap. A level above the cap shows the dropped part of a refund.
+--          rate and cap. A level above the cap shows the dropped part of a refund. Then that of count_usage.
 --
--- In a uniform batch each request has one enforced charge, all with the same cost and reserve:
+-- The keys and ARGV[8] of usage.lua may follow, after three empty arguments.
+--
+-- In a uniform batch each request has one enforced charge and no usage, all with the same cost and reserve:
 --
 -- ARGV[3]  one reserve for all buckets
 -- ARGV[4]  '<d': the cost
@@ -20,7 +22,7 @@ end
 -- Nearly all buckets are plain: absent, or stored under their current reserve without a loan, and with no
 -- lease or a live one. They use the arithmetic of core.lua on bare numbers, because a table for each would
 -- cost more than all the rest.
-local stored = fetch()
+local stored = fetch(ARGV[8] and #ARGV[3] / 32 + 1)
 
 -- Returns the level, remainder, time, rate and cap of a stored bucket, or nothing if it is not plain. The
 -- rate and cap include the lease.
@@ -134,6 +136,6 @@ local function take_uniform(cost)
   return 'K' .. pack('<d' .. string.rep('ddd', #stored), now, unpack(answer))
 end
 
-if ARGV[5] then
+if #ARGV == 5 then
   return take_uniform((unpack_at('<d', ARGV[4])))
 end

@@ -1,5 +1,5 @@
--- Like take.lua, for requests that also charge counted limits, have a receipt or count usage. Follows
--- core.lua, counted.lua, debt.lua, receipts.lua and usage.lua.
+-- Like take.lua, for requests that also charge counted limits or have a receipt. Follows core.lua,
+-- counted.lua, debt.lua, receipts.lua and usage.lua.
 --
 -- KEYS[2..]  token buckets, then leases of permits, then counts, then the keys of usage.lua and receipts.lua
 -- ARGV[4]    for each request: as in take.lua; then 'B': the number of charges on counts; for each '<HBBd':

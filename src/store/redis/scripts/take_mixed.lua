@@ -1,4 +1,4 @@
--- Continues take.lua for batches that are not uniform. Follows debt.lua.
+-- Continues take.lua for batches that are not uniform. Follows debt.lua and usage.lua.
 
 -- Plain buckets, by bucket number.
 local levels, rems, since, rates, caps, changed = {}, {}, {}, {}, {}, {}
@@ -34,11 +34,13 @@ local function bucket_table(i)
 end
 
 local answer, requests, offset = { 'K', pack('<d', now) }, ARGV[4], 1
-local size, length = 2, #requests
+local size, length, request = 2, #requests, 0
+local has_usage = load_usage(#KEYS) < #KEYS
 local charged, costs, fits, level, rem, debt_maxes = {}, {}, {}, {}, {}, {}
 
 while offset <= length do
   local n, number, enforce, cost = string.byte(requests, offset)
+  local allowed = 1
   offset = offset + 1
   if n == 1 then
     number, enforce, cost = unpack_at('<HBd', requests, offset)
@@ -51,10 +53,10 @@ while offset <= length do
       left, fit = left - cost, 1
       levels[number], changed[number] = left, true
     end
-    local allowed = enforce == 1 and fit or 1
+    allowed = enforce == 1 and fit or 1
     answer[size] = pack('<BBddd', allowed, fit, left, rates[number], caps[number])
   else
-    local allowed, has_unconditional, has_refund = 1, false, false
+    local has_unconditional, has_refund = false, false
     for i = 1, n do
       local must_leave = 0
       number, enforce, cost, offset = unpack_at('<HBd', requests, offset)
@@ -103,6 +105,10 @@ while offset <= length do
       write_off(charged, costs, debt_maxes, n)
     end
   end
+  if has_usage then
+    size, request = size + 1, request + 1
+    answer[size] = count_usage(request, allowed == 1)
+  end
 end
 for i = 1, #stored do
   if changed[i] then
@@ -112,4 +118,5 @@ for i = 1, #stored do
   end
 end
 save(others)
+save_usage()
 return table.concat(answer)

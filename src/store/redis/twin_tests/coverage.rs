@@ -32,6 +32,8 @@ pub(super) struct Coverage {
     pub(super) inherited: u64,
     /// Prepares that returned tokens which would have fitted.
     pub(super) returned_by_hold: u64,
+    /// Requests that found or left usage, in `take.lua` and in `take_counts.lua`.
+    pub(super) usage: [u64; 2],
     /// Loans of 0.2.0.
     pub(super) loans: u64,
 }
@@ -67,6 +69,7 @@ impl Coverage {
             self.overdue.iter().all(|n| *n > 100) && self.of_other_incarnation > 10 && self.inherited > 2
         );
         assert!(self.returned_by_hold > 10 && self.loans > 50);
+        assert!(self.usage.iter().all(|n| *n > 200));
         assert!(self.in_debt > 500 && self.beyond > 200);
     }
 }

@@ -12,7 +12,9 @@ use crate::quota::counted::leased;
 use crate::store::redis::error::CallError;
 use crate::store::redis::scripts::{ScriptCall, Scripts, run};
 use crate::store::redis::wire::{self, KeyPrefix, SessionKeys, TakeBatch, TakeScript};
-use crate::store::{Charge, ChargeOutcome, Install, Keep, Prepare, Take, TakeCharge};
+use crate::store::{
+    Charge, ChargeOutcome, Install, Keep, Prepare, Take, TakeCharge, UsageCharge, UsageCounts,
+};
 use bytes::Bytes;
 use fred::prelude::*;
 use rand::rngs::StdRng;
@@ -31,6 +33,7 @@ pub(super) struct Trace<'a> {
     pub(super) dataset_id: u64,
     pub(super) model: BucketModel,
     pub(super) counts: CountModel,
+    usage: UsageCounts,
     pub(super) shapes: Vec<(ReserveShape, Initial)>,
     pub(super) now: i64,
     pub(super) seq: u64,
@@ -67,6 +70,7 @@ impl<'a> Trace<'a> {
             dataset_id,
             model,
             counts,
+            usage: UsageCounts::default(),
             shapes,
             now,
             seq: 0,
@@ -185,7 +189,7 @@ impl<'a> Trace<'a> {
     }
 
     async fn take_mixed(&mut self) {
-        let counted = self.rng.random();
+        let (counted, has_usage) = (self.rng.random(), self.rng.random());
         let (mut takes, mut named) = (Vec::new(), Vec::new());
         for _ in 0..self.rng.random_range(1..6) {
             let mut take = Take::default();
@@ -214,6 +218,9 @@ impl<'a> Trace<'a> {
                 take.charges
                     .insert(at, Charge::Bucket(TakeCharge { bucket, shape, initial, cost, enforce, debt }));
             }
+            if has_usage {
+                take.usage = (0..self.rng.random_range(0..3)).map(|_| self.usage_charge()).collect();
+            }
             takes.push(if counted && self.rng.random_bool(0.1) {
                 self.inputs.forget_request(&mut self.rng)
             } else {
@@ -221,6 +228,17 @@ impl<'a> Trace<'a> {
             });
         }
         self.takes(takes, counted).await;
+    }
+
+    /// There are many buckets, so that some charges meet an absent count.
+    fn usage_charge(&mut self) -> UsageCharge {
+        UsageCharge {
+            bucket: BucketId([self.rng.random_range(0..20); 16]),
+            cost: self.rng.random_range(-2..5),
+            is_unconditional: self.rng.random_bool(0.3),
+            ttl: Micros::seconds(1_000_000),
+            label: vec![self.rng.random(); self.rng.random_range(0..3)].into(),
+        }
     }
 
     /// Debts stay small, because Lua's refill is inexact for a debt above the largest limit.
@@ -247,7 +265,8 @@ impl<'a> Trace<'a> {
             Some(when) => {
                 for (take, taken) in takes.iter().zip(taken.unwrap()) {
                     self.count_leases(take, when);
-                    let expected = self.model.take(take, &mut self.counts, when);
+                    let mut expected = self.model.take(take, &mut self.counts, when);
+                    self.usage.add(take, &mut expected);
                     self.coverage.record(take, &taken);
                     let in_debt =
                         |outcome: &ChargeOutcome| outcome.as_bucket().is_some_and(|b| b.level < Tokens::ZERO);
@@ -258,6 +277,9 @@ impl<'a> Trace<'a> {
                         assert!(taken.allowed);
                     }
                     assert_eq!(taken.outcomes, expected.outcomes, "{take:?} at {when:?}");
+                    assert_eq!(taken.used, expected.used, "{take:?}");
+                    self.coverage.usage[usize::from(counted)] +=
+                        u64::from(taken.used.iter().any(|n| *n != 0));
                 }
                 self.counts.forget();
             }

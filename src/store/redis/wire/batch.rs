@@ -23,7 +23,7 @@ const TAKES_MAX: usize = 128;
 /// The most charges in one call. It bounds how long a call blocks Redis.
 const CALL_CHARGES_MAX: usize = 512;
 
-/// The requests of one call. The default batch accepts charges on token buckets only.
+/// The requests of one call. The default batch accepts only charges on token buckets, and usage.
 #[derive(Debug, Default)]
 pub(in crate::store::redis) struct TakeBatch {
     /// The batch is for `take_counts.lua`, and also accepts receipts and charges on counted limits.
@@ -52,8 +52,8 @@ pub(in crate::store::redis) struct TakeBatch {
     pub dataset_id: Option<u64>,
 }
 
-/// Tracks whether each request has one enforced charge, all with the same cost and reserve. Nearly all
-/// batches do, and they get a shorter encoding.
+/// Tracks whether each request has one enforced charge and no usage, all with the same cost and reserve.
+/// Nearly all batches do, and they get a shorter encoding.
 #[derive(Debug, Default)]
 enum Uniformity {
     #[default]
@@ -81,7 +81,7 @@ impl Uniformity {
         let earlier = std::mem::replace(self, Self::Mixed);
         let ([Charge::Bucket(charge)], Some(number)) = (&*take.charges, number) else { return };
         let TakeCharge { shape, initial, cost, enforce, debt, .. } = *charge;
-        if !enforce || !cost.is_positive() || debt != DebtRule::default() {
+        if !enforce || !cost.is_positive() || debt != DebtRule::default() || !take.usage.is_empty() {
             return;
         }
         let mut batch = match earlier {
@@ -224,24 +224,20 @@ impl TakeBatch {
         self.permit_leases
             .iter()
             .for_each(|_| put_shape(&mut self.shapes, ReserveShape::default(), Initial::Full));
+        if !self.usage.is_empty() {
+            keys.push(session_keys.unreported());
+            keys.extend(self.usage.iter().map(|id| session_keys.usage(id)));
+        }
         let (mut uniform, mut more) = (None, Vec::new());
         let script = if self.counted { TakeScript::Counts } else { TakeScript::Buckets };
         if self.counted {
             let sizes = [self.order.len(), self.permit_leases.len(), usize::from(self.needs_memory)];
             let sizes = sizes.map(|n| u16::try_from(n).unwrap_or(u16::MAX).to_le_bytes());
-            more = vec![self.allowances.into(), Bytes::copy_from_slice(sizes.as_flattened())];
-            if !self.usage.is_empty() {
-                keys.push(session_keys.unreported());
-                keys.extend(self.usage.iter().map(|id| session_keys.usage(id)));
-            }
+            let sizes = Bytes::copy_from_slice(sizes.as_flattened());
+            more = vec![self.allowances.into(), sizes, self.receipt_steps.into()];
             if !self.receipts.is_empty() {
                 keys.push(session_keys.receipt_tally());
                 keys.extend(self.receipts.iter().map(|id| session_keys.receipt(*id)));
-            }
-            more.push(self.receipt_steps.into());
-            if !self.usage.is_empty() {
-                let size = u16::try_from(self.usage.len()).unwrap_or(u16::MAX);
-                more.push([&size.to_le_bytes()[..], &self.usage_charges].concat().into());
             }
         } else if let Uniformity::Uniform(batch) = self.uniformity {
             self.shapes.truncate(SHAPE_BYTES);
@@ -249,6 +245,12 @@ impl TakeBatch {
             put(&mut self.requests, cost_on_wire(batch.cost));
             more = vec![Bytes::copy_from_slice(&batch.requests)];
             uniform = Some(batch);
+        }
+        if !self.usage.is_empty() {
+            // Both scripts find the usage in the same argument.
+            more.resize(3, Bytes::new());
+            let size = u16::try_from(self.usage.len()).unwrap_or(u16::MAX);
+            more.push([&size.to_le_bytes()[..], &self.usage_charges].concat().into());
         }
         let mut call = session_keys.call(time_range, keys, self.shapes, self.requests);
         call.args.extend(more);
@@ -280,7 +282,7 @@ impl TakeBatch {
         let other_edition = take.edition != self.edition && !self.layouts.is_empty();
         other
             || other_edition
-            || (take.receipt.is_some() || !take.usage.is_empty()) && !self.counted
+            || take.receipt.is_some() && !self.counted
             || take.charges.iter().any(conflicts)
     }
 
