@@ -136,7 +136,7 @@ fn policies(api: &mut Section<'_>) {
 }
 
 fn of_version(operation: Operation<'_>) -> Operation<'_> {
-    let version = json!({ "type": "integer", "minimum": 0 });
+    let version = json!({ "type": "integer", "minimum": 0, "maximum": u64::MAX });
     operation.parameter(("path", "version"), version, "From the history.").fails(&[INVALID, NO_VERSION])
 }
 
