@@ -8,7 +8,7 @@
 
 use super::policies::base::{Target, request_cost};
 use super::violation::Violation;
-use super::world::World;
+use super::world::{World, spendable};
 use quorate::pool::{Entry, LeaseRecord, LedgerView, Pool, RegionId, Stamp};
 use quorate::quota::amount::{Micros, Rate, Tokens};
 use quorate::quota::guarantee::Guarantee;
@@ -98,15 +98,23 @@ pub fn unsettled_reason(world: &World) -> Option<String> {
     })
 }
 
-/// L2: compares the tokens spent since `before` with the expected rates.
-pub fn check_utilisation(world: &World, before: &[Tokens]) -> Option<Violation> {
-    let after = spent_by_target(world);
+/// What callers have taken from a target so far.
+pub struct Taken {
+    spent: Tokens,
+    /// The part of it that came from overdrafts, and that refill has yet to pay.
+    on_credit: Tokens,
+}
+
+/// L2: compares the tokens used since `before` with the expected rates. Refill that pays an overdraft is used
+/// too: callers have had those tokens early.
+pub fn check_utilisation(world: &World, before: &[Taken]) -> Option<Violation> {
+    let after = taken_by_target(world);
     if is_refill_delayed(world) {
         return None;
     }
     for ((target, before), after) in world.targets.iter().zip(before).zip(after) {
         let Some((rate, expected)) = expected_rate(world, target) else { continue };
-        let used = after - *before;
+        let used = after.spent - before.spent + (before.on_credit - after.on_credit).or_zero();
         let least = expected.during(MEASURE_FOR).percent(UTILISATION_MIN_PERCENT);
         if used < least {
             let message = format!(
@@ -242,21 +250,33 @@ pub fn check_demand(world: &World) -> Option<Violation> {
     })
 }
 
-pub fn spent_by_target(world: &World) -> Vec<Tokens> {
-    world.targets.iter().map(|target| world.bound.spent_of(target.bucket)).collect()
+pub fn taken_by_target(world: &World) -> Vec<Taken> {
+    let taken = |target: &Target| {
+        let shares = guarantee_of(world, target).map(|(_, guarantee)| guarantee.shares).unwrap_or_default();
+        let on_credit = shares.iter().filter_map(|(name, share)| {
+            let region = world.regions.iter().find(|region| region.name == *name)?;
+            Some((share.overdraft - spendable(region, target).or_zero()).or_zero())
+        });
+        Taken { spent: world.bound.spent_of(target.bucket), on_credit: on_credit.sum() }
+    };
+    world.targets.iter().map(taken).collect()
+}
+
+fn guarantee_of(world: &World, target: &Target) -> Option<(Reserve, Guarantee)> {
+    let policies = world.committed_policies();
+    let policy = policies.iter().find(|p| *p.name == *target.policy)?;
+    Some((policy.reserve, Guarantee::of(policy, &world.member_names(), world.delay + world.delay)?))
 }
 
 /// The rate of a target's limit, and the rate expected under demand everywhere. `None` if the limit is
 /// too small or slow to measure.
 fn expected_rate(world: &World, target: &Target) -> Option<(Rate, Rate)> {
-    let policies = world.committed_policies();
-    let policy = policies.iter().find(|p| *p.name == *target.policy)?;
-    let guarantee = Guarantee::of(policy, &world.member_names(), world.delay + world.delay)?;
+    let (reserve, guarantee) = guarantee_of(world, target)?;
     let measurable = guarantee.rate >= Rate::per_second(5)
         && guarantee.burst >= guarantee.rate.during(Micros::seconds(1))
         && guarantee.burst >= Tokens::whole(40)
         // Other reserves may hold more than their regions can use.
-        && policy.reserve == Reserve { rate: RESERVE_RATE_DEFAULT, burst: RESERVE_BURST_DEFAULT };
+        && reserve == Reserve { rate: RESERVE_RATE_DEFAULT, burst: RESERVE_BURST_DEFAULT };
     let carried = match &guarantee.pool {
         Some(reach) => reach.moving_max,
         None => {

@@ -13,7 +13,7 @@ use super::faults::profiles::inject_profile_faults;
 use super::faults::replicas::inject_replica_faults;
 use super::faults::schedule::{churn_members, churn_policy, inject_faults, isolate_regions, reset_buckets};
 use super::liveness::{
-    MEASURE_FOR, check_dead_regions, check_demand, check_idle_leases, check_utilisation, spent_by_target,
+    MEASURE_FOR, check_dead_regions, check_demand, check_idle_leases, check_utilisation, taken_by_target,
     unsettled_reason, wait_until_settled,
 };
 use super::machine::sleep;
@@ -147,7 +147,7 @@ async fn run_phases(world: Arc<World>) -> Option<Violation> {
         if let Some(violation) = world.run_until(world.time.now() + MEASURE_FOR).await {
             return Some(violation);
         }
-        let before: Vec<Tokens> = spent_by_target(&world);
+        let before = taken_by_target(&world);
         let measured = world.time.now();
         if let Some(violation) = world.run_until(measured + MEASURE_FOR).await {
             return Some(violation);
