@@ -110,8 +110,8 @@ async fn what_one_region_has_spent_is_spent_everywhere() {
     let spent = history.admitted("spend").len();
     assert!((27..=30).contains(&spent), "one region gets at all but the others' reserve: {spent} of 30");
     for api in &cluster.apis()[1..] {
-        // The spender's last report may still be on its way.
-        eventually("a region that has spent nothing itself knows", seconds(2), || async {
+        // If the spender's last tokens came early, it tells of them only once it has been idle for 2 s.
+        eventually("a region that has spent nothing itself knows", seconds(2 + 2), || async {
             let told = api.check("api", &[("tenant", "7")], 0).await.remaining();
             hold(told <= 3, || format!("it says that {told} are left"))
         })
