@@ -41,8 +41,8 @@ def test_the_packed_chart_has_the_alerts(release: Path) -> None:
 
 def install(kind: str, release: Path, folder: Path) -> Path:
     if kind == "git":
-        # The checkout's `target` has the dependencies already.
-        source = ["--locked", "--git", ROOT.as_uri(), "quorate", "--target-dir", ROOT / "target"]
+        # The checkout's `target` has the dependencies already. As `--target-dir`, it would lose its binary.
+        source = ["--locked", "--git", ROOT.as_uri(), "quorate", "--config", f"build.build-dir='{ROOT}/target'"]
         run("cargo", "install", "--quiet", *source, "--root", folder, cwd=folder)
     elif kind == "deb":
         run("dpkg-deb", "-x", *release.glob("*.deb"), folder)
