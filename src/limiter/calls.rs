@@ -4,7 +4,7 @@
 //! store for a receipt, and collects what the answer needs.
 
 use super::active::ActivePolicies;
-use super::charge::PendingCharge;
+use super::charge::{PendingCharge, Usage};
 use super::permits::{PermitError, PermitHandle};
 use super::receipt::{Estimate, Receipt};
 use super::shared::Core;
@@ -13,7 +13,7 @@ use crate::quota::amount::Micros;
 use crate::quota::counted::PermitId;
 use crate::quota::limit::Limit;
 use crate::quota::matching::{Matched, Request, RequestError, Subject, bucket_id};
-use crate::quota::verdict::{Reason, Verdict};
+use crate::quota::verdict::{LimitVerdict, Reason, Verdict};
 use crate::store::{FoundReceipt, ReceiptAction, ReceiptId, ReceiptOutcome, ReceiptStep};
 use std::sync::Arc;
 
@@ -154,16 +154,16 @@ impl<'a> Tab<'a> {
     pub(super) fn note(&mut self, charges: &[PendingCharge<'_>], outcome: &TakeOutcome, verdict: &Verdict) {
         self.needs_store = charges.iter().any(PendingCharge::is_limited);
         self.outcome = if let TakeOutcome::Store(taken) = outcome { taken.receipt } else { None };
-        let charged = charges.iter().zip(&verdict.limits).filter(|(_, limit)| limit.reason != Reason::Shadow);
-        let estimate = |(pending, _): (&PendingCharge<'_>, _)| {
+        let estimate = |(pending, limit): (&PendingCharge<'_>, &LimitVerdict)| {
             (pending.is_limited() && pending.policy.policy.permits().is_none()).then(|| Estimate {
                 policy: pending.policy.id,
                 name: pending.name,
                 cost: pending.scale().count(pending.charge.cost),
                 is_named: self.call.costs.is_some() && pending.policy.policy.cost.is_some(),
+                is_only_counted: limit.reason == Reason::Shadow && pending.usage == Usage::Fitting,
             })
         };
-        self.estimates = charged.filter_map(estimate).collect();
+        self.estimates = charges.iter().zip(&verdict.limits).filter_map(estimate).collect();
     }
 
     /// Whether the store has found the receipt of an earlier request.

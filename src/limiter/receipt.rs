@@ -44,6 +44,8 @@ pub(super) struct Estimate {
     pub(super) cost: i64,
     /// It came from the request's named costs, so its plain cost does not replace it.
     pub(super) is_named: bool,
+    /// It did not fit a shadow policy, so only the usage has it.
+    pub(super) is_only_counted: bool,
 }
 
 /// What a request really cost. An estimate stays unless this replaces it.
@@ -58,7 +60,7 @@ pub struct ActualCosts<'a> {
 pub struct Settlement {
     /// False if the store has forgotten the receipt. Its estimate then stays.
     pub is_settled: bool,
-    /// As for a report. It leaves out the limits whose window has ended.
+    /// As for a report. It leaves out the limits of which only the usage has changed.
     pub verdict: Verdict,
     /// The names in [`ActualCosts::costs`] that no policy of the receipt charges.
     pub unknown_costs: Vec<String>,
@@ -130,6 +132,11 @@ impl Receipt {
                 (None, pending.counter.take().map(|_| Counter::new(bucket, window, now)));
         }
         for pending in &mut charges {
+            let is_its =
+                |estimate: &Estimate| (estimate.policy, estimate.name) == (pending.policy.id, pending.name);
+            if self.estimates.iter().any(|estimate| estimate.is_only_counted && is_its(estimate)) {
+                (pending.limit, pending.count) = (None, None);
+            }
             (pending.usage, pending.standing) = (Usage::Reported, core.pool().standing(pending));
         }
         Some(charges)

@@ -15,6 +15,7 @@ policies:
   - { <<: *tokens, name: split, domain: split, limit: { quota: 1000, per: year }, mode: split }
   - { <<: *tokens, name: log, domain: log, limit: { quota: 1000, per: day, algorithm: sliding_log }, mode: split }
   - { <<: *tokens, name: brief, domain: brief, limit: { quota: 1000, per: 5s }, mode: split }
+  - { <<: *tokens, name: soft, domain: soft, limit: { quota: 1000, per: year }, mode: split, shadow: true, usage: { keep: 1d } }
 ";
 const DEADLINE: Duration = Duration::from_secs(30);
 
@@ -105,6 +106,22 @@ async fn a_settlement_stays_in_the_window_of_its_check() {
     assert_eq!(post(&api, "/v1/check", &ask("a")).await.json()["receipt"], before.json()["receipt"]);
     assert_eq!(settle(&api, &before, 0).await.json()["settled"], true);
     assert_eq!(post(&api, "/v1/check", &ask("c")).await.status, 429);
+}
+
+#[tokio::test]
+async fn beyond_a_shadow_limit_a_settlement_changes_only_the_usage() {
+    let redis = Redis::start().await;
+    let daemon = Daemon::start(Settings::alone(&redis.url(), POLICIES)).await;
+    let api = daemon.api();
+    assert_eq!(post(&api, "/v1/check", &request("soft", "a", 600)).await.reason(), "ok");
+    let beyond = post(&api, "/v1/check", &request("soft", "b", 900)).await;
+    assert_eq!((beyond.reason().as_str(), &beyond.limit()["used"]), ("shadow", &json!(1500)));
+    for _ in 0..2 {
+        let settled = settle(&api, &beyond, 550).await.json();
+        assert_eq!((&settled["settled"], settled.get("unknown_costs")), (&json!(true), None));
+        let now = api.check("soft", &[("customer", "acme")], 0).await;
+        assert_eq!((now.remaining(), &now.limit()["used"]), (400, &json!(1150)));
+    }
 }
 
 #[tokio::test]
