@@ -1,5 +1,7 @@
 """Processes on free ports, for the tests in Python."""
 
+import itertools
+import random
 import socket
 import subprocess
 import time
@@ -10,6 +12,8 @@ from pathlib import Path
 import httpx
 
 HTTP = httpx.Client(trust_env=False, timeout=30, limits=httpx.Limits(max_keepalive_connections=0))
+#: Below the range of outgoing connections, which could take a port before its server does.
+FIRST_PORTS = itertools.cycle(random.sample(range(10_000, 15_000, 50), 100))
 
 
 def eventually(holds: Callable[[], object], seconds: float = 20) -> None:
@@ -23,13 +27,13 @@ def eventually(holds: Callable[[], object], seconds: float = 20) -> None:
 
 
 def free_ports(count: int = 1) -> int:
-    """The first of `count` free ports in a row."""
+    """The first of `count` free ports in a row, at most 50."""
     while True:
-        with ExitStack() as stack, suppress(OSError, OverflowError):
-            first = stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1]
-            for port in range(first + 1, first + count):
+        first = next(FIRST_PORTS)
+        with ExitStack() as stack, suppress(OSError):
+            for port in range(first, first + count):
                 stack.enter_context(socket.create_server(("127.0.0.1", port)))
-            return int(first)
+            return first
 
 
 @contextmanager
