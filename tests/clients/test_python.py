@@ -43,13 +43,25 @@ def test_a_request_that_failed_open_reports_what_it_used(regions: Regions, custo
     eventually(lambda: regions.used("tokens", customer) == 70)
 
 
-@pytest.mark.parametrize(
-    ("domain", "value", "status"), [("", "a", 400), ("app", "a" * 70_000, 413)], ids=["400", "413"]
-)
-def test_a_refusal_never_fails_open(regions: Regions, domain: str, value: str, status: int) -> None:
+@pytest.mark.parametrize(("domain", "length", "status"), [("", 1, 400), ("app", 70_000, 413), ("app", 20_000_000, 413)])
+def test_a_refusal_never_fails_open(regions: Regions, domain: str, length: int, status: int) -> None:
+    values = {"customer": "a" * length}
     with pytest.raises(QuorateError) as refusal:
-        Client(regions.urls[0], on_failure="open").check(domain, {"customer": value})
-    assert refusal.value.status == status
+        Client(regions.urls[0], on_failure="open").check(domain, values)
+    with pytest.raises(QuorateError) as async_refusal:
+        asyncio.run(AsyncClient(regions.urls[0], on_failure="open").check(domain, values))
+    assert refusal.value.status == async_refusal.value.status == status
+
+
+@pytest.mark.parametrize("url", ["", "localhost:8000", "http://"])
+def test_a_url_that_no_call_could_reach_is_refused(url: str) -> None:
+    with pytest.raises(ValueError, match="http://"):
+        Client(url, on_failure="open")
+
+
+def test_the_log_says_why_a_request_failed_open(caplog: pytest.LogCaptureFixture) -> None:
+    Client(f"http://127.0.0.1:{free_ports()}", on_failure="open").check("app", {"customer": "a"})
+    assert "fails open" in caplog.text and "refused" in caplog.text
 
 
 def test_a_permit_is_renewed_until_its_block_ends_or_the_link_fails(regions: Regions, customer: str) -> None:

@@ -37,6 +37,8 @@ export interface Decision {
   status: number;
   /** False if Quorate gave no decision, and `onFailure` made it. */
   decided: boolean;
+  /** Why Quorate gave none, for your log. */
+  cause?: unknown;
   /** `RateLimit`, `Retry-After` and the like, to pass on. */
   headers: Record<string, string>;
   limits: Limit[];
@@ -53,14 +55,14 @@ export interface Permit {
   release(): Promise<void>;
 }
 
-/** Quorate has refused the call itself. An end user can cause that, so it never fails open. */
+/** Quorate refuses the call itself. An end user can cause that, so it never fails open. */
 export class QuorateError extends Error {
   override name = "QuorateError";
   /** Not `status`: Express would answer with that. */
   readonly quorateStatus: number;
 
   constructor(status: number, detail: string) {
-    super(`Quorate answered ${status}: ${detail.slice(0, 500)}`);
+    super(`Quorate refuses the call with ${status}: ${detail.slice(0, 500)}`);
     this.quorateStatus = status;
   }
 }
@@ -69,12 +71,16 @@ interface Answer {
   status: number;
   headers: Headers;
   text: string;
+  /** Why none came. The status is then 503. */
+  cause?: unknown;
   body: { allowed?: boolean; limits?: Limit[]; receipt?: string; settled?: boolean; lease?: string; expires_ms?: number };
 }
 
 /** The pause before each attempt. A call's id makes its repeats safe. */
 const PAUSES_MS = [0, 20, 200];
 const LIMIT_HEADER = /^(ratelimit|x-ratelimit-|retry-after)/;
+/** The most that Quorate reads. It closes the connection on a huge body, and that could fail open. */
+const BODY_MAX = 64 * 1024;
 
 export class Quorate {
   readonly #options: Options;
@@ -103,15 +109,15 @@ export class Quorate {
     const answer = await (receipt
       ? this.#post("settle", { receipt, costs })
       : this.#post("report", { ...request, cost: 0, costs: rest }));
-    if (answer && answer.status !== 200 && answer.status < 500) throw new QuorateError(answer.status, answer.text);
-    return answer?.status === 200 && answer.body.settled !== false;
+    if (answer.status !== 200 && answer.status < 500) throw new QuorateError(answer.status, answer.text);
+    return answer.status === 200 && answer.body.settled !== false;
   }
 
   /** Like `check`, and also takes permits, which it renews until they are released. */
   async hold(domain: string, attributes: Attributes, { cost, costs }: Charge = {}): Promise<Permit> {
     const [request, askedAt] = [{ id: crypto.randomUUID(), domain, attributes, cost, costs }, performance.now()];
     const answer = await this.#post("acquire", request);
-    const [decision, lost, lease] = [this.#decision(request, answer), new AbortController(), answer?.body.lease];
+    const [decision, lost, lease] = [this.#decision(request, answer), new AbortController(), answer.body.lease];
     if (!lease) return { decision, lost: lost.signal, release: async () => {} };
 
     let renewal: ReturnType<typeof setTimeout> | undefined;
@@ -125,13 +131,13 @@ export class Quorate {
       renewal = setTimeout(
         async () => {
           const [at, renewed] = [performance.now(), await this.#post("renew", { lease })];
-          const lasts = renewed?.status === 404 ? 0 : renewed?.body.expires_ms;
+          const lasts = renewed.status === 404 ? 0 : renewed.body.expires_ms;
           keepUntil(lasts === undefined ? endsAt : at + lasts);
         },
         Math.max(left / 3, 50),
       );
     };
-    keepUntil(askedAt + (answer?.body.expires_ms ?? 0));
+    keepUntil(askedAt + (answer.body.expires_ms ?? 0));
     const release = async (): Promise<void> => {
       clearTimeout(renewal);
       clearTimeout(expiry);
@@ -140,25 +146,27 @@ export class Quorate {
     return { decision, lost: lost.signal, release };
   }
 
-  #decision(request: Decision["request"], answer: Answer | undefined): Decision {
-    if (answer && (answer.status === 429 || answer.body.allowed !== undefined)) {
+  #decision(request: Decision["request"], answer: Answer): Decision {
+    if (answer.status === 429 || answer.body.allowed !== undefined) {
       const { status, body } = answer;
       const headers = Object.fromEntries([...answer.headers].filter(([name]) => LIMIT_HEADER.test(name)));
       const allowed = status === 200 && body.allowed === true;
       return { allowed, status, decided: true, headers, limits: body.limits ?? [], request, receipt: body.receipt };
     }
-    if (answer && answer.status < 500) throw new QuorateError(answer.status, answer.text);
-    const allowed = this.#options.onFailure === "open";
-    return { allowed, status: allowed ? 200 : 503, decided: false, headers: {}, limits: [], request };
+    if (answer.status < 500) throw new QuorateError(answer.status, answer.text);
+    const [allowed, cause] = [this.#options.onFailure === "open", answer.cause ?? answer.text];
+    return { allowed, status: allowed ? 200 : 503, decided: false, cause, headers: {}, limits: [], request };
   }
 
-  /** The last answer, if any came. An attempt that hangs leaves time for another. */
-  async #post(path: string, request: object): Promise<Answer | undefined> {
+  /** The last answer. An attempt that hangs leaves time for another. */
+  async #post(path: string, request: object): Promise<Answer> {
     const { url, token, fetch: send = fetch } = this.#options;
     const headers = new Headers({ "content-type": "application/json" });
     if (token) headers.set("authorization", `Bearer ${token}`);
     const [body, deadline] = [JSON.stringify(request), performance.now() + this.#timeoutMs];
+    if (new Blob([body]).size > BODY_MAX) throw new QuorateError(413, `the body is larger than ${BODY_MAX} bytes`);
     let answer: Answer | undefined;
+    let cause: unknown;
     for (const pause of PAUSES_MS) {
       const left = deadline - performance.now() - pause;
       if (left <= 0 || (answer && answer.status < 500)) break;
@@ -166,9 +174,12 @@ export class Quorate {
       const signal = AbortSignal.timeout(Math.ceil(Math.min(left, this.#timeoutMs / 2)));
       answer = await send(`${url}/v1/${path}`, { method: "POST", headers, body, signal, redirect: "manual" })
         .then(read)
-        .catch(() => answer);
+        .catch((error: unknown) => {
+          cause = error;
+          return answer;
+        });
     }
-    return answer;
+    return answer ?? { status: 503, headers: new Headers(), text: "", cause, body: {} };
   }
 }
 

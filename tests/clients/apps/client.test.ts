@@ -34,7 +34,13 @@ test("a silent server gets the chosen answer", async (context) => {
   for (const [onFailure, status] of [["open", 200], ["closed", 503]] as const) {
     const decision = await new Quorate({ url, onFailure, timeoutMs: 300 }).check("app", { customer: "a" });
     assert.deepEqual([decision.allowed, decision.status, decision.decided], [status === 200, status, false]);
+    assert.match(String(decision.cause), /TimeoutError/);
   }
+});
+
+test("a huge value never fails open", async () => {
+  const call = new Quorate({ url, onFailure: "open" }).check("app", { customer: "a".repeat(20_000_000) });
+  await assert.rejects(call, { name: "QuorateError", quorateStatus: 413 });
 });
 
 test("a permit is renewed, and says when it is lost", async () => {

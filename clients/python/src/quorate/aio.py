@@ -4,7 +4,7 @@ import asyncio
 import ssl
 import time
 from collections.abc import AsyncIterator, Mapping
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from typing import Self
 
 import httpx
@@ -26,7 +26,7 @@ class AsyncClient:
         tls: ssl.SSLContext | None = None,
     ) -> None:
         self._settings = protocol.Settings(on_failure, timeout)
-        self._http = httpx.AsyncClient(base_url=url, **protocol.http_options(token, tls))
+        self._http = httpx.AsyncClient(**protocol.http_options(url, token, tls))
         self._keepers: set[asyncio.Task[None]] = set()
 
     async def check(
@@ -84,12 +84,14 @@ class AsyncClient:
         permit.released()
         await self._post("/v1/release", {"lease": permit.handle})
 
-    async def _post(self, path: str, body: Json) -> httpx.Response | None:
-        response = None
+    async def _post(self, path: str, body: Json) -> httpx.Response:
+        content, response, cause = protocol.encode(body), None, None
         for pause, timeout in self._settings.attempts():
             await asyncio.sleep(pause)
-            with suppress(httpx.TransportError):
-                response = await self._http.post(path, json=body, timeout=timeout)
+            try:
+                response = await self._http.post(path, content=content, timeout=timeout)
                 if protocol.is_final(response):
                     break
-        return response
+            except httpx.TransportError as error:
+                cause = error
+        return response or protocol.unanswered(cause)

@@ -1,5 +1,6 @@
 """What both clients send, and how they read the answers. Nothing here does I/O."""
 
+import json
 import logging
 import ssl
 import time
@@ -18,13 +19,15 @@ LOG = logging.getLogger("quorate")
 #: The seconds before each attempt. A call's id makes its repeats safe.
 PAUSES = (0.0, 0.02, 0.2)
 HEADER_STARTS = ("ratelimit", "x-ratelimit-", "retry-after")
+#: The most that Quorate reads.
+BODY_MAX = 64 * 1024
 
 
 class QuorateError(Exception):
-    """Quorate has refused the call itself. An end user can cause that, so it never fails open."""
+    """Quorate refuses the call itself. An end user can cause that, so it never fails open."""
 
     def __init__(self, status: int, detail: str) -> None:
-        super().__init__(f"Quorate answered {status}: {detail}")
+        super().__init__(f"Quorate refuses the call with {status}: {detail}")
         self.status = status
 
 
@@ -61,11 +64,11 @@ class Permit:
     def renew_in(self) -> float:
         return max((self._ends_at - time.monotonic()) / 3, 0.05)
 
-    def renewed(self, response: httpx.Response | None, asked_at: float) -> None:
+    def renewed(self, response: httpx.Response, asked_at: float) -> None:
         answer = _json(response)
         if "expires_ms" in answer:
             self._ends_at = asked_at + answer["expires_ms"] / 1000
-        elif response is not None and response.status_code == 404:
+        elif response.status_code == 404:
             self._ends_at = asked_at
 
     def released(self) -> None:
@@ -92,25 +95,40 @@ class Settings:
                 return
             yield pause, min(left, self.timeout / 2)
 
-    def decision(self, request: Json, response: httpx.Response | None) -> Decision:
+    def decision(self, request: Json, response: httpx.Response) -> Decision:
         answer = _json(response)
-        if response is not None and (response.status_code == 429 or "allowed" in answer):
+        if response.status_code == 429 or "allowed" in answer:
             allowed = response.status_code == 200 and answer["allowed"] is True
             headers = {name: value for name, value in response.headers.items() if name.startswith(HEADER_STARTS)}
             limits = tuple(answer.get("limits", ()))
             return Decision(allowed, response.status_code, True, headers, limits, request, answer)
-        if response is not None and is_final(response):
+        if is_final(response):
             raise QuorateError(response.status_code, response.text[:500])
-        LOG.warning("Quorate gave no decision, so the request fails %s", self.on_failure)
+        LOG.warning("Quorate gave no decision, so the request fails %s: %r", self.on_failure, response.text[:500])
         allowed = self.on_failure == "open"
         return Decision(allowed, 200 if allowed else 503, False, request=request)
 
 
-def http_options(token: str | None, tls: ssl.SSLContext | None) -> Json:
-    headers = {"authorization": f"Bearer {token}"} if token else {}
+def http_options(url: str, token: str | None, tls: ssl.SSLContext | None) -> Json:
+    if not url.lower().startswith(("http://", "https://")) or not httpx.URL(url).host:
+        raise ValueError("url must begin with http:// or https:// and a host")
+    headers = {"content-type": "application/json"} | ({"authorization": f"Bearer {token}"} if token else {})
     # A queue for connections would turn a flood into timeouts, which may fail open.
     limits = httpx.Limits(max_connections=None, max_keepalive_connections=100)
-    return {"headers": headers, "verify": tls or True, "limits": limits, "trust_env": False}
+    return {"base_url": url, "headers": headers, "verify": tls or True, "limits": limits, "trust_env": False}
+
+
+def encode(body: Json) -> bytes:
+    """Refuses a huge body, on which Quorate would close the connection. That could fail open."""
+    content = json.dumps(body, ensure_ascii=False, separators=(",", ":")).encode()
+    if len(content) > BODY_MAX:
+        raise QuorateError(413, f"the body is larger than {BODY_MAX} bytes")
+    return content
+
+
+def unanswered(cause: Exception | None) -> httpx.Response:
+    """Stands for the answer to a call that got none."""
+    return httpx.Response(503, text=repr(cause))
 
 
 def is_final(response: httpx.Response) -> bool:
@@ -135,18 +153,18 @@ def settlement(decision: Decision, costs: Costs) -> tuple[str, Json]:
     return "/v1/report", {**request, "cost": 0, "costs": rest}
 
 
-def is_settled(response: httpx.Response | None) -> bool:
-    if response is not None and is_final(response) and response.status_code != 200:
+def is_settled(response: httpx.Response) -> bool:
+    if is_final(response) and response.status_code != 200:
         raise QuorateError(response.status_code, response.text[:500])
-    settled = response is not None and response.status_code == 200 and _json(response).get("settled") is not False
+    settled = response.status_code == 200 and _json(response).get("settled") is not False
     if not settled:
         LOG.warning("Quorate has not confirmed a settlement, so its estimate may stay")
     return settled
 
 
-def _json(response: httpx.Response | None) -> Json:
+def _json(response: httpx.Response) -> Json:
     try:
-        answer = response.json() if response is not None else None
+        answer = response.json()
     except ValueError:
         return {}
     return answer if isinstance(answer, dict) else {}

@@ -4,7 +4,7 @@ import ssl
 import threading
 import time
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from typing import Self
 
 import httpx
@@ -29,7 +29,7 @@ class Client:
         tls: ssl.SSLContext | None = None,
     ) -> None:
         self._settings = protocol.Settings(on_failure, timeout)
-        self._http = httpx.Client(base_url=url, **protocol.http_options(token, tls))
+        self._http = httpx.Client(**protocol.http_options(url, token, tls))
 
     def check(
         self, domain: str, attributes: Mapping[str, str], *, cost: int = 1, costs: Costs | None = None
@@ -75,12 +75,14 @@ class Client:
             asked_at = time.monotonic()
             permit.renewed(self._post("/v1/renew", {"lease": permit.handle}), asked_at)
 
-    def _post(self, path: str, body: Json) -> httpx.Response | None:
-        response = None
+    def _post(self, path: str, body: Json) -> httpx.Response:
+        content, response, cause = protocol.encode(body), None, None
         for pause, timeout in self._settings.attempts():
             time.sleep(pause)
-            with suppress(httpx.TransportError):
-                response = self._http.post(path, json=body, timeout=timeout)
+            try:
+                response = self._http.post(path, content=content, timeout=timeout)
                 if protocol.is_final(response):
                     break
-        return response
+            except httpx.TransportError as error:
+                cause = error
+        return response or protocol.unanswered(cause)
