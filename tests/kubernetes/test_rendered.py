@@ -123,7 +123,15 @@ def test_the_daemon_accepts_the_files_of_each_option(
     [
         ({"replica": {"min": 1}}, "'replica' not allowed"),
         ({"gateway": {"type": "istio"}}, "/gateway/type"),
-        ({"cluster": {"regions": {"a": "a.example"}}}, "/cluster/regions/a"),
+        ({"cluster": {"regions": {"local": "a.example"}}, "keys": {"secret": "s"}}, "write https://HOST:PORT"),
+        ({"cluster": {"regions": dict.fromkeys(["local", "b"], "https://a:1")}, "keys": {"secret": "s"}}, "its own"),
+        ({"cluster": {"witnesses": ["far"]}}, "names `far`"),
+        ({"region": "US_East"}, "/region"),
+        ({"keys": {"ca": "a", "cert": "b", "key": "c"}}, "`cluster.regions` is empty"),
+        ({"keys": {"issuer": {"kind": "Issuer"}}}, "/keys/issuer"),
+        ({"image": {"repository": "registry.example:5000/quorate:1"}}, "image.tag"),
+        ({"member": {"storage": "2GB"}}, "/member/storage"),
+        ({"redis": {"url": "redis.example:6379"}}, "no scheme"),
         ({"cluster": {"regions": {"a": "https://a.example:8082"}}}, "no peer URL for the region `local`"),
         ({"cluster": {"regions": {"local": "https://a.example:8082"}}}, "local has no certificate"),
         ({"redis": {"url": "redis://:secret@redis.example"}}, "redis.urlSecret"),
@@ -170,6 +178,11 @@ def test_services_and_network_policies_reach_what_listens(keys: dict[str, Path])
     monitor = objects["ServiceMonitor/quorate"]["spec"]
     assert picks(monitor["selector"], objects["Service/quorate-metrics"]["metadata"]["labels"])
     assert "{{ $labels.region }}" in str(objects["PrometheusRule/quorate"]["spec"]["groups"])
+
+
+def test_the_network_policy_opens_the_port_of_an_outside_redis() -> None:
+    policy = render({"redis": {"url": "rediss://[2001:db8::17]:6380/2"}})["NetworkPolicy/quorate"]["spec"]
+    assert {port["port"] for rule in policy["egress"] for port in rule["ports"]} == {53, 4317, 6379, 6380, 26379}
 
 
 def test_memory_limits_follow_the_manual() -> None:

@@ -76,7 +76,7 @@ redis:
   urlSecret: ""
   # A Secret whose ca.crt is that server's authority.
   caSecret: ""
-  # The ports that the network policy opens towards it.
+  # The ports that the network policy opens towards it, beside those in `url`.
   ports: [6379, 26379]
   # The most buckets. The chart's Redis gets 384 MiB for each million, and a third more as its limit.
   buckets: 1000000

@@ -29,7 +29,8 @@ spec:
         - {{ include "quorate.components" (list "redis") | indent 10 | trim }}
       ports: [{ port: 6379 }]
     {{- else }}
-    {{- range $v.redis.ports }}
+    {{- $named := regexFindAll ":[0-9]+([,/?&]|$)" $v.redis.url -1 | toString }}
+    {{- range concat $v.redis.ports (regexFindAll "[0-9]+" $named -1) | toStrings | uniq }}
     - ports: [{ port: {{ int . }} }]
     {{- end }}
     {{- end }}
