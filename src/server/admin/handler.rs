@@ -51,7 +51,9 @@ pub fn checked_reason(reason: &str) -> Result<String, Problem> {
 /// Describes a field that must pass [`checked_reason`].
 pub fn reason_schema(_: &mut SchemaGenerator) -> Schema {
     let description = "Why, for the audit trail. Its length counts in bytes.";
-    json_schema!({ "type": "string", "pattern": "\\S", "maxLength": REASON_MAX, "description": description })
+    // U+0085 is white space, but not to a schema's `\s`.
+    let pattern = r"[^\s\u0085]";
+    json_schema!({ "type": "string", "pattern": pattern, "maxLength": REASON_MAX, "description": description })
 }
 
 fn one_line(text: &str) -> impl Iterator<Item = char> {

@@ -52,10 +52,12 @@ async fn run<D: Decide>(decide: &D, request: &Request<'_>, call: Call<'_>) -> Re
 /// The body of `/v1/check`, `/v1/report` and `/v1/acquire`. It has either `attributes` or `descriptors`.
 #[derive(serde::Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-#[schemars(rename = "Charge", extend("oneOf" = [
-    { "required": ["attributes"], "properties": { "attributes": { "type": "object" } } },
-    { "required": ["descriptors"], "properties": { "descriptors": { "type": "array" } } },
-]))]
+// As `oneOf`, this would make generators of clients drop the fields.
+#[schemars(rename = "Charge", extend(
+    "if" = { "required": ["descriptors"], "properties": { "descriptors": { "type": "array" } } },
+    "then" = { "properties": { "attributes": { "type": "null" } } },
+    "else" = { "required": ["attributes"], "properties": { "attributes": { "type": "object" } } },
+))]
 pub struct DecisionBody<'a> {
     /// The domain of the policies to check. Its length counts in bytes.
     #[serde(borrow)]
