@@ -67,7 +67,7 @@ pub struct Usage {
 struct Row {
     period: u64,
     values: Values,
-    /// The quota at the last report.
+    /// See [`UsageRow::limit`].
     limit: u64,
     totals: SmallVec<[(Source, i64); 1]>,
 }
@@ -103,7 +103,7 @@ pub struct UsageRow<'a> {
     pub used: i64,
     /// What each dataset has counted of it.
     pub totals: &'a [(Source, i64)],
-    /// The quota when a region last reported the row.
+    /// The quota at the last report, top-up or change of the customer within the window.
     pub limit: u64,
     pub is_final: bool,
     /// The table had no room for other rows of this window.
@@ -198,11 +198,13 @@ impl Usage {
         self.reporters.get(&region).copied().unwrap_or_default()
     }
 
-    /// Applies a report of the dataset `data`, unless a later one is applied. `limit` finds a bucket's quota.
+    /// Applies a report of the dataset `data` at cluster time `now`, unless a later one is applied. `limit`
+    /// finds a bucket's quota.
     pub(super) fn add(
         &mut self,
         report: &UsageReport,
         data: u64,
+        now: Micros,
         limit: impl Fn(&str, BucketId) -> Option<u64>,
     ) {
         let (before, last) = (self.reporter(report.region), (report.epoch, report.seq));
@@ -211,14 +213,32 @@ impl Usage {
         }
         for (period, counts) in &report.periods {
             for count in counts {
-                let is_kept =
-                    self.add_count(period, count, (report.region, data), limit(&period.policy, count.bucket));
+                let is_past = period.window.end <= now && self.rows.get(&RowKey::of(count.bucket)).is_some();
+                let limit = limit(&period.policy, count.bucket).filter(|_| !is_past);
+                let is_kept = self.add_count(period, count, (report.region, data), limit);
                 self.dropped = self.dropped.saturating_add((!is_kept).into());
             }
         }
         let complete_until = before.complete_until.max(report.complete_until);
         self.reporters.insert(report.region, Reporter { last, complete_until });
         self.revision = self.revision.saturating_add(1);
+    }
+
+    /// Sets the quota in the customer's rows whose window runs at cluster time `now`.
+    pub(super) fn renew_limits(
+        &mut self,
+        customer: CustomerId,
+        now: Micros,
+        limit: impl Fn(&str, BucketId) -> Option<u64>,
+    ) {
+        let running =
+            self.rows(Some(customer), None).filter(|row| !row.is_final && now < row.period.window.end);
+        let limits = running.filter_map(|row| Some((row.bucket, limit(&row.period.policy, row.bucket)?)));
+        for (bucket, limit) in limits.collect::<Vec<_>>() {
+            if let Some(row) = self.rows.get_mut_cow(&RowKey::of(bucket)) {
+                Arc::make_mut(row).limit = limit;
+            }
+        }
     }
 
     fn add_count(&mut self, of: &UsagePeriod, count: &UsageCount, data: Source, limit: Option<u64>) -> bool {

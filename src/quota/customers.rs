@@ -76,7 +76,8 @@ pub struct Adjustment {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Book {
     customers: SharedMap<CustomerId, Arc<Customer>>,
-    adjustments: SharedMap<BucketId, Adjustment>,
+    /// A customer's are neighbours.
+    adjustments: SharedMap<(CustomerId, BucketId), Adjustment>,
     revision: u64,
     /// The last changes, by their revision.
     journal: SharedMap<u64, Change>,
@@ -126,8 +127,10 @@ impl Book {
                 drop(self.customers.insert_cow(*id, Arc::clone(customer)))
             }
             Change::Customer(id, None) => drop(self.customers.remove_cow(id)),
-            Change::Bucket(id, Some(adjustment)) => drop(self.adjustments.insert_cow(*id, *adjustment)),
-            Change::Bucket(id, None) => drop(self.adjustments.remove_cow(id)),
+            Change::Bucket(id, Some(adjustment)) => {
+                _ = self.adjustments.insert_cow(by_customer(*id), *adjustment);
+            }
+            Change::Bucket(id, None) => drop(self.adjustments.remove_cow(&by_customer(*id))),
         }
         self.revision = self.revision.saturating_add(1);
         self.journal.insert_cow(self.revision, change);
@@ -144,7 +147,14 @@ impl Book {
 
     #[must_use]
     pub fn adjustment(&self, bucket: BucketId) -> Adjustment {
-        self.adjustments.get(&bucket).copied().unwrap_or_default()
+        self.adjustments.get(&by_customer(bucket)).copied().unwrap_or_default()
+    }
+
+    /// Whether the book has the customer, or an adjustment of one of its buckets.
+    #[must_use]
+    pub fn knows(&self, id: CustomerId) -> bool {
+        let buckets = (id, BucketId([0; 16]))..=(id, BucketId([u8::MAX; 16]));
+        self.get(id).is_some() || self.adjustments.range(buckets).next().is_some()
     }
 
     /// The number of buckets with an adjustment.
@@ -167,9 +177,12 @@ impl Book {
     /// Like [`Self::limit`], if the last limit override were this one.
     #[must_use]
     pub fn limit_with(&self, policy: &Policy, bucket: BucketId, overridden: Option<u64>) -> Option<Limit> {
-        let mut limit = policy.is_sized().then(|| limit_of(self.terms_of(policy, bucket), policy))?;
+        let terms = self.terms_of(policy, bucket);
+        let mut limit = policy.is_sized().then(|| limit_of(terms, policy))?;
         let most = limit.size_max();
-        if let Limit::Quota(own) = &mut limit {
+        if let Limit::Quota(own) = &mut limit
+            && !is_unpaid(terms, policy)
+        {
             let quota = overridden.filter(|_| policy.takes_overrides).unwrap_or(own.quota);
             own.quota = quota.saturating_add(self.adjustment(bucket).added).min(most);
         }
@@ -200,12 +213,21 @@ impl Book {
     }
 }
 
-/// The limit of a customer with these `terms`: its own, else its plan's, else the policy's. Only registered
-/// customers have prepaid credit.
+fn by_customer(bucket: BucketId) -> (CustomerId, BucketId) {
+    (CustomerId::in_bucket(bucket), bucket)
+}
+
+/// Only registered customers have prepaid credit.
+#[must_use]
+pub fn is_unpaid(terms: Option<&Terms>, policy: &Policy) -> bool {
+    terms.is_none() && policy.is_prepaid()
+}
+
+/// The limit of a customer with these `terms`: its own, else its plan's, else the policy's.
 #[must_use]
 pub fn limit_of(terms: Option<&Terms>, policy: &Policy) -> Limit {
     let Some(terms) = terms else {
-        let unpaid = policy.limit.resized(Amount::Quota(0)).filter(|_| policy.is_prepaid());
+        let unpaid = policy.limit.resized(Amount::Quota(0)).filter(|_| is_unpaid(None, policy));
         return unpaid.unwrap_or_else(|| policy.limit.clone());
     };
     let own = terms.limits.iter().find(|(name, _)| *name == policy.name).map(|(_, amount)| amount);

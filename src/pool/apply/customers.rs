@@ -7,8 +7,9 @@ use crate::pool::entry::{
 };
 use crate::pool::resets::RESET_TEXT_MAX;
 use crate::quota::amount::Micros;
+use crate::quota::bucket::BucketId;
 use crate::quota::calendar::WALL_MAX;
-use crate::quota::customers::{Adjustment, Catalogue, Customer, CustomerId, limit_of};
+use crate::quota::customers::{Adjustment, Book, Catalogue, Customer, CustomerId, is_unpaid, limit_of};
 use crate::quota::limit::{Limit, Period};
 use crate::quota::policy::Policy;
 use std::collections::{BTreeMap, BTreeSet};
@@ -84,7 +85,7 @@ impl Pool {
         let is_running = |policy: &&Policy| {
             let mut rows = self.usage.rows(Some(id), None);
             policy.keeps_usage.is_none()
-                || self.customers.book().get(id).is_some()
+                || self.customers.book().knows(id)
                 || rows.any(|row| row.period.policy == policy.name && now < row.period.window.end)
         };
         let next = before.changed(
@@ -95,13 +96,25 @@ impl Pool {
         let amount =
             |customer: &Customer, policy: &Policy| limit_of(customer.terms.as_ref(), policy).amount();
         let falls = |policy: &Arc<Policy>| {
-            amount(&next, policy).zip(amount(before, policy)).is_some_and(|(new, old)| new.is_below(old))
+            is_unpaid(next.terms.as_ref(), policy)
+                || amount(&next, policy)
+                    .zip(amount(before, policy))
+                    .is_some_and(|(new, old)| new.is_below(old))
         };
         if policies.iter().any(falls) {
             self.customers.note_reduction();
         }
         self.customers.put(next);
+        self.renew_usage_limits(id, policies, now);
         true
+    }
+
+    /// A row keeps the quota with which its window ends, also if no request follows a change.
+    fn renew_usage_limits(&mut self, customer: CustomerId, policies: &[Arc<Policy>], now: Micros) {
+        let book = self.customers.book();
+        self.usage.renew_limits(customer, now, |name, bucket| {
+            quota_of(book, policies.iter().find(|policy| *policy.name == *name)?, bucket)
+        });
     }
 
     /// Returns the customers' revision.
@@ -129,6 +142,7 @@ impl Pool {
             return Err(CustomerRefusal::NotRegistered);
         }
         self.customers.add(top_up, (bucket, window), now);
+        self.renew_usage_limits(CustomerId::in_bucket(bucket), std::slice::from_ref(&policy), now);
         let (policy, amount, id) = (Arc::clone(&policy.name), top_up.amount, top_up.id.clone());
         let (customer, change) = (top_up.customer.clone(), CustomerEventKind::TopUp { policy, amount, id });
         self.customers.record(CustomerEvent {
@@ -165,15 +179,8 @@ impl Pool {
         let counted = self.policies.iter().filter(|(_, policy, _)| policy.keeps_usage.is_some());
         let counted: BTreeMap<&str, &Policy> =
             counted.map(|(_, policy, _)| (&*policy.name, &**policy)).collect();
-        let book = self.customers.book();
-        self.usage.add(report, data, |policy, bucket| {
-            let policy = counted.get(policy)?;
-            let Limit::Quota(quota) = book.limit(policy, bucket).unwrap_or_else(|| policy.limit.clone())
-            else {
-                return None;
-            };
-            Some(quota.quota)
-        });
+        let (book, now) = (self.customers.book(), self.cluster_time(self.raft_time).unwrap_or_default());
+        self.usage.add(report, data, now, |policy, bucket| quota_of(book, counted.get(policy)?, bucket));
         self.tidy_usage();
     }
 
@@ -194,5 +201,12 @@ impl Pool {
             let regions: Vec<RegionId> = self.holders().map(|member| member.id).collect();
             self.usage.tidy(regions.into_iter(), now);
         }
+    }
+}
+
+fn quota_of(book: &Book, policy: &Policy, bucket: BucketId) -> Option<u64> {
+    match book.limit(policy, bucket).as_ref().unwrap_or(&policy.limit) {
+        Limit::Quota(quota) => Some(quota.quota),
+        _ => None,
     }
 }

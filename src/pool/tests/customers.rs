@@ -169,6 +169,29 @@ fn a_top_up_counts_once_and_in_one_window() {
 }
 
 #[test]
+fn an_anchor_keeps_the_window_of_an_earlier_top_up() {
+    let anchored = Some(Terms { anchor: Some(hour(5)), ..Terms::default() });
+    for (ops, start) in [(vec![], hour(5)), (vec![top_up("a", 500)], hour(0))] {
+        let mut pool = shop();
+        ops.into_iter().for_each(|op| assert_eq!(at(&mut pool, 12, [op]), Some(Ok(()))));
+        at(&mut pool, 12, [change([("acme", None, anchored.clone())])]);
+        assert_eq!(pool.customers().window_at(&sold(""), name(), hour(12)).unwrap().start, start);
+    }
+}
+
+#[test]
+fn a_row_keeps_the_quota_with_which_its_window_ends() {
+    let (mut pool, limit) = (shop(), |pool: &Pool| pool.usage().rows(None, None).next().unwrap().limit);
+    tell(&mut pool, 12, (A, 1), 70);
+    at(&mut pool, 13, [top_up("a", 500)]);
+    assert_eq!(limit(&pool), 1_500);
+    at(&mut pool, 14, [change([("acme", None, on("pro"))])]);
+    assert_eq!(limit(&pool), 100_500);
+    at(&mut pool, 24, [change([("acme", None, None)])]);
+    assert_eq!((tell(&mut pool, 24, (A, 2), 80), limit(&pool)), (vec![(80, false)], 100_500));
+}
+
+#[test]
 fn prepaid_credit_outlives_restores_and_other_regions() {
     let limit = Limit::Quota(Quota { quota: 0, per: Period::Never, algorithm: Algorithm::FixedWindow });
     let prepaid = Policy { limit, reserve: Reserve::NONE, ..sold("") };
