@@ -77,7 +77,7 @@ pub struct Set {
     /// Its windows begin on this day and at this hour, such as 2026-03-17; "" for the calendar's
     #[arg(long, value_name = "TIME")]
     pub anchor: Option<String>,
-    /// Its own limit, such as tokens=5000 or "requests=10/s, burst 20"; without an amount, none
+    /// Its own limit, such as tokens=5000 or "requests=10/s, burst 20"; tokens= removes it
     #[arg(long, value_name = "POLICY=AMOUNT")]
     pub limit: Vec<String>,
     /// Deny all of its checks

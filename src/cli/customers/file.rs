@@ -9,6 +9,8 @@ use std::collections::HashMap;
 
 /// The most faults that are collected.
 const FAULTS_MAX: usize = 100;
+/// A record that is put after the last. It ends up in a cell whose quote is not closed.
+const END: &str = "\0";
 
 /// One customer.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -91,7 +93,8 @@ pub(super) fn parse(text: &str, policies: &[&str]) -> (Vec<Row>, Vec<Fault>) {
 
 fn read_csv(text: &str, policies: &[&str], add: &mut impl FnMut(u64, Result<Fields, String>)) {
     // Old spreadsheets for the Mac end lines with a carriage return alone.
-    let text = text.replace("\r\n", "\n").replace('\r', "\n");
+    let is_ended = text.ends_with(['\r', '\n']);
+    let text = text.replace("\r\n", "\n").replace('\r', "\n") + "\n" + END;
     let first = text.lines().find(|line| !line.trim().is_empty()).unwrap_or_default();
     let declared = first.trim_matches('"').strip_prefix("sep=").and_then(|rest| rest.bytes().next());
     let most_used =
@@ -113,16 +116,29 @@ fn read_csv(text: &str, policies: &[&str], add: &mut impl FnMut(u64, Result<Fiel
     };
     // Text in memory cannot fail to be read.
     let records = reader.records().filter_map(Result::ok).skip(declared.is_some().into());
-    let mut records = records.filter(|record| record.iter().any(|cell| !cell.is_empty()));
-    let Some(head) = records.next() else {
+    let mut records = records.filter(|record| record.iter().any(|cell| !cell.is_empty())).peekable();
+    let is_end = |record: &csv::StringRecord| record.get(0) == Some(END);
+    let Some(head) = records.next().filter(|head| !is_end(head)) else {
         return add(
             1,
             Err("the file is empty; begin it with the names of its columns, such as `name,plan`".into()),
         );
     };
-    match columns(&head, policies) {
-        Ok(columns) => records.for_each(|record| add(line(&record), fields(&columns, &record, delimiter))),
-        Err(text) => add(line(&head), Err(text)),
+    let columns = match columns(&head, policies) {
+        Ok(columns) => columns,
+        Err(text) => return add(line(&head), Err(text)),
+    };
+    while let Some(record) = records.next().filter(|record| !is_end(record)) {
+        // Spreadsheets may leave out a row's last empty cells, but they end each line.
+        let is_short = columns.iter().skip(record.len()).any(|column| *column != Column::Unnamed);
+        let fields = match records.peek() {
+            None => Err("a quote is not closed; close it, or save the file again".into()),
+            Some(next) if is_end(next) && is_short && !is_ended => {
+                Err("the file ends within this row; add its other cells, or save the file again".into())
+            }
+            Some(_) => fields(&columns, &record, delimiter),
+        };
+        add(line(&record), fields);
     }
 }
 
@@ -196,9 +212,7 @@ fn fields(columns: &[Column], record: &csv::StringRecord, delimiter: u8) -> Resu
 
 fn name(cell: &str) -> Result<&str, String> {
     let is_rounded = cell.split_once("E+").is_some_and(|(digits, power)| {
-        digits.contains(['.', ','])
-            && digits.replace(',', ".").parse::<f64>().is_ok()
-            && power.parse::<u8>().is_ok()
+        digits.replace(',', ".").parse::<f64>().is_ok() && power.parse::<u8>().is_ok()
     });
     if is_rounded {
         return Err(format!(
@@ -213,7 +227,10 @@ fn name(cell: &str) -> Result<&str, String> {
         ));
     }
     // An export of usage protects a name that looks like a formula with an apostrophe.
-    Ok(cell.strip_prefix('\'').filter(|rest| rest.starts_with(['=', '+', '-', '@'])).unwrap_or(cell))
+    Ok(cell
+        .strip_prefix('\'')
+        .filter(|rest| rest.trim_start_matches('\'').starts_with(['=', '+', '-', '@']))
+        .unwrap_or(cell))
 }
 
 fn flag(cell: &str) -> Result<bool, String> {
@@ -244,12 +261,18 @@ fn date(cell: &str) -> Result<String, String> {
         }
         _ => return Ok(cell.to_owned()),
     };
+    if month > 12 || time.is_some_and(|time| time.ends_with(['M', 'm'])) {
+        return Err(format!("`anchor` is no time: {}; format the column as 2026-03-17 21:00", excerpt(cell)));
+    }
     let time = time.map(|time| format!("T{}{time}", if time.find(':') == Some(1) { "0" } else { "" }));
     Ok(format!("{year}-{month:02}-{day:02}{}", time.unwrap_or_default()))
 }
 
 /// Removes a whole number's formatting. Anything else, such as a rate, stays as it is.
 fn number(cell: &str, delimiter: u8) -> Result<String, String> {
+    if !cell.starts_with(|first: char| first.is_ascii_digit()) {
+        return Ok(cell.to_owned());
+    }
     // Where cells end with a semicolon, decimals begin with a comma.
     let decimal = if delimiter == b';' { ',' } else { '.' };
     if let Some((digits, power)) =

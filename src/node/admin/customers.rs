@@ -145,7 +145,12 @@ impl CustomerSource for MemberDaemon {
             |_| ApplyError::Invalid(vec!["after: is no cursor; send the `next` of the last page".into()]);
         let after =
             after.map(|after| u64::from_str_radix(after, 16).map(CustomerId)).transpose().map_err(invalid)?;
-        let book = self.raft().pool().read().customers().clone();
+        let Shop { book, policies, .. } = Shop::of(self);
+        let plans = Catalogue::of(policies.iter().map(|policy| &**policy)).plans;
+        if let Some(plan) = plan.filter(|plan| !plans.contains(*plan)) {
+            let problem = format!("plan: no policy has {}; name one of their `plans`", excerpt(plan));
+            return Err(ApplyError::Invalid(vec![problem]));
+        }
         let present = book.after(after).filter_map(|(id, known)| Some((id, known, known.terms.as_ref()?)));
         let mut selected = present.filter(|(.., terms)| plan.is_none() || terms.plan.as_deref() == plan);
         let page: Vec<_> = selected.by_ref().take(limit).collect();

@@ -101,10 +101,21 @@ impl Selection {
             };
             let customer_key =
                 || self.policies.get(name).and_then(|policy| policy.customer_key()).unwrap_or("customer");
+            // The `customer_key` of a removed policy is the one whose value has marked the bucket.
+            let is_marked = |customer: &str| {
+                let marks = |key| {
+                    CustomerId::of(&self.redaction.display_once(key, customer))
+                        == CustomerId::in_bucket(row.bucket)
+                };
+                !self.policies.contains_key(name)
+                    && row.values.entries().any(|(key, _)| has(key, customer) && marks(key))
+            };
             policy.as_ref().is_none_or(|policy| **name == **policy)
                 && from.is_none_or(|from| from < window.end)
                 && to.is_none_or(|to| window.start < to)
-                && customer.as_ref().is_none_or(|customer| has(customer_key(), customer))
+                && customer
+                    .as_ref()
+                    .is_none_or(|customer| has(customer_key(), customer) || is_marked(customer))
                 && values.iter().all(|(key, value)| has(key, value))
         })
     }

@@ -107,13 +107,11 @@ fn selection(query: &[(String, String)]) -> Result<UsageQuery, Problem> {
         parameter(query, name).map(time).transpose().map_err(|error| bad_request(format!("{name}: {error}")))
     };
     let values = query.iter().filter(|(key, _)| !OWN.contains(&key.as_str())).cloned().collect();
-    Ok(UsageQuery {
-        policy: text("policy"),
-        customer: text("customer"),
-        values,
-        from: time("from")?,
-        to: time("to")?,
-    })
+    let (from, to) = (time("from")?, time("to")?);
+    if from.zip(to).is_some_and(|(from, to)| from > to) {
+        return Err(bad_request("from: is later than `to`; swap them".to_owned()));
+    }
+    Ok(UsageQuery { policy: text("policy"), customer: text("customer"), values, from, to })
 }
 
 async fn page(
@@ -164,9 +162,10 @@ fn csv(rows: &[UsageState], keys: &[String], has_header: bool) -> Vec<u8> {
     out.into_inner().unwrap_or_default()
 }
 
-/// Keeps a spreadsheet from taking a caller's text for a formula.
+/// Keeps a spreadsheet from taking a caller's text for a formula. One that has an apostrophe already gets
+/// another, so that two texts stay two.
 fn as_text(text: &str) -> Cow<'_, str> {
-    let is_formula =
-        text.trim_start().starts_with(['=', '+', '-', '@']) || text.starts_with(['\t', '\r', '\n']);
+    let is_formula = text.trim_start_matches('\'').trim_start().starts_with(['=', '+', '-', '@'])
+        || text.starts_with(['\t', '\r', '\n']);
     if is_formula { format!("'{text}").into() } else { text.into() }
 }

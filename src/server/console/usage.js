@@ -48,8 +48,12 @@ function select(event) {
   changed();
 }
 
-/** Saves all rows that the list pages through. A link could not send the token. */
-async function download() {
+/**
+ * Saves all rows that the form selects. A link could not send the token.
+ * @param {MouseEvent} event
+ */
+async function download(event) {
+  /** @type {HTMLButtonElement} */ (event.currentTarget).form?.requestSubmit();
   const answer = await api(`v1/usage?${query({ ...filter, format: "csv" })}`).catch(() => undefined);
   exportProblem = answer?.ok ? "" : answer ? reason(answer) : "The export broke off.";
   changed();

@@ -63,6 +63,12 @@ async fn the_back_office_registers_a_customer_tops_it_up_and_sees_its_usage() {
     browser.run(intercept, json!([])).await;
     browser.click("button", "Download CSV").await;
     browser.shows("title", ",4321,5700,false", SOON).await;
+    browser.type_into("[name='customer']", "nobody", false).await;
+    browser.click("button", "Download CSV").await;
+    browser.shows("main", "No usage to show", SOON).await;
+    browser.run("document.querySelector(\"[name='customer']\").value = ''", json!([])).await;
+    browser.click("button", "Show").await;
+    browser.shows("tr", "75.8%", SOON).await;
 
     browser.resize(375, 800).await;
     browser.click("th a", "customer=").await;

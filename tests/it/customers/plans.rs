@@ -84,6 +84,14 @@ async fn a_top_up_counts_once_wherever_it_is_sent_and_prepaid_credit_survives_a_
         (&row["end"], &row["limit"], &row["lost"]),
         (&json!(null), &json!(70_500), &json!(["eu-west"]))
     );
+
+    assert_eq!(send(&admins[1], Method::DELETE, "/v1/customers/acme", &json!({}), &[]).await.status, 200);
+    answers(&apis, credit, "limit", 0).await;
+    assert_eq!(exhaust(&apis, credit, &[1]).await, 0);
+    put(&admins[1], "acme", json!({})).await;
+    spend(&apis[2], credit, 9_000).await;
+    assert_eq!(check(&apis[2], credit, 1_001).await.status, 429);
+    assert_eq!(admins[0].get("/v1/customers?plan=gold").await.unwrap().status, 400);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -140,6 +140,22 @@ async fn an_export_has_every_row_and_keeps_values_as_text_or_redacted() {
     .await;
 }
 
+#[tokio::test]
+async fn a_customer_s_rows_outlive_their_policy() {
+    const BY_ORG: &str =
+        "policies: [{ name: p, domain: p, match: [{ key: org }, { key: user }], customer_key: org,
+        limit: { quota: 900, per: year }, usage: { keep: 1d }, mode: split }]";
+    let redis = Redis::start().await;
+    let daemon = Daemon::start(Settings::alone(&redis.url(), BY_ORG)).await;
+    for (org, user, cost) in [("a", "b", 1), ("b", "a", 2)] {
+        assert_eq!(daemon.api().check("p", &[("org", org), ("user", user)], cost).await.status, 200);
+    }
+    usage(&daemon.admin(), ("p", "b"), &[2]).await;
+    assert_eq!(daemon.admin().put_yaml("/v1/policies", POLICIES).await.unwrap().status, 200);
+    usage(&daemon.admin(), ("p", "b"), &[2]).await;
+    assert_eq!(daemon.admin().get("/v1/usage?from=2027-03-01&to=2026-01-01").await.unwrap().status, 400);
+}
+
 /// The printable bytes of all strings.
 const DUMP: &str = "local all = '' for _, key in ipairs(redis.call('KEYS', '*')) do
     local value = redis.pcall('GET', key) if type(value) == 'string' then all = all .. value end end

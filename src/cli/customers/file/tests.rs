@@ -26,7 +26,7 @@ fn every_way_to_save_a_sheet_gives_the_same_customers() {
         encoding_rs::WINDOWS_1252.encode(plain).0.into(),
         tabs.encode_utf16().flat_map(u16::to_le_bytes).collect(),
         "sep=;\nName;Plan;Anchor;Suspended;Tokens;;\nMüller;pro;17.03.2026;WAHR;1.500.000,00;;\nb\n;;;;;;\n".into(),
-        "\nCustomer, plan, anchor, suspended, limits.tokens\n\"Müller\",pro,3/17/2026,TRUE,\"1,500,000\"\n\nb".into(),
+        "\nCustomer, plan, anchor, suspended, limits.tokens\n\"Müller\",pro,3/17/2026,TRUE,\"1,500,000\"\n\nb\n".into(),
         "name,plan,anchor,suspended,tokens\nMüller,pro,2026/03/17,1,1.50E+06\nb,,,0,".into(),
         format!("{}\r\n\r\n{}", expected[0], expected[1]).into(),
     ];
@@ -37,11 +37,18 @@ fn every_way_to_save_a_sheet_gives_the_same_customers() {
 
 #[test]
 fn names_stay_as_they_are() {
-    let rows = read("name\n007\n1E5\n\"a, \"\"b\"\"\"\n'=1+1\n'tis\n").unwrap();
+    let rows = read("name\n007\n1E5\n\"a, \"\"b\"\"\"\n'=1+1\n''=1+1\n'tis\n").unwrap();
     assert_eq!(
         Vec::from_iter(rows.iter().map(|row| &row["name"])),
-        ["007", "1E5", "a, \"b\"", "=1+1", "'tis"]
+        ["007", "1E5", "a, \"b\"", "=1+1", "'=1+1", "'tis"]
     );
+}
+
+#[test]
+fn text_does_not_become_a_limit_of_zero() {
+    for cell in ["E5", ",000"] {
+        assert_eq!(read(format!("name,tokens\na,\"{cell}\"\n")).unwrap()[0]["limits"]["tokens"], cell);
+    }
 }
 
 #[test]
@@ -59,6 +66,11 @@ fn what_could_be_misread_is_refused_with_its_line() {
         ("name,tokens\na,1.000\n", 2, "without separators"),
         ("name,tokens\na,1.23457E+12\n", 2, "lost digits"),
         ("name\n1.23457E+12\n", 2, "as text"),
+        ("name\n1E+12\n", 2, "as text"),
+        ("name,plan,tokens\na,pro,700\nb", 3, "ends within this row"),
+        ("name,plan\na,pro\n\"b,pro\nc,pro\n", 3, "not closed"),
+        ("name,anchor\na,3.17.2026\n", 2, "3.17.2026"),
+        ("name,anchor\na,3/17/2026 9:00 PM\n", 2, "3/17/2026 9:00 PM"),
         ("name,anchor\na,03/04/2026\n", 2, "2026-03-17"),
         ("name,suspended\na,maybe\n", 2, "true or false"),
         ("[{\"name\": \"a\"}]", 1, "one object on each line"),
