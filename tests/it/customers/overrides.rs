@@ -69,10 +69,10 @@ async fn a_global_override_holds_over_all_regions() {
     let cluster =
         Cluster::start(Plan { policies: policies.into(), env: Plan::patient(), ..Plan::default() }).await;
     let urls: Vec<_> = cluster.daemons.iter().map(|daemon| daemon.grpc_url()).collect();
-    // A region that has started long before the others may not have noticed them yet.
-    eventually("the region gets leases", DEADLINE, || async {
-        let answer = cluster.daemons[0].api().check("d", &[("tenant", "warm-up")], 5).await;
-        hold(answer.status == 200, || answer.text)
+    // A region that started before the others counts as partitioned for a moment, and waits for no quota.
+    eventually("the region counts on the pool", DEADLINE, || async {
+        let answer = cluster.daemons[0].api().check("d", &[("tenant", "warm-up")], 0).await;
+        hold(answer.remaining() == 10, || answer.text)
     })
     .await;
     assert!(passes(&urls[0], 1_000, 700).await, "the first request waits for its quota");
