@@ -81,7 +81,10 @@ impl Node {
         let is_member = kind == Kind::Member;
         let standby = if is_member { Standby::split_off(&mut config)? } else { None };
         let (credentials, listen) = (Credentials::new(&config)?, &config.listen);
-        let peer = is_member.then(|| bind(listen.peer)).transpose()?;
+        if is_member {
+            // Fail before the wait for admission if the address is taken. Raft binds it again later.
+            drop(bind(listen.peer)?);
+        }
         let admin = (kind != Kind::Standalone).then(|| bind(listen.admin)).transpose()?;
         let admitted = match admin.as_ref().filter(|_| is_member) {
             Some(admin) => Some(membership::await_admission(&config, admin, &credentials).await?),
@@ -89,8 +92,8 @@ impl Node {
         };
         let for_callers = |address| (!config.is_witness()).then(|| bind_for_callers(address)).transpose();
         let callers = for_callers(&listen.http)?.zip(for_callers(&listen.grpc)?);
-        let raft = match admitted.zip(peer) {
-            Some((admitted, peer)) => Some(membership::start_raft(admitted, peer, first_policies).await?),
+        let raft = match admitted {
+            Some(admitted) => Some(membership::start_raft(admitted, listen.peer, first_policies).await?),
             None => None,
         };
         let parts = Arc::new(Parts::new(config, kind, credentials, raft.as_ref())?);

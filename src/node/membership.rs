@@ -7,9 +7,10 @@ use crate::config::Config;
 use crate::pool::FEATURE_LEVEL;
 use crate::quota::policy::Policy;
 use crate::raft::{self, Raft, RaftConfig, Role};
+use crate::server::listen::bind;
 use crate::server::{ServerError, admin};
 use std::cmp::Reverse;
-use std::net::TcpListener;
+use std::net::{SocketAddr, TcpListener};
 use std::pin::pin;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -40,14 +41,17 @@ pub async fn await_admission(
     Ok(raft)
 }
 
-/// Starts Raft, which serves `peers` until [`leave`].
+/// Starts Raft, which serves its peers at `address` until [`leave`].
+///
+/// Raft asks the peers as it starts. If the address were bound by then, members that start together would
+/// each wait for the others' answers until their calls time out.
 pub async fn start_raft(
     config: RaftConfig,
-    peers: TcpListener,
+    address: SocketAddr,
     policies: Vec<Policy>,
 ) -> Result<Raft, NodeError> {
-    let peers = tokio::net::TcpListener::from_std(peers).map_err(ServerError::Listener)?;
     let raft = Raft::start(config, policies).await?;
+    let peers = tokio::net::TcpListener::from_std(bind(address)?).map_err(ServerError::Listener)?;
     let serving = raft.clone();
     tokio::spawn(async move { serving.serve_peers(peers).await });
     Ok(raft)

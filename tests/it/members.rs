@@ -80,6 +80,8 @@ async fn a_fourth_region_joins_under_load_gets_its_share_and_leaves() {
     let (admin, api) = (cluster.daemons[new].admin(), cluster.daemons[new].api());
     not_ready_because(&admin, "region `ca-west` is not a member yet: run `quorate region add ca-west").await;
     assert!(api.get("/v1/check").await.is_err(), "nobody listens there yet");
+    let as_peer = std::net::TcpStream::connect(cluster.daemons[new].peer_url().trim_start_matches("http://"));
+    assert!(as_peer.is_err(), "peers would wait for an answer");
 
     let url = cluster.daemons[new].peer_url();
     let told = region(&via, &["add", "ca-west", "--url", &url]).await;
