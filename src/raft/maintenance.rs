@@ -17,6 +17,9 @@ use tokio::time::Instant;
 /// A node asks each peer for the membership once in this many pings. Until it has a log, it asks with every
 /// ping.
 const MEMBERSHIP_REFRESH_PINGS: u64 = 5;
+/// Until a peer first answers, it gets this many pings in the first interval. It may be starting too, and
+/// without it this region may count as partitioned.
+const EARLY_PINGS: u32 = 20;
 
 /// A crash loses this much of the peers' watermarks.
 const SAVE_WATERMARKS_INTERVAL: Duration = Duration::from_secs(5);
@@ -76,7 +79,9 @@ pub(super) async fn ping_all(node: Arc<RaftNode>) {
                         if round % MEMBERSHIP_REFRESH_PINGS == 0 || !node.initialized() {
                             refresh_membership(&node, &peer).await;
                         }
-                        tokio::time::sleep(node.client.timing.ping_interval()).await;
+                        let is_starting = round < u64::from(EARLY_PINGS) && peer.rtt().is_none();
+                        let pings = if is_starting { EARLY_PINGS } else { 1 };
+                        tokio::time::sleep(node.client.timing.ping_interval() / pings).await;
                     }
                 }));
                 (pinged, task)

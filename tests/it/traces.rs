@@ -218,9 +218,10 @@ async fn a_missing_collector_logs_one_line_and_fails_no_request() {
             metrics.lines().find(|line| line.starts_with("quorate_spans_total{") && line.contains("lost"));
         line.and_then(|line| line.rsplit_once(' ')).map_or(0.0, |(_, n)| n.parse::<f64>().expect("a number"))
     };
-    eventually("the losses are counted", ARRIVES_WITHIN, || async {
+    eventually("the losses are counted and logged", ARRIVES_WITHIN, || async {
         let metrics = daemon.admin().get("/metrics").await?.text;
-        hold(lost(&metrics) >= 512.0, || format!("{} lost", lost(&metrics)))
+        let is_logged = daemon.log().contains("traces cannot be sent");
+        hold(lost(&metrics) >= 512.0 && is_logged, || format!("{} lost\n{}", lost(&metrics), daemon.log()))
     })
     .await;
     let said = daemon.log().matches("traces cannot be sent").count();

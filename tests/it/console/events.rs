@@ -2,6 +2,7 @@
 
 use super::fixture::{Fixture, SOON};
 use crate::support::cluster::REGIONS;
+use crate::support::{eventually, hold};
 use serde_json::{Value, json};
 
 /// Checks the raw server-sent events.
@@ -10,6 +11,13 @@ async fn events_arrive_promptly_and_a_reconnecting_reader_misses_none() {
     let fixture = Fixture::start_without_browser().await;
     let (cluster, leader) = (&fixture, fixture.agreed_leader(SOON, &[0, 1, 2]).await);
     let here = (leader + 1) % 3;
+    // Only a peer that has answered can stop answering.
+    eventually("both peers answer", SOON, || async {
+        let state = cluster.daemons[here].state().await?;
+        let peers = state["peers"].as_array().into_iter().flatten();
+        hold(peers.filter(|peer| peer["reachable"] == true).count() == 2, || state.to_string())
+    })
+    .await;
     let url = format!("{}/v1/events", cluster.daemons[here].admin().url());
     let first = read_events(&url, None, |all| all.contains("event: patch")).await;
     assert!(first.contains("event: state\nid: "), "{first}");
