@@ -124,11 +124,15 @@ impl Pool {
     /// # Errors
     /// Returns the first bucket whose ledger does not balance.
     pub fn check(&self) -> Result<(), (BucketId, Breach)> {
+        let now = self.cluster_time(self.raft_time);
         self.buckets.iter().try_for_each(|(id, ledger)| {
             let Some(slot) = self.policies.slot(ledger.policy) else { return Ok(()) };
             let Some(capacity) = self.capacity(slot, *id) else { return Ok(()) };
-            // A bucket's ledger follows a change of its own size only when it is next used.
-            let rebased = capacity.is_own().then(|| self.ledger_at(slot, &capacity, *id, ledger.at));
+            // A ledger follows a change of its own size only when it is next used. So does that of an ended
+            // window, which loses what was given back.
+            let has_ended = self.windows.get(*id).zip(now).is_some_and(|(open, now)| open.window.end <= now);
+            let lags = capacity.is_own() || has_ended;
+            let rebased = lags.then(|| self.ledger_at(slot, &capacity, *id, ledger.at));
             rebased.as_ref().unwrap_or(ledger).check(&capacity).map_err(|breach| (*id, breach))
         })
     }
