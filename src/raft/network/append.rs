@@ -102,28 +102,31 @@ fn replies(
             return Poll::Ready(None);
         }
         if feeder.as_mut().is_some_and(|feeder| feeder.poll_unpin(context).is_ready()) {
-            // Dropping the feeder closes the request body. The peer then closes the response.
+            // Dropping the feeder closes the request body.
             feeder = None;
         }
-        let next = match incoming.poll_next_unpin(context) {
+        // No timeout covers the end of the response, and openraft sends nothing more until this stream ends.
+        if feeder.is_none() && window.oldest_age().is_none() {
+            return Poll::Ready(None);
+        }
+        let error = match incoming.poll_next_unpin(context) {
             Poll::Ready(Some(Ok(reply))) => {
                 window.acknowledged();
                 return Poll::Ready(Some(Ok(reply)));
             }
-            Poll::Ready(Some(Err(error))) => Some(error),
-            Poll::Ready(None) if window.oldest_age().is_none() && feeder.is_none() => None,
-            Poll::Ready(None) => Some(PeerCallError::Lost("the peer has closed the stream".into())),
+            Poll::Ready(Some(Err(error))) => error,
+            Poll::Ready(None) => PeerCallError::Lost("the peer has closed the stream".into()),
             Poll::Pending => {
                 while ticker.poll_tick(context).is_ready() {}
                 if window.oldest_age().is_none_or(|oldest_age| oldest_age < max_wait) {
                     return Poll::Pending;
                 }
-                Some(PeerCallError::TimedOut)
+                PeerCallError::TimedOut
             }
         };
         ended = true;
         feeder = None;
-        Poll::Ready(next.map(Err))
+        Poll::Ready(Some(Err(error)))
     })
 }
 
@@ -192,6 +195,18 @@ impl SendWindow {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn the_replies_end_with_the_last_one_even_if_the_response_stays_open() {
+        let window = Arc::new(SendWindow::default());
+        window.sent(1);
+        let reply = frames::encode(&AppendReply::Ok(None)).unwrap();
+        let response = futures::stream::iter([Ok(reply)]).chain(futures::stream::pending());
+        let max_wait = Duration::from_secs(1);
+        let all = replies(None, Frames::new(response, wire::CALL_BYTES_MAX), window, max_wait);
+        let all = tokio::time::timeout(max_wait * 10, all.collect::<Vec<_>>()).await.unwrap();
+        assert!(matches!(all[..], [Ok(Ok(None))]), "{all:?}");
+    }
 
     #[tokio::test]
     async fn the_send_window_limits_batches_and_bytes() {

@@ -129,19 +129,21 @@ impl Fixture {
 
 #[test]
 fn a_cluster_is_founded_and_commits_despite_message_loss() {
-    let (proposals, _) = simulate(1, 3, |fixture| async move {
-        for (a, b) in [(0, 1), (1, 0), (0, 2), (2, 0), (1, 2), (2, 1)] {
-            fixture.net.change(a, b, |link| {
-                (link.lost_percent, link.duplicated_percent, link.late_percent) = (15, 10, 1)
-            });
-        }
-        fixture.start_all().await;
-        sleep(Micros::seconds(60)).await;
-        fixture.converge().await;
-        fixture.cluster.counts().proposals
-    });
-    assert!(proposals.done > 100, "{proposals:?}");
-    assert!(proposals.unknown > 0, "loss must have cost some answers: {proposals:?}");
+    for seed in seeds() {
+        let (proposals, _) = simulate(seed, 3, |fixture| async move {
+            for (a, b) in [(0, 1), (1, 0), (0, 2), (2, 0), (1, 2), (2, 1)] {
+                fixture.net.change(a, b, |link| {
+                    (link.lost_percent, link.duplicated_percent, link.late_percent) = (15, 10, 1)
+                });
+            }
+            fixture.start_all().await;
+            sleep(Micros::seconds(60)).await;
+            fixture.converge().await;
+            fixture.cluster.counts().proposals
+        });
+        assert!(proposals.done > 100, "seed {seed}: {proposals:?}");
+        assert!(proposals.unknown > 0, "seed {seed}: loss must have cost some answers: {proposals:?}");
+    }
 }
 
 #[test]
