@@ -141,6 +141,11 @@ impl BucketDemand {
         (Tokens(self.level.load(Ordering::Relaxed)), Micros(self.level_at.load(Ordering::Relaxed)))
     }
 
+    /// Whether the pool is within reach, and has what the store lacks of `cost`, but at `least` this much.
+    pub fn pool_can_supply(&self, cost: Tokens, least: Tokens) -> bool {
+        !self.is_partitioned() && self.pool_level() >= (cost - self.level().0.or_zero()).max(least)
+    }
+
     /// Takes the demand since the last call.
     pub fn take_sample(&self) -> DemandSample {
         DemandSample {

@@ -231,7 +231,7 @@ async fn until_granted<S: Store>(
             if installs(charges) != installs_seen {
                 // A lease arrived and other requests used it up. The pool may have more.
                 (installs_seen, has_insisted) = (installs(charges), false);
-            } else if !has_insisted && lacking.iter().all(|pending| has_quota_left(pending)) {
+            } else if !has_insisted && lacking.iter().all(|pending| pool_can_supply(pending)) {
                 // Answers overtake each other, so the lease loop may have counted tokens that were spent.
                 has_insisted = true;
             } else {
@@ -259,10 +259,8 @@ fn installs(charges: &[PendingCharge<'_>]) -> u64 {
     charges.iter().filter_map(|pending| Some(pending.demand.as_ref()?.installs())).sum()
 }
 
-/// Whether the pool of a quota is within reach and has this charge's cost.
-fn has_quota_left(pending: &PendingCharge<'_>) -> bool {
-    let demand = pending.demand.as_ref().filter(|demand| demand.window.is_some() && !demand.is_partitioned());
-    demand.is_some_and(|demand| demand.pool_level() >= pending.cost_to_await())
+fn pool_can_supply(pending: &PendingCharge<'_>) -> bool {
+    pending.demand.as_ref().is_some_and(|demand| demand.pool_can_supply(pending.cost_to_await(), Tokens(1)))
 }
 
 /// Whether the bucket has denied nothing lately, or its pool covers all requests that wait for it.

@@ -263,7 +263,7 @@ impl Tracked {
         let Some(outcome) = news.outcome else { return };
         // The member judged by a level that other daemons have lowered since, and knew nothing of later
         // requests. While the pool has enough, waiting requests therefore retry and ask again.
-        let pool_has_enough = !news.is_partitioned && news.pool_level >= self.largest.max(one_token);
+        let pool_has_enough = demand.pool_can_supply(self.largest, one_token);
         self.asked = None;
         if outcome == LeaseOutcome::Installed || pool_has_enough {
             demand.notify_installed();

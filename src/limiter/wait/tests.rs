@@ -1,5 +1,6 @@
 //! Which requests wait, in a region whose leases never arrive.
 
+use crate::limiter::demand::RequestState;
 use crate::limiter::testing::{self, Region};
 use crate::limiter::{Core, Decide as _};
 use crate::pool::{Pool, Reach, RegionId};
@@ -82,6 +83,23 @@ async fn a_denial_stands_only_if_its_retry_was_certainly_not_charged() {
         let verdict = request.await;
         assert_eq!((verdict.allowed, verdict.is_uncertain), (false, is_late));
         assert_eq!(verdict.limits[0].reason == Reason::StoreUnavailable, is_late);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_request_asks_once_more_if_the_pool_has_what_the_store_lacks() {
+    for (pool, expected) in [(39, 1), (40, 2)] {
+        let region = Region::new(&[waiting(5)]);
+        let mut request = std::pin::pin!(region.check("tenant", 50));
+        let mut asked = 0;
+        while (&mut request).now_or_never().is_none() {
+            // The lease loop finds no need, as if it had counted tokens that were spent.
+            let demand = region.core.demand().take_flagged().pop().expect("the bucket is flagged");
+            demand.set_pool_level(Tokens::whole(pool));
+            demand.set_request_state(RequestState::Idle);
+            asked += 1;
+        }
+        assert_eq!(asked, expected, "the store has 10, and the pool {pool}");
     }
 }
 
