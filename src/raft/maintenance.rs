@@ -12,14 +12,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinSet;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 /// A node asks each peer for the membership once in this many pings. Until it has a log, it asks with every
 /// ping.
 const MEMBERSHIP_REFRESH_PINGS: u64 = 5;
-/// Until a peer first answers, it gets this many pings in the first interval. It may be starting too, and
-/// without it this region may count as partitioned.
-const EARLY_PINGS: u32 = 20;
 
 /// A crash loses this much of the peers' watermarks.
 const SAVE_WATERMARKS_INTERVAL: Duration = Duration::from_secs(5);
@@ -79,9 +76,8 @@ pub(super) async fn ping_all(node: Arc<RaftNode>) {
                         if round % MEMBERSHIP_REFRESH_PINGS == 0 || !node.initialized() {
                             refresh_membership(&node, &peer).await;
                         }
-                        let is_starting = round < u64::from(EARLY_PINGS) && peer.rtt().is_none();
-                        let pings = if is_starting { EARLY_PINGS } else { 1 };
-                        tokio::time::sleep(node.client.timing.ping_interval() / pings).await;
+                        // A peer that is back need not count as unreachable until the next round.
+                        let _ = timeout(node.client.timing.ping_interval(), peer.returned.notified()).await;
                     }
                 }));
                 (pinged, task)

@@ -199,6 +199,26 @@ fn a_node_that_was_away_gets_a_snapshot() {
 }
 
 #[test]
+fn a_node_that_returns_is_reachable_before_the_next_round_of_pings() {
+    simulate(4, 3, |fixture| async move {
+        fixture.start_all().await;
+        let reaches_all = |fixture: &Fixture| {
+            fixture.cluster.raft(0).is_some_and(|raft| raft.status().peers.iter().all(|peer| peer.reachable))
+        };
+        // It returns at different points of the round.
+        for away in [5_000, 5_250, 5_500, 5_750] {
+            fixture.crash(2, false);
+            sleep(Micros::millis(away)).await;
+            assert!(!reaches_all(&fixture));
+            fixture.cluster.start(2).await.unwrap();
+            // Each side connects and then calls.
+            sleep(Micros::millis(400)).await;
+            assert!(reaches_all(&fixture), "after {away} ms");
+        }
+    });
+}
+
+#[test]
 fn a_node_that_lost_its_disk_refuses_to_start() {
     simulate(5, 3, |fixture| async move {
         fixture.start_all().await;

@@ -7,6 +7,7 @@ use http::HeaderMap;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
+use tokio::sync::Notify;
 use tokio::time::Instant;
 
 /// A running peer calls more often than this.
@@ -23,6 +24,8 @@ pub(crate) struct Peer {
     /// The feature level that the peer last announced, or 0 if it has announced none.
     feature_level: AtomicU32,
     pub calls: CallLimit,
+    /// Notified at the peer's first call, and at its first after a silence.
+    pub returned: Notify,
 }
 
 /// The most calls per second from one region, far above normal need. An append stream counts as one call.
@@ -59,8 +62,8 @@ impl Peer {
         let trimmed = |url: &str| url.trim_end_matches('/').to_owned();
         let url = trimmed(url);
         let fallback_url = fallback_url.map(trimmed).filter(|fallback| *fallback != url);
-        let (health, feature_level, calls) = Default::default();
-        Self { region: region.clone(), url, fallback_url, health, feature_level, calls }
+        let (health, feature_level, calls, returned) = Default::default();
+        Self { region: region.clone(), url, fallback_url, health, feature_level, calls, returned }
     }
 
     /// The same region with its two URLs swapped, if it has two.
@@ -83,6 +86,7 @@ impl Peer {
         let mut health = self.health();
         if health.last_call.replace(Instant::now()).is_none_or(|last| last.elapsed() > SILENT_AFTER) {
             health.failure = None;
+            self.returned.notify_one();
         }
     }
 
