@@ -50,6 +50,12 @@ pub(super) struct OpenWindow {
     pool: Tokens,
 }
 
+impl OpenWindow {
+    pub(super) fn has_ended(&self, cluster_time: Micros) -> bool {
+        self.window.end <= cluster_time
+    }
+}
+
 /// Upper bounds on shares in windows that began before a policy change settled.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct ShareCaps {

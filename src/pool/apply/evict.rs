@@ -74,7 +74,7 @@ impl Pool {
             };
             Windows::rebase(windows.get_mut(id), &capacity, ledger);
             ledger.advance(&capacity, now);
-            let has_ended = windows.get(*id).map(|open| open.window.end <= cluster_time);
+            let has_ended = windows.get(*id).map(|open| open.has_ended(cluster_time));
             if has_ended == Some(true) {
                 ledger.clear_debts();
             }

@@ -130,7 +130,7 @@ impl Pool {
             let Some(capacity) = self.capacity(slot, *id) else { return Ok(()) };
             // A ledger follows a change of its own size only when it is next used. So does that of an ended
             // window, which loses what was given back.
-            let has_ended = self.windows.get(*id).zip(now).is_some_and(|(open, now)| open.window.end <= now);
+            let has_ended = self.windows.get(*id).zip(now).is_some_and(|(open, now)| open.has_ended(now));
             let lags = capacity.is_own() || has_ended;
             let rebased = lags.then(|| self.ledger_at(slot, &capacity, *id, ledger.at));
             rebased.as_ref().unwrap_or(ledger).check(&capacity).map_err(|breach| (*id, breach))

@@ -3,6 +3,7 @@
 use super::fixtures::{A, B, BUCKET, ack, apply, cluster_at, limit, set};
 use crate::pool::*;
 use crate::quota::amount::Micros;
+use crate::quota::bucket::BucketId;
 use crate::quota::limit::{Algorithm, Limit, Period, Quota, Unit};
 use crate::quota::policy::Policy;
 
@@ -74,6 +75,21 @@ fn the_pool_gets_each_lost_reserve_once_and_only_in_its_window() {
     assert_eq!(withheld_and_free(&pool), (0, 1_000));
     at(&mut pool, MIDNIGHT + Micros::seconds(60));
     assert_eq!(withheld_and_free(&pool), (0, 800));
+}
+
+#[test]
+fn ledgers_that_outlive_their_window_balance_without_what_was_given_back() {
+    let mut pool = at_noon();
+    lose_data(&mut pool, A);
+    assert!(give_back(&mut pool, 5_000, 1));
+    for bucket in 0..1_000_u128 {
+        pool.with_any_ledger(0, BucketId(bucket.to_be_bytes()), daily().window_at(NOON), |_, _, _| ());
+    }
+
+    at(&mut pool, MIDNIGHT + Micros::seconds(60));
+
+    assert!(pool.buckets.len() > 0, "one entry evicts only a few");
+    assert_eq!(pool.check(), Ok(()));
 }
 
 #[test]
