@@ -22,6 +22,7 @@ pub mod ratelimit_env;
 pub mod region;
 mod secrets;
 mod settings;
+pub mod spreadsheet;
 mod url;
 pub mod warnings;
 pub mod yaml;

@@ -76,7 +76,7 @@ pub struct Adjustment {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Book {
     customers: SharedMap<CustomerId, Arc<Customer>>,
-    /// A customer's are neighbours.
+    /// The key begins with the customer, so that [`Self::knows`] needs no scan.
     adjustments: SharedMap<(CustomerId, BucketId), Adjustment>,
     revision: u64,
     /// The last changes, by their revision.
@@ -227,7 +227,7 @@ pub fn is_unpaid(terms: Option<&Terms>, policy: &Policy) -> bool {
 #[must_use]
 pub fn limit_of(terms: Option<&Terms>, policy: &Policy) -> Limit {
     let Some(terms) = terms else {
-        let unpaid = policy.limit.resized(Amount::Quota(0)).filter(|_| is_unpaid(None, policy));
+        let unpaid = policy.limit.resized(Amount::Quota(0)).filter(|_| policy.is_prepaid());
         return unpaid.unwrap_or_else(|| policy.limit.clone());
     };
     let own = terms.limits.iter().find(|(name, _)| *name == policy.name).map(|(_, amount)| amount);

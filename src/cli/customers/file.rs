@@ -3,6 +3,7 @@
 //! This only turns rows into the admin API's JSON. The daemon checks them against its policies.
 
 use crate::config::error::{did_you_mean, excerpt};
+use crate::config::spreadsheet::from_cell;
 use crate::config::to_text;
 use serde_json::{Map, Value};
 use std::collections::HashMap;
@@ -227,10 +228,7 @@ fn name(cell: &str) -> Result<&str, String> {
         ));
     }
     // An export of usage protects a name that looks like a formula with an apostrophe.
-    Ok(cell
-        .strip_prefix('\'')
-        .filter(|rest| rest.trim_start_matches('\'').starts_with(['=', '+', '-', '@']))
-        .unwrap_or(cell))
+    Ok(from_cell(cell))
 }
 
 fn flag(cell: &str) -> Result<bool, String> {

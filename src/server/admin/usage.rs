@@ -3,6 +3,7 @@
 use super::customers::{BackOffice, Parameters, page_size, parameter, query_problem};
 use super::handler::bad_request;
 use crate::config::customers::time;
+use crate::config::spreadsheet::to_cell;
 use crate::quota::amount::Micros;
 use crate::server::problem::Problem;
 use crate::server::state::{UsagePage, UsageState};
@@ -140,15 +141,15 @@ fn csv(rows: &[UsageState], keys: &[String], has_header: bool) -> Vec<u8> {
         let is_taken = |key: &str| key == "policy" || COLUMNS.contains(&key);
         let keys = keys
             .iter()
-            .map(|key| if is_taken(key) { format!("values.{key}") } else { as_text(key).into_owned() });
+            .map(|key| if is_taken(key) { format!("values.{key}") } else { to_cell(key).into_owned() });
         let _ =
             out.write_record(["policy".to_owned()].into_iter().chain(keys).chain(COLUMNS.map(str::to_owned)));
     }
     for row in rows {
         let values = keys.iter().map(|key| row.values.get(key).map_or("", String::as_str));
-        let texts = [&*row.policy].into_iter().chain(values).map(as_text);
+        let texts = [&*row.policy].into_iter().chain(values).map(to_cell);
         let times = [&row.start, &row.end].map(|time| time.clone().unwrap_or_default());
-        let lost = as_text(&row.lost.join(" ")).into_owned();
+        let lost = to_cell(&row.lost.join(" ")).into_owned();
         let rest = [
             row.used.to_string(),
             row.limit.to_string(),
@@ -160,12 +161,4 @@ fn csv(rows: &[UsageState], keys: &[String], has_header: bool) -> Vec<u8> {
             out.write_record(texts.chain(times.into_iter().chain(rest).map(Cow::Owned)).map(Cow::into_owned));
     }
     out.into_inner().unwrap_or_default()
-}
-
-/// Keeps a spreadsheet from taking a caller's text for a formula. One that has an apostrophe already gets
-/// another, so that two texts stay two.
-fn as_text(text: &str) -> Cow<'_, str> {
-    let is_formula = text.trim_start_matches('\'').trim_start().starts_with(['=', '+', '-', '@'])
-        || text.starts_with(['\t', '\r', '\n']);
-    if is_formula { format!("'{text}").into() } else { text.into() }
 }

@@ -5,6 +5,7 @@ use crate::customers::fixture::{POLICIES, check, spend};
 use crate::support::browser::Browser;
 use crate::support::daemon::{Daemon, Settings};
 use crate::support::redis::Redis;
+use crate::support::{eventually, hold};
 use serde_json::json;
 
 const ENTER: &str = "\u{e007}";
@@ -66,6 +67,11 @@ async fn the_back_office_registers_a_customer_tops_it_up_and_sees_its_usage() {
     browser.type_into("[name='customer']", "nobody", false).await;
     browser.click("button", "Download CSV").await;
     browser.shows("main", "No usage to show", SOON).await;
+    eventually("the file has only its header", SOON, || async {
+        let file = browser.run("return document.title", json!([])).await.to_string();
+        hold(file.contains("policy,") && !file.contains("4321"), || file)
+    })
+    .await;
     browser.run("document.querySelector(\"[name='customer']\").value = ''", json!([])).await;
     browser.click("button", "Show").await;
     browser.shows("tr", "75.8%", SOON).await;
