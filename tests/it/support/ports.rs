@@ -1,9 +1,10 @@
 //! Ports that no other test gets. The store's tests use this file too.
 
 use std::fs::File;
-use std::net::{Ipv4Addr, TcpListener};
+use std::net::Ipv4Addr;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU16, Ordering};
+use tokio::net::TcpSocket;
 
 /// Test servers listen below the range that the kernel takes for outgoing connections, which could otherwise
 /// sit on a port while its server is being restarted.
@@ -17,7 +18,7 @@ pub fn reserve(offsets: &[u16]) -> u16 {
     std::fs::create_dir_all(&locks).expect("a folder for locks");
     let lock = |port: u16| {
         let lock = File::create(locks.join(port.to_string())).ok()?;
-        (lock.try_lock().is_ok() && TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok()).then_some(lock)
+        (lock.try_lock().is_ok() && probe(port).is_ok()).then_some(lock)
     };
     let start = u16::try_from(std::process::id() % 997).unwrap_or(0).wrapping_mul(17);
     for _ in 0..PORTS.len() {
@@ -31,4 +32,12 @@ pub fn reserve(offsets: &[u16]) -> u16 {
         }
     }
     panic!("no free ports in {PORTS:?}");
+}
+
+/// Fails if a server listens on the port. It does not listen itself: a process that another thread is
+/// starting would inherit the socket, and block the port for a moment.
+fn probe(port: u16) -> std::io::Result<()> {
+    let socket = TcpSocket::new_v4()?;
+    socket.set_reuseaddr(true)?;
+    socket.bind((Ipv4Addr::LOCALHOST, port).into())
 }
