@@ -260,11 +260,15 @@ async fn a_drain_that_times_out_reports_unreturned_leases() {
     let mut daemon = Daemon::start(Settings { more, ..Settings::alone(&redis.url(), SLOW) }).await;
     let left = once_each(&daemon, (0..20).collect(), 1).await;
     assert!(left.is_empty(), "{} were never admitted", left.len());
+    // Otherwise the drain may be done before the timer's next tick.
+    redis.freeze();
     daemon.signal(Signal::TERM);
     let status = daemon.ended(Duration::from_secs(20)).await;
     assert!(status.success(), "{status}");
     let log = daemon.log();
     assert!(log.contains("not all leases were given back") && !log.contains("gave leases back"), "{log}");
+    let after_ms = log.split("kept=20 after_ms=").nth(1).and_then(|rest| rest.lines().next()?.parse().ok());
+    assert!(after_ms.is_some_and(|ms: u64| ms < 2_000), "`drain_within` ends it before a stall would: {log}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
