@@ -141,7 +141,8 @@ impl BucketDemand {
         (Tokens(self.level.load(Ordering::Relaxed)), Micros(self.level_at.load(Ordering::Relaxed)))
     }
 
-    /// Whether the pool is within reach, and has what the store lacks of `cost`, but at `least` this much.
+    /// Whether the region can reach the pool, and the pool has the part of `cost` that the store lacks. A
+    /// pool with fewer than `least` tokens counts as empty.
     pub fn pool_can_supply(&self, cost: Tokens, least: Tokens) -> bool {
         !self.is_partitioned() && self.pool_level() >= (cost - self.level().0.or_zero()).max(least)
     }

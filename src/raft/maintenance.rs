@@ -76,7 +76,7 @@ pub(super) async fn ping_all(node: Arc<RaftNode>) {
                         if round % MEMBERSHIP_REFRESH_PINGS == 0 || !node.initialized() {
                             refresh_membership(&node, &peer).await;
                         }
-                        // A peer that is back need not count as unreachable until the next round.
+                        // Ping a returning peer at once, or it counts as unreachable for up to an interval.
                         let _ = timeout(node.client.timing.ping_interval(), peer.returned.notified()).await;
                     }
                 }));

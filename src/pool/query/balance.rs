@@ -128,8 +128,8 @@ impl Pool {
         self.buckets.iter().try_for_each(|(id, ledger)| {
             let Some(slot) = self.policies.slot(ledger.policy) else { return Ok(()) };
             let Some(capacity) = self.capacity(slot, *id) else { return Ok(()) };
-            // A ledger follows a change of its own size only when it is next used. So does that of an ended
-            // window, which loses what was given back.
+            // The pool rebases a ledger only at its next use if the bucket's own limit changed, or if its
+            // window ended, which takes away the tokens that an operator gave back.
             let has_ended = self.windows.get(*id).zip(now).is_some_and(|(open, now)| open.has_ended(now));
             let lags = capacity.is_own() || has_ended;
             let rebased = lags.then(|| self.ledger_at(slot, &capacity, *id, ledger.at));

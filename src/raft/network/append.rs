@@ -105,7 +105,8 @@ fn replies(
             // Dropping the feeder closes the request body.
             feeder = None;
         }
-        // No timeout covers the end of the response, and openraft sends nothing more until this stream ends.
+        // The leader does not wait for the follower to close the response: no timeout covers that wait, and
+        // openraft sends nothing more until this stream ends.
         if feeder.is_none() && window.oldest_age().is_none() {
             return Poll::Ready(None);
         }
