@@ -14,6 +14,7 @@ pub mod former_wait;
 mod gateway;
 mod limits;
 pub mod log_filter;
+mod on_partition;
 mod plans;
 pub mod policies;
 mod policy_set;

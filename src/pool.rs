@@ -77,8 +77,8 @@ pub use entry::{
     Entry, FEATURE_LEVEL, FollowGateway, FoundWithWitnesses, Gaps, GatewayConfig, GiveBack, Join,
     LEASES_STAY, LeaseRequest, LendReserve, NameDataset, OfferDataset, Op, OpenWindow, PolicyOutcome,
     RateRequest, RegionId, RemoveRegion, RenewLiveness, ResetBucket, ResetNote, ResetRefusal, Resize,
-    SetBucket, SetCustomers, SetPolicies, Stamp, StandingAsk, TakeOver, TakeReset, TopUp, UsageCount,
-    UsageReport, WindowLeaseRequest,
+    SERVES_THROUGH_FAULTS, SetBucket, SetCustomers, SetPolicies, Stamp, StandingAsk, TakeOver, TakeReset,
+    TopUp, UsageCount, UsageReport, WindowLeaseRequest,
 };
 pub use formats::{PoolV4, PoolV5, PoolV7, PoolV8, PoolV9};
 pub use ledger::Breach;

@@ -4,7 +4,7 @@ use super::decode::{self, KEY_BYTES_MAX, Mapping, ValueError, choice};
 use super::error::{ConfigError, Diagnostics, Mark, did_you_mean, excerpt};
 use super::settings::REGIONS_MAX;
 use super::yaml::{self, Value, YamlNode};
-use super::{file, limits, plans};
+use super::{file, limits, on_partition, plans};
 use crate::quota::amount::Micros;
 use crate::quota::limit::Limit;
 use crate::quota::matching::{DOMAIN_BYTES_MAX, ENTRIES_MAX};
@@ -42,6 +42,7 @@ pub const KEYS: &[&str] = &[
     "weights",
     "charge",
     "wait",
+    "on_partition",
     "on_store_failure",
     "shadow",
     "limit_override",
@@ -60,6 +61,7 @@ const LIMIT_ONLY_KEYS: &[&str] = &[
     "weights",
     "charge",
     "wait",
+    "on_partition",
     "on_store_failure",
     "shadow",
     "limit_override",
@@ -200,6 +202,9 @@ impl PolicyReader<'_> {
         let weights = self.weights(fields);
         let charge = self.charge(fields, limit.as_ref());
         let wait = self.wait(fields, mode);
+        let on_partition = fields.read_or("on_partition", None, self.errors, |text| {
+            on_partition::read(text, limit.as_ref(), mode).map(Some)
+        });
         let on_store_failure = self.on_store_failure(fields, limit.as_ref(), mode);
         let shadow = fields.read_or("shadow", false, self.errors, decode::boolean);
         let takes_overrides = fields.read_or("limit_override", false, self.errors, |text| {
@@ -210,6 +215,7 @@ impl PolicyReader<'_> {
             weights: weights?,
             charge: charge?,
             wait: wait?,
+            on_partition: on_partition?,
             on_store_failure: on_store_failure?,
             shadow: shadow?,
             takes_overrides: takes_overrides?,
@@ -464,6 +470,7 @@ pub(super) fn default_policy(limit: Limit, mode: Mode) -> Policy {
         scale: Default::default(),
         takes_overrides: false,
         counted_as: None,
+        on_partition: None,
     }
 }
 

@@ -146,6 +146,9 @@ fn push_limit_fields(policy: &Policy, limit: String, fields: &mut Vec<(&'static 
     if policy.mode != Mode::Split && policy.wait != Micros::from_duration(WAIT_DEFAULT) {
         fields.push(("wait", format_duration(policy.wait.to_duration())));
     }
+    if let Some(on_partition) = policy.on_partition {
+        fields.push(("on_partition", on_partition.name().to_owned()));
+    }
     match policy.on_store_failure {
         OnStoreFailure::Deny => {}
         OnStoreFailure::Allow => fields.push(("on_store_failure", "allow".to_owned())),

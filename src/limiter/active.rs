@@ -366,6 +366,7 @@ fn override_policy(metrics: &Metrics) -> ActivePolicy {
         scale: Default::default(),
         takes_overrides: false,
         counted_as: None,
+        on_partition: None,
     };
     let policy = ActivePolicy::new(u32::MAX, Arc::new(policy), None, Share::default(), None, metrics);
     ActivePolicy { checked_first: CheckedFirst::for_overrides(), ..policy }

@@ -171,5 +171,6 @@ pub fn policy(name: &str, mode: Mode, wait: Micros) -> Policy {
         scale: Default::default(),
         takes_overrides: false,
         counted_as: None,
+        on_partition: None,
     }
 }

@@ -216,6 +216,7 @@ mod tests {
             scale: Default::default(),
             takes_overrides: false,
             counted_as: None,
+            on_partition: None,
         };
         let division = policy.divide(&["r".into()]);
         let policy =

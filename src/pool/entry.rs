@@ -138,6 +138,9 @@ pub const LEASES_STAY: u32 = 6;
 /// From this feature level on, there are named costs, customers and counted usage.
 const METERS: u32 = 6;
 
+/// From this feature level on, policies choose what a partition costs them.
+pub const SERVES_THROUGH_FAULTS: u32 = 7;
+
 impl Op {
     /// The feature level that a member needs to apply this operation.
     #[must_use]
@@ -180,6 +183,7 @@ impl Op {
 /// The feature level that a member needs to enforce this policy.
 fn feature_level_of(policy: &Policy) -> u32 {
     match policy.limit {
+        _ if policy.on_partition.is_some() => SERVES_THROUGH_FAULTS,
         // Members below level 6 refuse an overshoot above the burst.
         _ if policy.overshoots_burst() => LEASES_STAY,
         // Members below level 6 cannot decode these.

@@ -8,6 +8,7 @@ mod gateway;
 mod layout;
 mod network;
 mod succession;
+mod wire;
 
 pub use division::{Division, Fraction, Share, advance};
 pub use gateway::{GatewayLevel, GatewayRule};
@@ -26,6 +27,7 @@ use division::{shares_of, whole_shares};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use wire::WirePolicy;
 
 /// The default reserve of the rate. It is small because other regions cannot use the rate that an idle region
 /// keeps.
@@ -89,6 +91,8 @@ pub struct Policy {
     pub takes_overrides: bool,
     /// The policy whose buckets it uses: see [`share_counts`].
     pub counted_as: Option<Arc<str>>,
+    /// `None` means `reserve`, or `keep` where only one region serves.
+    pub on_partition: Option<OnPartition>,
 }
 
 /// What a policy offers its customers.
@@ -209,6 +213,31 @@ pub enum OnStoreFailure {
     Deny,
     /// The embedded bucket takes over, empty at first (never in strict mode).
     Local,
+}
+
+/// What a region has of a pooled limit while it reaches no majority.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum OnPartition {
+    /// Its reserve and its allotments.
+    Reserve,
+    /// Also a part of its lease. The bound holds.
+    Keep,
+    /// The whole limit, less what it knows to be used (only in approximate mode).
+    Local,
+}
+
+impl OnPartition {
+    pub const ALL: [Self; 3] = [Self::Reserve, Self::Keep, Self::Local];
+
+    /// The name in YAML and in responses.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Reserve => "reserve",
+            Self::Keep => "keep",
+            Self::Local => "local",
+        }
+    }
 }
 
 /// Which costs a policy charges.
@@ -445,105 +474,6 @@ impl Limit {
         };
         let lease = fill.clamp(LEASE_MIN, LEASE_MAX);
         Some(Division { rate, burst, shares, lease, pooled: mode != Mode::Split })
-    }
-}
-
-/// The wire format of a [`Policy`].
-///
-/// Fields are encoded by position, so new ones go into the [`Tail`].
-#[derive(Serialize, Deserialize)]
-struct WirePolicy {
-    name: Arc<str>,
-    domain: Arc<str>,
-    matches: Vec<KeyMatch>,
-    limit: Limit,
-    mode: Mode,
-    reserve: Reserve,
-    weights: BTreeMap<RegionName, u32>,
-    wait: Micros,
-    on_store_failure: OnStoreFailure,
-    tail: Tail,
-}
-
-/// The first two variants encode like the `shadow: bool` of released versions.
-#[derive(Serialize, Deserialize)]
-enum Tail {
-    Enforced,
-    Shadow,
-    Extended(bool, Charging, Option<Arc<Calendar>>, Option<Arc<GatewayRule>>),
-    Metered(bool, Charging, Option<Arc<Calendar>>, Option<Arc<GatewayRule>>, Metering),
-}
-
-/// The fields of feature level 6.
-#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct Metering {
-    cost: Option<Arc<str>>,
-    plans: Option<Arc<Plans>>,
-    keeps_usage: Option<Micros>,
-    scale: Scale,
-    takes_overrides: bool,
-    counted_as: Option<Arc<str>>,
-}
-
-impl From<Policy> for WirePolicy {
-    fn from(policy: Policy) -> Self {
-        let Policy { name, domain, matches, limit, mode, reserve, weights, wait, on_store_failure, .. } =
-            policy;
-        let Policy { cost, plans, keeps_usage, scale, takes_overrides, counted_as, .. } = policy;
-        let metering = Some(Metering { cost, plans, keeps_usage, scale, takes_overrides, counted_as })
-            .filter(|new| *new != Metering::default());
-        let tail = match (policy.shadow, policy.charge, policy.calendar, policy.gateway, metering) {
-            (false, Charging::Fitting, None, None, None) => Tail::Enforced,
-            (true, Charging::Fitting, None, None, None) => Tail::Shadow,
-            (shadow, charge, calendar, gateway, None) => Tail::Extended(shadow, charge, calendar, gateway),
-            (shadow, charge, calendar, gateway, Some(metering)) => {
-                Tail::Metered(shadow, charge, calendar, gateway, metering)
-            }
-        };
-        Self { name, domain, matches, limit, mode, reserve, weights, wait, on_store_failure, tail }
-    }
-}
-
-impl From<WirePolicy> for Policy {
-    fn from(wire: WirePolicy) -> Self {
-        let WirePolicy { name, domain, matches, limit, mode, reserve, weights, wait, on_store_failure, tail } =
-            wire;
-        let none = Metering::default();
-        let (
-            shadow,
-            charge,
-            calendar,
-            gateway,
-            Metering { cost, plans, keeps_usage, scale, takes_overrides, counted_as },
-        ) = match tail {
-            Tail::Enforced => (false, Charging::Fitting, None, None, none),
-            Tail::Shadow => (true, Charging::Fitting, None, None, none),
-            Tail::Extended(shadow, charge, calendar, gateway) => (shadow, charge, calendar, gateway, none),
-            Tail::Metered(shadow, charge, calendar, gateway, metering) => {
-                (shadow, charge, calendar, gateway, metering)
-            }
-        };
-        Self {
-            name,
-            domain,
-            matches,
-            limit,
-            mode,
-            reserve,
-            weights,
-            charge,
-            wait,
-            on_store_failure,
-            shadow,
-            calendar,
-            gateway,
-            cost,
-            plans,
-            keeps_usage,
-            scale,
-            takes_overrides,
-            counted_as,
-        }
     }
 }
 

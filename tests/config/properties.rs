@@ -121,6 +121,7 @@ fn policy() -> impl Strategy<Value = Policy> {
                 scale: Default::default(),
                 takes_overrides: false,
                 counted_as: None,
+                on_partition: None,
             }
         },
     )

@@ -180,5 +180,6 @@ pub fn policy(name: &str, keys: &[&str], amount: u64, per: Unit, burst: u64) -> 
         scale: Default::default(),
         takes_overrides: false,
         counted_as: None,
+        on_partition: None,
     }
 }

@@ -2,6 +2,7 @@
 
 use crate::config::decode::{self, Mapping};
 use crate::config::error::{ConfigError, Diagnostics};
+use crate::config::on_partition;
 use crate::config::policies::{self, WAIT_DEFAULT};
 use crate::config::{file, yaml};
 use crate::quota::amount::Micros;
@@ -19,6 +20,7 @@ const KEYS: &[&str] = &[
     "reserve",
     "weights",
     "wait",
+    "on_partition",
     "on_store_failure",
     "charge",
     "shadow",
@@ -86,6 +88,11 @@ impl Defaults {
             OnStoreFailure::Local if is_quota => OnStoreFailure::Deny,
             other => other,
         };
+        // One entry covers rules of every unit, so it applies to those that it suits.
+        policy.on_partition = entry
+            .settings
+            .on_partition
+            .filter(|value| on_partition::check(*value, &policy.limit, mode).is_ok());
         let shadow = shadow || policy.shadow;
         let takes_overrides = is_quota && entry.settings.takes_overrides;
         Policy { mode, reserve, weights, charge, wait, on_store_failure, shadow, takes_overrides, ..policy }

@@ -135,6 +135,7 @@ fn whole(policy: Policy) -> Policy {
         mode: Mode::Split,
         weights: BTreeMap::new(),
         wait: Micros::ZERO,
+        on_partition: None,
         on_store_failure,
         takes_overrides: false,
         ..policy

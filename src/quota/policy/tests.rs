@@ -25,6 +25,7 @@ fn policy(mode: Mode) -> Policy {
         scale: Default::default(),
         takes_overrides: false,
         counted_as: None,
+        on_partition: None,
     }
 }
 
@@ -126,6 +127,7 @@ fn policy_with_flags(shadow: bool, charge: Charging) -> Policy {
         scale: Default::default(),
         takes_overrides: false,
         counted_as: None,
+        on_partition: None,
     }
 }
 

@@ -405,6 +405,7 @@ fn policies() -> Vec<Policy> {
         scale: Default::default(),
         takes_overrides: false,
         counted_as: None,
+        on_partition: None,
     };
     let max_overshoot = Fraction::percent(10);
     let approximate = Policy {

@@ -74,6 +74,7 @@ fn decisions_are_counted_by_reason() {
         scale: Default::default(),
         takes_overrides: false,
         counted_as: None,
+        on_partition: None,
     };
     let metrics = Metrics::new("r");
     let counters = metrics.policy("p", "split");

@@ -1,0 +1,114 @@
+//! How a [`Policy`] is stored and sent. Each has the oldest encoding that can express it.
+
+use super::{
+    Charging, GatewayRule, KeyMatch, Mode, OnPartition, OnStoreFailure, Plans, Policy, RegionName, Reserve,
+};
+use crate::quota::amount::{Micros, Scale};
+use crate::quota::limit::Limit;
+use crate::quota::zone::Calendar;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// Fields are encoded by position, so new ones go into the [`Tail`].
+#[derive(Serialize, Deserialize)]
+pub(super) struct WirePolicy {
+    name: Arc<str>,
+    domain: Arc<str>,
+    matches: Vec<KeyMatch>,
+    limit: Limit,
+    mode: Mode,
+    reserve: Reserve,
+    weights: BTreeMap<RegionName, u32>,
+    wait: Micros,
+    on_store_failure: OnStoreFailure,
+    tail: Tail,
+}
+
+/// The first two variants encode like the `shadow: bool` of released versions.
+#[derive(Serialize, Deserialize)]
+enum Tail {
+    Enforced,
+    Shadow,
+    Extended(bool, Extension),
+    Metered(bool, Extension, Metering),
+    Partitioned(bool, Extension, Metering, OnPartition),
+}
+
+/// The fields of feature level 5.
+#[derive(Default, PartialEq, Eq, Serialize, Deserialize)]
+struct Extension {
+    charge: Charging,
+    calendar: Option<Arc<Calendar>>,
+    gateway: Option<Arc<GatewayRule>>,
+}
+
+/// The fields of feature level 6.
+#[derive(Default, PartialEq, Eq, Serialize, Deserialize)]
+struct Metering {
+    cost: Option<Arc<str>>,
+    plans: Option<Arc<Plans>>,
+    keeps_usage: Option<Micros>,
+    scale: Scale,
+    takes_overrides: bool,
+    counted_as: Option<Arc<str>>,
+}
+
+impl From<Policy> for WirePolicy {
+    fn from(policy: Policy) -> Self {
+        let Policy { name, domain, matches, limit, mode, reserve, weights, wait, on_store_failure, .. } =
+            policy;
+        let Policy { shadow, charge, calendar, gateway, .. } = policy;
+        let Policy { cost, plans, keeps_usage, scale, takes_overrides, counted_as, .. } = policy;
+        let extension = Extension { charge, calendar, gateway };
+        let metering = Metering { cost, plans, keeps_usage, scale, takes_overrides, counted_as };
+        let tail = match policy.on_partition {
+            Some(on_partition) => Tail::Partitioned(shadow, extension, metering, on_partition),
+            None if metering != Metering::default() => Tail::Metered(shadow, extension, metering),
+            None if extension != Extension::default() => Tail::Extended(shadow, extension),
+            None if shadow => Tail::Shadow,
+            None => Tail::Enforced,
+        };
+        Self { name, domain, matches, limit, mode, reserve, weights, wait, on_store_failure, tail }
+    }
+}
+
+impl From<WirePolicy> for Policy {
+    fn from(wire: WirePolicy) -> Self {
+        let WirePolicy { name, domain, matches, limit, mode, reserve, weights, wait, on_store_failure, tail } =
+            wire;
+        let (shadow, extension, metering, on_partition) = match tail {
+            Tail::Enforced => (false, Extension::default(), Metering::default(), None),
+            Tail::Shadow => (true, Extension::default(), Metering::default(), None),
+            Tail::Extended(shadow, extension) => (shadow, extension, Metering::default(), None),
+            Tail::Metered(shadow, extension, metering) => (shadow, extension, metering, None),
+            Tail::Partitioned(shadow, extension, metering, on_partition) => {
+                (shadow, extension, metering, Some(on_partition))
+            }
+        };
+        let Extension { charge, calendar, gateway } = extension;
+        let Metering { cost, plans, keeps_usage, scale, takes_overrides, counted_as } = metering;
+        Self {
+            name,
+            domain,
+            matches,
+            limit,
+            mode,
+            reserve,
+            weights,
+            charge,
+            wait,
+            on_store_failure,
+            shadow,
+            calendar,
+            gateway,
+            cost,
+            plans,
+            keeps_usage,
+            scale,
+            takes_overrides,
+            counted_as,
+            on_partition,
+        }
+    }
+}
