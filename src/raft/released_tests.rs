@@ -29,6 +29,11 @@ async fn logs_of_0_2_0_give_the_pool_that_it_computed() {
     replay_release("0.2.0", 15..22).await;
 }
 
+#[tokio::test]
+async fn logs_of_0_3_0_give_the_pool_that_it_computed() {
+    replay_release("0.3.0", 22..34).await;
+}
+
 /// `added` numbers the variants of `Op` that the release added.
 async fn replay_release(version: &str, added: Range<u8>) {
     let (mut recorded, mut compared) = (BTreeSet::new(), 0);

@@ -3,6 +3,8 @@
 
 import argparse
 import contextlib
+import functools
+import itertools
 import json
 import pathlib
 import random
@@ -16,6 +18,7 @@ import threading
 import time
 import urllib.error
 import urllib.request
+import uuid
 from collections.abc import Callable, Iterator
 from typing import Any, BinaryIO
 
@@ -26,6 +29,8 @@ Step = Callable[[], float]
 
 DEADLINE_S = 90
 SNAPSHOT_INTERVAL_S = 0.5
+# In Envoy's `RateLimitUnit`.
+UNIT_DAY = 4
 
 BUSY = {
     "rate": "limit: { rate: 40/s, burst: 80 }, mode: strict, reserve: 30%",
@@ -56,6 +61,14 @@ SINCE_0_2 = {
     "usage": "limit: { rate: 10/s, burst: 50 }, mode: strict, charge: always",
     "staff": "exempt: true",
 }
+SOLD = "customer_key: k, usage: { keep: 40d }"
+SINCE_0_3 = {
+    "plan": f"limit: {{ quota: 900, per: month }}, plans: {{ pro: {{ quota: 9000 }} }}, mode: strict, {SOLD}",
+    "plan-split": f"limit: {{ quota: 900, per: quarter }}, mode: split, {SOLD}",
+    "plan-rate": "limit: { rate: 5/s }, plans: { pro: { rate: 30/s, burst: 90 } }, mode: strict, customer_key: k",
+    "credit": f"limit: {{ quota: 0, per: never }}, mode: strict, {SOLD}",
+    "overridden": "limit: { quota: 100, per: day }, mode: strict, limit_override: global",
+}
 
 # None of these gains a whole token within an hour.
 QUIET = {
@@ -66,6 +79,11 @@ QUIET = {
     "split-permits": "limit: { concurrent: 40, ttl: 600m }, mode: split",
     "rate": "limit: { rate: 2/d, burst: 40 }, mode: strict, reserve: 30%",
     "quota": "limit: { quota: 40, per: year }, mode: strict, reserve: 30%",
+}
+QUIET_SINCE_0_3 = {
+    "plan": f"limit: {{ quota: 100, per: year }}, plans: {{ pro: {{ quota: 1000 }} }}, mode: strict, {SOLD}",
+    "plan-split": f"limit: {{ quota: 200, per: year }}, plans: {{ pro: {{ quota: 1000 }} }}, mode: split, {SOLD}",
+    "credit": f"limit: {{ quota: 0, per: never }}, mode: strict, {SOLD}",
 }
 
 
@@ -126,6 +144,7 @@ class Region:
         self.url = f"http://127.0.0.1:{peer}"
         self.policies = str(cluster.folder / "policies.yaml")
         self.daemon = None
+        self.redis_url = f"redis://127.0.0.1:{self.redis_port}"
         if not is_witness:
             self.run("redis-server", "--bind", "127.0.0.1", "--port", str(self.redis_port), "--save", "")
 
@@ -134,6 +153,23 @@ class Region:
             process = subprocess.Popen(command, cwd=self.folder, stdout=output, stderr=output)
         self.cluster.cleanup.callback(lambda: (process.kill(), process.wait()))
         return process
+
+    def use_sentinel(self) -> None:
+        port = free_port()
+        lines = f"port {port}\nbind 127.0.0.1\nsentinel monitor main 127.0.0.1 {self.redis_port} 1\n"
+        (self.folder / "sentinel.conf").write_text(lines)
+        self.run("redis-server", "sentinel.conf", "--sentinel")
+        self.redis_url = f"redis-sentinel://127.0.0.1:{port}?sentinelServiceName=main"
+
+    def start_beside(self, role: str) -> dict[str, int]:
+        """Starts a replica or a standby of this member, and returns the ports of its listeners."""
+        ports = {listener: free_port() for listener in ("http", "grpc", "peer", "admin")}
+        config = json.loads((self.folder / "region.yaml").read_text())
+        config["listen"] = {listener: f"127.0.0.1:{port}" for listener, port in ports.items()}
+        config |= {"role": role, "data_dir": str(self.folder / role)}
+        (self.folder / f"{role}.yaml").write_text(json.dumps(config))
+        self.run(self.cluster.binary, "serve", "--config", f"{role}.yaml")
+        return ports
 
     def start(self, binary: str) -> None:
         regions = self.cluster.regions.values()
@@ -150,7 +186,7 @@ class Region:
         }
         if not self.is_witness:
             config["listen"] |= {"http": f"127.0.0.1:{self.http}", "grpc": f"127.0.0.1:{self.grpc}"}
-            config["store"] = {"redis": {"url": f"redis://127.0.0.1:{self.redis_port}", "timeout": "250ms"}}
+            config["store"] = {"redis": {"url": self.redis_url, "timeout": "250ms"}}
         (self.folder / "region.yaml").write_text(json.dumps(config))
         self.daemon = self.run(binary, "serve", "--config", "region.yaml")
 
@@ -171,6 +207,25 @@ class Region:
     def spend(self, policy: str, key: str, cost: int, path: str = "/v1/check") -> None:
         path = "/v1/acquire" if "permits" in policy else path
         until(f"{self.name} charges {cost} to {policy} {key}", lambda: self.post(path, policy, key, cost)[0] == 200)
+
+    def estimate(self, policy: str, key: str, cost: int) -> str | None:
+        """Returns the receipt, if the cost is admitted."""
+        body = {"domain": policy, "attributes": {"k": key}, "cost": cost, "id": str(uuid.uuid4())}
+        status, answer = call(self.http, "POST", "/v1/check", body)
+        return json.loads(answer).get("receipt") if status == 200 else None
+
+    def override(self, per_day: int) -> None:
+        """A check with a limit of its own, below 128. Only gRPC has those."""
+
+        def field(number: int, value: bytes) -> bytes:
+            return bytes([number << 3 | 2, len(value)]) + value
+
+        entry, limit = field(1, b"k") + field(2, b"hot"), bytes([1 << 3, per_day, 2 << 3, UNIT_DAY])
+        message = field(1, b"overridden") + field(2, field(1, entry) + field(2, limit))
+        url = f"http://127.0.0.1:{self.grpc}/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit"
+        curl = ["curl", "--http2-prior-knowledge", "--noproxy", "*", "-H", "content-type: application/grpc"]
+        frame = len(message).to_bytes(5, "big") + message
+        subprocess.run([*curl, "--data-binary", "@-", url], input=frame, capture_output=True, check=True)
 
     def redis(self, *words: object) -> Any:
         with socket.create_connection(("127.0.0.1", self.redis_port)) as connection:
@@ -199,6 +254,8 @@ class Cluster:
 
     def __init__(self, cleanup: contextlib.ExitStack, binary: str, policies: Policies) -> None:
         self.cleanup, self.binary, self.regions = cleanup, binary, {}
+        # These are part of every later file.
+        self.lasting: Policies = {}
         self.folder = pathlib.Path(cleanup.enter_context(tempfile.TemporaryDirectory(prefix="quorate-record-")))
         self.out = self.folder / "out"
         (self.out / "snapshots").mkdir(parents=True)
@@ -219,7 +276,7 @@ class Cluster:
         until(words, lambda: subprocess.run(command, stdin=subprocess.DEVNULL).returncode == 0)
 
     def apply(self, policies: Policies) -> None:
-        text = policy_file(policies)
+        text = policy_file(policies | self.lasting)
         until("policies apply", lambda: call(self.regions["a"].admin, "PUT", "/v1/policies", text)[0] == 200)
 
     def save_snapshot(self) -> None:
@@ -280,8 +337,25 @@ def caller(region: Region, is_first_release: Callable[[], bool]) -> Step:
     return step
 
 
+def customer(region: Region) -> Step:
+    """Estimates for the policies that are sold, most of which are settled."""
+
+    def step() -> float:
+        key = random.choice(["hot", "hot", region.name, "stranger"])
+        receipt = region.estimate(random.choice([*SINCE_0_3]), key, random.choice([1, 5, 40]))
+        if receipt and random.random() < 0.7:
+            call(region.http, "POST", "/v1/settle", {"receipt": receipt, "cost": random.choice([0, 3, 60])})
+        return random.choice([0.1, 0.4])
+
+    return step
+
+
+def has_customers(version: str) -> bool:
+    return version not in ("0.1.0", "0.2.0")
+
+
 def flood(region: Region) -> Step:
-    """More than the limit in one region, so that the others lend their reserves."""
+    """More than the limit in one region, which takes all that the others can spare."""
 
     def step() -> float:
         region.post("/v1/check", "rate", "flooded", 2)
@@ -291,15 +365,20 @@ def flood(region: Region) -> Step:
 
 
 def record_busy(cleanup: contextlib.ExitStack, args: argparse.Namespace) -> Cluster:
-    """Two minutes of a cluster to which everything happens: one log, and the pool twice a second."""
+    """A few minutes of a cluster to which everything happens: one log, and the pool twice a second."""
     cluster = Cluster(cleanup, args.upgraded_from or args.binary, BUSY)
     a, b, c = (cluster.add(name) for name in "abc")
+    sells = has_customers(args.version)
+    if sells:
+        # A member offers its data to a standby only on a Redis that can fail over.
+        c.use_sentinel()
     cluster.found()
 
     def is_first_release() -> bool:
-        return args.version == "0.1.0" or cluster.binary != args.binary
+        return args.version == "0.1.0" or (args.version == "0.2.0" and cluster.binary != args.binary)
 
     callers = [caller(region, is_first_release) for region in (a, b, c)]
+    callers += [customer(region) for region in (a, b, c) if sells]
     with cluster.repeating(lambda: cluster.save_snapshot() or SNAPSHOT_INTERVAL_S):
         with cluster.repeating(flood(a), *callers):
             time.sleep(12)
@@ -310,8 +389,15 @@ def record_busy(cleanup: contextlib.ExitStack, args: argparse.Namespace) -> Clus
                     region.await_ready()
                 cluster.binary = args.binary
                 time.sleep(10)
+            if sells:
+                cluster.command("upgrade finish")
+                sell(cluster)
             correct_buckets(cluster, is_first_release())
             injure(cluster)
+            if sells:
+                cluster.command("withheld give-back --all --reason recording")
+                change_customers(cluster)
+                let_a_standby_take_over(cluster, c)
             change_policies(cluster, is_first_release())
             change_members(cluster, is_first_release())
         # Leases expire, and the pool drops their ledgers.
@@ -323,6 +409,38 @@ def record_busy(cleanup: contextlib.ExitStack, args: argparse.Namespace) -> Clus
     a.stop()
     shutil.copytree(a.folder / "data" / "log", cluster.out / "a" / "log")
     return cluster
+
+
+def sell(cluster: Cluster) -> None:
+    cluster.lasting = SINCE_0_3
+    cluster.apply(BUSY)
+    for terms in ["hot --plan pro --anchor 2026-03-17", "a --limit plan=4000", "b --plan pro", "c"]:
+        cluster.command(f"customers set {terms}")
+    for policy, key in [("credit", "hot"), ("credit", "b"), ("plan", "a"), ("plan-split", "hot")]:
+        cluster.command(f"bucket add --policy {policy} k={key} --amount 2000 --id {policy}-{key}")
+    for region, per_day in zip(cluster.regions.values(), [120, 40, 90], strict=True):
+        time.sleep(3)
+        region.override(per_day)
+
+
+def change_customers(cluster: Cluster) -> None:
+    changes = ["set hot --limit plan-rate=8/s", "set a --suspend", "set c --plan pro --anchor 2026-01-31"]
+    for change in [*changes, "set hot --limit plan=3000", "remove b", "set a --resume"]:
+        cluster.command(f"customers {change}")
+        time.sleep(1)
+
+
+def let_a_standby_take_over(cluster: Cluster, region: Region) -> None:
+    replica, standby = region.start_beside("replica"), region.start_beside("standby")
+    cluster.command(f"region add {region.name}-standby --standby --url http://127.0.0.1:{standby['peer']}")
+    until("the replica is ready", lambda: call(replica["admin"], "GET", "/readyz")[0] == 200)
+    time.sleep(4)
+    region.stop(signal.SIGKILL)
+    until("the standby takes over", lambda: b"this standby leases" in call(standby["admin"], "GET", "/readyz")[1])
+    body = {"domain": "rate", "attributes": {"k": "taken-over"}, "cost": 30}
+    until("the standby leases", lambda: call(replica["http"], "POST", "/v1/check", body)[0] == 200)
+    region.start(cluster.binary)
+    region.await_ready()
 
 
 def correct_buckets(cluster: Cluster, is_first_release: bool) -> None:
@@ -384,15 +502,19 @@ def change_members(cluster: Cluster, is_first_release: bool) -> None:
 
 def record_stopped(cleanup: contextlib.ExitStack, args: argparse.Namespace) -> Cluster:
     """Two regions and a witness that have spent slow limits and stopped: their folders and Redis data."""
-    cluster = Cluster(cleanup, args.binary, QUIET)
+    sells = has_customers(args.version)
+    cluster = Cluster(cleanup, args.binary, QUIET | (QUIET_SINCE_0_3 if sells else {}))
     # The log names these ports, so the test listens on the same. Each release has its own.
     port = 14_000 + 10 * int(args.version.split(".")[1])
     a, b, witness = (cluster.add(name, name == "w", port + i) for i, name in enumerate("abw"))
     cluster.found()
+    estimates = sell_quiet_limits(cluster) if sells else []
     keys = spend_quiet_limits(a, b, args.version)
     cluster.save_snapshot()
-    # The last one has no quorum, so what it holds stays in its Redis.
+    # The last one has no quorum, so what it holds and counts stays in its Redis.
     for region in (witness, a, b):
+        if sells and region is b:
+            b.spend("plan-split", "pro", 7)
         region.stop()
         shutil.copytree(region.folder / "data", cluster.out / region.name)
     for region in (a, b):
@@ -401,9 +523,25 @@ def record_stopped(cleanup: contextlib.ExitStack, args: argparse.Namespace) -> C
         "stopped_at": int(time.time()),
         "peers": {region.name: f"127.0.0.1:{region.peer}" for region in (a, b, witness)},
         "buckets": [[policy, key] for policy in QUIET for key in keys],
+        "estimates": estimates,
     }
     (cluster.out / "about.json").write_text(json.dumps(about))
     return cluster
+
+
+def sell_quiet_limits(cluster: Cluster) -> list[dict[str, object]]:
+    """Returns the estimates that are still to be settled."""
+    customers = {"pro": "--plan pro --anchor 2026-03-17", "own": "--limit plan=500", "unpaid": "--plan pro"}
+    for name, terms in customers.items():
+        cluster.command(f"customers set {name} {terms}")
+        cluster.command(f"bucket add --policy credit k={name} --amount 300 --id first-{name}")
+    cluster.command("bucket add --policy plan k=own --amount 50 --id more")
+    estimates: list[dict[str, object]] = []
+    for policy, name, region in itertools.product(QUIET_SINCE_0_3, customers, "ab"):
+        receipt = until("a receipt", functools.partial(cluster.regions[region].estimate, policy, name, 30))
+        estimates.append({"region": region, "policy": policy, "customer": name, "receipt": receipt})
+    cluster.command("customers set unpaid --suspend")
+    return estimates
 
 
 def spend_quiet_limits(a: Region, b: Region, version: str) -> list[str]:
