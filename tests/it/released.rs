@@ -1,6 +1,8 @@
 //! This build against what releases stored and answered. `tests/released/README.md` describes the inputs.
 
 mod answers;
+mod clients;
 mod facts;
+mod sales;
 mod script;
 mod stored;

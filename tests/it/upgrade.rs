@@ -1,5 +1,7 @@
-//! A cluster of the last release, with replicas, is upgraded region by region and under load, as
-//! docs/operating/upgrade.md says.
+//! A cluster of the last release, with replicas and customers, is upgraded region by region and under load,
+//! as docs/operating/upgrade.md says.
+
+mod sales;
 
 use crate::customers::overrides::passes;
 use crate::support::client::{Api, check_body};
@@ -11,6 +13,7 @@ use crate::support::redis::Redis;
 use crate::support::{eventually, free_address, hold};
 use crate::trouble::observe::{command, degraded};
 use quorate::raft::{RTT_MAX_DEFAULT, Raft, RaftConfig, UPGRADE_ADVICE};
+use sales::Sales;
 use serde_json::{Value, json};
 use std::time::{Duration, Instant};
 
@@ -31,14 +34,20 @@ policies:
       limit: { quota: 90, per: day, algorithm: sliding_log } }
   - { name: overridden, domain: d, match: [{ key: tenant }], limit: { rate: 1/d }, mode: split }
   - { name: permits, domain: permits, match: [{ key: k }], limit: { concurrent: 3, ttl: 60m }, mode: split }
+  - { name: plan, domain: plan, match: [{ key: customer }], customer_key: customer, mode: strict,
+      limit: { quota: 10, per: year }, plans: { pro: { quota: 1000000 } }, usage: { keep: 40d } }
+  - { name: credit, domain: credit, match: [{ key: customer }], customer_key: customer, mode: strict,
+      limit: { quota: 0, per: never }, usage: { keep: 40d } }
 ";
 /// Applied to the old cluster, so that only its log has it.
 const ADDED: &str = "  - { name: added, domain: added, match: [{ key: k }], unlimited: true }\n";
 /// Applied while the versions are mixed.
 const MIXED: &str = "  - { name: mixed, domain: mixed, match: [{ key: k }], exempt: true }\n";
-/// Applied once every daemon is upgraded.
-const LATER: &str = "  - { name: later, domain: later, match: [{ key: k }], unlimited: true }\n";
-const RELEASE: &str = "0.2.0";
+/// Needs a finished upgrade.
+const LATER: &str =
+    "  - { name: later, domain: later, match: [{ key: k }], limit: { rate: 20/s }, mode: strict,
+      on_partition: keep }\n";
+const RELEASE: &str = "0.3.0";
 const THIS_BUILD: &str = env!("CARGO_PKG_VERSION");
 /// Each region has 30 tokens of each of these.
 const SPLIT: [&str; 3] = ["slow", "split", "log"];
@@ -58,6 +67,7 @@ async fn a_released_cluster_is_upgraded_under_load_and_forgets_nothing() {
     // The members, then their replicas.
     let apis: Vec<Api> = cluster.daemons.iter().chain(&replicas).map(Daemon::api).collect();
     let permits = use_the_release(&cluster, &apis).await;
+    let sales = Sales::start(&cluster.daemons[0].admin(), &apis).await;
     let history = History::default();
     let loads = [("rate", [8; 6]), ("quota", [1, 0, 0, 0, 1, 1])]
         .map(|(name, rates)| Steady::start(&LoadSpec::new(name, name, KEY), &apis, &rates, &history));
@@ -74,6 +84,7 @@ async fn a_released_cluster_is_upgraded_under_load_and_forgets_nothing() {
             assert!(output.status.success(), "{output:?}");
             every_region_admits(&history).await;
             apply(&admin, &[ADDED, MIXED]).await;
+            new_policies_are_refused(&admin).await;
             status_shows(&admin, leader, [RELEASE, RELEASE]).await;
             let (code, told) = command(&cluster.daemons[first], &["upgrade", "finish"]).await;
             assert!(code == Some(1) && told.contains(REGIONS[leader]), "{told}");
@@ -86,13 +97,16 @@ async fn a_released_cluster_is_upgraded_under_load_and_forgets_nothing() {
         assert_remembered(&apis[region], &permits[region]).await;
         status_shows(&admin, region, [THIS_BUILD, THIS_BUILD]).await;
     }
+    new_policies_are_refused(&admin).await;
     goes_back_until_it_is_finished(&mut cluster.daemons[leader], &history).await;
     apply(&admin, &[ADDED, MIXED, LATER]).await;
     every_region_admits(&history).await;
     drop(loads);
 
+    sales.assert_nothing_is_forgotten(&admin, &apis).await;
     for (api, permit) in apis.iter().zip(permits.iter().cycle()) {
         assert_remembered(api, permit).await;
+        assert_eq!(api.check("later", KEY, 0).await.limit()["policy"], "later");
     }
     let changes = admin.get("/v1/policies/history").await.expect("an answer").text;
     assert!(["added", "mixed", "later"].iter().all(|name| changes.contains(name)), "{changes}");
@@ -288,6 +302,16 @@ async fn apply(admin: &Api, more: &[&str]) {
         hold(answer.status == 200, || answer.text)
     })
     .await;
+}
+
+async fn new_policies_are_refused(admin: &Api) {
+    let policies = [POLICIES, ADDED, MIXED, LATER].concat();
+    let answer = eventually("the policies are judged", DEADLINE, || async {
+        let answer = admin.put_yaml("/v1/policies", &policies).await?;
+        hold(answer.status < 500, || answer.text.clone()).map(|()| answer)
+    })
+    .await;
+    assert!(answer.status == 409 && answer.text.contains("quorate upgrade finish"), "{answer:?}");
 }
 
 /// Spends until each daemon answers `over_limit`, and returns how many tokens that took.

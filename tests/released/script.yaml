@@ -3,7 +3,8 @@
 #
 #   name      names the step in excuses.yaml
 #   region    0 (the default), 1 or 2
-#   http      a method and a path for the callers' listener, with `headers` and `body`; `$LEASE` is the last permit
+#   http      a method and a path for the callers' listener, with `headers` and `body`; `$LEASE` is the last permit,
+#             and `$RECEIPT` the last receipt
 #   admin     the same for the admin listener
 #   grpc      ShouldRateLimit
 #   run       a command
@@ -49,6 +50,15 @@ files:
       - { name: free, domain: api, match: [{ key: health }], unlimited: true }
       - { name: staff, domain: api, match: [{ key: staff }], exempt: true }
       - { name: web, domain: web, match: [{ key: ip }], limit: { rate: 3/d, burst: 3 }, mode: split }
+      - { name: office, domain: network, match: [{ key: ip, network: 10.0.0.0/8 }], limit: { quota: 30, per: quarter }, mode: split }
+      - { name: tokens, domain: llm, match: [{ key: customer }], customer_key: customer, cost: tokens, mode: split,
+          limit: { quota: 900, per: month }, plans: { pro: { quota: 9000 } }, usage: { keep: 40d } }
+      - { name: credit, domain: credit, match: [{ key: customer }], customer_key: customer, mode: strict, wait: 5s,
+          limit: { quota: 0, per: never }, usage: { keep: 40d } }
+  customers.csv: |
+    name,anchor,tokens
+    globex,2031-01-31,6000
+    initech,,
   smaller.yaml: |
     policies:
       - { name: rate, domain: rate, match: [{ key: k }], limit: { rate: 3/d, burst: 15 }, mode: split }
@@ -79,7 +89,7 @@ leeway:
   seconds: [headers.ratelimit.t, headers.x-ratelimit-reset, headers.retry-after, "*.duration_until_reset"]
   millis: ["*reset_ms", "*retry_after_ms", "*at_ms"]
   # Errors may be reworded.
-  varies: [headers.date, headers.content-length, body.lease, body.detail, "*.faults.*.what", "*.faults.*.mend", "*.waits_for"]
+  varies: [headers.date, headers.content-length, body.lease, body.receipt, body.detail, "*.faults.*.what", "*.faults.*.mend", "*.waits_for"]
   skips: ["*.waits_for.*"]
 
 steps:
@@ -233,6 +243,46 @@ steps:
   - { name: check-report, run: quorate check --domain quota --cost 12 --report --json k=c, status: 1 }
   - { name: check-wrong, run: quorate check --domain rate k, status: 2 }
 
+  # Customers
+  - { name: customer-put, admin: PUT /v1/customers/acme, body: { plan: pro, anchor: "2031-01-17T00:00:00Z" }, status: 200,
+      leeway: &dated { varies: ["*.at"] } }
+  - { name: customer-stale, admin: PATCH /v1/customers/acme, body: { suspended: true }, headers: { if-match: '"99"' }, status: 412 }
+  - { name: customer-wrong-plan, admin: PUT /v1/customers/other, body: { plan: gold }, status: 400 }
+  - { name: customer-unknown, admin: GET /v1/customers/other, status: 404 }
+  - { name: customers-import, run: quorate customers import customers.csv, status: 0 }
+  - { name: customer-suspend, run: quorate customers set initech --suspend --reason unpaid --json, status: 0, leeway: *dated }
+  - { name: customer, admin: GET /v1/customers/globex, status: 200, leeway: *dated }
+  - { name: customer-show, run: quorate customers show acme, reads: words, status: 0 }
+  - { name: customers, admin: GET /v1/customers, status: 200 }
+  - { name: customers-list, run: quorate customers list, status: 0 }
+  - { name: suspended, http: POST /v1/check, body: { domain: llm, attributes: { customer: initech } }, status: 429 }
+  - { name: network, http: POST /v1/check, body: { domain: network, attributes: { ip: 10.1.2.3 } }, status: 200 }
+
+  # Ids and receipts
+  - { name: estimate, http: POST /v1/check, body: &estimate { domain: llm, attributes: { customer: acme }, costs: { tokens: 200 }, id: one }, status: 200 }
+  - { name: estimate-again, http: POST /v1/check, body: *estimate, status: 200 }
+  - { name: id-reused, http: POST /v1/check, body: { domain: llm, attributes: { customer: acme }, costs: { tokens: 5 }, id: one }, status: 409 }
+  - { name: settle-elsewhere, region: 1, http: POST /v1/settle, body: &settle { receipt: $RECEIPT, costs: { tokens: 120 } }, status: 421 }
+  - { name: settle, http: POST /v1/settle, body: *settle, status: 200 }
+  - { name: settle-again, http: POST /v1/settle, body: *settle, status: 200 }
+  - { name: settle-otherwise, http: POST /v1/settle, body: { receipt: $RECEIPT, costs: { tokens: 7 } }, status: 409 }
+  - { name: settle-nonsense, http: POST /v1/settle, body: { receipt: nonsense }, status: 400 }
+
+  # Top-ups, prepaid credit and usage
+  - { name: top-up, admin: "POST /v1/buckets/tokens/add?customer=acme", body: { amount: 300, id: order-1 }, status: 200 }
+  - { name: top-up-otherwise, admin: "POST /v1/buckets/tokens/add?customer=acme", body: { amount: 1, id: order-1 }, status: 409 }
+  - { name: no-credit, http: POST /v1/check, body: { domain: credit, attributes: { customer: globex } }, status: 429 }
+  - { name: prepay, run: quorate bucket add --policy credit customer=acme --amount 500 --id order-2 --json, status: 0 }
+  - { name: prepaid, http: POST /v1/check, body: { domain: credit, attributes: { customer: acme }, cost: 40 }, status: 200, leeway: *leased, until: { status: 200 } }
+  - { name: usage, admin: "GET /v1/usage?policy=tokens&customer=acme", status: 200, until: { body.usage.0.used: 120 } }
+  - { name: usage-prepaid, admin: "GET /v1/usage?policy=credit&customer=acme", status: 200, until: { body.usage.0.used: 40 } }
+  - { name: usage-csv, run: quorate usage --csv, status: 0 }
+  - { name: usage-wrong, admin: "GET /v1/usage?costumer=acme", status: 400 }
+  - { name: customer-remove, run: quorate customers remove acme, status: 0 }
+  - { name: withheld, admin: GET /v1/withheld, status: 200 }
+  - { name: give-back, run: quorate withheld give-back --all --reason asked --dry-run --json, status: 0 }
+  - { name: upgrade-finish, run: quorate upgrade finish, reads: words, status: 0 }
+
   # Metrics. Some appear a second after the traffic.
   - name: metrics
     admin: GET /metrics
@@ -288,7 +338,7 @@ steps:
   - { name: quota-kept, http: POST /v1/check, body: { domain: quota, attributes: { k: g }, cost: 0 }, status: 200 }
   - { name: rollback, run: quorate policies rollback 1 --reason back, status: 0 }
   - { name: rollback-unknown, admin: POST /v1/policies/rollback/99, status: 404 }
-  - { name: history, admin: GET /v1/policies/history, status: 200, leeway: &dated { varies: ["*.at"] } }
+  - { name: history, admin: GET /v1/policies/history, status: 200, leeway: *dated }
   - { name: history-version, run: quorate policies history 2 --json, status: 0, leeway: *dated }
   - { name: demote, run: quorate region demote us-east --json, status: 0 }
   - { name: promote, run: quorate region promote us-east --json, status: 0 }

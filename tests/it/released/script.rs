@@ -86,6 +86,8 @@ pub struct Subject {
     folder: TempDir,
     /// The last permit handle, which `$LEASE` in a body stands for.
     lease: String,
+    /// The same for `$RECEIPT`.
+    receipt: String,
 }
 
 impl Subject {
@@ -108,6 +110,7 @@ impl Subject {
             binary,
             folder,
             lease: String::new(),
+            receipt: String::new(),
         }
     }
 
@@ -120,8 +123,10 @@ impl Subject {
             hold(is_done, || format!("{facts:#?}")).map(|()| facts)
         })
         .await;
-        if let Some(Value::String(lease)) = facts.get("body.lease") {
-            self.lease.clone_from(lease);
+        for (path, last) in [("body.lease", &mut self.lease), ("body.receipt", &mut self.receipt)] {
+            if let Some(Value::String(handle)) = facts.get(path) {
+                last.clone_from(handle);
+            }
         }
         facts
     }
@@ -143,7 +148,7 @@ impl Subject {
         let body = match &step.body {
             Value::Null => String::new(),
             Value::String(text) => text.clone(),
-            json => json.to_string().replace("$LEASE", &self.lease),
+            json => json.to_string().replace("$LEASE", &self.lease).replace("$RECEIPT", &self.receipt),
         };
         let kind = step.body.is_object().then_some(("content-type", "application/json"));
         let headers: Vec<_> =

@@ -1,5 +1,6 @@
 //! A cluster starts on the folders and Redis data that a release left, and finds the same levels in them.
 
+use super::sales::{self, Estimate};
 use crate::support::client::{Api, check_body};
 use crate::support::cluster::Plan;
 use crate::support::daemon::{Daemon, Settings};
@@ -36,6 +37,8 @@ struct About {
     peers: BTreeMap<String, SocketAddr>,
     /// Policy and key.
     buckets: Vec<(String, String)>,
+    #[serde(default)]
+    estimates: Vec<Estimate>,
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -46,6 +49,11 @@ async fn data_of_0_1_0_gives_the_same_levels() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn data_of_0_2_0_gives_the_same_levels() {
     reopen("0.2.0").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn data_of_0_3_0_gives_the_same_levels_customers_and_usage() {
+    reopen("0.3.0").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -118,16 +126,19 @@ async fn reopen(version: &str) {
     let (mut daemons, _redis) = prepare(folder.path(), &about).await;
     daemons.iter_mut().for_each(Daemon::spawn);
     join_all(daemons.iter_mut().map(Daemon::ready)).await;
-    let (split, pooled): (Vec<_>, Vec<_>) = about.buckets.iter().partition(|(p, _)| p.starts_with("split"));
+    let (split, mut pooled): (Vec<_>, Vec<_>) =
+        about.buckets.into_iter().partition(|(p, _)| p.starts_with("split"));
+    pooled.extend(sales::buckets(&about.estimates).into_iter().filter(|(p, _)| !p.ends_with("split")));
     let (admin, apis) = (daemons[0].admin(), [daemons[0].api(), daemons[1].api()]);
     let admitted = join_all(split.iter().map(|(policy, key)| admits(&apis, policy, key))).await.concat();
+    sales::settle(&apis, &about.estimates).await;
     let describe = || async {
         let mut lines = admitted.clone();
         for (policy, key) in &pooled {
             lines +=
                 &eventually("both regions show a bucket", DEADLINE, || has_left(&admin, policy, key)).await;
         }
-        lines
+        lines + &sales::describe(&admin, &about.estimates).await
     };
 
     let path = root().join("tests/released").join(version).join("stopped.txt");

@@ -36,6 +36,14 @@ pub fn try_to_run(command: &mut Command) -> (bool, String) {
     (output.status.success(), said)
 }
 
+/// Copies a `path` of the last release, whose commit `tests/run` names, from the Git history into `folder`.
+pub fn unpack_release(path: &str, folder: &Path) {
+    let (script, archive) = (file("tests/run"), tempfile::NamedTempFile::new().expect("a file"));
+    let commit = script.lines().find_map(|line| line.strip_prefix("RELEASE=")).expect("the last release");
+    run(Command::new("git").args(["archive", "--output"]).arg(archive.path()).args([commit, path]));
+    run(Command::new("tar").arg("-xf").arg(archive.path()).arg("-C").arg(folder));
+}
+
 /// YAML (of one document) or JSON.
 pub fn yaml(text: &str) -> serde_json::Value {
     serde_saphyr::from_str(text).unwrap_or_else(|e| panic!("{e}\n{text}"))
