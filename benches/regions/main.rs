@@ -5,7 +5,7 @@
 //! | none, or `-- decisions [TENANTS]` | `strict`, `split` and limitador side by side | four minutes |
 //! | `-- idle [TENANTS]` | what a million idle leases cost | up to ten minutes |
 //! | `-- faults [FAULT]` | how soon tenants are served after losing a region or its data | a minute |
-//! | `-- outages [OUTAGE]` | what callers notice of faults, with replicas, a standby and Sentinel | ten minutes |
+//! | `-- outages [OUTAGE]...` | what faults cost callers, by policy; `outages --help` has its flags | nine minutes |
 //! | `-- customers [CUSTOMERS]` | a million customers and their usage | a quarter of an hour |
 //!
 //! `DAEMON_BINARY` names another build of the daemon, and `LIMITADOR_BINARY` limitador's server.
@@ -24,9 +24,8 @@ mod outages;
 mod support;
 
 use anyhow::{Context as _, anyhow, bail};
-use clap::ValueEnum;
+use clap::{Parser as _, ValueEnum};
 use faults::Fault;
-use outages::Outage;
 use std::num::NonZeroU32;
 
 #[tokio::main(worker_threads = 2)]
@@ -42,8 +41,7 @@ async fn main() -> anyhow::Result<()> {
         ["idle", tenants] => idle::compare(number(tenants)?).await,
         ["faults"] => faults::measure(Fault::value_variants()).await,
         ["faults", name] => faults::measure(&[named(name)?]).await,
-        ["outages"] => outages::measure(Outage::value_variants()).await,
-        ["outages", name] => outages::measure(&[named(name)?]).await,
+        ["outages", ..] => outages::measure(&outages::Args::parse_from(&args)).await?,
         ["customers"] => customers::measure(1_000_000).await,
         ["customers", customers] => customers::measure(number(customers)?).await,
         _ => bail!(

@@ -46,6 +46,13 @@ impl Bound {
         );
     }
 
+    /// The whole tokens by which the worst window is above the bound, rounded up.
+    #[allow(dead_code, reason = "for the benches")]
+    pub fn tokens_above(&self, admitted: &[Admitted]) -> u64 {
+        let worst = u64::try_from(self.worst_excess(admitted).max(0)).unwrap_or(u64::MAX);
+        worst.div_ceil(1_000_000 * u64::from(self.per_seconds))
+    }
+
     /// How far the worst window is above the bound, in millionths of a token times `per_seconds`; not above 0
     /// if it holds.
     ///

@@ -38,6 +38,25 @@ impl Watched {
         watched
     }
 
+    /// Freezes the primary and the first Sentinel, as if they shared a host that has lost power.
+    #[allow(dead_code, reason = "for the benches")]
+    pub fn silence_host(&self) {
+        self.primary.freeze();
+        self.sentinels[0].1.signal(rustix::process::Signal::STOP);
+    }
+
+    /// Waits until the last two Sentinels, a majority, name the replica as the primary.
+    #[allow(dead_code, reason = "for the benches")]
+    pub async fn failed_over(&self) {
+        for (address, ..) in &self.sentinels[1..] {
+            eventually("a Sentinel names the new primary", AGREE_WITHIN, || async {
+                let named = cli(*address, &["SENTINEL", "GET-MASTER-ADDR-BY-NAME", "main"]).await?;
+                hold(named.ends_with(&self.redis_replica.address().port().to_string()), || named)
+            })
+            .await;
+        }
+    }
+
     pub fn url(&self) -> String {
         let hosts: Vec<String> = self.sentinels.iter().map(|(address, ..)| address.to_string()).collect();
         format!("redis-sentinel://{}?sentinelServiceName=main", hosts.join(","))
