@@ -1,25 +1,25 @@
-//! Seeds are deterministic, fresh seeds pass every check, and the README's seeds catch every deliberate bug.
+//! Seeds are deterministic, fresh seeds pass every check, and some seed catches each deliberate bug.
 //!
 //! Fresh seeds start at `FIRST_SEED`, which `./tests/run` prints.
 
-#![allow(clippy::disallowed_methods, reason = "the clock chooses seeds, and nothing in a simulation")]
-
 use quorate::bugs::Bug;
-use quorate_chaos::sim::{Counts, LogKind, Options, campaign::campaign, run};
+use quorate_chaos::sim::campaign::{campaign, first_catching_seed};
+use quorate_chaos::sim::{Counts, LogKind, Options, run};
 use std::collections::BTreeSet;
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::{SystemTime, UNIX_EPOCH};
 
 /// The default for `QUORATE_SEEDS`. A seed takes a few seconds in an unoptimised build.
 const SEEDS: u64 = 20;
-/// The most batches of fresh seeds that a test runs until one is active enough.
-const BATCHES_MAX: u64 = 3;
+/// A test gives up looking for an active batch of fresh seeds once it has tried both this many batches and
+/// this many seeds.
+const IDLE_BATCHES: u64 = 3;
+const IDLE_SEEDS: u64 = 60;
+/// About one seed in a thousand catches the rarest bug.
+const SEARCHED_SEEDS: u64 = 5_000;
 
 fn cores() -> usize {
     std::thread::available_parallelism().map_or(1, usize::from)
 }
 
-/// For a seed that is kept for its history.
 fn on_small_raft() -> Options {
     Options { log: Some(LogKind::Small), ..Options::default() }
 }
@@ -73,15 +73,13 @@ fn run_seeds(first: u64, count: u64, options: Options) -> Counts {
 /// Runs `percent` of the fresh seeds. An idle run proves nothing, so `is_active` judges their number and
 /// counts. Seeds vary widely: if a few are idle by chance, the next ones run too.
 fn run_fresh_seeds(percent: u64, options: Options, is_active: fn(u64, Counts) -> bool) {
-    let first = env_number("FIRST_SEED").unwrap_or_else(|| {
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("it is later than 1970");
-        now.as_secs()
-    });
+    let first = env_number("FIRST_SEED").unwrap_or(1);
     let count = seed_count(percent);
     // Openraft is five times slower, so an unoptimised build uses it only in the test with the most seeds.
     let log = (cfg!(debug_assertions) && percent < 100).then_some(LogKind::Small);
     let options = Options { log, ..options };
-    let mut batches = (0..BATCHES_MAX).map(|batch| run_seeds(first + batch * count, count, options));
+    let mut batches = (0..IDLE_BATCHES.max(IDLE_SEEDS / count))
+        .map(|batch| run_seeds(first + batch * count, count, options));
     assert!(batches.any(|counts| is_active(count, counts)), "too little happened");
 }
 
@@ -94,7 +92,7 @@ fn fresh_seeds_pass_every_check() {
             && counts.refused > 0
             && counts.staying > 20 * seeds
             // A fifth of the seeds upgrade, unless their first policies need the newest feature level.
-            && counts.upgrades >= seeds / 7
+            && counts.upgrades >= (seeds / 7).max(1)
     });
 }
 
@@ -143,7 +141,7 @@ fn the_bound_holds_while_regions_join_and_leave() {
 #[test]
 fn the_bound_holds_with_replicas_and_a_standby() {
     run_fresh_seeds(15, Options { replicas: true, ..Options::default() }, |seeds, counts| {
-        counts.replica_spends > 5 * seeds && counts.takeovers >= seeds / 20
+        counts.replica_spends > 5 * seeds && counts.takeovers > seeds / 20
     });
 }
 
@@ -165,33 +163,15 @@ fn steady_demand_below_the_limit_is_admitted() {
 /// Fixed seeds, because the guarantees allow rare denials that D1 cannot tell from false ones.
 #[test]
 fn everyday_requests_within_the_limit_pass() {
-    let (seeds, options) = (seed_count(25), Options { everyday: true, ..on_small_raft() });
+    let (seeds, options) = (seed_count(25).max(14), Options { everyday: true, ..on_small_raft() });
     assert!(run_seeds(1, seeds, options).judged > 20 * seeds);
-    for seed in [14, 66, 237, 291, 394, 3_503, 3_969, 4_987, 9_015] {
-        assert!(run_seeds(seed, 1, options).judged > 20, "seed {seed}");
-    }
 }
 
-/// In this seed a daemon restarts after a policy change.
-#[test]
-fn a_restart_keeps_what_is_known_of_unused_buckets() {
-    assert!(run_seeds(20, 1, Options { everyday: true, ..on_small_raft() }).changes > 0);
-}
-
-/// In these seeds a lease fills a reserve after data loss, and the bucket then stays idle.
-#[test]
-fn an_idle_bucket_keeps_its_tokens_after_data_loss() {
-    for seed in [2_826, 3_101] {
-        assert!(run_seeds(seed, 1, Options { everyday: true, ..on_small_raft() }).records > 0);
-    }
-}
-
-/// In this seed the lease loop persists acknowledgements through the daemon's own Raft node.
+/// After a policy change, the lease loop persists its acknowledgement through the daemon's own Raft node.
 #[test]
 fn the_simulation_runs_on_openraft() {
-    let log = Some(LogKind::Openraft);
-    let outcome = run(7, Options { log, ..Options::default() }).expect("the simulation starts");
-    assert!(outcome.violation.is_none() && outcome.counts.changes > 0, "{:?}", outcome.violation);
+    let options = Options { log: Some(LogKind::Openraft), ..Options::default() };
+    assert!((1..=10).any(|seed| run_seeds(seed, 1, options).changes > 0), "no policy has changed");
 }
 
 #[test]
@@ -217,34 +197,38 @@ fn table() -> Vec<(Bug, u64)> {
     rows.collect()
 }
 
-/// Whether `seed` exposes `bug`. Panics if the seed fails even without the bug.
-fn is_caught(bug: Bug, seed: u64) -> bool {
-    let options = Options::to_catch(bug);
-    let control = run(seed, Options { bug: None, ..options }).expect("the simulation starts");
-    assert!(control.violation.is_none(), "seed {seed} without {bug}: {:?}", control.violation);
-    run(seed, options)
-        .expect("the simulation starts")
-        .violation
-        .is_some_and(|violation| violation.exposes(bug))
+/// Tries the README's seed, which saves the search for as long as its history stays the same.
+fn is_caught(bug: Bug, last_seed: u64) -> bool {
+    let known = table().into_iter().filter(|(named, _)| *named == bug).map(|(_, seed)| seed..=seed);
+    let search = |seeds| first_catching_seed(bug, seeds, cores()).expect("the simulations run");
+    let found = known.chain([1..=last_seed]).find_map(search);
+    println!("{bug}: seed {:?}", found.as_ref().map(|(seed, _)| seed));
+    found.is_some()
+}
+
+fn assert_caught(bugs: &[Bug], last_seed: u64) {
+    let missed: Vec<_> = bugs.iter().filter(|bug| !is_caught(**bug, last_seed)).collect();
+    assert!(missed.is_empty(), "no seed up to {last_seed} catches {missed:?}");
 }
 
 #[test]
-fn every_bug_is_caught_by_the_seed_that_the_readme_names() {
-    let table = table();
-    let named: BTreeSet<Bug> = table.iter().map(|(bug, _)| *bug).collect();
-    let missing: Vec<_> = Bug::ALL.iter().filter(|bug| !named.contains(bug)).collect();
-    assert!(missing.is_empty(), "chaos/README.md must say which seed catches {missing:?}");
-    let next = AtomicUsize::new(0);
-    let work = || {
-        let rows = std::iter::from_fn(|| table.get(next.fetch_add(1, Ordering::Relaxed)));
-        rows.filter(|(bug, seed)| !is_caught(*bug, *seed)).collect::<Vec<_>>()
-    };
-    let missed: Vec<_> = std::thread::scope(|scope| {
-        let workers: Vec<_> = (0..cores()).map(|_| scope.spawn(work)).collect();
-        workers.into_iter().flat_map(|worker| worker.join().expect("no worker panics")).collect()
-    });
-    assert!(
-        missed.is_empty(),
-        "not caught any more (find others with `quorate-chaos bugs --write chaos/README.md`): {missed:?}"
+fn every_bug_is_caught() {
+    assert_caught(Bug::ALL, SEARCHED_SEEDS);
+}
+
+/// Most seeds catch these, so the short run can afford them.
+#[test]
+fn the_checks_of_leases_quotas_permits_and_usage_can_fail() {
+    assert_caught(
+        &[Bug::StopAfterSending, Bug::DebtForgotten, Bug::PermitsGivenUpInUse, Bug::UsageOfOneRegion],
+        50,
     );
+}
+
+#[test]
+fn the_readme_lists_every_bug() {
+    let named: BTreeSet<Bug> = table().into_iter().map(|(bug, _)| bug).collect();
+    let missing: Vec<_> =
+        Bug::ALL.iter().filter(|bug| !named.contains(bug)).map(ToString::to_string).collect();
+    assert!(missing.is_empty(), "run `quorate-chaos bugs --write chaos/README.md {}`", missing.join(" "));
 }

@@ -6,6 +6,7 @@ use super::outcome::{Counts, Outcome};
 use super::run::run;
 use super::violation::Violation;
 use anyhow::Context as _;
+use quorate::bugs::Bug;
 use quorate::quota::amount::Micros;
 use std::ops::RangeInclusive;
 use std::sync::Mutex;
@@ -65,4 +66,30 @@ pub fn campaign(
     let mut summary = summary.into_inner().unwrap_or_else(std::sync::PoisonError::into_inner);
     summary.violations.sort_by_key(|(seed, _)| *seed);
     Ok(summary)
+}
+
+/// The first of `seeds` that fails because of `bug`.
+///
+/// Skips seeds that fail without the bug too, or only by a side effect of it: see [`Violation::exposes`].
+///
+/// # Errors
+/// If a simulation panics or cannot be set up.
+pub fn first_catching_seed(
+    bug: Bug,
+    seeds: RangeInclusive<u64>,
+    threads: usize,
+) -> anyhow::Result<Option<(u64, Violation)>> {
+    let (options, end) = (Options::to_catch(bug), *seeds.end());
+    let mut from = *seeds.start();
+    while from <= end {
+        let summary = campaign(from..=end, options, threads, true, |_, _| ())?;
+        let Some((last, _)) = summary.violations.last() else { return Ok(None) };
+        from = last + 1;
+        for (seed, violation) in summary.violations {
+            if violation.exposes(bug) && run(seed, Options { bug: None, ..options })?.violation.is_none() {
+                return Ok(Some((seed, violation)));
+            }
+        }
+    }
+    Ok(None)
 }

@@ -1,12 +1,11 @@
 //! The commands `quorate-chaos sim` and `quorate-chaos bugs`.
 
-use super::campaign::{Summary, campaign};
+use super::campaign::{Summary, campaign, first_catching_seed};
 use super::consensus::LogKind;
 use super::options::Options;
 use super::outcome::Outcome;
 use super::replay::command::ReplayArgs;
 use super::run::{CLIENT_INVARIANTS, run};
-use super::violation::Violation;
 use crate::{invariants, report};
 use anyhow::Context as _;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
@@ -163,27 +162,6 @@ pub fn bugs(args: &BugsArgs) -> anyhow::Result<ExitCode> {
             .with_context(|| format!("{} cannot be written", path.display()))?;
     }
     Ok(ExitCode::from(u8::from(missed > 0)))
-}
-
-/// Skips seeds that fail without the bug too, or only by a side effect of it: see [`Violation::exposes`].
-fn first_catching_seed(
-    bug: Bug,
-    seeds: RangeInclusive<u64>,
-    threads: usize,
-) -> anyhow::Result<Option<(u64, Violation)>> {
-    let (options, end) = (Options::to_catch(bug), *seeds.end());
-    let mut from = *seeds.start();
-    while from <= end {
-        let summary = campaign(from..=end, options, threads, true, |_, _| ())?;
-        let Some((last, _)) = summary.violations.last() else { return Ok(None) };
-        from = last + 1;
-        for (seed, violation) in summary.violations {
-            if violation.exposes(bug) && run(seed, Options { bug: None, ..options })?.violation.is_none() {
-                return Ok(Some((seed, violation)));
-            }
-        }
-    }
-    Ok(None)
 }
 
 /// Merges `new` into the bug table of `text`, in the order of [`Bug::ALL`]. Fails if `text` has no such

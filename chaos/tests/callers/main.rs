@@ -5,6 +5,7 @@
 mod busy;
 mod corrections;
 mod fair;
+mod idle_buckets;
 mod leases;
 mod quotas;
 mod retry_after;

@@ -3,7 +3,7 @@
 use super::answer::Moment;
 use super::cluster;
 use super::ideal::Ideal;
-use crate::sim::faults::inject::propose_in_background;
+use crate::sim::faults::inject::{self, propose_in_background};
 use crate::sim::network::Link;
 use crate::sim::options::Options;
 use crate::sim::policies::base::{Target, base_policy};
@@ -181,6 +181,18 @@ impl Script {
     /// Lets all keys in a region's store expire. The region does not learn of it.
     pub fn expire_keys(&self, region: usize) {
         self.world.regions[region].store.expire_all();
+    }
+
+    /// Empties a region's store. The region notices it.
+    pub fn lose_data(&self, region: usize) {
+        let _context = self.runtime.enter();
+        inject::lose_data(&self.world, region);
+    }
+
+    /// Stops a region's daemon gracefully, and starts it again.
+    pub fn restart(&self, region: usize) {
+        let _context = self.runtime.enter();
+        inject::restart(&self.world, region);
     }
 
     /// Makes a region campaign for the next term.
