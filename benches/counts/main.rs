@@ -1,15 +1,14 @@
-//! Instructions per decision: `cargo bench --bench counts`, about two minutes.
+//! Instructions per decision: `cargo bench --bench counts`, about four minutes.
 //!
 //! Instruction counts repeat on a shared machine, while times do not. Each case runs twice under callgrind
-//! with different numbers of decisions, so the difference excludes startup. A count fails if it differs from
-//! `table.txt` by more than [`TOLERANCE_PERCENT`].
+//! with different numbers of decisions, so the difference excludes startup. The same is done with this
+//! benchmark of the last release, which the first run builds with the same compiler. A repeatable case fails
+//! if it takes over [`TOLERANCE_PERCENT`] more.
 //!
 //! | arguments | effect |
 //! | --- | --- |
-//! | none | compare all cases with the table |
-//! | `--profile dev` | measure the build that the tests use |
-//! | `-- --guard` | compare only repeatable cases, and none if another compiler made the table |
-//! | `-- --update` | rewrite the table for this profile |
+//! | none | compare all cases with the last release |
+//! | `-- --against PROGRAM` | compare them with another build of this benchmark |
 //! | `-- --top grpc_memory` | show where one case spends its instructions |
 //!
 //! For function names in `--top`, build with `cargo rustc --profile bench --bench counts -- -C strip=none`.
@@ -17,6 +16,7 @@
 
 mod cases;
 mod leases;
+mod released;
 mod wire;
 
 #[allow(dead_code, reason = "the tests use more of it")]
@@ -25,9 +25,7 @@ mod support;
 
 use anyhow::{Context as _, anyhow, bail, ensure};
 use cases::Case;
-use std::collections::BTreeMap;
-use std::fmt::Write as _;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Command, ExitCode};
 
 /// The daemon's allocator.
@@ -38,9 +36,6 @@ static ALLOC: mimalloc::MiMalloc = mimalloc::MiMalloc;
 const DECISIONS: u32 = 400;
 /// Decisions of the first run: tables have grown, and code has run once.
 const WARM_UP: u32 = 600;
-/// The table lists expected counts per build profile.
-const PROFILE: &str = if cfg!(debug_assertions) { "dev" } else { "release" };
-/// A count may be off by this much from what the table says.
 const TOLERANCE_PERCENT: u64 = 4;
 /// How many lines `--top` shows.
 const TOP: usize = 60;
@@ -56,10 +51,9 @@ fn main() -> anyhow::Result<ExitCode> {
             Ok(ExitCode::SUCCESS)
         }
         ["--top", case] => top(case_of(case)?),
-        ["--update"] => update(),
-        ["--guard"] => guard(),
-        [] => compare(&Case::ALL),
-        _ => bail!("want nothing, --guard, --update, or --top CASE; cases: {}", names().join(", ")),
+        ["--against", program] => compare(Path::new(program)),
+        [] => compare(&released::build()?),
+        _ => bail!("want nothing, --against PROGRAM, or --top CASE; cases: {}", names().join(", ")),
     }
 }
 
@@ -72,67 +66,27 @@ fn case_of(name: &str) -> anyhow::Result<Case> {
     case.with_context(|| format!("no case `{name}`; there are {}", names().join(", ")))
 }
 
-/// The cases that `tests/run all` checks.
-fn guard() -> anyhow::Result<ExitCode> {
-    let (here, there) = (compiler()?, compiler_of_table()?);
-    if here != there {
-        println!("not counted: the table was made with {there}, and this is {here}");
-        return Ok(ExitCode::SUCCESS);
-    }
-    let repeats: Vec<Case> = Case::ALL.into_iter().filter(|case| case.is_repeatable()).collect();
-    compare(&repeats)
-}
-
-fn compare(cases: &[Case]) -> anyhow::Result<ExitCode> {
-    let expected = read_table()?;
-    let mut off = Vec::new();
-    println!("{:<18} {:>10} {:>10} {:>8}", "case", "counted", "table", "");
-    for case in cases.iter().copied() {
-        let counted = count(case)?;
-        let Some(table) = expected.get(&key(case)).copied() else {
-            println!("{:<18} {counted:>10} {:>10}", case.name(), "-");
-            off.push(format!("{}: not in the table", case.name()));
-            continue;
-        };
-        let percent = 100.0 * (counted as f64 / table as f64 - 1.0);
-        println!("{:<18} {counted:>10} {table:>10} {percent:>+7.1}%", case.name());
-        if counted.abs_diff(table) * 100 > table * TOLERANCE_PERCENT {
-            off.push(format!("{}: {percent:+.1}%", case.name()));
+fn compare(earlier: &Path) -> anyhow::Result<ExitCode> {
+    let (this, mut slower) = (std::env::current_exe()?, Vec::new());
+    println!("| case | instructions | before | ratio |\n| --- | --- | --- | --- |");
+    for case in Case::ALL {
+        let (now, before) = (count(&this, case)?, count(earlier, case)?);
+        println!("| `{}` | {now} | {before} | {:.3} |", case.name(), now as f64 / before as f64);
+        if case.is_repeatable() && now * 100 > before * (100 + TOLERANCE_PERCENT) {
+            slower.push(case.name());
         }
     }
-    if off.is_empty() {
+    if slower.is_empty() {
         return Ok(ExitCode::SUCCESS);
     }
-    println!("\nmore than {TOLERANCE_PERCENT}% off the table: {}", off.join(", "));
-    println!("it was made with {}; this is {}", compiler_of_table()?, compiler()?);
-    let profile = if PROFILE == "dev" { " --profile dev" } else { "" };
-    println!("if that is as it should be: cargo bench --bench counts{profile} -- --update");
+    println!("\nover {TOLERANCE_PERCENT}% more than before: {}; `--top CASE` shows where", slower.join(", "));
     Ok(ExitCode::FAILURE)
-}
-
-fn update() -> anyhow::Result<ExitCode> {
-    let mut text =
-        "# Instructions a decision, by `cargo bench --bench counts -- --update`; see benches/counts/main.rs.\n"
-            .to_owned();
-    writeln!(text, "# {}", compiler()?)?;
-    let mut all = read_table().unwrap_or_default();
-    all.retain(|key, _| !key.starts_with(PROFILE));
-    for case in Case::ALL {
-        let count = count(case)?;
-        println!("{:<18} {count:>10}", case.name());
-        all.insert(key(case), count);
-    }
-    for (key, count) in all {
-        writeln!(text, "{key} {count}")?;
-    }
-    std::fs::write(table(), text)?;
-    Ok(ExitCode::SUCCESS)
 }
 
 fn top(case: Case) -> anyhow::Result<ExitCode> {
     let folder = tempfile::tempdir()?;
     let out = folder.path().join("callgrind.out");
-    let all = instructions(case, WARM_UP + DECISIONS, &out)?;
+    let all = instructions(&std::env::current_exe()?, case, WARM_UP + DECISIONS, &out)?;
     let told = Command::new("callgrind_annotate").arg(&out).output().context("callgrind_annotate")?;
     let told = String::from_utf8_lossy(&told.stdout);
     println!("{all} instructions, the start and {} decisions", WARM_UP + DECISIONS);
@@ -142,10 +96,10 @@ fn top(case: Case) -> anyhow::Result<ExitCode> {
 }
 
 /// Instructions per decision.
-fn count(case: Case) -> anyhow::Result<u64> {
+fn count(program: &Path, case: Case) -> anyhow::Result<u64> {
     let run = |decisions: u32| {
         let folder = tempfile::tempdir()?;
-        instructions(case, decisions, &folder.path().join("callgrind.out"))
+        instructions(program, case, decisions, &folder.path().join("callgrind.out"))
     };
     let (few, many) = std::thread::scope(|both| {
         let few = both.spawn(|| run(WARM_UP));
@@ -157,13 +111,13 @@ fn count(case: Case) -> anyhow::Result<u64> {
     Ok((many - few) / u64::from(DECISIONS))
 }
 
-/// Runs this program under callgrind.
-fn instructions(case: Case, decisions: u32, out: &Path) -> anyhow::Result<u64> {
+/// Runs a build of this benchmark under callgrind.
+fn instructions(program: &Path, case: Case, decisions: u32, out: &Path) -> anyhow::Result<u64> {
     let mut command = Command::new("valgrind");
     command
         .args(["--tool=callgrind", "--fair-sched=yes", "--combine-dumps=yes"])
         .arg(format!("--callgrind-out-file={}", out.display()))
-        .arg(std::env::current_exe()?)
+        .arg(program)
         .args(["--run", case.name(), &decisions.to_string()]);
     let output = command.output().context("valgrind does not start; install it (Debian: valgrind)")?;
     let said = String::from_utf8_lossy(&output.stderr);
@@ -171,34 +125,4 @@ fn instructions(case: Case, decisions: u32, out: &Path) -> anyhow::Result<u64> {
     let collected = said.lines().find_map(|line| line.split_once("Collected : "));
     let (_, count) = collected.with_context(|| format!("callgrind has counted nothing:\n{said}"))?;
     Ok(count.trim().parse()?)
-}
-
-/// A line of the table.
-fn key(case: Case) -> String {
-    format!("{PROFILE}.{}", case.name())
-}
-
-fn table() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("benches/counts/table.txt")
-}
-
-fn read_table() -> anyhow::Result<BTreeMap<String, u64>> {
-    let text = std::fs::read_to_string(table()).context("benches/counts/table.txt")?;
-    let lines = text.lines().filter(|line| !line.starts_with('#'));
-    let entry = |line: &str| {
-        let (name, count) = line.split_once(' ').with_context(|| format!("`{line}`: want NAME COUNT"))?;
-        Ok((name.to_owned(), count.trim().parse()?))
-    };
-    lines.map(entry).collect()
-}
-
-fn compiler() -> anyhow::Result<String> {
-    let output = Command::new("rustc").arg("--version").output().context("rustc")?;
-    Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
-}
-
-fn compiler_of_table() -> anyhow::Result<String> {
-    let text = std::fs::read_to_string(table())?;
-    let line = text.lines().filter_map(|line| line.strip_prefix("# ")).find(|line| line.starts_with("rustc"));
-    Ok(line.unwrap_or("an unknown compiler").to_owned())
 }
