@@ -98,6 +98,21 @@ fn nothing_is_unfinished() {
     assert_none("finish these", &lines_where(|line| markers.iter().any(|marker| line.contains(marker))));
 }
 
+/// Otherwise a renamed test would leave the short run unnoticed.
+#[test]
+fn the_short_run_names_only_tests_that_exist() {
+    let config = file(".config/nextest.toml");
+    let names = config.lines().filter_map(|line| line.trim().strip_prefix("| test(#")?.strip_suffix("*)"));
+    let names: Vec<&str> = names.collect();
+    assert!(names.len() > 20, "{names:?}");
+    let exists = |name: &str| {
+        let (module, start) = name.rsplit_once("::").expect("a module");
+        file(&format!("tests/it/{}.rs", module.replace("::", "/"))).contains(&format!("fn {start}"))
+    };
+    let missing: Vec<String> = names.into_iter().filter(|name| !exists(name)).map(str::to_owned).collect();
+    assert_none(".config/nextest.toml names tests that are gone", &missing);
+}
+
 /// `pool` of `crate::pool::ledger`.
 fn top_module(path: &str) -> Option<&str> {
     path.strip_prefix("crate::")?.split("::").next()
