@@ -42,8 +42,8 @@ pub(super) fn read(fields: &Mapping<'_>, policy: Policy, errors: &mut Diagnostic
 fn prepaid(fields: &Mapping<'_>, policy: &Policy, errors: &mut Diagnostics) -> Option<Reserve> {
     let (key, needs, hint) = if fields.get("customer_key").is_none() {
         ("limit", "a `customer_key`", "add the key of `match` whose value names the customer")
-    } else if policy.mode != Mode::Strict {
-        ("mode", "`mode: strict`", "change the mode")
+    } else if policy.mode == Mode::Split {
+        ("mode", "one balance for all regions", "write `mode: strict`, or `mode: approximate`")
     } else if fields.get("reserve").is_some() && policy.reserve != Reserve::NONE {
         ("reserve", "all of its balance in the pool", "remove `reserve`")
     } else {

@@ -36,7 +36,13 @@ impl PolicyLayouts {
                 _ => 0,
             });
             let next = policy.layout(weights.collect());
-            self.0.entry(id).or_insert_with(|| Layouts::new(next.clone())).change_to(next);
+            let layouts = self.0.entry(id).or_insert_with(|| Layouts::new(next.clone()));
+            if policy.is_prepaid() {
+                // It has no next window to wait for.
+                layouts.widen_or_change_to(next);
+            } else {
+                layouts.change_to(next);
+            }
         }
     }
 

@@ -11,6 +11,7 @@ pub(crate) mod fixtures;
 mod loans;
 mod members;
 mod permits;
+mod prepaid;
 mod quotas;
 mod raises;
 mod recovery;

@@ -88,6 +88,17 @@ impl Layout {
         Some(Division { rate, shares, ..*usual })
     }
 
+    /// Whether it differs from the layout `before` only by more overshoot.
+    fn widens(&self, before: &Self) -> bool {
+        let Mode::Approximate { max_overshoot } = self.mode else { return false };
+        let is_larger = match before.mode {
+            Mode::Strict => true,
+            Mode::Approximate { max_overshoot: former } => former <= max_overshoot,
+            Mode::Split => false,
+        };
+        is_larger && before.divides_like(&Self { mode: before.mode, ..self.clone() })
+    }
+
     /// A witness only lengthens the weights, and they divide nothing if the pool has it all.
     fn divides_like(&self, other: &Self) -> bool {
         if [self, other].iter().all(|layout| (layout.mode, layout.reserve) == (Mode::Strict, Reserve::NONE)) {
@@ -123,6 +134,15 @@ impl Layouts {
         }
         if self.former.len() > FORMER_MAX {
             self.exhaust();
+        }
+    }
+
+    /// Like [`Self::change_to`], but more overshoot holds at once, since it takes nothing from any holder.
+    pub fn widen_or_change_to(&mut self, next: Layout) {
+        if next.widens(&self.current) {
+            self.current = next;
+        } else {
+            self.change_to(next);
         }
     }
 
