@@ -58,6 +58,7 @@ mod permit_token;
 pub mod permits;
 mod pool_view;
 pub mod receipt;
+mod refunds;
 pub mod remote_pool;
 pub mod replica_state;
 mod screen;

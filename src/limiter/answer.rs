@@ -7,12 +7,12 @@ use super::active::ActivePolicies;
 use super::charge::{BucketLimit, PendingCharge, Usage};
 use super::cluster_time::CurrentWindow;
 use super::meter::{Decisions, MeteredCharge};
+use super::refunds::not_refunded;
 use super::screen::RefusedBuckets;
 use super::shared::Core;
 use super::take::TakeOutcome;
 use super::{gateway, usage};
 use crate::clock;
-use crate::pool::Reach;
 use crate::quota::amount::{DRIFT_PPM, Micros, Tokens};
 use crate::quota::bucket::BucketId;
 use crate::quota::counted::CountOutcome;
@@ -112,17 +112,6 @@ fn from_store(core: &Core, charges: &[PendingCharge<'_>], taken: &Taken) -> Vec<
             }
         })
         .collect()
-}
-
-/// The whole tokens of a refund that fit neither into the region's bucket nor into the pool.
-fn not_refunded(core: &Core, pending: &PendingCharge<'_>, result: &TakenCharge) -> u64 {
-    let overflow = (result.level - result.stored_level()).min(-pending.charge.cost);
-    if !overflow.is_positive() {
-        return 0;
-    }
-    let reach =
-        pending.is_pooled().then(|| core.pool().reach(pending.policy.id, pending.bucket(), None)).flatten();
-    u64::try_from(pending.scale().count(overflow - reach.map_or(Tokens::ZERO, Reach::room))).unwrap_or(0)
 }
 
 /// Applies each policy's `on_store_failure`. `local` is the fallback's answer.

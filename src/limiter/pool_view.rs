@@ -127,7 +127,7 @@ impl PoolView {
         let mut all = Vec::new();
         for pending in charges.iter().filter(|pending| pending.is_pooled() || pending.counter.is_some()) {
             let is_budget = pending.window().is_some_and(|window| window.length() > SHORT_WINDOW_MAX);
-            let minds_debt = pending.charge.cost == Tokens::ZERO || pending.usage != Usage::Fitting;
+            let minds_debt = pending.charge.cost <= Tokens::ZERO || pending.usage != Usage::Fitting;
             let age_max = if minds_debt { Some(LEVEL_AGE_MAX) } else { is_budget.then_some(BUDGET_AGE_MAX) };
             all.extend(age_max.map(|age_max| pool.refresh(pending.policy.id, pending.bucket(), age_max)));
         }

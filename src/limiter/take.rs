@@ -4,6 +4,7 @@ use super::active::ActivePolicy;
 use super::charge::{BucketLimit, PendingCharge, Usage};
 use super::demand::BucketDemand;
 use super::denials::Lookup;
+use super::refunds::goes_to_pool;
 use super::shared::Core;
 use super::store_call;
 use crate::clock;
@@ -270,8 +271,7 @@ fn report_demand(core: &Core, charges: &mut [PendingCharge<'_>], taken: &Taken) 
             continue;
         }
         let level = result.stored_level();
-        // A quota's pool takes no more than it has allotted.
-        let is_dropped = pending.window().is_some() || refunded.contains(&pending.bucket());
+        let is_dropped = !goes_to_pool(core, pending) || refunded.contains(&pending.bucket());
         let overflow = if is_dropped { Tokens::ZERO } else { result.level - level };
         // A refund may have ended a debt that the pool still tells other regions of.
         let is_refund = pending.charge.cost < Tokens::ZERO || overflow.is_positive();

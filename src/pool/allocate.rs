@@ -4,4 +4,5 @@ pub mod allotments;
 pub(super) mod offer;
 pub(super) mod permits;
 pub(super) mod rate;
+pub(super) mod refunds;
 pub(super) mod timed;

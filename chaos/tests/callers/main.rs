@@ -8,6 +8,7 @@ mod fair;
 mod idle_buckets;
 mod leases;
 mod quotas;
+mod refunds;
 mod retry_after;
 mod slow;
 mod spikes;

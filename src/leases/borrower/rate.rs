@@ -20,6 +20,8 @@ use crate::quota::bucket::Hold;
 const FILL_MAX: Micros = Micros::seconds(60);
 /// A slow bucket gives up its empty burst this soon. A refund in another region needs that room in the pool.
 const SLOW_IDLE_AFTER: Micros = Micros::seconds(2);
+/// It keeps at most this part of the pool empty.
+const IDLE_EMPTY_PERCENT: i64 = 1;
 /// A region leaves nothing free rather than less than this part of the pool.
 const REST_PERCENT: i64 = 10;
 /// A lease that holds this part of its burst is nearly full.
@@ -238,7 +240,7 @@ impl<'a> Planner<'a> {
         if !is_used || is_first_visit || s.level >= self.half().max(self.least()).max(s.queued) {
             return None;
         }
-        let shortfall = (s.queued.max(self.least()) - s.level).or_zero();
+        let shortfall = self.shortfall();
         let from_pool = self.is_pool_useful(shortfall);
         let from_others = shortfall.is_positive() && self.are_others_useful();
         let is_short =
@@ -261,6 +263,16 @@ impl<'a> Planner<'a> {
             is_urgent: self.lacks().is_positive() && serves_waiting && !self.is_overloaded(),
             ..plan
         })
+    }
+
+    /// The tokens to claim. A scattered bucket's claim is served whole or not at all, so a large request of
+    /// the past must not stand in the way of a small one that waits.
+    fn shortfall(&self) -> Tokens {
+        let usual = (self.o.s.queued.max(self.least()) - self.o.s.level).or_zero();
+        if self.is_scattered && self.lacks().is_positive() {
+            return usual.min(self.lacks().max(self.view.free_tokens));
+        }
+        usual
     }
 
     /// When a debt makes the region ask again, if no caller does.
@@ -339,7 +351,7 @@ impl<'a> Planner<'a> {
     /// Leaves enough in the pool for a request that lands in another region.
     fn rest(&self) -> Option<LeasePlan> {
         let (o, whole) = (self.o, self.view.whole.1);
-        let most = if self.is_slow { o.idle_stock(whole) } else { whole };
+        let most = if self.is_slow { self.slow_idle_lease() } else { whole };
         let most = most.min(self.idle_lease());
         let is_useless = self.is_scattered && self.spare() < o.largest_cost;
         let most = if is_useless { Tokens::ZERO } else { most };
@@ -347,6 +359,13 @@ impl<'a> Planner<'a> {
         let shrunk = || if self.is_slow { self.keep(most, Tokens::MAX) } else { self.shrink_to(most) };
         (is_idle && self.burst > most.percent(100 + SLACK_PERCENT))
             .then(|| LeasePlan { demand: Rate::ZERO, ..shrunk() })
+    }
+
+    /// What an idle region keeps of a slow bucket. After a minute no refund in another region can reach its
+    /// empty burst, so little of that stays.
+    fn slow_idle_lease(&self) -> Tokens {
+        let whole = self.view.whole.1;
+        self.o.idle_stock(whole).min(self.spare() + whole.percent(IDLE_EMPTY_PERCENT))
     }
 
     /// The most burst that an idle region keeps: half of the pool, or one request. Empty burst would keep

@@ -6,6 +6,7 @@
 //! it in their own copies of the pool and give something back, which the same entry passes on.
 
 use super::offer::{Answer, max_min, note_demand};
+use super::refunds;
 use crate::pool::capacity::PoolCapacity;
 use crate::pool::entry::{LeaseRequest, RateRequest, RegionId};
 use crate::pool::ledger::{Breach, Ledger, Sender};
@@ -30,8 +31,8 @@ pub(in crate::pool) fn answer(
 ) -> Option<Answer> {
     let (now, before) = (ledger.at, ledger.level.tokens);
     let released = ledger.release(capacity, request, sender)?;
-    ledger.level.tokens += refund.or_zero();
-    ledger.clip(capacity);
+    let refund = refunds::due(capacity, *refund, released);
+    let excess = refunds::add_to_pool(capacity, ledger, refund);
     let (free_before, tokens_before) = (ledger.free(capacity), ledger.level.tokens);
 
     let claims = |amount: Tokens| if sender.is_active { amount } else { Tokens::ZERO };
@@ -45,13 +46,13 @@ pub(in crate::pool) fn answer(
 
     let granted = |ledger: &Ledger| ledger.records.iter().map(|record| record.granted).sum::<Tokens>();
     let granted_before = granted(ledger);
-    let regions = serve_claims(capacity, ledger, (request.region, claims(request.want)));
+    let mut regions = serve_claims(capacity, ledger, (request.region, claims(request.want)));
     let record = ledger.record_mut(request.region)?;
     record.offer_burst = (request.level + record.granted).min(record.burst).or_zero();
     record.need = Need::after_grant(record.need.wanted(), claims(*debt), record.granted);
 
     let (rate, burst) = ledger.free(capacity);
-    let balance = if tokens_before > before + released.returned + refund.or_zero()
+    let balance = if tokens_before > before + released.returned + refund
         || ledger.level.tokens + granted(ledger) - granted_before > tokens_before
     {
         Err(Breach::Tokens)
@@ -60,6 +61,7 @@ pub(in crate::pool) fn answer(
     } else {
         Ok(())
     };
+    refunds::add_to_leases(ledger, request, excess, &mut regions);
     Some(Answer { regions, balance })
 }
 

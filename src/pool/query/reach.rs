@@ -2,6 +2,7 @@
 
 use super::views;
 use crate::pool::Pool;
+use crate::pool::allocate::refunds;
 use crate::pool::entry::RegionId;
 use crate::pool::ledger::Ledger;
 use crate::pool::record::{LeaseRecord, REQUEST_AGE_MAX};
@@ -24,7 +25,7 @@ pub struct Reach {
     counted: Tokens,
     /// For a token bucket: the region's last request that the pool has answered, and the tokens granted.
     granted: Option<(u64, Tokens)>,
-    /// What a token bucket's pool could take of a refund.
+    /// What a token bucket's pool and the other regions' leases could take of a refund.
     room: Tokens,
     /// A reset or correction may have tokens on their way to the region.
     is_reset: bool,
@@ -89,7 +90,10 @@ impl Reach {
             let granted = Some(own.map(|own| (own.seq, own.granted)).unwrap_or_default());
             let spare: Tokens = records().map(|record| views::spare(&ledger, record)).sum();
             let (elsewhere, refill) = (ledger.level.tokens + spare - debts, (capacity.rate - rate).or_zero());
-            let room = (ledger.free(&capacity).1 - ledger.level.tokens).or_zero();
+            let mut room = (ledger.free(&capacity).1 - ledger.level.tokens).or_zero();
+            if refunds::reaches_leases(pool.feature_level()) {
+                room += records().map(|record| refunds::room(&ledger, record)).sum();
+            }
             let lost = if capacity.permits { lost_permits(pool, &ledger) } else { Default::default() };
             return Some(Self { spare, elsewhere, refill, counted, granted, room, lost, ..reach });
         }
@@ -115,10 +119,12 @@ impl Reach {
         self.level
     }
 
-    /// The tokens that a token bucket's pool could take of a refund.
+    /// What a token bucket could take of a refund, outside a store that has `leased` this much capacity.
+    /// Burst that is on its way counts unless the region's `last` request shows that it has tokens.
     #[must_use]
-    pub fn room(self) -> Tokens {
-        self.room
+    pub fn room(self, leased: Tokens, last: LastRequest) -> Tokens {
+        let moving_tokens = self.beyond(leased, last) - self.elsewhere;
+        self.room + (self.counted - leased - moving_tokens).or_zero()
     }
 
     /// The time until more than this many permits can be had, if the others were lost with a store's data.

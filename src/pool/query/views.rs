@@ -233,7 +233,7 @@ impl Pool {
 
 /// The tokens that a record's region probably has beyond its reserve: what it last reported, and the refill
 /// since that its demand has left.
-pub(super) fn spare(ledger: &Ledger, record: &LeaseRecord) -> Tokens {
+pub(in crate::pool) fn spare(ledger: &Ledger, record: &LeaseRecord) -> Tokens {
     let age = ledger.at - record.requested_at;
     let refilled = record.rate.during(age) - record.demand.min(record.rate).during(age.min(DEMAND_KNOWN_FOR));
     (record.unspent() + refilled).min(record.burst).or_zero()

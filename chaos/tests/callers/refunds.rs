@@ -1,0 +1,66 @@
+//! Refunded tokens can be spent again, wherever the room for them has gone meanwhile.
+
+use crate::support::*;
+
+/// Spends in ever smaller requests, and returns the sum.
+fn exhaust(sim: &mut Script, region: usize) -> i64 {
+    let mut spent = 0;
+    for cost in [20_000, 4_000, 500] {
+        sim.set_cost(Tokens::whole(cost));
+        while sim.request(region).admitted {
+            spent += cost;
+        }
+    }
+    spent
+}
+
+/// Three estimates of 20,000 in these regions come down to 200 each, `gap` apart in others.
+fn left_after(sim: &mut Script, (charged, refunded): ([usize; 3], [usize; 3]), pause: i64, gap: i64) -> i64 {
+    sim.set_cost(Tokens::whole(20_000));
+    charged.into_iter().for_each(|region| assert!(sim.request(region).admitted));
+    let from = sim.now() + s(pause);
+    sim.set_cost(Tokens::whole(-19_800));
+    sim.play((0..).map(|n| from + ms(gap * n)).zip(refunded), from + s(4));
+    exhaust(sim, charged[0])
+}
+
+#[test]
+fn refunds_in_a_row_are_all_credited() {
+    let mut cases = Cases::default();
+    let slow = [strict(100_000, Day, 100_000), approximate(100_000, Hour, 100_000), hourly_quota(100_000)];
+    for policy in slow.map(|policy| waiting(s(1), policy)) {
+        for (regions, region) in [(1, 0), (3, 1)] {
+            for (pause, gap) in [(0, 0), (0, 30), (9, 0), (9, 2), (9, 50), (9, 300), (90, 2)] {
+                let mut sim = start(&policy, &apart(regions, 80), 1);
+                let left = left_after(&mut sim, ([region; 3], [region; 3]), pause, gap);
+                let case = format!("{}, {regions} regions, after {pause} s, every {gap} ms", name(&policy));
+                cases.check(left >= 96_000, format!("{case}: {left}"));
+            }
+        }
+    }
+    cases.assert_all_met();
+}
+
+#[test]
+fn a_token_bucket_takes_refunds_in_any_region() {
+    let mut cases = Cases::default();
+    for regions in [([1, 1, 1], [2, 2, 2]), ([1, 1, 1], [0, 1, 2]), ([0, 1, 2], [0, 1, 2])] {
+        for (pause, gap) in [(0, 0), (1, 30), (9, 2), (9, 300), (90, 2)] {
+            let mut sim = three(&waiting(s(1), strict(100_000, Day, 100_000)));
+            let left = left_after(&mut sim, regions, pause, gap);
+            // The pool has 95,000, and no refund fills another region's reserve.
+            cases.check(left >= 94_000, format!("{regions:?}, after {pause} s, every {gap} ms: {left}"));
+        }
+    }
+    cases.assert_all_met();
+}
+
+#[test]
+fn a_refund_of_more_than_was_spent_only_fills_the_bucket() {
+    let mut sim = three(&waiting(s(1), strict(100_000, Day, 100_000)));
+    sim.set_cost(Tokens::whole(5_000));
+    assert!(sim.request(1).admitted);
+    sim.set_cost(Tokens::whole(-50_000));
+    sim.play([(s(4), 2), (s(5), 1), (s(5), 0)], s(9));
+    assert_eq!(exhaust(&mut sim, 1), 96_500);
+}

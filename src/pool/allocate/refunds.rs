@@ -1,0 +1,73 @@
+//! Finds room for the refunds that have overflowed a region's token bucket.
+//!
+//! A charge leaves empty burst behind. By the time of its refund, that burst may be in the pool or in any
+//! lease. So the pool takes what it can hold, and grants the rest to the leases, as tokens without burst. A
+//! store drops what exceeds its capacity, so a wrong guess at its room cannot break the bound.
+
+use crate::pool::capacity::PoolCapacity;
+use crate::pool::entry::{LeaseRequest, RegionId, SERVES_THROUGH_FAULTS};
+use crate::pool::ledger::{Ledger, Released};
+use crate::pool::query::views;
+use crate::pool::record::LeaseRecord;
+use crate::quota::amount::{Micros, Tokens};
+
+/// A store installs nothing a minute after its lease request. This leaves time for the way there.
+const INSTALLS_WITHIN: Micros = Micros::seconds(55);
+
+/// A request's `refund`, with earlier ones that were granted to its region and that it has not read.
+pub(super) fn due(capacity: &PoolCapacity<'_>, refund: Tokens, released: Released) -> Tokens {
+    refund.or_zero() + if reaches_leases(capacity.feature_level) { released.kept } else { Tokens::ZERO }
+}
+
+pub(in crate::pool) fn reaches_leases(feature_level: u32) -> bool {
+    feature_level >= SERVES_THROUGH_FAULTS
+}
+
+/// Returns what is left for the leases.
+pub(super) fn add_to_pool(capacity: &PoolCapacity<'_>, ledger: &mut Ledger, refund: Tokens) -> Tokens {
+    let offered = ledger.level.tokens + refund;
+    ledger.level.tokens = offered;
+    ledger.clip(capacity);
+    if ledger.frozen || !reaches_leases(capacity.feature_level) {
+        return Tokens::ZERO;
+    }
+    (offered - ledger.level.tokens).min(refund)
+}
+
+/// Fills the lease of the answered `request` first, then the others. Adds their regions to those `served`.
+pub(super) fn add_to_leases(
+    ledger: &mut Ledger,
+    request: &LeaseRequest,
+    mut left: Tokens,
+    served: &mut Vec<RegionId>,
+) {
+    if !left.is_positive() {
+        return;
+    }
+    let own = ledger.record(request.region).map(|r| (r.region, r.burst - r.granted - request.level));
+    let others = ledger.records.iter().filter(|r| r.region != request.region);
+    let rooms: Vec<_> = own.into_iter().chain(others.map(|r| (r.region, room(ledger, r)))).collect();
+    for (region, room) in rooms {
+        let tokens = room.min(left);
+        if !tokens.is_positive() {
+            continue;
+        }
+        let Some(record) = ledger.record_mut(region) else { continue };
+        record.granted += tokens;
+        record.offer_burst = (record.offer_burst + tokens).min(record.burst);
+        record.need.meet(tokens);
+        left -= tokens;
+        if !served.contains(&region) {
+            record.push = record.push.saturating_add(1);
+            served.push(region);
+        }
+    }
+}
+
+/// The tokens that another region's lease can probably take.
+pub(in crate::pool) fn room(ledger: &Ledger, record: &LeaseRecord) -> Tokens {
+    if record.stays_in().is_none() || ledger.at - record.requested_at >= INSTALLS_WITHIN {
+        return Tokens::ZERO;
+    }
+    record.burst - views::spare(ledger, record)
+}
