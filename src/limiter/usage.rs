@@ -2,13 +2,13 @@
 
 use super::charge::{PendingCharge, Usage};
 use super::shared::Core;
-use crate::quota::amount::{Micros, Tokens};
+use crate::quota::amount::{Micros, Scale, Tokens};
 use crate::quota::bucket::BucketId;
 use crate::quota::calendar::Window;
 use crate::quota::matching::Request;
 use crate::quota::usage::{Label, UsagePeriod, Values};
 use crate::quota::verdict::LimitVerdict;
-use crate::store::{Taken, UsageCharge};
+use crate::store::{ReceiptAction, Taken, UsageCharge, UsageRefund};
 use bytes::Bytes;
 use std::sync::Arc;
 
@@ -60,7 +60,23 @@ pub(super) fn label(core: &Core, request: &Request<'_>, charges: &mut [PendingCh
 pub(super) fn charge(pending: &PendingCharge<'_>) -> Option<UsageCharge> {
     let Counter { bucket, ttl, ref label, .. } = *pending.counter.as_deref()?;
     let cost = if pending.usage == Usage::Charged { 0 } else { pending.scale().count(pending.charge.cost) };
-    Some(UsageCharge { bucket, cost, is_unconditional: pending.charges_always(), ttl, label: label.clone() })
+    let (is_unconditional, refund) = (pending.charges_always(), refund_rule(pending));
+    Some(UsageCharge { bucket, cost, is_unconditional, refund, ttl, label: label.clone() })
+}
+
+/// A refund counts in the bucket and in the usage, or in neither.
+fn refund_rule(pending: &PendingCharge<'_>) -> UsageRefund {
+    // A shadow policy counts what its bucket lacks. One in millionths was charged before it kept usage.
+    let is_in_step = !pending.policy.policy.shadow && pending.scale() == Scale::Whole;
+    let is_settlement = pending.receipt.as_ref().is_some_and(|step| step.action == ReceiptAction::Settle);
+    match (is_in_step, is_settlement) {
+        _ if pending.charge.cost >= Tokens::ZERO => UsageRefund::Whole,
+        (true, false) => UsageRefund::AsBucket,
+        (false, false) => UsageRefund::DownToZero,
+        (true, true) if pending.is_pooled() => UsageRefund::AsBucket,
+        // A reset may have filled a `split` bucket, and the estimate must leave the invoice all the same.
+        (_, true) => UsageRefund::Whole,
+    }
 }
 
 /// Adds what the other regions have reported to the store's totals. `limits` parallels `charges`.

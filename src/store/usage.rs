@@ -4,7 +4,7 @@
 //! oldest such counts, and marks them as reported once the pool has them, unless they have changed again.
 //! `usage.lua` and `report.lua` are the twins of [`UsageCounts`].
 
-use super::take::{Take, Taken};
+use super::take::{Take, TakeCharge, Taken, TakenCharge};
 use crate::bugs::{Bug, planted};
 use crate::quota::amount::Micros;
 use crate::quota::bucket::BucketId;
@@ -19,10 +19,53 @@ pub struct UsageCharge {
     pub cost: i64,
     /// It counts even if the request is denied.
     pub is_unconditional: bool,
+    pub refund: UsageRefund,
     /// How long the store must keep the count from now on.
     pub ttl: Micros,
     /// An encoded [`Label`](crate::quota::usage::Label). Without one, an absent count stays absent.
     pub label: Bytes,
+}
+
+/// How much of a refund leaves the count. The numbers are flags of `usage.lua`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum UsageRefund {
+    Whole = 0,
+    /// As much as the request's charge has put back into the bucket, which must count whole tokens.
+    AsBucket = 2,
+    /// No more than the count has.
+    DownToZero = 4,
+}
+
+/// A request's usage, without the refunds that its buckets have dropped.
+pub(super) fn as_taken(take: &Take, taken: &Taken) -> impl Iterator<Item = UsageCharge> {
+    let mut dropped = BTreeMap::new();
+    take.usage.iter().cloned().map(move |mut usage| {
+        let counts = taken.allowed || usage.is_unconditional;
+        if counts && usage.cost < 0 && usage.refund == UsageRefund::AsBucket {
+            let overflow = refunded(take, taken, usage.bucket).map_or(0, |b| (b.level - b.stored_level()).0);
+            let left: &mut i64 = dropped.entry(usage.bucket).or_insert(overflow);
+            let part = usage.cost.saturating_neg().min(*left);
+            (usage.cost, *left) = (usage.cost + part, *left - part);
+        }
+        usage
+    })
+}
+
+/// Like [`as_taken`], for a store that counts in a later step. If that is a retry, the first attempt may have
+/// filled the bucket, and nobody knows what it dropped.
+pub(super) fn for_later_step(take: &Take, taken: &Taken) -> impl Iterator<Item = UsageCharge> {
+    as_taken(take, taken).map(|usage| {
+        let is_just_full = || refunded(take, taken, usage.bucket).is_some_and(|b| b.level == b.cap);
+        let is_unsure = usage.refund == UsageRefund::AsBucket && take.receipt.is_some() && is_just_full();
+        if is_unsure { UsageCharge { refund: UsageRefund::DownToZero, ..usage } } else { usage }
+    })
+}
+
+/// The outcome of the request's refund to this bucket.
+fn refunded(take: &Take, taken: &Taken, bucket: BucketId) -> Option<TakenCharge> {
+    let is_refund = |charge: &TakeCharge| charge.bucket == bucket && charge.cost.0 < 0;
+    let at = take.charges.iter().position(|charge| charge.as_bucket().is_some_and(is_refund))?;
+    taken.outcomes.get(at)?.as_bucket()
 }
 
 impl UsageCharge {
@@ -69,14 +112,16 @@ pub struct UsageCounts {
 impl UsageCounts {
     /// Counts the usage of a request that the store has just decided, and adds the totals to its answer.
     pub fn add(&mut self, take: &Take, taken: &mut Taken) {
-        for charge in &take.usage {
+        let mut used = std::mem::take(&mut taken.used);
+        for charge in as_taken(take, taken) {
             if (!taken.is_skipped() || planted(Bug::RetryCountedAgain))
                 && (taken.allowed || charge.is_unconditional)
             {
-                self.add_one(charge, taken.now);
+                self.add_one(&charge, taken.now);
             }
-            taken.used.push(self.counts.get(&charge.bucket).map_or(0, |count| count.total));
+            used.push(self.counts.get(&charge.bucket).map_or(0, |count| count.total));
         }
+        taken.used = used;
     }
 
     fn add_one(&mut self, charge: &UsageCharge, now: Micros) {
@@ -87,7 +132,8 @@ impl UsageCounts {
             self.counts.insert(bucket, count);
         }
         if let Some(count) = self.counts.get_mut(&bucket).filter(|_| cost != 0) {
-            count.total = count.total.saturating_add(cost);
+            let least = if charge.refund == UsageRefund::DownToZero { count.total.min(0) } else { i64::MIN };
+            count.total = count.total.saturating_add(cost).max(least);
             self.unreported.insert((*count.unreported_since.get_or_insert(now), bucket));
         }
     }

@@ -4,8 +4,11 @@ use crate::cluster::on_shard;
 use crate::receipts::step;
 use crate::support::*;
 use bytes::Bytes;
-use quorate::quota::amount::{Micros, QUOTA_MAX};
-use quorate::store::{AnyStore, Charge, ReceiptAction, RegionStore, Store, StoredCount, Take, UsageCharge};
+use quorate::quota::amount::{Micros, QUOTA_MAX, Tokens};
+use quorate::store::{
+    AnyStore, Charge, ReceiptAction, RegionStore, Store, StoredCount, Take, TakeCharge, UsageCharge,
+    UsageRefund,
+};
 
 /// Charges the `bucket` one token, and counts `cost`.
 fn counting(all: &[(TestBucket, i64)]) -> Take {
@@ -13,6 +16,7 @@ fn counting(all: &[(TestBucket, i64)]) -> Take {
         bucket: bucket.id,
         cost,
         is_unconditional: false,
+        refund: UsageRefund::Whole,
         ttl: Micros::seconds(600),
         label: Bytes::copy_from_slice(&bucket.id.0),
     });
@@ -39,6 +43,20 @@ pub async fn suite(store: &AnyStore) {
     a_retry_is_not_counted(store).await;
     a_count_stays_unreported_until_the_log_has_its_total(store).await;
     the_backlog_is_read_in_parts(store).await;
+    a_refund_counts_as_far_as_its_bucket_takes_it(store).await;
+}
+
+async fn a_refund_counts_as_far_as_its_bucket_takes_it(store: &AnyStore) {
+    for (refund, first) in [(UsageRefund::AsBucket, 204), (UsageRefund::DownToZero, 206)] {
+        let buckets = [on_shard(first, 10), on_shard(first + 1, 10)];
+        for (cost, total) in [(-5, 0), (9, 9), (-4, 5), (-8, 0), (3, 3)] {
+            let mut take = counting(&buckets.map(|bucket| (bucket, cost)));
+            take.usage.iter_mut().for_each(|usage| usage.refund = refund);
+            take.charges =
+                buckets.map(|b| Charge::Bucket(TakeCharge { cost: Tokens(cost), ..b.charge(1) })).into();
+            assert_eq!(used(store, take).await, (true, vec![total; 2]), "{refund:?} of {cost}");
+        }
+    }
 }
 
 async fn a_request_counts_in_all_buckets_or_none(store: &AnyStore) {

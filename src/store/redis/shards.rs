@@ -22,6 +22,7 @@ use super::state::{LiveConnection, RedisState};
 use super::wire::TakeBatch;
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::{BucketId, DatasetOrigin, Liveness};
+use crate::store::usage::for_later_step;
 use crate::store::{
     Charge, ChargeOutcome, Install, Keep, Prepare, Prepared, Session, StoreError, Take, Taken, UsageCharge,
 };
@@ -87,9 +88,10 @@ impl Shards {
         }
     }
 
-    async fn take_parts(&self, take: Take, until: Instant) -> Result<Taken, StoreError> {
+    async fn take_parts(&self, mut take: Take, until: Instant) -> Result<Taken, StoreError> {
         let mut taken = self.take_charges(&take, until).await?;
         if !take.usage.is_empty() {
+            take.usage = for_later_step(&take, &taken).collect();
             taken.used =
                 self.count_usage(&take, taken.allowed, until).await.map_err(|_| StoreError::Unknown)?.into();
         }

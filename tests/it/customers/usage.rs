@@ -52,6 +52,21 @@ async fn a_refund_in_another_region_is_credited_or_the_answer_says_that_it_was_n
     }
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_refund_counts_in_the_balance_and_the_usage_or_in_neither() {
+    let cluster = three_regions().await;
+    let (apis, admin) = (cluster.apis(), cluster.daemons[0].admin());
+    put(&admin, "a", json!({"limits": {"credit": 900}})).await;
+    for bucket in ["strict", "loose", "split", "credit"].map(|policy| (policy, "a")) {
+        spend(&apis[0], bucket, 200).await;
+        spend(&apis[1], bucket, 30).await;
+        assert_eq!(check(&apis[1], bucket, -200).await.limit()["not_refunded"], 170, "{bucket:?}");
+        usage(&admin, bucket, &[200]).await;
+        assert_eq!(report(&apis[0], bucket, -170).await.limit().get("not_refunded"), None);
+        usage(&admin, bucket, &[30]).await;
+    }
+}
+
 #[tokio::test]
 async fn a_subscriber_s_month_turns_on_its_day_and_then_becomes_final() {
     const MONTHLY: &str =

@@ -15,6 +15,10 @@ local function take_unconditional(charged, costs, debt_maxes, n)
   end
 end
 
+-- What the current request's refunds had no room for, by the bucket's key. `count_usage` consumes it.
+---@type table<string, number>?
+local dropped
+
 -- Writes off debt above each charge's limit, and drops refunds above the capacity.
 local function write_off(charged, costs, debt_maxes, n)
   for i = 1, n do
@@ -27,6 +31,8 @@ local function write_off(charged, costs, debt_maxes, n)
     end
     local cap = min(bucket.cap + bucket.burst, EXACT_MAX)
     if costs[i] < 0 and bucket.level >= cap then
+      dropped = dropped or {}
+      dropped[bucket.key] = dropped[bucket.key] or bucket.level - cap
       bucket.level, bucket.rem = cap, 0
     end
   end

@@ -1,14 +1,15 @@
--- Counts usage together with a request's charges. Must match `store::usage`. Follows core.lua.
+-- Counts usage together with a request's charges. Must match `store::usage`. Follows debt.lua.
 --
 -- KEYS     before those of receipts.lua, if ARGV[8] is given: the set of unreported counts, then one key for
 --          each charge
 -- ARGV[8]  '<H': the number of charges; for each, in the order of the requests, '<HBc16ddI4': the request's
---          number (from 1), 1 if it is unconditional, the bucket, the cost, the count's lifetime, and the
---          length of the label after it
+--          number (from 1), its `UsageRefund` plus 1 if it is unconditional, the bucket, the cost, the
+--          count's lifetime, and the length of the label after it
 --
 -- A stored count is '<d', its total, and then its label. The set has the buckets of the counts that the log
 -- may lack, each scored with the millisecond since which that is so.
 local UNREPORTED_TTL_MS = '3456000000' -- 40 days
+local AS_BUCKET, DOWN_TO_ZERO = 2, 4
 
 -- The counts, by the number of the first charge on each. A table for each would cost more than all the rest.
 ---@type (string|false)[], (string|false)[], number[]
@@ -50,6 +51,23 @@ local function count_of(i)
   return count_of_key[key]
 end
 
+-- Returns the part of a negative `cost` that count `i` takes under this `rule`.
+---@param i integer
+---@param cost number
+---@param rule integer
+---@return number
+local function counted_refund(i, cost, rule)
+  if rule == DOWN_TO_ZERO then
+    return max(cost, min(-count_totals[i], 0))
+  elseif rule ~= AS_BUCKET or not dropped then
+    return cost
+  end
+  local bucket_key = string.sub(KEYS[set_key + i], 1, -2)
+  local left = dropped[bucket_key] or 0
+  dropped[bucket_key] = max(left + cost, 0)
+  return min(cost + left, 0)
+end
+
 -- Counts the usage of the next decided request. Returns the answer: '<d' for each charge, its count's total.
 ---@param request integer
 ---@param is_allowed boolean
@@ -64,7 +82,10 @@ local function count_usage(request, is_allowed, is_skipped)
     end
     local i = count_of(next_charge)
     next_charge, next_charge_at = next_charge + 1, label_at + length
-    if not is_skipped and (is_allowed or flag == 1) then
+    if not is_skipped and (is_allowed or flag % 2 == 1) then
+      if cost < 0 then
+        cost = counted_refund(i, cost, flag - flag % 2)
+      end
       if not count_labels[i] and length > 0 then
         count_labels[i], count_ttls[i] = string.sub(ARGV[8], label_at, next_charge_at - 1), ttl
       end
@@ -75,6 +96,7 @@ local function count_usage(request, is_allowed, is_skipped)
     end
     answer = answer .. pack('<d', count_totals[i])
   end
+  dropped = nil
   return answer
 end
 

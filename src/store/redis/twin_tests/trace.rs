@@ -13,7 +13,7 @@ use crate::store::redis::error::CallError;
 use crate::store::redis::scripts::{ScriptCall, Scripts, run};
 use crate::store::redis::wire::{self, KeyPrefix, SessionKeys, TakeBatch, TakeScript};
 use crate::store::{
-    Charge, ChargeOutcome, Install, Keep, Prepare, Take, TakeCharge, UsageCharge, UsageCounts,
+    Charge, ChargeOutcome, Install, Keep, Prepare, Take, TakeCharge, UsageCharge, UsageCounts, UsageRefund,
 };
 use bytes::Bytes;
 use fred::prelude::*;
@@ -233,8 +233,14 @@ impl<'a> Trace<'a> {
     /// There are many buckets, so that some charges meet an absent count.
     fn usage_charge(&mut self) -> UsageCharge {
         UsageCharge {
-            bucket: BucketId([self.rng.random_range(0..20); 16]),
-            cost: self.rng.random_range(-2..5),
+            bucket: if self.rng.random() {
+                self.bucket().0
+            } else {
+                BucketId([self.rng.random_range(0..20); 16])
+            },
+            cost: self.rng.random_range(-4..5),
+            refund: [UsageRefund::Whole, UsageRefund::AsBucket, UsageRefund::DownToZero]
+                [self.rng.random_range(0..3_usize)],
             is_unconditional: self.rng.random_bool(0.3),
             ttl: Micros::seconds(1_000_000),
             label: vec![self.rng.random(); self.rng.random_range(0..3)].into(),

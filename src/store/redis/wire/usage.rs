@@ -64,7 +64,7 @@ fn step(step: u8, number: i64) -> Vec<u8> {
 /// `request` counts from 1.
 pub(super) fn put_usage_charge(out: &mut Vec<u8>, request: u16, charge: &UsageCharge) {
     out.put_u16_le(request);
-    out.push(charge.is_unconditional.into());
+    out.push(u8::from(charge.is_unconditional) | charge.refund as u8);
     out.extend_from_slice(&charge.bucket.0);
     put(out, charge.cost);
     put(out, charge.ttl.0);
