@@ -1,7 +1,7 @@
 //! The buckets that the lease loop tracks, with two queues: when to consider each, and which leases to
 //! install.
 
-use super::borrower::{Borrower, LeasePlan, LeaseUpdate};
+use super::borrower::{Borrower, LeasePlan, LeaseUpdate, is_overstocked};
 use super::pace::{ROUND_GAP, ROUND_MAX};
 use super::region::Region;
 use super::spec::BucketSpec;
@@ -190,7 +190,10 @@ impl Borrowed {
             };
             let is_claimed = if pool.window_of(bucket).is_some() {
                 let view = pool.quota(policy, bucket, raft_time, me);
-                view.is_some_and(|view| (view.others_wait || view.is_drained) && view.claimed.is_positive())
+                view.is_some_and(|view| {
+                    (view.others_wait || view.is_drained || is_overstocked(&view))
+                        && view.claimed.is_positive()
+                })
             } else {
                 let view =
                     pool.lease(bucket, me).and_then(|_| pool.rate(policy, bucket, raft_time, me, Rate::ZERO));

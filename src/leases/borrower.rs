@@ -12,7 +12,7 @@
 //! older `seq`: [`Borrower::next_seq`] is the fence.
 //!
 //! Steps 3 and 4 are in `exchange`, on which the bound depends. The plans come from one planner for each kind
-//! of limit: `rate`, `quota` and `permits`. A bad plan costs waits or throughput, never the bound.
+//! of limit: `rate`, `quota`, `prepaid` and `permits`. A bad plan costs waits or throughput, never the bound.
 
 #![deny(clippy::float_arithmetic, clippy::arithmetic_side_effects, clippy::as_conversions)]
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing)]
@@ -25,6 +25,7 @@ mod exchange;
 mod legacy;
 mod outlook;
 mod permits;
+mod prepaid;
 mod quota;
 mod rate;
 mod types;
@@ -36,6 +37,7 @@ use estimate::DemandEstimate;
 use exchange::Exchange;
 use outlook::{Advice, Outlook};
 
+pub(super) use prepaid::is_overstocked;
 pub use types::{
     Chore, Decision, Holding, Kind, LeasePlan, LeaseUpdate, PreparedBucket, RequestContext, Situation,
 };
@@ -118,6 +120,7 @@ impl Borrower {
             exchange: &self.exchange,
             demand,
             largest_cost,
+            largest_charge: self.demand.grain(),
             last_demand: self.demand.last(),
             denying_for,
             stops_at: self.demand.stops_at(),

@@ -55,6 +55,9 @@ impl Installer {
             let Some(record) = pool.record(bucket, me).filter(is_own) else { continue };
             tracing::trace!(%bucket, ?record, "read");
             let Some(update) = tracked.borrower.on_record(record, liveness, now) else {
+                if tracked.borrower.has_asked() && tracked.borrower.unanswered().is_none() {
+                    tracked.demand.set_partitioned(false);
+                }
                 let is_over = !tracked.borrower.awaits_answer(now) && !tracked.is_installing();
                 if is_over && tracked.demand.request_state() == RequestState::InFlight {
                     // The lease request brought nothing. The next round decides whether requests keep

@@ -276,7 +276,8 @@ fn report_demand(core: &Core, charges: &mut [PendingCharge<'_>], taken: &Taken) 
         // A refund may have ended a debt that the pool still tells other regions of.
         let is_refund = pending.charge.cost < Tokens::ZERO || overflow.is_positive();
         let half = (result.cap + pending.policy.share.overdraft).percent(50);
-        let low = !result.fits || result.level < half || is_refund;
+        let spends_credit = pending.policy.policy.is_prepaid() && pending.charge.cost.is_positive();
+        let low = !result.fits || result.level < half || is_refund || spends_credit;
         let (id, bucket) = (pending.policy.id, pending.bucket());
         match core.demand().get(id, &bucket) {
             None if low => pending.track_demand(core),

@@ -7,7 +7,7 @@
 //! - U7: a suspended customer is denied in every region.
 
 mod callers;
-mod operator;
+pub(super) mod operator;
 
 use super::faults::inject::heal;
 use super::liveness::wait_until_settled;

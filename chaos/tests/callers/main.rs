@@ -7,6 +7,7 @@ mod corrections;
 mod fair;
 mod idle_buckets;
 mod leases;
+mod prepaid;
 mod quotas;
 mod refunds;
 mod retry_after;

@@ -157,6 +157,11 @@ impl DemandEstimate {
         self.largest
     }
 
+    /// Like [`Self::largest`], but also counts usage that callers report afterwards.
+    pub(super) fn grain(&self) -> Tokens {
+        self.grain
+    }
+
     /// The time of the last request, or the distant past.
     pub(super) fn last(&self) -> Micros {
         self.last

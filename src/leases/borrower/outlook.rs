@@ -22,6 +22,8 @@ pub(super) struct Outlook<'a> {
     pub(super) demand: Rate,
     /// The largest cost of one request, and at least one token.
     pub(super) largest_cost: Tokens,
+    /// The largest recent cost, or sum of usage that callers have reported afterwards.
+    pub(super) largest_charge: Tokens,
     pub(super) last_demand: Micros,
     /// How long the bucket has been denying requests, without a token to spare in between.
     pub(super) denying_for: Micros,

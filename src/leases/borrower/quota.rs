@@ -5,9 +5,9 @@
 //! the region saves half of its reserve for a partition. In a short window, asking for more also enlarges the
 //! region's standing allotment.
 
-use super::debts;
 use super::outlook::{Advice, IDLE_AFTER, Outlook};
 use super::types::{Holding, LeasePlan};
+use super::{debts, prepaid};
 use crate::pool::QuotaView;
 use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::guarantee::ALLOTMENT_MAX_PERCENT;
@@ -18,7 +18,7 @@ const STOCK: Micros = Micros::seconds(5);
 const KEPT_PERCENT: i64 = 50;
 /// A quota is *scarce* when the pool has less than this part of it, or tokens for fewer than
 /// [`SCARCE_REQUESTS`]. The last tokens stay in the pool, where every region can get them: a region keeps
-/// only what it spends within a round trip, and returns even its reserve. Prepaid credit is always scarce.
+/// only what it spends within a round trip, and returns even its reserve.
 const SCARCE_PERCENT: i64 = 10;
 const SCARCE_REQUESTS: i64 = 8;
 
@@ -40,7 +40,13 @@ struct Planner<'a> {
 
 pub(super) fn advise(o: &Outlook<'_>) -> Advice {
     let s = o.s;
-    let Some(p) = Planner::new(o) else { return Advice::default() };
+    let Some(view) = s.pool.quota(s.policy, s.bucket, s.raft_time(), s.region) else {
+        return Advice::default();
+    };
+    if view.is_prepaid {
+        return prepaid::advise(o, view);
+    }
+    let Some(p) = Planner::new(o, view) else { return Advice::default() };
     let plan = if p.view.overdrawn { p.clear() } else { p.take().or_else(|| p.give()) };
     let tokens_may_come =
         o.exchange.awaits_pushes(s) && p.view.elsewhere >= s.queued_max.max(s.scale().one());
@@ -59,15 +65,14 @@ pub(super) fn advise(o: &Outlook<'_>) -> Advice {
 }
 
 impl<'a> Planner<'a> {
-    fn new(o: &'a Outlook<'a>) -> Option<Self> {
+    fn new(o: &'a Outlook<'a>, view: QuotaView) -> Option<Self> {
         let s = o.s;
-        let view = s.pool.quota(s.policy, s.bucket, s.raft_time(), s.region)?;
         let quota = s.pool.whole(s.policy, s.bucket)?;
         let is_active = s.queued.is_positive() || s.now < o.last_demand + IDLE_AFTER;
         let demand = if is_active { o.demand } else { Rate::ZERO };
         let is_alone = !view.is_budget && !view.is_shared;
-        let is_scarce = view.is_prepaid
-            || !is_alone && view.left < quota.percent(SCARCE_PERCENT).max(o.requests(SCARCE_REQUESTS));
+        let is_scarce =
+            !is_alone && view.left < quota.percent(SCARCE_PERCENT).max(o.requests(SCARCE_REQUESTS));
         let kept = s.share.burst.percent(KEPT_PERCENT);
         let idle = s.share.burst + o.idle_stock(quota);
         let idle = if is_alone { idle.max(s.scale().up(view.left.percent(50))) } else { idle };

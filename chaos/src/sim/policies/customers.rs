@@ -71,7 +71,8 @@ fn divide_anew(rng: &SimRng, policy: &mut Policy, names: &[RegionName]) {
     let approximate = Mode::Approximate { max_overshoot: Fraction::percent(20) };
     match rng.int(0, 3) {
         _ if policy.period() == Some(Period::Never) => {
-            policy.reserve = Reserve { rate: Fraction::NONE, burst: Fraction::NONE }
+            policy.reserve = Reserve { rate: Fraction::NONE, burst: Fraction::NONE };
+            policy.mode = rng.pick(&[Mode::Strict, Mode::Strict, approximate]);
         }
         0 => policy.reserve = Reserve { rate: fraction, burst: fraction },
         1 => policy.weights = names.iter().map(|name| (name.clone(), rng.pick(&[1, 1, 5]))).collect(),

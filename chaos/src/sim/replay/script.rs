@@ -3,6 +3,7 @@
 use super::answer::Moment;
 use super::cluster;
 use super::ideal::Ideal;
+use crate::sim::customers::operator::set_surely;
 use crate::sim::faults::inject::{self, propose_in_background};
 use crate::sim::network::Link;
 use crate::sim::options::Options;
@@ -15,6 +16,7 @@ use anyhow::Context as _;
 use quorate::config::policies::WAIT_DEFAULT;
 use quorate::pool::{Op, ResetBucket, SetBucket, SetPolicies};
 use quorate::quota::amount::{Micros, Rate, Tokens};
+use quorate::quota::customers::Terms;
 use quorate::quota::limit::Limit;
 use quorate::quota::matching::{bucket_id, window_bucket};
 use quorate::quota::policy::{Mode, Policy, RegionName};
@@ -213,6 +215,18 @@ impl Script {
         let set = SetPolicies { expected: None, policies: vec![policy.clone()] };
         propose_in_background(&self.world, 0, [Op::SetPolicies(set)]);
         self.policy = policy;
+    }
+
+    /// Registers the bucket's customer, for a policy whose `customer_key` is its name.
+    pub fn register(&self) {
+        self.runtime.block_on(set_surely(&self.world, VALUE, Terms::default()));
+    }
+
+    /// What a check without a cost says is left.
+    #[must_use]
+    pub fn remaining(&self, region: usize) -> Option<u64> {
+        let check = self.world.regions[region].check(&self.policy.name, VALUE, Tokens::ZERO);
+        Some(self.runtime.block_on(check)?.limits.first()?.remaining)
     }
 
     /// Sets what is left of a quota, as `quorate bucket set` does at region 0. The regions that it reaches
