@@ -49,6 +49,7 @@ mod ledger;
 mod ledger_map;
 mod legacy;
 mod liveness;
+mod lost_credit;
 mod members;
 mod peaks;
 mod policies;

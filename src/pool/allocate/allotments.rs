@@ -21,6 +21,7 @@ use crate::bugs::{Bug, planted};
 use crate::pool::capacity::PoolCapacity;
 use crate::pool::entry::{LEASES_STAY, LeaseRequest, RegionId};
 use crate::pool::ledger::{Ledger, Sender};
+use crate::pool::lost_credit;
 use crate::pool::record::{LeaseFlags, LeaseRecord, Need, Tenure};
 use crate::quota::amount::{Micros, Scale, Tokens};
 use crate::quota::policy::Share;
@@ -67,6 +68,7 @@ pub(in crate::pool) fn answer(
         tenure: Tenure::Allotment,
         // A record with a net allotment of zero may expire.
         expires: if held == Tokens::ZERO { now } else { Micros::MAX },
+        orphan: lost_credit::take(record),
         ..LeaseRecord::default()
     };
     let wants = if sender.is_active { (request.demand, request.want) } else { Default::default() };

@@ -2,6 +2,7 @@
 //!
 //! - **Shares that a change or a restore has capped** become whole. Each store still knows what it has spent.
 //! - **A reserve that was lost with a store's data** stays empty there, and the pool gets as much instead.
+//! - **Prepaid credit** that lost stores held at their last report returns to its pool.
 //! - **Where usage is kept**, a bucket's pool also gets what lost stores had been allotted, and loses what
 //!   they had reported as used.
 //! - **A `split` quota** has no pool. Its regions count the window as if it began now.
@@ -28,6 +29,7 @@ impl Pool {
         if due.is_empty() {
             return PolicyOutcome::Refused;
         }
+        due.iter().for_each(|withheld| self.free_lost_credit(withheld.id));
         let mut unused = self.unused_in_lost_data(&due.iter().map(|withheld| withheld.id).collect(), now);
         for id in due.iter().map(|withheld| withheld.id) {
             let reserves = self.lost_reserves(id, now);
@@ -55,7 +57,7 @@ impl Pool {
                 _ if planted(Bug::EveryReserveGivenBack) => Some((member.id, now)),
                 until => Some((member.id, until?)),
             });
-        lost.collect()
+        lost.chain(self.gone_with_credit(policy).map(|member| (member.id, now))).collect()
     }
 
     /// See [`Gift::unused`], for each of these policies.

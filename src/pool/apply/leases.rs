@@ -7,6 +7,7 @@ use crate::pool::allocate::{allotments, rate, timed};
 use crate::pool::capacity::PoolCapacity;
 use crate::pool::entry::{Applied, LeaseRequest, RateRequest, RenewLiveness, WindowLeaseRequest};
 use crate::pool::ledger::{Ledger, Sender};
+use crate::pool::lost_credit;
 use crate::pool::members::MemberPhase;
 use crate::pool::policies::slot::PolicySlot;
 use crate::pool::record::REQUEST_AGE_MAX;
@@ -79,7 +80,11 @@ impl Pool {
         let policy = self.policies.slot(request.policy).and_then(PolicySlot::policy);
         let is_budget = self.leases_stay() && policy.is_some_and(|policy| !policy.has_short_windows());
         let sender = self.sender(request, since);
+        let keeps_lost_credit = self.keeps_lost_credit(request.policy);
         self.answer_with(request, Some(*start), applied, |capacity, ledger, _| {
+            if keeps_lost_credit {
+                lost_credit::set_aside(ledger, request.region, since);
+            }
             allotments::answer(capacity, ledger, request, sender, is_budget)
         });
     }

@@ -128,7 +128,24 @@ impl Running<'_> {
             let tokens = self.lost_share((region, held(region)), (gaps, at), has_had_pool)?;
             Some(Part { cause: WithheldBy::DataLoss(name), tokens, at })
         });
-        Some(moved).filter(|moved| moved.tokens.is_positive()).into_iter().chain(lost).collect()
+        Some(moved)
+            .filter(|moved| moved.tokens.is_positive())
+            .into_iter()
+            .chain(lost)
+            .chain(self.of_removed())
+            .collect()
+    }
+
+    /// The prepaid credit that removed regions held.
+    fn of_removed(&self) -> impl Iterator<Item = Part> {
+        let is_given =
+            |region| self.pool.given_back.of(self.id).is_some_and(|g| g.has_reserve(region, self.start));
+        let gone = self.pool.gone_with_credit(self.id).filter(move |member| !is_given(member.id));
+        gone.map(|member| Part {
+            cause: WithheldBy::DataLoss(member.name),
+            tokens: Tokens::ZERO,
+            at: self.start,
+        })
     }
 
     /// What a region lacks of its `share`, after it lost its data at cluster time `at`. `None` if nothing is
@@ -152,7 +169,8 @@ impl Running<'_> {
             }
             false => Tokens::ZERO,
         };
-        (tokens.is_positive() || is_new && self.knows_usage()).then_some(tokens)
+        let knows_allotments = self.knows_usage() || self.pool.keeps_lost_credit(self.id);
+        (tokens.is_positive() || is_new && knows_allotments).then_some(tokens)
     }
 
     /// A sliding limit's share counts as used for one span after a loss, and one that moves waits as long.

@@ -8,7 +8,7 @@ use crate::quota::limit::{Algorithm, Limit, Period, Quota, Unit};
 use crate::quota::policy::Policy;
 
 /// 2024-02-29T12:00:00Z
-const NOON: Micros = Micros::seconds(1_709_208_000);
+pub(super) const NOON: Micros = Micros::seconds(1_709_208_000);
 const MIDNIGHT: Micros = Micros::seconds(1_709_251_200);
 
 /// Each region has a reserve of 100.
@@ -17,7 +17,7 @@ fn daily() -> Policy {
     Policy { limit: Limit::Quota(quota), ..limit(1, 1, 20) }
 }
 
-fn at(pool: &mut Pool, wall_clock: Micros) {
+pub(super) fn at(pool: &mut Pool, wall_clock: Micros) {
     apply(pool, 1, [A, B].map(|region| Op::ReportClock(ClockReport { region, wall_clock })).to_vec());
 }
 
@@ -31,7 +31,7 @@ fn now(pool: &Pool) -> Micros {
     pool.cluster_time(pool.raft_time()).unwrap()
 }
 
-fn lose_data(pool: &mut Pool, region: RegionId) {
+pub(super) fn lose_data(pool: &mut Pool, region: RegionId) {
     let (previous, former) = pool.epoch(region);
     let (nonce, gaps) = (former + 1, Gaps { store: Some(now(pool)), ..Gaps::default() });
     let ops = vec![
@@ -42,7 +42,7 @@ fn lose_data(pool: &mut Pool, region: RegionId) {
     apply(pool, 1, ops);
 }
 
-fn give_back(pool: &mut Pool, after_ms: i64, version: u64) -> bool {
+pub(super) fn give_back(pool: &mut Pool, after_ms: i64, version: u64) -> bool {
     let give = GiveBack { policies: vec![0], version, note: ChangeNote::default() };
     matches!(
         apply(pool, after_ms, vec![Op::GiveBack(Box::new(give))]).policies,

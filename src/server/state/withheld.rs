@@ -36,7 +36,8 @@ impl WithholdingState {
     /// What may pass twice once it is given back.
     #[must_use]
     pub fn risk(&self) -> String {
-        match self.knows_usage {
+        let is_prepaid = self.until_ms.is_none();
+        match self.knows_usage || is_prepaid {
             true => "what a bucket has used since its last report".to_owned(),
             false => format!("up to {} of each bucket's {}", self.tokens, self.of),
         }
