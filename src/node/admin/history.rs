@@ -38,7 +38,9 @@ impl InForce {
 
     /// The policies that have had the default `wait` of 0.1.0 since that release.
     pub fn with_former_wait(&self) -> impl Iterator<Item = &Policy> {
-        let has_it = |policy: &&Arc<Policy>| self.may_be_of_first_release && policy.wait == former_wait::WAIT;
+        let has_it = |policy: &&Arc<Policy>| {
+            self.may_be_of_first_release && Some(policy.wait) == former_wait::default_of(policy)
+        };
         let mut candidates = self.policies.iter().filter(has_it).peekable();
         let oldest = self.trail.oldest_version().filter(|_| candidates.peek().is_some());
         let oldest = oldest.and_then(|version| self.trail.policies_at(version, self.policies.clone()));
