@@ -1,7 +1,7 @@
 //! Receipts as callers hold them, and settling: replacing a request's estimate with what it really cost.
 //!
-//! A receipt lists the charges. The store knows only its id, and lets it settle once. It needs no signature:
-//! a forged one could do no more than a report.
+//! A receipt lists the charges. The store knows only its id, and lets it settle once. A checksum ties the charges
+//! to the id. It needs no signature: a forged one could do no more than a report.
 
 use super::active::ActivePolicies;
 use super::calls::{Costs, cost_of, digest};
@@ -24,6 +24,8 @@ use std::sync::Arc;
 
 /// The first byte of an encoded receipt.
 const VERSION: u8 = 1;
+/// The checksum travels as a first estimate under this id, which no policy has, so that 0.3.0 skips it.
+const CHECKSUM_POLICY: u32 = u32::MAX - 1;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Receipt {
@@ -80,14 +82,36 @@ pub enum SettleError {
 }
 
 impl Receipt {
-    pub(super) fn encode(&self) -> String {
+    pub(super) fn encode(mut self) -> String {
+        if !self.estimates.is_empty() {
+            self.estimates.insert(0, self.checksum(&self.estimates));
+        }
         // Serializing these types to memory cannot fail.
         URL_SAFE_NO_PAD.encode(postcard::to_stdvec(&(VERSION, self)).unwrap_or_default())
+    }
+
+    fn checksum(&self, estimates: &[Estimate]) -> Estimate {
+        let content = postcard::to_stdvec(&(self.id, &self.region, self.windows_at, estimates));
+        let mut name = BucketId([0; 16]);
+        blake3::Hasher::new().update(&content.unwrap_or_default()).finalize_xof().fill(&mut name.0);
+        Estimate { policy: CHECKSUM_POLICY, name, cost: 0, is_named: false, is_only_counted: false }
+    }
+
+    /// Removes the checksum, or returns `None` if it is wrong. A receipt of 0.3.0 has none.
+    fn verified(mut self) -> Option<Self> {
+        let Some((&first, rest)) = self.estimates.split_first() else { return Some(self) };
+        let expected = self.checksum(rest);
+        if first.policy != expected.policy && first.name != expected.name {
+            return Some(self);
+        }
+        self.estimates.remove(0);
+        (first == expected).then_some(self)
     }
 
     fn decode(text: &str) -> Option<Self> {
         let bytes = URL_SAFE_NO_PAD.decode(text).ok()?;
         let ((version, receipt), rest): ((u8, Self), _) = postcard::take_from_bytes(&bytes).ok()?;
+        let receipt = receipt.verified()?;
         (version == VERSION && rest.is_empty() && receipt.estimates.len() <= CHARGES_MAX).then_some(receipt)
     }
 
@@ -228,4 +252,43 @@ async fn take_once<S: Store>(
     let step = Arc::new(step);
     charges.iter_mut().for_each(|pending| pending.receipt = Some(Arc::clone(&step)));
     take::tokens(core, store, charges, None).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn receipt(n: u8) -> Receipt {
+        let estimate = Estimate {
+            policy: 3,
+            name: BucketId([n; 16]),
+            cost: 4_000,
+            is_named: true,
+            is_only_counted: false,
+        };
+        Receipt {
+            id: ReceiptId([n; 16]),
+            region: "eu".into(),
+            windows_at: Micros(1 << 50),
+            estimates: vec![estimate; 2],
+        }
+    }
+
+    #[test]
+    fn a_damaged_or_joined_receipt_is_refused() {
+        let [own, other] = [1, 2].map(|n| URL_SAFE_NO_PAD.decode(receipt(n).encode()).unwrap());
+        let decode = |bytes: &[u8]| Receipt::decode(&URL_SAFE_NO_PAD.encode(bytes));
+        assert_eq!(decode(&own), Some(receipt(1)));
+        for at in 0..own.len() {
+            let joined = [&own[..at], &other[at..]].concat();
+            assert!(joined == own || joined == other || decode(&joined).is_none(), "joined at {at}");
+            for bit in 0..8 {
+                let mut flipped = own.clone();
+                flipped[at] ^= 1 << bit;
+                assert_eq!(decode(&flipped), None, "bit {bit} of byte {at}");
+            }
+        }
+        let without_checksum = postcard::to_stdvec(&(VERSION, receipt(1))).unwrap();
+        assert_eq!(decode(&without_checksum), Some(receipt(1)));
+    }
 }
