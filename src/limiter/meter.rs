@@ -209,6 +209,13 @@ impl Meter {
         }
     }
 
+    /// Counts what a settlement has refunded, which the bucket may admit again.
+    pub fn refund(&self, policy: u32, bucket: &BucketId, tokens: Tokens) {
+        if let Some(tracked) = self.shard(bucket).buckets.get_mut(bucket).filter(|t| t.policy == policy) {
+            tracked.counts.refunded += tokens;
+        }
+    }
+
     /// Counts a request that `on_store_failure` decided.
     pub fn fell_back(&self, policy: u32, bucket: &BucketId) {
         let mut shard = self.shard(bucket);

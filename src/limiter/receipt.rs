@@ -213,7 +213,12 @@ pub(super) async fn settle<S: Store>(
     let TakeOutcome::Store(taken) = &outcome else { return Err(SettleError::Unavailable) };
     let is_settled = match taken.receipt {
         Some(ReceiptOutcome::Applied) => {
-            charges.iter().for_each(|pending| pending.policy.metrics.reported(pending.shown_cost()));
+            for pending in &charges {
+                pending.policy.metrics.reported(pending.shown_cost());
+                if pending.is_limited() && pending.charge.cost.0 < 0 {
+                    core.meter().refund(pending.policy.id, &pending.charge.bucket, -pending.shown_cost());
+                }
+            }
             true
         }
         Some(ReceiptOutcome::Found(FoundReceipt { is_same: true, .. })) => true,
