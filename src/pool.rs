@@ -81,7 +81,7 @@ pub use entry::{
     SERVES_THROUGH_FAULTS, SetBucket, SetCustomers, SetPolicies, Stamp, StandingAsk, TakeOver, TakeReset,
     TopUp, UsageCount, UsageReport, WindowLeaseRequest,
 };
-pub use formats::{PoolV4, PoolV5, PoolV7, PoolV8, PoolV9};
+pub use formats::{PoolV4, PoolV5, PoolV7, PoolV8, PoolV9, PoolV10};
 pub use ledger::Breach;
 pub use members::{Member, MemberPhase, NAMES_MAX, NODE_IDS, REGIONS_MAX};
 pub use policies::{POLICIES_MAX, PolicyView, VERSIONS_MAX};

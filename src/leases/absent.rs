@@ -220,7 +220,7 @@ mod tests {
 
     #[tokio::test]
     async fn beside_an_earlier_release_only_its_note_makes_absent_buckets_full() {
-        let (pool, mut levels, store) = reduced(FEATURE_LEVEL - 1).await;
+        let (pool, mut levels, store) = reduced(crate::pool::LEASES_STAY - 1).await;
         assert_eq!(tokens(&mut levels, &pool, &store), Some(5));
         let (_, key) = levels.to_note.unwrap().levels[0];
         let note = postcard::to_stdvec(&vec![(None::<InitialLevel>, key)]).unwrap();

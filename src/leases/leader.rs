@@ -2,7 +2,7 @@
 
 use super::pace::{Last, RETRY_INTERVAL};
 use super::region::Region;
-use crate::pool::Op;
+use crate::pool::{FEATURE_LEVEL, Op};
 use crate::quota::amount::Micros;
 use crate::raft::{Log, PEER_LEVEL_MIN};
 use crate::store::RegionStore;
@@ -26,8 +26,8 @@ impl Leader {
             && self.ticked.retry(now)
     }
 
-    /// Raises the feature level to that of the previous release, once all members support it. Leases need no
-    /// more, and only an operator ends the way back to that release.
+    /// Brings the log of an older release to the level that leases need, once every member runs this release
+    /// and the loans in it have ended. A member of the previous release may still have older replicas.
     pub(super) fn raise_level(
         &mut self,
         region: &Region<impl Log, impl RegionStore>,
@@ -35,10 +35,12 @@ impl Leader {
     ) -> Option<Op> {
         let is_below = {
             let pool = region.pool();
-            !pool.regions().is_empty() && pool.feature_level() < PEER_LEVEL_MIN
+            !pool.regions().is_empty()
+                && pool.feature_level() < PEER_LEVEL_MIN
+                && !pool.has_loans(region.raft_time(&pool, now))
         };
         let is_due =
-            is_below && region.raft().is_leader() && region.raft().all_members_support(PEER_LEVEL_MIN);
+            is_below && region.raft().is_leader() && region.raft().all_members_support(FEATURE_LEVEL);
         (is_due && self.raised_level.retry(now)).then_some(Op::RaiseFeatureLevel(PEER_LEVEL_MIN))
     }
 }

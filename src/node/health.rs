@@ -4,6 +4,7 @@
 //! One list feeds the log, `/readyz`, `quorate status`, the console and the metrics, so they always agree.
 
 use super::member::MemberDaemon;
+use crate::pool::FEATURE_LEVEL;
 use crate::pool::MemberPhase;
 use crate::quota::policy::OnStoreFailure;
 use crate::raft::{PEER_LEVEL_MIN, PeerStatus, RaftStatus, UPGRADE_ADVICE, add_command};
@@ -117,14 +118,16 @@ fn upgrade(daemon: &MemberDaemon, status: &RaftStatus) -> Option<String> {
     let named =
         |has: fn(&PeerStatus) -> bool| list(status.peers.iter().filter(|p| has(p)).map(|p| &p.region));
     if let Some(old) = named(|peer| peer.feature_level.is_some_and(|level| level < PEER_LEVEL_MIN)) {
-        return Some(format!("0.1.0 runs in {old}: {UPGRADE_ADVICE}"));
+        return Some(format!("0.2.0 or older runs in {old}: {UPGRADE_ADVICE}"));
     }
     let pool = daemon.raft().pool();
     let pool = pool.read();
-    let is_old_log = !pool.regions().is_empty() && pool.feature_level() < PEER_LEVEL_MIN;
-    let unheard = named(|peer| peer.feature_level.is_none()).filter(|_| is_old_log)?;
+    if pool.regions().is_empty() || pool.feature_level() >= PEER_LEVEL_MIN {
+        return None;
+    }
+    let behind = named(|peer| peer.feature_level.is_none_or(|level| level < FEATURE_LEVEL))?;
     Some(format!(
-        "the log keeps the format of 0.1.0, and pooled limits fall to this region's reserve, until a newer release answers in {unheard}; start it there, or remove the region; see docs/operating/upgrade.md#from-010"
+        "the upgrade to 0.3.0 was never finished, so pooled limits fall to this region's reserve until this release answers in {behind}; start it there, remove the region, or run `quorate upgrade finish` against a member of 0.3.0; see docs/operating/upgrade.md#from-older-releases"
     ))
 }
 

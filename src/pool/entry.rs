@@ -130,7 +130,7 @@ pub enum Op {
 ///
 /// When you extend [`Op`] or a type inside it, including policies, raise this and update
 /// [`Op::feature_level`].
-pub const FEATURE_LEVEL: u32 = 6;
+pub const FEATURE_LEVEL: u32 = 7;
 
 /// From this feature level on, leases stay, nobody lends reserve, and a default reserve holds a token.
 pub const LEASES_STAY: u32 = 6;

@@ -7,23 +7,33 @@
 //! | 7 | reserve loans |
 //! | 8 | former permit lifetimes |
 //! | 9 | store identities, corrections, the audit trail, time zones, gateways |
-//! | 10 | liveness, leases that stay, standing allotments, changed quotas' holdings, the regions' lead, customers, usage, what was lost and given back; this is [`Pool`] itself |
+//! | 10 | liveness, leases that stay, standing allotments, changed quotas' holdings, the regions' lead, customers, usage, what was lost and given back |
+//! | 11 | the state of feature level 7; this is [`Pool`] itself |
 //!
 //! Postcard writes fields in order and without framing, so nested structs and tuples encode like their
 //! flattened fields.
 
 use super::Pool;
 use super::calendars::LateRegions;
+use super::cluster_time::Lead;
 use super::corrections::Corrections;
-use super::datasets::Datasets;
-use super::entry::{GatewayConfig, LendReserve};
+use super::customers::Customers;
+use super::datasets::{DatasetNotes, Datasets};
+use super::entry::{GatewayConfig, LendReserve, SERVES_THROUGH_FAULTS};
 use super::former_ttls::FormerTtls;
+use super::given_back::GivenBack;
+use super::layouts::PolicyLayouts;
 use super::ledger_map::LedgerMap;
 use super::legacy::loans::Loans;
+use super::liveness::Lives;
 use super::members::{Members, MembersV4};
+use super::peaks::Peaks;
 use super::policies::Policies;
 use super::resets::Resets;
+use super::retired::Retired;
+use super::standing::StandingAllotments;
 use super::trail::Trail;
+use super::usage::Usage;
 use super::windows::Windows;
 use crate::quota::amount::Micros;
 use crate::quota::bucket::BucketId;
@@ -155,9 +165,7 @@ impl PoolV9 {
     /// The pool in this format, or `None` if it has state that only later formats hold.
     #[must_use]
     pub fn downgrade(pool: &Pool) -> Option<impl Serialize + '_> {
-        let Pool { datasets, corrections, trail, late_regions, gateways, never_pooled, .. } = pool;
-        let v8 = (pool.v5_fields(), &pool.loans, &pool.former_ttls);
-        pool.fits_v9().then_some((v8, datasets, corrections, trail, late_regions, gateways, never_pooled))
+        pool.fits_v9().then(|| pool.v9_fields())
     }
 }
 
@@ -167,6 +175,57 @@ impl From<PoolV9> for Pool {
     ) -> Self {
         let v8 = Self::from(v8);
         Self { datasets, corrections, trail, late_regions, gateways, never_pooled, ..v8 }
+    }
+}
+
+/// Snapshot format 10.
+#[derive(Debug, Deserialize)]
+pub struct PoolV10 {
+    v9: PoolV9,
+    peaks: Peaks,
+    liveness: Lives,
+    standing: StandingAllotments,
+    lead: Lead,
+    customers: Customers,
+    layouts: PolicyLayouts,
+    usage: Usage,
+    dataset_notes: DatasetNotes,
+    given_back: GivenBack,
+    retired: Retired,
+}
+
+impl PoolV10 {
+    /// The pool in this format, or `None` from feature level 7 on. Below it, later fields stay empty.
+    #[must_use]
+    pub fn downgrade(pool: &Pool) -> Option<impl Serialize + '_> {
+        let leases = (&pool.peaks, &pool.liveness, &pool.standing, &pool.lead);
+        let books = (
+            &pool.customers,
+            &pool.layouts,
+            &pool.usage,
+            &pool.dataset_notes,
+            &pool.given_back,
+            &pool.retired,
+        );
+        (pool.feature_level() < SERVES_THROUGH_FAULTS).then(|| (pool.v9_fields(), leases, books))
+    }
+}
+
+impl From<PoolV10> for Pool {
+    fn from(v10: PoolV10) -> Self {
+        Self {
+            peaks: v10.peaks,
+            liveness: v10.liveness,
+            standing: v10.standing,
+            lead: v10.lead,
+            customers: v10.customers,
+            layouts: v10.layouts,
+            usage: v10.usage,
+            dataset_notes: v10.dataset_notes,
+            given_back: v10.given_back,
+            retired: v10.retired,
+            ..Self::from(v10.v9)
+        }
     }
 }
 
@@ -181,6 +240,13 @@ impl Pool {
             && self.corrections.is_empty()
             && self.trail.oldest_version().is_none()
             && self.never_pooled.is_empty()
+    }
+
+    /// Serializes like [`PoolV9`].
+    fn v9_fields(&self) -> impl Serialize + '_ {
+        let Pool { datasets, corrections, trail, late_regions, gateways, never_pooled, .. } = self;
+        let v8 = (self.v5_fields(), &self.loans, &self.former_ttls);
+        (v8, datasets, corrections, trail, late_regions, gateways, never_pooled)
     }
 
     /// Serializes like [`PoolV5`].

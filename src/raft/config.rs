@@ -14,11 +14,12 @@ pub const RTT_MAX_DEFAULT: Duration = Duration::from_millis(250);
 
 /// The feature level of the previous release. A node takes no calls or answers from a peer below it, and a
 /// region leases only once the log has reached it.
-pub const PEER_LEVEL_MIN: u32 = 5;
+pub const PEER_LEVEL_MIN: u32 = 6;
 
 /// What to do about a peer below [`PEER_LEVEL_MIN`].
-pub const UPGRADE_ADVICE: &str = "this release does not run beside 0.1.0, so upgrade every region to 0.2.0 first, \
-     or stop all daemons and start them with this release; see docs/operating/upgrade.md#from-010";
+pub const UPGRADE_ADVICE: &str = "this release runs only beside 0.3.0, so upgrade every region to 0.3.0 first and \
+     finish that upgrade, or stop all daemons and start them with this release; see \
+     docs/operating/upgrade.md#from-older-releases";
 
 /// The Raft settings of one region.
 #[derive(Clone, Debug)]

@@ -108,7 +108,7 @@ async fn until_deposed(node: &RaftNode, leader: u64) {
 
 /// Prepends an operation that raises the log's feature level, if `ops` need a higher one.
 ///
-/// Fails unless every member has announced that level. A level that the previous release lacks must also be
+/// Fails unless every member has announced that level. From [`PEER_LEVEL_MIN`] on, a level must also be
 /// asked for. The founding proposal is exempt, because the pool has no members yet.
 fn raise_feature_level(node: &RaftNode, ops: &Arc<Vec<Op>>) -> Result<Arc<Vec<Op>>, ProposeError> {
     let level = required_feature_level(ops);
@@ -118,7 +118,7 @@ fn raise_feature_level(node: &RaftNode, ops: &Arc<Vec<Op>>) -> Result<Arc<Vec<Op
     if let Some(id) = member_without_support(node, level) {
         return Err(ProposeError::TooNew { node: id });
     }
-    if level > PEER_LEVEL_MIN && !ops.contains(&Op::RaiseFeatureLevel(level)) {
+    if level >= PEER_LEVEL_MIN && !ops.contains(&Op::RaiseFeatureLevel(level)) {
         return Err(ProposeError::TooNew { node: node.client.peers.me.node_id });
     }
     let mut raised = vec![Op::RaiseFeatureLevel(level)];

@@ -147,9 +147,9 @@ async fn beside_a_member_of_0_1_0_a_daemon_stays_out_and_says_what_to_do() {
     let mut daemon = Daemon::down(settings);
     daemon.spawn();
 
-    let headline = degraded(&daemon, "upgrade", "0.1.0 runs in old").await;
+    let headline = degraded(&daemon, "upgrade", "0.2.0 or older runs in old").await;
     assert!(headline.contains("NOT READY"), "{headline}");
-    assert!(headline.contains("upgrade every region to 0.2.0 first, or stop all daemons"), "{headline}");
+    assert!(headline.contains("upgrade every region to 0.3.0 first"), "{headline}");
     eventually("it logs an error with the advice", DEADLINE, || async {
         let log = daemon.log();
         hold(log.lines().any(|line| line.contains(" ERROR ") && line.contains(UPGRADE_ADVICE)), || log)

@@ -2,8 +2,7 @@
 //! refused afterwards.
 
 use crate::cluster::*;
-use quorate::pool::{AddRegion, Applied, FEATURE_LEVEL, Op, PolicyOutcome, RegionId, RenewLiveness};
-use quorate::quota::amount::Micros;
+use quorate::pool::{AddRegion, Applied, FEATURE_LEVEL, Op, PolicyOutcome, SetPolicies};
 use quorate::raft::{PEER_LEVEL_MIN, ProposeError};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -51,8 +50,10 @@ async fn a_member_of_the_previous_release_blocks_operations_that_it_does_not_sup
     cluster.feature_levels[1] = FEATURE_LEVEL;
     cluster.start(1).await.unwrap();
     cluster.settled().await;
-    let (region, sent, length) = (RegionId(0), Micros::ZERO, Micros::seconds(12));
-    let op = Op::RenewLiveness(RenewLiveness { region, nonce: 1, sent, length, distrusts_leases: false });
+    let yaml = "policies: [{ name: p, domain: d, match: [{ key: k }], mode: strict, limit: { rate: 9/s },
+        on_partition: keep }]";
+    let policies = quorate::config::policies::parse("p.yaml".as_ref(), yaml, None).unwrap();
+    let op = Op::SetPolicies(SetPolicies { expected: None, policies });
     let unasked = cluster.propose(0, vec![op], TIMEOUT).await;
     assert!(matches!(unasked, Err(ProposeError::TooNew { .. })), "no operation raises the level by itself");
     let begun = Instant::now();
@@ -82,7 +83,7 @@ async fn a_member_from_before_the_previous_release_makes_no_majority() {
     is_cut_off(&cluster, old).await;
     until("the leader to say why", || {
         let mut reasons = cluster.status(leader).peers.into_iter().filter_map(|peer| peer.why);
-        reasons.find(|why| why.contains("it runs 0.1.0"))
+        reasons.find(|why| why.contains("it runs 0.2.0 or older"))
     })
     .await;
 

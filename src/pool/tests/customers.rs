@@ -25,7 +25,11 @@ fn hour(hours: i64) -> Micros {
 }
 
 fn shop() -> Pool {
-    let mut pool = cluster_at(FEATURE_LEVEL, sold("pro: { quota: 100000 }"));
+    shop_at(FEATURE_LEVEL)
+}
+
+fn shop_at(level: u32) -> Pool {
+    let mut pool = cluster_at(level, sold("pro: { quota: 100000 }"));
     at(&mut pool, 12, []);
     pool
 }
@@ -107,7 +111,7 @@ pub(crate) fn ops() -> Vec<Op> {
 
 /// A pool after these [`ops`].
 pub(crate) fn busy_shop() -> Pool {
-    let mut pool = shop();
+    let mut pool = shop_at(crate::pool::LEASES_STAY);
     ops()
         .into_iter()
         .for_each(|op| assert_ne!(at(&mut pool, 12, [op]).map(|done| done.is_ok()), Some(false)));

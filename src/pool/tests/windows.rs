@@ -262,8 +262,8 @@ fn a_quota_that_returns_in_another_mode_goes_on_unless_the_last_release_removed_
         (pool.usable_reserve(id, B).unwrap().burst.floor(), pool.capped_reserve(id, B, None).is_some())
     };
     assert_eq!(share_after(FEATURE_LEVEL, &[A, B, C]), (1, true), "B keeps its reserve, and no more");
-    assert_eq!(share_after(FEATURE_LEVEL - 1, &[A, B, C]), (20, false));
-    assert_eq!(share_after(FEATURE_LEVEL - 1, &[A, B]), (0, true), "C may still spend under the old policy");
+    assert_eq!(share_after(LEASES_STAY - 1, &[A, B, C]), (20, false));
+    assert_eq!(share_after(LEASES_STAY - 1, &[A, B]), (0, true), "C may still spend under the old policy");
 }
 
 #[test]

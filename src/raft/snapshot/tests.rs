@@ -201,7 +201,7 @@ fn every_format_is_read_and_written_byte_for_byte() {
     assert!(!replayed.apply(65_537, &Entry { stamp, ops }).refused);
     assert_eq!(replayed.lease(leased, region).map(|lease| lease.burst), Some(want));
     let frozen = sample("pool-10.snapshot", || written(&replayed, 13));
-    assert!(frozen.starts_with(MAGIC));
+    assert!(frozen.starts_with(MAGIC_10));
     let (_, pool) = decode(&frozen).unwrap();
     assert_eq!((&pool, written(&pool, 13)), (&replayed, frozen));
 }
@@ -211,6 +211,17 @@ fn customers_and_usage_match_their_sample() {
     let shop = crate::pool::tests::customers::busy_shop();
     let frozen = sample("pool-10-customers.snapshot", || written(&shop, 13));
     assert_eq!((decode(&frozen).unwrap().1, written(&shop, 13)), (shop, frozen));
+}
+
+#[test]
+fn the_newest_format_begins_with_the_newest_feature_level() {
+    let mut shop = crate::pool::tests::customers::busy_shop();
+    assert!(written(&shop, 14).starts_with(MAGIC_10), "the previous release must be able to read it");
+    let stamp = Stamp { term: 9, raft_time: shop.raft_time() };
+    assert!(!shop.apply(9, &Entry { stamp, ops: vec![Op::RaiseFeatureLevel(7)] }).refused);
+    let file = written(&shop, 14);
+    assert!(file.starts_with(MAGIC));
+    assert_eq!(decode(&file).unwrap().1, shop);
 }
 
 #[test]

@@ -64,7 +64,7 @@ async fn data_of_0_1_0_is_leased_once_every_member_has_started() {
     first.spawn();
     second.spawn();
     tokio::join!(first.ready(), second.ready());
-    degraded(first, "upgrade", &format!("until a newer release answers in {WITNESS};")).await;
+    degraded(first, "upgrade", &format!("until this release answers in {WITNESS};")).await;
     // A region's reserve is 6 tokens.
     let api = first.api();
     let passes = async |policy, cost| {
