@@ -32,8 +32,6 @@ bugs! {
     LeaseFromReply = "lease-from-reply",
     /// The pool leases capacity that is already leased.
     OutstandingNotCounted = "outstanding-not-counted",
-    /// The pool ignores tokens in transit to a region.
-    TransitNotCounted = "transit-not-counted",
     /// The pool counts a smaller offer before the region confirms that it has shrunk.
     ShrinkAtOnce = "shrink-at-once",
     /// A shorter lease replaces a longer one at the pool, although the region may still use the longer one.

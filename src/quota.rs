@@ -11,7 +11,7 @@
 //! | [`limit`] | the kinds of limit: token bucket, quota, permits |
 //! | [`calendar`] | the quota window that contains a given time |
 //! | [`zone`] | the same in a time zone |
-//! | [`lease_times`] | how long leases, reserve loans and permits last |
+//! | [`lease_times`] | how long leases and permits last |
 //! | [`bucket`] | a region's token bucket |
 //! | [`counted`] | sliding windows, sliding logs and permits |
 //! | [`policy`] | policies, and how a limit is divided among regions |

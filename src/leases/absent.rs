@@ -7,7 +7,6 @@ use crate::limiter::overrides::upgraded_at;
 use crate::pool::{MemberPhase, PolicyView, Pool, RegionId};
 use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::bucket::{AbsentLevel, Change, InitialLevel, ReserveShape};
-use crate::quota::lease_times::LOAN_LENGTH;
 use crate::quota::limit::Limit;
 use crate::quota::policy::Fraction;
 use crate::store::RegionStore;
@@ -67,20 +66,19 @@ impl AbsentLevels {
         for view in pool.policies().filter(|view| matches!(view.policy.limit, Limit::TokenBucket(_))) {
             let (policy, part) = (view.id, part_of_rate(pool, view, me));
             let shape = pool.usable_reserve(policy, me).unwrap_or_default().shape();
-            let loan = if pool.may_lend(policy) { LOAN_LENGTH } else { Micros::ZERO };
             let in_pool = pool.initial_level(policy, me);
             let key =
                 in_pool.map(|in_pool| ShareChange { policy, rate: shape.rate(), cap: shape.cap, in_pool });
             let presumed = || {
                 // After a data loss, nothing says at which rates the lost buckets have refilled.
-                let empty = InitialLevel { level: Tokens::ZERO, at: now + loan };
+                let empty = InitialLevel { level: Tokens::ZERO, at: now };
                 let level = in_pool
                     .map(|level| if dataset_origin.full { level.on_clock(raft_time, now) } else { empty });
                 AbsentLevel::new(shape, part, [level; 2])
             };
             let known = before.get(&policy).copied().or_else(|| self.noted.as_ref()?.find(key?));
             let change =
-                Change { dataset_origin, now, delay: IN_FLIGHT_MAX + loan, is_part_held: pool.leases_stay() };
+                Change { dataset_origin, now, delay: IN_FLIGHT_MAX, is_part_held: pool.leases_stay() };
             let absent = known.unwrap_or_else(presumed).changed(shape, part, change);
             if let (Some(key), [level, if_moved]) = (key, absent.levels()) {
                 note.levels.push((level, key));
@@ -219,7 +217,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn beside_an_earlier_release_only_its_note_makes_absent_buckets_full() {
+    async fn in_an_older_log_only_a_note_makes_absent_buckets_full() {
         let (pool, mut levels, store) = reduced(crate::pool::LEASES_STAY - 1).await;
         assert_eq!(tokens(&mut levels, &pool, &store), Some(5));
         let (_, key) = levels.to_note.unwrap().levels[0];

@@ -22,7 +22,6 @@
 mod debts;
 mod estimate;
 mod exchange;
-mod legacy;
 mod outlook;
 mod permits;
 mod prepaid;

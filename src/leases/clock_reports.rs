@@ -40,7 +40,7 @@ impl ClockReports {
         now: Micros,
     ) -> Option<Op> {
         let (core, pool) = (region.core(), region.pool());
-        let me = region.clock_id().filter(|_| core.active().has_windows || pool.leases_stay())?;
+        let me = region.clock_id()?;
         let (sample, raft_time) = (pool.clock_sample(me), region.raft_time(&pool, now));
         let (cluster_time, unpaused) = (pool.cluster_time(raft_time), pool.unpaused_cluster_time(raft_time));
         let is_awaited = pool.awaits_clock(me);

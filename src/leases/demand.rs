@@ -106,7 +106,7 @@ impl<'a> Planner<'a> {
         }
         let return_all = tracked.borrower.plan_return(spec.kind, spec.share.burst);
         let is_answered = match spec.kind {
-            Kind::Rate if pool.leases_stay() => pool.liveness(me, epoch).is_some(),
+            Kind::Rate => pool.liveness(me, epoch).is_some(),
             _ => pool.knows_dataset(me),
         };
         if !spec.is_pooled {

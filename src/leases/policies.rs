@@ -240,7 +240,6 @@ impl Shares<'_> {
         active.was_never_pooled = pool.was_never_pooled(id);
         active.past = self.past(view);
         active.permit_lifetime = pool.permit_lifetime(id, raft_time);
-        active.lends_reserve = pool.may_lend(id) && pool.regions().len() > 1;
         active
     }
 }

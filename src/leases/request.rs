@@ -124,7 +124,6 @@ impl Round {
                 policy: tracked.demand.policy,
                 bucket,
                 window_start: tracked.demand.window.map_or(Micros::ZERO, |window| window.start),
-                leases_stay: pool.leases_stay(),
                 share: spec.share_if(has_started),
                 now,
                 store_now,
@@ -134,7 +133,7 @@ impl Round {
             self.requests.push((bucket, tracked.borrower.next_seq()));
             let last = tracked.demand.last_request();
             tracked.demand.set_last_request(tracked.borrower.next_request(store.returned, last));
-            self.ops.extend(tracked.open_window(&plan, me, self.saves_memory).filter(|_| pool.leases_stay()));
+            self.ops.extend(tracked.open_window(&plan, me, self.saves_memory));
             self.ops.push(tracked.borrower.request(&plan, &store, &context));
             tracked.demand.set_level(prepared.level, store_now);
             if plan.serves_waiting {

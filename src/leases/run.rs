@@ -260,7 +260,6 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
             self.proposals.send(region, Round::of(ops));
         }
         self.joining.mark_full(region).await;
-        self.joining.mark_loans_known(region).await;
         self.resets.fill(region, borrowed).await;
         self.policies.absent().write_note(region.store()).await;
         if let Some(report) = self.usage.next(region, clock::now()).await {

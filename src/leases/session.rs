@@ -30,8 +30,6 @@ pub(super) struct Joining {
     described: Last,
     /// Absent buckets are marked as full, or must not be.
     marked_full: bool,
-    /// The store knows that none of its reserves is on loan.
-    marked_known: bool,
 }
 
 impl Joining {
@@ -65,7 +63,8 @@ impl Joining {
         })
     }
 
-    /// Reports the store's data id with or after the join. Allotments and liveness need it.
+    /// Reports the store's data id with or after the join. Every lease needs it, so a region leases nothing
+    /// from the log of an older release.
     pub(super) fn report_data(
         &mut self,
         region: &Region<impl Log, impl RegionStore>,
@@ -73,7 +72,7 @@ impl Joining {
     ) -> Option<Op> {
         let (me, session, pool) = (region.id()?, region.session()?, region.pool());
         let is_known = pool.epoch(me).1 == session.nonce && pool.knows_dataset(me);
-        let is_due = pool.allots_quotas() && !is_known && self.reported_data.retry(now);
+        let is_due = pool.leases_stay() && !is_known && self.reported_data.retry(now);
         is_due.then_some(Op::NameDataset(NameDataset {
             region: me,
             nonce: session.nonce,
@@ -122,30 +121,6 @@ impl Joining {
         match marked {
             Ok(()) => self.marked_full = true,
             Err(error) => tracing::debug!(%error, "buckets cannot be marked as full yet"),
-        }
-    }
-
-    /// Tells a store that lost its data that none of its reserves is on loan. Until then it presumes that a
-    /// daemon of 0.2.0 has just lent them all.
-    ///
-    /// The local pool has every loan that may still run once the region has joined, or all members have
-    /// stopped lending.
-    pub(super) async fn mark_loans_known(&mut self, region: &Region<impl Log, impl RegionStore>) {
-        let Some(session) = region.session().filter(|_| !self.marked_known) else { return };
-        let dataset_origin = region.store().dataset_origin();
-        self.marked_known = dataset_origin.loans_known || dataset_origin.full;
-        let may_be_lent = {
-            let pool = region.pool();
-            !pool.leases_stay() && (region.epoch().is_none() || pool.has_loans(pool.raft_time()))
-        };
-        if self.marked_known || may_be_lent {
-            return;
-        }
-        let marked = region.store().mark_known(session).await;
-        region.core().denials().invalidate_all();
-        match marked {
-            Ok(()) => self.marked_known = true,
-            Err(error) => tracing::debug!(%error, "the store cannot be told yet that nothing is on loan"),
         }
     }
 }

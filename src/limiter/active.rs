@@ -80,8 +80,6 @@ pub struct ActivePolicy {
     pub past: Past,
     /// Whether the limit has a pool.
     pub pooled: bool,
-    /// Whether the region may lend from its reserve, or recently could.
-    pub lends_reserve: bool,
     /// The tokens in a full pool of one bucket.
     pub pool_capacity: Tokens,
     /// What the region can expect from an empty pool, for retry hints.
@@ -242,7 +240,6 @@ impl ActivePolicy {
             was_never_pooled: false,
             past: Past::default(),
             pooled,
-            lends_reserve: false,
             pool_capacity,
             pool_prospect: division
                 .map(|division| PoolEstimate::new(division, share, Tokens::ZERO, Micros::ZERO))

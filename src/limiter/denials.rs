@@ -7,7 +7,7 @@
 //!
 //! | source of tokens | handling |
 //! | --- | --- |
-//! | refill of reserve and lease | computed, as if any loan of the reserve ended at once |
+//! | refill of reserve and lease | computed |
 //! | a lease or a reset | the lease loop invalidates the bucket after the store call, then wakes waiters |
 //! | a refund | the limiter invalidates the bucket after the store call |
 //! | a change of policy or share | an entry matches only the same shape and initial level |
@@ -123,23 +123,14 @@ impl DenialCache {
         denied.map_or(Lookup::Miss(Ticket { sent: now, epoch, invalidations }), Lookup::Denied)
     }
 
-    /// Caches the store's answer if it is a denial. With `may_be_lent`, a loan may end and speed up the
-    /// refill.
-    pub(super) fn insert(
-        &self,
-        ticket: Ticket,
-        charge: &TakeCharge,
-        may_be_lent: bool,
-        taken: &Taken,
-        answered: Micros,
-    ) {
+    /// Caches the store's answer if it is a denial.
+    pub(super) fn insert(&self, ticket: Ticket, charge: &TakeCharge, taken: &Taken, answered: Micros) {
         let [ChargeOutcome::Bucket(result)] = taken.outcomes[..] else { return };
         if taken.allowed || result.fits {
             return;
         }
         let (bucket, shape, initial) = (charge.bucket, charge.shape, charge.initial);
-        let reserve = shape.rate();
-        let fastest = if may_be_lent { result.rate + reserve } else { result.rate.max(reserve) };
+        let fastest = result.rate.max(shape.rate());
         let Ticket { sent, epoch, invalidations } = ticket;
         let at = taken.now;
         let denial = Denial { bucket, shape, initial, result, at, sent, answered, fastest, epoch };

@@ -4,7 +4,7 @@
 //! The global bound still holds:
 //!
 //! - Local buckets start an outage empty and refill at the region's own rate. They never hold more than the
-//!   store's buckets gain meanwhile. If the reserve may be lent, they refill only after the last loan ends.
+//!   store's buckets gain meanwhile.
 //! - Local usage is taken from the store's bucket before that bucket is used again.
 //! - A counted limit is treated as exhausted for one span, after which the store's earlier counts have
 //!   expired.
@@ -15,11 +15,10 @@ use crate::bugs::{Bug, planted};
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::{BucketId, DebtRule, Initial, InitialLevel};
 use crate::quota::counted::{Allowance, CountAction, CountKind};
-use crate::quota::lease_times::LOAN_LENGTH;
 use crate::quota::matching::CHARGES_MAX;
 use crate::store::memory::MemoryStore;
 use crate::store::{Charge, ChargeOutcome, CountCharge, Store, StoreError, Take, TakeCharge, Taken};
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use tokio::sync::OnceCell;
@@ -77,10 +76,6 @@ impl OutageDebt {
 
 impl Fallback {
     pub fn new(local: MemoryStore) -> Self {
-        // `take` accounts for reserve loans per bucket, so the local store need not presume any.
-        if let Some(session) = local.session().borrow().session() {
-            let _ = local.mark_known(session);
-        }
         Self {
             local,
             outage_began: AtomicI64::new(0),
@@ -103,9 +98,8 @@ impl Fallback {
         }
     }
 
-    /// Takes from the local buckets, or returns `None` if they cannot serve. `lent` lists the buckets whose
-    /// reserve may be lent.
-    pub async fn take(&self, take: Take, lent: &HashSet<BucketId>) -> Option<Taken> {
+    /// Takes from the local buckets, or returns `None` if they cannot serve.
+    pub async fn take(&self, take: Take) -> Option<Taken> {
         if take.charges.is_empty() || self.is_disabled.load(Ordering::SeqCst) {
             return None;
         }
@@ -117,8 +111,7 @@ impl Fallback {
         }
         let charges = take.charges.iter().map(|charge| match charge {
             Charge::Bucket(charge) => {
-                let at = if lent.contains(&charge.bucket) { began + LOAN_LENGTH } else { began };
-                let initial = Initial::Level(InitialLevel { level: Tokens::ZERO, at });
+                let initial = Initial::Level(InitialLevel { level: Tokens::ZERO, at: began });
                 Charge::Bucket(TakeCharge { bucket: outage_bucket(charge.bucket, began), initial, ..*charge })
             }
             Charge::Count(charge) => {
@@ -304,12 +297,11 @@ mod tests {
     use crate::quota::bucket::ReserveShape;
 
     #[tokio::test]
-    async fn local_buckets_start_empty_and_refill_after_loans_end() {
+    async fn local_buckets_start_empty_and_refill_at_the_reserves_rate() {
         let clock = Arc::new(AtomicI64::new(Micros::seconds(1_000).0));
         let now = Arc::clone(&clock);
         let fallback = Fallback::new(MemoryStore::new(move || Micros(now.load(Ordering::Relaxed))));
         let shape = ReserveShape::refilling(Rate::per_second(10), Tokens::whole(100));
-        let (own, lent) = (BucketId([1; 16]), BucketId([2; 16]));
         let charge = |bucket| TakeCharge {
             bucket,
             shape,
@@ -318,19 +310,18 @@ mod tests {
             enforce: true,
             debt: DebtRule::default(),
         };
-        let levels = async |outage: &Fallback| {
-            let take = Take::of([own, lent].map(charge).map(Charge::Bucket));
-            let taken = outage.take(take, &[lent].into()).await.unwrap();
-            [0, 1].map(|i| taken.outcomes[i].level().floor())
+        let level = async |outage: &Fallback| {
+            let take = Take::of([Charge::Bucket(charge(BucketId([1; 16])))]);
+            outage.take(take).await.unwrap().outcomes[0].level().floor()
         };
         let pass = |time: Micros| clock.fetch_add(time.0, Ordering::Relaxed);
-        assert_eq!(levels(&fallback).await, [0, 0]);
+        assert_eq!(level(&fallback).await, 0);
         pass(Micros::seconds(5));
-        assert_eq!(levels(&fallback).await, [50, 0]);
-        pass(LOAN_LENGTH);
-        assert_eq!(levels(&fallback).await, [100, 50]);
+        assert_eq!(level(&fallback).await, 50);
+        pass(Micros::seconds(30));
+        assert_eq!(level(&fallback).await, 100);
         fallback.store_is_back();
-        assert_eq!(levels(&fallback).await, [0, 0], "each outage starts empty");
+        assert_eq!(level(&fallback).await, 0, "each outage starts empty");
     }
 
     #[tokio::test]

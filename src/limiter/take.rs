@@ -187,8 +187,7 @@ async fn from_cache_or_store<S: Store>(
     if !taken.allowed
         && let Some((only, ticket)) = ticket
     {
-        let lent = only.policy.pooled || only.policy.lends_reserve;
-        denials.insert(ticket, &store_call::bucket_charge(only), lent, &taken, clock::now());
+        denials.insert(ticket, &store_call::bucket_charge(only), &taken, clock::now());
     }
     Ok(taken)
 }
@@ -373,7 +372,5 @@ async fn from_fallback(core: &Core, charges: &mut [PendingCharge<'_>], error: St
         return None;
     }
     let is_local = |c: &&PendingCharge<'_>| c.policy.policy.on_store_failure == OnStoreFailure::Local;
-    let local = || limited().filter(is_local);
-    let lent = local().filter(|c| c.policy.lends_reserve).map(PendingCharge::bucket).collect();
-    core.fallback().take(store_call::build(local()), &lent).await
+    core.fallback().take(store_call::build(limited().filter(is_local))).await
 }

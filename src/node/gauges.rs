@@ -117,8 +117,6 @@ struct Sums {
     free: (f64, f64),
     /// By region.
     leased: Vec<(f64, f64)>,
-    /// The reserve rate that each region lends to the pool.
-    on_loan: Vec<f64>,
     /// The highest committed fraction of any bucket's limit.
     committed: (f64, f64),
 }
@@ -184,10 +182,6 @@ impl Sums {
         self.free.0 += per_second(balance.free.0);
         self.free.1 += tokens(balance.free.1);
         self.leased.resize(self.leased.len().max(balance.leased.len()), (0.0, 0.0));
-        self.on_loan.resize(self.on_loan.len().max(balance.on_loan.len()), 0.0);
-        for (sum, rate) in self.on_loan.iter_mut().zip(&balance.on_loan) {
-            *sum += per_second(*rate);
-        }
         let mut committed = balance.reserved;
         for (sum, (rate, burst)) in self.leased.iter_mut().zip(&balance.leased) {
             sum.0 += per_second(*rate);
@@ -256,8 +250,7 @@ fn parts(
     for (index, region) in regions.iter().enumerate() {
         if let Some(part) = division.shares.get(index) {
             let n = f64::from(sums.buckets);
-            let on_loan = sums.on_loan.get(index).copied().unwrap_or_default();
-            let reserve = (per_second(part.rate) * n - on_loan, tokens_of(policy, part.cap()) * n);
+            let reserve = (per_second(part.rate) * n, tokens_of(policy, part.cap()) * n);
             parts.push(("reserve", region.to_string(), reserve));
         }
         parts.push(("leased", region.to_string(), sums.leased.get(index).copied().unwrap_or_default()));
@@ -348,7 +341,6 @@ mod tests {
             whole: amounts(100),
             is_own: false,
             reserved: amounts(10),
-            on_loan: Vec::new(),
             leased: vec![amounts(lent), amounts(20)],
             free: amounts(70 - lent),
             level: Tokens::whole(5),

@@ -265,18 +265,6 @@ impl Pool {
         now.max(self.former_ttls.lifetime(policy, raft_time))
     }
 
-    /// Whether a region of 0.2.0 may have lent part of a reserve of this policy.
-    #[must_use]
-    pub fn may_lend(&self, policy: u32) -> bool {
-        self.policies.slot(policy).is_some_and(|slot| slot.may_lend(self.feature_level()))
-    }
-
-    /// Whether such a loan may be in use after `raft_time`.
-    #[must_use]
-    pub fn has_loans(&self, raft_time: Micros) -> bool {
-        self.loans.is_any_running(raft_time)
-    }
-
     /// The policy of a bucket that has a ledger.
     #[must_use]
     pub fn policy_of(&self, bucket: BucketId) -> Option<u32> {

@@ -1,5 +1,5 @@
-//! What only older logs and clusters of mixed versions need: timed leases of token buckets and of quotas, and
-//! loans of reserve. Recorded logs of each release pin its results, so change nothing here.
+//! What only older logs need: timed leases of token buckets and of quotas, and loans of reserve.
+//! Recorded logs of each release pin its results, so change nothing here.
 
 pub(super) mod contention;
 mod fair_share;
@@ -7,13 +7,19 @@ mod free;
 pub(super) mod loans;
 pub(super) mod rate;
 pub(super) mod window;
-use self::loans::ReserveLoan;
+use self::loans::{LOAN_LENGTH, ReserveLoan};
 use super::Pool;
 use super::entry::LendReserve;
 use super::members::MemberPhase;
-use crate::quota::lease_times::LOAN_LENGTH;
+use crate::quota::amount::Micros;
 
 impl Pool {
+    /// Whether a loan may back a lease after `raft_time`. Such a lease must not come to stay.
+    #[must_use]
+    pub fn has_loans(&self, raft_time: Micros) -> bool {
+        self.loans.is_any_running(raft_time)
+    }
+
     /// Records the loan that comes with a valid lease request.
     pub(super) fn lend_reserve(&mut self, LendReserve { request, rate, seen_term, until }: &LendReserve) {
         let is_newer = self.record(request.bucket, request.region).is_none_or(|record| {

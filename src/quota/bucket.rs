@@ -24,7 +24,7 @@ pub use absent::{DatasetOrigin, Initial, InitialLevel, StoreWindow, WindowStart}
 pub use changes::{AbsentLevel, Change};
 pub use charge::{BucketCharge, DebtRule, take, take_unconditional, write_off};
 pub use id::BucketId;
-pub use lease::{Hold, Incarnation, Lease, LeaseEnd, LentRate, Liveness, SESSIONS_PER_NODE, Shrunk};
+pub use lease::{Hold, Incarnation, Lease, LeaseEnd, Liveness, SESSIONS_PER_NODE, Shrunk};
 pub use shape::{EXACT_MAX, KEEP_MARGIN, KEEP_MAX, Refill, ReserveShape};
 pub use state::{Bucket, Moment};
 

@@ -14,8 +14,6 @@ pub const LEASE_MAX: Micros = Micros::seconds(60);
 pub const IDLE_LEASE_MAX: Micros = Micros::seconds(6 * 3_600);
 /// A store drops a lease this long after its last install, so that every key expires.
 pub const STORED_LEASE_MAX: Micros = Micros::seconds(12 * 3_600);
-/// How long 0.2.0 lent idle reserve to the pool, on its store's clock.
-pub const LOAN_LENGTH: Micros = Micros::seconds(30);
 /// The longest `ttl` of strict permits. Their leases last a little more than twice as long.
 pub const LEASED_TTL_MAX: Micros = Micros::seconds(300);
 /// The longest lease of permits.

@@ -65,12 +65,10 @@ struct PublishedPolicy {
     previous_share: Option<(Micros, Share)>,
     was_never_pooled: bool,
     initial: Option<InitialLevel>,
-    /// A member of 0.2.0 scans its store after a change. Only this level is certain while a scan has a
-    /// deadline.
-    initial_until_scanned: Option<InitialLevel>,
-    scan_deadlines: Vec<Micros>,
+    /// Empty. Like `unused_flag`, it keeps the layout that 0.3.0 reads.
+    unused: (Option<InitialLevel>, Vec<Micros>),
     permit_lifetime: Micros,
-    lends_reserve: bool,
+    unused_flag: bool,
 }
 
 impl Edition {
@@ -86,10 +84,9 @@ impl Edition {
             previous_share: p.previous_share,
             was_never_pooled: p.was_never_pooled,
             initial: p.initial.map(shared),
-            initial_until_scanned: None,
-            scan_deadlines: Vec::new(),
+            unused: Default::default(),
             permit_lifetime: p.permit_lifetime,
-            lends_reserve: p.lends_reserve,
+            unused_flag: false,
         };
         Self {
             number,
@@ -113,8 +110,7 @@ impl Edition {
         let local =
             |initial: InitialLevel| InitialLevel { at: initial.at - clock.ahead_of_store.0, ..initial };
         let activate = |p: PublishedPolicy| {
-            let initial =
-                if p.scan_deadlines.is_empty() { p.initial } else { p.initial_until_scanned }.map(local);
+            let initial = p.initial.map(local);
             let mut active =
                 ActivePolicy::new(p.id, p.policy, p.division.as_ref(), p.share, initial, metrics);
             active.edition = self.number;
@@ -123,7 +119,6 @@ impl Edition {
             active.was_never_pooled = p.was_never_pooled;
             active.past = self.pasts.get(&p.id).copied().unwrap_or_default();
             active.permit_lifetime = p.permit_lifetime;
-            active.lends_reserve = p.lends_reserve;
             active
         };
         let policies = self.policies.into_iter().map(activate).collect();

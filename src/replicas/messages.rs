@@ -55,7 +55,7 @@ pub(super) struct Bulletin {
     pub customers: LaterChanges,
 }
 
-/// Reads one of the last fields, which the messages of 0.2.0 lack.
+/// Reads an appended field, which the messages of an earlier release lack.
 pub(super) fn if_present<'de, D: serde::Deserializer<'de>, T: Deserialize<'de> + Default>(
     input: D,
 ) -> Result<T, D::Error> {
@@ -106,7 +106,7 @@ pub(super) struct Report {
     /// The [name](crate::limiter::demand::BucketDemand::name) of each bucket in `demand`.
     #[serde(deserialize_with = "if_present")]
     pub names: Vec<Option<BucketId>>,
-    /// What 0.2.0 lacks of each of `open`.
+    /// The rest of each of `open`.
     #[serde(deserialize_with = "if_present")]
     pub windows: Vec<(Scale, WindowPast)>,
     #[serde(deserialize_with = "if_present")]

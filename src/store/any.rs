@@ -122,13 +122,6 @@ impl RegionStore for AnyStore {
         }
     }
 
-    async fn mark_known(&self, session: Session) -> Result<(), StoreError> {
-        match self {
-            Self::Memory(store) => store.mark_known(session),
-            Self::Redis(store) => store.mark_known(session).await,
-        }
-    }
-
     async fn renew(&self, session: Session, liveness: Option<Liveness>) -> Result<Micros, StoreError> {
         match self {
             Self::Memory(store) => store.renew(session, liveness),

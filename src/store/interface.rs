@@ -56,12 +56,6 @@ pub trait RegionStore: Store {
     /// [`StoreError`].
     fn mark_full(&self, session: Session) -> impl Future<Output = Result<(), StoreError>> + Send;
 
-    /// Declares that no reserve of this region is on loan: see [`DatasetOrigin::loans_known`].
-    ///
-    /// # Errors
-    /// [`StoreError::Fenced`] if `session` is not current. Otherwise see [`StoreError`].
-    fn mark_known(&self, session: Session) -> impl Future<Output = Result<(), StoreError>> + Send;
-
     /// Proves that every shard accepts writes and still has every confirmed [`Store::prepare`]. If `liveness`
     /// is given, it replaces the stored one, even a later one. The liveness is lost whenever the buckets are.
     ///

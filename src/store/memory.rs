@@ -49,7 +49,6 @@ struct Inner {
     state: watch::Sender<SessionState>,
     start: Micros,
     full: AtomicBool,
-    loans_known: AtomicBool,
     liveness: ArcSwapOption<Liveness>,
     accounts: OnceLock<Arc<Accounts>>,
     receipts: Mutex<Receipts>,
@@ -79,7 +78,6 @@ impl MemoryStore {
             session,
             state: watch::Sender::new(SessionState::Attached(session)),
             full: AtomicBool::new(false),
-            loans_known: AtomicBool::new(false),
             liveness: ArcSwapOption::empty(),
             accounts: OnceLock::new(),
             receipts: Mutex::default(),
@@ -110,9 +108,7 @@ impl MemoryStore {
     /// See [`RegionStore::dataset_origin`](super::RegionStore::dataset_origin).
     #[must_use]
     pub fn dataset_origin(&self) -> DatasetOrigin {
-        let Inner { start, full, loans_known, .. } = &*self.inner;
-        let (full, loans_known) = (full.load(Ordering::SeqCst), loans_known.load(Ordering::SeqCst));
-        DatasetOrigin { start: *start, full, loans_known }
+        DatasetOrigin { start: self.inner.start, full: self.inner.full.load(Ordering::SeqCst) }
     }
 
     /// Uses these accounts, which carry quotas over a restart.
@@ -131,17 +127,12 @@ impl MemoryStore {
     /// # Errors
     /// [`StoreError::Fenced`] if `session` is not its own.
     pub fn mark_full(&self, session: Session) -> Result<(), StoreError> {
-        self.mark(session, &self.inner.full)?;
+        if session != self.inner.session {
+            return Err(StoreError::Fenced);
+        }
+        self.inner.full.store(true, Ordering::SeqCst);
         self.accounts().inspect(|accounts| accounts.mark_nothing_spent());
         Ok(())
-    }
-
-    /// See [`RegionStore::mark_known`](super::RegionStore::mark_known).
-    ///
-    /// # Errors
-    /// [`StoreError::Fenced`] if `session` is not its own.
-    pub fn mark_known(&self, session: Session) -> Result<(), StoreError> {
-        self.mark(session, &self.inner.loans_known)
     }
 
     /// See [`RegionStore::renew`](super::RegionStore::renew).
@@ -156,14 +147,6 @@ impl MemoryStore {
             self.inner.liveness.store(Some(Arc::new(liveness)));
         }
         Ok(self.now())
-    }
-
-    fn mark(&self, session: Session, flag: &AtomicBool) -> Result<(), StoreError> {
-        if session != self.inner.session {
-            return Err(StoreError::Fenced);
-        }
-        flag.store(true, Ordering::SeqCst);
-        Ok(())
     }
 
     /// Reads the store's clock.

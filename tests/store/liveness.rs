@@ -12,8 +12,8 @@ use quorate::store::{AnyStore, Install, RegionStore, Session, Store, StoreError}
 use std::process::Command;
 
 const HOUR: Micros = Micros::seconds(3_600);
-/// The commit of 0.2.0.
-const RELEASE: &str = "f8186b5";
+/// The commit of 0.3.0.
+const RELEASE: &str = "14857fa";
 
 fn live(incarnation: u64, until: Micros) -> Option<Liveness> {
     Some(Liveness { incarnation: Incarnation::numbered(incarnation), until })
@@ -107,7 +107,7 @@ async fn the_liveness_outlasts_every_other_write_of_the_meta_key() {
     assert_eq!(has_gate().await, (true, true));
     store.publish(first, None).await.unwrap();
     assert_eq!(has_gate().await, (false, false));
-    store.mark_known(first).await.unwrap();
+    store.mark_full(first).await.unwrap();
     store.close().await;
 
     let restarted = connect();
@@ -162,10 +162,10 @@ async fn a_hidden_failover_that_undoes_a_return_counts_as_data_loss() {
     }
 }
 
-/// The release's script for decisions, which takes its time from its last argument.
+/// The release's script for decisions of one cost, without its clock.
 fn released_take() -> Option<String> {
-    let mut script = "local TIME = struct.unpack('<d', ARGV[6])\n".to_owned();
-    for name in ["core", "take", "debt", "take_mixed"] {
+    let mut script = String::new();
+    for name in ["core", "take"] {
         let file = format!("{RELEASE}:src/store/redis/scripts/{name}.lua");
         let shown =
             Command::new("git").args(["show", &file]).current_dir(env!("CARGO_MANIFEST_DIR")).output();
@@ -188,17 +188,17 @@ async fn take_as_released(admin: &Client, script: &str, b: TestBucket, at: Micro
         doubles(&[b.shape.rate().0, b.shape.cap.0, -1, 0]),
         doubles(&[Tokens::whole(1).0]),
         Bytes::from_static(&[1]),
-        doubles(&[at.0]),
     ];
     let args: Vec<Value> = args.into_iter().map(Value::Bytes).collect();
+    let script = format!("local TIME = {}\n{script}", at.0);
     let answer: Bytes = admin.eval(script, vec![meta_key, bucket_key], args).await.unwrap();
-    // The details of a leased bucket follow the time, a placeholder, the request's number and its verdict.
-    let level = answer.get(19..27).ok_or(char::from(answer[0]))?;
-    Ok(Tokens(f64::from_le_bytes(level.try_into().unwrap()) as i64).floor())
+    // The level before the request follows the time.
+    let level = answer.get(9..17).ok_or(char::from(answer[0]))?;
+    Ok(Tokens(f64::from_le_bytes(level.try_into().unwrap()) as i64).floor() - 1)
 }
 
 #[tokio::test]
-async fn a_replica_of_the_last_release_spends_a_lease_until_its_stored_deadline() {
+async fn a_replica_of_the_last_release_spends_a_lease_as_long_as_the_liveness() {
     let Some(script) = released_take() else {
         return eprintln!("skipped: this checkout lacks the commit {RELEASE}");
     };

@@ -149,8 +149,6 @@ async fn buckets_do_not_survive_a_failover() {
         })
         .await;
     }
-    // Declare that no reserve is on loan, as a rejoined region does, so that buckets refill.
-    store.mark_known(second).await.unwrap();
     let late = bucket(10, 1_000, 1_000);
     until("the bucket refills", || async { spend(&worker, late, 5).await.is_ok_and(|(allowed, _)| allowed) })
         .await;

@@ -54,11 +54,7 @@ async fn buckets_are_empty_until_marked_full(store: &AnyStore, session: Session)
     let other = Session { nonce: session.nonce ^ 1, kept: false, ..session };
     assert_eq!(store.mark_full(other).await, Err(StoreError::Fenced));
     assert_eq!(spend(store, b, 1).await, Ok((false, 0)));
-    assert!(!store.dataset_origin().full && !store.dataset_origin().loans_known);
-    assert_eq!(store.mark_known(other).await, Err(StoreError::Fenced));
-    store.mark_known(session).await.unwrap();
-    assert!(!store.dataset_origin().full && store.dataset_origin().loans_known, "known but not full");
-    assert_eq!(spend(store, b, 1).await, Ok((false, 0)));
+    assert!(!store.dataset_origin().full);
     store.mark_full(session).await.unwrap();
     assert!(store.dataset_origin().full);
     assert_eq!(spend(store, b, 1).await, Ok((true, 9)));

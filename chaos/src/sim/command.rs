@@ -77,7 +77,7 @@ pub struct SimArgs {
     /// Give every region two replicas and the first a standby, with faults of their own.
     #[arg(long)]
     replicas: bool,
-    /// Begin with the timed leases of the last release, and upgrade during the faults; by default every fifth
+    /// Begin at the feature level of the last release, and upgrade during the faults; by default every fifth
     /// seed does.
     #[arg(long, conflicts_with_all = ["everyday", "steady"])]
     upgrade: bool,

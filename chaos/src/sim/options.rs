@@ -62,8 +62,15 @@ impl Options {
                 | Bug::OpenedBackAfterLoss
                 | Bug::EveryReserveGivenBack
         );
-        let permits =
-            matches!(bug, Bug::PermitOutlivesLease | Bug::ReserveAfterLoss | Bug::PermitsGivenUpInUse);
+        let permits = matches!(
+            bug,
+            Bug::PermitOutlivesLease
+                | Bug::ReserveAfterLoss
+                | Bug::PermitsGivenUpInUse
+                | Bug::LeaseFromReply
+                | Bug::ShrinkAtOnce
+                | Bug::ShorterLeaseAtOnce
+        );
         let profile = FaultProfile::to_catch(bug);
         Self {
             bug: Some(bug),
@@ -78,10 +85,6 @@ impl Options {
             members: matches!(bug, Bug::RemovedUnacknowledged | Bug::FormerIncarnation),
             replicas: (Bug::OldTermsAccepted..=Bug::TakeoverOnOldPrimary).contains(&bug)
                 || matches!(bug, Bug::LostLeasesEndAtOnce | Bug::CustomersForgotten),
-            upgrade: matches!(
-                bug,
-                Bug::LeaseFromReply | Bug::TransitNotCounted | Bug::ShrinkAtOnce | Bug::ShorterLeaseAtOnce
-            ),
             everyday: matches!(bug, Bug::LoweringNotSearched | Bug::AckBeforeShrinking),
             ..Self::default()
         }

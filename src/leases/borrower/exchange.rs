@@ -3,7 +3,6 @@
 //! The global bound depends on this file. A request reports what the store may still use, and no deadline
 //! counts from later than the request that earned it.
 
-use super::legacy;
 use super::types::{Holding, LeasePlan, LeaseUpdate, PreparedBucket, RequestContext, Situation};
 use crate::bugs::{Bug, planted};
 use crate::pool::{LeaseRecord, LeaseRequest, Op, RateRequest, Tenure, WindowLeaseRequest};
@@ -77,8 +76,8 @@ struct ReadRecord {
 struct Held {
     rate: Rate,
     burst: Tokens,
-    /// The end of a timed lease: on the daemon's clock, and on the store's if this daemon installed it.
-    timed: Option<(Micros, Micros)>,
+    /// The end of a timed lease.
+    timed: Option<Micros>,
 }
 
 impl Exchange {
@@ -108,7 +107,7 @@ impl Exchange {
 
     pub(super) fn adopt(&mut self, record: &LeaseRecord, until: Micros) {
         if self.sent.is_none() {
-            let timed = record.stays_in().is_none().then_some((until, Micros::ZERO));
+            let timed = record.stays_in().is_none().then_some(until);
             let (rate, burst) = record.offer();
             self.held = Held { rate, burst, timed };
         }
@@ -116,20 +115,20 @@ impl Exchange {
 
     /// Drops a timed lease that has ended, and with it the reason to back off.
     pub(super) fn expire(&mut self, now: Micros) {
-        if self.held.timed.is_some_and(|(until, _)| until <= now) {
+        if self.held.timed.is_some_and(|until| until <= now) {
             (self.held, self.gap) = Default::default();
         }
     }
 
     /// The rate and burst of the lease.
     pub(super) fn held(&self, now: Micros) -> (Rate, Tokens) {
-        let has_ended = self.held.timed.is_some_and(|(until, _)| until <= now);
+        let has_ended = self.held.timed.is_some_and(|until| until <= now);
         if has_ended { Default::default() } else { (self.held.rate, self.held.burst) }
     }
 
     /// The end of a timed lease that has not ended.
     pub(super) fn timed_until(&self, now: Micros) -> Option<Micros> {
-        self.held.timed.map(|(until, _)| until).filter(|_| self.held(now) != Default::default())
+        self.held.timed.filter(|_| self.held(now) != Default::default())
     }
 
     /// When a timed lease is half over. One of an earlier daemon is due at once.
@@ -284,16 +283,13 @@ impl Exchange {
         };
         (self.held.rate, self.held.burst) = (store.rate, store.burst);
         match plan.hold {
-            Holding::Rate(_) if !context.leases_stay => legacy::timed_request(request, debt, refund),
             Holding::Rate(_) => {
                 let request = LeaseRequest { level: request.level - plan.waiting, ..request };
                 Op::RequestRate(RateRequest { request, debt, refund })
             }
             Holding::Quota(_) => {
                 self.held.burst = request.level.or_zero();
-                // Members of 0.2.0 read a quota's debt from `want`.
-                let want = if debt.is_positive() && !context.leases_stay { -debt } else { plan.want };
-                let request = LeaseRequest { level: store.level, want, ..request };
+                let request = LeaseRequest { level: store.level, ..request };
                 Op::RequestAllotment(WindowLeaseRequest { start: context.window_start, request })
             }
             Holding::Permits(_) => {
@@ -402,10 +398,9 @@ impl Exchange {
             Tenure::Timed(length) => {
                 let late = if planted(Bug::LeaseFromReply) { now - read.requested_at } else { Micros::ZERO };
                 let lasts = Micros(length.into()).discount(DRIFT_PPM) + late;
-                let kept = before.timed.filter(|_| length == 0 && rate.is_positive());
-                let (until, deadline) = kept.unwrap_or((read.requested_at + lasts, read.store_time + lasts));
+                let (until, deadline) = (read.requested_at + lasts, read.store_time + lasts);
                 (now < until).then(|| {
-                    self.held = Held { rate, burst, timed: Some((until, deadline)) };
+                    self.held = Held { rate, burst, timed: Some(until) };
                     record.lease(LeaseEnd::At(deadline))
                 })
             }

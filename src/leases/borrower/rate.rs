@@ -9,9 +9,9 @@
 //! | is about to run out, and finds nothing free | claims spare tokens and its fair share |
 //! | is idle | shrinks its lease to half of the pool or to one request, or less if the bucket refills slowly |
 
+use super::debts;
 use super::outlook::{Advice, IDLE_AFTER, Outlook};
 use super::types::{Chore, Holding, LeasePlan};
-use super::{debts, legacy};
 use crate::pool::RateView;
 use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::bucket::Hold;
@@ -74,7 +74,7 @@ pub(super) fn advise(o: &Outlook<'_>) -> Advice {
     let stops_at = p.is_overloaded().then_some(o.stops_at);
     // No event tells of refill that pays a debt, so a timer checks whether the lease may shrink by now.
     let debt_at = p.debt_due_at().map(|at| if at > o.s.now { at } else { o.s.now + IDLE_AFTER });
-    let timers = [refill, o.exchange.renew_at(o.s.now), Some(idle_at), stops_at, debt_at];
+    let timers = [refill, Some(idle_at), stops_at, debt_at];
     Advice {
         plan,
         low_water: p.half().max(p.least()),
@@ -345,7 +345,7 @@ impl<'a> Planner<'a> {
         let is_idle = o.chore.is_some() && s.now >= o.last_demand + IDLE_AFTER;
         let keep = LeasePlan { demand: if is_idle { Rate::ZERO } else { self.demand }, ..self.keep_all() };
         let has_new_debt = debts::must_report(s, self.awaits_returns());
-        legacy::renewal(o, keep).or((is_due || has_new_debt).then_some(keep))
+        (is_due || has_new_debt).then_some(keep)
     }
 
     /// Leaves enough in the pool for a request that lands in another region.

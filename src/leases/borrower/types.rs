@@ -182,8 +182,6 @@ pub struct RequestContext {
     pub bucket: BucketId,
     /// The start of a quota's window.
     pub window_start: Micros,
-    /// See [`Pool::leases_stay`].
-    pub leases_stay: bool,
     /// The reserve that was passed to `Store::prepare`.
     pub share: Share,
     /// The daemon's clock, before anything is sent.

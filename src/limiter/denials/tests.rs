@@ -48,10 +48,10 @@ fn ticket(denials: &DenialCache, charge: &TakeCharge, now: Micros) -> Ticket {
 }
 
 /// A cache that saw the bucket at `level` at [`NOW`].
-fn cache_at(level: Tokens, may_be_lent: bool) -> DenialCache {
+fn cache_at(level: Tokens) -> DenialCache {
     let (denials, one) = (DenialCache::default(), charge(Tokens::whole(1)));
     let ticket = ticket(&denials, &one, NOW);
-    denials.insert(ticket, &one, may_be_lent, &denied(level), NOW);
+    denials.insert(ticket, &one, &denied(level), NOW);
     denials
 }
 
@@ -68,7 +68,7 @@ fn level(denials: &DenialCache, charge: &TakeCharge, after: Micros) -> Option<(T
 #[test]
 fn a_cost_that_may_have_refilled_misses_the_cache() {
     // At ten a second, half a token refills in 50 ms. A clock that is 3% slow shows 48.5 ms by then.
-    let (denials, one) = (cache_at(Tokens(500_000), false), charge(Tokens::whole(1)));
+    let (denials, one) = (cache_at(Tokens(500_000)), charge(Tokens::whole(1)));
     assert_eq!(level(&denials, &one, Micros::ZERO), Some((Tokens(500_000), AT)));
     assert_eq!(level(&denials, &one, Micros::millis(20)), Some((Tokens(700_000), AT + Micros::millis(20))));
     assert!(level(&denials, &one, Micros::millis(48)).is_some());
@@ -80,28 +80,21 @@ fn a_cost_that_may_have_refilled_misses_the_cache() {
 }
 
 #[test]
-fn lent_reserve_counts_towards_the_fastest_refill() {
-    let (denials, one) = (cache_at(Tokens(500_000), true), charge(Tokens::whole(1)));
-    assert!(level(&denials, &one, Micros::millis(24)).is_some());
-    assert_eq!(level(&denials, &one, Micros::millis(25)), None);
-}
-
-#[test]
 fn entries_expire() {
-    let (denials, ten) = (cache_at(Tokens::ZERO, false), charge(Tokens::whole(10)));
+    let (denials, ten) = (cache_at(Tokens::ZERO), charge(Tokens::whole(10)));
     assert!(level(&denials, &ten, DENIAL_TTL).is_some());
     assert_eq!(level(&denials, &ten, DENIAL_TTL + Micros(1)), None);
     // The TTL counts from before the store call, and the reported refill from the answer.
     let (denials, ten) = (DenialCache::default(), charge(Tokens::whole(10)));
     let ticket = ticket(&denials, &ten, NOW);
-    denials.insert(ticket, &ten, false, &denied(Tokens::ZERO), NOW + Micros::millis(60));
+    denials.insert(ticket, &ten, &denied(Tokens::ZERO), NOW + Micros::millis(60));
     assert_eq!(level(&denials, &ten, Micros::millis(80)), Some((Tokens(200_000), AT + Micros::millis(20))));
     assert_eq!(level(&denials, &ten, Micros::millis(101)), None);
 }
 
 #[test]
 fn an_entry_matches_only_the_same_bucket_and_shape() {
-    let (denials, one) = (cache_at(Tokens::ZERO, false), charge(Tokens::whole(1)));
+    let (denials, one) = (cache_at(Tokens::ZERO), charge(Tokens::whole(1)));
     let other = |change: &dyn Fn(&mut TakeCharge)| {
         let mut other = one;
         change(&mut other);
@@ -124,13 +117,13 @@ fn an_answer_in_flight_during_invalidation_is_not_cached() {
     for invalidate in
         [&|d: &DenialCache| d.invalidate(&BUCKET) as _, &DenialCache::invalidate_all as &dyn Fn(&DenialCache)]
     {
-        let denials = cache_at(Tokens::ZERO, false);
+        let denials = cache_at(Tokens::ZERO);
         invalidate(&denials);
         let before = ticket(&denials, &one, NOW);
         invalidate(&denials);
-        denials.insert(before, &one, false, &denied(Tokens::ZERO), NOW);
+        denials.insert(before, &one, &denied(Tokens::ZERO), NOW);
         let after = ticket(&denials, &one, NOW);
-        denials.insert(after, &one, false, &denied(Tokens::ZERO), NOW);
+        denials.insert(after, &one, &denied(Tokens::ZERO), NOW);
         assert!(level(&denials, &one, Micros::ZERO).is_some());
     }
 }

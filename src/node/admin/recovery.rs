@@ -1,7 +1,6 @@
 //! Gives back what quotas withhold, and finishes an upgrade, at an operator's request.
 
 use super::proposal::{COMMIT_TIMEOUT, apply_error, catch_up, note};
-use crate::clock;
 use crate::node::member::MemberDaemon;
 use crate::node::status::bucket::policy_id;
 use crate::node::status::withheld::withheld;
@@ -42,11 +41,11 @@ pub async fn finish_upgrade(daemon: &MemberDaemon, by: String) -> Result<Upgrade
         if pool.feature_level() >= FEATURE_LEVEL {
             return Ok(done);
         }
-        // The newest level knows no loans, and no upgraded region makes one.
-        let is_lent = pool.has_loans(raft.applied_at().raft_time(&pool, clock::now()));
-        (pool.version() == 0)
-            .then_some("the cluster to be founded")
-            .or(is_lent.then_some("loans of reserve to end"))
+        match pool.version() {
+            0 => Some("the cluster to be founded"),
+            _ if !pool.leases_stay() => Some("the log to reach the features of 0.3.0"),
+            _ => None,
+        }
     };
     let status = raft.status();
     let behind =

@@ -129,9 +129,6 @@ fn write(record: &mut LeaseRecord, now: Micros, older: Micros, allocation: &Allo
     record.granted = allocation.tokens;
     record.burst = (record.burst + allocation.tokens).max(allocation.burst);
     record.rate = record.rate.max(allocation.rate);
-    if planted(Bug::TransitNotCounted) {
-        record.burst = (record.burst - allocation.tokens).max(allocation.burst);
-    }
     if planted(Bug::ShrinkAtOnce) {
         (record.burst, record.rate) = (allocation.burst, allocation.rate);
     }

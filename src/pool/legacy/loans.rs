@@ -1,5 +1,5 @@
 //! Loans of idle reserve, as 0.2.0 made them: a region lends part of its reserve's rate to the pool for
-//! [`LOAN_LENGTH`](crate::quota::lease_times::LOAN_LENGTH).
+//! [`LOAN_LENGTH`].
 //!
 //! The lender's store resumes without a message, so a loan backs only leases that end before it. A new term
 //! voids it, because the Raft clock has lost an unknown time. The pool keeps even a void loan until it ends:
@@ -11,6 +11,8 @@ use crate::quota::bucket::BucketId;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
+/// On the clock of the lender's store.
+pub(in crate::pool) const LOAN_LENGTH: Micros = Micros::seconds(30);
 /// The most buckets with loans.
 const LOANS_MAX: usize = 1_000_000;
 

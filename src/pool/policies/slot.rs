@@ -4,7 +4,7 @@ use super::revision::{PolicyRevision, largest_reserve, smallest_reserve};
 use crate::pool::capacity::PoolCapacity;
 use crate::pool::entry::{LEASES_STAY, RegionId};
 use crate::pool::ledger::Ledger;
-use crate::pool::legacy::loans::BucketLoans;
+use crate::pool::legacy::loans::{BucketLoans, LOAN_LENGTH};
 use crate::pool::members::Divider;
 use crate::quota::amount::{Level, Micros, Rate, Tokens};
 use crate::quota::bucket::InitialLevel;
@@ -360,9 +360,9 @@ impl PolicySlot {
                 .iter_mut()
                 .for_each(|initial| *initial = initial.filter(|u| u.at + span > raft_time));
         }
-        let lent = self.may_lend(feature_level);
+        let delay = if self.may_lend(feature_level) { LOAN_LENGTH } else { Micros::ZERO };
         for (initial, (old, new)) in self.initial_levels.iter_mut().zip(before.iter().zip(&self.usable)) {
-            *initial = InitialLevel::after_change(old.shape(), new.shape(), lent, *initial, raft_time);
+            *initial = InitialLevel::after_change(old.shape(), new.shape(), delay, *initial, raft_time);
         }
         self.clip_unspent(feature_level);
     }

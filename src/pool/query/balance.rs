@@ -36,10 +36,8 @@ pub struct LedgerBalance {
     pub whole: (Rate, Tokens),
     /// An operator's signed adjustment to a quota's window.
     pub added: Tokens,
-    /// All reserves minus their loans. While a change settles, the larger of the old and new reserve counts.
+    /// All reserves. While a change settles, the larger of the old and new reserve counts.
     pub reserved: (Rate, Tokens),
-    /// The rate that each region lends. [`Self::reserved`] excludes it.
-    pub on_loan: Vec<Rate>,
     /// Each region's liability, including orphaned leases.
     pub leased: Vec<(Rate, Tokens)>,
     /// The unleased rate and burst. Negative while a policy shrinks.
@@ -87,13 +85,6 @@ impl Pool {
             let (rate, burst) = record.liability();
             *leased = (leased.0 + rate, leased.1 + burst);
         }
-        let mut on_loan = vec![Rate::ZERO; self.members.names().len()];
-        for loan in capacity.loans.kept(ledger.at) {
-            if let Some(sum) = on_loan.get_mut(usize::from(loan.region.0)) {
-                *sum += loan.rate;
-            }
-        }
-        let void = on_loan.iter().copied().sum::<Rate>() - capacity.loans.rate(ledger.at);
         let (free, free_burst) = ledger.free(&capacity);
         let added = self.corrections.added(&bucket);
         let shares = || capacity.division.shares.iter();
@@ -109,10 +100,9 @@ impl Pool {
                 (burst + added).max(reserved_burst + capacity.burst),
             )),
             added: capacity.scale.shown(added),
-            reserved: shown((reserved - on_loan.iter().copied().sum(), reserved_burst)),
-            on_loan,
+            reserved: shown((reserved - capacity.loans.rate(ledger.at), reserved_burst)),
             leased: leased.into_iter().map(shown).collect(),
-            free: shown((free + void, free_burst)),
+            free: shown((free, free_burst)),
             level: capacity.scale.shown(ledger.level.tokens),
             frozen: ledger.frozen,
             is_own: capacity.is_own(),

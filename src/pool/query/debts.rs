@@ -42,12 +42,7 @@ impl Pool {
         let others = ledger.records.iter().filter(|record| record.region != me && record.need.is_debt());
         let beyond_credit = |record: &LeaseRecord| {
             let (tokens, rate) = self.remaining_debt(record, bucket, raft_time);
-            // Members of 0.2.0 report only what exceeds their overdraft.
-            let credit = if self.leases_stay() {
-                self.reserve(ledger.policy, bucket, record.region).overdraft
-            } else {
-                Tokens::ZERO
-            };
+            let credit = self.reserve(ledger.policy, bucket, record.region).overdraft;
             (tokens > credit).then_some((tokens - credit, rate))
         };
         let debt = others.filter_map(beyond_credit).fold(UncoveredDebt::default(), |all, (tokens, rate)| {

@@ -1,9 +1,9 @@
-//! The rules for the loans of idle reserve that 0.2.0 proposes.
+//! The rules for the loans of idle reserve in the logs of 0.2.0.
 
 use super::fixtures::{A, B, BUCKET, ack, apply, cluster, limit, request, request_ops, set};
+use crate::pool::legacy::loans::LOAN_LENGTH;
 use crate::pool::*;
 use crate::quota::amount::{Micros, Rate};
-use crate::quota::lease_times::LOAN_LENGTH;
 use crate::quota::policy::{Mode, Policy};
 
 /// The reserves are 10 each, of a limit of 100.
@@ -28,7 +28,8 @@ fn lend(pool: &Pool, seq: u64, rate: i64) -> LendReserve {
 
 fn lent(pool: &Pool) -> Option<Rate> {
     let id = pool.policies().next()?.id;
-    pool.balance(id, BUCKET, pool.raft_time())?.on_loan.get(1).copied().filter(|rate| rate.is_positive())
+    let loan = pool.loans.of(BUCKET, id, pool.term).kept(pool.raft_time()).find(|loan| loan.region == B);
+    loan.map(|loan| loan.rate).filter(|rate| rate.is_positive())
 }
 
 /// The rate offered to region A.
@@ -147,9 +148,9 @@ fn a_change_to_split_mode_settles_after_loans_end() {
     apply(&mut pool, 10, set(vec![split.clone()]));
     apply(&mut pool, 20_000, vec![ack(A, 2), ack(B, 2)]);
     apply(&mut pool, LOAN_LENGTH.0 / 1_000, vec![]);
-    assert!(!pool.is_settled() && pool.may_lend(0));
+    assert!(!pool.is_settled());
     apply(&mut pool, LOAN_LENGTH.0 / 25_000, vec![]);
-    assert!(pool.is_settled() && !pool.may_lend(0));
+    assert!(pool.is_settled());
     // Without loans, a change settles immediately.
     apply(&mut pool, 10, set(vec![split.clone(), Policy { name: "q".into(), ..split }]));
     apply(&mut pool, 10, vec![ack(A, 3), ack(B, 3)]);

@@ -5,7 +5,6 @@
 
 use super::shape::{KEEP_MAX, ReserveShape};
 use crate::quota::amount::{Level, Micros, Tokens};
-use crate::quota::lease_times::LOAN_LENGTH;
 use serde::{Deserialize, Serialize};
 
 /// How a store's dataset began, which determines the level of absent buckets.
@@ -14,23 +13,11 @@ pub struct DatasetOrigin {
     /// The store time at which the dataset began.
     pub start: Micros,
     /// True if nothing was spent before `start`, so absent buckets are full. Otherwise they are empty at
-    /// `start` and refill from [`Self::refills_from`].
+    /// `start` and refill from then on.
     pub full: bool,
-    /// True once the store holds every bucket with a reserve loan from before `start`. Absent buckets then
-    /// have no loan.
-    pub loans_known: bool,
 }
 
 impl DatasetOrigin {
-    /// The store time at which absent buckets begin to refill.
-    ///
-    /// A store that lost its data does not know its region's reserve loans. Until [`Self::loans_known`] is
-    /// set, it presumes that the whole reserve was lent just before the loss.
-    #[must_use]
-    pub fn refills_from(self) -> Micros {
-        if self.loans_known { self.start } else { self.start + LOAN_LENGTH }
-    }
-
     /// Combines a policy's `initial` level with the effect of a data loss. `None` means that absent buckets
     /// are full.
     #[must_use]
@@ -43,7 +30,7 @@ impl DatasetOrigin {
         if self.full {
             return initial;
         }
-        let from = self.refills_from();
+        let from = self.start;
         match initial {
             Some(initial) if initial.at > from => {
                 let refilled = shape.rate().during(initial.at.min(now) - from).or_zero();
@@ -61,7 +48,7 @@ impl DatasetOrigin {
         if !shape.rate().is_positive() || self.full && initial.is_none() {
             return Micros::ZERO;
         }
-        let after_loss = (!self.full).then(|| InitialLevel { level: Tokens::ZERO, at: self.refills_from() });
+        let after_loss = (!self.full).then(|| InitialLevel { level: Tokens::ZERO, at: self.start });
         let full_at = |from: Option<InitialLevel>| {
             let from = from?;
             Some(from.at + shape.rate().time_for(shape.cap - from.level)?.min(KEEP_MAX))
@@ -162,13 +149,12 @@ impl InitialLevel {
     /// capacity `c0` to `r1` and `c1`. That bucket is empty at the change and expires `c0/r0` later. It then
     /// holds `c0 * r1/r0` if the rate fell, and at least `c0` otherwise: a raise adds capacity, not tokens.
     ///
-    /// If the reserve may be `lent`, the refill starts up to [`LOAN_LENGTH`] later. `before` is the result
-    /// for the previous change.
+    /// The refill may start up to `delay` later. `before` is the result for the previous change.
     #[must_use]
     pub fn after_change(
         old: ReserveShape,
         new: ReserveShape,
-        lent: bool,
+        delay: Micros,
         before: Option<Self>,
         now: Micros,
     ) -> Option<Self> {
@@ -177,7 +163,7 @@ impl InitialLevel {
         }
         // At rate 0 a bucket that is not full does not expire.
         let fill = old.rate().time_for(old.cap).map_or(Micros::ZERO, |t| t.min(KEEP_MAX));
-        let fill = if lent && old.rate().is_positive() { fill + LOAN_LENGTH } else { fill };
+        let fill = if old.rate().is_positive() { fill + delay } else { fill };
         let scaled = |level: Tokens| {
             if new.rate() < old.rate() { level.mul_div(new.rate().0, old.rate().0) } else { level }
         };

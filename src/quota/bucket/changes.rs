@@ -31,7 +31,7 @@ pub struct Change {
     pub now: Micros,
     /// Every bucket that was written under the former reserve refills from this long after `now`.
     pub delay: Micros,
-    /// The pool leaves the region its part of any larger rate until it acknowledges. That of 0.2.0 does not.
+    /// The pool leaves the region its part of any larger rate until it acknowledges. An older log does not.
     pub is_part_held: bool,
 }
 

@@ -190,12 +190,3 @@ impl Hold {
     /// Gives up the whole lease, and keeps what the reserve holds.
     pub const RESERVE: Self = Self { burst: Tokens::ZERO, rate: Rate::ZERO, tokens: Tokens::MAX };
 }
-
-/// Reserve rate that a daemon of 0.2.0 has lent to the pool. It does not refill the bucket until the loan
-/// ends, whatever becomes of that daemon.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct LentRate {
-    pub rate: Rate,
-    /// The store time at which the loan ends.
-    pub until: Micros,
-}

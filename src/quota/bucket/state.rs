@@ -1,7 +1,7 @@
 //! The state of one token bucket: refilling, and installing and shrinking leases.
 
 use super::absent::{DatasetOrigin, Initial};
-use super::lease::{Hold, InstalledLease, Lease, LeaseEnd, LentRate, Liveness, Shrunk};
+use super::lease::{Hold, InstalledLease, Lease, LeaseEnd, Liveness, Shrunk};
 use super::shape::{EXACT_MAX, KEEP_MARGIN, KEEP_MAX, ReserveShape, clamp_exact};
 use crate::bugs::{Bug, planted};
 use crate::quota::amount::{Level, Micros, Rate, Tokens};
@@ -40,7 +40,6 @@ pub struct Bucket {
     /// The reserve of a quota may have been spent before the store lost its data, at any size that it has
     /// had in this window. So a change of its size neither adds tokens nor removes them.
     is_reserve_lost: bool,
-    lent: Option<LentRate>,
 }
 
 impl Bucket {
@@ -102,7 +101,6 @@ impl Bucket {
             window_end: None,
             absent_full_at: Micros::ZERO,
             is_reserve_lost: false,
-            lent: None,
         };
         if shape.is_windowed() {
             let unspent = initial.window().is_some_and(|window| window.is_recorded_by(dataset_origin));
@@ -162,18 +160,11 @@ impl Bucket {
         let burst = self.lease.map_or(Tokens::ZERO, |lease| lease.burst);
         self.settled_at = self.settled_at.max(self.refills_from.min(when.now));
         self.refill(rate, Rate::ZERO, when.now, cap_sum(cap, burst));
-        self.lent = self.lent.filter(|lent| lent.until > when.now);
         self.shape = shape;
     }
 
-    /// Refills up to `until` at the leased rate plus the part of the reserve that is not on loan.
+    /// Refills up to `until` at both rates.
     fn refill(&mut self, reserve: Rate, leased_rate: Rate, until: Micros, cap: Tokens) {
-        if let Some(lent) = self.lent {
-            let end = until.min(lent.until);
-            let left = (reserve - lent.rate).or_zero();
-            self.level.accrue(rate_sum(left, leased_rate), end - self.settled_at, cap);
-            self.settled_at = self.settled_at.max(end);
-        }
         self.level.accrue(rate_sum(reserve, leased_rate), until - self.settled_at, cap);
         self.settled_at = self.settled_at.max(until);
     }
@@ -207,12 +198,10 @@ impl Bucket {
         cap_sum(self.shape.cap, self.lease.map_or(Tokens::ZERO, |lease| lease.burst))
     }
 
-    /// The current refill rate, including a live lease's rate and excluding any reserve loan.
+    /// The current refill rate, including a live lease's rate.
     #[must_use]
     pub fn rate(&self) -> Rate {
-        let reserve = self.shape.rate();
-        let reserve = self.lent.map_or(reserve, |lent| (reserve - lent.rate).or_zero());
-        rate_sum(reserve, self.leased().0)
+        rate_sum(self.shape.rate(), self.leased().0)
     }
 
     /// The leased rate and burst.
@@ -227,17 +216,11 @@ impl Bucket {
         self.lease.is_some_and(|lease| lease.end.stays()) && self.leased() != Default::default()
     }
 
-    /// The current reserve loan.
-    #[must_use]
-    pub fn loan(&self) -> Option<LentRate> {
-        self.lent
-    }
-
-    /// The bucket as 0.2.0 stored it when it lent reserve.
+    /// The bucket with a reserve that does not refill before `time`.
     #[cfg(test)]
     #[must_use]
-    pub fn with_loan(self, lent: LentRate) -> Self {
-        Self { lent: Some(lent), ..self }
+    pub fn paused_until(self, time: Micros) -> Self {
+        Self { refills_from: self.refills_from.max(time), ..self }
     }
 
     /// The session that last wrote the lease.
@@ -327,9 +310,7 @@ impl Bucket {
     #[must_use]
     pub fn keep_until(&self) -> Micros {
         let fill = self.shape.rate().time_for(self.shape.cap - self.level.tokens);
-        let lent = self.lent.map_or(self.settled_at, |lent| lent.until);
-        let full =
-            self.settled_at.max(self.refills_from).max(lent) + fill.map_or(KEEP_MAX, |t| t.min(KEEP_MAX));
+        let full = self.settled_at.max(self.refills_from) + fill.map_or(KEEP_MAX, |t| t.min(KEEP_MAX));
         let full = self.window_end.unwrap_or(full.max(self.absent_full_at));
         self.lease.map_or(full, |lease| full.max(lease.fenced_until)) + KEEP_MARGIN
     }

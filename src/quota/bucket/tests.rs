@@ -7,13 +7,12 @@ mod liveness;
 use super::*;
 use crate::quota::amount::{Level, Micros, Rate, Tokens};
 use crate::quota::calendar::Window;
-use crate::quota::lease_times::LOAN_LENGTH;
 use crate::quota::policy::Fraction;
 use proptest::prelude::*;
 use std::collections::BTreeMap;
 
 const SESSION: u64 = 7;
-const FULL: DatasetOrigin = DatasetOrigin { start: Micros::ZERO, full: true, loans_known: true };
+const FULL: DatasetOrigin = DatasetOrigin { start: Micros::ZERO, full: true };
 
 fn shape(rate: i64, cap: i64) -> ReserveShape {
     ReserveShape::refilling(Rate::per_second(rate), Tokens::whole(cap))
@@ -163,7 +162,7 @@ fn request_is_charged_atomically() {
 
 #[test]
 fn absent_bucket_starts_empty_after_data_loss() {
-    let lost = DatasetOrigin { start: Micros::seconds(100), full: false, loans_known: true };
+    let lost = DatasetOrigin { start: Micros::seconds(100), full: false };
     let s = shape(2, 50);
     let level = |initial: Option<InitialLevel>, now| {
         let mut b = Bucket::absent(s, initial.into(), lost, Micros::seconds(now));
@@ -197,16 +196,13 @@ fn extreme_values_do_not_overflow() {
 #[test]
 fn lower_rate_scales_the_initial_level_and_a_raise_preserves_it() {
     let now = Micros::seconds(50);
-    let after = |old, new, before| InitialLevel::after_change(old, new, true, before, now);
+    let after = |old, new, before| InitialLevel::after_change(old, new, Micros::ZERO, before, now);
     let lowered = after(shape(10, 100), shape(1, 100), None);
-    assert_eq!(
-        lowered,
-        Some(InitialLevel { level: Tokens::whole(10), at: Micros::seconds(60) + LOAN_LENGTH })
-    );
+    assert_eq!(lowered, Some(InitialLevel { level: Tokens::whole(10), at: Micros::seconds(60) }));
     assert_eq!(after(shape(1, 10), shape(100, 10), None), None);
     assert_eq!(after(shape(10, 100), shape(10, 50), None), None, "a smaller capacity is still full");
     let raise = after(shape(1, 10), shape(100, 1_000), None);
-    assert_eq!(raise, Some(InitialLevel { level: Tokens::whole(10), at: Micros::seconds(60) + LOAN_LENGTH }));
+    assert_eq!(raise, Some(InitialLevel { level: Tokens::whole(10), at: Micros::seconds(60) }));
     assert_eq!(after(shape(1, 10), shape(1, 10), lowered), lowered);
     let never = after(shape(0, 10), shape(5, 20), None);
     assert_eq!(never, Some(InitialLevel { level: Tokens::whole(10), at: now }));
@@ -252,7 +248,6 @@ enum Step {
     Spend(u8, i64),
     /// The new rate and capacity.
     Change(i64, i64),
-    Lend(u8, i64, i64),
     Lose,
 }
 
@@ -262,7 +257,6 @@ fn step() -> impl Strategy<Value = Step> {
         1 => (0_i64..200_000_000).prop_map(Step::Wait),
         6 => (0_u8..4, 1_i64..30_000_000).prop_map(|(id, cost)| Step::Spend(id, cost)),
         2 => (0_i64..5_000_000, 0_i64..40_000_000).prop_map(|(rate, cap)| Step::Change(rate, cap)),
-        2 => (0_u8..4, 1_i64..5_000_000, 1_i64..=LOAN_LENGTH.0).prop_map(|(id, rate, time)| Step::Lend(id, rate, time)),
         1 => Just(Step::Lose),
     ]
 }
@@ -273,30 +267,12 @@ struct Model {
     /// If set, the fastest rate so far, at which the buckets refill instead.
     fastest: Option<Rate>,
     buckets: BTreeMap<u8, Level>,
-    /// Each bucket's reserve loans with their remaining time. The pool counts the largest.
-    lent: BTreeMap<u8, Vec<(Rate, Micros)>>,
 }
 
 impl Model {
     fn wait(&mut self, time: Micros) {
         let (rate, cap) = (self.fastest.unwrap_or(self.shape.rate()), self.shape.cap);
-        for (id, level) in &mut self.buckets {
-            let loans = self.lent.entry(*id).or_default();
-            let mut rest = time;
-            while let Some(next) = loans.iter().map(|(_, left)| *left).min().filter(|_| rest.is_positive()) {
-                let lent = loans.iter().map(|(lent, _)| *lent).max().unwrap_or_default();
-                let part = next.min(rest);
-                level.accrue((rate - lent).or_zero(), part, cap);
-                loans.iter_mut().for_each(|(_, left)| *left -= part);
-                loans.retain(|(_, left)| left.is_positive());
-                rest -= part;
-            }
-            level.accrue(rate, rest, cap);
-        }
-        self.lent.retain(|_, loans| !loans.is_empty());
-    }
-    fn lend(&mut self, id: u8, rate: Rate, time: Micros) {
-        self.lent.entry(id).or_default().push((rate, time));
+        self.buckets.values_mut().for_each(|level| level.accrue(rate, time, cap));
     }
     fn change(&mut self, new: ReserveShape) {
         (self.shape, self.fastest) = (new, self.fastest.map(|rate| rate.max(new.rate())));
@@ -314,7 +290,7 @@ proptest! {
         let first = ReserveShape::refilling(Rate(rate), Tokens(cap));
         let mut absent = AbsentLevel::new(first, Fraction::ALL, [None; 2]);
         let buckets = (0..4).map(|id| (id, Level::new(first.cap))).collect();
-        let mut model = Model { shape: first, fastest: (is_part_held && !asks_pool).then_some(first.rate()), buckets, lent: BTreeMap::new() };
+        let mut model = Model { shape: first, fastest: (is_part_held && !asks_pool).then_some(first.rate()), buckets };
         // Each bucket with the expiry that its last use set.
         let mut stored: BTreeMap<u8, (Bucket, Micros)> = BTreeMap::new();
         let (mut now, mut initial, mut dataset_origin) = (Micros::seconds(1_000), None, FULL);
@@ -328,8 +304,8 @@ proptest! {
                 Step::Change(rate, cap) => {
                     let new = ReserveShape::refilling(Rate(rate), Tokens(cap));
                     let before = dataset_origin.initial_level(model.shape, initial, now);
-                    absent = absent.changed(new, Fraction::ALL, Change { dataset_origin, now, delay: LOAN_LENGTH, is_part_held });
-                    initial = if asks_pool { InitialLevel::after_change(model.shape, new, true, before, now) } else { absent.levels()[0] };
+                    absent = absent.changed(new, Fraction::ALL, Change { dataset_origin, now, delay: Micros::ZERO, is_part_held });
+                    initial = if asks_pool { InitialLevel::after_change(model.shape, new, Micros::ZERO, before, now) } else { absent.levels()[0] };
                     // Settle every bucket, because one that is idle through two changes misses the first.
                     for (b, _) in stored.values_mut() {
                         b.settle(model.shape, SESSION, Moment::at(now));
@@ -339,23 +315,7 @@ proptest! {
                 }
                 Step::Lose => {
                     stored.clear();
-                    dataset_origin = DatasetOrigin { start: now, full: false, loans_known: false };
-                    // The region stores every bucket that has a loan, at its presumed level.
-                    for id in model.lent.keys() {
-                        let mut b = Bucket::absent(model.shape, initial.into(), dataset_origin, now);
-                        b.settle(model.shape, SESSION, Moment::at(now));
-                        stored.insert(*id, (b, b.keep_until() - KEEP_MARGIN));
-                    }
-                    dataset_origin.loans_known = true;
-                }
-                Step::Lend(id, rate, time) => {
-                    let mut b = stored.get(&id).map(|(b, _)| *b).unwrap_or_else(|| Bucket::absent(model.shape, initial.into(), dataset_origin, now));
-                    b.settle(model.shape, SESSION, Moment::at(now));
-                    // 0.2.0 never shrank or shortened a running loan.
-                    let before = b.loan().unwrap_or(LentRate { rate: Rate::ZERO, until: now });
-                    let b = b.with_loan(LentRate { rate: before.rate.max(Rate(rate)), until: before.until.max(now + Micros(time)) });
-                    model.lend(id, Rate(rate), Micros(time));
-                    stored.insert(id, (b, b.keep_until() - KEEP_MARGIN));
+                    dataset_origin = DatasetOrigin { start: now, full: false };
                 }
                 Step::Spend(id, cost) => {
                     let mut b = stored.get(&id).map(|(b, _)| *b).unwrap_or_else(|| Bucket::absent(model.shape, initial.into(), dataset_origin, now));
@@ -417,7 +377,7 @@ fn window_remembers_spending_across_quota_changes() {
 #[test]
 fn a_window_is_full_only_if_it_began_after_a_loss_of_data() {
     let began = |start: i64, full| {
-        let dataset_origin = DatasetOrigin { start: Micros::seconds(5), full, loans_known: true };
+        let dataset_origin = DatasetOrigin { start: Micros::seconds(5), full };
         let initial = Initial::Window(StoreWindow::between(Micros::seconds(start), Micros::seconds(99)));
         Bucket::absent(ReserveShape::windowed(Tokens::whole(3)), initial, dataset_origin, Micros::seconds(20))
             .level()
@@ -428,7 +388,7 @@ fn a_window_is_full_only_if_it_began_after_a_loss_of_data() {
 
 #[test]
 fn a_reserve_lost_with_the_data_stays_spent_at_any_size() {
-    let lost = DatasetOrigin { start: Micros::seconds(15), full: false, loans_known: true };
+    let lost = DatasetOrigin { start: Micros::seconds(15), full: false };
     let window = Window { start: Micros::seconds(10), end: Micros::seconds(40) };
     let mut stored = None;
     for cap in [1, 9, 4, 20] {
@@ -458,7 +418,7 @@ fn a_quota_is_kept_until_the_newest_estimate_of_its_windows_end() {
 
 #[test]
 fn a_full_bucket_is_kept_until_absent_ones_are_full() {
-    let lost = DatasetOrigin { start: Micros::seconds(15), full: false, loans_known: true };
+    let lost = DatasetOrigin { start: Micros::seconds(15), full: false };
     let raised = InitialLevel { level: Tokens::whole(50), at: Micros::seconds(10) };
     let s = shape(1, 100);
     for (dataset_origin, initial, until) in [(FULL, None, 20), (lost, None, 115), (FULL, Some(raised), 60)] {

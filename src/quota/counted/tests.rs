@@ -237,7 +237,7 @@ fn log_refunds_the_newest_usage_first() {
 fn data_loss_blocks_the_allowance_for_one_span() {
     for kind in [CountKind::Log, CountKind::Counters, CountKind::Permits] {
         let start = 1_700_000_000 * SECOND + 7;
-        let lost = DatasetOrigin { start: Micros(start), full: false, loans_known: true };
+        let lost = DatasetOrigin { start: Micros(start), full: false };
         let mut recorder = Recorder::new(kind, 5, 60 * SECOND);
         let act = if kind == CountKind::Permits { CountAction::Acquire(PERMIT) } else { CountAction::Count };
         let whole = recorder.allowance;

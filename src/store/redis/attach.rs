@@ -120,8 +120,7 @@ pub(super) async fn attach(
         let current = shard.attached.borrow().clone().filter(same);
         let attached = current.unwrap_or_else(|| {
             let keys = SessionKeys::new(&shard.prefix, answer.session, answer.dataset_id);
-            let dataset_origin =
-                DatasetOrigin { start: answer.start, full: answer.full, loans_known: answer.loans_known };
+            let dataset_origin = DatasetOrigin { start: answer.start, full: answer.full };
             let server = (connection.info.run_id.clone(), address.clone());
             let clock_offset = shard.offset().map_or(Micros::ZERO, |(low, _)| low);
             Arc::new(ShardSession::new(session, keys, server, (dataset_origin, clock_offset)))

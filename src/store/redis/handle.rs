@@ -170,29 +170,16 @@ impl RedisStore {
         let each: Option<Vec<DatasetOrigin>> =
             self.shards.lanes.iter().map(|lane| self.shards.dataset_origin_of(lane)).collect();
         let start = each.iter().flatten().map(|dataset_origin| dataset_origin.start).max();
-        let all =
-            |holds: fn(&DatasetOrigin) -> bool| each.as_ref().is_some_and(|each| each.iter().all(holds));
-        let (full, loans_known) =
-            (all(|dataset_origin| dataset_origin.full), all(|dataset_origin| dataset_origin.loans_known));
-        DatasetOrigin { start: start.unwrap_or_else(|| self.now()), full, loans_known }
+        let full = each.is_some_and(|each| each.iter().all(|dataset_origin| dataset_origin.full));
+        DatasetOrigin { start: start.unwrap_or_else(|| self.now()), full }
     }
 
     /// See [`RegionStore::mark_full`](crate::store::RegionStore::mark_full), also for errors.
     pub async fn mark_full(&self, session: Session) -> Result<(), StoreError> {
-        self.mark(session, DatasetMark::Full).await?;
-        self.accounts().inspect(|accounts| accounts.mark_nothing_spent());
-        Ok(())
-    }
-
-    /// See [`RegionStore::mark_known`](crate::store::RegionStore::mark_known), also for errors.
-    pub async fn mark_known(&self, session: Session) -> Result<(), StoreError> {
-        self.mark(session, DatasetMark::Known).await
-    }
-
-    async fn mark(&self, session: Session, mark: DatasetMark) -> Result<(), StoreError> {
         for lane in &*self.shards.lanes {
-            lane.mark(session, mark).await?;
+            lane.mark(session, DatasetMark::Full).await?;
         }
+        self.accounts().inspect(|accounts| accounts.mark_nothing_spent());
         Ok(())
     }
 

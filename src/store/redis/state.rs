@@ -108,7 +108,6 @@ pub(super) struct ShardSession {
     pub(super) clock_offset: Micros,
     pub(super) writes: ConfirmedWrites,
     full: AtomicBool,
-    loans_known: AtomicBool,
     over: AtomicBool,
 }
 
@@ -119,8 +118,8 @@ impl ShardSession {
         (run_id, address): (String, Address),
         (dataset_origin, clock_offset): (DatasetOrigin, Micros),
     ) -> Self {
-        let DatasetOrigin { start, full, loans_known } = dataset_origin;
-        let (full, loans_known) = (AtomicBool::new(full), AtomicBool::new(loans_known));
+        let DatasetOrigin { start, full } = dataset_origin;
+        let full = AtomicBool::new(full);
         Self {
             session,
             keys,
@@ -130,7 +129,6 @@ impl ShardSession {
             clock_offset,
             writes: ConfirmedWrites::default(),
             full,
-            loans_known,
             over: AtomicBool::new(false),
         }
     }
@@ -142,13 +140,11 @@ impl ShardSession {
     }
 
     pub(super) fn dataset_origin(&self) -> DatasetOrigin {
-        let (full, loans_known) = (self.full.load(Ordering::SeqCst), self.loans_known.load(Ordering::SeqCst));
-        DatasetOrigin { start: self.start, full, loans_known }
+        DatasetOrigin { start: self.start, full: self.full.load(Ordering::SeqCst) }
     }
 
     pub(super) fn record_marks(&self, answer: HeartbeatAnswer) {
         self.full.fetch_or(answer.full, Ordering::SeqCst);
-        self.loans_known.fetch_or(answer.loans_known, Ordering::SeqCst);
     }
 }
 

@@ -110,8 +110,7 @@ async fn quota_key_lives_until_its_window_ends() {
     let (_server, client) = Server::start().await;
     let scripts = Scripts::with_clock(TEST_CLOCK);
     let mut trace = Trace::begin(&client, &scripts, 3).await;
-    trace.model.dataset_origin =
-        DatasetOrigin { start: Micros(trace.now - 1_000_000), full: false, loans_known: true };
+    trace.model.dataset_origin = DatasetOrigin { start: Micros(trace.now - 1_000_000), full: false };
     trace.write_meta().await;
     let _: () = client.set("now", trace.now.to_string(), None, None, false).await.unwrap();
     let time_range = (Micros(trace.now), Micros(trace.now));
@@ -211,7 +210,7 @@ async fn after_data_loss_a_refunded_key_lives_until_absent_buckets_are_full() {
     let (_server, client) = Server::start().await;
     let scripts = Scripts::with_clock(TEST_CLOCK);
     let mut trace = Trace::begin(&client, &scripts, 3).await;
-    trace.model.dataset_origin = DatasetOrigin { start: Micros(trace.now), full: false, loans_known: true };
+    trace.model.dataset_origin = DatasetOrigin { start: Micros(trace.now), full: false };
     trace.write_meta().await;
     let _: () = client.set("now", trace.now.to_string(), None, None, false).await.unwrap();
     let (bucket, debt) = (BucketId([1; 16]), DebtRule::default());

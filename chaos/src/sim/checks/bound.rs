@@ -125,12 +125,12 @@ impl BoundChecker {
     pub fn committed(&self, now: Micros, term: u64, entry: &Entry, stamped: Micros) {
         let mut inner = self.inner();
         inner.read_superseded(now, term, entry, stamped);
-        let (version, stayed) = (inner.pool.version(), inner.pool.leases_stay());
+        let (version, level) = (inner.pool.version(), inner.pool.feature_level());
         let resets = ResetEffect::of_entry(&inner.pool, term, entry);
         let applied = inner.pool.apply(term, entry);
         let stays = |op: &&Op| matches!(op, Op::RequestRate(_));
         inner.counts.staying += entry.ops.iter().filter(stays).count() as u64;
-        inner.counts.upgrades += u64::from(inner.pool.leases_stay() && !stayed);
+        inner.counts.upgrades += u64::from(inner.pool.feature_level() > level);
         inner.counts.commits += 1;
         inner.counts.refused += u64::from(applied.refused);
         inner.counts.records += applied.records.len() as u64;

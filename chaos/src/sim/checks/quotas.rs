@@ -32,8 +32,6 @@ pub struct QuotaChecker(Mutex<Inner>);
 #[derive(Debug, Default)]
 struct Inner {
     enabled: bool,
-    /// The policy's id in the pool.
-    id: Option<u32>,
     /// Buckets of other limits.
     others: BTreeSet<BucketId>,
     /// The largest quota that a region may be using, including overshoot.
@@ -45,8 +43,6 @@ struct Inner {
     /// When a change of policies or members was last settling.
     unsettled_at: Option<Micros>,
     windows: BTreeMap<BucketId, WindowUsage>,
-    /// The quota was removed before the cluster's upgrade was finished, so it may return as a new one.
-    may_be_forgotten: bool,
     /// The furthest that each region's clock has ever been ahead of true time.
     ahead: BTreeMap<RegionName, Micros>,
     /// The furthest that a majority has ever been ahead. It never falls, because cluster time keeps a lead
@@ -263,18 +259,6 @@ impl Inner {
     /// Reads the quota in force. A raise applies to every window that has been used.
     fn read_quota(&mut self, pool: &Pool) {
         let view = pool.policies().find(|view| &*view.policy.name == NAME);
-        self.may_be_forgotten |= view.is_none() && !pool.leases_stay();
-        let is_new =
-            view.as_ref().is_some_and(|view| self.id.replace(view.id).is_some_and(|was| was != view.id));
-        if view.is_some() && std::mem::take(&mut self.may_be_forgotten) && is_new {
-            // The policy returns as a new one, whose windows start full. Regions keep their allotments of
-            // the former, so its unspent tokens stay allowed.
-            for usage in self.windows.values_mut() {
-                let (admitted, datasets) =
-                    (usage.admitted - usage.allowed(), std::mem::take(&mut usage.datasets));
-                *usage = WindowUsage { admitted, datasets, ..WindowUsage::default() };
-            }
-        }
         let division = view.and_then(|view| view.division);
         let whole = division.map_or(Tokens::ZERO, |division| division.burst + division.overshoot());
         self.largest_ever = self.largest_ever.max(whole);

@@ -5,7 +5,7 @@ use crate::sim::machine::sleep;
 use crate::sim::phase::Phase;
 use crate::sim::policies::base::Target;
 use crate::sim::world::{Effect, World};
-use quorate::pool::{Op, OpenWindow, Pool, RegionId, ResetBucket, SetBucket};
+use quorate::pool::{Op, OpenWindow, RegionId, ResetBucket, SetBucket};
 use quorate::quota::amount::{Micros, Tokens};
 use quorate::quota::bucket::BucketId;
 use quorate::quota::calendar::Window;
@@ -30,7 +30,7 @@ pub async fn correct_buckets(world: Arc<World>) {
         let target = &world.targets[world.rng.index(world.targets.len())];
         let Some(set) = correction(&world, index, target).await else { continue };
         let left = set.left.map_or("full".to_owned(), |left| left.floor().to_string());
-        let open = set.start.filter(|_| world.bound.with_pool(Pool::leases_stay)).map(|start| {
+        let open = set.start.map(|start| {
             Op::OpenWindow(OpenWindow { policy: set.reset.policy, name: target.bucket, start, ask: None })
         });
         let op = Op::SetBucket(set);

@@ -17,7 +17,7 @@ pub async fn finish_upgrade(world: Arc<World>) {
         }
         sleep(Micros::millis(500)).await;
         let is_due = world.consensus.log(index, 0).is_some_and(|log| log.all_members_support(FEATURE_LEVEL))
-            && world.bound.with_pool(|pool| pool.version() > 0 && !pool.has_loans(pool.raft_time()));
+            && world.bound.with_pool(|pool| pool.version() > 0);
         if is_due && world.regions[index].is_up() {
             propose_in_background(&world, index, [Op::RaiseFeatureLevel(FEATURE_LEVEL)]);
         }
@@ -32,7 +32,7 @@ pub async fn give_back(world: Arc<World>) {
             return;
         }
         let give = world.bound.with_pool(|pool| {
-            let withheld = pool.withheld(pool.cluster_time(pool.raft_time()).filter(|_| pool.leases_stay())?);
+            let withheld = pool.withheld(pool.cluster_time(pool.raft_time())?);
             let policies: Vec<u32> = withheld.iter().filter(|w| w.can_be_given_back).map(|w| w.id).collect();
             (!policies.is_empty()).then(|| GiveBack {
                 policies,

@@ -6,7 +6,7 @@ use super::node::{Message, Reply};
 use crate::sim::lock::lock;
 use crate::sim::machine::sleep;
 use quorate::bugs::{Bug, planted};
-use quorate::pool::{Applied, LEASES_STAY, Op};
+use quorate::pool::{Applied, FEATURE_LEVEL, Op};
 use quorate::quota::amount::Micros;
 use quorate::raft::{AppliedAt, ChangeFeed, LocalPool, Log, ProposeError, SharedPool};
 use std::sync::Arc;
@@ -99,7 +99,7 @@ impl Log for SimLog {
     }
 
     fn all_members_support(&self, level: u32) -> bool {
-        level < LEASES_STAY || self.cluster.is_upgraded()
+        level < FEATURE_LEVEL || self.cluster.is_upgraded()
     }
 
     fn is_clock_new(&self) -> bool {

@@ -208,15 +208,6 @@ impl RegionStore for SimStore {
         Ok(())
     }
 
-    async fn mark_known(&self, session: Session) -> Result<(), StoreError> {
-        let work = move |state: &mut StoreState, _: Session, _: Micros| {
-            if let Some(dataset_origin) = state.data.dataset_origin.as_mut() {
-                dataset_origin.loans_known = true;
-            }
-        };
-        self.call(Some(session), work).await
-    }
-
     async fn renew(&self, session: Session, liveness: Option<Liveness>) -> Result<Micros, StoreError> {
         let work = move |state: &mut StoreState, _: Session, now| {
             state.data.liveness = liveness.or(state.data.liveness);

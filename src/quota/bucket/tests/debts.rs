@@ -7,7 +7,7 @@ use crate::quota::bucket::{
 };
 
 const SESSION: u64 = 7;
-const FULL: DatasetOrigin = DatasetOrigin { start: Micros::ZERO, full: true, loans_known: true };
+const FULL: DatasetOrigin = DatasetOrigin { start: Micros::ZERO, full: true };
 
 fn bucket(rate: i64, cap: i64) -> Bucket {
     let shape = ReserveShape::refilling(Rate::per_second(rate), Tokens::whole(cap));

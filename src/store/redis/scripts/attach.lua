@@ -1,8 +1,10 @@
 -- Claims a shard's buckets for a daemon, and decides whether their data can still be trusted.
 --
 -- KEYS[1]  the meta key. Its value is '<ddddB': session, dataset, dataset start, `written_at` (see
---          meta.lua), mark (see heartbeat.lua); 40 bytes run id; 40 bytes replication id. Up to three parts
+--          meta.lua), mark; 40 bytes run id; 40 bytes replication id. Up to three parts
 --          follow: the clock checkpoint, the gate (see publish.lua) and the liveness (see renew.lua).
+--          The mark is 1 if nothing was spent before the dataset, so that absent buckets are full, and
+--          otherwise 2. With 0, replicas of 0.3.0 would refill 30 s late.
 -- ARGV[1]  '<ddd': the daemon's session (0: none yet); a new session and dataset, to use if needed
 -- ARGV[2]  this server's run id, 40 bytes
 -- ARGV[3]  this server's replication id, 40 bytes
@@ -20,7 +22,7 @@
 --          N: there is no data to keep, and nothing changed
 local current_session, session, dataset_id = struct.unpack('<ddd', ARGV[1])
 local alive_within, ttl, grace = struct.unpack('<ddd', ARGV[7])
-local answer, start, written_at, mark, tail = 'L', TIME + grace, TIME, 0, ''
+local answer, start, written_at, mark, tail = 'L', TIME + grace, TIME, 2, ''
 local meta = redis.call('GET', KEYS[1])
 
 if meta and ARGV[5] ~= '1' then
@@ -37,7 +39,8 @@ if meta and ARGV[5] ~= '1' then
     else
       answer = 'R'
     end
-    dataset_id, start, mark, tail = old_dataset_id, old_start, old_mark, string.sub(meta, offset + 80)
+    dataset_id, start, tail = old_dataset_id, old_start, string.sub(meta, offset + 80)
+    mark = old_mark == 1 and 1 or mark
   end
 end
 if answer == 'L' and ARGV[8] == '1' then

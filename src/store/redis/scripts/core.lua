@@ -24,13 +24,13 @@
 --     always               level, settled_at, rate, cap, and the refill's remainder in 4 bytes
 --     with a lease         session, seq, push, granted, burst, lease_rate, deadline, fenced_until
 --     until refill starts  refills_from
---     with a loan of 0.2.0 lent_rate, lent_until
+--     from 0.2.0 or older  a lent rate and its end, which is read as refills_from
 --
 -- A lease that stays has its incarnation times PUSHES added to `push`. Its `deadline` is the region's as of
--- the bucket's last write, so 0.2.0 reads it as a lease that ends then.
+-- the bucket's last write. Without an incarnation, the deadline is the lease's own.
 --
 -- A lease with a deadline of EXACT_MAX is an allotment of a quota, and `burst` is its total. RESERVE_LOST is
--- added to a quota's remainder for `Bucket::is_reserve_lost`. Quotas never refill, so 0.1.0 ignores it.
+-- added to a quota's remainder for `Bucket::is_reserve_lost`.
 -- A rate below -1 marks a quota too: 0.2.0 wrote its policy and window there.
 
 local EXACT_MAX = 9007199254740991
@@ -40,7 +40,6 @@ local KEEP_MARGIN = 10000000
 local PLAIN_BYTES = 36
 local LEASED_BYTES = 100
 local LEASE_MAX = 60000000
-local LOAN_LENGTH = 30000000
 local PUSHES = 4294967296
 local GATE_AT = 162
 local LIVENESS_AT = 194
@@ -50,7 +49,7 @@ local floor, min, max = math.floor, math.min, math.max
 local pack, unpack_at, format = struct.pack, struct.unpack, string.format
 
 -- Set by `enter`. Refill counts up to `now` and leases end by `late`, so a clock error favours denial.
-local now, late, session, dataset_start, dataset_full, dataset_refills
+local now, late, session, dataset_start, dataset_full
 -- The region's liveness: the least stored `push` of its incarnation, and its deadline.
 local live_push, live_until = 0, 0
 local meta
@@ -85,7 +84,6 @@ local function enter(needs_no_edition)
   local mark, _
   session, _, dataset_start, _, mark = unpack_at('<ddddB', meta)
   dataset_full = mark == 1
-  dataset_refills = mark == 2 and dataset_start or dataset_start + LOAN_LENGTH
   if #meta >= LIVENESS_AT then
     live_push, live_until = unpack_at('<dd', meta, LIVENESS_AT)
     live_push = live_push * PUSHES
@@ -121,27 +119,19 @@ local function accrue(bucket, rate, time, cap)
   bucket.level, bucket.rem = accrued(bucket.level, bucket.rem, rate, time, cap)
 end
 
--- Refills up to the time `up_to`, at the reserve's rate minus any loan, plus the leased rate.
+-- Refills up to the time `up_to`, at the reserve's rate plus the leased rate.
 local function refill(bucket, reserve, leased_rate, up_to, cap)
-  if bucket.lent_rate then
-    local last = min(up_to, bucket.lent_until)
-    accrue(bucket, min(max(reserve - bucket.lent_rate, 0) + leased_rate, EXACT_MAX),
-      last - bucket.settled_at, cap)
-    bucket.settled_at = max(bucket.settled_at, last)
-  end
   accrue(bucket, min(max(reserve, 0) + leased_rate, EXACT_MAX), up_to - bucket.settled_at, cap)
   bucket.settled_at = max(bucket.settled_at, up_to)
 end
 
 local function current_rate(bucket)
-  local reserve = max(bucket.rate - (bucket.lent_rate or 0), 0)
-  return min(reserve + bucket.lease_rate, EXACT_MAX)
+  return min(max(bucket.rate, 0) + bucket.lease_rate, EXACT_MAX)
 end
 
 -- Advances a bucket to `now`, under the reserve `rate` and `cap`.
 local function settle(bucket, rate, cap)
   if bucket.rate == rate and bucket.cap == cap and bucket.refills_from <= bucket.settled_at
-    and not bucket.lent_rate
     and (not bucket.seq
       or bucket.session == session and bucket.deadline > late and bucket.fenced_until > late)
   then
@@ -189,9 +179,6 @@ local function settle(bucket, rate, cap)
   end
   bucket.settled_at = max(bucket.settled_at, min(bucket.refills_from, now))
   refill(bucket, min_rate, 0, now, min(min_cap + bucket.burst, EXACT_MAX))
-  if bucket.lent_rate and bucket.lent_until <= now then
-    bucket.lent_rate = nil
-  end
   if bucket.rate ~= rate or bucket.cap ~= cap then
     bucket.rate, bucket.cap, bucket.dirty = rate, cap, true
   end
@@ -213,12 +200,12 @@ local function absent(key, rate, cap, level, at)
     if level >= 0 then
       bucket.level, bucket.refills_from = min(level, cap), at
     end
-  elseif level >= 0 and at > dataset_refills then
+  elseif level >= 0 and at > dataset_start then
     local refilled = { level = 0, rem = 0 }
-    accrue(refilled, rate, min(at, now) - dataset_refills, EXACT_MAX)
+    accrue(refilled, rate, min(at, now) - dataset_start, EXACT_MAX)
     bucket.level, bucket.refills_from = min(level, refilled.level, cap), at
   else
-    bucket.level, bucket.refills_from = 0, dataset_refills
+    bucket.level, bucket.refills_from = 0, dataset_start
   end
   bucket.settled_at = min(bucket.refills_from, now)
   if bucket.level > 0 then
@@ -239,7 +226,7 @@ local function absent_full_at(rate, cap, level, at)
   if rate <= 0 then
     return 0
   end
-  local after_loss = dataset_full and 0 or dataset_refills + time_to_fill(0, rate, cap)
+  local after_loss = dataset_full and 0 or dataset_start + time_to_fill(0, rate, cap)
   return level < 0 and after_loss or max(after_loss, at + time_to_fill(level, rate, cap))
 end
 
@@ -282,11 +269,10 @@ local function read(i, value)
     end
     local rest = size % 64 - PLAIN_BYTES -- a lease takes 64 bytes
     if rest >= 16 then
-      size = size - 16
-      bucket.lent_rate, bucket.lent_until = unpack_at('<dd', value, size + 1)
+      size, bucket.refills_from = size - 16, unpack_at('<d', value, size - 7)
     end
     if rest % 16 == 8 then
-      bucket.refills_from = unpack_at('<d', value, size - 7)
+      bucket.refills_from = max(bucket.refills_from, (unpack_at('<d', value, size - 7)))
     end
   end
   bucket.absent_full_at = needed_until
@@ -333,8 +319,7 @@ local function save(buckets)
     if bucket.dirty then
       bucket.dirty = nil
       local keep_until = bucket.window_end and max(bucket.window_end, now) or max(bucket.absent_full_at,
-        max(bucket.settled_at, bucket.refills_from, bucket.lent_rate and bucket.lent_until or 0)
-          + time_to_fill(bucket.level, bucket.rate, bucket.cap))
+        max(bucket.settled_at, bucket.refills_from) + time_to_fill(bucket.level, bucket.rate, bucket.cap))
       local value = pack('<ddddI4', bucket.level, bucket.settled_at, bucket.rate, bucket.cap,
         bucket.is_reserve_lost and bucket.rem + RESERVE_LOST or bucket.rem)
       if bucket.seq then
@@ -345,9 +330,6 @@ local function save(buckets)
       end
       if bucket.refills_from > now then
         value = value .. pack('<d', bucket.refills_from)
-      end
-      if bucket.lent_rate then
-        value = value .. pack('<dd', bucket.lent_rate, bucket.lent_until)
       end
       put(bucket.key, keep_until, value)
     end

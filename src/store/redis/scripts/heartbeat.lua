@@ -3,9 +3,7 @@
 -- KEYS[1]  the meta key (see attach.lua)
 -- ARGV[1]  16 bytes: session and dataset. A replica sends session 0, and only reads.
 -- ARGV[2]  '<dd': the meta key's new TTL in microseconds (0: only read); the confirmed `written_at`
--- ARGV[3]  the mark to set on the dataset (0: none)
---          1: nothing was spent before it, so absent buckets are full
---          2: no reserve of the region is on loan
+-- ARGV[3]  1: marks the dataset as full (see attach.lua)
 -- ARGV[4]  the clock checkpoint (see checkpoint.rs); if empty, the stored one stays
 -- Answer   F if fenced; B if writes were lost; otherwise K, '<dBdd': time, the dataset's mark,
 --          `written_at` before and after
@@ -21,8 +19,6 @@ if before < confirmed then
 end
 if ARGV[3] == '1' then
   mark = 1
-elseif ARGV[3] == '2' and mark == 0 then
-  mark = 2
 end
 if ttl == 0 then
   return 'K' .. struct.pack('<dBdd', TIME, mark, before, before)

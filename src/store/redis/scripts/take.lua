@@ -19,7 +19,7 @@ local refusal = enter()
 if refusal then
   return refusal
 end
--- Nearly all buckets are plain: absent, or stored under their current reserve without a loan, and with no
+-- Nearly all buckets are plain: absent, or stored under their current reserve, and with no
 -- lease or a live one. They use the arithmetic of core.lua on bare numbers, because a table for each would
 -- cost more than all the rest.
 local stored = fetch(ARGV[8] and #ARGV[3] / 32 + 1)
@@ -57,8 +57,8 @@ local function settle_absent(rate, cap, level, at)
     end
   elseif level < 0 and dataset_full then
     return cap, 0, now, rate, cap
-  elseif level < 0 and dataset_refills <= now then
-    local refilled, rem = accrued(0, 0, rate, now - dataset_refills, cap)
+  elseif level < 0 and dataset_start <= now then
+    local refilled, rem = accrued(0, 0, rate, now - dataset_start, cap)
     return refilled, rem, now, rate, cap
   end
 end

@@ -1,8 +1,8 @@
-//! The steps of a trace that renew the region's liveness, or store what only 0.2.0 writes.
+//! The steps of a trace that renew the region's liveness, or store what only 0.2.0 wrote.
 
 use super::trace::Trace;
 use crate::quota::amount::{Micros, Rate};
-use crate::quota::bucket::{Incarnation, LentRate, Liveness, Moment};
+use crate::quota::bucket::{Incarnation, Liveness, Moment};
 use crate::store::redis::checkpoint::{ClockCheckpoint, MachineClocks};
 use crate::store::redis::error::CallError;
 use crate::store::redis::wire;
@@ -35,16 +35,18 @@ impl Trace<'_> {
         self.model.liveness = when.and(liveness).or(self.model.liveness);
     }
 
-    /// Adds a reserve loan to a stored bucket.
-    pub(super) async fn lend_as_the_last_release(&mut self) {
+    /// Adds a loan to a stored bucket, which pauses its reserve.
+    pub(super) async fn append_old_loan(&mut self) {
         let (id, ..) = self.bucket();
         let Some(stored) = self.model.buckets.get_mut(&id) else { return };
-        if stored.loan().is_some() || stored.shape().is_windowed() {
+        let size: usize = self.client.strlen(self.keys.bucket(&id)).await.unwrap();
+        let has_tail = ![36, 44, 100, 108].contains(&size);
+        if has_tail || stored.shape().is_windowed() {
             return;
         }
         let rate = Rate(self.rng.random_range(1..30_000_000));
         let until = Micros(self.now + self.rng.random_range(1..30_000_000));
-        *stored = stored.with_loan(LentRate { rate, until });
+        *stored = stored.paused_until(until);
         let loan = [rate.0, until.0].map(|number| (number as f64).to_le_bytes()).concat();
         let size: usize = self.client.append(self.keys.bucket(&id), Bytes::from(loan)).await.unwrap();
         assert!(size > 16, "the bucket is stored");

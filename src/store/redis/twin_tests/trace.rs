@@ -47,7 +47,7 @@ impl<'a> Trace<'a> {
         let now = 1_700_000_000_000_000 + rng.random_range(0..1_000_000_000_i64);
         let grace = if seed.is_multiple_of(3) { 32_000_000 } else { 0 };
         let start = Micros(now + grace - rng.random_range(0..20_000_000));
-        let dataset_origin = DatasetOrigin { start, full: rng.random(), loans_known: seed.is_multiple_of(2) };
+        let dataset_origin = DatasetOrigin { start, full: rng.random() };
         let prefix = KeyPrefix::new("twin", "here", None);
         // Node 0 inherits no leases.
         let session = 1 + seed % 4 * SESSIONS_PER_NODE;
@@ -92,8 +92,7 @@ impl<'a> Trace<'a> {
         }
         meta.extend((self.model.dataset_origin.start.0 as f64).to_le_bytes());
         meta.extend((self.now as f64).to_le_bytes());
-        let DatasetOrigin { full, loans_known: known, .. } = self.model.dataset_origin;
-        meta.push(if full { 1 } else { 2 * u8::from(known) });
+        meta.push(if self.model.dataset_origin.full { 1 } else { 2 });
         meta.extend([b'0'; 80]);
         let stored: Option<Bytes> = self.client.get(self.prefix.meta()).await.unwrap();
         meta.extend(stored.unwrap_or_default().iter().skip(meta.len()));
@@ -390,7 +389,7 @@ impl<'a> Trace<'a> {
             self.renew().await;
         }
         if self.rng.random_bool(0.02) {
-            self.lend_as_the_last_release().await;
+            self.append_old_loan().await;
         }
         match self.rng.random_range(0..20) {
             0..10 => self.take_mixed().await,

@@ -75,13 +75,12 @@ pub(in crate::store::redis) struct HeartbeatAnswer {
     pub time: Micros,
     pub write: MetaWrite,
     pub full: bool,
-    pub loans_known: bool,
 }
 
 pub(in crate::store::redis) fn decode_heartbeat(answer: Bytes) -> Result<HeartbeatAnswer, CallError> {
     let mut reader = AnswerReader::open(answer)?;
     let (time, mark) = (Micros(reader.number()?), reader.byte()?);
-    Ok(HeartbeatAnswer { time, write: reader.meta_write()?, full: mark == 1, loans_known: mark == 2 })
+    Ok(HeartbeatAnswer { time, write: reader.meta_write()?, full: mark == 1 })
 }
 
 /// The daemon's session continues.
@@ -105,7 +104,6 @@ pub(in crate::store::redis) struct AttachAnswer {
     pub dataset_id: u64,
     pub start: Micros,
     pub full: bool,
-    pub loans_known: bool,
     /// `None` if no daemon has written one for this dataset.
     pub checkpoint: Option<ClockCheckpoint>,
 }
@@ -118,14 +116,5 @@ pub(in crate::store::redis) fn decode_attach(answer: Bytes) -> Result<AttachAnsw
     let dataset_id = u64::try_from(reader.number()?).unwrap_or(0);
     let (start, mark) = (Micros(reader.number()?), reader.byte()?);
     let checkpoint = reader.0.get(..CHECKPOINT_BYTES).and_then(ClockCheckpoint::decode);
-    Ok(AttachAnswer {
-        kind,
-        time,
-        session,
-        dataset_id,
-        start,
-        full: mark == 1,
-        loans_known: mark == 2,
-        checkpoint,
-    })
+    Ok(AttachAnswer { kind, time, session, dataset_id, start, full: mark == 1, checkpoint })
 }

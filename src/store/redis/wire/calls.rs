@@ -70,8 +70,6 @@ pub(in crate::store::redis) enum DatasetMark {
     Unchanged,
     /// See [`DatasetOrigin::full`](crate::quota::bucket::DatasetOrigin::full).
     Full,
-    /// See [`DatasetOrigin::loans_known`](crate::quota::bucket::DatasetOrigin::loans_known).
-    Known,
 }
 
 /// Builds the keys and script calls of one session on one shard.
@@ -154,7 +152,6 @@ impl SessionKeys {
         let flag = Bytes::from_static(match mark {
             DatasetMark::Unchanged => b"0",
             DatasetMark::Full => b"1",
-            DatasetMark::Known => b"2",
         });
         let checkpoint = checkpoint.map_or_else(Vec::new, |checkpoint| checkpoint.encode()).into();
         ScriptCall {

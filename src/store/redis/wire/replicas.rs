@@ -74,7 +74,7 @@ pub(in crate::store::redis) fn decode_meta(answer: Bytes) -> Result<Meta, CallEr
     let mut next = |length: usize| reader.0.split_to(length.min(reader.0.len()));
     let (run_id, replication) = (next(ID_BYTES), next(ID_BYTES));
     let checkpoint = ClockCheckpoint::decode(&next(CHECKPOINT_BYTES));
-    let dataset_origin = DatasetOrigin { start, full: mark == 1, loans_known: mark == 2 };
+    let dataset_origin = DatasetOrigin { start, full: mark == 1 };
     Ok(Meta {
         time,
         written_at,
