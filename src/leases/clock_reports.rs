@@ -46,9 +46,11 @@ impl ClockReports {
         let is_awaited = pool.awaits_clock(me);
         drop(pool);
         self.confirmed |= sample.is_some_and(|sample| self.readings.contains(&sample.wall_clock));
-        let anchor = cluster_time.zip(unpaused).filter(|_| self.confirmed);
-        let anchor = anchor.map(|(wall, unpaused)| Anchor { wall, unpaused, mono: now });
-        core.time().set_anchor(anchor);
+        if self.confirmed
+            && let Some((wall, unpaused)) = cluster_time.zip(unpaused)
+        {
+            core.time().set_anchor(Some(Anchor { wall, unpaused, mono: now }));
+        }
         let wall = clock::wall();
         let is_off = |estimate: Micros| Micros((estimate - wall).0.saturating_abs()) > TOLERANCE + rtt;
         let is_stale = is_awaited

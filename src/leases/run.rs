@@ -323,8 +323,8 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
         if self.region.read_id() {
             // Clock reports belong to one membership.
             self.clock_reports = ClockReports::default();
-            self.region.core().time().set_anchor(None);
             if self.region.id().is_none() {
+                self.region.core().time().set_anchor(None);
                 self.policies.leave(self.region.core());
             }
         }

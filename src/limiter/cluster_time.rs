@@ -20,7 +20,7 @@
 //! window (`FormerAnchor`). Until `KEPT_FOR` past the window's end by that time, the store holds every used
 //! bucket. Replicas keep using a published anchor after its daemon has gone, so each daemon also remembers
 //! the anchors that it finds published. A member also keeps the time that it has reached on its disk, for a
-//! successor whose wall clock has been set back.
+//! successor whose wall clock has been set back, and its anchors, for one that starts without a quorum.
 
 use crate::clock;
 use crate::quota::amount::Micros;
@@ -263,6 +263,23 @@ impl ClusterTime {
     pub fn inherit(&self, horizon: Micros) {
         self.inherited.store(horizon.0, Ordering::Relaxed);
         self.note_reached(horizon);
+    }
+
+    /// Goes on from the last [`Self::export`] of the region's previous daemon, as that would have in a
+    /// partition. Does nothing once this daemon has had an anchor.
+    pub fn resume(&self, saved: &Agreed, ahead: Micros) {
+        let (saved, mono) = (saved.on_clock(Micros::ZERO - ahead), clock::now());
+        let anchor = Anchor { wall: saved.anchor.at(mono), unpaused: saved.anchor.ahead() + mono, mono };
+        let own = clock::wall();
+        let first = Agreed::first(anchor, own, Micros(self.inherited.load(Ordering::Relaxed)));
+        let mut resumed = first.remembering(&saved, mono);
+        if let Some(used) = self.published.load().as_deref() {
+            resumed = resumed.remembering(used, mono);
+        }
+        let resumed = Arc::new(resumed);
+        if self.agreed.rcu(|old| old.clone().or_else(|| Some(Arc::clone(&resumed)))).is_none() {
+            self.is_known.store(true, Ordering::Release);
+        }
     }
 
     fn update(&self, new: Anchor) {

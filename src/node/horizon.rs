@@ -1,32 +1,87 @@
-//! Keeps the cluster time that the member has reached in its data folder: see
-//! [`cluster_time`](crate::limiter::cluster_time).
+//! Keeps the member's cluster time in its data folder, so that the next daemon knows how far it has got and
+//! can go on without a quorum: see [`cluster_time`](crate::limiter::cluster_time).
 
+use crate::clock;
 use crate::limiter::Core;
-use crate::limiter::cluster_time::SAVE_INTERVAL;
+use crate::limiter::cluster_time::{Agreed, SAVE_INTERVAL};
 use crate::quota::amount::Micros;
+use crate::store::AnyStore;
+use crate::store::link::ReplicaLink as _;
+use serde::{Deserialize, Serialize};
 use std::fs::OpenOptions;
 use std::io::{self, Write as _};
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
-/// Holds the time and its checksum, which are overwritten in place. That also works on a full disk.
+/// Holds the horizon and then the [`Saved`] anchors, each followed by a checksum of all before it. It is
+/// overwritten in place, which also works on a full disk.
 const FILE: &str = "time";
+const HEAD_BYTES: usize = 12;
+/// Older anchors may have drifted too far.
+const AGE_MAX: Micros = Micros::seconds(86_400);
+/// Redis' clock confirms the wall clock if they differ by no more than this.
+const SKEW_MAX: Micros = Micros::seconds(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Anchors on the monotonic clock of the daemon that saved them.
+#[derive(Debug, Serialize, Deserialize)]
+struct Saved {
+    horizon: Micros,
+    agreed: Agreed,
+    at: Clocks,
+}
+
+/// A machine's clocks, read together.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+struct Clocks {
+    boot: Option<u128>,
+    mono: Micros,
+    wall: Micros,
+}
+
+impl Clocks {
+    fn read() -> Self {
+        Self { boot: clock::boot_id(), mono: clock::now(), wall: clock::wall() }
+    }
+
+    /// The time until `later`, if it is known. Across boots only the wall clock tells it, and one wall clock
+    /// must not move a window, so the time of `redis` has to confirm it.
+    fn until(self, later: Self, redis: Option<Micros>) -> Option<Micros> {
+        let passed = if self.boot.is_some() && self.boot == later.boot {
+            later.mono - self.mono
+        } else if (later.wall - SKEW_MAX..=later.wall + SKEW_MAX).contains(&redis?) {
+            later.wall - self.wall
+        } else {
+            return None;
+        };
+        (Micros::ZERO..=AGE_MAX).contains(&passed).then_some(passed)
+    }
+}
 
 /// Tells `core` what an earlier daemon has saved, and returns the task that goes on saving.
-pub fn keep(core: Arc<Core>, data_dir: &Path) -> impl Future<Output = ()> + use<> {
+pub fn keep(core: Arc<Core>, store: AnyStore, data_dir: &Path) -> impl Future<Output = ()> + use<> {
     let path = data_dir.join(FILE);
-    match std::fs::read(&path).ok().map(|bytes| decode(&bytes)) {
+    let bytes = std::fs::read(&path).ok();
+    match bytes.as_deref().map(decode_horizon) {
         Some(Some(horizon)) => core.time().inherit(horizon),
         Some(None) => {
             tracing::warn!(path = %path.display(), "the saved cluster time is damaged, and is ignored")
         }
         None => {}
     }
+    let saved = bytes.as_deref().and_then(decode_anchors);
     async move {
+        if let Some(saved) = saved {
+            resume(&core, &store, &saved).await;
+        }
         loop {
-            if let Some(horizon) = core.time().horizon().filter(|_| core.active().has_windows) {
-                let path = path.clone();
-                if let Ok(Err(error)) = tokio::task::spawn_blocking(move || save(&path, horizon)).await {
+            if core.active().has_windows
+                && let Some((horizon, agreed)) = core.time().horizon().zip(core.time().export(Micros::ZERO))
+            {
+                let (path, saved) = (path.clone(), Saved { horizon, agreed, at: Clocks::read() });
+                let write = move || save(&path, &saved);
+                if let Ok(Err(error)) = tokio::task::spawn_blocking(write).await {
                     tracing::debug!(%error, "the cluster time cannot be saved");
                 }
             }
@@ -35,35 +90,106 @@ pub fn keep(core: Arc<Core>, data_dir: &Path) -> impl Future<Output = ()> + use<
     }
 }
 
-fn save(path: &Path, horizon: Micros) -> io::Result<()> {
+/// Returns once `core` knows the time, from `saved` or from the cluster.
+async fn resume(core: &Core, store: &AnyStore, saved: &Saved) {
+    while core.time().horizon().is_none() {
+        let redis = match store {
+            AnyStore::Redis(store) => store.shared_clock().map(|shared| shared.now()),
+            AnyStore::Memory(_) => None,
+        };
+        let now = Clocks::read();
+        if let Some(passed) = saved.at.until(now, redis) {
+            return core.time().resume(&saved.agreed, saved.at.mono + passed - now.mono);
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+fn save(path: &Path, saved: &Saved) -> io::Result<()> {
+    let head = sealed(saved.horizon.0.to_le_bytes().to_vec());
+    let bytes = sealed(postcard::to_extend(saved, head).map_err(io::Error::other)?);
     let mut file = OpenOptions::new().write(true).create(true).truncate(false).open(path)?;
-    let time = horizon.0.to_le_bytes();
-    file.write_all(&[&time[..], &crc32fast::hash(&time).to_le_bytes()].concat())?;
+    file.write_all(&bytes)?;
     file.sync_data()
 }
 
+fn sealed(mut bytes: Vec<u8>) -> Vec<u8> {
+    let sum = crc32fast::hash(&bytes);
+    bytes.extend(sum.to_le_bytes());
+    bytes
+}
+
+/// Whether a checksum of the first `length` bytes follows them.
+fn is_sealed(bytes: &[u8], length: usize) -> bool {
+    let parts = bytes.split_at_checked(length);
+    parts.is_some_and(|(body, rest)| rest.starts_with(&crc32fast::hash(body).to_le_bytes()))
+}
+
 /// A wrong time would make the region presume windows spent until then.
-fn decode(bytes: &[u8]) -> Option<Micros> {
-    let (time, rest) = bytes.split_first_chunk()?;
-    rest.starts_with(&crc32fast::hash(time).to_le_bytes()).then(|| Micros(i64::from_le_bytes(*time)))
+fn decode_horizon(bytes: &[u8]) -> Option<Micros> {
+    let time = bytes.first_chunk()?;
+    is_sealed(bytes, time.len()).then(|| Micros(i64::from_le_bytes(*time)))
+}
+
+fn decode_anchors(bytes: &[u8]) -> Option<Saved> {
+    let (saved, rest) = postcard::take_from_bytes::<Saved>(bytes.get(HEAD_BYTES..)?).ok()?;
+    // 0.3.0 overwrites only the horizon.
+    let is_newest = decode_horizon(bytes) == Some(saved.horizon);
+    (is_newest && is_sealed(bytes, bytes.len() - rest.len())).then_some(saved)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::limiter::cluster_time::{Anchor, ClusterTime};
+
+    const NOON: Micros = Micros::seconds(1_800_014_400);
+
+    fn at_noon() -> Saved {
+        let time = ClusterTime::default();
+        time.set_anchor(Some(Anchor { wall: NOON, unpaused: NOON, mono: clock::now() }));
+        Saved { horizon: NOON, agreed: time.export(Micros::ZERO).unwrap(), at: Clocks::read() }
+    }
 
     #[test]
-    fn a_damaged_time_is_not_inherited() {
-        let (folder, horizon) = (tempfile::tempdir().unwrap(), Micros::seconds(1_800_000_000));
+    fn a_damaged_or_outdated_time_is_not_inherited() {
+        let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join(FILE);
-        std::fs::write(&path, [7; 40]).unwrap();
-        save(&path, horizon).unwrap();
+        save(&path, &at_noon()).unwrap();
         let saved = std::fs::read(&path).unwrap();
-        assert_eq!(decode(&saved), Some(horizon));
-        for at in 0..12 {
+        assert!(decode_anchors(&[&saved[..], &[7; 40]].concat()).is_some());
+        for at in 0..saved.len() {
             let mut flipped = saved.clone();
             flipped[at] ^= 16;
-            assert_eq!((decode(&flipped), decode(&saved[..at])), (None, None), "byte {at}");
+            for bytes in [&flipped[..], &saved[..at]] {
+                assert_eq!(decode_horizon(bytes), (at >= HEAD_BYTES).then_some(NOON), "byte {at}");
+                assert!(decode_anchors(bytes).is_none(), "byte {at}");
+            }
+        }
+        let rolled_back = [&sealed(9_i64.to_le_bytes().to_vec())[..], &saved[HEAD_BYTES..]].concat();
+        assert!(decode_horizon(&rolled_back).is_some() && decode_anchors(&rolled_back).is_none());
+    }
+
+    #[test]
+    fn the_wall_clock_counts_only_in_another_boot_and_if_redis_agrees() {
+        let s = Micros::seconds;
+        let clocks = |boot, mono, wall| Clocks { boot: Some(boot), mono: s(mono), wall: NOON + s(wall) };
+        let until = |later, redis: Option<i64>| clocks(1, 500, 0).until(later, redis.map(|at| NOON + s(at)));
+        assert_eq!(until(clocks(1, 520, 3_600), None), Some(s(20)));
+        assert_eq!(until(clocks(2, 5, 90), Some(90)), Some(s(90)));
+        assert_eq!(until(clocks(2, 5, 90), None), None);
+        assert_eq!(until(clocks(2, 5, 3_600), Some(90)), None);
+        assert_eq!(until(clocks(2, 5, -90), Some(-90)), None);
+        assert_eq!(until(clocks(1, 90_000, 90_000), None), None);
+    }
+
+    #[test]
+    fn resumed_time_runs_on_and_never_replaces_the_clusters() {
+        let (saved, time, hour) = (at_noon(), ClusterTime::default(), Micros::seconds(3_600));
+        for ahead in [hour, hour + hour] {
+            time.resume(&saved.agreed, ahead);
+            let passed = time.now().unwrap() - NOON;
+            assert!((hour.percent(99)..hour.percent(110)).contains(&passed), "{passed:?}");
         }
     }
 }

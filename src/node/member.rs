@@ -23,6 +23,8 @@ use tokio::sync::watch;
 
 /// A member with more committed entries than this to apply is not ready.
 const LAG_MAX: u64 = 1_000;
+/// A member that has a quorum joins sooner, even with an election.
+const JOIN_WITHIN_MS: u64 = 5_000;
 
 /// Shared by a member's background tasks and its admin listener.
 pub struct MemberDaemon {
@@ -35,8 +37,8 @@ pub struct MemberDaemon {
     replicas: Arc<Roster>,
     /// Set on a standby. The other fields are then those of its witness.
     standby: Option<Arc<Standby>>,
-    /// Set by the first join. From then on the region stays ready without a quorum, and serves from its
-    /// reserve and leases.
+    /// Set by the first join, or once a restarted member finds no quorum. From then on the region stays ready
+    /// without one, and serves from its reserve and leases.
     joined: AtomicBool,
 }
 
@@ -71,7 +73,7 @@ impl MemberDaemon {
             standby: standby.as_ref().map(|(standby, _)| Arc::clone(standby)),
             joined: AtomicBool::new(false),
         });
-        tasks.spawn(super::horizon::keep(Arc::clone(core), &config.data_dir));
+        tasks.spawn(super::horizon::keep(Arc::clone(core), store.clone(), &config.data_dir));
         leasing.spawn_graceful(|stop| lease_loop.run(stop));
         if let Some((standby, owner)) = standby {
             leasing.spawn_graceful(|stop| standby.run(owner, raft.clone(), Arc::clone(core.metrics()), stop));
@@ -143,8 +145,8 @@ impl MemberDaemon {
     pub fn can_decide(&self) -> bool {
         let (core, has_policies) = (self.core(), self.progress.borrow().policies > 0);
         let active = core.active();
-        // A proxy may not have noticed the restart, and would pass on a denial that no replica gives.
-        let lacks_time = core.replicas().are_expected() && active.has_windows && core.time().now().is_none();
+        // A proxy may not have noticed the restart, and would pass on the errors.
+        let lacks_time = active.has_windows && core.time().now().is_none();
         has_policies && self.parts.is_attached() && !active.awaits_store && !lacks_time
     }
 
@@ -179,7 +181,7 @@ impl MemberDaemon {
         if core.metrics().ready.get() == 0 && self.awaits_gateway() {
             why.push("gateway: no configuration is in force yet; see `quorate status`".into());
         }
-        if progress.epoch.is_some() {
+        if progress.epoch.is_some() || self.resumes_alone(status) {
             self.joined.store(true, Ordering::Relaxed);
         } else if !self.joined.load(Ordering::Relaxed) && !status.suspended && self.parts.is_attached() {
             why.push("raft: the region has not joined the cluster yet; is there a leader?".into());
@@ -192,6 +194,17 @@ impl MemberDaemon {
             why.push("raft: quotas need the time of day, and a majority of the regions has not reported its clocks yet".into());
         }
         why
+    }
+
+    /// Whether a member that had joined before its restart finds no quorum, and decides without one.
+    fn resumes_alone(&self, status: &RaftStatus) -> bool {
+        if self.parts.uptime_ms() < JOIN_WITHIN_MS || !status.is_partitioned() || !self.can_decide() {
+            return false;
+        }
+        let pool = self.raft.pool();
+        let pool = pool.read();
+        let nonce = pool.region(&self.config().region).map_or(0, |me| pool.epoch(me).1);
+        nonce != 0 && pool.leases_stay()
     }
 
     /// True while the region has no policies only because its gateway's have not arrived.

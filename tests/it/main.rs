@@ -35,6 +35,7 @@ mod released;
 mod replicas;
 mod resets;
 mod restart;
+mod restart_alone;
 mod restore;
 mod safety;
 mod smoke;

@@ -3,7 +3,7 @@
 use crate::sim::lock::lock;
 use crate::sim::machine::sleep;
 use quorate::limiter::Core;
-use quorate::limiter::cluster_time::SAVE_INTERVAL;
+use quorate::limiter::cluster_time::{Agreed, SAVE_INTERVAL};
 use quorate::quota::amount::Micros;
 use quorate::replicas::{History, HistoryFile};
 use quorate::store::accounts::{Accounts, Saved};
@@ -24,6 +24,7 @@ struct Inner {
     power_failed: bool,
     history: History,
     horizon: Micros,
+    anchors: Option<Agreed>,
 }
 
 impl AccountsDisk {
@@ -54,10 +55,16 @@ impl AccountsDisk {
     /// Tells a starting daemon the cluster time that its predecessor has saved. The task goes on saving.
     pub fn keep_horizon(&self, core: Arc<Core>) -> impl Future<Output = ()> + use<> {
         core.time().inherit(self.inner().horizon);
+        if let Some(anchors) = &self.inner().anchors {
+            core.time().resume(anchors, Micros::ZERO);
+        }
         let disk = self.clone();
         async move {
             loop {
-                core.time().horizon().inspect(|horizon| disk.inner().horizon = *horizon);
+                if let Some(horizon) = core.time().horizon() {
+                    let mut inner = disk.inner();
+                    (inner.horizon, inner.anchors) = (horizon, core.time().export(Micros::ZERO));
+                }
                 sleep(SAVE_INTERVAL).await;
             }
         }
