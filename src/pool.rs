@@ -77,9 +77,9 @@ pub use entry::{
     Ack, AddRegion, Applied, ChangeNote, ClockReport, CustomerChange, CustomerRefusal, DescribeDataset,
     Entry, FEATURE_LEVEL, FollowGateway, FoundWithWitnesses, Gaps, GatewayConfig, GiveBack, Join,
     LEASES_STAY, LeaseRequest, LendReserve, NameDataset, OfferDataset, Op, OpenWindow, PolicyOutcome,
-    RateRequest, RegionId, RemoveRegion, RenewLiveness, ResetBucket, ResetNote, ResetRefusal, Resize,
-    SERVES_THROUGH_FAULTS, SetBucket, SetCustomers, SetPolicies, Stamp, StandingAsk, TakeOver, TakeReset,
-    TopUp, UsageCount, UsageReport, WindowLeaseRequest,
+    RateRequest, Recounted, RegionId, RemoveRegion, RenewLiveness, ResetBucket, ResetNote, ResetRefusal,
+    Resize, SERVES_THROUGH_FAULTS, SetBucket, SetCustomers, SetPolicies, Stamp, StandingAsk, TakeOver,
+    TakeReset, TopUp, UsageCount, UsageReport, WindowLeaseRequest,
 };
 pub use formats::{PoolV4, PoolV5, PoolV7, PoolV8, PoolV9, PoolV10};
 pub use ledger::Breach;
@@ -118,6 +118,7 @@ use members::Members;
 use peaks::Peaks;
 use policies::Policies;
 use resets::Resets;
+use restore::Restore;
 use retired::Retired;
 use serde::{Deserialize, Serialize};
 use standing::StandingAllotments;
@@ -160,6 +161,7 @@ pub struct Pool {
     dataset_notes: DatasetNotes,
     given_back: GivenBack,
     retired: Retired,
+    restore: Option<Restore>,
 }
 
 /// Reads a pool at an estimated Raft time, on behalf of a region.

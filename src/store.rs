@@ -36,4 +36,4 @@ pub use take::{
     AccountedCharges, Charge, ChargeOutcome, ChargeWindow, ChargedBucket, ChargedCount, CountCharge, Take,
     TakeCharge, Taken, TakenCharge, WindowPast,
 };
-pub use usage::{StoredCount, Unreported, UsageCharge, UsageCounts, UsageRefund};
+pub use usage::{CountCursor, CountPage, StoredCount, Unreported, UsageCharge, UsageCounts, UsageRefund};

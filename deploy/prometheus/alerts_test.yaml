@@ -508,6 +508,23 @@ tests:
               description: "Calls to Redis fail, so `on_store_failure` admits or denies the requests."
               runbook_url: "docs/runbooks.md#quoratenotenforcing"
 
+  - name: a restored cluster denies until its quotas are given back
+    interval: 5s
+    input_series:
+      - { series: 'quorate_degraded{cause="restore",job="quorate",region="us-east"}', values: "1x30 0x30" }
+      - { series: 'quorate_degraded{cause="restore",job="quorate",region="eu-west"}', values: "1x30 0x30" }
+    alert_rule_test:
+      - { alertname: QuorateRestoreDenies, eval_time: 20s, exp_alerts: [] }
+      - alertname: QuorateRestoreDenies
+        eval_time: 1m
+        exp_alerts:
+          - exp_labels: { severity: page, job: quorate }
+            exp_annotations:
+              summary: "quorate denies lawful requests after a restore"
+              description: "The restore waits for a region, or quotas wait for `quorate withheld give-back`."
+              runbook_url: "docs/runbooks.md#quoraterestoredenies"
+      - { alertname: QuorateRestoreDenies, eval_time: 4m, exp_alerts: [] }
+
   - name: a region has no room for more buckets
     interval: 5s
     input_series:

@@ -1,5 +1,8 @@
 //! Tells the log the region's counts of usage, one report at a time.
 
+mod recount;
+
+use self::recount::Recount;
 use super::pace::Last;
 use super::region::Region;
 use super::request::PROPOSE_WITHIN;
@@ -22,6 +25,7 @@ pub(super) struct UsageReports {
     seq: u64,
     read: Last,
     sent: Option<Sent>,
+    recount: Recount,
     /// [`Usage::dropped`] at the last look.
     dropped: Option<u64>,
 }
@@ -47,7 +51,8 @@ impl UsageReports {
             let pool = region.pool();
             core.pool().set_usage(pool.usage(), region.session().map(|session| (me, session.dataset_id)));
             self.show(region, pool.usage());
-            let is_counted = core.active().keeps_usage || pool.usage().revision() > 0;
+            let is_counted =
+                core.active().keeps_usage || pool.usage().revision() > 0 || pool.awaits_recount(me);
             (pool.usage().last_report(me), pool.knows_dataset(me), is_counted)
         };
         if let Some(Sent { counts, read_at, .. }) = self.sent.take_if(|sent| sent.id == last)
@@ -60,6 +65,10 @@ impl UsageReports {
         let epoch = epoch
             .filter(|_| is_counted && is_named && !is_awaited && !self.read.is_within(REPORT_GAP, now))?;
         self.read.set(now);
+        if region.pool().awaits_recount(me) {
+            self.seq += 1;
+            return self.recount.next(region, self.seq).await;
+        }
         let cluster_time = core.time().now().unwrap_or_default();
         let unreported = store.unreported(COUNTS_MAX).await;
         let Unreported { mut counts, backlog } =

@@ -6,14 +6,11 @@ use crate::quota::amount::{Micros, Scale, Tokens};
 use crate::quota::bucket::BucketId;
 use crate::quota::calendar::Window;
 use crate::quota::matching::Request;
-use crate::quota::usage::{Label, UsagePeriod, Values};
+use crate::quota::usage::{Label, REPORT_WITHIN, UsagePeriod, Values};
 use crate::quota::verdict::LimitVerdict;
 use crate::store::{ReceiptAction, Taken, UsageCharge, UsageRefund};
 use bytes::Bytes;
 use std::sync::Arc;
-
-/// How long the store keeps a count after its window, for a region that cannot report.
-const REPORT_WITHIN: Micros = Micros::seconds(7 * 86_400);
 
 /// The count that a charge goes to.
 #[derive(Clone, Debug)]

@@ -4,8 +4,7 @@
 //! One list feeds the log, `/readyz`, `quorate status`, the console and the metrics, so they always agree.
 
 use super::member::MemberDaemon;
-use crate::pool::FEATURE_LEVEL;
-use crate::pool::MemberPhase;
+use crate::pool::{FEATURE_LEVEL, MemberPhase, WithheldBy};
 use crate::quota::policy::OnStoreFailure;
 use crate::raft::{PEER_LEVEL_MIN, PeerStatus, RaftStatus, UPGRADE_ADVICE, add_command};
 use crate::server::state::Degradation;
@@ -31,10 +30,11 @@ struct Check {
 }
 
 /// The gravest cause comes first.
-const CHECKS: [Check; 8] = [
+const CHECKS: [Check; 9] = [
     Check { cause: "disk", after: Duration::ZERO, find: disk },
     Check { cause: "upgrade", after: Duration::from_secs(2), find: upgrade },
     Check { cause: Degradation::QUORUM, after: QUORUM_AFTER, find: quorum },
+    Check { cause: "restore", after: Duration::ZERO, find: restore },
     Check { cause: "enforcement", after: Duration::from_secs(3), find: enforcement },
     Check { cause: "capacity", after: Duration::from_secs(3), find: capacity },
     Check { cause: "standby", after: Duration::ZERO, find: standby },
@@ -148,6 +148,27 @@ fn quorum(_: &MemberDaemon, status: &RaftStatus) -> Option<String> {
     Some(format!(
         "no quorum: {why}, so leases and changes have stopped and pooled limits fall to this region's reserve; see docs/runbooks.md#quoratenoquorum"
     ))
+}
+
+fn restore(daemon: &MemberDaemon, _: &RaftStatus) -> Option<String> {
+    let pool = daemon.raft().pool();
+    let pool = pool.read();
+    if !pool.is_restored() {
+        return None;
+    }
+    let why = if let Some(version) = pool.unsettled_restore() {
+        let late = list(pool.unacked(version).filter_map(|id| pool.member(id)).map(|member| member.name));
+        let awaited = late.map(|late| format!(", which waits for {late}")).unwrap_or_default();
+        format!("lawful requests are denied until the restore has settled{awaited}")
+    } else {
+        let withheld = pool.withheld(daemon.core().time().now()?).into_iter();
+        let closed = withheld.filter(|part| part.causes.contains(&WithheldBy::Restore));
+        format!(
+            "since the restore, the running windows of {} admit nothing; run `quorate withheld give-back --all --reason TEXT`",
+            list(closed.map(|part| part.policy))?
+        )
+    };
+    Some(format!("{why}; see docs/runbooks.md#quoraterestoredenies"))
 }
 
 fn standby(daemon: &MemberDaemon, _: &RaftStatus) -> Option<String> {

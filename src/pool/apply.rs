@@ -92,6 +92,7 @@ impl Pool {
             Op::OfferDataset(offer) => self.offer_dataset(offer),
             Op::TakeOver(take_over) => self.take_over(take_over, applied),
             Op::GiveBack(give) => applied.policies = Some(self.give_back(give, applied)),
+            Op::Recounted(recounted) => self.note_recount(*recounted),
             Op::ReportClock(report) => self.report_clock(report),
             Op::LendReserve(lend) => {
                 self.raise_level_for(op, applied);

@@ -5,7 +5,7 @@ mod customers;
 mod recovery;
 
 pub use customers::{CustomerChange, CustomerRefusal, Resize, SetCustomers, TopUp, UsageCount, UsageReport};
-pub use recovery::{DescribeDataset, Gaps, GiveBack, OfferDataset, TakeOver};
+pub use recovery::{DescribeDataset, Gaps, GiveBack, OfferDataset, Recounted, TakeOver};
 
 use crate::bugs::{Bug, planted};
 use crate::quota::amount::{Micros, Rate, Tokens};
@@ -123,6 +123,8 @@ pub enum Op {
     TakeOver(TakeOver),
     /// An operator gives back what quotas withhold.
     GiveBack(Box<GiveBack>),
+    /// A region has reported its usage again, after a restore.
+    Recounted(Recounted),
 }
 
 /// The highest feature level that this build supports. A region proposes an operation only when all members
@@ -160,6 +162,7 @@ impl Op {
             | Self::ReportClock(_) => 1,
             Self::RaiseFeatureLevel(level) => (*level).max(2),
             Self::AddWitness(_) => 2,
+            Self::Recounted(_) => SERVES_THROUGH_FAULTS,
             Self::RenewLiveness(_)
             | Self::RequestRate(_)
             | Self::OpenWindow(_)

@@ -356,6 +356,17 @@ impl Policies {
         self.unsettled.is_empty()
     }
 
+    pub(super) fn has_settled(&self, version: u64) -> bool {
+        version <= self.settled
+    }
+
+    /// Ends the wait for older leases at `raft_time`.
+    pub(super) fn settle_by(&mut self, raft_time: Micros) {
+        for unsettled in &mut self.unsettled {
+            unsettled.settles_at = unsettled.settles_at.min(raft_time);
+        }
+    }
+
     /// The earliest Raft time at which the next version can settle.
     pub(super) fn settles_at(&self) -> Option<Micros> {
         self.unsettled.front().map(|next| next.settles_at)

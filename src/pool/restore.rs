@@ -5,27 +5,32 @@
 //! follows:
 //!
 //! - **Token buckets** start empty, in the pool and in the reserves, so refill covers any earlier spending.
-//! - **Reserves** are unusable until every region has acknowledged the new version and the longest lease has
-//!   passed. Removing the policies and adding them again achieves this.
+//! - **Reserves** are unusable until every region has acknowledged the new version. Removing the policies and
+//!   adding them again achieves this.
 //! - **Windows** that have begun have no tokens left. The clocks of the *new* members decide which windows
 //!   those are.
 //! - **Prepaid credit** has the balance of the backup, because its window never ends.
 //! - **Leases** end at the last deadline that the backup knows, and loans and standing allotments are void.
 //! - **Counted limits** are treated as used up for one span. Pooled permits are assigned to one region until
 //!   the restore settles, when the old cluster's permits have expired.
+//! - **Usage** is that of the backup, until each region has reported again what its store has.
 //! - **Epochs and node ids** skip past any that the old cluster can have used, so its messages are ignored.
 
 use super::Pool;
-use super::entry::{Applied, FEATURE_LEVEL, PolicyOutcome, RegionId, SetPolicies};
+use super::entry::{Applied, FEATURE_LEVEL, PolicyOutcome, Recounted, RegionId, SetPolicies};
 use super::legacy::loans::Loans;
 use super::members::{MemberPhase, REGIONS_MAX};
 use super::policies::Returning;
 use super::standing::StandingAllotments;
 use super::windows::Windows;
-use crate::quota::amount::Tokens;
+use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::InitialLevel;
 use crate::quota::counted::CountKind;
+use crate::quota::lease_times::LEASE_MIN;
 use crate::quota::policy::{Mode, Policy, RegionName};
+use crate::quota::usage::REPORT_WITHIN;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 
 /// The spending that a restore assumes for current quota windows and counted limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,6 +40,16 @@ pub enum AssumeSpent {
     /// Only the spending known to the backup and the stores counts. Tokens granted after the backup may be
     /// spent twice.
     AsKnown,
+}
+
+/// The restore with which a cluster began.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Restore {
+    version: u64,
+    /// The backup's cluster time.
+    saved_at: Option<Micros>,
+    /// See [`Pool::awaits_recount`].
+    recounting: BTreeSet<RegionId>,
 }
 
 impl Pool {
@@ -57,12 +72,12 @@ impl Pool {
         self.raise_feature_level(FEATURE_LEVEL);
         let policies: Vec<Policy> =
             self.policies.iter().map(|(_, policy, _)| Policy::clone(policy)).collect();
-        // The backup misses later reports, and the stores do not repeat them.
-        self.holders()
-            .map(|member| member.id)
-            .collect::<Vec<_>>()
-            .into_iter()
-            .for_each(|id| self.lose_usage(id));
+        let saved_at = self.cluster_time(self.raft_time);
+        // The backup misses later reports, and only regions that go on serving repeat them.
+        let gone = self.holders().filter(|old| !members.contains(&old.name) || witnesses.contains(&old.name));
+        for region in gone.map(|member| member.id).collect::<Vec<_>>() {
+            self.lose_usage(region);
+        }
         self.replace_members(members, witnesses)?;
         self.resets.clear();
         self.dataset_notes.withdraw_all();
@@ -108,7 +123,39 @@ impl Pool {
             self.policies
                 .set_counted_initial_levels(InitialLevel { level: Tokens::ZERO, at: self.raft_time });
         }
+        // Stores void the leases of the old node ids. Acknowledgements add the wait for permits in use.
+        self.policies.settle_by(self.raft_time + LEASE_MIN);
+        let recounting = self.holders().map(|member| member.id).collect();
+        self.restore = Some(Restore { version: self.policies.version(), saved_at, recounting });
         Some(self)
+    }
+
+    /// Whether this cluster began with a restore.
+    #[must_use]
+    pub fn is_restored(&self) -> bool {
+        self.restore.is_some()
+    }
+
+    /// The policy version of the restore, until it has settled.
+    #[must_use]
+    pub fn unsettled_restore(&self) -> Option<u64> {
+        let version = self.restore.as_ref()?.version;
+        (!self.policies.has_settled(version)).then_some(version)
+    }
+
+    /// Whether the region's store may have usage that it reported only to the old cluster.
+    #[must_use]
+    pub fn awaits_recount(&self, region: RegionId) -> bool {
+        self.restore.as_ref().is_some_and(|restore| restore.recounting.contains(&region))
+    }
+
+    pub(super) fn note_recount(&mut self, Recounted { region, is_whole }: Recounted) {
+        let Some(now) = self.furthest_time() else { return };
+        let Some(restore) = &mut self.restore else { return };
+        let may_have_expired = restore.saved_at.is_some_and(|at| at + REPORT_WITHIN <= now);
+        if restore.recounting.remove(&region) && (!is_whole || may_have_expired) {
+            self.lose_usage(region);
+        }
     }
 
     /// Gives each of `members` a new node id and epoch, and removes all others.

@@ -143,6 +143,14 @@ impl Usage {
         totals.filter(|(data, _)| Some(*data) != own).map(|(_, total)| *total).fold(0, i64::saturating_add)
     }
 
+    /// Whether a report that `source` has counted `total` in a bucket of `window` would change its row.
+    #[must_use]
+    pub fn lacks(&self, source: Source, bucket: BucketId, window: Window, total: i64) -> bool {
+        let mut totals = self.rows.get(&RowKey::of(bucket)).into_iter().flat_map(|row| &row.totals);
+        let known = totals.find(|(of, _)| *of == source).map_or(0, |(_, known)| *known);
+        known != total && window.end > self.final_until
+    }
+
     /// The rows that follow the bucket `after`, of one `customer` or of all.
     pub fn rows(
         &self,

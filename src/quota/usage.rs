@@ -6,6 +6,9 @@ use super::calendar::Window;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
+/// How long a store keeps a count after its window, for a region that cannot report.
+pub const REPORT_WITHIN: Micros = Micros::seconds(7 * 86_400);
+
 /// Usage is counted only in windows of at least this length.
 pub const WINDOW_MIN: Micros = Micros::seconds(3_600);
 /// A longer value is cut off in its label. Its bucket is still its own.

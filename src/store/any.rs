@@ -7,7 +7,7 @@ use super::memory::{BUCKET_BYTES, MemoryStore};
 use super::redis::RedisStore;
 use super::session::{Session, SessionState, StoreHealth};
 use super::take::{Take, Taken};
-use super::usage::{StoredCount, Unreported};
+use super::usage::{CountCursor, CountPage, StoredCount, Unreported};
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::{BucketId, DatasetOrigin, Liveness};
 use crate::telemetry::metrics::StoreMetrics;
@@ -170,6 +170,13 @@ impl RegionStore for AnyStore {
         match self {
             Self::Memory(store) => Ok(store.usage().unreported(max, store.now())),
             Self::Redis(store) => store.unreported(max).await,
+        }
+    }
+
+    async fn find_counts(&self, from: CountCursor) -> Result<CountPage, StoreError> {
+        match self {
+            Self::Memory(_) => Ok(CountPage::Found { counts: Vec::new(), next: None }),
+            Self::Redis(store) => store.find_counts(from).await,
         }
     }
 

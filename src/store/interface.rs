@@ -4,7 +4,7 @@ use super::consent::Consent;
 use super::lease::{Install, Prepare, Prepared};
 use super::session::{Session, SessionState};
 use super::take::{Take, Taken};
-use super::usage::{StoredCount, Unreported};
+use super::usage::{CountCursor, CountPage, StoredCount, Unreported};
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::{BucketId, DatasetOrigin, Liveness};
 use tokio::sync::watch;
@@ -99,6 +99,15 @@ pub trait RegionStore: Store {
     /// # Errors
     /// See [`StoreError`].
     fn unreported(&self, max: usize) -> impl Future<Output = Result<Unreported, StoreError>> + Send;
+
+    /// Searches for the counts of usage that earlier daemons have left, reported or not. By default there are
+    /// none.
+    ///
+    /// # Errors
+    /// See [`StoreError`].
+    fn find_counts(&self, _from: CountCursor) -> impl Future<Output = Result<CountPage, StoreError>> + Send {
+        async { Ok(CountPage::Found { counts: Vec::new(), next: None }) }
+    }
 
     /// Notes that the log has these `counts`, which were read this long `ago`. One that has changed since
     /// stays unreported.

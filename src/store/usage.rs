@@ -93,6 +93,22 @@ pub struct Unreported {
     pub backlog: Micros,
 }
 
+/// A place in a search for all counts. The default is the beginning.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct CountCursor {
+    pub(super) shard: usize,
+    pub(super) at: u64,
+}
+
+/// One step of a search for all counts.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum CountPage {
+    /// A count may turn up twice. The last page has no `next`.
+    Found { counts: Vec<StoredCount>, next: Option<CountCursor> },
+    /// The server does not allow `SCAN`.
+    Refused,
+}
+
 #[derive(Clone, Debug)]
 struct Count {
     total: i64,

@@ -3,11 +3,11 @@
 
 use crate::support::client::Api;
 use crate::support::cluster::{Cluster, Plan, REGIONS};
-use crate::support::daemon::quorate;
+use crate::support::daemon::{Daemon, quorate};
 use crate::support::load::{History, LoadSpec, Steady, unix_ms};
 use crate::support::meter::Bound;
 use crate::support::{eventually, hold};
-use crate::trouble::observe::command;
+use crate::trouble::observe::{SOON, command, degraded};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -162,6 +162,71 @@ async fn a_cluster_that_lost_its_majority_goes_on_from_a_copy() {
         let answer = admin.get("/readyz").await?;
         let gone = "region `us-east` has been removed from the cluster";
         hold(answer.status == 503 && answer.text.contains(gone), || answer.text)
+    })
+    .await;
+}
+
+const PLANS: &str = "
+policies:
+  - { name: plan, domain: plan, match: [{ key: k }], limit: { quota: 1000, per: year }, mode: strict, reserve: 30%,
+      customer_key: k, usage: { keep: 30d } }
+";
+
+/// Waits until the rows of usage have these totals, and these regions may have lost some.
+async fn has_usage(daemon: &Daemon, totals: &[i64], lost: &[&str]) {
+    eventually("the usage is reported", SOON, || async {
+        let answer = daemon.admin().get("/v1/usage").await?;
+        let rows = answer.json()["usage"].as_array().cloned().unwrap_or_default();
+        let mut used: Vec<i64> = rows.iter().filter_map(|row| row["used"].as_i64()).collect();
+        used.sort_unstable();
+        let is_marked = rows.iter().all(|row| row["lost"].as_array().cloned().unwrap_or_default() == lost);
+        hold(used == totals && is_marked, || answer.text)
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restored_cluster_says_that_it_denies_and_finds_its_usage_again() {
+    let plan = Plan { policies: PLANS.to_owned(), env: Plan::patient(), ..Plan::default() };
+    let mut cluster = Cluster::start(plan).await;
+    let (apis, folder) = (cluster.apis(), tempfile::tempdir().expect("a folder"));
+    let file = folder.path().join("pool.save").display().to_string();
+    let spend =
+        async |region: usize, key, cost| apis[region].fresh().check("plan", &[("k", key)], cost).await;
+    assert_eq!(spend(0, "early", 10).await.status, 200);
+    has_usage(&cluster.daemons[0], &[10], &[]).await;
+    assert_eq!(command(&cluster.daemons[0], &["snapshot", "save", &file]).await.0, Some(0));
+    for (region, key, cost) in [(0, "early", 20), (1, "early", 5), (1, "late", 40), (2, "late", 2)] {
+        assert_eq!(spend(region, key, cost).await.status, 200);
+    }
+    has_usage(&cluster.daemons[0], &[35, 42], &[]).await;
+    eventually("the stores know that it is reported", SOON, || async {
+        let keys = futures::future::join_all(cluster.redis.iter().map(|redis| redis.keys())).await.concat();
+        hold(!keys.iter().any(|key| key.ends_with("unreported")), || format!("{keys:?}"))
+    })
+    .await;
+
+    cluster.daemons.iter_mut().for_each(Daemon::kill);
+    // The search takes several steps in one region, and is refused in another.
+    cluster.redis[1].cli(&["EVAL", "for i = 1, 20000 do redis.call('SET', 'other' .. i, 1) end", "0"]).await;
+    cluster.redis[2].cli(&["ACL", "SETUSER", "default", "-scan"]).await;
+    for daemon in &cluster.daemons {
+        std::fs::remove_dir_all(daemon.data_dir()).expect("the disk is gone");
+        let config = daemon.config_file().display().to_string();
+        assert_eq!(snapshot(&["restore", &file, "--config", &config, "--presume-stopped"]).await.0, Some(0));
+    }
+    cluster.daemons[..2].iter_mut().for_each(Daemon::spawn);
+    degraded(&cluster.daemons[0], "restore", "which waits for us-east").await;
+    cluster.daemons[2].spawn();
+    let daemon = &cluster.daemons[0];
+    has_usage(daemon, &[35, 40], &["us-east"]).await;
+    degraded(daemon, "restore", "the running windows of plan admit nothing").await;
+    assert_eq!(spend(0, "new", 1).await.status, 429);
+
+    eventually("giving back ends the denials", SOON, || async {
+        let told = command(daemon, &["withheld", "give-back", "--all", "--reason", "x"]).await.1;
+        let (code, status) = command(daemon, &["status"]).await;
+        hold(code == Some(0) && spend(0, "new", 500).await.status == 200, || told + &status)
     })
     .await;
 }

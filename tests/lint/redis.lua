@@ -5,7 +5,7 @@
 KEYS = {}
 ---@type string[]
 ARGV = {}
----@type { call: fun(command: string, ...: string): any }
+---@type table<"call"|"pcall", fun(command: string, ...: string): any>
 redis = nil
 ---@class Struct
 ---@field pack fun(format: string, ...: number|string): string

@@ -6,8 +6,8 @@ use crate::support::*;
 use bytes::Bytes;
 use quorate::quota::amount::{Micros, QUOTA_MAX, Tokens};
 use quorate::store::{
-    AnyStore, Charge, ReceiptAction, RegionStore, Store, StoredCount, Take, TakeCharge, UsageCharge,
-    UsageRefund,
+    AnyStore, Charge, CountCursor, CountPage, ReceiptAction, RegionStore, Store, StoredCount, Take,
+    TakeCharge, UsageCharge, UsageRefund,
 };
 
 /// Charges the `bucket` one token, and counts `cost`.
@@ -43,6 +43,9 @@ pub async fn suite(store: &AnyStore) {
     a_retry_is_not_counted(store).await;
     a_count_stays_unreported_until_the_log_has_its_total(store).await;
     the_backlog_is_read_in_parts(store).await;
+    if matches!(store, AnyStore::Redis(_)) {
+        reported_counts_are_found_again(store).await;
+    }
     a_refund_counts_as_far_as_its_bucket_takes_it(store).await;
 }
 
@@ -105,4 +108,16 @@ async fn the_backlog_is_read_in_parts(store: &AnyStore) {
     }
     totals.sort_unstable();
     assert_eq!(totals, Vec::from_iter(170..198));
+}
+
+async fn reported_counts_are_found_again(store: &AnyStore) {
+    let (mut totals, mut cursor) = (Vec::new(), Some(CountCursor::default()));
+    while let Some(from) = cursor {
+        let CountPage::Found { counts, next } = store.find_counts(from).await.unwrap() else {
+            panic!("the server refuses SCAN");
+        };
+        totals.extend(counts.iter().map(|count| count.total));
+        cursor = next;
+    }
+    assert!((170..198).all(|total| totals.contains(&total)), "{totals:?}");
 }

@@ -52,3 +52,11 @@ pub struct GiveBack {
     pub version: u64,
     pub note: ChangeNote,
 }
+
+/// After a restore, a region has looked for usage in its store that the backup lacks, and has reported it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Recounted {
+    pub region: RegionId,
+    /// False if the store has refused the search.
+    pub is_whole: bool,
+}

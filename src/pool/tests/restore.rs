@@ -70,11 +70,21 @@ fn token_buckets_start_empty_and_reserves_wait_for_settling() {
     assert_eq!(new.free(0, BUCKET, new.raft_time()), Tokens::whole(20), "it fills at the pool's rate, 40/s");
     let version = new.version();
     apply(&mut new, 1, [A, B, C].map(|region| ack(region, version)).to_vec());
-    assert!(!new.is_settled(), "a lease of the old cluster may still be live");
+    assert!(!new.is_settled(), "no change settles at once");
     settle(&mut new);
     assert_eq!([A, B, C].map(|region| usable(&new, region)), [(20, 20); 3]);
     let initial = new.initial_level(0, A).map(|initial| initial.level);
     assert_eq!(initial, Some(Tokens::ZERO), "absent buckets start empty too");
+}
+
+#[test]
+fn a_restore_does_not_wait_for_the_leases_of_the_old_cluster() {
+    let mut new = restored(&cluster(vec![hourly(30, Mode::Strict)]), &ALL, &[], AssumeSpent::All).unwrap();
+    let version = new.version();
+    apply(&mut new, 11_000, vec![ack(A, version), ack(B, version)]);
+    assert_eq!(new.unsettled_restore(), Some(version));
+    apply(&mut new, 1, vec![ack(C, version)]);
+    assert!(new.is_settled() && new.unsettled_restore().is_none());
 }
 
 #[test]

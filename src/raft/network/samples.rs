@@ -13,9 +13,9 @@ use crate::pool::tests::customers;
 use crate::pool::{
     Ack, AddRegion, Applied, ChangeNote, ClockReport, DescribeDataset, Entry, FollowGateway,
     FoundWithWitnesses, Gaps, GatewayConfig, GiveBack, Join, LeaseRequest, LendReserve, NameDataset,
-    OfferDataset, Op, OpenWindow, PolicyOutcome, RateRequest, RegionId, RemoveRegion, RenewLiveness,
-    ResetBucket, ResetRefusal, SetBucket, SetPolicies, Stamp, StandingAsk, TakeOver, TakeReset,
-    WindowLeaseRequest,
+    OfferDataset, Op, OpenWindow, PolicyOutcome, RateRequest, Recounted, RegionId, RemoveRegion,
+    RenewLiveness, ResetBucket, ResetRefusal, SetBucket, SetPolicies, Stamp, StandingAsk, TakeOver,
+    TakeReset, WindowLeaseRequest,
 };
 use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::bucket::BucketId;
@@ -102,6 +102,8 @@ fn proposals_match_their_samples() {
     samples.check("propose-allotments", &propose(allotments()));
     samples.check("propose-exemptions", &propose(exemptions()));
     samples.check("propose-corrections", &propose(corrections()));
+    let recounted = Op::Recounted(Recounted { region: RegionId(1), is_whole: true });
+    samples.check("propose-recounted", &propose(vec![recounted]));
     samples.check("propose-staying-leases", &propose(staying_leases()));
     let ack = Op::AckAt(Ack { region: RegionId(1), version: 5 }, Micros::seconds(1_790_000_000));
     samples.check("propose-ack-at", &propose(vec![ack]));

@@ -34,7 +34,7 @@ pub struct RegionView {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Degradation {
-    /// `disk`, `upgrade`, `quorum`, `enforcement`, `capacity`, `standby`, `peer` or `change`.
+    /// `disk`, `upgrade`, `quorum`, `restore`, `enforcement`, `capacity`, `standby`, `peer` or `change`.
     pub cause: String,
     /// What is wrong, and what to do.
     pub detail: String,

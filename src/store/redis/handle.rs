@@ -17,8 +17,8 @@ use crate::quota::matching::CHARGES_MAX;
 use crate::store::accounts::{self, AccountedStore, Accounts, Dataset};
 use crate::store::link::Company;
 use crate::store::{
-    Claimant, Install, Prepare, Prepared, Session, SessionState, Store, StoreError, StoreHealth, StoredCount,
-    Take, Taken, Unreported,
+    Claimant, CountCursor, CountPage, Install, Prepare, Prepared, Session, SessionState, Store, StoreError,
+    StoreHealth, StoredCount, Take, Taken, Unreported,
 };
 use crate::telemetry::metrics::StoreMetrics;
 use futures::future::{join_all, try_join_all};
@@ -221,6 +221,15 @@ impl RedisStore {
         let each = try_join_all(lanes.iter().map(|lane| lane.unreported(max.div_ceil(lanes.len())))).await?;
         let backlog = each.iter().map(|shard| shard.backlog).max().unwrap_or_default();
         Ok(Unreported { counts: each.into_iter().flat_map(|shard| shard.counts).collect(), backlog })
+    }
+
+    /// See [`RegionStore::find_counts`](crate::store::RegionStore::find_counts), also for errors.
+    pub async fn find_counts(&self, from: CountCursor) -> Result<CountPage, StoreError> {
+        let lanes = &self.shards.lanes;
+        let lane = lanes.get(from.shard).ok_or(StoreError::Unavailable)?;
+        let Some((at, counts)) = lane.find_counts(from.at).await? else { return Ok(CountPage::Refused) };
+        let shard = from.shard + usize::from(at == 0);
+        Ok(CountPage::Found { counts, next: (shard < lanes.len()).then_some(CountCursor { shard, at }) })
     }
 
     /// See [`RegionStore::mark_reported`](crate::store::RegionStore::mark_reported), also for errors.

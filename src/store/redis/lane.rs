@@ -157,13 +157,31 @@ impl Lane {
         let call = keys.list_usage(self.time_range()?, max);
         let (backlog, buckets) =
             self.call(script, &live, StoreCall::Usage, call, wire::usage::decode_list).await?;
+        Ok(Unreported { counts: self.read_counts(&live, &buckets).await?, backlog })
+    }
+
+    /// One step of `SCAN`, with its next cursor. `None` if the server refuses that command.
+    pub(super) async fn find_counts(&self, at: u64) -> Result<Option<(u64, Vec<StoredCount>)>, StoreError> {
+        let live = self.live()?;
+        let call = live.attached.keys.find_usage(self.time_range()?, at);
+        let found = self.call(&SCRIPTS.report, &live, StoreCall::Usage, call, wire::usage::decode_found);
+        let Some((next, buckets)) = found.await? else { return Ok(None) };
+        Ok(Some((next, self.read_counts(&live, &buckets).await?)))
+    }
+
+    async fn read_counts(
+        &self,
+        live: &Arc<LiveConnection>,
+        buckets: &[BucketId],
+    ) -> Result<Vec<StoredCount>, StoreError> {
+        let (keys, script) = (&live.attached.keys, &SCRIPTS.report);
         let mut counts = Vec::with_capacity(buckets.len());
         for buckets in buckets.chunks(BUCKETS_PER_CALL) {
             let call = keys.read_usage(self.time_range()?, buckets);
             let decode = |answer| wire::usage::decode_read(answer, buckets);
-            counts.extend(self.call(script, &live, StoreCall::Usage, call, decode).await?);
+            counts.extend(self.call(script, live, StoreCall::Usage, call, decode).await?);
         }
-        Ok(Unreported { counts, backlog })
+        Ok(counts)
     }
 
     pub(super) async fn mark_reported(&self, counts: &[StoredCount], ago: Micros) -> Result<(), StoreError> {

@@ -1,4 +1,4 @@
--- Hands the counts of usage.lua to the lease loop, in three steps. Follows core.lua.
+-- Hands the counts of usage.lua to the lease loop. Follows core.lua.
 --
 -- KEYS[2]    the set of unreported counts
 -- KEYS[3..]  counts
@@ -8,13 +8,29 @@
 -- 0  list     the most buckets     '<d': how long the oldest of the others is unreported; the buckets
 -- 1  read                          for each count '<dI4': its total, and the length of the label that follows
 -- 2  confirm  the age of the read  none. ARGV[4] goes on with '<c16d' for each count: its bucket and total.
-local LIST, READ = 0, 1
+-- 3  find     the keys to look at  as words: the next cursor of SCAN, and the buckets as their keys spell them.
+--                                  None if SCAN is refused. ARGV[4] goes on with a cursor and the keys' prefix.
+local LIST, READ, FIND = 0, 1, 3
+local ID_CHARS = 22
 local refusal = enter()
 if refusal then
   return refusal
 end
 local step, number, offset = unpack_at('<Bd', ARGV[4])
 local answer = { 'K' }
+
+if step == FIND then
+  local cursor, prefix = string.match(ARGV[4], '(%d+) (.*)', offset)
+  local pattern = string.gsub(prefix, '[%[%]*?\\]', '\\%0') .. string.rep('?', ID_CHARS) .. 'u'
+  local found = redis.pcall('SCAN', cursor, 'MATCH', pattern, 'COUNT', string.format('%d', number))
+  if not found.err then
+    answer[2] = found[1]
+    for i, key in ipairs(found[2]) do
+      answer[i + 2] = string.sub(key, #prefix + 1, -2)
+    end
+  end
+  return table.concat(answer, ' ')
+end
 
 if step == LIST then
   local oldest = redis.call('ZRANGE', KEYS[2], 0, string.format('%d', number), 'WITHSCORES')

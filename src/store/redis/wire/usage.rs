@@ -8,6 +8,8 @@ use crate::store::redis::clock::TimeRange;
 use crate::store::redis::error::CallError;
 use crate::store::redis::scripts::ScriptCall;
 use crate::store::{StoredCount, UsageCharge};
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::{Buf as _, BufMut as _, Bytes};
 use fred::types::Key;
 
@@ -15,6 +17,9 @@ use fred::types::Key;
 const LIST: u8 = 0;
 const READ: u8 = 1;
 const CONFIRM: u8 = 2;
+const FIND: u8 = 3;
+/// How many keys one step of a search looks at.
+const FIND_KEYS: i64 = 500;
 
 impl SessionKeys {
     /// The key of a bucket's count of usage.
@@ -29,6 +34,12 @@ impl SessionKeys {
 
     pub fn list_usage(&self, time_range: TimeRange, max: usize) -> ScriptCall {
         self.report(time_range, step(LIST, i64::try_from(max).unwrap_or(0)), std::iter::empty())
+    }
+
+    pub fn find_usage(&self, time_range: TimeRange, cursor: u64) -> ScriptCall {
+        let mut rest = step(FIND, FIND_KEYS);
+        rest.extend_from_slice(format!("{cursor} {}", self.prefix).as_bytes());
+        self.report(time_range, rest, std::iter::empty())
     }
 
     pub fn read_usage(&self, time_range: TimeRange, buckets: &[BucketId]) -> ScriptCall {
@@ -70,6 +81,18 @@ pub(super) fn put_usage_charge(out: &mut Vec<u8>, request: u16, charge: &UsageCh
     put(out, charge.ttl.0);
     out.put_u32_le(u32::try_from(charge.label.len()).unwrap_or(u32::MAX));
     out.extend_from_slice(&charge.label);
+}
+
+/// Returns the next cursor and the buckets, or `None` if the search is refused.
+pub(in crate::store::redis) fn decode_found(
+    answer: Bytes,
+) -> Result<Option<(u64, Vec<BucketId>)>, CallError> {
+    let reader = AnswerReader::open(answer)?;
+    let text = String::from_utf8_lossy(&reader.0);
+    let mut words = text.split_ascii_whitespace();
+    let Some(cursor) = words.next() else { return Ok(None) };
+    let buckets = words.filter_map(|id| Some(BucketId(URL_SAFE_NO_PAD.decode(id).ok()?.try_into().ok()?)));
+    Ok(Some((cursor.parse().map_err(|_| malformed())?, buckets.collect())))
 }
 
 /// Returns the backlog and the buckets.
