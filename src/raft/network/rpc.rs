@@ -131,6 +131,7 @@ impl RaftNetworkV2<TypeConfig> for PeerRpc {
     where
         S: Stream<Item = AppendRequest> + OptionalSend + Unpin + 'static,
     {
+        let input = until_outdated(input);
         if self.heartbeats {
             return self.heartbeat(input, option);
         }
@@ -220,4 +221,40 @@ fn chunks(file: SnapshotFile) -> impl Stream<Item = std::io::Result<Bytes>> + Se
             Ok((!chunk.is_empty()).then_some((chunk, next)))
         }
     })
+}
+
+/// Ends a leader's requests at the first that carries the commit of a later leader.
+///
+/// openraft checks that it still leads and then reads the commit, and another thread can lose and regain the
+/// leadership in between. A follower would then commit entries that have since been replaced. Any committed
+/// entry of this or an earlier leader is in this leader's log, so other requests are safe.
+fn until_outdated(
+    requests: impl Stream<Item = AppendRequest> + Unpin,
+) -> impl Stream<Item = AppendRequest> + Unpin {
+    requests.take_while(|request| {
+        std::future::ready(
+            request.leader_commit.is_none_or(|commit| commit.leader_id <= request.vote.leader_id),
+        )
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::raft::types::LogId;
+
+    #[tokio::test]
+    async fn no_request_carries_the_commit_of_a_later_leader() {
+        let request = |committed_by: Option<(u64, u64)>| AppendRequest {
+            vote: Vote { leader_id: LeaderId { term: 2, node_id: 2 }, committed: true },
+            prev_log_id: None,
+            entries: Vec::new(),
+            leader_commit: committed_by
+                .map(|(term, node_id)| LogId { leader_id: LeaderId { term, node_id }, index: 9 }),
+        };
+        for later in [(4, 2), (2, 3)] {
+            let requests = [None, Some((1, 3)), Some((2, 2)), Some(later), None].map(request);
+            assert_eq!(until_outdated(futures::stream::iter(requests)).count().await, 3);
+        }
+    }
 }
