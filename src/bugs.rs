@@ -115,6 +115,14 @@ bugs! {
     LostLeasesEndAtOnce = "lost-leases-end-at-once",
     /// A region acknowledges a lower limit while it holds leases of the higher one.
     AckBeforeShrinking = "ack-before-shrinking",
+    /// The pool halves a lease whenever it finds it lapsed, instead of clipping it to its kept part.
+    HalvedAtEachLapse = "halved-at-each-lapse",
+    /// A later incarnation renews a whole lease in the store, instead of its kept part.
+    KeptLeaseRevived = "kept-lease-revived",
+    /// The pool lowers a kept part that the prepare step has left as it was.
+    KeptShrunkInPoolFirst = "kept-shrunk-in-pool-first",
+    /// After data loss, kept parts end with the liveness, although a replaced primary may serve them.
+    KeptOrphansEndEarly = "kept-orphans-end-early",
     /// A region applies its share of a reset again in each new session.
     ResetTwice = "reset-twice",
     /// A live region is removed as if it were dead, without its acknowledgement.

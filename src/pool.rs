@@ -75,7 +75,7 @@ pub use corrections::Correction;
 pub use customers::{CUSTOMERS_MAX, CustomerEvent, CustomerEventKind, OVERRIDES_MAX, TOP_UPS_MAX};
 pub use entry::{
     Ack, AddRegion, Applied, ChangeNote, ClockReport, CustomerChange, CustomerRefusal, DescribeDataset,
-    Entry, FEATURE_LEVEL, FollowGateway, FoundWithWitnesses, Gaps, GatewayConfig, GiveBack, Join,
+    Entry, FEATURE_LEVEL, FollowGateway, FoundWithWitnesses, Gaps, GatewayConfig, GiveBack, Join, Keeping,
     LEASES_STAY, LeaseRequest, LendReserve, NameDataset, OfferDataset, Op, OpenWindow, PolicyOutcome,
     RateRequest, Recounted, RegionId, RemoveRegion, RenewLiveness, ResetBucket, ResetNote, ResetRefusal,
     Resize, SERVES_THROUGH_FAULTS, SetBucket, SetCustomers, SetPolicies, Stamp, StandingAsk, TakeOver,
@@ -89,6 +89,7 @@ pub use query::allotments::Standing;
 pub use query::balance::{LedgerBalance, LedgerView};
 pub use query::customers::NeededByCustomers;
 pub use query::debts::UncoveredDebt;
+pub use query::keeping::Failovers;
 pub use query::leases::RateLease;
 pub use query::preview::{ChangePreview, Withheld};
 pub use query::reach::{LastRequest, Reach};

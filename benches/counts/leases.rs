@@ -18,7 +18,7 @@ pub async fn grant(core: &Core, store: &AnyStore, domain: &str, tenants: &[Strin
     let wall = store.now();
     core.time().set_anchor(Some(Anchor { wall, unpaused: wall, mono: clock::now() }));
     let session = store.session().borrow().session().expect("the store is attached");
-    let liveness = Liveness { incarnation: Incarnation::numbered(1), until: store.now() + LIVE_FOR };
+    let liveness = Liveness::new(Incarnation::numbered(1), store.now() + LIVE_FOR);
     store.renew(session, Some(liveness)).await.expect("the store is there");
     for tenant in tenants {
         let install = plan(core, domain, tenant, liveness);

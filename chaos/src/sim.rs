@@ -6,7 +6,7 @@
 //! | layer | modules |
 //! | --- | --- |
 //! | entry points | `command`, `campaign`, `run`, `replay` |
-//! | tasks of a run | `callers`, `faults`, `liveness`, `everyday`, `steady`, `customers` |
+//! | tasks of a run | `callers`, `faults`, `liveness`, `keep`, `everyday`, `steady`, `customers` |
 //! | shared state | `world`, `setup`, `options` |
 //! | observers | `checks`, `outcome`, `violation` |
 //! | cluster | `region`, `replica`, `standby`, `daemon`, `store`, `consensus`, `raft`, `openraft` |
@@ -21,6 +21,7 @@ mod customers;
 mod daemon;
 mod everyday;
 mod faults;
+mod keep;
 mod liveness;
 mod lock;
 mod machine;

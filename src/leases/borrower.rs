@@ -31,7 +31,7 @@ mod types;
 
 use crate::pool::{LastRequest, LeaseRecord, Op};
 use crate::quota::amount::{Micros, Rate, Tokens};
-use crate::quota::bucket::Liveness;
+use crate::quota::bucket::{Liveness, Part};
 use estimate::DemandEstimate;
 use exchange::Exchange;
 use outlook::{Advice, Outlook};
@@ -78,9 +78,9 @@ impl Borrower {
     }
 
     /// Takes on a lease that an earlier borrower has left, unless this one has asked for its own. A timed one
-    /// ends at about `until`.
-    pub fn adopt(&mut self, record: &LeaseRecord, until: Micros) {
-        self.exchange.adopt(record, until);
+    /// ends at about `until`. The pool still counts at `most` this much of it.
+    pub fn adopt(&mut self, record: &LeaseRecord, most: Part, until: Micros) {
+        self.exchange.adopt(record, most, until);
     }
 
     /// Makes the next plan a lease request, whatever the demand.

@@ -102,7 +102,7 @@ impl<'a> Planner<'a> {
             return self.rest(tracked, is_over || eviction.is_some());
         };
         if let Some(record) = pool.lease(bucket, me) {
-            tracked.borrower.adopt(record, now + (record.expires - self.raft_time));
+            tracked.borrower.adopt(record, pool.held(record), now + (record.expires - self.raft_time));
         }
         let return_all = tracked.borrower.plan_return(spec.kind, spec.share.burst);
         let is_answered = match spec.kind {
@@ -169,6 +169,7 @@ impl<'a> Planner<'a> {
             rtt: self.rtt,
             stamp_age: raft_time - pool.raft_time(),
             doubted_before: self.doubted_before,
+            is_cut_off: self.core.pool().is_partitioned(),
             saves_ledgers: self.memory.is_short(),
         };
         let decision = tracked.borrower.consider(&situation);

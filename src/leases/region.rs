@@ -4,7 +4,7 @@ use super::standby::Takeover;
 use crate::bugs::{Bug, planted};
 use crate::clock;
 use crate::limiter::Core;
-use crate::pool::{Pool, RegionId};
+use crate::pool::{Failovers, Pool, RegionId};
 use crate::quota::amount::Micros;
 use crate::quota::policy::RegionName;
 use crate::raft::{Log, PoolGuard, SharedPool};
@@ -105,6 +105,16 @@ impl<L: Log, S: RegionStore> Region<L, S> {
     /// Until the store's dataset starts, replicas on a replaced server may use the region's reserves.
     pub(super) fn has_dataset_started(&self) -> bool {
         self.store.dataset_origin().start <= self.store.now()
+    }
+
+    pub(super) fn failovers(&self) -> Failovers {
+        if self.store.hides_failovers() {
+            Failovers::Hidden
+        } else if self.store.can_fail_over() && self.core.replicas().are_expected() {
+            Failovers::Strand
+        } else {
+            Failovers::Harmless
+        }
     }
 
     /// Whether the region may hold leases or allotments that stay, or its replicas rely on its liveness.

@@ -12,7 +12,7 @@ use super::spec::{BucketSpec, Specs};
 use crate::bugs::{Bug, planted};
 use crate::limiter::Core;
 use crate::limiter::demand::RequestState;
-use crate::pool::{Applied, Op};
+use crate::pool::{Applied, Keeping, Op};
 use crate::quota::amount::{DRIFT_PPM, Micros, Tokens};
 use crate::quota::bucket::{BucketId, Hold};
 use crate::raft::{Log, ProposeError};
@@ -44,6 +44,7 @@ struct Preparing {
     bucket: BucketId,
     plan: LeasePlan,
     spec: BucketSpec,
+    keeping: Keeping,
 }
 
 impl Round {
@@ -109,7 +110,7 @@ impl Round {
         let (now, seen, has_started) =
             (clock::now(), region.raft().applied_at(), region.has_dataset_started());
         let pool = region.pool();
-        for (Preparing { bucket, plan, spec }, prepared) in prepared {
+        for (Preparing { bucket, plan, spec, keeping }, prepared) in prepared {
             let Some(tracked) = borrowed.get_mut(&bucket) else { continue };
             let mut store = PreparedBucket {
                 level: prepared.level - spec.credit + resets.pending_fill(&pool, &bucket, me, epoch),
@@ -124,6 +125,7 @@ impl Round {
                 policy: tracked.demand.policy,
                 bucket,
                 window_start: tracked.demand.window.map_or(Micros::ZERO, |window| window.start),
+                keeping,
                 share: spec.share_if(has_started),
                 now,
                 store_now,
@@ -157,10 +159,12 @@ fn store_calls(
         let tracked = borrowed.get(&bucket)?;
         let spec = specs.of(&tracked.demand)?;
         let mut shape = spec.shape;
+        let keeping = pool.keeping(tracked.demand.policy, bucket, region.id()?, region.failovers());
         let keep = match if planted(Bug::StopAfterSending) { plan.hold.everything() } else { plan.hold } {
             Holding::Rate(hold) => Keep::Lease(Hold {
                 rate: hold.rate.discount(DRIFT_PPM),
                 tokens: hold.tokens + spec.credit,
+                kept: if planted(Bug::KeptShrunkInPoolFirst) { hold.kept } else { keeping.own.discounted() },
                 ..hold
             }),
             // The store's total is never above this one: it installs only what this copy of the pool has
@@ -178,7 +182,7 @@ fn store_calls(
             Holding::Permits(permits) => Keep::Permits { allowance: spec.permits?, permits },
         };
         let (initial, seq) = (spec.initial, tracked.borrower.next_seq());
-        Some((Prepare { bucket, shape, initial, seq, keep }, Preparing { bucket, plan, spec }))
+        Some((Prepare { bucket, shape, initial, seq, keep }, Preparing { bucket, plan, spec, keeping }))
     };
     plans.iter().filter_map(call).unzip()
 }

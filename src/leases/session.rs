@@ -101,7 +101,7 @@ impl Joining {
         let (accounts, has_advances) = accounts.unwrap_or((Micros::MAX, true));
         let gaps = Gaps { store: until, accounts: accounts.min(until.unwrap_or_default()), has_advances };
         let is_due = known != Some(gaps) && region.is_attached() && self.described.retry(now);
-        let starts_in = (known.is_none() && !session.kept).then_some(starts_in);
+        let starts_in = known.is_none().then_some(starts_in);
         is_due.then_some(Op::DescribeDataset(DescribeDataset {
             region: me,
             nonce: session.nonce,

@@ -5,8 +5,10 @@
 //! | leases of a policy that has shrunk or gone | as fast as the loop keeps up | fits or returns them, before it acknowledges |
 //! | leases above a customer's lowered limit | the same | fits them |
 //! | windows that a lowered quota has overdrawn | the same, once after each change | returns its allotment and reserve |
+//! | the kept parts of a region that leaves | the same | gives them up, before it acknowledges |
 //! | the oldest leases, while ledgers take half of their memory | [`PAGE`] ledgers five times a second | returns them |
 //! | leases without a request for [`IDLE_LEASE_MAX`] | [`PAGE`] ledgers a second | returns them |
+//! | kept parts that their policy wants larger or smaller | the same | renews them |
 //!
 //! The bound depends on the first: a lease stays at its old size until its region changes it.
 
@@ -15,7 +17,7 @@ use super::borrower::Chore;
 use super::memory::{self, LedgerMemory};
 use super::region::Region;
 use crate::bugs::{Bug, planted};
-use crate::pool::{Pool, RateLease, RegionId};
+use crate::pool::{Failovers, MemberPhase, Pool, RateLease, RegionId};
 use crate::quota::amount::Micros;
 use crate::quota::bucket::BucketId;
 use crate::quota::lease_times::IDLE_LEASE_MAX;
@@ -56,6 +58,8 @@ struct Fitting {
     /// Leases requested until this Raft time were made for an earlier version. `None` if only customers have
     /// changed, which no acknowledgement waits for.
     changed_at: Option<Micros>,
+    /// No later change waits for a region that has left, so it must keep nothing.
+    is_leaving: bool,
     /// The current pass has found a lease that does not fit.
     has_found: bool,
 }
@@ -80,7 +84,7 @@ impl Sweep {
             let sized = pool.policies().filter(|view| view.policy.is_sized() && view.policy.leases_rate());
             let mut policies: Vec<u32> = sized.map(|view| view.id).collect();
             policies.sort_unstable();
-            let fitting = Fitting { policies, changed_at: None, has_found: false };
+            let fitting = Fitting { policies, changed_at: None, is_leaving: false, has_found: false };
             self.fitting = Some(fitting).filter(|fitting| !fitting.policies.is_empty());
             (self.after, self.next_at) = (None, now);
         }
@@ -95,7 +99,7 @@ impl Sweep {
             self.next_at = now + GAP_SHORT_OF_MEMORY;
             return;
         };
-        for (bucket, policy, chore) in self.step(&pool, me, memory.is_short(), now) {
+        for (bucket, policy, chore) in self.step(&pool, (me, region.failovers()), memory.is_short(), now) {
             let tracked = borrowed.track_unflagged(core, &pool, me, (policy, bucket), now);
             if let Some(tracked) = tracked.filter(|tracked| !tracked.borrower.awaits_answer(now)) {
                 tracked.borrower.assign(chore);
@@ -110,8 +114,9 @@ impl Sweep {
         }
         let is_awaited = pool.leases_stay() && pool.unacked(version).any(|region| region == me);
         let policies = if is_awaited { pool.outdated_policies() } else { Vec::new() };
-        let fitting = Fitting { policies, changed_at: Some(pool.raft_time()), has_found: false };
-        let fitting = Some(fitting).filter(|fitting| !fitting.policies.is_empty());
+        let is_leaving = is_awaited && pool.members().any(|m| m.id == me && m.phase != MemberPhase::Active);
+        let fitting = Fitting { policies, changed_at: Some(pool.raft_time()), is_leaving, has_found: false };
+        let fitting = Some(fitting).filter(|fitting| is_leaving || !fitting.policies.is_empty());
         let has_quotas = pool.policies().any(|view| view.policy.period().is_some());
         let seeks_overdrawn = version > 1 && has_quotas && !planted(Bug::LoweringNotSearched);
         // A pass for customers may have been under way, so it is repeated.
@@ -133,7 +138,7 @@ impl Sweep {
     fn step(
         &mut self,
         pool: &Pool,
-        me: RegionId,
+        (me, failovers): (RegionId, Failovers),
         is_short_of_memory: bool,
         now: Micros,
     ) -> Vec<(BucketId, u32, Chore)> {
@@ -145,7 +150,7 @@ impl Sweep {
                 page.into_iter().filter(|&(bucket, policy)| pool.overdrawn_window(policy, bucket).is_some());
             return overdrawn.map(|(bucket, policy)| (bucket, policy, Chore::Renew)).collect();
         }
-        let page: Vec<_> = pool.rate_leases(me, self.after).take(PAGE).collect();
+        let page: Vec<_> = pool.rate_leases(me, failovers, self.after).take(PAGE).collect();
         self.after = page.get(PAGE - 1).map(|(bucket, _)| *bucket);
         let mut leases: Vec<(BucketId, RateLease)> =
             page.into_iter().filter_map(|(b, lease)| Some((b, lease?))).collect();
@@ -164,18 +169,32 @@ impl Sweep {
             leases.retain(|(_, lease)| lease.requested_at + YOUNG < pool.raft_time());
             (Chore::Return, GAP_SHORT_OF_MEMORY)
         } else {
-            leases.retain(|(_, lease)| lease.requested_at + IDLE_LEASE_MAX < pool.raft_time());
-            (Chore::Return, GAP_IDLE)
+            self.next_at = now + GAP_IDLE;
+            let due = |(bucket, lease): (_, RateLease)| {
+                Some((bucket, lease.policy, routine(&lease, pool.raft_time())?))
+            };
+            return leases.into_iter().filter_map(due).collect();
         };
         self.next_at = now + gap;
         leases.into_iter().map(|(bucket, lease)| (bucket, lease.policy, chore)).collect()
     }
 }
 
+/// What a lease needs while no policy changes.
+fn routine(lease: &RateLease, raft_time: Micros) -> Option<Chore> {
+    if lease.requested_at + IDLE_LEASE_MAX < raft_time {
+        return Some(Chore::Return);
+    }
+    lease.is_miskept.then_some(Chore::Renew)
+}
+
 impl Fitting {
     /// A lease that fits needs a request too: its stored bucket may hold the tokens of a larger reserve, and
     /// would still hold them if that reserve came back.
     fn is_outdated(&self, lease: &RateLease) -> bool {
+        if self.is_leaving && lease.is_miskept {
+            return true;
+        }
         (lease.is_oversized || Some(lease.requested_at) <= self.changed_at)
             && self.policies.binary_search(&lease.policy).is_ok()
     }

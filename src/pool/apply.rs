@@ -13,7 +13,7 @@ mod standing;
 use super::Pool;
 use super::compression;
 use super::entry::{
-    Applied, ChangeNote, ClockReport, CustomerRefusal, Entry, FoundWithWitnesses, Op, PolicyOutcome,
+    Applied, ChangeNote, ClockReport, CustomerRefusal, Entry, FoundWithWitnesses, Keeping, Op, PolicyOutcome,
     WindowLeaseRequest,
 };
 use super::members::MemberPhase;
@@ -78,7 +78,8 @@ impl Pool {
                 self.raise_level_for(op, applied);
                 self.renew_liveness(renewal);
             }
-            Op::RequestRate(request) => self.request_rate(request, applied),
+            Op::RequestRate(request) => self.request_rate(request, Keeping::default(), applied),
+            Op::RequestKept(request, keeping) => self.request_rate(request, **keeping, applied),
             Op::OpenWindow(open) => self.open_short_window(open),
             Op::RequestLease(request) => self.request_timed(request, None, applied),
             // Allotments replace window leases once all members support them.

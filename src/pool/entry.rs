@@ -9,7 +9,7 @@ pub use recovery::{DescribeDataset, Gaps, GiveBack, OfferDataset, Recounted, Tak
 
 use crate::bugs::{Bug, planted};
 use crate::quota::amount::{Micros, Rate, Tokens};
-use crate::quota::bucket::BucketId;
+use crate::quota::bucket::{BucketId, Part};
 use crate::quota::limit::{Limit, Period, Quota, Unit};
 use crate::quota::policy::{Charging, Mode, Policy, RegionName};
 use serde::{Deserialize, Serialize};
@@ -125,6 +125,8 @@ pub enum Op {
     GiveBack(Box<GiveBack>),
     /// A region has reported its usage again, after a restore.
     Recounted(Recounted),
+    /// A [`Self::RequestRate`] for a lease with a kept part.
+    RequestKept(RateRequest, Box<Keeping>),
 }
 
 /// The highest feature level that this build supports. A region proposes an operation only when all members
@@ -162,7 +164,7 @@ impl Op {
             | Self::ReportClock(_) => 1,
             Self::RaiseFeatureLevel(level) => (*level).max(2),
             Self::AddWitness(_) => 2,
-            Self::Recounted(_) => SERVES_THROUGH_FAULTS,
+            Self::Recounted(_) | Self::RequestKept(..) => SERVES_THROUGH_FAULTS,
             Self::RenewLiveness(_)
             | Self::RequestRate(_)
             | Self::OpenWindow(_)
@@ -275,6 +277,15 @@ pub struct RateRequest {
     pub debt: Tokens,
     /// Refunded tokens that did not fit the region's bucket.
     pub refund: Tokens,
+}
+
+/// How much of a lease may outlast its region's liveness.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Keeping {
+    /// The store has shrunk its kept part to this before the region sent the request.
+    pub own: Part,
+    /// Advisory: the most that all regions together should keep.
+    pub all: Part,
 }
 
 /// Keeps a region live. Ignored until its epoch has named its store's data.

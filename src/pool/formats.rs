@@ -8,7 +8,7 @@
 //! | 8 | former permit lifetimes |
 //! | 9 | store identities, corrections, the audit trail, time zones, gateways |
 //! | 10 | liveness, leases that stay, standing allotments, changed quotas' holdings, the regions' lead, customers, usage, what was lost and given back |
-//! | 11 | the state of feature level 7; this is [`Pool`] itself |
+//! | 11 | kept parts of leases; this is [`Pool`] itself |
 //!
 //! Postcard writes fields in order and without framing, so nested structs and tuples encode like their
 //! flattened fields.
@@ -25,7 +25,7 @@ use super::given_back::GivenBack;
 use super::layouts::PolicyLayouts;
 use super::ledger_map::LedgerMap;
 use super::legacy::loans::Loans;
-use super::liveness::Lives;
+use super::liveness::Incarnations;
 use super::members::{Members, MembersV4};
 use super::peaks::Peaks;
 use super::policies::Policies;
@@ -183,7 +183,7 @@ impl From<PoolV9> for Pool {
 pub struct PoolV10 {
     v9: PoolV9,
     peaks: Peaks,
-    liveness: Lives,
+    liveness: Incarnations,
     standing: StandingAllotments,
     lead: Lead,
     customers: Customers,
@@ -198,7 +198,7 @@ impl PoolV10 {
     /// The pool in this format, or `None` from feature level 7 on. Below it, later fields stay empty.
     #[must_use]
     pub fn downgrade(pool: &Pool) -> Option<impl Serialize + '_> {
-        let leases = (&pool.peaks, &pool.liveness, &pool.standing, &pool.lead);
+        let leases = (&pool.peaks, pool.liveness.incarnations(), &pool.standing, &pool.lead);
         let books = (
             &pool.customers,
             &pool.layouts,
@@ -215,7 +215,7 @@ impl From<PoolV10> for Pool {
     fn from(v10: PoolV10) -> Self {
         Self {
             peaks: v10.peaks,
-            liveness: v10.liveness,
+            liveness: v10.liveness.into(),
             standing: v10.standing,
             lead: v10.lead,
             customers: v10.customers,

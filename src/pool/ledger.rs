@@ -8,6 +8,7 @@ use super::entry::{LeaseRequest, RegionId};
 use super::record::{LeaseRecord, Need};
 use crate::bugs::{Bug, planted};
 use crate::quota::amount::{Level, Micros, Rate, Tokens};
+use crate::quota::bucket::Part;
 use serde::{Deserialize, Deserializer, Serialize};
 use smallvec::SmallVec;
 
@@ -23,7 +24,7 @@ pub enum Breach {
     Overcommitted,
     /// The level is negative or above the free burst.
     Level,
-    /// A record's offer is negative or above its liability.
+    /// A record's offer or kept part is negative or above its liability.
     Offer,
     /// Answering a request created tokens.
     Tokens,
@@ -73,8 +74,8 @@ impl Ledger {
                     }
                     record.end();
                 }
-                if record.orphan.as_ref().is_some_and(|orphan| orphan.until <= end) {
-                    record.orphan = None;
+                if let Some(orphan) = record.orphan.take_if(|orphan| orphan.until <= end) {
+                    record.orphan = orphan.rest().map(Box::new);
                 }
             }
         }
@@ -140,13 +141,7 @@ impl Ledger {
         let continues = same_epoch || record.epoch >= sender.since || planted(Bug::LeaseResumedAfterLoss);
         let mut expires = if record.state.live && continues { record.expires } else { now };
         if !continues && record.state.live {
-            // An empty lease must not extend an earlier orphaned lease.
-            if record.holds_any() {
-                let orphan = record.orphan.get_or_insert_default();
-                orphan.burst += record.burst;
-                orphan.rate += record.rate;
-                orphan.until = orphan.until.max(record.expires);
-            }
+            record.orphan_beyond(Part::NONE, record.expires);
             record.end();
         }
         if capacity.permits
@@ -187,6 +182,7 @@ impl Ledger {
         let bad = |r: &LeaseRecord| {
             !r.is_allotment() && r.offer_burst > r.burst
                 || r.offer_rate > r.rate
+                || r.kept.at_most(r.held()) != r.kept
                 || r.offer_burst.min(r.granted) < Tokens::ZERO
                 || r.offer_rate < Rate::ZERO
         };

@@ -4,21 +4,66 @@
 //! A lease belongs to the [`Incarnation`] in which it was granted. An incarnation ends when its liveness
 //! lapses, when the store has other data, and at a restore. Its leases then end at its last deadline. Each
 //! ledger finds that out when it is next advanced, so nothing walks over them.
+//!
+//! The *kept part* of a lease hangs on a [`Run`] of incarnations in the same way. A run outlasts a lapse by
+//! an hour.
 
 use super::entry::{RegionId, RenewLiveness};
 use crate::bugs::{Bug, planted};
 use crate::quota::amount::{DRIFT_PPM, Micros};
 use crate::quota::bucket::{Incarnation, Liveness};
-use crate::quota::lease_times::LEASE_MAX;
+use crate::quota::lease_times::{KEPT_IN_POOL, LEASE_MAX};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
 /// The liveness of every region that has ever renewed it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Lives(BTreeMap<RegionId, Life>);
+pub(super) struct Lives {
+    lives: Incarnations,
+    /// Empty below feature level 7.
+    runs: BTreeMap<RegionId, Run>,
+}
+
+/// All that snapshot format 10 has of [`Lives`].
+pub(super) type Incarnations = BTreeMap<RegionId, Life>;
+
+/// A region's incarnations on one dataset, with less than [`KEPT_IN_POOL`] between any two.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct Run {
+    /// Its first incarnation, and its deadline in Raft time. `None` once it has ended.
+    current: Option<(Incarnation, Micros)>,
+    /// The Raft time by which the kept parts of all earlier runs have ended.
+    former_until: Micros,
+}
+
+impl Run {
+    fn end(&mut self) {
+        if let Some((_, until)) = self.current.take() {
+            self.former_until = self.former_until.max(until);
+        }
+    }
+}
+
+/// What has become of the leases of one incarnation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Fate {
+    Live,
+    /// They shrink to their kept parts at the incarnation's [deadline](Lives::deadline).
+    Kept,
+    /// Their kept parts end too, by this Raft time.
+    Ended {
+        kept_until: Micros,
+    },
+}
+
+impl From<Incarnations> for Lives {
+    fn from(lives: Incarnations) -> Self {
+        Self { lives, runs: BTreeMap::new() }
+    }
+}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Life {
+pub(super) struct Life {
     incarnation: Incarnation,
     /// `None` until the incarnation's first renewal.
     renewed: Option<Renewal>,
@@ -52,7 +97,7 @@ impl Lives {
         // that its predecessor left in the store.
         let incarnation = Incarnation::numbered(op.sent.ceil_seconds().unsigned_abs());
         let first = Life { incarnation, renewed: None, former_until: Micros::ZERO };
-        let life = self.0.entry(op.region).or_insert(first);
+        let life = self.lives.entry(op.region).or_insert(first);
         if op.distrusts_leases && life.renewed.is_some_and(|last| last.epoch != epoch) {
             life.end_incarnation();
         }
@@ -65,9 +110,21 @@ impl Lives {
         life.renewed = Some(Renewal { epoch, until, store_until });
     }
 
-    /// Ends the incarnations whose deadline has passed.
+    /// Begins or continues the run of a region that has just renewed.
+    pub(super) fn extend_run(&mut self, region: RegionId) {
+        let Some(incarnation) = self.incarnation(region) else { return };
+        let until = self.deadline(region, incarnation) + KEPT_IN_POOL;
+        let run = self.runs.entry(region).or_default();
+        let (_, deadline) = run.current.get_or_insert((incarnation, until));
+        *deadline = until.max(*deadline);
+    }
+
+    /// Ends the incarnations and runs whose deadline has passed.
     pub(super) fn lapse(&mut self, raft_time: Micros) {
-        for life in self.0.values_mut().filter(|life| life.renewed.is_some_and(|r| r.until <= raft_time)) {
+        let is_over = |run: &&mut Run| run.current.is_some_and(|(_, until)| until <= raft_time);
+        self.runs.values_mut().filter(is_over).for_each(Run::end);
+        for life in self.lives.values_mut().filter(|life| life.renewed.is_some_and(|r| r.until <= raft_time))
+        {
             let incarnation = life.incarnation;
             life.end_incarnation();
             if planted(Bug::LapseForgotten) {
@@ -76,9 +133,10 @@ impl Lives {
         }
     }
 
-    /// Ends the region's incarnation, because its store has other data.
+    /// Ends the region's incarnation and run, because its store has other data.
     pub(super) fn lose(&mut self, region: RegionId) {
-        if let Some(life) = self.0.get_mut(&region) {
+        self.end_run(region);
+        if let Some(life) = self.lives.get_mut(&region) {
             life.end_incarnation();
             if planted(Bug::LostLeasesEndAtOnce) {
                 life.former_until = Micros::ZERO;
@@ -86,37 +144,64 @@ impl Lives {
         }
     }
 
-    /// Ends every incarnation.
+    /// Notes that nobody uses the region's former data after the Raft time `last`.
+    pub(super) fn end_former_runs(&mut self, region: RegionId, last: Micros) {
+        self.runs.entry(region).and_modify(|run| run.former_until = run.former_until.min(last));
+    }
+
+    pub(super) fn end_run(&mut self, region: RegionId) {
+        self.runs.entry(region).and_modify(Run::end);
+    }
+
+    pub(super) fn incarnations(&self) -> &Incarnations {
+        &self.lives
+    }
+
+    pub(super) fn fate(&self, region: RegionId, incarnation: Incarnation) -> Fate {
+        if self.incarnation(region) == Some(incarnation) {
+            return Fate::Live;
+        }
+        let run = self.runs.get(&region).copied().unwrap_or_default();
+        match run.current.zip(self.lives.get(&region)) {
+            Some(((first, _), life)) if incarnation.is_between(first, life.incarnation) => Fate::Kept,
+            _ => Fate::Ended { kept_until: run.former_until },
+        }
+    }
+
+    /// Ends every incarnation and run, because all daemons have stopped.
     pub(super) fn end_all(&mut self) {
-        self.0.values_mut().for_each(Life::end_incarnation);
+        self.runs.clear();
+        self.lives.values_mut().for_each(Life::end_incarnation);
     }
 
     /// The region's incarnation, if it is live.
     pub(super) fn incarnation(&self, region: RegionId) -> Option<Incarnation> {
-        self.0.get(&region).filter(|life| life.renewed.is_some()).map(|life| life.incarnation)
+        self.lives.get(&region).filter(|life| life.renewed.is_some()).map(|life| life.incarnation)
     }
 
     /// The deadline for the region's store, once the region has renewed in `epoch`.
     pub(super) fn for_store(&self, region: RegionId, epoch: u64) -> Option<Liveness> {
-        let life = self.0.get(&region)?;
+        let life = self.lives.get(&region)?;
         let renewal = life.renewed.filter(|renewal| renewal.epoch == epoch)?;
-        Some(Liveness { incarnation: life.incarnation, until: renewal.store_until })
+        let keeps_since = self.runs.get(&region).and_then(|run| run.current).map(|(first, _)| first);
+        Some(Liveness { incarnation: life.incarnation, until: renewal.store_until, keeps_since })
     }
 
     /// The Raft time by which the region's leases of `incarnation` end, unless it renews them.
     pub(super) fn deadline(&self, region: RegionId, incarnation: Incarnation) -> Micros {
-        let Some(life) = self.0.get(&region) else { return Micros::ZERO };
+        let Some(life) = self.lives.get(&region) else { return Micros::ZERO };
         let renewal = life.renewed.filter(|_| life.incarnation == incarnation);
         renewal.map_or(life.former_until, |renewal| renewal.until)
     }
 
-    /// The Raft time by which the leases of the region's earlier incarnations have ended.
+    /// The Raft time by which everything has ended that the region can no longer return.
     pub(super) fn former_until(&self, region: RegionId) -> Micros {
-        self.0.get(&region).map_or(Micros::ZERO, |life| life.former_until)
+        let kept = self.runs.get(&region).map_or(Micros::ZERO, |run| run.former_until);
+        self.lives.get(&region).map_or(Micros::ZERO, |life| life.former_until).max(kept)
     }
 
     /// Whether some region is live, so that its renewals advance Raft time.
     pub(super) fn is_any_live(&self) -> bool {
-        self.0.values().any(|life| life.renewed.is_some())
+        self.lives.values().any(|life| life.renewed.is_some())
     }
 }

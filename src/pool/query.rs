@@ -4,6 +4,7 @@ pub(super) mod allotments;
 pub(super) mod balance;
 pub(super) mod customers;
 pub(super) mod debts;
+pub(super) mod keeping;
 pub(super) mod leases;
 pub(super) mod preview;
 pub(super) mod reach;

@@ -1,12 +1,15 @@
 //! The pool's record of one region's lease on one bucket.
 
+mod orphan;
 mod wire;
 
+pub use orphan::OrphanedLease;
+
 use super::entry::{LeaseRequest, RegionId};
-use super::liveness::Lives;
+use super::liveness::{Fate, Lives};
 use crate::bugs::{Bug, planted};
 use crate::quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
-use crate::quota::bucket::{Incarnation, Lease, LeaseEnd};
+use crate::quota::bucket::{Incarnation, Lease, LeaseEnd, Part};
 use serde::{Deserialize, Serialize};
 
 /// The pool drops lease requests older than this, in Raft time. It keeps a record at least this long to
@@ -32,6 +35,9 @@ pub struct LeaseRecord {
     pub burst: Tokens,
     /// Liability: the most rate that the region may hold or come to hold.
     pub rate: Rate,
+    /// Liability: the most that the region may hold once its incarnation has ended. At most `burst` and
+    /// `rate`. It falls only to what a prepare step has left in the store.
+    pub kept: Part,
     /// Timed: the burst that the region should hold after reading this, at most the liability. Otherwise the
     /// pool never offers less than it counts, and this is [`Self::unspent`].
     pub offer_burst: Tokens,
@@ -141,16 +147,6 @@ impl From<LeaseFlags> for u8 {
     }
 }
 
-/// A lease of an earlier epoch, in data that the store may have lost. The current epoch cannot return it, so
-/// the pool presumes it in use until it expires.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct OrphanedLease {
-    pub burst: Tokens,
-    pub rate: Rate,
-    /// The expiry, in Raft time.
-    pub until: Micros,
-}
-
 impl LeaseRecord {
     /// The rate and burst that the region may be using, including orphaned leases.
     #[must_use]
@@ -185,7 +181,7 @@ impl LeaseRecord {
     #[must_use]
     pub fn lease(&self, end: LeaseEnd) -> Lease {
         let ((rate, burst), &Self { seq, push, granted, .. }) = (self.offer(), self);
-        Lease { seq, push, granted, burst, rate: rate.discount(DRIFT_PPM), end }
+        Lease { seq, push, granted, burst, rate: rate.discount(DRIFT_PPM), end, kept: self.kept.discounted() }
     }
 
     /// The tokens that the region had at its last request, and those granted since. Only an allotment's
@@ -206,14 +202,45 @@ impl LeaseRecord {
         (self.state.live && self.stays_in().is_none()).then_some(self.expires)
     }
 
-    /// Gives a lease that stays a fixed end, once its incarnation is over.
+    /// The leased rate and burst, without orphans.
+    #[must_use]
+    pub fn held(&self) -> Part {
+        Part { rate: self.rate, burst: self.burst }
+    }
+
+    /// Gives a fixed end to what does not outlast the lease's incarnation, once that is over. Idempotent.
     pub(super) fn note_liveness(&mut self, lives: &Lives) {
-        if let Some(incarnation) = self.stays_in()
-            && lives.incarnation(self.region) != Some(incarnation)
-        {
-            (self.tenure, self.offer_burst) = (Tenure::default(), self.burst);
-            self.expires = self.expires.max(lives.deadline(self.region, incarnation));
+        let Some(incarnation) = self.stays_in() else { return };
+        let fate = lives.fate(self.region, incarnation);
+        if fate == Fate::Live {
+            return;
         }
+        let until = self.expires.max(lives.deadline(self.region, incarnation));
+        let kept = self.kept;
+        match fate {
+            Fate::Kept if kept.is_any() => {
+                let halved = Part { rate: self.rate.percent(50), burst: self.burst.percent(50) };
+                self.orphan_beyond(if planted(Bug::HalvedAtEachLapse) { halved } else { kept }, until);
+                return;
+            }
+            Fate::Ended { kept_until } if kept.is_any() && !planted(Bug::KeptOrphansEndEarly) => {
+                self.orphan_beyond(Part::NONE, until);
+                self.orphan.get_or_insert_default().keep(kept, kept_until);
+            }
+            _ => {}
+        }
+        (self.tenure, self.offer_burst, self.expires) = (Tenure::default(), self.burst, until);
+    }
+
+    /// Leaves the region `rest`, and counts the remainder of the lease `until` a Raft time.
+    pub(super) fn orphan_beyond(&mut self, rest: Part, until: Micros) {
+        let orphaned = self.held().less(rest);
+        // An empty lease must not extend an earlier orphaned lease.
+        if orphaned.is_any() {
+            self.orphan.get_or_insert_default().add(orphaned, until);
+        }
+        (self.rate, self.burst, self.kept) = (rest.rate, rest.burst, self.kept.at_most(rest));
+        (self.offer_rate, self.offer_burst) = (rest.rate, self.offer_burst.min(rest.burst));
     }
 
     /// Whether this is an allotment to the data that the region's store has had since epoch `since`.
@@ -249,7 +276,7 @@ impl LeaseRecord {
     /// Ends the lease. Its rate and burst become free, and its tokens are presumed spent.
     pub(super) fn end(&mut self) {
         self.state.live = false;
-        (self.burst, self.rate, self.offer_burst, self.offer_rate) = Default::default();
+        (self.burst, self.rate, self.offer_burst, self.offer_rate, self.kept) = Default::default();
     }
 
     /// Moves permits that a restarted region still finds in its store from the orphaned lease to the current

@@ -8,6 +8,7 @@ mod credit;
 pub(crate) mod customers;
 mod debts;
 pub(crate) mod fixtures;
+pub(crate) mod kept;
 mod loans;
 mod members;
 mod permits;

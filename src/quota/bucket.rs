@@ -17,6 +17,7 @@ mod changes;
 mod charge;
 mod id;
 mod lease;
+mod part;
 mod shape;
 mod state;
 
@@ -25,6 +26,7 @@ pub use changes::{AbsentLevel, Change};
 pub use charge::{BucketCharge, DebtRule, take, take_unconditional, write_off};
 pub use id::BucketId;
 pub use lease::{Hold, Incarnation, Lease, LeaseEnd, Liveness, SESSIONS_PER_NODE, Shrunk};
+pub use part::Part;
 pub use shape::{EXACT_MAX, KEEP_MARGIN, KEEP_MAX, Refill, ReserveShape};
 pub use state::{Bucket, Moment};
 

@@ -10,6 +10,11 @@ pub const LIVENESS_MIN: Micros = Micros::seconds(8);
 pub const LEASE_MIN: Micros = Micros::seconds(10);
 /// The furthest that the deadline of a region, or of a lease of tokens, lies ahead.
 pub const LEASE_MAX: Micros = Micros::seconds(60);
+/// A store uses the kept parts of its leases for this long after its region's deadline: an hour, even if its
+/// clock is fast.
+pub const KEPT_IN_STORE: Micros = Micros::seconds(61 * 60);
+/// The pool counts them for this long, which is longer even if the store's clock is slow.
+pub const KEPT_IN_POOL: Micros = Micros::seconds(62 * 60);
 /// A region returns a lease that has needed no lease request for this long.
 pub const IDLE_LEASE_MAX: Micros = Micros::seconds(6 * 3_600);
 /// A store drops a lease this long after its last install, so that every key expires.

@@ -144,6 +144,10 @@ impl RegionStore for AnyStore {
         accounts.map(|accounts| accounts.coverage())
     }
 
+    fn can_fail_over(&self) -> bool {
+        matches!(self, Self::Redis(store) if store.can_fail_over())
+    }
+
     fn hides_failovers(&self) -> bool {
         match self {
             Self::Memory(_) => false,

@@ -73,6 +73,9 @@ pub trait RegionStore: Store {
     /// Whether the store may fail over to older data without showing it in its identity.
     fn hides_failovers(&self) -> bool;
 
+    /// Whether another server may take a primary's place.
+    fn can_fail_over(&self) -> bool;
+
     /// What the store needs before it starts new data. `None` if no other daemon can use it.
     fn consent(&self) -> Option<&Consent>;
 

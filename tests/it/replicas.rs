@@ -2,6 +2,7 @@
 
 mod faults;
 mod fixture;
+mod keep;
 mod limits;
 mod restart;
 mod rolling;

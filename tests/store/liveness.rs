@@ -5,28 +5,33 @@ use crate::suite::prepare;
 use crate::support::*;
 use fred::prelude::*;
 use quorate::quota::amount::{Micros, Tokens};
-use quorate::quota::bucket::{BucketId, Incarnation, Initial, Lease, LeaseEnd, Liveness};
+use quorate::quota::bucket::{BucketId, Incarnation, Initial, Lease, LeaseEnd, Liveness, Part};
 use quorate::store::link::{Bytes, Company, Publication, ReplicaLink, UNATTENDED_MAX};
 use quorate::store::redis::RedisStore;
 use quorate::store::{AnyStore, Install, RegionStore, Session, Store, StoreError};
 use std::process::Command;
 
 const HOUR: Micros = Micros::seconds(3_600);
+const KEPT: Part = Part { burst: Tokens::whole(7), ..Part::NONE };
 /// The commit of 0.3.0.
 const RELEASE: &str = "14857fa";
 
 fn live(incarnation: u64, until: Micros) -> Option<Liveness> {
-    Some(Liveness { incarnation: Incarnation::numbered(incarnation), until })
+    Some(Liveness::new(Incarnation::numbered(incarnation), until))
 }
 
 /// Gives full buckets a lease of 20 tokens each. Returns its own deadline, which is near.
 async fn lease(store: &impl Store, buckets: &[TestBucket], incarnation: u64) -> Micros {
+    lease_keeping(store, buckets, incarnation, Part::NONE).await
+}
+
+async fn lease_keeping(store: &impl Store, buckets: &[TestBucket], incarnation: u64, kept: Part) -> Micros {
     // A slow machine may miss the deadline, which installs nothing: retry with a longer lease.
     for seq in 1..10 {
         let deadline = store.prepare(Vec::new()).await.unwrap().0 + Micros::millis(100 << seq);
-        let liveness = Liveness { incarnation: Incarnation::numbered(incarnation), until: deadline };
+        let liveness = Liveness::new(Incarnation::numbered(incarnation), deadline);
         let (burst, end) = (Tokens::whole(20), LeaseEnd::WithLiveness(liveness));
-        let lease = Lease { seq, granted: burst, burst, end, ..Lease::default() };
+        let lease = Lease { seq, granted: burst, burst, end, kept, ..Lease::default() };
         let install = |b: &TestBucket| Install {
             bucket: b.id,
             shape: b.shape,
@@ -86,6 +91,17 @@ pub async fn leases_last_as_long_as_the_liveness(store: &AnyStore, session: Sess
     expect_all(store, &other, 11, (false, 10), "a lease that a denial saw end stays ended").await;
     store.renew(session, live(1, last)).await.unwrap();
     expect_all(store, &unread, 11, (false, 10), "an earlier deadline replaces a later one").await;
+
+    let kept = on_every_shard(153);
+    let last = lease_keeping(store, &kept, 3, KEPT).await;
+    pass(store, last).await;
+    for (first, incarnation, until, left) in [(3, 3, last, 16), (3, 4, now + HOUR, 15), (5, 5, now + HOUR, 9)]
+    {
+        let keeps_since = Some(Incarnation::numbered(first));
+        let liveness = live(incarnation, until).map(|live| Liveness { keeps_since, ..live });
+        store.renew(session, liveness).await.unwrap();
+        expect_all(store, &kept, 1, (true, left), "a kept part lasts as long as its run").await;
+    }
 }
 
 #[tokio::test]
@@ -207,7 +223,8 @@ async fn a_replica_of_the_last_release_spends_a_lease_as_long_as_the_liveness() 
     let (admin, b, deadline) = (redis.admin().await, bucket(1, 0, 10), store.now() + HOUR);
     let released = async |at| take_as_released(&admin, &script, b, at).await;
     store.renew(session, live(1, deadline)).await.unwrap();
-    let own_deadline = lease(&store, &[b], 1).await;
+    // It does not know kept parts, and must skip this one.
+    let own_deadline = lease_keeping(&store, &[b], 1, KEPT).await;
     assert_eq!(released(store.now()).await, Err('T'), "the placeholder of a fence admits nobody");
 
     store.publish(session, Some(publication())).await.unwrap();

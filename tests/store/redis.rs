@@ -239,7 +239,15 @@ async fn daemon_restart_keeps_levels_but_drops_leases() {
     assert_eq!(spend(&store, b, 4).await, Ok((true, 6)));
     let deadline = store.prepare(Vec::new()).await.unwrap().0 + Micros::seconds(60);
     let (granted, burst) = (Tokens::whole(20), Tokens::whole(20));
-    let lease = Lease { seq: 9, push: 0, granted, burst, rate: Rate::ZERO, end: LeaseEnd::At(deadline) };
+    let lease = Lease {
+        seq: 9,
+        push: 0,
+        granted,
+        burst,
+        rate: Rate::ZERO,
+        end: LeaseEnd::At(deadline),
+        ..Lease::default()
+    };
     let install = Install { bucket: b.id, shape: b.shape, initial: Initial::Full, lease, permits: None };
     assert_eq!(store.install(vec![install]).await.unwrap(), [Tokens::whole(26)]);
     store.close().await;

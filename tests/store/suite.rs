@@ -151,7 +151,15 @@ pub fn prepare(b: TestBucket, burst: i64, rate: i64) -> Prepare {
 
 fn install(b: TestBucket, (seq, push): (u64, u32), granted: i64, burst: i64, deadline: Micros) -> Install {
     let (granted, burst) = (Tokens::whole(granted), Tokens::whole(burst));
-    let lease = Lease { seq, push, granted, burst, rate: Rate::ZERO, end: LeaseEnd::At(deadline) };
+    let lease = Lease {
+        seq,
+        push,
+        granted,
+        burst,
+        rate: Rate::ZERO,
+        end: LeaseEnd::At(deadline),
+        ..Lease::default()
+    };
     Install { bucket: b.id, shape: b.shape, initial: b.initial, lease, permits: None }
 }
 

@@ -26,6 +26,7 @@ const CAMPAIGN_FLAGS: &[&str] = &[
     "customers",
     "resets",
     "corrections",
+    "keep",
     "members",
     "replicas",
     "upgrade",
@@ -65,6 +66,9 @@ pub struct SimArgs {
     /// Add limits with customers, whose terms change during the faults, and check their usage.
     #[arg(long, conflicts_with_all = ["quotas", "upgrade", "everyday", "steady"])]
     customers: bool,
+    /// Give most token buckets `on_partition: keep`, and check what regions have in a last partition.
+    #[arg(long, conflicts_with_all = ["upgrade", "everyday", "steady"])]
+    keep: bool,
     /// Reset token buckets during the faults.
     #[arg(long)]
     resets: bool,
@@ -258,6 +262,7 @@ fn options(args: &SimArgs) -> Options {
         customers: args.customers,
         resets: args.resets,
         corrections: args.corrections,
+        keep: args.keep,
         members: args.members,
         replicas: args.replicas,
         upgrade: args.upgrade,

@@ -2,7 +2,8 @@
 //!
 //! - L1: the cluster settles in time.
 //! - L2: callers can use most of each limit.
-//! - L3: the leases of dead regions end with their liveness, and the pool drops their records and ledgers.
+//! - L3: the leases of dead regions shrink to their kept parts with their liveness. Later the pool drops
+//!   their records and ledgers.
 //! - L4: regions with replicas do not overstate their demand.
 //! - L5: idle leases shrink to half of the pool, and then cause no lease requests.
 
@@ -205,7 +206,7 @@ pub fn check_dead_regions(world: &World) -> Option<Violation> {
     let term = pool.term() + 1;
     let stamp = Stamp { term, raft_time: pool.raft_time() + LIVENESS_DEFAULT };
     pool.apply(term, &Entry { stamp, ops: Vec::new() });
-    let is_leased = |ledger: &LedgerView| ledger.records.iter().any(LeaseRecord::holds_any);
+    let is_leased = |ledger: &LedgerView| ledger.records.iter().any(|record| record.held() != record.kept);
     if let Some(left) = world.targets.iter().filter_map(|target| pool.bucket(target.bucket)).find(is_leased) {
         let message = format!("L3: a lease outlasts its region's liveness: {left:?}");
         return Some(Violation { at: world.time.now(), message });

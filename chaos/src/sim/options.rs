@@ -26,6 +26,8 @@ pub struct Options {
     pub permits: bool,
     /// Add limits with customers, whose terms change during the faults.
     pub customers: bool,
+    /// Let most token buckets keep their leases in a partition.
+    pub keep: bool,
     /// Reset token buckets during the faults.
     pub resets: bool,
     /// Set what is left of token buckets and quotas during the faults.
@@ -79,12 +81,16 @@ impl Options {
             quotas,
             permits,
             customers: bug >= Bug::LayoutAtOnce,
+            keep: (Bug::HalvedAtEachLapse..=Bug::KeptOrphansEndEarly).contains(&bug),
             profile,
             resets: bug == Bug::ResetTwice,
             corrections: bug == Bug::EveryReserveGivenBack,
             members: matches!(bug, Bug::RemovedUnacknowledged | Bug::FormerIncarnation),
             replicas: (Bug::OldTermsAccepted..=Bug::TakeoverOnOldPrimary).contains(&bug)
-                || matches!(bug, Bug::LostLeasesEndAtOnce | Bug::CustomersForgotten),
+                || matches!(
+                    bug,
+                    Bug::LostLeasesEndAtOnce | Bug::KeptOrphansEndEarly | Bug::CustomersForgotten
+                ),
             everyday: matches!(bug, Bug::LoweringNotSearched | Bug::AckBeforeShrinking),
             ..Self::default()
         }
@@ -102,7 +108,7 @@ impl Options {
     /// Whether `seed` begins before an upgrade, if it injects faults on the small Raft.
     #[must_use]
     pub fn upgrades(&self, seed: u64) -> bool {
-        self.upgrade || seed % UPGRADE_EVERY == UPGRADE_EVERY - 1 && !self.customers
+        self.upgrade || seed % UPGRADE_EVERY == UPGRADE_EVERY - 1 && !self.customers && !self.keep
     }
 
     /// The command that repeats this run.
@@ -125,6 +131,7 @@ impl Options {
             (self.quotas, "--quotas"),
             (self.permits, "--permits"),
             (self.customers, "--customers"),
+            (self.keep, "--keep"),
             (self.resets, "--resets"),
             (self.corrections, "--corrections"),
             (self.members, "--members"),

@@ -84,6 +84,7 @@ impl FaultProfile {
             }
             Bug::NoFailoverGrace
             | Bug::LostLeasesEndAtOnce
+            | Bug::KeptOrphansEndEarly
             | Bug::LeaseResumedAfterLoss
             | Bug::GateWithoutLiveness
             | Bug::TakeoverOnOldPrimary => Self::TwoPrimaries,

@@ -12,6 +12,7 @@ use super::faults::operator::{finish_upgrade, give_back};
 use super::faults::profiles::inject_profile_faults;
 use super::faults::replicas::inject_replica_faults;
 use super::faults::schedule::{churn_members, churn_policy, inject_faults, isolate_regions, reset_buckets};
+use super::keep::check_kept_parts;
 use super::liveness::{
     MEASURE_FOR, check_dead_regions, check_demand, check_idle_leases, check_utilisation, taken_by_target,
     unsettled_reason, wait_until_settled,
@@ -85,8 +86,10 @@ async fn drive(world: Arc<World>) -> Option<Violation> {
             tokio::spawn(run_quota_callers(Arc::clone(&world), region));
         }
     }
-    if world.options.permits {
+    if world.options.permits || world.options.keep {
         tokio::spawn(isolate_regions(Arc::clone(&world)));
+    }
+    if world.options.permits {
         tokio::spawn(churn_policy(Arc::clone(&world), permits::CHURN));
     }
     if world.options.quotas
@@ -160,7 +163,12 @@ async fn run_phases(world: Arc<World>) -> Option<Violation> {
                 return found;
             }
             world.enter(Phase::Quiet);
-            return check_idle_leases(&world).await.or_else(|| check_dead_regions(&world));
+            let found = check_idle_leases(&world).await.or_else(|| check_dead_regions(&world));
+            return if found.is_none() && world.options.keep {
+                check_kept_parts(&world).await
+            } else {
+                found
+            };
         }
     }
 }

@@ -86,6 +86,9 @@ impl Setup {
         if options.customers {
             policies.extend(customers::policies(rng, &names));
         }
+        if options.keep {
+            buckets::vary_keeping(rng, &mut policies);
+        }
         // A day or only an hour ends during the faults.
         let wall_start =
             options.customers.then(|| Micros::seconds(MIDNIGHT_S + rng.pick(&[0, 7_200]) - rng.int(30, 100)));

@@ -6,6 +6,7 @@ mod busy;
 mod corrections;
 mod fair;
 mod idle_buckets;
+mod keep;
 mod leases;
 mod prepaid;
 mod quotas;

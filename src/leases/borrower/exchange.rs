@@ -7,7 +7,7 @@ use super::types::{Holding, LeasePlan, LeaseUpdate, PreparedBucket, RequestConte
 use crate::bugs::{Bug, planted};
 use crate::pool::{LeaseRecord, LeaseRequest, Op, RateRequest, Tenure, WindowLeaseRequest};
 use crate::quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
-use crate::quota::bucket::{Lease, LeaseEnd, Liveness};
+use crate::quota::bucket::{Lease, LeaseEnd, Liveness, Part};
 use crate::quota::lease_times::LEASE_MAX;
 
 /// The least time between two lease requests, unless callers wait for the second.
@@ -105,11 +105,11 @@ impl Exchange {
         self.read.seq = self.seq;
     }
 
-    pub(super) fn adopt(&mut self, record: &LeaseRecord, until: Micros) {
+    pub(super) fn adopt(&mut self, record: &LeaseRecord, most: Part, until: Micros) {
         if self.sent.is_none() {
             let timed = record.stays_in().is_none().then_some(until);
             let (rate, burst) = record.offer();
-            self.held = Held { rate, burst, timed };
+            self.held = Held { rate: rate.min(most.rate), burst: burst.min(most.burst), timed };
         }
     }
 
@@ -209,7 +209,7 @@ impl Exchange {
     pub(super) fn has_lost_return(&self, s: &Situation<'_>) -> bool {
         let is_lost = self.is_in_flight && !self.awaits_answer(s.now) && s.stamp_age < TIMEOUT_MAX;
         let counted = || s.pool.lease(s.bucket, s.region).filter(|record| record.stays_in().is_some());
-        is_lost && counted().is_some_and(|record| record.burst > self.held.burst)
+        is_lost && counted().is_some_and(|record| s.pool.held(record).burst > self.held.burst)
     }
 
     pub(super) fn void(&mut self) {
@@ -285,7 +285,11 @@ impl Exchange {
         match plan.hold {
             Holding::Rate(_) => {
                 let request = LeaseRequest { level: request.level - plan.waiting, ..request };
-                Op::RequestRate(RateRequest { request, debt, refund })
+                let request = RateRequest { request, debt, refund };
+                match context.keeping.all.is_any() {
+                    true => Op::RequestKept(request, Box::new(context.keeping)),
+                    false => Op::RequestRate(request),
+                }
             }
             Holding::Quota(_) => {
                 self.held.burst = request.level.or_zero();

@@ -3,11 +3,12 @@
 //! | a region that | does |
 //! | --- | --- |
 //! | holds more than a lowered limit has | shrinks its lease to fit |
-//! | was flooded until a moment ago | returns its lease |
+//! | was flooded until a moment ago | returns its lease, but for the kept part |
 //! | sees a claim of another | gives back what exceeds its fair share, and spare tokens; everything if it is idle |
 //! | is below half of its bucket | takes half of what is free, or more if requests wait |
 //! | is about to run out, and finds nothing free | claims spare tokens and its fair share |
 //! | is idle | shrinks its lease to half of the pool or to one request, or less if the bucket refills slowly |
+//! | may be cut off | returns nothing of its kept part |
 
 use super::debts;
 use super::outlook::{Advice, IDLE_AFTER, Outlook};
@@ -68,7 +69,7 @@ pub(super) fn advise(o: &Outlook<'_>) -> Advice {
     let Some(p) = Planner::new(o) else { return Advice::default() };
     let rules =
         [Planner::fit, Planner::pass_on, Planner::give, Planner::take, Planner::report, Planner::rest];
-    let plan = rules.iter().find_map(|rule| rule(&p));
+    let plan = rules.iter().find_map(|rule| rule(&p)).and_then(|plan| p.sparing_kept(plan));
     let refill = p.awaited_refill();
     let idle_at = if p.is_refilling() { p.idle_at().max(o.s.now + IDLE_AFTER) } else { p.idle_at() };
     let stops_at = p.is_overloaded().then_some(o.stops_at);
@@ -91,13 +92,33 @@ impl<'a> Planner<'a> {
         let division = s.pool.division_of(s.policy, s.bucket)?;
         let view = |demand| s.pool.rate(s.policy, s.bucket, s.raft_time(), s.region, demand);
         let is_scattered = division.rate.during(IDLE_AFTER) < o.largest_cost && view(Rate::ZERO)?.is_shared;
-        let is_slow = is_scattered || division.rate.during(FILL_MAX).percent(101) < division.burst;
+        let fills_slowly = division.rate.during(FILL_MAX).percent(101) < division.burst;
+        // A slow bucket's small leases would leave nothing to keep.
+        let is_slow = is_scattered || fills_slowly && !s.pool.chooses_keep(s.policy);
         // Nearly any demand exceeds a slow rate, but it needs that rate only once the tokens are gone.
         let has_tokens = || s.pool.free(s.policy, s.bucket, s.raft_time()) >= o.largest_cost;
         let demand = if is_scattered || is_slow && has_tokens() { Rate::ZERO } else { o.demand };
         let (view, ahead) = (view(demand)?, Tokens::whole(o.ahead(o.demand.min(division.rate)).floor()));
         let (rate, burst) = o.exchange.held(s.now);
         Some(Self { o, view, rate, burst, demand, ahead, is_slow, is_scattered })
+    }
+
+    /// The burst of the lease's kept part.
+    fn kept(&self) -> Tokens {
+        let s = self.o.s;
+        s.pool.lease(s.bucket, s.region).map_or(Tokens::ZERO, |record| record.kept.burst).min(self.burst)
+    }
+
+    /// A return that never arrives would take from a region what it lives on in a partition. So while one may
+    /// be lost, the plan gives up nothing, and only finds out whether the pool answers.
+    fn sparing_kept(&self, plan: LeasePlan) -> Option<LeasePlan> {
+        let (s, exchange) = (self.o.s, self.o.exchange);
+        let is_unanswered = exchange.unanswered().is_some() && !exchange.awaits_answer(s.now);
+        let returns = matches!(plan.hold, Holding::Rate(hold) if hold.burst < self.burst);
+        if !(s.is_cut_off || is_unanswered) || !returns || !self.kept().is_positive() {
+            return Some(plan);
+        }
+        (plan.asks_more || !s.is_cut_off).then(|| LeasePlan { hold: plan.hold.everything(), ..plan })
     }
 
     /// Half of what the bucket holds.
@@ -138,7 +159,7 @@ impl<'a> Planner<'a> {
     fn keep(&self, burst: Tokens, level: Tokens) -> LeasePlan {
         let burst = burst.clamp(Tokens::ZERO, self.burst);
         let rate = if burst < self.burst { self.rate.mul_div(burst.0, self.burst.0) } else { Rate::MAX };
-        let hold = Holding::Rate(Hold { burst, rate, tokens: level });
+        let hold = Holding::Rate(Hold { burst, rate, tokens: level, ..Hold::ALL });
         LeasePlan { want: burst, ..self.o.plan(hold, self.demand) }
     }
 
@@ -161,7 +182,7 @@ impl<'a> Planner<'a> {
         let hold = Hold {
             burst: self.burst.mul_div(burst.min(all_burst).0, all_burst.0),
             rate: self.rate.mul_div(rate.min(all_rate).0, all_rate.0),
-            tokens: Tokens::MAX,
+            ..Hold::ALL
         };
         (hold.burst < self.burst || hold.rate < self.rate)
             .then(|| LeasePlan { want: hold.burst, ..self.o.plan(Holding::Rate(hold), self.demand) })
@@ -171,8 +192,11 @@ impl<'a> Planner<'a> {
     fn pass_on(&self) -> Option<LeasePlan> {
         let o = self.o;
         let was_flood = o.denying_for > OVERLOADED_AFTER && o.stops_at < o.last_demand + FLOOD_STOPS_WITHIN;
-        (was_flood && o.s.now >= o.stops_at && self.burst.is_positive() && !self.is_slow)
-            .then(|| LeasePlan { is_urgent: true, ..o.plan(Holding::Rate(Hold::RESERVE), Rate::ZERO) })
+        (was_flood && o.s.now >= o.stops_at && self.burst > self.kept() && !self.is_slow).then(|| LeasePlan {
+            is_urgent: true,
+            demand: Rate::ZERO,
+            ..self.keep(self.kept(), Tokens::MAX)
+        })
     }
 
     /// Answers the claims of other regions.

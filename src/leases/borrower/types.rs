@@ -1,6 +1,6 @@
 //! The borrower's inputs and outputs, in the order of the protocol.
 
-use crate::pool::{Pool, RegionId, Stamp};
+use crate::pool::{Keeping, Pool, RegionId, Stamp};
 use crate::quota::amount::{Micros, Rate, Scale, Tokens};
 use crate::quota::bucket::{BucketId, Hold, Lease};
 use crate::quota::policy::Share;
@@ -54,6 +54,8 @@ pub struct Situation<'a> {
     /// The store may have dropped a lease that was requested before this Raft time, because the region's
     /// deadline passed there while the pool stood still.
     pub doubted_before: Micros,
+    /// The region reaches no majority, as far as it knows.
+    pub is_cut_off: bool,
     /// Ledgers are running out, so a bucket gets its first lease only for a request that needs it.
     pub saves_ledgers: bool,
 }
@@ -182,6 +184,8 @@ pub struct RequestContext {
     pub bucket: BucketId,
     /// The start of a quota's window.
     pub window_start: Micros,
+    /// Its own part was passed to `Store::prepare`.
+    pub keeping: Keeping,
     /// The reserve that was passed to `Store::prepare`.
     pub share: Share,
     /// The daemon's clock, before anything is sent.

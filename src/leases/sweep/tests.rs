@@ -1,11 +1,12 @@
 use super::*;
 use crate::pool::tests::fixtures::{A, B, BUCKET, apply, limit, set};
+use crate::pool::tests::kept;
 use crate::pool::tests::staying::{ask, keeping, leased, live};
-use crate::pool::{NameDataset, Op};
+use crate::pool::{NameDataset, Op, RemoveRegion};
 
 fn chores(sweep: &mut Sweep, pool: &Pool, is_short_of_memory: bool) -> Vec<(BucketId, u32, Chore)> {
     sweep.note_version(pool, A, pool.version());
-    sweep.step(pool, A, is_short_of_memory, Micros::ZERO)
+    sweep.step(pool, (A, Failovers::Harmless), is_short_of_memory, Micros::ZERO)
 }
 
 #[test]
@@ -42,4 +43,29 @@ fn an_idle_lease_is_returned_after_hours_or_when_memory_is_short() {
     assert_eq!(chores(&mut sweep, &pool, true), [(BUCKET, 0, Chore::Return)]);
     live(&mut pool, IDLE_LEASE_MAX.ceil_seconds(), &[A, B]);
     assert_eq!(chores(&mut sweep, &pool, false), [(BUCKET, 0, Chore::Return)]);
+}
+
+#[test]
+fn a_reduction_covers_the_kept_part_of_an_ended_incarnation() {
+    let (mut pool, mut sweep) = (kept::holding(100), Sweep::default());
+    live(&mut pool, 20, &[B]);
+    apply(&mut pool, 1, set(vec![kept::keeps(10)]));
+    live(&mut pool, 1, &[A, B]);
+    assert_eq!(chores(&mut sweep, &pool, false), [(BUCKET, 0, Chore::Renew)]);
+    assert!(!sweep.has_fitted(2));
+    kept::ask(&mut pool, keeping(10));
+    assert_eq!(chores(&mut sweep, &pool, false), []);
+    assert_eq!(pool.record(BUCKET, A).unwrap().kept.burst.floor(), 5);
+}
+
+#[test]
+fn a_region_that_leaves_gives_up_its_kept_parts_first() {
+    let (mut pool, mut sweep) = (kept::holding(100), Sweep::default());
+    let node = pool.members().next().unwrap().node;
+    apply(&mut pool, 1, vec![Op::RemoveRegion(RemoveRegion { region: A, node, presume_dead: false })]);
+    assert_eq!(chores(&mut sweep, &pool, false), [(BUCKET, 0, Chore::Renew)]);
+    assert!(!sweep.has_fitted(2));
+    kept::ask(&mut pool, keeping(100));
+    chores(&mut sweep, &pool, false);
+    assert!(sweep.has_fitted(2) && !pool.record(BUCKET, A).unwrap().kept.is_any());
 }

@@ -8,11 +8,11 @@
 use super::offer::{Answer, max_min, note_demand};
 use super::refunds;
 use crate::pool::capacity::PoolCapacity;
-use crate::pool::entry::{LeaseRequest, RateRequest, RegionId};
+use crate::pool::entry::{Keeping, LeaseRequest, RateRequest, RegionId};
 use crate::pool::ledger::{Breach, Ledger, Sender};
 use crate::pool::record::{LeaseFlags, LeaseRecord, Need, Tenure};
 use crate::quota::amount::{Micros, Rate, Tokens};
-use crate::quota::bucket::Incarnation;
+use crate::quota::bucket::{Incarnation, Part};
 
 /// A claim counts for this long. A region that is silent for longer may be partitioned, and would keep what
 /// it gets until its liveness lapses.
@@ -26,7 +26,7 @@ const HEADROOM_PERCENT: i64 = 125;
 pub(in crate::pool) fn answer(
     capacity: &PoolCapacity<'_>,
     ledger: &mut Ledger,
-    RateRequest { request, debt, refund }: &RateRequest,
+    (RateRequest { request, debt, refund }, keeping): (&RateRequest, Keeping),
     (sender, incarnation): (Sender, Incarnation),
 ) -> Option<Answer> {
     let (now, before) = (ledger.at, ledger.level.tokens);
@@ -39,6 +39,7 @@ pub(in crate::pool) fn answer(
     let demand = if sender.is_active { request.demand } else { Rate::ZERO };
     let record = ledger.record_mut(request.region)?;
     record.tenure = Tenure::Stays(incarnation);
+    record.kept = record.kept.at_most(record.held()).at_most(keeping.own);
     (record.epoch, record.seq, record.push) = (request.epoch, request.seq, 0);
     (record.state, record.expires) = (LeaseFlags { live: true, waits: false }, released.expires);
     (record.offer_rate, record.granted) = (record.rate, Tokens::ZERO);
@@ -47,7 +48,12 @@ pub(in crate::pool) fn answer(
     let granted = |ledger: &Ledger| ledger.records.iter().map(|record| record.granted).sum::<Tokens>();
     let granted_before = granted(ledger);
     let mut regions = serve_claims(capacity, ledger, (request.region, claims(request.want)));
+    let others = ledger.records.iter().filter(|record| record.region != request.region);
+    let keepable = others.fold(keeping.all, |left, other| left.less(other.kept));
     let record = ledger.record_mut(request.region)?;
+    if sender.is_active {
+        record.kept = record.kept.at_least(record.held().at_most(keepable));
+    }
     record.offer_burst = (request.level + record.granted).min(record.burst).or_zero();
     record.need = Need::after_grant(record.need.wanted(), claims(*debt), record.granted);
 
@@ -76,6 +82,7 @@ pub(in crate::pool) fn take_back(ledger: &mut Ledger, request: &LeaseRequest, si
     };
     (record.epoch, record.seq, record.push) = (request.epoch, request.seq, 0);
     (record.burst, record.rate, record.offer_burst, record.offer_rate) = Default::default();
+    record.kept = Part::NONE;
     (record.granted, record.demand, record.need) = Default::default();
     true
 }

@@ -200,6 +200,8 @@ impl Pool {
         if remove.presume_dead && self.policies.is_awaited(member.id) {
             self.advance(|_| true);
             self.members.retire(member.id);
+            self.liveness.end_run(member.id);
+            self.end_former_runs(member.id, self.raft_time);
             self.policies.retire(member.id, self.raft_time, self.feature_level());
             self.tighten_caps(None);
             applied.joined.push(member.id);

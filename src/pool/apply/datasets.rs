@@ -2,6 +2,7 @@
 
 use crate::pool::Pool;
 use crate::pool::entry::{Applied, DescribeDataset, Join, NameDataset, OfferDataset, RegionId, TakeOver};
+use crate::pool::policies::slot::PolicySlot;
 use crate::quota::amount::Micros;
 use crate::quota::lease_times::stored_ttl;
 use std::collections::BTreeMap;
@@ -39,7 +40,27 @@ impl Pool {
         let Some((data, since)) = self.dataset_of(op.region, op.nonce) else { return };
         self.dataset_notes.describe(op.region, data, op.gaps);
         if let Some(starts_in) = op.starts_in {
-            self.end_lost_permits(op.region, since, self.raft_time + stored_ttl(starts_in.or_zero()));
+            let last = self.raft_time + stored_ttl(starts_in.or_zero());
+            self.end_lost_permits(op.region, since, last);
+            self.end_former_runs(op.region, last);
+        }
+    }
+
+    /// Ends the kept parts that the region cannot return, which nobody uses after the Raft time `last`.
+    pub(super) fn end_former_runs(&mut self, region: RegionId, last: Micros) {
+        let before = self.liveness.former_until(region);
+        self.liveness.end_former_runs(region, last);
+        let end = self.liveness.former_until(region);
+        if end == before {
+            return;
+        }
+        // Ledgers that were advanced meanwhile have noted the later end. Permits keep their own.
+        let may_keep = |id| {
+            self.policies.slot(id).and_then(PolicySlot::capacity).is_some_and(|c| !c.permits && !c.windowed)
+        };
+        for (_, ledger) in self.buckets.of_policies_mut(&may_keep) {
+            let records = ledger.records.iter_mut().filter(|record| record.region == region);
+            records.filter_map(|record| record.orphan.as_mut()).for_each(|orphan| orphan.end_by(end));
         }
     }
 
@@ -65,7 +86,7 @@ impl Pool {
                 record.expires = record.expires.min(end);
             }
             if let Some(orphan) = &mut record.orphan {
-                orphan.until = orphan.until.min(end);
+                orphan.end_by(end);
             }
         }
     }

@@ -23,7 +23,7 @@ const TIMED_STEP_MAX: usize = 4_096;
 /// Bucket ids are hashes, so the first ledgers are a random sample.
 const SAMPLE: usize = 256;
 /// The memory of a ledger with one record, as `benches/pool_scale.rs` measures it.
-const LEDGER_BYTES: usize = 193;
+const LEDGER_BYTES: usize = 209;
 /// The memory of a quota ledger's window, in a B-tree whose nodes are two thirds full.
 const WINDOW_BYTES: usize = 64;
 

@@ -5,7 +5,9 @@ use crate::pool::Pool;
 use crate::pool::allocate::offer::Answer;
 use crate::pool::allocate::{allotments, rate, timed};
 use crate::pool::capacity::PoolCapacity;
-use crate::pool::entry::{Applied, LeaseRequest, RateRequest, RenewLiveness, WindowLeaseRequest};
+use crate::pool::entry::{
+    Applied, Keeping, LeaseRequest, RateRequest, RenewLiveness, SERVES_THROUGH_FAULTS, WindowLeaseRequest,
+};
 use crate::pool::ledger::{Ledger, Sender};
 use crate::pool::lost_credit;
 use crate::pool::members::MemberPhase;
@@ -21,6 +23,9 @@ impl Pool {
         // A region that has left has a new epoch too.
         if nonce == renewal.nonce && self.datasets.first_epoch_with_data(renewal.region, epoch).is_some() {
             self.liveness.renew(renewal, epoch, self.raft_time);
+            if self.feature_level() >= SERVES_THROUGH_FAULTS {
+                self.liveness.extend_run(renewal.region);
+            }
             if let Some(now) = self.agreed_cluster_time() {
                 self.standing.cover(renewal.region, now + renewal.length.min(LEASE_MAX), self.raft_time);
             }
@@ -28,7 +33,7 @@ impl Pool {
     }
 
     /// Answers a live region. One may return its lease even if the policy no longer leases anything.
-    pub(super) fn request_rate(&mut self, op: &RateRequest, applied: &mut Applied) {
+    pub(super) fn request_rate(&mut self, op: &RateRequest, keeping: Keeping, applied: &mut Applied) {
         let LeaseRequest { region, epoch, policy, bucket, .. } = op.request;
         let since = self.datasets.first_epoch_with_data(region, epoch);
         let Some((since, incarnation)) = since.zip(self.liveness.incarnation(region)) else { return };
@@ -45,7 +50,7 @@ impl Pool {
         }
         let sender = self.sender(&op.request, since);
         self.answer_with(&op.request, None, applied, |capacity, ledger, _| {
-            rate::answer(capacity, ledger, op, (sender, incarnation))
+            rate::answer(capacity, ledger, (op, keeping), (sender, incarnation))
         });
     }
 

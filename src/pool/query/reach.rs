@@ -71,6 +71,7 @@ impl Reach {
         let ledger = pool.ledger_at(slot, &capacity, bucket, raft_time);
         let records = || ledger.records.iter().filter(|record| record.region != me);
         let spare = |record: &LeaseRecord| match record.stays_in() {
+            Some(_) if pool.is_silent(record) => Tokens::ZERO,
             Some(_) => views::spare(&ledger, record),
             None if record.is_allotment() => {
                 (record.unspent() - capacity.share_of(record.region).burst).or_zero()
@@ -88,7 +89,10 @@ impl Reach {
             let own = ledger.record(me);
             let (rate, counted) = own.map(LeaseRecord::offer).unwrap_or_default();
             let granted = Some(own.map(|own| (own.seq, own.granted)).unwrap_or_default());
-            let spare: Tokens = records().map(|record| views::spare(&ledger, record)).sum();
+            let spare: Tokens = records()
+                .filter(|record| !pool.is_silent(record))
+                .map(|record| views::spare(&ledger, record))
+                .sum();
             let (elsewhere, refill) = (ledger.level.tokens + spare - debts, (capacity.rate - rate).or_zero());
             let mut room = (ledger.free(&capacity).1 - ledger.level.tokens).or_zero();
             if refunds::reaches_leases(pool.feature_level()) {

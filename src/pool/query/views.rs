@@ -117,6 +117,11 @@ const BUSY_GAP: Micros = Micros::seconds(1);
 const SHORT_PERCENT: i64 = 90;
 
 impl Pool {
+    /// Whether the record is the kept part of a region that is not live, and so answers no claim.
+    pub(super) fn is_silent(&self, record: &LeaseRecord) -> bool {
+        record.kept.is_any() && self.liveness.incarnation(record.region).is_none()
+    }
+
     /// A token bucket as `region` sees it at `raft_time` if its demand is `demand`. `None` if the policy
     /// leases no rate.
     #[must_use]
@@ -150,7 +155,7 @@ impl Pool {
             held_elsewhere: others().map(LeaseRecord::liability).fold(Default::default(), held),
             free_burst: ledger.free(&capacity).1.or_zero(),
             free_tokens: ledger.level.tokens,
-            spare_elsewhere: others().map(|r| spare(&ledger, r)).sum(),
+            spare_elsewhere: others().filter(|r| !self.is_silent(r)).map(|r| spare(&ledger, r)).sum(),
             due: own_due(&dues),
             due_of_rest: own_due(&attainable),
             is_shared: others().next().is_some(),

@@ -2,7 +2,7 @@
 
 use super::{LeaseRecord, OrphanedLease, Tenure};
 use crate::quota::amount::Micros;
-use crate::quota::bucket::{EXACT_MAX, Incarnation};
+use crate::quota::bucket::{EXACT_MAX, Incarnation, Part};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 /// The length of an allotment.
@@ -14,6 +14,8 @@ enum Tail {
     Plain,
     Orphan(OrphanedLease),
     Stays(Option<OrphanedLease>, Incarnation),
+    /// With the kept parts of the orphaned lease and of the lease.
+    Keeps(Option<OrphanedLease>, Option<Incarnation>, Option<(Part, Micros)>, Part),
 }
 
 impl Serialize for LeaseRecord {
@@ -24,6 +26,10 @@ impl Serialize for LeaseRecord {
             Tenure::Timed(length) => (Micros(length.into()), plain),
             Tenure::Allotment => (ENDLESS, plain),
             Tenure::Stays(incarnation) => (Micros::ZERO, Tail::Stays(orphan, incarnation)),
+        };
+        let tail = match orphan.and_then(|orphan| orphan.kept) {
+            None if !self.kept.is_any() => tail,
+            of_orphan => Tail::Keeps(orphan, self.stays_in(), of_orphan, self.kept),
         };
         let identity = (self.region, self.state, self.push, self.epoch, self.seq);
         let amounts = (self.burst, self.rate, self.offer_burst, self.offer_rate, self.granted);
@@ -39,10 +45,14 @@ impl<'de> Deserialize<'de> for LeaseRecord {
         let (burst, rate, offer_burst, offer_rate, granted) = amounts;
         let (requested_at, demand, need, largest_cost) = advice;
         let timed = if ENDLESS == length { Tenure::Allotment } else { Tenure::timed(length) };
-        let (tenure, orphan) = match tail {
-            Tail::Plain => (timed, None),
-            Tail::Orphan(orphan) => (timed, Some(orphan)),
-            Tail::Stays(orphan, incarnation) => (Tenure::Stays(incarnation), orphan),
+        let (tenure, orphan, kept) = match tail {
+            Tail::Plain => (timed, None, Part::NONE),
+            Tail::Orphan(orphan) => (timed, Some(orphan), Part::NONE),
+            Tail::Stays(orphan, incarnation) => (Tenure::Stays(incarnation), orphan, Part::NONE),
+            Tail::Keeps(orphan, incarnation, of_orphan, kept) => {
+                let orphan = orphan.map(|orphan| OrphanedLease { kept: of_orphan, ..orphan });
+                (incarnation.map_or(timed, Tenure::Stays), orphan, kept)
+            }
         };
         Ok(Self {
             region,
@@ -52,6 +62,7 @@ impl<'de> Deserialize<'de> for LeaseRecord {
             seq,
             burst,
             rate,
+            kept,
             offer_burst,
             offer_rate,
             granted,

@@ -140,6 +140,7 @@ fn run_borrower(borrower: &mut Borrower, pool: &mut Pool, later: i64, queued: i6
             stamp_age: Micros::ZERO,
             kind: Kind::Permits,
             doubted_before: Micros::ZERO,
+            is_cut_off: false,
             saves_ledgers: false,
         })
         .plan?;

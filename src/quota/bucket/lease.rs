@@ -1,8 +1,8 @@
 //! Leases and allotments as a bucket holds them.
 //!
 //! A lease of a token bucket *stays*: whenever the store reads the bucket, it moves the lease's deadline to
-//! that of the region's [`Liveness`]. So one write renews all leases, and a daemon that does not know this
-//! rule only sees a lease that ends early.
+//! that of the region's [`Liveness`]. So one write renews all leases. At that deadline a lease shrinks to its
+//! *kept part*, which lasts until the region has been silent for an hour.
 //!
 //! An allotment is a region's tokens of a quota window. Each token exists once per window, so the region may
 //! spend them until the window ends, unless it returns them. Unlike a lease, an allotment does not expire.
@@ -10,6 +10,7 @@
 //! The bucket tracks its net allotment: all tokens allotted minus all returned. The region and the pool
 //! exchange only that total, so a lost message loses no tokens.
 
+use super::part::Part;
 use crate::quota::amount::{Micros, Rate, Tokens};
 use serde::{Deserialize, Serialize};
 use std::num::NonZeroU32;
@@ -45,6 +46,13 @@ impl Incarnation {
     pub fn next(self) -> Self {
         Self::numbered(u64::from(self.number()).saturating_add(1))
     }
+
+    /// Whether it is `first`, `last` or one in between.
+    #[must_use]
+    pub fn is_between(self, first: Self, last: Self) -> bool {
+        let after_first = |other: Self| other.number().wrapping_sub(first.number());
+        after_first(self) <= after_first(last)
+    }
 }
 
 /// The one deadline of all leases that a region holds in this incarnation.
@@ -53,6 +61,16 @@ pub struct Liveness {
     pub incarnation: Incarnation,
     /// In store time.
     pub until: Micros,
+    /// The first incarnation whose leases still have their kept parts.
+    pub keeps_since: Option<Incarnation>,
+}
+
+impl Liveness {
+    /// A liveness that keeps nothing.
+    #[must_use]
+    pub const fn new(incarnation: Incarnation, until: Micros) -> Self {
+        Self { incarnation, until, keeps_since: None }
+    }
 }
 
 /// When a lease ends, in store time.
@@ -109,6 +127,8 @@ pub struct Lease {
     pub burst: Tokens,
     pub rate: Rate,
     pub end: LeaseEnd,
+    /// What outlasts the liveness of a lease that stays.
+    pub kept: Part,
 }
 
 impl Lease {
@@ -135,6 +155,10 @@ pub(super) struct InstalledLease {
     pub(super) burst: Tokens,
     pub(super) rate: Rate,
     pub(super) end: LeaseEnd,
+    /// At most `burst` and `rate`. It grows only by an install.
+    pub(super) kept: Part,
+    /// When the kept part ends. It follows from the region's liveness, each time that the bucket is read.
+    pub(super) kept_until: Micros,
     /// The latest deadline that any lease of this session has or can get. After it no stale lease can be
     /// installed, so the bucket may forget `seq` and `push`.
     pub(super) fenced_until: Micros,
@@ -142,8 +166,12 @@ pub(super) struct InstalledLease {
 
 impl InstalledLease {
     pub(super) fn empty(session: u64, end: LeaseEnd, fenced_until: Micros) -> Self {
-        let (granted, burst, rate) = Default::default();
-        Self { session, seq: 0, push: 0, granted, burst, rate, end, fenced_until }
+        let (granted, burst, rate, kept, kept_until) = Default::default();
+        Self { session, seq: 0, push: 0, granted, burst, rate, end, kept, kept_until, fenced_until }
+    }
+
+    pub(super) fn held(&self) -> Part {
+        Part { rate: self.rate, burst: self.burst }
     }
 
     pub(super) fn is_allotment(&self) -> bool {
@@ -182,11 +210,13 @@ pub struct Hold {
     pub rate: Rate,
     /// The bucket returns tokens above this level, as far as the burst that it gives up can carry them.
     pub tokens: Tokens,
+    /// The largest kept part.
+    pub kept: Part,
 }
 
 impl Hold {
     /// Gives up nothing.
-    pub const ALL: Self = Self { burst: Tokens::MAX, rate: Rate::MAX, tokens: Tokens::MAX };
+    pub const ALL: Self = Self { burst: Tokens::MAX, rate: Rate::MAX, tokens: Tokens::MAX, kept: Part::ALL };
     /// Gives up the whole lease, and keeps what the reserve holds.
-    pub const RESERVE: Self = Self { burst: Tokens::ZERO, rate: Rate::ZERO, tokens: Tokens::MAX };
+    pub const RESERVE: Self = Self { burst: Tokens::ZERO, rate: Rate::ZERO, ..Self::ALL };
 }

@@ -2,10 +2,11 @@
 
 use super::absent::{DatasetOrigin, Initial};
 use super::lease::{Hold, InstalledLease, Lease, LeaseEnd, Liveness, Shrunk};
+use super::part::Part;
 use super::shape::{EXACT_MAX, KEEP_MARGIN, KEEP_MAX, ReserveShape, clamp_exact};
 use crate::bugs::{Bug, planted};
 use crate::quota::amount::{Level, Micros, Rate, Tokens};
-use crate::quota::lease_times::{LEASE_MAX, STORED_LEASE_MAX};
+use crate::quota::lease_times::{KEPT_IN_STORE, LEASE_MAX, STORED_LEASE_MAX};
 
 /// One reading of the store's clock, as an interval that contains the true time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -79,12 +80,20 @@ impl Bucket {
     /// [`Self::load`].
     #[must_use]
     pub fn extended(mut self, liveness: Option<Liveness>) -> Self {
-        if let (Some(lease), Some(Liveness { incarnation, until })) = (&mut self.lease, liveness)
-            && let LeaseEnd::WithLiveness(own) = &mut lease.end
-            && (own.incarnation == incarnation || planted(Bug::IncarnationIgnored))
-        {
-            own.until = own.until.max(until.min(lease.fenced_until));
+        let (Some(lease), Some(live)) = (&mut self.lease, liveness) else { return self };
+        let LeaseEnd::WithLiveness(own) = &mut lease.end else { return self };
+        if own.incarnation == live.incarnation || planted(Bug::IncarnationIgnored) {
+            own.until = own.until.max(live.until.min(lease.fenced_until));
         }
+        let is_kept =
+            live.keeps_since.is_some_and(|first| own.incarnation.is_between(first, live.incarnation));
+        if is_kept && planted(Bug::KeptLeaseRevived) {
+            own.until = live.until;
+        }
+        lease.kept_until = match is_kept && lease.kept.is_any() {
+            true => (live.until + KEPT_IN_STORE).min(lease.fenced_until),
+            false => Micros::ZERO,
+        };
         self
     }
 
@@ -129,8 +138,9 @@ impl Bucket {
 
     /// Advances the bucket to `when` under `shape` and `session`.
     ///
-    /// The bucket refills at both rates until the lease ends. It is then clipped and refills from the reserve
-    /// alone. A lease of another Raft node is void, and time that runs backwards has no effect.
+    /// The bucket refills at both rates until the lease ends. It is then clipped to the lease's kept part,
+    /// and at last to the reserve. A lease of another Raft node is void, and time that runs backwards has no
+    /// effect.
     ///
     /// If the shape changed, the elapsed time counts at the lower rate and the lower capacity. A bucket that
     /// is idle through two changes misses the first, but never exceeds the latest capacity.
@@ -145,22 +155,30 @@ impl Bucket {
         }
         let (rate, cap) = (self.shape.rate().min(shape.rate()), self.shape.cap.min(shape.cap));
         self.lease = self.lease.and_then(|lease| lease.in_session(session));
-        if let Some(lease) = &mut self.lease {
-            let until = when.now.min(lease.end.deadline());
-            let (leased_rate, burst) = (lease.rate, lease.burst);
-            if lease.end.deadline() <= when.late {
-                (lease.burst, lease.rate) = (Tokens::ZERO, Rate::ZERO);
+        if let Some(lease) = self.lease {
+            self.run_lease((rate, cap), lease.end.deadline(), lease.kept, when);
+            if lease.end.deadline() <= when.late && lease.kept.is_any() {
+                self.run_lease((rate, cap), lease.kept_until, Part::NONE, when);
             }
-            let reserve_start = until.min(self.refills_from);
-            self.level.accrue(leased_rate, reserve_start - self.settled_at, cap_sum(cap, burst));
-            self.settled_at = self.settled_at.max(reserve_start);
-            self.refill(rate, leased_rate, until, cap_sum(cap, burst));
         }
         self.lease = self.lease.filter(|lease| lease.fenced_until > when.late || lease.is_allotment());
         let burst = self.lease.map_or(Tokens::ZERO, |lease| lease.burst);
         self.settled_at = self.settled_at.max(self.refills_from.min(when.now));
         self.refill(rate, Rate::ZERO, when.now, cap_sum(cap, burst));
         self.shape = shape;
+    }
+
+    /// Refills with the lease until `end`, and shrinks it to its `rest` if that time has come.
+    fn run_lease(&mut self, (rate, cap): (Rate, Tokens), end: Micros, rest: Part, when: Moment) {
+        let Some(lease) = &mut self.lease else { return };
+        let (until, leased_rate, cap) = (when.now.min(end), lease.rate, cap_sum(cap, lease.burst));
+        if end <= when.late {
+            (lease.burst, lease.rate, lease.kept) = (rest.burst, rest.rate, rest);
+        }
+        let reserve_start = until.min(self.refills_from);
+        self.level.accrue(leased_rate, reserve_start - self.settled_at, cap);
+        self.settled_at = self.settled_at.max(reserve_start);
+        self.refill(rate, leased_rate, until, cap);
     }
 
     /// Refills up to `until` at both rates.
@@ -242,6 +260,7 @@ impl Bucket {
         let released = (lease.burst - hold.burst.or_zero()).or_zero();
         lease.burst -= released;
         lease.rate = lease.rate.min(hold.rate.or_zero());
+        lease.kept = lease.kept.at_most(hold.kept).at_most(lease.held());
         let (burst, rate) = (lease.burst, lease.rate);
         if (burst, rate) == Default::default() && lease.end.stays() {
             // Nothing stays, so the bucket need not be stored for long.
@@ -291,14 +310,17 @@ impl Bucket {
         let granted = Tokens(clamp_exact(lease.granted.0));
         let latest_end =
             lease.end.deadline() + if lease.end.stays() { STORED_LEASE_MAX } else { Micros::ZERO };
+        let held = Part { rate: lease.rate, burst: lease.burst }.clamped();
         self.lease = Some(InstalledLease {
             session,
             seq: lease.seq,
             push: lease.push,
             granted: granted.max(already_granted),
-            burst: Tokens(clamp_exact(lease.burst.0)),
-            rate: Rate(clamp_exact(lease.rate.0)),
+            burst: held.burst,
+            rate: held.rate,
             end: lease.end,
+            kept: if lease.end.stays() { held.at_most(lease.kept) } else { Part::NONE },
+            kept_until: Micros::ZERO,
             fenced_until: last.map_or(latest_end, |last| last.fenced_until.max(latest_end)),
         });
         self.level.tokens += (granted - already_granted).or_zero();

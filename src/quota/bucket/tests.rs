@@ -29,7 +29,15 @@ fn bucket(shape: ReserveShape, level: i64) -> Bucket {
 
 fn lease(seq: u64, push: u32, granted: i64, deadline: i64) -> Lease {
     let (granted, burst, rate) = (Tokens::whole(granted), Tokens::whole(10), Rate::per_second(2));
-    Lease { seq, push, granted, burst, rate, end: LeaseEnd::At(Micros::seconds(deadline)) }
+    Lease {
+        seq,
+        push,
+        granted,
+        burst,
+        rate,
+        end: LeaseEnd::At(Micros::seconds(deadline)),
+        ..Lease::default()
+    }
 }
 
 #[test]

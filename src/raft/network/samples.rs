@@ -12,13 +12,13 @@ use super::wire::{
 use crate::pool::tests::customers;
 use crate::pool::{
     Ack, AddRegion, Applied, ChangeNote, ClockReport, DescribeDataset, Entry, FollowGateway,
-    FoundWithWitnesses, Gaps, GatewayConfig, GiveBack, Join, LeaseRequest, LendReserve, NameDataset,
+    FoundWithWitnesses, Gaps, GatewayConfig, GiveBack, Join, Keeping, LeaseRequest, LendReserve, NameDataset,
     OfferDataset, Op, OpenWindow, PolicyOutcome, RateRequest, Recounted, RegionId, RemoveRegion,
     RenewLiveness, ResetBucket, ResetRefusal, SetBucket, SetPolicies, Stamp, StandingAsk, TakeOver,
     TakeReset, WindowLeaseRequest,
 };
 use crate::quota::amount::{Micros, Rate, Tokens};
-use crate::quota::bucket::BucketId;
+use crate::quota::bucket::{BucketId, Part};
 use crate::quota::limit::{Algorithm, Concurrent, Limit, Period, Quota, TokenBucket, Unit};
 use crate::quota::policy::{
     Charging, Fraction, GatewayLevel, GatewayRule, KeyMatch, Mode, OnStoreFailure, Policy, Reserve,
@@ -108,6 +108,7 @@ fn proposals_match_their_samples() {
     let ack = Op::AckAt(Ack { region: RegionId(1), version: 5 }, Micros::seconds(1_790_000_000));
     samples.check("propose-ack-at", &propose(vec![ack]));
     samples.check("propose-recovery", &propose(recovery()));
+    samples.check("propose-kept-lease", &propose(kept_lease()));
     samples.check("propose-gateways", &propose(gateways()));
     let applied = Applied {
         refused: false,
@@ -292,6 +293,12 @@ fn allotments() -> Vec<Op> {
     ];
     assert!(ops.iter().all(|op| op.feature_level() == NameDataset::FEATURE_LEVEL));
     ops
+}
+
+fn kept_lease() -> Vec<Op> {
+    let [own, all] = [2, 5].map(|n| Part { rate: Rate::per_second(n), burst: Tokens::whole(n + 1) });
+    let request = RateRequest { request: lease_request(), ..RateRequest::default() };
+    vec![Op::RequestKept(request, Box::new(Keeping { own, all }))]
 }
 
 /// Operations of feature level 6.

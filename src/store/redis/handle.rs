@@ -192,6 +192,12 @@ impl RedisStore {
         }
     }
 
+    /// See [`RegionStore::can_fail_over`](crate::store::RegionStore::can_fail_over).
+    #[must_use]
+    pub fn can_fail_over(&self) -> bool {
+        self.shards.state.can_fail_over()
+    }
+
     /// See [`RegionStore::hides_failovers`](crate::store::RegionStore::hides_failovers).
     #[must_use]
     pub fn hides_failovers(&self) -> bool {

@@ -63,8 +63,8 @@ impl ServerInfo {
         };
         self.hides_failovers().then(|| {
             format!(
-                "INFO has no {missing}, so {events} counts as data loss, and a failover behind a proxy \
-                 can lose the latest charges unnoticed"
+                "INFO has no {missing}, so {events} counts as data loss, a failover behind a proxy \
+                 can lose the latest charges unnoticed, and `on_partition: keep` keeps no lease"
             )
         })
     }

@@ -178,14 +178,22 @@ async fn bucket_key_lives_until_the_bucket_is_full() {
         // A lease keeps the key until a repeated install is impossible.
         let deadline = Micros(trace.now) + Micros::seconds(50);
         let (granted, burst) = (Tokens::whole(300), Tokens::whole(300));
-        let lease = Lease { seq: 1, push: 0, granted, burst, rate: Rate::ZERO, end: LeaseEnd::At(deadline) };
+        let lease = Lease {
+            seq: 1,
+            push: 0,
+            granted,
+            burst,
+            rate: Rate::ZERO,
+            end: LeaseEnd::At(deadline),
+            ..Lease::default()
+        };
         let install = Install { bucket, shape, initial: Initial::Full, lease, permits: None };
         let answer = trace.run(&scripts.install, trace.keys.install(time_range, &[install])).await.unwrap();
         assert_eq!(wire::decode_install(answer, 1).unwrap(), [Tokens::whole(300)]);
         let left: i64 = client.pttl(trace.keys.bucket(&bucket)).await.unwrap();
         assert!(left > seconds(50) && left <= seconds(50) + margin + 1, "{left}");
         // One that stays keeps it for as long as it can last, also on the short paths of both batches.
-        let liveness = bucket::Liveness { incarnation: bucket::Incarnation::numbered(1), until: deadline };
+        let liveness = bucket::Liveness::new(bucket::Incarnation::numbered(1), deadline);
         let lease = Lease { seq: 2, end: LeaseEnd::WithLiveness(liveness), ..lease };
         trace
             .run(&scripts.install, trace.keys.install(time_range, &[Install { lease, ..install }]))

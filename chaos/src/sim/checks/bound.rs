@@ -128,7 +128,7 @@ impl BoundChecker {
         let (version, level) = (inner.pool.version(), inner.pool.feature_level());
         let resets = ResetEffect::of_entry(&inner.pool, term, entry);
         let applied = inner.pool.apply(term, entry);
-        let stays = |op: &&Op| matches!(op, Op::RequestRate(_));
+        let stays = |op: &&Op| matches!(op, Op::RequestRate(_) | Op::RequestKept(..));
         inner.counts.staying += entry.ops.iter().filter(stays).count() as u64;
         inner.counts.upgrades += u64::from(inner.pool.feature_level() > level);
         inner.counts.commits += 1;

@@ -130,7 +130,10 @@ pub fn change_policies(world: &Arc<World>, index: usize) {
 }
 
 /// Proposes `next` from a region, if its daemon is up. Half of all removals are soon rolled back.
-pub fn propose_policies(world: &Arc<World>, index: usize, next: Vec<Policy>) {
+pub fn propose_policies(world: &Arc<World>, index: usize, mut next: Vec<Policy>) {
+    if world.options.keep {
+        buckets::vary_keeping(&world.rng, &mut next);
+    }
     let expected = world.rng.percent(50).then(|| world.bound.with_pool(|pool| pool.version()));
     let region = &world.regions[index];
     if !region.is_up() {

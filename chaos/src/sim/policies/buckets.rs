@@ -6,7 +6,7 @@ use crate::sim::rng::SimRng;
 use quorate::quota::amount::Micros;
 use quorate::quota::limit::{Limit, TokenBucket};
 use quorate::quota::policy::{
-    Fraction, Mode, Policy, RESERVE_BURST_DEFAULT, RESERVE_RATE_DEFAULT, RegionName, Reserve,
+    Fraction, Mode, OnPartition, Policy, RESERVE_BURST_DEFAULT, RESERVE_RATE_DEFAULT, RegionName, Reserve,
 };
 
 /// A token bucket policy of random size and mode.
@@ -72,6 +72,13 @@ pub fn changed(
         }
     }
     policies
+}
+
+/// Gives most pooled token buckets `on_partition: keep`, and takes it from the others.
+pub fn vary_keeping(rng: &SimRng, policies: &mut [Policy]) {
+    for policy in policies.iter_mut().filter(|policy| policy.on_partition != Some(OnPartition::Local)) {
+        policy.on_partition = (policy.leases_rate() && rng.percent(85)).then_some(OnPartition::Keep);
+    }
 }
 
 fn reserve(rng: &SimRng) -> Reserve {

@@ -459,7 +459,11 @@ impl SmallRaft {
         let is_lease_request = |op: &Op| {
             matches!(
                 op,
-                Op::RequestLease(_) | Op::RequestRate(_) | Op::RequestAllotment(_) | Op::RenewLiveness(_)
+                Op::RequestLease(_)
+                    | Op::RequestRate(_)
+                    | Op::RequestKept(..)
+                    | Op::RequestAllotment(_)
+                    | Op::RenewLiveness(_)
             )
         };
         let only_lease_requests = !ops.is_empty() && ops.iter().all(is_lease_request);

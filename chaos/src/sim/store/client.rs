@@ -224,6 +224,10 @@ impl RegionStore for SimStore {
         self.accounts.as_ref().map(|accounts| accounts.coverage())
     }
 
+    fn can_fail_over(&self) -> bool {
+        self.route.server().can_fail_over()
+    }
+
     fn hides_failovers(&self) -> bool {
         false
     }

@@ -283,7 +283,7 @@ impl StoreServer {
                 let liveness =
                     pool.liveness(region, record.epoch).filter(|live| live.incarnation == incarnation);
                 let until = liveness.map_or(now, |live| live.until.min(*asked + LEASE_MAX));
-                LeaseEnd::WithLiveness(Liveness { incarnation, until })
+                LeaseEnd::WithLiveness(Liveness::new(incarnation, until))
             }
             Tenure::Allotment => LeaseEnd::At(now),
         });

@@ -29,7 +29,15 @@ fn bucket(reserve: i64) -> (ReserveShape, Bucket) {
 
 fn allotted(seq: u64, push: u32, tokens: i64) -> Lease {
     let burst = Tokens::whole(tokens);
-    Lease { seq, push, granted: burst, burst, rate: Rate::ZERO, end: LeaseEnd::WithWindow }
+    Lease {
+        seq,
+        push,
+        granted: burst,
+        burst,
+        rate: Rate::ZERO,
+        end: LeaseEnd::WithWindow,
+        ..Lease::default()
+    }
 }
 
 #[test]

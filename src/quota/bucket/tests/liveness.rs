@@ -1,11 +1,11 @@
 //! Tests of leases that stay.
 
 use super::{FULL, SESSION, at, bucket, lease, shape};
-use crate::quota::amount::Micros;
+use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::bucket::{
-    Bucket, Hold, Incarnation, Initial, KEEP_MARGIN, Lease, LeaseEnd, Liveness, SESSIONS_PER_NODE,
+    Bucket, Hold, Incarnation, Initial, KEEP_MARGIN, Lease, LeaseEnd, Liveness, Part, SESSIONS_PER_NODE,
 };
-use crate::quota::lease_times::{LEASE_MAX, STORED_LEASE_MAX};
+use crate::quota::lease_times::{KEPT_IN_STORE, LEASE_MAX, STORED_LEASE_MAX};
 
 /// An empty reserve of 5 that never refills, with a lease of 10 at 2 a second until second 4.
 fn leased(stays_in: Option<u64>, session: u64) -> Bucket {
@@ -17,7 +17,7 @@ fn leased(stays_in: Option<u64>, session: u64) -> Bucket {
 }
 
 fn live(incarnation: u64, until: i64) -> Option<Liveness> {
-    Some(Liveness { incarnation: Incarnation::numbered(incarnation), until: Micros::seconds(until) })
+    Some(Liveness::new(Incarnation::numbered(incarnation), Micros::seconds(until)))
 }
 
 fn load(b: Bucket, liveness: Option<Liveness>, session: u64, second: i64) -> Bucket {
@@ -70,4 +70,33 @@ fn a_bucket_that_returns_its_lease_is_not_kept_for_long() {
 fn incarnations_wrap_without_reaching_zero() {
     let last = Incarnation::numbered(Incarnation::MAX.into());
     assert_eq!((last.number(), last.next().number()), (Incarnation::MAX, 1));
+    let [first, second, third] = [1, 2, 3].map(Incarnation::numbered);
+    assert!(first.is_between(last, second) && !third.is_between(last, second));
+}
+
+const KEPT: Part = Part { rate: Rate::per_second(1), burst: Tokens::whole(5) };
+
+/// Like [`leased`] in incarnation 1, of which half is kept.
+fn half_kept() -> Bucket {
+    let (mut b, end) = (bucket(shape(0, 5), 0), LeaseEnd::WithLiveness(live(1, 4).unwrap()));
+    b.install(&Lease { end, kept: KEPT, ..lease(1, 0, 0, 4) }, SESSION, at(0));
+    b
+}
+
+fn run(first: u64, incarnation: u64, until: i64) -> Option<Liveness> {
+    Some(Liveness { keeps_since: Some(Incarnation::numbered(first)), ..live(incarnation, until)? })
+}
+
+#[test]
+fn the_kept_part_refills_from_the_deadline_on_for_an_hour() {
+    let level = |second| load(half_kept(), run(1, 1, 4), SESSION, second).level().floor();
+    let end = 4 + KEPT_IN_STORE.ceil_seconds();
+    assert_eq!([4, 5, 60, end - 1, end].map(level), [8, 9, 10, 10, 5]);
+}
+
+#[test]
+fn a_later_incarnation_renews_only_the_kept_part_and_only_in_its_run() {
+    let leased = |liveness| load(half_kept(), liveness, SESSION, 10_000).leased();
+    assert_eq!(leased(run(1, 3, 10_010)), (KEPT.rate, KEPT.burst));
+    assert_eq!(leased(run(2, 3, 10_010)), Default::default());
 }

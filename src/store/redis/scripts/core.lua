@@ -23,6 +23,7 @@
 -- A stored bucket, in little-endian doubles unless stated otherwise:
 --     always               level, settled_at, rate, cap, and the refill's remainder in 4 bytes
 --     with a lease         session, seq, push, granted, burst, lease_rate, deadline, fenced_until
+--     with a kept part     kept_burst, kept_rate, and 16 zero bytes: 0.3.0 skips a part of this size
 --     until refill starts  refills_from
 --     from 0.2.0 or older  a lent rate and its end, which is read as refills_from
 --
@@ -39,6 +40,8 @@ local KEEP_MAX = 100 * 365 * 86400 * 1000000
 local KEEP_MARGIN = 10000000
 local PLAIN_BYTES = 36
 local LEASED_BYTES = 100
+local KEPT_BYTES = 132
+local KEPT_IN_STORE = 61 * 60 * 1000000
 local LEASE_MAX = 60000000
 local PUSHES = 4294967296
 local GATE_AT = 162
@@ -99,6 +102,13 @@ local function extended(push, deadline, fenced_until)
   return last > deadline and last or deadline
 end
 
+-- When the kept part of a stored lease ends. See Bucket::extended.
+local function kept_until(push, fenced_until)
+  local first = #meta > LIVENESS_AT + 16 and unpack_at('<d', meta, LIVENESS_AT + 16) or 0
+  local is_kept = first > 0 and (floor(push / PUSHES) - first) % PUSHES <= (live_push / PUSHES - first) % PUSHES
+  return is_kept and min(live_until + KEPT_IN_STORE, fenced_until) or 0
+end
+
 -- Returns the level and remainder after refilling at `rate` for `time`, up to `cap`. `rate * time` could be
 -- inexact; each partial product is either exact or far above any cap.
 local function accrued(level, rem, rate, time, cap)
@@ -129,6 +139,19 @@ local function current_rate(bucket)
   return min(max(bucket.rate, 0) + bucket.lease_rate, EXACT_MAX)
 end
 
+-- Refills with the lease until `ends`, and shrinks it to `rest_burst` and `rest_rate` if that time has come.
+local function run_lease(bucket, rate, cap, ends, rest_burst, rest_rate)
+  local up_to = min(now, ends)
+  local paused_until = min(up_to, bucket.refills_from)
+  cap = min(cap + bucket.burst, EXACT_MAX)
+  accrue(bucket, bucket.lease_rate, paused_until - bucket.settled_at, cap)
+  bucket.settled_at = max(bucket.settled_at, paused_until)
+  refill(bucket, rate, bucket.lease_rate, up_to, cap)
+  if ends <= late then
+    bucket.burst, bucket.lease_rate = rest_burst, rest_rate
+  end
+end
+
 -- Advances a bucket to `now`, under the reserve `rate` and `cap`.
 local function settle(bucket, rate, cap)
   if bucket.rate == rate and bucket.cap == cap and bucket.refills_from <= bucket.settled_at
@@ -141,7 +164,7 @@ local function settle(bucket, rate, cap)
     bucket.settled_at = now > bucket.settled_at and now or bucket.settled_at
     return
   end
-  local stayed = bucket.seq and bucket.incarnation > 0 and (bucket.burst > 0 or bucket.lease_rate > 0)
+  local stayed, burst_before, rate_before = bucket.seq and bucket.incarnation > 0, bucket.burst, bucket.lease_rate
   if rate >= 0 then
     bucket.is_reserve_lost = nil
   elseif bucket.rate < 0 and cap ~= bucket.cap then
@@ -160,20 +183,18 @@ local function settle(bucket, rate, cap)
     end
   end
   if bucket.seq then
-    local up_to = min(now, bucket.deadline)
-    local paused_until = min(up_to, bucket.refills_from)
-    accrue(bucket, bucket.lease_rate, paused_until - bucket.settled_at,
-      min(min_cap + bucket.burst, EXACT_MAX))
-    bucket.settled_at = max(bucket.settled_at, paused_until)
-    refill(bucket, min_rate, bucket.lease_rate, up_to, min(min_cap + bucket.burst, EXACT_MAX))
-    if bucket.deadline <= late then
-      bucket.burst, bucket.lease_rate = 0, 0
+    run_lease(bucket, min_rate, min_cap, bucket.deadline, bucket.kept_burst or 0, bucket.kept_rate or 0)
+    if bucket.deadline <= late and bucket.kept_burst then
+      run_lease(bucket, min_rate, min_cap, bucket.kept_until, 0, 0)
     end
     if bucket.fenced_until <= late and bucket.deadline ~= EXACT_MAX then
       bucket.seq, bucket.burst, bucket.lease_rate = nil, 0, 0
     end
   end
-  if stayed and bucket.burst == 0 and bucket.lease_rate == 0 then
+  if bucket.kept_burst and bucket.burst == 0 and bucket.lease_rate == 0 then
+    bucket.kept_burst, bucket.kept_rate = nil, nil
+  end
+  if stayed and (bucket.burst ~= burst_before or bucket.lease_rate ~= rate_before) then
     -- The region has seen the lease end, so a later renewal must not bring it back.
     bucket.dirty = true
   end
@@ -260,6 +281,10 @@ local function read(i, value)
         push = push % PUSHES, incarnation = (push - push % PUSHES) / PUSHES, granted = granted,
         deadline = extended(push, deadline, fenced_until), fenced_until = fenced_until, dirty = false,
       }
+      if size >= KEPT_BYTES then
+        bucket.kept_burst, bucket.kept_rate = unpack_at('<dd', value, LEASED_BYTES + 1)
+        bucket.kept_until = kept_until(push, fenced_until)
+      end
       if now < dataset_start and rate >= 0 then
         cap = 0 -- see Bucket::usable_shape
       end
@@ -267,7 +292,7 @@ local function read(i, value)
     if rem >= RESERVE_LOST then
       bucket.rem, bucket.is_reserve_lost = rem - RESERVE_LOST, true
     end
-    local rest = size % 64 - PLAIN_BYTES -- a lease takes 64 bytes
+    local rest = (size - PLAIN_BYTES) % 32 -- a lease and its kept part take multiples of 32 bytes
     if rest >= 16 then
       size, bucket.refills_from = size - 16, unpack_at('<d', value, size - 7)
     end
@@ -327,6 +352,9 @@ local function save(buckets)
         value = value .. pack('<dddddddd', bucket.session, bucket.seq,
           bucket.push + bucket.incarnation * PUSHES, bucket.granted, bucket.burst, bucket.lease_rate,
           bucket.deadline, bucket.fenced_until)
+      end
+      if bucket.kept_burst then
+        value = value .. pack('<dddd', bucket.kept_burst, bucket.kept_rate, 0, 0)
       end
       if bucket.refills_from > now then
         value = value .. pack('<d', bucket.refills_from)

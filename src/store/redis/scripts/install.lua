@@ -1,7 +1,7 @@
 -- Installs leases in token buckets. Follows core.lua and leases.lua.
 --
--- ARGV[4]  for each bucket '<ddddddd': seq, push, tokens granted so far under seq, burst, rate, deadline,
---          incarnation (0: the lease does not stay)
+-- ARGV[4]  for each bucket '<ddddddddd': seq, push, tokens granted so far under seq, burst, rate, deadline,
+--          incarnation (0: the lease does not stay), kept burst, kept rate
 -- Answer   K, '<d': now; for each bucket '<d': its new level
 local refusal = enter()
 if refusal then
@@ -12,7 +12,7 @@ local answer = { 'K', pack('<d', now) }
 
 for i = 1, #buckets do
   local bucket = buckets[i]
-  install(bucket, unpack_at('<ddddddd', ARGV[4], i * 56 - 55))
+  install(bucket, unpack_at('<ddddddddd', ARGV[4], i * 72 - 71))
   answer[i + 2] = pack('<d', bucket.level)
 end
 save(buckets)

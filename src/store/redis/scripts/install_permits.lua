@@ -15,7 +15,7 @@ local answer, offset = { 'K', pack('<d', now) }, 1
 for i = 1, n do
   local seq, push, burst, lease_rate, deadline
   seq, push, burst, lease_rate, deadline, offset = unpack_at('<ddddd', ARGV[4], offset)
-  install(leases[i], seq, push, 0, burst, lease_rate, deadline, 0)
+  install(leases[i], seq, push, 0, burst, lease_rate, deadline, 0, 0, 0)
 end
 local counts = load_counts(n + 2, leases, 0)
 for i = 1, n do

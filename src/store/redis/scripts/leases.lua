@@ -14,13 +14,21 @@ local function fence(bucket, seq, keep_until)
   bucket.fenced_until, bucket.dirty = max(bucket.fenced_until, keep_until), true
 end
 
+-- Sets the kept part, as far as the lease has it. An empty one is nil.
+local function set_kept(bucket, burst, rate)
+  burst, rate = min(burst, bucket.burst), min(rate, bucket.lease_rate)
+  local is_any = bucket.incarnation > 0 and (burst > 0 or rate > 0)
+  bucket.kept_burst, bucket.kept_rate = is_any and burst or nil, is_any and rate or nil
+end
+
 -- Shrinks a lease to at most `burst` and `lease_rate`. Returns the number of tokens removed: see `Hold`.
-local function shrink(bucket, burst, lease_rate, tokens)
+local function shrink(bucket, burst, lease_rate, tokens, kept_burst, kept_rate)
   if not bucket.seq then
     return 0
   end
   local released, before = max(bucket.burst - burst, 0), bucket.level
   bucket.burst, bucket.lease_rate = bucket.burst - released, min(bucket.lease_rate, lease_rate)
+  set_kept(bucket, min(bucket.kept_burst or 0, kept_burst), min(bucket.kept_rate or 0, kept_rate))
   if bucket.burst == 0 and bucket.lease_rate == 0 and bucket.incarnation > 0 then
     bucket.incarnation, bucket.fenced_until = 0, bucket.settled_at
   end
@@ -43,6 +51,7 @@ local function shrink_allotment(bucket, keep, counted)
     bucket.session, bucket.seq, bucket.push, bucket.granted, bucket.burst, bucket.lease_rate,
       bucket.deadline, bucket.fenced_until, bucket.incarnation =
       session, 0, 0, 0, counted, 0, EXACT_MAX, now, 0
+    set_kept(bucket, 0, 0)
   end
   local returned = max(bucket.level - keep, 0)
   bucket.level, bucket.burst, bucket.dirty = bucket.level - returned, bucket.burst - returned, true
@@ -50,7 +59,7 @@ local function shrink_allotment(bucket, keep, counted)
 end
 
 -- Installs a lease, unless it has ended or is no newer than the last one. It stays if `incarnation` is not 0.
-local function install(bucket, seq, push, granted, burst, lease_rate, deadline, incarnation)
+local function install(bucket, seq, push, granted, burst, lease_rate, deadline, incarnation, kept_burst, kept_rate)
   local newer = not bucket.seq or seq > bucket.seq or seq == bucket.seq and push > bucket.push
   if not newer or deadline <= late then
     return
@@ -73,6 +82,7 @@ local function install(bucket, seq, push, granted, burst, lease_rate, deadline, 
   bucket.incarnation = incarnation
   bucket.session, bucket.seq, bucket.push, bucket.granted = session, seq, push, max(granted, counted)
   bucket.burst, bucket.lease_rate, bucket.deadline, bucket.dirty = burst, lease_rate, deadline, true
+  set_kept(bucket, kept_burst, kept_rate)
   local cap = min(bucket.cap + burst, EXACT_MAX)
   if bucket.level >= cap then
     bucket.level, bucket.rem = cap, 0

@@ -4,8 +4,9 @@
 -- It always writes the meta key: the pool takes the answer for all that the region holds, and a lease that a
 -- failover brought back would not end by itself.
 --
--- ARGV[4]  for each bucket '<dddd': the seq of the coming lease request; the burst, rate and tokens of its
---          `Hold`. For an allotment: the seq; its total as the pool counts it; -1; the tokens to keep.
+-- ARGV[4]  for each bucket '<dddddd': the seq of the coming lease request; the burst, rate, tokens, kept
+--          burst and kept rate of its `Hold`. For an allotment: the seq; its total as the pool counts it; -1;
+--          the tokens to keep; 0; 0.
 -- ARGV[5]  '<dd': the meta key's TTL in microseconds; the confirmed `written_at`
 -- Answer   K, '<ddd': now, `written_at` before and after; for each bucket '<dddd': the new level; the tokens
 --          removed; the lease's new burst and rate
@@ -19,12 +20,12 @@ local answer = {}
 
 for i = 1, #buckets do
   local bucket = buckets[i]
-  local seq, burst, lease_rate, tokens = unpack_at('<dddd', ARGV[4], i * 32 - 31)
+  local seq, burst, lease_rate, tokens, kept_burst, kept_rate = unpack_at('<dddddd', ARGV[4], i * 48 - 47)
   local returned
   if lease_rate < 0 then
     returned = shrink_allotment(bucket, tokens, burst)
   else
-    returned = shrink(bucket, burst, lease_rate, tokens)
+    returned = shrink(bucket, burst, lease_rate, tokens, kept_burst, kept_rate)
   end
   fence(bucket, seq, now + LEASE_MAX)
   answer[i] = pack('<dddd', bucket.level, returned, bucket.burst, bucket.lease_rate)

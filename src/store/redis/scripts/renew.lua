@@ -1,6 +1,7 @@
 -- Writes the meta key, and replaces the region's liveness in it. Follows core.lua and meta.lua.
 --
--- The liveness follows the gate. It is '<dd': the incarnation, and the deadline of its leases.
+-- The liveness follows the gate. It is '<ddd': the incarnation, the deadline of its leases, and the first
+-- incarnation whose leases have their kept parts (0 or missing: none).
 --
 -- ARGV[4]  the new liveness; if empty, the stored one stays
 -- ARGV[5]  '<dd': the meta key's TTL in microseconds; the confirmed `written_at`

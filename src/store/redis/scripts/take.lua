@@ -34,11 +34,15 @@ local function settle_plain(value, rate, cap)
       level, rem = accrued(level, rem, rate, now - at, cap)
       return level, rem, now > at and now or at, shown_rate, cap
     end
-  elseif size == LEASED_BYTES and (now >= dataset_start or rate < 0) then
+  elseif (size == LEASED_BYTES or size == KEPT_BYTES) and (now >= dataset_start or rate < 0) then
     local level, at, old_rate, old_cap, rem, owner, _, push, _, burst, lease_rate, deadline, fenced_until =
       unpack_at('<ddddI4dddddddd', value)
     local holds = deadline == EXACT_MAX or fenced_until > late
       and (deadline > late or extended(push, deadline, fenced_until) > late or burst == 0 and lease_rate == 0)
+    if not holds and size == KEPT_BYTES then
+      local kept_burst, kept_rate = unpack_at('<dd', value, LEASED_BYTES + 1)
+      holds = burst == kept_burst and lease_rate == kept_rate and kept_until(push, fenced_until) > late
+    end
     if holds and owner == session and stored_rate == old_rate and cap == old_cap and rem < RESERVE_LOST
       and shown_rate + lease_rate < EXACT_MAX and cap + burst < EXACT_MAX
     then
@@ -83,9 +87,11 @@ local function encode_plain(old, level, rem, at, rate, cap, needed_until, window
   end
   local owner, seq, push, granted, burst, lease_rate, deadline, fenced_until =
     unpack_at('<dddddddd', old, PLAIN_BYTES + 1)
-  return keep_until > fenced_until and keep_until or fenced_until,
-    pack('<ddddI4dddddddd', level, at, rate, cap, rem, owner, seq, push, granted, burst, lease_rate,
-      extended(push, deadline, fenced_until), fenced_until)
+  keep_until = keep_until > fenced_until and keep_until or fenced_until
+  local is_kept = #old == KEPT_BYTES
+  return keep_until, pack(is_kept and '<ddddI4ddddddddc32' or '<ddddI4dddddddd', level, at, rate, cap, rem,
+    owner, seq, push, granted, burst, lease_rate, extended(push, deadline, fenced_until), fenced_until,
+    is_kept and string.sub(old, LEASED_BYTES + 1))
 end
 
 -- The buckets are independent, so each takes all its requests at once.

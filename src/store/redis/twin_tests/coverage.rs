@@ -28,6 +28,8 @@ pub(super) struct Coverage {
     pub(super) overdue: [u64; 2],
     /// Those of them that ended although another incarnation was live.
     pub(super) of_other_incarnation: u64,
+    /// Those of them that went on with their kept part, after the liveness had lapsed.
+    pub(super) kept_parts: u64,
     /// Leases that stay, and that a request found under a later session.
     pub(super) inherited: u64,
     /// Prepares that returned tokens which would have fitted.
@@ -69,6 +71,7 @@ impl Coverage {
             self.overdue.iter().all(|n| *n > 100) && self.of_other_incarnation > 10 && self.inherited > 2
         );
         assert!(self.returned_by_hold > 10 && self.loans > 50);
+        assert!(self.kept_parts > 10);
         assert!(self.usage.iter().all(|n| *n > 200));
         assert!(self.in_debt > 500 && self.beyond > 200);
     }

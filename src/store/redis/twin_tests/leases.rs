@@ -1,8 +1,9 @@
 //! The steps of a trace that renew the region's liveness, or store what only 0.2.0 wrote.
 
 use super::trace::Trace;
-use crate::quota::amount::{Micros, Rate};
-use crate::quota::bucket::{Incarnation, Liveness, Moment};
+use crate::quota::amount::{Micros, Rate, Tokens};
+use crate::quota::bucket::{Incarnation, Liveness, Moment, Part};
+use crate::quota::lease_times::KEPT_IN_STORE;
 use crate::store::redis::checkpoint::{ClockCheckpoint, MachineClocks};
 use crate::store::redis::error::CallError;
 use crate::store::redis::wire;
@@ -12,9 +13,19 @@ use fred::prelude::*;
 use rand::Rng;
 
 impl Trace<'_> {
-    /// Mostly the live one. The others include the largest, which needs every bit of a double.
+    /// Sometimes the largest, which needs every bit of a double.
+    fn any_incarnation(&mut self) -> Incarnation {
+        Incarnation::numbered([1, 2, Incarnation::MAX.into()][self.rng.random_range(0..3_usize)])
+    }
+
+    pub(super) fn kept(&mut self) -> Part {
+        let any = Part { rate: Rate(self.amount()), burst: Tokens(self.amount()) };
+        [Part::NONE, Part::NONE, Part::ALL, any][self.rng.random_range(0..4_usize)]
+    }
+
+    /// Mostly the live one.
     pub(super) fn incarnation(&mut self) -> Incarnation {
-        let any = Incarnation::numbered([1, 2, Incarnation::MAX.into()][self.rng.random_range(0..3_usize)]);
+        let any = self.any_incarnation();
         self.model.liveness.filter(|_| self.rng.random_bool(0.85)).map_or(any, |live| live.incarnation)
     }
 
@@ -24,9 +35,12 @@ impl Trace<'_> {
         let lasts = match self.rng.random_range(0..10) {
             0 => self.rng.random_range(-1..4) * 1_000_000,
             1 => 100_000_000_000,
+            2 => self.rng.random_range(-1..4) * 1_000_000 - KEPT_IN_STORE.0,
             _ => self.rng.random_range(0..60_000_000),
         };
-        let liveness = Liveness { incarnation: self.incarnation(), until: Micros(self.now + lasts) };
+        let (incarnation, first) = (self.incarnation(), self.any_incarnation());
+        let keeps_since = self.rng.random_bool(0.8).then_some(first);
+        let liveness = Liveness { incarnation, until: Micros(self.now + lasts), keeps_since };
         let liveness = self.rng.random_bool(0.9).then_some(liveness);
         let checkpoint = ClockCheckpoint::new(MachineClocks::read(), time_range, Micros::ZERO);
         let call = self.keys.renew((time_range, checkpoint), Micros::ZERO, liveness);
@@ -64,6 +78,7 @@ impl Trace<'_> {
             if stored.lease_burst_and_deadline().1 <= when.late {
                 let is_live = self.model.liveness.is_some_and(|live| live.until > when.late);
                 let is_other = stored.extended(self.model.liveness) == *stored;
+                self.coverage.kept_parts += u64::from(stays && !is_live);
                 self.coverage.overdue[usize::from(stays)] += 1;
                 self.coverage.of_other_incarnation += u64::from(is_live && is_other);
             }

@@ -33,8 +33,8 @@ impl BucketModel {
     /// Like the scripts, skips a bucket that was only settled. The difference shows when time runs backwards.
     pub(super) fn put(&mut self, id: BucketId, changed: bool, after: Bucket) {
         let reshaped = self.buckets.get(&id).is_some_and(|stored| stored.shape() != after.shape());
-        let stayed = self.buckets.get(&id).is_some_and(Bucket::has_staying_lease);
-        if changed || reshaped || stayed && !after.has_staying_lease() {
+        let stayed = self.buckets.get(&id).filter(|stored| stored.has_staying_lease());
+        if changed || reshaped || stayed.is_some_and(|stored| stored.leased() != after.leased()) {
             self.buckets.insert(id, after);
         }
     }

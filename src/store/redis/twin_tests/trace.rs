@@ -100,7 +100,7 @@ impl<'a> Trace<'a> {
         self.keys = SessionKeys::new(&self.prefix, self.model.session, self.dataset_id);
     }
 
-    fn amount(&mut self) -> i64 {
+    pub(super) fn amount(&mut self) -> i64 {
         match self.rng.random_range(0..8) {
             0 => 0,
             1 => self.rng.random_range(0..10),
@@ -304,7 +304,7 @@ impl<'a> Trace<'a> {
                 4.. if shape.is_windowed() => Keep::Allotment { tokens, counted },
                 0 => Keep::Lease(Hold::RESERVE),
                 1 => Keep::Lease(Hold::ALL),
-                _ => Keep::Lease(Hold { burst, rate, tokens }),
+                _ => Keep::Lease(Hold { burst, rate, tokens, kept: self.kept() }),
             };
             prepares.push(Prepare { bucket, shape, initial, seq: self.rng.random_range(1..6), keep });
         }
@@ -345,13 +345,11 @@ impl<'a> Trace<'a> {
                 granted: Tokens(self.amount()),
                 burst: Tokens(self.amount()),
                 rate: Rate(self.amount()),
+                kept: self.kept(),
                 end: if shape.is_windowed() && self.rng.random() {
                     LeaseEnd::WithWindow
                 } else if self.rng.random_bool(0.7) {
-                    LeaseEnd::WithLiveness(Liveness {
-                        incarnation: self.incarnation(),
-                        until: Micros(self.now + after),
-                    })
+                    LeaseEnd::WithLiveness(Liveness::new(self.incarnation(), Micros(self.now + after)))
                 } else {
                     LeaseEnd::At(Micros(self.now + after))
                 },
@@ -459,6 +457,7 @@ impl<'a> Trace<'a> {
                 burst: Tokens::whole(self.rng.random_range(0..8)),
                 rate: Rate::ZERO,
                 end: LeaseEnd::At(Micros(self.now + self.rng.random_range(-1_000_000..60_000_000))),
+                ..Lease::default()
             };
             let shape = ReserveShape::default();
             installs.push(Install { bucket, shape, initial: Initial::Full, lease, permits: Some(allowance) });

@@ -167,7 +167,10 @@ impl SessionKeys {
         confirmed: Micros,
         liveness: Option<Liveness>,
     ) -> ScriptCall {
-        let liveness = liveness.map(|live| doubles(&[live.incarnation.number().into(), live.until.0]));
+        let liveness = liveness.map(|live| {
+            let keeps_since = live.keeps_since.map_or(0, |first| first.number().into());
+            doubles(&[live.incarnation.number().into(), live.until.0, keeps_since])
+        });
         let mut call = self.call_on_keys(time_range, Vec::new(), liveness.unwrap_or_default().into());
         call.args.extend([doubles(&[META_TTL.0, confirmed.0]), checkpoint.encode().into()]);
         call
@@ -234,6 +237,9 @@ impl SessionKeys {
                     LeaseEnd::At(_) | LeaseEnd::WithWindow => 0,
                 },
             );
+            for amount in [lease.kept.burst.0, lease.kept.rate.0] {
+                put(&mut rest, exact(amount));
+            }
         }
         self.call(time_range, keys, shapes, rest)
     }
@@ -287,11 +293,13 @@ impl SessionKeys {
 }
 
 /// See `prepare.lua`. `prepare_permits.lua` takes only the first number.
-fn keep_on_wire(keep: Keep) -> [i64; 3] {
+fn keep_on_wire(keep: Keep) -> [i64; 5] {
     match keep {
-        Keep::Lease(Hold { burst, rate, tokens }) => [exact(burst.0), exact(rate.0), exact(tokens.0)],
-        Keep::Allotment { tokens, counted } => [counted.0, -1, exact(tokens.0)],
-        Keep::Permits { permits, .. } => [exact(permits.0), 0, 0],
+        Keep::Lease(Hold { burst, rate, tokens, kept }) => {
+            [burst.0, rate.0, tokens.0, kept.burst.0, kept.rate.0].map(exact)
+        }
+        Keep::Allotment { tokens, counted } => [counted.0, -1, exact(tokens.0), 0, 0],
+        Keep::Permits { permits, .. } => [exact(permits.0), 0, 0, 0, 0],
     }
 }
 

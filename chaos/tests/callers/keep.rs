@@ -1,0 +1,59 @@
+//! `on_partition: keep`.
+
+use crate::support::*;
+use quorate::quota::policy::OnPartition;
+
+fn keeping(policy: Policy) -> Policy {
+    Policy { on_partition: Some(OnPartition::Keep), ..reserving(0, policy) }
+}
+
+#[test]
+fn both_sides_of_a_partition_have_half() {
+    for policy in [strict(100, Second, 100), strict(1_000, Hour, 100)] {
+        let mut sim = three(&keeping(policy));
+        assert!(sim.request(1).admitted);
+        idle(&mut sim, s(10));
+        sim.partition(1);
+        idle(&mut sim, s(30));
+        assert_eq!([1, 2].map(|region| spike(&mut sim, region, 80)), [50, 50]);
+    }
+}
+
+#[test]
+fn a_flood_that_ends_in_a_partition_leaves_the_kept_part() {
+    let mut sim = three(&keeping(strict(100, Second, 100)));
+    let (rng, flood) = (SimRng::new(3), per_second(&[0, 1_000]));
+    offer(&mut sim, &rng, &flood, s(3));
+    sim.partition(1);
+    offer(&mut sim, &rng, &flood, s(4));
+    idle(&mut sim, s(30));
+    assert_eq!(spike(&mut sim, 1, 50), 50);
+}
+
+#[test]
+fn a_region_that_is_not_heard_answers_no_claim() {
+    let mut sim = three(&keeping(strict(100, Second, 100)));
+    assert!(sim.request(1).admitted);
+    idle(&mut sim, s(10));
+    sim.mute(1);
+    idle(&mut sim, s(5));
+    spike(&mut sim, 2, 100);
+    idle(&mut sim, s(20));
+    assert_eq!(spike(&mut sim, 1, 50), 50);
+}
+
+#[test]
+fn a_lease_from_before_the_setting_is_kept_through_a_flapping_link() {
+    let policy = strict(100, Second, 100);
+    let mut sim = three(&reserving(0, policy.clone()));
+    assert!(sim.request(1).admitted);
+    sim.change_policy(keeping(policy));
+    for _ in 0..3 {
+        idle(&mut sim, s(10));
+        sim.partition(1);
+        idle(&mut sim, s(20));
+        sim.heal(1);
+    }
+    sim.partition(1);
+    assert_eq!(spike(&mut sim, 1, 50), 50);
+}

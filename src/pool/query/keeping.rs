@@ -1,0 +1,55 @@
+//! How much of a token bucket regions keep when they reach no majority. The bound does not depend on it.
+
+use crate::pool::Pool;
+use crate::pool::entry::{Keeping, RegionId, SERVES_THROUGH_FAULTS};
+use crate::pool::members::MemberPhase;
+use crate::quota::bucket::{BucketId, Part};
+use crate::quota::policy::OnPartition;
+
+/// What a failover of a region's store does to kept parts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Failovers {
+    /// They end with the leases, or there are no failovers.
+    Harmless,
+    /// Replicas may use them on the replaced server, so they serve nobody else for half a minute.
+    Strand,
+    /// One could undo a return unnoticed, and the excess would last an hour.
+    Hidden,
+}
+
+impl Pool {
+    /// The kept parts that a lease request of this region should ask for.
+    #[must_use]
+    pub fn keeping(&self, policy: u32, bucket: BucketId, me: RegionId, failovers: Failovers) -> Keeping {
+        let Some(all) = self.kept_by_all(policy, bucket, me, failovers) else { return Keeping::default() };
+        let records = self.buckets.get(&bucket).into_iter().flat_map(|ledger| &ledger.records);
+        let others = records.filter(|record| record.region != me);
+        let own = others.fold(all, |left, other| left.less(other.kept.at_most(self.held(other))));
+        Keeping { own, all }
+    }
+
+    /// Whether the policy itself says `on_partition: keep`.
+    #[must_use]
+    pub fn chooses_keep(&self, policy: u32) -> bool {
+        let policy = self.policies.slot(policy).and_then(|slot| slot.policy());
+        policy.is_some_and(|policy| policy.on_partition == Some(OnPartition::Keep))
+    }
+
+    fn kept_by_all(&self, policy: u32, bucket: BucketId, me: RegionId, failovers: Failovers) -> Option<Part> {
+        if self.feature_level() < SERVES_THROUGH_FAULTS || self.members.phase(me) != MemberPhase::Active {
+            return None;
+        }
+        let slot = self.policies.slot(policy).filter(|slot| slot.leases_rate())?;
+        let is_alone = self.members.serving() == 1;
+        let percent = match (slot.policy()?.on_partition, failovers) {
+            (_, Failovers::Hidden) => return None,
+            // By default, a failover must not leave a busy tenant with nothing.
+            (None, Failovers::Strand) if is_alone => 50,
+            (None | Some(OnPartition::Keep), _) if is_alone => 100,
+            (Some(OnPartition::Keep), _) => 50,
+            _ => return None,
+        };
+        let (rate, burst) = self.capacity(slot, bucket)?.settled();
+        Some(Part { rate: rate.or_zero().percent(percent), burst: burst.or_zero().percent(percent) })
+    }
+}

@@ -1,0 +1,42 @@
+//! What a store may still use of a lease that its region can no longer return.
+
+use crate::quota::amount::{Micros, Rate, Tokens};
+use crate::quota::bucket::Part;
+use serde::{Deserialize, Serialize};
+
+/// A lease in data that the store may have lost, or of an incarnation that has ended. The pool presumes it in
+/// use until it expires.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OrphanedLease {
+    pub burst: Tokens,
+    pub rate: Rate,
+    /// The expiry, in Raft time.
+    pub until: Micros,
+    /// The part of it that lasts longer, and its expiry. Only a record's newest encoding has this.
+    #[serde(skip)]
+    pub(super) kept: Option<(Part, Micros)>,
+}
+
+impl OrphanedLease {
+    pub(super) fn add(&mut self, lease: Part, until: Micros) {
+        self.burst += lease.burst;
+        self.rate += lease.rate;
+        self.until = self.until.max(until);
+    }
+
+    /// Lets a part of what was [added](Self::add) last `until` a later time.
+    pub(super) fn keep(&mut self, more: Part, until: Micros) {
+        let (kept, kept_until) = self.kept.unwrap_or_default();
+        self.kept = Some((kept.plus(more), kept_until.max(until)));
+    }
+
+    /// What is left after [`Self::until`].
+    pub(in crate::pool) fn rest(&self) -> Option<Self> {
+        self.kept.map(|(Part { rate, burst }, until)| Self { burst, rate, until, kept: None })
+    }
+
+    pub(in crate::pool) fn end_by(&mut self, end: Micros) {
+        self.until = self.until.min(end);
+        self.kept = self.kept.map(|(kept, until)| (kept, until.min(end)));
+    }
+}

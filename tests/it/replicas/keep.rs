@@ -1,0 +1,62 @@
+//! `on_partition: keep`, on members and replicas.
+
+use super::fixture::{answers, check, replica_of};
+use crate::support::cluster::{Cluster, Plan};
+use crate::support::daemon::Daemon;
+use std::time::Duration;
+
+const POLICIES: &str = "
+policies:
+  - { name: kept, domain: kept, match: [{ key: k }], limit: { rate: 100/s, burst: 100 }, mode: strict, on_partition: keep }
+  - name: sold
+    domain: sold
+    match: [{ key: k }]
+    customer_key: k
+    limit: { rate: 100/s, burst: 100 }
+    mode: strict
+    on_partition: keep
+  - { name: usual, domain: usual, match: [{ key: k }], limit: { rate: 100/s, burst: 100 }, mode: strict }
+";
+const BEYOND_LIVENESS: Duration = Duration::from_secs(14);
+
+async fn visit(daemon: &Daemon) {
+    for domain in ["kept", "sold", "usual"] {
+        answers(daemon, (domain, "a", 10), 200).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_region_that_is_cut_off_keeps_half_and_the_others_get_the_rest() {
+    let plan = Plan { policies: POLICIES.into(), env: Plan::patient(), ..Plan::default() };
+    let cluster = Cluster::start(plan).await;
+    let (member, other) = (&cluster.daemons[0], &cluster.daemons[1]);
+    let replica = replica_of(member).await;
+    visit(&replica).await;
+    cluster.cut_off(0);
+    tokio::time::sleep(BEYOND_LIVENESS).await;
+    assert_eq!(check(member, "usual", "a", 20).await.status, 429);
+    answers(other, ("usual", "a", 80), 200).await;
+    for domain in ["kept", "sold"] {
+        for daemon in [member, &replica, other] {
+            let refused = check(daemon, domain, "a", 60).await;
+            assert_eq!(refused.reason(), "no_lease", "{domain}: {}", refused.text);
+        }
+        for daemon in [member, &replica] {
+            assert_eq!(check(daemon, domain, "a", 20).await.status, 200, "{domain}");
+        }
+        answers(other, (domain, "a", 40), 200).await;
+    }
+    cluster.heal(0);
+    answers(other, ("kept", "a", 80), 200).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_replicas_of_the_only_region_keep_its_leases_without_their_member() {
+    let plan = Plan { policies: POLICIES.into(), env: Plan::patient(), ..Plan::default() };
+    let mut cluster = Cluster::start_among(plan, "", &["eu-west", "us-east"]).await;
+    let replica = replica_of(&cluster.daemons[0]).await;
+    answers(&replica, ("usual", "a", 90), 200).await;
+    cluster.daemons[0].kill();
+    tokio::time::sleep(BEYOND_LIVENESS).await;
+    assert_eq!(check(&replica, "usual", "a", 90).await.status, 200);
+}
