@@ -87,7 +87,7 @@ files:
 
 leeway:
   seconds: [headers.ratelimit.t, headers.x-ratelimit-reset, headers.retry-after, "*.duration_until_reset"]
-  millis: ["*reset_ms", "*retry_after_ms", "*at_ms"]
+  millis: ["*reset_ms", "*full_ms", "*retry_after_ms", "*at_ms"]
   # Errors may be reworded.
   varies: [headers.date, headers.content-length, body.lease, body.receipt, body.detail, "*.faults.*.what", "*.faults.*.mend", "*.waits_for"]
   skips: ["*.waits_for.*"]
@@ -230,7 +230,7 @@ steps:
     http: POST /v1/check
     body: { domain: strict-rate, attributes: { k: leased }, cost: 400 }
     status: 200
-    leeway: &leased { varies: ["*remaining", "*reset*", "*retry*after*", "headers.ratelimit.*", body.expires_ms] }
+    leeway: &leased { varies: ["*remaining", "*full_ms", "*reset*", "*retry*after*", "headers.ratelimit.*", body.expires_ms] }
   - { name: leased-quota, region: 1, http: POST /v1/check, body: { domain: strict-quota, attributes: { k: leased }, cost: 400 }, status: 200, leeway: *leased }
   - { name: leased-quota-spent, region: 2, http: POST /v1/check, body: { domain: strict-quota, attributes: { k: leased }, cost: 400 }, status: 429, leeway: *leased, until: { body.limits.0.reason: over_limit } }
   - { name: leased-small, region: 2, http: POST /v1/check, body: { domain: small, attributes: { k: a } }, status: 200, leeway: *leased }
