@@ -2,6 +2,7 @@
 
 use super::role::Role;
 use crate::server::admin::HealthSource as _;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -18,6 +19,7 @@ const USUAL_MEMBER_START: Duration = Duration::from_secs(10);
 pub struct Readiness {
     is_ready: watch::Sender<bool>,
     can_decide: watch::Sender<bool>,
+    has_started: AtomicBool,
 }
 
 impl Readiness {
@@ -30,7 +32,12 @@ impl Readiness {
         self.can_decide.subscribe()
     }
 
-    /// Keeps both up to date, and reports a fatal error of Raft.
+    /// Set for good once the daemon has been ready.
+    pub fn has_started(&self) -> bool {
+        self.has_started.load(Ordering::Relaxed)
+    }
+
+    /// Keeps all three up to date, and reports a fatal error of Raft.
     pub async fn monitor(&self, role: &Role) {
         let (parts, began) = (role.parts(), Instant::now());
         let usual_start = if role.member().is_some() { USUAL_MEMBER_START } else { USUAL_START };
@@ -49,6 +56,7 @@ impl Readiness {
             }
             parts.update_gauges();
             parts.core().metrics().ready.set(is_ready.into());
+            self.has_started.fetch_or(is_ready, Ordering::Relaxed);
             self.is_ready.send_if_modified(|was| std::mem::replace(was, is_ready) != is_ready);
             if !*self.can_decide.borrow() && role.can_decide() {
                 self.can_decide.send_replace(true);

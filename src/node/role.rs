@@ -84,6 +84,11 @@ impl HealthSource for Role {
         }
     }
 
+    fn is_serving(&self) -> bool {
+        let parts = self.parts();
+        parts.readiness().has_started() && !parts.is_draining() && parts.core().active().is_known()
+    }
+
     fn degraded(&self) -> Vec<Degradation> {
         self.parts().degraded()
     }

@@ -4,6 +4,7 @@ mod faults;
 mod fixture;
 mod keep;
 mod limits;
+mod probes;
 mod restart;
 mod rolling;
 mod standby;

@@ -33,16 +33,24 @@ pub fn router(source: Arc<dyn HealthSource>, of_role: Router, access: Access) ->
         .layer(from_fn_with_state(access, access::check_host))
 }
 
-/// With `?quorum`, a daemon that can get no leases is not ready. Other parameters are ignored.
+/// With `?serving`, faults that all daemons of a region share do not count. With `?quorum`, a daemon that can
+/// get no leases is not ready. Other parameters are ignored.
 async fn readyz(State(source): Source, uri: Uri) -> Response {
     let (mut reasons, degraded) = (source.not_ready(), source.degraded());
-    if uri.query().unwrap_or_default().split('&').any(|p| matches!(p, "quorum" | "quorum=1" | "quorum=true"))
-    {
+    if has_flag(&uri, "serving") && source.is_serving() {
+        reasons.clear();
+    }
+    if has_flag(&uri, "quorum") {
         reasons.extend(degraded.iter().filter(|d| d.cause == Degradation::QUORUM).map(|d| d.detail.clone()));
     }
     let ready = reasons.is_empty();
     let status = if ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     (status, Json(Readiness { ready, witness: source.is_witness(), reasons, degraded })).into_response()
+}
+
+fn has_flag(uri: &Uri, name: &str) -> bool {
+    let mut parameters = uri.query().unwrap_or_default().split('&');
+    parameters.any(|parameter| matches!(parameter.strip_prefix(name), Some("" | "=1" | "=true")))
 }
 
 async fn metrics(State(source): Source, headers: HeaderMap) -> Result<Response, Problem> {

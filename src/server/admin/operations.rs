@@ -84,6 +84,11 @@ fn daemon(api: &mut Section<'_>) {
     api.shared("GET /healthz", "getHealth", "Liveness").answers_text(TEXT, "The daemon runs.");
     api.shared("GET /readyz", "getReadiness", "Readiness")
         .parameter(("query", "quorum"), text(), "With `1`, a daemon that can get no leases is not ready.")
+        .parameter(
+            ("query", "serving"),
+            text(),
+            "With `1`, a daemon that has started stays ready without Redis or a quorum.",
+        )
         .answers::<Readiness>(200, "Ready.")
         .answers::<Readiness>(503, "Not ready.");
     api.shared("GET /metrics", "getMetrics", "Metrics")
@@ -136,7 +141,7 @@ fn policies(api: &mut Section<'_>) {
 }
 
 fn of_version(operation: Operation<'_>) -> Operation<'_> {
-    let version = json!({ "type": "integer", "minimum": 0, "maximum": u64::MAX });
+    let version = json!({ "type": "integer", "format": "int64", "minimum": 0 });
     operation.parameter(("path", "version"), version, "From the history.").fails(&[INVALID, NO_VERSION])
 }
 
