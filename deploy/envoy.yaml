@@ -120,3 +120,10 @@ static_resources:
         endpoints:
           - lb_endpoints:
               - endpoint: { address: { socket_address: { address: 127.0.0.1, port_value: 8081 } } }
+        # Another region as the second choice, while no daemon of this one is ready, as when its Redis is down.
+        # The bound holds. Add the round trip to the filter's `timeout`, and use TLS between regions.
+        # The factor keeps all requests here while one daemon in a hundred is ready.
+        #   - priority: 1
+        #     lb_endpoints:
+        #       - endpoint: { address: { socket_address: { address: 127.0.0.1, port_value: 8011 } } }
+        # policy: { overprovisioning_factor: 10000 }

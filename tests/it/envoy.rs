@@ -1,6 +1,7 @@
 //! A real Envoy in front of one region, configured by deploy/envoy.yaml.
 
 use crate::support::client::Answer;
+use crate::support::cluster::{Cluster, Plan};
 use crate::support::daemon::{Daemon, Settings};
 use crate::support::envoy::Envoy;
 use crate::support::redis::Redis;
@@ -124,4 +125,41 @@ async fn envoy_charges_a_response_when_it_has_ended() {
         retry.abs_diff(asked.limit()["retry_after_ms"].as_u64().expect("a time") / 1_000) <= 60,
         "{asked:?}"
     );
+}
+
+/// Waits until `daemon` decides Envoy's requests. Only its own share of a `split` quota shows their cost.
+async fn is_asked(envoy: &Envoy, daemon: &Daemon, tenant: &str) {
+    eventually(tenant, Duration::from_secs(60), || async {
+        let left = || async { daemon.api().fresh().check("api", &[("tenant", tenant)], 0).await.remaining() };
+        let before = left().await;
+        for _ in 0..10 {
+            let answer = envoy.api().get_with("/", &[("x-tenant", tenant)]).await?;
+            hold(answer.status == 200, || format!("{answer:?}"))?;
+        }
+        let after = left().await;
+        hold(after + 10 == before, || format!("its share went from {before} to {after}"))
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn envoy_asks_the_second_region_while_the_first_lacks_its_redis_or_its_daemon() {
+    let policies = "policies:
+  - { name: calls, domain: api, match: [ { key: tenant } ], limit: { quota: 900000, per: year }, mode: split }";
+    let mut cluster = Cluster::start(Plan { policies: policies.into(), ..Plan::default() }).await;
+    let second = format!("port_value: {} ", cluster.daemons[1].grpc_address().port());
+    let envoy = Envoy::start_with(cluster.daemons[0].grpc_address(), |config| {
+        let (head, commented) = config.split_at(config.find("#   - priority: 1").expect("a second priority"));
+        head.to_owned() + &commented.replace("# ", "").replace("port_value: 8011 ", &second)
+    })
+    .await;
+    is_asked(&envoy, &cluster.daemons[0], "at-first").await;
+
+    cluster.redis[0].freeze();
+    is_asked(&envoy, &cluster.daemons[1], "without-redis").await;
+    cluster.redis[0].thaw();
+    is_asked(&envoy, &cluster.daemons[0], "with-redis-again").await;
+
+    cluster.daemons[0].kill();
+    is_asked(&envoy, &cluster.daemons[1], "without-the-daemon").await;
 }
