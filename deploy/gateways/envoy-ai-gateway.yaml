@@ -23,6 +23,7 @@ spec:
             - { name: CONFIG_TYPE, value: GRPC_XDS_SOTW }
             - { name: CONFIG_GRPC_XDS_SERVER_URL, value: "ai-gateway-controller.envoy-ai-gateway-system:18002" }
             - { name: CONFIG_GRPC_XDS_NODE_ID, value: envoy-ai-gateway-ratelimit }
+          # It fails while the pod starts or drains, and not when Redis stops.
           readinessProbe:
             httpGet: { path: /healthcheck, port: 8080 }
           resources:

@@ -46,7 +46,11 @@ spec:
           resources:
             requests: { cpu: 100m, memory: 64Mi }
             limits: { memory: 256Mi }
-          # No probe asks /readyz: an outage of Redis would take every gateway out of service.
+          # A new gateway waits for its policies. Plain /readyz would take every gateway out of service with Redis.
+          readinessProbe:
+            httpGet: { path: "/readyz?serving", port: admin }
+            periodSeconds: 2
+            timeoutSeconds: 2
           startupProbe:
             httpGet: { path: /healthz, port: admin }
             periodSeconds: 1

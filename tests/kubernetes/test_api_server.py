@@ -1,6 +1,7 @@
 """The chart and the examples against a real API server."""
 
 import json
+import shlex
 import shutil
 import subprocess
 from pathlib import Path
@@ -12,6 +13,8 @@ from processes import eventually
 
 #: The last release that has a kustomize tree.
 KUSTOMIZE_RELEASE = "f8186b5"
+#: The first release that has the chart.
+CHART_RELEASE = "14857fa"
 
 
 def get(namespace: str, what: str) -> Json:
@@ -20,6 +23,12 @@ def get(namespace: str, what: str) -> Json:
 
 def helm(action: str, namespace: str, *flags: object, values: Json | None = None) -> str:
     return run("helm", action, "quorate", CHART, "-n", namespace, *flags, "-f", "-", stdin=json.dumps(values or {}))
+
+
+def unpack(release: str, folder: Path) -> None:
+    if subprocess.run(["git", "-C", ROOT, "archive", "-o", folder / "tree.tar", release, "deploy"]).returncode:
+        pytest.skip(f"needs commit {release}: fetch the full history")
+    shutil.unpack_archive(folder / "tree.tar", folder)
 
 
 def has_pods(namespace: str, *starts: str, image: str = "") -> None:
@@ -62,10 +71,7 @@ def test_a_gateways_example_gets_pods(namespace: str, example: str) -> None:
 
 
 def test_a_region_from_the_kustomize_tree_is_adopted(namespace: str, keys: dict[str, Path], tmp_path: Path) -> None:
-    tree = ["git", "-C", ROOT, "archive", "-o", tmp_path / "tree.tar", KUSTOMIZE_RELEASE, "deploy/kubernetes"]
-    if subprocess.run(tree).returncode:
-        pytest.skip(f"needs commit {KUSTOMIZE_RELEASE}: fetch the full history")
-    shutil.unpack_archive(tmp_path / "tree.tar", tmp_path)
+    unpack(KUSTOMIZE_RELEASE, tmp_path)
     overlay = tmp_path / "deploy/kubernetes/overlays/us-east"
     shutil.copytree(keys["us-east"].parent, overlay / "secrets")
     run("kubectl", "apply", "-k", overlay)
@@ -85,3 +91,40 @@ def test_a_region_from_the_kustomize_tree_is_adopted(namespace: str, keys: dict[
             env = pod["containers"][0]["env"]
             env[:] = sorted((item for item in env if item["name"] != "QUORATE_REGION"), key=str)
         assert adopted == fresh, workload
+
+
+@pytest.mark.parametrize("apply", ["--server-side=true", "--server-side=false"])
+def test_an_earlier_release_keeps_its_policy_file_and_its_replicas(namespace: str, apply: str, tmp_path: Path) -> None:
+    def size() -> int:
+        return get(namespace, "deployment/quorate-replica")["spec"]["replicas"]
+
+    unpack(CHART_RELEASE, tmp_path)
+    earlier = tmp_path / "deploy/kubernetes/chart"
+    run("helm", "install", "quorate", earlier, "-n", namespace, apply, "--set", "replicas.min=6,replicas.max=6")
+    files = get(namespace, "configmap/quorate")["data"]
+    for count in (6, 6, 8, 8):
+        if size() != count:
+            run("kubectl", "-n", namespace, "scale", "deployment/quorate-replica", "--replicas", count)
+        helm("upgrade", namespace, apply, values={"replicas": {"min": 3, "max": 12}})
+        assert size() == count
+    helm("upgrade", namespace, apply, values={"replicas": {"min": 4, "max": 4}})
+    eventually(lambda: size() == 4, 60)
+    assert get(namespace, "configmap/quorate")["data"] == files
+
+
+def test_another_volume_size_is_refused_with_the_steps(namespace: str) -> None:
+    helm("install", namespace)
+    has_pods(namespace, "quorate-0")
+    helm("upgrade", namespace, values={"member": {"storage": "2048Mi"}})
+    pod = get(namespace, "pod/quorate-0")["metadata"]["uid"]
+    with pytest.raises(AssertionError, match="cannot shrink"):
+        helm("upgrade", namespace, values={"member": {"storage": "1.5Gi"}})
+    with pytest.raises(AssertionError) as refusal:
+        helm("upgrade", namespace, values={"member": {"storage": "5Gi"}})
+    patch, orphan = (shlex.split(line) for line in str(refusal.value).splitlines() if "kubectl" in line)
+    # Nothing provides volumes here.
+    with pytest.raises(AssertionError, match="bound"):
+        run(*patch)
+    run(*orphan)
+    helm("upgrade", namespace, values={"member": {"storage": "5Gi"}})
+    assert get(namespace, "pod/quorate-0")["metadata"]["uid"] == pod

@@ -2,12 +2,13 @@
 
 import base64
 import os
+import shutil
 from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 import yaml
-from chart import REGIONS, Json, make_keys, readme_values, render, run
+from chart import CHART, REGIONS, Json, make_keys, readme_values, render, run
 from processes import HTTP, eventually, free_ports, running
 
 DAEMON = os.environ["DAEMON_BINARY"]
@@ -195,3 +196,51 @@ def test_memory_limits_follow_the_manual() -> None:
     maxmemory = int(redis["args"][redis["args"].index("--maxmemory") + 1].removesuffix("mb"))
     assert limits[0] >= 256 + 4 * 320 and limits[1] >= 128 + 2 * leases
     assert 300 * 4_000_000 <= maxmemory << 20 < limits[2] << 20
+
+
+def test_pods_stay_ready_without_redis(tmp_path: Path) -> None:
+    objects = render({})
+    with ExitStack() as stack:
+        start_region(stack, objects, tmp_path, port := free_ports(9))
+        eventually(lambda: status(port, 1) == status(port + 4, 1) == 200)
+        run("redis-cli", "-p", port + 8, "shutdown")
+        for workload, admin in ((MEMBER, f"http://127.0.0.1:{port + 3}"), (REPLICA, f"http://127.0.0.1:{port + 7}")):
+            eventually(lambda admin=admin: HTTP.get(f"{admin}/readyz").status_code == 503)
+            container = objects[workload]["spec"]["template"]["spec"]["containers"][0]
+            for probe in ("readinessProbe", "livenessProbe"):
+                assert HTTP.get(admin + container[probe]["httpGet"]["path"]).is_success
+
+
+@pytest.mark.parametrize(
+    ("config", "seconds"),
+    [({"drain_wait": 0}, 40), ({"drain_wait": "60s"}, 90), ({"drain_wait": "2m", "drain_within": "20500ms"}, 161)],
+)
+def test_the_grace_period_follows_the_drain(config: Json, seconds: int) -> None:
+    objects = render({"config": config})
+    for workload in (MEMBER, REPLICA):
+        assert objects[workload]["spec"]["template"]["spec"]["terminationGracePeriodSeconds"] == seconds
+
+
+def test_external_dns_finds_either_spelling(keys: dict[str, Path]) -> None:
+    service = render(readme_values("Three regions"), keys["us-east"])["Service/quorate-peer"]
+    names = [f"external-dns{stage}.kubernetes.io/hostname" for stage in ("", ".alpha")]
+    assert service["metadata"]["annotations"] == dict.fromkeys(names, "quorate.us-east.example")
+
+
+def test_only_an_image_that_knows_on_partition_gets_it() -> None:
+    for tag, has_it in (("", True), ("0.3.0", False), ("0.30.0", True)):
+        assert (
+            "on_partition" in render({"image": {"tag": tag}})["ConfigMap/quorate"]["data"]["policies.yaml"]
+        ) == has_it
+
+
+def test_a_copy_works_as_a_subchart_and_misses_its_alerts_aloud(tmp_path: Path) -> None:
+    shutil.copytree(CHART, tmp_path / "charts/quorate", symlinks=True)
+    needs = [{"name": "quorate", "version": "*", "condition": "quorate.enabled"}]
+    parent = {"apiVersion": "v2", "name": "parent", "version": "1.0.0", "dependencies": needs}
+    (tmp_path / "Chart.yaml").write_text(yaml.safe_dump(parent))
+    command = ("helm", "template", tmp_path, "--set", "quorate.enabled=true,quorate.monitoring.alerts=true")
+    assert "alert: Quorate" in run(*command)
+    (tmp_path / "charts/quorate/alerts.yaml").unlink()
+    with pytest.raises(AssertionError, match="lacks its alerts.yaml"):
+        run(*command)

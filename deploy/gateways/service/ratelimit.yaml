@@ -24,6 +24,7 @@ spec:
             - { name: REDIS_SOCKET_TYPE, value: tcp }
             - { name: RUNTIME_ROOT, value: /data }
             - { name: RUNTIME_SUBDIRECTORY, value: ratelimit }
+          # It fails while the pod starts or drains, and not when Redis stops.
           readinessProbe:
             httpGet: { path: /healthcheck, port: 8080 }
           resources:

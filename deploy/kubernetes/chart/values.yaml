@@ -24,6 +24,8 @@ policies:
     match: [{ key: tenant }]
     limit: { rate: 1000/s, burst: 2000 }
     mode: strict
+    # A region without a majority goes on with its leases, within the bound.
+    on_partition: keep
 
 # Further keys of the region file, which win over the chart's: see docs/reference/region-file.md.
 config: {}
@@ -41,6 +43,7 @@ keys:
   issuer: {}
 
 member:
+  # To raise it later, see ../README.md.
   storage: 2Gi
   storageClass: ""
   # No CPU limit: a throttled daemon answers after Envoy has timed out. The memory limit covers the default

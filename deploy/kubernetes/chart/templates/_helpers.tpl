@@ -65,6 +65,13 @@ all:
 {{- toYaml (mergeOverwrite $file $v.config) }}
 {{- end }}
 
+{{/* A duration of the region file in seconds, rounded up. */}}
+{{- define "quorate.seconds" }}
+{{- $micros := dict "us" 1 "ms" 1000 "s" 1000000 "m" 60000000 }}
+{{- $text := toString . }}
+{{- div (add 999999 (mul (regexFind "^[0-9]+" $text | atoi) (get $micros (regexFind "[a-z]*$" $text)))) 1000000 }}
+{{- end }}
+
 {{- define "quorate.placement" -}}
 automountServiceAccountToken: false
 # A daemon could mistake service variables for settings.
@@ -127,8 +134,10 @@ spec:
     fsGroup: 10001
     fsGroupChangePolicy: OnRootMismatch
     seccompProfile: { type: RuntimeDefault }
-  # Covers `drain_wait`, 10 s for requests in flight, 10 s to return leases, and the exit.
-  terminationGracePeriodSeconds: 40
+  {{- $wait := include "quorate.seconds" (dig "drain_wait" "10s" $v.config) }}
+  {{- $within := include "quorate.seconds" (dig "drain_within" "10s" $v.config) }}
+  # Covers `drain_wait`, 10 s for requests in flight, `drain_within` to return leases, and the exit.
+  terminationGracePeriodSeconds: {{ max 40 (add $wait $within 20) }}
   containers:
     - name: quorate
       image: {{ printf "%s:%s" $v.image.repository ($v.image.tag | default $root.Chart.AppVersion) | quote }}
@@ -166,8 +175,9 @@ spec:
         periodSeconds: 10
         timeoutSeconds: 5
         failureThreshold: 3
+      # All pods lose Redis or the quorum together. They stay in their Services, so that the policies decide.
       readinessProbe:
-        httpGet: { path: /readyz, port: admin }
+        httpGet: { path: {{ if $serves }}"/readyz?serving"{{ else }}/readyz{{ end }}, port: admin }
         periodSeconds: 2
         timeoutSeconds: 2
         failureThreshold: 2

@@ -1,4 +1,5 @@
 {{- range (include "quorate.nodes" . | fromYaml).all }}
+{{- include "quorate.checkVolume" (dict "root" $ "name" .name) }}
 {{- $pod := include "quorate.pod" (dict "root" $ "node" .) | fromYaml }}
 {{- /* A standby cannot help if it or Redis dies with the member. */}}
 {{- $member := dict "matchLabels" (include "quorate.selector" "daemon" | fromYaml) }}
@@ -55,7 +56,12 @@ kind: Service
 metadata:
   name: {{ .name }}-peer
   labels: { app.kubernetes.io/name: quorate }
-  annotations: {{ merge (dict) $.Values.peerService.annotations (dict "external-dns.alpha.kubernetes.io/hostname" $url.hostname) | toJson }}
+  {{- /* external-dns reads one of two spellings, by its version. A name of your own goes into both. */}}
+  {{- $own := $.Values.peerService.annotations }}
+  {{- $old := "external-dns.alpha.kubernetes.io/hostname" }}
+  {{- $new := "external-dns.kubernetes.io/hostname" }}
+  {{- $host := coalesce (get $own $new) (get $own $old) $url.hostname }}
+  annotations: {{ merge (dict) $own (dict $old $host $new $host) | toJson }}
 spec:
   type: {{ $.Values.peerService.type }}
   selector: {{- include "quorate.selector" .component | nindent 4 }}

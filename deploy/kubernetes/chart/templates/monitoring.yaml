@@ -33,5 +33,5 @@ kind: PrometheusRule
 metadata:
   name: quorate
   labels: {{ toJson $v.labels }}
-spec: {{- .Files.Get "alerts.yaml" | fromYaml | toYaml | nindent 2 }}
+spec: {{- .Files.Get "alerts.yaml" | required "the chart lacks its alerts.yaml; copy deploy/prometheus/alerts.yaml into it" | fromYaml | toYaml | nindent 2 }}
 {{- end }}

@@ -1,13 +1,18 @@
 {{- if include "quorate.hasReplicas" . }}
-{{- $scales := lt (int .Values.replicas.min) (int .Values.replicas.max) }}
+{{- /* An autoscaler stays, also for a fixed number: it owns the Deployment's size, and Helm would conflict with it. */}}
+{{- $scales := or (lt (int .Values.replicas.min) (int .Values.replicas.max)) (not (empty (include "quorate.hasAutoscaler" .))) }}
+{{- $replicas := ternary (include "quorate.statedReplicas" .) (int .Values.replicas.min) $scales }}
 apiVersion: apps/v1
 kind: Deployment
 metadata:
   name: quorate-replica
   labels: {{- include "quorate.selector" "replica" | nindent 4 }}
+  {{- if $replicas }}
+  annotations: { quorate/states-replicas: "true" }
+  {{- end }}
 spec:
-  {{- if not $scales }}
-  replicas: {{ int .Values.replicas.min }}
+  {{- with $replicas }}
+  replicas: {{ . }}
   {{- end }}
   minReadySeconds: 5
   strategy:
