@@ -7,13 +7,17 @@ permissions:
   contents: write
 jobs:
   build:
-    # The oldest glibc that the binary is to run on.
-    runs-on: ubuntu-22.04
+    runs-on: ubuntu-24.04
     steps:
       - uses: actions/checkout@v4
         with: { persist-credentials: false }
       - run: rustup update stable && cargo install --locked cargo-deb
-      - run: deploy/release release
+      - name: Build against the oldest glibc that the binary is to run on
+        run: |
+          docker run --rm -v "$PWD:/source:ro" -v "$RUNNER_TEMP/target:/target" -v "$(rustc --print sysroot):/rust:ro" \
+            -w /source buildpack-deps:jammy \
+            sh -c 'PATH=/rust/bin:$PATH cargo build --locked --profile dist -p quorate --bin quorate --target-dir /target'
+      - run: deploy/release release "$RUNNER_TEMP/target/dist/quorate"
       - run: gh release create "$GITHUB_REF_NAME" --draft --verify-tag --notes "See CHANGELOG.md." release/*
         env:
           GH_TOKEN: ${{ github.token }}
