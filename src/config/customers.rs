@@ -47,7 +47,7 @@ impl JsonSchema for Fields {
             "limits": {
                 "type": ["object", "null"],
                 "description": "Its own limits by policy, each as in `plans`, or as a number or `10/s, burst 20`.",
-                "additionalProperties": { "type": ["object", "integer", "string", "null"] },
+                "additionalProperties": true,
             },
         });
         for name in READ_ONLY {

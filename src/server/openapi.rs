@@ -3,6 +3,8 @@
 //! schemars derives the schemas from the types that the handlers read and write, and takes their doc comments
 //! as descriptions. It knows which fields serde always writes, even if readers have a default for them.
 
+mod plain;
+
 use super::problem::ProblemBody;
 use schemars::generate::SchemaSettings;
 use schemars::transform::RecursiveTransform;
@@ -70,6 +72,7 @@ impl Document {
         let mut schemas = requests.take_definitions(true);
         schemas.extend(answers.take_definitions(true));
         root["components"]["schemas"] = schemas.into();
+        plain::respell(&mut root);
         format!("{root:#}\n")
     }
 }

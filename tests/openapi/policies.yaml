@@ -11,3 +11,5 @@ policies:
     plans: { pro: { quota: 900000 } }
     mode: strict
     usage: { keep: 40d }
+  - { name: large, domain: large, match: [{ key: customer }], cost: tokens, limit: { quota: 90000000000, per: year }, mode: split, usage: { keep: 1d } }
+  - { name: runs, domain: large, match: [{ key: customer }], limit: { concurrent: 5, ttl: 60s }, mode: split }

@@ -1,0 +1,72 @@
+//! Respells schemas for generators of clients, which get unsigned formats, `allOf` and unions wrong.
+
+use serde_json::{Map, Value};
+
+/// Respells every schema in a document.
+pub fn respell(document: &mut Value) {
+    let original = document.clone();
+    visit(document, &original);
+}
+
+fn visit(value: &mut Value, document: &Value) {
+    if let Some(plain) = narrowed(value, document).or_else(|| either(value, document)) {
+        *value = plain;
+    }
+    match value {
+        Value::Array(items) => items.iter_mut().for_each(|item| visit(item, document)),
+        Value::Object(fields) => {
+            sign(fields);
+            fields.values_mut().for_each(|field| visit(field, document));
+        }
+        _ => {}
+    }
+}
+
+/// A format that a generator does not know becomes 32 bits.
+fn sign(schema: &mut Map<String, Value>) {
+    let Some(Value::String(format)) = schema.get_mut("format") else { return };
+    match format.as_str() {
+        "uint8" | "uint16" => *format = "int32".into(),
+        "uint" | "uint32" | "uint64" => *format = "int64".into(),
+        _ => {}
+    }
+}
+
+/// One schema for `allOf` of a reference and stricter keywords.
+fn narrowed(schema: &Value, document: &Value) -> Option<Value> {
+    let [base, stricter] = schema.get("allOf")?.as_array()?.as_slice() else { return None };
+    let mut plain = resolve(base, document)?.clone();
+    overlay(&mut plain, stricter);
+    Some(plain)
+}
+
+/// One object for `anyOf` of two. It has the fields of both, and requires those that both do.
+fn either(schema: &Value, document: &Value) -> Option<Value> {
+    let [first, second] = schema.get("anyOf")?.as_array()?.as_slice() else { return None };
+    let (first, second) = (resolve(first, document)?, resolve(second, document)?);
+    let mut required = first.get("required")?.as_array()?.clone();
+    let also_required = second.get("required")?.as_array()?;
+    required.retain(|name| also_required.contains(name));
+
+    let mut plain = second.clone();
+    overlay(&mut plain, first);
+    overlay(&mut plain, schema);
+    plain.as_object_mut()?.remove("anyOf");
+    plain["required"] = required.into();
+    Some(plain)
+}
+
+fn resolve<'d>(reference: &Value, document: &'d Value) -> Option<&'d Value> {
+    document.pointer(reference.get("$ref")?.as_str()?.strip_prefix('#')?)
+}
+
+fn overlay(below: &mut Value, above: &Value) {
+    match (below, above) {
+        (Value::Object(below), Value::Object(above)) => {
+            for (name, value) in above {
+                overlay(below.entry(name.as_str()).or_insert(Value::Null), value);
+            }
+        }
+        (below, _) => below.clone_from(above),
+    }
+}
