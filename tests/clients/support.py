@@ -3,6 +3,8 @@
 import socket
 import socketserver
 import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 from threading import Thread
@@ -11,12 +13,23 @@ import httpx
 from processes import HTTP
 
 HERE = Path(__file__).parent
+#: Bound and not listening, so it refuses connections and stays ours.
+_DEAD = socket.socket()
+_DEAD.bind(("127.0.0.1", 0))
+DEAD_URL = f"http://127.0.0.1:{_DEAD.getsockname()[1]}"
+
+
+def crowd(call: Callable[[int], int], count: int) -> int:
+    """The sum of `count` calls, a hundred at once."""
+    with ThreadPoolExecutor(100) as threads:
+        return sum(threads.map(call, range(count)))
 
 
 class Link(socketserver.ThreadingTCPServer):
     """Passes calls on to a region. It closes the connection in place of the next `losses` answers."""
 
     daemon_threads = True
+    request_queue_size = 512
 
     def __init__(self, region: str) -> None:
         super().__init__(("127.0.0.1", 0), _Relay)
@@ -59,6 +72,14 @@ class Regions:
     def used(self, policy: str, customer: str) -> int:
         rows = HTTP.get(f"{self.admins[0]}/v1/usage", params={"policy": policy, "customer": customer}).json()
         return sum(row["used"] for row in rows["usage"])
+
+    def seats_taken(self, customer: str, region: int = 0) -> int:
+        def free(name: str) -> int:
+            body = {"domain": "crowd", "attributes": {"customer": name}, "cost": 0}
+            limits = HTTP.post(f"{self.urls[region]}/v1/check", json=body).json()["limits"]
+            return next(limit["remaining"] for limit in limits if limit["policy"] == "seats")
+
+        return free("nobody") - free(customer)
 
     def has_permit(self, customer: str) -> bool:
         body = {"domain": "slots", "attributes": {"customer": customer}}

@@ -1,6 +1,7 @@
-"""Real applications with the installed packages, one in front of each region. All of them fail open."""
+"""Real applications with the installed packages, one in front of each region."""
 
 import os
+import socket
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -10,7 +11,7 @@ from pathlib import Path
 import httpx
 import pytest
 from processes import HTTP, eventually, free_ports, running
-from support import HERE, Regions
+from support import DEAD_URL, HERE, Regions, crowd
 
 NODE_APPS = Path(os.environ["NODE_APPS"])
 
@@ -23,9 +24,8 @@ def apps(request: pytest.FixtureRequest, cluster: Regions) -> Iterator[list[str]
             port = free_ports()
             uvicorn = [sys.executable, "-m", "uvicorn", "fastapi_app:app", "--port", port, "--no-access-log"]
             command = uvicorn if request.param == "fastapi" else ["node", NODE_APPS / f"{request.param}.js"]
-            stack.enter_context(
-                running(command, os.environ | {"QUORATE_URL": link.url, "PORT": str(port)}, HERE / "apps")
-            )
+            environment = os.environ | {"QUORATE_URL": link.url, "DEAD_URL": DEAD_URL, "PORT": str(port)}
+            stack.enter_context(running(command, environment, HERE / "apps"))
             urls.append(f"http://127.0.0.1:{port}")
             eventually(lambda: HTTP.get(urls[-1]).is_success, 60)
         yield urls
@@ -81,6 +81,43 @@ def test_only_an_absent_region_fails_open(apps: list[str], regions: Regions, cus
     assert answer.status_code == 200 and "ratelimit" not in answer.headers
 
 
+def test_a_hundred_callers_are_counted_in_the_second_choice(apps: list[str], regions: Regions, customer: str) -> None:
+    served = crowd(lambda _: "hello" in HTTP.get(f"{apps[0]}/crowd/a", headers={"x-customer": customer}).text, 300)
+    assert served == 300
+    eventually(lambda: regions.used("crowd", customer) == served and regions.seats_taken(customer) == 0)
+
+
+def test_pipelined_requests_leak_no_permit(apps: list[str], regions: Regions, customer: str) -> None:
+    with socket.create_connection(("127.0.0.1", httpx.URL(apps[0]).port)) as caller:
+        caller.sendall(f"GET /crowd/stream HTTP/1.1\r\nhost: a\r\nx-customer: {customer}\r\n\r\n".encode() * 3)
+        eventually(lambda: 0 < regions.used("crowd", customer) == regions.seats_taken(customer))
+    eventually(lambda: regions.seats_taken(customer) == 0)
+
+
+def test_a_redirect_without_a_body_has_the_headers(apps: list[str], regions: Regions, customer: str) -> None:
+    answer = HTTP.get(f"{apps[0]}/app/redirect", headers={"x-customer": customer})
+    assert answer.is_redirect and "ratelimit" in answer.headers
+
+
+def test_a_worker_releases_its_permits(regions: Regions, customer: str) -> None:
+    address, query = f"127.0.0.1:{free_ports()}", {"url": regions.urls[0], "customer": customer}
+    workerd = next(NODE_APPS.glob("node_modules/@cloudflare/workerd-*/bin/workerd"))
+    with running([workerd, "serve", "worker.capnp", f"--socket-addr=http={address}"], cwd=NODE_APPS):
+        eventually(lambda: HTTP.get(f"http://{address}/", params=query).text == "hello")
+        eventually(lambda: regions.seats_taken(customer) == 0)
+        with HTTP.stream("GET", f"http://{address}/stream", params=query) as stream:
+            lines = stream.iter_lines()
+            assert next(lines) == "more" and regions.seats_taken(customer) == 1
+        eventually(lambda: regions.seats_taken(customer) == 0)
+
+
+def test_the_package_loads_as_commonjs(regions: Regions) -> None:
+    # Like Jest, Node.js cannot require a module with this flag.
+    command = ["node", "--no-experimental-require-module", NODE_APPS / "required.cjs"]
+    output = subprocess.check_output(command, env=os.environ | {"QUORATE_URL": regions.urls[0]}, timeout=60)
+    assert output == b"200 function function\n"
+
+
 def test_the_typescript_client(regions: Regions) -> None:
-    environment = os.environ | {"QUORATE_URL": regions.urls[0]}
+    environment = os.environ | {"QUORATE_URL": regions.urls[0], "SECOND_URL": regions.urls[1], "DEAD_URL": DEAD_URL}
     subprocess.run(["node", "--test", NODE_APPS / "client.test.js"], env=environment, check=True, timeout=120)

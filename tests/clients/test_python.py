@@ -103,3 +103,11 @@ def test_a_task_that_is_cancelled_while_it_acquires_leaks_no_permit(regions: Reg
     asyncio.run(cancel())
     eventually(lambda: regions.used("calls", customer) == 1)
     assert regions.has_permit(customer)
+
+
+def test_missing_values_are_left_out_or_empty_if_all_are_missing(regions: Regions) -> None:
+    client = Client(regions.urls[0], on_failure="closed")
+    some = client.check("crowd", {"customer": 7, "paid": True, "plan": None})
+    assert some.allowed and some.request["attributes"] == {"customer": "7", "paid": "true"}
+    for value in (None, "\ud800"):
+        assert len(client.check("crowd", {"customer": value}).limits) == 2

@@ -1,10 +1,17 @@
 /** Asks a region of Quorate whether a request may pass. It needs only `fetch`. */
 
+import { lacksStore, Regions, type Answer } from "./regions.js";
+
 export type Attributes = Record<string, string>;
+/** A missing value is left out. If all are missing, they count as empty. */
+export type Values = Record<string, string | number | bigint | boolean | null | undefined>;
+/** Gives a request's values to a middleware, or nothing to let it pass uncounted. */
+export type ValuesOf<Request> = (request: Request) => Values | null | undefined | Promise<Values | null | undefined>;
 export type Costs = Record<string, number>;
 
-export interface Options {
-  url: string;
+export interface Options<Url = string> {
+  /** A region, or a list of them in the order of choice. */
+  url: Url;
   /** Decides if Quorate gives no decision in time. */
   onFailure: "open" | "closed";
   /** How long a call may take, retries included. The default is 3,000. */
@@ -45,10 +52,14 @@ export interface Decision {
   /** What `settle` needs. */
   request: Charge & { id: string; domain: string; attributes: Attributes };
   receipt?: string;
+  /** The region that was charged, or may have been. Only it can settle, renew and release. */
+  url?: string;
 }
 
 export interface Permit {
   decision: Decision;
+  /** Absent if it holds nothing, as when no `concurrent` limit matches. */
+  handle?: string;
   /** Aborts once the permits may be another's, because no renewal came in time. Stop the work then. */
   lost: AbortSignal;
   /** Call it when the work ends, however it ends. It never rejects, and is safe to repeat. */
@@ -67,56 +78,43 @@ export class QuorateError extends Error {
   }
 }
 
-interface Answer {
-  status: number;
-  headers: Headers;
-  text: string;
-  /** Why none came. The status is then 503. */
-  cause?: unknown;
-  body: { allowed?: boolean; limits?: Limit[]; receipt?: string; settled?: boolean; lease?: string; expires_ms?: number };
-}
-
-/** The pause before each attempt. A call's id makes its repeats safe. */
-const PAUSES_MS = [0, 20, 200];
 const LIMIT_HEADER = /^(ratelimit|x-ratelimit-|retry-after)/;
 /** The most that Quorate reads. It closes the connection on a huge body, and that could fail open. */
 const BODY_MAX = 64 * 1024;
 
 export class Quorate {
-  readonly #options: Options;
-  readonly #timeoutMs: number;
+  readonly #regions: Regions;
+  readonly #failsOpen: boolean;
 
-  constructor(options: Options) {
-    this.#options = { ...options, url: new URL(options.url).href.replace(/\/$/, "") };
-    this.#timeoutMs = options.timeoutMs ?? 3000;
-    if (!/^https?:/.test(this.#options.url)) throw new TypeError("url must begin with http:// or https://");
+  constructor(options: Options<string | readonly string[]>) {
+    this.#regions = new Regions(options);
+    this.#failsOpen = options.onFailure === "open";
     if (!["open", "closed"].includes(options.onFailure)) throw new TypeError('onFailure must be "open" or "closed"');
-    if (!(this.#timeoutMs > 0)) throw new TypeError("timeoutMs must be a positive number");
   }
 
   /** Charges all matching limits, or none. */
-  async check(domain: string, attributes: Attributes, { cost, costs }: Charge = {}): Promise<Decision> {
-    const request = { id: crypto.randomUUID(), domain, attributes, cost, costs };
-    return this.#decision(request, await this.#post("check", request));
+  async check(domain: string, attributes: Values, charge: Charge = {}): Promise<Decision> {
+    const request = requestFor(domain, attributes, charge);
+    return this.#decision(request, await this.#charge("check", request));
   }
 
   /** Replaces estimated costs. Returns whether Quorate has confirmed that; it is safe to repeat. */
-  async settle({ allowed, decided, receipt, request }: Decision, costs: Costs): Promise<boolean> {
+  async settle({ allowed, decided, limits, receipt, request, url }: Decision, costs: Costs): Promise<boolean> {
     if (!allowed) throw new TypeError("a denied request has charged nothing; settle only allowed ones");
-    const charged = (decided && request.costs) || {};
+    const charged = (decided && !lacksStore(limits) && request.costs) || {};
     const rest = Object.fromEntries(Object.entries(costs).map(([name, cost]) => [name, cost - (charged[name] ?? 0)]));
     // A report has ids of its own, so the check's makes a second settlement harmless.
     const answer = await (receipt
-      ? this.#post("settle", { receipt, costs })
-      : this.#post("report", { ...request, cost: 0, costs: rest }));
+      ? this.#post(url, "settle", { receipt, costs })
+      : this.#post(url, "report", { ...request, cost: 0, costs: rest }));
     if (answer.status !== 200 && answer.status < 500) throw new QuorateError(answer.status, answer.text);
     return answer.status === 200 && answer.body.settled !== false;
   }
 
   /** Like `check`, and also takes permits, which it renews until they are released. */
-  async hold(domain: string, attributes: Attributes, { cost, costs }: Charge = {}): Promise<Permit> {
-    const [request, askedAt] = [{ id: crypto.randomUUID(), domain, attributes, cost, costs }, performance.now()];
-    const answer = await this.#post("acquire", request);
+  async hold(domain: string, attributes: Values, charge: Charge = {}): Promise<Permit> {
+    const [request, askedAt] = [requestFor(domain, attributes, charge), performance.now()];
+    const answer = await this.#charge("acquire", request);
     const [decision, lost, lease] = [this.#decision(request, answer), new AbortController(), answer.body.lease];
     if (!lease) return { decision, lost: lost.signal, release: async () => {} };
 
@@ -130,7 +128,7 @@ export class Quorate {
       expiry = setTimeout(() => lost.abort(), left);
       renewal = setTimeout(
         async () => {
-          const [at, renewed] = [performance.now(), await this.#post("renew", { lease })];
+          const [at, renewed] = [performance.now(), await this.#post(answer.url, "renew", { lease })];
           const lasts = renewed.status === 404 ? 0 : renewed.body.expires_ms;
           keepUntil(lasts === undefined ? endsAt : at + lasts);
         },
@@ -141,55 +139,51 @@ export class Quorate {
     const release = async (): Promise<void> => {
       clearTimeout(renewal);
       clearTimeout(expiry);
-      await (released ??= this.#post("release", { lease }));
+      await (released ??= this.#post(answer.url, "release", { lease }));
     };
-    return { decision, lost: lost.signal, release };
+    return { decision, handle: lease, lost: lost.signal, release };
   }
 
   #decision(request: Decision["request"], answer: Answer): Decision {
     if (answer.status === 429 || answer.body.allowed !== undefined) {
-      const { status, body } = answer;
+      const { status, body, url } = answer;
       const headers = Object.fromEntries([...answer.headers].filter(([name]) => LIMIT_HEADER.test(name)));
       const allowed = status === 200 && body.allowed === true;
-      return { allowed, status, decided: true, headers, limits: body.limits ?? [], request, receipt: body.receipt };
+      return { allowed, status, decided: true, headers, limits: body.limits ?? [], request, receipt: body.receipt, url };
     }
     if (answer.status < 500) throw new QuorateError(answer.status, answer.text);
-    const [allowed, cause] = [this.#options.onFailure === "open", answer.cause ?? answer.text];
-    return { allowed, status: allowed ? 200 : 503, decided: false, cause, headers: {}, limits: [], request };
+    const [allowed, cause, url] = [this.#failsOpen, answer.cause ?? answer.text, answer.url];
+    return { allowed, status: allowed ? 200 : 503, decided: false, cause, headers: {}, limits: [], request, url };
   }
 
-  /** The last answer. An attempt that hangs leaves time for another. */
-  async #post(path: string, request: object): Promise<Answer> {
-    const { url, token, fetch: send = fetch } = this.#options;
-    const headers = new Headers({ "content-type": "application/json" });
-    if (token) headers.set("authorization", `Bearer ${token}`);
-    const [body, deadline] = [JSON.stringify(request), performance.now() + this.#timeoutMs];
-    if (new Blob([body]).size > BODY_MAX) throw new QuorateError(413, `the body is larger than ${BODY_MAX} bytes`);
-    let answer: Answer | undefined;
-    let cause: unknown;
-    for (const pause of PAUSES_MS) {
-      const left = deadline - performance.now() - pause;
-      if (left <= 0 || (answer && answer.status < 500)) break;
-      if (pause > 0) await new Promise((resolve) => setTimeout(resolve, pause));
-      const signal = AbortSignal.timeout(Math.ceil(Math.min(left, this.#timeoutMs / 2)));
-      answer = await send(`${url}/v1/${path}`, { method: "POST", headers, body, signal, redirect: "manual" })
-        .then(read)
-        .catch((error: unknown) => {
-          cause = error;
-          return answer;
-        });
-    }
-    return answer ?? { status: 503, headers: new Headers(), text: "", cause, body: {} };
+  #charge(path: string, request: Decision["request"]): Promise<Answer> {
+    const body = encode(request);
+    this.#regions.probe({ domain: request.domain, attributes: request.attributes, cost: 0 });
+    return this.#regions.postAnywhere(path, body);
+  }
+
+  #post(url: string | undefined, path: string, request: object): Promise<Answer> {
+    return this.#regions.postTo(url, path, encode(request));
   }
 }
 
-async function read(response: Response): Promise<Answer> {
-  const { status, headers } = response;
-  // A refusal counts even if its body is cut off.
-  const text = await (status >= 400 ? response.text().catch(() => "") : response.text());
-  try {
-    return { status, headers, text, body: JSON.parse(text) ?? {} };
-  } catch {
-    return { status, headers, text, body: {} };
+function requestFor(domain: string, values: Values, { cost, costs }: Charge): Decision["request"] {
+  const all = Object.entries(values);
+  const given = all.filter(([, value]) => value !== undefined && value !== null);
+  const attributes = (given.length > 0 ? given : all).map(([name, value]) => [name, text(value ?? "")]);
+  return { id: crypto.randomUUID(), domain, attributes: Object.fromEntries(attributes), cost, costs };
+}
+
+/** As the Python client spells it. An object stays, as from `?key=1&key=2`, and is refused. */
+function text(value: unknown): unknown {
+  return typeof value === "object" ? value : String(value).replace(/\p{Surrogate}/gu, "?");
+}
+
+function encode(request: object): string {
+  const body = JSON.stringify(request);
+  // A code unit has at most three bytes.
+  if (body.length * 3 > BODY_MAX && new Blob([body]).size > BODY_MAX) {
+    throw new QuorateError(413, `the body is larger than ${BODY_MAX} bytes`);
   }
+  return body;
 }

@@ -1,7 +1,8 @@
 /** Middleware for Express. */
 
-import type { Request, RequestHandler } from "express";
-import type { Attributes, Permit, Quorate } from "./client.js";
+import type { Request, RequestHandler, Response } from "express";
+import type { Quorate, ValuesOf } from "./client.js";
+import { hasEnded, whenEnded } from "./ending.js";
 
 /**
  * Answers 429 or 503 in the application's place, and adds the limit headers to every answer.
@@ -9,21 +10,22 @@ import type { Attributes, Permit, Quorate } from "./client.js";
  * `attributes` gives a request's values, or `undefined` to let it pass uncounted. Permits are held until the
  * answer ends or its connection closes. Handlers find the `Permit` in `res.locals.quorate`.
  */
-export function limit(
-  quorate: Quorate,
-  domain: string,
-  attributes: (request: Request) => Attributes | undefined,
-): RequestHandler {
-  return (request, response, next) => {
-    const values = attributes(request);
-    if (!values) return next();
-    const pass = (permit: Permit): void => {
-      if (response.closed) return void permit.release();
-      response.once("close", permit.release).set(permit.decision.headers);
-      response.locals.quorate = permit;
-      if (permit.decision.allowed) next();
-      else response.status(permit.decision.status).end();
-    };
-    quorate.hold(domain, values).then(pass).catch(next);
+export function limit(quorate: Quorate, domain: string, attributes: ValuesOf<Request>): RequestHandler {
+  const admits = async (request: Request, response: Response): Promise<boolean> => {
+    const values = await attributes(request);
+    if (!values) return true;
+    const permit = await quorate.hold(domain, values);
+    const { allowed, status, headers } = permit.decision;
+    if (permit.handle) whenEnded(response, permit.release);
+    if (hasEnded(response) || response.writableEnded) return false;
+    if (!response.headersSent) response.set(headers);
+    response.locals.quorate = permit;
+    if (!allowed) response.status(status).end();
+    return allowed;
   };
+  // Express 4 ignores a rejection, and `next` takes an empty one for success.
+  return (request, response, next) =>
+    void admits(request, response)
+      .then((passes) => passes && next())
+      .catch((error: unknown) => next(error || new Error("`attributes` has failed")));
 }

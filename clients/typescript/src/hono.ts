@@ -1,7 +1,11 @@
 /** Middleware for Hono. */
 
 import type { Context, MiddlewareHandler } from "hono";
-import type { Attributes, Permit, Quorate } from "./client.js";
+import type { Permit, Quorate, ValuesOf } from "./client.js";
+import { whenEnded } from "./ending.js";
+
+/** A short body ends even if nobody reads it, as when an outer middleware replaces the answer. */
+const CHUNKS_AHEAD = 16;
 
 /**
  * Answers 429 or 503 in the application's place, and adds the limit headers to every answer.
@@ -12,32 +16,64 @@ import type { Attributes, Permit, Quorate } from "./client.js";
 export function limit(
   quorate: Quorate,
   domain: string,
-  attributes: (context: Context) => Attributes | undefined,
+  attributes: ValuesOf<Context>,
 ): MiddlewareHandler<{ Variables: { quorate: Permit } }> {
   return async (context, next) => {
-    const values = attributes(context);
-    if (!values) return next();
     // On Node.js the signal misses what happened before it was first read.
-    const { method, signal } = context.req.raw;
-    const permit = await quorate.hold(domain, values);
-    const { allowed, status, headers } = permit.decision;
-    if (!allowed) return new Response(null, { status, headers });
+    const { signal } = context.req.raw;
+    const values = await attributes(context);
+    if (!values) return next();
+    const holding = quorate.hold(domain, values);
+    const release = releaseOf(context, holding);
     let isStreaming = false;
     try {
+      const permit = await holding;
+      const { allowed, status, headers } = permit.decision;
+      if (!allowed) return context.body(null, status as 429 | 503, headers);
       context.set("quorate", permit);
       await next();
-      const { body } = context.res;
-      // Nobody reads the body of an answer to HEAD, or to a caller that has left.
-      if (body && method !== "HEAD" && !signal.aborted) {
-        const { readable, writable } = new TransformStream();
-        body.pipeTo(writable, { signal }).then(permit.release, permit.release);
-        signal.addEventListener("abort", permit.release);
-        context.res = new Response(readable, context.res);
-        isStreaming = true;
-      }
-      for (const [name, value] of Object.entries(headers)) context.header(name, value);
+      if (!context.finalized) return;
+      isStreaming = permit.handle !== undefined && followBody(context, signal, release);
+      addHeaders(context, headers);
     } finally {
-      if (!isStreaming) await permit.release();
+      if (!isStreaming) await release();
     }
   };
+}
+
+/** Workers drop a request's work with its answer or its caller, so they are told to wait for the release. */
+function releaseOf(context: Context, holding: Promise<Permit>): () => Promise<unknown> {
+  let end = (): void => {};
+  const ended = new Promise<void>((resolve) => (end = resolve));
+  const released = ended.then(() => holding).then((permit) => permit.release(), end);
+  try {
+    context.executionCtx.waitUntil(released);
+  } catch {
+    // Other runtimes have no such context, and need none.
+  }
+  return () => (end(), released);
+}
+
+/** Calls `release` when the body ends. Returns false if there is none to wait for. */
+function followBody(context: Context, signal: AbortSignal, release: () => unknown): boolean {
+  const { body } = context.res;
+  // Nobody reads the body of an answer to HEAD, or to a caller that has left.
+  if (!body || context.req.raw.method === "HEAD" || signal.aborted) return false;
+  const { readable, writable } = new TransformStream({}, {}, { highWaterMark: CHUNKS_AHEAD });
+  body.pipeTo(writable, { signal }).then(release, release);
+  signal.addEventListener("abort", release);
+  if (context.env?.outgoing?.req?.socket) whenEnded(context.env.outgoing, release);
+  context.res = new Response(readable, context.res);
+  return true;
+}
+
+function addHeaders(context: Context, headers: Record<string, string>): void {
+  const add = (): void => Object.entries(headers).forEach(([name, value]) => context.res.headers.set(name, value));
+  try {
+    add();
+  } catch {
+    // Those of `fetch` and `Response.redirect` cannot be changed.
+    context.res = new Response(context.res.body, context.res);
+    add();
+  }
 }

@@ -212,6 +212,14 @@ groups:
           summary: "{{ $labels.region }} has no room for more buckets"
           description: New tenants are denied, or get only the region's reserve.
           runbook_url: docs/runbooks.md#quorateatcapacity
+      - alert: QuorateRestoreDenies
+        expr: max by (job) (quorate_degraded{cause="restore"}) == 1
+        for: 30s
+        labels: { severity: page }
+        annotations:
+          summary: "{{ $labels.job }} denies lawful requests after a restore"
+          description: The restore waits for a region, or quotas wait for `quorate withheld give-back`.
+          runbook_url: docs/runbooks.md#quoraterestoredenies
       - alert: QuorateWithholds
         expr: max by (job, policy) (quorate_withheld_ratio) >= 0.01
         for: 5m

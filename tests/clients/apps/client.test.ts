@@ -4,7 +4,9 @@ import assert from "node:assert/strict";
 import { createServer, type AddressInfo } from "node:net";
 import { test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
+import { Hono } from "hono";
 import { Quorate, QuorateError } from "quorate";
+import { limit } from "quorate/hono";
 
 const url = process.env.QUORATE_URL ?? "";
 const quorate = new Quorate({ url, onFailure: "closed" });
@@ -54,4 +56,62 @@ test("a permit is renewed, and says when it is lost", async () => {
   while (!(await quorate.check("brief", values)).allowed) await sleep(50);
   assert.ok(permit.lost.aborted, "the holder knows before another gets it");
   await permit.release();
+});
+
+const second = process.env.SECOND_URL ?? "";
+
+/** A client of two regions. While `first.fault` is set, it answers in the first one's place. */
+function ofTwoRegions(fault?: typeof fetch): { client: Quorate; first: { fault?: typeof fetch }; paths: string[] } {
+  const [first, paths] = [{ fault }, [] as string[]];
+  const send: typeof fetch = (to, init) => {
+    if (String(to).startsWith(second)) paths.push(new URL(String(to)).pathname);
+    return ((String(to).startsWith(url) && first.fault) || fetch)(to, init);
+  };
+  return { client: new Quorate({ url: [url, second], onFailure: "closed", fetch: send }), first, paths };
+}
+
+for (const [name, fault] of Object.entries<typeof fetch>({
+  "refuses connections": (_, init) => fetch(process.env.DEAD_URL ?? "", init),
+  "has no Redis": async () => Response.json({ allowed: false, limits: [] }, { status: 503 }),
+})) {
+  test(`if the first region ${name}, the second is charged, and keeps the charge`, async () => {
+    const [{ client, first, paths }, customer] = [ofTwoRegions(fault), crypto.randomUUID()];
+    const permit = await client.hold("llm", { customer, model: "slow" }, { costs: { tokens: 600 } });
+    assert.deepEqual([permit.decision.allowed, permit.decision.url], [true, second]);
+    first.fault = undefined;
+    while ((await client.check("crowd", { customer })).url !== url) await sleep(100);
+    assert.ok(await client.settle(permit.decision, { tokens: 250 }));
+    await permit.release();
+    assert.deepEqual(paths.slice(-2), ["/v1/settle", "/v1/release"]);
+  });
+}
+
+for (const [name, fault] of Object.entries<typeof fetch>({
+  "a lost answer": (...call) => fetch(...call).then(() => Promise.reject(new Error("cut"))),
+  "a late Redis": async () => Response.json({ allowed: false, limits: [], outcome: "unknown" }, { status: 503 }),
+})) {
+  test(`after ${name} only the next charge goes elsewhere`, async () => {
+    const [{ client, paths }, values] = [ofTwoRegions(fault), { customer: crypto.randomUUID() }];
+    assert.deepEqual([(await client.check("crowd", values)).status, paths], [503, []]);
+    assert.equal((await client.check("crowd", values)).url, second);
+  });
+}
+
+test("missing values are left out, or empty if all are missing", async () => {
+  const some = await quorate.check("crowd", { customer: 7, paid: true, name: "\ud800", plan: null, op: undefined });
+  assert.deepEqual(some.request.attributes, { customer: "7", paid: "true", name: "?" });
+  assert.equal((await quorate.check("crowd", { customer: undefined })).limits.length, 2);
+});
+
+test("Hono frees the permit of an unread answer, and a denial keeps earlier headers", async () => {
+  const values = { customer: crypto.randomUUID() };
+  const app = new Hono()
+    .use((c, next) => (c.header("x-early", "1"), next()))
+    .use(limit(quorate, "brief", () => values))
+    .get("/", (c) => c.text("hello"));
+  assert.equal((await app.request("/")).status, 200);
+  while (!(await quorate.check("brief", values)).allowed) await sleep(50);
+  const [permit, denial] = [await quorate.hold("brief", values), await app.request("/")];
+  await permit.release();
+  assert.deepEqual([denial.status, denial.headers.get("x-early")], [429, "1"]);
 });

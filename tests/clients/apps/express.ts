@@ -12,7 +12,15 @@ for (const domain of ["app", "slots"]) {
     limit(quorate, domain, (req) => ({ customer: (req.get("x-customer") ?? "").repeat(req.path === "/huge" ? 2000 : 1) })),
   );
 }
-app.get("/slots/stream", (_, res) => {
+// Its first choice is dead.
+const url = [process.env.DEAD_URL ?? "", process.env.QUORATE_URL ?? ""];
+const roaming = new Quorate({ url, onFailure: "closed", timeoutMs: 30_000 });
+app.use(
+  "/crowd",
+  limit(roaming, "crowd", async (req) => ({ customer: req.get("x-customer"), plan: undefined, tier: 2 })),
+);
+app.get("/:domain/redirect", (_, res) => res.redirect("/"));
+app.get("/:domain/stream", (_, res) => {
   const timer = setInterval(() => res.write("more\n"), 100);
   res.on("close", () => clearInterval(timer));
 });

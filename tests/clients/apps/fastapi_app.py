@@ -5,7 +5,7 @@ import os
 from collections.abc import AsyncIterator, Mapping
 
 from fastapi import FastAPI, Request
-from fastapi.responses import StreamingResponse
+from fastapi.responses import RedirectResponse, StreamingResponse
 from quorate import AsyncClient
 from quorate.asgi import QuorateMiddleware, Scope
 
@@ -23,13 +23,27 @@ for domain in ("app", "slots"):
     app.add_middleware(QuorateMiddleware, client=client, domain=domain, attributes=attributes)
 
 
+async def later(scope: Scope) -> Mapping[str, str | int | None] | None:
+    customer = Request(scope).headers.get("x-customer")
+    return {"customer": customer, "plan": None, "tier": 2} if "/crowd/" in scope["path"] else None
+
+
+roaming = AsyncClient([os.environ["DEAD_URL"], os.environ["QUORATE_URL"]], on_failure="closed", timeout=30)
+app.add_middleware(QuorateMiddleware, client=roaming, domain="crowd", attributes=later)
+
+
 async def endless() -> AsyncIterator[str]:
     while True:
         yield "more\n"
         await asyncio.sleep(0.1)
 
 
-@app.get("/slots/stream")
+@app.get("/{domain}/redirect")
+def redirect() -> RedirectResponse:
+    return RedirectResponse("/")
+
+
+@app.get("/{domain}/stream")
 def stream() -> StreamingResponse:
     return StreamingResponse(endless())
 

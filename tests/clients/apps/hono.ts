@@ -16,7 +16,15 @@ for (const domain of ["app", "slots"]) {
     })),
   );
 }
-app.get("/slots/stream", (c) =>
+// Its first choice is dead.
+const url = [process.env.DEAD_URL ?? "", process.env.QUORATE_URL ?? ""];
+const roaming = new Quorate({ url, onFailure: "closed", timeoutMs: 30_000 });
+app.use(
+  "/crowd/*",
+  limit(roaming, "crowd", async ({ req }) => ({ customer: req.header("x-customer"), plan: undefined, tier: 2 })),
+);
+app.get("/:domain/redirect", (c) => Response.redirect(new URL("/", c.req.url)));
+app.get("/:domain/stream", (c) =>
   stream(c, async (body) => {
     while (!body.aborted) await (await body.write("more\n")).sleep(100);
   }),

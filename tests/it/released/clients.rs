@@ -58,7 +58,8 @@ fn released_clients() -> TempDir {
 }
 
 fn python(source: &Path) -> Command {
-    let path = std::env::join_paths([source.join("clients/python/src"), tool("httpx")]).unwrap();
+    let folders = [source.join("clients/python/src"), tool("httpx"), tool("aiohttp"), tool("urllib3")];
+    let path = std::env::join_paths(folders).unwrap();
     let mut command = Command::new("python3");
     command.args(["-B", "tests/released/clients/caller.py"]).env("PYTHONPATH", path);
     command

@@ -3,22 +3,22 @@
 import asyncio
 import ssl
 import time
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Coroutine, Sequence
 from contextlib import asynccontextmanager
 from typing import Self
 
-import httpx
-
 from . import protocol
-from .protocol import Costs, Decision, Json, OnFailure, Permit
+from .aio_http import Connections
+from .protocol import Attributes, Costs, Decision, Json, OnFailure, Permit, Reply
+from .regions import Attempt, Call, Regions
 
 
 class AsyncClient:
-    """Like `Client`, for one event loop."""
+    """Like `Client`, for asyncio. Event loops may share it."""
 
     def __init__(
         self,
-        url: str,
+        url: str | Sequence[str],
         *,
         on_failure: OnFailure,
         timeout: float = 3.0,
@@ -26,31 +26,32 @@ class AsyncClient:
         tls: ssl.SSLContext | None = None,
     ) -> None:
         self._settings = protocol.Settings(on_failure, timeout)
-        self._http = httpx.AsyncClient(**protocol.http_options(url, token, tls))
-        self._keepers: set[asyncio.Task[None]] = set()
+        self._regions = Regions(url, token, tls, timeout)
+        self._http = Connections()
+        self._tasks: set[asyncio.Task[object]] = set()
 
     async def check(
-        self, domain: str, attributes: Mapping[str, str], *, cost: int = 1, costs: Costs | None = None
+        self, domain: str, attributes: Attributes, *, cost: int = 1, costs: Costs | None = None
     ) -> Decision:
         """Charges all matching limits, or none."""
         request = protocol.charge(domain, attributes, cost, costs)
-        return self._settings.decision(request, await self._post("/v1/check", request))
+        return await self._charge("/v1/check", request)
 
     async def settle(self, decision: Decision, costs: Costs) -> bool:
         """Replaces estimated costs. Returns whether Quorate has confirmed that; it is safe to repeat."""
-        return protocol.is_settled(await self._post(*protocol.settlement(decision, costs)))
+        return protocol.is_settled(
+            await self._post(self._regions.only(decision.url), *protocol.settlement(decision, costs))
+        )
 
     @asynccontextmanager
     async def hold(
-        self, domain: str, attributes: Mapping[str, str], *, cost: int = 1, costs: Costs | None = None
+        self, domain: str, attributes: Attributes, *, cost: int = 1, costs: Costs | None = None
     ) -> AsyncIterator[Permit]:
         """Like `check`, and also takes permits, which it renews until the block ends or is cancelled."""
         # Tasks of their own acquire and release, so that a cancellation at any point leaks nothing.
         acquired = asyncio.create_task(self._acquire(protocol.charge(domain, attributes, cost, costs)))
         done = asyncio.Event()
-        keeper = asyncio.create_task(self._keep(acquired, done))
-        self._keepers.add(keeper)
-        keeper.add_done_callback(self._keepers.discard)
+        keeper = self._spawn(self._keep(acquired, done))
         try:
             yield await asyncio.shield(acquired)
         finally:
@@ -58,7 +59,7 @@ class AsyncClient:
             await asyncio.shield(keeper)
 
     async def close(self) -> None:
-        await self._http.aclose()
+        await self._http.close()
 
     async def __aenter__(self) -> Self:
         return self
@@ -66,9 +67,15 @@ class AsyncClient:
     async def __aexit__(self, *_: object) -> None:
         await self.close()
 
+    def _spawn(self, work: Coroutine[None, None, object]) -> asyncio.Task[object]:
+        task = asyncio.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task
+
     async def _acquire(self, request: Json) -> Permit:
         asked_at = time.monotonic()
-        return Permit(self._settings.decision(request, await self._post("/v1/acquire", request)), asked_at)
+        return Permit(await self._charge("/v1/acquire", request), asked_at)
 
     async def _keep(self, acquired: asyncio.Task[Permit], done: asyncio.Event) -> None:
         await asyncio.wait([acquired])
@@ -79,19 +86,28 @@ class AsyncClient:
                 await asyncio.wait_for(done.wait(), permit.renew_in())
             except TimeoutError:
                 asked_at = time.monotonic()
-                permit.renewed(await self._post("/v1/renew", {"lease": permit.handle}), asked_at)
+                permit.renewed(await self._post_handle("/v1/renew", permit), asked_at)
         await done.wait()
         permit.released()
-        await self._post("/v1/release", {"lease": permit.handle})
+        await self._post_handle("/v1/release", permit)
 
-    async def _post(self, path: str, body: Json) -> httpx.Response:
-        content, response, cause = protocol.encode(body), None, None
-        for pause, timeout in self._settings.attempts():
-            await asyncio.sleep(pause)
-            try:
-                response = await self._http.post(path, content=content, timeout=timeout)
-                if protocol.is_final(response):
-                    break
-            except httpx.TransportError as error:
-                cause = error
-        return response or protocol.unanswered(cause)
+    async def _post_handle(self, path: str, permit: Permit) -> Reply:
+        return await self._post(self._regions.only(permit.decision.url), path, {"lease": permit.handle})
+
+    async def _charge(self, path: str, request: Json) -> Decision:
+        for probe in self._regions.due_probes():
+            self._spawn(self._send(probe, "/v1/check", protocol.probe(request)))
+        return self._settings.decision(request, await self._post(self._regions.anywhere(), path, request))
+
+    async def _post(self, call: Call, path: str, body: Json) -> Reply:
+        content = protocol.encode(body)
+        for attempt in call.attempts():
+            if attempt.pause:
+                await asyncio.sleep(attempt.pause)
+            call.note(attempt.region, await self._send(attempt, path, content))
+        return call.reply
+
+    async def _send(self, attempt: Attempt, path: str, content: bytes) -> Reply:
+        reply = await self._http.post(attempt, path, content)
+        self._regions.note(attempt.region, reply)
+        return reply

@@ -1,33 +1,53 @@
 """A hook for LiteLLM's proxy: it charges an estimate before each call, and settles it afterwards."""
 
 import asyncio
+import inspect
 import math
 import uuid
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AsyncExitStack
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
+from enum import Enum, auto
 from typing import Any
 
 from fastapi import HTTPException
 from litellm import token_counter
 from litellm.integrations.custom_logger import CustomLogger
 
+from . import estimate
 from .aio import AsyncClient
-from .protocol import Costs, Decision, Json
+from .protocol import Attributes, Costs, Decision, Json
 
-#: Finds a call again in its metadata. The hook always sets it, so a caller cannot.
+#: Holds a call's random name, in places that neither its caller nor its provider sees.
 KEY = "quorate_call"
 #: LiteLLM keeps its metadata under either name, by endpoint.
 METADATA = ("litellm_metadata", "metadata")
 #: A call keeps its estimate if this many others begin before it ends. Its hooks come in no fixed order.
 CALLS_MAX = 20_000
-OUTPUT_MAX = 10**9
+#: LiteLLM calls these only if a hook's own class has them.
+NOT_INHERITED = ("async_pre_call_hook", "async_post_call_response_headers_hook")
+#: The states of an answer that the provider goes on with in the background.
+UNFINISHED = ("queued", "in_progress")
+#: Providers count a prompt for free there, and LiteLLM logs nothing.
+COUNTING_ROUTES = ("/count_tokens", ":countTokens", "/input_tokens", "/count-tokens")
+
+
+class _Usage(Enum):
+    """Where a call's usage is found."""
+
+    NOWHERE = auto()
+    IN_LOG = auto()
+    #: LiteLLM logs only one of several models' answers, and none with `no-log`.
+    IN_ANSWERS = auto()
 
 
 @dataclass
 class _Call:
     decision: Decision
+    usage: _Usage
     has_answered: bool = False
+    #: The ids of the answers that are paid for. A WebSocket or a loop of tools has several.
+    settled: set[str] = field(default_factory=set)
 
 
 def by_owner(key: Any, _request: Json) -> Mapping[str, str]:
@@ -39,35 +59,53 @@ class QuorateHook(CustomLogger):
     """Charges one request and the costs `tokens` and `usd_micros`, and holds permits while the request lasts.
 
     The estimate is the prompt plus the request's limit on its output, or else `output_tokens`. Each token is
-    estimated at `usd_per_million`: give your highest price. `attributes` gets LiteLLM's key and the request.
+    estimated at `usd_per_million`: give your highest price. `attributes` gets LiteLLM's key and the request. It
+    may be async, and `None` lets a call pass uncounted.
     """
+
+    def __init_subclass__(cls, **options: Any) -> None:
+        super().__init_subclass__(**options)
+        for name in NOT_INHERITED:
+            setattr(cls, name, getattr(cls, name))
 
     def __init__(
         self,
         client: AsyncClient,
         *,
         domain: str,
-        attributes: Callable[[Any, Json], Mapping[str, str]] = by_owner,
+        attributes: Callable[[Any, Json], Attributes | None | Awaitable[Attributes | None]] = by_owner,
         output_tokens: int = 4096,
         usd_per_million: float = 0,
     ) -> None:
         super().__init__()
         self._client, self._domain, self._attributes = client, domain, attributes
         self._output_tokens, self._usd_per_million = output_tokens, usd_per_million
+        # A proxy may have several hooks. LiteLLM tells them apart by their public fields.
+        self.call_key = f"{KEY}_{uuid.uuid4().hex[:8]}"
         self._calls: dict[str, _Call] = {}
+        #: A request that is passed through has lost its records by the time of its answer.
+        self._passing: dict[object, _Call] = {}
         self._releases: set[asyncio.Task[None]] = set()
 
     async def async_pre_call_hook(self, user_api_key_dict: Any, cache: Any, data: Json, call_type: str) -> Json:
-        name = str(uuid.uuid4())
-        for metadata in [data[field] for field in METADATA if isinstance(data.get(field), dict)]:
-            metadata[KEY] = name
-        tokens = await asyncio.to_thread(self._estimate, data)
+        attributes = self._attributes(user_api_key_dict, data)
+        if inspect.isawaitable(attributes):
+            attributes = await attributes
+        if attributes is None:
+            return data
+        tokens, passes_through = 0, estimate.PASSES_THROUGH.search(call_type)
+        if not (passes_through and str(_field(user_api_key_dict, "request_route")).endswith(COUNTING_ROUTES)):
+            tokens = await asyncio.to_thread(estimate.tokens, data, call_type, self._output_tokens, _count)
         costs = {"tokens": tokens, "usd_micros": math.ceil(tokens * self._usd_per_million)}
-        decision = await self._hold(self._attributes(user_api_key_dict, data), costs)
+        decision = await self._hold(attributes, costs)
         if not decision.allowed:
-            detail = "a limit is used up" if decision.status == 429 else "the limits cannot be checked"
-            raise HTTPException(decision.status, detail, dict(decision.headers))
-        self._calls[name] = _Call(decision)
+            raise HTTPException(decision.status, _why_denied(decision), dict(decision.headers))
+        name = str(uuid.uuid4())
+        for place in _places(data):
+            place[self.call_key] = name
+        self._calls[name] = _Call(decision, _usage_of(data, call_type))
+        if passes_through:
+            self._passing[asyncio.current_task()] = self._calls[name]
         if len(self._calls) > CALLS_MAX:
             del self._calls[next(iter(self._calls))]
         return data
@@ -75,31 +113,52 @@ class QuorateHook(CustomLogger):
     async def async_post_call_response_headers_hook(
         self, data: Json, user_api_key_dict: Any, response: Any, **_: Any
     ) -> dict[str, str] | None:
-        call = self._calls.get(_name(data))
+        call = self._find(_places(data))
         if call is None:
             return None
+        if _field(response, "is_error") is True:
+            await self._settle(call, "failure", 0, 0)
         call.has_answered |= response is not None
+        if call.usage is _Usage.IN_ANSWERS and (used := _used_by(response)):
+            await self._settle(call, "all", *used)
         return dict(call.decision.headers)
 
     async def async_log_success_event(self, kwargs: Json, response_obj: Any, start_time: Any, end_time: Any) -> None:
-        call = self._calls.get(_name(kwargs.get("litellm_params") or {}))
+        call = self._find([kwargs, *_places(kwargs.get("litellm_params") or {})])
         used = kwargs.get("standard_logging_object")
-        if call and used:
-            costs = {"tokens": used["total_tokens"], "usd_micros": round(used["response_cost"] * 1e6)}
-            await self._client.settle(call.decision, costs)
+        if not call or not used or call.usage is not _Usage.IN_LOG:
+            return
+        if not used["total_tokens"] and _field(response_obj, "status") in UNFINISHED and not used["response_cost"]:
+            return
+        await self._settle(call, used["id"], used["total_tokens"] or 0, used["response_cost"] or 0)
 
     async def async_post_call_failure_hook(self, request_data: Json, *_: Any, **__: Any) -> None:
         # A stream that breaks off has used tokens, so its estimate stays.
-        call = self._calls.get(_name(request_data))
-        if call and not call.has_answered:
-            await self._client.settle(call.decision, {"tokens": 0, "usd_micros": 0})
+        call = self._find(_places(request_data))
+        if call and not call.has_answered and not call.settled:
+            await self._settle(call, "failure", 0, 0)
 
-    async def _hold(self, attributes: Mapping[str, str], costs: Costs) -> Decision:
+    def _find(self, places: list[Json]) -> _Call | None:
+        named = (self._calls.get(str(place.get(self.call_key))) for place in places)
+        return next(filter(None, named), self._passing.get(asyncio.current_task()))
+
+    async def _settle(self, call: _Call, answer: str, tokens: int, usd: float) -> None:
+        """The first answer replaces the estimate. A further one is reported in full."""
+        if answer in call.settled:
+            return
+        decision = call.decision
+        if call.settled:
+            decision = replace(decision, decided=False, answer={}, request=decision.request | {"id": str(uuid.uuid4())})
+        call.settled.add(answer)
+        await self._client.settle(decision, {"tokens": tokens, "usd_micros": round(usd * 1e6)})
+
+    async def _hold(self, attributes: Attributes, costs: Costs) -> Decision:
         """Holds permits until the request's task ends, because no hook is sure to see a caller hang up."""
         held, request = AsyncExitStack(), asyncio.current_task()
         permit = await held.enter_async_context(self._client.hold(self._domain, attributes, costs=costs))
 
         def release(_: object) -> None:
+            self._passing.pop(request, None)
             task = asyncio.create_task(held.aclose())
             self._releases.add(task)
             task.add_done_callback(self._releases.discard)
@@ -108,20 +167,41 @@ class QuorateHook(CustomLogger):
         request.add_done_callback(release)
         return permit.decision
 
-    def _estimate(self, data: Json) -> int:
-        if messages := data.get("messages"):
-            prompt: int = token_counter(messages=messages, use_default_image_token_count=True)
-        else:
-            prompt = token_counter(text=str(data.get("input") or data.get("prompt") or ""))
-        output = _count(data, "max_completion_tokens", "max_tokens", "max_output_tokens") or self._output_tokens
-        return prompt + min(output * (_count(data, "n") or 1), OUTPUT_MAX)
+
+def _count(text: str) -> int:
+    return int(token_counter(text=text))
 
 
-def _count(data: Json, *fields: str) -> int | None:
-    """The first of these fields that is a positive number."""
-    return next((value for field in fields if isinstance(value := data.get(field), int) and value > 0), None)
+def _why_denied(decision: Decision) -> str:
+    reasons = {limit["reason"] for limit in decision.limits if not limit["allowed"]}
+    if "suspended" in reasons:
+        return "the account is suspended"
+    return "a limit is used up" if "over_limit" in reasons else "the limits cannot be checked"
 
 
-def _name(holder: Json) -> str:
-    names = (metadata.get(KEY) for field in METADATA if isinstance(metadata := holder.get(field), dict))
-    return str(next(filter(None, names), ""))
+def _places(request: Json) -> list[Json]:
+    """LiteLLM's own records of a call. Other `metadata` is the caller's, and goes to the provider."""
+    places = [one for name in METADATA if isinstance(one := request.get(name), dict) and "user_api_key" in one]
+    details = getattr(request.get("litellm_logging_obj"), "model_call_details", None)
+    return places if details is None else [details, *places]
+
+
+def _usage_of(request: Json, call_type: str) -> _Usage:
+    if estimate.MANAGES.search(call_type):
+        return _Usage.NOWHERE
+    has_several = estimate.model_count(request, call_type) > 1 and not request.get("fastest_response")
+    return _Usage.IN_ANSWERS if has_several or request.get("no-log") and not request.get("stream") else _Usage.IN_LOG
+
+
+def _used_by(response: Any) -> tuple[int, float] | None:
+    """The tokens and dollars of an answer, or of a list of them. `None` if one does not say."""
+    if isinstance(response, list):
+        parts = [_used_by(one) for one in response if not isinstance(one, Exception)]
+        known = list(filter(None, parts))
+        return (sum(part[0] for part in known), sum(part[1] for part in known)) if all(parts) else None
+    tokens = _field(_field(response, "usage"), "total_tokens")
+    return None if tokens is None else (tokens, _field(_field(response, "_hidden_params"), "response_cost") or 0)
+
+
+def _field(holder: Any, name: str) -> Any:
+    return holder.get(name) if isinstance(holder, dict) else getattr(holder, name, None)

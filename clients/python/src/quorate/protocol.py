@@ -2,25 +2,23 @@
 
 import json
 import logging
-import ssl
 import time
 import uuid
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any, Literal
-
-import httpx
+from typing import Any, Literal, Self
 
 Json = dict[str, Any]
+Attributes = Mapping[str, str | int | uuid.UUID | None]
 Costs = Mapping[str, int]
 OnFailure = Literal["open", "closed"]
 
 LOG = logging.getLogger("quorate")
-#: The seconds before each attempt. A call's id makes its repeats safe.
-PAUSES = (0.0, 0.02, 0.2)
 HEADER_STARTS = ("ratelimit", "x-ratelimit-", "retry-after")
 #: The most that Quorate reads.
 BODY_MAX = 64 * 1024
+#: How a daemon says that it has not looked at a request.
+NO_POLICIES = "the policies are not known yet"
 
 
 class QuorateError(Exception):
@@ -29,6 +27,48 @@ class QuorateError(Exception):
     def __init__(self, status: int, detail: str) -> None:
         super().__init__(f"Quorate refuses the call with {status}: {detail}")
         self.status = status
+
+
+@dataclass(frozen=True)
+class Reply:
+    """An answer, or a 503 that stands for a missing one."""
+
+    url: str
+    status: int
+    text: str
+    headers: Mapping[str, str] = field(default_factory=dict)
+    body: Json = field(default_factory=dict)
+    was_sent: bool = True
+
+    @classmethod
+    def read(cls, url: str, status: int, headers: Mapping[str, str], content: bytes) -> Self:
+        text = content.decode(errors="replace")
+        kept = {lower: value for name, value in headers.items() if (lower := name.lower()).startswith(HEADER_STARTS)}
+        try:
+            body = json.loads(text)
+        except ValueError:
+            body = None
+        return cls(url, status, text[:500], kept, body if isinstance(body, dict) else {})
+
+    @classmethod
+    def missing(cls, url: str, cause: Exception, *, was_sent: bool) -> Self:
+        return cls(url, 503, f"{type(cause).__name__}: {cause}", was_sent=was_sent)
+
+    @property
+    def is_final(self) -> bool:
+        return self.status < 500
+
+    @property
+    def shows_a_fault(self) -> bool:
+        """Also if `on_store_failure` has admitted the request: another region could count the next one."""
+        return not self.is_final or _lacks_store(self.body)
+
+    @property
+    def may_have_charged(self) -> bool:
+        """For a reply that is not final."""
+        if "allowed" in self.body:
+            return "outcome" in self.body
+        return self.was_sent and NO_POLICIES not in self.text
 
 
 @dataclass(frozen=True)
@@ -46,6 +86,8 @@ class Decision:
     limits: tuple[Json, ...] = ()
     request: Json = field(default_factory=dict, repr=False)
     answer: Json = field(default_factory=dict, repr=False)
+    #: The region that was charged, or may have been. Only it can settle, renew and release.
+    url: str = ""
 
 
 class Permit:
@@ -64,11 +106,10 @@ class Permit:
     def renew_in(self) -> float:
         return max((self._ends_at - time.monotonic()) / 3, 0.05)
 
-    def renewed(self, response: httpx.Response, asked_at: float) -> None:
-        answer = _json(response)
-        if "expires_ms" in answer:
-            self._ends_at = asked_at + answer["expires_ms"] / 1000
-        elif response.status_code == 404:
+    def renewed(self, reply: Reply, asked_at: float) -> None:
+        if "expires_ms" in reply.body:
+            self._ends_at = asked_at + reply.body["expires_ms"] / 1000
+        elif reply.status == 404:
             self._ends_at = asked_at
 
     def released(self) -> None:
@@ -86,58 +127,45 @@ class Settings:
         if not self.timeout > 0:
             raise ValueError(f"timeout is {self.timeout!r}; give the seconds that a call may take")
 
-    def attempts(self) -> Iterator[tuple[float, float]]:
-        """Yields each attempt's pause and timeout. One that hangs leaves time for another."""
-        deadline = time.monotonic() + self.timeout
-        for pause in PAUSES:
-            left = deadline - time.monotonic() - pause
-            if left <= 0:
-                return
-            yield pause, min(left, self.timeout / 2)
-
-    def decision(self, request: Json, response: httpx.Response) -> Decision:
-        answer = _json(response)
-        if response.status_code == 429 or "allowed" in answer:
-            allowed = response.status_code == 200 and answer["allowed"] is True
-            headers = {name: value for name, value in response.headers.items() if name.startswith(HEADER_STARTS)}
+    def decision(self, request: Json, reply: Reply) -> Decision:
+        answer = reply.body
+        if reply.status == 429 or "allowed" in answer:
+            allowed = reply.status == 200 and answer["allowed"] is True
             limits = tuple(answer.get("limits", ()))
-            return Decision(allowed, response.status_code, True, headers, limits, request, answer)
-        if is_final(response):
-            raise QuorateError(response.status_code, response.text[:500])
-        LOG.warning("Quorate gave no decision, so the request fails %s: %r", self.on_failure, response.text[:500])
+            return Decision(allowed, reply.status, True, reply.headers, limits, request, answer, reply.url)
+        if reply.is_final:
+            raise QuorateError(reply.status, reply.text)
+        LOG.warning("Quorate gave no decision, so the request fails %s: %r", self.on_failure, reply.text)
         allowed = self.on_failure == "open"
-        return Decision(allowed, 200 if allowed else 503, False, request=request)
-
-
-def http_options(url: str, token: str | None, tls: ssl.SSLContext | None) -> Json:
-    if not url.lower().startswith(("http://", "https://")) or not httpx.URL(url).host:
-        raise ValueError("url must begin with http:// or https:// and a host")
-    headers = {"content-type": "application/json"} | ({"authorization": f"Bearer {token}"} if token else {})
-    # A queue for connections would turn a flood into timeouts, which may fail open.
-    limits = httpx.Limits(max_connections=None, max_keepalive_connections=100)
-    return {"base_url": url, "headers": headers, "verify": tls or True, "limits": limits, "trust_env": False}
+        return Decision(allowed, 200 if allowed else 503, False, request=request, url=reply.url)
 
 
 def encode(body: Json) -> bytes:
     """Refuses a huge body, on which Quorate would close the connection. That could fail open."""
-    content = json.dumps(body, ensure_ascii=False, separators=(",", ":")).encode()
+    content = json.dumps(body, ensure_ascii=False, separators=(",", ":")).encode(errors="replace")
     if len(content) > BODY_MAX:
         raise QuorateError(413, f"the body is larger than {BODY_MAX} bytes")
     return content
 
 
-def unanswered(cause: Exception | None) -> httpx.Response:
-    """Stands for the answer to a call that got none."""
-    return httpx.Response(503, text=repr(cause))
-
-
-def is_final(response: httpx.Response) -> bool:
-    return response.status_code < 500
-
-
-def charge(domain: str, attributes: Mapping[str, str], cost: int, costs: Costs | None) -> Json:
+def charge(domain: str, attributes: Attributes, cost: int, costs: Costs | None) -> Json:
+    """A missing value is left out. If all are missing, they count as empty."""
+    values = {name: _text(value) for name, value in attributes.items() if value is not None}
+    values = values or dict.fromkeys(attributes, "")
     named = {} if costs is None else {"costs": dict(costs)}
-    return {"id": str(uuid.uuid4()), "domain": domain, "attributes": dict(attributes), "cost": cost, **named}
+    return {"id": str(uuid.uuid4()), "domain": domain, "attributes": values, "cost": cost, **named}
+
+
+def _text(value: object) -> object:
+    """As the TypeScript client spells it. What has no such spelling stays, and is refused."""
+    if isinstance(value, int | float):
+        return json.dumps(value).removesuffix(".0")
+    return str(value) if isinstance(value, uuid.UUID) else value
+
+
+def probe(request: Json) -> bytes:
+    """A check that needs what the request needs, and spends nothing."""
+    return encode({"domain": request["domain"], "attributes": request["attributes"], "cost": 0})
 
 
 def settlement(decision: Decision, costs: Costs) -> tuple[str, Json]:
@@ -147,24 +175,20 @@ def settlement(decision: Decision, costs: Costs) -> tuple[str, Json]:
     if receipt := decision.answer.get("receipt"):
         return "/v1/settle", {"receipt": receipt, "costs": dict(costs)}
     request = decision.request
-    charged = request.get("costs", {}) if decision.decided else {}
+    charged = request.get("costs", {}) if decision.decided and not _lacks_store(decision.answer) else {}
     rest = {name: cost - charged.get(name, 0) for name, cost in costs.items()}
     # A report has ids of its own, so the check's makes a second settlement harmless.
     return "/v1/report", {**request, "cost": 0, "costs": rest}
 
 
-def is_settled(response: httpx.Response) -> bool:
-    if is_final(response) and response.status_code != 200:
-        raise QuorateError(response.status_code, response.text[:500])
-    settled = response.status_code == 200 and _json(response).get("settled") is not False
+def is_settled(reply: Reply) -> bool:
+    if reply.is_final and reply.status != 200:
+        raise QuorateError(reply.status, reply.text)
+    settled = reply.status == 200 and reply.body.get("settled") is not False
     if not settled:
         LOG.warning("Quorate has not confirmed a settlement, so its estimate may stay")
     return settled
 
 
-def _json(response: httpx.Response) -> Json:
-    try:
-        answer = response.json()
-    except ValueError:
-        return {}
-    return answer if isinstance(answer, dict) else {}
+def _lacks_store(answer: Json) -> bool:
+    return any(limit.get("reason") == "store_unavailable" for limit in answer.get("limits", ()))

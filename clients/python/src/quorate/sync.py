@@ -3,25 +3,25 @@
 import ssl
 import threading
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Self
 
-import httpx
-
 from . import protocol
-from .protocol import Costs, Decision, Json, OnFailure, Permit
+from .protocol import Attributes, Costs, Decision, Json, OnFailure, Permit, Reply
+from .regions import Attempt, Call, Regions
+from .sync_http import Connections
 
 
 class Client:
-    """Calls one region. Threads may share it.
+    """Calls one region, or the first of a list that works. Threads may share it.
 
     `on_failure` decides if Quorate gives no decision within `timeout` seconds, retries included.
     """
 
     def __init__(
         self,
-        url: str,
+        url: str | Sequence[str],
         *,
         on_failure: OnFailure,
         timeout: float = 3.0,
@@ -29,26 +29,25 @@ class Client:
         tls: ssl.SSLContext | None = None,
     ) -> None:
         self._settings = protocol.Settings(on_failure, timeout)
-        self._http = httpx.Client(**protocol.http_options(url, token, tls))
+        self._regions = Regions(url, token, tls, timeout)
+        self._http = Connections()
 
-    def check(
-        self, domain: str, attributes: Mapping[str, str], *, cost: int = 1, costs: Costs | None = None
-    ) -> Decision:
+    def check(self, domain: str, attributes: Attributes, *, cost: int = 1, costs: Costs | None = None) -> Decision:
         """Charges all matching limits, or none."""
         request = protocol.charge(domain, attributes, cost, costs)
-        return self._settings.decision(request, self._post("/v1/check", request))
+        return self._charge("/v1/check", request)
 
     def settle(self, decision: Decision, costs: Costs) -> bool:
         """Replaces estimated costs. Returns whether Quorate has confirmed that; it is safe to repeat."""
-        return protocol.is_settled(self._post(*protocol.settlement(decision, costs)))
+        return protocol.is_settled(self._post(self._regions.only(decision.url), *protocol.settlement(decision, costs)))
 
     @contextmanager
     def hold(
-        self, domain: str, attributes: Mapping[str, str], *, cost: int = 1, costs: Costs | None = None
+        self, domain: str, attributes: Attributes, *, cost: int = 1, costs: Costs | None = None
     ) -> Iterator[Permit]:
         """Like `check`, and also takes permits, which it renews until the block ends."""
         request, asked_at = protocol.charge(domain, attributes, cost, costs), time.monotonic()
-        permit = Permit(self._settings.decision(request, self._post("/v1/acquire", request)), asked_at)
+        permit = Permit(self._charge("/v1/acquire", request), asked_at)
         if not permit.handle:
             yield permit
             return
@@ -59,7 +58,7 @@ class Client:
         finally:
             done.set()
             permit.released()
-            self._post("/v1/release", {"lease": permit.handle})
+            self._post_handle("/v1/release", permit)
 
     def close(self) -> None:
         self._http.close()
@@ -73,16 +72,25 @@ class Client:
     def _renew(self, permit: Permit, done: threading.Event) -> None:
         while not done.wait(permit.renew_in()) and permit.held:
             asked_at = time.monotonic()
-            permit.renewed(self._post("/v1/renew", {"lease": permit.handle}), asked_at)
+            permit.renewed(self._post_handle("/v1/renew", permit), asked_at)
 
-    def _post(self, path: str, body: Json) -> httpx.Response:
-        content, response, cause = protocol.encode(body), None, None
-        for pause, timeout in self._settings.attempts():
-            time.sleep(pause)
-            try:
-                response = self._http.post(path, content=content, timeout=timeout)
-                if protocol.is_final(response):
-                    break
-            except httpx.TransportError as error:
-                cause = error
-        return response or protocol.unanswered(cause)
+    def _post_handle(self, path: str, permit: Permit) -> Reply:
+        return self._post(self._regions.only(permit.decision.url), path, {"lease": permit.handle})
+
+    def _charge(self, path: str, request: Json) -> Decision:
+        for probe in self._regions.due_probes():
+            threading.Thread(target=self._send, args=(probe, "/v1/check", protocol.probe(request)), daemon=True).start()
+        return self._settings.decision(request, self._post(self._regions.anywhere(), path, request))
+
+    def _post(self, call: Call, path: str, body: Json) -> Reply:
+        content = protocol.encode(body)
+        for attempt in call.attempts():
+            if attempt.pause:
+                time.sleep(attempt.pause)
+            call.note(attempt.region, self._send(attempt, path, content))
+        return call.reply
+
+    def _send(self, attempt: Attempt, path: str, content: bytes) -> Reply:
+        reply = self._http.post(attempt, path, content)
+        self._regions.note(attempt.region, reply)
+        return reply

@@ -1,0 +1,43 @@
+"""Blocking HTTP, with urllib3."""
+
+import os
+import ssl
+
+import urllib3
+from urllib3.exceptions import ConnectTimeoutError, HTTPError, NewConnectionError
+
+from .protocol import Reply
+from .regions import Attempt, Region
+
+#: Further connections are opened and not kept. A queue would turn a flood into timeouts, which may fail open.
+IDLE_MAX = 256
+NO_RETRIES = urllib3.Retry(False)
+
+
+class Connections:
+    def __init__(self) -> None:
+        #: By process too: a forked worker would read its siblings' answers.
+        self._pools: dict[tuple[int, Region], urllib3.HTTPConnectionPool] = {}
+
+    def post(self, attempt: Attempt, path: str, content: bytes) -> Reply:
+        region, timeout = attempt.region, urllib3.Timeout(total=attempt.timeout, connect=attempt.connect_timeout)
+        try:
+            answer = self._pool(region).urlopen(
+                "POST", region.path + path, content, region.headers, NO_RETRIES, redirect=False, timeout=timeout
+            )
+        except HTTPError as error:
+            is_untrusted = any(isinstance(cause, ssl.SSLCertVerificationError) for cause in error.args)
+            is_unreached = isinstance(error, ConnectTimeoutError | NewConnectionError)
+            return Reply.missing(region.url, error, was_sent=not (is_untrusted or is_unreached))
+        return Reply.read(region.url, answer.status, answer.headers, answer.data)
+
+    def close(self) -> None:
+        while self._pools:
+            self._pools.popitem()[1].close()
+
+    def _pool(self, region: Region) -> urllib3.HTTPConnectionPool:
+        key = (os.getpid(), region)
+        if pool := self._pools.get(key):
+            return pool
+        tls = {"ssl_context": region.tls} if region.tls else {}
+        return self._pools.setdefault(key, urllib3.connection_from_url(region.url, maxsize=IDLE_MAX, **tls))

@@ -1,0 +1,47 @@
+"""The ASGI middleware under Starlette's `TestClient`, which has an event loop for every request."""
+
+import gc
+
+import pytest
+from fastapi import FastAPI, WebSocket
+from processes import eventually
+from quorate import AsyncClient
+from quorate.asgi import QuorateMiddleware
+from starlette.testclient import TestClient, WebSocketDenialResponse
+from support import Regions
+
+
+def caller(url: str, customer: str, **more: bool) -> TestClient:
+    app, client = FastAPI(), AsyncClient(url, on_failure="closed")
+    values = {"customer": customer}
+    app.add_middleware(QuorateMiddleware, client=client, domain="slots", attributes=lambda _: values, **more)
+    app.get("/")(lambda: "hello")
+
+    @app.websocket("/")
+    async def listen(socket: WebSocket) -> None:
+        await socket.accept()
+        await socket.receive()
+
+    return TestClient(app)
+
+
+def test_every_loop_gets_connections_and_closes_them(
+    regions: Regions, customer: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    app = caller(regions.urls[0], customer)
+    assert [app.get("/").status_code for _ in range(4)] == [200] * 4
+    del app
+    gc.collect()
+    assert "Unclosed" not in caplog.text
+
+
+def test_websockets_count_on_request(regions: Regions, customer: str) -> None:
+    with caller(regions.urls[0], customer).websocket_connect("/"):
+        assert regions.has_permit(customer)
+    app = caller(regions.urls[0], customer, websockets=True)
+    with app.websocket_connect("/") as first:
+        assert b"ratelimit" in dict(first.extra_headers)
+        with pytest.raises(WebSocketDenialResponse) as denial, app.websocket_connect("/"):
+            pass
+        assert denial.value.status_code == 429 and "retry-after" in denial.value.headers
+    eventually(lambda: regions.has_permit(customer))
