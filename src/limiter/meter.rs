@@ -126,7 +126,7 @@ pub struct MeterReading {
     pub policies: HashMap<u32, PolicyReading>,
     /// The tracked buckets, busiest first.
     pub buckets: Vec<BucketReading>,
-    /// By policy id. A replica sends them apart, because the rest has the format of 0.2.0.
+    /// By policy id. A replica sends them apart, at the end of its status.
     #[serde(skip)]
     pub decisions: HashMap<u32, Decisions>,
 }

@@ -104,12 +104,9 @@ pub(super) struct Report {
     pub open: Vec<OpenRequest>,
     pub status: Option<Status>,
     /// The [name](crate::limiter::demand::BucketDemand::name) of each bucket in `demand`.
-    #[serde(deserialize_with = "if_present")]
     pub names: Vec<Option<BucketId>>,
     /// The rest of each of `open`.
-    #[serde(deserialize_with = "if_present")]
     pub windows: Vec<(Scale, WindowPast)>,
-    #[serde(deserialize_with = "if_present")]
     pub resizes: Vec<Resize>,
 }
 
@@ -142,7 +139,6 @@ pub(super) struct Status {
     pub new_buckets: u64,
     pub traffic: MeterReading,
     /// See [`MeterReading::decisions`].
-    #[serde(deserialize_with = "if_present")]
     pub decisions: HashMap<u32, Decisions>,
 }
 
@@ -153,10 +149,8 @@ pub(super) struct News {
     pub has_published: bool,
     pub buckets: Vec<BucketNews>,
     /// What waiting could bring each of `buckets`.
-    #[serde(deserialize_with = "if_present")]
     pub reaches: Vec<Option<Reach>>,
     /// What the log has of the usage of each, apart from the count in the store.
-    #[serde(deserialize_with = "if_present")]
     pub used_elsewhere: Vec<i64>,
 }
 
@@ -197,23 +191,6 @@ mod tests {
             let region = NewBuckets { per_second: 600, wanted: wanted.iter().sum(), ..NewBuckets::default() };
             assert_eq!(wanted.map(|wanted| region.share(2, wanted)), shares);
         }
-    }
-
-    #[test]
-    fn news_without_reaches_is_read() {
-        let bytes = encode(&(true, Vec::<BucketNews>::new()));
-        assert!(decode::<News>(&bytes).is_some_and(|news| news.has_published && news.reaches.is_empty()));
-    }
-
-    #[test]
-    fn a_status_without_its_decisions_is_read() {
-        let decisions = [(3, Decisions { all: 9, waited: 1 })].into();
-        let status = Some(Status { new_buckets: 7, decisions, ..Status::default() });
-        let bytes = encode(&Report { status, ..Report::default() });
-        let read =
-            |bytes| decode::<Report>(bytes)?.status.map(|read| (read.new_buckets, read.decisions.len()));
-        assert_eq!(read(&bytes), Some((7, 1)));
-        assert_eq!(read(&bytes[..bytes.len() - 5]), Some((7, 0)));
     }
 
     #[test]

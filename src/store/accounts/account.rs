@@ -85,7 +85,7 @@ pub struct OpenRequest {
     pub share: Tokens,
     /// What the store has spent, plus the cost of a request that waits.
     pub needed: Tokens,
-    /// These two travel beside the request, because replicas of 0.2.0 send neither.
+    /// These two travel beside the request, at the end of a replica's report.
     #[serde(skip)]
     pub scale: Scale,
     #[serde(skip)]
