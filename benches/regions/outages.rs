@@ -8,7 +8,6 @@ mod rows;
 mod site;
 mod traces;
 
-use crate::support::cluster::REGIONS;
 use clap::ValueEnum as _;
 use futures::{FutureExt as _, StreamExt as _, stream};
 use rows::{Outage, Row};
@@ -21,8 +20,8 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use traces::Traces;
 
-/// Time for steady callers' leases to grow.
-const STEADY_WARM_UP: Duration = Duration::from_secs(15);
+/// Time for leases to grow before a short outage.
+const WARM_UP: Duration = Duration::from_secs(15);
 /// The long outages all run at once, and this many short ones beside them.
 const SHORT_AT_ONCE: usize = 2;
 
@@ -79,13 +78,12 @@ async fn run(outage: Outage, args: &Args, traces: &Traces) {
     }
     let stop = CancellationToken::new();
     let call = |row: &Row| {
-        let replicas =
-            site.replicas_of(if outage.hits_all() { 0..REGIONS.len() } else { row.regions.clone() });
-        tokio::spawn(callers::send(row.clone(), traces.of(row.traffic).clone(), replicas, stop.clone()))
+        let replica = site.replica_of(row.region);
+        tokio::spawn(callers::send(row.clone(), traces.of(row.traffic).clone(), replica, stop.clone()))
     };
     let loads = Vec::from_iter(rows.iter().map(call));
     let running = stop.drop_guard();
-    sleep(if outage.is_long() { args.pass } else { STEADY_WARM_UP }).await;
+    sleep(if outage.is_long() { args.pass } else { WARM_UP }).await;
     let fault = site.inject(outage, args.lasts).await;
     sleep(args.after).await;
     drop(running);

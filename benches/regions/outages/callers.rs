@@ -1,4 +1,4 @@
-//! Sends a trace to replicas again and again, whether or not answers come.
+//! Sends a trace to a replica again and again, whether or not answers come.
 //!
 //! It writes HTTP by hand, so that even an unoptimised build leaves the processors to the daemons.
 
@@ -60,12 +60,7 @@ fn name((pass, number): Tenant) -> String {
 }
 
 /// Returns the calls in the order of sending.
-pub async fn send(
-    row: Row,
-    trace: Trace,
-    replicas: Vec<Arc<Listener>>,
-    stop: CancellationToken,
-) -> Vec<Call> {
+pub async fn send(row: Row, trace: Trace, replica: Arc<Listener>, stop: CancellationToken) -> Vec<Call> {
     let (began, mut calls) = (tokio::time::Instant::now(), JoinSet::new());
     'passes: for pass in 0..u32::MAX {
         for arrival in trace.arrivals.iter() {
@@ -74,7 +69,7 @@ pub async fn send(
                 break 'passes;
             }
             let (tenant, cost) = (tenant(&row, pass.into(), arrival.tenant), arrival.cost);
-            let replica = Arc::clone(&replicas[arrival.tenant as usize % replicas.len()]);
+            let replica = Arc::clone(&replica);
             let (domain, name) = (&row.name, name(tenant));
             let body = format!(r#"{{"domain":"{domain}","attributes":{{"tenant":"{name}"}},"cost":{cost}}}"#);
             calls.spawn(async move {

@@ -2,7 +2,6 @@
 
 use super::traces::Traffic::{self, Chat, Steady, Web};
 use crate::support::meter::Bound;
-use std::ops::Range;
 
 const STRICT: &str = "mode: strict";
 const RESERVE: &str = "mode: strict, on_partition: reserve";
@@ -59,8 +58,8 @@ pub struct Row {
     pub name: String,
     pub traffic: Traffic,
     pub tenants: Tenants,
-    /// Each tenant calls one of these. The fault hits the first region.
-    pub regions: Range<usize>,
+    /// The region that they call. The fault hits the first.
+    pub region: usize,
     pub limit: Limit,
     pub setting: &'static str,
 }
@@ -82,11 +81,7 @@ impl Outage {
     }
 
     pub fn is_long(self) -> bool {
-        matches!(self, Self::Partition | Self::NoMajority | Self::FailOpen | Self::MemberAway)
-    }
-
-    pub fn hits_all(self) -> bool {
-        matches!(self, Self::NoMajority | Self::FailOpen | Self::Restore)
+        matches!(self, Self::Partition | Self::NoMajority | Self::MemberAway)
     }
 
     pub fn rows(self) -> Vec<Row> {
@@ -107,28 +102,22 @@ impl Outage {
         };
         let mut all = groups.concat();
         if self == Self::Partition {
-            all.push(Row { regions: 1..3, ..all[0].clone() });
+            all.push(Row { region: 1, ..all[0].clone() });
         }
         (0..).zip(all).map(|(n, row)| Row { name: format!("p{n}"), ..row }).collect()
     }
 }
 
 fn rows(loads: &[(Traffic, Limit)], tenants: Tenants, settings: &[&'static str]) -> Vec<Row> {
-    let row = |(traffic, limit), setting| Row {
-        name: String::new(),
-        traffic,
-        tenants,
-        regions: 0..1,
-        limit,
-        setting,
-    };
+    let row =
+        |(traffic, limit), setting| Row { name: String::new(), traffic, tenants, region: 0, limit, setting };
     loads.iter().flat_map(|load| settings.iter().map(|setting| row(*load, *setting))).collect()
 }
 
 impl Row {
     pub fn title(&self) -> String {
         let tenants = if self.tenants == Tenants::New { "new" } else { "returning" };
-        let place = if self.regions.start > 0 { " in the other regions" } else { "" };
+        let place = if self.region > 0 { " in another region" } else { "" };
         format!("{}, {tenants}{place}, `{}`", self.traffic.name(), self.limit.yaml())
     }
 

@@ -23,7 +23,7 @@ const FAIL_OPEN_AFTER: Duration = Duration::from_secs(20);
 const REPORTED_WITHIN: Duration = Duration::from_secs(20);
 const CUSTOMERS_AT_ONCE: usize = 2_000;
 
-/// Each member has one replica, which its callers ask. The first of three regions does not lead.
+/// A region with callers has one replica, which they ask. The first of three regions does not lead.
 #[derive(Default)]
 pub struct Site {
     members: Vec<Daemon>,
@@ -77,7 +77,9 @@ async fn succeeds(args: &[&str]) {
 impl Site {
     pub async fn start(outage: Outage, rows: &[Row]) -> Self {
         let (mut site, policies) = (Self::default(), policies(rows));
-        let env = vec![("QUORATE_LOG".to_owned(), "info".to_owned())];
+        // Some twenty daemons share the machine.
+        let env = [("QUORATE_LOG", "info"), ("QUORATE_WORKERS", "1")];
+        let env = Vec::from(env.map(|(name, value)| (name.to_owned(), value.to_owned())));
         if matches!(
             outage,
             Outage::MemberLost | Outage::RedisRestarts | Outage::Failover | Outage::SilentHost
@@ -94,8 +96,8 @@ impl Site {
             succeeds(&["region", "transfer-leader", "eu-west", "--admin", &site.members[1].admin().url()])
                 .await;
         }
-        site.replicas =
-            join_all(site.members.iter().map(|member| Daemon::start(member.replica_settings()))).await;
+        let called = &site.members[..=rows.iter().map(|row| row.region).max().unwrap_or(0)];
+        site.replicas = join_all(called.iter().map(|member| Daemon::start(member.replica_settings()))).await;
         site.listeners = site.replicas.iter().map(|replica| Listener::new(replica.http_address())).collect();
         if site.watched.is_some() {
             site.add_standby().await;
@@ -111,8 +113,8 @@ impl Site {
         succeeds(&["region", "add", "ap-south-standby", "--url", &url, "--standby", "--admin", &admin]).await;
     }
 
-    pub fn replicas_of(&self, regions: Range<usize>) -> Vec<Arc<Listener>> {
-        self.listeners[regions].to_vec()
+    pub fn replica_of(&self, region: usize) -> Arc<Listener> {
+        Arc::clone(&self.listeners[region])
     }
 
     pub async fn register(&self, customers: &[String]) {
@@ -156,8 +158,7 @@ impl Site {
             Outage::Partition => self.cut_off(0..1, lasts).await,
             Outage::NoMajority => self.cut_off(0..2, lasts).await,
             Outage::FailOpen => {
-                fault.counts_from =
-                    tokio::join!(self.cut_off(0..2, FAIL_OPEN_AFTER + lasts), self.fail_open()).1;
+                fault.counts_from = tokio::join!(self.cut_off(0..2, FAIL_OPEN_AFTER * 2), self.fail_open()).1;
             }
             Outage::MemberAway => {
                 self.members[0].kill();
@@ -192,17 +193,13 @@ impl Site {
         regions.for_each(|region| cluster.heal(region));
     }
 
-    /// Returns the time at which the commands began.
+    /// Returns the time at which the command began.
     async fn fail_open(&self) -> Instant {
         sleep(FAIL_OPEN_AFTER).await;
-        let began = Instant::now();
-        let open = async |member: &Daemon| {
-            let admin = member.admin().url();
-            let output =
-                quorate(&["fail-open", "--for", "1h", "--reason", "no majority", "--admin", &admin]).await;
-            assert!(output.status.success(), "{output:?}");
-        };
-        join_all(self.members.iter().map(open)).await;
+        let (began, admin) = (Instant::now(), self.members[0].admin().url());
+        let output =
+            quorate(&["fail-open", "--for", "1h", "--reason", "no majority", "--admin", &admin]).await;
+        assert!(output.status.success(), "{output:?}");
         began
     }
 
