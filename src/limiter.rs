@@ -32,6 +32,7 @@
 //! | [`denials`] | recent denials of the store | both |
 //! | [`new_buckets`] | each caller's budget for new buckets | limiter |
 //! | `fallback` | local buckets for store outages | limiter |
+//! | `deferred` | costs that wait for the store | limiter |
 //! | [`meter`] | counts for the console | limiter |
 //! | [`replica_state`] | on a member: its replicas' gate | their host |
 //! | [`remote_pool`] | on a replica: the pool's levels | its follower |
@@ -45,6 +46,7 @@ pub mod cluster_time;
 pub mod customers;
 mod debts;
 mod decide;
+mod deferred;
 pub mod demand;
 pub mod denials;
 mod fallback;

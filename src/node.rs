@@ -161,6 +161,7 @@ impl Node {
         {
             tracing::warn!("closed connections that did not finish in time");
         }
+        self.role.parts().await_deferred().await;
         if !self.leasing.finish(config.drain_within + LEASE_LOOP_GRACE).await {
             tracing::warn!("leases were not returned in time; they will expire");
         }
@@ -176,6 +177,7 @@ fn spawn_common_tasks(role: &Role, admin: Option<TcpListener>, tasks: &mut Tasks
     let (credentials, monitored) = (role.parts().credentials(), role.clone());
     tasks.spawn(Arc::clone(credentials).watch_files(role.raft().cloned()));
     tasks.spawn(async move { monitored.parts().readiness().monitor(&monitored).await });
+    tasks.spawn(role.clone().catch_up());
     if let Some(listener) = admin {
         let (role, tls) = (role.clone(), credentials.admin_tls());
         tasks.spawn_graceful(|stopping| async move {

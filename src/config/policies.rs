@@ -420,15 +420,24 @@ impl PolicyReader<'_> {
         mode: Option<Mode>,
     ) -> Option<OnStoreFailure> {
         fields.read_or("on_store_failure", OnStoreFailure::Deny, self.errors, |text| {
-            let choices = [("deny", OnStoreFailure::Deny), ("allow", OnStoreFailure::Allow), ("local", OnStoreFailure::Local)];
-let answer = choice(text, &choices)?;
+            let choices = [
+                ("deny", OnStoreFailure::Deny),
+                ("allow", OnStoreFailure::Allow),
+                ("allow_and_count", OnStoreFailure::AllowAndCount),
+                ("local", OnStoreFailure::Local),
+            ];
+            let answer = choice(text, &choices)?;
+            if answer == OnStoreFailure::AllowAndCount && matches!(limit, Some(Limit::Concurrent(_))) {
+                let problem = "is `allow_and_count`, and permits are held, so there is no sum to charge later";
+                return Err(ValueError::new(problem, "write `allow` with `mode: split`, or `deny`"));
+            }
             if mode == Some(Mode::Strict) && answer != OnStoreFailure::Deny {
                 let problem = format!("is `{text}` in `mode: strict`: it would not be strict");
-                return Err(ValueError::new(problem, "write `deny`, or change the mode"));
+                return Err(ValueError::new(problem, "write `deny`, or change the mode to `approximate` or `split`"));
             }
             if answer == OnStoreFailure::Local && limit.is_some_and(limits::is_fixed_window) {
                 let problem = "is `local`, and a bucket in memory, empty at first, would not fill before the window ends";
-                return Err(ValueError::new(problem, "write `deny` or `allow`"));
+                return Err(ValueError::new(problem, "write `deny`, `allow` or `allow_and_count`"));
             }
             Ok(answer)
         })

@@ -152,6 +152,7 @@ fn push_limit_fields(policy: &Policy, limit: String, fields: &mut Vec<(&'static 
     match policy.on_store_failure {
         OnStoreFailure::Deny => {}
         OnStoreFailure::Allow => fields.push(("on_store_failure", "allow".to_owned())),
+        OnStoreFailure::AllowAndCount => fields.push(("on_store_failure", "allow_and_count".to_owned())),
         OnStoreFailure::Local => fields.push(("on_store_failure", "local".to_owned())),
     }
     if policy.shadow {

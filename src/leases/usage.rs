@@ -8,6 +8,7 @@ use super::region::Region;
 use super::request::PROPOSE_WITHIN;
 use crate::pool::{Op, Usage, UsageCount, UsageReport};
 use crate::quota::amount::Micros;
+use crate::quota::policy::OnStoreFailure;
 use crate::quota::usage::{Label, UsagePeriod};
 use crate::raft::Log;
 use crate::store::{RegionStore, StoredCount, Unreported};
@@ -19,11 +20,16 @@ const COUNTS_MAX: usize = 1_500;
 const LABEL_BYTES_MAX: usize = 384 * 1_024;
 /// Covers requests in flight at a window's end, and the error of cluster time.
 const LATE_MAX: Micros = Micros::seconds(10);
+/// How long after an outage the region's daemons may still report what they have admitted during it.
+const DEFERRED_WITHIN: Micros = Micros::seconds(60);
 
 #[derive(Debug, Default)]
 pub(super) struct UsageReports {
     seq: u64,
     read: Last,
+    /// When the store last answered, and when it first did after an outage.
+    answered: Last,
+    resumed: Last,
     sent: Option<Sent>,
     recount: Recount,
     /// [`Usage::dropped`] at the last look.
@@ -74,7 +80,8 @@ impl UsageReports {
         let Unreported { mut counts, backlog } =
             unreported.inspect_err(|error| tracing::debug!(%error, "usage cannot be read yet")).ok()?;
         core.metrics().usage_backlog.set(backlog.ceil_seconds());
-        let complete_until = match keep_within_budget(&mut counts) {
+        let awaits_deferred = self.awaits_deferred(region, now);
+        let complete_until = match keep_within_budget(&mut counts) && !awaits_deferred {
             true => cluster_time - backlog - core.receipt_limits().lifetime - LATE_MAX,
             false => Micros::ZERO,
         };
@@ -86,6 +93,17 @@ impl UsageReports {
             UsageReport { region: me, epoch, seq: self.seq, periods: by_period(&counts), complete_until };
         self.sent = Some(Sent { id: (epoch, self.seq), counts, read_at: now });
         Some(Op::ReportUsage(Box::new(report)))
+    }
+
+    /// Notes an answer of the store. Returns whether usage of past windows may still be on its way there.
+    fn awaits_deferred(&mut self, region: &Region<impl Log, impl RegionStore>, now: Micros) -> bool {
+        if !self.answered.is_within(LATE_MAX, now) {
+            self.resumed.set(now);
+        }
+        self.answered.set(now);
+        let active = region.core().active();
+        self.resumed.is_within(DEFERRED_WITHIN, now)
+            && active.policies().any(|p| p.policy.on_store_failure == OnStoreFailure::AllowAndCount)
     }
 
     fn show(&mut self, region: &Region<impl Log, impl RegionStore>, usage: &Usage) {

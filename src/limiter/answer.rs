@@ -123,8 +123,8 @@ fn without_store(charges: &[PendingCharge<'_>], local: Option<&Taken>) -> Vec<Li
             |allow| LimitVerdict::unavailable(pending.reported_limit(), descriptor, cost, allow);
         match pending.policy.policy.on_store_failure {
             _ if !pending.is_limited() => unlimited(pending),
-            OnStoreFailure::Allow if pending.meets_zero_limit() => zero_limit(pending),
-            OnStoreFailure::Allow => unavailable(true),
+            failure if failure.allows() && pending.meets_zero_limit() => zero_limit(pending),
+            OnStoreFailure::Allow | OnStoreFailure::AllowAndCount => unavailable(true),
             OnStoreFailure::Deny => unavailable(false),
             OnStoreFailure::Local => match outcomes.next() {
                 _ if pending.meets_zero_limit() => zero_limit(pending),

@@ -5,6 +5,7 @@
 
 use super::active::ActivePolicies;
 use super::charge::{PendingCharge, Usage};
+use super::deferred;
 use super::permits::{PermitError, PermitHandle};
 use super::receipt::{Estimate, Receipt};
 use super::shared::Core;
@@ -164,6 +165,18 @@ impl<'a> Tab<'a> {
             })
         };
         self.estimates = charges.iter().zip(&verdict.limits).filter_map(estimate).collect();
+    }
+
+    pub(super) fn step(&self) -> Option<ReceiptStep> {
+        self.step
+    }
+
+    /// Notes that the receipt waits for the store. It covers only the charges that wait with it.
+    pub(super) fn note_deferred(&mut self, charges: &[PendingCharge<'_>], outcome: ReceiptOutcome) {
+        self.outcome = Some(outcome);
+        self.estimates.retain(|estimate| {
+            charges.iter().any(|c| c.policy.id == estimate.policy && deferred::applies(c))
+        });
     }
 
     /// Whether the store has found the receipt of an earlier request.

@@ -1,6 +1,7 @@
 //! The entry point of the decision path.
 
 use super::calls::{Answer, Call, CallError, IdConflict, Operation, Tab};
+use super::deferred::{self, Deferral};
 use super::matching::Intent;
 use super::new_buckets::Caller;
 use super::permits::{PermitError, PermitHandle};
@@ -15,6 +16,7 @@ use crate::quota::counted::PermitId;
 use crate::quota::matching::{Request, RequestError};
 use crate::quota::verdict::Verdict;
 use crate::store::{Store, StoreError};
+use std::convert::Infallible;
 use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
@@ -128,6 +130,12 @@ impl<S: Store> Limiter<S> {
         Self { store, core, caller: Caller::ANYONE }
     }
 
+    /// Charges the store with what `on_store_failure: allow_and_count` admits. Each daemon that serves callers
+    /// runs this once.
+    pub async fn catch_up(self) -> Infallible {
+        deferred::run(&self.core, &self.store).await
+    }
+
     /// Runs one request through the five steps: match, screen, take, wait, answer. It starts again if a
     /// quota's window ends while it waits.
     async fn decide(
@@ -191,6 +199,15 @@ impl<S: Store> Limiter<S> {
             verdict.is_uncertain = matches!(outcome, TakeOutcome::StoreDown(StoreError::Unknown, _));
             if let Some(tab) = &mut tab {
                 tab.note(&charges, &outcome, &verdict);
+            }
+            if charges.iter().any(deferred::applies) {
+                let accepted = refusal.as_ref().map_or(&charges, |refusal| &refusal.accepted);
+                let step = tab.as_deref().and_then(Tab::step);
+                let deferral = deferred::count(core, accepted, &outcome, verdict.allowed, step);
+                verdict.is_deferred = deferral != Deferral::None;
+                if let (Some(tab), Deferral::Remembered(outcome)) = (&mut tab, deferral) {
+                    tab.note_deferred(accepted, outcome);
+                }
             }
             if !tab.is_some_and(|tab| tab.is_repeat()) {
                 answer::record(core, request, &charges, &verdict, &waited);

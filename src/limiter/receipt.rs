@@ -6,6 +6,7 @@
 use super::active::ActivePolicies;
 use super::calls::{Costs, cost_of, digest};
 use super::charge::{PendingCharge, Usage};
+use super::deferred::{self, Deferral};
 use super::new_buckets::Caller;
 use super::shared::Core;
 use super::take::TakeOutcome;
@@ -199,7 +200,7 @@ pub(super) async fn settle<S: Store>(
     let charges = receipt.differences(core, &active, actual).filter(|_| active.is_known());
     let mut charges = charges.ok_or(SettleError::Unavailable)?;
     let screening = screen::buckets(core, store, caller, &active, &charges).await;
-    if screening.refusal.is_some() || screening.store_error.is_some() {
+    if screening.refusal.is_some() {
         return Err(SettleError::Unavailable);
     }
     let step = ReceiptStep {
@@ -209,9 +210,16 @@ pub(super) async fn settle<S: Store>(
         windows_at: receipt.windows_at,
         limits: core.receipt_limits(),
     };
-    let outcome = take_once(core, store, &active, &mut charges, step).await;
-    let TakeOutcome::Store(taken) = &outcome else { return Err(SettleError::Unavailable) };
-    let is_settled = match taken.receipt {
+    let outcome = match screening.store_error {
+        Some(error) => TakeOutcome::StoreDown(error, None),
+        None => take_once(core, store, &active, &mut charges, step).await,
+    };
+    let found = match (deferred::settle(core, store, &charges, &outcome, step), &outcome) {
+        (Deferral::Remembered(found), _) => Some(found),
+        (_, TakeOutcome::Store(taken)) => taken.receipt,
+        _ => return Err(SettleError::Unavailable),
+    };
+    let is_settled = match found {
         Some(ReceiptOutcome::Applied) => {
             for pending in &charges {
                 pending.policy.metrics.reported(pending.shown_cost());

@@ -3,6 +3,7 @@
 use super::active::{ActivePolicies, ActivePolicy};
 use super::calls::REPEAT_WITHIN;
 use super::cluster_time::ClusterTime;
+use super::deferred::Deferred;
 use super::demand::{BUCKETS_MAX, BucketDemand, DemandTable};
 use super::denials::DenialCache;
 use super::fallback::Fallback;
@@ -39,6 +40,7 @@ pub struct Core {
     receipt_limits: ReceiptLimits,
     denials: DenialCache,
     fallback: Fallback,
+    deferred: Deferred,
     replicas: ReplicaState,
     metrics: Arc<Metrics>,
     meter: Meter,
@@ -68,6 +70,7 @@ impl Core {
             receipt_limits: ReceiptLimits { lifetime: REPEAT_WITHIN, max: 0 },
             denials: DenialCache::default(),
             fallback: Fallback::new(local),
+            deferred: Deferred::default(),
             replicas: ReplicaState::default(),
             metrics,
             meter: Meter::default(),
@@ -219,6 +222,10 @@ impl Core {
 
     pub fn receipt_limits(&self) -> ReceiptLimits {
         self.receipt_limits
+    }
+
+    pub(super) fn deferred(&self) -> &Deferred {
+        &self.deferred
     }
 
     pub(super) fn fallback(&self) -> &Fallback {

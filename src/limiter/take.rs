@@ -2,6 +2,7 @@
 
 use super::active::ActivePolicy;
 use super::charge::{BucketLimit, PendingCharge, Usage};
+use super::deferred::{self, recovery};
 use super::demand::BucketDemand;
 use super::denials::Lookup;
 use super::refunds::goes_to_pool;
@@ -36,37 +37,46 @@ pub(super) async fn tokens<S: Store>(
     core: &Core,
     store: &S,
     charges: &mut [PendingCharge<'_>],
-    mut store_error: Option<StoreError>,
+    store_error: Option<StoreError>,
 ) -> TakeOutcome {
     if !charges.iter().any(PendingCharge::is_limited) {
         return TakeOutcome::Unlimited;
     }
-    if store_error.is_none() {
-        core.pool().await_levels(charges).await;
-        set_debt_rules(core, charges);
-        store_error = core.fallback().repay(store, || store_call::build(charges.iter())).await.err();
-    }
-    let error = match store_error {
-        Some(error) => error,
-        None => match from_cache_or_store(core, store, charges).await {
-            Ok(mut taken) if taken.is_skipped() => {
-                answer_as_reported(charges, &mut taken);
-                return TakeOutcome::Store(taken);
-            }
-            Ok(mut taken) => {
-                if passed_in_debt(charges, &taken)
-                    && let Some(again) = Box::pin(check_again(core, store, charges)).await
-                {
-                    taken = Taken { receipt: taken.receipt.filter(|_| again.allowed), ..again };
-                }
-                write_off(core, charges, &mut taken);
-                report_demand(core, charges, &taken);
-                return TakeOutcome::Store(taken);
-            }
-            Err(error) => error,
-        },
+    let taken = match store_error {
+        Some(error) => Err(error),
+        None => from_store(core, store, charges).await,
     };
-    without_store(core, charges, error).await
+    match taken {
+        Ok(taken) => TakeOutcome::Store(taken),
+        Err(error) => without_store(core, charges, error).await,
+    }
+}
+
+/// Takes the charges, without a fallback.
+pub(super) async fn from_store<S: Store>(
+    core: &Core,
+    store: &S,
+    charges: &mut [PendingCharge<'_>],
+) -> Result<Taken, StoreError> {
+    core.pool().await_levels(charges).await;
+    set_debt_rules(core, charges);
+    core.fallback().repay(store, || store_call::build(charges.iter())).await?;
+    let mut taken = from_cache_or_store(core, store, charges).await?;
+    if taken.is_skipped() {
+        answer_as_reported(charges, &mut taken);
+        return Ok(taken);
+    }
+    if passed_in_debt(charges, &taken)
+        && let Some(again) = Box::pin(check_again(core, store, charges)).await
+    {
+        taken = Taken { receipt: taken.receipt.filter(|_| again.allowed), ..again };
+    }
+    write_off(core, charges, &mut taken);
+    report_demand(core, charges, &taken);
+    if !taken.allowed && charges.iter().any(deferred::applies) && recovery::is_under_way(core, store) {
+        return Ok(Box::pin(recovery::take_again(core, store, charges, &taken)).await?.unwrap_or(taken));
+    }
+    Ok(taken)
 }
 
 /// Decides by `on_store_failure`.

@@ -22,6 +22,10 @@ pub(super) struct Counter {
 }
 
 impl Counter {
+    pub(super) fn label_bytes(&self) -> usize {
+        self.label.len()
+    }
+
     /// The count of a window's `bucket`, at cluster time `now`.
     pub(super) fn new(bucket: BucketId, window: Window, now: Micros) -> Box<Self> {
         Box::new(Self {

@@ -314,6 +314,8 @@ pub(super) async fn retry<S: Store>(core: &Core, store: &S, charges: &[PendingCh
     let taken = match store_call::send(store, &charges).await {
         Ok(taken) => taken,
         Err(StoreError::Unknown) => return Err(Unanswered),
+        // The lease cannot arrive either, which is no reason to deny under `allow_and_count`.
+        Err(_) if super::deferred::completes(&charges) => return Err(Unanswered),
         Err(StoreError::Unavailable | StoreError::Fenced) => return Ok(None),
     };
     for (pending, result) in charges.iter().filter(|c| c.is_limited()).zip(&taken.outcomes) {

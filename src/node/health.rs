@@ -185,6 +185,7 @@ fn enforcement(daemon: &MemberDaemon, _: &RaftStatus) -> Option<String> {
     }
     let actions = [
         (OnStoreFailure::Allow, "not limited"),
+        (OnStoreFailure::AllowAndCount, "not limited, and charged later"),
         (OnStoreFailure::Local, "limited in memory"),
         (OnStoreFailure::Deny, "denied"),
     ];

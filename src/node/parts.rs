@@ -27,6 +27,8 @@ use tokio::sync::{SetOnce, watch};
 use tokio::time::{Instant, sleep};
 
 const KEY_COUNT_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a daemon that stops waits for its store to take deferred charges.
+const DEFERRED_GRACE: Duration = Duration::from_secs(4);
 const PARTITION_INTERVAL: Duration = Duration::from_millis(250);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -122,6 +124,17 @@ impl Parts {
 
     pub fn begin_drain(&self) {
         self.is_draining.store(true, Ordering::Relaxed);
+    }
+
+    /// Waits briefly for the store to take what `allow_and_count` holds.
+    pub async fn await_deferred(&self) {
+        let (deferred, until) = (&self.core.metrics().deferred_charges, Instant::now() + DEFERRED_GRACE);
+        while deferred.get() > 0 && Instant::now() < until {
+            sleep(DEFERRED_GRACE / 100).await;
+        }
+        if deferred.get() > 0 {
+            tracing::error!(charges = deferred.get(), "Redis is still away, so deferred charges are lost");
+        }
     }
 
     pub fn is_draining(&self) -> bool {

@@ -48,6 +48,11 @@ impl Replica {
         self.follower.store(self.store.worker())
     }
 
+    /// The connection of the background tasks.
+    pub fn shared_store(&self) -> ReplicaStore<RedisStore> {
+        self.follower.store(self.store.clone())
+    }
+
     /// Why the replica is not ready.
     pub fn problem(&self) -> Option<String> {
         match self.store.health().down {

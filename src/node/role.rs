@@ -4,12 +4,14 @@ use super::member::MemberDaemon;
 use super::parts::Parts;
 use super::replica::Replica;
 use super::{membership, standalone};
+use crate::limiter::Limiter;
 use crate::raft::Raft;
 use crate::server::admin::{self, HealthSource, MetricsFormat};
 use crate::server::listen::Listener;
 use crate::server::state::Degradation;
 use crate::server::{Listeners, Server, ServerError};
 use axum::Router;
+use std::convert::Infallible;
 use std::sync::Arc;
 
 #[derive(Clone)]
@@ -62,6 +64,17 @@ impl Role {
         match self.clone() {
             Self::Member(_) | Self::Standalone(_) => parts.serve(listeners, move || store.worker()).await,
             Self::Replica(replica) => parts.serve(listeners, move || replica.worker_store()).await,
+        }
+    }
+
+    /// See [`Limiter::catch_up`].
+    pub async fn catch_up(self) -> Infallible {
+        let core = Arc::clone(self.parts().core());
+        match &self {
+            Self::Member(_) | Self::Standalone(_) => {
+                Limiter::new(self.parts().store().clone(), core).catch_up().await
+            }
+            Self::Replica(replica) => Limiter::new(replica.shared_store(), core).catch_up().await,
         }
     }
 

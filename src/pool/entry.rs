@@ -11,7 +11,7 @@ use crate::bugs::{Bug, planted};
 use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::bucket::{BucketId, Part};
 use crate::quota::limit::{Limit, Period, Quota, Unit};
-use crate::quota::policy::{Charging, Mode, Policy, RegionName};
+use crate::quota::policy::{Charging, Mode, OnStoreFailure, Policy, RegionName};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -190,6 +190,7 @@ fn feature_level_of(policy: &Policy) -> u32 {
     match policy.limit {
         _ if policy.on_partition.is_some() => SERVES_THROUGH_FAULTS,
         _ if policy.is_prepaid() && matches!(policy.mode, Mode::Approximate { .. }) => SERVES_THROUGH_FAULTS,
+        _ if policy.on_store_failure == OnStoreFailure::AllowAndCount => SERVES_THROUGH_FAULTS,
         // Members below level 6 refuse an overshoot above the burst.
         _ if policy.overshoots_burst() => LEASES_STAY,
         // Members below level 6 cannot decode these.

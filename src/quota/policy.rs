@@ -213,6 +213,16 @@ pub enum OnStoreFailure {
     Deny,
     /// The embedded bucket takes over, empty at first (never in strict mode).
     Local,
+    /// Let requests through, and charge them when the store is back (never in strict mode).
+    AllowAndCount,
+}
+
+impl OnStoreFailure {
+    /// Whether requests pass without a limit.
+    #[must_use]
+    pub const fn allows(self) -> bool {
+        matches!(self, Self::Allow | Self::AllowAndCount)
+    }
 }
 
 /// What a region has of a pooled limit while it reaches no majority.

@@ -25,6 +25,8 @@ pub struct Verdict {
     pub undecided: bool,
     /// True if the store gave no answer, but may have charged the request.
     pub is_uncertain: bool,
+    /// The store has failed, and the daemon will charge it when it is back.
+    pub is_deferred: bool,
 }
 
 /// The verdict for one descriptor.
@@ -81,7 +83,14 @@ impl Verdict {
             }
         }
         allowed &= per_descriptor.iter().all(|d| d.allowed);
-        Self { allowed, limits, descriptors: per_descriptor, undecided: false, is_uncertain: false }
+        Self {
+            allowed,
+            limits,
+            descriptors: per_descriptor,
+            undecided: false,
+            is_uncertain: false,
+            is_deferred: false,
+        }
     }
 
     /// The verdict of a region with no policies yet, because it just started or its cluster is not founded.
@@ -89,7 +98,14 @@ impl Verdict {
     #[must_use]
     pub fn undecided(descriptors: usize) -> Self {
         let descriptors = vec![DescriptorVerdict { allowed: false, limit: None }; descriptors];
-        Self { allowed: false, limits: Vec::new(), descriptors, undecided: true, is_uncertain: false }
+        Self {
+            allowed: false,
+            limits: Vec::new(),
+            descriptors,
+            undecided: true,
+            is_uncertain: false,
+            is_deferred: false,
+        }
     }
 
     #[must_use]

@@ -27,6 +27,10 @@ impl<S: ReplicaLink> Store for ReplicaStore<S> {
         Box::pin(self.accounts.take(store, take, self.pool.member_is_away(), read)).await
     }
 
+    fn emptied_at(&self) -> Option<Micros> {
+        self.store.dataset()?.emptied_at()
+    }
+
     async fn contains(&self, buckets: Vec<BucketId>) -> Result<(u64, Vec<bool>), StoreError> {
         self.store.contains(buckets).await
     }

@@ -449,5 +449,5 @@ pub(crate) async fn read_any<D: Decide>(bytes: &[u8], decide: &D) -> Response<Fu
 fn is_counted(verdict: &Verdict) -> bool {
     let mut limits = verdict.limits.iter().filter(|limit| !limit.unlimited).peekable();
     let uncounted = [Reason::StoreUnavailable, Reason::TooManyBuckets];
-    limits.peek().is_none() || limits.any(|limit| !uncounted.contains(&limit.reason))
+    verdict.is_deferred || limits.peek().is_none() || limits.any(|limit| !uncounted.contains(&limit.reason))
 }

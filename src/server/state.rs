@@ -217,7 +217,7 @@ pub struct PolicyState {
     pub overshoot: i64,
     /// Each region's reserve.
     pub parts: Vec<ShareState>,
-    /// `allow`, `deny` or `local`.
+    /// `allow`, `allow_and_count`, `deny` or `local`.
     pub on_store_failure: String,
     /// How long a request may wait for a lease, in milliseconds.
     pub wait_ms: u64,

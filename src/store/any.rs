@@ -208,6 +208,13 @@ impl Store for AnyStore {
         }
     }
 
+    fn emptied_at(&self) -> Option<Micros> {
+        match self {
+            Self::Memory(_) => None,
+            Self::Redis(store) => store.emptied_at(),
+        }
+    }
+
     async fn contains(&self, buckets: Vec<BucketId>) -> Result<(u64, Vec<bool>), StoreError> {
         match self {
             Self::Memory(store) => store.contains(buckets).await,

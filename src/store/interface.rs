@@ -17,6 +17,11 @@ pub trait Store: Clone + Send + Sync + 'static {
     /// See [`StoreError`].
     fn take(&self, take: Take) -> impl Future<Output = Result<Taken, StoreError>> + Send;
 
+    /// When the buckets start to refill after the last loss of data, on the daemon's clock. It may lie ahead.
+    fn emptied_at(&self) -> Option<Micros> {
+        None
+    }
+
     /// Returns the number of keys in the store, and whether it holds each of `buckets`.
     fn contains(
         &self,

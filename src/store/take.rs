@@ -109,7 +109,7 @@ impl Take {
     }
 
     /// A request without a receipt that only reads the same limits.
-    pub(super) fn as_reading(&self) -> Self {
+    pub(crate) fn as_reading(&self) -> Self {
         let (cost, enforce) = (Tokens::ZERO, false);
         let read = |charge: &Charge| match *charge {
             Charge::Bucket(charge) => {

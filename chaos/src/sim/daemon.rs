@@ -10,6 +10,7 @@ use quorate::quota::amount::{Micros, Tokens};
 use quorate::quota::bucket::BucketId;
 use quorate::quota::policy::RegionName;
 use quorate::replicas::{HostConfig, ReplicaStore};
+use quorate::store::accounts::AccountedStore as _;
 use quorate::store::{Install, Prepare, Prepared, Store, StoreError, Take, Taken};
 use quorate::telemetry::Metrics;
 use std::sync::Arc;
@@ -31,6 +32,7 @@ impl Daemon {
         replica: Option<ReplicaStore<SimStore>>,
     ) -> Self {
         let limiter = Limiter::new(LimiterStore { store: store.clone(), replica }, Arc::clone(core));
+        tokio::spawn(machine.run(limiter.clone().catch_up()));
         Self { machine: Arc::clone(machine), limiter, core: Arc::clone(core), store: store.clone() }
     }
 }
@@ -67,6 +69,10 @@ impl Store for LimiterStore {
             Some(replica) => Box::pin(replica.take(take)).await,
             None => self.store.take(take).await,
         }
+    }
+
+    fn emptied_at(&self) -> Option<Micros> {
+        self.store.dataset()?.emptied_at()
     }
 
     async fn contains(&self, buckets: Vec<BucketId>) -> Result<(u64, Vec<bool>), StoreError> {

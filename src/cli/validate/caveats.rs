@@ -33,6 +33,10 @@ pub fn describe_failure(text: &mut String, policy: &Policy, local: &str) -> std:
             text,
             "  while a region's Redis does not answer its requests pass uncounted: the bound does not hold then"
         )?,
+        OnStoreFailure::AllowAndCount => writeln!(
+            text,
+            "  while a region's Redis does not answer its requests pass, and are charged afterwards: the bound does not hold then"
+        )?,
         OnStoreFailure::Local => {
             writeln!(text, "{local}\n  in a region with replicas, `local` means `deny`")?
         }

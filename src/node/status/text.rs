@@ -40,6 +40,7 @@ pub fn guarantee_text(policy: &Policy) -> String {
 pub fn on_store_failure(failure: OnStoreFailure) -> &'static str {
     match failure {
         OnStoreFailure::Allow => "allow",
+        OnStoreFailure::AllowAndCount => "allow_and_count",
         OnStoreFailure::Deny => "deny",
         OnStoreFailure::Local => "local",
     }

@@ -52,7 +52,7 @@ function promise(policy) {
     { class: "promise" },
     h("p", {}, "In any window of T seconds all regions together admit at most ", h("b", {}, bound(policy.guarantee)), " tokens for each bucket."),
     policy.window_end_ms && h("p", { class: "window-end" }, `The running window ends at ${f.dateTime(policy.window_end_ms)}${policy.customer_key ? ", unless a customer has an anchor" : ""}.`),
-    h("p", { class: "muted" }, cut, ` While its store is away a region ${{ allow: "lets everything through", deny: "denies", local: "counts in memory" }[policy.on_store_failure]} (on_store_failure: ${policy.on_store_failure}).`),
+    h("p", { class: "muted" }, cut, ` While its store is away a region ${{ allow: "lets everything through", allow_and_count: "lets everything through and charges it later", deny: "denies", local: "counts in memory" }[policy.on_store_failure]} (on_store_failure: ${policy.on_store_failure}).`),
   );
 }
 

@@ -21,6 +21,12 @@ pub struct Dataset {
 }
 
 impl Dataset {
+    /// See [`Store::emptied_at`](crate::store::Store::emptied_at).
+    #[must_use]
+    pub fn emptied_at(&self) -> Option<Micros> {
+        (!self.origin.full).then(|| self.origin.start - self.clock_offset)
+    }
+
     /// Whether this dataset records everything spent in the window that `initial` describes.
     pub(super) fn covers(&self, initial: Initial) -> bool {
         let Some(WindowStart::At(began)) = initial.window().map(|window| window.start) else { return false };

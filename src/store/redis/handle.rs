@@ -316,6 +316,10 @@ impl Store for RedisStore {
         }
     }
 
+    fn emptied_at(&self) -> Option<Micros> {
+        self.dataset()?.emptied_at()
+    }
+
     async fn contains(&self, buckets: Vec<BucketId>) -> Result<(u64, Vec<bool>), StoreError> {
         match &*self.shards.lanes {
             [lane] => lane.contains(&buckets).await,

@@ -68,6 +68,7 @@ impl PolicyMetrics {
             OnStoreFailure::Allow => 0,
             OnStoreFailure::Deny => 1,
             OnStoreFailure::Local => 2,
+            OnStoreFailure::AllowAndCount => 3,
         };
         self.fallbacks[action].inc();
     }

@@ -108,6 +108,10 @@ pub struct Metrics {
     pub retries_repeated: Counter,
     /// Requests that were charged without the receipt that they asked for.
     pub receipts_not_kept: Counter,
+    /// Sums and receipts that wait for the store.
+    pub deferred_charges: Gauge,
+    /// Requests for which there was no room among them.
+    pub deferred_dropped: Counter,
     /// Requests that were denied without asking the store.
     pub denials_from_memory: Counter,
     /// 1 while no change of policies or regions is in progress.
@@ -227,6 +231,8 @@ impl Metrics {
             usage_backlog: add_seconds(r, USAGE_BACKLOG, Gauge::default()),
             retries_repeated: add(r, RETRIES_REPEATED, Counter::default()),
             receipts_not_kept: add(r, RECEIPTS_NOT_KEPT, Counter::default()),
+            deferred_charges: add(r, DEFERRED_CHARGES, Gauge::default()),
+            deferred_dropped: add(r, DEFERRED_DROPPED, Counter::default()),
             denials_from_memory: add(r, DENIALS_FROM_MEMORY, Counter::default()),
             gateway_failing: add(r, GATEWAY_FAILING, Gauge::default()),
             gateway_differences: add(r, GATEWAY_DIFFERENCES, Gauge::default()),

@@ -18,5 +18,5 @@ policies:
 # expect: 8:83: `reserve` means nothing in `mode: split`, where regions keep all of the limit; remove it, or change the mode
 # expect: 9:89: `wait` means nothing in `mode: split`, where no region lends to another; remove it, or write 0
 # expect: 10:90: `wait` is out of range: `6s`; write a number and `us`, `ms`, `s`, `m`, `h` or `d`, from 0s to 5s
-# expect: 11:101: `on_store_failure` is `fail`; write `deny`, `allow` or `local`
+# expect: 11:101: `on_store_failure` is `fail`; write `deny`, `allow`, `allow_and_count` or `local`
 # expect: 11:115: `shadow` is `1`; write `true` or `false`
