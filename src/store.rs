@@ -33,7 +33,7 @@ pub use receipt::{
 };
 pub use session::{Session, SessionState, StoreHealth};
 pub use take::{
-    AccountedCharges, Charge, ChargeOutcome, ChargeWindow, ChargedBucket, ChargedCount, CountCharge, Take,
-    TakeCharge, Taken, TakenCharge, WindowPast,
+    AccountedCharges, Charge, ChargeOutcome, ChargeWindow, ChargedBucket, ChargedCount, CountCharge, IfLate,
+    Take, TakeCharge, Taken, TakenCharge, WindowPast,
 };
 pub use usage::{CountCursor, CountPage, StoredCount, Unreported, UsageCharge, UsageCounts, UsageRefund};

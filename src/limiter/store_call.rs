@@ -1,11 +1,12 @@
 //! Converts pending charges into a call to the store.
 
 use super::charge::{BucketLimit, PendingCharge, Usage};
-use super::usage;
+use super::{deferred, usage};
 use crate::quota::amount::Tokens;
 use crate::quota::bucket::{DebtRule, Initial};
 use crate::quota::counted::{CountAction, CountKind};
-use crate::store::{Charge, CountCharge, Store, StoreError, Take, TakeCharge, Taken};
+use crate::quota::policy::OnStoreFailure;
+use crate::store::{Charge, CountCharge, IfLate, Store, StoreError, Take, TakeCharge, Taken};
 use crate::telemetry::trace;
 use crate::trace_span;
 use tracing::Instrument as _;
@@ -20,7 +21,23 @@ pub(super) async fn send<S: Store>(store: &S, charges: &[PendingCharge<'_>]) -> 
             charges = charges.len()
         )
     });
-    store.take(build(charges.iter())).instrument(span).await
+    store.take(Take { if_late: if_late(charges), ..build(charges.iter()) }).instrument(span).await
+}
+
+/// Late charges stand only if `on_store_failure` neither refuses the request nor counts it by itself.
+fn if_late(charges: &[PendingCharge<'_>]) -> IfLate {
+    let passes_uncounted = |pending: &PendingCharge<'_>| match pending.policy.policy.on_store_failure {
+        OnStoreFailure::Allow => true,
+        OnStoreFailure::Deny => !pending.is_enforced() || !pending.is_limited(),
+        OnStoreFailure::Local | OnStoreFailure::AllowAndCount => false,
+    };
+    if charges.iter().all(passes_uncounted) {
+        IfLate::Stands
+    } else if charges.iter().filter(|pending| pending.charges_always()).all(deferred::applies) {
+        IfLate::RefundAll
+    } else {
+        IfLate::RefundFitting
+    }
 }
 
 /// One charge for each of `charges` that has a limit.

@@ -148,7 +148,7 @@ impl<S: ReplicaLink> Follower<S> {
     }
 
     async fn follow(&self) -> Infallible {
-        let mut retry = RETRY_MIN;
+        let (mut retry, mut dataset_id) = (RETRY_MIN, None);
         loop {
             let read = self.read().await;
             if let Err(error) = read {
@@ -170,6 +170,11 @@ impl<S: ReplicaLink> Follower<S> {
                 retry
             };
             let _ = tokio::time::timeout(pause.to_duration(), self.published.notified()).await;
+            let before = std::mem::replace(&mut dataset_id, self.store.dataset().map(|dataset| dataset.id));
+            if dataset_id != before {
+                // The member is about to publish there.
+                retry = RETRY_MIN;
+            }
         }
     }
 

@@ -4,10 +4,14 @@
 //! withdraws its [offer](crate::pool::OfferDataset) through the log, and the lease loop then consents.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
+use tokio::sync::Notify;
 
 /// Shared by a store's control task and the lease loop.
 #[derive(Debug, Default)]
-pub struct Consent(Mutex<State>);
+pub struct Consent {
+    state: Mutex<State>,
+    given: Notify,
+}
 
 #[derive(Debug, Default)]
 struct State {
@@ -57,17 +61,26 @@ impl Consent {
 
     pub fn give(&self, ticket: Ticket) {
         let mut state = self.state();
-        state.is_given |= ticket == Ticket(state.attachments);
+        if ticket == Ticket(state.attachments) {
+            state.is_given = true;
+            self.given.notify_one();
+        }
+    }
+
+    /// Returns once for each consent that is given.
+    pub async fn given(&self) {
+        self.given.notified().await;
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use futures::FutureExt as _;
 
     #[test]
     fn consent_covers_one_wait() {
@@ -77,7 +90,9 @@ mod tests {
         consent.wait();
         let first = consent.awaited().unwrap();
         assert!(!consent.allows_new_data());
+        assert_eq!(consent.given().now_or_never(), None);
         consent.give(first);
+        assert_eq!(consent.given().now_or_never(), Some(()));
         assert!(consent.allows_new_data() && consent.awaited().is_none());
         consent.attached();
         consent.wait();

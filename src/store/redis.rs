@@ -1,7 +1,8 @@
 //! Buckets in a region's Redis, read and written by atomic Lua scripts.
 //!
 //! **Requests** pass through `handle`, `shards` (for a Redis Cluster only), `lane` and `pump`, which batches
-//! concurrent requests into one call. `wire` encodes the call and `scripts` runs it.
+//! concurrent requests into one call. `wire` encodes the call and `scripts` runs it. A call times out by
+//! its `patience`, and an answer that comes `late` is refunded.
 //!
 //! **Sessions.** A meta key records which daemon owns the buckets, on which run of which server, and when the
 //! data began. Every script checks it first. The `control` task claims it (`attach`). If the server, the data
@@ -11,7 +12,8 @@
 //! **Replicas** claim nothing: they `follow` the member's dataset, behind a gate that it sets (`link`).
 //!
 //! **Connections.** The control task has one, and each `worker` thread has one on its own runtime. A lost
-//! connection is replaced, never resumed (`connection`).
+//! connection is replaced, never resumed (`connection`). While the `primary` is in doubt, each `sentinel` has
+//! one too.
 //!
 //! **Shards.** A Redis Cluster holds the buckets in a fixed number of shards (`slots`). Each has its own
 //! connections, and a meta key in the slot of its buckets. All shards share one session. A single server is
@@ -33,13 +35,17 @@ mod error;
 mod follow;
 mod handle;
 mod lane;
+mod late;
 mod link;
 mod note;
 mod owner;
+mod patience;
+mod primary;
 mod probe;
 mod pump;
 mod sample;
 mod scripts;
+mod sentinel;
 mod server_info;
 mod shard_clock;
 mod shards;

@@ -24,6 +24,17 @@ pub struct Take {
     pub receipt: Option<Box<ReceiptStep>>,
     /// The usage to count, with the charges or not at all. Thin, since a request's future has several copies.
     pub usage: ThinVec<UsageCharge>,
+    pub if_late: IfLate,
+}
+
+/// What becomes of a request's charges if the store learns of them after it has returned an error.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum IfLate {
+    #[default]
+    Stands,
+    /// Only the unconditional ones stand.
+    RefundFitting,
+    RefundAll,
 }
 
 /// A token bucket that a request charges: its id, its reserve in this region, and its level if absent.
@@ -129,6 +140,7 @@ impl Take {
             edition: self.edition,
             receipt: None,
             usage: self.usage.iter().map(UsageCharge::as_reading).collect(),
+            if_late: IfLate::Stands,
         }
     }
 }

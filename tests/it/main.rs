@@ -26,6 +26,7 @@ mod logs;
 mod manual;
 mod members;
 mod metrics;
+mod outages;
 mod permits;
 mod production;
 mod quotas;

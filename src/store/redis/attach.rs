@@ -67,9 +67,9 @@ pub(super) type AttachedShard = (Connection, Arc<ShardSession>);
 /// loss on all.
 pub(super) async fn attach(
     state: &RedisState,
+    addresses: Vec<Address>,
     history: &mut SessionHistory,
 ) -> Result<Vec<AttachedShard>, CallError> {
-    let addresses = state.deployment.locate().await?;
     let opened = join_all(addresses.iter().map(|address| state.deployment.connect(address))).await;
     let connections = opened.into_iter().collect::<Result<Vec<_>, _>>()?;
     if connections.iter().any(|connection| connection.info.is_redis_replica) {
@@ -99,15 +99,15 @@ pub(super) async fn attach(
     // Replicas may still spend on a replaced server, and only their gate stops them.
     let has_replicas = state.sharing.expects_replicas.load(Ordering::SeqCst);
     let grace = if has_replicas && state.can_fail_over() { grace.max(FAILOVER_GRACE) } else { grace };
-    let lost = state.lost.swap(false, Ordering::SeqCst);
+    // If this attempt fails or is cancelled, the next one must still know of the loss.
+    let lost = state.lost.load(Ordering::SeqCst);
     let agreed = agree(state, history, &connections, (lost, grace)).await;
-    // If this attempt fails, the next one must still know of the loss.
     let answers = agreed.inspect_err(|error| {
-        state.lost.fetch_or(lost, Ordering::SeqCst);
         if *error == awaits_consent() {
             state.sharing.consent.wait();
         }
     })?;
+    state.lost.fetch_and(!lost, Ordering::SeqCst);
     state.sharing.consent.attached();
     let session = session_of(state, history, &answers)?;
     if history.session.is_some_and(|before| before != session) {

@@ -21,7 +21,7 @@ impl Backoff {
 
     pub(super) async fn pause(&mut self) {
         let pause = self.next.mul_f64(rand::random_range(0.5..1.0));
-        self.next = (self.next * 2).min(Self::LONGEST);
+        self.next = (self.next * 3 / 2).min(Self::LONGEST);
         tokio::time::sleep(pause).await;
     }
 }

@@ -19,6 +19,10 @@ pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long sent bytes may stay unacknowledged before the kernel closes the connection.
 const TCP_USER_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// A connection is made only once the server has answered `PING` or `AUTH`.
+const NO_INFO: &str = "it answered at first, but not INFO. A proxy such as twemproxy (nutcracker) hangs up on that \
+                       command, and cannot be used: put Redis itself, its Sentinels or its cluster into store.redis.url";
+
 /// Where one server listens.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Address {
@@ -87,9 +91,10 @@ impl Connection {
 
     async fn handshake(config: &Config) -> Result<Self, CallError> {
         let (client, task) = dial(config).await?;
-        let late = |_| CallError::no_answer(CONNECT_TIMEOUT);
-        let info = timeout(CONNECT_TIMEOUT, info(&client)).await.map_err(late)??;
-        Ok(Self { client, info, task })
+        match timeout(CONNECT_TIMEOUT, info(&client)).await {
+            Ok(Err(CallError::Unknown(_))) | Err(_) => Err(CallError::Unknown(NO_INFO.to_owned())),
+            Ok(info) => Ok(Self { client, info: info?, task }),
+        }
     }
 
     /// Waits until the connection is lost.

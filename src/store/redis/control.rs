@@ -19,6 +19,7 @@ use crate::store::SessionState;
 use crate::telemetry::metrics::StoreCall;
 use fred::clients::Client;
 use futures::stream::{FuturesUnordered, StreamExt};
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -40,35 +41,72 @@ const SURVEY_INTERVAL: Duration = Duration::from_secs(10);
 const REPORT_DOWN_AFTER: Duration = Duration::from_secs(1);
 
 /// Keeps the store attached, and never returns. `cells` has one element for each shard.
-pub(super) async fn supervise(
-    state: &RedisState,
-    cells: &[Arc<ConnectionCell>],
-    mut history: SessionHistory,
-) {
-    let mut backoff = Backoff::new();
-    let mut followed = None;
-    loop {
-        let attached = match state.sharing.is_replica {
-            true => follow(state, &mut followed).await,
-            false => attach(state, &mut history).await,
-        };
-        let why = match attached {
-            Ok(mut shards) => {
-                let connections = publish(state, cells, &shards);
-                let began = clock::now();
-                let error = watch_all(state, &mut shards, &connections).await;
-                cells.iter().for_each(|cell| cell.live.store(None));
-                history.ousted |= error == CallError::Fenced;
-                if (clock::now() - began).to_duration() > ABANDON_AFTER {
-                    backoff.reset();
-                }
-                error
-            }
-            Err(error) => error,
-        };
-        detach(state, &why);
-        backoff.pause().await;
+pub(super) async fn supervise(state: &RedisState, cells: &[Arc<ConnectionCell>], history: SessionHistory) {
+    let is_member =
+        !state.sharing.is_replica && !state.shards.iter().any(|shard| shard.prefix.is_standalone());
+    let control = Control { state, cells, history, followed: None, backoff: Backoff::new() };
+    tokio::select! {
+        never = control.run() => match never {},
+        never = state.primary.run(&state.deployment, is_member) => match never {},
     }
+}
+
+struct Control<'a> {
+    state: &'a RedisState,
+    cells: &'a [Arc<ConnectionCell>],
+    history: SessionHistory,
+    /// On a replica: the last dataset.
+    followed: Option<u64>,
+    backoff: Backoff,
+}
+
+impl Control<'_> {
+    async fn run(mut self) -> Infallible {
+        let (state, primary) = (self.state, &self.state.primary);
+        loop {
+            let located = primary.locate(&state.deployment).await;
+            let tried = located.clone().unwrap_or_default();
+            let why = match located {
+                Ok(addresses) => tokio::select! {
+                    why = self.serve(addresses) => why,
+                    () = primary.moved_from(&tried) => replaced(),
+                },
+                Err(error) => error,
+            };
+            self.cells.iter().for_each(|cell| cell.live.store(None));
+            detach(state, &why);
+            primary.set_in_doubt(true);
+            tokio::select! {
+                () = self.backoff.pause() => {}
+                () = state.sharing.consent.given() => {}
+                () = primary.moved_from(&tried) => self.backoff.reset(),
+            }
+        }
+    }
+
+    /// Attaches to these servers, and watches them until that fails.
+    async fn serve(&mut self, addresses: Vec<Address>) -> CallError {
+        let attached = match self.state.sharing.is_replica {
+            true => follow(self.state, addresses, &mut self.followed).await,
+            false => attach(self.state, addresses, &mut self.history).await,
+        };
+        let mut shards = match attached {
+            Ok(shards) => shards,
+            Err(error) => return error,
+        };
+        let (connections, began) = (publish(self.state, self.cells, &shards), clock::now());
+        self.state.primary.set_in_doubt(false);
+        let error = watch_all(self.state, &mut shards, &connections).await;
+        self.history.ousted |= error == CallError::Fenced;
+        if (clock::now() - began).to_duration() > ABANDON_AFTER {
+            self.backoff.reset();
+        }
+        error
+    }
+}
+
+fn replaced() -> CallError {
+    CallError::Unknown("another server is the primary".to_owned())
 }
 
 fn publish(
@@ -164,10 +202,8 @@ async fn survey(state: &RedisState, addresses: &[Address], connections: &[Arc<Li
         if std::mem::take(&mut first) || !state.deployment.primary_may_move() {
             continue;
         }
-        match state.deployment.locate().await {
-            Ok(now) if now != addresses => {
-                return CallError::Unknown("another server is the primary".to_owned());
-            }
+        match state.primary.locate(&state.deployment).await {
+            Ok(now) if now != addresses => return replaced(),
             Ok(_) => {}
             Err(error) => tracing::debug!(fault = %error, "cannot look up the Redis primary"),
         }
@@ -210,7 +246,9 @@ async fn watch(
         // A server that refuses writes may still serve reads, so only a write proves its recovery.
         let proves_health = writes || !refused;
         let writes = writes && !is_replica;
-        match await_answer(shard, heartbeat(state, shard, live, &mut trail, writes, proves_health)).await {
+        match await_answer(state, shard, heartbeat(state, shard, live, &mut trail, writes, proves_health))
+            .await
+        {
             Ok(accepted) if proves_health => refused = !accepted,
             Ok(_) => {}
             Err(error) => return error,
@@ -222,7 +260,7 @@ async fn watch(
             (false, false) => HEARTBEATS_PER_INFO,
         };
         if heartbeats.is_multiple_of(per_info) {
-            match await_answer(shard, info(&client)).await {
+            match await_answer(state, shard, info(&client)).await {
                 Ok(now) if shard.check_evictions(&now) => {
                     return CallError::Unknown(
                         "Redis has evicted keys, so its data counts as lost".to_owned(),
@@ -244,8 +282,9 @@ fn same_lineage(before: &ServerInfo, now: &ServerInfo) -> bool {
     now.unusable.is_none() && (now.replication == before.replication || now.replication_may_change)
 }
 
-/// Waits for an answer. Reports the server down when it is slow, and eventually gives up.
+/// Waits for an answer. A slow server is reported down and doubted, and eventually given up.
 async fn await_answer<T>(
+    state: &RedisState,
     shard: &ShardState,
     exchange: impl Future<Output = Result<T, CallError>>,
 ) -> Result<T, CallError> {
@@ -254,7 +293,9 @@ async fn await_answer<T>(
         return answer;
     }
     shard.health().down = Some(format!("Redis has not answered for {REPORT_DOWN_AFTER:?}"));
+    state.primary.set_in_doubt(true);
     let answer = timeout(ABANDON_AFTER.saturating_sub(REPORT_DOWN_AFTER), &mut exchange).await;
+    state.primary.set_in_doubt(!matches!(answer, Ok(Ok(_))));
     answer.unwrap_or_else(|_| Err(CallError::no_answer(ABANDON_AFTER)))
 }
 

@@ -6,13 +6,15 @@
 use super::config::{RedisConfig, RedisConfigError};
 use super::connection::{Address, CONNECT_TIMEOUT, Connection, dial, send_command};
 use super::error::CallError;
+use super::sentinel::{self, Named};
 use super::slots::{SHARDS, slot};
 use super::tls_names::{AnnouncedNames, is_wrong_name};
 use crate::tls::{self, ClientFiles};
 use fred::types::Value;
 use fred::types::config::{Config, ServerConfig, TlsConfig, TlsConnector};
-use futures::future::join_all;
+use futures::stream::{self, BoxStream, StreamExt as _};
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::time::timeout;
 use url::Url;
 
@@ -128,11 +130,20 @@ impl Deployment {
         match &self.topology {
             Topology::Cluster { nodes } => self.query_cluster(nodes).await,
             Topology::Single(address) => Ok(vec![address.clone()]),
-            Topology::Sentinel { sentinels, service, login } => {
-                let queried = sentinels.iter().map(|at| self.query_sentinel(at, service, login));
-                most_named(join_all(queried).await, service).map(|address| vec![address])
+            Topology::Sentinel { .. } => {
+                let named = self.poll_sentinels(CONNECT_TIMEOUT / 4)?.next().await;
+                named.into_iter().collect()
             }
         }
+    }
+
+    /// See [`sentinel::poll`]. It yields nothing for other topologies.
+    pub(super) fn poll_sentinels(&self, interval: Duration) -> Result<BoxStream<'_, Named>, CallError> {
+        let Topology::Sentinel { sentinels, service, login } = &self.topology else {
+            return Ok(stream::empty().boxed());
+        };
+        let configs = sentinels.iter().map(|at| self.config_as(at, login, None)).collect::<Result<_, _>>()?;
+        Ok(sentinel::poll(configs, service, interval).boxed())
     }
 
     pub(super) fn primary_may_move(&self) -> bool {
@@ -215,49 +226,12 @@ impl Deployment {
         }
         Err(CallError::Unknown(format!("no node returned the slot map; last error: {why}")))
     }
-
-    async fn query_sentinel(&self, at: &Address, service: &str, login: &Login) -> Result<Address, CallError> {
-        let config = self.config_as(at, login, None)?;
-        let queried = async {
-            let (client, task) = dial(&config).await?;
-
-            let arguments: Vec<Value> = vec!["GET-MASTER-ADDR-BY-NAME".into(), service.into()];
-            let answer: Result<Option<(String, u16)>, _> = send_command(&client, "SENTINEL", arguments).await;
-            drop(task);
-            answer
-        };
-        let late = |_| CallError::no_answer(CONNECT_TIMEOUT);
-        match timeout(CONNECT_TIMEOUT, queried).await.map_err(late)?? {
-            Some((host, port)) => Ok(Address::Tcp(host, port)),
-            None => Err(CallError::Unknown("knows no primary of that name".to_owned())),
-        }
-    }
 }
 
 impl Login {
     fn of(config: &Config) -> Self {
         Self { user: config.username.clone(), password: config.password.clone() }
     }
-}
-
-/// The address that most Sentinels name, since a partitioned Sentinel may be stale. The first wins a tie.
-fn most_named(answers: Vec<Result<Address, CallError>>, service: &str) -> Result<Address, CallError> {
-    let mut why = None;
-    let mut named: Vec<(Address, usize)> = Vec::new();
-    for answer in answers {
-        match answer {
-            Ok(address) => match named.iter_mut().find(|(known, _)| *known == address) {
-                Some((_, votes)) => *votes += 1,
-                None => named.push((address, 1)),
-            },
-            Err(error) => why = Some(error),
-        }
-    }
-    named.reverse();
-    named.into_iter().max_by_key(|(_, votes)| *votes).map(|(address, _)| address).ok_or_else(|| {
-        let why = why.map(|error| error.to_string()).unwrap_or_default();
-        CallError::Unknown(format!("no Sentinel returned the primary of {service:?}; last error: {why}"))
-    })
 }
 
 /// Finds each shard's master in the answer to `CLUSTER SLOTS`: `[[first, last, [host, port, id, ...],
@@ -322,7 +296,6 @@ fn parse_host(rest: &str, port: u16) -> Result<(Config, Address, Url), RedisConf
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::time::Duration;
 
     fn read(url: &str) -> Result<Deployment, RedisConfigError> {
         let (cluster, region) = ("c".to_owned(), "r".to_owned());
@@ -362,17 +335,6 @@ mod tests {
         {
             assert!(read(invalid).is_err(), "{invalid}");
         }
-    }
-
-    #[test]
-    fn stale_sentinel_is_outvoted() {
-        let none = || Err(CallError::Unknown("away".to_owned()));
-        let (old, new) = (tcp("old", 1), tcp("new", 1));
-        let named = |answers| most_named(answers, "main");
-        assert_eq!(named(vec![Ok(old.clone()), Ok(new.clone()), Ok(new.clone())]), Ok(new.clone()));
-        assert_eq!(named(vec![none(), Ok(old.clone()), Ok(new)]), Ok(old));
-        let why = named(vec![none(), none()]).unwrap_err().to_string();
-        assert!(why.contains("main") && why.contains("away"), "{why}");
     }
 
     #[test]

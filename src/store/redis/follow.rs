@@ -6,7 +6,7 @@
 use super::attach::{AttachedShard, inspect};
 use super::checkpoint::{ClockCheckpoint, MachineClocks};
 use super::clock::{ClockBounds, ClockReading};
-use super::connection::Connection;
+use super::connection::{Address, Connection};
 use super::error::CallError;
 use super::scripts::{SCRIPTS, ScriptCall, run};
 use super::state::{RedisState, ShardSession, ShardState};
@@ -28,9 +28,9 @@ const POLLS_MAX: usize = 25;
 /// Connects to every shard. `followed` is the dataset of the last call.
 pub(super) async fn follow(
     state: &RedisState,
+    addresses: Vec<Address>,
     followed: &mut Option<u64>,
 ) -> Result<Vec<AttachedShard>, CallError> {
-    let addresses = state.deployment.locate().await?;
     let connections = try_join_all(addresses.iter().map(|address| state.deployment.connect(address))).await?;
     if let Some(why) = connections.iter().find_map(|connection| connection.info.unusable.clone()) {
         return Err(CallError::NotPrimary(why));

@@ -2,12 +2,12 @@
 
 use super::clock::TimeRange;
 use super::error::CallError;
-use super::pump;
 use super::scripts::{SCRIPTS, ScriptCall, run};
 use super::state::{ConnectionCell, LiveConnection, ShardState};
-use super::timeouts::{BACKGROUND_TIMEOUT, META_TTL};
+use super::timeouts::{BACKGROUND_TIMEOUT, BUSY_MAX, META_TTL};
 use super::wire::{self, DatasetMark};
 use super::writes::MetaWrite;
+use super::{patience, pump};
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::{BucketId, Liveness};
 use crate::store::{Install, Prepare, Prepared, Session, StoreError, StoredCount, Take, Taken, Unreported};
@@ -144,11 +144,11 @@ impl Lane {
             return Err(StoreError::Unavailable);
         }
         let live = self.live()?;
-        let time_range = self.shard.time_range(crate::clock::now(), self.shard.timeout);
+        let time_range = self.shard.time_range(crate::clock::now(), self.shard.timeout + BUSY_MAX);
         let call = live.attached.keys.contains(time_range.ok_or(StoreError::Unavailable)?, buckets);
         let decode = |answer| wire::decode_contains(answer, buckets.len());
         let answer = self.call(&SCRIPTS.contains, &live, StoreCall::Known, call, decode);
-        timeout(self.shard.timeout, answer).await.map_err(|_| StoreError::Unknown)?
+        patience::wait(self.shard.timeout, answer).await.ok_or(StoreError::Unknown)?
     }
 
     pub(super) async fn unreported(&self, max: usize) -> Result<Unreported, StoreError> {

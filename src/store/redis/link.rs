@@ -132,7 +132,10 @@ impl ReplicaLink for RedisStore {
         // The connection is put back only after a whole answer, so an error or a cancellation closes it.
         let connection = match idle.take().filter(|(_, session)| Arc::ptr_eq(session, &attached)) {
             Some((connection, _)) => connection,
-            None => within(ABANDON_AFTER, shard.deployment.connect(&attached.address)).await?,
+            None => tokio::select! {
+                connection = within(ABANDON_AFTER, shard.deployment.connect(&attached.address)) => connection?,
+                _ = sessions.changed() => return Ok(Vec::new()),
+            },
         };
         let popped =
             pop(&connection.client, name(attached.keys.mailbox(mailbox)), mailbox == Mailbox::Member);

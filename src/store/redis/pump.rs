@@ -4,33 +4,30 @@
 //! next one. They wait for it while Redis keeps answering, until [`Waiter::send_by`].
 //!
 //! **Circuit breaker.** A call that times out stays in flight, as a probe of the frozen Redis. Until its
-//! answer arrives, the pump sends nothing and refuses requests at once.
-//!
-//! **A busy daemon** reads answers late, which must not count against Redis. So the timeout is divided into
-//! [`TIMEOUT_CHECKS`] intervals, and an interval counts only if its timer fires on time. This extends the
-//! timeout by up to [`BUSY_MAX`].
+//! answer arrives or its session ends, the pump sends nothing and refuses requests at once.
 
 use super::error::CallError;
+use super::late;
+use super::patience::{Patience, Stalls};
 use super::scripts::{SCRIPTS, run};
 use super::state::{ConnectionCell, LiveConnection, ShardState};
 use super::timeouts::{ABANDON_AFTER, BUSY_MAX};
 use super::wire::{TakeBatch, TakeScript, decode_take};
+use crate::quota::amount::Micros;
 use crate::store::{StoreError, Take, Taken};
 use crate::telemetry::metrics::StoreCall;
 use futures::future::{BoxFuture, join};
 use futures::stream::{FuturesUnordered, StreamExt};
 use std::pin::pin;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep_until, timeout};
 
 /// The most queued requests. Further ones find the store unavailable.
 pub(super) const QUEUE_MAX: usize = 16_384;
-/// How many checks must find no answer before a call times out.
-const TIMEOUT_CHECKS: u32 = 4;
-/// A check that runs later than this shows that the daemon is busy. Timers have a resolution of 1 ms.
-const CHECK_DELAY_MAX: Duration = Duration::from_millis(2);
+/// How often a refund is sent that reaches Redis too late to count.
+const REFUND_ATTEMPTS: usize = 4;
 /// The most calls in flight on one connection: Redis works on one while the next travels.
 const CALLS_MAX: usize = 2;
 
@@ -49,24 +46,27 @@ pub(super) struct Waiter {
 type Outcome<T> = Result<T, StoreError>;
 /// The answers of `take.lua` and `take_counts.lua`.
 type Outcomes = [Outcome<Vec<Taken>>; 2];
-/// In the order of a call's requests. Empty once the call has timed out.
-type Waiters = Vec<Waiter>;
 
-/// The timeout state of calls sent together: at most one for each of the two scripts.
+/// Calls that were sent together: at most one for each of the two scripts.
 struct PendingCall {
     number: u64,
-    /// The call times out when this reaches zero.
-    checks_left: u32,
-    next_check: Instant,
-    /// From this time on, delayed checks count too.
-    busy_until: Instant,
-    waiters: [Waiters; 2],
+    live: Arc<LiveConnection>,
+    sent_at: Instant,
+    patience: Patience,
+    stage: Stage,
+}
+
+/// The requests of each script, in order.
+enum Stage {
+    Awaited([Vec<Job>; 2]),
+    /// Their waiters have had an error.
+    Late([Vec<Take>; 2]),
 }
 
 /// Sends queued requests and delivers their answers, until all senders are dropped.
-pub(super) async fn pump(shard: &ShardState, cell: &ConnectionCell, mut jobs: mpsc::Receiver<Job>) {
+pub(super) async fn pump(shard: &Arc<ShardState>, cell: &ConnectionCell, mut jobs: mpsc::Receiver<Job>) {
     let mut calls: FuturesUnordered<BoxFuture<'_, (u64, Outcomes)>> = FuturesUnordered::new();
-    let (mut sent, step) = (0, shard.timeout / TIMEOUT_CHECKS);
+    let (mut sent, mut stalls, mut sessions) = (0, Stalls::default(), shard.attached.subscribe());
     let mut pending: Vec<PendingCall> = Vec::with_capacity(CALLS_MAX);
     let mut waiting: Option<Job> = None;
     // One timer serves all requests, because a timer for each would cost more than this loop.
@@ -74,7 +74,7 @@ pub(super) async fn pump(shard: &ShardState, cell: &ConnectionCell, mut jobs: mp
     let mut is_set = false;
     loop {
         // Queued requests need no timer: they proceed when a pending call completes or times out.
-        let next = pending.iter().filter(|call| !call.is_late()).map(|call| call.next_check).min();
+        let next = pending.iter().filter(|call| !call.is_late()).map(|call| call.patience.next_check()).min();
         if let Some(next) = next.filter(|next| !is_set || *next < timer.deadline()) {
             timer.as_mut().reset(next);
             is_set = true;
@@ -83,16 +83,18 @@ pub(super) async fn pump(shard: &ShardState, cell: &ConnectionCell, mut jobs: mp
             biased;
             Some((number, outcomes)) = calls.next() => {
                 if let Some(at) = pending.iter().position(|call| call.number == number) {
-                    pending.swap_remove(at).complete(outcomes);
+                    pending.swap_remove(at).complete(shard, outcomes);
                 }
-                shard.set_overdue(cell, pending.iter().any(PendingCall::is_late));
+                set_breaker(shard, cell, &mut pending);
             }
             () = &mut timer, if is_set => {
                 is_set = false;
                 let now = Instant::now();
-                pending.iter_mut().for_each(|call| call.check_timeout(now, step));
-                shard.set_overdue(cell, pending.iter().any(PendingCall::is_late));
+                stalls.note(timer.deadline(), now);
+                pending.iter_mut().for_each(|call| call.check_timeout(&stalls, now));
+                set_breaker(shard, cell, &mut pending);
             }
+            _ = sessions.changed(), if cell.overdue.load(Ordering::Relaxed) => set_breaker(shard, cell, &mut pending),
             job = jobs.recv(), if waiting.is_none() => match job {
                 Some(job) => waiting = Some(job),
                 None => return,
@@ -107,63 +109,101 @@ pub(super) async fn pump(shard: &ShardState, cell: &ConnectionCell, mut jobs: mp
             tokio::task::yield_now().await;
         }
         while pending.len() < CALLS_MAX && waiting.is_some() {
-            let [(plain, plain_waiters), (counted, counted_waiters)] = gather(shard, &mut waiting, &mut jobs);
+            let Some(live) = cell.live.load_full() else {
+                refuse_all(&mut waiting, &mut jobs);
+                break;
+            };
+            let [(plain, plain_jobs), (counted, counted_jobs)] = gather(shard, &mut waiting, &mut jobs);
             if plain.len() == 0 && counted.len() == 0 {
                 continue;
             }
             sent += 1;
-            let (number, now) = (sent, Instant::now());
-            let (next, busy_until) = (now + step, now + shard.timeout + BUSY_MAX);
-            let waiters = [plain_waiters, counted_waiters];
-            pending.push(PendingCall {
-                number,
-                checks_left: TIMEOUT_CHECKS,
-                next_check: next,
-                busy_until,
-                waiters,
-            });
+            let (number, sent_at, stage) = (sent, Instant::now(), Stage::Awaited([plain_jobs, counted_jobs]));
+            let patience = Patience::new(shard.timeout, sent_at);
+            pending.push(PendingCall { number, live: Arc::clone(&live), sent_at, patience, stage });
             calls.push(Box::pin(async move {
                 if counted.len() == 0 {
-                    return (number, [call(shard, cell, plain).await, Ok(Vec::new())]);
+                    return (number, [call(shard, cell, &live, plain).await, Ok(Vec::new())]);
                 }
                 // Boxed, so that the usual single call does not need a future of twice the size.
-                (number, Box::pin(join(call(shard, cell, plain), call(shard, cell, counted))).await.into())
+                let both = Box::pin(join(call(shard, cell, &live, plain), call(shard, cell, &live, counted)));
+                (number, both.await.into())
             }));
             waiting = waiting.or_else(|| jobs.try_recv().ok());
         }
     }
 }
 
+/// Opens the breaker while a call is late. One of an earlier session says nothing about the current server.
+fn set_breaker(shard: &ShardState, cell: &ConnectionCell, pending: &mut Vec<PendingCall>) {
+    pending.retain(|call| !(call.is_late() && call.live.attached.is_over()));
+    shard.set_overdue(cell, pending.iter().any(PendingCall::is_late));
+}
+
 impl PendingCall {
     fn is_late(&self) -> bool {
-        self.checks_left == 0
+        matches!(self.stage, Stage::Late(_))
     }
 
-    /// Runs a check if one is due. The last check fails all waiters.
-    fn check_timeout(&mut self, now: Instant, step: Duration) {
-        if self.is_late() || now < self.next_check {
+    /// Fails all waiters if the call has timed out.
+    fn check_timeout(&mut self, stalls: &Stalls, now: Instant) {
+        let Stage::Awaited(jobs) = &mut self.stage else { return };
+        if self.patience.runs_out(stalls, now) {
+            let fail = |Job { take, waiter }| {
+                waiter.answer(Err(StoreError::Unknown));
+                take
+            };
+            self.stage = Stage::Late(std::mem::take(jobs).map(|jobs| jobs.into_iter().map(fail).collect()));
+        }
+    }
+
+    fn complete(self, shard: &Arc<ShardState>, outcomes: Outcomes) {
+        match self.stage {
+            Stage::Awaited(jobs) => {
+                jobs.into_iter().zip(outcomes).for_each(|(jobs, outcome)| deliver(jobs, outcome))
+            }
+            Stage::Late(takes) => {
+                let each = takes.into_iter().zip(outcomes);
+                let answered =
+                    each.flat_map(|(takes, outcome)| takes.into_iter().zip(outcome.unwrap_or_default()));
+                tokio::spawn(refund(Arc::clone(shard), self.live, answered.collect(), self.sent_at));
+            }
+        }
+    }
+}
+
+fn deliver(jobs: Vec<Job>, outcome: Outcome<Vec<Taken>>) {
+    let (mut taken, error) = match outcome {
+        Ok(taken) => (taken.into_iter(), StoreError::Unknown),
+        Err(error) => (Vec::new().into_iter(), error),
+    };
+    for job in jobs {
+        job.waiter.answer(taken.next().ok_or(error));
+    }
+}
+
+/// Refunds requests that have failed although Redis has `answered` them, under their own session.
+pub(super) async fn refund(
+    shard: Arc<ShardState>,
+    live: Arc<LiveConnection>,
+    answered: Vec<(Take, Taken)>,
+    sent_at: Instant,
+) {
+    let (mut rest, mut attempts) = (&answered[..], 0);
+    while !rest.is_empty() && attempts < REFUND_ATTEMPTS {
+        let (mut batch, age) =
+            (TakeBatch::counted(), Micros::from_duration(sent_at.elapsed() + shard.timeout));
+        let is_left_out = |(take, taken): &(Take, Taken)| {
+            late::refund(take, taken, age).is_some_and(|refund| !batch.push(&refund))
+        };
+        let included = rest.iter().position(is_left_out).unwrap_or(rest.len());
+        if batch.len() == 0 {
             return;
         }
-        let late = now - self.next_check;
-        self.next_check = now + step.saturating_sub(late.min(CHECK_DELAY_MAX));
-        if late <= CHECK_DELAY_MAX || now >= self.busy_until {
-            self.checks_left -= 1;
-        }
-        if self.is_late() {
-            let waiters = self.waiters.iter_mut().flat_map(std::mem::take);
-            waiters.for_each(|waiter| waiter.answer(Err(StoreError::Unknown)));
-        }
-    }
-
-    fn complete(self, outcomes: Outcomes) {
-        for (waiters, outcome) in self.waiters.into_iter().zip(outcomes) {
-            let (mut taken, error) = match outcome {
-                Ok(taken) => (taken.into_iter(), StoreError::Unknown),
-                Err(error) => (Vec::new().into_iter(), error),
-            };
-            for waiter in waiters {
-                waiter.answer(taken.next().ok_or(error));
-            }
+        match take(&shard, &live, batch).await {
+            Ok(_) => rest = &rest[included..],
+            Err(CallError::Clock) => attempts += 1,
+            Err(error) => return tracing::debug!(fault = %error, "late charges cannot be refunded"),
         }
     }
 }
@@ -181,7 +221,7 @@ fn gather(
     shard: &ShardState,
     waiting: &mut Option<Job>,
     jobs: &mut mpsc::Receiver<Job>,
-) -> [(TakeBatch, Waiters); 2] {
+) -> [(TakeBatch, Vec<Job>); 2] {
     let mut plain = (TakeBatch::default(), Vec::new());
     let mut counted = (TakeBatch::counted(), Vec::new());
     let now = Instant::now();
@@ -192,11 +232,11 @@ fn gather(
             job.waiter.answer(Err(StoreError::Unavailable));
             continue;
         }
-        let (batch, waiters) = if job.take.is_plain() { &mut plain } else { &mut counted };
+        let (batch, batched) = if job.take.is_plain() { &mut plain } else { &mut counted };
         // A full Redis refuses a whole call, unless it only releases permits.
         let needs_own_call = batch.would_mix_releases(&job.take) && *is_down;
         if !needs_own_call && batch.push(&job.take) {
-            waiters.push(job.waiter);
+            batched.push(job);
         } else if batch.len() == 0 {
             job.waiter.answer(Err(StoreError::Unavailable));
         } else {
@@ -213,13 +253,17 @@ fn refuse_all(waiting: &mut Option<Job>, jobs: &mut mpsc::Receiver<Job>) {
     }
 }
 
-async fn call(shard: &ShardState, cell: &ConnectionCell, batch: TakeBatch) -> Outcome<Vec<Taken>> {
+async fn call(
+    shard: &ShardState,
+    cell: &ConnectionCell,
+    live: &Arc<LiveConnection>,
+    batch: TakeBatch,
+) -> Outcome<Vec<Taken>> {
     if batch.len() == 0 {
         return Ok(Vec::new());
     }
-    let live = cell.live.load_full().ok_or(StoreError::Unavailable)?;
-    take(shard, &live, batch).await.map_err(|error| {
-        shard.report_error(&error, cell, &live);
+    take(shard, live, batch).await.map_err(|error| {
+        shard.report_error(&error, cell, live);
         error.to_store_error()
     })
 }

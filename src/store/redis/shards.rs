@@ -6,7 +6,7 @@
 //!
 //! - Unconditional charges are not rolled back.
 //! - A rollback runs under the session of the original charge, or not at all.
-//! - An unanswered call may have taken tokens. They are not rolled back.
+//! - An unanswered call may have taken tokens. They are refunded if its answer still comes.
 //! - The request's own refunds and releases run last, when no shard can deny any more.
 //! - Its usage is counted after that.
 //! - A request with a [receipt](receipts) leaves one on each shard, so that its retry completes it.
@@ -14,17 +14,18 @@
 mod receipts;
 
 use super::lane::Lane;
-use super::pump;
 use super::shard_clock::ShardClock;
 use super::slots::shard_of;
 use super::split::{ShardCharges, as_dry_run, by_shard, frees, make_probe, scatter, split_by_shard, undo};
 use super::state::{LiveConnection, RedisState};
 use super::wire::TakeBatch;
+use super::{late, pump};
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::{BucketId, DatasetOrigin, Liveness};
 use crate::store::usage::for_later_step;
 use crate::store::{
-    Charge, ChargeOutcome, Install, Keep, Prepare, Prepared, Session, StoreError, Take, Taken, UsageCharge,
+    Charge, ChargeOutcome, IfLate, Install, Keep, Prepare, Prepared, Session, StoreError, Take, Taken,
+    UsageCharge,
 };
 use futures::future::{join_all, try_join_all};
 use std::collections::BTreeMap;
@@ -33,9 +34,9 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
 /// A successful take on one shard, with everything needed to roll it back.
-struct ShardTake<'p> {
+struct ShardTake {
     live: Arc<LiveConnection>,
-    part: &'p ShardCharges,
+    part: ShardCharges,
     take: Take,
     taken: Taken,
 }
@@ -81,7 +82,10 @@ impl Shards {
         Some(DatasetOrigin { start: clock.to_store_time(dataset_origin.start), ..dataset_origin })
     }
 
-    pub(super) async fn take(&self, take: Take, until: Instant) -> Result<Taken, StoreError> {
+    pub(super) async fn take(&self, mut take: Take, until: Instant) -> Result<Taken, StoreError> {
+        if !late::is_refundable(&take) {
+            take.if_late = IfLate::Stands;
+        }
         match take.receipt.as_deref().copied() {
             Some(step) => self.take_once(take, step, until).await,
             None => self.take_parts(take, until).await,
@@ -89,78 +93,109 @@ impl Shards {
     }
 
     async fn take_parts(&self, mut take: Take, until: Instant) -> Result<Taken, StoreError> {
-        let mut taken = self.take_charges(&take, until).await?;
-        if !take.usage.is_empty() {
-            take.usage = for_later_step(&take, &taken).collect();
-            taken.used =
-                self.count_usage(&take, taken.allowed, until).await.map_err(|_| StoreError::Unknown)?.into();
+        let (mut standing, began) = (Vec::new(), Instant::now());
+        let taken = async {
+            let mut taken = self.take_charges(&take, until, &mut standing).await?;
+            if !take.usage.is_empty() {
+                take.usage = for_later_step(&take, &taken).collect();
+                taken.used = self.count_usage(&take, taken.allowed, until, &mut standing).await?.into();
+            }
+            Ok(taken)
+        };
+        let taken = taken.await;
+        if taken.is_err() {
+            standing.into_iter().for_each(|done| self.refund(done, began));
         }
-        Ok(taken)
+        taken
     }
 
-    /// Counts the usage of a decided request. Returns the totals.
+    /// Treats a part of a failed request like one whose answer came late.
+    fn refund(&self, ShardTake { live, part, mut take, taken }: ShardTake, began: Instant) {
+        let Ok((lane, clock)) = self.lane(part.shard) else { return };
+        clock.convert_times(&mut take);
+        tokio::spawn(pump::refund(Arc::clone(&lane.shard), live, vec![(take, taken)], began));
+    }
+
+    /// Counts the usage of a decided request. Returns the totals, and adds what it counted to `standing`.
     async fn count_usage(
         &self,
         take: &Take,
         is_allowed: bool,
         until: Instant,
+        standing: &mut Vec<ShardTake>,
     ) -> Result<Vec<i64>, StoreError> {
         let counts = |usage: &UsageCharge| {
             if is_allowed || usage.is_unconditional { usage.clone() } else { usage.as_reading() }
         };
         let parts = by_shard(take.usage.iter().map(counts).collect(), |usage| &usage.bucket);
-        let counted = parts.into_iter().map(|(shard, (indexes, usage))| async move {
-            let part = Take { usage: usage.into(), edition: take.edition, ..Take::default() };
-            let part = if is_allowed { receipts::marked(part, take) } else { part };
-            Ok::<_, StoreError>((indexes, self.take_on(shard, part, until).await?.used))
+        let counted = parts.into_iter().map(|(shard, (indexes, usage))| {
+            let sent =
+                Take { usage: usage.into(), edition: take.edition, if_late: take.if_late, ..Take::default() };
+            let sent = if is_allowed { receipts::marked(sent, take) } else { sent };
+            self.take_part(ShardCharges { shard, indexes }, sent, until)
         });
-        let mut merged = vec![0; take.usage.len()];
-        for (indexes, used) in try_join_all(counted).await? {
-            scatter(&mut merged, &indexes, &used);
+        let (counted, mut merged) = (join_all(counted).await, vec![0; take.usage.len()]);
+        let is_whole = counted.iter().all(Result::is_ok);
+        for done in counted.into_iter().flatten() {
+            scatter(&mut merged, &done.part.indexes, &done.taken.used);
+            standing.push(done);
         }
-        Ok(merged)
+        if is_whole { Ok(merged) } else { Err(StoreError::Unknown) }
     }
 
-    async fn take_charges(&self, take: &Take, until: Instant) -> Result<Taken, StoreError> {
+    async fn take_part(
+        &self,
+        part: ShardCharges,
+        take: Take,
+        until: Instant,
+    ) -> Result<ShardTake, StoreError> {
+        // Read before the take, so that a rollback cannot run under a later session.
+        let live = self.lanes.get(part.shard).ok_or(StoreError::Unavailable)?.connected(until).await?;
+        let taken = self.take_on(part.shard, take.clone(), until).await?;
+        Ok(ShardTake { live, part, take, taken })
+    }
+
+    /// Leaves in `done` the parts that it has taken and not rolled back.
+    async fn take_charges(
+        &self,
+        take: &Take,
+        until: Instant,
+        done: &mut Vec<ShardTake>,
+    ) -> Result<Taken, StoreError> {
         let parts = split_by_shard(take, |_| true);
         let outcomes = take.outcomes(std::iter::empty(), &[]);
         let mut merged =
             Taken { allowed: true, now: self.now(), outcomes, receipt: None, used: Default::default() };
         let may_deny = take.receipt.is_none() || take.charges.iter().any(Charge::is_enforced);
         let defers_refunds = parts.len() > 1 && may_deny && take.charges.iter().any(frees);
-        let mut done: Vec<ShardTake<'_>> = Vec::new();
         for (at, part) in parts.iter().enumerate() {
             let mut sent = part.select(take);
             if defers_refunds {
                 sent.charges.iter_mut().filter(|charge| frees(charge)).for_each(make_probe);
             }
-            let sent = receipts::marked(sent, take);
-            let attempt = async {
-                // Read before the take, so that a rollback cannot run under a later session.
-                let live =
-                    self.lanes.get(part.shard).ok_or(StoreError::Unavailable)?.connected(until).await?;
-                Ok((live, self.take_on(part.shard, sent.clone(), until).await?))
-            };
-            match attempt.await {
-                Ok((live, taken)) if taken.allowed => {
-                    part.merge_into(&taken, &mut merged);
-                    done.extend((!taken.is_skipped()).then_some(ShardTake { live, part, take: sent, taken }));
+            match self.take_part(part.clone(), receipts::marked(sent, take), until).await {
+                Ok(passed) if passed.taken.allowed => {
+                    part.merge_into(&passed.taken, &mut merged);
+                    done.extend((!passed.taken.is_skipped()).then_some(passed));
                 }
-                Ok((_, taken)) => {
+                Ok(ShardTake { taken, .. }) => {
                     merged.allowed = false;
                     part.merge_into(&taken, &mut merged);
                     let rest = parts.get(at + 1..).unwrap_or_default();
                     self.dry_run(take, rest, until, &mut merged).await;
-                    self.roll_back(done, &mut merged).await;
+                    self.roll_back(std::mem::take(done), &mut merged).await;
                     return Ok(merged);
                 }
                 Err(error) => {
                     let has_lasting =
-                        |done: &ShardTake<'_>| done.take.charges.iter().any(Charge::is_unconditional);
+                        |done: &ShardTake| done.take.charges.iter().any(Charge::is_unconditional);
                     let is_partial = done.iter().any(has_lasting);
+                    if is_partial && take.if_late == IfLate::RefundAll {
+                        return Err(StoreError::Unknown);
+                    }
                     // Their receipts must stay, or a retry would repeat the unconditional charges.
                     done.retain(|done| done.take.receipt.is_none() || !has_lasting(done));
-                    self.roll_back(done, &mut merged).await;
+                    self.roll_back(std::mem::take(done), &mut merged).await;
                     return Err(if is_partial { StoreError::Unknown } else { error });
                 }
             }
@@ -183,7 +218,7 @@ impl Shards {
 
     /// Reverses earlier takes. Each rollback is a task, so it continues when the request stops waiting for
     /// it.
-    async fn roll_back(&self, done: Vec<ShardTake<'_>>, merged: &mut Taken) {
+    async fn roll_back(&self, done: Vec<ShardTake>, merged: &mut Taken) {
         let until = Instant::now() + self.timeout();
         let rollbacks = done.into_iter().map(|ShardTake { live, part, take, taken }| async move {
             let (store, shard, reversal) =

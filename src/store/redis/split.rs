@@ -4,14 +4,15 @@ use super::slots::shard_of;
 use crate::quota::amount::Tokens;
 use crate::quota::bucket::{BucketId, DebtRule, EXACT_MAX, Initial, ReserveShape};
 use crate::quota::counted::CountAction;
-use crate::store::{Charge, CountCharge, Take, TakeCharge, Taken};
+use crate::store::{Charge, CountCharge, IfLate, Take, TakeCharge, Taken};
 use std::collections::BTreeMap;
 
 /// The charges of a request that fall on one shard.
+#[derive(Clone)]
 pub(super) struct ShardCharges {
     pub(super) shard: usize,
     /// The index of each charge in the whole request.
-    indexes: Vec<usize>,
+    pub(super) indexes: Vec<usize>,
 }
 
 /// Groups the `wanted` charges, in ascending order of shards.
@@ -31,6 +32,7 @@ impl ShardCharges {
             charges: charges.collect(),
             accounts: take.accounts.clone(),
             edition: take.edition,
+            if_late: take.if_late,
             ..Take::default()
         }
     }
@@ -124,7 +126,8 @@ pub(super) fn as_dry_run(mut take: Take) -> Take {
         enforce: true,
         debt,
     }));
-    take
+    // The request is decided without its answer.
+    Take { if_late: IfLate::Stands, ..take }
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@ use super::clock::{ClockBounds, TOLERANCE, TimeRange};
 use super::connection::{Address, Connection};
 use super::deployment::Deployment;
 use super::error::CallError;
+use super::primary::PrimaryWatch;
 use super::server_info::ServerInfo;
 use super::timeouts::BUSY_MAX;
 use super::wire::{HeartbeatAnswer, KeyPrefix, SessionKeys};
@@ -37,6 +38,7 @@ pub(super) struct RedisState {
     pub(super) metrics: Arc<OnceLock<StoreMetrics>>,
     pub(super) accounts: OnceLock<Arc<Accounts>>,
     pub(super) sharing: Sharing,
+    pub(super) primary: PrimaryWatch,
     /// See [`RegionStore::hides_failovers`](crate::store::RegionStore::hides_failovers).
     pub(super) hides_failovers: AtomicBool,
     /// See [`Self::clock_offset`].
@@ -214,6 +216,7 @@ impl RedisState {
             metrics,
             accounts: OnceLock::new(),
             sharing: Sharing::default(),
+            primary: PrimaryWatch::default(),
             hides_failovers: AtomicBool::new(false),
             clock_offset: OnceLock::new(),
             rtt_us: AtomicU64::new(0),
@@ -319,9 +322,11 @@ impl ShardState {
     /// Ends the session, even for workers that have not yet seen the change. Returns how long calls already
     /// sent may still run.
     pub(super) fn end_session(&self) -> Micros {
-        if let Some(attached) = self.attached.send_replace(None) {
-            attached.over.store(true, Ordering::SeqCst);
-        }
+        self.attached.send_modify(|attached| {
+            if let Some(attached) = attached.take() {
+                attached.over.store(true, Ordering::SeqCst);
+            }
+        });
         let time_range = self.time_range(crate::clock::now(), self.timeout + BUSY_MAX);
         let Some((low, high)) = time_range else { return Micros::ZERO };
         let longest = high - low + TOLERANCE;
@@ -338,6 +343,7 @@ impl ShardState {
             let others = self.overdue.fetch_add(1, Ordering::Relaxed);
             metrics.inspect(|m| m.breaker_opened());
             if others == 0 {
+                self.check_now.notify_one();
                 tracing::warn!(timeout = ?self.timeout, "Redis does not answer in time: `on_store_failure` decides requests");
             }
         } else {

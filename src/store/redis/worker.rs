@@ -8,6 +8,7 @@ use super::state::{ConnectionCell, LiveConnection, ShardSession, ShardState};
 use super::wire::{DatasetMark, decode_heartbeat};
 use crate::bugs::{Bug, planted};
 use crate::quota::amount::Micros;
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
@@ -21,10 +22,22 @@ const HEARTBEAT_POLL: Duration = Duration::from_millis(25);
 /// Keeps a connection in `cell`.
 pub(super) async fn supervise(shard: &ShardState, cell: &ConnectionCell) {
     let mut sessions = shard.attached.subscribe();
+    while let Some(attached) = next_session(&mut sessions).await {
+        tokio::select! {
+            never = stay_connected(shard, cell, &attached) => match never {},
+            () = session_replaced(&mut sessions, &attached) => cell.live.store(None),
+        }
+    }
+}
+
+async fn stay_connected(
+    shard: &ShardState,
+    cell: &ConnectionCell,
+    attached: &Arc<ShardSession>,
+) -> Infallible {
     let mut backoff = Backoff::new();
     loop {
-        let Some(attached) = next_session(&mut sessions).await else { return };
-        match open(shard, &attached).await {
+        match open(shard, attached).await {
             Ok(mut connection) => {
                 backoff.reset();
                 let live = Arc::new(LiveConnection {
@@ -33,15 +46,11 @@ pub(super) async fn supervise(shard: &ShardState, cell: &ConnectionCell) {
                     broken: Notify::new(),
                 });
                 cell.open(live.clone());
-                let replaced = tokio::select! {
-                    () = connection.lost() => false,
-                    () = live.broken.notified() => false,
-                    () = session_replaced(&mut sessions, &attached) => true,
-                };
-                cell.live.store(None);
-                if replaced {
-                    continue;
+                tokio::select! {
+                    () = connection.lost() => {}
+                    () = live.broken.notified() => {}
                 }
+                cell.live.store(None);
             }
             Err(error) => {
                 tracing::debug!(fault = %error, "a worker has no connection to Redis");

@@ -57,6 +57,14 @@ impl Watched {
         }
     }
 
+    /// How many connections the last Sentinel has accepted.
+    #[allow(dead_code, reason = "not for the benches")]
+    pub async fn sentinel_connections(&self) -> u64 {
+        let stats = cli(self.sentinels[2].0, &["INFO", "stats"]).await.expect("an answer");
+        let count = stats.lines().find_map(|line| line.strip_prefix("total_connections_received:"));
+        count.and_then(|count| count.parse().ok()).expect("a number")
+    }
+
     pub fn url(&self) -> String {
         let hosts: Vec<String> = self.sentinels.iter().map(|(address, ..)| address.to_string()).collect();
         format!("redis-sentinel://{}?sentinelServiceName=main", hosts.join(","))

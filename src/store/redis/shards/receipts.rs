@@ -11,7 +11,7 @@ use crate::quota::bucket::BucketId;
 use crate::store::redis::slots::{SHARDS, shard_of};
 use crate::store::redis::split::frees;
 use crate::store::{
-    ReceiptAction, ReceiptId, ReceiptLimits, ReceiptOutcome, ReceiptStep, StoreError, Take, Taken,
+    IfLate, ReceiptAction, ReceiptId, ReceiptLimits, ReceiptOutcome, ReceiptStep, StoreError, Take, Taken,
 };
 use tokio::time::Instant;
 
@@ -23,7 +23,7 @@ impl Shards {
         until: Instant,
     ) -> Result<Taken, StoreError> {
         let limits = ReceiptLimits { max: step.limits.max.div_ceil(SHARDS as u64), ..step.limits };
-        let (step, edition) = (ReceiptStep { limits, ..step }, take.edition);
+        let (step, edition, if_late) = (ReceiptStep { limits, ..step }, take.edition, take.if_late);
         let at_home = |action| {
             let alone =
                 Take { receipt: Some(Box::new(ReceiptStep { action, ..step })), edition, ..Take::default() };
@@ -47,8 +47,12 @@ impl Shards {
         if !taken.allowed {
             return Ok(taken);
         }
-        let written = at_home(step.action).await.map_err(|_| StoreError::Unknown)?;
-        Ok(taken.with_receipt(written.receipt))
+        match at_home(step.action).await {
+            Ok(written) => Ok(taken.with_receipt(written.receipt)),
+            Err(_) if if_late == IfLate::Stands => Err(StoreError::Unknown),
+            // All is charged, and a retry may rely on that. So the request passes, without a receipt.
+            Err(_) => Ok(taken.with_receipt(Some(ReceiptOutcome::NoRoom))),
+        }
     }
 }
 

@@ -1,0 +1,102 @@
+//! Refunds what Redis has charged for requests that were answered without it.
+
+use super::split::{frees, undo};
+use crate::quota::amount::{Micros, Tokens};
+use crate::store::{Charge, ChargeOutcome, IfLate, ReceiptAction, ReceiptOutcome, ReceiptStep, Take, Taken};
+
+/// The request that reverses one of this `age`, if that is wanted and possible. It removes the receipt, and
+/// does nothing if a retry has relied on that.
+pub(super) fn refund(take: &Take, taken: &Taken, age: Micros) -> Option<Take> {
+    if taken.is_skipped() || !is_refundable(take) {
+        return None;
+    }
+    let mut refund = reversal(take, taken);
+    for (charge, outcome) in refund.charges.iter_mut().zip(&taken.outcomes) {
+        if let (Charge::Bucket(charge), ChargeOutcome::Bucket(outcome)) = (charge, outcome) {
+            // Without the charge the bucket might have overflowed meanwhile. Those tokens are back already.
+            let room = (outcome.cap - outcome.level - outcome.rate.during(age)).or_zero();
+            charge.cost = charge.cost.max(-room);
+        }
+    }
+    let step = take.receipt.as_deref().filter(|_| taken.receipt == Some(ReceiptOutcome::Applied));
+    refund.receipt = step.map(|step| Box::new(ReceiptStep { action: ReceiptAction::Revoke, ..*step }));
+    let has_effect = refund.receipt.is_some()
+        || refund.charges.iter().any(frees)
+        || refund.usage.iter().any(|usage| usage.cost != 0);
+    has_effect.then_some(refund)
+}
+
+/// A receipt must stay if any part of its request does, or a retry would repeat that part.
+pub(super) fn is_refundable(take: &Take) -> bool {
+    let has_refund = take.charges.iter().any(frees) || take.usage.iter().any(|usage| usage.cost < 0);
+    let has_unconditional = take.charges.iter().any(Charge::is_unconditional)
+        || take.usage.iter().any(|usage| usage.is_unconditional);
+    match (take.if_late, take.receipt.as_deref()) {
+        (IfLate::Stands, _) => false,
+        (_, None) => true,
+        (_, Some(step)) if step.action != ReceiptAction::Issue || has_refund => false,
+        (if_late, Some(_)) => if_late == IfLate::RefundAll || !has_unconditional,
+    }
+}
+
+/// Reverses the charges and the usage that [`Take::if_late`] names, as far as they were taken.
+fn reversal(take: &Take, taken: &Taken) -> Take {
+    let is_whole = take.if_late == IfLate::RefundAll;
+    let (mut take, mut taken) = (take.clone(), taken.clone());
+    let is_allowed = taken.allowed;
+    let is_due = |is_unconditional, fits| if is_unconditional { is_whole } else { is_allowed && fits };
+    for pair in take.charges.iter_mut().zip(&mut taken.outcomes) {
+        let (debt_max, fits): (&mut Option<Tokens>, _) = match pair {
+            (Charge::Bucket(charge), ChargeOutcome::Bucket(got)) => {
+                (&mut charge.debt.debt_max, &mut got.fits)
+            }
+            (Charge::Count(charge), ChargeOutcome::Count(got)) => (&mut charge.debt_max, &mut got.fits),
+            _ => continue,
+        };
+        *fits = is_due(debt_max.take().is_some(), *fits);
+    }
+    let charges = undo(&take, &taken);
+    for usage in &mut take.usage {
+        usage.cost = if is_due(usage.is_unconditional, true) { -usage.cost.max(0) } else { 0 };
+    }
+    Take { usage: take.usage, ..charges }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::quota::amount::Rate;
+    use crate::quota::bucket::{BucketId, DebtRule, Initial, ReserveShape};
+    use crate::store::{TakeCharge, TakenCharge};
+
+    /// The refund of 10 tokens that left a bucket of 100 at `level`, which has refilled 4 since.
+    fn refunded(if_late: IfLate, debt_max: Option<Tokens>, allowed: bool, level: i64) -> Option<i64> {
+        let (rate, cap, cost) = (Rate::per_second(4), Tokens::whole(100), Tokens::whole(10));
+        let (shape, debt) =
+            (ReserveShape::refilling(rate, cap), DebtRule { debt_max, ..DebtRule::default() });
+        let charge = TakeCharge {
+            bucket: BucketId([1; 16]),
+            shape,
+            initial: Initial::Full,
+            cost,
+            enforce: true,
+            debt,
+        };
+        let outcome =
+            ChargeOutcome::Bucket(TakenCharge { fits: true, level: Tokens::whole(level), rate, cap });
+        let taken = Taken { allowed, outcomes: vec![outcome], ..Taken::default() };
+        let refund =
+            refund(&Take { if_late, ..Take::of([Charge::Bucket(charge)]) }, &taken, Micros::seconds(1))?;
+        Some(-refund.charges[0].as_bucket()?.cost.floor())
+    }
+
+    #[test]
+    fn only_tokens_that_the_bucket_still_lacks_are_refunded() {
+        assert_eq!(refunded(IfLate::RefundFitting, None, true, 50), Some(10));
+        assert_eq!(refunded(IfLate::RefundFitting, None, true, 90), Some(6));
+        assert_eq!(refunded(IfLate::RefundFitting, None, false, 50), None);
+        assert_eq!(refunded(IfLate::Stands, None, true, 50), None);
+        assert_eq!(refunded(IfLate::RefundFitting, Some(Tokens::ZERO), true, 50), None);
+        assert_eq!(refunded(IfLate::RefundAll, Some(Tokens::ZERO), false, 50), Some(10));
+    }
+}

@@ -1,0 +1,98 @@
+//! Asks the Sentinels for the primary, and keeps asking while it is in doubt.
+
+use super::connection::{Address, CONNECT_TIMEOUT, ConnectionTask, dial, send_command};
+use super::error::CallError;
+use fred::clients::Client;
+use fred::types::Value;
+use fred::types::config::Config;
+use futures::stream::{self, Stream, StreamExt};
+use std::time::Duration;
+use tokio::time::{Instant, sleep, timeout};
+
+/// After this long, twice Sentinel's default for suspecting a primary, no failover seems near.
+const EAGER_FOR: Duration = Duration::from_secs(60);
+/// The pause between questions from then on, and after a Sentinel has failed.
+const LONG_PAUSE: Duration = Duration::from_secs(2);
+
+/// Whom a Sentinel names, or why it does not.
+pub(super) type Named = Result<Address, CallError>;
+
+/// One Sentinel, which is asked over one connection.
+struct Sentinel<'a> {
+    config: Config,
+    service: &'a str,
+    connection: Option<(Client, ConnectionTask)>,
+}
+
+impl Sentinel<'_> {
+    async fn ask(&mut self) -> Named {
+        // The connection is put back only after an answer.
+        let (client, task) = match self.connection.take() {
+            Some(connection) => connection,
+            None => dial(&self.config).await?,
+        };
+        let arguments: Vec<Value> = vec!["GET-MASTER-ADDR-BY-NAME".into(), self.service.into()];
+        let answer: Option<(String, u16)> = send_command(&client, "SENTINEL", arguments).await?;
+        self.connection = Some((client, task));
+        let (host, port) =
+            answer.ok_or_else(|| CallError::Unknown("knows no primary of that name".to_owned()))?;
+        Ok(Address::Tcp(host, port))
+    }
+}
+
+/// Asks each Sentinel about once in `interval`, and yields their verdict whenever an answer leaves one.
+pub(super) fn poll(
+    configs: Vec<Config>,
+    service: &str,
+    interval: Duration,
+) -> impl Stream<Item = Named> + Unpin + Send {
+    let (mut latest, began) = (vec![None; configs.len()], Instant::now());
+    let each = configs.into_iter().enumerate().map(|(index, config)| {
+        let ask = move |(mut sentinel, pause): (_, Duration)| async move {
+            sleep(pause.mul_f64(rand::random_range(0.75..1.0))).await;
+            let asked = timeout(CONNECT_TIMEOUT, Sentinel::ask(&mut sentinel)).await;
+            let named = asked.unwrap_or_else(|_| Err(CallError::no_answer(CONNECT_TIMEOUT)));
+            let pause = if named.is_ok() && began.elapsed() < EAGER_FOR { interval } else { LONG_PAUSE };
+            Some(((index, named), (sentinel, pause)))
+        };
+        stream::unfold((Sentinel { config, service, connection: None }, Duration::ZERO), ask).boxed()
+    });
+    stream::select_all(each).filter_map(move |(index, named)| {
+        latest[index] = Some(named);
+        std::future::ready(verdict(&latest, service))
+    })
+}
+
+/// The address that most Sentinels name, since a partitioned one may be stale. The first wins a tie. `None`
+/// while there is no majority and some have yet to answer or fail.
+fn verdict(answers: &[Option<Named>], service: &str) -> Option<Named> {
+    let named = || answers.iter().flatten().flatten();
+    let votes = |address: &&Address| named().filter(|other| other == address).count();
+    match named().rev().max_by_key(votes) {
+        Some(address) if votes(&address) * 2 > answers.len() => Some(Ok(address.clone())),
+        _ if answers.contains(&None) => None,
+        Some(address) => Some(Ok(address.clone())),
+        None => {
+            let why = answers.last()?.as_ref()?.as_ref().err()?;
+            let why = format!("no Sentinel returned the primary of {service:?}; last error: {why}");
+            Some(Err(CallError::Unknown(why)))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_stale_sentinel_is_outvoted_and_a_silent_one_is_not_awaited() {
+        let away = || Some(Err(CallError::Unknown("away".to_owned())));
+        let at = |host: &str| Some(Ok(Address::Tcp(host.to_owned(), 1)));
+        assert_eq!(verdict(&[at("old"), at("new"), at("new")], "main"), at("new"));
+        assert_eq!(verdict(&[None, at("new"), at("new")], "main"), at("new"));
+        assert_eq!(verdict(&[at("old"), None, at("new")], "main"), None);
+        assert_eq!(verdict(&[away(), at("old"), at("new")], "main"), at("old"));
+        let why = verdict(&[away(), away()], "main").unwrap().unwrap_err().to_string();
+        assert!(why.contains("main") && why.contains("away"), "{why}");
+    }
+}
