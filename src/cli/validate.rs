@@ -5,7 +5,9 @@ mod caveats;
 mod counted;
 mod customers;
 mod numbers;
+mod partition;
 mod quota;
+mod summary;
 mod token_bucket;
 mod topology;
 mod waits;
@@ -18,10 +20,9 @@ use crate::config::{
 use crate::quota::amount::Micros;
 use crate::quota::guarantee::counted::CountedGuarantee;
 use crate::quota::guarantee::{Guarantee, QuotaGuarantee, RTT_ASSUMED};
-use crate::quota::limit::Limit;
 use crate::quota::policy::{Policy, RegionName};
+use partition::Partition;
 use serde_json::{Value as Json, json};
-use std::fmt::Write as _;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -38,6 +39,9 @@ pub struct Args {
     /// The regions to compute guarantees for [default: those of a region file, else three equal ones]
     #[arg(long, value_delimiter = ',', value_name = "NAME,...")]
     pub regions: Vec<String>,
+    /// Also print each region's share, the pool, plans, and what prevents waits
+    #[arg(long)]
+    pub details: bool,
     /// Print one JSON object instead of text
     #[arg(long)]
     pub json: bool,
@@ -98,7 +102,7 @@ pub fn check(args: &Args, out: &mut impl Write, err: &mut impl Write) -> io::Res
         return Ok(outcome);
     }
     for file in &checked {
-        file.write(&topology, out, err)?;
+        file.write(&topology, args, out, err)?;
     }
     Ok(outcome)
 }
@@ -241,7 +245,13 @@ impl Checked {
         }
     }
 
-    fn write(&self, topology: &Topology, out: &mut impl Write, err: &mut impl Write) -> io::Result<()> {
+    fn write(
+        &self,
+        topology: &Topology,
+        args: &Args,
+        out: &mut impl Write,
+        err: &mut impl Write,
+    ) -> io::Result<()> {
         let file = self.file.display();
         if !self.warnings.is_empty() {
             writeln!(err, "{}", self.warnings)?;
@@ -271,20 +281,7 @@ impl Checked {
             Ok(Content::Policies(policies)) => {
                 let many = if policies.len() == 1 { "policy" } else { "policies" };
                 writeln!(out, "{file}: {} {many}: valid", policies.len())?;
-                policies.iter().try_for_each(|policy| {
-                    let (text, matches) = (policy_text(policy, topology), matches(policy).join(", "));
-                    let cost = policy
-                        .cost
-                        .as_ref()
-                        .map(|name| format!(", and charges the cost `{name}`"))
-                        .unwrap_or_default();
-                    writeln!(
-                        out,
-                        "\n{text}  matches {} in domain {}{cost}",
-                        matches.escape_debug(),
-                        policy.domain.escape_debug()
-                    )
-                })
+                write_policies(policies, topology, args, out)
             }
         }
     }
@@ -318,8 +315,31 @@ impl Checked {
     }
 }
 
-fn matches(policy: &Policy) -> Vec<String> {
-    policy.matches.iter().map(ToString::to_string).collect()
+fn write_policies(
+    policies: &[Policy],
+    topology: &Topology,
+    args: &Args,
+    out: &mut impl Write,
+) -> io::Result<()> {
+    for policy in policies {
+        write!(out, "\n{}", summary::describe(policy, topology))?;
+        if args.details {
+            for line in details(policy, topology).lines() {
+                writeln!(out, "  {line}")?;
+            }
+        }
+    }
+    if args.details || policies.is_empty() {
+        return Ok(());
+    }
+    writeln!(out, "\nA bound is for one bucket, in all regions together. --details says more.")?;
+    if topology.known.is_none() {
+        writeln!(
+            out,
+            "Policies without `weights` assume three regions; name yours with --regions or a region file."
+        )?;
+    }
+    Ok(())
 }
 
 fn error_json(diagnostic: &Diagnostic) -> Json {
@@ -334,6 +354,9 @@ fn policy_json(policy: &Policy, topology: &Topology) -> Json {
     let mut json = guarantee_json(policy, topology);
     if let Some(waits) = Waits::of(policy, topology) {
         json["waits"] = waits.to_json();
+    }
+    if let Some(partition) = Partition::of(policy, topology) {
+        json["partition"] = partition.to_json();
     }
     json
 }
@@ -352,34 +375,17 @@ fn guarantee_json(policy: &Policy, topology: &Topology) -> Json {
     token_bucket::to_json(policy, &guarantee)
 }
 
-fn policy_text(policy: &Policy, topology: &Topology) -> String {
-    guarantee_text(policy, topology) + &customers::describe(policy)
-}
-
-fn guarantee_text(policy: &Policy, topology: &Topology) -> String {
+/// What `--details` adds to a policy's summary.
+fn details(policy: &Policy, topology: &Topology) -> String {
     let mut text = String::new();
     let regions = topology.regions_of(policy);
+    // Writing to a String does not fail.
     if let Some(guarantee) = CountedGuarantee::of(policy, &regions) {
         let _ = counted::describe(&mut text, policy, &guarantee, topology);
-        return text;
-    }
-    if let Some(guarantee) = QuotaGuarantee::of(policy, &regions) {
+    } else if let Some(guarantee) = QuotaGuarantee::of(policy, &regions) {
         let _ = quota::describe(&mut text, policy, &guarantee, topology);
-        return text;
+    } else if let Some(guarantee) = Guarantee::of(policy, &regions, topology.rtt) {
+        let _ = token_bucket::describe(&mut text, policy, &guarantee, topology);
     }
-    match Guarantee::of(policy, &regions, topology.rtt) {
-        None => {
-            let does = match policy.limit {
-                Limit::Exempt => {
-                    "lets through what it matches, and no other policy of its domain counts that"
-                }
-                _ => "matches and never denies",
-            };
-            let _ = writeln!(text, "{} ({}): {does}", policy.name, policy.mode_name());
-        }
-        Some(guarantee) => {
-            let _ = token_bucket::describe(&mut text, policy, &guarantee, topology);
-        }
-    }
-    text
+    text + &customers::describe(policy)
 }

@@ -3,11 +3,15 @@
 use quorate::cli::validate::{Args, Outcome, check};
 use std::path::PathBuf;
 
+/// The output with `--details`.
 fn validate(files: &[PathBuf], regions: &[&str], json: bool) -> (Outcome, String, String) {
-    let args =
-        Args { files: files.to_vec(), regions: regions.iter().map(ToString::to_string).collect(), json };
+    let regions = regions.iter().map(ToString::to_string).collect();
+    run(&Args { files: files.to_vec(), regions, json, details: true })
+}
+
+fn run(args: &Args) -> (Outcome, String, String) {
     let (mut out, mut err) = (Vec::new(), Vec::new());
-    let outcome = check(&args, &mut out, &mut err).unwrap();
+    let outcome = check(args, &mut out, &mut err).unwrap();
     (outcome, String::from_utf8(out).unwrap(), String::from_utf8(err).unwrap())
 }
 
@@ -40,59 +44,87 @@ fn the_examples_are_valid_and_say_what_they_guarantee() {
         "{out}"
     );
     assert!(out.contains("policies.yaml: 13 policies: valid\n"), "{out}");
-    let first: String =
-        out.split("\n\n").find(|block| block.starts_with("tenant-requests")).unwrap().to_owned();
+    let block = |name: &str| out.split("\n\n").find(|block| block.starts_with(name)).unwrap();
+    for (name, part) in [
+        ("tenant-requests", "      ap-south: 0.066/s, burst 1.667\n"),
+        ("tenant-requests", "the rest: 9.8/s, burst 95; one region alone can have 9.768/s, burst 96.667\n"),
+        ("tenant-requests", "is carried up to 9.9/s (tokens take 450 ms to move"),
+        ("tenant-requests", "with `mode: approximate` and `max_overshoot: 300%` no request"),
+        ("search", "at most 1000 + 100 + 500·T in any T seconds"),
+        ("password-resets", "at most 5 in any 900 s\n"),
+        ("password-resets", "      ap-south: 1\n      eu-west: 1\n      us-east: 3\n"),
+        ("exports", "at most 3 at a time\n"),
+        ("llm-tokens", "in domain llm, and charges the cost `tokens`\n"),
+        ("llm-tokens", "`charge: always` adds the requests in flight\n"),
+        ("health-checks", "(unlimited): never denies; matches path=/healthz"),
+        ("preflights", "(exempt): never denies, and no other policy counts the request"),
+        ("plan-month", "at most 1000000 in each window\n"),
+        ("plan-month", "a request beyond the first 16666 tokens may wait"),
+        ("plan-month", "around a turn up to 2000000 may pass"),
+        ("plan-month", "mostly no more than 100000, until the window ends\n    the rest, 950000,"),
+        ("tokens-month", "pro: 50000000 per month\n"),
+    ] {
+        assert!(block(name).contains(part), "{part}\n{}", block(name));
+    }
+}
+
+/// What `validate` says by default of one policy with these `settings`, and that policy's JSON.
+fn summary(settings: &str, regions: &str) -> (String, serde_json::Value) {
+    let (_folder, file) =
+        Folder::with(&format!("policies: [{{ name: p, domain: d, match: [{{ key: k }}], {settings} }}]"));
+    let args =
+        Args { files: vec![file], regions: regions.split(',').map(Into::into).collect(), ..Args::default() };
+    let (outcome, text, err) = run(&args);
+    assert_eq!((outcome, err.as_str()), (Outcome::Valid, ""), "{settings}");
+    let json: serde_json::Value = serde_json::from_str(&run(&Args { json: true, ..args }).1).unwrap();
+    (text.split("\n\n").nth(1).unwrap().to_owned(), json["files"][0]["policies"][0].clone())
+}
+
+#[test]
+fn a_plain_policy_takes_three_lines() {
     let expected = "\
-tenant-requests (strict): 10/s, burst 100
-  in any window of T seconds all regions together admit at most 100 + 10·T (burst + rate·T)
-  in a partition each region keeps, less 1% for clocks:
-    ap-south: 0.066/s, burst 1.667
-    eu-west: 0.066/s, burst 1.667
-    us-east: 0.066/s, burst 1.667
-    and its lease, until its `liveness` ends: 12 s by default
-  the pool leases the rest: 9.8/s, burst 95; one region alone can have 9.768/s, burst 96.667
-  demand that moves between regions is carried up to 9.9/s (tokens take 450 ms to move: a round trip and the gap between asks)
-  waits: where a bucket is new to a region, a request beyond the first token may wait a round trip for a lease, at most 1000 ms
-    the lease stays, so later only a cost or spike beyond what the region holds waits; it takes two round trips if another region must give back
-    a larger `reserve` lets more pass at once; with `mode: approximate` and `max_overshoot: 300%` no request within the limit waits
-  matches tenant=* in domain api";
-    assert_eq!(first, expected);
-    let block =
-        |name: &str| out.split("\n\n").find(|block| block.starts_with(name)).unwrap().trim_end().to_owned();
-    let log = "\
-password-resets (split): 5 per 15m, sliding_log
-  in any window of 900 s, wherever it begins, all regions together admit at most 5, as their stores' clocks measure it
-  each region has a part of its own, in a partition or not:
-    ap-south: 1
-    eu-west: 1
-    us-east: 3
-  the count is in each region's Redis alone: one that lost its data takes its part for used up, until the loss is 900 s ago
-  matches account=*, op=reset in domain auth";
-    assert_eq!(block("password-resets"), log);
-    assert!(block("exports").contains("at any time at most 3 are in use, all regions together"), "{out}");
-    assert!(block("llm-tokens").contains("in domain llm, and charges the cost `tokens`"), "{out}");
-    assert!(block("llm-tokens").contains("at most what was under way when the limit was reached"), "{out}");
-    assert!(out.contains("health-checks (unlimited): matches and never denies"), "{out}");
-    let exempt =
-        "preflights (exempt): lets through what it matches, and no other policy of its domain counts that";
-    assert!(out.contains(exempt), "{out}");
-    let month: String = out.split("\n\n").find(|block| block.starts_with("plan-month")).unwrap().to_owned();
-    let expected = "\
-plan-month (strict): 1000000 per month
-  in any window (month, UTC), which turns by the clocks of a majority of the regions, all regions together admit at most 1000000
-  around a turn up to 2000000 may pass in a short time, the end of one window's and the beginning of the next's
-  in a partition each region keeps, as far as it has not spent it:
-    ap-south: 16667
-    eu-west: 16667
-    us-east: 16666
-    and what it has been allotted of the rest and not spent, mostly no more than 100000, until the window ends
-  the rest, 950000, is allotted to the regions that ask for it; when little is left, idle regions return what they have, reserves too
-  waits: in each window and region, a request beyond the first 16666 tokens may wait a round trip for a lease, at most 1000 ms
-    later only a cost or spike beyond the allotment waits, or one of the quota's last requests; it takes two round trips if another region must give back
-    a larger `reserve` lets more pass at once; with `mode: approximate` and `max_overshoot: 300%` no request within the limit waits
-  matches tenant=* in domain billing";
-    assert_eq!(month, expected);
-    assert!(out.contains("admit at most 1000 + 100 + 500·T (burst + overshoot + rate·T)"), "{out}");
+p (strict): 10/s, burst 20; matches k=* in domain d
+  bound:     at most 20 + 10·T in any T seconds
+  waits:     where a bucket is new to a region, a request beyond the first token may wait a round trip, at most 1000 ms
+  partition: after 12 s a cut-off region denies above 0.066/s, burst 1; `on_partition: keep` serves returning tenants within the same bound";
+    assert_eq!(summary("limit: { rate: 10/s, burst: 20 }, mode: strict", "a,b,c").0, expected);
+}
+
+#[test]
+fn it_says_what_a_partition_costs_and_what_prevents_that() {
+    for (limit, mode, regions, words) in [
+        ("rate: 9/s", "strict, on_partition: keep", "a,b,c", "keep up to half of the pool for an hour"),
+        ("rate: 9/s", "strict", "a", "keep their whole lease"),
+        ("rate: 9/s", "strict, on_partition: reserve", "a", "after 12 s"),
+        ("rate: 9/s", "strict, reserve: 100%", "a,b,c", "costs nothing"),
+        ("rate: 9/s", "split", "a,b,c", "costs nothing"),
+        ("quota: 600, per: minute", "strict", "a,b,c", "above 10 a window; write a `rate` with"),
+        ("quota: 600, per: minute", "strict", "a", "above 30 a window"),
+        ("quota: 600, per: day", "strict, on_partition: keep", "a,b,c", "reserve of 10 and its allotment"),
+        ("quota: 600, per: day", "approximate, max_overshoot: 5%", "a,b", "; `on_partition: local` prevents"),
+        ("quota: 0, per: never", "strict, customer_key: k", "a,b,c", "credit that it holds is spent"),
+        ("concurrent: 10", "strict, reserve: 40%", "a,b", "down to 2 at a time; a larger `reserve`"),
+    ] {
+        let (text, json) = summary(&format!("limit: {{ {limit} }}, mode: {mode}"), regions);
+        assert!(text.lines().any(|line| line.starts_with("  partition: ") && line.contains(words)), "{text}");
+        assert_eq!(json["partition"]["bound_holds"], true, "{text}");
+    }
+}
+
+#[test]
+fn the_term_of_local_stands_apart_from_the_overshoot() {
+    for (limit, bound) in [
+        (
+            "{ rate: 10/s, burst: 20 }",
+            "20 + 2 + 10·T in any T seconds; `local` adds up to 20 + 10·T for each",
+        ),
+        ("{ quota: 600, per: day }", "600 + 60 in each window; `local` adds up to 600 for each"),
+    ] {
+        let settings = format!("limit: {limit}, mode: approximate, max_overshoot: 10%, on_partition: local");
+        let (text, json) = summary(&settings, "a,b");
+        assert!(text.contains(bound) && text.contains("serves the whole limit"), "{text}");
+        assert_eq!(json["partition"], serde_json::json!({ "on_partition": "local", "bound_holds": false }));
+    }
 }
 
 #[test]
@@ -208,12 +240,15 @@ fn quota_report_covers_shares_account_and_overshoot() {
     );
     let (outcome, out, err) = validate(&[file], &["a", "b", "c"], false);
     assert_eq!((outcome, err.as_str()), (Outcome::Valid, ""));
-    assert!(out.contains("own (split): 10 per 15m\n"), "{out}");
+    assert!(out.contains("own (split): 10 per 15m;"), "{out}");
     assert!(
-        out.contains("each region has:\n    a: 4\n    b: 3\n    c: 3\n  the daemon keeps an account"),
+        out.contains("each region has:\n      a: 4\n      b: 3\n      c: 3\n    the daemon keeps an account"),
         "{out}"
     );
-    assert!(out.contains("admit at most 100 + 10\n") && out.contains("a: 2, and 4 above the quota"), "{out}");
+    assert!(
+        out.contains("at most 100 + 10 in each window\n") && out.contains("a: 2, and 4 above the quota"),
+        "{out}"
+    );
     assert!(out.contains("up to 220 may pass in a short time"), "{out}");
     assert_eq!(out.matches("hardly longer than tokens take to move").count(), 1, "{out}");
 }
@@ -237,20 +272,20 @@ fn it_says_which_requests_wait_and_what_prevents_that() {
         (
             format!("{strict}, reserve: 0%, wait: 200ms"),
             true,
-            "the first request may wait a round trip for a lease, at most 200 ms",
+            "the first request may wait a round trip, at most 200 ms",
         ),
         (
             format!("{strict}, wait: 0"),
             false,
             "none (`wait: 0`); where a bucket is new to a region, a request beyond the first token is denied",
         ),
-        (format!("{strict}, shadow: true"), false, "waits, once it is enforced: "),
+        (format!("{strict}, shadow: true"), false, "the rest applies once it is enforced"),
         (
             format!("{strict}, weights: {{ a: 2, b: 1 }}"),
             true,
             "`max_overshoot: 200%` at equal `weights` no request",
         ),
-        (format!("{rate}, mode: approximate, max_overshoot: 100%"), true, "the overshoot is credit"),
+        (format!("{rate}, mode: approximate, max_overshoot: 100%"), true, "overshoot ahead of a lease"),
         (
             format!("{rate}, mode: approximate, max_overshoot: 100%"),
             true,
@@ -276,7 +311,7 @@ fn it_says_which_requests_wait_and_what_prevents_that() {
     ];
     for (settings, regions) in never {
         let (text, json) = waits(&settings, regions);
-        assert!(!text.contains("waits") && json.is_null(), "{text}");
+        assert!(text.contains("waits:     none for another region") && json.is_null(), "{text}");
     }
 }
 
@@ -328,12 +363,14 @@ fn counted_limits_report_the_bounds_of_their_algorithm() {
     let (outcome, out, err) = validate(std::slice::from_ref(&file), &[], false);
     assert_eq!((outcome, err.as_str()), (Outcome::Valid, ""));
     for part in [
-        "w (split): 1000 per hour, sliding_window\n",
-        "at most 1000 + 1000·T/3600: 1000 at once, up to 2000 in 3600 s around the turn of a window, and 1000 in 3600 s where traffic is steady\n",
-        "(for 3 regions alike; name yours with --regions or a region file):\n    region-1: 334\n    region-2: 333\n",
+        "w (split): 1000 per hour, sliding_window;",
+        "at most 1000 + 1000·T/3600 in any T seconds\n",
+        "1000 at once, up to 2000 in 3600 s around the turn of a window, and 1000 in 3600 s where traffic is steady\n",
+        "(for 3 regions alike; name yours with --regions or a region file):\n      region-1: 334\n      region-2: 333\n",
         "the daemon counts in memory, as if its part were used up until that is 3600 s ago",
-        "c (split): 1 at a time, ttl 60s\n",
-        "    a: 1\n    b: nothing: it denies everything\n",
+        "c (split): 1 at a time, ttl 60s;",
+        "no share:  every request is denied in b\n",
+        "    a: 1\n      b: nothing: it denies everything\n",
     ] {
         assert!(out.contains(part), "{part}\n{out}");
     }

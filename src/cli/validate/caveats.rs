@@ -62,11 +62,11 @@ fn usage(text: &mut String, policy: &Policy) -> std::fmt::Result {
 }
 
 /// Describes how regions use the `overshoot` of an `approximate` policy.
-pub(super) fn credit(text: &mut String, overshoot: Tokens) -> std::fmt::Result {
+pub(super) fn describe_overshoot(text: &mut String, overshoot: Tokens) -> std::fmt::Result {
     if overshoot.is_positive() {
         writeln!(
             text,
-            "  the overshoot is credit: a region admits up to its share ahead of a lease, the pool pays that back, and none is given once the \
+            "  a region admits its share of the overshoot ahead of a lease, and the pool repays it; that stops once the \
              limit is known to be spent"
         )?;
     }

@@ -45,23 +45,16 @@ pub(super) fn describe(
     topology: &Topology,
 ) -> std::fmt::Result {
     let CountedGuarantee { kind, limit, span, shares: parts, pool } = guarantee;
-    let (mode, seconds) = (policy.mode.name(), span.ceil_seconds());
-    writeln!(text, "{} ({mode}): {}", policy.name, policy.limit)?;
+    let seconds = span.ceil_seconds();
     match kind {
-        CountKind::Log => writeln!(
-            text,
-            "  in any window of {seconds} s, wherever it begins, all regions together admit at most {limit}, as their stores' clocks measure it"
-        )?,
+        CountKind::Log => writeln!(text, "  the stores' clocks measure the window")?,
         CountKind::Counters => writeln!(
             text,
-            "  in any window of T seconds all regions together admit at most {limit} + {limit}·T/{seconds}: {limit} at once, up to {} in {seconds} s around \
+            "  it admits {limit} at once, up to {} in {seconds} s around \
              the turn of a window, and {limit} in {seconds} s where traffic is steady",
             guarantee.bound(*span),
         )?,
-        CountKind::Permits => writeln!(
-            text,
-            "  at any time at most {limit} are in use, all regions together; one that is not renewed ends after {seconds} s"
-        )?,
+        CountKind::Permits => writeln!(text, "  a permit that is not renewed ends after {seconds} s")?,
     }
     let note = topology.assumption_note(policy, parts.len());
     let has = if pool.is_some() { "a reserve" } else { "a part" };

@@ -1,6 +1,6 @@
 //! The guarantee of a fixed-window quota, as text and as JSON.
 
-use super::caveats::{charge_name, credit, holds_without_store, without_store};
+use super::caveats::{charge_name, describe_overshoot, holds_without_store, without_store};
 use super::topology::Topology;
 use super::waits;
 use crate::quota::guarantee::{QuotaGuarantee, QuotaPool};
@@ -42,34 +42,14 @@ pub(super) fn describe(
     guarantee: &QuotaGuarantee,
     topology: &Topology,
 ) -> Result {
-    let QuotaGuarantee { quota, per_window: whole, overshoot, shares: parts, pool } = guarantee;
-    writeln!(text, "{} ({}): {}", policy.name, policy.mode.name(), policy.limit)?;
+    let QuotaGuarantee { quota, overshoot, shares: parts, pool, .. } = guarantee;
     if quota.per == Period::Never {
-        writeln!(
-            text,
-            "  all regions together admit at most what a registered customer has been given and topped up"
-        )?;
-        writeln!(
-            text,
-            "  no region keeps a reserve: a request after a pause waits a round trip, and a partitioned region denies"
-        )?;
+        writeln!(text, "  only registered customers have credit, and no region has a reserve of it")?;
         return without_store(text, policy);
     }
     let tokens = |tokens| policy.scale.count(tokens);
-    let above = if overshoot.is_positive() { format!(" + {}", tokens(*overshoot)) } else { String::new() };
-    let turns = match pool {
-        Some(_) => "which turns by the clocks of a majority of the regions",
-        None => {
-            "which turns by the clocks of a majority of the regions, and in a region that is cut off by its own"
-        }
-    };
-    writeln!(
-        text,
-        "  in any window ({}, {}), {turns}, all regions together admit at most {}{above}",
-        quota.per,
-        policy.zone_name().unwrap_or("UTC"),
-        tokens(*whole)
-    )?;
+    let zone = policy.zone_name().unwrap_or("UTC");
+    writeln!(text, "  windows ({}, {zone}) turn by the clocks of a majority of the regions", quota.per)?;
     writeln!(
         text,
         "  around a turn up to {} may pass in a short time, the end of one window's and the beginning of the next's",
@@ -98,7 +78,7 @@ pub(super) fn describe(
                     "  a window is hardly longer than tokens take to move between regions: where demand moves, a token bucket carries more"
                 )?;
             }
-            credit(text, *overshoot)?;
+            describe_overshoot(text, *overshoot)?;
             waits::describe(text, policy, topology)?;
         }
         None => writeln!(

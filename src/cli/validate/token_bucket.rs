@@ -1,12 +1,11 @@
 //! The guarantee of a token bucket, as text and as JSON.
 
-use super::caveats::{charge_name, credit, holds_without_store, without_store};
-use super::numbers::{exact, number, per_second, tokens};
+use super::caveats::{charge_name, describe_overshoot, holds_without_store, without_store};
+use super::numbers::{number, per_second, tokens};
 use super::topology::Topology;
 use super::waits;
 use crate::quota::amount::{DRIFT_PPM, Tokens};
 use crate::quota::guarantee::{Guarantee, PoolThroughput};
-use crate::quota::limit::TokenBucket;
 use crate::quota::policy::{Policy, Share};
 use serde_json::{Value as Json, json};
 use std::fmt::Write as _;
@@ -58,17 +57,7 @@ pub fn describe(
     guarantee: &Guarantee,
     topology: &Topology,
 ) -> std::fmt::Result {
-    let Guarantee { limit, rate, burst, overshoot, shares: parts, pool } = guarantee;
-    let mode = policy.mode.name();
-    writeln!(text, "{} ({mode}): {}, burst {}", policy.name, written_rate(limit), limit.burst)?;
-    let above = if overshoot.is_positive() { format!(" + {}", tokens(*overshoot)) } else { String::new() };
-    writeln!(
-        text,
-        "  in any window of T seconds all regions together admit at most {}{above} + {}·T{}",
-        exact(burst.0),
-        exact(rate.0),
-        if overshoot.is_positive() { " (burst + overshoot + rate·T)" } else { " (burst + rate·T)" },
-    )?;
+    let Guarantee { limit, rate, overshoot, shares: parts, pool, .. } = guarantee;
     if guarantee.rounding_ppm() > 1_000 {
         let lost = number(guarantee.rounding_ppm().saturating_mul(100));
         writeln!(
@@ -78,13 +67,13 @@ pub fn describe(
         )?;
     }
     let note = topology.assumption_note(policy, parts.len());
-    writeln!(text, "  in a partition each region keeps, less 1% for clocks{note}:")?;
+    writeln!(text, "  each region always has, less 1% for clocks{note}:")?;
     for (region, share) in parts {
         writeln!(text, "    {region}: {}", share_text(share))?;
     }
     if let Some(throughput) = pool {
         describe_pool(text, guarantee, throughput)?;
-        credit(text, *overshoot)?;
+        describe_overshoot(text, *overshoot)?;
         waits::describe(text, policy, topology)?;
         let little = parts.iter().any(|(_, share)| share.cap() < Tokens::whole(1));
         if little && limit.burst > 0 && !policy.wait.is_positive() {
@@ -99,9 +88,7 @@ pub fn describe(
 }
 
 fn describe_pool(text: &mut String, guarantee: &Guarantee, throughput: &PoolThroughput) -> std::fmt::Result {
-    let lease = throughput.lease.ceil_seconds();
     let least_reserve = guarantee.shares.iter().map(|(_, share)| share.cap()).min().unwrap_or_default();
-    writeln!(text, "    and its lease, until its `liveness` ends: {lease} s by default")?;
     writeln!(
         text,
         "  the pool leases the rest: {}, burst {}; one region alone can have {}, burst {}",
@@ -135,8 +122,4 @@ fn share_text(share: &Share) -> String {
         text = "nothing".to_owned();
     }
     text
-}
-
-fn written_rate(limit: &TokenBucket) -> String {
-    format!("{}/{}", limit.amount, limit.per.suffix())
 }

@@ -23,33 +23,33 @@ impl<'a> Waits<'a> {
     }
 
     pub(super) fn to_json(&self) -> Json {
-        let may_wait = self.policy.wait.is_positive() && !self.policy.shadow && !self.credit_covers_limit();
+        let may_wait =
+            self.policy.wait.is_positive() && !self.policy.shadow && !self.overshoot_covers_limit();
         json!({ "within_limit": may_wait, "at_once_micro": self.policy.scale.shown(self.at_once()).0, "max_us": self.policy.wait.0 })
     }
 
-    pub(super) fn describe(&self, text: &mut String) -> Result {
-        if self.credit_covers_limit() {
-            return writeln!(
-                text,
-                "  waits: none within the limit, since each region's credit covers all of it"
-            );
+    /// Which requests wait, in one line.
+    pub(super) fn line(&self) -> String {
+        if self.overshoot_covers_limit() {
+            return "none within the limit, since each region's overshoot covers all of it".into();
         }
-        let once_enforced = if self.policy.shadow { ", once it is enforced" } else { "" };
-        let (at_first, prevention) = (self.at_first(), self.prevention());
+        let (at_first, most) = (self.at_first(), self.policy.wait.ceil_millis());
         if !self.policy.wait.is_positive() {
-            writeln!(
-                text,
-                "  waits{once_enforced}: none (`wait: 0`); {at_first} is denied until a lease has come"
-            )?;
-            return writeln!(text, "    {prevention} is denied for that");
+            return format!("none (`wait: 0`); {at_first} is denied until a lease has come");
         }
-        let most = self.policy.wait.ceil_millis();
-        writeln!(
-            text,
-            "  waits{once_enforced}: {at_first} may wait a round trip for a lease, at most {most} ms"
-        )?;
-        writeln!(text, "    {}; it takes two round trips if another region must give back", self.later())?;
-        writeln!(text, "    {prevention} waits")
+        format!("{at_first} may wait a round trip, at most {most} ms")
+    }
+
+    /// The rarer waits, and what would prevent all.
+    fn describe(&self, text: &mut String) -> Result {
+        if self.overshoot_covers_limit() {
+            return Ok(());
+        }
+        if !self.policy.wait.is_positive() {
+            return writeln!(text, "  {} is denied for lack of a lease", self.prevention());
+        }
+        writeln!(text, "  {}; it takes two round trips if another region must return tokens", self.later())?;
+        writeln!(text, "  {} waits", self.prevention())
     }
 
     /// What the region with the least admits without a lease.
@@ -57,7 +57,7 @@ impl<'a> Waits<'a> {
         self.division.shares.iter().map(Share::cap).min().unwrap_or_default()
     }
 
-    fn credit_covers_limit(&self) -> bool {
+    fn overshoot_covers_limit(&self) -> bool {
         self.division.shares.iter().all(|share| share.overdraft >= self.division.burst)
     }
 
@@ -134,12 +134,13 @@ mod tests {
             let strict = policies::parse(Path::new("policies.yaml"), &text, None).unwrap().remove(0);
             let said_with = |percent| {
                 let mode = Mode::Approximate { max_overshoot: Fraction::percent(percent) };
-                let mut text = String::new();
-                describe(&mut text, &Policy { mode, ..strict.clone() }, &topology).unwrap();
+                let policy = Policy { mode, ..strict.clone() };
+                let mut text = Waits::of(&policy, &topology).unwrap().line();
+                describe(&mut text, &policy, &topology).unwrap();
                 text
             };
             assert!(said_with(299).contains("with `max_overshoot: 300%` no request"), "{limit}");
-            assert!(said_with(300).starts_with("  waits: none within the limit"), "{limit}");
+            assert!(said_with(300).starts_with("none within the limit"), "{limit}");
         }
     }
 }

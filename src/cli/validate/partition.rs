@@ -1,0 +1,121 @@
+//! What a partition costs the tenants of a policy, and which setting would prevent that.
+
+use super::numbers::{per_second, tokens};
+use super::topology::Topology;
+use crate::quota::amount::DRIFT_PPM;
+use crate::quota::lease_times::LIVENESS_DEFAULT;
+use crate::quota::policy::{Division, Mode, OnPartition, Policy, Share};
+use serde_json::{Value as Json, json};
+
+/// A policy in a region that reaches no majority.
+pub(super) struct Partition<'a> {
+    policy: &'a Policy,
+    division: Division,
+}
+
+impl<'a> Partition<'a> {
+    /// `None` if the policy has no limit.
+    pub(super) fn of(policy: &'a Policy, topology: &Topology) -> Option<Self> {
+        Some(Self { policy, division: policy.divide(&topology.regions_of(policy))? })
+    }
+
+    pub(super) fn to_json(&self) -> Json {
+        json!({
+            "on_partition": self.division.pooled.then(|| self.setting().name()),
+            "bound_holds": self.setting() != OnPartition::Local && !self.policy.shadow,
+        })
+    }
+
+    /// One line: the cost, then its prevention.
+    pub(super) fn line(&self) -> String {
+        if !self.has_pool() {
+            return "costs nothing, since each region's share is fixed".into();
+        }
+        match self.setting() {
+            OnPartition::Local => {
+                "a cut-off region serves the whole limit, less what it knows to be used".into()
+            }
+            OnPartition::Keep if self.policy.leases_rate() => self.with_kept_lease(),
+            OnPartition::Keep | OnPartition::Reserve => format!("{}; {}", self.cost(), self.prevention()),
+        }
+    }
+
+    fn is_only_region(&self) -> bool {
+        self.division.shares.len() == 1
+    }
+
+    fn setting(&self) -> OnPartition {
+        match self.policy.on_partition {
+            Some(written) => written,
+            None if self.is_only_region() && self.policy.leases_rate() => OnPartition::Keep,
+            None => OnPartition::Reserve,
+        }
+    }
+
+    /// Whether a tenant can have more than the reserves. A customer's limit may exceed the policy's.
+    fn has_pool(&self) -> bool {
+        self.division.pooled && (self.division.pool().1.is_positive() || self.policy.is_sized())
+    }
+
+    /// The share of the region that has the least.
+    fn least(&self) -> Share {
+        self.division.shares.iter().copied().min_by_key(|share| (share.cap(), share.rate)).unwrap_or_default()
+    }
+
+    fn reserve(&self) -> String {
+        let share = self.least();
+        if self.policy.leases_rate() {
+            return format!("{}, burst {}", per_second(share.rate.discount(DRIFT_PPM)), tokens(share.cap()));
+        }
+        self.policy.scale.count(share.cap()).to_string()
+    }
+
+    fn with_kept_lease(&self) -> String {
+        let kept = if self.is_only_region() { "their whole lease" } else { "up to half of the pool" };
+        format!(
+            "returning tenants keep {kept} for an hour, and new ones get only {}; {} serves all",
+            self.reserve(),
+            self.local()
+        )
+    }
+
+    /// What is denied where no lease is kept.
+    fn cost(&self) -> String {
+        let (reserve, liveness) = (self.reserve(), LIVENESS_DEFAULT.ceil_seconds());
+        if self.policy.is_prepaid() {
+            return "a cut-off region denies once the little credit that it holds is spent".into();
+        }
+        if self.policy.leases_permits() {
+            let lease = self.division.lease.ceil_seconds();
+            return format!("within {lease} s a cut-off region is down to {reserve} at a time");
+        }
+        if self.policy.leases_rate() {
+            return format!("after {liveness} s a cut-off region denies above {reserve}");
+        }
+        if self.policy.has_short_windows() {
+            return format!("a cut-off region soon denies above {reserve} a window");
+        }
+        format!("a cut-off region denies once its reserve of {reserve} and its allotment are spent")
+    }
+
+    fn prevention(&self) -> String {
+        let local = self.local();
+        if self.policy.leases_permits() {
+            return "a larger `reserve` or `mode: split` leaves it more".into();
+        }
+        if self.policy.leases_rate() {
+            return "`on_partition: keep` serves returning tenants within the same bound".into();
+        }
+        if self.policy.has_short_windows() {
+            return format!("write a `rate` with `on_partition: keep`, or use {local}");
+        }
+        format!("{local} prevents that")
+    }
+
+    fn local(&self) -> &'static str {
+        match self.policy.mode {
+            Mode::Approximate { .. } => "`on_partition: local`",
+            Mode::Strict | Mode::Split => "`on_partition: local` in `approximate` mode",
+        }
+    }
+}

@@ -1,0 +1,116 @@
+//! What matters of a policy, in a few lines: its bound, what waits, and what faults cost.
+
+use super::numbers::{exact, tokens};
+use super::partition::Partition;
+use super::topology::Topology;
+use super::waits::Waits;
+use crate::quota::amount::Tokens;
+use crate::quota::counted::CountKind;
+use crate::quota::guarantee::counted::CountedGuarantee;
+use crate::quota::limit::{Limit, Period};
+use crate::quota::policy::{Charging, Division, Mode, OnPartition, OnStoreFailure, Policy, RegionName};
+
+pub(super) fn describe(policy: &Policy, topology: &Topology) -> String {
+    let regions = topology.regions_of(policy);
+    let title = format!("{} ({})", policy.name, policy.mode_name());
+    let Some(division) = policy.divide(&regions) else {
+        let does = match policy.limit {
+            Limit::Exempt => "never denies, and no other policy counts the request",
+            _ => "never denies",
+        };
+        return format!("{title}: {does}; {}\n", matches(policy));
+    };
+    let lines = [
+        ("shadow:", policy.shadow.then(|| "nothing is denied; the rest applies once it is enforced".into())),
+        ("bound:", Some(bound(policy, &division, &regions) + &beyond(policy, &division))),
+        ("waits:", Some(waits(policy, &division, topology))),
+        ("partition:", Partition::of(policy, topology).map(|partition| partition.line())),
+        ("no Redis:", without_store(policy).map(Into::into)),
+        ("no share:", without_share(policy, &division, &regions)),
+    ];
+    let lines = lines.into_iter().filter_map(|(label, text)| Some(format!("  {label:<10} {}\n", text?)));
+    format!("{title}: {}; {}\n{}", policy.limit_text(), matches(policy), lines.collect::<String>())
+}
+
+fn matches(policy: &Policy) -> String {
+    let keys: Vec<_> = policy.matches.iter().map(ToString::to_string).collect();
+    let cost =
+        policy.cost.as_ref().map(|name| format!(", and charges the cost `{name}`")).unwrap_or_default();
+    format!("matches {} in domain {}{cost}", keys.join(", ").escape_debug(), policy.domain.escape_debug())
+}
+
+/// The most that all regions together admit.
+fn bound(policy: &Policy, division: &Division, regions: &[RegionName]) -> String {
+    if let Some(CountedGuarantee { kind, limit, span, .. }) = CountedGuarantee::of(policy, regions) {
+        let seconds = span.ceil_seconds();
+        return match kind {
+            CountKind::Log => format!("at most {limit} in any {seconds} s"),
+            CountKind::Counters => format!("at most {limit} + {limit}·T/{seconds} in any T seconds"),
+            CountKind::Permits => format!("at most {limit} at a time"),
+        };
+    }
+    let amount = |amount: Tokens| match policy.period() {
+        Some(_) => policy.scale.count(amount).to_string(),
+        None => tokens(amount),
+    };
+    let (whole, overshoot) = (amount(division.burst), division.overshoot());
+    let above = if overshoot.is_positive() { format!(" + {}", amount(overshoot)) } else { String::new() };
+    let plan = if policy.plans.is_some() { " (without a plan)" } else { "" };
+    match policy.period() {
+        Some(Period::Never) if policy.mode == Mode::Strict => "at most a customer's credit".into(),
+        Some(Period::Never) => "at most a customer's credit, plus `max_overshoot` of all it was given".into(),
+        Some(_) => format!("at most {whole}{above} in each window{plan}"),
+        None => format!("at most {whole}{above} + {}·T in any T seconds{plan}", exact(division.rate.0)),
+    }
+}
+
+/// The terms that settings other than `max_overshoot` add to the bound.
+fn beyond(policy: &Policy, division: &Division) -> String {
+    let mut text = String::new();
+    if policy.on_partition == Some(OnPartition::Local) {
+        let limit = match policy.period() {
+            Some(Period::Never) => "that credit".into(),
+            Some(_) => policy.scale.count(division.burst).to_string(),
+            None => format!("{} + {}·T", tokens(division.burst), exact(division.rate.0)),
+        };
+        text = format!("; `local` adds up to {limit} for each region while it is cut off");
+    }
+    if policy.on_partition == Some(OnPartition::Local) && policy.leases_rate() {
+        text.push_str(", and up to a minute longer");
+    }
+    if policy.charge == Charging::Always {
+        text.push_str("; `charge: always` adds the requests in flight");
+    }
+    text
+}
+
+fn waits(policy: &Policy, division: &Division, topology: &Topology) -> String {
+    // Customers have tokens to lease even where the policy's own limit is 0.
+    let customers_lease = policy.is_sized() && division.pooled && division.shares.len() > 1;
+    match Waits::of(policy, topology) {
+        Some(waits) => waits.line(),
+        None if customers_lease => "a customer's first requests in a region may need a round trip".into(),
+        None => "none for another region".into(),
+    }
+}
+
+/// What passes while Redis does not answer, if anything does.
+fn without_store(policy: &Policy) -> Option<&'static str> {
+    match policy.on_store_failure {
+        OnStoreFailure::Deny => None,
+        OnStoreFailure::Allow => Some("requests pass uncounted, beyond the bound"),
+        OnStoreFailure::AllowAndCount => Some("requests pass beyond the bound, and are charged later"),
+        OnStoreFailure::Local => Some("the member decides from its memory; a region with replicas denies"),
+    }
+}
+
+/// Names the regions whose fixed share cannot hold one request.
+fn without_share(policy: &Policy, division: &Division, regions: &[RegionName]) -> Option<String> {
+    if division.pooled || !division.burst.is_positive() {
+        return None;
+    }
+    let empty =
+        regions.iter().zip(&division.shares).filter(|(_, share)| policy.scale.count(share.cap()) == 0);
+    let names: Vec<&str> = empty.map(|(region, _)| &**region).collect();
+    (!names.is_empty()).then(|| format!("every request is denied in {}", names.join(", ")))
+}
