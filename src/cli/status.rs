@@ -65,28 +65,54 @@ async fn check_ready(endpoint: &client::Endpoint) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::from(code))
 }
 
+/// Three paragraphs, the most urgent first: health, the cluster's parts, and policies.
 fn describe(state: &State, json: &str) -> String {
-    let mut out = String::new();
-    let w = &mut out;
-    let ready = headline(state);
-    // Writing to a String does not fail.
-    let is_witness = |name: &str| state.regions.get(name).is_some_and(|region| region.witness);
-    let witness = |name: &str| if is_witness(name) { " (witness)" } else { "" };
-    let (me, what) = (&state.region, witness(&state.region));
-    let _ = writeln!(
-        w,
-        "region   {me}{what} of {}, quorate {}, {ready}",
-        state.cluster,
-        own_release(state, json)
-    );
+    let paragraphs = [
+        [health(state, json), warnings(state), overview(state), waits(state)].concat(),
+        [store(state), peers(state), gateways(state), replicas(state), raft(state)].concat(),
+        [traffic(state), policies(state), buckets(state)].concat(),
+    ];
+    paragraphs.join("\n").trim_end().to_owned()
+}
+
+fn health(state: &State, json: &str) -> String {
+    let (me, what, release) = (&state.region, witness(state, &state.region), own_release(state, json));
+    let mut out =
+        format!("region   {me}{what} of {}, quorate {release}, {}\n", state.cluster, headline(state));
     for degradation in state.degraded.iter().skip(1) {
-        let _ = writeln!(w, "degraded {}", degradation.detail);
+        // Writing to a String does not fail.
+        let _ = writeln!(out, "degraded {}", degradation.detail);
     }
-    w.push_str(&warnings(state));
+    out
+}
+
+/// One line that names every region in trouble.
+fn overview(state: &State) -> String {
+    let trouble = |(name, region): (&String, &RegionView)| {
+        if !region.reachable {
+            return Some(format!("; {name} does not answer"));
+        }
+        (!region.said.not_ready.is_empty()).then(|| format!("; {name} is not ready"))
+    };
+    let troubles: Vec<String> = state.regions.iter().filter_map(trouble).collect();
+    let all = state.regions.len();
+    format!(
+        "cluster  {} of {all} regions are ready{}\n",
+        all.saturating_sub(troubles.len()),
+        troubles.concat()
+    )
+}
+
+fn witness(state: &State, name: &str) -> &'static str {
+    if state.regions.get(name).is_some_and(|region| region.witness) { " (witness)" } else { "" }
+}
+
+fn raft(state: &State) -> String {
+    let mut out = String::new();
     let raft = &state.raft;
-    let is_cut_off = state.regions.get(me).is_some_and(|region| !region.said.quorum);
+    let is_cut_off = state.regions.get(&state.region).is_some_and(|region| !region.said.quorum);
     let _ = writeln!(
-        w,
+        out,
         "raft     {}{}, leader {}, term {}, applied {} of {}, clock {} s (heard {} ms ago), epoch {}",
         raft.role,
         if is_cut_off { " without a majority" } else { "" },
@@ -101,43 +127,66 @@ fn describe(state: &State, json: &str) -> String {
     let others = [("learners", &raft.learners), ("leaving", &raft.leaving)];
     let others = others.iter().filter(|(_, names)| !names.is_empty());
     let others: String = others.map(|(what, names)| format!("; {what} {}", names.join(", "))).collect();
-    let voters: Vec<String> = raft.voters.iter().map(|name| format!("{name}{}", witness(name))).collect();
-    let _ = writeln!(w, "members  voters {}{others}", voters.join(", "));
+    let voters: Vec<String> =
+        raft.voters.iter().map(|name| format!("{name}{}", witness(state, name))).collect();
+    let _ = writeln!(out, "members  voters {}{others}", voters.join(", "));
     // An interrupted `quorate region add` leaves a learner behind.
     let may_vote = |name: &&String| !name.ends_with(STANDBY_SUFFIX) && raft.voters.len() < VOTERS_MAX;
     for name in raft.learners.iter().filter(may_vote) {
-        let _ = writeln!(w, "         {name} has no vote; `quorate region promote {name}` gives it one");
+        let _ = writeln!(out, "         {name} has no vote; `quorate region promote {name}` gives it one");
     }
+    out
+}
+
+fn store(state: &State) -> String {
+    let mut out = String::new();
     let store = &state.store;
     let attached = if store.attached { "attached" } else { "DETACHED" };
-    let _ = write!(w, "store    {}, {attached}", store.kind);
+    let _ = write!(out, "store    {}, {attached}", store.kind);
     if let Some(rtt) = store.rtt_us {
-        let _ = write!(w, ", {}.{:03} ms", rtt / 1_000, rtt % 1_000);
+        let _ = write!(out, ", {}.{:03} ms", rtt / 1_000, rtt % 1_000);
     }
-    let _ = writeln!(w, "{}", store.why.as_ref().map(|why| format!(": {why}")).unwrap_or_default());
-    w.push_str(&replicas(state));
+    let _ = writeln!(out, "{}", store.why.as_ref().map(|why| format!(": {why}")).unwrap_or_default());
+    out
+}
+
+fn peers(state: &State) -> String {
+    let mut out = String::new();
     for peer in &state.peers {
         let rtt = peer.rtt_us.map_or("-".to_owned(), |us| format!("{}.{} ms", us / 1_000, us % 1_000 / 100));
         let how = if peer.reachable { "reachable" } else { "UNREACHABLE" };
         let notes = state.regions.get(&peer.region).map(peer_notes).unwrap_or_default();
         let why = peer.why.as_ref().map(|why| format!(": {why}")).unwrap_or_default();
         let (name, address, release) = (&peer.region, &peer.address, peer_release(state, &peer.region));
-        let _ = writeln!(w, "peer     {name:<16} {how}, round trip {rtt}, {address}{release}{notes}{why}");
+        let _ = writeln!(out, "peer     {name:<16} {how}, round trip {rtt}, {address}{release}{notes}{why}");
     }
+    out
+}
+
+fn traffic(state: &State) -> String {
+    let mut out = String::new();
     for (name, region) in state.regions.iter().filter(|(_, region)| !region.witness) {
         let rates = state.traffic.values().filter_map(|traffic| traffic.regions.get(name));
         let (admitted, denied) = rates
             .fold((0_u64, 0_u64), |(a, d), r| (a.saturating_add(r.admitted), d.saturating_add(r.denied)));
         let old = if region.reachable { "" } else { " (when last heard)" };
-        let _ = writeln!(w, "passes   {name:<16} admits {}, denies {}{old}", rate(admitted), rate(denied));
+        let _ = writeln!(out, "passes   {name:<16} admits {}, denies {}{old}", rate(admitted), rate(denied));
     }
-    w.push_str(&waits(state));
+    out
+}
+
+fn gateways(state: &State) -> String {
+    let mut out = String::new();
     for gateway in &state.gateways {
-        let _ = writeln!(w, "gateway  {}", printable(&gateway.to_string()));
+        let _ = writeln!(out, "gateway  {}", printable(&gateway.to_string()));
     }
-    w.push_str(&policies(state));
+    out
+}
+
+fn buckets(state: &State) -> String {
+    let mut out = String::new();
     if !state.buckets.is_empty() {
-        let _ = writeln!(w, "buckets  (tokens in this region; lease: tokens a second, burst)");
+        let _ = writeln!(out, "buckets  (tokens in this region; lease: tokens a second, burst)");
     }
     for bucket in state.buckets.iter().take(BUCKETS_SHOWN) {
         let lease = bucket.lease.as_ref().map_or("none".to_owned(), |l| {
@@ -145,7 +194,7 @@ fn describe(state: &State, json: &str) -> String {
         });
         let what = printable(if bucket.what.is_empty() { &bucket.bucket } else { &bucket.what });
         let _ = writeln!(
-            w,
+            out,
             "  {:<24} {what:<34} holds {} of {}, lease {lease}",
             bucket.policy,
             tokens(bucket.level.0),
@@ -153,9 +202,8 @@ fn describe(state: &State, json: &str) -> String {
         );
     }
     if state.buckets.len() > BUCKETS_SHOWN || state.buckets_more {
-        let _ = writeln!(w, "  (more)");
+        let _ = writeln!(out, "  (more)");
     }
-    out.truncate(out.trim_end().len());
     out
 }
 
@@ -316,6 +364,23 @@ mod tests {
         assert_eq!(releases(second, "0.3.0"), "0.2.0, quorate 0.3.0");
         assert_eq!(releases(second, ""), "0.2.0");
         assert_eq!(releases(r#""version": "0.3.0""#, "0.1.0"), "0.3.0, quorate 0.1.0");
+    }
+
+    #[test]
+    fn the_first_paragraph_names_every_region_in_trouble() {
+        let state = serde_json::json!({
+            "region": "a", "cluster": "prod", "version": "0.4.0",
+            "regions": {
+                "a": { "reachable": true },
+                "b": { "reachable": true, "said": { "not_ready": ["no store"] } },
+                "c": {},
+            },
+        });
+        let expected = "\
+region   a of prod, quorate 0.4.0, ready
+cluster  1 of 3 regions are ready; b is not ready; c does not answer";
+        let text = describe(&serde_json::from_value(state).unwrap(), "");
+        assert_eq!(text.split("\n\n").next(), Some(expected));
     }
 
     #[test]
