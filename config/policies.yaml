@@ -1,4 +1,5 @@
 # An example of each kind of policy. docs/reference/policies.md describes every key and its default.
+# docs/failures.md says how to choose `on_partition` and `on_store_failure`.
 # `quorate validate policies.yaml` checks the file and prints what each policy guarantees.
 
 policies:
@@ -8,8 +9,9 @@ policies:
     match: [{ key: tenant }]     # a bucket for each tenant
     limit: { rate: 10/s, burst: 100 }
     mode: strict
+    on_partition: keep           # a cut-off region keeps its lease, up to half of the pool
 
-  # approximate: may exceed the limit by `max_overshoot`, which leaves regions more tokens during a partition.
+  # approximate: may exceed the limit by `max_overshoot`, so fewer requests wait for another region.
   - name: search
     domain: api
     # A bucket for each tenant's searches. With `shared: true`, all values of a key use one bucket.
@@ -25,8 +27,9 @@ policies:
     reserve: { rate: 4%, burst: 10% }
     # Each region's share of the reserve.
     weights: { us-east: 2, eu-west: 1, ap-south: 1 }
-    # While Redis does not answer: deny, allow or local.
-    on_store_failure: local
+    on_partition: local          # a cut-off region serves the whole limit
+    # While Redis does not answer: deny, allow, allow_and_count or local.
+    on_store_failure: allow
 
   # strict, with a prefix match and the optional keys.
   - name: payments
@@ -34,6 +37,7 @@ policies:
     match: [{ key: tenant }, { key: op, value: "pay*" }]
     limit: { rate: 60/m, burst: 30 }
     mode: strict
+    on_partition: keep
     reserve: 30%
     wait: 100ms                  # how long a request may wait for a lease
     on_store_failure: deny
@@ -48,7 +52,8 @@ policies:
     weights: { us-east: 1, eu-west: 1, ap-south: 1 }
     on_store_failure: deny
 
-  # A quota per window, for all regions together. Up to twice the quota may pass around a window boundary.
+  # A hard cap per window, for all regions together. Up to twice the quota may pass around a window boundary.
+  # A cut-off region soon denies, so copy `tokens-month` below for paying customers.
   - name: plan-month
     domain: billing
     match: [{ key: tenant }]
@@ -80,7 +85,10 @@ policies:
     match: [{ key: tenant }]
     cost: tokens                 # which of a request's `costs` it charges
     limit: { quota: 1000000, per: hour }
-    mode: strict
+    mode: approximate
+    max_overshoot: 1%
+    on_partition: local
+    on_store_failure: allow_and_count
     charge: always               # a cost that does not fit becomes debt
 
   # A quota that is sold in plans. `quorate customers` gives a customer a plan, or a limit of its own.
@@ -93,7 +101,11 @@ policies:
     plans:
       pro: { quota: 50000000 }
     usage: { keep: 40d }         # for `quorate usage`, until 40 days after the window
-    mode: strict
+    # Customers are served through a partition or a Redis outage, and their usage still counts.
+    mode: approximate
+    max_overshoot: 1%
+    on_partition: local
+    on_store_failure: allow_and_count
 
   # A concurrency limit: POST /v1/acquire, /v1/renew, /v1/release.
   - name: exports

@@ -128,6 +128,24 @@ fn the_term_of_local_stands_apart_from_the_overshoot() {
 }
 
 #[test]
+fn the_policies_of_when_things_fail_do_what_the_page_says() {
+    let page = std::fs::read_to_string(repository("docs/failures.md")).unwrap();
+    for (job, in_a_partition, passes_without_redis) in [
+        ("A paid plan", "serves the whole limit", true),
+        ("A fragile backend", "keep up to half of the pool for an hour", false),
+        ("Logins", "serves the whole limit", false),
+    ] {
+        let (_, section) = page.split_once(&format!("## {job}\n")).unwrap();
+        let (_folder, file) =
+            Folder::with(section.split("```").nth(1).unwrap().strip_prefix("yaml").unwrap());
+        let (outcome, out, err) = run(&Args { files: vec![file], ..Args::default() });
+        assert_eq!((outcome, err.as_str()), (Outcome::Valid, ""), "{job}");
+        assert!(out.contains(in_a_partition), "{out}");
+        assert_eq!(out.contains("no Redis:  requests pass"), passes_without_redis, "{out}");
+    }
+}
+
+#[test]
 fn errors_go_to_stderr_with_exit_code_1() {
     let invalid = repository("tests/config/wrong/policies-unlimied.yaml");
     let (outcome, out, err) = validate(&[invalid.clone(), repository("config/policies.yaml")], &[], false);
