@@ -155,7 +155,7 @@ impl MemoryStore {
         (self.inner.clock)()
     }
 
-    pub(super) fn usage(&self) -> MutexGuard<'_, UsageCounts> {
+    pub(crate) fn usage(&self) -> MutexGuard<'_, UsageCounts> {
         self.inner.usage.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

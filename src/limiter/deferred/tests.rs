@@ -5,8 +5,7 @@ use crate::limiter::cluster_time::Anchor;
 use crate::limiter::receipt::{ActualCosts, SettleError};
 use crate::limiter::testing::{Region, policy};
 use crate::quota::amount::{Micros, Rate, Tokens};
-use crate::quota::calendar::Period;
-use crate::quota::limit::{Limit, Quota, Unit};
+use crate::quota::limit::{Limit, Unit};
 use crate::quota::matching::{Request, Subject};
 use crate::quota::policy::{Mode, Policy};
 use crate::store::ReceiptLimits;
@@ -20,8 +19,7 @@ fn rate(name: &str) -> Policy {
 }
 
 fn quota(name: &str) -> Policy {
-    let Limit::Quota(quota) = Limit::of_envoy(400, Unit::Day) else { panic!("no quota") };
-    let limit = Limit::Quota(Quota { per: Period::Calendar(Unit::Day), ..quota });
+    let limit = Limit::of_envoy(400, Unit::Day);
     Policy { limit, keeps_usage: Some(DAY), ..rate(name) }
 }
 

@@ -112,6 +112,7 @@ fn request(tenant: u8, share: i64, cost: i64, start: WindowStart) -> Take {
         scale: Default::default(),
     };
     Take {
+        if_late: Default::default(),
         charges: vec![Charge::Bucket(charge)],
         accounts: AccountedCharges::new(std::iter::once(window)),
         edition: 0,
