@@ -123,6 +123,12 @@ bugs! {
     KeptShrunkInPoolFirst = "kept-shrunk-in-pool-first",
     /// After data loss, kept parts end with the liveness, although a replaced primary may serve them.
     KeptOrphansEndEarly = "kept-orphans-end-early",
+    /// A region that is cut off gives itself a whole burst, whatever it knows to be used.
+    LocalStartsFull = "local-starts-full",
+    /// What a region has admitted alone does not become a debt.
+    LocalUseForgotten = "local-use-forgotten",
+    /// A region that is cut off gives itself the rest of a quota again after its store loses its data.
+    LocalQuotaAfterLoss = "local-quota-after-loss",
     /// A region applies its share of a reset again in each new session.
     ResetTwice = "reset-twice",
     /// A live region is removed as if it were dead, without its acknowledgement.

@@ -21,6 +21,7 @@ pub mod client;
 pub mod completions;
 pub mod customers;
 pub mod dev;
+pub mod fail_open;
 pub mod import;
 pub mod man;
 pub mod notify;

@@ -17,7 +17,8 @@
 //! The steps pass along a list of `PendingCharge` (`charge.rs`), which `store_call.rs` converts for the
 //! store. [`permits`] renews and releases the permits that a request has acquired. [`calls`] adds named costs
 //! and ids to a request, and [`receipt`] settles its estimate. [`customers`] gives a bucket its customer's
-//! quota, and `usage.rs` counts what it uses.
+//! quota, and `usage.rs` counts what it uses. [`local`] lets a region that is cut off decide alone, and `cause.rs`
+//! says whose fault a denial is.
 //!
 //! # Shared state
 //!
@@ -28,6 +29,7 @@
 //! | [`active`] | the policies in force | lease loop |
 //! | [`cluster_time`] | the time that selects quota windows | lease loop |
 //! | `pool_view` | the tokens in reach, `debts` of other regions, the time of a lease | lease loop |
+//! | [`faults`] | outages, losses, and what an operator has opened | lease loop |
 //! | [`demand`] | demand and lease request state per bucket | both |
 //! | [`denials`] | recent denials of the store | both |
 //! | [`new_buckets`] | each caller's budget for new buckets | limiter |
@@ -40,6 +42,7 @@
 pub mod active;
 mod answer;
 pub mod calls;
+mod cause;
 mod charge;
 mod checked_first;
 pub mod cluster_time;
@@ -50,7 +53,9 @@ mod deferred;
 pub mod demand;
 pub mod denials;
 mod fallback;
+pub mod faults;
 mod gateway;
+pub mod local;
 mod matching;
 pub mod meter;
 pub mod new_buckets;

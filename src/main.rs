@@ -34,6 +34,7 @@ fn main() -> ExitCode {
         Command::Customers(args) => cli::customers::run(&args),
         Command::Usage(args) => cli::usage::run(&args),
         Command::Region(args) => cli::region::run(&args),
+        Command::FailOpen(args) => cli::fail_open::run(&args),
         Command::Withheld(args) => cli::withheld::run(&args),
         Command::Upgrade(args) => cli::upgrade::run(&args),
         Command::Snapshot(args) => cli::snapshot::run(&args),

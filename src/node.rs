@@ -11,6 +11,7 @@ mod admin;
 mod credentials;
 mod error;
 mod expiries;
+mod fail_open;
 mod follow;
 mod gauges;
 mod health;

@@ -6,7 +6,7 @@
 //! | layer | modules |
 //! | --- | --- |
 //! | entry points | `command`, `campaign`, `run`, `replay` |
-//! | tasks of a run | `callers`, `faults`, `liveness`, `keep`, `everyday`, `steady`, `customers` |
+//! | tasks of a run | `callers`, `faults`, `liveness`, `keep`, `local`, `everyday`, `steady`, `customers` |
 //! | shared state | `world`, `setup`, `options` |
 //! | observers | `checks`, `outcome`, `violation` |
 //! | cluster | `region`, `replica`, `standby`, `daemon`, `store`, `consensus`, `raft`, `openraft` |
@@ -23,6 +23,7 @@ mod everyday;
 mod faults;
 mod keep;
 mod liveness;
+mod local;
 mod lock;
 mod machine;
 mod network;

@@ -204,6 +204,14 @@ groups:
           summary: "{{ $labels.region }} cannot enforce some limits"
           description: Calls to Redis fail, so `on_store_failure` admits or denies the requests.
           runbook_url: docs/runbooks.md#quoratenotenforcing
+      - alert: QuorateFailsOpen
+        expr: max by (job, region) (quorate_degraded{cause="fail_open"}) == 1
+        for: 1m
+        labels: { severity: ticket }
+        annotations:
+          summary: "{{ $labels.region }} has an order to fail open"
+          description: While it is cut off, even strict limits may be exceeded. `quorate fail-open --end` ends that.
+          runbook_url: docs/runbooks.md#quoratefailsopen
       - alert: QuorateAtCapacity
         expr: max by (job, region) (quorate_degraded{cause="capacity"}) == 1
         for: 30s

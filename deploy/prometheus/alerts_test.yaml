@@ -525,6 +525,22 @@ tests:
               runbook_url: "docs/runbooks.md#quoraterestoredenies"
       - { alertname: QuorateRestoreDenies, eval_time: 4m, exp_alerts: [] }
 
+  - name: a region fails open for five minutes
+    interval: 5s
+    input_series:
+      - { series: 'quorate_degraded{cause="fail_open",job="quorate",region="us-east"}', values: "0x20 1x60 0x40" }
+    alert_rule_test:
+      - { alertname: QuorateFailsOpen, eval_time: 90s, exp_alerts: [] }
+      - alertname: QuorateFailsOpen
+        eval_time: 4m
+        exp_alerts:
+          - exp_labels: { severity: ticket, job: quorate, region: us-east }
+            exp_annotations:
+              summary: "us-east has an order to fail open"
+              description: "While it is cut off, even strict limits may be exceeded. `quorate fail-open --end` ends that."
+              runbook_url: "docs/runbooks.md#quoratefailsopen"
+      - { alertname: QuorateFailsOpen, eval_time: 9m, exp_alerts: [] }
+
   - name: a region has no room for more buckets
     interval: 5s
     input_series:

@@ -48,6 +48,8 @@ pub enum Command {
     Region(region::Args),
     /// Show what quotas withhold after data loss, a restore or a change, or give it back
     Withheld(super::withheld::Args),
+    /// Let one region give each tenant its whole limit while it is cut off; needs no quorum
+    FailOpen(super::fail_open::Args),
     /// Finish an upgrade, which ends the way back
     Upgrade(super::upgrade::Args),
     /// Save the pool to a file, or restore from one after losing a majority of the regions

@@ -5,6 +5,7 @@
 
 use super::borrowed::Borrowed;
 use super::borrower::{Chore, Holding, Kind, LeasePlan, PreparedBucket, RequestContext};
+use super::contact::Contact;
 use super::pace::{RETRY_INTERVAL, RETRY_STORE};
 use super::region::Region;
 use super::resets::Resets;
@@ -20,6 +21,7 @@ use crate::store::{Keep, Prepare, Prepared, RegionStore, StoreError};
 use crate::telemetry::trace;
 use crate::telemetry::trace::CAUSES_MAX;
 use crate::{clock, trace_span};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -231,17 +233,27 @@ fn proposal_span(borrowed: &mut Borrowed, preparing: &[Preparing]) -> Span {
 
 /// The proposals in flight.
 #[derive(Default)]
-pub(super) struct Proposals(JoinSet<Proposed>);
+pub(super) struct Proposals {
+    tasks: JoinSet<Proposed>,
+    /// The tasks note their answers themselves, so that a busy loop does not look like a silent log.
+    contact: Arc<Mutex<Contact>>,
+}
 
 impl Proposals {
     /// Proposes in the background.
     pub(super) fn send(&mut self, region: &Region<impl Log, impl RegionStore>, round: Round) {
         let (raft, time) = (region.raft().clone(), region.core().metrics().proposal_latency.clone());
         let (deadline, span) = (Instant::now() + PROPOSE_WITHIN, round.span.unwrap_or_else(Span::none));
-        self.0.spawn(async move {
+        let contact = Arc::clone(&self.contact);
+        self.contact().sent(clock::now());
+        self.tasks.spawn(async move {
             let began = Instant::now();
             let result = raft.propose(round.ops, deadline).instrument(span.clone()).await;
             time.observe(began.elapsed());
+            if !matches!(result, Err(ProposeError::NotSent { .. } | ProposeError::Unknown)) {
+                let took = Micros::from_duration(began.elapsed());
+                contact.lock().unwrap_or_else(PoisonError::into_inner).answered(took);
+            }
             span.record("outcome", outcome(&result));
             Proposed { requests: round.requests, result }
         });
@@ -249,11 +261,15 @@ impl Proposals {
 
     /// The next proposal to finish, or `None` at once if there is none.
     pub(super) async fn next(&mut self) -> Option<Proposed> {
-        self.0.join_next().await?.ok()
+        self.tasks.join_next().await?.ok()
     }
 
     pub(super) fn len(&self) -> usize {
-        self.0.len()
+        self.tasks.len()
+    }
+
+    pub(super) fn contact(&self) -> MutexGuard<'_, Contact> {
+        self.contact.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -8,9 +8,10 @@ use super::handover::{LastRenewals, Resumption};
 use super::install::{self, Installer};
 use super::leader::Leader;
 use super::liveness::Renewals;
+use super::losses;
 use super::memory::LedgerMemory;
 use super::offer::Offer;
-use super::pace::{BATCH, RETRY_INTERVAL, ROUND_GAP};
+use super::pace::{BATCH, Last, RETRY_INTERVAL, ROUND_GAP};
 use super::policies::Policies;
 use super::region::Region;
 use super::request::{Proposals, Round};
@@ -22,7 +23,7 @@ use super::sweep::Sweep;
 use super::usage::UsageReports;
 use crate::bugs::{Bug, planted};
 use crate::clock;
-use crate::limiter::Core;
+use crate::limiter::{Core, local};
 use crate::pool::{Op, RegionId, UncoveredDebt};
 use crate::quota::amount::Micros;
 use crate::quota::bucket::BucketId;
@@ -72,6 +73,8 @@ pub struct LeaseLoop<L, S> {
     clock_reports: ClockReports,
     resumption: Resumption,
     leader: Leader,
+    losses: Last,
+    handed_back: Last,
     usage: UsageReports,
     progress: watch::Sender<Progress>,
     drain_within: Duration,
@@ -97,6 +100,8 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
             clock_reports: ClockReports::default(),
             resumption: Resumption::default(),
             leader: Leader::default(),
+            losses: Last::default(),
+            handed_back: Last::default(),
             usage: UsageReports::default(),
             progress: watch::Sender::default(),
             drain_within: drain::WITHIN_DEFAULT,
@@ -188,6 +193,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
                 return;
             }
             self.keep_up().await;
+            self.watch_faults().await;
             // Leases from earlier rounds go in first, so that this round plans with their tokens.
             install::write_queued(&self.region, &mut self.borrowed).await;
             self.run_round().await;
@@ -198,6 +204,8 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
     fn pause(&self) -> Duration {
         let now = clock::now();
         let at = self.sweep.next_at().clamp(now + ROUND_GAP, now + RETRY_INTERVAL);
+        let at =
+            self.proposals.contact().lost_at().filter(|lost| *lost > now).map_or(at, |lost| lost.min(at));
         (self.borrowed.next_work().map_or(at, |work| work.min(at)) - now).or_zero().to_duration()
     }
 
@@ -225,6 +233,22 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
             self.proposals.send(region, round);
         }
         region.core().metrics().buckets.set(i64::try_from(self.borrowed.len()).unwrap_or(i64::MAX));
+    }
+
+    /// Tells the limiter of outages and losses, and the pool of what the region has admitted alone.
+    async fn watch_faults(&mut self) {
+        let (core, now) = (self.region.core(), clock::now());
+        let is_silent = self.proposals.contact().lost_at().is_some_and(|at| at <= now);
+        core.faults().set_cut_off(self.policies.version() > 0 && (is_silent || core.pool().is_partitioned()));
+        // A new region marks its first data as complete right after its join.
+        let is_stale = core.faults().has_lost_data() == self.region.store().dataset_origin().full;
+        if is_stale || !self.losses.is_within(losses::interval(core), now) {
+            self.losses.set(now);
+            losses::publish(&self.region, now);
+        }
+        if self.handed_back.retry(now) {
+            local::hand_back(core, self.region.store()).await;
+        }
     }
 
     /// Follows the policies, proposes operations that have not taken effect, and updates the store.
@@ -256,7 +280,8 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
         ops.extend(self.resets.confirm(region, borrowed, &mut self.installer, now).await);
         ops.extend(self.leader.raise_level(region, now));
         ops.extend(Some(region.core().resizes().take()).filter(|due| !due.is_empty()).map(Op::Resize));
-        if self.leader.ticks(region, now) || !ops.is_empty() {
+        let probes = self.proposals.contact().needs_probe(now);
+        if self.leader.ticks(region, now) || probes || !ops.is_empty() {
             self.proposals.send(region, Round::of(ops));
         }
         self.joining.mark_full(region).await;
@@ -302,6 +327,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
         self.region.core().metrics().store_sessions.inc();
         self.region.core().denials().invalidate_all();
         self.region.set_session(session);
+        losses::publish(&self.region, clock::now());
         self.joining = Joining::new(std::mem::replace(&mut self.had_session, true));
         self.liveness.restart();
         // Another daemon had the store in between, so this one knows no more of it than after a restart.

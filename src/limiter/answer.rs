@@ -4,21 +4,21 @@
 //! the retry hint. For a pooled limit these also count the tokens that the region could lease.
 
 use super::active::ActivePolicies;
-use super::charge::{BucketLimit, PendingCharge, Usage};
+use super::charge::{BucketLimit, PendingCharge, Source, Usage};
 use super::cluster_time::CurrentWindow;
 use super::meter::{Decisions, MeteredCharge};
 use super::refunds::not_refunded;
 use super::screen::RefusedBuckets;
 use super::shared::Core;
 use super::take::TakeOutcome;
-use super::{gateway, usage};
+use super::{cause, gateway, usage};
 use crate::clock;
 use crate::quota::amount::{DRIFT_PPM, Micros, Tokens};
 use crate::quota::bucket::BucketId;
 use crate::quota::counted::CountOutcome;
 use crate::quota::limit::{Quota, TokenBucket};
 use crate::quota::matching::Request;
-use crate::quota::policy::{Mode, OnStoreFailure};
+use crate::quota::policy::OnStoreFailure;
 use crate::quota::verdict::{
     LimitVerdict, ObservedBucket, ObservedQuota, PoolEstimate, RETRY_HINT, Reason, ReportedLimit,
     SETTLE_TIME_MIN, Verdict,
@@ -40,6 +40,11 @@ pub(super) fn per_limit(
         && !taken.used.is_empty()
     {
         usage::tell(core, charges, taken, &mut limits);
+    }
+    if let TakeOutcome::Store(taken) = outcome
+        && limits.iter().any(|limit| !limit.allowed)
+    {
+        cause::name(core, charges, taken, &mut limits);
     }
     for (pending, limit) in charges.iter().zip(&mut limits) {
         limit.is_override = pending.is_override;
@@ -163,7 +168,6 @@ fn token_bucket(
         cap: result.cap,
     };
     let (mut estimate, mut left) = (None, None);
-    let mut denial = Reason::OverLimit;
     if pending.is_pooled() {
         let (pool, partitioned) = (pool_level(core, pending), core.pool().is_cut_off(pending));
         let global_rate = limit.rate().discount(DRIFT_PPM);
@@ -174,13 +178,8 @@ fn token_bucket(
                 (reading.rate, reading.cap) = (global_rate, limit.burst());
                 reading.level = (reading.level + pool).min(reading.cap);
             }
-        } else if partitioned {
-            if policy.policy.mode == Mode::Strict {
-                denial = Reason::NoLease;
-            }
-        } else {
+        } else if !partitioned {
             let latency = core.pool().lease_latency();
-            let strict = policy.policy.mode == Mode::Strict;
             // The pool grants either enough to repay the overdraft too, or nothing.
             if cost > result.level + pool - policy.share.overdraft {
                 left = Some(
@@ -190,9 +189,14 @@ fn token_bucket(
                 );
             } else if pending.is_enforced() && (pending.lacks_lease || pending.max_wait() == Micros::ZERO) {
                 // The local pool shows enough tokens, but no lease arrived in time.
-                let reason = if strict || pending.lacks_lease { Reason::NoLease } else { denial };
                 let (reported, descriptor) = (pending.reported_limit(), pending.charge.descriptor);
-                return LimitVerdict::lease_pending(reported, descriptor, result.level, latency, reason);
+                return LimitVerdict::lease_pending(
+                    reported,
+                    descriptor,
+                    result.level,
+                    latency,
+                    Reason::NoLease,
+                );
             }
             // Using credit may close it before the retry, so the hint does not count on any.
             reading.level -= policy.share.overdraft;
@@ -210,7 +214,7 @@ fn token_bucket(
         cost,
         reading,
         estimate,
-        denial,
+        Reason::OverLimit,
     );
     // A smaller request could still use the remaining tokens.
     let left = left.and_then(|left: Tokens| u64::try_from(left.floor()).ok());
@@ -281,11 +285,10 @@ fn fixed_window(
             true => result.level - policy.share_in(window).overdraft,
             false => result.level - pending.withheld_credit(),
         };
-        if core.pool().is_cut_off(pending) {
+        if let Source::Debt { up_to } = pending.source {
+            reading.remaining = result.level + up_to;
+        } else if core.pool().is_cut_off(pending) {
             reading.remaining = own;
-            if policy.policy.mode == Mode::Strict && pool >= cost {
-                denial = Reason::NoLease;
-            }
         } else {
             reading.remaining = (own + pool.or_zero()).min(quota.tokens_in(pending.scale()));
             if !result.fits && cost <= reading.remaining {
@@ -393,6 +396,7 @@ pub(super) fn record(
             admitted: reported || admitted,
             checked: limit.reason != Reason::StoreUnavailable
                 && pending.usage == Usage::Fitting
+                && pending.source == Source::Pool
                 && !limit.shadow,
             remaining: limit.remaining,
             decisions: if is_decision { Decisions::one(has_waited) } else { Decisions::default() },

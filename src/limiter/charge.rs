@@ -46,6 +46,7 @@ pub(super) struct PendingCharge<'a> {
     pub(super) awaits_returns: bool,
     /// The request may pass without this `quota_mode` limit.
     pub(super) waived: bool,
+    pub(super) source: Source,
     pub(super) usage: Usage,
     pub(super) debt: DebtRule,
     /// The standing allotment, which the store adds to the window's bucket unless it has done so.
@@ -63,6 +64,18 @@ pub(super) enum BucketLimit {
     Bucket(TokenBucket),
     /// A fixed-window quota. The charge goes to the bucket of the current window.
     Quota(Quota, CurrentWindow),
+}
+
+/// Where a charge finds its tokens. See [`super::local`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Source {
+    /// In the region's bucket, with what it can lease.
+    #[default]
+    Pool,
+    /// In the local bucket of a token bucket.
+    LocalBucket,
+    /// In the region's bucket of a quota, which may go this far below zero.
+    Debt { up_to: Tokens },
 }
 
 /// How a cost is charged.
@@ -118,7 +131,7 @@ impl PendingCharge<'_> {
     }
 
     pub(super) fn is_pooled(&self) -> bool {
-        self.policy.pooled
+        self.policy.pooled && self.source != Source::LocalBucket
     }
 
     /// Whether the limit consists of permits that regions lease from the pool.
@@ -135,7 +148,7 @@ impl PendingCharge<'_> {
 
     /// How long the policy lets a cost of this size wait.
     pub(super) fn wait_allowed(&self) -> Micros {
-        match self.demand.as_ref().filter(|_| self.fits_ever()) {
+        match self.demand.as_ref().filter(|_| self.fits_ever() && self.source == Source::Pool) {
             Some(demand) if demand.is_partitioned() => self.policy.policy.wait.min(PARTITIONED_WAIT_MAX),
             Some(_) => self.policy.policy.wait,
             None => Micros::ZERO,

@@ -2,7 +2,7 @@
 
 use super::active::ActivePolicies;
 use super::calls::Tab;
-use super::charge::{BucketLimit, PendingCharge, Usage};
+use super::charge::{BucketLimit, PendingCharge, Source, Usage};
 use super::cluster_time::ClusterTime;
 use super::customers::PolicyRef;
 use super::gateway;
@@ -139,6 +139,7 @@ pub(super) fn resolve<'a>(
             has_waited: false,
             awaits_returns: false,
             waived: false,
+            source: Source::Pool,
             usage,
             debt: DebtRule::default(),
             standing: Tokens::ZERO,

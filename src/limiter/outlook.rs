@@ -1,16 +1,19 @@
 //! Predicts what waiting for a lease would bring a charge, and whether it would come in time.
 
-use super::charge::PendingCharge;
+use super::charge::{PendingCharge, Source};
 use super::shared::Core;
 use super::take;
 use crate::pool::{LastRequest, Reach};
 use crate::quota::amount::{Micros, Tokens};
-use crate::store::ChargeOutcome;
+use crate::store::{ChargeOutcome, TakenCharge};
 use tokio::time::Instant;
 
 /// The tokens that the region could get beyond those in its store: the pool's, those that other regions would
 /// return, and those on their way.
 pub(super) fn tokens_in_reach(core: &Core, pending: &PendingCharge<'_>, outcome: &ChargeOutcome) -> Tokens {
+    if let Source::Debt { up_to } = pending.source {
+        return up_to;
+    }
     if !pending.is_pooled() || pending.demand.is_none() || core.pool().is_cut_off(pending) {
         return Tokens::ZERO;
     }
@@ -35,7 +38,21 @@ pub(super) fn is_out_of_reach(core: &Core, pending: &PendingCharge<'_>, outcome:
     reach(core, pending).is_some_and(|reach| !reach.may_cover(lacking, leased, last_request(pending)))
 }
 
-fn reach(core: &Core, pending: &PendingCharge<'_>) -> Option<Reach> {
+/// What is left of a pooled quota in all regions, as far as this one knows. The overshoot does not count.
+pub(super) fn quota_left(core: &Core, pending: &PendingCharge<'_>, result: &TakenCharge) -> Tokens {
+    let share = pending.window().map_or(pending.policy.share, |window| pending.policy.share_in(window));
+    let allotted = result.cap - share.cap();
+    let outside = match core.pool().known(pending.policy.id, pending.bucket()) {
+        Some((reach, _)) => reach.beyond(allotted, LastRequest::default()),
+        None if !core.pool().is_replica() => pending.demand.as_ref().map_or(Tokens::ZERO, |d| d.pool_level()),
+        // A region returns its reserve only when the quota runs out.
+        None if allotted < Tokens::ZERO => Tokens::ZERO,
+        None => pending.reported_limit().cost_max() - share.burst - allotted,
+    };
+    result.stored_level() - share.overdraft + outside
+}
+
+pub(super) fn reach(core: &Core, pending: &PendingCharge<'_>) -> Option<Reach> {
     core.pool().reach(pending.policy.id, pending.bucket(), pending.demand.as_deref())
 }
 
@@ -56,6 +73,9 @@ pub(super) fn may_fit_within(
     outcome: &ChargeOutcome,
     time: Micros,
 ) -> bool {
+    if pending.source != Source::Pool {
+        return true;
+    }
     let awaited = pending.demand.as_ref().map_or(Micros::ZERO, |demand| demand.awaited_for());
     // The member has a standing allotment at hand.
     let lacks_standing = core.pool().is_replica()

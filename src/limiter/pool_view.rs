@@ -4,6 +4,7 @@ use super::active::ActivePolicy;
 use super::charge::{PendingCharge, Usage};
 use super::debts::RemoteDebts;
 use super::demand::BucketDemand;
+use super::faults::Faults;
 use super::remote_pool::RemotePool;
 use crate::pool::{self, Pool, PoolReader, Reach, RegionId};
 use crate::quota::amount::{Micros, Tokens};
@@ -21,6 +22,10 @@ const QUICKEST_LEASE_STEP: Micros = Micros::millis(25);
 const LEVEL_AGE_MAX: Micros = Micros::millis(100);
 /// A replica waits for a long quota's level only if its copy is this old.
 const BUDGET_AGE_MAX: Micros = Micros::seconds(2);
+/// Most elections are over this long after the region has noticed the silence.
+const ELECTION_USUAL: Micros = Micros::seconds(2);
+/// How often a busy local pool is read again, a millisecond apart.
+const BUSY_ATTEMPTS: usize = 10;
 
 type Peek = dyn Fn(&mut PoolReader<'_>) + Send + Sync;
 
@@ -30,10 +35,11 @@ enum Source {
     Member(Arc<RemotePool>),
 }
 
-/// A daemon's view of the pool. It shapes waits and verdicts, and admits no token.
+/// A daemon's view of the pool. It shapes waits and verdicts. Only `on_partition: local` admits by it.
 pub struct PoolView {
     source: Source,
     debts: RemoteDebts,
+    faults: Faults,
     lease_latency: AtomicI64,
     /// Zero until a lease has arrived.
     quickest_lease: AtomicI64,
@@ -56,6 +62,7 @@ impl PoolView {
         Self {
             source,
             debts,
+            faults: Faults::default(),
             lease_latency: INITIAL_LEASE_LATENCY.0.into(),
             quickest_lease,
             partitioned,
@@ -78,8 +85,49 @@ impl PoolView {
         if let Some(pool) = self.remote() {
             return pool.reach(&bucket);
         }
-        let reach = self.read(|pool, raft_time, me| pool.reach(policy, bucket, raft_time, me))?;
+        // The view stands still in an outage, or the end of the region's leases would look like spending.
+        let at = |pool: &Pool, now: Micros| (now - self.faults.cut_off_for()).max(pool.raft_time());
+        let reach = self.read(|pool, raft_time, me| pool.reach(policy, bucket, at(pool, raft_time), me))?;
         Some(reach.claiming(demand.map_or(Tokens::ZERO, BucketDemand::least_claim)))
+    }
+
+    /// The last reach that is known, and its age.
+    pub(super) fn known(&self, policy: u32, bucket: BucketId) -> Option<(Reach, Micros)> {
+        match self.remote() {
+            Some(pool) => pool.known(&bucket),
+            None => Some((self.reach(policy, bucket, None)?, Micros::ZERO)),
+        }
+    }
+
+    /// On a replica, waits briefly until [`Self::known`] has what the member knows.
+    pub(super) async fn await_known(&self, policy: u32, bucket: BucketId) {
+        if let Some(pool) = self.remote() {
+            pool.refresh(policy, bucket, BUDGET_AGE_MAX).await;
+        }
+    }
+
+    /// The [level](Reach::level) after this call has begun. `None` if it cannot be had soon.
+    pub(super) async fn current_level(&self, policy: u32, bucket: BucketId) -> Option<Tokens> {
+        if let Some(pool) = self.remote() {
+            pool.refresh(policy, bucket, Micros::ZERO).await;
+            return pool.reach(&bucket).map(Reach::level);
+        }
+        for _ in 0..BUSY_ATTEMPTS {
+            if let Some(reach) = self.reach(policy, bucket, None) {
+                return Some(reach.level());
+            }
+            tokio::time::sleep(Micros::millis(1).to_duration()).await;
+        }
+        None
+    }
+
+    pub(super) fn faults(&self) -> &Faults {
+        &self.faults
+    }
+
+    /// Whether the region has been cut off for so long that a `wait` would not see the end of it.
+    pub(super) fn is_beyond(&self, wait: Micros) -> bool {
+        self.faults.cut_off_for() > wait.max(ELECTION_USUAL)
     }
 
     /// The region's standing allotment in the charge's window. A replica has its member install that.
@@ -191,6 +239,8 @@ impl PoolView {
 
     /// Whether the region cannot reach the pool for this charge, or has a stale view of it.
     pub(super) fn is_cut_off(&self, pending: &PendingCharge<'_>) -> bool {
-        self.is_partitioned() || pending.demand.as_ref().is_some_and(|demand| demand.is_partitioned())
+        self.is_partitioned()
+            || self.faults.is_cut_off()
+            || pending.demand.as_ref().is_some_and(|demand| demand.is_partitioned())
     }
 }

@@ -50,6 +50,8 @@ struct Cached {
     level: Option<(Tokens, Micros)>,
     /// It came with the level.
     reach: Option<Reach>,
+    /// The lease loop got nothing, whatever other regions seem to hold.
+    is_in_vain: bool,
     used_elsewhere: Option<i64>,
     asked_at: Micros,
 }
@@ -122,7 +124,13 @@ impl RemotePool {
     pub(super) fn reach(&self, bucket: &BucketId) -> Option<Reach> {
         let cached = *lock(&self.state).levels.get(bucket)?;
         let age = Some(clock::now() - cached.level?.1).filter(|age| *age < REACH_AGE_MAX)?;
-        Some(cached.reach?.after(age))
+        Some(if cached.is_in_vain { Reach::default() } else { cached.reach?.after(age) })
+    }
+
+    /// The last reach that the member has sent, and its age.
+    pub(super) fn known(&self, bucket: &BucketId) -> Option<(Reach, Micros)> {
+        let cached = *lock(&self.state).levels.get(bucket)?;
+        Some((cached.reach?, clock::now() - cached.level?.1))
     }
 
     pub(super) fn used_elsewhere(&self, bucket: &BucketId) -> Option<i64> {
@@ -162,11 +170,12 @@ impl RemotePool {
         std::mem::take(&mut state.inquiries)
     }
 
-    pub fn set_levels(&self, levels: impl Iterator<Item = (BucketId, Tokens, Option<Reach>)>) {
+    /// Takes each bucket with its level, its reach, and whether the lease loop has asked in vain.
+    pub fn set_levels(&self, levels: impl Iterator<Item = (BucketId, Tokens, Option<Reach>, bool)>) {
         let (mut state, now) = (lock(&self.state), clock::now());
-        for (bucket, level, reach) in levels {
+        for (bucket, level, reach, is_in_vain) in levels {
             let cached = state.entry(bucket);
-            (cached.level, cached.reach) = (Some((level, now)), reach);
+            (cached.level, cached.reach, cached.is_in_vain) = (Some((level, now)), reach, is_in_vain);
         }
         drop(state);
         self.answered.notify_waiters();

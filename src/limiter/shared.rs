@@ -7,6 +7,8 @@ use super::deferred::Deferred;
 use super::demand::{BUCKETS_MAX, BucketDemand, DemandTable};
 use super::denials::DenialCache;
 use super::fallback::Fallback;
+use super::faults::Faults;
+use super::local::Served;
 use super::meter::Meter;
 use super::new_buckets::{NewBucketConfig, NewBucketLimit};
 use super::overrides::Resizes;
@@ -33,6 +35,7 @@ pub struct Core {
     region: RegionName,
     time: ClusterTime,
     pool: PoolView,
+    served: Served,
     demand: DemandTable,
     resizes: Resizes,
     ledger_bytes_max: usize,
@@ -63,6 +66,7 @@ impl Core {
             region: RegionName::default(),
             time: ClusterTime::default(),
             pool: PoolView::local(|_| {}),
+            served: Served::default(),
             demand: DemandTable::new(BUCKETS_MAX),
             resizes: Resizes::default(),
             ledger_bytes_max: usize::MAX,
@@ -182,6 +186,14 @@ impl Core {
 
     pub fn pool(&self) -> &PoolView {
         &self.pool
+    }
+
+    pub fn faults(&self) -> &Faults {
+        self.pool.faults()
+    }
+
+    pub(super) fn served(&self) -> &Served {
+        &self.served
     }
 
     pub fn demand(&self) -> &DemandTable {

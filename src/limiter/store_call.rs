@@ -1,12 +1,15 @@
 //! Converts pending charges into a call to the store.
 
-use super::charge::{BucketLimit, PendingCharge, Usage};
-use super::{deferred, usage};
-use crate::quota::amount::Tokens;
+use super::active::ActivePolicy;
+use super::charge::{BucketLimit, PendingCharge, Source, Usage};
+use super::{deferred, local, usage};
+use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::{DebtRule, Initial};
 use crate::quota::counted::{CountAction, CountKind};
 use crate::quota::policy::OnStoreFailure;
-use crate::store::{Charge, CountCharge, IfLate, Store, StoreError, Take, TakeCharge, Taken};
+use crate::store::{
+    Charge, ChargeOutcome, CountCharge, IfLate, Store, StoreError, Take, TakeCharge, Taken, TakenCharge,
+};
 use crate::telemetry::trace;
 use crate::trace_span;
 use tracing::Instrument as _;
@@ -38,6 +41,17 @@ fn if_late(charges: &[PendingCharge<'_>]) -> IfLate {
     } else {
         IfLate::RefundFitting
     }
+}
+
+/// Sends a call with one charge on a bucket of `policy`. Returns its outcome and the store's time.
+pub(super) async fn single<S: Store>(
+    store: &S,
+    policy: &ActivePolicy,
+    take: Take,
+) -> Result<(TakenCharge, Micros), StoreError> {
+    let taken = store.take(Take { edition: policy.edition, ..take }).await?;
+    let result = taken.outcomes.first().and_then(ChargeOutcome::as_bucket);
+    Ok((result.ok_or(StoreError::Unknown)?, taken.now))
 }
 
 /// One charge for each of `charges` that has a limit.
@@ -79,7 +93,12 @@ pub(super) fn bucket_charge(pending: &PendingCharge<'_>) -> TakeCharge {
         must_leave: pending.debt.must_leave + pending.tokens_to_find(),
         debt_max: pending.debt.debt_max.filter(|_| pending.usage != Usage::Charged),
     };
-    TakeCharge { bucket, shape, initial, cost, enforce: pending.is_enforced(), debt }
+    let charge = TakeCharge { bucket, shape, initial, cost, enforce: pending.is_enforced(), debt };
+    if pending.source != Source::LocalBucket {
+        return charge;
+    }
+    let (bucket, shape) = (local::id_of(bucket), local::shape_of(&pending.policy));
+    TakeCharge { bucket, shape, initial: Initial::Full, ..charge }
 }
 
 fn count_charge(pending: &PendingCharge<'_>) -> Option<CountCharge> {

@@ -1,13 +1,13 @@
 //! The take step: takes all charges from the store or none, and reports the demand to the lease loop.
 
 use super::active::ActivePolicy;
-use super::charge::{BucketLimit, PendingCharge, Usage};
+use super::charge::{BucketLimit, PendingCharge, Source, Usage};
 use super::deferred::{self, recovery};
 use super::demand::BucketDemand;
 use super::denials::Lookup;
 use super::refunds::goes_to_pool;
 use super::shared::Core;
-use super::store_call;
+use super::{local, store_call};
 use crate::clock;
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::{BucketId, DebtRule, EXACT_MAX};
@@ -58,6 +58,10 @@ pub(super) async fn from_store<S: Store>(
     store: &S,
     charges: &mut [PendingCharge<'_>],
 ) -> Result<Taken, StoreError> {
+    let may_be_alone = local::may_apply(core);
+    if may_be_alone {
+        Box::pin(local::choose_sources(core, store, charges)).await?;
+    }
     core.pool().await_levels(charges).await;
     set_debt_rules(core, charges);
     core.fallback().repay(store, || store_call::build(charges.iter())).await?;
@@ -73,6 +77,11 @@ pub(super) async fn from_store<S: Store>(
     }
     write_off(core, charges, &mut taken);
     report_demand(core, charges, &taken);
+    if may_be_alone {
+        Box::pin(local::allow_debts(core, store, charges, &mut taken))
+            .await
+            .map_err(|_| StoreError::Unknown)?;
+    }
     if !taken.allowed && charges.iter().any(deferred::applies) && recovery::is_under_way(core, store) {
         return Ok(Box::pin(recovery::take_again(core, store, charges, &taken)).await?.unwrap_or(taken));
     }
@@ -85,6 +94,10 @@ pub(super) async fn without_store(
     charges: &mut [PendingCharge<'_>],
     error: StoreError,
 ) -> TakeOutcome {
+    for pending in charges.iter_mut().filter(|c| c.source != Source::Pool) {
+        // Only the store knows what the region has admitted alone.
+        (pending.source, pending.debt.must_leave) = (Source::Pool, Tokens::ZERO);
+    }
     TakeOutcome::StoreDown(error, from_fallback(core, charges, error).await)
 }
 
@@ -139,8 +152,11 @@ fn set_debt_rules(core: &Core, charges: &mut [PendingCharge<'_>]) {
     let now = clock::now();
     for pending in charges.iter_mut().filter(|c| c.limit.is_some()) {
         let uncovered =
-            if pending.is_pooled() { core.pool().debts().get(&pending.bucket(), now) } else { None };
-        let mut must_leave = uncovered.map_or(Tokens::ZERO, |debt| debt.tokens + debt.closed_credit);
+            if pending.policy.pooled { core.pool().debts().get(&pending.bucket(), now) } else { None };
+        let mut must_leave = uncovered.map_or(Tokens::ZERO, |debt| match pending.source {
+            Source::LocalBucket => debt.tokens,
+            Source::Pool | Source::Debt { .. } => debt.tokens + debt.closed_credit,
+        });
         let mut debt_max = None;
         if !is_plain(pending) {
             let spare = if pending.is_pooled() { obtainable(core, pending) } else { Tokens::ZERO };
@@ -190,7 +206,7 @@ async fn from_cache_or_store<S: Store>(
     };
     let taken = store_call::send(store, charges).await;
     for pending in charges.iter().filter(|c| c.limit.is_some() && c.charge.cost < Tokens::ZERO) {
-        denials.invalidate(&pending.bucket());
+        denials.invalidate(&store_call::bucket_charge(pending).bucket);
     }
     let taken = taken?;
     core.fallback().store_is_back();

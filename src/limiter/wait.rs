@@ -1,10 +1,10 @@
 //! The wait step: a denied request waits for a lease that is on its way, and retries.
 
 use super::active::{ActivePolicies, ActivePolicy};
-use super::charge::{BucketLimit, PendingCharge, Usage};
+use super::charge::{BucketLimit, PendingCharge, Source, Usage};
 use super::demand::{RequestState, WaitGuard};
 use super::shared::Core;
-use super::{outlook, store_call};
+use super::{local, outlook, store_call};
 use crate::quota::amount::{Micros, Tokens};
 use crate::store::{ChargeOutcome, Store, StoreError, Taken};
 use crate::telemetry::metrics::WaitOutcome;
@@ -59,6 +59,9 @@ pub(super) async fn for_lease<S: Store>(
     if let Some(retried) = retried {
         *taken = retried;
     }
+    if !taken.allowed && local::may_apply(core) {
+        Box::pin(local::after_wait(core, store, charges, taken)).await?;
+    }
     if outcome == WaitOutcome::TimedOut {
         for pending in charges.iter_mut().filter(|c| c.is_enforced() && c.max_wait().is_positive()) {
             // On a replica a bucket is briefly idle after each answer of the member.
@@ -91,7 +94,12 @@ fn window_left<'c>(core: &Core, charges: impl Iterator<Item = &'c PendingCharge<
 fn await_returns(core: &Core, charges: &mut [PendingCharge<'_>], taken: &Taken) {
     for (pending, outcome) in charges.iter_mut().filter(|c| c.is_limited()).zip(&taken.outcomes) {
         let is_check = pending.charge.cost == Tokens::ZERO && pending.limit.is_some();
-        if is_check && !outcome.fits() && pending.is_enforced() && !pending.has_remote_debt() {
+        if is_check
+            && pending.source == Source::Pool
+            && !outcome.fits()
+            && pending.is_enforced()
+            && !pending.has_remote_debt()
+        {
             pending.awaits_returns = outlook::tokens_in_reach(core, pending, outcome) >= -outcome.level();
             // The pool's tokens would count twice once they arrive.
             pending.debt.must_leave = Tokens::ZERO;
@@ -109,7 +117,8 @@ fn max_wait(core: &Core, charges: &[PendingCharge<'_>], taken: &Taken) -> Option
     let mut limited = charges.iter().filter(|c| c.is_limited()).zip(&taken.outcomes);
     let is_over =
         limited.any(|(c, got)| !got.fits() && c.is_enforced() && outlook::is_out_of_reach(core, c, got));
-    (!is_over && core.pool().remote().is_none_or(|pool| pool.may_lease(wait))).then_some(wait)
+    (!is_over && !core.pool().is_beyond(wait) && core.pool().remote().is_none_or(|pool| pool.may_lease(wait)))
+        .then_some(wait)
 }
 
 /// If one limit denies a request for certain, the others do not wait for their leases. Those that a lease

@@ -2,6 +2,7 @@
 
 mod customers;
 mod differences;
+mod fail_open;
 mod history;
 mod policies;
 mod proposal;

@@ -30,11 +30,12 @@ struct Check {
 }
 
 /// The gravest cause comes first.
-const CHECKS: [Check; 9] = [
+const CHECKS: [Check; 10] = [
     Check { cause: "disk", after: Duration::ZERO, find: disk },
     Check { cause: "upgrade", after: Duration::from_secs(2), find: upgrade },
     Check { cause: Degradation::QUORUM, after: QUORUM_AFTER, find: quorum },
     Check { cause: "restore", after: Duration::ZERO, find: restore },
+    Check { cause: "fail_open", after: Duration::ZERO, find: fail_open },
     Check { cause: "enforcement", after: Duration::from_secs(3), find: enforcement },
     Check { cause: "capacity", after: Duration::from_secs(3), find: capacity },
     Check { cause: "standby", after: Duration::ZERO, find: standby },
@@ -171,6 +172,13 @@ fn restore(daemon: &MemberDaemon, _: &RaftStatus) -> Option<String> {
     Some(format!("{why}; see docs/runbooks.md#quoraterestoredenies"))
 }
 
+fn fail_open(daemon: &MemberDaemon, _: &RaftStatus) -> Option<String> {
+    let orders = list(daemon.orders().book().orders.iter())?;
+    Some(format!(
+        "fail-open for {orders}: while this region is cut off, limits may be exceeded; `quorate fail-open --end` ends it"
+    ))
+}
+
 fn standby(daemon: &MemberDaemon, _: &RaftStatus) -> Option<String> {
     let region = daemon.standby().filter(|standby| standby.is_in_charge())?.region();
     Some(format!("this standby leases for `{region}`; policy changes do not settle until its member is back"))
@@ -246,7 +254,7 @@ fn change(daemon: &MemberDaemon, status: &RaftStatus) -> Option<String> {
 }
 
 /// Joins the first items and counts the rest. `None` if there are none.
-fn list(mut items: impl Iterator<Item = impl std::fmt::Display>) -> Option<String> {
+pub fn list(mut items: impl Iterator<Item = impl std::fmt::Display>) -> Option<String> {
     let named: Vec<String> = items.by_ref().take(NAMED_MAX).map(|item| item.to_string()).collect();
     let named = (!named.is_empty()).then(|| named.join(", "))?;
     Some(match items.count() {

@@ -1,5 +1,6 @@
 //! The shared state of a running member, its tasks and its readiness.
 
+use super::fail_open::{self, Orders};
 use super::hot::HotBuckets;
 use super::overview::Overview;
 use super::parts::{Parts, count_keys, watch_partition};
@@ -33,6 +34,7 @@ pub struct MemberDaemon {
     progress: watch::Receiver<Progress>,
     overview: Overview,
     hot: HotBuckets,
+    orders: Orders,
     gateways: ArcSwap<Vec<GatewayState>>,
     replicas: Arc<Roster>,
     /// Set on a standby. The other fields are then those of its witness.
@@ -68,6 +70,7 @@ impl MemberDaemon {
             progress: lease_loop.progress(),
             overview: Overview::open(&config.data_dir),
             hot: HotBuckets::default(),
+            orders: Orders::open(&config.data_dir),
             gateways: ArcSwap::default(),
             replicas,
             standby: standby.as_ref().map(|(standby, _)| Arc::clone(standby)),
@@ -82,6 +85,7 @@ impl MemberDaemon {
         }
         tasks.spawn(count_keys(store.clone(), Arc::clone(core)));
         tasks.spawn(watch_partition(raft, Arc::clone(core)));
+        tasks.spawn(fail_open::run(Arc::clone(&daemon)));
         tasks.spawn(health::run(Arc::clone(&daemon)));
         tasks.spawn(follow::run(Arc::clone(&daemon)));
         tasks.spawn(gauges::run(Arc::clone(&daemon)));
@@ -121,6 +125,18 @@ impl MemberDaemon {
 
     pub fn hot(&self) -> &HotBuckets {
         &self.hot
+    }
+
+    pub fn orders(&self) -> &Orders {
+        &self.orders
+    }
+
+    /// The core that a region's callers or replicas go by. A witness has none, and a standby only in charge.
+    pub fn serving_core(&self) -> Option<Arc<Core>> {
+        match self.standby() {
+            Some(standby) => standby.core_in_charge(),
+            None => (!self.config().is_witness()).then(|| Arc::clone(self.parts.core())),
+        }
     }
 
     pub fn standby(&self) -> Option<&Standby> {

@@ -51,6 +51,7 @@ impl Role {
         let access = self.parts().credentials().access();
         let own = match self.clone() {
             Self::Member(member) => admin::member_routes(member.clone(), access.clone())
+                .merge(admin::fail_open_routes(member.clone(), access.clone()))
                 .merge(admin::customer_routes(member, access.clone())),
             Self::Replica(replica) => admin::replica_routes(move || replica.follower().admin_url()),
             Self::Standalone(_) => Router::new(),

@@ -16,6 +16,7 @@ use crate::store::link::ReplicaLink as _;
 use crate::store::redis::{OwnerWatch, RedisConfig, RedisStore, Sighting};
 use crate::store::{AnyStore, Owner};
 use crate::telemetry::Metrics;
+use arc_swap::ArcSwapOption;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::watch;
@@ -52,6 +53,8 @@ pub struct Standby {
     redis: RedisConfig,
     state: Mutex<State>,
     store: watch::Sender<StandbyStore>,
+    /// Set during a takeover.
+    core: ArcSwapOption<Core>,
 }
 
 /// A takeover that begins now, by the standby's own [duty](Duty::TakeOver) or an operator's word.
@@ -76,7 +79,7 @@ impl Standby {
         let store = watch::Sender::new(StandbyStore::Watched(Err(why.into())));
         // `admin_url` in a shared file names the member.
         let wiring = Wiring::of(&Config { admin_url: None, ..config.clone() });
-        let standby = Arc::new(Self { wiring, redis, state, store });
+        let standby = Arc::new(Self { wiring, redis, state, store, core: ArcSwapOption::empty() });
         *config = config.as_cluster_member();
         Ok(Some((standby, owner)))
     }
@@ -87,6 +90,10 @@ impl Standby {
 
     pub fn is_in_charge(&self) -> bool {
         *self.state() == State::InCharge
+    }
+
+    pub fn core_in_charge(&self) -> Option<Arc<Core>> {
+        self.core.load_full()
     }
 
     pub fn store(&self) -> StandbyStore {
@@ -249,6 +256,7 @@ impl Standby {
         let report = async {
             if progress.wait_for(|progress| progress.policies > 0).await.is_ok() {
                 self.store.send_replace(taken);
+                self.core.store(Some(Arc::clone(&core)));
                 *self.state() = State::InCharge;
             }
             count_keys(any, Arc::clone(&core)).await
@@ -259,6 +267,7 @@ impl Standby {
             never = report => match never {},
             never = watch_partition(raft.clone(), Arc::clone(&core)) => match never {},
         }
+        self.core.store(None);
         let is_removed = raft.pool().read().region_of_node(self.region(), node).is_none();
         let session = store.session().borrow().session().filter(|_| is_removed);
         if let Some(session) = session

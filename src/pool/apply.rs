@@ -94,6 +94,8 @@ impl Pool {
             Op::TakeOver(take_over) => self.take_over(take_over, applied),
             Op::GiveBack(give) => applied.policies = Some(self.give_back(give, applied)),
             Op::Recounted(recounted) => self.note_recount(*recounted),
+            Op::NoteOrder(order) if self.trail.has_reset(order) => {}
+            Op::NoteOrder(order) => self.trail.add_reset(self.resets.next_number(), order),
             Op::ReportClock(report) => self.report_clock(report),
             Op::LendReserve(lend) => {
                 self.raise_level_for(op, applied);

@@ -127,6 +127,8 @@ pub enum Op {
     Recounted(Recounted),
     /// A [`Self::RequestRate`] for a lease with a kept part.
     RequestKept(RateRequest, Box<Keeping>),
+    /// Adds an operator's order to one region to the audit trail.
+    NoteOrder(Box<ResetNote>),
 }
 
 /// The highest feature level that this build supports. A region proposes an operation only when all members
@@ -164,7 +166,7 @@ impl Op {
             | Self::ReportClock(_) => 1,
             Self::RaiseFeatureLevel(level) => (*level).max(2),
             Self::AddWitness(_) => 2,
-            Self::Recounted(_) | Self::RequestKept(..) => SERVES_THROUGH_FAULTS,
+            Self::Recounted(_) | Self::RequestKept(..) | Self::NoteOrder(_) => SERVES_THROUGH_FAULTS,
             Self::RenewLiveness(_)
             | Self::RequestRate(_)
             | Self::OpenWindow(_)
@@ -439,9 +441,21 @@ impl ResetNote {
         Self { policy: policies, note, ..Self::default() }
     }
 
+    /// The note of an order to one region. It names no bucket, and says `what` was ordered instead.
+    #[must_use]
+    pub fn of_order(what: String, note: ChangeNote) -> Self {
+        Self { values: what, note, ..Self::default() }
+    }
+
+    /// What was ordered, if this is the note of an order.
+    #[must_use]
+    pub fn order(&self) -> Option<&str> {
+        (self.bucket == BucketId::default() && !self.values.is_empty()).then_some(&self.values)
+    }
+
     #[must_use]
     pub fn is_give_back(&self) -> bool {
-        self.bucket == BucketId::default()
+        self.bucket == BucketId::default() && self.values.is_empty()
     }
 }
 

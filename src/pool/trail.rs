@@ -93,6 +93,11 @@ impl Trail {
         }
     }
 
+    /// Whether a note of the same region and time is there already.
+    pub(super) fn has_reset(&self, ResetNote { note, .. }: &ResetNote) -> bool {
+        self.resets.values().any(|known| (known.note.at, &known.note.region) == (note.at, &note.region))
+    }
+
     pub(super) fn add_reset(&mut self, number: u64, reset: &ResetNote) {
         let (policy, values, note) = (cut(&reset.policy), cut(&reset.values), bounded(&reset.note));
         self.resets.insert(number, Arc::new(ResetNote { policy, values, note, ..*reset }));

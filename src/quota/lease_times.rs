@@ -19,6 +19,10 @@ pub const KEPT_IN_POOL: Micros = Micros::seconds(62 * 60);
 pub const IDLE_LEASE_MAX: Micros = Micros::seconds(6 * 3_600);
 /// A store drops a lease this long after its last install, so that every key expires.
 pub const STORED_LEASE_MAX: Micros = Micros::seconds(12 * 3_600);
+/// With `on_partition: local`, a region decides alone for at least this long after it has an answer again.
+pub const REJOIN_WITHIN: Micros = Micros::seconds(2);
+/// The longest that it does so for a token bucket whose pool has yet to refill.
+pub const CATCH_UP_MAX: Micros = Micros::seconds(60);
 /// The longest `ttl` of strict permits. Their leases last a little more than twice as long.
 pub const LEASED_TTL_MAX: Micros = Micros::seconds(300);
 /// The longest lease of permits.

@@ -1,14 +1,14 @@
 //! A replica's task: adopts what the member publishes, and reports its own status.
 
 use super::edition::{Edition, LaterChanges};
-use super::messages::{Bulletin, Debt, PERIOD, Report, Status, decode, encode};
+use super::messages::{Bulletin, Debt, PERIOD, Report, SILENT_AFTER, Status, decode, encode};
 use super::reporter::Reporter;
 use super::store::ReplicaStore;
 use crate::clock;
-use crate::limiter::Core;
 use crate::limiter::active::ActivePolicies;
 use crate::limiter::new_buckets::NewBucketConfig;
 use crate::limiter::remote_pool::RemotePool;
+use crate::limiter::{Core, local};
 use crate::pool::UncoveredDebt;
 use crate::quota::amount::Micros;
 use crate::store::StoreError;
@@ -93,6 +93,7 @@ impl<S: ReplicaLink> Follower<S> {
             biased;
             never = self.follow() => never,
             never = reporter.run() => never,
+            never = self.hand_back() => never,
         }
     }
 
@@ -164,7 +165,8 @@ impl<S: ReplicaLink> Follower<S> {
             self.send_status(false).await;
             let pause = if read.is_ok() && self.problem().is_none() {
                 retry = RETRY_MIN;
-                PERIOD
+                // The next look comes when the member would count as silent.
+                if silence < SILENT_AFTER { PERIOD.min(SILENT_AFTER - silence + RETRY_MIN) } else { PERIOD }
             } else {
                 retry = (retry + retry).min(PERIOD.percent(50));
                 retry
@@ -175,6 +177,14 @@ impl<S: ReplicaLink> Follower<S> {
                 // The member is about to publish there.
                 retry = RETRY_MIN;
             }
+        }
+    }
+
+    async fn hand_back(&self) -> Infallible {
+        let store = self.store(self.store.clone());
+        loop {
+            tokio::time::sleep(PERIOD.percent(50).to_duration()).await;
+            local::hand_back(&self.core, &store).await;
         }
     }
 
@@ -235,6 +245,11 @@ impl<S: ReplicaLink> Follower<S> {
             core.time().import(time, shared.ahead_of_daemon.0);
         }
         core.pool().set_partitioned(bulletin.is_partitioned || age > AWAY_AFTER);
+        core.faults().set_cut_off(bulletin.faults.is_cut_off || age > SILENT_AFTER);
+        core.faults().set_openings(bulletin.faults.openings, shared.ahead_of_daemon.0);
+        if let Some(dataset) = self.store.dataset() {
+            core.faults().set_losses(bulletin.faults.losses, dataset.origin);
+        }
         core.pool().set_lease_times(bulletin.lease_latency, bulletin.quickest_lease);
         core.replicas().set_alive(usize::try_from(bulletin.replicas).unwrap_or(usize::MAX));
         let limits = bulletin.new_buckets;

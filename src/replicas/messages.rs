@@ -7,6 +7,7 @@
 use super::edition::LaterChanges;
 use crate::limiter::cluster_time::Agreed;
 use crate::limiter::demand::DemandSample;
+use crate::limiter::faults::{Losses, Opening};
 use crate::limiter::meter::{Decisions, MeterReading};
 use crate::pool::{Reach, Resize};
 use crate::quota::amount::{Micros, Rate, Scale, Tokens};
@@ -23,6 +24,8 @@ use std::collections::HashMap;
 const FORMAT: u8 = 1;
 /// How often the member publishes, and how often a replica reads that and sends its status.
 pub(super) const PERIOD: Micros = Micros::seconds(1);
+/// Replicas count as cut off once their member has not published for this long.
+pub(super) const SILENT_AFTER: Micros = Micros::millis(1_500);
 
 pub(super) fn encode(message: &impl Serialize) -> Bytes {
     // Encoding these types into a vector does not fail.
@@ -53,6 +56,16 @@ pub(super) struct Bulletin {
     pub closed_credit: Vec<Tokens>,
     #[serde(deserialize_with = "if_present")]
     pub customers: LaterChanges,
+    #[serde(deserialize_with = "if_present")]
+    pub faults: KnownFaults,
+}
+
+/// See [`Faults`](crate::limiter::faults::Faults).
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(super) struct KnownFaults {
+    pub is_cut_off: bool,
+    pub losses: Losses,
+    pub openings: Vec<Opening>,
 }
 
 /// Reads an appended field, which the messages of an earlier release lack.

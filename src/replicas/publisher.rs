@@ -8,7 +8,7 @@ mod tests;
 
 use super::edition::{Edition, LaterChanges};
 use super::history::{History, HistoryFile};
-use super::messages::{Bulletin, Debt, NewBuckets, News, PERIOD, decode, encode};
+use super::messages::{Bulletin, Debt, KnownFaults, NewBuckets, News, PERIOD, SILENT_AFTER, decode, encode};
 use super::roster::Roster;
 use crate::clock;
 use crate::leases::Progress;
@@ -209,6 +209,10 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
         let shared = self.store.shared_clock().ok_or(StoreError::Unavailable)?;
         self.core.time().set_published(bulletin.time.as_ref(), shared.ahead_of_daemon.0);
         self.core.replicas().set_found_version(session, bulletin.version);
+        let absence = board.gate.map_or(Micros::ZERO, |gate| shared.now() - gate.published_at);
+        if absence > SILENT_AFTER {
+            self.core.faults().note_absence(absence - SILENT_AFTER);
+        }
         Ok(Published {
             session,
             oldest: board.gate.map(|ReplicaGate { oldest, .. }| oldest),
@@ -248,7 +252,12 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
         let has_changes = later.changes.len() != published.bulletin.customers.changes.len();
         let debt_changes = self.core.pool().debts().changes();
         let has_first_time = published.bulletin.time.is_none() && self.core.time().now().is_some();
-        let is_news = is_new || has_changes || has_first_time || debt_changes != published.debt_changes;
+        let (faults, told) = (self.core.faults(), &published.bulletin.faults);
+        let has_faults = faults.is_cut_off() != told.is_cut_off
+            || faults.openings(Micros::ZERO).len() != told.openings.len()
+            || !faults.losses().withheld.keys().eq(told.losses.withheld.keys());
+        let is_news =
+            is_new || has_faults || has_changes || has_first_time || debt_changes != published.debt_changes;
         let matured = published.maturing.iter().rfind(|(at, ..)| *at <= now).copied();
         let moves_gate = matured.is_some_and(|(_, number, _)| Some(number) != published.oldest);
         if !is_news && !moves_gate && now < published.at + PERIOD {
@@ -321,6 +330,11 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
             debts,
             closed_credit,
             customers: LaterChanges::default(),
+            faults: KnownFaults {
+                is_cut_off: core.faults().is_cut_off(),
+                losses: Arc::unwrap_or_clone(core.faults().losses()),
+                openings: core.faults().openings(shared.ahead_of_daemon.0),
+            },
         }
     }
 }

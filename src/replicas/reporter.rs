@@ -10,7 +10,6 @@ use crate::limiter::Core;
 use crate::limiter::demand::{BucketDemand, DemandSample, RequestState};
 use crate::limiter::remote_pool::RemotePool;
 use crate::limiter::replica_state::ROUTINE_GAP_MIN;
-use crate::pool::Reach;
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::BucketId;
 use crate::store::accounts::RemoteAccounts;
@@ -147,18 +146,15 @@ impl<S: ReplicaLink> Reporter<'_, S> {
         }
         let (mut levels, mut reaches) = (Vec::new(), news.reaches.iter());
         for news in &news.buckets {
-            let (mut reach, one) = (reaches.next().copied().flatten(), one_token(self.core, news.policy));
+            let (reach, one) = (reaches.next().copied().flatten(), one_token(self.core, news.policy));
             if let Some(tracked) =
                 buckets.tracked.get_mut(&news.bucket).filter(|t| t.demand.policy == news.policy)
             {
                 self.core.denials().invalidate(&news.bucket);
                 tracked.on_news(news, one);
             }
-            // The lease loop got nothing, whatever other regions seem to hold.
-            if news.outcome == Some(LeaseOutcome::Nothing) && news.pool_level < one {
-                reach = Some(Reach::default());
-            }
-            levels.push((news.bucket, news.pool_level, reach));
+            let is_in_vain = news.outcome == Some(LeaseOutcome::Nothing) && news.pool_level < one;
+            levels.push((news.bucket, news.pool_level, reach, is_in_vain));
         }
         self.pool.set_used_elsewhere(
             news.buckets.iter().map(|of| of.bucket).zip(news.used_elsewhere.iter().copied()),

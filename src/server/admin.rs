@@ -7,6 +7,7 @@ mod connections;
 mod console;
 mod customers;
 mod events;
+mod fail_open;
 mod feed;
 mod handler;
 mod health;
@@ -24,6 +25,7 @@ pub use customers::{
     routes as customer_routes,
 };
 pub use events::document;
+pub use fail_open::{FAIL_OPEN_MAX, FailOpenRequest, FailOpenSource, routes as fail_open_routes};
 pub use feed::{Feed, STREAMS_MAX};
 pub use handler::OPERATOR_HEADER;
 pub use health::router;

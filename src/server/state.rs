@@ -7,6 +7,7 @@
 mod bucket;
 mod cluster;
 mod customers;
+mod fail_open;
 mod gateway;
 mod history;
 mod release;
@@ -23,6 +24,7 @@ pub use cluster::{
 pub use customers::{
     CustomerHistoryEntry, CustomerPage, CustomerState, CustomersChanged, ToppedUp, UsagePage, UsageState,
 };
+pub use fail_open::{FailOpenOrder, FailOpenState};
 pub use gateway::GatewayState;
 pub use history::{HistoryEntry, PolicyHistory, rfc3339};
 pub use release::{AMBIGUOUS_VERSION, release_after_first};

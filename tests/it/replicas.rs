@@ -1,5 +1,6 @@
 //! Regions with several daemons: a member and its replicas.
 
+mod cut_off;
 mod faults;
 mod fixture;
 mod keep;

@@ -137,6 +137,13 @@ async fn a_cluster_that_lost_its_majority_goes_on_from_a_copy() {
     }
 
     let daemon = &cluster.daemons[0];
+    let denied = daemon.api().check("year", &[("tenant", "new")], 1).await;
+    assert_eq!(
+        (&*denied.reason(), denied.header("retry-after")),
+        ("withheld", Some("10")),
+        "{}",
+        denied.text
+    );
     let told = command(daemon, &["withheld", "list"]).await.1;
     assert!(told.contains("`year` withholds up to 300 of 300") && told.contains("a restore"), "{told}");
     eventually("the year's quota is given back", Duration::from_secs(120), || async {

@@ -23,14 +23,14 @@ fn one_policy(limit: &str, rest: &str) -> String {
     format!("policies: [{{ name: p, domain: d, match: [{{ key: k }}], limit: {limit}, {rest} }}]\n")
 }
 
-/// Spends in steps of 10 until every region says `over_limit`. Returns how much passed.
+/// Spends in steps of 10 until no region has any left. Returns how much passed.
 async fn exhaust(apis: &[Api], domain: &str, key: &str) -> u32 {
     let (mut admitted, end) = (0, Instant::now() + SOON);
     for api in apis {
         loop {
             let answer = api.check(domain, &[("k", key)], 10).await;
             assert!(Instant::now() < end, "{admitted} admitted, then {}", answer.text);
-            if answer.reason() == "over_limit" {
+            if ["over_limit", "withheld"].contains(&&*answer.reason()) {
                 break;
             }
             admitted += 10 * u32::from(answer.status == 200);

@@ -25,7 +25,7 @@ async fn exhaust(apis: &[Api], domain: &str) -> (usize, u64) {
             let answer = api.check(domain, &[("k", "1")], 1).await;
             admitted += usize::from(answer.status == 200);
             reset_ms = answer.limit()["reset_ms"].as_u64().unwrap_or_default();
-            if answer.reason() == "over_limit" {
+            if ["over_limit", "withheld"].contains(&&*answer.reason()) {
                 break;
             }
         }

@@ -32,6 +32,7 @@ const CAMPAIGN_FLAGS: &[&str] = &[
     "upgrade",
     "everyday",
     "steady",
+    "local",
     "threads",
     "keep_going",
     "report",
@@ -91,6 +92,10 @@ pub struct SimArgs {
     /// Send steady demand at 80% of a typical limit, without faults, and count the denials.
     #[arg(long, conflicts_with_all = ["quotas", "permits", "resets", "corrections", "members", "everyday"])]
     steady: bool,
+    /// Cut regions off under `on_partition: local`, and check its bound and what tenants get.
+    #[arg(long, conflicts_with_all = ["quotas", "permits", "resets", "corrections", "members"])]
+    #[arg(conflicts_with_all = ["customers", "everyday", "steady"])]
+    local: bool,
     /// How many seeds run in parallel; by default one per core.
     #[arg(long)]
     threads: Option<usize>,
@@ -268,6 +273,7 @@ fn options(args: &SimArgs) -> Options {
         upgrade: args.upgrade,
         everyday: args.everyday,
         steady: args.steady,
+        local: args.local,
         profile: args.bug.and_then(|bug| Options::to_catch(bug).profile),
     }
 }

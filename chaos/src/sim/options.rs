@@ -44,6 +44,8 @@ pub struct Options {
     pub everyday: bool,
     /// Run steady demand below the limit instead, and count the denials.
     pub steady: bool,
+    /// Run one fault under `on_partition: local` instead.
+    pub local: bool,
 }
 
 impl Options {
@@ -83,6 +85,7 @@ impl Options {
             customers: bug >= Bug::LayoutAtOnce,
             keep: (Bug::HalvedAtEachLapse..=Bug::KeptOrphansEndEarly).contains(&bug),
             profile,
+            local: (Bug::LocalStartsFull..=Bug::LocalQuotaAfterLoss).contains(&bug),
             resets: bug == Bug::ResetTwice,
             corrections: bug == Bug::EveryReserveGivenBack,
             members: matches!(bug, Bug::RemovedUnacknowledged | Bug::FormerIncarnation),
@@ -139,6 +142,7 @@ impl Options {
             (self.upgrade, "--upgrade"),
             (self.everyday, "--everyday"),
             (self.steady, "--steady"),
+            (self.local, "--local"),
         ];
         switches.into_iter().filter_map(|(on, flag)| on.then_some(flag))
     }

@@ -4,6 +4,7 @@ pub mod base;
 pub mod buckets;
 pub mod customers;
 pub mod everyday;
+pub mod local;
 pub mod permits;
 pub mod quotas;
 pub mod steady;

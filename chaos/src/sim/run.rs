@@ -17,6 +17,7 @@ use super::liveness::{
     MEASURE_FOR, check_dead_regions, check_demand, check_idle_leases, check_utilisation, taken_by_target,
     unsettled_reason, wait_until_settled,
 };
+use super::local::run_local;
 use super::machine::sleep;
 use super::options::Options;
 use super::outcome::{Counts, Outcome};
@@ -65,10 +66,11 @@ async fn drive(world: Arc<World>) -> Option<Violation> {
         region.start_others(&world.consensus);
     }
     let checks = tokio::spawn(check_periodically(Arc::clone(&world)));
-    if world.options.everyday || world.options.steady {
-        let violation = match world.options.steady {
-            true => run_steady(Arc::clone(&world)).await,
-            false => run_everyday(Arc::clone(&world)).await,
+    if world.options.everyday || world.options.steady || world.options.local {
+        let violation = match world.options {
+            Options { local: true, .. } => run_local(Arc::clone(&world)).await,
+            Options { steady: true, .. } => run_steady(Arc::clone(&world)).await,
+            _ => run_everyday(Arc::clone(&world)).await,
         };
         world.enter(Phase::Over);
         checks.abort();

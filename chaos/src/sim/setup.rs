@@ -5,7 +5,7 @@ use super::machine::{Clock, Clocks};
 use super::options::Options;
 use super::phase::FAULTS_END;
 use super::policies::base::Target;
-use super::policies::{buckets, customers, everyday, permits, quotas, steady};
+use super::policies::{buckets, customers, everyday, local, permits, quotas, steady};
 use super::profile::FaultProfile;
 use super::raft::config::SmallRaftConfig;
 use super::rng::SimRng;
@@ -37,6 +37,9 @@ impl Setup {
     pub fn of(rng: &SimRng, options: &Options, log: LogKind) -> Self {
         if options.steady {
             Self::steady(rng, options, log)
+        } else if options.local {
+            let policies = vec![local::policy(rng)];
+            Self { policies, targets: Vec::new(), ..Self::steady(rng, options, log) }
         } else if options.everyday {
             Self::everyday(rng, options, log)
         } else {

@@ -61,6 +61,9 @@ pub fn customer_changes_after(pool: &Pool, seen: u64) -> BTreeMap<u64, String> {
 }
 
 fn describe(reset @ ResetNote { policy, values, left, note, .. }: &ResetNote) -> String {
+    if let Some(order) = reset.order() {
+        return format!("{order} {}", credit(note));
+    }
     if reset.is_give_back() {
         return format!(
             "`{}`: what was withheld was given back {}",

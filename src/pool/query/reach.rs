@@ -123,6 +123,18 @@ impl Reach {
         self.level
     }
 
+    /// The region's allotment or leased burst, as the pool counts it.
+    #[must_use]
+    pub fn counted(self) -> Tokens {
+        self.counted
+    }
+
+    /// What a token bucket's pool and the other regions' leases are known to lack.
+    #[must_use]
+    pub fn used(self) -> Tokens {
+        self.room
+    }
+
     /// What a token bucket could take of a refund, outside a store that has `leased` this much capacity.
     /// Burst that is on its way counts unless the region's `last` request shows that it has tokens.
     #[must_use]

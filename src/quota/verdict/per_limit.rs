@@ -9,6 +9,11 @@ use crate::quota::policy::{EXEMPT, GatewayRule, Mode, UNLIMITED};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
+/// The latest retry after a denial that a fault has caused.
+const FAULT_RETRY_MAX: Micros = Micros::seconds(60);
+/// The retry if nothing but the end of the fault would help by then.
+const FAULT_RETRY: Micros = Micros::seconds(10);
+
 /// The reason for a limit's verdict.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -27,10 +32,12 @@ pub enum Reason {
     TooManyBuckets,
     /// The customer is suspended.
     Suspended,
+    /// The tokens count as spent, because data was lost or shares have moved.
+    Withheld,
 }
 
 impl Reason {
-    pub const ALL: [Self; 7] = [
+    pub const ALL: [Self; 8] = [
         Self::Ok,
         Self::OverLimit,
         Self::NoLease,
@@ -38,6 +45,7 @@ impl Reason {
         Self::Shadow,
         Self::TooManyBuckets,
         Self::Suspended,
+        Self::Withheld,
     ];
 
     /// The name in responses and metrics.
@@ -51,6 +59,7 @@ impl Reason {
             Self::Shadow => "shadow",
             Self::TooManyBuckets => "too_many_buckets",
             Self::Suspended => "suspended",
+            Self::Withheld => "withheld",
         }
     }
 
@@ -152,6 +161,12 @@ impl LimitVerdict {
             reason,
             ..Self::unlimited(reported, descriptor)
         }
+    }
+
+    /// Puts this denial down to a fault, which may end at any time.
+    pub fn blame(&mut self, fault: Reason) {
+        let retry = Some(self.retry_after.filter(|retry| *retry <= FAULT_RETRY_MAX).unwrap_or(FAULT_RETRY));
+        (self.reason, self.retry_after, self.reset) = (fault, retry, reset_time(self.reset, retry));
     }
 
     /// This verdict for a suspended customer, whom no wait helps.

@@ -14,8 +14,8 @@ use crate::pool::{
     Ack, AddRegion, Applied, ChangeNote, ClockReport, DescribeDataset, Entry, FollowGateway,
     FoundWithWitnesses, Gaps, GatewayConfig, GiveBack, Join, Keeping, LeaseRequest, LendReserve, NameDataset,
     OfferDataset, Op, OpenWindow, PolicyOutcome, RateRequest, Recounted, RegionId, RemoveRegion,
-    RenewLiveness, ResetBucket, ResetRefusal, SetBucket, SetPolicies, Stamp, StandingAsk, TakeOver,
-    TakeReset, WindowLeaseRequest,
+    RenewLiveness, ResetBucket, ResetNote, ResetRefusal, SetBucket, SetPolicies, Stamp, StandingAsk,
+    TakeOver, TakeReset, WindowLeaseRequest,
 };
 use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::bucket::{BucketId, Part};
@@ -109,6 +109,8 @@ fn proposals_match_their_samples() {
     samples.check("propose-ack-at", &propose(vec![ack]));
     samples.check("propose-recovery", &propose(recovery()));
     samples.check("propose-kept-lease", &propose(kept_lease()));
+    let order = ResetNote::of_order("fail-open of `p` was ended".into(), ChangeNote::default());
+    samples.check("propose-order", &propose(vec![Op::NoteOrder(Box::new(order))]));
     samples.check("propose-gateways", &propose(gateways()));
     let applied = Applied {
         refused: false,

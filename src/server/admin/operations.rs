@@ -2,14 +2,15 @@
 
 use super::buckets::{Reset, Set};
 use super::customers::{Batch, PAGE_DEFAULT, PAGE_MAX, TopUp};
+use super::fail_open::{BeginFailOpen, EndFailOpen};
 use super::recovery::GiveBack;
 use super::regions::{NewRegion, SetUrl};
 use crate::config::customers::Fields;
 use crate::server::openapi::{Document, JSON, Operation};
 use crate::server::state::{
-    AppliedPolicies, BucketReset, BucketView, CustomerPage, CustomerState, CustomersChanged, GivenBack,
-    PolicyHistory, PolicyVersion, Readiness, RegionStep, RegionsState, State, ToppedUp, UpgradeStep,
-    UsagePage, WithheldList,
+    AppliedPolicies, BucketReset, BucketView, CustomerPage, CustomerState, CustomersChanged, FailOpenState,
+    GivenBack, PolicyHistory, PolicyVersion, Readiness, RegionStep, RegionsState, State, ToppedUp,
+    UpgradeStep, UsagePage, WithheldList,
 };
 use schemars::JsonSchema;
 use serde_json::{Value, json};
@@ -293,6 +294,15 @@ fn recovery(api: &mut Section<'_>) {
         .takes::<GiveBack>(json!({ "reason": "ticket 7" }))
         .answers::<GivenBack>(200, "Given back, or only listed in a dry run.")
         .fails(&[NO_POLICY]);
+    api.read("GET /v1/fail-open", "showFailOpen", "List this region's orders to fail open")
+        .answers::<FailOpenState>(200, "The orders.");
+    api.change("POST /v1/fail-open", "failOpen", "Let this region decide alone while it is cut off")
+        .takes::<BeginFailOpen>(json!({ "seconds": 3600, "reason": "ticket 7" }))
+        .answers::<FailOpenState>(200, "The order is in force.")
+        .fails(&[NO_POLICY]);
+    api.change("POST /v1/fail-open/end", "endFailOpen", "End this region's orders to fail open")
+        .takes::<EndFailOpen>(json!({ "reason": "ticket 7" }))
+        .answers::<FailOpenState>(200, "The orders that remain.");
     api.change("POST /v1/upgrade/finish", "finishUpgrade", "End the way back to the previous release")
         .answers::<UpgradeStep>(200, STEP);
     api.read("GET /v1/snapshot", "saveSnapshot", "Get a copy of the pool")

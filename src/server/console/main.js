@@ -144,6 +144,10 @@ function banners() {
   for (const [name, region] of regions.filter(([, region]) => region.reachable && region.said?.store && region.said.store.kind && !region.said.store.attached)) {
     banner(`store-${name}`, "bad", "Store away", `${name}: ${region.said.store.why ?? "not attached"}. Requests there go by each policy's on_store_failure.`);
   }
+  for (const [name, region] of regions.filter(([, region]) => region.reachable)) {
+    const order = region.said?.degraded?.find(({ cause }) => cause === "fail_open");
+    if (order) banner(`fail-open-${name}`, "warn", "Fails open", `${name}: ${order.detail}`);
+  }
   if (state.withheld?.length > 0) {
     const shown = state.withheld.slice(0, 3);
     const more = state.withheld_count > shown.length ? ` ${f.count(state.withheld_count - shown.length)} more quotas do too.` : "";

@@ -34,7 +34,8 @@ pub struct RegionView {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Degradation {
-    /// `disk`, `upgrade`, `quorum`, `restore`, `enforcement`, `capacity`, `standby`, `peer` or `change`.
+    /// `disk`, `upgrade`, `quorum`, `restore`, `fail_open`, `enforcement`, `capacity`, `standby`, `peer` or
+    /// `change`.
     pub cause: String,
     /// What is wrong, and what to do.
     pub detail: String,

@@ -138,7 +138,11 @@ impl Series {
 fn is_possible(result: &str, reason: Reason) -> bool {
     match reason {
         Reason::Ok | Reason::Shadow => result == ALLOWED,
-        Reason::OverLimit | Reason::NoLease | Reason::TooManyBuckets | Reason::Suspended => result == DENIED,
+        Reason::OverLimit
+        | Reason::NoLease
+        | Reason::TooManyBuckets
+        | Reason::Suspended
+        | Reason::Withheld => result == DENIED,
         Reason::StoreUnavailable => true,
     }
 }

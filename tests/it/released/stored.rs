@@ -239,9 +239,11 @@ async fn exhaust(api: &Api, policy: &str, key: &str) -> i64 {
     for cost in [32, 16, 8, 4, 2, 1] {
         let passes = eventually("a decision", DEADLINE, || async {
             let answer = api.post(path, &check_body(policy, &[("k", key)], cost)).await?;
-            hold(answer.status == 200 || answer.status == 429 && answer.reason() == "over_limit", || {
-                answer.text.clone()
-            })?;
+            hold(
+                answer.status == 200
+                    || answer.status == 429 && ["over_limit", "withheld"].contains(&&*answer.reason()),
+                || answer.text.clone(),
+            )?;
             Ok(answer.status == 200)
         });
         admitted += if passes.await { cost } else { 0 };

@@ -30,13 +30,13 @@ pub async fn answers(daemon: &Daemon, (domain, key, cost): (&str, &str, i64), st
     .await
 }
 
-/// Takes single tokens from the daemons in turn, until all say `over_limit`. Returns how many passed.
+/// Takes single tokens from the daemons in turn, until all have none left. Returns how many passed.
 pub async fn exhaust(daemons: &[&Daemon], domain: &str, key: &str) -> usize {
     let (mut admitted, mut denied) = (0, 0);
     for daemon in daemons.iter().cycle().take(2_000) {
         match check(daemon, domain, key, 1).await.reason().as_str() {
             "ok" => (admitted, denied) = (admitted + 1, 0),
-            "over_limit" => denied += 1,
+            "over_limit" | "withheld" => denied += 1,
             _ => tokio::time::sleep(Duration::from_millis(50)).await,
         }
         if denied == daemons.len() {

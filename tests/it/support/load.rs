@@ -60,7 +60,7 @@ pub struct Event {
 }
 
 /// The reasons that the API defines.
-const REASONS: [&str; 5] = ["ok", "over_limit", "no_lease", "store_unavailable", "shadow"];
+const REASONS: [&str; 6] = ["ok", "over_limit", "no_lease", "store_unavailable", "shadow", "withheld"];
 /// How many denials a message lists.
 const DENIALS_MAX: usize = 40;
 

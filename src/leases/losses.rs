@@ -1,0 +1,52 @@
+//! Tells the limiter what lost data has taken from the limits, so that its denials can say so.
+
+use super::pace::RETRY_INTERVAL;
+use super::region::Region;
+use crate::limiter::Core;
+use crate::limiter::faults::Losses;
+use crate::pool::{Pool, RegionId, WithheldBy, Withholding};
+use crate::quota::amount::{Micros, Tokens};
+use crate::quota::bucket::BucketId;
+use crate::quota::policy::Fraction;
+use crate::raft::Log;
+use crate::store::RegionStore;
+
+/// The most policies in the list, which replicas read every second.
+const POLICIES_MAX: usize = 4_096;
+
+/// The time between two looks. It grows beyond 2,000 policies, because each look reads them all.
+pub(super) fn interval(core: &Core) -> Micros {
+    let (policies, _) = core.active().policies().size_hint();
+    RETRY_INTERVAL.mul_div(i64::try_from(policies).unwrap_or(0), 2_000).max(RETRY_INTERVAL)
+}
+
+pub(super) fn publish(region: &Region<impl Log, impl RegionStore>, now: Micros) {
+    let (Some(me), Some(session)) = (region.id(), region.session()) else { return };
+    let (core, pool) = (region.core(), region.pool());
+    let is_felt = |part: &Withholding| {
+        let is_elsewhere = |by: &WithheldBy| matches!(by, WithheldBy::DataLoss(of) if of != region.name());
+        pool.division(part.id).is_some_and(|division| division.pooled)
+            || !part.causes.iter().all(is_elsewhere)
+    };
+    let of_quotas = core.time().now().map(|time| pool.withheld(time)).unwrap_or_default();
+    let of_quotas = of_quotas.into_iter().filter(is_felt).map(|of| (of.id, part(of.tokens, of.whole)));
+    let withheld = of_quotas.chain(of_rates(&pool, me, region.raft_time(&pool, now))).take(POLICIES_MAX);
+    let is_untold = pool.dataset_id(me) != Some(session.dataset_id);
+    let losses = Losses { is_untold, withheld: withheld.collect() };
+    core.faults().set_losses(losses, region.store().dataset_origin());
+}
+
+/// The token buckets whose pools start below their capacity, as after a restore.
+fn of_rates(pool: &Pool, me: RegionId, raft_time: Micros) -> impl Iterator<Item = (u32, Fraction)> {
+    pool.policies().filter(|view| view.policy.leases_rate()).filter_map(move |view| {
+        let (division, unused) = (view.division?, pool.reach(view.id, BucketId::default(), raft_time, me));
+        let lacking = division.pool().1 - unused.level();
+        lacking.is_positive().then(|| (view.id, part(lacking, division.burst)))
+    })
+}
+
+/// Rounded up.
+fn part(tokens: Tokens, whole: Tokens) -> Fraction {
+    let rest = (whole - tokens).or_zero().mul_div(Fraction::ALL.0.into(), whole.0);
+    Fraction(Fraction::ALL.0.saturating_sub(u32::try_from(rest.0).unwrap_or(0)))
+}

@@ -1,0 +1,120 @@
+//! Finds out whether a denial is the tenant's doing or ours. `over_limit` is only for the first.
+
+use super::charge::{BucketLimit, PendingCharge, Source};
+use super::shared::Core;
+use super::{local, outlook};
+use crate::quota::amount::{Micros, Tokens};
+use crate::quota::verdict::{LimitVerdict, Reason};
+use crate::store::{ChargeOutcome, Taken, TakenCharge};
+
+/// One charge that did not fit.
+struct Denial<'a> {
+    core: &'a Core,
+    pending: &'a PendingCharge<'a>,
+    /// With the earlier charges of the request on the same bucket.
+    cost: Tokens,
+    /// The burst, or the quota.
+    limit: Tokens,
+    /// On the store's clock.
+    now: Micros,
+}
+
+/// Gives the denials that a fault has caused their reason, and a retry soon. `limits` parallels `charges`.
+pub(super) fn name(core: &Core, charges: &[PendingCharge<'_>], taken: &Taken, limits: &mut [LimitVerdict]) {
+    let limited = charges.iter().zip(limits).enumerate().filter(|(_, (pending, _))| pending.is_limited());
+    for ((index, (pending, verdict)), outcome) in limited.zip(&taken.outcomes) {
+        if verdict.allowed {
+            continue;
+        }
+        let same = charges.iter().take(index + 1).filter(|other| other.bucket() == pending.bucket());
+        let cost = same.map(|other| other.cost_to_judge().or_zero()).sum();
+        let denial =
+            Denial { core, pending, cost, limit: pending.reported_limit().cost_max(), now: taken.now };
+        if cost > denial.limit {
+            verdict.reason = Reason::OverLimit;
+        } else if denial.is_withheld(outcome, verdict) {
+            verdict.blame(Reason::Withheld);
+        } else if !pending.fits_ever() {
+            // No retry helps, in a fault or after it.
+        } else if verdict.reason == Reason::NoLease || denial.is_out_of_touch(outcome) {
+            verdict.blame(Reason::NoLease);
+        }
+    }
+}
+
+impl Denial<'_> {
+    /// Whether the tenant has the tokens, as far as the region knows, but they are elsewhere.
+    fn is_out_of_touch(&self, outcome: &ChargeOutcome) -> bool {
+        let Self { core, pending, cost, limit, .. } = *self;
+        let ChargeOutcome::Bucket(result) = outcome else { return false };
+        if !pending.is_pooled() || pending.source != Source::Pool || pending.has_remote_debt() {
+            return false;
+        }
+        match (pending.window(), core.pool().is_cut_off(pending)) {
+            (Some(_), true) => cost <= outlook::quota_left(core, pending, result),
+            (Some(_), false) => {
+                outlook::reach(core, pending).is_some() && cost <= outlook::quota_left(core, pending, result)
+            }
+            (None, true) => cost <= limit - (result.cap - result.level),
+            (None, false) => false,
+        }
+    }
+
+    /// Whether the cost would fit beside the tokens that count as spent because data was lost.
+    fn is_withheld(&self, outcome: &ChargeOutcome, verdict: &LimitVerdict) -> bool {
+        let Self { core, pending, cost, limit, .. } = *self;
+        let tokens = |count| pending.scale().tokens(count);
+        let part = core.faults().losses().withheld.get(&pending.policy.id).copied();
+        let of_all = part.map_or(Tokens::ZERO, |part| part.of_tokens(limit));
+        let withheld = match (pending.limit, outcome, verdict.used) {
+            (Some(BucketLimit::Bucket(_)), ChargeOutcome::Bucket(result), _) => self.of_rate(result, of_all),
+            (_, _, Some(used)) if tokens(used) + cost > limit => return false,
+            _ if self.is_out_of_touch(outcome) => return false,
+            // Lost allotments are in no figure but this.
+            (_, _, Some(_)) if pending.is_pooled() => return part.is_some(),
+            _ => of_all.max(self.of_count()),
+        };
+        withheld.is_positive() && cost <= self.left(outcome, verdict) + withheld
+    }
+
+    /// What the tenant has left. Negative if it has used more.
+    fn left(&self, outcome: &ChargeOutcome, verdict: &LimitVerdict) -> Tokens {
+        let Self { core, pending, .. } = *self;
+        let remaining = pending.scale().tokens(i64::try_from(verdict.remaining).unwrap_or(0));
+        match outcome {
+            ChargeOutcome::Bucket(result) if pending.is_pooled() && pending.window().is_some() => {
+                remaining.min(outlook::quota_left(core, pending, result) + pending.policy.share.overdraft)
+            }
+            _ => remaining + outcome.level().min(Tokens::ZERO),
+        }
+    }
+
+    /// What a token bucket withholds. `of_pool` is what the pool of an unused one lacks.
+    fn of_rate(&self, result: &TakenCharge, of_pool: Tokens) -> Tokens {
+        let (policy, lost) = (&*self.pending.policy, |shape| self.core.faults().lost_of(shape, self.now));
+        if self.pending.source == Source::LocalBucket {
+            return lost(local::shape_of(policy));
+        }
+        if of_pool.is_positive() && self.cost > policy.pool_capacity - of_pool + result.cap {
+            return of_pool;
+        }
+        if !policy.pooled {
+            // After a restore a region has no share at first.
+            return if result.cap == Tokens::ZERO { policy.settled_share.cap() } else { lost(policy.shape) };
+        }
+        if self.pending.lacks_lease || self.core.pool().is_cut_off(self.pending) {
+            return Tokens::ZERO;
+        }
+        // The lost lease may have held everything, but that of a slow bucket is small.
+        let of_whole = lost(local::shape_of(policy));
+        if local::is_slow(policy) { of_whole.min(lost(policy.shape)) } else { of_whole }
+    }
+
+    /// A counted limit's share is presumed used for one span after a loss.
+    fn of_count(&self) -> Tokens {
+        match self.pending.count.zip(self.core.faults().lost_at()) {
+            Some(((_, span), at)) if self.now < at + span => self.pending.policy.share.burst,
+            _ => Tokens::ZERO,
+        }
+    }
+}

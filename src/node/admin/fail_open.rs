@@ -1,0 +1,111 @@
+//! Begins and ends a region's `fail-open` orders.
+
+use super::proposal::note;
+use crate::config::error::excerpt;
+use crate::limiter::Core;
+use crate::node::fail_open::{Book, enforce};
+use crate::node::health::list;
+use crate::node::member::MemberDaemon;
+use crate::node::overview::now_ms;
+use crate::pool::ResetNote;
+use crate::server::admin::{ApplyError, FailOpenRequest, FailOpenSource};
+use crate::server::state::{FailOpenOrder, FailOpenState, rfc3339};
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
+
+/// The most orders at a time. Replicas read them every second.
+const ORDERS_MAX: usize = 64;
+const PERMITS: &str =
+    "a region that is cut off has only its reserve of permits; give them a larger `reserve` or `mode: split`";
+
+impl FailOpenSource for MemberDaemon {
+    fn fail_open_state(&self) -> FailOpenState {
+        let region = self.standby().map_or(&self.config().region, |standby| standby.region()).to_string();
+        let (core, orders) = (self.serving_core(), self.orders().book().orders.clone());
+        let cut_off = core.as_ref().is_some_and(|core| core.faults().is_cut_off());
+        let warnings = core.map(|core| warnings(&core, &orders)).unwrap_or_default();
+        FailOpenState { region, orders, cut_off, warnings }
+    }
+
+    fn order(&self, request: FailOpenRequest) -> BoxFuture<'_, Result<FailOpenState, ApplyError>> {
+        async move {
+            record(self, request)?;
+            enforce(self);
+            let unsaved = self.orders().save().await.err();
+            let mut state = self.fail_open_state();
+            let warn = |error| format!("data_dir cannot be written ({error}); repeat this after a restart");
+            state.warnings.extend(unsaved.map(warn));
+            Ok(state)
+        }
+        .boxed()
+    }
+}
+
+fn record(daemon: &MemberDaemon, request: FailOpenRequest) -> Result<(), ApplyError> {
+    let FailOpenRequest { policy, length, by, reason } = request;
+    let millis = u64::try_from(length.unwrap_or_default().as_millis()).unwrap_or(0);
+    let order = FailOpenOrder { policy, until_ms: now_ms().saturating_add(millis), by, reason };
+    let mut book = daemon.orders().book();
+    let what = if length.is_some() {
+        check(daemon, order.policy.as_deref())?;
+        begin(&mut book, &order)?;
+        format!("fail-open of {} until {} was ordered", order.subject(), rfc3339(order.until_ms))
+    } else if end(&mut book, &order)? {
+        format!("fail-open of {} was ended", order.subject())
+    } else {
+        return Ok(());
+    };
+    tracing::warn!(by = order.by, reason = order.reason, "audit: {what}");
+    book.note(ResetNote::of_order(what, note(daemon, order.by, order.reason)));
+    Ok(())
+}
+
+/// Refuses an order that could not change any decision.
+fn check(daemon: &MemberDaemon, policy: Option<&str>) -> Result<(), ApplyError> {
+    let Some(core) = daemon.serving_core() else {
+        let why = "this daemon is in charge of no region's callers; ask that region's member";
+        return Err(ApplyError::Refused(why.into()));
+    };
+    let (Some(name), active) = (policy, core.active()) else { return Ok(()) };
+    let why = match active.policies().find(|active| &*active.policy.name == name) {
+        None => return Err(ApplyError::NotFound(format!("there is no policy {}", excerpt(name)))),
+        Some(active) if !active.pooled => "it has no pool, so a partition takes nothing from it",
+        Some(active) if active.count.is_some() => PERMITS,
+        Some(_) => return Ok(()),
+    };
+    Err(ApplyError::Refused(format!("`{name}` cannot fail open: {why}")))
+}
+
+/// Replaces an earlier order for the same policies.
+fn begin(book: &mut Book, order: &FailOpenOrder) -> Result<(), ApplyError> {
+    book.orders.retain(|earlier| earlier.policy != order.policy);
+    if book.orders.len() >= ORDERS_MAX && order.policy.is_some() {
+        return Err(ApplyError::Refused(format!(
+            "{ORDERS_MAX} orders are in force; give one for all policies"
+        )));
+    }
+    book.orders.push(order.clone());
+    Ok(())
+}
+
+/// Returns whether any order was in force.
+fn end(book: &mut Book, order: &FailOpenOrder) -> Result<bool, ApplyError> {
+    if order.policy.is_some() && book.orders.iter().any(|earlier| earlier.policy.is_none()) {
+        let why = "all policies are open; end that order, and open those that need it one by one";
+        return Err(ApplyError::Refused(why.into()));
+    }
+    let before = book.orders.len();
+    book.orders.retain(|earlier| order.policy.is_some() && earlier.policy != order.policy);
+    Ok(book.orders.len() < before)
+}
+
+fn warnings(core: &Core, orders: &[FailOpenOrder]) -> Vec<String> {
+    let (active, losses) = (core.active(), core.faults().losses());
+    let is_open = |name: &str| orders.iter().any(|order| order.policy.as_deref().is_none_or(|of| of == name));
+    let open = || active.in_order().filter(|active| is_open(&active.policy.name));
+    let permits = list(open().filter(|p| p.policy.leases_permits()).map(|p| &p.policy.name));
+    let withholding = list(open().filter(|p| losses.withheld.contains_key(&p.id)).map(|p| &p.policy.name));
+    let permits = permits.map(|names| format!("not opened: {names}, because {PERMITS}"));
+    let withholding = withholding.map(|names| format!("what is withheld stays so: {names}"));
+    permits.into_iter().chain(withholding).collect()
+}

@@ -1,0 +1,118 @@
+//! Keeps a region's `fail-open` orders in its data folder, until they have ended and are in the audit trail.
+
+use super::member::MemberDaemon;
+use super::overview::now_ms;
+use crate::clock;
+use crate::limiter::faults::Opening;
+use crate::pool::{Op, ResetNote, SERVES_THROUGH_FAULTS};
+use crate::quota::amount::Micros;
+use crate::server::state::FailOpenOrder;
+use serde::{Deserialize, Serialize};
+use std::fs::File;
+use std::io::{self, Write as _};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+use tokio::time::{Instant, sleep, timeout};
+
+const FILE: &str = "fail-open.json";
+const INTERVAL: Duration = Duration::from_millis(500);
+/// How long the disk and the log may take.
+const TIMEOUT: Duration = Duration::from_secs(3);
+/// The most notes that wait for the trail, which keeps no more either.
+const UNTOLD_MAX: usize = 256;
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Book {
+    pub orders: Vec<FailOpenOrder>,
+    /// What the audit trail lacks, oldest first.
+    untold: Vec<ResetNote>,
+}
+
+impl Book {
+    pub fn note(&mut self, note: ResetNote) {
+        self.untold.drain(..self.untold.len().saturating_sub(UNTOLD_MAX - 1));
+        self.untold.push(note);
+    }
+}
+
+pub struct Orders {
+    folder: PathBuf,
+    book: Mutex<Book>,
+    /// Held until a write has ended, so that none overtakes another.
+    writing: Arc<tokio::sync::Mutex<()>>,
+}
+
+impl Orders {
+    /// Reads what an earlier daemon has saved.
+    pub fn open(data_dir: &Path) -> Self {
+        let read = std::fs::read(data_dir.join(FILE)).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?));
+        let book = read.unwrap_or_else(|error| {
+            if error.kind() != io::ErrorKind::NotFound {
+                tracing::warn!(%error, "{FILE} in data_dir is ignored; repeat `quorate fail-open` if it is needed");
+            }
+            Book::default()
+        });
+        Self { folder: data_dir.to_owned(), book: Mutex::new(book), writing: Arc::default() }
+    }
+
+    /// Without the orders that have run out.
+    pub fn book(&self) -> MutexGuard<'_, Book> {
+        let mut book = self.book.lock().unwrap_or_else(PoisonError::into_inner);
+        book.orders.retain(|order| now_ms() < order.until_ms);
+        book
+    }
+
+    /// Returns once the book would survive a power failure.
+    pub async fn save(&self) -> io::Result<()> {
+        let saved = async {
+            let turn = Arc::clone(&self.writing).lock_owned().await;
+            let (folder, bytes) = (self.folder.clone(), serde_json::to_vec(&*self.book())?);
+            let write = move || {
+                let (_turn, new) = (turn, folder.join(FILE).with_extension("new"));
+                let mut file = File::create(&new)?;
+                file.write_all(&bytes)?;
+                file.sync_all()?;
+                std::fs::rename(new, folder.join(FILE))?;
+                File::open(folder)?.sync_all()
+            };
+            tokio::task::spawn_blocking(write).await?
+        };
+        timeout(TIMEOUT, saved).await?
+    }
+}
+
+/// Passes the orders to the limiter, and so to the replicas.
+pub fn enforce(daemon: &MemberDaemon) {
+    let opening = |order: &FailOpenOrder| Opening {
+        policy: order.policy.as_deref().map(Arc::from),
+        until: Micros::from_duration(Duration::from_millis(order.until_ms)),
+    };
+    if let Some(core) = daemon.serving_core() {
+        let book = daemon.orders().book();
+        core.faults().set_openings(book.orders.iter().map(opening).collect(), clock::wall() - clock::now());
+    }
+}
+
+/// Keeps the orders in force, and adds them to the audit trail once there is a quorum.
+pub async fn run(daemon: Arc<MemberDaemon>) {
+    loop {
+        enforce(&daemon);
+        tell_trail(&daemon).await;
+        sleep(INTERVAL).await;
+    }
+}
+
+async fn tell_trail(daemon: &MemberDaemon) {
+    let (raft, notes) = (daemon.raft(), daemon.orders().book().untold.clone());
+    if notes.is_empty() || raft.pool().read().feature_level() < SERVES_THROUGH_FAULTS {
+        return;
+    }
+    let ops = notes.iter().map(|note| Op::NoteOrder(Box::new(note.clone()))).collect();
+    if raft.propose(ops, Instant::now() + TIMEOUT).await.is_ok() {
+        daemon.orders().book().untold.retain(|note| !notes.contains(note));
+        if let Err(error) = daemon.orders().save().await {
+            tracing::debug!(%error, "the next start tells the audit trail of the same orders again");
+        }
+    }
+}
