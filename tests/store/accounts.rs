@@ -44,6 +44,7 @@ pub fn quotas_request(all: &[TestBucket], cost: i64) -> Take {
         accounts,
         edition: 0,
         usage: Default::default(),
+        if_late: Default::default(),
         receipt: None,
     }
 }
