@@ -219,6 +219,8 @@ pub struct PolicyState {
     pub overshoot: i64,
     /// Each region's reserve.
     pub parts: Vec<ShareState>,
+    /// `reserve`, `keep` or `local`; empty if the policy does not say.
+    pub on_partition: String,
     /// `allow`, `allow_and_count`, `deny` or `local`.
     pub on_store_failure: String,
     /// How long a request may wait for a lease, in milliseconds.

@@ -71,7 +71,11 @@ impl<'a> Partition<'a> {
     }
 
     fn with_kept_lease(&self) -> String {
-        let kept = if self.is_only_region() { "their whole lease" } else { "up to half of the pool" };
+        let kept = match (self.is_only_region(), self.policy.on_partition) {
+            (true, None) => "their whole lease (half, if Redis can fail over)",
+            (true, Some(_)) => "their whole lease",
+            (false, _) => "up to half of the pool",
+        };
         format!(
             "returning tenants keep {kept} for an hour, and new ones get only {}; {} serves all",
             self.reserve(),

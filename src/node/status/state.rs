@@ -141,6 +141,7 @@ fn policy_states(daemon: &MemberDaemon, pool: &Pool) -> Vec<PolicyState> {
                 window_end_ms: now
                     .filter(|_| !policy.is_prepaid())
                     .and_then(|now| u64::try_from(policy.window_at(now)?.end.ceil_millis()).ok()),
+                on_partition: policy.on_partition.map(|value| value.name().into()).unwrap_or_default(),
                 on_store_failure: on_store_failure(policy.on_store_failure).into(),
                 wait_ms: u64::try_from(policy.wait.ceil_millis()).unwrap_or(0),
             }

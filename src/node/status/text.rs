@@ -5,10 +5,18 @@ use crate::quota::amount::Tokens;
 use crate::quota::counted::CountKind;
 use crate::quota::guarantee::counted::CountedGuarantee;
 use crate::quota::limit::{Limit, Period, Quota};
-use crate::quota::policy::{Mode, OnStoreFailure, Policy};
+use crate::quota::policy::{Mode, OnPartition, OnStoreFailure, Policy};
 
 /// The most that all regions admit in a window of T seconds, as text.
 pub fn guarantee_text(policy: &Policy) -> String {
+    let bound = bound_text(policy);
+    match policy.on_partition {
+        Some(OnPartition::Local) => format!("{bound} (plus the limit for each cut-off region)"),
+        Some(OnPartition::Reserve | OnPartition::Keep) | None => bound,
+    }
+}
+
+fn bound_text(policy: &Policy) -> String {
     if let Some(CountedGuarantee { kind, limit, span, .. }) = CountedGuarantee::of(policy, &[]) {
         let seconds = span.ceil_seconds();
         return match kind {

@@ -185,7 +185,7 @@ export function withholds({ policy, tokens, of, until_ms: until, causes }) {
 
 /** The bound, as `100 + 10 T`. */
 export function bound(text) {
-  return (text ?? "").replace(/ T \/ 1 s$/, " T");
+  return (text ?? "").replace(/ T \/ 1 s\b/, " T");
 }
 
 /** A note on the age of this region's ledgers while they are not being updated; empty otherwise. */

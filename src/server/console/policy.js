@@ -31,7 +31,7 @@ export function policyView(name) {
     ),
     limited && h("section", { "aria-labelledby": "shared" }, h("h2", { id: "shared" }, "How it is shared", policy.mode !== "split" && stale() && h("small", { class: "muted" }, ` ${stale()}`)), sharedBars(policy, traffic)),
     limited && policy.mode !== "split" && waiting(policy, traffic),
-    limited && cutOff(policy, hot),
+    limited && policy.on_partition !== "local" && cutOff(policy, hot),
     h(
       "section",
       { "aria-labelledby": "hottest" },
@@ -47,12 +47,16 @@ function promise(policy) {
     approximate: "Never more than that. A region that is cut off goes on with its reserve and its part of the overshoot.",
     split: "Each region has a fixed part, and needs no word from the others.",
   }[policy.mode];
+  const chosen = {
+    keep: policy.rate ? `${cut} For an hour it also keeps a part of its lease (on_partition: keep).` : cut,
+    local: "A region that is cut off serves the whole limit, less what it knows to be used (on_partition: local).",
+  }[policy.on_partition];
   return h(
     "div",
     { class: "promise" },
     h("p", {}, "In any window of T seconds all regions together admit at most ", h("b", {}, bound(policy.guarantee)), " tokens for each bucket."),
     policy.window_end_ms && h("p", { class: "window-end" }, `The running window ends at ${f.dateTime(policy.window_end_ms)}${policy.customer_key ? ", unless a customer has an anchor" : ""}.`),
-    h("p", { class: "muted" }, cut, ` While its store is away a region ${{ allow: "lets everything through", allow_and_count: "lets everything through and charges it later", deny: "denies", local: "counts in memory" }[policy.on_store_failure]} (on_store_failure: ${policy.on_store_failure}).`),
+    h("p", { class: "muted" }, chosen ?? cut, ` While its store is away a region ${{ allow: "lets everything through", allow_and_count: "lets everything through and charges it later", deny: "denies", local: "counts in memory" }[policy.on_store_failure]} (on_store_failure: ${policy.on_store_failure}).`),
   );
 }
 
@@ -110,6 +114,7 @@ function waiting(policy, traffic) {
 /** Admissions in a partition for the hottest (or an unused) bucket: at once, during the lease, after it. */
 function cutOff(policy, hot) {
   const bucket = hot[0];
+  const later = policy.on_partition === "keep" && policy.rate ? "Without its kept lease" : "From then on";
   return h(
     "section",
     { "aria-labelledby": "cutoff" },
@@ -124,7 +129,7 @@ function cutOff(policy, hot) {
         h(
           "thead",
           {},
-          h("tr", {}, ["Region", "At once", "While its lease runs", "From then on"].map((text, i) => h("th", { scope: "col", class: i ? "n" : "" }, text))),
+          h("tr", {}, ["Region", "At once", "While its lease runs", later].map((text, i) => h("th", { scope: "col", class: i ? "n" : "" }, text))),
         ),
         h("tbody", {}, policy.parts.map((part) => cutOffRow(part, bucket?.regions?.[part.region], Boolean(bucket)))),
       ),
