@@ -169,7 +169,7 @@ impl<'a> Planner<'a> {
             rtt: self.rtt,
             stamp_age: raft_time - pool.raft_time(),
             doubted_before: self.doubted_before,
-            is_cut_off: self.core.pool().is_partitioned(),
+            is_cut_off: self.core.faults().is_cut_off(),
             saves_ledgers: self.memory.is_short(),
         };
         let decision = tracked.borrower.consider(&situation);

@@ -78,9 +78,7 @@ impl<'a, L: Log, S: RegionStore> Drain<'a, L, S> {
             return tracing::info!("there is no quorum, so the leases stay in the store");
         }
         let mut leased = self.plans_by_loss();
-        // A partitioned region would lose what it returns, and its next daemon needs it.
-        let is_cut_off = self.region.core().pool().is_partitioned();
-        leased.retain(|(bucket, _)| !is_cut_off && !kept.contains(bucket));
+        leased.retain(|(bucket, _)| !kept.contains(bucket));
         for chunk in leased.chunks(BUCKETS_PER_PROPOSAL) {
             let mut round = Round::default();
             let continues = self.wait_for_slot().await && self.prepare(chunk, &mut round).await;

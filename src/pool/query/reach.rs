@@ -29,7 +29,8 @@ pub struct Reach {
     room: Tokens,
     /// A reset or correction may have tokens on their way to the region.
     is_reset: bool,
-    /// The permits that are leased to data which a store has lost, and the time until they are free.
+    /// The permits that are leased to data which a store has lost, and the time until they are free. For a
+    /// token bucket: the burst that silent regions keep.
     lost: (Tokens, Micros),
 }
 
@@ -98,7 +99,9 @@ impl Reach {
             if refunds::reaches_leases(pool.feature_level()) {
                 room += records().map(|record| refunds::room(&ledger, record)).sum();
             }
-            let lost = if capacity.permits { lost_permits(pool, &ledger) } else { Default::default() };
+            let kept = records().filter(|record| pool.is_silent(record)).map(|record| record.kept.burst);
+            let lost =
+                if capacity.permits { lost_permits(pool, &ledger) } else { (kept.sum(), Micros::ZERO) };
             return Some(Self { spare, elsewhere, refill, counted, granted, room, lost, ..reach });
         }
         let unspent = |region: RegionId| match ledger.record(region) {
@@ -141,6 +144,12 @@ impl Reach {
     pub fn room(self, leased: Tokens, last: LastRequest) -> Tokens {
         let moving_tokens = self.beyond(leased, last) - self.elsewhere;
         self.room + (self.counted - leased - moving_tokens).or_zero()
+    }
+
+    /// The most tokens of a token bucket that are out of reach in regions that are not live.
+    #[must_use]
+    pub fn stranded(self) -> Tokens {
+        self.lost.0
     }
 
     /// The time until more than this many permits can be had, if the others were lost with a store's data.
