@@ -6,6 +6,7 @@
 use super::active::ActivePolicies;
 use super::charge::{BucketLimit, PendingCharge, Source, Usage};
 use super::cluster_time::CurrentWindow;
+use super::deferred::recovery;
 use super::meter::{Decisions, MeteredCharge};
 use super::refunds::not_refunded;
 use super::screen::RefusedBuckets;
@@ -397,6 +398,7 @@ pub(super) fn record(
             checked: limit.reason != Reason::StoreUnavailable
                 && pending.usage == Usage::Fitting
                 && pending.source == Source::Pool
+                && !recovery::may_excuse(core, pending)
                 && !limit.shadow,
             remaining: limit.remaining,
             decisions: if is_decision { Decisions::one(has_waited) } else { Decisions::default() },

@@ -8,6 +8,7 @@ mod fair;
 mod idle_buckets;
 mod keep;
 mod leases;
+mod lost_store;
 mod prepaid;
 mod quotas;
 mod refunds;

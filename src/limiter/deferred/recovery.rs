@@ -10,7 +10,7 @@
 use super::applies;
 use super::cost::Refill;
 use crate::clock;
-use crate::limiter::charge::PendingCharge;
+use crate::limiter::charge::{PendingCharge, Source};
 use crate::limiter::shared::Core;
 use crate::limiter::{lock, store_call};
 use crate::quota::amount::{Micros, Tokens};
@@ -123,6 +123,11 @@ pub(in crate::limiter) fn is_under_way(core: &Core, store: &impl Store) -> bool 
     recovery.follows_loss() || clock::now().0 < recovery.backlog_until.load(Relaxed)
 }
 
+/// Whether the charge may pass beyond its policy's bound.
+pub(in crate::limiter) fn may_excuse(core: &Core, pending: &PendingCharge<'_>) -> bool {
+    applies(pending) && core.deferred().recovery.follows_loss()
+}
+
 /// Takes a `denied` request again, with allowance for the outage. Returns the answer if that admits it.
 pub(in crate::limiter) async fn take_again(
     core: &Core,
@@ -164,9 +169,12 @@ pub(in crate::limiter) async fn take_again(
     Ok(Some(taken))
 }
 
-/// The tokens that leases will bring.
+/// The tokens that leases will bring. A region that decides alone has counted on them already.
 fn credit(core: &Core, pending: &PendingCharge<'_>) -> Tokens {
     let Some(demand) = pending.demand.as_deref() else { return Tokens::ZERO };
+    if pending.source != Source::Pool {
+        return Tokens::ZERO;
+    }
     let in_pool =
         (core.pool().level(&pending.policy, pending.bucket(), Some(demand)) - pending.standing).or_zero();
     in_pool + demand.incoming() - pending.debt.must_leave.or_zero()
