@@ -56,6 +56,7 @@ mod fallback;
 pub mod faults;
 mod gateway;
 pub mod local;
+mod lost_receipts;
 mod matching;
 pub mod meter;
 pub mod new_buckets;

@@ -11,7 +11,7 @@ use super::new_buckets::Caller;
 use super::shared::Core;
 use super::take::TakeOutcome;
 use super::usage::{self, Counter};
-use super::{answer, matching, screen, take};
+use super::{answer, lost_receipts, matching, screen, take};
 use crate::quota::amount::Micros;
 use crate::quota::bucket::BucketId;
 use crate::quota::matching::{CHARGES_MAX, ChargeLimit, Matched, MatchedCharge};
@@ -216,6 +216,11 @@ pub(super) async fn settle<S: Store>(
     };
     let found = match (deferred::settle(core, store, &charges, &outcome, step), &outcome) {
         (Deferral::Remembered(found), _) => Some(found),
+        (_, TakeOutcome::Store(taken))
+            if taken.receipt == Some(ReceiptOutcome::Absent) && lost_receipts::are_likely(core, store) =>
+        {
+            Box::pin(lost_receipts::settle(core, store, &charges, step)).await?
+        }
         (_, TakeOutcome::Store(taken)) => taken.receipt,
         _ => return Err(SettleError::Unavailable),
     };

@@ -65,6 +65,18 @@ pub(super) fn charge(pending: &PendingCharge<'_>) -> Option<UsageCharge> {
     Some(UsageCharge { bucket, cost, is_unconditional, refund, ttl, label: label.clone() })
 }
 
+/// The refund of usage that lost data has counted. It leaves at least 0 beside what the log has `elsewhere`.
+pub(super) fn refund_of_lost(pending: &PendingCharge<'_>, elsewhere: i64) -> Option<UsageCharge> {
+    let (policy, counter) = (&pending.policy.policy, pending.counter.as_deref()?);
+    let period =
+        UsagePeriod { policy: Arc::clone(&policy.name), window: counter.window, keep: policy.keeps_usage? };
+    // The pool's row has its values already.
+    let label =
+        Label { period, bucket: counter.bucket, values: Values::of(std::iter::empty::<(&str, &str)>()) };
+    let refund = UsageRefund::DownTo(elsewhere.saturating_neg());
+    Some(UsageCharge { refund, label: label.encode().into(), ..charge(pending)? })
+}
+
 /// A refund counts in the bucket and in the usage, or in neither.
 fn refund_rule(pending: &PendingCharge<'_>) -> UsageRefund {
     // A shadow policy counts what its bucket lacks. One in millionths was charged before it kept usage.
@@ -73,7 +85,7 @@ fn refund_rule(pending: &PendingCharge<'_>) -> UsageRefund {
     match (is_in_step, is_settlement) {
         _ if pending.charge.cost >= Tokens::ZERO => UsageRefund::Whole,
         (true, false) => UsageRefund::AsBucket,
-        (false, false) => UsageRefund::DownToZero,
+        (false, false) => UsageRefund::DownTo(0),
         (true, true) if pending.is_pooled() => UsageRefund::AsBucket,
         // A reset may have filled a `split` bucket, and the estimate must leave the invoice all the same.
         (_, true) => UsageRefund::Whole,

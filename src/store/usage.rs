@@ -26,14 +26,14 @@ pub struct UsageCharge {
     pub label: Bytes,
 }
 
-/// How much of a refund leaves the count. The numbers are flags of `usage.lua`.
+/// How much of a refund leaves the count.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum UsageRefund {
-    Whole = 0,
+    Whole,
     /// As much as the request's charge has put back into the bucket, which must count whole tokens.
-    AsBucket = 2,
-    /// No more than the count has.
-    DownToZero = 4,
+    AsBucket,
+    /// No more than leaves this total.
+    DownTo(i64),
 }
 
 /// A request's usage, without the refunds that its buckets have dropped.
@@ -57,7 +57,7 @@ pub(super) fn for_later_step(take: &Take, taken: &Taken) -> impl Iterator<Item =
     as_taken(take, taken).map(|usage| {
         let is_just_full = || refunded(take, taken, usage.bucket).is_some_and(|b| b.level == b.cap);
         let is_unsure = usage.refund == UsageRefund::AsBucket && take.receipt.is_some() && is_just_full();
-        if is_unsure { UsageCharge { refund: UsageRefund::DownToZero, ..usage } } else { usage }
+        if is_unsure { UsageCharge { refund: UsageRefund::DownTo(0), ..usage } } else { usage }
     })
 }
 
@@ -148,7 +148,11 @@ impl UsageCounts {
             self.counts.insert(bucket, count);
         }
         if let Some(count) = self.counts.get_mut(&bucket).filter(|_| cost != 0) {
-            let least = if charge.refund == UsageRefund::DownToZero { count.total.min(0) } else { i64::MIN };
+            let least = if let UsageRefund::DownTo(least) = charge.refund {
+                count.total.min(least)
+            } else {
+                i64::MIN
+            };
             count.total = count.total.saturating_add(cost).max(least);
             self.unreported.insert((*count.unreported_since.get_or_insert(now), bucket));
         }

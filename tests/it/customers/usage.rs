@@ -6,6 +6,7 @@ use crate::support::daemon::{Daemon, Settings, quorate};
 use crate::support::redis::Redis;
 use crate::support::{eventually, hold};
 use jiff::Timestamp;
+use reqwest::Method;
 use serde_json::json;
 
 const MOST: i64 = 10_i64.pow(15);
@@ -64,6 +65,29 @@ async fn a_refund_counts_in_the_balance_and_the_usage_or_in_neither() {
         usage(&admin, bucket, &[200]).await;
         assert_eq!(report(&apis[0], bucket, -170).await.limit().get("not_refunded"), None);
         usage(&admin, bucket, &[30]).await;
+    }
+}
+
+#[tokio::test]
+async fn a_settlement_corrects_the_invoice_after_redis_has_lost_its_receipt() {
+    let (mut redis, daemon) = alone().await;
+    let (api, admin, mut receipts) = (daemon.api(), daemon.admin(), Vec::new());
+    for policy in ["strict", "split"] {
+        let body = json!({"domain": policy, "attributes": {"customer": "a"}, "id": "1", "cost": 400});
+        let answer = send(&api, Method::POST, "/v1/check", &body, &[]).await;
+        receipts.push((policy, answer.json()["receipt"].clone()));
+        usage(&admin, (policy, "a"), &[400]).await;
+    }
+    redis.kill();
+    redis.up().await;
+    for (policy, receipt) in receipts {
+        for (cost, status) in [(10, 200), (10, 200), (5, 409)] {
+            let body = json!({"receipt": receipt, "cost": cost});
+            let answer = send(&api, Method::POST, "/v1/settle", &body, &[]).await;
+            assert!(answer.status == status && answer.json()["settled"] != false, "{answer:?}");
+        }
+        spend(&api, (policy, "a"), 7).await;
+        assert_eq!(usage(&admin, (policy, "a"), &[17]).await[0]["values"]["customer"], "a");
     }
 }
 

@@ -4,12 +4,12 @@
 --          each charge
 -- ARGV[8]  '<H': the number of charges; for each, in the order of the requests, '<HBc16ddI4': the request's
 --          number (from 1), its `UsageRefund` plus 1 if it is unconditional, the bucket, the cost, the
---          count's lifetime, and the length of the label after it
+--          count's lifetime, and the length of the label after it; for DOWN_TO then '<d', the least total
 --
 -- A stored count is '<d', its total, and then its label. The set has the buckets of the counts that the log
 -- may lack, each scored with the millisecond since which that is so.
 local UNREPORTED_TTL_MS = '3456000000' -- 40 days
-local AS_BUCKET, DOWN_TO_ZERO = 2, 4
+local AS_BUCKET, DOWN_TO = 2, 4
 
 -- The counts, by the number of the first charge on each. A table for each would cost more than all the rest.
 ---@type (string|false)[], (string|false)[], number[]
@@ -55,10 +55,11 @@ end
 ---@param i integer
 ---@param cost number
 ---@param rule integer
+---@param least? number
 ---@return number
-local function counted_refund(i, cost, rule)
-  if rule == DOWN_TO_ZERO then
-    return max(cost, min(-count_totals[i], 0))
+local function counted_refund(i, cost, rule, least)
+  if least then
+    return max(cost, min(least - count_totals[i], 0))
   elseif rule ~= AS_BUCKET or not dropped then
     return cost
   end
@@ -82,12 +83,16 @@ local function count_usage(request, is_allowed, is_skipped)
     end
     local i = count_of(next_charge)
     next_charge, next_charge_at = next_charge + 1, label_at + length
+    local least
+    if flag >= DOWN_TO then
+      least, next_charge_at = unpack_at('<d', ARGV[8], next_charge_at)
+    end
     if not is_skipped and (is_allowed or flag % 2 == 1) then
       if cost < 0 then
-        cost = counted_refund(i, cost, flag - flag % 2)
+        cost = counted_refund(i, cost, flag - flag % 2, least)
       end
       if not count_labels[i] and length > 0 then
-        count_labels[i], count_ttls[i] = string.sub(ARGV[8], label_at, next_charge_at - 1), ttl
+        count_labels[i], count_ttls[i] = string.sub(ARGV[8], label_at, label_at + length - 1), ttl
       end
       if count_labels[i] and cost ~= 0 then
         count_totals[i], count_ttls[i] = count_totals[i] + cost, ttl

@@ -7,7 +7,7 @@ use crate::quota::bucket::BucketId;
 use crate::store::redis::clock::TimeRange;
 use crate::store::redis::error::CallError;
 use crate::store::redis::scripts::ScriptCall;
-use crate::store::{StoredCount, UsageCharge};
+use crate::store::{StoredCount, UsageCharge, UsageRefund};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::{Buf as _, BufMut as _, Bytes};
@@ -75,12 +75,20 @@ fn step(step: u8, number: i64) -> Vec<u8> {
 /// `request` counts from 1.
 pub(super) fn put_usage_charge(out: &mut Vec<u8>, request: u16, charge: &UsageCharge) {
     out.put_u16_le(request);
-    out.push(u8::from(charge.is_unconditional) | charge.refund as u8);
+    let refund = match charge.refund {
+        UsageRefund::Whole => 0,
+        UsageRefund::AsBucket => 2,
+        UsageRefund::DownTo(_) => 4,
+    };
+    out.push(u8::from(charge.is_unconditional) | refund);
     out.extend_from_slice(&charge.bucket.0);
     put(out, charge.cost);
     put(out, charge.ttl.0);
     out.put_u32_le(u32::try_from(charge.label.len()).unwrap_or(u32::MAX));
     out.extend_from_slice(&charge.label);
+    if let UsageRefund::DownTo(least) = charge.refund {
+        put(out, least);
+    }
 }
 
 /// Returns the next cursor and the buckets, or `None` if the search is refused.
