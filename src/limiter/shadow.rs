@@ -29,11 +29,11 @@ pub(super) fn applies(charges: &[PendingCharge<'_>], taken: &Taken) -> bool {
 pub(super) async fn as_if_enforced<S: Store>(
     core: &Core,
     store: &S,
-    charges: &[PendingCharge<'_>],
+    charges: &mut [PendingCharge<'_>],
     taken: &mut Taken,
     deadline: Option<Instant>,
 ) {
-    for (pending, outcome) in charges.iter().filter(|c| c.is_limited()).zip(&mut taken.outcomes) {
+    for (pending, outcome) in charges.iter_mut().filter(|c| c.is_limited()).zip(&mut taken.outcomes) {
         for _ in 0..ATTEMPTS {
             let Some(credit) = credit(core, pending, outcome, deadline) else { break };
             if let ChargeOutcome::Bucket(result) = outcome
@@ -48,6 +48,32 @@ pub(super) async fn as_if_enforced<S: Store>(
             let Some(retried) = take_on_credit(core, store, on_credit, credit).await else { break };
             *outcome = retried;
         }
+        if taken.allowed && lacks_tokens(pending, outcome) {
+            charge_without_lease(core, store, pending, outcome).await;
+        }
+    }
+}
+
+/// Charges a quota that has the cost left, although enforcement would have denied for want of a lease. The
+/// request has passed, and its usage is counted.
+async fn charge_without_lease<S: Store>(
+    core: &Core,
+    store: &S,
+    pending: &mut PendingCharge<'_>,
+    outcome: &ChargeOutcome,
+) {
+    let ChargeOutcome::Bucket(result) = outcome else { return };
+    let is_billed = pending.counter.is_some() || pending.policy.policy.is_prepaid();
+    if !is_billed || !pending.cost_to_take().is_positive() {
+        return;
+    }
+    let left = outlook::quota_left(core, pending, result);
+    if left < pending.cost_to_take() {
+        return;
+    }
+    let on_credit = PendingCharge { receipt: None, counter: None, ..pending.clone() };
+    if take_on_credit(core, store, on_credit, left - result.level).await.is_some_and(|taken| taken.fits()) {
+        pending.usage = Usage::Charged;
     }
 }
 

@@ -92,3 +92,15 @@ async fn there_is_no_credit_where_enforcement_would_get_no_lease() {
     let hurried = region.limiter.check(&request(1), Some(Duration::from_millis(15))).await.unwrap();
     assert_eq!(hurried.limits[0].reason, Reason::Shadow, "the caller would have given up");
 }
+
+#[tokio::test]
+async fn what_is_billed_in_a_partition_leaves_the_balance() {
+    let region = Region::with_time(&[Policy { keeps_usage: Some(Micros::seconds(3_600)), ..shadow(QUOTA) }]);
+    region.core.pool().set_partitioned(true);
+    for cost in [5, 7] {
+        assert_eq!(region.check("tenant", cost).await.limits[0].reason, Reason::Shadow);
+    }
+    region.core.pool().set_partitioned(false);
+    let verdict = region.check("tenant", 0).await;
+    assert_eq!((verdict.limits[0].used, verdict.limits[0].remaining), (Some(12), 6));
+}
