@@ -299,6 +299,11 @@ fn fixed_window(
             }
             reading.grant_delay = Some(core.pool().lease_latency());
         }
+        if policy.policy.is_prepaid() && (!result.fits || core.pool().is_cut_off(pending)) {
+            // Callers show it as the balance, which no fault takes away.
+            let balance = super::outlook::quota_left(core, pending, &result).or_zero();
+            remaining_here = u64::try_from(pending.scale().count(balance)).ok();
+        }
     }
     let verdict = LimitVerdict::fixed_window(
         pending.reported_limit(),

@@ -87,3 +87,18 @@ fn the_last_token_of_credit_is_usable_anywhere() {
     let mut sim = with_credit(300);
     assert_eq!((0..310).position(|n| !spend(&mut sim, n % 3, 1)), Some(300));
 }
+
+#[test]
+fn a_region_that_is_cut_off_still_tells_the_balance() {
+    let mut sim = with_credit(100_000);
+    assert!(spend(&mut sim, 2, 10));
+    idle(&mut sim, s(3));
+    sim.partition(2);
+    idle(&mut sim, s(20));
+    assert!(spend(&mut sim, 2, 90) && !spend(&mut sim, 2, 5_000));
+    assert!(sim.calls()[2].retry_after.is_some());
+    assert_eq!(sim.remaining(2), Some(99_900));
+    sim.heal(2);
+    idle(&mut sim, s(15));
+    assert_eq!([0, 1, 2].map(|region| sim.remaining(region)), [Some(99_900); 3]);
+}
