@@ -6,7 +6,7 @@ use super::update;
 use crate::clock;
 use crate::limiter::charge::PendingCharge;
 use crate::limiter::shared::Core;
-use crate::limiter::{store_call, take};
+use crate::limiter::{lost_receipts, store_call, take};
 use crate::quota::amount::{Micros, Tokens};
 use crate::store::{ReceiptAction, ReceiptId, ReceiptOutcome, ReceiptStep, Store, StoreError, Take};
 use futures::future::join_all;
@@ -59,7 +59,21 @@ async fn deliver(core: &Core, store: &impl Store, report: &mut Report) -> Result
     // The receipt was lost with the store's data. One under a related id lets the difference count once.
     let id = ReceiptId(report.step.id.0.map(|byte| !byte));
     let step = ReceiptStep { id, action: ReceiptAction::Issue, ..report.step };
-    send(core, store, &report.costs, step).await.map(|_| true)
+    let mut costs = report.costs.to_vec();
+    if refund_lost_usage(core, store, report).await? {
+        costs.iter_mut().for_each(DeferredCost::keep_refund_out_of_usage);
+    }
+    send(core, store, &costs, step).await.map(|_| true)
+}
+
+/// Returns whether a settlement's refunds have left the usage that lost data had counted.
+async fn refund_lost_usage(core: &Core, store: &impl Store, report: &Report) -> Result<bool, StoreError> {
+    let (active, now, mut charges) = (core.active(), clock::now(), Vec::new());
+    for cost in report.costs.iter() {
+        charges.extend(cost.as_report(core, &active, now).ok_or(StoreError::Unavailable)?);
+    }
+    let settled = lost_receipts::settle(core, store, &charges, report.step).await;
+    Ok(settled.map_err(|_| StoreError::Unavailable)?.is_some())
 }
 
 async fn send(

@@ -75,6 +75,12 @@ impl DeferredCost {
         self.charge.cost == Tokens::ZERO
     }
 
+    pub(super) fn keep_refund_out_of_usage(&mut self) {
+        if self.charge.cost < Tokens::ZERO {
+            self.counter = None;
+        }
+    }
+
     pub(super) fn bytes(&self) -> usize {
         COST_BYTES + self.counter.as_ref().map_or(0, |counter| counter.label_bytes())
     }
