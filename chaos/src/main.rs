@@ -2,6 +2,7 @@
 
 use clap::{Parser, Subcommand};
 use quorate_chaos::cluster;
+use quorate_chaos::sim::RehearseArgs;
 use quorate_chaos::sim::command::{self, BugsArgs, SimArgs};
 use std::process::ExitCode;
 use tokio::time::Instant;
@@ -17,6 +18,7 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
+    Rehearse(RehearseArgs),
     Sim(SimArgs),
     Bugs(BugsArgs),
     Cluster(Box<cluster::Args>),
@@ -54,6 +56,7 @@ fn main() -> ExitCode {
             .init();
     }
     let done = match command {
+        Command::Rehearse(args) => args.run(),
         Command::Sim(args) => command::sim(&args),
         Command::Bugs(args) => command::bugs(&args),
         Command::Cluster(args) => cluster::main(&args),

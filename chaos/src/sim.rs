@@ -5,7 +5,7 @@
 //!
 //! | layer | modules |
 //! | --- | --- |
-//! | entry points | `command`, `campaign`, `run`, `replay` |
+//! | entry points | `command`, `campaign`, `run`, `rehearsal`, `replay` |
 //! | tasks of a run | `callers`, `faults`, `liveness`, `keep`, `local`, `everyday`, `steady`, `customers` |
 //! | shared state | `world`, `setup`, `options` |
 //! | observers | `checks`, `outcome`, `violation` |
@@ -35,6 +35,7 @@ mod policies;
 mod profile;
 mod raft;
 mod region;
+mod rehearsal;
 mod replay;
 mod replica;
 mod rng;
@@ -52,6 +53,7 @@ pub use openraft::proposals::ProposalCounts;
 pub use options::Options;
 pub use outcome::{Counts, Outcome};
 pub use profile::FaultProfile;
+pub use rehearsal::command::RehearseArgs;
 pub use replay::script::{Call, Script};
 pub use rng::SimRng;
 pub use run::run;

@@ -2,6 +2,7 @@
 
 mod file;
 mod import;
+pub mod offline;
 
 use super::client::{self, Admin};
 use super::table::{escaped, table};

@@ -21,7 +21,7 @@ const BATCH_BYTES_MAX: usize = 512 * 1_024;
 /// The batches on their way at once, which hides a round trip.
 const IN_FLIGHT: usize = 2;
 /// The most faults that are printed.
-const FAULTS_MAX: usize = 20;
+pub(super) const FAULTS_MAX: usize = 20;
 
 pub(super) async fn run(admin: &Admin, path: &Path, dry_run: bool, reason: &str) -> anyhow::Result<ExitCode> {
     let (text, note) = file::decode(read(path)?);
@@ -95,7 +95,7 @@ fn add(total: &mut CustomersChanged, more: CustomersChanged) {
     *total = CustomersChanged { added, changed, unchanged, ..more };
 }
 
-fn read(path: &Path) -> anyhow::Result<Vec<u8>> {
+pub(super) fn read(path: &Path) -> anyhow::Result<Vec<u8>> {
     let unreadable = |error| client::unreadable(path, error);
     let opened: Box<dyn Read> = match path.to_str() {
         Some("-") => Box::new(std::io::stdin()),

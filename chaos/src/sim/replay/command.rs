@@ -78,7 +78,7 @@ fn print_table(pauses: &[Duration], passes: &[Figures]) {
     }
 }
 
-fn parse_fraction(text: &str) -> Result<f64, String> {
+pub fn parse_fraction(text: &str) -> Result<f64, String> {
     let fraction = text.parse().ok().filter(|fraction| (0.0..=1.0).contains(fraction));
     fraction.ok_or_else(|| "write a number from 0 to 1, such as 0.1".to_owned())
 }

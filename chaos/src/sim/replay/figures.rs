@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 const SLOW: Micros = Micros::millis(20);
 
 /// A part of a whole.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize)]
 pub struct Ratio {
     pub part: u64,
     pub whole: u64,
@@ -27,7 +27,7 @@ impl Ratio {
         100.0 * self.value()
     }
 
-    fn count(&mut self, is_part: bool) {
+    pub fn count(&mut self, is_part: bool) {
         self.part += u64::from(is_part);
         self.whole += 1;
     }

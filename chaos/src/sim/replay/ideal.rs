@@ -4,29 +4,47 @@ use super::answer::{Answer, Moment};
 use crate::sim::checks::meter::{Meter, slack};
 use anyhow::bail;
 use quorate::quota::amount::{DRIFT_PPM, MICROS_PER_SECOND, Micros, Rate, Tokens};
-use quorate::quota::limit::Limit;
-use quorate::quota::policy::{Mode, Policy};
-use std::collections::BTreeMap;
+use quorate::quota::limit::{Concurrent, Limit};
+use quorate::quota::policy::{Charging, Mode, Policy};
+use std::collections::{BTreeMap, VecDeque};
+
+/// How long callers hold a permit: well within its lifetime.
+pub fn hold_time(permits: Concurrent) -> Micros {
+    permits.ttl.percent(25).min(Micros::seconds(5))
+}
 
 /// The usage of every tenant under one limit. A quota is a bucket for each window, with no rate.
 #[derive(Clone, Debug)]
 struct Usage {
     rate: Rate,
     size: Tokens,
-    used: BTreeMap<(usize, Option<Micros>), Meter>,
+    /// Sliding quotas and permits give each charge back after this time.
+    returns_after: Option<Micros>,
+    used: BTreeMap<(usize, Option<Micros>), Used>,
+}
+
+#[derive(Clone, Debug, Default)]
+struct Used {
+    meter: Meter,
+    /// When the meter falls, and by how much.
+    returns: VecDeque<(Micros, i128)>,
 }
 
 impl Usage {
     fn left(&mut self, tenant: usize, when: Moment) -> Tokens {
-        let meter = self.used.entry((tenant, when.window)).or_default();
+        let Used { meter, returns } = self.used.entry((tenant, when.window)).or_default();
+        let due = returns.partition_point(|(at, _)| *at <= when.at);
+        meter.level -= returns.drain(..due).map(|(_, amount)| amount).sum::<i128>();
         meter.drain(self.rate, when.at);
         self.size - meter.level()
     }
 
     /// Call [`Self::left`] first, which brings the bucket up to date.
     fn charge(&mut self, tenant: usize, when: Moment, cost: Tokens) {
-        let meter = self.used.entry((tenant, when.window)).or_default();
-        meter.level += i128::from(cost.0) * i128::from(MICROS_PER_SECOND);
+        let Used { meter, returns } = self.used.entry((tenant, when.window)).or_default();
+        let amount = i128::from(cost.0) * i128::from(MICROS_PER_SECOND);
+        meter.level += amount;
+        returns.extend(self.returns_after.map(|after| (when.at + after, amount)));
     }
 }
 
@@ -46,24 +64,28 @@ pub struct Ideal {
     real: Usage,
     /// Includes the overshoot.
     bound: Usage,
+    charging: Charging,
 }
 
 impl Ideal {
     pub fn new(policy: &Policy) -> anyhow::Result<Self> {
-        let (rate, size) = match &policy.limit {
-            Limit::TokenBucket(bucket) => (bucket.rate(), bucket.burst()),
-            Limit::Quota(quota) => (Rate::ZERO, quota.tokens()),
-            _ => bail!("a replay needs a token bucket or a quota"),
+        let (rate, size, returns_after) = match policy.limit {
+            Limit::TokenBucket(bucket) => (bucket.rate(), bucket.burst(), None),
+            Limit::Quota(quota) if policy.period().is_some() => (Rate::ZERO, quota.tokens(), None),
+            Limit::Quota(quota) => (Rate::ZERO, quota.tokens(), Some(Micros::seconds(quota.per.seconds()))),
+            Limit::Concurrent(permits) => (Rate::ZERO, permits.tokens(), Some(hold_time(permits))),
+            Limit::Unlimited | Limit::Exempt => bail!("a replay needs a limit"),
         };
         let overshoot = match policy.mode {
             Mode::Approximate { max_overshoot } => max_overshoot.of_tokens(size),
             Mode::Strict | Mode::Split => Tokens::ZERO,
         };
-        let usage = Usage { rate, size, used: BTreeMap::new() };
+        let usage = Usage { rate, size, returns_after, used: BTreeMap::new() };
         Ok(Self {
             ideal: usage.clone(),
             real: usage.clone(),
             bound: Usage { size: size + overshoot, ..usage },
+            charging: policy.charge,
         })
     }
 
@@ -75,9 +97,11 @@ impl Ideal {
 
     /// Whether the ideal limiter admits this request. Takes requests in the order of sending.
     pub fn decide(&mut self, tenant: usize, sent: Moment, cost: Tokens) -> bool {
-        let fits = self.ideal.left(tenant, sent) >= cost;
-        if fits {
-            self.ideal.charge(tenant, sent, cost);
+        let left = self.ideal.left(tenant, sent);
+        let fits = left >= cost;
+        if fits || self.charging == Charging::Always {
+            // A debt is at most the limit's size.
+            self.ideal.charge(tenant, sent, cost.min(left + self.ideal.size));
         }
         fits
     }
@@ -158,6 +182,23 @@ mod tests {
         assert_eq!(ideal(BUCKET, Mode::Strict).excess(&answers), Tokens::whole(3));
         let approximate = Mode::Approximate { max_overshoot: Fraction::percent(20) };
         assert_eq!(ideal(BUCKET, approximate).excess(&answers), Tokens::whole(1));
+    }
+
+    #[test]
+    fn sliding_quotas_and_permits_give_each_charge_back_in_its_turn() {
+        let log = Quota { quota: 3, per: Period::Length { seconds: 5 }, algorithm: Algorithm::SlidingLog };
+        for limit in
+            [Limit::Quota(log), Limit::Concurrent(Concurrent { permits: 3, ttl: Micros::seconds(60) })]
+        {
+            let answers =
+                [(0, 2), (3, 1), (4, 1), (5, 2), (7, 1), (8, 1)].map(|(at, cost)| answer(at, cost, true));
+            let mut ideal = ideal(limit, Mode::Split);
+            assert_eq!(
+                answers.map(|answer| ideal.compare(&answer).is_ideal),
+                [true, true, false, true, false, true]
+            );
+            assert_eq!(ideal.excess(&answers), Tokens::whole(2));
+        }
     }
 
     #[test]

@@ -8,7 +8,7 @@ use serde_json::{Map, Value, json};
 use std::path::Path;
 
 /// The policy's name and its key.
-pub(super) const KEY: &str = "tenant";
+pub const KEY: &str = "tenant";
 
 /// The keys of a policy file, as flags.
 #[derive(Debug, clap::Args)]

@@ -85,7 +85,7 @@ impl Script {
     /// Starts one region for each row of `round_trips`, which are in milliseconds.
     ///
     /// # Errors
-    /// If the limit is neither a token bucket nor a quota, or the simulation cannot be set up.
+    /// If the policy has no limit, or the simulation cannot be set up.
     pub fn start(policy: Policy, round_trips: &[Vec<i64>], seed: u64) -> anyhow::Result<Self> {
         let (runtime, rng) = (cluster::runtime()?, SimRng::new(seed));
         let name = &*policy.name;

@@ -13,11 +13,10 @@ const REQUESTS_MAX: usize = 1_000_000;
 const LENGTH_MAX: Micros = Micros::seconds(86_400);
 /// Leaves room for milliseconds since the Unix epoch.
 const TIME_MS_MAX: i64 = 999_999_999_999_999;
-const COLUMNS: [&str; 3] = ["t_ms", "tenant", "cost"];
 
 /// One request of a trace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Arrival {
+pub struct Arrival {
     pub at: Micros,
     /// Tenants are numbered from 0.
     pub tenant: usize,
@@ -28,6 +27,7 @@ pub(super) struct Arrival {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Trace {
     arrivals: Vec<Arrival>,
+    names: Vec<String>,
 }
 
 impl Trace {
@@ -35,7 +35,8 @@ impl Trace {
         arrivals.sort_by_key(|arrival| arrival.at);
         let start = arrivals.first().map_or(Micros::ZERO, |first| first.at);
         arrivals.iter_mut().for_each(|arrival| arrival.at -= start);
-        Self { arrivals }
+        let tenants = arrivals.iter().map(|arrival| arrival.tenant + 1).max().unwrap_or(0);
+        Self { arrivals, names: vec![String::new(); tenants] }
     }
 
     /// Reads a CSV file with the columns `t_ms`, `tenant` and `cost`. Other columns are ignored, and rows may
@@ -44,6 +45,11 @@ impl Trace {
     /// # Errors
     /// The file is unreadable, invalid or too large. The message names the line and what to do.
     pub fn read(path: &Path) -> anyhow::Result<Self> {
+        Self::parse(&Self::bytes(path)?, None).with_context(|| path.display().to_string())
+    }
+
+    /// The content of a trace's file.
+    pub fn bytes(path: &Path) -> anyhow::Result<Vec<u8>> {
         let (name, bytes_max, mut text) = (path.display(), FILE_MIB_MAX << 20, Vec::new());
         std::fs::File::open(path).and_then(|file| file.take(bytes_max + 1).read_to_end(&mut text)).map_err(
             |error| anyhow!("{name}: cannot read it: {error}; check the path and its permissions"),
@@ -52,13 +58,14 @@ impl Trace {
             text.len() as u64 <= bytes_max,
             "{name}: it has over {FILE_MIB_MAX} MiB; replay a part of it"
         );
-        Self::parse(&text).with_context(|| name.to_string())
+        Ok(text)
     }
 
-    fn parse(text: &[u8]) -> anyhow::Result<Self> {
+    /// A column with the name of `named_cost` takes the place of `cost`.
+    pub fn parse(text: &[u8], named_cost: Option<&str>) -> anyhow::Result<Self> {
         let mut reader = ReaderBuilder::new().flexible(true).trim(Trim::All).from_reader(text);
         let header = reader.byte_headers()?;
-        let mut rows = Rows::new(header).with_context(|| line_of(header, text))?;
+        let mut rows = Rows::new(header, named_cost).with_context(|| line_of(header, text))?;
         for record in reader.byte_records() {
             let record = record?;
             // Spreadsheets save an empty row as commas.
@@ -67,18 +74,28 @@ impl Trace {
             }
         }
         ensure!(!rows.arrivals.is_empty(), "it has no requests; add rows such as `0,acme,1`");
-        Ok(Self::new(rows.arrivals))
+        let mut names = vec![String::new(); rows.tenants.len()];
+        for (name, tenant) in rows.tenants {
+            names[tenant] = String::from_utf8_lossy(&name).into_owned();
+        }
+        Ok(Self { names, ..Self::new(rows.arrivals) })
     }
 
-    pub(super) fn arrivals(&self) -> &[Arrival] {
+    /// The tenants' names, by their numbers. Those of a generated trace are empty.
+    pub fn names(&self) -> &[String] {
+        &self.names
+    }
+
+    pub fn arrivals(&self) -> &[Arrival] {
         &self.arrivals
     }
 }
 
 /// The rows of a file that have been read so far.
 struct Rows {
-    /// Where each of [`COLUMNS`] is.
+    /// Where the time, the tenant and the cost are.
     columns: [usize; 3],
+    cost_name: String,
     width: usize,
     tenants: HashMap<Vec<u8>, usize>,
     arrivals: Vec<Arrival>,
@@ -87,15 +104,24 @@ struct Rows {
 }
 
 impl Rows {
-    fn new(header: &ByteRecord) -> anyhow::Result<Self> {
+    fn new(header: &ByteRecord, named_cost: Option<&str>) -> anyhow::Result<Self> {
+        let find = |name: &str| header.iter().position(|field| field.eq_ignore_ascii_case(name.as_bytes()));
+        let cost_name = named_cost.filter(|name| find(name).is_some()).unwrap_or("cost");
         let mut columns = [0; 3];
-        for (column, name) in columns.iter_mut().zip(COLUMNS) {
-            let Some(at) = header.iter().position(|field| field.eq_ignore_ascii_case(name.as_bytes())) else {
+        for (column, name) in columns.iter_mut().zip(["t_ms", "tenant", cost_name]) {
+            let Some(at) = find(name) else {
                 bail!("there is no column `{name}`; begin with `t_ms,tenant,cost`, in UTF-8 and with commas");
             };
             *column = at;
         }
-        Ok(Self { columns, width: header.len(), tenants: HashMap::new(), arrivals: Vec::new(), span: None })
+        Ok(Self {
+            columns,
+            cost_name: cost_name.to_owned(),
+            width: header.len(),
+            tenants: HashMap::new(),
+            arrivals: Vec::new(),
+            span: None,
+        })
     }
 
     fn add(&mut self, record: &ByteRecord) -> anyhow::Result<()> {
@@ -108,7 +134,7 @@ impl Rows {
         );
         let [at, tenant, cost] = self.columns.map(|column| &record[column]);
         let at = Micros::millis(whole_number("t_ms", at, TIME_MS_MAX)?);
-        let cost = Tokens::whole(whole_number("cost", cost, TOKENS_MAX)?);
+        let cost = Tokens::whole(whole_number(&self.cost_name, cost, TOKENS_MAX)?);
         ensure!(!tenant.is_empty(), "`tenant` is empty; write a name or a number");
         let (first, last) = self.span.map_or((at, at), |(first, last)| (first.min(at), last.max(at)));
         ensure!(
@@ -154,7 +180,7 @@ mod tests {
             "\u{feff}\"t_ms\",\"tenant\",\"cost\"\n\"0\",\"a, \"\"b\"\"\",1\n250,\"a\nb\",7\n900,\"a, \"\"b\"\"\",0\n",
             "Cost, path, Tenant, t_ms\n0, /, a, 1700000000900\n1, /, a, 1700000000000\n7, /, b, 1700000000250\n",
         ] {
-            assert_eq!(Trace::parse(text.as_bytes()).expect(text).arrivals(), expected, "{text}");
+            assert_eq!(Trace::parse(text.as_bytes(), None).expect(text).arrivals(), expected, "{text}");
         }
     }
 
@@ -175,7 +201,7 @@ mod tests {
             ("t_ms,tenant,cost\n0,a,4294967297\n", "line 2: `cost` is \"4294967297\"; write"),
             ("t_ms,tenant,cost\n86400001,a,1\n0,a,1\n", "line 3: with this row the trace lasts over a day"),
         ] {
-            let error = format!("{:#}", Trace::parse(text.as_bytes()).expect_err(text));
+            let error = format!("{:#}", Trace::parse(text.as_bytes(), None).expect_err(text));
             assert!(error.starts_with(expected), "{text:?}: {error}");
         }
     }

@@ -1,0 +1,73 @@
+//! A policy in other modes and with other settings, as far as the daemon's reader accepts them.
+
+use quorate::config::{policies, print};
+use quorate::quota::policy::{Mode, OnPartition, Policy};
+use std::path::Path;
+
+/// Names the policy of the file.
+pub const AS_WRITTEN: &str = "as-written";
+/// Each joins some of the [`PARTS`].
+pub const NAMES: [&str; 8] = [
+    "strict",
+    "strict+keep",
+    "approximate",
+    "approximate+keep",
+    "approximate+local",
+    "approximate+local+count",
+    "split",
+    "split+count",
+];
+/// The lines of YAML that each part of a name stands for.
+pub const PARTS: [(&str, &[&str]); 6] = [
+    ("strict", &["mode: strict"]),
+    ("approximate", &["mode: approximate", "max_overshoot: 10%"]),
+    ("split", &["mode: split"]),
+    ("keep", &["on_partition: keep"]),
+    ("local", &["on_partition: local"]),
+    ("count", &["on_store_failure: allow_and_count"]),
+];
+
+#[derive(Clone, Debug)]
+pub struct Variant {
+    pub name: &'static str,
+    pub is_as_written: bool,
+    pub policy: Policy,
+}
+
+/// The variants of a policy in a cluster of so many `regions`. Exactly one is the policy as written.
+pub fn of(written: &Policy, regions: usize) -> Vec<Variant> {
+    let default = if regions == 1 { OnPartition::Keep } else { OnPartition::Reserve };
+    let explicit =
+        |policy: &Policy| Policy { on_partition: policy.on_partition.or(Some(default)), ..policy.clone() };
+    let variant = |name| {
+        let policy = rewritten(written, name, default)?;
+        let is_as_written = explicit(&policy) == explicit(written);
+        Some(Variant { name, is_as_written, policy: if is_as_written { written.clone() } else { policy } })
+    };
+    let mut all: Vec<Variant> = NAMES.into_iter().filter_map(variant).collect();
+    if !all.iter().any(|variant| variant.is_as_written) {
+        all.insert(0, Variant { name: AS_WRITTEN, is_as_written: true, policy: written.clone() });
+    }
+    all
+}
+
+/// `None` if the daemon would refuse it.
+fn rewritten(written: &Policy, name: &str, default: OnPartition) -> Option<Policy> {
+    let has = |part: &str| name.split('+').any(|own| own == part);
+    let mut replaced = vec!["mode:", "max_overshoot:", "on_partition:", "on_store_failure:"];
+    let mut added: Vec<&str> =
+        PARTS.iter().filter(|(part, _)| has(part)).flat_map(|(_, lines)| *lines).copied().collect();
+    if has("split") {
+        replaced.extend(["reserve:", "wait:"]);
+    } else if default != OnPartition::Reserve && !has("keep") && !has("local") {
+        added.push("on_partition: reserve");
+    }
+    let text = print::policies(std::slice::from_ref(written));
+    let kept = text.lines().filter(|line| !replaced.iter().any(|key| line.trim_start().starts_with(key)));
+    let text = format!("{}\n    {}\n", Vec::from_iter(kept).join("\n"), added.join("\n    "));
+    let mut policy = policies::parse(Path::new(name), &text, None).ok()?.pop()?;
+    if let (Mode::Approximate { .. }, Mode::Approximate { .. }) = (written.mode, policy.mode) {
+        policy.mode = written.mode;
+    }
+    Some(policy)
+}

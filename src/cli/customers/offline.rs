@@ -1,0 +1,38 @@
+//! Reads a file of customers as an import would, against a policy file in place of a cluster.
+
+use super::file::{self, Fault};
+use super::import::{self, FAULTS_MAX};
+use crate::cli::table::escaped;
+use crate::config::customers::{FieldError, patched};
+use crate::quota::customers::{Catalogue, Terms};
+use crate::quota::policy::Policy;
+use serde_json::Value;
+use std::collections::BTreeMap;
+use std::path::Path;
+
+/// The terms of each customer, by its name.
+///
+/// # Errors
+/// The file is unreadable, or a cluster with these `policies` would refuse some of its rows.
+pub fn read(path: &Path, policies: &[Policy]) -> anyhow::Result<BTreeMap<String, Terms>> {
+    let (text, note) = file::decode(import::read(path)?);
+    note.inspect(|note| errln!("{}: {note}", path.display()));
+    let catalogue = Catalogue::of(policies);
+    let (rows, mut faults) = file::parse(&text, &Vec::from_iter(catalogue.limits.keys().map(|name| &**name)));
+    let mut customers = BTreeMap::new();
+    for row in rows {
+        let fields: Value = serde_json::from_str(&row.json)?;
+        let name = fields["name"].as_str().unwrap_or_default();
+        match patched((name, None), Terms::default(), &fields, &catalogue) {
+            Ok(terms) => drop(customers.insert(name.to_owned(), terms)),
+            Err(_) if faults.len() >= FAULTS_MAX => break,
+            Err(FieldError { path, error }) => {
+                faults.push(Fault { line: row.line, text: format!("`{}` {error}", path.join(".")) });
+            }
+        }
+    }
+    faults.sort_by_key(|fault| fault.line);
+    let shown = |Fault { line, text }: &Fault| format!("{}:{line}: {}", path.display(), escaped(text));
+    anyhow::ensure!(faults.is_empty(), Vec::from_iter(faults.iter().take(FAULTS_MAX).map(shown)).join("\n"));
+    Ok(customers)
+}
