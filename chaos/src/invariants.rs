@@ -11,7 +11,9 @@ mod charges;
 mod conservation;
 pub mod figures;
 mod floor;
+pub mod lawful;
 mod no_false_denial;
+mod partition_served;
 mod quiet_logs;
 mod recovery;
 mod reserve_available;
@@ -29,6 +31,7 @@ pub use answered::Answered;
 pub use approximate_bound::ApproximateBound;
 pub use conservation::Conservation;
 pub use no_false_denial::NoFalseDenial;
+pub use partition_served::PartitionServed;
 pub use quiet_logs::QuietLogs;
 pub use recovery::Recovery;
 pub use reserve_available::ReserveAvailable;
@@ -36,16 +39,17 @@ pub use split_bound::SplitBound;
 pub use strict_bound::StrictBound;
 pub use verdict::{BREACHES_MAX, Breach, Invariant, Verdict};
 
-use crate::oracle::History;
+use crate::oracle::{History, Outcome};
 use serde::{Deserialize, Serialize};
 
 /// All invariants, in display order.
-pub const ALL: [&dyn Invariant; 9] = [
+pub const ALL: [&dyn Invariant; 10] = [
     &StrictBound,
     &ApproximateBound,
     &SplitBound,
     &Conservation,
     &ReserveAvailable,
+    &PartitionServed,
     &Answered,
     &Recovery,
     &NoFalseDenial,
@@ -85,16 +89,22 @@ pub enum Overall {
     /// Only timing-sensitive invariants broke, and the machine was [too
     /// busy](crate::oracle::LateWakeups::too_busy).
     TooBusy,
+    /// Nothing broke, but a cluster that admits nothing keeps every bound.
+    NothingAdmitted,
 }
 
+/// What is said of a run that is [`Overall::NothingAdmitted`].
+pub const PROVES_NOTHING: &str = "no request was admitted, so this run proves nothing";
+
 /// An overloaded machine breaks these even if the cluster is correct. It never excuses a broken bound.
-const TIMING_SENSITIVE: [&str; 3] = ["answered", "recovery", "no-false-denial"];
+const TIMING_SENSITIVE: [&str; 4] = ["partition-served", "answered", "recovery", "no-false-denial"];
 
 #[must_use]
 pub fn overall(history: &History, judged: &[Judgement]) -> Overall {
     let mut broken = judged.iter().filter(|j| j.verdict.is_broken()).peekable();
     if broken.peek().is_none() {
-        return Overall::Kept;
+        let has_admitted = history.requests.iter().any(|request| request.outcome == Outcome::Allowed);
+        return if has_admitted || history.omits_requests { Overall::Kept } else { Overall::NothingAdmitted };
     }
     let excused = history.wakes.too_busy() && broken.all(|j| TIMING_SENSITIVE.contains(&&*j.name));
     if excused { Overall::TooBusy } else { Overall::Broken }
@@ -118,7 +128,7 @@ mod tests {
         let history = |late: &[i64]| {
             let mut wakes = LateWakeups::default();
             late.iter().for_each(|late| wakes.add(Micros::millis(*late)));
-            History { wakes, ..History::default() }
+            History { wakes, omits_requests: true, ..History::default() }
         };
         let (idle, busy) = (history(&[900, 3, 249, 260, 300, 200]), history(&[260, 260, 260, 260, 260]));
         assert_eq!(overall(&busy, &[]), Overall::Kept);

@@ -8,7 +8,7 @@
 
 use quorate::quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
 use quorate::quota::lease_times::{LEASE_MAX, LEASE_MIN};
-use quorate::quota::policy::{self, Division};
+use quorate::quota::policy::{self, Division, OnPartition};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -22,6 +22,9 @@ pub struct History {
     pub limits: Vec<WatchedLimit>,
     /// In no particular order.
     pub requests: Vec<Request>,
+    /// Whether the callers judged their own answers, and did not record their requests.
+    #[serde(default)]
+    pub omits_requests: bool,
     pub faults: Vec<FaultSpan>,
     pub samples: Vec<PoolSample>,
     /// When the last fault ended. `None` if there was no fault, or one never ended.
@@ -208,6 +211,21 @@ pub struct LimitVersion {
     /// Whether a change is under way. The pool may then have leased more than it has.
     #[serde(default)]
     pub changing: bool,
+    #[serde(default)]
+    pub on_partition: Option<OnPartition>,
+    /// Set for a quota that may come back during the run.
+    #[serde(default)]
+    pub renewal: Option<Renewal>,
+}
+
+/// When a quota comes back.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Renewal {
+    /// All of it at `first`, and after each further `length`.
+    Fixed { first: Micros, length: Micros },
+    /// Each token `length` after it was spent.
+    Sliding { length: Micros },
 }
 
 impl LimitVersion {
@@ -223,7 +241,7 @@ impl LimitVersion {
             overshoot: division.overshoot(),
             reserves: parts.clone(),
             parts_max: parts,
-            changing: false,
+            ..Self::default()
         }
     }
 
@@ -253,7 +271,15 @@ impl LimitVersion {
                 (a.0.max(b.0), a.1.max(b.1))
             }),
             changing: true,
+            on_partition: (self.is_local() || next.is_local()).then_some(OnPartition::Local),
+            renewal: self.renewal.or(next.renewal),
         }
+    }
+
+    /// Whether a region that is cut off gives itself the whole limit.
+    #[must_use]
+    pub fn is_local(&self) -> bool {
+        self.on_partition == Some(OnPartition::Local)
     }
 
     /// The most tokens that all regions together may hold.

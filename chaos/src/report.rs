@@ -9,7 +9,7 @@ mod page;
 mod series;
 mod text;
 
-pub use text::{failure, text};
+pub use text::{failure, lawful_denials, text};
 
 use crate::invariants::Judgement;
 use crate::oracle::History;

@@ -23,8 +23,12 @@ expect:
 ";
 
 fn run(folder: &Path, extra_args: &[&str]) -> (Output, String) {
+    run_scenario(FLUSH_DURING_SPIKE, folder, extra_args)
+}
+
+fn run_scenario(yaml: &str, folder: &Path, extra_args: &[&str]) -> (Output, String) {
     let scenario = folder.join("lost.yaml");
-    std::fs::write(&scenario, FLUSH_DURING_SPIKE).expect("a scenario");
+    std::fs::write(&scenario, yaml).expect("a scenario");
     let report = folder.join("report.html");
     let mut command = Command::new(CHAOS);
     // Run the daemons from this binary too, so that the test never picks up a stale `quorate`.
@@ -87,4 +91,44 @@ fn a_run_that_cannot_start_exits_with_2_and_says_why() {
         assert_eq!(output.status.code(), Some(2), "{args:?}: {text}");
         assert!(text.contains(why), "{args:?}: {text}");
     }
+}
+
+/// Each load needs more than the policy's own limit, or than one window.
+const CUSTOMERS: &str = "
+title: Plans and prepaid credit
+length: 6s
+topology: { regions: [a, b], rtt: 10ms }
+policies:
+  - { name: rate, domain: r, match: [ { key: k } ], customer_key: k, limit: { rate: 1/s }, plans: { pro: { rate: 90/s } }, mode: strict }
+  - { name: credit, domain: c, match: [ { key: k } ], customer_key: k, limit: { quota: 0, per: never }, mode: strict }
+  - { name: short, domain: s, match: [ { key: k } ], limit: { quota: 8, per: 2s }, mode: split }
+customers:
+  - { name: acme, plan: pro, limits: { credit: { quota: 30 } } }
+load:
+  - { policy: rate, bucket: { k: acme }, rate: 10 }
+  - { policy: credit, bucket: { k: acme }, rate: 10 }
+  - { policy: short, bucket: { k: acme }, rate: 10 }
+expect:
+  must: [strict-bound, split-bound]
+";
+
+#[test]
+fn customers_are_judged_by_their_plans_and_their_prepaid_credit() {
+    let (output, text) = run_scenario(CUSTOMERS, temporary().path(), &[]);
+    assert_eq!(output.status.code(), Some(0), "{text}");
+    let counts = |policy: &str| -> Vec<u32> {
+        let line =
+            text.lines().find_map(|line| line.strip_prefix(&format!("`{policy} k=acme`:"))).expect(&text);
+        line.split(' ').filter_map(|word| word.parse().ok()).collect()
+    };
+    assert!(matches!(counts("rate")[..], [0..30, 60..200, ..]), "{text}");
+    assert!(matches!(counts("credit")[..], [0..15, 30, ..]), "{text}");
+    assert!(matches!(counts("short")[..], [_, 20..=32, ..]), "{text}");
+}
+
+#[test]
+fn a_run_that_admits_nothing_has_no_verdict() {
+    let yaml = CUSTOMERS.replace("rate: 10 }", "rate: 10, cost: 1000 }").replace("6s", "1s");
+    let (output, text) = run_scenario(&yaml, temporary().path(), &[]);
+    assert!(output.status.code() == Some(2) && text.contains("this run proves nothing"), "{text}");
 }

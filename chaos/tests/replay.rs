@@ -181,3 +181,10 @@ fn crowds_within_the_limit_pass_although_regions_must_give_back() {
         assert_eq!(figure(&table, "denied"), [0.0], "{table}");
     }
 }
+
+#[test]
+fn a_replay_that_admits_nothing_proves_nothing() {
+    let output = sim(&words("--long-tail chat --tenants 2 --rate 1/s"));
+    assert_eq!(output.status.code(), Some(2));
+    assert!(String::from_utf8_lossy(&output.stdout).contains("proves nothing"));
+}

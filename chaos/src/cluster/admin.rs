@@ -2,8 +2,10 @@
 
 use crate::workload::{Load, client};
 use anyhow::{Context as _, bail};
+use quorate::server::admin::BATCH_MAX;
 use quorate::server::state::{AppliedPolicies, BucketView, RegionStep, RegionsState, State};
 use serde::de::DeserializeOwned;
+use serde_json::Value;
 use std::time::Duration;
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -83,6 +85,22 @@ impl Admin {
             bail!("PUT /v1/policies: {status}: {text}");
         }
         serde_json::from_str(&text).context("PUT /v1/policies: not the answer that was expected")
+    }
+
+    /// Registers customers through every region, because only the one that answers surely goes by them.
+    pub async fn register(&self, regions: usize, customers: &[Value]) -> anyhow::Result<()> {
+        for (region, batch) in
+            (0..regions).flat_map(|region| customers.chunks(BATCH_MAX).map(move |batch| (region, batch)))
+        {
+            let request = self.http.post(format!("{}/v1/customers", self.url(region))).timeout(APPLY_TIMEOUT);
+            let request = self.token.iter().fold(request, reqwest::RequestBuilder::bearer_auth);
+            let body = serde_json::json!({ "customers": batch }).to_string();
+            let answer = request.header("content-type", "application/json").body(body).send().await?;
+            if !answer.status().is_success() {
+                bail!("POST /v1/customers: {}: {}", answer.status(), answer.text().await?);
+            }
+        }
+        Ok(())
     }
 
     /// Takes one step of `promote` or `demote` through `region`.

@@ -133,6 +133,11 @@ impl Cluster {
         let (name, values) = text.split_once(':').with_context(wrong)?;
         let policy = self.policies.iter().find(|p| &*p.name == name);
         let policy = policy.with_context(|| format!("{}: the cluster has no policy `{name}`", wrong()))?;
+        if policy.is_prepaid() {
+            bail!(
+                "--bucket {text}: a prepaid balance is not known from here; use a scenario with `customers`, or `quorate-chaos rehearse`"
+            );
+        }
         let values: Vec<(&str, &str)> = values.split(',').filter_map(|pair| pair.split_once('=')).collect();
         let value = |key: &str| {
             values.iter().find(|(k, _)| *k == key).map(|(k, v)| ((*k).to_owned(), (*v).to_owned()))
@@ -143,6 +148,7 @@ impl Cluster {
             policy: policy.name.to_string(),
             domain: policy.domain.to_string(),
             bucket,
+            terms: None,
             pace: vec![Pace::Open(args.rate); self.regions.len()],
             cost: args.cost,
             from: Duration::ZERO,

@@ -3,9 +3,9 @@
 use super::admin::Admin;
 use super::progress::Progress;
 use super::sampler::Sampler;
-use super::versions::{ClusterConfig, ConfigChange, version, versions};
+use super::versions::{ClusterConfig, ConfigChange, renewal, version, versions};
 use super::wakeups::WakeupMonitor;
-use crate::oracle::{FaultSpan, History, WatchedLimit};
+use crate::oracle::{FaultSpan, History, LimitVersion, WatchedLimit};
 use crate::workload::{Load, Recorder, Target, Workload};
 use quorate::quota::amount::Micros;
 use quorate::quota::policy::RegionName;
@@ -17,6 +17,8 @@ use tokio::time::Instant;
 pub struct Recording<'r> {
     pub recorder: Arc<Recorder>,
     pub began: Instant,
+    /// The Unix time of `began`.
+    began_wall: Micros,
     /// Tasks that run until [`Self::stop`].
     pub background: JoinSet<()>,
     regions: &'r [RegionName],
@@ -52,7 +54,18 @@ impl<'r> Recording<'r> {
             async move { sampler.poll(&admin, &loads, &recorder).await }
         });
         let wakeups = WakeupMonitor::spawn(&mut background);
-        Self { recorder, began, background, regions, initial, limit_names, loads, sampler, wakeups }
+        Self {
+            recorder,
+            began,
+            began_wall: quorate::clock::wall(),
+            background,
+            regions,
+            initial,
+            limit_names,
+            loads,
+            sampler,
+            wakeups,
+        }
     }
 
     pub fn show_progress(
@@ -83,7 +96,10 @@ impl<'r> Recording<'r> {
         let limits = self.limit_names.iter().enumerate().map(|(limit, name)| {
             let load = self.loads.iter().find(|(_, index)| *index == limit);
             let versions = load.map(|(load, _)| versions(self.initial, changes, load, self.regions));
-            WatchedLimit { name: name.clone(), editions: versions.unwrap_or_default() }
+            let renewal =
+                load.and_then(|(load, _)| renewal(self.initial.policies, load, self.began_wall, end));
+            let editions = versions.into_iter().flatten().map(|version| LimitVersion { renewal, ..version });
+            WatchedLimit { name: name.clone(), editions: editions.collect() }
         });
         History {
             regions: self.region_names(),

@@ -14,9 +14,11 @@ use crate::oracle::{History, Params, RunInfo};
 use quorate::quota::amount::Micros;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::time::Instant;
 
 /// How often to check for daemons that have exited.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const REGISTER_WITHIN: Duration = Duration::from_secs(15);
 
 #[derive(Debug)]
 pub struct FinishedRun {
@@ -30,9 +32,21 @@ pub async fn run(scenario: &Scenario, options: &Options) -> anyhow::Result<Finis
     let progress = Progress::new(&scenario.title, scenario.length, options.quiet);
     progress.message(&format!("starting {} regions", scenario.topology.founders));
     let testbed = Testbed::start(scenario, options, &folder).await?;
+    register(&testbed, scenario).await?;
     let history = record(scenario, options, &Arc::new(testbed), &progress).await?;
     std::fs::write(folder.path().join("history.json"), serde_json::to_vec(&history)?)?;
     Ok(FinishedRun { history, folder })
+}
+
+/// A new cluster takes customers only once it has agreed on the time.
+async fn register(testbed: &Testbed, scenario: &Scenario) -> anyhow::Result<()> {
+    let deadline = Instant::now() + REGISTER_WITHIN;
+    loop {
+        match testbed.admin.register(scenario.topology.founders, &scenario.customers).await {
+            Err(_) if Instant::now() < deadline => tokio::time::sleep(POLL_INTERVAL).await,
+            done => return done,
+        }
+    }
 }
 
 async fn record(

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 pub const EXIT_HELD: u8 = 0;
 /// Exit code: an invariant was broken.
 pub const EXIT_BROKEN: u8 = 1;
-/// Exit code: the run failed, or the machine was too busy to judge it.
+/// Exit code: the run failed or admitted nothing, or the machine was too busy to judge it.
 pub const EXIT_NO_VERDICT: u8 = 2;
 
 /// Judges the history, prints the verdicts, writes the report and returns the exit code.
@@ -37,7 +37,7 @@ pub fn conclude(
     Ok(match invariants::overall(history, &judged) {
         Overall::Kept => EXIT_HELD,
         Overall::Broken => EXIT_BROKEN,
-        Overall::TooBusy => EXIT_NO_VERDICT,
+        Overall::TooBusy | Overall::NothingAdmitted => EXIT_NO_VERDICT,
     })
 }
 

@@ -1,9 +1,15 @@
 //! Derives the versions of a bucket's limit from the run's policy and membership changes.
 
-use crate::oracle::LimitVersion;
+use crate::oracle::{LimitVersion, Renewal};
 use crate::workload::Load;
 use quorate::quota::amount::Micros;
+use quorate::quota::bucket::BucketId;
+use quorate::quota::customers::{Book, Customer, CustomerId, limit_of};
+use quorate::quota::limit::{Algorithm, Limit};
 use quorate::quota::policy::{Policy, RegionName};
+
+/// An answer this close to a window's end may belong to either window.
+const BOUNDARY: Micros = Micros::seconds(1);
 
 /// A change of the policies or the members, with the configuration that results.
 #[derive(Clone, Debug)]
@@ -61,13 +67,38 @@ pub fn version(
     from: Micros,
 ) -> Option<LimitVersion> {
     let policy = config.policies.iter().find(|p| *p.name == *load.policy)?;
-    let mut version = LimitVersion::of(from, policy.mode, &policy.divide(config.members)?);
+    if load.terms.as_ref().is_some_and(|terms| terms.is_suspended) {
+        return Some(LimitVersion { from, mode: policy.mode.into(), ..LimitVersion::default() });
+    }
+    let own = Policy { limit: limit_of(load.terms.as_ref(), policy), ..policy.clone() };
+    let mut division = own.divide(config.members)?;
+    // The oracle counts millionths, whatever the policy's buckets do.
+    let of_shares = division.shares.iter_mut().flat_map(|share| [&mut share.burst, &mut share.overdraft]);
+    of_shares.chain([&mut division.burst]).for_each(|tokens| *tokens = policy.scale.shown(*tokens));
+    let mut version =
+        LimitVersion { on_partition: policy.on_partition, ..LimitVersion::of(from, policy.mode, &division) };
     let member = |region: &RegionName| config.members.iter().position(|member| member == region);
     for parts in [&mut version.reserves, &mut version.parts_max] {
         let part = |region| member(region).and_then(|at| parts.get(at)).copied().unwrap_or_default();
         *parts = regions.iter().map(part).collect();
     }
     Some(version)
+}
+
+/// How the load's quota comes back in a run from the Unix time `began` until the true time `end`, if it does.
+#[must_use]
+pub fn renewal(policies: &[Policy], load: &Load, began: Micros, end: Micros) -> Option<Renewal> {
+    let policy = policies.iter().find(|p| *p.name == *load.policy)?;
+    let Limit::Quota(quota) = policy.limit else { return None };
+    let (mut book, name, length) =
+        (Book::default(), load.customer(policy).unwrap_or_default(), quota.per.shortest());
+    book.put(Customer::unknown(name).changed(load.terms.clone(), std::iter::empty(), began));
+    match book.window_at(policy, CustomerId::of(name).mark(BucketId([0; 16])), began - BOUNDARY) {
+        Some(window) => (window.end <= began + end + BOUNDARY)
+            .then(|| Renewal::Fixed { first: window.end - began, length }),
+        None => (length <= end || quota.algorithm == Algorithm::SlidingWindow)
+            .then_some(Renewal::Sliding { length }),
+    }
 }
 
 #[cfg(test)]
@@ -90,6 +121,7 @@ mod tests {
             policy: "p".into(),
             domain: "d".into(),
             bucket: Vec::new(),
+            terms: None,
             pace: Vec::new(),
             cost: 1,
             from: Duration::ZERO,

@@ -16,7 +16,8 @@ impl Invariant for ApproximateBound {
     }
 
     fn promise(&self) -> &'static str {
-        "In any window of T seconds, all regions together admit at most burst + max_overshoot + rate × T tokens."
+        "In any window of T seconds, all regions together admit at most burst + max_overshoot + rate × T tokens. \
+         With on_partition: local, each region adds the limit while it is cut off."
     }
 
     fn check(&self, history: &History) -> Verdict {
@@ -29,7 +30,8 @@ impl Invariant for ApproximateBound {
 mod tests {
     use super::super::synthetic::*;
     use super::*;
-    use crate::oracle::Outcome;
+    use crate::oracle::{Outcome, Renewal};
+    use quorate::quota::policy::OnPartition;
 
     /// 100/s with a burst of 50 and an overshoot of 5.
     fn approximate() -> LimitVersion {
@@ -60,6 +62,34 @@ mod tests {
         (0..55).for_each(|i| history.add_request(i % 3, ms(2_000), ms(2_000), Outcome::Allowed));
         let verdict = ApproximateBound.check(&history);
         assert_eq!(verdict.breaches()[0].span, (ms(2_000), ms(2_000)), "{verdict:?}");
+    }
+
+    #[test]
+    fn only_local_adds_a_limit_and_only_while_its_region_is_cut_off() {
+        use OnPartition::{Keep, Local};
+        for (on_partition, at, most) in
+            [(Local, 5_000, 55), (Local, 25_000, 105), (Local, 40_000, 55), (Keep, 25_000, 55)]
+        {
+            let mut history =
+                history_of(3, vec![LimitVersion { on_partition: Some(on_partition), ..approximate() }]);
+            history.fault(0, ms(10_000), ms(30_000), "a partition").regions = vec![0, 1, 2];
+            history.fault(2, ms(10_001), ms(29_999), "no quorum").isolates = true;
+            (0..most).for_each(|i| history.add_request(i % 3, ms(at), ms(at), Outcome::Allowed));
+            assert!(!ApproximateBound.check(&history).is_broken(), "{on_partition:?} at {at}");
+            history.add_request(2, ms(at), ms(at), Outcome::Allowed);
+            assert!(ApproximateBound.check(&history).is_broken(), "{on_partition:?} at {at}");
+        }
+    }
+
+    #[test]
+    fn a_quota_may_be_spent_on_both_sides_of_its_renewal() {
+        let renewal = Some(Renewal::Fixed { first: ms(1_001), length: ms(60_000) });
+        let mut history =
+            history_of(1, vec![LimitVersion { renewal, ..version(0, Mode::Approximate, 0, 10) }]);
+        (0..20).for_each(|i| history.add_request(0, ms(1_000 + i % 2), ms(1_000 + i % 2), Outcome::Allowed));
+        assert!(!ApproximateBound.check(&history).is_broken());
+        history.add_request(0, ms(2_000), ms(2_000), Outcome::Allowed);
+        assert!(ApproximateBound.check(&history).is_broken());
     }
 
     #[test]

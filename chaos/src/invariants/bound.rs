@@ -1,10 +1,13 @@
 //! Shared by the three bound invariants: turns a limit into a [`Bound`] and describes its worst window.
 
 use super::figures::{count, seconds, span, tokens};
+use super::spans::{Spans, cut_off};
 use super::verdict::{Breach, Verdict};
 use super::windows::{Admitted, Bound, Step, Window};
-use crate::oracle::{History, LimitVersion, Mode, Outcome, WatchedLimit};
-use quorate::quota::amount::{Rate, Tokens};
+use crate::oracle::{History, LimitVersion, Mode, Outcome, Renewal, WatchedLimit};
+use quorate::quota::amount::{MICROS_PER_SECOND, Micros, Rate, Tokens};
+use quorate::quota::lease_times::LEASE_MAX;
+use std::collections::BTreeSet;
 
 /// Checks the global bound of each limit that `covers` accepts. `none` is the reason given if there is no
 /// such limit.
@@ -20,9 +23,23 @@ pub(super) fn ever_in_mode(watched: &WatchedLimit, mode: Mode) -> bool {
     watched.editions.iter().any(|version| version.mode == mode)
 }
 
-/// The bound for all regions together.
-pub(crate) fn global_bound(watched: &WatchedLimit) -> Bound {
-    steps(watched, |version| (version.rate, version.cap()))
+/// The bound for all regions together. With `on_partition: local` it grows by the limit for each region that is
+/// cut off, until the bucket would have filled again.
+pub(crate) fn global_bound(history: &History, watched: &WatchedLimit) -> Bound {
+    let local = watched.editions.iter().filter(|version| version.is_local());
+    let fills = local.map(|version| version.rate.time_for(version.burst).unwrap_or(LEASE_MAX).min(LEASE_MAX));
+    let Some(tail) = fills.max() else { return steps(watched, |version| (version.rate, version.cap())) };
+    let cut_off = Vec::from_iter((0..history.regions.len()).map(|region| cut_off(history, region, tail)));
+    let edges = cut_off.iter().flat_map(Spans::iter).flat_map(|(from, to)| [from, to + Micros(1)]);
+    let times = BTreeSet::from_iter(edges.chain(watched.editions.iter().map(|version| version.from)));
+    let step_at = |from: Micros| {
+        let version = watched.version_at(from)?;
+        let open = cut_off.iter().filter(|spans| version.is_local() && spans.overlaps(from, from));
+        let limit = open
+            .fold((version.rate, version.cap()), |(rate, cap), _| (rate + version.rate, cap + version.burst));
+        Some(step(from, version, limit))
+    };
+    Bound::new(times.into_iter().filter(|at| *at < Micros::MAX).filter_map(step_at).collect())
 }
 
 /// The admitted requests of a limit, in one region or in all.
@@ -43,11 +60,17 @@ pub(super) fn region_bound(watched: &WatchedLimit, region: usize) -> Bound {
 }
 
 fn steps(watched: &WatchedLimit, of: impl Fn(&LimitVersion) -> (Rate, Tokens)) -> Bound {
-    let step = |version: &LimitVersion| {
-        let (rate, cap) = of(version);
-        Step { from: version.from, rate, cap }
-    };
-    Bound::new(watched.editions.iter().map(step).collect())
+    Bound::new(watched.editions.iter().map(|version| step(version.from, version, of(version))).collect())
+}
+
+/// A quota that comes back may be spent twice in quick succession, and once more in each further window.
+fn step(from: Micros, version: &LimitVersion, (rate, cap): (Rate, Tokens)) -> Step {
+    match version.renewal {
+        None => Step { from, rate, cap },
+        Some(Renewal::Fixed { length, .. } | Renewal::Sliding { length }) => {
+            Step { from, rate: Rate(cap.mul_div(MICROS_PER_SECOND, length.0).0), cap: cap + cap }
+        }
+    }
 }
 
 /// The worst window of each bound checked.
@@ -64,7 +87,7 @@ impl Findings {
     pub(super) fn check_global(&mut self, history: &History, limit: usize, watched: &WatchedLimit) {
         let admitted = admitted(history, limit, None);
         self.requests += admitted.len();
-        self.add(&global_bound(watched), &admitted, limit, None, &format!("`{}`", watched.name));
+        self.add(&global_bound(history, watched), &admitted, limit, None, &format!("`{}`", watched.name));
     }
 
     pub(super) fn check_region(

@@ -235,7 +235,7 @@ impl Bucket {
 }
 
 /// The pool's rate and burst. The rate is capped at what the burst can carry between two lease requests.
-fn pool(version: &LimitVersion, reserves: &[(Rate, Tokens)]) -> (Rate, Tokens) {
+pub(super) fn pool(version: &LimitVersion, reserves: &[(Rate, Tokens)]) -> (Rate, Tokens) {
     if version.mode == Mode::Split {
         return (Rate::ZERO, Tokens::ZERO);
     }

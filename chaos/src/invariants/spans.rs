@@ -6,6 +6,11 @@ use quorate::quota::amount::Micros;
 /// Failures that are at most this far apart are reported as one breach.
 const BREACH_GAP: Micros = Micros::seconds(1);
 
+/// A fault and the loss of a quorum that it causes are recorded at most this far apart.
+const SAME_FAULT: Micros = Micros::seconds(1);
+/// The time in which connected regions find a leader.
+const ELECTION: Micros = Micros::seconds(5);
+
 /// Sorted, disjoint, closed intervals.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Spans(Vec<(Micros, Micros)>);
@@ -50,6 +55,21 @@ pub(super) fn disabled(history: &History, region: usize) -> Spans {
 pub(super) fn isolated(history: &History, region: usize, catch_up: Micros) -> Spans {
     let faults = history.faults.iter().filter(|f| f.isolates && f.regions.contains(&region));
     Spans::new(faults.map(|f| (f.from, end(f) + catch_up)))
+}
+
+/// When a region may have acted as if it were cut off, each time with a `tail`.
+///
+/// Any fault may cost every region its leader until the next is elected. Beyond that it concerns the regions that
+/// it leaves without a quorum, or if there are none, those that it names.
+pub(super) fn cut_off(history: &History, region: usize, tail: Micros) -> Spans {
+    let isolates_some = |fault: &FaultSpan| {
+        let mut isolations = history.faults.iter().filter(|other| other.isolates);
+        isolations.any(|other| other.from <= fault.from + SAME_FAULT && end(fault) <= end(other) + SAME_FAULT)
+    };
+    Spans::new(history.faults.iter().map(|fault| {
+        let is_concerned = fault.regions.contains(&region) && (fault.isolates || !isolates_some(fault));
+        (fault.from, if is_concerned { end(fault) } else { fault.from } + ELECTION + tail)
+    }))
 }
 
 /// When any fault was active or this limit's policy was changing.

@@ -7,7 +7,7 @@ use super::limit_charts::charts;
 use super::series::Bins;
 use super::text::woke_late;
 use crate::invariants::figures::{count, seconds, span, tokens};
-use crate::invariants::{self, Breach, Judgement, Overall, Verdict};
+use crate::invariants::{self, Breach, Judgement, Overall, PROVES_NOTHING, Verdict, lawful};
 use crate::oracle::{History, LimitVersion, LogLevel, Mode};
 use quorate::quota::amount::{Rate, Tokens};
 use std::fmt::Write;
@@ -23,6 +23,7 @@ pub(super) fn page(history: &History, judged: &[Judgement]) -> String {
         banner(history, judged),
         replay(history),
         promises(judged),
+        lawful_denials(history),
         timeline(history, judged, &bins),
         limits(history),
         remarks(history),
@@ -46,6 +47,9 @@ fn banner(history: &History, judged: &[Judgement]) -> String {
     let (class, verdict) = match (broken.as_slice(), held) {
         (names, _) if invariants::overall(history, judged) == Overall::TooBusy => {
             ("none", format!("? The machine was too busy to judge: {}", names.join(", ")))
+        }
+        _ if invariants::overall(history, judged) == Overall::NothingAdmitted => {
+            ("none", format!("? No verdict: {PROVES_NOTHING}"))
         }
         ([], 0) => ("none", "Nothing could be judged".into()),
         ([], 1) => ("held", "✓ Kept: the one promise that could be judged held".into()),
@@ -101,6 +105,18 @@ fn promises(judged: &[Judgement]) -> String {
     }
     out.push_str("</tbody></table></section>");
     out
+}
+
+fn lawful_denials(history: &History) -> String {
+    let item = |(name, counts)| format!("<li><code>{}</code>: {counts}", escape(name));
+    let items: String = lawful::of(history).into_iter().map(item).collect();
+    if items.is_empty() {
+        return items;
+    }
+    format!(
+        "<section><h2>Lawful requests denied</h2><p>A request is lawful if one ideal limiter for all regions admits it. \
+         Above the limit, the cluster may admit others in its place.</p><ul class=remarks>{items}</ul></section>"
+    )
 }
 
 fn findings(verdict: &Verdict) -> String {
@@ -199,6 +215,7 @@ fn row(history: &History, version: &LimitVersion) -> String {
         Mode::Approximate => "approximate",
         Mode::Split => "split",
     };
+    let on_partition = version.on_partition.map_or(String::new(), |value| format!(", {}", value.name()));
     let changing = if version.changing { ", changing" } else { "" };
     let rate = |rate: Rate| tokens(Tokens(rate.0));
     let reserve = |(name, (r, burst)): (&String, &(Rate, Tokens))| {
@@ -206,7 +223,7 @@ fn row(history: &History, version: &LimitVersion) -> String {
     };
     let reserves: Vec<_> = history.regions.iter().zip(&version.reserves).map(reserve).collect();
     format!(
-        "<td>{}<td>{mode}{changing}<td>{}/s<td>{}<td>{}<td>{}",
+        "<td>{}<td>{mode}{on_partition}{changing}<td>{}/s<td>{}<td>{}<td>{}",
         seconds(version.from),
         rate(version.rate),
         tokens(version.burst),

@@ -104,7 +104,7 @@ impl Usage {
     pub(super) fn of(history: &History, limit: usize, bins: &Bins) -> Self {
         let watched = &history.limits[limit];
         let mut used: Vec<Option<f64>> = vec![None; bins.count];
-        global_bound(watched).each_closing(&admitted(history, limit, None), |_, window| {
+        global_bound(history, watched).each_closing(&admitted(history, limit, None), |_, window| {
             let window = window();
             if window.cap == Tokens::MAX {
                 return;

@@ -172,11 +172,22 @@ fn the_report_shows_breaches_and_the_replay_command() {
 
 #[test]
 fn the_banner_distinguishes_passed_from_not_judged() {
-    let history = history_of(2, vec![version(0, Mode::Strict, 10, 10)]);
+    let mut history = history_of(2, vec![version(0, Mode::Strict, 10, 10)]);
+    history.add_request(0, ms(0), ms(0), Outcome::Allowed);
     let held = html(&history, &judged(Verdict::Held { detail: String::new() }));
     assert!(held.contains("✓ Kept: the one promise that could be judged held") && !held.contains("BROKEN"));
     let nothing = html(&history, &judged(Verdict::NotApplicable { why: "x".into() }));
     assert!(nothing.contains("Nothing could be judged"));
+}
+
+#[test]
+fn a_run_that_admitted_nothing_proves_nothing_and_counts_its_lawful_denials() {
+    let mut history = history_of(2, vec![version(0, Mode::Strict, 10, 10)]);
+    (0..12).for_each(|_| history.add_request(0, ms(0), ms(0), Outcome::Denied));
+    for report in [html(&history, &judge(&history)), text(&history, &judge(&history), false)] {
+        assert!(report.contains("proves nothing") && report.contains("10 of 10 lawful requests denied"));
+        assert!(!report.contains("every promise was kept") && !report.contains("✓ Kept:"));
+    }
 }
 
 #[test]
@@ -319,7 +330,7 @@ fn charts_add_up_to_the_history() {
     assert!((total(&[traffic.undecided]) - asked(Outcome::Unavailable)).abs() < 1e-6);
     assert!((total(&[traffic.unanswered]) - asked(Outcome::Unknown)).abs() < 1e-6);
 
-    let worst = global_bound(&history.limits[0]).worst(&admitted(&history, 0, None)).unwrap();
+    let worst = global_bound(&history, &history.limits[0]).worst(&admitted(&history, 0, None)).unwrap();
     let usage = Usage::of(&history, 0, &bins);
     let peak = usage.peak.unwrap();
     assert_eq!(peak, bins.at(worst.closes));

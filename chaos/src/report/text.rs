@@ -1,6 +1,6 @@
 //! Verdicts for a terminal.
 
-use crate::invariants::{self, Judgement, Overall, Verdict};
+use crate::invariants::{self, Judgement, Overall, PROVES_NOTHING, Verdict, lawful};
 use crate::oracle::{History, LateWakeups};
 use quorate::quota::amount::Micros;
 use std::fmt::Write;
@@ -17,6 +17,7 @@ pub fn text(history: &History, judged: &[Judgement], colour: bool) -> String {
         if colour { format!("\x1b[{code}m{what}\x1b[0m") } else { what.into() }
     };
     let sum = match (broken, invariants::overall(history, judged)) {
+        (_, Overall::NothingAdmitted) => paint("1;33", PROVES_NOTHING),
         (0, _) => paint("1;32", "every promise was kept"),
         (_, Overall::TooBusy) => paint("1;33", "the machine was too busy to judge"),
         (n, _) => paint("1;31", &format!("{n} of {} promises BROKEN", judged.len())),
@@ -40,6 +41,7 @@ pub fn text(history: &History, judged: &[Judgement], colour: bool) -> String {
             let _ = writeln!(out, "{:28}{}", "", printable(&breach.to_string()));
         }
     }
+    out.push_str(&lawful_denials(history));
     if let Some(late) = woke_late(history) {
         let _ = writeln!(out, "{late}");
     }
@@ -47,6 +49,14 @@ pub fn text(history: &History, judged: &[Judgement], colour: bool) -> String {
         let _ = writeln!(out, "replay: {}", printable(&history.run.replay));
     }
     out
+}
+
+/// One line per limit.
+#[must_use]
+pub fn lawful_denials(history: &History) -> String {
+    lawful::of(history)
+        .iter()
+        .fold(String::new(), |out, (name, counts)| format!("{out}`{}`: {counts}\n", printable(name)))
 }
 
 /// One line with the first broken invariant and the replay command, or `None` if all held.

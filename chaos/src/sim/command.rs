@@ -3,7 +3,7 @@
 use super::campaign::{Summary, campaign, first_catching_seed};
 use super::consensus::LogKind;
 use super::options::Options;
-use super::outcome::Outcome;
+use super::outcome::{Outcome, exit_code, unbroken};
 use super::replay::command::ReplayArgs;
 use super::run::{CLIENT_INVARIANTS, run};
 use crate::{invariants, report};
@@ -214,7 +214,7 @@ fn run_many(args: &SimArgs) -> anyhow::Result<ExitCode> {
     if let (Some(page), Some((seed, _))) = (&args.report, summary.violations.first()) {
         write_report(run(*seed, Options { record: true, ..options(args) })?, page)?;
     }
-    Ok(ExitCode::from(u8::from(!summary.violations.is_empty())))
+    Ok(exit_code(!summary.violations.is_empty(), summary.counts.spent.is_positive()))
 }
 
 fn run_one(args: &SimArgs, seed: u64) -> anyhow::Result<ExitCode> {
@@ -228,6 +228,9 @@ fn run_one(args: &SimArgs, seed: u64) -> anyhow::Result<ExitCode> {
     if let Some(raft) = &outcome.raft {
         println!("{raft:?}");
     }
+    print!("{}", report::lawful_denials(history));
+    callers_count(&outcome).inspect(|count| println!("{count}"));
+    let has_admitted = outcome.counts.spent.is_positive();
     match &outcome.violation {
         Some(violation) => {
             println!(
@@ -237,17 +240,27 @@ fn run_one(args: &SimArgs, seed: u64) -> anyhow::Result<ExitCode> {
                 options(args).replay_command(seed)
             );
         }
-        None => println!("every promise was kept"),
+        None => println!("{}", unbroken(has_admitted)),
     }
     let violation = outcome.violation.is_some();
     if let Some(page) = &args.report {
         write_report(outcome, page)?;
     }
-    Ok(ExitCode::from(u8::from(violation)))
+    Ok(exit_code(violation, has_admitted))
+}
+
+/// The lawful denials of callers that judge their own answers.
+fn callers_count(Outcome { counts, .. }: &Outcome) -> Option<String> {
+    (counts.judged > 0).then(|| {
+        format!("{} of {} lawful requests that had to pass were denied", counts.denied, counts.judged)
+    })
 }
 
 fn write_report(outcome: Outcome, page: &Path) -> anyhow::Result<()> {
-    let history = outcome.history.context("no history was kept")?;
+    let count = callers_count(&outcome);
+    let mut history = outcome.history.context("no history was kept")?;
+    history.omits_requests = history.requests.is_empty() && outcome.counts.spent.is_positive();
+    history.notes.extend(count);
     let mut judged = invariants::judge_by(&CLIENT_INVARIANTS, &history);
     judged.extend(outcome.violation.map(|violation| violation.into_report()));
     report::write(&history, &judged, page)?;
@@ -293,7 +306,7 @@ fn summary_line(summary: &Summary) -> String {
         counts.records,
         counts.changes,
         match summary.violations.len() {
-            0 => "every promise was kept".to_owned(),
+            0 => unbroken(counts.spent.is_positive()).to_owned(),
             n => format!("{n} seeds BROKE A PROMISE"),
         }
     )

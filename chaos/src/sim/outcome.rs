@@ -2,8 +2,10 @@
 
 use super::openraft::checker::RaftCounts;
 use super::violation::Violation;
+use crate::invariants::PROVES_NOTHING;
 use crate::oracle;
 use quorate::quota::amount::{Micros, Tokens};
+use std::process::ExitCode;
 
 /// The result of one run.
 #[derive(Debug)]
@@ -19,6 +21,19 @@ pub struct Outcome {
     pub history: Option<oracle::History>,
     /// True time at the end.
     pub end: Micros,
+}
+
+/// What is said of a run that broke no promise.
+pub fn unbroken(has_admitted: bool) -> &'static str {
+    if has_admitted { "every promise was kept" } else { PROVES_NOTHING }
+}
+
+pub fn exit_code(is_broken: bool, has_admitted: bool) -> ExitCode {
+    match (is_broken, has_admitted) {
+        (true, _) => ExitCode::FAILURE,
+        (false, true) => ExitCode::SUCCESS,
+        (false, false) => ExitCode::from(2),
+    }
 }
 
 /// Activity counters, by which tests reject a run in which nothing happened.

@@ -1,5 +1,7 @@
 //! The description of a stream of requests.
 
+use quorate::quota::customers::Terms;
+use quorate::quota::policy::Policy;
 use std::time::Duration;
 
 /// A stream of requests for one bucket.
@@ -9,6 +11,8 @@ pub struct Load {
     pub domain: String,
     /// Keys and values, in the order of the policy's `match`.
     pub bucket: Vec<(String, String)>,
+    /// The terms of the bucket's customer, if it is registered.
+    pub terms: Option<Terms>,
     /// By region.
     pub pace: Vec<Pace>,
     /// Tokens per request.
@@ -20,6 +24,15 @@ pub struct Load {
 }
 
 impl Load {
+    /// The customer that the bucket names under this policy.
+    #[must_use]
+    pub fn customer(&self, policy: &Policy) -> Option<&str> {
+        self.bucket
+            .iter()
+            .find(|(key, _)| Some(key.as_str()) == policy.customer_key())
+            .map(|(_, name)| name.as_str())
+    }
+
     /// The bucket's name in reports: `tenant-requests tenant=42`.
     #[must_use]
     pub fn limit_name(&self) -> String {

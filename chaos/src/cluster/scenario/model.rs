@@ -17,6 +17,8 @@ pub struct Scenario {
     pub topology: Topology,
     /// The initial policies.
     pub policies: Vec<Policy>,
+    /// As the admin API takes them.
+    pub customers: Vec<serde_json::Value>,
     pub loads: Vec<Load>,
     /// In file order, not necessarily by time.
     pub timeline: Vec<Event>,

@@ -1,11 +1,13 @@
 //! Parses a scenario. As for the daemon's own files, every error comes with its position and a hint.
 
+mod customers;
 mod timeline;
 mod topology;
 mod values;
 
 use super::model::{Expect, Scenario, Topology};
 use crate::workload::{Load, Pace, Transport};
+use customers::Customers;
 use quorate::config::decode::{self, Mapping};
 use quorate::config::error::{did_you_mean, excerpt};
 use quorate::config::yaml::{self, Value, YamlNode};
@@ -15,7 +17,8 @@ use std::path::Path;
 use std::time::Duration;
 use values::{ScenarioContext, choice, read_policies, time};
 
-const TOP: &[&str] = &["title", "about", "length", "topology", "policies", "load", "timeline", "expect"];
+const TOP: &[&str] =
+    &["title", "about", "length", "topology", "policies", "customers", "load", "timeline", "expect"];
 const LOAD: &[&str] = &["policy", "bucket", "rate", "callers", "cost", "from", "to", "over"];
 const EXPECT: &[&str] = &["must", "not", "recovery", "errors"];
 
@@ -54,8 +57,13 @@ impl Reader<'_> {
         let founders = topology.founding_regions();
         let policies = top.require("policies", "add the policies, as in policies.yaml", self.errors);
         let policies = policies.and_then(|node| read_policies(self.file, self.errors, node, founders));
+        let customers = match top.get("customers") {
+            Some(node) => policies.as_ref().and_then(|policies| Customers::read(node, policies, self.errors)),
+            None => Some(Customers::default()),
+        };
         let loads = top.require("load", "say what is asked of the cluster", self.errors);
-        let loads = loads.and_then(|node| self.loads(node, context, policies.as_deref()));
+        let loads =
+            loads.and_then(|node| self.loads(node, context, policies.as_deref().zip(customers.as_ref())));
         let timeline = top
             .get("timeline")
             .map_or(Some(Vec::new()), |node| timeline::read(self.file, node, context, self.errors));
@@ -66,6 +74,7 @@ impl Reader<'_> {
             about: about?,
             length,
             policies: policies?,
+            customers: customers?.fields,
             loads: loads?,
             timeline: timeline?,
             expect: expect?,
@@ -77,7 +86,7 @@ impl Reader<'_> {
         &mut self,
         list: &YamlNode,
         context: ScenarioContext<'_>,
-        policies: Option<&[Policy]>,
+        offer: Option<(&[Policy], &Customers)>,
     ) -> Option<Vec<Load>> {
         let items = decode::items(list, "load", self.errors)?;
         if items.is_empty() {
@@ -89,7 +98,7 @@ impl Reader<'_> {
             return None;
         }
         // Read every load before failing, to report all errors.
-        let loads: Vec<Option<Load>> = items.iter().map(|item| self.load(item, context, policies)).collect();
+        let loads: Vec<Option<Load>> = items.iter().map(|item| self.load(item, context, offer)).collect();
         loads.into_iter().collect()
     }
 
@@ -97,7 +106,7 @@ impl Reader<'_> {
         &mut self,
         node: &YamlNode,
         context: ScenarioContext<'_>,
-        policies: Option<&[Policy]>,
+        offer: Option<(&[Policy], &Customers)>,
     ) -> Option<Load> {
         let fields = Mapping::of(node, "load", LOAD, self.errors)?;
         let named = fields.require("policy", "name the policy that is asked for", self.errors);
@@ -108,7 +117,7 @@ impl Reader<'_> {
         let over = fields.read_or("over", Transport::Http, self.errors, |t| {
             choice(t, &[("http", Transport::Http), ("grpc", Transport::Grpc), ("both", Transport::Both)])
         });
-        let policies = policies?;
+        let (policies, customers) = offer?;
         let policy = decode::read(named?, "load.policy", self.errors, |name| {
             policies.iter().find(|p| &*p.name == name).ok_or_else(|| {
                 let names: Vec<&str> = policies.iter().map(|p| &*p.name).collect();
@@ -119,7 +128,17 @@ impl Reader<'_> {
             })
         })?;
         let bucket = self.bucket(&fields, policy);
-        Some(Load {
+        if policy.permits().is_some() {
+            let problem =
+                format!("`{}` limits permits, and a load only sends checks, which take none", policy.name);
+            self.errors.push(
+                &named?.mark,
+                problem,
+                "load a rate or a quota, or use `quorate-chaos rehearse`",
+            );
+        }
+        let load = Load {
+            terms: None,
             policy: policy.name.to_string(),
             domain: policy.domain.to_string(),
             bucket: bucket?,
@@ -128,7 +147,9 @@ impl Reader<'_> {
             from: from?,
             to: to?.min(context.length),
             transport: over?,
-        })
+        };
+        customers.check_credit(&load, policies, &node.mark, self.errors);
+        Some(Load { terms: customers.terms(&load, policy).cloned(), ..load })
     }
 
     /// A value for each of the policy's keys, in the policy's order.

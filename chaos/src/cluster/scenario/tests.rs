@@ -160,3 +160,28 @@ timeline:
     assert_eq!(links.from, Selector(vec![Role::Leader, Role::Region(2)]));
     assert!(!links.both_ways && links.to == Selector(vec![Role::Others]));
 }
+
+#[test]
+fn loads_that_could_prove_nothing_are_refused_with_the_mend() {
+    let text = "title: t
+length: 20s
+topology: { regions: [a, b] }
+policies:
+  - { name: p, domain: d, match: [ { key: k } ], customer_key: k, limit: { rate: 1/s }, plans: { pro: { rate: 9/s } }, mode: strict }
+  - { name: credit, domain: d, match: [ { key: k } ], customer_key: k, limit: { quota: 0, per: never }, mode: strict }
+  - { name: jobs, domain: e, match: [ { key: k } ], limit: { concurrent: 3 }, mode: strict }
+load: [ { policy: p, bucket: { k: acme }, rate: 5 } ]
+";
+    let unpaid = errors(text).remove(0);
+    assert!(unpaid.starts_with("s.yaml:8:9: `acme` has no prepaid credit under `credit`"), "{unpaid}");
+    let mended = format!("{text}{}", unpaid.rsplit('`').nth(1).expect("a mend"));
+    assert_eq!(parse(Path::new("s.yaml"), &mended).expect(&mended).customers.len(), 1);
+    for (text, expected) in [
+        (mended.replace("limits:", "plan: pr0, limits:"), "s.yaml:9:35: `customers.plan`"),
+        (mended.replace("100000", "lots"), "`customers.limits.credit"),
+        (format!("{text}customers: [{{ name: a }}, {{ name: a }}]"), "`a` is there twice"),
+        (text.replace("policy: p", "policy: jobs"), "or use `quorate-chaos rehearse`"),
+    ] {
+        assert!(errors(&text).join("\n").contains(expected), "{expected}: {:?}", errors(&text));
+    }
+}

@@ -5,6 +5,7 @@ use super::limit::LimitArgs;
 use super::long_tail::LongTail;
 use super::passes::Replay;
 use super::trace::Trace;
+use crate::sim::outcome::{exit_code, unbroken};
 use anyhow::ensure;
 use quorate::quota::amount::Micros;
 use std::path::PathBuf;
@@ -59,11 +60,12 @@ impl ReplayArgs {
         println!("{}, {}", replay.policy.limit_text(), replay.policy.mode.name());
         print_table(&self.again_after, &replayed.passes);
         let breach = replayed.breach();
+        let has_admitted = replayed.passes.iter().any(|pass| pass.admitted.part > 0);
         match &breach {
             Some(breach) => println!("BROKEN: {breach}"),
-            None => println!("every promise was kept"),
+            None => println!("{}", unbroken(has_admitted)),
         }
-        Ok(ExitCode::from(u8::from(breach.is_some())))
+        Ok(exit_code(breach.is_some(), has_admitted))
     }
 }
 

@@ -64,6 +64,8 @@ pub struct Figures {
     pub slow: Ratio,
     /// Of all requests, those that were denied although the limit had room for them.
     pub wrongly_denied: Ratio,
+    /// Of the requests that one ideal limiter admits, those that were denied.
+    pub lawful_denied: Ratio,
     /// The tokens admitted, against those that one ideal limiter admits.
     pub admitted: Ratio,
     pub above_bound: Tokens,
@@ -99,6 +101,7 @@ impl Figures {
                 false => figures.denials_waited.count(waited),
             }
             if comparison.is_ideal {
+                figures.lawful_denied.count(!answer.admitted);
                 figures.admitted.whole += cost;
             }
         }
@@ -132,6 +135,7 @@ impl Figures {
             ("waited over 20 ms", percent(self.slow)),
             ("denied", percent(Ratio { part: self.denials_waited.whole, whole: self.waited.whole })),
             ("wrongly denied", percent(self.wrongly_denied)),
+            ("lawful requests denied", percent(self.lawful_denied)),
             ("tokens admitted, of the ideal", percent(self.admitted)),
             ("lease requests a decision", format!("{:.3}", self.lease_requests_per_decision())),
             ("lease requests a tenant", format!("{:.3}", self.lease_requests_per_tenant())),

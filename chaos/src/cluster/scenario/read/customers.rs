@@ -1,0 +1,95 @@
+//! Parses a scenario's `customers` with the daemon's own reader.
+
+use crate::workload::Load;
+use quorate::config::customers::{FieldError, patched};
+use quorate::config::decode::{self, Mapping};
+use quorate::config::error::excerpt;
+use quorate::config::yaml::{Value, YamlNode};
+use quorate::config::{Diagnostics, Mark};
+use quorate::quota::customers::{Catalogue, Terms, limit_of};
+use quorate::quota::limit::Amount;
+use quorate::quota::policy::{KeyMatch, Policy};
+use serde_json::Value as Json;
+use std::collections::BTreeMap;
+
+const KEYS: &[&str] = &["name", "plan", "anchor", "suspended", "limits"];
+
+#[derive(Default)]
+pub(super) struct Customers {
+    pub fields: Vec<Json>,
+    terms: BTreeMap<String, Terms>,
+}
+
+impl Customers {
+    pub fn read(list: &YamlNode, policies: &[Policy], errors: &mut Diagnostics) -> Option<Self> {
+        let (catalogue, items) = (Catalogue::of(policies), decode::items(list, "customers", errors)?);
+        let mut all = Self::default();
+        let added = items.iter().filter_map(|item| all.add(item, &catalogue, errors)).count();
+        (added == items.len()).then_some(all)
+    }
+
+    fn add(&mut self, node: &YamlNode, catalogue: &Catalogue, errors: &mut Diagnostics) -> Option<()> {
+        let mapping = Mapping::of(node, "customers", KEYS, errors)?;
+        mapping.require("name", "give the value of the policies' `customer_key`", errors)?;
+        let name = mapping.read("name", errors, |text| Ok(text.to_owned()))?;
+        let fields: Json = KEYS.iter().filter_map(|key| Some((*key, json(key, mapping.get(key)?)))).collect();
+        let report = |FieldError { path, error }| {
+            let place = path.iter().fold(node, |node, key| node.get(key).unwrap_or(node));
+            errors.push(
+                &place.mark,
+                format!("`customers.{}` {}", path.join("."), error.problem()),
+                error.hint(),
+            );
+        };
+        let terms = patched((&name, None), Terms::default(), &fields, catalogue).map_err(report).ok()?;
+        if self.terms.insert(name.clone(), terms).is_some() {
+            errors.push(&node.mark, format!("{} is there twice", excerpt(&name)), "give each customer once");
+        }
+        self.fields.push(fields);
+        Some(())
+    }
+
+    pub fn terms(&self, load: &Load, policy: &Policy) -> Option<&Terms> {
+        self.terms.get(load.customer(policy)?)
+    }
+
+    /// Reports prepaid credit that would deny all of the load: its own policy, or one with the same `match`.
+    pub fn check_credit(&self, load: &Load, policies: &[Policy], mark: &Mark, errors: &mut Diagnostics) {
+        let own: Option<&Vec<KeyMatch>> =
+            policies.iter().find(|p| *p.name == *load.policy).map(|p| &p.matches);
+        let applying = policies.iter().filter(|p| *p.domain == *load.domain && Some(&p.matches) == own);
+        for policy in applying.filter(|policy| policy.is_prepaid() && !policy.shadow) {
+            if limit_of(self.terms(load, policy), policy).amount() == Some(Amount::Quota(0)) {
+                let (name, policy) = (load.customer(policy).unwrap_or_default(), &policy.name);
+                errors.push(
+                    mark,
+                    format!(
+                        "{} has no prepaid credit under `{policy}`, so every request would be denied",
+                        excerpt(name)
+                    ),
+                    format!(
+                        "give it some: `customers: [{{ name: {name:?}, limits: {{ {policy}: 100000 }} }}]`"
+                    ),
+                );
+            }
+        }
+    }
+}
+
+/// The value of `key` as the admin API takes it.
+fn json(key: &str, node: &YamlNode) -> Json {
+    match &node.value {
+        Value::Null => Json::Null,
+        Value::Text(text) => match key {
+            "suspended" => decode::boolean(text).map_or_else(|_| text.as_str().into(), Json::Bool),
+            "quota" | "burst" | "concurrent" => {
+                text.parse::<u64>().map_or_else(|_| text.as_str().into(), Json::from)
+            }
+            _ => text.as_str().into(),
+        },
+        Value::List(items) => items.iter().map(|item| json(key, item)).collect(),
+        Value::Map(entries) => {
+            entries.iter().map(|(key, value)| (key.name.as_str(), json(&key.name, value))).collect()
+        }
+    }
+}

@@ -1,0 +1,132 @@
+//! Counts the lawful requests that a cluster did not admit. A request is lawful if one ideal limiter admits it.
+
+use super::figures::count;
+use crate::oracle::{History, LimitVersion, Outcome, Renewal, Request};
+use quorate::quota::amount::{Level, Micros, Tokens};
+use std::collections::VecDeque;
+use std::fmt;
+
+/// The requests of one limit.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Lawful {
+    pub lawful: usize,
+    /// The lawful ones that were denied, undecided or unanswered.
+    pub denied: usize,
+    /// Those of them that were sent before the first fault.
+    pub denied_before_faults: usize,
+    /// Above its limit, a cluster may admit other requests than the ideal limiter does.
+    pub admitted_instead: usize,
+}
+
+/// The name and the counts of each limit that was asked for.
+#[must_use]
+pub fn of(history: &History) -> Vec<(&str, Lawful)> {
+    let first_fault = history.faults.iter().map(|fault| fault.from).min().unwrap_or(Micros::MAX);
+    let mut requests = Vec::from_iter(&history.requests);
+    requests.sort_by_key(|request| (request.limit, request.sent));
+    let of_limit = |requests: &[&Request]| {
+        let watched = history.limits.get(requests.first()?.limit)?;
+        let (mut ideal, mut counts) = (Ideal::default(), None);
+        for request in requests {
+            let Some(version) = watched.version_at(request.sent).filter(|version| !version.is_unlimited())
+            else {
+                continue;
+            };
+            let (is_lawful, is_admitted) =
+                (ideal.admits(version, request), request.outcome == Outcome::Allowed);
+            let counts: &mut Lawful = counts.get_or_insert_default();
+            counts.lawful += usize::from(is_lawful);
+            counts.denied += usize::from(is_lawful && !is_admitted);
+            counts.denied_before_faults +=
+                usize::from(is_lawful && !is_admitted && request.sent < first_fault);
+            counts.admitted_instead += usize::from(is_admitted && !is_lawful);
+        }
+        Some((watched.name.as_str(), counts?))
+    };
+    requests.chunk_by(|a, b| a.limit == b.limit).filter_map(of_limit).collect()
+}
+
+impl fmt::Display for Lawful {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} of {} denied", self.denied, count(self.lawful, "lawful request"))?;
+        if self.denied > 0 {
+            let percent = 100.0 * self.denied as f64 / self.lawful as f64;
+            write!(f, " ({percent:.1}%), {} before any fault", self.denied_before_faults)?;
+        }
+        match self.admitted_instead {
+            0 => Ok(()),
+            others => write!(f, "; {} admitted", count(others, "other")),
+        }
+    }
+}
+
+/// One limiter for all regions, full at first.
+#[derive(Default)]
+struct Ideal {
+    /// Zero when it is full, and negative otherwise.
+    level: Level,
+    at: Micros,
+    /// When the charges of a quota come back.
+    returns: VecDeque<(Micros, Tokens)>,
+}
+
+impl Ideal {
+    fn admits(&mut self, version: &LimitVersion, &Request { sent, cost, .. }: &Request) -> bool {
+        let due = self.returns.partition_point(|(at, _)| *at <= sent);
+        self.level.tokens += self.returns.drain(..due).map(|(_, cost)| cost).sum::<Tokens>();
+        self.level.accrue(version.rate, sent - self.at, Tokens::ZERO);
+        self.at = sent;
+        if version.burst + self.level.tokens < cost {
+            return false;
+        }
+        self.level.tokens -= cost;
+        self.returns.extend(version.renewal.map(|renewal| match renewal {
+            Renewal::Sliding { length } => (sent + length, cost),
+            Renewal::Fixed { first, length } => {
+                (first + length.mul_div((sent - first).0.div_euclid(length.0) + 1, 1), cost)
+            }
+        }));
+        true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::synthetic::*;
+    use super::*;
+    use crate::oracle::Mode;
+    use Outcome::{Allowed, Denied, Unavailable, Unknown};
+
+    #[test]
+    fn only_requests_that_an_ideal_limiter_admits_count_as_lawful_denials() {
+        let mut history = history_of(1, vec![version(0, Mode::Strict, 1, 2)]);
+        history.fault(0, ms(500), ms(600), "a fault");
+        for (at, outcome) in [
+            (0, Denied),
+            (1, Allowed),
+            (2, Allowed),
+            (3, Denied),
+            (9_000, Unavailable),
+            (9_001, Unknown),
+            (9_002, Denied),
+        ] {
+            history.add_request(0, ms(at), ms(at), outcome);
+        }
+        assert_eq!(
+            of(&history)[0].1.to_string(),
+            "3 of 4 lawful requests denied (75.0%), 1 before any fault; 1 other admitted"
+        );
+    }
+
+    #[test]
+    fn a_quota_comes_back_by_its_kind() {
+        let (first, length) = (ms(1_000), ms(4_000));
+        for (renewal, lawful) in
+            [(None, 1), (Some(Renewal::Sliding { length }), 2), (Some(Renewal::Fixed { first, length }), 3)]
+        {
+            let mut history = history_of(1, vec![LimitVersion { renewal, ..version(0, Mode::Strict, 0, 1) }]);
+            (0..7).for_each(|second| history.add_request(0, ms(second * 1_000), ms(second * 1_000), Denied));
+            assert_eq!(of(&history)[0].1.lawful, lawful, "{renewal:?}");
+        }
+    }
+}
