@@ -55,6 +55,7 @@ scenarios! {
     region_joins_and_leaves,
     removal_abandoned,
     rolling_restart,
+    served_in_partition,
     slow_redis,
     stale_failover,
 }

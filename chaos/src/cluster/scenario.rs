@@ -37,6 +37,7 @@ pub const BUILT_IN: &[(&str, &str)] = built_in![
     "daemons-killed",
     "policy-lowered-in-partition",
     "modes-in-partition",
+    "served-in-partition",
     "disk-full",
     "disk-read-only-or-restored",
     "demotion-interrupted",

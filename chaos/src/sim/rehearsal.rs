@@ -13,3 +13,6 @@ mod run;
 mod text;
 mod traffic;
 mod variants;
+
+#[cfg(test)]
+mod tests;
