@@ -26,6 +26,7 @@ use crate::clock;
 use crate::quota::amount::Micros;
 use crate::quota::bucket::{StoreWindow, WindowStart};
 use crate::quota::calendar::Window;
+use crate::quota::limit::Period;
 use arc_swap::ArcSwapOption;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -200,6 +201,9 @@ impl Agreed {
         let furthest = entered.map(|former| former.ahead).fold(ahead, Micros::max);
         // The margin exceeds the clock drift over one window.
         let end = window.end - ahead + SLACK + window.length().mul_div(1, 32);
+        if window.length() >= Period::Never.shortest() {
+            return StoreWindow { start: WindowStart::Endless, end };
+        }
         let may_have_expired = window.end - furthest + KEPT_FOR <= now;
         // Two clocks may each be off by the slack: the region's and the store's.
         let start = WindowStart::At(window.start - furthest - SLACK - SLACK);

@@ -2,15 +2,19 @@
 
 use crate::support::*;
 use quorate::quota::limit::{Algorithm, Limit, Period, Quota};
-use quorate::quota::policy::Plans;
+use quorate::quota::policy::{Mode, Plans};
 
 const LARGE: u64 = 100_000_000;
 
 fn with_credit(quota: u64) -> Script {
+    in_mode(Mode::Strict, quota)
+}
+
+fn in_mode(mode: Mode, quota: u64) -> Script {
     let limit = Limit::Quota(Quota { quota, per: Period::Never, algorithm: Algorithm::FixedWindow });
     let policy = reserving(0, Script::policy(limit));
     let plans = Plans { customer_key: policy.name.clone(), amounts: Default::default() };
-    let mut sim = three(&Policy { plans: Some(plans.into()), ..policy }.as_written());
+    let mut sim = three(&Policy { mode, plans: Some(plans.into()), ..policy }.as_written());
     sim.register();
     idle(&mut sim, s(1));
     sim
@@ -101,4 +105,14 @@ fn a_region_that_is_cut_off_still_tells_the_balance() {
     sim.heal(2);
     idle(&mut sim, s(15));
     assert_eq!([0, 1, 2].map(|region| sim.remaining(region)), [Some(99_900); 3]);
+}
+
+#[test]
+fn approximate_credit_needs_no_first_wait_and_stays_within_its_overshoot() {
+    let mut sim = in_mode(Mode::Approximate { max_overshoot: Fraction::percent(3) }, 10_000);
+    assert!(spend(&mut sim, 1, 50) && !sim.calls()[0].has_waited());
+    idle(&mut sim, s(5));
+    assert_eq!([0, 1, 2].map(|region| sim.remaining(region)), [Some(9_950); 3]);
+    let more = (0..250).filter(|n| spend(&mut sim, n % 3, 50)).count();
+    assert!((199..=205).contains(&more), "{more}");
 }

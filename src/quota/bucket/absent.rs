@@ -113,6 +113,8 @@ pub enum WindowStart {
     LongAgo,
     /// The region's account of the bucket knows what was spent in other datasets.
     Accounted,
+    /// Prepaid credit. It has no reserve, and its overshoot is a debt, which ends with the store's data.
+    Endless,
 }
 
 impl StoreWindow {
@@ -121,12 +123,16 @@ impl StoreWindow {
         Self { start: WindowStart::At(start), end }
     }
 
+    pub(super) fn is_endless(self) -> bool {
+        self.start == WindowStart::Endless
+    }
+
     /// Whether a bucket that this dataset does not hold is unused. Takes times on the store's clock.
     pub(super) fn is_recorded_by(self, dataset: DatasetOrigin) -> bool {
         match self.start {
             WindowStart::At(start) => start > Micros::ZERO && (dataset.full || start > dataset.start),
             WindowStart::LongAgo => false,
-            WindowStart::Accounted => true,
+            WindowStart::Accounted | WindowStart::Endless => true,
         }
     }
 }

@@ -59,6 +59,10 @@ impl Bucket {
         // The newest estimate of the window's end decides how long the bucket is kept.
         if let Some(window) = initial.window().filter(|_| bucket.shape.is_windowed()) {
             bucket.window_end = Some(Micros(clamp_exact(window.end.0)));
+            if window.is_endless() && bucket.shape.cap == Tokens::ZERO && shape.cap.is_positive() {
+                // 0.3.0 marked all prepaid credit as lost, which would keep its first overshoot out.
+                bucket.is_reserve_lost = false;
+            }
         }
         bucket.absent_full_at = dataset_origin.absent_full_at(shape, initial.level());
         bucket.settle(bucket.usable_shape(shape, dataset_origin, when.now), session, when);

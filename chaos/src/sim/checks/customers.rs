@@ -70,6 +70,7 @@ struct WindowUse {
     start: Micros,
     largest: Size,
     admitted: i64,
+    datasets: BTreeSet<u64>,
 }
 
 impl Size {
@@ -169,6 +170,7 @@ impl CustomerChecker {
                 start: label.period.window.start,
                 largest,
                 admitted: 0,
+                datasets: BTreeSet::new(),
             });
         }
         for bucket in
@@ -249,7 +251,12 @@ impl Inner {
             return None;
         }
         let added = self.added.get(&spent.bucket).copied().unwrap_or(0).try_into().ok()?;
-        let (admitted, allowed, start) = (window.admitted, window.largest.allowed(added), window.start);
+        window.datasets.insert(spent.data);
+        // Each dataset has its own share of prepaid credit's overshoot, and no share exceeds the whole.
+        let shares =
+            if self.period == Some(Period::Never) { window.datasets.len().try_into().ok()? } else { 1_i64 };
+        let largest = Size { overshoot_ppm: window.largest.overshoot_ppm * shares, ..window.largest };
+        let (admitted, allowed, start) = (window.admitted, largest.allowed(added), window.start);
         if admitted > allowed {
             return Some(format!(
                 "U1: {admitted} of {allowed} tokens of a customer spent in one window ({})",

@@ -3,7 +3,7 @@
 use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::bucket::{
     Bucket, BucketCharge, DatasetOrigin, DebtRule, Initial, Lease, LeaseEnd, Moment, ReserveShape,
-    StoreWindow, take, write_off,
+    StoreWindow, WindowStart, take, write_off,
 };
 use crate::quota::calendar::Window;
 
@@ -106,4 +106,19 @@ fn a_new_bucket_starts_from_the_pools_total_without_its_tokens() {
         b.install(&allotted(2, 0, counted + 4), 7, at(2));
         assert_eq!(b.level().floor(), level + 4);
     }
+}
+
+#[test]
+fn prepaid_credit_that_was_marked_as_lost_gets_its_overshoot() {
+    let load = |stored, start, cap| {
+        let (shape, initial) =
+            (ReserveShape::windowed(Tokens(cap)), Initial::Window(StoreWindow { start, end: HOUR.end }));
+        Bucket::load(stored, shape, initial, DatasetOrigin::default(), 1, at(1))
+    };
+    let marked = load(None, WindowStart::At(Micros::ZERO), 0);
+    assert!(marked.is_reserve_lost());
+    assert_eq!(
+        [None, Some(marked)].map(|stored| load(stored, WindowStart::Endless, 30).level()),
+        [Tokens(30); 2]
+    );
 }

@@ -8,7 +8,7 @@
 -- ARGV[3]    for each bucket key, or once for all, '<dddd': the reserve's rate and cap; the level (negative:
 --            full) and time of an absent bucket. A quota's rate is -1, less its standing allotment. Its
 --            last two numbers are the window's end (negative: unknown) and start (0: too long ago for an
---            absent bucket to be full).
+--            absent bucket to be full; EXACT_MAX - 1: prepaid credit).
 --
 -- An answer begins with a status letter:
 --     K  success; the script's own answer follows
@@ -290,7 +290,8 @@ local function read(i, value)
       end
     end
     if rem >= RESERVE_LOST then
-      bucket.rem, bucket.is_reserve_lost = rem - RESERVE_LOST, true
+      local gains_overshoot = at == EXACT_MAX - 1 and old_cap == 0 and cap > 0 -- see Bucket::load
+      bucket.rem, bucket.is_reserve_lost = rem - RESERVE_LOST, not gains_overshoot
     end
     local rest = (size - PLAIN_BYTES) % 32 -- a lease and its kept part take multiples of 32 bytes
     if rest >= 16 then

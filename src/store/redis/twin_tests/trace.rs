@@ -124,6 +124,7 @@ impl<'a> Trace<'a> {
             _ if !shape.is_windowed() => Initial::Level(InitialLevel { level: Tokens(amount), at }),
             5 => window(WindowStart::LongAgo),
             6 => window(WindowStart::Accounted),
+            7 => window(WindowStart::Endless),
             _ => window(WindowStart::At(at)),
         };
         self.shapes[i] = (shape, initial);

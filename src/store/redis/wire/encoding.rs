@@ -110,6 +110,7 @@ fn start_on_wire(start: WindowStart) -> i64 {
         WindowStart::At(start) => start.0,
         WindowStart::LongAgo => 0,
         WindowStart::Accounted => EXACT_MAX,
+        WindowStart::Endless => EXACT_MAX - 1,
     }
 }
 
