@@ -29,7 +29,7 @@ policies:
     weights: { us-east: 2, eu-west: 1, ap-south: 1 }
     on_partition: local          # a cut-off region serves the whole limit
     # While Redis does not answer: deny, allow, allow_and_count or local.
-    on_store_failure: allow
+    on_store_failure: allow_and_count
 
   # strict, with a prefix match and the optional keys.
   - name: payments

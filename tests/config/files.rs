@@ -137,7 +137,7 @@ fn example_policies_parse_to_the_expected_values() {
         second.weights,
         BTreeMap::from([("us-east".into(), 2), ("eu-west".into(), 1), ("ap-south".into(), 1)])
     );
-    assert_eq!((second.on_store_failure, second.wait), (OnStoreFailure::Allow, Micros::seconds(1)));
+    assert_eq!((second.on_store_failure, second.wait), (OnStoreFailure::AllowAndCount, Micros::seconds(1)));
     assert_eq!(all[2].matches[1].value, ValueMatch::Prefix("pay".into()));
     for mode in ["strict", "approximate", "split"] {
         assert!(all.iter().any(|p| p.mode.name() == mode), "{mode}");
