@@ -119,6 +119,14 @@ fn each_customer_keeps_its_bound_and_is_billed_what_it_used() {
 }
 
 #[test]
+fn a_region_that_decides_alone_serves_its_tenants_within_the_bound() {
+    for replicas in [false, true] {
+        let options = Options { local: true, replicas, ..Options::default() };
+        run_fresh_seeds(15, options, |seeds, counts| counts.judged > 100 * seeds);
+    }
+}
+
+#[test]
 fn a_reset_adds_at_most_one_burst() {
     let options = Options { resets: true, ..Options::default() };
     run_fresh_seeds(25, options, |seeds, counts| counts.resets > seeds / 4);

@@ -56,9 +56,11 @@ impl Denial<'_> {
                 outlook::reach(core, pending).is_some() && cost <= outlook::quota_left(core, pending, result)
             }
             (None, true) => cost <= limit - (result.cap - result.level),
-            (None, false) => outlook::reach(core, pending).is_some_and(|reach| {
-                reach.stranded().is_positive() && cost <= result.level + reach.level() + reach.stranded()
-            }),
+            (None, false) => {
+                core.pool().known(pending.policy.id, pending.bucket()).is_some_and(|(reach, _)| {
+                    reach.stranded().is_positive() && cost <= result.level + reach.level() + reach.stranded()
+                })
+            }
         }
     }
 

@@ -124,7 +124,12 @@ async fn a_request_that_nothing_could_serve_is_denied_at_once_and_counts_as_dema
 
     let replica = Region::wired(&[waiting(5)], Micros::ZERO, Core::for_replica);
     for (reach, waits) in [(None, true), (Some(Reach::default()), false)] {
-        replica.core.pool().remote().unwrap().set_levels([(demand.bucket, Tokens::ZERO, reach)].into_iter());
+        replica
+            .core
+            .pool()
+            .remote()
+            .unwrap()
+            .set_levels([(demand.bucket, Tokens::ZERO, reach, false)].into_iter());
         assert_eq!(at_once(&replica, 50, None).is_none(), waits);
     }
     tokio::time::sleep(Duration::from_millis(260)).await;
