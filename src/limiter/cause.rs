@@ -50,7 +50,8 @@ impl Denial<'_> {
         if !pending.is_pooled() || pending.source != Source::Pool || pending.has_remote_debt() {
             return false;
         }
-        match (pending.window(), core.pool().is_cut_off(pending)) {
+        let is_in_outage = core.pool().is_cut_off(pending) || local::pool_lacks_refill(core, &pending.policy);
+        match (pending.window(), is_in_outage) {
             (Some(_), true) => cost <= outlook::quota_left(core, pending, result),
             (Some(_), false) => {
                 outlook::reach(core, pending).is_some() && cost <= outlook::quota_left(core, pending, result)

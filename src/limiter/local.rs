@@ -93,16 +93,17 @@ fn applies(core: &Core, policy: &ActivePolicy) -> bool {
     if !policy.pooled || policy.count.is_some() {
         return false;
     }
-    if outage.ended.is_some_and(|ended| clock::now() >= goes_back_at(policy, ended, outage)) {
+    let has_rejoined = outage.ended.is_some_and(|ended| clock::now() >= ended + REJOIN_WITHIN);
+    if has_rejoined && !pool_lacks_refill(core, policy) {
         return false;
     }
     policy.policy.on_partition == Some(OnPartition::Local) || core.faults().is_opened(&policy.policy.name)
 }
 
-/// A token bucket waits for its pool to refill, or tenants would pay for the tokens that the outage has cost.
-fn goes_back_at(policy: &ActivePolicy, ended: Micros, outage: Outage) -> Micros {
-    let refilled_at = bucket::quick_fill(policy).map_or(ended, |fill| outage.caught_up_at.min(ended + fill));
-    refilled_at.max(ended + REJOIN_WITHIN)
+/// Whether a token bucket's pool has yet to make up for the tokens that the last outage has cost it.
+pub(super) fn pool_lacks_refill(core: &Core, policy: &ActivePolicy) -> bool {
+    let Some(Outage { ended: Some(ended), caught_up_at, .. }) = core.faults().outage() else { return false };
+    bucket::quick_fill(policy).is_some_and(|fill| clock::now() < caught_up_at.min(ended + fill))
 }
 
 /// Sets the [`Source`] of each charge. Returns whether any has changed.
