@@ -23,8 +23,8 @@ pub(super) fn ever_in_mode(watched: &WatchedLimit, mode: Mode) -> bool {
     watched.editions.iter().any(|version| version.mode == mode)
 }
 
-/// The bound for all regions together. With `on_partition: local` it grows by the limit for each region that is
-/// cut off, until the bucket would have filled again.
+/// The bound for all regions together. With `on_partition: local` it grows by the limit for each region that
+/// is cut off, until the bucket would have filled again.
 pub(crate) fn global_bound(history: &History, watched: &WatchedLimit) -> Bound {
     let local = watched.editions.iter().filter(|version| version.is_local());
     let fills = local.map(|version| version.rate.time_for(version.burst).unwrap_or(LEASE_MAX).min(LEASE_MAX));

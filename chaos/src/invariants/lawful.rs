@@ -1,4 +1,5 @@
-//! Counts the lawful requests that a cluster did not admit. A request is lawful if one ideal limiter admits it.
+//! Counts the lawful requests that a cluster did not admit. A request is lawful if one ideal limiter admits
+//! it.
 
 use super::figures::count;
 use crate::oracle::{History, LimitVersion, Outcome, Renewal, Request};

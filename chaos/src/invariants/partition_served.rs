@@ -132,7 +132,8 @@ mod tests {
     use super::*;
     use crate::oracle::{Mode, PoolSample};
 
-    /// Region 2 holds the whole pool of 10/s and is cut off. `region` gets 10 requests a second, and admits some.
+    /// Region 2 holds the whole pool of 10/s and is cut off. `region` gets 10 requests a second, and admits
+    /// some.
     fn verdict(on_partition: OnPartition, region: i64, admitted: i64) -> Verdict {
         let version =
             LimitVersion { on_partition: Some(on_partition), ..version(0, Mode::Approximate, 10, 20) };

@@ -59,8 +59,8 @@ pub(super) fn isolated(history: &History, region: usize, catch_up: Micros) -> Sp
 
 /// When a region may have acted as if it were cut off, each time with a `tail`.
 ///
-/// Any fault may cost every region its leader until the next is elected. Beyond that it concerns the regions that
-/// it leaves without a quorum, or if there are none, those that it names.
+/// Any fault may cost every region its leader until the next is elected. Beyond that it concerns the regions
+/// that it leaves without a quorum, or if there are none, those that it names.
 pub(super) fn cut_off(history: &History, region: usize, tail: Micros) -> Spans {
     let isolates_some = |fault: &FaultSpan| {
         let mut isolations = history.faults.iter().filter(|other| other.isolates);

@@ -15,7 +15,8 @@ const GREED_PERCENT: i64 = 150;
 /// The times and costs of one tenant's requests.
 pub type Requests = Vec<(Micros, Tokens)>;
 
-/// How a tenant uses its limit. A fast limit gets a short visit with costly requests, so that runs stay short.
+/// How a tenant uses its limit. A fast limit gets a short visit with costly requests, so that runs stay
+/// short.
 #[derive(Clone, Copy)]
 pub struct Habit {
     /// Its pace during a visit, as a part of the limit's.

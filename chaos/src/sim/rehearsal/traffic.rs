@@ -215,8 +215,8 @@ fn traced(
     (callers, Micros::seconds(length.ceil_seconds()).max(PERIOD_MIN))
 }
 
-/// Keeps callers with about so many `requests`, the busiest first. Tenants do not affect each other, and evenly
-/// spaced ranks keep the mix of light and heavy ones.
+/// Keeps callers with about so many `requests`, the busiest first. Tenants do not affect each other, and
+/// evenly spaced ranks keep the mix of light and heavy ones.
 fn sample(mut callers: Vec<Caller>, requests: f64, at_least: usize, notes: &mut Vec<String>) -> Vec<Caller> {
     let tokens = |caller: &Caller| caller.requests.iter().map(|(_, cost)| *cost).sum::<Tokens>();
     callers.sort_by_cached_key(|caller| Reverse((caller.requests.len(), tokens(caller))));
