@@ -118,6 +118,7 @@ SOUND = [{"type": "input_audio", "input_audio": {"data": "AAAA", "format": "wav"
 CALLS: dict[str, tuple[str, Json | None, int, int]] = {
     "sound": (CHAT, said(SOUND, model="gpt"), 200, 150),
     "two-models": (CHAT, said("Hi", model="gpt,claude"), 200, 300),
+    "fallback": (CHAT, said("Hi", model="busy"), 200, 150),
     "no-log": (CHAT, said("Hi", model="gpt") | {"no-log": True}, 200, 150),
     "text": ("/v1/completions", {"model": "claude", "prompt": "Hi"}, 200, 150),
     "response": (RESPONSES, {"model": "gpt", "input": "Hi", "metadata": {"own": "1"}}, 200, 150),

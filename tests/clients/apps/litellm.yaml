@@ -20,8 +20,9 @@ model_list:
 files_settings:
   - { custom_llm_provider: openai, api_key: none, api_base: os.environ/OPENAI_API_BASE }
 litellm_settings:
-  callbacks: [litellm_hook.hook, litellm_hook.meter]
+  callbacks: [litellm_hook.hook, litellm_hook.meter, litellm_hook.busy]
 router_settings:
+  fallbacks: [{ busy: [gpt] }]
   num_retries: 0
   disable_cooldowns: true
 general_settings:

@@ -3,6 +3,8 @@
 import os
 from typing import Any
 
+from litellm.integrations.custom_logger import CustomLogger
+from litellm.proxy.common_utils.proxy_rate_limit_error import ProxyRateLimitError
 from quorate import AsyncClient
 from quorate.litellm import QuorateHook
 
@@ -19,6 +21,15 @@ class Meter(QuorateHook):
     """LiteLLM does not look for inherited hooks."""
 
 
+class Busy(CustomLogger):
+    """Refuses a model as LiteLLM's own limits do."""
+
+    async def async_pre_call_hook(self, data: dict[str, Any], **_: object) -> None:
+        if data.get("model") == "busy":
+            raise ProxyRateLimitError("busy")
+
+
+busy = Busy()
 roaming = AsyncClient([os.environ["DEAD_URL"], os.environ["QUORATE_URL"]], on_failure="closed", timeout=60)
 meter = Meter(roaming, domain="metered", attributes=by_header)
 hook = QuorateHook(

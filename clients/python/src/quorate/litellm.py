@@ -44,10 +44,18 @@ class _Usage(Enum):
 @dataclass
 class _Call:
     decision: Decision
+    attributes: Attributes
+    call_type: str
+    model: object
     usage: _Usage
     has_answered: bool = False
     #: The ids of the answers that are paid for. A WebSocket or a loop of tools has several.
     settled: set[str] = field(default_factory=set)
+
+    def is_replaced_by(self, request: Json, call_type: str) -> bool:
+        """If one of LiteLLM's own limits refuses a model, it asks every hook again, for the fallback."""
+        is_unused = not self.has_answered and not self.settled
+        return is_unused and call_type == self.call_type and request.get("model") != self.model
 
 
 def by_owner(key: Any, _request: Json) -> Mapping[str, str]:
@@ -80,11 +88,11 @@ class QuorateHook(CustomLogger):
         super().__init__()
         self._client, self._domain, self._attributes = client, domain, attributes
         self._output_tokens, self._usd_per_million = output_tokens, usd_per_million
-        # A proxy may have several hooks. LiteLLM tells them apart by their public fields.
-        self.call_key = f"{KEY}_{uuid.uuid4().hex[:8]}"
+        # A proxy may have a hook for each domain. LiteLLM tells them apart by their public fields.
+        self.call_key = f"{KEY}_{domain}"
         self._calls: dict[str, _Call] = {}
-        #: A request that is passed through has lost its records by the time of its answer.
-        self._passing: dict[object, _Call] = {}
+        #: By the task of each running request. One that is passed through loses its records before its answer.
+        self._latest: dict[object, _Call] = {}
         self._releases: set[asyncio.Task[None]] = set()
 
     async def async_pre_call_hook(self, user_api_key_dict: Any, cache: Any, data: Json, call_type: str) -> Json:
@@ -93,19 +101,10 @@ class QuorateHook(CustomLogger):
             attributes = await attributes
         if attributes is None:
             return data
-        tokens, passes_through = 0, estimate.PASSES_THROUGH.search(call_type)
-        if not (passes_through and str(_field(user_api_key_dict, "request_route")).endswith(COUNTING_ROUTES)):
-            tokens = await asyncio.to_thread(estimate.tokens, data, call_type, self._output_tokens, _count)
-        costs = {"tokens": tokens, "usd_micros": math.ceil(tokens * self._usd_per_million)}
-        decision = await self._hold(attributes, costs)
-        if not decision.allowed:
-            raise HTTPException(decision.status, _why_denied(decision), dict(decision.headers))
-        name = str(uuid.uuid4())
+        name, call = str(uuid.uuid4()), await self._admit(attributes, user_api_key_dict, data, call_type)
         for place in _places(data):
             place[self.call_key] = name
-        self._calls[name] = _Call(decision, _usage_of(data, call_type))
-        if passes_through:
-            self._passing[asyncio.current_task()] = self._calls[name]
+        self._calls[name] = self._latest[asyncio.current_task()] = call
         if len(self._calls) > CALLS_MAX:
             del self._calls[next(iter(self._calls))]
         return data
@@ -138,9 +137,24 @@ class QuorateHook(CustomLogger):
         if call and not call.has_answered and not call.settled:
             await self._settle(call, "failure", 0, 0)
 
+    async def _admit(self, attributes: Attributes, key: Any, request: Json, call_type: str) -> _Call:
+        earlier = self._latest.get(asyncio.current_task())
+        if earlier and earlier.is_replaced_by(request, call_type):
+            if earlier.attributes == attributes:
+                return earlier
+            await self._settle(earlier, "failure", 0, 0)
+        tokens, route = 0, str(_field(key, "request_route"))
+        if not (estimate.PASSES_THROUGH.search(call_type) and route.endswith(COUNTING_ROUTES)):
+            tokens = await asyncio.to_thread(estimate.tokens, request, call_type, self._output_tokens, _count)
+        costs = {"tokens": tokens, "usd_micros": math.ceil(tokens * self._usd_per_million)}
+        decision = await self._hold(attributes, costs)
+        if not decision.allowed:
+            raise HTTPException(decision.status, _why_denied(decision), dict(decision.headers))
+        return _Call(decision, attributes, call_type, request.get("model"), _usage_of(request, call_type))
+
     def _find(self, places: list[Json]) -> _Call | None:
         named = (self._calls.get(str(place.get(self.call_key))) for place in places)
-        return next(filter(None, named), self._passing.get(asyncio.current_task()))
+        return next(filter(None, named), self._latest.get(asyncio.current_task()))
 
     async def _settle(self, call: _Call, answer: str, tokens: int, usd: float) -> None:
         """The first answer replaces the estimate. A further one is reported in full."""
@@ -158,7 +172,7 @@ class QuorateHook(CustomLogger):
         permit = await held.enter_async_context(self._client.hold(self._domain, attributes, costs=costs))
 
         def release(_: object) -> None:
-            self._passing.pop(request, None)
+            self._latest.pop(request, None)
             task = asyncio.create_task(held.aclose())
             self._releases.add(task)
             task.add_done_callback(self._releases.discard)
