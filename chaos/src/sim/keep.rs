@@ -10,7 +10,7 @@ use super::policies::base::Target;
 use super::region::Region;
 use super::violation::Violation;
 use super::world::World;
-use quorate::pool::Pool;
+use quorate::pool::{MemberPhase, Pool};
 use quorate::quota::amount::{Micros, Tokens};
 use quorate::quota::bucket::Part;
 use quorate::quota::lease_times::KEPT_IN_POOL;
@@ -59,7 +59,11 @@ fn is_miskept(pool: &Pool, target: &Target) -> bool {
         return false;
     };
     let whole = pool.division(ledger.policy).map_or(Tokens::ZERO, |division| division.pool().1);
-    let most = if pool.holders().count() > 1 { whole.percent(50) } else { whole };
+    let most = if pool.members().filter(|member| member.phase == MemberPhase::Active).count() > 1 {
+        whole.percent(50)
+    } else {
+        whole
+    };
     let held: Tokens = ledger.records.iter().map(|record| record.burst).sum();
     // The sweep has yet to see a ledger that has just changed.
     let is_fresh = ledger.records.iter().any(|r| pool.raft_time() < r.requested_at + Micros::seconds(10));
