@@ -52,11 +52,11 @@ async fn a_region_that_is_cut_off_keeps_half_and_the_others_get_the_rest() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_replicas_of_the_only_region_keep_its_leases_without_their_member() {
-    let plan = Plan { policies: POLICIES.into(), env: Plan::patient(), ..Plan::default() };
+    let plan = Plan { policies: POLICIES.into(), ..Plan::default() };
     let mut cluster = Cluster::start_among(plan, "", &["eu-west", "us-east"]).await;
     let replica = replica_of(&cluster.daemons[0]).await;
     answers(&replica, ("usual", "a", 90), 200).await;
     cluster.daemons[0].kill();
     tokio::time::sleep(BEYOND_LIVENESS).await;
-    assert_eq!(check(&replica, "usual", "a", 90).await.status, 200);
+    answers(&replica, ("usual", "a", 90), 200).await;
 }
