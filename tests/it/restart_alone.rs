@@ -15,7 +15,7 @@ policies:
   - { name: plan, domain: plan, match: [{ key: k }], limit: { quota: 100, per: year }, mode: strict, reserve: 30%,
       customer_key: k, plans: { pro: { quota: 300 } }, usage: { keep: 30d } }
   - { name: short, domain: short, match: [{ key: k }], limit: { quota: 100, per: 2s }, mode: strict, reserve: 30% }
-  - { name: open, domain: open, match: [{ key: k }], limit: { quota: 100, per: year }, mode: strict,
+  - { name: open, domain: open, match: [{ key: k }], limit: { quota: 100, per: year }, mode: split,
       on_store_failure: allow }
 ";
 const LASTING: [&str; 4] = ["rate", "quota", "split", "plan"];
