@@ -31,7 +31,6 @@ pub fn now() -> Micros {
 /// a majority of the regions agrees on.
 #[must_use]
 #[expect(clippy::disallowed_methods, reason = "tests skew this clock in libc, which rustix would bypass")]
-#[must_use]
 pub fn wall() -> Micros {
     #[cfg(sim)]
     if let Some(reading) = simulated::reading() {
