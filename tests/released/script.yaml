@@ -99,6 +99,7 @@ steps:
   - { name: unknown-flag, run: quorate status --nonsense, status: 2 }
   - { name: validate, run: "quorate validate typical.yaml --regions 3", status: 0 }
   - { name: validate-json, run: "quorate validate typical.yaml --regions 3 --json", status: 0 }
+  - { name: validate-three, run: "quorate validate typical.yaml --regions a,b,c --json", status: 0 }
   - { name: validate-region, run: quorate validate region.yaml --json, status: 0 }
   - { name: validate-wrong, run: quorate validate wrong.yaml --json, status: 1 }
   - { name: validate-missing, run: quorate validate missing.yaml, status: 2 }
