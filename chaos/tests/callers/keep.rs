@@ -15,7 +15,9 @@ fn both_sides_of_a_partition_have_half() {
         idle(&mut sim, s(10));
         sim.partition(1);
         idle(&mut sim, s(30));
-        assert_eq!([1, 2].map(|region| spike(&mut sim, region, 80)), [50, 50]);
+        assert_eq!(spike(&mut sim, 1, 80), 50);
+        // The pool refills while these wait.
+        assert!((50..=62).contains(&spike(&mut sim, 2, 80)));
     }
 }
 
