@@ -127,6 +127,14 @@ fn a_region_that_decides_alone_serves_its_tenants_within_the_bound() {
 }
 
 #[test]
+fn a_region_that_is_cut_off_keeps_its_leases_within_the_bound() {
+    for replicas in [false, true] {
+        let options = Options { keep: true, replicas, ..Options::default() };
+        run_fresh_seeds(10, options, |seeds, counts| counts.judged > seeds / 4);
+    }
+}
+
+#[test]
 fn a_reset_adds_at_most_one_burst() {
     let options = Options { resets: true, ..Options::default() };
     run_fresh_seeds(25, options, |seeds, counts| counts.resets > seeds / 4);

@@ -53,7 +53,7 @@ impl Prepare {
     ) -> Prepared {
         let Shrunk { returned, burst, rate } = match self.keep {
             Keep::Lease(hold) => {
-                let shrunk = bucket.shrink(hold);
+                let shrunk = bucket.shrink(bucket.holdable(hold, when));
                 bucket.fence(self.seq, session, when);
                 shrunk
             }

@@ -14,6 +14,7 @@ use quorate::pool::{MemberPhase, Pool};
 use quorate::quota::amount::{Micros, Tokens};
 use quorate::quota::bucket::Part;
 use quorate::quota::lease_times::KEPT_IN_POOL;
+use std::sync::atomic::Ordering;
 
 /// Callers exceed the limits for this long, which is beyond the liveness, and then pause as long.
 const BUSY_FOR: Micros = Micros::seconds(15);
@@ -37,6 +38,7 @@ pub async fn check_kept_parts(world: &World) -> Option<Violation> {
         return Some(failed(format!("K1: the kept parts are wrong: {}", world.describe(target))));
     }
     let (promises, began) = (cut_off(world), world.time.now());
+    world.must_pass.fetch_add(promises.len() as u64, Ordering::Relaxed);
     let lasts = if world.rng.percent(HOUR_PERCENT) { HOUR } else { BUSY_FOR + BUSY_FOR };
     for (phase, until) in [(Phase::Demand, BUSY_FOR), (Phase::Quiet, lasts)] {
         world.enter(phase);
@@ -91,7 +93,7 @@ impl<'w> Promise<'w> {
             world.bound.with_pool(|pool| pool.lease(target.bucket, pool.region(&region.name)?).cloned())?;
         // An answer or a return may be on its way.
         let is_installed = stored(region, target)?.burst == lease.burst;
-        is_installed.then_some(Self { region, target, kept: lease.kept.discounted() })
+        (is_installed && lease.kept.is_any()).then(|| Self { region, target, kept: lease.kept.discounted() })
     }
 
     fn breach(&self, world: &World) -> Option<String> {

@@ -2,7 +2,7 @@ use super::*;
 use crate::pool::tests::fixtures::{A, B, BUCKET, apply, limit, set};
 use crate::pool::tests::kept;
 use crate::pool::tests::staying::{ask, keeping, leased, live};
-use crate::pool::{NameDataset, Op, RemoveRegion};
+use crate::pool::{Op, RemoveRegion};
 
 fn chores(sweep: &mut Sweep, pool: &Pool, is_short_of_memory: bool) -> Vec<(BucketId, u32, Chore)> {
     sweep.note_version(pool, A, pool.version());
@@ -26,7 +26,7 @@ fn a_region_acknowledges_a_reduction_only_once_its_leases_fit() {
 fn a_reduction_waits_for_the_leases_of_an_ended_incarnation() {
     let (mut pool, mut sweep) = (leased(), Sweep::default());
     apply(&mut pool, 1, set(vec![limit(10, 10, 0)]));
-    apply(&mut pool, 1, vec![Op::NameDataset(NameDataset { region: A, nonce: 5, data: 2 })]);
+    kept::lose_data(&mut pool, Micros::ZERO);
     for (seconds, has_fitted) in [(11, false), (1, true)] {
         live(&mut pool, seconds, &[A, B]);
         chores(&mut sweep, &pool, false);

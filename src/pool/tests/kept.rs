@@ -29,6 +29,14 @@ pub(crate) fn ask(pool: &mut Pool, request: LeaseRequest) {
     apply(pool, 1, vec![Op::RequestKept(RateRequest { request, ..RateRequest::default() }, keeping)]);
 }
 
+/// `A` gets a new dataset, which starts after this time.
+pub(crate) fn lose_data(pool: &mut Pool, starts_in: Micros) {
+    apply(pool, 0, vec![Op::NameDataset(NameDataset { region: A, nonce: 5, data: 2 })]);
+    let gaps = Gaps { store: None, accounts: Micros::ZERO, has_advances: false };
+    let describe = DescribeDataset { region: A, nonce: 5, gaps, starts_in: Some(starts_in) };
+    apply(pool, 0, vec![Op::DescribeDataset(describe)]);
+}
+
 /// The free burst, which a snapshot must preserve.
 fn free(pool: &Pool) -> i64 {
     let decoded: Pool = postcard::from_bytes(&postcard::to_stdvec(pool).unwrap()).unwrap();
@@ -89,10 +97,7 @@ fn a_region_that_is_declared_dead_keeps_nothing() {
 #[test]
 fn the_kept_part_of_lost_data_ends_when_the_new_data_starts() {
     let mut pool = holding(100);
-    apply(&mut pool, 0, vec![Op::NameDataset(NameDataset { region: A, nonce: 5, data: 2 })]);
-    let gaps = Gaps { store: None, accounts: Micros::ZERO, has_advances: false };
-    let describe = DescribeDataset { region: A, nonce: 5, gaps, starts_in: Some(Micros::seconds(32)) };
-    apply(&mut pool, 0, vec![Op::DescribeDataset(describe)]);
+    lose_data(&mut pool, Micros::seconds(32));
     for (seconds, expected) in [(11, 0), (1, 50), (20, 50), (1, 100)] {
         live(&mut pool, seconds, &[A, B]);
         assert_eq!((free(&pool), pool.has_former_leases(A)), (expected, expected < 100));

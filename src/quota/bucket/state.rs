@@ -258,6 +258,17 @@ impl Bucket {
         self.lease.map_or_else(Default::default, |lease| (lease.burst, lease.end.deadline()))
     }
 
+    /// What `hold` leaves at `when`: past its deadline, a lease is no more than its kept part.
+    #[must_use]
+    pub fn holdable(&self, hold: Hold, when: Moment) -> Hold {
+        match self.lease.is_some_and(|lease| lease.end.deadline() <= when.late) {
+            true => {
+                Hold { burst: hold.burst.min(hold.kept.burst), rate: hold.rate.min(hold.kept.rate), ..hold }
+            }
+            false => hold,
+        }
+    }
+
     /// Shrinks the lease to `hold`, and removes the tokens that go with it. Idempotent.
     pub fn shrink(&mut self, hold: Hold) -> Shrunk {
         let Some(lease) = &mut self.lease else { return Shrunk::default() };

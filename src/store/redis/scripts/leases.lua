@@ -26,6 +26,9 @@ local function shrink(bucket, burst, lease_rate, tokens, kept_burst, kept_rate)
   if not bucket.seq then
     return 0
   end
+  if bucket.deadline <= late then
+    burst, lease_rate = min(burst, kept_burst), min(lease_rate, kept_rate) -- see Bucket::holdable
+  end
   local released, before = max(bucket.burst - burst, 0), bucket.level
   bucket.burst, bucket.lease_rate = bucket.burst - released, min(bucket.lease_rate, lease_rate)
   set_kept(bucket, min(bucket.kept_burst or 0, kept_burst), min(bucket.kept_rate or 0, kept_rate))
