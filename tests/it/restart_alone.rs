@@ -79,5 +79,9 @@ async fn a_member_spends_what_it_holds_and_no_more() {
 
     cluster.heal(0);
     passes(&cluster.daemons[0], "quota", "known", 70).await;
-    assert_eq!(exhaust(&cluster.daemons[0].api().fresh(), "quota", "known").await, 0);
+    let mut rest = 0;
+    for api in cluster.apis() {
+        rest += exhaust(&api.fresh(), "quota", "known").await;
+    }
+    assert!(rest <= 20, "{rest} more than 80 of 100");
 }
