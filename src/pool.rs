@@ -53,6 +53,7 @@ mod lost_credit;
 mod members;
 mod peaks;
 mod policies;
+mod proposing;
 mod query;
 mod record;
 mod resets;

@@ -148,7 +148,8 @@ const METERS: u32 = 6;
 pub const SERVES_THROUGH_FAULTS: u32 = 7;
 
 impl Op {
-    /// The feature level that a member needs to apply this operation.
+    /// The feature level that this operation declares when it is applied. See also
+    /// [`Self::level_to_propose`].
     #[must_use]
     pub fn feature_level(&self) -> u32 {
         let of = |policies: &[Policy]| policies.iter().map(feature_level_of).max().unwrap_or(1);
@@ -188,7 +189,7 @@ impl Op {
 }
 
 /// The feature level that a member needs to enforce this policy.
-fn feature_level_of(policy: &Policy) -> u32 {
+pub(super) fn feature_level_of(policy: &Policy) -> u32 {
     match policy.limit {
         _ if policy.on_partition.is_some() => SERVES_THROUGH_FAULTS,
         _ if policy.is_prepaid() && matches!(policy.mode, Mode::Approximate { .. }) => SERVES_THROUGH_FAULTS,

@@ -13,6 +13,7 @@ mod loans;
 mod members;
 mod permits;
 mod prepaid;
+mod proposing;
 mod quotas;
 mod raises;
 mod recovery;

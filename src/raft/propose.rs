@@ -152,5 +152,5 @@ fn member_without_support(node: &RaftNode, level: u32) -> Option<u64> {
 
 /// The feature level that a member needs to apply `ops`.
 fn required_feature_level(ops: &[Op]) -> u32 {
-    ops.iter().map(Op::feature_level).max().unwrap_or(1)
+    ops.iter().map(Op::level_to_propose).max().unwrap_or(1)
 }
