@@ -112,23 +112,29 @@ async fn known_use<S: Store>(core: &Core, pooled: &Side<'_, S>, now: Micros) -> 
     if after(whole.cap, lasted) == Tokens::ZERO {
         return Ok(Tokens::ZERO);
     }
-    core.pool().await_known(policy.id, bucket).await;
+    core.pool().current_level(policy.id, bucket).await;
     let (reach, age) = core.pool().known(policy.id, bucket).unwrap_or_default();
-    if lasted < LIVENESS_MIN || is_slow(policy) {
+    let (demand, has_lease) = (core.demand().get(policy.id, &bucket), lasted < LIVENESS_MIN);
+    let (mut outside, mut here, mut most) = (reach.used(), Tokens::ZERO, whole.cap);
+    if has_lease || is_slow(policy) {
         let (own, _) = pooled.read().await?;
-        let here = (own.cap - own.level - core.faults().lost_of(policy.shape, now)).or_zero();
-        let most = whole.cap + (-own.level).or_zero();
-        return Ok((after(reach.used(), age.max(lasted)) + here).min(after(most, lasted)));
-    }
-    // The lease may have ended, and then the store no longer shows what was spent of it.
-    let last = core.demand().get(policy.id, &bucket).map(|demand| demand.level());
-    let here = match last {
-        Some((level, at)) if at > Micros::ZERO && at < now - lasted + LIVENESS_MIN => {
-            after(policy.shape.cap + reach.counted() - level, (now - lasted - at).or_zero())
+        here = (own.cap - own.level - core.faults().lost_of(policy.shape, now)).or_zero();
+        most += (-own.level).or_zero();
+        if has_lease && own.cap > policy.shape.cap {
+            // The pool has not heard of empty burst that the region has returned since.
+            let last = demand.as_ref().map(|demand| demand.last_request()).unwrap_or_default();
+            outside = reach.room(own.cap - policy.shape.cap, last);
         }
-        _ => Tokens::ZERO,
-    };
-    Ok(after((after(reach.used(), (age - lasted).or_zero()) + here).min(whole.cap), lasted))
+    }
+    // Once the lease has ended, the store no longer shows what was spent of it.
+    if let Some(demand) = demand.filter(|_| !has_lease)
+        && let (level, at @ Micros(1..)) = demand.level()
+        && at < now - lasted + LIVENESS_MIN
+    {
+        let spent = policy.shape.cap + reach.counted() - level - demand.last_request().returned;
+        outside += after(spent - here, (now - lasted - at).or_zero());
+    }
+    Ok((after(outside, age.max(lasted)) + here).min(after(most, lasted)))
 }
 
 /// Charges the region's bucket until it has, with the pool, no more than the local bucket.

@@ -1,4 +1,5 @@
 use crate::clock;
+use crate::limiter::cluster_time::Anchor;
 use crate::limiter::faults::{Losses, Opening};
 use crate::limiter::testing::{Region, policy};
 use crate::quota::amount::Micros;
@@ -17,8 +18,16 @@ fn both(on_partition: Option<OnPartition>) -> [Policy; 2] {
     [named("rate"), Policy { limit: YEARLY, ..named("quota") }]
 }
 
+/// Its store's clock is right, so it has all of this year's reserve.
+fn connected(policies: &[Policy]) -> Region {
+    let wall = clock::wall();
+    let region = Region::at(policies, wall);
+    region.core.time().set_anchor(Some(Anchor { wall, unpaused: wall, mono: clock::now() }));
+    region
+}
+
 fn cut_off(policies: &[Policy]) -> Region {
-    let region = Region::with_time(policies);
+    let region = connected(policies);
     region.core.faults().set_cut_off(true);
     region
 }
@@ -40,7 +49,7 @@ async fn a_flapping_link_gives_no_new_burst() {
 
 #[tokio::test]
 async fn what_was_used_before_the_cut_counts() {
-    let region = Region::with_time(&both(Some(OnPartition::Local)));
+    let region = connected(&both(Some(OnPartition::Local)));
     region.report("rate", 300).await;
     region.core.faults().set_cut_off(true);
     assert_eq!(reason(&region, "rate", 101).await, Reason::OverLimit);
@@ -85,7 +94,7 @@ async fn a_long_partition_is_named_at_once_with_a_retry_soon() {
 
 #[tokio::test]
 async fn only_a_cost_that_the_withheld_part_would_cover_is_put_down_to_it() {
-    let region = Region::with_time(&[Policy { limit: YEARLY, ..policy("quota", Mode::Split, Micros::ZERO) }]);
+    let region = connected(&[Policy { limit: YEARLY, ..policy("quota", Mode::Split, Micros::ZERO) }]);
     assert_eq!(reason(&region, "quota", 200).await, Reason::Ok);
     assert_eq!(reason(&region, "quota", 40).await, Reason::OverLimit);
     let losses = Losses { withheld: [(1, Fraction::percent(10))].into(), ..Losses::default() };

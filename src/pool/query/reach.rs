@@ -167,6 +167,17 @@ impl Reach {
         Self { elsewhere: self.elsewhere - self.spare, refill: Rate::ZERO, ..self }
     }
 
+    /// For a replica, which does not know the region's `last` request: what that has on its way back.
+    #[must_use]
+    pub fn returning(self, last: LastRequest) -> Self {
+        match self.granted {
+            Some((answered, granted)) if answered < last.seq => {
+                Self { granted: Some((answered, last.may_bring(answered, granted))), ..self }
+            }
+            _ => self,
+        }
+    }
+
     /// The most that refill can have made of it in this `time`.
     #[must_use]
     pub fn after(self, time: Micros) -> Self {
