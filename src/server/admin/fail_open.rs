@@ -3,6 +3,7 @@
 use super::access::Access;
 use super::handler::{bad_request, checked_reason, read, reason_schema, refusal, requester};
 use super::source::ApplyError;
+use crate::server::json;
 use crate::server::problem::Problem;
 use crate::server::state::FailOpenState;
 use axum::extract::{ConnectInfo, State};
@@ -41,8 +42,9 @@ pub struct FailOpenRequest {
 #[serde(deny_unknown_fields)]
 pub(super) struct BeginFailOpen {
     /// How long the order lasts.
+    #[serde(deserialize_with = "json::unsigned")]
     #[schemars(range(min = 1, max = FAIL_OPEN_MAX.as_secs()))]
-    seconds: u32,
+    seconds: u64,
     /// One policy in place of all.
     policy: Option<String>,
     #[schemars(schema_with = "reason_schema")]
@@ -55,8 +57,14 @@ pub(super) struct EndFailOpen {
     /// The order for this policy in place of all orders.
     policy: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schemars(schema_with = "reason_schema")]
+    #[schemars(schema_with = "optional_reason_schema")]
     reason: Option<String>,
+}
+
+fn optional_reason_schema(generator: &mut schemars::SchemaGenerator) -> schemars::Schema {
+    let mut schema = reason_schema(generator);
+    schema.insert("type".into(), serde_json::json!(["string", "null"]));
+    schema
 }
 
 type Daemon = State<(Arc<dyn FailOpenSource>, Access)>;
@@ -81,7 +89,7 @@ async fn begin(
 ) -> Result<Json<FailOpenState>, Problem> {
     access.check(peer.ip(), &headers)?;
     let BeginFailOpen { seconds, policy, reason } = read(&body, r#"{"seconds": 3600, "reason": "why"}"#)?;
-    let length = Duration::from_secs(seconds.into());
+    let length = Duration::from_secs(seconds);
     if length.is_zero() || length > FAIL_OPEN_MAX {
         return Err(bad_request(format!("`seconds` is {seconds}; give 1 to {}", FAIL_OPEN_MAX.as_secs())));
     }
