@@ -27,7 +27,9 @@ use std::time::Duration;
 
 const FAULT_MAX: Duration = Duration::from_secs(6 * 3_600);
 /// By default the policies share so many requests a run, and each has at least the second number.
-const REQUESTS_DEFAULT: (usize, usize) = (24_000, 3_500);
+const REQUESTS_DEFAULT: (usize, usize) = (12_000, 1_500);
+/// A longer fault has more requests at least, so that the sample keeps its tenants.
+const USUAL_LENGTH: Duration = Duration::from_secs(300);
 
 /// Shows what faults would cost your policies, and what other modes and settings would cost
 #[derive(Debug, clap::Args)]
@@ -194,6 +196,7 @@ impl RehearseArgs {
         let mut all = variants::of(policy, regions);
         let possible = Vec::from_iter(all.iter().map(|variant| variant.name)).join(", ");
         let is_named = |name: &str| self.variant.is_empty() || self.variant.iter().any(|named| named == name);
+        all.retain(|variant| !self.variant.is_empty() || variant.is_usual(policy));
         all.retain(|variant| is_named(variant.name) || variant.is_as_written && is_named(AS_WRITTEN));
         ensure!(
             !all.is_empty(),
@@ -218,6 +221,7 @@ impl RehearseArgs {
             );
         }
         let (shared, least) = REQUESTS_DEFAULT;
+        let least = least * (self.length.div_duration_f64(USUAL_LENGTH) as usize).max(1);
         Ok(Conditions {
             customers: Customers { by_name, credit: self.credit },
             fault_length: Micros::from_duration(self.length),

@@ -7,7 +7,7 @@ use super::traffic::Traffic;
 use super::variants::Variant;
 use anyhow::{Context as _, anyhow};
 use quorate::config::print;
-use quorate::quota::policy::{OnStoreFailure, Policy};
+use quorate::quota::policy::{OnPartition, OnStoreFailure, Policy};
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
@@ -54,11 +54,7 @@ impl Plan {
     ) -> anyhow::Result<Findings> {
         let mut runs: Vec<Run<'_>> = Vec::new();
         let mut run_of = |variant: &Variant, fault: Fault| {
-            let mut policy = variant.policy.clone();
-            // Variants share a run in which their difference cannot show.
-            if !matches!(fault, Fault::LostRedis | Fault::LostMember) {
-                policy.on_store_failure = OnStoreFailure::Deny;
-            }
+            let policy = self.as_far_as_it_matters(variant.policy.clone(), fault);
             let known = runs.iter().position(|run| run.fault == fault && run.policy == policy);
             known.unwrap_or_else(|| {
                 runs.push(Run { policy, traffic, fault, has_replicas: self.replicas, seed: self.seed });
@@ -87,6 +83,18 @@ impl Plan {
             notes: traffic.notes.iter().cloned().chain(shadow).collect(),
             variants: variants.collect(),
         })
+    }
+
+    /// Leaves out the settings that do not act in this fault, so that variants can share a run.
+    fn as_far_as_it_matters(&self, mut policy: Policy, fault: Fault) -> Policy {
+        if !matches!(fault, Fault::LostRedis | Fault::LostMember) {
+            policy.on_store_failure = OnStoreFailure::Deny;
+        }
+        let keeps_nothing = policy.on_partition == Some(OnPartition::Keep) && !policy.leases_rate();
+        if keeps_nothing || fault == Fault::None && self.regions > 1 {
+            policy.on_partition = None;
+        }
+        policy
     }
 
     fn costs(&self, runs: &[Run<'_>]) -> anyhow::Result<Vec<Cost>> {

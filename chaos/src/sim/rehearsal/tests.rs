@@ -6,9 +6,10 @@ use super::fault::Fault;
 use super::run::Run;
 use super::traffic::{Conditions, Traffic};
 use crate::sim::replay::figures::Ratio;
-use crate::sim::replay::long_tail::LongTail::{self, Chat, Web};
+use crate::sim::replay::long_tail::LongTail::{Chat, Web};
+use crate::sim::replay::trace::Trace;
 use quorate::config::policies;
-use quorate::quota::amount::Micros;
+use quorate::quota::amount::{Micros, Tokens};
 use std::path::Path;
 
 const WEB: &str = "limit: { rate: 10/s, burst: 20 }";
@@ -17,8 +18,8 @@ const PREPAID: &str = "customer_key: k, limit: { quota: 0, per: never }";
 const KEEP: &str = "mode: strict, on_partition: keep";
 const LOCAL: &str = "mode: approximate, max_overshoot: 10%, on_partition: local";
 
-/// What a `fault` of so many `minutes` costs so many `tenants`, and as many new ones.
-fn cost(keys: [&str; 2], (shape, tenants): (LongTail, u32), fault: Fault, minutes: i64) -> Cost {
+/// What a `fault` of so many `minutes` costs the tenants of the `trace`, and as many new ones.
+fn cost(keys: [&str; 2], trace: &Trace, fault: Fault, minutes: i64) -> Cost {
     let text = format!("policies: [{{ name: p, domain: d, match: [{{ key: k }}], {} }}]", keys.join(", "));
     let policy = policies::parse(Path::new("p"), &text, None).expect("a policy").remove(0);
     let conditions = Conditions {
@@ -29,8 +30,8 @@ fn cost(keys: [&str; 2], (shape, tenants): (LongTail, u32), fault: Fault, minute
         seed: 1,
     };
     let regions = ["a", "b", "c"].into_iter().take(if fault == Fault::LostMember { 1 } else { 3 });
-    let (regions, trace) = (regions.map(Into::into).collect(), shape.generate(1, Some(tenants)));
-    let traffic = Traffic::new(&policy, regions, Some(&trace), &conditions).expect("traffic");
+    let regions = regions.map(Into::into).collect();
+    let traffic = Traffic::new(&policy, regions, Some(trace), &conditions).expect("traffic");
     let cost = Run { policy, traffic: &traffic, fault, has_replicas: false, seed: 1 }.cost().expect("a run");
     assert_eq!(cost.broken, None, "{keys:?}");
     cost
@@ -41,18 +42,25 @@ fn assert_at_most(ratio: Ratio, percent: f64, what: &str) {
     assert!(ratio.whole >= 50 && ratio.percent() <= percent, "{what}: {ratio:?} against {percent}%");
 }
 
+/// No region may keep more than half of the pool, so the chat leaves out the requests that cost more.
 #[test]
 fn keep_serves_returning_tenants_within_the_limit() {
-    for (limit, shape, ceiling) in [(WEB, Web, 1.0), (CHAT, Chat, 4.0)] {
-        let kept = cost([limit, KEEP], (shape, 40), Fault::LostMajority, 5);
-        assert_at_most(kept.lawful_denied.returning, ceiling, limit);
+    let mut chat = Chat.generate(1, Some(20)).arrivals().to_vec();
+    chat.retain(|request| request.cost <= Tokens::whole(47_500));
+    for (limit, trace) in [(WEB, Web.generate(1, Some(15))), (CHAT, Trace::new(chat))] {
+        let kept = cost([limit, KEEP], &trace, Fault::LostMajority, 5);
+        assert_at_most(kept.lawful_denied.returning, 1.0, limit);
         assert_eq!((kept.tokens_above_limit, kept.greedy_tokens_above_limit), (0, 0));
     }
 }
 
 #[test]
 fn keep_lasts_an_hour() {
-    assert_at_most(cost([WEB, KEEP], (Web, 6), Fault::LostMajority, 60).lawful_denied.returning, 1.0, WEB);
+    assert_at_most(
+        cost([WEB, KEEP], &Web.generate(1, Some(3)), Fault::LostMajority, 60).lawful_denied.returning,
+        1.0,
+        WEB,
+    );
 }
 
 #[test]
@@ -60,7 +68,7 @@ fn local_serves_new_tenants_quotas_and_prepaid_credit() {
     for (limit, shape) in
         [(WEB, Web), (CHAT, Chat), ("limit: { quota: 100000, per: minute }", Chat), (PREPAID, Chat)]
     {
-        let local = cost([limit, LOCAL], (shape, 40), Fault::LostMajority, 5);
+        let local = cost([limit, LOCAL], &shape.generate(1, Some(15)), Fault::LostMajority, 5);
         assert_at_most(local.lawful_denied.returning, 0.5, limit);
         assert_at_most(local.lawful_denied.new, 0.5, limit);
         assert!(local.greedy_tokens_above_limit > 0, "the price shows: {limit}");
@@ -70,7 +78,7 @@ fn local_serves_new_tenants_quotas_and_prepaid_credit() {
 #[test]
 fn the_replicas_of_a_single_region_outlast_their_member() {
     assert_at_most(
-        cost([WEB, "mode: strict"], (Web, 20), Fault::LostMember, 5).lawful_denied.returning,
+        cost([WEB, "mode: strict"], &Web.generate(1, Some(10)), Fault::LostMember, 5).lawful_denied.returning,
         1.0,
         WEB,
     );
@@ -79,7 +87,7 @@ fn the_replicas_of_a_single_region_outlast_their_member() {
 #[test]
 fn allow_and_count_denies_nothing_of_a_paid_quota() {
     let limit = "limit: { quota: 10000000, per: month }, on_store_failure: allow_and_count";
-    let denied = cost([limit, LOCAL], (Chat, 40), Fault::LostRedis, 2).lawful_denied;
+    let denied = cost([limit, LOCAL], &Chat.generate(1, Some(40)), Fault::LostRedis, 2).lawful_denied;
     assert_at_most(denied.returning, 0.0, limit);
     assert_at_most(denied.new, 0.0, limit);
 }

@@ -34,6 +34,13 @@ pub struct Variant {
     pub policy: Policy,
 }
 
+impl Variant {
+    /// Whether it is rehearsed unasked. `strict+keep` shows what `keep` does for a policy without overshoot.
+    pub fn is_usual(&self, written: &Policy) -> bool {
+        self.name != "approximate+keep" || matches!(written.mode, Mode::Approximate { .. })
+    }
+}
+
 /// The variants of a policy in a cluster of so many `regions`. Exactly one is the policy as written.
 pub fn of(written: &Policy, regions: usize) -> Vec<Variant> {
     let default = if regions == 1 { OnPartition::Keep } else { OnPartition::Reserve };

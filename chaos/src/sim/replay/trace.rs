@@ -31,7 +31,7 @@ pub struct Trace {
 }
 
 impl Trace {
-    pub(super) fn new(mut arrivals: Vec<Arrival>) -> Self {
+    pub fn new(mut arrivals: Vec<Arrival>) -> Self {
         arrivals.sort_by_key(|arrival| arrival.at);
         let start = arrivals.first().map_or(Micros::ZERO, |first| first.at);
         arrivals.iter_mut().for_each(|arrival| arrival.at -= start);
