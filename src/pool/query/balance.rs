@@ -85,6 +85,9 @@ impl Pool {
             let (rate, burst) = record.liability();
             *leased = (leased.0 + rate, leased.1 + burst);
         }
+        // In an older log, even a void loan may still back a lease.
+        let lent: Rate = capacity.loans.kept(ledger.at).map(|loan| loan.rate).sum();
+        let void = lent - capacity.loans.rate(ledger.at);
         let (free, free_burst) = ledger.free(&capacity);
         let added = self.corrections.added(&bucket);
         let shares = || capacity.division.shares.iter();
@@ -100,9 +103,9 @@ impl Pool {
                 (burst + added).max(reserved_burst + capacity.burst),
             )),
             added: capacity.scale.shown(added),
-            reserved: shown((reserved - capacity.loans.rate(ledger.at), reserved_burst)),
+            reserved: shown((reserved - lent, reserved_burst)),
             leased: leased.into_iter().map(shown).collect(),
-            free: shown((free, free_burst)),
+            free: shown((free + void, free_burst)),
             level: capacity.scale.shown(ledger.level.tokens),
             frozen: ledger.frozen,
             is_own: capacity.is_own(),
