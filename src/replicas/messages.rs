@@ -211,6 +211,7 @@ mod tests {
         let bytes = encode(&Bulletin { version: 7, quickest_lease: Micros(5), ..Bulletin::default() });
         let read = |bytes| decode::<Bulletin>(bytes).map(|read| (read.version, read.quickest_lease));
         assert_eq!(read(&bytes), Some((7, Micros(5))));
-        assert_eq!(read(&bytes[..bytes.len() - 5]), Some((7, Micros::ZERO)));
+        let last_set = bytes.iter().rposition(|byte| *byte != 0).unwrap();
+        assert_eq!(read(&bytes[..last_set]), Some((7, Micros::ZERO)));
     }
 }
