@@ -222,6 +222,10 @@ fn the_newest_format_begins_with_the_newest_feature_level() {
     let file = written(&shop, 14);
     assert!(file.starts_with(MAGIC));
     assert_eq!(decode(&file).unwrap().1, shop);
+
+    let restored = shop.restored(&["r0".into()], &[], crate::pool::AssumeSpent::All).unwrap();
+    let frozen = sample("pool-11.snapshot", || written(&restored, 15));
+    assert_eq!((decode(&frozen).unwrap().1, written(&restored, 15)), (restored, frozen));
 }
 
 #[test]
