@@ -335,7 +335,6 @@ impl ClusterTime {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::quota::limit::Period;
 
     const NOON: Micros = Micros::seconds(1_800_014_400);
     const MINUTE: Window = Window { start: NOON, end: Micros(NOON.0 + 60_000_000) };

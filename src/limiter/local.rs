@@ -211,7 +211,7 @@ fn may_have_lost_debt(core: &Core, pending: &PendingCharge<'_>, now: Micros) -> 
         return false;
     }
     let unused = core.faults().unused(pending.shape(), Initial::Window(current.for_store), now);
-    unused.is_some_and(|unused| unused.is_reserve_lost())
+    unused.is_some_and(|unused| unused.is_reserve_lost() || current.for_store.start == WindowStart::Endless)
 }
 
 /// Decides a denied request again if the region was found to be cut off while it waited.

@@ -59,7 +59,7 @@ async fn deliver(core: &Core, store: &impl Store, report: &mut Report) -> Result
     // The receipt was lost with the store's data. One under a related id lets the difference count once.
     let id = ReceiptId(report.step.id.0.map(|byte| !byte));
     let step = ReceiptStep { id, action: ReceiptAction::Issue, ..report.step };
-    let mut costs = report.costs.to_vec();
+    let mut costs = report.costs.clone();
     if refund_lost_usage(core, store, report).await? {
         costs.iter_mut().for_each(DeferredCost::keep_refund_out_of_usage);
     }
@@ -69,7 +69,7 @@ async fn deliver(core: &Core, store: &impl Store, report: &mut Report) -> Result
 /// Returns whether a settlement's refunds have left the usage that lost data had counted.
 async fn refund_lost_usage(core: &Core, store: &impl Store, report: &Report) -> Result<bool, StoreError> {
     let (active, now, mut charges) = (core.active(), clock::now(), Vec::new());
-    for cost in report.costs.iter() {
+    for cost in &report.costs {
         charges.extend(cost.as_report(core, &active, now).ok_or(StoreError::Unavailable)?);
     }
     let settled = lost_receipts::settle(core, store, &charges, report.step).await;
