@@ -28,14 +28,8 @@ macro_rules! bugs {
 bugs! {
     /// Rates, leases and the Raft clock are not discounted for clock drift.
     NoDriftDiscount = "no-drift-discount",
-    /// A region counts a lease from reading its record, instead of from before sending the request.
-    LeaseFromReply = "lease-from-reply",
     /// The pool leases capacity that is already leased.
     OutstandingNotCounted = "outstanding-not-counted",
-    /// The pool counts a smaller offer before the region confirms that it has shrunk.
-    ShrinkAtOnce = "shrink-at-once",
-    /// A shorter lease replaces a longer one at the pool, although the region may still use the longer one.
-    ShorterLeaseAtOnce = "shorter-lease-at-once",
     /// An entry stamped in an earlier term is applied and advances the Raft clock.
     StaleStampAccepted = "stale-stamp-accepted",
     /// An entry stamped in an earlier term is applied without advancing the Raft clock.

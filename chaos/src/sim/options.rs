@@ -66,15 +66,8 @@ impl Options {
                 | Bug::OpenedBackAfterLoss
                 | Bug::EveryReserveGivenBack
         );
-        let permits = matches!(
-            bug,
-            Bug::PermitOutlivesLease
-                | Bug::ReserveAfterLoss
-                | Bug::PermitsGivenUpInUse
-                | Bug::LeaseFromReply
-                | Bug::ShrinkAtOnce
-                | Bug::ShorterLeaseAtOnce
-        );
+        let permits =
+            matches!(bug, Bug::PermitOutlivesLease | Bug::ReserveAfterLoss | Bug::PermitsGivenUpInUse);
         let profile = FaultProfile::to_catch(bug);
         Self {
             bug: Some(bug),

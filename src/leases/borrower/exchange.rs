@@ -400,8 +400,7 @@ impl Exchange {
                 Some(record.lease(if self.held.is_any() { stays } else { LeaseEnd::At(until) }))
             }
             Tenure::Timed(length) => {
-                let late = if planted(Bug::LeaseFromReply) { now - read.requested_at } else { Micros::ZERO };
-                let lasts = Micros(length.into()).discount(DRIFT_PPM) + late;
+                let lasts = Micros(length.into()).discount(DRIFT_PPM);
                 let (until, deadline) = (read.requested_at + lasts, read.store_time + lasts);
                 (now < until).then(|| {
                     self.held = Held { rate, burst, timed: Some(until) };

@@ -2,7 +2,6 @@
 
 use super::offer::{Allocation, Answer, note_demand};
 use super::permits;
-use crate::bugs::{Bug, planted};
 use crate::pool::capacity::PoolCapacity;
 use crate::pool::entry::{LeaseRequest, RegionId};
 use crate::pool::ledger::{Breach, Ledger, Sender};
@@ -129,14 +128,8 @@ fn write(record: &mut LeaseRecord, now: Micros, older: Micros, allocation: &Allo
     record.granted = allocation.tokens;
     record.burst = (record.burst + allocation.tokens).max(allocation.burst);
     record.rate = record.rate.max(allocation.rate);
-    if planted(Bug::ShrinkAtOnce) {
-        (record.burst, record.rate) = (allocation.burst, allocation.rate);
-    }
     record.tenure = Tenure::timed(allocation.lease);
     record.expires = (now + allocation.lease).max(older);
-    if planted(Bug::ShorterLeaseAtOnce) {
-        record.expires = now + allocation.lease;
-    }
 }
 
 /// Tokens that callers refunded and the lease request passes on to the pool, as a negative `shortfall`.
