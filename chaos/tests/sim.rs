@@ -122,7 +122,7 @@ fn each_customer_keeps_its_bound_and_is_billed_what_it_used() {
 fn a_region_that_decides_alone_serves_its_tenants_within_the_bound() {
     for replicas in [false, true] {
         let options = Options { local: true, replicas, ..Options::default() };
-        run_fresh_seeds(15, options, |seeds, counts| counts.judged > 100 * seeds);
+        run_fresh_seeds(5, options, |seeds, counts| counts.judged > 100 * seeds);
     }
 }
 

@@ -48,7 +48,7 @@ pub(super) async fn tokens<S: Store>(
     };
     match taken {
         Ok(taken) => TakeOutcome::Store(taken),
-        Err(error) => without_store(core, charges, error).await,
+        Err(error) => Box::pin(without_store(core, charges, error)).await,
     }
 }
 
@@ -58,14 +58,23 @@ pub(super) async fn from_store<S: Store>(
     store: &S,
     charges: &mut [PendingCharge<'_>],
 ) -> Result<Taken, StoreError> {
-    let may_be_alone = local::may_apply(core);
-    if may_be_alone {
+    if local::may_apply(core) {
         Box::pin(local::choose_sources(core, store, charges)).await?;
     }
     core.pool().await_levels(charges).await;
     set_debt_rules(core, charges);
     core.fallback().repay(store, || store_call::build(charges.iter())).await?;
-    let mut taken = from_cache_or_store(core, store, charges).await?;
+    let taken = from_cache_or_store(core, store, charges).await?;
+    follow_up(core, store, charges, taken).await
+}
+
+/// Reports the demand, and takes again where the store's first answer is not the last word.
+async fn follow_up<S: Store>(
+    core: &Core,
+    store: &S,
+    charges: &mut [PendingCharge<'_>],
+    mut taken: Taken,
+) -> Result<Taken, StoreError> {
     if taken.is_skipped() {
         answer_as_reported(charges, &mut taken);
         return Ok(taken);
@@ -77,7 +86,7 @@ pub(super) async fn from_store<S: Store>(
     }
     write_off(core, charges, &mut taken);
     report_demand(core, charges, &taken);
-    if may_be_alone {
+    if charges.iter().any(|pending| pending.source != Source::Pool) {
         Box::pin(local::allow_debts(core, store, charges, &mut taken))
             .await
             .map_err(|_| StoreError::Unknown)?;
