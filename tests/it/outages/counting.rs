@@ -46,7 +46,8 @@ async fn customers_are_served_and_billed_through_a_restart_of_redis() {
     let mut redis = Redis::start().await;
     let [member, replica] = region(&redis.url()).await;
     let (apis, admin) = ([member.api(), replica.api()], member.admin());
-    top_up(&admin, ("credit", "acme"), 1_000, "first").await;
+    put(&admin, "acme", json!({})).await;
+    assert_eq!(top_up(&admin, ("credit", "acme"), 1_000, "first").await.status, 200);
     put(&admin, "barred", json!({"suspended": true})).await;
     answers(&apis, ("plan", "barred"), "reason", "suspended").await;
     let earlier = estimate(&member, "earlier", 50).await;
