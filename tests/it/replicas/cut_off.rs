@@ -87,6 +87,7 @@ async fn a_region_that_is_cut_off_gives_each_tenant_its_limit_once() {
     shows(&cluster.daemons[0], ("plan", "spent"), "remaining", |left| left <= 50).await;
 
     cluster.cut_off(0);
+    answers(&cluster.daemons[0], ("rate", "noticed", 500), 200).await;
     answers(&replica, ("rate", "first", 500), 200).await;
     let both = [&replica, &cluster.daemons[0]];
     for domain in DOMAINS {
@@ -121,6 +122,7 @@ async fn without_a_majority_regions_on_sentinel_and_on_a_cluster_serve_too() {
     let replicas = [replica_of(&cluster.daemons[0]).await, replica_of(&cluster.daemons[1]).await];
     (0..2).for_each(|region| cluster.cut_off(region));
     for (replica, member) in replicas.iter().zip(&cluster.daemons) {
+        answers(member, ("rate", "noticed", 500), 200).await;
         answers(replica, ("rate", "first", 500), 200).await;
         for domain in DOMAINS {
             assert_eq!(spend_all(&[replica, member], domain, "new").await, 1_000, "{domain}");
