@@ -1,7 +1,7 @@
 //! The entry point of the decision path.
 
 use super::calls::{Answer, Call, CallError, IdConflict, Operation, Tab};
-use super::deferred::{self, Deferral};
+use super::deferred::{self, Deferral, recovery};
 use super::matching::Intent;
 use super::new_buckets::Caller;
 use super::permits::{PermitError, PermitHandle};
@@ -171,6 +171,10 @@ impl<S: Store> Limiter<S> {
                 && !taken.allowed
             {
                 let mut in_next_window = wait::for_lease(core, store, accepted, taken, deadline).await;
+                if matches!(in_next_window, Ok(None)) && accepted.iter().any(deferred::applies) {
+                    let excused = Box::pin(recovery::after_wait(core, store, accepted, taken));
+                    in_next_window = excused.await.map(|()| None);
+                }
                 if matches!(in_next_window, Ok(None)) && is_whole && gateway::applies(accepted) {
                     let waived = Box::pin(gateway::waive_exhausted(core, store, accepted, taken, deadline));
                     in_next_window = waived.await.map(|()| None);

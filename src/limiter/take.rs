@@ -92,7 +92,7 @@ async fn follow_up<S: Store>(
             .map_err(|_| StoreError::Unknown)?;
     }
     if !taken.allowed && charges.iter().any(deferred::applies) && recovery::is_under_way(core, store) {
-        return Ok(Box::pin(recovery::take_again(core, store, charges, &taken)).await?.unwrap_or(taken));
+        return Ok(Box::pin(recovery::before_wait(core, store, charges, &taken)).await?.unwrap_or(taken));
     }
     Ok(taken)
 }

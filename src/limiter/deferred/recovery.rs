@@ -11,8 +11,9 @@ use super::applies;
 use super::cost::Refill;
 use crate::clock;
 use crate::limiter::charge::{PendingCharge, Source};
+use crate::limiter::lock;
 use crate::limiter::shared::Core;
-use crate::limiter::{lock, store_call};
+use crate::limiter::wait::{self, Unanswered};
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::policy::SHORT_WINDOW_MAX;
 use crate::store::maps::BucketMap;
@@ -128,18 +129,46 @@ pub(in crate::limiter) fn may_excuse(core: &Core, pending: &PendingCharge<'_>) -
     applies(pending) && core.deferred().recovery.follows_loss()
 }
 
-/// Takes a `denied` request again, with allowance for the outage. Returns the answer if that admits it.
-pub(in crate::limiter) async fn take_again(
+/// Decides a denied request again, so that short limits do not wait for leases that were lost.
+pub(in crate::limiter) async fn before_wait(
     core: &Core,
     store: &impl Store,
     charges: &[PendingCharge<'_>],
     denied: &Taken,
 ) -> Result<Option<Taken>, StoreError> {
+    take_again(core, store, charges, denied, is_short).await.map_err(|_| StoreError::Unknown)
+}
+
+/// Decides a request again that no lease has served in time. Only now do long quotas count on the pool,
+/// because an allotment that arrives during the call counts twice.
+pub(in crate::limiter) async fn after_wait(
+    core: &Core,
+    store: &impl Store,
+    charges: &[PendingCharge<'_>],
+    taken: &mut Taken,
+) -> Result<(), Unanswered> {
+    if !taken.allowed
+        && is_under_way(core, store)
+        && let Some(again) = take_again(core, store, charges, taken, applies).await?
+    {
+        *taken = again;
+    }
+    Ok(())
+}
+
+/// Takes a `denied` request with allowance for the outage. Returns the answer if that admits it.
+async fn take_again(
+    core: &Core,
+    store: &impl Store,
+    charges: &[PendingCharge<'_>],
+    denied: &Taken,
+    gets_allowance: fn(&PendingCharge<'_>) -> bool,
+) -> Result<Option<Taken>, Unanswered> {
     let (mut again, mut claims) = (charges.to_vec(), Vec::new());
     let limited = charges.iter().zip(&mut again).filter(|(pending, _)| pending.is_limited());
     for ((pending, again), outcome) in limited.zip(&denied.outcomes).filter(|((c, _), _)| c.is_enforced()) {
         // Other requests may take what a charge has found, so those that fitted get the allowance too.
-        let is_excused = applies(pending) && !pending.meets_zero_limit();
+        let is_excused = applies(pending) && gets_allowance(pending) && !pending.meets_zero_limit();
         let credit = if is_excused { credit(core, pending) } else { Tokens::ZERO };
         if credit.is_positive() {
             again.debt.must_leave = -credit;
@@ -152,7 +181,7 @@ pub(in crate::limiter) async fn take_again(
             return Ok(None);
         }
     }
-    let mut taken = store_call::send(store, &again).await?;
+    let Some(mut taken) = wait::retry(core, store, &again).await? else { return Ok(None) };
     if !taken.allowed {
         return Ok(None);
     }
