@@ -28,8 +28,7 @@ pub(super) fn name(core: &Core, charges: &[PendingCharge<'_>], taken: &Taken, li
         }
         let same = charges.iter().take(index + 1).filter(|other| other.bucket() == pending.bucket());
         let cost = same.map(|other| other.cost_to_judge().or_zero()).sum();
-        let denial =
-            Denial { core, pending, cost, limit: pending.reported_limit().cost_max(), now: taken.now };
+        let denial = Denial { core, pending, cost, limit: pending.reported_limit().size(), now: taken.now };
         if cost > denial.limit {
             verdict.reason = Reason::OverLimit;
         } else if denial.is_withheld(outcome, verdict) {
@@ -70,7 +69,7 @@ impl Denial<'_> {
         let Self { core, pending, cost, limit, .. } = *self;
         let tokens = |count| pending.scale().tokens(count);
         let part = core.faults().losses().withheld.get(&pending.policy.id).copied();
-        let of_all = part.map_or(Tokens::ZERO, |part| part.of_tokens(limit));
+        let of_all = part.map_or(Tokens::ZERO, |part| part.of_tokens(pending.reported_limit().cost_max()));
         let withheld = match (pending.limit, outcome, verdict.used) {
             (Some(BucketLimit::Bucket(_)), ChargeOutcome::Bucket(result), _) => self.of_rate(result, of_all),
             (_, _, Some(used)) if tokens(used) + cost > limit => return false,

@@ -198,7 +198,7 @@ fn debt_allowed(
         return None;
     }
     let left = outlook::quota_left(core, pending, result);
-    Some((left - result.stored_level()).min(pending.reported_limit().cost_max())).filter(|t| t.is_positive())
+    Some((left - result.stored_level()).min(pending.reported_limit().size())).filter(|t| t.is_positive())
 }
 
 /// Whether the store may have forgotten a debt of this window that the pool has not heard of.

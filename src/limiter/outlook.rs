@@ -47,7 +47,7 @@ pub(super) fn quota_left(core: &Core, pending: &PendingCharge<'_>, result: &Take
         None if !core.pool().is_replica() => pending.demand.as_ref().map_or(Tokens::ZERO, |d| d.pool_level()),
         // A region returns its reserve only when the quota runs out.
         None if allotted < Tokens::ZERO => Tokens::ZERO,
-        None => pending.reported_limit().cost_max() - share.burst - allotted,
+        None => pending.reported_limit().size() - share.burst - allotted,
     };
     result.stored_level() - share.overdraft + outside
 }

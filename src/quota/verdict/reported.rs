@@ -33,11 +33,17 @@ impl<'a> From<&'a Policy> for ReportedLimit<'a> {
 }
 
 impl ReportedLimit<'_> {
+    /// The burst, the quota or the permits, without the overshoot.
+    #[must_use]
+    pub fn size(&self) -> Tokens {
+        let whole = |limit: ReportedQuota| self.scale.tokens(i64::try_from(limit.burst).unwrap_or(i64::MAX));
+        self.limit.map_or(Tokens::MAX, whole)
+    }
+
     /// The largest cost that this limit can ever admit.
     #[must_use]
     pub fn cost_max(&self) -> Tokens {
-        let whole = |limit: ReportedQuota| self.scale.tokens(i64::try_from(limit.burst).unwrap_or(i64::MAX));
-        let burst = self.limit.map_or(Tokens::MAX, whole);
+        let burst = self.size();
         match self.mode {
             Mode::Approximate { max_overshoot } => burst + max_overshoot.of_tokens(burst).min(burst),
             Mode::Strict | Mode::Split => burst,
