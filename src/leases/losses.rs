@@ -31,6 +31,8 @@ pub(super) fn publish(region: &Region<impl Log, impl RegionStore>, now: Micros) 
     let of_quotas = core.time().now().map(|time| pool.withheld(time)).unwrap_or_default();
     let of_quotas = of_quotas.into_iter().filter(is_felt).map(|of| (of.id, part(of.tokens, of.whole)));
     let withheld = of_quotas.chain(of_rates(&pool, me, region.raft_time(&pool, now))).take(POLICIES_MAX);
+    // From here on, the usage of the lost data counts as being elsewhere.
+    core.pool().set_usage(pool.usage(), Some((me, session.dataset_id)));
     let is_untold = pool.dataset_id(me) != Some(session.dataset_id);
     let losses = Losses { is_untold, withheld: withheld.collect() };
     core.faults().set_losses(losses, region.store().dataset_origin());

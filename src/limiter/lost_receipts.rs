@@ -23,6 +23,10 @@ pub(super) async fn settle(
     charges: &[PendingCharge<'_>],
     step: ReceiptStep,
 ) -> Result<Option<ReceiptOutcome>, SettleError> {
+    if !core.faults().has_lost_data() && core.active().keeps_usage {
+        // The store is ahead of the lease loop, which has yet to set the lost usage apart.
+        return Err(SettleError::Unavailable);
+    }
     let mut take = Take::default();
     for pending in charges.iter().filter(|pending| pending.charge.cost.0 < 0) {
         let Some(counted) = usage::charge(pending) else { continue };
