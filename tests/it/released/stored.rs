@@ -124,8 +124,11 @@ fn unpack(version: &str) -> (TempDir, About, File) {
 async fn reopen(version: &str) {
     let (folder, about, _turn) = unpack(version);
     let (mut daemons, _redis) = prepare(folder.path(), &about).await;
-    daemons.iter_mut().for_each(Daemon::spawn);
-    join_all(daemons.iter_mut().map(Daemon::ready)).await;
+    // The last entries are in one log only. The witness starts late, so that no election can drop them.
+    for group in daemons.chunks_mut(2) {
+        group.iter_mut().for_each(Daemon::spawn);
+        join_all(group.iter_mut().map(Daemon::ready)).await;
+    }
     let (split, mut pooled): (Vec<_>, Vec<_>) =
         about.buckets.into_iter().partition(|(p, _)| p.starts_with("split"));
     pooled.extend(sales::buckets(&about.estimates).into_iter().filter(|(p, _)| !p.ends_with("split")));
