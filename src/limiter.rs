@@ -17,8 +17,8 @@
 //! The steps pass along a list of `PendingCharge` (`charge.rs`), which `store_call.rs` converts for the
 //! store. [`permits`] renews and releases the permits that a request has acquired. [`calls`] adds named costs
 //! and ids to a request, and [`receipt`] settles its estimate. [`customers`] gives a bucket its customer's
-//! quota, and `usage.rs` counts what it uses. [`local`] lets a region that is cut off decide alone, and `cause.rs`
-//! says whose fault a denial is.
+//! quota, and `usage.rs` counts what it uses. [`local`] lets a region that is cut off decide alone, and
+//! `cause.rs` says whose fault a denial is.
 //!
 //! # Shared state
 //!

@@ -130,8 +130,8 @@ impl<S: Store> Limiter<S> {
         Self { store, core, caller: Caller::ANYONE }
     }
 
-    /// Charges the store with what `on_store_failure: allow_and_count` admits. Each daemon that serves callers
-    /// runs this once.
+    /// Charges the store with what `on_store_failure: allow_and_count` admits. Each daemon that serves
+    /// callers runs this once.
     pub async fn catch_up(self) -> Infallible {
         deferred::run(&self.core, &self.store).await
     }

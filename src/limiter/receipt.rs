@@ -1,7 +1,7 @@
 //! Receipts as callers hold them, and settling: replacing a request's estimate with what it really cost.
 //!
-//! A receipt lists the charges. The store knows only its id, and lets it settle once. A checksum ties the charges
-//! to the id. It needs no signature: a forged one could do no more than a report.
+//! A receipt lists the charges. The store knows only its id, and lets it settle once. A checksum ties the
+//! charges to the id. It needs no signature: a forged one could do no more than a report.
 
 use super::active::ActivePolicies;
 use super::calls::{Costs, cost_of, digest};

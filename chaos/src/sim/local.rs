@@ -124,7 +124,8 @@ impl Run {
         self.policy.window_at(self.world.wall_start? + at).map(|window| window.start)
     }
 
-    /// Waits until a request's window is certain, whatever the region's clock shows and however long it waits.
+    /// Waits until a request's window is certain, whatever the region's clock shows and however long it
+    /// waits.
     async fn keep_off_boundary(&self) {
         let window = |offset| self.window(self.world.time.now() + Micros::seconds(offset));
         while window(-1) != window(2) {

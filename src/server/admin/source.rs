@@ -18,7 +18,8 @@ pub trait HealthSource: Send + Sync + 'static {
     /// The reasons why the daemon is not ready; empty if it is ready.
     fn not_ready(&self) -> Vec<String>;
 
-    /// Whether the daemon answers as its policies say, if only by their rules for faults. It need not be ready.
+    /// Whether the daemon answers as its policies say, if only by their rules for faults. It need not be
+    /// ready.
     fn is_serving(&self) -> bool {
         false
     }

@@ -1,8 +1,8 @@
 //! Decides when Redis has been silent for too long, without counting the daemon's own stalls.
 //!
 //! A daemon that gets no CPU sends late and reads late, and a Redis on the same host fares no better. So the
-//! timeout is divided into checks, and one that runs late starts it anew. It also grows with the stalls of the
-//! last seconds, because the next may hit only Redis. Both end [`BUSY_MAX`] after the plain timeout.
+//! timeout is divided into checks, and one that runs late starts it anew. It also grows with the stalls of
+//! the last seconds, because the next may hit only Redis. Both end [`BUSY_MAX`] after the plain timeout.
 
 use super::timeouts::BUSY_MAX;
 use std::pin::pin;

@@ -8,8 +8,9 @@
 -- 0  list     the most buckets     '<d': how long the oldest of the others is unreported; the buckets
 -- 1  read                          for each count '<dI4': its total, and the length of the label that follows
 -- 2  confirm  the age of the read  none. ARGV[4] goes on with '<c16d' for each count: its bucket and total.
--- 3  find     the keys to look at  as words: the next cursor of SCAN, and the buckets as their keys spell them.
---                                  None if SCAN is refused. ARGV[4] goes on with a cursor and the keys' prefix.
+-- 3  find     the keys to look at  as words: the next cursor of SCAN, and the buckets as their keys spell
+--                                  them. None if SCAN is refused. ARGV[4] goes on with a cursor and the keys'
+--                                  prefix.
 local LIST, READ, FIND = 0, 1, 3
 local ID_CHARS = 22
 local refusal = enter()
