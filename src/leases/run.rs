@@ -46,6 +46,8 @@ pub struct Progress {
     pub policies: u64,
     /// The region's epoch, once it has joined under the current store session.
     pub epoch: Option<u64>,
+    /// A new region has joined, and has yet to mark its buckets as full.
+    pub is_filling: bool,
     /// The memory for leases is full, so further buckets get no lease.
     pub lacks_memory: bool,
     /// Whether a standby may continue the region's data. `None` until the member has caught up with the log.
@@ -194,6 +196,9 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
             }
             self.keep_up().await;
             self.watch_faults().await;
+            if self.progress.borrow().is_filling {
+                self.publish();
+            }
             // Leases from earlier rounds go in first, so that this round plans with their tokens.
             install::write_queued(&self.region, &mut self.borrowed).await;
             self.run_round().await;
@@ -368,6 +373,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
         let next = Progress {
             policies,
             epoch,
+            is_filling: self.joining.may_become_full(&self.region),
             lacks_memory: self.memory.is_lacking(),
             has_standby: self.offer.has_standby(&self.region),
             vouches_until: Some(vouched)

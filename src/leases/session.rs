@@ -87,11 +87,11 @@ impl Joining {
         region: &Region<impl Log, impl RegionStore>,
         now: Micros,
     ) -> Option<Op> {
-        let ((me, epoch), session, store) = (region.joined()?, region.session()?, region.store());
-        let may_become_full = epoch == 1 && !self.marked_full && !session.kept;
+        let ((me, _), session, store) = (region.joined()?, region.session()?, region.store());
         let known = {
             let pool = region.pool();
-            (pool.leases_stay() && pool.knows_dataset(me) && !may_become_full).then(|| pool.gaps(me))?
+            (pool.leases_stay() && pool.knows_dataset(me) && !self.may_become_full(region))
+                .then(|| pool.gaps(me))?
         };
         let (origin, time) = (store.dataset_origin(), region.core().time().now()?);
         let starts_in = origin.start - store.now();
@@ -108,6 +108,13 @@ impl Joining {
             gaps,
             starts_in,
         }))
+    }
+
+    /// Whether the region has joined for the first time, and its buckets are still empty.
+    pub(super) fn may_become_full(&self, region: &Region<impl Log, impl RegionStore>) -> bool {
+        region.epoch() == Some(1)
+            && !self.marked_full
+            && region.session().is_some_and(|session| !session.kept)
     }
 
     /// Marks absent buckets as full on the region's first join. An earlier session rules that out.

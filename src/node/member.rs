@@ -197,7 +197,7 @@ impl MemberDaemon {
         if core.metrics().ready.get() == 0 && self.awaits_gateway() {
             why.push("gateway: no configuration is in force yet; see `quorate status`".into());
         }
-        if progress.epoch.is_some() || self.resumes_alone(status) {
+        if progress.epoch.is_some() && !progress.is_filling || self.resumes_alone(status) {
             self.joined.store(true, Ordering::Relaxed);
         } else if !self.joined.load(Ordering::Relaxed) && !status.suspended && self.parts.is_attached() {
             why.push("raft: the region has not joined the cluster yet; is there a leader?".into());
