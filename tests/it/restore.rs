@@ -8,6 +8,7 @@ use crate::support::load::{History, LoadSpec, Steady, unix_ms};
 use crate::support::meter::Bound;
 use crate::support::{eventually, hold};
 use crate::trouble::observe::{SOON, command, degraded};
+use crate::trouble::prometheus::Prometheus;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -229,6 +230,7 @@ async fn a_restored_cluster_says_that_it_denies_and_finds_its_usage_again() {
     has_usage(daemon, &[35, 40], &["us-east"]).await;
     degraded(daemon, "restore", "the running windows of plan admit nothing").await;
     assert_eq!(spend(0, "new", 1).await.status, 429);
+    Prometheus::start(&cluster.daemons).await.fires(&["QuorateRestoreDenies"]).await;
 
     eventually("giving back ends the denials", SOON, || async {
         let told = command(daemon, &["withheld", "give-back", "--all", "--reason", "x"]).await.1;

@@ -7,6 +7,7 @@ use crate::support::daemon::Daemon;
 use crate::support::sentinel::Watched;
 use crate::support::{eventually, hold};
 use crate::trouble::observe::{command, degraded};
+use crate::trouble::prometheus::Prometheus;
 use reqwest::Method;
 use serde_json::json;
 use std::time::Duration;
@@ -188,4 +189,14 @@ async fn fail_open_needs_no_quorum_and_lasts_until_it_ends() {
         hold(events.matches("fail-open of").count() == 3 && events.contains("ticket 7"), || events.clone())
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_alert_reminds_of_an_order_to_fail_open() {
+    let cluster = Cluster::start_with(plan(STRICT), &format!("admin_token: {TOKEN}\n")).await;
+    let (member, prometheus) = (&cluster.daemons[0], Prometheus::start(&cluster.daemons).await);
+    assert_eq!(fail_open(member, &["--for", "1h", "--reason", "ticket 7"]).await.0, Some(0));
+    prometheus.fires(&["QuorateFailsOpen"]).await;
+    assert_eq!(fail_open(member, &["--end"]).await.0, Some(0));
+    prometheus.is_quiet(&["QuorateFailsOpen"]).await;
 }
