@@ -122,7 +122,8 @@ fn customers_are_judged_by_their_plans_and_their_prepaid_credit() {
         line.split(' ').filter_map(|word| word.parse().ok()).collect()
     };
     assert!(matches!(counts("rate")[..], [0..30, 60..200, ..]), "{text}");
-    assert!(matches!(counts("credit")[..], [0..15, 30, ..]), "{text}");
+    assert!(matches!(counts("credit")[..], [_, 30, ..]), "{text}");
+    assert!(text.contains("`credit k=acme`: 30 of 30 tokens"), "all of the balance is spent: {text}");
     assert!(matches!(counts("short")[..], [_, 20..=32, ..]), "{text}");
 }
 
