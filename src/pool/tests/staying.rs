@@ -91,7 +91,7 @@ fn the_stores_deadline_counts_from_before_the_request_and_allows_for_drift() {
 #[test]
 fn the_leases_of_lost_data_last_until_their_deadline() {
     let mut pool = leased();
-    apply(&mut pool, 0, vec![Op::NameDataset(NameDataset { region: A, nonce: 5, data: 2 })]);
+    super::kept::lose_data(&mut pool, Micros::ZERO);
     live(&mut pool, 11, &[A, B]);
     assert!(pool.has_former_leases(A));
     ask(&mut pool, request(B, 1));

@@ -48,7 +48,7 @@ impl DatasetOrigin {
         if !shape.rate().is_positive() || self.full && initial.is_none() {
             return Micros::ZERO;
         }
-        let after_loss = (!self.full).then(|| InitialLevel { level: Tokens::ZERO, at: self.start });
+        let after_loss = (!self.full).then_some(InitialLevel { level: Tokens::ZERO, at: self.start });
         let full_at = |from: Option<InitialLevel>| {
             let from = from?;
             Some(from.at + shape.rate().time_for(shape.cap - from.level)?.min(KEEP_MAX))
