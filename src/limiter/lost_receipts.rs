@@ -23,7 +23,7 @@ pub(super) async fn settle(
     charges: &[PendingCharge<'_>],
     step: ReceiptStep,
 ) -> Result<Option<ReceiptOutcome>, SettleError> {
-    if !core.faults().has_lost_data() && core.active().keeps_usage {
+    if are_likely(core, store) && !core.faults().has_lost_data() && core.active().keeps_usage {
         // The store is ahead of the lease loop, which has yet to set the lost usage apart.
         return Err(SettleError::Unavailable);
     }
