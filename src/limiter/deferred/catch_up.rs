@@ -4,6 +4,7 @@ use super::backlog::Report;
 use super::cost::DeferredCost;
 use super::update;
 use crate::clock;
+use crate::limiter::active::ActivePolicies;
 use crate::limiter::charge::PendingCharge;
 use crate::limiter::shared::Core;
 use crate::limiter::{lost_receipts, store_call, take};
@@ -68,12 +69,22 @@ async fn deliver(core: &Core, store: &impl Store, report: &mut Report) -> Result
 
 /// Returns whether a settlement's refunds have left the usage that lost data had counted.
 async fn refund_lost_usage(core: &Core, store: &impl Store, report: &Report) -> Result<bool, StoreError> {
-    let (active, now, mut charges) = (core.active(), clock::now(), Vec::new());
-    for cost in &report.costs {
-        charges.extend(cost.as_report(core, &active, now).ok_or(StoreError::Unavailable)?);
-    }
+    let active = core.active();
+    let charges = as_charges(core, &active, &report.costs)?;
     let settled = lost_receipts::settle(core, store, &charges, report.step).await;
     Ok(settled.map_err(|_| StoreError::Unavailable)?.is_some())
+}
+
+fn as_charges<'a>(
+    core: &Core,
+    active: &'a ActivePolicies,
+    costs: &[DeferredCost],
+) -> Result<Vec<PendingCharge<'a>>, StoreError> {
+    let (now, mut charges) = (clock::now(), Vec::with_capacity(costs.len()));
+    for cost in costs {
+        charges.extend(cost.as_report(core, active, now).ok_or(StoreError::Unavailable)?);
+    }
+    Ok(charges)
 }
 
 async fn send(
@@ -82,14 +93,11 @@ async fn send(
     costs: &[DeferredCost],
     step: ReceiptStep,
 ) -> Result<Option<ReceiptOutcome>, StoreError> {
-    let (active, now) = (core.active(), clock::now());
+    let active = core.active();
     if !active.is_known() || active.awaits_store {
         return Err(StoreError::Unavailable);
     }
-    let mut charges = Vec::with_capacity(costs.len());
-    for cost in costs {
-        charges.extend(cost.as_report(core, &active, now).ok_or(StoreError::Unavailable)?);
-    }
+    let mut charges = as_charges(core, &active, costs)?;
     for pending in &mut charges {
         spare_debt(core, store, pending).await?;
         pending.receipt = Some(Arc::new(step));
