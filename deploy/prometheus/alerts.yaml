@@ -67,7 +67,7 @@ groups:
         labels: { severity: page }
         annotations:
           summary: "{{ $labels.region }} has no quorum"
-          description: It gets no leases, so pooled limits fall to its reserves.
+          description: It gets no leases, so pooled limits follow their on_partition.
           runbook_url: docs/runbooks.md#quoratenoquorum
       - alert: QuorateMemberAway
         expr: min by (job, region) (quorate_member_silence_seconds > 0 and on (job, instance) quorate_store_attached == 1) > 10

@@ -490,7 +490,7 @@ tests:
           - exp_labels: { severity: page, job: quorate, region: us-east }
             exp_annotations:
               summary: "us-east has no quorum"
-              description: "It gets no leases, so pooled limits fall to its reserves."
+              description: "It gets no leases, so pooled limits follow their on_partition."
               runbook_url: "docs/runbooks.md#quoratenoquorum"
 
   - name: a region cannot enforce some limits
