@@ -3,7 +3,7 @@
 use super::pace::Last;
 use super::region::Region;
 use crate::bugs::{Bug, planted};
-use crate::pool::{DescribeDataset, Gaps, Join, NameDataset, Op, TakeOver};
+use crate::pool::{DescribeDataset, Gaps, Join, MemberPhase, NameDataset, Op, RegionId, TakeOver};
 use crate::quota::amount::Micros;
 use crate::raft::Log;
 use crate::store::RegionStore;
@@ -20,6 +20,15 @@ pub(super) async fn remember_session(raft: &impl Log) {
     {
         tracing::debug!(%error, "the first session with the store cannot be noted yet");
     }
+}
+
+/// The pool ignores the clock of a region that leaves, so that one goes by its local pool.
+fn cluster_time(region: &Region<impl Log, impl RegionStore>, me: RegionId, now: Micros) -> Option<Micros> {
+    region.core().time().now().or_else(|| {
+        let pool = region.pool();
+        let is_leaving = pool.members().any(|member| member.id == me && member.phase != MemberPhase::Active);
+        if is_leaving { pool.cluster_time(region.raft_time(&pool, now)) } else { None }
+    })
 }
 
 /// How far the region is with one session.
@@ -93,7 +102,7 @@ impl Joining {
             (pool.leases_stay() && pool.knows_dataset(me) && !self.may_become_full(region))
                 .then(|| pool.gaps(me))?
         };
-        let (origin, time) = (store.dataset_origin(), region.core().time().now()?);
+        let (origin, time) = (store.dataset_origin(), cluster_time(region, me, now)?);
         let starts_in = origin.start - store.now();
         let until = known.map_or((!origin.full).then_some(time + starts_in), |known| known.store);
         // A standby has no accounts to ask.
