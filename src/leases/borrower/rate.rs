@@ -59,6 +59,8 @@ struct Planner<'a> {
     demand: Rate,
     /// The tokens that callers spend before a lease request is answered.
     ahead: Tokens,
+    fills_slowly: bool,
+    /// The region takes small leases, and gives up their empty burst.
     is_slow: bool,
     /// Several regions use the bucket, and a request takes seconds to refill. Leased rate would gather parts
     /// of one in each region, so regions take only tokens.
@@ -69,13 +71,16 @@ pub(super) fn advise(o: &Outlook<'_>) -> Advice {
     let Some(p) = Planner::new(o) else { return Advice::default() };
     let rules =
         [Planner::fit, Planner::pass_on, Planner::give, Planner::take, Planner::report, Planner::rest];
-    let plan = rules.iter().find_map(|rule| rule(&p)).and_then(|plan| p.sparing_kept(plan));
+    let wanted = rules.iter().find_map(|rule| rule(&p));
+    let plan = wanted.and_then(|plan| p.sparing_kept(plan));
+    // No event tells a bucket that its region is heard again.
+    let postponed_to = (wanted != plan).then_some(o.s.now + IDLE_AFTER);
     let refill = p.awaited_refill();
     let idle_at = if p.is_refilling() { p.idle_at().max(o.s.now + IDLE_AFTER) } else { p.idle_at() };
     let stops_at = p.is_overloaded().then_some(o.stops_at);
     // No event tells of refill that pays a debt, so a timer checks whether the lease may shrink by now.
     let debt_at = p.debt_due_at().map(|at| if at > o.s.now { at } else { o.s.now + IDLE_AFTER });
-    let timers = [refill, Some(idle_at), stops_at, debt_at];
+    let timers = [refill, Some(idle_at), stops_at, debt_at, postponed_to];
     Advice {
         plan,
         low_water: p.half().max(p.least()),
@@ -100,13 +105,23 @@ impl<'a> Planner<'a> {
         let demand = if is_scattered || is_slow && has_tokens() { Rate::ZERO } else { o.demand };
         let (view, ahead) = (view(demand)?, Tokens::whole(o.ahead(o.demand.min(division.rate)).floor()));
         let (rate, burst) = o.exchange.held(s.now);
-        Some(Self { o, view, rate, burst, demand, ahead, is_slow, is_scattered })
+        Some(Self { o, view, rate, burst, demand, ahead, fills_slowly, is_slow, is_scattered })
     }
 
     /// The burst of the lease's kept part.
     fn kept(&self) -> Tokens {
         let s = self.o.s;
         s.pool.lease(s.bucket, s.region).map_or(Tokens::ZERO, |record| record.kept.burst).min(self.burst)
+    }
+
+    /// The burst that only a claim or a chore takes from the region, since a partition may just have begun.
+    fn floor(&self) -> Tokens {
+        let s = self.o.s;
+        if s.pool.chooses_keep(s.policy) {
+            self.kept().min(self.view.whole.1.percent(50))
+        } else {
+            Tokens::ZERO
+        }
     }
 
     /// A return that never arrives would take from a region what it lives on in a partition. So while one may
@@ -276,7 +291,7 @@ impl<'a> Planner<'a> {
         }
         // The empty burst of a slow bucket refills sooner in the pool.
         let kept = if self.is_slow { (s.level - s.share.burst).max(view.due) } else { self.burst };
-        let plan = self.keep(kept, Tokens::MAX);
+        let plan = self.keep(kept.max(self.floor()), Tokens::MAX);
         let obtainable = view.free_tokens + if from_others { view.spare_elsewhere } else { Tokens::ZERO };
         let serves_waiting = is_doubted || obtainable >= self.needs().max(Tokens(1));
         Some(LeasePlan {
@@ -378,7 +393,7 @@ impl<'a> Planner<'a> {
         let most = if self.is_slow { self.slow_idle_lease() } else { whole };
         let most = most.min(self.idle_lease());
         let is_useless = self.is_scattered && self.spare() < o.largest_cost;
-        let most = if is_useless { Tokens::ZERO } else { most };
+        let most = if is_useless { Tokens::ZERO } else { most }.max(self.floor());
         let is_idle = o.s.now >= self.idle_at() && !o.s.debt().is_positive() && !self.is_refilling();
         let shrunk = || if self.is_slow { self.keep(most, Tokens::MAX) } else { self.shrink_to(most) };
         (is_idle && self.burst > most.percent(100 + SLACK_PERCENT))
@@ -411,7 +426,11 @@ impl<'a> Planner<'a> {
     fn is_refilling(&self) -> bool {
         let lacks = self.o.largest_cost - self.o.s.level;
         let is_coming = lacks.is_positive() && (self.o.s.share.rate + self.rate).during(FILL_MAX) >= lacks;
-        self.idle_lease().is_positive() && !self.is_slow && self.burst.is_positive() && is_coming
+        self.idle_lease().is_positive()
+            && !self.is_slow
+            && !self.fills_slowly
+            && self.burst.is_positive()
+            && is_coming
     }
 
     /// Whether other regions may still return tokens for the requests that wait.
