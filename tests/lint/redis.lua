@@ -20,10 +20,15 @@ TIME, now, GATE_AT, LIVENESS_AT = 0, 0, 0, 0
 ---@type string
 meta = ''
 pack, unpack_at = struct.pack, struct.unpack
+min, max = math.min, math.max
 ---@type fun(needs_no_edition?: boolean): string?
 enter = nil
 ---@type fun(key: string, keep_until: number, value: string)
 put = nil
+
+-- debt.lua
+---@type table<string, number>?
+dropped = nil
 
 -- meta.lua
 ---@type fun(meta: string): number
