@@ -47,6 +47,10 @@ pub fn degrade_links(
     let (world, links) = (Arc::clone(world), links.to_vec());
     tokio::spawn(async move {
         sleep(time).await;
+        // The links are mended already, and a later check may have cut them again.
+        if world.history().healed.is_some() {
+            return;
+        }
         for (from, to) in links {
             world.net.change(from, to, |link| *link = Link::healthy(world.delay));
         }
