@@ -119,7 +119,14 @@ impl<L: Log, S: RegionStore> Region<L, S> {
 
     /// Whether the region may hold leases or allotments that stay, or its replicas rely on its liveness.
     pub(super) fn needs_liveness(&self) -> bool {
-        (self.core.active().needs_liveness || self.is_on_offer()) && self.pool().leases_stay()
+        let is_in_use = self.core.active().needs_liveness || self.is_on_offer();
+        let pool = self.pool();
+        // Kept parts outlast the last token bucket, and only a live region can return them.
+        let must_return = || {
+            pool.unacked(pool.version()).any(|late| Some(late) == self.id)
+                && !pool.outdated_policies().is_empty()
+        };
+        pool.leases_stay() && (is_in_use || must_return())
     }
 
     /// Whether peers have begun or stopped to report that the region was removed.

@@ -1,7 +1,7 @@
 //! `on_partition: keep`.
 
 use crate::support::*;
-use quorate::quota::policy::OnPartition;
+use quorate::quota::policy::{Mode, OnPartition};
 
 fn keeping(policy: Policy) -> Policy {
     Policy { on_partition: Some(OnPartition::Keep), ..reserving(0, policy) }
@@ -58,4 +58,19 @@ fn a_lease_from_before_the_setting_is_kept_through_a_flapping_link() {
     }
     sim.partition(1);
     assert_eq!(spike(&mut sim, 1, 50), 50);
+}
+
+#[test]
+fn a_kept_part_is_returned_after_the_last_leased_policy_has_gone() {
+    let policy = strict(100, Second, 100);
+    let mut sim = three(&keeping(policy.clone()));
+    assert!(sim.request(1).admitted);
+    idle(&mut sim, s(10));
+    sim.mute(1);
+    sim.change_policy(Policy { mode: Mode::Split, ..policy });
+    idle(&mut sim, s(30));
+    assert!(sim.leased_rate(1).is_positive());
+    sim.heal(1);
+    idle(&mut sim, s(20));
+    assert!(!sim.leased_rate(1).is_positive());
 }
