@@ -36,6 +36,24 @@ pub struct Opening {
     pub policy: Option<Arc<str>>,
     /// On the daemon's clock.
     pub until: Micros,
+    pub by: Arc<str>,
+    pub reason: Arc<str>,
+}
+
+/// All orders of a region. They pass through its store to the replicas, and to whoever is in charge next.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Openings {
+    /// Grows whenever an operator begins or ends an order.
+    pub revision: u64,
+    /// Some may have run out.
+    pub list: Vec<Opening>,
+}
+
+impl Openings {
+    fn shifted(mut self, by: Micros) -> Self {
+        self.list.iter_mut().for_each(|opening| opening.until += by);
+        self
+    }
 }
 
 /// Written by the lease loop, or by a replica's follower.
@@ -45,7 +63,7 @@ pub struct Faults {
     losses: ArcSwap<Losses>,
     /// Set if the store's dataset began with a loss.
     origin: ArcSwapOption<DatasetOrigin>,
-    openings: Mutex<Vec<Opening>>,
+    openings: Mutex<Openings>,
 }
 
 impl Faults {
@@ -127,18 +145,24 @@ impl Faults {
     /// Whether an operator has opened this policy.
     pub(super) fn is_opened(&self, policy: &str) -> bool {
         let covers = |opening: &Opening| opening.policy.as_deref().is_none_or(|named| named == policy);
-        lock(&self.openings).iter().any(|opening| covers(opening) && clock::now() < opening.until)
+        lock(&self.openings).list.iter().any(|opening| covers(opening) && clock::now() < opening.until)
     }
 
-    /// The openings, on a clock that is `ahead` of the daemon's. Some may have run out.
-    pub fn openings(&self, ahead: Micros) -> Vec<Opening> {
-        let shifted = |opening: &Opening| Opening { until: opening.until + ahead, ..opening.clone() };
-        lock(&self.openings).iter().map(shifted).collect()
+    /// The openings, on a clock that is `ahead` of the daemon's.
+    pub fn openings(&self, ahead: Micros) -> Openings {
+        lock(&self.openings).clone().shifted(ahead)
     }
 
     /// The inverse of [`Self::openings`].
-    pub fn set_openings(&self, mut openings: Vec<Opening>, ahead: Micros) {
-        openings.iter_mut().for_each(|opening| opening.until -= ahead);
-        *lock(&self.openings) = openings;
+    pub fn set_openings(&self, openings: Openings, ahead: Micros) {
+        *lock(&self.openings) = openings.shifted(Micros::ZERO - ahead);
+    }
+
+    /// The same, unless a later revision is known.
+    pub fn merge_openings(&self, openings: Openings, ahead: Micros) {
+        let mut known = lock(&self.openings);
+        if openings.revision >= known.revision {
+            *known = openings.shifted(Micros::ZERO - ahead);
+        }
     }
 }

@@ -3,7 +3,7 @@
 use super::member::MemberDaemon;
 use super::overview::now_ms;
 use crate::clock;
-use crate::limiter::faults::Opening;
+use crate::limiter::faults::{Opening, Openings};
 use crate::pool::{Op, ResetNote, SERVES_THROUGH_FAULTS};
 use crate::quota::amount::Micros;
 use crate::server::state::FailOpenOrder;
@@ -25,14 +25,40 @@ const UNTOLD_MAX: usize = 256;
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Book {
     pub orders: Vec<FailOpenOrder>,
+    /// See [`Openings::revision`]. It follows the wall clock, so that it grows across lost data too.
+    revision: u64,
     /// What the audit trail lacks, oldest first.
     untold: Vec<ResetNote>,
 }
 
 impl Book {
+    /// Records that an operator has changed the orders.
     pub fn note(&mut self, note: ResetNote) {
+        self.revision = now_ms().max(self.revision + 1);
         self.untold.drain(..self.untold.len().saturating_sub(UNTOLD_MAX - 1));
         self.untold.push(note);
+    }
+
+    /// On the wall clock.
+    fn openings(&self) -> Openings {
+        let opening = |order: &FailOpenOrder| Opening {
+            policy: order.policy.as_deref().map(Arc::from),
+            until: Micros::from_duration(Duration::from_millis(order.until_ms)),
+            by: order.by.as_str().into(),
+            reason: order.reason.as_str().into(),
+        };
+        Openings { revision: self.revision, list: self.orders.iter().map(opening).collect() }
+    }
+
+    /// The inverse of [`Self::openings`].
+    fn adopt(&mut self, openings: &Openings) {
+        let order = |opening: &Opening| FailOpenOrder {
+            policy: opening.policy.as_deref().map(str::to_owned),
+            until_ms: u64::try_from(opening.until.0 / 1_000).unwrap_or(0),
+            by: opening.by.to_string(),
+            reason: opening.reason.to_string(),
+        };
+        (self.revision, self.orders) = (openings.revision, openings.list.iter().map(order).collect());
     }
 }
 
@@ -82,21 +108,38 @@ impl Orders {
     }
 }
 
+/// Takes over what operators have ordered while another daemon was in charge of the region. Returns whether
+/// the book has changed.
+pub fn inherit(daemon: &MemberDaemon) -> bool {
+    let mut book = daemon.orders().book();
+    let Some(core) = daemon.serving_core() else {
+        // A standby has handed the region back, and its orders with it.
+        book.revision = 0;
+        return !std::mem::take(&mut book.orders).is_empty();
+    };
+    let found = core.faults().openings(clock::wall() - clock::now());
+    let is_newer = found.revision > book.revision;
+    if is_newer {
+        book.adopt(&found);
+    }
+    is_newer
+}
+
 /// Passes the orders to the limiter, and so to the replicas.
 pub fn enforce(daemon: &MemberDaemon) {
-    let opening = |order: &FailOpenOrder| Opening {
-        policy: order.policy.as_deref().map(Arc::from),
-        until: Micros::from_duration(Duration::from_millis(order.until_ms)),
-    };
     if let Some(core) = daemon.serving_core() {
-        let book = daemon.orders().book();
-        core.faults().set_openings(book.orders.iter().map(opening).collect(), clock::wall() - clock::now());
+        core.faults().merge_openings(daemon.orders().book().openings(), clock::wall() - clock::now());
     }
 }
 
 /// Keeps the orders in force, and adds them to the audit trail once there is a quorum.
 pub async fn run(daemon: Arc<MemberDaemon>) {
     loop {
+        if inherit(&daemon)
+            && let Err(error) = daemon.orders().save().await
+        {
+            tracing::debug!(%error, "the next start finds the inherited orders only in Redis");
+        }
         enforce(&daemon);
         tell_trail(&daemon).await;
         sleep(INTERVAL).await;

@@ -7,7 +7,7 @@
 use super::edition::LaterChanges;
 use crate::limiter::cluster_time::Agreed;
 use crate::limiter::demand::DemandSample;
-use crate::limiter::faults::{Losses, Opening};
+use crate::limiter::faults::{Losses, Openings};
 use crate::limiter::meter::{Decisions, MeterReading};
 use crate::pool::{Reach, Resize};
 use crate::quota::amount::{Micros, Rate, Scale, Tokens};
@@ -65,7 +65,7 @@ pub(super) struct Bulletin {
 pub(super) struct KnownFaults {
     pub is_cut_off: bool,
     pub losses: Losses,
-    pub openings: Vec<Opening>,
+    pub openings: Openings,
 }
 
 /// Reads an appended field, which the messages of an earlier release lack.

@@ -209,6 +209,7 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
         let shared = self.store.shared_clock().ok_or(StoreError::Unavailable)?;
         self.core.time().set_published(bulletin.time.as_ref(), shared.ahead_of_daemon.0);
         self.core.replicas().set_found_version(session, bulletin.version);
+        self.core.faults().merge_openings(bulletin.faults.openings.clone(), shared.ahead_of_daemon.0);
         let absence = board.gate.map_or(Micros::ZERO, |gate| shared.now() - gate.published_at);
         if absence > SILENT_AFTER {
             self.core.faults().note_absence(absence - SILENT_AFTER);
@@ -254,7 +255,7 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
         let has_first_time = published.bulletin.time.is_none() && self.core.time().now().is_some();
         let (faults, told) = (self.core.faults(), &published.bulletin.faults);
         let has_faults = faults.is_cut_off() != told.is_cut_off
-            || faults.openings(Micros::ZERO).len() != told.openings.len()
+            || faults.openings(Micros::ZERO).revision != told.openings.revision
             || !faults.losses().withheld.keys().eq(told.losses.withheld.keys());
         let is_news =
             is_new || has_faults || has_changes || has_first_time || debt_changes != published.debt_changes;

@@ -1,6 +1,6 @@
 use crate::clock;
 use crate::limiter::cluster_time::Anchor;
-use crate::limiter::faults::{Losses, Opening};
+use crate::limiter::faults::{Losses, Opening, Openings};
 use crate::limiter::testing::{Region, policy};
 use crate::quota::amount::Micros;
 use crate::quota::bucket::DatasetOrigin;
@@ -60,11 +60,12 @@ async fn what_was_used_before_the_cut_counts() {
 #[tokio::test]
 async fn the_regions_own_bucket_never_gets_the_whole_limit() {
     let region = cut_off(&both(None));
-    let opening = Opening { policy: Some("rate".into()), until: clock::now() + Micros::seconds(3_600) };
-    region.core.faults().set_openings(vec![opening], Micros::ZERO);
+    let until = clock::now() + Micros::seconds(3_600);
+    let opening = Opening { policy: Some("rate".into()), until, by: "".into(), reason: "".into() };
+    region.core.faults().set_openings(Openings { revision: 1, list: vec![opening] }, Micros::ZERO);
     assert_eq!(reason(&region, "rate", 100).await, Reason::Ok);
     assert_eq!(reason(&region, "quota", 100).await, Reason::NoLease, "only one policy is open");
-    region.core.faults().set_openings(Vec::new(), Micros::ZERO);
+    region.core.faults().set_openings(Openings::default(), Micros::ZERO);
     assert_eq!(reason(&region, "rate", 31).await, Reason::NoLease);
     assert_eq!(reason(&region, "rate", 30).await, Reason::Ok, "its reserve and overdraft");
 }

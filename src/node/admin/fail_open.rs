@@ -3,7 +3,7 @@
 use super::proposal::note;
 use crate::config::error::excerpt;
 use crate::limiter::Core;
-use crate::node::fail_open::{Book, enforce};
+use crate::node::fail_open::{Book, enforce, inherit};
 use crate::node::health::list;
 use crate::node::member::MemberDaemon;
 use crate::node::overview::now_ms;
@@ -29,6 +29,7 @@ impl FailOpenSource for MemberDaemon {
 
     fn order(&self, request: FailOpenRequest) -> BoxFuture<'_, Result<FailOpenState, ApplyError>> {
         async move {
+            inherit(self);
             record(self, request)?;
             enforce(self);
             let unsaved = self.orders().save().await.err();

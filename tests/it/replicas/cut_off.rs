@@ -192,6 +192,49 @@ async fn fail_open_needs_no_quorum_and_lasts_until_it_ends() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_standby_serves_without_a_majority_and_orders_pass_to_it_and_back() {
+    let more = "
+  - { name: kept, domain: kept, match: [{ key: k }], limit: { rate: 100/s, burst: 100 }, mode: strict, on_partition: keep }
+  - { name: local, domain: local, match: [{ key: k }], customer_key: k, limit: { quota: 1000, per: year },
+      mode: approximate, max_overshoot: 10%, on_partition: local }
+";
+    let mut cluster = Cluster::start(plan(&[STRICT, more].concat())).await;
+    let member = &cluster.daemons[0];
+    let (replica, mut standby) = (replica_of(member).await, Daemon::down(member.standby_settings()));
+    standby.spawn();
+    let add = ["region", "add", "ap-south-standby", "--url", &standby.peer_url(), "--standby"];
+    eventually("the standby joins", DEADLINE, || async {
+        let (code, told) = command(member, &add).await;
+        hold(code == Some(0), || told)
+    })
+    .await;
+    let order = ["fail-open", "--for", "1h", "--policy", "rate", "--reason", "ticket 7"];
+    assert_eq!(command(member, &order).await.0, Some(0));
+    // The member publishes once a second.
+    tokio::time::sleep(Duration::from_secs(2)).await;
+
+    cluster.daemons[0].kill();
+    degraded(&standby, "fail_open", "ticket 7").await;
+    answers(&replica, ("kept", "a", 10), 200).await;
+    cluster.daemons[2].kill();
+    tokio::time::sleep(super::keep::BEYOND_LIVENESS).await;
+    assert_eq!(check(&replica, "kept", "a", 40).await.status, 200);
+    for domain in ["rate", "local"] {
+        assert_eq!(spend_all(&[&replica], domain, "new").await, 1_000, "{domain}");
+    }
+    is_closed(&replica, "year").await;
+
+    assert_eq!(command(&standby, &["fail-open", "--end"]).await.0, Some(0));
+    is_closed(&replica, "rate").await;
+    cluster.daemons[0].spawn();
+    eventually("the member drops the order on its disk", DEADLINE, || async {
+        let answer = cluster.daemons[0].admin().get("/v1/fail-open").await?;
+        hold(answer.json()["orders"] == json!([]), || answer.text)
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_alert_reminds_of_an_order_to_fail_open() {
     let cluster = Cluster::start_with(plan(STRICT), &format!("admin_token: {TOKEN}\n")).await;
     let (member, prometheus) = (&cluster.daemons[0], Prometheus::start(&cluster.daemons).await);

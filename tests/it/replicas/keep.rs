@@ -1,8 +1,10 @@
 //! `on_partition: keep`, on members and replicas.
 
 use super::fixture::{answers, check, replica_of};
+use crate::stores::Shards;
 use crate::support::cluster::{Cluster, Plan};
 use crate::support::daemon::Daemon;
+use crate::support::sentinel::Watched;
 use std::time::Duration;
 
 const POLICIES: &str = "
@@ -17,7 +19,7 @@ policies:
     on_partition: keep
   - { name: usual, domain: usual, match: [{ key: k }], limit: { rate: 100/s, burst: 100 }, mode: strict }
 ";
-const BEYOND_LIVENESS: Duration = Duration::from_secs(14);
+pub const BEYOND_LIVENESS: Duration = Duration::from_secs(14);
 
 async fn visit(daemon: &Daemon) {
     for domain in ["kept", "sold", "usual"] {
@@ -59,4 +61,26 @@ async fn the_replicas_of_the_only_region_keep_its_leases_without_their_member() 
     cluster.daemons[0].kill();
     tokio::time::sleep(BEYOND_LIVENESS).await;
     answers(&replica, ("usual", "a", 90), 200).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn without_a_majority_regions_on_sentinel_and_on_a_cluster_keep_their_leases_too() {
+    let (shards, watched) = (Shards::start().await, Watched::start().await);
+    let stores = [Some(shards.url()), Some(watched.url()), None];
+    let plan = Plan { policies: POLICIES.into(), stores, env: Plan::patient(), ..Plan::default() };
+    let cluster = Cluster::start(plan).await;
+    let homes = [(replica_of(&cluster.daemons[0]).await, "a"), (replica_of(&cluster.daemons[1]).await, "b")];
+    let domains = [("kept", 200), ("sold", 200), ("usual", 429)];
+    for (replica, tenant) in &homes {
+        for (domain, _) in domains {
+            answers(replica, (domain, tenant, 10), 200).await;
+        }
+    }
+    (0..2).for_each(|region| cluster.cut_off(region));
+    tokio::time::sleep(BEYOND_LIVENESS).await;
+    for (replica, tenant) in &homes {
+        for (domain, status) in domains {
+            assert_eq!(check(replica, domain, tenant, 40).await.status, status, "{domain} {tenant}");
+        }
+    }
 }
