@@ -306,12 +306,14 @@ async fn apply(admin: &Api, more: &[&str]) {
 
 async fn new_policies_are_refused(admin: &Api) {
     let policies = [POLICIES, ADDED, MIXED, LATER].concat();
-    let answer = eventually("the policies are judged", DEADLINE, || async {
-        let answer = admin.put_yaml("/v1/policies", &policies).await?;
-        hold(answer.status < 500, || answer.text.clone()).map(|()| answer)
-    })
-    .await;
-    assert!(answer.status == 409 && answer.text.contains("quorate upgrade finish"), "{answer:?}");
+    for path in ["/v1/policies?dry_run=true", "/v1/policies"] {
+        let answer = eventually("the policies are judged", DEADLINE, || async {
+            let answer = admin.put_yaml(path, &policies).await?;
+            hold(answer.status < 500, || answer.text.clone()).map(|()| answer)
+        })
+        .await;
+        assert!(answer.status == 409 && answer.text.contains("quorate upgrade finish"), "{answer:?}");
+    }
 }
 
 /// Spends until each daemon answers `over_limit`, and returns how many tokens that took.

@@ -2,7 +2,7 @@
 
 use super::differences::Differences;
 use super::history::InForce;
-use super::proposal::{apply_error, catch_up, note};
+use super::proposal::{apply_error, catch_up, check_level, note};
 use crate::clock;
 use crate::config;
 use crate::gateway::blocking;
@@ -55,14 +55,14 @@ pub async fn apply_policies(
         large_removal: differences.large_removal(total),
         withheld,
     };
-    if change.dry_run {
-        return Ok(answer);
-    }
     // Always expect the version that was compared, so that concurrent changes cannot overwrite each other.
     let set = SetPolicies { expected: Some(in_force.version), policies: written };
     let PolicyChange { by, reason, restores, .. } = change;
     let note = ChangeNote { restores, ..note(daemon, by.clone(), reason.clone()) };
     let op = Op::ChangePolicies(set, Box::new(note));
+    if answer.dry_run {
+        return check_level(daemon, &op).map(|()| answer);
+    }
     let op = blocking(|| compress(op, ENTRY_BYTES_MAX)).await.map_err(ApplyError::Refused)?;
     match daemon.raft().propose(vec![op], Instant::now() + APPLY_TIMEOUT).await.map_err(apply_error)?.policies
     {

@@ -2,8 +2,8 @@
 
 use crate::clock;
 use crate::node::member::MemberDaemon;
-use crate::pool::ChangeNote;
-use crate::raft::ProposeError;
+use crate::pool::{ChangeNote, Op};
+use crate::raft::{PEER_LEVEL_MIN, ProposeError};
 use crate::server::admin::ApplyError;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -14,6 +14,8 @@ pub const COMMIT_TIMEOUT: Duration = Duration::from_secs(7);
 pub const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 /// The time between two checks of this member while waiting for a change.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(5);
+const TOO_OLD: &str =
+    "the cluster is too old for this: upgrade all regions, run `quorate upgrade finish`, and try again";
 
 /// Waits briefly for what is committed to take effect here, so that the client's next request sees it.
 /// Returns whether it has.
@@ -33,14 +35,17 @@ pub fn note(daemon: &MemberDaemon, by: String, reason: String) -> ChangeNote {
     ChangeNote { by, region: daemon.config().region.to_string(), at: clock::wall(), reason, restores: None }
 }
 
+/// For a dry run: refuses what the leader would refuse until the upgrade is finished.
+pub fn check_level(daemon: &MemberDaemon, op: &Op) -> Result<(), ApplyError> {
+    let level = daemon.raft().pool().read().feature_level().max(PEER_LEVEL_MIN);
+    if op.level_to_propose() > level { Err(ApplyError::Refused(TOO_OLD.into())) } else { Ok(()) }
+}
+
 /// Translates a failed proposal for the admin API.
 pub fn apply_error(error: ProposeError) -> ApplyError {
     match error {
         ProposeError::Unknown => ApplyError::Unknown("no answer from the leader in time".into()),
-        ProposeError::TooNew { .. } => ApplyError::Refused(
-            "the cluster is too old for this: upgrade all regions, run `quorate upgrade finish`, and try again"
-                .into(),
-        ),
+        ProposeError::TooNew { .. } => ApplyError::Refused(TOO_OLD.into()),
         ProposeError::TooLarge => ApplyError::Refused("it is too large for one entry of the log".into()),
         ProposeError::NotSent { .. } | ProposeError::Refused => ApplyError::Unavailable(error.to_string()),
     }
