@@ -91,7 +91,9 @@ impl Ledger {
             (record.demand, record.need) =
                 (Rate::ZERO, if in_debt(record) { record.need } else { Need::default() });
         }
-        self.records.retain(|r| r.obsolete_at(advisory_ttl) > now || in_debt(r));
+        let lacks_tokens = self.level.tokens < self.free(capacity).1;
+        let explains_lack = |r: &LeaseRecord| lacks_tokens && r.forfeit_since(now).is_some();
+        self.records.retain(|r| r.obsolete_at(advisory_ttl) > now || in_debt(r) || explains_lack(r));
         self.records.shrink_to_fit();
         if self.frozen && self.records.is_empty() {
             self.frozen = false;

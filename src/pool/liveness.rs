@@ -153,6 +153,11 @@ impl Lives {
         self.runs.entry(region).and_modify(Run::end);
     }
 
+    /// False below feature level 7.
+    pub(super) fn has_runs(&self) -> bool {
+        !self.runs.is_empty()
+    }
+
     pub(super) fn incarnations(&self) -> &Incarnations {
         &self.lives
     }

@@ -10,6 +10,7 @@ use super::liveness::{Fate, Lives};
 use crate::bugs::{Bug, planted};
 use crate::quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
 use crate::quota::bucket::{Incarnation, Lease, LeaseEnd, Part};
+use crate::quota::lease_times::CATCH_UP_MAX;
 use serde::{Deserialize, Serialize};
 
 /// The pool drops lease requests older than this, in Raft time. It keeps a record at least this long to
@@ -133,17 +134,19 @@ pub struct LeaseFlags {
     pub live: bool,
     /// The region needed tokens of a token bucket, and the pool had too few.
     pub waits: bool,
+    /// The lease ends with its incarnation, so nobody knows whether its tokens were spent. Advisory.
+    pub is_forfeit: bool,
 }
 
 impl From<u8> for LeaseFlags {
     fn from(byte: u8) -> Self {
-        Self { live: byte & 1 != 0, waits: byte & 2 != 0 }
+        Self { live: byte & 1 != 0, waits: byte & 2 != 0, is_forfeit: byte & 4 != 0 }
     }
 }
 
 impl From<LeaseFlags> for u8 {
     fn from(state: LeaseFlags) -> Self {
-        Self::from(state.live) | Self::from(state.waits) << 1
+        Self::from(state.live) | Self::from(state.waits) << 1 | Self::from(state.is_forfeit) << 2
     }
 }
 
@@ -217,6 +220,7 @@ impl LeaseRecord {
         }
         let until = self.expires.max(lives.deadline(self.region, incarnation));
         let kept = self.kept;
+        let is_forfeit = self.holds_any() && lives.has_runs();
         match fate {
             Fate::Kept if kept.is_any() => {
                 let halved = Part { rate: self.rate.percent(50), burst: self.burst.percent(50) };
@@ -229,7 +233,14 @@ impl LeaseRecord {
             }
             _ => {}
         }
+        self.state.is_forfeit = is_forfeit;
         (self.tenure, self.offer_burst, self.expires) = (Tenure::default(), self.burst, until);
+    }
+
+    /// How long before `raft_time` the lease was forfeit, if that may still be why the pool lacks tokens.
+    pub(super) fn forfeit_since(&self, raft_time: Micros) -> Option<Micros> {
+        let since = (raft_time - self.expires).or_zero();
+        (self.state.is_forfeit && since < CATCH_UP_MAX).then_some(since)
     }
 
     /// Leaves the region `rest`, and counts the remainder of the lease `until` a Raft time.

@@ -2,6 +2,7 @@
 
 use crate::support::*;
 use quorate::quota::policy::{Mode, OnPartition};
+use quorate::quota::verdict::Reason;
 
 fn keeping(policy: Policy) -> Policy {
     Policy { on_partition: Some(OnPartition::Keep), ..reserving(0, policy) }
@@ -73,4 +74,25 @@ fn a_kept_part_is_returned_after_the_last_leased_policy_has_gone() {
     sim.heal(1);
     idle(&mut sim, s(20));
     assert!(!sim.leased_rate(1).is_positive());
+}
+
+#[test]
+fn tokens_that_a_silent_region_took_with_it_are_not_blamed_on_the_tenant() {
+    let policy = strict(100, Minute, 100);
+    for policy in [reserving(0, policy.clone()), keeping(policy)] {
+        let mut sim = three(&policy);
+        sim.set_cost(Tokens::whole(20));
+        assert!(sim.request(1).admitted);
+        idle(&mut sim, s(60));
+        sim.partition(1);
+        idle(&mut sim, s(14));
+        sim.set_cost(Tokens::whole(95));
+        for _ in 0..2 {
+            assert_eq!(sim.request(2).reason, Some(Reason::NoLease), "{:?}", policy.on_partition);
+        }
+        sim.heal(1);
+        idle(&mut sim, s(90));
+        assert!((0..3).any(|_| sim.request(2).admitted));
+        assert_eq!(sim.request(2).reason, Some(Reason::OverLimit));
+    }
 }

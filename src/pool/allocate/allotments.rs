@@ -61,7 +61,7 @@ pub(in crate::pool) fn answer(
     let held = request.held_burst;
     *record = LeaseRecord {
         region: request.region,
-        state: LeaseFlags { live: held != Tokens::ZERO, waits: false },
+        state: LeaseFlags { live: held != Tokens::ZERO, ..LeaseFlags::default() },
         epoch: request.epoch,
         seq: request.seq,
         burst: held,

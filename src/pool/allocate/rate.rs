@@ -41,7 +41,7 @@ pub(in crate::pool) fn answer(
     record.tenure = Tenure::Stays(incarnation);
     record.kept = record.kept.at_most(record.held()).at_most(keeping.own);
     (record.epoch, record.seq, record.push) = (request.epoch, request.seq, 0);
-    (record.state, record.expires) = (LeaseFlags { live: true, waits: false }, released.expires);
+    (record.state, record.expires) = (LeaseFlags { live: true, ..LeaseFlags::default() }, released.expires);
     (record.offer_rate, record.granted) = (record.rate, Tokens::ZERO);
     note_demand(record, capacity, now, demand, claims(request.shortfall.max(*debt)), request.largest_cost);
 

@@ -30,7 +30,7 @@ pub struct Reach {
     /// A reset or correction may have tokens on their way to the region.
     is_reset: bool,
     /// The permits that are leased to data which a store has lost, and the time until they are free. For a
-    /// token bucket: the burst that silent regions keep.
+    /// token bucket: the burst that silent regions keep, and what their leases may have held when they ended.
     lost: (Tokens, Micros),
 }
 
@@ -99,9 +99,13 @@ impl Reach {
             if refunds::reaches_leases(pool.feature_level()) {
                 room += records().map(|record| refunds::room(&ledger, record)).sum();
             }
-            let kept = records().filter(|record| pool.is_silent(record)).map(|record| record.kept.burst);
+            let stranded = records().map(|record| match record.forfeit_since(ledger.at) {
+                Some(since) => (capacity.burst - capacity.rate.during(since)).or_zero(),
+                None if pool.is_silent(record) => record.kept.burst,
+                None => Tokens::ZERO,
+            });
             let lost =
-                if capacity.permits { lost_permits(pool, &ledger) } else { (kept.sum(), Micros::ZERO) };
+                if capacity.permits { lost_permits(pool, &ledger) } else { (stranded.sum(), Micros::ZERO) };
             return Some(Self { spare, elsewhere, refill, counted, granted, room, lost, ..reach });
         }
         let unspent = |region: RegionId| match ledger.record(region) {

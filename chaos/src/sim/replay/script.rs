@@ -20,7 +20,7 @@ use quorate::quota::customers::Terms;
 use quorate::quota::limit::Limit;
 use quorate::quota::matching::{bucket_id, window_bucket};
 use quorate::quota::policy::{Mode, Policy, RegionName};
-use quorate::quota::verdict::Verdict;
+use quorate::quota::verdict::{Reason, Verdict};
 use std::sync::{Arc, mpsc};
 use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
@@ -41,6 +41,7 @@ pub struct Call {
     pub answered: Option<Micros>,
     pub admitted: bool,
     pub retry_after: Option<Micros>,
+    pub reason: Option<Reason>,
     /// One bucket for all regions would have admitted it, with its rate discounted for drift as theirs is.
     pub is_ideal: bool,
 }
@@ -254,7 +255,15 @@ impl Script {
         let (number, sent, cost) = (self.calls.len(), self.now(), self.cost);
         let window = self.policy.window_at(NOON + START + sent).map(|window| window.start);
         let is_ideal = self.ideal.decide(0, Moment { at: sent, window }, cost);
-        self.calls.push(Call { region, sent, answered: None, admitted: false, retry_after: None, is_ideal });
+        self.calls.push(Call {
+            region,
+            sent,
+            answered: None,
+            admitted: false,
+            retry_after: None,
+            reason: None,
+            is_ideal,
+        });
         let (world, answers) = (Arc::clone(&self.world), self.answers.0.clone());
         self.runtime.spawn(async move {
             let verdict = world.regions[region].check(&world.targets[0].policy, VALUE, cost).await;
@@ -271,6 +280,7 @@ impl Script {
             };
             (call.answered, call.admitted) = (Some(at - START), verdict.allowed);
             call.retry_after = verdict.binding().and_then(|limit| limit.retry_after);
+            call.reason = verdict.binding().map(|limit| limit.reason);
         }
         let _context = self.runtime.enter();
         if let Some(violation) = self.world.violation() {
