@@ -4,9 +4,11 @@ use super::fixture::*;
 use crate::support::client::{Grpc, check_body, descriptor, rls_request};
 use crate::support::daemon::Daemon;
 use crate::support::{eventually, hold};
+use crate::trouble::observe::command;
 use envoy_types::pb::envoy::service::ratelimit::v3::rate_limit_response::Code;
 use reqwest::Method;
 use serde_json::json;
+use std::time::Duration;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_change_of_plan_keeps_what_was_used_in_every_mode() {
@@ -74,8 +76,10 @@ async fn a_top_up_counts_once_wherever_it_is_sent_and_prepaid_credit_survives_a_
     assert_eq!(exhaust(&apis, ("split", "acme"), &[100]).await, 1_200);
 
     spend(&apis[1], credit, 500).await;
-    top_up(&admins[2], credit, 70_000, "b").await;
     usage(&admins[0], credit, &[500]).await;
+    // An idle region takes no stock of the top-up. The next test loses one.
+    tokio::time::sleep(Duration::from_secs(6)).await;
+    top_up(&admins[2], credit, 70_000, "b").await;
     cluster.redis[1].cli(&["FLUSHALL"]).await;
     spend(&apis[1], credit, 60_000).await;
     assert_eq!(check(&apis[1], credit, 10_001).await.status, 429);
@@ -92,6 +96,30 @@ async fn a_top_up_counts_once_wherever_it_is_sent_and_prepaid_credit_survives_a_
     spend(&apis[2], credit, 9_000).await;
     assert_eq!(check(&apis[2], credit, 1_001).await.status, 429);
     assert_eq!(admins[0].get("/v1/customers?plan=gold").await.unwrap().status, 400);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_lost_redis_takes_at_most_two_percent_of_prepaid_credit_until_that_is_given_back() {
+    let cluster = three_regions().await;
+    let (apis, admin, credit) = (cluster.apis(), cluster.daemons[0].admin(), ("credit", "acme"));
+    put(&admin, "acme", json!({})).await;
+    top_up(&admin, credit, 100_500, "a").await;
+    spend(&apis[1], credit, 500).await;
+    // The region says within two seconds what it has left.
+    tokio::time::sleep(Duration::from_secs(4)).await;
+    cluster.redis[1].cli(&["FLUSHALL"]).await;
+    spend(&apis[1], credit, 98_000).await;
+    eventually("the stock is withheld", DEADLINE, || async {
+        let answer = check(&apis[1], credit, 2_000).await;
+        hold(answer.reason() == "withheld", || answer.text.clone())
+    })
+    .await;
+    eventually("it is given back", DEADLINE * 2, || async {
+        let told = command(&cluster.daemons[0], &["withheld", "give-back", "--all", "--reason", "x"]).await.1;
+        hold(check(&apis[1], credit, 2_000).await.status == 200, || told)
+    })
+    .await;
+    assert_eq!(exhaust(&apis, credit, &[1]).await, 0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
