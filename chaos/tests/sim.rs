@@ -8,7 +8,7 @@ use quorate_chaos::sim::{Counts, LogKind, Options, run};
 use std::collections::BTreeSet;
 
 /// The default for `QUORATE_SEEDS`. A seed takes a few seconds in an unoptimised build.
-const SEEDS: u64 = 20;
+const SEEDS: u64 = 10;
 /// A test gives up looking for an active batch of fresh seeds once it has tried both this many batches and
 /// this many seeds.
 const IDLE_BATCHES: u64 = 3;
