@@ -132,21 +132,44 @@ impl Default for Tenure {
 pub struct LeaseFlags {
     /// True until the lease expires; then the record is a tombstone.
     pub live: bool,
-    /// The region needed tokens of a token bucket, and the pool had too few.
-    pub waits: bool,
-    /// The lease ends with its incarnation, so nobody knows whether its tokens were spent. Advisory.
-    pub is_forfeit: bool,
+    pub remark: Remark,
+}
+
+/// What else is known of a token bucket's lease. Advisory. The numbers are stored.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Remark {
+    #[default]
+    None = 0,
+    /// The region needed tokens, and the pool had too few.
+    Waits = 1,
+    /// It ends with its incarnation, so nobody knows whether its tokens were spent.
+    Forfeit = 2,
+}
+
+impl LeaseFlags {
+    pub(super) fn waits(self) -> bool {
+        self.remark == Remark::Waits
+    }
+
+    pub(super) fn set_waits(&mut self, waits: bool) {
+        self.remark = if waits { Remark::Waits } else { Remark::None };
+    }
 }
 
 impl From<u8> for LeaseFlags {
     fn from(byte: u8) -> Self {
-        Self { live: byte & 1 != 0, waits: byte & 2 != 0, is_forfeit: byte & 4 != 0 }
+        let remark = match byte >> 1 {
+            1 => Remark::Waits,
+            2 => Remark::Forfeit,
+            _ => Remark::None,
+        };
+        Self { live: byte & 1 != 0, remark }
     }
 }
 
 impl From<LeaseFlags> for u8 {
     fn from(state: LeaseFlags) -> Self {
-        Self::from(state.live) | Self::from(state.waits) << 1 | Self::from(state.is_forfeit) << 2
+        Self::from(state.live) | (state.remark as Self) << 1
     }
 }
 
@@ -233,14 +256,16 @@ impl LeaseRecord {
             }
             _ => {}
         }
-        self.state.is_forfeit = is_forfeit;
+        if is_forfeit {
+            self.state.remark = Remark::Forfeit;
+        }
         (self.tenure, self.offer_burst, self.expires) = (Tenure::default(), self.burst, until);
     }
 
     /// How long before `raft_time` the lease was forfeit, if that may still be why the pool lacks tokens.
     pub(super) fn forfeit_since(&self, raft_time: Micros) -> Option<Micros> {
         let since = (raft_time - self.expires).or_zero();
-        (self.state.is_forfeit && since < CATCH_UP_MAX).then_some(since)
+        (self.state.remark == Remark::Forfeit && since < CATCH_UP_MAX).then_some(since)
     }
 
     /// Leaves the region `rest`, and counts the remainder of the lease `until` a Raft time.

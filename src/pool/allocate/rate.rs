@@ -182,7 +182,7 @@ pub(in crate::pool) fn lacks(ledger: &Ledger, record: &LeaseRecord) -> Tokens {
     match record.tenure {
         _ if !is_claiming(ledger, record) => Tokens::ZERO,
         Tenure::Stays(_) => record.need.wanted().max(record.debt()),
-        Tenure::Timed(_) if record.state.waits => record.largest_cost,
+        Tenure::Timed(_) if record.state.waits() => record.largest_cost,
         Tenure::Timed(_) | Tenure::Allotment => Tokens::ZERO,
     }
 }

@@ -54,8 +54,9 @@ pub(in crate::pool) fn answer(
     }
     let record = ledger.record_mut(request.region)?;
     write(record, now, released.expires, &allocation);
-    record.state.waits = active
+    let waits = active
         && contention::leaves_waiting(capacity, request.shortfall - kept, record.largest_cost, &allocation);
+    record.state.set_waits(waits);
     record.granted += kept;
     ledger.level.tokens -= allocation.tokens;
     ledger.clip(capacity);

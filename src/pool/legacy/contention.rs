@@ -26,7 +26,7 @@ pub(in crate::pool) fn others_lack_tokens(ledger: &Ledger, me: RegionId) -> bool
 }
 
 pub(super) fn lacks_tokens(ledger: &Ledger, record: &LeaseRecord) -> bool {
-    record.state.waits && ledger.at - record.requested_at < PUSH_WINDOW
+    record.state.waits() && ledger.at - record.requested_at < PUSH_WINDOW
 }
 
 /// Whether the allocation leaves a region's callers waiting on a slowly refilling token bucket.

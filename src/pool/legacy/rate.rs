@@ -130,7 +130,7 @@ pub(in crate::pool) fn distribute(
         record.offer_burst = record.burst;
         record.granted += push.tokens;
         record.push = record.push.saturating_add(1);
-        record.state.waits &= !push.tokens.is_positive();
+        record.state.set_waits(record.state.waits() && !push.tokens.is_positive());
         pushed.push(record.region);
         ledger.level.tokens -= push.tokens;
         ledger.clip(capacity);

@@ -98,8 +98,8 @@ fn a_ledger_emptied_by_a_change_is_not_evicted_until_full() {
     for level in LEVELS {
         let mut pool = cluster_at(level, per(Unit::Hour, 1, 100));
         ask(&mut pool, request(A, 1));
-        // The lease ends, and its tokens count as spent.
-        apply(&mut pool, 60_000, vec![]);
+        // The lease ends, and its tokens count as spent. Its record is kept for another minute.
+        apply(&mut pool, 80_000, vec![]);
         apply(&mut pool, 1, vec![]);
         assert_eq!(pool.record(BUCKET, A), None, "level {level}");
         assert!(in_pool(&pool) < Tokens::whole(60), "level {level}");
