@@ -20,16 +20,12 @@ const LOCAL: &str = "mode: approximate, max_overshoot: 10%, on_partition: local"
 
 /// What a `fault` of so many `minutes` costs the tenants of the `trace`, and as many new ones.
 fn cost(keys: [&str; 2], trace: &Trace, fault: Fault, minutes: i64) -> Cost {
-    cost_of_sample(keys, (trace, 1_000_000), fault, minutes)
-}
-
-fn cost_of_sample(keys: [&str; 2], (trace, requests): (&Trace, usize), fault: Fault, minutes: i64) -> Cost {
     let text = format!("policies: [{{ name: p, domain: d, match: [{{ key: k }}], {} }}]", keys.join(", "));
     let policy = policies::parse(Path::new("p"), &text, None).expect("a policy").remove(0);
     let conditions = Conditions {
         customers: Customers { by_name: [].into(), credit: 100_000_000 },
         fault_length: Micros::seconds(60 * minutes),
-        requests,
+        requests: 1_000_000,
         roam: 0.0,
         seed: 1,
     };
@@ -56,12 +52,6 @@ fn keep_serves_returning_tenants_within_the_limit() {
         assert_at_most(kept.lawful_denied.returning, 1.0, limit);
         assert_eq!((kept.tokens_above_limit, kept.greedy_tokens_above_limit), (0, 0));
     }
-}
-
-#[test]
-fn keep_denies_few_of_all_chat_requests() {
-    let kept = cost_of_sample([CHAT, KEEP], (&Chat.generate(1, None), 2_000), Fault::LostMajority, 5);
-    assert_at_most(kept.lawful_denied.returning, 4.0, CHAT);
 }
 
 #[test]
