@@ -265,8 +265,11 @@ async fn a_wrong_clock_starts_no_new_window() {
         "{:?}",
         history.statuses("all")
     );
-    // With the pool exhausted, every region denies until the window ends.
-    let denied: Vec<Event> = history.events().into_iter().filter(|e| e.status == 429).collect();
+    // With the pool exhausted, every region denies until the window ends. The leader's Redis counts as lost,
+    // so it no longer knows that its reserve was spent.
+    let is_withheld = |event: &Event| event.region == leader && event.reason == "withheld";
+    let denied = Vec::from_iter(history.events().into_iter().filter(|e| e.status == 429 && !is_withheld(e)));
+    assert!(denied.len() >= 30, "{:?}", history.statuses("all"));
     for event in denied.iter().rev().take(30) {
         let off = (event.reset_at_ms % length).min(length - event.reset_at_ms % length);
         assert!(off < 5_000, "{off} ms off the end of the window: {event:?}");
