@@ -65,7 +65,8 @@ impl Outlook<'_> {
     /// The tokens that a crowd may need, if several requests wait. They wait for only one or two round trips,
     /// so the region asks generously at once.
     pub(super) fn crowd(&self) -> Tokens {
-        let is_crowd = self.s.queued > self.s.queued_max && self.s.queued > self.s.level;
+        // A debt is signalled by the smallest of denials, which is no second request.
+        let is_crowd = self.s.queued > self.s.queued_max.percent(101) && self.s.queued > self.s.level;
         if is_crowd { self.s.queued.mul_div(CROWD_GROWTH, 1) } else { Tokens::ZERO }
     }
 
