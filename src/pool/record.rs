@@ -246,6 +246,9 @@ impl LeaseRecord {
         let is_forfeit = self.holds_any() && lives.has_runs();
         match fate {
             Fate::Kept if kept.is_any() => {
+                // Unread tokens go with the burst that they came in. Beside the kept part they would pass
+                // for a refund, and be granted again.
+                self.granted = (self.granted - (self.burst - kept.burst)).or_zero();
                 let halved = Part { rate: self.rate.percent(50), burst: self.burst.percent(50) };
                 self.orphan_beyond(if planted(Bug::HalvedAtEachLapse) { halved } else { kept }, until);
                 return;

@@ -69,6 +69,20 @@ fn a_kept_part_outlasts_any_number_of_lapses_without_a_request() {
 }
 
 #[test]
+fn a_grant_that_was_never_read_ends_with_the_burst_above_the_kept_part() {
+    let mut pool = holding(50);
+    let held =
+        LeaseRequest { read_seq: 1, read_granted: Tokens::whole(50), level: Tokens::ZERO, ..keeping(50) };
+    ask(&mut pool, LeaseRequest { seq: 2, want: Tokens::whole(100), ..held.clone() });
+    assert_eq!(pool.record(BUCKET, A).unwrap().granted, Tokens::whole(50));
+    live(&mut pool, 20, &[B]);
+    live(&mut pool, 1, &[A, B]);
+    ask(&mut pool, LeaseRequest { seq: 3, want: Tokens::whole(50), ..held });
+    let record = pool.record(BUCKET, A).unwrap();
+    assert_eq!((record.seq, record.burst, record.granted), (3, Tokens::whole(50), Tokens::ZERO));
+}
+
+#[test]
 fn all_kept_parts_together_are_at_most_half() {
     let mut pool = holding(30);
     live(&mut pool, 2, &[A, B]);
