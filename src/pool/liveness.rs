@@ -199,6 +199,11 @@ impl Lives {
         renewal.map_or(life.former_until, |renewal| renewal.until)
     }
 
+    /// The Raft time at which the region's run ends, unless it renews its liveness.
+    pub(super) fn run_end(&self, region: RegionId) -> Option<Micros> {
+        Some(self.runs.get(&region)?.current?.1)
+    }
+
     /// The Raft time by which everything has ended that the region can no longer return.
     pub(super) fn former_until(&self, region: RegionId) -> Micros {
         let kept = self.runs.get(&region).map_or(Micros::ZERO, |run| run.former_until);

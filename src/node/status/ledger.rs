@@ -24,7 +24,7 @@ impl PoolAtTime<'_> {
     }
 
     pub fn lease(&self, bucket: BucketId, region: RegionId) -> Option<LeaseState> {
-        let record = self.record(bucket, region)?;
+        let Some(record) = self.record(bucket, region) else { return self.kept_part(bucket, region) };
         let mut left = self.pool.lease_end(record) - self.raft_time;
         let (rate, mut burst) = record.offer();
         if record.is_allotment() {
@@ -38,6 +38,13 @@ impl PoolAtTime<'_> {
             rate: rate.0,
             left_ms: u64::try_from(left.ceil_millis()).unwrap_or(0),
         })
+    }
+
+    /// What a region that is cut off still has of its lease.
+    fn kept_part(&self, bucket: BucketId, region: RegionId) -> Option<LeaseState> {
+        let record = self.pool.record(bucket, region)?;
+        let left_ms = u64::try_from((self.pool.kept_end(record)? - self.raft_time).ceil_millis()).ok()?;
+        Some(LeaseState { burst: record.kept.burst.0, rate: record.kept.rate.0, left_ms })
     }
 
     /// The demand in this region's last lease request, in whole tokens per second.

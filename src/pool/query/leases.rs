@@ -75,6 +75,15 @@ impl Pool {
         leases().map(|r| r.rate).sum::<Rate>() > rate || leases().map(|r| r.burst).sum::<Tokens>() > burst
     }
 
+    /// The Raft time at which the lease's kept part ends, if its region still has one.
+    #[must_use]
+    pub fn kept_end(&self, record: &LeaseRecord) -> Option<Micros> {
+        if !record.kept.is_any() || !self.held(record).is_any() {
+            return None;
+        }
+        self.liveness.run_end(record.region)
+    }
+
     /// What the record's region can still renew or return of its lease.
     #[must_use]
     pub fn held(&self, record: &LeaseRecord) -> Part {

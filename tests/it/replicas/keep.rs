@@ -48,6 +48,13 @@ async fn a_region_that_is_cut_off_keeps_half_and_the_others_get_the_rest() {
         }
         answers(other, (domain, "a", 40), 200).await;
     }
+    for daemon in [member, other] {
+        let view = daemon.admin().get("/v1/buckets/kept?k=a").await.unwrap().json();
+        let regions = view["regions"].as_array().unwrap();
+        let lease = &regions.iter().find(|of| of["region"] == "ap-south").unwrap()["lease"];
+        assert!(lease["burst"].as_u64() > Some(40_000_000), "{view}");
+        assert!(lease["left_ms"].as_u64() > Some(3_000_000), "{view}");
+    }
     cluster.heal(0);
     answers(other, ("kept", "a", 80), 200).await;
 }
