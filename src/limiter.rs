@@ -51,6 +51,7 @@ mod debts;
 mod decide;
 mod deferred;
 pub mod demand;
+pub mod denial_log;
 pub mod denials;
 mod fallback;
 pub mod faults;

@@ -79,8 +79,8 @@ pub use entry::{
     Entry, FEATURE_LEVEL, FollowGateway, FoundWithWitnesses, Gaps, GatewayConfig, GiveBack, Join, Keeping,
     LEASES_STAY, LeaseRequest, LendReserve, NameDataset, OfferDataset, Op, OpenWindow, PolicyOutcome,
     RateRequest, Recounted, RegionId, RemoveRegion, RenewLiveness, ResetBucket, ResetNote, ResetRefusal,
-    Resize, SERVES_THROUGH_FAULTS, SetBucket, SetCustomers, SetPolicies, Stamp, StandingAsk, TakeOver,
-    TakeReset, TopUp, UsageCount, UsageReport, WindowLeaseRequest,
+    Resize, Restart, SERVES_THROUGH_FAULTS, SetBucket, SetCustomers, SetPolicies, Stamp, StandingAsk,
+    TakeOver, TakeReset, TopUp, UsageCount, UsageReport, WindowLeaseRequest,
 };
 pub use formats::{PoolV4, PoolV5, PoolV7, PoolV8, PoolV9, PoolV10};
 pub use ledger::Breach;
@@ -157,6 +157,7 @@ pub struct Pool {
     liveness: Lives,
     standing: StandingAllotments,
     lead: Lead,
+    #[serde(with = "customers::with_credits")]
     customers: Customers,
     layouts: PolicyLayouts,
     usage: Usage,

@@ -1,6 +1,7 @@
 //! `quorate bucket`: shows, resets, tops up or sets one bucket in every region.
 
 use super::client::{self, Admin};
+use super::table::escaped;
 use crate::quota::amount::Tokens;
 use crate::server::state::{BucketReset, BucketView, ToppedUp};
 use reqwest::{Method, RequestBuilder};
@@ -49,9 +50,9 @@ pub enum Action {
         /// The bucket.
         #[command(flatten)]
         bucket: BucketSelector,
-        /// The whole tokens to add
-        #[arg(long, value_name = "N")]
-        amount: u64,
+        /// The whole tokens to add. A negative number takes top-ups back
+        #[arg(long, value_name = "N", allow_negative_numbers = true)]
+        amount: i64,
         /// Makes a repeat add nothing, such as the number of an invoice
         #[arg(long, value_name = "TEXT")]
         id: String,
@@ -149,7 +150,8 @@ impl BucketSelector {
     }
 }
 
-fn added_text(ToppedUp { policy, bucket, limit, end }: &ToppedUp) -> String {
+fn added_text(ToppedUp { policy, bucket, limit, end, warnings }: &ToppedUp) -> String {
+    warnings.iter().for_each(|warning| errln!("warning: {}", escaped(warning)));
     let until = end.as_ref().map(|end| format!(" until {end}")).unwrap_or_default();
     format!("bucket {bucket} of {policy} has a quota of {limit}{until}\n")
 }

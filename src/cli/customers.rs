@@ -1,12 +1,13 @@
-//! `quorate customers`: shows, changes, removes or imports customers.
+//! `quorate customers`: shows, changes, restarts, removes or imports customers.
 
+mod activity;
 mod file;
 mod import;
 pub mod offline;
 
 use super::client::{self, Admin};
 use super::table::{escaped, table};
-use crate::server::state::{CustomerPage, CustomerState, CustomersChanged};
+use crate::server::state::{CustomerActivity, CustomerPage, CustomerState, CustomersChanged};
 use reqwest::Method;
 use serde_json::{Map, Value, json};
 use std::collections::BTreeMap;
@@ -29,10 +30,32 @@ pub struct Args {
 pub enum Action {
     /// Register a customer, or change what the flags name
     Set(Set),
-    /// Show a customer, its limits and its history
+    /// Show a customer, its balances, its denials of the last hour and its history
     Show {
         /// The value of the policies' `customer_key`
         name: String,
+        /// Print JSON
+        #[arg(long)]
+        json: bool,
+    },
+    /// Show the balances and the last hour's denials of any name, registered or not
+    Activity {
+        /// The value of the policies' `customer_key`
+        name: String,
+        /// Print JSON
+        #[arg(long)]
+        json: bool,
+    },
+    /// End a customer's running calendar windows, and begin full ones now, once for each id
+    Restart {
+        /// The value of the policies' `customer_key`
+        name: String,
+        /// Makes a repeat do nothing, such as the number of a subscription
+        #[arg(long, value_name = "TEXT")]
+        id: String,
+        /// The reason, for the audit trail
+        #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
+        reason: String,
         /// Print JSON
         #[arg(long)]
         json: bool,
@@ -105,6 +128,18 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
         match &args.action {
             Action::Set(set) => change(&admin, set).await?,
             Action::Show { name, json } => show(&admin, name, *json).await?,
+            Action::Activity { name, json } => {
+                let request = admin.request(Method::GET, &(path(name) + "/activity"), &[]);
+                let (text, answer) = admin.send(request).await?;
+                out!("{}", if *json { text + "\n" } else { activity::describe(&answer) });
+            }
+            Action::Restart { name, id, reason, json } => {
+                let request = admin.request(Method::POST, &(path(name) + "/restart"), &[]);
+                admin
+                    .send::<CustomerState>(client::with_json(request, &json!({ "id": id, "reason": reason })))
+                    .await?;
+                show(&admin, name, *json).await?;
+            }
             Action::List { plan, json } => list(&admin, plan.as_deref(), *json).await?,
             Action::Remove { name, reason } => {
                 let query = [("reason", reason.as_deref().unwrap_or_default())];
@@ -166,6 +201,15 @@ async fn show(admin: &Admin, name: &str, json: bool) -> anyhow::Result<()> {
             entry.at.as_deref().unwrap_or_default(),
             escaped(&format!("{}, by {}{reason}", entry.change, entry.by))
         );
+    }
+    if let CustomerState {
+        balances: Some(balances),
+        denials: Some(denials),
+        incomplete: Some(incomplete),
+        ..
+    } = customer
+    {
+        out!("\n{}", activity::describe(&CustomerActivity { balances, denials, incomplete }));
     }
     Ok(())
 }

@@ -18,7 +18,7 @@ use std::sync::Arc;
 /// The fields that a client may set.
 const FIELDS: &[&str] = &["plan", "anchor", "suspended", "limits"];
 /// The others of an answer, which may be sent back as it is.
-const READ_ONLY: &[&str] = &["name", "revision", "in_force", "history"];
+const READ_ONLY: &[&str] = &["name", "revision", "in_force", "history", "balances", "denials", "incomplete"];
 
 /// Stands for what [`patched`] reads, in a JSON Schema.
 #[derive(Debug)]

@@ -7,6 +7,7 @@ use super::active::ActivePolicies;
 use super::charge::{BucketLimit, PendingCharge, Source, Usage};
 use super::cluster_time::CurrentWindow;
 use super::deferred::recovery;
+use super::denial_log::Minute;
 use super::meter::{Decisions, MeteredCharge};
 use super::refunds::not_refunded;
 use super::screen::RefusedBuckets;
@@ -17,6 +18,7 @@ use crate::clock;
 use crate::quota::amount::{DRIFT_PPM, Micros, Tokens};
 use crate::quota::bucket::BucketId;
 use crate::quota::counted::CountOutcome;
+use crate::quota::customers::CustomerId;
 use crate::quota::limit::{Quota, TokenBucket};
 use crate::quota::matching::Request;
 use crate::quota::policy::OnStoreFailure;
@@ -371,7 +373,7 @@ fn pool_level(core: &Core, pending: &PendingCharge<'_>) -> Tokens {
 /// Records the verdict in the metrics and the meter. No decision depends on them. `waited` names the buckets
 /// whose leases the request waited for.
 pub(super) fn record(
-    core: &Core,
+    (core, active): (&Core, &ActivePolicies),
     request: &Request<'_>,
     charges: &[PendingCharge<'_>],
     verdict: &Verdict,
@@ -384,6 +386,10 @@ pub(super) fn record(
             pending.policy.metrics.reported(pending.shown_cost());
         } else {
             pending.policy.metrics.count(limit, pending.shown_cost(), verdict.allowed, has_waited);
+        }
+        if !limit.allowed && !verdict.allowed && !reported && pending.policy.policy.plans.is_some() {
+            let cause = (CustomerId::in_bucket(pending.name), pending.policy.id, limit.reason);
+            core.denial_log().count(cause, &active.customers.book, Minute::now());
         }
         if pending.is_override {
             continue;

@@ -214,7 +214,7 @@ impl<S: Store> Limiter<S> {
                 }
             }
             if !tab.is_some_and(|tab| tab.is_repeat()) {
-                answer::record(core, request, &charges, &verdict, &waited);
+                answer::record((core, &active), request, &charges, &verdict, &waited);
             }
             let handle = match intent {
                 Intent::Acquire(id) if verdict.allowed => {

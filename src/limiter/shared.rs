@@ -5,6 +5,7 @@ use super::calls::REPEAT_WITHIN;
 use super::cluster_time::ClusterTime;
 use super::deferred::Deferred;
 use super::demand::{BUCKETS_MAX, BucketDemand, DemandTable};
+use super::denial_log::DenialLog;
 use super::denials::DenialCache;
 use super::fallback::Fallback;
 use super::faults::Faults;
@@ -47,6 +48,7 @@ pub struct Core {
     replicas: ReplicaState,
     metrics: Arc<Metrics>,
     meter: Meter,
+    denial_log: DenialLog,
 }
 
 impl std::fmt::Debug for Core {
@@ -78,6 +80,7 @@ impl Core {
             replicas: ReplicaState::default(),
             metrics,
             meter: Meter::default(),
+            denial_log: DenialLog::default(),
         }
     }
 
@@ -222,6 +225,10 @@ impl Core {
 
     pub fn meter(&self) -> &Meter {
         &self.meter
+    }
+
+    pub fn denial_log(&self) -> &DenialLog {
+        &self.denial_log
     }
 
     pub fn redaction(&self) -> &Redaction {

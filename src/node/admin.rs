@@ -1,5 +1,6 @@
 //! Connects the admin listener to the daemon.
 
+mod activity;
 mod customers;
 mod differences;
 mod fail_open;
@@ -9,6 +10,7 @@ mod proposal;
 mod recovery;
 mod regions;
 mod resets;
+mod subscriptions;
 mod usage;
 
 use super::member::MemberDaemon;

@@ -2,6 +2,7 @@
 
 pub mod bucket;
 mod cluster;
+pub mod denials;
 mod keep_events;
 mod ledger;
 mod observe;

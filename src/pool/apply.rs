@@ -10,8 +10,10 @@ mod give_back;
 mod leases;
 mod resets;
 mod standing;
+mod subscriptions;
 use super::Pool;
 use super::compression;
+use super::customers::Direction;
 use super::entry::{
     Applied, ChangeNote, ClockReport, CustomerRefusal, Entry, FoundWithWitnesses, Keeping, Op, PolicyOutcome,
     WindowLeaseRequest,
@@ -139,7 +141,13 @@ impl Pool {
                 applied.policies = Some(outcome.map_or_else(PolicyOutcome::NotReset, PolicyOutcome::Reset));
             }
             Op::SetCustomers(set) => self.change_customers(op, applied, |pool| pool.set_customers(set)),
-            Op::TopUp(top_up) => self.change_customers(op, applied, |pool| pool.top_up(top_up)),
+            Op::TopUp(top_up) => {
+                self.change_customers(op, applied, |pool| pool.top_up(top_up, Direction::Add))
+            }
+            Op::TakeBack(top_up) => {
+                self.change_customers(op, applied, |pool| pool.top_up(top_up, Direction::TakeBack))
+            }
+            Op::Restart(restart) => self.change_customers(op, applied, |pool| pool.restart(restart)),
             Op::Resize(all) => {
                 all.iter().for_each(|resize| applied.acknowledged |= self.resize(resize).is_some())
             }

@@ -1,12 +1,12 @@
 //! The customers, and what keeps their table small, consistent and accountable.
 
-use super::entry::{ChangeNote, CustomerRefusal, TopUp};
+use super::entry::{ChangeNote, CustomerRefusal, Restart, TopUp};
 use super::trail;
 use crate::bugs::{Bug, planted};
 use crate::quota::amount::Micros;
 use crate::quota::bucket::BucketId;
 use crate::quota::calendar::Window;
-use crate::quota::customers::{Adjustment, Book, Change, Customer, CustomerId, SharedMap, Terms};
+use crate::quota::customers::{Adjustment, Book, Change, Customer, CustomerId, Keeper, SharedMap, Terms};
 use crate::quota::matching::bucket_id;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 /// The most customers of a cluster.
 pub const CUSTOMERS_MAX: usize = 2_000_000;
-/// The most top-ups whose ids are remembered.
+/// The most top-ups and restarts whose ids are remembered.
 pub const TOP_UPS_MAX: usize = 1_000_000;
 /// The most buckets with the quota of a limit override.
 pub const OVERRIDES_MAX: usize = 1_000_000;
@@ -37,7 +37,7 @@ pub(super) struct Customers {
     anchored: u64,
     /// Counts the changes that may have lowered a limit.
     reductions: u64,
-    /// The amount of each top-up, by a hash of its bucket and id.
+    /// The amount of each top-up, by a hash of its bucket and id: see [`Direction::signed`]. A restart has 0.
     top_ups: SharedMap<BucketId, u64>,
     /// What to drop, and from which cluster time.
     expiring: SharedMap<(Micros, Expiring), ()>,
@@ -68,6 +68,25 @@ pub enum CustomerEventKind {
     Set(Terms),
     Removed,
     TopUp { policy: Arc<str>, amount: u64, id: String },
+    TakenBack { policy: Arc<str>, amount: u64, id: String },
+    Restarted { id: String },
+}
+
+/// What a [`TopUp`] does with its amount.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Direction {
+    Add,
+    TakeBack,
+}
+
+impl Direction {
+    /// In two's complement. No top-up is large enough to be mistaken for a negative one.
+    fn signed(self, amount: u64) -> u64 {
+        match self {
+            Self::Add => amount,
+            Self::TakeBack => amount.wrapping_neg(),
+        }
+    }
 }
 
 impl Customers {
@@ -137,27 +156,56 @@ impl Customers {
         }
     }
 
-    /// Whether this top-up has been added before.
-    pub(super) fn has_added(&self, top_up: &TopUp) -> Result<bool, CustomerRefusal> {
-        match self.top_ups.get(&receipt(top_up)).filter(|_| !planted(Bug::TopUpRepeated)) {
-            Some(amount) if *amount == top_up.amount => Ok(true),
+    pub(super) fn keep_credit(&mut self, policy: &Arc<str>, keeper: Keeper, credit: u64) {
+        self.book.change(Change::Credit(Arc::clone(policy), keeper, credit));
+    }
+
+    /// Whether this top-up has been made before.
+    pub(super) fn has_added(&self, top_up: &TopUp, direction: Direction) -> Result<bool, CustomerRefusal> {
+        self.remembers(receipt(top_up), direction.signed(top_up.amount))
+    }
+
+    pub(super) fn has_restarted(&self, restart: &Restart) -> Result<bool, CustomerRefusal> {
+        self.remembers(restart_receipt(restart), 0)
+    }
+
+    fn remembers(&self, receipt: BucketId, amount: u64) -> Result<bool, CustomerRefusal> {
+        match self.top_ups.get(&receipt).filter(|_| !planted(Bug::TopUpRepeated)) {
+            Some(known) if *known == amount => Ok(true),
             Some(_) => Err(CustomerRefusal::OtherAmount),
             None if self.top_ups.len() >= TOP_UPS_MAX => Err(CustomerRefusal::TooManyTopUps),
             None => Ok(false),
         }
     }
 
-    /// Adds a top-up to the `bucket` of this `window`, at cluster time `now`.
-    pub(super) fn add(&mut self, top_up: &TopUp, (bucket, window): (BucketId, Window), now: Micros) {
-        let (receipt, before) = (receipt(top_up), self.book.adjustment(bucket));
-        self.top_ups.insert_cow(receipt, top_up.amount);
-        let forgotten = window.end.min(now + LONGEST_WINDOW) + TOP_UP_MEMORY;
-        self.expiring.insert_cow((forgotten, Expiring::TopUp(receipt)), ());
-        self.adjust(
-            bucket,
-            window,
-            Adjustment { added: before.added.saturating_add(top_up.amount), ..before },
-        );
+    fn remember(&mut self, receipt: BucketId, amount: u64, window_end: Micros) {
+        self.top_ups.insert_cow(receipt, amount);
+        self.expiring.insert_cow((window_end + TOP_UP_MEMORY, Expiring::TopUp(receipt)), ());
+    }
+
+    /// Applies a top-up to the `bucket` of this `window`, at cluster time `now`.
+    pub(super) fn add(
+        &mut self,
+        (top_up, direction): (&TopUp, Direction),
+        (bucket, window): (BucketId, Window),
+        now: Micros,
+    ) {
+        self.remember(receipt(top_up), direction.signed(top_up.amount), window.end.min(now + LONGEST_WINDOW));
+        let before = self.book.adjustment(bucket);
+        let added = match direction {
+            Direction::Add => before.added.saturating_add(top_up.amount),
+            Direction::TakeBack => {
+                self.note_reduction();
+                before.added.saturating_sub(top_up.amount)
+            }
+        };
+        self.adjust(bucket, window, Adjustment { added, ..before });
+    }
+
+    /// Stores the customer as it is after a restart at cluster time `now`.
+    pub(super) fn restart(&mut self, restart: &Restart, restarted: Customer, now: Micros) {
+        self.remember(restart_receipt(restart), 0, now + LONGEST_WINDOW);
+        self.put(restarted);
     }
 
     pub(super) fn adjust(&mut self, bucket: BucketId, window: Window, adjustment: Adjustment) {
@@ -184,4 +232,23 @@ impl Customers {
 
 fn receipt(top_up: &TopUp) -> BucketId {
     bucket_id("top-up", [(&*top_up.name.to_string(), &*top_up.id)])
+}
+
+fn restart_receipt(restart: &Restart) -> BucketId {
+    bucket_id("restart", [(&*restart.customer, &*restart.id)])
+}
+
+/// From snapshot format 11 on, the customers are followed by the starting credits that they keep.
+pub(super) mod with_credits {
+    use super::Customers;
+    use serde::{Deserialize, Deserializer, Serialize as _, Serializer};
+
+    pub fn serialize<S: Serializer>(customers: &Customers, output: S) -> Result<S::Ok, S::Error> {
+        (customers, customers.book.credits()).serialize(output)
+    }
+
+    pub fn deserialize<'de, D: Deserializer<'de>>(input: D) -> Result<Customers, D::Error> {
+        let (customers, credits): (Customers, _) = Deserialize::deserialize(input)?;
+        Ok(Customers { book: customers.book.with_credits(credits), ..customers })
+    }
 }

@@ -4,7 +4,9 @@
 mod customers;
 mod recovery;
 
-pub use customers::{CustomerChange, CustomerRefusal, Resize, SetCustomers, TopUp, UsageCount, UsageReport};
+pub use customers::{
+    CustomerChange, CustomerRefusal, Resize, Restart, SetCustomers, TopUp, UsageCount, UsageReport,
+};
 pub use recovery::{DescribeDataset, Gaps, GiveBack, OfferDataset, Recounted, TakeOver};
 
 use crate::bugs::{Bug, planted};
@@ -42,7 +44,8 @@ impl Entry {
     /// region that went back to a customer's former anchor would give it a second window.
     #[must_use]
     pub fn is_irrevocable(&self) -> bool {
-        self.ops.iter().any(|op| matches!(op, Op::SetCustomers(_))) && !planted(Bug::CustomersForgotten)
+        self.ops.iter().any(|op| matches!(op, Op::SetCustomers(_) | Op::Restart(_)))
+            && !planted(Bug::CustomersForgotten)
     }
 }
 
@@ -129,6 +132,10 @@ pub enum Op {
     RequestKept(RateRequest, Box<Keeping>),
     /// Adds an operator's order to one region to the audit trail.
     NoteOrder(Box<ResetNote>),
+    /// Lowers the top-ups of one window's bucket by this amount.
+    TakeBack(Box<TopUp>),
+    /// Ends a customer's running calendar windows, and anchors new ones now.
+    Restart(Box<Restart>),
 }
 
 /// The highest feature level that this build supports. A region proposes an operation only when all members
@@ -143,6 +150,9 @@ pub const LEASES_STAY: u32 = 6;
 
 /// From this feature level on, there are named costs, customers and counted usage.
 const METERS: u32 = 6;
+
+/// From this feature level on, customers restart, top-ups are taken back, and starting credits stay.
+pub(super) const SUBSCRIPTIONS: u32 = 7;
 
 /// From this feature level on, policies choose what a partition costs them.
 pub const SERVES_THROUGH_FAULTS: u32 = 7;
@@ -177,6 +187,7 @@ impl Op {
             | Self::TakeOver(_)
             | Self::GiveBack(_) => LEASES_STAY,
             Self::SetCustomers(_) | Self::TopUp(_) | Self::ReportUsage(_) | Self::Resize(_) => METERS,
+            Self::TakeBack(_) | Self::Restart(_) => SUBSCRIPTIONS,
             Self::ChangePolicies(..) | Self::NoteReset(_) | Self::FollowGateway(_) | Self::Compressed(_) => {
                 ChangeNote::FEATURE_LEVEL
             }

@@ -249,6 +249,27 @@ impl Usage {
         }
     }
 
+    /// Moves those of the customer's open rows to which `shorter` gives another window.
+    pub(super) fn cut_short(
+        &mut self,
+        customer: CustomerId,
+        shorter: impl Fn(&UsagePeriod, BucketId) -> Option<Window>,
+    ) {
+        let cut = self.rows(Some(customer), None).filter(|row| !row.is_final).filter_map(|row| {
+            Some((row.bucket, UsagePeriod { window: shorter(row.period, row.bucket)?, ..row.period.clone() }))
+        });
+        for (bucket, period) in cut.collect::<Vec<_>>() {
+            let number = self.number_of(&period);
+            let Some(row) = self.rows.get_mut_cow(&RowKey::of(bucket)) else { continue };
+            let former = std::mem::replace(&mut Arc::make_mut(row).period, number);
+            for (number, more) in [(former, -1), (number, 1)] {
+                if let Some(period) = self.periods.get_mut_cow(&number) {
+                    period.rows = period.rows.saturating_add_signed(more);
+                }
+            }
+        }
+    }
+
     fn add_count(&mut self, of: &UsagePeriod, count: &UsageCount, data: Source, limit: Option<u64>) -> bool {
         let key = RowKey::of(count.bucket);
         if of.window.end <= self.final_until {

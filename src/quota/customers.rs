@@ -3,9 +3,11 @@
 //! The buckets of a policy with a `customer_key` end in their customer's id. So whoever has a bucket, in the
 //! limiter, the lease loop or the pool, finds its terms in the [`Book`] without further messages.
 
+mod credits;
 mod terms;
 mod windows;
 
+pub use credits::{Keeper, KeptCredits, Plan, starting_credit};
 pub use terms::{Catalogue, NAME_BYTES_MAX, Terms, TermsError};
 
 use super::amount::Micros;
@@ -81,6 +83,9 @@ pub struct Book {
     revision: u64,
     /// The last changes, by their revision.
     journal: SharedMap<u64, Change>,
+    /// Empty below feature level 7. Whoever stores a book appends them, so that 0.3.0 can read the rest.
+    #[serde(skip)]
+    credits: KeptCredits,
 }
 
 /// The new state of one entry.
@@ -88,6 +93,8 @@ pub struct Book {
 pub enum Change {
     Customer(CustomerId, Option<Arc<Customer>>),
     Bucket(BucketId, Option<Adjustment>),
+    /// A starting credit of this policy stays.
+    Credit(Arc<str>, Keeper, u64),
 }
 
 impl Book {
@@ -95,6 +102,17 @@ impl Book {
     #[must_use]
     pub fn revision(&self) -> u64 {
         self.revision
+    }
+
+    #[must_use]
+    pub fn credits(&self) -> &KeptCredits {
+        &self.credits
+    }
+
+    /// Completes a book that was read, with the [credits](Self::credits) that were stored behind it.
+    #[must_use]
+    pub fn with_credits(self, credits: KeptCredits) -> Self {
+        Self { credits, ..self }
     }
 
     /// The number of entries.
@@ -123,10 +141,16 @@ impl Book {
     /// Makes the next revision.
     pub fn change(&mut self, change: Change) {
         match &change {
-            Change::Customer(id, Some(customer)) => {
-                drop(self.customers.insert_cow(*id, Arc::clone(customer)))
+            Change::Customer(id, next) => {
+                let former = match next {
+                    Some(customer) => self.customers.insert_cow(*id, Arc::clone(customer)),
+                    None => self.customers.remove_cow(id),
+                };
+                former.inspect(|former| self.credits.carry_over(*id, former));
             }
-            Change::Customer(id, None) => drop(self.customers.remove_cow(id)),
+            Change::Credit(policy, keeper, credit) => {
+                self.credits.keep(policy, keeper, *credit, self.revision)
+            }
             Change::Bucket(id, Some(adjustment)) => {
                 _ = self.adjustments.insert_cow(by_customer(*id), *adjustment);
             }
@@ -168,6 +192,24 @@ impl Book {
         self.terms_of(policy, bucket).is_some_and(|terms| terms.is_suspended)
     }
 
+    /// A customer's limit without top-ups. Unlike [`limit_of`], it has the starting credit that it keeps.
+    #[must_use]
+    pub fn base_limit(&self, policy: &Policy, id: CustomerId) -> Limit {
+        self.base_limit_of(policy, id, self.get(id))
+    }
+
+    fn base_limit_of(&self, policy: &Policy, id: CustomerId, customer: Option<&Customer>) -> Limit {
+        let terms = customer.and_then(|customer| customer.terms.as_ref());
+        let mut limit = limit_of(terms, policy);
+        if let (Limit::Quota(offered), Some(customer), Some(terms)) = (&mut limit, customer, terms)
+            && policy.is_prepaid()
+            && terms.limits.iter().all(|(name, _)| *name != policy.name)
+        {
+            offered.quota = offered.quota.max(self.credits.of(&policy.name, id, customer));
+        }
+        limit
+    }
+
     /// The limit of a bucket, with its top-ups. `None` unless the policy [is sized](Policy::is_sized).
     #[must_use]
     pub fn limit(&self, policy: &Policy, bucket: BucketId) -> Option<Limit> {
@@ -177,8 +219,9 @@ impl Book {
     /// Like [`Self::limit`], if the last limit override were this one.
     #[must_use]
     pub fn limit_with(&self, policy: &Policy, bucket: BucketId, overridden: Option<u64>) -> Option<Limit> {
-        let terms = self.terms_of(policy, bucket);
-        let mut limit = policy.is_sized().then(|| limit_of(terms, policy))?;
+        let (id, customer) = (CustomerId::in_bucket(bucket), self.customer_of(policy, bucket));
+        let terms = customer.and_then(|customer| customer.terms.as_ref());
+        let mut limit = policy.is_sized().then(|| self.base_limit_of(policy, id, customer))?;
         let most = limit.size_max();
         if let Limit::Quota(own) = &mut limit
             && !is_unpaid(terms, policy)
@@ -202,6 +245,12 @@ impl Book {
     #[must_use]
     pub fn window_starting_at(&self, policy: &Policy, bucket: BucketId, start: Micros) -> Option<Window> {
         self.window_at(policy, bucket, start).filter(|window| window.start == start)
+    }
+
+    /// Like [`Self::window_starting_at`], but only among those that a restart or a new anchor has shaped.
+    #[must_use]
+    pub fn bridged_window(&self, policy: &Policy, bucket: BucketId, start: Micros) -> Option<Window> {
+        self.customer_of(policy, bucket)?.bridged(policy).find(|window| window.start == start)
     }
 
     fn customer_of(&self, policy: &Policy, bucket: BucketId) -> Option<&Customer> {

@@ -260,6 +260,8 @@ fn reports_policy_outcome(op: &Op) -> bool {
             | Op::SetBucket(_)
             | Op::SetCustomers(_)
             | Op::TopUp(_)
+            | Op::TakeBack(_)
+            | Op::Restart(_)
     )
 }
 

@@ -9,7 +9,7 @@ use crate::limiter::active::{ActivePolicies, ActivePolicy, Past};
 use crate::limiter::customers::ActiveCustomers;
 use crate::quota::amount::Micros;
 use crate::quota::bucket::InitialLevel;
-use crate::quota::customers::Change;
+use crate::quota::customers::{Change, KeptCredits};
 use crate::quota::policy::{Division, Policy, Share};
 use crate::store::link::SharedClock;
 use serde::{Deserialize, Serialize};
@@ -30,6 +30,8 @@ pub(super) struct Edition {
     /// By policy id.
     #[serde(deserialize_with = "if_present")]
     pasts: BTreeMap<u32, Past>,
+    #[serde(deserialize_with = "if_present")]
+    credits: KeptCredits,
 }
 
 /// The changes of customers since an edition. They spare replicas from reading all customers again.
@@ -95,6 +97,7 @@ impl Edition {
             unmatched_allowed: active.unmatched_allowed,
             policies: active.in_order().map(edition).collect(),
             customers: active.customers.clone(),
+            credits: active.customers.book.credits().clone(),
             pasts: active.policies().filter(|p| p.past != Past::default()).map(|p| (p.id, p.past)).collect(),
         }
     }
@@ -124,7 +127,8 @@ impl Edition {
         let policies = self.policies.into_iter().map(activate).collect();
         let mut active = ActivePolicies::new(self.version, policies, self.unmatched_allowed, metrics);
         Arc::get_mut(&mut active.overrides).into_iter().for_each(|overrides| overrides.edition = self.number);
-        active.customers = self.customers;
+        active.customers =
+            ActiveCustomers { book: self.customers.book.with_credits(self.credits), ..self.customers };
         later.apply_to(&mut active);
         core.activate(active);
         metrics.policies_version.set(i64::try_from(self.version).unwrap_or(i64::MAX));

@@ -6,6 +6,7 @@ use super::reporter::Reporter;
 use super::store::ReplicaStore;
 use crate::clock;
 use crate::limiter::active::ActivePolicies;
+use crate::limiter::denial_log::{Handover, Minute};
 use crate::limiter::new_buckets::NewBucketConfig;
 use crate::limiter::remote_pool::RemotePool;
 use crate::limiter::{Core, local};
@@ -289,11 +290,23 @@ impl<S: ReplicaLink> Follower<S> {
             from: self.identity.id,
             sent_at: shared.now(),
             status: Some(status),
+            denials: if self.pool.member_is_away() {
+                Handover::default()
+            } else {
+                self.core.denial_log().take()
+            },
             ..Report::default()
         };
         let sent = self.store.send(Mailbox::Member, encode(&report)).await;
         if sent != Err(StoreError::Unknown) {
             self.state().has_sent = sent.is_ok();
+            if sent.is_err() {
+                self.core.denial_log().merge(
+                    &report.denials,
+                    &self.core.active().customers.book,
+                    Minute::now(),
+                );
+            }
         }
     }
 

@@ -8,6 +8,7 @@ use crate::clock;
 use crate::leases::Progress;
 use crate::limiter::Core;
 use crate::limiter::demand::{BucketDemand, RequestState, WaitGuard};
+use crate::limiter::denial_log::Minute;
 use crate::pool::Reach;
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::BucketId;
@@ -111,6 +112,7 @@ impl<'a, S: ReplicaLink> Inbox<'a, S> {
             );
             return;
         };
+        self.core.denial_log().merge(&report.denials, &self.core.active().customers.book, Minute::now());
         let Some(shared) = self.store.shared_clock() else { return };
         // A backlog from the member's absence would look like a spike.
         if shared.now() > report.sent_at + REPORT_LIFETIME {

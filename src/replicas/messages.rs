@@ -7,6 +7,7 @@
 use super::edition::LaterChanges;
 use crate::limiter::cluster_time::Agreed;
 use crate::limiter::demand::DemandSample;
+use crate::limiter::denial_log::Handover;
 use crate::limiter::faults::{Losses, Openings};
 use crate::limiter::meter::{Decisions, MeterReading};
 use crate::pool::{Reach, Resize};
@@ -121,6 +122,8 @@ pub(super) struct Report {
     /// The rest of each of `open`.
     pub windows: Vec<(Scale, WindowPast)>,
     pub resizes: Vec<Resize>,
+    #[serde(deserialize_with = "if_present")]
+    pub denials: Handover,
 }
 
 /// A replica's demand on one bucket since its last report.

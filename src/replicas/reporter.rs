@@ -129,7 +129,7 @@ impl<S: ReplicaLink> Reporter<'_, S> {
                 windows: open.iter().map(|request| (request.scale, request.past)).collect(),
                 open: std::mem::take(&mut open),
                 resizes: std::mem::take(&mut resizes),
-                status: None,
+                ..Report::default()
             };
             has_reported = true;
             // Never sent twice, because its refunds would count twice.

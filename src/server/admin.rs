@@ -17,6 +17,7 @@ mod policies;
 mod recovery;
 mod regions;
 mod source;
+mod subscriptions;
 mod usage;
 
 pub use access::Access;

@@ -22,7 +22,8 @@ pub use cluster::{
     ShareState, StatusQuery, StoreState, TrafficState,
 };
 pub use customers::{
-    CustomerHistoryEntry, CustomerPage, CustomerState, CustomersChanged, ToppedUp, UsagePage, UsageState,
+    Balance, CustomerActivity, CustomerHistoryEntry, CustomerPage, CustomerState, CustomersChanged,
+    DenialCount, ToppedUp, UsagePage, UsageState,
 };
 pub use fail_open::{FailOpenOrder, FailOpenState};
 pub use gateway::GatewayState;

@@ -6,4 +6,5 @@ mod guide;
 mod import;
 pub mod overrides;
 mod plans;
+mod subscriptions;
 mod usage;

@@ -1,20 +1,19 @@
-//! Shows and changes customers, and tops their buckets up, through the log.
+//! Shows and changes customers through the log.
 
 use super::proposal::{CATCH_UP_TIMEOUT, COMMIT_TIMEOUT, POLL_INTERVAL, apply_error, catch_up, note};
 use super::usage::Selection;
+use super::{activity, subscriptions};
 use crate::config::ValueError;
 use crate::config::customers::{FieldError, patched, to_json, to_text};
 use crate::config::error::excerpt;
 use crate::node::member::MemberDaemon;
-use crate::node::status::bucket::{find_bucket, policy_id};
 use crate::pool::{
     CUSTOMERS_MAX, CustomerChange, CustomerEvent, CustomerEventKind, CustomerRefusal, Op, PolicyOutcome,
-    SetCustomers, TopUp,
+    SetCustomers,
 };
 use crate::quota::amount::Micros;
-use crate::quota::customers::{Book, Catalogue, Customer, CustomerId, Terms, limit_of};
-use crate::quota::limit::Amount;
-use crate::quota::matching::bucket_of;
+use crate::quota::customers::{Book, Catalogue, Customer, CustomerId, Terms};
+use crate::quota::limit::Period;
 use crate::quota::policy::Policy;
 use crate::quota::redaction::Redaction;
 use crate::server::admin::{
@@ -22,7 +21,7 @@ use crate::server::admin::{
     UsageScan, WriteOptions,
 };
 use crate::server::state::{
-    CustomerHistoryEntry, CustomerPage, CustomerState, CustomersChanged, ToppedUp, rfc3339,
+    CustomerActivity, CustomerHistoryEntry, CustomerPage, CustomerState, CustomersChanged, ToppedUp, rfc3339,
 };
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
@@ -119,7 +118,10 @@ impl CustomerSource for MemberDaemon {
         let name = shop.stored_name(name)?;
         let (known, terms) = shop.find(&name).ok_or_else(|| unknown(&name))?;
         let in_force = |policy: &Arc<Policy>| {
-            Some((policy.name.to_string(), to_json(limit_of(Some(terms), policy).amount()?)))
+            Some((
+                policy.name.to_string(),
+                to_json(shop.book.base_limit(policy, CustomerId::of(&name)).amount()?),
+            ))
         };
         let pool = self.raft().pool();
         let pool = pool.read();
@@ -169,7 +171,35 @@ impl CustomerSource for MemberDaemon {
     }
 
     fn top_up(&self, request: TopUpRequest) -> BoxFuture<'_, Result<ToppedUp, ResetError>> {
-        top_up(self, request).boxed()
+        subscriptions::top_up(self, request).boxed()
+    }
+
+    fn restart<'a>(
+        &'a self,
+        name: &'a str,
+        id: String,
+        options: WriteOptions,
+    ) -> BoxFuture<'a, Result<(), ApplyError>> {
+        async move {
+            let shop = Shop::of(self);
+            if !shop.policies.iter().any(|policy| policy.period().is_some_and(Period::follows_anchors)) {
+                let problem =
+                    "no policy with a `customer_key` has a quota per day, week, month, quarter or year";
+                return Err(ApplyError::Refused(format!(
+                    "{problem}; `quorate bucket reset` refills other limits"
+                )));
+            }
+            subscriptions::restart(self, shop.stored_name(name)?, id, options).await
+        }
+        .boxed()
+    }
+
+    fn activity<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<CustomerActivity, ApplyError>> {
+        async move {
+            let stored = Shop::of(self).stored_name(name)?;
+            Ok(activity::of(self, name, &stored).await)
+        }
+        .boxed()
     }
 
     fn usage(&self, query: UsageQuery) -> Result<Box<dyn UsageScan>, ApplyError> {
@@ -212,39 +242,8 @@ async fn edit(
     }
 }
 
-async fn top_up(daemon: &MemberDaemon, request: TopUpRequest) -> Result<ToppedUp, ResetError> {
-    let TopUpRequest { policy: name, values, amount, id, by, reason } = request;
-    let (policy_id, _) = (policy_id(daemon, &name)?, find_bucket(daemon, &name, &values)?);
-    let (redaction, pairs) =
-        (daemon.core().redaction(), Vec::from_iter(values.iter().map(|(key, value)| (&**key, &**value))));
-    let policy = daemon.core().active().policy(policy_id).map(|known| Arc::clone(&known.policy));
-    let found = policy.as_ref().filter(|policy| policy.period().is_some()).and_then(|policy| {
-        let (key, value) = pairs.iter().find(|(key, _)| Some(*key) == policy.customer_key())?;
-        Some((policy, bucket_of(redaction, policy, &pairs)?, redaction.display(key, value).into_owned()))
-    });
-    let (policy, bucket, customer) = found.ok_or_else(|| {
-        ApplyError::Refused(format!("`{name}` is no fixed-window quota with a `customer_key`; `quorate bucket set` changes what is left of other limits"))
-    })?;
-    let note = note(daemon, by.clone(), reason.clone());
-    let op = Op::TopUp(Box::new(TopUp {
-        policy: policy_id,
-        name: bucket,
-        customer,
-        amount,
-        id: id.clone(),
-        note,
-    }));
-    commit(daemon, op, Instant::now() + COMMIT_TIMEOUT).await?.map_err(refused)?;
-    let (bucket, window) = find_bucket(daemon, &name, &values)?;
-    tracing::info!(policy = name, %bucket, amount, id, by, reason, "a bucket was topped up through the admin listener");
-    let limit = daemon.core().active().customers.book.limit(policy, bucket).and_then(|limit| limit.amount());
-    let limit = if let Some(Amount::Quota(quota)) = limit { quota } else { 0 };
-    let end = window.filter(|_| !policy.is_prepaid()).map(|window| time_text(window.end));
-    Ok(ToppedUp { policy: name, bucket: bucket.to_string(), limit, end })
-}
-
 /// Returns once this region's limiter goes by the change, so that the client's next request does.
-async fn commit(
+pub(super) async fn commit(
     daemon: &MemberDaemon,
     op: Op,
     deadline: Instant,
@@ -267,14 +266,17 @@ async fn reach(daemon: &MemberDaemon, revision: u64) {
     catch_up(|| applied() >= revision).await;
 }
 
-fn refused(refusal: CustomerRefusal) -> ApplyError {
+pub(super) fn refused(refusal: CustomerRefusal) -> ApplyError {
     match refusal {
-        CustomerRefusal::NoTime => ApplyError::Unavailable(refusal.to_string()),
+        CustomerRefusal::NoTime | CustomerRefusal::TooSoon => ApplyError::Unavailable(refusal.to_string()),
+        CustomerRefusal::NotAdded(_) | CustomerRefusal::TooLarge => {
+            ApplyError::Refused(format!("amount: {refusal}"))
+        }
         _ => ApplyError::Refused(refusal.to_string()),
     }
 }
 
-fn unknown(name: &str) -> ApplyError {
+pub(super) fn unknown(name: &str) -> ApplyError {
     ApplyError::NotFound(format!(
         "there is no customer {}; `quorate customers set` registers one",
         excerpt(name)
@@ -303,6 +305,10 @@ fn history_entry(CustomerEvent { change, note, .. }: &CustomerEvent) -> Customer
         CustomerEventKind::TopUp { policy, amount, id } => {
             format!("{amount} added to {policy}, with the id {id}")
         }
+        CustomerEventKind::TakenBack { policy, amount, id } => {
+            format!("{amount} taken back from {policy}, with the id {id}")
+        }
+        CustomerEventKind::Restarted { id } => format!("restarted, with the id {id}"),
         CustomerEventKind::Set(terms) => {
             let plan = terms.plan.as_ref().map_or("no plan".into(), |plan| format!("plan {plan}"));
             let anchor = terms.anchor.map(|anchor| format!("anchor {}", time_text(anchor)));

@@ -15,6 +15,7 @@ use crate::quota::policy::RegionName;
 use crate::server::admin::BucketError;
 use crate::server::state::{BucketRegion, BucketView, PeerBucket, StatusQuery};
 use crate::store::{AnyStore, Charge, ChargeWindow, RegionStore as _, Store as _, Take};
+use serde::de::DeserializeOwned;
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
@@ -74,6 +75,9 @@ pub async fn bucket_view(daemon: &MemberDaemon, policy: &str, id: u32, bucket: B
     let window = bucket_window(daemon, &pool, id, bucket);
     let key = pool.ledger_key(id, bucket);
     let balance = pool.balance(id, key, pool_at.raft_time);
+    let counts_moving = window.is_some()
+        && balance.is_some()
+        && pool.policies().any(|view| view.id == id && !view.policy.has_standing_allotments());
     // The total is unknown if any region does not answer.
     let mut left = Some(balance.as_ref().map_or(Tokens::ZERO, |balance| balance.level));
     let regions = present.map(|Member { id: region, name, .. }| {
@@ -83,9 +87,14 @@ pub async fn bucket_view(daemon: &MemberDaemon, policy: &str, id: u32, bucket: B
         let share = capped.map_or_else(|| pool.reserve(id, bucket, region), |(_, share)| share);
         let shown = |tokens| pool.scale(id).shown(tokens);
         let stored = held.remove(&name).map(|stored| stored.shown(pool.scale(id)));
+        // What the pool has allotted and the store lacks is on its way, there or back.
+        let moving = |stored: &PeerBucket| {
+            let allotted = pool.allotment(bucket, region, pool.epoch(region).0).filter(|_| counts_moving);
+            allotted.map_or(Tokens::ZERO, |allotted| shown(allotted + share.cap()) - Tokens(stored.cap))
+        };
         left = left
             .zip(stored.as_ref())
-            .map(|(left, stored)| left + Tokens(stored.level) - shown(share.overdraft));
+            .map(|(left, stored)| left + Tokens(stored.level) + moving(stored) - shown(share.overdraft));
         BucketRegion {
             region: name.to_string(),
             reserve_cap: shown(share.cap()).0,
@@ -126,19 +135,27 @@ pub async fn read_in_all_regions(
     bucket: BucketId,
 ) -> BTreeMap<RegionName, PeerBucket> {
     let query = StatusQuery::Bucket { policy: policy.to_owned(), bucket: bucket.to_string() };
-    let query = serde_json::to_vec(&query).unwrap_or_default();
+    let (mine, mut all) = tokio::join!(read_bucket(daemon, policy, bucket), ask_peers(daemon, &query));
+    all.extend(mine.map(|mine| (daemon.config().region.clone(), mine)));
+    all
+}
+
+/// The answers of all reachable peers that give one in time.
+pub async fn ask_peers<T: DeserializeOwned>(
+    daemon: &MemberDaemon,
+    query: &StatusQuery,
+) -> BTreeMap<RegionName, T> {
+    let query = serde_json::to_vec(query).unwrap_or_default();
     let reachable = daemon.raft().status().peers.into_iter().filter(|peer| peer.reachable);
-    let others = reachable.map(|peer| {
+    let answers = reachable.map(|peer| {
         let (raft, query) = (daemon.raft().clone(), query.clone());
         async move {
             let answer = raft.query_peer(&peer.region, query);
             let answer = tokio::time::timeout(PEER_QUERY_TIMEOUT, answer).await.ok().flatten()?;
-            Some((peer.region, serde_json::from_slice::<PeerBucket>(&answer).ok()?))
+            Some((peer.region, serde_json::from_slice(&answer).ok()?))
         }
     });
-    let (mine, others) = tokio::join!(read_bucket(daemon, policy, bucket), futures::future::join_all(others));
-    let mine = mine.map(|mine| (daemon.config().region.clone(), mine));
-    others.into_iter().flatten().chain(mine).collect()
+    futures::future::join_all(answers).await.into_iter().flatten().collect()
 }
 
 /// Reads a bucket from this region's store; `None` if the store does not answer or the policy has no

@@ -1,6 +1,7 @@
 //! The task that refreshes the overview: it reads the meter, exchanges reports with peers and records events.
 
 use super::bucket::{parse_bucket_id, read_bucket, read_busiest};
+use super::denials;
 use super::keep_events::EventSaver;
 use super::observe::observe;
 use super::region::report_region;
@@ -12,6 +13,7 @@ use crate::node::member::MemberDaemon;
 use crate::node::overview::history::Sample;
 use crate::node::overview::{OverviewData, STALE_AFTER, now_ms, report};
 use crate::quota::amount::Micros;
+use crate::quota::customers::CustomerId;
 use crate::server::state::{PeerReport, RateState, StatusQuery};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -99,6 +101,9 @@ async fn answer_query(daemon: &MemberDaemon, query: &[u8]) -> Option<Vec<u8>> {
         StatusQuery::Bucket { policy, bucket } => {
             let held = read_bucket(daemon, &policy, parse_bucket_id(&bucket)?).await?;
             serde_json::to_vec(&held).ok()
+        }
+        StatusQuery::Denials { customer } => {
+            serde_json::to_vec(&denials::here(daemon, CustomerId(customer))).ok()
         }
     }
 }

@@ -54,6 +54,8 @@ pub fn customer_changes_after(pool: &Pool, seen: u64) -> BTreeMap<u64, String> {
             CustomerEventKind::Set(_) => "was changed".into(),
             CustomerEventKind::Removed => "was removed".into(),
             CustomerEventKind::TopUp { policy, .. } => format!("got a top-up of `{policy}`"),
+            CustomerEventKind::TakenBack { policy, .. } => format!("had a top-up of `{policy}` taken back"),
+            CustomerEventKind::Restarted { .. } => "was restarted".into(),
         };
         (*revision, format!("the customer {} {done} {}", excerpt(customer), credit(note)))
     };

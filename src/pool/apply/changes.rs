@@ -81,6 +81,7 @@ impl Pool {
             return PolicyOutcome::Refused;
         };
         let policies = if self.leases_stay() { self.policies.continued(policies) } else { policies };
+        self.keep_starting_credits(&policies);
         if returning == Returning::Resumes && self.allots_quotas() {
             let replaced = self.policies.drop_replaced_quotas(&policies, self.feature_level());
             self.drop_ledgers(&replaced);

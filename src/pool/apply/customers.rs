@@ -1,7 +1,7 @@
 //! Changes customers, tops their buckets up, and adds the regions' counts of usage.
 
 use crate::pool::Pool;
-use crate::pool::customers::{CUSTOMERS_MAX, CustomerEvent, CustomerEventKind, OVERRIDES_MAX};
+use crate::pool::customers::{CUSTOMERS_MAX, CustomerEvent, CustomerEventKind, Direction, OVERRIDES_MAX};
 use crate::pool::entry::{
     CustomerChange, CustomerRefusal, RegionId, Resize, SetCustomers, TopUp, UsageReport,
 };
@@ -18,9 +18,7 @@ use std::sync::Arc;
 impl Pool {
     /// Returns the customers' revision.
     pub(super) fn set_customers(&mut self, set: &SetCustomers) -> Result<u64, CustomerRefusal> {
-        let sold = self.policies.iter().filter(|(_, policy, _)| policy.plans.is_some());
-        let policies: Vec<Arc<Policy>> = sold.map(|(_, policy, _)| Arc::clone(policy)).collect();
-        let now = self.caught_up_time();
+        let (policies, now) = (self.sold_policies(), self.caught_up_time());
         self.check_changes(&set.changes, &policies, now)?;
         let (mut first, mut count) = (None, 0_u64);
         for change in &set.changes {
@@ -39,6 +37,12 @@ impl Pool {
             });
         }
         Ok(self.customers.book().revision())
+    }
+
+    /// The policies with a `customer_key`.
+    pub(super) fn sold_policies(&self) -> Vec<Arc<Policy>> {
+        let sold = self.policies.iter().filter(|(_, policy, _)| policy.plans.is_some());
+        sold.map(|(_, policy, _)| Arc::clone(policy)).collect()
     }
 
     fn check_changes(
@@ -104,13 +108,14 @@ impl Pool {
         if policies.iter().any(falls) {
             self.customers.note_reduction();
         }
+        self.keep_own_credits(&next, policies);
         self.customers.put(next);
         self.renew_usage_limits(id, policies, now);
         true
     }
 
     /// A row keeps the quota with which its window ends, also if no request follows a change.
-    fn renew_usage_limits(&mut self, customer: CustomerId, policies: &[Arc<Policy>], now: Micros) {
+    pub(super) fn renew_usage_limits(&mut self, customer: CustomerId, policies: &[Arc<Policy>], now: Micros) {
         let book = self.customers.book();
         self.usage.renew_limits(customer, now, |name, bucket| {
             quota_of(book, policies.iter().find(|policy| *policy.name == *name)?, bucket)
@@ -118,36 +123,29 @@ impl Pool {
     }
 
     /// Returns the customers' revision.
-    pub(super) fn top_up(&mut self, top_up: &TopUp) -> Result<u64, CustomerRefusal> {
+    pub(super) fn top_up(&mut self, top_up: &TopUp, direction: Direction) -> Result<u64, CustomerRefusal> {
         let policy = self.policies.slot(top_up.policy).and_then(|slot| slot.policy()).cloned();
         let policy = policy
             .filter(|_| top_up.id.len().max(top_up.customer.len()) <= RESET_TEXT_MAX)
             .ok_or(CustomerRefusal::Invalid)?;
         let book = self.customers.book();
-        if self.customers.has_added(top_up)? {
+        if self.customers.has_added(top_up, direction)? {
             return Ok(book.revision());
         }
         let now = self.caught_up_time().ok_or(CustomerRefusal::NoTime)?;
         let window = book.window_at(&policy, top_up.name, now).ok_or(CustomerRefusal::Invalid)?;
         let bucket = policy.window_bucket(top_up.name, window.start).ok_or(CustomerRefusal::Invalid)?;
-        let Some(limit @ Limit::Quota(quota)) = book.limit(&policy, bucket) else {
-            return Err(CustomerRefusal::Invalid);
-        };
-        if quota.quota.saturating_add(top_up.amount) > limit.size_max() {
-            return Err(CustomerRefusal::TooLarge);
-        }
-        let is_registered =
-            book.get(CustomerId::in_bucket(bucket)).is_some_and(|known| known.terms.is_some());
-        if quota.per == Period::Never && !is_registered {
-            return Err(CustomerRefusal::NotRegistered);
-        }
-        self.customers.add(top_up, (bucket, window), now);
+        check_top_up(book, &policy, bucket, (top_up.amount, direction))?;
+        self.customers.add((top_up, direction), (bucket, window), now);
         self.renew_usage_limits(CustomerId::in_bucket(bucket), std::slice::from_ref(&policy), now);
         let (policy, amount, id) = (Arc::clone(&policy.name), top_up.amount, top_up.id.clone());
-        let (customer, change) = (top_up.customer.clone(), CustomerEventKind::TopUp { policy, amount, id });
+        let change = match direction {
+            Direction::Add => CustomerEventKind::TopUp { policy, amount, id },
+            Direction::TakeBack => CustomerEventKind::TakenBack { policy, amount, id },
+        };
         self.customers.record(CustomerEvent {
             revision: self.customers.book().revision(),
-            customer,
+            customer: top_up.customer.clone(),
             count: 1,
             change,
             note: top_up.note.clone(),
@@ -180,7 +178,8 @@ impl Pool {
         let counted: BTreeMap<&str, &Policy> =
             counted.map(|(_, policy, _)| (&*policy.name, &**policy)).collect();
         let (book, now) = (self.customers.book(), self.cluster_time(self.raft_time).unwrap_or_default());
-        self.usage.add(report, data, now, |policy, bucket| quota_of(book, counted.get(policy)?, bucket));
+        let report = self.with_restarts(report, &counted);
+        self.usage.add(&report, data, now, |policy, bucket| quota_of(book, counted.get(policy)?, bucket));
         self.tidy_usage();
     }
 
@@ -201,6 +200,28 @@ impl Pool {
             let regions: Vec<RegionId> = self.holders().map(|member| member.id).collect();
             self.usage.tidy(regions.into_iter(), now);
         }
+    }
+}
+
+/// Whether a window's `bucket` can take this top-up.
+fn check_top_up(
+    book: &Book,
+    policy: &Policy,
+    bucket: BucketId,
+    (amount, direction): (u64, Direction),
+) -> Result<(), CustomerRefusal> {
+    let Some(limit @ Limit::Quota(quota)) = book.limit(policy, bucket) else {
+        return Err(CustomerRefusal::Invalid);
+    };
+    let is_registered = book.get(CustomerId::in_bucket(bucket)).is_some_and(|known| known.terms.is_some());
+    let added = book.adjustment(bucket).added;
+    match direction {
+        Direction::Add if quota.quota.saturating_add(amount) > limit.size_max() => {
+            Err(CustomerRefusal::TooLarge)
+        }
+        Direction::Add if quota.per == Period::Never && !is_registered => Err(CustomerRefusal::NotRegistered),
+        Direction::TakeBack if amount > added => Err(CustomerRefusal::NotAdded(added)),
+        Direction::Add | Direction::TakeBack => Ok(()),
     }
 }
 

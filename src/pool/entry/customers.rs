@@ -37,6 +37,14 @@ pub struct TopUp {
     pub note: ChangeNote,
 }
 
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Restart {
+    pub customer: String,
+    /// The operator's id. A second restart of this customer with the same id does nothing.
+    pub id: String,
+    pub note: ChangeNote,
+}
+
 /// A limit override has brought another quota for one window's bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Resize {
@@ -57,7 +65,10 @@ pub enum CustomerRefusal {
     NameTaken,
     #[error("the cluster holds {} customers, and no more; remove some", crate::pool::CUSTOMERS_MAX)]
     TooManyCustomers,
-    #[error("the cluster remembers {} top-ups, and no more; older ones expire", crate::pool::TOP_UPS_MAX)]
+    #[error(
+        "the cluster remembers {} top-ups and restarts, and no more; older ones expire",
+        crate::pool::TOP_UPS_MAX
+    )]
     TooManyTopUps,
     #[error("a majority of the regions has not reported its clocks yet; try again")]
     NoTime,
@@ -67,6 +78,14 @@ pub enum CustomerRefusal {
     OtherAmount,
     #[error("the quota would exceed {}; add less", crate::quota::amount::QUOTA_MAX)]
     TooLarge,
+    #[error(
+        "the running window has top-ups of {0}; take back at most that, or give the customer a lower limit"
+    )]
+    NotAdded(u64),
+    #[error("there is no such customer; register it first")]
+    Unknown,
+    #[error("one of the customer's windows has begun in this very second; try again")]
+    TooSoon,
 }
 
 /// Counts are totals of one dataset, so a repeated report changes nothing.

@@ -249,3 +249,69 @@ fn a_region_that_loses_its_data_keeps_what_it_has_reported() {
     assert_eq!(pool.usage().lost_in(first_day()), [super::support::regions(1).remove(0)]);
     assert_eq!(pool.usage().lost_in(Window { start: hour(24), end: hour(48) }), []);
 }
+
+fn restart(id: &str) -> Op {
+    Op::Restart(Box::new(Restart { customer: "acme".into(), id: id.into(), note: ChangeNote::default() }))
+}
+
+/// The operations of feature level 7, for the frozen samples.
+pub(crate) fn subscription_ops() -> Vec<Op> {
+    let Op::TopUp(top_up) = top_up("chargeback-7", 500) else { unreachable!() };
+    let ops = [restart("sub-81"), Op::TakeBack(top_up)];
+    assert_eq!(ops.each_ref().map(Op::level_to_propose), [7; 2]);
+    ops.into()
+}
+
+#[test]
+fn a_restart_ends_a_row_whether_it_is_reported_before_or_after() {
+    for is_reported_before in [true, false] {
+        let mut pool = shop();
+        assert_eq!(at(&mut pool, 12, [restart("a")]), Some(Err(CustomerRefusal::Unknown)));
+        at(&mut pool, 12, [change([("acme", None, on("pro"))])]);
+        if is_reported_before {
+            tell(&mut pool, 12, (A, 1), 70);
+        }
+        assert_eq!(at(&mut pool, 13, [restart("a")]), Some(Ok(())));
+        assert_eq!(at(&mut pool, 13, [restart("b")]), Some(Err(CustomerRefusal::TooSoon)));
+        assert_eq!(at(&mut pool, 14, [restart("a")]), Some(Ok(())));
+        assert_eq!(tell(&mut pool, 15, (A, 2), 80), [(80, false)]);
+        assert_eq!(tell(&mut pool, 15, (B, 1), 5), [(85, true)]);
+        assert_eq!(tell(&mut pool, 16, (B, 2), 6), [(85, true)], "a final row never changes");
+        for (now, start, end) in [(12, 0, 13), (13, 13, 37), (40, 37, 61)] {
+            let window = pool.customers().window_at(&sold(""), name(), hour(now));
+            assert_eq!(window, Some(Window { start: hour(start), end: hour(end) }));
+        }
+    }
+}
+
+#[test]
+fn a_starting_credit_outlasts_changes_of_policies_and_customers_and_a_snapshot() {
+    let offer = |free: u64, pro: u64| {
+        let yaml = format!(
+            "policies: [{{ name: p, domain: d, match: [{{ key: c }}], customer_key: c, mode: strict,
+              limit: {{ quota: {free}, per: never }}, plans: {{ pro: {{ quota: {pro} }} }} }}]"
+        );
+        crate::config::policies::parse("p.yaml".as_ref(), &yaml, None).unwrap()
+    };
+    let (free, own) = (|| Some(Terms::default()), [("p".into(), Amount::Quota(7))].into());
+    let history = [
+        change([("a", None, free()), ("b", None, on("pro")), ("c", None, free()), ("own", None, free())]),
+        change([("b", None, free()), ("c", None, None)]),
+        set(offer(200, 100)).remove(0),
+        change([("d", None, free()), ("a", None, on("pro"))]),
+        set(offer(0, 100)).remove(0),
+        change([
+            ("e", None, free()),
+            ("c", None, free()),
+            ("own", None, Some(Terms { limits: own, ..Terms::default() })),
+        ]),
+    ];
+    for (level, credits) in [(7, [500, 900, 500, 200, 0, 7]), (6, [100, 0, 0, 0, 0, 7])] {
+        let mut pool = cluster_at(level, offer(500, 900).remove(0));
+        history.iter().for_each(|op| _ = at(&mut pool, 12, [op.clone()]));
+        let pool: Pool = postcard::from_bytes(&postcard::to_stdvec(&pool).unwrap()).unwrap();
+        let credit =
+            |name| pool.customers().base_limit(pool.policies().next()?.policy, CustomerId::of(name)).amount();
+        assert_eq!(["a", "b", "c", "d", "e", "own"].map(credit), credits.map(|n| Some(Amount::Quota(n))));
+    }
+}

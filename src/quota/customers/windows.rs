@@ -12,6 +12,10 @@ use std::sync::Arc;
 
 /// No window of a calendar is longer than this part of its shortest: a month has 28 to 31 days.
 const LONGEST_PERCENT: i64 = 112;
+/// How many windows before a restart stay known, for the receipts and counts that are still on their way.
+const ENDED_WINDOWS_KEPT: usize = 8;
+/// A window that ended longer before the restart than this is forgotten.
+const ENDED_WINDOW_MEMORY: Micros = Micros::seconds(86_400);
 
 /// Joins a policy's windows before and after a change of anchor, so that no day gets a second quota.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -20,6 +24,8 @@ pub(super) struct Bridge {
     period: Period,
     /// The first is the window that ran at the change. The last begins as it would have, and lasts until the
     /// new anchor's next day. A region that has yet to hear of the change thus has the same bucket.
+    ///
+    /// After a restart, the last is the window that it began, and the one before is cut short.
     windows: Vec<Window>,
 }
 
@@ -54,6 +60,17 @@ impl Customer {
         next
     }
 
+    /// The customer with its calendar windows ended at the whole second `at`, and anchored there. `None` if
+    /// it is not registered, or if a window has begun in this second, whose bucket the new one would share.
+    #[must_use]
+    pub fn restarted<'a>(&self, policies: impl Iterator<Item = &'a Policy>, at: Micros) -> Option<Self> {
+        let terms = Terms { anchor: Some(at), ..self.terms.clone()? };
+        let next = Self { terms: Some(terms), revision: self.revision, ..Self::unknown(&self.name) };
+        let on_calendar = policies.filter(|policy| policy.period().is_some_and(Period::follows_anchors));
+        let bridges = on_calendar.map(|policy| self.cut_over_to(&next, policy, at)).collect::<Option<_>>()?;
+        Some(Self { bridges, ..next })
+    }
+
     /// Until when a change of anchor shapes its windows, if one does.
     #[must_use]
     pub fn bridged_until(&self) -> Option<Micros> {
@@ -71,19 +88,36 @@ impl Customer {
         self.terms.as_ref()?.anchor
     }
 
+    /// The windows of the policy's bridge, oldest first.
+    pub(super) fn bridged(&self, policy: &Policy) -> impl Iterator<Item = Window> {
+        let is_its =
+            |bridge: &&Bridge| bridge.policy == policy.name && Some(bridge.period) == policy.period();
+        self.bridges.iter().find(is_its).into_iter().flat_map(|bridge| &bridge.windows).copied()
+    }
+
     pub(super) fn window_at(&self, policy: &Policy, wall: Micros) -> Option<Window> {
         let period = policy.period()?;
-        let bridge =
-            self.bridges.iter().find(|bridge| (&bridge.policy, bridge.period) == (&policy.name, period));
-        let mut bridged = bridge.into_iter().flat_map(|bridge| &bridge.windows);
-        if let Some(window) = bridged.find(|window| wall < window.end) {
-            return Some(*window);
+        if let Some(window) = self.bridged(policy).find(|window| wall < window.end) {
+            return Some(window);
         }
         match (self.anchor().filter(|_| period.follows_anchors()), policy.zone()) {
             (Some(anchor), Some(zone)) => Some(zone.window_from(period, anchor, wall)),
             (Some(anchor), None) => Some(period.window_from(anchor, wall)),
             (None, _) => policy.window_at(wall),
         }
+    }
+
+    fn cut_over_to(&self, next: &Self, policy: &Policy, at: Micros) -> Option<Bridge> {
+        let running = self.window_at(policy, at).filter(|running| running.start < at)?;
+        let previous = |window: &Window| {
+            let previous = self.window_at(policy, window.start - Micros(1))?;
+            (previous.end == window.start && at < previous.end + ENDED_WINDOW_MEMORY).then_some(previous)
+        };
+        let ended = std::iter::successors(Some(Window { end: at, ..running }), previous);
+        let mut windows: Vec<Window> = ended.take(ENDED_WINDOWS_KEPT).collect();
+        windows.reverse();
+        windows.push(Window { start: at, end: next.window_at(policy, at)?.end });
+        Some(Bridge { policy: Arc::clone(&policy.name), period: policy.period()?, windows })
     }
 
     fn bridge_to(&self, next: &Self, policy: &Policy, now: Micros) -> Option<Bridge> {

@@ -15,7 +15,7 @@ const FAULT_RETRY_MAX: Micros = Micros::seconds(60);
 const FAULT_RETRY: Micros = Micros::seconds(10);
 
 /// The reason for a limit's verdict.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Reason {
     /// The cost fits.

@@ -111,6 +111,7 @@ fn proposals_match_their_samples() {
     samples.check("propose-kept-lease", &propose(kept_lease()));
     let order = ResetNote::of_order("fail-open of `p` was ended".into(), ChangeNote::default());
     samples.check("propose-order", &propose(vec![Op::NoteOrder(Box::new(order))]));
+    samples.check("propose-subscriptions", &propose(crate::pool::tests::customers::subscription_ops()));
     samples.check("propose-gateways", &propose(gateways()));
     let applied = Applied {
         refused: false,

@@ -38,6 +38,7 @@ const FILES: &[File] = files! {
     "/console/history.js", "text/javascript; charset=utf-8", "history.js";
     "/console/office.js", "text/javascript; charset=utf-8", "office.js";
     "/console/customers.js", "text/javascript; charset=utf-8", "customers.js";
+    "/console/activity.js", "text/javascript; charset=utf-8", "activity.js";
     "/console/terms.js", "text/javascript; charset=utf-8", "terms.js";
     "/console/usage.js", "text/javascript; charset=utf-8", "usage.js";
 };

@@ -1,18 +1,14 @@
-//! `/v1/customers` and top-ups. With `/v1/usage` they are all that the back office's token may use.
+//! `/v1/customers`. With top-ups and `/v1/usage` it is all that the back office's token may use.
 
 use super::access::Access;
-use super::buckets::bucket_problem;
-use super::handler::{
-    REASON_MAX, bad_request, checked_reason, expected_version, flag, read, refusal, requester,
-};
+use super::handler::{bad_request, checked_reason, expected_version, flag, read, refusal, requester};
 use super::source::{ApplyError, ResetError};
+use super::subscriptions;
 use super::usage::{self, UsageQuery, UsageScan};
 use crate::config::customers::{FieldError, Fields};
 use crate::config::error::{did_you_mean, excerpt};
-use crate::quota::amount::QUOTA_MAX;
-use crate::server::json;
 use crate::server::problem::{BodyError, Problem, child};
-use crate::server::state::{CustomerPage, CustomerState, CustomersChanged, ToppedUp};
+use crate::server::state::{CustomerActivity, CustomerPage, CustomerState, CustomersChanged, ToppedUp};
 use axum::extract::{ConnectInfo, Path, Query, State};
 use axum::http::{HeaderMap, Method, StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
@@ -31,8 +27,6 @@ use tokio::sync::Semaphore;
 pub const BATCH_MAX: usize = 2_000;
 pub(super) const PAGE_DEFAULT: usize = 1_000;
 pub(super) const PAGE_MAX: usize = 10_000;
-/// The longest id of a top-up.
-const ID_BYTES_MAX: usize = 256;
 /// How many walks over a whole table may run at once. Each takes a core.
 const SCANS_MAX: usize = 1;
 
@@ -61,6 +55,17 @@ pub trait CustomerSource: Send + Sync + 'static {
     ) -> BoxFuture<'_, Result<CustomersChanged, CustomerError>>;
 
     fn top_up(&self, request: TopUpRequest) -> BoxFuture<'_, Result<ToppedUp, ResetError>>;
+
+    /// Ends the customer's running calendar windows and anchors new ones now, once for an `id`.
+    fn restart<'a>(
+        &'a self,
+        name: &'a str,
+        id: String,
+        options: WriteOptions,
+    ) -> BoxFuture<'a, Result<(), ApplyError>>;
+
+    /// Asks all regions about a name, which need not be registered.
+    fn activity<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<CustomerActivity, ApplyError>>;
 
     /// A copy of the usage that the query selects.
     ///
@@ -111,7 +116,8 @@ pub struct TopUpRequest {
     pub policy: String,
     /// The descriptor's entries.
     pub values: Vec<(String, String)>,
-    pub amount: u64,
+    /// A negative one takes top-ups back.
+    pub amount: i64,
     pub id: String,
     pub by: String,
     pub reason: String,
@@ -131,21 +137,6 @@ fn require_names(customers: &mut schemars::Schema) {
     }
 }
 
-#[derive(Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields)]
-pub(super) struct TopUp {
-    #[serde(deserialize_with = "json::unsigned")]
-    #[schemars(range(min = 1, max = QUOTA_MAX))]
-    amount: u64,
-    /// Makes the top-up count once, such as an invoice's number. Its length counts in bytes.
-    #[schemars(length(min = 1, max = ID_BYTES_MAX))]
-    id: String,
-    /// Why, for the audit trail.
-    #[serde(default)]
-    #[schemars(length(max = REASON_MAX))]
-    reason: String,
-}
-
 #[derive(Clone)]
 pub(super) struct BackOffice {
     pub source: Arc<dyn CustomerSource>,
@@ -160,7 +151,9 @@ pub fn routes(source: Arc<dyn CustomerSource>, access: Access) -> Router {
     Router::new()
         .route("/v1/customers", get(list).post(change_many))
         .route("/v1/customers/{name}", get(show).put(change).patch(change).delete(change))
-        .route("/v1/buckets/{policy}/add", post(top_up))
+        .route("/v1/customers/{name}/activity", get(activity))
+        .route("/v1/customers/{name}/restart", post(subscriptions::restart))
+        .route("/v1/buckets/{policy}/add", post(subscriptions::top_up))
         .route("/v1/usage", get(usage::list))
         .with_state(BackOffice { source, access, scans: Arc::new(Semaphore::new(SCANS_MAX)) })
 }
@@ -178,7 +171,7 @@ impl BackOffice {
         })
     }
 
-    fn write_options(
+    pub(super) fn write_options(
         &self,
         peer: SocketAddr,
         query: &[(String, String)],
@@ -238,10 +231,24 @@ async fn show(
     headers: HeaderMap,
 ) -> Result<Response, Problem> {
     office.access.check_reader(peer.ip(), &headers)?;
-    office.source.customer(&name).map(with_etag).map_err(|error| refusal(&error))
+    let customer = office.source.customer(&name).map_err(|error| refusal(&error))?;
+    let CustomerActivity { balances, denials, incomplete } =
+        office.source.activity(&name).await.map_err(|error| refusal(&error))?;
+    let (balances, denials, incomplete) = (Some(balances), Some(denials), Some(incomplete));
+    Ok(with_etag(CustomerState { balances, denials, incomplete, ..customer }))
 }
 
-fn with_etag(customer: CustomerState) -> Response {
+async fn activity(
+    State(office): State<BackOffice>,
+    ConnectInfo(peer): ConnectInfo<SocketAddr>,
+    Path(name): Path<String>,
+    headers: HeaderMap,
+) -> Result<Json<CustomerActivity>, Problem> {
+    office.access.check_reader(peer.ip(), &headers)?;
+    office.source.activity(&name).await.map(Json).map_err(|error| refusal(&error))
+}
+
+pub(super) fn with_etag(customer: CustomerState) -> Response {
     ([(header::ETAG, format!("\"{}\"", customer.revision))], Json(customer)).into_response()
 }
 
@@ -312,35 +319,4 @@ fn problem(error: CustomerError, pointer: impl Fn(usize) -> String) -> Problem {
     let first =
         errors.first().map(|first| format!("{}: {}", first.pointer.as_deref().unwrap_or("#"), first.detail));
     bad_request(first.unwrap_or_default()).with_errors(errors)
-}
-
-async fn top_up(
-    State(office): State<BackOffice>,
-    ConnectInfo(peer): ConnectInfo<SocketAddr>,
-    Path(policy): Path<String>,
-    Query(values): Parameters,
-    headers: HeaderMap,
-    body: Bytes,
-) -> Result<Json<ToppedUp>, Problem> {
-    office.access.check_back_office(peer.ip(), &headers)?;
-    let TopUp { amount, id, reason } =
-        read(&body, r#"{"amount": 500000, "id": "invoice-7", "reason": "why"}"#)?;
-    if !(1..=QUOTA_MAX.unsigned_abs()).contains(&amount) {
-        return Err(Problem::at("#/amount", format!("is out of range; it may be from 1 to {QUOTA_MAX}")));
-    }
-    if !(1..=ID_BYTES_MAX).contains(&id.len()) || id.contains(char::is_control) {
-        return Err(Problem::at(
-            "#/id",
-            format!(
-                "is empty or too long; use 1 to {ID_BYTES_MAX} bytes of text, such as the invoice's number"
-            ),
-        ));
-    }
-    let reason = if reason.trim().is_empty() { String::new() } else { checked_reason(&reason)? };
-    let by = requester(&office.access, peer, &headers);
-    match office.source.top_up(TopUpRequest { policy, values, amount, id, by, reason }).await {
-        Ok(added) => Ok(Json(added)),
-        Err(ResetError::Bucket(error)) => Err(bucket_problem(&error)),
-        Err(ResetError::Apply(error)) => Err(refusal(&error)),
-    }
 }

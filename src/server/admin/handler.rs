@@ -3,7 +3,7 @@
 use super::access::Access;
 use super::source::{AdminSource, ApplyError};
 use crate::server::json::Object;
-use crate::server::problem::{BodyError, Problem};
+use crate::server::problem::{BodyError, Problem, child};
 use axum::http::{HeaderMap, StatusCode, header};
 use schemars::{Schema, SchemaGenerator, json_schema};
 use serde::Deserialize;
@@ -100,6 +100,21 @@ pub fn bad_request(detail: String) -> Problem {
 pub fn read<'a, T: Deserialize<'a>>(body: &'a [u8], example: &str) -> Result<T, Problem> {
     let object = serde_json::from_slice(body).map(|Object(fields)| fields);
     object.map_err(|error| bad_request(format!("the body: {error}; send `{example}`")))
+}
+
+/// Like [`read`], for an object without nested ones. The error points to the field at fault.
+pub fn read_fields<'a, T: Deserialize<'a>>(body: &'a [u8], example: &str) -> Result<T, Problem> {
+    read(body, example).map_err(|problem| {
+        match serde_path_to_error::deserialize::<_, Object<T>>(&mut serde_json::Deserializer::from_slice(
+            body,
+        )) {
+            Err(error) if error.inner().is_data() && error.path().iter().next().is_some() => Problem::at(
+                child("#".into(), &error.path().to_string()),
+                format!("{}; send `{example}`", error.inner()),
+            ),
+            _ => problem,
+        }
+    })
 }
 
 /// Parses a query whose only allowed parameter is the boolean `name`, false by default.

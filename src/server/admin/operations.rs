@@ -1,16 +1,17 @@
 //! The OpenAPI document of the admin listener.
 
 use super::buckets::{Reset, Set};
-use super::customers::{Batch, PAGE_DEFAULT, PAGE_MAX, TopUp};
+use super::customers::{Batch, PAGE_DEFAULT, PAGE_MAX};
 use super::fail_open::{BeginFailOpen, EndFailOpen};
 use super::recovery::GiveBack;
 use super::regions::{NewRegion, SetUrl};
+use super::subscriptions::{Restart, TopUp};
 use crate::config::customers::Fields;
 use crate::server::openapi::{Document, JSON, Operation};
 use crate::server::state::{
-    AppliedPolicies, BucketReset, BucketView, CustomerPage, CustomerState, CustomersChanged, FailOpenState,
-    GivenBack, PolicyHistory, PolicyVersion, Readiness, RegionStep, RegionsState, State, ToppedUp,
-    UpgradeStep, UsagePage, WithheldList,
+    AppliedPolicies, BucketReset, BucketView, CustomerActivity, CustomerPage, CustomerState,
+    CustomersChanged, FailOpenState, GivenBack, PolicyHistory, PolicyVersion, Readiness, RegionStep,
+    RegionsState, State, ToppedUp, UpgradeStep, UsagePage, WithheldList,
 };
 use schemars::JsonSchema;
 use serde_json::{Value, json};
@@ -171,9 +172,13 @@ fn buckets(api: &mut Section<'_>) {
     of_bucket(api.change("POST /v1/buckets/{policy}/set", "setBucket", "Set what is left of a bucket"))
         .takes::<Set>(json!({ "left": 50, "reason": "ticket 7" }))
         .answers::<BucketReset>(200, "Decided.");
-    of_bucket(api.change("POST /v1/buckets/{policy}/add", "topUp", "Raise a customer's running quota"))
-        .takes::<TopUp>(json!({ "amount": 500_000, "id": "invoice-7" }))
-        .answers::<ToppedUp>(200, "Added, now or earlier.");
+    of_bucket(api.change(
+        "POST /v1/buckets/{policy}/add",
+        "topUp",
+        "Raise a customer's running quota, or take that back",
+    ))
+    .takes::<TopUp>(json!({ "amount": 500_000, "id": "invoice-7" }))
+    .answers::<ToppedUp>(200, "Added, now or earlier.");
 }
 
 fn of_bucket(operation: Operation<'_>) -> Operation<'_> {
@@ -222,6 +227,20 @@ fn customers(api: &mut Section<'_>) {
         "Remove a customer",
     ))))
     .answers::<CustomersChanged>(200, "Removed, or only checked in a dry run.");
+    of_customer(api.read(
+        "GET /v1/customers/{name}/activity",
+        "getCustomerActivity",
+        "Get balances and denials",
+    ))
+    .answers::<CustomerActivity>(200, "Those of the name, whether or not it is registered.");
+    dry_run(of_customer(api.change(
+        "POST /v1/customers/{name}/restart",
+        "restartCustomer",
+        "Begin new windows now",
+    )))
+    .takes::<Restart>(json!({ "id": "sub-81" }))
+    .answers::<CustomerState>(200, "Restarted, now or earlier. After a dry run, the customer as it is.")
+    .sends(200, ("ETag", "string"), "Its revision.");
     let format = json!({ "type": "string", "enum": ["json", "csv"] });
     paged(api.read("GET /v1/usage", "listUsage", "List what buckets have used in each window"))
         .parameter(("query", "policy"), text(), "Only this policy's rows.")

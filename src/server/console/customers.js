@@ -6,20 +6,24 @@ import { changed, model } from "./model.js";
 import * as f from "./format.js";
 import { badge, empty, policyLink } from "./parts.js";
 import { Listing, Reading, choice, customerLink, field, locked, policies, shortTime, submitted, table } from "./office.js";
-import { amountText, customerPath, edit, plans, remove, suspend, topUp } from "./terms.js";
+import { amountText, customerPath, edit, plans, remove, restart, suspend, topUp } from "./terms.js";
+import { activitySections } from "./activity.js";
 import { usageTable } from "./usage.js";
 
 /**
  * @typedef {import("./office.js").Drawing} Drawing
  * @typedef {import("./terms.js").Customer} Customer
+ * @typedef {import("./activity.js").Activity} Activity
  */
 
 const REFRESH_MS = 2_000;
 
 /** @type {Listing<{ customers: Customer[], next: string | null }>} */
 const listing = new Listing();
-/** @type {Reading<Customer>} */
+/** @type {Reading<Customer & Activity>} */
 const shown = new Reading();
+/** @type {Reading<Activity>} Of a name that is not registered. */
+const stranger = new Reading();
 /** @type {Listing<import("./usage.js").Page>} */
 const usage = new Listing();
 let plan = "";
@@ -108,10 +112,13 @@ function customerPage(name) {
   const isCheap = policies().every((policy) => policy.customer_key || !policy.keeps_usage);
   usage.select("v1/usage", { customer: name }, isCheap ? REFRESH_MS : undefined);
   const [customer, rows] = [shown.value, usage.value?.usage];
+  if (shown.problem) stranger.follow(`${customerPath(name)}/activity`, REFRESH_MS);
+  const activity = shown.problem ? stranger.value : customer;
   const actions = customer
     ? [
         action("Edit…", () => edit(customer, name)),
         action(customer.suspended ? "Resume…" : "Suspend…", () => suspend(customer)),
+        action("Restart…", () => restart(customer)),
         action("Remove…", () => remove(customer), "danger"),
       ]
     : shown.problem && action("Register…", () => edit(undefined, name));
@@ -120,6 +127,7 @@ function customerPage(name) {
   return [
     h("div", { class: "section-head title" }, h("h1", { class: "bucket" }, name), facts),
     h("div", { key: "actions" }, shown.notice(), h("div", { class: "buttons" }, actions)),
+    activity && activitySections(activity),
     customer && h("section", { key: "limits" }, h("h2", {}, "Limits"), limitTable(customer)),
     h("section", { key: "usage" }, h("h2", {}, "Usage"), usage.notice(), rows && (rows.length > 0 ? usageTable(rows) : empty("Nothing was counted yet.")), usage.pager()),
     customer?.history && h("section", { key: "history" }, h("h2", {}, "History"), historyTable(customer)),

@@ -107,6 +107,20 @@ export function suspend({ name, suspended }) {
  * @param {Customer} customer
  * @returns {Promise<unknown>}
  */
+export function restart({ name }) {
+  const text = `The running days, weeks, months, quarters and years of ${name} end, with their top-ups, and full ones begin now. The same id restarts only once.`;
+  return dialog(["Restart the customer", text, "Restart"], [field("Id, such as the subscription's number", "id", "", { required: true })], (value) => ({
+    path: `${customerPath(name)}/restart`,
+    method: "POST",
+    body: { id: value("id"), reason: value("reason") },
+    done: `${name} was restarted.`,
+  }));
+}
+
+/**
+ * @param {Customer} customer
+ * @returns {Promise<unknown>}
+ */
 export function remove({ name }) {
   return dialog(["Remove the customer", `${name} keeps its counts, and gets the policies' own limits.`, "Remove", "danger"], [], (value) => ({
     path: `${customerPath(name)}?${query({ reason: value("reason") })}`,
@@ -126,7 +140,7 @@ export function topUp({ name }, policy) {
   const asked = policy.keys.filter((key) => key !== policy.customer_key || name.startsWith("#"));
   const fields = [
     asked.map((key) => field(key, `key ${key}`, "", { required: true })),
-    field("Amount", "amount", "", { type: "number", min: "1", required: true }),
+    field("Amount (negative: take a top-up back)", "amount", "", { type: "number", required: true }),
     field("Id, such as the invoice's number", "id", "", { required: true }),
   ];
   return dialog([`Top up ${policy.name}`, `${name} gets this much more in the running window. The same id adds only once.`, "Top up"], fields, (value) => {
@@ -135,7 +149,7 @@ export function topUp({ name }, policy) {
       path: `v1/buckets/${encodeURIComponent(policy.name)}/add?${query(values)}`,
       method: "POST",
       body: { amount: Number(value("amount")), id: value("id"), reason: value("reason") },
-      done: `${name} was topped up.`,
+      done: Number(value("amount")) < 0 ? `The top-up of ${name} was taken back.` : `${name} was topped up.`,
     };
   });
 }

@@ -266,6 +266,11 @@ pub enum StatusQuery {
         /// The bucket's id, in hex.
         bucket: String,
     },
+    /// Requests a [`Denied`](crate::limiter::denial_log::Denied).
+    Denials {
+        /// The customer's id.
+        customer: u64,
+    },
 }
 
 /// A region's status and traffic, which its peers fetch once a second.

@@ -23,6 +23,59 @@ pub struct CustomerState {
     /// Its entries in the audit trail, newest first. Lists leave it out.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub history: Vec<CustomerHistoryEntry>,
+    /// As in its activity. Only a GET of one customer has this and the next two.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub balances: Option<Vec<Balance>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub denials: Option<Vec<DenialCount>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub incomplete: Option<Vec<String>>,
+}
+
+/// `GET /v1/customers/{name}/activity`, which names that are not registered have too.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct CustomerActivity {
+    pub balances: Vec<Balance>,
+    /// Those of the last hour, newest first.
+    pub denials: Vec<DenialCount>,
+    /// The regions that may have denied more: they gave no answer, or had no room to count.
+    pub incomplete: Vec<String>,
+}
+
+/// What is left of one limit in all regions together, in whole tokens or permits.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct Balance {
+    pub policy: String,
+    /// The bucket's other values, if the policy gives a customer several buckets.
+    pub values: BTreeMap<String, String>,
+    /// The quota with its top-ups, the burst, or the permits.
+    pub limit: u64,
+    /// The part of `limit` that top-ups have added.
+    pub top_ups: u64,
+    /// Only a policy with `usage` has it.
+    pub used: Option<i64>,
+    /// Without `usage`, it is unknown while a region does not answer, and if the name alone picks no bucket.
+    pub remaining: Option<u64>,
+    /// What was used beyond the limit. Only a policy with `usage` has it.
+    pub debt: Option<u64>,
+    /// The running window, if the limit has one that ends.
+    pub start: Option<String>,
+    pub end: Option<String>,
+}
+
+/// The requests that one policy denied for one reason, in one minute and region.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct DenialCount {
+    /// When the minute began.
+    pub minute: String,
+    pub policy: String,
+    /// As in a decision, such as `over_limit`.
+    pub reason: String,
+    pub region: String,
+    pub count: u64,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -68,6 +121,9 @@ pub struct ToppedUp {
     pub limit: u64,
     /// The window's end. Prepaid credit has none.
     pub end: Option<String>,
+    /// Why this may not be what was meant.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
 }
 
 /// `GET /v1/usage`.

@@ -49,6 +49,8 @@ async fn the_back_office_registers_a_customer_tops_it_up_and_sees_its_usage() {
     fill("Suspend", &[("reason", "unpaid")]).await;
     browser.shows(".badge", "suspended", SOON).await;
     assert_eq!(check(&api, bucket, 1).await.reason(), "suspended");
+    browser.shows("td", "it was suspended", SOON).await;
+    browser.shows("td", "1,379", SOON).await;
     assert_eq!(browser.complaints().await, [""; 0]);
     fill("Edit", &[("anchor", "soon")]).await;
     browser.shows("dialog .problem", "anchor: is no time", SOON).await;
@@ -85,4 +87,10 @@ async fn the_back_office_registers_a_customer_tops_it_up_and_sees_its_usage() {
         true
     );
     assert_eq!(browser.texts("img").await, [""; 0]);
+
+    browser.resize(1280, 800).await;
+    fill("Top up strict", &[("amount", "-200"), ("id", "chargeback-7")]).await;
+    browser.shows("td", "1,179", SOON).await;
+    fill("Restart", &[("id", "sub-81")]).await;
+    browser.shows("td", "restarted, with the id sub-81", SOON).await;
 }

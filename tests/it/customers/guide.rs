@@ -9,7 +9,21 @@ async fn the_commands_of_the_guide_lead_to_its_invoice() {
     let printed = guide::follow(page).await;
     let answers = printed.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
     let allowed: Vec<_> = answers.map(|answer| answer["allowed"].clone()).collect();
-    assert_eq!(allowed, [true, true, true, false, true, false], "{printed}");
+    assert_eq!(allowed[..6], [true, true, true, false, true, false], "{printed}");
+    assert_eq!(allowed[6..], [true, true, true, false, true, false], "the recipes: {printed}");
+    // The page shows the last balances and denials. Their times depend on the day.
+    let activity = |text: &str| -> Vec<String> {
+        let shown = text.rsplit("BALANCE OF").next().unwrap().split("```").next().unwrap();
+        let lines = shown.lines().filter(|line| !line.starts_with("requests"));
+        let mut words: Vec<_> = lines
+            .flat_map(str::split_whitespace)
+            .filter(|word| !word.ends_with('Z'))
+            .map(Into::into)
+            .collect();
+        words.sort();
+        words
+    };
+    assert_eq!(activity(&printed), activity(page), "{printed}");
     // The windows depend on the day.
     let invoice = |text: &str| -> Vec<String> {
         let rows =

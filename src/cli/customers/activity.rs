@@ -1,0 +1,35 @@
+//! A customer's balances and recent denials, for a terminal.
+
+use crate::cli::table::{escaped, table};
+use crate::server::state::{Balance, CustomerActivity, DenialCount};
+
+pub(super) fn describe(CustomerActivity { balances, denials, incomplete }: &CustomerActivity) -> String {
+    let mut text =
+        table(["BALANCE OF", "LIMIT", "USED", "REMAINING", "UNTIL"], balances.iter().map(balance)) + "\n";
+    text += &match denials.is_empty() {
+        true => "no denials in the last hour\n".into(),
+        false => {
+            table(["MINUTE", "POLICY", "REASON", "REGION", "DENIED"], denials.iter().cloned().map(denial))
+        }
+    };
+    if !incomplete.is_empty() {
+        text += &format!("denials in {} may be missing\n", escaped(&incomplete.join(", ")));
+    }
+    text
+}
+
+fn balance(of: &Balance) -> [String; 5] {
+    let values: String = of.values.iter().map(|(key, value)| format!(" {key}={value}")).collect();
+    let remaining = match (of.remaining, of.debt) {
+        (_, Some(debt @ 1..)) => format!("0, owes {debt}"),
+        (Some(remaining), _) => remaining.to_string(),
+        (None, _) => "unknown".into(),
+    };
+    let [used, end] =
+        [of.used.map(|used| used.to_string()), of.end.clone()].map(|cell| cell.unwrap_or("-".into()));
+    [format!("{}{values}", of.policy), of.limit.to_string(), used, remaining, end]
+}
+
+fn denial(DenialCount { minute, policy, reason, region, count }: DenialCount) -> [String; 5] {
+    [minute, policy, reason, region, count.to_string()]
+}

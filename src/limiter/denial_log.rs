@@ -1,0 +1,176 @@
+//! The last hour's denials of each customer, for whoever must explain them. No decision depends on them.
+//!
+//! Each minute has its own room, so a flood costs only the minutes in which it lasts. Callers choose names
+//! freely, so those that are not registered get half of it.
+
+use crate::clock;
+use crate::quota::amount::Micros;
+use crate::quota::customers::{Book, CustomerId};
+use crate::quota::verdict::Reason;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+const MINUTE: Micros = Micros::seconds(60);
+/// The past minutes that are kept beside the running one.
+const MINUTES_KEPT: i64 = 60;
+const SHARDS: usize = 16;
+/// The most counts of one shard and minute. A full log takes about 12 MiB.
+const COUNTS_MAX: usize = 256;
+
+/// Minutes since the Unix epoch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Minute(i64);
+
+impl Minute {
+    #[must_use]
+    pub fn now() -> Self {
+        Self(clock::wall().0.div_euclid(MINUTE.0))
+    }
+
+    #[must_use]
+    pub fn start(self) -> Micros {
+        Micros(self.0.saturating_mul(MINUTE.0))
+    }
+
+    /// A replica's clock may be a little ahead.
+    fn is_kept(self, now: Self) -> bool {
+        (now.0 - MINUTES_KEPT..=now.0 + 1).contains(&self.0)
+    }
+}
+
+/// Who was denied, by the policy with which id, and why.
+pub type Cause = (CustomerId, u32, Reason);
+
+/// One customer's denials in one region.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Denied {
+    /// The minute, the policy's id, the reason and the number of requests. Newest first.
+    pub counts: Vec<(Minute, u32, Reason, u64)>,
+    /// Some may have found no room.
+    pub is_incomplete: bool,
+}
+
+/// Counts on their way from a replica to its member, each with its shard and minute.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Handover(Vec<(usize, Minute, Counts)>);
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+struct Counts {
+    /// At most [`COUNTS_MAX`].
+    by_cause: BTreeMap<Cause, u64>,
+    has_overflowed: bool,
+}
+
+#[derive(Debug, Default)]
+struct Shard(BTreeMap<Minute, Counts>);
+
+#[derive(Debug, Default)]
+pub struct DenialLog([Mutex<Shard>; SHARDS]);
+
+impl DenialLog {
+    /// Counts one denied request.
+    pub fn count(&self, cause: Cause, book: &Book, now: Minute) {
+        self.shard(shard_of(cause.0)).counts(now, now).add(cause, 1, book);
+    }
+
+    /// Up to `most` counts of a customer.
+    #[must_use]
+    pub fn of(&self, customer: CustomerId, most: usize, now: Minute) -> Denied {
+        let (shard, mut denied) = (self.shard(shard_of(customer)), Denied::default());
+        for (minute, counts) in shard.0.iter().rev().filter(|(minute, _)| minute.is_kept(now)) {
+            let own = counts
+                .by_cause
+                .range((customer, 0, Reason::Ok)..)
+                .take_while(|(cause, _)| cause.0 == customer);
+            denied.counts.extend(own.map(|(&(_, policy, reason), &count)| (*minute, policy, reason, count)));
+            denied.is_incomplete |= counts.has_overflowed;
+        }
+        denied.is_incomplete |= denied.counts.len() > most;
+        denied.counts.truncate(most);
+        denied
+    }
+
+    /// Removes the oldest minute of each shard, which bounds the message.
+    #[must_use]
+    pub fn take(&self) -> Handover {
+        let oldest = |index| self.shard(index).0.pop_first().map(|(minute, counts)| (index, minute, counts));
+        Handover((0..SHARDS).filter_map(oldest).collect())
+    }
+
+    /// Adds what was [taken](Self::take), here or in another daemon.
+    pub fn merge(&self, handover: &Handover, book: &Book, now: Minute) {
+        for (index, minute, more) in handover.0.iter().filter(|(_, minute, _)| minute.is_kept(now)) {
+            let mut shard = self.shard(*index);
+            let counts = shard.counts(*minute, now);
+            counts.has_overflowed |= more.has_overflowed;
+            more.by_cause.iter().for_each(|(cause, count)| counts.add(*cause, *count, book));
+        }
+    }
+
+    fn shard(&self, index: usize) -> MutexGuard<'_, Shard> {
+        self.0[index % SHARDS].lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn shard_of(customer: CustomerId) -> usize {
+    usize::from(customer.0.to_le_bytes()[0])
+}
+
+impl Shard {
+    fn counts(&mut self, minute: Minute, now: Minute) -> &mut Counts {
+        if !self.0.contains_key(&minute) {
+            self.0.retain(|minute, _| minute.is_kept(now));
+        }
+        self.0.entry(minute).or_default()
+    }
+}
+
+impl Counts {
+    fn add(&mut self, cause: Cause, more: u64, book: &Book) {
+        let room = || if book.get(cause.0).is_some() { COUNTS_MAX } else { COUNTS_MAX / 2 };
+        if let Some(count) = self.by_cause.get_mut(&cause) {
+            *count = count.saturating_add(more);
+        } else if self.by_cause.len() < room() {
+            self.by_cause.insert(cause, more);
+        } else {
+            self.has_overflowed = true;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::quota::customers::Customer;
+
+    #[test]
+    fn a_flood_of_names_is_bounded_spares_customers_and_is_forgotten_after_an_hour() {
+        let (log, mut book, acme) = (DenialLog::default(), Book::default(), CustomerId::of("acme"));
+        book.put(Customer::unknown("acme"));
+        let size = || -> usize {
+            (0..SHARDS).map(|at| log.shard(at).0.values().map(|of| of.by_cause.len()).sum::<usize>()).sum()
+        };
+        (0..10_000).for_each(|n| log.count((CustomerId(n), 0, Reason::OverLimit), &book, Minute(0)));
+        assert_eq!(size(), SHARDS * COUNTS_MAX / 2);
+        for minute in [0, 0, 30] {
+            log.count((acme, 7, Reason::NoLease), &book, Minute(minute));
+        }
+        let counts = vec![(Minute(30), 7, Reason::NoLease, 1), (Minute(0), 7, Reason::NoLease, 2)];
+        assert_eq!(log.of(acme, 9, Minute(61)), Denied { counts: counts[..1].into(), is_incomplete: false });
+        assert_eq!(log.of(acme, 9, Minute(60)), Denied { counts, is_incomplete: true });
+        (0..16).for_each(|n| log.count((CustomerId(n), 0, Reason::OverLimit), &book, Minute(61)));
+        assert_eq!(size(), 17);
+    }
+
+    #[test]
+    fn a_member_gets_each_count_of_a_replica_once() {
+        let (replica, member, book) = (DenialLog::default(), DenialLog::default(), Book::default());
+        for (log, minute) in [(&replica, 1), (&replica, 2), (&member, 2)] {
+            log.count((CustomerId(99), 0, Reason::Suspended), &book, Minute(minute));
+        }
+        (0..3).for_each(|_| member.merge(&replica.take(), &book, Minute(2)));
+        let counts = member.of(CustomerId(99), 9, Minute(2)).counts;
+        assert_eq!(counts, [(Minute(2), 0, Reason::Suspended, 2), (Minute(1), 0, Reason::Suspended, 1)]);
+    }
+}

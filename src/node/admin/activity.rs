@@ -1,0 +1,128 @@
+//! What support needs to know of a customer: the balance of each limit, and its recent denials.
+
+use super::customers::time_text;
+use crate::node::member::MemberDaemon;
+use crate::node::status::bucket::bucket_view;
+use crate::node::status::denials;
+use crate::pool::{Pool, UsageRow};
+use crate::quota::amount::{Micros, Tokens};
+use crate::quota::bucket::BucketId;
+use crate::quota::customers::CustomerId;
+use crate::quota::limit::Amount;
+use crate::quota::matching::bucket_of;
+use crate::quota::policy::{Policy, ValueMatch};
+use crate::quota::redaction::Redaction;
+use crate::server::state::{Balance, CustomerActivity};
+use futures::future::join_all;
+use std::collections::BTreeMap;
+
+/// The most buckets of one policy in an answer.
+const BUCKETS_MAX: usize = 16;
+/// The most buckets that the regions are asked about.
+const READS_MAX: usize = 64;
+/// A [`bucket_view`] counts millionths of a token, in which larger limits do not fit.
+const VIEWED_MAX: u64 = 1_000_000_000_000;
+
+/// A balance as far as the pool knows it, with its policy's id and its bucket if it is about one.
+type Draft = (Balance, Option<(u32, BucketId)>);
+
+/// `given` is the name in the request, and `stored` its redacted form.
+pub(super) async fn of(daemon: &MemberDaemon, given: &str, stored: &str) -> CustomerActivity {
+    let id = CustomerId::of(stored);
+    let drafts: Vec<Draft> = {
+        let (core, pool) = (daemon.core(), daemon.raft().pool());
+        let pool = pool.read();
+        let now = core.time().now().or_else(|| pool.cluster_time(pool.raft_time()));
+        let account = Account { pool: &pool, redaction: core.redaction(), given, id, now };
+        let sold = pool.policies().filter(|view| view.policy.plans.is_some());
+        sold.flat_map(|view| account.drafts(view.id, view.policy)).collect()
+    };
+    let balances = drafts
+        .into_iter()
+        .enumerate()
+        .map(|(at, (balance, bucket))| completed(daemon, (balance, bucket.filter(|_| at < READS_MAX))));
+    let ((denials, incomplete), balances) = tokio::join!(denials::everywhere(daemon, id), join_all(balances));
+    CustomerActivity { balances, denials, incomplete }
+}
+
+/// Adds what the regions hold. Without an answer from all of them, the usage tells what is left.
+async fn completed(daemon: &MemberDaemon, (balance, bucket): Draft) -> Balance {
+    let left = match bucket.filter(|_| balance.limit <= VIEWED_MAX) {
+        Some((policy, bucket)) => bucket_view(daemon, &balance.policy, policy, bucket).await.left,
+        None => None,
+    };
+    let used = balance.used.map(|used| used.max(0).unsigned_abs());
+    let held = left.map(|left| Tokens(left).floor().unsigned_abs().min(balance.limit));
+    let remaining = held.or(used.map(|used| balance.limit.saturating_sub(used)));
+    // A reset forgives a debt, and leaves the usage as it is.
+    let debt = used.map(|used| if remaining == Some(0) { used.saturating_sub(balance.limit) } else { 0 });
+    Balance { remaining, debt, ..balance }
+}
+
+struct Account<'a> {
+    pool: &'a Pool,
+    redaction: &'a Redaction,
+    given: &'a str,
+    id: CustomerId,
+    now: Option<Micros>,
+}
+
+impl Account<'_> {
+    /// Where requests bring further values, only the usage knows the customer's buckets.
+    fn drafts(&self, id: u32, policy: &Policy) -> Vec<Draft> {
+        let book = self.pool.customers();
+        let window = self.now.and_then(|now| book.window_at(policy, self.id.mark(BucketId::default()), now));
+        let is_running = |row: &UsageRow<'_>| {
+            row.period.policy == policy.name
+                && window.is_some_and(|window| window.start == row.period.window.start)
+        };
+        let rows = || self.pool.usage().rows(Some(self.id), None).filter(is_running);
+        let draft = |bucket: Option<BucketId>, values| {
+            let limit = bucket.and_then(|bucket| book.limit(policy, bucket));
+            let used = |bucket| rows().find(|row| row.bucket == bucket).map_or(0, |row| row.used);
+            let window = window.filter(|_| !policy.is_prepaid());
+            let balance = Balance {
+                policy: policy.name.to_string(),
+                values,
+                limit: limit.unwrap_or_else(|| book.base_limit(policy, self.id)).amount().map_or(0, size),
+                top_ups: bucket.map_or(0, |bucket| book.adjustment(bucket).added),
+                used: policy.keeps_usage.and(bucket).map(used),
+                start: window.map(|window| time_text(window.start)),
+                end: window.map(|window| time_text(window.end)),
+                ..Balance::default()
+            };
+            (balance, bucket.map(|bucket| (id, bucket)))
+        };
+        let only = self.only_bucket(policy).and_then(|name| match policy.period() {
+            Some(_) => policy.window_bucket(name, window?.start),
+            None => Some(name),
+        });
+        if only.is_some() || rows().next().is_none() {
+            return vec![draft(only, BTreeMap::new())];
+        }
+        let of_row = |row: UsageRow<'_>| {
+            let others = row.values.entries().filter(|(key, _)| Some(*key) != policy.customer_key());
+            draft(Some(row.bucket), others.map(|(key, value)| (key.into(), value.into())).collect())
+        };
+        rows().take(BUCKETS_MAX).map(of_row).collect()
+    }
+
+    /// The customer's bucket without a window, if the policy gives it just one.
+    fn only_bucket(&self, policy: &Policy) -> Option<BucketId> {
+        let values = policy.matches.iter().map(|rule| match &rule.value {
+            _ if Some(&*rule.key) == policy.customer_key() => Some((&*rule.key, self.given)),
+            ValueMatch::Exact(value) | ValueMatch::Shared(value) => Some((&*rule.key, &**value)),
+            _ => None,
+        });
+        // The hash of a redacted name leads to no bucket of its customer.
+        let bucket = bucket_of(self.redaction, policy, &values.collect::<Option<Vec<_>>>()?)?;
+        (CustomerId::in_bucket(bucket) == self.id).then_some(bucket)
+    }
+}
+
+fn size(amount: Amount) -> u64 {
+    match amount {
+        Amount::Quota(size) | Amount::Permits(size) => size,
+        Amount::Rate(bucket) => bucket.burst,
+    }
+}

@@ -1,0 +1,93 @@
+//! Top-ups and restarts: what happens to a customer once for each id.
+
+use super::customers::{commit, refused, time_text, unknown};
+use super::proposal::{CATCH_UP_TIMEOUT, COMMIT_TIMEOUT, catch_up, note};
+use crate::config::error::excerpt;
+use crate::node::member::MemberDaemon;
+use crate::node::status::bucket::{find_bucket, policy_id};
+use crate::pool::{CustomerRefusal, Op, Restart, TopUp};
+use crate::quota::customers::{Customer, CustomerId};
+use crate::quota::limit::Amount;
+use crate::quota::matching::bucket_of;
+use crate::server::admin::{ApplyError, ResetError, TopUpRequest, WriteOptions};
+use crate::server::state::ToppedUp;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// The pause between two tries of a restart that must wait for the next second.
+const RESTART_RETRY: Duration = Duration::from_millis(250);
+
+pub(super) async fn top_up(daemon: &MemberDaemon, request: TopUpRequest) -> Result<ToppedUp, ResetError> {
+    let TopUpRequest { policy: name, values, amount, id, by, reason } = request;
+    let (policy_id, _) = (policy_id(daemon, &name)?, find_bucket(daemon, &name, &values)?);
+    let (redaction, pairs) =
+        (daemon.core().redaction(), Vec::from_iter(values.iter().map(|(key, value)| (&**key, &**value))));
+    let policy = daemon.core().active().policy(policy_id).map(|known| Arc::clone(&known.policy));
+    let found = policy.as_ref().filter(|policy| policy.period().is_some()).and_then(|policy| {
+        let (key, value) = pairs.iter().find(|(key, _)| Some(*key) == policy.customer_key())?;
+        Some((policy, bucket_of(redaction, policy, &pairs)?, redaction.display(key, value).into_owned()))
+    });
+    let (policy, bucket, customer) = found.ok_or_else(|| {
+        ApplyError::Refused(format!("`{name}` is no fixed-window quota with a `customer_key`; `quorate bucket set` changes what is left of other limits"))
+    })?;
+    let top_up = Box::new(TopUp {
+        policy: policy_id,
+        name: bucket,
+        customer: customer.clone(),
+        amount: amount.unsigned_abs(),
+        id: id.clone(),
+        note: note(daemon, by.clone(), reason.clone()),
+    });
+    let op = if amount < 0 { Op::TakeBack(top_up) } else { Op::TopUp(top_up) };
+    commit(daemon, op, Instant::now() + COMMIT_TIMEOUT).await?.map_err(refused)?;
+    let (bucket, window) = find_bucket(daemon, &name, &values)?;
+    tracing::info!(policy = name, %bucket, amount, id, by, reason, "a bucket was topped up through the admin listener");
+    let limit = daemon.core().active().customers.book.limit(policy, bucket).and_then(|limit| limit.amount());
+    let limit = if let Some(Amount::Quota(quota)) = limit { quota } else { 0 };
+    let end = window.filter(|_| !policy.is_prepaid()).map(|window| time_text(window.end));
+    let warnings = if amount > 0 { Vec::from_iter(stranger(daemon, &customer)) } else { Vec::new() };
+    Ok(ToppedUp { policy: name, bucket: bucket.to_string(), limit, end, warnings })
+}
+
+/// A warning if nothing is known of this name, which may then be misspelt.
+fn stranger(daemon: &MemberDaemon, name: &str) -> Option<String> {
+    let (pool, id) = (daemon.raft().pool(), CustomerId::of(name));
+    let pool = pool.read();
+    let is_known = pool.customers().get(id).is_some() || pool.usage().rows(Some(id), None).next().is_some();
+    let mend = "if the name is misspelt, take the top-up back with a negative amount and another id";
+    (!is_known).then(|| format!("{} is not registered and has no usage; {mend}", excerpt(name)))
+}
+
+/// Returns once this region is in the new windows.
+pub(super) async fn restart(
+    daemon: &MemberDaemon,
+    customer: String,
+    id: String,
+    options: WriteOptions,
+) -> Result<(), ApplyError> {
+    let (WriteOptions { by, reason, dry_run }, deadline) = (options, Instant::now() + COMMIT_TIMEOUT);
+    if dry_run {
+        return Ok(());
+    }
+    let restart = Restart { customer, id, note: note(daemon, by.clone(), reason.clone()) };
+    while let Err(refusal) = commit(daemon, Op::Restart(Box::new(restart.clone())), deadline).await? {
+        match refusal {
+            CustomerRefusal::TooSoon if Instant::now() + CATCH_UP_TIMEOUT < deadline => {
+                tokio::time::sleep(RESTART_RETRY).await
+            }
+            CustomerRefusal::Unknown => return Err(unknown(&restart.customer)),
+            _ => return Err(refused(refusal)),
+        }
+    }
+    tracing::info!(id = restart.id, by, reason, "a customer was restarted through the admin listener");
+    let anchor = daemon
+        .core()
+        .active()
+        .customers
+        .book
+        .get(CustomerId::of(&restart.customer))
+        .and_then(Customer::anchor);
+    catch_up(|| daemon.core().time().now().zip(anchor).is_none_or(|(now, anchor)| now >= anchor)).await;
+    Ok(())
+}
