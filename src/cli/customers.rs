@@ -81,6 +81,9 @@ pub enum Action {
     Import {
         /// The file, or - for standard input
         file: PathBuf,
+        /// The columns to read.
+        #[command(flatten)]
+        columns: file::Choice,
         /// Only check the file
         #[arg(long)]
         dry_run: bool,
@@ -146,8 +149,9 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
                 admin.send::<CustomersChanged>(admin.request(Method::DELETE, &path(name), &query)).await?;
                 outln!("{} is removed", escaped(name));
             }
-            Action::Import { file, dry_run, reason } => {
-                return import::run(&admin, file, *dry_run, reason.as_deref().unwrap_or_default()).await;
+            Action::Import { file, columns, dry_run, reason } => {
+                return import::run(&admin, (file, columns), *dry_run, reason.as_deref().unwrap_or_default())
+                    .await;
             }
         }
         Ok(ExitCode::SUCCESS)
@@ -265,7 +269,7 @@ fn amount_text(amount: &Value) -> String {
 /// The JSON that an import would send for each row of this file.
 #[cfg(any(test, fuzzing))]
 pub(crate) fn read_any(bytes: &[u8]) -> Vec<Box<str>> {
-    file::parse(&file::decode(bytes.to_vec()).0, &["tokens-month"])
+    file::parse(&file::decode(bytes.to_vec()).0, &["tokens-month"], &file::Choice::default())
         .0
         .into_iter()
         .map(|row| row.json)

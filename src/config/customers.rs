@@ -181,7 +181,6 @@ fn amount(value: &Value, limit: &Limit) -> Result<Amount, ValueError> {
         Limit::Concurrent(_) => (&["concurrent"], r#"{"concurrent": 5}"#),
         _ => (&["quota"], r#"{"quota": 1000}"#),
     };
-    let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
     let unfit = |problem: String| {
         ValueError::new(problem, format!("the policy's limit is {limit}, so write {example}"))
     };
@@ -216,6 +215,15 @@ fn amount(value: &Value, limit: &Limit) -> Result<Amount, ValueError> {
         }
         Limit::Concurrent(_) => whole(&main).map(Amount::Permits),
         _ => whole(&main).map(Amount::Quota),
+    }
+}
+
+/// A whole number has only digits, also if JSON has it as `1500.0` or `1e6`.
+fn text(value: &Value) -> String {
+    match (value, value.as_f64()) {
+        (Value::String(text), _) => text.clone(),
+        (_, Some(number)) if value.is_f64() => number.to_string(),
+        _ => value.to_string(),
     }
 }
 

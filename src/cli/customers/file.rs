@@ -2,9 +2,14 @@
 //!
 //! This only turns rows into the admin API's JSON. The daemon checks them against its policies.
 
-use crate::config::error::{did_you_mean, excerpt};
-use crate::config::spreadsheet::from_cell;
+mod cells;
+mod columns;
+
+pub use columns::Choice;
+
+use crate::config::error::excerpt;
 use crate::config::to_text;
+use columns::Column;
 use serde_json::{Map, Value};
 use std::collections::HashMap;
 
@@ -29,18 +34,6 @@ pub(super) struct Fault {
 
 type Fields = Map<String, Value>;
 
-#[derive(Clone, Debug, PartialEq, Eq)]
-enum Column {
-    Name,
-    Plan,
-    Anchor,
-    Suspended,
-    /// A customer's own limit under this policy.
-    Limit(String),
-    /// Spreadsheets save the empty columns that once had a format.
-    Unnamed,
-}
-
 /// The file's text, and a note if its encoding had to be guessed.
 pub(super) fn decode(bytes: Vec<u8>) -> (String, Option<&'static str>) {
     to_text(bytes).map(|text| (text, None)).unwrap_or_else(|error| {
@@ -55,7 +48,7 @@ pub(super) fn decode(bytes: Vec<u8>) -> (String, Option<&'static str>) {
 }
 
 /// The columns of CSV may name these `policies`.
-pub(super) fn parse(text: &str, policies: &[&str]) -> (Vec<Row>, Vec<Fault>) {
+pub(super) fn parse(text: &str, policies: &[&str], choice: &Choice) -> (Vec<Row>, Vec<Fault>) {
     let (mut rows, mut faults, mut lines) = (Vec::new(), Vec::new(), HashMap::new());
     let mut add = |line: u64, fields: Result<Fields, String>| {
         let row = fields.and_then(|fields| {
@@ -78,21 +71,30 @@ pub(super) fn parse(text: &str, policies: &[&str]) -> (Vec<Row>, Vec<Fault>) {
     if text.starts_with("PK\u{3}\u{4}") || text.contains('\0') {
         add(1, Err("this is no text; save the sheet as \"CSV UTF-8\"".into()));
     } else if text.trim_start().starts_with(['{', '[']) {
+        if !choice.is_empty() {
+            add(1, Err("this is JSON, which has no columns; leave out the flags that choose them".into()));
+        }
         for (number, line) in (1..).zip(text.lines()).filter(|(_, line)| !line.trim().is_empty()) {
             let hint = r#"write one object on each line, such as {"name": "acme", "plan": "pro"}"#;
             add(
                 number,
                 serde_json::from_str(line)
+                    .map(|row| as_saved(row, policies))
                     .map_err(|error| format!("this is no JSON object (column {}); {hint}", error.column())),
             );
         }
     } else {
-        read_csv(text, policies, &mut add);
+        read_csv(text, policies, choice, &mut add);
     }
     (rows, faults)
 }
 
-fn read_csv(text: &str, policies: &[&str], add: &mut impl FnMut(u64, Result<Fields, String>)) {
+fn read_csv(
+    text: &str,
+    policies: &[&str],
+    choice: &Choice,
+    add: &mut impl FnMut(u64, Result<Fields, String>),
+) {
     // Old spreadsheets for the Mac end lines with a carriage return alone.
     let is_ended = text.ends_with(['\r', '\n']);
     let text = text.replace("\r\n", "\n").replace('\r', "\n") + "\n" + END;
@@ -101,18 +103,19 @@ fn read_csv(text: &str, policies: &[&str], add: &mut impl FnMut(u64, Result<Fiel
     let most_used =
         [b'\t', b';', b','].into_iter().max_by_key(|mark| first.bytes().filter(|byte| byte == mark).count());
     let delimiter = declared.or(most_used).unwrap_or(b',');
+    let text = without_spaces_before_quotes(&text, delimiter);
     let mut reader = csv::ReaderBuilder::new();
     let mut reader = reader
         .has_headers(false)
         .flexible(true)
         .delimiter(delimiter)
         .trim(csv::Trim::All)
-        .from_reader(text.as_bytes());
+        .from_reader(&text[..]);
     // The reader counts a record's line from the end of the one before, so without the empty lines between.
     let line = |record: &csv::StringRecord| {
         record.position().map_or(1, |at| {
             let rest = usize::try_from(at.byte()).ok().and_then(|byte| text.get(byte..)).unwrap_or_default();
-            at.line() + rest.bytes().take_while(|byte| *byte == b'\n').map(|_| 1).sum::<u64>()
+            at.line() + rest.iter().take_while(|byte| **byte == b'\n').map(|_| 1).sum::<u64>()
         })
     };
     // Text in memory cannot fail to be read.
@@ -125,10 +128,10 @@ fn read_csv(text: &str, policies: &[&str], add: &mut impl FnMut(u64, Result<Fiel
             Err("the file is empty; begin it with the names of its columns, such as `name,plan`".into()),
         );
     };
-    let columns = match columns(&head, policies) {
-        Ok(columns) => columns,
-        Err(text) => return add(line(&head), Err(text)),
-    };
+    let (titles, mut faults) = (Vec::from_iter(head.iter().map(cells::bare)), Vec::new());
+    let columns = choice.columns(&titles, policies, &mut faults);
+    faults.into_iter().for_each(|text| add(line(&head), Err(text)));
+    let Some(columns) = columns else { return };
     while let Some(record) = records.next().filter(|record| !is_end(record)) {
         // Spreadsheets may leave out a row's last empty cells, but they end each line.
         let is_short = columns.iter().skip(record.len()).any(|column| *column != Column::Unnamed);
@@ -143,41 +146,41 @@ fn read_csv(text: &str, policies: &[&str], add: &mut impl FnMut(u64, Result<Fiel
     }
 }
 
-fn columns(head: &csv::StringRecord, policies: &[&str]) -> Result<Vec<Column>, String> {
-    if !head.iter().any(|title| ["name", "customer"].iter().any(|name| title.eq_ignore_ascii_case(name))) {
-        return Err("there is no column `name`; the first row names the columns: name, plan, anchor, suspended, and policies".into());
+/// Drops the spaces in `pro, "acme"`, after which the CSV reader would take the quotes for text.
+fn without_spaces_before_quotes(text: &str, delimiter: u8) -> Vec<u8> {
+    enum Place {
+        /// Only spaces follow this offset of the output, where a cell begins.
+        Start(usize),
+        Bare,
+        Quoted,
+        AfterQuote,
     }
-    let mut columns = Vec::new();
-    for title in head {
-        let column = match title.to_lowercase().as_str() {
-            "name" | "customer" => Column::Name,
-            "plan" => Column::Plan,
-            "anchor" => Column::Anchor,
-            "suspended" => Column::Suspended,
-            "" => Column::Unnamed,
-            _ => Column::Limit(policy(title.strip_prefix("limits.").unwrap_or(title), policies)?),
+    let (mut out, mut place) = (Vec::with_capacity(text.len()), Place::Start(0));
+    for byte in text.bytes() {
+        place = match (place, byte) {
+            (Place::Quoted, b'"') => Place::AfterQuote,
+            (Place::Quoted, _) | (Place::AfterQuote, b'"') => Place::Quoted,
+            _ if byte == delimiter || byte == b'\n' => Place::Start(out.len() + 1),
+            (start @ Place::Start(_), b' ' | b'\t') => start,
+            (Place::Start(at), b'"') => {
+                out.truncate(at);
+                Place::Quoted
+            }
+            _ => Place::Bare,
         };
-        if column != Column::Unnamed && columns.contains(&column) {
-            return Err(format!("the column {} is there twice; remove one", excerpt(title)));
-        }
-        columns.push(column);
+        out.push(byte);
     }
-    Ok(columns)
+    out
 }
 
-/// Skipping an unknown column would lose the limits under a misspelt policy.
-fn policy(title: &str, policies: &[&str]) -> Result<String, String> {
-    let alike = || policies.iter().filter(|name| name.eq_ignore_ascii_case(title));
-    let found =
-        alike().find(|name| **name == title).or_else(|| alike().next().filter(|_| alike().count() == 1));
-    found.map(ToString::to_string).ok_or_else(|| {
-        let known = [&["plan", "anchor", "suspended"], policies].concat();
-        let hint = did_you_mean(title, &known);
-        format!(
-            "the column {} is no field and no policy with a `customer_key`, so remove or rename it; {hint}",
-            excerpt(title)
-        )
-    })
+/// A row with all fields is a whole customer, as `list` prints it. It has no limits but those that it names.
+fn as_saved(mut row: Fields, policies: &[&str]) -> Fields {
+    if ["plan", "anchor", "suspended"].iter().all(|field| row.contains_key(*field))
+        && let Some(Value::Object(limits)) = row.get_mut("limits")
+    {
+        policies.iter().for_each(|policy| _ = limits.entry(*policy).or_insert(Value::Null));
+    }
+    row
 }
 
 /// An empty cell removes its setting.
@@ -192,113 +195,26 @@ fn fields(columns: &[Column], record: &csv::StringRecord, delimiter: u8) -> Resu
             char::from(delimiter).escape_default()
         ));
     }
-    for (column, cell) in columns.iter().zip(record.iter().chain(std::iter::repeat(""))) {
-        let value = |text: String| if text.is_empty() { Value::Null } else { text.into() };
+    let value = |text: String| if text.is_empty() { Value::Null } else { text.into() };
+    let mut read = |column: &Column, cell: &str| {
         match column {
-            Column::Name => fields.insert("name".into(), name(cell)?.into()),
+            Column::Name => fields.insert("name".into(), cells::name(cell)?.into()),
             Column::Plan => fields.insert("plan".into(), value(cell.into())),
-            Column::Anchor => fields.insert("anchor".into(), value(date(cell)?)),
-            Column::Suspended => fields.insert("suspended".into(), flag(cell)?.into()),
+            Column::Anchor => fields.insert("anchor".into(), value(cells::date(cell)?)),
+            Column::Suspended => fields.insert("suspended".into(), cells::flag(cell)?.into()),
             Column::Limit(policy) => {
-                let amount =
-                    number(cell, delimiter).map_err(|problem| format!("{} {problem}", excerpt(policy)))?;
+                let amount = cells::number(cell, delimiter)
+                    .map_err(|problem| format!("{} {problem}", excerpt(policy)))?;
                 limits.insert(policy.clone(), value(amount))
             }
-            Column::Unnamed => None,
+            Column::Unnamed | Column::Skipped => None,
         };
-    }
-    fields.insert("limits".into(), limits.into());
-    Ok(fields)
-}
-
-fn name(cell: &str) -> Result<&str, String> {
-    let is_rounded = cell.split_once("E+").is_some_and(|(digits, power)| {
-        digits.replace(',', ".").parse::<f64>().is_ok() && power.parse::<u8>().is_ok()
-    });
-    if is_rounded {
-        return Err(format!(
-            "`name` is a number that the spreadsheet has rounded: {}; format the column as text",
-            excerpt(cell)
-        ));
-    }
-    if ["total", "grand total", "sum"].iter().any(|word| cell.eq_ignore_ascii_case(word)) {
-        return Err(format!(
-            "{} looks like a sum; remove the row, or use `customers set` for it",
-            excerpt(cell)
-        ));
-    }
-    // An export of usage protects a name that looks like a formula with an apostrophe.
-    Ok(from_cell(cell))
-}
-
-fn flag(cell: &str) -> Result<bool, String> {
-    match cell.to_lowercase().as_str() {
-        "true" | "yes" | "1" | "wahr" | "vrai" | "verdadero" => Ok(true),
-        "false" | "no" | "0" | "" | "falsch" | "faux" | "falso" => Ok(false),
-        _ => Err(format!("`suspended` is {}; write true or false", excerpt(cell))),
-    }
-}
-
-/// Turns `17.03.2026`, `2026/03/17` and `3/17/2026`, each with or without a time, into ISO 8601.
-fn date(cell: &str) -> Result<String, String> {
-    let (day, time) = cell.split_once(' ').map_or((cell, None), |(day, time)| (day, Some(time.trim())));
-    let parts: Option<Vec<u32>> = day.split(['.', '/', '-']).map(|part| part.parse().ok()).collect();
-    let (year, month, day) = match parts.as_deref() {
-        Some(&[year @ 1_000..=9_999, month, day]) => (year, month, day),
-        Some(&[first, second, year @ 1_000..=9_999])
-            if day.contains('.') || first > 12 || first == second =>
-        {
-            (year, second, first)
-        }
-        Some(&[month, day @ 13..=31, year @ 1_000..=9_999]) => (year, month, day),
-        Some(&[_, _, _]) => {
-            return Err(format!(
-                "`anchor` could be more than one day: {}; format the column as 2026-03-17",
-                excerpt(cell)
-            ));
-        }
-        _ => return Ok(cell.to_owned()),
+        Ok::<(), String>(())
     };
-    if month > 12 || time.is_some_and(|time| time.ends_with(['M', 'm'])) {
-        return Err(format!("`anchor` is no time: {}; format the column as 2026-03-17 21:00", excerpt(cell)));
-    }
-    let time = time.map(|time| format!("T{}{time}", if time.find(':') == Some(1) { "0" } else { "" }));
-    Ok(format!("{year}-{month:02}-{day:02}{}", time.unwrap_or_default()))
-}
-
-/// Removes a whole number's formatting. Anything else, such as a rate, stays as it is.
-fn number(cell: &str, delimiter: u8) -> Result<String, String> {
-    if !cell.starts_with(|first: char| first.is_ascii_digit()) {
-        return Ok(cell.to_owned());
-    }
-    // Where cells end with a semicolon, decimals begin with a comma.
-    let decimal = if delimiter == b';' { ',' } else { '.' };
-    if let Some((digits, power)) =
-        cell.split_once(['E', 'e']).and_then(|(digits, power)| Some((digits, power.parse::<u8>().ok()?)))
-    {
-        let (whole, part) = digits.split_once(['.', ',']).unwrap_or((digits, ""));
-        let part = part.trim_end_matches('0');
-        return match usize::from(power).checked_sub(part.len()).filter(|_| part.len() <= 2) {
-            Some(zeros) => Ok(format!("{whole}{part}{}", "0".repeat(zeros))),
-            None => Err(format!(
-                "has lost digits: {}; format the column as a number without decimals",
-                excerpt(cell)
-            )),
-        };
-    }
-    let is_zero = |part: &str| (1..=2).contains(&part.len()) && part.bytes().all(|byte| byte == b'0');
-    let whole =
-        cell.rsplit_once(['.', ',']).filter(|(_, part)| is_zero(part)).map_or(cell, |(whole, _)| whole);
-    let groups: Vec<&str> = whole.split([',', '.', ' ', '\'', '’', '\u{a0}', '\u{202f}']).collect();
-    let is_grouped = groups.iter().all(|group| group.bytes().all(|byte| byte.is_ascii_digit()))
-        && groups.iter().skip(1).all(|group| group.len() == 3);
-    if is_grouped && groups.len() == 2 && whole == cell && cell.contains(decimal) {
-        return Err(format!(
-            "could have decimals or thousands: {}; write it without separators",
-            excerpt(cell)
-        ));
-    }
-    Ok(if is_grouped { groups.concat() } else { cell.to_owned() })
+    let cells = columns.iter().zip(record.iter().map(cells::bare).chain(std::iter::repeat("")));
+    let faults: Vec<String> = cells.filter_map(|(column, cell)| read(column, cell).err()).collect();
+    fields.insert("limits".into(), limits.into());
+    if faults.is_empty() { Ok(fields) } else { Err(faults.join("; also ")) }
 }
 
 #[cfg(test)]

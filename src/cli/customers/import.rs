@@ -7,11 +7,13 @@ use crate::cli::client::{self, Admin};
 use crate::cli::table::escaped;
 use crate::server::admin::BATCH_MAX;
 use crate::server::state::{CustomersChanged, State};
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, bail, ensure};
 use futures::{StreamExt as _, stream};
 use reqwest::{Method, StatusCode};
 use serde_json::Value;
-use std::io::Read;
+use std::fs::File;
+use std::io::Read as _;
+use std::os::fd::AsFd as _;
 use std::path::Path;
 use std::process::ExitCode;
 
@@ -23,12 +25,17 @@ const IN_FLIGHT: usize = 2;
 /// The most faults that are printed.
 pub(super) const FAULTS_MAX: usize = 20;
 
-pub(super) async fn run(admin: &Admin, path: &Path, dry_run: bool, reason: &str) -> anyhow::Result<ExitCode> {
+pub(super) async fn run(
+    admin: &Admin,
+    (path, choice): (&Path, &file::Choice),
+    dry_run: bool,
+    reason: &str,
+) -> anyhow::Result<ExitCode> {
     let (text, note) = file::decode(read(path)?);
     note.inspect(|note| errln!("{}: {note}", path.display()));
     let (_, State { policies, .. }) = admin.send(admin.request(Method::GET, "state", &[])).await?;
     let sold = policies.iter().filter(|policy| policy.customer_key.is_some());
-    let (rows, mut faults) = file::parse(&text, &Vec::from_iter(sold.map(|policy| &*policy.name)));
+    let (rows, mut faults) = file::parse(&text, &Vec::from_iter(sold.map(|policy| &*policy.name)), choice);
     drop(text);
     let batches = batches(&rows);
     let mut total = CustomersChanged::default();
@@ -97,16 +104,18 @@ fn add(total: &mut CustomersChanged, more: CustomersChanged) {
 
 pub(super) fn read(path: &Path) -> anyhow::Result<Vec<u8>> {
     let unreadable = |error| client::unreadable(path, error);
-    let opened: Box<dyn Read> = match path.to_str() {
-        Some("-") => Box::new(std::io::stdin()),
-        _ => Box::new(std::fs::File::open(path).map_err(unreadable)?),
+    let opened = match path.to_str() {
+        Some("-") => std::io::stdin().as_fd().try_clone_to_owned().map(File::from),
+        _ => File::open(path),
     };
+    let opened = opened.map_err(unreadable)?;
+    let too_large = || format!("{}: has {FILE_BYTES_MAX} bytes or more; split it", path.display());
+    // A pipe has no length.
+    ensure!(opened.metadata().map_err(unreadable)?.len() < FILE_BYTES_MAX, too_large());
     let mut bytes = Vec::new();
     let mut limited = opened.take(FILE_BYTES_MAX);
     limited.read_to_end(&mut bytes).map_err(unreadable)?;
-    if limited.limit() == 0 {
-        bail!("{}: has {FILE_BYTES_MAX} bytes or more; split it", path.display());
-    }
+    ensure!(limited.limit() > 0, too_large());
     Ok(bytes)
 }
 

@@ -18,7 +18,11 @@ pub fn read(path: &Path, policies: &[Policy]) -> anyhow::Result<BTreeMap<String,
     let (text, note) = file::decode(import::read(path)?);
     note.inspect(|note| errln!("{}: {note}", path.display()));
     let catalogue = Catalogue::of(policies);
-    let (rows, mut faults) = file::parse(&text, &Vec::from_iter(catalogue.limits.keys().map(|name| &**name)));
+    let (rows, mut faults) = file::parse(
+        &text,
+        &Vec::from_iter(catalogue.limits.keys().map(|name| &**name)),
+        &file::Choice::default(),
+    );
     let mut customers = BTreeMap::new();
     for row in rows {
         let fields: Value = serde_json::from_str(&row.json)?;

@@ -34,4 +34,16 @@ async fn a_bad_row_changes_nothing_and_a_good_file_is_safe_to_repeat() {
     assert!(shown["plan"] == "pro" && shown["suspended"] == true, "{shown}");
     let listed = run(&["list", "--json"]).await.1;
     assert_eq!(import(&listed).await.1, "0 added, 0 changed, 4500 unchanged\n");
+
+    let own = r#"{"name": "c7", "limits": {"split": {"quota": 1e6}, "loose": 1500.0}}"#;
+    assert_eq!(import(own).await.1, "0 added, 1 changed, 0 unchanged\n");
+    for (policy, limit) in [("split", 1_000_000), ("loose", 1_500), ("strict", 1_500_000)] {
+        assert_eq!(check(&daemon.api(), (policy, "c7"), 0).await.limit()["limit"], limit);
+    }
+    let saved = listed.lines().find(|line| line.contains(r#""c7""#)).unwrap();
+    assert_eq!(import(saved).await.1, "0 added, 1 changed, 0 unchanged\n");
+    assert_eq!(daemon.admin().get("/v1/customers/c7").await.unwrap().json()["limits"], shown["limits"]);
+
+    std::fs::File::create(&file).unwrap().set_len(1_100_000_000).unwrap();
+    assert!(run(&["import", file.to_str().unwrap()]).await.1.contains("split it"));
 }

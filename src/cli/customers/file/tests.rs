@@ -4,7 +4,11 @@ use super::*;
 use serde_json::json;
 
 fn read(bytes: impl Into<Vec<u8>>) -> Result<Vec<Value>, Vec<(u64, String)>> {
-    let (rows, faults) = parse(&decode(bytes.into()).0, &["tokens"]);
+    read_with(bytes, &Choice::default())
+}
+
+fn read_with(bytes: impl Into<Vec<u8>>, choice: &Choice) -> Result<Vec<Value>, Vec<(u64, String)>> {
+    let (rows, faults) = parse(&decode(bytes.into()).0, &["tokens"], choice);
     if !faults.is_empty() {
         return Err(faults.into_iter().map(|fault| (fault.line, fault.text)).collect());
     }
@@ -66,6 +70,14 @@ fn what_could_be_misread_is_refused_with_its_line() {
         ("name,tokens\na,1.000\n", 2, "without separators"),
         ("name,tokens\na,1.23457E+12\n", 2, "lost digits"),
         ("name\n1.23457E+12\n", 2, "as text"),
+        ("name,tokens\na,1.23E+11\n", 2, "lost digits"),
+        ("name,tokens\na,1.20E+11\n", 2, "lost digits"),
+        ("name;tokens\na;1,23E+08\n", 2, "lost digits"),
+        ("name\nac\u{200b}me\n", 2, "invisible"),
+        ("name\na\u{a0}b\n", 2, "no-break"),
+        ("name\n“acme”\n", 2, "curly"),
+        ("name\nacme\nacme\u{200b}\n", 3, "line 2 too"),
+        ("name,anchor,suspended\na,03/04/2026,maybe\n", 2, "2026-03-17; also `suspended`"),
         ("name\n1E+12\n", 2, "as text"),
         ("name,plan,tokens\na,pro,700\nb", 3, "ends within this row"),
         ("name,plan\na,pro\n\"b,pro\nc,pro\n", 3, "not closed"),
@@ -81,5 +93,60 @@ fn what_could_be_misread_is_refused_with_its_line() {
             matches!(&faults[..], [(at, text)] if *at == line && text.contains(mend)),
             "{file}: {faults:?}"
         );
+    }
+}
+
+#[test]
+fn quotes_and_invisible_characters_are_no_part_of_a_name() {
+    for (cell, name) in [
+        (r#" "acme""#, "acme"),
+        (r#"  "a, ""b"", ""c""" "#, r#"a, "b", "c""#),
+        (r#"="00123""#, "00123"),
+        (r#""=""00123""""#, "00123"),
+        ("\u{feff}acme\u{a0}\u{200b}", "acme"),
+        ("a\u{200c}b", "a\u{200c}b"),
+        (r#"the "best""#, r#"the "best""#),
+    ] {
+        assert_eq!(read(format!("plan, \"name\"\npro,{cell}\n")).unwrap()[0]["name"], name);
+    }
+}
+
+#[test]
+fn a_billing_system_s_times_are_read() {
+    use crate::config::customers::time;
+    for cell in [
+        "1773740460",
+        "1773740460000",
+        "2026-03-17 09:41:00 UTC",
+        "2026-03-17 9:41 GMT",
+        "2026-03-17 10:41:00 +0100",
+        "2026-03-17 09:41:00.123+00",
+        "2026-03-17 09:41:00 +0000 UTC",
+    ] {
+        let rows = read(format!("name,anchor\na,{cell}\n")).unwrap();
+        assert_eq!(time(rows[0]["anchor"].as_str().unwrap()), time("2026-03-17T09:41:00Z"), "{cell}");
+    }
+}
+
+#[test]
+fn flags_choose_the_columns_of_an_export_and_never_its_display_names() {
+    let read = |column: &[(&str, &str)], skip: &[&str], skip_unknown| {
+        let column = column.iter().map(|&(field, title)| (field.into(), title.into())).collect();
+        let choice = Choice { column, skip: skip.iter().map(ToString::to_string).collect(), skip_unknown };
+        read_with("id,Name,Email,Tier\ncus_1,Acme,a@b,pro\n", &choice).map_err(|faults| format!("{faults:?}"))
+    };
+    let chosen = [("name", "ID"), ("plan", "Tier")];
+    for rows in [read(&chosen, &["email"], false), read(&chosen, &[], true)] {
+        assert_eq!(rows.unwrap(), [json!({"name": "cus_1", "plan": "pro", "limits": {}})]);
+    }
+    assert_eq!(read(&[], &["id"], true).unwrap()[0]["name"], "Acme");
+    for (refused, says) in [
+        (read(&[], &[], false), "`Email`, `Tier`"),
+        (read(&[], &[], true), "--column name=id"),
+        (read(&chosen, &["Emial"], true), "`Email`"),
+        (read(&chosen, &["id"], true), "twice"),
+        (read(&[("name", "id"), ("token", "Tier")], &[], true), "did you mean `tokens`"),
+    ] {
+        assert!(refused.as_ref().unwrap_err().contains(says), "{refused:?}");
     }
 }

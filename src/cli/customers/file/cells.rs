@@ -1,0 +1,144 @@
+//! Reads one cell as its author meant it, or refuses what could mean two things.
+
+use crate::config::error::excerpt;
+use crate::config::spreadsheet::from_cell;
+
+/// From this power of ten on, spreadsheets round a number without being asked.
+const ROUNDED_FROM_POWER: u8 = 11;
+
+/// Drops invisible characters at the ends, and the `="…"` with which exports protect leading zeros.
+pub(super) fn bare(cell: &str) -> &str {
+    let is_padding = |c: char| c.is_whitespace() || is_invisible(c) || matches!(c, '\u{200c}' | '\u{200d}');
+    let cell = cell.trim_matches(is_padding);
+    let protected = cell.strip_prefix("=\"").and_then(|rest| rest.strip_suffix('"'));
+    protected.filter(|text| !text.contains('"')).map_or(cell, |text| text.trim_matches(is_padding))
+}
+
+/// Joiners are not among them, because some scripts need them within a word.
+fn is_invisible(c: char) -> bool {
+    matches!(c, '\u{ad}' | '\u{200b}' | '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2060}'..='\u{2069}' | '\u{feff}')
+}
+
+pub(super) fn name(cell: &str) -> Result<&str, String> {
+    let is_rounded = cell.split_once("E+").is_some_and(|(digits, power)| {
+        digits.replace(',', ".").parse::<f64>().is_ok() && power.parse::<u8>().is_ok()
+    });
+    if is_rounded {
+        return Err(format!(
+            "`name` is a number that the spreadsheet has rounded: {}; format the column as text",
+            excerpt(cell)
+        ));
+    }
+    if cell.contains(is_invisible)
+        || cell.contains(['\u{a0}', '\u{202f}'])
+        || cell.starts_with(['“', '„']) && cell.ends_with(['”', '“'])
+    {
+        return Err(format!(
+            "`name` has curly quotes, a no-break space or an invisible character: {}; type it anew, or use `customers set` for it",
+            excerpt(cell)
+        ));
+    }
+    if ["total", "grand total", "sum"].iter().any(|word| cell.eq_ignore_ascii_case(word)) {
+        return Err(format!(
+            "{} looks like a sum; remove the row, or use `customers set` for it",
+            excerpt(cell)
+        ));
+    }
+    // An export of usage protects a name that looks like a formula with an apostrophe.
+    Ok(from_cell(cell))
+}
+
+pub(super) fn flag(cell: &str) -> Result<bool, String> {
+    match cell.to_lowercase().as_str() {
+        "true" | "yes" | "1" | "wahr" | "vrai" | "verdadero" => Ok(true),
+        "false" | "no" | "0" | "" | "falsch" | "faux" | "falso" => Ok(false),
+        _ => Err(format!("`suspended` is {}; write true or false", excerpt(cell))),
+    }
+}
+
+/// Turns `17.03.2026`, `2026/03/17` and `3/17/2026`, with or without a time, and Unix times into ISO 8601.
+pub(super) fn date(cell: &str) -> Result<String, String> {
+    if let Some(time) = unix_time(cell) {
+        return Ok(time.to_string());
+    }
+    let cell = ["UTC", "GMT"]
+        .iter()
+        .find_map(|zone| cell.strip_suffix(zone))
+        .map(str::trim_end)
+        .filter(|rest| !rest.is_empty())
+        .unwrap_or(cell);
+    let (day, time) = cell.split_once(' ').map_or((cell, None), |(day, time)| (day, Some(time.trim())));
+    let parts: Option<Vec<u32>> = day.split(['.', '/', '-']).map(|part| part.parse().ok()).collect();
+    let (year, month, day) = match parts.as_deref() {
+        Some(&[year @ 1_000..=9_999, month, day]) => (year, month, day),
+        Some(&[first, second, year @ 1_000..=9_999])
+            if day.contains('.') || first > 12 || first == second =>
+        {
+            (year, second, first)
+        }
+        Some(&[month, day @ 13..=31, year @ 1_000..=9_999]) => (year, month, day),
+        Some(&[_, _, _]) => {
+            return Err(format!(
+                "`anchor` could be more than one day: {}; format the column as 2026-03-17",
+                excerpt(cell)
+            ));
+        }
+        _ => return Ok(cell.to_owned()),
+    };
+    if month > 12 || time.is_some_and(|time| time.ends_with(['M', 'm'])) {
+        return Err(format!("`anchor` is no time: {}; format the column as 2026-03-17 21:00", excerpt(cell)));
+    }
+    let time = time.map(|time| time.replace(" +", "+").replace(" -", "-"));
+    let time = time.map(|time| format!("T{}{time}", if time.find(':') == Some(1) { "0" } else { "" }));
+    Ok(format!("{year}-{month:02}-{day:02}{}", time.unwrap_or_default()))
+}
+
+/// Removes a whole number's formatting. Anything else, such as a rate, stays as it is.
+pub(super) fn number(cell: &str, delimiter: u8) -> Result<String, String> {
+    if !cell.starts_with(|first: char| first.is_ascii_digit()) {
+        return Ok(cell.to_owned());
+    }
+    // Where cells end with a semicolon, decimals begin with a comma.
+    let decimal = if delimiter == b';' { ',' } else { '.' };
+    if let Some((digits, power)) =
+        cell.split_once(['E', 'e']).and_then(|(digits, power)| Some((digits, power.parse::<u8>().ok()?)))
+    {
+        let (whole, part) = digits.split_once(['.', ',']).unwrap_or((digits, ""));
+        let part = part.trim_end_matches('0');
+        // A spreadsheet writes `E+`, and only the digits that it shows. Just a round number is believed.
+        let is_rounded = match cell.contains('+') {
+            true => part.len() > 1 || power >= ROUNDED_FROM_POWER && digits != whole,
+            false => part.len() > 2,
+        };
+        return match usize::from(power).checked_sub(part.len()).filter(|zeros| *zeros == 0 || !is_rounded) {
+            Some(zeros) => Ok(format!("{whole}{part}{}", "0".repeat(zeros))),
+            None => Err(format!(
+                "may have lost digits: {}; format the column as a number without decimals",
+                excerpt(cell)
+            )),
+        };
+    }
+    let is_zero = |part: &str| (1..=2).contains(&part.len()) && part.bytes().all(|byte| byte == b'0');
+    let whole =
+        cell.rsplit_once(['.', ',']).filter(|(_, part)| is_zero(part)).map_or(cell, |(whole, _)| whole);
+    let groups: Vec<&str> = whole.split([',', '.', ' ', '\'', '’', '\u{a0}', '\u{202f}']).collect();
+    let is_grouped = groups.iter().all(|group| group.bytes().all(|byte| byte.is_ascii_digit()))
+        && groups.iter().skip(1).all(|group| group.len() == 3);
+    if is_grouped && groups.len() == 2 && whole == cell && cell.contains(decimal) {
+        return Err(format!(
+            "could have decimals or thousands: {}; write it without separators",
+            excerpt(cell)
+        ));
+    }
+    Ok(if is_grouped { groups.concat() } else { cell.to_owned() })
+}
+
+/// Seconds or milliseconds since 1970. A shorter number may be a date, or a spreadsheet's count of days.
+fn unix_time(cell: &str) -> Option<jiff::Timestamp> {
+    let number = cell.parse::<u64>().ok()?.try_into().ok()?;
+    match cell.len() {
+        9 | 10 => jiff::Timestamp::from_second(number).ok(),
+        13 => jiff::Timestamp::from_millisecond(number).ok(),
+        _ => None,
+    }
+}
