@@ -3,8 +3,9 @@
 //! A reader may close the pipe early, as in `quorate status | head -1`. `println!` then panics; these
 //! functions ignore it and leave the exit code unchanged.
 
+use crate::telemetry::text::misleads;
 use std::fmt::Arguments;
-use std::io::{self, ErrorKind, Write};
+use std::io::{self, ErrorKind, IsTerminal as _, Write};
 
 /// The exit code of a negative answer: denied, an invalid file, or differences.
 pub const EXIT_NO: u8 = 1;
@@ -36,10 +37,23 @@ fn ignore_broken_pipe<T>(written: io::Result<T>, all: T) -> io::Result<T> {
 /// Implements `out!`. Exits on a write error such as a full disk, because truncated output must not look like
 /// success.
 pub fn write(text: Arguments<'_>) {
-    if let Err(error) = Stdout.write_fmt(text).and_then(|()| Stdout.flush()) {
+    let written = match io::stdout().is_terminal() {
+        true => Stdout.write_all(for_terminal(&text.to_string()).as_bytes()),
+        false => Stdout.write_fmt(text),
+    };
+    if let Err(error) = written.and_then(|()| Stdout.flush()) {
         write_error(format_args!("quorate: standard output: {error}; what was written is not all"));
         std::process::exit(EXIT_ERROR.into());
     }
+}
+
+/// Escapes what a terminal would act on or hide, in the way of JSON, which thus stays valid.
+pub fn for_terminal(text: &str) -> String {
+    let shown = |c: char| match misleads(c) && !matches!(c, '\n' | '\t') {
+        true => format!("\\u{:04x}", u32::from(c)),
+        false => c.to_string(),
+    };
+    text.replace("\r\n", "\n").chars().map(shown).collect()
 }
 
 /// Implements `errln!`. A write error has nowhere to be reported.
@@ -50,6 +64,11 @@ pub fn write_error(line: Arguments<'_>) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_terminal_gets_no_control_characters() {
+        assert_eq!(for_terminal("é,\x1b[2J\r\u{9b}\r\n"), "é,\\u001b[2J\\u000d\\u009b\n");
+    }
 
     #[test]
     fn only_a_broken_pipe_is_ignored() {

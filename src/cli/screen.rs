@@ -56,6 +56,7 @@ pub async fn poll(
 
 fn show(text: &str, redraw: bool, first: bool) -> std::io::Result<()> {
     let mut out = std::io::stdout().lock();
+    let text = if out.is_terminal() { &super::out::for_terminal(text) } else { text };
     if redraw {
         // Disable wrapping and erase line by line, which avoids flicker.
         let clear = if first { "\x1b[2J" } else { "" };

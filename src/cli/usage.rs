@@ -6,7 +6,7 @@ use super::table::table;
 use crate::server::state::{UsagePage, UsageState};
 use anyhow::Context as _;
 use reqwest::Method;
-use std::io::Write as _;
+use std::io::{IsTerminal as _, Write as _};
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -62,10 +62,18 @@ async fn export(admin: &Admin, mut query: Vec<(&str, &str)>) -> anyhow::Result<(
     query.push(("format", "csv"));
     let request = admin.request(Method::GET, "usage", &query).timeout(EXPORT_TIMEOUT);
     let mut answer = admin.accepted(admin.answer(request).await?).await?;
+    let (is_terminal, mut unprinted) = (std::io::stdout().is_terminal(), Vec::new());
     while let Some(chunk) =
         answer.chunk().await.context("the export broke off, so what was written is not all")?
     {
-        Stdout.write_all(&chunk).context("standard output")?;
+        if is_terminal {
+            // A chunk may end within a character, but every row ends its line.
+            unprinted.extend_from_slice(&chunk);
+            let lines = unprinted.iter().rposition(|byte| *byte == b'\n').map_or(0, |last| last + 1);
+            out!("{}", String::from_utf8_lossy(unprinted.drain(..lines).as_slice()));
+        } else {
+            Stdout.write_all(&chunk).context("standard output")?;
+        }
     }
     Stdout.flush().context("standard output")
 }
