@@ -2,7 +2,8 @@
 
 use super::env;
 use super::error::{Diagnostics, excerpt};
-use super::yaml::{self, YamlNode};
+use super::yaml::{self, Key, Value, YamlNode};
+use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::path::Path;
 
@@ -44,10 +45,45 @@ pub fn of_tree(file: &Path, root: &YamlNode) -> Diagnostics {
         super::log_filter::is_ignored(text).then_some(("names no level or module, and is ignored", hint))
     });
     check(root.get("forward_auth").and_then(|section| section.get("domain")), pasted);
+    warn_of_similar_plans(root, &mut warnings);
     if root.get("cluster").is_some() {
         env::warn_of_ports(&env::of_process(), &mut warnings);
     }
     warnings
+}
+
+/// A customer has one plan under all policies, so one that spells it differently gives it the free limit.
+fn warn_of_similar_plans(root: &YamlNode, warnings: &mut Diagnostics) {
+    /// Further names are not compared.
+    const COMPARED_MAX: usize = 1_000;
+    let plans = items(root, "policies").iter().filter_map(|policy| match &policy.get("plans")?.value {
+        Value::Map(plans) => Some(plans),
+        _ => None,
+    });
+    let mut earlier = BTreeMap::<&str, String>::new();
+    for plans in plans {
+        for (Key { name, mark }, _) in plans {
+            if earlier.contains_key(name.as_str()) || earlier.len() >= COMPARED_MAX {
+                continue;
+            }
+            let letters = name.to_lowercase().replace(['-', '_', ' '], "");
+            let is_here = |other: &str| plans.iter().any(|(key, _)| key.name == other);
+            let similar = earlier
+                .iter()
+                .find(|(other, its)| **its == letters || is_slip(its, &letters) && !is_here(other));
+            if let Some((other, _)) = similar {
+                let problem = format!("warning: {} and {} are two plans", excerpt(name), excerpt(other));
+                warnings.push(mark, problem, "if they are one, spell it the same in every policy");
+            }
+            earlier.insert(name, letters);
+        }
+    }
+}
+
+/// Whether a letter is missing, or two are swapped. Short or numbered names differ that little on purpose.
+fn is_slip(a: &str, b: &str) -> bool {
+    let is_word = |name: &str| name.len() >= 5 && name.chars().all(char::is_alphabetic);
+    is_word(a) && is_word(b) && strsim::osa_distance(a, b) == 1 && strsim::hamming(a, b) != Ok(1)
 }
 
 fn items<'n>(node: &'n YamlNode, key: &str) -> &'n [YamlNode] {
@@ -107,5 +143,27 @@ fn address(text: &str) -> Option<Suspicion> {
             "is one IPv6 address, which `client-ip` never sends unless it is `client-ip/128`",
             "match its /64 network, or ignore this if the value has another source",
         )),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_plan_in_two_spellings_gets_a_warning() {
+        for (first, second, warns) in [
+            ("pro", "Pro", true),
+            ("pro-plus", "pro_plus", true),
+            ("enterprise", "enterpirse", true),
+            ("business", "busines", true),
+            ("pro", "pro", false),
+            ("tier1", "tier10", false),
+            ("plan-a", "plan-b", false),
+        ] {
+            let text = format!("policies: [{{ plans: {{ {first}: 1 }} }}, {{ plans: {{ {second}: 1 }} }}]");
+            let said = of_text("p.yaml".as_ref(), &text).to_string();
+            assert_eq!(said.contains("are two plans"), warns, "{second}: {said}");
+        }
     }
 }
