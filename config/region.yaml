@@ -79,6 +79,8 @@ peer_tls:
 # admin_token: …
 # A token for customers, top-ups and usage, and nothing else.
 # back_office_token_file: /run/secrets/quorate-back-office-token
+# Whether reading the state, policies, buckets and metrics needs one of these tokens too.
+admin_reads_need_token: false
 
 # The public names under which `listen.admin` may be read without the token, such as [quorate.example.com].
 admin_hosts: []

@@ -79,7 +79,7 @@ impl Endpoint {
     }
 }
 
-/// The flags of commands that change a cluster.
+/// The flags of commands that may need a token.
 #[derive(Clone, Debug, clap::Args)]
 pub struct AdminArgs {
     /// The admin listener
@@ -97,6 +97,27 @@ impl AdminArgs {
     /// The file cannot be read.
     pub fn authorize(&self, request: reqwest::RequestBuilder) -> anyhow::Result<reqwest::RequestBuilder> {
         with_token(request, self.token_file.as_deref())
+    }
+
+    /// Gets what most listeners show to anyone. The token's file is read only if this one asks for it.
+    ///
+    /// # Errors
+    /// The daemon does not answer, or wants another token.
+    pub async fn get(&self, http: &reqwest::Client, url: &str) -> anyhow::Result<reqwest::Response> {
+        let base = self.endpoint.base()?;
+        let is_refused = |answer: &reqwest::Response| answer.status() == reqwest::StatusCode::UNAUTHORIZED;
+        let mut answer = http.get(url).send().await.map_err(|error| no_answer(&base, &error))?;
+        if is_refused(&answer) && self.token_file.is_some() {
+            answer = self.authorize(http.get(url))?.send().await.map_err(|error| no_answer(&base, &error))?;
+        }
+        if is_refused(&answer) {
+            bail!(
+                "{base} refused ({}): {}",
+                answer.status(),
+                detail(&answer.text().await.unwrap_or_default())
+            );
+        }
+        Ok(answer)
     }
 
     /// # Errors

@@ -375,6 +375,7 @@ fn config(args: &Args, me: u16, regions: Vec<Peer>, store: StoreConfig, data_dir
         back_office_token_file: None,
         admin_tls: None,
         admin_hosts: std::collections::BTreeSet::new(),
+        admin_reads_need_token: false,
         caller_tls: None,
         caller_tokens_file: None,
         caller_limits: config::CallerLimits::default(),

@@ -77,12 +77,11 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
     let base = args.admin.endpoint.base()?;
     let url = format!("{base}/v1/policies");
     client::runtime()?.block_on(async {
-        let http = args.admin.endpoint.http()?;
         match &args.action {
             Action::Show { version, json } => {
                 let (version, text) = match *version {
                     Some(version) => (version, history::fetch(&args.admin, version).await?.yaml),
-                    None => show(&http, &url).await?,
+                    None => show(&args.admin, &url).await?,
                 };
                 if *json {
                     outln!("{:#}", json!({ "version": version, "policies": as_json(&text)? }));
@@ -91,7 +90,9 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
                 }
                 Ok(ExitCode::SUCCESS)
             }
-            Action::Diff { file, json } => diff(&args.admin, &show(&http, &url).await?.1, file, *json).await,
+            Action::Diff { file, json } => {
+                diff(&args.admin, &show(&args.admin, &url).await?.1, file, *json).await
+            }
             Action::Apply { file, change } => {
                 let text = config::read(file)?;
                 config::warnings::of_text(file, &text).to_string().lines().for_each(|line| errln!("{line}"));
@@ -108,9 +109,8 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
 }
 
 /// The policies in force and their version.
-async fn show(http: &reqwest::Client, url: &str) -> anyhow::Result<(u64, String)> {
-    let answer = http.get(url).send().await;
-    let answer = answer.map_err(|e| client::no_answer(url, &e))?;
+async fn show(admin: &client::AdminArgs, url: &str) -> anyhow::Result<(u64, String)> {
+    let answer = admin.get(&admin.endpoint.http()?, url).await?;
     let status = answer.status();
     let etag = answer
         .headers()

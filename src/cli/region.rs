@@ -306,8 +306,7 @@ impl RegionsClient {
     }
 
     async fn list(&self) -> anyhow::Result<(RegionsState, String)> {
-        let answer = self.http.get(&self.url).send().await;
-        let answer = answer.map_err(|e| client::no_answer(&self.url, &e))?;
+        let answer = self.access.get(&self.http, &self.url).await?;
         let status = answer.status();
         let text = answer.text().await.context("the answer broke off")?;
         if !status.is_success() {

@@ -23,12 +23,12 @@ pub struct Polling {
 /// # Errors
 /// The first request or a write fails. Later request failures are printed and retried.
 pub async fn poll(
-    endpoint: &client::Endpoint,
+    admin: &client::AdminArgs,
     polling: Polling,
     mut describe: impl FnMut(&State, &str) -> String,
 ) -> anyhow::Result<State> {
-    let (http, base) = (endpoint.http()?, endpoint.base()?);
-    let (mut state, mut text) = get(&http, &base).await?;
+    let (http, base) = (admin.endpoint.http()?, admin.endpoint.base()?);
+    let (mut state, mut text) = get(admin, &http, &base).await?;
     let mut done = 0_u64;
     loop {
         let shown =
@@ -47,7 +47,7 @@ pub async fn poll(
             () = tokio::time::sleep(POLL_INTERVAL) => {}
             _ = tokio::signal::ctrl_c() => return Ok(state),
         }
-        match get(&http, &base).await {
+        match get(admin, &http, &base).await {
             Ok(next) => (state, text) = next,
             Err(error) => errln!("quorate: {error:#}"),
         }
@@ -68,9 +68,12 @@ fn show(text: &str, redraw: bool, first: bool) -> std::io::Result<()> {
     out.flush()
 }
 
-async fn get(http: &reqwest::Client, base: &str) -> anyhow::Result<(State, String)> {
-    let answer = http.get(format!("{base}/v1/state")).send().await;
-    let answer = answer.map_err(|error| client::no_answer(base, &error))?;
+async fn get(
+    admin: &client::AdminArgs,
+    http: &reqwest::Client,
+    base: &str,
+) -> anyhow::Result<(State, String)> {
+    let answer = admin.get(http, &format!("{base}/v1/state")).await?;
     let status = answer.status();
     let text = answer.text().await.with_context(|| format!("the answer of {base} broke off"))?;
     if status == reqwest::StatusCode::SERVICE_UNAVAILABLE {

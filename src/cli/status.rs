@@ -23,7 +23,7 @@ const WITHHELD_SHOWN: usize = 5;
 pub struct Args {
     /// The admin listener
     #[command(flatten)]
-    pub endpoint: client::Endpoint,
+    pub admin: client::AdminArgs,
     /// Refresh every second until interrupted; a terminal is redrawn in place
     #[arg(long)]
     pub watch: bool,
@@ -42,12 +42,12 @@ pub struct Args {
 pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
     client::runtime()?.block_on(async {
         if args.ready {
-            return check_ready(&args.endpoint).await;
+            return check_ready(&args.admin.endpoint).await;
         }
         let polling = Polling { count: if args.watch { None } else { Some(1) }, redraw: args.watch };
         let show =
             |state: &State, text: &str| if args.json { text.to_owned() } else { describe(state, text) };
-        let state = screen::poll(&args.endpoint, polling, show).await?;
+        let state = screen::poll(&args.admin, polling, show).await?;
         let is_well = state.not_ready.is_empty() && state.degraded.is_empty();
         Ok(ExitCode::from(if is_well { 0 } else { EXIT_NO }))
     })

@@ -17,7 +17,7 @@ const DESCRIPTION_MAX: usize = 40;
 pub struct Args {
     /// The admin listener
     #[command(flatten)]
-    pub endpoint: client::Endpoint,
+    pub admin: client::AdminArgs,
     /// Print one line of JSON every second
     #[arg(long)]
     pub json: bool,
@@ -46,7 +46,7 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
             let shown: Vec<&HotBucket> = wanted.take(args.rows).collect();
             if args.json { to_json(state, &shown) } else { to_table(state, &shown) }
         };
-        screen::poll(&args.endpoint, polling, describe).await?;
+        screen::poll(&args.admin, polling, describe).await?;
         Ok(ExitCode::SUCCESS)
     })
 }

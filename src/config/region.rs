@@ -54,6 +54,7 @@ pub const KEYS: &[&str] = &[
     "back_office_token_file",
     "admin_tls",
     "admin_hosts",
+    "admin_reads_need_token",
     "caller_tls",
     "caller_tokens_file",
     "caller_limits",
@@ -189,6 +190,7 @@ impl RegionReader<'_> {
         });
         let admin_tls = top.get("admin_tls").map(|node| self.admin_tls(node));
         let admin_hosts = admin_hosts::read(&top, self.errors);
+        let admin_reads_need_token = self.admin_reads_need_token(&top);
         let caller_tls = top.get("caller_tls").map(|node| self.caller_tls(node));
         let caller_tokens_file = self.caller_tokens_file(&top);
         let caller_limits = callers::caller_limits(&top, self.errors);
@@ -221,6 +223,7 @@ impl RegionReader<'_> {
             back_office_token_file: back_office_token_file?,
             admin_tls: transpose(admin_tls)?,
             admin_hosts: admin_hosts?,
+            admin_reads_need_token: admin_reads_need_token?,
             caller_tls: transpose(caller_tls)?,
             caller_tokens_file: caller_tokens_file?,
             caller_limits: caller_limits?,
@@ -365,6 +368,15 @@ impl RegionReader<'_> {
             }
             _ => Some(token),
         }
+    }
+
+    fn admin_reads_need_token(&mut self, top: &Mapping<'_>) -> Option<bool> {
+        top.read_or("admin_reads_need_token", false, self.errors, |text| match decode::boolean(text)? {
+            true if secret_source(top, "admin_token").is_none() => {
+                Err(ValueError::new("is true, but there is no admin token", "add `admin_token_file`"))
+            }
+            needs_token => Ok(needs_token),
+        })
     }
 
     fn redact(&mut self, top: &Mapping<'_>) -> Option<BTreeSet<Arc<str>>> {

@@ -63,6 +63,8 @@ pub struct Config {
     pub admin_tls: Option<AdminTls>,
     /// The public names under which the admin listener may be read, in lower case.
     pub admin_hosts: BTreeSet<Arc<str>>,
+    /// If set, there is an admin token.
+    pub admin_reads_need_token: bool,
     pub caller_tls: Option<CallerTls>,
     /// If set, every request needs a bearer token from this file. See
     /// [`caller_tokens`](super::secrets::caller_tokens).

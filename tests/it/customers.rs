@@ -6,5 +6,6 @@ mod guide;
 mod import;
 pub mod overrides;
 mod plans;
+pub mod reading;
 mod subscriptions;
 mod usage;

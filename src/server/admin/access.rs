@@ -1,5 +1,5 @@
 //! Authorizes requests to the admin listener: changes by bearer token or else by a local origin, and reads by
-//! the host that they name.
+//! the host that they name, or by token too.
 
 use crate::config::{Config, Secret};
 use crate::server::browser;
@@ -22,6 +22,7 @@ pub struct Access {
     hosts: Arc<BTreeSet<Arc<str>>>,
     redacted_keys: Arc<BTreeSet<Arc<str>>>,
     has_tls: bool,
+    reads_need_token: bool,
 }
 
 impl Access {
@@ -38,6 +39,7 @@ impl Access {
             hosts: Arc::new(config.admin_hosts.clone()),
             redacted_keys: Arc::new(config.redact.clone()),
             has_tls: config.admin_tls.is_some(),
+            reads_need_token: config.admin_reads_need_token,
             ..Self::new(config.admin_token.clone())
         }
     }
@@ -153,6 +155,22 @@ pub(super) async fn check_host(
     let detail =
         "Host: this listener does not know that name; use its address, or add the name to `admin_hosts`";
     Err(Problem::new(StatusCode::FORBIDDEN, detail))
+}
+
+/// With `admin_reads_need_token`, only probes and the console's own files are served without a token.
+pub(super) async fn check_reading(
+    State(access): State<Access>,
+    ConnectInfo(peer): ConnectInfo<SocketAddr>,
+    request: Request,
+    next: Next,
+) -> Result<Response, Problem> {
+    let path = request.uri().path();
+    let is_public =
+        matches!(path, "/healthz" | "/readyz" | "/" | "/console") || path.starts_with("/console/");
+    if access.reads_need_token && !is_public {
+        access.check_back_office(peer.ip(), request.headers())?;
+    }
+    Ok(next.run(request).await)
 }
 
 /// The time does not depend on where the inputs differ, so a token cannot be guessed byte by byte.

@@ -59,10 +59,15 @@ struct Section<'d> {
 impl Section<'_> {
     /// An operation that replicas have too.
     fn shared(&mut self, request: &str, id: &str, summary: &str) -> Operation<'_> {
-        self.document.operation(request, id, summary).with("tags", json!([self.tag])).fails(&[
-            (403, "The listener does not know the `Host`, or the client may not do this."),
-            (504, "No answer in time. A change may have been made."),
-        ])
+        let is_probe = matches!(request, "GET /healthz" | "GET /readyz");
+        self.document
+            .operation(request, id, summary)
+            .with("tags", json!([self.tag]))
+            .fails(if is_probe { &[] } else { &[UNAUTHORIZED] })
+            .fails(&[
+                (403, "The listener does not know the `Host`, or the client may not do this."),
+                (504, "No answer in time. A change may have been made."),
+            ])
     }
 
     fn read(&mut self, request: &str, id: &str, summary: &str) -> Operation<'_> {

@@ -6,7 +6,7 @@ import { badge, bound, regionName } from "./parts.js";
 
 /** Prompts for the admin token, if the daemon has one. */
 export async function unlock() {
-  const needsToken = model.state?.changes === "token";
+  const needsToken = model.line === "locked" || model.state?.changes === "token";
   const token = await ask("Allow changes", (done) =>
     h(
       "form",

@@ -43,6 +43,10 @@ function page() {
   document.body.classList.toggle("lost", model.line === "lost");
   draw(document.getElementById("top"), head());
   const main = document.getElementById("main");
+  if (model.line === "locked") {
+    draw(main, h("div", { class: "empty", key: "locked" }, h("p", {}, "This daemon shows nothing without a token."), h("button", { class: "primary", onclick: unlock }, "Enter the token…")));
+    return;
+  }
   if (!model.state) {
     draw(main, h("div", { class: "empty" }, h("p", {}, model.line === "lost" ? "The daemon gives no answer. Trying again…" : "Connecting…")));
     return;
@@ -94,7 +98,7 @@ function head() {
 
 function lineBadge() {
   if (model.line === "live") return h("span", { class: "line ok", title: "Updates arrive every second" }, h("span", { class: "pulse", "aria-hidden": "true" }), "Live");
-  return h("span", { class: "line bad" }, model.line === "lost" ? "Line lost" : "Connecting");
+  return h("span", { class: "line bad" }, { lost: "Line lost", locked: "Locked" }[model.line] ?? "Connecting");
 }
 
 function lockButton() {

@@ -8,6 +8,7 @@ const SILENCE_MS = 4_000;
 const RETRY_MS = 3_000;
 /** A page that is hidden for this long closes its stream, to free the slot. */
 const HIDDEN_MS = 30_000;
+const POLL_MS = 1_000;
 const FRAMES_MAX = 100;
 const EVENTS_MAX = 256;
 /** An older report shows as a gap in the charts. */
@@ -15,7 +16,7 @@ const OLD_MS = 5_000;
 
 export const model = {
   state: /** @type {any} */ (undefined),
-  /** `connecting`, `live` or `lost`. */
+  /** `connecting`, `live`, `lost`, or `locked` while the daemon shows nothing without a token. */
   line: "connecting",
   /** When the last message came, by this machine's clock. */
   heard: 0,
@@ -33,6 +34,7 @@ const eventListeners = new Set();
 let source;
 let hidden;
 let forming;
+let isPolling = false;
 
 /** Calls back whenever something has changed. */
 export function watch(listener) {
@@ -54,7 +56,7 @@ export function start() {
   document.addEventListener("visibilitychange", () => {
     clearTimeout(hidden);
     if (document.hidden) hidden = setTimeout(disconnect, HIDDEN_MS);
-    else if (!source) connect();
+    else if (!source && !isPolling) connect();
   });
 }
 
@@ -97,8 +99,32 @@ function connect() {
     // The browser reconnects after a broken connection, but not after an error response.
     if (source?.readyState !== EventSource.CLOSED) return;
     disconnect();
-    setTimeout(() => source || document.hidden || connect(), RETRY_MS);
+    void refused();
   };
+}
+
+/** A stream cannot send a token. If that is what the daemon wants, the page polls from now on. */
+async function refused() {
+  const answer = await fetch(`${BASE}v1/regions`, { cache: "no-store" }).catch(() => undefined);
+  if (answer?.status !== 401) {
+    setTimeout(() => source || document.hidden || connect(), RETRY_MS);
+  } else if (!isPolling) {
+    isPolling = true;
+    void poll();
+  }
+}
+
+async function poll() {
+  const answer = model.token && !document.hidden ? await api("v1/state", { signal: AbortSignal.timeout(SILENCE_MS) }).catch(() => undefined) : undefined;
+  if (!model.token || answer?.status === 401) {
+    Object.assign(model, { line: "locked", state: undefined });
+    changed();
+  } else if (answer?.ok) {
+    if (!model.state) fillFrames(answer.json);
+    happened(answer.json.events ?? [], Boolean(model.state));
+    heard(answer.json);
+  }
+  setTimeout(poll, POLL_MS);
 }
 
 function disconnect() {
@@ -108,7 +134,7 @@ function disconnect() {
 
 function check() {
   if (model.heard && Date.now() - model.heard > SILENCE_MS && model.line === "live") model.line = "lost";
-  if (!model.heard && performance.now() > SILENCE_MS) model.line = "lost";
+  if (model.line === "connecting" && performance.now() > SILENCE_MS) model.line = "lost";
   changed();
 }
 

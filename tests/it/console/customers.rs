@@ -2,6 +2,7 @@
 
 use super::fixture::{HOSTILE, SOON, TOKEN};
 use crate::customers::fixture::{POLICIES, check, spend};
+use crate::customers::reading;
 use crate::support::browser::Browser;
 use crate::support::daemon::{Daemon, Settings};
 use crate::support::redis::Redis;
@@ -93,4 +94,19 @@ async fn the_back_office_registers_a_customer_tops_it_up_and_sees_its_usage() {
     browser.shows("td", "1,179", SOON).await;
     fill("Restart", &[("id", "sub-81")]).await;
     browser.shows("td", "restarted, with the id sub-81", SOON).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_daemon_that_protects_reading_shows_its_pages_once_it_has_the_token() {
+    let ((_redis, daemon), browser) = tokio::join!(reading::closed(), Browser::start());
+    browser.open(&format!("{}/console", daemon.admin().url())).await;
+    browser.shows("main button", "Enter the token", SOON).await;
+    browser.click("main button", "Enter the token").await;
+    browser.type_into("dialog [name='token']", reading::TOKEN, false).await;
+    browser.press(ENTER).await;
+    browser.shows("h2", "Regions", SOON).await;
+    spend(&daemon.api(), ("strict", "acme"), 1).await;
+    browser.shows("th", "customer=acme", SOON).await;
+    browser.click("button", "lock").await;
+    browser.shows("main", "nothing without a token", SOON).await;
 }
