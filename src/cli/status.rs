@@ -167,8 +167,10 @@ fn traffic(state: &State) -> String {
     let mut out = String::new();
     for (name, region) in state.regions.iter().filter(|(_, region)| !region.witness) {
         let rates = state.traffic.values().filter_map(|traffic| traffic.regions.get(name));
-        let (admitted, denied) = rates
+        let tokens = rates
             .fold((0_u64, 0_u64), |(a, d), r| (a.saturating_add(r.admitted), d.saturating_add(r.denied)));
+        // A region of 0.3.0 reports no requests.
+        let (admitted, denied) = region.requests.map_or(tokens, |of| (of.admitted, of.denied));
         let old = if region.reachable { "" } else { " (when last heard)" };
         let _ = writeln!(out, "passes   {name:<16} admits {}, denies {}{old}", rate(admitted), rate(denied));
     }
@@ -231,8 +233,13 @@ fn policies(state: &State) -> String {
     if shown.len() > POLICIES_SHOWN {
         shown.sort_by_key(|policy| std::cmp::Reverse(policy.admitted.saturating_add(policy.denied)));
     }
-    for PolicyState { name, mode, limit, admitted, denied, .. } in shown.into_iter().take(POLICIES_SHOWN) {
+    for PolicyState { name, mode, limit, admitted, denied, plan_limits, .. } in
+        shown.into_iter().take(POLICIES_SHOWN)
+    {
         let _ = writeln!(out, "  {name:<24} {mode:<12} {limit:<20} admitted {admitted}, denied {denied}");
+        for (plan, limit) in plan_limits {
+            let _ = writeln!(out, "    plan {plan:<30} {limit}");
+        }
     }
     if let more @ 1.. = state.policies.len().saturating_sub(POLICIES_SHOWN) {
         let _ = writeln!(out, "  and {more} with less traffic: `quorate policies show`");

@@ -17,9 +17,9 @@ pub use bucket::{
     BucketRegion, BucketReset, BucketState, BucketView, LeaseState, LeasedState, LedgerState, WindowState,
 };
 pub use cluster::{
-    Degradation, Event, HistoriesState, HistoryState, HotBucket, HotRegion, PEER_REPORT_BYTES_MAX,
-    PeerBucket, PeerHotBucket, PeerReport, RateState, RegionReport, RegionView, ReplicaView, SeriesState,
-    ShareState, StatusQuery, StoreState, TrafficState,
+    Degradation, Event, HistoriesState, HistoryState, HotBucket, HotRegion, OwnLimit, PEER_REPORT_BYTES_MAX,
+    PeerBucket, PeerHotBucket, PeerReport, RateState, RegionReport, RegionView, ReplicaView, RequestRates,
+    SeriesState, ShareState, StatusQuery, StoreState, TrafficState,
 };
 pub use customers::{
     Balance, CustomerActivity, CustomerHistoryEntry, CustomerPage, CustomerState, CustomersChanged,
@@ -230,6 +230,10 @@ pub struct PolicyState {
     pub customer_key: Option<String>,
     /// The names of its plans.
     pub plans: Vec<String>,
+    /// The limits of the first 8 plans, for people to read.
+    pub plan_limits: BTreeMap<String, String>,
+    /// The named cost that it charges, which is the unit of its limit and traffic.
+    pub cost: Option<String>,
     /// Whether it counts usage.
     pub keeps_usage: bool,
     /// `burst`, `quota` or `permits`: what [`Self::burst`] counts.

@@ -5,7 +5,7 @@ use crate::limiter::meter::{MeterReading, per_second};
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::BucketId;
 use crate::server::state::{
-    PEER_REPORT_BYTES_MAX, PeerBucket, PeerHotBucket, PeerReport, RateState, RegionReport,
+    PEER_REPORT_BYTES_MAX, PeerBucket, PeerHotBucket, PeerReport, RateState, RegionReport, RequestRates,
 };
 use std::collections::{BTreeMap, HashMap};
 
@@ -24,6 +24,8 @@ pub struct SmoothedRates {
     /// By policy, the number of reports until it counts as complete again.
     incomplete: BTreeMap<String, u32>,
     decisions: RecentDecisions,
+    /// The member's counts of allowed and denied requests at the last report, and the region's rates.
+    requests: ([u64; 2], RateState),
 }
 
 /// Builds a report. `held` has the busiest buckets as the store holds them. `time` is the span that `reading`
@@ -84,10 +86,23 @@ pub fn report(
     });
     averages.incomplete.extend(incomplete.into_iter().map(|name| (name, INCOMPLETE_FOR)));
     let complete = policies.keys().filter(|name| !averages.incomplete.contains_key(*name)).cloned().collect();
-    bounded(PeerReport { region, policies, complete, buckets })
+    bounded(PeerReport { region, policies, complete, buckets, requests: None })
 }
 
 impl SmoothedRates {
+    /// The region's requests, from the member's `totals` after this much more `time`, and each replica's
+    /// requests per second.
+    pub fn requests(&mut self, totals: [u64; 2], time: Micros, replicas: &[[u64; 2]]) -> RequestRates {
+        let (before, rates) = self.requests;
+        let [admitted, denied] = [0, 1].map(|result| {
+            let own = per_second(count(totals[result].saturating_sub(before[result])), time);
+            thousandths(own + replicas.iter().map(|replica| count(replica[result])).sum())
+        });
+        let rates = smoothed(Some(&rates), admitted, denied);
+        self.requests = (totals, rates);
+        RequestRates { admitted: rates.admitted, denied: rates.denied }
+    }
+
     /// Smooths `measured` in place. Policies without new traffic stay in it until their average decays to
     /// zero.
     fn policies(&mut self, measured: &mut BTreeMap<String, RateState>) {
@@ -190,6 +205,15 @@ mod tests {
     fn report_after(averages: &mut SmoothedRates, reading: &MeterReading, millis: i64) -> PeerReport {
         let name = |id| (id == 1).then(|| "p".to_owned());
         report(averages, reading, &HashMap::new(), RegionReport::default(), Micros::millis(millis), name)
+    }
+
+    #[test]
+    fn a_region_s_requests_are_those_of_its_member_and_replicas() {
+        let mut averages = SmoothedRates::default();
+        let rates =
+            (1..20).map(|n| averages.requests([20 * n, 2 * n], Micros::seconds(2), &[[5, 0], [1, 3]]));
+        let last = Vec::from_iter(rates).pop().unwrap();
+        assert_eq!([last.admitted, last.denied].map(|rate| rate.div_ceil(10)), [1_600, 400]);
     }
 
     #[test]

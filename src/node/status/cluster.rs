@@ -5,12 +5,13 @@ use super::ledger::{PoolAtTime, ledger_state};
 use super::text::standing;
 use crate::node::member::MemberDaemon;
 use crate::node::overview::{OverviewData, STALE_AFTER};
-use crate::pool::{Member, MemberPhase, PolicyView, Pool};
+use crate::pool::{Member, MemberPhase, PolicyView, Pool, RegionId};
 use crate::quota::bucket::BucketId;
+use crate::quota::policy::Share;
 use crate::raft::RaftStatus;
 use crate::server::state::{
-    HotBucket, HotRegion, LeasedState, LedgerState, PeerHotBucket, PeerReport, RegionReport, RegionView,
-    State, TrafficState, release_after_first,
+    HotBucket, HotRegion, LeasedState, LedgerState, OwnLimit, PeerHotBucket, PeerReport, RegionReport,
+    RegionView, ShareState, State, TrafficState, release_after_first,
 };
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -41,6 +42,10 @@ pub fn describe_cluster(
     let policies: HashMap<&str, PolicyView<'_>> =
         pool_at.pool.policies().map(|view| (&*view.policy.name, view)).collect();
     hottest.retain(|hot| policies.contains_key(hot.policy.as_str()));
+    for hot in &mut hottest {
+        hot.own =
+            policies.get(hot.policy.as_str()).and_then(|view| own_limit(pool_at.pool, view, &hot.bucket));
+    }
     state.traffic = traffic(&reports, &hottest, &policies, pool_at);
     let mut of_policy: HashMap<String, usize> = HashMap::new();
     let mut shown = 0_usize;
@@ -67,6 +72,29 @@ pub fn describe_cluster(
         }
     }
     state.hottest = hottest;
+}
+
+fn own_limit(pool: &Pool, view: &PolicyView<'_>, bucket: &str) -> Option<OwnLimit> {
+    let bucket = parse_bucket_id(bucket)?;
+    Some(OwnLimit {
+        limit: pool.customers().limit(view.policy, bucket)?.to_string(),
+        rate: pool.division_of(view.id, bucket)?.rate.0,
+        parts: shares(pool, view.id, |region| Some(pool.reserve(view.id, bucket, region))),
+    })
+}
+
+/// Each serving region's `reserve` under a policy.
+pub fn shares(pool: &Pool, policy: u32, reserve: impl Fn(RegionId) -> Option<Share>) -> Vec<ShareState> {
+    let share = |Member { id, name, .. }: Member| {
+        let share = reserve(id)?;
+        Some(ShareState {
+            region: name.to_string(),
+            rate: share.rate.0,
+            burst: pool.scale(policy).shown(share.burst).0,
+            overdraft: pool.scale(policy).shown(share.overdraft).0,
+        })
+    };
+    present(pool).filter(|member| !member.witness).filter_map(share).collect()
 }
 
 fn region_views(
@@ -104,6 +132,11 @@ fn region_views(
             epoch: member.map_or(0, |member| pool.epoch(member.id).0),
             age_ms: latest.map(|(at, _)| u64::try_from(at.elapsed().as_millis()).unwrap_or(u64::MAX)),
             said: latest.map(|(_, report)| with_releases(report.region.clone())).unwrap_or_default(),
+            requests: if me {
+                overview.own_report.requests
+            } else {
+                latest.and_then(|(_, report)| report.requests)
+            },
         };
         (name, view)
     };
@@ -201,6 +234,8 @@ fn traffic(
         });
         let hot = hottest.iter().filter(|hot| hot.policy == *name);
         state.buckets = complete.then(|| u64::try_from(hot.clone().count()).unwrap_or(u64::MAX));
+        state.own_rates =
+            hot.clone().filter_map(|hot| Some(hot.own.as_ref()?.rate)).reduce(i64::saturating_add);
         let ids = hot.filter_map(|hot| parse_bucket_id(&hot.bucket)).take(LEDGERS_MAX);
         let all: Vec<LedgerState> = ids.filter_map(|id| ledger_of(pool_at, view.id, id)).collect();
         state.books =

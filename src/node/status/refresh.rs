@@ -114,10 +114,12 @@ async fn measure(daemon: &MemberDaemon, time: Micros) {
     gauges::update_hot(daemon, &reading);
     let held = read_busiest(daemon, &reading).await;
     let region = report_region(daemon);
+    let replicas: Vec<_> = daemon.replicas().iter().map(|replica| replica.per_second).collect();
     let mut data = daemon.overview().data();
     let active = daemon.core().active();
     let name = |id: u32| active.policy(id).map(|policy| policy.policy.name.to_string());
     data.own_report = report::report(&mut data.rates, &reading, &held, region, time, name);
+    data.own_report.requests = Some(data.rates.requests(daemon.core().metrics().requests(), time, &replicas));
     let busy = reading.buckets.iter();
     data.descriptions = busy.map(|bucket| (bucket.bucket.to_string(), bucket.label.to_string())).collect();
     let present: Vec<String> = daemon.raft().status().peers.iter().map(|p| p.region.to_string()).collect();

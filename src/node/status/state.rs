@@ -1,6 +1,6 @@
 //! Builds the response of `/v1/state`.
 
-use super::cluster::{describe_cluster, present};
+use super::cluster::{describe_cluster, shares};
 use super::ledger::{PoolAtTime, window_state};
 use super::region::{report_region, store_state};
 use super::text::{guarantee_text, on_store_failure};
@@ -8,13 +8,17 @@ use super::withheld::withheld;
 use crate::clock;
 use crate::node::member::MemberDaemon;
 use crate::node::overview::now_ms;
-use crate::pool::{Member, MemberPhase, Pool};
+use crate::pool::{MemberPhase, Pool};
 use crate::quota::amount::Tokens;
 use crate::quota::limit::Limit;
-use crate::server::state::{BucketState, PeerState, PolicyState, RaftState, ShareState, State};
+use crate::quota::policy::Policy;
+use crate::server::state::{BucketState, PeerState, PolicyState, RaftState, State};
+use std::collections::BTreeMap;
 
 /// The most buckets in `/v1/state`.
 const BUCKETS_SHOWN: usize = 200;
+/// The most plans of one policy whose limits `/v1/state` has.
+const PLANS_SHOWN: usize = 8;
 /// The most events in `/v1/state`.
 const EVENTS_SHOWN: usize = 100;
 /// The most quotas that `/v1/state` names as withholding.
@@ -123,7 +127,7 @@ fn policy_states(daemon: &MemberDaemon, pool: &Pool) -> Vec<PolicyState> {
                 rate: view.division.map(|division| division.rate.0),
                 burst: view.division.map(|division| policy.scale.shown(division.burst).0),
                 overshoot: view.division.map_or(0, |division| policy.scale.shown(division.overshoot()).0),
-                parts: shares(pool, view.id),
+                parts: shares(pool, view.id, |region| pool.usable_reserve(view.id, region)),
                 customer_key: policy.customer_key().map(str::to_owned),
                 plans: policy
                     .plans
@@ -131,6 +135,8 @@ fn policy_states(daemon: &MemberDaemon, pool: &Pool) -> Vec<PolicyState> {
                     .flat_map(|plans| plans.amounts.keys())
                     .map(ToString::to_string)
                     .collect(),
+                plan_limits: plan_limits(policy),
+                cost: policy.cost.as_deref().map(str::to_owned),
                 keeps_usage: policy.keeps_usage.is_some(),
                 holds: match policy.limit {
                     Limit::Quota(_) => "quota",
@@ -149,18 +155,11 @@ fn policy_states(daemon: &MemberDaemon, pool: &Pool) -> Vec<PolicyState> {
         .collect()
 }
 
-/// Each serving region's reserve of a policy's limit.
-fn shares(pool: &Pool, policy: u32) -> Vec<ShareState> {
-    let share = |Member { id, name, .. }: Member| {
-        let share = pool.usable_reserve(policy, id)?;
-        Some(ShareState {
-            region: name.to_string(),
-            rate: share.rate.0,
-            burst: pool.scale(policy).shown(share.burst).0,
-            overdraft: pool.scale(policy).shown(share.overdraft).0,
-        })
-    };
-    present(pool).filter(|member| !member.witness).filter_map(share).collect()
+fn plan_limits(policy: &Policy) -> BTreeMap<String, String> {
+    let plans = policy.plans.iter().flat_map(|plans| &plans.amounts).take(PLANS_SHOWN);
+    plans
+        .filter_map(|(plan, amount)| Some((plan.to_string(), policy.limit.resized(*amount)?.to_string())))
+        .collect()
 }
 
 /// This region's busiest buckets, and whether there are more.

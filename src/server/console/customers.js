@@ -145,7 +145,7 @@ function limitTable(customer) {
     const source = customer.limits[policy.name] ? "its own" : policy.plans?.includes(customer.plan ?? "") ? "its plan" : "the policy";
     const add = amount.quota !== undefined && action(`Top up ${policy.name}…`, () => topUp(customer, policy));
     const link = h("a", { href: policyLink(policy.name) }, policy.name);
-    return [h("tr", { key: policy.name }, h("th", { scope: "row" }, link), h("td", {}, amountText(amount)), h("td", {}, source), h("td", {}, add))];
+    return [h("tr", { key: policy.name }, h("th", { scope: "row" }, link), h("td", {}, f.grouped(amountText(amount))), h("td", { class: "window" }, source), h("td", {}, add))];
   });
   return table("Limits in force", ["Policy", "Limit without top-ups", "From", "Actions"], rows);
 }

@@ -38,6 +38,11 @@ export function tokens(micro) {
   return micro === undefined || micro === null ? "–" : digits(micro / MICRO);
 }
 
+/** Groups the digits of the long whole numbers in a limit's text. */
+export function grouped(text) {
+  return text.replace(/(?<![\d.])\d{5,}/g, (number) => Number(number).toLocaleString("en"));
+}
+
 export function count(n) {
   return digits(n);
 }

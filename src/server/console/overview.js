@@ -3,7 +3,7 @@
 import { h } from "./dom.js";
 import { model } from "./model.js";
 import * as f from "./format.js";
-import { badge, bar, bucketLink, busiest, empty, health, limitRate, limitWords, policyLink, regionName, regionNames, shares, stale, sums, withoutWaiting } from "./parts.js";
+import { badge, bar, bucketLink, busiest, empty, health, limitRate, limitWords, offeredWords, policyLink, regionName, regionNames, shares, stale, sums, withoutWaiting } from "./parts.js";
 import { sparkline } from "./chart.js";
 import { lead } from "./change.js";
 
@@ -32,6 +32,7 @@ function regionCard(name, region) {
   const is = health(name, region);
   const said = region.said ?? {};
   const totals = totalsOf(name);
+  const [passed, unit] = region.requests ? [region.requests, "Requests"] : [totals, "Tokens"];
   const store = said.store ?? {};
   const silent = !region.reachable;
   const fact = (term, ...value) => h("div", {}, h("dt", {}, term), h("dd", {}, value));
@@ -54,8 +55,8 @@ function regionCard(name, region) {
       { class: "facts" },
       fact("Round trip", region.me ? "here" : silent ? "–" : f.trip(region.rtt_us)),
       (!region.witness || store.kind === "redis") && fact("Store", storeWords(store)),
-      !region.witness && fact("Admits", h("b", {}, f.rate(totals.admitted)), totals.buckets && ""),
-      !region.witness && fact("Denies", totals.denied > 0 ? h("b", { class: "denies" }, f.rate(totals.denied)) : "0/s"),
+      !region.witness && fact(`${unit} admitted`, h("b", {}, f.rate(passed.admitted))),
+      !region.witness && fact(`${unit} denied`, passed.denied > 0 ? h("b", { class: "denies" }, f.rate(passed.denied)) : "0/s"),
       !region.witness && fact("Decides without waiting", withoutWaiting(totals)),
     ),
     (store.limitations ?? []).map((limitation) => h("p", { class: "muted small limitation" }, badge("warn", "Redis"), ` ${limitation}`)),
@@ -175,13 +176,13 @@ function policyCard(policy) {
         policy.shadow && [" ", badge("plain", "shadow", "It only counts")],
         fallbacks > 0 && [" ", badge("bad", `on_store_failure: ${policy.on_store_failure}`)],
       ),
-      limited && h("p", { class: "limit-words" }, h("b", {}, policy.limit)),
+      limited && offeredWords(policy).map((words) => h("p", { class: "limit-words" }, h("b", {}, words))),
       h("p", { class: "muted small" }, `${policy.domain} · ${policy.matches}`),
     ),
     h(
       "div",
       { class: `shared ${stale() && policy.mode !== "split" ? "stale" : ""}` },
-      h("h4", {}, limited ? shareTitle(traffic) : "No limit", limited && policy.mode !== "split" && stale() && ` (${stale()})`),
+      h("h4", {}, limited ? shareTitle(policy, traffic) : "No limit", limited && policy.mode !== "split" && stale() && ` (${stale()})`),
       limited && bar(shares(policy, traffic), `How ${policy.name} is shared`),
     ),
     h(
@@ -190,7 +191,7 @@ function policyCard(policy) {
       h(
         "div",
         { class: "now" },
-        h("span", {}, "admits ", h("b", {}, f.rate(admitted)), unheard()),
+        h("span", {}, "admits ", h("b", {}, f.rate(admitted)), policy.cost && ` ${policy.cost}`, unheard()),
         h("span", { class: denied > 0 ? "denies" : "muted" }, "denies ", h("b", {}, f.rate(denied))),
       ),
       sparkline(policy.name, limit),
@@ -222,7 +223,7 @@ function idleRow(policy) {
     h("a", { href: policyLink(policy.name) }, policy.name),
     h("span", { class: `badge mode ${limited ? policy.mode : "plain"}` }, policy.mode),
     policy.shadow && badge("plain", "shadow", "It only counts"),
-    h("span", {}, limited ? policy.limit : ""),
+    h("span", {}, limited ? offeredWords(policy).join(" · ") : ""),
     h("span", { class: "muted small" }, `${policy.domain} · ${policy.matches}`),
   );
 }
@@ -233,9 +234,9 @@ function unheard() {
   return away.length > 0 && h("span", { class: "muted small" }, ` without ${away.join(", ")}`);
 }
 
-function shareTitle(traffic) {
+function shareTitle(policy, traffic) {
   const buckets = traffic?.buckets;
-  if (!traffic?.books) return "Each bucket";
+  if (!traffic?.books) return policy.customer_key ? "Each bucket without a plan" : "Each bucket";
   if (buckets === 1) return "The one bucket with demand";
   return buckets > 1 ? `${buckets} buckets with demand` : "The busiest buckets";
 }
@@ -254,6 +255,8 @@ function hottest() {
 /** A table of buckets with their rates and remaining tokens by region. */
 export function hotTable(hot, withPolicy = true) {
   const names = regionNames();
+  const hasOwn = hot.some((bucket) => bucket.own);
+  const limitOf = (bucket) => (bucket.own ?? model.state.policies.find(({ name }) => name === bucket.policy))?.limit;
   const column = (text, props = {}) => h("th", { scope: "col", ...props }, text);
   return h(
     "div",
@@ -269,6 +272,7 @@ export function hotTable(hot, withPolicy = true) {
           {},
           column("Bucket"),
           withPolicy && column("Policy"),
+          hasOwn && column("Limit", { class: "wide" }),
           column("Admitted", { class: "n" }),
           column("Denied", { class: "n" }),
           names.map((name) => h("th", { scope: "col", class: "n wide", key: name }, regionName(name), h("small", { class: "muted" }, " admits · left"))),
@@ -283,6 +287,7 @@ export function hotTable(hot, withPolicy = true) {
             { key: `${bucket.policy} ${bucket.bucket}` },
             h("th", { scope: "row" }, h("a", { href: bucketLink(bucket.policy, bucket.bucket), class: "bucket" }, bucket.what || bucket.bucket)),
             withPolicy && h("td", {}, bucket.policy),
+            hasOwn && h("td", { class: "wide" }, f.grouped(limitOf(bucket) ?? "")),
             h("td", { class: "n" }, f.rate(bucket.admitted)),
             h("td", { class: `n ${bucket.denied > 0 ? "denies" : ""}` }, f.rate(bucket.denied)),
             names.map((name) => {

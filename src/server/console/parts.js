@@ -151,11 +151,24 @@ export function withoutWaiting({ decisions = 0, waited = 0 }) {
  */
 export function limitRate(policy, traffic) {
   const buckets = traffic?.buckets ?? undefined;
-  if (!(policy.rate > 0) || buckets === undefined) return undefined;
+  if (buckets === undefined) return undefined;
+  if (policy.customer_key) return traffic.own_rates > 0 ? traffic.own_rates / 1000 : undefined;
+  if (!(policy.rate > 0)) return undefined;
   return (policy.rate / 1000) * Math.max(1, buckets);
 }
 
+/** The limit that a policy states, and those of its plans. */
+export function offeredWords(policy) {
+  const plans = Object.entries(policy.plan_limits ?? {}).map(([plan, limit]) => `${plan}: ${f.grouped(limit)}`);
+  const more = (policy.plans?.length ?? 0) - plans.length;
+  return plans.length > 0 ? [`no plan: ${f.grouped(policy.limit)}`, ...plans, ...(more > 0 ? [f.plural(more, "more plan")] : [])] : [f.grouped(policy.limit)];
+}
+
 export function limitWords(policy, traffic) {
+  if (policy.customer_key) {
+    const sum = limitRate(policy, traffic);
+    return sum ? `limit ${f.rate(sum)} for ${f.plural(traffic.buckets, "busy bucket")}` : "";
+  }
   if (!(policy.rate > 0)) return "";
   if (!traffic) return `limit ${f.microRate(policy.rate)}`;
   const buckets = traffic.buckets ?? undefined;
@@ -166,8 +179,9 @@ export function limitWords(policy, traffic) {
 /** A policy's busiest bucket and the fraction of the limit that it uses: `{ bucket, part }`. */
 export function busiest(policy) {
   const bucket = (model.state.hottest ?? []).find((hot) => hot.policy === policy.name);
-  if (!bucket || !(policy.rate > 0)) return undefined;
-  return { bucket, part: bucket.admitted / (policy.rate / 1000) };
+  const { rate } = bucket?.own ?? policy;
+  if (!bucket || !(rate > 0)) return undefined;
+  return { bucket, part: bucket.admitted / (rate / 1000) };
 }
 
 /** What a policy's bucket holds: "Burst", "Quota" or "Permits". */

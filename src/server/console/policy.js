@@ -3,7 +3,7 @@
 import { h } from "./dom.js";
 import { model } from "./model.js";
 import * as f from "./format.js";
-import { badge, bar, bound, empty, holds, limitRate, limitWords, regionName, regionNames, shares, stale, sums, withoutWaiting } from "./parts.js";
+import { badge, bar, bound, empty, holds, limitRate, limitWords, offeredWords, regionName, regionNames, shares, stale, sums, withoutWaiting } from "./parts.js";
 import { chart } from "./chart.js";
 import { hotTable } from "./overview.js";
 
@@ -41,12 +41,17 @@ export function policyView(name) {
   ];
 }
 
+function withoutPlan(policy) {
+  return policy.customer_key ? " without a plan" : "";
+}
+
 function promise(policy) {
   const cut = {
     strict: "Never more than that, whatever is partitioned, restarted or lost. A region that is cut off goes on with its reserve.",
     approximate: "Never more than that. A region that is cut off goes on with its reserve and its part of the overshoot.",
     split: "Each region has a fixed part, and needs no word from the others.",
   }[policy.mode];
+  const unit = policy.cost ? ` of ${policy.cost}` : policy.holds === "burst" ? " tokens" : "";
   const chosen = {
     keep: policy.rate ? `${cut} For an hour it also keeps a part of its lease (on_partition: keep).` : cut,
     local: "A region that is cut off serves the whole limit, less what it knows to be used (on_partition: local).",
@@ -54,7 +59,9 @@ function promise(policy) {
   return h(
     "div",
     { class: "promise" },
-    h("p", {}, "In any window of T seconds all regions together admit at most ", h("b", {}, bound(policy.guarantee)), " tokens for each bucket."),
+    h("p", {}, /\bT\b/.test(policy.guarantee) ? "In any window of T seconds all" : "All", " regions together admit at most ", h("b", {}, bound(policy.guarantee)), `${unit} for each bucket${withoutPlan(policy)}.`),
+    offeredWords(policy).slice(1).map((words) => h("p", {}, words)),
+    policy.customer_key && h("p", {}, "A customer may have a limit of its own."),
     policy.window_end_ms && h("p", { class: "window-end" }, `The running window ends at ${f.dateTime(policy.window_end_ms)}${policy.customer_key ? ", unless a customer has an anchor" : ""}.`),
     h("p", { class: "muted" }, chosen ?? cut, ` While its store is away a region ${{ allow: "lets everything through", allow_and_count: "lets everything through and charges it later", deny: "denies", local: "counts in memory" }[policy.on_store_failure]} (on_store_failure: ${policy.on_store_failure}).`),
   );
@@ -64,7 +71,8 @@ function sharedBars(policy, traffic) {
   const share = shares(policy, traffic);
   const first = bar(share, share.unit === "rate" ? "Rate" : holds(policy));
   if (share.unit !== "rate" || policy.mode === "split" || !traffic?.books) {
-    return h("div", { class: "card" }, h("h3", {}, share.unit === "rate" ? "Rate of each bucket" : `${holds(policy)} of each bucket`), first);
+    const whose = traffic?.books ? "the buckets with demand" : `each bucket${withoutPlan(policy)}`;
+    return h("div", { class: "card" }, h("h3", {}, `${share.unit === "rate" ? "Rate" : holds(policy)} of ${whose}`), first);
   }
   const burst = shares({ ...policy, rate: 0 }, traffic);
   const of = share.buckets === undefined || share.buckets === null ? "the busiest buckets" : f.plural(share.buckets, "bucket");
@@ -119,7 +127,7 @@ function cutOff(policy, hot) {
     "section",
     { "aria-labelledby": "cutoff" },
     h("h2", { id: "cutoff" }, "If a region were cut off now"),
-    h("p", { class: "muted" }, bucket ? ["it would still admit, of the hottest bucket ", h("b", {}, bucket.what || bucket.bucket), ":"] : "it would still admit, of each bucket:"),
+    h("p", { class: "muted" }, bucket ? ["it would still admit, of the hottest bucket ", h("b", {}, bucket.what || bucket.bucket), ":"] : `it would still admit, of each bucket${withoutPlan(policy)}:`),
     h(
       "div",
       { class: "scroll", tabindex: "0", role: "region", "aria-label": "What each region would still admit" },
@@ -131,7 +139,7 @@ function cutOff(policy, hot) {
           {},
           h("tr", {}, ["Region", "At once", "While its lease runs", later].map((text, i) => h("th", { scope: "col", class: i ? "n" : "" }, text))),
         ),
-        h("tbody", {}, policy.parts.map((part) => cutOffRow(part, bucket?.regions?.[part.region], Boolean(bucket)))),
+        h("tbody", {}, (bucket?.own ?? policy).parts.map((part) => cutOffRow(part, bucket?.regions?.[part.region], Boolean(bucket)))),
       ),
     ),
   );

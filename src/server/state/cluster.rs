@@ -28,6 +28,16 @@ pub struct RegionView {
     pub age_ms: Option<u64>,
     /// The region's latest report.
     pub said: RegionReport,
+    /// Its requests, with those of its replicas. Daemons before 0.4.0 report none.
+    pub requests: Option<RequestRates>,
+}
+
+/// In thousandths of a request per second, whatever each costs and however many policies it meets.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct RequestRates {
+    pub admitted: u64,
+    pub denied: u64,
 }
 
 /// Something that a region relies on and lacks. The region may still be ready.
@@ -128,6 +138,8 @@ pub struct TrafficState {
     pub regions: BTreeMap<String, RateState>,
     /// The number of buckets with demand in the last minute; `None` if the regions do not report all of them.
     pub buckets: Option<u64>,
+    /// The sum of the rates of the reported buckets, in micro-tokens per second, if each has its own limit.
+    pub own_rates: Option<i64>,
     /// The sum of up to 32 of those buckets' ledgers, or an unused bucket's ledger if there are none. `None`
     /// if the policy has no pool.
     pub books: Option<LedgerState>,
@@ -182,6 +194,19 @@ pub struct HotBucket {
     pub regions: BTreeMap<String, HotRegion>,
     /// The bucket's ledger; `None` if the policy has no pool.
     pub books: Option<LedgerState>,
+    /// Its limit, if the policy gives each customer its own.
+    pub own: Option<OwnLimit>,
+}
+
+/// What takes the place of a policy's fields for one bucket.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct OwnLimit {
+    /// For people to read.
+    pub limit: String,
+    /// Micro-tokens per second.
+    pub rate: i64,
+    pub parts: Vec<ShareState>,
 }
 
 /// A hot bucket in one region.
@@ -285,6 +310,7 @@ pub struct PeerReport {
     pub complete: Vec<String>,
     /// The region's busiest buckets.
     pub buckets: Vec<PeerHotBucket>,
+    pub requests: Option<RequestRates>,
 }
 
 /// The largest size of a [`PeerReport`] as JSON.

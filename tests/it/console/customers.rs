@@ -1,13 +1,15 @@
 //! The pages of customers and usage.
 
 use super::fixture::{HOSTILE, SOON, TOKEN};
-use crate::customers::fixture::{POLICIES, check, spend};
+use crate::customers::fixture::{POLICIES, check, put, spend};
 use crate::customers::reading;
 use crate::support::browser::Browser;
+use crate::support::cluster::{Cluster, Plan};
 use crate::support::daemon::{Daemon, Settings};
 use crate::support::redis::Redis;
 use crate::support::{eventually, hold};
 use serde_json::json;
+use std::time::Duration;
 
 const ENTER: &str = "\u{e007}";
 
@@ -109,4 +111,54 @@ async fn a_daemon_that_protects_reading_shows_its_pages_once_it_has_the_token() 
     browser.shows("th", "customer=acme", SOON).await;
     browser.click("button", "lock").await;
     browser.shows("main", "nothing without a token", SOON).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn traffic_is_drawn_against_each_customer_s_limit_and_a_region_counts_requests() {
+    let policies = "
+x-sold: &sold { domain: llm, match: [{ key: customer }], customer_key: customer, mode: strict }
+policies:
+  - { <<: *sold, name: requests, limit: { rate: 1/s }, plans: { pro: { rate: 100/s }, team: { rate: 20/s } } }
+  - { <<: *sold, name: input, cost: input_tokens, limit: { rate: 60000/m }, plans: { pro: { rate: 60000000/m }, team: { rate: 6000000/m } } }
+  - { <<: *sold, name: output, cost: output_tokens, limit: { quota: 100000, per: month }, usage: { keep: 40d },
+      plans: { pro: { quota: 50000000 }, team: { quota: 200000 } } }
+  - { <<: *sold, name: credit, cost: cents, limit: { quota: 50000, per: never }, usage: { keep: 40d } }
+";
+    let plan = Plan { policies: policies.into(), env: Plan::patient(), ..Plan::default() };
+    let (cluster, browser) = tokio::join!(Cluster::start(plan), Browser::start());
+    let (apis, admin) = (cluster.apis(), cluster.daemons[0].admin());
+    put(&admin, "acme", json!({"plan": "pro"})).await;
+    put(&admin, "globex", json!({"plan": "team"})).await;
+    let load = tokio::spawn(async move {
+        for (api, name) in apis.iter().cycle().zip(["acme", "globex", "acme", "free"].iter().cycle()) {
+            let costs = json!({"input_tokens": 9_000, "output_tokens": 30_000, "cents": 3});
+            _ = api
+                .post(
+                    "/v1/check",
+                    &json!({"domain": "llm", "attributes": {"customer": name}, "costs": costs}),
+                )
+                .await;
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    });
+    browser.resize(1280, 800).await;
+    for (name, page, text) in [
+        ("customer", "customers/globex", "did not fit its limit"),
+        ("stranger", "customers/free", "did not fit its limit"),
+        ("usage", "usage", "50,000,000"),
+        ("quota", "policies/output", "output_tokens for each bucket without a plan"),
+        ("rate", "policies/requests", "limit 121/s for 3 busy buckets"),
+        ("overview", "", "Requests admitted"),
+    ] {
+        browser.open(&format!("{}/console#/{page}", admin.url())).await;
+        browser.shows("main", text, SOON).await;
+        browser.picture(&format!("plans-{name}")).await;
+    }
+    eventually("each region admits a few requests a second", SOON, || async {
+        let regions = cluster.daemons[0].state().await?["regions"].take();
+        let mut rates = regions.as_object().unwrap().values().map(|of| of["requests"]["admitted"].as_u64());
+        hold(rates.all(|rate| matches!(rate, Some(1..=20_000))), || regions.to_string())
+    })
+    .await;
+    load.abort();
 }
