@@ -160,9 +160,16 @@ impl PendingCharge<'_> {
         self.cost_to_judge() <= self.max_level()
     }
 
-    /// The most that the region could ever hold: a full reserve plus the whole pool.
+    /// The most that the region could ever hold: a full reserve plus the whole pool. Of a quota, the other
+    /// regions return their reserves too.
     pub(super) fn max_level(&self) -> Tokens {
-        self.shape().cap + self.policy.pool_capacity
+        let with_pool = self.shape().cap + self.policy.pool_capacity;
+        match self.limit {
+            Some(BucketLimit::Quota(quota, _)) if self.is_pooled() => {
+                with_pool.max(quota.tokens_in(self.scale()))
+            }
+            _ => with_pool,
+        }
     }
 
     /// Whether other regions have more debt on this bucket than the pool and this region's credit cover.

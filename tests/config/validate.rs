@@ -85,7 +85,7 @@ fn a_plain_policy_takes_three_lines() {
     let expected = "\
 p (strict): 10/s, burst 20; matches k=* in domain d
   bound:     at most 20 + 10·T in any T seconds
-  waits:     where a bucket is new to a region, a request beyond the first token may wait a round trip, at most 1000 ms
+  waits:     where a bucket is new to a region, a request beyond the first token may wait a round trip, at most 1000 ms; the largest cost is 18, or 20 with `reserve: 0%`
   partition: after 12 s a cut-off region denies above 0.066/s, burst 1; `on_partition: keep` serves returning tenants within the same bound";
     assert_eq!(summary("limit: { rate: 10/s, burst: 20 }, mode: strict", "a,b,c").0, expected);
 }

@@ -29,6 +29,27 @@ fn per_minute(quota: u64) -> Policy {
     Policy { limit: Limit::Quota(Quota { quota, per, algorithm }), ..hourly_quota(quota) }
 }
 
+#[test]
+fn one_request_can_have_a_whole_quota_with_the_reserves_of_other_regions() {
+    let mut cases = Cases::default();
+    for (policy, cost) in
+        [(per_minute(10), 9), (per_minute(10), 10), (per_minute(1_000), 1_000), (hourly_quota(1_000), 1_000)]
+    {
+        let mut sim = three(&waiting(s(1), policy.clone()));
+        sim.set_cost(Tokens::whole(cost));
+        let regions: &[usize] = if policy.has_standing_allotments() { &[1, 1, 2] } else { &[1] };
+        for (window, region) in regions.iter().enumerate() {
+            let passed = [*region, 0].map(|region| sim.request(region).admitted);
+            cases.check(
+                passed == [true, false],
+                format!("{cost} of {}, window {window}: {passed:?}", name(&policy)),
+            );
+            idle(&mut sim, s(60));
+        }
+    }
+    cases.assert_all_met();
+}
+
 /// Region 1 was `busy` two minutes ago, so it holds most of this window as a standing allotment.
 fn held_by_idle_region(policy: &Policy, busy: usize) -> Script {
     let mut sim = start(policy, &apart(3, 40), 1);

@@ -8,7 +8,9 @@ use crate::quota::amount::Tokens;
 use crate::quota::counted::CountKind;
 use crate::quota::guarantee::counted::CountedGuarantee;
 use crate::quota::limit::{Limit, Period};
-use crate::quota::policy::{Charging, Division, Mode, OnPartition, OnStoreFailure, Policy, RegionName};
+use crate::quota::policy::{
+    Charging, Division, Mode, OnPartition, OnStoreFailure, Policy, RegionName, Share,
+};
 
 pub(super) fn describe(policy: &Policy, topology: &Topology) -> String {
     let regions = topology.regions_of(policy);
@@ -23,7 +25,7 @@ pub(super) fn describe(policy: &Policy, topology: &Topology) -> String {
     let lines = [
         ("shadow:", policy.shadow.then(|| "nothing is denied; the rest applies once it is enforced".into())),
         ("bound:", Some(bound(policy, &division, &regions) + &beyond(policy, &division))),
-        ("waits:", Some(waits(policy, &division, topology))),
+        ("waits:", Some(waits(policy, &division, topology) + &too_large(policy, &division))),
         ("partition:", Partition::of(policy, topology).map(|partition| partition.line())),
         ("no Redis:", without_store(policy).map(Into::into)),
         ("no share:", without_share(policy, &division, &regions)),
@@ -92,6 +94,20 @@ fn waits(policy: &Policy, division: &Division, topology: &Topology) -> String {
         None if customers_lease => "a customer's first requests in a region may need a round trip".into(),
         None => "none for another region".into(),
     }
+}
+
+/// The costs within a token bucket's burst for which no wait helps, since other regions keep their reserves.
+fn too_large(policy: &Policy, division: &Division) -> String {
+    let largest = largest_cost(division);
+    match policy.leases_rate() && largest < division.burst.floor() {
+        true => format!("; the largest cost is {largest}, or {} with `reserve: 0%`", division.burst.floor()),
+        false => String::new(),
+    }
+}
+
+/// The most whole tokens that every region can hold: its reserve and the whole pool.
+fn largest_cost(division: &Division) -> i64 {
+    (division.shares.iter().map(Share::cap).min().unwrap_or_default() + division.pool().1).floor()
 }
 
 /// What passes while Redis does not answer, if anything does.

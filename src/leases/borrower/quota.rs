@@ -48,8 +48,8 @@ pub(super) fn advise(o: &Outlook<'_>) -> Advice {
     }
     let Some(p) = Planner::new(o, view) else { return Advice::default() };
     let plan = if p.view.overdrawn { p.clear() } else { p.take().or_else(|| p.give()) };
-    let tokens_may_come =
-        o.exchange.awaits_pushes(s) && p.view.elsewhere >= s.queued_max.max(s.scale().one());
+    let lacking = (s.queued_max - s.level.or_zero()).max(s.scale().one());
+    let tokens_may_come = o.exchange.awaits_pushes(s) && p.view.elsewhere >= lacking;
     let must_report = o.chore.is_some() || debts::must_report(s, tokens_may_come);
     let report = LeasePlan { want: p.stock, shortfall: s.debt(), ..p.keep(Tokens::MAX) };
     Advice {
