@@ -135,15 +135,15 @@ pub struct LeaseFlags {
     pub remark: Remark,
 }
 
-/// What else is known of a token bucket's lease. Advisory. The numbers are stored.
+/// What else is known of a token bucket's lease. Advisory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Remark {
     #[default]
-    None = 0,
+    None,
     /// The region needed tokens, and the pool had too few.
-    Waits = 1,
+    Waits,
     /// It ends with its incarnation, so nobody knows whether its tokens were spent.
-    Forfeit = 2,
+    Forfeit,
 }
 
 impl LeaseFlags {
@@ -169,7 +169,12 @@ impl From<u8> for LeaseFlags {
 
 impl From<LeaseFlags> for u8 {
     fn from(state: LeaseFlags) -> Self {
-        Self::from(state.live) | (state.remark as Self) << 1
+        let remark = match state.remark {
+            Remark::None => 0,
+            Remark::Waits => 1,
+            Remark::Forfeit => 2,
+        };
+        Self::from(state.live) | remark << 1
     }
 }
 
