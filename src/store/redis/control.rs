@@ -155,16 +155,17 @@ fn publish(
 fn detach(state: &RedisState, error: &CallError) {
     let ends = matches!(error, CallError::Fenced | CallError::NotPrimary(_) | CallError::AwaitsMember(_))
         || state.lost.load(Ordering::SeqCst);
+    // This comes first. A shard without a session no longer knows when its dataset starts, and the lease loop
+    // reports that time for as long as it is attached.
+    let before = state.session.send_replace(SessionState::Detached { why: error.to_string() });
     if ends {
         for shard in &state.shards {
             shard.end_session();
         }
     }
-    let was_attached = state.session.borrow().session().is_some();
-    if was_attached {
+    if before.session().is_some() {
         tracing::warn!(fault = %error, "detached from Redis");
     }
-    state.session.send_replace(SessionState::Detached { why: error.to_string() });
 }
 
 /// Monitors all shards until one fails.

@@ -24,6 +24,8 @@ pub struct SimStore {
     pub accounts: Option<Arc<Accounts>>,
     /// The last session, which calls use even while the daemon is detached.
     session: Arc<Mutex<Option<Session>>>,
+    /// That of the last session's dataset. The real client still knows it when Redis has lost the data.
+    origin: Arc<Mutex<DatasetOrigin>>,
     pub(super) reported: Arc<watch::Sender<SessionState>>,
     /// A copy of `reported` for the host of replicas, because one channel wakes its readers in random order.
     pub reported_to_host: Arc<watch::Sender<SessionState>>,
@@ -39,11 +41,12 @@ impl SimStore {
     pub fn new(route: Arc<Route>, accounts: Option<Arc<Accounts>>) -> Self {
         let [reported, reported_to_host] =
             [(); 2].map(|()| Arc::new(watch::Sender::new(SessionState::Detached { why: "not yet".into() })));
-        let (session, expects_replicas, consent, must_read_note) = Default::default();
+        let (session, origin, expects_replicas, consent, must_read_note) = Default::default();
         Self {
             route,
             accounts,
             session,
+            origin,
             reported,
             reported_to_host,
             expects_replicas,
@@ -84,6 +87,8 @@ impl SimStore {
 
     pub(super) fn set_attached(&self, session: Session) {
         *lock(&self.session) = Some(session);
+        let origin = self.dataset_origin();
+        *lock(&self.origin) = origin;
     }
 
     pub(super) async fn call<T: Send + 'static>(
@@ -194,7 +199,7 @@ impl RegionStore for SimStore {
 
     fn dataset_origin(&self) -> DatasetOrigin {
         let known = self.attached().and_then(|_| self.route.server().state().data.dataset_origin);
-        known.unwrap_or_default()
+        known.unwrap_or_else(|| *lock(&self.origin))
     }
 
     async fn mark_full(&self, session: Session) -> Result<(), StoreError> {
