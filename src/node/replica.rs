@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
-const NO_LEASES: &str = "this region's member is away or has no quorum, so pooled limits fall to the region's reserve; run `quorate status` against the member";
+const NO_LEASES: &str = "this region's member is away or has no quorum, so pooled limits follow their `on_partition`; run `quorate status` against the member";
 
 pub struct Replica {
     parts: Arc<Parts>,

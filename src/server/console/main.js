@@ -136,14 +136,14 @@ function banners() {
   const regions = Object.entries(state.regions ?? {});
   const me = regions.find(([, region]) => region.me)?.[1];
   if (me?.said?.quorum === false) {
-    banner("quorum", "bad", "No quorum", `${state.region} reaches no majority of the voters: it goes on with its reserves and with what it holds until leases end. Others may be well: look from another region.`);
+    banner("quorum", "bad", "No quorum", `${state.region} reaches no majority of the voters: its pooled limits follow their on_partition. Others may be well: look from another region.`);
   } else if (!state.raft?.leader) {
     banner("leader", "warn", "No leader", "An election is under way: no new leases until it is over.");
   }
   const away = regions.filter(([, region]) => !region.reachable);
   if (away.length > 0) {
     const words = away.map(([name, region]) => `${name} (${region.age_ms === undefined || region.age_ms === null ? "never heard" : `last heard ${f.duration(region.age_ms)} ago`})`);
-    banner("away", "bad", "Cut off", `${words.join(", ")} ${away.length === 1 ? "does" : "do"} not answer ${state.region}. A region that is cut off goes on with its reserves, and with its leases until they end; the rest of the cluster then has those.`);
+    banner("away", "bad", "Cut off", `${words.join(", ")} ${away.length === 1 ? "does" : "do"} not answer ${state.region}. A region that is cut off goes on as each policy’s on_partition says.`);
   }
   for (const [name, region] of regions.filter(([, region]) => region.reachable && region.said?.store && region.said.store.kind && !region.said.store.attached)) {
     banner(`store-${name}`, "bad", "Store away", `${name}: ${region.said.store.why ?? "not attached"}. Requests there go by each policy's on_store_failure.`);
