@@ -256,6 +256,7 @@ async fn a_wrong_clock_starts_no_new_window() {
     cluster.daemons[leader].set_clock(86_400);
     tokio::time::sleep(seconds(8)).await;
     cluster.daemons[leader].set_clock(-86_400);
+    let lost_at = std::time::Instant::now();
     cluster.redis[leader].set_clock(86_400);
     tokio::time::sleep(seconds(8)).await;
     drop(load);
@@ -265,9 +266,9 @@ async fn a_wrong_clock_starts_no_new_window() {
         "{:?}",
         history.statuses("all")
     );
-    // With the pool exhausted, every region denies until the window ends. The leader's Redis counts as lost,
-    // so it no longer knows that its reserve was spent.
-    let is_withheld = |event: &Event| event.region == leader && event.reason == "withheld";
+    // With the pool exhausted, every region denies until the window ends. Once the leader's Redis counts
+    // as lost, nobody knows that its reserve was spent, and an operator may give it back at any time.
+    let is_withheld = |event: &Event| event.answered > lost_at && event.reason == "withheld";
     let denied = Vec::from_iter(history.events().into_iter().filter(|e| e.status == 429 && !is_withheld(e)));
     assert!(denied.len() >= 30, "{:?}", history.statuses("all"));
     for event in denied.iter().rev().take(30) {
