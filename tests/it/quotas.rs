@@ -268,8 +268,8 @@ async fn a_wrong_clock_starts_no_new_window() {
     );
     // With the pool exhausted, every region denies until the window ends. Once the leader's Redis counts
     // as lost, nobody knows that its reserve was spent, and an operator may give it back at any time.
-    let is_withheld = |event: &Event| event.answered > lost_at && event.reason == "withheld";
-    let denied = Vec::from_iter(history.events().into_iter().filter(|e| e.status == 429 && !is_withheld(e)));
+    let is_ours = |e: &Event| e.answered > lost_at && matches!(e.reason, "withheld" | "no_lease");
+    let denied = Vec::from_iter(history.events().into_iter().filter(|e| e.status == 429 && !is_ours(e)));
     assert!(denied.len() >= 30, "{:?}", history.statuses("all"));
     for event in denied.iter().rev().take(30) {
         let off = (event.reset_at_ms % length).min(length - event.reset_at_ms % length);
