@@ -151,6 +151,10 @@ bugs! {
     TakeoverOnOldPrimary = "takeover-on-old-primary",
     /// Giving back what a quota withholds also hands out the reserves that no store has lost.
     EveryReserveGivenBack = "every-reserve-given-back",
+    /// A token bucket's refund is dropped if the pool has no room for it, although leases have.
+    RefundOnlyToPool = "refund-only-to-pool",
+    /// A refund lowers the usage even if its bucket does not take it.
+    DroppedRefundCounted = "dropped-refund-counted",
     /// A customer's limit is divided by a new layout while regions may still use the former one.
     LayoutAtOnce = "layout-at-once",
     /// A region gives every customer the reserve of the policy's own limit.

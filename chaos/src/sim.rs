@@ -5,13 +5,14 @@
 //!
 //! | layer | modules |
 //! | --- | --- |
-//! | entry points | `command`, `campaign`, `run`, `rehearsal`, `replay` |
+//! | entry points | `command`, `campaign`, `run`, `books`, `rehearsal`, `replay` |
 //! | tasks of a run | `callers`, `faults`, `liveness`, `keep`, `local`, `everyday`, `steady`, `customers` |
 //! | shared state | `world`, `setup`, `options` |
 //! | observers | `checks`, `outcome`, `violation` |
 //! | cluster | `region`, `replica`, `standby`, `daemon`, `store`, `consensus`, `raft`, `openraft` |
 //! | foundations | `policies`, `profile`, `phase`, `network`, `machine`, `rng`, `lock` |
 
+mod books;
 mod callers;
 pub mod campaign;
 mod checks;

@@ -119,6 +119,13 @@ fn each_customer_keeps_its_bound_and_is_billed_what_it_used() {
 }
 
 #[test]
+fn the_books_agree_with_one_counter() {
+    let seeds = seed_count(500).max(30);
+    assert!(run_seeds(1, seeds, Options { books: true, ..on_small_raft() }).judged > 5 * seeds);
+    assert_caught(&[Bug::RefundOnlyToPool, Bug::DroppedRefundCounted], 500);
+}
+
+#[test]
 fn a_region_that_decides_alone_serves_its_tenants_within_the_bound() {
     for replicas in [false, true] {
         let options = Options { local: true, replicas, ..Options::default() };

@@ -2,6 +2,7 @@
 
 use super::charge::{PendingCharge, Usage};
 use super::shared::Core;
+use crate::bugs::{Bug, planted};
 use crate::quota::amount::{Micros, Scale, Tokens};
 use crate::quota::bucket::BucketId;
 use crate::quota::calendar::Window;
@@ -83,7 +84,7 @@ fn refund_rule(pending: &PendingCharge<'_>) -> UsageRefund {
     let is_in_step = !pending.policy.policy.shadow && pending.scale() == Scale::Whole;
     let is_settlement = pending.receipt.as_ref().is_some_and(|step| step.action == ReceiptAction::Settle);
     match (is_in_step, is_settlement) {
-        _ if pending.charge.cost >= Tokens::ZERO => UsageRefund::Whole,
+        _ if pending.charge.cost >= Tokens::ZERO || planted(Bug::DroppedRefundCounted) => UsageRefund::Whole,
         (true, false) => UsageRefund::AsBucket,
         (false, false) => UsageRefund::DownTo(0),
         (true, true) if pending.is_pooled() => UsageRefund::AsBucket,

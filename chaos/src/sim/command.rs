@@ -33,6 +33,7 @@ const CAMPAIGN_FLAGS: &[&str] = &[
     "everyday",
     "steady",
     "local",
+    "books",
     "threads",
     "keep_going",
     "report",
@@ -96,6 +97,10 @@ pub struct SimArgs {
     #[arg(long, conflicts_with_all = ["quotas", "permits", "resets", "corrections", "members"])]
     #[arg(conflicts_with_all = ["customers", "everyday", "steady"])]
     local: bool,
+    /// Compare a random history of calls and changes with one plain counter, without faults.
+    #[arg(long, conflicts_with_all = ["quotas", "permits", "resets", "corrections", "members", "regions"])]
+    #[arg(conflicts_with_all = ["customers", "everyday", "steady", "local", "keep", "upgrade", "report"])]
+    books: bool,
     /// How many seeds run in parallel; by default one per core.
     #[arg(long)]
     threads: Option<usize>,
@@ -287,6 +292,7 @@ fn options(args: &SimArgs) -> Options {
         everyday: args.everyday,
         steady: args.steady,
         local: args.local,
+        books: args.books,
         profile: args.bug.and_then(|bug| Options::to_catch(bug).profile),
     }
 }

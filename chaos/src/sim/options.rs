@@ -46,6 +46,8 @@ pub struct Options {
     pub steady: bool,
     /// Run one fault under `on_partition: local` instead.
     pub local: bool,
+    /// Compare a history without faults with one plain counter instead.
+    pub books: bool,
 }
 
 impl Options {
@@ -79,6 +81,7 @@ impl Options {
             keep: (Bug::HalvedAtEachLapse..=Bug::KeptOrphansEndEarly).contains(&bug),
             profile,
             local: (Bug::LocalStartsFull..=Bug::LocalQuotaAfterLoss).contains(&bug),
+            books: matches!(bug, Bug::RefundOnlyToPool | Bug::DroppedRefundCounted),
             resets: bug == Bug::ResetTwice,
             corrections: bug == Bug::EveryReserveGivenBack,
             members: matches!(bug, Bug::RemovedUnacknowledged | Bug::FormerIncarnation),
@@ -136,6 +139,7 @@ impl Options {
             (self.everyday, "--everyday"),
             (self.steady, "--steady"),
             (self.local, "--local"),
+            (self.books, "--books"),
         ];
         switches.into_iter().filter_map(|(on, flag)| on.then_some(flag))
     }

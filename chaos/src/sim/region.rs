@@ -250,7 +250,8 @@ impl Region {
         let read = daemon.machine.run(async {
             let (active, time) = (daemon.core.active(), daemon.core.time());
             let (now, initial) = (time.now()?, time.for_store(window)?);
-            let take = active.policy(policy)?.take_in((window, now), initial, bucket, Tokens::ZERO);
+            let policy = active.policy_of(policy, bucket, Some(window.start))?;
+            let take = policy.take_in((window, now), initial, bucket, Tokens::ZERO);
             let taken = daemon.store.take(take).await.ok()?;
             taken.outcomes.first()?.as_bucket().map(|held| held.cap - held.level)
         });

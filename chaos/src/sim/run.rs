@@ -50,6 +50,10 @@ pub fn run(seed: u64, options: Options) -> anyhow::Result<Outcome> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build()?;
     bugs::plant(options.bug);
     let outcome = runtime.block_on(async {
+        if options.books {
+            let (world, violation) = super::books::run(seed, options).await?;
+            return Ok(collect_outcome(&world, violation));
+        }
         let world = World::new(seed, options)?;
         let violation = drive(Arc::clone(&world)).await;
         Ok(collect_outcome(&world, violation))

@@ -4,6 +4,7 @@
 //! lease. So the pool takes what it can hold, and grants the rest to the leases, as tokens without burst. A
 //! store drops what exceeds its capacity, so a wrong guess at its room cannot break the bound.
 
+use crate::bugs::{Bug, planted};
 use crate::pool::capacity::PoolCapacity;
 use crate::pool::entry::{LeaseRequest, RegionId, SERVES_THROUGH_FAULTS};
 use crate::pool::ledger::{Ledger, Released};
@@ -20,7 +21,7 @@ pub(super) fn due(capacity: &PoolCapacity<'_>, refund: Tokens, released: Release
 }
 
 pub(in crate::pool) fn reaches_leases(feature_level: u32) -> bool {
-    feature_level >= SERVES_THROUGH_FAULTS
+    feature_level >= SERVES_THROUGH_FAULTS && !planted(Bug::RefundOnlyToPool)
 }
 
 /// Returns what is left for the leases.

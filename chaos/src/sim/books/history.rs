@@ -1,0 +1,157 @@
+//! Draws the steps of a history, and turns the counter's windows.
+
+use super::counter::Counter;
+use super::shape::{CUSTOMER, Kind, NAME, Shape, Sharing};
+use crate::sim::customers::operator::set_surely;
+use crate::sim::machine::sleep;
+use crate::sim::rng::SimRng;
+use crate::sim::world::{Effect, World};
+use quorate::quota::amount::Micros;
+use quorate::quota::bucket::BucketId;
+use quorate::quota::calendar::Window;
+use quorate::quota::customers::{CustomerId, Terms};
+use quorate::quota::matching::bucket_id;
+use quorate::quota::policy::Mode;
+
+/// The cluster forms in this time.
+const START: Micros = Micros::seconds(4);
+/// The numbers agree this long after the last call.
+pub const AGREE_WITHIN: Micros = Micros::seconds(4);
+/// No step begins this soon before its window ends.
+const STEP_MAX: Micros = Micros::seconds(16);
+/// After this long, a region has forgotten an idle bucket.
+const FORGOTTEN_AFTER: Micros = Micros::seconds(70);
+
+/// An error describes a difference.
+pub type Checked<T = ()> = Result<T, String>;
+
+/// An estimate that has yet to be settled.
+pub struct Estimate {
+    pub region: usize,
+    pub cost: i64,
+    pub receipt: String,
+    pub window: Option<Window>,
+}
+
+pub struct History<'a> {
+    pub world: &'a World,
+    pub rng: SimRng,
+    /// With the policy as it was last applied.
+    pub shape: Shape,
+    /// The customer's own quota.
+    pub own_size: Option<i64>,
+    pub counter: Counter,
+    pub window: Option<Window>,
+    /// What the running window began with.
+    pub sharing: Sharing,
+    /// The running window is or was `approximate`.
+    pub has_overshoot: bool,
+    pub estimates: Vec<Estimate>,
+    /// The usage of the windows that have ended.
+    pub used_before: i64,
+}
+
+impl<'a> History<'a> {
+    pub fn new(world: &'a World, rng: SimRng, shape: Shape) -> Self {
+        Self {
+            world,
+            rng,
+            own_size: None,
+            counter: Counter::new(shape.size, shape.regions(), shape.sharing.split()),
+            window: shape.policy().window_at(world.wall_start.unwrap_or_default()),
+            sharing: shape.sharing.clone(),
+            has_overshoot: matches!(shape.sharing.mode, Mode::Approximate { .. }),
+            estimates: Vec::new(),
+            used_before: 0,
+            shape,
+        }
+    }
+
+    pub async fn play(mut self) -> Checked {
+        self.note(format!("{:?}", self.shape));
+        sleep(START).await;
+        if self.shape.has_customers {
+            set_surely(self.world, CUSTOMER, Terms::default()).await;
+            sleep(Micros::seconds(1)).await;
+        }
+        for _ in 0..self.rng.int(2, 14) {
+            self.follow_windows().await;
+            self.step().await?;
+            sleep(Micros::millis(self.rng.pick(&[0, 0, 30, 300, 2_500]))).await;
+        }
+        sleep(AGREE_WITHIN).await;
+        self.follow_windows().await;
+        // Reading the numbers makes regions look at the bucket, which could hide a fault.
+        if self.rng.percent(70) {
+            self.compare().await?;
+        }
+        self.spend_all().await
+    }
+
+    async fn step(&mut self) -> Checked {
+        let (region, kind) = (self.rng.index(self.shape.regions()), self.shape.kind);
+        let is_quota = matches!(kind, Kind::Quota(_));
+        match self.rng.int(0, 99) {
+            0..14 => self.estimate(region).await?,
+            14..26 => self.settle().await?,
+            26..34 => self.report(region).await,
+            34..44 => self.refund(region).await?,
+            44..50 if self.shape.has_customers && kind != Kind::Bucket => self.top_up().await,
+            50..58 if self.shape.has_customers && is_quota => self.change_customer().await,
+            69..73 => self.correct().await?,
+            73..78 => {
+                sleep(AGREE_WITHIN).await;
+                self.compare().await?;
+            }
+            78 => sleep(FORGOTTEN_AFTER).await,
+            _ => self.check(region).await?,
+        }
+        Ok(())
+    }
+
+    /// Waits out a window that is about to end, and starts a counter for a new one.
+    async fn follow_windows(&mut self) {
+        let policy = self.shape.policy();
+        let Some(running) = policy.window_at(self.wall()) else { return };
+        if running.end - self.wall() < STEP_MAX {
+            sleep(running.end - self.wall()).await;
+        }
+        let window = policy.window_at(self.wall());
+        if window != self.window {
+            sleep(Micros::seconds(1)).await;
+            self.note("the window has turned".into());
+            self.used_before += self.counter.used();
+            (self.window, self.sharing) = (window, self.shape.sharing.clone());
+            self.has_overshoot = matches!(self.sharing.mode, Mode::Approximate { .. });
+            self.counter = Counter::new(self.size(), self.shape.regions(), self.sharing.split());
+        }
+    }
+
+    pub fn size(&self) -> i64 {
+        self.own_size.unwrap_or(self.shape.size)
+    }
+
+    fn wall(&self) -> Micros {
+        self.world.wall_start.unwrap_or_default() + self.world.time.now()
+    }
+
+    /// The bucket's id without a window.
+    pub fn name(&self) -> BucketId {
+        let name = bucket_id(NAME, [(NAME, CUSTOMER)]);
+        if self.shape.has_customers { CustomerId::of(CUSTOMER).mark(name) } else { name }
+    }
+
+    pub fn bucket(&self) -> BucketId {
+        let of_window = |window: Window| self.shape.policy().window_bucket(self.name(), window.start);
+        self.window.and_then(of_window).unwrap_or(self.name())
+    }
+
+    pub fn new_id(&self) -> String {
+        self.rng.int(0, i64::MAX).to_string()
+    }
+
+    /// Adds a line to what the replay of this seed prints.
+    pub fn note(&self, what: String) {
+        self.world.record_fault(Micros::ZERO, &[], Effect::None, what);
+    }
+}

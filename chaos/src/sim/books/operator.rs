@@ -1,0 +1,84 @@
+//! What the operator and the back office do in a history.
+
+use super::history::{AGREE_WITHIN, Checked, History};
+use super::shape::{CUSTOMER, GRAIN, NAME, random_size};
+use crate::sim::customers::operator::set_surely;
+use crate::sim::faults::inject::propose_in_background;
+use crate::sim::machine::sleep;
+use crate::sim::policies::base::unsigned;
+use quorate::pool::{ChangeNote, Op, OpenWindow, ResetBucket, SetBucket, TopUp};
+use quorate::quota::amount::{Micros, Tokens};
+use quorate::quota::customers::Terms;
+use quorate::quota::limit::Amount;
+
+/// The id of the only policy.
+const POLICY: u32 = 0;
+
+impl History<'_> {
+    /// Sends a top-up twice.
+    pub async fn top_up(&mut self) {
+        let amount = random_size(&self.rng);
+        self.note(format!("a top-up of {amount}"));
+        let top_up = Op::TopUp(Box::new(TopUp {
+            policy: POLICY,
+            name: self.name(),
+            customer: CUSTOMER.into(),
+            amount: unsigned(amount),
+            id: self.new_id(),
+            note: ChangeNote::default(),
+        }));
+        self.commit([top_up.clone(), top_up]).await;
+        self.counter.top_up(amount);
+    }
+
+    pub async fn change_customer(&mut self) {
+        self.own_size = self.rng.percent(80).then(|| random_size(&self.rng));
+        self.note(format!("the customer's own quota is {:?}", self.own_size));
+        let limits = self.own_size.iter().map(|size| (NAME.into(), Amount::Quota(unsigned(*size)))).collect();
+        set_surely(self.world, CUSTOMER, Terms { limits, ..Terms::default() }).await;
+        sleep(AGREE_WITHIN).await;
+        self.follow_size().await;
+    }
+
+    /// Does what `quorate bucket set` does. The estimates count as settled by that.
+    pub async fn correct(&mut self) -> Checked {
+        let (left, bucket) = (GRAIN * self.rng.int(0, self.counter.limit() / GRAIN), self.bucket());
+        self.estimates.clear();
+        sleep(Micros::seconds(1)).await;
+        self.note(format!("the bucket is set to {left}"));
+        let mut spent = Vec::new();
+        if let Some(window) = self.window.filter(|_| !self.counter.is_split()) {
+            let epochs: Vec<_> = self
+                .world
+                .bound
+                .with_pool(|pool| pool.members().map(|m| (m.id, pool.epoch(m.id).0)).collect());
+            for (region, (id, epoch)) in self.world.regions.iter().zip(epochs) {
+                let tokens = region.spent_of(POLICY, bucket, window).await;
+                spent.push((id, epoch, tokens.ok_or("N1: a region does not say what it has spent")?));
+            }
+        }
+        let (start, name) = (self.window.map(|window| window.start), self.name());
+        let open = start.map(|start| Op::OpenWindow(OpenWindow { policy: POLICY, name, start, ask: None }));
+        let reset = ResetBucket { policy: POLICY, bucket, by: "operator".into(), reason: "test".into() };
+        let set = SetBucket { reset, start, left: Some(self.shape.policy().scale.tokens(left)), spent };
+        self.commit(open.into_iter().chain([Op::SetBucket(set)])).await;
+        self.counter.set_left(left);
+        Ok(())
+    }
+
+    async fn follow_size(&mut self) {
+        let before = self.counter.limit();
+        self.counter.resize(self.size());
+        if self.counter.limit() < before && self.may_overlook_spending() {
+            for region in &self.world.regions {
+                region.check(NAME, CUSTOMER, Tokens::ZERO).await;
+            }
+            sleep(AGREE_WITHIN).await;
+        }
+    }
+
+    async fn commit(&self, ops: impl IntoIterator<Item = Op>) {
+        propose_in_background(self.world, 0, ops);
+        sleep(AGREE_WITHIN).await;
+    }
+}
