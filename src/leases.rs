@@ -48,6 +48,7 @@ mod liveness;
 mod losses;
 mod memory;
 mod offer;
+mod overuse;
 mod pace;
 mod policies;
 mod region;

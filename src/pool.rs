@@ -96,7 +96,9 @@ pub use query::preview::{ChangePreview, Withheld};
 pub use query::reach::{LastRequest, Reach};
 pub use query::views::{PermitsView, QuotaView, RateView};
 pub use query::withheld::{WithheldBy, Withholding};
-pub use record::{LeaseFlags, LeaseRecord, Need, OrphanedLease, REQUEST_AGE_MAX, Remark, Tenure};
+pub use record::{
+    CountedReserve, LeaseFlags, LeaseRecord, Need, OrphanedLease, REQUEST_AGE_MAX, Remark, Tenure,
+};
 pub use resets::{RESET_TEXT_MAX, RESETS_MAX, Reset};
 pub use restore::AssumeSpent;
 pub use state::BUCKETS_MAX;

@@ -1,7 +1,7 @@
 //! The buckets that the lease loop tracks, with two queues: when to consider each, and which leases to
 //! install.
 
-use super::borrower::{Borrower, LeasePlan, LeaseUpdate, is_overstocked};
+use super::borrower::{Borrower, Chore, LeasePlan, LeaseUpdate, is_overstocked};
 use super::pace::{ROUND_GAP, ROUND_MAX};
 use super::region::Region;
 use super::spec::BucketSpec;
@@ -138,7 +138,7 @@ impl BorrowedBucket {
 
 impl Borrowed {
     /// Tracks the bucket if it is new, and makes it due.
-    fn track(&mut self, demand: Arc<BucketDemand>, now: Micros) {
+    pub(super) fn track(&mut self, demand: Arc<BucketDemand>, now: Micros) {
         let bucket = demand.bucket;
         if self.buckets.get(&bucket).is_some_and(|tracked| tracked.demand.policy != demand.policy) {
             // The policy was removed and added again under a new id. Its old leases have long ended.
@@ -199,8 +199,13 @@ impl Borrowed {
                     pool.lease(bucket, me).and_then(|_| pool.rate(policy, bucket, raft_time, me, Rate::ZERO));
                 view.is_some_and(|view| view.is_claimed())
             };
-            if is_claimed {
-                self.track_unflagged(region.core(), &pool, me, (policy, bucket), now);
+            // The pool has paid a debt of the region's, and only a new request gets that into the store.
+            let is_pushed = pool.record(bucket, me).is_some_and(|own| own.is_allotment() && own.push > 0);
+            if (is_claimed || is_pushed)
+                && let Some(tracked) = self.track_unflagged(region.core(), &pool, me, (policy, bucket), now)
+                && is_pushed
+            {
+                tracked.borrower.assign(Chore::Renew);
             }
         }
     }

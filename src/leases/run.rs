@@ -11,6 +11,7 @@ use super::liveness::Renewals;
 use super::losses;
 use super::memory::LedgerMemory;
 use super::offer::Offer;
+use super::overuse::Overuse;
 use super::pace::{BATCH, Last, RETRY_INTERVAL, ROUND_GAP};
 use super::policies::Policies;
 use super::region::Region;
@@ -70,6 +71,7 @@ pub struct LeaseLoop<L, S> {
     liveness: Renewals,
     policies: Policies,
     sweep: Sweep,
+    overuse: Overuse,
     memory: LedgerMemory,
     resets: Resets,
     clock_reports: ClockReports,
@@ -97,6 +99,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
             liveness: Renewals::new(LIVENESS_DEFAULT),
             policies: Policies::new(unmatched_allowed),
             sweep: Sweep::default(),
+            overuse: Overuse::default(),
             memory: LedgerMemory::default(),
             resets: Resets::default(),
             clock_reports: ClockReports::default(),
@@ -274,6 +277,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
             borrowed.restart(now);
         }
         self.sweep.run(region, borrowed, &self.memory, self.proposals.len(), now);
+        self.overuse.run(region, borrowed, now);
         let mut ops = Vec::new();
         ops.extend(self.joining.join(region, now));
         ops.extend(self.joining.report_data(region, now));

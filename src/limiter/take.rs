@@ -12,7 +12,7 @@ use crate::clock;
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::{BucketId, DebtRule, EXACT_MAX};
 use crate::quota::counted::CountOutcome;
-use crate::quota::policy::OnStoreFailure;
+use crate::quota::policy::{OnStoreFailure, SHORT_WINDOW_MAX};
 use crate::store::{ChargeOutcome, Store, StoreError, Taken, TakenCharge};
 use crate::telemetry::metrics::InvariantCheck;
 use crate::telemetry::trace;
@@ -310,8 +310,10 @@ fn report_demand(core: &Core, charges: &mut [PendingCharge<'_>], taken: &Taken) 
         // A refund may have ended a debt that the pool still tells other regions of.
         let is_refund = pending.charge.cost < Tokens::ZERO || overflow.is_positive();
         let half = (result.cap + pending.policy.share.overdraft).percent(50);
-        let spends_credit = pending.policy.policy.is_prepaid() && pending.charge.cost.is_positive();
-        let low = !result.fits || result.level < half || is_refund || spends_credit;
+        // Other regions count on what this one holds of a long window beyond its reserve.
+        let spends_allotment = pending.window().is_some_and(|window| window.length() > SHORT_WINDOW_MAX)
+            && result.cap - result.level > pending.policy.share.burst;
+        let low = !result.fits || result.level < half || is_refund || spends_allotment;
         let (id, bucket) = (pending.policy.id, pending.bucket());
         match core.demand().get(id, &bucket) {
             None if low => pending.track_demand(core),

@@ -273,7 +273,7 @@ impl Pool {
 
     /// The buckets with a reported debt. Scans every ledger.
     pub fn buckets_in_debt(&self) -> impl Iterator<Item = BucketId> {
-        let in_debt = |ledger: &Ledger| ledger.records.iter().any(|record| record.need.is_debt());
+        let in_debt = |ledger: &Ledger| ledger.records.iter().any(LeaseRecord::has_debt);
         self.buckets.iter().filter(move |(_, ledger)| in_debt(ledger)).map(|(bucket, _)| *bucket)
     }
 

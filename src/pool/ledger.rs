@@ -5,7 +5,7 @@
 
 use super::capacity::PoolCapacity;
 use super::entry::{LeaseRequest, RegionId};
-use super::record::{LeaseRecord, Need};
+use super::record::{LeaseRecord, Need, Tenure};
 use crate::bugs::{Bug, planted};
 use crate::quota::amount::{Level, Micros, Rate, Tokens};
 use crate::quota::bucket::Part;
@@ -83,13 +83,15 @@ impl Ledger {
         let (now, advisory_ttl) = (self.at, capacity.division.lease);
         // A debt outlasts the advisory fields, unless renewals repeat it.
         let in_debt = |r: &LeaseRecord| match r.stays_in() {
-            _ if !r.need.is_debt() => false,
+            _ if !r.has_debt() => false,
             Some(_) => r.debt_at(now, capacity.share_of(r.region).rate).0.is_positive(),
             None => capacity.windowed,
         };
         for record in self.records.iter_mut().filter(|r| r.requested_at + advisory_ttl <= now) {
-            (record.demand, record.need) =
-                (Rate::ZERO, if in_debt(record) { record.need } else { Need::default() });
+            if !in_debt(record) {
+                record.clear_debt();
+            }
+            (record.demand, record.need) = (Rate::ZERO, Need::owing(record.need.owed()));
         }
         let lacks_tokens = self.level.tokens < self.free(capacity).1;
         let explains_lack = |r: &LeaseRecord| lacks_tokens && r.forfeit_since(now).is_some();
@@ -185,7 +187,8 @@ impl Ledger {
             !r.is_allotment() && r.offer_burst > r.burst
                 || r.offer_rate > r.rate
                 || r.kept.at_most(r.held()) != r.kept
-                || r.offer_burst.min(r.granted) < Tokens::ZERO
+                || r.granted < Tokens::ZERO
+                || matches!(r.tenure, Tenure::Timed(_)) && r.offer_burst < Tokens::ZERO
                 || r.offer_rate < Rate::ZERO
         };
         if self.records.iter().any(bad) { Err(Breach::Offer) } else { Ok(()) }
@@ -217,9 +220,7 @@ impl Ledger {
 
     /// Clears all debts, at the end of a window or on a reset.
     pub(super) fn clear_debts(&mut self) {
-        for record in self.records.iter_mut() {
-            record.need = Need::wanting(record.need.wanted());
-        }
+        self.records.iter_mut().for_each(LeaseRecord::clear_debt);
     }
 
     /// Fills the pool and grants each timed lease its burst again. Returns the regions whose records changed.

@@ -51,7 +51,7 @@ pub(super) fn take(record: &mut LeaseRecord) -> Option<Box<OrphanedLease>> {
 }
 
 fn orphan(record: &mut LeaseRecord, since: u64) {
-    let unspent = (record.unspent() - record.need.owed()).min(record.burst);
+    let unspent = record.balance().min(record.burst);
     if record.is_allotment_since(since) || !unspent.is_positive() {
         return;
     }

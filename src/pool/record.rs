@@ -1,9 +1,11 @@
 //! The pool's record of one region's lease on one bucket.
 
 mod orphan;
+mod reserve;
 mod wire;
 
 pub use orphan::OrphanedLease;
+pub use reserve::CountedReserve;
 
 use super::entry::{LeaseRequest, RegionId};
 use super::liveness::{Fate, Lives};
@@ -40,7 +42,7 @@ pub struct LeaseRecord {
     /// `rate`. It falls only to what a prepare step has left in the store.
     pub kept: Part,
     /// Timed: the burst that the region should hold after reading this, at most the liability. Otherwise the
-    /// pool never offers less than it counts, and this is [`Self::unspent`].
+    /// pool never offers less than it counts, and this is [`Self::balance`].
     pub offer_burst: Tokens,
     /// The rate that the region should hold after reading this. At most the liability.
     pub offer_rate: Rate,
@@ -61,7 +63,7 @@ pub struct LeaseRecord {
     pub orphan: Option<Box<OrphanedLease>>,
 }
 
-/// What a region wants or owes, never both. There are millions of records, so it takes one number.
+/// What a region wants. Below feature level 7 a debt takes its place, as a negative number.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Need(Tokens);
@@ -111,7 +113,7 @@ pub enum Tenure {
     /// As long as this incarnation of the region lasts.
     Stays(Incarnation),
     /// Until the quota's window ends. [`LeaseRecord::burst`] is then the total allotted.
-    Allotment,
+    Allotment(CountedReserve),
 }
 
 impl Tenure {
@@ -188,7 +190,7 @@ impl LeaseRecord {
 
     #[must_use]
     pub fn is_allotment(&self) -> bool {
-        self.tenure == Tenure::Allotment
+        matches!(self.tenure, Tenure::Allotment(_))
     }
 
     /// Whether this is a standing allotment, and its region has sent no lease request in the window.
@@ -219,7 +221,40 @@ impl LeaseRecord {
     /// include the reserve.
     #[must_use]
     pub fn unspent(&self) -> Tokens {
-        if let Tenure::Timed(_) = self.tenure { self.granted } else { self.offer_burst }
+        if let Tenure::Timed(_) = self.tenure { self.granted } else { self.offer_burst.or_zero() }
+    }
+
+    /// Like [`Self::unspent`], but negative while the region is in debt.
+    #[must_use]
+    pub fn balance(&self) -> Tokens {
+        self.offer_burst - self.need.owed()
+    }
+
+    /// Whether the region has reported a debt. Refill may have paid it since.
+    pub(super) fn has_debt(&self) -> bool {
+        self.need.is_debt() || self.offer_burst < Tokens::ZERO
+    }
+
+    pub(super) fn clear_debt(&mut self) {
+        (self.need, self.offer_burst) = (Need::wanting(self.need.wanted()), self.offer_burst.or_zero());
+    }
+
+    /// Moves an allotment's balance with the region's `reserve`, as its store does: what is spent stays
+    /// spent.
+    pub(super) fn follow_reserve(&mut self, reserve: Tokens) {
+        if let Tenure::Allotment(counted) = &mut self.tenure
+            && let Some(before) = counted.tokens()
+        {
+            *counted = CountedReserve::of(reserve);
+            self.offer_burst += reserve - before;
+        }
+    }
+
+    /// Notes that the region's reserve is gone, so that its size no longer matters.
+    pub(super) fn lose_reserve(&mut self) {
+        if let Tenure::Allotment(counted) = &mut self.tenure {
+            *counted = CountedReserve::NONE;
+        }
     }
 
     /// Whether the region holds any rate or burst under this record.
@@ -295,7 +330,7 @@ impl LeaseRecord {
     /// The region's unpaid debt. For a token bucket, this ignores refill since the lease request.
     #[must_use]
     pub fn debt(&self) -> Tokens {
-        (self.need.owed() - self.granted).or_zero()
+        (self.need.owed() - self.granted).max(-self.offer_burst).or_zero()
     }
 
     /// What refill has left of the debt at `raft_time`, and the rate of that refill. `reserve` is the rate of

@@ -143,12 +143,16 @@ impl Usage {
         totals.filter(|(data, _)| Some(*data) != own).map(|(_, total)| *total).fold(0, i64::saturating_add)
     }
 
+    /// What one dataset has counted in a bucket.
+    pub(super) fn of_source(&self, bucket: BucketId, source: Source) -> i64 {
+        let mut totals = self.rows.get(&RowKey::of(bucket)).into_iter().flat_map(|row| &row.totals);
+        totals.find(|(of, _)| *of == source).map_or(0, |(_, total)| *total)
+    }
+
     /// Whether a report that `source` has counted `total` in a bucket of `window` would change its row.
     #[must_use]
     pub fn lacks(&self, source: Source, bucket: BucketId, window: Window, total: i64) -> bool {
-        let mut totals = self.rows.get(&RowKey::of(bucket)).into_iter().flat_map(|row| &row.totals);
-        let known = totals.find(|(of, _)| *of == source).map_or(0, |(_, known)| *known);
-        known != total && window.end > self.final_until
+        self.of_source(bucket, source) != total && window.end > self.final_until
     }
 
     /// The rows that follow the bucket `after`, of one `customer` or of all.

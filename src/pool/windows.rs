@@ -217,6 +217,9 @@ impl Windows {
         let Some(open) = open.filter(|_| capacity.windowed) else { return };
         ledger.level.tokens += capacity.burst - open.pool;
         open.pool = capacity.burst;
+        if capacity.is_own() {
+            ledger.records.iter_mut().for_each(|r| r.follow_reserve(capacity.share_of(r.region).burst));
+        }
     }
 
     pub(super) fn get_mut(&mut self, bucket: &BucketId) -> Option<&mut OpenWindow> {

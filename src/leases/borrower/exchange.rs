@@ -50,6 +50,8 @@ pub(super) struct Exchange {
 struct Sent {
     /// The store's clock before the request was sent.
     store_time: Micros,
+    /// The reserve that its level includes.
+    reserve: Tokens,
     want: Tokens,
     /// The cost of the callers that waited when the request left.
     waiting: Tokens,
@@ -148,6 +150,11 @@ impl Exchange {
 
     pub(super) fn has_asked(&self) -> bool {
         self.sent.is_some()
+    }
+
+    /// Whether the region's reserve has another size than at its last request.
+    pub(super) fn is_resized(&self, s: &Situation<'_>) -> bool {
+        self.sent.is_some_and(|sent| sent.reserve != s.share.burst)
     }
 
     pub(super) fn requested_at(&self) -> Micros {
@@ -319,6 +326,7 @@ impl Exchange {
         let serves_waiting = plan.serves_waiting || asks_more && follows_return;
         self.sent = Some(Sent {
             store_time: context.store_now,
+            reserve: context.share.burst,
             want,
             waiting,
             asks_more,
@@ -387,7 +395,7 @@ impl Exchange {
         let (before, read) = (std::mem::take(&mut self.held), self.read);
         let (rate, burst) = record.offer();
         match record.tenure {
-            Tenure::Allotment => {
+            Tenure::Allotment(_) => {
                 self.held.burst = before.burst + tokens;
                 Some(record.lease(LeaseEnd::WithWindow))
             }

@@ -10,6 +10,8 @@ const ROUND_TRIP_PERCENT: i64 = 150;
 const CROWD_GROWTH: i64 = 16;
 /// A bucket without requests for this long is idle.
 pub(super) const IDLE_AFTER: Micros = Micros::seconds(5);
+/// Other regions' `remaining`, and what is given back after a loss, lag by at most this.
+pub(super) const REPORT_WITHIN: Micros = Micros::seconds(2);
 /// Data loss destroys a lease's tokens. So of a limit that takes long to refill, an idle region keeps only
 /// this part, or [`IDLE_REQUESTS`].
 const IDLE_PERCENT: i64 = 2;

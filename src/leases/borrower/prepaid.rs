@@ -10,7 +10,7 @@
 //! | is idle | keeps its stock, so that a rare caller does not wait |
 
 use super::debts;
-use super::outlook::{Advice, IDLE_AFTER, Outlook};
+use super::outlook::{Advice, IDLE_AFTER, Outlook, REPORT_WITHIN};
 use super::types::{Holding, LeasePlan};
 use crate::pool::QuotaView;
 use crate::quota::amount::{Micros, Rate, Tokens};
@@ -24,8 +24,6 @@ const LASTS_REQUESTS: i64 = 12;
 /// Where the balance limits them, the stock and its low mark are these parts of the most that a region holds.
 const STOCK_PERCENT: i64 = 90;
 const LOW_PERCENT: i64 = 70;
-/// Other regions' `remaining`, and what is given back after a loss, lag by at most this.
-const REPORT_WITHIN: Micros = Micros::seconds(2);
 
 /// One evaluation of a bucket.
 struct Planner<'a> {

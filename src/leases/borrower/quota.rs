@@ -4,8 +4,11 @@
 //! small: a few seconds of demand, and at most a tenth of a long window's quota. While the pool has tokens,
 //! the region saves half of its reserve for a partition. In a short window, asking for more also enlarges the
 //! region's standing allotment.
+//!
+//! Other regions count on what the region's record shows beyond its reserve. So in a long window it reports
+//! its level once that has fallen by more than the reserve, or has risen.
 
-use super::outlook::{Advice, IDLE_AFTER, Outlook};
+use super::outlook::{Advice, IDLE_AFTER, Outlook, REPORT_WITHIN};
 use super::types::{Holding, LeasePlan};
 use super::{debts, prepaid};
 use crate::pool::QuotaView;
@@ -50,16 +53,25 @@ pub(super) fn advise(o: &Outlook<'_>) -> Advice {
     let plan = if p.view.overdrawn { p.clear() } else { p.take().or_else(|| p.give()) };
     let lacking = (s.queued_max - s.level.or_zero()).max(s.scale().one());
     let tokens_may_come = o.exchange.awaits_pushes(s) && p.view.elsewhere >= lacking;
-    let must_report = o.chore.is_some() || debts::must_report(s, tokens_may_come);
-    let report = LeasePlan { want: p.stock, shortfall: s.debt(), ..p.keep(Tokens::MAX) };
+    // A report would void the claim of the requests that wait.
+    let is_due = p.report_at().is_some_and(|at| at <= s.now) && !s.waiting().is_positive();
+    let must_report = is_due || o.chore.is_some() || debts::must_report(s, tokens_may_come);
+    let want = if p.is_active { p.stock } else { Tokens::ZERO };
+    let report = LeasePlan { want, shortfall: s.debt(), ..p.keep(Tokens::MAX) };
+    let idle_at = Some(o.exchange.requested_at() + IDLE_AFTER).filter(|at| *at > s.now).or_else(|| {
+        // Demand may stop unnoticed while the bucket is above its low-water mark.
+        (s.level > s.share.burst && p.is_active || s.is_cut_off).then_some(s.now + IDLE_AFTER)
+    });
+    let report_at = p.report_at().map(|at| if at > s.now { at } else { s.now + REPORT_WITHIN });
     Advice {
         plan: plan.or(must_report.then_some(report)),
-        low_water: p.low.max(o.largest_cost),
-        tokens_may_come,
-        again_at: Some(o.exchange.requested_at() + IDLE_AFTER).filter(|at| *at > s.now).or_else(|| {
-            // Demand may stop unnoticed while the bucket is above its low-water mark.
-            (s.level > s.share.burst && p.is_active).then_some(s.now + IDLE_AFTER)
+        low_water: p.low.max(o.largest_cost).max(if report_at.is_some() {
+            Tokens::ZERO
+        } else {
+            p.promised()
         }),
+        tokens_may_come,
+        again_at: report_at.or(idle_at),
         ..Advice::default()
     }
 }
@@ -99,6 +111,21 @@ impl<'a> Planner<'a> {
     fn clear(&self) -> Option<LeasePlan> {
         // No lease record shows tokens that callers refunded here.
         (self.view.claimed.is_positive() || self.o.s.level.is_positive()).then(|| self.keep(Tokens::ZERO))
+    }
+
+    /// The least that other regions think this one has.
+    fn promised(&self) -> Tokens {
+        if self.view.is_budget { self.view.claimed - self.o.s.share.burst } else { Tokens::ZERO }
+    }
+
+    /// When to tell the pool the level, unless its record is close enough.
+    fn report_at(&self) -> Option<Micros> {
+        let (s, exchange) = (self.o.s, self.o.exchange);
+        let is_told =
+            (self.promised()..=self.view.claimed).contains(&s.level.or_zero()) && !exchange.is_resized(s);
+        // Only a lease request creates a record, and a cut-off region's would not arrive.
+        let is_read = s.pool.record(s.bucket, s.region).is_some() && !s.is_cut_off;
+        (is_read && !is_told).then(|| exchange.requested_at() + REPORT_WITHIN)
     }
 
     fn take(&self) -> Option<LeasePlan> {

@@ -19,12 +19,11 @@
 use super::offer::{Answer, max_min, note_demand};
 use crate::bugs::{Bug, planted};
 use crate::pool::capacity::PoolCapacity;
-use crate::pool::entry::{LEASES_STAY, LeaseRequest, RegionId};
+use crate::pool::entry::{KEEPS_BALANCES, LEASES_STAY, LeaseRequest, RegionId};
 use crate::pool::ledger::{Ledger, Sender};
 use crate::pool::lost_credit;
-use crate::pool::record::{LeaseFlags, LeaseRecord, Need, Tenure};
+use crate::pool::record::{CountedReserve, LeaseFlags, LeaseRecord, Need, Tenure};
 use crate::quota::amount::{Micros, Scale, Tokens};
-use crate::quota::policy::Share;
 
 /// Only regions that sent a lease request this recently count for fair shares. An active region requests a
 /// few seconds' worth of tokens at a time.
@@ -41,14 +40,22 @@ const SPIKE_USUAL_PERCENT: i64 = 12;
 /// A spike allotment covers at least this many requests, if the ceiling allows.
 const SPIKE_REQUESTS_MIN: i64 = 64;
 
-/// Frees the tokens that the region no longer holds and allots what it needs. Of a budget, which is a quota
-/// with long windows, a region gets no more than it asks for.
+/// What the pool knows of a request's window.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::pool) struct WindowFacts {
+    /// The quota has long windows, so a region gets no more than it asks for.
+    pub(in crate::pool) is_budget: bool,
+    /// The region's store has its reserve in it.
+    pub(in crate::pool) has_reserve: bool,
+}
+
+/// Frees the tokens that the region no longer holds and allots what it needs.
 pub(in crate::pool) fn answer(
     capacity: &PoolCapacity<'_>,
     ledger: &mut Ledger,
     request: &LeaseRequest,
     sender: Sender,
-    is_budget: bool,
+    WindowFacts { is_budget, has_reserve }: WindowFacts,
 ) -> Option<Answer> {
     let now = ledger.at;
     let record = ledger.record_mut(request.region)?;
@@ -65,7 +72,7 @@ pub(in crate::pool) fn answer(
         epoch: request.epoch,
         seq: request.seq,
         burst: held,
-        tenure: Tenure::Allotment,
+        tenure: tenure(capacity, request.region, has_reserve),
         // A record with a net allotment of zero may expire.
         expires: if held == Tokens::ZERO { now } else { Micros::MAX },
         orphan: lost_credit::take(record),
@@ -86,8 +93,10 @@ pub(in crate::pool) fn answer(
         expects_spike,
     );
     let record = ledger.record_mut(request.region)?;
-    record.offer_burst = request.level.or_zero();
+    let may_owe = capacity.feature_level >= KEEPS_BALANCES && sender.is_active;
+    record.offer_burst = if may_owe { request.level } else { request.level.or_zero() };
     record.need = match capacity.feature_level {
+        KEEPS_BALANCES.. => Need::wanting(shortfall - more),
         LEASES_STAY.. => Need::after_grant(shortfall - more, -request.level, more),
         _ if request.want < Tokens::ZERO => Need::owing(-request.want),
         _ => Need::wanting(shortfall - more),
@@ -109,10 +118,19 @@ pub(in crate::pool) fn allot_unasked(
 ) {
     let now = ledger.at;
     let Some(record) = ledger.record_mut(region) else { return };
-    (record.epoch, record.tenure, record.requested_at) = (epoch, Tenure::Allotment, now);
+    (record.epoch, record.tenure, record.requested_at) = (epoch, tenure(capacity, region, true), now);
     record.offer_burst = capacity.share_of(region).burst;
     allot(record, tokens);
     ledger.level.tokens -= tokens;
+}
+
+fn tenure(capacity: &PoolCapacity<'_>, region: RegionId, has_reserve: bool) -> Tenure {
+    let follows = has_reserve && capacity.is_own() && capacity.feature_level >= KEEPS_BALANCES;
+    Tenure::Allotment(if follows {
+        CountedReserve::of(capacity.share_of(region).burst)
+    } else {
+        CountedReserve::NONE
+    })
 }
 
 fn allot(record: &mut LeaseRecord, more: Tokens) {
@@ -124,19 +142,19 @@ fn allot(record: &mut LeaseRecord, more: Tokens) {
     }
 }
 
-/// The tokens available to `region`. If another region returned its reserve and the reserve then shrank, the
-/// pool withholds the excess.
+/// The tokens available to `region` once the others' debts are paid, or without one, to pay them. If a region
+/// returned its reserve and the reserve then shrank, the pool withholds the excess.
 pub(in crate::pool) fn left_for(
     capacity: &PoolCapacity<'_>,
     ledger: &Ledger,
     region: Option<RegionId>,
 ) -> Tokens {
-    let reserve = |r: &LeaseRecord| {
-        capacity.division.shares.get(usize::from(r.region.0)).map_or(Tokens::ZERO, Share::cap)
+    let missing = |r: &LeaseRecord| {
+        let (excess, debt) = (-(capacity.share_of(r.region).cap() + r.burst), (-r.offer_burst).or_zero());
+        if region.is_some() { excess.max(debt) } else { (excess - debt).or_zero() }
     };
     let others = ledger.records.iter().filter(|r| r.is_allotment() && Some(r.region) != region);
-    let missing: Tokens = others.map(|r| (reserve(r) + r.burst).min(Tokens::ZERO)).sum();
-    (ledger.level.tokens + missing).or_zero()
+    (ledger.level.tokens - others.map(missing).sum()).or_zero()
 }
 
 /// The allotment for a region that needs `lacks` tokens, `shortfall` of them for waiting callers.
@@ -198,13 +216,10 @@ pub(in crate::pool) fn distribute(
     pushed
 }
 
-/// A region's debt, or its recent unmet shortfall.
+/// A region's debt, with its recent unmet shortfall.
 pub(in crate::pool) fn unmet_demand(ledger: &Ledger, record: &LeaseRecord) -> Tokens {
-    if record.need.is_debt() {
-        return record.debt();
-    }
     let recent = record.is_allotment() && ledger.at - record.requested_at < SHORTFALL_TTL;
-    if recent { record.need.wanted() } else { Tokens::ZERO }
+    record.debt().max(if recent { record.need.wanted() } else { Tokens::ZERO })
 }
 
 /// The most of a quota's `remaining` tokens that the pool allots to a lone requesting region, beyond the

@@ -8,7 +8,7 @@
 use super::offer::{Answer, max_min, note_demand};
 use super::refunds;
 use crate::pool::capacity::PoolCapacity;
-use crate::pool::entry::{Keeping, LeaseRequest, RateRequest, RegionId};
+use crate::pool::entry::{KEEPS_BALANCES, Keeping, LeaseRequest, RateRequest, RegionId};
 use crate::pool::ledger::{Breach, Ledger, Sender};
 use crate::pool::record::{LeaseFlags, LeaseRecord, Need, Tenure};
 use crate::quota::amount::{Micros, Rate, Tokens};
@@ -43,6 +43,7 @@ pub(in crate::pool) fn answer(
     (record.epoch, record.seq, record.push) = (request.epoch, request.seq, 0);
     (record.state, record.expires) = (LeaseFlags { live: true, ..LeaseFlags::default() }, released.expires);
     (record.offer_rate, record.granted) = (record.rate, Tokens::ZERO);
+    record.clear_debt();
     note_demand(record, capacity, now, demand, claims(request.shortfall.max(*debt)), request.largest_cost);
 
     let granted = |ledger: &Ledger| ledger.records.iter().map(|record| record.granted).sum::<Tokens>();
@@ -55,7 +56,11 @@ pub(in crate::pool) fn answer(
         record.kept = record.kept.at_least(record.held().at_most(keepable));
     }
     record.offer_burst = (request.level + record.granted).min(record.burst).or_zero();
-    record.need = Need::after_grant(record.need.wanted(), claims(*debt), record.granted);
+    if capacity.feature_level < KEEPS_BALANCES {
+        record.need = Need::after_grant(record.need.wanted(), claims(*debt), record.granted);
+    } else if claims(*debt) > record.granted {
+        record.offer_burst = record.granted - *debt;
+    }
 
     let (rate, burst) = ledger.free(capacity);
     let balance = if tokens_before > before + released.returned + refund
@@ -163,7 +168,8 @@ fn passed_over(ledger: &Ledger) -> Vec<RegionId> {
 }
 
 fn grant(record: &mut LeaseRecord, (rate, burst): (Rate, Tokens), tokens: Tokens) {
-    let lacked = record.need.wanted().min(tokens);
+    // A claim includes the debt, which is paid first. Waiting callers spend the rest of it.
+    let lacked = (record.need.wanted().min(tokens) - record.debt()).or_zero();
     record.rate += rate;
     record.offer_rate = record.rate;
     record.burst += burst;
@@ -183,7 +189,7 @@ pub(in crate::pool) fn lacks(ledger: &Ledger, record: &LeaseRecord) -> Tokens {
         _ if !is_claiming(ledger, record) => Tokens::ZERO,
         Tenure::Stays(_) => record.need.wanted().max(record.debt()),
         Tenure::Timed(_) if record.state.waits() => record.largest_cost,
-        Tenure::Timed(_) | Tenure::Allotment => Tokens::ZERO,
+        Tenure::Timed(_) | Tenure::Allotment(_) => Tokens::ZERO,
     }
 }
 

@@ -218,6 +218,8 @@ impl Pool {
             self.buckets.of_policies_mut(&|_| true).flat_map(|(_, ledger)| ledger.records.iter_mut());
         for record in records.filter(|record| record.region == region) {
             (record.demand, record.need) = Default::default();
+            record.clear_debt();
+            record.lose_reserve();
         }
     }
 

@@ -198,7 +198,7 @@ impl QuotaHolder {
                 // A negative result is a debt that the pool has yet to cover.
                 self.reserve + allotted.unwrap_or_default() - spent
             }
-            (Some(record), None) => (record.offer_burst + self.reserve - self.share.burst).or_zero(),
+            (Some(record), None) => (record.unspent() + self.reserve - self.share.burst).or_zero(),
             (None, None) => self.reserve,
         }
     }

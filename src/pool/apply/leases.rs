@@ -85,12 +85,19 @@ impl Pool {
         let policy = self.policies.slot(request.policy).and_then(PolicySlot::policy);
         let is_budget = self.leases_stay() && policy.is_some_and(|policy| !policy.has_short_windows());
         let sender = self.sender(request, since);
+        let has_reserve = self.has_reserve(request.region, *start);
         let keeps_lost_credit = self.keeps_lost_credit(request.policy);
         self.answer_with(request, Some(*start), applied, |capacity, ledger, _| {
             if keeps_lost_credit {
                 lost_credit::set_aside(ledger, request.region, since);
             }
-            allotments::answer(capacity, ledger, request, sender, is_budget)
+            allotments::answer(
+                capacity,
+                ledger,
+                request,
+                sender,
+                allotments::WindowFacts { is_budget, has_reserve },
+            )
         });
     }
 

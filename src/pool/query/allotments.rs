@@ -3,7 +3,8 @@
 use crate::bugs::{Bug, planted};
 use crate::pool::Pool;
 use crate::pool::entry::RegionId;
-use crate::quota::amount::Tokens;
+use crate::pool::members::MemberPhase;
+use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::BucketId;
 use crate::quota::calendar::Window;
 use crate::quota::policy::Share;
@@ -69,7 +70,59 @@ impl Pool {
         Some(Standing { usable: usable.min(most), counted })
     }
 
-    /// The window of a quota's bucket, if the pool has allotted more of it than a lowered quota allows.
+    /// The start of a quota bucket's window. Without a ledger that is the one which runs at `raft_time`.
+    pub(in crate::pool) fn window_start(
+        &self,
+        policy: u32,
+        bucket: BucketId,
+        raft_time: Micros,
+    ) -> Option<Micros> {
+        let policy = self.policies.slot(policy)?.policy()?;
+        let running = || self.customers().window_at(policy, bucket, self.cluster_time(raft_time)?);
+        Some(self.window_of(bucket).or_else(running)?.start)
+    }
+
+    /// Whether the region serves, with a store that has seen all of the window that begins at `start`.
+    pub(in crate::pool) fn has_reserve(&self, region: RegionId, start: Micros) -> bool {
+        let lost_until = self.gaps(region).and_then(|gaps| gaps.store);
+        self.members.phase(region) == MemberPhase::Active && lost_until.is_none_or(|until| until < start)
+    }
+
+    /// What the region has spent of the window that begins at `start`, if its usage tells that.
+    pub(in crate::pool) fn reported_use(
+        &self,
+        id: u32,
+        (bucket, start): (BucketId, Micros),
+        region: RegionId,
+    ) -> Option<Tokens> {
+        let policy = self.policies.slot(id)?.policy()?;
+        if policy.keeps_usage.is_none()
+            || !self.given_back.has_counted(id, start)
+            || !self.has_reserve(region, start)
+        {
+            return None;
+        }
+        Some(
+            policy.scale.tokens(
+                self.dataset_id(region).map_or(0, |data| self.usage.of_source(bucket, (region, data))),
+            ),
+        )
+    }
+
+    /// Whether the region has used more of a running `window` than a lowered quota leaves it, and has not
+    /// said so.
+    #[must_use]
+    pub fn has_untold_debt(&self, policy: u32, (bucket, window): (BucketId, Window), me: RegionId) -> bool {
+        let Some(used) = self.reported_use(policy, (bucket, window.start), me) else { return false };
+        let allotted = self.record(bucket, me).map_or(Tokens::ZERO, |record| record.burst);
+        used > allotted
+            && self.cluster_time(self.raft_time).is_some_and(|now| now < window.end)
+            && self.division_of(policy, bucket).is_some_and(|division| division.pooled)
+            && used
+                > allotted + self.reserve(policy, bucket, me).burst + self.debt_of(me, bucket, self.raft_time)
+    }
+
+    /// The window of a quota's bucket, if the pool or a region has used more than a lowered quota leaves it.
     #[must_use]
     pub fn overdrawn_window(&self, policy: u32, bucket: BucketId) -> Option<Window> {
         let window = self.windows.get(bucket)?.window;
@@ -79,7 +132,8 @@ impl Pool {
             Some(_) => Tokens::ZERO,
             None => self.policies.reserved(policy)?.1 - shares.iter().map(Share::cap).sum(),
         };
-        let free = self.free(policy, bucket, self.raft_time);
-        (free + withheld < Tokens::ZERO).then_some(window)
+        let ledger = self.bucket(bucket)?;
+        (ledger.level + withheld < Tokens::ZERO || ledger.records.iter().any(|record| record.has_debt()))
+            .then_some(window)
     }
 }

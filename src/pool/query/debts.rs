@@ -11,9 +11,11 @@
 use super::views;
 use crate::pool::Pool;
 use crate::pool::entry::RegionId;
+use crate::pool::ledger::Ledger;
 use crate::pool::record::LeaseRecord;
 use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::bucket::{BucketId, KEEP_MAX};
+use std::borrow::Cow;
 
 /// The debt of other regions that the pool's level does not cover.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -31,15 +33,16 @@ impl Pool {
     /// The part of a region's reported debt that remains at `raft_time`.
     #[must_use]
     pub fn debt_of(&self, region: RegionId, bucket: BucketId, raft_time: Micros) -> Tokens {
-        let record = self.record(bucket, region);
+        let ledger = self.with_current_debts(bucket);
+        let record = ledger.as_ref().and_then(|ledger| ledger.record(region));
         record.map_or(Tokens::ZERO, |record| self.remaining_debt(record, bucket, raft_time).0)
     }
 
     /// What regions other than `me` owe beyond their credit and the pool cannot cover, if anything.
     #[must_use]
     pub fn uncovered_debt(&self, me: RegionId, bucket: BucketId, raft_time: Micros) -> Option<UncoveredDebt> {
-        let ledger = self.buckets.get(&bucket)?;
-        let others = ledger.records.iter().filter(|record| record.region != me && record.need.is_debt());
+        let ledger = self.with_current_debts(bucket)?;
+        let others = ledger.records.iter().filter(|record| record.region != me && record.has_debt());
         let beyond_credit = |record: &LeaseRecord| {
             let (tokens, rate) = self.remaining_debt(record, bucket, raft_time);
             let credit = self.reserve(ledger.policy, bucket, record.region).overdraft;
@@ -72,7 +75,7 @@ impl Pool {
             None => capacity.share_of(region).burst,
             Some(record) if debt(record).0.is_positive() => -debt(record).0,
             // Tokens that pay a debt are spent on arrival.
-            Some(record) if capacity.windowed => record.unspent() - record.need.owed(),
+            Some(record) if capacity.windowed => record.balance(),
             Some(record) => capacity.share_of(region).burst + views::spare(&ledger, record),
         };
         let owed = -(ledger.level.tokens + self.members.all().map(|member| unspent(member.id)).sum());
@@ -84,6 +87,17 @@ impl Pool {
         let repaid_in = capacity.division.rate.time_for(owed.or_zero()).unwrap_or(KEEP_MAX);
         (owed.is_positive() || is_closed && is_flooded)
             .then(|| repaid_in + if is_flooded { views::DEMAND_KNOWN_FOR } else { Micros::ZERO })
+    }
+
+    /// A bucket's ledger, if it has a debt. A larger reserve may have paid that of a quota.
+    fn with_current_debts(&self, bucket: BucketId) -> Option<Cow<'_, Ledger>> {
+        let stored =
+            self.buckets.get(&bucket).filter(|ledger| ledger.records.iter().any(LeaseRecord::has_debt))?;
+        if self.windows.get(bucket).is_none() {
+            return Some(Cow::Borrowed(stored));
+        }
+        let slot = self.policies.slot(stored.policy)?;
+        Some(Cow::Owned(self.ledger_at(slot, &self.capacity(slot, bucket)?, bucket, stored.at)))
     }
 
     /// A region's remaining debt and its bucket's refill rate.

@@ -3,6 +3,7 @@
 use super::views;
 use crate::pool::Pool;
 use crate::pool::allocate::refunds;
+use crate::pool::capacity::PoolCapacity;
 use crate::pool::entry::RegionId;
 use crate::pool::ledger::Ledger;
 use crate::pool::record::{LeaseRecord, REQUEST_AGE_MAX};
@@ -65,65 +66,97 @@ impl Pool {
     }
 }
 
+/// One bucket at one moment, as the region `me` sees it.
+struct Sight<'a> {
+    pool: &'a Pool,
+    capacity: PoolCapacity<'a>,
+    ledger: Ledger,
+    policy: u32,
+    bucket: BucketId,
+    me: RegionId,
+}
+
+impl Sight<'_> {
+    fn others(&self) -> impl Iterator<Item = &LeaseRecord> {
+        self.ledger.records.iter().filter(|record| record.region != self.me)
+    }
+
+    /// Of a token bucket, or of permits.
+    fn of_leases(&self) -> Reach {
+        let Self { pool, capacity, ledger, .. } = self;
+        let heard = || self.others().filter(|record| !pool.is_silent(record));
+        let spare: Tokens = heard().map(|record| views::spare(ledger, record)).sum();
+        let staying = heard().filter(|record| record.stays_in().is_some());
+        let debts: Tokens = self.others().map(|r| pool.debt_of(r.region, self.bucket, ledger.at)).sum();
+        let own = ledger.record(self.me);
+        let (rate, counted) = own.map(LeaseRecord::offer).unwrap_or_default();
+        let mut room = (ledger.free(capacity).1 - ledger.level.tokens).or_zero();
+        if refunds::reaches_leases(pool.feature_level()) {
+            room += self.others().map(|record| refunds::room(ledger, record)).sum();
+        }
+        let stranded = self.others().map(|record| match record.forfeit_since(ledger.at) {
+            Some(since) => (capacity.burst - capacity.rate.during(since)).or_zero(),
+            None if pool.is_silent(record) => record.kept.burst,
+            None => Tokens::ZERO,
+        });
+        Reach {
+            level: ledger.level.tokens + staying.map(|record| views::spare(ledger, record)).sum(),
+            spare,
+            elsewhere: ledger.level.tokens + spare - debts,
+            refill: (capacity.rate - rate).or_zero(),
+            counted,
+            granted: Some(own.map(|own| (own.seq, own.granted)).unwrap_or_default()),
+            room,
+            is_reset: false,
+            lost: if capacity.permits { lost_permits(pool, ledger) } else { (stranded.sum(), Micros::ZERO) },
+        }
+    }
+
+    fn of_quota(&self) -> Reach {
+        let Self { pool, ledger, bucket, me, .. } = self;
+        let (mut level, mut elsewhere) = (ledger.level.tokens, ledger.level.tokens);
+        let start = pool.window_start(self.policy, *bucket, ledger.at).unwrap_or_default();
+        for member in pool.holders().filter(|member| member.id != *me) {
+            let (least, most) = self.balance_of(member.id, start);
+            (level, elsewhere) = (level + least, elsewhere + most);
+        }
+        let counted = pool.allotment(*bucket, *me, pool.epoch(*me).0).unwrap_or_default();
+        // A ledger that is not open holds the region's standing allotment too.
+        let unasked = ledger.record(*me).filter(|own| own.is_unasked()).map_or(Tokens::ZERO, |own| own.burst);
+        Reach { level: level + unasked, elsewhere, counted: counted + unasked, ..Reach::default() }
+    }
+
+    /// The least and the most that another region has of the window that begins at `start`. It spends up to
+    /// its reserve without a lease request, which only its usage shows.
+    fn balance_of(&self, region: RegionId, start: Micros) -> (Tokens, Tokens) {
+        let (pool, record) = (self.pool, self.ledger.record(region));
+        let reserve = match self.capacity.is_own() {
+            true => self.capacity.share_of(region).burst,
+            false => reserve(pool, self.policy, region, self.ledger.at),
+        };
+        let untouched = if pool.has_reserve(region, start) { reserve } else { Tokens::ZERO };
+        let most = record.map_or(untouched, LeaseRecord::balance);
+        let least = match pool.reported_use(self.policy, (self.bucket, start), region) {
+            Some(used) => reserve + record.map_or(Tokens::ZERO, |record| record.burst) - used,
+            None => most - reserve,
+        };
+        (least.or_zero().min(most), most)
+    }
+}
+
 impl Reach {
     fn of(pool: &Pool, (policy, bucket): (u32, BucketId), raft_time: Micros, me: RegionId) -> Option<Self> {
         let slot = pool.policies.slot(policy)?;
         let capacity = pool.as_if_opened(slot, bucket, pool.capacity(slot, bucket)?);
         let ledger = pool.ledger_at(slot, &capacity, bucket, raft_time);
-        let records = || ledger.records.iter().filter(|record| record.region != me);
-        let spare = |record: &LeaseRecord| match record.stays_in() {
-            Some(_) if pool.is_silent(record) => Tokens::ZERO,
-            Some(_) => views::spare(&ledger, record),
-            None if record.is_allotment() => {
-                (record.unspent() - capacity.share_of(record.region).burst).or_zero()
-            }
-            None => Tokens::ZERO,
-        };
         let is_reset = pool
             .reset(&bucket)
             .is_some_and(|reset| reset.pending_for(me).is_some() || raft_time - reset.at < REQUEST_AGE_MAX);
-        let reach =
-            Self { level: ledger.level.tokens + records().map(spare).sum(), is_reset, ..Self::default() };
-        let debtors = records().filter(|record| record.debt().is_positive());
-        let debts: Tokens = debtors.map(|record| pool.debt_of(record.region, bucket, raft_time)).sum();
-        if !capacity.windowed {
-            let own = ledger.record(me);
-            let (rate, counted) = own.map(LeaseRecord::offer).unwrap_or_default();
-            let granted = Some(own.map(|own| (own.seq, own.granted)).unwrap_or_default());
-            let spare: Tokens = records()
-                .filter(|record| !pool.is_silent(record))
-                .map(|record| views::spare(&ledger, record))
-                .sum();
-            let (elsewhere, refill) = (ledger.level.tokens + spare - debts, (capacity.rate - rate).or_zero());
-            let mut room = (ledger.free(&capacity).1 - ledger.level.tokens).or_zero();
-            if refunds::reaches_leases(pool.feature_level()) {
-                room += records().map(|record| refunds::room(&ledger, record)).sum();
-            }
-            let stranded = records().map(|record| match record.forfeit_since(ledger.at) {
-                Some(since) => (capacity.burst - capacity.rate.during(since)).or_zero(),
-                None if pool.is_silent(record) => record.kept.burst,
-                None => Tokens::ZERO,
-            });
-            let lost =
-                if capacity.permits { lost_permits(pool, &ledger) } else { (stranded.sum(), Micros::ZERO) };
-            return Some(Self { spare, elsewhere, refill, counted, granted, room, lost, ..reach });
-        }
-        let unspent = |region: RegionId| match ledger.record(region) {
-            // Tokens that pay a debt are spent on arrival.
-            Some(record) => (record.offer_burst - record.need.owed()).or_zero(),
-            None => pool
-                .own_share(policy, bucket, region)
-                .map_or_else(|| reserve(pool, policy, region, raft_time), |own| own.burst),
-        };
-        let others = pool.members.all().map(|member| member.id).filter(|region| *region != me);
-        let elsewhere = ledger.level.tokens + others.map(unspent).sum() - debts;
-        let counted = pool.allotment(bucket, me, pool.epoch(me).0).unwrap_or_default();
-        // A ledger that is not open holds the region's standing allotment too.
-        let unasked = ledger.record(me).filter(|own| own.is_unasked()).map_or(Tokens::ZERO, |own| own.burst);
-        Some(Self { level: reach.level + unasked, elsewhere, counted: counted + unasked, ..reach })
+        let sight = Sight { pool, capacity, ledger, policy, bucket, me };
+        Some(Self { is_reset, ..if sight.capacity.windowed { sight.of_quota() } else { sight.of_leases() } })
     }
 
-    /// The tokens in the pool, and those that other regions hold beyond their reserves. Includes the
+    /// The tokens in the pool, and those that other regions certainly can spare. Includes the
     /// region's standing allotment until it sends a lease request.
     #[must_use]
     pub fn level(self) -> Tokens {

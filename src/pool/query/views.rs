@@ -184,7 +184,7 @@ impl Pool {
         let unspent = |member: &Member| {
             let record = ledger.records.iter().find(|r| r.region == member.id);
             // A region without a record may still have its whole reserve.
-            record.map_or_else(|| self.reserve(policy, bucket, member.id).burst, |r| r.offer_burst)
+            record.map_or_else(|| self.reserve(policy, bucket, member.id).burst, LeaseRecord::unspent)
         };
         let serving = self.members.all().filter(|m| m.phase == MemberPhase::Active && !m.witness);
         let (mine, others): (Vec<_>, Vec<_>) = serving.partition(|member| member.id == region);

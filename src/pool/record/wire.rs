@@ -1,7 +1,7 @@
 //! A [`LeaseRecord`] in snapshots. Records that do not stay are encoded as in every earlier format.
 
-use super::{LeaseRecord, OrphanedLease, Tenure};
-use crate::quota::amount::Micros;
+use super::{CountedReserve, LeaseRecord, OrphanedLease, Tenure};
+use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::{EXACT_MAX, Incarnation, Part};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -16,6 +16,8 @@ enum Tail {
     Stays(Option<OrphanedLease>, Incarnation),
     /// With the kept parts of the orphaned lease and of the lease.
     Keeps(Option<OrphanedLease>, Option<Incarnation>, Option<(Part, Micros)>, Part),
+    /// With the reserve that an allotment's balance includes.
+    Allots(Option<OrphanedLease>, Tokens),
 }
 
 impl Serialize for LeaseRecord {
@@ -24,7 +26,9 @@ impl Serialize for LeaseRecord {
         let plain = orphan.map_or(Tail::Plain, Tail::Orphan);
         let (length, tail) = match self.tenure {
             Tenure::Timed(length) => (Micros(length.into()), plain),
-            Tenure::Allotment => (ENDLESS, plain),
+            Tenure::Allotment(reserve) => {
+                (ENDLESS, reserve.tokens().map_or(plain, |tokens| Tail::Allots(orphan, tokens)))
+            }
             Tenure::Stays(incarnation) => (Micros::ZERO, Tail::Stays(orphan, incarnation)),
         };
         let tail = match orphan.and_then(|orphan| orphan.kept) {
@@ -44,8 +48,12 @@ impl<'de> Deserialize<'de> for LeaseRecord {
         let (region, state, push, epoch, seq) = identity;
         let (burst, rate, offer_burst, offer_rate, granted) = amounts;
         let (requested_at, demand, need, largest_cost) = advice;
-        let timed = if ENDLESS == length { Tenure::Allotment } else { Tenure::timed(length) };
+        let timed =
+            if ENDLESS == length { Tenure::Allotment(CountedReserve::NONE) } else { Tenure::timed(length) };
         let (tenure, orphan, kept) = match tail {
+            Tail::Allots(orphan, reserve) => {
+                (Tenure::Allotment(CountedReserve::of(reserve)), orphan, Part::NONE)
+            }
             Tail::Plain => (timed, None, Part::NONE),
             Tail::Orphan(orphan) => (timed, Some(orphan), Part::NONE),
             Tail::Stays(orphan, incarnation) => (Tenure::Stays(incarnation), orphan, Part::NONE),

@@ -285,7 +285,7 @@ impl StoreServer {
                 let until = liveness.map_or(now, |live| live.until.min(*asked + LEASE_MAX));
                 LeaseEnd::WithLiveness(Liveness::new(incarnation, until))
             }
-            Tenure::Allotment => LeaseEnd::At(now),
+            Tenure::Allotment(_) => LeaseEnd::At(now),
         });
         // The worst case: callers empty the bucket just before the lease arrives.
         let mut bucket = [state.settled(id, shape, initial, session.nonce, now)];

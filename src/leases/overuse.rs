@@ -1,0 +1,123 @@
+//! Finds the buckets of which the region has used more than a lowered quota leaves it.
+//!
+//! What a region spends of its reserve is in no ledger, so the [sweep](super::sweep) misses it. But it is in
+//! the usage. A lease request then reports the debt, and the other regions stop spending.
+
+use super::borrowed::Borrowed;
+use super::borrower::Chore;
+use super::memory;
+use super::region::Region;
+use crate::pool::{Pool, UsageRow};
+use crate::quota::amount::{Micros, Tokens};
+use crate::quota::bucket::BucketId;
+use crate::quota::customers::{Change, CustomerId};
+use crate::raft::Log;
+use crate::store::RegionStore;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The rows that one step reads, and the least time between two steps.
+const PAGE: usize = 2_048;
+const GAP: Micros = Micros::millis(50);
+/// Beyond this many waiting searches, one for all rows replaces them.
+const SEARCHES_MAX: usize = 4_096;
+/// Usage from before a change may still be unreported, so each search is repeated after these times.
+const REPEATS: [Micros; 3] = [Micros::ZERO, Micros::seconds(2), Micros::seconds(30)];
+
+/// The rows of one customer, or of all.
+type Rows = Option<CustomerId>;
+
+#[derive(Debug, Default)]
+pub(super) struct Overuse {
+    /// The policy version, the book's revision and the count of reductions at the last look.
+    seen: (u64, u64, u64),
+    /// By the time at which they are due.
+    waiting: BTreeSet<(Micros, Rows)>,
+    /// With the last bucket that it has read.
+    running: BTreeMap<Rows, Option<BucketId>>,
+    next_at: Micros,
+}
+
+impl Overuse {
+    /// Makes the next such buckets send a lease request, unless the loop has enough to do.
+    pub(super) fn run(
+        &mut self,
+        region: &Region<impl Log, impl RegionStore>,
+        borrowed: &mut Borrowed,
+        now: Micros,
+    ) {
+        let (core, Some((me, _))) = (region.core(), region.joined()) else { return };
+        if now < self.next_at || !core.active().keeps_usage {
+            return;
+        }
+        let pool = region.pool();
+        self.note_changes(&pool, now);
+        if borrowed.is_behind(now) || !memory::has_room_for_chores(core.demand()) {
+            return;
+        }
+        let page = self.next_page(&pool, now);
+        if page.is_empty() {
+            return;
+        }
+        self.next_at = now + GAP;
+        let counted = pool.policies().filter(|view| view.policy.keeps_usage.is_some());
+        let ids: BTreeMap<_, _> = counted.map(|view| (&view.policy.name, view.id)).collect();
+        for UsageRow { bucket, period, .. } in page {
+            if let Some(&id) = ids.get(&period.policy)
+                && pool.has_untold_debt(id, (bucket, period.window), me)
+                && let Some(demand) =
+                    core.demand().get_or_insert(id, bucket, Some(period.window), Tokens::ZERO)
+            {
+                borrowed.track(demand, now);
+                borrowed
+                    .get_mut(&bucket)
+                    .into_iter()
+                    .for_each(|tracked| tracked.borrower.assign(Chore::Renew));
+            }
+        }
+    }
+
+    fn note_changes(&mut self, pool: &Pool, now: Micros) {
+        let current = (pool.version(), pool.customers().revision(), pool.customer_reductions());
+        let (version, revision, reductions) = std::mem::replace(&mut self.seen, current);
+        if (version, reductions) == (pool.version(), pool.customer_reductions()) {
+            return;
+        }
+        let changed: Vec<Rows> = match pool.customers().changes_since(revision) {
+            Some(changes) if version == pool.version() && self.waiting.len() < SEARCHES_MAX => {
+                changes.iter().map(rows_of).collect()
+            }
+            _ => {
+                self.waiting.clear();
+                vec![None]
+            }
+        };
+        self.waiting.extend(changed.into_iter().flat_map(|rows| REPEATS.map(|after| (now + after, rows))));
+    }
+
+    /// Single customers go before a search of all rows.
+    fn next_page<'a>(&mut self, pool: &'a Pool, now: Micros) -> Vec<UsageRow<'a>> {
+        self.waiting.retain(|&(at, rows)| {
+            let begins = at <= now && !self.running.contains_key(&rows) && self.running.len() < SEARCHES_MAX;
+            if begins {
+                self.running.insert(rows, None);
+            }
+            !begins
+        });
+        let mut page: Vec<UsageRow<'a>> = Vec::new();
+        while let Some((rows, after)) = self.running.pop_last() {
+            page.extend(pool.usage().rows(rows, after).take(PAGE - page.len()));
+            if let Some(last) = page.get(PAGE - 1) {
+                self.running.insert(rows, Some(last.bucket));
+                break;
+            }
+        }
+        page
+    }
+}
+
+fn rows_of(change: &Change) -> Rows {
+    if let Change::Customer(id, _) = change {
+        return Some(*id);
+    }
+    if let Change::Bucket(bucket, _) = change { Some(CustomerId::in_bucket(*bucket)) } else { None }
+}
