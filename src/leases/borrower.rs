@@ -27,6 +27,7 @@ mod permits;
 mod prepaid;
 mod quota;
 mod rate;
+mod refunds;
 mod types;
 
 use crate::pool::{LastRequest, LeaseRecord, Op};
@@ -37,6 +38,7 @@ use exchange::Exchange;
 use outlook::{Advice, Outlook};
 
 pub(super) use prepaid::is_overstocked;
+use refunds::Refunds;
 pub use types::{
     Chore, Decision, Holding, Kind, LeasePlan, LeaseUpdate, PreparedBucket, RequestContext, Situation,
 };
@@ -58,8 +60,7 @@ pub struct Borrower {
     exchange: Exchange,
     /// When the bucket first denied a request after it last had a token to spare.
     denying_since: Option<Micros>,
-    /// Refunded tokens to pass on to the pool.
-    refund: Tokens,
+    refunds: Refunds,
     chore: Option<Chore>,
 }
 
@@ -68,7 +69,7 @@ impl Borrower {
     #[must_use]
     pub fn new(now: Micros) -> Self {
         let (demand, exchange) = (DemandEstimate::new(now), Exchange::new(now));
-        Self { demand, exchange, denying_since: None, refund: Tokens::ZERO, chore: None }
+        Self { demand, exchange, denying_since: None, refunds: Refunds::default(), chore: None }
     }
 
     /// Drops the lease and any request in flight, and keeps the demand. Call this in a new epoch or
@@ -102,7 +103,7 @@ impl Borrower {
 
     /// Records refunded tokens that overflowed the region's bucket, so that the pool gets them.
     pub fn add_refund(&mut self, tokens: Tokens) {
-        self.refund += tokens.or_zero();
+        self.refunds.add(tokens);
     }
 
     /// Decides whether to send a lease request, and what becomes of the requests that wait.
@@ -114,6 +115,7 @@ impl Borrower {
             self.denying_since = None;
         }
         self.exchange.expire(s.now);
+        self.refunds.confirm(s.pool.record(s.bucket, s.region), s.pool.raft_time());
         let outlook = Outlook {
             s,
             exchange: &self.exchange,
@@ -123,7 +125,7 @@ impl Borrower {
             last_demand: self.demand.last(),
             denying_for,
             stops_at: self.demand.stops_at(),
-            has_refund: self.refund.is_positive(),
+            has_refund: !self.refunds.is_empty() && !s.is_cut_off,
             chore: self.chore.or_else(|| self.exchange.has_lost_return(s).then_some(Chore::Renew)),
         };
         let advice = match s.kind {
@@ -151,7 +153,9 @@ impl Borrower {
         let gap = if self.exchange.has_just_left(s) { CROWD_GAP } else { WAITING_GAP };
         let poll = must_look.then_some(s.now + gap);
         let forget = self.last_use() + FORGET_AFTER + Micros(1);
-        let times = [due, poll, advice.again_at, self.exchange.timeout_at()].into_iter().flatten();
+        // No event tells a bucket that its region is heard again.
+        let refund = (!self.refunds.is_empty()).then_some(s.now + outlook::REPORT_WITHIN);
+        let times = [due, poll, refund, advice.again_at, self.exchange.timeout_at()].into_iter().flatten();
         Decision {
             plan: advice.plan.filter(|_| due.is_some_and(|due| due <= s.now)),
             low_water: advice.low_water,
@@ -180,9 +184,10 @@ impl Borrower {
     }
 
     /// Builds the lease request for a plan. The store must already have stopped using what the plan gives up.
-    pub fn request(&mut self, plan: &LeasePlan, store: &PreparedBucket, context: &RequestContext) -> Op {
+    /// Earlier requests whose refunds may be lost go before it.
+    pub fn request(&mut self, plan: &LeasePlan, store: &PreparedBucket, context: &RequestContext) -> Vec<Op> {
         self.chore = None;
-        self.exchange.request(plan, store, std::mem::take(&mut self.refund), context)
+        self.refunds.send(|refund| self.exchange.request(plan, store, refund, context))
     }
 
     /// Whether this borrower has sent a lease request.
@@ -213,6 +218,7 @@ impl Borrower {
     /// in the store stays lost.
     pub fn void_request(&mut self) {
         self.exchange.void();
+        self.unanswered().into_iter().for_each(|seq| self.refunds.void(seq));
     }
 
     /// Reads the region's record from the local pool, and returns the lease to install if it is new.
@@ -245,7 +251,7 @@ impl Borrower {
     /// Whether the borrower has a chore to do, or a refund to deliver.
     #[must_use]
     pub fn owes_request(&self) -> bool {
-        self.chore.is_some() || self.refund.is_positive()
+        self.chore.is_some() || !self.refunds.is_empty()
     }
 
     /// Whether the bucket has long been unused, and may be forgotten.

@@ -138,7 +138,7 @@ impl Round {
             let last = tracked.demand.last_request();
             tracked.demand.set_last_request(tracked.borrower.next_request(store.returned, last));
             self.ops.extend(tracked.open_window(&plan, me, self.saves_memory));
-            self.ops.push(tracked.borrower.request(&plan, &store, &context));
+            self.ops.extend(tracked.borrower.request(&plan, &store, &context));
             tracked.demand.set_level(prepared.level, store_now);
             if plan.serves_waiting {
                 tracked.demand.set_request_state(RequestState::InFlight);

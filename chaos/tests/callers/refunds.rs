@@ -64,3 +64,27 @@ fn a_refund_of_more_than_was_spent_only_fills_the_bucket() {
     sim.play([(s(4), 2), (s(5), 1), (s(5), 0)], s(9));
     assert_eq!(exhaust(&mut sim, 1), 96_500);
 }
+
+#[test]
+fn a_refund_outlasts_the_loss_of_its_lease_request_and_counts_once() {
+    let mut cases = Cases::default();
+    // After 50 ms the request has arrived, and only its answer is lost.
+    for (cut_after, cut_for) in [(0, 1), (0, 5), (50, 1), (50, 5)] {
+        let mut sim = three(&waiting(s(1), strict(100_000, Day, 100_000)));
+        sim.set_cost(Tokens::whole(90_000));
+        assert!(sim.request(1).admitted);
+        idle(&mut sim, s(9));
+        sim.set_cost(Tokens::whole(-40_000));
+        if cut_after == 0 {
+            sim.mute(1);
+        }
+        sim.play([(sim.now(), 1)], sim.now() + ms(cut_after.max(20)));
+        sim.partition(1);
+        idle(&mut sim, s(cut_for));
+        sim.heal(1);
+        idle(&mut sim, s(12));
+        let left = exhaust(&mut sim, 1);
+        cases.check((46_500..=50_000).contains(&left), format!("{cut_for} s from {cut_after} ms on: {left}"));
+    }
+    cases.assert_all_met();
+}

@@ -1,0 +1,64 @@
+//! The refunds that have overflowed a region's token bucket, until the pool has them.
+//!
+//! A refund must count at most once, and a lease request without an answer may have been applied. So the
+//! region sends that same request again, ahead of its next one. The pool ignores a repeat.
+
+use crate::pool::{LeaseRecord, Op, REQUEST_AGE_MAX, RateRequest};
+use crate::quota::amount::{Micros, Tokens};
+
+/// While this many requests are unconfirmed, further refunds wait.
+const UNCONFIRMED_MAX: usize = 4;
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct Refunds {
+    /// No request has carried these tokens, or none that can take effect.
+    unsent: Tokens,
+    /// The requests with a refund that the local pool does not show yet, oldest first.
+    unconfirmed: Vec<Op>,
+}
+
+impl Refunds {
+    pub(super) fn add(&mut self, tokens: Tokens) {
+        self.unsent += tokens.or_zero();
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        !self.unsent.is_positive() && self.unconfirmed.is_empty()
+    }
+
+    /// The requests to repeat, and the next one, which `request` builds from its refund.
+    pub(super) fn send(&mut self, request: impl FnOnce(Tokens) -> Op) -> Vec<Op> {
+        let has_room = self.unconfirmed.len() < UNCONFIRMED_MAX;
+        let refund = if has_room { std::mem::take(&mut self.unsent) } else { Tokens::ZERO };
+        let (mut ops, next) = (self.unconfirmed.clone(), request(refund));
+        self.unconfirmed.extend(refund.is_positive().then(|| next.clone()));
+        ops.push(next);
+        ops
+    }
+
+    /// Takes back the refund of the newest request, `seq`, which certainly has no effect.
+    pub(super) fn void(&mut self, seq: u64) {
+        let void = self.unconfirmed.pop_if(|op| rate_request(op).is_some_and(|sent| sent.request.seq == seq));
+        self.add(void.as_ref().and_then(rate_request).map_or(Tokens::ZERO, |sent| sent.refund));
+    }
+
+    /// Reads the region's `record` in a pool at `raft_time`. A request that has become too old never
+    /// arrived if the record is older still. Without a record nobody knows, and its refund is dropped.
+    pub(super) fn confirm(&mut self, record: Option<&LeaseRecord>, raft_time: Micros) {
+        self.unconfirmed.retain(|op| {
+            let Some(RateRequest { request, refund, .. }) = rate_request(op) else { return false };
+            if record.is_some_and(|record| (record.epoch, record.seq) >= (request.epoch, request.seq)) {
+                return false;
+            }
+            let is_too_old = raft_time - (request.seen.raft_time + request.age) > REQUEST_AGE_MAX;
+            if is_too_old && record.is_some() {
+                self.unsent += *refund;
+            }
+            !is_too_old
+        });
+    }
+}
+
+fn rate_request(op: &Op) -> Option<&RateRequest> {
+    if let Op::RequestRate(request) | Op::RequestKept(request, _) = op { Some(request) } else { None }
+}
