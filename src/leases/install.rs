@@ -73,6 +73,10 @@ impl Installer {
             }
             tracked.demand.set_partitioned(false);
             tracked.demand.set_incoming(update.lease.granted);
+            if record.stays_in().is_some() {
+                // They may be tokens that this region has admitted, and that another has refunded since.
+                region.core().meter().refund(tracked.demand.policy, &bucket, update.lease.granted);
+            }
             let at = if exceeds_batch && tracked.demand.waiting().is_positive() { URGENT } else { now };
             borrowed.queue_install(bucket, update, at);
         }
