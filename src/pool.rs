@@ -49,6 +49,7 @@ mod ledger;
 mod ledger_map;
 mod legacy;
 mod liveness;
+mod lost_allotments;
 mod lost_credit;
 mod members;
 mod peaks;
@@ -118,6 +119,7 @@ use layouts::PolicyLayouts;
 use ledger_map::LedgerMap;
 use legacy::loans::Loans;
 use liveness::Lives;
+use lost_allotments::LostAllotments;
 use members::Members;
 use peaks::Peaks;
 use policies::Policies;
@@ -167,6 +169,7 @@ pub struct Pool {
     given_back: GivenBack,
     retired: Retired,
     restore: Option<Restore>,
+    lost_allotments: LostAllotments,
 }
 
 /// Reads a pool at an estimated Raft time, on behalf of a region.

@@ -24,16 +24,19 @@ impl Pool {
         self.members.all().filter(move |m| is_kept && m.phase == MemberPhase::Removed && !m.witness)
     }
 
-    /// Puts all lost credit of the policy back into its buckets' pools.
+    /// Puts all lost credit and allotments of the policy back into its buckets' pools.
     pub(super) fn free_lost_credit(&mut self, policy: u32) {
-        if !self.keeps_lost_credit(policy) {
-            return;
-        }
+        let is_prepaid = self.keeps_lost_credit(policy);
+        self.lost_allotments.forget(policy);
         let since = |member: Member| (member.id, self.datasets.first_epoch(member.id).unwrap_or(0));
         let live: BTreeMap<RegionId, u64> = self.holders().map(since).collect();
         for (_, ledger) in self.buckets.of_policies_mut(&|id| id == policy) {
             for record in &mut ledger.records {
-                orphan(record, live.get(&record.region).copied().unwrap_or(u64::MAX));
+                if is_prepaid
+                    && !live.get(&record.region).is_some_and(|since| record.is_allotment_since(*since))
+                {
+                    orphan_beyond(record, Tokens::ZERO);
+                }
                 ledger.level.tokens += take(record).map_or(Tokens::ZERO, |lost| lost.burst);
             }
         }
@@ -42,7 +45,11 @@ impl Pool {
 
 /// Call this before a region's record is rewritten for the data that it has had `since` this epoch.
 pub(super) fn set_aside(ledger: &mut Ledger, region: RegionId, since: u64) {
-    ledger.records.iter_mut().filter(|r| r.region == region).for_each(|record| orphan(record, since));
+    ledger
+        .records
+        .iter_mut()
+        .filter(|r| r.region == region && !r.is_allotment_since(since))
+        .for_each(|record| orphan_beyond(record, Tokens::ZERO));
 }
 
 /// Removes the lost credit from a record.
@@ -50,9 +57,10 @@ pub(super) fn take(record: &mut LeaseRecord) -> Option<Box<OrphanedLease>> {
     record.orphan.take_if(|orphan| orphan.until == Micros::MAX)
 }
 
-fn orphan(record: &mut LeaseRecord, since: u64) {
-    let unspent = record.balance().min(record.burst);
-    if record.is_allotment_since(since) || !unspent.is_positive() {
+/// Sets aside what the record shows as unspent beyond the `reserve`.
+pub(super) fn orphan_beyond(record: &mut LeaseRecord, reserve: Tokens) {
+    let unspent = (record.balance() - reserve).min(record.burst);
+    if !unspent.is_positive() {
         return;
     }
     (record.burst, record.offer_burst) = (record.burst - unspent, Tokens::ZERO);

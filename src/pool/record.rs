@@ -250,6 +250,15 @@ impl LeaseRecord {
         }
     }
 
+    /// The reserve that an allotment's balance is known to include.
+    pub(super) fn reserve(&self) -> Tokens {
+        if let Tenure::Allotment(counted) = self.tenure {
+            counted.tokens().unwrap_or_default()
+        } else {
+            Tokens::ZERO
+        }
+    }
+
     /// Notes that the region's reserve is gone, so that its size no longer matters.
     pub(super) fn lose_reserve(&mut self) {
         if let Tenure::Allotment(counted) = &mut self.tenure {

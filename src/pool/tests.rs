@@ -1,6 +1,7 @@
 //! The pool's rules, driven by plain operations. The simulation in `chaos/` checks the bound under faults,
 //! and what callers get.
 
+mod balances;
 mod changes;
 mod corrections;
 mod counted;

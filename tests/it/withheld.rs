@@ -80,7 +80,9 @@ async fn lost_reserves_are_shown_everywhere_and_given_back_once_less_their_usage
         redis.up().await;
     }
     let daemon = &cluster.daemons[0];
-    let list = withheld(daemon, |list| list.len() == 2 && list.iter().all(|part| is_due(part, 300))).await;
+    // `billed` has lost allotments too, whose size depends on timing.
+    let is_larger = |part: &Value| (301..=750).any(|tokens| is_due(part, tokens));
+    let list = withheld(daemon, |list| list.len() == 2 && is_larger(&list[0]) && is_due(&list[1], 300)).await;
     assert_eq!(list[0]["causes"].as_array().map(Vec::len), Some(3), "{list:?}");
     let (code, status) = command(daemon, &["status"]).await;
     let line = "withheld `plain` withholds up to 300 of 1000 from every caller until 20";

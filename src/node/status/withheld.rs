@@ -49,7 +49,7 @@ fn describe(part: Withholding, now: Micros) -> WithholdingState {
     };
     WithholdingState {
         policy: part.policy.to_string(),
-        tokens: part.scale.count(part.scale.up(part.tokens)),
+        tokens: part.scale.count(part.scale.up(part.tokens + part.allotted)),
         of: part.scale.count(part.whole),
         until_ms: u64::try_from(part.until.ceil_millis()).ok().filter(|_| part.until - now < NEVER),
         causes: part.causes.into_iter().map(cause).collect(),

@@ -27,6 +27,7 @@ impl Pool {
         if self.datasets.note(name, self.members.epoch(name.region)) {
             self.liveness.lose(name.region);
             self.lose_usage(name.region);
+            self.lose_allotments(name.region);
         }
     }
 

@@ -2,7 +2,7 @@
 //!
 //! - **Shares that a change or a restore has capped** become whole. Each store still knows what it has spent.
 //! - **A reserve that was lost with a store's data** stays empty there, and the pool gets as much instead.
-//! - **Prepaid credit** that lost stores held at their last report returns to its pool.
+//! - **Allotments and prepaid credit** that lost stores held at their last report return to their pools.
 //! - **Where usage is kept**, a bucket's pool also gets what lost stores had been allotted, and loses what
 //!   they had reported as used.
 //! - **A `split` quota** has no pool. Its regions count the window as if it began now.

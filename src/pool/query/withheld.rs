@@ -19,9 +19,11 @@ pub struct Withholding {
     pub policy: Arc<str>,
     /// The most that a bucket of the policy's own size lacks, besides allotments that were lost.
     pub tokens: Tokens,
+    /// The most that one lacks of such allotments. With `tokens`, at most `whole`.
+    pub allotted: Tokens,
     /// The quota, with its overshoot.
     pub whole: Tokens,
-    /// Of both amounts.
+    /// Of all amounts.
     pub scale: Scale,
     /// The cluster time at which all of it is available again.
     pub until: Micros,
@@ -76,10 +78,12 @@ impl Pool {
             let parts = if span.is_some() { quota.of_counts(now) } else { quota.of_windows() };
             let at = parts.iter().map(|part| part.at).max()?;
             let whole = quota.division.burst + quota.division.overshoot();
+            let tokens = parts.iter().map(|part| part.tokens).sum::<Tokens>().min(whole);
             Some(Withholding {
                 id,
                 policy: Arc::clone(&policy.name),
-                tokens: parts.iter().map(|part| part.tokens).sum::<Tokens>().min(whole),
+                tokens,
+                allotted: self.lost_allotments.of(id, now).min(whole - tokens),
                 whole,
                 scale: policy.scale,
                 until: end.unwrap_or(if at == Micros::MAX { now } else { at } + (now - start)),
@@ -169,7 +173,9 @@ impl Running<'_> {
             }
             false => Tokens::ZERO,
         };
-        let knows_allotments = self.knows_usage() || self.pool.keeps_lost_credit(self.id);
+        let knows_allotments = self.knows_usage()
+            || self.pool.keeps_lost_credit(self.id)
+            || self.pool.lost_allotments.of(self.id, at).is_positive();
         (tokens.is_positive() || is_new && knows_allotments).then_some(tokens)
     }
 

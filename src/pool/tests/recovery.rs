@@ -12,7 +12,7 @@ pub(super) const NOON: Micros = Micros::seconds(1_709_208_000);
 const MIDNIGHT: Micros = Micros::seconds(1_709_251_200);
 
 /// Each region has a reserve of 100.
-fn daily() -> Policy {
+pub(super) fn daily() -> Policy {
     let quota = Quota { quota: 1_000, per: Period::Calendar(Unit::Day), algorithm: Algorithm::FixedWindow };
     Policy { limit: Limit::Quota(quota), ..limit(1, 1, 20) }
 }
@@ -21,7 +21,7 @@ pub(super) fn at(pool: &mut Pool, wall_clock: Micros) {
     apply(pool, 1, [A, B].map(|region| Op::ReportClock(ClockReport { region, wall_clock })).to_vec());
 }
 
-fn at_noon() -> Pool {
+pub(super) fn at_noon() -> Pool {
     let mut pool = cluster_at(FEATURE_LEVEL, daily());
     at(&mut pool, NOON);
     pool

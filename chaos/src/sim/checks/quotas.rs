@@ -228,7 +228,7 @@ fn stated_to_give_back(pool: &Pool) -> Option<(Period, Micros, Tokens)> {
     let (now, quota) =
         (pool.cluster_time(pool.raft_time())?, pool.policies().find(|view| &*view.policy.name == NAME)?);
     let due = pool.withheld(now).into_iter().find(|part| part.id == quota.id && part.can_be_given_back)?;
-    Some((quota.policy.period()?, quota.policy.window_at(now)?.start, due.tokens))
+    Some((quota.policy.period()?, quota.policy.window_at(now)?.start, due.tokens + due.allotted))
 }
 
 fn members(pool: &Pool) -> Vec<RegionName> {
