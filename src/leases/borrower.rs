@@ -153,9 +153,10 @@ impl Borrower {
         let gap = if self.exchange.has_just_left(s) { CROWD_GAP } else { WAITING_GAP };
         let poll = must_look.then_some(s.now + gap);
         let forget = self.last_use() + FORGET_AFTER + Micros(1);
-        // No event tells a bucket that its region is heard again.
-        let refund = (!self.refunds.is_empty()).then_some(s.now + outlook::REPORT_WITHIN);
-        let times = [due, poll, refund, advice.again_at, self.exchange.timeout_at()].into_iter().flatten();
+        // No event tells that the region is heard again, or what waiting requests have spent.
+        let is_open = !self.refunds.is_empty() || s.waiting().is_positive();
+        let later = is_open.then_some(s.now + outlook::REPORT_WITHIN);
+        let times = [due, poll, later, advice.again_at, self.exchange.timeout_at()].into_iter().flatten();
         Decision {
             plan: advice.plan.filter(|_| due.is_some_and(|due| due <= s.now)),
             low_water: advice.low_water,

@@ -273,6 +273,12 @@ impl DueReset {
         taken: &Taken,
     ) {
         let key = region.pool().ledger_key(self.policy, self.bucket);
+        if let Some(me) =
+            region.id().filter(|me| region.pool().lease(key, *me).is_some_and(|own| own.stays_in().is_some()))
+        {
+            // Its record no longer shows what the region has.
+            borrowed.track_unflagged(region.core(), &region.pool(), me, (self.policy, key), clock::now());
+        }
         let stored = |first: &ChargeOutcome| first.as_bucket().map_or(first.level(), |b| b.stored_level());
         if let Some((demand, level)) =
             region.core().demand().get(self.policy, &key).zip(taken.outcomes.first().map(stored))

@@ -284,7 +284,8 @@ fn fixed_window(
             // The pool counts a standing allotment as its own until the region sends a lease request.
             pool = pool.min(policy.pool_capacity - (result.cap - pending.shape().cap));
         }
-        let own = match result.fits {
+        // A smaller request may still get credit. None is smaller than one without a cost.
+        let own = match result.fits || cost == Tokens::ZERO {
             true => result.level - policy.share_in(window).overdraft,
             false => result.level - pending.withheld_credit(),
         };

@@ -310,10 +310,7 @@ fn report_demand(core: &Core, charges: &mut [PendingCharge<'_>], taken: &Taken) 
         // A refund may have ended a debt that the pool still tells other regions of.
         let is_refund = pending.charge.cost < Tokens::ZERO || overflow.is_positive();
         let half = (result.cap + pending.policy.share.overdraft).percent(50);
-        // Other regions count on what this one holds of a long window beyond its reserve.
-        let spends_allotment = pending.window().is_some_and(|window| window.length() > SHORT_WINDOW_MAX)
-            && result.cap - result.level > pending.policy.share.burst;
-        let low = !result.fits || result.level < half || is_refund || spends_allotment;
+        let low = !result.fits || result.level < half || is_refund || is_missed_elsewhere(pending, result);
         let (id, bucket) = (pending.policy.id, pending.bucket());
         match core.demand().get(id, &bucket) {
             None if low => pending.track_demand(core),
@@ -355,6 +352,14 @@ fn report_demand(core: &Core, charges: &mut [PendingCharge<'_>], taken: &Taken) 
             core.demand().flag(demand);
         }
     }
+}
+
+/// Whether the region may have spent tokens that others count on, and that time does not soon bring back.
+fn is_missed_elsewhere(pending: &PendingCharge<'_>, result: &TakenCharge) -> bool {
+    result.cap - result.level > pending.policy.share.burst
+        && pending
+            .window()
+            .map_or_else(|| local::is_slow(&pending.policy), |window| window.length() > SHORT_WINDOW_MAX)
 }
 
 /// Reports demand for pooled permits, from an acquisition or a failed renewal.

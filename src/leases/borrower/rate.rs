@@ -8,6 +8,7 @@
 //! | is below half of its bucket | takes half of what is free, or more if requests wait |
 //! | is about to run out, and finds nothing free | claims spare tokens and its fair share |
 //! | is idle | shrinks its lease to half of the pool or to one request, or less if the bucket refills slowly |
+//! | is idle, and holds other tokens of a slow bucket than its record shows | says so |
 //! | may be cut off | returns nothing of its kept part |
 
 use super::debts;
@@ -23,6 +24,8 @@ const FILL_MAX: Micros = Micros::seconds(60);
 const SLOW_IDLE_AFTER: Micros = Micros::seconds(2);
 /// It keeps at most this part of the pool empty.
 const IDLE_EMPTY_PERCENT: i64 = 1;
+/// A record that is off by less than this tenth of a token needs no report.
+const MISREAD_MIN: Tokens = Tokens(100_000);
 /// A region leaves nothing free rather than less than this part of the pool.
 const REST_PERCENT: i64 = 10;
 /// A lease that holds this part of its burst is nearly full.
@@ -69,8 +72,15 @@ struct Planner<'a> {
 
 pub(super) fn advise(o: &Outlook<'_>) -> Advice {
     let Some(p) = Planner::new(o) else { return Advice::default() };
-    let rules =
-        [Planner::fit, Planner::pass_on, Planner::give, Planner::take, Planner::report, Planner::rest];
+    let rules = [
+        Planner::fit,
+        Planner::pass_on,
+        Planner::give,
+        Planner::take,
+        Planner::report,
+        Planner::rest,
+        Planner::tell,
+    ];
     let wanted = rules.iter().find_map(|rule| rule(&p));
     let plan = wanted.and_then(|plan| p.sparing_kept(plan));
     // No event tells a bucket that its region is heard again.
@@ -83,7 +93,11 @@ pub(super) fn advise(o: &Outlook<'_>) -> Advice {
     let timers = [refill, Some(idle_at), stops_at, debt_at, postponed_to];
     Advice {
         plan,
-        low_water: p.half().max(p.least()),
+        low_water: p.half().max(p.least()).max(if p.is_misread() {
+            Tokens::ZERO
+        } else {
+            p.promised().unwrap_or_default()
+        }),
         least_claim: p.least_claim(),
         has_refilled: refill.is_some() && o.s.level >= o.largest_cost.min(o.s.waiting()),
         tokens_may_come: refill.is_some() || p.awaits_returns(),
@@ -398,6 +412,25 @@ impl<'a> Planner<'a> {
         let shrunk = || if self.is_slow { self.keep(most, Tokens::MAX) } else { self.shrink_to(most) };
         (is_idle && self.burst > most.percent(100 + SLACK_PERCENT))
             .then(|| LeasePlan { demand: Rate::ZERO, ..shrunk() })
+    }
+
+    /// The tokens that other regions count on this one to have, if refill does not soon make that true.
+    fn promised(&self) -> Option<Tokens> {
+        let s = self.o.s;
+        let is_read = s.pool.regions().len() > 1 && !s.is_cut_off;
+        (is_read && self.fills_slowly && self.burst.is_positive()).then_some(self.view.spare_on_record)
+    }
+
+    /// Whether their `remaining` is too high, or lacks more than this region's reserve.
+    fn is_misread(&self) -> bool {
+        let error = |promised: Tokens| (promised - self.o.s.level.or_zero()).max(self.spare() - promised);
+        self.promised()
+            .is_some_and(|promised| error(promised) > self.rate.during(IDLE_AFTER).max(MISREAD_MIN))
+    }
+
+    fn tell(&self) -> Option<LeasePlan> {
+        (self.is_misread() && self.o.s.now >= self.idle_at())
+            .then(|| LeasePlan { demand: Rate::ZERO, ..self.keep_all() })
     }
 
     /// What an idle region keeps of a slow bucket. After a minute no refund in another region can reach its
