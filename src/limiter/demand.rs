@@ -81,7 +81,7 @@ pub struct DemandSample {
     pub denied: Tokens,
     /// Cost of the waiting requests.
     pub queued: Tokens,
-    /// Refunded tokens that overflowed the bucket.
+    /// Refunded tokens that overflowed a token bucket, or paid a quota's debt.
     pub refunded: Tokens,
 }
 

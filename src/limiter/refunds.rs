@@ -10,6 +10,13 @@ pub(super) fn goes_to_pool(core: &Core, pending: &PendingCharge<'_>) -> bool {
     pending.is_pooled() && pending.window().is_none() && !core.pool().is_partitioned()
 }
 
+/// What a refund has paid of a quota's debt. The lease loop must hear of that by itself: the new level may
+/// lose a race against an install's, and other regions would go on denying.
+pub(super) fn paid_debt(pending: &PendingCharge<'_>, result: &TakenCharge) -> Tokens {
+    let owed = pending.policy.share.overdraft - (result.level + pending.charge.cost);
+    if pending.window().is_some() { owed.min(-pending.charge.cost).or_zero() } else { Tokens::ZERO }
+}
+
 /// The whole tokens of a refund that have no room anywhere.
 pub(super) fn not_refunded(core: &Core, pending: &PendingCharge<'_>, result: &TakenCharge) -> u64 {
     let overflow = (result.level - result.stored_level()).min(-pending.charge.cost);

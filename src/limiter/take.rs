@@ -5,7 +5,7 @@ use super::charge::{BucketLimit, PendingCharge, Source, Usage};
 use super::deferred::{self, recovery};
 use super::demand::BucketDemand;
 use super::denials::Lookup;
-use super::refunds::goes_to_pool;
+use super::refunds::{goes_to_pool, paid_debt};
 use super::shared::Core;
 use super::{local, store_call};
 use crate::clock;
@@ -324,7 +324,7 @@ fn report_demand(core: &Core, charges: &mut [PendingCharge<'_>], taken: &Taken) 
         if pending.charge.cost < Tokens::ZERO {
             // Other regions may need the refund, or deny for a debt that it pays. Charges on one bucket
             // all see the same level, so the overflow counts only once.
-            demand.add_refund(overflow);
+            demand.add_refund(overflow + paid_debt(pending, result));
             refunded.push(pending.bucket());
             core.demand().flag(demand);
         }

@@ -133,10 +133,7 @@ impl<'a> Planner<'a> {
         let (o, s) = (self.o, self.o.s);
         // A report would void the claim of the requests that wait.
         let is_due = self.report_at().is_some_and(|at| at <= s.now) && !s.waiting().is_positive();
-        (is_due || o.chore.is_some() || debts::must_report(s, self.awaits_returns())).then(|| LeasePlan {
-            want: self.stock,
-            shortfall: s.debt(),
-            ..self.keep(Tokens::MAX)
-        })
+        (is_due || o.has_refund || o.chore.is_some() || debts::must_report(s, self.awaits_returns()))
+            .then(|| LeasePlan { want: self.stock, shortfall: s.debt(), ..self.keep(Tokens::MAX) })
     }
 }

@@ -55,7 +55,7 @@ pub(super) fn advise(o: &Outlook<'_>) -> Advice {
     let tokens_may_come = o.exchange.awaits_pushes(s) && p.view.elsewhere >= lacking;
     // A report would void the claim of the requests that wait.
     let is_due = p.report_at().is_some_and(|at| at <= s.now) && !s.waiting().is_positive();
-    let must_report = is_due || o.chore.is_some() || debts::must_report(s, tokens_may_come);
+    let must_report = is_due || o.has_refund || o.chore.is_some() || debts::must_report(s, tokens_may_come);
     let want = if p.is_active { p.stock } else { Tokens::ZERO };
     let report = LeasePlan { want, shortfall: s.debt(), ..p.keep(Tokens::MAX) };
     let idle_at = Some(o.exchange.requested_at() + IDLE_AFTER).filter(|at| *at > s.now).or_else(|| {

@@ -31,7 +31,10 @@ impl Refunds {
         let has_room = self.unconfirmed.len() < UNCONFIRMED_MAX;
         let refund = if has_room { std::mem::take(&mut self.unsent) } else { Tokens::ZERO };
         let (mut ops, next) = (self.unconfirmed.clone(), request(refund));
-        self.unconfirmed.extend(refund.is_positive().then(|| next.clone()));
+        // A quota's refund stays in its bucket, and only prompts the request.
+        if rate_request(&next).is_some_and(|sent| sent.refund.is_positive()) {
+            self.unconfirmed.push(next.clone());
+        }
         ops.push(next);
         ops
     }
