@@ -18,7 +18,7 @@
 //! | `windows`, `standing`, `resets`, `corrections`, `datasets`, `former_ttls` | the other components of the state |
 //! | `calendars`, `trail` | changes of time zone, and the audit trail |
 //! | `given_back`, `retired` | what operators have given back, and removed quotas whose windows still run |
-//! | `customers`, `layouts`, `usage` | customers, how their quotas are divided, and what they have used |
+//! | `customers`, `layouts`, `schedules`, `usage` | customers, how their quotas are divided, and what they have used |
 //! | `allocate` | the answer to a lease request: rate, allotment or permits |
 //! | `legacy` | the rules that only older logs need |
 //! | `state` | lookups and updates that span several components |
@@ -52,7 +52,6 @@ mod liveness;
 mod lost_allotments;
 mod lost_credit;
 mod members;
-mod peaks;
 mod policies;
 mod proposing;
 mod query;
@@ -60,6 +59,7 @@ mod record;
 mod resets;
 mod restore;
 mod retired;
+mod schedules;
 mod standing;
 mod state;
 mod trail;
@@ -95,6 +95,7 @@ pub use query::keeping::Failovers;
 pub use query::leases::RateLease;
 pub use query::preview::{ChangePreview, Withheld};
 pub use query::reach::{LastRequest, Reach};
+pub use query::schedules::LayoutChange;
 pub use query::views::{PermitsView, QuotaView, RateView};
 pub use query::withheld::{WithheldBy, Withholding};
 pub use record::{
@@ -118,14 +119,15 @@ use given_back::GivenBack;
 use layouts::PolicyLayouts;
 use ledger_map::LedgerMap;
 use legacy::loans::Loans;
+use legacy::peaks::Peaks;
 use liveness::Lives;
 use lost_allotments::LostAllotments;
 use members::Members;
-use peaks::Peaks;
 use policies::Policies;
 use resets::Resets;
 use restore::Restore;
 use retired::Retired;
+use schedules::Schedules;
 use serde::{Deserialize, Serialize};
 use standing::StandingAllotments;
 use std::collections::BTreeSet;
@@ -170,6 +172,7 @@ pub struct Pool {
     retired: Retired,
     restore: Option<Restore>,
     lost_allotments: LostAllotments,
+    schedules: Schedules,
 }
 
 /// Reads a pool at an estimated Raft time, on behalf of a region.

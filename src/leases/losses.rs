@@ -25,7 +25,7 @@ pub(super) fn publish(region: &Region<impl Log, impl RegionStore>, now: Micros) 
     let (core, pool) = (region.core(), region.pool());
     let is_felt = |part: &Withholding| {
         let is_elsewhere = |by: &WithheldBy| matches!(by, WithheldBy::DataLoss(of) if of != region.name());
-        pool.division(part.id).is_some_and(|division| division.pooled)
+        pool.division_of(part.id, BucketId::default()).is_some_and(|division| division.pooled)
             || !part.causes.iter().all(is_elsewhere)
     };
     let of_quotas = core.time().now().map(|time| pool.withheld(time)).unwrap_or_default();

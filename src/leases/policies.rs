@@ -138,6 +138,7 @@ impl Policies {
         let customers = ActiveCustomers {
             book,
             layouts,
+            schedules: Arc::new(pool.schedules().map(|(id, schedule)| (id, schedule.clone())).collect()),
             region: usize::from(me.0),
             upgraded_at: self.absent.upgraded_at(),
         };
@@ -163,8 +164,9 @@ impl Policies {
             active.previous_share.is_some_and(|(before, _)| before == Micros::MAX)
                 || active.past.largest_share.is_some_and(|(before, _)| before == Micros::MAX)
         };
-        self.has_open_caps =
-            next.policies().any(is_open) || next.customers.layouts.values().any(Layouts::is_changing);
+        self.has_open_caps = next.policies().any(is_open)
+            || next.customers.layouts.values().any(Layouts::is_changing)
+            || next.customers.schedules.values().any(|schedule| schedule.awaited_version().is_some());
         self.version = next.version;
         core.activate(next);
     }
@@ -209,6 +211,8 @@ impl Shares<'_> {
     fn are_in(&self, active: &ActivePolicies) -> bool {
         let &Self { pool, me, raft_time, cluster_time } = self;
         *active.customers.layouts == *pool.layouts()
+            && active.customers.schedules.len() == pool.schedules().count()
+            && pool.schedules().all(|(id, schedule)| active.customers.schedules.get(&id) == Some(schedule))
             && pool.policies().all(|view @ PolicyView { id, .. }| {
                 active.policy(id).is_some_and(|active| {
                     active.share == pool.usable_reserve(id, me).unwrap_or_default()
@@ -221,7 +225,7 @@ impl Shares<'_> {
     }
 
     fn past(&self, view: PolicyView<'_>) -> Past {
-        if view.division.is_none_or(|division| division.pooled) {
+        if !self.pool.may_be_split(view.id) {
             return Past::default();
         }
         // A customer's share does not follow from the policy's own.

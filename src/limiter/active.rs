@@ -296,7 +296,10 @@ impl ActivePolicy {
         let largest = self.past.largest_share.filter(|(before, _)| window.start < *before);
         WindowPast {
             largest_share: largest.map_or(Tokens::ZERO, |(_, share)| share),
-            given_back_at: self.past.given_back_at.filter(|at| (window.start..window.end).contains(at)),
+            given_back_at: self
+                .past
+                .given_back_at
+                .filter(|at| !self.pooled && (window.start..window.end).contains(at)),
         }
     }
 

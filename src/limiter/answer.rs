@@ -315,7 +315,8 @@ fn fixed_window(
         &reading,
         denial,
     );
-    let fits_next_window = policy.pooled || cost <= policy.settled_share.cap();
+    let fits_next_window =
+        policy.pooled || pending.policy.shared.pooled || cost <= policy.settled_share.cap();
     let retry_after = verdict.retry_after.filter(|_| fits_next_window);
     LimitVerdict { remaining: remaining_here.unwrap_or(verdict.remaining), retry_after, ..verdict }
 }

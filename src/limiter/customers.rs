@@ -1,4 +1,4 @@
-//! A policy as it applies to a bucket with a limit of its own.
+//! A policy as it applies to a bucket with a limit of its own, or in a window with an earlier layout.
 
 use super::active::{ActivePolicies, ActivePolicy};
 use crate::bugs::{Bug, planted};
@@ -7,7 +7,7 @@ use crate::quota::bucket::BucketId;
 use crate::quota::calendar::Window;
 use crate::quota::customers::Book;
 use crate::quota::limit::Limit;
-use crate::quota::policy::{Division, Layouts, Policy, Share};
+use crate::quota::policy::{Division, Layouts, Policy, Schedule, Share};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::ops::Deref;
@@ -19,6 +19,9 @@ pub struct ActiveCustomers {
     pub book: Book,
     /// By policy id.
     pub layouts: Arc<BTreeMap<u32, Layouts>>,
+    /// They go before `layouts`. An edition has them at its end.
+    #[serde(skip)]
+    pub schedules: Arc<BTreeMap<u32, Schedule>>,
     /// The region's index in them.
     pub region: usize,
     /// See [`upgraded_at`](super::overrides::upgraded_at).
@@ -63,8 +66,11 @@ impl ActivePolicies {
         start: Option<Micros>,
         quota: Option<u64>,
     ) -> PolicyRef<'a> {
-        let own =
-            if shared.policy.is_sized() { self.customers.own(shared, bucket, start, quota) } else { None };
+        let own = if shared.policy.is_sized() || !self.customers.schedules.is_empty() {
+            self.customers.own(shared, bucket, start, quota)
+        } else {
+            None
+        };
         PolicyRef { shared, own }
     }
 }
@@ -78,16 +84,32 @@ impl ActiveCustomers {
         start: Option<Micros>,
         quota: Option<u64>,
     ) -> Option<Arc<ActivePolicy>> {
-        let (policy, layouts) = (&*shared.policy, self.layouts.get(&shared.id)?);
-        let limit =
-            self.book.limit_with(policy, bucket, quota.or_else(|| self.book.adjustment(bucket).quota))?;
-        if (limit == policy.limit || planted(Bug::DefaultReserveForAll)) && !layouts.is_capped(start) {
-            return None;
-        }
-        let holdings = layouts.holdings(&limit, policy.scale, start)?;
-        let share = self.share_of(&holdings.division);
-        let settled = holdings.is_capped.then(|| layouts.settled(&limit, policy.scale)).flatten();
-        let mut own = shared.resized(with_limit(policy, limit), &holdings.division, share);
+        let policy = &*shared.policy;
+        let sized =
+            || self.book.limit_with(policy, bucket, quota.or_else(|| self.book.adjustment(bucket).quota));
+        let is_usual = |limit: &Limit| *limit == policy.limit || planted(Bug::DefaultReserveForAll);
+        let (applied, holdings, settled) = if let Some((schedule, start)) =
+            self.schedules.get(&shared.id).zip(start)
+        {
+            let (limit, is_newest) =
+                (sized().unwrap_or_else(|| policy.limit.clone()), schedule.is_newest(start));
+            if is_usual(&limit) && is_newest {
+                return None;
+            }
+            let (layout, holdings) =
+                (schedule.layout_at(start), schedule.holdings(&limit, policy.scale, start)?);
+            (Policy { mode: layout.mode(), wait: layout.wait(), ..with_limit(policy, limit) }, holdings, None)
+        } else {
+            let (layouts, limit) = (self.layouts.get(&shared.id)?, sized()?);
+            if is_usual(&limit) && !layouts.is_capped(start) {
+                return None;
+            }
+            let holdings = layouts.holdings(&limit, policy.scale, start)?;
+            let settled = holdings.is_capped.then(|| layouts.settled(&limit, policy.scale)).flatten();
+            (with_limit(policy, limit), holdings, settled)
+        };
+        let share = holdings.share(self.region);
+        let mut own = shared.resized(applied, &holdings.division, share);
         (own.initial, own.pool_capacity) = (shared.initial, holdings.pool.1);
         own.settled_share = settled.map_or(share, |division| self.share_of(&division));
         if let Some(start) = start {

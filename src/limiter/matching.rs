@@ -109,9 +109,6 @@ pub(super) fn resolve<'a>(
             Limit::TokenBucket(bucket) => Some(BucketLimit::Bucket(bucket)),
             Limit::Quota(_) if policy.period.is_some() => {
                 let mut current = time.current_window(|now| active.window_at(&policy, name, now))?;
-                if policy.past.given_back_at.is_some() {
-                    current.for_store = policy.store_window(current.window, time)?;
-                }
                 charge.bucket = policy.policy.window_bucket(name, current.window.start)?;
                 counter = policy
                     .policy
@@ -119,6 +116,9 @@ pub(super) fn resolve<'a>(
                     .map(|_| Counter::new(charge.bucket, current.window, current.now));
                 if !is_override {
                     policy = active.sized(shared, charge.bucket, Some(current.window.start), charge.quota());
+                }
+                if policy.past.given_back_at.is_some() {
+                    current.for_store = policy.store_window(current.window, time)?;
                 }
                 let Limit::Quota(quota) = policy.policy.limit else { continue };
                 Some(BucketLimit::Quota(quota, current))

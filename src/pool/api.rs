@@ -203,7 +203,8 @@ impl Pool {
     /// cluster time.
     #[must_use]
     pub fn largest_share(&self, policy: u32, region: RegionId) -> Option<(Micros, Tokens)> {
-        self.peaks.largest_share(policy, region)
+        let scheduled = self.schedules.largest_share(self.policies.slot(policy)?, region);
+        scheduled.or_else(|| self.peaks.largest_share(policy, region))
     }
 
     /// The deadline that the region's store may use, if the region is live and has renewed in `epoch`.

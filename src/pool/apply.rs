@@ -9,6 +9,7 @@ mod gateways;
 mod give_back;
 mod leases;
 mod resets;
+mod schedules;
 mod standing;
 mod subscriptions;
 use super::Pool;
@@ -200,6 +201,10 @@ impl Pool {
             self.customers.sweep(cluster_time);
             self.given_back.drop_ended(&self.policies, cluster_time);
             self.drop_retired();
+            let furthest = self.furthest_time();
+            self.schedules.drop_ended(&self.policies, cluster_time, furthest);
+            self.start_schedules();
+            self.decide_schedules();
         }
         self.tidy_usage();
     }

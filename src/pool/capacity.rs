@@ -30,7 +30,8 @@ pub(super) struct PoolCapacity<'a> {
 }
 
 impl PoolCapacity<'_> {
-    /// Whether it belongs to a bucket of a [sized](crate::quota::policy::Policy::is_sized) policy.
+    /// Whether it belongs to a bucket of a [sized](crate::quota::policy::Policy::is_sized) policy, or of a
+    /// quota with a [schedule](super::schedules).
     pub(super) fn is_own(&self) -> bool {
         matches!(self.division, Cow::Owned(_))
     }

@@ -160,6 +160,9 @@ pub const SERVES_THROUGH_FAULTS: u32 = 7;
 /// From this feature level on, a lease record has its region's balance, which follows the quota's size.
 pub(super) const KEEPS_BALANCES: u32 = 7;
 
+/// From this feature level on, a window keeps the layout that it began with.
+pub(super) const SCHEDULES_LAYOUTS: u32 = 7;
+
 impl Op {
     /// The feature level that this operation declares when it is applied. See also
     /// [`Self::level_to_propose`].

@@ -8,7 +8,7 @@
 //! | 8 | former permit lifetimes |
 //! | 9 | store identities, corrections, the audit trail, time zones, gateways |
 //! | 10 | liveness, leases that stay, standing allotments, changed quotas' holdings, the regions' lead, customers, usage, what was lost and given back |
-//! | 11 | kept parts of leases; this is [`Pool`] itself |
+//! | 11 | kept parts of leases, lost allotments, schedules; this is [`Pool`] itself |
 //!
 //! Postcard writes fields in order and without framing, so nested structs and tuples encode like their
 //! flattened fields.
@@ -25,9 +25,9 @@ use super::given_back::GivenBack;
 use super::layouts::PolicyLayouts;
 use super::ledger_map::LedgerMap;
 use super::legacy::loans::Loans;
+use super::legacy::peaks::Peaks;
 use super::liveness::Incarnations;
 use super::members::{Members, MembersV4};
-use super::peaks::Peaks;
 use super::policies::Policies;
 use super::resets::Resets;
 use super::retired::Retired;

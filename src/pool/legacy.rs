@@ -5,6 +5,7 @@ pub(super) mod contention;
 mod fair_share;
 mod free;
 pub(super) mod loans;
+pub(super) mod peaks;
 pub(super) mod rate;
 pub(super) mod window;
 use self::loans::{LOAN_LENGTH, ReserveLoan};

@@ -8,5 +8,6 @@ pub(super) mod keeping;
 pub(super) mod leases;
 pub(super) mod preview;
 pub(super) mod reach;
+pub(super) mod schedules;
 pub(super) mod views;
 pub(super) mod withheld;

@@ -94,6 +94,9 @@ impl Pool {
                 .retain(|bucket| self.buckets.get(bucket).is_some_and(|ledger| is_prepaid(ledger.policy)));
             self.layouts.exhaust(|id| !is_prepaid(id));
             self.given_back.clear();
+            self.lost_allotments = Default::default();
+            // Caps empty the running windows.
+            self.schedules = Default::default();
         }
         // Counted limits keep their state in the stores. Quotas keep their ledgers only if known spending is
         // trusted.

@@ -10,13 +10,14 @@ use super::layouts::PolicyLayouts;
 use super::ledger::Ledger;
 use super::ledger_map::LedgerMap;
 use super::legacy::loans::{BucketLoans, Loans};
+use super::legacy::peaks::RECORDS_PEAKS;
 use super::liveness::Lives;
 use super::members::MemberPhase;
-use super::peaks::RECORDS_PEAKS;
 use super::policies::Policies;
 use super::policies::slot::{KEEPS_UNSPENT, PolicySlot};
 use super::record::LeaseRecord;
 use super::resets::Reset;
+use super::schedules::Schedules;
 use super::standing::Revision;
 use super::windows::{QuotaBeforeChange, Windows};
 use crate::quota::amount::Micros;
@@ -87,7 +88,7 @@ impl Pool {
     #[must_use]
     pub fn usable_reserve(&self, policy: u32, region: RegionId) -> Option<Share> {
         let slot = self.policies.slot(policy)?;
-        match slot.is_sized() {
+        match slot.is_sized() || self.schedules.of(slot).is_some() {
             // Its layouts guard the buckets.
             true => slot.division()?.shares.get(usize::from(region.0)).copied(),
             false => slot.usable(region),
@@ -95,7 +96,8 @@ impl Pool {
     }
 
     /// Call this after policies or members have changed.
-    pub(super) fn cap_moved_shares(&mut self, before: Vec<QuotaBeforeChange>) {
+    pub(super) fn cap_moved_shares(&mut self, mut before: Vec<QuotaBeforeChange>) {
+        before.retain(|quota| !self.schedules.governs(quota.id));
         let moved = if self.feature_level() >= RECORDS_PEAKS {
             let now = self.caught_up_time();
             self.peaks.after_change(before, &mut self.windows, &self.policies, now)
@@ -105,6 +107,9 @@ impl Pool {
         self.windows.after_change(moved, &self.policies, &mut self.never_pooled);
         self.peaks.set_caps(&mut self.windows, &self.policies);
         self.layouts.after_change(&self.policies, &self.members);
+        self.start_schedules();
+        let now = self.cluster_time(self.raft_time).unwrap_or_default();
+        self.schedules.after_change(&self.policies, &self.members, now);
         self.tighten_caps(None);
         if !self.allots_quotas() {
             // The snapshot formats of older members have no place for it.
@@ -190,6 +195,16 @@ impl Pool {
 
     /// A bucket's current capacity.
     pub(super) fn capacity<'a>(&'a self, slot: &'a PolicySlot, bucket: BucketId) -> Option<PoolCapacity<'a>> {
+        self.capacity_at(slot, bucket, self.raft_time)
+    }
+
+    /// Like [`Self::capacity`]. A quota's bucket without a ledger is in the window that runs at `raft_time`.
+    pub(super) fn capacity_at<'a>(
+        &'a self,
+        slot: &'a PolicySlot,
+        bucket: BucketId,
+        raft_time: Micros,
+    ) -> Option<PoolCapacity<'a>> {
         let Self { policies, corrections, given_back, loans, liveness, layouts, customers, term, .. } = self;
         let capacities = Capacities {
             policies,
@@ -198,10 +213,13 @@ impl Pool {
             loans,
             liveness,
             layouts,
+            schedules: &self.schedules,
             book: customers.book(),
             term: *term,
         };
-        let base = self.own_capacity(slot.id, bucket).or_else(|| self.windows.capacity(slot, bucket))?;
+        let base = self
+            .own_capacity_at(slot.id, bucket, raft_time)
+            .or_else(|| self.windows.capacity(slot, bucket))?;
         Some(capacities.completed(base, (slot, &self.windows), bucket))
     }
 
@@ -248,7 +266,8 @@ impl Pool {
     /// ends them all, and may leave the windows that have begun less than the pool's share.
     pub(super) fn standing_revision(&self, slot: &PolicySlot, window: Window) -> Option<Revision> {
         let is_capped = self.windows.capped_before(slot.id).is_some_and(|before| window.start < before);
-        let is_usable = slot.has_standing_allotments() && slot.is_settled() && !is_capped;
+        let is_newest = self.schedules.of(slot).is_none_or(|schedule| schedule.is_newest(window.start));
+        let is_usable = is_newest && slot.has_standing_allotments() && slot.is_settled() && !is_capped;
         is_usable.then(|| (slot.id, slot.divided_since()))
     }
 
@@ -285,7 +304,7 @@ impl Pool {
         window: Option<Window>,
         write: impl FnOnce(&PoolCapacity<'_>, &mut Ledger, Option<&Reset>) -> R,
     ) -> Option<R> {
-        let is_short = self.leases_stay() && self.policies.slot(policy)?.has_standing_allotments();
+        let is_short = self.leases_stay() && self.may_have_standing(self.policies.slot(policy)?);
         if let Some(window) = window.filter(|_| is_short && !self.buckets.contains_key(&bucket)) {
             self.standing.pause(self.raft_time);
             if self.standing.may_apply_to(window) {
@@ -304,7 +323,7 @@ impl Pool {
         write: impl FnOnce(&PoolCapacity<'_>, &mut Ledger, Option<&Reset>) -> R,
     ) -> Option<R> {
         let slot = self.policies.slot(policy)?;
-        let own = self.layouts.capacity(self.customers.book(), slot, bucket, || Some(window?.start));
+        let own = self.own_capacity_in(slot, bucket, || Some(window?.start));
         let capacity = own.or_else(|| slot.capacity())?;
         let capacity = match window {
             Some(window) => {
@@ -375,6 +394,7 @@ impl Pool {
             loans,
             liveness,
             layouts,
+            schedules,
             customers,
             term,
             ..
@@ -383,7 +403,17 @@ impl Pool {
         (
             buckets,
             windows,
-            Capacities { policies, corrections, given_back, loans, liveness, layouts, book, term: *term },
+            Capacities {
+                policies,
+                corrections,
+                given_back,
+                loans,
+                liveness,
+                layouts,
+                schedules,
+                book,
+                term: *term,
+            },
         )
     }
 }
@@ -397,6 +427,7 @@ pub(super) struct Capacities<'a> {
     loans: &'a Loans,
     liveness: &'a Lives,
     layouts: &'a PolicyLayouts,
+    schedules: &'a Schedules,
     book: &'a Book,
     term: u64,
 }
@@ -413,7 +444,9 @@ impl<'a> Capacities<'a> {
         slot: &'a PolicySlot,
         bucket: BucketId,
     ) -> Option<PoolCapacity<'a>> {
-        let own = self.layouts.capacity(self.book, slot, bucket, || Some(windows.get(bucket)?.window.start));
+        let start = || Some(windows.get(bucket)?.window.start);
+        let scheduled = self.schedules.capacity(self.book, slot, bucket, start);
+        let own = scheduled.or_else(|| self.layouts.capacity(self.book, slot, bucket, start));
         Some(self.completed(own.or_else(|| windows.capacity(slot, bucket))?, (slot, windows), bucket))
     }
 

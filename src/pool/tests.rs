@@ -23,6 +23,7 @@ mod resets;
 mod restarts;
 mod restore;
 mod rules;
+mod schedules;
 pub(crate) mod standing;
 pub(crate) mod staying;
 mod support;

@@ -10,8 +10,9 @@
 //! binds immediately.
 //!
 //! Changing weights, reserve, mode or members moves shares between holders, who may already have spent them.
-//! So *caps* bound the shares in windows that began before such a change settled. `peaks.rs` decides how far
-//! they may grow. Where it has no record, each holder keeps its smallest share until the next window.
+//! So *caps* bound the shares in windows that began before such a change settled. `legacy/peaks.rs` decides
+//! how far they may grow. Where it has no record, each holder keeps its smallest share until the next window.
+//! A quota with a [schedule](super::schedules) needs no caps.
 
 use super::capacity::PoolCapacity;
 use super::cluster_time::WallClocks;

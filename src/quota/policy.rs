@@ -7,6 +7,7 @@ mod division;
 mod gateway;
 mod layout;
 mod network;
+mod schedule;
 mod succession;
 mod wire;
 
@@ -21,6 +22,7 @@ use super::lease_times::{LEASE_MAX, LEASE_MIN};
 use super::limit::{Algorithm, Amount, Concurrent, Limit, Period, Quota};
 use super::zone::{Calendar, Zone, ZoneChange};
 pub use layout::{Holdings, Layout, Layouts};
+pub use schedule::{Schedule, WindowLayout};
 pub use succession::share_counts;
 
 use division::{shares_of, whole_shares};

@@ -10,7 +10,7 @@ use crate::limiter::customers::ActiveCustomers;
 use crate::quota::amount::Micros;
 use crate::quota::bucket::InitialLevel;
 use crate::quota::customers::{Change, KeptCredits};
-use crate::quota::policy::{Division, Policy, Share};
+use crate::quota::policy::{Division, Policy, Schedule, Share};
 use crate::store::link::SharedClock;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,6 +32,8 @@ pub(super) struct Edition {
     pasts: BTreeMap<u32, Past>,
     #[serde(deserialize_with = "if_present")]
     credits: KeptCredits,
+    #[serde(deserialize_with = "if_present")]
+    schedules: BTreeMap<u32, PublishedSchedule>,
 }
 
 /// The changes of customers since an edition. They spare replicas from reading all customers again.
@@ -54,6 +56,22 @@ impl LaterChanges {
         new.iter().for_each(|change| book.change(change.clone()));
         !new.is_empty()
     }
+}
+
+/// A replica of 0.3.0 skips this, and finds a cautious `previous_share` with the policy instead.
+#[derive(Debug, Serialize, Deserialize)]
+struct PublishedSchedule {
+    schedule: Schedule,
+    previous_share: Option<(Micros, Share)>,
+}
+
+/// The region's smallest share under all of a quota's layouts, for the windows that may not have the newest.
+fn cautious_share(active: &ActivePolicy, customers: &ActiveCustomers) -> Option<(Micros, Share)> {
+    let schedule = customers.schedules.get(&active.id)?;
+    let before = if schedule.awaited_version().is_some() { Micros::MAX } else { schedule.newest_from()? };
+    let shares = schedule.shares(&active.policy.limit, active.policy.scale, customers.region);
+    let (until, most) = active.previous_share.unwrap_or((before, active.share));
+    Some((before.max(until), shares.fold(most, |least, share| least.capped_by(&share))))
 }
 
 /// See [`ActivePolicy`].
@@ -83,12 +101,16 @@ impl Edition {
             division: p.division.clone(),
             share: p.share,
             settled_share: p.settled_share,
-            previous_share: p.previous_share,
+            previous_share: cautious_share(p, &active.customers).or(p.previous_share),
             was_never_pooled: p.was_never_pooled,
             initial: p.initial.map(shared),
             unused: Default::default(),
             permit_lifetime: p.permit_lifetime,
             unused_flag: false,
+        };
+        let published = |(id, schedule): (&u32, &Schedule)| {
+            let previous_share = active.policy(*id)?.previous_share;
+            Some((*id, PublishedSchedule { schedule: schedule.clone(), previous_share }))
         };
         Self {
             number,
@@ -98,6 +120,7 @@ impl Edition {
             policies: active.in_order().map(edition).collect(),
             customers: active.customers.clone(),
             credits: active.customers.book.credits().clone(),
+            schedules: active.customers.schedules.iter().filter_map(published).collect(),
             pasts: active.policies().filter(|p| p.past != Past::default()).map(|p| (p.id, p.past)).collect(),
         }
     }
@@ -118,7 +141,8 @@ impl Edition {
                 ActivePolicy::new(p.id, p.policy, p.division.as_ref(), p.share, initial, metrics);
             active.edition = self.number;
             active.settled_share = p.settled_share;
-            active.previous_share = p.previous_share;
+            active.previous_share =
+                self.schedules.get(&p.id).map_or(p.previous_share, |own| own.previous_share);
             active.was_never_pooled = p.was_never_pooled;
             active.past = self.pasts.get(&p.id).copied().unwrap_or_default();
             active.permit_lifetime = p.permit_lifetime;
@@ -129,6 +153,8 @@ impl Edition {
         Arc::get_mut(&mut active.overrides).into_iter().for_each(|overrides| overrides.edition = self.number);
         active.customers =
             ActiveCustomers { book: self.customers.book.with_credits(self.credits), ..self.customers };
+        active.customers.schedules =
+            Arc::new(self.schedules.into_iter().map(|(id, own)| (id, own.schedule)).collect());
         later.apply_to(&mut active);
         core.activate(active);
         metrics.policies_version.set(i64::try_from(self.version).unwrap_or(i64::MAX));

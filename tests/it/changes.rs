@@ -128,10 +128,11 @@ policies:
     };
     apply("policies: []").await;
     let applied = apply(&STRICT.replace("strict", "split")).await;
-    assert_eq!(applied["withheld"][0]["policy"], "plan", "{applied}");
+    assert_eq!(applied["layout_changes"][0]["policy"], "plan", "{applied}");
     for api in cluster.apis() {
-        assert!(!spends(&api, "7", 6).await, "only 15 are left for three regions");
+        assert!(!spends(&api, "7", 16).await, "only 15 are left");
     }
+    assert!(spends(&cluster.daemons[0].api(), "7", 12).await, "the window keeps its pool");
 }
 
 fn quotas(first: u32) -> String {

@@ -78,7 +78,7 @@ async fn adding_a_region_keeps_the_accounts_and_a_correction_opens_its_share() {
 
     cluster.redis[0].kill();
     cluster.redis[0].up().await;
-    spends_exactly(&cluster.daemons[0], "never seen", 300).await;
+    spends_exactly(&cluster.daemons[0], "never seen", 400).await;
 
     has_left(&cluster.daemons[new], "a", 0).await;
     correct(&cluster.daemons[1], "set --left 400 tenant=a").await;

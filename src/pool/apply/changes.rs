@@ -42,6 +42,7 @@ impl Pool {
         };
         (self.policies, self.members) = (policies, members);
         self.layouts.after_change(&self.policies, &self.members);
+        self.start_schedules();
         Some(PolicyOutcome::Set(self.policies.version()))
     }
 
@@ -114,8 +115,12 @@ impl Pool {
     /// version of its own, because the pool must shrink before the reserves grow.
     pub(super) fn declare_feature_level(&mut self, level: u32, applied: &mut Applied) {
         let gets_floors = self.feature_level < LEASES_STAY && level >= LEASES_STAY;
+        let is_raised = self.feature_level < level;
         self.raise_feature_level(level);
         if !gets_floors || !self.policies.would_redivide(self.members.divider(level)) {
+            if is_raised {
+                self.start_schedules();
+            }
             return;
         }
         self.advance(|_| true);
@@ -269,14 +274,17 @@ impl Pool {
     /// versions, hence the loop.
     pub(in crate::pool) fn settle(&mut self, applied: &mut Applied) {
         loop {
-            let settlement = self.policies.settle(self.raft_time, self.feature_level());
+            let mut settlement = self.policies.settle(self.raft_time, self.feature_level());
             self.former_ttls.settled(&settlement, self.raft_time);
+            // A running window keeps its pool.
+            settlement.dropped.retain(|id| !self.schedules.governs(*id) || self.division(*id).is_none());
             self.drop_ledgers(&settlement.dropped);
             self.tighten_caps(match self.feature_level() {
                 1 => Some(self.cluster_time(self.raft_time).unwrap_or_default()),
                 _ => self.furthest_time(),
             });
             self.settle_layouts();
+            self.decide_schedules();
             if settlement.has_settled {
                 self.drop_retired();
             }

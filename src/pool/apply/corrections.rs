@@ -40,7 +40,14 @@ impl Pool {
         if !self.resets.has_room(*bucket, self.raft_time, |policy| self.policies.slot(policy).is_some()) {
             return Err(ResetRefusal::TooMany);
         }
-        let (whole, pooled) = (self.whole(*id, *bucket).unwrap_or_default(), capacity.division.pooled);
+        let scheduled = self.schedule(*id).zip(*start).and_then(|(schedule, start)| {
+            let own = self.customers().limit(policy, *bucket);
+            schedule.redivided(own.as_ref().unwrap_or(&policy.limit), policy.scale, start)
+        });
+        let (whole, pooled) = (
+            self.whole(*id, *bucket).unwrap_or_default(),
+            scheduled.as_ref().unwrap_or(&capacity.division).pooled,
+        );
         let wanted = left.map_or(whole, |left| left.or_zero().min(whole));
         let permits = policy.permits().is_some();
         let regions: Vec<RegionId> = self.holders().map(|member| member.id).collect();
@@ -55,7 +62,8 @@ impl Pool {
             _ => {
                 // The window's caps guard against unknown spending, and the operator's figure replaces that.
                 let own = self.customers().limit(policy, *bucket).zip(self.layouts().get(id));
-                let own = own.and_then(|(limit, layouts)| layouts.settled(&limit, policy.scale));
+                let own = scheduled
+                    .or_else(|| own.and_then(|(limit, layouts)| layouts.settled(&limit, policy.scale)));
                 let caps = regions.iter().map(|region| match &own {
                     Some(own) => own.shares.get(usize::from(region.0)).map_or(Tokens::ZERO, Share::cap),
                     None => self.share_in(*id, *region, None).cap(),

@@ -1,6 +1,7 @@
 //! Gives back what quotas withhold of their running windows, because it may have been spent.
 //!
 //! - **Shares that a change or a restore has capped** become whole. Each store still knows what it has spent.
+//! - **A window that a region has left or joined** is divided among the regions that serve now.
 //! - **A reserve that was lost with a store's data** stays empty there, and the pool gets as much instead.
 //! - **Allotments and prepaid credit** that lost stores held at their last report return to their pools.
 //! - **Where usage is kept**, a bucket's pool also gets what lost stores had been allotted, and loses what
@@ -37,6 +38,7 @@ impl Pool {
                 .set(id, Gift { at: now, reserves, unused: unused.remove(&id).unwrap_or_default() });
             self.peaks.give_back(id, &mut self.windows, &self.policies);
             self.layouts.give_back(id);
+            self.schedules.give_back(id, now);
             self.late_regions.forget(id);
             self.retired.forget_restore(id);
         }
@@ -51,7 +53,7 @@ impl Pool {
 
     /// The regions whose reserves the pool of a quota takes over, each with the end of its store's gap.
     fn lost_reserves(&self, policy: u32, now: Micros) -> Vec<(RegionId, Micros)> {
-        let is_pooled = self.division(policy).is_some_and(|division| division.pooled);
+        let is_pooled = self.may_be_pooled(policy);
         let lost =
             self.holders().filter(|_| is_pooled).filter_map(|member| match self.gaps(member.id)?.store {
                 _ if planted(Bug::EveryReserveGivenBack) => Some((member.id, now)),
@@ -68,7 +70,7 @@ impl Pool {
     ) -> BTreeMap<u32, BTreeMap<BucketId, Tokens>> {
         let slots = policies.iter().filter_map(|id| self.policies.slot(*id));
         let counted: BTreeMap<&str, &PolicySlot> = slots
-            .filter(|slot| slot.division().is_some_and(|division| division.pooled))
+            .filter(|slot| self.may_be_pooled(slot.id))
             .filter_map(|slot| Some((&*slot.policy().filter(|p| p.keeps_usage.is_some())?.name, slot)))
             .collect();
         let mut all = BTreeMap::<u32, BTreeMap<BucketId, Tokens>>::new();

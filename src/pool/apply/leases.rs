@@ -16,6 +16,7 @@ use crate::pool::record::REQUEST_AGE_MAX;
 use crate::pool::resets::Reset;
 use crate::quota::amount::Micros;
 use crate::quota::lease_times::LEASE_MAX;
+use crate::quota::policy::Mode;
 
 impl Pool {
     pub(super) fn renew_liveness(&mut self, renewal: &RenewLiveness) {
@@ -131,7 +132,10 @@ impl Pool {
     /// Whether the request is valid, apart from its sequence number, which the ledger checks.
     pub(super) fn is_valid(&self, request: &LeaseRequest, start: Option<Micros>) -> bool {
         let slot = self.policies.slot(request.policy);
-        let slot = slot.filter(|slot| slot.capacity().is_some_and(|capacity| capacity.division.pooled));
+        let slot = slot.filter(|slot| match self.schedules.of(slot).zip(start) {
+            Some((schedule, start)) => schedule.layout_at(start).mode() != Mode::Split,
+            None => slot.division().is_some_and(|division| division.pooled),
+        });
         self.is_current(request)
             && slot.is_some_and(|slot| self.open_window(slot, request.bucket, start).is_ok())
     }

@@ -17,7 +17,7 @@ impl Pool {
     }
 
     fn open_ledger(&mut self, &OpenWindow { policy, name, start, .. }: &OpenWindow) -> Option<()> {
-        let slot = self.policies.slot(policy).filter(|slot| slot.has_standing_allotments())?;
+        let slot = self.policies.slot(policy).filter(|slot| self.may_have_standing(slot))?;
         let window = self.open_window(slot, name, Some(start)).ok()??;
         let bucket = slot.policy()?.window_bucket(name, start)?;
         if self.buckets.contains_key(&bucket) {

@@ -49,7 +49,7 @@ impl Pool {
         (bucket, window): (BucketId, Window),
         me: RegionId,
     ) -> Option<Standing> {
-        let slot = self.policies.slot(policy).filter(|slot| slot.has_standing_allotments())?;
+        let slot = self.policies.slot(policy).filter(|slot| self.may_have_standing(slot))?;
         // The ledger of an ended window is gone, and with it what other regions have got.
         self.cluster_time(self.raft_time).filter(|now| *now < window.end)?;
         let counted = match self.buckets.get(&bucket) {
@@ -61,7 +61,7 @@ impl Pool {
                 Some(name) => {
                     self.standing.counted(name, window).find(|(of, _)| *of == me).unwrap_or_default().1
                 }
-                None => slot.capacity().filter(|_| self.standing.may_apply_to(window))?.burst,
+                None => self.capacity(slot, bucket).filter(|_| self.standing.may_apply_to(window))?.burst,
             },
         };
         let usable = name.zip(self.standing_revision(slot, window));

@@ -76,7 +76,8 @@ impl Pool {
     #[must_use]
     pub fn balance(&self, policy: u32, bucket: BucketId, raft_time: Micros) -> Option<LedgerBalance> {
         let slot = self.policies.slot(policy)?;
-        let capacity = self.capacity(slot, bucket).filter(|capacity| capacity.division.pooled)?;
+        let capacity =
+            self.capacity_at(slot, bucket, raft_time).filter(|capacity| capacity.division.pooled)?;
         let capacity = self.as_if_opened(slot, bucket, capacity);
         let ledger = self.ledger_at(slot, &capacity, bucket, raft_time);
         let mut leased = vec![(Rate::ZERO, Tokens::ZERO); self.members.names().len()];

@@ -4,8 +4,9 @@ use crate::pool::Pool;
 use crate::pool::capacity::PoolCapacity;
 use crate::pool::customers::CustomerEvent;
 use crate::pool::entry::RegionId;
+use crate::pool::policies::slot::PolicySlot;
 use crate::pool::usage::Usage;
-use crate::quota::amount::{Scale, Tokens};
+use crate::quota::amount::{Micros, Scale, Tokens};
 use crate::quota::bucket::BucketId;
 use crate::quota::customers::{Book, Catalogue};
 use crate::quota::policy::{Division, Layouts, Policy, Share};
@@ -118,13 +119,30 @@ impl Pool {
         Some(self.own_capacity(policy, bucket)?.share_of(region))
     }
 
-    /// The capacity of a sized policy's bucket, before corrections. Without a ledger a quota's is in the
-    /// running window.
+    /// The capacity of a bucket that a layout divides, before corrections. Without a ledger a quota's is in
+    /// the running window.
     pub(in crate::pool) fn own_capacity(&self, policy: u32, bucket: BucketId) -> Option<PoolCapacity<'_>> {
-        let slot = self.policies.slot(policy)?;
-        let running =
-            || self.customers().window_at(slot.policy()?, bucket, self.cluster_time(self.raft_time)?);
-        let start = || self.window_of(bucket).or_else(running).map(|window| window.start);
-        self.layouts.capacity(self.customers(), slot, bucket, start)
+        self.own_capacity_at(policy, bucket, self.raft_time)
+    }
+
+    pub(in crate::pool) fn own_capacity_at(
+        &self,
+        policy: u32,
+        bucket: BucketId,
+        raft_time: Micros,
+    ) -> Option<PoolCapacity<'_>> {
+        self.own_capacity_in(self.policies.slot(policy)?, bucket, || {
+            self.window_start(policy, bucket, raft_time)
+        })
+    }
+
+    pub(in crate::pool) fn own_capacity_in<'a>(
+        &self,
+        slot: &'a PolicySlot,
+        bucket: BucketId,
+        start: impl Fn() -> Option<Micros>,
+    ) -> Option<PoolCapacity<'a>> {
+        let scheduled = self.schedules.capacity(self.customers(), slot, bucket, &start);
+        scheduled.or_else(|| self.layouts.capacity(self.customers(), slot, bucket, start))
     }
 }

@@ -1,10 +1,10 @@
 //! Predicts what a change of policies withholds, by applying it to a copy of the pool without its ledgers.
 
-use crate::pool::Pool;
 use crate::pool::entry::{Ack, Applied, PolicyOutcome, RegionId, SetPolicies};
 use crate::pool::policies::slot::PolicySlot;
 use crate::pool::policies::{Returning, VERSIONS_MAX};
 use crate::pool::windows::last_start;
+use crate::pool::{LayoutChange, Pool};
 use crate::quota::amount::{Micros, Scale, Tokens};
 use crate::quota::counted::CountKind;
 use crate::quota::policy::{Division, Policy, Share};
@@ -42,6 +42,7 @@ impl ChangePreview {
             peaks: pool.peaks.clone(),
             lead: pool.lead.clone(),
             layouts: pool.layouts.clone(),
+            schedules: pool.schedules.clone(),
             retired: pool.retired.clone(),
             ..Pool::default()
         })
@@ -50,8 +51,8 @@ impl ChangePreview {
     /// What `policies` would withhold, if they were set at the Unix time `now` and every region acknowledged
     /// them at once. Empty if the pool would refuse them.
     #[must_use]
-    pub fn withheld(self, policies: Vec<Policy>, now: Micros) -> Vec<Withheld> {
-        let Self(mut pool) = self;
+    pub fn withheld(&mut self, policies: Vec<Policy>, now: Micros) -> Vec<Withheld> {
+        let Self(pool) = self;
         let set_at = pool.raft_time;
         if pool.set_and_settle(policies).is_none() {
             return Vec::new();
@@ -60,6 +61,7 @@ impl ChangePreview {
         let withheld = pool.policies.iter().filter_map(|(id, policy, division)| {
             let (slot, division) = (pool.policies.slot(id)?, division?);
             let (tokens, until) = match CountKind::of(&policy.limit) {
+                _ if pool.schedules.of(slot).is_some() => return None,
                 _ if policy.is_sized() => pool.withheld_by_layouts(id, policy, settled)?,
                 Some((_, span)) => pool.withheld_of_counts(slot, span + settled)?,
                 None => pool.withheld_of_windows(slot, settled)?,
@@ -74,6 +76,12 @@ impl ChangePreview {
             })
         });
         withheld.filter(|withheld| withheld.tokens.is_positive() && withheld.until > now).collect()
+    }
+
+    /// The layouts that would have yet to begin, after the change that [`Self::withheld`] has tried.
+    #[must_use]
+    pub fn layout_changes(&self, now: Micros) -> Vec<LayoutChange> {
+        self.0.layout_changes(now)
     }
 }
 

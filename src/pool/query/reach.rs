@@ -147,7 +147,7 @@ impl Sight<'_> {
 impl Reach {
     fn of(pool: &Pool, (policy, bucket): (u32, BucketId), raft_time: Micros, me: RegionId) -> Option<Self> {
         let slot = pool.policies.slot(policy)?;
-        let capacity = pool.as_if_opened(slot, bucket, pool.capacity(slot, bucket)?);
+        let capacity = pool.as_if_opened(slot, bucket, pool.capacity_at(slot, bucket, raft_time)?);
         let ledger = pool.ledger_at(slot, &capacity, bucket, raft_time);
         let is_reset = pool
             .reset(&bucket)

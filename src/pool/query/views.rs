@@ -178,8 +178,9 @@ impl Pool {
         region: RegionId,
     ) -> Option<QuotaView> {
         let slot = self.policies.slot(policy).filter(|_| self.allots_quotas())?;
-        let capacity =
-            self.capacity(slot, bucket).filter(|capacity| capacity.windowed && capacity.division.pooled)?;
+        let capacity = self
+            .capacity_at(slot, bucket, raft_time)
+            .filter(|capacity| capacity.windowed && capacity.division.pooled)?;
         let ledger = self.ledger_at(slot, &capacity, bucket, raft_time);
         let unspent = |member: &Member| {
             let record = ledger.records.iter().find(|r| r.region == member.id);

@@ -5,7 +5,7 @@ use crate::pool::entry::{Gaps, RegionId};
 use crate::pool::windows::last_end;
 use crate::quota::amount::{Micros, Scale, Tokens};
 use crate::quota::counted::CountKind;
-use crate::quota::policy::{Division, Policy, RegionName, Share, advance};
+use crate::quota::policy::{Division, Policy, RegionName, Schedule, Share, advance};
 use std::sync::Arc;
 
 /// A region counts a window from a time that it gives back only if its store's data is older by this.
@@ -74,8 +74,16 @@ impl Pool {
                 }
                 (None, window) => (window?.start, Some(window?.end)),
             };
-            let quota = Running { pool: self, id, policy, division: division?, start };
-            let parts = if span.is_some() { quota.of_counts(now) } else { quota.of_windows() };
+            let schedule = self.schedule(id);
+            let earlier = schedule.filter(|schedule| !schedule.is_newest(start));
+            let held = earlier.and_then(|schedule| schedule.holdings(&policy.limit, policy.scale, start));
+            let division = held.as_ref().map(|held| &held.division).or(division)?;
+            let quota = Running { pool: self, id, policy, division, start };
+            let parts = match schedule {
+                Some(schedule) => quota.of_schedule(schedule, now),
+                None if span.is_some() => quota.of_counts(now),
+                None => quota.of_windows(),
+            };
             let at = parts.iter().map(|part| part.at).max()?;
             let whole = quota.division.burst + quota.division.overshoot();
             let tokens = parts.iter().map(|part| part.tokens).sum::<Tokens>().min(whole);
@@ -101,6 +109,27 @@ impl Running<'_> {
         self.division.pooled && self.policy.keeps_usage.is_some()
     }
 
+    /// A change of the policy withholds nothing, but one of the regions or a missed time zone can.
+    fn of_schedule(&self, schedule: &Schedule, now: Micros) -> Vec<Part> {
+        let Self { pool, id, policy, division, start } = *self;
+        let late = |region| pool.late_regions.until(id, region).filter(|until| start < *until);
+        let missed =
+            pool.holders().filter_map(|member| Some((share_of(division, member.id).cap(), late(member.id)?)));
+        let is_settled = pool.is_settled() && schedule.awaited_version().is_none();
+        let settled_at = if is_settled { now - CLOCK_SLACK - Micros(1) } else { Micros::MAX };
+        let stranded =
+            schedule.stranded(&policy.limit, policy.scale, start).map(|tokens| (tokens, settled_at));
+        let moved = missed.chain(stranded).reduce(|(a, one), (b, other)| (a + b, one.max(other)));
+        let moved = moved.map(|(tokens, at)| Part { cause: WithheldBy::Change, tokens, at });
+        let lost = self.losses().filter_map(|(region, name, gaps, at)| {
+            let share = if late(region).is_some() { Share::default() } else { share_of(division, region) };
+            let tokens = self.lost_share((region, share), (gaps, at), false)?;
+            Some(Part { cause: WithheldBy::DataLoss(name), tokens, at })
+        });
+        moved.filter(|moved| moved.tokens.is_positive()).into_iter().chain(lost).collect()
+    }
+
+    /// Of prepaid credit, and of a quota with caps.
     fn of_windows(&self) -> Vec<Part> {
         let Self { pool, id, policy, division, start } = *self;
         let layouts = pool.layouts().get(&id).filter(|_| policy.is_sized());

@@ -1,4 +1,4 @@
-//! A raised or restored quota takes effect in its running window, or the pool predicts what it withholds.
+//! Below feature level 7, a raised quota takes effect in its window, or the pool predicts what it withholds.
 
 use super::fixtures::{A, B, BUCKET, ack, apply, set};
 use super::support::{policy, regions};
@@ -11,18 +11,18 @@ use proptest::prelude::*;
 const REGIONS: [RegionId; 3] = [A, B, RegionId(2)];
 /// 2024-02-29T12:00:00Z
 const NOON: Micros = Micros::seconds(1_709_208_000);
-const MIDNIGHT: Micros = Micros::seconds(1_709_251_200);
+pub(super) const MIDNIGHT: Micros = Micros::seconds(1_709_251_200);
 
 fn counted_by(algorithm: Algorithm, quota: u64) -> Limit {
     Limit::Quota(Quota { quota, per: Period::Calendar(Unit::Day), algorithm })
 }
 
-fn quota(quota: u64) -> Policy {
+pub(super) fn quota(quota: u64) -> Policy {
     let limit = counted_by(Algorithm::FixedWindow, quota);
     Policy { limit, ..policy("p", 1, Unit::Second, 1, Mode::Strict, Reserve::default()) }
 }
 
-fn split(size: u64) -> Policy {
+pub(super) fn split(size: u64) -> Policy {
     Policy { mode: Mode::Split, ..quota(size) }
 }
 
@@ -31,22 +31,22 @@ fn reserving(percent: u32, policy: Policy) -> Policy {
     Policy { reserve: Reserve { rate: fraction, burst: fraction }, ..policy }
 }
 
-fn weighed(weights: [u32; 3], policy: Policy) -> Policy {
+pub(super) fn weighed(weights: [u32; 3], policy: Policy) -> Policy {
     Policy { weights: regions(3).into_iter().zip(weights).collect(), ..policy }
 }
 
-fn clocks(wall_clock: Micros) -> Vec<Op> {
+pub(super) fn clocks(wall_clock: Micros) -> Vec<Op> {
     REGIONS.map(|region| Op::ReportClock(ClockReport { region, wall_clock })).to_vec()
 }
 
-fn cluster(level: u32, first: Policy) -> Pool {
+pub(super) fn cluster(level: u32, first: Policy) -> Pool {
     let mut pool = Pool::default();
     apply(&mut pool, 0, vec![Op::Found { regions: regions(3), policies: vec![first] }]);
     apply(&mut pool, 0, [vec![Op::RaiseFeatureLevel(level)], clocks(NOON)].concat());
     pool
 }
 
-fn settle(pool: &mut Pool) {
+pub(super) fn settle(pool: &mut Pool) {
     let acks = pool.unacked(pool.version()).map(|region| ack(region, pool.version())).collect();
     apply(pool, 1, acks);
     apply(pool, 70_000, vec![]);
@@ -110,7 +110,7 @@ fn a_raise_that_moves_shares_withholds_only_what_may_be_spent() {
     change(&mut pool, split(1_000));
     apply(&mut pool, 1, clocks(MIDNIGHT));
     assert_eq!(holdings(&pool), [0, 334, 333, 333]);
-    assert_eq!(pool.peaks, crate::pool::peaks::Peaks::default());
+    assert_eq!(pool.peaks, crate::pool::legacy::peaks::Peaks::default());
 }
 
 #[test]
@@ -214,7 +214,7 @@ fn a_sliding_limit_predicts_the_wait_for_moved_shares() {
     assert_eq!(withheld_by(&pool, &sliding(90)), None);
 }
 
-fn any_quota() -> impl Strategy<Value = Policy> {
+pub(super) fn any_quota() -> impl Strategy<Value = Policy> {
     let approximate = Mode::Approximate { max_overshoot: Fraction::percent(20) };
     let mode = prop::sample::select(vec![Mode::Strict, Mode::Split, approximate]);
     let size = prop::sample::select(vec![0, 7, 100, 101, 350, 1_000]);

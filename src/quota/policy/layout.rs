@@ -3,9 +3,10 @@
 //! Under one layout no holder's part shrinks when the limit grows. So whichever of a bucket's sizes the pool
 //! and each region use, together they stay within the largest. A change of size therefore needs no
 //! acknowledgement. While several layouts concern a bucket, each holder has its smallest part of them all.
+//! A quota's window has only one: see [`Schedule`](super::Schedule).
 
 use super::division::shares_of;
-use super::{Division, Fraction, Mode, Reserve, SHORT_WINDOW_MAX};
+use super::{Division, Fraction, Mode, Reserve, SHORT_WINDOW_MAX, Share};
 use crate::bugs::{Bug, planted};
 use crate::quota::amount::{Micros, Rate, Scale, Tokens};
 use crate::quota::limit::{Algorithm, Limit, Period, Quota, TokenBucket};
@@ -50,6 +51,21 @@ pub struct Holdings {
     pub is_capped: bool,
     /// One of its layouts has a pool.
     pub has_had_pool: bool,
+}
+
+impl Holdings {
+    #[must_use]
+    pub fn share(&self, member: usize) -> Share {
+        self.division.shares.get(member).copied().unwrap_or_default()
+    }
+
+    /// Leaves each holder no more than it has under another `division`, with this `pool`.
+    pub(super) fn cap_by(&mut self, division: &Division, pool: (Rate, Tokens)) {
+        for (region, share) in self.division.shares.iter_mut().enumerate() {
+            *share = share.capped_by(&division.shares.get(region).copied().unwrap_or_default());
+        }
+        (self.pool, self.is_capped) = ((self.pool.0.min(pool.0), self.pool.1.min(pool.1)), true);
+    }
 }
 
 impl Layout {
@@ -209,11 +225,8 @@ impl Layouts {
             self.former.iter().filter(|former| former.concerns(start) && !planted(Bug::LayoutAtOnce))
         {
             let former = former.layout.divide(limit, scale)?;
-            for (region, share) in least.division.shares.iter_mut().enumerate() {
-                *share = share.capped_by(&former.shares.get(region).copied().unwrap_or_default());
-            }
-            least.pool = (least.pool.0.min(former.pool().0), least.pool.1.min(former.pool().1));
-            (least.is_capped, least.has_had_pool) = (true, least.has_had_pool || former.pooled);
+            least.cap_by(&former, former.pool());
+            least.has_had_pool |= former.pooled;
         }
         Some(least)
     }

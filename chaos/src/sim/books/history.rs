@@ -98,6 +98,8 @@ impl<'a> History<'a> {
             34..44 => self.refund(region).await?,
             44..50 if self.shape.has_customers && kind != Kind::Bucket => self.top_up().await,
             50..58 if self.shape.has_customers && is_quota => self.change_customer().await,
+            58..63 if is_quota => self.resize_policy().await,
+            63..69 if is_quota => self.change_sharing().await,
             69..73 => self.correct().await?,
             73..78 => {
                 sleep(AGREE_WITHIN).await;

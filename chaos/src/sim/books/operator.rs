@@ -1,15 +1,16 @@
 //! What the operator and the back office do in a history.
 
 use super::history::{AGREE_WITHIN, Checked, History};
-use super::shape::{CUSTOMER, GRAIN, NAME, random_size};
+use super::shape::{CUSTOMER, GRAIN, NAME, Sharing, random_size};
 use crate::sim::customers::operator::set_surely;
 use crate::sim::faults::inject::propose_in_background;
 use crate::sim::machine::sleep;
 use crate::sim::policies::base::unsigned;
-use quorate::pool::{ChangeNote, Op, OpenWindow, ResetBucket, SetBucket, TopUp};
+use quorate::pool::{ChangeNote, Op, OpenWindow, ResetBucket, SetBucket, SetPolicies, TopUp};
 use quorate::quota::amount::{Micros, Tokens};
 use quorate::quota::customers::Terms;
 use quorate::quota::limit::Amount;
+use quorate::quota::policy::Mode;
 
 /// The id of the only policy.
 const POLICY: u32 = 0;
@@ -38,6 +39,21 @@ impl History<'_> {
         set_surely(self.world, CUSTOMER, Terms { limits, ..Terms::default() }).await;
         sleep(AGREE_WITHIN).await;
         self.follow_size().await;
+    }
+
+    pub async fn resize_policy(&mut self) {
+        self.shape.size = random_size(&self.rng);
+        self.note(format!("the policy's quota is {}", self.shape.size));
+        self.apply_policy().await;
+        self.follow_size().await;
+    }
+
+    /// The counter takes no notice until its window turns.
+    pub async fn change_sharing(&mut self) {
+        self.shape.sharing = Sharing::random(&self.rng, self.shape.kind, self.shape.regions());
+        self.note(format!("the policy has {:?}", self.shape.sharing));
+        self.has_overshoot |= matches!(self.shape.sharing.mode, Mode::Approximate { .. });
+        self.apply_policy().await;
     }
 
     /// Does what `quorate bucket set` does. The estimates count as settled by that.
@@ -75,6 +91,11 @@ impl History<'_> {
             }
             sleep(AGREE_WITHIN).await;
         }
+    }
+
+    async fn apply_policy(&self) {
+        self.commit([Op::SetPolicies(SetPolicies { expected: None, policies: vec![self.shape.policy()] })])
+            .await;
     }
 
     async fn commit(&self, ops: impl IntoIterator<Item = Op>) {

@@ -134,7 +134,8 @@ impl QuotaChecker {
 
     /// Allows for a correction of a pooled quota, which left the pool as `after`.
     pub fn corrected(&self, set: &SetBucket, after: &Pool) {
-        let division = after.division(set.reset.policy).filter(|division| division.pooled);
+        let division =
+            after.division_of(set.reset.policy, set.reset.bucket).filter(|division| division.pooled);
         let (Some(division), Some(_)) = (division, set.start) else { return };
         let current = set.spent.iter().filter(|(region, epoch, _)| after.epoch(*region).0 == *epoch);
         let stated = current.filter_map(|(region, _, spent)| Some((after.dataset_id(*region)?, *spent)));
@@ -261,6 +262,9 @@ impl Inner {
         let view = pool.policies().find(|view| &*view.policy.name == NAME);
         let division = view.and_then(|view| view.division);
         let whole = division.map_or(Tokens::ZERO, |division| division.burst + division.overshoot());
+        // A region's overshoot is at most the quota, so the sum depends on the weights that a window has.
+        let running = view.and_then(|view| pool.division_of(view.id, BucketId::default()));
+        let whole = running.map_or(whole, |division| whole.max(division.burst + division.overshoot()));
         self.largest_ever = self.largest_ever.max(whole);
         self.least = if pool.is_settled() { whole } else { whole.min(self.least) };
         // Until a change settles, a region may still use the earlier quota.

@@ -48,7 +48,12 @@ pub async fn correct_buckets(world: Arc<World>) {
 async fn correction(world: &World, index: usize, target: &Target) -> Option<SetBucket> {
     let (id, policy, whole, pooled) = world.bound.with_pool(|pool| {
         let view = pool.policies().find(|view| *view.policy.name == *target.policy)?;
-        Some((view.id, view.policy.clone(), view.division?.burst, view.division?.pooled))
+        Some((
+            view.id,
+            view.policy.clone(),
+            view.division?.burst,
+            pool.division_of(view.id, target.bucket)?.pooled,
+        ))
     })?;
     let (mut bucket, mut start, mut spent) = (target.bucket, None, Vec::new());
     if let Some(period) = policy.period() {

@@ -43,10 +43,12 @@ pub fn with_large_reserves(rng: &SimRng, names: &[RegionName]) -> Policy {
     Policy { limit, reserve: Reserve { rate: fraction, burst: fraction }, ..random(rng, names) }
 }
 
-/// Changes the quota's size, reserve or weights.
+/// Changes the quota's size, reserve, weights or mode.
 fn change(rng: &SimRng, policy: &mut Policy, names: &[RegionName]) {
     let Limit::Quota(quota) = &mut policy.limit else { return };
-    match rng.int(0, 3) {
+    match rng.int(0, 4) {
+        4 if policy.mode == Mode::Strict => policy.mode = Mode::Split,
+        4 if policy.mode == Mode::Split => policy.mode = Mode::Strict,
         0 => policy.reserve = reserve(rng),
         1 => policy.weights = weights(rng, names),
         _ => quota.quota = quota.quota * unsigned(rng.int(30, 250)) / 100,

@@ -1,4 +1,5 @@
 //! The most that each holder of a quota may have spent in the running windows, and what it may have next.
+//! From feature level 7 on, [schedules](crate::pool::schedules) take over once such windows have ended.
 //!
 //! The *holders* of a window are the pool and the regions. The pool does not know what a region has spent, so
 //! it presumes that each holder has spent the most that it ever had. A change therefore picks *holdings* that
@@ -11,10 +12,10 @@
 //! Take any run of consecutive versions. The holdings of its largest quota cover all others in the run, so
 //! together they admit at most that quota. If only the size changes, the holdings equal the division.
 
-use super::allocate::offer::max_min;
-use super::entry::RegionId;
-use super::policies::Policies;
-use super::windows::{QuotaBeforeChange, Windows, is_running, last_start};
+use crate::pool::allocate::offer::max_min;
+use crate::pool::entry::RegionId;
+use crate::pool::policies::Policies;
+use crate::pool::windows::{QuotaBeforeChange, Windows, is_running, last_start};
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::policy::{Division, Policy, Share};
 use serde::{Deserialize, Serialize};
@@ -22,14 +23,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::iter::once;
 
 /// From this feature level on, the pool records holdings. Below it, a change that moves shares freezes them.
-pub(super) const RECORDS_PEAKS: u32 = 6;
+pub(in crate::pool) const RECORDS_PEAKS: u32 = 6;
 
 /// The most successive reductions on record. One more freezes the shares.
 const STEPS_MAX: usize = 64;
 
 /// The quotas that have changed during a running window, by policy id.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Peaks(BTreeMap<u32, History>);
+pub(in crate::pool) struct Peaks(BTreeMap<u32, History>);
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct History {
@@ -101,20 +102,25 @@ impl History {
 }
 
 impl Peaks {
+    /// Whether the quota has changed in a running window.
+    pub(in crate::pool) fn concerns(&self, policy: u32) -> bool {
+        self.0.contains_key(&policy)
+    }
+
     /// Whether the quota's holdings are on record, and so decide its caps.
-    pub(super) fn is_recorded(&self, policy: u32) -> bool {
+    pub(in crate::pool) fn is_recorded(&self, policy: u32) -> bool {
         self.0.get(&policy).is_some_and(|history| !history.steps.is_empty())
     }
 
     /// The most that the region has had of the quota, in the windows that start before a cluster time.
-    pub(super) fn largest_share(&self, policy: u32, region: RegionId) -> Option<(Micros, Tokens)> {
+    pub(in crate::pool) fn largest_share(&self, policy: u32, region: RegionId) -> Option<(Micros, Tokens)> {
         let history = self.0.get(&policy)?;
         Some((history.before, history.steps.first()?.part(usize::from(region.0).saturating_add(1))))
     }
 
     /// Gives each holder all of its share, if the quota's change has settled. The record keeps what holders
     /// had before, so that a later change hands nothing out again.
-    pub(super) fn give_back(&mut self, policy: u32, windows: &mut Windows, policies: &Policies) {
+    pub(in crate::pool) fn give_back(&mut self, policy: u32, windows: &mut Windows, policies: &Policies) {
         let is_settled = windows.capped_before(policy).is_some_and(|before| before != Micros::MAX);
         let Some((_, division)) = policies.quota(policy).filter(|_| is_settled) else { return };
         let whole = Holdings::of(division);
@@ -130,13 +136,13 @@ impl Peaks {
     }
 
     /// Notes that holders of these quotas may have had more in a running window than the record shows.
-    pub(super) fn distrust(&mut self, policies: impl Iterator<Item = u32>) {
+    pub(in crate::pool) fn distrust(&mut self, policies: impl Iterator<Item = u32>) {
         self.0.extend(policies.map(|id| (id, History::UNRECORDED)));
     }
 
     /// Records a change of policies or members at cluster time `now`. Returns the quotas whose running
     /// windows need caps.
-    pub(super) fn after_change(
+    pub(in crate::pool) fn after_change(
         &mut self,
         mut before: Vec<QuotaBeforeChange>,
         windows: &mut Windows,
@@ -194,7 +200,7 @@ impl Peaks {
     }
 
     /// Sets the caps of each recorded quota to its holdings.
-    pub(super) fn set_caps(&self, windows: &mut Windows, policies: &Policies) {
+    pub(in crate::pool) fn set_caps(&self, windows: &mut Windows, policies: &Policies) {
         for (id, history) in &self.0 {
             let Some((held, (_, division))) = history.steps.last().zip(policies.quota(*id)) else { continue };
             let capped = |(share, holder): (&Share, usize)| {
@@ -206,7 +212,7 @@ impl Peaks {
     }
 
     /// Limits the histories of settled changes to the windows that have begun by `cluster_time`.
-    pub(super) fn note_settled(&mut self, policies: &Policies, cluster_time: Option<Micros>) {
+    pub(in crate::pool) fn note_settled(&mut self, policies: &Policies, cluster_time: Option<Micros>) {
         self.0.retain(|id, history| {
             let Some(slot) = policies.slot(*id) else { return false };
             if let Some(now) = cluster_time.filter(|_| history.before == Micros::MAX && slot.is_settled()) {
@@ -217,7 +223,7 @@ impl Peaks {
     }
 
     /// Drops the histories that concern no running window. A policy without windows may become a quota again.
-    pub(super) fn drop_ended(&mut self, policies: &Policies, cluster_time: Micros) {
+    pub(in crate::pool) fn drop_ended(&mut self, policies: &Policies, cluster_time: Micros) {
         self.0.retain(|id, history| {
             policies.quota(*id).is_none_or(|(policy, _)| is_running(policy, history.before, cluster_time))
         });
