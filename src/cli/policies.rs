@@ -161,19 +161,25 @@ async fn diff(
     }
     let removed: Vec<&String> = old.iter().filter(|policy| !new.contains(policy)).collect();
     let added: Vec<&String> = new.iter().filter(|policy| !old.contains(policy)).collect();
-    let withheld = if added.is_empty() { Ok(Vec::new()) } else { change::withheld(admin, text).await };
+    let preview = if added.is_empty() { Ok(Default::default()) } else { change::preview(admin, text).await };
     if json {
         let mut answer = json!({ "same": old == new, "only_in_force": removed, "only_in_file": added });
-        if let Some(withheld) = withheld.as_ref().ok().filter(|withheld| !withheld.is_empty()) {
-            answer["withheld"] = json!(withheld);
+        if let Some(preview) = preview.as_ref().ok().filter(|preview| !preview.withheld.is_empty()) {
+            answer["withheld"] = json!(preview.withheld);
+        }
+        if let Some(preview) = preview.as_ref().ok().filter(|preview| !preview.layout_changes.is_empty()) {
+            answer["layout_changes"] = json!(preview.layout_changes);
         }
         outln!("{answer:#}");
     } else {
         removed.iter().for_each(|removed| outln!("- {removed}"));
         added.iter().for_each(|added| outln!("+ {added}"));
     }
-    match withheld {
-        Ok(withheld) => withheld.iter().for_each(|withheld| errln!("warning: {withheld}")),
+    match preview {
+        Ok(preview) => {
+            preview.withheld.iter().for_each(|withheld| errln!("warning: {withheld}"));
+            preview.layout_changes.iter().for_each(|change| errln!("warning: {change}"));
+        }
         Err(error) => errln!("note: cannot tell whether this would withhold part of a quota: {error:#}"),
     }
     Ok(ExitCode::from(if old == new { 0 } else { EXIT_NO }))

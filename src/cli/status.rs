@@ -216,6 +216,7 @@ fn warnings(state: &State) -> String {
         others.flat_map(|(name, region)| region.said.warnings.iter().map(move |w| format!("{name}: {w}")));
     let mut lines: Vec<_> =
         state.warnings.iter().cloned().chain(others).map(|w| format!("warning  {w}")).collect();
+    lines.extend(state.layout_changes.iter().map(|change| format!("change   {change}")));
     lines.extend(state.withheld.iter().take(WITHHELD_SHOWN).map(|part| format!("withheld {part}")));
     if let more @ 1.. = state.withheld_count.saturating_sub(WITHHELD_SHOWN) {
         lines.push(format!("         and {more} more: `quorate withheld list`"));

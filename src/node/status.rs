@@ -4,6 +4,7 @@ pub mod bucket;
 mod cluster;
 pub mod denials;
 mod keep_events;
+pub mod layouts;
 mod ledger;
 mod observe;
 pub mod refresh;

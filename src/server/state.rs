@@ -10,6 +10,7 @@ mod customers;
 mod fail_open;
 mod gateway;
 mod history;
+mod layouts;
 mod release;
 mod withheld;
 
@@ -28,6 +29,7 @@ pub use customers::{
 pub use fail_open::{FailOpenOrder, FailOpenState};
 pub use gateway::GatewayState;
 pub use history::{HistoryEntry, PolicyHistory, rfc3339};
+pub use layouts::LayoutChangeState;
 pub use release::{AMBIGUOUS_VERSION, release_after_first};
 pub use withheld::{GivenBack, UpgradeStep, WithheldList, WithholdingCause, WithholdingState};
 
@@ -57,6 +59,9 @@ pub struct State {
     pub withheld: Vec<WithholdingState>,
     /// How many quotas do.
     pub withheld_count: usize,
+    /// Up to 20 quotas whose new mode, reserve or weights have yet to begin.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub layout_changes: Vec<LayoutChangeState>,
     /// This region's view of Raft.
     pub raft: RaftState,
     /// The other regions.
@@ -263,6 +268,9 @@ pub struct AppliedPolicies {
     /// The changed limits that cannot be used in full at first. [`Self::warnings`] has them as text.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub withheld: Vec<WithheldState>,
+    /// The changed quotas whose new shares begin with a later window. [`Self::warnings`] has them as text.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub layout_changes: Vec<LayoutChangeState>,
 }
 
 /// The part of a changed limit that each bucket lacks for a while.

@@ -2,7 +2,7 @@
 
 use crate::cli::client;
 use crate::cli::out::{EXIT_ERROR, EXIT_NO};
-use crate::server::state::{AppliedPolicies, WithheldState};
+use crate::server::state::AppliedPolicies;
 use anyhow::{Context as _, bail};
 use reqwest::StatusCode;
 use serde_json::Value;
@@ -79,8 +79,8 @@ pub async fn run(
     Ok(ExitCode::SUCCESS)
 }
 
-/// Asks by a dry run what a policy file would withhold.
-pub async fn withheld(admin: &client::AdminArgs, text: String) -> anyhow::Result<Vec<WithheldState>> {
+/// Asks by a dry run what a policy file would do.
+pub async fn preview(admin: &client::AdminArgs, text: String) -> anyhow::Result<AppliedPolicies> {
     let url = format!("{}/v1/policies", admin.endpoint.base()?);
     let request = admin.endpoint.http()?.put(format!("{url}?dry_run=true"));
     let request = admin.authorize(request.header("content-type", "application/yaml").body(text))?;
@@ -92,7 +92,7 @@ pub async fn withheld(admin: &client::AdminArgs, text: String) -> anyhow::Result
     } else if !status.is_success() {
         bail!("a dry run was refused: {}", client::detail(&body));
     }
-    Ok(serde_json::from_str::<AppliedPolicies>(&body).context("the answer is not JSON")?.withheld)
+    serde_json::from_str(&body).context("the answer is not JSON")
 }
 
 /// The question goes to stderr, so it is also asked when the output is piped.

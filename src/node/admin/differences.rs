@@ -1,12 +1,13 @@
 //! Compares two lists of policies, and warns of effects that an operator may not expect.
 
 use crate::config;
+use crate::node::status::layouts;
 use crate::node::status::text::guarantee_text;
-use crate::pool::Withheld;
+use crate::pool::{LayoutChange, Withheld};
 use crate::quota::amount::{Scale, TOKENS_MAX};
 use crate::quota::limit::Limit;
 use crate::quota::policy::{KeyMatch, Policy};
-use crate::server::state::{PolicyChangeState, WithheldState};
+use crate::server::state::{LayoutChangeState, PolicyChangeState, WithheldState};
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
@@ -71,7 +72,12 @@ impl<'a> Differences<'a> {
         all.into_iter().filter(|withheld| names.contains(&withheld.policy)).map(state).collect()
     }
 
-    pub fn warnings(&self, withheld: &[WithheldState]) -> Vec<String> {
+    pub fn layout_changes(&self, all: Vec<LayoutChange>) -> Vec<LayoutChangeState> {
+        let names: HashSet<_> = self.added().chain(self.changed()).map(|policy| &policy.name).collect();
+        all.into_iter().filter(|change| names.contains(&change.policy)).map(layouts::describe).collect()
+    }
+
+    pub fn warnings(&self, withheld: &[WithheldState], layouts: &[LayoutChangeState]) -> Vec<String> {
         let removed = self.removed().filter(|policy| allowance(policy).is_some());
         let removed: HashMap<_, _> = removed.map(|old| ((&old.domain, &old.matches), old)).collect();
         let warnings = self.0.iter().filter_map(|&(old, new)| {
@@ -97,6 +103,7 @@ impl<'a> Differences<'a> {
                 format!("`{name}` keeps its running window; the next one ends by the current rules of {zone}")
             })
         });
+        let warnings = layouts.iter().map(ToString::to_string).chain(warnings);
         let mut warnings: Vec<String> = withheld.iter().map(ToString::to_string).chain(warnings).collect();
         if warnings.len() > WARNINGS_MAX {
             let more = warnings.split_off(WARNINGS_MAX).len();

@@ -8,7 +8,8 @@ use crate::config;
 use crate::gateway::blocking;
 use crate::node::member::MemberDaemon;
 use crate::pool::{
-    ChangeNote, ChangePreview, MemberPhase, Op, POLICIES_MAX, PolicyOutcome, SetPolicies, Withheld, compress,
+    ChangeNote, ChangePreview, LayoutChange, MemberPhase, Op, POLICIES_MAX, PolicyOutcome, SetPolicies,
+    Withheld, compress,
 };
 use crate::quota::limit::Limit;
 use crate::quota::policy::{Policy, RegionName};
@@ -46,14 +47,16 @@ pub async fn apply_policies(
     let differences = Differences::between(&in_force.policies, &policies);
     let total = in_force.policies.iter().filter(|policy| !in_force.is_followed(policy)).count();
     let written: Vec<Policy> = policies.iter().map(|policy| policy.as_written()).collect();
-    let withheld = differences.withheld(withheld_by(daemon, written.clone()).await?);
+    let (withheld, layouts) = preview(daemon, written.clone()).await?;
+    let (withheld, layout_changes) = (differences.withheld(withheld), differences.layout_changes(layouts));
     let answer = AppliedPolicies {
         version: in_force.version.saturating_add(1),
         dry_run: change.dry_run,
         changes: differences.states(),
-        warnings: differences.warnings(&withheld),
+        warnings: differences.warnings(&withheld, &layout_changes),
         large_removal: differences.large_removal(total),
         withheld,
+        layout_changes,
     };
     // Always expect the version that was compared, so that concurrent changes cannot overwrite each other.
     let set = SetPolicies { expected: Some(in_force.version), policies: written };
@@ -77,11 +80,16 @@ pub async fn apply_policies(
     }
 }
 
-/// What the pool would withhold of these policies' limits.
-async fn withheld_by(daemon: &MemberDaemon, policies: Vec<Policy>) -> Result<Vec<Withheld>, ApplyError> {
-    let preview = ChangePreview::of(&daemon.raft().pool().read());
+/// What the pool would withhold of these policies' limits, and which layouts would begin later.
+async fn preview(
+    daemon: &MemberDaemon,
+    policies: Vec<Policy>,
+) -> Result<(Vec<Withheld>, Vec<LayoutChange>), ApplyError> {
+    let mut preview = ChangePreview::of(&daemon.raft().pool().read());
     let now = daemon.core().time().now().unwrap_or_else(clock::wall);
-    blocking(move || Ok(preview.withheld(policies, now))).await.map_err(ApplyError::Refused)
+    blocking(move || Ok((preview.withheld(policies, now), preview.layout_changes(now))))
+        .await
+        .map_err(ApplyError::Refused)
 }
 
 async fn reach(daemon: &MemberDaemon, version: u64) {

@@ -27,6 +27,7 @@ const WITHHELD_SHOWN: usize = 20;
 pub fn describe(daemon: &MemberDaemon) -> State {
     // These lock the pool too, so they must run before the lock below is taken.
     let (mine, (_, withheld)) = (report_region(daemon), withheld(daemon));
+    let layout_changes = super::layouts::layout_changes(daemon);
     let status = daemon.raft().status();
     let not_ready = mine.not_ready.clone();
     let (events, history) = daemon.overview().recent(EVENTS_SHOWN);
@@ -45,6 +46,7 @@ pub fn describe(daemon: &MemberDaemon) -> State {
         not_ready,
         degraded: mine.degraded.clone(),
         warnings: unfinished_upgrade(&pool).into_iter().chain(mine.warnings.clone()).collect(),
+        layout_changes,
         withheld_count: withheld.len(),
         withheld: withheld.into_iter().take(WITHHELD_SHOWN).map(|(_, part)| part).collect(),
         raft: RaftState {

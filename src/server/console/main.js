@@ -157,6 +157,10 @@ function banners() {
     const more = state.withheld_count > shown.length ? ` ${f.count(state.withheld_count - shown.length)} more quotas do too.` : "";
     banner("withheld", "warn", "Withheld", `${shown.map(withholds).join(" ")}${more} See: quorate withheld give-back --help`);
   }
+  for (const { policy, mode, from_ms: from, waits_for: awaited } of (state.layout_changes ?? []).slice(0, 3)) {
+    const once = awaited.length > 0 ? `, once acknowledged by ${awaited.join(", ")}` : "";
+    banner(`layout-${policy}`, "warn", "Next window", `${policy} stays ${mode} with its former shares until its window ends. The new ones hold from ${f.dateTime(from)}${once}.`);
+  }
   const others = regions.filter(([, region]) => region.reachable && !region.me).flatMap(([name, region]) => (region.said?.warnings ?? []).map((text) => `${name}: ${text}`));
   [...(state.warnings ?? []), ...others].forEach((text, at) => banner(`warning-${at}`, "warn", "Warning", text));
   if ((state.hottest ?? []).some((bucket) => bucket.books?.frozen)) {

@@ -1,4 +1,4 @@
-//! A raised quota takes effect in its running window, or the operator is told what is withheld.
+//! A raised quota takes effect in its running window, and a new mode in the next one.
 
 use super::fixture::one_policy;
 use crate::support::cluster::{Cluster, Plan};
@@ -31,7 +31,7 @@ async fn a_trial_quota_is_raised_and_enforced_in_one_change() {
     assert_eq!(api.check("api", &[("tenant", "new")], 900).await.status, 200);
     assert_eq!(api.check("api", &[("tenant", "new")], 101).await.status, 429);
 
-    // The pool may have allotted its 950, so the regions cannot have them too.
+    // The running window keeps its pool.
     let (folder, url) = (tempfile::tempdir().unwrap(), admin.url());
     let file = folder.path().join("policies.yaml");
     std::fs::write(&file, yearly(2_000, "mode: split")).unwrap();
@@ -39,11 +39,22 @@ async fn a_trial_quota_is_raised_and_enforced_in_one_change() {
         let output = quorate(&["policies", command, file.to_str().unwrap(), "--json", "--admin", &url]).await;
         let said = String::from_utf8_lossy(&output.stderr);
         assert_eq!(output.status.code(), Some(code), "{said}");
-        assert!(said.contains("warning: `p` withholds 950 of 2000 from every caller until 2"), "{said}");
+        assert!(said.contains("warning: `p` stays strict with its former shares"), "{said}");
         assert!(said.contains("-01-01T00:00:00"), "{said}");
-        let withheld = &serde_json::from_slice::<Value>(&output.stdout).unwrap()["withheld"][0];
-        assert_eq!((&withheld["tokens"], &withheld["of"]), (&json!(950), &json!(2_000)));
+        let answer = serde_json::from_slice::<Value>(&output.stdout).unwrap();
+        assert_eq!(
+            (&answer["withheld"], &answer["layout_changes"][0]["mode"]),
+            (&Value::Null, &json!("strict"))
+        );
     }
+    eventually("the second raise is in force", Duration::from_secs(30), || async {
+        let answer = api.check("api", &[("tenant", "new")], 1_100).await;
+        hold(answer.status == 200, || answer.text.clone())
+    })
+    .await;
+    assert_eq!(api.check("api", &[("tenant", "new")], 1).await.status, 429);
+    let status = quorate(&["status", "--admin", &url]).await;
+    assert!(String::from_utf8_lossy(&status.stdout).contains("change   `p` stays strict"), "{status:?}");
     let restored = admin.post("/v1/policies/rollback/2", &json!({})).await.unwrap().json();
     assert_eq!((&restored["version"], &restored["withheld"]), (&json!(4), &Value::Null));
 }

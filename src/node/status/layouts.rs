@@ -1,0 +1,23 @@
+//! The layouts that have yet to begin, as operators read them.
+
+use crate::node::member::MemberDaemon;
+use crate::pool::LayoutChange;
+use crate::server::state::LayoutChangeState;
+
+/// The most that `/v1/state` names.
+const SHOWN: usize = 20;
+
+pub fn layout_changes(daemon: &MemberDaemon) -> Vec<LayoutChangeState> {
+    let Some(now) = daemon.core().time().now() else { return Vec::new() };
+    let all = daemon.raft().pool().read().layout_changes(now);
+    all.into_iter().take(SHOWN).map(describe).collect()
+}
+
+pub fn describe(change: LayoutChange) -> LayoutChangeState {
+    LayoutChangeState {
+        policy: change.policy.to_string(),
+        mode: change.mode.name().into(),
+        from_ms: u64::try_from(change.from.ceil_millis()).unwrap_or(0),
+        waits_for: change.awaited.iter().map(ToString::to_string).collect(),
+    }
+}
