@@ -153,6 +153,14 @@ bugs! {
     EveryReserveGivenBack = "every-reserve-given-back",
     /// A token bucket's refund is dropped if the pool has no room for it, although leases have.
     RefundOnlyToPool = "refund-only-to-pool",
+    /// A region does not tell the others that it has spent its allotment.
+    SpendingUntold = "spending-untold",
+    /// `remaining` lacks the other regions' reserves, although usage shows that they are unspent.
+    ReservesNotShown = "reserves-not-shown",
+    /// A lowered quota overlooks what a region has spent of its reserve.
+    SpentReserveOverlooked = "spent-reserve-overlooked",
+    /// A quota's new layout caps the shares of its running window.
+    WindowCapped = "window-capped",
     /// A refund lowers the usage even if its bucket does not take it.
     DroppedRefundCounted = "dropped-refund-counted",
     /// A customer's limit is divided by a new layout while regions may still use the former one.

@@ -6,24 +6,14 @@
 //! copy. No entry can make the pool panic or grant more than it has. `docs/design/protocol.md` describes
 //! the protocol.
 //!
-//! Modules use only their own row and the rows above it:
+//! | part | knows | its components |
+//! | --- | --- | --- |
+//! | [`Cluster`] | who takes part, and the time | `members`, `cluster_time`, `liveness`, `datasets` |
+//! | [`Limits`] | what each holder may have of a bucket: its `capacity` | `policies`, `customers`, `schedules`, `layouts`, `calendars`, `former_ttls`, `retired`, `corrections`, `given_back` |
+//! | [`Ledgers`] | what each holder has | `ledger`, `record`, `windows`, `standing`, `resets`, `lost` |
 //!
-//! | modules | job |
-//! | --- | --- |
-//! | `entry`, `clock`, `members`, `cluster_time` | log entries, membership and time |
-//! | `liveness`, `record` | the deadline of all a region's leases, and its lease on one bucket |
-//! | `capacity` | the rate and burst that a bucket's pool can lease |
-//! | `ledger`, `ledger_map` | the accounting of one bucket, and of all |
-//! | `policies` | policy versions, and reserves while a change settles |
-//! | `windows`, `standing`, `resets`, `corrections`, `datasets`, `former_ttls` | the other components of the state |
-//! | `calendars`, `trail` | changes of time zone, and the audit trail |
-//! | `given_back`, `retired` | what operators have given back, and removed quotas whose windows still run |
-//! | `customers`, `layouts`, `schedules`, `usage` | customers, how their quotas are divided, and what they have used |
-//! | `allocate` | the answer to a lease request: rate, allotment or permits |
-//! | `legacy` | the rules that only older logs need |
-//! | `state` | lookups and updates that span several components |
-//! | `apply`, `restore`, `query`, `api` | the methods that write and read the [`Pool`] |
-//! | `formats` | its older snapshot layouts |
+//! A part reads only those above it. `apply` and `restore` change them, `allocate` answers a lease request
+//! against one ledger, and `api` and `query` read. `legacy` has what only earlier releases wrote.
 #![deny(clippy::float_arithmetic, clippy::arithmetic_side_effects, clippy::as_conversions)]
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing)]
 #![cfg_attr(test, allow(clippy::arithmetic_side_effects, clippy::as_conversions, clippy::unwrap_used))]
@@ -35,25 +25,26 @@ mod apply;
 mod calendars;
 mod capacity;
 mod clock;
+mod cluster;
 mod cluster_time;
 mod compression;
 mod corrections;
 mod customers;
 mod datasets;
 mod entry;
-mod formats;
 mod former_ttls;
 mod given_back;
 mod layouts;
 mod ledger;
 mod ledger_map;
+mod ledgers;
 mod legacy;
+mod levels;
+mod limits;
 mod liveness;
-mod lost_allotments;
-mod lost_credit;
+mod lost;
 mod members;
 mod policies;
-mod proposing;
 mod query;
 mod record;
 mod resets;
@@ -61,7 +52,6 @@ mod restore;
 mod retired;
 mod schedules;
 mod standing;
-mod state;
 mod trail;
 mod usage;
 mod windows;
@@ -71,6 +61,7 @@ pub(crate) mod tests;
 
 pub use apply::APPLIED_OPS_MAX;
 pub use clock::RaftClock;
+pub use cluster::Cluster;
 pub use cluster_time::ClockSample;
 pub use compression::compress;
 pub use corrections::Correction;
@@ -83,8 +74,10 @@ pub use entry::{
     Resize, Restart, SERVES_THROUGH_FAULTS, SetBucket, SetCustomers, SetPolicies, Stamp, StandingAsk,
     TakeOver, TakeReset, TopUp, UsageCount, UsageReport, WindowLeaseRequest,
 };
-pub use formats::{PoolV4, PoolV5, PoolV7, PoolV8, PoolV9, PoolV10};
 pub use ledger::Breach;
+pub use ledgers::{BUCKETS_MAX, Ledgers};
+pub use legacy::formats::{PoolV4, PoolV5, PoolV7, PoolV8, PoolV9, PoolV10};
+pub use limits::Limits;
 pub use members::{Member, MemberPhase, NAMES_MAX, NODE_IDS, REGIONS_MAX};
 pub use policies::{POLICIES_MAX, PolicyView, VERSIONS_MAX};
 pub use query::allotments::Standing;
@@ -93,86 +86,36 @@ pub use query::customers::NeededByCustomers;
 pub use query::debts::UncoveredDebt;
 pub use query::keeping::Failovers;
 pub use query::leases::RateLease;
-pub use query::preview::{ChangePreview, Withheld};
+pub use query::preview::ChangePreview;
 pub use query::reach::{LastRequest, Reach};
 pub use query::schedules::LayoutChange;
 pub use query::views::{PermitsView, QuotaView, RateView};
 pub use query::withheld::{WithheldBy, Withholding};
 pub use record::{
-    CountedReserve, LeaseFlags, LeaseRecord, Need, OrphanedLease, REQUEST_AGE_MAX, Remark, Tenure,
+    CountedReserve, LeaseFlags, LeaseRecord, Need, OrphanedLease, REQUEST_AGE_MAX, Shortage, Tenure,
 };
 pub use resets::{RESET_TEXT_MAX, RESETS_MAX, Reset};
 pub use restore::AssumeSpent;
-pub use state::BUCKETS_MAX;
 pub use trail::{CHANGES_KEPT, RecordedChange, Trail};
 pub use usage::{USAGE_ROWS_MAX, Usage, UsageRow};
 
 use crate::quota::amount::Micros;
-use crate::quota::bucket::BucketId;
-use calendars::LateRegions;
-use cluster_time::Lead;
-use corrections::Corrections;
-use customers::Customers;
-use datasets::{DatasetNotes, Datasets};
-use former_ttls::FormerTtls;
-use given_back::GivenBack;
-use layouts::PolicyLayouts;
-use ledger_map::LedgerMap;
-use legacy::loans::Loans;
-use legacy::peaks::Peaks;
-use liveness::Lives;
-use lost_allotments::LostAllotments;
-use members::Members;
-use policies::Policies;
-use resets::Resets;
 use restore::Restore;
-use retired::Retired;
-use schedules::Schedules;
 use serde::{Deserialize, Serialize};
-use standing::StandingAllotments;
-use std::collections::BTreeSet;
-use windows::Windows;
 
 /// One copy of the cluster's replicated state. Only [`Pool::apply`] changes that of a running cluster.
 ///
 /// Snapshots serialize this struct field by field. Any change to its layout, or to a nested type, needs a new
-/// snapshot format (see `formats`).
+/// snapshot format (see `legacy::formats`).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pool {
-    members: Members,
-    raft_time: Micros,
-    term: u64,
-    policies: Policies,
-    buckets: LedgerMap,
-    /// The eviction scan resumes after this bucket.
-    evict_after: Option<BucketId>,
-    resets: Resets,
-    windows: Windows,
-    /// Zero until first raised. Read it through [`Self::feature_level()`].
-    feature_level: u32,
-    loans: Loans,
-    former_ttls: FormerTtls,
-    datasets: Datasets,
-    corrections: Corrections,
-    trail: Trail,
-    late_regions: LateRegions,
-    gateways: Vec<GatewayConfig>,
-    /// See `Windows::after_change`.
-    never_pooled: BTreeSet<u32>,
-    peaks: Peaks,
-    liveness: Lives,
-    standing: StandingAllotments,
-    lead: Lead,
-    #[serde(with = "customers::with_credits")]
-    customers: Customers,
-    layouts: PolicyLayouts,
+    cluster: Cluster,
+    limits: Limits,
+    ledgers: Ledgers,
     usage: Usage,
-    dataset_notes: DatasetNotes,
-    given_back: GivenBack,
-    retired: Retired,
+    trail: Trail,
+    gateways: Vec<GatewayConfig>,
     restore: Option<Restore>,
-    lost_allotments: LostAllotments,
-    schedules: Schedules,
 }
 
 /// Reads a pool at an estimated Raft time, on behalf of a region.

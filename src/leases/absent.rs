@@ -65,7 +65,7 @@ impl AbsentLevels {
         let (dataset_origin, now) = (store.dataset_origin(), store.now());
         for view in pool.policies().filter(|view| matches!(view.policy.limit, Limit::TokenBucket(_))) {
             let (policy, part) = (view.id, part_of_rate(pool, view, me));
-            let shape = pool.usable_reserve(policy, me).unwrap_or_default().shape();
+            let shape = pool.limits().usable_reserve(policy, me).unwrap_or_default().shape();
             let in_pool = pool.initial_level(policy, me);
             let key =
                 in_pool.map(|in_pool| ShareChange { policy, rate: shape.rate(), cap: shape.cap, in_pool });
@@ -77,8 +77,12 @@ impl AbsentLevels {
                 AbsentLevel::new(shape, part, [level; 2])
             };
             let known = before.get(&policy).copied().or_else(|| self.noted.as_ref()?.find(key?));
-            let change =
-                Change { dataset_origin, now, delay: IN_FLIGHT_MAX, is_part_held: pool.leases_stay() };
+            let change = Change {
+                dataset_origin,
+                now,
+                delay: IN_FLIGHT_MAX,
+                is_part_held: pool.cluster().leases_stay(),
+            };
             let absent = known.unwrap_or_else(presumed).changed(shape, part, change);
             if let (Some(key), [level, if_moved]) = (key, absent.levels()) {
                 note.levels.push((level, key));

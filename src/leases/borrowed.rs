@@ -171,7 +171,7 @@ impl Borrowed {
         now: Micros,
     ) -> Option<&mut BorrowedBucket> {
         let level = pool.reach(policy, bucket, pool.raft_time(), me).level();
-        self.track(core.demand().get_or_insert(policy, bucket, pool.window_of(bucket), level)?, now);
+        self.track(core.demand().get_or_insert(policy, bucket, pool.ledgers().window(bucket), level)?, now);
         self.get_mut(&bucket)
     }
 
@@ -185,10 +185,11 @@ impl Borrowed {
         let (now, pool) = (clock::now(), region.pool());
         let raft_time = pool.raft_time();
         for &bucket in buckets {
-            let Some(policy) = pool.policy_of(bucket).filter(|_| self.get(&bucket).is_none()) else {
+            let Some(policy) = pool.ledgers().policy_of(bucket).filter(|_| self.get(&bucket).is_none())
+            else {
                 continue;
             };
-            let is_claimed = if pool.window_of(bucket).is_some() {
+            let is_claimed = if pool.ledgers().window(bucket).is_some() {
                 let view = pool.quota(policy, bucket, raft_time, me);
                 view.is_some_and(|view| {
                     (view.others_wait || view.is_drained || is_overstocked(&view))

@@ -41,9 +41,10 @@ impl ClockReports {
     ) -> Option<Op> {
         let (core, pool) = (region.core(), region.pool());
         let me = region.clock_id()?;
-        let (sample, raft_time) = (pool.clock_sample(me), region.raft_time(&pool, now));
-        let (cluster_time, unpaused) = (pool.cluster_time(raft_time), pool.unpaused_cluster_time(raft_time));
-        let is_awaited = pool.awaits_clock(me);
+        let (sample, raft_time) = (pool.cluster().clock_sample(me), region.raft_time(&pool, now));
+        let (cluster_time, unpaused) =
+            (pool.cluster().time(raft_time), pool.cluster().unpaused_time(raft_time));
+        let is_awaited = pool.cluster().awaits_clock(me);
         drop(pool);
         self.confirmed |= sample.is_some_and(|sample| self.readings.contains(&sample.wall_clock));
         if self.confirmed

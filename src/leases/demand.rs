@@ -102,12 +102,16 @@ impl<'a> Planner<'a> {
             return self.rest(tracked, is_over || eviction.is_some());
         };
         if let Some(record) = pool.lease(bucket, me) {
-            tracked.borrower.adopt(record, pool.held(record), now + (record.expires - self.raft_time));
+            tracked.borrower.adopt(
+                record,
+                pool.cluster().held(record),
+                now + (record.expires - self.raft_time),
+            );
         }
         let return_all = tracked.borrower.plan_return(spec.kind, spec.share.burst);
         let is_answered = match spec.kind {
-            Kind::Rate => pool.liveness(me, epoch).is_some(),
-            _ => pool.knows_dataset(me),
+            Kind::Rate => pool.cluster().liveness(me, epoch).is_some(),
+            _ => pool.cluster().knows_dataset(me),
         };
         if !spec.is_pooled {
             let stays = pool.lease(bucket, me).is_some_and(|record| record.stays_in().is_some());
@@ -129,7 +133,7 @@ impl<'a> Planner<'a> {
             Some(Eviction::Return) if !core.pool().is_partitioned() => {
                 Step { plan: Some(return_all), ..self.rest(tracked, false) }
             }
-            _ if self.memory.is_full() && pool.policy_of(bucket).is_none() => {
+            _ if self.memory.is_full() && pool.ledgers().policy_of(bucket).is_none() => {
                 // The pool is out of this bucket's reach, as in a partition.
                 tracked.demand.set_partitioned(true);
                 self.rest(tracked, tracked.borrower.is_idle(now))

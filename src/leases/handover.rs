@@ -32,7 +32,7 @@ impl Resumption {
     pub(super) fn run(&mut self, region: &Region<impl Log, impl RegionStore>, borrowed: &mut Borrowed) {
         let Some((me, epoch)) = region.joined().filter(|_| self.0 != region.epoch()) else { return };
         let (now, pool, mut leases) = (clock::now(), region.pool(), 0_usize);
-        if !region.core().active().is_known() || !pool.knows_dataset(me) {
+        if !region.core().active().is_known() || !pool.cluster().knows_dataset(me) {
             return;
         }
         self.0 = Some(epoch);

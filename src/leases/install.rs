@@ -45,7 +45,7 @@ impl Installer {
     ) {
         let Some((me, epoch)) = region.joined() else { return };
         let (now, pool, exceeds_batch) = (clock::now(), region.pool(), buckets.len() > BATCH);
-        let liveness = pool.liveness(me, epoch);
+        let liveness = pool.cluster().liveness(me, epoch);
         for bucket in buckets {
             // Other regions may need what this one can spare.
             borrowed.wake(bucket, now);
@@ -73,10 +73,6 @@ impl Installer {
             }
             tracked.demand.set_partitioned(false);
             tracked.demand.set_incoming(update.lease.granted);
-            if record.stays_in().is_some() {
-                // They may be tokens that this region has admitted, and that another has refunded since.
-                region.core().meter().refund(tracked.demand.policy, &bucket, update.lease.granted);
-            }
             let at = if exceeds_batch && tracked.demand.waiting().is_positive() { URGENT } else { now };
             borrowed.queue_install(bucket, update, at);
         }

@@ -36,7 +36,7 @@ impl Leader {
         let is_below = {
             let pool = region.pool();
             !pool.regions().is_empty()
-                && pool.feature_level() < PEER_LEVEL_MIN
+                && pool.cluster().feature_level() < PEER_LEVEL_MIN
                 && !pool.has_loans(region.raft_time(&pool, now))
         };
         let is_due =

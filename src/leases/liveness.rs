@@ -94,7 +94,7 @@ impl Renewals {
         let (Some((me, epoch)), Some(session)) = (region.joined(), region.session()) else { return false };
         let (store, granted, raft_time) = {
             let pool = region.pool();
-            (region.store(), pool.liveness(me, epoch), pool.raft_time())
+            (region.store(), pool.cluster().liveness(me, epoch), pool.raft_time())
         };
         let Some(granted) = granted.filter(|_| self.stored != granted && now >= self.write_at) else {
             return false;

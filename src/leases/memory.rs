@@ -59,7 +59,7 @@ impl LedgerMemory {
             return;
         }
         self.checked.set(now);
-        self.percent = region.core().ledger_percent(region.pool().ledger_bytes());
+        self.percent = region.core().ledger_percent(region.pool().ledgers().bytes());
         let (len, capacity) = (region.core().demand().len(), region.core().demand().capacity());
         if region.core().demand().take_refusal() || len >= capacity || self.is_full() {
             self.lacked.set(now);

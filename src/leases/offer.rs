@@ -35,7 +35,10 @@ impl Offer {
             pool.region(&format!("{}{STANDBY_SUFFIX}", region.name())).and_then(|id| pool.member(id));
         let exists = standby.is_some_and(|standby| standby.witness && standby.phase == MemberPhase::Active);
         // An offer may still be on its way. The next join withdraws it.
-        Some(pool.leases_stay() && (exists || self.presumes_standby) || self.offered_in == region.session())
+        Some(
+            pool.cluster().leases_stay() && (exists || self.presumes_standby)
+                || self.offered_in == region.session(),
+        )
     }
 
     /// The offer or its withdrawal, until the pool has applied it.
@@ -56,8 +59,8 @@ impl Offer {
             return self.proposed.retry(now).then_some(Op::Join(Join { region: me, previous, nonce }));
         }
         // The store looks at the requirement only when it attaches, so it must have been attached since.
-        let session = region.session().filter(|_| region.is_attached() && pool.leases_stay())?;
-        let is_offered = current == session.nonce && pool.offered_dataset(me).is_some();
+        let session = region.session().filter(|_| region.is_attached() && pool.cluster().leases_stay())?;
+        let is_offered = current == session.nonce && pool.cluster().offered_dataset(me).is_some();
         if is_offered || !self.proposed.retry(now) {
             return None;
         }

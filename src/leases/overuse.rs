@@ -7,10 +7,11 @@ use super::borrowed::Borrowed;
 use super::borrower::Chore;
 use super::memory;
 use super::region::Region;
+use crate::bugs::{Bug, planted};
 use crate::pool::{Pool, UsageRow};
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::BucketId;
-use crate::quota::customers::{Change, CustomerId};
+use crate::quota::customers::{Change, CustomerId, Keeper};
 use crate::raft::Log;
 use crate::store::RegionStore;
 use std::collections::{BTreeMap, BTreeSet};
@@ -46,7 +47,7 @@ impl Overuse {
         now: Micros,
     ) {
         let (core, Some((me, _))) = (region.core(), region.joined()) else { return };
-        if now < self.next_at || !core.active().keeps_usage {
+        if now < self.next_at || !core.active().keeps_usage || planted(Bug::SpentReserveOverlooked) {
             return;
         }
         let pool = region.pool();
@@ -116,8 +117,9 @@ impl Overuse {
 }
 
 fn rows_of(change: &Change) -> Rows {
-    if let Change::Customer(id, _) = change {
-        return Some(*id);
+    match change {
+        Change::Customer(id, _) | Change::Credit(_, Keeper::Customer(id), _) => Some(*id),
+        Change::Bucket(bucket, _) => Some(CustomerId::in_bucket(*bucket)),
+        Change::Credit(..) => None,
     }
-    if let Change::Bucket(bucket, _) = change { Some(CustomerId::in_bucket(*bucket)) } else { None }
 }

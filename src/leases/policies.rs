@@ -134,11 +134,13 @@ impl Policies {
             }
         };
         let policies = pool.policies().map(|view| shares.compile(view, initial(view), core)).collect();
-        let (book, layouts) = (pool.customers().clone(), Arc::new(pool.layouts().clone()));
+        let (book, layouts) = (pool.customers().clone(), Arc::new(pool.limits().layouts().clone()));
         let customers = ActiveCustomers {
             book,
             layouts,
-            schedules: Arc::new(pool.schedules().map(|(id, schedule)| (id, schedule.clone())).collect()),
+            schedules: Arc::new(
+                pool.limits().schedules().map(|(id, schedule)| (id, schedule.clone())).collect(),
+            ),
             region: usize::from(me.0),
             upgraded_at: self.absent.upgraded_at(),
         };
@@ -194,7 +196,7 @@ impl Policies {
             return None;
         }
         let (ack, reached) = (Ack { region: me, version }, region.core().time().reached());
-        Some(if region.pool().tracks_lead() { Op::AckAt(ack, reached) } else { Op::Ack(ack) })
+        Some(if region.pool().cluster().leases_stay() { Op::AckAt(ack, reached) } else { Op::Ack(ack) })
     }
 }
 
@@ -210,40 +212,44 @@ impl Shares<'_> {
     /// Whether `active` has the shares that [`Self::compile`] would give it.
     fn are_in(&self, active: &ActivePolicies) -> bool {
         let &Self { pool, me, raft_time, cluster_time } = self;
-        *active.customers.layouts == *pool.layouts()
-            && active.customers.schedules.len() == pool.schedules().count()
-            && pool.schedules().all(|(id, schedule)| active.customers.schedules.get(&id) == Some(schedule))
+        *active.customers.layouts == *pool.limits().layouts()
+            && active.customers.schedules.len() == pool.limits().schedules().count()
+            && pool
+                .limits()
+                .schedules()
+                .all(|(id, schedule)| active.customers.schedules.get(&id) == Some(schedule))
             && pool.policies().all(|view @ PolicyView { id, .. }| {
                 active.policy(id).is_some_and(|active| {
-                    active.share == pool.usable_reserve(id, me).unwrap_or_default()
-                        && active.previous_share == pool.capped_reserve(id, me, cluster_time)
-                        && active.was_never_pooled == pool.was_never_pooled(id)
+                    active.share == pool.limits().usable_reserve(id, me).unwrap_or_default()
+                        && active.previous_share == pool.limits().capped_reserve(id, me, cluster_time)
+                        && active.was_never_pooled == pool.limits().was_never_pooled(id)
                         && active.past == self.past(view)
-                        && active.permit_lifetime == pool.permit_lifetime(id, raft_time)
+                        && active.permit_lifetime == pool.limits().permit_lifetime(id, raft_time)
                 })
             })
     }
 
     fn past(&self, view: PolicyView<'_>) -> Past {
-        if !self.pool.may_be_split(view.id) {
+        if !self.pool.limits().may_be_split(view.id) {
             return Past::default();
         }
         // A customer's share does not follow from the policy's own.
-        let largest_share = self.pool.largest_share(view.id, self.me).filter(|_| !view.policy.is_sized());
-        Past { largest_share, given_back_at: self.pool.given_back_at(view.id) }
+        let largest_share =
+            self.pool.limits().largest_share(view.id, self.me).filter(|_| !view.policy.is_sized());
+        Past { largest_share, given_back_at: self.pool.limits().given_back_at(view.id) }
     }
 
     fn compile(&self, view: PolicyView<'_>, initial: Option<InitialLevel>, core: &Core) -> ActivePolicy {
         let (&Self { pool, me, raft_time, cluster_time }, id) = (self, view.id);
-        let share = pool.usable_reserve(id, me).unwrap_or_default();
+        let share = pool.limits().usable_reserve(id, me).unwrap_or_default();
         let settled = view.division.and_then(|division| division.shares.get(usize::from(me.0)));
         let mut active =
             ActivePolicy::new(id, view.policy.clone(), view.division, share, initial, core.metrics());
         active.settled_share = settled.copied().unwrap_or(share);
-        active.previous_share = pool.capped_reserve(id, me, cluster_time);
-        active.was_never_pooled = pool.was_never_pooled(id);
+        active.previous_share = pool.limits().capped_reserve(id, me, cluster_time);
+        active.was_never_pooled = pool.limits().was_never_pooled(id);
         active.past = self.past(view);
-        active.permit_lifetime = pool.permit_lifetime(id, raft_time);
+        active.permit_lifetime = pool.limits().permit_lifetime(id, raft_time);
         active
     }
 }

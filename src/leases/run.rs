@@ -315,6 +315,9 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
             tracing::error!(%bucket, "a bucket's ledger does not balance, so it is frozen and grants no leases");
             self.region.core().metrics().breached(InvariantCheck::Ledger);
         }
+        for (_, policy, bucket, tokens) in changes.refunds.iter().filter(|r| Some(r.0) != self.region.id()) {
+            self.region.core().meter().refund(*policy, bucket, *tokens);
+        }
         let buckets: BTreeSet<BucketId> = if changes.everything {
             self.borrowed.buckets().collect()
         } else {
@@ -394,9 +397,9 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
         let with_closed_credit = |bucket: BucketId, debt: UncoveredDebt| {
             let lasts = pool.closes_credit(bucket, raft_time, debts.closes_credit(&bucket))?;
             let spec = Specs::new(&self.region).of_policy(
-                pool.policy_of(bucket)?,
+                pool.ledgers().policy_of(bucket)?,
                 bucket,
-                pool.window_of(bucket),
+                pool.ledgers().window(bucket),
             )?;
             Some(UncoveredDebt { closed_credit: spec.credit, lasts: lasts.max(debt.lasts), ..debt })
         };
@@ -409,7 +412,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
             debts.buckets().into_iter().for_each(publish);
         }
         if changes.everything {
-            pool.buckets_in_debt().for_each(publish);
+            pool.ledgers().buckets_in_debt().for_each(publish);
         } else {
             changes.records.iter().for_each(|(_, bucket)| publish(*bucket));
         }

@@ -27,7 +27,7 @@ fn cluster_time(region: &Region<impl Log, impl RegionStore>, me: RegionId, now: 
     region.core().time().now().or_else(|| {
         let pool = region.pool();
         let is_leaving = pool.members().any(|member| member.id == me && member.phase != MemberPhase::Active);
-        if is_leaving { pool.cluster_time(region.raft_time(&pool, now)) } else { None }
+        if is_leaving { pool.cluster().time(region.raft_time(&pool, now)) } else { None }
     })
 }
 
@@ -80,8 +80,8 @@ impl Joining {
         now: Micros,
     ) -> Option<Op> {
         let (me, session, pool) = (region.id()?, region.session()?, region.pool());
-        let is_known = pool.epoch(me).1 == session.nonce && pool.knows_dataset(me);
-        let is_due = pool.leases_stay() && !is_known && self.reported_data.retry(now);
+        let is_known = pool.epoch(me).1 == session.nonce && pool.cluster().knows_dataset(me);
+        let is_due = pool.cluster().leases_stay() && !is_known && self.reported_data.retry(now);
         is_due.then_some(Op::NameDataset(NameDataset {
             region: me,
             nonce: session.nonce,
@@ -99,8 +99,10 @@ impl Joining {
         let ((me, _), session, store) = (region.joined()?, region.session()?, region.store());
         let known = {
             let pool = region.pool();
-            (pool.leases_stay() && pool.knows_dataset(me) && !self.may_become_full(region))
-                .then(|| pool.gaps(me))?
+            (pool.cluster().leases_stay()
+                && pool.cluster().knows_dataset(me)
+                && !self.may_become_full(region))
+            .then(|| pool.cluster().gaps(me))?
         };
         let (origin, time) = (store.dataset_origin(), cluster_time(region, me, now)?);
         let starts_in = origin.start - store.now();

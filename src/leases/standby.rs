@@ -62,10 +62,10 @@ impl Takeover {
         if *self.session.get_or_insert(current) != current {
             return Some("its session with Redis has ended");
         }
-        if self.on_offer && pool.offered_dataset(region) != Some(current.dataset_id) {
+        if self.on_offer && pool.cluster().offered_dataset(region) != Some(current.dataset_id) {
             return Some("the member is back");
         }
-        let is_same_data = pool.dataset_id(region) == Some(current.dataset_id);
+        let is_same_data = pool.cluster().dataset_id(region) == Some(current.dataset_id);
         self.has_joined |= is_same_data;
         (self.has_joined && !is_same_data).then_some("the member is back on another Redis server")
     }

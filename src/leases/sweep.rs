@@ -95,7 +95,8 @@ impl Sweep {
             || proposals > PROPOSALS_MAX
             || !memory::has_room_for_chores(core.demand());
         // Until then the pool does not know which of its records the store holds.
-        let Some((me, _)) = region.joined().filter(|(me, _)| pool.knows_dataset(*me) && !is_busy) else {
+        let Some((me, _)) = region.joined().filter(|(me, _)| pool.cluster().knows_dataset(*me) && !is_busy)
+        else {
             self.next_at = now + GAP_SHORT_OF_MEMORY;
             return;
         };
@@ -112,7 +113,7 @@ impl Sweep {
         if version == self.version || version != pool.version() {
             return;
         }
-        let is_awaited = pool.leases_stay() && pool.unacked(version).any(|region| region == me);
+        let is_awaited = pool.cluster().leases_stay() && pool.unacked(version).any(|region| region == me);
         let policies = if is_awaited { pool.outdated_policies() } else { Vec::new() };
         let is_leaving = is_awaited && pool.members().any(|m| m.id == me && m.phase != MemberPhase::Active);
         let fitting = Fitting { policies, changed_at: Some(pool.raft_time()), is_leaving, has_found: false };
@@ -143,7 +144,7 @@ impl Sweep {
         now: Micros,
     ) -> Vec<(BucketId, u32, Chore)> {
         if self.fitting.is_none() && self.seeks_overdrawn {
-            let page: Vec<_> = pool.buckets_after(self.after).take(PAGE).collect();
+            let page: Vec<_> = pool.ledgers().buckets_after(self.after).take(PAGE).collect();
             self.after = page.get(PAGE - 1).map(|(bucket, _)| *bucket);
             (self.seeks_overdrawn, self.next_at) = (self.after.is_some(), now + GAP_FITTING);
             let overdrawn =
@@ -157,7 +158,7 @@ impl Sweep {
         let (chore, gap) = if let Some(fitting) = &mut self.fitting {
             leases.retain(|(_, lease)| fitting.is_outdated(lease) && !planted(Bug::AckBeforeShrinking));
             // No request can shrink the leases of an ended incarnation, so they must run out.
-            fitting.has_found |= !leases.is_empty() || pool.has_former_leases(me);
+            fitting.has_found |= !leases.is_empty() || pool.cluster().has_former_leases(me);
             if self.after.is_none() && !std::mem::take(&mut fitting.has_found) {
                 self.fitting = None;
             }

@@ -59,7 +59,7 @@ impl UsageReports {
             self.show(region, pool.usage());
             let is_counted =
                 core.active().keeps_usage || pool.usage().revision() > 0 || pool.awaits_recount(me);
-            (pool.usage().last_report(me), pool.knows_dataset(me), is_counted)
+            (pool.usage().last_report(me), pool.cluster().knows_dataset(me), is_counted)
         };
         if let Some(Sent { counts, read_at, .. }) = self.sent.take_if(|sent| sent.id == last)
             && let Err(error) = store.mark_reported(counts, now - read_at).await

@@ -76,6 +76,8 @@ pub struct ActivePolicy {
     pub previous_share: Option<(Micros, Share)>,
     /// The quota had no pool at any time in the windows that use [`Self::previous_share`].
     pub was_never_pooled: bool,
+    /// See [`ChargeWindow::may_be_pooled`].
+    pub may_be_pooled: bool,
     /// What the region's accounts must know of a `split` quota's running windows.
     pub past: Past,
     /// Whether the limit has a pool.
@@ -238,6 +240,7 @@ impl ActivePolicy {
             permit_lifetime: Micros::ZERO,
             previous_share: None,
             was_never_pooled: false,
+            may_be_pooled: false,
             past: Past::default(),
             pooled,
             pool_capacity,
@@ -280,6 +283,7 @@ impl ActivePolicy {
             now,
             split_since_start,
             is_capped,
+            may_be_pooled: self.may_be_pooled,
             scale: self.policy.scale,
             past: self.past_of(window),
         }

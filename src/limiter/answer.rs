@@ -21,7 +21,7 @@ use crate::quota::counted::CountOutcome;
 use crate::quota::customers::CustomerId;
 use crate::quota::limit::{Quota, TokenBucket};
 use crate::quota::matching::Request;
-use crate::quota::policy::OnStoreFailure;
+use crate::quota::policy::{OnStoreFailure, SHORT_WINDOW_MAX};
 use crate::quota::verdict::{
     LimitVerdict, ObservedBucket, ObservedQuota, PoolEstimate, RETRY_HINT, Reason, ReportedLimit,
     SETTLE_TIME_MIN, Verdict,
@@ -179,7 +179,8 @@ fn token_bucket(
             reading.level = result.level - policy.share.overdraft;
             if !partitioned {
                 (reading.rate, reading.cap) = (global_rate, limit.burst());
-                reading.level = (reading.level + pool).min(reading.cap);
+                reading.level =
+                    (reading.level + balance(core, pending, &result).unwrap_or(pool)).min(reading.cap);
             }
         } else if !partitioned {
             let latency = core.pool().lease_latency();
@@ -265,6 +266,15 @@ fn remote_debt(
     Some(LimitVerdict::token_bucket(reported, descriptor, cost, reading, None, Reason::OverLimit))
 }
 
+/// What is left outside the store, for a check without a cost: that is how callers read a balance.
+fn balance(core: &Core, pending: &PendingCharge<'_>, result: &TakenCharge) -> Option<Tokens> {
+    if pending.charge.cost != Tokens::ZERO {
+        return None;
+    }
+    let reach = core.pool().reach(pending.policy.id, pending.bucket(), None)?;
+    Some(reach.balance(result.cap - pending.shape().cap))
+}
+
 /// The verdict on a quota charge. It counts tokens that the pool could still allot to the region.
 fn fixed_window(
     core: &Core,
@@ -294,7 +304,11 @@ fn fixed_window(
         } else if core.pool().is_cut_off(pending) {
             reading.remaining = own;
         } else {
-            reading.remaining = (own + pool.or_zero()).min(quota.tokens_in(pending.scale()));
+            let outside = match window.length() > SHORT_WINDOW_MAX {
+                true => balance(core, pending, &result).unwrap_or(pool),
+                false => pool.or_zero(),
+            };
+            reading.remaining = (own + outside).min(quota.tokens_in(pending.scale()));
             if !result.fits && cost <= reading.remaining {
                 // The pool has enough, but the allotment did not arrive in time.
                 remaining_here = u64::try_from(pending.scale().count(own.or_zero())).ok();

@@ -7,7 +7,7 @@ use crate::quota::bucket::BucketId;
 use crate::quota::calendar::Window;
 use crate::quota::customers::Book;
 use crate::quota::limit::Limit;
-use crate::quota::policy::{Division, Layouts, Policy, Schedule, Share};
+use crate::quota::policy::{Layouts, Policy, Schedule, Share};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::ops::Deref;
@@ -85,45 +85,38 @@ impl ActiveCustomers {
         quota: Option<u64>,
     ) -> Option<Arc<ActivePolicy>> {
         let policy = &*shared.policy;
-        let sized =
-            || self.book.limit_with(policy, bucket, quota.or_else(|| self.book.adjustment(bucket).quota));
-        let is_usual = |limit: &Limit| *limit == policy.limit || planted(Bug::DefaultReserveForAll);
-        let (applied, holdings, settled) = if let Some((schedule, start)) =
-            self.schedules.get(&shared.id).zip(start)
-        {
-            let (limit, is_newest) =
-                (sized().unwrap_or_else(|| policy.limit.clone()), schedule.is_newest(start));
-            if is_usual(&limit) && is_newest {
-                return None;
-            }
-            let (layout, holdings) =
-                (schedule.layout_at(start), schedule.holdings(&limit, policy.scale, start)?);
-            (Policy { mode: layout.mode(), wait: layout.wait(), ..with_limit(policy, limit) }, holdings, None)
-        } else {
-            let (layouts, limit) = (self.layouts.get(&shared.id)?, sized()?);
-            if is_usual(&limit) && !layouts.is_capped(start) {
-                return None;
-            }
-            let holdings = layouts.holdings(&limit, policy.scale, start)?;
-            let settled = holdings.is_capped.then(|| layouts.settled(&limit, policy.scale)).flatten();
-            (with_limit(policy, limit), holdings, settled)
+        let schedule = self.schedules.get(&shared.id).zip(start);
+        let layouts = || self.layouts.get(&shared.id).filter(|_| policy.is_sized());
+        let quota = quota.or_else(|| self.book.adjustment(bucket).quota);
+        let limit = self.book.limit_with(policy, bucket, quota).unwrap_or_else(|| policy.limit.clone());
+        let is_usual = limit == policy.limit || planted(Bug::DefaultReserveForAll);
+        let holdings = match schedule {
+            Some((schedule, start)) if is_usual && schedule.is_newest(start) => return None,
+            Some((schedule, start)) => schedule.holdings(&limit, policy.scale, start)?,
+            None if is_usual && !layouts()?.is_capped(start) => return None,
+            None => layouts()?.holdings(&limit, policy.scale, start)?,
         };
+        let settled = holdings.lack.and_then(|_| match schedule {
+            Some((schedule, start)) => schedule.entitled(&limit, policy.scale, start),
+            None => layouts()?.settled(&limit, policy.scale),
+        });
+        let mut applied = with_limit(policy, limit);
+        if let Some(layout) = schedule.map(|(schedule, start)| schedule.layout_at(start)) {
+            (applied.mode, applied.wait) = (layout.mode(), layout.wait());
+        }
         let share = holdings.share(self.region);
         let mut own = shared.resized(applied, &holdings.division, share);
         (own.initial, own.pool_capacity) = (shared.initial, holdings.pool.1);
-        own.settled_share = settled.map_or(share, |division| self.share_of(&division));
+        own.settled_share = settled.map_or(share, |division| division.share(self.region));
         if let Some(start) = start {
             // The policy's own cap stands for a missed change of time zone.
             let is_late = shared.previous_share.is_some_and(|(before, _)| start < before);
             let share = if is_late { Share::default() } else { share };
-            own.previous_share = (is_late || holdings.is_capped).then_some((Micros::MAX, share));
-            own.was_never_pooled = !holdings.has_had_pool;
+            own.previous_share = (is_late || holdings.lack.is_some()).then_some((Micros::MAX, share));
+            own.was_never_pooled = schedule.is_some() || !holdings.has_had_pool;
+            own.may_be_pooled = schedule.is_some() && holdings.has_had_pool;
         }
         Some(Arc::new(own))
-    }
-
-    fn share_of(&self, division: &Division) -> Share {
-        division.shares.get(self.region).copied().unwrap_or_default()
     }
 }
 

@@ -53,6 +53,8 @@ pub struct BucketDemand {
     level_at: AtomicI64,
     low_water: AtomicI64,
     least_claim: AtomicI64,
+    /// The credit that the last request had. `low_water` includes it.
+    credit: AtomicI64,
     pool_level: AtomicI64,
     pool_level_at: AtomicI64,
     incoming: AtomicI64,
@@ -267,6 +269,14 @@ impl BucketDemand {
     pub fn set_marks(&self, low_water: Tokens, least_claim: Tokens) {
         self.low_water.store(low_water.0, Ordering::Relaxed);
         self.least_claim.store(least_claim.0, Ordering::Relaxed);
+    }
+
+    /// Voids the low-water mark if the region's `credit` has changed with the bucket's limit.
+    pub(super) fn note_credit(&self, credit: Tokens) {
+        if self.credit.load(Ordering::Relaxed) != credit.0 {
+            self.credit.store(credit.0, Ordering::Relaxed);
+            self.low_water.store(i64::MAX, Ordering::Relaxed);
+        }
     }
 
     /// The lease loop claims no tokens of other regions unless they have this many to spare.

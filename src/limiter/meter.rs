@@ -209,7 +209,7 @@ impl Meter {
         }
     }
 
-    /// Counts what a settlement has refunded or a lease has brought, which the bucket may admit again.
+    /// Counts what a settlement or another region has refunded, which the bucket may admit again.
     pub fn refund(&self, policy: u32, bucket: &BucketId, tokens: Tokens) {
         if let Some(tracked) = self.shard(bucket).buckets.get_mut(bucket).filter(|t| t.policy == policy) {
             tracked.counts.refunded += tokens;

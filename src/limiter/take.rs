@@ -321,6 +321,7 @@ fn report_demand(core: &Core, charges: &mut [PendingCharge<'_>], taken: &Taken) 
             pending.lacks_lease = !result.fits;
             continue;
         };
+        demand.note_credit(pending.policy.share.overdraft);
         if pending.charge.cost < Tokens::ZERO {
             // Other regions may need the refund, or deny for a debt that it pays. Charges on one bucket
             // all see the same level, so the overflow counts only once.

@@ -148,7 +148,7 @@ pub async fn run(daemon: Arc<MemberDaemon>) {
 
 async fn tell_trail(daemon: &MemberDaemon) {
     let (raft, notes) = (daemon.raft(), daemon.orders().book().untold.clone());
-    if notes.is_empty() || raft.pool().read().feature_level() < SERVES_THROUGH_FAULTS {
+    if notes.is_empty() || raft.pool().read().cluster().feature_level() < SERVES_THROUGH_FAULTS {
         return;
     }
     let ops = notes.iter().map(|note| Op::NoteOrder(Box::new(note.clone()))).collect();

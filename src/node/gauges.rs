@@ -7,7 +7,7 @@ use super::member::MemberDaemon;
 use crate::clock;
 use crate::limiter::active::{ActivePolicies, ActivePolicy};
 use crate::limiter::meter::MeterReading;
-use crate::pool::{LedgerBalance, Pool};
+use crate::pool::{LedgerBalance, Pool, REQUEST_AGE_MAX};
 use crate::quota::amount::{Level, Micros, Rate, Tokens};
 use crate::quota::bucket::BucketId;
 use crate::quota::policy::{Division, RegionName};
@@ -63,9 +63,18 @@ pub async fn run(daemon: Arc<MemberDaemon>) {
 /// Updates the hot bucket metrics from a meter reading.
 pub fn update_hot(daemon: &MemberDaemon, reading: &MeterReading) {
     // Replicas report late and only their busiest buckets, which would make the check of the limit fail.
-    let settled = daemon.raft().pool().read().is_settled() && !daemon.core().replicas().are_expected();
+    let reset = last_reset(&daemon.raft().pool().read()).filter(|_| !daemon.core().replicas().are_expected());
     let active = daemon.core().active();
-    daemon.hot().update(reading, &active, settled, clock::now(), daemon.core().metrics());
+    daemon.hot().update(reading, &active, reset, clock::now(), daemon.core().metrics());
+}
+
+/// The number of the last reset, correction or giving back. `None` while one or a policy change is under way.
+fn last_reset(pool: &Pool) -> Option<u64> {
+    let is_resetting = pool
+        .resets()
+        .any(|(_, reset)| pool.raft_time() - reset.at < REQUEST_AGE_MAX && reset.pending().next().is_some());
+    let last = pool.trail().resets().last().map_or(0, |(number, _)| number);
+    (pool.is_settled() && !is_resetting).then_some(last)
 }
 
 /// Copies Raft's status into its gauges.
@@ -154,7 +163,7 @@ impl PoolWalk {
             self.settled.is_some_and(|since| now - since > lease)
         };
         let mut scanned = 0;
-        for (bucket, policy) in pool.buckets_after(self.after).take(BUCKETS_PER_LOCK) {
+        for (bucket, policy) in pool.ledgers().buckets_after(self.after).take(BUCKETS_PER_LOCK) {
             scanned += 1;
             self.after = Some(bucket);
             let Some(balance) = pool.balance(policy, bucket, raft_time) else { continue };

@@ -123,7 +123,7 @@ fn upgrade(daemon: &MemberDaemon, status: &RaftStatus) -> Option<String> {
     }
     let pool = daemon.raft().pool();
     let pool = pool.read();
-    if pool.regions().is_empty() || pool.feature_level() >= PEER_LEVEL_MIN {
+    if pool.regions().is_empty() || pool.cluster().feature_level() >= PEER_LEVEL_MIN {
         return None;
     }
     let behind = named(|peer| peer.feature_level.is_none_or(|level| level < FEATURE_LEVEL))?;

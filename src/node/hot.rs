@@ -26,7 +26,8 @@ pub struct HotBuckets(Mutex<Ranking>);
 struct Ranking {
     /// By policy and bucket.
     known: HashMap<(u32, BucketId), Ranked>,
-    version: u64,
+    /// The policy version and the last reset, at the previous reading.
+    limits: (u64, Option<u64>),
     at: Micros,
 }
 
@@ -45,21 +46,21 @@ impl HotBuckets {
     /// Exports the hottest buckets, and checks that this region alone admitted no more than each bucket's
     /// whole limit.
     ///
-    /// The check pauses unless `settled`, because two limits apply during a policy change. It ignores
-    /// requests that were admitted without the store.
+    /// The check starts over after a policy change or a `last_reset` of another number, and pauses without
+    /// one. It ignores requests that were admitted without the store.
     pub fn update(
         &self,
         reading: &MeterReading,
         active: &ActivePolicies,
-        settled: bool,
+        last_reset: Option<u64>,
         now: Micros,
         metrics: &Metrics,
     ) {
         let mut ranking = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let elapsed = (now - ranking.at).or_zero();
         ranking.at = now;
-        let steady = settled && ranking.version == active.version;
-        ranking.version = active.version;
+        let limits = (active.version, last_reset);
+        let steady = std::mem::replace(&mut ranking.limits, limits) == limits && last_reset.is_some();
         ranking.decay();
         for bucket in &reading.buckets {
             ranking.add(bucket);
@@ -252,7 +253,7 @@ mod tests {
                 };
                 count_request(&meter, n, 1, false);
             }
-            hot.update(&meter.read(), &active, true, Micros::seconds(second), &metrics);
+            hot.update(&meter.read(), &active, Some(0), Micros::seconds(second), &metrics);
         }
         let lines = shown(&metrics);
         assert!(lines.len() <= 2 * SHOWN_MAX, "{}", lines.len());
@@ -271,7 +272,7 @@ mod tests {
         let (hot, active, meter) = (HotBuckets::default(), active(&metrics), Meter::default());
         let round = |second: i64, from: u32, cost: i64| {
             (from..from + 20).for_each(|n| count_request(&meter, n, cost, false));
-            hot.update(&meter.read(), &active, true, Micros::seconds(second), &metrics);
+            hot.update(&meter.read(), &active, Some(0), Micros::seconds(second), &metrics);
         };
         round(1, 0, 100);
         let before = shown(&metrics);
@@ -295,22 +296,40 @@ mod tests {
             count_request(&meter, 7, -5, true);
             count_request(&meter, 7, 5, true);
             count_request(&meter, 7, 1_000, false);
-            hot.update(&meter.read(), &active, true, Micros::seconds(second), &metrics);
+            hot.update(&meter.read(), &active, Some(0), Micros::seconds(second), &metrics);
         }
         assert!(!breaches(&metrics), "{}", metrics.encode().unwrap());
         for second in 61..=70 {
             count_request(&meter, 7, 14, true);
-            hot.update(&meter.read(), &active, second != 66, Micros::seconds(second), &metrics);
+            hot.update(
+                &meter.read(),
+                &active,
+                (second != 66).then_some(0),
+                Micros::seconds(second),
+                &metrics,
+            );
         }
         assert!(!breaches(&metrics), "within what may be counted late, or while policies change");
         for second in 71..=80 {
             count_request(&meter, 7, 14, true);
-            hot.update(&meter.read(), &active, true, Micros::seconds(second), &metrics);
+            hot.update(&meter.read(), &active, Some(0), Micros::seconds(second), &metrics);
         }
         assert!(!breaches(&metrics), "the burst is full again after the change: 100 + 20 + 10 x 10 > 140");
         for second in 81..=120 {
             count_request(&meter, 7, 14, true);
-            hot.update(&meter.read(), &active, true, Micros::seconds(second), &metrics);
+            hot.update(&meter.read(), &active, Some(0), Micros::seconds(second), &metrics);
+        }
+        assert!(breaches(&metrics));
+    }
+
+    #[test]
+    fn each_reset_allows_one_more_burst() {
+        let metrics = Metrics::new("r");
+        let (hot, active, meter) = (HotBuckets::default(), active(&metrics), Meter::default());
+        for (second, (cost, reset)) in (1..).zip([(1, 0), (100, 0), (1, 1), (100, 1), (100, 1)]) {
+            assert!(!breaches(&metrics), "before second {second}");
+            count_request(&meter, 7, cost, true);
+            hot.update(&meter.read(), &active, Some(reset), Micros::seconds(second), &metrics);
         }
         assert!(breaches(&metrics));
     }
@@ -333,7 +352,7 @@ mod tests {
                 decisions: Decisions::default(),
             };
             meter.count(&open, std::iter::empty());
-            hot.update(&meter.read(), &active, true, Micros::seconds(second), &metrics);
+            hot.update(&meter.read(), &active, Some(0), Micros::seconds(second), &metrics);
         }
         assert!(!breaches(&metrics));
         let line = shown(&metrics).into_iter().find(|line| line.contains("admitted")).unwrap();

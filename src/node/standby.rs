@@ -191,7 +191,7 @@ impl Standby {
             let pool = pool.read();
             (
                 lookout.judge(owner, &pool, region, clock::now()),
-                pool.region(region).and_then(|id| pool.dataset_id(id)),
+                pool.region(region).and_then(|id| pool.cluster().dataset_id(id)),
             )
         };
         let is_running = status.peers.iter().any(|peer| peer.region == *region && peer.reachable);

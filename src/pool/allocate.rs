@@ -5,4 +5,3 @@ pub(super) mod offer;
 pub(super) mod permits;
 pub(super) mod rate;
 pub(super) mod refunds;
-pub(super) mod timed;

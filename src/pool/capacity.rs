@@ -1,16 +1,21 @@
 //! The capacity against which a ledger is balanced.
 
 use super::entry::RegionId;
+use super::ledger::Ledger;
 use super::legacy::loans::BucketLoans;
 use super::liveness::Lives;
-use crate::quota::amount::{Rate, Scale, Tokens};
+use super::policies::slot::PolicySlot;
+use crate::quota::amount::{Level, Micros, Rate, Scale, Tokens};
 use crate::quota::policy::{Division, Share};
 use std::borrow::Cow;
 
 /// The rate and burst that one bucket's pool can lease, and the rules that apply to it.
 #[derive(Clone, Debug)]
 pub(super) struct PoolCapacity<'a> {
-    /// The policy's, or the bucket's own.
+    pub(super) slot: &'a PolicySlot,
+    pub(super) divided: Divided,
+    /// The start of a quota's window.
+    pub(super) start: Option<Micros>,
     pub(super) division: Cow<'a, Division>,
     pub(super) scale: Scale,
     /// The pool's rate before leases and loans. May be negative while a policy shrinks.
@@ -23,26 +28,43 @@ pub(super) struct PoolCapacity<'a> {
     pub(super) permits: bool,
     /// Reserve rate that regions lend on top of `rate`.
     pub(super) loans: BucketLoans<'a>,
-    /// Decides which leases still stay. `None` where the ledger can have none.
-    pub(super) liveness: Option<&'a Lives>,
-    /// The cluster's feature level when allocating, and 0 otherwise.
+    /// Decides which leases still stay.
+    pub(super) liveness: &'a Lives,
     pub(super) feature_level: u32,
 }
 
+/// What keeps a bucket's holders within its limit while that changes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Divided {
+    /// Parts shrink at once, and grow when the [version](super::policies) has settled.
+    ByVersions,
+    /// A [layout](crate::quota::policy::Layout) divides any size, so sizes change at once.
+    ByLayout,
+}
+
 impl PoolCapacity<'_> {
-    /// Whether it belongs to a bucket of a [sized](crate::quota::policy::Policy::is_sized) policy, or of a
-    /// quota with a [schedule](super::schedules).
-    pub(super) fn is_own(&self) -> bool {
-        matches!(self.division, Cow::Owned(_))
+    pub(super) fn has_layout(&self) -> bool {
+        self.divided == Divided::ByLayout
     }
 
-    /// The pool's rate and burst once policy changes have settled. A bucket's own is what it may use now.
+    /// The ledger that the bucket starts with.
+    pub(super) fn new_ledger(&self) -> Ledger {
+        let mut ledger = self.slot.initial_ledger.clone();
+        if self.windowed {
+            ledger.level.tokens = self.burst;
+        } else if self.has_layout() {
+            ledger.level = Level::new(self.burst);
+        }
+        ledger
+    }
+
+    /// The pool's rate and burst once policy changes have settled.
     pub(super) fn settled(&self) -> (Rate, Tokens) {
-        if self.is_own() { (self.rate, self.burst) } else { self.division.pool() }
+        if self.has_layout() { (self.rate, self.burst) } else { self.division.pool() }
     }
 
     /// A region's reserve under the policy in force.
     pub(super) fn share_of(&self, region: RegionId) -> Share {
-        self.division.shares.get(usize::from(region.0)).copied().unwrap_or_default()
+        self.division.share(region.0.into())
     }
 }

@@ -1,6 +1,5 @@
 //! The state that corrections leave behind. `apply/corrections.rs` explains and applies them.
 
-use super::capacity::PoolCapacity;
 use super::resets::{Reset, Resets};
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::BucketId;
@@ -27,17 +26,12 @@ pub(super) struct Corrections {
 }
 
 impl Corrections {
-    /// Adds the window's adjustment to its capacity.
-    pub(super) fn correct<'a>(&self, bucket: BucketId, capacity: PoolCapacity<'a>) -> PoolCapacity<'a> {
-        PoolCapacity { burst: capacity.burst + self.added(&bucket), ..capacity }
-    }
-
     pub(super) fn added(&self, bucket: &BucketId) -> Tokens {
         self.added.get(bucket).copied().unwrap_or_default()
     }
 
-    pub(super) fn set_added(&mut self, bucket: BucketId, added: Tokens) {
-        self.added.insert(bucket, added);
+    pub(super) fn add(&mut self, bucket: BucketId, more: Tokens) {
+        *self.added.entry(bucket).or_default() += more;
     }
 
     /// Whether the window has an adjustment. If so, its ledger must stay until the window ends.
@@ -50,18 +44,14 @@ impl Corrections {
         self.newest.get(bucket).filter(|correction| correction.number == reset.number)
     }
 
-    pub(super) fn is_empty(&self) -> bool {
-        self.added.is_empty() && self.newest.is_empty()
-    }
-
     /// Drops the adjustment of an evicted ledger.
     pub(super) fn forget(&mut self, bucket: &BucketId) {
         self.added.remove(bucket);
     }
 
-    /// Drops the adjustments of windows without a ledger.
-    pub(super) fn retain(&mut self, has_ledger: impl Fn(&BucketId) -> bool) {
-        self.added.retain(|bucket, _| has_ledger(bucket));
+    /// Keeps only the adjustments of the `selected` buckets.
+    pub(super) fn retain(&mut self, selected: impl Fn(&BucketId) -> bool) {
+        self.added.retain(|bucket, _| selected(bucket));
     }
 
     /// Records a correction, and drops those whose reset is gone or superseded.

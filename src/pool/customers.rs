@@ -112,8 +112,10 @@ impl Customers {
         self.events.iter().rev().map(|event| &**event)
     }
 
-    pub(super) fn record(&mut self, event: CustomerEvent) {
-        self.events.push_back(Arc::new(CustomerEvent { note: trail::bounded(&event.note), ..event }));
+    /// Adds what has just changed for `count` customers to the audit trail.
+    pub(super) fn record(&mut self, first: &str, count: u64, change: CustomerEventKind, note: &ChangeNote) {
+        let (revision, customer, note) = (self.book.revision(), first.to_owned(), trail::bounded(note));
+        self.events.push_back(Arc::new(CustomerEvent { revision, customer, count, change, note }));
         if self.events.len() > EVENTS_KEPT {
             self.events.pop_front();
         }

@@ -49,41 +49,11 @@ impl Datasets {
     pub(super) fn data(&self, region: RegionId) -> Option<u64> {
         self.0.get(&region).map(|identity| identity.data)
     }
-
-    pub(super) fn is_empty(&self) -> bool {
-        self.0.is_empty()
-    }
 }
 
 /// What the regions have said about their data. Each note names the dataset that it is about.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct DatasetNotes {
-    gaps: BTreeMap<RegionId, (u64, Gaps)>,
-    offers: BTreeMap<RegionId, u64>,
-}
-
-impl DatasetNotes {
-    pub(super) fn gaps(&self, region: RegionId, data: u64) -> Option<Gaps> {
-        self.gaps.get(&region).filter(|(of, _)| *of == data).map(|(_, gaps)| *gaps)
-    }
-
-    pub(super) fn describe(&mut self, region: RegionId, data: u64, gaps: Gaps) {
-        self.gaps.insert(region, (data, gaps));
-    }
-
-    pub(super) fn is_offered(&self, region: RegionId, data: u64) -> bool {
-        self.offers.get(&region) == Some(&data)
-    }
-
-    pub(super) fn offer(&mut self, region: RegionId, data: u64) {
-        self.offers.insert(region, data);
-    }
-
-    pub(super) fn withdraw_all(&mut self) {
-        self.offers.clear();
-    }
-
-    pub(super) fn withdraw(&mut self, region: RegionId) {
-        self.offers.remove(&region);
-    }
+    pub(super) gaps: BTreeMap<RegionId, (u64, Gaps)>,
+    pub(super) offers: BTreeMap<RegionId, u64>,
 }

@@ -4,6 +4,7 @@
 mod customers;
 mod recovery;
 
+pub use super::legacy::loans::LendReserve;
 pub use customers::{
     CustomerChange, CustomerRefusal, Resize, Restart, SetCustomers, TopUp, UsageCount, UsageReport,
 };
@@ -12,8 +13,7 @@ pub use recovery::{DescribeDataset, Gaps, GiveBack, OfferDataset, Recounted, Tak
 use crate::bugs::{Bug, planted};
 use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::bucket::{BucketId, Part};
-use crate::quota::limit::{Limit, Period, Quota, Unit};
-use crate::quota::policy::{Charging, Mode, OnStoreFailure, Policy, RegionName};
+use crate::quota::policy::{Policy, RegionName};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -72,7 +72,7 @@ pub enum Op {
     AddRegion(AddRegion),
     /// Removes a region or witness from the cluster.
     RemoveRegion(RemoveRegion),
-    /// An operator refills a bucket.
+    /// An operator of an earlier release refills a token bucket.
     ResetBucket(ResetBucket),
     /// A region claims its part of a reset.
     TakeReset(TakeReset),
@@ -138,18 +138,25 @@ pub enum Op {
     Restart(Box<Restart>),
 }
 
+impl Op {
+    #[must_use]
+    pub fn as_rate_request(&self) -> Option<&RateRequest> {
+        if let Self::RequestRate(request) | Self::RequestKept(request, _) = self {
+            Some(request)
+        } else {
+            None
+        }
+    }
+}
+
 /// The highest feature level that this build supports. A region proposes an operation only when all members
 /// support its feature level.
 ///
-/// When you extend [`Op`] or a type inside it, including policies, raise this and update
-/// [`Op::feature_level`].
+/// When you extend [`Op`] or a type inside it, including policies, raise this and update `levels.rs`.
 pub const FEATURE_LEVEL: u32 = 7;
 
 /// From this feature level on, leases stay, nobody lends reserve, and a default reserve holds a token.
 pub const LEASES_STAY: u32 = 6;
-
-/// From this feature level on, there are named costs, customers and counted usage.
-const METERS: u32 = 6;
 
 /// From this feature level on, customers restart, top-ups are taken back, and starting credits stay.
 pub(super) const SUBSCRIPTIONS: u32 = 7;
@@ -162,77 +169,6 @@ pub(super) const KEEPS_BALANCES: u32 = 7;
 
 /// From this feature level on, a window keeps the layout that it began with.
 pub(super) const SCHEDULES_LAYOUTS: u32 = 7;
-
-impl Op {
-    /// The feature level that this operation declares when it is applied. See also
-    /// [`Self::level_to_propose`].
-    #[must_use]
-    pub fn feature_level(&self) -> u32 {
-        let of = |policies: &[Policy]| policies.iter().map(feature_level_of).max().unwrap_or(1);
-        match self {
-            Self::Found { policies, .. } | Self::SetPolicies(SetPolicies { policies, .. }) => of(policies),
-            Self::FoundWithWitnesses(found) => of(&found.policies).max(2),
-            Self::RequestLease(_)
-            | Self::Join(_)
-            | Self::Ack(_)
-            | Self::AddRegion(_)
-            | Self::RemoveRegion(_)
-            | Self::ResetBucket(_)
-            | Self::TakeReset(_)
-            | Self::RequestWindowLease(_)
-            | Self::ReportClock(_) => 1,
-            Self::RaiseFeatureLevel(level) => (*level).max(2),
-            Self::AddWitness(_) => 2,
-            Self::Recounted(_) | Self::RequestKept(..) | Self::NoteOrder(_) => SERVES_THROUGH_FAULTS,
-            Self::RenewLiveness(_)
-            | Self::RequestRate(_)
-            | Self::OpenWindow(_)
-            | Self::AckAt(..)
-            | Self::DescribeDataset(_)
-            | Self::OfferDataset(_)
-            | Self::TakeOver(_)
-            | Self::GiveBack(_) => LEASES_STAY,
-            Self::SetCustomers(_) | Self::TopUp(_) | Self::ReportUsage(_) | Self::Resize(_) => METERS,
-            Self::TakeBack(_) | Self::Restart(_) => SUBSCRIPTIONS,
-            Self::ChangePolicies(..) | Self::NoteReset(_) | Self::FollowGateway(_) | Self::Compressed(_) => {
-                ChangeNote::FEATURE_LEVEL
-            }
-            Self::LendReserve(_) => LendReserve::FEATURE_LEVEL,
-            Self::NameDataset(_) | Self::RequestAllotment(_) | Self::SetBucket(_) => {
-                NameDataset::FEATURE_LEVEL
-            }
-        }
-    }
-}
-
-/// The feature level that a member needs to enforce this policy.
-pub(super) fn feature_level_of(policy: &Policy) -> u32 {
-    match policy.limit {
-        _ if policy.on_partition.is_some() => SERVES_THROUGH_FAULTS,
-        _ if policy.is_prepaid() && matches!(policy.mode, Mode::Approximate { .. }) => SERVES_THROUGH_FAULTS,
-        _ if policy.on_store_failure == OnStoreFailure::AllowAndCount => SERVES_THROUGH_FAULTS,
-        // Members below level 6 refuse an overshoot above the burst.
-        _ if policy.overshoots_burst() => LEASES_STAY,
-        // Members below level 6 cannot decode these.
-        _ if policy.cost.is_some()
-            || policy.is_sized()
-            || policy.counted_as.is_some()
-            || policy.keeps_usage.is_some() =>
-        {
-            METERS
-        }
-        _ if policy.matches.iter().any(|m| m.value.network().is_some()) => METERS,
-        Limit::Quota(Quota { per: Period::Calendar(Unit::Quarter), .. }) => METERS,
-        // Members below level 5 cannot decode these.
-        Limit::Exempt => 5,
-        _ if policy.calendar.is_some() || policy.gateway.is_some() => 5,
-        // Members below level 5 charge a cost only if it fits.
-        _ if policy.charge == Charging::Always => 5,
-        // Members below level 3 do not lease permits.
-        _ if policy.leases_permits() => 3,
-        _ => 1,
-    }
-}
 
 /// Founds a cluster that has witnesses. Ignored once the cluster has members.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -356,24 +292,6 @@ pub struct StandingAsk {
     pub saves_memory: bool,
 }
 
-/// A [`LeaseRequest`] with a loan of reserve rate. The store stops using that rate before the region sends
-/// this.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LendReserve {
-    pub request: LeaseRequest,
-    /// The total reserve rate that the store leaves unused, including earlier loans.
-    pub rate: Rate,
-    /// The Raft time until which the pool may use the rate.
-    pub until: Micros,
-    /// The term whose Raft clock `until` refers to.
-    pub seen_term: u64,
-}
-
-impl LendReserve {
-    /// The feature level from which regions lend reserve.
-    pub const FEATURE_LEVEL: u32 = 4;
-}
-
 /// Identifies the data in a region's store, so that the pool can tell a daemon restart from data loss.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NameDataset {
@@ -382,11 +300,6 @@ pub struct NameDataset {
     pub nonce: u64,
     /// Changes whenever the store loses data.
     pub data: u64,
-}
-
-impl NameDataset {
-    /// The feature level from which the pool allots quotas.
-    pub const FEATURE_LEVEL: u32 = 5;
 }
 
 /// A reading of a member's wall clock. Cluster time is the latest time that a majority of these clocks has
@@ -430,9 +343,6 @@ pub struct ChangeNote {
 }
 
 impl ChangeNote {
-    /// The feature level from which the pool keeps an audit trail.
-    pub const FEATURE_LEVEL: u32 = 5;
-
     /// [`Self::at`] in milliseconds, if it is known.
     #[must_use]
     pub fn at_ms(&self) -> Option<u64> {
@@ -527,7 +437,7 @@ pub struct RemoveRegion {
     pub presume_dead: bool,
 }
 
-/// Refills a bucket in every region (see [`Reset`](super::Reset)).
+/// Names the bucket of a [`Reset`](super::Reset), the operator and the reason.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ResetBucket {
     /// The [policy's id](super::PolicyView::id).

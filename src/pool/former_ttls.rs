@@ -45,8 +45,4 @@ impl FormerTtls {
         let former = self.0.get(&policy).filter(|former| former.until > raft_time);
         former.map_or(Micros::ZERO, |former| former.lifetime)
     }
-
-    pub(super) fn is_empty(&self) -> bool {
-        self.0.is_empty()
-    }
 }

@@ -1,12 +1,12 @@
 //! What operators have given back of the quotas' running windows. `apply/give_back.rs` explains it.
 
-use super::capacity::PoolCapacity;
 use super::entry::RegionId;
 use super::policies::Policies;
 use super::policies::slot::PolicySlot;
-use super::windows::{Windows, last_end};
+use super::windows::last_end;
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::BucketId;
+use crate::quota::policy::Share;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -29,6 +29,17 @@ pub(super) struct Gift {
 }
 
 impl Gift {
+    /// What it adds to the pool of a bucket whose window begins at `start`, if regions have this `reserve`.
+    pub(super) fn tokens(
+        &self,
+        bucket: BucketId,
+        start: Micros,
+        reserve: impl Fn(RegionId) -> Share,
+    ) -> Tokens {
+        let lost = self.reserves.iter().filter(|(_, until)| start <= *until);
+        self.unused.get(&bucket).copied().unwrap_or_default() + lost.map(|(of, _)| reserve(*of).burst).sum()
+    }
+
     /// Whether the pool has the region's reserve in the window that begins at `start`.
     pub(super) fn has_reserve(&self, region: RegionId, start: Micros) -> bool {
         self.reserves.iter().any(|(of, until)| *of == region && start <= *until)
@@ -55,24 +66,6 @@ impl GivenBack {
     /// Whether the policy's usage covers all of the window that begins at `start`.
     pub(super) fn has_counted(&self, policy: u32, start: Micros) -> bool {
         self.counted_since.get(&policy).is_none_or(|since| *since < start)
-    }
-
-    /// Adds what was given back to the `capacity` of a bucket whose window begins at `start`.
-    pub(super) fn added_to<'a>(
-        &self,
-        capacity: PoolCapacity<'a>,
-        (slot, windows): (&PolicySlot, &Windows),
-        (bucket, start): (BucketId, Micros),
-    ) -> PoolCapacity<'a> {
-        let Some(gift) = self.of(slot.id).filter(|_| capacity.division.pooled) else { return capacity };
-        let reserve = |region: RegionId| match capacity.is_own() {
-            true => capacity.share_of(region).burst,
-            false => windows.share_in(slot.id, start, region, slot.usable(region).unwrap_or_default()).burst,
-        };
-        let reserves =
-            gift.reserves.iter().filter(|(_, until)| start <= *until).map(|(region, _)| reserve(*region));
-        let burst = capacity.burst + reserves.sum() + gift.unused.get(&bucket).copied().unwrap_or_default();
-        PoolCapacity { burst, ..capacity }
     }
 
     /// Drops what concerns no running window.

@@ -1,19 +1,15 @@
 //! Follows the [`Layouts`] of the [sized](Policy::is_sized) policies.
 //!
-//! For these they take the place of the usable reserves in `policies.rs` and the caps in `windows.rs`, which
-//! hold for one size only.
+//! For these they take the place of the usable reserves in `policies.rs`, which hold for one size only. A quota
+//! whose windows end goes by its [schedule](super::schedules) instead.
 
-use super::capacity::PoolCapacity;
-use super::members::{MemberPhase, Members};
+use super::members::Members;
 use super::policies::Policies;
 use super::policies::slot::PolicySlot;
 use super::windows::{WINDOW_MAX_PERCENT, last_start};
 use crate::quota::amount::Micros;
-use crate::quota::bucket::BucketId;
-use crate::quota::customers::Book;
 use crate::quota::policy::{Layouts, Policy};
 use serde::{Deserialize, Serialize};
-use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 /// By policy id. An entry stays as long as its policy, which may get its customers back.
@@ -31,11 +27,7 @@ impl PolicyLayouts {
             if !policy.is_sized() && !self.0.contains_key(&id) {
                 continue;
             }
-            let weights = members.all().map(|member| match member.phase {
-                MemberPhase::Active if !member.witness => policy.weight(&member.name),
-                _ => 0,
-            });
-            let next = policy.layout(weights.collect());
+            let next = members.layout(policy);
             let layouts = self.0.entry(id).or_insert_with(|| Layouts::new(next.clone()));
             if policy.is_prepaid() {
                 // It has no next window to wait for.
@@ -74,29 +66,13 @@ impl PolicyLayouts {
         }
     }
 
-    /// Lets the policy's running windows have the whole of its layout.
-    pub(super) fn give_back(&mut self, policy: u32) {
-        self.0.entry(policy).and_modify(|layouts| layouts.forget_before(Micros::MAX - Micros(1)));
-    }
-
-    /// Leaves nothing of the windows that have begun, as after a restore.
+    /// Leaves nothing until the next version has settled, as after a restore.
     pub(super) fn exhaust(&mut self, of_policy: impl Fn(u32) -> bool) {
         self.0.iter_mut().filter(|(id, _)| of_policy(**id)).for_each(|(_, layouts)| layouts.exhaust());
     }
 
-    /// The capacity of a sized policy's bucket. A quota's is that of the window that begins at `start`.
-    pub(super) fn capacity<'a>(
-        &self,
-        book: &Book,
-        slot: &'a PolicySlot,
-        bucket: BucketId,
-        start: impl FnOnce() -> Option<Micros>,
-    ) -> Option<PoolCapacity<'a>> {
-        let policy = slot.policy()?;
-        let (limit, start) =
-            (book.limit(policy, bucket)?, policy.period().map(|_| start().unwrap_or_default()));
-        let holdings = self.0.get(&slot.id)?.holdings(&limit, policy.scale, start)?;
-        let (rate, burst) = holdings.pool;
-        Some(PoolCapacity { division: Cow::Owned(holdings.division), rate, burst, ..slot.capacity()? })
+    /// Lets the policy's running windows have the whole of its layout.
+    pub(super) fn give_back(&mut self, policy: u32) {
+        self.0.entry(policy).and_modify(|layouts| layouts.forget_before(Micros::MAX - Micros(1)));
     }
 }

@@ -59,9 +59,7 @@ impl Ledger {
 
     /// Advances to `raft_time`. Leases expire in order, and the level refills between expiries.
     pub(super) fn advance(&mut self, capacity: &PoolCapacity<'_>, raft_time: Micros) {
-        if let Some(lives) = capacity.liveness {
-            self.records.iter_mut().for_each(|record| record.note_liveness(lives));
-        }
+        self.records.iter_mut().for_each(|record| record.note_liveness(capacity));
         while let Some(end) = self.next_end(capacity)
             && end <= raft_time
         {
@@ -84,7 +82,7 @@ impl Ledger {
         // A debt outlasts the advisory fields, unless renewals repeat it.
         let in_debt = |r: &LeaseRecord| match r.stays_in() {
             _ if !r.has_debt() => false,
-            Some(_) => r.debt_at(now, capacity.share_of(r.region).rate).0.is_positive(),
+            Some(_) => r.debt_at(now, capacity).0.is_positive(),
             None => capacity.windowed,
         };
         for record in self.records.iter_mut().filter(|r| r.requested_at + advisory_ttl <= now) {
@@ -93,7 +91,8 @@ impl Ledger {
             }
             (record.demand, record.need) = (Rate::ZERO, Need::owing(record.need.owed()));
         }
-        let lacks_tokens = self.level.tokens < self.free(capacity).1;
+        let has_forfeit = self.records.iter().any(|r| r.forfeit_since(now).is_some());
+        let lacks_tokens = has_forfeit && self.level.tokens < self.free(capacity).1;
         let explains_lack = |r: &LeaseRecord| lacks_tokens && r.forfeit_since(now).is_some();
         self.records.retain(|r| r.obsolete_at(advisory_ttl) > now || in_debt(r) || explains_lack(r));
         self.records.shrink_to_fit();
@@ -211,38 +210,13 @@ impl Ledger {
         leases.chain(orphans).chain(loans).min()
     }
 
-    /// Records the debt that the request reports.
-    pub(super) fn note_debt(&mut self, region: RegionId, debt: Tokens) {
-        if let Some(record) = self.record_mut(region).filter(|_| debt.is_positive()) {
-            record.need = Need::owing(debt);
-        }
+    pub(super) fn has_debt(&self) -> bool {
+        self.records.iter().any(LeaseRecord::has_debt)
     }
 
-    /// Clears all debts, at the end of a window or on a reset.
+    /// Clears all debts, for a correction.
     pub(super) fn clear_debts(&mut self) {
         self.records.iter_mut().for_each(LeaseRecord::clear_debt);
-    }
-
-    /// Fills the pool and grants each timed lease its burst again. Returns the regions whose records changed.
-    /// A region fills a lease that stays by itself, along with its reserve.
-    ///
-    /// An unconfirmed offer to shrink is withdrawn, because that burst is not back in the pool yet.
-    pub(super) fn reset(&mut self, capacity: &PoolCapacity<'_>) -> Vec<RegionId> {
-        let mut pushed = Vec::new();
-        self.clear_debts();
-        if capacity.permits {
-            // Permits become free only when their holders release them.
-            return pushed;
-        }
-        for record in self.records.iter_mut().filter(|r| r.timed_end().is_some() && r.burst.is_positive()) {
-            record.offer_burst = record.burst;
-            record.granted += record.burst;
-            record.push = record.push.saturating_add(1);
-            pushed.push(record.region);
-        }
-        let (_, burst) = self.free(capacity);
-        self.level = Level::new(burst.or_zero());
-        pushed
     }
 }
 

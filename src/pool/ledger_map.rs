@@ -97,10 +97,14 @@ impl<T: Clone + Default> LedgerMap<T> {
         }
         let (key, leaf) = locate(bucket);
         let Some(shard) = self.shards.get_mut(&key).map(Arc::make_mut) else { return };
-        if let Some(leaf) = shard.get_mut(leaf) {
-            retain(leaf, |id, _| id != bucket);
-            self.len = self.len.saturating_sub(1);
-        }
+        let Some(leaf) = shard.get_mut(leaf) else { return };
+        leaf.take_if(|leaf| {
+            let Leaf(ledgers) = Arc::make_mut(leaf);
+            ledgers.retain(|(id, _)| id != bucket);
+            ledgers.shrink_to_fit();
+            ledgers.is_empty()
+        });
+        self.len = self.len.saturating_sub(1);
         if shard.iter().all(Option::is_none) {
             self.shards.remove(&key);
         }
@@ -133,53 +137,17 @@ impl<T: Clone + Default> LedgerMap<T> {
     }
 }
 
-impl Leaf<Ledger> {
-    fn has(&self, selected: impl Fn(u32) -> bool) -> bool {
-        self.0.iter().any(|(_, ledger)| selected(ledger.policy))
-    }
-}
-
 impl LedgerMap {
     /// The ledgers of the selected policies. Copies only leaves that contain one.
     pub(super) fn of_policies_mut<'a>(
         &'a mut self,
         selected: &'a dyn Fn(u32) -> bool,
     ) -> impl Iterator<Item = (&'a BucketId, &'a mut Ledger)> {
-        let leaves = self
-            .shards
-            .values_mut()
-            .filter(move |shard| shard.iter().flatten().any(|leaf| leaf.has(selected)));
-        let leaves = leaves.flat_map(|shard| Arc::make_mut(shard).iter_mut().flatten());
-        let ledgers =
-            leaves.filter(move |leaf| leaf.has(selected)).flat_map(|leaf| Arc::make_mut(leaf).0.iter_mut());
+        let has = move |leaf: &Arc<Leaf<Ledger>>| leaf.0.iter().any(|(_, ledger)| selected(ledger.policy));
+        let shards = self.shards.values_mut().filter(move |shard| shard.iter().flatten().any(has));
+        let leaves = shards.flat_map(|shard| Arc::make_mut(shard).iter_mut().flatten());
+        let ledgers = leaves.filter(move |leaf| has(leaf)).flat_map(|leaf| Arc::make_mut(leaf).0.iter_mut());
         ledgers.filter(move |(_, ledger)| selected(ledger.policy)).map(|(id, ledger)| (&*id, &mut **ledger))
-    }
-
-    /// Removes the ledgers of the selected policies.
-    pub(super) fn remove_policies(&mut self, selected: impl Fn(u32) -> bool) {
-        for shard in self.shards.values_mut() {
-            if !shard.iter().flatten().any(|leaf| leaf.has(&selected)) {
-                continue;
-            }
-            for leaf in Arc::make_mut(shard) {
-                if leaf.as_ref().is_some_and(|leaf| leaf.has(&selected)) {
-                    retain(leaf, |_, ledger| !selected(ledger.policy));
-                }
-            }
-        }
-        self.shards.retain(|_, shard| shard.iter().any(Option::is_some));
-        self.len =
-            self.shards.values().flat_map(|shard| shard.iter().flatten()).map(|leaf| leaf.0.len()).sum();
-    }
-}
-
-/// Retains the selected ledgers, and drops the leaf if none remain.
-fn retain<T: Clone>(leaf: &mut Option<Arc<Leaf<T>>>, selected: impl Fn(&BucketId, &T) -> bool) {
-    let Some(ledgers) = leaf.as_mut().map(Arc::make_mut) else { return };
-    ledgers.0.retain(|(id, ledger)| selected(id, ledger));
-    ledgers.0.shrink_to_fit();
-    if ledgers.0.is_empty() {
-        *leaf = None;
     }
 }
 
@@ -277,7 +245,7 @@ mod tests {
         );
         assert!(copy.contains_key(&bucket(8)) && !shards.contains_key(&bucket(8)));
         assert_eq!((shards.len(), copy.len()), (9_999, 10_000));
-        shards.remove_policies(|policy| policy == 9);
+        shards.remove(&bucket(7));
         assert_eq!(shards.len(), 9_998);
         assert_eq!(
             shards.clone().of_policies_mut(&|policy| policy == 1).count(),

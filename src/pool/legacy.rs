@@ -1,41 +1,63 @@
-//! What only older logs need: timed leases of token buckets and of quotas, and loans of reserve.
+//! What only the logs, snapshots and running windows of earlier releases need.
 //! Recorded logs of each release pin its results, so change nothing here.
 
+pub(super) mod caps;
 pub(super) mod contention;
+pub(super) mod declared;
 mod fair_share;
+pub(super) mod formats;
 mod free;
+mod levels;
 pub(super) mod loans;
 pub(super) mod peaks;
 pub(super) mod rate;
+mod records;
+mod resets;
+pub(super) mod timed;
 pub(super) mod window;
+
 use self::loans::{LOAN_LENGTH, ReserveLoan};
 use super::Pool;
 use super::entry::LendReserve;
 use super::members::MemberPhase;
 use crate::quota::amount::Micros;
+use crate::quota::bucket::BucketId;
 
 impl Pool {
     /// Whether a loan may back a lease after `raft_time`. Such a lease must not come to stay.
     #[must_use]
     pub fn has_loans(&self, raft_time: Micros) -> bool {
-        self.loans.is_any_running(raft_time)
+        self.limits.loans.is_any_running(raft_time)
     }
 
-    /// Records the loan that comes with a valid lease request.
+    fn advance_one(&mut self, bucket: BucketId) {
+        let start = self.ledgers.window(bucket).map(|window| window.start);
+        let Some(ledger) = self.ledgers.buckets.get_mut(&bucket) else { return };
+        let capacity = self.limits.capacity(&self.cluster, ledger.policy, bucket, start);
+        if let Some(capacity) = capacity.filter(|capacity| !capacity.windowed) {
+            ledger.advance(&capacity, self.cluster.raft_time);
+        }
+    }
+
+    /// Records the loan that comes with a lease request.
     pub(super) fn lend_reserve(&mut self, LendReserve { request, rate, seen_term, until }: &LendReserve) {
+        if self.cluster.leases_stay() || self.valid_window(request, None).is_err() {
+            return;
+        }
         let is_newer = self.record(request.bucket, request.region).is_none_or(|record| {
-            record.epoch != request.epoch && request.epoch == self.members.epoch(request.region).0
+            record.epoch != request.epoch && request.epoch == self.cluster.members.epoch(request.region).0
                 || request.seq > record.seq
         });
-        let until = (*until).min(self.raft_time + LOAN_LENGTH);
-        let is_wanted = self.buckets.contains_key(&request.bucket)
-            && self.members.phase(request.region) == MemberPhase::Active;
-        if is_newer && is_wanted && *seen_term == self.term && until > self.raft_time {
-            let rate = rate.or_zero().min(self.policies.reserved_of(request.policy, request.region).0);
-            let (region, policy, term) = (request.region, request.policy, self.term);
+        let until = (*until).min(self.cluster.raft_time + LOAN_LENGTH);
+        let is_wanted = self.ledgers.buckets.contains_key(&request.bucket)
+            && self.cluster.members.phase(request.region) == MemberPhase::Active;
+        if is_newer && is_wanted && *seen_term == self.cluster.term && until > self.cluster.raft_time {
+            let rate = rate.or_zero().min(self.limits.policies.reserved_of(request.policy, request.region).0);
+            let (region, policy, term) = (request.region, request.policy, self.cluster.term);
             // Advance first, so that the loan does not refill the pool retroactively.
             self.advance_one(request.bucket);
-            self.loans
+            self.limits
+                .loans
                 .put(request.bucket, ReserveLoan { region, policy, rate, until, term, kept_until: until });
         }
     }

@@ -19,13 +19,10 @@ use std::collections::BTreeMap;
 /// The liveness of every region that has ever renewed it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Lives {
-    lives: Incarnations,
+    pub(super) lives: BTreeMap<RegionId, Life>,
     /// Empty below feature level 7.
     runs: BTreeMap<RegionId, Run>,
 }
-
-/// All that snapshot format 10 has of [`Lives`].
-pub(super) type Incarnations = BTreeMap<RegionId, Life>;
 
 /// A region's incarnations on one dataset, with less than [`KEPT_IN_POOL`] between any two.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -54,12 +51,6 @@ pub(super) enum Fate {
     Ended {
         kept_until: Micros,
     },
-}
-
-impl From<Incarnations> for Lives {
-    fn from(lives: Incarnations) -> Self {
-        Self { lives, runs: BTreeMap::new() }
-    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -151,15 +142,6 @@ impl Lives {
 
     pub(super) fn end_run(&mut self, region: RegionId) {
         self.runs.entry(region).and_modify(Run::end);
-    }
-
-    /// False below feature level 7.
-    pub(super) fn has_runs(&self) -> bool {
-        !self.runs.is_empty()
-    }
-
-    pub(super) fn incarnations(&self) -> &Incarnations {
-        &self.lives
     }
 
     pub(super) fn fate(&self, region: RegionId, incarnation: Incarnation) -> Fate {

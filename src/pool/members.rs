@@ -4,8 +4,8 @@
 //! messages from its earlier incarnation. It gets a new Raft node id, because a node that lost its disk must
 //! not vote under its old identity.
 
-use super::entry::{LEASES_STAY, RegionId};
-use crate::quota::policy::{Division, Policy, RegionName, Share};
+use super::entry::RegionId;
+use crate::quota::policy::{Layout, Policy, RegionName};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
@@ -51,44 +51,27 @@ pub struct Member {
     pub witness: bool,
 }
 
+impl Member {
+    pub(super) fn serves(&self) -> bool {
+        self.phase == MemberPhase::Active && !self.witness
+    }
+}
+
 /// All current and former members, indexed by [`RegionId`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Members {
-    names: Vec<RegionName>,
-    states: Vec<MemberState>,
-    next_node: u64,
-    witnesses: BTreeSet<RegionId>,
-}
-
-/// [`Members`] in snapshot format 4, which has no witnesses.
-#[derive(Clone, Debug, Deserialize, Serialize)]
-pub(super) struct MembersV4 {
-    names: Vec<RegionName>,
-    states: Vec<MemberState>,
-    next_node: u64,
-}
-
-impl From<MembersV4> for Members {
-    fn from(v4: MembersV4) -> Self {
-        let MembersV4 { names, states, next_node } = v4;
-        Self { names, states, next_node, witnesses: BTreeSet::new() }
-    }
-}
-
-impl From<Members> for MembersV4 {
-    /// The caller must ensure that there are no witnesses.
-    fn from(members: Members) -> Self {
-        let Members { names, states, next_node, witnesses: _ } = members;
-        Self { names, states, next_node }
-    }
+    pub(super) names: Vec<RegionName>,
+    pub(super) states: Vec<MemberState>,
+    pub(super) next_node: u64,
+    pub(super) witnesses: BTreeSet<RegionId>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct MemberState {
+pub(super) struct MemberState {
     node: u64,
     phase: MemberPhase,
     /// The epoch, and the nonce of the `Join` that began it.
-    epoch: (u64, u64),
+    pub(super) epoch: (u64, u64),
 }
 
 impl Members {
@@ -132,7 +115,7 @@ impl Members {
 
     /// The number of active members that are not witnesses.
     pub(super) fn serving(&self) -> usize {
-        self.all().filter(|member| member.phase == MemberPhase::Active && !member.witness).count()
+        self.all().filter(Member::serves).count()
     }
 
     pub(super) fn epoch(&self, id: RegionId) -> (u64, u64) {
@@ -207,14 +190,6 @@ impl Members {
         }
     }
 
-    /// A deliberate bug for tests: restarts the region's epoch count.
-    #[cfg(test)]
-    pub(super) fn forget_epoch(&mut self, id: RegionId) {
-        if let Some(state) = self.state_mut(id) {
-            state.epoch = (0, 0);
-        }
-    }
-
     /// Removes and returns the leaving regions whose departure has settled.
     pub(super) fn complete_departures(&mut self, settled: u64) -> Vec<RegionId> {
         let mut out = Vec::new();
@@ -227,9 +202,9 @@ impl Members {
         out
     }
 
-    /// Divides limits as a cluster of this feature level does.
-    pub(super) fn divider(&self, feature_level: u32) -> Divider<'_> {
-        Divider { members: self, floors: feature_level >= LEASES_STAY }
+    /// How the policy divides a limit of any size among the regions that serve.
+    pub(super) fn layout(&self, policy: &Policy) -> Layout {
+        policy.layout(self.all().map(|m| if m.serves() { policy.weight(&m.name) } else { 0 }).collect())
     }
 
     fn state(&self, id: RegionId) -> Option<&MemberState> {
@@ -238,32 +213,5 @@ impl Members {
 
     fn state_mut(&mut self, id: RegionId) -> Option<&mut MemberState> {
         self.states.get_mut(usize::from(id.0))
-    }
-}
-
-/// Divides limits among the members.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Divider<'a> {
-    members: &'a Members,
-    /// A default reserve holds at least one token.
-    floors: bool,
-}
-
-impl Divider<'_> {
-    /// The number of shares in a division.
-    pub(super) fn shares(self) -> usize {
-        self.members.names.len()
-    }
-
-    /// Divides a policy's limit among the active regions. All other members get empty shares.
-    pub(super) fn divide(self, policy: &Policy) -> Option<Division> {
-        let serves = |member: &Member| member.phase == MemberPhase::Active && !member.witness;
-        let serving: Vec<RegionName> = self.members.all().filter(serves).map(|member| member.name).collect();
-        let mut division =
-            if self.floors { policy.divide(&serving) } else { policy.divide_without_floor(&serving) }?;
-        let mut shares = std::mem::take(&mut division.shares).into_iter();
-        let spread = self.members.all().map(|member| if serves(&member) { shares.next() } else { None });
-        division.shares = spread.map(|share: Option<Share>| share.unwrap_or_default()).collect();
-        Some(division)
     }
 }

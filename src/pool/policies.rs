@@ -15,14 +15,14 @@
 //! counts as having acknowledged every future version.
 
 mod counted;
-mod revision;
+pub(super) mod revision;
 pub(super) mod slot;
 
-use self::revision::{PolicyRevision, largest_reserve, permit_lifetime_of};
+use self::revision::{PolicyRevision, largest_reserve};
 use self::slot::PolicySlot;
-use super::entry::{LEASES_STAY, RegionId};
+use super::cluster::Cluster;
+use super::entry::RegionId;
 use super::legacy::loans::LOAN_LENGTH;
-use super::members::{Divider, Members};
 use crate::bugs::{Bug, planted};
 use crate::quota::amount::{Micros, Rate, Scale, TOKENS_MAX, Tokens};
 use crate::quota::bucket::InitialLevel;
@@ -101,18 +101,14 @@ pub(super) struct Settlement {
 
 impl Policies {
     /// Creates version 1, or returns `None` if the policies are invalid.
-    pub(super) fn found(
-        members: &Members,
-        policies: &[Policy],
-        raft_time: Micros,
-        feature_level: u32,
-    ) -> Option<Self> {
+    pub(super) fn found(policies: &[Policy], cluster: &Cluster) -> Option<Self> {
         are_valid(policies).then_some(())?;
         // Witnesses have no reserve, so they need not acknowledge.
-        let acked = members.all().map(|member| if member.witness { NOT_AWAITED } else { 1 }).collect();
+        let acked =
+            cluster.members.all().map(|member| if member.witness { NOT_AWAITED } else { 1 }).collect();
         let mut new = Self { version: 1, settled: 1, acked, ..Self::default() };
         for policy in policies {
-            new.add(members.divider(feature_level), policy, raft_time)?;
+            new.add(cluster, policy)?;
         }
         Some(new)
     }
@@ -143,32 +139,24 @@ impl Policies {
 
     /// Drops the removed quotas that return in `policies` with other windows, so that they start as new ones.
     /// Below [`LEASES_STAY`] any other limit or mode does that. Returns their sorted ids.
-    pub(super) fn drop_replaced_quotas(&mut self, policies: &[Policy], feature_level: u32) -> Vec<u32> {
+    pub(super) fn drop_replaced_quotas(&mut self, policies: &[Policy], cluster: &Cluster) -> Vec<u32> {
         let by_name: BTreeMap<&str, &Policy> = policies.iter().map(|p| (&*p.name, p)).collect();
         let acked_by_all = self.acked.iter().copied().min().unwrap_or(0);
         let is_replaced = |slot: &mut PolicySlot| {
             by_name.get(&*slot.name).is_some_and(|policy| {
                 slot.is_replaced_by(policy, acked_by_all)
-                    && !(feature_level >= LEASES_STAY && slot.had_windows_of(policy))
+                    && !(cluster.leases_stay() && slot.had_windows_of(policy))
             })
         };
         self.slots.extract_if(.., is_replaced).map(|slot| slot.id).collect()
     }
 
-    /// Replaces the policies, which must pass [`Self::accepts`], and returns the new version. The caller must
-    /// advance all ledgers to `raft_time` before and after.
-    pub(super) fn set(
-        &mut self,
-        members: &Members,
-        policies: &[Policy],
-        raft_time: Micros,
-        feature_level: u32,
-        returning: Returning,
-    ) -> u64 {
-        self.advance(raft_time);
+    /// Replaces the policies, which must pass [`Self::accepts`], with a new version. The caller must
+    /// advance all ledgers before and after.
+    pub(super) fn set(&mut self, policies: &[Policy], cluster: &Cluster, returning: Returning) {
+        self.advance(cluster.raft_time);
         self.version = self.version.saturating_add(1);
         self.order.clear();
-        let divider = members.divider(feature_level);
         let by_name: BTreeMap<&str, &Policy> = policies.iter().map(|p| (&*p.name, p)).collect();
         let mut kept: BTreeMap<Arc<str>, u32> = BTreeMap::new();
         let mut full = Vec::new();
@@ -176,14 +164,14 @@ impl Policies {
             let policy = by_name.get(&*slot.name).copied();
             // The removal has emptied the buckets without a ledger, so they start full as in a new policy.
             let resumes = returning == Returning::Resumes
-                && feature_level >= CANCELS_REMOVALS
-                && policy.is_some_and(|policy| slot.cancel_removal(policy, divider));
+                && cluster.feature_level() >= CANCELS_REMOVALS
+                && policy.is_some_and(|policy| slot.cancel_removal(policy, cluster));
             let continues = policy.filter(|policy| {
-                returning == Returning::Resumes && feature_level >= LEASES_STAY && slot.had_windows_of(policy)
+                returning == Returning::Resumes && cluster.leases_stay() && slot.had_windows_of(policy)
             });
             if let Some(policy) = continues {
-                slot.continue_quota(policy, divider, self.version);
-            } else if resumes || slot.revise(policy, divider, self.version) {
+                slot.continue_quota(policy, cluster, self.version);
+            } else if resumes || slot.revise(policy, cluster, self.version) {
                 full.push(slot.id);
             }
             kept.insert(slot.name.clone(), slot.id);
@@ -191,90 +179,65 @@ impl Policies {
         for policy in policies {
             match kept.get(&policy.name) {
                 Some(id) => self.order.push(*id),
-                None => {
-                    self.add(divider, policy, raft_time);
-                }
+                None => _ = self.add(cluster, policy),
             }
         }
-        self.await_settling(raft_time);
-        self.recount(feature_level);
+        self.await_settling(cluster.raft_time);
+        self.recount(cluster);
         for slot in self.slots.iter_mut().filter(|slot| counted::restarts_counting(slot)) {
             slot.initial_levels.fill(None);
         }
         for slot in self.slots.iter_mut().filter(|slot| full.binary_search(&slot.id).is_ok()) {
             slot.fill();
         }
-        self.version
     }
 
-    /// Divides the same policies among changed members and returns the new version. The caller must advance
-    /// all ledgers to `raft_time` before and after.
-    pub(super) fn redivide(&mut self, members: &Members, raft_time: Micros, feature_level: u32) -> u64 {
-        self.advance(raft_time);
+    /// Divides the same policies among changed members, in a new version. The caller must advance
+    /// all ledgers before and after.
+    pub(super) fn redivide(&mut self, cluster: &Cluster) {
+        self.advance(cluster.raft_time);
         self.version = self.version.saturating_add(1);
         for slot in &mut self.slots {
-            slot.redivide(members.divider(feature_level), self.version);
+            slot.redivide(cluster, self.version);
         }
-        self.await_settling(raft_time);
-        self.recount(feature_level);
-        self.version
-    }
-
-    /// Whether [`Self::redivide`] would change a division.
-    pub(super) fn would_redivide(&self, divider: Divider<'_>) -> bool {
-        self.iter().any(|(_, policy, division)| {
-            let (now, next) = (division.map(Division::pool), divider.divide(policy));
-            now != next.as_ref().map(Division::pool)
-        })
-    }
-
-    /// Registers a region added in the newest version. It has used no reserve, so it need only acknowledge
-    /// later versions.
-    pub(super) fn add_region(&mut self, region: RegionId, feature_level: u32) {
-        let version = self.version;
-        if let Some(acked) = self.acked_mut(region) {
-            *acked = version;
-        }
-        self.recount(feature_level);
+        self.await_settling(cluster.raft_time);
+        self.recount(cluster);
     }
 
     /// Makes all later versions wait for this region's acknowledgement.
-    pub(super) fn require_ack(&mut self, region: RegionId, feature_level: u32) {
+    pub(super) fn require_ack(&mut self, region: RegionId, cluster: &Cluster) {
         let version = self.version;
         if let Some(acked) = self.acked_mut(region) {
             *acked = (*acked).min(version);
         }
-        self.recount(feature_level);
+        self.recount(cluster);
     }
 
-    /// Sets every region's initial level for all counted limits.
-    pub(super) fn set_counted_initial_levels(&mut self, initial: InitialLevel) {
-        let counts = |slot: &&mut PolicySlot| {
-            slot.revisions.last().is_some_and(|revision| revision.counts().is_some())
-        };
-        for slot in self.slots.iter_mut().filter(counts) {
-            slot.initial_levels.fill(Some(initial));
-        }
+    /// Treats all counted limits as used up, for one span from the Raft time `at`.
+    pub(super) fn exhaust_counts(&mut self, at: Micros) {
+        let counted =
+            self.slots.iter_mut().filter(|s| s.revisions.last().is_some_and(|r| r.counts().is_some()));
+        counted.for_each(|slot| slot.initial_levels.fill(Some(InitialLevel { level: Tokens::ZERO, at })));
     }
 
     /// Registers a witness, which has no share and need not acknowledge.
-    pub(super) fn add_witness(&mut self, region: RegionId, feature_level: u32) {
+    pub(super) fn add_witness(&mut self, region: RegionId, cluster: &Cluster) {
         let known = self.acked.len();
         let _ = self.acked_mut(region);
         if self.acked.len() > known {
-            self.recount(feature_level);
+            self.recount(cluster);
         }
     }
 
     /// Stops waiting for a region that uses no reserve any more. The caller must advance the ledgers before
     /// and after.
-    pub(super) fn retire(&mut self, region: RegionId, raft_time: Micros, feature_level: u32) {
-        self.advance(raft_time);
+    pub(super) fn retire(&mut self, region: RegionId, cluster: &Cluster) {
+        self.advance(cluster.raft_time);
         if let Some(acked) = self.acked.get_mut(usize::from(region.0)) {
             *acked = NOT_AWAITED;
         }
-        self.await_holders(NOT_AWAITED, raft_time, feature_level);
-        self.recount(feature_level);
+        self.await_holders(NOT_AWAITED, cluster);
+        self.recount(cluster);
     }
 
     /// Whether this acknowledgement would change anything.
@@ -288,44 +251,41 @@ impl Policies {
     }
 
     /// Records an acknowledgement. The caller must advance the ledgers before and after.
-    pub(super) fn ack(&mut self, region: RegionId, version: u64, raft_time: Micros, feature_level: u32) {
-        self.advance(raft_time);
+    pub(super) fn ack(&mut self, region: RegionId, version: u64, cluster: &Cluster) {
+        self.advance(cluster.raft_time);
         if let Some(acked) = self.acked.get_mut(usize::from(region.0)) {
             *acked = (*acked).max(version.min(self.version));
         }
-        self.await_holders(version, raft_time, feature_level);
-        self.recount(feature_level);
+        self.await_holders(version, cluster);
+        self.recount(cluster);
     }
 
     /// Delays settling of the versions up to `acked` until the region's earlier permits and loans have ended.
     ///
     /// Callers keep permits for their full TTL, and [`largest_reserve`] counts
     /// them meanwhile. A loan also runs to its end, even if the new policy allows none.
-    fn await_holders(&mut self, acked: u64, raft_time: Micros, feature_level: u32) {
+    fn await_holders(&mut self, acked: u64, cluster: &Cluster) {
         let changed = || self.slots.iter().filter(|slot| slot.revisions.len() > 1);
         let holders = changed().filter(|slot| slot.leases_permits());
-        let permits = holders.flat_map(PolicySlot::limits).filter_map(permit_lifetime_of).max();
-        let lent = changed().any(|slot| slot.stopped_lending(feature_level)).then_some(LOAN_LENGTH);
+        let permits = holders.map(PolicySlot::permit_lifetime).max();
+        let lent = changed().any(|slot| slot.stopped_lending(cluster.feature_level())).then_some(LOAN_LENGTH);
         let Some(longest) = permits.max(lent) else { return };
         for unsettled in self.unsettled.iter_mut().filter(|unsettled| unsettled.version <= acked) {
-            unsettled.settles_at = unsettled.settles_at.max(raft_time + stored_ttl(longest));
+            unsettled.settles_at = unsettled.settles_at.max(cluster.raft_time + stored_ttl(longest));
         }
     }
 
-    /// Settles all versions that are ready at `raft_time`, which may raise the usable reserves.
-    pub(super) fn settle(&mut self, raft_time: Micros, feature_level: u32) -> Settlement {
+    /// Settles all versions that are ready, which may raise the usable reserves.
+    pub(super) fn settle(&mut self, cluster: &Cluster) -> Settlement {
         let mut settlement = Settlement::default();
         let mut acked_by_all = self.acked.iter().copied().min().unwrap_or(0);
         if planted(Bug::RaiseUnacknowledged) {
             acked_by_all = u64::MAX;
         }
-        let ready = self
-            .unsettled
-            .iter()
-            .take_while(|v| v.version <= acked_by_all && v.settles_at <= raft_time)
-            .count();
+        let is_ready = |v: &&Unsettled| v.version <= acked_by_all && v.settles_at <= cluster.raft_time;
+        let ready = self.unsettled.iter().take_while(is_ready).count();
         let Some(last) = self.unsettled.drain(..ready).next_back() else { return settlement };
-        self.advance(raft_time);
+        self.advance(cluster.raft_time);
         (self.settled, settlement.has_settled) = (last.version, true);
         let settled = self.settled;
         let counts =
@@ -333,7 +293,7 @@ impl Policies {
         let counts: Vec<_> = counts.collect();
         self.slots.retain_mut(|slot| {
             let lifetime = slot.permit_lifetime();
-            let (alive, bucketless) = slot.forget_before(settled, feature_level >= LEASES_STAY);
+            let (alive, bucketless) = slot.forget_before(settled, cluster.leases_stay());
             if lifetime > slot.permit_lifetime() {
                 settlement.former_lifetimes.push((slot.id, lifetime));
             }
@@ -342,7 +302,7 @@ impl Policies {
             }
             alive
         });
-        self.recount(feature_level);
+        self.recount(cluster);
         for (id, change) in counts {
             if let Some(slot) = self.slots.iter_mut().find(|slot| slot.id == id) {
                 slot.initial_levels = change.caps(std::mem::take(&mut slot.initial_levels));
@@ -410,7 +370,7 @@ impl Policies {
 
     /// The sum of a policy's counted reserves: rate, and burst including overdrafts.
     pub(super) fn reserved(&self, id: u32) -> Option<(Rate, Tokens)> {
-        Some(self.slot(id)?.reserved(&self.acked))
+        Some(slot::reserved(&self.slot(id)?.revisions, &self.acked))
     }
 
     /// One region's counted reserve: rate, and burst including the overdraft.
@@ -419,6 +379,16 @@ impl Policies {
         let counted =
             |slot: &PolicySlot| Some(largest_reserve(&slot.revisions, *acked?, usize::from(region.0)));
         self.slot(id).and_then(counted).unwrap_or_default()
+    }
+
+    /// Those in force, and those that are removed and still matter.
+    pub(super) fn slots(&self) -> impl Iterator<Item = &PolicySlot> {
+        self.slots.iter()
+    }
+
+    /// The policy in force with this id.
+    pub(super) fn policy(&self, id: u32) -> Option<&Arc<Policy>> {
+        self.slot(id)?.policy()
     }
 
     pub(super) fn slot(&self, id: u32) -> Option<&PolicySlot> {
@@ -459,19 +429,6 @@ impl Policies {
         self.slots.iter().filter(|slot| slot.outdates_leases()).map(|slot| slot.id).collect()
     }
 
-    /// The policy in force and its division, if it is a fixed-window quota.
-    pub(super) fn quota(&self, id: u32) -> Option<(&Policy, &Division)> {
-        let revision = self.slot(id)?.revisions.last()?;
-        revision.policy.as_deref().filter(|policy| policy.period().is_some()).zip(revision.division.as_ref())
-    }
-
-    /// The quotas whose division may have changed since the cluster was founded.
-    pub(super) fn changed_quotas(&self) -> impl Iterator<Item = u32> {
-        let changed =
-            self.slots.iter().filter(|slot| slot.revisions.last().is_some_and(|last| last.from > 1));
-        changed.map(|slot| slot.id).filter(|id| self.quota(*id).is_some())
-    }
-
     /// A predicate for the ids of policies with an unsettled change.
     pub(super) fn changing(&self) -> impl Fn(u32) -> bool + use<> {
         let ids: Vec<u32> = self.slots.iter().filter(|s| s.revisions.len() > 1).map(|s| s.id).collect();
@@ -482,14 +439,12 @@ impl Policies {
     fn await_settling(&mut self, raft_time: Micros) {
         // Permit leases can be long, so wait for them only if their policy changed.
         let relevant = |slot: &&PolicySlot| slot.revisions.len() > 1 || !slot.leases_permits();
-        let revisions = self
-            .slots
-            .iter()
-            .filter(|slot| relevant(slot) && !slot.is_retired(self.settled))
-            .flat_map(|slot| &slot.revisions);
-        let lent =
-            revisions.filter_map(|revision| revision.division.as_ref()).filter(|division| division.pooled);
-        let longest = lent.map(|division| division.lease).max().unwrap_or_default();
+        let slots = self.slots.iter().filter(|slot| relevant(slot) && !slot.is_retired(self.settled));
+        let longest = slots
+            .flat_map(PolicySlot::pooled_divisions)
+            .map(|division| division.lease)
+            .max()
+            .unwrap_or_default();
         self.unsettled.push_back(Unsettled { version: self.version, settles_at: raft_time + longest });
     }
 
@@ -508,17 +463,17 @@ impl Policies {
         }
     }
 
-    fn recount(&mut self, feature_level: u32) {
+    fn recount(&mut self, cluster: &Cluster) {
         for slot in &mut self.slots {
-            slot.recount(&self.acked, feature_level);
+            slot.recount(&self.acked, cluster.feature_level());
         }
     }
 
-    fn add(&mut self, divider: Divider<'_>, policy: &Policy, raft_time: Micros) -> Option<()> {
+    fn add(&mut self, cluster: &Cluster, policy: &Policy) -> Option<()> {
         let id = self.next_id;
         self.next_id = self.next_id.checked_add(1)?;
-        let revision = PolicyRevision::of(policy, divider, self.version);
-        let slot = PolicySlot::new(id, policy.name.clone(), revision, &self.acked, raft_time);
+        let revision = PolicyRevision::of(policy, cluster, self.version);
+        let slot = PolicySlot::new(id, policy.name.clone(), revision, &self.acked, cluster.raft_time);
         self.slots.push(slot);
         self.order.push(id);
         Some(())

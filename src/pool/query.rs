@@ -11,3 +11,32 @@ pub(super) mod reach;
 pub(super) mod schedules;
 pub(super) mod views;
 pub(super) mod withheld;
+
+use super::Pool;
+use super::capacity::PoolCapacity;
+use super::ledger::Ledger;
+use crate::quota::amount::Micros;
+use crate::quota::bucket::BucketId;
+
+impl Pool {
+    /// A bucket's capacity. A quota's bucket without a ledger is in the window that runs at `raft_time`.
+    pub(super) fn capacity(&self, id: u32, bucket: BucketId, raft_time: Micros) -> Option<PoolCapacity<'_>> {
+        let window = self.ledgers.window(bucket).or_else(|| {
+            let quota = self.limits.policies.policy(id).filter(|policy| policy.period().is_some())?;
+            self.customers().window_at(quota, bucket, self.cluster.time(raft_time)?)
+        });
+        self.limits.capacity(&self.cluster, id, bucket, window.map(|window| window.start))
+    }
+
+    /// The same, with a copy of its ledger as it is then.
+    pub(super) fn ledger_at(
+        &self,
+        id: u32,
+        bucket: BucketId,
+        raft_time: Micros,
+    ) -> Option<(PoolCapacity<'_>, Ledger)> {
+        let capacity = self.capacity(id, bucket, raft_time)?;
+        let ledger = self.ledgers.at(&self.limits.policies, &capacity, bucket, raft_time);
+        Some((capacity, ledger))
+    }
+}

@@ -7,8 +7,9 @@ mod wire;
 pub use orphan::OrphanedLease;
 pub use reserve::CountedReserve;
 
-use super::entry::{LeaseRequest, RegionId};
-use super::liveness::{Fate, Lives};
+use super::capacity::PoolCapacity;
+use super::entry::{RegionId, SERVES_THROUGH_FAULTS};
+use super::liveness::Fate;
 use crate::bugs::{Bug, planted};
 use crate::quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
 use crate::quota::bucket::{Incarnation, Lease, LeaseEnd, Part};
@@ -18,10 +19,6 @@ use serde::{Deserialize, Serialize};
 /// The pool drops lease requests older than this, in Raft time. It keeps a record at least this long to
 /// recognize late duplicates.
 pub const REQUEST_AGE_MAX: Micros = Micros::seconds(30);
-
-/// From this feature level on, the pool tracks debts and accepts refunds. Below it, only the region's store
-/// knows a debt.
-pub(super) const TRACKS_DEBTS: u32 = 5;
 
 /// A region's lease on one bucket, as the pool keeps it. The record is also the reply to the lease request:
 /// the region reads it from its local pool, any number of times.
@@ -63,39 +60,20 @@ pub struct LeaseRecord {
     pub orphan: Option<Box<OrphanedLease>>,
 }
 
-/// What a region wants. Below feature level 7 a debt takes its place, as a negative number.
+/// What a region wants.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
-pub struct Need(Tokens);
+pub struct Need(pub(super) Tokens);
 
 impl Need {
     pub(super) fn wanting(tokens: Tokens) -> Self {
         Self(tokens.or_zero())
     }
 
-    pub(super) fn owing(debt: Tokens) -> Self {
-        Self(-debt.or_zero())
-    }
-
-    /// A `debt` that the `granted` tokens pay must not displace the `claim` of the callers that wait.
-    pub(super) fn after_grant(claim: Tokens, debt: Tokens, granted: Tokens) -> Self {
-        if debt > granted { Self::owing(debt) } else { Self::wanting(claim) }
-    }
-
     /// Timed: [`LeaseRequest::want`]. Otherwise the tokens that the region asked for in vain.
     #[must_use]
     pub fn wanted(self) -> Tokens {
         self.0.or_zero()
-    }
-
-    /// The debt that the region reported.
-    #[must_use]
-    pub fn owed(self) -> Tokens {
-        (-self.0).or_zero()
-    }
-
-    pub(super) fn is_debt(self) -> bool {
-        self.owed().is_positive()
     }
 
     /// Notes that the region gets these tokens. A debt stays as it was reported.
@@ -134,12 +112,12 @@ impl Default for Tenure {
 pub struct LeaseFlags {
     /// True until the lease expires; then the record is a tombstone.
     pub live: bool,
-    pub remark: Remark,
+    pub shortage: Shortage,
 }
 
-/// What else is known of a token bucket's lease. Advisory.
+/// Why a token bucket lacks tokens, as far as one lease tells. Advisory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Remark {
+pub enum Shortage {
     #[default]
     None,
     /// The region needed tokens, and the pool had too few.
@@ -148,35 +126,25 @@ pub enum Remark {
     Forfeit,
 }
 
-impl LeaseFlags {
-    pub(super) fn waits(self) -> bool {
-        self.remark == Remark::Waits
-    }
-
-    pub(super) fn set_waits(&mut self, waits: bool) {
-        self.remark = if waits { Remark::Waits } else { Remark::None };
-    }
-}
-
 impl From<u8> for LeaseFlags {
     fn from(byte: u8) -> Self {
-        let remark = match byte >> 1 {
-            1 => Remark::Waits,
-            2 => Remark::Forfeit,
-            _ => Remark::None,
+        let shortage = match byte >> 1 {
+            1 => Shortage::Waits,
+            2 => Shortage::Forfeit,
+            _ => Shortage::None,
         };
-        Self { live: byte & 1 != 0, remark }
+        Self { live: byte & 1 != 0, shortage }
     }
 }
 
 impl From<LeaseFlags> for u8 {
     fn from(state: LeaseFlags) -> Self {
-        let remark = match state.remark {
-            Remark::None => 0,
-            Remark::Waits => 1,
-            Remark::Forfeit => 2,
+        let shortage = match state.shortage {
+            Shortage::None => 0,
+            Shortage::Waits => 1,
+            Shortage::Forfeit => 2,
         };
-        Self::from(state.live) | remark << 1
+        Self::from(state.live) | shortage << 1
     }
 }
 
@@ -232,7 +200,7 @@ impl LeaseRecord {
 
     /// Whether the region has reported a debt. Refill may have paid it since.
     pub(super) fn has_debt(&self) -> bool {
-        self.need.is_debt() || self.offer_burst < Tokens::ZERO
+        self.need.owed().is_positive() || self.offer_burst < Tokens::ZERO
     }
 
     pub(super) fn clear_debt(&mut self) {
@@ -252,11 +220,8 @@ impl LeaseRecord {
 
     /// The reserve that an allotment's balance is known to include.
     pub(super) fn reserve(&self) -> Tokens {
-        if let Tenure::Allotment(counted) = self.tenure {
-            counted.tokens().unwrap_or_default()
-        } else {
-            Tokens::ZERO
-        }
+        let Tenure::Allotment(counted) = self.tenure else { return Tokens::ZERO };
+        counted.tokens().unwrap_or_default()
     }
 
     /// Notes that the region's reserve is gone, so that its size no longer matters.
@@ -284,15 +249,15 @@ impl LeaseRecord {
     }
 
     /// Gives a fixed end to what does not outlast the lease's incarnation, once that is over. Idempotent.
-    pub(super) fn note_liveness(&mut self, lives: &Lives) {
-        let Some(incarnation) = self.stays_in() else { return };
+    pub(super) fn note_liveness(&mut self, capacity: &PoolCapacity<'_>) {
+        let (lives, Some(incarnation)) = (capacity.liveness, self.stays_in()) else { return };
         let fate = lives.fate(self.region, incarnation);
         if fate == Fate::Live {
             return;
         }
         let until = self.expires.max(lives.deadline(self.region, incarnation));
         let kept = self.kept;
-        let is_forfeit = self.holds_any() && lives.has_runs();
+        let is_forfeit = self.holds_any() && capacity.feature_level >= SERVES_THROUGH_FAULTS;
         match fate {
             Fate::Kept if kept.is_any() => {
                 // Unread tokens go with the burst that they came in. Beside the kept part they would pass
@@ -309,7 +274,7 @@ impl LeaseRecord {
             _ => {}
         }
         if is_forfeit {
-            self.state.remark = Remark::Forfeit;
+            self.state.shortage = Shortage::Forfeit;
         }
         (self.tenure, self.offer_burst, self.expires) = (Tenure::default(), self.burst, until);
     }
@@ -317,7 +282,7 @@ impl LeaseRecord {
     /// How long before `raft_time` the lease was forfeit, if that may still be why the pool lacks tokens.
     pub(super) fn forfeit_since(&self, raft_time: Micros) -> Option<Micros> {
         let since = (raft_time - self.expires).or_zero();
-        (self.state.remark == Remark::Forfeit && since < CATCH_UP_MAX).then_some(since)
+        (self.state.shortage == Shortage::Forfeit && since < CATCH_UP_MAX).then_some(since)
     }
 
     /// Leaves the region `rest`, and counts the remainder of the lease `until` a Raft time.
@@ -342,10 +307,9 @@ impl LeaseRecord {
         (self.need.owed() - self.granted).max(-self.offer_burst).or_zero()
     }
 
-    /// What refill has left of the debt at `raft_time`, and the rate of that refill. `reserve` is the rate of
-    /// the region's reserve.
-    pub(super) fn debt_at(&self, raft_time: Micros, reserve: Rate) -> (Tokens, Rate) {
-        let rate = (reserve + self.offer_rate).discount(DRIFT_PPM);
+    /// What refill has left of the debt at `raft_time`, and the rate of that refill.
+    pub(super) fn debt_at(&self, raft_time: Micros, capacity: &PoolCapacity<'_>) -> (Tokens, Rate) {
+        let rate = (capacity.share_of(self.region).rate + self.offer_rate).discount(DRIFT_PPM);
         ((self.debt() - rate.during((raft_time - self.requested_at).or_zero())).or_zero(), rate)
     }
 
@@ -365,18 +329,5 @@ impl LeaseRecord {
     pub(super) fn end(&mut self) {
         self.state.live = false;
         (self.burst, self.rate, self.offer_burst, self.offer_rate, self.kept) = Default::default();
-    }
-
-    /// Moves permits that a restarted region still finds in its store from the orphaned lease to the current
-    /// one. Returns the orphaned lease's expiry if any moved.
-    pub(super) fn adopt_permits(&mut self, request: &LeaseRequest) -> Option<Micros> {
-        let orphan = self.orphan.as_mut()?;
-        let more = (request.held_burst - self.burst).min(orphan.burst);
-        if !more.is_positive() {
-            return None;
-        }
-        orphan.burst -= more;
-        self.burst += more;
-        Some(orphan.until)
     }
 }

@@ -1,13 +1,9 @@
-//! Resets: an operator refills a bucket.
+//! The corrections that regions have yet to apply to their stores. A reset is one to the full limit.
 //!
-//! One operation refills the pool. Each region then claims its part with [`TakeReset`], and refills its
-//! reserve and lease only after that commits. A crash in between
-//! loses the region's part, but no part is ever added twice.
-//!
-//! A reset therefore creates at most one burst plus overshoot, because free burst, leases and reserves
-//! together never exceed the limit.
+//! Each region claims its part with [`TakeReset`], and adds tokens only after that commits. A crash in
+//! between loses the region's part, but no part is ever added twice.
 
-use super::entry::{LeaseRequest, RegionId, ResetBucket, TakeReset};
+use super::entry::{RegionId, ResetBucket, TakeReset};
 use super::record::REQUEST_AGE_MAX;
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::BucketId;
@@ -41,16 +37,6 @@ impl Reset {
     /// The regions that have yet to take the reset.
     pub fn pending(&self) -> impl Iterator<Item = RegionId> {
         self.pending.iter().map(|(region, _)| *region)
-    }
-
-    /// The region's reset tokens that are missing from the request's level, because the request predates the
-    /// reset.
-    pub(super) fn unreported(&self, request: &LeaseRequest) -> Tokens {
-        if request.seen.raft_time >= self.at {
-            return Tokens::ZERO;
-        }
-        let taken = || self.taken(request.region, request.epoch);
-        self.pending_for(request.region).or_else(taken).unwrap_or_default()
     }
 
     /// The region's tokens, if it has yet to take the reset.

@@ -5,7 +5,7 @@
 //! follows:
 //!
 //! - **Token buckets** start empty, in the pool and in the reserves, so refill covers any earlier spending.
-//! - **Reserves** are unusable until every region has acknowledged the new version. Removing the policies and
+//! - **Their reserves** are unusable until every region has acknowledged the new version. Removing the policies and
 //!   adding them again achieves this.
 //! - **Windows** that have begun have no tokens left. The clocks of the *new* members decide which windows
 //!   those are.
@@ -19,12 +19,11 @@
 use super::Pool;
 use super::entry::{Applied, FEATURE_LEVEL, PolicyOutcome, Recounted, RegionId, SetPolicies};
 use super::legacy::loans::Loans;
-use super::members::{MemberPhase, REGIONS_MAX};
+use super::limits::Limits;
+use super::members::{Member, MemberPhase, REGIONS_MAX};
 use super::policies::Returning;
 use super::standing::StandingAllotments;
-use super::windows::Windows;
-use crate::quota::amount::{Micros, Tokens};
-use crate::quota::bucket::InitialLevel;
+use crate::quota::amount::Micros;
 use crate::quota::counted::CountKind;
 use crate::quota::lease_times::LEASE_MIN;
 use crate::quota::policy::{Mode, Policy, RegionName};
@@ -66,70 +65,52 @@ impl Pool {
         spent: AssumeSpent,
     ) -> Option<Pool> {
         let serving = members.iter().filter(|name| !witnesses.contains(name)).count();
-        if self.members.names().is_empty() || serving == 0 || members.len() > REGIONS_MAX {
+        if self.cluster.members.names().is_empty() || serving == 0 || members.len() > REGIONS_MAX {
             return None;
         }
         self.raise_feature_level(FEATURE_LEVEL);
+        self.limits.start_schedules(&self.cluster);
         let policies: Vec<Policy> =
-            self.policies.iter().map(|(_, policy, _)| Policy::clone(policy)).collect();
-        let saved_at = self.cluster_time(self.raft_time);
+            self.limits.policies.iter().map(|(_, policy, _)| Policy::clone(policy)).collect();
+        let saved_at = self.cluster.now();
         // The backup misses later reports, and only regions that go on serving repeat them.
-        let gone = self.holders().filter(|old| !members.contains(&old.name) || witnesses.contains(&old.name));
-        for region in gone.map(|member| member.id).collect::<Vec<_>>() {
+        let is_gone = |old: &Member| !members.contains(&old.name) || witnesses.contains(&old.name);
+        for region in self.cluster.holders().filter(is_gone).map(|member| member.id).collect::<Vec<_>>() {
             self.lose_usage(region);
         }
         self.replace_members(members, witnesses)?;
-        self.resets.clear();
-        self.dataset_notes.withdraw_all();
-        self.liveness.end_all();
-        self.standing = StandingAllotments::default();
-        self.windows.clocks.forget();
-        self.lead.forget_reports();
+        self.ledgers.resets.clear();
+        self.cluster.dataset_notes.offers.clear();
+        self.cluster.liveness.end_all();
+        self.ledgers.standing = StandingAllotments::default();
+        self.cluster.clocks.forget();
+        self.cluster.lead.forget_reports();
         // Loans are timed by the old leaders' clocks.
-        self.loans = Loans::default();
+        self.limits.loans = Loans::default();
         if spent == AssumeSpent::All {
-            let is_prepaid =
-                |id| self.policies.slot(id).and_then(|slot| slot.policy()).is_some_and(|p| p.is_prepaid());
-            self.corrections
-                .retain(|bucket| self.buckets.get(bucket).is_some_and(|ledger| is_prepaid(ledger.policy)));
-            self.layouts.exhaust(|id| !is_prepaid(id));
-            self.given_back.clear();
-            self.lost_allotments = Default::default();
-            // Caps empty the running windows.
-            self.schedules = Default::default();
+            let Limits { policies, corrections, .. } = &mut self.limits;
+            let policy_of = |bucket| policies.policy(self.ledgers.policy_of(bucket)?);
+            corrections.retain(|bucket| policy_of(*bucket).is_some_and(|policy| policy.is_prepaid()));
+            self.ledgers.lost = Default::default();
+            self.limits.exhaust(&self.cluster);
         }
-        // Counted limits keep their state in the stores. Quotas keep their ledgers only if known spending is
-        // trusted.
-        let stays = |policy: &Policy| match CountKind::of(&policy.limit) {
-            Some(_) => true,
-            None => policy.is_prepaid() || policy.period().is_some() && spent == AssumeSpent::AsKnown,
-        };
+        // Counted limits keep their state in the stores, and quotas their ledgers.
+        let stays = |policy: &Policy| CountKind::of(&policy.limit).is_some() || policy.period().is_some();
         let first = members.iter().find(|name| !witnesses.contains(name))?;
-        let kept = policies.iter().filter(|policy| stays(policy)).map(|policy| {
-            match policy.leases_permits() && spent == AssumeSpent::All {
-                true => assigned_to(policy, first),
-                false => policy.clone(),
-            }
-        });
-        let kept = kept.collect();
-        self.try_set_policies(kept)?;
-        let exhausted = self.windows.exhaust_removed(&self.policies);
-        self.retired.note_restore(exhausted.iter().copied());
-        self.peaks.distrust(exhausted.into_iter());
+        let kept = |policy: &Policy| match policy.leases_permits() && spent == AssumeSpent::All {
+            true => assigned_to(policy, first),
+            false => policy.clone(),
+        };
+        self.try_set_policies(policies.iter().filter(|policy| stays(policy)).map(kept).collect())?;
         self.try_set_policies(policies)?;
-        self.advance(|_| true);
-        let before = Windows::before_change(&self.policies);
-        self.policies.redivide(&self.members, self.raft_time, self.feature_level());
-        self.cap_moved_shares(before);
-        self.advance(|_| true);
+        self.redivide();
         if spent == AssumeSpent::All {
-            self.policies
-                .set_counted_initial_levels(InitialLevel { level: Tokens::ZERO, at: self.raft_time });
+            self.limits.policies.exhaust_counts(self.cluster.raft_time);
         }
         // Stores void the leases of the old node ids. Acknowledgements add the wait for permits in use.
-        self.policies.settle_by(self.raft_time + LEASE_MIN);
-        let recounting = self.holders().map(|member| member.id).collect();
-        self.restore = Some(Restore { version: self.policies.version(), saved_at, recounting });
+        self.limits.policies.settle_by(self.cluster.raft_time + LEASE_MIN);
+        let recounting = self.cluster.holders().map(|member| member.id).collect();
+        self.restore = Some(Restore { version: self.limits.policies.version(), saved_at, recounting });
         Some(self)
     }
 
@@ -143,7 +124,7 @@ impl Pool {
     #[must_use]
     pub fn unsettled_restore(&self) -> Option<u64> {
         let version = self.restore.as_ref()?.version;
-        (!self.policies.has_settled(version)).then_some(version)
+        (!self.limits.policies.has_settled(version)).then_some(version)
     }
 
     /// Whether the region's store may have usage that it reported only to the old cluster.
@@ -153,7 +134,7 @@ impl Pool {
     }
 
     pub(super) fn note_recount(&mut self, Recounted { region, is_whole }: Recounted) {
-        let Some(now) = self.furthest_time() else { return };
+        let Some(now) = self.cluster.furthest_time() else { return };
         let Some(restore) = &mut self.restore else { return };
         let may_have_expired = restore.saved_at.is_some_and(|at| at + REPORT_WITHIN <= now);
         if restore.recounting.remove(&region) && (!is_whole || may_have_expired) {
@@ -164,28 +145,25 @@ impl Pool {
     /// Gives each of `members` a new node id and epoch, and removes all others.
     fn replace_members(&mut self, members: &[RegionName], witnesses: &[RegionName]) -> Option<()> {
         self.advance(|_| true);
-        self.members.skip_ahead();
-        let removed: Vec<RegionId> =
-            self.members.all().filter(|m| !members.contains(&m.name)).map(|m| m.id).collect();
-        for region in removed {
-            self.members.dismiss(region);
-            self.policies.retire(region, self.raft_time, self.feature_level());
+        self.cluster.members.skip_ahead();
+        for old in self.members().collect::<Vec<_>>() {
+            // Active and leaving members alike return as new incarnations.
+            self.cluster.members.dismiss(old.id);
+            if !members.contains(&old.name) {
+                self.limits.policies.retire(old.id, &self.cluster);
+            }
         }
         for name in members {
-            // Active and leaving members alike return as new incarnations.
-            if let Some(known) = self.members.find(name) {
-                self.members.dismiss(known);
-            }
-            if !self.members.has_room(name) {
+            if !self.cluster.members.has_room(name) {
                 return None;
             }
-            let region = self.members.add(name, witnesses.contains(name))?;
-            debug_assert_eq!(self.members.phase(region), MemberPhase::Active);
+            let region = self.cluster.members.add(name, witnesses.contains(name))?;
+            debug_assert_eq!(self.cluster.members.phase(region), MemberPhase::Active);
             if witnesses.contains(name) {
-                self.policies.add_witness(region, self.feature_level());
-                self.policies.retire(region, self.raft_time, self.feature_level());
+                self.limits.policies.add_witness(region, &self.cluster);
+                self.limits.policies.retire(region, &self.cluster);
             } else {
-                self.policies.require_ack(region, self.feature_level());
+                self.limits.policies.require_ack(region, &self.cluster);
             }
         }
         self.advance(|_| true);

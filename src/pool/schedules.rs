@@ -1,22 +1,21 @@
 //! Keeps the [`Schedule`] of each quota, and decides with which window a new layout begins: the first that no
 //! region had entered when all had acknowledged it.
 //!
-//! A quota has no schedule while [caps](super::windows) from an earlier release or a restore concern its
+//! A quota has no schedule while [caps](super::legacy::caps) of an earlier release concern its
 //! running windows. Prepaid credit has no next window, and so none at all.
 
-use super::capacity::PoolCapacity;
+use super::calendars::LateRegions;
+use super::cluster::Cluster;
 use super::entry::RegionId;
-use super::members::{Member, MemberPhase, Members};
+use super::members::Members;
 use super::policies::Policies;
 use super::policies::slot::PolicySlot;
-use super::windows::{WINDOW_MAX_PERCENT, last_start};
+use super::windows::{Until, WINDOW_MAX_PERCENT, last_start};
 use crate::quota::amount::{Micros, Tokens};
-use crate::quota::bucket::BucketId;
-use crate::quota::customers::Book;
 use crate::quota::limit::{Limit, Period, Quota, Unit};
 use crate::quota::policy::{Policy, Schedule, Share, WindowLayout};
 use serde::{Deserialize, Serialize};
-use std::borrow::Cow;
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A proposal leaves the regions this long to acknowledge it.
@@ -42,30 +41,9 @@ struct Scheduled {
     /// The policy's quota, as it was last in force with this period.
     quota: Quota,
     /// A larger quota that it has had.
-    lowered_from: Option<(Quota, Until)>,
+    lowered_from: Option<(u64, Until)>,
     /// Set while the policy has no windows of this period.
     dormant: Option<Until>,
-}
-
-/// The windows that something former concerns.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-enum Until {
-    /// All, since a region may still go by it.
-    Unsettled,
-    /// Those that start before this cluster time.
-    Before(Micros),
-}
-
-impl Until {
-    fn settle(&mut self, before: Option<Micros>) {
-        if let (Self::Unsettled, Some(before)) = (*self, before) {
-            *self = Self::Before(before);
-        }
-    }
-
-    fn time(self) -> Micros {
-        if let Self::Before(time) = self { time } else { Micros::MAX }
-    }
 }
 
 impl Schedules {
@@ -83,57 +61,44 @@ impl Schedules {
         self.quotas.contains_key(&id)
     }
 
-    pub(super) fn has_proposals(&self) -> bool {
-        self.has_proposals
-    }
-
-    /// The capacity of a bucket, in the window that begins at `start`.
-    pub(super) fn capacity<'a>(
-        &self,
-        book: &Book,
-        slot: &'a PolicySlot,
-        bucket: BucketId,
-        start: impl FnOnce() -> Option<Micros>,
-    ) -> Option<PoolCapacity<'a>> {
-        let (schedule, policy) = self.of(slot).zip(slot.policy())?;
-        let limit = book.limit(policy, bucket).unwrap_or_else(|| policy.limit.clone());
-        let holdings = schedule.holdings(&limit, policy.scale, start().unwrap_or_default())?;
-        let (rate, burst) = holdings.pool;
-        Some(PoolCapacity { division: Cow::Owned(holdings.division), rate, burst, ..slot.capacity()? })
-    }
-
     /// The most that the region has had of a lowered quota, in the windows that start before a cluster time.
     pub(super) fn largest_share(&self, slot: &PolicySlot, region: RegionId) -> Option<(Micros, Tokens)> {
         let policy = slot.policy()?;
         let known = self.find(slot.id, policy)?;
         let (quota, until) = known.lowered_from?;
-        let limit = Limit::Quota(quota);
+        let limit = Limit::Quota(Quota { quota, ..known.quota });
         let largest = known.schedule.shares(&limit, policy.scale, region.0.into()).max_by_key(Share::cap)?;
-        Some((until.time(), largest.cap()))
+        Some((if let Until::Before(time) = until { time } else { Micros::MAX }, largest.cap()))
     }
 
-    /// Starts the missing schedules. `is_free` says whether no caps concern a policy that has had none.
-    pub(super) fn start(&mut self, policies: &Policies, members: &Members, is_free: impl Fn(u32) -> bool) {
-        let mut ids = None;
-        for (id, policy, _) in policies.iter() {
-            let Some(quota) = quota_of(policy) else { continue };
-            if self.find(id, policy).is_some() || !self.governs(id) && !is_free(id) {
+    /// Starts the missing schedules. For a policy that has had none, `hand_over` must return the largest quota
+    /// of its running windows.
+    pub(super) fn start(
+        &mut self,
+        policies: &Policies,
+        members: &Members,
+        mut hand_over: impl FnMut(&PolicySlot) -> Option<u64>,
+    ) {
+        let ids = LazyCell::new(|| BTreeMap::from_iter(policies.iter().map(|(id, p, _)| (&p.name, id))));
+        for (slot, policy) in policies.slots().filter_map(|slot| Some((slot, slot.latest_policy()?))) {
+            let (Some(quota), None) = (quota_of(policy), self.find(slot.id, policy)) else { continue };
+            let Some(largest) = self.governs(slot.id).then_some(0).or_else(|| hand_over(slot)) else {
                 continue;
-            }
+            };
             // Buckets that two policies share have one layout.
-            let shared = policy.counted_as.as_ref().and_then(|name| {
-                let by_name =
-                    || policies.iter().map(|(id, policy, _)| (&policy.name, id)).collect::<BTreeMap<_, _>>();
-                Some(self.find(*ids.get_or_insert_with(by_name).get(name)?, policy)?.schedule.clone())
-            });
-            let schedule = shared.unwrap_or_else(|| Schedule::new(layout_of(policy, members)));
-            self.quotas.entry(id).or_default().push(Scheduled {
-                schedule,
-                quota,
-                lowered_from: None,
-                dormant: None,
-            });
+            let schedule = match policy.counted_as.as_ref().and_then(|of| self.find(*ids.get(of)?, policy)) {
+                Some(shared) => shared.schedule.clone(),
+                None => Schedule::new(layout_of(policy, members)),
+            };
+            let lowered_from = (largest > quota.quota).then_some((largest, Until::Unsettled));
+            let scheduled = Scheduled { schedule, quota, lowered_from, dormant: None };
+            self.quotas.entry(slot.id).or_default().push(scheduled);
         }
+    }
+
+    /// See [`Schedule::exhaust`].
+    pub(super) fn exhaust(&mut self) {
+        self.quotas.values_mut().flatten().for_each(|known| known.schedule.exhaust());
     }
 
     /// Call this after policies or members have changed, at cluster time `now`.
@@ -147,9 +112,8 @@ impl Schedules {
                 continue;
             };
             if quota.quota < known.quota.quota {
-                let earlier =
-                    known.lowered_from.map(|(from, _)| from).filter(|from| from.quota > known.quota.quota);
-                known.lowered_from = Some((earlier.unwrap_or(known.quota), Until::Unsettled));
+                let earlier = known.lowered_from.map_or(0, |(from, _)| from);
+                known.lowered_from = Some((earlier.max(known.quota.quota), Until::Unsettled));
             }
             (known.quota, known.dormant) = (quota, None);
             let not_before = boundary(policy, &known.schedule, now + FIRST_NOTICE);
@@ -158,20 +122,23 @@ impl Schedules {
         self.note_proposals();
     }
 
-    /// Decides or postpones the proposals at cluster time `now`. `furthest` is the latest time at which a
-    /// region may have used a policy's shares before its acknowledgement, if that is known.
-    pub(super) fn decide(
-        &mut self,
-        policies: &Policies,
-        now: Micros,
-        furthest: impl Fn(u32) -> Option<Micros>,
-    ) {
+    /// Decides the proposals that all regions have acknowledged, and postpones the others.
+    pub(super) fn decide(&mut self, policies: &Policies, late_regions: &LateRegions, cluster: &Cluster) {
+        if !self.has_proposals {
+            return;
+        }
+        let (now, reached) = (cluster.now().unwrap_or_default(), cluster.furthest_time());
+        // A region that has missed a change of time zone has spent in the place of later windows.
+        let furthest =
+            |id| cluster.holders().filter_map(|m| late_regions.until(id, m.id)).chain([reached?]).max();
         for (id, Scheduled { schedule, .. }, in_force) in self.all_mut(policies) {
             let Some((policy, version)) = in_force.zip(schedule.awaited_version()) else { continue };
             if let Some(furthest) = furthest(id).filter(|_| policies.unacked(version).next().is_none()) {
                 schedule.postpone(boundary(policy, schedule, last_start(furthest)));
                 schedule.decide();
-            } else if schedule.newest_from().is_some_and(|from| from <= now + DECIDED_AHEAD) {
+            } else if !schedule.is_exhausted()
+                && schedule.newest_from().is_some_and(|from| from <= now + DECIDED_AHEAD)
+            {
                 schedule.postpone(boundary(policy, schedule, now + POSTPONED_BY));
             }
         }
@@ -180,16 +147,18 @@ impl Schedules {
 
     /// Drops what concerns no window that runs at cluster time `now`.
     pub(super) fn drop_ended(&mut self, policies: &Policies, now: Micros, furthest: Option<Micros>) {
-        let settled_before =
-            furthest.filter(|_| policies.is_settled()).map(|time| last_start(time) + Micros(1));
+        let settled = match furthest {
+            Some(time) if policies.is_settled() => Until::Before(last_start(time) + Micros(1)),
+            _ => Until::Unsettled,
+        };
         self.quotas.retain(|id, all| {
             all.retain_mut(|known| {
                 let oldest = now - known.quota.per.shortest().percent(WINDOW_MAX_PERCENT);
                 let untils = known.lowered_from.iter_mut().map(|(_, until)| until).chain(&mut known.dormant);
-                untils.for_each(|until| until.settle(settled_before));
+                untils.for_each(|until| *until = settled.min(*until));
                 known.schedule.forget_before(oldest);
-                known.lowered_from.take_if(|(_, until)| until.time() <= oldest);
-                known.dormant.is_none_or(|until| oldest < until.time())
+                known.lowered_from.take_if(|(_, until)| *until <= Until::Before(oldest));
+                known.dormant.is_none_or(|until| Until::Before(oldest) < until)
             });
             policies.slot(*id).is_some()
         });
@@ -208,7 +177,7 @@ impl Schedules {
     ) -> impl Iterator<Item = (u32, &'a mut Scheduled, Option<&'a Policy>)> {
         self.quotas.iter_mut().flat_map(move |(id, all)| {
             all.iter_mut().map(move |known| {
-                let policy = policies.quota(*id).map(|(policy, _)| policy);
+                let policy = policies.policy(*id).map(|policy| &**policy);
                 let in_force = policy.filter(|policy| policy.period() == Some(known.quota.per));
                 (*id, known, in_force)
             })
@@ -229,21 +198,19 @@ fn quota_of(policy: &Policy) -> Option<Quota> {
     }
 }
 
-fn serves(member: &Member) -> bool {
-    member.phase == MemberPhase::Active && !member.witness
-}
-
 fn absent(members: &Members) -> BTreeSet<usize> {
-    members.all().filter(|member| !serves(member)).map(|member| member.id.0.into()).collect()
+    members.all().filter(|member| !member.serves()).map(|member| member.id.0.into()).collect()
 }
 
 fn layout_of(policy: &Policy, members: &Members) -> WindowLayout {
-    let weights = members.all().map(|member| if serves(&member) { policy.weight(&member.name) } else { 0 });
-    WindowLayout::new(policy.layout(weights.collect()), policy.wait, absent(members))
+    WindowLayout::new(members.layout(policy), policy.wait, absent(members))
 }
 
 /// The first time after `time` at which a layout may begin. Anchored windows begin at any hour.
 fn boundary(policy: &Policy, schedule: &Schedule, time: Micros) -> Micros {
+    if schedule.is_exhausted() {
+        return time + Micros(1);
+    }
     let end = policy.window_at(time).map_or(time, |window| window.end);
     let may_have_anchors =
         policy.plans.is_some() && policy.period().is_some_and(|period| period.follows_anchors());

@@ -1,6 +1,7 @@
 //! Notifications about applied entries, coalesced so that readers may be slow.
 
-use crate::pool::{Applied, PolicyOutcome, RegionId};
+use crate::pool::{Applied, Entry, Op, PolicyOutcome, RateRequest, RegionId};
+use crate::quota::amount::Tokens;
 use crate::quota::bucket::BucketId;
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -27,6 +28,8 @@ pub struct Changes {
     pub breached: BTreeSet<BucketId>,
     /// A bucket was reset.
     pub resets: bool,
+    /// What regions have passed on of refunds, with the policy's id. A repeated request counts again.
+    pub refunds: Vec<(RegionId, u32, BucketId, Tokens)>,
 }
 
 impl Changes {
@@ -94,6 +97,15 @@ impl Feeds {
 
     pub fn applied(&self, applied: &Applied) {
         self.publish(|changes| changes.add(applied));
+    }
+
+    pub fn note_refunds(&self, entry: &Entry) {
+        for RateRequest { request, refund, .. } in entry.ops.iter().filter_map(Op::as_rate_request) {
+            if refund.is_positive() {
+                let refund = (request.region, request.policy, request.bucket, *refund);
+                self.publish(|all| all.refunds.extend((all.refunds.len() < RECORDS_MAX).then_some(refund)));
+            }
+        }
     }
 
     pub fn everything(&self) {

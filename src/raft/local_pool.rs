@@ -34,7 +34,7 @@ impl LocalPool {
             applied_at: Mutex::new(AppliedAt::restored(&pool)),
             snapshot_due: Notify::new(),
             has_entered_group: AtomicBool::new(false),
-            feature_level: AtomicU32::new(pool.feature_level()),
+            feature_level: AtomicU32::new(pool.cluster().feature_level()),
             pool: SharedPool::new(pool),
             feeds: Feeds::default(),
             clock: watch::Sender::new(None),
@@ -78,18 +78,19 @@ impl LocalPool {
     pub fn apply(&self, term: u64, entry: &Entry) -> Arc<Applied> {
         let mut pool = self.pool.write();
         let applied = pool.apply(term, entry);
-        self.feature_level.store(pool.feature_level(), Ordering::Relaxed);
+        self.feature_level.store(pool.cluster().feature_level(), Ordering::Relaxed);
         if !applied.refused {
             *self.applied_at_mut() = AppliedAt { stamp: entry.stamp, at: clock::now() };
         }
         drop(pool);
+        self.feeds.note_refunds(entry);
         self.feeds.applied(&applied);
         Arc::new(applied)
     }
 
     /// Replaces the pool with a snapshot's.
     pub fn restore(&self, pool: Pool) {
-        self.feature_level.store(pool.feature_level(), Ordering::Relaxed);
+        self.feature_level.store(pool.cluster().feature_level(), Ordering::Relaxed);
         let mut current = self.pool.write();
         *current = pool;
         *self.applied_at_mut() = AppliedAt::restored(&current);

@@ -57,7 +57,7 @@ impl Lookout {
         let Some(member) = member.filter(|member| member.phase == MemberPhase::Active) else {
             return Duty::Unable("the region is not in the cluster");
         };
-        let (node, Some(dataset_id)) = (member.node, pool.dataset_id(member.id)) else {
+        let (node, Some(dataset_id)) = (member.node, pool.cluster().dataset_id(member.id)) else {
             return Duty::Unable("it must first join a cluster in which every region runs this version");
         };
         let ask = |why| Duty::AskOperator { node, why };
@@ -65,7 +65,7 @@ impl Lookout {
             None => ask("this Redis lacks the member's last data, or its clock disagrees"),
             Some(None) => Duty::Unable("the region has no replicas to serve callers"),
             Some(Some(time)) if time > FAILOVER_GRACE => Duty::TakeOver { node, on_offer: false },
-            Some(Some(_)) if pool.offered_dataset(member.id).is_some() => {
+            Some(Some(_)) if pool.cluster().offered_dataset(member.id).is_some() => {
                 Duty::TakeOver { node, on_offer: true }
             }
             Some(Some(_)) => ask("this Redis can fail over, and the member may be using another primary"),

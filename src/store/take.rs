@@ -249,6 +249,8 @@ pub struct ChargeWindow {
     pub split_since_start: bool,
     /// A change of policies or regions caps the share in this window.
     pub is_capped: bool,
+    /// The region has not heard whether the window is `split` or pooled.
+    pub may_be_pooled: bool,
     pub scale: Scale,
     pub past: WindowPast,
 }

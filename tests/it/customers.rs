@@ -1,6 +1,7 @@
 //! Plans, customers and their usage, with real daemons.
 
 mod api;
+mod books;
 pub mod fixture;
 mod guide;
 mod import;

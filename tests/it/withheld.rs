@@ -69,9 +69,14 @@ async fn lost_reserves_are_shown_everywhere_and_given_back_once_less_their_usage
     for (api, cost) in [(&apis[0], 60), (&apis[1], 190)] {
         assert_eq!(api.check("billed", &[("k", "busy")], cost).await.status, 200);
     }
+    // This one is allotted a stock beyond the reserve.
+    for _ in 0..60 {
+        assert_eq!(apis[2].check("billed", &[("k", "steady")], 1).await.status, 200);
+    }
     eventually("the usage is reported", SOON, || async {
         let usage = cluster.daemons[2].admin().get("/v1/usage").await?;
-        hold(usage.json()["usage"][0]["used"] == 250, || usage.text)
+        let used = |row: usize| usage.json()["usage"][row]["used"].as_i64().unwrap_or(0);
+        hold(used(0) + used(1) == 310, || usage.text.clone())
     })
     .await;
 
@@ -81,7 +86,7 @@ async fn lost_reserves_are_shown_everywhere_and_given_back_once_less_their_usage
     }
     let daemon = &cluster.daemons[0];
     // `billed` has lost allotments too, whose size depends on timing.
-    let is_larger = |part: &Value| (301..=750).any(|tokens| is_due(part, tokens));
+    let is_larger = |part: &Value| (301..=940).any(|tokens| is_due(part, tokens));
     let list = withheld(daemon, |list| list.len() == 2 && is_larger(&list[0]) && is_due(&list[1], 300)).await;
     assert_eq!(list[0]["causes"].as_array().map(Vec::len), Some(3), "{list:?}");
     let (code, status) = command(daemon, &["status"]).await;
@@ -91,6 +96,9 @@ async fn lost_reserves_are_shown_everywhere_and_given_back_once_less_their_usage
     let told = give_back(daemon, &["--all", "--dry-run"]).await;
     assert!(told.contains("up to 300 of each bucket's 1000 could pass twice"), "{told}");
     assert_eq!(exhaust(&apis, "plain", "early").await, 700);
+    let lacks = 940 - exhaust(&apis, "billed", "steady").await;
+    let stated = list[0]["tokens"].as_u64().expect("a number").next_multiple_of(10);
+    assert!((301..=stated).contains(&lacks.into()), "{lacks} of up to {stated}");
 
     give_back(daemon, &["--policy", "plain"]).await;
     assert_eq!(withheld(daemon, |list| list.len() == 1).await[0]["policy"], "billed");
@@ -106,6 +114,7 @@ async fn lost_reserves_are_shown_everywhere_and_given_back_once_less_their_usage
     assert_eq!(exhaust(&apis, "plain", "new").await, 1_000);
     assert_eq!(exhaust(&apis, "billed", "new").await, 1_000);
     assert_eq!(exhaust(&apis, "billed", "busy").await, 750);
+    assert_eq!(exhaust(&apis, "billed", "steady").await, lacks);
 
     let (code, told) = command(daemon, &["withheld", "give-back", "--policy", "plan", "--reason", "x"]).await;
     assert!(code != Some(0) && told.contains("plan"), "{told}");

@@ -40,7 +40,7 @@ async fn a_member_of_the_previous_release_blocks_operations_that_it_does_not_sup
     let witness = Op::AddWitness(AddRegion { name: "tie".into(), previous: 0 });
     let added = cluster.propose(0, vec![witness], TIMEOUT).await.unwrap();
     assert!(matches!(added.policies, Some(PolicyOutcome::Set(_))), "{added:?}");
-    assert_eq!(cluster.raft(0).pool().read().feature_level(), PEER_LEVEL_MIN);
+    assert_eq!(cluster.raft(0).pool().read().cluster().feature_level(), PEER_LEVEL_MIN);
 
     // The old member also blocks them while it is down.
     cluster.kill(1).await;
@@ -61,7 +61,8 @@ async fn a_member_of_the_previous_release_blocks_operations_that_it_does_not_sup
         assert!(matches!(error, ProposeError::TooNew { .. }) && begun.elapsed() < TIMEOUT, "{error}");
         sleep(Duration::from_millis(50)).await;
     }
-    let known = || (0..NAMES.len()).all(|i| cluster.raft(i).pool().read().feature_level() == FEATURE_LEVEL);
+    let known =
+        || (0..NAMES.len()).all(|i| cluster.raft(i).pool().read().cluster().feature_level() == FEATURE_LEVEL);
     until("all members to reach the feature level", || known().then_some(())).await;
 
     // A downgraded member is refused.
@@ -110,7 +111,7 @@ async fn raft_time_advances_while_a_witness_leads() {
         let pool = cluster.raft(0).pool();
         let pool = pool.read();
         let witness = pool.members().find(|member| member.witness).unwrap();
-        assert_eq!((&*witness.name, pool.feature_level()), (NAMES[2], FEATURE_LEVEL));
+        assert_eq!((&*witness.name, pool.cluster().feature_level()), (NAMES[2], FEATURE_LEVEL));
     }
     if leader != 2 {
         cluster.raft(leader).transfer_leader(&NAMES[2].into()).await.unwrap();

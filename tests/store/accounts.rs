@@ -36,6 +36,7 @@ pub fn quotas_request(all: &[TestBucket], cost: i64) -> Take {
         now,
         split_since_start: true,
         is_capped: false,
+        may_be_pooled: false,
         scale: Default::default(),
     });
     let accounts = AccountedCharges::new(windows);

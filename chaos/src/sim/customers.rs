@@ -144,6 +144,6 @@ async fn check_reduction(world: &Arc<World>) -> Option<String> {
 }
 
 fn leased(pool: &Pool, bucket: BucketId) -> Option<(Rate, Tokens)> {
-    let leased = pool.balance(pool.policy_of(bucket)?, bucket, pool.raft_time())?.leased;
+    let leased = pool.balance(pool.ledgers().policy_of(bucket)?, bucket, pool.raft_time())?.leased;
     Some((leased.iter().map(|(rate, _)| *rate).sum(), leased.iter().map(|(_, burst)| *burst).sum()))
 }

@@ -144,7 +144,7 @@ pub async fn check_idle_leases(world: &World) -> Option<Violation> {
         let buckets = world.targets.iter().map(|target| target.bucket);
         world.bound.with_pool(|pool| {
             let owes = |bucket, region| pool.debt_of(region, bucket, pool.raft_time()).is_positive();
-            let is_leased = |bucket| pool.window_of(bucket).is_none();
+            let is_leased = |bucket| pool.ledgers().window(bucket).is_none();
             buckets
                 .filter(|&bucket| is_leased(bucket) && pool.members().any(|member| owes(bucket, member.id)))
                 .collect()
@@ -173,7 +173,7 @@ pub async fn check_idle_leases(world: &World) -> Option<Violation> {
     }
     leases().into_iter().find_map(|(target, lease)| {
         let division =
-            world.bound.with_pool(|pool| pool.division(pool.policy_of(target.bucket)?).cloned())?;
+            world.bound.with_pool(|pool| pool.division(pool.ledgers().policy_of(target.bucket)?).cloned())?;
         // The record's cost is that of the last lease request, and larger requests may have followed.
         let cost = lease.largest_cost.max(request_cost(division.rate));
         let most = division.pool().1.percent(IDLE_LEASE_MAX_PERCENT).max(cost.percent(110));

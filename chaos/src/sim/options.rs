@@ -81,7 +81,15 @@ impl Options {
             keep: (Bug::HalvedAtEachLapse..=Bug::KeptOrphansEndEarly).contains(&bug),
             profile,
             local: (Bug::LocalStartsFull..=Bug::LocalQuotaAfterLoss).contains(&bug),
-            books: matches!(bug, Bug::RefundOnlyToPool | Bug::DroppedRefundCounted),
+            books: matches!(
+                bug,
+                Bug::RefundOnlyToPool
+                    | Bug::DroppedRefundCounted
+                    | Bug::SpendingUntold
+                    | Bug::ReservesNotShown
+                    | Bug::SpentReserveOverlooked
+                    | Bug::WindowCapped
+            ),
             resets: bug == Bug::ResetTwice,
             corrections: bug == Bug::EveryReserveGivenBack,
             members: matches!(bug, Bug::RemovedUnacknowledged | Bug::FormerIncarnation),

@@ -216,7 +216,7 @@ impl Exchange {
     pub(super) fn has_lost_return(&self, s: &Situation<'_>) -> bool {
         let is_lost = self.is_in_flight && !self.awaits_answer(s.now) && s.stamp_age < TIMEOUT_MAX;
         let counted = || s.pool.lease(s.bucket, s.region).filter(|record| record.stays_in().is_some());
-        is_lost && counted().is_some_and(|record| s.pool.held(record).burst > self.held.burst)
+        is_lost && counted().is_some_and(|record| s.pool.cluster().held(record).burst > self.held.burst)
     }
 
     pub(super) fn void(&mut self) {

@@ -11,6 +11,7 @@
 use super::outlook::{Advice, IDLE_AFTER, Outlook, REPORT_WITHIN};
 use super::types::{Holding, LeasePlan};
 use super::{debts, prepaid};
+use crate::bugs::{Bug, planted};
 use crate::pool::QuotaView;
 use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::guarantee::ALLOTMENT_MAX_PERCENT;
@@ -63,13 +64,10 @@ pub(super) fn advise(o: &Outlook<'_>) -> Advice {
         (s.level > s.share.burst && p.is_active || s.is_cut_off).then_some(s.now + IDLE_AFTER)
     });
     let report_at = p.report_at().map(|at| if at > s.now { at } else { s.now + REPORT_WITHIN });
+    let promised = if report_at.is_some() { Tokens::ZERO } else { p.promised() };
     Advice {
         plan: plan.or(must_report.then_some(report)),
-        low_water: p.low.max(o.largest_cost).max(if report_at.is_some() {
-            Tokens::ZERO
-        } else {
-            p.promised()
-        }),
+        low_water: p.low.max(o.largest_cost).max(promised),
         tokens_may_come,
         again_at: report_at.or(idle_at),
         ..Advice::default()
@@ -125,7 +123,8 @@ impl<'a> Planner<'a> {
             (self.promised()..=self.view.claimed).contains(&s.level.or_zero()) && !exchange.is_resized(s);
         // Only a lease request creates a record, and a cut-off region's would not arrive.
         let is_read = s.pool.record(s.bucket, s.region).is_some() && !s.is_cut_off;
-        (is_read && !is_told).then(|| exchange.requested_at() + REPORT_WITHIN)
+        (is_read && !is_told && !planted(Bug::SpendingUntold))
+            .then(|| exchange.requested_at() + REPORT_WITHIN)
     }
 
     fn take(&self) -> Option<LeasePlan> {
@@ -143,7 +142,7 @@ impl<'a> Planner<'a> {
                 view.left.is_positive() || s.waiting().is_positive() && !o.exchange.has_asked_in_vain();
             return is_useful.then_some(LeasePlan { want, shortfall: lacks, is_urgent, ..plan });
         }
-        let is_first_visit = s.saves_ledgers && s.pool.policy_of(s.bucket).is_none();
+        let is_first_visit = s.saves_ledgers && s.pool.ledgers().policy_of(s.bucket).is_none();
         let is_low = self.is_active && s.level < self.low && !is_first_visit;
         (is_low && view.left.is_positive()).then_some(LeasePlan { want: self.stock, ..plan })
     }

@@ -91,13 +91,10 @@ pub(super) fn advise(o: &Outlook<'_>) -> Advice {
     // No event tells of refill that pays a debt, so a timer checks whether the lease may shrink by now.
     let debt_at = p.debt_due_at().map(|at| if at > o.s.now { at } else { o.s.now + IDLE_AFTER });
     let timers = [refill, Some(idle_at), stops_at, debt_at, postponed_to];
+    let promised = if p.is_misread() { None } else { p.promised() };
     Advice {
         plan,
-        low_water: p.half().max(p.least()).max(if p.is_misread() {
-            Tokens::ZERO
-        } else {
-            p.promised().unwrap_or_default()
-        }),
+        low_water: p.half().max(p.least()).max(promised.unwrap_or_default()),
         least_claim: p.least_claim(),
         has_refilled: refill.is_some() && o.s.level >= o.largest_cost.min(o.s.waiting()),
         tokens_may_come: refill.is_some() || p.awaits_returns(),
@@ -462,7 +459,7 @@ impl<'a> Planner<'a> {
         self.idle_lease().is_positive()
             && !self.is_slow
             && !self.fills_slowly
-            && self.burst.is_positive()
+            && self.rate.is_positive()
             && is_coming
     }
 

@@ -32,7 +32,7 @@ impl Refunds {
         let refund = if has_room { std::mem::take(&mut self.unsent) } else { Tokens::ZERO };
         let (mut ops, next) = (self.unconfirmed.clone(), request(refund));
         // A quota's refund stays in its bucket, and only prompts the request.
-        if rate_request(&next).is_some_and(|sent| sent.refund.is_positive()) {
+        if next.as_rate_request().is_some_and(|sent| sent.refund.is_positive()) {
             self.unconfirmed.push(next.clone());
         }
         ops.push(next);
@@ -41,15 +41,16 @@ impl Refunds {
 
     /// Takes back the refund of the newest request, `seq`, which certainly has no effect.
     pub(super) fn void(&mut self, seq: u64) {
-        let void = self.unconfirmed.pop_if(|op| rate_request(op).is_some_and(|sent| sent.request.seq == seq));
-        self.add(void.as_ref().and_then(rate_request).map_or(Tokens::ZERO, |sent| sent.refund));
+        let void =
+            self.unconfirmed.pop_if(|op| op.as_rate_request().is_some_and(|sent| sent.request.seq == seq));
+        self.add(void.as_ref().and_then(Op::as_rate_request).map_or(Tokens::ZERO, |sent| sent.refund));
     }
 
     /// Reads the region's `record` in a pool at `raft_time`. A request that has become too old never
     /// arrived if the record is older still. Without a record nobody knows, and its refund is dropped.
     pub(super) fn confirm(&mut self, record: Option<&LeaseRecord>, raft_time: Micros) {
         self.unconfirmed.retain(|op| {
-            let Some(RateRequest { request, refund, .. }) = rate_request(op) else { return false };
+            let Some(RateRequest { request, refund, .. }) = op.as_rate_request() else { return false };
             if record.is_some_and(|record| (record.epoch, record.seq) >= (request.epoch, request.seq)) {
                 return false;
             }
@@ -60,8 +61,4 @@ impl Refunds {
             !is_too_old
         });
     }
-}
-
-fn rate_request(op: &Op) -> Option<&RateRequest> {
-    if let Op::RequestRate(request) | Op::RequestKept(request, _) = op { Some(request) } else { None }
 }

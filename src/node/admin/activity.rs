@@ -32,7 +32,7 @@ pub(super) async fn of(daemon: &MemberDaemon, given: &str, stored: &str) -> Cust
     let drafts: Vec<Draft> = {
         let (core, pool) = (daemon.core(), daemon.raft().pool());
         let pool = pool.read();
-        let now = core.time().now().or_else(|| pool.cluster_time(pool.raft_time()));
+        let now = core.time().now().or_else(|| pool.cluster().time(pool.raft_time()));
         let account = Account { pool: &pool, redaction: core.redaction(), given, id, now };
         let sold = pool.policies().filter(|view| view.policy.plans.is_some());
         sold.flat_map(|view| account.drafts(view.id, view.policy)).collect()

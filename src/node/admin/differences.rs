@@ -3,7 +3,7 @@
 use crate::config;
 use crate::node::status::layouts;
 use crate::node::status::text::guarantee_text;
-use crate::pool::{LayoutChange, Withheld};
+use crate::pool::{LayoutChange, Withholding};
 use crate::quota::amount::{Scale, TOKENS_MAX};
 use crate::quota::limit::Limit;
 use crate::quota::policy::{KeyMatch, Policy};
@@ -61,9 +61,9 @@ impl<'a> Differences<'a> {
     }
 
     /// The part of `all` that concerns the policies that differ.
-    pub fn withheld(&self, all: Vec<Withheld>) -> Vec<WithheldState> {
+    pub fn withheld(&self, all: Vec<Withholding>) -> Vec<WithheldState> {
         let names: HashSet<_> = self.added().chain(self.changed()).map(|policy| &policy.name).collect();
-        let state = |withheld: Withheld| WithheldState {
+        let state = |withheld: Withholding| WithheldState {
             policy: withheld.policy.to_string(),
             tokens: withheld.scale.count(withheld.tokens),
             of: withheld.scale.count(withheld.whole),

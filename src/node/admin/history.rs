@@ -32,7 +32,7 @@ impl InForce {
             policies,
             gateway,
             trail: pool.trail().clone(),
-            may_be_of_first_release: pool.may_be_of_first_release(),
+            may_be_of_first_release: pool.cluster().may_be_of_first_release(),
         }
     }
 

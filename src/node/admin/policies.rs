@@ -9,7 +9,7 @@ use crate::gateway::blocking;
 use crate::node::member::MemberDaemon;
 use crate::pool::{
     ChangeNote, ChangePreview, LayoutChange, MemberPhase, Op, POLICIES_MAX, PolicyOutcome, SetPolicies,
-    Withheld, compress,
+    Withholding, compress,
 };
 use crate::quota::limit::Limit;
 use crate::quota::policy::{Policy, RegionName};
@@ -84,12 +84,10 @@ pub async fn apply_policies(
 async fn preview(
     daemon: &MemberDaemon,
     policies: Vec<Policy>,
-) -> Result<(Vec<Withheld>, Vec<LayoutChange>), ApplyError> {
-    let mut preview = ChangePreview::of(&daemon.raft().pool().read());
+) -> Result<(Vec<Withholding>, Vec<LayoutChange>), ApplyError> {
+    let preview = ChangePreview::of(&daemon.raft().pool().read());
     let now = daemon.core().time().now().unwrap_or_else(clock::wall);
-    blocking(move || Ok((preview.withheld(policies, now), preview.layout_changes(now))))
-        .await
-        .map_err(ApplyError::Refused)
+    blocking(move || Ok(preview.effects(policies, now))).await.map_err(ApplyError::Refused)
 }
 
 async fn reach(daemon: &MemberDaemon, version: u64) {

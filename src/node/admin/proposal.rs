@@ -37,7 +37,7 @@ pub fn note(daemon: &MemberDaemon, by: String, reason: String) -> ChangeNote {
 
 /// For a dry run: refuses what the leader would refuse until the upgrade is finished.
 pub fn check_level(daemon: &MemberDaemon, op: &Op) -> Result<(), ApplyError> {
-    let level = daemon.raft().pool().read().feature_level().max(PEER_LEVEL_MIN);
+    let level = daemon.raft().pool().read().cluster().feature_level().max(PEER_LEVEL_MIN);
     if op.level_to_propose() > level { Err(ApplyError::Refused(TOO_OLD.into())) } else { Ok(()) }
 }
 

@@ -38,12 +38,12 @@ pub async fn finish_upgrade(daemon: &MemberDaemon, by: String) -> Result<Upgrade
     let waits_for = {
         let pool = raft.pool();
         let pool = pool.read();
-        if pool.feature_level() >= FEATURE_LEVEL {
+        if pool.cluster().feature_level() >= FEATURE_LEVEL {
             return Ok(done);
         }
         match pool.version() {
             0 => Some("the cluster to be founded"),
-            _ if !pool.leases_stay() => Some("the log to reach the features of 0.3.0"),
+            _ if !pool.cluster().leases_stay() => Some("the log to reach the features of 0.3.0"),
             _ => None,
         }
     };
@@ -63,7 +63,7 @@ pub async fn finish_upgrade(daemon: &MemberDaemon, by: String) -> Result<Upgrade
     match raft.propose(vec![Op::RaiseFeatureLevel(FEATURE_LEVEL)], Instant::now() + COMMIT_TIMEOUT).await {
         Ok(_) => {
             tracing::info!(by, "audit: the upgrade is finished, and the cluster refuses earlier releases");
-            catch_up(|| daemon.raft().pool().read().feature_level() >= FEATURE_LEVEL).await;
+            catch_up(|| daemon.raft().pool().read().cluster().feature_level() >= FEATURE_LEVEL).await;
             Ok(done)
         }
         Err(ProposeError::TooNew { .. }) => {

@@ -30,16 +30,10 @@ pub async fn commit_reset(daemon: &MemberDaemon, request: ResetRequest) -> Resul
     }
     let open = window.and_then(|window| open_window(daemon, (id, &known), &values, window));
     let reset = ResetBucket { policy: id, bucket, by: by.clone(), reason: reason.clone() };
-    let op = match (&known.limit, left) {
-        (Limit::TokenBucket(_), None) => Op::ResetBucket(reset),
-        _ => {
-            let pooled_quota = window.is_some() && known.mode != Mode::Split;
-            let spent =
-                if pooled_quota { spent_by_region(daemon, &policy, bucket).await } else { Vec::new() };
-            let left = left.map(|left| known.scale.tokens(i64::try_from(left).unwrap_or(i64::MAX)));
-            Op::SetBucket(SetBucket { reset, start, left, spent })
-        }
-    };
+    let is_pooled_quota = window.is_some() && known.mode != Mode::Split;
+    let spent = if is_pooled_quota { spent_by_region(daemon, &policy, bucket).await } else { Vec::new() };
+    let tokens = left.map(|left| known.scale.tokens(i64::try_from(left).unwrap_or(i64::MAX)));
+    let op = Op::SetBucket(SetBucket { reset, start, left: tokens, spent });
     let (values, note) = (label(daemon, &known, &values), note(daemon, by.clone(), reason.clone()));
     let note = ResetNote { policy: policy.clone(), bucket, values, left: left.map(whole), note };
     let ops = open.into_iter().chain([op, Op::NoteReset(Box::new(note))]).collect();
@@ -67,7 +61,7 @@ fn open_window(
 ) -> Option<Op> {
     let values: Vec<(&str, &str)> = values.iter().map(|(key, value)| (&**key, &**value)).collect();
     let name = bucket_of(daemon.core().redaction(), policy, &values)?;
-    let is_needed = policy.has_standing_allotments() && daemon.raft().pool().read().leases_stay();
+    let is_needed = policy.has_standing_allotments();
     is_needed.then_some(Op::OpenWindow(OpenWindow { policy: id, name, start: window.start, ask: None }))
 }
 

@@ -82,6 +82,7 @@ pub async fn bucket_view(daemon: &MemberDaemon, policy: &str, id: u32, bucket: B
     let mut left = Some(balance.as_ref().map_or(Tokens::ZERO, |balance| balance.level));
     let regions = present.map(|Member { id: region, name, .. }| {
         let capped = pool
+            .limits()
             .capped_reserve(id, region, daemon.core().time().now())
             .filter(|(before, _)| window.is_some_and(|w| w.start < *before));
         let share = capped.map_or_else(|| pool.reserve(id, bucket, region), |(_, share)| share);

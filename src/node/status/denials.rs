@@ -15,8 +15,11 @@ const COUNTS_MAX: usize = 900;
 
 /// Those of this daemon and its replicas. A standby has them while it is in charge.
 pub fn here(daemon: &MemberDaemon, customer: CustomerId) -> Denied {
-    let in_charge = daemon.standby().and_then(|standby| standby.core_in_charge());
-    in_charge.as_deref().unwrap_or(daemon.core()).denial_log().of(customer, COUNTS_MAX, Minute::now())
+    daemon.serving_core().as_deref().unwrap_or(daemon.core()).denial_log().of(
+        customer,
+        COUNTS_MAX,
+        Minute::now(),
+    )
 }
 
 /// The counts, newest first, and the regions that may have denied more.

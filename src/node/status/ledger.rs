@@ -16,22 +16,24 @@ pub struct PoolAtTime<'a> {
 
 impl PoolAtTime<'_> {
     fn record(&self, bucket: BucketId, region: RegionId) -> Option<&LeaseRecord> {
-        self.pool.record(bucket, region).filter(|r| r.state.live && self.pool.lease_end(r) > self.raft_time)
+        self.pool
+            .record(bucket, region)
+            .filter(|r| r.state.live && self.pool.cluster().lease_end(r) > self.raft_time)
     }
 
     fn scale(&self, bucket: BucketId) -> Scale {
-        self.pool.policy_of(bucket).map(|policy| self.pool.scale(policy)).unwrap_or_default()
+        self.pool.ledgers().policy_of(bucket).map(|policy| self.pool.scale(policy)).unwrap_or_default()
     }
 
     pub fn lease(&self, bucket: BucketId, region: RegionId) -> Option<LeaseState> {
         let Some(record) = self.record(bucket, region) else { return self.kept_part(bucket, region) };
-        let mut left = self.pool.lease_end(record) - self.raft_time;
+        let mut left = self.pool.cluster().lease_end(record) - self.raft_time;
         let (rate, mut burst) = record.offer();
         if record.is_allotment() {
             burst = record.unspent();
             // An allotment lasts until its window ends.
-            let window = self.pool.window_of(bucket).unwrap_or_default();
-            left = window.end - self.pool.cluster_time(self.raft_time).unwrap_or(window.start);
+            let window = self.pool.ledgers().window(bucket).unwrap_or_default();
+            left = window.end - self.pool.cluster().time(self.raft_time).unwrap_or(window.start);
         }
         Some(LeaseState {
             burst: self.scale(bucket).shown(burst).0,
@@ -43,7 +45,8 @@ impl PoolAtTime<'_> {
     /// What a region that is cut off still has of its lease.
     fn kept_part(&self, bucket: BucketId, region: RegionId) -> Option<LeaseState> {
         let record = self.pool.record(bucket, region)?;
-        let left_ms = u64::try_from((self.pool.kept_end(record)? - self.raft_time).ceil_millis()).ok()?;
+        let left_ms =
+            u64::try_from((self.pool.cluster().kept_end(record)? - self.raft_time).ceil_millis()).ok()?;
         Some(LeaseState { burst: record.kept.burst.0, rate: record.kept.rate.0, left_ms })
     }
 

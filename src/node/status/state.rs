@@ -129,7 +129,7 @@ fn policy_states(daemon: &MemberDaemon, pool: &Pool) -> Vec<PolicyState> {
                 rate: view.division.map(|division| division.rate.0),
                 burst: view.division.map(|division| policy.scale.shown(division.burst).0),
                 overshoot: view.division.map_or(0, |division| policy.scale.shown(division.overshoot()).0),
-                parts: shares(pool, view.id, |region| pool.usable_reserve(view.id, region)),
+                parts: shares(pool, view.id, |region| pool.limits().usable_reserve(view.id, region)),
                 customer_key: policy.customer_key().map(str::to_owned),
                 plans: policy
                     .plans

@@ -16,7 +16,7 @@ const NEVER: Micros = Micros::seconds(100 * 365 * 86_400);
 pub fn withheld(daemon: &MemberDaemon) -> (u64, Vec<(u32, WithholdingState)>) {
     let (pool, applied_at) = (daemon.raft().pool(), daemon.raft().applied_at());
     let pool = pool.read();
-    let Some(now) = pool.cluster_time(applied_at.raft_time(&pool, crate::clock::now())) else {
+    let Some(now) = pool.cluster().time(applied_at.raft_time(&pool, crate::clock::now())) else {
         return (pool.version(), Vec::new());
     };
     let lasting = pool.withheld(now).into_iter().filter(|part| part.until - now > SHORT_WINDOW_MAX);

@@ -21,7 +21,6 @@ use crate::bugs::{Bug, planted};
 use crate::pool::capacity::PoolCapacity;
 use crate::pool::entry::{KEEPS_BALANCES, LEASES_STAY, LeaseRequest, RegionId};
 use crate::pool::ledger::{Ledger, Sender};
-use crate::pool::lost_credit;
 use crate::pool::record::{CountedReserve, LeaseFlags, LeaseRecord, Need, Tenure};
 use crate::quota::amount::{Micros, Scale, Tokens};
 
@@ -75,7 +74,7 @@ pub(in crate::pool) fn answer(
         tenure: tenure(capacity, request.region, has_reserve),
         // A record with a net allotment of zero may expire.
         expires: if held == Tokens::ZERO { now } else { Micros::MAX },
-        orphan: lost_credit::take(record),
+        orphan: record.take_lost(),
         ..LeaseRecord::default()
     };
     let wants = if sender.is_active { (request.demand, request.want) } else { Default::default() };
@@ -85,13 +84,8 @@ pub(in crate::pool) fn answer(
     ledger.clip(capacity);
     let shortfall = if sender.is_active { request.shortfall.or_zero() } else { Tokens::ZERO };
     let left = left_for(capacity, ledger, Some(request.region));
-    let more = share(
-        (ledger, capacity.scale),
-        (request.region, left),
-        (wants.1 - request.level).max(shortfall),
-        shortfall,
-        expects_spike,
-    );
+    let lacks = (wants.1 - request.level).max(shortfall);
+    let more = share((ledger, capacity.scale), (request.region, left), lacks, shortfall, expects_spike);
     let record = ledger.record_mut(request.region)?;
     let may_owe = capacity.feature_level >= KEEPS_BALANCES && sender.is_active;
     record.offer_burst = if may_owe { request.level } else { request.level.or_zero() };
@@ -125,12 +119,9 @@ pub(in crate::pool) fn allot_unasked(
 }
 
 fn tenure(capacity: &PoolCapacity<'_>, region: RegionId, has_reserve: bool) -> Tenure {
-    let follows = has_reserve && capacity.is_own() && capacity.feature_level >= KEEPS_BALANCES;
-    Tenure::Allotment(if follows {
-        CountedReserve::of(capacity.share_of(region).burst)
-    } else {
-        CountedReserve::NONE
-    })
+    let follows = has_reserve && capacity.has_layout() && capacity.feature_level >= KEEPS_BALANCES;
+    let reserve = CountedReserve::of(capacity.share_of(region).burst);
+    Tenure::Allotment(if follows { reserve } else { CountedReserve::NONE })
 }
 
 fn allot(record: &mut LeaseRecord, more: Tokens) {
@@ -165,7 +156,7 @@ fn share(
     shortfall: Tokens,
     expects_spike: bool,
 ) -> Tokens {
-    let Some(record) = ledger.records.iter().find(|r| r.region == region) else { return Tokens::ZERO };
+    let Some(record) = ledger.record(region) else { return Tokens::ZERO };
     if ledger.frozen || !lacks.is_positive() {
         return Tokens::ZERO;
     }

@@ -3,12 +3,8 @@
 use crate::pool::capacity::PoolCapacity;
 use crate::pool::entry::RegionId;
 use crate::pool::ledger::Breach;
-use crate::pool::record::{LeaseRecord, Need};
+use crate::pool::record::{LeaseRecord, Need, Tenure};
 use crate::quota::amount::{MICROS_PER_TOKEN, Micros, Rate, Tokens};
-
-/// From this feature level on, a push divides the pool's tokens among its recipients. Below it, the first
-/// recipient may take them all.
-pub(in crate::pool) const SHARES_TOKENS: u32 = 5;
 
 /// The pool's offer to one region.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -42,6 +38,22 @@ pub(in crate::pool) fn note_demand(
     record.demand = demand.or_zero();
     record.need = Need::wanting(want);
     record.largest_cost = largest_cost.clamp(one, capacity.division.burst.max(one));
+}
+
+/// Writes an allocation into the record.
+///
+/// The liability stays at the larger of held and offered until the region's next request confirms that it
+/// shrank. Tokens in transit add to the held burst, because the region can meanwhile refill to its old cap
+/// and spend that. The expiry never precedes `older`, because the region may use its previous lease until it
+/// reads this record.
+pub(in crate::pool) fn write(record: &mut LeaseRecord, now: Micros, older: Micros, allocation: &Allocation) {
+    record.offer_burst = allocation.burst;
+    record.offer_rate = allocation.rate;
+    record.granted = allocation.tokens;
+    record.burst = (record.burst + allocation.tokens).max(allocation.burst);
+    record.rate = record.rate.max(allocation.rate);
+    record.tenure = Tenure::timed(allocation.lease);
+    record.expires = (now + allocation.lease).max(older);
 }
 
 /// Divides `total` among `needs`, max-min fair, by progressive filling (Bertsekas and Gallager, Data

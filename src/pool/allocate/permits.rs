@@ -5,18 +5,41 @@
 //! another region waits, and returns them. The pool then pushes them to the waiting region.
 //! [`crate::quota::counted`] enforces the limit in the stores.
 
-use super::offer::{Allocation, max_min};
+use super::offer::{Allocation, Answer, max_min, note_demand, write};
 use crate::pool::capacity::PoolCapacity;
-use crate::pool::entry::RegionId;
-use crate::pool::ledger::Ledger;
+use crate::pool::entry::{LeaseRequest, RegionId};
+use crate::pool::ledger::{Breach, Ledger, Sender};
 use crate::pool::record::LeaseRecord;
 use crate::quota::amount::{Micros, Rate, Tokens};
 
 /// Callers that got nothing are presumed to keep retrying for this long.
 const RETRY_WINDOW: Micros = Micros::seconds(3);
 
+/// Takes back what the region releases, renews its lease, and offers what is free to other regions.
+pub(in crate::pool) fn answer(
+    capacity: &PoolCapacity<'_>,
+    ledger: &mut Ledger,
+    request: &LeaseRequest,
+    sender: Sender,
+) -> Option<Answer> {
+    let (now, released) = (ledger.at, ledger.release(capacity, request, sender)?);
+    let (_, free_before) = ledger.free(capacity);
+    let record = ledger.record_mut(request.region)?;
+    (record.epoch, record.seq, record.push, record.state.live) = (request.epoch, request.seq, 0, true);
+    let (demand, want) = if sender.is_active { (request.demand, request.want) } else { Default::default() };
+    note_demand(record, capacity, now, demand, want, request.largest_cost);
+    let allocation = match sender.is_active && !ledger.frozen {
+        true => decide(capacity, ledger, ledger.record(request.region)?, request.shortfall.or_zero()),
+        false => Allocation::default(),
+    };
+    write(ledger.record_mut(request.region)?, now, released.expires, &allocation);
+    let regions = distribute(capacity, ledger, request.region);
+    let is_overcommitted = ledger.free(capacity).1 < free_before.min(Tokens::ZERO);
+    Some(Answer { regions, balance: if is_overcommitted { Err(Breach::Overcommitted) } else { Ok(()) } })
+}
+
 /// Grants free permits up to the region's shortfall or its fair share, whichever is larger.
-pub(super) fn decide(
+fn decide(
     capacity: &PoolCapacity<'_>,
     ledger: &Ledger,
     record: &LeaseRecord,
@@ -39,20 +62,16 @@ pub(super) fn decide(
     Allocation { rate: Rate::ZERO, burst, tokens: Tokens::ZERO, lease: capacity.division.lease }
 }
 
-/// Pushes free permits to waiting regions other than `requester`. Returns the regions served.
-pub(super) fn distribute(
-    capacity: &PoolCapacity<'_>,
-    ledger: &mut Ledger,
-    requester: RegionId,
-) -> Vec<RegionId> {
-    let mut pushed = Vec::new();
+/// Pushes free permits to waiting regions other than `requester`. Returns it and the regions served.
+fn distribute(capacity: &PoolCapacity<'_>, ledger: &mut Ledger, requester: RegionId) -> Vec<RegionId> {
+    let mut pushed = vec![requester];
     for at in 0..ledger.records.len() {
         let (_, free) = ledger.free(capacity);
         let Some(record) = ledger.records.get(at) else { break };
         // Skip a record until its region confirms that it shrank to the last offer.
         let confirmed = record.state.live && record.offer_burst == record.burst;
         let more = Tokens::whole(unmet_demand(ledger, record).min(free).floor());
-        if record.region == requester || !confirmed || !more.is_positive() {
+        if ledger.frozen || record.region == requester || !confirmed || !more.is_positive() {
             continue;
         }
         let Some(record) = ledger.records.get_mut(at) else { break };

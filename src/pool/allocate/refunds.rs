@@ -47,7 +47,9 @@ pub(super) fn add_to_leases(
     }
     let own = ledger.record(request.region).map(|r| (r.region, r.burst - r.granted - request.level));
     let others = ledger.records.iter().filter(|r| r.region != request.region);
-    let rooms: Vec<_> = own.into_iter().chain(others.map(|r| (r.region, room(ledger, r)))).collect();
+    let mut rooms: Vec<_> = own.into_iter().chain(others.map(|r| (r.region, room(ledger, r)))).collect();
+    // The level counts waiting requests as served, but they make room only after the install.
+    rooms.sort_by_key(|(region, _)| *region == request.region && request.shortfall.is_positive());
     for (region, room) in rooms {
         let tokens = room.min(left);
         if !tokens.is_positive() {

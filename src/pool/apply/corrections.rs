@@ -18,14 +18,15 @@
 
 use crate::pool::Pool;
 use crate::pool::allocate::allotments;
+use crate::pool::capacity::{Divided, PoolCapacity};
 use crate::pool::corrections::Correction;
-use crate::pool::entry::{Applied, RegionId, ResetBucket, ResetRefusal, SetBucket};
-use crate::pool::members::{Member, MemberPhase};
-use crate::pool::record::LeaseRecord;
+use crate::pool::entry::{Applied, RegionId, ResetBucket, ResetRefusal, SetBucket, TakeReset};
+use crate::pool::ledger::Ledger;
+use crate::pool::members::MemberPhase;
 use crate::pool::resets::RESET_TEXT_MAX;
 use crate::quota::amount::{Level, Scale, Tokens};
 use crate::quota::calendar::Window;
-use crate::quota::policy::Share;
+use crate::quota::policy::{Division, Share};
 
 impl Pool {
     pub(super) fn set_bucket(&mut self, set: &SetBucket, applied: &mut Applied) -> Result<u64, ResetRefusal> {
@@ -34,60 +35,56 @@ impl Pool {
         if by.len() > RESET_TEXT_MAX || reason.len() > RESET_TEXT_MAX {
             return Err(ResetRefusal::TooLong);
         }
-        let slot = self.policies.slot(*id).ok_or(ResetRefusal::NoLimit)?;
-        let (capacity, policy) = slot.capacity().zip(slot.policy()).ok_or(ResetRefusal::NoLimit)?;
-        let window = self.open_window(slot, *bucket, *start).map_err(|()| ResetRefusal::WindowOver)?;
-        if !self.resets.has_room(*bucket, self.raft_time, |policy| self.policies.slot(policy).is_some()) {
+        let slot = self.limits.policies.slot(*id).ok_or(ResetRefusal::NoLimit)?;
+        let (usual, policy) = slot.division().zip(slot.policy()).ok_or(ResetRefusal::NoLimit)?;
+        let window = self.limits.open_window(&self.cluster, *id, *bucket, *start);
+        let window = window.map_err(|()| ResetRefusal::WindowOver)?;
+        if !self
+            .ledgers
+            .resets
+            .has_room(*bucket, self.cluster.raft_time, |policy| self.limits.policies.slot(policy).is_some())
+        {
             return Err(ResetRefusal::TooMany);
         }
-        let scheduled = self.schedule(*id).zip(*start).and_then(|(schedule, start)| {
-            let own = self.customers().limit(policy, *bucket);
-            schedule.redivided(own.as_ref().unwrap_or(&policy.limit), policy.scale, start)
-        });
-        let (whole, pooled) = (
-            self.whole(*id, *bucket).unwrap_or_default(),
-            scheduled.as_ref().unwrap_or(&capacity.division).pooled,
-        );
+        // What is withheld guards against unknown spending, and the operator's figure replaces that.
+        let own = self.limits.entitled(slot, &self.limits.limit(policy, *bucket), *start);
+        let &Division { burst: whole, pooled, .. } = own.as_ref().unwrap_or(usual);
         let wanted = left.map_or(whole, |left| left.or_zero().min(whole));
         let permits = policy.permits().is_some();
-        let regions: Vec<RegionId> = self.holders().map(|member| member.id).collect();
+        let regions: Vec<RegionId> = self.cluster.holders().map(|member| member.id).collect();
         let targets = match window {
             _ if permits => vec![Tokens::ZERO; regions.len()],
             Some(window) if pooled => {
-                let served = self.set_quota(set, window, wanted, &regions)?;
+                let served = self.set_quota(set, window, wanted)?;
                 applied.records.extend(served.into_iter().map(|region| (region, *bucket)));
                 vec![Tokens::ZERO; regions.len()]
             }
             None if pooled => self.set_token_bucket(reset, wanted, &regions)?,
             _ => {
-                // The window's caps guard against unknown spending, and the operator's figure replaces that.
-                let own = self.customers().limit(policy, *bucket).zip(self.layouts().get(id));
-                let own = scheduled
-                    .or_else(|| own.and_then(|(limit, layouts)| layouts.settled(&limit, policy.scale)));
                 let caps = regions.iter().map(|region| match &own {
                     Some(own) => own.shares.get(usize::from(region.0)).map_or(Tokens::ZERO, Share::cap),
-                    None => self.share_in(*id, *region, None).cap(),
+                    None => slot.usable(*region).unwrap_or_default().cap(),
                 });
                 divide(wanted, &caps.collect::<Vec<_>>(), policy.scale)
             }
         };
-        let number = self.resets.add(reset, regions.into_iter().zip(targets).collect(), self.raft_time);
+        let number = self.ledgers.resets.add(
+            reset,
+            regions.into_iter().zip(targets).collect(),
+            self.cluster.raft_time,
+        );
         let correction = Correction { number, start: *start, left: *left };
-        self.corrections.note(*bucket, correction, &self.resets);
+        self.limits.corrections.note(*bucket, correction, &self.ledgers.resets);
         Ok(number)
     }
 
-    /// The regions that may hold part of a limit.
-    pub(in crate::pool) fn holders(&self) -> impl Iterator<Item = Member> {
-        self.members.all().filter(|member| member.phase != MemberPhase::Removed && !member.witness)
-    }
-
-    /// The share that a region may use, within `window` for a quota.
-    fn share_in(&self, policy: u32, region: RegionId, window: Option<Window>) -> Share {
-        let capped = self.capped_reserve_now(policy, region).zip(window);
-        let capped =
-            capped.filter(|((before, _), window)| window.start < *before).map(|((_, share), _)| share);
-        capped.or_else(|| self.usable_reserve(policy, region)).unwrap_or_default()
+    pub(super) fn take_reset(&mut self, take: &TakeReset, applied: &mut Applied) {
+        let stale_epoch = take.epoch != self.cluster.members.epoch(take.region).0;
+        if stale_epoch || self.cluster.members.phase(take.region) == MemberPhase::Removed {
+            return;
+        }
+        self.ledgers.resets.take(take);
+        applied.acknowledged = true;
     }
 
     /// Adjusts the window's total. Returns the waiting regions that received tokens.
@@ -96,54 +93,42 @@ impl Pool {
         set: &SetBucket,
         window: Window,
         wanted: Tokens,
-        regions: &[RegionId],
     ) -> Result<Vec<RegionId>, ResetRefusal> {
-        let (policy, bucket) = (set.reset.policy, set.reset.bucket);
-        let holders: Vec<QuotaHolder> =
-            regions.iter().map(|region| self.quota_holder(set, *region, window)).collect();
-        let left = self.with_ledger(policy, bucket, Some(window), |_, ledger, _| {
-            let unspent = holders.iter().map(|holder| holder.unspent(&ledger.records));
-            (!ledger.frozen).then(|| ledger.level.tokens + unspent.sum())
-        });
-        let slot = self.policies.slot(policy).filter(|_| self.own_capacity(policy, bucket).is_none());
-        let gain = slot.map_or(Tokens::ZERO, |slot| self.windows.pool_gain(slot, window));
-        let left = left.ok_or(ResetRefusal::TooMany)?.ok_or(ResetRefusal::Frozen)? + gain;
-        let overdrafts: Tokens = holders.iter().map(|holder| holder.share.overdraft).sum();
-        let added = self.corrections.added(&bucket) + wanted + overdrafts - left;
-        self.corrections.set_added(bucket, added);
-        let served = self.with_ledger(policy, bucket, Some(window), |capacity, ledger, _| {
-            allotments::distribute(capacity, ledger, None)
-        });
-        Ok(served.unwrap_or_default())
-    }
-
-    fn quota_holder(&self, set: &SetBucket, region: RegionId, window: Window) -> QuotaHolder {
-        let (policy, bucket) = (set.reset.policy, set.reset.bucket);
-        let (share, reserve) = match self.own_share(policy, bucket, region) {
-            Some(share) => (share, share.cap()),
-            None => {
-                (self.share_in(policy, region, Some(window)), self.largest_reserve(policy, region, window))
-            }
+        let ResetBucket { policy, bucket, .. } = set.reset;
+        let capacity = self.capacity(policy, bucket, self.cluster.raft_time).ok_or(ResetRefusal::NoLimit)?;
+        let holders: Vec<_> =
+            self.cluster.holders().map(|m| self.quota_holder(set, &capacity, m.id)).collect();
+        let gain = if capacity.has_layout() {
+            Tokens::ZERO
+        } else {
+            self.limits.caps.pool_gain(capacity.slot, window.start)
         };
-        let epoch = self.members.epoch(region).0;
-        let spent =
-            set.spent.iter().find(|(of, reported_epoch, _)| (*of, *reported_epoch) == (region, epoch));
-        let reported =
-            self.datasets.first_epoch_with_data(region, epoch).zip(spent.map(|(.., spent)| spent.or_zero()));
-        QuotaHolder { region, share, reserve, reported }
+        let (_, ledger) = self.ledger_to_correct(&set.reset, Some(window))?;
+        let unspent = holders.iter().map(|holder| holder.unspent(ledger) - holder.share.overdraft);
+        let left = ledger.level.tokens + gain + unspent.sum();
+        self.limits.corrections.add(bucket, wanted - left);
+        let (capacity, ledger) = self.ledger_to_correct(&set.reset, Some(window))?;
+        Ok(allotments::distribute(&capacity, ledger, None))
     }
 
-    /// The most that a region's reserve can become in `window`, with its overdraft.
-    fn largest_reserve(&self, policy: u32, region: RegionId, window: Window) -> Tokens {
-        let share = self.share_in(policy, region, Some(window));
-        let moved = self.capped_reserve_now(policy, region).is_some_and(|(before, _)| window.start < before);
-        // While a raise settles, the region's reserve has yet to grow to the counted size.
-        let counted = self.policies.reserved_of(policy, region).1.max(share.cap());
-        match self.windows.caps(policy, region).filter(|(before, _)| window.start < *before) {
-            Some((_, most)) => counted.min(most.cap()),
-            None if moved => share.cap(),
-            None => counted,
-        }
+    fn ledger_to_correct(
+        &mut self,
+        reset: &ResetBucket,
+        window: Option<Window>,
+    ) -> Result<(PoolCapacity<'_>, &mut Ledger), ResetRefusal> {
+        let found = self.ledger_mut(reset.policy, reset.bucket, window).ok_or(ResetRefusal::TooMany)?;
+        if found.1.frozen { Err(ResetRefusal::Frozen) } else { Ok(found) }
+    }
+
+    fn quota_holder(&self, set: &SetBucket, capacity: &PoolCapacity<'_>, region: RegionId) -> QuotaHolder {
+        let (id, start, epoch) = (set.reset.policy, set.start.unwrap_or_default(), self.epoch(region).0);
+        let (share, reserve) = match capacity.divided {
+            Divided::ByLayout => (capacity.share_of(region), capacity.share_of(region).cap()),
+            Divided::ByVersions => self.limits.capped_share(id, region, start, self.cluster.now()),
+        };
+        let spent = set.spent.iter().find(|(of, since, _)| (*of, *since) == (region, epoch));
+        let reported = self.cluster.data_since(region).zip(spent.map(|(.., spent)| spent.or_zero()));
+        QuotaHolder { region, share, reserve, reported }
     }
 
     /// Sets the pool's level. Returns each region's target level, including tokens under its lease.
@@ -155,31 +140,23 @@ impl Pool {
     ) -> Result<Vec<Tokens>, ResetRefusal> {
         let reserves: Vec<Share> =
             regions.iter().map(|region| self.reserve(reset.policy, reset.bucket, *region)).collect();
-        let targets = self.with_ledger(reset.policy, reset.bucket, None, |capacity, ledger, _| {
-            if ledger.frozen {
-                return None;
-            }
-            // Each region clears its own debt when it sets its bucket.
-            ledger.clear_debts();
-            let leased = |region: &RegionId| {
-                let record = ledger.records.iter().find(|record| record.region == *region);
-                record.map_or(Tokens::ZERO, |record| record.burst)
-            };
-            let leased: Vec<Tokens> = regions.iter().map(leased).collect();
-            let reserved: Tokens = reserves.iter().map(|reserve| reserve.burst).sum();
-            let whole = capacity.division.burst.max(reserved);
-            let targets: Vec<Tokens> =
-                reserves.iter().map(|reserve| reserve.burst.mul_div(wanted.0, whole.0)).collect();
-            let rest = wanted - targets.iter().copied().sum();
-            let in_pool = rest.min(ledger.free(capacity).1).or_zero();
-            ledger.level = Level::new(in_pool);
-            // Tokens beyond the pool's free burst go to the regions that lease the rest of the burst.
-            let extras = proportional(rest - in_pool, &leased).collect::<Vec<_>>();
-            let targets = targets.iter().zip(extras).map(|(target, extras)| *target + extras);
-            let with_overdraft = targets.zip(&reserves).map(|(target, reserve)| target + reserve.overdraft);
-            Some(with_overdraft.collect())
-        });
-        targets.ok_or(ResetRefusal::TooMany)?.ok_or(ResetRefusal::Frozen)
+        let (capacity, ledger) = self.ledger_to_correct(reset, None)?;
+        // Each region clears its own debt when it sets its bucket.
+        ledger.clear_debts();
+        let leased = |region: &RegionId| ledger.record(*region).map_or(Tokens::ZERO, |record| record.burst);
+        let leased: Vec<Tokens> = regions.iter().map(leased).collect();
+        let reserved: Tokens = reserves.iter().map(|reserve| reserve.burst).sum();
+        let whole = capacity.division.burst.max(reserved);
+        let targets: Vec<Tokens> =
+            reserves.iter().map(|reserve| reserve.burst.mul_div(wanted.0, whole.0)).collect();
+        let rest = wanted - targets.iter().copied().sum();
+        let in_pool = rest.min(ledger.free(&capacity).1).or_zero();
+        ledger.level = Level::new(in_pool);
+        // Tokens beyond the pool's free burst go to the regions that lease the rest of the burst.
+        let extras = proportional(rest - in_pool, &leased).collect::<Vec<_>>();
+        let targets = targets.iter().zip(extras).map(|(target, extras)| *target + extras);
+        let with_overdraft = targets.zip(&reserves).map(|(target, reserve)| target + reserve.overdraft);
+        Ok(with_overdraft.collect())
     }
 }
 
@@ -195,9 +172,8 @@ struct QuotaHolder {
 
 impl QuotaHolder {
     /// An upper bound on the region's unspent tokens, including the overdraft.
-    fn unspent(&self, records: &[LeaseRecord]) -> Tokens {
-        let record = records.iter().find(|record| record.region == self.region);
-        match (record, self.reported) {
+    fn unspent(&self, ledger: &Ledger) -> Tokens {
+        match (ledger.record(self.region), self.reported) {
             // The record is a window lease, written below the feature level of allotments.
             (Some(record), _) if !record.is_allotment() => (self.reserve + record.liability().1).or_zero(),
             (record, Some((since, spent))) => {

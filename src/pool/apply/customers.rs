@@ -1,7 +1,7 @@
 //! Changes customers, tops their buckets up, and adds the regions' counts of usage.
 
 use crate::pool::Pool;
-use crate::pool::customers::{CUSTOMERS_MAX, CustomerEvent, CustomerEventKind, Direction, OVERRIDES_MAX};
+use crate::pool::customers::{CUSTOMERS_MAX, CustomerEventKind, Direction, OVERRIDES_MAX};
 use crate::pool::entry::{
     CustomerChange, CustomerRefusal, RegionId, Resize, SetCustomers, TopUp, UsageReport,
 };
@@ -18,7 +18,7 @@ use std::sync::Arc;
 impl Pool {
     /// Returns the customers' revision.
     pub(super) fn set_customers(&mut self, set: &SetCustomers) -> Result<u64, CustomerRefusal> {
-        let (policies, now) = (self.sold_policies(), self.caught_up_time());
+        let (policies, now) = (self.sold_policies(), self.cluster.caught_up_time());
         self.check_changes(&set.changes, &policies, now)?;
         let (mut first, mut count) = (None, 0_u64);
         for change in &set.changes {
@@ -28,20 +28,14 @@ impl Pool {
         }
         if let Some(CustomerChange { name, terms, .. }) = first {
             let change = terms.clone().map_or(CustomerEventKind::Removed, CustomerEventKind::Set);
-            self.customers.record(CustomerEvent {
-                revision: self.customers.book().revision(),
-                customer: name.clone(),
-                count,
-                change,
-                note: set.note.clone(),
-            });
+            self.limits.customers.record(name, count, change, &set.note);
         }
-        Ok(self.customers.book().revision())
+        Ok(self.customers().revision())
     }
 
     /// The policies with a `customer_key`.
     pub(super) fn sold_policies(&self) -> Vec<Arc<Policy>> {
-        let sold = self.policies.iter().filter(|(_, policy, _)| policy.plans.is_some());
+        let sold = self.limits.policies.iter().filter(|(_, policy, _)| policy.plans.is_some());
         sold.map(|(_, policy, _)| Arc::clone(policy)).collect()
     }
 
@@ -52,7 +46,7 @@ impl Pool {
         now: Option<Micros>,
     ) -> Result<(), CustomerRefusal> {
         let (book, catalogue) =
-            (self.customers.book(), Catalogue::of(policies.iter().map(|policy| &**policy)));
+            (self.limits.customers.book(), Catalogue::of(policies.iter().map(|policy| &**policy)));
         let (mut named, mut size) = (BTreeSet::new(), book.size());
         let has_windows = policies.iter().any(|policy| policy.period().is_some());
         for CustomerChange { name, expected, terms } in changes {
@@ -61,9 +55,8 @@ impl Pool {
                 return Err(CustomerRefusal::NameTaken);
             }
             let before = known.and_then(|known| known.terms.as_ref());
-            if expected
-                .is_some_and(|expected| expected != before.and(known).map_or(0, |known| known.revision))
-            {
+            let revision = before.and(known).map_or(0, |known| known.revision);
+            if expected.is_some_and(|expected| expected != revision) {
                 return Err(CustomerRefusal::Conflict);
             }
             if terms.as_ref().is_some_and(|terms| catalogue.check(name, terms, before).is_err()) {
@@ -81,7 +74,7 @@ impl Pool {
     /// Returns whether anything changed.
     fn change_customer(&mut self, change: &CustomerChange, policies: &[Arc<Policy>], now: Micros) -> bool {
         let (id, unknown) = (CustomerId::of(&change.name), Customer::unknown(&change.name));
-        let before = self.customers.book().get(id).unwrap_or(&unknown);
+        let before = self.customers().get(id).unwrap_or(&unknown);
         if before.terms == change.terms {
             return false;
         }
@@ -89,14 +82,11 @@ impl Pool {
         let is_running = |policy: &&Policy| {
             let mut rows = self.usage.rows(Some(id), None);
             policy.keeps_usage.is_none()
-                || self.customers.book().knows(id)
+                || self.customers().knows(id)
                 || rows.any(|row| row.period.policy == policy.name && now < row.period.window.end)
         };
-        let next = before.changed(
-            change.terms.clone(),
-            policies.iter().map(|policy| &**policy).filter(is_running),
-            now,
-        );
+        let running = policies.iter().map(|policy| &**policy).filter(is_running);
+        let next = before.changed(change.terms.clone(), running, now);
         let amount =
             |customer: &Customer, policy: &Policy| limit_of(customer.terms.as_ref(), policy).amount();
         let falls = |policy: &Arc<Policy>| {
@@ -106,17 +96,17 @@ impl Pool {
                     .is_some_and(|(new, old)| new.is_below(old))
         };
         if policies.iter().any(falls) {
-            self.customers.note_reduction();
+            self.limits.customers.note_reduction();
         }
         self.keep_own_credits(&next, policies);
-        self.customers.put(next);
+        self.limits.customers.put(next);
         self.renew_usage_limits(id, policies, now);
         true
     }
 
     /// A row keeps the quota with which its window ends, also if no request follows a change.
     pub(super) fn renew_usage_limits(&mut self, customer: CustomerId, policies: &[Arc<Policy>], now: Micros) {
-        let book = self.customers.book();
+        let book = self.limits.customers.book();
         self.usage.renew_limits(customer, now, |name, bucket| {
             quota_of(book, policies.iter().find(|policy| *policy.name == *name)?, bucket)
         });
@@ -124,60 +114,59 @@ impl Pool {
 
     /// Returns the customers' revision.
     pub(super) fn top_up(&mut self, top_up: &TopUp, direction: Direction) -> Result<u64, CustomerRefusal> {
-        let policy = self.policies.slot(top_up.policy).and_then(|slot| slot.policy()).cloned();
+        let policy = self.limits.policies.policy(top_up.policy).cloned();
         let policy = policy
             .filter(|_| top_up.id.len().max(top_up.customer.len()) <= RESET_TEXT_MAX)
             .ok_or(CustomerRefusal::Invalid)?;
-        let book = self.customers.book();
-        if self.customers.has_added(top_up, direction)? {
+        let book = self.limits.customers.book();
+        if self.limits.customers.has_added(top_up, direction)? {
             return Ok(book.revision());
         }
-        let now = self.caught_up_time().ok_or(CustomerRefusal::NoTime)?;
+        let now = self.cluster.caught_up_time().ok_or(CustomerRefusal::NoTime)?;
         let window = book.window_at(&policy, top_up.name, now).ok_or(CustomerRefusal::Invalid)?;
         let bucket = policy.window_bucket(top_up.name, window.start).ok_or(CustomerRefusal::Invalid)?;
         check_top_up(book, &policy, bucket, (top_up.amount, direction))?;
-        self.customers.add((top_up, direction), (bucket, window), now);
+        self.limits.customers.add((top_up, direction), (bucket, window), now);
         self.renew_usage_limits(CustomerId::in_bucket(bucket), std::slice::from_ref(&policy), now);
         let (policy, amount, id) = (Arc::clone(&policy.name), top_up.amount, top_up.id.clone());
         let change = match direction {
             Direction::Add => CustomerEventKind::TopUp { policy, amount, id },
             Direction::TakeBack => CustomerEventKind::TakenBack { policy, amount, id },
         };
-        self.customers.record(CustomerEvent {
-            revision: self.customers.book().revision(),
-            customer: top_up.customer.clone(),
-            count: 1,
-            change,
-            note: top_up.note.clone(),
-        });
-        Ok(self.customers.book().revision())
+        self.limits.customers.record(&top_up.customer, 1, change, &top_up.note);
+        Ok(self.customers().revision())
     }
 
     /// `None` if nothing changed.
     pub(super) fn resize(&mut self, &Resize { policy, bucket, start, quota }: &Resize) -> Option<()> {
-        let slot = self.policies.slot(policy)?;
-        let (book, policy) = (self.customers.book(), slot.policy().filter(|policy| policy.takes_overrides)?);
-        let (window, before) = (self.open_window(slot, bucket, Some(start)).ok()??, book.adjustment(bucket));
+        let slot = self.limits.policies.slot(policy)?;
+        let (book, policy) =
+            (self.limits.customers.book(), slot.policy().filter(|policy| policy.takes_overrides)?);
+        let (window, before) = (
+            self.limits.open_window(&self.cluster, slot.id, bucket, Some(start)).ok()??,
+            book.adjustment(bucket),
+        );
         let has_room = before != Adjustment::default() || book.adjusted() < OVERRIDES_MAX;
         let (old, new) =
             (book.limit(policy, bucket)?.amount()?, book.limit_with(policy, bucket, Some(quota))?.amount()?);
         (has_room && old != new).then_some(())?;
-        if new.is_below(old) && self.buckets.contains_key(&bucket) {
-            self.customers.note_reduction();
+        if new.is_below(old) && self.ledgers.buckets.contains_key(&bucket) {
+            self.limits.customers.note_reduction();
         }
-        self.customers.adjust(bucket, window, Adjustment { quota: Some(quota), ..before });
-        self.customers.sweep(self.cluster_time(self.raft_time)?);
+        self.limits.customers.adjust(bucket, window, Adjustment { quota: Some(quota), ..before });
+        self.limits.customers.sweep(self.cluster.now()?);
         Some(())
     }
 
     pub(super) fn report_usage(&mut self, report: &UsageReport) {
-        let is_current = report.epoch == self.members.epoch(report.region).0;
-        let named = self.datasets.first_epoch_with_data(report.region, report.epoch).filter(|_| is_current);
-        let Some(data) = named.and(self.datasets.data(report.region)) else { return };
-        let counted = self.policies.iter().filter(|(_, policy, _)| policy.keeps_usage.is_some());
+        let is_current = report.epoch == self.cluster.members.epoch(report.region).0;
+        let named =
+            self.cluster.datasets.first_epoch_with_data(report.region, report.epoch).filter(|_| is_current);
+        let Some(data) = named.and(self.cluster.datasets.data(report.region)) else { return };
+        let counted = self.limits.policies.iter().filter(|(_, policy, _)| policy.keeps_usage.is_some());
         let counted: BTreeMap<&str, &Policy> =
             counted.map(|(_, policy, _)| (&*policy.name, &**policy)).collect();
-        let (book, now) = (self.customers.book(), self.cluster_time(self.raft_time).unwrap_or_default());
+        let (book, now) = (self.limits.customers.book(), self.cluster.now().unwrap_or_default());
         let report = self.with_restarts(report, &counted);
         self.usage.add(&report, data, now, |policy, bucket| quota_of(book, counted.get(policy)?, bucket));
         self.tidy_usage();
@@ -185,20 +174,17 @@ impl Pool {
 
     /// Notes that the region's unreported usage is gone.
     pub(in crate::pool) fn lose_usage(&mut self, region: RegionId) {
-        let is_counted = self.policies.iter().any(|(_, policy, _)| policy.keeps_usage.is_some());
-        if let Some(member) = self.members.get(region).filter(|member| is_counted && !member.witness) {
-            self.usage.lose(
-                region,
-                &member.name,
-                self.furthest_time().or(self.cluster_time(self.raft_time)).unwrap_or(WALL_MAX),
-            );
+        let is_counted = self.limits.policies.iter().any(|(_, policy, _)| policy.keeps_usage.is_some());
+        if let Some(member) = self.cluster.members.get(region).filter(|member| is_counted && !member.witness)
+        {
+            let now = self.cluster.furthest_time().or(self.cluster.now()).unwrap_or(WALL_MAX);
+            self.usage.lose(region, &member.name, now);
         }
     }
 
     pub(super) fn tidy_usage(&mut self) {
-        if let Some(now) = self.cluster_time(self.raft_time) {
-            let regions: Vec<RegionId> = self.holders().map(|member| member.id).collect();
-            self.usage.tidy(regions.into_iter(), now);
+        if let Some(now) = self.cluster.now() {
+            self.usage.tidy(self.cluster.holders().map(|member| member.id), now);
         }
     }
 }

@@ -1,34 +1,39 @@
 //! Validates lease requests, finds their ledger, and hands them to the allocator of their kind.
 
-use crate::bugs::{Bug, planted};
 use crate::pool::Pool;
+use crate::pool::allocate::allotments::WindowFacts;
 use crate::pool::allocate::offer::Answer;
-use crate::pool::allocate::{allotments, rate, timed};
+use crate::pool::allocate::{allotments, permits, rate};
 use crate::pool::capacity::PoolCapacity;
 use crate::pool::entry::{
     Applied, Keeping, LeaseRequest, RateRequest, RenewLiveness, SERVES_THROUGH_FAULTS, WindowLeaseRequest,
 };
 use crate::pool::ledger::{Ledger, Sender};
-use crate::pool::lost_credit;
+use crate::pool::legacy::timed;
 use crate::pool::members::MemberPhase;
 use crate::pool::policies::slot::PolicySlot;
-use crate::pool::record::REQUEST_AGE_MAX;
-use crate::pool::resets::Reset;
 use crate::quota::amount::Micros;
+use crate::quota::bucket::BucketId;
+use crate::quota::calendar::Window;
 use crate::quota::lease_times::LEASE_MAX;
-use crate::quota::policy::Mode;
 
 impl Pool {
     pub(super) fn renew_liveness(&mut self, renewal: &RenewLiveness) {
-        let (epoch, nonce) = self.members.epoch(renewal.region);
+        let (epoch, nonce) = self.cluster.members.epoch(renewal.region);
         // A region that has left has a new epoch too.
-        if nonce == renewal.nonce && self.datasets.first_epoch_with_data(renewal.region, epoch).is_some() {
-            self.liveness.renew(renewal, epoch, self.raft_time);
-            if self.feature_level() >= SERVES_THROUGH_FAULTS {
-                self.liveness.extend_run(renewal.region);
+        if nonce == renewal.nonce
+            && self.cluster.datasets.first_epoch_with_data(renewal.region, epoch).is_some()
+        {
+            self.cluster.liveness.renew(renewal, epoch, self.cluster.raft_time);
+            if self.cluster.feature_level() >= SERVES_THROUGH_FAULTS {
+                self.cluster.liveness.extend_run(renewal.region);
             }
-            if let Some(now) = self.agreed_cluster_time() {
-                self.standing.cover(renewal.region, now + renewal.length.min(LEASE_MAX), self.raft_time);
+            if let Some(now) = self.cluster.agreed_time() {
+                self.ledgers.standing.cover(
+                    renewal.region,
+                    now + renewal.length.min(LEASE_MAX),
+                    self.cluster.raft_time,
+                );
             }
         }
     }
@@ -36,21 +41,21 @@ impl Pool {
     /// Answers a live region. One may return its lease even if the policy no longer leases anything.
     pub(super) fn request_rate(&mut self, op: &RateRequest, keeping: Keeping, applied: &mut Applied) {
         let LeaseRequest { region, epoch, policy, bucket, .. } = op.request;
-        let since = self.datasets.first_epoch_with_data(region, epoch);
-        let Some((since, incarnation)) = since.zip(self.liveness.incarnation(region)) else { return };
-        if !self.is_current(&op.request) {
+        let since = self.cluster.datasets.first_epoch_with_data(region, epoch);
+        let Some((since, incarnation)) = since.zip(self.cluster.liveness.incarnation(region)) else { return };
+        if !self.cluster.is_current(&op.request) {
             return;
         }
 
-        if !self.policies.slot(policy).is_some_and(PolicySlot::leases_rate) {
-            let ledger = self.buckets.get_mut(&bucket).filter(|ledger| ledger.policy == policy);
+        if !self.limits.policies.slot(policy).is_some_and(PolicySlot::leases_rate) {
+            let ledger = self.ledgers.buckets.get_mut(&bucket).filter(|ledger| ledger.policy == policy);
             if ledger.is_some_and(|ledger| rate::take_back(ledger, &op.request, since)) {
                 applied.records.push((region, bucket));
             }
             return;
         }
         let sender = self.sender(&op.request, since);
-        self.answer_with(&op.request, None, applied, |capacity, ledger, _| {
+        self.answer_with(&op.request, None, applied, |capacity, ledger| {
             rate::answer(capacity, ledger, (op, keeping), (sender, incarnation))
         });
     }
@@ -61,19 +66,24 @@ impl Pool {
         start: Option<Micros>,
         applied: &mut Applied,
     ) {
-        if self.leases_stay() && self.policies.slot(request.policy).is_some_and(PolicySlot::leases_rate) {
+        if self.cluster.leases_stay()
+            && self.limits.policies.slot(request.policy).is_some_and(PolicySlot::leases_rate)
+        {
             return;
         }
 
-        let since = match self.datasets.first_epoch_with_data(request.region, request.epoch) {
+        let since = match self.cluster.datasets.first_epoch_with_data(request.region, request.epoch) {
             Some(since) => since,
             // A lease in unidentified data could later pass for one in the data before it.
-            None if self.datasets.data(request.region).is_some() => return,
+            None if self.cluster.datasets.data(request.region).is_some() => return,
             None => request.epoch,
         };
         let sender = self.sender(request, since);
-        self.answer_with(request, start, applied, |capacity, ledger, reset| {
-            timed::answer(capacity, ledger, request, sender, reset)
+        let reset = self.ledgers.resets.get(&request.bucket).cloned();
+        let reset = reset.filter(|_| self.correction(&request.bucket).is_none());
+        self.answer_with(request, start, applied, |capacity, ledger| match capacity.permits {
+            true => permits::answer(capacity, ledger, request, sender),
+            false => timed::answer(capacity, ledger, request, sender, reset.as_ref()),
         });
     }
 
@@ -82,23 +92,16 @@ impl Pool {
         WindowLeaseRequest { start, request }: &WindowLeaseRequest,
         applied: &mut Applied,
     ) {
-        let Some(since) = self.datasets.first_epoch_with_data(request.region, request.epoch) else { return };
-        let policy = self.policies.slot(request.policy).and_then(PolicySlot::policy);
-        let is_budget = self.leases_stay() && policy.is_some_and(|policy| !policy.has_short_windows());
+        let Some(since) = self.cluster.datasets.first_epoch_with_data(request.region, request.epoch) else {
+            return;
+        };
+        let policy = self.limits.policies.policy(request.policy);
+        let is_budget =
+            self.cluster.leases_stay() && policy.is_some_and(|policy| !policy.has_short_windows());
         let sender = self.sender(request, since);
-        let has_reserve = self.has_reserve(request.region, *start);
-        let keeps_lost_credit = self.keeps_lost_credit(request.policy);
-        self.answer_with(request, Some(*start), applied, |capacity, ledger, _| {
-            if keeps_lost_credit {
-                lost_credit::set_aside(ledger, request.region, since);
-            }
-            allotments::answer(
-                capacity,
-                ledger,
-                request,
-                sender,
-                allotments::WindowFacts { is_budget, has_reserve },
-            )
+        let facts = WindowFacts { is_budget, has_reserve: self.cluster.has_reserve(request.region, *start) };
+        self.answer_with(request, Some(*start), applied, |capacity, ledger| {
+            allotments::answer(capacity, ledger, request, sender, facts)
         });
     }
 
@@ -108,52 +111,59 @@ impl Pool {
         request: &LeaseRequest,
         start: Option<Micros>,
         applied: &mut Applied,
-        answer: impl FnOnce(&PoolCapacity<'_>, &mut Ledger, Option<&Reset>) -> Option<Answer>,
+        answer: impl FnOnce(&PoolCapacity<'_>, &mut Ledger) -> Option<Answer>,
     ) {
-        if !self.is_valid(request, start) {
+        let Ok(window) = self.valid_window(request, start) else { return };
+        let Some((capacity, ledger)) = self.ledger_mut(request.policy, request.bucket, window) else {
             return;
-        }
-
-        let Some(slot) = self.policies.slot(request.policy) else { return };
-        let Ok(window) = self.open_window(slot, request.bucket, start) else { return };
-        let written = self.with_ledger(request.policy, request.bucket, window, |capacity, ledger, reset| {
-            let written = answer(capacity, ledger, reset)?;
-            let balances = written.balance.and_then(|()| ledger.check(capacity)).is_ok();
-            ledger.frozen |= !balances;
-            Some((written.regions, balances))
-        });
-        let Some((regions, balances)) = written.flatten() else { return };
+        };
+        let Some(Answer { regions, balance }) = answer(&capacity, ledger) else { return };
         applied.records.extend(regions.into_iter().map(|region| (region, request.bucket)));
-        if !balances {
+        if balance.and_then(|()| ledger.check(&capacity)).is_err() {
+            ledger.frozen = true;
             applied.breached.push(request.bucket);
         }
     }
 
-    /// Whether the request is valid, apart from its sequence number, which the ledger checks.
-    pub(super) fn is_valid(&self, request: &LeaseRequest, start: Option<Micros>) -> bool {
-        let slot = self.policies.slot(request.policy);
-        let slot = slot.filter(|slot| match self.schedules.of(slot).zip(start) {
-            Some((schedule, start)) => schedule.layout_at(start).mode() != Mode::Split,
-            None => slot.division().is_some_and(|division| division.pooled),
-        });
-        self.is_current(request)
-            && slot.is_some_and(|slot| self.open_window(slot, request.bucket, start).is_ok())
+    /// See [`Ledgers::open`](crate::pool::Ledgers::open). Only [`OpenWindow`](crate::pool::OpenWindow) creates
+    /// one that may have standing allotments.
+    pub(in crate::pool) fn ledger_mut(
+        &mut self,
+        policy: u32,
+        bucket: BucketId,
+        window: Option<Window>,
+    ) -> Option<(PoolCapacity<'_>, &mut Ledger)> {
+        let is_short =
+            self.cluster.leases_stay() && self.limits.may_have_standing(self.limits.policies.slot(policy)?);
+        if let (Some(window), true, false) = (window, is_short, self.ledgers.buckets.contains_key(&bucket)) {
+            self.ledgers.standing.pause(self.cluster.raft_time);
+            if self.ledgers.standing.may_apply_to(window) {
+                return None;
+            }
+        }
+        self.ledgers.open((&self.limits, &self.cluster), (policy, bucket), window)
     }
 
-    /// Whether the request comes from a member's current epoch, and is not too old.
-    fn is_current(&self, request: &LeaseRequest) -> bool {
-        let sent = request.seen.raft_time + request.age.or_zero();
-        let stale_epoch = request.epoch != self.members.epoch(request.region).0
-            && !planted(Bug::NoEpoch)
-            && !planted(Bug::TwoSessions);
-        let too_late = self.raft_time - sent > REQUEST_AGE_MAX;
-        self.members.phase(request.region) != MemberPhase::Removed && !stale_epoch && !too_late
+    /// The window of a request that is valid, apart from its sequence number, which the ledger checks.
+    pub(in crate::pool) fn valid_window(
+        &self,
+        request: &LeaseRequest,
+        start: Option<Micros>,
+    ) -> Result<Option<Window>, ()> {
+        let is_pooled = match self.limits.schedule(request.policy).zip(start) {
+            Some((schedule, start)) => schedule.layout_at(start).is_pooled(),
+            None => self.limits.may_be_pooled(request.policy),
+        };
+        if !is_pooled || !self.cluster.is_current(request) {
+            return Err(());
+        }
+        self.limits.open_window(&self.cluster, request.policy, request.bucket, start)
     }
 
     fn sender(&self, request: &LeaseRequest, since: u64) -> Sender {
-        let pending = self.correction(&request.bucket).and(self.resets.get(&request.bucket));
+        let pending = self.correction(&request.bucket).and(self.ledgers.resets.get(&request.bucket));
         Sender {
-            is_active: self.members.phase(request.region) == MemberPhase::Active,
+            is_active: self.cluster.members.phase(request.region) == MemberPhase::Active,
             since,
             is_corrected: pending.is_some_and(|reset| reset.pending_for(request.region).is_some()),
         }

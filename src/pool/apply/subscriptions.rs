@@ -1,7 +1,7 @@
 //! Restarts a customer's windows, and lets customers keep their starting credit.
 
 use crate::pool::Pool;
-use crate::pool::customers::{CustomerEvent, CustomerEventKind};
+use crate::pool::customers::CustomerEventKind;
 use crate::pool::entry::{CustomerRefusal, Restart, SUBSCRIPTIONS, UsageCount, UsageReport};
 use crate::pool::resets::RESET_TEXT_MAX;
 use crate::quota::amount::{MICROS_PER_SECOND, Micros};
@@ -17,40 +17,30 @@ use std::sync::Arc;
 impl Pool {
     /// Returns the customers' revision.
     pub(super) fn restart(&mut self, restart: &Restart) -> Result<u64, CustomerRefusal> {
-        let (book, id) = (self.customers.book(), CustomerId::of(&restart.customer));
+        let (book, id) = (self.limits.customers.book(), CustomerId::of(&restart.customer));
         let known = book.get(id).filter(|known| *known.name == *restart.customer && known.terms.is_some());
         let known = known.ok_or(CustomerRefusal::Unknown)?;
         if restart.id.len() > RESET_TEXT_MAX {
             return Err(CustomerRefusal::Invalid);
         }
-        if self.customers.has_restarted(restart)? {
+        if self.limits.customers.has_restarted(restart)? {
             return Ok(book.revision());
         }
-        let now = self.caught_up_time().ok_or(CustomerRefusal::NoTime)?;
+        let now = self.cluster.caught_up_time().ok_or(CustomerRefusal::NoTime)?;
         // Rounded down, so that the very next top-up goes to the new window.
         let (at, policies) = (Micros::seconds(now.0.div_euclid(MICROS_PER_SECOND)), self.sold_policies());
         let next =
             known.restarted(policies.iter().map(|policy| &**policy), at).ok_or(CustomerRefusal::TooSoon)?;
         self.renew_usage_limits(id, &policies, now);
-        self.customers.restart(restart, next, now);
-        let book = self.customers.book();
+        self.limits.customers.restart(restart, next, now);
+        let book = self.limits.customers.book();
         self.usage.cut_short(id, |period, bucket| {
-            cut_short(
-                book,
-                policies.iter().find(|policy| policy.name == period.policy)?,
-                bucket,
-                period.window,
-            )
+            let policy = policies.iter().find(|policy| policy.name == period.policy)?;
+            cut_short(book, policy, bucket, period.window)
         });
-        let revision = book.revision();
-        self.customers.record(CustomerEvent {
-            revision,
-            customer: restart.customer.clone(),
-            count: 1,
-            change: CustomerEventKind::Restarted { id: restart.id.clone() },
-            note: restart.note.clone(),
-        });
-        Ok(revision)
+        let event = CustomerEventKind::Restarted { id: restart.id.clone() };
+        self.limits.customers.record(&restart.customer, 1, event, &restart.note);
+        Ok(self.customers().revision())
     }
 
     /// The report with each count in its window as it is now. A store labels a count once, so it goes on
@@ -61,12 +51,12 @@ impl Pool {
         policies: &BTreeMap<&str, &Policy>,
     ) -> Cow<'r, UsageReport> {
         let shorter = |period: &UsagePeriod, count: &UsageCount| {
-            cut_short(self.customers.book(), policies.get(&*period.policy)?, count.bucket, period.window)
+            cut_short(self.customers(), policies.get(&*period.policy)?, count.bucket, period.window)
         };
         let counts = || {
             report.periods.iter().flat_map(|(period, counts)| counts.iter().map(move |count| (period, count)))
         };
-        if self.feature_level() < SUBSCRIPTIONS
+        if self.cluster.feature_level() < SUBSCRIPTIONS
             || counts().all(|(period, count)| shorter(period, count).is_none())
         {
             return Cow::Borrowed(report);
@@ -80,16 +70,21 @@ impl Pool {
 
     /// Call this before the policies are replaced by `next`. A removed policy may return with less.
     pub(super) fn keep_starting_credits(&mut self, next: &[Policy]) {
-        if self.feature_level() < SUBSCRIPTIONS || self.customers.book().size() == 0 {
+        if self.cluster.feature_level() < SUBSCRIPTIONS || self.customers().size() == 0 {
             return;
         }
-        let plans: Vec<Plan> = self.customers.subscribers().keys().cloned().map(Some).chain([None]).collect();
+        let plans: Vec<Plan> =
+            self.limits.customers.subscribers().keys().cloned().map(Some).chain([None]).collect();
         for policy in self.sold_policies().iter().filter(|policy| policy.is_prepaid()) {
             let next = next.iter().find(|next| next.name == policy.name);
             for plan in &plans {
                 let credit = starting_credit(policy, plan);
                 if next.map_or(0, |next| starting_credit(next, plan)) < credit {
-                    self.customers.keep_credit(&policy.name, Keeper::Subscribers(plan.clone()), credit);
+                    self.limits.customers.keep_credit(
+                        &policy.name,
+                        Keeper::Subscribers(plan.clone()),
+                        credit,
+                    );
                 }
             }
         }
@@ -97,16 +92,16 @@ impl Pool {
 
     /// Call this before a customer becomes `next`, with another plan or removed.
     pub(super) fn keep_own_credits(&mut self, next: &Customer, policies: &[Arc<Policy>]) {
-        if self.feature_level() < SUBSCRIPTIONS {
+        if self.cluster.feature_level() < SUBSCRIPTIONS {
             return;
         }
         let id = CustomerId::of(&next.name);
         for policy in policies.iter().filter(|policy| policy.is_prepaid()) {
             let credit_of =
                 |of: &Customer| of.terms.as_ref().map_or(0, |terms| starting_credit(policy, &terms.plan));
-            let credit = self.customers.book().get(id).map_or(0, credit_of);
+            let credit = self.customers().get(id).map_or(0, credit_of);
             if credit_of(next) < credit {
-                self.customers.keep_credit(&policy.name, Keeper::Customer(id), credit);
+                self.limits.customers.keep_credit(&policy.name, Keeper::Customer(id), credit);
             }
         }
     }

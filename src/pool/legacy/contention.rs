@@ -1,6 +1,6 @@
 //! Signals in a ledger that regions lack capacity.
 
-use crate::pool::allocate::offer::{Allocation, SHARES_TOKENS};
+use crate::pool::allocate::offer::Allocation;
 use crate::pool::capacity::PoolCapacity;
 use crate::pool::entry::RegionId;
 use crate::pool::ledger::Ledger;
@@ -42,3 +42,7 @@ pub(in crate::pool) fn leaves_waiting(
         && shortfall.is_positive()
         && allocation.tokens < shortfall.min(largest_cost)
 }
+
+/// From this feature level on, a push divides the pool's tokens among its recipients. Below it, the first
+/// recipient may take them all.
+pub(super) const SHARES_TOKENS: u32 = 5;

@@ -5,7 +5,7 @@
 //! voids it, because the Raft clock has lost an unknown time. The pool keeps even a void loan until it ends:
 //! a store that has lost its data must not refill before.
 
-use crate::pool::entry::RegionId;
+use crate::pool::entry::{LeaseRequest, RegionId};
 use crate::quota::amount::{Micros, Rate};
 use crate::quota::bucket::BucketId;
 use serde::{Deserialize, Serialize};
@@ -123,4 +123,22 @@ impl<'a> BucketLoans<'a> {
     pub(in crate::pool) fn by(self, region: RegionId, at: Micros) -> Option<ReserveLoan> {
         self.valid_after(at).find(|loan| loan.region == region).copied()
     }
+}
+
+/// A [`LeaseRequest`] with a loan of reserve rate. The store stops using that rate before the region sends
+/// this.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LendReserve {
+    pub request: LeaseRequest,
+    /// The total reserve rate that the store leaves unused, including earlier loans.
+    pub rate: Rate,
+    /// The Raft time until which the pool may use the rate.
+    pub until: Micros,
+    /// The term whose Raft clock `until` refers to.
+    pub seen_term: u64,
+}
+
+impl LendReserve {
+    /// The feature level from which regions lend reserve.
+    pub const FEATURE_LEVEL: u32 = 4;
 }

@@ -12,12 +12,15 @@
 //! Take any run of consecutive versions. The holdings of its largest quota cover all others in the run, so
 //! together they admit at most that quota. If only the size changes, the holdings equal the division.
 
+use super::caps::{QuotaBeforeChange, WindowCaps, is_running};
 use crate::pool::allocate::offer::max_min;
 use crate::pool::entry::RegionId;
 use crate::pool::policies::Policies;
-use crate::pool::windows::{QuotaBeforeChange, Windows, is_running, last_start};
+use crate::pool::policies::slot::PolicySlot;
+use crate::pool::windows::last_start;
 use crate::quota::amount::{Micros, Tokens};
-use crate::quota::policy::{Division, Policy, Share};
+use crate::quota::limit::Amount;
+use crate::quota::policy::{Division, Layout, Policy, Share};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::iter::once;
@@ -102,9 +105,21 @@ impl History {
 }
 
 impl Peaks {
-    /// Whether the quota has changed in a running window.
-    pub(in crate::pool) fn concerns(&self, policy: u32) -> bool {
-        self.0.contains_key(&policy)
+    /// Drops an uncapped quota's record, if `layout` gives all of its holdings. Returns its largest quota.
+    pub(super) fn hand_over(&mut self, slot: &PolicySlot, layout: &Layout) -> Option<u64> {
+        let (policy, now) = slot.policy().zip(slot.division())?;
+        let Some(history) = self.0.get(&slot.id) else { return Some(0) };
+        let quota_of = |step: &Holdings| {
+            let quota = step.whole.mul_div(now.burst.0.max(1), (now.burst + now.overshoot()).0.max(1));
+            let quota = policy.scale.count(quota).unsigned_abs();
+            let whole =
+                Holdings::of(&layout.divide(&policy.limit.resized(Amount::Quota(quota))?, policy.scale)?);
+            // The layouts of a sized policy have a record of their own.
+            (policy.is_sized() || whole.covers(step)).then_some(quota)
+        };
+        let quotas: Vec<u64> = history.steps.iter().map(quota_of).collect::<Option<_>>()?;
+        self.0.remove(&slot.id);
+        Some(quotas.into_iter().max().unwrap_or(0))
     }
 
     /// Whether the quota's holdings are on record, and so decide its caps.
@@ -120,7 +135,7 @@ impl Peaks {
 
     /// Gives each holder all of its share, if the quota's change has settled. The record keeps what holders
     /// had before, so that a later change hands nothing out again.
-    pub(in crate::pool) fn give_back(&mut self, policy: u32, windows: &mut Windows, policies: &Policies) {
+    pub(in crate::pool) fn give_back(&mut self, policy: u32, windows: &mut WindowCaps, policies: &Policies) {
         let is_settled = windows.capped_before(policy).is_some_and(|before| before != Micros::MAX);
         let Some((_, division)) = policies.quota(policy).filter(|_| is_settled) else { return };
         let whole = Holdings::of(division);
@@ -145,7 +160,7 @@ impl Peaks {
     pub(in crate::pool) fn after_change(
         &mut self,
         mut before: Vec<QuotaBeforeChange>,
-        windows: &mut Windows,
+        windows: &mut WindowCaps,
         policies: &Policies,
         now: Option<Micros>,
     ) -> Vec<QuotaBeforeChange> {
@@ -169,7 +184,7 @@ impl Peaks {
     fn needs_caps(
         &mut self,
         was: &QuotaBeforeChange,
-        windows: &mut Windows,
+        windows: &mut WindowCaps,
         policies: &Policies,
         now: Option<Micros>,
     ) -> bool {
@@ -189,7 +204,7 @@ impl Peaks {
 
     /// Forgets a capped quota's history if its windows have ended. A region may also have just begun the next
     /// window, with shares that the record does not show.
-    fn close_ended(&mut self, id: u32, policy: &Policy, windows: &mut Windows, now: Option<Micros>) {
+    fn close_ended(&mut self, id: u32, policy: &Policy, windows: &mut WindowCaps, now: Option<Micros>) {
         let Some(before) = windows.capped_before(id).filter(|before| *before != Micros::MAX) else { return };
         if now.is_some_and(|now| !is_running(policy, before, now)) {
             self.0.remove(&id);
@@ -200,7 +215,7 @@ impl Peaks {
     }
 
     /// Sets the caps of each recorded quota to its holdings.
-    pub(in crate::pool) fn set_caps(&self, windows: &mut Windows, policies: &Policies) {
+    pub(in crate::pool) fn set_caps(&self, windows: &mut WindowCaps, policies: &Policies) {
         for (id, history) in &self.0 {
             let Some((held, (_, division))) = history.steps.last().zip(policies.quota(*id)) else { continue };
             let capped = |(share, holder): (&Share, usize)| {

@@ -1,44 +1,36 @@
 //! One policy as of one version, and the bounds on reserves across several revisions.
 
 use crate::bugs::{Bug, planted};
-use crate::pool::members::Divider;
+use crate::pool::cluster::Cluster;
 use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::counted::CountKind;
-use crate::quota::limit::Limit;
 use crate::quota::policy::{Division, Policy, Share};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct PolicyRevision {
+pub(in crate::pool) struct PolicyRevision {
     /// The version that introduced this revision.
     pub(super) from: u64,
     /// `None` if this revision removes the policy.
-    pub(super) policy: Option<Arc<Policy>>,
+    pub(in crate::pool) policy: Option<Arc<Policy>>,
     /// `None` if the policy is unlimited.
-    pub(super) division: Option<Division>,
+    pub(in crate::pool) division: Option<Division>,
 }
 
 impl PolicyRevision {
-    pub(super) fn of(policy: &Policy, divider: Divider<'_>, from: u64) -> Self {
-        Self { from, policy: Some(Arc::new(policy.clone())), division: divider.divide(policy) }
+    pub(super) fn of(policy: &Policy, cluster: &Cluster, from: u64) -> Self {
+        Self { from, policy: Some(Arc::new(policy.clone())), division: cluster.divide(policy) }
     }
 
-    pub(super) fn leases_permits(&self) -> bool {
+    pub(in crate::pool) fn leases_permits(&self) -> bool {
         let permits = self.policy.as_ref().is_some_and(|policy| policy.permits().is_some());
         permits && self.division.as_ref().is_some_and(|division| division.pooled)
     }
 
     /// How long a store keeps a permit, or zero for other limits.
     pub(super) fn permit_lifetime(&self) -> Micros {
-        let limit = self.policy.as_ref().map(|policy| &policy.limit);
-        limit.and_then(permit_lifetime_of).unwrap_or_default()
-    }
-
-    /// Only pooled token buckets allow reserve loans.
-    pub(super) fn allows_loans(&self) -> bool {
-        let windowed = self.policy.as_ref().is_some_and(|policy| policy.period().is_some());
-        self.division.as_ref().is_some_and(|division| division.pooled) && !windowed && !self.leases_permits()
+        if let Some((CountKind::Permits, span)) = self.counts() { span } else { Micros::ZERO }
     }
 
     /// A removed policy acts as a limit of zero until the removal settles.
@@ -50,7 +42,7 @@ impl PolicyRevision {
     }
 
     /// A region's share, which is empty if the region was added later. `None` if the policy is unlimited.
-    pub(super) fn share(&self, region: usize) -> Option<Share> {
+    pub(in crate::pool) fn share(&self, region: usize) -> Option<Share> {
         self.division.as_ref().map(|division| division.shares.get(region).copied().unwrap_or_default())
     }
 
@@ -88,10 +80,4 @@ pub(super) fn largest_reserve(revisions: &[PolicyRevision], acked: u64, region: 
     let open = revisions.iter().zip(ends).filter(|(_, end)| permits || *end > acked);
     let shares = open.filter_map(|(revision, _)| revision.share(region));
     shares.fold(Default::default(), |(r, c): (Rate, Tokens), p| (r.max(p.rate), c.max(p.cap())))
-}
-
-/// How long a store keeps a permit, or `None` for other limits.
-pub(super) fn permit_lifetime_of(limit: &Limit) -> Option<Micros> {
-    let (kind, span) = CountKind::of(limit)?;
-    (kind == CountKind::Permits).then_some(span)
 }

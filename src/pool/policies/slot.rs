@@ -1,17 +1,15 @@
 //! One policy across its live versions, with the reserves and pool capacity derived from them.
 
 use super::revision::{PolicyRevision, largest_reserve, smallest_reserve};
-use crate::pool::capacity::PoolCapacity;
+use crate::pool::cluster::Cluster;
 use crate::pool::entry::{LEASES_STAY, RegionId};
 use crate::pool::ledger::Ledger;
-use crate::pool::legacy::loans::{BucketLoans, LOAN_LENGTH};
-use crate::pool::members::Divider;
+use crate::pool::legacy::loans::LOAN_LENGTH;
 use crate::quota::amount::{Level, Micros, Rate, Tokens};
 use crate::quota::bucket::InitialLevel;
 use crate::quota::limit::Limit;
-use crate::quota::policy::{Division, Mode, Policy, Share};
+use crate::quota::policy::{Division, Policy, Share};
 use serde::{Deserialize, Serialize};
-use std::borrow::Cow;
 use std::sync::Arc;
 
 /// From this feature level on, buckets without a ledger keep their pool tokens while a change settles.
@@ -31,7 +29,7 @@ pub(in crate::pool) struct PolicySlot {
     pub(in crate::pool) id: u32,
     pub(super) name: Arc<str>,
     /// Oldest first, starting with the revision of the settled version. Never empty.
-    pub(super) revisions: Vec<PolicyRevision>,
+    pub(in crate::pool) revisions: Vec<PolicyRevision>,
     /// The reserve that each region may use.
     usable: Vec<Share>,
     /// For each region, the level of a bucket absent from its store, in Raft time. `None` means full.
@@ -41,7 +39,7 @@ pub(in crate::pool) struct PolicySlot {
     /// [`KEEPS_UNSPENT`]).
     pub(in crate::pool) initial_ledger: Ledger,
     /// The limit minus all counted reserves.
-    pool: (Rate, Tokens),
+    pub(in crate::pool) pool: (Rate, Tokens),
 }
 
 impl PolicySlot {
@@ -67,32 +65,9 @@ impl PolicySlot {
         slot
     }
 
-    /// The base capacity of each bucket's pool, or `None` if the policy is unlimited.
-    pub(in crate::pool) fn capacity(&self) -> Option<PoolCapacity<'_>> {
-        let division = self.division()?;
-        let windowed = self.policy().is_some_and(|policy| policy.period().is_some());
-        let permits = division.pooled && self.policy().is_some_and(|policy| policy.permits().is_some());
-        let ((rate, burst), lent) = (self.pool, BucketLoans::default());
-        Some(PoolCapacity {
-            division: Cow::Borrowed(division),
-            scale: self.policy().map(|policy| policy.scale).unwrap_or_default(),
-            rate,
-            burst,
-            windowed,
-            permits,
-            loans: lent,
-            liveness: None,
-            feature_level: 0,
-        })
-    }
-
-    /// The ledger that a bucket with this `capacity` starts with.
-    pub(in crate::pool) fn new_ledger(&self, capacity: &PoolCapacity<'_>) -> Ledger {
-        let mut ledger = self.initial_ledger.clone();
-        if capacity.is_own() {
-            ledger.level = Level::new(capacity.burst);
-        }
-        ledger
+    /// Whether the policy in force is a fixed-window quota.
+    pub(in crate::pool) fn has_windows(&self) -> bool {
+        self.policy().is_some_and(|policy| policy.period().is_some())
     }
 
     /// Whether the policy in force [is sized](Policy::is_sized).
@@ -105,20 +80,9 @@ impl PolicySlot {
         self.revisions.last()?.division.as_ref()
     }
 
-    /// The limits of all live revisions.
-    pub(in crate::pool) fn limits(&self) -> impl Iterator<Item = &Limit> {
-        self.revisions.iter().filter_map(|revision| Some(&revision.policy.as_ref()?.limit))
-    }
-
-    /// Whether a reserve loan may be running. A revision that allows loans stays live until they have ended.
-    pub(in crate::pool) fn may_lend(&self, feature_level: u32) -> bool {
-        feature_level < LEASES_STAY && self.revisions.iter().any(PolicyRevision::allows_loans)
-    }
-
-    /// Whether the policy changed from a pooled token bucket to a split one, which keeps the same buckets.
-    pub(super) fn stopped_lending(&self, feature_level: u32) -> bool {
-        let split = |p: &Arc<Policy>| p.mode == Mode::Split && matches!(p.limit, Limit::TokenBucket(_));
-        self.may_lend(feature_level) && self.policy().is_some_and(split)
+    /// Those of the live revisions.
+    pub(super) fn pooled_divisions(&self) -> impl Iterator<Item = &Division> {
+        self.revisions.iter().flat_map(|revision| &revision.division).filter(|division| division.pooled)
     }
 
     /// Whether the policy in force is a token bucket with a pool.
@@ -181,18 +145,6 @@ impl PolicySlot {
         &self.usable
     }
 
-    /// Like [`Self::all_usable`], but skips revisions that remove the policy.
-    pub(in crate::pool) fn all_usable_ignoring_removal(&self) -> Vec<Share> {
-        let present = self.revisions.iter().filter(|revision| revision.policy.is_some());
-        if present.clone().count() == self.revisions.len() {
-            return self.usable.clone();
-        }
-        let least = |region| {
-            present.clone().filter_map(|revision| revision.share(region)).reduce(|a, b| a.capped_by(&b))
-        };
-        (0..self.usable.len()).map(|region| least(region).unwrap_or_default()).collect()
-    }
-
     /// The reserve that a region may use, or `None` for an unlimited policy or unknown region.
     pub(in crate::pool) fn usable(&self, region: RegionId) -> Option<Share> {
         self.revisions.last()?.division.as_ref()?;
@@ -213,14 +165,14 @@ impl PolicySlot {
     /// whether it did.
     ///
     /// Every region then uses either that one reserve or none, so nothing has to wait for acknowledgements.
-    pub(super) fn cancel_removal(&mut self, policy: &Policy, divider: Divider<'_>) -> bool {
+    pub(super) fn cancel_removal(&mut self, policy: &Policy, cluster: &Cluster) -> bool {
         let [before, removal] = &mut self.revisions[..] else { return false };
         let is_same = |old: &Arc<Policy>| {
             (&old.limit, old.mode, &old.calendar) == (&policy.limit, policy.mode, &policy.calendar)
         };
         let cancels = removal.policy.is_none()
             && before.policy.as_ref().is_some_and(is_same)
-            && before.division == divider.divide(policy);
+            && before.division == cluster.divide(policy);
         if cancels {
             before.policy = Some(Arc::new(policy.clone()));
             self.revisions.pop();
@@ -253,25 +205,25 @@ impl PolicySlot {
 
     /// Changes a removed quota to `policy`, as if it had stayed. Every region uses its former reserve or
     /// none.
-    pub(super) fn continue_quota(&mut self, policy: &Policy, divider: Divider<'_>, version: u64) {
+    pub(super) fn continue_quota(&mut self, policy: &Policy, cluster: &Cluster, version: u64) {
         self.revisions.pop();
-        self.revise(Some(policy), divider, version);
+        self.revise(Some(policy), cluster, version);
         if self.divided_since() != version {
             // The regions may have changed meanwhile.
-            self.redivide(divider, version);
+            self.redivide(cluster, version);
         }
     }
 
     /// Applies the policy of `version`. Returns true if an unlimited policy gained a limit, which starts full
     /// like a new one.
-    pub(super) fn revise(&mut self, policy: Option<&Policy>, divider: Divider<'_>, version: u64) -> bool {
+    pub(super) fn revise(&mut self, policy: Option<&Policy>, cluster: &Cluster, version: u64) -> bool {
         let Some(last) = self.revisions.last_mut() else { return false };
         if policy == last.policy.as_deref() {
             return false;
         }
         let new = match policy {
-            Some(policy) => PolicyRevision::of(policy, divider, version),
-            None => PolicyRevision::removed(divider.shares(), version),
+            Some(policy) => PolicyRevision::of(policy, cluster, version),
+            None => PolicyRevision::removed(cluster.members.names().len(), version),
         };
         let (before, after) = (last.permit_lifetime(), new.permit_lifetime());
         if before.is_positive() && after.is_positive() {
@@ -295,10 +247,10 @@ impl PolicySlot {
     }
 
     /// Divides the limit among changed members from `version` on.
-    pub(super) fn redivide(&mut self, divider: Divider<'_>, version: u64) {
+    pub(super) fn redivide(&mut self, cluster: &Cluster, version: u64) {
         let Some(last) = self.revisions.last() else { return };
         let Some(policy) = last.policy.clone() else { return };
-        let division = divider.divide(&policy);
+        let division = cluster.divide(&policy);
         if division != last.division || policy.is_sized() {
             self.revisions.push(PolicyRevision { from: version, policy: Some(policy), division });
         }
@@ -315,21 +267,12 @@ impl PolicySlot {
         let alive =
             self.revisions.len() > 1 || self.revisions.iter().any(|revision| revision.policy.is_some());
         let changed = self.revisions.len() != was;
-        let pooled = self
-            .revisions
-            .iter()
-            .any(|revision| revision.division.as_ref().is_some_and(|division| division.pooled));
-        (alive, !alive || changed && !pooled)
+        (alive, !alive || changed && self.pooled_divisions().next().is_none())
     }
 
     pub(super) fn advance(&mut self, raft_time: Micros) {
         self.initial_ledger.level = self.unspent(raft_time);
         self.initial_ledger.at = self.initial_ledger.at.max(raft_time);
-    }
-
-    /// The sum of all counted reserves.
-    pub(super) fn reserved(&self, acked: &[u64]) -> (Rate, Tokens) {
-        reserved(&self.revisions, acked)
     }
 
     /// Recomputes the usable reserves, the pool's capacity and the initial levels.
@@ -345,7 +288,7 @@ impl PolicySlot {
             return;
         };
         self.usable = (0..acked.len()).map(|i| smallest_reserve(&self.revisions, whole, i)).collect();
-        let (rate, burst) = self.reserved(acked);
+        let (rate, burst) = reserved(&self.revisions, acked);
         self.pool = (whole.rate - rate, whole.burst + whole.overshoot() - burst);
         if feature_level >= LEASES_STAY && self.leases_rate() {
             self.pool = self.pool_while_settling(whole.pool(), acked);
@@ -406,21 +349,14 @@ impl PolicySlot {
     /// Clips the initial ledger to the larger of the current and the settled capacity.
     fn clip_unspent(&mut self, feature_level: u32) {
         let counted = self.pool.1;
-        let settled = self
-            .revisions
-            .last()
-            .and_then(|revision| revision.division.as_ref())
-            .filter(|division| division.pooled);
-        let settled = settled.map_or(Tokens::ZERO, |division| {
-            division.burst + division.overshoot() - division.shares.iter().map(Share::cap).sum()
-        });
+        let settled = self.division().map_or(Tokens::ZERO, |division| division.pool().1);
         let room = if feature_level < KEEPS_UNSPENT { counted } else { counted.max(settled) };
         self.initial_ledger.level.clip(room.or_zero());
     }
 }
 
 /// The sum of the reserves that count while these revisions are live.
-fn reserved(live: &[PolicyRevision], acked: &[u64]) -> (Rate, Tokens) {
+pub(super) fn reserved(live: &[PolicyRevision], acked: &[u64]) -> (Rate, Tokens) {
     let counted = acked.iter().enumerate().map(|(i, acked)| largest_reserve(live, *acked, i));
     counted.fold(Default::default(), |(r, b): (Rate, Tokens), (rate, cap)| (r + rate, b + cap))
 }

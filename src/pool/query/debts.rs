@@ -10,12 +10,12 @@
 
 use super::views;
 use crate::pool::Pool;
+use crate::pool::capacity::PoolCapacity;
 use crate::pool::entry::RegionId;
 use crate::pool::ledger::Ledger;
 use crate::pool::record::LeaseRecord;
 use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::bucket::{BucketId, KEEP_MAX};
-use std::borrow::Cow;
 
 /// The debt of other regions that the pool's level does not cover.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -33,19 +33,18 @@ impl Pool {
     /// The part of a region's reported debt that remains at `raft_time`.
     #[must_use]
     pub fn debt_of(&self, region: RegionId, bucket: BucketId, raft_time: Micros) -> Tokens {
-        let ledger = self.with_current_debts(bucket);
-        let record = ledger.as_ref().and_then(|ledger| ledger.record(region));
-        record.map_or(Tokens::ZERO, |record| self.remaining_debt(record, bucket, raft_time).0)
+        let Some((capacity, ledger)) = self.in_debt(bucket, raft_time) else { return Tokens::ZERO };
+        ledger.record(region).map_or(Tokens::ZERO, |record| record.debt_at(raft_time, &capacity).0)
     }
 
     /// What regions other than `me` owe beyond their credit and the pool cannot cover, if anything.
     #[must_use]
     pub fn uncovered_debt(&self, me: RegionId, bucket: BucketId, raft_time: Micros) -> Option<UncoveredDebt> {
-        let ledger = self.with_current_debts(bucket)?;
+        let (capacity, ledger) = self.in_debt(bucket, raft_time)?;
         let others = ledger.records.iter().filter(|record| record.region != me && record.has_debt());
         let beyond_credit = |record: &LeaseRecord| {
-            let (tokens, rate) = self.remaining_debt(record, bucket, raft_time);
-            let credit = self.reserve(ledger.policy, bucket, record.region).overdraft;
+            let (tokens, rate) = record.debt_at(raft_time, &capacity);
+            let credit = self.limits.reserve(&capacity, record.region).overdraft;
             (tokens > credit).then_some((tokens - credit, rate))
         };
         let debt = others.filter_map(beyond_credit).fold(UncoveredDebt::default(), |all, (tokens, rate)| {
@@ -54,23 +53,27 @@ impl Pool {
         if !debt.tokens.is_positive() {
             return None;
         }
-        let tokens = debt.tokens - self.free(ledger.policy, bucket, raft_time);
+        let tokens = debt.tokens - ledger.level.tokens;
         let refilled = debt.rate.time_for(tokens).unwrap_or(Micros::MAX);
-        let window = self.windows.get(bucket).zip(self.cluster_time(raft_time));
-        let lasts =
-            window.map_or(refilled, |(open, cluster_time)| (open.window.end - cluster_time).or_zero());
+        let window = self.ledgers.window(bucket).zip(self.cluster.time(raft_time));
+        let lasts = window.map_or(refilled, |(window, cluster_time)| (window.end - cluster_time).or_zero());
         tokens.is_positive().then_some(UncoveredDebt { tokens, lasts, ..debt })
+    }
+
+    /// A bucket's ledger, if a region has reported a debt. Refill or a larger reserve may have paid it.
+    fn in_debt(&self, bucket: BucketId, raft_time: Micros) -> Option<(PoolCapacity<'_>, Ledger)> {
+        let stored = self.ledgers.buckets.get(&bucket).filter(|ledger| ledger.has_debt())?;
+        self.ledger_at(stored.policy, bucket, raft_time)
     }
 
     /// For how long no region may give credit on the bucket, because they owe more than is left anywhere. If
     /// credit `is_closed`, it stays so while the demand exceeds the limit.
     #[must_use]
     pub fn closes_credit(&self, bucket: BucketId, raft_time: Micros, is_closed: bool) -> Option<Micros> {
-        let stored = self.buckets.get(&bucket)?;
-        let slot = self.policies.slot(stored.policy)?;
-        let capacity = self.capacity(slot, bucket).filter(|c| c.division.overshoot().is_positive())?;
-        let ledger = self.ledger_at(slot, &capacity, bucket, raft_time);
-        let debt = |record: &LeaseRecord| self.remaining_debt(record, bucket, raft_time);
+        let capacity = self.capacity(self.ledgers.policy_of(bucket)?, bucket, raft_time);
+        let capacity = capacity.filter(|capacity| capacity.division.overshoot().is_positive())?;
+        let ledger = self.ledgers.at(&self.limits.policies, &capacity, bucket, raft_time);
+        let debt = |record: &LeaseRecord| record.debt_at(raft_time, &capacity);
         let unspent = |region: RegionId| match ledger.record(region) {
             None => capacity.share_of(region).burst,
             Some(record) if debt(record).0.is_positive() => -debt(record).0,
@@ -78,36 +81,14 @@ impl Pool {
             Some(record) if capacity.windowed => record.balance(),
             Some(record) => capacity.share_of(region).burst + views::spare(&ledger, record),
         };
-        let owed = -(ledger.level.tokens + self.members.all().map(|member| unspent(member.id)).sum());
-        if let Some(open) = self.windows.get(bucket) {
-            return Some(open.window.end - self.cluster_time(raft_time)?).filter(|_| owed.is_positive());
+        let owed = -(ledger.level.tokens + self.cluster.members.all().map(|member| unspent(member.id)).sum());
+        if let Some(window) = self.ledgers.window(bucket) {
+            return Some(window.end - self.cluster.time(raft_time)?).filter(|_| owed.is_positive());
         }
         // Otherwise a flood would get credit again and again, and nothing while it repays that.
         let is_flooded = ledger.records.iter().map(|r| r.demand).sum::<Rate>() > capacity.division.rate;
         let repaid_in = capacity.division.rate.time_for(owed.or_zero()).unwrap_or(KEEP_MAX);
         (owed.is_positive() || is_closed && is_flooded)
             .then(|| repaid_in + if is_flooded { views::DEMAND_KNOWN_FOR } else { Micros::ZERO })
-    }
-
-    /// A bucket's ledger, if it has a debt. A larger reserve may have paid that of a quota.
-    fn with_current_debts(&self, bucket: BucketId) -> Option<Cow<'_, Ledger>> {
-        let stored =
-            self.buckets.get(&bucket).filter(|ledger| ledger.records.iter().any(LeaseRecord::has_debt))?;
-        if self.windows.get(bucket).is_none() {
-            return Some(Cow::Borrowed(stored));
-        }
-        let slot = self.policies.slot(stored.policy)?;
-        Some(Cow::Owned(self.ledger_at(slot, &self.capacity(slot, bucket)?, bucket, stored.at)))
-    }
-
-    /// A region's remaining debt and its bucket's refill rate.
-    fn remaining_debt(&self, record: &LeaseRecord, bucket: BucketId, raft_time: Micros) -> (Tokens, Rate) {
-        let debt = record.debt();
-        if self.windows.get(bucket).is_some() {
-            return (debt, Rate::ZERO);
-        }
-        let policy = self.buckets.get(&bucket).map_or(0, |ledger| ledger.policy);
-        let reserve = self.reserve(policy, bucket, record.region).rate;
-        record.debt_at(raft_time, reserve)
     }
 }

@@ -22,25 +22,27 @@ impl Pool {
     #[must_use]
     pub fn keeping(&self, policy: u32, bucket: BucketId, me: RegionId, failovers: Failovers) -> Keeping {
         let Some(all) = self.kept_by_all(policy, bucket, me, failovers) else { return Keeping::default() };
-        let records = self.buckets.get(&bucket).into_iter().flat_map(|ledger| &ledger.records);
+        let records = self.ledgers.buckets.get(&bucket).into_iter().flat_map(|ledger| &ledger.records);
         let others = records.filter(|record| record.region != me);
-        let own = others.fold(all, |left, other| left.less(other.kept.at_most(self.held(other))));
+        let own = others.fold(all, |left, other| left.less(other.kept.at_most(self.cluster.held(other))));
         Keeping { own, all }
     }
 
     /// Whether the policy itself says `on_partition: keep`.
     #[must_use]
     pub fn chooses_keep(&self, policy: u32) -> bool {
-        let policy = self.policies.slot(policy).and_then(|slot| slot.policy());
+        let policy = self.limits.policies.policy(policy);
         policy.is_some_and(|policy| policy.on_partition == Some(OnPartition::Keep))
     }
 
     fn kept_by_all(&self, policy: u32, bucket: BucketId, me: RegionId, failovers: Failovers) -> Option<Part> {
-        if self.feature_level() < SERVES_THROUGH_FAULTS || self.members.phase(me) != MemberPhase::Active {
+        if self.cluster.feature_level() < SERVES_THROUGH_FAULTS
+            || self.cluster.members.phase(me) != MemberPhase::Active
+        {
             return None;
         }
-        let slot = self.policies.slot(policy).filter(|slot| slot.leases_rate())?;
-        let is_alone = self.members.serving() == 1;
+        let slot = self.limits.policies.slot(policy).filter(|slot| slot.leases_rate())?;
+        let is_alone = self.cluster.members.serving() == 1;
         let percent = match (slot.policy()?.on_partition, failovers) {
             (_, Failovers::Hidden) => return None,
             // By default, a failover must not leave a busy tenant with nothing.
@@ -49,7 +51,7 @@ impl Pool {
             (Some(OnPartition::Keep), _) => 50,
             _ => return None,
         };
-        let (rate, burst) = self.capacity(slot, bucket)?.settled();
+        let (rate, burst) = self.capacity(policy, bucket, self.cluster.raft_time)?.settled();
         Some(Part { rate: rate.or_zero().percent(percent), burst: burst.or_zero().percent(percent) })
     }
 }

@@ -1,12 +1,14 @@
 //! Estimates the tokens that a region would get by waiting for leases.
 
 use super::views;
+use crate::bugs::{Bug, planted};
 use crate::pool::Pool;
 use crate::pool::allocate::refunds;
 use crate::pool::capacity::PoolCapacity;
 use crate::pool::entry::RegionId;
 use crate::pool::ledger::Ledger;
 use crate::pool::record::{LeaseRecord, REQUEST_AGE_MAX};
+use crate::pool::resets::Reset;
 use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::bucket::BucketId;
 use serde::{Deserialize, Serialize};
@@ -62,7 +64,14 @@ impl Pool {
     /// The tokens that `region` could get at `raft_time`, as far as the pool knows.
     #[must_use]
     pub fn reach(&self, policy: u32, bucket: BucketId, raft_time: Micros, region: RegionId) -> Reach {
-        Reach::of(self, (policy, bucket), raft_time, region).unwrap_or_default()
+        let Some((capacity, ledger)) = self.ledger_at(policy, bucket, raft_time) else {
+            return Reach::default();
+        };
+        let is_due =
+            |reset: &Reset| reset.pending_for(region).is_some() || raft_time - reset.at < REQUEST_AGE_MAX;
+        let sight = Sight { pool: self, capacity, ledger, bucket, me: region };
+        let reach = if sight.capacity.windowed { sight.of_quota() } else { sight.of_leases() };
+        Reach { is_reset: self.reset(&bucket).is_some_and(is_due), ..reach }
     }
 }
 
@@ -71,7 +80,6 @@ struct Sight<'a> {
     pool: &'a Pool,
     capacity: PoolCapacity<'a>,
     ledger: Ledger,
-    policy: u32,
     bucket: BucketId,
     me: RegionId,
 }
@@ -84,19 +92,19 @@ impl Sight<'_> {
     /// Of a token bucket, or of permits.
     fn of_leases(&self) -> Reach {
         let Self { pool, capacity, ledger, .. } = self;
-        let heard = || self.others().filter(|record| !pool.is_silent(record));
+        let heard = || self.others().filter(|record| !pool.cluster.is_silent(record));
         let spare: Tokens = heard().map(|record| views::spare(ledger, record)).sum();
         let staying = heard().filter(|record| record.stays_in().is_some());
-        let debts: Tokens = self.others().map(|r| pool.debt_of(r.region, self.bucket, ledger.at)).sum();
+        let debts: Tokens = self.others().map(|r| r.debt_at(ledger.at, capacity).0).sum();
         let own = ledger.record(self.me);
         let (rate, counted) = own.map(LeaseRecord::offer).unwrap_or_default();
         let mut room = (ledger.free(capacity).1 - ledger.level.tokens).or_zero();
-        if refunds::reaches_leases(pool.feature_level()) {
+        if refunds::reaches_leases(pool.cluster.feature_level()) {
             room += self.others().map(|record| refunds::room(ledger, record)).sum();
         }
         let stranded = self.others().map(|record| match record.forfeit_since(ledger.at) {
             Some(since) => (capacity.burst - capacity.rate.during(since)).or_zero(),
-            None if pool.is_silent(record) => record.kept.burst,
+            None if pool.cluster.is_silent(record) => record.kept.burst,
             None => Tokens::ZERO,
         });
         Reach {
@@ -115,9 +123,8 @@ impl Sight<'_> {
     fn of_quota(&self) -> Reach {
         let Self { pool, ledger, bucket, me, .. } = self;
         let (mut level, mut elsewhere) = (ledger.level.tokens, ledger.level.tokens);
-        let start = pool.window_start(self.policy, *bucket, ledger.at).unwrap_or_default();
-        for member in pool.holders().filter(|member| member.id != *me) {
-            let (least, most) = self.balance_of(member.id, start);
+        for member in pool.cluster.holders().filter(|member| member.id != *me) {
+            let (least, most) = self.balance_of(member.id);
             (level, elsewhere) = (level + least, elsewhere + most);
         }
         let counted = pool.allotment(*bucket, *me, pool.epoch(*me).0).unwrap_or_default();
@@ -126,17 +133,16 @@ impl Sight<'_> {
         Reach { level: level + unasked, elsewhere, counted: counted + unasked, ..Reach::default() }
     }
 
-    /// The least and the most that another region has of the window that begins at `start`. It spends up to
+    /// The least and the most that another region has of the window. It spends up to
     /// its reserve without a lease request, which only its usage shows.
-    fn balance_of(&self, region: RegionId, start: Micros) -> (Tokens, Tokens) {
+    fn balance_of(&self, region: RegionId) -> (Tokens, Tokens) {
         let (pool, record) = (self.pool, self.ledger.record(region));
-        let reserve = match self.capacity.is_own() {
-            true => self.capacity.share_of(region).burst,
-            false => reserve(pool, self.policy, region, self.ledger.at),
-        };
-        let untouched = if pool.has_reserve(region, start) { reserve } else { Tokens::ZERO };
+        let start = self.capacity.start.unwrap_or_default();
+        let reserve = pool.limits.reserve(&self.capacity, region).burst;
+        let untouched = if pool.cluster.has_reserve(region, start) { reserve } else { Tokens::ZERO };
         let most = record.map_or(untouched, LeaseRecord::balance);
-        let least = match pool.reported_use(self.policy, (self.bucket, start), region) {
+        let least = match pool.reported_use(self.capacity.slot.id, (self.bucket, start), region) {
+            Some(_) if planted(Bug::ReservesNotShown) => most - reserve,
             Some(used) => reserve + record.map_or(Tokens::ZERO, |record| record.burst) - used,
             None => most - reserve,
         };
@@ -145,22 +151,18 @@ impl Sight<'_> {
 }
 
 impl Reach {
-    fn of(pool: &Pool, (policy, bucket): (u32, BucketId), raft_time: Micros, me: RegionId) -> Option<Self> {
-        let slot = pool.policies.slot(policy)?;
-        let capacity = pool.as_if_opened(slot, bucket, pool.capacity_at(slot, bucket, raft_time)?);
-        let ledger = pool.ledger_at(slot, &capacity, bucket, raft_time);
-        let is_reset = pool
-            .reset(&bucket)
-            .is_some_and(|reset| reset.pending_for(me).is_some() || raft_time - reset.at < REQUEST_AGE_MAX);
-        let sight = Sight { pool, capacity, ledger, policy, bucket, me };
-        Some(Self { is_reset, ..if sight.capacity.windowed { sight.of_quota() } else { sight.of_leases() } })
-    }
-
     /// The tokens in the pool, and those that other regions certainly can spare. Includes the
     /// region's standing allotment until it sends a lease request.
     #[must_use]
     pub fn level(self) -> Tokens {
         self.level
+    }
+
+    /// Like [`Self::level`], less all debts, and with an allotment on its way to a store that has `leased` less.
+    #[must_use]
+    pub fn balance(self, leased: Tokens) -> Tokens {
+        let moving = if self.granted.is_none() { (self.counted - leased).or_zero() } else { Tokens::ZERO };
+        self.level.min(self.elsewhere) + moving
     }
 
     /// The region's allotment or leased burst, as the pool counts it.
@@ -244,16 +246,11 @@ impl Reach {
     }
 }
 
-/// A region's reserve in the running window, which it returns when the quota runs out.
-fn reserve(pool: &Pool, policy: u32, region: RegionId, raft_time: Micros) -> Tokens {
-    let capped = pool.capped_reserve(policy, region, pool.cluster_time(raft_time)).map(|(_, share)| share);
-    capped.or_else(|| pool.usable_reserve(policy, region)).unwrap_or_default().burst
-}
-
 /// See [`Reach::lost`].
 fn lost_permits(pool: &Pool, ledger: &Ledger) -> (Tokens, Micros) {
     let lost = ledger.records.iter().flat_map(|record| {
-        let is_lost = pool.datasets.first_epoch(record.region).is_some_and(|since| record.epoch < since);
+        let is_lost =
+            pool.cluster.datasets.first_epoch(record.region).is_some_and(|since| record.epoch < since);
         let orphan = record.orphan.as_ref().map(|orphan| (orphan.burst, orphan.until));
         orphan.into_iter().chain(record.timed_end().filter(|_| is_lost).map(|end| (record.burst, end)))
     });

@@ -1,6 +1,7 @@
 //! Reads which layouts the quotas' windows have.
 
 use crate::pool::Pool;
+use crate::pool::limits::Limits;
 use crate::pool::policies::slot::PolicySlot;
 use crate::quota::amount::Micros;
 use crate::quota::policy::{Mode, RegionName, Schedule};
@@ -19,6 +20,28 @@ pub struct LayoutChange {
 }
 
 impl Pool {
+    /// The layouts that have yet to begin at cluster time `now`.
+    #[must_use]
+    pub fn layout_changes(&self, now: Micros) -> Vec<LayoutChange> {
+        let changes = self.limits.policies.iter().filter_map(|(id, policy, _)| {
+            let schedule = self.limits.schedule(id)?;
+            let (from, running) = (schedule.newest_from()?, policy.window_at(now)?);
+            if schedule.is_like_newest(running.start) {
+                return None;
+            }
+            let awaited = schedule.awaited_version().into_iter().flat_map(|version| self.unacked(version));
+            Some(LayoutChange {
+                policy: Arc::clone(&policy.name),
+                mode: schedule.layout_at(running.start).mode(),
+                from: policy.window_at(now.max(from - Micros(1)))?.end,
+                awaited: awaited.filter_map(|region| Some(self.member(region)?.name)).collect(),
+            })
+        });
+        changes.collect()
+    }
+}
+
+impl Limits {
     #[must_use]
     pub fn schedule(&self, policy: u32) -> Option<&Schedule> {
         self.schedules.of(self.policies.slot(policy)?)
@@ -32,42 +55,23 @@ impl Pool {
         })
     }
 
-    /// The layouts that have yet to begin at cluster time `now`.
-    #[must_use]
-    pub fn layout_changes(&self, now: Micros) -> Vec<LayoutChange> {
-        let changes = self.policies.iter().filter_map(|(id, policy, _)| {
-            let schedule = self.schedule(id)?;
-            let (from, running) = (schedule.newest_from()?, policy.window_at(now)?);
-            if schedule.is_newest(running.start) {
-                return None;
-            }
-            let awaited = schedule.awaited_version().into_iter().flat_map(|version| self.unacked(version));
-            Some(LayoutChange {
-                policy: Arc::clone(&policy.name),
-                mode: schedule.layout_at(running.start).mode(),
-                from: policy.window_at(now.max(from - Micros(1)))?.end,
-                awaited: awaited.filter_map(|region| Some(self.member(region)?.name)).collect(),
-            })
-        });
-        changes.collect()
-    }
-
-    /// Whether some bucket of the policy may have a pool.
-    #[must_use]
-    pub fn may_be_pooled(&self, policy: u32) -> bool {
-        self.division(policy).is_some_and(|division| division.pooled)
-            || self
-                .schedule(policy)
-                .is_some_and(|all| all.layouts().any(|layout| layout.mode() != Mode::Split))
-    }
-
     /// Whether some bucket of the policy may be `split`.
     #[must_use]
     pub fn may_be_split(&self, policy: u32) -> bool {
-        self.division(policy).is_some_and(|division| !division.pooled)
-            || self
-                .schedule(policy)
-                .is_some_and(|all| all.layouts().any(|layout| layout.mode() == Mode::Split))
+        self.may_have_buckets(policy, false)
+    }
+
+    pub(in crate::pool) fn may_be_pooled(&self, policy: u32) -> bool {
+        self.may_have_buckets(policy, true)
+    }
+
+    fn may_have_buckets(&self, policy: u32, pooled: bool) -> bool {
+        match self.schedule(policy) {
+            Some(schedule) => schedule.layouts().any(|layout| layout.is_pooled() == pooled),
+            None => {
+                self.policies.slot(policy).and_then(PolicySlot::division).is_some_and(|d| d.pooled == pooled)
+            }
+        }
     }
 
     /// Whether regions may have standing allotments in some of the policy's windows.

@@ -5,7 +5,7 @@ use crate::pool::allocate::{allotments, permits, rate};
 use crate::pool::capacity::PoolCapacity;
 use crate::pool::entry::RegionId;
 use crate::pool::ledger::Ledger;
-use crate::pool::members::{Member, MemberPhase};
+use crate::pool::members::Member;
 use crate::pool::record::LeaseRecord;
 use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::bucket::BucketId;
@@ -117,11 +117,6 @@ const BUSY_GAP: Micros = Micros::seconds(1);
 const SHORT_PERCENT: i64 = 90;
 
 impl Pool {
-    /// Whether the record is the kept part of a region that is not live, and so answers no claim.
-    pub(super) fn is_silent(&self, record: &LeaseRecord) -> bool {
-        record.kept.is_any() && self.liveness.incarnation(record.region).is_none()
-    }
-
     /// A token bucket as `region` sees it at `raft_time` if its demand is `demand`. `None` if the policy
     /// leases no rate.
     #[must_use]
@@ -133,9 +128,8 @@ impl Pool {
         me: RegionId,
         demand: Rate,
     ) -> Option<RateView> {
-        let slot = self.policies.slot(policy).filter(|slot| slot.leases_rate())?;
-        let capacity = self.capacity(slot, bucket)?;
-        let ledger = self.ledger_at(slot, &capacity, bucket, raft_time);
+        let (capacity, ledger) =
+            self.ledger_at(policy, bucket, raft_time).filter(|(c, _)| c.slot.leases_rate())?;
         let others = || ledger.records.iter().filter(|r| r.region != me);
         let demands = || others().map(|r| (r.region, r.demand)).chain([(me, demand)]);
         let dues = rate::fair_rates(&capacity, demands());
@@ -155,7 +149,7 @@ impl Pool {
             held_elsewhere: others().map(LeaseRecord::liability).fold(Default::default(), held),
             free_burst: ledger.free(&capacity).1.or_zero(),
             free_tokens: ledger.level.tokens,
-            spare_elsewhere: others().filter(|r| !self.is_silent(r)).map(|r| spare(&ledger, r)).sum(),
+            spare_elsewhere: others().filter(|r| !self.cluster.is_silent(r)).map(|r| spare(&ledger, r)).sum(),
             due: own_due(&dues),
             due_of_rest: own_due(&attainable),
             is_shared: others().next().is_some(),
@@ -177,30 +171,26 @@ impl Pool {
         raft_time: Micros,
         region: RegionId,
     ) -> Option<QuotaView> {
-        let slot = self.policies.slot(policy).filter(|_| self.allots_quotas())?;
-        let capacity = self
-            .capacity_at(slot, bucket, raft_time)
-            .filter(|capacity| capacity.windowed && capacity.division.pooled)?;
-        let ledger = self.ledger_at(slot, &capacity, bucket, raft_time);
-        let unspent = |member: &Member| {
-            let record = ledger.records.iter().find(|r| r.region == member.id);
-            // A region without a record may still have its whole reserve.
-            record.map_or_else(|| self.reserve(policy, bucket, member.id).burst, LeaseRecord::unspent)
-        };
-        let serving = self.members.all().filter(|m| m.phase == MemberPhase::Active && !m.witness);
-        let (mine, others): (Vec<_>, Vec<_>) = serving.partition(|member| member.id == region);
+        let (capacity, ledger) = self.ledger_at(policy, bucket, raft_time)?;
+        if !capacity.windowed || !capacity.division.pooled || !self.cluster.allots_quotas() {
+            return None;
+        }
+        // A region without a record may still have its whole reserve.
+        let reserve = |region| self.limits.reserve(&capacity, region).burst;
+        let unspent = |m: &Member| ledger.record(m.id).map_or_else(|| reserve(m.id), LeaseRecord::unspent);
+        let (mine, others): (Vec<_>, Vec<_>) =
+            self.members().filter(Member::serves).partition(|m| m.id == region);
         let waits =
             |r: &&LeaseRecord| r.region != region && allotments::unmet_demand(&ledger, r).is_positive();
-        let own = ledger.records.iter().find(|r| r.region == region);
         let left = allotments::left_for(&capacity, &ledger, Some(region));
-        let is_budget = slot.policy().is_some_and(|policy| !policy.has_short_windows());
+        let is_budget = capacity.slot.policy().is_some_and(|policy| !policy.has_short_windows());
         let is_busy = |r: &LeaseRecord| {
             r.region != region && !r.is_unasked() && r.demand.during(BUSY_GAP) >= r.largest_cost
         };
         Some(QuotaView {
             is_drained: !left.is_positive()
                 && (is_budget || ledger.level.tokens < Tokens::ZERO || ledger.records.iter().any(is_busy)),
-            unmet: own.map_or(Tokens::ZERO, |r| allotments::unmet_demand(&ledger, r)),
+            unmet: ledger.record(region).map_or(Tokens::ZERO, |r| allotments::unmet_demand(&ledger, r)),
             left,
             others_wait: ledger.records.iter().find(waits).is_some(),
             elsewhere: others.iter().map(unspent).sum(),
@@ -208,7 +198,7 @@ impl Pool {
             overdrawn: ledger.level.tokens < Tokens::ZERO,
             is_shared: ledger.records.iter().any(|r| r.region != region && !r.is_unasked()),
             is_budget,
-            is_prepaid: slot.policy().is_some_and(|policy| policy.is_prepaid()),
+            is_prepaid: capacity.slot.policy().is_some_and(|policy| policy.is_prepaid()),
         })
     }
 
@@ -221,15 +211,12 @@ impl Pool {
         raft_time: Micros,
         region: RegionId,
     ) -> Option<PermitsView> {
-        let slot = self.policies.slot(policy)?;
-        let capacity = self.capacity(slot, bucket).filter(|capacity| capacity.permits)?;
-        let ledger = self.ledger_at(slot, &capacity, bucket, raft_time);
+        let (capacity, ledger) = self.ledger_at(policy, bucket, raft_time).filter(|(c, _)| c.permits)?;
         let (_, free) = ledger.free(&capacity);
         let others = || ledger.records.iter().filter(|r| r.region != region);
         let lack = others().map(|r| permits::unmet_demand(&ledger, r)).sum::<Tokens>();
-        let own = ledger.records.iter().find(|r| r.region == region);
         Some(PermitsView {
-            unmet: own.map_or(Tokens::ZERO, |r| permits::unmet_demand(&ledger, r)),
+            unmet: ledger.record(region).map_or(Tokens::ZERO, |r| permits::unmet_demand(&ledger, r)),
             free: free.or_zero(),
             missing: (lack - free.or_zero()).or_zero().max(-free.min(Tokens::ZERO)),
             elsewhere: others().filter(|r| r.state.live).map(|r| r.burst).sum(),

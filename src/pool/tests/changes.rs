@@ -27,7 +27,7 @@ fn lowered(mut pool: Pool) -> Pool {
     assert_eq!(in_pool(&pool), Tokens::whole(3_000));
     apply(&mut pool, 1, set(vec![per(Unit::Hour, 1, 10)]));
     // The old reserves may still be in use. Earlier levels count them against the new limit.
-    let free = Tokens::whole(if pool.leases_stay() { 6 } else { 0 });
+    let free = Tokens::whole(if pool.cluster().leases_stay() { 6 } else { 0 });
     assert_eq!(pool.free(0, BUCKET, pool.raft_time()), free);
     pool
 }

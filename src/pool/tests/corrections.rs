@@ -70,13 +70,15 @@ fn a_correction_allows_for_what_a_settling_change_adds() {
         apply(&mut pool.0, 70_000, vec![]);
         assert!(pool.0.is_settled());
     };
-    let mut pool = QuotaCluster::new(quota(1_000), 1);
-    for (holder, region) in [("r0", A), ("r1", B)] {
-        pool.apply(given_to(holder));
-        set(&mut pool, Some(500), &[(A, 0), (B, 0)]);
-        settle(&mut pool);
-        let (_, reserve) = pool.0.capped_reserve(0, region, None).unwrap();
-        assert_eq!(pool.left() + reserve.cap().floor(), 500, "{holder}");
+    for level in [LEASES_STAY, FEATURE_LEVEL] {
+        let mut pool = QuotaCluster::at(level, quota(1_000), 1);
+        for holder in ["r0", "r1"] {
+            pool.apply(given_to(holder));
+            set(&mut pool, Some(500), &[(A, 0), (B, 0)]);
+            settle(&mut pool);
+            let [a, b] = [A, B].map(|region| pool.0.reserve(0, BUCKET, region).cap().floor());
+            assert_eq!(pool.left() + a + b, 500, "{holder} at level {level}");
+        }
     }
 }
 
@@ -92,7 +94,7 @@ fn a_correction_lasts_until_its_window_ends() {
     };
     (0..50).for_each(|_| later(&mut pool, 10));
     for region in [A, B] {
-        let reserve = pool.0.usable_reserve(0, region).unwrap().burst.floor();
+        let reserve = pool.0.limits().usable_reserve(0, region).unwrap().burst.floor();
         assert!(pool.request(region, 1, -reserve, 0).is_some());
     }
     assert_eq!(pool.left(), 7);

@@ -23,7 +23,7 @@ fn counted(limit: Limit, [a, b]: [u32; 2]) -> Policy {
 }
 
 fn shares(pool: &Pool) -> [i64; 2] {
-    [A, B].map(|region| pool.usable_reserve(0, region).unwrap().burst.floor())
+    [A, B].map(|region| pool.limits().usable_reserve(0, region).unwrap().burst.floor())
 }
 
 /// Each region's cap and its age in seconds.
@@ -106,7 +106,7 @@ fn a_shorter_ttl_does_not_end_a_cap_early() {
 
 #[test]
 fn lost_permits_keep_the_lifetime_they_were_issued_with() {
-    let lifetime = |pool: &Pool| pool.permit_lifetime(0, pool.raft_time());
+    let lifetime = |pool: &Pool| pool.limits().permit_lifetime(0, pool.raft_time());
     let [long, short] = [100, 10].map(|ttl| stored_ttl(Micros::seconds(ttl)));
     let mut pool = cluster(vec![permits(4, 100, [1, 1])]);
     apply(&mut pool, 1, set(vec![permits(4, 10, [1, 1])]));
@@ -115,7 +115,7 @@ fn lost_permits_keep_the_lifetime_they_were_issued_with() {
     assert_eq!(lifetime(&pool), long);
     apply(&mut pool, 1, vec![ack(B, 2)]);
     assert!(pool.is_settled(), "split mode does not wait for permits to expire");
-    assert_eq!((lifetime(&pool), pool.permit_lifetime(0, pool.raft_time() + long)), (long, short));
+    assert_eq!((lifetime(&pool), pool.limits().permit_lifetime(0, pool.raft_time() + long)), (long, short));
     apply(&mut pool, 60_000, vec![]);
     change(&mut pool, permits(4, 1, [1, 1]));
     assert_eq!(lifetime(&pool), long, "the longest TTL still applies");

@@ -216,7 +216,7 @@ fn prepaid_credit_outlives_restores_and_other_regions() {
     assert_eq!(pool.free(0, bucket, pool.raft_time()), Tokens(300));
     assert_eq!(at(&mut pool, 13, [top_up("b", 50)]), Some(Ok(())));
     assert_eq!(pool.free(0, bucket, pool.raft_time()), Tokens(350));
-    assert!(!pool.layouts()[&0].is_capped(Some(start)));
+    assert!(!pool.limits().layouts()[&0].is_capped(Some(start)));
 }
 
 #[test]

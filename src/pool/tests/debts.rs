@@ -19,7 +19,7 @@ fn cluster(level: u32, limit: Limit) -> Pool {
     ops.extend([A, B].map(|region| Op::Join(Join { region, previous: 0, nonce: 5 })));
     apply(&mut pool, 0, ops);
     report_clocks(&mut pool, 0, Micros::ZERO);
-    if pool.allots_quotas() {
+    if pool.cluster().allots_quotas() {
         apply(
             &mut pool,
             0,
@@ -41,9 +41,10 @@ fn report_clocks(pool: &mut Pool, ms: i64, wall_clock: Micros) {
 
 /// A region reports a debt and requests tokens to cover it.
 fn report_debt(pool: &mut Pool, region: RegionId, seq: u64, debt: i64) {
-    let windowed = pool.period(0).is_some();
+    let windowed = pool.policies().any(|view| view.policy.period().is_some());
     // A window lease is small unless a single request costs more.
-    let largest_cost = Tokens::whole(if windowed && !pool.allots_quotas() { debt.max(1) } else { 1 });
+    let largest_cost =
+        Tokens::whole(if windowed && !pool.cluster().allots_quotas() { debt.max(1) } else { 1 });
     let debt = Tokens::whole(debt);
     let seen = Stamp { term: 1, raft_time: pool.raft_time() };
     let record = pool.record(BUCKET, region).cloned().unwrap_or_default();
@@ -61,7 +62,7 @@ fn report_debt(pool: &mut Pool, region: RegionId, seq: u64, debt: i64) {
     let start = Micros::ZERO;
     let op = match windowed {
         // The store has installed its whole allotment.
-        true if pool.allots_quotas() => Op::RequestAllotment(WindowLeaseRequest {
+        true if pool.cluster().allots_quotas() => Op::RequestAllotment(WindowLeaseRequest {
             start,
             request: LeaseRequest { held_burst: record.burst, ..request },
         }),
@@ -88,7 +89,7 @@ fn other_regions_see_the_debt_that_the_pool_cannot_cover() {
     // Advisory fields expire after a minute, but a quota's debt does not.
     apply(&mut pool, 600_000, vec![]);
     assert_eq!(uncovered(&pool, A), 400);
-    assert_eq!(pool.buckets_in_debt().collect::<Vec<_>>(), [BUCKET]);
+    assert_eq!(pool.ledgers().buckets_in_debt().collect::<Vec<_>>(), [BUCKET]);
     pool.check().unwrap();
 }
 

@@ -64,7 +64,7 @@ pub(crate) fn request_ops(pool: &Pool, request: LeaseRequest) -> Vec<Op> {
 }
 
 pub(crate) fn usable(pool: &Pool, region: RegionId) -> (i64, i64) {
-    let share = pool.usable_reserve(0, region).unwrap();
+    let share = pool.limits().usable_reserve(0, region).unwrap();
     (share.rate.0 / 1_000_000, share.burst.floor())
 }
 
@@ -92,7 +92,7 @@ pub(super) fn cluster_at(feature_level: u32, policy: Policy) -> Pool {
 
 /// A lease request for a token bucket, as a live region sends it at the pool's feature level.
 pub(super) fn live_request_ops(pool: &Pool, request: LeaseRequest) -> Vec<Op> {
-    if !pool.leases_stay() {
+    if !pool.cluster().leases_stay() {
         return request_ops(pool, request);
     }
     let (_, nonce) = pool.epoch(request.region);

@@ -52,7 +52,7 @@ fn a_silent_region_keeps_half_for_an_hour() {
         assert_eq!(free(&pool), expected);
     }
     live(&mut pool, 1, &[A, B]);
-    let liveness = pool.liveness(A, 1).unwrap();
+    let liveness = pool.cluster().liveness(A, 1).unwrap();
     assert_eq!(liveness.keeps_since, Some(liveness.incarnation), "the store must not revive it");
 }
 
@@ -114,7 +114,7 @@ fn the_kept_part_of_lost_data_ends_when_the_new_data_starts() {
     lose_data(&mut pool, Micros::seconds(32));
     for (seconds, expected) in [(11, 0), (1, 50), (20, 50), (1, 100)] {
         live(&mut pool, seconds, &[A, B]);
-        assert_eq!((free(&pool), pool.has_former_leases(A)), (expected, expected < 100));
+        assert_eq!((free(&pool), pool.cluster().has_former_leases(A)), (expected, expected < 100));
     }
 }
 

@@ -28,7 +28,12 @@ fn lend(pool: &Pool, seq: u64, rate: i64) -> LendReserve {
 
 fn lent(pool: &Pool) -> Option<Rate> {
     let id = pool.policies().next()?.id;
-    let loan = pool.loans.of(BUCKET, id, pool.term).kept(pool.raft_time()).find(|loan| loan.region == B);
+    let loan = pool
+        .limits
+        .loans
+        .of(BUCKET, id, pool.cluster.term)
+        .kept(pool.raft_time())
+        .find(|loan| loan.region == B);
     loan.map(|loan| loan.rate).filter(|rate| rate.is_positive())
 }
 

@@ -251,7 +251,7 @@ fn lease_survives_late_request(epoch_starts_over: bool) -> bool {
     changed(&mut pool, op);
     changed(&mut pool, add("r1", 2));
     if epoch_starts_over {
-        pool.members.forget_epoch(B);
+        pool.cluster.members.states[1].epoch = (0, 0);
     }
     let previous = pool.epoch(B).0;
     apply(&mut pool, 1, vec![Op::Join(Join { region: B, previous, nonce: 8 })]);

@@ -152,7 +152,7 @@ fn run_borrower(borrower: &mut Borrower, pool: &mut Pool, later: i64, queued: i6
         RequestContext { region: A, epoch, bucket: ID, now, store_now: now, ..RequestContext::default() };
     let context = RequestContext { seen: Stamp { term: 0, raft_time: now }, ..context };
     let request = borrower.request(&plan, &store, &context);
-    apply(pool, 0, vec![request]);
+    apply(pool, 0, request);
     borrower.on_record(pool.record(ID, A)?, None, now);
     Some(offer(pool, A))
 }

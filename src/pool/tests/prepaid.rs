@@ -25,7 +25,8 @@ fn prepaid_credit_gets_its_overshoot_at_once_and_keeps_its_balance() {
         let change = set(vec![policy.clone()]);
         assert_eq!(change[0].feature_level(), 7);
         apply(&mut pool, 1, change);
-        let held = pool.layouts()[&0].holdings(&policy.limit, policy.scale, Some(Micros::ZERO)).unwrap();
+        let held =
+            pool.limits().layouts()[&0].holdings(&policy.limit, policy.scale, Some(Micros::ZERO)).unwrap();
         assert_eq!((held.division.overshoot(), held.pool.1), (Tokens(percent * 10), Tokens(1_000)));
     }
 }

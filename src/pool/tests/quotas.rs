@@ -21,10 +21,14 @@ pub(super) struct QuotaCluster(pub(super) Pool);
 impl QuotaCluster {
     /// `data` identifies the data in both stores.
     pub(super) fn new(policy: Policy, data: u64) -> Self {
+        Self::at(FEATURE_LEVEL, policy, data)
+    }
+
+    pub(super) fn at(feature_level: u32, policy: Policy, data: u64) -> Self {
         let mut pool = Self(Pool::default());
         pool.apply(vec![
             Op::Found { regions: regions(2), policies: vec![policy] },
-            Op::RaiseFeatureLevel(FEATURE_LEVEL),
+            Op::RaiseFeatureLevel(feature_level),
         ]);
         for region in [A, B] {
             pool.apply(vec![Op::ReportClock(ClockReport { region, wall_clock: NOON })]);
@@ -144,7 +148,7 @@ fn returned_tokens_go_to_a_waiting_region() {
 #[test]
 fn an_unused_reserve_can_be_returned_once() {
     let mut pool = QuotaCluster::new(quota(1_000), 1);
-    let (left, reserve) = (pool.left(), pool.0.usable_reserve(0, A).unwrap().burst.floor());
+    let (left, reserve) = (pool.left(), pool.0.limits().usable_reserve(0, A).unwrap().burst.floor());
     assert_eq!((pool.request(A, 1, -reserve, 0), pool.left()), (Some(-reserve), left + reserve));
     // The record must not expire, or the region could return its reserve twice.
     for _ in 0..100 {
@@ -161,7 +165,7 @@ fn an_unused_reserve_can_be_returned_once() {
 #[test]
 fn a_reserve_returned_before_a_reduction_is_not_counted_twice() {
     let mut pool = QuotaCluster::new(quota(1_000), 1);
-    let reserve = pool.0.usable_reserve(0, A).unwrap().burst.floor();
+    let reserve = pool.0.limits().usable_reserve(0, A).unwrap().burst.floor();
     assert_eq!(pool.request(A, 1, -reserve, 0), Some(-reserve));
     let set = SetPolicies { expected: None, policies: vec![quota(100)] };
     pool.apply(vec![Op::SetPolicies(set)]);
@@ -169,12 +173,13 @@ fn a_reserve_returned_before_a_reduction_is_not_counted_twice() {
     pool.apply([A, B].map(|region| Op::Ack(Ack { region, version })).to_vec());
     let stamp = Stamp { term: 1, raft_time: pool.0.raft_time() + Micros::seconds(70) };
     pool.0.apply(1, &Entry { stamp, ops: vec![] });
-    let others = pool.0.usable_reserve(0, B).unwrap().burst.floor();
+    let others = pool.0.limits().usable_reserve(0, B).unwrap().burst.floor();
     let got = pool.request(B, 1, 0, 1_000).unwrap();
     assert_eq!(got + others, 100);
     // The region that returned too much ends with no tokens.
     assert_eq!(
-        pool.request(A, 2, -reserve, 1_000).unwrap() + pool.0.usable_reserve(0, A).unwrap().burst.floor(),
+        pool.request(A, 2, -reserve, 1_000).unwrap()
+            + pool.0.limits().usable_reserve(0, A).unwrap().burst.floor(),
         0
     );
 }

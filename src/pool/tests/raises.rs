@@ -55,19 +55,19 @@ pub(super) fn settle(pool: &mut Pool) {
 
 /// What the pool and each region may spend of a new bucket.
 fn holdings(pool: &Pool) -> Vec<i64> {
-    let (id, now) = (pool.policies().next().unwrap().id, pool.cluster_time(pool.raft_time()));
+    let (id, now) = (pool.policies().next().unwrap().id, pool.cluster().time(pool.raft_time()));
     let start = pool.policies().next().unwrap().policy.window_at(now.unwrap()).unwrap().start;
     let reserve = |member: Member| {
-        let capped = pool.capped_reserve(id, member.id, now).filter(|(before, _)| start < *before);
-        capped.map(|(_, share)| share).or(pool.usable_reserve(id, member.id)).unwrap().cap()
+        let capped = pool.limits().capped_reserve(id, member.id, now).filter(|(before, _)| start < *before);
+        capped.map(|(_, share)| share).or(pool.limits().usable_reserve(id, member.id)).unwrap().cap()
     };
     let free = pool.free(id, BUCKET, pool.raft_time()).or_zero();
     [free].into_iter().chain(pool.members().map(reserve)).map(Tokens::floor).collect()
 }
 
-fn withheld_by(pool: &Pool, next: &Policy) -> Option<Withheld> {
-    let now = pool.cluster_time(pool.raft_time()).unwrap();
-    ChangePreview::of(pool).withheld(vec![next.clone()], now).pop()
+fn withheld_by(pool: &Pool, next: &Policy) -> Option<Withholding> {
+    let now = pool.cluster().time(pool.raft_time()).unwrap();
+    ChangePreview::of(pool).effects(vec![next.clone()], now).0.pop()
 }
 
 /// Applies a change and lets it settle. Returns what a new bucket has, after checking the prediction.
@@ -110,7 +110,7 @@ fn a_raise_that_moves_shares_withholds_only_what_may_be_spent() {
     change(&mut pool, split(1_000));
     apply(&mut pool, 1, clocks(MIDNIGHT));
     assert_eq!(holdings(&pool), [0, 334, 333, 333]);
-    assert_eq!(pool.peaks, crate::pool::legacy::peaks::Peaks::default());
+    assert_eq!(pool.limits.caps.peaks, crate::pool::legacy::peaks::Peaks::default());
 }
 
 #[test]
@@ -191,7 +191,7 @@ fn shares_do_not_move_until_cluster_time_has_made_up_for_an_election() {
         let stamp = Stamp { term: 2, raft_time: pool.raft_time() + Micros::seconds(1) };
         assert!(!pool.apply(2, &Entry { stamp, ops }).refused);
         assert!(pool.is_settled());
-        (holdings(&pool), REGIONS.map(|region| pool.awaits_clock(region)))
+        (holdings(&pool), REGIONS.map(|region| pool.cluster().awaits_clock(region)))
     };
     in_next_term(REGIONS.map(|region| ack(region, version)).to_vec());
     let reports = clocks(MIDNIGHT + Micros::seconds(10));

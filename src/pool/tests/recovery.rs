@@ -28,7 +28,7 @@ pub(super) fn at_noon() -> Pool {
 }
 
 fn now(pool: &Pool) -> Micros {
-    pool.cluster_time(pool.raft_time()).unwrap()
+    pool.cluster().time(pool.raft_time()).unwrap()
 }
 
 pub(super) fn lose_data(pool: &mut Pool, region: RegionId) {
@@ -83,12 +83,12 @@ fn ledgers_that_outlive_their_window_balance_without_what_was_given_back() {
     lose_data(&mut pool, A);
     assert!(give_back(&mut pool, 5_000, 1));
     for bucket in 0..1_000_u128 {
-        pool.with_any_ledger(0, BucketId(bucket.to_be_bytes()), daily().window_at(NOON), |_, _, _| ());
+        pool.ledger_mut(0, BucketId(bucket.to_be_bytes()), daily().window_at(NOON));
     }
 
     at(&mut pool, MIDNIGHT + Micros::seconds(60));
 
-    assert!(pool.buckets.len() > 0, "one entry evicts only a few");
+    assert!(pool.ledgers.buckets.len() > 0, "one entry evicts only a few");
     assert_eq!(pool.check(), Ok(()));
 }
 

@@ -151,9 +151,11 @@ fn windows_begun_by_the_new_members_clocks_are_empty() {
             [A, B, C].map(|region| Op::ReportClock(ClockReport { region, wall_clock: later })).to_vec(),
         );
         apply(&mut new, 1, vec![]);
-        let (before, share) = new.capped_reserve(0, A, None).expect("windows that have begun are capped");
-        assert_eq!((share, before > later), (Share::default(), true), "{mode:?}");
-        assert!(before < later + Micros::seconds(10), "later windows are not capped");
+        let [withheld] = &new.withheld(later)[..] else { panic!("one quota") };
+        assert_eq!((withheld.tokens, &withheld.causes[..]), (withheld.whole, &[WithheldBy::Restore][..]));
+        assert_eq!(new.reserve(0, BUCKET, A), Share::default(), "{mode:?}");
+        let whole_from = new.limits().schedule(0).unwrap().newest_from().unwrap();
+        assert!((later..later + Micros::seconds(10)).contains(&whole_from), "later windows are whole");
         let granted = |new: &mut Pool, seq, start| {
             let epoch = new.epoch(A).0;
             let wants = LeaseRequest { epoch, want: Tokens::whole(50), ..request(A, seq) };
@@ -240,7 +242,7 @@ fn permits_are_not_leased_until_the_old_ones_expire() {
     assert_eq!(request_all(&mut new, 3), 0);
     apply(&mut new, 20, vec![]);
     assert_eq!((new.is_settled(), request_all(&mut new, 4)), (true, 7));
-    let shares = [B, C].map(|region| new.usable_reserve(0, region).map(|share| share.burst.floor()));
+    let shares = [B, C].map(|region| new.limits().usable_reserve(0, region).map(|share| share.burst.floor()));
     assert_eq!(shares, [Some(2), Some(1)]);
 }
 
@@ -249,5 +251,5 @@ fn restoring_is_deterministic() {
     let old = cluster(vec![limit(100, 100, 60), Policy { name: "q".into(), ..hourly(10, Mode::Strict) }]);
     let twice = [(); 2].map(|()| restored(&old, &ALL, &[], AssumeSpent::All).unwrap());
     assert_eq!(twice[0], twice[1]);
-    assert_eq!(twice[0].feature_level(), FEATURE_LEVEL);
+    assert_eq!(twice[0].cluster().feature_level(), FEATURE_LEVEL);
 }

@@ -136,7 +136,7 @@ fn policies_keep_their_ids_and_removed_ones_retire() {
     assert_eq!(ids(&pool), [("c".into(), 2), ("b".into(), 1)]);
     let op = request_ops(&pool, LeaseRequest { policy: 0, ..request(A, 1) });
     assert!(apply(&mut pool, 1, op).records.is_empty(), "a removed policy grants no lease");
-    assert_eq!(pool.usable_reserve(0, A), Some(Share::default()));
+    assert_eq!(pool.limits().usable_reserve(0, A), Some(Share::default()));
     apply(&mut pool, 1, set(vec![named("a")]));
     assert_eq!(ids(&pool), [("a".into(), 0)], "a policy restored before settling keeps its id");
     assert_eq!(pool.free(0, BUCKET, pool.raft_time()), Tokens::ZERO, "the restored policy gains no tokens");
@@ -144,7 +144,7 @@ fn policies_keep_their_ids_and_removed_ones_retire() {
     apply(&mut pool, 1, set(vec![]));
     apply(&mut pool, 1, vec![ack(A, 4), ack(B, 4)]);
     apply(&mut pool, 60_000, vec![]);
-    assert!(pool.is_settled() && pool.usable_reserve(0, A).is_none());
+    assert!(pool.is_settled() && pool.limits().usable_reserve(0, A).is_none());
     apply(&mut pool, 1, set(vec![named("a")]));
     assert_eq!(ids(&pool), [("a".into(), 3)]);
     assert_eq!(pool.free(3, BUCKET, pool.raft_time()), Tokens::whole(90), "a new policy starts full");
@@ -250,7 +250,7 @@ fn idle_ledgers_are_evicted_incrementally() {
         apply(&mut pool, 0, op);
     }
     assert_eq!(pool.bucket_count(), 2_000);
-    assert_eq!(pool.ledger_bytes(), 2_000 * 209);
+    assert_eq!(pool.ledgers().bytes(), 2_000 * 209);
     let mut timed = pool.clone();
     apply(&mut timed, 0, vec![Op::RaiseFeatureLevel(FEATURE_LEVEL)]);
     assert!(timed.needs_ticks() && !pool.needs_ticks(), "older members would not scan by time");
@@ -269,7 +269,7 @@ fn an_unbalanced_ledger_is_frozen_until_its_records_expire() {
     let mut pool = cluster(vec![limit(100, 100, 10)]);
     let op = request_ops(&pool, request(A, 1));
     apply(&mut pool, 1, op);
-    pool.buckets.get_mut(&BUCKET).unwrap().records[0].offer_burst = Tokens::whole(500);
+    pool.ledgers.buckets.get_mut(&BUCKET).unwrap().records[0].offer_burst = Tokens::whole(500);
     assert_eq!(pool.check(), Err((BUCKET, Breach::Offer)));
     let op = request_ops(&pool, request(B, 1));
     let entry = Entry { stamp: Stamp { term: 1, raft_time: pool.raft_time() }, ops: op };

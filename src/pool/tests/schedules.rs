@@ -15,7 +15,7 @@ fn day(number: i64) -> Micros {
 /// What the pool and each region may spend on a day, without the overshoot.
 fn holdings(pool: &Pool, number: i64) -> Vec<i64> {
     let policy = pool.policies().next().unwrap().policy;
-    let held = pool.schedule(0).unwrap().holdings(&policy.limit, policy.scale, day(number)).unwrap();
+    let held = pool.limits().schedule(0).unwrap().holdings(&policy.limit, policy.scale, day(number)).unwrap();
     let shares = (0..pool.regions().len()).map(|member| held.share(member).burst);
     [held.pool.1].into_iter().chain(shares).map(Tokens::floor).collect()
 }
@@ -60,9 +60,21 @@ fn a_window_that_was_capped_before_the_upgrade_keeps_its_caps() {
     apply(&mut pool, 1, set(vec![weighed([2, 1, 1], split(1_200))]));
     settle(&mut pool);
     apply(&mut pool, 1, vec![Op::RaiseFeatureLevel(FEATURE_LEVEL)]);
-    assert_eq!((pool.schedule(0), pool.withheld(day(0))[0].tokens.floor()), (None, 1_140));
+    assert_eq!((pool.limits().schedule(0), pool.withheld(day(0))[0].tokens.floor()), (None, 1_140));
     apply(&mut pool, 1, clocks(day(1)));
     assert_eq!(holdings(&pool, 1), [0, 600, 300, 300]);
+}
+
+#[test]
+fn a_window_whose_size_alone_changed_before_the_upgrade_keeps_its_layout() {
+    for size in [120, 12_000] {
+        let mut pool = cluster(LEASES_STAY, quota(size));
+        apply(&mut pool, 1, set(vec![quota(1_200)]));
+        settle(&mut pool);
+        apply(&mut pool, 1, [vec![Op::RaiseFeatureLevel(FEATURE_LEVEL)], set(vec![split(1_200)])].concat());
+        settle(&mut pool);
+        assert_eq!((holdings(&pool, 0), pool.withheld(day(0))), (vec![1_140, 20, 20, 20], vec![]));
+    }
 }
 
 proptest! {

@@ -48,7 +48,7 @@ fn live(pool: &mut Pool, seconds: i64, regions: &[RegionId]) {
 
 /// The window that runs `ahead` of the pool's time, and its bucket.
 pub(crate) fn window(pool: &Pool, ahead: Micros) -> (BucketId, Window) {
-    let window = PER.window_on(None, pool.cluster_time(pool.raft_time()).unwrap() + ahead);
+    let window = PER.window_on(None, pool.cluster().time(pool.raft_time()).unwrap() + ahead);
     (window_bucket(BUCKET, PER, window.start), window)
 }
 
@@ -188,7 +188,7 @@ fn a_request_without_the_name_gets_tokens_once_the_covers_have_run_out() {
 #[test]
 fn idle_ones_end_after_hours_or_when_memory_is_short() {
     let mut pool = warm();
-    assert!(pool.ledger_bytes() > 0);
+    assert!(pool.ledgers().bytes() > 0);
     for (idle, saves_memory) in [(Micros::seconds(7 * 3_600), false), (Micros::seconds(70), true)] {
         let mut pool = pool.clone();
         apply(&mut pool, idle.0 / 1_000, vec![]);
@@ -198,7 +198,7 @@ fn idle_ones_end_after_hours_or_when_memory_is_short() {
             apply(&mut pool, 0, vec![Op::OpenWindow(other)]);
             live(&mut pool, 40, &[A, B]);
         }
-        assert_eq!((usable(&pool, A), pool.ledger_bytes()), (0, 0));
+        assert_eq!((usable(&pool, A), pool.ledgers().bytes()), (0, 0));
     }
     live(&mut pool, 300, &[A, B]);
     assert_eq!(usable(&pool, A), 50);

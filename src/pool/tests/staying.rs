@@ -75,16 +75,16 @@ fn a_lease_ends_with_its_regions_liveness_and_its_tokens_count_as_spent() {
 #[test]
 fn a_late_renewal_does_not_revive_a_lease() {
     let mut pool = leased();
-    let before = pool.liveness(A, 1).unwrap();
+    let before = pool.cluster().liveness(A, 1).unwrap();
     live(&mut pool, 13, &[B]);
     live(&mut pool, 1, &[A, B]);
-    assert_ne!(pool.liveness(A, 1).unwrap().incarnation, before.incarnation);
+    assert_ne!(pool.cluster().liveness(A, 1).unwrap().incarnation, before.incarnation);
     assert_eq!(pool.lease(BUCKET, A), None);
 }
 
 #[test]
 fn the_stores_deadline_counts_from_before_the_request_and_allows_for_drift() {
-    let until = leased().liveness(A, 1).unwrap().until;
+    let until = leased().cluster().liveness(A, 1).unwrap().until;
     assert_eq!(until, Micros::seconds(1_000) + Micros::millis(11_880));
 }
 
@@ -93,12 +93,12 @@ fn the_leases_of_lost_data_last_until_their_deadline() {
     let mut pool = leased();
     super::kept::lose_data(&mut pool, Micros::ZERO);
     live(&mut pool, 11, &[A, B]);
-    assert!(pool.has_former_leases(A));
+    assert!(pool.cluster().has_former_leases(A));
     ask(&mut pool, request(B, 1));
     assert_eq!(held(&pool, B), Tokens::ZERO, "a former primary may still serve them");
     live(&mut pool, 2, &[A, B]);
     ask(&mut pool, request(B, 2));
-    assert!(held(&pool, B).is_positive() && !pool.has_former_leases(A));
+    assert!(held(&pool, B).is_positive() && !pool.cluster().has_former_leases(A));
 }
 
 #[test]

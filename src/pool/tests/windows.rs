@@ -50,7 +50,7 @@ fn window_ops(pool: &Pool, start: Micros, request: LeaseRequest) -> Vec<Op> {
 
 /// The tokens granted to a region that has spent everything and wants `want`, or -1 if the pool refuses.
 fn granted(pool: &mut Pool, region: RegionId, seq: u64, want: i64) -> i64 {
-    let share = pool.usable_reserve(0, region).unwrap_or_default();
+    let share = pool.limits().usable_reserve(0, region).unwrap_or_default();
     let read = pool.record(BUCKET, region).cloned().unwrap_or_default();
     let (read_seq, read_granted) = (read.seq, read.granted);
     let request = LeaseRequest {
@@ -72,7 +72,7 @@ fn free(pool: &Pool) -> i64 {
 #[test]
 fn cluster_time_follows_a_majority_of_clocks() {
     let mut pool = silent_cluster(vec![quota(100, 0)]);
-    let at = |pool: &Pool| pool.cluster_time(pool.raft_time()).map(|wall_clock| wall_clock - NOON);
+    let at = |pool: &Pool| pool.cluster().time(pool.raft_time()).map(|wall_clock| wall_clock - NOON);
     apply(&mut pool, 10, vec![clock_report(A, NOON + Micros::seconds(9_000))]);
     assert_eq!(at(&pool), None, "one of three is no majority");
     apply(&mut pool, 0, vec![clock_report(B, NOON)]);
@@ -230,7 +230,8 @@ fn a_quota_removed_and_restored_keeps_its_remainder() {
     apply(&mut pool, 1, set(vec![quota(100, 30)]));
     assert_eq!(free(&pool), 69);
     let share = |pool: &Pool| {
-        let (usable, held) = (pool.usable_reserve(0, B).unwrap(), pool.capped_reserve(0, B, None));
+        let (usable, held) =
+            (pool.limits().usable_reserve(0, B).unwrap(), pool.limits().capped_reserve(0, B, None));
         held.map_or(usable, |(_, share)| share).burst.floor()
     };
     assert_eq!(share(&pool), 0, "no reserve until the change settles");
@@ -259,7 +260,10 @@ fn a_quota_that_returns_in_another_mode_goes_on_unless_the_last_release_removed_
         apply(&mut pool, 1, acknowledged.iter().map(|region| ack(*region, 2)).collect());
         apply(&mut pool, 1_000, set(vec![Policy { mode: Mode::Split, ..quota(60, 5) }]));
         let id = pool.policies().next().unwrap().id;
-        (pool.usable_reserve(id, B).unwrap().burst.floor(), pool.capped_reserve(id, B, None).is_some())
+        (
+            pool.limits().usable_reserve(id, B).unwrap().burst.floor(),
+            pool.limits().capped_reserve(id, B, None).is_some(),
+        )
     };
     assert_eq!(share_after(LEASES_STAY, &[A, B, C]), (1, true), "B keeps its reserve, and no more");
     assert_eq!(share_after(LEASES_STAY - 1, &[A, B, C]), (20, false));
@@ -275,7 +279,7 @@ fn shares_do_not_move_within_a_window() {
         ..quota(100, 30)
     };
     let mut pool = cluster(vec![weighed([1, 0, 0])]);
-    let burst = |pool: &Pool, region| pool.usable_reserve(0, region).unwrap().burst.floor();
+    let burst = |pool: &Pool, region| pool.limits().usable_reserve(0, region).unwrap().burst.floor();
     assert_eq!((burst(&pool, A), burst(&pool, B), free(&pool)), (30, 0, 70));
     assert_eq!(granted(&mut pool, A, 1, 1), 1);
     // Half of the reserve becomes B's, half the pool's.
@@ -290,19 +294,22 @@ fn shares_do_not_move_within_a_window() {
     apply(&mut pool, 70_000, vec![]);
     assert!(pool.is_settled());
     assert_eq!((burst(&pool, A), burst(&pool, B)), (0, 15));
-    let (before, share) = pool.capped_reserve(0, B, None).unwrap();
-    assert_eq!((share.burst, pool.capped_reserve(0, A, None).unwrap().1.burst), (Tokens::ZERO, Tokens::ZERO));
+    let (before, share) = pool.limits().capped_reserve(0, B, None).unwrap();
+    assert_eq!(
+        (share.burst, pool.limits().capped_reserve(0, A, None).unwrap().1.burst),
+        (Tokens::ZERO, Tokens::ZERO)
+    );
     assert_eq!(free(&pool), 54);
     // Reverting the change does not lift the cap in this window.
     apply(&mut pool, 1, set(vec![weighed([1, 0, 0])]));
     apply(&mut pool, 1, [A, B, C].map(|region| ack(region, 3)).to_vec());
     apply(&mut pool, 70_000, vec![]);
-    assert_eq!(pool.capped_reserve(0, A, None).unwrap().1.burst, Tokens::ZERO);
+    assert_eq!(pool.limits().capped_reserve(0, A, None).unwrap().1.burst, Tokens::ZERO);
     // The next window starts with the whole quota.
-    let wall_clock = pool.cluster_time(pool.raft_time()).unwrap();
+    let wall_clock = pool.cluster().time(pool.raft_time()).unwrap();
     assert!(before > NOON && before < wall_clock);
     apply(&mut pool, 0, [A, B, C].map(|region| clock_report(region, NOON + Micros::seconds(3_600))).to_vec());
-    assert_eq!(pool.capped_reserve(0, A, None), None);
+    assert_eq!(pool.limits().capped_reserve(0, A, None), None);
     let other = LeaseRequest { bucket: BucketId([1; 16]), ..request(A, 50) };
     let ops = window_ops(&pool, NOON + Micros::seconds(3_600), other);
     apply(&mut pool, 1, ops);
@@ -312,29 +319,33 @@ fn shares_do_not_move_within_a_window() {
 #[test]
 fn a_new_region_gets_its_share_in_the_next_window() {
     let mut pool = cluster(vec![quota(90, 50)]);
-    assert_eq!(pool.usable_reserve(0, A).unwrap().burst, Tokens::whole(15));
+    assert_eq!(pool.limits().usable_reserve(0, A).unwrap().burst, Tokens::whole(15));
     apply(&mut pool, 1, vec![Op::AddRegion(AddRegion { name: "r3".into(), previous: 0 })]);
     apply(&mut pool, 1, [A, B, C].map(|region| ack(region, 2)).to_vec());
     apply(&mut pool, 70_000, vec![]);
     let added = pool.region("r3").unwrap();
     assert!(pool.is_settled());
-    assert_eq!(pool.usable_reserve(0, added).unwrap().burst, Tokens::whole(11));
-    assert_eq!(pool.capped_reserve(0, added, None).unwrap().1, Share::default());
-    assert_eq!(pool.capped_reserve(0, A, None).unwrap().1.burst, pool.usable_reserve(0, A).unwrap().burst);
+    assert_eq!(pool.limits().usable_reserve(0, added).unwrap().burst, Tokens::whole(11));
+    assert_eq!(pool.limits().capped_reserve(0, added, None).unwrap().1, Share::default());
+    assert_eq!(
+        pool.limits().capped_reserve(0, A, None).unwrap().1.burst,
+        pool.limits().usable_reserve(0, A).unwrap().burst
+    );
 }
 
 #[test]
 fn a_plain_raise_is_not_capped() {
     let mut pool = cluster(vec![quota(100, 20)]);
-    let reserve =
-        |pool: &Pool| [A, B, C].map(|r| pool.usable_reserve(0, r).unwrap().burst.floor()).iter().sum::<i64>();
+    let reserve = |pool: &Pool| {
+        [A, B, C].map(|r| pool.limits().usable_reserve(0, r).unwrap().burst.floor()).iter().sum::<i64>()
+    };
     assert_eq!((reserve(&pool), free(&pool)), (20, 80));
     apply(&mut pool, 1, set(vec![quota(200, 20)]));
     assert_eq!((reserve(&pool), free(&pool)), (20, 160), "the pool grows immediately");
     apply(&mut pool, 1, [A, B, C].map(|region| ack(region, 2)).to_vec());
     apply(&mut pool, 70_000, vec![]);
     assert_eq!((reserve(&pool), free(&pool)), (40, 160), "reserves grow after settling");
-    assert_eq!(pool.capped_reserve(0, A, None), None);
+    assert_eq!(pool.limits().capped_reserve(0, A, None), None);
     assert_eq!(Rate::ZERO, pool.division(0).unwrap().rate);
 }
 
@@ -345,9 +356,9 @@ fn the_pool_knows_whether_a_capped_quota_has_had_a_pool() {
     let mut pool = cluster(split());
     apply(&mut pool, 1, vec![Op::RaiseFeatureLevel(LEASES_STAY)]);
     apply(&mut pool, 1, add("r3"));
-    assert!(pool.was_never_pooled(0));
+    assert!(pool.limits().was_never_pooled(0));
     for change in [set(vec![quota(90, 50)]), set(split()), add("r4")] {
         apply(&mut pool, 1, change);
-        assert!(!pool.was_never_pooled(0));
+        assert!(!pool.limits().was_never_pooled(0));
     }
 }

@@ -96,22 +96,22 @@ fn a_witness_clock_counts_for_cluster_time() {
     let clock_report =
         |region, seconds| Op::ReportClock(ClockReport { region, wall_clock: Micros::seconds(seconds) });
     apply(&mut pool, 1, vec![clock_report(A, 5_000)]);
-    assert_eq!(pool.cluster_time(pool.raft_time()), None);
+    assert_eq!(pool.cluster().time(pool.raft_time()), None);
     apply(&mut pool, 0, vec![clock_report(C, 4_000)]);
-    assert_eq!(pool.cluster_time(pool.raft_time()), Some(Micros::seconds(4_000)));
+    assert_eq!(pool.cluster().time(pool.raft_time()), Some(Micros::seconds(4_000)));
 }
 
 #[test]
 fn the_feature_level_only_rises_and_level_1_fits_format_4() {
     let mut pool = cluster(vec![limit(100, 100, 10)]);
-    assert_eq!((pool.feature_level(), PoolV4::downgrade(&pool).is_some()), (1, true));
+    assert_eq!((pool.cluster().feature_level(), PoolV4::downgrade(&pool).is_some()), (1, true));
     let bytes = postcard::to_stdvec(&PoolV4::downgrade(&pool)).unwrap();
     let read: Option<PoolV4> = postcard::from_bytes(&bytes).unwrap();
     assert_eq!(Pool::from(read.unwrap()), pool);
     apply(&mut pool, 1, vec![Op::RaiseFeatureLevel(2)]);
-    assert_eq!((pool.feature_level(), PoolV4::downgrade(&pool).is_some()), (2, false));
+    assert_eq!((pool.cluster().feature_level(), PoolV4::downgrade(&pool).is_some()), (2, false));
     apply(&mut pool, 1, vec![Op::RaiseFeatureLevel(1)]);
-    assert_eq!(pool.feature_level(), 2);
+    assert_eq!(pool.cluster().feature_level(), 2);
     let bytes = postcard::to_stdvec(&pool).unwrap();
     assert_eq!(postcard::from_bytes::<Pool>(&bytes).unwrap(), pool);
 }

@@ -83,17 +83,17 @@ fn switching_zones_every_hour_gains_no_window() {
 fn a_region_that_misses_the_change_gets_no_second_reserve() {
     let mut pool = cluster(daily(0));
     at(&mut pool, hour(12), [set(daily(-5)), vec![ack(A, 2)]].concat());
-    assert_eq!(pool.capped_reserve(0, B, Some(hour(13))), None);
+    assert_eq!(pool.limits().capped_reserve(0, B, Some(hour(13))), None);
     // B spends its reserve of the day from hour 48, then reads the change from a log that is still behind.
     for now in [Some(hour(49)), None] {
-        assert_eq!(pool.capped_reserve(0, B, now), Some((Micros::MAX, Share::default())));
-        assert_eq!(pool.capped_reserve(0, A, now), None);
+        assert_eq!(pool.limits().capped_reserve(0, B, now), Some((Micros::MAX, Share::default())));
+        assert_eq!(pool.limits().capped_reserve(0, A, now), None);
     }
     assert_eq!(at(&mut pool, hour(49), set(daily(3))), Some(PolicyOutcome::Refused));
     at(&mut pool, hour(49), vec![ack(B, 2)]);
-    let (before, share) = pool.capped_reserve(0, B, Some(hour(49))).unwrap();
+    let (before, share) = pool.limits().capped_reserve(0, B, Some(hour(49))).unwrap();
     assert!(hour(53) < before && before <= hour(77), "the same day begins at hour 53 in the new zone");
     assert_eq!(share, Share::default());
     at(&mut pool, hour(78), vec![]);
-    assert_eq!(pool.capped_reserve(0, B, None), None);
+    assert_eq!(pool.limits().capped_reserve(0, B, None), None);
 }

@@ -93,6 +93,12 @@ pub struct Division {
 }
 
 impl Division {
+    /// The share of the member with this index. A later member has none.
+    #[must_use]
+    pub fn share(&self, member: usize) -> Share {
+        self.shares.get(member).copied().unwrap_or_default()
+    }
+
     /// The sum of all overdrafts.
     #[must_use]
     pub fn overshoot(&self) -> Tokens {

@@ -41,30 +41,43 @@ struct Former {
     until: Option<Micros>,
 }
 
-/// What the holders of one bucket may use.
+/// What the holders of one bucket may use, and why not more.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Holdings {
     /// With the shares that the regions may use now.
     pub division: Division,
     pub pool: (Rate, Tokens),
-    /// A former layout concerns the bucket.
-    pub is_capped: bool,
+    /// `None` if together they have the whole limit.
+    pub lack: Option<Lack>,
     /// One of its layouts has a pool.
     pub has_had_pool: bool,
+}
+
+/// Why the holders of a bucket may have less than its limit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Lack {
+    /// The region has not heard which of two layouts the window got.
+    Undecided,
+    /// A share has moved, and its former holder may have spent it.
+    Moved,
+    /// The cluster was restored while the window ran.
+    Restored,
 }
 
 impl Holdings {
     #[must_use]
     pub fn share(&self, member: usize) -> Share {
-        self.division.shares.get(member).copied().unwrap_or_default()
+        self.division.share(member)
     }
 
     /// Leaves each holder no more than it has under another `division`, with this `pool`.
-    pub(super) fn cap_by(&mut self, division: &Division, pool: (Rate, Tokens)) {
+    pub(super) fn cap_by(&mut self, division: &Division, pool: (Rate, Tokens), lack: Lack) {
         for (region, share) in self.division.shares.iter_mut().enumerate() {
-            *share = share.capped_by(&division.shares.get(region).copied().unwrap_or_default());
+            *share = share.capped_by(&division.share(region));
         }
-        (self.pool, self.is_capped) = ((self.pool.0.min(pool.0), self.pool.1.min(pool.1)), true);
+        self.pool = (self.pool.0.min(pool.0), self.pool.1.min(pool.1));
+        self.lack.get_or_insert(lack);
+        self.has_had_pool |= division.pooled;
     }
 }
 
@@ -220,13 +233,12 @@ impl Layouts {
     pub fn holdings(&self, limit: &Limit, scale: Scale, start: Option<Micros>) -> Option<Holdings> {
         let division = self.settled(limit, scale)?;
         let (pool, has_had_pool) = (division.pool(), division.pooled);
-        let mut least = Holdings { division, pool, is_capped: false, has_had_pool };
+        let mut least = Holdings { division, pool, lack: None, has_had_pool };
         for former in
             self.former.iter().filter(|former| former.concerns(start) && !planted(Bug::LayoutAtOnce))
         {
             let former = former.layout.divide(limit, scale)?;
-            least.cap_by(&former, former.pool());
-            least.has_had_pool |= former.pooled;
+            least.cap_by(&former, former.pool(), Lack::Moved);
         }
         Some(least)
     }

@@ -3,9 +3,9 @@
 //! A window keeps the layout that it began with, so no share ever moves between holders who may have spent
 //! it. Sizes and the overshoot change at once: under one layout no part shrinks when they grow.
 
-use super::{Division, Holdings, Layout, Mode, Reserve, Share};
+use super::{Division, Holdings, Lack, Layout, Mode, Reserve, Share};
 use crate::bugs::{Bug, planted};
-use crate::quota::amount::{Micros, Scale, Tokens};
+use crate::quota::amount::{Micros, Scale};
 use crate::quota::limit::Limit;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -38,13 +38,15 @@ pub struct WindowLayout {
     wait: Micros,
     /// The members that have not served throughout. Nobody gets their shares.
     absent: BTreeSet<usize>,
+    /// Nobody knows what was spent, so nobody has anything.
+    is_exhausted: bool,
 }
 
 impl WindowLayout {
     #[must_use]
     pub fn new(layout: Layout, wait: Micros, absent: BTreeSet<usize>) -> Self {
         let reserve = if layout.mode == Mode::Split { Reserve::default() } else { layout.reserve };
-        Self { layout: Layout { reserve, ..layout }, wait, absent }
+        Self { layout: Layout { reserve, ..layout }, wait, absent, is_exhausted: false }
     }
 
     #[must_use]
@@ -57,7 +59,8 @@ impl WindowLayout {
         self.wait
     }
 
-    fn is_pooled(&self) -> bool {
+    #[must_use]
+    pub fn is_pooled(&self) -> bool {
         self.mode() != Mode::Split
     }
 
@@ -78,6 +81,7 @@ impl WindowLayout {
         (self.mode(), self.layout.reserve) == (next.mode(), next.layout.reserve)
             && self.weights().eq(next.weights())
             && !self.has_lost_share()
+            && !self.is_exhausted
     }
 
     fn holdings(&self, limit: &Limit, scale: Scale) -> Option<Holdings> {
@@ -86,18 +90,25 @@ impl WindowLayout {
         for member in &self.absent {
             division.shares.get_mut(*member).into_iter().for_each(|share| *share = Share::default());
         }
-        Some(Holdings { has_had_pool: division.pooled, division, pool, is_capped: false })
+        let mut holdings = Holdings { has_had_pool: division.pooled, division, pool, lack: None };
+        if self.is_exhausted {
+            holdings.division.shares.fill(Share::default());
+            (holdings.pool, holdings.lack) = (Default::default(), Some(Lack::Restored));
+        }
+        Some(holdings)
     }
 
-    /// This layout among the regions of `newest`, if one has left with a share, or has joined and cannot
-    /// lease.
-    fn among_regions_of(&self, newest: &Self) -> Option<Self> {
-        let has_newcomer = newest.weights().any(|(member, _)| self.is_absent(member));
-        (self.has_lost_share() || has_newcomer && !self.is_pooled()).then(|| Self {
-            layout: Layout { weights: newest.layout.weights.clone(), ..self.layout },
-            wait: self.wait,
-            absent: newest.absent.clone(),
-        })
+    /// Whether a region has left with a share, or has joined those of `newest` and cannot lease.
+    fn has_other_regions(&self, newest: &Self) -> bool {
+        self.has_lost_share()
+            || !self.is_pooled() && newest.weights().any(|(member, _)| self.is_absent(member))
+    }
+
+    /// This layout with nothing withheld, among the regions of `newest`.
+    fn made_whole(&self, newest: &Self) -> Self {
+        let regions = if self.has_other_regions(newest) { newest } else { self };
+        let layout = Layout { weights: regions.layout.weights.clone(), ..self.layout };
+        Self::new(layout, self.wait, regions.absent.clone())
     }
 }
 
@@ -124,12 +135,13 @@ impl Schedule {
     pub fn holdings(&self, limit: &Limit, scale: Scale, start: Micros) -> Option<Holdings> {
         let layout = self.layout_at(start);
         let mut holdings = layout.holdings(limit, scale)?;
-        holdings.is_capped = layout.among_regions_of(self.newest()).is_some();
+        if layout.has_other_regions(self.newest()) {
+            holdings.lack.get_or_insert(Lack::Moved);
+        }
         if let Some(proposal) = self.proposal.as_ref().filter(|proposal| start >= proposal.not_before) {
             let proposed = proposal.layout.holdings(limit, scale)?;
-            holdings.cap_by(&proposed.division, proposed.pool);
+            holdings.cap_by(&proposed.division, proposed.pool, Lack::Undecided);
             holdings.division.pooled &= proposed.division.pooled;
-            holdings.has_had_pool = holdings.division.pooled;
         }
         Some(holdings)
     }
@@ -145,6 +157,12 @@ impl Schedule {
     #[must_use]
     pub fn is_newest(&self, start: Micros) -> bool {
         self.proposal.is_none() && self.newest_from().is_none_or(|from| from <= start)
+    }
+
+    /// Whether it has that layout, or would but for a restore.
+    #[must_use]
+    pub fn is_like_newest(&self, start: Micros) -> bool {
+        WindowLayout { is_exhausted: false, ..self.layout_at(start).clone() }.divides_like(self.newest())
     }
 
     /// The policy version that all regions must acknowledge before the newest layout can begin.
@@ -217,45 +235,36 @@ impl Schedule {
         self.earlier.retain(|(before, _)| start < *before);
     }
 
-    /// What regions would gain in the window that begins at `start`, if it were divided among those that
-    /// serve now.
-    #[must_use]
-    pub fn stranded(&self, limit: &Limit, scale: Scale, start: Micros) -> Option<Tokens> {
-        let layout = self.layout_at(start);
-        let (due, held) =
-            (layout.among_regions_of(self.newest())?.holdings(limit, scale)?, layout.holdings(limit, scale)?);
-        let gain = |member| (due.share(member).cap() - held.share(member).cap()).or_zero();
-        Some((due.pool.1 - held.pool.1).or_zero() + (0..due.division.shares.len()).map(gain).sum())
+    /// Leaves nothing of any window before the next proposal begins.
+    pub fn exhaust(&mut self) {
+        self.withdraw();
+        self.decided_mut().for_each(|layout| layout.is_exhausted = true);
     }
 
-    /// The window that begins at `start`, divided among the regions that serve now. A correction uses this.
+    /// Whether new windows have nothing until a proposal is decided.
     #[must_use]
-    pub fn redivided(&self, limit: &Limit, scale: Scale, start: Micros) -> Option<Division> {
-        let layout = self.layout_at(start);
-        Some(
-            layout
-                .among_regions_of(self.newest())
-                .as_ref()
-                .unwrap_or(layout)
-                .holdings(limit, scale)?
-                .division,
-        )
+    pub fn is_exhausted(&self) -> bool {
+        self.last.is_exhausted
     }
 
-    /// Hands out what is [stranded](Self::stranded) in the windows that have begun by `now`.
+    /// How the window that begins at `start` is divided if nothing is withheld.
+    #[must_use]
+    pub fn entitled(&self, limit: &Limit, scale: Scale, start: Micros) -> Option<Division> {
+        Some(self.layout_at(start).made_whole(self.newest()).holdings(limit, scale)?.division)
+    }
+
+    /// Gives the windows that have begun by `now` what they are [entitled](Self::entitled) to.
     pub fn give_back(&mut self, now: Micros) {
         let (newest, until) = (self.newest().clone(), now + Micros(1));
         let at = self.earlier.partition_point(|(before, _)| *before < until);
         if let Some((before, running)) = self.earlier.get(at)
             && *before > until
-            && running.among_regions_of(&newest).is_some()
+            && running.made_whole(&newest) != *running
         {
             self.earlier.insert(at, (until, running.clone()));
         }
         for (_, layout) in self.earlier.iter_mut().filter(|(before, _)| *before <= until) {
-            if let Some(redivided) = layout.among_regions_of(&newest) {
-                *layout = redivided;
-            }
+            *layout = layout.made_whole(&newest);
         }
     }
 }

@@ -76,7 +76,7 @@ fn every_format_is_read_and_written_byte_for_byte() {
     let add = Op::AddRegion(AddRegion { name: "c".into(), previous: 0 });
     let stamp = Stamp { term: 65_537, raft_time: replayed.raft_time() };
     assert!(!replayed.apply(65_537, &Entry { stamp, ops: vec![add] }).refused);
-    assert_eq!((replayed.regions().len(), replayed.cluster_time(replayed.raft_time())), (3, None));
+    assert_eq!((replayed.regions().len(), replayed.cluster().time(replayed.raft_time())), (3, None));
     let bucket = BucketId([7; 16]);
     let reset = ResetBucket { policy: 0, bucket, by: "ops".into(), reason: "ticket 4711".into() };
     assert!(!replayed.apply(65_537, &Entry { stamp, ops: vec![Op::ResetBucket(reset)] }).refused);
@@ -108,7 +108,7 @@ fn every_format_is_read_and_written_byte_for_byte() {
     let frozen = sample("pool-7.snapshot", || written(&replayed, 10));
     let (_, pool) = decode(&frozen).unwrap();
     assert_eq!((&pool, written(&pool, 10)), (&replayed, frozen));
-    assert_eq!(pool.feature_level(), LendReserve::FEATURE_LEVEL);
+    assert_eq!(pool.cluster().feature_level(), LendReserve::FEATURE_LEVEL);
 
     // Format 8: a shortened permit TTL.
     let change = |pool: &mut Pool, ttl| {
@@ -121,7 +121,7 @@ fn every_format_is_read_and_written_byte_for_byte() {
         let stamp = Stamp { raft_time: pool.raft_time() + Micros::seconds(90), ..stamp };
         assert!(!pool.apply(65_537, &Entry { stamp, ops: [set].into_iter().chain(acks).collect() }).refused);
         let (id, raft_time) = (pool.policies().next().unwrap().id, pool.raft_time());
-        pool.permit_lifetime(id, raft_time)
+        pool.limits().permit_lifetime(id, raft_time)
     };
     let lifetimes = [60, 10].map(|ttl| change(&mut replayed, ttl));
     assert_eq!(lifetimes, [stored_ttl(Micros::seconds(60)); 2]);
@@ -130,7 +130,7 @@ fn every_format_is_read_and_written_byte_for_byte() {
     let frozen = sample("pool-8.snapshot", || written(&replayed, 11));
     let (_, pool) = decode(&frozen).unwrap();
     assert_eq!((&pool, written(&pool, 11)), (&replayed, frozen));
-    let lifetime = |raft_time| pool.permit_lifetime(pool.policies().next().unwrap().id, raft_time);
+    let lifetime = |raft_time| pool.limits().permit_lifetime(pool.policies().next().unwrap().id, raft_time);
     assert_eq!(
         [lifetime(pool.raft_time()), lifetime(stamp.raft_time + Micros::seconds(1))],
         [60, 10].map(|ttl| stored_ttl(Micros::seconds(ttl)))
@@ -167,7 +167,7 @@ fn every_format_is_read_and_written_byte_for_byte() {
     let frozen = sample("pool-9.snapshot", || written(&replayed, 12));
     let (_, pool) = decode(&frozen).unwrap();
     assert_eq!((&pool, written(&pool, 12)), (&replayed, frozen));
-    assert!(pool.knows_dataset(RegionId(1)));
+    assert!(pool.cluster().knows_dataset(RegionId(1)));
     assert_eq!(pool.correction(&planned).and_then(|correction| correction.left), left);
 
     // Format 10: the holdings of a raised quota, a liveness, and a lease that stays.

@@ -107,6 +107,7 @@ pub(super) async fn take_with<S: AccountedStore>(
     let began = Instant::now();
     for left in (0..ATTEMPTS_MAX).rev() {
         let dataset = store.dataset().ok_or(StoreError::Unavailable)?;
+        attempt.skip_lost_reserves(&dataset);
         match accounts.catch_up(&attempt.take, &dataset, merged.is_some()).await {
             Err(_) if attempt.positions.is_some() => break,
             caught_up => caught_up?,
@@ -147,6 +148,16 @@ struct Attempt {
 }
 
 impl Attempt {
+    /// An account would reopen a share that is lost, and a pooled window would later take that bucket for a
+    /// whole reserve. So a window that may be pooled has no account after data loss, and its bucket is empty.
+    fn skip_lost_reserves(&mut self, dataset: &Dataset) {
+        let Take { accounts, charges, .. } = &mut self.take;
+        let is_lost = |at: usize| {
+            charges.get(at).and_then(Charge::as_bucket).is_some_and(|c| !dataset.covers(c.initial))
+        };
+        accounts.windows.retain(|window| !(window.may_be_pooled && is_lost(window.charge)));
+    }
+
     fn merge_into(&self, taken: Taken, merged: &mut Option<Taken>) {
         let (Some(positions), Some(merged)) = (&self.positions, &mut *merged) else {
             *merged = Some(taken);

@@ -30,7 +30,7 @@ async fn shows_what_a_quota_withholds_and_who_gave_it_back() {
     browser.shows("table", "tenant=42", SOON).await;
     assert_eq!(browser.run(CUT_OFF, json!([])).await, json!([]));
     go("#/policies/plan").await;
-    browser.shows("h3", "Quota of each bucket", SOON).await;
+    browser.shows("h3", "Quota of the buckets with demand", SOON).await;
     browser.shows(".window-end", "The running window ends at", SOON).await;
 
     eventually("it is given back", SOON, || async {

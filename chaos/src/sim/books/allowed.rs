@@ -22,7 +22,8 @@ impl History<'_> {
     /// What a caller may be able to spend in a region, in as many requests as it takes.
     pub fn allowed_spending(&self, region: usize) -> RangeInclusive<i64> {
         let left = self.counter.left(region);
-        let overshoot = if self.has_overshoot { self.counter.limit() / 10 } else { 0 };
+        let overshoot =
+            if self.has_overshoot && !self.counter.is_split() { self.counter.limit() / 10 } else { 0 };
         (left - self.out_of_reach()).max(0)..=(left + self.refill()).max(0) + overshoot
     }
 

@@ -51,8 +51,12 @@ impl History<'_> {
     /// Settles all estimates, together or one by one.
     pub async fn settle(&mut self) -> Checked {
         let gap = Micros::millis(self.rng.pick(&[0, 2, 50, 300]));
+        let usual = self.rng.pick(&[0, 1, 1, 50]);
         for Estimate { region, cost, receipt, window } in std::mem::take(&mut self.estimates) {
-            let more = self.chargeable(region, cost * self.rng.pick(&[0, 1, 1, 50, 100, 150]) / 100 - cost);
+            let more = self.chargeable(
+                region,
+                cost * self.rng.pick(&[usual, usual, usual, usual, 100, 150]) / 100 - cost,
+            );
             self.note(format!("r{region} settles {cost} at {}", cost + more));
             if self.world.regions[region].settle(&receipt, cost + more).await != Some(true) {
                 return Err(format!("N1: r{region} does not settle a receipt"));
@@ -91,6 +95,10 @@ impl History<'_> {
             if self.shape.kind == Kind::Bucket && taken == allowed.end() + 1 { taken - 1 } else { taken };
         self.expect(&format!("N1: r{region} refunds"), taken, allowed)?;
         self.counter.charge(region, -taken);
+        if self.shape.kind == Kind::Bucket && taken < amount {
+            // The rest is on its way to the pool, and would pay for what is charged meanwhile.
+            sleep(Micros::seconds(1)).await;
+        }
         Ok(())
     }
 

@@ -55,6 +55,11 @@ impl Counter {
         self.size = size;
     }
 
+    pub fn top_ups(&self) -> i64 {
+        self.top_ups
+    }
+
+    /// A negative amount takes one back.
     pub fn top_up(&mut self, amount: i64) {
         self.top_ups += amount;
     }

@@ -10,6 +10,7 @@ use quorate::quota::amount::Micros;
 use quorate::quota::bucket::BucketId;
 use quorate::quota::calendar::Window;
 use quorate::quota::customers::{CustomerId, Terms};
+use quorate::quota::limit::Unit;
 use quorate::quota::matching::bucket_id;
 use quorate::quota::policy::Mode;
 
@@ -40,7 +41,13 @@ pub struct History<'a> {
     pub shape: Shape,
     /// The customer's own quota.
     pub own_size: Option<i64>,
+    /// The largest quota that the policy has had. A starting credit stays.
+    pub largest_size: i64,
+    /// The customer's last restart.
+    pub anchor: Option<Micros>,
     pub counter: Counter,
+    /// The calendar's window, and how windows that begin in it are shared.
+    calendar: (Option<Window>, Sharing),
     pub window: Option<Window>,
     /// What the running window began with.
     pub sharing: Sharing,
@@ -53,12 +60,16 @@ pub struct History<'a> {
 
 impl<'a> History<'a> {
     pub fn new(world: &'a World, rng: SimRng, shape: Shape) -> Self {
+        let window = shape.policy().window_at(world.wall_start.unwrap_or_default());
         Self {
             world,
             rng,
             own_size: None,
             counter: Counter::new(shape.size, shape.regions(), shape.sharing.split()),
-            window: shape.policy().window_at(world.wall_start.unwrap_or_default()),
+            largest_size: shape.size,
+            anchor: None,
+            calendar: (window, shape.sharing.clone()),
+            window,
             sharing: shape.sharing.clone(),
             has_overshoot: matches!(shape.sharing.mode, Mode::Approximate { .. }),
             estimates: Vec::new(),
@@ -97,8 +108,8 @@ impl<'a> History<'a> {
             26..34 => self.report(region).await,
             34..44 => self.refund(region).await?,
             44..50 if self.shape.has_customers && kind != Kind::Bucket => self.top_up().await,
-            50..58 if self.shape.has_customers && is_quota => self.change_customer().await,
-            58..63 if is_quota => self.resize_policy().await,
+            50..58 if self.shape.has_customers && kind != Kind::Bucket => self.change_customer().await,
+            58..63 if kind != Kind::Bucket => self.resize_policy().await,
             63..69 if is_quota => self.change_sharing().await,
             69..73 => self.correct().await?,
             73..78 => {
@@ -106,6 +117,12 @@ impl<'a> History<'a> {
                 self.compare().await?;
             }
             78 => sleep(FORGOTTEN_AFTER).await,
+            79..83 if self.shape.has_customers && kind == Kind::Quota(Unit::Day) => self.restart().await,
+            83..88 => {
+                self.estimate(region).await?;
+                sleep(Micros::seconds(self.rng.pick(&[0, 1, 6]))).await;
+                self.settle().await?;
+            }
             _ => self.check(region).await?,
         }
         Ok(())
@@ -119,18 +136,30 @@ impl<'a> History<'a> {
             sleep(running.end - self.wall()).await;
         }
         let window = policy.window_at(self.wall());
-        if window != self.window {
+        if window != self.calendar.0 {
             sleep(Micros::seconds(1)).await;
-            self.note("the window has turned".into());
-            self.used_before += self.counter.used();
-            (self.window, self.sharing) = (window, self.shape.sharing.clone());
-            self.has_overshoot = matches!(self.sharing.mode, Mode::Approximate { .. });
-            self.counter = Counter::new(self.size(), self.shape.regions(), self.sharing.split());
+            self.note("the calendar has turned".into());
+            self.calendar = (window, self.shape.sharing.clone());
+            if self.anchor.is_none() {
+                self.begin(window);
+            }
         }
     }
 
+    /// Starts the counter of a new window.
+    pub fn begin(&mut self, window: Option<Window>) {
+        self.used_before += self.counter.used();
+        (self.window, self.sharing) = (window, self.calendar.1.clone());
+        self.has_overshoot = matches!(self.shape.sharing.mode, Mode::Approximate { .. });
+        self.counter = Counter::new(self.size(), self.shape.regions(), self.sharing.split());
+    }
+
     pub fn size(&self) -> i64 {
-        self.own_size.unwrap_or(self.shape.size)
+        self.own_size.unwrap_or(if self.shape.kind == Kind::Prepaid {
+            self.largest_size
+        } else {
+            self.shape.size
+        })
     }
 
     fn wall(&self) -> Micros {

@@ -6,9 +6,10 @@ use crate::sim::customers::operator::set_surely;
 use crate::sim::faults::inject::propose_in_background;
 use crate::sim::machine::sleep;
 use crate::sim::policies::base::unsigned;
-use quorate::pool::{ChangeNote, Op, OpenWindow, ResetBucket, SetBucket, SetPolicies, TopUp};
+use quorate::pool::{ChangeNote, Op, OpenWindow, ResetBucket, Restart, SetBucket, SetPolicies, TopUp};
 use quorate::quota::amount::{Micros, Tokens};
-use quorate::quota::customers::Terms;
+use quorate::quota::calendar::Window;
+use quorate::quota::customers::{CustomerId, Terms};
 use quorate::quota::limit::Amount;
 use quorate::quota::policy::Mode;
 
@@ -16,36 +17,53 @@ use quorate::quota::policy::Mode;
 const POLICY: u32 = 0;
 
 impl History<'_> {
-    /// Sends a top-up twice.
+    /// Sends a top-up twice, or takes a part of the window's top-ups back.
     pub async fn top_up(&mut self) {
-        let amount = random_size(&self.rng);
+        let (before, added) = (self.counter.limit(), self.counter.top_ups());
+        let is_chargeback = added > 0 && self.rng.percent(60);
+        let amount = if is_chargeback { -added.min(random_size(&self.rng)) } else { random_size(&self.rng) };
         self.note(format!("a top-up of {amount}"));
-        let top_up = Op::TopUp(Box::new(TopUp {
+        let top_up = Box::new(TopUp {
             policy: POLICY,
             name: self.name(),
             customer: CUSTOMER.into(),
-            amount: unsigned(amount),
+            amount: amount.unsigned_abs(),
             id: self.new_id(),
             note: ChangeNote::default(),
-        }));
-        self.commit([top_up.clone(), top_up]).await;
+        });
+        let op = if is_chargeback { Op::TakeBack(top_up) } else { Op::TopUp(top_up) };
+        self.commit([op.clone(), op]).await;
         self.counter.top_up(amount);
+        self.follow_size(before).await;
+    }
+
+    /// Sends a restart twice.
+    pub async fn restart(&mut self) {
+        self.note("the customer restarts".into());
+        let restart = Restart { customer: CUSTOMER.into(), id: self.new_id(), note: ChangeNote::default() };
+        for _ in 0..2 {
+            self.commit([Op::Restart(Box::new(restart.clone()))]).await;
+        }
+        self.anchor =
+            self.world.bound.with_pool(|pool| pool.customers().get(CustomerId::of(CUSTOMER))?.anchor());
+        self.begin(self.anchor.map(|start| Window { start, end: start + Micros::seconds(86_400) }));
     }
 
     pub async fn change_customer(&mut self) {
         self.own_size = self.rng.percent(80).then(|| random_size(&self.rng));
         self.note(format!("the customer's own quota is {:?}", self.own_size));
         let limits = self.own_size.iter().map(|size| (NAME.into(), Amount::Quota(unsigned(*size)))).collect();
-        set_surely(self.world, CUSTOMER, Terms { limits, ..Terms::default() }).await;
+        set_surely(self.world, CUSTOMER, Terms { limits, anchor: self.anchor, ..Terms::default() }).await;
         sleep(AGREE_WITHIN).await;
-        self.follow_size().await;
+        self.follow_size(self.counter.limit()).await;
     }
 
     pub async fn resize_policy(&mut self) {
         self.shape.size = random_size(&self.rng);
+        self.largest_size = self.largest_size.max(self.shape.size);
         self.note(format!("the policy's quota is {}", self.shape.size));
         self.apply_policy().await;
-        self.follow_size().await;
+        self.follow_size(self.counter.limit()).await;
     }
 
     /// The counter takes no notice until its window turns.
@@ -82,8 +100,7 @@ impl History<'_> {
         Ok(())
     }
 
-    async fn follow_size(&mut self) {
-        let before = self.counter.limit();
+    async fn follow_size(&mut self, before: i64) {
         self.counter.resize(self.size());
         if self.counter.limit() < before && self.may_overlook_spending() {
             for region in &self.world.regions {

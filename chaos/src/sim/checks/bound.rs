@@ -125,12 +125,12 @@ impl BoundChecker {
     pub fn committed(&self, now: Micros, term: u64, entry: &Entry, stamped: Micros) {
         let mut inner = self.inner();
         inner.read_superseded(now, term, entry, stamped);
-        let (version, level) = (inner.pool.version(), inner.pool.feature_level());
+        let (version, level) = (inner.pool.version(), inner.pool.cluster().feature_level());
         let resets = ResetEffect::of_entry(&inner.pool, term, entry);
         let applied = inner.pool.apply(term, entry);
         let stays = |op: &&Op| matches!(op, Op::RequestRate(_) | Op::RequestKept(..));
         inner.counts.staying += entry.ops.iter().filter(stays).count() as u64;
-        inner.counts.upgrades += u64::from(inner.pool.feature_level() > level);
+        inner.counts.upgrades += u64::from(inner.pool.cluster().feature_level() > level);
         inner.counts.commits += 1;
         inner.counts.refused += u64::from(applied.refused);
         inner.counts.records += applied.records.len() as u64;
@@ -271,7 +271,7 @@ impl Inner {
         let stamp = stamp.unwrap_or(Stamp { term: pool.term(), raft_time: pool.raft_time() });
         let records_of = |id| pool.members().filter_map(move |member| pool.record(id, member.id));
         let has_ended = |record: &LeaseRecord| {
-            record.holds_any() && pool.lease_end(record) <= stamp.raft_time
+            record.holds_any() && pool.cluster().lease_end(record) <= stamp.raft_time
                 || record.orphan.as_ref().is_some_and(|orphan| orphan.until <= stamp.raft_time)
         };
         let later = buckets.iter().copied().flat_map(records_of).any(has_ended).then(|| {

@@ -45,7 +45,7 @@ impl CorrectionChecker {
         for member in after.members() {
             let Some(level) = reset.pending_for(member.id) else { continue };
             given += level;
-            allowed += after.usable_reserve(policy, member.id).unwrap_or_default().overdraft;
+            allowed += after.limits().usable_reserve(policy, member.id).unwrap_or_default().overdraft;
             inner.unused.entry((bucket, member.name)).or_default().push(level);
         }
         if given > allowed {

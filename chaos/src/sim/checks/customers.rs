@@ -2,7 +2,7 @@
 //!
 //! - U1: a window admits at most the largest quota that the pool or a daemon had while it was in use, plus
 //!   each top-up once.
-//! - U2: whatever its anchor, a customer's windows begin a whole period apart.
+//! - U2: whatever its anchor, a customer's windows begin a whole period apart, apart from one for each restart.
 //! - U3: a token bucket admits at most its largest burst and rate, and what each change may add at once.
 //! - U4: no more permits are held than the customer's largest limit.
 
@@ -11,7 +11,7 @@ use crate::sim::lock::lock;
 use crate::sim::policies::customers::{CUSTOMERS, PERMITS, POLICIES, QUOTA, RATE};
 use crate::sim::store::spent::Spent;
 use crate::sim::violation::Violation;
-use quorate::pool::{Entry, MemberPhase, Op, Pool};
+use quorate::pool::{CustomerEventKind, Entry, MemberPhase, Op, Pool};
 use quorate::quota::amount::{Micros, Rate, Tokens};
 use quorate::quota::bucket::BucketId;
 use quorate::quota::customers::{Book, CustomerId};
@@ -37,6 +37,8 @@ struct Inner {
     /// The ids of the top-ups that have been added.
     top_ups: BTreeSet<String>,
     added: BTreeMap<BucketId, u64>,
+    /// The cluster time of each restart, by its customer and id.
+    restarts: BTreeMap<(CustomerId, String), Micros>,
     /// The token bucket's policy and the regions that serve callers, at the last commit.
     layout: Option<(Policy, Vec<RegionName>)>,
     period: Option<Period>,
@@ -145,20 +147,7 @@ impl CustomerChecker {
             }
             watched.committed = size;
         });
-        for op in &entry.ops {
-            let Op::TopUp(top_up) = op else { continue };
-            let window = pool
-                .cluster_time(pool.raft_time())
-                .and_then(|now| pool.customers().window_at(quota, top_up.name, now));
-            let Some(bucket) = window.and_then(|window| quota.window_bucket(top_up.name, window.start))
-            else {
-                continue;
-            };
-            let added = inner.added.get(&bucket).copied().unwrap_or(0);
-            if pool.customers().adjustment(bucket).added > added && inner.top_ups.insert(top_up.id.clone()) {
-                inner.added.insert(bucket, added + top_up.amount);
-            }
-        }
+        entry.ops.iter().for_each(|op| _ = inner.note(op, quota, pool));
     }
 
     /// Checks U1 to U3 for a call that a store has run. `rates` are the buckets of the token bucket's policy.
@@ -214,6 +203,27 @@ impl CustomerChecker {
 }
 
 impl Inner {
+    /// Allows for each top-up and restart once, if the `pool` has accepted it.
+    fn note(&mut self, op: &Op, quota: &Policy, pool: &Pool) -> Option<()> {
+        let (now, mut events) = (pool.cluster().time(pool.raft_time())?, pool.customer_events());
+        match op {
+            Op::TopUp(top_up) => {
+                events
+                    .find(|e| matches!(&e.change, CustomerEventKind::TopUp { id, .. } if *id == top_up.id))?;
+                let window = pool.customers().window_at(quota, top_up.name, now)?;
+                let added = self.added.entry(quota.window_bucket(top_up.name, window.start)?).or_default();
+                *added += if self.top_ups.insert(top_up.id.clone()) { top_up.amount } else { 0 };
+            }
+            Op::Restart(restart) => {
+                events
+                    .find(|event| event.change == CustomerEventKind::Restarted { id: restart.id.clone() })?;
+                self.restarts.entry((CustomerId::of(&restart.customer), restart.id.clone())).or_insert(now);
+            }
+            _ => {}
+        }
+        Some(())
+    }
+
     fn watched(&mut self, policy: &'static str, bucket: BucketId) -> &mut Watched {
         self.by_customer.entry((policy, CustomerId::in_bucket(bucket))).or_default()
     }
@@ -267,6 +277,11 @@ impl Inner {
             *id != spent.bucket && CustomerId::in_bucket(*id) == CustomerId::in_bucket(spent.bucket)
         };
         let others = self.windows.iter().filter(|(id, other)| is_own(id) && other.admitted > 0);
+        let restarts =
+            || self.restarts.iter().filter(|((of, _), _)| *of == CustomerId::in_bucket(spent.bucket));
+        let is_restart =
+            |start: Micros| restarts().any(|(_, at)| (*at - start).0.abs() < Micros::seconds(2).0);
+        let others = others.filter(|(_, other)| !is_restart(start) && !is_restart(other.start));
         let apart = others.map(|(_, other)| (other.start - start).0.abs()).min()?;
         (Micros(apart) < self.period?.shortest())
             .then(|| format!("U2: a customer has two windows that begin {} s apart", apart / 1_000_000))

@@ -138,7 +138,8 @@ impl QuotaChecker {
             after.division_of(set.reset.policy, set.reset.bucket).filter(|division| division.pooled);
         let (Some(division), Some(_)) = (division, set.start) else { return };
         let current = set.spent.iter().filter(|(region, epoch, _)| after.epoch(*region).0 == *epoch);
-        let stated = current.filter_map(|(region, _, spent)| Some((after.dataset_id(*region)?, *spent)));
+        let stated =
+            current.filter_map(|(region, _, spent)| Some((after.cluster().dataset_id(*region)?, *spent)));
         let left = set.left.unwrap_or(division.burst) + division.overshoot();
         self.inner().allow(set.reset.bucket, &stated.collect(), left);
     }
@@ -198,7 +199,9 @@ impl QuotaChecker {
         let before = std::mem::replace(&mut inner.members, members(pool));
         let agreed = inner.agreed(&before).max(inner.agreed(&inner.members));
         inner.majority = inner.majority.max(agreed);
-        let (Some(wall), Some(ahead)) = (pool.cluster_time(pool.raft_time()), inner.majority) else { return };
+        let (Some(wall), Some(ahead)) = (pool.cluster().time(pool.raft_time()), inner.majority) else {
+            return;
+        };
         let majority = now + ahead;
         if wall > majority + CLOCK_TOLERANCE {
             let message = format!(
@@ -227,7 +230,7 @@ impl QuotaChecker {
 
 fn stated_to_give_back(pool: &Pool) -> Option<(Period, Micros, Tokens)> {
     let (now, quota) =
-        (pool.cluster_time(pool.raft_time())?, pool.policies().find(|view| &*view.policy.name == NAME)?);
+        (pool.cluster().time(pool.raft_time())?, pool.policies().find(|view| &*view.policy.name == NAME)?);
     let due = pool.withheld(now).into_iter().find(|part| part.id == quota.id && part.can_be_given_back)?;
     Some((quota.policy.period()?, quota.policy.window_at(now)?.start, due.tokens + due.allotted))
 }

@@ -1,11 +1,11 @@
-//! A back office that changes customers' terms, tops them up, and changes their policies.
+//! A back office that changes customers' terms, tops them up, restarts them, and changes their policies.
 
 use crate::sim::faults::inject::{propose_in_background, propose_policies};
 use crate::sim::machine::sleep;
 use crate::sim::phase::Phase;
 use crate::sim::policies::customers::{self, CUSTOMERS, POLICIES, QUOTA};
 use crate::sim::world::{Effect, World};
-use quorate::pool::{ChangeNote, CustomerChange, Op, SetCustomers, TopUp};
+use quorate::pool::{ChangeNote, CustomerChange, Op, Restart, SetCustomers, TopUp};
 use quorate::quota::amount::Micros;
 use quorate::quota::customers::{CustomerId, Terms};
 use quorate::quota::limit::Amount;
@@ -38,14 +38,14 @@ pub async fn set_surely(world: &World, name: &str, terms: Terms) {
 
 pub async fn run(world: Arc<World>) {
     let gap_max = Micros::seconds(world.rng.pick(&[3, 15, 60]));
-    let mut top_ups = Vec::new();
+    let mut top_ups = Vec::<TopUp>::new();
     loop {
         sleep(world.rng.time(Micros::millis(100), gap_max)).await;
         if world.phase() != Phase::Faults {
             return;
         }
         let (region, name) = (world.rng.index(world.regions.len()), world.rng.pick(&CUSTOMERS));
-        let op = match world.rng.int(0, 9) {
+        let op = match world.rng.int(0, 11) {
             0..2 => {
                 let (mut next, changed) = (world.committed_policies(), world.rng.pick(&POLICIES));
                 let policy = next.iter_mut().find(|policy| &*policy.name == changed);
@@ -63,6 +63,14 @@ pub async fn run(world: Arc<World>) {
                 );
                 let Some(last) = top_ups.last() else { continue };
                 Op::TopUp(Box::new(last.clone()))
+            }
+            5 => {
+                let Some(last) = top_ups.last() else { continue };
+                Op::TakeBack(Box::new(TopUp { id: format!("chargeback-{}", last.id), ..last.clone() }))
+            }
+            6 if name == CUSTOMERS[1] => {
+                let id = world.rng.int(0, 2).to_string();
+                Op::Restart(Box::new(Restart { customer: name.into(), id, note: ChangeNote::default() }))
             }
             _ => change(&world, name),
         };

@@ -35,7 +35,7 @@ pub async fn correct_buckets(world: Arc<World>) {
         });
         let op = Op::SetBucket(set);
         if world.regions[index].is_up()
-            && world.bound.with_pool(|pool| pool.feature_level() >= op.feature_level())
+            && world.bound.with_pool(|pool| pool.cluster().feature_level() >= op.feature_level())
         {
             let what = format!("{} {} is set to {left}", target.policy, target.value);
             world.record_fault(Micros::ZERO, &[index], Effect::None, what);

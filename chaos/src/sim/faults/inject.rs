@@ -6,7 +6,7 @@ use crate::sim::phase::Phase;
 use crate::sim::policies::base::Target;
 use crate::sim::policies::buckets;
 use crate::sim::world::{Effect, World};
-use quorate::pool::{Op, ResetBucket, SetPolicies};
+use quorate::pool::{Op, ResetBucket, SetBucket, SetPolicies};
 use quorate::quota::amount::Micros;
 use quorate::quota::policy::Policy;
 use std::sync::Arc;
@@ -166,7 +166,11 @@ pub fn reset_bucket(world: &World, index: usize, target: &Target) {
     let what = format!("{} {} is reset", target.policy, target.value);
     world.record_fault(Micros::ZERO, &[index], Effect::None, what);
     let reset = ResetBucket { policy, bucket: target.bucket, by: "operator".into(), reason: "test".into() };
-    propose_in_background(world, index, [Op::ResetBucket(reset)]);
+    propose_in_background(
+        world,
+        index,
+        [Op::SetBucket(SetBucket { reset, start: None, left: None, spent: Vec::new() })],
+    );
 }
 
 pub fn propose_in_background(world: &World, index: usize, ops: impl IntoIterator<Item = Op>) {

@@ -4,7 +4,7 @@ use super::inject::propose_in_background;
 use crate::sim::machine::sleep;
 use crate::sim::phase::Phase;
 use crate::sim::world::{Effect, World};
-use quorate::pool::{ChangeNote, FEATURE_LEVEL, GiveBack, Op, Pool};
+use quorate::pool::{ChangeNote, FEATURE_LEVEL, GiveBack, Op};
 use quorate::quota::amount::Micros;
 use quorate::raft::Log as _;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use std::sync::Arc;
 /// Asks one region after another, as `quorate upgrade finish` would, until the cluster has the newest level.
 pub async fn finish_upgrade(world: Arc<World>) {
     for index in (0..world.regions.len()).cycle() {
-        if world.bound.with_pool(Pool::feature_level) >= FEATURE_LEVEL {
+        if world.bound.with_pool(|pool| pool.cluster().feature_level()) >= FEATURE_LEVEL {
             return;
         }
         sleep(Micros::millis(500)).await;
@@ -32,7 +32,7 @@ pub async fn give_back(world: Arc<World>) {
             return;
         }
         let give = world.bound.with_pool(|pool| {
-            let withheld = pool.withheld(pool.cluster_time(pool.raft_time())?);
+            let withheld = pool.withheld(pool.cluster().time(pool.raft_time())?);
             let policies: Vec<u32> = withheld.iter().filter(|w| w.can_be_given_back).map(|w| w.id).collect();
             (!policies.is_empty()).then(|| GiveBack {
                 policies,

@@ -280,8 +280,10 @@ impl StoreServer {
         let lease = record.lease(match record.tenure {
             Tenure::Timed(length) => LeaseEnd::At(*asked + Micros(length.into()).discount(DRIFT_PPM)),
             Tenure::Stays(incarnation) => {
-                let liveness =
-                    pool.liveness(region, record.epoch).filter(|live| live.incarnation == incarnation);
+                let liveness = pool
+                    .cluster()
+                    .liveness(region, record.epoch)
+                    .filter(|live| live.incarnation == incarnation);
                 let until = liveness.map_or(now, |live| live.until.min(*asked + LEASE_MAX));
                 LeaseEnd::WithLiveness(Liveness::new(incarnation, until))
             }

@@ -33,8 +33,16 @@ impl Accounts {
             // The replica entered this window by an earlier daemon's time, and may have spent in lost data.
             return closed;
         }
-        let window =
-            &ChargeWindow { charge: 0, window, now, split_since_start, is_capped: false, scale, past };
+        let window = &ChargeWindow {
+            charge: 0,
+            window,
+            now,
+            split_since_start,
+            is_capped: false,
+            may_be_pooled: false,
+            scale,
+            past,
+        };
         let (shape, initial, debt) =
             (ReserveShape::windowed(share), Initial::Window(for_store), DebtRule::default());
         let charge = &TakeCharge { bucket, shape, initial, cost: Tokens(1), enforce: true, debt };

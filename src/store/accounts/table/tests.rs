@@ -109,6 +109,7 @@ fn request(tenant: u8, share: i64, cost: i64, start: WindowStart) -> Take {
         now: NOON,
         split_since_start: true,
         is_capped: false,
+        may_be_pooled: false,
         scale: Default::default(),
     };
     Take {

@@ -1,7 +1,9 @@
 //! Keeps operations out of the log that a member of an earlier release could not read.
 
 use super::compression::expand;
-use super::entry::{Op, feature_level_of};
+use super::entry::{Op, SERVES_THROUGH_FAULTS, SUBSCRIPTIONS};
+use super::legacy::declared::released_level_of;
+use crate::quota::policy::{Mode, OnStoreFailure, Policy};
 
 impl Op {
     /// The feature level that every member needs to apply this operation, with all policies in it.
@@ -20,4 +22,21 @@ impl Op {
         let policies = change.into_iter().flat_map(|set| &set.policies);
         policies.map(feature_level_of).fold(self.feature_level(), u32::max)
     }
+}
+
+/// The feature level of an operation that no release knows.
+pub(super) fn later_level(op: &Op) -> u32 {
+    match op {
+        Op::Recounted(_) | Op::RequestKept(..) | Op::NoteOrder(_) => SERVES_THROUGH_FAULTS,
+        Op::TakeBack(_) | Op::Restart(_) => SUBSCRIPTIONS,
+        _ => super::FEATURE_LEVEL,
+    }
+}
+
+/// The feature level that a member needs to enforce this policy.
+pub(super) fn feature_level_of(policy: &Policy) -> u32 {
+    let serves_through_faults = policy.on_partition.is_some()
+        || policy.is_prepaid() && matches!(policy.mode, Mode::Approximate { .. })
+        || policy.on_store_failure == OnStoreFailure::AllowAndCount;
+    if serves_through_faults { SERVES_THROUGH_FAULTS } else { released_level_of(policy) }
 }

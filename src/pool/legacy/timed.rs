@@ -1,14 +1,17 @@
-//! Leases that end at a fixed time: those of permits, and in [older logs](crate::pool::legacy) all others.
+//! Leases of token buckets and quotas that end at a fixed time.
 
-use super::offer::{Allocation, Answer, note_demand};
-use super::permits;
+use crate::pool::allocate::offer::{Allocation, Answer, note_demand, write};
 use crate::pool::capacity::PoolCapacity;
 use crate::pool::entry::{LeaseRequest, RegionId};
 use crate::pool::ledger::{Breach, Ledger, Sender};
 use crate::pool::legacy::{contention, rate, window};
-use crate::pool::record::{LeaseRecord, TRACKS_DEBTS, Tenure};
+use crate::pool::record::Need;
 use crate::pool::resets::Reset;
-use crate::quota::amount::{Micros, Rate, Tokens};
+use crate::quota::amount::{Rate, Tokens};
+
+/// From this feature level on, the pool tracks debts and accepts refunds. Below it, only the region's store
+/// knows a debt.
+const TRACKS_DEBTS: u32 = 5;
 
 /// Takes back what the region releases, allocates, writes the record, and offers freed capacity to other
 /// regions.
@@ -41,7 +44,7 @@ pub(in crate::pool) fn answer(
     note_demand(record, capacity, now, demand, want, request.largest_cost);
     let held = record.burst;
     let granted_before: Tokens = ledger.records.iter().map(|r| r.granted).sum();
-    let reset = reset.filter(|_| active && !capacity.permits);
+    let reset = reset.filter(|_| active);
     let kept = if reset.is_some() { released.kept } else { Tokens::ZERO };
     let level = request.level + kept + reset.map_or(Tokens::ZERO, |reset| reset.unreported(request));
     let mut allocation = match active {
@@ -66,9 +69,7 @@ pub(in crate::pool) fn answer(
     let (rate, burst) = ledger.free(capacity);
     // Checks that every lease backed by a loan ends before the loan does.
     let least = ledger.least_free_rate(capacity);
-    let balance = if !capacity.permits
-        && ledger.level.tokens + granted > before + released.returned + kept + refunded
-    {
+    let balance = if ledger.level.tokens + granted > before + released.returned + kept + refunded {
         Err(Breach::Tokens)
     } else if rate < free_before.0.min(Rate::ZERO)
         || burst < free_before.1.min(Tokens::ZERO)
@@ -97,9 +98,6 @@ fn decide(
     if ledger.frozen || !capacity.division.pooled {
         return Allocation::default();
     }
-    if capacity.permits {
-        return permits::decide(capacity, ledger, record, shortfall);
-    }
     if capacity.windowed {
         return window::decide(capacity, ledger, record, level, shortfall);
     }
@@ -111,31 +109,12 @@ fn distribute(capacity: &PoolCapacity<'_>, ledger: &mut Ledger, requester: Regio
     if ledger.frozen || ledger.records.len() < 2 || capacity.windowed {
         return Vec::new();
     }
-    if capacity.permits {
-        return permits::distribute(capacity, ledger, requester);
-    }
     rate::distribute(capacity, ledger, requester)
-}
-
-/// Writes an allocation into the record.
-///
-/// The liability stays at the larger of held and offered until the region's next request confirms that it
-/// shrank. Tokens in transit add to the held burst, because the region can meanwhile refill to its old cap
-/// and spend that. The expiry never precedes `older`, because the region may use its previous lease until it
-/// reads this record.
-fn write(record: &mut LeaseRecord, now: Micros, older: Micros, allocation: &Allocation) {
-    record.offer_burst = allocation.burst;
-    record.offer_rate = allocation.rate;
-    record.granted = allocation.tokens;
-    record.burst = (record.burst + allocation.tokens).max(allocation.burst);
-    record.rate = record.rate.max(allocation.rate);
-    record.tenure = Tenure::timed(allocation.lease);
-    record.expires = (now + allocation.lease).max(older);
 }
 
 /// Tokens that callers refunded and the lease request passes on to the pool, as a negative `shortfall`.
 fn refunded(request: &LeaseRequest, capacity: &PoolCapacity<'_>) -> Tokens {
-    let accepted = capacity.feature_level >= TRACKS_DEBTS && !capacity.windowed && !capacity.permits;
+    let accepted = capacity.feature_level >= TRACKS_DEBTS && !capacity.windowed;
     if accepted { (-request.shortfall).or_zero() } else { Tokens::ZERO }
 }
 
@@ -144,4 +123,25 @@ fn without_debt(request: &LeaseRequest, capacity: &PoolCapacity<'_>) -> Option<L
     // A token bucket must want some burst, or it gets no rate to pay the debt with.
     let want = if capacity.windowed { Tokens::ZERO } else { (-request.want).min(capacity.division.burst) };
     (request.want < Tokens::ZERO).then(|| LeaseRequest { want, ..request.clone() })
+}
+
+impl Ledger {
+    /// Records the debt that the request reports.
+    fn note_debt(&mut self, region: RegionId, debt: Tokens) {
+        if let Some(record) = self.record_mut(region).filter(|_| debt.is_positive()) {
+            record.need = Need::owing(debt);
+        }
+    }
+}
+
+impl Reset {
+    /// The region's reset tokens that are missing from the request's level, because the request predates the
+    /// reset.
+    fn unreported(&self, request: &LeaseRequest) -> Tokens {
+        if request.seen.raft_time >= self.at {
+            return Tokens::ZERO;
+        }
+        let taken = || self.taken(request.region, request.epoch);
+        self.pending_for(request.region).or_else(taken).unwrap_or_default()
+    }
 }

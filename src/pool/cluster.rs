@@ -1,0 +1,252 @@
+//! The part of the pool that knows no limit: the members, their stores' data, and time.
+
+use super::cluster_time::{ClockSample, Lead, WallClocks};
+use super::datasets::{DatasetNotes, Datasets};
+use super::entry::{Applied, Gaps, Join, LeaseRequest, OfferDataset, RegionId, TakeOver};
+use super::ledger::Ledger;
+use super::liveness::{Fate, Lives};
+use super::members::{Member, MemberPhase, Members};
+use super::record::{LeaseRecord, REQUEST_AGE_MAX};
+use crate::bugs::{Bug, planted};
+use crate::quota::amount::Micros;
+use crate::quota::bucket::Liveness;
+use crate::quota::bucket::Part;
+use crate::quota::policy::{Division, Policy, RegionName};
+use serde::{Deserialize, Serialize};
+
+/// Who takes part, and what time it is.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Cluster {
+    pub(super) members: Members,
+    /// Never decreases.
+    pub(super) raft_time: Micros,
+    pub(super) term: u64,
+    /// Never decreases, and is 0 until first raised. Read it through [`Self::feature_level()`].
+    pub(super) feature_level: u32,
+    pub(super) clocks: WallClocks,
+    pub(super) lead: Lead,
+    /// No incarnation outlasts its region's entry in `datasets`.
+    pub(super) liveness: Lives,
+    pub(super) datasets: Datasets,
+    pub(super) dataset_notes: DatasetNotes,
+}
+
+impl Cluster {
+    /// The feature level that all members support, according to the log. A member below it cannot take part
+    /// in the cluster. See [`FEATURE_LEVEL`](super::FEATURE_LEVEL).
+    #[must_use]
+    pub fn feature_level(&self) -> u32 {
+        self.feature_level.max(1)
+    }
+
+    pub(super) fn has_member(&self, name: &str) -> bool {
+        self.members.find(name).is_some_and(|region| self.members.phase(region) != MemberPhase::Removed)
+    }
+
+    /// The regions that may hold part of a limit.
+    pub(super) fn holders(&self) -> impl Iterator<Item = Member> {
+        self.members.all().filter(|member| member.phase != MemberPhase::Removed && !member.witness)
+    }
+
+    /// Divides a policy's limit among the regions that serve. All other members get empty shares.
+    pub(super) fn divide(&self, policy: &Policy) -> Option<Division> {
+        let serving: Vec<RegionName> = self.members.all().filter(Member::serves).map(|m| m.name).collect();
+        let mut division =
+            if self.leases_stay() { policy.divide(&serving) } else { policy.divide_without_floor(&serving) }?;
+        let mut shares = std::mem::take(&mut division.shares).into_iter();
+        let spread = self.members.all().map(|member| if member.serves() { shares.next() } else { None });
+        division.shares = spread.map(Option::unwrap_or_default).collect();
+        Some(division)
+    }
+
+    /// Whether the request comes from a member's current epoch, and is not too old.
+    pub(super) fn is_current(&self, request: &LeaseRequest) -> bool {
+        let sent = request.seen.raft_time + request.age.or_zero();
+        let stale_epoch = request.epoch != self.members.epoch(request.region).0
+            && !planted(Bug::NoEpoch)
+            && !planted(Bug::TwoSessions);
+        let too_late = self.raft_time - sent > REQUEST_AGE_MAX;
+        self.members.phase(request.region) != MemberPhase::Removed && !stale_epoch && !too_late
+    }
+}
+
+/// Time.
+impl Cluster {
+    /// The cluster time at `raft_time`, in microseconds since the Unix epoch. `None` until a majority of
+    /// members has reported a wall clock.
+    #[must_use]
+    pub fn time(&self, raft_time: Micros) -> Option<Micros> {
+        self.clocks.at(&self.members, raft_time.max(self.raft_time))
+    }
+
+    /// The cluster time at the last entry.
+    pub(super) fn now(&self) -> Option<Micros> {
+        self.time(self.raft_time)
+    }
+
+    /// Like [`Self::time`], but as if it had never paused for clocks that were set back.
+    #[must_use]
+    pub fn unpaused_time(&self, raft_time: Micros) -> Option<Micros> {
+        self.clocks.unpaused_at(&self.members, raft_time.max(self.raft_time))
+    }
+
+    /// A region's latest wall clock report.
+    #[must_use]
+    pub fn clock_sample(&self, region: RegionId) -> Option<ClockSample> {
+        self.clocks.reading(region)
+    }
+
+    /// The cluster time, if a current majority has reported clocks. After a restore, the stored cluster time
+    /// comes from the old cluster.
+    pub(super) fn agreed_time(&self) -> Option<Micros> {
+        self.clocks.agreed(&self.members, self.raft_time)?;
+        self.now()
+    }
+
+    /// Whether the pool needs this member's clock to make up for the last election.
+    #[must_use]
+    pub fn awaits_clock(&self, member: RegionId) -> bool {
+        self.leases_stay()
+            && self.members.phase(member) == MemberPhase::Active
+            && !self.lead.has_reported(member)
+    }
+
+    /// The cluster time, unless it may still lag by what an election has lost.
+    pub(super) fn caught_up_time(&self) -> Option<Micros> {
+        self.agreed_time().filter(|_| !self.leases_stay() || self.lead.has_caught_up(&self.members))
+    }
+
+    /// The latest time at which a region may have used shares that it has given up, if that is known.
+    pub(super) fn furthest_time(&self) -> Option<Micros> {
+        Some(self.caught_up_time()?.max(self.lead.acknowledged()))
+    }
+}
+
+/// The stores' data.
+impl Cluster {
+    pub(super) fn join(&mut self, join: &Join, applied: &mut Applied) {
+        if self.members.join(join.region, join.previous, join.nonce) {
+            self.dataset_notes.offers.remove(&join.region);
+            applied.joined.push(join.region);
+        }
+    }
+
+    pub(super) fn take_over(&mut self, &TakeOver { join, data }: &TakeOver, applied: &mut Applied) {
+        if self.offered_dataset(join.region) == Some(data)
+            && self.members.join(join.region, join.previous, join.nonce)
+        {
+            applied.joined.push(join.region);
+        }
+    }
+
+    pub(super) fn offer_dataset(&mut self, &OfferDataset { region, nonce }: &OfferDataset) {
+        if let Some((data, _)) = self.dataset_of(region, nonce) {
+            self.dataset_notes.offers.insert(region, data);
+        }
+    }
+
+    /// The data that the region has named under the epoch with this `nonce`, and its first epoch.
+    pub(super) fn dataset_of(&self, region: RegionId, nonce: u64) -> Option<(u64, u64)> {
+        let named = self.datasets.data(region).zip(self.data_since(region))?;
+        (self.members.epoch(region).1 == nonce).then_some(named)
+    }
+
+    /// The region's first epoch with its store's data, once it has named that in its current epoch.
+    pub(super) fn data_since(&self, region: RegionId) -> Option<u64> {
+        self.datasets.first_epoch_with_data(region, self.members.epoch(region).0)
+    }
+
+    /// Whether the region has identified its store's data in its current epoch.
+    #[must_use]
+    pub fn knows_dataset(&self, region: RegionId) -> bool {
+        self.data_since(region).is_some()
+    }
+
+    /// The id of the store's data that the region reported last.
+    #[must_use]
+    pub fn dataset_id(&self, region: RegionId) -> Option<u64> {
+        self.datasets.data(region)
+    }
+
+    /// The region's data, if its standby may [take it over](super::TakeOver).
+    #[must_use]
+    pub fn offered_dataset(&self, region: RegionId) -> Option<u64> {
+        self.dataset_id(region).filter(|data| self.dataset_notes.offers.get(&region) == Some(data))
+    }
+
+    /// What the region has said that its data lacks.
+    #[must_use]
+    pub fn gaps(&self, region: RegionId) -> Option<Gaps> {
+        let (data, gaps) = *self.dataset_notes.gaps.get(&region)?;
+        (self.dataset_id(region) == Some(data)).then_some(gaps)
+    }
+
+    /// The data of a region that can still spend.
+    pub(super) fn live_data(&self, region: RegionId) -> Option<u64> {
+        self.datasets.data(region).filter(|_| self.members.phase(region) != MemberPhase::Removed)
+    }
+
+    /// Whether the record is an allotment to such data.
+    pub(super) fn can_spend(&self, record: &LeaseRecord) -> bool {
+        let since = self.live_data(record.region).and(self.datasets.first_epoch(record.region));
+        since.is_some_and(|since| record.is_allotment_since(since))
+    }
+
+    /// Whether the region serves, with a store that has seen all of the window that begins at `start`.
+    pub(super) fn has_reserve(&self, region: RegionId, start: Micros) -> bool {
+        let lost_until = self.gaps(region).and_then(|gaps| gaps.store);
+        self.members.phase(region) == MemberPhase::Active && lost_until.is_none_or(|until| until < start)
+    }
+}
+
+/// How long leases last.
+impl Cluster {
+    /// The deadline that the region's store may use, if the region is live and has renewed in `epoch`.
+    #[must_use]
+    pub fn liveness(&self, region: RegionId, epoch: u64) -> Option<Liveness> {
+        self.liveness.for_store(region, epoch)
+    }
+
+    /// The Raft time at which a record's lease ends, unless its region renews it or its liveness.
+    #[must_use]
+    pub fn lease_end(&self, record: &LeaseRecord) -> Micros {
+        let live_until = record.stays_in().map(|own| self.liveness.deadline(record.region, own));
+        record.expires.max(live_until.unwrap_or_default())
+    }
+
+    /// Whether the region's store may still use leases of an incarnation that has ended.
+    #[must_use]
+    pub fn has_former_leases(&self, region: RegionId) -> bool {
+        self.liveness.former_until(region) > self.raft_time
+    }
+
+    /// The Raft time at which the lease's kept part ends, if its region still has one.
+    #[must_use]
+    pub fn kept_end(&self, record: &LeaseRecord) -> Option<Micros> {
+        if !record.kept.is_any() || !self.held(record).is_any() {
+            return None;
+        }
+        self.liveness.run_end(record.region)
+    }
+
+    /// What the record's region can still renew or return of its lease.
+    #[must_use]
+    pub fn held(&self, record: &LeaseRecord) -> Part {
+        match record.stays_in().map(|incarnation| self.liveness.fate(record.region, incarnation)) {
+            Some(Fate::Live) => record.held(),
+            Some(Fate::Kept) => record.kept,
+            None if record.expires > self.raft_time && !record.is_allotment() => record.held(),
+            Some(Fate::Ended { .. }) | None => Part::NONE,
+        }
+    }
+
+    pub(super) fn lease_in<'a>(&self, ledger: &'a Ledger, me: RegionId) -> Option<&'a LeaseRecord> {
+        let since = self.data_since(me).unwrap_or(self.members.epoch(me).0);
+        ledger.record(me).filter(|record| record.epoch >= since && self.held(record).is_any())
+    }
+
+    /// Whether the record is the kept part of a region that is not live, and so answers no claim.
+    pub(super) fn is_silent(&self, record: &LeaseRecord) -> bool {
+        record.kept.is_any() && self.liveness.incarnation(record.region).is_none()
+    }
+}

@@ -1,0 +1,135 @@
+//! The part of the pool that knows what each region holds of each bucket.
+
+mod evict;
+
+use super::capacity::PoolCapacity;
+use super::cluster::Cluster;
+use super::ledger::Ledger;
+use super::ledger_map::LedgerMap;
+use super::limits::Limits;
+use super::lost::LostAllotments;
+use super::policies::Policies;
+use super::policies::slot::KEEPS_UNSPENT;
+use super::resets::Resets;
+use super::standing::StandingAllotments;
+use super::windows::LedgerWindow;
+use crate::quota::amount::Micros;
+use crate::quota::bucket::BucketId;
+use crate::quota::calendar::Window;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// The most buckets with a ledger. For further buckets the pool refuses lease requests, and regions use only
+/// their reserves.
+pub const BUCKETS_MAX: usize = 4_000_000;
+
+/// A bucket without a ledger is as good as unused. A ledger follows time and its capacity only when it is
+/// used, so read it through [`Self::at`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Ledgers {
+    pub(super) buckets: LedgerMap,
+    /// One for each ledger of a quota, and no other.
+    pub(super) windows: BTreeMap<BucketId, LedgerWindow>,
+    /// The eviction scan resumes after this bucket.
+    pub(super) evict_after: Option<BucketId>,
+    pub(super) standing: StandingAllotments,
+    pub(super) resets: Resets,
+    pub(super) lost: LostAllotments,
+}
+
+impl Ledgers {
+    /// The window of a quota's bucket, if the bucket has a ledger.
+    #[must_use]
+    pub fn window(&self, bucket: BucketId) -> Option<Window> {
+        self.windows.get(&bucket).map(|open| open.window)
+    }
+
+    /// The policy of a bucket that has a ledger.
+    #[must_use]
+    pub fn policy_of(&self, bucket: BucketId) -> Option<u32> {
+        self.buckets.get(&bucket).map(|ledger| ledger.policy)
+    }
+
+    /// The buckets with a reported debt. Scans every ledger.
+    pub fn buckets_in_debt(&self) -> impl Iterator<Item = BucketId> {
+        self.buckets.iter().filter(|(_, ledger)| ledger.has_debt()).map(|(bucket, _)| *bucket)
+    }
+
+    /// The buckets with a ledger and their policy ids, starting after `after`, for incremental scans.
+    pub fn buckets_after(&self, after: Option<BucketId>) -> impl Iterator<Item = (BucketId, u32)> {
+        self.buckets.after(after).map(|(bucket, ledger)| (*bucket, ledger.policy))
+    }
+
+    /// A copy of a bucket's ledger, advanced to `raft_time`.
+    pub(super) fn at(
+        &self,
+        policies: &Policies,
+        capacity: &PoolCapacity<'_>,
+        bucket: BucketId,
+        raft_time: Micros,
+    ) -> Ledger {
+        let kept =
+            self.buckets.get(&bucket).filter(|kept| policies.share_buckets(kept.policy, capacity.slot.id));
+        let mut ledger = kept.cloned().unwrap_or_else(|| capacity.new_ledger());
+        if let Some(mut open) = self.windows.get(&bucket).copied() {
+            open.rebase(capacity, &mut ledger);
+        }
+        ledger.advance(capacity, raft_time);
+        ledger
+    }
+
+    /// A bucket's ledger, created if needed and up to date. `None` if the policy is unlimited, no ledger can
+    /// be created, or the ledger belongs to another policy or window.
+    pub(super) fn open<'a>(
+        &mut self,
+        (limits, cluster): (&'a Limits, &'a Cluster),
+        (policy, bucket): (u32, BucketId),
+        window: Option<Window>,
+    ) -> Option<(PoolCapacity<'a>, &mut Ledger)> {
+        let capacity = limits.capacity(cluster, policy, bucket, window.map(|window| window.start))?;
+        if !self.buckets.contains_key(&bucket) {
+            let is_early = cluster.feature_level() >= KEEPS_UNSPENT && capacity.slot.grants_after_settling();
+            if is_early && window.is_none() || self.buckets.len() >= BUCKETS_MAX {
+                return None;
+            }
+            self.windows.extend(window.map(|window| (bucket, LedgerWindow { window, pool: capacity.burst })));
+        }
+        let is_same_window = self.window(bucket) == window;
+        let ledger = self.buckets.get_or_insert_with(bucket, || capacity.new_ledger())?;
+        if !is_same_window || !limits.policies.share_buckets(ledger.policy, policy) {
+            return None;
+        }
+        ledger.policy = policy;
+        self.windows.entry(bucket).and_modify(|open| open.rebase(&capacity, ledger));
+        ledger.advance(&capacity, cluster.raft_time);
+        Some((capacity, ledger))
+    }
+
+    /// Brings the ledgers of the selected policies up to date, and lets `visit` see each.
+    pub(super) fn advance(
+        &mut self,
+        parts: (&Limits, &Cluster),
+        selected: &dyn Fn(u32) -> bool,
+        mut visit: impl FnMut(&PoolCapacity<'_>, &mut Ledger, Option<Window>),
+    ) {
+        for (id, ledger) in self.buckets.of_policies_mut(selected) {
+            if let Some((capacity, window)) = advance(parts, (*id, ledger), self.windows.get_mut(id)) {
+                visit(&capacity, ledger, window);
+            }
+        }
+        debug_assert!(self.windows.keys().all(|bucket| self.buckets.contains_key(bucket)));
+    }
+}
+
+/// Brings one ledger up to date. Returns its capacity and its window, unless it has no limit.
+fn advance<'a>(
+    (limits, cluster): (&'a Limits, &'a Cluster),
+    (bucket, ledger): (BucketId, &mut Ledger),
+    open: Option<&mut LedgerWindow>,
+) -> Option<(PoolCapacity<'a>, Option<Window>)> {
+    let window = open.as_ref().map(|open| open.window);
+    let capacity = limits.capacity(cluster, ledger.policy, bucket, window.map(|window| window.start))?;
+    open.into_iter().for_each(|open| open.rebase(&capacity, ledger));
+    ledger.advance(&capacity, cluster.raft_time);
+    Some((capacity, window))
+}

@@ -1,0 +1,48 @@
+//! What only the lease records of earlier releases hold.
+
+use crate::pool::entry::LeaseRequest;
+use crate::pool::record::{LeaseFlags, LeaseRecord, Need, Shortage};
+use crate::quota::amount::{Micros, Tokens};
+
+/// Below feature level 7 a debt takes the place of a claim, as a negative number.
+impl Need {
+    pub(in crate::pool) fn owing(debt: Tokens) -> Self {
+        Self(-debt.or_zero())
+    }
+
+    /// The debt that the region reported.
+    #[must_use]
+    pub fn owed(self) -> Tokens {
+        (-self.0).or_zero()
+    }
+
+    /// A `debt` that the `granted` tokens pay must not displace the `claim` of the callers that wait.
+    pub(in crate::pool) fn after_grant(claim: Tokens, debt: Tokens, granted: Tokens) -> Self {
+        if debt > granted { Self::owing(debt) } else { Self::wanting(claim) }
+    }
+}
+
+impl LeaseFlags {
+    pub(in crate::pool) fn waits(self) -> bool {
+        self.shortage == Shortage::Waits
+    }
+
+    pub(in crate::pool) fn set_waits(&mut self, waits: bool) {
+        self.shortage = if waits { Shortage::Waits } else { Shortage::None };
+    }
+}
+
+impl LeaseRecord {
+    /// Moves permits that a restarted region of 0.1.0 still finds in its store from the orphaned lease to the current
+    /// one. Returns the orphaned lease's expiry if any moved.
+    pub(in crate::pool) fn adopt_permits(&mut self, request: &LeaseRequest) -> Option<Micros> {
+        let orphan = self.orphan.as_mut()?;
+        let more = (request.held_burst - self.burst).min(orphan.burst);
+        if !more.is_positive() {
+            return None;
+        }
+        orphan.burst -= more;
+        self.burst += more;
+        Some(orphan.until)
+    }
+}

@@ -1,0 +1,289 @@
+//! The part of the pool that says what each holder may have of a bucket. It knows nothing of what they use.
+
+use super::calendars::LateRegions;
+use super::capacity::{Divided, PoolCapacity};
+use super::cluster::Cluster;
+use super::corrections::Corrections;
+use super::customers::Customers;
+use super::entry::{RegionId, SCHEDULES_LAYOUTS};
+use super::former_ttls::FormerTtls;
+use super::given_back::{Gift, GivenBack};
+use super::layouts::PolicyLayouts;
+use super::legacy::caps::Caps;
+use super::legacy::loans::Loans;
+use super::policies::Policies;
+use super::policies::slot::PolicySlot;
+use super::retired::Retired;
+use super::schedules::Schedules;
+use super::standing::Revision;
+use super::{calendars, customers, windows};
+use crate::bugs::{Bug, planted};
+use crate::quota::amount::{Micros, Tokens};
+use crate::quota::bucket::BucketId;
+use crate::quota::calendar::Window;
+use crate::quota::limit::Limit;
+use crate::quota::policy::{Division, Holdings, Layouts, Policy, Share};
+use serde::{Deserialize, Serialize};
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+
+/// Whichever of its past states each region goes by, the holders of a bucket together have no more than its
+/// largest limit among them, and what operators have added.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Limits {
+    pub(super) policies: Policies,
+    #[serde(with = "customers::with_credits")]
+    pub(super) customers: Customers,
+    /// A quota has a schedule or `caps`, never both.
+    pub(super) schedules: Schedules,
+    pub(super) layouts: PolicyLayouts,
+    pub(super) late_regions: LateRegions,
+    pub(super) former_ttls: FormerTtls,
+    pub(super) retired: Retired,
+    /// Adjusts only windows that have a ledger.
+    pub(super) corrections: Corrections,
+    pub(super) given_back: GivenBack,
+    pub(super) caps: Caps,
+    pub(super) loans: Loans,
+}
+
+impl Limits {
+    /// What each holder may spend of a bucket with this `limit`, and why not more. A quota's bucket is in the
+    /// window that begins at `start`. `None` unless a layout divides the policy.
+    pub(super) fn holdings(
+        &self,
+        slot: &PolicySlot,
+        limit: &Limit,
+        start: Option<Micros>,
+    ) -> Option<Holdings> {
+        let (scale, start) = (slot.policy()?.scale, slot.has_windows().then(|| start.unwrap_or_default()));
+        match self.schedules.of(slot) {
+            Some(schedule) => schedule.holdings(limit, scale, start?),
+            None if slot.is_sized() => self.layouts().get(&slot.id)?.holdings(limit, scale, start),
+            None => None,
+        }
+    }
+
+    /// How the same `limit` is divided if nothing is withheld.
+    pub(super) fn entitled(
+        &self,
+        slot: &PolicySlot,
+        limit: &Limit,
+        start: Option<Micros>,
+    ) -> Option<Division> {
+        let scale = slot.policy()?.scale;
+        match self.schedules.of(slot) {
+            Some(schedule) => schedule.entitled(limit, scale, start?),
+            None if slot.is_sized() => self.layouts().get(&slot.id)?.settled(limit, scale),
+            None => None,
+        }
+    }
+
+    /// The bucket's limit, with its top-ups.
+    pub(super) fn limit(&self, policy: &Policy, bucket: BucketId) -> Limit {
+        self.customers.book().limit(policy, bucket).unwrap_or_else(|| policy.limit.clone())
+    }
+
+    /// What a bucket's pool may lease, in the window that begins at `start`. `None` if it has no limit.
+    pub(super) fn capacity<'a>(
+        &'a self,
+        cluster: &'a Cluster,
+        id: u32,
+        bucket: BucketId,
+        start: Option<Micros>,
+    ) -> Option<PoolCapacity<'a>> {
+        let slot = self.policies.slot(id)?;
+        let (policy, usual) = (slot.policy(), slot.division()?);
+        let is_newest = self.schedules.of(slot).zip(start).is_some_and(|(all, start)| all.is_newest(start));
+        let (divided, division, (rate, burst)) = if is_newest && !slot.is_sized() {
+            (Divided::ByLayout, Cow::Borrowed(usual), usual.pool())
+        } else if let Some(own) = policy.and_then(|p| self.holdings(slot, &self.limit(p, bucket), start)) {
+            (Divided::ByLayout, Cow::Owned(own.division), own.pool)
+        } else {
+            let burst = start.map_or(slot.pool.1, |start| self.caps.pool_in(slot, start));
+            (Divided::ByVersions, Cow::Borrowed(usual), (slot.pool.0, burst))
+        };
+        // A ledger keeps its window even if its policy is removed.
+        let windowed = slot.has_windows() || start.is_some() && divided == Divided::ByVersions;
+        let permits = policy.is_some_and(|policy| policy.leases_permits());
+        let mut capacity = PoolCapacity {
+            slot,
+            divided,
+            start,
+            division,
+            scale: policy.map(|policy| policy.scale).unwrap_or_default(),
+            rate,
+            burst: burst + self.corrections.added(&bucket),
+            windowed,
+            permits,
+            loans: if windowed || permits {
+                Default::default()
+            } else {
+                self.loans.of(bucket, id, cluster.term)
+            },
+            liveness: &cluster.liveness,
+            feature_level: cluster.feature_level(),
+        };
+        if let (Some(gift), Some(start), true) = (self.given_back.of(id), start, capacity.division.pooled) {
+            capacity.burst += gift.tokens(bucket, start, |region| self.reserve(&capacity, region));
+        }
+        Some(capacity)
+    }
+
+    /// What a region may use of the bucket that has this `capacity`.
+    pub(super) fn reserve(&self, capacity: &PoolCapacity<'_>, region: RegionId) -> Share {
+        match capacity.divided {
+            Divided::ByLayout => capacity.share_of(region),
+            Divided::ByVersions => {
+                self.caps.share_in(capacity.slot, capacity.start.unwrap_or(Micros::MAX), region)
+            }
+        }
+    }
+
+    /// The reserve that a region may use: its share, or less while a policy change settles. `None` for an
+    /// unlimited policy, or an unknown policy or region.
+    #[must_use]
+    pub fn usable_reserve(&self, policy: u32, region: RegionId) -> Option<Share> {
+        let slot = self.policies.slot(policy)?;
+        match slot.is_sized() || self.schedules.of(slot).is_some() {
+            // Its layouts guard the buckets.
+            true => slot.division()?.shares.get(usize::from(region.0)).copied(),
+            false => slot.usable(region),
+        }
+    }
+
+    /// A cluster time, and the reserve that replaces [`Self::usable_reserve`] in windows that began before
+    /// it. `now` is the region's own cluster time, since its log may be behind.
+    #[must_use]
+    pub fn capped_reserve(&self, id: u32, me: RegionId, now: Option<Micros>) -> Option<(Micros, Share)> {
+        let slot = self.policies.slot(id)?;
+        if slot.policy().is_some_and(|policy| calendars::is_late(&self.policies, policy, me, now)) {
+            return Some((Micros::MAX, Share::default()));
+        }
+        let capped = self.caps.reserve(slot, me);
+        let Some(until) = self.late_regions.until(id, me) else { return capped };
+        Some((capped.map_or(until, |(before, _)| before.max(until)), Share::default()))
+    }
+
+    /// The bucket's window that begins at `start`, or `None` for a policy without windows. Fails if the
+    /// window is not open, or if `start` does not suit the policy.
+    pub(super) fn open_window(
+        &self,
+        cluster: &Cluster,
+        id: u32,
+        bucket: BucketId,
+        start: Option<Micros>,
+    ) -> Result<Option<Window>, ()> {
+        match (self.policies.policy(id).filter(|policy| policy.period().is_some()), start) {
+            (None, None) => Ok(None),
+            (Some(policy), Some(start)) => {
+                let window = self.customers.book().window_starting_at(policy, bucket, start).ok_or(())?;
+                windows::is_open(window, cluster.now().ok_or(())?).then_some(Some(window)).ok_or(())
+            }
+            _ => Err(()),
+        }
+    }
+
+    /// The revision whose standing allotments regions may use in this window, if any. A change of the policy
+    /// ends them all, and may leave the windows that have begun less than the pool's share.
+    pub(super) fn standing_revision(&self, slot: &PolicySlot, window: Window) -> Option<Revision> {
+        let is_capped = self.caps.capped_before(slot.id).is_some_and(|before| window.start < before);
+        let is_newest = self.schedules.of(slot).is_none_or(|schedule| schedule.is_newest(window.start));
+        let is_usable = is_newest && slot.has_standing_allotments() && slot.is_settled() && !is_capped;
+        is_usable.then(|| (slot.id, slot.divided_since()))
+    }
+
+    /// How long callers may keep permits that a store has lost. This is the longest TTL of any policy version
+    /// whose permits may still be held at `raft_time`.
+    #[must_use]
+    pub fn permit_lifetime(&self, policy: u32, raft_time: Micros) -> Micros {
+        let now = self.policies.slot(policy).map_or(Micros::ZERO, PolicySlot::permit_lifetime);
+        now.max(self.former_ttls.lifetime(policy, raft_time))
+    }
+
+    /// The cluster time at which an operator last gave back what the quota withheld.
+    #[must_use]
+    pub fn given_back_at(&self, policy: u32) -> Option<Micros> {
+        self.given_back.of(policy).map(|gift| gift.at)
+    }
+
+    /// The largest share that the region has had of a changed quota, in the windows that start before a
+    /// cluster time.
+    #[must_use]
+    pub fn largest_share(&self, policy: u32, region: RegionId) -> Option<(Micros, Tokens)> {
+        let scheduled = self.schedules.largest_share(self.policies.slot(policy)?, region);
+        scheduled.or_else(|| self.caps.peaks.largest_share(policy, region))
+    }
+
+    /// How the sized policies divide their limits, by policy id.
+    #[must_use]
+    pub fn layouts(&self) -> &BTreeMap<u32, Layouts> {
+        self.layouts.all()
+    }
+}
+
+/// Changes.
+impl Limits {
+    /// Makes a new version with `change`, and lets the layouts follow it. The caller must advance all
+    /// ledgers before and after.
+    pub(super) fn change(&mut self, cluster: &Cluster, change: impl FnOnce(&mut Policies)) {
+        let before = Caps::before_change(&self.policies, &self.schedules);
+        change(&mut self.policies);
+        self.caps.after_change(before, &self.policies, cluster);
+        self.layouts.after_change(&self.policies, &cluster.members);
+        self.start_schedules(cluster);
+        self.schedules.after_change(&self.policies, &cluster.members, cluster.now().unwrap_or_default());
+        self.follow_reserves(None);
+    }
+
+    /// Gives a schedule to each quota whose running windows have had only its present layout.
+    pub(super) fn start_schedules(&mut self, cluster: &Cluster) {
+        if cluster.feature_level() < SCHEDULES_LAYOUTS || planted(Bug::WindowCapped) {
+            return;
+        }
+        self.schedules.start(&self.policies, &cluster.members, |slot| {
+            if self.layouts.all().get(&slot.id).and_then(Layouts::capped_before).is_some() {
+                return None;
+            }
+            self.caps.hand_over(slot, &cluster.members.layout(slot.policy()?))
+        });
+        debug_assert!(self.schedules().all(|(id, _)| self.caps.capped_before(id).is_none()));
+    }
+
+    /// Call this after the usable reserves have changed. See [`Cluster::furthest_time`].
+    pub(super) fn follow_reserves(&mut self, furthest: Option<Micros>) {
+        self.caps.tighten(&self.policies, furthest);
+        self.layouts.settle_windows(&self.policies, furthest);
+    }
+
+    /// Drops what concerns no window that runs at cluster time `now`.
+    pub(super) fn drop_ended(&mut self, cluster: &Cluster, now: Micros) {
+        self.caps.drop_ended(&self.policies, now);
+        self.late_regions.sweep(&self.policies, now);
+        self.layouts.drop_ended(&self.policies, now);
+        self.customers.sweep(now);
+        self.given_back.drop_ended(&self.policies, now);
+        self.schedules.drop_ended(&self.policies, now, cluster.furthest_time());
+        self.start_schedules(cluster);
+        self.schedules.decide(&self.policies, &self.late_regions, cluster);
+    }
+
+    /// Makes a quota's running windows whole.
+    pub(super) fn give_back(&mut self, id: u32, gift: Gift) {
+        self.caps.give_back(id, &self.policies);
+        self.layouts.give_back(id);
+        self.schedules.give_back(id, gift.at);
+        self.late_regions.forget(id);
+        self.given_back.set(id, gift);
+    }
+
+    /// Leaves nothing of the quotas' windows, until all regions have acknowledged the next version.
+    pub(super) fn exhaust(&mut self, cluster: &Cluster) {
+        self.caps = Caps::default();
+        self.given_back.clear();
+        self.schedules.start(&self.policies, &cluster.members, |_| Some(0));
+        self.schedules.exhaust();
+        let is_prepaid = |id| self.policies.policy(id).is_some_and(|policy| policy.is_prepaid());
+        self.layouts.exhaust(|id| !is_prepaid(id));
+    }
+}

@@ -1,0 +1,87 @@
+//! The unspent allotments of long windows, and of prepaid credit, that a store has lost with its data.
+//!
+//! They count as spent. But the region's record keeps what it showed as unspent, as an endless orphan, until an
+//! operator gives it back.
+
+use super::cluster::Cluster;
+use super::entry::RegionId;
+use super::ledgers::Ledgers;
+use super::limits::Limits;
+use super::record::{LeaseRecord, OrphanedLease};
+use crate::quota::amount::{Micros, Tokens};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// By policy id, so that telling what is withheld needs no scan of the ledgers.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct LostAllotments(BTreeMap<u32, Worst>);
+
+/// The bucket that lacks the largest part of its quota.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Worst {
+    /// In proportion, for a bucket of the policy's own size.
+    tokens: Tokens,
+    /// The cluster time at which the last window with a loss ends.
+    until: Micros,
+}
+
+impl LostAllotments {
+    /// The most that a bucket of the policy's own size lacks at cluster time `now`.
+    pub(super) fn of(&self, policy: u32, now: Micros) -> Tokens {
+        self.0.get(&policy).filter(|worst| now < worst.until).map_or(Tokens::ZERO, |worst| worst.tokens)
+    }
+}
+
+impl Ledgers {
+    /// Sets aside what the region held in the data that it has just lost.
+    pub(super) fn lose_allotments(&mut self, (limits, cluster): (&Limits, &Cluster), region: RegionId) {
+        let is_budget =
+            |id| limits.policies.policy(id).is_some_and(|p| p.period().is_some() && !p.has_short_windows());
+        let (now, mut found) = (cluster.now().unwrap_or_default(), BTreeMap::new());
+        self.advance((limits, cluster), &is_budget, |capacity, ledger, window| {
+            for record in ledger.records.iter_mut().filter(|r| r.region == region && r.is_allotment()) {
+                // The reserve is withheld by itself.
+                let reserve =
+                    if capacity.has_layout() { record.reserve() } else { capacity.share_of(region).burst };
+                record.lose_beyond(reserve);
+            }
+            let lost: Tokens = ledger.records.iter().filter_map(|r| Some(r.orphan.as_ref()?.burst)).sum();
+            let usual = capacity.slot.division().map_or(0, |usual| usual.burst.0);
+            let tokens = lost.mul_div(usual, capacity.division.burst.0);
+            if let Some(until) =
+                window.map(|window| window.end).filter(|end| now < *end && lost.is_positive())
+            {
+                let worst = found.entry(ledger.policy).or_insert(Worst { tokens, until });
+                *worst = Worst { tokens: tokens.max(worst.tokens), until: until.max(worst.until) };
+            }
+        });
+        self.lost = LostAllotments(found);
+    }
+
+    /// Puts the policy's lost allotments back into their pools, with those of the records that are `stale`.
+    pub(super) fn free_lost(&mut self, policy: u32, stale: impl Fn(&LeaseRecord) -> bool) {
+        self.lost.0.remove(&policy);
+        for (_, ledger) in self.buckets.of_policies_mut(&|id| id == policy) {
+            ledger.records.iter_mut().filter(|r| stale(r)).for_each(|r| r.lose_beyond(Tokens::ZERO));
+            let lost = ledger.records.iter_mut().filter_map(LeaseRecord::take_lost);
+            ledger.level.tokens += lost.map(|lost| lost.burst).sum();
+        }
+    }
+}
+
+impl LeaseRecord {
+    pub(super) fn take_lost(&mut self) -> Option<Box<OrphanedLease>> {
+        self.orphan.take_if(|orphan| orphan.until == Micros::MAX)
+    }
+
+    /// Sets aside what the record shows as unspent beyond the `reserve`. A debt stays.
+    fn lose_beyond(&mut self, reserve: Tokens) {
+        let unspent = (self.balance() - reserve).min(self.burst).or_zero();
+        (self.burst, self.offer_burst) = (self.burst - unspent, self.offer_burst.min(Tokens::ZERO));
+        self.lose_reserve();
+        if unspent.is_positive() {
+            let orphan = self.orphan.get_or_insert_default();
+            (orphan.burst, orphan.until) = (orphan.burst + unspent, Micros::MAX);
+        }
+    }
+}
