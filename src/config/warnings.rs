@@ -3,6 +3,7 @@
 use super::env;
 use super::error::{Diagnostics, excerpt};
 use super::yaml::{self, Key, Value, YamlNode};
+use crate::quota::policy::Policy;
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::path::Path;
@@ -52,32 +53,51 @@ pub fn of_tree(file: &Path, root: &YamlNode) -> Diagnostics {
     warnings
 }
 
-/// A customer has one plan under all policies, so one that spells it differently gives it the free limit.
+/// How the warning about two similar plans ends.
+pub const PLANS_HINT: &str = "if they are one, spell it the same in every policy";
+
+/// The warnings about plans, for policies that have no file.
+pub fn of_plans(policies: &[Policy]) -> impl Iterator<Item = String> {
+    let plans = policies.iter().filter_map(|policy| policy.plans.as_ref());
+    let similar = similar_plans(plans.map(|plans| plans.amounts.keys().map(|name| (&**name, ())).collect()));
+    similar.into_iter().map(|(problem, ())| format!("{problem}; {PLANS_HINT}"))
+}
+
 fn warn_of_similar_plans(root: &YamlNode, warnings: &mut Diagnostics) {
-    /// Further names are not compared.
-    const COMPARED_MAX: usize = 1_000;
     let plans = items(root, "policies").iter().filter_map(|policy| match &policy.get("plans")?.value {
-        Value::Map(plans) => Some(plans),
+        Value::Map(plans) => {
+            Some(plans.iter().map(|(Key { name, mark }, _)| (name.as_str(), mark)).collect())
+        }
         _ => None,
     });
-    let mut earlier = BTreeMap::<&str, String>::new();
-    for plans in plans {
-        for (Key { name, mark }, _) in plans {
-            if earlier.contains_key(name.as_str()) || earlier.len() >= COMPARED_MAX {
+    for (problem, mark) in similar_plans(plans) {
+        warnings.push(mark, format!("warning: {problem}"), PLANS_HINT);
+    }
+}
+
+/// A customer has one plan under all policies, so one that spells it differently gives it the free limit.
+/// Each policy's names come with their places.
+fn similar_plans<'a, P: Copy>(policies: impl Iterator<Item = Vec<(&'a str, P)>>) -> Vec<(String, P)> {
+    /// Further names are not compared.
+    const COMPARED_MAX: usize = 1_000;
+    let (mut earlier, mut found) = (BTreeMap::<&str, String>::new(), Vec::new());
+    for plans in policies {
+        for &(name, place) in &plans {
+            if earlier.contains_key(name) || earlier.len() >= COMPARED_MAX {
                 continue;
             }
             let letters = name.to_lowercase().replace(['-', '_', ' '], "");
-            let is_here = |other: &str| plans.iter().any(|(key, _)| key.name == other);
+            let is_here = |other: &str| plans.iter().any(|(name, _)| *name == other);
             let similar = earlier
                 .iter()
                 .find(|(other, its)| **its == letters || is_slip(its, &letters) && !is_here(other));
             if let Some((other, _)) = similar {
-                let problem = format!("warning: {} and {} are two plans", excerpt(name), excerpt(other));
-                warnings.push(mark, problem, "if they are one, spell it the same in every policy");
+                found.push((format!("{} and {} are two plans", excerpt(name), excerpt(other)), place));
             }
             earlier.insert(name, letters);
         }
     }
+    found
 }
 
 /// Whether a letter is missing, or two are swapped. Short or numbered names differ that little on purpose.

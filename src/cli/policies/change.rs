@@ -114,7 +114,10 @@ fn warn(change: &AppliedPolicies) {
         let undo = format!("; to undo it: quorate policies rollback {}", change.version.saturating_sub(1));
         errln!("warning: {removal}{}", if change.dry_run { "" } else { &undo });
     }
-    change.warnings.iter().for_each(|warning| errln!("warning: {warning}"));
+    // The command has told of similar plans already, with their lines.
+    let untold =
+        change.warnings.iter().filter(|warning| !warning.ends_with(crate::config::warnings::PLANS_HINT));
+    untold.for_each(|warning| errln!("warning: {warning}"));
 }
 
 /// Sends the change. If the daemon refuses it, prints why and returns the exit code.

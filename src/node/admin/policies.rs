@@ -49,11 +49,13 @@ pub async fn apply_policies(
     let written: Vec<Policy> = policies.iter().map(|policy| policy.as_written()).collect();
     let (withheld, layouts) = preview(daemon, written.clone()).await?;
     let (withheld, layout_changes) = (differences.withheld(withheld), differences.layout_changes(layouts));
+    let mut warnings = differences.warnings(&withheld, &layout_changes);
+    warnings.extend(crate::config::warnings::of_plans(&written));
     let answer = AppliedPolicies {
         version: in_force.version.saturating_add(1),
         dry_run: change.dry_run,
         changes: differences.states(),
-        warnings: differences.warnings(&withheld, &layout_changes),
+        warnings,
         large_removal: differences.large_removal(total),
         withheld,
         layout_changes,
