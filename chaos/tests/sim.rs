@@ -122,7 +122,8 @@ fn each_customer_keeps_its_bound_and_is_billed_what_it_used() {
 fn the_books_agree_with_one_counter() {
     let seeds = seed_count(500).max(30);
     assert!(run_seeds(1, seeds, Options { books: true, ..on_small_raft() }).judged > 5 * seeds);
-    assert_caught(&[Bug::RefundOnlyToPool, Bug::DroppedRefundCounted], 500);
+    let of_books = Bug::ALL.iter().copied().filter(|bug| Options::to_catch(*bug).books);
+    assert_caught(&of_books.collect::<Vec<_>>(), 500);
 }
 
 #[test]

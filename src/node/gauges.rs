@@ -215,15 +215,15 @@ fn publish(sums: &BTreeMap<u32, Sums>, pool: &Pool, active: &ActivePolicies, met
         let Some((rate, burst)) = policy.bound() else { continue };
         bound.push((label(policy), tokens_of(policy, burst)));
         bound_rate.push((label(policy), per_second(rate)));
-        let (Some(division), Some(reserved)) = (pool.division(policy.id), pool.reserved(policy.id)) else {
-            continue;
-        };
-        if !division.pooled {
-            continue;
-        }
+        let unused = BucketId::default();
+        let Some(balance) = pool.balance(policy.id, unused, pool.raft_time()) else { continue };
+        let Some(running) = pool.division_of(policy.id, unused) else { continue };
+        // Only registered customers have prepaid credit.
+        let division = policy.division.as_ref().filter(|_| policy.policy.is_prepaid()).unwrap_or(&running);
         let sums = sums.get(&policy.id).unwrap_or(&none);
         // Reserves are committed even for a bucket without a ledger.
-        let at_least = ratios(reserved, (division.rate, division.burst + division.overshoot()));
+        let whole = policy.policy.scale.shown(division.burst + division.overshoot());
+        let at_least = ratios(balance.reserved, (division.rate, whole));
         let of = |of| PolicyOf { policy: policy.policy.name.to_string(), of };
         committed.push((of("rate"), sums.committed.0.max(at_least.0)));
         committed.push((of("burst"), sums.committed.1.max(at_least.1)));

@@ -12,7 +12,7 @@ use super::query::balance::LedgerView;
 use super::record::LeaseRecord;
 use super::resets::Reset;
 use super::trail::Trail;
-use crate::quota::amount::{Micros, Rate, Tokens};
+use crate::quota::amount::Micros;
 use crate::quota::bucket::{BucketId, InitialLevel};
 use crate::quota::counted::CountKind;
 use crate::quota::policy::{Division, RegionName, Share};
@@ -222,11 +222,5 @@ impl Pool {
     /// All buckets with a ledger, at the pool's Raft time.
     pub fn buckets(&self) -> impl Iterator<Item = LedgerView> {
         self.ledgers.buckets.iter().filter_map(|(id, _)| self.bucket(*id))
-    }
-
-    /// The sum of a policy's reserves, as the pool counts them.
-    #[must_use]
-    pub fn reserved(&self, policy: u32) -> Option<(Rate, Tokens)> {
-        self.limits.policies.reserved(policy)
     }
 }

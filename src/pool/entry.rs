@@ -72,7 +72,7 @@ pub enum Op {
     AddRegion(AddRegion),
     /// Removes a region or witness from the cluster.
     RemoveRegion(RemoveRegion),
-    /// An operator of an earlier release refills a token bucket.
+    /// An operator refills a token bucket, below feature level 7.
     ResetBucket(ResetBucket),
     /// A region claims its part of a reset.
     TakeReset(TakeReset),

@@ -1,7 +1,7 @@
 //! Follows the [`Layouts`] of the [sized](Policy::is_sized) policies.
 //!
-//! For these they take the place of the usable reserves in `policies.rs`, which hold for one size only. A quota
-//! whose windows end goes by its [schedule](super::schedules) instead.
+//! For these they take the place of the usable reserves in `policies.rs`, which hold for one size only. A
+//! quota whose windows end goes by its [schedule](super::schedules) instead.
 
 use super::members::Members;
 use super::policies::Policies;

@@ -242,10 +242,13 @@ impl Limits {
             return;
         }
         self.schedules.start(&self.policies, &cluster.members, |slot| {
-            if self.layouts.all().get(&slot.id).and_then(Layouts::capped_before).is_some() {
+            let policy = slot.policy()?;
+            let running = policy.window_at(cluster.now().unwrap_or_default())?;
+            let oldest = if self.customers.has_anchors() { Micros::ZERO } else { running.start };
+            if self.layouts.all().get(&slot.id).is_some_and(|layouts| layouts.is_capped(Some(oldest))) {
                 return None;
             }
-            self.caps.hand_over(slot, &cluster.members.layout(slot.policy()?))
+            self.caps.hand_over(slot, &cluster.members.layout(policy))
         });
         debug_assert!(self.schedules().all(|(id, _)| self.caps.capped_before(id).is_none()));
     }

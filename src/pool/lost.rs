@@ -1,7 +1,7 @@
 //! The unspent allotments of long windows, and of prepaid credit, that a store has lost with its data.
 //!
-//! They count as spent. But the region's record keeps what it showed as unspent, as an endless orphan, until an
-//! operator gives it back.
+//! They count as spent. But the region's record keeps what it showed as unspent, as an endless orphan, until
+//! an operator gives it back.
 
 use super::cluster::Cluster;
 use super::entry::RegionId;

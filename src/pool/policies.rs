@@ -138,7 +138,7 @@ impl Policies {
     }
 
     /// Drops the removed quotas that return in `policies` with other windows, so that they start as new ones.
-    /// Below [`LEASES_STAY`] any other limit or mode does that. Returns their sorted ids.
+    /// Below feature level 6 any other limit or mode does that. Returns their sorted ids.
     pub(super) fn drop_replaced_quotas(&mut self, policies: &[Policy], cluster: &Cluster) -> Vec<u32> {
         let by_name: BTreeMap<&str, &Policy> = policies.iter().map(|p| (&*p.name, p)).collect();
         let acked_by_all = self.acked.iter().copied().min().unwrap_or(0);

@@ -50,11 +50,11 @@ pub struct LeaseRecord {
     pub expires: Micros,
     /// The Raft time of the request. The advisory fields and the tombstone expire relative to it.
     pub requested_at: Micros,
-    /// Advisory: [`LeaseRequest::demand`].
+    /// Advisory: the request's `demand`.
     pub demand: Rate,
     /// Advisory.
     pub need: Need,
-    /// Advisory: [`LeaseRequest::largest_cost`], and at least one token.
+    /// Advisory: the request's `largest_cost`, and at least one token.
     pub largest_cost: Tokens,
     /// The unexpired leases of this region's earlier epochs.
     pub orphan: Option<Box<OrphanedLease>>,
@@ -70,7 +70,7 @@ impl Need {
         Self(tokens.or_zero())
     }
 
-    /// Timed: [`LeaseRequest::want`]. Otherwise the tokens that the region asked for in vain.
+    /// Timed: the request's `want`. Otherwise the tokens that the region asked for in vain.
     #[must_use]
     pub fn wanted(self) -> Tokens {
         self.0.or_zero()

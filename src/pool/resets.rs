@@ -4,6 +4,7 @@
 //! between loses the region's part, but no part is ever added twice.
 
 use super::entry::{RegionId, ResetBucket, TakeReset};
+use super::policies::Policies;
 use super::record::REQUEST_AGE_MAX;
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::BucketId;
@@ -48,10 +49,7 @@ impl Reset {
     /// The region's tokens, if it took the reset in this epoch.
     #[must_use]
     pub fn taken(&self, region: RegionId, epoch: u64) -> Option<Tokens> {
-        self.taken
-            .iter()
-            .find(|(r, revision, _)| (*r, *revision) == (region, epoch))
-            .map(|(.., tokens)| *tokens)
+        Some(self.taken.iter().find(|taken| (taken.0, taken.1) == (region, epoch))?.2)
     }
 }
 
@@ -72,15 +70,11 @@ impl Resets {
     }
 
     /// Drops finished resets and those of deleted policies, then returns whether a reset of `bucket` fits.
-    pub(super) fn has_room(
-        &mut self,
-        bucket: BucketId,
-        raft_time: Micros,
-        exists: impl Fn(u32) -> bool,
-    ) -> bool {
+    pub(super) fn has_room(&mut self, bucket: BucketId, raft_time: Micros, policies: &Policies) -> bool {
         // Keep a taken reset for a while, so that regions can read their tokens from their local pools.
         self.of.retain(|_, reset| {
-            exists(reset.policy) && (!reset.pending.is_empty() || raft_time - reset.at < REQUEST_AGE_MAX)
+            let is_due = !reset.pending.is_empty() || raft_time - reset.at < REQUEST_AGE_MAX;
+            is_due && policies.slot(reset.policy).is_some()
         });
         self.of.len() < RESETS_MAX || self.of.contains_key(&bucket)
     }

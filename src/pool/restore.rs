@@ -5,8 +5,8 @@
 //! follows:
 //!
 //! - **Token buckets** start empty, in the pool and in the reserves, so refill covers any earlier spending.
-//! - **Their reserves** are unusable until every region has acknowledged the new version. Removing the policies and
-//!   adding them again achieves this.
+//! - **Their reserves** are unusable until every region has acknowledged the new version. Removing the
+//!   policies and adding them again achieves this.
 //! - **Windows** that have begun have no tokens left. The clocks of the *new* members decide which windows
 //!   those are.
 //! - **Prepaid credit** has the balance of the backup, because its window never ends.

@@ -71,22 +71,24 @@ impl Schedules {
         Some((if let Until::Before(time) = until { time } else { Micros::MAX }, largest.cap()))
     }
 
-    /// Starts the missing schedules. For a policy that has had none, `hand_over` must return the largest quota
-    /// of its running windows.
+    /// Starts the missing schedules. For a policy that has had none, `hand_over` must return the largest
+    /// quota of its running windows.
     pub(super) fn start(
         &mut self,
         policies: &Policies,
         members: &Members,
         mut hand_over: impl FnMut(&PolicySlot) -> Option<u64>,
     ) {
-        let ids = LazyCell::new(|| BTreeMap::from_iter(policies.iter().map(|(id, p, _)| (&p.name, id))));
-        for (slot, policy) in policies.slots().filter_map(|slot| Some((slot, slot.latest_policy()?))) {
+        let all = || policies.slots().filter_map(|slot| Some((slot, slot.latest_policy()?)));
+        let by_name = LazyCell::new(|| BTreeSet::from_iter(all().map(|(of, p)| (p.counting_name(), of.id))));
+        for (slot, policy) in all() {
             let (Some(quota), None) = (quota_of(policy), self.find(slot.id, policy)) else { continue };
             let Some(largest) = self.governs(slot.id).then_some(0).or_else(|| hand_over(slot)) else {
                 continue;
             };
             // Buckets that two policies share have one layout.
-            let schedule = match policy.counted_as.as_ref().and_then(|of| self.find(*ids.get(of)?, policy)) {
+            let sharing = by_name.range((policy.counting_name(), 0)..=(policy.counting_name(), slot.id));
+            let schedule = match sharing.rev().find_map(|(_, id)| self.find(*id, policy)) {
                 Some(shared) => shared.schedule.clone(),
                 None => Schedule::new(layout_of(policy, members)),
             };
@@ -98,7 +100,10 @@ impl Schedules {
 
     /// See [`Schedule::exhaust`].
     pub(super) fn exhaust(&mut self) {
-        self.quotas.values_mut().flatten().for_each(|known| known.schedule.exhaust());
+        for known in self.quotas.values_mut().flatten() {
+            known.schedule.exhaust();
+            known.dormant = known.dormant.and(Some(Until::Unsettled));
+        }
     }
 
     /// Call this after policies or members have changed, at cluster time `now`.
@@ -156,6 +161,9 @@ impl Schedules {
                 let oldest = now - known.quota.per.shortest().percent(WINDOW_MAX_PERCENT);
                 let untils = known.lowered_from.iter_mut().map(|(_, until)| until).chain(&mut known.dormant);
                 untils.for_each(|until| *until = settled.min(*until));
+                if let Some(Until::Before(time)) = known.dormant {
+                    known.schedule.end_exhaustion(time);
+                }
                 known.schedule.forget_before(oldest);
                 known.lowered_from.take_if(|(_, until)| *until <= Until::Before(oldest));
                 known.dormant.is_none_or(|until| Until::Before(oldest) < until)

@@ -67,11 +67,26 @@ struct PublishedSchedule {
 
 /// The region's smallest share under all of a quota's layouts, for the windows that may not have the newest.
 fn cautious_share(active: &ActivePolicy, customers: &ActiveCustomers) -> Option<(Micros, Share)> {
-    let schedule = customers.schedules.get(&active.id)?;
-    let before = if schedule.awaited_version().is_some() { Micros::MAX } else { schedule.newest_from()? };
+    let schedule = customers.schedules.get(&active.id).filter(|_| !active.policy.is_sized())?;
+    let before = doubted_before(schedule)?;
     let shares = schedule.shares(&active.policy.limit, active.policy.scale, customers.region);
     let (until, most) = active.previous_share.unwrap_or((before, active.share));
     Some((before.max(until), shares.fold(most, |least, share| least.capped_by(&share))))
+}
+
+/// The same for sized quotas, whose former layouts such a replica knows.
+fn with_cautious_layouts(mut customers: ActiveCustomers) -> ActiveCustomers {
+    for (id, schedule) in customers.schedules.iter() {
+        if let Some(before) = doubted_before(schedule) {
+            Arc::make_mut(&mut customers.layouts).entry(*id).and_modify(|all| all.extend_windows(before));
+        }
+    }
+    customers
+}
+
+/// Windows that start before this cluster time may not have the newest layout.
+fn doubted_before(schedule: &Schedule) -> Option<Micros> {
+    if schedule.awaited_version().is_some() { Some(Micros::MAX) } else { schedule.newest_from() }
 }
 
 /// See [`ActivePolicy`].
@@ -118,7 +133,7 @@ impl Edition {
             version: active.version,
             unmatched_allowed: active.unmatched_allowed,
             policies: active.in_order().map(edition).collect(),
-            customers: active.customers.clone(),
+            customers: with_cautious_layouts(active.customers.clone()),
             credits: active.customers.book.credits().clone(),
             schedules: active.customers.schedules.iter().filter_map(published).collect(),
             pasts: active.policies().filter(|p| p.past != Past::default()).map(|p| (p.id, p.past)).collect(),

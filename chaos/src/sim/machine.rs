@@ -50,7 +50,8 @@ impl Clock {
     /// A clock with a random offset and a drift of at most `drift_ppm`.
     #[must_use]
     pub fn random(rng: &SimRng, drift_ppm: i64) -> Self {
-        let shown = Micros(rng.int(1_000_000, 1 << 50));
+        // A store knows nothing of a window that began before its clock's zero.
+        let shown = Micros(rng.int(1_000_000, 1 << 50)).max(Micros::seconds(3 * 86_400));
         Self { real: Micros::ZERO, shown, drift_ppm: rng.int(-drift_ppm, drift_ppm) }
     }
 

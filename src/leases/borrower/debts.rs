@@ -16,3 +16,8 @@ pub(super) fn must_report(s: &Situation<'_>, awaits_returns: bool) -> bool {
     let limit = s.pool.whole(s.policy, s.bucket).unwrap_or_default();
     debt > reported + limit.percent(REPORT_PERCENT) || debt.is_positive() != reported.is_positive()
 }
+
+/// Whether the debt is a token or more above what other regions deduct from their `remaining`.
+pub(super) fn is_understated(s: &Situation<'_>) -> bool {
+    s.debt().is_positive() && s.debt() >= s.pool.debt_of(s.region, s.bucket, s.raft_time()) + s.scale().one()
+}

@@ -426,7 +426,9 @@ impl<'a> Planner<'a> {
     }
 
     fn tell(&self) -> Option<LeasePlan> {
-        (self.is_misread() && self.o.s.now >= self.idle_at())
+        let owes_more =
+            self.fills_slowly && self.o.is_used_since_request() && debts::is_understated(self.o.s);
+        ((owes_more || self.is_misread()) && self.o.s.now >= self.idle_at())
             .then(|| LeasePlan { demand: Rate::ZERO, ..self.keep_all() })
     }
 

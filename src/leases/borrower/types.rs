@@ -34,7 +34,7 @@ pub struct Situation<'a> {
     pub kind: Kind,
     /// This region.
     pub region: RegionId,
-    /// The region's usable reserve: see [`Pool::usable_reserve`].
+    /// The region's usable reserve: see [`crate::pool::Limits::usable_reserve`].
     pub share: Share,
     /// The daemon's monotonic clock.
     pub now: Micros,

@@ -70,7 +70,9 @@ fn check(daemon: &MemberDaemon, policy: Option<&str>) -> Result<(), ApplyError> 
     let (Some(name), active) = (policy, core.active()) else { return Ok(()) };
     let why = match active.policies().find(|active| &*active.policy.name == name) {
         None => return Err(ApplyError::NotFound(format!("there is no policy {}", excerpt(name)))),
-        Some(active) if !active.pooled => "it has no pool, so a partition takes nothing from it",
+        Some(active) if !daemon.raft().pool().read().limits().may_be_pooled(active.id) => {
+            "it has no pool, so a partition takes nothing from it"
+        }
         Some(active) if active.count.is_some() => PERMITS,
         Some(_) => return Ok(()),
     };

@@ -203,7 +203,9 @@ pub async fn read_busiest(daemon: &MemberDaemon, reading: &MeterReading) -> Hash
 fn zero_cost_take(daemon: &MemberDaemon, policy: &ActivePolicy, bucket: BucketId) -> Option<Take> {
     let take = if policy.period.is_some() {
         let window = bucket_window(daemon, &daemon.raft().pool().read(), policy.id, bucket)?;
-        daemon.core().active().policy_of(policy.id, bucket, Some(window.start))?.take_in(
+        let active = daemon.core().active();
+        let policy = active.policy_of(policy.id, bucket, Some(window.start))?;
+        policy.take_in(
             (window, daemon.core().time().now()?),
             policy.store_window(window, daemon.core().time())?,
             bucket,

@@ -26,6 +26,7 @@ use crate::pool::members::MemberPhase;
 use crate::pool::resets::RESET_TEXT_MAX;
 use crate::quota::amount::{Level, Scale, Tokens};
 use crate::quota::calendar::Window;
+use crate::quota::limit::Limit;
 use crate::quota::policy::{Division, Share};
 
 impl Pool {
@@ -39,21 +40,21 @@ impl Pool {
         let (usual, policy) = slot.division().zip(slot.policy()).ok_or(ResetRefusal::NoLimit)?;
         let window = self.limits.open_window(&self.cluster, *id, *bucket, *start);
         let window = window.map_err(|()| ResetRefusal::WindowOver)?;
-        if !self
-            .ledgers
-            .resets
-            .has_room(*bucket, self.cluster.raft_time, |policy| self.limits.policies.slot(policy).is_some())
-        {
+        if !self.ledgers.resets.has_room(*bucket, self.cluster.raft_time, &self.limits.policies) {
             return Err(ResetRefusal::TooMany);
         }
         // What is withheld guards against unknown spending, and the operator's figure replaces that.
         let own = self.limits.entitled(slot, &self.limits.limit(policy, *bucket), *start);
         let &Division { burst: whole, pooled, .. } = own.as_ref().unwrap_or(usual);
         let wanted = left.map_or(whole, |left| left.or_zero().min(whole));
-        let permits = policy.permits().is_some();
         let regions: Vec<RegionId> = self.cluster.holders().map(|member| member.id).collect();
+        let is_refill = left.is_none() && matches!(policy.limit, Limit::TokenBucket(_));
+        let awaits_pool = slot.grants_after_settling() && self.ledgers.policy_of(*bucket).is_none();
         let targets = match window {
-            _ if permits => vec![Tokens::ZERO; regions.len()],
+            None if is_refill && (awaits_pool || !pooled) => {
+                regions.iter().map(|region| self.reserve(*id, *bucket, *region).cap()).collect()
+            }
+            _ if policy.permits().is_some() => vec![Tokens::ZERO; regions.len()],
             Some(window) if pooled => {
                 let served = self.set_quota(set, window, wanted)?;
                 applied.records.extend(served.into_iter().map(|region| (region, *bucket)));
@@ -62,17 +63,14 @@ impl Pool {
             None if pooled => self.set_token_bucket(reset, wanted, &regions)?,
             _ => {
                 let caps = regions.iter().map(|region| match &own {
-                    Some(own) => own.shares.get(usize::from(region.0)).map_or(Tokens::ZERO, Share::cap),
+                    Some(own) => own.share(region.0.into()).cap(),
                     None => slot.usable(*region).unwrap_or_default().cap(),
                 });
                 divide(wanted, &caps.collect::<Vec<_>>(), policy.scale)
             }
         };
-        let number = self.ledgers.resets.add(
-            reset,
-            regions.into_iter().zip(targets).collect(),
-            self.cluster.raft_time,
-        );
+        let pending = regions.into_iter().zip(targets).collect();
+        let number = self.ledgers.resets.add(reset, pending, self.cluster.raft_time);
         let correction = Correction { number, start: *start, left: *left };
         self.limits.corrections.note(*bucket, correction, &self.ledgers.resets);
         Ok(number)

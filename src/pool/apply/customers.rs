@@ -87,13 +87,10 @@ impl Pool {
         };
         let running = policies.iter().map(|policy| &**policy).filter(is_running);
         let next = before.changed(change.terms.clone(), running, now);
-        let amount =
-            |customer: &Customer, policy: &Policy| limit_of(customer.terms.as_ref(), policy).amount();
         let falls = |policy: &Arc<Policy>| {
+            let (new, old) = (limit_of(next.terms.as_ref(), policy), self.customers().base_limit(policy, id));
             is_unpaid(next.terms.as_ref(), policy)
-                || amount(&next, policy)
-                    .zip(amount(before, policy))
-                    .is_some_and(|(new, old)| new.is_below(old))
+                || new.amount().zip(old.amount()).is_some_and(|(new, old)| new.is_below(old))
         };
         if policies.iter().any(falls) {
             self.limits.customers.note_reduction();

@@ -1,6 +1,6 @@
 //! Gives back what quotas withhold of their running windows, because it may have been spent.
 //!
-//! - **Shares that a restore or an earlier release has capped** become whole. Each store still knows what it has spent.
+//! - **Exhausted and capped shares** become whole. Each store still knows what it has spent.
 //! - **A window that a region has left or joined** is divided among the regions that serve now.
 //! - **A reserve that was lost with a store's data** stays empty there, and the pool gets as much instead.
 //! - **Allotments and prepaid credit** that lost stores held at their last report return to their pools.

@@ -125,8 +125,8 @@ impl Pool {
         }
     }
 
-    /// See [`Ledgers::open`](crate::pool::Ledgers::open). Only [`OpenWindow`](crate::pool::OpenWindow) creates
-    /// one that may have standing allotments.
+    /// See [`Ledgers::open`](crate::pool::Ledgers::open). Only [`OpenWindow`](crate::pool::OpenWindow)
+    /// creates one that may have standing allotments.
     pub(in crate::pool) fn ledger_mut(
         &mut self,
         policy: u32,

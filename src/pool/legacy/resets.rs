@@ -28,11 +28,7 @@ impl Pool {
         let capacity =
             self.limits.capacity(&self.cluster, *policy, *bucket, None).ok_or(ResetRefusal::NoLimit)?;
         let capacity = PoolCapacity { loans: BucketLoans::default(), ..capacity };
-        if !self
-            .ledgers
-            .resets
-            .has_room(*bucket, self.cluster.raft_time, |policy| self.limits.policies.slot(policy).is_some())
-        {
+        if !self.ledgers.resets.has_room(*bucket, self.cluster.raft_time, &self.limits.policies) {
             return Err(ResetRefusal::TooMany);
         }
         if capacity.division.pooled {

@@ -19,8 +19,8 @@ impl ChangePreview {
         Self(Pool { cluster: pool.cluster.clone(), limits: pool.limits.clone(), ..Pool::default() })
     }
 
-    /// What `policies` would withhold and which layouts would wait, if they were set at the Unix time `now` and
-    /// every region acknowledged them at once. Empty if the pool would refuse them.
+    /// What `policies` would withhold and which layouts would wait, if they were set at the Unix time `now`
+    /// and every region acknowledged them at once. Empty if the pool would refuse them.
     #[must_use]
     pub fn effects(self, policies: Vec<Policy>, now: Micros) -> (Vec<Withholding>, Vec<LayoutChange>) {
         let (Self(mut pool), applied) = (self, &mut Applied::default());

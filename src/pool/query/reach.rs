@@ -158,7 +158,7 @@ impl Reach {
         self.level
     }
 
-    /// Like [`Self::level`], less all debts, and with an allotment on its way to a store that has `leased` less.
+    /// [`Self::level`] less all debts, with an allotment on its way to a store that has `leased` less.
     #[must_use]
     pub fn balance(self, leased: Tokens) -> Tokens {
         let moving = if self.granted.is_none() { (self.counted - leased).or_zero() } else { Tokens::ZERO };

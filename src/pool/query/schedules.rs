@@ -61,7 +61,8 @@ impl Limits {
         self.may_have_buckets(policy, false)
     }
 
-    pub(in crate::pool) fn may_be_pooled(&self, policy: u32) -> bool {
+    #[must_use]
+    pub fn may_be_pooled(&self, policy: u32) -> bool {
         self.may_have_buckets(policy, true)
     }
 

@@ -183,7 +183,7 @@ impl<'a> Running<'a> {
         self.pool.limits.given_back.of(self.id).is_some_and(|gift| gift.has_reserve(region, self.start))
     }
 
-    /// What a region lacks after it lost its data at cluster time `at`. `None` if nothing is left to give back.
+    /// What a region lacks since its loss at cluster time `at`. `None` if nothing is left to give back.
     fn lost_share(&self, region: RegionId, gaps: Gaps, at: Micros) -> Option<Tokens> {
         let Self { pool, id, policy, start, .. } = *self;
         let Some((held, _)) = &self.held else {

@@ -241,6 +241,15 @@ impl Schedule {
         self.decided_mut().for_each(|layout| layout.is_exhausted = true);
     }
 
+    /// Makes the windows from this time on whole, for a quota that gets no proposal because it is not in
+    /// force.
+    pub fn end_exhaustion(&mut self, from: Micros) {
+        if self.is_exhausted() {
+            self.propose(WindowLayout { is_exhausted: false, ..self.last.clone() }, 0, from);
+            self.decide();
+        }
+    }
+
     /// Whether new windows have nothing until a proposal is decided.
     #[must_use]
     pub fn is_exhausted(&self) -> bool {

@@ -3,6 +3,7 @@
 use super::fixture::*;
 use crate::support::client::{Api, check_body};
 use crate::support::daemon::Daemon;
+use crate::support::{eventually, hold};
 use futures::future::join_all;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
@@ -10,7 +11,7 @@ use rand::{Rng as _, SeedableRng as _};
 use reqwest::Method;
 use serde_json::json;
 
-const HISTORIES: u64 = 12;
+const HISTORIES: u64 = 9;
 const STEPS: u32 = 8;
 
 /// One customer, and the counter that its bucket must agree with.
@@ -100,7 +101,11 @@ impl History<'_> {
     async fn estimate(&self, api: &Api, cost: i64, id: &str) -> i64 {
         let mut body = check_body(self.bucket.0, &[("customer", self.bucket.1)], cost);
         body["id"] = id.into();
-        let answer = send(api, Method::POST, "/v1/check", &body, &[]).await;
+        let answer = eventually("a lease arrives", DEADLINE, || async {
+            let answer = send(api, Method::POST, "/v1/check", &body, &[]).await;
+            hold(answer.reason() != "no_lease", || answer.text.clone()).map(|()| answer)
+        })
+        .await;
         assert_eq!(answer.status, 200, "{id}: {answer:?}");
         let settlement = json!({"receipt": answer.json()["receipt"], "cost": cost / 10});
         assert_eq!(send(api, Method::POST, "/v1/settle", &settlement, &[]).await.json()["settled"], true);

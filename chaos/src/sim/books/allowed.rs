@@ -38,12 +38,19 @@ impl History<'_> {
             Kind::Bucket if !self.counter.is_split() => self.counter.limit() - self.counter.left(region),
             _ => self.counter.spent_in(region),
         };
-        (room - self.out_of_reach() - self.refill()).clamp(0, amount)..=room.clamp(0, amount)
+        (room - self.out_of_reach() - self.refill() - self.idle_room()).clamp(0, amount)
+            ..=room.clamp(0, amount)
     }
 
     /// Whether a lowered quota counts what a region has spent only from the next request there.
     pub fn may_overlook_spending(&self) -> bool {
         !self.shape.keeps_usage
+    }
+
+    /// A region that has been idle for a minute may keep 1% of a token bucket empty.
+    fn idle_room(&self) -> i64 {
+        let may_be_idle = self.shape.kind == Kind::Bucket && self.world.time.now().ceil_seconds() > 55;
+        if may_be_idle { self.counter.limit() * (self.shape.regions() as i64 - 1) / 100 } else { 0 }
     }
 
     /// A token bucket's reserves stay in their regions.

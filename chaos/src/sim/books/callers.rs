@@ -94,9 +94,10 @@ impl History<'_> {
         let taken =
             if self.shape.kind == Kind::Bucket && taken == allowed.end() + 1 { taken - 1 } else { taken };
         self.expect(&format!("N1: r{region} refunds"), taken, allowed)?;
+        let was_in_debt = self.counter.left(region) < 0;
         self.counter.charge(region, -taken);
-        if self.shape.kind == Kind::Bucket && taken < amount {
-            // The rest is on its way to the pool, and would pay for what is charged meanwhile.
+        if was_in_debt || self.shape.kind == Kind::Bucket && taken < amount {
+            // Until it has reached the pool, it would pay for what is charged meanwhile.
             sleep(Micros::seconds(1)).await;
         }
         Ok(())

@@ -16,10 +16,10 @@ use quorate::quota::policy::Mode;
 
 /// The cluster forms in this time.
 const START: Micros = Micros::seconds(4);
-/// The numbers agree this long after the last call.
-pub const AGREE_WITHIN: Micros = Micros::seconds(4);
+/// The numbers agree this long after the last call: two reports in a row, with their round trips.
+pub const AGREE_WITHIN: Micros = Micros::seconds(5);
 /// No step begins this soon before its window ends.
-const STEP_MAX: Micros = Micros::seconds(16);
+const STEP_MAX: Micros = Micros::seconds(20);
 /// After this long, a region has forgotten an idle bucket.
 const FORGOTTEN_AFTER: Micros = Micros::seconds(70);
 

@@ -2,7 +2,7 @@
 //!
 //! - U1: a window admits at most the largest quota that the pool or a daemon had while it was in use, plus
 //!   each top-up once.
-//! - U2: whatever its anchor, a customer's windows begin a whole period apart, apart from one for each restart.
+//! - U2: whatever its anchor, a customer's windows begin a whole period apart, unless it restarts.
 //! - U3: a token bucket admits at most its largest burst and rate, and what each change may add at once.
 //! - U4: no more permits are held than the customer's largest limit.
 
