@@ -15,8 +15,9 @@ store:
 data_dir: /var/lib/quorate
 # A stopping daemon fails its health checks, and serves until Envoy has noticed.
 drain_wait: 2s
-# Fits Redis' `maxmemory` in compose.yaml. Raise both together.
+# These fit Redis' `maxmemory` in compose.yaml. Raise them together.
 caller_limits: { buckets: 500000 }
+receipts: { memory_mib: 40 }
 cluster:
   name: compose
   regions:

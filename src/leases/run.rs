@@ -30,7 +30,7 @@ use crate::quota::amount::Micros;
 use crate::quota::bucket::BucketId;
 use crate::quota::lease_times::LIVENESS_DEFAULT;
 use crate::quota::policy::RegionName;
-use crate::raft::{Changes, Log};
+use crate::raft::{Changes, Log, PEER_LEVEL_MIN};
 use crate::store::link::UNATTENDED_MAX;
 use crate::store::{RegionStore, Session};
 use crate::telemetry::metrics::InvariantCheck;
@@ -248,6 +248,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
         let (core, now) = (self.region.core(), clock::now());
         let is_silent = self.proposals.contact().lost_at().is_some_and(|at| at <= now);
         core.faults().set_cut_off(self.policies.version() > 0 && (is_silent || core.pool().is_partitioned()));
+        core.replicas().set_upgraded(self.region.pool().cluster().feature_level() > PEER_LEVEL_MIN);
         // A new region marks its first data as complete right after its join.
         let is_stale = core.faults().has_lost_data() == self.region.store().dataset_origin().full;
         if is_stale || !self.losses.is_within(losses::interval(core), now) {

@@ -21,7 +21,7 @@ use crate::quota::calendar::Window;
 use crate::quota::policy::RegionName;
 use crate::quota::redaction::Redaction;
 use crate::store::memory::MemoryStore;
-use crate::store::{ReceiptLimits, Store, StoreError};
+use crate::store::{ReceiptLayout, ReceiptLimits, Store, StoreError};
 use crate::telemetry::Metrics;
 use arc_swap::ArcSwap;
 use std::sync::Arc;
@@ -73,7 +73,7 @@ impl Core {
             resizes: Resizes::default(),
             ledger_bytes_max: usize::MAX,
             new_buckets: NewBucketLimit::new(NewBucketConfig::default()),
-            receipt_limits: ReceiptLimits { lifetime: REPEAT_WITHIN, max: 0 },
+            receipt_limits: ReceiptLimits::new(REPEAT_WITHIN, 0),
             denials: DenialCache::default(),
             fallback: Fallback::new(local),
             deferred: Deferred::default(),
@@ -87,6 +87,7 @@ impl Core {
     /// Makes this the core of a member, which can `peek` into its local pool.
     #[must_use]
     pub fn with_pool(self, peek: impl Fn(&mut PoolReader<'_>) + Send + Sync + 'static) -> Self {
+        self.replicas.set_upgraded(false);
         Self { pool: PoolView::local(peek), ..self }
     }
 
@@ -94,6 +95,7 @@ impl Core {
     #[must_use]
     pub fn for_replica(self) -> Self {
         self.expect_replicas(true);
+        self.replicas.set_upgraded(false);
         Self { pool: PoolView::through_member(), ..self }
     }
 
@@ -240,7 +242,10 @@ impl Core {
     }
 
     pub fn receipt_limits(&self) -> ReceiptLimits {
-        self.receipt_limits
+        match self.replicas.may_meet_0_3() {
+            true => ReceiptLimits { layout: ReceiptLayout::OwnKeys, ..self.receipt_limits },
+            false => self.receipt_limits,
+        }
     }
 
     pub(super) fn deferred(&self) -> &Deferred {

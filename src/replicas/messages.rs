@@ -59,6 +59,9 @@ pub(super) struct Bulletin {
     pub customers: LaterChanges,
     #[serde(deserialize_with = "if_present")]
     pub faults: KnownFaults,
+    /// The upgrade from 0.3.0 is finished, and the member hears no replica of that release.
+    #[serde(deserialize_with = "if_present")]
+    pub is_upgraded: bool,
 }
 
 /// See [`Faults`](crate::limiter::faults::Faults).

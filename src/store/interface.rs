@@ -22,7 +22,7 @@ pub trait Store: Clone + Send + Sync + 'static {
         None
     }
 
-    /// Returns the number of keys in the store, and whether it holds each of `buckets`.
+    /// Returns the number of keys in the store but for receipts, and whether it holds each of `buckets`.
     fn contains(
         &self,
         buckets: Vec<BucketId>,

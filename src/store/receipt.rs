@@ -7,9 +7,16 @@
 use super::take::{Take, Taken};
 use crate::quota::amount::Micros;
 use std::collections::{HashMap, VecDeque};
+use std::num::NonZeroU32;
 
-/// The memory of one receipt in Redis, with its key and expiry.
-const RECEIPT_BYTES: u64 = 200;
+/// The memory of a receipt that has its own key and expiry, or is in the embedded store.
+const OWN_KEY_BYTES: u64 = 200;
+/// How many receipts fit into that memory in pages.
+const OWN_KEY_ROOM: u64 = 7;
+/// The mean size of a page once all room is used. Larger pages take longer to write, smaller ones more keys.
+const RECEIPTS_PER_PAGE: u64 = 48;
+/// Outlasts a request's wait to be sent and then its call, at the longest `store.redis.timeout`.
+const RETIRED_LIFETIME: Micros = Micros::seconds(12);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
 pub struct ReceiptId(pub [u8; 16]);
@@ -18,14 +25,28 @@ pub struct ReceiptId(pub [u8; 16]);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReceiptLimits {
     pub lifetime: Micros,
+    /// The room, in receipts that are in pages.
     pub max: u64,
+    pub pages: NonZeroU32,
+    pub layout: ReceiptLayout,
 }
 
 impl ReceiptLimits {
     #[must_use]
     pub fn new(lifetime: Micros, memory_mib: u32) -> Self {
-        Self { lifetime, max: (u64::from(memory_mib) << 20) / RECEIPT_BYTES }
+        let max = (u64::from(memory_mib) << 20) / OWN_KEY_BYTES * OWN_KEY_ROOM;
+        let pages = NonZeroU32::new(u32::try_from(max / RECEIPTS_PER_PAGE).unwrap_or(u32::MAX));
+        Self { lifetime, max, pages: pages.unwrap_or(NonZeroU32::MIN), layout: ReceiptLayout::Pages }
     }
+}
+
+/// Where Redis puts a new receipt. It finds earlier ones in either place. See `receipt_pages.lua`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ReceiptLayout {
+    /// The only place in which 0.3.0 looks.
+    OwnKeys,
+    /// Applies once no receipt that 0.3.0 has issued is left.
+    Pages,
 }
 
 /// What a request does with its receipt.
@@ -43,7 +64,7 @@ pub struct ReceiptStep {
 /// The numbers are those of `receipts.lua`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReceiptAction {
-    /// Never applies.
+    /// Never applies. Its request has no usage.
     Read = 0,
     /// Applies if there is no such receipt, and writes one if the request is allowed.
     Issue = 1,
@@ -51,6 +72,8 @@ pub enum ReceiptAction {
     Settle = 2,
     /// Removes a receipt, unless a retry has relied on it.
     Revoke = 3,
+    /// Settles a receipt that only requests under way still need. Its room is free, and it expires soon.
+    Retire = 4,
 }
 
 /// What became of a [`ReceiptStep`] whose request was not denied.
@@ -88,13 +111,17 @@ enum Stage {
     Issued,
     Repeated,
     Settled,
+    Retired,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Receipt {
     stage: Stage,
     digest: [u8; 16],
+    /// In whole milliseconds, as a page keeps it.
     issued_at: Micros,
+    /// How much older than that it counts, once it is retired.
+    backdated_by: Micros,
     windows_at: Micros,
 }
 
@@ -104,6 +131,8 @@ pub struct Receipts {
     by_id: HashMap<ReceiptId, Receipt>,
     /// When each was issued, oldest first.
     issued: VecDeque<(Micros, ReceiptId)>,
+    /// How many in `by_id` are not retired.
+    counted: u64,
 }
 
 impl Receipts {
@@ -130,6 +159,10 @@ impl Receipts {
     pub(super) fn refuse(&mut self, step: &ReceiptStep, now: Micros) -> Option<ReceiptOutcome> {
         self.expire(now - step.limits.lifetime);
         let is_full = self.is_full(step);
+        let age_of = |receipt: &Receipt| now - receipt.issued_at + receipt.backdated_by;
+        if self.by_id.get(&step.id).is_some_and(|receipt| age_of(receipt) >= step.limits.lifetime) {
+            self.remove(step.id);
+        }
         let Some(receipt) = self.by_id.get_mut(&step.id) else {
             return match step.action {
                 ReceiptAction::Issue => None,
@@ -138,13 +171,14 @@ impl Receipts {
             };
         };
         match (step.action, receipt.stage) {
-            (ReceiptAction::Settle, Stage::Issued | Stage::Repeated)
+            (ReceiptAction::Settle | ReceiptAction::Retire, Stage::Issued | Stage::Repeated)
             | (ReceiptAction::Revoke, Stage::Issued) => return None,
             (ReceiptAction::Issue, Stage::Issued) => receipt.stage = Stage::Repeated,
             _ => {}
         }
-        let (is_same, is_settled) = (receipt.digest == step.digest, receipt.stage == Stage::Settled);
-        let (age, windows_at) = (now - receipt.issued_at, receipt.windows_at);
+        let is_same = receipt.digest == step.digest;
+        let is_settled = matches!(receipt.stage, Stage::Settled | Stage::Retired);
+        let (age, windows_at) = (age_of(receipt), receipt.windows_at);
         Some(ReceiptOutcome::Found(FoundReceipt { is_same, is_settled, age, windows_at }))
     }
 
@@ -154,30 +188,48 @@ impl Receipts {
         match step.action {
             ReceiptAction::Issue if self.is_full(step) => return ReceiptOutcome::NoRoom,
             ReceiptAction::Issue => {
-                self.by_id.insert(id, Receipt { stage: Stage::Issued, digest, issued_at: now, windows_at });
-                self.issued.push_back((now, id));
+                let (stage, issued_at, backdated_by) = (Stage::Issued, whole_millis(now), Micros::ZERO);
+                self.by_id.insert(id, Receipt { stage, digest, issued_at, backdated_by, windows_at });
+                self.issued.push_back((issued_at, id));
+                self.counted += 1;
             }
             ReceiptAction::Settle => {
                 self.by_id
                     .entry(id)
                     .and_modify(|receipt| (receipt.stage, receipt.digest) = (Stage::Settled, digest));
             }
-            ReceiptAction::Revoke => drop(self.by_id.remove(&id)),
+            ReceiptAction::Revoke => self.remove(id),
+            ReceiptAction::Retire => {
+                if let Some(receipt) = self.by_id.get_mut(&id) {
+                    let backdated = whole_millis(now + RETIRED_LIFETIME - step.limits.lifetime);
+                    receipt.backdated_by = (receipt.issued_at - backdated).or_zero();
+                    (receipt.stage, receipt.digest) = (Stage::Retired, digest);
+                    self.counted -= 1;
+                }
+            }
             ReceiptAction::Read => {}
         }
         ReceiptOutcome::Applied
     }
 
     fn is_full(&self, step: &ReceiptStep) -> bool {
-        u64::try_from(self.issued.len()).unwrap_or(u64::MAX) >= step.limits.max
+        self.counted * OWN_KEY_ROOM >= step.limits.max
+    }
+
+    fn remove(&mut self, id: ReceiptId) {
+        self.counted -= u64::from(self.by_id.remove(&id).is_some_and(|gone| gone.stage != Stage::Retired));
     }
 
     fn expire(&mut self, issued_until: Micros) {
         while let Some((at, id)) = self.issued.front().copied().filter(|(at, _)| *at <= issued_until) {
             self.issued.pop_front();
             if self.by_id.get(&id).is_some_and(|receipt| receipt.issued_at == at) {
-                self.by_id.remove(&id);
+                self.remove(id);
             }
         }
     }
+}
+
+fn whole_millis(time: Micros) -> Micros {
+    Micros(time.0 - time.0.rem_euclid(1_000))
 }

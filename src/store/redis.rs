@@ -29,6 +29,7 @@ mod checkpoint;
 mod clock;
 mod config;
 mod connection;
+mod constants;
 mod control;
 mod deployment;
 mod error;

@@ -114,9 +114,9 @@ impl Take {
             })
     }
 
-    /// Whether it has no receipt and no charge on a counted limit.
+    /// Whether it has no charge on a counted limit.
     pub(super) fn is_plain(&self) -> bool {
-        self.receipt.is_none() && self.charges.iter().all(|charge| matches!(charge, Charge::Bucket(_)))
+        self.charges.iter().all(|charge| matches!(charge, Charge::Bucket(_)))
     }
 
     /// A request without a receipt that only reads the same limits.

@@ -95,6 +95,7 @@ def test_three_regions_and_a_standby_share_a_quota(tmp_path: Path) -> None:
         ({"redis": {"urlSecret": "url", "caSecret": "envoy-rate-limit"}}, "url_file"),
         ({"keys": {"issuer": {"name": "own"}}}, "/run/quorate-tls/tls.crt"),
         ({"cluster": {"witnesses": ["us-east"]}}, "witnesses:\n  - us-east"),
+        ({"redis": {"buckets": 2_000_000}}, "receipts:\n  memory_mib: 160"),
         ({"config": {"caller_limits": {"lease_memory_mib": 64}}}, "lease_memory_mib: 64"),
     ],
 )

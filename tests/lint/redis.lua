@@ -15,8 +15,8 @@ redis = nil
 struct = nil
 
 -- clock.lua and core.lua
----@type number, number, integer, integer
-TIME, now, GATE_AT, LIVENESS_AT = 0, 0, 0, 0
+---@type number, number, integer, integer, integer
+TIME, now, GATE_AT, LIVENESS_AT, KEEP_MARGIN = 0, 0, 0, 0, 0
 ---@type string
 meta = ''
 pack, unpack_at = struct.pack, struct.unpack
@@ -26,10 +26,6 @@ enter = nil
 ---@type fun(key: string, keep_until: number, value: string)
 put = nil
 
--- debt.lua
----@type table<string, number>?
-dropped = nil
-
 -- meta.lua
 ---@type fun(meta: string): number
 written_at = nil
@@ -37,3 +33,37 @@ written_at = nil
 write_meta = nil
 ---@type fun(meta: string, checkpoint: string, gate: string, liveness: string): string
 with_tail = nil
+
+-- tally.lua
+---@type fun(stored: string|false, lifetime?: number): Tally
+load_tally = nil
+---@type fun(tally: Tally, time: number, room: number, keys: number)
+add_to_tally = nil
+---@type fun(key: string, tally: Tally)
+save_tally = nil
+
+-- receipt_pages.lua
+---@type integer, integer, integer, integer, number
+HEAD_BYTES, STEP_BYTES, step_count, tally_key, this_ms = 0, 0, 0, 0, 0
+---@type fun(issued_at: number, stage: integer): string
+stamp_of = nil
+---@type fun(key: string, mark: string): Receipt?
+find_in_page = nil
+---@type fun(key: string): Receipt?
+find_in_key = nil
+---@type fun(key: string, mark: string, content: string, stamp: string)
+append_record = nil
+---@type fun(receipt: Receipt, issued_at: number|false)
+write_receipt = nil
+---@type fun()
+save_pages = nil
+
+-- May be changed: of receipt_pages.lua, and of charges.lua
+---@type table<string, string|false>, Tally
+values, tally = nil, nil
+---@type table<string, number>?
+dropped = nil
+---@type number[], integer, integer, integer, integer
+answer, size, step_request, usage_request, last_key = {}, 0, 0, 0, 0
+---@type table<string, function>, table<string, function>
+receipts, usage = {}, {}

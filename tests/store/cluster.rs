@@ -160,6 +160,15 @@ async fn a_retry_completes_a_request_that_broke_off_between_shards() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_parts_of_a_request_need_no_room_of_their_own() {
+    let cluster = Cluster::start(0).await;
+    let (store, _) = full_store(&cluster.config()).await;
+    let store = worker(&store).await;
+    receipts::twins_pay_once_on_a_full_shard(&store).await;
+    receipts::a_busy_tenant_gets_all_the_room_and_pays_once(&store).await;
+}
+
 async fn one_full_master_fails_a_renewal(cluster: &Cluster, store: &RedisStore) {
     let session = session(store, None).await;
     store.renew(session, None).await.unwrap();

@@ -8,11 +8,17 @@ use quorate::quota::bucket::DebtRule;
 use quorate::store::ReceiptAction::{Issue, Read, Settle};
 use quorate::store::ReceiptOutcome::{Absent, Applied, Found, NoRoom};
 use quorate::store::{
-    AnyStore, Charge, FoundReceipt, ReceiptAction, ReceiptId, ReceiptLimits, ReceiptOutcome, ReceiptStep,
-    Store, StoreError, Take, TakeCharge, Taken,
+    AnyStore, Charge, FoundReceipt, ReceiptAction, ReceiptId, ReceiptLayout, ReceiptLimits, ReceiptOutcome,
+    ReceiptStep, Store, StoreError, Take, TakeCharge, Taken,
 };
+use std::num::NonZeroU32;
 
-const LIMITS: ReceiptLimits = ReceiptLimits { lifetime: Micros::seconds(900), max: 1_000_000 };
+const LIMITS: ReceiptLimits = ReceiptLimits {
+    lifetime: Micros::seconds(900),
+    max: 1_000_000,
+    pages: NonZeroU32::MIN,
+    layout: ReceiptLayout::Pages,
+};
 const WINDOWS_AT: Micros = Micros::seconds(1_800_000_000);
 
 /// On a Redis Cluster, receipt `id` lives on shard `id % 12`.
@@ -125,7 +131,7 @@ async fn a_full_store_charges_without_a_receipt(store: &AnyStore) {
 
 async fn a_receipt_expires(store: &AnyStore) {
     // A Redis Cluster has room for this request alone on its shard, once the earlier ones have gone.
-    let limits = ReceiptLimits { lifetime: Micros::millis(300), max: 24 };
+    let limits = ReceiptLimits { lifetime: Micros::millis(300), max: 24, ..LIMITS };
     let (brief, bucket) = (|action| ReceiptStep { limits, ..step(4, action) }, on_shard(160, 10));
     until("the receipt has expired", || async { send(store, brief(Read), &[]).await.0 == Some(Absent) })
         .await;
@@ -133,4 +139,44 @@ async fn a_receipt_expires(store: &AnyStore) {
         send(store, brief(Issue), &[bucket.charge(0)]).await.0 == Some(Applied)
     })
     .await;
+}
+
+/// One tenant with three limits uses most of the room. Each check and each settlement is sent twice at once.
+pub async fn a_busy_tenant_gets_all_the_room_and_pays_once(store: &impl Store) {
+    let limits = ReceiptLimits::new(LIMITS.lifetime, 1);
+    let limits = ReceiptLimits { max: limits.max / 16, ..limits };
+    let buckets = [170, 171, 175].map(|shard| on_shard(shard, 1_000_000));
+    let (keys, _) = store.contains(Vec::new()).await.unwrap();
+    let request = async |n: u64| {
+        let id = ReceiptId(std::array::from_fn(|at| n.to_le_bytes()[at % 4]));
+        let estimates = (Issue, buckets.map(|bucket| bucket.charge(10)));
+        for (action, charges) in [estimates, (Settle, buckets.map(|bucket| reported(bucket, -3)))] {
+            let step = ReceiptStep { id, limits, ..step(0, action) };
+            let twins = join_all([(); 2].map(|()| send(store, step, &charges))).await;
+            let outcomes = [twins[0].0.unwrap(), twins[1].0.unwrap()];
+            assert!(matches!(outcomes, [Applied, Found(_)] | [Found(_), Applied]), "{n}: {outcomes:?}");
+        }
+    };
+    let rounds = limits.max * 8 / 10 / 12;
+    for round in 0..rounds {
+        join_all((0..12).map(|n| request(round * 12 + n))).await;
+    }
+    for bucket in buckets {
+        assert_eq!(spend(store, bucket, 0).await, Ok((true, 1_000_000 - 7 * 12 * rounds.cast_signed())));
+    }
+    let has_only_buckets = || async { store.contains(Vec::new()).await.unwrap().0 == keys + 3 };
+    until("only the buckets count as keys", has_only_buckets).await;
+}
+
+/// The shard of the bucket has used up its share, but not that of the id.
+pub async fn twins_pay_once_on_a_full_shard(store: &impl Store) {
+    let small = |id, action| ReceiptStep { limits: ReceiptLimits { max: 24, ..LIMITS }, ..step(id, action) };
+    for (id, outcome) in [(0, Applied), (12, Applied), (24, NoRoom)] {
+        assert_eq!(send(store, small(id, Issue), &[]).await.0, Some(outcome));
+    }
+    let bucket = on_shard(0, 100);
+    for (action, charge, left) in [(Issue, [bucket.charge(50)], 50), (Settle, [reported(bucket, -20)], 70)] {
+        join_all([(); 2].map(|()| send(store, small(1, action), &charge))).await;
+        assert_eq!(spend(store, bucket, 0).await, Ok((true, left)));
+    }
 }

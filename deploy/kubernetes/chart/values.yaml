@@ -82,6 +82,7 @@ redis:
   # The ports that the network policy opens towards it, beside those in `url`.
   ports: [6379, 26379]
   # The most buckets. The chart's Redis gets 384 MiB for each million, and a third more as its limit.
+  # 80 MiB of that hold the ids of 3,100 requests a second.
   buckets: 1000000
   image: redis:7.2-bookworm
 

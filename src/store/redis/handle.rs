@@ -322,7 +322,7 @@ impl Store for RedisStore {
 
     async fn contains(&self, buckets: Vec<BucketId>) -> Result<(u64, Vec<bool>), StoreError> {
         match &*self.shards.lanes {
-            [lane] => lane.contains(&buckets).await,
+            [lane] => lane.contains(&buckets).await.map(|(keys, held)| (keys.without_receipts(), held)),
             _ => self.shards.contains(&buckets).await,
         }
     }

@@ -138,7 +138,10 @@ impl Lane {
         self.shard.time_range(crate::clock::now(), BACKGROUND_TIMEOUT).ok_or(StoreError::Unavailable)
     }
 
-    pub(super) async fn contains(&self, buckets: &[BucketId]) -> Result<(u64, Vec<bool>), StoreError> {
+    pub(super) async fn contains(
+        &self,
+        buckets: &[BucketId],
+    ) -> Result<(wire::KeyCount, Vec<bool>), StoreError> {
         // This is on the decision path: use the decision timeout, and fail at once if Redis is already late.
         if self.cell.overdue.load(Ordering::Relaxed) {
             return Err(StoreError::Unavailable);

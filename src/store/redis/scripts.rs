@@ -1,6 +1,7 @@
 //! Assembles the Lua in `scripts/` and runs it. The head of each file describes its keys, arguments and
 //! answer.
 
+use super::constants;
 use super::error::{CallError, classify};
 use bytes::Bytes;
 use fred::clients::Client;
@@ -37,31 +38,40 @@ impl Scripts {
     /// `clock` is Lua that sets `TIME`.
     pub(super) fn with_clock(clock: &str) -> Self {
         let core = include_str!("scripts/core.lua");
-        let on_buckets = |body: &str| Script::from_lua(format!("{clock}\n{core}\n{body}"));
+        let on_buckets =
+            |body: &str| Script::from_lua(constants::inline(&format!("{clock}\n{core}\n{body}")));
         let counted = include_str!("scripts/counted.lua");
         let on_counts = |body: &str| on_buckets(&format!("{counted}\n{body}"));
-        // `take.lua` returns early for uniform batches, so they skip the definitions that follow.
-        let take = [
-            include_str!("scripts/take.lua"),
-            include_str!("scripts/debt.lua"),
-            include_str!("scripts/usage.lua"),
-            include_str!("scripts/take_mixed.lua"),
-        ];
-        let take_counts = [
-            include_str!("scripts/debt.lua"),
-            include_str!("scripts/receipts.lua"),
-            include_str!("scripts/usage.lua"),
-            include_str!("scripts/take_counts.lua"),
-        ];
+        let tally = include_str!("scripts/tally.lua");
+        // Each call defines its functions anew, so it skips the files that it does not need. `take.lua`
+        // returns early for uniform batches.
+        let take = |counting: &str| {
+            let files = [
+                include_str!("scripts/take.lua"),
+                include_str!("scripts/charges.lua"),
+                counting,
+                "if ARGV[7] and ARGV[7] ~= '' then",
+                tally,
+                include_str!("scripts/receipt_pages.lua"),
+                include_str!("scripts/receipts.lua"),
+                "end if ARGV[8] then",
+                include_str!("scripts/usage.lua"),
+                "end",
+                include_str!("scripts/take_mixed.lua"),
+            ];
+            on_buckets(&files.join("\n"))
+        };
+        // In a block, because Lua allows only 200 locals at once.
+        let counting = format!("do\n{counted}\n{}\nend", include_str!("scripts/take_counts.lua"));
         let leases = include_str!("scripts/leases.lua");
         let with_leases = |body: &str| format!("{leases}\n{body}");
         let meta = include_str!("scripts/meta.lua");
         let with_meta = |body: &str| format!("{meta}\n{body}");
         let plain = |body: &str| Script::from_lua(format!("{clock}\n{body}"));
         Self {
-            take: on_buckets(&take.join("\n")),
-            take_counts: on_counts(&take_counts.join("\n")),
-            contains: on_buckets(include_str!("scripts/contains.lua")),
+            take: take(""),
+            take_counts: take(&counting),
+            contains: on_buckets(&[tally, include_str!("scripts/contains.lua")].join("\n")),
             report: on_buckets(include_str!("scripts/report.lua")),
             prepare: on_buckets(&with_meta(&with_leases(include_str!("scripts/prepare.lua")))),
             install: on_buckets(&with_leases(include_str!("scripts/install.lua"))),

@@ -18,7 +18,7 @@ use super::shard_clock::ShardClock;
 use super::slots::shard_of;
 use super::split::{ShardCharges, as_dry_run, by_shard, frees, make_probe, scatter, split_by_shard, undo};
 use super::state::{LiveConnection, RedisState};
-use super::wire::TakeBatch;
+use super::wire::{KeyCount, TakeBatch};
 use super::{late, pump};
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::{BucketId, DatasetOrigin, Liveness};
@@ -28,6 +28,7 @@ use crate::store::{
     UsageCharge,
 };
 use futures::future::{join_all, try_join_all};
+use receipts::Parts;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -88,21 +89,28 @@ impl Shards {
         }
         match take.receipt.as_deref().copied() {
             Some(step) => self.take_once(take, step, until).await,
-            None => self.take_parts(take, until).await,
+            None => self.take_parts(take, until, &mut Parts::default()).await,
         }
     }
 
-    async fn take_parts(&self, mut take: Take, until: Instant) -> Result<Taken, StoreError> {
+    async fn take_parts(
+        &self,
+        mut take: Take,
+        until: Instant,
+        marked: &mut Parts,
+    ) -> Result<Taken, StoreError> {
         let (mut standing, began) = (Vec::new(), Instant::now());
         let taken = async {
-            let mut taken = self.take_charges(&take, until, &mut standing).await?;
+            let mut taken = self.take_charges(&take, until, &mut standing, marked).await?;
             if !take.usage.is_empty() {
                 take.usage = for_later_step(&take, &taken).collect();
-                taken.used = self.count_usage(&take, taken.allowed, until, &mut standing).await?.into();
+                taken.used =
+                    self.count_usage(&take, taken.allowed, until, &mut standing, marked).await?.into();
             }
             Ok(taken)
         };
         let taken = taken.await;
+        standing.iter().for_each(|done| marked.note(&done.taken));
         if taken.is_err() {
             standing.into_iter().for_each(|done| self.refund(done, began));
         }
@@ -123,6 +131,7 @@ impl Shards {
         is_allowed: bool,
         until: Instant,
         standing: &mut Vec<ShardTake>,
+        marked: &mut Parts,
     ) -> Result<Vec<i64>, StoreError> {
         let counts = |usage: &UsageCharge| {
             if is_allowed || usage.is_unconditional { usage.clone() } else { usage.as_reading() }
@@ -131,7 +140,7 @@ impl Shards {
         let counted = parts.into_iter().map(|(shard, (indexes, usage))| {
             let sent =
                 Take { usage: usage.into(), edition: take.edition, if_late: take.if_late, ..Take::default() };
-            let sent = if is_allowed { receipts::marked(sent, take) } else { sent };
+            let sent = if is_allowed { marked.mark(shard, sent) } else { sent };
             self.take_part(ShardCharges { shard, indexes }, sent, until)
         });
         let (counted, mut merged) = (join_all(counted).await, vec![0; take.usage.len()]);
@@ -161,6 +170,7 @@ impl Shards {
         take: &Take,
         until: Instant,
         done: &mut Vec<ShardTake>,
+        marked: &mut Parts,
     ) -> Result<Taken, StoreError> {
         let parts = split_by_shard(take, |_| true);
         let outcomes = take.outcomes(std::iter::empty(), &[]);
@@ -173,7 +183,7 @@ impl Shards {
             if defers_refunds {
                 sent.charges.iter_mut().filter(|charge| frees(charge)).for_each(make_probe);
             }
-            match self.take_part(part.clone(), receipts::marked(sent, take), until).await {
+            match self.take_part(part.clone(), marked.mark(part.shard, sent), until).await {
                 Ok(passed) if passed.taken.allowed => {
                     part.merge_into(&passed.taken, &mut merged);
                     done.extend((!passed.taken.is_skipped()).then_some(passed));
@@ -201,7 +211,7 @@ impl Shards {
             }
         }
         if defers_refunds {
-            self.apply_refunds(take, until, &mut merged).await;
+            self.apply_refunds(take, until, &mut merged, marked).await;
         }
         Ok(merged)
     }
@@ -240,13 +250,14 @@ impl Shards {
     }
 
     /// Applies refunds and releases, after every shard has allowed the request.
-    async fn apply_refunds(&self, take: &Take, until: Instant, merged: &mut Taken) {
+    async fn apply_refunds(&self, take: &Take, until: Instant, merged: &mut Taken, marked: &mut Parts) {
         let parts = split_by_shard(take, frees);
         let refunds = parts
             .iter()
-            .map(|part| self.take_on(part.shard, receipts::marked(part.select(take), take), until));
+            .map(|part| self.take_on(part.shard, marked.mark(part.shard, part.select(take)), until));
         for (part, answer) in parts.iter().zip(join_all(refunds).await) {
             if let Ok(answer) = answer {
+                marked.note(&answer);
                 part.merge_into(&answer, merged);
             }
         }
@@ -290,7 +301,7 @@ impl Shards {
 
     pub(super) async fn contains(&self, buckets: &[BucketId]) -> Result<(u64, Vec<bool>), StoreError> {
         let mut contained = vec![false; buckets.len()];
-        let mut servers: BTreeMap<String, u64> = BTreeMap::new();
+        let mut servers: BTreeMap<String, KeyCount> = BTreeMap::new();
         let sent = self.lanes.iter().enumerate().map(|(shard, lane)| async move {
             let indexes: Vec<usize> = (0..buckets.len())
                 .filter(|index| buckets.get(*index).is_some_and(|bucket| shard_of(bucket) == shard))
@@ -306,11 +317,10 @@ impl Shards {
             }
         });
         for (indexes, server, (keys, on_shard)) in try_join_all(sent).await?.into_iter().flatten() {
-            let most = servers.entry(server).or_default();
-            *most = keys.max(*most);
+            servers.entry(server).or_default().merge(keys);
             scatter(&mut contained, &indexes, &on_shard);
         }
-        Ok((servers.into_values().sum(), contained))
+        Ok((servers.into_values().map(KeyCount::without_receipts).sum(), contained))
     }
 
     pub(super) async fn prepare(

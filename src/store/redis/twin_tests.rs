@@ -5,6 +5,7 @@ mod count_inputs;
 mod coverage;
 mod leases;
 mod model;
+mod receipts;
 mod trace;
 
 use super::error::CallError;

@@ -4,12 +4,14 @@ mod answers;
 mod batch;
 mod calls;
 mod encoding;
+mod receipts;
 mod replicas;
 pub(super) mod usage;
 
 pub(super) use answers::{
-    AttachAnswer, CONTINUED, HELD, HeartbeatAnswer, KEPT, LOST, NOT_STARTED, decode_attach, decode_contains,
-    decode_heartbeat, decode_install, decode_prepare, decode_prepare_permits, decode_probe, decode_renew,
+    AttachAnswer, CONTINUED, HELD, HeartbeatAnswer, KEPT, KeyCount, LOST, NOT_STARTED, decode_attach,
+    decode_contains, decode_heartbeat, decode_install, decode_prepare, decode_prepare_permits, decode_probe,
+    decode_renew,
 };
 pub(super) use batch::{TakeBatch, TakeScript, decode_take};
 pub(super) use calls::{AttachCall, DatasetMark, KeyPrefix, SessionKeys};

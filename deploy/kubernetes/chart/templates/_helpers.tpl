@@ -44,6 +44,10 @@ all:
   {{- if $v.redis.caSecret }}{{ $_ = set $redis "tls" (dict "ca" "/run/redis-ca/ca.crt") }}{{ end }}
   {{- $_ = set $file "store" (dict "redis" $redis) }}
   {{- $_ = set $file "caller_limits" (dict "buckets" (int $v.redis.buckets)) }}
+  {{- if include "quorate.hasRedis" . }}
+    {{- /* What the buckets leave of its memory. */}}
+    {{- $_ = set $file "receipts" (dict "memory_mib" (max 80 (div (mul (int $v.redis.buckets) 80) 1000000))) }}
+  {{- end }}
   {{- /* A stopping daemon fails its health checks, and serves until endpoints and Envoy have noticed. */}}
   {{- $_ = set $file "drain_wait" "10s" }}
 {{- end }}

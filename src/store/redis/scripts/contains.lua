@@ -1,13 +1,17 @@
--- Reports which buckets are stored, and changes nothing. Follows core.lua.
+-- Reports which buckets are stored, and changes nothing. Follows tally.lua.
 --
--- Answer  K, '<d': the number of keys in Redis (0 if DBSIZE fails); for each bucket 'B': 1 if it is stored
+-- KEYS    the tally's follows those of the buckets
+-- Answer  K, '<dd': the number of keys in Redis (0 if DBSIZE fails), and of this shard's keys for receipts;
+--         for each bucket 'B': 1 if it is stored
 local refusal = enter(true)
 if refusal then
   return refusal
 end
 local size = redis.pcall('DBSIZE')
-local answer = { 'K', pack('<d', type(size) == 'number' and size or 0) }
-for i = 2, #KEYS do
+local tally = redis.call('GET', KEYS[#KEYS])
+local of_receipts = tally and load_tally(tally).keys + 1 or 0
+local answer = { 'K', pack('<dd', type(size) == 'number' and size or 0, of_receipts) }
+for i = 2, #KEYS - 1 do
   answer[i + 1] = pack('B', redis.call('EXISTS', KEYS[i]))
 end
 return table.concat(answer)

@@ -239,7 +239,8 @@ local function time_to_fill(level, rate, cap)
   if level >= cap then
     return 0
   end
-  return rate > 0 and min((cap - level) / rate * 1000000, KEEP_MAX) or KEEP_MAX
+  local time = rate > 0 and (cap - level) / rate * 1000000 or KEEP_MAX
+  return time < KEEP_MAX and time or KEEP_MAX
 end
 
 -- See DatasetOrigin::absent_full_at. `level` and `at` are those of an absent bucket.
@@ -329,7 +330,8 @@ end
 local last_ttl_ms, last_ttl_text
 
 local function put(key, keep_until, value)
-  local ms = floor((keep_until - now + KEEP_MARGIN) / 1000) + 1
+  local ms = (keep_until - now + KEEP_MARGIN) / 1000
+  ms = ms - ms % 1 + 1
   if ms ~= last_ttl_ms then
     last_ttl_ms, last_ttl_text = ms, format('%d', ms)
   end

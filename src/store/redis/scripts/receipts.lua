@@ -1,141 +1,156 @@
--- Receipts, which make a request's charges happen once. Must match `store::receipt`. Follows core.lua.
+-- Receipts, which make a request's charges happen once. Must match `store::receipt`. Follows
+-- receipt_pages.lua.
 --
--- KEYS     at their end, if ARGV[7] is not empty: the tally's key, then one key for each step
--- ARGV[7]  for each step '<HBc16ddd': the request's number (from 1), the action, the digest, the time of its
---          windows, the lifetime, and the most receipts
---
--- A stored receipt is '<Bc16dd': its stage, digest, time of issue, and the time of its windows.
---
--- The tally is '<ddd': when the current period began, and the receipts issued in it and in the one before. A
--- period lasts one lifetime, so no other receipt is left.
-local READ, ISSUE, SETTLE, REVOKE = 0, 1, 2, 3
+-- KEYS     at their end: the tally; that of 0.3.0; each step's page; each step's own key.
+--          A page's key is the tally's, followed by 'PAGES:NUMBER'.
+-- ARGV[7]  '<ddB': the lifetime, the number of pages, and 1 if new receipts may go into them. For each step
+--          '<HBd': the request's number (from 1), the action, and the most room; the mark and content of its
+--          record; the other 12 bytes of the digest; '<I4', whose remainder is the number of its page
+-- Answer   to a step: its outcome. For FOUND also whether the digest is the same, whether the receipt is
+--          settled, its age, and the time of its windows.
+local READ, ISSUE, SETTLE, REVOKE, RETIRE = 0, 1, 2, 3, 4
 local ISSUED, REPEATED, SETTLED = 1, 2, 3
 local DENIED, APPLIED, NO_ROOM, ABSENT, FOUND = 0, 1, 2, 3, 4
-local STEP_BYTES = 43
+local WINDOWS_AT, DIGEST_AT, PAGE_AT = 18, 25, 41
+local OWN_KEY_ROOM, RETIRED_LIFETIME = 7, 12000000
 
----@class Receipt
----@field key string
----@field lifetime number
----@field stage? integer nil while there is none
----@field digest? string
----@field issued_at? number
----@field windows_at? number
----@field dirty? boolean
+local page_count, may_pack = unpack_at('<dB', ARGV[7], 9)
 
----@alias Step { receipt: Receipt, action: integer, digest: string, windows_at: number, most: number }
----@alias Tally { key: string, began: number, issued: number, before: number, ends: number, dirty?: boolean }
-
----@type table<integer, Step> by request number
-local steps = {}
----@type Receipt[]
-local receipts = {}
----@type Tally
-local tally
-
----@param key string
----@param value string|false
----@param lifetime number
----@return Tally
-local function load_tally(key, value, lifetime)
-  local began, issued, before = now, 0, 0
-  if value then
-    began, issued, before = unpack_at('<ddd', value)
-  end
-  if now >= began + lifetime then
-    began, issued, before = now, 0, now < began + 2 * lifetime and issued or 0
-  end
-  return { key = key, began = began, issued = issued, before = before, ends = began + 3 * lifetime }
+-- The most room that receipts of 0.3.0 take. Its tally is '<ddd': when a period of one lifetime began, and
+-- the receipts of that period and of the one before.
+local tally_of_0_3, room_of_0_3 = values[KEYS[tally_key + 1]], 0
+if tally_of_0_3 then
+  local began, issued, before = unpack_at('<ddd', tally_of_0_3)
+  local periods = (now - began) / tally.lifetime
+  room_of_0_3 = OWN_KEY_ROOM * (periods < 1 and issued + before or periods < 2 and issued or 0)
 end
 
--- Reads the steps and their receipts. Returns the number of the last key that is not theirs.
----@return number
-local function load_receipts()
-  if not ARGV[7] or ARGV[7] == '' then
-    return #KEYS
+-- That of new records. False while new receipts get their own keys.
+local new_stamp = may_pack == 1 and room_of_0_3 == 0 and stamp_of(this_ms, ISSUED)
+-- Where else receipts may be: see Tally.
+local other_layouts = (new_stamp or tally.layouts[0]) and {} or { 0 }
+for layout in pairs(tally.layouts) do
+  if layout ~= page_count then
+    other_layouts[#other_layouts + 1] = layout
   end
-  local first = #KEYS - #ARGV[7] / STEP_BYTES
-  local stored, by_key = redis.call('MGET', unpack(KEYS, first)), {}
-  for i = 2, #stored do
-    local number, action, digest, windows_at, lifetime, most =
-      unpack_at('<HBc16ddd', ARGV[7], (i - 2) * STEP_BYTES + 1)
-    local key = KEYS[first + i - 1]
-    tally = tally or load_tally(KEYS[first], stored[1], lifetime)
-    if not by_key[key] then
-      local receipt = { key = key, lifetime = lifetime }
-      if stored[i] then
-        receipt.stage, receipt.digest, receipt.issued_at, receipt.windows_at = unpack_at('<Bc16dd', stored[i])
-        receipt.stage = now < receipt.issued_at + lifetime and receipt.stage or nil
-      end
-      by_key[key], receipts[#receipts + 1] = receipt, receipt
-    end
-    steps[number] =
-      { receipt = by_key[key], action = action, digest = digest, windows_at = windows_at, most = most }
-  end
-  return first - 1
 end
 
--- The answer to a step: its outcome; for FOUND also whether the digest is the same, whether the receipt is
--- settled, its age, and the time of its windows.
----@param code integer
----@return string
-local function outcome(code)
-  return pack('<BBBdd', code, 0, 0, 0, 0)
+-- The current step: the number of its page's key, its place in ARGV[7], and its fields.
+local page_key, step_at = tally_key + 1, HEAD_BYTES + 1 - STEP_BYTES
+local step_action, most_room, step_mark, step_content = 0, 0, '', ''
+---@type Receipt?
+local step_receipt
+
+local function next_step()
+  local steps = ARGV[7]
+  page_key, step_at, step_request = page_key + 1, step_at + STEP_BYTES, 0
+  if step_at < #steps then
+    step_request, step_action, most_room, step_mark, step_content = unpack_at('<HBdc7c11', steps, step_at)
+  end
 end
 
----@param step Step
+-- Looks where the step's receipt would be from before an upgrade, or under another `receipts.memory_mib`.
+---@param pages number
+---@return Receipt?
+local function find_in_layout(pages)
+  local key = KEYS[page_key + step_count]
+  if pages > 0 then
+    local number = unpack_at('<I4', ARGV[7], step_at + PAGE_AT) % pages
+    key = string.format('%s%d:%d', KEYS[tally_key], pages, number)
+  end
+  if values[key] == nil then
+    -- Some servers refuse a key that the call has not named.
+    local value = redis.pcall('GET', key)
+    values[key] = type(value) == 'string' and value
+  end
+  if pages > 0 then
+    return find_in_page(key, step_mark)
+  end
+  return find_in_key(key)
+end
+
+-- Finds the step's receipt, and returns whether the step applies.
 ---@return boolean
-local function is_full(step)
-  return tally.issued + tally.before >= step.most
+local function begin_step()
+  local receipt, layouts = find_in_page(KEYS[page_key], step_mark), other_layouts
+  for i = 1, #layouts do
+    receipt = receipt or find_in_layout(layouts[i])
+  end
+  step_receipt = receipt
+  if not receipt then
+    return step_action == ISSUE
+  elseif step_action == REVOKE then
+    return receipt.stage == ISSUED
+  end
+  return (step_action == SETTLE or step_action == RETIRE) and receipt.stage ~= SETTLED
 end
 
--- Returns the answer if the step does not apply.
----@param step Step
----@return string|false
-local function refuse_step(step)
-  local receipt, action = step.receipt, step.action
-  local stage = receipt.stage
-  if not stage then
-    return action ~= ISSUE and outcome(action == READ and is_full(step) and NO_ROOM or ABSENT)
-  elseif action == SETTLE and stage ~= SETTLED or action == REVOKE and stage == ISSUED then
-    return false
-  elseif action == ISSUE and stage == ISSUED then
-    receipt.stage, receipt.dirty = REPEATED, true
+local function issue_receipt()
+  if new_stamp then
+    append_record(KEYS[page_key], step_mark, step_content, new_stamp)
+  else
+    local low, high, digest = unpack_at('<I4I3c16', ARGV[7], step_at + WINDOWS_AT)
+    write_receipt({
+      key = KEYS[page_key + step_count], at = false, stage = ISSUED, digest = digest, issued_at = this_ms,
+      windows_at = high * 2 ^ 32 + low,
+    }, this_ms)
   end
-  return pack('<BBBdd', FOUND, receipt.digest == step.digest and 1 or 0, stage == SETTLED and 1 or 0,
-    now - receipt.issued_at, receipt.windows_at)
+  add_to_tally(tally, this_ms, new_stamp and 1 or OWN_KEY_ROOM, 0)
+  tally.layouts[new_stamp and page_count or 0] = this_ms
 end
 
--- Applies a step that was not refused, if its request is allowed. Returns the answer.
----@param step Step
----@param allowed integer
----@return string
-local function apply_step(step, allowed)
-  local receipt, action = step.receipt, step.action
-  if allowed == 0 then
-    return outcome(DENIED)
-  elseif action == ISSUE then
-    if is_full(step) then
-      return outcome(NO_ROOM)
-    end
-    tally.issued, tally.dirty = tally.issued + 1, true
-    receipt.issued_at, receipt.windows_at = now, step.windows_at
+-- Settles, revokes or retires a receipt.
+---@param receipt Receipt
+local function close_receipt(receipt)
+  local issued_at = receipt.issued_at
+  receipt.stage, receipt.digest = SETTLED, unpack_at('c16', ARGV[7], step_at + DIGEST_AT)
+  if step_action == SETTLE then
+    return write_receipt(receipt, issued_at)
   end
-  receipt.stage = action == ISSUE and ISSUED or action == SETTLE and SETTLED or nil
-  receipt.digest, receipt.dirty = step.digest, true
-  return outcome(APPLIED)
+  add_to_tally(tally, issued_at, receipt.at and -1 or -OWN_KEY_ROOM, 0)
+  local backdated = now + RETIRED_LIFETIME - tally.lifetime
+  write_receipt(receipt, step_action == RETIRE and min(issued_at, backdated - backdated % 1000))
 end
 
-local function save_receipts()
-  if tally and tally.dirty then
-    put(tally.key, tally.ends, pack('<ddd', tally.began, tally.issued, tally.before))
-  end
-  for i = 1, #receipts do
-    local receipt = receipts[i]
-    if receipt.dirty and receipt.stage then
-      put(receipt.key, receipt.issued_at + receipt.lifetime,
-        pack('<Bc16dd', receipt.stage, receipt.digest, receipt.issued_at, receipt.windows_at))
-    elseif receipt.dirty then
-      redis.call('DEL', receipt.key)
-    end
+-- Answers a step that does not apply to its receipt.
+---@param receipt Receipt
+local function refuse_step(receipt)
+  local digest = unpack_at('c' .. #receipt.digest, ARGV[7], step_at + DIGEST_AT)
+  answer[size + 1] = FOUND
+  answer[size + 2] = receipt.digest == digest and 1 or 0
+  answer[size + 3] = receipt.stage == SETTLED and 1 or 0
+  answer[size + 4] = now - receipt.issued_at
+  answer[size + 5] = receipt.windows_at
+  size = size + 5
+  if step_action == ISSUE and receipt.stage == ISSUED then
+    receipt.stage = REPEATED
+    write_receipt(receipt, receipt.issued_at)
   end
 end
+
+-- Applies and answers the step, once its request is decided.
+---@param is_allowed boolean
+---@param is_skipped boolean
+local function finish_step(is_allowed, is_skipped)
+  local outcome, is_full = APPLIED, tally.room + room_of_0_3 >= most_room
+  if is_skipped and step_receipt then
+    refuse_step(step_receipt)
+    return next_step()
+  elseif is_skipped then
+    outcome = step_action == READ and is_full and NO_ROOM or ABSENT
+  elseif not is_allowed then
+    outcome = DENIED
+  elseif step_receipt then
+    close_receipt(step_receipt)
+  elseif is_full then
+    outcome = NO_ROOM
+  else
+    issue_receipt()
+  end
+  size = size + 1
+  answer[size] = outcome
+  next_step()
+end
+
+next_step()
+receipts = { begin = begin_step, finish = finish_step, save = save_pages }

@@ -4,12 +4,13 @@
 -- ARGV[4]  for each request 'B': the number of charges; for each charge '<HBd': bucket number (from 1), flags
 --          (1: enforced, 2: debt fields follow), cost (0 reads, negative refunds). The debt fields are '<dd':
 --          the level that the charge must leave, and the debt limit of an unconditional charge (else -1).
--- Answer   K, '<d': now; for each request 'B': allowed; for each charge '<Bddd': fits, and the new level,
---          rate and cap. A level above the cap shows the dropped part of a refund. Then that of count_usage.
+-- Answer   K, and doubles: now; for each request whether it is allowed; for each charge whether it fits, and
+--          the new level, rate and cap. A level above the cap shows the dropped part of a refund. Each
+--          request goes on with the answers of take_counts.lua, receipts.lua and usage.lua.
 --
--- The keys and ARGV[8] of usage.lua may follow, after three empty arguments.
+-- Their keys and arguments may follow. An argument that is not needed is empty.
 --
--- In a uniform batch each request has one enforced charge and no usage, all with the same cost and reserve:
+-- In a uniform batch each request is one enforced charge and no more, all with the same cost and reserve:
 --
 -- ARGV[3]  one reserve for all buckets
 -- ARGV[4]  '<d': the cost
@@ -22,7 +23,7 @@ end
 -- Nearly all buckets are plain: absent, or stored under their current reserve, and with no
 -- lease or a live one. They use the arithmetic of core.lua on bare numbers, because a table for each would
 -- cost more than all the rest.
-local stored = fetch(ARGV[8] and #ARGV[3] / 32 + 1)
+local stored = fetch(ARGV[7] and #ARGV[3] / 32 + 1)
 
 -- Returns the level, remainder, time, rate and cap of a stored bucket, or nothing if it is not plain. The
 -- rate and cap include the lease.
@@ -94,8 +95,9 @@ local function encode_plain(old, level, rem, at, rate, cap, needed_until, window
     is_kept and string.sub(old, LEASED_BYTES + 1))
 end
 
--- The buckets are independent, so each takes all its requests at once.
-local function take_uniform(cost)
+-- A uniform batch. The buckets are independent, so each takes all its requests at once.
+if #ARGV == 5 then
+  local cost = unpack_at('<d', ARGV[4])
   local rate, cap, initial_level, initial_at = unpack_at('<dddd', ARGV[3])
   local needed_until = absent_full_at(rate, cap, initial_level, initial_at)
   local window_end = rate < 0 and initial_level or -1
@@ -140,8 +142,4 @@ local function take_uniform(cost)
   end
   save(others)
   return 'K' .. pack('<d' .. string.rep('ddd', #stored), now, unpack(answer))
-end
-
-if #ARGV == 5 then
-  return take_uniform((unpack_at('<d', ARGV[4])))
 end

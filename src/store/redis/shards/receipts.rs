@@ -5,14 +5,20 @@
 //! runs beside it, takes only what is still missing.
 //!
 //! A rollback removes its shard's receipt. If a twin has relied on that, the charges stay.
+//!
+//! Only the request's receipt is held to its shard's share of the room. The parts may exceed that, since a
+//! busy tenant's all fall on one shard, and they are retired as soon as the request is complete.
 
 use super::Shards;
 use crate::quota::bucket::BucketId;
 use crate::store::redis::slots::{SHARDS, shard_of};
 use crate::store::redis::split::frees;
+use crate::store::redis::timeouts::QUEUE_WAIT_MAX;
 use crate::store::{
     IfLate, ReceiptAction, ReceiptId, ReceiptLimits, ReceiptOutcome, ReceiptStep, StoreError, Take, Taken,
 };
+use futures::future::join_all;
+use std::num::NonZeroU32;
 use tokio::time::Instant;
 
 impl Shards {
@@ -22,7 +28,10 @@ impl Shards {
         step: ReceiptStep,
         until: Instant,
     ) -> Result<Taken, StoreError> {
-        let limits = ReceiptLimits { max: step.limits.max.div_ceil(SHARDS as u64), ..step.limits };
+        let pages = NonZeroU32::new(step.limits.pages.get() / SHARDS as u32).unwrap_or(NonZeroU32::MIN);
+        let limits = ReceiptLimits { pages, ..step.limits };
+        let mut parts = Parts { step: Some(ReceiptStep { limits, ..step }), ..Parts::default() };
+        let limits = ReceiptLimits { max: limits.max.div_ceil(SHARDS as u64), ..limits };
         let (step, edition, if_late) = (ReceiptStep { limits, ..step }, take.edition, take.if_late);
         let at_home = |action| {
             let alone =
@@ -33,7 +42,8 @@ impl Shards {
         let refusal = match (step.action, found) {
             (ReceiptAction::Issue, Some(ReceiptOutcome::Absent)) => None,
             (ReceiptAction::Issue, Some(ReceiptOutcome::NoRoom)) => {
-                let taken = self.take_parts(Take { receipt: None, ..take }, until).await?;
+                let taken =
+                    self.take_parts(Take { receipt: None, ..take }, until, &mut Parts::default()).await?;
                 return Ok(Taken { receipt: found.filter(|_| taken.allowed), ..taken });
             }
             (ReceiptAction::Settle, Some(ReceiptOutcome::Found(found))) if !found.is_settled => None,
@@ -41,24 +51,69 @@ impl Shards {
             _ => Some(ReceiptOutcome::Absent),
         };
         if refusal.is_some() {
-            return Ok(self.take_parts(take.as_reading(), until).await?.with_receipt(refusal));
+            return Ok(self
+                .take_parts(take.as_reading(), until, &mut Parts::default())
+                .await?
+                .with_receipt(refusal));
         }
-        let taken = self.take_parts(Take { receipt: Some(Box::new(step)), ..take }, until).await?;
+        let taken = self.take_parts(take, until, &mut parts).await?;
         if !taken.allowed {
             return Ok(taken);
         }
+        if parts.lacks_room && step.action == ReceiptAction::Issue {
+            self.retire(parts, edition);
+            return Ok(taken.with_receipt(Some(ReceiptOutcome::NoRoom)));
+        }
         match at_home(step.action).await {
-            Ok(written) => Ok(taken.with_receipt(written.receipt)),
+            Ok(written) => {
+                self.retire(parts, edition);
+                Ok(taken.with_receipt(written.receipt))
+            }
             Err(_) if if_late == IfLate::Stands => Err(StoreError::Unknown),
             // All is charged, and a retry may rely on that. So the request passes, without a receipt.
             Err(_) => Ok(taken.with_receipt(Some(ReceiptOutcome::NoRoom))),
         }
     }
+
+    /// The request does not wait for this. A part that it misses keeps its room for a whole lifetime.
+    fn retire(&self, parts: Parts, edition: u64) {
+        let (store, until) = (self.clone(), Instant::now() + QUEUE_WAIT_MAX);
+        tokio::spawn(async move {
+            let retire = |(shard, step)| {
+                let receipt = Some(Box::new(ReceiptStep { action: ReceiptAction::Retire, ..step }));
+                store.take_on(shard, Take { receipt, edition, ..Take::default() }, until)
+            };
+            join_all(parts.sent.into_iter().map(retire)).await;
+        });
+    }
 }
 
-/// Gives one shard's `part` of a request its own receipt, if the `whole` has one.
-pub(super) fn marked(part: Take, whole: &Take) -> Take {
-    let Some(step) = whole.receipt.as_deref() else { return part };
+/// The receipts of a request's parts. The default is for a request without a receipt.
+#[derive(Default)]
+pub(super) struct Parts {
+    /// The request's, with the limits of its parts.
+    step: Option<ReceiptStep>,
+    /// Each with its shard.
+    sent: Vec<(usize, ReceiptStep)>,
+    /// A part was charged without a receipt, so a twin may have repeated it.
+    lacks_room: bool,
+}
+
+impl Parts {
+    /// Gives one shard's `part` its own receipt.
+    pub(super) fn mark(&mut self, shard: usize, part: Take) -> Take {
+        let Some(whole) = &self.step else { return part };
+        let step = ReceiptStep { id: id_of(&part, whole), action: ReceiptAction::Issue, ..*whole };
+        self.sent.push((shard, step));
+        Take { receipt: Some(Box::new(step)), ..part }
+    }
+
+    pub(super) fn note(&mut self, part: &Taken) {
+        self.lacks_room |= part.receipt == Some(ReceiptOutcome::NoRoom);
+    }
+}
+
+fn id_of(part: &Take, step: &ReceiptStep) -> ReceiptId {
     let mut hasher = blake3::Hasher::new();
     // Deferred refunds visit the same shard again.
     hasher.update(&step.id.0).update(&[step.action as u8, part.charges.iter().any(frees).into()]);
@@ -73,7 +128,7 @@ pub(super) fn marked(part: Take, whole: &Take) -> Take {
     }
     let mut id = ReceiptId([0; 16]);
     hasher.finalize_xof().fill(&mut id.0);
-    Take { receipt: Some(Box::new(ReceiptStep { id, action: ReceiptAction::Issue, ..*step })), ..part }
+    id
 }
 
 /// Makes the `rollback` of a `part` depend on the receipt that it has left.

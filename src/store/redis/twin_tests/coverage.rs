@@ -36,12 +36,17 @@ pub(super) struct Coverage {
     pub(super) returned_by_hold: u64,
     /// Requests that found or left usage, in `take.lua` and in `take_counts.lua`.
     pub(super) usage: [u64; 2],
+    /// Steps that were refused and that applied, for each action on a receipt.
+    steps: [[u64; 2]; 5],
     /// Loans of 0.2.0.
     pub(super) loans: u64,
 }
 
 impl Coverage {
     pub(super) fn record(&mut self, take: &Take, taken: &Taken) {
+        if let (Some(step), Some(outcome)) = (&take.receipt, taken.receipt) {
+            self.steps[step.action as usize][usize::from(!outcome.skips_charges())] += 1;
+        }
         for (charge, outcome) in take.charges.iter().zip(&taken.outcomes) {
             let (Charge::Count(charge), ChargeOutcome::Count(outcome)) = (charge, outcome) else { continue };
             let lifetime = outcome.lifetime.is_positive().then_some(outcome.lifetime);
@@ -71,6 +76,7 @@ impl Coverage {
             self.overdue.iter().all(|n| *n > 100) && self.of_other_incarnation > 10 && self.inherited > 2
         );
         assert!(self.returned_by_hold > 10 && self.loans > 50);
+        assert!(self.steps[1..].as_flattened().iter().all(|n| *n > 20));
         assert!(self.kept_parts > 10);
         assert!(self.usage.iter().all(|n| *n > 200));
         assert!(self.in_debt > 500 && self.beyond > 200);

@@ -13,13 +13,15 @@ use crate::store::redis::error::CallError;
 use crate::store::redis::scripts::{ScriptCall, Scripts, run};
 use crate::store::redis::wire::{self, KeyPrefix, SessionKeys, TakeBatch, TakeScript};
 use crate::store::{
-    Charge, ChargeOutcome, Install, Keep, Prepare, Take, TakeCharge, UsageCharge, UsageCounts, UsageRefund,
+    Charge, ChargeOutcome, Install, Keep, Prepare, ReceiptAction, Receipts, Take, TakeCharge, UsageCharge,
+    UsageCounts, UsageRefund,
 };
 use bytes::Bytes;
 use fred::prelude::*;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use std::collections::HashMap;
+use std::convert::Infallible;
 
 const TOLERANCE: i64 = 250_000;
 
@@ -34,6 +36,9 @@ pub(super) struct Trace<'a> {
     pub(super) model: BucketModel,
     pub(super) counts: CountModel,
     usage: UsageCounts,
+    receipts: Receipts,
+    /// How often the clock has leapt by a day.
+    pub(super) days: u8,
     pub(super) shapes: Vec<(ReserveShape, Initial)>,
     pub(super) now: i64,
     pub(super) seq: u64,
@@ -71,6 +76,8 @@ impl<'a> Trace<'a> {
             model,
             counts,
             usage: UsageCounts::default(),
+            receipts: Receipts::default(),
+            days: 0,
             shapes,
             now,
             seq: 0,
@@ -145,7 +152,10 @@ impl<'a> Trace<'a> {
             1 => self.rng.random_range(0..3_000),
             2 => self.rng.random_range(0..20_000_000),
             3 => -self.rng.random_range(0..2_000_000),
-            4 if self.rng.random_bool(0.05) => 86_400_000_000,
+            4 if self.rng.random_bool(0.05) => {
+                self.days += 1;
+                86_400_000_000
+            }
             _ => self.rng.random_range(0..1_000_000),
         };
         let mut lo = self.now + self.rng.random_range(-300_000..300_000);
@@ -191,8 +201,10 @@ impl<'a> Trace<'a> {
     async fn take_mixed(&mut self) {
         let (counted, has_usage) = (self.rng.random(), self.rng.random());
         let (mut takes, mut named) = (Vec::new(), Vec::new());
+        let limits = self.receipt_limits();
         for _ in 0..self.rng.random_range(1..6) {
-            let mut take = Take::default();
+            let receipt = self.rng.random_bool(0.25).then(|| Box::new(self.receipt_step(limits)));
+            let mut take = Take { receipt, ..Take::default() };
             if counted {
                 let claims = self.rng.random_range(0..4);
                 take.charges = (0..claims)
@@ -218,7 +230,7 @@ impl<'a> Trace<'a> {
                 take.charges
                     .insert(at, Charge::Bucket(TakeCharge { bucket, shape, initial, cost, enforce, debt }));
             }
-            if has_usage {
+            if has_usage && take.receipt.as_ref().is_none_or(|step| step.action != ReceiptAction::Read) {
                 take.usage = (0..self.rng.random_range(0..3)).map(|_| self.usage_charge()).collect();
             }
             takes.push(if counted && self.rng.random_bool(0.1) {
@@ -271,7 +283,10 @@ impl<'a> Trace<'a> {
             Some(when) => {
                 for (take, taken) in takes.iter().zip(taken.unwrap()) {
                     self.count_leases(take, when);
-                    let mut expected = self.model.take(take, &mut self.counts, when);
+                    let charge =
+                        |take: &Take| Ok::<_, Infallible>(self.model.take(take, &mut self.counts, when));
+                    let Ok(mut expected) = self.receipts.once(take, when.now, charge);
+                    assert_eq!(taken.receipt, expected.receipt, "{take:?}");
                     self.usage.add(take, &mut expected);
                     self.coverage.record(take, &taken);
                     let in_debt =

@@ -8,13 +8,33 @@ use crate::store::redis::error::CallError;
 use crate::store::redis::writes::MetaWrite;
 use bytes::Bytes;
 
+/// The keys of one server.
+#[derive(Clone, Copy, Debug, Default)]
+pub(in crate::store::redis) struct KeyCount {
+    all: u64,
+    /// Of the shards that were asked.
+    of_receipts: u64,
+}
+
+impl KeyCount {
+    /// Adds what another shard on the same server has counted.
+    pub fn merge(&mut self, other: Self) {
+        *self = Self { all: self.all.max(other.all), of_receipts: self.of_receipts + other.of_receipts };
+    }
+
+    pub fn without_receipts(self) -> u64 {
+        self.all.saturating_sub(self.of_receipts)
+    }
+}
+
 /// Decodes the answer of `contains.lua`: the number of keys, and whether each bucket is stored.
 pub(in crate::store::redis) fn decode_contains(
     answer: Bytes,
     count: usize,
-) -> Result<(u64, Vec<bool>), CallError> {
+) -> Result<(KeyCount, Vec<bool>), CallError> {
     let mut reader = AnswerReader::open(answer)?;
-    let stored = u64::try_from(reader.number()?).unwrap_or(0);
+    let mut keys = || reader.number().map(|keys| u64::try_from(keys).unwrap_or(0));
+    let stored = KeyCount { all: keys()?, of_receipts: keys()? };
     Ok((stored, (0..count).map(|_| reader.flag()).collect::<Result<_, _>>()?))
 }
 

@@ -1,9 +1,8 @@
 //! Encodes a batch of requests as one call, and decodes its answer.
 
 use super::calls::SessionKeys;
-use super::encoding::{
-    AnswerReader, SHAPE_BYTES, exact, malformed, put, put_allowance, put_receipt_step, put_shape,
-};
+use super::encoding::{AnswerReader, SHAPE_BYTES, exact, malformed, put, put_allowance, put_shape};
+use super::receipts::ReceiptSteps;
 use super::usage::put_usage_charge;
 use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::bucket::{BucketId, DebtRule, EXACT_MAX, Initial, ReserveShape};
@@ -12,9 +11,7 @@ use crate::store::maps::BucketMap;
 use crate::store::redis::clock::TimeRange;
 use crate::store::redis::error::CallError;
 use crate::store::redis::scripts::ScriptCall;
-use crate::store::{
-    CHARGES_MAX, Charge, ChargeOutcome, CountCharge, ReceiptId, Take, TakeCharge, Taken, TakenCharge,
-};
+use crate::store::{CHARGES_MAX, Charge, ChargeOutcome, CountCharge, Take, TakeCharge, Taken, TakenCharge};
 use bytes::{BufMut, Bytes};
 use std::collections::hash_map::Entry;
 
@@ -23,10 +20,10 @@ const TAKES_MAX: usize = 128;
 /// The most charges in one call. It bounds how long a call blocks Redis.
 const CALL_CHARGES_MAX: usize = 512;
 
-/// The requests of one call. The default batch accepts only charges on token buckets, and usage.
+/// The requests of one call. The default batch accepts no charges on counted limits.
 #[derive(Debug, Default)]
 pub(in crate::store::redis) struct TakeBatch {
-    /// The batch is for `take_counts.lua`, and also accepts receipts and charges on counted limits.
+    /// The batch is for `take_counts.lua`, and also accepts charges on counted limits.
     counted: bool,
     /// A request on counted limits does more than release permits, so a full Redis must refuse the batch.
     needs_memory: bool,
@@ -38,8 +35,7 @@ pub(in crate::store::redis) struct TakeBatch {
     /// The counted limits for which the region may hold a lease.
     permit_leases: Vec<BucketId>,
     allowances: Vec<u8>,
-    receipts: Vec<ReceiptId>,
-    receipt_steps: Vec<u8>,
+    receipts: ReceiptSteps,
     usage: Vec<BucketId>,
     usage_charges: Vec<u8>,
     requests: Vec<u8>,
@@ -52,7 +48,7 @@ pub(in crate::store::redis) struct TakeBatch {
     pub dataset_id: Option<u64>,
 }
 
-/// Tracks whether each request has one enforced charge and no usage, all with the same cost and reserve.
+/// Tracks whether each request is one enforced charge and no more, all with the same cost and reserve.
 /// Nearly all batches do, and they get a shorter encoding.
 #[derive(Debug, Default)]
 enum Uniformity {
@@ -81,7 +77,8 @@ impl Uniformity {
         let earlier = std::mem::replace(self, Self::Mixed);
         let ([Charge::Bucket(charge)], Some(number)) = (&*take.charges, number) else { return };
         let TakeCharge { shape, initial, cost, enforce, debt, .. } = *charge;
-        if !enforce || !cost.is_positive() || debt != DebtRule::default() || !take.usage.is_empty() {
+        let has_more = !take.usage.is_empty() || take.receipt.is_some();
+        if !enforce || !cost.is_positive() || debt != DebtRule::default() || has_more {
             return;
         }
         let mut batch = match earlier {
@@ -178,8 +175,7 @@ impl TakeBatch {
         self.layouts.push(RequestLayout { buckets, count_mask, has_receipt, usage });
         let number = u16::try_from(self.layouts.len()).unwrap_or(u16::MAX);
         if let Some(step) = &take.receipt {
-            self.receipts.push(step.id);
-            put_receipt_step(&mut self.receipt_steps, number, step);
+            self.receipts.push(number, step);
         }
         for charge in &take.usage {
             self.usage.push(charge.bucket);
@@ -234,11 +230,7 @@ impl TakeBatch {
             let sizes = [self.order.len(), self.permit_leases.len(), usize::from(self.needs_memory)];
             let sizes = sizes.map(|n| u16::try_from(n).unwrap_or(u16::MAX).to_le_bytes());
             let sizes = Bytes::copy_from_slice(sizes.as_flattened());
-            more = vec![self.allowances.into(), sizes, self.receipt_steps.into()];
-            if !self.receipts.is_empty() {
-                keys.push(session_keys.receipt_tally());
-                keys.extend(self.receipts.iter().map(|id| session_keys.receipt(*id)));
-            }
+            more = vec![self.allowances.into(), sizes];
         } else if let Uniformity::Uniform(batch) = self.uniformity {
             self.shapes.truncate(SHAPE_BYTES);
             self.requests.clear();
@@ -246,9 +238,12 @@ impl TakeBatch {
             more = vec![Bytes::copy_from_slice(&batch.requests)];
             uniform = Some(batch);
         }
+        if self.counted || !self.receipts.is_empty() || !self.usage.is_empty() {
+            // Both scripts find receipts and usage in the same arguments.
+            more.resize(2, Bytes::new());
+            more.push(self.receipts.into_arg(session_keys, &mut keys));
+        }
         if !self.usage.is_empty() {
-            // Both scripts find the usage in the same argument.
-            more.resize(3, Bytes::new());
             let size = u16::try_from(self.usage.len()).unwrap_or(u16::MAX);
             more.push([&size.to_le_bytes()[..], &self.usage_charges].concat().into());
         }
@@ -282,7 +277,7 @@ impl TakeBatch {
         let other_edition = take.edition != self.edition && !self.layouts.is_empty();
         other
             || other_edition
-            || take.receipt.is_some() && !self.counted
+            || take.receipt.as_ref().is_some_and(|step| !self.receipts.accepts(step))
             || take.charges.iter().any(conflicts)
     }
 
@@ -362,14 +357,14 @@ pub(in crate::store::redis) fn decode_take(
     }
     let now = Micros(reader.number()?);
     let one = |&RequestLayout { buckets, mut count_mask, has_receipt, usage }: &RequestLayout| {
-        let allowed = reader.flag()?;
+        let allowed = reader.is_one()?;
         let mut outcomes = Vec::with_capacity(usize::from(buckets));
         for _ in 0..buckets {
             outcomes.push(ChargeOutcome::Bucket(reader.charge()?));
         }
         while count_mask != 0 {
             let outcome = counted::CountOutcome {
-                fits: reader.flag()?,
+                fits: reader.is_one()?,
                 remaining: reader.number()?,
                 wait: Some(Micros(reader.number()?)).filter(|wait| *wait >= Micros::ZERO),
                 reset: Micros(reader.number()?),

@@ -8,7 +8,7 @@ use crate::store::redis::checkpoint::ClockCheckpoint;
 use crate::store::redis::clock::TimeRange;
 use crate::store::redis::scripts::ScriptCall;
 use crate::store::redis::timeouts::META_TTL;
-use crate::store::{Install, Keep, Prepare, ReceiptId};
+use crate::store::{Install, Keep, Prepare};
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
@@ -16,8 +16,8 @@ use fred::types::Key;
 
 /// The length of the dataset's part of a key.
 const DATASET_CHARS: usize = 6;
-/// The length of the bucket's part of a key: 22, plus the suffix of a permit lease or a receipt.
-const BUCKET_CHARS_MAX: usize = 23;
+/// The length of the bucket's part of a key.
+const BUCKET_CHARS: usize = 22;
 
 /// The prefix of a shard's keys. It starts with the format version, so a daemon with another format sees a
 /// store that has lost its data.
@@ -115,28 +115,21 @@ impl SessionKeys {
     /// A dataset therefore never reads the keys of an earlier one. Keys are short because they take more
     /// memory than their values.
     pub fn bucket(&self, id: &BucketId) -> Key {
-        let mut key = String::with_capacity(self.prefix.len() + BUCKET_CHARS_MAX);
-        key.push_str(&self.prefix);
-        URL_SAFE_NO_PAD.encode_string(id.0, &mut key);
-        Key::from(Bytes::from(key))
+        self.suffixed(id, "")
     }
 
     /// The key of the region's lease on a bucket's permits.
     pub fn permit_lease(&self, id: &BucketId) -> Key {
-        let mut key = self.bucket(id).as_bytes().to_vec();
-        key.push(b's');
-        Key::from(Bytes::from(key))
+        self.suffixed(id, "s")
     }
 
-    pub fn receipt(&self, id: ReceiptId) -> Key {
-        let mut key = self.bucket(&BucketId(id.0)).as_bytes().to_vec();
-        key.push(b'r');
+    pub(super) fn suffixed(&self, id: &BucketId, suffix: &str) -> Key {
+        // `Bytes` allocates again for a string with spare capacity.
+        let mut key = String::with_capacity(self.prefix.len() + BUCKET_CHARS + suffix.len());
+        key.push_str(&self.prefix);
+        URL_SAFE_NO_PAD.encode_string(id.0, &mut key);
+        key.push_str(suffix);
         Key::from(Bytes::from(key))
-    }
-
-    /// The key that counts the shard's receipts.
-    pub fn receipt_tally(&self) -> Key {
-        Key::from(format!("{}receipts", self.prefix))
     }
 
     /// A call of `heartbeat.lua`. A `ttl` of zero only reads. Without a `checkpoint` the stored one stays.
@@ -193,7 +186,8 @@ impl SessionKeys {
     }
 
     pub fn contains(&self, time_range: TimeRange, buckets: &[BucketId]) -> ScriptCall {
-        self.call_on_keys(time_range, buckets.iter().map(|id| self.bucket(id)).collect(), Vec::new())
+        let keys = buckets.iter().map(|id| self.bucket(id)).chain([self.receipt_tally()]);
+        self.call_on_keys(time_range, keys.collect(), Vec::new())
     }
 
     /// A call on bucket keys that needs no reserve shapes.

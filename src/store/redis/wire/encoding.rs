@@ -3,9 +3,9 @@
 use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::bucket::{EXACT_MAX, Initial, Refill, ReserveShape, WindowStart};
 use crate::quota::counted::{Allowance, CountKind};
+use crate::store::TakenCharge;
 use crate::store::redis::error::CallError;
 use crate::store::redis::writes::MetaWrite;
-use crate::store::{FoundReceipt, ReceiptOutcome, ReceiptStep, TakenCharge};
 use bytes::{Buf, BufMut, Bytes};
 
 /// A cursor over a script's answer, after its status letter.
@@ -27,27 +27,18 @@ impl AnswerReader {
         Ok(self.byte()? == 1)
     }
 
+    /// A flag that travels as a number.
+    pub(super) fn is_one(&mut self) -> Result<bool, CallError> {
+        Ok(self.number()? == 1)
+    }
+
     pub(super) fn charge(&mut self) -> Result<TakenCharge, CallError> {
         Ok(TakenCharge {
-            fits: self.flag()?,
+            fits: self.is_one()?,
             level: Tokens(self.number()?),
             rate: Rate(self.number()?),
             cap: Tokens(self.number()?),
         })
-    }
-
-    /// The answer to a step of `receipts.lua`. `None` if its request was denied.
-    pub(super) fn receipt(&mut self) -> Result<Option<ReceiptOutcome>, CallError> {
-        let (code, is_same, is_settled) = (self.byte()?, self.flag()?, self.flag()?);
-        let (age, windows_at) = (Micros(self.number()?), Micros(self.number()?));
-        Ok(Some(match code {
-            0 => return Ok(None),
-            1 => ReceiptOutcome::Applied,
-            2 => ReceiptOutcome::NoRoom,
-            3 => ReceiptOutcome::Absent,
-            4 => ReceiptOutcome::Found(FoundReceipt { is_same, is_settled, age, windows_at }),
-            _ => return Err(malformed()),
-        }))
     }
 
     pub(super) fn meta_write(&mut self) -> Result<MetaWrite, CallError> {
@@ -75,16 +66,6 @@ pub(super) fn put_allowance(to: &mut Vec<u8>, kind: CountKind, allowance: &Allow
     to.push(kind.script_code());
     [limit, span.0, capped_until.0, cap, loss_span.0].iter().for_each(|x| put(to, exact(*x)));
     to.push(u8::from(leased.is_some()));
-}
-
-/// Encodes the step of the call's request with this `number`, for `receipts.lua`.
-pub(super) fn put_receipt_step(to: &mut Vec<u8>, number: u16, step: &ReceiptStep) {
-    to.put_u16_le(number);
-    to.push(step.action as u8);
-    to.extend_from_slice(&step.digest);
-    for number in [step.windows_at.0, step.limits.lifetime.0, exact_u64(step.limits.max)] {
-        put(to, exact(number));
-    }
 }
 
 /// The length that [`put_shape`] writes.

@@ -24,7 +24,7 @@ const FIND_KEYS: i64 = 500;
 impl SessionKeys {
     /// The key of a bucket's count of usage.
     pub(super) fn usage(&self, id: &BucketId) -> Key {
-        Key::from(Bytes::from([self.bucket(id).as_bytes(), b"u"].concat()))
+        self.suffixed(id, "u")
     }
 
     /// The key of the shard's unreported counts.

@@ -1,0 +1,100 @@
+//! The keys, arguments and answers of `receipts.lua`.
+
+use super::calls::SessionKeys;
+use super::encoding::{AnswerReader, exact, exact_u64, malformed, put};
+use crate::quota::amount::Micros;
+use crate::quota::bucket::BucketId;
+use crate::store::redis::error::CallError;
+use crate::store::{FoundReceipt, ReceiptId, ReceiptLayout, ReceiptLimits, ReceiptOutcome, ReceiptStep};
+use bytes::{BufMut as _, Bytes};
+use fred::types::Key;
+use std::fmt::Write as _;
+
+/// The length of `idsPAGES:NUMBER`.
+const PAGE_CHARS_MAX: usize = 24;
+
+/// The steps of one call.
+#[derive(Debug, Default)]
+pub(super) struct ReceiptSteps {
+    /// Those of the first step. The others differ only in `max`.
+    limits: Option<ReceiptLimits>,
+    ids: Vec<ReceiptId>,
+    encoded: Vec<u8>,
+}
+
+impl ReceiptSteps {
+    pub fn is_empty(&self) -> bool {
+        self.ids.is_empty()
+    }
+
+    pub fn accepts(&self, step: &ReceiptStep) -> bool {
+        self.limits.is_none_or(|first| first == ReceiptLimits { max: first.max, ..step.limits })
+    }
+
+    /// `request` counts from 1.
+    pub fn push(&mut self, request: u16, step: &ReceiptStep) {
+        let (to, limits) = (&mut self.encoded, step.limits);
+        if self.limits.is_none() {
+            self.limits = Some(limits);
+            put(to, exact(limits.lifetime.0));
+            put(to, limits.pages.get().into());
+            to.push(u8::from(limits.layout == ReceiptLayout::Pages));
+        }
+        self.ids.push(step.id);
+        to.put_u16_le(request);
+        to.push(step.action as u8);
+        put(to, exact_u64(limits.max));
+        to.extend_from_slice(&step.id.0[..7]);
+        to.put_int_le(exact(step.windows_at.0), 7);
+        to.extend_from_slice(&step.digest);
+        to.put_u32_le(page_selector(step.id));
+    }
+
+    /// Appends their `keys`, and returns their argument.
+    pub fn into_arg(self, session: &SessionKeys, keys: &mut Vec<Key>) -> Bytes {
+        if let Some(ReceiptLimits { pages, .. }) = self.limits {
+            keys.extend([session.receipt_tally(), Key::from(format!("{}receipts", session.prefix))]);
+            keys.extend(self.ids.iter().map(|id| session.page(pages.get(), page_selector(*id) % pages)));
+            keys.extend(self.ids.iter().map(|id| session.suffixed(&BucketId(id.0), "r")));
+        }
+        self.encoded.into()
+    }
+}
+
+/// Ids are digests. Their first bytes select the shard, and mark the record. Part of the stored format.
+fn page_selector(ReceiptId([.., a, b, c, d]): ReceiptId) -> u32 {
+    u32::from_le_bytes([a, b, c, d])
+}
+
+impl SessionKeys {
+    /// See `tally.lua`.
+    pub(super) fn receipt_tally(&self) -> Key {
+        Key::from(format!("{}ids", self.prefix))
+    }
+
+    fn page(&self, pages: u32, number: u32) -> Key {
+        let mut key = String::with_capacity(self.prefix.len() + PAGE_CHARS_MAX);
+        // Writing to a string cannot fail.
+        let _ = write!(key, "{}ids{pages}:{number}", self.prefix);
+        Key::from(Bytes::from(key))
+    }
+}
+
+impl AnswerReader {
+    /// The answer to a step. `None` if its request was denied.
+    pub(super) fn receipt(&mut self) -> Result<Option<ReceiptOutcome>, CallError> {
+        Ok(Some(match self.number()? {
+            0 => return Ok(None),
+            1 => ReceiptOutcome::Applied,
+            2 => ReceiptOutcome::NoRoom,
+            3 => ReceiptOutcome::Absent,
+            4 => ReceiptOutcome::Found(FoundReceipt {
+                is_same: self.is_one()?,
+                is_settled: self.is_one()?,
+                age: Micros(self.number()?),
+                windows_at: Micros(self.number()?),
+            }),
+            _ => return Err(malformed()),
+        }))
+    }
+}
