@@ -4,9 +4,10 @@
 //! closes. Load it with any client, and read its CPU time from `/proc/PID/stat`.
 #![allow(clippy::disallowed_methods, reason = "tests and benchmarks measure with whatever clock they like")]
 
+use quorate::limiter::calls::{Answer, Call, CallError};
 use quorate::quota::amount::{Rate, Scale, Tokens};
 use quorate::quota::limit::{TokenBucket, Unit};
-use quorate::quota::matching::{Request, RequestError};
+use quorate::quota::matching::Request;
 use quorate::quota::policy::Mode;
 use quorate::quota::verdict::{LimitVerdict, ObservedBucket, Reason, ReportedLimit, Verdict};
 use quorate::server::{self, Decide, Listeners, Options, listen};
@@ -14,7 +15,6 @@ use quorate::telemetry::Metrics;
 use std::io::Read as _;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
 use tokio::sync::watch;
 
 #[global_allocator]
@@ -26,7 +26,7 @@ struct Always {
 }
 
 impl Decide for Always {
-    async fn check(&self, request: &Request<'_>, _: Option<Duration>) -> Result<Verdict, RequestError> {
+    async fn call(&self, request: &Request<'_>, _: Call<'_>) -> Result<Answer, CallError> {
         let limit = TokenBucket { amount: 1000, per: Unit::Second, burst: 2000 };
         let terms = ReportedLimit {
             policy: &self.policy,
@@ -46,7 +46,7 @@ impl Decide for Always {
         let limits = (0..descriptors).map(|i| {
             LimitVerdict::token_bucket(terms, i, Tokens::whole(request.cost), sight, None, Reason::OverLimit)
         });
-        Ok(Verdict::new(limits.collect(), descriptors, true))
+        Ok(Verdict::new(limits.collect(), descriptors, true).into())
     }
 }
 

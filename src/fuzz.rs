@@ -6,9 +6,10 @@
 
 use crate::config;
 use crate::limiter::Decide;
+use crate::limiter::calls::{Answer, Call, CallError};
 use crate::quota::amount::{Rate, Tokens};
 use crate::quota::customers::{Catalogue, Terms};
-use crate::quota::matching::{Matcher, Request, RequestError};
+use crate::quota::matching::{Matcher, Request};
 use crate::quota::policy::{Policy, RegionName};
 use crate::quota::verdict::{LimitVerdict, ObservedBucket, Reason, Verdict};
 use crate::server::{grpc, http};
@@ -114,7 +115,7 @@ static EXAMPLES: LazyLock<(Vec<Arc<Policy>>, Matcher)> = LazyLock::new(|| {
 });
 
 impl Decide for StubLimiter {
-    async fn check(&self, request: &Request<'_>, _: Option<Duration>) -> Result<Verdict, RequestError> {
+    async fn call(&self, request: &Request<'_>, _: Call<'_>) -> Result<Answer, CallError> {
         let (policies, matcher) = &*EXAMPLES;
         let matched = matcher.charges(request)?;
         let judge = |charge: &crate::quota::matching::MatchedCharge| {
@@ -131,7 +132,7 @@ impl Decide for StubLimiter {
         };
         let limits = matched.charges.iter().filter_map(judge).collect();
         let descriptors = request.descriptors();
-        Ok(Verdict::new(limits, descriptors, true))
+        Ok(Verdict::new(limits, descriptors, true).into())
     }
 }
 

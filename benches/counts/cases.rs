@@ -7,6 +7,7 @@ use crate::wire::{Grpc, Http, http_request, message};
 use envoy_types::pb::envoy::service::ratelimit::v3::rate_limit_response::Code;
 use quorate::config::policies;
 use quorate::limiter::active::{ActivePolicies, ActivePolicy};
+use quorate::limiter::calls::Call;
 use quorate::limiter::new_buckets::NewBucketConfig;
 use quorate::limiter::{Core, Decide as _, Limiter};
 use quorate::quota::amount::Micros;
@@ -226,7 +227,7 @@ async fn descriptors(case: Case, core: &Arc<Core>, store: AnyStore, decisions: u
         let entries = [("tenant", tenant.as_str())];
         let descriptors = [Descriptor { entries: &entries, cost: None, limit: None }];
         let request = Request { domain, subject: Subject::Descriptors(&descriptors), cost: 1 };
-        let verdict = limiter.check(&request, None).await.expect("a good request");
+        let verdict = limiter.call(&request, Call::CHECK).await.expect("a good request").verdict;
         assert_eq!(verdict.allowed, allowed || n == 0);
         assert!(std::hint::black_box(verdict.header_fields()).is_some());
     }
@@ -238,7 +239,7 @@ async fn attributes(limiter: &Limiter<AnyStore>, decisions: usize) {
         let attributes =
             [("method", "GET"), ("path", "/v1/things"), ("plan", "gold"), ("tenant", tenant), ("user", "u1")];
         let request = Request { domain: "api", subject: Subject::Attributes(&attributes), cost: 1 };
-        let verdict = limiter.check(&request, None).await.expect("a good request");
+        let verdict = limiter.call(&request, Call::CHECK).await.expect("a good request").verdict;
         assert!(verdict.allowed && verdict.limits.len() == 3);
         assert!(std::hint::black_box(verdict.header_fields()).is_some());
     }

@@ -1,7 +1,7 @@
-//! A request with named costs or an id.
+//! The call that decides a request, and its answer.
 //!
-//! It takes the same five steps as any other. A `Tab` goes along: it prices the matched limits, asks the
-//! store for a receipt, and collects what the answer needs.
+//! With named costs or an id, a `Tab` goes along through the five steps: it prices the matched limits, asks
+//! the store for a receipt, and collects what the answer needs.
 
 use super::active::ActivePolicies;
 use super::charge::{PendingCharge, Usage};
@@ -16,7 +16,9 @@ use crate::quota::limit::Limit;
 use crate::quota::matching::{Matched, Request, RequestError, Subject, bucket_id};
 use crate::quota::verdict::{LimitVerdict, Reason, Verdict};
 use crate::store::{FoundReceipt, ReceiptAction, ReceiptId, ReceiptOutcome, ReceiptStep};
+use serde::Serialize;
 use std::sync::Arc;
+use std::time::Duration;
 
 /// A retry repeats an admission for this long. Later the id would be a free pass.
 pub const REPEAT_WITHIN: Micros = Micros::seconds(60);
@@ -28,7 +30,11 @@ pub type Costs<'a> = &'a [(&'a str, i64)];
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Operation {
     Check,
+    /// Charges past usage to every matching limit, even beyond what remains. The verdict says whether a
+    /// request would pass afterwards.
     Report,
+    /// Also takes permits of the `concurrent` limits. A denied request gets no handle, and one that matches
+    /// no such limit an empty one.
     Acquire,
 }
 
@@ -39,6 +45,14 @@ pub struct Call<'a> {
     /// Makes a retry safe.
     pub id: Option<&'a str>,
     pub costs: Option<Costs<'a>>,
+    /// Waiting for a lease ends after this time, since the caller has no use for a later answer.
+    pub deadline: Option<Duration>,
+}
+
+impl Call<'_> {
+    pub const CHECK: Self = Self { operation: Operation::Check, id: None, costs: None, deadline: None };
+    pub const REPORT: Self = Self { operation: Operation::Report, ..Self::CHECK };
+    pub const ACQUIRE: Self = Self { operation: Operation::Acquire, ..Self::CHECK };
 }
 
 /// The answer to a [`Call`].
@@ -54,9 +68,15 @@ pub struct Answer {
     pub unknown_costs: Vec<String>,
 }
 
+impl From<Verdict> for Answer {
+    fn from(verdict: Verdict) -> Self {
+        (verdict, None).into()
+    }
+}
+
 impl From<(Verdict, Option<PermitHandle>)> for Answer {
     fn from((verdict, permits): (Verdict, Option<PermitHandle>)) -> Self {
-        Self { verdict, permits, ..Self::default() }
+        Self { verdict, permits, is_remembered: None, receipt: None, unknown_costs: Vec::new() }
     }
 }
 
@@ -247,8 +267,14 @@ pub(super) fn digest(
     };
     let mut costs = costs.map(<[_]>::to_vec);
     costs.iter_mut().for_each(|costs| costs.sort_unstable());
-    let mut digest = [0; 16];
-    let encoded = postcard::to_stdvec(&(parts, cost, costs)).unwrap_or_default();
-    blake3::Hasher::new().update(&encoded).finalize_xof().fill(&mut digest);
-    digest
+    short_hash(&to_bytes(&(parts, cost, costs)))
+}
+
+pub(super) fn to_bytes(value: &impl Serialize) -> Vec<u8> {
+    // Serializing to memory cannot fail.
+    postcard::to_extend(value, Vec::with_capacity(256)).unwrap_or_default()
+}
+
+pub(super) fn short_hash(bytes: &[u8]) -> [u8; 16] {
+    blake3::hash(bytes).as_bytes().first_chunk().copied().unwrap_or_default()
 }

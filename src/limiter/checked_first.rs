@@ -48,6 +48,7 @@ impl CheckedFirst {
 #[cfg(test)]
 mod tests {
     use crate::limiter::Decide as _;
+    use crate::limiter::calls::Call;
     use crate::limiter::testing::{Region, policy};
     use crate::quota::amount::Micros;
     use crate::quota::limit::{TokenBucket, Unit};
@@ -65,7 +66,7 @@ mod tests {
             let all = [Descriptor { entries: &[(key, tenant)], cost, limit }];
             let subject = Subject::Descriptors(&all);
             let request = Request { domain: "api", subject, cost: 1 };
-            region.limiter.check(&request, None).await.unwrap().allowed
+            region.limiter.call(&request, Call::CHECK).await.unwrap().verdict.allowed
         };
         assert!(passes("budget", "a", None).await);
         for tenant in ["a", "b"] {

@@ -16,65 +16,23 @@ use crate::quota::counted::PermitId;
 use crate::quota::matching::{Request, RequestError};
 use crate::quota::verdict::Verdict;
 use crate::store::{Store, StoreError};
+use futures::FutureExt as _;
 use std::convert::Infallible;
 use std::future::Future;
 use std::sync::Arc;
-use std::time::Duration;
 use tokio::time::Instant;
 
 /// Decides requests. Each worker thread has its own instance (see [`crate::server::start`]).
 pub trait Decide: Clone + Send + Sync + 'static {
-    /// Decides one request. Waiting for a lease ends by the `deadline`, after which the caller has no use for
-    /// an answer.
+    /// Decides one request. Every front end makes this call.
     ///
     /// # Errors
-    /// The request is invalid. Every other failure becomes a verdict.
-    fn check(
-        &self,
-        request: &Request<'_>,
-        deadline: Option<Duration>,
-    ) -> impl Future<Output = Result<Verdict, RequestError>> + Send;
-
-    /// Charges past usage to every matching limit, even beyond what remains. The verdict says whether a
-    /// request would pass afterwards. The default implementation only checks.
-    ///
-    /// # Errors
-    /// As [`Self::check`].
-    fn report(&self, request: &Request<'_>) -> impl Future<Output = Result<Verdict, RequestError>> + Send {
-        self.check(request, None)
-    }
-
-    /// Decides one request and acquires permits of the `concurrent` limits that it matches.
-    ///
-    /// A denied request gets no handle. One that matches no such limit gets an empty handle. The default
-    /// implementation only checks.
-    ///
-    /// # Errors
-    /// As [`Self::check`].
-    fn acquire(
-        &self,
-        request: &Request<'_>,
-    ) -> impl Future<Output = Result<(Verdict, Option<PermitHandle>), RequestError>> + Send {
-        async { Ok((self.check(request, None).await?, None)) }
-    }
-
-    /// Checks, reports or acquires with named costs or an id. The default implementation ignores both.
-    ///
-    /// # Errors
-    /// See [`CallError`].
+    /// See [`CallError`]. Every other failure becomes a verdict.
     fn call(
         &self,
         request: &Request<'_>,
         call: Call<'_>,
-    ) -> impl Future<Output = Result<Answer, CallError>> + Send {
-        async move {
-            Ok(Answer::from(match call.operation {
-                Operation::Check => (self.check(request, None).await?, None),
-                Operation::Report => (self.report(request).await?, None),
-                Operation::Acquire => self.acquire(request).await?,
-            }))
-        }
-    }
+    ) -> impl Future<Output = Result<Answer, CallError>> + Send;
 
     /// Replaces the estimate of an admitted [`Call`] with its actual costs, once.
     ///
@@ -134,6 +92,28 @@ impl<S: Store> Limiter<S> {
     /// callers runs this once.
     pub async fn catch_up(self) -> Infallible {
         deferred::run(&self.core, &self.store).await
+    }
+
+    /// Decides a request with an id or named costs.
+    async fn decide_once(
+        &self,
+        request: &Request<'_>,
+        call: Call<'_>,
+        deadline: Option<Instant>,
+    ) -> Result<Answer, CallError> {
+        let mut tab = Tab::new(&self.core, request, call);
+        let intent = intent_of(call.operation, || tab.permit_id());
+        let decided = self.decide(request, intent, deadline, Some(&mut tab)).await?;
+        let is_repeat = tab.is_repeat();
+        let mut answer = tab.answer(&self.core, decided.into())?;
+        if let Some(handle) = answer.permits.as_mut().filter(|_| is_repeat) {
+            // The caller counts their lifetime from this request.
+            handle.expires = self.renew(&handle.token).await.map_err(|error| match error {
+                PermitError::Unknown => IdConflict::Released.into(),
+                error => CallError::Permits(error),
+            })?;
+        }
+        Ok(answer)
     }
 
     /// Runs one request through the five steps: match, screen, take, wait, answer. It starts again if a
@@ -228,41 +208,18 @@ impl<S: Store> Limiter<S> {
 }
 
 impl<S: Store> Decide for Limiter<S> {
-    async fn check(
+    /// Not `async`, which would keep `call` in the future of every request.
+    fn call(
         &self,
         request: &Request<'_>,
-        deadline: Option<Duration>,
-    ) -> Result<Verdict, RequestError> {
-        let deadline = deadline.map(|within| Instant::now() + within);
-        self.decide(request, Intent::Check, deadline, None).await.map(|(verdict, _)| verdict)
-    }
-
-    async fn report(&self, request: &Request<'_>) -> Result<Verdict, RequestError> {
-        self.decide(request, Intent::Report, None, None).await.map(|(verdict, _)| verdict)
-    }
-
-    async fn acquire(&self, request: &Request<'_>) -> Result<(Verdict, Option<PermitHandle>), RequestError> {
-        self.decide(request, Intent::Acquire(PermitId(rand::random())), None, None).await
-    }
-
-    async fn call(&self, request: &Request<'_>, call: Call<'_>) -> Result<Answer, CallError> {
-        let mut tab = Tab::new(&self.core, request, call);
-        let intent = match call.operation {
-            Operation::Check => Intent::Check,
-            Operation::Report => Intent::Report,
-            Operation::Acquire => Intent::Acquire(tab.permit_id()),
-        };
-        let decided = self.decide(request, intent, None, Some(&mut tab)).await?;
-        let is_repeat = tab.is_repeat();
-        let mut answer = tab.answer(&self.core, decided.into())?;
-        if let Some(handle) = answer.permits.as_mut().filter(|_| is_repeat) {
-            // The caller counts their lifetime from this request.
-            handle.expires = self.renew(&handle.token).await.map_err(|error| match error {
-                PermitError::Unknown => IdConflict::Released.into(),
-                error => CallError::Permits(error),
-            })?;
+        call: Call<'_>,
+    ) -> impl Future<Output = Result<Answer, CallError>> + Send {
+        let deadline = call.deadline.map(|within| Instant::now() + within);
+        if call.id.is_some() || call.costs.is_some() {
+            return Box::pin(self.decide_once(request, call, deadline)).left_future();
         }
-        Ok(answer)
+        let intent = intent_of(call.operation, || PermitId(rand::random()));
+        self.decide(request, intent, deadline, None).map(plain_answer).right_future()
     }
 
     async fn settle(&self, receipt: &str, actual: ActualCosts<'_>) -> Result<Settlement, SettleError> {
@@ -280,4 +237,16 @@ impl<S: Store> Decide for Limiter<S> {
     fn on_behalf_of(&self, caller: Caller) -> Self {
         Self { caller, ..self.clone() }
     }
+}
+
+fn intent_of(operation: Operation, permit_id: impl FnOnce() -> PermitId) -> Intent {
+    match operation {
+        Operation::Check => Intent::Check,
+        Operation::Report => Intent::Report,
+        Operation::Acquire => Intent::Acquire(permit_id()),
+    }
+}
+
+fn plain_answer(decided: Result<(Verdict, Option<PermitHandle>), RequestError>) -> Result<Answer, CallError> {
+    Ok(decided?.into())
 }

@@ -4,7 +4,7 @@
 //! charges to the id. It needs no signature: a forged one could do no more than a report.
 
 use super::active::ActivePolicies;
-use super::calls::{Costs, cost_of, digest};
+use super::calls::{Costs, cost_of, digest, short_hash, to_bytes};
 use super::charge::{PendingCharge, Usage};
 use super::deferred::{self, Deferral};
 use super::new_buckets::Caller;
@@ -87,14 +87,12 @@ impl Receipt {
         if !self.estimates.is_empty() {
             self.estimates.insert(0, self.checksum(&self.estimates));
         }
-        // Serializing these types to memory cannot fail.
-        URL_SAFE_NO_PAD.encode(postcard::to_stdvec(&(VERSION, self)).unwrap_or_default())
+        URL_SAFE_NO_PAD.encode(to_bytes(&(VERSION, self)))
     }
 
     fn checksum(&self, estimates: &[Estimate]) -> Estimate {
-        let content = postcard::to_stdvec(&(self.id, &self.region, self.windows_at, estimates));
-        let mut name = BucketId([0; 16]);
-        blake3::Hasher::new().update(&content.unwrap_or_default()).finalize_xof().fill(&mut name.0);
+        let content = to_bytes(&(self.id, &self.region, self.windows_at, estimates));
+        let name = BucketId(short_hash(&content));
         Estimate { policy: CHECKSUM_POLICY, name, cost: 0, is_named: false, is_only_counted: false }
     }
 

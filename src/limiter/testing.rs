@@ -6,6 +6,7 @@ use super::decide::Decide as _;
 use super::decide::Limiter;
 use super::shared::Core;
 use crate::clock;
+use crate::limiter::calls::Call;
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::BucketId;
 use crate::quota::limit::{Limit, TokenBucket, Unit};
@@ -112,14 +113,14 @@ impl Region {
         let attributes: Vec<_> = keys.iter().map(|key| (*key, "7")).collect();
         let subject = Subject::Attributes(&attributes);
         let request = Request { domain: "api", subject, cost };
-        self.limiter.check(&request, None).await.expect("a valid request")
+        self.limiter.call(&request, Call::CHECK).await.expect("a valid request").verdict
     }
 
     pub async fn report(&self, key: &str, cost: i64) -> Verdict {
         let attributes = [(key, "7")];
         let subject = Subject::Attributes(&attributes);
         let request = Request { domain: "api", subject, cost };
-        self.limiter.report(&request).await.expect("a valid request")
+        self.limiter.call(&request, Call::REPORT).await.expect("a valid request").verdict
     }
 
     pub fn written_off(&self) -> Option<String> {

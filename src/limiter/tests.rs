@@ -4,6 +4,7 @@ use super::Decide as _;
 use super::matching::{self, Intent};
 use super::testing::{Region, policy};
 use crate::clock;
+use crate::limiter::calls::{Answer, Call};
 use crate::limiter::cluster_time::Anchor;
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::{Initial, Lease, LeaseEnd, ReserveShape};
@@ -25,7 +26,7 @@ async fn a_request_denied_by_another_policy_is_not_counted_as_admitted() {
     let both = Request { domain: "api", subject: Subject::Attributes(&attributes), cost: 1 };
     let mut allowed = 0;
     for _ in 0..25 {
-        allowed += u64::from(region.limiter.check(&both, None).await.unwrap().allowed);
+        allowed += u64::from(region.limiter.call(&both, Call::CHECK).await.unwrap().verdict.allowed);
     }
     assert_eq!(allowed, 10);
     let active = region.core.active();
@@ -102,7 +103,7 @@ async fn a_handle_ends_with_the_lease_even_if_a_shadow_bucket_is_refused() {
 
     // A full store admits only the bucket that it holds.
     region.core.new_buckets().set_stored(u64::MAX);
-    let (verdict, handle) = region.limiter.acquire(&both).await.unwrap();
+    let Answer { verdict, permits: handle, .. } = region.limiter.call(&both, Call::ACQUIRE).await.unwrap();
     assert!(verdict.allowed, "{verdict:?}");
     assert_eq!(region.store.memory.buckets(), 1, "the shadow bucket is refused");
     let expires = handle.unwrap().expires;

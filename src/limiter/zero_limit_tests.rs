@@ -2,6 +2,7 @@
 
 use super::Decide as _;
 use super::testing::{self, Region};
+use crate::limiter::calls::Call;
 use crate::quota::amount::Micros;
 use crate::quota::limit::{Algorithm, Concurrent, Limit, Period, Quota, TokenBucket, Unit};
 use crate::quota::matching::{Descriptor, Request, Subject};
@@ -103,7 +104,7 @@ async fn an_override_of_zero_denies_and_spares_the_other_limits() {
     ];
     let subject = Subject::Descriptors(&descriptors);
     let request = Request { domain: "api", subject, cost: 5 };
-    let verdict = region.limiter.check(&request, None).await.unwrap();
+    let verdict = region.limiter.call(&request, Call::CHECK).await.unwrap().verdict;
     assert_eq!((verdict.allowed, verdict.limits[0].allowed, verdict.limits[1].allowed), (false, false, true));
     assert_eq!(region.check("tenant", 0).await.limits[0].remaining, 200);
 }

@@ -20,6 +20,7 @@ use super::error::ServerError;
 use super::ratelimit::Dialect;
 use super::span::record_verdict;
 use crate::limiter::Decide;
+use crate::limiter::calls::{Call, CallError};
 use crate::limiter::new_buckets::Caller;
 use crate::quota::limit::{TokenBucket, Unit};
 use crate::quota::matching::{
@@ -319,13 +320,13 @@ impl<D: Decide> Decisions<D> {
         let descriptors = descriptors(message, &entries).map_err(refused)?;
         let cost = cost(u64::from(message.hits_addend.max(1)), false);
         let request = Request { domain: &message.domain, subject: Subject::Descriptors(&descriptors), cost };
-        let verdict = match self.decide.check(&request, deadline).await {
-            Ok(verdict) => verdict,
-            Err(
+        let verdict = match self.decide.call(&request, Call { deadline, ..Call::CHECK }).await {
+            Ok(answer) => answer.verdict,
+            Err(CallError::Request(
                 error @ (RequestError::TooManyCharges
                 | RequestError::TooManyDescriptors { .. }
                 | RequestError::TooManyEntries { .. }),
-            ) => self.deny_oversized(wire.len().min(DESCRIPTORS_MAX), &error.to_string()),
+            )) => self.deny_oversized(wire.len().min(DESCRIPTORS_MAX), &error.to_string()),
             Err(error) => return Err(refused(Status::invalid_argument(error.to_string()))),
         };
         record_verdict(&message.domain, &verdict);

@@ -18,11 +18,11 @@ use super::ratelimit::{self, Dialect};
 use super::span::record_verdict;
 use crate::config::ForwardAuth;
 use crate::limiter::Decide;
-use crate::limiter::calls::Operation;
+use crate::limiter::calls::{Call, Operation};
 use crate::limiter::new_buckets::Caller;
 use crate::limiter::permits::PermitError;
 use crate::quota::matching::{Request, Subject};
-use crate::quota::verdict::{HeaderFamilies, HeaderFields, Reason, Verdict};
+use crate::quota::verdict::{HeaderFamilies, Verdict};
 use crate::telemetry::metrics::{Protocol, RequestOutcome};
 use crate::telemetry::{Metrics, trace};
 use crate::trace_span;
@@ -34,11 +34,12 @@ use http_body_util::{BodyExt as _, Full};
 use hyper::body::{Body as _, Incoming};
 use request::{DecisionBody, PermitBody, SettleBody, parse};
 use response::{
-    answer_response, json, permit_json, permit_problem, released_json, settlement_response, too_large,
-    undecided, verdict_head,
+    answer_response, json, permit_json, permit_problem, released_json, report_response, settlement_response,
+    too_large, undecided, verdict_head,
 };
 use std::convert::Infallible;
 use std::net::{IpAddr, Ipv4Addr};
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -161,11 +162,11 @@ impl<D: Decide> Endpoints<D> {
         let result = match (request.uri().path(), request.method()) {
             ("/v1/check", &Method::POST) => {
                 let span = span(request.headers(), "POST /v1/check");
-                self.check(request).instrument(span).await
+                self.decision(request, Operation::Check).instrument(span).await
             }
             ("/v1/report", &Method::POST) => {
                 let span = span(request.headers(), "POST /v1/report");
-                self.report(request).instrument(span).await
+                self.decision(request, Operation::Report).instrument(span).await
             }
             ("/v1/forward-auth", _) => {
                 let span = span(request.headers(), "/v1/forward-auth");
@@ -173,7 +174,7 @@ impl<D: Decide> Endpoints<D> {
             }
             ("/v1/acquire", &Method::POST) => {
                 let span = span(request.headers(), "POST /v1/acquire");
-                self.acquire(request).instrument(span).await
+                self.decision(request, Operation::Acquire).instrument(span).await
             }
             ("/json", _) if self.dialect.is_some() => {
                 let span = span(request.headers(), "/json");
@@ -208,61 +209,35 @@ impl<D: Decide> Endpoints<D> {
         })
     }
 
-    async fn check(&self, request: http::Request<Incoming>) -> Result<Response<Full<Bytes>>, Problem> {
+    /// `POST /v1/check`, `/v1/report` and `/v1/acquire`.
+    async fn decision(
+        &self,
+        request: http::Request<Incoming>,
+        operation: Operation,
+    ) -> Result<Response<Full<Bytes>>, Problem> {
         let bytes = self.read_body(request).await?;
         let began = Instant::now();
         let body: DecisionBody<'_> = parse(&bytes)?;
-        let answer = self.with_timeout(body.decide(&self.decide, Operation::Check)).await?;
+        // Pinned in place, because each wrapper would copy this large future.
+        let answer = self.with_timeout(pin!(body.decide(&self.decide, operation))).await?;
         let verdict = &answer.verdict;
         record_verdict(body.domain(), verdict);
-        if verdict.undecided {
-            return Err(undecided());
-        }
-        let response = answer_response(&answer, self.fields);
+        let response = match (operation, &answer.permits) {
+            (Operation::Acquire, _) if verdict.undecided => {
+                return Err(permit_problem(&PermitError::Undecided));
+            }
+            _ if verdict.undecided => return Err(undecided()),
+            (Operation::Report, _) => {
+                self.metrics.decided(Protocol::Http, RequestOutcome::Allowed, began.elapsed());
+                return Ok(report_response(&answer, self.fields));
+            }
+            (_, Some(permits)) if answer.is_remembered.is_none() => {
+                json(verdict_head(verdict, self.fields), permit_json(&permits.token, permits.expires))
+            }
+            _ => answer_response(&answer, self.fields),
+        };
         self.record_decision(verdict, began);
         Ok(response)
-    }
-
-    /// `POST /v1/report`: charges usage that has already happened to every matching limit. The body says
-    /// whether a request would pass afterwards; the status is 200 either way.
-    async fn report(&self, request: http::Request<Incoming>) -> Result<Response<Full<Bytes>>, Problem> {
-        let bytes = self.read_body(request).await?;
-        let began = Instant::now();
-        let body: DecisionBody<'_> = parse(&bytes)?;
-        let answer = self.with_timeout(body.decide(&self.decide, Operation::Report)).await?;
-        let verdict = &answer.verdict;
-        record_verdict(body.domain(), verdict);
-        if verdict.undecided {
-            return Err(undecided());
-        }
-        let mut response = answer_response(&answer, self.fields);
-        *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
-        if is_counted(verdict) {
-            *response.status_mut() = StatusCode::OK;
-            response.headers_mut().remove(HeaderFields::RETRY_AFTER);
-        }
-        self.metrics.decided(Protocol::Http, RequestOutcome::Allowed, began.elapsed());
-        Ok(response)
-    }
-
-    /// `POST /v1/acquire`: checks a request like `/v1/check` and also takes permits. The holder must renew
-    /// the returned handle before it expires, so the permits of a crashed holder become free again.
-    async fn acquire(&self, request: http::Request<Incoming>) -> Result<Response<Full<Bytes>>, Problem> {
-        let bytes = self.read_body(request).await?;
-        let began = Instant::now();
-        let body: DecisionBody<'_> = parse(&bytes)?;
-        let answer = self.with_timeout(body.decide(&self.decide, Operation::Acquire)).await?;
-        record_verdict(body.domain(), &answer.verdict);
-        if answer.verdict.undecided {
-            return Err(permit_problem(&PermitError::Undecided));
-        }
-        self.record_decision(&answer.verdict, began);
-        Ok(match answer.permits.as_ref().filter(|_| answer.is_remembered.is_none()) {
-            Some(permits) => {
-                json(verdict_head(&answer.verdict, self.fields), permit_json(&permits.token, permits.expires))
-            }
-            None => answer_response(&answer, self.fields),
-        })
     }
 
     /// `POST /v1/settle`: replaces the estimate of an admitted request with what it cost.
@@ -326,11 +301,11 @@ impl<D: Decide> Endpoints<D> {
             several => Subject::Readings(several),
         };
         let request = Request { domain: &config.domain, subject, cost: 1 };
-        let decided = self.decide.check(&request, None);
+        let decided = pin!(self.decide.call(&request, Call::CHECK));
         let decided =
-            async { decided.await.map_err(|f| Problem::new(StatusCode::BAD_REQUEST, f.to_string())) };
+            decided.map(|decided| decided.map_err(|f| Problem::new(StatusCode::BAD_REQUEST, f.to_string())));
         let verdict = match self.with_timeout(decided).await {
-            Ok(verdict) => verdict,
+            Ok(answer) => answer.verdict,
             Err(problem) if problem.status() == StatusCode::SERVICE_UNAVAILABLE => {
                 return Ok(verdict_head(&Verdict::undecided(1), self.fields));
             }
@@ -443,11 +418,4 @@ pub(crate) async fn read_any<D: Decide>(bytes: &[u8], decide: &D) -> Response<Fu
         |problem| problem.response(),
         |answer| answer_response(&answer, HeaderFamilies::default()),
     )
-}
-
-/// True if at least one limit counted the reported usage, or no limit applies.
-fn is_counted(verdict: &Verdict) -> bool {
-    let mut limits = verdict.limits.iter().filter(|limit| !limit.unlimited).peekable();
-    let uncounted = [Reason::StoreUnavailable, Reason::TooManyBuckets];
-    verdict.is_deferred || limits.peek().is_none() || limits.any(|limit| !uncounted.contains(&limit.reason))
 }

@@ -2,7 +2,7 @@
 
 use crate::support::client::{Answer, Api};
 use crate::support::cluster::{Cluster, Plan};
-use crate::support::daemon::{Daemon, Settings};
+use crate::support::daemon::{Daemon, Settings, released_binary};
 use crate::support::redis::Redis;
 use crate::support::{eventually, guide, hold};
 use serde_json::{Value, json};
@@ -67,6 +67,64 @@ async fn a_retry_is_safe_on_a_replica_and_after_a_restart() {
             assert_eq!(settle(&daemon.api().fresh(), &check, 250).await.json()["settled"], true, "{domain}");
         }
         assert_left(&member.api().fresh(), domain, 750).await;
+    }
+}
+
+/// Sends checks of no cost until one leaves a key of its own, or until one does not.
+async fn await_layout(api: &Api, redis: &Redis, has_own_key: bool) {
+    let own_keys = || async { redis.keys().await.iter().filter(|key| key.ends_with('r')).count() };
+    eventually("the layout of receipts", DEADLINE, || async {
+        let before = own_keys().await;
+        let answer = post(api, "/v1/check", &request("split", &rand::random::<u64>().to_string(), 0)).await;
+        hold(answer.json()["remembered"] == true && (own_keys().await > before) == has_own_key, || {
+            answer.text
+        })
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_replica_of_the_release_shares_ids_and_receipts() {
+    let redis = Redis::start().await;
+    let member = Daemon::start(Settings::alone(&redis.url(), POLICIES)).await;
+    let replica = Daemon::start(member.replica_settings()).await;
+    let current = [member.api(), replica.api()];
+    for api in &current {
+        await_layout(api, &redis, false).await;
+    }
+    let mut old = Daemon::down(member.replica_settings());
+    old.binary = released_binary();
+    old.spawn();
+    old.ready().await;
+    for api in &current {
+        await_layout(api, &redis, true).await;
+    }
+    for (id, from, to) in [("a", &member, &old), ("b", &replica, &old), ("c", &old, &replica)] {
+        let first = post(&from.api(), "/v1/check", &request("split", id, 300)).await;
+        assert_eq!(post(&to.api(), "/v1/check", &request("split", id, 300)).await.status, 200);
+        for daemon in [to, from] {
+            assert_eq!(settle(&daemon.api(), &first, 100).await.json()["settled"], true, "{id}");
+        }
+    }
+    assert_left(&member.api(), "split", 700).await;
+}
+
+#[tokio::test]
+async fn receipts_lock_no_new_tenant_out() {
+    let redis = Redis::start().await;
+    let more = "caller_limits: { buckets: 100 }\n".into();
+    let daemon = Daemon::start(Settings { more, ..Settings::alone(&redis.url(), POLICIES) }).await;
+    let api = daemon.api();
+    for id in 0..300 {
+        let answer = post(&api, "/v1/check", &request("split", &id.to_string(), 1)).await;
+        assert_eq!(answer.json()["remembered"], true, "{answer:?}");
+    }
+    assert!(redis.keys().await.len() > 200);
+    // The daemon counts the keys again meanwhile.
+    for tenant in 0..25 {
+        let answer = api.check("split", &[("customer", &tenant.to_string())], 1).await;
+        assert_eq!(answer.status, 200, "{answer:?}");
+        tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }
 

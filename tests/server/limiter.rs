@@ -1,5 +1,6 @@
 //! A fake limiter: exact token buckets in a map, a manual clock and injectable failures.
 
+use quorate::limiter::calls::{Answer, Call, CallError};
 use quorate::limiter::new_buckets::Caller;
 use quorate::quota::amount::{Micros, Tokens};
 use quorate::quota::bucket::BucketId;
@@ -131,11 +132,11 @@ fn bucket(policies: &[Policy], charge: &MatchedCharge) -> Option<TokenBucket> {
 }
 
 impl Decide for Limiter {
-    async fn check(
+    async fn call(
         &self,
         request: &Request<'_>,
-        deadline: Option<Duration>,
-    ) -> Result<Verdict, RequestError> {
+        Call { deadline, .. }: Call<'_>,
+    ) -> Result<Answer, CallError> {
         {
             let mut state = self.0.state.lock().unwrap();
             state.deadlines.push(deadline);
@@ -149,7 +150,7 @@ impl Decide for Limiter {
                 None => permit.await.unwrap().forget(),
             }
         }
-        self.decide(request)
+        Ok(self.decide(request)?.into())
     }
 
     fn on_behalf_of(&self, caller: Caller) -> Self {

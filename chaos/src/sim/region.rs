@@ -13,7 +13,7 @@ use super::store::route::Route;
 use super::store::server::StoreServer;
 use quorate::limiter::Decide as _;
 use quorate::limiter::active::ActivePolicies;
-use quorate::limiter::calls::{Answer, Call, Operation};
+use quorate::limiter::calls::{Answer, Call};
 use quorate::limiter::receipt::ActualCosts;
 use quorate::quota::amount::{Micros, Tokens};
 use quorate::quota::bucket::{BucketId, Initial, InitialLevel, ReserveShape};
@@ -204,15 +204,16 @@ impl Region {
         let daemon = self.next_daemon()?;
         let request =
             Request { domain: DOMAIN, subject: Subject::Attributes(attributes), cost: cost.floor() };
-        let decided = daemon.machine.run(daemon.limiter.check(&request, Some(CALLER_TIMEOUT)));
-        tokio::time::timeout(CALLER_TIMEOUT, decided).await.ok()??.ok()
+        let call = Call { deadline: Some(CALLER_TIMEOUT), ..Call::CHECK };
+        let decided = daemon.machine.run(daemon.limiter.call(&request, call));
+        tokio::time::timeout(CALLER_TIMEOUT, decided).await.ok()??.ok().map(|answer| answer.verdict)
     }
 
     /// Checks with an `id`. `None` if the daemon does not answer, or refuses the id.
     pub async fn check_once(&self, attribute: (&str, &str), cost: i64, id: &str) -> Option<Answer> {
         let (daemon, attributes) = (self.next_daemon()?, [attribute]);
         let request = Request { domain: DOMAIN, subject: Subject::Attributes(&attributes), cost };
-        let call = Call { operation: Operation::Check, id: Some(id), costs: None };
+        let call = Call { id: Some(id), ..Call::CHECK };
         tokio::time::timeout(CALLER_TIMEOUT, daemon.machine.run(daemon.limiter.call(&request, call)))
             .await
             .ok()??
@@ -239,7 +240,7 @@ impl Region {
         let attributes = [(key, value)];
         let request =
             Request { domain: DOMAIN, subject: Subject::Attributes(&attributes), cost: cost.floor() };
-        let reported = daemon.machine.run(daemon.limiter.report(&request));
+        let reported = daemon.machine.run(daemon.limiter.call(&request, Call::REPORT));
         // The report may fail: the checkers observe the store.
         let _ = tokio::time::timeout(CALLER_TIMEOUT, reported).await;
     }
@@ -264,8 +265,8 @@ impl Region {
         let attributes = [(key, value)];
         let subject = Subject::Attributes(&attributes);
         let request = Request { domain: DOMAIN, subject, cost };
-        let acquired = daemon.machine.run(daemon.limiter.acquire(&request));
-        let (_, handle) = tokio::time::timeout(CALLER_TIMEOUT, acquired).await.ok()??.ok()?;
+        let acquired = daemon.machine.run(daemon.limiter.call(&request, Call::ACQUIRE));
+        let handle = tokio::time::timeout(CALLER_TIMEOUT, acquired).await.ok()??.ok()?.permits;
         handle.map(|handle| (handle.token, handle.expires))
     }
 

@@ -1,6 +1,6 @@
 use super::*;
 use crate::limiter::Decide as _;
-use crate::limiter::calls::{Call, CallError, IdConflict, Operation};
+use crate::limiter::calls::{Call, CallError, IdConflict};
 use crate::limiter::cluster_time::Anchor;
 use crate::limiter::receipt::{ActualCosts, SettleError};
 use crate::limiter::testing::{Region, policy};
@@ -85,7 +85,7 @@ async fn what_another_policy_refuses_is_not_counted() {
     let region = without_store(&[quota("q"), Policy { on_store_failure: OnStoreFailure::Deny, ..rate("d") }]);
     assert!(!region.check_all(&["q", "d"], 10).await.allowed);
     let both = Request { domain: "api", subject: Subject::Attributes(&[("q", "7"), ("d", "7")]), cost: 5 };
-    assert!(!region.limiter.report(&both).await.unwrap().is_deferred);
+    assert!(!region.limiter.call(&both, Call::REPORT).await.unwrap().verdict.is_deferred);
     recover(&region).await;
     assert_eq!(left(&region, "q").await, 200);
 }
@@ -95,7 +95,7 @@ async fn ids_and_settlements_work_without_the_store() {
     let region = without_store(&[quota("q")]);
     let check = async |cost| {
         let request = Request { domain: "api", subject: Subject::Attributes(&[("q", "7")]), cost };
-        region.limiter.call(&request, Call { operation: Operation::Check, id: Some("a"), costs: None }).await
+        region.limiter.call(&request, Call { id: Some("a"), ..Call::CHECK }).await
     };
     let receipt = check(100).await.unwrap().receipt.unwrap();
     assert_eq!(check(100).await.unwrap().receipt.as_ref(), Some(&receipt));

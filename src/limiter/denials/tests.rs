@@ -1,5 +1,6 @@
 use super::*;
 use crate::limiter::Decide as _;
+use crate::limiter::calls::Call;
 use crate::limiter::demand::RequestState;
 use crate::limiter::testing::{Region, policy};
 use crate::quota::bucket::{DebtRule, Initial, InitialLevel, Refill};
@@ -166,7 +167,7 @@ async fn only_single_enforced_charges_are_cached() {
         let attributes = [("shadow", "7"), ("tenant", "7")];
         let subject = Subject::Attributes(&attributes);
         let both = Request { domain: "api", subject, cost: 1 };
-        assert!(!region.limiter.check(&both, None).await.unwrap().allowed);
+        assert!(!region.limiter.call(&both, Call::CHECK).await.unwrap().verdict.allowed);
     }
     assert_eq!((region.takes() - takes, region.cache_hits()), (7, cache_hits));
 }

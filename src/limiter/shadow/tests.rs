@@ -1,6 +1,7 @@
 //! Shadow policies in one of two regions. The pool stays full, and no lease arrives.
 
 use crate::limiter::Decide as _;
+use crate::limiter::calls::Call;
 use crate::limiter::testing::{self, Region};
 use crate::quota::amount::Micros;
 use crate::quota::limit::{Algorithm, Concurrent, Limit, Period, Quota, TokenBucket, Unit};
@@ -65,7 +66,10 @@ async fn permits_count_as_if_their_leases_had_arrived() {
         Region::new(&[shadow(Limit::Concurrent(Concurrent { permits: 2, ttl: Micros::seconds(60) }))]);
     for reason in [Reason::Ok, Reason::Ok, Reason::Shadow] {
         assert_eq!(region.check("tenant", 1).await.limits[0].reason, reason);
-        assert_eq!(region.limiter.acquire(&request(1)).await.unwrap().0.limits[0].reason, reason);
+        assert_eq!(
+            region.limiter.call(&request(1), Call::ACQUIRE).await.unwrap().verdict.limits[0].reason,
+            reason
+        );
     }
 }
 
@@ -89,7 +93,8 @@ async fn there_is_no_credit_where_enforcement_would_get_no_lease() {
 
     let region = Region::with_time(&[shadow(QUOTA)]);
     region.core.pool().note_lease(Micros::millis(200), Micros::millis(200));
-    let hurried = region.limiter.check(&request(1), Some(Duration::from_millis(15))).await.unwrap();
+    let call = Call { deadline: Some(Duration::from_millis(15)), ..Call::CHECK };
+    let hurried = region.limiter.call(&request(1), call).await.unwrap().verdict;
     assert_eq!(hurried.limits[0].reason, Reason::Shadow, "the caller would have given up");
 }
 

@@ -1,5 +1,6 @@
 //! Which requests wait, in a region whose leases never arrive.
 
+use crate::limiter::calls::Call;
 use crate::limiter::demand::RequestState;
 use crate::limiter::testing::{self, Region};
 use crate::limiter::{Core, Decide as _};
@@ -28,7 +29,8 @@ fn waiting(seconds: i64) -> Policy {
 fn at_once(region: &Region, cost: i64, deadline_s: Option<u64>) -> Option<Verdict> {
     let subject = Subject::Attributes(&[("tenant", "7")]);
     let request = Request { domain: "api", subject, cost };
-    region.limiter.check(&request, deadline_s.map(Duration::from_secs)).now_or_never().map(Result::unwrap)
+    let call = Call { deadline: deadline_s.map(Duration::from_secs), ..Call::CHECK };
+    region.limiter.call(&request, call).now_or_never().map(|answer| answer.unwrap().verdict)
 }
 
 #[tokio::test]

@@ -37,18 +37,6 @@ pub fn parse<'b, T: Deserialize<'b>>(bytes: &'b [u8]) -> Result<T, Problem> {
     })
 }
 
-/// Runs the limiter operation of an endpoint. Only the plain check is not boxed, to keep its future small.
-async fn run<D: Decide>(decide: &D, request: &Request<'_>, call: Call<'_>) -> Result<Answer, CallError> {
-    if call.id.is_some() || call.costs.is_some() {
-        return Box::pin(decide.call(request, call)).await;
-    }
-    Ok(Answer::from(match call.operation {
-        Operation::Check => (decide.check(request, None).await?, None),
-        Operation::Report => (Box::pin(decide.report(request)).await?, None),
-        Operation::Acquire => Box::pin(decide.acquire(request)).await?,
-    }))
-}
-
 /// The body of `/v1/check`, `/v1/report` and `/v1/acquire`. It has either `attributes` or `descriptors`.
 #[derive(serde::Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
@@ -101,7 +89,7 @@ impl DecisionBody<'_> {
         }
         let least = if operation == Operation::Acquire { 0 } else { -COST_MAX };
         let costs = self.costs.as_ref().map(|costs| named_costs(costs, least)).transpose()?;
-        let call = Call { operation, id, costs: costs.as_deref() };
+        let call = Call { operation, id, costs: costs.as_deref(), deadline: None };
         let checked = match (&self.attributes, &self.descriptors) {
             (Some(Members(none)), None) if none.is_empty() && !domain.is_empty() => {
                 Err(RequestError::NoEntries { place: RequestPart::Attributes }.into())
@@ -109,7 +97,7 @@ impl DecisionBody<'_> {
             (Some(Members(attributes)), None) => {
                 let attributes: Vec<_> = attributes.iter().map(|(k, v)| (k.as_str(), v.as_str())).collect();
                 let request = Request { domain, subject: Subject::Attributes(&attributes), cost };
-                run(decide, &request, call).await
+                decide.call(&request, call).await
             }
             (None, Some(wire)) if wire.iter().any(Vec::is_empty) && !domain.is_empty() => {
                 let index = wire.iter().take_while(|entries| !entries.is_empty()).count();
@@ -126,7 +114,7 @@ impl DecisionBody<'_> {
                 };
                 let descriptors: Vec<_> = wire.iter().map(descriptor).collect();
                 let request = Request { domain, subject: Subject::Descriptors(&descriptors), cost };
-                run(decide, &request, call).await
+                decide.call(&request, call).await
             }
             (Some(_), Some(_)) => {
                 return Err(Problem::at("#/attributes", "stands beside `descriptors`; send one of them"));

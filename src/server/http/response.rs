@@ -4,7 +4,7 @@ use crate::limiter::calls::Answer;
 use crate::limiter::permits::PermitError;
 use crate::limiter::receipt::Settlement;
 use crate::quota::amount::Micros;
-use crate::quota::verdict::{HeaderFamilies, HeaderFields, LimitVerdict, Verdict};
+use crate::quota::verdict::{HeaderFamilies, HeaderFields, LimitVerdict, Reason, Verdict};
 use crate::server::body_limits::BODY_MAX;
 use crate::server::problem::Problem;
 use bytes::Bytes;
@@ -24,6 +24,24 @@ pub fn answer_response(answer: &Answer, fields: HeaderFamilies) -> Response<Full
         ..AnswerJson::of(verdict, &answer.unknown_costs)
     };
     json(verdict_head(verdict, fields), body.to_vec())
+}
+
+/// The body says whether a request would pass afterwards, and the status whether the usage is counted.
+pub fn report_response(answer: &Answer, fields: HeaderFamilies) -> Response<Full<Bytes>> {
+    let mut response = answer_response(answer, fields);
+    *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
+    if is_counted(&answer.verdict) {
+        *response.status_mut() = StatusCode::OK;
+        response.headers_mut().remove(HeaderFields::RETRY_AFTER);
+    }
+    response
+}
+
+/// True if at least one limit counted the reported usage, or no limit applies.
+fn is_counted(verdict: &Verdict) -> bool {
+    let mut limits = verdict.limits.iter().filter(|limit| !limit.unlimited).peekable();
+    let uncounted = [Reason::StoreUnavailable, Reason::TooManyBuckets];
+    verdict.is_deferred || limits.peek().is_none() || limits.any(|limit| !uncounted.contains(&limit.reason))
 }
 
 pub fn settlement_response(settlement: &Settlement) -> Response<Full<Bytes>> {
@@ -186,7 +204,7 @@ impl<'a> AnswerJson<'a> {
     }
 
     fn to_vec(&self) -> Vec<u8> {
-        let mut body = Vec::with_capacity(64 + self.limits.0.len() * 192);
+        let mut body = Vec::with_capacity(64 + self.limits.0.len() * 192 + self.receipt.map_or(0, str::len));
         // Serializing these types to memory cannot fail.
         let _ = serde_json::to_writer(&mut body, self);
         body

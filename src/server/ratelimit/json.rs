@@ -5,6 +5,7 @@
 use super::dialect::Dialect;
 use super::metadata;
 use crate::limiter::Decide;
+use crate::limiter::calls::Call;
 
 use crate::quota::limit::{TokenBucket, Unit};
 use crate::quota::matching::{COST_MAX, Descriptor, Request, Subject};
@@ -107,7 +108,8 @@ pub async fn decide<D: Decide>(
     let entries: Vec<Vec<(&str, &str)>> = body.descriptors.iter().map(JsonDescriptor::entries).collect();
     let descriptors: Vec<_> = body.descriptors.iter().zip(&entries).map(|(d, e)| d.with(e, cost)).collect();
     let request = Request { domain: &body.domain, subject: Subject::Descriptors(&descriptors), cost };
-    let verdict = decide.check(&request, None).await.map_err(|error| invalid(error.to_string()))?;
+    let verdict =
+        decide.call(&request, Call::CHECK).await.map_err(|error| invalid(error.to_string()))?.verdict;
     record_verdict(&body.domain, &verdict);
     let answer = dialect.answer((&body.domain, &descriptors, hits.saturated()), &verdict);
     let answer = answer.map_err(|why| Problem::new(StatusCode::SERVICE_UNAVAILABLE, why))?;
