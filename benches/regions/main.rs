@@ -3,6 +3,7 @@
 //! | arguments | measures | takes |
 //! | --- | --- | --- |
 //! | none, or `-- decisions [TENANTS]` | `strict`, `split` and limitador side by side | four minutes |
+//! | `-- applications` | HTTP with ids, a plan, usage and settlements | two minutes |
 //! | `-- idle [TENANTS]` | what a million idle leases cost | up to ten minutes |
 //! | `-- faults [FAULT]` | how soon tenants are served after losing a region or its data | a minute |
 //! | `-- outages [OUTAGE]...` | what faults cost callers, by policy; `outages --help` has its flags | nine minutes |
@@ -11,6 +12,7 @@
 //! `DAEMON_BINARY` names another build of the daemon, and `LIMITADOR_BINARY` limitador's server.
 #![allow(clippy::disallowed_methods, reason = "tests and benchmarks measure with whatever clock they like")]
 
+mod applications;
 mod cluster;
 mod customers;
 mod decisions;
@@ -37,6 +39,7 @@ async fn main() -> anyhow::Result<()> {
         ["--list", ..] => {}
         [] | ["decisions"] => decisions::compare(100_000).await,
         ["decisions", tenants] => decisions::compare(number(tenants)?).await,
+        ["applications"] => applications::compare().await,
         ["idle"] => idle::compare(1_000_000).await,
         ["idle", tenants] => idle::compare(number(tenants)?).await,
         ["faults"] => faults::measure(Fault::value_variants()).await,
@@ -45,7 +48,7 @@ async fn main() -> anyhow::Result<()> {
         ["customers"] => customers::measure(1_000_000).await,
         ["customers", customers] => customers::measure(number(customers)?).await,
         _ => bail!(
-            "want nothing, `decisions [TENANTS]`, `idle [TENANTS]`, `faults [FAULT]`, `outages [OUTAGE]` or `customers [CUSTOMERS]`"
+            "want nothing, `decisions [TENANTS]`, `applications`, `idle [TENANTS]`, `faults [FAULT]`, `outages [OUTAGE]` or `customers [CUSTOMERS]`"
         ),
     }
     Ok(())
