@@ -36,8 +36,8 @@ pub(super) struct Coverage {
     pub(super) returned_by_hold: u64,
     /// Requests that found or left usage, in `take.lua` and in `take_counts.lua`.
     pub(super) usage: [u64; 2],
-    /// Steps that were refused and that applied, for each action on a receipt.
-    steps: [[u64; 2]; 5],
+    /// Steps that were refused and that applied, for each action on a receipt but retiring.
+    steps: [[u64; 2]; 4],
     /// Loans of 0.2.0.
     pub(super) loans: u64,
 }

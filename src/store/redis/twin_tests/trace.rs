@@ -204,6 +204,8 @@ impl<'a> Trace<'a> {
         let limits = self.receipt_limits();
         for _ in 0..self.rng.random_range(1..6) {
             let receipt = self.rng.random_bool(0.25).then(|| Box::new(self.receipt_step(limits)));
+            // Nothing may expire where the clock runs backwards. `receipts` retires them on a steady one.
+            let receipt = receipt.filter(|step| step.action != ReceiptAction::Retire);
             let mut take = Take { receipt, ..Take::default() };
             if counted {
                 let claims = self.rng.random_range(0..4);
