@@ -37,7 +37,7 @@ struct Inner {
     /// The ids of the top-ups that have been added.
     top_ups: BTreeSet<String>,
     added: BTreeMap<BucketId, u64>,
-    /// The cluster time of each restart, by its customer and id.
+    /// The start of the window that each restart began, by its customer and id.
     restarts: BTreeMap<(CustomerId, String), Micros>,
     /// The token bucket's policy and the regions that serve callers, at the last commit.
     layout: Option<(Policy, Vec<RegionName>)>,
@@ -217,7 +217,9 @@ impl Inner {
             Op::Restart(restart) => {
                 events
                     .find(|event| event.change == CustomerEventKind::Restarted { id: restart.id.clone() })?;
-                self.restarts.entry((CustomerId::of(&restart.customer), restart.id.clone())).or_insert(now);
+                let id = CustomerId::of(&restart.customer);
+                let window = pool.customers().window_at(quota, id.mark(BucketId::default()), now)?;
+                self.restarts.entry((id, restart.id.clone())).or_insert(window.start);
             }
             _ => {}
         }
@@ -279,8 +281,7 @@ impl Inner {
         let others = self.windows.iter().filter(|(id, other)| is_own(id) && other.admitted > 0);
         let restarts =
             || self.restarts.iter().filter(|((of, _), _)| *of == CustomerId::in_bucket(spent.bucket));
-        let is_restart =
-            |start: Micros| restarts().any(|(_, at)| (*at - start).0.abs() < Micros::seconds(2).0);
+        let is_restart = |start: Micros| restarts().any(|(_, at)| *at == start);
         let others = others.filter(|(_, other)| !is_restart(start) && !is_restart(other.start));
         let apart = others.map(|(_, other)| (other.start - start).0.abs()).min()?;
         (Micros(apart) < self.period?.shortest())
