@@ -53,6 +53,8 @@ struct Watched {
     /// The largest size since the first use.
     largest: Option<Size>,
     committed: Size,
+    /// The largest starting credit that it has got, which an own limit only hides.
+    credit: u64,
     /// What changes may have added to a token bucket.
     extra: i64,
     meter: Meter,
@@ -76,13 +78,18 @@ struct WindowUse {
 }
 
 impl Size {
-    fn of(policy: &Policy, book: &Book, customer: CustomerId) -> Option<Self> {
+    fn of(policy: &Policy, book: &Book, customer: CustomerId, credit: &mut u64) -> Option<Self> {
         let terms = book.get(customer).and_then(|known| known.terms.as_ref());
         let own = terms
             .and_then(|terms| terms.limits.iter().find(|(name, _)| *name == policy.name))
             .map(|(_, own)| *own);
         let of_plan = || policy.plans.as_ref()?.amounts.get(terms?.plan.as_ref()?).copied();
-        let (tokens, rate) = match own.or_else(of_plan).or_else(|| policy.limit.amount())? {
+        let mut offered = of_plan().or_else(|| policy.limit.amount())?;
+        if let (Amount::Quota(tokens), true) = (&mut offered, policy.is_prepaid() && terms.is_some()) {
+            *credit = (*credit).max(*tokens);
+            *tokens = *credit;
+        }
+        let (tokens, rate) = match own.unwrap_or(offered) {
             _ if terms.is_none() && policy.period() == Some(Period::Never) => (0, Rate::ZERO),
             Amount::Quota(tokens) | Amount::Permits(tokens) => (tokens, Rate::ZERO),
             Amount::Rate(bucket) => (bucket.burst, bucket.rate()),
@@ -241,8 +248,8 @@ impl Inner {
             .filter_map(|policy| Some((POLICIES.into_iter().find(|name| **name == *policy.name)?, policy)))
         {
             for customer in *IDS {
-                let Some(size) = Size::of(policy, book, customer) else { continue };
                 let watched = self.by_customer.entry((name, customer)).or_default();
+                let Some(size) = Size::of(policy, book, customer, &mut watched.credit) else { continue };
                 watched.recent.insert(size, now);
                 watched.largest = watched.largest.map(|largest| largest.widened(size));
                 also(watched, size);
