@@ -9,8 +9,7 @@ use super::members::{Member, MemberPhase, Members};
 use super::record::{LeaseRecord, REQUEST_AGE_MAX};
 use crate::bugs::{Bug, planted};
 use crate::quota::amount::Micros;
-use crate::quota::bucket::Liveness;
-use crate::quota::bucket::Part;
+use crate::quota::bucket::{Liveness, Part};
 use crate::quota::policy::{Division, Policy, RegionName};
 use serde::{Deserialize, Serialize};
 

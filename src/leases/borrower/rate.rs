@@ -420,7 +420,10 @@ impl<'a> Planner<'a> {
 
     /// Whether their `remaining` is too high, or lacks more than this region's reserve.
     fn is_misread(&self) -> bool {
-        let error = |promised: Tokens| (promised - self.o.s.level.or_zero()).max(self.spare() - promised);
+        let s = self.o.s;
+        // A record does not count on the reserve's refill, so reports of that would never end.
+        let spare = self.spare() - s.share.rate.during(s.now - self.o.exchange.requested_at());
+        let error = |promised: Tokens| (promised - s.level.or_zero()).max(spare - promised);
         self.promised()
             .is_some_and(|promised| error(promised) > self.rate.during(IDLE_AFTER).max(MISREAD_MIN))
     }

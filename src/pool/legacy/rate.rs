@@ -1,7 +1,6 @@
 //! Allocation for token buckets: rate, burst and tokens under a lease.
 
-use super::contention::SHARES_TOKENS;
-use super::contention::{PUSH_WINDOW, lacks_tokens, others_lack_tokens};
+use super::contention::{PUSH_WINDOW, SHARES_TOKENS, lacks_tokens, others_lack_tokens};
 use super::fair_share::{FairShare, fair_shares, need, on_demand};
 use crate::pool::allocate::offer::Allocation;
 use crate::pool::capacity::PoolCapacity;
