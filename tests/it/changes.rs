@@ -126,9 +126,12 @@ policies:
         tokio::time::sleep(Duration::from_secs(6)).await;
         answer.json()
     };
+    let parts = async || cluster.daemons[0].state().await.expect("a state")["policies"][0]["parts"].clone();
+    let before = parts().await;
     apply("policies: []").await;
     let applied = apply(&STRICT.replace("strict", "split")).await;
     assert_eq!(applied["layout_changes"][0]["policy"], "plan", "{applied}");
+    assert_eq!(parts().await, before, "the state shows the running window's reserves");
     for api in cluster.apis() {
         assert!(!spends(&api, "7", 16).await, "only 15 are left");
     }

@@ -115,6 +115,9 @@ fn policy_states(daemon: &MemberDaemon, pool: &Pool) -> Vec<PolicyState> {
         .map(|view| {
             let policy = view.policy;
             let counts = active.policy(view.id).map(|a| (a.metrics.admitted(), a.metrics.denied()));
+            let window = now.and_then(|now| policy.window_at(now));
+            let running = (pool.limits().schedule(view.id).zip(window))
+                .and_then(|(schedule, window)| schedule.entitled(&policy.limit, policy.scale, window.start));
             PolicyState {
                 name: policy.name.to_string(),
                 domain: policy.domain.to_string(),
@@ -129,7 +132,10 @@ fn policy_states(daemon: &MemberDaemon, pool: &Pool) -> Vec<PolicyState> {
                 rate: view.division.map(|division| division.rate.0),
                 burst: view.division.map(|division| policy.scale.shown(division.burst).0),
                 overshoot: view.division.map_or(0, |division| policy.scale.shown(division.overshoot()).0),
-                parts: shares(pool, view.id, |region| pool.limits().usable_reserve(view.id, region)),
+                parts: shares(pool, view.id, |region| match &running {
+                    Some(division) => division.shares.get(usize::from(region.0)).copied(),
+                    None => pool.limits().usable_reserve(view.id, region),
+                }),
                 customer_key: policy.customer_key().map(str::to_owned),
                 plans: policy
                     .plans
@@ -146,9 +152,9 @@ fn policy_states(daemon: &MemberDaemon, pool: &Pool) -> Vec<PolicyState> {
                     _ => "burst",
                 }
                 .into(),
-                window_end_ms: now
+                window_end_ms: window
                     .filter(|_| !policy.is_prepaid())
-                    .and_then(|now| u64::try_from(policy.window_at(now)?.end.ceil_millis()).ok()),
+                    .and_then(|window| u64::try_from(window.end.ceil_millis()).ok()),
                 on_partition: policy.on_partition.map(|value| value.name().into()).unwrap_or_default(),
                 on_store_failure: on_store_failure(policy.on_store_failure).into(),
                 wait_ms: u64::try_from(policy.wait.ceil_millis()).unwrap_or(0),

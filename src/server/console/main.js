@@ -3,7 +3,7 @@
 import { announce, draw, h } from "./dom.js";
 import { model, start, watch, watchEvents } from "./model.js";
 import * as f from "./format.js";
-import { badge, withholds } from "./parts.js";
+import { badge, layoutWords, withholds } from "./parts.js";
 import { overview } from "./overview.js";
 import { policyView } from "./policy.js";
 import { bucketView, leaveBucket } from "./bucket.js";
@@ -157,9 +157,8 @@ function banners() {
     const more = state.withheld_count > shown.length ? ` ${f.count(state.withheld_count - shown.length)} more quotas do too.` : "";
     banner("withheld", "warn", "Withheld", `${shown.map(withholds).join(" ")}${more} See: quorate withheld give-back --help`);
   }
-  for (const { policy, mode, from_ms: from, waits_for: awaited } of (state.layout_changes ?? []).slice(0, 3)) {
-    const once = awaited.length > 0 ? `, once acknowledged by ${awaited.join(", ")}` : "";
-    banner(`layout-${policy}`, "warn", "Next window", `${policy} stays ${mode} with its former shares until its window ends. The new ones hold from ${f.dateTime(from)}${once}.`);
+  for (const change of (state.layout_changes ?? []).filter((change) => change.waits_for.length > 0).slice(0, 3)) {
+    banner(`layout-${change.policy}`, "warn", "Next window", layoutWords(change));
   }
   const others = regions.filter(([, region]) => region.reachable && !region.me).flatMap(([name, region]) => (region.said?.warnings ?? []).map((text) => `${name}: ${text}`));
   [...(state.warnings ?? []), ...others].forEach((text, at) => banner(`warning-${at}`, "warn", "Warning", text));

@@ -3,7 +3,7 @@
 import { h } from "./dom.js";
 import { model } from "./model.js";
 import * as f from "./format.js";
-import { badge, bar, bucketLink, busiest, empty, health, limitRate, limitWords, offeredWords, policyLink, regionName, regionNames, shares, stale, sums, withoutWaiting } from "./parts.js";
+import { badge, bar, bucketLink, busiest, empty, health, limitRate, limitWords, offeredWords, policyLink, regionName, regionNames, runningMode, shares, stale, sums, withoutWaiting } from "./parts.js";
 import { sparkline } from "./chart.js";
 import { lead } from "./change.js";
 
@@ -173,6 +173,7 @@ function policyCard(policy) {
         "p",
         {},
         h("span", { class: `badge mode ${limited ? policy.mode : "plain"}` }, policy.mode),
+        runningMode(policy) !== policy.mode && [" ", badge("plain", `${runningMode(policy)} until the window ends`)],
         policy.shadow && [" ", badge("plain", "shadow", "It only counts")],
         fallbacks > 0 && [" ", badge("bad", `on_store_failure: ${policy.on_store_failure}`)],
       ),
@@ -181,8 +182,8 @@ function policyCard(policy) {
     ),
     h(
       "div",
-      { class: `shared ${stale() && policy.mode !== "split" ? "stale" : ""}` },
-      h("h4", {}, limited ? shareTitle(policy, traffic) : "No limit", limited && policy.mode !== "split" && stale() && ` (${stale()})`),
+      { class: `shared ${stale() && runningMode(policy) !== "split" ? "stale" : ""}` },
+      h("h4", {}, limited ? shareTitle(policy, traffic) : "No limit", limited && runningMode(policy) !== "split" && stale() && ` (${stale()})`),
       limited && bar(shares(policy, traffic), `How ${policy.name} is shared`),
     ),
     h(
@@ -196,7 +197,7 @@ function policyCard(policy) {
       ),
       sparkline(policy.name, limit),
       h("p", { class: "muted small" }, "last 5 min", limited && limitWords(policy, traffic) && ` · ${limitWords(policy, traffic)}`),
-      limited && policy.mode !== "split" && decisions > 0 && h("p", { class: "small" }, withoutWaiting({ decisions, waited }), h("span", { class: "muted" }, " decided without waiting")),
+      limited && runningMode(policy) !== "split" && decisions > 0 && h("p", { class: "small" }, withoutWaiting({ decisions, waited }), h("span", { class: "muted" }, " decided without waiting")),
       limited && busiestWords(policy),
     ),
   );

@@ -55,12 +55,27 @@ export function health(name, region) {
   return { kind: "ok", text: "Healthy", detail: "" };
 }
 
+/** The policy's change of mode, reserve or weights that waits for the next window, if it has one. */
+export function layoutChange(policy) {
+  return model.state.layout_changes?.find((change) => change.policy === policy.name);
+}
+
+export function layoutWords({ policy, mode, from_ms: from, waits_for: awaited }) {
+  const once = awaited.length > 0 ? `, once acknowledged by ${awaited.join(", ")}` : "";
+  return `${policy} stays ${mode} with its former shares until its window ends. The new ones hold from ${f.dateTime(from)}${once}.`;
+}
+
+/** The mode by which the policy decides now. */
+export function runningMode(policy) {
+  return layoutChange(policy)?.mode ?? policy.mode;
+}
+
 /** Breaks a policy's limit into segments `[{ kind, region, value }]` and a total, in the policy's unit. */
 export function shares(policy, traffic) {
   const books = traffic?.books;
   const unit = policy.rate > 0 ? "rate" : "burst";
   const show = unit === "rate" ? f.microRate : f.tokens;
-  if (policy.mode === "split") {
+  if (runningMode(policy) === "split") {
     const segments = policy.parts.map((part) => ({ kind: "part", region: part.region, value: part[unit] }));
     return { unit, show, whole: policy[unit], segments, buckets: 1 };
   }

@@ -3,7 +3,7 @@
 import { h } from "./dom.js";
 import { model } from "./model.js";
 import * as f from "./format.js";
-import { badge, bar, bound, empty, holds, limitRate, limitWords, offeredWords, regionName, regionNames, shares, stale, sums, withoutWaiting } from "./parts.js";
+import { badge, bar, bound, empty, holds, layoutChange, layoutWords, limitRate, limitWords, offeredWords, regionName, regionNames, runningMode, shares, stale, sums, withoutWaiting } from "./parts.js";
 import { chart } from "./chart.js";
 import { hotTable } from "./overview.js";
 
@@ -29,8 +29,8 @@ export function policyView(name) {
       h("h2", { id: "passes" }, "What passes"),
       chart(name, limited ? limitRate(policy, traffic) : undefined, limited ? limitWords(policy, traffic) : ""),
     ),
-    limited && h("section", { "aria-labelledby": "shared" }, h("h2", { id: "shared" }, "How it is shared", policy.mode !== "split" && stale() && h("small", { class: "muted" }, ` ${stale()}`)), sharedBars(policy, traffic)),
-    limited && policy.mode !== "split" && waiting(policy, traffic),
+    limited && h("section", { "aria-labelledby": "shared" }, h("h2", { id: "shared" }, "How it is shared", runningMode(policy) !== "split" && stale() && h("small", { class: "muted" }, ` ${stale()}`)), sharedBars(policy, traffic)),
+    limited && runningMode(policy) !== "split" && waiting(policy, traffic),
     limited && policy.on_partition !== "local" && cutOff(policy, hot),
     h(
       "section",
@@ -50,7 +50,7 @@ function promise(policy) {
     strict: "Never more than that, whatever is partitioned, restarted or lost. A region that is cut off goes on with its reserve.",
     approximate: "Never more than that. A region that is cut off goes on with its reserve and its part of the overshoot.",
     split: "Each region has a fixed part, and needs no word from the others.",
-  }[policy.mode];
+  }[runningMode(policy)];
   const unit = policy.cost ? ` of ${policy.cost}` : policy.holds === "burst" ? " tokens" : "";
   const chosen = {
     keep: policy.rate ? `${cut} For an hour it also keeps a part of its lease (on_partition: keep).` : cut,
@@ -63,6 +63,7 @@ function promise(policy) {
     offeredWords(policy).slice(1).map((words) => h("p", {}, words)),
     policy.customer_key && h("p", {}, "A customer may have a limit of its own."),
     policy.window_end_ms && h("p", { class: "window-end" }, `The running window ends at ${f.dateTime(policy.window_end_ms)}${policy.customer_key ? ", unless a customer has an anchor" : ""}.`),
+    layoutChange(policy) && h("p", { class: "next-window" }, layoutWords(layoutChange(policy))),
     h("p", { class: "muted" }, chosen ?? cut, ` While its store is away a region ${{ allow: "lets everything through", allow_and_count: "lets everything through and charges it later", deny: "denies", local: "counts in memory" }[policy.on_store_failure]} (on_store_failure: ${policy.on_store_failure}).`),
   );
 }
@@ -70,7 +71,7 @@ function promise(policy) {
 function sharedBars(policy, traffic) {
   const share = shares(policy, traffic);
   const first = bar(share, share.unit === "rate" ? "Rate" : holds(policy));
-  if (share.unit !== "rate" || policy.mode === "split" || !traffic?.books) {
+  if (share.unit !== "rate" || runningMode(policy) === "split" || !traffic?.books) {
     const whose = traffic?.books ? "the buckets with demand" : `each bucket${withoutPlan(policy)}`;
     return h("div", { class: "card" }, h("h3", {}, `${share.unit === "rate" ? "Rate" : holds(policy)} of ${whose}`), first);
   }

@@ -1,4 +1,4 @@
-//! A quota after data loss, on a phone.
+//! A quota after data loss and after a change of mode, on a phone.
 
 use super::fixture::SOON;
 use crate::support::browser::Browser;
@@ -47,5 +47,12 @@ async fn shows_what_a_quota_withholds_and_who_gave_it_back() {
         hold(!banners.contains("withholds"), || banners)
     })
     .await;
+
+    let split = POLICIES.replace("strict, reserve: 30%", "split");
+    let answer = daemon.admin().put_yaml("/v1/policies", &split).await.expect("an answer");
+    assert_eq!(answer.status, 200, "{}", answer.text);
+    go("#/policies/plan").await;
+    browser.shows(".next-window", "plan stays strict", SOON).await;
+    browser.shows(".promise", "goes on with its reserve", SOON).await;
     assert_eq!(browser.complaints().await, Vec::<String>::new());
 }
