@@ -327,6 +327,8 @@ fn report_demand(core: &Core, charges: &mut [PendingCharge<'_>], taken: &Taken) 
             // all see the same level, so the overflow counts only once.
             demand.add_refund(overflow + paid_debt(pending, result));
             refunded.push(pending.bucket());
+            // The lease loop has a thread of its own, and may read the level at once.
+            demand.set_level(level, taken.now);
             core.demand().flag(demand);
         }
         if pending.usage != Usage::Fitting {
