@@ -43,7 +43,11 @@ pub(super) fn quota_left(core: &Core, pending: &PendingCharge<'_>, result: &Take
     let share = pending.window().map_or(pending.policy.share, |window| pending.policy.share_in(window));
     let allotted = result.cap - share.cap();
     let outside = match core.pool().known(pending.policy.id, pending.bucket()) {
-        Some((reach, _)) => reach.beyond(allotted, LastRequest::default()),
+        Some((reach, _)) => {
+            let most = reach.beyond(allotted, LastRequest::default());
+            // Usage may tell what other regions have spent before their lease records do.
+            if pending.counter.is_some() { most.min(reach.balance(allotted)) } else { most }
+        }
         None if !core.pool().is_replica() => pending.demand.as_ref().map_or(Tokens::ZERO, |d| d.pool_level()),
         // A region returns its reserve only when the quota runs out.
         None if allotted < Tokens::ZERO => Tokens::ZERO,
