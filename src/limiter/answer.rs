@@ -179,8 +179,7 @@ fn token_bucket(
             reading.level = result.level - policy.share.overdraft;
             if !partitioned {
                 (reading.rate, reading.cap) = (global_rate, limit.burst());
-                reading.level =
-                    (reading.level + balance(core, pending, &result).unwrap_or(pool)).min(reading.cap);
+                reading.level = (reading.level + balance(pending, &result).unwrap_or(pool)).min(reading.cap);
             }
         } else if !partitioned {
             let latency = core.pool().lease_latency();
@@ -266,13 +265,9 @@ fn remote_debt(
     Some(LimitVerdict::token_bucket(reported, descriptor, cost, reading, None, Reason::OverLimit))
 }
 
-/// What is left outside the store, for a check without a cost: that is how callers read a balance.
-fn balance(core: &Core, pending: &PendingCharge<'_>, result: &TakenCharge) -> Option<Tokens> {
-    if pending.charge.cost != Tokens::ZERO {
-        return None;
-    }
-    let reach = core.pool().reach(pending.policy.id, pending.bucket(), None)?;
-    Some(reach.balance(result.cap - pending.shape().cap))
+/// What is left outside the store, if the charge reads a balance.
+fn balance(pending: &PendingCharge<'_>, result: &TakenCharge) -> Option<Tokens> {
+    Some(pending.reach.as_ref()?.balance(result.cap - pending.shape().cap))
 }
 
 /// The verdict on a quota charge. It counts tokens that the pool could still allot to the region.
@@ -305,7 +300,7 @@ fn fixed_window(
             reading.remaining = own;
         } else {
             let outside = match window.length() > SHORT_WINDOW_MAX {
-                true => balance(core, pending, &result).unwrap_or(pool),
+                true => balance(pending, &result).unwrap_or(pool),
                 false => pool.or_zero(),
             };
             reading.remaining = (own + outside).min(quota.tokens_in(pending.scale()));

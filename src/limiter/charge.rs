@@ -6,6 +6,7 @@ use super::demand::BucketDemand;
 use super::meter::MatchedEntry;
 use super::shared::Core;
 use super::usage::Counter;
+use crate::pool::Reach;
 use crate::quota::amount::{Micros, Scale, Tokens};
 use crate::quota::bucket::{BucketId, DebtRule, EXACT_MAX, ReserveShape};
 use crate::quota::calendar::Window;
@@ -38,6 +39,8 @@ pub(super) struct PendingCharge<'a> {
     pub(super) is_override: bool,
     /// The entry in the demand table, if the take step found or created one.
     pub(super) demand: Option<Arc<BucketDemand>>,
+    /// What is outside the store, if the charge [reads a balance](Self::reads_balance).
+    pub(super) reach: Option<Box<Reach>>,
     /// The denial is for want of a lease: the wait timed out on a pending one, or the demand table is full.
     pub(super) lacks_lease: bool,
     /// The request has waited for a lease of this bucket.
@@ -132,6 +135,11 @@ impl PendingCharge<'_> {
 
     pub(super) fn is_pooled(&self) -> bool {
         self.policy.pooled && self.source != Source::LocalBucket
+    }
+
+    /// Callers read a balance with a check without a cost, so no estimate of the pool will do.
+    pub(super) fn reads_balance(&self) -> bool {
+        self.charge.cost == Tokens::ZERO && self.is_pooled()
     }
 
     /// Whether the limit consists of permits that regions lease from the pool.

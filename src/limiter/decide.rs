@@ -1,6 +1,7 @@
 //! The entry point of the decision path.
 
 use super::calls::{Answer, Call, CallError, IdConflict, Operation, Tab};
+use super::charge::PendingCharge;
 use super::deferred::{self, Deferral, recovery};
 use super::matching::Intent;
 use super::new_buckets::Caller;
@@ -176,6 +177,10 @@ impl<S: Store> Limiter<S> {
                 && shadow::applies(accepted, taken)
             {
                 Box::pin(shadow::as_if_enforced(core, store, accepted, taken, deadline)).await;
+            }
+
+            if accepted.iter().any(PendingCharge::reads_balance) {
+                Box::pin(core.pool().read_balances(accepted, deadline)).await;
             }
 
             let limits = answer::per_limit(core, accepted, &outcome);

@@ -135,6 +135,7 @@ pub(super) fn resolve<'a>(
             action: CountAction::Count,
             is_override,
             demand: None,
+            reach: None,
             lacks_lease: false,
             has_waited: false,
             awaits_returns: false,

@@ -5,6 +5,7 @@ use super::charge::{PendingCharge, Usage};
 use super::debts::RemoteDebts;
 use super::demand::BucketDemand;
 use super::faults::Faults;
+use super::outlook::time_left;
 use super::remote_pool::RemotePool;
 use crate::pool::{self, Pool, PoolReader, Reach, RegionId};
 use crate::quota::amount::{Micros, Tokens};
@@ -13,6 +14,7 @@ use crate::quota::policy::SHORT_WINDOW_MAX;
 use arc_swap::ArcSwap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering::Relaxed};
+use tokio::time::Instant;
 
 /// The assumed latency of a lease request until the lease loop has measured one.
 const INITIAL_LEASE_LATENCY: Micros = Micros::millis(250);
@@ -24,8 +26,8 @@ const LEVEL_AGE_MAX: Micros = Micros::millis(100);
 const BUDGET_AGE_MAX: Micros = Micros::seconds(2);
 /// Most elections are over this long after the region has noticed the silence.
 const ELECTION_USUAL: Micros = Micros::seconds(2);
-/// How often a busy local pool is read again, a millisecond apart.
-const BUSY_ATTEMPTS: usize = 10;
+/// The longest wait for a local pool that is applying an entry.
+const BUSY_WAIT_MAX: Micros = Micros::millis(20);
 
 type Peek = dyn Fn(&mut PoolReader<'_>) + Send + Sync;
 
@@ -33,6 +35,8 @@ enum Source {
     /// Reads the local pool, unless an entry is being applied.
     Local(Box<Peek>),
     Member(Arc<RemotePool>),
+    /// The daemon is in no cluster.
+    Absent,
 }
 
 /// A daemon's view of the pool. It shapes waits and verdicts. Only `on_partition: local` admits by it.
@@ -55,6 +59,10 @@ impl PoolView {
 
     pub(super) fn through_member() -> Self {
         Self::of(Source::Member(Arc::default()))
+    }
+
+    pub(super) fn absent() -> Self {
+        Self::of(Source::Absent)
     }
 
     fn of(source: Source) -> Self {
@@ -110,15 +118,30 @@ impl PoolView {
     pub(super) async fn current_level(&self, policy: u32, bucket: BucketId) -> Option<Tokens> {
         if let Some(pool) = self.remote() {
             pool.refresh(policy, bucket, Micros::ZERO).await;
-            return pool.reach(&bucket).map(Reach::level);
         }
-        for _ in 0..BUSY_ATTEMPTS {
-            if let Some(reach) = self.reach(policy, bucket, None) {
-                return Some(reach.level());
+        self.reach_within(policy, bucket, BUSY_WAIT_MAX).await.map(Reach::level)
+    }
+
+    /// Gives each charge without a cost its [`PendingCharge::reach`].
+    pub(super) async fn read_balances(&self, charges: &mut [PendingCharge<'_>], deadline: Option<Instant>) {
+        for pending in charges.iter_mut().filter(|pending| pending.reads_balance()) {
+            // The answer needs the other half of the caller's time.
+            let time = Micros(time_left(BUSY_WAIT_MAX + BUSY_WAIT_MAX, deadline).0 / 2);
+            pending.reach = self.reach_within(pending.policy.id, pending.bucket(), time).await.map(Box::new);
+        }
+    }
+
+    /// Like [`Self::reach`], but gives a busy local pool this much `time`.
+    async fn reach_within(&self, policy: u32, bucket: BucketId, time: Micros) -> Option<Reach> {
+        let until = Instant::now() + time.to_duration();
+        loop {
+            let reach = self.reach(policy, bucket, None);
+            let is_busy = reach.is_none() && matches!(self.source, Source::Local(_));
+            if !is_busy || Instant::now() >= until {
+                return reach;
             }
             tokio::time::sleep(Micros::millis(1).to_duration()).await;
         }
-        None
     }
 
     pub(super) fn faults(&self) -> &Faults {
@@ -155,6 +178,7 @@ impl PoolView {
         let read = match &self.source {
             Source::Local(_) => self.reach(policy.id, bucket, None).map(Reach::level),
             Source::Member(pool) => pool.level(policy.id, bucket),
+            Source::Absent => None,
         };
         let Some(demand) = demand else { return read.unwrap_or(policy.pool_capacity) };
         read.inspect(|level| demand.set_pool_level(*level)).unwrap_or_else(|| demand.pool_level())

@@ -236,6 +236,7 @@ pub(super) async fn settle<S: Store>(
         Some(ReceiptOutcome::Found(_)) => return Err(SettleError::OtherCosts),
         _ => false,
     };
+    core.pool().read_balances(&mut charges, None).await;
     let mut limits = answer::per_limit(core, &charges, &outcome);
     limits =
         limits.into_iter().zip(&charges).filter(|(_, c)| c.is_limited()).map(|(limit, _)| limit).collect();

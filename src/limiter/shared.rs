@@ -67,7 +67,7 @@ impl Core {
             redaction: Redaction::default(),
             region: RegionName::default(),
             time: ClusterTime::default(),
-            pool: PoolView::local(|_| {}),
+            pool: PoolView::absent(),
             served: Served::default(),
             demand: DemandTable::new(BUCKETS_MAX),
             resizes: Resizes::default(),

@@ -115,6 +115,21 @@ async fn one_slow_lease_keeps_no_request_from_waiting() {
     assert!(at_once(&region, 50, None).is_some());
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_balance_waits_for_a_pool_that_is_applying_an_entry() {
+    let free_at = tokio::time::Instant::now() + Micros::millis(5).to_duration();
+    let spent = |core: Core| {
+        core.with_pool(move |read| {
+            if tokio::time::Instant::now() >= free_at {
+                read(&Pool::default(), Micros::ZERO, RegionId(0));
+            }
+        })
+    };
+    let policy = waiting(5);
+    let member = Region::wired(std::slice::from_ref(&policy), Micros::ZERO, spent);
+    assert_eq!(member.check(&policy.name, 0).await.limits[0].remaining, 10, "only the reserve is left");
+}
+
 #[tokio::test]
 async fn a_request_that_nothing_could_serve_is_denied_at_once_and_counts_as_demand() {
     let empty = |core: Core| core.with_pool(|read| read(&Pool::default(), Micros::ZERO, RegionId(0)));
