@@ -106,6 +106,9 @@ def test_every_admin_operation_has_its_documented_answer(listeners: dict[str, st
     call("getBucketById", path=tokens | {"id": call("getBucket", path=tokens, query=customer)["bucket"]})
     for name in ("resetBucket", "setBucket"):
         call(name, path={"policy": "tenants"}, query={"tenant": "7"})
+    assert call("getCustomerActivity", path=acme)["balances"]
+    call("getCustomerActivity", 400, path={"name": "a" * 257})
+    call("restartCustomer", path=acme)
     call("removeCustomer", path=acme)
 
     assert call("setPolicies", query={"dry_run": "1"})["changes"]

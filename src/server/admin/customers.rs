@@ -7,6 +7,7 @@ use super::subscriptions;
 use super::usage::{self, UsageQuery, UsageScan};
 use crate::config::customers::{FieldError, Fields};
 use crate::config::error::{did_you_mean, excerpt};
+use crate::quota::customers::NAME_BYTES_MAX;
 use crate::server::problem::{BodyError, Problem, child};
 use crate::server::state::{CustomerActivity, CustomerPage, CustomerState, CustomersChanged, ToppedUp};
 use axum::extract::{ConnectInfo, Path, Query, State};
@@ -245,6 +246,10 @@ async fn activity(
     headers: HeaderMap,
 ) -> Result<Json<CustomerActivity>, Problem> {
     office.access.check_reader(peer.ip(), &headers)?;
+    if name.len() > NAME_BYTES_MAX {
+        let problem = format!("name: has {} bytes; a customer's has at most {NAME_BYTES_MAX}", name.len());
+        return Err(Problem::new(StatusCode::BAD_REQUEST, problem));
+    }
     office.source.activity(&name).await.map(Json).map_err(|error| refusal(&error))
 }
 
