@@ -24,7 +24,7 @@ use std::collections::BTreeMap;
 pub const BUCKETS_MAX: usize = 4_000_000;
 
 /// A bucket without a ledger is as good as unused. A ledger follows time and its capacity only when it is
-/// used, so read it through [`Self::at`].
+/// used, so read it through `at`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ledgers {
     pub(super) buckets: LedgerMap,

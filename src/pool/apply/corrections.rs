@@ -12,7 +12,7 @@
 //! - **`split` mode.** Each region gets tokens in proportion to its share of the limit.
 //! - **Permits.** Each region forgets the permits that it has issued.
 //!
-//! A region lowers its bucket to its target before it sends [`TakeReset`](crate::pool::TakeReset). It adds
+//! A region lowers its bucket to its target before it sends [`TakeReset`]. It adds
 //! missing tokens once, after that commits. Until then the pool discards tokens that the region returns,
 //! because the target already includes them.
 
