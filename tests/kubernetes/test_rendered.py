@@ -117,7 +117,8 @@ def test_the_daemon_accepts_the_files_of_each_option(
             variables["QUORATE_CONFIG"],
         )
     assert says in objects["ConfigMap/quorate"]["data"]["region.yaml"]
-    assert ("StatefulSet/redis" in objects) == ("redis" not in more and "cluster" not in more)
+    has_own_redis = set(more.get("redis", {})) <= {"buckets"} and "cluster" not in more
+    assert ("StatefulSet/redis" in objects) == has_own_redis
 
 
 @pytest.mark.parametrize(
