@@ -96,7 +96,8 @@ function waiting(policy, traffic) {
       h("td", { class: "n" }, f.count(counts.decisions ?? 0)),
       h("td", { class: "n" }, f.count(counts.waited ?? 0)),
     );
-  const rule = policy.shadow || policy.wait_ms === 0 ? "This policy lets no request wait." : `A request that finds too little in its region waits up to ${f.count(policy.wait_ms)} ms for a lease.`;
+  const usual = policy.shadow || policy.wait_ms === 0 ? "This policy lets no request wait." : `A request that finds too little in its region waits up to ${f.count(policy.wait_ms)} ms for a lease.`;
+  const rule = policy.mode === "split" ? "Until the window ends, requests wait for leases as before." : usual;
   return h(
     "section",
     { "aria-labelledby": "waiting" },
