@@ -22,7 +22,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Regions]:
 @pytest.fixture
 def regions(cluster: Regions) -> Regions:
     for link in cluster.links:
-        link.losses, link.delay = 0, 0
+        link.calls, link.losses, link.delay = 0, 0, 0
     return cluster
 
 

@@ -10,3 +10,7 @@ policies:
   - { name: seats, domain: crowd, match: [{ key: customer }], limit: { concurrent: 900, ttl: 600s }, mode: split }
   - { name: metered, domain: metered, match: [{ key: customer }], cost: tokens, limit: { quota: 90000000, per: year }, mode: split, usage: { keep: 1d } }
   - { name: lenient, domain: lenient, match: [{ key: customer }], cost: tokens, limit: { quota: 9000, per: year }, mode: split, on_store_failure: allow, usage: { keep: 1d } }
+  - { name: pace, domain: paced, match: [{ key: customer }], limit: { rate: 30/s, burst: 3 }, mode: split }
+  - { name: turns, domain: paced, match: [{ key: customer }], limit: { quota: 9000, per: year }, mode: split, usage: { keep: 1d } }
+  - { name: slow, domain: slow, match: [{ key: customer }], limit: { rate: 3/s, burst: 3000 }, mode: split }
+  - { name: shared, domain: shared, match: [{ key: customer }], limit: { rate: 1/s }, mode: strict, reserve: 0% }

@@ -26,7 +26,7 @@ def crowd(call: Callable[[int], int], count: int) -> int:
 
 
 class Link(socketserver.ThreadingTCPServer):
-    """Passes calls on to a region. It closes the connection in place of the next `losses` answers."""
+    """Passes calls on to a region, and counts them. It closes the connection in place of the next `losses` answers."""
 
     daemon_threads = True
     request_queue_size = 512
@@ -35,6 +35,7 @@ class Link(socketserver.ThreadingTCPServer):
         super().__init__(("127.0.0.1", 0), _Relay)
         self.target = ("127.0.0.1", httpx.URL(region).port)
         self.url = f"http://127.0.0.1:{self.server_address[1]}"
+        self.calls = 0
         self.losses = 0
         self.delay = 0.0
         Thread(target=self.serve_forever, daemon=True).start()
@@ -57,6 +58,8 @@ class _Relay(socketserver.BaseRequestHandler):
     def forward(self, region: socket.socket) -> None:
         with suppress(OSError):
             while call := self.request.recv(65536):
+                if call.startswith(b"POST "):
+                    self.server.calls += 1
                 region.sendall(call)
             region.shutdown(socket.SHUT_WR)
 

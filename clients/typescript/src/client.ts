@@ -1,6 +1,7 @@
 /** Asks a region of Quorate whether a request may pass. It needs only `fetch`. */
 
 import { lacksStore, Regions, type Answer } from "./regions.js";
+import { Lines, sleep, Turn } from "./turns.js";
 
 export type Attributes = Record<string, string>;
 /** A missing value is left out. If all are missing, they count as empty. */
@@ -24,6 +25,13 @@ export interface Options<Url = string> {
 export interface Charge {
   cost?: number;
   costs?: Costs;
+}
+
+export interface Wait extends Charge {
+  /** How long to wait, up to a day. */
+  withinMs: number;
+  /** Once it aborts, the call rejects with its reason instead of asking again. */
+  signal?: AbortSignal;
 }
 
 /** A matching limit, as the HTTP API has it. */
@@ -85,6 +93,7 @@ const BODY_MAX = 64 * 1024;
 export class Quorate {
   readonly #regions: Regions;
   readonly #failsOpen: boolean;
+  readonly #lines = new Lines();
 
   constructor(options: Options<string | readonly string[]>) {
     this.#regions = new Regions(options);
@@ -96,6 +105,24 @@ export class Quorate {
   async check(domain: string, attributes: Values, charge: Charge = {}): Promise<Decision> {
     const request = requestFor(domain, attributes, charge);
     return this.#decision(request, await this.#charge("check", request));
+  }
+
+  /** Like `check`, but waits for its turn. If it gives up, it returns the last denial. */
+  async wait(domain: string, attributes: Values, { withinMs, signal, ...charge }: Wait): Promise<Decision> {
+    const turn = new Turn(requestFor(domain, attributes, charge), withinMs);
+    signal?.throwIfAborted();
+    let decision = await this.#ask(turn);
+    if (!turn.goesOn()) return decision;
+    try {
+      const isFirst = await sleep(turn.timeLeftMs(), signal, this.#lines.join(turn));
+      while (isFirst && turn.goesOn()) {
+        await sleep(turn.pauseMs(), signal);
+        decision = await this.#ask(turn);
+      }
+      return decision;
+    } finally {
+      this.#lines.leave(turn);
+    }
   }
 
   /** Replaces estimated costs. Returns whether Quorate has confirmed that; it is safe to repeat. */
@@ -142,6 +169,14 @@ export class Quorate {
       await (released ??= this.#post(answer.url, "release", { lease }));
     };
     return { decision, handle: lease, lost: lost.signal, release };
+  }
+
+  async #ask(turn: Turn): Promise<Decision> {
+    const { request, maybeChargedIn } = turn;
+    const answer = await (maybeChargedIn ? this.#post(maybeChargedIn, "check", request) : this.#charge("check", request));
+    const decision = this.#decision(request, answer);
+    turn.note(answer, decision);
+    return decision;
   }
 
   #decision(request: Decision["request"], answer: Answer): Decision {

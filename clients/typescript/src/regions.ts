@@ -9,6 +9,8 @@ export interface Answer {
   text: string;
   /** Why none came. The status is then 503. */
   cause?: unknown;
+  /** The region in which a failed attempt may have charged the call. */
+  maybeChargedIn?: string;
   body: {
     allowed?: boolean;
     outcome?: string;
@@ -78,6 +80,7 @@ export class Regions {
   async #post(choices: Region[], path: string, body: string): Promise<Answer> {
     const deadline = performance.now() + this.#timeoutMs;
     let failure: Answer | undefined;
+    let maybeChargedIn: string | undefined;
     for (const pause of PAUSES_MS) {
       if (performance.now() + pause >= deadline) break;
       if (pause > 0) await new Promise((resolve) => setTimeout(resolve, pause));
@@ -85,13 +88,13 @@ export class Regions {
         const timeoutMs = Math.min(deadline - performance.now(), this.#timeoutMs / 2);
         if (timeoutMs <= 0 || !choices.includes(region)) break;
         const answer = await this.#send(region, path, body, timeoutMs);
-        if (answer.status < 500) return answer;
-        if (mayHaveCharged(answer)) choices = [region];
+        if (answer.status < 500) return { ...answer, maybeChargedIn };
+        if (mayHaveCharged(answer)) [choices, maybeChargedIn] = [[region], region.url];
         // A policy's denial outranks a later silence, which could fail open.
         if (failure?.body.allowed === undefined) failure = answer;
       }
     }
-    return failure ?? missing(choices[0].url, "no time for an attempt");
+    return { ...(failure ?? missing(choices[0].url, "no time for an attempt")), maybeChargedIn };
   }
 
   async #send(region: Region, path: string, body: string, timeoutMs: number): Promise<Answer> {

@@ -5,7 +5,7 @@ import { createServer, type AddressInfo } from "node:net";
 import { test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { Hono } from "hono";
-import { Quorate, QuorateError } from "quorate";
+import { Quorate, QuorateError, type Decision } from "quorate";
 import { limit } from "quorate/hono";
 
 const url = process.env.QUORATE_URL ?? "";
@@ -114,4 +114,62 @@ test("Hono frees the permit of an unread answer, and a denial keeps earlier head
   const [permit, denial] = [await quorate.hold("brief", values), await app.request("/")];
   await permit.release();
   assert.deepEqual([denial.status, denial.headers.get("x-early")], [429, "1"]);
+});
+
+const withinMs = 3_600_000;
+
+/** A client that counts its calls, and loses the first answers. */
+function counting(losses = 0): { client: Quorate; sent: { calls: number } } {
+  const sent = { calls: 0 };
+  const send: typeof fetch = async (...call) => {
+    const [number, answer] = [++sent.calls, await fetch(...call)];
+    if (number <= losses) throw new Error("cut");
+    return answer;
+  };
+  return { client: new Quorate({ url: [url, second], onFailure: "closed", fetch: send }), sent };
+}
+
+const turnsUsed = ({ limits }: Decision): number => limits.find(({ policy }) => policy === "turns")?.used ?? 0;
+
+test("a crowd takes turns with few calls", async () => {
+  const [{ client, sent }, values] = [counting(), { customer: crypto.randomUUID() }];
+  const decisions = await Promise.all(Array.from({ length: 20 }, () => client.wait("paced", values, { withinMs })));
+  assert.ok(decisions.every(({ allowed }) => allowed));
+  assert.equal(Math.max(...decisions.map(turnsUsed)), 20);
+  // Three for each, and one more if a timer is early. Without a line that would be 210.
+  assert.ok(sent.calls > 20 && sent.calls <= 80, `${sent.calls} calls`);
+});
+
+test("a hopeless call asks once, and an invalid or cancelled one never", async () => {
+  const [{ client, sent }, values] = [counting(), { customer: crypto.randomUUID() }];
+  assert.ok((await client.wait("slow", values, { withinMs: 0, cost: 1000 })).allowed);
+  const never = await client.wait("slow", values, { withinMs, cost: 1001 });
+  const late = await client.wait("slow", values, { withinMs: 600_000, cost: 1000 });
+  for (const withinMs of [-1, NaN, Infinity]) await assert.rejects(client.wait("slow", values, { withinMs }), TypeError);
+  await assert.rejects(client.wait("slow", values, { withinMs, signal: AbortSignal.abort() }), { name: "AbortError" });
+  assert.deepEqual([never.status, late.status, sent.calls], [429, 429, 3]);
+});
+
+test("a line moves on when its first is cancelled", async () => {
+  const [cancel, values] = [new AbortController(), { customer: crypto.randomUUID() }];
+  assert.ok((await quorate.check("slow", values, { cost: 1000 })).allowed);
+  const first = quorate.wait("slow", values, { withinMs, cost: 1000, signal: cancel.signal });
+  // A cost of 1 fits within a second, so only the line can hold it up.
+  while ((await quorate.wait("slow", values, { withinMs: 1500 })).allowed);
+  const next = quorate.wait("slow", values, { withinMs, cost: 3 });
+  cancel.abort();
+  await assert.rejects(first, { name: "AbortError" });
+  assert.ok((await next).allowed);
+});
+
+test("a wait outlasts lost answers, and is charged once", async () => {
+  const decision = await counting(5).client.wait("paced", { customer: crypto.randomUUID() }, { withinMs });
+  assert.deepEqual([decision.allowed, decision.url, turnsUsed(decision)], [true, url, 1]);
+});
+
+test("without a daemon a wait gets the chosen answer", async () => {
+  const [url, values] = [process.env.DEAD_URL ?? "", { customer: "a" }];
+  const opened = await new Quorate({ url, onFailure: "open" }).wait("paced", values, { withinMs });
+  const closed = await new Quorate({ url, onFailure: "closed" }).wait("paced", values, { withinMs: 1500 });
+  assert.deepEqual([opened.status, opened.decided, closed.status, closed.decided], [200, false, 503, false]);
 });

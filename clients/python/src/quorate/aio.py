@@ -11,6 +11,7 @@ from . import protocol
 from .aio_http import Connections
 from .protocol import Attributes, Costs, Decision, Json, OnFailure, Permit, Reply
 from .regions import Attempt, Call, Regions
+from .turns import Lines, Turn
 
 
 class AsyncClient:
@@ -28,6 +29,7 @@ class AsyncClient:
         self._settings = protocol.Settings(on_failure, timeout)
         self._regions = Regions(url, token, tls, timeout)
         self._http = Connections()
+        self._lines = Lines()
         self._tasks: set[asyncio.Task[object]] = set()
 
     async def check(
@@ -36,6 +38,21 @@ class AsyncClient:
         """Charges all matching limits, or none."""
         request = protocol.charge(domain, attributes, cost, costs)
         return await self._charge("/v1/check", request)
+
+    async def wait(
+        self, domain: str, attributes: Attributes, *, within: float, cost: int = 1, costs: Costs | None = None
+    ) -> Decision:
+        """Like `check`, but waits up to `within` seconds for its turn. If it gives up, it returns the last denial."""
+        turn = Turn(protocol.charge(domain, attributes, cost, costs), within)
+        decision = await self._ask(turn)
+        if not turn.goes_on:
+            return decision
+        with self._lines.join(turn.request) as first:
+            await asyncio.wait([asyncio.wrap_future(first)], timeout=turn.time_left())
+            while first.done() and turn.goes_on:
+                await asyncio.sleep(turn.pause())
+                decision = await self._ask(turn)
+        return decision
 
     async def settle(self, decision: Decision, costs: Costs) -> bool:
         """Replaces estimated costs. Returns whether Quorate has confirmed that; it is safe to repeat."""
@@ -73,6 +90,12 @@ class AsyncClient:
         task.add_done_callback(self._tasks.discard)
         return task
 
+    async def _ask(self, turn: Turn) -> Decision:
+        call = turn.next_call(self._regions)
+        decision = await self._charge("/v1/check", turn.request, call)
+        turn.note(call, decision)
+        return decision
+
     async def _acquire(self, request: Json) -> Permit:
         asked_at = time.monotonic()
         return Permit(await self._charge("/v1/acquire", request), asked_at)
@@ -94,10 +117,10 @@ class AsyncClient:
     async def _post_handle(self, path: str, permit: Permit) -> Reply:
         return await self._post(self._regions.only(permit.decision.url), path, {"lease": permit.handle})
 
-    async def _charge(self, path: str, request: Json) -> Decision:
+    async def _charge(self, path: str, request: Json, call: Call | None = None) -> Decision:
         for probe in self._regions.due_probes():
             self._spawn(self._send(probe, "/v1/check", protocol.probe(request)))
-        return self._settings.decision(request, await self._post(self._regions.anywhere(), path, request))
+        return self._settings.decision(request, await self._post(call or self._regions.anywhere(), path, request))
 
     async def _post(self, call: Call, path: str, body: Json) -> Reply:
         content = protocol.encode(body)

@@ -61,7 +61,7 @@ class Reply:
     @property
     def shows_a_fault(self) -> bool:
         """Also if `on_store_failure` has admitted the request: another region could count the next one."""
-        return not self.is_final or _lacks_store(self.body)
+        return not self.is_final or lacks_store(self.body)
 
     @property
     def may_have_charged(self) -> bool:
@@ -175,7 +175,7 @@ def settlement(decision: Decision, costs: Costs) -> tuple[str, Json]:
     if receipt := decision.answer.get("receipt"):
         return "/v1/settle", {"receipt": receipt, "costs": dict(costs)}
     request = decision.request
-    charged = request.get("costs", {}) if decision.decided and not _lacks_store(decision.answer) else {}
+    charged = request.get("costs", {}) if decision.decided and not lacks_store(decision.answer) else {}
     rest = {name: cost - charged.get(name, 0) for name, cost in costs.items()}
     # A report has ids of its own, so the check's makes a second settlement harmless.
     return "/v1/report", {**request, "cost": 0, "costs": rest}
@@ -190,5 +190,5 @@ def is_settled(reply: Reply) -> bool:
     return settled
 
 
-def _lacks_store(answer: Json) -> bool:
+def lacks_store(answer: Json) -> bool:
     return any(limit.get("reason") == "store_unavailable" for limit in answer.get("limits", ()))

@@ -51,6 +51,7 @@ class Call:
     def __init__(self, choices: list[Region], timeout: float) -> None:
         self._choices, self._timeout = choices, timeout
         self.reply = Reply(choices[0].url, 503, "no time for an attempt", was_sent=False)
+        self.maybe_charged_in: str | None = None
 
     def attempts(self) -> Iterator[Attempt]:
         """One that hangs leaves time for another. `note` must get the reply to each."""
@@ -66,7 +67,7 @@ class Call:
 
     def note(self, region: Region, reply: Reply) -> None:
         if not reply.is_final and reply.may_have_charged:
-            self._choices = [region]
+            self._choices, self.maybe_charged_in = [region], region.url
         # A policy's denial outranks a later silence, which could fail open.
         if reply.is_final or "allowed" not in self.reply.body:
             self.reply = reply

@@ -4,6 +4,7 @@ import ssl
 import threading
 import time
 from collections.abc import Iterator, Sequence
+from concurrent import futures
 from contextlib import contextmanager
 from typing import Self
 
@@ -11,6 +12,10 @@ from . import protocol
 from .protocol import Attributes, Costs, Decision, Json, OnFailure, Permit, Reply
 from .regions import Attempt, Call, Regions
 from .sync_http import Connections
+from .turns import Lines, Turn
+
+#: How often a thread in a line looks at its `cancel`: it cannot block on two things.
+CANCEL_INTERVAL = 0.1
 
 
 class Client:
@@ -31,11 +36,40 @@ class Client:
         self._settings = protocol.Settings(on_failure, timeout)
         self._regions = Regions(url, token, tls, timeout)
         self._http = Connections()
+        self._lines = Lines()
 
     def check(self, domain: str, attributes: Attributes, *, cost: int = 1, costs: Costs | None = None) -> Decision:
         """Charges all matching limits, or none."""
         request = protocol.charge(domain, attributes, cost, costs)
         return self._charge("/v1/check", request)
+
+    def wait(
+        self,
+        domain: str,
+        attributes: Attributes,
+        *,
+        within: float,
+        cost: int = 1,
+        costs: Costs | None = None,
+        cancel: threading.Event | None = None,
+    ) -> Decision:
+        """Like `check`, but waits up to `within` seconds for its turn. If it gives up, it returns the last denial.
+
+        Once `cancel` is set, it raises `concurrent.futures.CancelledError` instead of asking again.
+        """
+        turn, cancel = Turn(protocol.charge(domain, attributes, cost, costs), within), cancel or threading.Event()
+        _sleep(0, cancel)
+        decision = self._ask(turn)
+        if not turn.goes_on:
+            return decision
+        with self._lines.join(turn.request) as first:
+            while turn.goes_on and not first.done():
+                futures.wait([first], min(turn.time_left(), CANCEL_INTERVAL))
+                _sleep(0, cancel)
+            while turn.goes_on:
+                _sleep(turn.pause(), cancel)
+                decision = self._ask(turn)
+        return decision
 
     def settle(self, decision: Decision, costs: Costs) -> bool:
         """Replaces estimated costs. Returns whether Quorate has confirmed that; it is safe to repeat."""
@@ -69,6 +103,12 @@ class Client:
     def __exit__(self, *_: object) -> None:
         self.close()
 
+    def _ask(self, turn: Turn) -> Decision:
+        call = turn.next_call(self._regions)
+        decision = self._charge("/v1/check", turn.request, call)
+        turn.note(call, decision)
+        return decision
+
     def _renew(self, permit: Permit, done: threading.Event) -> None:
         while not done.wait(permit.renew_in()) and permit.held:
             asked_at = time.monotonic()
@@ -77,10 +117,10 @@ class Client:
     def _post_handle(self, path: str, permit: Permit) -> Reply:
         return self._post(self._regions.only(permit.decision.url), path, {"lease": permit.handle})
 
-    def _charge(self, path: str, request: Json) -> Decision:
+    def _charge(self, path: str, request: Json, call: Call | None = None) -> Decision:
         for probe in self._regions.due_probes():
             threading.Thread(target=self._send, args=(probe, "/v1/check", protocol.probe(request)), daemon=True).start()
-        return self._settings.decision(request, self._post(self._regions.anywhere(), path, request))
+        return self._settings.decision(request, self._post(call or self._regions.anywhere(), path, request))
 
     def _post(self, call: Call, path: str, body: Json) -> Reply:
         content = protocol.encode(body)
@@ -94,3 +134,8 @@ class Client:
         reply = self._http.post(attempt, path, content)
         self._regions.note(attempt.region, reply)
         return reply
+
+
+def _sleep(seconds: float, cancel: threading.Event) -> None:
+    if cancel.wait(seconds):
+        raise futures.CancelledError

@@ -1,0 +1,146 @@
+"""`wait` of both Python clients."""
+
+import asyncio
+import math
+import threading
+from collections.abc import Callable, Iterator
+from concurrent.futures import CancelledError, Future, ThreadPoolExecutor
+from contextlib import ExitStack
+from typing import Any
+
+import pytest
+from processes import eventually
+from quorate import AsyncClient, Client, Decision, turns
+from support import DEAD_URL, Link, Regions
+
+HOUR = 3600
+#: A call that takes this long hangs.
+PATIENCE = 60
+
+
+class Threads:
+    """Waits in the background with `Client`."""
+
+    def __init__(self, url: str | list[str], on_failure: Any) -> None:
+        self._client, self._threads = Client(url, on_failure=on_failure), ThreadPoolExecutor(20)
+        self._cancels: dict[Future[Decision], threading.Event] = {}
+
+    def wait(self, domain: str, customer: str, **options: Any) -> Future[Decision]:
+        cancel = threading.Event()
+        call = self._threads.submit(self._client.wait, domain, {"customer": customer}, cancel=cancel, **options)
+        self._cancels[call] = cancel
+        return call
+
+    def cancel(self, call: Future[Decision]) -> None:
+        self._cancels[call].set()
+
+    def close(self) -> None:
+        for call in self._cancels:
+            self.cancel(call)
+
+
+class Tasks:
+    """Waits in the background with `AsyncClient`."""
+
+    def __init__(self, url: str | list[str], on_failure: Any) -> None:
+        self._client, self._loop = AsyncClient(url, on_failure=on_failure), asyncio.new_event_loop()
+        threading.Thread(target=self._loop.run_forever, daemon=True).start()
+
+    def wait(self, domain: str, customer: str, **options: Any) -> Future[Decision]:
+        work = self._client.wait(domain, {"customer": customer}, **options)
+        return asyncio.run_coroutine_threadsafe(work, self._loop)
+
+    def cancel(self, call: Future[Decision]) -> None:
+        call.cancel()
+
+    def close(self) -> None:
+        asyncio.run_coroutine_threadsafe(self._client.close(), self._loop).result()
+        self._loop.call_soon_threadsafe(self._loop.stop)
+
+
+Connect = Callable[..., Threads | Tasks]
+
+
+@pytest.fixture(params=[Threads, Tasks])
+def connect(request: pytest.FixtureRequest) -> Iterator[Connect]:
+    def connect(url: str | list[str], on_failure: str = "closed") -> Threads | Tasks:
+        client = request.param(url, on_failure)
+        stack.callback(client.close)
+        return client
+
+    with ExitStack() as stack:
+        yield connect
+
+
+@pytest.fixture
+def link(regions: Regions) -> Link:
+    return regions.links[0]
+
+
+def test_a_crowd_takes_turns_with_few_calls(connect: Connect, regions: Regions, link: Link, customer: str) -> None:
+    client = connect(link.url)
+    calls = [client.wait("paced", customer, within=HOUR) for _ in range(20)]
+    assert all(call.result(PATIENCE).allowed for call in calls)
+    # Each asks when it arrives, when it is the first, and at its retry time. Without a line that would be 210.
+    assert 20 < link.calls <= 60
+    eventually(lambda: regions.used("turns", customer) == 20)
+
+
+def test_a_hopeless_call_asks_once(connect: Connect, link: Link, customer: str) -> None:
+    client = connect(link.url)
+    assert client.wait("slow", customer, within=0, cost=1000).result(PATIENCE).allowed
+    never = client.wait("slow", customer, within=HOUR, cost=1001).result(PATIENCE)
+    late = client.wait("slow", customer, within=600, cost=1000).result(PATIENCE)
+    assert (never.status, late.status, link.calls) == (429, 429, 3)
+    assert "retry-after" not in never.headers and int(late.headers["retry-after"]) > 600
+
+
+def test_a_line_moves_on_when_its_first_is_cancelled(connect: Connect, link: Link, customer: str) -> None:
+    client = connect(link.url)
+    assert client.wait("slow", customer, within=0, cost=1000).result(PATIENCE).allowed
+    first = client.wait("slow", customer, within=HOUR, cost=1000)
+    # A cost of 1 fits within a second, so only the line can hold it up.
+    eventually(lambda: not client.wait("slow", customer, within=1.5).result(PATIENCE).allowed)
+    second = client.wait("slow", customer, within=HOUR, cost=3)
+    client.cancel(first)
+    with pytest.raises(CancelledError):
+        first.result(PATIENCE)
+    assert second.result(PATIENCE).allowed
+
+
+def test_lost_answers_are_outlasted_and_charged_once(connect: Connect, regions: Regions, customer: str) -> None:
+    link = regions.links[0]
+    link.losses = 5
+    decision = connect([link.url, regions.urls[1]]).wait("paced", customer, within=HOUR).result(PATIENCE)
+    assert (decision.allowed, decision.decided, decision.url) == (True, True, link.url)
+    assert [limit["used"] for limit in decision.limits if "used" in limit] == [1]
+
+
+def test_a_call_ends_before_its_id_is_forgotten(
+    connect: Connect, link: Link, customer: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(turns, "DOUBT_MAX", 1.5)
+    link.losses = 1000
+    assert connect(link.url).wait("paced", customer, within=HOUR).result(PATIENCE).status == 503
+    assert link.calls <= 6
+
+
+def test_without_a_daemon_the_choice_decides(connect: Connect) -> None:
+    opened = connect(DEAD_URL, "open").wait("paced", "a", within=HOUR).result(PATIENCE)
+    closed = connect(DEAD_URL).wait("paced", "a", within=1.5).result(PATIENCE)
+    assert (opened.status, opened.decided, closed.status, closed.decided) == (200, False, 503, False)
+
+
+@pytest.mark.parametrize("within", [-1, math.nan, math.inf])
+def test_a_wait_needs_an_end(connect: Connect, within: float) -> None:
+    with pytest.raises(ValueError, match="within"):
+        connect(DEAD_URL).wait("paced", "a", within=within).result(PATIENCE)
+
+
+def test_a_worker_in_each_region_gets_its_turns(regions: Regions, customer: str) -> None:
+    def work(url: str) -> bool:
+        with Client(url, on_failure="closed") as client:
+            return all(client.wait("shared", {"customer": customer}, within=PATIENCE).allowed for _ in range(2))
+
+    with ThreadPoolExecutor(3) as threads:
+        assert all(threads.map(work, regions.urls))
