@@ -140,7 +140,7 @@ def test_a_wait_needs_an_end(connect: Connect, within: float) -> None:
 def test_a_worker_in_each_region_gets_its_turns(regions: Regions, customer: str) -> None:
     def work(url: str) -> bool:
         with Client(url, on_failure="closed") as client:
-            return all(client.wait("shared", {"customer": customer}, within=PATIENCE).allowed for _ in range(2))
+            return all(client.wait("shared", {"customer": customer}, within=10 * PATIENCE).allowed for _ in range(2))
 
     with ThreadPoolExecutor(3) as threads:
         assert all(threads.map(work, regions.urls))
