@@ -1,4 +1,4 @@
-//! The differences from the counter that `docs/guarantees.md` allows, under "One set of books".
+//! The differences from the counter that `docs/design/rare-cases.md` allows, under "One set of books".
 
 use super::history::History;
 use super::shape::Kind;
