@@ -9,6 +9,7 @@ use super::cluster_time::CurrentWindow;
 use super::deferred::recovery;
 use super::denial_log::Minute;
 use super::meter::{Decisions, MeteredCharge};
+use super::pool_view::guessed_level;
 use super::refunds::not_refunded;
 use super::screen::RefusedBuckets;
 use super::shared::Core;
@@ -21,7 +22,7 @@ use crate::quota::counted::CountOutcome;
 use crate::quota::customers::CustomerId;
 use crate::quota::limit::{Quota, TokenBucket};
 use crate::quota::matching::Request;
-use crate::quota::policy::{OnStoreFailure, SHORT_WINDOW_MAX};
+use crate::quota::policy::OnStoreFailure;
 use crate::quota::verdict::{
     LimitVerdict, ObservedBucket, ObservedQuota, PoolEstimate, RETRY_HINT, Reason, ReportedLimit,
     SETTLE_TIME_MIN, Verdict,
@@ -284,11 +285,7 @@ fn fixed_window(
         ObservedQuota { fits: result.fits, remaining: result.level, window, now, ..ObservedQuota::default() };
     let (mut denial, mut remaining_here) = (Reason::OverLimit, None);
     if policy.pooled {
-        let mut pool = pool_level(core, pending) - pending.standing;
-        if pending.short_window().is_some() && core.pool().is_replica() {
-            // The pool counts a standing allotment as its own until the region sends a lease request.
-            pool = pool.min(policy.pool_capacity - (result.cap - pending.shape().cap));
-        }
+        let pool = quota_pool_level(core, pending, &result);
         // A smaller request may still get credit. None is smaller than one without a cost.
         let own = match result.fits || cost == Tokens::ZERO {
             true => result.level - policy.share_in(window).overdraft,
@@ -299,7 +296,7 @@ fn fixed_window(
         } else if core.pool().is_cut_off(pending) {
             reading.remaining = own;
         } else {
-            let outside = match window.length() > SHORT_WINDOW_MAX {
+            let outside = match window.is_budget() {
                 true => balance(pending, &result).unwrap_or(pool),
                 false => pool.or_zero(),
             };
@@ -373,12 +370,36 @@ fn unlimited(pending: &PendingCharge<'_>) -> LimitVerdict {
     LimitVerdict::unlimited(ReportedLimit::from(&*pending.policy.policy), pending.charge.descriptor)
 }
 
-/// The tokens that the region could lease. A zero-cost check asks for exactly this, so it takes no copy.
-fn pool_level(core: &Core, pending: &PendingCharge<'_>) -> Tokens {
-    match pending.charge.cost {
-        Tokens::ZERO => core.pool().level(&pending.policy, pending.bucket(), pending.demand.as_deref()),
-        _ => core.pool().recent_level(pending, pending.demand.as_deref()),
+/// The tokens that the region could lease, unless they must be guessed. A zero-cost check asks for exactly
+/// this, so it takes no copy.
+fn read_pool_level(core: &Core, pending: &PendingCharge<'_>) -> Option<Tokens> {
+    let demand = pending.demand.as_deref();
+    match (&pending.reach, pending.charge.cost) {
+        (Some(reach), _) => Some(reach.level()),
+        (None, Tokens::ZERO) => core.pool().read_level(pending.policy.id, pending.bucket(), demand),
+        (None, _) => core.pool().read_recent_level(pending, demand),
     }
+}
+
+/// [`read_pool_level`], or a guess.
+fn pool_level(core: &Core, pending: &PendingCharge<'_>) -> Tokens {
+    read_pool_level(core, pending)
+        .unwrap_or_else(|| guessed_level(&pending.policy, pending.demand.as_deref()))
+}
+
+/// Like [`pool_level`], for a quota. A guess leaves out what this region was allotted, and what others have used.
+fn quota_pool_level(core: &Core, pending: &PendingCharge<'_>, result: &TakenCharge) -> Tokens {
+    let (policy, allotted) = (&*pending.policy, result.cap - pending.shape().cap);
+    let Some(level) = read_pool_level(core, pending) else {
+        let used = pending.scale().tokens(core.pool().used_elsewhere(pending.bucket()).unwrap_or(0));
+        let unused = pending.reported_limit().size() - used - policy.share.burst - allotted;
+        return (guessed_level(policy, pending.demand.as_deref()) - pending.standing).min(unused.or_zero());
+    };
+    if pending.short_window().is_some() && core.pool().is_replica() {
+        // The pool counts a standing allotment as its own until the region sends a lease request.
+        return level.min(policy.pool_capacity - allotted);
+    }
+    level - pending.standing
 }
 
 /// Records the verdict in the metrics and the meter. No decision depends on them. `waited` names the buckets

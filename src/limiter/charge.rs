@@ -139,7 +139,7 @@ impl PendingCharge<'_> {
 
     /// Callers read a balance with a check without a cost, so no estimate of the pool will do.
     pub(super) fn reads_balance(&self) -> bool {
-        self.charge.cost == Tokens::ZERO && self.is_pooled()
+        self.charge.cost == Tokens::ZERO && self.is_pooled() && self.window().is_none_or(Window::is_budget)
     }
 
     /// Whether the limit consists of permits that regions lease from the pool.

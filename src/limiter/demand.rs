@@ -56,6 +56,7 @@ pub struct BucketDemand {
     /// The credit that the last request had. `low_water` includes it.
     credit: AtomicI64,
     pool_level: AtomicI64,
+    /// Zero while `pool_level` is the guess that the entry began with.
     pool_level_at: AtomicI64,
     incoming: AtomicI64,
     refunded: AtomicI64,
@@ -90,7 +91,7 @@ pub struct DemandSample {
 impl BucketDemand {
     fn new(policy: u32, bucket: BucketId, window: Option<Window>, pool_level: Tokens) -> Self {
         let demand = Self { bucket, policy, window, low_water: i64::MAX.into(), ..Self::default() };
-        demand.set_pool_level(pool_level);
+        demand.pool_level.store(pool_level.0, Ordering::Relaxed);
         demand
     }
 
@@ -220,9 +221,10 @@ impl BucketDemand {
         self.pool_level_at.store(clock::now().0, Ordering::Relaxed);
     }
 
-    /// The time since [`Self::set_pool_level`].
-    pub fn pool_level_age(&self) -> Micros {
-        clock::now() - Micros(self.pool_level_at.load(Ordering::Relaxed))
+    /// [`Self::pool_level`], if it was set at most `age` ago.
+    pub fn pool_level_within(&self, age: Micros) -> Option<Tokens> {
+        let at = Micros(self.pool_level_at.load(Ordering::Relaxed));
+        (at != Micros::ZERO && clock::now() - at <= age).then(|| self.pool_level())
     }
 
     /// Tokens that the pool has granted but the store has not installed.

@@ -10,7 +10,7 @@ use super::remote_pool::RemotePool;
 use crate::pool::{self, Pool, PoolReader, Reach, RegionId};
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::BucketId;
-use crate::quota::policy::SHORT_WINDOW_MAX;
+use crate::quota::calendar::Window;
 use arc_swap::ArcSwap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering::Relaxed};
@@ -119,21 +119,21 @@ impl PoolView {
         if let Some(pool) = self.remote() {
             pool.refresh(policy, bucket, Micros::ZERO).await;
         }
-        self.reach_within(policy, bucket, BUSY_WAIT_MAX).await.map(Reach::level)
+        self.reach_by(policy, bucket, Instant::now() + BUSY_WAIT_MAX.to_duration()).await.map(Reach::level)
     }
 
     /// Gives each charge without a cost its [`PendingCharge::reach`].
     pub(super) async fn read_balances(&self, charges: &mut [PendingCharge<'_>], deadline: Option<Instant>) {
+        // The answer needs the other half of the caller's time.
+        let until =
+            Instant::now() + time_left(BUSY_WAIT_MAX + BUSY_WAIT_MAX, deadline).percent(50).to_duration();
         for pending in charges.iter_mut().filter(|pending| pending.reads_balance()) {
-            // The answer needs the other half of the caller's time.
-            let time = Micros(time_left(BUSY_WAIT_MAX + BUSY_WAIT_MAX, deadline).0 / 2);
-            pending.reach = self.reach_within(pending.policy.id, pending.bucket(), time).await.map(Box::new);
+            pending.reach = self.reach_by(pending.policy.id, pending.bucket(), until).await.map(Box::new);
         }
     }
 
-    /// Like [`Self::reach`], but gives a busy local pool this much `time`.
-    async fn reach_within(&self, policy: u32, bucket: BucketId, time: Micros) -> Option<Reach> {
-        let until = Instant::now() + time.to_duration();
+    /// Like [`Self::reach`], but waits for a busy local pool `until` then.
+    async fn reach_by(&self, policy: u32, bucket: BucketId, until: Instant) -> Option<Reach> {
         loop {
             let reach = self.reach(policy, bucket, None);
             let is_busy = reach.is_none() && matches!(self.source, Source::Local(_));
@@ -168,28 +168,48 @@ impl PoolView {
         answer
     }
 
-    /// The newest [level](Reach::level) that is known. It renews the copy in the bucket's `demand` entry.
+    /// The newest [level](Reach::level), unless it must be guessed. It renews the copy in the bucket's `demand`
+    /// entry.
+    pub(super) fn read_level(
+        &self,
+        policy: u32,
+        bucket: BucketId,
+        demand: Option<&BucketDemand>,
+    ) -> Option<Tokens> {
+        let level = match &self.source {
+            Source::Local(_) => self.reach(policy, bucket, None)?.level(),
+            Source::Member(pool) => pool.level(policy, bucket)?,
+            Source::Absent => return None,
+        };
+        if let Some(demand) = demand {
+            demand.set_pool_level(level);
+        }
+        Some(level)
+    }
+
+    /// Like [`Self::read_level`], but a young copy will do. That keeps a busy bucket off the pool's lock.
+    pub(super) fn read_recent_level(
+        &self,
+        pending: &PendingCharge<'_>,
+        demand: Option<&BucketDemand>,
+    ) -> Option<Tokens> {
+        let copy = demand.and_then(|demand| demand.pool_level_within(LEVEL_AGE_MAX));
+        copy.or_else(|| self.read_level(pending.policy.id, pending.bucket(), demand))
+    }
+
+    /// [`Self::read_level`], or a guess.
     pub(super) fn level(
         &self,
         policy: &ActivePolicy,
         bucket: BucketId,
         demand: Option<&BucketDemand>,
     ) -> Tokens {
-        let read = match &self.source {
-            Source::Local(_) => self.reach(policy.id, bucket, None).map(Reach::level),
-            Source::Member(pool) => pool.level(policy.id, bucket),
-            Source::Absent => None,
-        };
-        let Some(demand) = demand else { return read.unwrap_or(policy.pool_capacity) };
-        read.inspect(|level| demand.set_pool_level(*level)).unwrap_or_else(|| demand.pool_level())
+        self.read_level(policy.id, bucket, demand).unwrap_or_else(|| guessed_level(policy, demand))
     }
 
-    /// Like [`Self::level`], but a young copy will do. That keeps a busy bucket off the pool's lock.
+    /// [`Self::read_recent_level`], or a guess.
     pub(super) fn recent_level(&self, pending: &PendingCharge<'_>, demand: Option<&BucketDemand>) -> Tokens {
-        match demand {
-            Some(demand) if demand.pool_level_age() <= LEVEL_AGE_MAX => demand.pool_level(),
-            _ => self.level(&pending.policy, pending.bucket(), demand),
-        }
+        self.read_recent_level(pending, demand).unwrap_or_else(|| guessed_level(&pending.policy, demand))
     }
 
     /// On a replica, waits briefly for young copies of the levels that decide whether a bucket in debt
@@ -198,7 +218,7 @@ impl PoolView {
         let Some(pool) = self.remote() else { return };
         let mut all = Vec::new();
         for pending in charges.iter().filter(|pending| pending.is_pooled() || pending.counter.is_some()) {
-            let is_budget = pending.window().is_some_and(|window| window.length() > SHORT_WINDOW_MAX);
+            let is_budget = pending.window().is_some_and(Window::is_budget);
             let minds_debt = pending.charge.cost <= Tokens::ZERO || pending.usage != Usage::Fitting;
             let age_max = if minds_debt { Some(LEVEL_AGE_MAX) } else { is_budget.then_some(BUDGET_AGE_MAX) };
             all.extend(age_max.map(|age_max| pool.refresh(pending.policy.id, pending.bucket(), age_max)));
@@ -267,4 +287,9 @@ impl PoolView {
             || self.faults.is_cut_off()
             || pending.demand.as_ref().is_some_and(|demand| demand.is_partitioned())
     }
+}
+
+/// An old copy of a bucket's level, or else a full pool, so that in doubt a request waits for a lease.
+pub(super) fn guessed_level(policy: &ActivePolicy, demand: Option<&BucketDemand>) -> Tokens {
+    demand.map_or(policy.pool_capacity, BucketDemand::pool_level)
 }

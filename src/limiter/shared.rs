@@ -177,7 +177,9 @@ impl Core {
         bucket: BucketId,
         window: Option<Window>,
     ) -> Option<Arc<BucketDemand>> {
-        self.demand.get_or_insert(policy.id, bucket, window, self.pool.level(policy, bucket, None))
+        let demand = self.demand.get_or_insert(policy.id, bucket, window, policy.pool_capacity)?;
+        self.pool.read_level(policy.id, bucket, Some(&demand));
+        Some(demand)
     }
 
     /// The part of their memory that ledgers of this size take. At 100 the region opens no new one.

@@ -11,8 +11,9 @@ use super::{local, store_call};
 use crate::clock;
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::{BucketId, DebtRule, EXACT_MAX};
+use crate::quota::calendar::Window;
 use crate::quota::counted::CountOutcome;
-use crate::quota::policy::{OnStoreFailure, SHORT_WINDOW_MAX};
+use crate::quota::policy::OnStoreFailure;
 use crate::store::{ChargeOutcome, Store, StoreError, Taken, TakenCharge};
 use crate::telemetry::metrics::InvariantCheck;
 use crate::telemetry::trace;
@@ -360,9 +361,7 @@ fn report_demand(core: &Core, charges: &mut [PendingCharge<'_>], taken: &Taken) 
 /// Whether the region may have spent tokens that others count on, and that time does not soon bring back.
 fn is_missed_elsewhere(pending: &PendingCharge<'_>, result: &TakenCharge) -> bool {
     result.cap - result.level > pending.policy.share.burst
-        && pending
-            .window()
-            .map_or_else(|| local::is_slow(&pending.policy), |window| window.length() > SHORT_WINDOW_MAX)
+        && pending.window().map_or_else(|| local::is_slow(&pending.policy), Window::is_budget)
 }
 
 /// Reports demand for pooled permits, from an acquisition or a failed renewal.

@@ -6,10 +6,11 @@ use super::testing::{Region, policy};
 use crate::clock;
 use crate::limiter::calls::{Answer, Call};
 use crate::limiter::cluster_time::Anchor;
+use crate::pool::tests::customers::usage_of;
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::{Initial, Lease, LeaseEnd, ReserveShape};
 use crate::quota::limit::{Algorithm, Concurrent, Limit, Period, Quota, TokenBucket, Unit};
-use crate::quota::matching::{Request, Subject};
+use crate::quota::matching::{Request, Subject, bucket_id, window_bucket};
 use crate::quota::policy::{Fraction, Mode, Policy};
 use crate::store::{Install, Store as _};
 
@@ -108,4 +109,20 @@ async fn a_handle_ends_with_the_lease_even_if_a_shadow_bucket_is_refused() {
     assert_eq!(region.store.memory.buckets(), 1, "the shadow bucket is refused");
     let expires = handle.unwrap().expires;
     assert!(expires <= lease_length, "{expires:?}");
+}
+
+#[tokio::test]
+async fn remaining_leaves_out_known_usage_while_the_pool_is_busy() {
+    let per = Period::Calendar(Unit::Year);
+    let limit = Limit::Quota(Quota { quota: 400, per, algorithm: Algorithm::FixedWindow });
+    let quota = Policy { limit, ..bucket("quota", Mode::Strict, 400) };
+    let wall = clock::wall();
+    let region = Region::wired(&[quota], wall, |core| core.with_pool(|_| ()));
+    region.core.time().set_anchor(Some(Anchor { wall, unpaused: wall, mono: clock::now() }));
+    let bucket = window_bucket(bucket_id("quota", [("quota", "7")]), per, per.window_at(wall).start);
+    region.core.pool().set_usage(&usage_of(bucket, 385), None);
+    // The second cost leaves the reserve of ten low, so the bucket gets a copy of the pool's level.
+    for (cost, remaining) in [(1, 14), (6, 8), (1, 7)] {
+        assert_eq!(region.check("quota", cost).await.limits[0].remaining, remaining);
+    }
 }

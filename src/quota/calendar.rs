@@ -7,6 +7,7 @@
 
 use super::amount::{MICROS_PER_SECOND, Micros};
 use super::limit::{Period, Unit};
+use super::policy::SHORT_WINDOW_MAX;
 use serde::{Deserialize, Serialize};
 
 /// The latest valid wall-clock reading: the end of the year 9999.
@@ -32,6 +33,12 @@ impl Window {
     #[must_use]
     pub fn length(&self) -> Micros {
         self.end - self.start
+    }
+
+    /// Whether it lasts over a minute, so that callers budget by what is left of it.
+    #[must_use]
+    pub fn is_budget(self) -> bool {
+        self.length() > SHORT_WINDOW_MAX
     }
 }
 

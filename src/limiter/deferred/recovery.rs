@@ -15,7 +15,6 @@ use crate::limiter::lock;
 use crate::limiter::shared::Core;
 use crate::limiter::wait::{self, Unanswered};
 use crate::quota::amount::{Micros, Tokens};
-use crate::quota::policy::SHORT_WINDOW_MAX;
 use crate::store::maps::BucketMap;
 use crate::store::{ChargeOutcome, Store, StoreError, Taken};
 use std::sync::Mutex;
@@ -114,7 +113,7 @@ impl Drop for Claim<'_, '_> {
 }
 
 fn is_short(pending: &PendingCharge<'_>) -> bool {
-    pending.is_limited() && pending.window().is_none_or(|window| window.length() <= SHORT_WINDOW_MAX)
+    pending.is_limited() && pending.window().is_none_or(|window| !window.is_budget())
 }
 
 /// Whether the store may still show the effects of an outage.

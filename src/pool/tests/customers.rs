@@ -73,6 +73,15 @@ fn first_day() -> Window {
     Window { start: hour(0), end: hour(24) }
 }
 
+/// A table in which `B` has reported this `total`.
+pub(crate) fn usage_of(bucket: BucketId, total: i64) -> Usage {
+    let mut pool = shop();
+    let Op::ReportUsage(mut report) = report(&pool, B, 1, total, 0) else { unreachable!() };
+    report.periods[0].1[0].bucket = bucket;
+    at(&mut pool, 12, [Op::ReportUsage(report)]);
+    pool.usage().clone()
+}
+
 /// A report of the first day's `total`.
 fn report(pool: &Pool, region: RegionId, seq: u64, total: i64, complete_hours: i64) -> Op {
     let period = UsagePeriod { policy: "p".into(), window: first_day(), keep: hour(48) - hour(0) };
