@@ -105,6 +105,21 @@ def test_a_task_that_is_cancelled_while_it_acquires_leaks_no_permit(regions: Reg
     assert regions.has_permit(customer)
 
 
+def test_a_loop_that_ends_releases_its_permits(regions: Regions, customer: str) -> None:
+    async def work(held: asyncio.Future[bool]) -> None:
+        async with AsyncClient(regions.urls[0], on_failure="closed").hold("slots", {"customer": customer}) as permit:
+            held.set_result(permit.held)
+            await asyncio.sleep(3600)
+
+    async def leave() -> None:
+        held = asyncio.get_running_loop().create_future()
+        task = asyncio.create_task(work(held))
+        assert await held and not task.done()
+
+    asyncio.run(leave())
+    assert regions.has_permit(customer)
+
+
 def test_missing_values_are_left_out_or_empty_if_all_are_missing(regions: Regions) -> None:
     client = Client(regions.urls[0], on_failure="closed")
     some = client.check("crowd", {"customer": 7, "paid": True, "plan": None})

@@ -4,7 +4,7 @@ import asyncio
 import ssl
 import time
 from collections.abc import AsyncIterator, Coroutine, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from typing import Self
 
 from . import protocol
@@ -104,6 +104,17 @@ class AsyncClient:
         await asyncio.wait([acquired])
         if acquired.exception() or not (permit := acquired.result()).handle:
             return
+        try:
+            await self._renew(permit, done)
+            await self._release(permit)
+        except asyncio.CancelledError:
+            # A loop that ends cancels all its tasks, and then waits for them. The block may still be cleaning up.
+            with suppress(TimeoutError):
+                await asyncio.wait_for(done.wait(), self._settings.timeout)
+                await self._release(permit)
+            raise
+
+    async def _renew(self, permit: Permit, done: asyncio.Event) -> None:
         while permit.held and not done.is_set():
             try:
                 await asyncio.wait_for(done.wait(), permit.renew_in())
@@ -111,6 +122,8 @@ class AsyncClient:
                 asked_at = time.monotonic()
                 permit.renewed(await self._post_handle("/v1/renew", permit), asked_at)
         await done.wait()
+
+    async def _release(self, permit: Permit) -> None:
         permit.released()
         await self._post_handle("/v1/release", permit)
 
