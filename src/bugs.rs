@@ -181,6 +181,14 @@ bugs! {
     ChangedUsageMarked = "changed-usage-marked",
     /// The store counts the usage of a retried request again.
     RetryCountedAgain = "retry-counted-again",
+    /// The admissions that share an entry of a sliding limit's log free with the first of them.
+    SlotsFreeWithTheFirst = "slots-free-with-the-first",
+    /// A store uses a sliding limit's reserve right after it has lost its data.
+    SlidingReserveAfterLoss = "sliding-reserve-after-loss",
+    /// The pool frees the slots of an unreturned lease when that ends, not a window later.
+    SlotsEndWithLease = "slots-end-with-lease",
+    /// The pool counts a region's lease, but not the slots that it has occupied beyond that.
+    OccupiedSlotsReturned = "occupied-slots-returned",
 }
 
 impl std::fmt::Display for Bug {

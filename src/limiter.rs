@@ -73,6 +73,7 @@ pub mod replica_state;
 mod screen;
 mod shadow;
 mod shared;
+mod slots;
 mod store_call;
 mod take;
 mod usage;

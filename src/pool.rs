@@ -71,8 +71,8 @@ pub use entry::{
     Entry, FEATURE_LEVEL, FollowGateway, FoundWithWitnesses, Gaps, GatewayConfig, GiveBack, Join, Keeping,
     LEASES_STAY, LeaseRequest, LendReserve, NameDataset, OfferDataset, Op, OpenWindow, PolicyOutcome,
     RateRequest, Recounted, RegionId, RemoveRegion, RenewLiveness, ResetBucket, ResetNote, ResetRefusal,
-    Resize, Restart, SERVES_THROUGH_FAULTS, SetBucket, SetCustomers, SetPolicies, Stamp, StandingAsk,
-    TakeOver, TakeReset, TopUp, UsageCount, UsageReport, WindowLeaseRequest,
+    Resize, Restart, SERVES_THROUGH_FAULTS, SetBucket, SetCustomers, SetPolicies, SlotRequest, Stamp,
+    StandingAsk, TakeOver, TakeReset, TopUp, UsageCount, UsageReport, WindowLeaseRequest,
 };
 pub use ledger::Breach;
 pub use ledgers::{BUCKETS_MAX, Ledgers};
@@ -89,6 +89,7 @@ pub use query::leases::RateLease;
 pub use query::preview::ChangePreview;
 pub use query::reach::{LastRequest, Reach};
 pub use query::schedules::LayoutChange;
+pub use query::slots::{SlotProspect, SlotView};
 pub use query::views::{PermitsView, QuotaView, RateView};
 pub use query::withheld::{WithheldBy, Withholding};
 pub use record::{

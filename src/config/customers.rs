@@ -7,6 +7,7 @@ use crate::quota::amount::Micros;
 use crate::quota::calendar::WALL_MAX;
 use crate::quota::customers::{Catalogue, NAME_BYTES_MAX, Terms, TermsError};
 use crate::quota::limit::{Amount, Limit, TokenBucket};
+use crate::quota::policy::Mode;
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
@@ -175,7 +176,7 @@ fn explain(error: &TermsError, terms: &Terms, catalogue: &Catalogue) -> FieldErr
 }
 
 /// Reads another size of `limit`: an object as in `plans`, or just its number or `10/s, burst 20`.
-fn amount(value: &Value, limit: &Limit) -> Result<Amount, ValueError> {
+fn amount(value: &Value, (limit, mode): &(Limit, Mode)) -> Result<Amount, ValueError> {
     let (keys, example): (&[&str], _) = match limit {
         Limit::TokenBucket(_) => (&["rate", "burst"], r#"{"rate": "10/s", "burst": 20}"#),
         Limit::Concurrent(_) => (&["concurrent"], r#"{"concurrent": 5}"#),
@@ -200,7 +201,7 @@ fn amount(value: &Value, limit: &Limit) -> Result<Amount, ValueError> {
             None => (text(short), None),
         },
     };
-    let whole = |text: &str| decode::whole(text, limit.size_max());
+    let whole = |text: &str| decode::whole(text, limit.size_max(*mode));
     match limit {
         Limit::TokenBucket(_) => {
             let (amount, per) = decode::rate(&main)?;

@@ -7,8 +7,8 @@ use super::zones;
 use crate::quota::amount::{Micros, QUOTA_MAX, TOKENS_MAX};
 use crate::quota::lease_times::LEASED_TTL_MAX;
 use crate::quota::limit::{
-    Algorithm, Concurrent, LENGTH_MAX_S, LOG_QUOTA_MAX, Limit, PERMITS_MAX, Period, Quota, TTL_DEFAULT,
-    TTL_MAX, TTL_MIN, TokenBucket, Unit,
+    Algorithm, Concurrent, LENGTH_MAX_S, Limit, PERMITS_MAX, Period, Quota, TTL_DEFAULT, TTL_MAX, TTL_MIN,
+    TokenBucket, Unit,
 };
 use crate::quota::policy::Mode;
 use crate::quota::zone::Calendar;
@@ -70,18 +70,17 @@ pub fn is_fixed_window(limit: &Limit) -> bool {
 
 /// The problem and hint if regions cannot guarantee `limit` in `mode`.
 fn mode_conflict(limit: &Limit, mode: Mode) -> Option<(String, String)> {
-    let (problem, hint) = match limit {
-        _ if mode == Mode::Split => return None,
-        Limit::TokenBucket(_) | Limit::Unlimited | Limit::Exempt => return None,
-        Limit::Quota(Quota { algorithm: Algorithm::FixedWindow, .. }) => return None,
-        Limit::Quota(Quota { algorithm, .. }) => (
-            format!("`algorithm: {}` counts", algorithm.name()),
-            "`mode: split`, or `algorithm: fixed_window`",
-        ),
-        Limit::Concurrent(Concurrent { ttl, .. }) if mode == Mode::Strict => {
-            if *ttl <= LEASED_TTL_MAX {
-                return None;
-            }
+    match (limit, mode) {
+        (Limit::Quota(quota), Mode::Split) if quota.quota > limit.size_max(mode) => {
+            let (name, size, most) = (quota.algorithm.name(), quota.quota, limit.size_max(mode));
+            let problem = format!("`algorithm: {name}` cannot count a quota of {size} in `mode: split`");
+            let other = if size <= tokens_max() { "sliding_window" } else { "fixed_window" };
+            let hint = format!(
+                "at most {most} are possible; the nearest that can be more: `mode: strict`, or `algorithm: {other}`"
+            );
+            Some((problem, hint))
+        }
+        (Limit::Concurrent(Concurrent { ttl, .. }), Mode::Strict) if *ttl > LEASED_TTL_MAX => {
             let max_s = LEASED_TTL_MAX.ceil_seconds();
             let problem = format!(
                 "permits that last {} s would keep what a region that is cut off was lent for twice as long, and `mode: strict` lends none for more than {max_s} s",
@@ -89,17 +88,16 @@ fn mode_conflict(limit: &Limit, mode: Mode) -> Option<(String, String)> {
             );
             let hint =
                 format!("the nearest that can be kept: `ttl: {max_s}s`, and renewing it; or `mode: split`");
-            return Some((problem, hint));
+            Some((problem, hint))
         }
-        Limit::Concurrent(_) => {
+        (Limit::Concurrent(_), Mode::Approximate { .. }) => {
             let problem =
                 "a permit is in use or it is not: there is nothing for `mode: approximate` to overshoot";
             let hint = "the nearest that can be kept: `mode: strict`, all of them lent to whichever region needs them, or `mode: split`, a part for each region";
-            return Some((problem.to_owned(), hint.to_owned()));
+            Some((problem.to_owned(), hint.to_owned()))
         }
-    };
-    let problem = format!("{problem} in one region alone, and `mode: {}` promises more", mode.name());
-    Some((problem, format!("the nearest that can be kept: {hint}")))
+        _ => None,
+    }
 }
 
 pub(super) fn token_bucket(fields: &Mapping<'_>, errors: &mut Diagnostics) -> Option<TokenBucket> {
@@ -134,31 +132,12 @@ fn quota(fields: &Mapping<'_>, errors: &mut Diagnostics) -> Option<Quota> {
         choice(text, &ALGORITHMS.map(|algorithm| (algorithm.name(), algorithm)))
     });
     let quota = Quota { quota: quota?, per: per?, algorithm: algorithm? };
-    let mark = |key| fields.key_mark(key).unwrap_or(fields.mark());
-    check_algorithm(&quota, mark("quota"), mark("per"), errors).then_some(quota)
+    check_algorithm(&quota, fields.key_mark("per").unwrap_or(fields.mark()), errors).then_some(quota)
 }
 
-/// Reports an error and returns false if the algorithm does not support the quota's size or period.
-fn check_algorithm(quota: &Quota, quota_mark: &Mark, per_mark: &Mark, errors: &mut Diagnostics) -> bool {
+/// Reports an error and returns false if the algorithm does not support the quota's period.
+fn check_algorithm(quota: &Quota, per_mark: &Mark, errors: &mut Diagnostics) -> bool {
     let name = quota.algorithm.name();
-    if quota.algorithm == Algorithm::SlidingLog && quota.quota > LOG_QUOTA_MAX {
-        let problem = format!(
-            "`algorithm: {name}` keeps an entry for each request, too many for a quota of {}",
-            quota.quota
-        );
-        let hint = format!(
-            "at most {LOG_QUOTA_MAX} are possible; the nearest that can be more: `algorithm: sliding_window`"
-        );
-        errors.push(quota_mark, problem, hint);
-        return false;
-    }
-    if quota.algorithm == Algorithm::SlidingWindow && quota.quota > tokens_max() {
-        let hint = format!(
-            "at most {TOKENS_MAX} are possible; the nearest that can be more: `algorithm: fixed_window`"
-        );
-        errors.push(quota_mark, format!("`algorithm: {name}` cannot count a quota of {}", quota.quota), hint);
-        return false;
-    }
     let length = match quota.per {
         Period::Calendar(Unit::Month) => "30d",
         Period::Calendar(Unit::Quarter) => "90d",
@@ -298,7 +277,7 @@ mod tests {
             (
                 "{ quota: 4294967297, per: day, algorithm: sliding_window }",
                 Mode::Split,
-                "f:1:3: `algorithm: sliding_window` cannot count a quota of 4294967297; at most 4294967296 are possible; the nearest that can be more: `algorithm: fixed_window`",
+                "f:1:1: `algorithm: sliding_window` cannot count a quota of 4294967297 in `mode: split`; at most 4294967296 are possible; the nearest that can be more: `mode: strict`, or `algorithm: fixed_window`",
             ),
             (
                 "{ quota: 5 }",
@@ -348,17 +327,12 @@ mod tests {
             (
                 "{ quota: 10001, per: day, algorithm: sliding_log }",
                 Mode::Split,
-                "f:1:3: `algorithm: sliding_log` keeps an entry for each request, too many for a quota of 10001; at most 10000 are possible; the nearest that can be more: `algorithm: sliding_window`",
+                "f:1:1: `algorithm: sliding_log` cannot count a quota of 10001 in `mode: split`; at most 10000 are possible; the nearest that can be more: `mode: strict`, or `algorithm: sliding_window`",
             ),
             (
                 "{ quota: 5, per: month, algorithm: sliding_window }",
                 Mode::Split,
                 "f:1:13: a month of the calendar has no fixed length for `algorithm: sliding_window` to slide; the nearest that has: `per: 30d`, or `algorithm: fixed_window`",
-            ),
-            (
-                "{ quota: 5, per: day, algorithm: sliding_log }",
-                Mode::Strict,
-                "f:1:1: `algorithm: sliding_log` counts in one region alone, and `mode: strict` promises more; the nearest that can be kept: `mode: split`, or `algorithm: fixed_window`",
             ),
             (
                 "{ concurrent: 3 }",

@@ -15,7 +15,8 @@ pub(super) fn read(text: &str, limit: Option<&Limit>, mode: Option<Mode>) -> Res
 
 /// Refuses a combination that cannot work, with the nearest one that can.
 pub(super) fn check(value: OnPartition, limit: &Limit, mode: Mode) -> Result<(), ValueError> {
-    let is_short = matches!(limit, Limit::Quota(quota) if quota.per.shortest() <= SHORT_WINDOW_MAX);
+    let is_short = matches!(limit, Limit::Quota(quota) if quota.per.shortest() <= SHORT_WINDOW_MAX)
+        && super::limits::is_fixed_window(limit);
     let (problem, hint) = match (value, limit, mode) {
         (_, _, Mode::Split) => (
             "in `mode: split`, where a partition takes nothing from a region",

@@ -19,9 +19,8 @@ const KEEP_DAYS_MAX: u64 = 3_660;
 /// Adds to `policy` what `fields` say of customers and usage.
 pub(super) fn read(fields: &Mapping<'_>, policy: Policy, errors: &mut Diagnostics) -> Option<Policy> {
     let key = fields.read_or("customer_key", None, errors, |text| customer_key(text, &policy).map(Some));
-    let amounts = fields
-        .get("plans")
-        .map_or(Some(BTreeMap::new()), |node| amounts(fields, node, &policy.limit, errors));
+    let amounts =
+        fields.get("plans").map_or(Some(BTreeMap::new()), |node| amounts(fields, node, &policy, errors));
     let keeps_usage = fields.get("usage").map_or(Some(None), |node| keep(node, &policy, errors).map(Some));
     let reserve = if policy.is_prepaid() { prepaid(fields, &policy, errors) } else { Some(policy.reserve) };
     if let Some(mark) =
@@ -77,7 +76,7 @@ fn customer_key(text: &str, policy: &Policy) -> Result<Arc<str>, ValueError> {
 fn amounts(
     fields: &Mapping<'_>,
     node: &YamlNode,
-    limit: &Limit,
+    policy: &Policy,
     errors: &mut Diagnostics,
 ) -> Option<BTreeMap<Arc<str>, Amount>> {
     let mark = fields.key_mark("plans").unwrap_or(&node.mark);
@@ -93,14 +92,14 @@ fn amounts(
         let name = policy_name(&key.name).inspect_err(|error| {
             errors.push(&key.mark, format!("this plan {}", error.problem()), error.hint())
         });
-        name.ok().zip(amount(value, &format!("plans.{}", key.name), limit, errors))
+        name.ok().zip(amount(value, &format!("plans.{}", key.name), policy, errors))
     };
     entries.iter().map(plan).collect::<Vec<_>>().into_iter().collect()
 }
 
-/// Reads another size of `limit`. Its kind, window and lifetime stay the policy's.
-fn amount(node: &YamlNode, path: &str, limit: &Limit, errors: &mut Diagnostics) -> Option<Amount> {
-    let (key, amount): (_, fn(u64) -> Amount) = match limit {
+/// Reads another size of the policy's limit. Its kind, window and lifetime stay.
+fn amount(node: &YamlNode, path: &str, policy: &Policy, errors: &mut Diagnostics) -> Option<Amount> {
+    let (key, amount): (_, fn(u64) -> Amount) = match policy.limit {
         Limit::TokenBucket(_) => {
             return limits::token_bucket(&Mapping::of(node, path, &["rate", "burst"], errors)?, errors)
                 .map(Amount::Rate);
@@ -110,7 +109,7 @@ fn amount(node: &YamlNode, path: &str, limit: &Limit, errors: &mut Diagnostics) 
     };
     let fields = Mapping::of(node, path, &[key], errors)?;
     fields.require(key, &format!("add the plan's amount, such as `{key}: 500`"), errors)?;
-    fields.read(key, errors, |text| decode::whole(text, limit.size_max())).map(amount)
+    fields.read(key, errors, |text| decode::whole(text, policy.limit.size_max(policy.mode))).map(amount)
 }
 
 fn keep(node: &YamlNode, policy: &Policy, errors: &mut Diagnostics) -> Option<Micros> {

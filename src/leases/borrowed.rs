@@ -195,6 +195,9 @@ impl Borrowed {
                     (view.others_wait || view.is_drained || is_overstocked(&view))
                         && view.claimed.is_positive()
                 })
+            } else if pool.leases_slots(policy) {
+                let view = pool.record(bucket, me).and_then(|_| pool.slots(policy, bucket, raft_time, me));
+                view.is_some_and(|view| view.is_claimed())
             } else {
                 let view =
                     pool.lease(bucket, me).and_then(|_| pool.rate(policy, bucket, raft_time, me, Rate::ZERO));

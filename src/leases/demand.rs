@@ -110,7 +110,7 @@ impl<'a> Planner<'a> {
         }
         let return_all = tracked.borrower.plan_return(spec.kind, spec.share.burst);
         let is_answered = match spec.kind {
-            Kind::Rate => pool.cluster().liveness(me, epoch).is_some(),
+            Kind::Rate | Kind::Slots => pool.cluster().liveness(me, epoch).is_some(),
             _ => pool.cluster().knows_dataset(me),
         };
         if !spec.is_pooled {

@@ -125,7 +125,7 @@ impl Policies {
                 Some(EMPTY)
             } else if view.policy.is_sized() {
                 None
-            } else if CountKind::of(&view.policy.limit).is_some() {
+            } else if CountKind::of(view.policy).is_some() {
                 // Local counts are in the store, or presumed used after a loss. Only the usage of other
                 // regions is missing.
                 pool.initial_level(view.id, me).map(|level| level.on_clock(raft_time, region.store().now()))

@@ -119,6 +119,8 @@ impl Round {
                 returned: prepared.returned,
                 burst: prepared.burst,
                 rate: prepared.rate.undiscount(DRIFT_PPM),
+                forecast: prepared.forecast,
+                is_reserve_lost: spec.is_lost,
             };
             plant_bugs(&mut store, &plan, spec.kind, tracked.borrower.has_asked());
             let context = RequestContext {
@@ -163,7 +165,7 @@ fn store_calls(
         let mut shape = spec.shape;
         let keeping = pool.keeping(tracked.demand.policy, bucket, region.id()?, region.failovers());
         let keep = match if planted(Bug::StopAfterSending) { plan.hold.everything() } else { plan.hold } {
-            Holding::Rate(hold) => Keep::Lease(Hold {
+            Holding::Rate(hold) | Holding::Slots(hold) => Keep::Lease(Hold {
                 rate: hold.rate.discount(DRIFT_PPM),
                 tokens: hold.tokens + spec.credit,
                 kept: if planted(Bug::KeptShrunkInPoolFirst) { hold.kept } else { keeping.own.discounted() },

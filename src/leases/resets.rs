@@ -5,6 +5,7 @@
 //! at most once.
 
 use super::borrowed::Borrowed;
+use super::borrower::Chore;
 use super::install::Installer;
 use super::pace::{Last, RETRY_INTERVAL};
 use super::region::Region;
@@ -13,7 +14,7 @@ use crate::limiter::active::ActivePolicy;
 use crate::limiter::{Core, local};
 use crate::pool::{Correction, Op, Pool, RegionId, Reset, TakeReset};
 use crate::quota::amount::{Micros, Tokens};
-use crate::quota::bucket::BucketId;
+use crate::quota::bucket::{BucketId, EXACT_MAX};
 use crate::quota::calendar::Window;
 use crate::quota::counted::{CountAction, CountKind};
 use crate::raft::Log;
@@ -37,9 +38,11 @@ impl Resets {
     /// The tokens that a reset has yet to add to this bucket.
     ///
     /// They need space, so the region keeps its lease and requests no tokens in their place. Resets add no
-    /// permits: their holders release them.
+    /// permits or slots: those only become free.
     pub(super) fn pending_fill(&self, pool: &Pool, bucket: &BucketId, me: RegionId, epoch: u64) -> Tokens {
-        let reset = pool.reset(bucket).filter(|reset| !pool.leases_permits(reset.policy));
+        let reset = pool
+            .reset(bucket)
+            .filter(|reset| !pool.leases_permits(reset.policy) && !pool.leases_slots(reset.policy));
         let Some(reset) = reset else { return Tokens::ZERO };
         // What an earlier epoch has confirmed is never added.
         let taken = || reset.taken(me, epoch).filter(|_| self.is_unfilled(bucket, reset));
@@ -120,7 +123,7 @@ struct DueReset {
     bucket: BucketId,
     number: u64,
     policy: u32,
-    /// The tokens to add for a reset, or the target level for a correction.
+    /// The tokens to add for a reset, or a correction's target: a level, or the slots to have occupied.
     tokens: Tokens,
     correction: Option<Correction>,
     by: String,
@@ -154,6 +157,9 @@ impl DueReset {
         if matches!(policy.count, Some((CountKind::Permits, _))) {
             return Some(Tokens::ZERO);
         }
+        if policy.shape.slide().is_some() {
+            return self.occupy_slots(region, borrowed, policy).await;
+        }
         if policy.pooled {
             // A lease that was granted before the correction would add to the corrected level.
             installer.read_records(region, borrowed, [self.bucket].into());
@@ -173,6 +179,32 @@ impl DueReset {
         let lowered = region.store().take(self.charge(policy, core, above)?).await.ok()?;
         self.publish_level(region, borrowed, &lowered);
         lowered.allowed.then_some(Tokens::ZERO)
+    }
+
+    /// Occupies what the region lacks of its part of a corrected sliding limit. Returns the slots to free instead.
+    async fn occupy_slots(
+        &self,
+        region: &Region<impl Log, impl RegionStore>,
+        borrowed: &mut Borrowed,
+        policy: &ActivePolicy,
+    ) -> Option<Tokens> {
+        let probe = region.store().take(policy.take(self.bucket, Tokens::ZERO)).await.ok()?;
+        let stored = probe.outcomes.first()?.as_bucket()?;
+        let lacking = self.tokens - (stored.cap - stored.level);
+        if lacking.is_positive() {
+            let taken = region.store().take(self.slot_charge(policy, lacking)).await.ok()?;
+            self.publish_level(region, borrowed, &taken);
+        }
+        Some((-lacking).or_zero())
+    }
+
+    /// It frees the oldest slots, so that requests since the correction keep theirs.
+    fn slot_charge(&self, policy: &ActivePolicy, cost: Tokens) -> Take {
+        let mut take = policy.take(self.bucket, cost);
+        if let ([Charge::Bucket(charge)], Some(slide)) = (&mut take.charges[..], policy.shape.slide()) {
+            (charge.debt.debt_max, charge.debt.refund_age) = (Some(Tokens(EXACT_MAX)), slide.span);
+        }
+        take
     }
 
     /// Whether the region has returned its tokens, if regions hold more of a quota than remains.
@@ -222,6 +254,9 @@ impl DueReset {
         let permits = matches!(policy.count, Some((CountKind::Permits, _)));
         if !permits && !lacks.is_positive() || self.is_over(policy, core)? {
             return None;
+        }
+        if policy.shape.slide().is_some() {
+            return Some(self.slot_charge(policy, -lacks));
         }
         if policy.count.is_none() {
             let mut take = self.charge(policy, core, -lacks)?;
@@ -273,11 +308,16 @@ impl DueReset {
         taken: &Taken,
     ) {
         let key = region.pool().ledger_key(self.policy, self.bucket);
-        if let Some(me) =
-            region.id().filter(|me| region.pool().lease(key, *me).is_some_and(|own| own.stays_in().is_some()))
-        {
+        let slides = region.pool().leases_slots(self.policy);
+        let has_lease =
+            |me: RegionId| region.pool().lease(key, me).is_some_and(|own| own.stays_in().is_some());
+        if let Some(me) = region.id().filter(|me| slides || has_lease(*me)) {
             // Its record no longer shows what the region has.
-            borrowed.track_unflagged(region.core(), &region.pool(), me, (self.policy, key), clock::now());
+            let tracked =
+                borrowed.track_unflagged(region.core(), &region.pool(), me, (self.policy, key), clock::now());
+            if let Some(tracked) = tracked.filter(|_| slides) {
+                tracked.borrower.assign(Chore::Renew);
+            }
         }
         let stored = |first: &ChargeOutcome| first.as_bucket().map_or(first.level(), |b| b.stored_level());
         if let Some((demand, level)) =

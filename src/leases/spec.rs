@@ -27,7 +27,7 @@ pub struct BucketSpec {
     pub share: Share,
     /// The level at which the bucket has no tokens of its own and no debt.
     pub credit: Tokens,
-    /// The store may have lost the bucket of this window.
+    /// The store may have lost the bucket of this window, or slots that are still occupied.
     pub is_lost: bool,
     /// The region's allowance, if the bucket holds permits.
     pub permits: Option<Allowance>,
@@ -36,7 +36,7 @@ pub struct BucketSpec {
 }
 
 impl BucketSpec {
-    /// A token bucket whose policy is gone, or limits something else.
+    /// A bucket whose policy is gone, or limits something else.
     fn retired() -> Self {
         let (shape, initial, share, credit, is_lost, permits, is_pooled) = Default::default();
         Self { kind: Kind::Rate, shape, initial, share, credit, is_lost, permits, is_pooled }
@@ -79,7 +79,7 @@ impl<'a> Specs<'a> {
             Some(_) => spec,
             None if bucket.is_permits() => spec.filter(|spec| spec.kind == Kind::Permits),
             None => spec
-                .filter(|spec| spec.kind == Kind::Rate)
+                .filter(|spec| matches!(spec.kind, Kind::Rate | Kind::Slots))
                 .or(self.active.is_known().then(BucketSpec::retired)),
         }
     }
@@ -102,6 +102,9 @@ impl<'a> Specs<'a> {
                 (Kind::Permits, policy.shape, policy.initial.into(), policy.share)
             }
             None if policy.period.is_some() => return None,
+            None if policy.shape.slide().is_some() => {
+                (Kind::Slots, policy.shape, Initial::Full, policy.share)
+            }
             None => (Kind::Rate, policy.shape, policy.initial.into(), policy.share),
         };
         let now = self.store_now;

@@ -81,7 +81,7 @@ impl Sweep {
         let is_lowered = self.reductions != pool.customer_reductions() && !planted(Bug::ReductionNotSearched);
         if is_lowered && !self.seeks_overdrawn && self.fitting.is_none() {
             (self.reductions, self.seeks_overdrawn) = (pool.customer_reductions(), true);
-            let sized = pool.policies().filter(|view| view.policy.is_sized() && view.policy.leases_rate());
+            let sized = pool.policies().filter(|view| view.policy.is_sized() && view.policy.leases_stay());
             let mut policies: Vec<u32> = sized.map(|view| view.id).collect();
             policies.sort_unstable();
             let fitting = Fitting { policies, changed_at: None, is_leaving: false, has_found: false };

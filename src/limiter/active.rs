@@ -84,6 +84,8 @@ pub struct ActivePolicy {
     pub pooled: bool,
     /// The tokens in a full pool of one bucket.
     pub pool_capacity: Tokens,
+    /// The same once no former layout concerns the bucket.
+    pub settled_pool: Tokens,
     /// What the region can expect from an empty pool, for retry hints.
     pub pool_prospect: PoolEstimate,
     /// Whether a gateway has asked without a cost of the descriptor's own.
@@ -127,7 +129,7 @@ impl ActivePolicies {
         let has_windows = policies.iter().any(|policy| policy.period.is_some());
         let keeps_usage = policies.iter().any(|p| p.policy.keeps_usage.is_some());
         let needs_liveness =
-            policies.iter().any(|p| p.policy.leases_rate() || p.policy.has_standing_allotments());
+            policies.iter().any(|p| p.policy.leases_stay() || p.policy.has_standing_allotments());
         let order = policies.iter().map(|p| p.id).collect();
         let policies = Arc::new(policies.into_iter().map(|p| (p.id, p)).collect());
         let overrides = Arc::new(override_policy(metrics));
@@ -234,7 +236,11 @@ impl ActivePolicy {
             settled_share: share,
             division: division.cloned(),
             edition: 0,
-            shape: if period.is_some() { ReserveShape::windowed(share.cap()) } else { share.shape() },
+            shape: match policy.slide() {
+                Some(slide) => ReserveShape::sliding(slide, share.cap()),
+                None if period.is_some() => ReserveShape::windowed(share.cap()),
+                None => share.shape(),
+            },
             initial,
             period,
             permit_lifetime: Micros::ZERO,
@@ -244,12 +250,13 @@ impl ActivePolicy {
             past: Past::default(),
             pooled,
             pool_capacity,
+            settled_pool: pool_capacity,
             pool_prospect: division
                 .map(|division| PoolEstimate::new(division, share, Tokens::ZERO, Micros::ZERO))
                 .unwrap_or_default(),
             checked_first: CheckedFirst::for_policy(),
             bound: division.map(|d| (d.rate, d.burst + d.overshoot())),
-            count: CountKind::of(&policy.limit),
+            count: CountKind::of(&policy),
             metrics,
             policy,
         }

@@ -14,7 +14,7 @@ use super::refunds::not_refunded;
 use super::screen::RefusedBuckets;
 use super::shared::Core;
 use super::take::TakeOutcome;
-use super::{cause, gateway, usage};
+use super::{cause, gateway, slots, usage};
 use crate::clock;
 use crate::quota::amount::{DRIFT_PPM, Micros, Tokens};
 use crate::quota::bucket::BucketId;
@@ -106,10 +106,17 @@ fn from_store(core: &Core, charges: &[PendingCharge<'_>], taken: &Taken) -> Vec<
                 let others = charges.iter().take(index).filter(|other| other.bucket() == pending.bucket());
                 let before = others.map(|other| other.cost_to_judge().or_zero()).sum::<Tokens>();
                 let cost = pending.cost_to_judge() + before;
-                if let Some(denial) = remote_debt(core, pending, cost, &result) {
-                    return denial;
-                }
                 let verdict = match limit {
+                    BucketLimit::Slots if result.fits => {
+                        let outside = balance(pending, &result).unwrap_or_else(|| pool_level(core, pending));
+                        return slots::Answer::of(core, pending, &result, taken.now).admission(outside);
+                    }
+                    BucketLimit::Slots => {
+                        return slots::Answer::of(core, pending, &result, taken.now).denial(cost);
+                    }
+                    _ if !result.fits && pending.has_remote_debt() => {
+                        return remote_debt(core, pending, cost, &result);
+                    }
                     BucketLimit::Bucket(limit) => {
                         pad_for_debt(core, pending, &result, token_bucket(core, pending, limit, cost, result))
                     }
@@ -139,7 +146,10 @@ fn without_store(charges: &[PendingCharge<'_>], local: Option<&Taken>) -> Vec<Li
                 _ if pending.meets_zero_limit() => zero_limit(pending),
                 None => unavailable(false),
                 Some(ChargeOutcome::Count(result)) => counted(pending, result),
-                Some(&ChargeOutcome::Bucket(TakenCharge { fits, level, rate, cap })) => {
+                Some(ChargeOutcome::Bucket(result)) if pending.slides() => {
+                    slots::without_pool(pending, result)
+                }
+                Some(&ChargeOutcome::Bucket(TakenCharge { fits, level, rate, cap, .. })) => {
                     let fits = fits || pending.usage == Usage::Reported && level >= pending.least_to_pass();
                     let (reported, reading) =
                         (pending.reported_limit(), ObservedBucket { fits, level, rate, cap });
@@ -242,28 +252,20 @@ fn pad_for_debt(
 }
 
 /// The denial when the pool is empty and the debts of other regions exceed this region's level.
-fn remote_debt(
-    core: &Core,
-    pending: &PendingCharge<'_>,
-    cost: Tokens,
-    result: &TakenCharge,
-) -> Option<LimitVerdict> {
-    if result.fits || !pending.has_remote_debt() {
-        return None;
-    }
+fn remote_debt(core: &Core, pending: &PendingCharge<'_>, cost: Tokens, result: &TakenCharge) -> LimitVerdict {
     let uncovered = core.pool().debts().get(&pending.bucket(), clock::now()).unwrap_or_default();
     let (reported, descriptor) = (pending.reported_limit(), pending.charge.descriptor);
     if let Some(BucketLimit::Quota(_, current)) = pending.limit {
         let (window, now) = (current.window, current.now);
         let reading = ObservedQuota { window, now, ..ObservedQuota::default() };
-        return Some(LimitVerdict::fixed_window(reported, descriptor, cost, &reading, Reason::OverLimit));
+        return LimitVerdict::fixed_window(reported, descriptor, cost, &reading, Reason::OverLimit);
     }
     // The denial ends once the cost fits, and either the debtors have refilled or this bucket covers
     // their debt.
     let level = result.level - uncovered.tokens - uncovered.closed_credit;
     let reading =
         ObservedBucket { fits: false, level, rate: uncovered.rate.max(result.rate), cap: pending.max_debt() };
-    Some(LimitVerdict::token_bucket(reported, descriptor, cost, reading, None, Reason::OverLimit))
+    LimitVerdict::token_bucket(reported, descriptor, cost, reading, None, Reason::OverLimit)
 }
 
 /// What is left outside the store, if the charge reads a balance.

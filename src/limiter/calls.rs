@@ -5,6 +5,7 @@
 
 use super::active::ActivePolicies;
 use super::charge::{PendingCharge, Usage};
+use super::cluster_time::ClusterTime;
 use super::deferred;
 use super::permits::{PermitError, PermitHandle};
 use super::receipt::{Estimate, Receipt};
@@ -162,11 +163,16 @@ impl<'a> Tab<'a> {
     }
 
     /// Makes the store take these charges only once.
-    pub(super) fn attach(&mut self, charges: &mut [PendingCharge<'_>]) {
+    pub(super) fn attach(&mut self, charges: &mut [PendingCharge<'_>], time: &ClusterTime) {
         let Some(step) = &mut self.step else { return };
         // The latest start lies in all windows.
         let starts = charges.iter().filter_map(PendingCharge::window).map(|window| window.start);
         step.windows_at = starts.max().unwrap_or_default();
+        if charges.iter().any(PendingCharge::slides) {
+            // A settlement finds the request's slots by their age.
+            let lasts = charges.iter().filter_map(PendingCharge::window).map(|window| window.end - Micros(1));
+            step.windows_at = lasts.fold(time.now().unwrap_or_default(), Micros::min).max(step.windows_at);
+        }
         let step = Arc::new(*step);
         charges.iter_mut().for_each(|pending| pending.receipt = Some(Arc::clone(&step)));
     }

@@ -20,10 +20,11 @@ struct Denial<'a> {
 }
 
 /// Gives the denials that a fault has caused their reason, and a retry soon. `limits` parallels `charges`.
+/// Those of [`slots`](super::slots) have theirs already.
 pub(super) fn name(core: &Core, charges: &[PendingCharge<'_>], taken: &Taken, limits: &mut [LimitVerdict]) {
     let limited = charges.iter().zip(limits).enumerate().filter(|(_, (pending, _))| pending.is_limited());
     for ((index, (pending, verdict)), outcome) in limited.zip(&taken.outcomes) {
-        if verdict.allowed {
+        if verdict.allowed || pending.slides() {
             continue;
         }
         let same = charges.iter().take(index + 1).filter(|other| other.bucket() == pending.bucket());

@@ -6,7 +6,7 @@ use super::demand::BucketDemand;
 use super::meter::MatchedEntry;
 use super::shared::Core;
 use super::usage::Counter;
-use crate::pool::Reach;
+use crate::pool::{Reach, SlotProspect};
 use crate::quota::amount::{Micros, Scale, Tokens};
 use crate::quota::bucket::{BucketId, DebtRule, EXACT_MAX, ReserveShape};
 use crate::quota::calendar::Window;
@@ -41,6 +41,8 @@ pub(super) struct PendingCharge<'a> {
     pub(super) demand: Option<Arc<BucketDemand>>,
     /// What is outside the store, if the charge [reads a balance](Self::reads_balance).
     pub(super) reach: Option<Box<Reach>>,
+    /// When the slots of a sliding limit free, and the age of that, if the answer needs it.
+    pub(super) prospect: Option<Box<(SlotProspect, Micros)>>,
     /// The denial is for want of a lease: the wait timed out on a pending one, or the demand table is full.
     pub(super) lacks_lease: bool,
     /// The request has waited for a lease of this bucket.
@@ -67,6 +69,8 @@ pub(super) enum BucketLimit {
     Bucket(TokenBucket),
     /// A fixed-window quota. The charge goes to the bucket of the current window.
     Quota(Quota, CurrentWindow),
+    /// A pooled sliding limit.
+    Slots,
 }
 
 /// Where a charge finds its tokens. See [`super::local`].
@@ -77,7 +81,7 @@ pub(super) enum Source {
     Pool,
     /// In the local bucket of a token bucket.
     LocalBucket,
-    /// In the region's bucket of a quota, which may go this far below zero.
+    /// In the region's bucket of a quota or sliding limit, which may go this far below zero.
     Debt { up_to: Tokens },
 }
 
@@ -111,7 +115,7 @@ impl PendingCharge<'_> {
     pub(super) fn window(&self) -> Option<Window> {
         match self.limit {
             Some(BucketLimit::Quota(_, current)) => Some(current.window),
-            Some(BucketLimit::Bucket(_)) | None => None,
+            Some(BucketLimit::Bucket(_) | BucketLimit::Slots) | None => None,
         }
     }
 
@@ -144,7 +148,12 @@ impl PendingCharge<'_> {
 
     /// Whether the limit consists of permits that regions lease from the pool.
     pub(super) fn is_pooled_permits(&self) -> bool {
-        self.policy.pooled && self.count.is_some()
+        self.policy.pooled && matches!(self.count, Some((CountKind::Permits, _)))
+    }
+
+    /// Whether the limit is a pooled sliding one.
+    pub(super) fn slides(&self) -> bool {
+        matches!(self.limit, Some(BucketLimit::Slots))
     }
 
     /// How long the charge may wait for a lease. Zero if it may not wait.

@@ -107,6 +107,7 @@ impl ActiveCustomers {
         let share = holdings.share(self.region);
         let mut own = shared.resized(applied, &holdings.division, share);
         (own.initial, own.pool_capacity) = (shared.initial, holdings.pool.1);
+        own.settled_pool = settled.as_ref().map_or(holdings.pool.1, |division| division.pool().1);
         own.settled_share = settled.map_or(share, |division| division.share(self.region));
         if let Some(start) = start {
             // The policy's own cap stands for a missed change of time zone.

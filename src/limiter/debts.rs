@@ -83,6 +83,11 @@ impl RemoteDebts {
         self.get(bucket, clock::now()).is_some_and(|debt| debt.closed_credit.is_positive())
     }
 
+    /// The time until the bucket's debt is gone.
+    pub(super) fn time_left(&self, bucket: &BucketId, now: Micros) -> Micros {
+        lock(&self.debts).get(bucket).map_or(Micros::ZERO, |debt| debt.expires - now)
+    }
+
     /// What remains of the `max` newest debts.
     pub fn list(&self, max: usize) -> Vec<(BucketId, UncoveredDebt)> {
         let (debts, now) = (lock(&self.debts), clock::now());

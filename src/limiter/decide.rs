@@ -11,7 +11,7 @@ use super::screen::Screening;
 use super::shared::Core;
 use super::take::TakeOutcome;
 use super::wait::Unanswered;
-use super::{answer, gateway, matching, overrides, permits, screen, shadow, take, wait};
+use super::{answer, gateway, matching, overrides, permits, screen, shadow, slots, take, wait};
 use crate::quota::amount::Micros;
 use crate::quota::counted::PermitId;
 use crate::quota::matching::{Request, RequestError};
@@ -181,6 +181,12 @@ impl<S: Store> Limiter<S> {
 
             if accepted.iter().any(PendingCharge::reads_balance) {
                 Box::pin(core.pool().read_balances(accepted, deadline)).await;
+            }
+
+            if let TakeOutcome::Store(taken) = &outcome
+                && accepted.iter().any(PendingCharge::slides)
+            {
+                Box::pin(slots::read_prospects(core, accepted, taken)).await;
             }
 
             let limits = answer::per_limit(core, accepted, &outcome);

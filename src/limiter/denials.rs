@@ -8,6 +8,7 @@
 //! | source of tokens | handling |
 //! | --- | --- |
 //! | refill of reserve and lease | computed |
+//! | a sliding limit's next free slot | ends the entry |
 //! | a lease or a reset | the lease loop invalidates the bucket after the store call, then wakes waiters |
 //! | a refund | the limiter invalidates the bucket after the store call |
 //! | a change of policy or share | an entry matches only the same shape and initial level |
@@ -31,7 +32,7 @@ pub const DENIAL_TTL: Micros = Micros::millis(100);
 /// The same where other daemons use the buckets, and their refunds go unseen. It still absorbs a flood.
 const SHARED_DENIAL_TTL: Micros = Micros::millis(2);
 const SHARDS: usize = 64;
-/// Slots per shard; all 2,048 take 288 KiB. Buckets that share a slot evict each other.
+/// Slots per shard; all 2,048 take 368 KiB. Buckets that share a slot evict each other.
 const SLOTS: usize = 32;
 /// The worst skew between a fast and a slow clock, plus a margin.
 const SKEW_PPM: i64 = 3 * DRIFT_PPM;
@@ -60,6 +61,7 @@ struct Denial {
     /// The denial applies only to a charge with the same shape and initial level.
     shape: ReserveShape,
     initial: Initial,
+    cost: Tokens,
     /// The store's answer at store time `at`.
     result: TakenCharge,
     at: Micros,
@@ -133,7 +135,8 @@ impl DenialCache {
         let fastest = result.rate.max(shape.rate());
         let Ticket { sent, epoch, invalidations } = ticket;
         let at = taken.now;
-        let denial = Denial { bucket, shape, initial, result, at, sent, answered, fastest, epoch };
+        let denial =
+            Denial { bucket, shape, initial, cost: charge.cost, result, at, sent, answered, fastest, epoch };
         let mut shard = self.shard(&bucket);
         if let Some(slot) = shard.get_mut(slot_of(&bucket)).filter(|slot| slot.invalidations == invalidations)
         {
@@ -160,6 +163,9 @@ impl Denial {
             return None;
         }
         let age_max = age.mul_div(1_000_000 + SKEW_PPM, 1_000_000) + ROUNDING;
+        if self.shape.slide().is_some() {
+            return self.replay_slots(charge, age_max, now);
+        }
         let level_max = self.result.level + self.fastest.during(age_max) + Tokens(ROUNDING.0);
         if charge.cost <= level_max {
             return None;
@@ -167,14 +173,25 @@ impl Denial {
         // Count the refill from the answer's arrival, so that no retry hint is too early.
         let since = (now - self.answered).or_zero();
         let level = (self.result.level + self.result.rate.during(since)).min(self.result.cap);
-        let outcomes = vec![ChargeOutcome::Bucket(TakenCharge { level, ..self.result })];
-        Some(Taken {
-            allowed: false,
-            now: self.at + since,
-            outcomes,
-            receipt: None,
-            used: Default::default(),
-        })
+        Some(self.answer(TakenCharge { level, ..self.result }, since))
+    }
+
+    /// The same for a sliding limit, whose answer tells the wait for one cost only.
+    fn replay_slots(&self, charge: &TakeCharge, age_max: Micros, now: Micros) -> Option<Taken> {
+        let (mut result, since) = (self.result, (now - self.answered).or_zero());
+        if charge.cost != self.cost
+            || result.slots.next_free.is_positive() && result.slots.next_free <= age_max
+        {
+            return None;
+        }
+        for time in [&mut result.slots.next_free, &mut result.slots.until_fits] {
+            *time = (*time - since).or_zero();
+        }
+        Some(self.answer(result, since))
+    }
+
+    fn answer(&self, result: TakenCharge, since: Micros) -> Taken {
+        Taken { now: self.at + since, outcomes: vec![ChargeOutcome::Bucket(result)], ..Taken::default() }
     }
 }
 

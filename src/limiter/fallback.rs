@@ -13,7 +13,7 @@
 use super::lock;
 use crate::bugs::{Bug, planted};
 use crate::quota::amount::{Micros, Tokens};
-use crate::quota::bucket::{BucketId, DebtRule, Initial, InitialLevel};
+use crate::quota::bucket::{BucketId, DebtRule, Initial, InitialLevel, ReserveShape};
 use crate::quota::counted::{Allowance, CountAction, CountKind};
 use crate::quota::matching::CHARGES_MAX;
 use crate::store::memory::MemoryStore;
@@ -112,7 +112,19 @@ impl Fallback {
         let charges = take.charges.iter().map(|charge| match charge {
             Charge::Bucket(charge) => {
                 let initial = Initial::Level(InitialLevel { level: Tokens::ZERO, at: began });
-                Charge::Bucket(TakeCharge { bucket: outage_bucket(charge.bucket, began), initial, ..*charge })
+                // A sliding reserve may have been occupied just before the outage.
+                let is_occupied = charge.shape.slide().is_some_and(|slide| now < began + slide.span);
+                let shape = if is_occupied {
+                    ReserveShape { cap: Tokens::ZERO, ..charge.shape }
+                } else {
+                    charge.shape
+                };
+                Charge::Bucket(TakeCharge {
+                    bucket: outage_bucket(charge.bucket, began),
+                    shape,
+                    initial,
+                    ..*charge
+                })
             }
             Charge::Count(charge) => {
                 let until = (began + charge.allowance.span).max(charge.allowance.capped_until);

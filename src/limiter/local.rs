@@ -3,7 +3,7 @@
 //! | limit | meanwhile | afterwards |
 //! | --- | --- | --- |
 //! | token bucket | charges go to a *local bucket* of the whole limit: see `bucket` | what that lacks becomes a debt |
-//! | quota | the bucket may go into debt by what the pool and the other regions last had | the pool hears of the debt |
+//! | quota, sliding limit | the bucket may go into debt by what the pool and the other regions last had | the pool hears of the debt |
 //!
 //! The store knows nothing of this. It decides each charge atomically, so all daemons of a region share one
 //! limit.
@@ -18,7 +18,7 @@ use super::charge::{BucketLimit, PendingCharge, Source, Usage};
 use super::faults::Outage;
 use super::shared::Core;
 use super::wait::{self, Unanswered};
-use super::{lock, outlook, store_call};
+use super::{lock, outlook, slots, store_call};
 use crate::bugs::{Bug, planted};
 use crate::clock;
 use crate::quota::amount::{Micros, Tokens};
@@ -126,12 +126,16 @@ pub(super) async fn choose_sources<S: Store>(
 async fn source_of<S: Store>(
     core: &Core,
     store: &S,
-    pending: &PendingCharge<'_>,
+    pending: &mut PendingCharge<'_>,
 ) -> Result<Source, StoreError> {
     let is_served = || core.served().contains(&pending.bucket());
     match (pending.limit, applies(core, &pending.policy)) {
         (Some(BucketLimit::Quota(..)), true) => {
             core.pool().await_known(pending.policy.id, pending.bucket()).await;
+            Ok(Source::Debt { up_to: Tokens::ZERO })
+        }
+        (Some(BucketLimit::Slots), true) => {
+            core.pool().read_prospect(pending).await;
             Ok(Source::Debt { up_to: Tokens::ZERO })
         }
         (Some(BucketLimit::Bucket(_)), true) => {
@@ -197,7 +201,10 @@ fn debt_allowed(
     if may_have_lost_debt(core, pending, now) && !core.faults().is_opened(&pending.policy.policy.name) {
         return None;
     }
-    let left = outlook::quota_left(core, pending, result);
+    let left = match pending.slides() {
+        true => slots::Answer::of(core, pending, result, now).unused(),
+        false => outlook::quota_left(core, pending, result),
+    };
     Some((left - result.stored_level()).min(pending.reported_limit().size())).filter(|t| t.is_positive())
 }
 
@@ -242,6 +249,9 @@ pub async fn hand_back<S: Store>(core: &Core, store: &S) {
         let done = match (policy.filter(|policy| policy.pooled), window) {
             (Some(policy), _) if applies(core, &policy) => return,
             (Some(policy), Some(window)) => report_debt(core, store, &policy, (bucket, window)).await,
+            (Some(policy), None) if policy.shape.slide().is_some() => {
+                report_slots(core, store, &policy, bucket).await
+            }
             (Some(policy), None) => bucket::hand_back(core, store, &policy, bucket).await,
             (None, _) => Ok(()),
         };
@@ -266,6 +276,18 @@ async fn report_debt<S: Store>(
         let (result, at) = store_call::single(store, policy, reading).await?;
         flag_debt(core, policy, (bucket, Some(window)), (result.level, at));
     }
+    Ok(())
+}
+
+/// Like [`report_debt`], for a sliding limit.
+async fn report_slots<S: Store>(
+    core: &Core,
+    store: &S,
+    policy: &ActivePolicy,
+    bucket: BucketId,
+) -> Result<(), StoreError> {
+    let (result, at) = store_call::single(store, policy, policy.take(bucket, Tokens::ZERO)).await?;
+    flag_debt(core, policy, (bucket, None), (result.level, at));
     Ok(())
 }
 

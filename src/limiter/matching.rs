@@ -69,7 +69,7 @@ pub(super) fn charges<'a>(
         pending.standing = core.pool().standing(pending);
     }
     if let Some(tab) = tab.filter(|_| matches!(intent, Intent::Report) || !is_denied(active, &matched)) {
-        tab.attach(&mut charges);
+        tab.attach(&mut charges, core.time());
     }
     usage::label(core, request, &mut charges);
     if !matched.unmatched.is_empty() {
@@ -123,7 +123,7 @@ pub(super) fn resolve<'a>(
                 let Limit::Quota(quota) = policy.policy.limit else { continue };
                 Some(BucketLimit::Quota(quota, current))
             }
-            _ => None,
+            _ => policy.shape.slide().map(|_| BucketLimit::Slots),
         };
         let count = policy.count;
         charges.push(PendingCharge {
@@ -136,6 +136,7 @@ pub(super) fn resolve<'a>(
             is_override,
             demand: None,
             reach: None,
+            prospect: None,
             lacks_lease: false,
             has_waited: false,
             awaits_returns: false,

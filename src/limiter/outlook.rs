@@ -25,8 +25,11 @@ pub(super) fn tokens_in_reach(core: &Core, pending: &PendingCharge<'_>, outcome:
         None => take::obtainable(core, pending) - pending.debt.must_leave.or_zero(),
     };
     // A token bucket's pool grants either enough to repay the overdraft too, or nothing.
-    let overdraft =
-        if pending.window().is_none() { pending.policy.share.overdraft } else { pending.withheld_credit() };
+    let overdraft = if pending.window().is_none() && !pending.slides() {
+        pending.policy.share.overdraft
+    } else {
+        pending.withheld_credit()
+    };
     (tokens - overdraft).or_zero()
 }
 
@@ -88,6 +91,7 @@ pub(super) fn may_fit_within(
     let by_lease = if lacks_standing { Micros::ZERO } else { core.pool().quickest_lease() - awaited };
     let by_itself = match (pending.window(), outcome) {
         (Some(window), _) => core.time().now().map(|now| window.end - now),
+        (None, ChargeOutcome::Bucket(_)) if pending.slides() => None,
         (None, ChargeOutcome::Bucket(result)) => result.rate.time_for(pending.cost_to_take() - result.level),
         (None, ChargeOutcome::Count(result)) => result.wait,
     };

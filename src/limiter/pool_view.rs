@@ -7,7 +7,7 @@ use super::demand::BucketDemand;
 use super::faults::Faults;
 use super::outlook::time_left;
 use super::remote_pool::RemotePool;
-use crate::pool::{self, Pool, PoolReader, Reach, RegionId};
+use crate::pool::{self, Pool, PoolReader, Reach, RegionId, SlotProspect};
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::BucketId;
 use crate::quota::calendar::Window;
@@ -139,6 +139,38 @@ impl PoolView {
             let is_busy = reach.is_none() && matches!(self.source, Source::Local(_));
             if !is_busy || Instant::now() >= until {
                 return reach;
+            }
+            tokio::time::sleep(Micros::millis(1).to_duration()).await;
+        }
+    }
+
+    /// When a sliding limit's slots free. `None` for other limits, and while the local pool is busy.
+    pub fn prospect(&self, policy: u32, bucket: BucketId) -> Option<SlotProspect> {
+        self.read(|pool, raft_time, me| pool.slot_prospect(policy, bucket, raft_time, me))?
+    }
+
+    /// Gives a charge its [`PendingCharge::prospect`], and waits briefly for that.
+    pub(super) async fn read_prospect(&self, pending: &mut PendingCharge<'_>) {
+        let (policy, bucket) = (pending.policy.id, pending.bucket());
+        let read = match self.remote() {
+            Some(pool) => {
+                pool.refresh(policy, bucket, LEVEL_AGE_MAX).await;
+                pool.prospect(&bucket)
+            }
+            None => {
+                self.once_idle(BUSY_WAIT_MAX, || Some((self.prospect(policy, bucket)?, Micros::ZERO))).await
+            }
+        };
+        pending.prospect = read.map(Box::new);
+    }
+
+    /// Repeats a `read` for this much `time` while the local pool is busy.
+    async fn once_idle<T>(&self, time: Micros, read: impl Fn() -> Option<T>) -> Option<T> {
+        let until = Instant::now() + time.to_duration();
+        loop {
+            let answer = read();
+            if answer.is_some() || !matches!(self.source, Source::Local(_)) || Instant::now() >= until {
+                return answer;
             }
             tokio::time::sleep(Micros::millis(1).to_duration()).await;
         }

@@ -9,6 +9,7 @@ use super::charge::{PendingCharge, Usage};
 use super::deferred::{self, Deferral};
 use super::new_buckets::Caller;
 use super::shared::Core;
+use super::slots;
 use super::take::TakeOutcome;
 use super::usage::{self, Counter};
 use super::{answer, lost_receipts, matching, screen, take};
@@ -161,6 +162,9 @@ impl Receipt {
                 (pending.limit, pending.count) = (None, None);
             }
             (pending.usage, pending.standing) = (Usage::Reported, core.pool().standing(pending));
+            if let Some(now) = core.time().now().filter(|_| self.windows_at.is_positive()) {
+                slots::date_refund(pending, now - self.windows_at);
+            }
         }
         Some(charges)
     }
@@ -237,6 +241,9 @@ pub(super) async fn settle<S: Store>(
         _ => false,
     };
     core.pool().read_balances(&mut charges, None).await;
+    if let TakeOutcome::Store(taken) = &outcome {
+        slots::read_prospects(core, &mut charges, taken).await;
+    }
     let mut limits = answer::per_limit(core, &charges, &outcome);
     limits =
         limits.into_iter().zip(&charges).filter(|(_, c)| c.is_limited()).map(|(limit, _)| limit).collect();

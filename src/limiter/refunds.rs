@@ -7,12 +7,15 @@ use crate::store::TakenCharge;
 
 /// Whether the lease loop passes it on. A quota's bucket has room for all that the region has charged.
 pub(super) fn goes_to_pool(core: &Core, pending: &PendingCharge<'_>) -> bool {
-    pending.is_pooled() && pending.window().is_none() && !core.pool().is_partitioned()
+    pending.is_pooled() && pending.window().is_none() && !pending.slides() && !core.pool().is_partitioned()
 }
 
-/// What a refund has paid of a quota's debt. The lease loop must hear of that by itself: the new level may
+/// What a refund has paid of a quota's debt, or freed of slots. The lease loop must hear of that by itself: the new level may
 /// lose a race against an install's, and other regions would go on denying.
 pub(super) fn paid_debt(pending: &PendingCharge<'_>, result: &TakenCharge) -> Tokens {
+    if pending.slides() {
+        return -pending.charge.cost - result.slots.not_refunded;
+    }
     let owed = pending.policy.share.overdraft - (result.level + pending.charge.cost);
     if pending.window().is_some() { owed.min(-pending.charge.cost).or_zero() } else { Tokens::ZERO }
 }

@@ -2,7 +2,7 @@
 
 use super::lock;
 use crate::clock;
-use crate::pool::Reach;
+use crate::pool::{Reach, SlotProspect};
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::BucketId;
 use crate::store::maps::BucketMap;
@@ -38,6 +38,8 @@ pub struct RemotePool {
 #[derive(Debug, Default)]
 struct State {
     levels: BucketMap<Cached>,
+    /// Those of `levels` that are of sliding limits, with the time of their arrival.
+    prospects: BucketMap<(SlotProspect, Micros)>,
     inquiries: Vec<(u32, BucketId)>,
     is_awaited: bool,
     /// How long the member has been gone at least.
@@ -60,6 +62,7 @@ impl State {
     fn entry(&mut self, bucket: BucketId) -> &mut Cached {
         if self.levels.len() >= LEVELS_MAX {
             self.levels.clear();
+            self.prospects.clear();
         }
         self.levels.entry(bucket).or_default()
     }
@@ -131,6 +134,18 @@ impl RemotePool {
     pub(super) fn known(&self, bucket: &BucketId) -> Option<(Reach, Micros)> {
         let cached = *lock(&self.state).levels.get(bucket)?;
         Some((cached.reach?, clock::now() - cached.level?.1))
+    }
+
+    /// The last prospect that the member has sent, and its age.
+    pub(super) fn prospect(&self, bucket: &BucketId) -> Option<(SlotProspect, Micros)> {
+        let (prospect, at) = lock(&self.state).prospects.get(bucket).cloned()?;
+        Some((prospect, clock::now() - at))
+    }
+
+    /// Call this before [`Self::set_levels`], which wakes the requests that wait.
+    pub fn set_prospects(&self, prospects: &[(BucketId, SlotProspect)]) {
+        let arrived = prospects.iter().map(|(bucket, prospect)| (*bucket, (prospect.clone(), clock::now())));
+        lock(&self.state).prospects.extend(arrived);
     }
 
     pub(super) fn used_elsewhere(&self, bucket: &BucketId) -> Option<i64> {

@@ -92,6 +92,7 @@ pub(super) fn bucket_charge(pending: &PendingCharge<'_>) -> TakeCharge {
     let debt = DebtRule {
         must_leave: pending.debt.must_leave + pending.tokens_to_find(),
         debt_max: pending.debt.debt_max.filter(|_| pending.usage != Usage::Charged),
+        ..pending.debt
     };
     let charge = TakeCharge { bucket, shape, initial, cost, enforce: pending.is_enforced(), debt };
     if pending.source != Source::LocalBucket {

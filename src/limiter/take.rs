@@ -177,11 +177,14 @@ fn set_debt_rules(core: &Core, charges: &mut [PendingCharge<'_>]) {
             }
             // A quota's debt ends with its window, so none of it need be forgiven. Of another, the pool
             // covers `spare`.
-            let most =
-                if pending.window().is_some() { Tokens(EXACT_MAX) } else { pending.max_debt() + spare };
+            let most = if pending.window().is_some() || pending.slides() {
+                Tokens(EXACT_MAX)
+            } else {
+                pending.max_debt() + spare
+            };
             debt_max = pending.charges_always().then_some(most);
         }
-        pending.debt = DebtRule { must_leave, debt_max };
+        pending.debt = DebtRule { must_leave, debt_max, ..pending.debt };
     }
 }
 
@@ -229,7 +232,7 @@ async fn from_cache_or_store<S: Store>(
 }
 
 fn is_cacheable(pending: &PendingCharge<'_>) -> bool {
-    let bucket = matches!(pending.limit, Some(BucketLimit::Bucket(_))) && pending.count.is_none();
+    let bucket = matches!(pending.limit, Some(BucketLimit::Bucket(_) | BucketLimit::Slots));
     bucket
         && !pending.is_override
         && pending.receipt.is_none()
@@ -311,7 +314,13 @@ fn report_demand(core: &Core, charges: &mut [PendingCharge<'_>], taken: &Taken) 
         // A refund may have ended a debt that the pool still tells other regions of.
         let is_refund = pending.charge.cost < Tokens::ZERO || overflow.is_positive();
         let half = (result.cap + pending.policy.share.overdraft).percent(50);
-        let low = !result.fits || result.level < half || is_refund || is_missed_elsewhere(pending, result);
+        // The forecast of a leased sliding limit must follow each request.
+        let is_forecast = pending.slides() && result.cap > pending.shape().cap;
+        let low = !result.fits
+            || is_forecast
+            || result.level < half
+            || is_refund
+            || is_missed_elsewhere(pending, result);
         let (id, bucket) = (pending.policy.id, pending.bucket());
         match core.demand().get(id, &bucket) {
             None if low => pending.track_demand(core),

@@ -5,3 +5,4 @@ pub(super) mod offer;
 pub(super) mod permits;
 pub(super) mod rate;
 pub(super) mod refunds;
+pub(super) mod slots;

@@ -187,6 +187,12 @@ impl Pool {
         self.limits.policies.policy(policy).is_some_and(|policy| policy.leases_permits())
     }
 
+    /// Whether the policy is a pooled sliding limit.
+    #[must_use]
+    pub fn leases_slots(&self, policy: u32) -> bool {
+        self.limits.policies.policy(policy).is_some_and(|policy| policy.slides_over().is_some())
+    }
+
     /// Maps a bucket to the key of its ledger, and back. Permits have separate keys so that they never mix
     /// with tokens.
     #[must_use]

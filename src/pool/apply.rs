@@ -7,6 +7,7 @@ mod datasets;
 mod gateways;
 mod give_back;
 mod leases;
+mod slots;
 mod standing;
 mod subscriptions;
 
@@ -82,6 +83,7 @@ impl Pool {
             Op::AddWitness(add) => applied.policies = Some(self.add_witness(add)),
             Op::RenewLiveness(renewal) => self.renew_liveness(renewal),
             Op::RequestRate(request) => self.request_rate(request, Keeping::default(), applied),
+            Op::RequestSlots(request) => self.request_slots(request, applied),
             Op::RequestKept(request, keeping) => self.request_rate(request, **keeping, applied),
             Op::OpenWindow(open) => self.open_short_window(open),
             Op::RequestLease(request) => self.request_timed(request, None, applied),

@@ -26,6 +26,8 @@ pub(super) struct PoolCapacity<'a> {
     pub(super) windowed: bool,
     /// The limit is on pooled permits.
     pub(super) permits: bool,
+    /// The window of a pooled sliding limit.
+    pub(super) slides_over: Option<Micros>,
     /// Reserve rate that regions lend on top of `rate`.
     pub(super) loans: BucketLoans<'a>,
     /// Decides which leases still stay.
@@ -45,6 +47,11 @@ pub(super) enum Divided {
 impl PoolCapacity<'_> {
     pub(super) fn has_layout(&self) -> bool {
         self.divided == Divided::ByLayout
+    }
+
+    /// Whether leases are pure capacity, so that all free burst can be granted at once.
+    pub(super) fn has_no_tokens(&self) -> bool {
+        self.permits || self.slides_over.is_some()
     }
 
     /// The ledger that the bucket starts with.

@@ -12,7 +12,7 @@ pub use recovery::{DescribeDataset, Gaps, GiveBack, OfferDataset, Recounted, Tak
 
 use crate::bugs::{Bug, planted};
 use crate::quota::amount::{Micros, Rate, Tokens};
-use crate::quota::bucket::{BucketId, Part};
+use crate::quota::bucket::{BucketId, Forecast, Part};
 use crate::quota::policy::{Policy, RegionName};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -136,6 +136,8 @@ pub enum Op {
     TakeBack(Box<TopUp>),
     /// Ends a customer's running calendar windows, and anchors new ones now.
     Restart(Box<Restart>),
+    /// A region takes, resizes or returns its lease of a sliding limit.
+    RequestSlots(Box<SlotRequest>),
 }
 
 impl Op {
@@ -169,6 +171,9 @@ pub(super) const KEEPS_BALANCES: u32 = 7;
 
 /// From this feature level on, a window keeps the layout that it began with.
 pub(super) const SCHEDULES_LAYOUTS: u32 = 7;
+
+/// From this feature level on, regions lease the slots of sliding limits.
+pub(super) const LEASES_SLOTS: u32 = 7;
 
 /// Founds a cluster that has witnesses. Ignored once the cluster has members.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -234,6 +239,22 @@ pub struct RateRequest {
     pub debt: Tokens,
     /// Refunded tokens that did not fit the region's bucket.
     pub refund: Tokens,
+}
+
+/// A [`LeaseRequest`] for slots of a sliding limit.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SlotRequest {
+    /// Its `want` is the free slots to have, with those of the reserve.
+    pub request: LeaseRequest,
+    pub keeping: Keeping,
+    /// All slots that the region has occupied, by its store's clock and from the prepare step.
+    pub forecast: Forecast,
+    /// False while lost data may have occupied its reserve.
+    pub has_reserve: bool,
+    /// Advisory: the cost of the requests that wait.
+    pub waiting: Tokens,
+    /// Advisory: the region has been denying requests for a while.
+    pub is_denying: bool,
 }
 
 /// How much of a lease may outlast its region's liveness.

@@ -6,7 +6,7 @@ use super::policies::slot::PolicySlot;
 use super::windows::last_end;
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::BucketId;
-use crate::quota::policy::Share;
+use crate::quota::policy::{Policy, Share};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -72,7 +72,8 @@ impl GivenBack {
     pub(super) fn drop_ended(&mut self, policies: &Policies, cluster_time: Micros) {
         let runs = |id: u32, at: Micros| {
             let policy = policies.slot(id).and_then(PolicySlot::latest_policy);
-            policy.and_then(|policy| last_end(policy, at)).is_some_and(|end| cluster_time < end)
+            let end = |policy: &Policy| last_end(policy, at).or_else(|| Some(at + policy.slides_over()?));
+            policy.and_then(end).is_some_and(|end| cluster_time < end)
         };
         self.gifts.retain(|id, gift| runs(*id, gift.at));
         self.counted_since.retain(|id, since| runs(*id, *since));

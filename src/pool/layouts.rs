@@ -29,7 +29,7 @@ impl PolicyLayouts {
             }
             let next = members.layout(policy);
             let layouts = self.0.entry(id).or_insert_with(|| Layouts::new(next.clone()));
-            if policy.is_prepaid() {
+            if policy.is_prepaid() || policy.slides_over().is_some() {
                 // It has no next window to wait for.
                 layouts.widen_or_change_to(next);
             } else {
@@ -69,6 +69,11 @@ impl PolicyLayouts {
     /// Leaves nothing until the next version has settled, as after a restore.
     pub(super) fn exhaust(&mut self, of_policy: impl Fn(u32) -> bool) {
         self.0.iter_mut().filter(|(id, _)| of_policy(**id)).for_each(|(_, layouts)| layouts.exhaust());
+    }
+
+    /// Lets the policy's buckets without a window have the whole of its layout.
+    pub(super) fn end_former(&mut self, policy: u32) {
+        self.0.entry(policy).and_modify(|layouts| layouts.settle(Micros::ZERO, Micros::ZERO));
     }
 
     /// Lets the policy's running windows have the whole of its layout.

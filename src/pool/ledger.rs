@@ -59,7 +59,12 @@ impl Ledger {
 
     /// Advances to `raft_time`. Leases expire in order, and the level refills between expiries.
     pub(super) fn advance(&mut self, capacity: &PoolCapacity<'_>, raft_time: Micros) {
-        self.records.iter_mut().for_each(|record| record.note_liveness(capacity));
+        for record in &mut self.records {
+            match record.slots {
+                Some(_) => record.advance_slots(capacity, raft_time.max(self.at)),
+                None => record.note_liveness(capacity),
+            }
+        }
         while let Some(end) = self.next_end(capacity)
             && end <= raft_time
         {
@@ -102,10 +107,10 @@ impl Ledger {
         }
     }
 
-    /// Caps the level at the free burst. For permits, the two are always equal.
+    /// Caps the level at the free burst. For permits and slots, the two are always equal.
     pub(super) fn clip(&mut self, capacity: &PoolCapacity<'_>) {
         let (_, burst) = self.free(capacity);
-        if capacity.permits {
+        if capacity.has_no_tokens() {
             self.level = Level::new(burst.or_zero());
         }
         self.level.clip(burst.or_zero());
@@ -175,6 +180,15 @@ impl Ledger {
         Some(Released { returned, kept, expires })
     }
 
+    /// Raises the kept part of the region's lease, as far as the others leave some of `all`.
+    pub(super) fn keep(&mut self, region: RegionId, all: Part) {
+        let others = self.records.iter().filter(|record| record.region != region);
+        let keepable = others.fold(all, |left, other| left.less(other.kept));
+        if let Some(record) = self.record_mut(region) {
+            record.kept = record.kept.at_least(record.held().at_most(keepable));
+        }
+    }
+
     /// Checks that the ledger balances.
     pub(super) fn check(&self, capacity: &PoolCapacity<'_>) -> Result<(), Breach> {
         let (_, burst) = self.free(capacity);
@@ -197,7 +211,7 @@ impl Ledger {
         let (rate, burst) = self.free(capacity);
         self.level.accrue(rate.or_zero(), to - self.at, burst.or_zero());
         self.at = to;
-        if capacity.permits {
+        if capacity.has_no_tokens() {
             self.clip(capacity);
         }
     }

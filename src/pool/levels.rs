@@ -1,7 +1,7 @@
 //! Keeps operations out of the log that a member of an earlier release could not read.
 
 use super::compression::expand;
-use super::entry::{Op, SERVES_THROUGH_FAULTS, SUBSCRIPTIONS};
+use super::entry::{LEASES_SLOTS, Op, SERVES_THROUGH_FAULTS, SUBSCRIPTIONS};
 use super::legacy::declared::released_level_of;
 use crate::quota::policy::{Mode, OnStoreFailure, Policy};
 
@@ -28,6 +28,7 @@ impl Op {
 pub(super) fn later_level(op: &Op) -> u32 {
     match op {
         Op::Recounted(_) | Op::RequestKept(..) | Op::NoteOrder(_) => SERVES_THROUGH_FAULTS,
+        Op::RequestSlots(_) => LEASES_SLOTS,
         Op::TakeBack(_) | Op::Restart(_) => SUBSCRIPTIONS,
         _ => super::FEATURE_LEVEL,
     }
@@ -35,6 +36,9 @@ pub(super) fn later_level(op: &Op) -> u32 {
 
 /// The feature level that a member needs to enforce this policy.
 pub(super) fn feature_level_of(policy: &Policy) -> u32 {
+    if policy.slides_over().is_some() {
+        return LEASES_SLOTS;
+    }
     let serves_through_faults = policy.on_partition.is_some()
         || policy.is_prepaid() && matches!(policy.mode, Mode::Approximate { .. })
         || policy.on_store_failure == OnStoreFailure::AllowAndCount;

@@ -116,6 +116,7 @@ impl Limits {
             burst: burst + self.corrections.added(&bucket),
             windowed,
             permits,
+            slides_over: policy.and_then(|policy| policy.slides_over()),
             loans: if windowed || permits {
                 Default::default()
             } else {

@@ -157,11 +157,13 @@ impl Policies {
         self.advance(cluster.raft_time);
         self.version = self.version.saturating_add(1);
         self.order.clear();
-        let by_name: BTreeMap<&str, &Policy> = policies.iter().map(|p| (&*p.name, p)).collect();
+        let next: BTreeMap<_, &Policy> = policies.iter().map(|p| (&*p.name, p)).collect();
         let mut kept: BTreeMap<Arc<str>, u32> = BTreeMap::new();
         let mut full = Vec::new();
         for slot in &mut self.slots {
-            let policy = by_name.get(&*slot.name).copied();
+            // Slots count for one length of window. A policy with another one, or none, gets a new id.
+            let window = slot.latest_policy().and_then(Policy::slides_over);
+            let policy = next.get(&*slot.name).copied().filter(|policy| policy.slides_over() == window);
             // The removal has emptied the buckets without a ledger, so they start full as in a new policy.
             let resumes = returning == Returning::Resumes
                 && cluster.feature_level() >= CANCELS_REMOVALS
@@ -174,7 +176,7 @@ impl Policies {
             } else if resumes || slot.revise(policy, cluster, self.version) {
                 full.push(slot.id);
             }
-            kept.insert(slot.name.clone(), slot.id);
+            kept.extend(policy.map(|_| (slot.name.clone(), slot.id)));
         }
         for policy in policies {
             match kept.get(&policy.name) {
@@ -398,13 +400,14 @@ impl Policies {
 
     /// Whether two ids are the same, or those of quotas that [share their counts](share_counts).
     pub(super) fn share_buckets(&self, one: u32, other: u32) -> bool {
-        let name = |id| self.slot(id)?.latest_policy().map(Policy::counting_name);
+        let name = |id| self.slot(id)?.latest_policy().map(Policy::bucket_name);
         one == other || name(one).is_some_and(|own| Some(own) == name(other))
     }
 
     /// The policies `next`, with what each keeps of those in force.
     pub(super) fn continued(&self, next: Vec<Policy>) -> Vec<Policy> {
-        let in_force: BTreeMap<&str, &Policy> = self.latest().map(|policy| (&*policy.name, policy)).collect();
+        let unslotted = self.latest().filter(|policy| policy.slides_over().is_none());
+        let in_force: BTreeMap<&str, &Policy> = unslotted.map(|policy| (&*policy.name, policy)).collect();
         let continued = |policy: Policy| match in_force.get(&*policy.name) {
             Some(before) => policy.continuing(before),
             None => policy,
@@ -416,11 +419,10 @@ impl Policies {
 
     /// For each removed policy that shared its counts, the one in force that continues them.
     pub(super) fn heirs(&self) -> BTreeMap<u32, u32> {
-        let by_name: BTreeMap<_, _> =
-            self.iter().map(|(id, policy, _)| (policy.counting_name(), id)).collect();
+        let by_name: BTreeMap<_, _> = self.iter().map(|(id, policy, _)| (policy.bucket_name(), id)).collect();
         let removed = self.slots.iter().filter(|slot| slot.policy().is_none());
         removed
-            .filter_map(|slot| Some((slot.id, *by_name.get(slot.latest_policy()?.counting_name())?)))
+            .filter_map(|slot| Some((slot.id, *by_name.get(&slot.latest_policy()?.bucket_name())?)))
             .collect()
     }
 
@@ -496,9 +498,14 @@ fn are_valid(policies: &[Policy]) -> bool {
                 Period::Length { seconds } => (1..=LENGTH_MAX_S).contains(&seconds),
             };
             length
+                && (p.slides_over().is_none() || p.is_sized())
                 && p.calendar.as_ref().is_none_or(|calendar| calendar.zone.is_valid())
                 && quota.quota
-                    <= if p.scale == Scale::Whole { p.limit.size_max() } else { TOKENS_MAX.unsigned_abs() }
+                    <= if p.scale == Scale::Whole {
+                        p.limit.size_max(p.mode)
+                    } else {
+                        TOKENS_MAX.unsigned_abs()
+                    }
         }
         Limit::Concurrent(concurrent) => concurrent.tokens() <= Tokens::whole(TOKENS_MAX),
         Limit::Unlimited | Limit::Exempt => true,

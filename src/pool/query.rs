@@ -9,6 +9,7 @@ pub(super) mod leases;
 pub(super) mod preview;
 pub(super) mod reach;
 pub(super) mod schedules;
+pub(super) mod slots;
 pub(super) mod views;
 pub(super) mod withheld;
 

@@ -1,9 +1,11 @@
 //! The pool's record of one region's lease on one bucket.
 
+mod occupancy;
 mod orphan;
 mod reserve;
 mod wire;
 
+pub use occupancy::Occupancy;
 pub use orphan::OrphanedLease;
 pub use reserve::CountedReserve;
 
@@ -58,6 +60,8 @@ pub struct LeaseRecord {
     pub largest_cost: Tokens,
     /// The unexpired leases of this region's earlier epochs.
     pub orphan: Option<Box<OrphanedLease>>,
+    /// Set if the lease is of a sliding limit.
+    pub slots: Option<Box<Occupancy>>,
 }
 
 /// What a region wants.
@@ -153,7 +157,8 @@ impl LeaseRecord {
     #[must_use]
     pub fn liability(&self) -> (Rate, Tokens) {
         let orphan = self.orphan.as_deref().copied().unwrap_or_default();
-        (self.rate + orphan.rate, self.burst + orphan.burst)
+        let burst = if self.slots.is_some() { self.counted_slots() } else { self.burst };
+        (self.rate + orphan.rate, burst + orphan.burst)
     }
 
     #[must_use]
@@ -200,7 +205,7 @@ impl LeaseRecord {
 
     /// Whether the region has reported a debt. Refill may have paid it since.
     pub(super) fn has_debt(&self) -> bool {
-        self.need.owed().is_positive() || self.offer_burst < Tokens::ZERO
+        self.need.owed().is_positive() || self.offer_burst < Tokens::ZERO || self.free_slots() < Tokens::ZERO
     }
 
     pub(super) fn clear_debt(&mut self) {
@@ -322,7 +327,8 @@ impl LeaseRecord {
         if planted(Bug::TombstoneDroppedEarly) {
             return self.expires.max(orphan);
         }
-        self.expires.max(orphan).max(self.requested_at + advisory_ttl.max(REQUEST_AGE_MAX))
+        let occupied = self.slots.as_ref().map_or(orphan, |slots| slots.forecast.end());
+        self.expires.max(orphan).max(occupied).max(self.requested_at + advisory_ttl.max(REQUEST_AGE_MAX))
     }
 
     /// Ends the lease. Its rate and burst become free, and its tokens are presumed spent.

@@ -11,7 +11,7 @@
 //!   those are.
 //! - **Prepaid credit** has the balance of the backup, because its window never ends.
 //! - **Leases** end at the last deadline that the backup knows, and loans and standing allotments are void.
-//! - **Counted limits** are treated as used up for one span. Pooled permits are assigned to one region until
+//! - **Sliding limits and permits** are treated as used up for one span. Pooled permits are assigned to one region until
 //!   the restore settles, when the old cluster's permits have expired.
 //! - **Usage** is that of the backup, until each region has reported again what its store has.
 //! - **Epochs and node ids** skip past any that the old cluster can have used, so its messages are ignored.
@@ -24,8 +24,8 @@ use super::members::{Member, MemberPhase, REGIONS_MAX};
 use super::policies::Returning;
 use super::standing::StandingAllotments;
 use crate::quota::amount::Micros;
-use crate::quota::counted::CountKind;
 use crate::quota::lease_times::LEASE_MIN;
+use crate::quota::limit::Limit;
 use crate::quota::policy::{Mode, Policy, RegionName};
 use crate::quota::usage::REPORT_WITHIN;
 use serde::{Deserialize, Serialize};
@@ -95,7 +95,7 @@ impl Pool {
             self.limits.exhaust(&self.cluster);
         }
         // Counted limits keep their state in the stores, and quotas their ledgers.
-        let stays = |policy: &Policy| CountKind::of(&policy.limit).is_some() || policy.period().is_some();
+        let stays = |policy: &Policy| matches!(policy.limit, Limit::Quota(_) | Limit::Concurrent(_));
         let first = members.iter().find(|name| !witnesses.contains(name))?;
         let kept = |policy: &Policy| match policy.leases_permits() && spent == AssumeSpent::All {
             true => assigned_to(policy, first),

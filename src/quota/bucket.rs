@@ -15,19 +15,23 @@
 mod absent;
 mod changes;
 mod charge;
+mod forecast;
 mod id;
 mod lease;
 mod part;
 mod shape;
+mod slots;
 mod state;
 
 pub use absent::{DatasetOrigin, Initial, InitialLevel, StoreWindow, WindowStart};
 pub use changes::{AbsentLevel, Change};
 pub use charge::{BucketCharge, DebtRule, take, take_unconditional, write_off};
+pub use forecast::Forecast;
 pub use id::BucketId;
 pub use lease::{Hold, Incarnation, Lease, LeaseEnd, Liveness, SESSIONS_PER_NODE, Shrunk};
 pub use part::Part;
 pub use shape::{EXACT_MAX, KEEP_MARGIN, KEEP_MAX, Refill, ReserveShape};
+pub use slots::{Slide, SlotOutcome};
 pub use state::{Bucket, Moment};
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Counted limits: sliding windows, sliding logs and permits.
+//! Counted limits: permits, and the sliding windows and logs of `split`.
 //!
 //! Instead of a refilling level, these limits record admissions and forget them one span later. A permit
 //! counts until it is released or expires. An [`Allowance`] is a region's share of the limit, and a

@@ -222,7 +222,7 @@ impl Book {
         let (id, customer) = (CustomerId::in_bucket(bucket), self.customer_of(policy, bucket));
         let terms = customer.and_then(|customer| customer.terms.as_ref());
         let mut limit = policy.is_sized().then(|| self.base_limit_of(policy, id, customer))?;
-        let most = limit.size_max();
+        let most = limit.size_max(policy.mode);
         if let Limit::Quota(own) = &mut limit
             && !is_unpaid(terms, policy)
         {
@@ -276,13 +276,14 @@ pub fn is_unpaid(terms: Option<&Terms>, policy: &Policy) -> bool {
 #[must_use]
 pub fn limit_of(terms: Option<&Terms>, policy: &Policy) -> Limit {
     let Some(terms) = terms else {
-        let unpaid = policy.limit.resized(Amount::Quota(0)).filter(|_| policy.is_prepaid());
+        let unpaid = policy.limit.resized(Amount::Quota(0), policy.mode).filter(|_| policy.is_prepaid());
         return unpaid.unwrap_or_else(|| policy.limit.clone());
     };
     let own = terms.limits.iter().find(|(name, _)| *name == policy.name).map(|(_, amount)| amount);
     let of_plan =
         policy.plans.as_ref().zip(terms.plan.as_ref()).and_then(|(plans, plan)| plans.amounts.get(plan));
-    let fitting = own.into_iter().chain(of_plan).find_map(|amount| policy.limit.resized(*amount));
+    let fitting =
+        own.into_iter().chain(of_plan).find_map(|amount| policy.limit.resized(*amount, policy.mode));
     fitting.unwrap_or_else(|| policy.limit.clone())
 }
 

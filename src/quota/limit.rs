@@ -1,6 +1,7 @@
 //! The kinds of limit: a token bucket, a quota per window, or concurrent permits.
 
 use super::amount::{DRIFT_PPM, Micros, QUOTA_MAX, Rate, Scale, TOKENS_MAX, Tokens};
+use crate::quota::policy::Mode;
 use serde::{Deserialize, Serialize};
 use std::fmt::{self, Display, Formatter};
 
@@ -76,7 +77,7 @@ pub enum Algorithm {
     /// Consecutive windows each have the full quota. Up to twice the quota can pass around a window boundary.
     #[default]
     FixedWindow,
-    /// An estimate from two counters: the previous window's count fades as the current window advances.
+    /// A count over the trailing window in bounded memory. `split` estimates it from two counters.
     SlidingWindow,
     /// An exact count over the trailing window, with an entry per request.
     SlidingLog,
@@ -104,7 +105,7 @@ impl Limit {
 
     /// This limit in another size. `None` if the `amount` is of another kind, or too large.
     #[must_use]
-    pub fn resized(&self, amount: Amount) -> Option<Self> {
+    pub fn resized(&self, amount: Amount, mode: Mode) -> Option<Self> {
         let (limit, size) = match (self, amount) {
             (Self::TokenBucket(_), Amount::Rate(bucket)) => (
                 Self::TokenBucket(bucket),
@@ -116,13 +117,14 @@ impl Limit {
             }
             _ => return None,
         };
-        (size <= self.size_max()).then_some(limit)
+        (size <= self.size_max(mode)).then_some(limit)
     }
 
     /// The largest burst, quota or number of permits of this kind of limit.
     #[must_use]
-    pub const fn size_max(&self) -> u64 {
+    pub const fn size_max(&self, mode: Mode) -> u64 {
         match self {
+            Self::Quota(_) if !matches!(mode, Mode::Split) => QUOTA_MAX.unsigned_abs(),
             Self::Quota(Quota { algorithm: Algorithm::FixedWindow, .. }) => QUOTA_MAX.unsigned_abs(),
             Self::Quota(Quota { algorithm: Algorithm::SlidingLog, .. }) => LOG_QUOTA_MAX,
             Self::Concurrent(_) => PERMITS_MAX,

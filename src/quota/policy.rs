@@ -16,6 +16,7 @@ pub use gateway::{GatewayLevel, GatewayRule};
 pub use network::{Network, NetworkError};
 
 use super::amount::{Micros, Rate, Scale, Tokens};
+use super::bucket::Slide;
 use super::calendar::Window;
 use super::lease_times::permit_lease_length;
 use super::lease_times::{LEASE_MAX, LEASE_MIN};
@@ -405,6 +406,29 @@ impl Policy {
     #[must_use]
     pub fn leases_rate(&self) -> bool {
         matches!(self.limit, Limit::TokenBucket(_)) && self.mode != Mode::Split
+    }
+
+    /// How a store frees the slots of a sliding limit that regions lease from a pool.
+    #[must_use]
+    pub fn slide(&self) -> Option<Slide> {
+        match &self.limit {
+            Limit::Quota(quota) if self.mode != Mode::Split => Slide::of(quota),
+            _ => None,
+        }
+    }
+
+    /// The length of such a limit's window.
+    #[must_use]
+    pub fn slides_over(&self) -> Option<Micros> {
+        let Limit::Quota(quota) = &self.limit else { return None };
+        let is_pooled = quota.algorithm != Algorithm::FixedWindow && self.mode != Mode::Split;
+        is_pooled.then(|| Micros::seconds(quota.per.seconds()))
+    }
+
+    /// Whether its leases stay as long as their region is live.
+    #[must_use]
+    pub fn leases_stay(&self) -> bool {
+        self.leases_rate() || self.slides_over().is_some()
     }
 
     /// The part of a token bucket's rate that all reserves together have, before rounding.

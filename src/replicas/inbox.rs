@@ -232,6 +232,7 @@ impl<'a, S: ReplicaLink> Inbox<'a, S> {
         let unsent = self.unsent.entry(replica).or_default();
         unsent.buckets.push(news);
         unsent.reaches.push(reach);
+        unsent.prospects.extend(self.core.pool().prospect(policy, bucket).map(|prospect| (bucket, prospect)));
         unsent.used_elsewhere.extend(self.core.pool().used_elsewhere(bucket));
     }
 

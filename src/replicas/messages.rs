@@ -10,7 +10,7 @@ use crate::limiter::demand::DemandSample;
 use crate::limiter::denial_log::Handover;
 use crate::limiter::faults::{Losses, Openings};
 use crate::limiter::meter::{Decisions, MeterReading};
-use crate::pool::{Reach, Resize};
+use crate::pool::{Reach, Resize, SlotProspect};
 use crate::quota::amount::{Micros, Rate, Scale, Tokens};
 use crate::quota::bucket::BucketId;
 use crate::quota::calendar::Window;
@@ -171,6 +171,9 @@ pub(super) struct News {
     pub reaches: Vec<Option<Reach>>,
     /// What the log has of the usage of each, apart from the count in the store.
     pub used_elsewhere: Vec<i64>,
+    /// Of those that are sliding limits.
+    #[serde(deserialize_with = "if_present")]
+    pub prospects: Vec<(BucketId, SlotProspect)>,
 }
 
 /// See [`BucketDemand`](crate::limiter::demand::BucketDemand).

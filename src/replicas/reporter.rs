@@ -159,6 +159,7 @@ impl<S: ReplicaLink> Reporter<'_, S> {
         self.pool.set_used_elsewhere(
             news.buckets.iter().map(|of| of.bucket).zip(news.used_elsewhere.iter().copied()),
         );
+        self.pool.set_prospects(&news.prospects);
         self.pool.set_levels(levels.into_iter());
     }
 }

@@ -1,7 +1,7 @@
 //! The two operations with which the lease loop changes a bucket's lease.
 
 use crate::quota::amount::{Rate, Tokens};
-use crate::quota::bucket::{Bucket, BucketId, Hold, Initial, Lease, Moment, ReserveShape, Shrunk};
+use crate::quota::bucket::{Bucket, BucketId, Forecast, Hold, Initial, Lease, Moment, ReserveShape, Shrunk};
 use crate::quota::counted::leased::{self, ShrunkPermits};
 use crate::quota::counted::{Allowance, CountState};
 use crate::quota::lease_times::PERMIT_LEASE_MAX;
@@ -68,7 +68,7 @@ impl Prepare {
                 return Prepared { level: available, burst: held, ..Prepared::default() };
             }
         };
-        Prepared { level: bucket.level(), returned, burst, rate }
+        Prepared { level: bucket.level(), returned, burst, rate, forecast: bucket.forecast(when.now) }
     }
 
     /// The reserve and the initial level under which a store loads the bucket. Permits have neither.
@@ -79,7 +79,7 @@ impl Prepare {
 }
 
 /// The answer to a [`Prepare`].
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Prepared {
     /// The level after shrinking.
     pub level: Tokens,
@@ -90,6 +90,8 @@ pub struct Prepared {
     pub burst: Tokens,
     /// The lease's rate after shrinking.
     pub rate: Rate,
+    /// When a sliding limit's occupied slots free, counted from now.
+    pub forecast: Forecast,
 }
 
 /// Puts a lease into a bucket. Idempotent by (session, seq, push).

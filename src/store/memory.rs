@@ -60,7 +60,7 @@ struct MemoryShard {
     buckets: BucketMap<Bucket>,
     /// Counted limits, each with its span, which the sweep needs.
     counts: BucketMap<(CountState, Micros)>,
-    /// The total number of entries in `counts`.
+    /// The total number of entries in `buckets` and `counts`.
     entries: usize,
     /// One element for each stored bucket and count.
     sweep_queue: VecDeque<BucketId>,
@@ -197,7 +197,7 @@ impl MemoryStore {
         let mut settled: Vec<Bucket> = charged
             .iter()
             .map(|(id, shape, initial)| {
-                let stored = find_locked(&mut shards, id).and_then(|shard| shard.buckets.get(id).copied());
+                let stored = find_locked(&mut shards, id).and_then(|shard| shard.buckets.get(id).cloned());
                 self.settle(stored, *shape, *initial, when)
             })
             .collect();
@@ -214,16 +214,13 @@ impl MemoryStore {
                 shard.put_count(*id, count, allowance.span, changed, when.now);
             }
         }
-        let answer = charges
-            .iter()
-            .zip(fits)
-            .filter_map(|(charge, fits)| settled.get(charge.bucket).map(|bucket| (bucket, fits)))
-            .map(|(b, fits)| TakenCharge { fits, level: b.level(), rate: b.rate(), cap: b.cap() });
+        let answer = TakenCharge::commit(&mut settled, &charges, (allowed, &fits), when).into_iter();
         let outcomes = take.outcomes(answer, &counted);
         write_off(&mut settled, &charges);
-        for ((id, ..), (old, new)) in charged.iter().zip(before.iter().zip(&settled)) {
+        for ((id, ..), (old, new)) in charged.iter().zip(before.iter().zip(settled)) {
+            let changed = *old != new;
             if let Some(shard) = find_locked(&mut shards, id) {
-                shard.put(*id, *new, old != new, when.now)?;
+                shard.put(*id, new, changed, when.now)?;
             }
         }
         Ok(Taken { allowed, now: when.now, outcomes, receipt: None, used: Default::default() })
@@ -239,7 +236,7 @@ impl MemoryStore {
         let dataset_origin = self.dataset_origin();
         let take_one = |(id, kind, allowance): &ChargedCount| {
             let shard = find_locked(shards, id);
-            let lease = shard.as_ref().and_then(|shard| shard.buckets.get(id).copied());
+            let lease = shard.as_ref().and_then(|shard| shard.buckets.get(id).cloned());
             let stored = shard.and_then(|shard| shard.take_count(id));
             let mut count = stored.unwrap_or_else(|| CountState::new(*kind));
             count.settle(allowance.span, when.now);
@@ -253,7 +250,7 @@ impl MemoryStore {
 
     fn prepare_one(&self, prepare: &Prepare, when: Moment) -> Result<Prepared, StoreError> {
         let mut shard = self.shard(&prepare.bucket);
-        let stored = shard.buckets.get(&prepare.bucket).copied();
+        let stored = shard.buckets.get(&prepare.bucket).cloned();
         let (shape, initial) = prepare.reserve();
         let mut bucket = self.settle(stored, shape, initial, when);
         let in_use =
@@ -265,12 +262,12 @@ impl MemoryStore {
 
     fn install_one(&self, install: &Install, when: Moment) -> Result<Tokens, StoreError> {
         let mut shard = self.shard(&install.bucket);
-        let stored = shard.buckets.get(&install.bucket).copied();
+        let stored = shard.buckets.get(&install.bucket).cloned();
         let shape = if install.permits.is_some() { ReserveShape::default() } else { install.shape };
         let mut bucket = self.settle(stored, shape, install.initial, when);
-        let before = bucket;
+        let before = bucket.clone();
         bucket.install(&install.lease, self.inner.session.nonce, when);
-        shard.put(install.bucket, bucket, bucket != before, when.now)?;
+        shard.put(install.bucket, bucket.clone(), bucket != before, when.now)?;
         let Some(allowance) = &install.permits else { return Ok(bucket.level()) };
         let (count, allowance) = shard.permits(&install.bucket, allowance, self.dataset_origin(), when);
         Ok(leased::available(&bucket, &count, &allowance, when.now))
@@ -338,11 +335,13 @@ impl MemoryShard {
     fn put(&mut self, id: BucketId, bucket: Bucket, changed: bool, now: Micros) -> Result<(), StoreError> {
         self.sweep(now);
         if let Some(stored) = self.buckets.get_mut(&id) {
+            self.entries = self.entries + bucket.entries() - stored.entries();
             *stored = bucket;
         } else if changed {
             if self.is_full() {
                 return Err(StoreError::Unavailable);
             }
+            self.entries += bucket.entries();
             self.buckets.insert(id, bucket);
             self.sweep_queue.push_back(id);
         }
@@ -399,7 +398,7 @@ impl MemoryShard {
         for _ in 0..SWEEP_STEP {
             let Some(id) = self.sweep_queue.pop_front() else { return };
             if self.buckets.get(&id).is_some_and(|bucket| bucket.keep_until() <= now) {
-                self.buckets.remove(&id);
+                self.buckets.remove(&id).inspect(|bucket| self.entries -= bucket.entries());
             } else if self.counts.get(&id).is_some_and(|(count, span)| count.keep_until(*span) <= now) {
                 self.counts.remove(&id).inspect(|(count, _)| self.entries -= count.entries());
             } else {

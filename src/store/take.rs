@@ -3,7 +3,9 @@
 use super::receipt::{ReceiptOutcome, ReceiptStep};
 use super::usage::UsageCharge;
 use crate::quota::amount::{Micros, Rate, Scale, Tokens};
-use crate::quota::bucket::{BucketCharge, BucketId, DebtRule, Initial, ReserveShape};
+use crate::quota::bucket::{
+    Bucket, BucketCharge, BucketId, DebtRule, Initial, Moment, ReserveShape, SlotOutcome,
+};
 use crate::quota::calendar::Window;
 use crate::quota::counted::{self, Allowance, CountAction, CountKind, CountOutcome};
 use thin_vec::ThinVec;
@@ -359,9 +361,40 @@ pub struct TakenCharge {
     pub rate: Rate,
     /// The current capacity.
     pub cap: Tokens,
+    /// Empty unless the limit slides.
+    pub slots: SlotOutcome,
 }
 
 impl TakenCharge {
+    /// Completes the `charges` that [`take`](crate::quota::bucket::take) has checked, once their request is
+    /// decided, and answers each.
+    pub fn commit(
+        buckets: &mut [Bucket],
+        charges: &[BucketCharge],
+        (allowed, fits): (bool, &[bool]),
+        when: Moment,
+    ) -> Vec<Self> {
+        let log = |(charge, &fits): (&BucketCharge, _)| {
+            let is_taken = allowed && fits || charge.debt.debt_max.is_some();
+            let taken = if is_taken { charge.cost } else { Tokens::ZERO };
+            let not_refunded = buckets[charge.bucket].log(taken, charge.debt.refund_age, when);
+            (charge.bucket, (!fits).then(|| charge.cost - taken + charge.debt.must_leave), not_refunded)
+        };
+        let logged: Vec<_> = charges.iter().zip(fits).map(log).collect();
+        let answer = |(at, wanted, not_refunded): (usize, Option<Tokens>, _)| {
+            let bucket = &buckets[at];
+            let slots = SlotOutcome { not_refunded, ..bucket.slot_times(wanted, when.now) };
+            Self {
+                fits: wanted.is_none(),
+                level: bucket.level(),
+                rate: bucket.rate(),
+                cap: bucket.cap(),
+                slots,
+            }
+        };
+        logged.into_iter().map(answer).collect()
+    }
+
     /// The level without the part of a refund that exceeded the capacity.
     #[must_use]
     pub fn stored_level(&self) -> Tokens {

@@ -18,8 +18,10 @@ pub(super) fn describe(policy: &Policy) -> String {
             text,
             "  `{key}` names a customer, whose own limit or plan takes the place of this one; reserves grow with it"
         );
-        for (plan, limit) in
-            plans.amounts.iter().filter_map(|(plan, amount)| Some((plan, policy.limit.resized(*amount)?)))
+        for (plan, limit) in plans
+            .amounts
+            .iter()
+            .filter_map(|(plan, amount)| Some((plan, policy.limit.resized(*amount, policy.mode)?)))
         {
             let _ = writeln!(text, "    {plan}: {limit}");
         }

@@ -5,7 +5,7 @@
 
 use super::types::{Holding, LeasePlan, LeaseUpdate, PreparedBucket, RequestContext, Situation};
 use crate::bugs::{Bug, planted};
-use crate::pool::{LeaseRecord, LeaseRequest, Op, RateRequest, Tenure, WindowLeaseRequest};
+use crate::pool::{LeaseRecord, LeaseRequest, Op, RateRequest, SlotRequest, Tenure, WindowLeaseRequest};
 use crate::quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
 use crate::quota::bucket::{Lease, LeaseEnd, Liveness, Part};
 use crate::quota::lease_times::LEASE_MAX;
@@ -262,7 +262,7 @@ impl Exchange {
         context: &RequestContext,
     ) -> Op {
         let returns = match plan.hold {
-            Holding::Rate(_) => store.returned.is_positive(),
+            Holding::Rate(_) | Holding::Slots(_) => store.returned.is_positive(),
             // The pool may count a standing allotment that the store never had.
             Holding::Quota(kept) => kept < Tokens::MAX,
             Holding::Permits(_) => store.burst < self.held.burst,
@@ -302,6 +302,18 @@ impl Exchange {
                 self.held.burst = request.level.or_zero();
                 let request = LeaseRequest { level: store.level, ..request };
                 Op::RequestAllotment(WindowLeaseRequest { start: context.window_start, request })
+            }
+            Holding::Slots(_) => {
+                let lacks =
+                    if plan.shortfall.is_positive() { plan.shortfall - store.level } else { Tokens::ZERO };
+                Op::RequestSlots(Box::new(SlotRequest {
+                    request: LeaseRequest { shortfall: lacks.or_zero(), returned: Tokens::ZERO, ..request },
+                    keeping: context.keeping,
+                    forecast: store.forecast.clone(),
+                    has_reserve: !store.is_reserve_lost,
+                    waiting: plan.waiting,
+                    is_denying: plan.is_denying,
+                }))
             }
             Holding::Permits(_) => {
                 let in_use = store.burst - store.level;

@@ -2,7 +2,7 @@
 
 use crate::pool::{Keeping, Pool, RegionId, Stamp};
 use crate::quota::amount::{Micros, Rate, Scale, Tokens};
-use crate::quota::bucket::{BucketId, Hold, Lease};
+use crate::quota::bucket::{BucketId, Forecast, Hold, Lease};
 use crate::quota::policy::Share;
 
 /// What a region leases of a limit.
@@ -12,6 +12,8 @@ pub enum Kind {
     Rate,
     /// An allotment of one window.
     Quota,
+    /// Slots of a sliding limit.
+    Slots,
     Permits,
 }
 
@@ -104,6 +106,8 @@ pub enum Holding {
     Rate(Hold),
     /// The level of a quota's bucket, reserve included.
     Quota(Tokens),
+    /// The lease, and the free slots with those of the reserve.
+    Slots(Hold),
     /// Leased permits. The store keeps those in use regardless.
     Permits(Tokens),
 }
@@ -114,6 +118,7 @@ impl Holding {
     pub fn reserve(kind: Kind, reserve: Tokens) -> Self {
         match kind {
             Kind::Rate => Self::Rate(Hold::RESERVE),
+            Kind::Slots => Self::Slots(Hold::RESERVE),
             Kind::Quota => Self::Quota(reserve),
             Kind::Permits => Self::Permits(Tokens::ZERO),
         }
@@ -124,6 +129,7 @@ impl Holding {
     pub fn everything(self) -> Self {
         match self {
             Self::Rate(_) => Self::Rate(Hold::ALL),
+            Self::Slots(_) => Self::Slots(Hold::ALL),
             Self::Quota(_) => Self::Quota(Tokens::MAX),
             Self::Permits(_) => Self::Permits(Tokens::MAX),
         }
@@ -136,9 +142,9 @@ pub struct LeasePlan {
     pub hold: Holding,
     /// The demand to report.
     pub demand: Rate,
-    /// The burst to lease, the level of a quota to reach, or the permits to have beyond those in use.
+    /// The burst to lease, the level of a quota or sliding limit to reach, or the permits to have beyond those in use.
     pub want: Tokens,
-    /// The tokens that the region lacks.
+    /// The tokens that the region lacks. Of slots, only the store knows that, so this is the level that it needs.
     pub shortfall: Tokens,
     /// The largest cost of one request.
     pub largest_cost: Tokens,
@@ -150,6 +156,8 @@ pub struct LeasePlan {
     pub serves_waiting: bool,
     /// The request moves tokens to callers that wait, here or elsewhere, and skips the usual spacing.
     pub is_urgent: bool,
+    /// See [`SlotRequest::is_denying`](crate::pool::SlotRequest::is_denying).
+    pub is_denying: bool,
 }
 
 impl LeasePlan {
@@ -157,12 +165,23 @@ impl LeasePlan {
     #[must_use]
     pub fn holding(hold: Holding, largest_cost: Tokens) -> Self {
         let (demand, want, shortfall, waiting, asks_more, serves_waiting, is_urgent) = Default::default();
-        Self { hold, demand, want, shortfall, largest_cost, waiting, asks_more, serves_waiting, is_urgent }
+        Self {
+            hold,
+            demand,
+            want,
+            shortfall,
+            largest_cost,
+            waiting,
+            asks_more,
+            serves_waiting,
+            is_urgent,
+            is_denying: false,
+        }
     }
 }
 
 /// The store's answer after it has stopped using what the plan gives up.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PreparedBucket {
     /// The level after shrinking.
     pub level: Tokens,
@@ -173,6 +192,10 @@ pub struct PreparedBucket {
     pub burst: Tokens,
     /// The undiscounted leased rate that the store still uses.
     pub rate: Rate,
+    /// A sliding limit's occupied slots.
+    pub forecast: Forecast,
+    /// Its reserve counts as occupied too, because the store has lost its data.
+    pub is_reserve_lost: bool,
 }
 
 /// The sender, bucket and time of a lease request.

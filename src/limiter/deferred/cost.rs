@@ -37,8 +37,8 @@ impl Refill {
     /// That of the whole limit. A window's bucket has no rate.
     pub(super) fn of(pending: &PendingCharge<'_>, now: Micros) -> Self {
         let (rate, cap) = pending.policy.bound().unwrap_or_default();
-        let rate = match pending.count {
-            Some((_, span)) => Rate::per_second(cap.floor()).mul_div(Micros::seconds(1).0, span.0),
+        let rate = match pending.count.map(|(_, span)| span).or(pending.policy.policy.slides_over()) {
+            Some(span) => Rate(cap.0).mul_div(Micros::seconds(1).0, span.0),
             None if pending.policy.period.is_some() => Rate::ZERO,
             None => rate,
         };

@@ -58,7 +58,7 @@ impl<'a, S: Store> Side<'a, S> {
     }
 
     async fn take(&self, cost: Tokens, must_leave: Tokens) -> Result<(TakenCharge, Micros), StoreError> {
-        let ((bucket, shape, initial), debt) = (self.stored, DebtRule { must_leave, debt_max: None });
+        let ((bucket, shape, initial), debt) = (self.stored, DebtRule { must_leave, ..DebtRule::default() });
         let charge = TakeCharge { bucket, shape, initial, cost, enforce: false, debt };
         store_call::single(self.store, self.policy, Take::of([Charge::Bucket(charge)])).await
     }

@@ -90,6 +90,9 @@ impl<'a> Differences<'a> {
                     "`{old}` is renamed to `{name}`: {effect}; keep the name to keep the counts"
                 ));
             };
+            if old.limit == new.limit && old.slides_over() != new.slides_over() {
+                return Some(format!("`{name}` counts in another way in `split` than with a pool: {effect}"));
+            }
             if allowance(old).is_some() && !counts_alike(old, new) {
                 return Some(format!("`{name}` has other keys, windows or another kind of limit: {effect}"));
             }
@@ -126,6 +129,7 @@ fn allowance(policy: &Policy) -> Option<&'static str> {
 /// Whether two versions of a policy use the same buckets.
 fn counts_alike(old: &Policy, new: &Policy) -> bool {
     let same_kind = match (&old.limit, &new.limit) {
+        _ if old.slides_over().or(new.slides_over()).is_some() => old.slides_over() == new.slides_over(),
         (Limit::Quota(old), Limit::Quota(new)) => (old.per, old.algorithm) == (new.per, new.algorithm),
         _ => allowance(old) == allowance(new),
     };

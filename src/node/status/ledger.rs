@@ -47,7 +47,11 @@ impl PoolAtTime<'_> {
         let record = self.pool.record(bucket, region)?;
         let left_ms =
             u64::try_from((self.pool.cluster().kept_end(record)? - self.raft_time).ceil_millis()).ok()?;
-        Some(LeaseState { burst: record.kept.burst.0, rate: record.kept.rate.0, left_ms })
+        Some(LeaseState {
+            burst: self.scale(bucket).shown(record.kept.burst).0,
+            rate: record.kept.rate.0,
+            left_ms,
+        })
     }
 
     /// The demand in this region's last lease request, in whole tokens per second.

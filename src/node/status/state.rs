@@ -166,7 +166,9 @@ fn policy_states(daemon: &MemberDaemon, pool: &Pool) -> Vec<PolicyState> {
 fn plan_limits(policy: &Policy) -> BTreeMap<String, String> {
     let plans = policy.plans.iter().flat_map(|plans| &plans.amounts).take(PLANS_SHOWN);
     plans
-        .filter_map(|(plan, amount)| Some((plan.to_string(), policy.limit.resized(*amount)?.to_string())))
+        .filter_map(|(plan, amount)| {
+            Some((plan.to_string(), policy.limit.resized(*amount, policy.mode)?.to_string()))
+        })
         .collect()
 }
 

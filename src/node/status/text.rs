@@ -37,6 +37,14 @@ fn bound_text(policy: &Policy) -> String {
             format!("{}{overshoot} + {} T / {} s", limit.burst, limit.amount, limit.per.seconds())
         }
         Limit::Quota(Quota { per: Period::Never, .. }) => "what is prepaid".into(),
+        Limit::Quota(quota) if policy.slides_over().is_some() => {
+            format!(
+                "{}{} in any {} s",
+                quota.quota,
+                overshoot(quota.tokens_in(policy.scale)),
+                quota.per.seconds()
+            )
+        }
         Limit::Quota(quota) => {
             format!("{}{} per {}", quota.quota, overshoot(quota.tokens_in(policy.scale)), quota.per)
         }

@@ -49,12 +49,10 @@ pub(in crate::pool) fn answer(
     let granted = |ledger: &Ledger| ledger.records.iter().map(|record| record.granted).sum::<Tokens>();
     let granted_before = granted(ledger);
     let mut regions = serve_claims(capacity, ledger, (request.region, claims(request.want)));
-    let others = ledger.records.iter().filter(|record| record.region != request.region);
-    let keepable = others.fold(keeping.all, |left, other| left.less(other.kept));
-    let record = ledger.record_mut(request.region)?;
     if sender.is_active {
-        record.kept = record.kept.at_least(record.held().at_most(keepable));
+        ledger.keep(request.region, keeping.all);
     }
+    let record = ledger.record_mut(request.region)?;
     record.offer_burst = (request.level + record.granted).min(record.burst).or_zero();
     if capacity.feature_level < KEEPS_BALANCES {
         record.need = Need::after_grant(record.need.wanted(), claims(*debt), record.granted);

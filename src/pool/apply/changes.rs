@@ -252,7 +252,8 @@ impl Pool {
         }
         let span = |id: u32| {
             let policy = self.limits.policies.policy(id).filter(|policy| !policy.leases_permits())?;
-            Some(CountKind::of(&policy.limit)?.1.max(self.limits.permit_lifetime(id, self.cluster.raft_time)))
+            let span = policy.slides_over().or_else(|| Some(CountKind::of(policy)?.1))?;
+            Some(span.max(self.limits.permit_lifetime(id, self.cluster.raft_time)))
         };
         let capped = self.limits.layouts.all().iter().filter(|(_, layouts)| layouts.is_capped(None));
         let spans: BTreeMap<u32, Option<Micros>> = capped.map(|(id, _)| (*id, span(*id))).collect();

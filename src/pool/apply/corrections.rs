@@ -9,6 +9,7 @@
 //!   pool's level stays negative until they return the excess.
 //! - **Pooled token bucket.** Each region gets tokens in proportion to its reserve, and the pool gets the
 //!   rest.
+//! - **Pooled sliding limit.** Each region is told how many slots to have occupied.
 //! - **`split` mode.** Each region gets tokens in proportion to its share of the limit.
 //! - **Permits.** Each region forgets the permits that it has issued.
 //!
@@ -55,6 +56,7 @@ impl Pool {
                 regions.iter().map(|region| self.reserve(*id, *bucket, *region).cap()).collect()
             }
             _ if policy.permits().is_some() => vec![Tokens::ZERO; regions.len()],
+            _ if policy.slides_over().is_some() => self.set_slots(reset, whole - wanted, &regions)?,
             Some(window) if pooled => {
                 let served = self.set_quota(set, window, wanted)?;
                 applied.records.extend(served.into_iter().map(|region| (region, *bucket)));
@@ -109,7 +111,7 @@ impl Pool {
         Ok(allotments::distribute(&capacity, ledger, None))
     }
 
-    fn ledger_to_correct(
+    pub(super) fn ledger_to_correct(
         &mut self,
         reset: &ResetBucket,
         window: Option<Window>,

@@ -199,7 +199,7 @@ fn check_top_up(
     let is_registered = book.get(CustomerId::in_bucket(bucket)).is_some_and(|known| known.terms.is_some());
     let added = book.adjustment(bucket).added;
     match direction {
-        Direction::Add if quota.quota.saturating_add(amount) > limit.size_max() => {
+        Direction::Add if quota.quota.saturating_add(amount) > limit.size_max(policy.mode) => {
             Err(CustomerRefusal::TooLarge)
         }
         Direction::Add if quota.per == Period::Never && !is_registered => Err(CustomerRefusal::NotRegistered),

@@ -39,8 +39,10 @@ impl Pool {
         let may_keep =
             |id| self.limits.policies.policy(id).is_none_or(|p| !p.leases_permits() && p.period().is_none());
         for (_, ledger) in self.ledgers.buckets.of_policies_mut(&may_keep) {
-            let records = ledger.records.iter_mut().filter(|record| record.region == region);
-            records.filter_map(|record| record.orphan.as_mut()).for_each(|orphan| orphan.end_by(end));
+            for record in ledger.records.iter_mut().filter(|record| record.region == region) {
+                let occupied_for = record.slots.as_ref().map_or(Micros::ZERO, |slots| slots.window);
+                record.orphan.iter_mut().for_each(|orphan| orphan.end_by(end + occupied_for));
+            }
         }
     }
 

@@ -38,6 +38,9 @@ impl Pool {
         for id in due.iter().map(|withheld| withheld.id) {
             let (reserves, unused) = (self.lost_reserves(id, now), unused.remove(&id).unwrap_or_default());
             self.limits.give_back(id, Gift { at: now, reserves, unused });
+            if self.leases_slots(id) {
+                self.give_back_slots(id);
+            }
         }
         // A region must return a share that has come back, if the bucket's pool has spent it.
         self.limits.customers.note_reduction();

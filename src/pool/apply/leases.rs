@@ -3,10 +3,11 @@
 use crate::pool::Pool;
 use crate::pool::allocate::allotments::WindowFacts;
 use crate::pool::allocate::offer::Answer;
-use crate::pool::allocate::{allotments, permits, rate};
+use crate::pool::allocate::{allotments, permits, rate, slots};
 use crate::pool::capacity::PoolCapacity;
 use crate::pool::entry::{
-    Applied, Keeping, LeaseRequest, RateRequest, RenewLiveness, SERVES_THROUGH_FAULTS, WindowLeaseRequest,
+    Applied, Keeping, LeaseRequest, RateRequest, RenewLiveness, SERVES_THROUGH_FAULTS, SlotRequest,
+    WindowLeaseRequest,
 };
 use crate::pool::ledger::{Ledger, Sender};
 use crate::pool::legacy::timed;
@@ -60,6 +61,20 @@ impl Pool {
         });
     }
 
+    /// Answers a live region.
+    pub(super) fn request_slots(&mut self, op: &SlotRequest, applied: &mut Applied) {
+        let LeaseRequest { region, epoch, policy, .. } = op.request;
+        let since = self.cluster.datasets.first_epoch_with_data(region, epoch);
+        let Some((since, incarnation)) = since.zip(self.cluster.liveness.incarnation(region)) else { return };
+        if !self.leases_slots(policy) {
+            return;
+        }
+        let sender = self.sender(&op.request, since);
+        self.answer_with(&op.request, None, applied, |capacity, ledger| {
+            slots::answer(capacity, ledger, op, (sender, incarnation))
+        });
+    }
+
     pub(super) fn request_timed(
         &mut self,
         request: &LeaseRequest,
@@ -67,7 +82,7 @@ impl Pool {
         applied: &mut Applied,
     ) {
         if self.cluster.leases_stay()
-            && self.limits.policies.slot(request.policy).is_some_and(PolicySlot::leases_rate)
+            && self.limits.policies.slot(request.policy).is_some_and(PolicySlot::leases_stay)
         {
             return;
         }

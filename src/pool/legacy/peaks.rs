@@ -112,8 +112,9 @@ impl Peaks {
         let quota_of = |step: &Holdings| {
             let quota = step.whole.mul_div(now.burst.0.max(1), (now.burst + now.overshoot()).0.max(1));
             let quota = policy.scale.count(quota).unsigned_abs();
-            let whole =
-                Holdings::of(&layout.divide(&policy.limit.resized(Amount::Quota(quota))?, policy.scale)?);
+            let whole = Holdings::of(
+                &layout.divide(&policy.limit.resized(Amount::Quota(quota), policy.mode)?, policy.scale)?,
+            );
             // The layouts of a sized policy have a record of their own.
             (policy.is_sized() || whole.covers(step)).then_some(quota)
         };

@@ -48,7 +48,7 @@ impl PolicyRevision {
 
     /// The kind and span of a counted limit, or `None` for other limits.
     pub(super) fn counts(&self) -> Option<(CountKind, Micros)> {
-        CountKind::of(&self.policy.as_ref()?.limit)
+        CountKind::of(self.policy.as_ref()?)
     }
 
     /// Whether only the limit's size differs, so that all shares move in one direction.

@@ -90,6 +90,11 @@ impl PolicySlot {
         self.policy().is_some_and(|policy| policy.leases_rate())
     }
 
+    /// See [`Policy::leases_stay`].
+    pub(in crate::pool) fn leases_stay(&self) -> bool {
+        self.policy().is_some_and(|policy| policy.leases_stay())
+    }
+
     /// Whether the policy in force is a quota with a pool and short windows.
     pub(in crate::pool) fn has_standing_allotments(&self) -> bool {
         self.policy().is_some_and(|policy| policy.has_standing_allotments())
@@ -104,14 +109,14 @@ impl PolicySlot {
     /// sized for.
     pub(in crate::pool) fn outdates_leases(&self) -> bool {
         // The default size says nothing of the others.
-        let now = self.division().filter(|_| self.leases_rate() && (self.is_settled() || !self.is_sized()));
+        let now = self.division().filter(|_| self.leases_stay() && (self.is_settled() || !self.is_sized()));
         let is_larger = |before: &Division| {
             let Some(now) = now else { return true };
             let ((rate, burst), (new_rate, new_burst)) = (before.pool(), now.pool());
             let shrinks = |(old, new): (&Share, &Share)| old.rate > new.rate || old.cap() > new.cap();
             rate > new_rate || burst > new_burst || before.shares.iter().zip(&now.shares).any(shrinks)
         };
-        let leased = self.revisions.iter().filter(|r| r.policy.as_ref().is_some_and(|p| p.leases_rate()));
+        let leased = self.revisions.iter().filter(|r| r.policy.as_ref().is_some_and(|p| p.leases_stay()));
         leased.filter_map(|revision| revision.division.as_ref()).any(is_larger)
     }
 

@@ -8,6 +8,7 @@
 //! A token bucket's debt shrinks as the bucket refills. A quota's stays until the region updates it or the
 //! window ends.
 
+use super::slots::{self, SlotSight};
 use super::views;
 use crate::pool::Pool;
 use crate::pool::capacity::PoolCapacity;
@@ -41,6 +42,9 @@ impl Pool {
     #[must_use]
     pub fn uncovered_debt(&self, me: RegionId, bucket: BucketId, raft_time: Micros) -> Option<UncoveredDebt> {
         let (capacity, ledger) = self.in_debt(bucket, raft_time)?;
+        if let Some(slots) = SlotSight::of(self, &capacity, &ledger, me) {
+            return slots.uncovered_debt();
+        }
         let others = ledger.records.iter().filter(|record| record.region != me && record.has_debt());
         let beyond_credit = |record: &LeaseRecord| {
             let (tokens, rate) = record.debt_at(raft_time, &capacity);
@@ -73,6 +77,9 @@ impl Pool {
         let capacity = self.capacity(self.ledgers.policy_of(bucket)?, bucket, raft_time);
         let capacity = capacity.filter(|capacity| capacity.division.overshoot().is_positive())?;
         let ledger = self.ledgers.at(&self.limits.policies, &capacity, bucket, raft_time);
+        if capacity.slides_over.is_some() {
+            return slots::overdrawn_for(&capacity, &ledger);
+        }
         let debt = |record: &LeaseRecord| record.debt_at(raft_time, &capacity);
         let unspent = |region: RegionId| match ledger.record(region) {
             None => capacity.share_of(region).burst,

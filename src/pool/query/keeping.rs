@@ -1,4 +1,4 @@
-//! How much of a token bucket regions keep when they reach no majority. The bound does not depend on it.
+//! How much of their leases regions keep when they reach no majority. The bound does not depend on it.
 
 use crate::pool::Pool;
 use crate::pool::entry::{Keeping, RegionId, SERVES_THROUGH_FAULTS};
@@ -41,7 +41,7 @@ impl Pool {
         {
             return None;
         }
-        let slot = self.limits.policies.slot(policy).filter(|slot| slot.leases_rate())?;
+        let slot = self.limits.policies.slot(policy).filter(|slot| slot.leases_stay())?;
         let is_alone = self.cluster.members.serving() == 1;
         let percent = match (slot.policy()?.on_partition, failovers) {
             (_, Failovers::Hidden) => return None,

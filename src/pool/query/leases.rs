@@ -59,7 +59,7 @@ impl Pool {
     fn is_oversized(&self, bucket: BucketId, ledger: &Ledger) -> bool {
         let capacity = self.capacity(ledger.policy, bucket, self.cluster.raft_time);
         let (rate, burst) =
-            capacity.filter(|c| c.slot.leases_rate()).map(|c| c.settled()).unwrap_or_default();
+            capacity.filter(|c| c.slot.leases_stay()).map(|c| c.settled()).unwrap_or_default();
         let leases = || ledger.records.iter().map(|record| self.cluster.held(record));
         leases().map(|r| r.rate).sum::<Rate>() > rate || leases().map(|r| r.burst).sum::<Tokens>() > burst
     }

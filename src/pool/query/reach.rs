@@ -1,5 +1,6 @@
 //! Estimates the tokens that a region would get by waiting for leases.
 
+use super::slots::{SlotSight, SlotView};
 use super::views;
 use crate::bugs::{Bug, planted};
 use crate::pool::Pool;
@@ -70,7 +71,12 @@ impl Pool {
         let is_due =
             |reset: &Reset| reset.pending_for(region).is_some() || raft_time - reset.at < REQUEST_AGE_MAX;
         let sight = Sight { pool: self, capacity, ledger, bucket, me: region };
-        let reach = if sight.capacity.windowed { sight.of_quota() } else { sight.of_leases() };
+        let reach = match SlotSight::of(self, &sight.capacity, &sight.ledger, region) {
+            // Regions report as soon as they have taken a correction of slots.
+            Some(slots) => return Reach::of_slots(&slots.view()),
+            None if sight.capacity.windowed => sight.of_quota(),
+            None => sight.of_leases(),
+        };
         Reach { is_reset: self.reset(&bucket).is_some_and(is_due), ..reach }
     }
 }
@@ -151,6 +157,12 @@ impl Sight<'_> {
 }
 
 impl Reach {
+    fn of_slots(view: &SlotView) -> Self {
+        let (certain, possible) = view.spare_elsewhere;
+        let (level, spare) = (view.room + certain, certain + possible);
+        Self { level, spare, elsewhere: view.room + spare, counted: view.leased, ..Self::default() }
+    }
+
     /// The tokens in the pool, and those that other regions certainly can spare. Includes the
     /// region's standing allotment until it sends a lease request.
     #[must_use]

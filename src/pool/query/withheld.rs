@@ -29,7 +29,7 @@ pub struct Withholding {
     /// The cluster time at which all of it is available again.
     pub until: Micros,
     pub causes: Vec<WithheldBy>,
-    /// False for sliding limits, and while the cause has yet to settle.
+    /// False for sliding limits in `split`, and while the cause has yet to settle.
     pub can_be_given_back: bool,
     /// Giving it back deducts each bucket's reported usage.
     pub knows_usage: bool,
@@ -90,9 +90,19 @@ impl<'a> Running<'a> {
                 (now - window.length(), None)
             }
             Some((_, window)) => (window.start, Some(window.end)),
-            None => (now - CountKind::of(&policy.limit)?.1, None),
+            None => (now - policy.slides_over().or_else(|| Some(CountKind::of(policy)?.1))?, None),
         };
         let held = match (limits.holdings(slot, &policy.limit, Some(start)), limits.schedule(id)) {
+            (Some(held), _) if policy.slides_over().is_some() => {
+                let until = match Until::stored(limits.layouts().get(&id)?.capped_until()) {
+                    Until::Before(end) if pool.is_settled() => {
+                        Until::Before(start + (end - pool.cluster.raft_time))
+                    }
+                    _ => Until::Unsettled,
+                };
+                let is_restored = pool.is_restored() && !held.pool.1.is_positive();
+                Some((Holdings { lack: is_restored.then_some(Lack::Restored), ..held }, until))
+            }
             _ if !slot.has_windows() => None,
             (Some(held), Some(schedule)) => {
                 let before = schedule.newest_from().unwrap_or_default().min(now - CLOCK_SLACK - Micros(1));
@@ -190,6 +200,10 @@ impl<'a> Running<'a> {
             return Some(self.entitled.share(region.0.into()).burst).filter(|share| share.is_positive());
         };
         let (share, is_new) = (self.share(region)?.0.burst, pool.limits.given_back_at(id) < Some(at));
+        if policy.slides_over().is_some() {
+            // Nothing is known of a lost lease but that it was within the pool.
+            return is_new.then_some(share + held.pool.1);
+        }
         let tokens = match self.entitled.pooled {
             true if self.is_given_back(region) => Tokens::ZERO,
             true => share,

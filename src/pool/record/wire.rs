@@ -1,6 +1,6 @@
 //! A [`LeaseRecord`] in snapshots. Records that do not stay are encoded as in every earlier format.
 
-use super::{CountedReserve, LeaseRecord, OrphanedLease, Tenure};
+use super::{CountedReserve, LeaseRecord, Occupancy, OrphanedLease, Tenure};
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::{EXACT_MAX, Incarnation, Part};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -18,6 +18,8 @@ enum Tail {
     Keeps(Option<OrphanedLease>, Option<Incarnation>, Option<(Part, Micros)>, Part),
     /// With the reserve that an allotment's balance includes.
     Allots(Option<OrphanedLease>, Tokens),
+    /// Like `Keeps`, with the occupied slots of a sliding limit.
+    Slides(Option<OrphanedLease>, Option<Incarnation>, Option<(Part, Micros)>, Part, Box<Occupancy>),
 }
 
 impl Serialize for LeaseRecord {
@@ -31,9 +33,10 @@ impl Serialize for LeaseRecord {
             }
             Tenure::Stays(incarnation) => (Micros::ZERO, Tail::Stays(orphan, incarnation)),
         };
-        let tail = match orphan.and_then(|orphan| orphan.kept) {
-            None if !self.kept.is_any() => tail,
-            of_orphan => Tail::Keeps(orphan, self.stays_in(), of_orphan, self.kept),
+        let tail = match (orphan.and_then(|orphan| orphan.kept), self.slots.clone()) {
+            (of_orphan, Some(slots)) => Tail::Slides(orphan, self.stays_in(), of_orphan, self.kept, slots),
+            (None, None) if !self.kept.is_any() => tail,
+            (of_orphan, None) => Tail::Keeps(orphan, self.stays_in(), of_orphan, self.kept),
         };
         let identity = (self.region, self.state, self.push, self.epoch, self.seq);
         let amounts = (self.burst, self.rate, self.offer_burst, self.offer_rate, self.granted);
@@ -57,7 +60,8 @@ impl<'de> Deserialize<'de> for LeaseRecord {
             Tail::Plain => (timed, None, Part::NONE),
             Tail::Orphan(orphan) => (timed, Some(orphan), Part::NONE),
             Tail::Stays(orphan, incarnation) => (Tenure::Stays(incarnation), orphan, Part::NONE),
-            Tail::Keeps(orphan, incarnation, of_orphan, kept) => {
+            Tail::Keeps(orphan, incarnation, of_orphan, kept)
+            | Tail::Slides(orphan, incarnation, of_orphan, kept, _) => {
                 let orphan = orphan.map(|orphan| OrphanedLease { kept: of_orphan, ..orphan });
                 (incarnation.map_or(timed, Tenure::Stays), orphan, kept)
             }
@@ -81,6 +85,7 @@ impl<'de> Deserialize<'de> for LeaseRecord {
             need,
             largest_cost,
             orphan: orphan.map(Box::new),
+            slots: if let Tail::Slides(.., slots) = tail { Some(slots) } else { None },
         })
     }
 }

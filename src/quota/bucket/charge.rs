@@ -10,7 +10,7 @@
 use super::shape::EXACT_MAX;
 use super::state::Bucket;
 use crate::bugs::{Bug, planted};
-use crate::quota::amount::{Level, Tokens};
+use crate::quota::amount::{Level, Micros, Tokens};
 
 /// How a charge accounts for debt. The default assumes no debt and allows none.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -20,6 +20,8 @@ pub struct DebtRule {
     pub must_leave: Tokens,
     /// If set, the cost is charged even if it does not fit, and the bucket's debt is capped at this amount.
     pub debt_max: Option<Tokens>,
+    /// A refund to a sliding limit frees the slots that were occupied this long ago.
+    pub refund_age: Micros,
 }
 
 /// One charge of a request against a token bucket.
@@ -79,10 +81,13 @@ pub fn take_unconditional(buckets: &mut [Bucket], charges: &[BucketCharge]) {
 }
 
 /// Forgives debt beyond the maximum and discards refunds beyond the capacity. The store reports levels before
-/// this step, so the region learns the excess.
+/// this step, so the region learns the excess. A sliding limit's level follows from its log alone.
 pub fn write_off(buckets: &mut [Bucket], charges: &[BucketCharge]) {
     for charge in charges {
         let Some(bucket) = buckets.get_mut(charge.bucket) else { continue };
+        if bucket.shape.slide().is_some() {
+            continue;
+        }
         if let Some(debt_max) = charge.debt.debt_max {
             let debt_max = if planted(Bug::DebtForgotten) { Tokens::ZERO } else { debt_max };
             bucket.level.tokens = bucket.level.tokens.max((-debt_max).min(bucket.cap()));

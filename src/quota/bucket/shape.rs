@@ -1,5 +1,6 @@
 //! The rate and capacity of a region's reserve, and the bounds on a bucket's amounts and lifetime.
 
+use super::slots::Slide;
 use crate::quota::amount::{Micros, Rate, Tokens};
 
 /// The largest amount in a bucket, 2^53 - 1: Lua's doubles hold it exactly.
@@ -26,6 +27,8 @@ pub enum Refill {
     At(Rate),
     /// A quota's window does not refill. The store adds the `standing` allotment to its bucket once.
     Never { standing: Tokens },
+    /// A sliding limit gets each token back one span after its use.
+    After(Slide),
 }
 
 impl Default for ReserveShape {
@@ -47,6 +50,17 @@ impl ReserveShape {
         Self { refill: Refill::Never { standing: Tokens::ZERO }, cap }
     }
 
+    /// The shape of a pooled sliding limit.
+    #[must_use]
+    pub const fn sliding(slide: Slide, cap: Tokens) -> Self {
+        Self { refill: Refill::After(slide), cap }
+    }
+
+    #[must_use]
+    pub fn slide(&self) -> Option<Slide> {
+        if let Refill::After(slide) = self.refill { Some(slide) } else { None }
+    }
+
     /// This shape of a window's bucket, with a standing allotment.
     #[must_use]
     pub fn with_standing(self, tokens: Tokens) -> Self {
@@ -57,7 +71,7 @@ impl ReserveShape {
     #[must_use]
     pub fn without_standing(self) -> (Self, Tokens) {
         match self.clamped().refill {
-            Refill::At(_) => (self, Tokens::ZERO),
+            Refill::At(_) | Refill::After(_) => (self, Tokens::ZERO),
             Refill::Never { standing } => (Self::windowed(self.cap), standing),
         }
     }
@@ -77,6 +91,7 @@ impl ReserveShape {
     pub fn clamped(self) -> Self {
         let refill = match self.refill {
             Refill::At(rate) => Refill::At(Rate(clamp_exact(rate.0))),
+            Refill::After(slide) => Refill::After(slide),
             // The scripts get one more than this.
             Refill::Never { standing } => Refill::Never { standing: standing.min(Tokens(EXACT_MAX - 1)) },
         };

@@ -4,6 +4,7 @@ use super::absent::{DatasetOrigin, Initial};
 use super::lease::{Hold, InstalledLease, Lease, LeaseEnd, Liveness, Shrunk};
 use super::part::Part;
 use super::shape::{EXACT_MAX, KEEP_MARGIN, KEEP_MAX, ReserveShape, clamp_exact};
+use super::slots::SlotLog;
 use crate::bugs::{Bug, planted};
 use crate::quota::amount::{Level, Micros, Rate, Tokens};
 use crate::quota::lease_times::{KEPT_IN_STORE, LEASE_MAX, STORED_LEASE_MAX};
@@ -26,7 +27,7 @@ impl Moment {
 }
 
 /// One bucket of a region. Call [`Bucket::settle`] before any other operation.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Bucket {
     pub(super) shape: ReserveShape,
     pub(super) level: Level,
@@ -40,20 +41,29 @@ pub struct Bucket {
     absent_full_at: Micros,
     /// The reserve of a quota may have been spent before the store lost its data, at any size that it has
     /// had in this window. So a change of its size neither adds tokens nor removes them.
-    is_reserve_lost: bool,
+    /// A sliding limit's reserve is lost for one span.
+    pub(super) is_reserve_lost: bool,
+    /// Empty unless the limit slides.
+    pub(super) log: SlotLog,
 }
 
 impl Bucket {
     /// A `stored` or absent bucket, settled at `when`.
     #[must_use]
     pub fn load(
-        stored: Option<Self>,
+        mut stored: Option<Self>,
         shape: ReserveShape,
         initial: Initial,
         dataset_origin: DatasetOrigin,
         session: u64,
         when: Moment,
     ) -> Self {
+        let log = stored.as_mut().map(Self::take_log).unwrap_or_default();
+        if shape.slide().is_some() {
+            let lease =
+                Self::load(stored, ReserveShape::default(), Initial::Full, dataset_origin, session, when);
+            return lease.with_log(log, shape, dataset_origin, when.now);
+        }
         let (shape, standing) = shape.without_standing();
         let mut bucket = stored.unwrap_or_else(|| Self::absent(shape, initial, dataset_origin, when.now));
         // The newest estimate of the window's end decides how long the bucket is kept.
@@ -114,6 +124,7 @@ impl Bucket {
             window_end: None,
             absent_full_at: Micros::ZERO,
             is_reserve_lost: false,
+            log: SlotLog::default(),
         };
         if shape.is_windowed() {
             let unspent = initial.window().is_some_and(|window| window.is_recorded_by(dataset_origin));
@@ -272,7 +283,9 @@ impl Bucket {
     /// Shrinks the lease to `hold`, and removes the tokens that go with it. Idempotent.
     pub fn shrink(&mut self, hold: Hold) -> Shrunk {
         let Some(lease) = &mut self.lease else { return Shrunk::default() };
-        let released = (lease.burst - hold.burst.or_zero()).or_zero();
+        // Free slots have no way back but with their burst.
+        let surplus = self.shape.slide().map_or(Tokens::ZERO, |_| self.level.tokens - hold.tokens.or_zero());
+        let released = (lease.burst - hold.burst.or_zero()).max(surplus.min(lease.burst)).or_zero();
         lease.burst -= released;
         lease.rate = lease.rate.min(hold.rate.or_zero());
         lease.kept = lease.kept.at_most(hold.kept).at_most(lease.held());
@@ -283,6 +296,7 @@ impl Bucket {
         }
         let before = self.level.tokens;
         self.level.clip(self.cap().min(hold.tokens.or_zero().max(before - released)));
+        self.follow_log();
         Shrunk { returned: before - self.level.tokens, burst, rate }
     }
 
@@ -340,6 +354,7 @@ impl Bucket {
         });
         self.level.tokens += (granted - already_granted).or_zero();
         self.level.clip(self.cap());
+        self.follow_log();
     }
 
     /// The store time after which the bucket equals an absent one, so the store may evict it.
@@ -348,7 +363,7 @@ impl Bucket {
     pub fn keep_until(&self) -> Micros {
         let fill = self.shape.rate().time_for(self.shape.cap - self.level.tokens);
         let full = self.settled_at.max(self.refills_from) + fill.map_or(KEEP_MAX, |t| t.min(KEEP_MAX));
-        let full = self.window_end.unwrap_or(full.max(self.absent_full_at));
+        let full = self.window_end.or(self.log_end()).unwrap_or(full.max(self.absent_full_at));
         self.lease.map_or(full, |lease| full.max(lease.fenced_until)) + KEEP_MARGIN
     }
 
@@ -397,7 +412,7 @@ impl Bucket {
     }
 }
 
-fn cap_sum(a: Tokens, b: Tokens) -> Tokens {
+pub(super) fn cap_sum(a: Tokens, b: Tokens) -> Tokens {
     (a + b).min(Tokens(EXACT_MAX))
 }
 

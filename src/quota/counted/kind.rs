@@ -4,6 +4,7 @@ use crate::quota::amount::{Micros, TOKENS_MAX};
 use crate::quota::bucket::BucketId;
 use crate::quota::lease_times::stored_ttl;
 use crate::quota::limit::{Algorithm, Limit, Quota};
+use crate::quota::policy::Policy;
 use serde::{Deserialize, Serialize};
 
 /// The largest counted limit, in whole tokens.
@@ -21,11 +22,12 @@ pub enum CountKind {
 }
 
 impl CountKind {
-    /// The algorithm and span of `limit`, or `None` if it is not a counted limit. The span of permits is
+    /// The algorithm and span of the policy's limit, or `None` if that is not counted. The span of permits is
     /// their [`stored_ttl`].
     #[must_use]
-    pub fn of(limit: &Limit) -> Option<(Self, Micros)> {
-        match limit {
+    pub fn of(policy: &Policy) -> Option<(Self, Micros)> {
+        match &policy.limit {
+            _ if policy.slides_over().is_some() => None,
             Limit::Quota(Quota { algorithm: Algorithm::SlidingWindow, per, .. }) => {
                 Some((Self::Counters, Micros::seconds(per.seconds())))
             }

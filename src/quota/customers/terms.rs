@@ -3,7 +3,7 @@
 use crate::quota::amount::Micros;
 use crate::quota::calendar::WALL_MAX;
 use crate::quota::limit::{Amount, Limit};
-use crate::quota::policy::Policy;
+use crate::quota::policy::{Mode, Policy};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -40,7 +40,7 @@ pub enum TermsError {
 pub struct Catalogue {
     pub plans: BTreeSet<Arc<str>>,
     /// The limits of the policies with a `customer_key`.
-    pub limits: BTreeMap<Arc<str>, Limit>,
+    pub limits: BTreeMap<Arc<str>, (Limit, Mode)>,
 }
 
 impl Catalogue {
@@ -48,7 +48,7 @@ impl Catalogue {
     pub fn of<'a>(policies: impl IntoIterator<Item = &'a Policy>) -> Self {
         let mut all = Self::default();
         for policy in policies.into_iter().filter(|policy| policy.plans.is_some()) {
-            all.limits.insert(Arc::clone(&policy.name), policy.limit.clone());
+            all.limits.insert(Arc::clone(&policy.name), (policy.limit.clone(), policy.mode));
             all.plans.extend(policy.plans.iter().flat_map(|plans| plans.amounts.keys()).cloned());
         }
         all
@@ -74,8 +74,8 @@ impl Catalogue {
         let mut new = terms.limits.iter().filter(|own| before.is_none_or(|had| !had.limits.contains(own)));
         new.try_for_each(|(policy, amount)| match self.limits.get(policy) {
             None => Err(TermsError::UnknownPolicy(Arc::clone(policy))),
-            Some(limit) => {
-                limit.resized(*amount).map(drop).ok_or_else(|| TermsError::Unfit(Arc::clone(policy)))
+            Some((limit, mode)) => {
+                limit.resized(*amount, *mode).map(drop).ok_or_else(|| TermsError::Unfit(Arc::clone(policy)))
             }
         })
     }

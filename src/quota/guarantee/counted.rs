@@ -22,7 +22,7 @@ impl CountedGuarantee {
     /// Returns `None` unless the policy has a counted limit.
     #[must_use]
     pub fn of(policy: &Policy, regions: &[RegionName]) -> Option<Self> {
-        let (kind, span) = CountKind::of(&policy.limit)?;
+        let (kind, span) = CountKind::of(policy)?;
         let span = policy.permits().map_or(span, |permits| permits.ttl);
         let division = policy.divide(regions)?;
         let shares = division.shares.iter().map(|share| share.burst.floor());

@@ -79,7 +79,7 @@ pub fn bucket_of(redaction: &Redaction, policy: &Policy, values: &[(&str, &str)]
         .collect();
     Some(policy_bucket_id(
         redaction,
-        (policy.counting_name(), policy.customer_key()),
+        (&policy.bucket_name(), policy.customer_key()),
         &policy.matches,
         entries?.into_iter(),
     ))

@@ -36,7 +36,7 @@ type Anchors = HashMap<Arc<str>, ValueIndex<Vec<usize>>>;
 #[derive(Clone, Debug)]
 struct Rule {
     id: u32,
-    /// See [`Policy::counting_name`].
+    /// See [`Policy::bucket_name`].
     name: Arc<str>,
     scale: Scale,
     /// The period of a quota that takes overrides.
@@ -89,7 +89,7 @@ impl DomainIndex {
             let anchors = if exempts { &mut self.exempt_anchors } else { &mut self.anchors };
             anchors.entry(Arc::clone(key)).or_default().slot(value).push(rule);
         }
-        let (name, matches) = (Arc::clone(policy.counting_name()), policy.matches.clone());
+        let (name, matches) = (policy.bucket_name(), policy.matches.clone());
         let (scale, overridable) = (policy.scale, policy.period().filter(|_| policy.takes_overrides));
         let customer_key = policy.customer_key().map(Box::from);
         self.rules.push(Rule {

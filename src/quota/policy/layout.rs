@@ -91,7 +91,10 @@ impl Layout {
                 division = self.divide_rate(bucket, &division)?;
                 true
             }
-            Limit::Quota(quota) => quota.per.shortest() <= SHORT_WINDOW_MAX,
+            // No other region can use a sliding reserve, so a floor would leave 8 of 10 logins.
+            Limit::Quota(quota) => {
+                quota.algorithm == Algorithm::FixedWindow && quota.per.shortest() <= SHORT_WINDOW_MAX
+            }
             _ => false,
         };
         if is_brief && division.pooled && self.reserve == Reserve::default() {
@@ -201,6 +204,12 @@ impl Layouts {
             former.until = former.until.map(|until| until.min(now + span)).filter(|until| now < *until);
         }
         self.former.retain(|former| former.until.or(former.windows_before).is_some());
+    }
+
+    /// The Raft time until which former layouts concern the buckets without a window.
+    #[must_use]
+    pub fn capped_until(&self) -> Option<Micros> {
+        self.former.iter().filter_map(|former| former.until).max()
     }
 
     /// Forgets the layouts of the windows before `start`.

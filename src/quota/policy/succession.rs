@@ -1,7 +1,7 @@
 //! What a policy keeps of those before it, so that a change loses no counts.
 
 use super::{GatewayLevel, Policy};
-use crate::quota::amount::{Scale, TOKENS_MAX};
+use crate::quota::amount::{Micros, Scale, TOKENS_MAX};
 use crate::quota::limit::Limit;
 use crate::quota::matching::wildcard_matches;
 use std::collections::BTreeMap;
@@ -13,6 +13,7 @@ impl Policy {
     pub fn needs_whole_scale(&self) -> bool {
         let is_large = matches!(self.limit, Limit::Quota(quota) if quota.quota > TOKENS_MAX.unsigned_abs());
         self.period().is_some() && (is_large || self.plans.is_some() || self.takes_overrides)
+            || self.slides_over().is_some()
     }
 
     /// The scale of a policy that is new.
@@ -29,6 +30,13 @@ impl Policy {
     }
 
     /// The name that its buckets' ids are derived from.
+    #[must_use]
+    pub fn bucket_name(&self) -> Arc<str> {
+        let of_slots = |window: Micros| format!("{}\0{}", self.name, window.0).into();
+        self.slides_over().map_or_else(|| Arc::clone(self.counting_name()), of_slots)
+    }
+
+    /// The name of the policy whose counts it uses.
     #[must_use]
     pub fn counting_name(&self) -> &Arc<str> {
         self.counted_as.as_ref().unwrap_or(&self.name)

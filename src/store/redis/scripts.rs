@@ -37,7 +37,7 @@ pub(super) struct Scripts {
 impl Scripts {
     /// `clock` is Lua that sets `TIME`.
     pub(super) fn with_clock(clock: &str) -> Self {
-        let core = include_str!("scripts/core.lua");
+        let core = concat!(include_str!("scripts/core.lua"), include_str!("scripts/slots.lua"));
         let on_buckets =
             |body: &str| Script::from_lua(constants::inline(&format!("{clock}\n{core}\n{body}")));
         let counted = include_str!("scripts/counted.lua");
@@ -49,6 +49,7 @@ impl Scripts {
             let files = [
                 include_str!("scripts/take.lua"),
                 include_str!("scripts/charges.lua"),
+                include_str!("scripts/take_slots.lua"),
                 counting,
                 "if ARGV[7] and ARGV[7] ~= '' then",
                 tally,

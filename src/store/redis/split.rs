@@ -58,10 +58,10 @@ pub(super) fn by_shard<T>(items: Vec<T>, bucket: impl Fn(&T) -> &BucketId) -> By
 }
 
 /// Writes each of a shard's `values` to its original index in `merged`.
-pub(super) fn scatter<T: Copy>(merged: &mut [T], indexes: &[usize], values: &[T]) {
+pub(super) fn scatter<T: Clone>(merged: &mut [T], indexes: &[usize], values: &[T]) {
     for (index, value) in indexes.iter().zip(values) {
         if let Some(target) = merged.get_mut(*index) {
-            *target = *value;
+            *target = value.clone();
         }
     }
 }

@@ -462,6 +462,7 @@ impl SmallRaft {
                 Op::RequestLease(_)
                     | Op::RequestRate(_)
                     | Op::RequestKept(..)
+                    | Op::RequestSlots(_)
                     | Op::RequestAllotment(_)
                     | Op::RenewLiveness(_)
             )

@@ -97,7 +97,7 @@ impl StoreState {
         now: Micros,
     ) -> Bucket {
         let mut dataset_origin = self.data.dataset_origin.unwrap_or_default();
-        let stored = self.data.buckets.get(&bucket).map(|bucket| bucket.extended(self.data.liveness));
+        let stored = self.data.buckets.get(&bucket).map(|bucket| bucket.clone().extended(self.data.liveness));
         let mut initial = initial;
         if planted(Bug::OverdraftForgottenOnLoss) && !dataset_origin.full {
             let level = self.overdrafts.get(&bucket).copied().unwrap_or_default();
@@ -153,10 +153,7 @@ impl StoreState {
         {
             self.data.counts.insert(*id, count);
         }
-        let seen = charges.iter().zip(fits).map(|(charge, fits)| {
-            let bucket = &buckets[charge.bucket];
-            TakenCharge { fits, level: bucket.level(), rate: bucket.rate(), cap: bucket.cap() }
-        });
+        let seen = TakenCharge::commit(&mut buckets, &charges, (allowed, &fits), when).into_iter();
         let taken = Taken {
             allowed,
             now,
@@ -192,7 +189,7 @@ impl StoreState {
         let shape = if record.permits.is_some() { ReserveShape::default() } else { record.shape };
         let mut bucket = self.settled(record.bucket, shape, record.initial, session.nonce, now);
         bucket.install(&record.lease, session.nonce, Moment::at(now));
-        self.data.buckets.insert(record.bucket, bucket);
+        self.data.buckets.insert(record.bucket, bucket.clone());
         let Some(allowance) = &record.permits else { return bucket.level() };
         let (count, allowance) = self.permits(&record.bucket, allowance, now);
         leased::available(&bucket, &count, &allowance, now)

@@ -8,7 +8,8 @@
 -- ARGV[3]    for each bucket key, or once for all, '<dddd': the reserve's rate and cap; the level (negative:
 --            full) and time of an absent bucket. A quota's rate is -1, less its standing allotment. Its
 --            last two numbers are the window's end (negative: unknown) and start (0: too long ago for an
---            absent bucket to be full; EXACT_MAX - 1: prepaid credit).
+--            absent bucket to be full; EXACT_MAX - 1: prepaid credit). A sliding limit's rate is SLIDING,
+--            and its last two numbers are those of its `Slide`.
 --
 -- An answer begins with a status letter:
 --     K  success; the script's own answer follows
@@ -35,6 +36,7 @@
 -- A rate below -1 marks a quota too: 0.2.0 wrote its policy and window there.
 
 local EXACT_MAX = 9007199254740991
+local SLIDING = 9007199254740992
 local TOLERANCE = 250000
 local KEEP_MAX = 100 * 365 * 86400 * 1000000
 local KEEP_MARGIN = 10000000
@@ -56,6 +58,8 @@ local now, late, session, dataset_start, dataset_full
 -- The region's liveness: the least stored `push` of its incarnation, and its deadline.
 local live_push, live_until = 0, 0
 local meta
+-- The functions of slots.lua, once the call has met a sliding limit.
+local slots, define_slots
 
 -- Checks the session and the clock. Returns the status letter if the script must stop.
 local function enter(needs_no_edition)
@@ -260,6 +264,14 @@ end
 -- Decodes and settles the bucket of KEYS[i + 1]. `value` is false if the bucket is absent.
 local function read(i, value)
   local rate, cap, level, at = unpack_at('<dddd', ARGV[3], #ARGV[3] > 32 and i * 32 - 31 or 1)
+  local with_log, reserve, log = value and #value % 2 == 1 and value, cap, nil
+  value = with_log and string.sub(value, 1, string.byte(value, -1)) or value
+  if rate == SLIDING then
+    if not slots then
+      define_slots()
+    end
+    log, rate, cap, level, at = slots.open(with_log, cap, level, at), 0, 0, -1, 0
+  end
   local key, needed_until, bucket = KEYS[i + 1], absent_full_at(rate, cap, level, at)
   local standing = -1 - rate
   rate = standing > 0 and -1 or rate
@@ -312,6 +324,9 @@ local function read(i, value)
       bucket.fenced_until, bucket.incarnation = session, 0, 0, 0, standing, EXACT_MAX, now, 0
     bucket.level = min(bucket.level + standing, EXACT_MAX)
   end
+  if log then
+    bucket.log, bucket.cap, bucket.level = log, reserve, slots.level(log, bucket.burst)
+  end
   return bucket
 end
 
@@ -346,6 +361,9 @@ local function save(buckets)
     local bucket = buckets[i]
     if bucket.dirty then
       bucket.dirty = nil
+      if bucket.log then
+        bucket.level, bucket.cap = 0, 0
+      end
       local keep_until = bucket.window_end and max(bucket.window_end, now) or max(bucket.absent_full_at,
         max(bucket.settled_at, bucket.refills_from) + time_to_fill(bucket.level, bucket.rate, bucket.cap))
       local value = pack('<ddddI4', bucket.level, bucket.settled_at, bucket.rate, bucket.cap,
@@ -361,6 +379,9 @@ local function save(buckets)
       end
       if bucket.refills_from > now then
         value = value .. pack('<d', bucket.refills_from)
+      end
+      if bucket.log then
+        keep_until, value = max(keep_until, bucket.log.last_at), slots.encode(bucket.log, value)
       end
       put(bucket.key, keep_until, value)
     end

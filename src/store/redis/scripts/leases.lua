@@ -29,6 +29,9 @@ local function shrink(bucket, burst, lease_rate, tokens, kept_burst, kept_rate)
   if bucket.deadline <= late then
     burst, lease_rate = min(burst, kept_burst), min(lease_rate, kept_rate) -- see Bucket::holdable
   end
+  if bucket.log then
+    burst = max(min(burst, bucket.burst - (bucket.level - tokens)), 0)
+  end
   local released, before = max(bucket.burst - burst, 0), bucket.level
   bucket.burst, bucket.lease_rate = bucket.burst - released, min(bucket.lease_rate, lease_rate)
   set_kept(bucket, min(bucket.kept_burst or 0, kept_burst), min(bucket.kept_rate or 0, kept_rate))
@@ -36,7 +39,9 @@ local function shrink(bucket, burst, lease_rate, tokens, kept_burst, kept_rate)
     bucket.incarnation, bucket.fenced_until = 0, bucket.settled_at
   end
   local most = min(bucket.cap + bucket.burst, EXACT_MAX, max(tokens, before - released))
-  if before >= most then
+  if bucket.log then
+    bucket.level = slots.level(bucket.log, bucket.burst)
+  elseif before >= most then
     bucket.level, bucket.rem = most, 0
   end
   bucket.dirty = true
@@ -87,7 +92,9 @@ local function install(bucket, seq, push, granted, burst, lease_rate, deadline, 
   bucket.burst, bucket.lease_rate, bucket.deadline, bucket.dirty = burst, lease_rate, deadline, true
   set_kept(bucket, kept_burst, kept_rate)
   local cap = min(bucket.cap + burst, EXACT_MAX)
-  if bucket.level >= cap then
+  if bucket.log then
+    bucket.level = slots.level(bucket.log, burst)
+  elseif bucket.level >= cap then
     bucket.level, bucket.rem = cap, 0
   end
 end

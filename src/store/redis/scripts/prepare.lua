@@ -8,8 +8,8 @@
 --          burst and kept rate of its `Hold`. For an allotment: the seq; its total as the pool counts it; -1;
 --          the tokens to keep; 0; 0.
 -- ARGV[5]  '<dd': the meta key's TTL in microseconds; the confirmed `written_at`
--- Answer   K, '<ddd': now, `written_at` before and after; for each bucket '<dddd': the new level; the tokens
---          removed; the lease's new burst and rate
+-- Answer   K, '<ddd': now, `written_at` before and after; for each bucket '<ddddd': the new level; the tokens
+--          removed; the lease's new burst and rate; how many entries of a sliding limit's log follow
 local ttl, confirmed = unpack_at('<dd', ARGV[5])
 local refusal = enter() or written_at(meta) < confirmed and 'B'
 if refusal then
@@ -28,7 +28,8 @@ for i = 1, #buckets do
     returned = shrink(bucket, burst, lease_rate, tokens, kept_burst, kept_rate)
   end
   fence(bucket, seq, now + LEASE_MAX)
-  answer[i] = pack('<dddd', bucket.level, returned, bucket.burst, bucket.lease_rate)
+  local entries = bucket.log and slots.entries(bucket.log) or ''
+  answer[i] = pack('<dddddc0', bucket.level, returned, bucket.burst, bucket.lease_rate, #entries / ENTRY_BYTES, entries)
 end
 save(buckets)
 return 'K' .. pack('<d', now) .. write_meta(meta, ttl) .. table.concat(answer)

@@ -6,7 +6,7 @@
 --          the level that the charge must leave, and the debt limit of an unconditional charge (else -1).
 -- Answer   K, and doubles: now; for each request whether it is allowed; for each charge whether it fits, and
 --          the new level, rate and cap. A level above the cap shows the dropped part of a refund. Each
---          request goes on with the answers of take_counts.lua, receipts.lua and usage.lua.
+--          request goes on with the answers of take_counts.lua, take_slots.lua, receipts.lua and usage.lua.
 --
 -- Their keys and arguments may follow. An argument that is not needed is empty.
 --
@@ -15,7 +15,8 @@
 -- ARGV[3]  one reserve for all buckets
 -- ARGV[4]  '<d': the cost
 -- ARGV[5]  for each bucket 'B': the number of its requests
--- Answer   K, '<d': now; for each bucket '<ddd': its level before the first request, its rate and its cap
+-- Answer   K, '<d': now; for each bucket '<ddd': its level before the first request, its rate and its cap.
+--          A sliding limit then has '<dd' for each bucket: the times of the last request's `SlotOutcome`.
 local refusal = enter()
 if refusal then
   return refusal
@@ -140,6 +141,12 @@ if #ARGV == 5 then
       put(KEYS[i + 1], keep_untils[i], values[i])
     end
   end
+  for i = 1, slots and #others or 0 do
+    local log, left = others[i].log, others[i].level
+    slots.occupy(log, answer[3 * i - 2] - left)
+    answer[#answer + 1] = slots.time_to_free(log, 1)
+    answer[#answer + 1] = slots.time_to_free(log, cost - left)
+  end
   save(others)
-  return 'K' .. pack('<d' .. string.rep('ddd', #stored), now, unpack(answer))
+  return 'K' .. pack('<d' .. string.rep('d', #answer), now, unpack(answer))
 end

@@ -9,7 +9,7 @@ local request, byte = 0, string.byte
 while offset <= #requests do
   local n, verdict_at = byte(requests, offset), size + 1
   request, offset, size, answer[verdict_at] = request + 1, offset + 1, verdict_at, 1
-  local has_step = request == step_request
+  local charges_at, has_step = offset, request == step_request
   local is_skipped = has_step and not receipts.begin()
   local is_allowed, needs_write_off = take_charges(n, is_skipped)
   if counting then
@@ -22,6 +22,9 @@ while offset <= #requests do
   commit_charges(n, is_allowed, verdict_at)
   if needs_write_off then
     write_off(n)
+  end
+  if slots then
+    commit_slots(n, charges_at, verdict_at)
   end
   if has_step then
     receipts.finish(is_allowed, is_skipped)

@@ -22,7 +22,10 @@ pub(super) struct BucketModel {
 impl BucketModel {
     pub(super) fn settle(&self, id: BucketId, shape: ReserveShape, initial: Initial, when: Moment) -> Bucket {
         let (shape, standing) = shape.without_standing();
-        let stored = self.buckets.get(&id).map(|stored| stored.extended(self.liveness));
+        let stored = self.buckets.get(&id).map(|stored| stored.clone().extended(self.liveness));
+        if shape.slide().is_some() {
+            return Bucket::load(stored, shape, initial, self.dataset_origin, self.session, when);
+        }
         let mut b = stored.unwrap_or_else(|| Bucket::absent(shape, initial, self.dataset_origin, when.now));
         let usable = self.before_call.get(&id).map(|b| b.usable_shape(shape, self.dataset_origin, when.now));
         b.settle(usable.unwrap_or(shape), self.session, when);
@@ -32,7 +35,8 @@ impl BucketModel {
 
     /// Like the scripts, skips a bucket that was only settled. The difference shows when time runs backwards.
     pub(super) fn put(&mut self, id: BucketId, changed: bool, after: Bucket) {
-        let reshaped = self.buckets.get(&id).is_some_and(|stored| stored.shape() != after.shape());
+        let reshaped = self.buckets.get(&id).is_some_and(|stored| stored.shape() != after.shape())
+            && after.shape().slide().is_none();
         let stayed = self.buckets.get(&id).filter(|stored| stored.has_staying_lease());
         if changed || reshaped || stayed.is_some_and(|stored| stored.leased() != after.leased()) {
             self.buckets.insert(id, after);
@@ -61,10 +65,7 @@ impl BucketModel {
             take_unconditional(&mut settled, &charges);
         }
         let counts = counts.commit(drafted, allowed, when);
-        let answer = charges.iter().zip(&fits).map(|(c, fits)| {
-            let b = &settled[c.bucket];
-            TakenCharge { fits: *fits, level: b.level(), rate: b.rate(), cap: b.cap() }
-        });
+        let answer = TakenCharge::commit(&mut settled, &charges, (allowed, &fits), when).into_iter();
         let outcomes = take.outcomes(answer, &counts);
         let before = settled.clone();
         write_off(&mut settled, &charges);
@@ -73,7 +74,7 @@ impl BucketModel {
             let took = |pair: (&BucketCharge, &bool)| {
                 pair.0.bucket == i && pair.0.cost != Tokens::ZERO && made(pair)
             };
-            self.put(*id, before[i] != settled[i] || charges.iter().zip(&fits).any(took), settled[i]);
+            self.put(*id, before[i] != settled[i] || charges.iter().zip(&fits).any(took), settled[i].clone());
         }
         Taken { allowed, now: when.now, outcomes, receipt: None, used: Default::default() }
     }

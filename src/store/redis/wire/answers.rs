@@ -51,6 +51,7 @@ pub(in crate::store::redis) fn decode_prepare(
             returned: Tokens(reader.number()?),
             burst: Tokens(reader.number()?),
             rate: Rate(reader.number()?),
+            forecast: reader.forecast(now)?,
         })
     };
     Ok((write, (now, (0..count).map(one).collect::<Result<_, CallError>>()?)))

@@ -5,7 +5,7 @@ use super::encoding::{AnswerReader, SHAPE_BYTES, exact, malformed, put, put_allo
 use super::receipts::ReceiptSteps;
 use super::usage::put_usage_charge;
 use crate::quota::amount::{Micros, Rate, Tokens};
-use crate::quota::bucket::{BucketId, DebtRule, EXACT_MAX, Initial, ReserveShape};
+use crate::quota::bucket::{BucketId, DebtRule, EXACT_MAX, Initial, ReserveShape, SlotOutcome};
 use crate::quota::counted::{self, Allowance, CountKind};
 use crate::store::maps::BucketMap;
 use crate::store::redis::clock::TimeRange;
@@ -124,6 +124,8 @@ struct RequestLayout {
     buckets: u8,
     /// Bit `i` is set if charge `i` is on a counted limit.
     count_mask: u64,
+    /// The same for pooled sliding limits.
+    slot_mask: u64,
     has_receipt: bool,
     /// The number of counts of usage.
     usage: usize,
@@ -147,12 +149,13 @@ impl TakeBatch {
         }
         self.dataset_id = self.dataset_id.or(take.accounts.dataset_id);
         self.edition = take.edition;
-        let (mut buckets, mut counts, mut count_mask, mut number) = (0, 0, 0, None);
+        let (mut buckets, mut counts, mut count_mask, mut slot_mask, mut number) = (0, 0, 0, 0, None);
         let header = self.requests.len();
         self.requests.push(0);
         for charge in &take.charges {
             if let Charge::Bucket(charge) = charge {
                 number = Some(self.put_charge(charge));
+                slot_mask |= u64::from(charge.shape.slide().is_some()) << (buckets + counts);
                 buckets += 1;
             } else {
                 count_mask |= 1 << (buckets + counts);
@@ -172,7 +175,7 @@ impl TakeBatch {
         }
         self.charges += len;
         let (has_receipt, usage) = (take.receipt.is_some(), take.usage.len());
-        self.layouts.push(RequestLayout { buckets, count_mask, has_receipt, usage });
+        self.layouts.push(RequestLayout { buckets, count_mask, slot_mask, has_receipt, usage });
         let number = u16::try_from(self.layouts.len()).unwrap_or(u16::MAX);
         if let Some(step) = &take.receipt {
             self.receipts.push(number, step);
@@ -302,7 +305,8 @@ impl TakeBatch {
         self.requests.push(flags(charge.enforce, has_debt));
         put(&mut self.requests, cost_on_wire(charge.cost));
         if has_debt {
-            put(&mut self.requests, debt.must_leave.0.clamp(-EXACT_MAX, EXACT_MAX));
+            let condition = if charge.cost < Tokens::ZERO { debt.refund_age.0 } else { debt.must_leave.0 };
+            put(&mut self.requests, condition.clamp(-EXACT_MAX, EXACT_MAX));
             put(&mut self.requests, debt.debt_max.map_or(-1, |debt_max| exact(debt_max.0)));
         }
         number
@@ -356,27 +360,37 @@ pub(in crate::store::redis) fn decode_take(
         return decode_uniform_take(reader, batch);
     }
     let now = Micros(reader.number()?);
-    let one = |&RequestLayout { buckets, mut count_mask, has_receipt, usage }: &RequestLayout| {
-        let allowed = reader.is_one()?;
-        let mut outcomes = Vec::with_capacity(usize::from(buckets));
-        for _ in 0..buckets {
-            outcomes.push(ChargeOutcome::Bucket(reader.charge()?));
-        }
-        while count_mask != 0 {
-            let outcome = counted::CountOutcome {
-                fits: reader.is_one()?,
-                remaining: reader.number()?,
-                wait: Some(Micros(reader.number()?)).filter(|wait| *wait >= Micros::ZERO),
-                reset: Micros(reader.number()?),
-                lifetime: Micros(reader.number()?),
-            };
-            outcomes.insert(count_mask.trailing_zeros() as usize, ChargeOutcome::Count(outcome));
-            count_mask &= count_mask - 1;
-        }
-        let taken = Taken { allowed, now, outcomes, receipt: None, used: Default::default() };
-        let taken = if has_receipt { taken.with_receipt(reader.receipt()?) } else { taken };
-        Ok(Taken { used: (0..usage).map(|_| reader.number()).collect::<Result<_, _>>()?, ..taken })
-    };
+    let one =
+        |&RequestLayout { buckets, mut count_mask, mut slot_mask, has_receipt, usage }: &RequestLayout| {
+            let allowed = reader.is_one()?;
+            let mut outcomes = Vec::with_capacity(usize::from(buckets));
+            for _ in 0..buckets {
+                outcomes.push(ChargeOutcome::Bucket(reader.charge()?));
+            }
+            while count_mask != 0 {
+                let outcome = counted::CountOutcome {
+                    fits: reader.is_one()?,
+                    remaining: reader.number()?,
+                    wait: Some(Micros(reader.number()?)).filter(|wait| *wait >= Micros::ZERO),
+                    reset: Micros(reader.number()?),
+                    lifetime: Micros(reader.number()?),
+                };
+                outcomes.insert(count_mask.trailing_zeros() as usize, ChargeOutcome::Count(outcome));
+                count_mask &= count_mask - 1;
+            }
+            while slot_mask != 0 {
+                let times = reader.slot_times()?;
+                if let Some(ChargeOutcome::Bucket(charge)) =
+                    outcomes.get_mut(slot_mask.trailing_zeros() as usize)
+                {
+                    charge.slots = SlotOutcome { not_refunded: Tokens(reader.number()?), ..times };
+                }
+                slot_mask &= slot_mask - 1;
+            }
+            let taken = Taken { allowed, now, outcomes, receipt: None, used: Default::default() };
+            let taken = if has_receipt { taken.with_receipt(reader.receipt()?) } else { taken };
+            Ok(Taken { used: (0..usage).map(|_| reader.number()).collect::<Result<_, _>>()?, ..taken })
+        };
     layout.layouts.iter().map(one).collect()
 }
 
@@ -386,13 +400,17 @@ fn decode_uniform_take(mut reader: AnswerReader, batch: &UniformBatch) -> Result
     let now = Micros(reader.number()?);
     let found = |_| Ok((Tokens(reader.number()?), Rate(reader.number()?), Tokens(reader.number()?)));
     let mut buckets = (0..batch.requests.len()).map(found).collect::<Result<Vec<_>, CallError>>()?;
+    let logs = if batch.shape.slide().is_some() { buckets.len() } else { 0 };
+    let logs = (0..logs).map(|_| reader.slot_times()).collect::<Result<Vec<_>, _>>()?;
     let take = |index: &usize| {
         let (level, rate, cap) = buckets.get_mut(*index).ok_or_else(malformed)?;
         let fits = batch.cost <= *level;
+        let mut slots = logs.get(*index).copied().unwrap_or_default();
         if fits {
+            slots.until_fits = Micros::ZERO;
             *level -= batch.cost;
         }
-        let charge = TakenCharge { fits, level: *level, rate: *rate, cap: *cap };
+        let charge = TakenCharge { fits, level: *level, rate: *rate, cap: *cap, slots };
         Ok(Taken {
             allowed: fits,
             now,

@@ -1,7 +1,7 @@
 //! Writes and reads the packed values that all scripts use.
 
 use crate::quota::amount::{Micros, Rate, Tokens};
-use crate::quota::bucket::{EXACT_MAX, Initial, Refill, ReserveShape, WindowStart};
+use crate::quota::bucket::{EXACT_MAX, Forecast, Initial, Refill, ReserveShape, SlotOutcome, WindowStart};
 use crate::quota::counted::{Allowance, CountKind};
 use crate::store::TakenCharge;
 use crate::store::redis::error::CallError;
@@ -38,7 +38,20 @@ impl AnswerReader {
             level: Tokens(self.number()?),
             rate: Rate(self.number()?),
             cap: Tokens(self.number()?),
+            slots: SlotOutcome::default(),
         })
+    }
+
+    /// The times of a [`SlotOutcome`].
+    pub(super) fn slot_times(&mut self) -> Result<SlotOutcome, CallError> {
+        let (next_free, until_fits) = (Micros(self.number()?), Micros(self.number()?));
+        Ok(SlotOutcome { next_free, until_fits, not_refunded: Tokens::ZERO })
+    }
+
+    /// A sliding limit's log, with its times counted from `now`.
+    pub(super) fn forecast(&mut self, now: Micros) -> Result<Forecast, CallError> {
+        let entries = (0..self.number()?).map(|_| Ok((Micros(self.number()?) - now, Tokens(self.number()?))));
+        entries.collect::<Result<Vec<_>, _>>().map(Forecast::of)
     }
 
     pub(super) fn meta_write(&mut self) -> Result<MetaWrite, CallError> {
@@ -73,10 +86,12 @@ pub(super) const SHAPE_BYTES: usize = 32;
 
 /// Encodes a bucket's reserve as `core.lua` describes it.
 pub(super) fn put_shape(to: &mut Vec<u8>, shape: ReserveShape, initial: Initial) {
+    const SLIDING: i64 = EXACT_MAX + 1;
     const UNSTATED: [i64; 2] = [-1, 0];
     let shape = shape.clamped();
     let (rate, absent) = match shape.refill {
         Refill::At(rate) => (rate.0, initial.level().map(|from| [from.level.0, from.at.0])),
+        Refill::After(slide) => (SLIDING, Some([slide.span.0, slide.grain.0])),
         Refill::Never { standing } => {
             (-1 - standing.0, initial.window().map(|window| [window.end.0, start_on_wire(window.start)]))
         }

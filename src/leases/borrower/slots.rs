@@ -1,0 +1,236 @@
+//! Plans the lease of a sliding limit. Slots free without the daemon's knowledge, so a plan names the free
+//! slots to keep and to have, and the store works out the lease.
+//!
+//! | a region that | does |
+//! | --- | --- |
+//! | holds more than a lowered limit has | shrinks its lease to fit, occupied or not |
+//! | sees a claim of another | returns free slots, and occupied ones if the other is starved |
+//! | has less than half of its stock | fills it, from half of what is free |
+//! | lacks slots for a request | claims them, if the forecasts show enough |
+//! | has more or fewer free slots than its record shows | says so |
+//! | is idle | keeps its stock |
+
+use super::outlook::{Advice, IDLE_AFTER, Outlook, REPORT_WITHIN};
+use super::types::{Chore, Holding, LeasePlan};
+use crate::pool::SlotView;
+use crate::quota::amount::{Micros, Tokens};
+use crate::quota::bucket::Hold;
+use crate::quota::policy::SHORT_WINDOW_MAX;
+
+/// The stock of a long window is at most this part of the pool, unless requests are larger.
+const STOCK_PERCENT: i64 = 10;
+/// A record that no other region uses may be off by this part of a short window's pool.
+const UNREPORTED_PERCENT: i64 = 10;
+/// A region that has been denying for this long is starved, and overloaded if it has this many requests in it.
+const STARVED_AFTER: Micros = Micros::seconds(1);
+const OVERLOAD_REQUESTS: i64 = 4;
+/// No event tells that waiting requests have taken their slots, so the region looks this often.
+const SERVED_WITHIN: Micros = Micros::millis(50);
+/// An idle region looks at its lease once more by this time, before the bucket is forgotten.
+const LAST_LOOK: Micros = Micros::seconds(55);
+
+/// One evaluation of a bucket.
+struct Planner<'a> {
+    o: &'a Outlook<'a>,
+    view: SlotView,
+    /// The free slots to have.
+    stock: Tokens,
+}
+
+pub(super) fn advise(o: &Outlook<'_>) -> Advice {
+    let Some(p) = Planner::new(o) else { return Advice::default() };
+    let rules = [Planner::fit, Planner::give, Planner::take, Planner::report, Planner::rest];
+    let plan = rules.iter().find_map(|rule| rule(&p));
+    // A return that never arrives would take from a region what it lives on in a partition.
+    let may_be_lost =
+        o.s.is_cut_off || o.exchange.unanswered().is_some() && !o.exchange.awaits_answer(o.s.now);
+    let timers = [p.report_at(), Some(p.idle_at()), p.is_overloaded().then_some(o.stops_at)];
+    let reported_below =
+        if p.report_at().is_some() { Tokens::ZERO } else { p.view.level_on_record - p.tolerance() };
+    Advice {
+        plan: plan
+            .map(|plan| if may_be_lost { LeasePlan { hold: plan.hold.everything(), ..plan } } else { plan }),
+        low_water: p.low().max(reported_below),
+        least_claim: if p.is_overloaded() { Tokens::MAX } else { Tokens::ZERO },
+        tokens_may_come: p.awaits_returns() && !p.is_overloaded(),
+        again_at: timers.into_iter().flatten().filter(|at| *at > o.s.now).min(),
+        ..Advice::default()
+    }
+}
+
+impl<'a> Planner<'a> {
+    fn new(o: &'a Outlook<'a>) -> Option<Self> {
+        let s = o.s;
+        let view = s.pool.slots(s.policy, s.bucket, s.raft_time(), s.region)?;
+        let half = view.whole.percent(50);
+        // Data loss and partitions strand a lease for a whole window.
+        let stock = match view.window <= SHORT_WINDOW_MAX || s.pool.chooses_keep(s.policy) {
+            true => half,
+            false => o
+                .demand
+                .during(IDLE_AFTER)
+                .min(view.whole.percent(STOCK_PERCENT))
+                .max(o.idle_stock(view.whole)),
+        };
+        Some(Self { o, view, stock: (s.share.burst + stock.min(half)).max(o.largest_cost) })
+    }
+
+    /// Below this level, callers may have to wait.
+    fn least(&self) -> Tokens {
+        self.o.ahead(self.o.demand) + self.o.largest_cost
+    }
+
+    fn low(&self) -> Tokens {
+        (self.o.s.share.burst + self.stock).percent(50).max(self.least())
+    }
+
+    fn is_overloaded(&self) -> bool {
+        let o = self.o;
+        let is_frequent = o.demand.during(STARVED_AFTER) >= o.requests(OVERLOAD_REQUESTS);
+        o.denying_for > STARVED_AFTER && is_frequent && o.s.now < o.stops_at
+    }
+
+    /// A plan that keeps at most this `lease` and these `free` slots. It repeats the claim of waiting requests.
+    fn keep(&self, lease: Tokens, free: Tokens) -> LeasePlan {
+        let hold = Holding::Slots(Hold { burst: lease, tokens: free, ..Hold::ALL });
+        LeasePlan {
+            shortfall: self.o.s.waiting(),
+            is_denying: self.o.denying_for > STARVED_AFTER,
+            ..self.o.plan(hold, self.o.demand)
+        }
+    }
+
+    /// After a limit is lowered, all holders shrink in proportion.
+    fn fit(&self) -> Option<LeasePlan> {
+        let SlotView { whole, leased, leased_elsewhere, .. } = self.view;
+        let all = leased + leased_elsewhere;
+        (all > whole && leased.is_positive()).then(|| self.keep(leased.mul_div(whole.0, all.0), Tokens::MAX))
+    }
+
+    /// Answers the claims of other regions.
+    fn give(&self) -> Option<LeasePlan> {
+        let (o, s, view) = (self.o, self.o.s, &self.view);
+        let level = s.level.max(view.level_on_record);
+        // Parts of a request in two regions would serve neither.
+        let awaited = if level >= s.waiting().min(o.largest_cost) { s.waiting() } else { Tokens::ZERO };
+        let needed = if self.is_overloaded() { awaited.max(self.least()) } else { awaited };
+        let is_reported = o.exchange.has_asked() && !o.is_used_since_request();
+        if !view.is_claimed()
+            || view.fair_lease.is_none() && is_reported && needed.is_positive() && level <= needed
+        {
+            return None;
+        }
+        let rest = if s.now < o.stops_at {
+            s.level.percent(50).min(s.level - view.lacked_elsewhere)
+        } else {
+            Tokens::ZERO
+        };
+        let lease = view.fair_lease.filter(|_| !awaited.is_positive()).unwrap_or(Tokens::MAX);
+        Some(LeasePlan { is_urgent: true, ..self.keep(lease, rest.max(needed)) })
+    }
+
+    /// The slots that would serve one more request, or end a debt.
+    fn needs(&self) -> Tokens {
+        let s = self.o.s;
+        if s.queued <= s.level { Tokens::ZERO } else { (s.queued_max - s.level).max(Tokens(1)) }
+    }
+
+    /// What a lease request would bring at once. The store may have dropped a lease that the pool still counts.
+    fn room(&self) -> Tokens {
+        let s = self.o.s;
+        let is_doubted = s.pool.lease(s.bucket, s.region).is_some_and(|r| r.requested_at < s.doubted_before);
+        let held = if is_doubted { Tokens::ZERO } else { self.o.exchange.held(s.now).1 };
+        self.view.room + (self.view.leased - held).or_zero()
+    }
+
+    fn can_be_served(&self) -> bool {
+        let (certain, possible) = self.view.spare_elsewhere;
+        self.needs().is_positive() && self.room() + certain + possible >= self.needs()
+    }
+
+    fn awaits_returns(&self) -> bool {
+        self.o.exchange.awaits_pushes(self.o.s) && self.view.lacked_here.is_positive() && self.can_be_served()
+    }
+
+    /// Asks for more when the bucket runs low.
+    fn take(&self) -> Option<LeasePlan> {
+        let (o, s, room) = (self.o, self.o.s, self.room());
+        let is_used = s.queued.is_positive() || o.is_used_since_request();
+        let is_first_visit = s.saves_ledgers && !self.view.leased.is_positive() && !s.queued.is_positive();
+        if !is_used || is_first_visit || s.level >= self.low().max(s.queued) {
+            return None;
+        }
+        let stocks_up = room - self.view.lacked_elsewhere > s.debt() && !self.needs().is_positive();
+        let claims = self.can_be_served() && (room >= self.needs() || !self.awaits_returns());
+        if !stocks_up && !claims {
+            return None;
+        }
+        // Nobody else needs the rest of a bucket that only this region uses, and that it is about to use up.
+        let left = s.level + room - s.waiting();
+        let most = if self.view.is_shared { (s.level + left).percent(50) } else { left };
+        let crowd = if self.is_overloaded() { Tokens::ZERO } else { o.crowd() };
+        Some(LeasePlan {
+            want: (s.waiting() + self.stock.min(most).max(self.least() + o.ahead(o.demand))).max(crowd),
+            shortfall: s.waiting().max(s.queued_max).max(s.queued.min(s.scale().one())),
+            asks_more: true,
+            serves_waiting: true,
+            is_urgent: s.waiting() > s.level.or_zero() && !self.is_overloaded(),
+            ..self.keep(Tokens::MAX, Tokens::MAX)
+        })
+    }
+
+    /// By how much the region's record may be off.
+    fn tolerance(&self) -> Tokens {
+        let is_read =
+            self.view.is_shared || self.view.window > SHORT_WINDOW_MAX || self.o.s.level < self.least();
+        if is_read { Tokens::ZERO } else { self.view.whole.percent(UNREPORTED_PERCENT) }
+    }
+
+    /// When the region must tell the pool what callers have done since its last lease request.
+    fn report_at(&self) -> Option<Micros> {
+        let (o, s, view) = (self.o, self.o.s, &self.view);
+        let is_unaided =
+            !view.leased.is_positive() && !s.debt().is_positive() && view.level_on_record >= Tokens::ZERO;
+        if s.is_cut_off || is_unaided || s.pool.regions().len() == 1 {
+            return None;
+        }
+        let has_spent = (o.is_used_since_request() || s.denied.is_positive())
+            && s.level < view.level_on_record - self.tolerance();
+        if !(has_spent || o.has_refund || view.awaited.is_positive()) {
+            return None;
+        }
+        // Other regions would wait in vain, or deny what a refund has freed.
+        let is_scarce = view.room + view.level_on_record.min(s.level) < self.least() + self.least();
+        let is_due_now = is_scarce && !self.is_overloaded() || !o.exchange.has_asked();
+        let soonest = if s.waiting().is_positive() { s.now + SERVED_WITHIN } else { s.now };
+        Some(if is_due_now { soonest } else { o.exchange.requested_at() + REPORT_WITHIN })
+    }
+
+    /// Reports, or does a chore. A report would void the claim of requests that wait.
+    fn report(&self) -> Option<LeasePlan> {
+        let (o, s) = (self.o, self.o.s);
+        if o.chore == Some(Chore::Return) && s.now >= o.last_demand + LAST_LOOK {
+            return Some(self.keep(Tokens::ZERO, Tokens::MAX));
+        }
+        let is_due = self.report_at().is_some_and(|at| at <= s.now) && !s.waiting().is_positive();
+        // The size of the stock is unknown once the bucket was forgotten.
+        let most = if o.chore.is_some() || o.has_refund {
+            Tokens::MAX
+        } else {
+            (self.stock + self.least()).percent(200)
+        };
+        (is_due || o.chore.is_some()).then(|| self.keep(Tokens::MAX, most))
+    }
+
+    /// Leaves enough in the pool for a request that lands in another region.
+    fn rest(&self) -> Option<LeasePlan> {
+        let (o, idle_at) = (self.o, self.idle_at());
+        let is_due = o.s.now >= idle_at && o.exchange.requested_at() < idle_at && !o.s.is_cut_off;
+        let has_surplus = self.view.level_on_record > self.stock + self.stock.percent(25).max(o.largest_cost);
+        (is_due && has_surplus).then(|| self.keep(Tokens::MAX, self.stock))
+    }
+
+    fn idle_at(&self) -> Micros {
+        self.o.last_demand + (self.view.window + IDLE_AFTER).min(LAST_LOOK)
+    }
+}

@@ -1,0 +1,56 @@
+//! What operators do to a pooled sliding limit: they correct a bucket, or give back what is withheld.
+
+use crate::pool::Pool;
+use crate::pool::entry::{RegionId, ResetBucket, ResetRefusal};
+use crate::quota::amount::Tokens;
+use crate::quota::bucket::Forecast;
+
+impl Pool {
+    /// Returns how many slots each of the `regions` shall have occupied, so that `used` are in all. Reserves
+    /// go first, since what is left should be in every region's reach.
+    pub(super) fn set_slots(
+        &mut self,
+        reset: &ResetBucket,
+        mut used: Tokens,
+        regions: &[RegionId],
+    ) -> Result<Vec<Tokens>, ResetRefusal> {
+        let (capacity, ledger) = self.ledger_to_correct(reset, None)?;
+        let mut take = |most: Tokens| {
+            let taken = most.min(used);
+            used -= taken;
+            taken
+        };
+        let mut targets: Vec<Tokens> =
+            regions.iter().map(|region| take(capacity.share_of(*region).burst)).collect();
+        for (target, region) in targets.iter_mut().zip(regions) {
+            *target += take(ledger.record(*region).map_or(Tokens::ZERO, |record| record.counted_slots()));
+        }
+        let first_live = regions.iter().position(|region| capacity.liveness.incarnation(*region).is_some());
+        if let Some(target) = targets.get_mut(first_live.unwrap_or(0)) {
+            *target += used;
+        }
+        // The regions report again once they have taken the correction. Those that cannot must not delay it.
+        for record in &mut ledger.records {
+            record.forgive_slots(capacity.liveness.former_until(record.region));
+            let target = regions.iter().zip(&targets).find(|(region, _)| **region == record.region);
+            let (Some(slots), target) = (&mut record.slots, target.map(|(_, target)| *target)) else {
+                continue;
+            };
+            let step =
+                target.filter(|target| target.is_positive()).map(|target| (ledger.at + slots.window, target));
+            (slots.forecast, slots.awaited) = (Forecast::of(step), Tokens::ZERO);
+        }
+        ledger.advance(&capacity, ledger.at);
+        Ok(targets)
+    }
+
+    /// Frees the policy's slots that lost data, or a restore, may have left occupied.
+    pub(super) fn give_back_slots(&mut self, id: u32) {
+        self.limits.layouts.end_former(id);
+        self.ledgers.advance((&self.limits, &self.cluster), &|policy| policy == id, |capacity, ledger, _| {
+            for record in &mut ledger.records {
+                record.forgive_slots(capacity.liveness.former_until(record.region));
+            }
+        });
+    }
+}

@@ -1,0 +1,112 @@
+//! A short copy of a sliding limit's log, which travels with a lease request.
+
+use crate::quota::amount::{Micros, Tokens};
+use serde::{Deserialize, Serialize};
+use thin_vec::ThinVec;
+
+/// The most steps. A log with no more entries is copied exactly.
+const STEPS_MAX: usize = 12;
+
+/// When occupied slots free at the latest, and how many. The times ascend.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "Vec<(Micros, Tokens)>", into = "Vec<(Micros, Tokens)>")]
+pub struct Forecast(ThinVec<(Micros, Tokens)>);
+
+impl Forecast {
+    /// Shortens ascending `entries` by postponing those that lose the least by it. The first stays exact.
+    pub fn of(entries: impl IntoIterator<Item = (Micros, Tokens)>) -> Self {
+        let mut forecast = Self::default();
+        for entry in entries {
+            forecast.0.push(entry);
+            if forecast.0.len() > STEPS_MAX {
+                forecast.merge_cheapest();
+            }
+        }
+        forecast.0.shrink_to_fit();
+        forecast
+    }
+
+    fn merge_cheapest(&mut self) {
+        let loss = |((at, tokens), (next, _)): ((Micros, Tokens), (Micros, Tokens))| {
+            i128::from(tokens.0).saturating_mul((next - at).0.into())
+        };
+        let losses = self.steps().zip(self.steps().skip(1)).map(loss).zip(0..).skip(1);
+        let Some((_, cheapest)) = losses.min() else { return };
+        let (_, tokens) = self.0.remove(cheapest);
+        if let Some((_, next)) = self.0.get_mut(cheapest) {
+            *next += tokens;
+        }
+    }
+
+    /// The steps of several forecasts in one.
+    pub fn joined<'a>(all: impl IntoIterator<Item = &'a Self>) -> Self {
+        let mut steps: Vec<_> = all.into_iter().flat_map(Self::steps).collect();
+        steps.sort_unstable();
+        steps.into()
+    }
+
+    pub fn steps(&self) -> impl Iterator<Item = (Micros, Tokens)> {
+        self.0.iter().copied()
+    }
+
+    /// Whether some slots may free before their step.
+    #[must_use]
+    pub fn is_shortened(&self) -> bool {
+        self.0.len() >= STEPS_MAX
+    }
+
+    /// The same on another clock.
+    #[must_use]
+    pub fn converted(&self, convert: impl Fn(Micros) -> Micros) -> Self {
+        Self(self.steps().map(|(at, tokens)| (convert(at), tokens)).collect())
+    }
+
+    /// The slots that are still occupied at `time`.
+    #[must_use]
+    pub fn occupied_at(&self, time: Micros) -> Tokens {
+        self.steps().filter(|(at, _)| *at > time).map(|(_, tokens)| tokens).sum()
+    }
+
+    /// When this many `tokens` have freed `since` a time. `None` if fewer are occupied.
+    #[must_use]
+    pub fn when_freed(&self, mut tokens: Tokens, since: Micros) -> Option<Micros> {
+        self.steps().filter(|(at, _)| *at > since).find_map(|(at, freed)| {
+            tokens -= freed;
+            (!tokens.is_positive()).then_some(at)
+        })
+    }
+
+    /// When all have freed.
+    #[must_use]
+    pub fn end(&self) -> Micros {
+        self.0.last().map_or(Micros::ZERO, |(at, _)| *at)
+    }
+}
+
+impl From<Vec<(Micros, Tokens)>> for Forecast {
+    fn from(steps: Vec<(Micros, Tokens)>) -> Self {
+        Self(steps.into())
+    }
+}
+
+impl From<Forecast> for Vec<(Micros, Tokens)> {
+    fn from(forecast: Forecast) -> Self {
+        forecast.0.into()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_long_log_frees_no_sooner_and_little_later_in_its_forecast() {
+        let log: Vec<_> = (1..=1_000).map(|at| (Micros(at), Tokens(1 + at % 7))).collect();
+        let (exact, short) = (Forecast::from(log.clone()), Forecast::of(log));
+        assert_eq!((short.steps().count(), short.steps().next()), (STEPS_MAX, exact.steps().next()));
+        for time in (0..=1_000).map(Micros) {
+            assert!(short.occupied_at(time) >= exact.occupied_at(time), "{time:?}");
+            assert!(short.occupied_at(time + Micros(167)) <= exact.occupied_at(time), "{time:?}");
+        }
+    }
+}
