@@ -21,6 +21,7 @@ mod faults;
 mod first_requests;
 mod forward_auth;
 mod gateway;
+mod guides;
 mod lease_memory;
 mod logs;
 mod manual;

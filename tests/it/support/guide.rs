@@ -2,18 +2,21 @@
 
 use super::daemon::{READY_WITHIN, binary};
 use super::process::Process;
+use super::tools::{root, tool};
 use super::{eventually, free_ports, hold};
 use std::process::Command;
 
 /// Starts `dev` with the page's first YAML block, runs its lines that begin with `$`, and returns their
-/// output.
+/// output. Its first Python block is `worker.py`.
 #[allow(dead_code, reason = "not for the benches")]
 pub async fn follow(page: &str) -> String {
-    let policies =
-        page.split("```yaml\n").nth(1).and_then(|rest| rest.split("```").next()).expect("policies");
+    let policies = block(page, "yaml").expect("policies");
     let (folder, base) = (tempfile::tempdir().expect("a temporary folder"), free_ports(30));
     let file = folder.path().join("policies.yaml");
     std::fs::write(&file, policies).expect("the folder is writable");
+    if let Some(program) = block(page, "python") {
+        std::fs::write(folder.path().join("worker.py"), program).expect("the folder is writable");
+    }
     let mut command = Command::new(binary());
     command.args(["dev", "--base-port", &base.to_string(), "--policies"]).arg(&file);
     let dev = Process::start("quorate-dev", folder.path(), &mut command);
@@ -34,7 +37,13 @@ pub async fn follow(page: &str) -> String {
     let script = format!("quorate() {{ \"$0\" \"$@\"; }}\n{}", words.collect::<String>());
     let mut bash = Command::new("bash");
     bash.args(["-ec", &script]).arg(binary()).current_dir(folder.path()).env("no_proxy", "*");
+    let client = [root().join("clients/python/src"), tool("httpx"), tool("aiohttp"), tool("urllib3")];
+    bash.env("PYTHONPATH", std::env::join_paths(client).expect("paths")).env("PYTHONDONTWRITEBYTECODE", "1");
     let output = bash.output().expect("bash runs");
     assert!(output.status.success(), "{output:?}");
     String::from_utf8(output.stdout).expect("text")
+}
+
+fn block<'a>(page: &'a str, language: &str) -> Option<&'a str> {
+    page.split_once(&format!("```{language}\n"))?.1.split("```").next()
 }
