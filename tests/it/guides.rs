@@ -12,3 +12,18 @@ async fn a_worker_in_each_region_gets_its_turns() {
     }
     assert_eq!(calls.into_values().collect::<Vec<_>>(), [3, 3, 3], "{printed}");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_failed_logins_count_and_parallel_guesses_get_five() {
+    let page = include_str!("../../docs/logins.md");
+    let printed = guide::follow(page).await;
+    // A command's comment counts its lines, as in `15 locked, 5 wrong`.
+    let comments = page.lines().filter_map(|line| line.strip_prefix("$ ")?.split(" # ").nth(1));
+    let mut expected = Vec::new();
+    for part in comments.flat_map(|comment| comment.split(", ")) {
+        let (count, outcome) = part.split_once(' ').expect("a count and a word");
+        expected.extend(std::iter::repeat_n(outcome, count.parse().expect("a number")));
+    }
+    let outcomes: Vec<_> = printed.lines().filter(|line| !line.contains(' ')).collect();
+    assert_eq!(outcomes, expected, "{printed}");
+}
