@@ -66,17 +66,16 @@ policies:
     reserve: 5%                  # of the quota
     limit_override: regional     # global makes a limit that Envoy sends hold over all regions
 
-  # A sliding quota: at most 5 in any 15 minutes. Each region counts its own share.
+  # A sliding quota: at most 5 in any 15 minutes, in all regions together.
   - name: password-resets
     domain: auth
     match: [{ key: account }, { key: op, value: reset }]
     limit:
       quota: 5
       per: 15m
-      # sliding_log is exact. sliding_window estimates, and suits large quotas.
+      # sliding_log is more precise. sliding_window is cheaper for busy buckets.
       algorithm: sliding_log
-    mode: split                  # the only mode for sliding quotas
-    weights: { us-east: 3, eu-west: 1, ap-south: 1 }
+    mode: strict
 
   # Usage that is known afterwards: check with an estimate and settle it with POST /v1/settle.
   # Or check with a cost of 0, then report the usage with POST /v1/report.

@@ -3,7 +3,7 @@
 use super::client::{self, Admin};
 use super::table::escaped;
 use crate::quota::amount::Tokens;
-use crate::server::state::{BucketReset, BucketView, ToppedUp};
+use crate::server::state::{BucketRegion, BucketReset, BucketView, ToppedUp};
 use reqwest::{Method, RequestBuilder};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -161,6 +161,10 @@ fn view_text(view: &BucketView) -> String {
     if let Some(left) = view.left {
         let _ = writeln!(text, "  {} left in all regions together", tokens(left));
     }
+    if let Some(window_ms) = view.slides_over_ms {
+        let _ =
+            writeln!(text, "  a sliding limit: each token counts for {} s after its use", window_ms / 1_000);
+    }
     if let Some(added) = view.books.as_ref().map(|books| books.added).filter(|added| *added != 0) {
         let (done, amount) =
             if added < 0 { ("taken from", added.saturating_neg()) } else { ("added to", added) };
@@ -170,24 +174,7 @@ fn view_text(view: &BucketView) -> String {
         let _ = writeln!(text, "  pool: {} tokens to lend", tokens(level));
     }
     for region in &view.regions {
-        let _ = write!(text, "  {}: keeps {}", region.region, tokens(region.reserve_cap));
-        if let Some(lease) = &region.lease {
-            let _ = write!(
-                text,
-                ", has borrowed {}{} for {}.{:03} s more",
-                tokens(lease.burst),
-                if lease.rate == 0 { String::new() } else { format!(" and {}/s", tokens(lease.rate)) },
-                lease.left_ms / 1_000,
-                lease.left_ms % 1_000
-            );
-        }
-        if let Some(level) = region.level {
-            let _ = match level {
-                ..0 => write!(text, ", owes {}", tokens(level.saturating_neg())),
-                _ => write!(text, ", {} left", tokens(level)),
-            };
-        }
-        text.push('\n');
+        text.push_str(&region_line(region));
     }
     if view.books.as_ref().is_some_and(|books| books.frozen) {
         text.push_str(
@@ -195,6 +182,33 @@ fn view_text(view: &BucketView) -> String {
         );
     }
     text
+}
+
+fn region_line(region: &BucketRegion) -> String {
+    let mut text = format!("  {}: keeps {}", region.region, tokens(region.reserve_cap));
+    if let Some(lease) = &region.lease {
+        let _ = write!(
+            text,
+            ", has borrowed {}{} for {}.{:03} s more",
+            tokens(lease.burst),
+            if lease.rate == 0 { String::new() } else { format!(" and {}/s", tokens(lease.rate)) },
+            lease.left_ms / 1_000,
+            lease.left_ms % 1_000
+        );
+    }
+    if let Some(level) = region.level {
+        let _ = match level {
+            // The pool counts what a sliding limit has in use beyond its lease.
+            ..0 if region.next_free_ms.is_some() => write!(text, ", 0 left"),
+            ..0 => write!(text, ", owes {}", tokens(level.saturating_neg())),
+            _ => write!(text, ", {} left", tokens(level)),
+        };
+    }
+    if let (Some(level), Some(cap), Some(ms)) = (region.level, region.cap, region.next_free_ms) {
+        let (used, seconds) = (tokens(cap.saturating_sub(level)), ms.unsigned_abs().div_ceil(1_000));
+        let _ = write!(text, "; {used} in use, the next is free in {seconds} s");
+    }
+    text + "\n"
 }
 
 fn reset_text(reset: &BucketReset) -> String {

@@ -7,6 +7,7 @@ mod customers;
 mod numbers;
 mod partition;
 mod quota;
+mod sliding;
 mod summary;
 mod token_bucket;
 mod topology;
@@ -366,6 +367,9 @@ fn guarantee_json(policy: &Policy, topology: &Topology) -> Json {
     if let Some(guarantee) = CountedGuarantee::of(policy, &regions) {
         return counted::to_json(policy, &guarantee);
     }
+    if let Some(sliding) = sliding::Sliding::of(policy, &regions) {
+        return sliding.to_json();
+    }
     if let Some(guarantee) = QuotaGuarantee::of(policy, &regions) {
         return quota::to_json(policy, &guarantee);
     }
@@ -382,6 +386,8 @@ fn details(policy: &Policy, topology: &Topology) -> String {
     // Writing to a String does not fail.
     if let Some(guarantee) = CountedGuarantee::of(policy, &regions) {
         let _ = counted::describe(&mut text, policy, &guarantee, topology);
+    } else if let Some(sliding) = sliding::Sliding::of(policy, &regions) {
+        let _ = sliding.describe(&mut text, topology);
     } else if let Some(guarantee) = QuotaGuarantee::of(policy, &regions) {
         let _ = quota::describe(&mut text, policy, &guarantee, topology);
     } else if let Some(guarantee) = Guarantee::of(policy, &regions, topology.rtt) {

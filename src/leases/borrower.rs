@@ -12,7 +12,8 @@
 //! older `seq`: [`Borrower::next_seq`] is the fence.
 //!
 //! Steps 3 and 4 are in `exchange`, on which the bound depends. The plans come from one planner for each kind
-//! of limit: `rate`, `quota`, `prepaid`, `slots` and `permits`. A bad plan costs waits or throughput, never the bound.
+//! of limit: `rate`, `quota`, `prepaid`, `slots` and `permits`. A bad plan costs waits or throughput, never
+//! the bound.
 
 #![deny(clippy::float_arithmetic, clippy::arithmetic_side_effects, clippy::as_conversions)]
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing)]

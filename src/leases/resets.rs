@@ -181,7 +181,8 @@ impl DueReset {
         lowered.allowed.then_some(Tokens::ZERO)
     }
 
-    /// Occupies what the region lacks of its part of a corrected sliding limit. Returns the slots to free instead.
+    /// Occupies what the region lacks of its part of a corrected sliding limit. Returns the slots to free
+    /// instead.
     async fn occupy_slots(
         &self,
         region: &Region<impl Log, impl RegionStore>,

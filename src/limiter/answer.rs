@@ -389,7 +389,8 @@ fn pool_level(core: &Core, pending: &PendingCharge<'_>) -> Tokens {
         .unwrap_or_else(|| guessed_level(&pending.policy, pending.demand.as_deref()))
 }
 
-/// Like [`pool_level`], for a quota. A guess leaves out what this region was allotted, and what others have used.
+/// Like [`pool_level`], for a quota. A guess leaves out what this region was allotted, and what others have
+/// used.
 fn quota_pool_level(core: &Core, pending: &PendingCharge<'_>, result: &TakenCharge) -> Tokens {
     let (policy, allotted) = (&*pending.policy, result.cap - pending.shape().cap);
     let Some(level) = read_pool_level(core, pending) else {

@@ -200,8 +200,8 @@ impl PoolView {
         answer
     }
 
-    /// The newest [level](Reach::level), unless it must be guessed. It renews the copy in the bucket's `demand`
-    /// entry.
+    /// The newest [level](Reach::level), unless it must be guessed. It renews the copy in the bucket's
+    /// `demand` entry.
     pub(super) fn read_level(
         &self,
         policy: u32,

@@ -10,8 +10,8 @@ pub(super) fn goes_to_pool(core: &Core, pending: &PendingCharge<'_>) -> bool {
     pending.is_pooled() && pending.window().is_none() && !pending.slides() && !core.pool().is_partitioned()
 }
 
-/// What a refund has paid of a quota's debt, or freed of slots. The lease loop must hear of that by itself: the new level may
-/// lose a race against an install's, and other regions would go on denying.
+/// What a refund has paid of a quota's debt, or freed of slots. The lease loop must hear of that by itself:
+/// the new level may lose a race against an install's, and other regions would go on denying.
 pub(super) fn paid_debt(pending: &PendingCharge<'_>, result: &TakenCharge) -> Tokens {
     if pending.slides() {
         return -pending.charge.cost - result.slots.not_refunded;

@@ -1,5 +1,5 @@
-//! The verdict on a pooled sliding limit. The store knows when its own slots free, and the pool's forecasts tell
-//! of the other regions'.
+//! The verdict on a pooled sliding limit. The store knows when its own slots free, and the pool's forecasts
+//! tell of the other regions'.
 
 use super::charge::{PendingCharge, Source};
 use super::shared::Core;

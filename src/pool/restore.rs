@@ -11,8 +11,8 @@
 //!   those are.
 //! - **Prepaid credit** has the balance of the backup, because its window never ends.
 //! - **Leases** end at the last deadline that the backup knows, and loans and standing allotments are void.
-//! - **Sliding limits and permits** are treated as used up for one span. Pooled permits are assigned to one region until
-//!   the restore settles, when the old cluster's permits have expired.
+//! - **Sliding limits and permits** are treated as used up for one span. Pooled permits are assigned to one
+//!   region until the restore settles, when the old cluster's permits have expired.
 //! - **Usage** is that of the backup, until each region has reported again what its store has.
 //! - **Epochs and node ids** skip past any that the old cluster can have used, so its messages are ignored.
 

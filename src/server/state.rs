@@ -246,6 +246,9 @@ pub struct PolicyState {
     /// The end of a quota's running window, in milliseconds since the Unix epoch. Customers may have their
     /// own.
     pub window_end_ms: Option<u64>,
+    /// The length of a pooled sliding limit's window, in milliseconds.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub slides_over_ms: Option<i64>,
 }
 
 /// The response to a successful `PUT /v1/policies`.

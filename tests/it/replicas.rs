@@ -2,7 +2,7 @@
 
 mod cut_off;
 mod faults;
-mod fixture;
+pub mod fixture;
 mod keep;
 mod limits;
 mod probes;

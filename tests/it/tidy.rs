@@ -22,8 +22,17 @@ const IMPURE: &[&str] = &[
     "std::time::SystemTime",
 ];
 /// The only dependencies that they may use.
-const PURE_CRATES: &[&str] =
-    &["blake3", "immutable_chunkmap", "ipnet", "miniz_oxide", "postcard", "serde", "smallvec", "thiserror"];
+const PURE_CRATES: &[&str] = &[
+    "blake3",
+    "immutable_chunkmap",
+    "ipnet",
+    "miniz_oxide",
+    "postcard",
+    "serde",
+    "smallvec",
+    "thin_vec",
+    "thiserror",
+];
 
 #[test]
 fn modules_import_only_what_the_code_guide_allows() {

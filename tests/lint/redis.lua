@@ -17,6 +17,8 @@ struct = nil
 -- clock.lua and core.lua
 ---@type number, number, integer, integer, integer
 TIME, now, GATE_AT, LIVENESS_AT, KEEP_MARGIN = 0, 0, 0, 0, 0
+---@type number, number, number, boolean
+EXACT_MAX, late, dataset_start, dataset_full = 0, 0, 0, false
 ---@type string
 meta = ''
 pack, unpack_at = struct.pack, struct.unpack
@@ -25,6 +27,10 @@ min, max = math.min, math.max
 enter = nil
 ---@type fun(key: string, keep_until: number, value: string)
 put = nil
+
+-- charges.lua
+---@type string, table[], integer[], number[], number[]
+requests, buckets, charged, costs, debt_maxes = '', {}, {}, {}, {}
 
 -- meta.lua
 ---@type fun(meta: string): number
@@ -58,7 +64,7 @@ write_receipt = nil
 ---@type fun()
 save_pages = nil
 
--- May be changed: of receipt_pages.lua, and of charges.lua
+-- May be changed: of core.lua, of receipt_pages.lua, and of charges.lua
 ---@type table<string, string|false>, Tally
 values, tally = nil, nil
 ---@type table<string, number>?
@@ -67,3 +73,5 @@ dropped = nil
 answer, size, step_request, usage_request, last_key = {}, 0, 0, 0, 0
 ---@type table<string, function>, table<string, function>
 receipts, usage = {}, {}
+---@type table<string, function>, function, number[]
+slots, define_slots, levels = {}, nil, {}

@@ -35,7 +35,7 @@ impl<'a> Partition<'a> {
             OnPartition::Local => {
                 "a cut-off region serves the whole limit, less what it knows to be used".into()
             }
-            OnPartition::Keep if self.policy.leases_rate() => self.with_kept_lease(),
+            OnPartition::Keep if self.policy.leases_stay() => self.with_kept_lease(),
             OnPartition::Keep | OnPartition::Reserve => format!("{}; {}", self.cost(), self.prevention()),
         }
     }
@@ -47,7 +47,7 @@ impl<'a> Partition<'a> {
     fn setting(&self) -> OnPartition {
         match self.policy.on_partition {
             Some(written) => written,
-            None if self.is_only_region() && self.policy.leases_rate() => OnPartition::Keep,
+            None if self.is_only_region() && self.policy.leases_stay() => OnPartition::Keep,
             None => OnPartition::Reserve,
         }
     }
@@ -93,7 +93,7 @@ impl<'a> Partition<'a> {
             let lease = self.division.lease.ceil_seconds();
             return format!("within {lease} s a cut-off region is down to {reserve} at a time");
         }
-        if self.policy.leases_rate() {
+        if self.policy.leases_stay() {
             return format!("after {liveness} s a cut-off region denies above {reserve}");
         }
         if self.policy.has_short_windows() {
@@ -107,7 +107,7 @@ impl<'a> Partition<'a> {
         if self.policy.leases_permits() {
             return "a larger `reserve` or `mode: split` leaves it more".into();
         }
-        if self.policy.leases_rate() {
+        if self.policy.leases_stay() {
             return "`on_partition: keep` serves returning tenants within the same bound".into();
         }
         if self.policy.has_short_windows() {

@@ -51,13 +51,16 @@ fn bound(policy: &Policy, division: &Division, regions: &[RegionName]) -> String
             CountKind::Permits => format!("at most {limit} at a time"),
         };
     }
-    let amount = |amount: Tokens| match policy.period() {
-        Some(_) => policy.scale.count(amount).to_string(),
-        None => tokens(amount),
+    let amount = |amount: Tokens| match policy.limit {
+        Limit::Quota(_) => policy.scale.count(amount).to_string(),
+        _ => tokens(amount),
     };
     let (whole, overshoot) = (amount(division.burst), division.overshoot());
     let above = if overshoot.is_positive() { format!(" + {}", amount(overshoot)) } else { String::new() };
     let plan = if policy.plans.is_some() { " (without a plan)" } else { "" };
+    if let Some(window) = policy.slides_over() {
+        return format!("at most {whole}{above} in any {} s{plan}", window.ceil_seconds());
+    }
     match policy.period() {
         Some(Period::Never) if policy.mode == Mode::Strict => "at most a customer's credit".into(),
         Some(Period::Never) => "at most a customer's credit, plus `max_overshoot` of all it was given".into(),
@@ -72,8 +75,10 @@ fn beyond(policy: &Policy, division: &Division) -> String {
     if policy.on_partition == Some(OnPartition::Local) {
         let limit = match policy.period() {
             Some(Period::Never) => "that credit".into(),
-            Some(_) => policy.scale.count(division.burst).to_string(),
-            None => format!("{} + {}·T", tokens(division.burst), exact(division.rate.0)),
+            None if policy.leases_rate() => {
+                format!("{} + {}·T", tokens(division.burst), exact(division.rate.0))
+            }
+            _ => policy.scale.count(division.burst).to_string(),
         };
         text = format!("; `local` adds up to {limit} for each region while it is cut off");
     }
@@ -96,18 +101,16 @@ fn waits(policy: &Policy, division: &Division, topology: &Topology) -> String {
     }
 }
 
-/// The costs within a token bucket's burst for which no wait helps, since other regions keep their reserves.
+/// The costs within a burst or a sliding limit for which no wait helps, since other regions keep their
+/// reserves.
 fn too_large(policy: &Policy, division: &Division) -> String {
-    let largest = largest_cost(division);
-    match policy.leases_rate() && largest < division.burst.floor() {
-        true => format!("; the largest cost is {largest}, or {} with `reserve: 0%`", division.burst.floor()),
-        false => String::new(),
+    let reach = division.shares.iter().map(Share::cap).min().unwrap_or_default() + division.pool().1;
+    let (largest, whole) = (policy.scale.count(reach), policy.scale.count(division.burst));
+    match policy.slides_over() {
+        _ if !policy.leases_stay() || largest >= whole => String::new(),
+        Some(_) => format!("; one region alone gets {largest}, or {whole} with `reserve: 0%`"),
+        None => format!("; the largest cost is {largest}, or {whole} with `reserve: 0%`"),
     }
-}
-
-/// The most whole tokens that every region can hold: its reserve and the whole pool.
-fn largest_cost(division: &Division) -> i64 {
-    (division.shares.iter().map(Share::cap).min().unwrap_or_default() + division.pool().1).floor()
 }
 
 /// What passes while Redis does not answer, if anything does.

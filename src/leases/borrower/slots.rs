@@ -21,7 +21,8 @@ use crate::quota::policy::SHORT_WINDOW_MAX;
 const STOCK_PERCENT: i64 = 10;
 /// A record that no other region uses may be off by this part of a short window's pool.
 const UNREPORTED_PERCENT: i64 = 10;
-/// A region that has been denying for this long is starved, and overloaded if it has this many requests in it.
+/// A region that has been denying for this long is starved, and overloaded if it has this many requests in
+/// it.
 const STARVED_AFTER: Micros = Micros::seconds(1);
 const OVERLOAD_REQUESTS: i64 = 4;
 /// No event tells that waiting requests have taken their slots, so the region looks this often.
@@ -90,7 +91,8 @@ impl<'a> Planner<'a> {
         o.denying_for > STARVED_AFTER && is_frequent && o.s.now < o.stops_at
     }
 
-    /// A plan that keeps at most this `lease` and these `free` slots. It repeats the claim of waiting requests.
+    /// A plan that keeps at most this `lease` and these `free` slots. It repeats the claim of waiting
+    /// requests.
     fn keep(&self, lease: Tokens, free: Tokens) -> LeasePlan {
         let hold = Holding::Slots(Hold { burst: lease, tokens: free, ..Hold::ALL });
         LeasePlan {
@@ -135,7 +137,8 @@ impl<'a> Planner<'a> {
         if s.queued <= s.level { Tokens::ZERO } else { (s.queued_max - s.level).max(Tokens(1)) }
     }
 
-    /// What a lease request would bring at once. The store may have dropped a lease that the pool still counts.
+    /// What a lease request would bring at once. The store may have dropped a lease that the pool still
+    /// counts.
     fn room(&self) -> Tokens {
         let s = self.o.s;
         let is_doubted = s.pool.lease(s.bucket, s.region).is_some_and(|r| r.requested_at < s.doubted_before);

@@ -142,9 +142,11 @@ pub struct LeasePlan {
     pub hold: Holding,
     /// The demand to report.
     pub demand: Rate,
-    /// The burst to lease, the level of a quota or sliding limit to reach, or the permits to have beyond those in use.
+    /// The burst to lease, the level of a quota or sliding limit to reach, or the permits to have beyond
+    /// those in use.
     pub want: Tokens,
-    /// The tokens that the region lacks. Of slots, only the store knows that, so this is the level that it needs.
+    /// The tokens that the region lacks. Of slots, only the store knows that, so this is the level that it
+    /// needs.
     pub shortfall: Tokens,
     /// The largest cost of one request.
     pub largest_cost: Tokens,

@@ -31,7 +31,8 @@ fn charge(cost: Tokens) -> TakeCharge {
 /// A store's denial at this level.
 fn denied(level: Tokens) -> Taken {
     let shape = charge(Tokens::ZERO).shape;
-    let result = TakenCharge { fits: false, level, rate: shape.rate(), cap: shape.cap };
+    let result =
+        TakenCharge { fits: false, level, rate: shape.rate(), cap: shape.cap, ..TakenCharge::default() };
     Taken {
         allowed: false,
         now: AT,
@@ -130,8 +131,8 @@ fn an_answer_in_flight_during_invalidation_is_not_cached() {
 }
 
 #[test]
-fn the_cache_takes_288_kib() {
-    assert_eq!(size_of::<Slot>() * SHARDS * SLOTS, 288 << 10);
+fn the_cache_takes_368_kib() {
+    assert_eq!(size_of::<Slot>() * SHARDS * SLOTS, 368 << 10);
 }
 
 fn split(name: &str) -> Policy {

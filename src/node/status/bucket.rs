@@ -105,11 +105,19 @@ pub async fn bucket_view(daemon: &MemberDaemon, policy: &str, id: u32, bucket: B
             cap: stored.map(|stored| stored.cap),
             // A store marks a quota's bucket, which never refills, with a negative rate.
             rate: stored.map(|stored| stored.rate.max(0)),
+            next_free_ms: stored.and_then(|stored| stored.next_free_ms),
             reachable: name == daemon.config().region
                 || status.peers.iter().any(|peer| peer.region == name && peer.reachable),
         }
     });
-    let regions = regions.collect();
+    let regions: Vec<BucketRegion> = regions.collect();
+    let slides_over = pool.policies().find(|view| view.id == id).and_then(|view| view.policy.slides_over());
+    if let Some(usable) = pool.usable_slots(id, bucket, raft_time) {
+        // The stores know better than the forecasts which slots are occupied.
+        let occupied: Option<Tokens> =
+            regions.iter().map(|of| Some(Tokens(of.cap?) - Tokens(of.level?))).sum();
+        left = occupied.map(|occupied| pool.scale(id).shown(usable) - occupied);
+    }
     BucketView {
         policy: policy.to_owned(),
         bucket: bucket.to_string(),
@@ -119,6 +127,7 @@ pub async fn bucket_view(daemon: &MemberDaemon, policy: &str, id: u32, bucket: B
         left: left.map(|left| left.or_zero().0),
         books: balance.map(|balance| ledger_state(&balance, pool.regions())),
         window: window.map(window_state),
+        slides_over_ms: slides_over.map(|window| window.ceil_millis()),
     }
 }
 
@@ -243,7 +252,9 @@ impl BucketReads {
         let taken = if self.take.charges.is_empty() { None } else { store.take(self.take).await.ok() };
         self.buckets.into_iter().zip(taken.unwrap_or_default().outcomes).map(|((id, limit), outcome)| {
             let (rate, cap) = outcome.as_bucket().map_or((0, limit), |bucket| (bucket.rate.0, bucket.cap.0));
-            (id, PeerBucket { level: outcome.level().0, rate, cap })
+            let next_free_ms =
+                outcome.as_bucket().map(|bucket| bucket.slots.next_free.ceil_millis()).filter(|ms| *ms > 0);
+            (id, PeerBucket { level: outcome.level().0, rate, cap, next_free_ms })
         })
     }
 }

@@ -23,7 +23,7 @@ const TIMED_STEP_MAX: usize = 4_096;
 /// Bucket ids are hashes, so the first ledgers are a random sample.
 const SAMPLE: usize = 256;
 /// The memory of a ledger with one record, as `benches/pool_scale.rs` measures it.
-const LEDGER_BYTES: usize = 209;
+const LEDGER_BYTES: usize = 217;
 /// The memory of a quota ledger's window, in a B-tree whose nodes are two thirds full.
 const WINDOW_BYTES: usize = 64;
 
@@ -44,7 +44,9 @@ impl Ledgers {
         let bytes = |(id, ledger): (&BucketId, &Ledger)| {
             let records =
                 if ledger.records.spilled() { size_of_val::<[LeaseRecord]>(&ledger.records) } else { 0 };
-            LEDGER_BYTES
+            let slots = ledger.records.iter().flat_map(|record| &record.slots).map(|slots| slots.bytes());
+            slots
+                .fold(LEDGER_BYTES, usize::saturating_add)
                 .saturating_add(records)
                 .saturating_add(self.windows.get(id).map_or(0, |_| WINDOW_BYTES))
         };

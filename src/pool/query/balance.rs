@@ -102,6 +102,22 @@ impl Pool {
         })
     }
 
+    /// A sliding limit's slots without its overshoot, less those that no store's present data accounts for.
+    /// `None` for other limits.
+    #[must_use]
+    pub fn usable_slots(&self, policy: u32, bucket: BucketId, raft_time: Micros) -> Option<Tokens> {
+        let (capacity, ledger) =
+            self.ledger_at(policy, bucket, raft_time).filter(|(c, _)| c.slides_over.is_some())?;
+        let is_stored =
+            |r: &&LeaseRecord| self.cluster.data_since(r.region).is_some_and(|since| r.epoch >= since);
+        let stored: Tokens = ledger.records.iter().filter(is_stored).map(LeaseRecord::counted_slots).sum();
+        Some(
+            ledger.free(&capacity).1
+                + stored
+                + capacity.division.shares.iter().map(|share| share.burst).sum(),
+        )
+    }
+
     /// Checks every ledger.
     ///
     /// # Errors

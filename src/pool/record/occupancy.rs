@@ -14,8 +14,8 @@ use serde::{Deserialize, Serialize};
 
 /// A region reports sooner than this what became of the slots that requests waited for.
 const AWAITED_FOR: Micros = Micros::seconds(3);
-/// Slots that free in the pool are saved this long for a starved region. Its caller may round its wait up to a
-/// second.
+/// Slots that free in the pool are saved this long for a starved region. Its caller may round its wait up to
+/// a second.
 const SAVED_FOR: Micros = Micros::millis(1_500);
 
 /// Times are Raft times.
@@ -39,6 +39,13 @@ pub struct Occupancy {
 }
 
 impl Occupancy {
+    /// Its memory.
+    pub(in crate::pool) fn bytes(&self) -> usize {
+        self.forecast
+            .steps()
+            .fold(size_of::<(Self, [usize; 2])>(), |all, step| all.saturating_add(size_of_val(&step)))
+    }
+
     /// From when the pool counts only the kept part of an ended lease, and from when nothing of it.
     fn free_from(&self) -> Option<(Micros, Option<Micros>)> {
         let window = if planted(Bug::SlotsEndWithLease) { Micros::ZERO } else { self.window };

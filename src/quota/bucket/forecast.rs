@@ -13,29 +13,17 @@ const STEPS_MAX: usize = 12;
 pub struct Forecast(ThinVec<(Micros, Tokens)>);
 
 impl Forecast {
-    /// Shortens ascending `entries` by postponing those that lose the least by it. The first stays exact.
+    /// Shortens ascending `entries`. The first stays exact, and none is postponed by a fifth of their span.
     pub fn of(entries: impl IntoIterator<Item = (Micros, Tokens)>) -> Self {
-        let mut forecast = Self::default();
+        // Each with the time of its earliest entry.
+        let mut steps: Vec<(Micros, (Micros, Tokens))> = Vec::new();
         for entry in entries {
-            forecast.0.push(entry);
-            if forecast.0.len() > STEPS_MAX {
-                forecast.merge_cheapest();
+            steps.push((entry.0, entry));
+            if steps.len() > STEPS_MAX {
+                merge_closest(&mut steps);
             }
         }
-        forecast.0.shrink_to_fit();
-        forecast
-    }
-
-    fn merge_cheapest(&mut self) {
-        let loss = |((at, tokens), (next, _)): ((Micros, Tokens), (Micros, Tokens))| {
-            i128::from(tokens.0).saturating_mul((next - at).0.into())
-        };
-        let losses = self.steps().zip(self.steps().skip(1)).map(loss).zip(0..).skip(1);
-        let Some((_, cheapest)) = losses.min() else { return };
-        let (_, tokens) = self.0.remove(cheapest);
-        if let Some((_, next)) = self.0.get_mut(cheapest) {
-            *next += tokens;
-        }
+        Self(steps.into_iter().map(|(_, step)| step).collect())
     }
 
     /// The steps of several forecasts in one.
@@ -80,6 +68,16 @@ impl Forecast {
     #[must_use]
     pub fn end(&self) -> Micros {
         self.0.last().map_or(Micros::ZERO, |(at, _)| *at)
+    }
+}
+
+fn merge_closest(steps: &mut Vec<(Micros, (Micros, Tokens))>) {
+    let delays =
+        steps.iter().zip(steps.iter().skip(1)).map(|((earliest, _), (_, (next, _)))| *next - *earliest);
+    let Some((_, closest)) = delays.zip(0..).skip(1).min() else { return };
+    let (earliest, (_, tokens)) = steps.remove(closest);
+    if let Some((next_earliest, (_, next_tokens))) = steps.get_mut(closest) {
+        (*next_earliest, *next_tokens) = (earliest, *next_tokens + tokens);
     }
 }
 

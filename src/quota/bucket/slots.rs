@@ -100,7 +100,8 @@ impl SlotLog {
     }
 }
 
-/// A sliding limit's bucket is a lease without level or reserve, and a log. For other buckets these do nothing.
+/// A sliding limit's bucket is a lease without level or reserve, and a log. For other buckets these do
+/// nothing.
 impl Bucket {
     /// Leaves only the lease.
     pub(super) fn take_log(&mut self) -> SlotLog {

@@ -148,7 +148,7 @@ fn request_is_charged_atomically() {
         debt: DebtRule::default(),
     };
     let mut two = [bucket(shape(0, 10), 5), bucket(shape(0, 10), 1)];
-    let before = two;
+    let before = two.clone();
     assert_eq!(
         take(&mut two, &[charge(0, 3, true), charge(0, 3, true)]),
         (false, vec![true, false]),
@@ -326,7 +326,7 @@ proptest! {
                     dataset_origin = DatasetOrigin { start: now, full: false };
                 }
                 Step::Spend(id, cost) => {
-                    let mut b = stored.get(&id).map(|(b, _)| *b).unwrap_or_else(|| Bucket::absent(model.shape, initial.into(), dataset_origin, now));
+                    let mut b = stored.get(&id).map(|(b, _)| b.clone()).unwrap_or_else(|| Bucket::absent(model.shape, initial.into(), dataset_origin, now));
                     b.settle(model.shape, SESSION, Moment::at(now));
                     let expected = model.buckets.get_mut(&id).unwrap();
                     prop_assert!(b.level() <= expected.tokens, "{} > {}", b.level().0, expected.tokens.0);
@@ -334,7 +334,7 @@ proptest! {
                     take(std::slice::from_mut(&mut b), &[BucketCharge { bucket: 0, cost, enforce: true, debt: DebtRule::default() }]);
                     expected.tokens -= cost;
                     // The worst case has no margin.
-                    stored.insert(id, (b, b.keep_until() - KEEP_MARGIN));
+                    stored.insert(id, (b.clone(), b.keep_until() - KEEP_MARGIN));
                 }
             }
         }
@@ -351,7 +351,7 @@ proptest! {
         let mut often = bucket(s, 0);
         let offer = Lease { burst: Tokens(burst), rate: Rate(leased_rate), end: LeaseEnd::At(Micros(deadline)), ..lease(1, 0, 1, 0) };
         often.install(&offer, SESSION, at(0));
-        let mut once = often;
+        let mut once = often.clone();
         for time in &times {
             often.settle(s, SESSION, Moment::at(Micros(*time)));
         }

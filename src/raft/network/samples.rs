@@ -14,11 +14,11 @@ use crate::pool::{
     Ack, AddRegion, Applied, ChangeNote, ClockReport, DescribeDataset, Entry, FollowGateway,
     FoundWithWitnesses, Gaps, GatewayConfig, GiveBack, Join, Keeping, LeaseRequest, LendReserve, NameDataset,
     OfferDataset, Op, OpenWindow, PolicyOutcome, RateRequest, Recounted, RegionId, RemoveRegion,
-    RenewLiveness, ResetBucket, ResetNote, ResetRefusal, SetBucket, SetPolicies, Stamp, StandingAsk,
-    TakeOver, TakeReset, WindowLeaseRequest,
+    RenewLiveness, ResetBucket, ResetNote, ResetRefusal, SetBucket, SetPolicies, SlotRequest, Stamp,
+    StandingAsk, TakeOver, TakeReset, WindowLeaseRequest,
 };
 use crate::quota::amount::{Micros, Rate, Tokens};
-use crate::quota::bucket::{BucketId, Part};
+use crate::quota::bucket::{BucketId, Forecast, Part};
 use crate::quota::limit::{Algorithm, Concurrent, Limit, Period, Quota, TokenBucket, Unit};
 use crate::quota::policy::{
     Charging, Fraction, GatewayLevel, GatewayRule, KeyMatch, Mode, OnStoreFailure, Policy, Reserve,
@@ -109,6 +109,7 @@ fn proposals_match_their_samples() {
     samples.check("propose-ack-at", &propose(vec![ack]));
     samples.check("propose-recovery", &propose(recovery()));
     samples.check("propose-kept-lease", &propose(kept_lease()));
+    samples.check("propose-slots", &propose(slots()));
     let order = ResetNote::of_order("fail-open of `p` was ended".into(), ChangeNote::default());
     samples.check("propose-order", &propose(vec![Op::NoteOrder(Box::new(order))]));
     samples.check("propose-subscriptions", &propose(crate::pool::tests::customers::subscription_ops()));
@@ -302,6 +303,18 @@ fn kept_lease() -> Vec<Op> {
     let [own, all] = [2, 5].map(|n| Part { rate: Rate::per_second(n), burst: Tokens::whole(n + 1) });
     let request = RateRequest { request: lease_request(), ..RateRequest::default() };
     vec![Op::RequestKept(request, Box::new(Keeping { own, all }))]
+}
+
+fn slots() -> Vec<Op> {
+    let forecast = Forecast::of([(Micros::seconds(3), Tokens(2)), (Micros::seconds(60), Tokens(5))]);
+    let (request, waiting) = (lease_request(), Tokens(4));
+    vec![Op::RequestSlots(Box::new(SlotRequest {
+        request,
+        forecast,
+        has_reserve: true,
+        waiting,
+        ..Default::default()
+    }))]
 }
 
 /// Operations of feature level 6.

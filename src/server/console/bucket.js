@@ -126,6 +126,7 @@ function result(policyName, id) {
       "p",
       {},
       typeof view.left === "number" && [h("b", {}, f.tokens(view.left)), " left in all regions together. "],
+      view.slides_over_ms && `Each token counts for ${f.duration(view.slides_over_ms)} after its use. `,
       view.books?.added ? `Operators have ${view.books.added < 0 ? "taken from" : "added to"} this window: ${f.tokens(Math.abs(view.books.added))}.` : "",
     ),
     view.books && ledger(view.books, model.state.policies.find(({ name }) => name === view.policy)),
@@ -148,7 +149,10 @@ function ledger(all, policy) {
 }
 
 function table(view) {
-  const head = ["Region", "Holds now", "Refills by", "Reserve", "Lease"];
+  const slides = Boolean(view.slides_over_ms);
+  const head = ["Region", "Holds now", slides ? "In use" : "Refills by", "Reserve", "Lease"];
+  const part = (burst, rate) => (slides ? f.tokens(burst) : `${f.tokens(burst)} + ${f.microRate(rate)}`);
+  const inUse = (region) => f.tokens(region.cap - region.level) + (region.next_free_ms ? `, the next is free in ${f.duration(region.next_free_ms)}` : "");
   return h(
     "div",
     { class: "scroll", tabindex: "0", role: "region", "aria-label": "This bucket in every region" },
@@ -165,10 +169,10 @@ function table(view) {
             "tr",
             { key: region.region, class: region.reachable ? "" : "silent" },
             h("th", { scope: "row" }, regionName(region.region), !region.reachable && [" ", badge("bad", "cut off")]),
-            h("td", { class: "n" }, level === undefined ? (region.reachable ? "no answer" : "not known") : `${f.tokens(level)} of ${f.tokens(region.cap)}`),
-            h("td", { class: "n" }, level === undefined ? "–" : f.microRate(region.rate)),
-            h("td", { class: "n" }, `${f.tokens(region.reserve_cap)} + ${f.microRate(region.reserve_rate)}`),
-            h("td", { class: "n" }, region.lease ? `${f.tokens(region.lease.burst)} + ${f.microRate(region.lease.rate)} for ${f.duration(region.lease.left_ms)}` : "none"),
+            h("td", { class: "n" }, level === undefined ? (region.reachable ? "no answer" : "not known") : `${f.tokens(slides ? Math.max(0, level) : level)} of ${f.tokens(region.cap)}`),
+            h("td", { class: "n" }, level === undefined ? "–" : slides ? inUse(region) : f.microRate(region.rate)),
+            h("td", { class: "n" }, part(region.reserve_cap, region.reserve_rate)),
+            h("td", { class: "n" }, region.lease ? `${part(region.lease.burst, region.lease.rate)} for ${f.duration(region.lease.left_ms)}` : "none"),
           );
         }),
         view.pool_level !== undefined &&
@@ -178,7 +182,7 @@ function table(view) {
             { key: "pool" },
             h("th", { scope: "row" }, "Free pool"),
             h("td", { class: "n" }, f.tokens(view.pool_level)),
-            h("td", { class: "n" }, f.microRate(Math.max(0, view.pool_rate ?? 0))),
+            h("td", { class: "n" }, slides ? "–" : f.microRate(Math.max(0, view.pool_rate ?? 0))),
             h("td", { class: "n" }, "–"),
             h("td", { class: "n" }, "–"),
           ),

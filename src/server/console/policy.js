@@ -53,7 +53,7 @@ function promise(policy) {
   }[runningMode(policy)];
   const unit = policy.cost ? ` of ${policy.cost}` : policy.holds === "burst" ? " tokens" : "";
   const chosen = {
-    keep: policy.rate ? `${cut} For an hour it also keeps a part of its lease (on_partition: keep).` : cut,
+    keep: policy.rate || policy.slides_over_ms ? `${cut} For an hour it also keeps a part of its lease (on_partition: keep).` : cut,
     local: "A region that is cut off serves the whole limit, less what it knows to be used (on_partition: local).",
   }[policy.on_partition];
   return h(
@@ -62,6 +62,7 @@ function promise(policy) {
     h("p", {}, /\bT\b/.test(policy.guarantee) ? "In any window of T seconds all" : "All", " regions together admit at most ", h("b", {}, bound(policy.guarantee)), `${unit} for each bucket${withoutPlan(policy)}.`),
     offeredWords(policy).slice(1).map((words) => h("p", {}, words)),
     policy.customer_key && h("p", {}, "A customer may have a limit of its own."),
+    policy.slides_over_ms && h("p", {}, `Each token counts for ${f.duration(policy.slides_over_ms)} after its use, and is then free in any region.`),
     policy.window_end_ms && h("p", { class: "window-end" }, `The running window ends at ${f.dateTime(policy.window_end_ms)}${policy.customer_key ? ", unless a customer has an anchor" : ""}.`),
     layoutChange(policy) && h("p", { class: "next-window" }, layoutWords(layoutChange(policy))),
     h("p", { class: "muted" }, chosen ?? cut, ` While its store is away a region ${{ allow: "lets everything through", allow_and_count: "lets everything through and charges it later", deny: "denies", local: "counts in memory" }[policy.on_store_failure]} (on_store_failure: ${policy.on_store_failure}).`),
@@ -124,7 +125,7 @@ function waiting(policy, traffic) {
 /** Admissions in a partition for the hottest (or an unused) bucket: at once, during the lease, after it. */
 function cutOff(policy, hot) {
   const bucket = hot[0];
-  const later = policy.on_partition === "keep" && policy.rate ? "Without its kept lease" : "From then on";
+  const later = policy.on_partition === "keep" && (policy.rate || policy.slides_over_ms) ? "Without its kept lease" : "From then on";
   return h(
     "section",
     { "aria-labelledby": "cutoff" },
@@ -141,25 +142,26 @@ function cutOff(policy, hot) {
           {},
           h("tr", {}, ["Region", "At once", "While its lease runs", later].map((text, i) => h("th", { scope: "col", class: i ? "n" : "" }, text))),
         ),
-        h("tbody", {}, (bucket?.own ?? policy).parts.map((part) => cutOffRow(part, bucket?.regions?.[part.region], Boolean(bucket)))),
+        h("tbody", {}, (bucket?.own ?? policy).parts.map((part) => cutOffRow(policy, part, bucket?.regions?.[part.region], Boolean(bucket)))),
       ),
     ),
   );
 }
 
-function cutOffRow(part, hot, known) {
+function cutOffRow(policy, part, hot, known) {
   const region = model.state.regions[part.region];
   const silent = region && !region.reachable;
   const level = hot?.level ?? undefined;
   const atOnce = level !== undefined ? f.tokens(level) : known ? `at most ${f.tokens(part.burst + part.overdraft)}` : f.tokens(part.burst + part.overdraft);
   const lease = hot?.lease;
-  const leased = lease ? `${f.microRate(lease.rate + part.rate)} for ${f.duration(lease.left_ms)}` : "no lease";
+  const flow = (rate, burst) => (policy.slides_over_ms ? `${f.tokens(burst + part.overdraft)} in any ${f.duration(policy.slides_over_ms)}` : f.microRate(rate));
+  const leased = lease ? `${flow(lease.rate + part.rate, lease.burst + part.burst)} for ${f.duration(lease.left_ms)}` : "no lease";
   return h(
     "tr",
     { key: part.region, class: silent ? "silent" : "" },
     h("th", { scope: "row" }, regionName(part.region), silent && [" ", badge("bad", `cut off ${region.age_ms ? `for ${f.duration(region.age_ms)}` : ""}`)]),
     h("td", { class: "n" }, atOnce),
     h("td", { class: "n" }, leased),
-    h("td", { class: "n" }, f.microRate(part.rate)),
+    h("td", { class: "n" }, flow(part.rate, part.burst)),
   );
 }

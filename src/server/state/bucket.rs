@@ -75,6 +75,9 @@ pub struct BucketView {
     pub books: Option<LedgerState>,
     /// The bucket's window, if the policy is a quota.
     pub window: Option<WindowState>,
+    /// The length of a pooled sliding limit's window, in milliseconds.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub slides_over_ms: Option<i64>,
 }
 
 /// A bucket's ledger. For both rate and burst, `reserved + lent + free = whole`.
@@ -135,6 +138,9 @@ pub struct BucketRegion {
     pub cap: Option<i64>,
     /// The refill rate, in micro-tokens per second: the reserve's rate plus that of an unexpired lease.
     pub rate: Option<i64>,
+    /// For a pooled sliding limit, the milliseconds until the region's oldest admission stops counting.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub next_free_ms: Option<i64>,
     /// True for the answering region and for the peers that it reaches.
     pub reachable: bool,
 }

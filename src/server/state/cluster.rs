@@ -346,6 +346,9 @@ pub struct PeerBucket {
     pub rate: i64,
     /// The capacity, in micro-tokens.
     pub cap: i64,
+    /// For a pooled sliding limit, the milliseconds until the oldest admission stops counting.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub next_free_ms: Option<i64>,
 }
 
 impl PeerBucket {

@@ -82,8 +82,13 @@ mod tests {
             enforce: true,
             debt,
         };
-        let outcome =
-            ChargeOutcome::Bucket(TakenCharge { fits: true, level: Tokens::whole(level), rate, cap });
+        let outcome = ChargeOutcome::Bucket(TakenCharge {
+            fits: true,
+            level: Tokens::whole(level),
+            rate,
+            cap,
+            ..Default::default()
+        });
         let taken = Taken { allowed, outcomes: vec![outcome], ..Taken::default() };
         let refund =
             refund(&Take { if_late, ..Take::of([Charge::Bucket(charge)]) }, &taken, Micros::seconds(1))?;

@@ -65,12 +65,21 @@ impl Drop for Server {
 
 #[tokio::test]
 async fn scripts_match_their_rust_twins() {
+    run_traces(TRACES, |trace| trace).await.assert_sufficient();
+}
+
+#[tokio::test]
+async fn scripts_match_their_rust_twins_on_sliding_limits() {
+    run_traces(TRACES / 3, |trace| trace.of_sliding_limits()).await.assert_sufficient_for_slots();
+}
+
+async fn run_traces(traces: u64, adapt: impl Fn(Trace<'_>) -> Trace<'_>) -> Coverage {
     let (_server, client) = Server::start().await;
     let scripts = Scripts::with_clock(TEST_CLOCK);
     let mut coverage = Coverage::default();
-    let traces = std::env::var("QUORATE_SEEDS").ok().and_then(|n| n.parse().ok()).unwrap_or(TRACES);
+    let traces = std::env::var("QUORATE_SEEDS").ok().and_then(|n| n.parse().ok()).unwrap_or(traces);
     for seed in 0..traces {
-        let mut trace = Trace::begin(&client, &scripts, seed).await;
+        let mut trace = adapt(Trace::begin(&client, &scripts, seed).await);
         println!("seed {seed}");
         trace.coverage = coverage;
         for _ in 0..STEPS {
@@ -79,7 +88,7 @@ async fn scripts_match_their_rust_twins() {
         assert!(!trace.model.buckets.is_empty());
         coverage = trace.coverage;
     }
-    coverage.assert_sufficient();
+    coverage
 }
 
 #[tokio::test]
@@ -137,8 +146,8 @@ async fn quota_key_lives_until_its_window_ends() {
                 TakenCharge {
                     fits: true,
                     level: Tokens::whole(level - cost),
-                    rate: Rate::ZERO,
-                    cap: shape.cap
+                    cap: shape.cap,
+                    ..TakenCharge::default()
                 }
             );
         }

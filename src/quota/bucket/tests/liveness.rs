@@ -44,7 +44,7 @@ fn a_renewal_does_not_bring_back_a_lease_that_was_seen_to_end() {
 fn a_lease_outlasts_a_fence_and_a_restart_but_not_its_node() {
     let mut b = leased(Some(1), SESSIONS_PER_NODE);
     b.fence(9, SESSIONS_PER_NODE, at(0));
-    let restarted = load(b, None, SESSIONS_PER_NODE + 1, 1);
+    let restarted = load(b.clone(), None, SESSIONS_PER_NODE + 1, 1);
     assert!(load(restarted, live(1, 20), SESSIONS_PER_NODE + 1, 10).has_staying_lease());
     assert!(!load(b, live(1, 20), 2 * SESSIONS_PER_NODE, 10).has_staying_lease());
 }

@@ -1,8 +1,9 @@
 -- The logs of pooled sliding limits. Follows core.lua, and must match `quota::bucket::slots` exactly.
 --
--- The key of such a limit holds a bucket without level or reserve, for the lease. Then come the log's entries,
--- oldest first, each '<dd': when its slots free, and how many. The newest is there even if it is empty. Last is
--- '<dB': the sum of all entries, and the length of the bucket. So only these values have an odd length.
+-- The key of such a limit holds a bucket without level or reserve, for the lease. Then come the log's
+-- entries, oldest first, each '<dd': when its slots free, and how many. The newest is there even if it is
+-- empty. Last is '<dB': the sum of all entries, and the length of the bucket. So only these values have an
+-- odd length.
 local ENTRY_BYTES, LOG_END_BYTES = 16, 25
 local USED_MAX = 4503599627370495
 
@@ -42,7 +43,8 @@ function define_slots()
     end
     reserve = (dataset_full or now >= dataset_start + span) and reserve or 0
     return {
-      older = older, last_at = last_at, last = last, used = used, reserve = reserve, span = span, grain = grain,
+      older = older, last_at = last_at, last = last, used = used,
+      reserve = reserve, span = span, grain = grain,
     }
   end
 

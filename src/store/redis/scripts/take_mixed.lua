@@ -24,7 +24,7 @@ while offset <= #requests do
     write_off(n)
   end
   if slots then
-    commit_slots(n, charges_at, verdict_at)
+    commit_slots(n, charges_at, verdict_at, is_skipped)
   end
   if has_step then
     receipts.finish(is_allowed, is_skipped)

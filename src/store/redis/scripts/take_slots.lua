@@ -6,7 +6,8 @@
 ---@param n integer the number of the request's charges
 ---@param at integer their place in `requests`
 ---@param verdict_at integer the place of its answer
-local function commit_slots(n, at, verdict_at)
+---@param is_skipped boolean
+local function commit_slots(n, at, verdict_at, is_skipped)
   local wanted, not_refunded = {}, {}
   for i = 1, n do
     local must_leave, _ = 0, nil
@@ -21,7 +22,7 @@ local function commit_slots(n, at, verdict_at)
     elseif taken < 0 then
       not_refunded[i] = slots.refund(log, min(-taken, EXACT_MAX), must_leave)
     end
-    at, wanted[i] = after, log and cost - taken + must_leave
+    at, wanted[i] = after, log and (is_skipped and 0 or cost - taken + must_leave)
   end
   for i = 1, n do
     if wanted[i] then

@@ -1,7 +1,7 @@
 //! Counts the cases that the traces reach, because traces that never or always deny prove nothing.
 
 use crate::quota::counted::CountAction;
-use crate::store::{Charge, ChargeOutcome, Take, Taken};
+use crate::store::{Charge, ChargeOutcome, Take, Taken, TakenCharge};
 
 #[derive(Debug, Default)]
 pub(super) struct Coverage {
@@ -40,6 +40,11 @@ pub(super) struct Coverage {
     steps: [[u64; 2]; 4],
     /// Loans of 0.2.0.
     pub(super) loans: u64,
+    /// Charges on sliding limits that fitted, that must wait for several entries, and refunds that found too
+    /// little.
+    slots: [u64; 3],
+    /// Prepares that read a log with several entries.
+    pub(super) forecasts: u64,
 }
 
 impl Coverage {
@@ -48,6 +53,11 @@ impl Coverage {
             self.steps[step.action as usize][usize::from(!outcome.skips_charges())] += 1;
         }
         for (charge, outcome) in take.charges.iter().zip(&taken.outcomes) {
+            if let ChargeOutcome::Bucket(TakenCharge { fits, slots, .. }) = outcome {
+                self.slots[0] += u64::from(*fits && slots.next_free.is_positive());
+                self.slots[1] += u64::from(slots.until_fits > slots.next_free);
+                self.slots[2] += u64::from(slots.not_refunded.is_positive());
+            }
             let (Charge::Count(charge), ChargeOutcome::Count(outcome)) = (charge, outcome) else { continue };
             let lifetime = outcome.lifetime.is_positive().then_some(outcome.lifetime);
             self.beyond += u64::from(outcome.remaining < 0);
@@ -64,6 +74,11 @@ impl Coverage {
                 }
             }
         }
+    }
+
+    pub(super) fn assert_sufficient_for_slots(&self) {
+        println!("{self:?}");
+        assert!(self.slots.iter().all(|n| *n > 100) && self.forecasts > 20 && self.uniform > 20);
     }
 
     pub(super) fn assert_sufficient(&self) {

@@ -60,7 +60,7 @@ impl Trace<'_> {
         }
         let rate = Rate(self.rng.random_range(1..30_000_000));
         let until = Micros(self.now + self.rng.random_range(1..30_000_000));
-        *stored = stored.paused_until(until);
+        *stored = stored.clone().paused_until(until);
         let loan = [rate.0, until.0].map(|number| (number as f64).to_le_bytes()).concat();
         let size: usize = self.client.append(self.keys.bucket(&id), Bytes::from(loan)).await.unwrap();
         assert!(size > 16, "the bucket is stored");
@@ -77,7 +77,7 @@ impl Trace<'_> {
             self.coverage.inherited += u64::from(stays && stored.lease_session() != Some(self.model.session));
             if stored.lease_burst_and_deadline().1 <= when.late {
                 let is_live = self.model.liveness.is_some_and(|live| live.until > when.late);
-                let is_other = stored.extended(self.model.liveness) == *stored;
+                let is_other = stored.clone().extended(self.model.liveness) == *stored;
                 self.coverage.kept_parts += u64::from(stays && !is_live);
                 self.coverage.overdue[usize::from(stays)] += 1;
                 self.coverage.of_other_incarnation += u64::from(is_live && is_other);

@@ -21,22 +21,25 @@ pub(super) struct BucketModel {
 
 impl BucketModel {
     pub(super) fn settle(&self, id: BucketId, shape: ReserveShape, initial: Initial, when: Moment) -> Bucket {
-        let (shape, standing) = shape.without_standing();
         let stored = self.buckets.get(&id).map(|stored| stored.clone().extended(self.liveness));
-        if shape.slide().is_some() {
+        if shape.slide().is_some()
+            || shape.is_windowed()
+            || stored.as_ref().is_some_and(|b| b.shape().slide().is_some())
+        {
             return Bucket::load(stored, shape, initial, self.dataset_origin, self.session, when);
         }
         let mut b = stored.unwrap_or_else(|| Bucket::absent(shape, initial, self.dataset_origin, when.now));
         let usable = self.before_call.get(&id).map(|b| b.usable_shape(shape, self.dataset_origin, when.now));
         b.settle(usable.unwrap_or(shape), self.session, when);
-        b.take_standing(standing, self.session, when);
         b
     }
 
     /// Like the scripts, skips a bucket that was only settled. The difference shows when time runs backwards.
     pub(super) fn put(&mut self, id: BucketId, changed: bool, after: Bucket) {
-        let reshaped = self.buckets.get(&id).is_some_and(|stored| stored.shape() != after.shape())
-            && after.shape().slide().is_none();
+        // A sliding limit's reserve is not stored.
+        let written =
+            |b: &Bucket| if b.shape().slide().is_some() { ReserveShape::default() } else { b.shape() };
+        let reshaped = self.buckets.get(&id).is_some_and(|stored| written(stored) != written(&after));
         let stayed = self.buckets.get(&id).filter(|stored| stored.has_staying_lease());
         if changed || reshaped || stayed.is_some_and(|stored| stored.leased() != after.leased()) {
             self.buckets.insert(id, after);
@@ -91,9 +94,9 @@ impl BucketModel {
 
     pub(super) fn install(&mut self, install: &Install, when: Moment) -> Tokens {
         let before = self.settle(install.bucket, install.shape, install.initial, when);
-        let mut b = before;
+        let mut b = before.clone();
         b.install(&install.lease, self.session, when);
-        self.put(install.bucket, before != b, b);
+        self.put(install.bucket, before != b, b.clone());
         b.level()
     }
 }

@@ -3,10 +3,10 @@
 use super::count_inputs::{CountInputs, is_counted};
 use super::coverage::Coverage;
 use super::model::{BucketModel, CountModel};
-use crate::quota::amount::{Micros, Rate, Tokens};
+use crate::quota::amount::{Micros, QUOTA_MAX, Rate, Tokens};
 use crate::quota::bucket::{
     BucketId, DatasetOrigin, DebtRule, EXACT_MAX, Hold, Initial, InitialLevel, Lease, LeaseEnd, Liveness,
-    Moment, ReserveShape, SESSIONS_PER_NODE, StoreWindow, WindowStart,
+    Moment, ReserveShape, SESSIONS_PER_NODE, Slide, StoreWindow, WindowStart,
 };
 use crate::quota::counted::leased;
 use crate::store::redis::error::CallError;
@@ -37,6 +37,8 @@ pub(super) struct Trace<'a> {
     pub(super) counts: CountModel,
     usage: UsageCounts,
     receipts: Receipts,
+    /// Most buckets are of sliding limits.
+    slides: bool,
     /// How often the clock has leapt by a day.
     pub(super) days: u8,
     pub(super) shapes: Vec<(ReserveShape, Initial)>,
@@ -77,6 +79,7 @@ impl<'a> Trace<'a> {
             counts,
             usage: UsageCounts::default(),
             receipts: Receipts::default(),
+            slides: false,
             days: 0,
             shapes,
             now,
@@ -89,6 +92,12 @@ impl<'a> Trace<'a> {
         let _: () = client.del(trace.prefix.meta()).await.unwrap();
         trace.write_meta().await;
         trace
+    }
+
+    pub(super) fn of_sliding_limits(mut self) -> Self {
+        self.slides = true;
+        (0..5).for_each(|i| self.reshape(i));
+        self
     }
 
     /// Writes the meta key as `attach.lua` does.
@@ -108,6 +117,11 @@ impl<'a> Trace<'a> {
     }
 
     pub(super) fn amount(&mut self) -> i64 {
+        let amount = self.any_amount();
+        if self.slides { amount.min(QUOTA_MAX) } else { amount }
+    }
+
+    fn any_amount(&mut self) -> i64 {
         match self.rng.random_range(0..8) {
             0 => 0,
             1 => self.rng.random_range(0..10),
@@ -119,7 +133,15 @@ impl<'a> Trace<'a> {
 
     fn reshape(&mut self, i: usize) {
         let (amount, cap) = (self.amount(), Tokens(self.amount()));
+        if self.slides && self.rng.random_bool(0.9) {
+            let span = Micros(self.rng.random_range(1..60) * 1_000_000);
+            let slide = Slide { span, grain: span.mul_div(1, self.rng.random_range(1..200)) };
+            self.shapes[i] = (ReserveShape::sliding(slide, cap), Initial::Full);
+            return;
+        }
         let shape = match self.rng.random_range(0..10) {
+            // That of a removed policy.
+            _ if self.slides => ReserveShape::default(),
             0 => ReserveShape::windowed(cap),
             1 | 2 => ReserveShape::windowed(cap).with_standing(Tokens(amount)),
             _ => ReserveShape::refilling(Rate(amount), cap),
@@ -267,10 +289,14 @@ impl<'a> Trace<'a> {
             |of: f64| self.rng.random_bool(of).then(|| Tokens(self.rng.random_range(0..50_000_000)));
         let (debt_max, must_leave, spare) = (small(0.2), small(0.1), small(0.1));
         let must_leave = must_leave.unwrap_or_default() - spare.unwrap_or_default();
-        DebtRule { must_leave, debt_max }
+        // A sliding limit writes nothing off.
+        let debt_max = debt_max.map(|most| if self.slides { Tokens(EXACT_MAX) } else { most });
+        DebtRule { must_leave, debt_max, refund_age: Micros(small(0.5).unwrap_or_default().0 / 4) }
     }
 
-    async fn takes(&mut self, takes: Vec<Take>, counted: bool) {
+    async fn takes(&mut self, mut takes: Vec<Take>, counted: bool) {
+        // Sliding limits keep no usage.
+        takes.iter_mut().filter(|_| self.slides).for_each(|take| take.usage.clear());
         let (time_range, when) = self.tick().await;
         let mut batch = if counted { TakeBatch::counted() } else { TakeBatch::default() };
         assert!(takes.iter().all(|take| batch.push(take)));
@@ -337,6 +363,7 @@ impl<'a> Trace<'a> {
             let is_lease = matches!(prepare.keep, Keep::Lease(_));
             self.coverage.returned_by_hold +=
                 u64::from(is_lease && has_room && prepared.returned.is_positive());
+            self.coverage.forecasts += u64::from(prepared.forecast.steps().count() > 2);
             expected.push(prepared);
         }
         let (write, prepared) = prepared.unwrap();
@@ -362,7 +389,7 @@ impl<'a> Trace<'a> {
                 push: self.rng.random_range(0..3),
                 granted: Tokens(self.amount()),
                 burst: Tokens(self.amount()),
-                rate: Rate(self.amount()),
+                rate: Rate(if self.slides { 0 } else { self.amount() }),
                 kept: self.kept(),
                 end: if shape.is_windowed() && self.rng.random() {
                     LeaseEnd::WithWindow
@@ -486,7 +513,7 @@ impl<'a> Trace<'a> {
         let Some(when) = when else { return assert_eq!(levels.unwrap_err(), CallError::Clock) };
         for install in &installs {
             let before = self.model.settle(install.bucket, ReserveShape::default(), Initial::Full, when);
-            let mut b = before;
+            let mut b = before.clone();
             b.install(&install.lease, self.model.session, when);
             self.model.put(install.bucket, before != b, b);
         }

@@ -1,0 +1,114 @@
+//! Leases of sliding limits.
+
+use super::fixtures::*;
+use super::kept::lose_data;
+use super::staying::live;
+use crate::pool::*;
+use crate::quota::amount::{Micros, Tokens};
+use crate::quota::bucket::Forecast;
+use crate::quota::limit::{Algorithm, Limit, Period, Quota};
+use crate::quota::policy::{Mode, Policy};
+
+/// This many in any 100 s.
+fn sliding(quota: u64) -> Policy {
+    let quota = Quota { quota, per: Period::Length { seconds: 100 }, algorithm: Algorithm::SlidingLog };
+    Policy { limit: Limit::Quota(quota), ..limit(1, 1, 0) }.as_written()
+}
+
+/// Both regions are live, and `A` has leased 6 of 10.
+fn holding_slots() -> Pool {
+    let mut pool = cluster_at(FEATURE_LEVEL, sliding(10));
+    live(&mut pool, 1, &[A, B]);
+    ask(&mut pool, LeaseRequest { want: Tokens(6), ..request(A, 1) }, &[]);
+    assert_eq!(free(&pool), 4);
+    pool
+}
+
+/// `occupied` has the seconds until slots free, and how many.
+fn ask(pool: &mut Pool, request: LeaseRequest, occupied: &[(i64, i64)]) {
+    let seen = Stamp { term: 1, raft_time: pool.raft_time() };
+    let request = LeaseRequest { seen, largest_cost: Tokens(1), ..request };
+    let forecast =
+        Forecast::of(occupied.iter().map(|(after, slots)| (Micros::seconds(*after), Tokens(*slots))));
+    apply(
+        pool,
+        0,
+        vec![Op::RequestSlots(Box::new(SlotRequest { request, forecast, ..SlotRequest::default() }))],
+    );
+}
+
+fn returning(seq: u64) -> LeaseRequest {
+    LeaseRequest { want: Tokens::ZERO, ..request(A, seq) }
+}
+
+/// The free slots, which a snapshot must preserve.
+fn free(pool: &Pool) -> i64 {
+    let decoded: Pool = postcard::from_bytes(&postcard::to_stdvec(pool).unwrap()).unwrap();
+    assert_eq!(&decoded, pool);
+    pool.free(0, BUCKET, pool.raft_time()).0
+}
+
+/// After each of these further seconds, this many slots are free.
+fn frees(pool: &mut Pool, regions: &[RegionId], steps: &[(i64, i64)]) {
+    for (seconds, expected) in steps {
+        live(pool, *seconds, regions);
+        assert_eq!(free(pool), *expected, "at {:?}", pool.raft_time());
+    }
+}
+
+#[test]
+fn occupied_slots_of_a_returned_lease_free_by_its_forecast() {
+    let mut pool = holding_slots();
+    ask(&mut pool, returning(2), &[(20, 2), (90, 3)]);
+    frees(&mut pool, &[A, B], &[(19, 5), (1, 7), (69, 7), (1, 10), (60, 10)]);
+    assert_eq!(pool.bucket_count(), 0);
+}
+
+#[test]
+fn an_unreturned_lease_counts_for_a_window_after_its_deadline() {
+    frees(&mut holding_slots(), &[B], &[(111, 4), (1, 10)]);
+}
+
+#[test]
+fn a_lease_request_continues_a_lapsed_lease() {
+    let mut pool = holding_slots();
+    live(&mut pool, 13, &[B]);
+    live(&mut pool, 1, &[A, B]);
+    ask(&mut pool, returning(2), &[(80, 1)]);
+    assert_eq!(free(&pool), 9);
+}
+
+#[test]
+fn the_lease_of_lost_data_counts_beside_the_next() {
+    let mut pool = holding_slots();
+    apply(&mut pool, 0, vec![Op::Join(Join { region: A, previous: 1, nonce: 5 })]);
+    lose_data(&mut pool, Micros::ZERO);
+    live(&mut pool, 1, &[A, B]);
+    ask(&mut pool, LeaseRequest { epoch: 2, want: Tokens(3), ..request(A, 1) }, &[]);
+    frees(&mut pool, &[A, B], &[(110, 1), (1, 7)]);
+}
+
+#[test]
+fn only_another_window_or_split_mode_makes_a_new_policy() {
+    let changed = |policy: Policy| {
+        let mut pool = holding_slots();
+        apply(&mut pool, 1, set(vec![policy.as_written()]));
+        let PolicyView { id, policy, .. } = pool.policies().next().unwrap();
+        (id, policy.bucket_name() == sliding(10).bucket_name())
+    };
+    let window = |seconds| {
+        let quota = Quota { quota: 10, per: Period::Length { seconds }, algorithm: Algorithm::SlidingWindow };
+        Policy { limit: Limit::Quota(quota), ..sliding(10) }
+    };
+    assert_eq!([sliding(20), window(100)].map(changed), [(0, true); 2]);
+    assert_eq!(
+        [window(50), Policy { mode: Mode::Split, ..sliding(10) }, limit(5, 5, 0)].map(changed),
+        [(1, false); 3]
+    );
+}
+
+#[test]
+fn members_of_the_last_release_are_sent_no_pooled_sliding_limit() {
+    let change = SetPolicies { expected: None, policies: vec![sliding(5)] };
+    assert_eq!(Op::ChangePolicies(change, Box::default()).level_to_propose(), 7);
+}
