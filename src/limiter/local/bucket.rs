@@ -10,7 +10,7 @@ use crate::limiter::active::ActivePolicy;
 use crate::limiter::charge::PendingCharge;
 use crate::limiter::shared::Core;
 use crate::limiter::store_call;
-use crate::quota::amount::{Micros, Tokens};
+use crate::quota::amount::{DRIFT_PPM, Micros, Tokens};
 use crate::quota::bucket::{BucketId, DebtRule, Initial, ReserveShape};
 use crate::quota::lease_times::{CATCH_UP_MAX, LIVENESS_MIN};
 use crate::quota::limit::Limit;
@@ -26,15 +26,16 @@ pub fn id_of(BucketId(mut id): BucketId) -> BucketId {
     BucketId(id)
 }
 
+/// Like every stored bucket it refills slower than written, in case the store's clock is fast.
 pub fn shape_of(policy: &ActivePolicy) -> ReserveShape {
     let Limit::TokenBucket(limit) = policy.policy.limit else { return ReserveShape::default() };
-    ReserveShape::refilling(limit.rate(), limit.burst())
+    ReserveShape::refilling(limit.rate().discount(DRIFT_PPM), limit.burst())
 }
 
 /// The time in which the whole limit fills, if the pool can make up for most of an outage soon after it.
 pub(super) fn quick_fill(policy: &ActivePolicy) -> Option<Micros> {
-    let shape = shape_of(policy);
-    shape.rate().time_for(shape.cap).filter(|fill| *fill <= CATCH_UP_MAX + CATCH_UP_MAX)
+    let Limit::TokenBucket(limit) = policy.policy.limit else { return Some(Micros::ZERO) };
+    limit.rate().time_for(limit.burst()).filter(|fill| *fill <= CATCH_UP_MAX + CATCH_UP_MAX)
 }
 
 pub fn is_slow(policy: &ActivePolicy) -> bool {
