@@ -8,6 +8,9 @@ use crate::quota::amount::{Micros, Rate, Tokens};
 const ROUND_TRIP_PERCENT: i64 = 150;
 /// A crowd may grow by this factor before the pool answers.
 const CROWD_GROWTH: i64 = 16;
+/// Each charge that leaves a debt adds the smallest amount to what is queued, as a signal. So up to this part
+/// of a request beside the largest one is no second request.
+const DEBT_SIGNALS_PERCENT: i64 = 1;
 /// A bucket without requests for this long is idle.
 pub(super) const IDLE_AFTER: Micros = Micros::seconds(5);
 /// Other regions' `remaining`, and what is given back after a loss, lag by at most this.
@@ -67,8 +70,9 @@ impl Outlook<'_> {
     /// The tokens that a crowd may need, if several requests wait. They wait for only one or two round trips,
     /// so the region asks generously at once.
     pub(super) fn crowd(&self) -> Tokens {
-        // A debt is signalled by the smallest of denials, which is no second request.
-        let is_crowd = self.s.queued > self.s.queued_max.percent(101) && self.s.queued > self.s.level;
+        let others = self.s.queued - self.s.queued_max;
+        let is_crowd =
+            others > self.s.queued_max.percent(DEBT_SIGNALS_PERCENT) && self.s.queued > self.s.level;
         if is_crowd { self.s.queued.mul_div(CROWD_GROWTH, 1) } else { Tokens::ZERO }
     }
 

@@ -25,7 +25,7 @@ const SLOW_IDLE_AFTER: Micros = Micros::seconds(2);
 /// It keeps at most this part of the pool empty.
 const IDLE_EMPTY_PERCENT: i64 = 1;
 /// A record that is off by less than this tenth of a token needs no report.
-const MISREAD_MIN: Tokens = Tokens(100_000);
+const RECORD_ERROR_MAX: Tokens = Tokens(100_000);
 /// A region leaves nothing free rather than less than this part of the pool.
 const REST_PERCENT: i64 = 10;
 /// A lease that holds this part of its burst is nearly full.
@@ -79,7 +79,7 @@ pub(super) fn advise(o: &Outlook<'_>) -> Advice {
         Planner::take,
         Planner::report,
         Planner::rest,
-        Planner::tell,
+        Planner::update_record,
     ];
     let wanted = rules.iter().find_map(|rule| rule(&p));
     let plan = wanted.and_then(|plan| p.sparing_kept(plan));
@@ -91,7 +91,7 @@ pub(super) fn advise(o: &Outlook<'_>) -> Advice {
     // No event tells of refill that pays a debt, so a timer checks whether the lease may shrink by now.
     let debt_at = p.debt_due_at().map(|at| if at > o.s.now { at } else { o.s.now + IDLE_AFTER });
     let timers = [refill, Some(idle_at), stops_at, debt_at, postponed_to];
-    let promised = if p.is_misread() { None } else { p.promised() };
+    let promised = if p.is_record_stale() { None } else { p.promised() };
     Advice {
         plan,
         low_water: p.half().max(p.least()).max(promised.unwrap_or_default()),
@@ -419,19 +419,20 @@ impl<'a> Planner<'a> {
     }
 
     /// Whether their `remaining` is too high, or lacks more than this region's reserve.
-    fn is_misread(&self) -> bool {
+    fn is_record_stale(&self) -> bool {
         let s = self.o.s;
         // A record does not count on the reserve's refill, so reports of that would never end.
         let spare = self.spare() - s.share.rate.during(s.now - self.o.exchange.requested_at());
         let error = |promised: Tokens| (promised - s.level.or_zero()).max(spare - promised);
         self.promised()
-            .is_some_and(|promised| error(promised) > self.rate.during(IDLE_AFTER).max(MISREAD_MIN))
+            .is_some_and(|promised| error(promised) > self.rate.during(IDLE_AFTER).max(RECORD_ERROR_MAX))
     }
 
-    fn tell(&self) -> Option<LeasePlan> {
+    /// Once a slow bucket is idle, reports the level that other regions' `remaining` goes by.
+    fn update_record(&self) -> Option<LeasePlan> {
         let owes_more =
             self.fills_slowly && self.o.is_used_since_request() && debts::is_understated(self.o.s);
-        ((owes_more || self.is_misread()) && self.o.s.now >= self.idle_at())
+        ((owes_more || self.is_record_stale()) && self.o.s.now >= self.idle_at())
             .then(|| LeasePlan { demand: Rate::ZERO, ..self.keep_all() })
     }
 
