@@ -184,12 +184,11 @@ fn steady_demand_below_the_limit_is_admitted() {
     assert!(judged > 1_000_000 && denied * 10_000 <= judged, "{denied} of {judged} were denied");
 }
 
-/// Fixed seeds, because the guarantees allow rare denials that D1 cannot tell from false ones. Seed 14
-/// has one: a spike that follows steady use of the whole rate.
+/// Fixed seeds, because the guarantees allow rare denials that D1 cannot tell from false ones.
 #[test]
 fn everyday_requests_within_the_limit_pass() {
     let (seeds, options) = (seed_count(25).max(14), Options { everyday: true, ..on_small_raft() });
-    assert!(run_seeds(15, seeds, options).judged > 20 * seeds);
+    assert!(run_seeds(1, seeds, options).judged > 20 * seeds);
 }
 
 /// After a policy change, the lease loop persists its acknowledgement through the daemon's own Raft node.

@@ -13,7 +13,7 @@ use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::{BucketId, DebtRule, EXACT_MAX};
 use crate::quota::calendar::Window;
 use crate::quota::counted::CountOutcome;
-use crate::quota::policy::OnStoreFailure;
+use crate::quota::policy::{OnStoreFailure, empty_burst_max};
 use crate::store::{ChargeOutcome, Store, StoreError, Taken, TakenCharge};
 use crate::telemetry::metrics::InvariantCheck;
 use crate::telemetry::trace;
@@ -323,7 +323,7 @@ fn report_demand(core: &Core, charges: &mut [PendingCharge<'_>], taken: &Taken) 
             || is_missed_elsewhere(pending, result);
         let (id, bucket) = (pending.policy.id, pending.bucket());
         match core.demand().get(id, &bucket) {
-            None if low => pending.track_demand(core),
+            None if low || is_draining_lease(pending, result) => pending.track_demand(core),
             known => pending.set_demand(known),
         }
         let Some(demand) = &pending.demand else {
@@ -371,6 +371,13 @@ fn report_demand(core: &Core, charges: &mut [PendingCharge<'_>], taken: &Taken) 
 fn is_missed_elsewhere(pending: &PendingCharge<'_>, result: &TakenCharge) -> bool {
     result.cap - result.level > pending.policy.share.burst
         && pending.window().map_or_else(|| local::is_slow(&pending.policy), Window::is_budget)
+}
+
+/// Whether a token bucket's lease lacks so much that the pool's refill should make up for it.
+fn is_draining_lease(pending: &PendingCharge<'_>, result: &TakenCharge) -> bool {
+    pending.window().is_none()
+        && result.cap > pending.shape().cap
+        && result.cap - result.level > empty_burst_max(pending.policy.pool_capacity, pending.charge.cost)
 }
 
 /// Reports demand for pooled permits, from an acquisition or a failed renewal.

@@ -11,7 +11,7 @@ mod schedule;
 mod succession;
 mod wire;
 
-pub use division::{Division, Fraction, Share, advance};
+pub use division::{Division, Fraction, Share, advance, empty_burst_max};
 pub use gateway::{GatewayLevel, GatewayRule};
 pub use network::{Network, NetworkError};
 

@@ -35,6 +35,21 @@ fn a_spike_in_one_region_gets_the_whole_burst() {
     cases.assert_all_met();
 }
 
+/// The idle region holds half of the pool. After 80 s its daemon has forgotten the bucket.
+#[test]
+fn a_spike_after_steady_use_gets_the_burst() {
+    let mut cases = Cases::default();
+    for (rest, gap, length) in [(25, 100, 3_000), (25, 100, 5_500), (25, 130, 9_000), (80, 100, 5_500)] {
+        let mut sim = three(&strict(10, Second, 100));
+        assert_eq!(spike(&mut sim, 1, 95), 95);
+        sim.play((0..length).step_by(gap).map(|at| (s(rest) + ms(at), 1)), s(rest) + ms(length));
+        // The other regions keep over three tokens, four may stay empty, and refill is 2% slow.
+        let passed = spike(&mut sim, 1, 100);
+        cases.check(passed >= 91, format!("after {rest} s, every {gap} ms for {length} ms: {passed}"));
+    }
+    cases.assert_all_met();
+}
+
 #[test]
 fn a_second_spike_elsewhere_gets_the_remainder() {
     let mut cases = Cases::default();

@@ -6,6 +6,7 @@
 //! | was flooded until a moment ago | returns its lease, but for the kept part |
 //! | sees a claim of another | gives back what exceeds its fair share, and spare tokens; everything if it is idle |
 //! | is below half of its bucket | takes half of what is free, or more if requests wait |
+//! | has used a part of its lease, while the pool is full | swaps its empty burst for twice as much full burst |
 //! | is about to run out, and finds nothing free | claims spare tokens and its fair share |
 //! | is idle | shrinks its lease to half of the pool or to one request, or less if the bucket refills slowly |
 //! | is idle, and holds other tokens of a slow bucket than its record shows | says so |
@@ -17,6 +18,7 @@ use super::types::{Chore, Holding, LeasePlan};
 use crate::pool::RateView;
 use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::bucket::Hold;
+use crate::quota::policy::empty_burst_max;
 
 /// A bucket that takes longer than this to fill is slow.
 const FILL_MAX: Micros = Micros::seconds(60);
@@ -77,6 +79,7 @@ pub(super) fn advise(o: &Outlook<'_>) -> Advice {
         Planner::pass_on,
         Planner::give,
         Planner::take,
+        Planner::swap,
         Planner::report,
         Planner::rest,
         Planner::update_record,
@@ -94,7 +97,7 @@ pub(super) fn advise(o: &Outlook<'_>) -> Advice {
     let promised = if p.is_record_stale() { None } else { p.promised() };
     Advice {
         plan,
-        low_water: p.half().max(p.least()).max(promised.unwrap_or_default()),
+        low_water: p.half().max(p.least()).max(promised.max(p.swap_below()).unwrap_or_default()),
         least_claim: p.least_claim(),
         has_refilled: refill.is_some() && o.s.level >= o.largest_cost.min(o.s.waiting()),
         tokens_may_come: refill.is_some() || p.awaits_returns(),
@@ -313,6 +316,27 @@ impl<'a> Planner<'a> {
             is_urgent: self.lacks().is_positive() && serves_waiting && !self.is_overloaded(),
             ..plan
         })
+    }
+
+    /// A full pool loses its refill, which one bucket for all regions would add to what this one has spent.
+    /// So the empty burst goes to the pool. The lease grows by as much, until its own rate keeps it full.
+    fn swap(&self) -> Option<LeasePlan> {
+        let (o, s, view) = (self.o, self.o.s, &self.view);
+        let is_low = s.level < self.swap_below()? && o.is_used_since_request();
+        let is_heard = !s.is_cut_off && o.exchange.unanswered().is_none();
+        if !is_low || !is_heard || view.free_tokens < view.free_burst {
+            return None;
+        }
+        let empty = (self.burst - self.spare()).min(view.free_burst);
+        let plan = self.keep((self.burst - empty).max(self.floor()), Tokens::MAX);
+        Some(LeasePlan { want: self.burst + empty, asks_more: true, ..plan })
+    }
+
+    /// The level below which [`Self::swap`] is worth a lease request, if it ever is.
+    fn swap_below(&self) -> Option<Tokens> {
+        let empty = empty_burst_max(self.view.whole.1, self.o.largest_cost);
+        let is_divided = self.burst.min(self.view.free_burst) > empty;
+        (is_divided && !self.fills_slowly && !self.is_slow).then(|| self.o.s.share.burst + self.burst - empty)
     }
 
     /// The tokens to claim. A scattered bucket's claim is served whole or not at all, so a large request of

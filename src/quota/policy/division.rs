@@ -52,6 +52,15 @@ pub fn advance(share: Tokens, length: Micros, scale: Scale) -> Tokens {
     scale.down(share.percent(PERCENT)).max(scale.one()).min(share)
 }
 
+/// How much of a token bucket's lease may stay empty beside a full `pool`, if requests have this `cost`. A
+/// spike may lack as much. Less would take more lease requests.
+#[must_use]
+pub fn empty_burst_max(pool: Tokens, cost: Tokens) -> Tokens {
+    const PERCENT: i64 = 3;
+    const REQUESTS: i64 = 4;
+    pool.percent(PERCENT).max(cost.mul_div(REQUESTS, 1))
+}
+
 impl Share {
     /// The capacity of the region's bucket. Stores represent a level that may fall to `-overdraft` as a
     /// bucket that holds `overdraft` more.
