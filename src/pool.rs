@@ -67,12 +67,12 @@ pub use compression::compress;
 pub use corrections::Correction;
 pub use customers::{CUSTOMERS_MAX, CustomerEvent, CustomerEventKind, OVERRIDES_MAX, TOP_UPS_MAX};
 pub use entry::{
-    Ack, AddRegion, Applied, ChangeNote, ClockReport, CustomerChange, CustomerRefusal, DescribeDataset,
-    Entry, FEATURE_LEVEL, FollowGateway, FoundWithWitnesses, Gaps, GatewayConfig, GiveBack, Join, Keeping,
-    LEASES_STAY, LeaseRequest, LendReserve, NameDataset, OfferDataset, Op, OpenWindow, PolicyOutcome,
-    RateRequest, Recounted, RegionId, RemoveRegion, RenewLiveness, ResetBucket, ResetNote, ResetRefusal,
-    Resize, Restart, SERVES_THROUGH_FAULTS, SetBucket, SetCustomers, SetPolicies, SlotRequest, Stamp,
-    StandingAsk, TakeOver, TakeReset, TopUp, UsageCount, UsageReport, WindowLeaseRequest,
+    Ack, AddRegion, Applied, Booking, ChangeNote, ClockReport, CustomerChange, CustomerRefusal,
+    DescribeDataset, Entry, FEATURE_LEVEL, FollowGateway, FoundWithWitnesses, Gaps, GatewayConfig, GiveBack,
+    Join, Keeping, LEASES_STAY, LeaseRequest, LendReserve, NameDataset, OfferDataset, Op, OpenWindow,
+    PolicyOutcome, RateRequest, Recounted, RegionId, RemoveRegion, RenewLiveness, ResetBucket, ResetNote,
+    ResetRefusal, Resize, Restart, SERVES_THROUGH_FAULTS, SetBucket, SetCustomers, SetPolicies, SlotRequest,
+    Stamp, StandingAsk, TakeOver, TakeReset, TopUp, UsageCount, UsageReport, WindowLeaseRequest,
 };
 pub use ledger::Breach;
 pub use ledgers::{BUCKETS_MAX, Ledgers};
@@ -90,6 +90,7 @@ pub use query::preview::ChangePreview;
 pub use query::reach::{LastRequest, Reach};
 pub use query::schedules::LayoutChange;
 pub use query::slots::{SlotProspect, SlotView};
+pub use query::turns::{Turn, TurnsView};
 pub use query::views::{PermitsView, QuotaView, RateView};
 pub use query::withheld::{WithheldBy, Withholding};
 pub use record::{

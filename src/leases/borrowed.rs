@@ -201,7 +201,7 @@ impl Borrowed {
             } else {
                 let view =
                     pool.lease(bucket, me).and_then(|_| pool.rate(policy, bucket, raft_time, me, Rate::ZERO));
-                view.is_some_and(|view| view.is_claimed())
+                view.is_some_and(|view| view.is_claimed() || view.is_booked_elsewhere)
             };
             // The pool has paid a debt of the region's, and only a new request gets that into the store.
             let is_pushed = pool.record(bucket, me).is_some_and(|own| own.is_allotment() && own.push > 0);

@@ -21,6 +21,7 @@
 #![cfg_attr(test, allow(clippy::expect_used, clippy::panic, clippy::indexing_slicing))]
 
 mod debts;
+mod denials;
 mod estimate;
 mod exchange;
 mod outlook;
@@ -35,6 +36,7 @@ mod types;
 use crate::pool::{LastRequest, LeaseRecord, Op};
 use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::bucket::{Liveness, Part};
+use denials::Denials;
 use estimate::DemandEstimate;
 use exchange::Exchange;
 use outlook::{Advice, Outlook};
@@ -60,8 +62,8 @@ const HELD_BACK_MAX: Micros = Micros::millis(500);
 pub struct Borrower {
     demand: DemandEstimate,
     exchange: Exchange,
-    /// When the bucket first denied a request after it last had a token to spare.
-    denying_since: Option<Micros>,
+    /// Boxed, because most buckets have none.
+    denials: Option<Box<Denials>>,
     refunds: Refunds,
     chore: Option<Chore>,
 }
@@ -71,7 +73,7 @@ impl Borrower {
     #[must_use]
     pub fn new(now: Micros) -> Self {
         let (demand, exchange) = (DemandEstimate::new(now), Exchange::new(now));
-        Self { demand, exchange, denying_since: None, refunds: Refunds::default(), chore: None }
+        Self { demand, exchange, denials: None, refunds: Refunds::default(), chore: None }
     }
 
     /// Drops the lease and any request in flight, and keeps the demand. Call this in a new epoch or
@@ -111,10 +113,11 @@ impl Borrower {
     /// Decides whether to send a lease request, and what becomes of the requests that wait.
     pub fn consider(&mut self, s: &Situation<'_>) -> Decision {
         let largest_cost = self.demand.largest().max(s.queued_max).max(s.scale().one());
-        let denying_for = self.denying_since.map_or(Micros::ZERO, |since| self.demand.last() - since);
+        let denying_since = self.denials.as_ref().and_then(|denials| denials.since);
+        let denying_for = denying_since.map_or(Micros::ZERO, |since| self.demand.last() - since);
         let demand = self.demand.rate(s.now);
         if s.level >= s.queued + largest_cost + demand.during(WAITING_GAP) && !self.demand.is_pausing(s.now) {
-            self.denying_since = None;
+            self.denials.iter_mut().for_each(|denials| denials.since = None);
         }
         self.exchange.expire(s.now);
         self.refunds.confirm(s.pool.record(s.bucket, s.region), s.pool.raft_time());
@@ -126,6 +129,7 @@ impl Borrower {
             largest_charge: self.demand.grain(),
             last_demand: self.demand.last(),
             denying_for,
+            insisting: self.denials.as_ref().and_then(|denials| denials.insisting(s.now)),
             stops_at: self.demand.stops_at(),
             has_refund: !self.refunds.is_empty() && !s.is_cut_off,
             chore: self.chore.or_else(|| self.exchange.has_lost_return(s).then_some(Chore::Renew)),
@@ -148,11 +152,11 @@ impl Borrower {
         let is_soon = |due: Micros| due <= s.now + HELD_BACK_MAX;
         let may_serve = advice.plan.is_some_and(|plan| plan.serves_waiting) && due.is_some_and(is_soon);
         let keeps_waiting = advice.tokens_may_come || may_serve || self.exchange.serves_waiting(s);
-        if s.denied.is_positive() || !keeps_waiting && s.waiting() > s.level {
-            self.denying_since.get_or_insert(s.now);
-        }
+        let is_denying = s.denied.is_positive() || !keeps_waiting && s.waiting() > s.level;
+        let begins_insisting = self.note_denials(s, advice, is_denying);
         // Callers cannot wake the lease loop while it keeps requests waiting, so it must look by itself.
-        let must_look = advice.tokens_may_come || keeps_waiting && s.waiting().is_positive();
+        let must_look =
+            begins_insisting || advice.tokens_may_come || keeps_waiting && s.waiting().is_positive();
         let gap = if self.exchange.has_just_left(s) { CROWD_GAP } else { WAITING_GAP };
         let poll = must_look.then_some(s.now + gap);
         let forget = self.last_use() + FORGET_AFTER + Micros(1);
@@ -171,6 +175,23 @@ impl Borrower {
                 .min()
                 .unwrap_or(forget.max(s.now + FORGET_AFTER.percent(10))),
         }
+    }
+
+    /// Returns whether the callers have just begun to insist.
+    fn note_denials(&mut self, s: &Situation<'_>, advice: &Advice, is_denying: bool) -> bool {
+        if is_denying {
+            self.denials.get_or_insert_default().since.get_or_insert(s.now);
+        }
+        let (Some(denials), Some(retry_by)) = (&mut self.denials, advice.retry_by) else { return false };
+        let insisted = denials.insisting(s.now).is_some();
+        // Less than a token only signals a debt.
+        if is_denying && s.queued_max >= s.scale().one() {
+            denials.add(self.demand.last(), s.queued_max, retry_by);
+        }
+        if advice.awaits_turn {
+            denials.await_turn(retry_by);
+        }
+        !insisted && denials.insisting(s.now).is_some()
     }
 
     /// The next request's sequence number. After `prepare`, the store must reject leases with a smaller one.

@@ -3,6 +3,7 @@
 use super::charge::{BucketLimit, PendingCharge, Source};
 use super::shared::Core;
 use super::{local, outlook};
+use crate::pool::Reach;
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::verdict::{LimitVerdict, Reason};
 use crate::store::{ChargeOutcome, Taken, TakenCharge};
@@ -17,10 +18,13 @@ struct Denial<'a> {
     limit: Tokens,
     /// On the store's clock.
     now: Micros,
+    /// What is known of a token bucket's pool, and its age.
+    known: Option<(Reach, Micros)>,
 }
 
 /// Gives the denials that a fault has caused their reason, and a retry soon. `limits` parallels `charges`.
 /// Those of [`slots`](super::slots) have theirs already.
+/// A region that takes turns tells its callers to retry in its own.
 pub(super) fn name(core: &Core, charges: &[PendingCharge<'_>], taken: &Taken, limits: &mut [LimitVerdict]) {
     let limited = charges.iter().zip(limits).enumerate().filter(|(_, (pending, _))| pending.is_limited());
     for ((index, (pending, verdict)), outcome) in limited.zip(&taken.outcomes) {
@@ -29,7 +33,10 @@ pub(super) fn name(core: &Core, charges: &[PendingCharge<'_>], taken: &Taken, li
         }
         let same = charges.iter().take(index + 1).filter(|other| other.bucket() == pending.bucket());
         let cost = same.map(|other| other.cost_to_judge().or_zero()).sum();
-        let denial = Denial { core, pending, cost, limit: pending.reported_limit().size(), now: taken.now };
+        let has_pool = pending.is_pooled() && pending.window().is_none();
+        let known = has_pool.then(|| core.pool().known(pending.policy.id, pending.bucket())).flatten();
+        let denial =
+            Denial { core, pending, cost, limit: pending.reported_limit().size(), now: taken.now, known };
         if cost > denial.limit {
             verdict.reason = Reason::OverLimit;
         } else if denial.is_withheld(outcome, verdict) {
@@ -38,11 +45,22 @@ pub(super) fn name(core: &Core, charges: &[PendingCharge<'_>], taken: &Taken, li
             // No retry helps, in a fault or after it.
         } else if verdict.reason == Reason::NoLease || denial.is_out_of_touch(outcome) {
             verdict.blame(Reason::NoLease);
+        } else if let Some(time) = denial.until_turn_serves(outcome) {
+            (verdict.retry_after, verdict.reset) = (Some(time), time);
         }
     }
 }
 
 impl Denial<'_> {
+    fn until_turn_serves(&self, outcome: &ChargeOutcome) -> Option<Micros> {
+        let (reach, age) = self.known?;
+        let turn = reach.turn()?.after(age);
+        if self.pending.source != Source::Pool || self.pending.has_remote_debt() {
+            return None;
+        }
+        outlook::until_turn_serves(self.core, self.pending, (self.cost, &outcome.as_bucket()?), turn)
+    }
+
     /// Whether the tenant has the tokens, as far as the region knows, but they are elsewhere.
     fn is_out_of_touch(&self, outcome: &ChargeOutcome) -> bool {
         let Self { core, pending, cost, limit, .. } = *self;
@@ -57,11 +75,9 @@ impl Denial<'_> {
                 outlook::reach(core, pending).is_some() && cost <= outlook::quota_left(core, pending, result)
             }
             (None, true) => cost <= limit - (result.cap - result.level),
-            (None, false) => {
-                core.pool().known(pending.policy.id, pending.bucket()).is_some_and(|(reach, _)| {
-                    reach.stranded().is_positive() && cost <= result.level + reach.level() + reach.stranded()
-                })
-            }
+            (None, false) => self.known.is_some_and(|(reach, _)| {
+                reach.stranded().is_positive() && cost <= result.level + reach.level() + reach.stranded()
+            }),
         }
     }
 

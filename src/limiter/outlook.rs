@@ -3,10 +3,13 @@
 use super::charge::{PendingCharge, Source};
 use super::shared::Core;
 use super::take;
-use crate::pool::{LastRequest, Reach};
+use crate::pool::{LastRequest, Reach, Turn};
 use crate::quota::amount::{Micros, Tokens};
 use crate::store::{ChargeOutcome, TakenCharge};
 use tokio::time::Instant;
+
+/// A retry that is due this shortly before a turn ends would arrive after it.
+const RETRY_MARGIN: Micros = Micros::millis(20);
 
 /// The tokens that the region could get beyond those in its store: the pool's, those that other regions would
 /// return, and those on their way.
@@ -96,4 +99,24 @@ pub(super) fn may_fit_within(
         (None, ChargeOutcome::Count(result)) => result.wait,
     };
     time.is_positive() && by_itself.map_or(by_lease, |by_itself| by_itself.min(by_lease)) <= time
+}
+
+/// The time until a `cost` fits: in this `turn`, or else in the region's next. `None` if the turns end first.
+pub(super) fn until_turn_serves(
+    core: &Core,
+    pending: &PendingCharge<'_>,
+    (cost, result): (Tokens, &TakenCharge),
+    turn: Turn,
+) -> Option<Micros> {
+    // Using credit may close it before the retry, so the hint does not count on any.
+    let needed = cost + pending.policy.share.overdraft;
+    let by_new_lease = Turn::handover(core.pool().lease_latency())
+        + turn.rate.time_for(needed - result.level.min(pending.shape().cap))?;
+    let by_refill = result.rate.time_for(needed - result.level).filter(|_| needed <= result.cap);
+    let has_lease = by_refill.is_some() && result.cap > pending.shape().cap;
+    let in_this = if has_lease { by_refill? } else { turn.begins + by_new_lease };
+    if in_this + RETRY_MARGIN <= turn.ends {
+        return Some(in_this);
+    }
+    (turn.next_begins > turn.ends.or_zero()).then(|| turn.next_begins + by_new_lease)
 }

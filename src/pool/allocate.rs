@@ -6,3 +6,4 @@ pub(super) mod permits;
 pub(super) mod rate;
 pub(super) mod refunds;
 pub(super) mod slots;
+pub(super) mod turns;

@@ -82,9 +82,10 @@ impl Pool {
             Op::RaiseFeatureLevel(level) => self.declare_feature_level(*level, applied),
             Op::AddWitness(add) => applied.policies = Some(self.add_witness(add)),
             Op::RenewLiveness(renewal) => self.renew_liveness(renewal),
-            Op::RequestRate(request) => self.request_rate(request, Keeping::default(), applied),
+            Op::RequestRate(request) => self.request_rate(request, Keeping::default(), None, applied),
+            Op::RequestKept(request, keeping) => self.request_rate(request, **keeping, None, applied),
+            Op::RequestTurn(request, turn) => self.request_rate(request, turn.0, Some(turn.1), applied),
             Op::RequestSlots(request) => self.request_slots(request, applied),
-            Op::RequestKept(request, keeping) => self.request_rate(request, **keeping, applied),
             Op::OpenWindow(open) => self.open_short_window(open),
             Op::RequestLease(request) => self.request_timed(request, None, applied),
             // Allotments replace window leases once all members support them.

@@ -138,12 +138,16 @@ pub enum Op {
     Restart(Box<Restart>),
     /// A region takes, resizes or returns its lease of a sliding limit.
     RequestSlots(Box<SlotRequest>),
+    /// A [`Self::RequestKept`] of a region that takes turns. Any other lease request gives its turn up.
+    RequestTurn(RateRequest, Box<(Keeping, Booking)>),
 }
 
 impl Op {
     #[must_use]
     pub fn as_rate_request(&self) -> Option<&RateRequest> {
-        if let Self::RequestRate(request) | Self::RequestKept(request, _) = self {
+        if let Self::RequestRate(request) | Self::RequestKept(request, _) | Self::RequestTurn(request, _) =
+            self
+        {
             Some(request)
         } else {
             None
@@ -165,6 +169,9 @@ pub(super) const SUBSCRIPTIONS: u32 = 7;
 
 /// From this feature level on, policies choose what a partition costs them.
 pub const SERVES_THROUGH_FAULTS: u32 = 7;
+
+/// From this feature level on, regions take turns with a token bucket that is too small to divide.
+pub(super) const TAKES_TURNS: u32 = 7;
 
 /// From this feature level on, a lease record has its region's balance, which follows the quota's size.
 pub(super) const KEEPS_BALANCES: u32 = 7;
@@ -264,6 +271,15 @@ pub struct Keeping {
     pub own: Part,
     /// Advisory: the most that all regions together should keep.
     pub all: Part,
+}
+
+/// The turn that a region asks for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Booking {
+    /// One of this length, after all others.
+    New(Micros),
+    /// The one that it has booked.
+    Same,
 }
 
 /// Keeps a region live. Ignored until its epoch has named its store's data.

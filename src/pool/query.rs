@@ -10,6 +10,7 @@ pub(super) mod preview;
 pub(super) mod reach;
 pub(super) mod schedules;
 pub(super) mod slots;
+pub(super) mod turns;
 pub(super) mod views;
 pub(super) mod withheld;
 

@@ -128,6 +128,8 @@ pub enum Shortage {
     Waits,
     /// It ends with its incarnation, so nobody knows whether its tokens were spent.
     Forfeit,
+    /// The region has booked a turn, which ends at [`LeaseRecord::expires`].
+    Turn,
 }
 
 impl From<u8> for LeaseFlags {
@@ -135,6 +137,7 @@ impl From<u8> for LeaseFlags {
         let shortage = match byte >> 1 {
             1 => Shortage::Waits,
             2 => Shortage::Forfeit,
+            3 => Shortage::Turn,
             _ => Shortage::None,
         };
         Self { live: byte & 1 != 0, shortage }
@@ -147,6 +150,7 @@ impl From<LeaseFlags> for u8 {
             Shortage::None => 0,
             Shortage::Waits => 1,
             Shortage::Forfeit => 2,
+            Shortage::Turn => 3,
         };
         Self::from(state.live) | shortage << 1
     }
@@ -245,6 +249,16 @@ impl LeaseRecord {
     /// The Raft time at which the pool reclaims the lease, unless it stays or has ended.
     pub(super) fn timed_end(&self) -> Option<Micros> {
         (self.state.live && self.stays_in().is_none()).then_some(self.expires)
+    }
+
+    /// The Raft time at which the region's turn ends, or has ended.
+    pub(super) fn turn_end(&self) -> Option<Micros> {
+        (self.state.shortage == Shortage::Turn && self.stays_in().is_some()).then_some(self.expires)
+    }
+
+    /// Whether the region's turn runs at `raft_time`, or is to come.
+    pub(super) fn is_booked(&self, raft_time: Micros) -> bool {
+        self.turn_end().is_some_and(|end| end > raft_time)
     }
 
     /// The leased rate and burst, without orphans.

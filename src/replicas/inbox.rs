@@ -233,6 +233,7 @@ impl<'a, S: ReplicaLink> Inbox<'a, S> {
         unsent.buckets.push(news);
         unsent.reaches.push(reach);
         unsent.prospects.extend(self.core.pool().prospect(policy, bucket).map(|prospect| (bucket, prospect)));
+        unsent.turns.push(reach.and_then(Reach::turn));
         unsent.used_elsewhere.extend(self.core.pool().used_elsewhere(bucket));
     }
 

@@ -10,7 +10,7 @@ use crate::limiter::demand::DemandSample;
 use crate::limiter::denial_log::Handover;
 use crate::limiter::faults::{Losses, Openings};
 use crate::limiter::meter::{Decisions, MeterReading};
-use crate::pool::{Reach, Resize, SlotProspect};
+use crate::pool::{Reach, Resize, SlotProspect, Turn};
 use crate::quota::amount::{Micros, Rate, Scale, Tokens};
 use crate::quota::bucket::BucketId;
 use crate::quota::calendar::Window;
@@ -174,6 +174,9 @@ pub(super) struct News {
     /// Of those that are sliding limits.
     #[serde(deserialize_with = "if_present")]
     pub prospects: Vec<(BucketId, SlotProspect)>,
+    /// The [`Reach::turn`] of each.
+    #[serde(deserialize_with = "if_present")]
+    pub turns: Vec<Option<Turn>>,
 }
 
 /// See [`BucketDemand`](crate::limiter::demand::BucketDemand).

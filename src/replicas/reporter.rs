@@ -144,9 +144,10 @@ impl<S: ReplicaLink> Reporter<'_, S> {
         if news.has_published || self.pool.member_is_away() {
             self.published.notify_one();
         }
-        let (mut levels, mut reaches) = (Vec::new(), news.reaches.iter());
+        let (mut levels, mut reaches, mut turns) = (Vec::new(), news.reaches.iter(), news.turns.iter());
         for news in &news.buckets {
-            let (reach, one) = (reaches.next().copied().flatten(), one_token(self.core, news.policy));
+            let (turn, one) = (turns.next().copied().flatten(), one_token(self.core, news.policy));
+            let reach = reaches.next().copied().flatten().map(|reach| reach.with_turn(turn));
             if let Some(tracked) =
                 buckets.tracked.get_mut(&news.bucket).filter(|t| t.demand.policy == news.policy)
             {

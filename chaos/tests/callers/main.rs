@@ -17,3 +17,4 @@ mod slow;
 mod spikes;
 mod steady;
 mod support;
+mod turns;

@@ -43,7 +43,7 @@ fn a_spike_after_steady_use_gets_the_burst() {
         let mut sim = three(&strict(10, Second, 100));
         assert_eq!(spike(&mut sim, 1, 95), 95);
         sim.play((0..length).step_by(gap).map(|at| (s(rest) + ms(at), 1)), s(rest) + ms(length));
-        // The other regions keep over three tokens, four may stay empty, and refill is 2% slow.
+        // The other regions keep over three tokens, up to four stay empty, and refill is 2% slow.
         let passed = spike(&mut sim, 1, 100);
         cases.check(passed >= 91, format!("after {rest} s, every {gap} ms for {length} ms: {passed}"));
     }

@@ -293,9 +293,12 @@ impl Exchange {
             Holding::Rate(_) => {
                 let request = LeaseRequest { level: request.level - plan.waiting, ..request };
                 let request = RateRequest { request, debt, refund };
-                match context.keeping.all.is_any() {
-                    true => Op::RequestKept(request, Box::new(context.keeping)),
-                    false => Op::RequestRate(request),
+                match plan.booking {
+                    Some(booking) => Op::RequestTurn(request, Box::new((context.keeping, booking))),
+                    None if context.keeping.all.is_any() => {
+                        Op::RequestKept(request, Box::new(context.keeping))
+                    }
+                    None => Op::RequestRate(request),
                 }
             }
             Holding::Quota(_) => {

@@ -32,6 +32,8 @@ pub(super) struct Outlook<'a> {
     pub(super) last_demand: Micros,
     /// How long the bucket has been denying requests, without a token to spare in between.
     pub(super) denying_for: Micros,
+    /// The cost of callers that keep coming back after denials.
+    pub(super) insisting: Option<Tokens>,
     /// When the demand counts as stopped, unless a request comes first.
     pub(super) stops_at: Micros,
     pub(super) has_refund: bool,
@@ -48,6 +50,9 @@ pub(super) struct Advice {
     pub(super) has_refilled: bool,
     /// Waiting requests may be served without a further lease request.
     pub(super) tokens_may_come: bool,
+    /// When a token bucket's caller who is denied now should be back.
+    pub(super) retry_by: Option<Micros>,
+    pub(super) awaits_turn: bool,
     pub(super) again_at: Option<Micros>,
 }
 

@@ -3,19 +3,22 @@
 //! | a region that | does |
 //! | --- | --- |
 //! | holds more than a lowered limit has | shrinks its lease to fit |
+//! | shares a bucket that is too small to divide | takes `turns` |
 //! | was flooded until a moment ago | returns its lease, but for the kept part |
 //! | sees a claim of another | gives back what exceeds its fair share, and spare tokens; everything if it is idle |
 //! | is below half of its bucket | takes half of what is free, or more if requests wait |
-//! | has used a part of its lease, while the pool is full | swaps its empty burst for twice as much full burst |
+//! | has used some of its lease, beside a full pool | swaps its empty burst for twice as much full burst |
 //! | is about to run out, and finds nothing free | claims spare tokens and its fair share |
 //! | is idle | shrinks its lease to half of the pool or to one request, or less if the bucket refills slowly |
 //! | is idle, and holds other tokens of a slow bucket than its record shows | says so |
 //! | may be cut off | returns nothing of its kept part |
 
+mod turns;
+
 use super::debts;
 use super::outlook::{Advice, IDLE_AFTER, Outlook};
 use super::types::{Chore, Holding, LeasePlan};
-use crate::pool::RateView;
+use crate::pool::{RateView, TurnsView};
 use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::bucket::Hold;
 use crate::quota::policy::empty_burst_max;
@@ -50,13 +53,15 @@ const OVERLOAD_REQUESTS: i64 = 4;
 const FLOOD_STOPS_WITHIN: Micros = Micros::millis(50);
 /// Requests wait for the region's own refill if it serves them within this time.
 const REFILL_WAIT_MAX: Micros = Micros::seconds(1);
-/// Regions take turns of this length with a burst that is too small to share.
-const TURN: Micros = Micros::seconds(1);
+/// A claim takes a whole lease from its region's callers only once they have had this long to use it.
+const GRACE: Micros = Micros::seconds(1);
 
 /// One evaluation of a bucket.
 struct Planner<'a> {
     o: &'a Outlook<'a>,
     view: RateView,
+    /// `None` unless other regions use the bucket.
+    turns: Option<TurnsView>,
     /// The lease's rate and burst.
     rate: Rate,
     burst: Tokens,
@@ -74,17 +79,7 @@ struct Planner<'a> {
 
 pub(super) fn advise(o: &Outlook<'_>) -> Advice {
     let Some(p) = Planner::new(o) else { return Advice::default() };
-    let rules = [
-        Planner::fit,
-        Planner::pass_on,
-        Planner::give,
-        Planner::take,
-        Planner::swap,
-        Planner::report,
-        Planner::rest,
-        Planner::update_record,
-    ];
-    let wanted = rules.iter().find_map(|rule| rule(&p));
+    let (wanted, turn) = (p.plan(), p.turn());
     let plan = wanted.and_then(|plan| p.sparing_kept(plan));
     // No event tells a bucket that its region is heard again.
     let postponed_to = (wanted != plan).then_some(o.s.now + IDLE_AFTER);
@@ -93,7 +88,8 @@ pub(super) fn advise(o: &Outlook<'_>) -> Advice {
     let stops_at = p.is_overloaded().then_some(o.stops_at);
     // No event tells of refill that pays a debt, so a timer checks whether the lease may shrink by now.
     let debt_at = p.debt_due_at().map(|at| if at > o.s.now { at } else { o.s.now + IDLE_AFTER });
-    let timers = [refill, Some(idle_at), stops_at, debt_at, postponed_to];
+    let turn_at = turn.map(|turn| o.s.now + if turn.begins.is_positive() { turn.begins } else { turn.ends });
+    let timers = [refill, turn_at, Some(idle_at), stops_at, debt_at, postponed_to];
     let promised = if p.is_record_stale() { None } else { p.promised() };
     Advice {
         plan,
@@ -101,6 +97,8 @@ pub(super) fn advise(o: &Outlook<'_>) -> Advice {
         least_claim: p.least_claim(),
         has_refilled: refill.is_some() && o.s.level >= o.largest_cost.min(o.s.waiting()),
         tokens_may_come: refill.is_some() || p.awaits_returns(),
+        retry_by: p.retry_by(),
+        awaits_turn: p.awaited_turn().is_some(),
         again_at: timers.into_iter().flatten().filter(|at| *at > o.s.now).min(),
     }
 }
@@ -119,7 +117,29 @@ impl<'a> Planner<'a> {
         let demand = if is_scattered || is_slow && has_tokens() { Rate::ZERO } else { o.demand };
         let (view, ahead) = (view(demand)?, Tokens::whole(o.ahead(o.demand.min(division.rate)).floor()));
         let (rate, burst) = o.exchange.held(s.now);
-        Some(Self { o, view, rate, burst, demand, ahead, fills_slowly, is_slow, is_scattered })
+        let turns = || s.pool.turns(s.policy, s.bucket, s.raft_time(), (s.region, o.largest_cost));
+        let turns = view.is_shared.then(turns).flatten();
+        Some(Self { o, view, turns, rate, burst, demand, ahead, fills_slowly, is_slow, is_scattered })
+    }
+
+    /// The plan of the first rule that applies.
+    fn plan(&self) -> Option<LeasePlan> {
+        if let Some(turn) = self.turn() {
+            return self.follow(turn);
+        }
+        let rules = [
+            Self::fit,
+            Self::book_turn,
+            Self::stand_aside,
+            Self::pass_on,
+            Self::give,
+            Self::take,
+            Self::swap,
+            Self::report,
+            Self::rest,
+            Self::update_record,
+        ];
+        rules.iter().find_map(|rule| rule(self))
     }
 
     /// The burst of the lease's kept part.
@@ -230,11 +250,11 @@ impl<'a> Planner<'a> {
 
     /// Answers the claims of other regions.
     fn give(&self) -> Option<LeasePlan> {
-        if !self.view.is_claimed() || !self.burst.is_positive() {
+        if !self.view.is_claimed() || self.view.is_booked_elsewhere || !self.burst.is_positive() {
             return None;
         }
         let is_urgent = self.view.lacked_elsewhere.is_positive();
-        if is_urgent && self.is_unused() || self.is_turn_over() {
+        if is_urgent && self.is_unused() || self.must_make_room() {
             return Some(LeasePlan { is_urgent, ..self.o.plan(Holding::Rate(Hold::RESERVE), Rate::ZERO) });
         }
         let tokens = self.tokens_to_give();
@@ -246,7 +266,7 @@ impl<'a> Planner<'a> {
     /// Whether callers have stopped, or come too rarely to need a lease, and have left no debt for it to pay.
     fn is_unused(&self) -> bool {
         let o = self.o;
-        let is_rare = o.demand.during(TURN) < o.largest_cost.percent(25) && o.s.now >= o.last_demand + TURN;
+        let is_rare = o.demand.during(GRACE) < o.largest_cost.percent(25) && o.s.now >= o.last_demand + GRACE;
         o.s.queued == Tokens::ZERO && !o.s.debt().is_positive() && (is_rare || o.demand == Rate::ZERO)
     }
 
@@ -255,11 +275,11 @@ impl<'a> Planner<'a> {
         self.o.largest_cost.percent(ROOM_PERCENT) - self.o.s.share.burst
     }
 
-    /// Whether the burst is too small to share, and it is another region's turn.
-    fn is_turn_over(&self) -> bool {
+    /// Whether the burst is too small to share, and a request elsewhere needs it.
+    fn must_make_room(&self) -> bool {
         let (o, view) = (self.o, &self.view);
-        let must_take_turns = view.room_lacked_elsewhere > view.free_burst && view.due < self.room();
-        must_take_turns && (o.s.queued == Tokens::ZERO || o.s.now >= o.exchange.requested_at() + TURN)
+        let is_too_small = view.room_lacked_elsewhere > view.free_burst && view.due < self.room();
+        is_too_small && (o.s.queued == Tokens::ZERO || o.s.now >= o.exchange.requested_at() + GRACE)
     }
 
     /// The spare tokens for callers in other regions, unless they are too few to help.
@@ -324,7 +344,8 @@ impl<'a> Planner<'a> {
         let (o, s, view) = (self.o, self.o.s, &self.view);
         let is_low = s.level < self.swap_below()? && o.is_used_since_request();
         let is_heard = !s.is_cut_off && o.exchange.unanswered().is_none();
-        if !is_low || !is_heard || view.free_tokens < view.free_burst {
+        let is_soon_full = view.free_tokens + o.ahead(view.whole.0) >= view.free_burst;
+        if !is_low || !is_heard || !is_soon_full {
             return None;
         }
         let empty = (self.burst - self.spare()).min(view.free_burst);

@@ -1,6 +1,6 @@
 //! The borrower's inputs and outputs, in the order of the protocol.
 
-use crate::pool::{Keeping, Pool, RegionId, Stamp};
+use crate::pool::{Booking, Keeping, Pool, RegionId, Stamp};
 use crate::quota::amount::{Micros, Rate, Scale, Tokens};
 use crate::quota::bucket::{BucketId, Forecast, Hold, Lease};
 use crate::quota::policy::Share;
@@ -160,6 +160,7 @@ pub struct LeasePlan {
     pub is_urgent: bool,
     /// See [`SlotRequest::is_denying`](crate::pool::SlotRequest::is_denying).
     pub is_denying: bool,
+    pub booking: Option<Booking>,
 }
 
 impl LeasePlan {
@@ -178,6 +179,7 @@ impl LeasePlan {
             serves_waiting,
             is_urgent,
             is_denying: false,
+            booking: None,
         }
     }
 }

@@ -6,9 +6,9 @@
 //! it in their own copies of the pool and give something back, which the same entry passes on.
 
 use super::offer::{Answer, max_min, note_demand};
-use super::refunds;
+use super::{refunds, turns};
 use crate::pool::capacity::PoolCapacity;
-use crate::pool::entry::{KEEPS_BALANCES, Keeping, LeaseRequest, RateRequest, RegionId};
+use crate::pool::entry::{Booking, KEEPS_BALANCES, Keeping, LeaseRequest, RateRequest, RegionId};
 use crate::pool::ledger::{Breach, Ledger, Sender};
 use crate::pool::record::{LeaseFlags, LeaseRecord, Need, Tenure};
 use crate::quota::amount::{Micros, Rate, Tokens};
@@ -26,7 +26,7 @@ const HEADROOM_PERCENT: i64 = 125;
 pub(in crate::pool) fn answer(
     capacity: &PoolCapacity<'_>,
     ledger: &mut Ledger,
-    (RateRequest { request, debt, refund }, keeping): (&RateRequest, Keeping),
+    (RateRequest { request, debt, refund }, keeping, booking): (&RateRequest, Keeping, Option<Booking>),
     (sender, incarnation): (Sender, Incarnation),
 ) -> Option<Answer> {
     let (now, before) = (ledger.at, ledger.level.tokens);
@@ -45,10 +45,16 @@ pub(in crate::pool) fn answer(
     (record.offer_rate, record.granted) = (record.rate, Tokens::ZERO);
     record.clear_debt();
     note_demand(record, capacity, now, demand, claims(request.shortfall.max(*debt)), request.largest_cost);
+    if let Some(booking) = booking
+        && sender.is_active
+    {
+        turns::book(capacity, ledger, request.region, booking);
+    }
 
     let granted = |ledger: &Ledger| ledger.records.iter().map(|record| record.granted).sum::<Tokens>();
     let granted_before = granted(ledger);
-    let mut regions = serve_claims(capacity, ledger, (request.region, claims(request.want)));
+    let mut regions = turns::serve(capacity, ledger, request.region)
+        .unwrap_or_else(|| serve_claims(capacity, ledger, (request.region, claims(request.want))));
     if sender.is_active {
         ledger.keep(request.region, keeping.all);
     }
@@ -131,20 +137,11 @@ fn serve_claims(
     );
     let stock = max_min((level - spent).0, bursts.iter().copied());
     for (at, ((burst, urgent), stock)) in bursts.into_iter().zip(urgent).zip(stock).enumerate() {
-        let free_rate = if ledger.frozen { Rate::ZERO } else { ledger.free(capacity).0.or_zero() };
         let (burst, tokens) = (Tokens(urgent) + Tokens(burst), Tokens(urgent) + Tokens(stock));
-        let Some(record) =
-            ledger.records.get_mut(at).filter(|r| burst.is_positive() || r.region == requester)
-        else {
-            continue;
-        };
-        let rate = (rate_for(capacity, record.burst + burst) - record.rate).or_zero().min(free_rate);
-        grant(record, (rate, burst), tokens);
-        if record.region != requester {
-            record.push = record.push.saturating_add(1);
-            regions.push(record.region);
+        let Some(region) = ledger.records.get(at).map(|record| record.region) else { continue };
+        if burst.is_positive() || region == requester {
+            regions.extend(lease(capacity, ledger, (region, requester), (burst, tokens)));
         }
-        ledger.level.tokens -= tokens;
     }
     ledger.clip(capacity);
     regions
@@ -163,6 +160,23 @@ fn passed_over(ledger: &Ledger) -> Vec<RegionId> {
         !fits
     });
     claims.into_iter().map(|record| record.region).collect()
+}
+
+/// Adds free `burst` to the region's lease, with its part of the rate and these `tokens`. Returns the region
+/// if that is a push, and no answer to its request.
+pub(super) fn lease(
+    capacity: &PoolCapacity<'_>,
+    ledger: &mut Ledger,
+    (region, requester): (RegionId, RegionId),
+    (burst, tokens): (Tokens, Tokens),
+) -> Option<RegionId> {
+    let free_rate = if ledger.frozen { Rate::ZERO } else { ledger.free(capacity).0.or_zero() };
+    let (record, is_push) = (ledger.record_mut(region)?, region != requester);
+    let rate = (rate_for(capacity, record.burst + burst) - record.rate).or_zero().min(free_rate);
+    grant(record, (rate, burst), tokens);
+    record.push = record.push.saturating_add(is_push.into());
+    ledger.level.tokens -= tokens;
+    is_push.then_some(region)
 }
 
 fn grant(record: &mut LeaseRecord, (rate, burst): (Rate, Tokens), tokens: Tokens) {

@@ -6,7 +6,7 @@ use crate::pool::allocate::offer::Answer;
 use crate::pool::allocate::{allotments, permits, rate, slots};
 use crate::pool::capacity::PoolCapacity;
 use crate::pool::entry::{
-    Applied, Keeping, LeaseRequest, RateRequest, RenewLiveness, SERVES_THROUGH_FAULTS, SlotRequest,
+    Applied, Booking, Keeping, LeaseRequest, RateRequest, RenewLiveness, SERVES_THROUGH_FAULTS, SlotRequest,
     WindowLeaseRequest,
 };
 use crate::pool::ledger::{Ledger, Sender};
@@ -40,7 +40,13 @@ impl Pool {
     }
 
     /// Answers a live region. One may return its lease even if the policy no longer leases anything.
-    pub(super) fn request_rate(&mut self, op: &RateRequest, keeping: Keeping, applied: &mut Applied) {
+    pub(super) fn request_rate(
+        &mut self,
+        op: &RateRequest,
+        keeping: Keeping,
+        booking: Option<Booking>,
+        applied: &mut Applied,
+    ) {
         let LeaseRequest { region, epoch, policy, bucket, .. } = op.request;
         let since = self.cluster.datasets.first_epoch_with_data(region, epoch);
         let Some((since, incarnation)) = since.zip(self.cluster.liveness.incarnation(region)) else { return };
@@ -57,7 +63,7 @@ impl Pool {
         }
         let sender = self.sender(&op.request, since);
         self.answer_with(&op.request, None, applied, |capacity, ledger| {
-            rate::answer(capacity, ledger, (op, keeping), (sender, incarnation))
+            rate::answer(capacity, ledger, (op, keeping, booking), (sender, incarnation))
         });
     }
 

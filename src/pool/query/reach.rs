@@ -1,6 +1,7 @@
 //! Estimates the tokens that a region would get by waiting for leases.
 
 use super::slots::{SlotSight, SlotView};
+use super::turns::Turn;
 use super::views;
 use crate::bugs::{Bug, planted};
 use crate::pool::Pool;
@@ -36,6 +37,9 @@ pub struct Reach {
     /// The permits that are leased to data which a store has lost, and the time until they are free. For a
     /// token bucket: the burst that silent regions keep, and what their leases may have held when they ended.
     lost: (Tokens, Micros),
+    /// It travels beside the rest, whose encoding replicas of 0.3.0 read.
+    #[serde(skip)]
+    turn: Option<Turn>,
 }
 
 /// A region's last lease request, as far as it tells which tokens are on their way.
@@ -122,6 +126,7 @@ impl Sight<'_> {
             granted: Some(own.map(|own| (own.seq, own.granted)).unwrap_or_default()),
             room,
             is_reset: false,
+            turn: Turn::of(capacity, ledger, self.me),
             lost: if capacity.permits { lost_permits(pool, ledger) } else { (stranded.sum(), Micros::ZERO) },
         }
     }
@@ -201,6 +206,17 @@ impl Reach {
     #[must_use]
     pub fn stranded(self) -> Tokens {
         self.lost.0
+    }
+
+    /// The region's turn with a token bucket.
+    #[must_use]
+    pub fn turn(self) -> Option<Turn> {
+        self.turn
+    }
+
+    #[must_use]
+    pub fn with_turn(self, turn: Option<Turn>) -> Self {
+        Self { turn, ..self }
     }
 
     /// The time until more than this many permits can be had, if the others were lost with a store's data.

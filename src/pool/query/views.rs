@@ -37,6 +37,8 @@ pub struct RateView {
     pub room_lacked_elsewhere: Tokens,
     /// Another region has just asked in vain for its fair share.
     pub is_short_elsewhere: bool,
+    /// Another region has booked a turn.
+    pub is_booked_elsewhere: bool,
     /// The tokens that this region has just asked for in vain.
     pub lacked_here: Tokens,
     /// The tokens that other regions think this one has beyond its reserve.
@@ -157,6 +159,7 @@ impl Pool {
             lacked_elsewhere: others().map(|r| rate::lacks(&ledger, r)).sum(),
             room_lacked_elsewhere: lacking().map(room).max().unwrap_or_default(),
             is_short_elsewhere: others().zip(&attainable).any(is_short),
+            is_booked_elsewhere: others().any(|r| r.is_booked(ledger.at)),
             lacked_here: own.map_or(Tokens::ZERO, |r| rate::lacks(&ledger, r)),
             spare_on_record: own.map_or(Tokens::ZERO, |r| spare(&ledger, r)),
         })
@@ -225,9 +228,12 @@ impl Pool {
 }
 
 /// The tokens that a record's region probably has beyond its reserve: what it last reported, and the refill
-/// since that its demand has left.
+/// since that its demand has left. In a turn it leaves none.
 pub(in crate::pool) fn spare(ledger: &Ledger, record: &LeaseRecord) -> Tokens {
-    let age = ledger.at - record.requested_at;
+    if record.is_booked(ledger.at) {
+        return Tokens::ZERO;
+    }
+    let age = ledger.at - record.turn_end().unwrap_or_default().max(record.requested_at);
     let refilled = record.rate.during(age) - record.demand.min(record.rate).during(age.min(DEMAND_KNOWN_FOR));
     (record.unspent() + refilled).min(record.burst).or_zero()
 }

@@ -57,7 +57,7 @@ pub fn advance(share: Tokens, length: Micros, scale: Scale) -> Tokens {
 #[must_use]
 pub fn empty_burst_max(pool: Tokens, cost: Tokens) -> Tokens {
     const PERCENT: i64 = 3;
-    const REQUESTS: i64 = 4;
+    const REQUESTS: i64 = 3;
     pool.percent(PERCENT).max(cost.mul_div(REQUESTS, 1))
 }
 

@@ -11,7 +11,7 @@ use super::wire::{
 };
 use crate::pool::tests::customers;
 use crate::pool::{
-    Ack, AddRegion, Applied, ChangeNote, ClockReport, DescribeDataset, Entry, FollowGateway,
+    Ack, AddRegion, Applied, Booking, ChangeNote, ClockReport, DescribeDataset, Entry, FollowGateway,
     FoundWithWitnesses, Gaps, GatewayConfig, GiveBack, Join, Keeping, LeaseRequest, LendReserve, NameDataset,
     OfferDataset, Op, OpenWindow, PolicyOutcome, RateRequest, Recounted, RegionId, RemoveRegion,
     RenewLiveness, ResetBucket, ResetNote, ResetRefusal, SetBucket, SetPolicies, SlotRequest, Stamp,
@@ -110,6 +110,7 @@ fn proposals_match_their_samples() {
     samples.check("propose-recovery", &propose(recovery()));
     samples.check("propose-kept-lease", &propose(kept_lease()));
     samples.check("propose-slots", &propose(slots()));
+    samples.check("propose-turns", &propose(turns()));
     let order = ResetNote::of_order("fail-open of `p` was ended".into(), ChangeNote::default());
     samples.check("propose-order", &propose(vec![Op::NoteOrder(Box::new(order))]));
     samples.check("propose-subscriptions", &propose(crate::pool::tests::customers::subscription_ops()));
@@ -315,6 +316,12 @@ fn slots() -> Vec<Op> {
         waiting,
         ..Default::default()
     }))]
+}
+
+fn turns() -> Vec<Op> {
+    let request = || RateRequest { request: lease_request(), ..RateRequest::default() };
+    let op = |booking| Op::RequestTurn(request(), Box::new((Keeping::default(), booking)));
+    vec![op(Booking::New(Micros::seconds(4))), op(Booking::Same)]
 }
 
 /// Operations of feature level 6.

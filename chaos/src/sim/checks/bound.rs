@@ -128,7 +128,7 @@ impl BoundChecker {
         let (version, level) = (inner.pool.version(), inner.pool.cluster().feature_level());
         let resets = ResetEffect::of_entry(&inner.pool, term, entry);
         let applied = inner.pool.apply(term, entry);
-        let stays = |op: &&Op| matches!(op, Op::RequestRate(_) | Op::RequestKept(..));
+        let stays = |op: &&Op| op.as_rate_request().is_some();
         inner.counts.staying += entry.ops.iter().filter(stays).count() as u64;
         inner.counts.upgrades += u64::from(inner.pool.cluster().feature_level() > level);
         inner.counts.commits += 1;

@@ -463,6 +463,7 @@ impl SmallRaft {
                     | Op::RequestRate(_)
                     | Op::RequestKept(..)
                     | Op::RequestSlots(_)
+                    | Op::RequestTurn(..)
                     | Op::RequestAllotment(_)
                     | Op::RenewLiveness(_)
             )

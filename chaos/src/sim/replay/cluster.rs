@@ -33,6 +33,7 @@ pub fn start(
         }
         region.machine.clocks().wall = Clock::reading(setup.wall_start.unwrap_or_default());
         region.start(&world.consensus);
+        region.start_others(&world.consensus);
         let store = Arc::clone(&region.store);
         tokio::spawn(async move {
             loop {

@@ -88,6 +88,23 @@ impl Script {
     /// # Errors
     /// If the policy has no limit, or the simulation cannot be set up.
     pub fn start(policy: Policy, round_trips: &[Vec<i64>], seed: u64) -> anyhow::Result<Self> {
+        Self::start_with(policy, round_trips, seed, Options::default())
+    }
+
+    /// Like [`Self::start`], but each region's requests go to its member and to two replicas in turn.
+    ///
+    /// # Errors
+    /// As for [`Self::start`].
+    pub fn with_replicas(policy: Policy, round_trips: &[Vec<i64>], seed: u64) -> anyhow::Result<Self> {
+        Self::start_with(policy, round_trips, seed, Options { replicas: true, ..Options::default() })
+    }
+
+    fn start_with(
+        policy: Policy,
+        round_trips: &[Vec<i64>],
+        seed: u64,
+        options: Options,
+    ) -> anyhow::Result<Self> {
         let (runtime, rng) = (cluster::runtime()?, SimRng::new(seed));
         let name = &*policy.name;
         let bucket = bucket_id(name, [(name, VALUE)]);
@@ -100,7 +117,7 @@ impl Script {
         };
         let world = runtime.block_on(async {
             let delay = |from: usize, to: usize| Micros::millis(round_trips[from][to]).percent(50);
-            let world = cluster::start(rng, &setup, Options { quotas: true, ..Options::default() }, delay)?;
+            let world = cluster::start(rng, &setup, Options { quotas: true, ..options }, delay)?;
             world.consensus.force_election(0);
             world.time.until(START).await;
             anyhow::Ok(world)

@@ -1,0 +1,65 @@
+//! What a bucket's recent denials say about its callers.
+
+use crate::quota::amount::{Micros, Tokens};
+
+/// Callers insist once they have come back after this many denials in a row, and for this long.
+const INSISTING_DENIALS: u8 = 3;
+const INSISTING_FOR: Micros = Micros::seconds(2);
+/// That time doubles up to this whenever they stay away from their first turn, which served nobody.
+const INSISTING_FOR_MAX: Micros = Micros::seconds(16);
+
+#[derive(Clone, Debug)]
+pub(super) struct Denials {
+    /// When the bucket first denied a request after it last had a token to spare.
+    pub(super) since: Option<Micros>,
+    streak: Streak,
+    /// How long a streak must last.
+    required: Micros,
+}
+
+/// Denials, each of which came by the time that a retry of the one before was due.
+#[derive(Clone, Copy, Debug, Default)]
+struct Streak {
+    count: u8,
+    first_at: Micros,
+    last_at: Micros,
+    retry_by: Micros,
+    /// Of the last denial.
+    cost: Tokens,
+    has_booked: bool,
+}
+
+impl Default for Denials {
+    fn default() -> Self {
+        Self { since: None, streak: Streak::default(), required: INSISTING_FOR }
+    }
+}
+
+impl Denials {
+    /// Counts the denial of a request that came `at` this time. One large request among small ones begins a
+    /// streak of its own.
+    pub(super) fn add(&mut self, at: Micros, cost: Tokens, retry_by: Micros) {
+        let before = self.streak;
+        if at > before.retry_by && before.has_booked {
+            let has_used_turns = before.last_at - before.first_at > self.required + INSISTING_FOR_MAX;
+            let doubled = (self.required + self.required).min(INSISTING_FOR_MAX);
+            self.required = if has_used_turns { INSISTING_FOR } else { doubled };
+        }
+        if at > before.retry_by || cost > before.cost + before.cost && !before.has_booked {
+            self.streak = Streak { first_at: at, ..Streak::default() };
+        }
+        let count = self.streak.count.saturating_add(u8::from(at != self.streak.last_at));
+        self.streak = Streak { count, last_at: at, retry_by, cost, ..self.streak };
+    }
+
+    /// Notes that the callers have a turn, and need not be back before `retry_by`.
+    pub(super) fn await_turn(&mut self, retry_by: Micros) {
+        (self.streak.has_booked, self.streak.retry_by) = (true, self.streak.retry_by.max(retry_by));
+    }
+
+    /// The cost of callers that keep coming back, and would use all the refill that they could get.
+    pub(super) fn insisting(&self, now: Micros) -> Option<Tokens> {
+        let Streak { count, first_at, last_at, retry_by, cost, .. } = self.streak;
+        (count >= INSISTING_DENIALS && last_at - first_at >= self.required && now <= retry_by).then_some(cost)
+    }
+}
