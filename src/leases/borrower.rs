@@ -56,6 +56,8 @@ const WAITING_GAP: Micros = Micros::millis(20);
 const CROWD_GAP: Micros = Micros::millis(10);
 /// Requests wait for a lease request that is held back for at most this long.
 const HELD_BACK_MAX: Micros = Micros::millis(500);
+/// Requests that come after this much silence are a new spike, not the same flood.
+const LULL: Micros = Micros::millis(500);
 
 /// A region's side of one bucket. Times are on the daemon's monotonic clock.
 #[derive(Clone, Debug)]
@@ -102,6 +104,9 @@ impl Borrower {
     /// Records the tokens `offered` since the previous call, admitted or not, and the `largest` single cost.
     /// Replicas report theirs up to `lag` late. Call this before every [`Self::consider`].
     pub fn observe(&mut self, now: Micros, offered: Tokens, largest: Tokens, lag: Micros) {
+        if now - self.demand.last() > LULL {
+            self.denials.iter_mut().for_each(|denials| denials.resumed_at = now);
+        }
         self.demand.add(now, offered, largest, lag);
     }
 
@@ -116,9 +121,6 @@ impl Borrower {
         let denying_since = self.denials.as_ref().and_then(|denials| denials.since);
         let denying_for = denying_since.map_or(Micros::ZERO, |since| self.demand.last() - since);
         let demand = self.demand.rate(s.now);
-        if s.level >= s.queued + largest_cost + demand.during(WAITING_GAP) && !self.demand.is_pausing(s.now) {
-            self.denials.iter_mut().for_each(|denials| denials.since = None);
-        }
         self.exchange.expire(s.now);
         self.refunds.confirm(s.pool.record(s.bucket, s.region), s.pool.raft_time());
         let outlook = Outlook {
@@ -130,6 +132,10 @@ impl Borrower {
             last_demand: self.demand.last(),
             denying_for,
             insisting: self.denials.as_ref().and_then(|denials| denials.insisting(s.now)),
+            busy_for: self
+                .denials
+                .as_ref()
+                .map_or(Micros::ZERO, |denials| denying_for.min(self.demand.last() - denials.resumed_at)),
             stops_at: self.demand.stops_at(),
             has_refund: !self.refunds.is_empty() && !s.is_cut_off,
             chore: self.chore.or_else(|| self.exchange.has_lost_return(s).then_some(Chore::Renew)),
@@ -140,6 +146,10 @@ impl Borrower {
             Kind::Quota => quota::advise(&outlook),
             Kind::Permits => permits::advise(&outlook),
         };
+        let has_spare = s.level >= s.queued + largest_cost + demand.during(WAITING_GAP);
+        if has_spare && !self.demand.is_pausing(s.now) && !advice.is_flooded {
+            self.denials.iter_mut().for_each(|denials| denials.since = None);
+        }
         if advice.plan.is_none() {
             self.chore = None;
         }

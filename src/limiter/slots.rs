@@ -162,8 +162,12 @@ impl<'a> Answer<'a> {
     fn time_to_gain(&self, tokens: Tokens) -> Option<Micros> {
         // Slots that have freed ahead of the region's own forecast must not count twice.
         let early = (self.prospect.here.occupied_at(self.age) - self.occupied_here()).or_zero();
-        let with_own =
-            Forecast::joined([self.gains(), &self.prospect.here]).when_freed(tokens + early, self.age);
+        // Nor may those that it has used again.
+        let here = self
+            .prospect
+            .here
+            .converted(|at| if at > self.age { at.max(self.age + self.result.slots.next_free) } else { at });
+        let with_own = Forecast::joined([self.gains(), &here]).when_freed(tokens + early, self.age);
         Some(with_own.into_iter().chain(self.gains().when_freed(tokens, self.age)).min()? - self.age)
     }
 

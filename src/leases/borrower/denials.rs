@@ -12,6 +12,8 @@ const INSISTING_FOR_MAX: Micros = Micros::seconds(16);
 pub(super) struct Denials {
     /// When the bucket first denied a request after it last had a token to spare.
     pub(super) since: Option<Micros>,
+    /// When requests last resumed after a lull.
+    pub(super) resumed_at: Micros,
     streak: Streak,
     /// How long a streak must last.
     required: Micros,
@@ -31,7 +33,7 @@ struct Streak {
 
 impl Default for Denials {
     fn default() -> Self {
-        Self { since: None, streak: Streak::default(), required: INSISTING_FOR }
+        Self { since: None, resumed_at: Micros::ZERO, streak: Streak::default(), required: INSISTING_FOR }
     }
 }
 

@@ -34,6 +34,8 @@ pub(super) struct Outlook<'a> {
     pub(super) denying_for: Micros,
     /// The cost of callers that keep coming back after denials.
     pub(super) insisting: Option<Tokens>,
+    /// The part of `denying_for` since the last lull in the requests.
+    pub(super) busy_for: Micros,
     /// When the demand counts as stopped, unless a request comes first.
     pub(super) stops_at: Micros,
     pub(super) has_refund: bool,
@@ -48,6 +50,8 @@ pub(super) struct Advice {
     pub(super) low_water: Tokens,
     pub(super) least_claim: Tokens,
     pub(super) has_refilled: bool,
+    /// Tokens to spare are no sign that the denials are over.
+    pub(super) is_flooded: bool,
     /// Waiting requests may be served without a further lease request.
     pub(super) tokens_may_come: bool,
     /// When a token bucket's caller who is denied now should be back.

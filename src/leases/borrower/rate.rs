@@ -92,6 +92,7 @@ pub(super) fn advise(o: &Outlook<'_>) -> Advice {
     let timers = [refill, turn_at, Some(idle_at), stops_at, debt_at, postponed_to];
     let promised = if p.is_record_stale() { None } else { p.promised() };
     Advice {
+        is_flooded: false,
         plan,
         low_water: p.half().max(p.least()).max(promised.max(p.swap_below()).unwrap_or_default()),
         least_claim: p.least_claim(),

@@ -4,6 +4,7 @@
 //! | a region that | does |
 //! | --- | --- |
 //! | holds more than a lowered limit has | shrinks its lease to fit, occupied or not |
+//! | was starved, and has just got slots | keeps them for its caller's retry |
 //! | sees a claim of another | returns free slots, and occupied ones if the other is starved |
 //! | has less than half of its stock | fills it, from half of what is free |
 //! | lacks slots for a request | claims them, if the forecasts show enough |
@@ -41,11 +42,16 @@ struct Planner<'a> {
 pub(super) fn advise(o: &Outlook<'_>) -> Advice {
     let Some(p) = Planner::new(o) else { return Advice::default() };
     let rules = [Planner::fit, Planner::give, Planner::take, Planner::report, Planner::rest];
-    let plan = rules.iter().find_map(|rule| rule(&p));
+    let plan = if p.awaits_retry() { p.fit() } else { rules.iter().find_map(|rule| rule(&p)) };
     // A return that never arrives would take from a region what it lives on in a partition.
     let may_be_lost =
         o.s.is_cut_off || o.exchange.unanswered().is_some() && !o.exchange.awaits_answer(o.s.now);
-    let timers = [p.report_at(), Some(p.idle_at()), p.is_overloaded().then_some(o.stops_at)];
+    let timers = [
+        p.awaits_retry().then_some(o.s.now + SERVED_WITHIN),
+        p.report_at(),
+        Some(p.idle_at()),
+        p.is_overloaded().then_some(o.stops_at),
+    ];
     let reported_below =
         if p.report_at().is_some() { Tokens::ZERO } else { p.view.level_on_record - p.tolerance() };
     Advice {
@@ -53,6 +59,7 @@ pub(super) fn advise(o: &Outlook<'_>) -> Advice {
             .map(|plan| if may_be_lost { LeasePlan { hold: plan.hold.everything(), ..plan } } else { plan }),
         low_water: p.low().max(reported_below),
         least_claim: if p.is_overloaded() { Tokens::MAX } else { Tokens::ZERO },
+        is_flooded: p.is_overloaded() && o.demand.during(p.view.window) > p.view.whole,
         tokens_may_come: p.awaits_returns() && !p.is_overloaded(),
         again_at: timers.into_iter().flatten().filter(|at| *at > o.s.now).min(),
         ..Advice::default()
@@ -85,10 +92,16 @@ impl<'a> Planner<'a> {
         (self.o.s.share.burst + self.stock).percent(50).max(self.least())
     }
 
+    /// Passed on at once, the slots of a turn would circle among starved regions unused.
+    fn awaits_retry(&self) -> bool {
+        let o = self.o;
+        self.view.has_turn && o.s.level >= o.largest_cost && o.s.level < o.requests(2) && o.chore.is_none()
+    }
+
     fn is_overloaded(&self) -> bool {
         let o = self.o;
         let is_frequent = o.demand.during(STARVED_AFTER) >= o.requests(OVERLOAD_REQUESTS);
-        o.denying_for > STARVED_AFTER && is_frequent && o.s.now < o.stops_at
+        o.busy_for > STARVED_AFTER && is_frequent && o.s.now < o.stops_at
     }
 
     /// A plan that keeps at most this `lease` and these `free` slots. It repeats the claim of waiting
@@ -197,14 +210,19 @@ impl<'a> Planner<'a> {
         if s.is_cut_off || is_unaided || s.pool.regions().len() == 1 {
             return None;
         }
-        let has_spent = (o.is_used_since_request() || s.denied.is_positive())
+        // Slots free unseen, so an empty bucket soon seems to have spent more than its record shows.
+        let is_fresh = s.level.is_positive() || s.now <= o.last_demand + IDLE_AFTER;
+        let has_spent = is_fresh
+            && (o.is_used_since_request() || s.denied.is_positive())
             && s.level < view.level_on_record - self.tolerance();
         if !(has_spent || o.has_refund || view.awaited.is_positive()) {
             return None;
         }
         // Other regions would wait in vain, or deny what a refund has freed.
         let is_scarce = view.room + view.level_on_record.min(s.level) < self.least() + self.least();
-        let is_due_now = is_scarce && !self.is_overloaded() || !o.exchange.has_asked();
+        let is_understated = view.awaited.is_positive() && s.level > view.level_on_record - view.awaited;
+        let is_due_now =
+            (is_scarce || is_understated || o.has_refund) && !self.is_overloaded() || !o.exchange.has_asked();
         let soonest = if s.waiting().is_positive() { s.now + SERVED_WITHIN } else { s.now };
         Some(if is_due_now { soonest } else { o.exchange.requested_at() + REPORT_WITHIN })
     }

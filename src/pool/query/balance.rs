@@ -73,12 +73,20 @@ impl Pool {
     pub fn balance(&self, policy: u32, bucket: BucketId, raft_time: Micros) -> Option<LedgerBalance> {
         let (capacity, ledger) =
             self.ledger_at(policy, bucket, raft_time).filter(|(c, _)| c.division.pooled)?;
-        let leased =
-            self.members().map(|m| ledger.record(m.id).map(LeaseRecord::liability).unwrap_or_default());
+        let (free, mut free_burst) = ledger.free(&capacity);
+        // Slots that are occupied beyond the pool are a debt, which nobody has leased.
+        let mut leased_by = |record: &LeaseRecord| {
+            let (rate, burst) = record.liability();
+            let unleased = if record.slots.is_some() { burst - record.burst } else { Tokens::ZERO };
+            let debt = unleased.min(-free_burst).or_zero();
+            free_burst += debt;
+            (rate, burst - debt)
+        };
+        let leased: Vec<_> =
+            self.members().map(|m| ledger.record(m.id).map(&mut leased_by).unwrap_or_default()).collect();
         // In an older log, even a void loan may still back a lease.
         let lent: Rate = capacity.loans.kept(ledger.at).map(|loan| loan.rate).sum();
         let void = lent - capacity.loans.rate(ledger.at);
-        let (free, free_burst) = ledger.free(&capacity);
         let added = self.limits.corrections.added(&bucket);
         let shares = || capacity.division.shares.iter();
         let (reserved, reserved_burst) = match capacity.has_layout() {
@@ -94,7 +102,7 @@ impl Pool {
             )),
             added: capacity.scale.shown(added),
             reserved: shown((reserved - lent, reserved_burst)),
-            leased: leased.map(shown).collect(),
+            leased: leased.into_iter().map(shown).collect(),
             free: shown((free + void, free_burst)),
             level: capacity.scale.shown(ledger.level.tokens),
             frozen: ledger.frozen,

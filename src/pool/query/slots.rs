@@ -14,6 +14,9 @@ use serde::{Deserialize, Serialize};
 /// Requests that wait have their slots this long after their claim.
 const TAKEN_WITHIN: Micros = Micros::millis(500);
 
+/// A forecast is late by its way to the pool, and a local pool by the way back.
+const SEEN_WITHIN: Micros = Micros::millis(250);
+
 /// What a region plans its lease by.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SlotView {
@@ -39,6 +42,8 @@ pub struct SlotView {
     pub lacked_elsewhere: Tokens,
     /// The lease that would be fair to starved regions, if one of them has just claimed slots.
     pub fair_lease: Option<Tokens>,
+    /// The region was starved, and has just been sent slots. Its caller may have yet to retry.
+    pub has_turn: bool,
     pub is_shared: bool,
 }
 
@@ -140,12 +145,12 @@ impl<'a> SlotSight<'a> {
         };
         let spare = (record.free_slots() - self.just_taken(record)).min(record.burst).or_zero();
         let next = slots.forecast.steps().enumerate().find(|(_, (at, _))| *at > self.ledger.at);
-        match next {
-            Some((1.., (_, tokens))) if slots.forecast.is_shortened() => {
-                (spare, tokens.min(record.occupied()))
-            }
-            _ => (spare, Tokens::ZERO),
-        }
+        let horizon = match next {
+            Some((1.., (at, _))) if slots.forecast.is_shortened() => at.max(self.ledger.at + SEEN_WITHIN),
+            _ => self.ledger.at + SEEN_WITHIN,
+        };
+        let early = slots.forecast.occupied_at(self.ledger.at) - slots.forecast.occupied_at(horizon);
+        (spare, early.min(record.occupied()))
     }
 
     pub(super) fn view(&self) -> SlotView {
@@ -176,6 +181,7 @@ impl<'a> SlotSight<'a> {
                 .sum::<Tokens>()
                 .max(-ledger.free(capacity).1),
             fair_lease: fair_lease.filter(|fair| *fair < leased),
+            has_turn: self.own().is_some_and(|own| own.has_turn(ledger.at)),
             is_shared: self.others().next().is_some(),
         }
     }

@@ -76,6 +76,12 @@ impl LeaseRecord {
         self.slots.as_ref().map_or(Tokens::ZERO, |slots| self.burst - slots.above_reserve)
     }
 
+    /// Whether a starved region's claim has just been served by a later entry.
+    pub(in crate::pool) fn has_turn(&self, now: Micros) -> bool {
+        let served = self.slots.as_ref().and_then(|slots| slots.starved_since);
+        served.is_some_and(|at| at > self.requested_at && now < at + SAVED_FOR)
+    }
+
     /// Frees the slots that are due by `now`.
     pub(in crate::pool) fn advance_slots(&mut self, capacity: &PoolCapacity<'_>, now: Micros) {
         self.end_slots(capacity, now);
