@@ -17,6 +17,7 @@ mod partition_served;
 mod quiet_logs;
 mod recovery;
 mod reserve_available;
+mod sliding_bound;
 mod spans;
 mod split_bound;
 mod strict_bound;
@@ -35,6 +36,7 @@ pub use partition_served::PartitionServed;
 pub use quiet_logs::QuietLogs;
 pub use recovery::Recovery;
 pub use reserve_available::ReserveAvailable;
+pub use sliding_bound::SlidingBound;
 pub use split_bound::SplitBound;
 pub use strict_bound::StrictBound;
 pub use verdict::{BREACHES_MAX, Breach, Invariant, Verdict};
@@ -43,10 +45,11 @@ use crate::oracle::{History, Outcome};
 use serde::{Deserialize, Serialize};
 
 /// All invariants, in display order.
-pub const ALL: [&dyn Invariant; 10] = [
+pub const ALL: [&dyn Invariant; 11] = [
     &StrictBound,
     &ApproximateBound,
     &SplitBound,
+    &SlidingBound,
     &Conservation,
     &ReserveAvailable,
     &PartitionServed,

@@ -6,7 +6,8 @@
 //! | layer | modules |
 //! | --- | --- |
 //! | entry points | `command`, `campaign`, `run`, `books`, `rehearsal`, `replay` |
-//! | tasks of a run | `callers`, `faults`, `liveness`, `keep`, `local`, `everyday`, `steady`, `customers` |
+//! | kinds of run | `keep`, `local`, `everyday`, `steady`, `customers`, `sliding` |
+//! | tasks of a run | `callers`, `faults`, `liveness` |
 //! | shared state | `world`, `setup`, `options` |
 //! | observers | `checks`, `outcome`, `violation` |
 //! | cluster | `region`, `replica`, `standby`, `daemon`, `store`, `consensus`, `raft`, `openraft` |
@@ -42,6 +43,7 @@ mod replica;
 mod rng;
 mod run;
 mod setup;
+mod sliding;
 mod standby;
 mod steady;
 mod store;

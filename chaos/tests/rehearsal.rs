@@ -100,6 +100,7 @@ fn generated_traffic_suits_every_kind_of_limit() {
         "limit: { quota: 9000000000000, per: month, time_zone: Europe/Berlin }, mode: strict",
         "limit: { quota: 50, per: 15m, algorithm: sliding_log }, mode: split, weights: { a: 0, b: 1 }",
         "limit: { quota: 900, per: hour, algorithm: sliding_window }, mode: split",
+        "limit: { quota: 60, per: minute, algorithm: sliding_window }, mode: strict",
         "limit: { concurrent: 3 }, mode: strict",
         PREPAID,
     ] {

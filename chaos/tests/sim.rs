@@ -119,6 +119,20 @@ fn each_customer_keeps_its_bound_and_is_billed_what_it_used() {
 }
 
 #[test]
+fn no_span_of_a_sliding_window_exceeds_its_limit() {
+    run_fresh_seeds(10, Options { sliding: true, ..Options::default() }, |seeds, counts| {
+        counts.slots > 5 * seeds
+    });
+}
+
+#[test]
+fn sliding_limits_agree_with_one_log() {
+    let (seeds, options) = (seed_count(25), Options { sliding: true, ..on_small_raft() });
+    assert!(run_seeds(1, seeds, Options { everyday: true, ..options }).judged > 5 * seeds);
+    assert!(run_seeds(1, 4 * seeds, Options { books: true, ..options }).judged > 10 * seeds);
+}
+
+#[test]
 fn the_books_agree_with_one_counter() {
     let seeds = seed_count(500).max(30);
     assert!(run_seeds(1, seeds, Options { books: true, ..on_small_raft() }).judged > 5 * seeds);

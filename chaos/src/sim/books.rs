@@ -16,6 +16,7 @@ mod counter;
 mod history;
 mod operator;
 mod shape;
+mod slots;
 
 use super::options::Options;
 use super::replay::cluster;

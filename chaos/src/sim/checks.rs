@@ -10,3 +10,4 @@ pub mod meter;
 pub mod permits;
 pub mod quotas;
 pub mod resets;
+pub mod sliding;

@@ -34,6 +34,7 @@ const CAMPAIGN_FLAGS: &[&str] = &[
     "steady",
     "local",
     "books",
+    "sliding",
     "threads",
     "keep_going",
     "report",
@@ -101,6 +102,10 @@ pub struct SimArgs {
     #[arg(long, conflicts_with_all = ["quotas", "permits", "resets", "corrections", "members", "regions"])]
     #[arg(conflicts_with_all = ["customers", "everyday", "steady", "local", "keep", "upgrade", "report"])]
     books: bool,
+    /// Use one pooled sliding limit instead of the other policies, also with `--everyday` and `--books`.
+    #[arg(long, conflicts_with_all = ["quotas", "permits", "resets", "corrections", "customers"])]
+    #[arg(conflicts_with_all = ["steady", "local", "keep", "upgrade"])]
+    sliding: bool,
     /// How many seeds run in parallel; by default one per core.
     #[arg(long)]
     threads: Option<usize>,
@@ -293,6 +298,7 @@ fn options(args: &SimArgs) -> Options {
         steady: args.steady,
         local: args.local,
         books: args.books,
+        sliding: args.sliding,
         profile: args.bug.and_then(|bug| Options::to_catch(bug).profile),
     }
 }

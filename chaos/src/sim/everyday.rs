@@ -1,6 +1,6 @@
 //! The `--everyday` run, which looks for false denials in a well-run cluster.
 
-mod faults;
+pub mod faults;
 mod model;
 mod pooled;
 mod requests;

@@ -48,6 +48,8 @@ pub struct Options {
     pub local: bool,
     /// Compare a history without faults with one plain counter instead.
     pub books: bool,
+    /// Use one pooled sliding limit instead of the other policies.
+    pub sliding: bool,
 }
 
 impl Options {
@@ -77,7 +79,8 @@ impl Options {
             log: Some(LogKind::Small),
             quotas,
             permits,
-            customers: bug >= Bug::LayoutAtOnce,
+            customers: (Bug::LayoutAtOnce..=Bug::RetryCountedAgain).contains(&bug),
+            sliding: (Bug::SlotsFreeWithTheFirst..=Bug::OccupiedSlotsReturned).contains(&bug),
             keep: (Bug::HalvedAtEachLapse..=Bug::KeptOrphansEndEarly).contains(&bug),
             profile,
             local: (Bug::LocalStartsFull..=Bug::LocalQuotaAfterLoss).contains(&bug),
@@ -115,7 +118,13 @@ impl Options {
     /// Whether `seed` begins before an upgrade, if it injects faults on the small Raft.
     #[must_use]
     pub fn upgrades(&self, seed: u64) -> bool {
-        self.upgrade || seed % UPGRADE_EVERY == UPGRADE_EVERY - 1 && !self.customers && !self.keep
+        self.upgrade
+            || seed % UPGRADE_EVERY == UPGRADE_EVERY - 1 && !self.customers && !self.keep && !self.sliding
+    }
+
+    /// With a sliding limit, a fifth of the seeds have replicas.
+    pub(super) fn for_seed(self, seed: u64) -> Self {
+        Self { replicas: self.replicas || self.sliding && seed % 5 == 3, ..self }
     }
 
     /// The command that repeats this run.
@@ -148,6 +157,7 @@ impl Options {
             (self.steady, "--steady"),
             (self.local, "--local"),
             (self.books, "--books"),
+            (self.sliding, "--sliding"),
         ];
         switches.into_iter().filter_map(|(on, flag)| on.then_some(flag))
     }

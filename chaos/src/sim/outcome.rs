@@ -55,6 +55,8 @@ pub struct Counts {
     pub bills: u64,
     /// Permits acquired.
     pub permits: u64,
+    /// Requests that a pooled sliding limit admitted.
+    pub slots: u64,
     /// Requests for leases that stay.
     pub staying: u64,
     /// Clusters that went from timed leases to leases that stay.
@@ -85,6 +87,7 @@ impl Counts {
         self.windows += other.windows;
         self.bills += other.bills;
         self.permits += other.permits;
+        self.slots += other.slots;
         self.staying += other.staying;
         self.upgrades += other.upgrades;
         self.judged += other.judged;

@@ -7,4 +7,5 @@ pub mod everyday;
 pub mod local;
 pub mod permits;
 pub mod quotas;
+pub mod sliding;
 pub mod steady;

@@ -5,6 +5,7 @@ use super::daemon::{Daemon, new_core, new_lease_loop};
 use super::lock::lock;
 use super::machine::Machine;
 use super::policies::base::DOMAIN;
+use super::policies::sliding;
 use super::replica::Replica;
 use super::standby::Standby;
 use super::store::client::SimStore;
@@ -23,6 +24,7 @@ use quorate::quota::policy::RegionName;
 use quorate::quota::verdict::Verdict;
 use quorate::replicas::Host;
 use quorate::store::Store as _;
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -314,6 +316,22 @@ impl Region {
             }
         }
         servers
+    }
+
+    /// The slots of a sliding limit that some daemon could take, on all servers together.
+    #[must_use]
+    pub fn free_slots(&self, policy: u32, bucket: BucketId) -> Tokens {
+        let mut by_server = BTreeMap::<_, Tokens>::new();
+        for daemon in self.daemons() {
+            let (active, server) = (daemon.core.active(), daemon.store.route.server());
+            let Some(own) = active.policy_of(policy, bucket, None) else { continue };
+            let is_usable = self.replicas.is_empty() || daemon.store.may_take(own.edition);
+            if is_usable && sliding::bucket(&own.policy) == bucket {
+                let most = by_server.entry(Arc::as_ptr(&server)).or_default();
+                *most = server.spendable(bucket, own.shape, Initial::Full).max(*most);
+            }
+        }
+        by_server.into_values().sum()
     }
 
     /// The oldest policy version under which a store would serve a daemon.

@@ -26,6 +26,7 @@ use super::policies::base::Target;
 use super::policies::{permits, quotas};
 use super::profile::FaultProfile;
 use super::region::{Region, UsableReserve};
+use super::sliding;
 use super::steady::run_steady;
 use super::violation::Violation;
 use super::world::{World, spendable};
@@ -54,7 +55,7 @@ pub fn run(seed: u64, options: Options) -> anyhow::Result<Outcome> {
             let (world, violation) = super::books::run(seed, options).await?;
             return Ok(collect_outcome(&world, violation));
         }
-        let world = World::new(seed, options)?;
+        let world = World::new(seed, options.for_seed(seed))?;
         let violation = drive(Arc::clone(&world)).await;
         Ok(collect_outcome(&world, violation))
     });
@@ -73,6 +74,7 @@ async fn drive(world: Arc<World>) -> Option<Violation> {
     if world.options.everyday || world.options.steady || world.options.local {
         let violation = match world.options {
             Options { local: true, .. } => run_local(Arc::clone(&world)).await,
+            Options { sliding: true, .. } => sliding::everyday::run(Arc::clone(&world)).await,
             Options { steady: true, .. } => run_steady(Arc::clone(&world)).await,
             _ => run_everyday(Arc::clone(&world)).await,
         };
@@ -83,7 +85,8 @@ async fn drive(world: Arc<World>) -> Option<Violation> {
     if world.options.customers {
         customers::prepare(&world).await;
     }
-    for region in (0..world.regions.len()).filter(|_| !world.options.customers) {
+    let has_own_callers = world.options.customers || world.options.sliding;
+    for region in (0..world.regions.len()).filter(|_| !has_own_callers) {
         tokio::spawn(run_callers(Arc::clone(&world), region));
         if world.options.permits {
             spawn_holders(&world, region);
@@ -92,7 +95,7 @@ async fn drive(world: Arc<World>) -> Option<Violation> {
             tokio::spawn(run_quota_callers(Arc::clone(&world), region));
         }
     }
-    if world.options.permits || world.options.keep {
+    if world.options.permits || world.options.keep || world.options.sliding && world.rng.percent(40) {
         tokio::spawn(isolate_regions(Arc::clone(&world)));
     }
     if world.options.permits {
@@ -120,16 +123,17 @@ async fn drive(world: Arc<World>) -> Option<Violation> {
     if world.options.replicas {
         tokio::spawn(inject_replica_faults(Arc::clone(&world)));
     }
-    if !world.options.customers {
+    if !has_own_callers {
         tokio::spawn(spend_everywhere(Arc::clone(&world)));
     }
     if !world.keeps_data {
         tokio::spawn(inject_profile_faults(Arc::clone(&world)));
     }
     let faults = tokio::spawn(inject_faults(Arc::clone(&world)));
-    let violation = match world.options.customers {
-        true => customers::run(Arc::clone(&world)).await,
-        false => run_phases(Arc::clone(&world)).await,
+    let violation = match world.options {
+        Options { sliding: true, .. } => sliding::run(Arc::clone(&world)).await,
+        Options { customers: true, .. } => customers::run(Arc::clone(&world)).await,
+        _ => run_phases(Arc::clone(&world)).await,
     };
     world.enter(Phase::Over);
     checks.abort();
@@ -195,6 +199,9 @@ async fn check_periodically(world: Arc<World>) {
 }
 
 fn check_all(world: &World) {
+    if world.options.sliding {
+        sliding::check_free_slots(world);
+    }
     let now = world.time.now();
     let clocks = world.regions.iter().map(|r| (r.name.clone(), r.machine.clocks().wall.at(now)));
     world.quotas.clocks(now, clocks);
@@ -209,6 +216,7 @@ fn collect_outcome(world: &World, violation: Option<Violation>) -> Outcome {
         windows: world.quotas.windows() + world.customers.windows(),
         bills: world.bills.load(Ordering::Relaxed),
         permits: world.permits.taken(),
+        slots: world.sliding.admissions(),
         corrections: world.corrections.count(),
         judged: world.must_pass.load(Ordering::Relaxed),
         denied: world.denied.load(Ordering::Relaxed),

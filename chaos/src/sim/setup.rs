@@ -5,7 +5,7 @@ use super::machine::{Clock, Clocks};
 use super::options::Options;
 use super::phase::FAULTS_END;
 use super::policies::base::Target;
-use super::policies::{buckets, customers, everyday, local, permits, quotas, steady};
+use super::policies::{buckets, customers, everyday, local, permits, quotas, sliding, steady};
 use super::profile::FaultProfile;
 use super::raft::config::SmallRaftConfig;
 use super::rng::SimRng;
@@ -40,6 +40,12 @@ impl Setup {
         } else if options.local {
             let policies = vec![local::policy(rng)];
             Self { policies, targets: Vec::new(), ..Self::steady(rng, options, log) }
+        } else if options.sliding && options.everyday {
+            let policies = vec![sliding::everyday(rng)];
+            Self { policies, targets: Vec::new(), ..Self::everyday(rng, options, log) }
+        } else if options.sliding {
+            let setup = Self::adversarial(rng, options, log);
+            Self { policies: vec![sliding::random(rng, &setup.names)], targets: Vec::new(), ..setup }
         } else if options.everyday {
             Self::everyday(rng, options, log)
         } else {

@@ -8,6 +8,7 @@ use super::checks::members::check_member;
 use super::checks::permits::PermitChecker;
 use super::checks::quotas::QuotaChecker;
 use super::checks::resets::Accepted;
+use super::checks::sliding::SlidingChecker;
 use super::consensus::{Consensus, LogKind};
 use super::lock::lock;
 use super::machine::{Clock, Clocks, Machine, TrueTime, sleep};
@@ -16,7 +17,7 @@ use super::openraft::cluster::{OpenraftCluster, OpenraftConfig};
 use super::options::Options;
 use super::phase::{FAULTS_END, Phase};
 use super::policies::base::Target;
-use super::policies::{everyday, permits, quotas};
+use super::policies::{everyday, permits, quotas, sliding};
 use super::profile::FaultProfile;
 use super::raft::cluster::SmallRaft;
 use super::raft::entry::{LogEntry, Payload};
@@ -69,6 +70,7 @@ pub struct World {
     pub bound: Arc<BoundChecker>,
     pub quotas: Arc<QuotaChecker>,
     pub permits: Arc<PermitChecker>,
+    pub sliding: Arc<SlidingChecker>,
     pub corrections: Arc<CorrectionChecker>,
     pub customers: Arc<CustomerChecker>,
     /// The customers whose usage was compared with their callers' count.
@@ -106,7 +108,7 @@ impl World {
         let (founders, regions_max) = (setup.founders, names.len());
         let level = if setup.raft.upgraded_at.is_some() { PEER_LEVEL_MIN } else { FEATURE_LEVEL };
         let pool = founded_pool(&names[..founders], setup.policies.clone(), level);
-        let others = [quotas::NAME, permits::NAME, everyday::SLIDING];
+        let others = [quotas::NAME, permits::NAME, everyday::SLIDING, sliding::NAME];
         let token_buckets = || targets.iter().filter(|target| !others.contains(&target.policy.as_str()));
         let bound =
             Arc::new(BoundChecker::new(pool.clone(), token_buckets().map(|t| (t.bucket, t.policy.clone()))));
@@ -114,7 +116,9 @@ impl World {
         let permit_checker = Arc::new(PermitChecker::default());
         let corrections = Arc::new(CorrectionChecker::default());
         permit_checker.committed(Micros::ZERO, &pool);
-        if options.quotas || options.everyday || options.steady {
+        let sliding = Arc::new(SlidingChecker::default());
+        sliding.committed(Micros::ZERO, &[], &pool);
+        if (options.quotas || options.everyday || options.steady) && !options.sliding {
             quota_checker.enable(&pool, token_buckets().map(|target| target.bucket));
         }
         let idle_until = (0..regions_max).map(|_| AtomicI64::new(setup.profile.idle_until(&rng).0)).collect();
@@ -127,12 +131,13 @@ impl World {
                 let machine = Machine::new(time, setup.clocks(&rng));
                 let (spent, of_quotas, check_now) =
                     (Arc::clone(&bound), Arc::clone(&quota_checker), Arc::clone(&check_now));
-                let on_spent: OnSpent = Arc::new(move |now, taken| {
+let of_sliding = Arc::clone(&sliding);
+let on_spent: OnSpent = Arc::new(move |now, taken| {
                     tracing::debug!(region = i, ?now, bucket = %taken.bucket, ?taken.cost, taken.data, "spent");
                     if spent.spent(now, taken.bucket, taken.cost) {
                         check_now.notify_one();
                     }
-                    of_quotas.spent(now, taken);
+                    of_quotas.spent(now, taken);of_sliding.spent(now, taken);
                 });
                 let clock = Clock::random(&rng, setup.drift_ppm);
                 let store = StoreServer::new(time, rng.clone(), clock, (i as u64 + 1) << 32, on_spent);
@@ -156,7 +161,7 @@ impl World {
         let all_machines: Vec<(RegionName, Arc<Machine>)> =
             regions.iter().map(|r| (r.name.clone(), Arc::clone(&r.machine))).collect();
         let customers = Arc::new(CustomerChecker::default());
-        let of_customers = Arc::clone(&customers);
+        let (of_customers, of_sliding) = (Arc::clone(&customers), Arc::clone(&sliding));
         let quota_buckets: Vec<_> =
             targets.iter().filter(|t| t.policy == quotas::NAME).map(|t| t.bucket).collect();
         let on_commit = move |term, entry: &Entry, stamped| {
@@ -174,6 +179,7 @@ impl World {
                 of_quotas.committed(time.now(), pool);
                 of_permits.committed(time.now(), pool);
                 of_customers.committed(time.now(), entry, pool);
+                of_sliding.committed(time.now(), &entry.ops, pool);
             });
         };
         let standbys = regions.iter().flat_map(|r| &r.standby).map(|standby| &standby.machine);
@@ -235,6 +241,7 @@ impl World {
             bound,
             quotas: quota_checker,
             permits: permit_checker,
+            sliding,
             corrections,
             targets,
             phase: AtomicU8::new(Phase::Faults as u8),
@@ -278,6 +285,7 @@ impl World {
     pub fn violation(&self) -> Option<Violation> {
         let found =
             self.bound.violation().or_else(|| self.quotas.violation()).or_else(|| self.customers.violation());
+        let found = found.or_else(|| self.sliding.violation());
         found.or_else(|| self.permits.violation()).or_else(|| self.corrections.violation()).or_else(|| {
             let message = self.consensus.violation().or_else(|| self.check_members())?;
             Some(Violation { at: self.time.now(), message })

@@ -13,6 +13,7 @@ mod prepaid;
 mod quotas;
 mod refunds;
 mod retry_after;
+mod sliding;
 mod slow;
 mod spikes;
 mod steady;

@@ -14,7 +14,7 @@ impl History<'_> {
             Kind::Bucket => (left - self.out_of_reach(), left + self.refill()),
             _ if self.counter.is_split() || self.shape.keeps_usage => (left, left),
             Kind::Quota(Unit::Minute) => (0, limit),
-            Kind::Quota(_) | Kind::Prepaid => (left - self.reserves(Some(region)), left),
+            Kind::Quota(_) | Kind::Prepaid | Kind::Sliding(..) => (left - self.reserves(Some(region)), left),
         };
         least.clamp(0, limit)..=most.clamp(0, limit)
     }
@@ -34,6 +34,10 @@ impl History<'_> {
 
     /// How much of a refund a region may take.
     pub fn allowed_refund(&self, region: usize, amount: i64) -> RangeInclusive<i64> {
+        if self.shape.slides() {
+            let freed = amount.min(self.counter.spent_in(region));
+            return freed..=freed;
+        }
         let room = match self.shape.kind {
             Kind::Bucket if !self.counter.is_split() => self.counter.limit() - self.counter.left(region),
             _ => self.counter.spent_in(region),
@@ -53,9 +57,13 @@ impl History<'_> {
         if may_be_idle { self.counter.limit() * (self.shape.regions() as i64 - 1) / 100 } else { 0 }
     }
 
-    /// A token bucket's reserves stay in their regions.
+    /// The reserves of token buckets and sliding limits stay in their regions.
     fn out_of_reach(&self) -> i64 {
-        if self.shape.kind == Kind::Bucket { self.reserves(None) + 1 } else { 0 }
+        match self.shape.kind {
+            Kind::Bucket => self.reserves(None) + 1,
+            Kind::Sliding(..) => self.reserves(None),
+            Kind::Quota(_) | Kind::Prepaid => 0,
+        }
     }
 
     /// The most that a token bucket has gained since the history began.

@@ -43,7 +43,13 @@ impl History<'_> {
                 own.check_once((NAME, CUSTOMER), cost, &id).await;
             }
             self.admit(region, cost)?;
-            self.estimates.push(Estimate { region, cost, receipt, window: self.window });
+            self.estimates.push(Estimate {
+                region,
+                cost,
+                receipt,
+                at: self.world.time.now(),
+                window: self.window,
+            });
         }
         Ok(())
     }
@@ -52,7 +58,7 @@ impl History<'_> {
     pub async fn settle(&mut self) -> Checked {
         let gap = Micros::millis(self.rng.pick(&[0, 2, 50, 300]));
         let usual = self.rng.pick(&[0, 1, 1, 50]);
-        for Estimate { region, cost, receipt, window } in std::mem::take(&mut self.estimates) {
+        for Estimate { region, cost, receipt, at, window } in std::mem::take(&mut self.estimates) {
             let more = self.chargeable(
                 region,
                 cost * self.rng.pick(&[usual, usual, usual, usual, 100, 150]) / 100 - cost,
@@ -62,7 +68,7 @@ impl History<'_> {
                 return Err(format!("N1: r{region} does not settle a receipt"));
             }
             if window == self.window {
-                self.counter.charge(region, more);
+                self.amend(region, more, at);
             } else {
                 self.used_before += more;
             }
@@ -76,7 +82,7 @@ impl History<'_> {
         let cost = self.chargeable(region, self.random_cost() * self.rng.int(1, 2));
         self.note(format!("r{region} reports {cost}"));
         self.world.regions[region].report(NAME, CUSTOMER, Tokens::whole(cost)).await;
-        self.counter.charge(region, cost);
+        self.charge(region, cost);
         sleep(AGREE_WITHIN).await;
     }
 
@@ -95,7 +101,7 @@ impl History<'_> {
             if self.shape.kind == Kind::Bucket && taken == allowed.end() + 1 { taken - 1 } else { taken };
         self.expect(&format!("N1: r{region} refunds"), taken, allowed)?;
         let was_in_debt = self.counter.left(region) < 0;
-        self.counter.charge(region, -taken);
+        self.charge(region, -taken);
         if was_in_debt || self.shape.kind == Kind::Bucket && taken < amount {
             // Until it has reached the pool, it would pay for what is charged meanwhile.
             sleep(Micros::seconds(1)).await;
@@ -105,7 +111,7 @@ impl History<'_> {
 
     fn admit(&mut self, region: usize, cost: i64) -> Checked {
         self.expect(&format!("N1: r{region} admits"), cost, 0..=*self.allowed_spending(region).end())?;
-        self.counter.charge(region, cost);
+        self.charge(region, cost);
         Ok(())
     }
 

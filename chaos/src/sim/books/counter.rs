@@ -73,6 +73,12 @@ impl Counter {
         }
     }
 
+    /// Starts again from these charges, by region.
+    pub fn recount(&mut self, charges: impl Iterator<Item = (usize, i64)>) {
+        *self = Self::new(self.size, self.spent.len(), self.split.take());
+        charges.for_each(|(region, cost)| self.charge(region, cost));
+    }
+
     fn part_of(&self, amount: i64, region: usize) -> i64 {
         self.split.as_ref().map_or(amount, |weights| amount * weights[region] / weights.iter().sum::<i64>())
     }

@@ -2,6 +2,7 @@
 
 use super::counter::Counter;
 use super::shape::{CUSTOMER, Kind, NAME, Shape, Sharing};
+use super::slots::Occupied;
 use crate::sim::customers::operator::set_surely;
 use crate::sim::machine::sleep;
 use crate::sim::rng::SimRng;
@@ -19,7 +20,7 @@ const START: Micros = Micros::seconds(4);
 /// The numbers agree this long after the last call: two reports in a row, with their round trips.
 pub const AGREE_WITHIN: Micros = Micros::seconds(5);
 /// No step begins this soon before its window ends.
-const STEP_MAX: Micros = Micros::seconds(20);
+pub const STEP_MAX: Micros = Micros::seconds(20);
 /// After this long, a region has forgotten an idle bucket.
 const FORGOTTEN_AFTER: Micros = Micros::seconds(70);
 
@@ -31,6 +32,7 @@ pub struct Estimate {
     pub region: usize,
     pub cost: i64,
     pub receipt: String,
+    pub at: Micros,
     pub window: Option<Window>,
 }
 
@@ -46,6 +48,8 @@ pub struct History<'a> {
     /// The customer's last restart.
     pub anchor: Option<Micros>,
     pub counter: Counter,
+    /// Of a sliding limit, oldest first.
+    pub log: Vec<Occupied>,
     /// The calendar's window, and how windows that begin in it are shared.
     calendar: (Option<Window>, Sharing),
     pub window: Option<Window>,
@@ -65,6 +69,7 @@ impl<'a> History<'a> {
             world,
             rng,
             own_size: None,
+            log: Vec::new(),
             counter: Counter::new(shape.size, shape.regions(), shape.sharing.split()),
             largest_size: shape.size,
             anchor: None,
@@ -106,7 +111,8 @@ impl<'a> History<'a> {
             0..14 => self.estimate(region).await?,
             14..26 => self.settle().await?,
             26..34 => self.report(region).await,
-            34..44 => self.refund(region).await?,
+            34..44 if !self.is_log_corrected() => self.refund(region).await?,
+            44..50 if self.shape.slides() => sleep(Micros::seconds(30)).await,
             44..50 if self.shape.has_customers && kind != Kind::Bucket => self.top_up().await,
             50..58 if self.shape.has_customers && kind != Kind::Bucket => self.change_customer().await,
             58..63 if kind != Kind::Bucket => self.resize_policy().await,
@@ -130,6 +136,7 @@ impl<'a> History<'a> {
 
     /// Waits out a window that is about to end, and starts a counter for a new one.
     async fn follow_windows(&mut self) {
+        self.follow_log().await;
         let policy = self.shape.policy();
         let Some(running) = policy.window_at(self.wall()) else { return };
         if running.end - self.wall() < STEP_MAX {
@@ -168,7 +175,7 @@ impl<'a> History<'a> {
 
     /// The bucket's id without a window.
     pub fn name(&self) -> BucketId {
-        let name = bucket_id(NAME, [(NAME, CUSTOMER)]);
+        let name = bucket_id(&self.shape.policy().bucket_name(), [(NAME, CUSTOMER)]);
         if self.shape.has_customers { CustomerId::of(CUSTOMER).mark(name) } else { name }
     }
 

@@ -97,6 +97,9 @@ impl History<'_> {
         let set = SetBucket { reset, start, left: Some(self.shape.policy().scale.tokens(left)), spent };
         self.commit(open.into_iter().chain([Op::SetBucket(set)])).await;
         self.counter.set_left(left);
+        if self.shape.slides() {
+            self.correct_log(left);
+        }
         Ok(())
     }
 

@@ -23,6 +23,8 @@ pub enum Kind {
     Prepaid,
     /// It fills in a day.
     Bucket,
+    /// With a pool, and a window of so many seconds.
+    Sliding(Algorithm, u32),
 }
 
 /// How regions share the limit.
@@ -60,7 +62,8 @@ impl Sharing {
                 Self { mode: Mode::Strict, reserve: Reserve::NONE, weights }
             }
             Kind::Prepaid => Self { mode, reserve: Reserve::NONE, weights },
-            Kind::Quota(_) | Kind::Bucket => Self { mode, reserve, weights },
+            Kind::Sliding(..) if mode == Mode::Split => Self { mode: Mode::Strict, reserve, weights },
+            Kind::Quota(_) | Kind::Bucket | Kind::Sliding(..) => Self { mode, reserve, weights },
         }
     }
 
@@ -72,16 +75,26 @@ impl Sharing {
 impl Shape {
     pub fn random(rng: &SimRng, options: &Options) -> Self {
         let [minute, hour, day] = [Unit::Minute, Unit::Hour, Unit::Day].map(Kind::Quota);
-        let kind = rng.pick(&[minute, hour, hour, day, day, Kind::Prepaid, Kind::Bucket, Kind::Bucket]);
+        let kind = match options.sliding {
+            true => Kind::Sliding(
+                rng.pick(&[Algorithm::SlidingWindow, Algorithm::SlidingLog]),
+                rng.pick(&[45, 90, 18_000]),
+            ),
+            false => rng.pick(&[minute, hour, hour, day, day, Kind::Prepaid, Kind::Bucket, Kind::Bucket]),
+        };
         let regions = rng.pick(&[1, 2, 2, 3, 3, 3, 3, 5]);
         Self {
             kind,
             size: random_size(rng),
             sharing: Sharing::random(rng, kind, regions),
             has_customers: rng.percent(60) || kind == Kind::Prepaid,
-            keeps_usage: rng.percent(50) && kind != Kind::Bucket && kind != minute,
+            keeps_usage: rng.percent(50) && kind != Kind::Bucket && kind != minute && !options.sliding,
             has_replicas: rng.percent(15) || options.replicas,
         }
+    }
+
+    pub fn slides(&self) -> bool {
+        matches!(self.kind, Kind::Sliding(..))
     }
 
     pub fn regions(&self) -> usize {
@@ -102,6 +115,9 @@ impl Shape {
         let quota = |per| Limit::Quota(Quota { quota: size, per, algorithm: Algorithm::FixedWindow });
         let limit = match self.kind {
             Kind::Quota(unit) => quota(Period::Calendar(unit)),
+            Kind::Sliding(algorithm, seconds) => {
+                Limit::Quota(Quota { quota: size, per: Period::Length { seconds }, algorithm })
+            }
             Kind::Prepaid => quota(Period::Never),
             Kind::Bucket => Limit::TokenBucket(TokenBucket { amount: size, per: Unit::Day, burst: size }),
         };

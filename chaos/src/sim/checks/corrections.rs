@@ -37,6 +37,10 @@ impl CorrectionChecker {
         let (Some(reset), Some(division)) = (after.reset(&bucket), after.division(policy)) else { return };
         let mut inner = lock(&self.0);
         inner.accepted += 1;
+        // It hands out no slots, so W1 and W2 judge it.
+        if after.leases_slots(policy) {
+            return;
+        }
         let (mut given, mut allowed) = (Tokens::ZERO, set.left.unwrap_or(division.burst));
         // A quota's pool also covers debts, so Q1 judges its part.
         if division.pooled && set.start.is_none() {

@@ -80,7 +80,7 @@ pub async fn run(world: Arc<World>) {
 }
 
 /// The customer's revision and terms.
-fn known(world: &World, name: &str) -> (u64, Option<Terms>) {
+pub fn known(world: &World, name: &str) -> (u64, Option<Terms>) {
     let known = world.bound.with_pool(|pool| pool.customers().get(CustomerId::of(name)).cloned());
     known.filter(|known| known.terms.is_some()).map(|known| (known.revision, known.terms)).unwrap_or_default()
 }
@@ -101,7 +101,7 @@ fn anchor(world: &World) -> Option<Micros> {
     Some(world.wall_start? + HOUR.mul_div(world.rng.pick(&[1, 1, 0, -5, 9]), 1))
 }
 
-fn set(name: &str, revision: u64, terms: Option<Terms>) -> Op {
+pub fn set(name: &str, revision: u64, terms: Option<Terms>) -> Op {
     let changes = vec![CustomerChange { name: name.into(), expected: Some(revision), terms }];
     Op::SetCustomers(Box::new(SetCustomers { changes, note: ChangeNote::default() }))
 }

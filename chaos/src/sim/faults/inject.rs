@@ -4,7 +4,7 @@ use crate::sim::machine::sleep;
 use crate::sim::network::Link;
 use crate::sim::phase::Phase;
 use crate::sim::policies::base::Target;
-use crate::sim::policies::buckets;
+use crate::sim::policies::{buckets, sliding};
 use crate::sim::world::{Effect, World};
 use quorate::pool::{Op, ResetBucket, SetBucket, SetPolicies};
 use quorate::quota::amount::Micros;
@@ -128,8 +128,11 @@ pub fn change_drift(world: &World, index: usize) {
 }
 
 pub fn change_policies(world: &Arc<World>, index: usize) {
-    let next =
-        buckets::changed(&world.rng, world.profile, &world.committed_policies(), &world.member_names());
+    let (policies, names) = (world.committed_policies(), world.member_names());
+    let next = match world.options.sliding {
+        true => sliding::changed(&world.rng, policies, &names),
+        false => buckets::changed(&world.rng, world.profile, &policies, &names),
+    };
     propose_policies(world, index, next);
 }
 

@@ -28,9 +28,7 @@ pub fn policies(rng: &SimRng, names: &[RegionName]) -> Vec<Policy> {
         Limit::Concurrent(Concurrent { permits: 4, ttl: PERMIT_TTL }),
     ];
     let policy = |(name, limit): (&str, Limit)| {
-        let amounts =
-            PLANS.into_iter().filter_map(|plan| Some((plan.into(), amount(rng, &limit)?))).collect();
-        let plans = Some(Arc::new(Plans { customer_key: name.into(), amounts }));
+        let plans = Some(plans(rng, name, &limit));
         let keeps_usage = (name == QUOTA).then_some(Micros::seconds(40 * 86_400));
         let mut policy = Policy {
             plans,
@@ -42,6 +40,11 @@ pub fn policies(rng: &SimRng, names: &[RegionName]) -> Vec<Policy> {
         policy.as_written()
     };
     POLICIES.into_iter().zip(limits).map(policy).collect()
+}
+
+pub fn plans(rng: &SimRng, key: &str, limit: &Limit) -> Arc<Plans> {
+    let amounts = PLANS.into_iter().filter_map(|plan| Some((plan.into(), amount(rng, limit)?))).collect();
+    Arc::new(Plans { customer_key: key.into(), amounts })
 }
 
 /// From a sixth of `limit` to three times as much.

@@ -94,8 +94,8 @@ impl Cost {
 
 /// Whether the policy promises its limit and overshoot through this fault.
 fn is_bounded(policy: &Policy, fault: Fault) -> bool {
-    let estimates =
-        matches!(policy.limit, Limit::Quota(quota) if quota.algorithm == Algorithm::SlidingWindow);
+    let estimates = policy.mode == Mode::Split
+        && matches!(policy.limit, Limit::Quota(quota) if quota.algorithm == Algorithm::SlidingWindow);
     let opens = match fault {
         Fault::None => false,
         Fault::LostRedis => policy.on_store_failure != OnStoreFailure::Deny,

@@ -26,6 +26,9 @@ pub struct LimitArgs {
     /// The quota's window, such as `minute` or `15s`.
     #[arg(long)]
     per: Option<String>,
+    /// `fixed_window`, `sliding_window` or `sliding_log`.
+    #[arg(long)]
+    algorithm: Option<String>,
     /// `strict`, `approximate` or `split`; by default `approximate` with an overshoot, else `strict`.
     #[arg(long)]
     mode: Option<String>,
@@ -48,6 +51,7 @@ impl LimitArgs {
             ("burst", &self.burst),
             ("quota", &self.quota),
             ("per", &self.per),
+            ("algorithm", &self.algorithm),
         ]);
         anyhow::ensure!(
             !limit.is_empty(),

@@ -8,7 +8,7 @@ use crate::sim::faults::inject::{self, propose_in_background};
 use crate::sim::network::Link;
 use crate::sim::options::Options;
 use crate::sim::policies::base::{Target, base_policy};
-use crate::sim::policies::{everyday, quotas};
+use crate::sim::policies::{everyday, quotas, sliding};
 use crate::sim::rng::SimRng;
 use crate::sim::setup::Setup;
 use crate::sim::world::World;
@@ -17,7 +17,7 @@ use quorate::config::policies::WAIT_DEFAULT;
 use quorate::pool::{Op, ResetBucket, SetBucket, SetPolicies};
 use quorate::quota::amount::{Micros, Rate, Tokens};
 use quorate::quota::customers::Terms;
-use quorate::quota::limit::Limit;
+use quorate::quota::limit::{Algorithm, Limit};
 use quorate::quota::matching::{bucket_id, window_bucket};
 use quorate::quota::policy::{Mode, Policy, RegionName};
 use quorate::quota::verdict::{Reason, Verdict};
@@ -30,7 +30,7 @@ const START: Micros = Micros::seconds(5);
 /// The wall time at which the cluster starts, 2024-02-29T12:00:00Z. An hourly quota outlasts most scripts.
 const NOON: Micros = Micros::seconds(1_709_208_000);
 /// The descriptor value of the bucket.
-const VALUE: &str = "tenant";
+const VALUE: &str = sliding::TENANT;
 
 /// One request of a script, and its answer.
 #[derive(Clone, Copy, Debug)]
@@ -79,7 +79,11 @@ impl Script {
     /// A `strict` policy with the daemon's defaults, under the name that the checkers of its kind watch.
     #[must_use]
     pub fn policy(limit: Limit) -> Policy {
-        let name = if matches!(limit, Limit::Quota(_)) { quotas::NAME } else { everyday::BUCKET };
+        let name = match limit {
+            Limit::Quota(quota) if quota.algorithm == Algorithm::FixedWindow => quotas::NAME,
+            Limit::Quota(_) => sliding::NAME,
+            _ => everyday::BUCKET,
+        };
         Policy { wait: Micros::from_duration(WAIT_DEFAULT), ..base_policy(name, limit, Mode::Strict) }
     }
 
@@ -107,7 +111,7 @@ impl Script {
     ) -> anyhow::Result<Self> {
         let (runtime, rng) = (cluster::runtime()?, SimRng::new(seed));
         let name = &*policy.name;
-        let bucket = bucket_id(name, [(name, VALUE)]);
+        let bucket = bucket_id(&policy.bucket_name(), [(name, VALUE)]);
         let setup = Setup {
             names: (0..round_trips.len()).map(|i| RegionName::from(format!("r{i}"))).collect(),
             founders: round_trips.len(),
@@ -117,7 +121,8 @@ impl Script {
         };
         let world = runtime.block_on(async {
             let delay = |from: usize, to: usize| Micros::millis(round_trips[from][to]).percent(50);
-            let world = cluster::start(rng, &setup, Options { quotas: true, ..options }, delay)?;
+            let options = Options { quotas: name != sliding::NAME, ..options };
+            let world = cluster::start(rng, &setup, options, delay)?;
             world.consensus.force_election(0);
             world.time.until(START).await;
             anyhow::Ok(world)
@@ -307,6 +312,14 @@ impl Script {
 }
 
 async fn set_left(world: &World, policy: &Policy, left: Tokens) -> Option<()> {
+    if policy.slides_over().is_some() {
+        let (policy, bucket) =
+            (world.bound.with_pool(|pool| Some(pool.policies().next()?.id))?, world.targets[0].bucket);
+        let reset = ResetBucket { policy, bucket, by: "operator".into(), reason: "test".into() };
+        let set = SetBucket { reset, start: None, left: Some(left), spent: Vec::new() };
+        propose_in_background(world, 0, [Op::SetBucket(set)]);
+        return Some(());
+    }
     let window = policy.window_at(world.regions[0].cluster_time()?)?;
     let bucket = window_bucket(world.targets[0].bucket, policy.period()?, window.start);
     let (id, members): (_, Vec<_>) = world.bound.with_pool(|pool| {

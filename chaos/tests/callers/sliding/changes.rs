@@ -1,0 +1,42 @@
+//! Refunds, corrections and new sizes.
+
+use super::*;
+
+/// All of 10 in 15 minutes, used in three regions.
+fn used_up() -> Script {
+    let mut sim = three(&log(10, 900));
+    assert_eq!(admitted(&rotate(&mut sim, 12, ms(300))), 10);
+    sim
+}
+
+#[test]
+fn a_refund_frees_slots_for_every_region() {
+    let mut sim = used_up();
+    for region in [1, 2] {
+        ask(&mut sim, 1, -2);
+        idle(&mut sim, ms(500));
+        assert_eq!(spike(&mut sim, region, 4), 2);
+    }
+}
+
+#[test]
+fn a_correction_leaves_what_it_states() {
+    let mut sim = used_up();
+    for (region, left) in [(1, 10), (2, 3), (0, 7)] {
+        for left in [5, 0, left] {
+            sim.set_left(Tokens(left)).expect("a correction");
+            assert_eq!(remaining(&mut sim), [left as u64; 3]);
+        }
+        assert_eq!(spike(&mut sim, region, 12), left as usize);
+    }
+}
+
+#[test]
+fn a_new_size_counts_what_was_used() {
+    let mut sim = used_up();
+    for (quota, sent, passing) in [(40, 6, 6), (18, 6, 2), (8, 6, 0), (21, 6, 3)] {
+        sim.change_policy(log(quota, 900));
+        idle(&mut sim, s(3));
+        assert_eq!(admitted(&rotate(&mut sim, sent, ms(300))), passing, "of {quota}");
+    }
+}

@@ -1,0 +1,87 @@
+//! What partitions and data loss cost.
+
+use super::*;
+use quorate::quota::policy::OnPartition;
+
+#[test]
+fn a_short_cut_does_not_lock_slots_for_a_long_window() {
+    for idle_for in [3, 70] {
+        let mut sim = three(&reserving(0, log(20, 5 * 3_600)));
+        assert!(ask(&mut sim, 1, 4).admitted);
+        idle(&mut sim, s(idle_for));
+        sim.partition(1);
+        idle(&mut sim, s(13));
+        assert_eq!(ask(&mut sim, 2, 16).reason, Some(Reason::NoLease));
+        sim.heal(1);
+        idle(&mut sim, s(8));
+        assert!(ask(&mut sim, 2, 16).admitted, "after {idle_for} s");
+        assert_eq!(admitted(&rotate(&mut sim, 6, s(1))), 0);
+    }
+}
+
+#[test]
+fn a_region_leases_again_after_a_cut_or_a_restart() {
+    let mut sim = three(&reserving(0, log(20, 3_600)));
+    assert!(ask(&mut sim, 1, 8).admitted);
+    sim.partition(1);
+    idle(&mut sim, s(15));
+    sim.heal(1);
+    idle(&mut sim, s(8));
+    assert!(ask(&mut sim, 1, 8).admitted);
+    sim.restart(1);
+    idle(&mut sim, s(8));
+    assert_eq!(remaining(&mut sim), [4; 3]);
+    assert_eq!(spike(&mut sim, 1, 9), 4);
+}
+
+#[test]
+fn lost_slots_are_withheld_for_one_window() {
+    for region in [1, 2] {
+        let mut sim = three(&reserving(30, log(100, 20)));
+        assert!(ask(&mut sim, 1, 20).admitted);
+        idle(&mut sim, s(3));
+        sim.lose_data(1);
+        idle(&mut sim, s(3));
+        assert_eq!(ask(&mut sim, region, 60).reason, Some(Reason::Withheld), "r{region}");
+        assert!(ask(&mut sim, region, 5).admitted);
+        // The lease counts from the end of its liveness.
+        idle(&mut sim, s(31));
+        assert!(ask(&mut sim, region, 80).admitted, "r{region}");
+    }
+}
+
+#[test]
+fn a_reserve_is_never_lent() {
+    let mut sim = three(&reserving(30, log(100, 900)));
+    assert_eq!((0..3).map(|_| spike(&mut sim, 1, 50)).sum::<usize>(), 80);
+    sim.partition(2);
+    assert_eq!(spike(&mut sim, 2, 20), 10);
+}
+
+#[test]
+fn with_keep_both_sides_of_a_partition_have_half_in_every_window() {
+    let mut sim = three(&Policy { on_partition: Some(OnPartition::Keep), ..reserving(0, log(20, 10)) });
+    assert!(sim.request(1).admitted);
+    idle(&mut sim, s(3));
+    sim.partition(1);
+    idle(&mut sim, s(15));
+    for _ in 0..2 {
+        idle(&mut sim, s(10));
+        assert_eq!([1, 2].map(|region| spike(&mut sim, region, 15)), [10, 10]);
+    }
+}
+
+#[test]
+fn a_region_that_decides_alone_has_the_rest_of_the_limit_once() {
+    let mut sim = three(&Policy { on_partition: Some(OnPartition::Local), ..overshooting(1, log(20, 60)) });
+    assert!(ask(&mut sim, 2, 5).admitted);
+    idle(&mut sim, s(3));
+    sim.partition(1);
+    idle(&mut sim, s(15));
+    assert_eq!([(); 2].map(|()| spike(&mut sim, 1, 20)), [15, 0]);
+    sim.heal(1);
+    idle(&mut sim, s(12));
+    assert_eq!(admitted(&rotate(&mut sim, 6, s(1))), 0);
+    idle(&mut sim, s(45));
+    assert_eq!(spike(&mut sim, 0, 30), 20);
+}

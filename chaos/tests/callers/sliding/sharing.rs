@@ -1,0 +1,82 @@
+//! Busy buckets in several regions.
+
+use super::*;
+
+#[test]
+fn a_steady_tenant_below_its_limit_is_not_denied() {
+    let mut cases = Cases::default();
+    // A request that has waited counts from its admission, which is up to a third of a second later.
+    for (quota, seconds, percent) in [(10, 1, 60), (10, 10, 80), (60, 60, 80), (300, 10, 80), (100, 90, 80)] {
+        for name in ["stays", "moves", "roams"] {
+            let (mut sim, rng) = (three(&window(quota as u64, seconds as u32)), SimRng::new(1));
+            let (gap, sent) = (s(seconds).mul_div(100, percent * quota), (3 * quota).max(100));
+            let region = |number: i64| match name {
+                "stays" => 1,
+                "moves" => (number * 3 / sent) as usize,
+                _ => rng.index(3),
+            };
+            let arrivals = (0..sent).map(|number| (gap.mul_div(number, 1), region(number)));
+            let calls = sim.play(arrivals, gap.mul_div(sent, 1) + s(1));
+            let (denied, waited) = (count(calls, Call::is_denied), count(calls, Call::has_waited));
+            let figures =
+                format!("{denied} of {sent} denied, {waited} waited, {} asks", sim.lease_requests());
+            cases.check(denied == 0, format!("{quota} in {seconds} s, {name}: {figures}"));
+        }
+    }
+    cases.assert_all_met();
+}
+
+/// Checks the percentages of the `ideal` that the regions get together, and each.
+fn check_shares(
+    cases: &mut Cases,
+    calls: &[Call],
+    ideal: usize,
+    (together, each): (usize, usize),
+    case: &str,
+) {
+    let (shares, all) = ([0, 1, 2].map(|region| admitted_in(calls, region)), admitted(calls));
+    let is_met = all * 100 >= ideal * together && shares.iter().all(|share| share * 100 >= ideal * each);
+    let waited = count(calls, Call::has_waited);
+    cases.check(is_met, format!("{case}: {shares:?} of {ideal}, {waited} of {} waited", calls.len()));
+}
+
+#[test]
+fn floods_share_a_limit_that_one_region_had() {
+    let mut cases = Cases::default();
+    for (quota, seconds, rate) in [(30, 1, 60), (100, 5, 40), (6, 5, 10)] {
+        let (mut sim, rng) = (three(&window(quota as u64, seconds as u32)), SimRng::new(1));
+        offer(&mut sim, &rng, &per_second(&[0, rate]), s(2 * seconds));
+        offer(&mut sim, &rng, &per_second(&[rate; 3]), s(5 * seconds + 3));
+        let before = sim.lease_requests();
+        let calls = offer(&mut sim, &rng, &per_second(&[rate; 3]), s(11 * seconds + 3)).to_vec();
+        let case = format!("{quota} in {seconds} s, {} asks", sim.lease_requests() - before);
+        check_shares(&mut cases, &calls, 6 * quota, (85, 25), &case);
+    }
+    cases.assert_all_met();
+}
+
+#[test]
+fn workers_that_obey_retry_after_share_a_limit() {
+    let mut cases = Cases::default();
+    // A single slot is idle for two round trips whenever it changes hands.
+    for (quota, seconds, percents) in
+        [(1, 1, (75, 10)), (2, 5, (90, 15)), (5, 1, (90, 15)), (30, 5, (90, 15))]
+    {
+        let mut sim = three(&log(quota as u64, seconds as u32));
+        let mut last = [None::<usize>; 3];
+        while sim.now() < s(60) {
+            for (region, last) in last.iter_mut().enumerate() {
+                let next = |call: Call| Some(call.answered? + call.retry_after.unwrap_or_default());
+                let due = last.map_or(Some(s(3 * region as i64)), |number| next(sim.calls()[number]));
+                if due.is_some_and(|due| due <= sim.now()) {
+                    *last = Some(sim.calls().len());
+                    sim.play([(sim.now(), region)], sim.now());
+                }
+            }
+            idle(&mut sim, ms(10));
+        }
+        let case = format!("{quota} in {seconds} s, {} asks", sim.lease_requests());
+        check_shares(&mut cases, sim.calls(), quota * 60 / seconds, percents, &case);
+    }
+    cases.assert_all_met();
+}
