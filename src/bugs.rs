@@ -50,6 +50,14 @@ bugs! {
     StandingReducedAtOnce = "standing-reduced-at-once",
     /// A store adds a standing allotment to a window that began before it lost its data.
     StandingAfterLoss = "standing-after-loss",
+    /// A region takes a standing allotment that was sized for a customer's former limit.
+    StandingAboveLimit = "standing-above-limit",
+    /// The pool opens a window without the kept parts of the regions that are not live.
+    KeptStandingUncounted = "kept-standing-uncounted",
+    /// The pool counts the reduced kept part of a standing allotment before its region has acknowledged that.
+    KeptStandingReducedAtOnce = "kept-standing-reduced-at-once",
+    /// That acknowledgement also frees the windows that the region has entered.
+    KeptStandingFreedMidWindow = "kept-standing-freed-mid-window",
     /// A region can use its overdraft again after a data loss.
     OverdraftForgottenOnLoss = "overdraft-forgotten-on-loss",
     /// The daemon does not notice that its store rolled back to an older state.

@@ -67,7 +67,7 @@ pub use compression::compress;
 pub use corrections::Correction;
 pub use customers::{CUSTOMERS_MAX, CustomerEvent, CustomerEventKind, OVERRIDES_MAX, TOP_UPS_MAX};
 pub use entry::{
-    Ack, AddRegion, Applied, Booking, ChangeNote, ClockReport, CustomerChange, CustomerRefusal,
+    Ack, AckKept, AddRegion, Applied, Booking, ChangeNote, ClockReport, CustomerChange, CustomerRefusal,
     DescribeDataset, Entry, FEATURE_LEVEL, FollowGateway, FoundWithWitnesses, Gaps, GatewayConfig, GiveBack,
     Join, Keeping, LEASES_STAY, LeaseRequest, LendReserve, NameDataset, OfferDataset, Op, OpenWindow,
     PolicyOutcome, RateRequest, Recounted, RegionId, RemoveRegion, RenewLiveness, ResetBucket, ResetNote,
@@ -100,6 +100,7 @@ pub use resets::{RESET_TEXT_MAX, RESETS_MAX, Reset};
 pub use restore::AssumeSpent;
 pub use trail::{CHANGES_KEPT, RecordedChange, Trail};
 pub use usage::{USAGE_ROWS_MAX, Usage, UsageRow};
+pub use windows::Until;
 
 use crate::quota::amount::Micros;
 use restore::Restore;

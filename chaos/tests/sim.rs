@@ -157,6 +157,14 @@ fn a_region_that_is_cut_off_keeps_its_leases_within_the_bound() {
 }
 
 #[test]
+fn kept_standing_allotments_stay_within_each_window() {
+    for (customers, replicas) in [(false, false), (true, false), (true, true)] {
+        let options = Options { keep: true, quotas: !customers, customers, replicas, ..Options::default() };
+        run_fresh_seeds(10, options, |seeds, counts| counts.windows > 5 * seeds);
+    }
+}
+
+#[test]
 fn a_reset_adds_at_most_one_burst() {
     let options = Options { resets: true, ..Options::default() };
     run_fresh_seeds(25, options, |seeds, counts| counts.resets > seeds / 4);
@@ -251,7 +259,7 @@ fn assert_caught(bugs: &[Bug], last_seed: u64) {
 
 #[test]
 fn every_bug_is_caught() {
-    assert_caught(Bug::ALL, SEARCHED_SEEDS);
+    assert_caught(&Options::seeded_bugs(), SEARCHED_SEEDS);
 }
 
 /// Most seeds catch these, so the short run can afford them.
@@ -267,6 +275,6 @@ fn the_checks_of_leases_quotas_permits_and_usage_can_fail() {
 fn the_readme_lists_every_bug() {
     let named: BTreeSet<Bug> = table().into_iter().map(|(bug, _)| bug).collect();
     let missing: Vec<_> =
-        Bug::ALL.iter().filter(|bug| !named.contains(bug)).map(ToString::to_string).collect();
+        Options::seeded_bugs().iter().filter(|bug| !named.contains(bug)).map(ToString::to_string).collect();
     assert!(missing.is_empty(), "run `quorate-chaos bugs --write chaos/README.md {}`", missing.join(" "));
 }

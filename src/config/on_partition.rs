@@ -2,7 +2,7 @@
 
 use super::decode::{ValueError, choice};
 use crate::quota::limit::Limit;
-use crate::quota::policy::{Mode, OnPartition, SHORT_WINDOW_MAX};
+use crate::quota::policy::{Mode, OnPartition};
 
 /// `limit` and `mode` are `None` if they have errors of their own.
 pub(super) fn read(text: &str, limit: Option<&Limit>, mode: Option<Mode>) -> Result<OnPartition, ValueError> {
@@ -15,8 +15,6 @@ pub(super) fn read(text: &str, limit: Option<&Limit>, mode: Option<Mode>) -> Res
 
 /// Refuses a combination that cannot work, with the nearest one that can.
 pub(super) fn check(value: OnPartition, limit: &Limit, mode: Mode) -> Result<(), ValueError> {
-    let is_short = matches!(limit, Limit::Quota(quota) if quota.per.shortest() <= SHORT_WINDOW_MAX)
-        && super::limits::is_fixed_window(limit);
     let (problem, hint) = match (value, limit, mode) {
         (_, _, Mode::Split) => (
             "in `mode: split`, where a partition takes nothing from a region",
@@ -25,14 +23,6 @@ pub(super) fn check(value: OnPartition, limit: &Limit, mode: Mode) -> Result<(),
         (OnPartition::Keep | OnPartition::Local, Limit::Concurrent(_), _) => (
             "for permits, whose leases must end soon so that other regions get them",
             "remove it, and write a larger `reserve` or `mode: split`",
-        ),
-        (OnPartition::Keep, ..) if is_short => (
-            "for a window of a minute or less, which ends with all that a region holds of it",
-            "write the limit as a `rate`, or use `on_partition: local` with `mode: approximate`",
-        ),
-        (OnPartition::Local, _, Mode::Strict) if is_short => (
-            "in `mode: strict`: it would not be strict",
-            "write `mode: approximate` with a `max_overshoot`, or the limit as a `rate` with `on_partition: keep`",
         ),
         (OnPartition::Local, _, Mode::Strict) => (
             "in `mode: strict`: it would not be strict",

@@ -45,8 +45,8 @@ pub struct BorrowedBucket {
     /// The trace of the lease request in flight.
     cause: Option<Box<Cause>>,
     tracked_at: Micros,
-    /// Marked for eviction: see [`super::memory`].
     has_standing: bool,
+    /// Marked for eviction: see [`super::memory`].
     evicting: bool,
     wake: Option<Micros>,
     /// The queued install and its due time. Boxed, because few buckets have one.
@@ -90,16 +90,16 @@ impl BorrowedBucket {
     }
 
     /// The region's standing allotment, if this is a window in which it has sent no lease request.
-    pub fn standing(&self, pool: &Pool, me: RegionId) -> Standing {
+    pub fn standing(&self, pool: &Pool, spec: &BucketSpec, me: RegionId) -> Standing {
         let BucketDemand { policy, bucket, window, .. } = *self.demand;
         window
-            .map(|window| pool.standing((policy, self.demand.name()), (bucket, window), me))
+            .map(|window| pool.standing((policy, self.demand.name()), (bucket, window), me, spec.pool))
             .unwrap_or_default()
     }
 
     /// What puts the standing allotment into the store, once. Replicas cannot do that by themselves.
-    pub fn take_standing(&mut self, pool: &Pool, me: RegionId) -> Option<LeaseUpdate> {
-        let tokens = Some(self.standing(pool, me).usable).filter(|tokens| tokens.is_positive())?;
+    pub fn take_standing(&mut self, pool: &Pool, spec: &BucketSpec, me: RegionId) -> Option<LeaseUpdate> {
+        let tokens = Some(self.standing(pool, spec, me).usable).filter(|tokens| tokens.is_positive())?;
         let is_new = !std::mem::replace(&mut self.has_standing, true);
         is_new.then(|| LeaseUpdate { lease: Lease::standing(tokens), waited: None })
     }

@@ -30,6 +30,7 @@ mod prepaid;
 mod quota;
 mod rate;
 mod refunds;
+mod report;
 mod slots;
 mod types;
 

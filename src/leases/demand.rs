@@ -25,6 +25,8 @@ pub(super) struct Planner<'a> {
     resets: &'a Resets,
     memory: &'a LedgerMemory,
     specs: Specs<'a>,
+    /// Known before the join too, which a member that restarts in a partition cannot make.
+    me: Option<RegionId>,
     joined: Option<(RegionId, u64)>,
     has_started: bool,
     now: Micros,
@@ -61,6 +63,7 @@ impl<'a> Planner<'a> {
             resets,
             memory,
             specs,
+            me: region.id(),
             joined,
             has_started,
             now,
@@ -75,13 +78,16 @@ impl<'a> Planner<'a> {
     pub(super) fn plan(&self, borrowed: &mut Borrowed, buckets: &[BucketId]) -> Vec<(BucketId, LeasePlan)> {
         let plan = |&bucket: &BucketId| {
             let tracked = borrowed.get_mut(&bucket)?;
-            if let Some(update) = self.joined.and_then(|(me, _)| tracked.take_standing(self.pool, me)) {
+            let spec = self.specs.of(&tracked.demand);
+            if let Some((me, spec)) = self.me.zip(spec.as_ref())
+                && let Some(update) = tracked.take_standing(self.pool, spec, me)
+            {
                 // The install makes the bucket due again.
                 borrowed.queue_install(bucket, update, self.now);
                 borrowed.reschedule(bucket, self.now + RETRY_INTERVAL, self.now);
                 return None;
             }
-            let Step { plan, again_at, is_over } = self.step(tracked);
+            let Step { plan, again_at, is_over } = self.step(tracked, spec);
             borrowed.reschedule(bucket, again_at, self.now);
             if is_over {
                 borrowed.forget(&bucket, self.core.demand());
@@ -91,13 +97,13 @@ impl<'a> Planner<'a> {
         buckets.iter().filter_map(plan).collect()
     }
 
-    fn step(&self, tracked: &mut BorrowedBucket) -> Step {
+    fn step(&self, tracked: &mut BorrowedBucket, spec: Option<BucketSpec>) -> Step {
         let (&Self { core, pool, now, .. }, bucket) = (self, tracked.demand.bucket);
         let sample = tracked.demand.take_sample();
         tracked.borrower.observe(now, sample.cost, sample.largest, core.replicas().demand_lag());
         tracked.borrower.add_refund(sample.refunded);
         let eviction = tracked.next_eviction_step(&sample, now);
-        let (Some(spec), Some((me, epoch))) = (self.specs.of(&tracked.demand), self.joined) else {
+        let (Some(spec), Some((me, epoch))) = (spec, self.joined) else {
             let is_over = tracked.is_window_over(core.time()) || tracked.borrower.is_idle(now);
             return self.rest(tracked, is_over || eviction.is_some());
         };

@@ -9,7 +9,7 @@ use crate::clock;
 use crate::limiter::Core;
 use crate::limiter::active::{ActivePolicies, ActivePolicy, Past};
 use crate::limiter::customers::ActiveCustomers;
-use crate::pool::{Ack, OVERRIDES_MAX, Op, PolicyView, Pool, RegionId};
+use crate::pool::{Ack, AckKept, OVERRIDES_MAX, Op, PolicyView, Pool, RegionId, Until};
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::InitialLevel;
 use crate::quota::counted::CountKind;
@@ -33,6 +33,7 @@ pub(super) struct Policies {
     /// When reading the pool's policies last changed the active ones.
     activated: Last,
     acknowledged: Last,
+    kept_acknowledged: Last,
     absent: AbsentLevels,
 }
 
@@ -164,7 +165,7 @@ impl Policies {
         }
         let is_open = |active: &ActivePolicy| {
             active.previous_share.is_some_and(|(before, _)| before == Micros::MAX)
-                || active.past.largest_share.is_some_and(|(before, _)| before == Micros::MAX)
+                || active.past.largest_share.is_some_and(|(until, _)| until == Until::Unsettled)
         };
         self.has_open_caps = next.policies().any(is_open)
             || next.customers.layouts.values().any(Layouts::is_changing)
@@ -197,6 +198,21 @@ impl Policies {
         }
         let (ack, reached) = (Ack { region: me, version }, region.core().time().reached());
         Some(if region.pool().cluster().leases_stay() { Op::AckAt(ack, reached) } else { Op::Ack(ack) })
+    }
+
+    /// Acknowledges reduced kept parts. A standby promises nothing, and until the dataset starts one may
+    /// still go by the former parts on a replaced primary.
+    pub(super) fn acknowledge_kept(
+        &mut self,
+        region: &Region<impl Log, impl RegionStore>,
+        now: Micros,
+    ) -> Option<Op> {
+        let (me, epoch) = region.joined()?;
+        let reductions = region.pool().reductions_to_ack(me)?;
+        if region.is_standby() || !region.has_dataset_started() || !self.kept_acknowledged.retry(now) {
+            return None;
+        }
+        Some(Op::AckKept(AckKept { region: me, epoch, reductions, reached: region.core().time().reached() }))
     }
 }
 

@@ -175,7 +175,7 @@ fn store_calls(
             // applied.
             Holding::Quota(tokens) => {
                 let (me, epoch) = region.joined()?;
-                let standing = tracked.standing(&pool, me);
+                let standing = tracked.standing(&pool, &spec, me);
                 shape = shape.with_standing(standing.usable);
                 let lost = if spec.is_lost { standing.counted } else { Tokens::ZERO };
                 Keep::Allotment {

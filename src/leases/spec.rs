@@ -27,6 +27,8 @@ pub struct BucketSpec {
     pub share: Share,
     /// The level at which the bucket has no tokens of its own and no debt.
     pub credit: Tokens,
+    /// The pool's part of the limit.
+    pub pool: Tokens,
     /// The store may have lost the bucket of this window, or slots that are still occupied.
     pub is_lost: bool,
     /// The region's allowance, if the bucket holds permits.
@@ -38,8 +40,8 @@ pub struct BucketSpec {
 impl BucketSpec {
     /// A bucket whose policy is gone, or limits something else.
     fn retired() -> Self {
-        let (shape, initial, share, credit, is_lost, permits, is_pooled) = Default::default();
-        Self { kind: Kind::Rate, shape, initial, share, credit, is_lost, permits, is_pooled }
+        let (shape, initial, share, credit, pool, is_lost, permits, is_pooled) = Default::default();
+        Self { kind: Kind::Rate, shape, initial, share, credit, pool, is_lost, permits, is_pooled }
     }
 
     /// The reserve to plan with. A leased token bucket has none until the store's dataset `has_started`.
@@ -117,6 +119,7 @@ impl<'a> Specs<'a> {
             share: Share { overdraft: Tokens::ZERO, ..share },
             // Credit that was lost with the store's data is no debt. Only the reserve's refill restores it.
             credit: (absent.level() - share.burst).clamp(Tokens::ZERO, share.overdraft),
+            pool: policy.pool_capacity,
             is_lost: absent.is_reserve_lost(),
             permits: policy.count.map(|(_, span)| policy.allowance(span)),
             is_pooled: policy.pooled,

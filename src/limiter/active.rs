@@ -3,6 +3,7 @@
 use super::checked_first::CheckedFirst;
 use super::cluster_time::ClusterTime;
 use super::customers::ActiveCustomers;
+use crate::pool::Until;
 use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::bucket::{BucketId, DebtRule, Initial, InitialLevel, ReserveShape, StoreWindow};
 use crate::quota::calendar::Window;
@@ -98,8 +99,7 @@ pub struct ActivePolicy {
 /// See [`WindowPast`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Past {
-    /// For the windows that start before this cluster time.
-    pub largest_share: Option<(Micros, Tokens)>,
+    pub largest_share: Option<(Until, Tokens)>,
     pub given_back_at: Option<Micros>,
 }
 
@@ -128,8 +128,7 @@ impl ActivePolicies {
         let takes_overrides = policies.iter().any(|p| p.policy.takes_overrides);
         let has_windows = policies.iter().any(|policy| policy.period.is_some());
         let keeps_usage = policies.iter().any(|p| p.policy.keeps_usage.is_some());
-        let needs_liveness =
-            policies.iter().any(|p| p.policy.leases_stay() || p.policy.has_standing_allotments());
+        let needs_liveness = policies.iter().any(|p| p.policy.needs_liveness());
         let order = policies.iter().map(|p| p.id).collect();
         let policies = Arc::new(policies.into_iter().map(|p| (p.id, p)).collect());
         let overrides = Arc::new(override_policy(metrics));
@@ -304,7 +303,7 @@ impl ActivePolicy {
 
     /// What has happened to a `split` quota in this window.
     fn past_of(&self, window: Window) -> WindowPast {
-        let largest = self.past.largest_share.filter(|(before, _)| window.start < *before);
+        let largest = self.past.largest_share.filter(|(until, _)| until.concerns(window));
         WindowPast {
             largest_share: largest.map_or(Tokens::ZERO, |(_, share)| share),
             given_back_at: self

@@ -93,6 +93,10 @@ impl Denial<'_> {
             _ if self.is_out_of_touch(outcome) => return false,
             // Lost allotments are in no figure but this.
             (_, _, Some(_)) if pending.is_pooled() => return part.is_some(),
+            (Some(BucketLimit::Quota(..)), ..) if pending.is_pooled() && of_all.is_positive() => {
+                let known = core.pool().known(pending.policy.id, pending.bucket());
+                known.map_or(of_all, |(reach, _)| reach.withheld())
+            }
             _ => of_all.max(self.of_count()),
         };
         withheld.is_positive() && cost <= self.left(outcome, verdict) + withheld

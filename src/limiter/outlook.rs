@@ -5,6 +5,7 @@ use super::shared::Core;
 use super::take;
 use crate::pool::{LastRequest, Reach, Turn};
 use crate::quota::amount::{Micros, Tokens};
+use crate::quota::policy::OnPartition;
 use crate::store::{ChargeOutcome, TakenCharge};
 use tokio::time::Instant;
 
@@ -76,6 +77,22 @@ pub(super) fn time_left(wait: Micros, deadline: Option<Instant>) -> Micros {
     deadline.map_or(wait, |deadline| wait.min(left(deadline)))
 }
 
+/// Whether a replica's member may have a standing allotment at hand.
+fn lacks_standing(core: &Core, pending: &PendingCharge<'_>, outcome: &ChargeOutcome) -> bool {
+    core.pool().is_replica()
+        && pending.short_window().is_some()
+        && outcome.as_bucket().is_some_and(|result| result.cap == pending.shape().cap)
+}
+
+/// Whether it may have one even in a partition.
+pub(super) fn lacks_kept_part(core: &Core, pending: &PendingCharge<'_>, outcome: &ChargeOutcome) -> bool {
+    let policy = &*pending.policy;
+    // `keep` is the default where only one region serves, and then no other has a reserve.
+    let may_be_alone = policy.share.burst + policy.pool_capacity == pending.reported_limit().size();
+    lacks_standing(core, pending, outcome)
+        && policy.policy.on_partition.map_or(may_be_alone, |chosen| chosen == OnPartition::Keep)
+}
+
 /// Whether the charge can fit within `time`: by a lease, by refill, or in the next window.
 pub(super) fn may_fit_within(
     core: &Core,
@@ -87,11 +104,11 @@ pub(super) fn may_fit_within(
         return true;
     }
     let awaited = pending.demand.as_ref().map_or(Micros::ZERO, |demand| demand.awaited_for());
-    // The member has a standing allotment at hand.
-    let lacks_standing = core.pool().is_replica()
-        && pending.short_window().is_some()
-        && outcome.as_bucket().is_some_and(|result| result.cap == pending.shape().cap);
-    let by_lease = if lacks_standing { Micros::ZERO } else { core.pool().quickest_lease() - awaited };
+    let by_lease = if lacks_standing(core, pending, outcome) {
+        Micros::ZERO
+    } else {
+        core.pool().quickest_lease() - awaited
+    };
     let by_itself = match (pending.window(), outcome) {
         (Some(window), _) => core.time().now().map(|now| window.end - now),
         (None, ChargeOutcome::Bucket(_)) if pending.slides() => None,

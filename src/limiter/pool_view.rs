@@ -189,7 +189,8 @@ impl PoolView {
     pub(super) fn standing(&self, pending: &PendingCharge<'_>) -> Tokens {
         let Some(window) = pending.short_window() else { return Tokens::ZERO };
         let (name, bucket) = ((pending.policy.id, Some(pending.name)), (pending.bucket(), window));
-        self.read(|pool, _, me| pool.standing(name, bucket, me).usable).unwrap_or_default()
+        self.read(|pool, _, me| pool.standing(name, bucket, me, pending.policy.pool_capacity).usable)
+            .unwrap_or_default()
     }
 
     fn read<T>(&self, read: impl Fn(&Pool, Micros, RegionId) -> T) -> Option<T> {

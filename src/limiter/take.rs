@@ -313,14 +313,12 @@ fn report_demand(core: &Core, charges: &mut [PendingCharge<'_>], taken: &Taken) 
         let overflow = if is_dropped { Tokens::ZERO } else { result.level - level };
         // A refund may have ended a debt that the pool still tells other regions of.
         let is_refund = pending.charge.cost < Tokens::ZERO || overflow.is_positive();
-        let half = (result.cap + pending.policy.share.overdraft).percent(50);
+        // Halving would round a reserve of one whole token down to none.
+        let is_half_spent = result.level + result.level < result.cap + pending.policy.share.overdraft;
         // The forecast of a leased sliding limit must follow each request.
         let is_forecast = pending.slides() && result.cap > pending.shape().cap;
-        let low = !result.fits
-            || is_forecast
-            || result.level < half
-            || is_refund
-            || is_missed_elsewhere(pending, result);
+        let low =
+            !result.fits || is_forecast || is_half_spent || is_refund || is_missed_elsewhere(pending, result);
         let (id, bucket) = (pending.policy.id, pending.bucket());
         match core.demand().get(id, &bucket) {
             None if low || is_draining_lease(pending, result) => pending.track_demand(core),

@@ -17,6 +17,8 @@ use tracing::field::Empty;
 
 /// This long after a window should end by the monotonic clock, it has ended in cluster time too.
 const TURN_MARGIN: Micros = Micros::millis(10);
+/// A cut-off member installs a kept part for its replica within this time.
+const KEPT_WAIT_MAX: Micros = Micros::millis(100);
 
 /// The store has not answered a retry in time, and may have charged it. So the earlier denial does not stand.
 pub(super) struct Unanswered;
@@ -114,11 +116,16 @@ fn max_wait(core: &Core, charges: &[PendingCharge<'_>], taken: &Taken) -> Option
     }
     let wait =
         lacking(charges, taken).map(PendingCharge::max_wait).min().filter(|wait| wait.is_positive())?;
-    let mut limited = charges.iter().filter(|c| c.is_limited()).zip(&taken.outcomes);
-    let is_over =
-        limited.any(|(c, got)| !got.fits() && c.is_enforced() && outlook::is_out_of_reach(core, c, got));
-    (!is_over && !core.pool().is_beyond(wait) && core.pool().remote().is_none_or(|pool| pool.may_lease(wait)))
-        .then_some(wait)
+    let limited = charges.iter().filter(|c| c.is_limited()).zip(&taken.outcomes);
+    let mut unfit = limited.filter(|(c, got)| !got.fits() && c.is_enforced());
+    let is_over = unfit.clone().any(|(c, got)| outlook::is_out_of_reach(core, c, got));
+    if is_over || core.pool().remote().is_some_and(|pool| !pool.may_lease(wait)) {
+        return None;
+    }
+    if core.pool().is_beyond(wait) {
+        return unfit.all(|(c, got)| outlook::lacks_kept_part(core, c, got)).then(|| wait.min(KEPT_WAIT_MAX));
+    }
+    Some(wait)
 }
 
 /// If one limit denies a request for certain, the others do not wait for their leases. Those that a lease

@@ -58,9 +58,7 @@ impl Pool {
         let step = EVICT_STEP.saturating_add(entry.ops.len().min(APPLIED_OPS_MAX));
         let due = self.ledgers.evictions_due(&self.cluster, elapsed);
         self.ledgers.evict(&mut self.limits, &self.cluster, step.max(due));
-        if let Some(now) = self.cluster.now() {
-            self.ledgers.standing.sweep(elapsed, now);
-        }
+        self.sweep_standing(elapsed);
         self.limits.loans.sweep(step, self.cluster.raft_time);
         self.limits.former_ttls.sweep(self.cluster.raft_time);
         applied
@@ -86,6 +84,7 @@ impl Pool {
             Op::RequestKept(request, keeping) => self.request_rate(request, **keeping, None, applied),
             Op::RequestTurn(request, turn) => self.request_rate(request, turn.0, Some(turn.1), applied),
             Op::RequestSlots(request) => self.request_slots(request, applied),
+            Op::AckKept(ack) => self.ack_kept(ack),
             Op::OpenWindow(open) => self.open_short_window(open),
             Op::RequestLease(request) => self.request_timed(request, None, applied),
             // Allotments replace window leases once all members support them.

@@ -42,9 +42,10 @@ pub struct Entry {
 impl Entry {
     /// Whether a member may apply it only once a restart would apply it again, even without a majority. A
     /// region that went back to a customer's former anchor would give it a second window.
+    /// An [`AckKept`] needs it too.
     #[must_use]
     pub fn is_irrevocable(&self) -> bool {
-        self.ops.iter().any(|op| matches!(op, Op::SetCustomers(_) | Op::Restart(_)))
+        self.ops.iter().any(|op| matches!(op, Op::SetCustomers(_) | Op::Restart(_) | Op::AckKept(_)))
             && !planted(Bug::CustomersForgotten)
     }
 }
@@ -140,6 +141,8 @@ pub enum Op {
     RequestSlots(Box<SlotRequest>),
     /// A [`Self::RequestKept`] of a region that takes turns. Any other lease request gives its turn up.
     RequestTurn(RateRequest, Box<(Keeping, Booking)>),
+    /// A region goes by the reduced kept parts of its standing allotments.
+    AckKept(AckKept),
 }
 
 impl Op {
@@ -327,6 +330,19 @@ pub struct StandingAsk {
     pub is_awaited: bool,
     /// The region is short of memory, so no further bucket gets a standing allotment and old ones end.
     pub saves_memory: bool,
+}
+
+/// Frees what the pool has taken from the kept parts of a region's standing allotments. The entry is
+/// [irrevocable](Entry::is_irrevocable), and a member acknowledges only the reductions before such an entry.
+/// So it sends two, and no restart takes it back.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AckKept {
+    pub region: RegionId,
+    pub epoch: u64,
+    /// From [`Pool::reductions_to_ack`](super::Pool::reductions_to_ack).
+    pub reductions: u64,
+    /// The latest cluster time that the region had reached once it had read that.
+    pub reached: Micros,
 }
 
 /// Identifies the data in a region's store, so that the pool can tell a daemon restart from data loss.

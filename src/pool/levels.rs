@@ -28,7 +28,7 @@ impl Op {
 pub(super) fn later_level(op: &Op) -> u32 {
     match op {
         Op::RequestTurn(..) => TAKES_TURNS,
-        Op::Recounted(_) | Op::RequestKept(..) | Op::NoteOrder(_) => SERVES_THROUGH_FAULTS,
+        Op::Recounted(_) | Op::RequestKept(..) | Op::NoteOrder(_) | Op::AckKept(_) => SERVES_THROUGH_FAULTS,
         Op::RequestSlots(_) => LEASES_SLOTS,
         Op::TakeBack(_) | Op::Restart(_) => SUBSCRIPTIONS,
         _ => super::FEATURE_LEVEL,

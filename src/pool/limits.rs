@@ -16,6 +16,7 @@ use super::policies::slot::PolicySlot;
 use super::retired::Retired;
 use super::schedules::Schedules;
 use super::standing::Revision;
+use super::windows::Until;
 use super::{calendars, customers, windows};
 use crate::bugs::{Bug, planted};
 use crate::quota::amount::{Micros, Tokens};
@@ -189,7 +190,8 @@ impl Limits {
     /// ends them all, and may leave the windows that have begun less than the pool's share.
     pub(super) fn standing_revision(&self, slot: &PolicySlot, window: Window) -> Option<Revision> {
         let is_capped = self.caps.capped_before(slot.id).is_some_and(|before| window.start < before);
-        let is_newest = self.schedules.of(slot).is_none_or(|schedule| schedule.is_newest(window.start));
+        let is_newest =
+            self.schedules.of(slot).map_or(!slot.is_sized(), |schedule| schedule.is_newest(window.start));
         let is_usable = is_newest && slot.has_standing_allotments() && slot.is_settled() && !is_capped;
         is_usable.then(|| (slot.id, slot.divided_since()))
     }
@@ -208,12 +210,13 @@ impl Limits {
         self.given_back.of(policy).map(|gift| gift.at)
     }
 
-    /// The largest share that the region has had of a changed quota, in the windows that start before a
-    /// cluster time.
+    /// The largest share that the region has had of a changed quota, and in which windows.
     #[must_use]
-    pub fn largest_share(&self, policy: u32, region: RegionId) -> Option<(Micros, Tokens)> {
+    pub fn largest_share(&self, policy: u32, region: RegionId) -> Option<(Until, Tokens)> {
         let scheduled = self.schedules.largest_share(self.policies.slot(policy)?, region);
-        scheduled.or_else(|| self.caps.peaks.largest_share(policy, region))
+        scheduled.or_else(|| {
+            self.caps.peaks.largest_share(policy, region).map(|(before, share)| (before.into(), share))
+        })
     }
 
     /// How the sized policies divide their limits, by policy id.

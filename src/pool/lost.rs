@@ -5,16 +5,22 @@
 
 use super::cluster::Cluster;
 use super::entry::RegionId;
+use super::ledger_map::LedgerMap;
 use super::ledgers::Ledgers;
 use super::limits::Limits;
 use super::record::{LeaseRecord, OrphanedLease};
 use crate::quota::amount::{Micros, Tokens};
+use crate::quota::bucket::BucketId;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// By policy id, so that telling what is withheld needs no scan of the ledgers.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct LostAllotments(BTreeMap<u32, Worst>);
+pub(super) struct LostAllotments {
+    /// By policy id, so that telling what is withheld needs no scan of the ledgers.
+    worst: BTreeMap<u32, Worst>,
+    /// What the records showed as spent or returned of the lost reserves. Only for buckets with a ledger.
+    spent_reserves: LedgerMap<Tokens>,
+}
 
 /// The bucket that lacks the largest part of its quota.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -28,7 +34,17 @@ struct Worst {
 impl LostAllotments {
     /// The most that a bucket of the policy's own size lacks at cluster time `now`.
     pub(super) fn of(&self, policy: u32, now: Micros) -> Tokens {
-        self.0.get(&policy).filter(|worst| now < worst.until).map_or(Tokens::ZERO, |worst| worst.tokens)
+        self.worst.get(&policy).filter(|worst| now < worst.until).map_or(Tokens::ZERO, |worst| worst.tokens)
+    }
+
+    /// What a bucket's lost reserves are known not to have held.
+    pub(super) fn spent_reserves(&self, bucket: BucketId) -> Tokens {
+        self.spent_reserves.get(&bucket).copied().unwrap_or_default()
+    }
+
+    /// Call this when a ledger is dropped.
+    pub(super) fn forget(&mut self, bucket: &BucketId) {
+        self.spent_reserves.remove(bucket);
     }
 }
 
@@ -37,6 +53,7 @@ impl Ledgers {
     pub(super) fn lose_allotments(&mut self, (limits, cluster): (&Limits, &Cluster), region: RegionId) {
         let is_budget =
             |id| limits.policies.policy(id).is_some_and(|p| p.period().is_some() && !p.has_short_windows());
+        self.note_spent_reserves(region, is_budget);
         let (now, mut found) = (cluster.now().unwrap_or_default(), BTreeMap::new());
         self.advance((limits, cluster), &is_budget, |capacity, ledger, window| {
             for record in ledger.records.iter_mut().filter(|r| r.region == region && r.is_allotment()) {
@@ -55,12 +72,24 @@ impl Ledgers {
                 *worst = Worst { tokens: tokens.max(worst.tokens), until: until.max(worst.until) };
             }
         });
-        self.lost = LostAllotments(found);
+        self.lost.worst = found;
+    }
+
+    fn note_spent_reserves(&mut self, region: RegionId, is_budget: impl Fn(u32) -> bool) {
+        for (bucket, ledger) in self.buckets.iter().filter(|(_, ledger)| is_budget(ledger.policy)) {
+            let Some(record) = ledger.record(region) else { continue };
+            let spent = record.reserve() - record.balance().or_zero();
+            if spent.is_positive()
+                && let Some(all) = self.lost.spent_reserves.get_or_insert_with(*bucket, Tokens::default)
+            {
+                *all += spent;
+            }
+        }
     }
 
     /// Puts the policy's lost allotments back into their pools, with those of the records that are `stale`.
     pub(super) fn free_lost(&mut self, policy: u32, stale: impl Fn(&LeaseRecord) -> bool) {
-        self.lost.0.remove(&policy);
+        self.lost.worst.remove(&policy);
         for (_, ledger) in self.buckets.of_policies_mut(&|id| id == policy) {
             ledger.records.iter_mut().filter(|r| stale(r)).for_each(|r| r.lose_beyond(Tokens::ZERO));
             let lost = ledger.records.iter_mut().filter_map(LeaseRecord::take_lost);

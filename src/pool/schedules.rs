@@ -61,14 +61,14 @@ impl Schedules {
         self.quotas.contains_key(&id)
     }
 
-    /// The most that the region has had of a lowered quota, in the windows that start before a cluster time.
-    pub(super) fn largest_share(&self, slot: &PolicySlot, region: RegionId) -> Option<(Micros, Tokens)> {
+    /// The most that the region has had of a lowered quota, and in which windows.
+    pub(super) fn largest_share(&self, slot: &PolicySlot, region: RegionId) -> Option<(Until, Tokens)> {
         let policy = slot.policy()?;
         let known = self.find(slot.id, policy)?;
         let (quota, until) = known.lowered_from?;
         let limit = Limit::Quota(Quota { quota, ..known.quota });
         let largest = known.schedule.shares(&limit, policy.scale, region.0.into()).max_by_key(Share::cap)?;
-        Some((if let Until::Before(time) = until { time } else { Micros::MAX }, largest.cap()))
+        Some((until, largest.cap()))
     }
 
     /// Starts the missing schedules. For a policy that has had none, `hand_over` must return the largest

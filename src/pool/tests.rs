@@ -10,6 +10,7 @@ pub(crate) mod customers;
 mod debts;
 pub(crate) mod fixtures;
 pub(crate) mod kept;
+pub(crate) mod kept_standing;
 mod loans;
 mod members;
 mod permits;

@@ -393,7 +393,13 @@ impl Policy {
     /// Whether regions keep an allotment of this quota from one window to the next.
     #[must_use]
     pub fn has_standing_allotments(&self) -> bool {
-        self.has_short_windows() && self.mode != Mode::Split && !self.is_sized()
+        self.has_short_windows() && self.mode != Mode::Split
+    }
+
+    /// Whether regions hold something that ends with their liveness, unless `on_partition: keep` saves it.
+    #[must_use]
+    pub fn needs_liveness(&self) -> bool {
+        self.leases_stay() || self.has_standing_allotments()
     }
 
     /// Whether all regions together may exceed the limit by more than its burst.

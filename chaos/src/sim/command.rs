@@ -69,7 +69,8 @@ pub struct SimArgs {
     /// Add limits with customers, whose terms change during the faults, and check their usage.
     #[arg(long, conflicts_with_all = ["quotas", "upgrade", "everyday", "steady"])]
     customers: bool,
-    /// Give most token buckets `on_partition: keep`, and check what regions have in a last partition.
+    /// Give most token buckets and short quotas `on_partition: keep`, and check what regions have in a last
+    /// partition.
     #[arg(long, conflicts_with_all = ["upgrade", "everyday", "steady"])]
     keep: bool,
     /// Reset token buckets during the faults.
@@ -160,7 +161,8 @@ pub fn sim(args: &SimArgs) -> anyhow::Result<ExitCode> {
 /// # Errors
 /// If a simulation cannot run or the table cannot be updated.
 pub fn bugs(args: &BugsArgs) -> anyhow::Result<ExitCode> {
-    let all = if args.bugs.is_empty() { Bug::ALL } else { &args.bugs };
+    let seeded = Options::seeded_bugs();
+    let all = if args.bugs.is_empty() { &seeded } else { &args.bugs };
     let (mut missed, mut rows) = (0, Vec::new());
     for bug in all {
         match first_catching_seed(*bug, args.seeds.clone(), cores(args.threads))? {

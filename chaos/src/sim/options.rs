@@ -26,7 +26,7 @@ pub struct Options {
     pub permits: bool,
     /// Add limits with customers, whose terms change during the faults.
     pub customers: bool,
-    /// Let most token buckets keep their leases in a partition.
+    /// Let most token buckets and short quotas keep their leases in a partition.
     pub keep: bool,
     /// Reset token buckets during the faults.
     pub resets: bool,
@@ -53,6 +53,13 @@ pub struct Options {
 }
 
 impl Options {
+    /// The bugs that seeds must catch. Scripts in `tests/callers/short_windows.rs` catch the others.
+    #[must_use]
+    pub fn seeded_bugs() -> Vec<Bug> {
+        let scripted = Bug::StandingAboveLimit..=Bug::KeptStandingFreedMidWindow;
+        Bug::ALL.iter().copied().filter(|bug| !scripted.contains(bug)).collect()
+    }
+
     /// The options under which `bug` is caught.
     #[must_use]
     pub fn to_catch(bug: Bug) -> Self {

@@ -64,6 +64,9 @@ impl Setup {
             _ => rng.index(8) + 2,
         });
         let profile = options.profile.unwrap_or_else(|| match options {
+            Options { keep: true, .. } if (options.quotas || options.customers) && rng.percent(50) => {
+                FaultProfile::StandingAllotments
+            }
             Options { replicas: true, .. } => FaultProfile::random_with_replicas(rng),
             Options { quotas: true, corrections: true, .. } => {
                 FaultProfile::random_with_corrected_quotas(rng)
@@ -93,7 +96,7 @@ impl Setup {
             policies.push(permits::random(rng, &names));
         }
         if options.customers {
-            policies.extend(customers::policies(rng, &names));
+            policies.extend(customers::policies(rng, &names, options.keep));
         }
         if options.keep {
             buckets::vary_keeping(rng, &mut policies);

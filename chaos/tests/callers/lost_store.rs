@@ -2,6 +2,7 @@
 
 use crate::support::*;
 use quorate::quota::policy::OnStoreFailure;
+use quorate::quota::verdict::Reason;
 
 #[test]
 fn allow_and_count_denies_nobody_for_a_loss_of_data() {
@@ -18,4 +19,18 @@ fn allow_and_count_denies_nobody_for_a_loss_of_data() {
     };
     assert!(denied(OnStoreFailure::Allow) > 0, "the lost lease is missed");
     assert_eq!(denied(OnStoreFailure::AllowAndCount), 0);
+}
+
+#[test]
+fn a_quota_that_was_spent_before_the_loss_is_not_said_to_be_withheld() {
+    for (before, reason) in [(100, Reason::OverLimit), (1, Reason::Withheld)] {
+        let mut sim = three(&waiting(s(1), reserving(30, hourly_quota(100))));
+        assert_eq!(spike(&mut sim, 1, before), before);
+        idle(&mut sim, s(5));
+        sim.lose_data(1);
+        idle(&mut sim, s(5));
+        spike(&mut sim, 2, 100);
+        idle(&mut sim, s(5));
+        assert_eq!([1, 2].map(|region| sim.request(region).reason), [Some(reason); 2]);
+    }
 }

@@ -13,6 +13,7 @@ mod prepaid;
 mod quotas;
 mod refunds;
 mod retry_after;
+mod short_windows;
 mod sliding;
 mod slow;
 mod spikes;

@@ -36,6 +36,7 @@ impl<'a> Partition<'a> {
                 "a cut-off region serves the whole limit, less what it knows to be used".into()
             }
             OnPartition::Keep if self.policy.leases_stay() => self.with_kept_lease(),
+            OnPartition::Keep if self.policy.has_standing_allotments() => self.with_kept_allotment(),
             OnPartition::Keep | OnPartition::Reserve => format!("{}; {}", self.cost(), self.prevention()),
         }
     }
@@ -47,7 +48,7 @@ impl<'a> Partition<'a> {
     fn setting(&self) -> OnPartition {
         match self.policy.on_partition {
             Some(written) => written,
-            None if self.is_only_region() && self.policy.leases_stay() => OnPartition::Keep,
+            None if self.is_only_region() && self.policy.needs_liveness() => OnPartition::Keep,
             None => OnPartition::Reserve,
         }
     }
@@ -83,6 +84,14 @@ impl<'a> Partition<'a> {
         )
     }
 
+    fn with_kept_allotment(&self) -> String {
+        let kept = if self.is_only_region() { "their lease" } else { "up to half of the pool" };
+        let (reserve, local) = (self.reserve(), self.local());
+        format!(
+            "returning tenants keep {kept} in every window for an hour, and new ones get only {reserve}; {local} serves all"
+        )
+    }
+
     /// What is denied where no lease is kept.
     fn cost(&self) -> String {
         let (reserve, liveness) = (self.reserve(), LIVENESS_DEFAULT.ceil_seconds());
@@ -107,11 +116,8 @@ impl<'a> Partition<'a> {
         if self.policy.leases_permits() {
             return "a larger `reserve` or `mode: split` leaves it more".into();
         }
-        if self.policy.leases_stay() {
+        if self.policy.needs_liveness() {
             return "`on_partition: keep` serves returning tenants within the same bound".into();
-        }
-        if self.policy.has_short_windows() {
-            return format!("write a `rate` with `on_partition: keep`, or use {local}");
         }
         format!("{local} prevents that")
     }

@@ -9,8 +9,8 @@
 //! | has spent or refunded something | says so soon, and fills its stock |
 //! | is idle | keeps its stock, so that a rare caller does not wait |
 
-use super::debts;
-use super::outlook::{Advice, IDLE_AFTER, Outlook, REPORT_WITHIN};
+use super::outlook::{Advice, IDLE_AFTER, Outlook};
+use super::report::Report;
 use super::types::{Holding, LeasePlan};
 use crate::pool::QuotaView;
 use crate::quota::amount::{Micros, Rate, Tokens};
@@ -44,14 +44,15 @@ pub(in crate::leases) fn is_overstocked(view: &QuotaView) -> bool {
 }
 
 pub(super) fn advise(o: &Outlook<'_>, view: QuotaView) -> Advice {
-    let (p, s) = (Planner::new(o, view), o.s);
+    let p = Planner::new(o, view);
     let rules = [Planner::serve, Planner::give, Planner::fill, Planner::report];
+    let again_at = p.timer().again_at();
     Advice {
         plan: rules.iter().find_map(|rule| rule(&p)),
         // The first charge after a report starts the timer for the next.
-        low_water: if p.report_at().is_some() { p.low.max(o.largest_cost) } else { Tokens::MAX },
+        low_water: if again_at.is_some() { p.low.max(o.largest_cost) } else { Tokens::MAX },
         tokens_may_come: p.awaits_returns(),
-        again_at: p.report_at().map(|at| if at > s.now { at } else { s.now + REPORT_WITHIN }),
+        again_at,
         ..Advice::default()
     }
 }
@@ -123,17 +124,12 @@ impl<'a> Planner<'a> {
         (is_low && self.view.left.is_positive()).then(|| self.ask(self.stock))
     }
 
-    /// When to tell the pool the level, unless it knows it.
-    fn report_at(&self) -> Option<Micros> {
-        (self.o.s.level.or_zero() != self.view.claimed)
-            .then(|| self.o.exchange.requested_at() + REPORT_WITHIN)
+    fn timer(&self) -> Report<'_> {
+        Report::new(self.o, self.o.s.level.or_zero() != self.view.claimed)
     }
 
     fn report(&self) -> Option<LeasePlan> {
-        let (o, s) = (self.o, self.o.s);
-        // A report would void the claim of the requests that wait.
-        let is_due = self.report_at().is_some_and(|at| at <= s.now) && !s.waiting().is_positive();
-        (is_due || o.has_refund || o.chore.is_some() || debts::must_report(s, self.awaits_returns()))
-            .then(|| LeasePlan { want: self.stock, shortfall: s.debt(), ..self.keep(Tokens::MAX) })
+        let plan = LeasePlan { want: self.stock, shortfall: self.o.s.debt(), ..self.keep(Tokens::MAX) };
+        self.timer().is_due(self.awaits_returns()).then_some(plan)
     }
 }

@@ -8,7 +8,8 @@
 //! Other regions count on what the region's record shows beyond its reserve. So in a long window it reports
 //! its level once that has fallen by more than the reserve, or has risen.
 
-use super::outlook::{Advice, IDLE_AFTER, Outlook, REPORT_WITHIN};
+use super::outlook::{Advice, IDLE_AFTER, Outlook};
+use super::report::Report;
 use super::types::{Holding, LeasePlan};
 use super::{debts, prepaid};
 use crate::bugs::{Bug, planted};
@@ -54,19 +55,17 @@ pub(super) fn advise(o: &Outlook<'_>) -> Advice {
     let plan = if p.view.overdrawn { p.clear() } else { p.take().or_else(|| p.give()) };
     let lacking = (s.queued_max - s.level.or_zero()).max(s.scale().one());
     let tokens_may_come = o.exchange.awaits_pushes(s) && p.view.elsewhere >= lacking;
-    // A report would void the claim of the requests that wait.
-    let is_due = p.report_at().is_some_and(|at| at <= s.now) && !s.waiting().is_positive();
-    let must_report = is_due || o.has_refund || o.chore.is_some() || debts::must_report(s, tokens_may_come);
+    let timer = Report::new(o, p.is_level_untold());
     let want = if p.is_active { p.stock } else { Tokens::ZERO };
     let report = LeasePlan { want, shortfall: s.debt(), ..p.keep(Tokens::MAX) };
     let idle_at = Some(o.exchange.requested_at() + IDLE_AFTER).filter(|at| *at > s.now).or_else(|| {
         // Demand may stop unnoticed while the bucket is above its low-water mark.
         (s.level > s.share.burst && p.is_active || s.is_cut_off).then_some(s.now + IDLE_AFTER)
     });
-    let report_at = p.report_at().map(|at| if at > s.now { at } else { s.now + REPORT_WITHIN });
+    let report_at = timer.again_at();
     let promised = if report_at.is_some() { Tokens::ZERO } else { p.promised() };
     Advice {
-        plan: plan.or(must_report.then_some(report)),
+        plan: plan.or(timer.is_due(tokens_may_come).then_some(report)),
         low_water: p.low.max(o.largest_cost).max(promised),
         tokens_may_come,
         again_at: report_at.or(idle_at),
@@ -83,7 +82,7 @@ impl<'a> Planner<'a> {
         let is_alone = !view.is_budget && !view.is_shared;
         let is_scarce =
             !is_alone && view.left < quota.percent(SCARCE_PERCENT).max(o.requests(SCARCE_REQUESTS));
-        let kept = s.share.burst.percent(KEPT_PERCENT);
+        let kept = s.share.burst - s.share.burst.percent(100 - KEPT_PERCENT);
         let idle = s.share.burst + o.idle_stock(quota);
         let idle = if is_alone { idle.max(s.scale().up(view.left.percent(50))) } else { idle };
         let most = if view.is_budget { quota.percent(ALLOTMENT_MAX_PERCENT).max(idle) } else { quota };
@@ -116,16 +115,15 @@ impl<'a> Planner<'a> {
         if self.view.is_budget { self.view.claimed - self.o.s.share.burst } else { Tokens::ZERO }
     }
 
-    /// When to tell the pool the level, unless its record is close enough.
-    fn report_at(&self) -> Option<Micros> {
+    /// Whether the region's record is too far from its level.
+    fn is_level_untold(&self) -> bool {
         let (s, exchange) = (self.o.s, self.o.exchange);
         let is_told = (self.promised()..=self.view.claimed).contains(&s.level.or_zero())
             && !exchange.is_resized(s)
             && !(self.view.is_budget && debts::is_understated(s));
         // Only a lease request creates a record, and a cut-off region's would not arrive.
         let is_read = s.pool.record(s.bucket, s.region).is_some() && !s.is_cut_off;
-        (is_read && !is_told && !planted(Bug::SpendingUntold))
-            .then(|| exchange.requested_at() + REPORT_WITHIN)
+        is_read && !is_told && !planted(Bug::SpendingUntold)
     }
 
     fn take(&self) -> Option<LeasePlan> {
@@ -152,6 +150,10 @@ impl<'a> Planner<'a> {
         let (o, s, view) = (self.o, self.o.s, &self.view);
         if self.is_alone || s.waiting().is_positive() || s.queued > s.level {
             // Tokens that have just arrived belong to the requests that wait.
+            return None;
+        }
+        if s.is_cut_off && !view.is_budget {
+            // The return would not arrive, and the region lives on its kept part.
             return None;
         }
         if self.is_scarce {

@@ -52,6 +52,7 @@ fn describe(part: Withholding, now: Micros) -> WithholdingState {
         tokens: part.scale.count(part.scale.up(part.tokens + part.allotted)),
         of: part.scale.count(part.whole),
         until_ms: u64::try_from(part.until.ceil_millis()).ok().filter(|_| part.until - now < NEVER),
+        calendar_until_ms: part.calendar_until.and_then(|until| until.ceil_millis().try_into().ok()),
         causes: part.causes.into_iter().map(cause).collect(),
         can_be_given_back: part.can_be_given_back,
         knows_usage: part.knows_usage,

@@ -203,6 +203,7 @@ impl Pool {
             }
             self.cluster.members.leave(member.id, self.version().saturating_add(1));
             self.clear_demand(member.id);
+            self.end_standing(member.id);
             self.redivide();
         }
         if remove.presume_dead && self.limits.policies.is_awaited(member.id) {

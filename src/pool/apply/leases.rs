@@ -158,7 +158,7 @@ impl Pool {
             self.cluster.leases_stay() && self.limits.may_have_standing(self.limits.policies.slot(policy)?);
         if let (Some(window), true, false) = (window, is_short, self.ledgers.buckets.contains_key(&bucket)) {
             self.ledgers.standing.pause(self.cluster.raft_time);
-            if self.ledgers.standing.may_apply_to(window) {
+            if self.ledgers.standing.may_apply_to(policy, window) {
                 return None;
             }
         }

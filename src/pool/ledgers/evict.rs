@@ -81,6 +81,7 @@ impl Ledgers {
         for id in buckets {
             self.buckets.remove(&id);
             self.windows.remove(&id);
+            self.lost.forget(&id);
             limits.corrections.forget(&id);
         }
     }

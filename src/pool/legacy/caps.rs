@@ -128,10 +128,7 @@ impl Caps {
 impl Until {
     /// Caps and former layouts store `Micros::MAX` until their change has settled.
     pub(in crate::pool) fn stored(before: Option<Micros>) -> Self {
-        match before.unwrap_or_default() {
-            Micros::MAX => Self::Unsettled,
-            before => Self::Before(before),
-        }
+        before.unwrap_or_default().into()
     }
 }
 

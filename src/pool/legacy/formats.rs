@@ -8,7 +8,7 @@
 //! | 8 | former permit lifetimes |
 //! | 9 | store identities, corrections, the audit trail, time zones, gateways |
 //! | 10 | liveness, leases that stay, standing allotments, changed quotas' holdings, the regions' lead, customers, usage, what was lost and given back |
-//! | 11 | kept parts of leases, lost allotments, schedules; this is [`Pool`] itself, part by part |
+//! | 11 | kept parts, lost allotments, schedules; this is [`Pool`] itself, part by part |
 //!
 //! Postcard writes fields in order and without framing, so nested structs and tuples encode like their
 //! flattened fields.
@@ -35,7 +35,7 @@ use crate::pool::members::{MemberState, Members};
 use crate::pool::policies::Policies;
 use crate::pool::resets::Resets;
 use crate::pool::retired::Retired;
-use crate::pool::standing::StandingAllotments;
+use crate::pool::standing::StandingV10;
 use crate::pool::trail::Trail;
 use crate::pool::usage::Usage;
 use crate::pool::windows::LedgerWindow;
@@ -219,7 +219,7 @@ pub struct PoolV10 {
     v9: PoolV9,
     peaks: Peaks,
     lives: BTreeMap<RegionId, Life>,
-    standing: StandingAllotments,
+    standing: StandingV10,
     lead: Lead,
     customers: Customers,
     layouts: PolicyLayouts,
@@ -237,7 +237,7 @@ impl PoolV10 {
         let leases = (
             &pool.limits.caps.peaks,
             &pool.cluster.liveness.lives,
-            &pool.ledgers.standing,
+            pool.ledgers.standing.v10_fields(),
             &pool.cluster.lead,
         );
         let books = (
@@ -265,7 +265,7 @@ impl From<PoolV10> for Pool {
         pool.limits.layouts = v10.layouts;
         pool.limits.given_back = v10.given_back;
         pool.limits.retired = v10.retired;
-        pool.ledgers.standing = v10.standing;
+        pool.ledgers.standing = v10.standing.into();
         pool.usage = v10.usage;
         pool
     }

@@ -27,51 +27,58 @@ impl Pool {
         Some(record.map_or(Tokens::ZERO, |record| record.burst))
     }
 
-    /// The region's standing allotment of `bucket`, which is the bucket `name` in this `window`.
+    /// The region's standing allotment of `bucket`, which is the bucket `name` in this `window`. The limit
+    /// that the region goes by leaves the `pool` this much.
     #[must_use]
     pub fn standing(
         &self,
         (policy, name): (u32, Option<BucketId>),
         (bucket, window): (BucketId, Window),
         region: RegionId,
+        pool: Tokens,
     ) -> Standing {
-        self.find_standing((policy, name), (bucket, window), region).unwrap_or_default()
+        let Some(counted) = self.counted_standing((policy, name), (bucket, window), region) else {
+            return Standing::default();
+        };
+        let revision =
+            self.limits.policies.slot(policy).and_then(|slot| self.limits.standing_revision(slot, window));
+        let usable = name.zip(revision).map_or(Tokens::ZERO, |(name, revision)| {
+            self.ledgers.standing.usable((name, window), (revision, pool), region)
+        });
+        let most = if planted(Bug::StandingBeyondCover) { Tokens::MAX } else { counted };
+        Standing { usable: usable.min(most), counted }
     }
 
-    fn find_standing(
+    fn counted_standing(
         &self,
         (policy, name): (u32, Option<BucketId>),
         (bucket, window): (BucketId, Window),
         me: RegionId,
-    ) -> Option<Standing> {
-        let slot = self.limits.policies.slot(policy).filter(|slot| self.limits.may_have_standing(slot))?;
+    ) -> Option<Tokens> {
+        self.limits.policies.slot(policy).filter(|slot| self.limits.may_have_standing(slot))?;
         // The ledger of an ended window is gone, and with it what other regions have got.
         self.cluster.now().filter(|now| *now < window.end)?;
-        let counted = match self.ledgers.buckets.get(&bucket) {
-            Some(ledger) => {
-                let since = self.cluster.data_since(me)?;
-                ledger.record(me).filter(|r| r.is_unasked() && r.is_allotment_since(since))?.burst
+        if let Some(ledger) = self.ledgers.buckets.get(&bucket) {
+            let since = self.cluster.data_since(me)?;
+            return Some(ledger.record(me).filter(|r| r.is_unasked() && r.is_allotment_since(since))?.burst);
+        }
+        let standing = &self.ledgers.standing;
+        match name {
+            Some(name) => {
+                Some(standing.counted(name, window).find(|(of, _)| *of == me).unwrap_or_default().1)
             }
-            None => match name {
-                Some(name) => {
-                    self.ledgers
-                        .standing
-                        .counted(name, window)
-                        .find(|(of, _)| *of == me)
-                        .unwrap_or_default()
-                        .1
-                }
-                None if self.ledgers.standing.may_apply_to(window) => {
-                    self.capacity(policy, bucket, self.cluster.raft_time)?.burst
-                }
-                None => return None,
-            },
-        };
-        let usable = name.zip(self.limits.standing_revision(slot, window));
-        let usable =
-            usable.map_or(Tokens::ZERO, |(name, revision)| self.ledgers.standing.held(name, revision, me));
-        let most = if planted(Bug::StandingBeyondCover) { Tokens::MAX } else { counted };
-        Some(Standing { usable: usable.min(most), counted })
+            None if standing.may_apply_to(policy, window) => {
+                Some(self.capacity(policy, bucket, self.cluster.raft_time)?.burst)
+            }
+            None => None,
+        }
+    }
+
+    /// What the region should say in an [`AckKept`](crate::pool::AckKept), if one is due.
+    #[must_use]
+    pub fn reductions_to_ack(&self, me: RegionId) -> Option<u64> {
+        let mut awaited = self.ledgers.standing.awaited(self.cluster.now()?);
+        awaited.find_map(|(region, reductions)| (region == me).then_some(reductions))
     }
 
     /// What the region has spent of the window that begins at `start`, if its usage tells that.
@@ -94,6 +101,10 @@ impl Pool {
     /// said so.
     #[must_use]
     pub fn has_untold_debt(&self, policy: u32, (bucket, window): (BucketId, Window), me: RegionId) -> bool {
+        if !window.is_budget() && self.ledgers.window(bucket).is_none() {
+            // It may have used a standing allotment, and usage lacks the name that opens the ledger.
+            return false;
+        }
         let Some(used) = self.reported_use(policy, (bucket, window.start), me) else { return false };
         let allotted = self.record(bucket, me).map_or(Tokens::ZERO, |record| record.burst);
         used > allotted

@@ -4,7 +4,7 @@ use crate::pool::Pool;
 use crate::pool::entry::{Keeping, RegionId, SERVES_THROUGH_FAULTS};
 use crate::pool::members::MemberPhase;
 use crate::quota::bucket::{BucketId, Part};
-use crate::quota::policy::OnPartition;
+use crate::quota::policy::{OnPartition, Policy};
 
 /// What a failover of a region's store does to kept parts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,16 +42,21 @@ impl Pool {
             return None;
         }
         let slot = self.limits.policies.slot(policy).filter(|slot| slot.leases_stay())?;
+        let percent = self.kept_percent(slot.policy()?, failovers)?;
+        let (rate, burst) = self.capacity(policy, bucket, self.cluster.raft_time)?.settled();
+        Some(Part { rate: rate.or_zero().percent(percent), burst: burst.or_zero().percent(percent) })
+    }
+
+    /// The part of a bucket's pool that all regions together keep, if any.
+    pub(in crate::pool) fn kept_percent(&self, policy: &Policy, failovers: Failovers) -> Option<i64> {
         let is_alone = self.cluster.members.serving() == 1;
-        let percent = match (slot.policy()?.on_partition, failovers) {
+        Some(match (policy.on_partition, failovers) {
             (_, Failovers::Hidden) => return None,
             // By default, a failover must not leave a busy tenant with nothing.
             (None, Failovers::Strand) if is_alone => 50,
             (None | Some(OnPartition::Keep), _) if is_alone => 100,
             (Some(OnPartition::Keep), _) => 50,
             _ => return None,
-        };
-        let (rate, burst) = self.capacity(policy, bucket, self.cluster.raft_time)?.settled();
-        Some(Part { rate: rate.or_zero().percent(percent), burst: burst.or_zero().percent(percent) })
+        })
     }
 }

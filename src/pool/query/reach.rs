@@ -36,6 +36,7 @@ pub struct Reach {
     is_reset: bool,
     /// The permits that are leased to data which a store has lost, and the time until they are free. For a
     /// token bucket: the burst that silent regions keep, and what their leases may have held when they ended.
+    /// For a quota: [`Self::withheld`].
     lost: (Tokens, Micros),
     /// It travels beside the rest, whose encoding replicas of 0.3.0 read.
     #[serde(skip)]
@@ -141,7 +142,21 @@ impl Sight<'_> {
         let counted = pool.allotment(*bucket, *me, pool.epoch(*me).0).unwrap_or_default();
         // A ledger that is not open holds the region's standing allotment too.
         let unasked = ledger.record(*me).filter(|own| own.is_unasked()).map_or(Tokens::ZERO, |own| own.burst);
-        Reach { level: level + unasked, elsewhere, counted: counted + unasked, ..Reach::default() }
+        let lost = (self.withheld(), Micros::ZERO);
+        Reach { level: level + unasked, elsewhere, counted: counted + unasked, lost, ..Reach::default() }
+    }
+
+    /// See [`Reach::withheld`].
+    fn withheld(&self) -> Tokens {
+        let Self { pool, capacity, ledger, bucket, .. } = self;
+        let start = capacity.start.unwrap_or_default();
+        let is_late = |region| pool.limits.late_regions.until(capacity.slot.id, region) > Some(start);
+        let intact =
+            pool.cluster.holders().filter(|m| pool.cluster.has_reserve(m.id, start) && !is_late(m.id));
+        let reserves: Tokens = intact.map(|member| pool.limits.reserve(capacity, member.id).burst).sum();
+        let held = capacity.burst - pool.limits.corrections.added(bucket) + reserves;
+        let allotments: Tokens = ledger.records.iter().filter_map(|r| Some(r.orphan.as_ref()?.burst)).sum();
+        (capacity.division.burst - held - pool.ledgers.lost.spent_reserves(*bucket) + allotments).or_zero()
     }
 
     /// The least and the most that another region has of the window. It spends up to
@@ -217,6 +232,12 @@ impl Reach {
     #[must_use]
     pub fn with_turn(self, turn: Option<Turn>) -> Self {
         Self { turn, ..self }
+    }
+
+    /// The most tokens of a quota's window that nobody holds, although the tenant may not have spent them.
+    #[must_use]
+    pub fn withheld(self) -> Tokens {
+        self.lost.0
     }
 
     /// The time until more than this many permits can be had, if the others were lost with a store's data.

@@ -77,7 +77,10 @@ impl Limits {
 
     /// Whether regions may have standing allotments in some of the policy's windows.
     pub(in crate::pool) fn may_have_standing(&self, slot: &PolicySlot) -> bool {
-        slot.policy().is_some_and(|policy| policy.has_short_windows() && !policy.is_sized())
+        // Earlier releases, which have no schedules, give a sized policy none.
+        let is_supported = !slot.is_sized() || self.schedules.of(slot).is_some();
+        slot.policy().is_some_and(|policy| policy.has_short_windows())
+            && is_supported
             && self.may_be_pooled(slot.id)
     }
 }

@@ -28,6 +28,8 @@ pub struct Withholding {
     pub scale: Scale,
     /// The cluster time at which all of it is available again.
     pub until: Micros,
+    /// If customers have anchors: that time for the buckets without one.
+    pub calendar_until: Option<Micros>,
     pub causes: Vec<WithheldBy>,
     /// False for sliding limits in `split`, and while the cause has yet to settle.
     pub can_be_given_back: bool,
@@ -124,6 +126,8 @@ impl<'a> Running<'a> {
         let (now, at) = (self.now, parts.iter().map(|part| part.at).max()?);
         let whole = self.entitled.burst + self.entitled.overshoot();
         let tokens = parts.iter().map(|part| part.tokens).sum::<Tokens>().min(whole);
+        let last = if let Until::Before(at) = at { at } else { now };
+        let on_calendar = if self.end.is_none() { self.policy.window_at(last) } else { None };
         Some(Withholding {
             id: self.id,
             policy: Arc::clone(&self.policy.name),
@@ -131,7 +135,8 @@ impl<'a> Running<'a> {
             allotted: self.pool.ledgers.lost.of(self.id, now).min(whole - tokens),
             whole,
             scale: self.policy.scale,
-            until: self.end.unwrap_or(if let Until::Before(at) = at { at } else { now } + (now - self.start)),
+            until: self.end.unwrap_or(last + (now - self.start)),
+            calendar_until: on_calendar.map(|window| window.end),
             causes: parts.into_iter().map(|part| part.cause).collect(),
             can_be_given_back: self.held.is_some() && at < Until::Before(now - CLOCK_SLACK),
             knows_usage: self.knows_usage(),

@@ -324,3 +324,17 @@ fn a_starting_credit_outlasts_changes_of_policies_and_customers_and_a_snapshot()
         assert_eq!(["a", "b", "c", "d", "e", "own"].map(credit), credits.map(|n| Some(Amount::Quota(n))));
     }
 }
+
+#[test]
+fn a_loss_ends_with_the_calendar_window_for_customers_without_an_anchor() {
+    let mut pool = shop();
+    let anchored = Terms { anchor: Some(hour(5)), ..Terms::default() };
+    at(&mut pool, 12, [change([("other", None, Some(anchored))])]);
+    super::recovery::lose_data(&mut pool, A);
+    for (hours, day, is_withheld) in [(13, 0, true), (25, 1, false)] {
+        at(&mut pool, hours, []);
+        let part = pool.withheld(hour(hours)).remove(0);
+        assert_eq!((part.calendar_until, part.until >= hour(36)), (Some(hour(24)), true));
+        assert_eq!(pool.reach(0, bucket(day), pool.raft_time(), B).withheld().is_positive(), is_withheld);
+    }
+}

@@ -3,7 +3,7 @@
 use super::fixtures::{A, B, BUCKET, ack, apply, cluster, renewal, request, set};
 use super::support::policy;
 use crate::pool::*;
-use crate::quota::amount::{Micros, Tokens};
+use crate::quota::amount::{Micros, Scale, Tokens};
 use crate::quota::bucket::BucketId;
 use crate::quota::calendar::Window;
 use crate::quota::limit::{Algorithm, Limit, Period, Quota, Unit};
@@ -23,8 +23,12 @@ pub(crate) fn quota(quota: u64, mode: Mode) -> Policy {
 
 /// Two live regions whose clocks read noon.
 pub(crate) fn live_cluster(policy: Policy) -> Pool {
+    live_cluster_at(FEATURE_LEVEL, policy)
+}
+
+fn live_cluster_at(level: u32, policy: Policy) -> Pool {
     let mut pool = cluster(vec![policy]);
-    let mut ops = vec![Op::RaiseFeatureLevel(FEATURE_LEVEL)];
+    let mut ops = vec![Op::RaiseFeatureLevel(level)];
     ops.extend([A, B].map(|region| Op::NameDataset(NameDataset { region, nonce: 5, data: 1 })));
     ops.extend([A, B].map(|region| Op::ReportClock(ClockReport { region, wall_clock: NOON })));
     ops.extend([A, B].map(|region| renewal(region, 5)));
@@ -40,7 +44,7 @@ fn warm() -> Pool {
     pool
 }
 
-fn live(pool: &mut Pool, seconds: i64, regions: &[RegionId]) {
+pub(super) fn live(pool: &mut Pool, seconds: i64, regions: &[RegionId]) {
     for _ in 0..seconds {
         apply(pool, 1_000, regions.iter().map(|region| renewal(*region, 5)).collect());
     }
@@ -52,8 +56,8 @@ pub(crate) fn window(pool: &Pool, ahead: Micros) -> (BucketId, Window) {
     (window_bucket(BUCKET, PER, window.start), window)
 }
 
-fn usable_in(pool: &Pool, region: RegionId, window: (BucketId, Window)) -> i64 {
-    pool.standing((0, Some(BUCKET)), window, region).usable.floor()
+pub(super) fn usable_in(pool: &Pool, region: RegionId, window: (BucketId, Window)) -> i64 {
+    pool.standing((0, Some(BUCKET)), window, region, Tokens::whole(100)).usable.floor()
 }
 
 fn usable(pool: &Pool, region: RegionId) -> i64 {
@@ -64,7 +68,7 @@ pub(crate) fn open(pool: &Pool, ask: Option<StandingAsk>) -> Op {
     Op::OpenWindow(OpenWindow { policy: 0, name: BUCKET, start: window(pool, Micros::ZERO).1.start, ask })
 }
 
-fn ask(pool: &mut Pool, region: RegionId, is_awaited: bool) {
+pub(super) fn ask(pool: &mut Pool, region: RegionId, is_awaited: bool) {
     let op = open(pool, Some(StandingAsk { region, is_awaited, saves_memory: false }));
     apply(pool, 0, vec![op]);
 }
@@ -78,7 +82,7 @@ pub(crate) fn allotment(pool: &Pool, request: LeaseRequest) -> Op {
 }
 
 /// What the region holds of the running window after asking for all of it.
-fn obtains(pool: &mut Pool, region: RegionId, is_named: bool) -> i64 {
+pub(super) fn obtains(pool: &mut Pool, region: RegionId, is_named: bool) -> i64 {
     let all = LeaseRequest { shortfall: Tokens::whole(1_000), ..request(region, 1) };
     let ops = is_named.then(|| open(pool, None)).into_iter().chain([allotment(pool, all)]).collect();
     apply(pool, 0, ops);
@@ -202,4 +206,45 @@ fn idle_ones_end_after_hours_or_when_memory_is_short() {
     }
     live(&mut pool, 300, &[A, B]);
     assert_eq!(usable(&pool, A), 50);
+}
+
+/// A quota of 100 whole tokens, unless a request brings its own.
+fn overridable() -> Policy {
+    Policy { takes_overrides: true, scale: Scale::Whole, ..quota(100, Mode::Strict) }
+}
+
+/// What `A` and `B` may take of the next window of [`overridable`], if its quota is `size`.
+fn next_sized(pool: &Pool, size: i64) -> [i64; 2] {
+    let (_, next) = window(pool, Micros::seconds(5));
+    let bucket = overridable().window_bucket(BUCKET, next.start).unwrap();
+    [A, B].map(|region| pool.standing((0, Some(BUCKET)), (bucket, next), region, Tokens(size)).usable.0)
+}
+
+#[test]
+fn they_are_sized_for_the_last_override_without_top_ups_and_fit_any_later_one() {
+    let mut pool = live_cluster(overridable());
+    let bucket = overridable().window_bucket(BUCKET, NOON).unwrap();
+    let (customer, id, note) = Default::default();
+    let top_up = Op::TopUp(Box::new(TopUp { policy: 0, name: BUCKET, customer, amount: 600, id, note }));
+    apply(
+        &mut pool,
+        0,
+        vec![top_up, Op::Resize(vec![Resize { policy: 0, bucket, start: NOON, quota: 1_000 }])],
+    );
+    assert_eq!(pool.whole(0, bucket), Some(Tokens(1_600)));
+    ask(&mut pool, A, false);
+    ask(&mut pool, B, false);
+    live(&mut pool, 100, &[A, B]);
+    assert_eq!([1_000, 600, 100].map(|size| next_sized(&pool, size)), [[500, 250], [350, 100], [0, 0]]);
+}
+
+#[test]
+fn a_sized_policy_has_none_until_the_upgrade_is_finished() {
+    let mut pool = live_cluster_at(LEASES_STAY, overridable());
+    ask(&mut pool, A, false);
+    assert_eq!(pool.ledgers().bytes(), 0);
+    let clock = Op::ReportClock(ClockReport { region: A, wall_clock: NOON });
+    apply(&mut pool, 0, vec![Op::RaiseFeatureLevel(FEATURE_LEVEL), clock]);
+    ask(&mut pool, A, false);
+    assert_eq!(next_sized(&pool, 100), [50, 0]);
 }

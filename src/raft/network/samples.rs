@@ -11,11 +11,11 @@ use super::wire::{
 };
 use crate::pool::tests::customers;
 use crate::pool::{
-    Ack, AddRegion, Applied, Booking, ChangeNote, ClockReport, DescribeDataset, Entry, FollowGateway,
-    FoundWithWitnesses, Gaps, GatewayConfig, GiveBack, Join, Keeping, LeaseRequest, LendReserve, NameDataset,
-    OfferDataset, Op, OpenWindow, PolicyOutcome, RateRequest, Recounted, RegionId, RemoveRegion,
-    RenewLiveness, ResetBucket, ResetNote, ResetRefusal, SetBucket, SetPolicies, SlotRequest, Stamp,
-    StandingAsk, TakeOver, TakeReset, WindowLeaseRequest,
+    Ack, AckKept, AddRegion, Applied, Booking, ChangeNote, ClockReport, DescribeDataset, Entry,
+    FollowGateway, FoundWithWitnesses, Gaps, GatewayConfig, GiveBack, Join, Keeping, LeaseRequest,
+    LendReserve, NameDataset, OfferDataset, Op, OpenWindow, PolicyOutcome, RateRequest, Recounted, RegionId,
+    RemoveRegion, RenewLiveness, ResetBucket, ResetNote, ResetRefusal, SetBucket, SetPolicies, SlotRequest,
+    Stamp, StandingAsk, TakeOver, TakeReset, WindowLeaseRequest,
 };
 use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::bucket::{BucketId, Forecast, Part};
@@ -113,6 +113,8 @@ fn proposals_match_their_samples() {
     samples.check("propose-turns", &propose(turns()));
     let order = ResetNote::of_order("fail-open of `p` was ended".into(), ChangeNote::default());
     samples.check("propose-order", &propose(vec![Op::NoteOrder(Box::new(order))]));
+    let ack = AckKept { region: RegionId(1), epoch: 2, reductions: 3, reached: Micros::seconds(4) };
+    samples.check("propose-kept-ack", &propose(vec![Op::AckKept(ack)]));
     samples.check("propose-subscriptions", &propose(crate::pool::tests::customers::subscription_ops()));
     samples.check("propose-gateways", &propose(gateways()));
     let applied = Applied {

@@ -222,6 +222,8 @@ fn the_newest_format_begins_with_the_newest_feature_level() {
     let file = written(&shop, 14);
     assert!(file.starts_with(MAGIC));
     assert_eq!(decode(&file).unwrap().1, shop);
+    let kept = crate::pool::tests::kept_standing::kept();
+    assert_eq!(decode(&written(&kept, 14)).unwrap().1, kept);
 
     let restored = shop.restored(&["r0".into()], &[], crate::pool::AssumeSpent::All).unwrap();
     let frozen = sample("pool-11.snapshot", || written(&restored, 15));

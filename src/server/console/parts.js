@@ -205,11 +205,12 @@ export function holds(policy) {
 }
 
 /** What a quota withholds, as a sentence. */
-export function withholds({ policy, tokens, of, until_ms: until, causes }) {
+export function withholds({ policy, tokens, of, until_ms: until, calendar_until_ms: usual, causes }) {
   const what = tokens > 0 ? `up to ${f.count(tokens)} of ${f.count(of)} from every caller` : "what its callers had leased";
   const words = { restore: "a restore", change: "a change of its shares" };
   const why = causes.map(({ cause, region }) => words[cause] ?? `data loss in ${region}`).join(", ");
-  return `${policy} withholds ${what}${until ? ` until ${f.dateTime(until)}` : ""}, after ${why}.`;
+  const anchored = usual ? ` (with an anchor, at most until ${f.dateTime(until)})` : "";
+  return `${policy} withholds ${what}${until ? ` until ${f.dateTime(usual ?? until)}${anchored}` : ""}, after ${why}.`;
 }
 
 /** The bound, as `100 + 10 T`. */

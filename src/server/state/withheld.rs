@@ -16,6 +16,8 @@ pub struct WithholdingState {
     pub of: i64,
     /// When all of it is available, in milliseconds since the Unix epoch. `None` for prepaid credit.
     pub until_ms: Option<u64>,
+    /// If customers have anchors: `until_ms` for the callers without one. It may have passed.
+    pub calendar_until_ms: Option<u64>,
     pub causes: Vec<WithholdingCause>,
     /// False for a sliding limit, and until the cause has settled.
     pub can_be_given_back: bool,
@@ -52,8 +54,10 @@ impl std::fmt::Display for WithholdingState {
                 write!(f, "`{}` withholds up to {tokens} of {} from every caller", self.policy, self.of)?
             }
         }
-        if let Some(until_ms) = self.until_ms {
-            write!(f, " until {}", rfc3339(until_ms))?;
+        match (self.calendar_until_ms.map(rfc3339), self.until_ms.map(rfc3339)) {
+            (Some(usual), Some(last)) => write!(f, " until {usual} (with an anchor, at most until {last})")?,
+            (None, Some(until)) => write!(f, " until {until}")?,
+            (_, None) => {}
         }
         let lost: Vec<&str> = self.causes.iter().filter_map(|cause| cause.region.as_deref()).collect();
         let lost = (!lost.is_empty()).then(|| format!("data loss in {}", lost.join(", ")));

@@ -31,7 +31,9 @@ pub async fn run(world: Arc<World>, region: usize, bills: Arc<[Mutex<Bill>; 3]>)
         .iter()
         .find(|policy| &*policy.name == QUOTA)
         .and_then(|policy| policy.limit.amount());
-    let unit = if let Some(Amount::Quota(quota)) = quota { quota.cast_signed() / 60 } else { 1 };
+    // With `keep` the windows are short, and must run out all the same.
+    let units = if world.options.keep { 20 } else { 60 };
+    let unit = if let Some(Amount::Quota(quota)) = quota { quota.cast_signed() / units } else { 1 };
     let (mut running, mut gap_max, mut number) = (JoinSet::new(), Micros::ZERO, 0);
     while world.phase() == Phase::Faults {
         if number % 40 == 0 {

@@ -74,10 +74,10 @@ pub fn changed(
     policies
 }
 
-/// Gives most pooled token buckets `on_partition: keep`, and takes it from the others.
+/// Gives most pooled token buckets and short quotas `on_partition: keep`, and takes it from the others.
 pub fn vary_keeping(rng: &SimRng, policies: &mut [Policy]) {
     for policy in policies.iter_mut().filter(|policy| policy.on_partition != Some(OnPartition::Local)) {
-        policy.on_partition = (policy.leases_rate() && rng.percent(85)).then_some(OnPartition::Keep);
+        policy.on_partition = (policy.needs_liveness() && rng.percent(85)).then_some(OnPartition::Keep);
     }
 }
 

@@ -17,10 +17,14 @@ pub const CUSTOMERS: [&str; 3] = ["c0", "c1", "c2"];
 pub const PERMIT_TTL: Micros = Micros::seconds(4);
 const PLANS: [&str; 2] = ["basic", "pro"];
 
-pub fn policies(rng: &SimRng, names: &[RegionName]) -> Vec<Policy> {
+/// A quota that is to be `kept` in partitions has short windows, and begins with a large pool.
+pub fn policies(rng: &SimRng, names: &[RegionName], kept: bool) -> Vec<Policy> {
     let (day, hour, short) =
         (Period::Calendar(Unit::Day), Period::Calendar(Unit::Hour), Period::Length { seconds: 20 });
-    let per = rng.pick(&[day, day, day, hour, short, Period::Never]);
+    let per = match kept {
+        true => Period::Length { seconds: rng.pick(&[8, 20]) },
+        false => rng.pick(&[day, day, day, hour, short, Period::Never]),
+    };
     let quota = unsigned(rng.pick(&[60, 600, 600, 6_000_000_000_000]));
     let limits = [
         Limit::Quota(Quota { quota, per, algorithm: Algorithm::FixedWindow }),
@@ -36,7 +40,9 @@ pub fn policies(rng: &SimRng, names: &[RegionName]) -> Vec<Policy> {
             wait: Micros::millis(250),
             ..base_policy(name, limit, Mode::Strict)
         };
-        (0..3).for_each(|_| divide_anew(rng, &mut policy, names));
+        if !kept || name != QUOTA {
+            (0..3).for_each(|_| divide_anew(rng, &mut policy, names));
+        }
         policy.as_written()
     };
     POLICIES.into_iter().zip(limits).map(policy).collect()

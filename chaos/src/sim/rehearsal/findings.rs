@@ -90,7 +90,7 @@ impl Plan {
         if !matches!(fault, Fault::LostRedis | Fault::LostMember) {
             policy.on_store_failure = OnStoreFailure::Deny;
         }
-        let keeps_nothing = policy.on_partition == Some(OnPartition::Keep) && !policy.leases_rate();
+        let keeps_nothing = policy.on_partition == Some(OnPartition::Keep) && !policy.needs_liveness();
         if keeps_nothing || fault == Fault::None && self.regions > 1 {
             policy.on_partition = None;
         }

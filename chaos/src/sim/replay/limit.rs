@@ -38,6 +38,9 @@ pub struct LimitArgs {
     /// The part of the limit that regions keep, such as `30%`.
     #[arg(long)]
     reserve: Option<String>,
+    /// The tenants are customers, all on the policy's own limit.
+    #[arg(long)]
+    customer_key: bool,
 }
 
 impl LimitArgs {
@@ -64,6 +67,7 @@ impl LimitArgs {
             ("mode", &self.mode),
             ("max_overshoot", &self.max_overshoot),
             ("reserve", &self.reserve),
+            ("customer_key", &self.customer_key.then(|| KEY.to_owned())),
         ]);
         for (key, value) in settings {
             policy[key] = value;

@@ -242,7 +242,12 @@ impl Script {
 
     /// Registers the bucket's customer, for a policy whose `customer_key` is its name.
     pub fn register(&self) {
-        self.runtime.block_on(set_surely(&self.world, VALUE, Terms::default()));
+        self.set_terms(Terms::default());
+    }
+
+    /// Like [`Self::register`], on these `terms`. The checks allow no quota above the policy's own.
+    pub fn set_terms(&self, terms: Terms) {
+        self.runtime.block_on(set_surely(&self.world, VALUE, terms));
     }
 
     /// What a check without a cost says is left.

@@ -1,0 +1,30 @@
+//! When a region tells the pool the level of a quota's bucket, although it neither asks nor returns.
+
+use super::debts;
+use super::outlook::{Outlook, REPORT_WITHIN};
+use crate::quota::amount::Micros;
+
+pub(super) struct Report<'a> {
+    o: &'a Outlook<'a>,
+    /// `None` while the pool knows the level.
+    at: Option<Micros>,
+}
+
+impl<'a> Report<'a> {
+    pub(super) fn new(o: &'a Outlook<'a>, is_level_untold: bool) -> Self {
+        Self { o, at: is_level_untold.then(|| o.exchange.requested_at() + REPORT_WITHIN) }
+    }
+
+    pub(super) fn is_due(&self, tokens_may_come: bool) -> bool {
+        let (o, s) = (self.o, self.o.s);
+        // A report would void the claim of the requests that wait.
+        let is_time = self.at.is_some_and(|at| at <= s.now) && !s.waiting().is_positive();
+        is_time || o.has_refund || o.chore.is_some() || debts::must_report(s, tokens_may_come)
+    }
+
+    /// When to look again, unless the pool knows the level.
+    pub(super) fn again_at(&self) -> Option<Micros> {
+        let now = self.o.s.now;
+        self.at.map(|at| if at > now { at } else { now + REPORT_WITHIN })
+    }
+}
