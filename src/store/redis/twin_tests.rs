@@ -224,6 +224,32 @@ async fn bucket_key_lives_until_the_bucket_is_full() {
 }
 
 #[tokio::test]
+async fn the_keys_of_a_flood_expire_over_half_a_minute() {
+    let ((_server, client), scripts) = (Server::start().await, Scripts::with_clock(TEST_CLOCK));
+    let mut trace = Trace::begin(&client, &scripts, 3).await;
+    trace.model.dataset_origin.full = true;
+    trace.write_meta().await;
+    let (shape, debt) =
+        (ReserveShape::refilling(Rate::per_second(1_000), Tokens::whole(9)), DebtRule::default());
+    let mut lifetimes = Vec::new();
+    for call in 0..100 {
+        trace.now += 1_000;
+        let _: () = client.set("now", trace.now.to_string(), None, None, false).await.unwrap();
+        let (mut batch, buckets) = (TakeBatch::default(), [call, !call].map(|n| BucketId([n; 16])));
+        // Every second batch is uniform.
+        for (bucket, cost) in buckets.into_iter().zip([1, 1 + i64::from(call % 2)].map(Tokens::whole)) {
+            let charge = TakeCharge { bucket, shape, initial: Initial::Full, cost, enforce: true, debt };
+            batch.push(&Take::of([Charge::Bucket(charge)]));
+        }
+        let (_, call, _) = batch.into_call(&trace.keys, (Micros(trace.now), Micros(trace.now)));
+        trace.run(&scripts.take, call).await.unwrap();
+        lifetimes.push(client.ttl::<i64, _>(trace.keys.bucket(&buckets[0])).await.unwrap());
+    }
+    lifetimes.sort_unstable();
+    assert!(lifetimes[99] <= 40 && lifetimes.windows(11).all(|some| some[0] < some[10]), "{lifetimes:?}");
+}
+
+#[tokio::test]
 async fn after_data_loss_a_refunded_key_lives_until_absent_buckets_are_full() {
     let (_server, client) = Server::start().await;
     let scripts = Scripts::with_clock(TEST_CLOCK);

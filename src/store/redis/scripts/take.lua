@@ -25,6 +25,9 @@ end
 -- lease or a live one. They use the arithmetic of core.lua on bare numbers, because a table for each would
 -- cost more than all the rest.
 local stored = fetch(ARGV[7] and #ARGV[3] / 32 + 1)
+-- Redis blocks while it removes expired keys, and those of a flood would expire as fast as they came. So a
+-- call with several buckets keeps its token buckets for up to 30 s longer. The clock's last digits choose.
+local linger = #stored > 1 and now % 31 * 1000000 or 0
 
 -- Returns the level, remainder, time, rate and cap of a stored bucket, or nothing if it is not plain. The
 -- rate and cap include the lease.
@@ -69,15 +72,16 @@ local function settle_absent(rate, cap, level, at)
   end
 end
 
--- Returns how long to keep a plain bucket, and its value, as `save` would write them. `old` is its stored
--- value, and `needed_until` is `absent_full_at`. `window_end` is negative unless a quota's is known.
+-- Returns how long to keep a plain bucket, and its value, as `save` would write them but for `linger`. `old`
+-- is its stored value, and `needed_until` is `absent_full_at`. `window_end` is negative unless a quota's is
+-- known.
 local function encode_plain(old, level, rem, at, rate, cap, needed_until, window_end)
   local keep_until
   if window_end >= 0 then
     keep_until = window_end > now and window_end or now
   else
     keep_until = at + time_to_fill(level, rate, cap)
-    keep_until = keep_until > needed_until and keep_until or needed_until
+    keep_until = (keep_until > needed_until and keep_until or needed_until) + linger
   end
   if rate < -1 and not old then
     return keep_until,
