@@ -16,13 +16,15 @@ use crate::quota::counted::PermitId;
 use crate::quota::limit::Limit;
 use crate::quota::matching::{Matched, Request, RequestError, Subject, bucket_id};
 use crate::quota::verdict::{LimitVerdict, Reason, Verdict};
-use crate::store::{FoundReceipt, ReceiptAction, ReceiptId, ReceiptOutcome, ReceiptStep};
+use crate::store::{FoundReceipt, ReceiptAction, ReceiptId, ReceiptLayout, ReceiptOutcome, ReceiptStep};
 use serde::Serialize;
 use std::sync::Arc;
 use std::time::Duration;
 
 /// A retry repeats an admission for this long. Later the id would be a free pass.
-pub const REPEAT_WITHIN: Micros = Micros::seconds(60);
+pub const REPEAT_WITHIN: Micros = ReceiptStep::BRIEF_LIFETIME;
+/// The `windows_at` of a brief receipt, by which a retry knows it. No window starts then.
+const NO_WINDOWS: Micros = Micros(1);
 
 /// Whole tokens by the name that policies give in `cost`. Each name occurs once.
 pub type Costs<'a> = &'a [(&'a str, i64)];
@@ -39,6 +41,15 @@ pub enum Operation {
     Acquire,
 }
 
+/// When the caller may settle an admission. Without a receipt, its id is kept only for retries.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ReceiptWanted {
+    Always,
+    /// If a matching policy names a cost.
+    ForNamedCosts,
+    Never,
+}
+
 /// What a request brings beside its subject and its plain cost.
 #[derive(Clone, Copy, Debug)]
 pub struct Call<'a> {
@@ -46,12 +57,20 @@ pub struct Call<'a> {
     /// Makes a retry safe.
     pub id: Option<&'a str>,
     pub costs: Option<Costs<'a>>,
+    /// A report ignores it.
+    pub receipt: ReceiptWanted,
     /// Waiting for a lease ends after this time, since the caller has no use for a later answer.
     pub deadline: Option<Duration>,
 }
 
 impl Call<'_> {
-    pub const CHECK: Self = Self { operation: Operation::Check, id: None, costs: None, deadline: None };
+    pub const CHECK: Self = Self {
+        operation: Operation::Check,
+        id: None,
+        costs: None,
+        receipt: ReceiptWanted::Always,
+        deadline: None,
+    };
     pub const REPORT: Self = Self { operation: Operation::Report, ..Self::CHECK };
     pub const ACQUIRE: Self = Self { operation: Operation::Acquire, ..Self::CHECK };
 }
@@ -112,7 +131,8 @@ pub(super) struct Tab<'a> {
     /// `None` for a report without an id.
     step: Option<ReceiptStep>,
     unknown_costs: Vec<String>,
-    estimates: Vec<Estimate>,
+    /// `None` if the caller gets no receipt.
+    estimates: Option<Vec<Estimate>>,
     needs_store: bool,
     outcome: Option<ReceiptOutcome>,
 }
@@ -131,6 +151,7 @@ impl<'a> Tab<'a> {
             action: ReceiptAction::Issue,
             digest: digest(core, Some(request.subject), Some(request.cost), call.costs),
             windows_at: Micros::ZERO,
+            is_brief: false,
             limits: core.receipt_limits(),
         });
         let (unknown_costs, estimates, needs_store, outcome) = Default::default();
@@ -164,17 +185,41 @@ impl<'a> Tab<'a> {
 
     /// Makes the store take these charges only once.
     pub(super) fn attach(&mut self, charges: &mut [PendingCharge<'_>], time: &ClusterTime) {
+        let is_brief = self.may_be_brief(charges);
         let Some(step) = &mut self.step else { return };
         // The latest start lies in all windows.
         let starts = charges.iter().filter_map(PendingCharge::window).map(|window| window.start);
         step.windows_at = starts.max().unwrap_or_default();
-        if charges.iter().any(PendingCharge::slides) {
+        step.is_brief = is_brief;
+        if is_brief {
+            step.windows_at = NO_WINDOWS;
+        } else if charges.iter().any(PendingCharge::slides) {
             // A settlement finds the request's slots by their age.
             let lasts = charges.iter().filter_map(PendingCharge::window).map(|window| window.end - Micros(1));
             step.windows_at = lasts.fold(time.now().unwrap_or_default(), Micros::min).max(step.windows_at);
         }
         let step = Arc::new(*step);
         charges.iter_mut().for_each(|pending| pending.receipt = Some(Arc::clone(&step)));
+    }
+
+    fn needs_receipt(&self, charges: &[PendingCharge<'_>]) -> bool {
+        match self.call.receipt {
+            _ if self.call.operation == Operation::Report => false,
+            ReceiptWanted::Always => true,
+            ReceiptWanted::ForNamedCosts => {
+                charges.iter().any(|pending| pending.policy.policy.cost.is_some())
+            }
+            ReceiptWanted::Never => false,
+        }
+    }
+
+    /// Whether nothing but the caller's retry will look for the id.
+    fn may_be_brief(&self, charges: &[PendingCharge<'_>]) -> bool {
+        // `allow_and_count` sends an unanswered request again once the outage is over.
+        let may_repeat_later =
+            self.call.operation == Operation::Report || charges.iter().any(deferred::applies);
+        let may_meet_0_3 = self.step.is_some_and(|step| step.limits.layout == ReceiptLayout::OwnKeys);
+        !self.needs_receipt(charges) && !may_repeat_later && !may_meet_0_3
     }
 
     /// Notes how the request was decided. `charges` parallel the verdict's limits.
@@ -190,7 +235,8 @@ impl<'a> Tab<'a> {
                 is_only_counted: limit.reason == Reason::Shadow && pending.usage == Usage::Fitting,
             })
         };
-        self.estimates = charges.iter().zip(&verdict.limits).filter_map(estimate).collect();
+        let estimates = charges.iter().zip(&verdict.limits).filter_map(estimate);
+        self.estimates = self.needs_receipt(charges).then(|| estimates.collect());
     }
 
     pub(super) fn step(&self) -> Option<ReceiptStep> {
@@ -200,7 +246,8 @@ impl<'a> Tab<'a> {
     /// Notes that the receipt waits for the store. It covers only the charges that wait with it.
     pub(super) fn note_deferred(&mut self, charges: &[PendingCharge<'_>], outcome: ReceiptOutcome) {
         self.outcome = Some(outcome);
-        self.estimates.retain(|estimate| {
+        let Some(estimates) = &mut self.estimates else { return };
+        estimates.retain(|estimate| {
             charges.iter().any(|c| c.policy.id == estimate.policy && deferred::applies(c))
         });
     }
@@ -218,7 +265,7 @@ impl<'a> Tab<'a> {
         let Some(step) = self.step.filter(|_| is_charged) else { return Ok(answer) };
         let windows_at = match self.outcome {
             Some(ReceiptOutcome::Found(found)) => {
-                check_retry(found, is_report)?;
+                check_retry(found, is_report || found.windows_at == NO_WINDOWS)?;
                 core.metrics().retries_repeated.inc();
                 Some(found.windows_at)
             }
@@ -230,20 +277,20 @@ impl<'a> Tab<'a> {
             }
         };
         answer.is_remembered = Some(windows_at.is_some());
-        answer.receipt = windows_at.filter(|_| !is_report).map(|windows_at| {
-            let (region, estimates) = (Arc::clone(core.region()), self.estimates);
-            Receipt { id: step.id, region, windows_at, estimates }.encode()
+        let windows_at = windows_at.filter(|at| *at != NO_WINDOWS);
+        answer.receipt = windows_at.zip(self.estimates).map(|(windows_at, estimates)| {
+            Receipt { id: step.id, region: Arc::clone(core.region()), windows_at, estimates }.encode()
         });
         Ok(answer)
     }
 }
 
-/// A report admits nothing, so it may be repeated for as long as it is remembered.
-fn check_retry(found: FoundReceipt, is_report: bool) -> Result<(), IdConflict> {
+/// Any age will do for a report, which admits nothing, and for a brief receipt, which expires in time.
+fn check_retry(found: FoundReceipt, takes_any_age: bool) -> Result<(), IdConflict> {
     match found {
         FoundReceipt { is_settled: true, .. } => Err(IdConflict::Settled),
         FoundReceipt { is_same: false, .. } => Err(IdConflict::OtherContent),
-        FoundReceipt { age, .. } if age > REPEAT_WITHIN && !is_report => Err(IdConflict::TooLate),
+        FoundReceipt { age, .. } if age > REPEAT_WITHIN && !takes_any_age => Err(IdConflict::TooLate),
         _ => Ok(()),
     }
 }

@@ -210,6 +210,7 @@ pub(super) async fn settle<S: Store>(
         action: ReceiptAction::Settle,
         digest: digest(core, None, actual.cost, Some(actual.costs)),
         windows_at: receipt.windows_at,
+        is_brief: false,
         limits: core.receipt_limits(),
     };
     let outcome = match screening.store_error {

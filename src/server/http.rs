@@ -32,7 +32,7 @@ use futures::future::BoxFuture;
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header};
 use http_body_util::{BodyExt as _, Full};
 use hyper::body::{Body as _, Incoming};
-use request::{DecisionBody, PermitBody, SettleBody, parse};
+use request::{DecisionBody, PermitBody, SettleBody, parse, receipt_wanted};
 use response::{
     answer_response, json, permit_json, permit_problem, released_json, report_response, settlement_response,
     too_large, undecided, verdict_head,
@@ -215,11 +215,12 @@ impl<D: Decide> Endpoints<D> {
         request: http::Request<Incoming>,
         operation: Operation,
     ) -> Result<Response<Full<Bytes>>, Problem> {
+        let receipt = receipt_wanted(request.uri().query())?;
         let bytes = self.read_body(request).await?;
         let began = Instant::now();
         let body: DecisionBody<'_> = parse(&bytes)?;
         // Pinned in place, because each wrapper would copy this large future.
-        let answer = self.with_timeout(pin!(body.decide(&self.decide, operation))).await?;
+        let answer = self.with_timeout(pin!(body.decide(&self.decide, operation, receipt))).await?;
         let verdict = &answer.verdict;
         record_verdict(body.domain(), verdict);
         let response = match (operation, &answer.permits) {
@@ -411,7 +412,7 @@ pub(crate) async fn read_any<D: Decide>(bytes: &[u8], decide: &D) -> Response<Fu
     // The same bytes also serve as a forwarded path.
     drop(path::spellings(&super::text::from_bytes(bytes)));
     let decided = match parse::<DecisionBody<'_>>(bytes) {
-        Ok(body) => body.decide(decide, Operation::Check).await,
+        Ok(body) => body.decide(decide, Operation::Check, Call::CHECK.receipt).await,
         Err(problem) => Err(problem),
     };
     decided.map_or_else(

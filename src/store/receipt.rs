@@ -58,7 +58,18 @@ pub struct ReceiptStep {
     pub digest: [u8; 16],
     /// A cluster time in the windows that the request charges. The store only keeps it.
     pub windows_at: Micros,
+    /// A new receipt lasts only for [`Self::BRIEF_LIFETIME`], because it counts as issued earlier.
+    pub is_brief: bool,
     pub limits: ReceiptLimits,
+}
+
+impl ReceiptStep {
+    pub const BRIEF_LIFETIME: Micros = Micros::seconds(60);
+
+    fn issued_at(&self, now: Micros) -> Micros {
+        let skipped = (self.limits.lifetime - Self::BRIEF_LIFETIME).or_zero();
+        whole_millis(if self.is_brief { now - skipped } else { now })
+    }
 }
 
 /// The numbers are those of `receipts.lua`.
@@ -129,8 +140,8 @@ struct Receipt {
 #[derive(Clone, Debug, Default)]
 pub struct Receipts {
     by_id: HashMap<ReceiptId, Receipt>,
-    /// When each was issued, oldest first.
-    issued: VecDeque<(Micros, ReceiptId)>,
+    /// When each was issued, oldest first. The second queue has the brief ones.
+    issued: [VecDeque<(Micros, ReceiptId)>; 2],
     /// How many in `by_id` are not retired.
     counted: u64,
 }
@@ -188,9 +199,9 @@ impl Receipts {
         match step.action {
             ReceiptAction::Issue if self.is_full(step) => return ReceiptOutcome::NoRoom,
             ReceiptAction::Issue => {
-                let (stage, issued_at, backdated_by) = (Stage::Issued, whole_millis(now), Micros::ZERO);
+                let (stage, issued_at, backdated_by) = (Stage::Issued, step.issued_at(now), Micros::ZERO);
                 self.by_id.insert(id, Receipt { stage, digest, issued_at, backdated_by, windows_at });
-                self.issued.push_back((issued_at, id));
+                self.issued[usize::from(step.is_brief)].push_back((issued_at, id));
                 self.counted += 1;
             }
             ReceiptAction::Settle => {
@@ -221,10 +232,14 @@ impl Receipts {
     }
 
     fn expire(&mut self, issued_until: Micros) {
-        while let Some((at, id)) = self.issued.front().copied().filter(|(at, _)| *at <= issued_until) {
-            self.issued.pop_front();
-            if self.by_id.get(&id).is_some_and(|receipt| receipt.issued_at == at) {
-                self.remove(id);
+        for queue in 0..self.issued.len() {
+            while let Some((at, id)) =
+                self.issued[queue].front().copied().filter(|(at, _)| *at <= issued_until)
+            {
+                self.issued[queue].pop_front();
+                if self.by_id.get(&id).is_some_and(|receipt| receipt.issued_at == at) {
+                    self.remove(id);
+                }
             }
         }
     }

@@ -15,6 +15,7 @@ policies:
   - { <<: *tokens, name: split, domain: split, limit: { quota: 1000, per: year }, mode: split }
   - { <<: *tokens, name: log, domain: log, limit: { quota: 1000, per: day, algorithm: sliding_log }, mode: split }
   - { <<: *tokens, name: brief, domain: brief, limit: { quota: 1000, per: 5s }, mode: split }
+  - { name: plain, domain: plain, match: [{ key: customer }], limit: { quota: 1000, per: year }, mode: strict }
   - { <<: *tokens, name: soft, domain: soft, limit: { quota: 1000, per: year }, mode: split, shadow: true, usage: { keep: 1d } }
 ";
 const DEADLINE: Duration = Duration::from_secs(30);
@@ -68,6 +69,40 @@ async fn a_retry_is_safe_on_a_replica_and_after_a_restart() {
         }
         assert_left(&member.api().fresh(), domain, 750).await;
     }
+}
+
+#[tokio::test]
+async fn an_id_without_a_receipt_is_safe_to_retry_and_kept_for_a_minute() {
+    let redis = Redis::start().await;
+    let member = Daemon::start(Settings::alone(&redis.url(), POLICIES)).await;
+    let (api, replica) = (member.api(), Daemon::start(member.replica_settings()).await);
+    await_layout(&api, &redis, false).await;
+    for (path, domain, has_receipt, kept_for, left) in [
+        ("/v1/check?receipt=never", "split", false, 60, 900),
+        ("/v1/acquire?x=1&receipt=named_costs", "plain", false, 60, 999),
+        ("/v1/check?receipt=named_costs", "strict", true, 900, 900),
+        ("/v1/report?receipt=never", "log", false, 900, 900),
+    ] {
+        let (before, body) = (redis.keys().await, request(domain, "brief", 100));
+        for api in [&api, &replica.api()] {
+            let answer = post(api, path, &body).await.json();
+            assert!(
+                answer["remembered"] == true && answer["receipt"].is_string() == has_receipt,
+                "{path}: {answer}"
+            );
+        }
+        assert_eq!(post(&api, path, &request(domain, "brief", 1)).await.status, 409);
+        assert_left(&api, domain, left).await;
+        let is_page = |key: &String| key.rsplit(':').next().is_some_and(|end| end.parse::<u32>().is_ok());
+        let page = redis
+            .keys()
+            .await
+            .into_iter()
+            .find(|key| is_page(key) && key.contains("ids") && !before.contains(key));
+        let ttl: u32 = redis.cli(&["TTL", &page.expect("a new page")]).await.parse().expect("a number");
+        assert!((kept_for - 59..=kept_for).contains(&ttl), "{path}: {ttl}");
+    }
+    assert_eq!(post(&api, "/v1/check?receipt=no", &request("split", "b", 1)).await.status, 400);
 }
 
 /// Sends checks of no cost until one leaves a key of its own, or until one does not.

@@ -49,16 +49,14 @@ add_to_tally = nil
 save_tally = nil
 
 -- receipt_pages.lua
----@type integer, integer, integer, integer, number
-HEAD_BYTES, STEP_BYTES, step_count, tally_key, this_ms = 0, 0, 0, 0, 0
----@type fun(issued_at: number, stage: integer): string
-stamp_of = nil
+---@type integer, integer, integer, integer, integer, number
+HEAD_BYTES, STEP_BYTES, ISSUED, step_count, tally_key, this_ms = 0, 0, 0, 0, 0, 0
 ---@type fun(key: string, mark: string): Receipt?
 find_in_page = nil
 ---@type fun(key: string): Receipt?
 find_in_key = nil
----@type fun(key: string, mark: string, content: string, stamp: string)
-append_record = nil
+---@type fun(key: string, mark: string, content: string, issued_at: number)
+add_record = nil
 ---@type fun(receipt: Receipt, issued_at: number|false)
 write_receipt = nil
 ---@type fun()

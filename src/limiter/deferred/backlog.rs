@@ -114,7 +114,14 @@ impl Backlog {
             self.sealed = self.sums.len();
             self.reports.extend(std::mem::take(&mut self.sums).into_values().map(|sum| {
                 let (id, action) = (ReceiptId(rand::random()), ReceiptAction::Issue);
-                let step = ReceiptStep { id, action, digest: id.0, windows_at: Micros::ZERO, limits };
+                let step = ReceiptStep {
+                    id,
+                    action,
+                    digest: id.0,
+                    windows_at: Micros::ZERO,
+                    is_brief: false,
+                    limits,
+                };
                 Report { step, costs: vec![sum], absent_since: None }
             }));
         }

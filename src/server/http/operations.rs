@@ -49,7 +49,7 @@ fn charges(api: &mut Document) {
     let check = post(api, "check", "Charge a request to every matching limit, or to none")
         .takes::<DecisionBody<'_>>(request.clone())
         .answers::<AnswerJson<'_>>(200, "Admitted.");
-    may_deny(check);
+    may_deny(with_receipt(check));
     let report = post(api, "report", "Charge what was used, even if it does not fit")
         .takes::<DecisionBody<'_>>(request)
         .answers::<AnswerJson<'_>>(200, "Charged.")
@@ -62,6 +62,13 @@ fn charges(api: &mut Document) {
         .fails(&[(409, "It was settled with other costs."), (421, "It is another region's."), SEND_AGAIN]);
 }
 
+fn with_receipt(operation: Operation<'_>) -> Operation<'_> {
+    let schema = json!({ "type": "string", "enum": ["always", "named_costs", "never"], "default": "always" });
+    let about = "When the admission needs a receipt; `named_costs` means if a matching policy names a cost. \
+                 Without one, its id may be forgotten after 60 s.";
+    operation.parameter(("query", "receipt"), schema, about)
+}
+
 fn permits(api: &mut Document) {
     let acquire = post(api, "acquire", "Check a request, and take as many permits as its `cost`")
         .takes::<DecisionBody<'_>>(json!({ "domain": "api", "attributes": { "tenant": "7" } }))
@@ -69,7 +76,7 @@ fn permits(api: &mut Document) {
             "properties": { "cost": { "minimum": 1 }, "costs": { "additionalProperties": { "minimum": 0 } } },
         }))
         .answers::<Acquired<'_>>(200, "Admitted.");
-    may_deny(acquire);
+    may_deny(with_receipt(acquire));
     let handle = json!({ "lease": "from-the-acquisition" });
     post(api, "renew", "Keep permits for another `ttl`")
         .takes::<PermitBody<'_>>(handle.clone())

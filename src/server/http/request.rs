@@ -2,7 +2,7 @@
 
 use super::response::permit_problem;
 use crate::limiter::Decide;
-use crate::limiter::calls::{Answer, Call, CallError, Operation};
+use crate::limiter::calls::{Answer, Call, CallError, Operation, ReceiptWanted};
 use crate::limiter::receipt::{ActualCosts, SettleError, Settlement};
 use crate::quota::amount::QUOTA_MAX;
 use crate::quota::matching::{
@@ -35,6 +35,19 @@ pub fn parse<'b, T: Deserialize<'b>>(bytes: &'b [u8]) -> Result<T, Problem> {
             Ok(_) => Problem::at("#", error.to_string()),
         }
     })
+}
+
+/// Reads `receipt`. It is in the query because 0.3.0 ignores that, but refuses a body with an unknown field.
+pub fn receipt_wanted(query: Option<&str>) -> Result<ReceiptWanted, Problem> {
+    match query.and_then(|query| query.split('&').find_map(|pair| pair.strip_prefix("receipt="))) {
+        None | Some("always") => Ok(ReceiptWanted::Always),
+        Some("named_costs") => Ok(ReceiptWanted::ForNamedCosts),
+        Some("never") => Ok(ReceiptWanted::Never),
+        Some(_) => Err(Problem::new(
+            StatusCode::BAD_REQUEST,
+            "`receipt` in the query is unknown; use always, named_costs or never",
+        )),
+    }
 }
 
 /// The body of `/v1/check`, `/v1/report` and `/v1/acquire`. It has either `attributes` or `descriptors`.
@@ -81,7 +94,12 @@ impl DecisionBody<'_> {
         self.domain.as_ref().map_or("", Text::as_str)
     }
 
-    pub async fn decide<D: Decide>(&self, decide: &D, operation: Operation) -> Result<Answer, Problem> {
+    pub async fn decide<D: Decide>(
+        &self,
+        decide: &D,
+        operation: Operation,
+        receipt: ReceiptWanted,
+    ) -> Result<Answer, Problem> {
         let (domain, cost, id) = (self.domain(), self.cost(operation)?, self.id.as_ref().map(Text::as_str));
         if id.is_some_and(|id| !(1..=ID_BYTES_MAX).contains(&id.len())) {
             let error = format!("is empty or too long; use 1 to {ID_BYTES_MAX} bytes, such as a UUID");
@@ -89,7 +107,7 @@ impl DecisionBody<'_> {
         }
         let least = if operation == Operation::Acquire { 0 } else { -COST_MAX };
         let costs = self.costs.as_ref().map(|costs| named_costs(costs, least)).transpose()?;
-        let call = Call { operation, id, costs: costs.as_deref(), deadline: None };
+        let call = Call { operation, id, costs: costs.as_deref(), receipt, deadline: None };
         let checked = match (&self.attributes, &self.descriptors) {
             (Some(Members(none)), None) if none.is_empty() && !domain.is_empty() => {
                 Err(RequestError::NoEntries { place: RequestPart::Attributes }.into())

@@ -6,10 +6,13 @@
 --     content  the time of its windows in 7 bytes, and 4 bytes of the digest
 --     stamp    '<I4': the stage, plus 4 times the millisecond of issue, which wraps after 12 days
 --
+-- A receipt that is to expire early gets an earlier time of issue.
+--
 -- 0.3.0 knows only receipts with a key of their own, '<Bc16dd': the stage, the digest, the time of issue,
 -- and the time of its windows.
 local RECORD_BYTES, STAMP_AT, STAMP_WRAP = 22, 18, 2 ^ 30
 local HEAD_BYTES, STEP_BYTES = 17, 45
+local ISSUED = 1
 -- Cutting a page copies it, so expired records wait until this many bytes precede one.
 local EXPIRED_BYTES = 2 * RECORD_BYTES
 local sub, find = string.sub, string.find
@@ -126,17 +129,34 @@ local function change_key(key, value, before, after)
   end
 end
 
+-- The stamp of the last new record, and its time of issue.
+local new_stamp, new_stamp_at = '', -1
+
+-- Puts a new record into its page, and counts it.
 ---@param key string
 ---@param mark string
 ---@param content string
----@param stamp string of this call's time
-local function append_record(key, mark, content, stamp)
+---@param issued_at number
+local function add_record(key, mark, content, issued_at)
+  if issued_at ~= new_stamp_at then
+    new_stamp, new_stamp_at = stamp_of(issued_at, ISSUED), issued_at
+  end
   local page, expired_until = values[key] or '', now - tally.lifetime
-  local before = page ~= '' and read_stamp(page, #page - RECORD_BYTES + 1)
+  local newest = page ~= '' and read_stamp(page, #page - RECORD_BYTES + 1)
   if #page > EXPIRED_BYTES and read_stamp(page, EXPIRED_BYTES + 1) <= expired_until then
     page = sub(page, first_after(page, expired_until))
   end
-  change_key(key, page .. mark .. content .. stamp, before, this_ms)
+  if newest and newest > issued_at then
+    local at = first_after(page, issued_at)
+    values[key] = sub(page, 1, at - 1) .. mark .. content .. new_stamp .. sub(page, at)
+    newest_issues[key] = newest
+    return add_to_tally(tally, issued_at, 1, 0)
+  end
+  values[key], newest_issues[key] = page .. mark .. content .. new_stamp, issued_at
+  if newest then
+    add_to_tally(tally, newest, 0, -1)
+  end
+  add_to_tally(tally, issued_at, 1, 1)
 end
 
 -- Writes a receipt as issued at `issued_at`, or without that removes it.

@@ -4,15 +4,16 @@
 -- KEYS     at their end: the tally; that of 0.3.0; each step's page; each step's own key.
 --          A page's key is the tally's, followed by 'PAGES:NUMBER'.
 -- ARGV[7]  '<ddB': the lifetime, the number of pages, and 1 if new receipts may go into them. For each step
---          '<HBd': the request's number (from 1), the action, and the most room; the mark and content of its
---          record; the other 12 bytes of the digest; '<I4', whose remainder is the number of its page
+--          '<HBd': the request's number (from 1), the action, plus BRIEF for a brief receipt, and the most
+--          room; the mark and content of its record; the other 12 bytes of the digest; '<I4', whose
+--          remainder is the number of its page
 -- Answer   to a step: its outcome. For FOUND also whether the digest is the same, whether the receipt is
 --          settled, its age, and the time of its windows.
-local READ, ISSUE, SETTLE, REVOKE, RETIRE = 0, 1, 2, 3, 4
-local ISSUED, REPEATED, SETTLED = 1, 2, 3
+local READ, ISSUE, SETTLE, REVOKE, RETIRE, BRIEF = 0, 1, 2, 3, 4, 8
+local REPEATED, SETTLED = 2, 3
 local DENIED, APPLIED, NO_ROOM, ABSENT, FOUND = 0, 1, 2, 3, 4
 local WINDOWS_AT, DIGEST_AT, PAGE_AT = 18, 25, 41
-local OWN_KEY_ROOM, RETIRED_LIFETIME = 7, 12000000
+local OWN_KEY_ROOM, RETIRED_LIFETIME, BRIEF_LIFETIME = 7, 12000000, 60000000
 
 local page_count, may_pack = unpack_at('<dB', ARGV[7], 9)
 
@@ -25,10 +26,10 @@ if tally_of_0_3 then
   room_of_0_3 = OWN_KEY_ROOM * (periods < 1 and issued + before or periods < 2 and issued or 0)
 end
 
--- That of new records. False while new receipts get their own keys.
-local new_stamp = may_pack == 1 and room_of_0_3 == 0 and stamp_of(this_ms, ISSUED)
+-- False while new receipts get their own keys.
+local uses_pages = may_pack == 1 and room_of_0_3 == 0
 -- Where else receipts may be: see Tally.
-local other_layouts = (new_stamp or tally.layouts[0]) and {} or { 0 }
+local other_layouts = (uses_pages or tally.layouts[0]) and {} or { 0 }
 for layout in pairs(tally.layouts) do
   if layout ~= page_count then
     other_layouts[#other_layouts + 1] = layout
@@ -37,7 +38,7 @@ end
 
 -- The current step: the number of its page's key, its place in ARGV[7], and its fields.
 local page_key, step_at = tally_key + 1, HEAD_BYTES + 1 - STEP_BYTES
-local step_action, most_room, step_mark, step_content = 0, 0, '', ''
+local step_action, is_brief, most_room, step_mark, step_content = 0, false, 0, '', ''
 ---@type Receipt?
 local step_receipt
 
@@ -46,7 +47,17 @@ local function next_step()
   page_key, step_at, step_request = page_key + 1, step_at + STEP_BYTES, 0
   if step_at < #steps then
     step_request, step_action, most_room, step_mark, step_content = unpack_at('<HBdc7c11', steps, step_at)
+    step_action, is_brief = step_action % BRIEF, step_action >= BRIEF
   end
+end
+
+-- The time of issue that leaves a receipt at most this `lifetime`.
+---@param issued_at number
+---@param lifetime number
+---@return number
+local function backdated(issued_at, lifetime)
+  local time = now + lifetime - tally.lifetime
+  return time < issued_at and time - time % 1000 or issued_at
 end
 
 -- Looks where the step's receipt would be from before an upgrade, or under another `receipts.memory_mib`.
@@ -86,17 +97,17 @@ local function begin_step()
 end
 
 local function issue_receipt()
-  if new_stamp then
-    append_record(KEYS[page_key], step_mark, step_content, new_stamp)
-  else
-    local low, high, digest = unpack_at('<I4I3c16', ARGV[7], step_at + WINDOWS_AT)
-    write_receipt({
-      key = KEYS[page_key + step_count], at = false, stage = ISSUED, digest = digest, issued_at = this_ms,
-      windows_at = high * 2 ^ 32 + low,
-    }, this_ms)
+  local issued_at = is_brief and backdated(this_ms, BRIEF_LIFETIME) or this_ms
+  tally.layouts[uses_pages and page_count or 0] = this_ms
+  if uses_pages then
+    return add_record(KEYS[page_key], step_mark, step_content, issued_at)
   end
-  add_to_tally(tally, this_ms, new_stamp and 1 or OWN_KEY_ROOM, 0)
-  tally.layouts[new_stamp and page_count or 0] = this_ms
+  local low, high, digest = unpack_at('<I4I3c16', ARGV[7], step_at + WINDOWS_AT)
+  write_receipt({
+    key = KEYS[page_key + step_count], at = false, stage = ISSUED, digest = digest, issued_at = issued_at,
+    windows_at = high * 2 ^ 32 + low,
+  }, issued_at)
+  add_to_tally(tally, issued_at, OWN_KEY_ROOM, 0)
 end
 
 -- Settles, revokes or retires a receipt.
@@ -108,8 +119,7 @@ local function close_receipt(receipt)
     return write_receipt(receipt, issued_at)
   end
   add_to_tally(tally, issued_at, receipt.at and -1 or -OWN_KEY_ROOM, 0)
-  local backdated = now + RETIRED_LIFETIME - tally.lifetime
-  write_receipt(receipt, step_action == RETIRE and min(issued_at, backdated - backdated % 1000))
+  write_receipt(receipt, step_action == RETIRE and backdated(issued_at, RETIRED_LIFETIME))
 end
 
 -- Answers a step that does not apply to its receipt.

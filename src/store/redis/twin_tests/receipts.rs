@@ -33,7 +33,11 @@ impl Trace<'_> {
         let action = [Read, Issue, Issue, Issue, Issue, Settle, Revoke, Revoke, Retire]
             [self.rng.random_range(0..9_usize)];
         let (digest, windows_at) = ([self.rng.random_range(0..2); 16], Micros(self.amount()));
-        ReceiptStep { id, action, digest, windows_at, limits }
+        ReceiptStep { id, action, digest, windows_at, is_brief: false, limits }
+    }
+
+    fn step_of_any_lifetime(&mut self, limits: ReceiptLimits) -> ReceiptStep {
+        ReceiptStep { is_brief: self.rng.random(), ..self.receipt_step(limits) }
     }
 
     fn new_receipts(&mut self, count: usize, limits: ReceiptLimits) -> Vec<ReceiptStep> {
@@ -72,10 +76,10 @@ async fn receipts_expire_as_their_twins_do() {
     // The stamps wrap on the way.
     trace.now = (1_600 << 30) * 1_000 - Micros::seconds(1_000).0;
     for _ in 0..2_000 {
-        let limits = ReceiptLimits { lifetime: Micros::seconds(60), ..trace.receipt_limits() };
+        let limits = ReceiptLimits { lifetime: Micros::seconds(120), ..trace.receipt_limits() };
         trace.days = trace.rng.random_range(0..8);
-        let steps: Vec<_> = (0..5).map(|_| trace.receipt_step(limits)).collect();
-        let pause = Micros(trace.rng.random_range(0..3_000_000));
+        let steps: Vec<_> = (0..5).map(|_| trace.step_of_any_lifetime(limits)).collect();
+        let pause = Micros(trace.rng.random_range(0..6_000_000));
         for (step, outcome) in steps.iter().zip(trace.send_after(pause, &steps).await) {
             let now = Micros(trace.now);
             assert_eq!(outcome, twin.refuse(step, now).unwrap_or_else(|| twin.apply(step, now)), "{step:?}");
@@ -112,13 +116,38 @@ async fn the_default_memory_holds_10_000_ids_a_second() {
 }
 
 #[tokio::test]
+async fn a_brief_receipt_lasts_a_minute_and_then_frees_its_room() {
+    let ((_server, client), scripts) = (Server::start().await, Scripts::with_clock(TEST_CLOCK));
+    let (mut trace, mut twin) = (Trace::begin(&client, &scripts, 1).await, Receipts::default());
+    let limits = ReceiptLimits { max: 2, ..ReceiptLimits::new(LIFETIME, 0) };
+    let [lasting, brief, third] = trace.new_receipts(3, limits)[..] else { unreachable!() };
+    let brief = ReceiptStep { is_brief: true, ..brief };
+    let mut after = async |seconds, step: ReceiptStep| {
+        let outcome = trace.send_after(Micros::seconds(seconds), &[step]).await[0];
+        // The embedded store needs seven times the room.
+        let (step, now) =
+            (ReceiptStep { limits: ReceiptLimits { max: 14, ..limits }, ..step }, Micros(trace.now));
+        assert_eq!(outcome, twin.refuse(&step, now).unwrap_or_else(|| twin.apply(&step, now)));
+        outcome
+    };
+    assert_eq!(
+        [after(0, lasting).await, after(0, brief).await, after(59, third).await],
+        [Applied, Applied, NoRoom]
+    );
+    assert!(matches!(after(0, brief).await, Found(_)));
+    assert_eq!(after(1, ReceiptStep { action: Settle, ..brief }).await, ReceiptOutcome::Absent);
+    assert_eq!(after(30, third).await, Applied);
+    assert!(matches!(after(800, lasting).await, Found(_)));
+}
+
+#[tokio::test]
 async fn no_key_of_receipts_counts_as_a_bucket() {
     let ((_server, client), scripts) = (Server::start().await, Scripts::with_clock(TEST_CLOCK));
     let mut trace = Trace::begin(&client, &scripts, 1).await;
     for round in 0..200 {
         let (limits, days) = (trace.receipt_limits(), trace.rng.random_range(0..=round));
         trace.days = days;
-        let steps: Vec<_> = (0..8).map(|_| trace.receipt_step(limits)).collect();
+        let steps: Vec<_> = (0..8).map(|_| trace.step_of_any_lifetime(limits)).collect();
         trace.send_after(Micros::millis(50), &steps).await;
         assert_eq!(trace.keys_without_receipts().await, 2, "the meta key and the clock");
     }

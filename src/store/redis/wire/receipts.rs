@@ -12,6 +12,8 @@ use std::fmt::Write as _;
 
 /// The length of `idsPAGES:NUMBER`.
 const PAGE_CHARS_MAX: usize = 24;
+/// Added to the action of a step that [is brief](ReceiptStep::is_brief).
+const BRIEF: u8 = 8;
 
 /// The steps of one call.
 #[derive(Debug, Default)]
@@ -42,7 +44,7 @@ impl ReceiptSteps {
         }
         self.ids.push(step.id);
         to.put_u16_le(request);
-        to.push(step.action as u8);
+        to.push(step.action as u8 | if step.is_brief { BRIEF } else { 0 });
         put(to, exact_u64(limits.max));
         to.extend_from_slice(&step.id.0[..7]);
         to.put_int_le(exact(step.windows_at.0), 7);
