@@ -92,8 +92,8 @@ pub struct ActivePolicy {
     /// Whether a gateway has asked without a cost of the descriptor's own.
     pub(super) checked_first: CheckedFirst,
     bound: Option<(Rate, Tokens)>,
-    /// The policy's counters.
-    pub metrics: PolicyMetrics,
+    /// The policy's counters. The copy for a customer's request shares them all at once.
+    pub metrics: Arc<PolicyMetrics>,
 }
 
 /// See [`WindowPast`].
@@ -205,14 +205,20 @@ impl ActivePolicy {
         initial: Option<InitialLevel>,
         metrics: &Metrics,
     ) -> Self {
-        let metrics = metrics.policy(&policy.name, policy.mode_name());
+        let metrics = Arc::new(metrics.policy(&policy.name, policy.mode_name()));
         Self::counting_in(id, policy, division, share, initial, metrics)
     }
 
     /// This policy with another limit.
     pub(super) fn resized(&self, policy: Policy, division: &Division, share: Share) -> Self {
-        let resized =
-            Self::counting_in(self.id, Arc::new(policy), Some(division), share, None, self.metrics.clone());
+        let resized = Self::counting_in(
+            self.id,
+            Arc::new(policy),
+            Some(division),
+            share,
+            None,
+            Arc::clone(&self.metrics),
+        );
         Self { edition: self.edition, permit_lifetime: self.permit_lifetime, past: self.past, ..resized }
     }
 
@@ -222,7 +228,7 @@ impl ActivePolicy {
         division: Option<&Division>,
         share: Share,
         initial: Option<InitialLevel>,
-        metrics: PolicyMetrics,
+        metrics: Arc<PolicyMetrics>,
     ) -> Self {
         let period = policy.period();
         let pool_capacity = division.filter(|d| d.pooled).map_or(Tokens::ZERO, |d| {

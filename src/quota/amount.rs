@@ -277,6 +277,10 @@ fn mul_div(x: i64, num: i64, den: i64) -> i64 {
     if den <= 0 {
         return 0;
     }
+    if let Some(product) = x.checked_mul(num) {
+        // Several times as fast as a wide division.
+        return product.div_euclid(den);
+    }
     let wide = i128::from(x).saturating_mul(i128::from(num)).div_euclid(i128::from(den));
     i64::try_from(wide).unwrap_or(if wide > 0 { i64::MAX } else { i64::MIN })
 }

@@ -43,7 +43,7 @@ impl Label {
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         // Serializing these types to memory cannot fail.
-        postcard::to_stdvec(self).unwrap_or_default()
+        postcard::to_extend(self, Vec::with_capacity(128)).unwrap_or_default()
     }
 
     #[must_use]

@@ -8,6 +8,7 @@ use crate::quota::customers::CustomerId;
 use crate::quota::limit::{Period, TokenBucket, Unit};
 use crate::quota::policy::{KeyMatch, Policy, ValueMatch};
 use crate::quota::redaction::Redaction;
+use smallvec::SmallVec;
 
 /// The id of a policy's bucket for `entries`, which follow the order of the policy's `match`.
 ///
@@ -120,7 +121,7 @@ impl Policy {
 #[must_use]
 pub fn window_bucket(bucket: BucketId, period: Period, start: Micros) -> BucketId {
     let mut hash = FramedHasher::new(b"window");
-    hash.0.update(&bucket.0);
+    hash.0.extend_from_slice(&bucket.0);
     hash.text(&period.to_string()).number(start.0.unsigned_abs());
     hash.finish()
 }
@@ -134,19 +135,18 @@ pub(super) fn value_matches(rule: &ValueMatch, value: &str) -> bool {
     }
 }
 
-/// A hasher that length-prefixes its inputs, so their boundaries are unambiguous.
-struct FramedHasher(blake3::Hasher);
+/// A hasher that length-prefixes its inputs, so their boundaries are unambiguous. It gathers them first,
+/// because BLAKE3 takes twice as long for small pieces.
+struct FramedHasher(SmallVec<[u8; 128]>);
 
 impl FramedHasher {
     fn new(kind: &[u8]) -> Self {
-        let mut hasher = blake3::Hasher::new();
-        hasher.update(kind);
-        Self(hasher)
+        Self(SmallVec::from_slice(kind))
     }
 
     fn text(&mut self, text: &str) -> &mut Self {
         self.number(u64::try_from(text.len()).unwrap_or(u64::MAX));
-        self.0.update(text.as_bytes());
+        self.0.extend_from_slice(text.as_bytes());
         self
     }
 
@@ -155,21 +155,19 @@ impl FramedHasher {
         match redaction.hash(key, value) {
             None => self.text(value),
             Some(hash) => {
-                self.number(u64::MAX).0.update(&hash);
+                self.number(u64::MAX).0.extend_from_slice(&hash);
                 self
             }
         }
     }
 
     fn number(&mut self, number: u64) -> &mut Self {
-        self.0.update(&number.to_le_bytes());
+        self.0.extend_from_slice(&number.to_le_bytes());
         self
     }
 
     fn finish(&self) -> BucketId {
-        let mut id = BucketId::default();
-        self.0.finalize_xof().fill(&mut id.0);
-        id
+        BucketId(blake3::hash(&self.0).as_bytes().first_chunk().copied().unwrap_or_default())
     }
 }
 

@@ -3,6 +3,7 @@
 use crate::quota::amount::{DRIFT_PPM, Micros, Rate, Scale, Tokens};
 use crate::quota::bucket::ReserveShape;
 use serde::{Deserialize, Serialize};
+use smallvec::SmallVec;
 
 /// A fraction in parts per million. Only an overshoot exceeds [`Self::ALL`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -162,9 +163,9 @@ pub(super) fn shares_of(whole: i64, weights: &[u32]) -> impl Iterator<Item = i64
 ///
 /// Each leftover token goes to the region that would then have the largest weight per token. No share shrinks
 /// when the total grows (Balinski and Young, *Fair Representation*, 1982). Raising a quota relies on that.
-pub(super) fn whole_shares(whole: Tokens, weights: &[u32], scale: Scale) -> Vec<Tokens> {
+pub(super) fn whole_shares(whole: Tokens, weights: &[u32], scale: Scale) -> SmallVec<[Tokens; 8]> {
     let tokens = scale.count(whole);
-    let mut shares: Vec<i64> = shares_of(tokens, weights).collect();
+    let mut shares: SmallVec<[i64; 8]> = shares_of(tokens, weights).collect();
     if total(weights) > 0 {
         for _ in sum(&shares)..tokens {
             // Maximise weight / (share + 1). The first region wins a tie.

@@ -4,10 +4,12 @@ use crate::limiter::calls::Answer;
 use crate::limiter::permits::PermitError;
 use crate::limiter::receipt::Settlement;
 use crate::quota::amount::Micros;
-use crate::quota::verdict::{HeaderFamilies, HeaderFields, LimitVerdict, Reason, Verdict};
+use crate::quota::verdict::{
+    DIGITS_MAX, HeaderFamilies, HeaderFields, LimitVerdict, Reason, Verdict, decimal,
+};
 use crate::server::body_limits::BODY_MAX;
 use crate::server::problem::Problem;
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use http::{HeaderName, HeaderValue, Response, StatusCode, header};
 use http_body_util::Full;
 use schemars::JsonSchema;
@@ -66,26 +68,28 @@ pub fn verdict_head(verdict: &Verdict, families: HeaderFamilies) -> Response<Ful
     *response.status_mut() =
         StatusCode::from_u16(verdict.status().code()).unwrap_or(StatusCode::SERVICE_UNAVAILABLE);
     let headers = response.headers_mut();
-    headers.reserve(8);
+    headers.reserve(6);
     if let Some(fields) = verdict.header_fields() {
-        let mut text = |name: &'static str, value: String| {
-            if let Ok(value) = HeaderValue::try_from(value) {
-                headers.insert(HeaderName::from_static(name), value);
+        // All values share one allocation.
+        let mut values = BytesMut::with_capacity(fields.policy.len() + fields.state.len() + 4 * DIGITS_MAX);
+        let mut insert = |name: HeaderName, value: &str| {
+            values.extend_from_slice(value.as_bytes());
+            if let Ok(value) = HeaderValue::from_maybe_shared(values.split().freeze()) {
+                headers.insert(name, value);
             }
         };
         if families.ratelimit {
-            text(HeaderFields::POLICY, fields.policy);
-            text(HeaderFields::STATE, fields.state);
+            insert(const { HeaderName::from_static(HeaderFields::POLICY) }, &fields.policy);
+            insert(const { HeaderName::from_static(HeaderFields::STATE) }, &fields.state);
         }
-        let mut number =
-            |name: &'static str, n: u64| headers.insert(HeaderName::from_static(name), HeaderValue::from(n));
+        let mut number = |name, n| insert(name, decimal(n, &mut [0; DIGITS_MAX]));
         if families.x_ratelimit {
-            number(HeaderFields::X_LIMIT, fields.limit);
-            number(HeaderFields::X_REMAINING, fields.remaining);
-            number(HeaderFields::X_RESET, fields.reset);
+            number(const { HeaderName::from_static(HeaderFields::X_LIMIT) }, fields.limit);
+            number(const { HeaderName::from_static(HeaderFields::X_REMAINING) }, fields.remaining);
+            number(const { HeaderName::from_static(HeaderFields::X_RESET) }, fields.reset);
         }
         if let Some(seconds) = fields.retry_after {
-            number(HeaderFields::RETRY_AFTER, seconds);
+            number(header::RETRY_AFTER, seconds);
         }
     }
     response

@@ -44,20 +44,20 @@ impl Scripts {
         let on_counts = |body: &str| on_buckets(&format!("{counted}\n{body}"));
         let tally = include_str!("scripts/tally.lua");
         // Each call defines its functions anew, so it skips the files that it does not need. `take.lua`
-        // returns early for uniform batches.
+        // returns early for uniform batches. Inside a function, Lua searches only once for each outer local.
         let take = |counting: &str| {
             let files = [
                 include_str!("scripts/take.lua"),
                 include_str!("scripts/charges.lua"),
                 include_str!("scripts/take_slots.lua"),
                 counting,
-                "if ARGV[7] and ARGV[7] ~= '' then",
+                "if ARGV[7] and ARGV[7] ~= '' then (function()",
                 tally,
                 include_str!("scripts/receipt_pages.lua"),
                 include_str!("scripts/receipts.lua"),
-                "end if ARGV[8] then",
+                "end)() end if ARGV[8] then (function()",
                 include_str!("scripts/usage.lua"),
-                "end",
+                "end)() end",
                 include_str!("scripts/take_mixed.lua"),
             ];
             on_buckets(&files.join("\n"))

@@ -341,14 +341,15 @@ local function load(last)
   return buckets
 end
 
--- Caches the last formatted TTL. Most buckets are nearly full, and so get the same one.
-local last_ttl_ms, last_ttl_text
+-- The last two formatted TTLs. Most buckets of a limit get the same one, and a plan's limits alternate.
+local last_ttl_ms, last_ttl_text, other_ttl_ms, other_ttl_text
 
 local function put(key, keep_until, value)
   local ms = (keep_until - now + KEEP_MARGIN) / 1000
   ms = ms - ms % 1 + 1
   if ms ~= last_ttl_ms then
-    last_ttl_ms, last_ttl_text = ms, format('%d', ms)
+    local text = ms == other_ttl_ms and other_ttl_text or format('%d', ms)
+    last_ttl_ms, last_ttl_text, other_ttl_ms, other_ttl_text = ms, text, last_ttl_ms, last_ttl_text
   end
   -- PSETEX and '%d' are faster than SET with PX and '%.0f'.
   redis.call('PSETEX', key, last_ttl_text, value)

@@ -34,28 +34,37 @@ if step == FIND then
 end
 
 if step == LIST then
-  local oldest = redis.call('ZRANGE', KEYS[2], 0, string.format('%d', number), 'WITHSCORES')
-  local next_since = tonumber(oldest[2 * number + 2])
-  answer[2] = pack('<d', next_since and math.max(now - next_since * 1000 + 1000, 0) or 0)
-  for i = 1, math.min(#oldest, 2 * number), 2 do
-    answer[#answer + 1] = oldest[i]
-  end
-  return table.concat(answer)
+  local most = string.format('%d', number)
+  local oldest = redis.call('ZRANGE', KEYS[2], 0, most)
+  -- A score costs more than its bucket, so only one is read.
+  local next_since = tonumber(redis.call('ZRANGE', KEYS[2], most, most, 'WITHSCORES')[2])
+  local backlog = next_since and math.max(now - next_since * 1000 + 1000, 0) or 0
+  return 'K' .. pack('<d', backlog) .. table.concat(oldest, '', 1, math.min(#oldest, number))
 end
 
+local confirmed, stale = {}, {}
+local read_at = string.format('%.0f', (now - number) / 1000)
 for _, value in ipairs(redis.call('MGET', unpack(KEYS, 3))) do
   local total = value and unpack_at('<d', value) or 0
   if step == READ then
     local label = value and string.sub(value, 9) or ''
-    answer[#answer + 1] = pack('<dI4', total, #label) .. label
+    answer[#answer + 1] = pack('<dI4', total, #label)
+    answer[#answer + 1] = label
   else
     local bucket, reported
     bucket, reported, offset = unpack_at('<c16d', ARGV[4], offset)
     if value and total ~= reported then
-      redis.call('ZADD', KEYS[2], 'XX', string.format('%.0f', (now - number) / 1000), bucket)
+      stale[#stale + 1] = read_at
+      stale[#stale + 1] = bucket
     else
-      redis.call('ZREM', KEYS[2], bucket)
+      confirmed[#confirmed + 1] = bucket
     end
   end
+end
+if #confirmed > 0 then
+  redis.call('ZREM', KEYS[2], unpack(confirmed))
+end
+if #stale > 0 then
+  redis.call('ZADD', KEYS[2], 'XX', unpack(stale))
 end
 return table.concat(answer)

@@ -83,7 +83,9 @@ local function save_usage()
   for i = 1, #count_ttls do
     local ttl = count_ttls[i]
     if ttl then
-      put(KEYS[set_key + i], now + ttl, pack('<d', count_totals[i]) .. string.sub(stored_counts[i] or '', 9))
+      -- Rounded up, so that most counts of a window share one formatted TTL.
+      local keep_until = now + ttl + -ttl % 1000000
+      put(KEYS[set_key + i], keep_until, pack('<d', count_totals[i]) .. string.sub(stored_counts[i] or '', 9))
     end
   end
   if #unreported > 0 then

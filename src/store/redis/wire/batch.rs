@@ -217,7 +217,7 @@ impl TakeBatch {
     ) -> (TakeScript, ScriptCall, BatchLayout) {
         let mut keys = Vec::with_capacity(self.order.len() + self.count_order.len() + 1);
         keys.push(session_keys.meta.clone());
-        keys.extend(self.order.iter().map(|id| session_keys.bucket(id)));
+        keys.extend(session_keys.all_suffixed(&self.order, ""));
         keys.extend(self.permit_leases.iter().map(|id| session_keys.permit_lease(id)));
         keys.extend(self.count_order.iter().map(|id| session_keys.bucket(id)));
         self.permit_leases
@@ -225,7 +225,7 @@ impl TakeBatch {
             .for_each(|_| put_shape(&mut self.shapes, ReserveShape::default(), Initial::Full));
         if !self.usage.is_empty() {
             keys.push(session_keys.unreported());
-            keys.extend(self.usage.iter().map(|id| session_keys.usage(id)));
+            keys.extend(session_keys.usage(&self.usage));
         }
         let (mut uniform, mut more) = (None, Vec::new());
         let script = if self.counted { TakeScript::Counts } else { TakeScript::Buckets };

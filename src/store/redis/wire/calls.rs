@@ -124,12 +124,28 @@ impl SessionKeys {
     }
 
     pub(super) fn suffixed(&self, id: &BucketId, suffix: &str) -> Key {
-        // `Bytes` allocates again for a string with spare capacity.
-        let mut key = String::with_capacity(self.prefix.len() + BUCKET_CHARS + suffix.len());
-        key.push_str(&self.prefix);
-        URL_SAFE_NO_PAD.encode_string(id.0, &mut key);
-        key.push_str(suffix);
-        Key::from(Bytes::from(key))
+        Key::from(self.joined(&[*id], suffix))
+    }
+
+    /// The keys of all `ids`, which share one allocation.
+    pub(super) fn all_suffixed(&self, ids: &[BucketId], suffix: &str) -> impl Iterator<Item = Key> + use<> {
+        let (mut joined, length) =
+            (self.joined(ids, suffix), self.prefix.len() + BUCKET_CHARS + suffix.len());
+        (0..ids.len()).map(move |_| Key::from(joined.split_to(length)))
+    }
+
+    fn joined(&self, ids: &[BucketId], suffix: &str) -> Bytes {
+        // `Bytes` allocates again for a vector with spare capacity.
+        let mut keys = Vec::with_capacity(ids.len() * (self.prefix.len() + BUCKET_CHARS + suffix.len()));
+        let mut name = [0; BUCKET_CHARS];
+        for id in ids {
+            let written = URL_SAFE_NO_PAD.encode_slice(id.0, &mut name);
+            debug_assert_eq!(written, Ok(BUCKET_CHARS));
+            keys.extend_from_slice(self.prefix.as_bytes());
+            keys.extend_from_slice(&name);
+            keys.extend_from_slice(suffix.as_bytes());
+        }
+        keys.into()
     }
 
     /// A call of `heartbeat.lua`. A `ttl` of zero only reads. Without a `checkpoint` the stored one stays.

@@ -4,14 +4,13 @@ use super::calls::SessionKeys;
 use super::encoding::{AnswerReader, exact, exact_u64, malformed, put};
 use crate::quota::amount::Micros;
 use crate::quota::bucket::BucketId;
+use crate::quota::verdict::{DIGITS_MAX, decimal};
 use crate::store::redis::error::CallError;
 use crate::store::{FoundReceipt, ReceiptId, ReceiptLayout, ReceiptLimits, ReceiptOutcome, ReceiptStep};
-use bytes::{BufMut as _, Bytes};
+use bytes::{BufMut as _, Bytes, BytesMut};
 use fred::types::Key;
-use std::fmt::Write as _;
+use std::num::NonZeroU32;
 
-/// The length of `idsPAGES:NUMBER`.
-const PAGE_CHARS_MAX: usize = 24;
 /// Added to the action of a step that [is brief](ReceiptStep::is_brief).
 const BRIEF: u8 = 8;
 
@@ -56,8 +55,9 @@ impl ReceiptSteps {
     pub fn into_arg(self, session: &SessionKeys, keys: &mut Vec<Key>) -> Bytes {
         if let Some(ReceiptLimits { pages, .. }) = self.limits {
             keys.extend([session.receipt_tally(), Key::from(format!("{}receipts", session.prefix))]);
-            keys.extend(self.ids.iter().map(|id| session.page(pages.get(), page_selector(*id) % pages)));
-            keys.extend(self.ids.iter().map(|id| session.suffixed(&BucketId(id.0), "r")));
+            keys.extend(session.pages(pages, &self.ids));
+            let ids: Vec<_> = self.ids.into_iter().map(|id| BucketId(id.0)).collect();
+            keys.extend(session.all_suffixed(&ids, "r"));
         }
         self.encoded.into()
     }
@@ -74,11 +74,14 @@ impl SessionKeys {
         Key::from(format!("{}ids", self.prefix))
     }
 
-    fn page(&self, pages: u32, number: u32) -> Key {
-        let mut key = String::with_capacity(self.prefix.len() + PAGE_CHARS_MAX);
-        // Writing to a string cannot fail.
-        let _ = write!(key, "{}ids{pages}:{number}", self.prefix);
-        Key::from(Bytes::from(key))
+    fn pages(&self, pages: NonZeroU32, ids: &[ReceiptId]) -> impl Iterator<Item = Key> {
+        let start = format!("{}ids{pages}:", self.prefix);
+        let mut keys = BytesMut::with_capacity(ids.len() * (start.len() + DIGITS_MAX));
+        ids.iter().map(move |id| {
+            keys.put_slice(start.as_bytes());
+            keys.put_slice(decimal((page_selector(*id) % pages).into(), &mut [0; DIGITS_MAX]).as_bytes());
+            Key::from(keys.split().freeze())
+        })
     }
 }
 

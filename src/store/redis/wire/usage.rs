@@ -22,9 +22,9 @@ const FIND: u8 = 3;
 const FIND_KEYS: i64 = 500;
 
 impl SessionKeys {
-    /// The key of a bucket's count of usage.
-    pub(super) fn usage(&self, id: &BucketId) -> Key {
-        self.suffixed(id, "u")
+    /// The keys of the buckets' counts of usage.
+    pub(super) fn usage(&self, ids: &[BucketId]) -> impl Iterator<Item = Key> + use<> {
+        self.all_suffixed(ids, "u")
     }
 
     /// The key of the shard's unreported counts.
@@ -33,17 +33,17 @@ impl SessionKeys {
     }
 
     pub fn list_usage(&self, time_range: TimeRange, max: usize) -> ScriptCall {
-        self.report(time_range, step(LIST, i64::try_from(max).unwrap_or(0)), std::iter::empty())
+        self.report(time_range, step(LIST, i64::try_from(max).unwrap_or(0)), &[])
     }
 
     pub fn find_usage(&self, time_range: TimeRange, cursor: u64) -> ScriptCall {
         let mut rest = step(FIND, FIND_KEYS);
         rest.extend_from_slice(format!("{cursor} {}", self.prefix).as_bytes());
-        self.report(time_range, rest, std::iter::empty())
+        self.report(time_range, rest, &[])
     }
 
     pub fn read_usage(&self, time_range: TimeRange, buckets: &[BucketId]) -> ScriptCall {
-        self.report(time_range, step(READ, 0), buckets.iter())
+        self.report(time_range, step(READ, 0), buckets)
     }
 
     pub fn confirm_usage(&self, time_range: TimeRange, counts: &[StoredCount], ago: Micros) -> ScriptCall {
@@ -52,16 +52,11 @@ impl SessionKeys {
             rest.extend_from_slice(&count.bucket.0);
             put(&mut rest, count.total);
         }
-        self.report(time_range, rest, counts.iter().map(|count| &count.bucket))
+        self.report(time_range, rest, &counts.iter().map(|count| count.bucket).collect::<Vec<_>>())
     }
 
-    fn report<'a>(
-        &self,
-        time_range: TimeRange,
-        rest: Vec<u8>,
-        buckets: impl Iterator<Item = &'a BucketId>,
-    ) -> ScriptCall {
-        let keys = std::iter::once(self.unreported()).chain(buckets.map(|id| self.usage(id)));
+    fn report(&self, time_range: TimeRange, rest: Vec<u8>, buckets: &[BucketId]) -> ScriptCall {
+        let keys = std::iter::once(self.unreported()).chain(self.usage(buckets));
         self.call_on_keys(time_range, keys.collect(), rest)
     }
 }
