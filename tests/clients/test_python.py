@@ -89,6 +89,14 @@ def test_an_async_permit_is_renewed(regions: Regions, customer: str) -> None:
     asyncio.run(work())
 
 
+def test_a_permit_has_a_receipt_only_if_it_can_be_settled(regions: Regions, customer: str) -> None:
+    with Client(regions.urls[0], on_failure="closed") as client:
+        for domain, has_receipt in ("crowd", False), ("metered", True):
+            with client.hold(domain, {"customer": customer}) as permit:
+                assert ("receipt" in permit.decision.answer) == has_receipt
+                assert client.settle(permit.decision, {"tokens": 5})
+
+
 def test_a_task_that_is_cancelled_while_it_acquires_leaks_no_permit(regions: Regions, customer: str) -> None:
     async def work(client: AsyncClient) -> None:
         async with client.hold("slots", {"customer": customer}):

@@ -141,7 +141,8 @@ export class Quorate {
   /** Like `check`, and also takes permits, which it renews until they are released. */
   async hold(domain: string, attributes: Values, charge: Charge = {}): Promise<Permit> {
     const [request, askedAt] = [requestFor(domain, attributes, charge), performance.now()];
-    const answer = await this.#charge("acquire", request);
+    // `settle` replaces only named costs. Where there are none, Quorate may forget the id after a minute.
+    const answer = await this.#charge(charge.costs ? "acquire" : "acquire?receipt=named_costs", request);
     const [decision, lost, lease] = [this.#decision(request, answer), new AbortController(), answer.body.lease];
     if (!lease) return { decision, lost: lost.signal, release: async () => {} };
 

@@ -98,7 +98,7 @@ class AsyncClient:
 
     async def _acquire(self, request: Json) -> Permit:
         asked_at = time.monotonic()
-        return Permit(await self._charge("/v1/acquire", request), asked_at)
+        return Permit(await self._charge(protocol.acquire_path(request), request), asked_at)
 
     async def _keep(self, acquired: asyncio.Task[Permit], done: asyncio.Event) -> None:
         await asyncio.wait([acquired])

@@ -156,6 +156,11 @@ def charge(domain: str, attributes: Attributes, cost: int, costs: Costs | None) 
     return {"id": str(uuid.uuid4()), "domain": domain, "attributes": values, "cost": cost, **named}
 
 
+def acquire_path(request: Json) -> str:
+    """`settle` replaces only named costs. Where there are none, Quorate may forget the id after a minute."""
+    return "/v1/acquire" if "costs" in request else "/v1/acquire?receipt=named_costs"
+
+
 def _text(value: object) -> object:
     """As the TypeScript client spells it. What has no such spelling stays, and is refused."""
     if isinstance(value, int | float):

@@ -81,7 +81,7 @@ class Client:
     ) -> Iterator[Permit]:
         """Like `check`, and also takes permits, which it renews until the block ends."""
         request, asked_at = protocol.charge(domain, attributes, cost, costs), time.monotonic()
-        permit = Permit(self._charge("/v1/acquire", request), asked_at)
+        permit = Permit(self._charge(protocol.acquire_path(request), request), asked_at)
         if not permit.handle:
             yield permit
             return
