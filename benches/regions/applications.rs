@@ -3,23 +3,36 @@
 //! All sites run throughout, and take turns at each case.
 
 use crate::cluster::Regions;
+use crate::limitador::Limitador;
 use crate::median;
 use crate::support::daemon::{Daemon, Settings, binary, quorate};
 use crate::support::redis::Redis;
 use futures::future::join_all;
-use std::ffi::OsString;
+use serde_json::Value;
+use std::ffi::{OsStr, OsString};
+use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
 const POLICIES: &str = "
-x-all: &all { match: [{ key: c }], mode: strict, on_store_failure: deny }
+x-all: &all { match: [{ key: tenant }], mode: strict, on_store_failure: deny }
 policies:
   - { <<: *all, name: plain, domain: plain, limit: { rate: 100000/s } }
-  - { <<: *all, name: rate, domain: sold, customer_key: c, limit: { rate: 100000/s }, plans: { pro: { rate: 200000/s } } }
-  - { <<: *all, name: month, domain: sold, customer_key: c, cost: tokens, limit: { quota: 4000000000, per: month },
+  - { <<: *all, name: flood, domain: flood, limit: { rate: 100000/s } }
+  - { <<: *all, name: rate, domain: sold, customer_key: tenant, limit: { rate: 100000/s }, plans: { pro: { rate: 200000/s } } }
+  - { <<: *all, name: month, domain: sold, customer_key: tenant, cost: tokens, limit: { quota: 4000000000, per: month },
       plans: { pro: { quota: 9000000000 } }, usage: { keep: 40d } }
 ";
+/// Only for the builds that accept it.
+const SLIDING: &str = "  - { <<: *all, name: sliding, domain: sliding, limit: { quota: 6000000, per: minute, algorithm: sliding_window } }\n";
+/// Limitador's counterparts. The keys of a flood expire while its tail is measured, as Quorate's do.
+const WINDOWS: [(&str, u32, u32); 4] = [
+    ("plain", 6_000_000, 60),
+    ("flood", 1_000_000, 10),
+    ("sold", 6_000_000, 60),
+    ("sold", 4_000_000_000, 2_592_000),
+];
 const MORE: &str = "caller_limits: { new_buckets_per_second: 1000000 }\n";
 const CUSTOMERS: u32 = 5_000;
 const CONNECTIONS: u32 = 64;
@@ -34,135 +47,253 @@ enum Case {
     WithId,
     Plan,
     Settled,
+    Sliding,
+    Grpc,
 }
 
-const CASES: [(Case, &str); 4] = [
+const CASES: [(Case, &str); 6] = [
     (Case::OneLimit, "one limit"),
-    (Case::WithId, "one limit and an id"),
+    (Case::WithId, "one limit and an id, as the middleware sends"),
     (Case::Plan, "a plan with usage, an id and costs"),
     (Case::Settled, "the same, and its settlement"),
+    (Case::Sliding, "one sliding window"),
+    (Case::Grpc, "one limit over gRPC"),
 ];
 
-enum Site {
+struct Site {
+    name: &'static str,
+    servers: Servers,
+    has_sliding: bool,
+}
+
+enum Servers {
     Alone(Box<(Daemon, Redis)>),
     Three(Box<Regions>),
+    Limitador(Box<Limitador>),
 }
 
 pub async fn compare() {
-    let mut sites = vec![
-        ("one region", Site::alone(binary()).await),
-        ("three regions", Site::Three(Box::new(Regions::with_policies(POLICIES.into(), MORE).await))),
-    ];
+    let mut sites = vec![Site::alone("one region", binary()).await, Site::three().await];
     if let Some(released) = std::env::var_os("RELEASED_BINARY") {
-        sites.push(("one region, released", Site::alone(released).await));
+        sites.push(Site::alone("one region, released", released).await);
     }
-    join_all(sites.iter().map(|(_, site)| site.import_customers())).await;
+    if let Some(binary) = std::env::var_os("LIMITADOR_BINARY") {
+        let servers = Servers::Limitador(Box::new(Limitador::start(&binary, &WINDOWS).await));
+        sites.push(Site { name: "limitador", servers, has_sliding: false });
+    }
+    join_all(sites.iter().map(Site::check_limits)).await;
     println!("| case | site | requests/s | CPU, daemons + Redis |\n| --- | --- | --- | --- |");
     for (case, name) in CASES {
+        let sites: Vec<_> = sites.iter().filter(|site| site.serves(case)).collect();
         let mut rounds = vec![Vec::new(); sites.len()];
         for turn in (0..sites.len()).cycle().take((1 + ROUNDS) * sites.len()) {
-            rounds[turn].push(sites[turn].1.measure(case).await);
+            rounds[turn].push(sites[turn].measure(case).await);
         }
-        for ((site, _), rounds) in sites.iter().zip(rounds) {
+        for (site, rounds) in sites.iter().zip(rounds) {
             let [rate, daemons, redis] =
                 [0, 1, 2].map(|at| median(rounds[1..].iter().map(|round| round[at])));
-            println!("| {name} | {site} | {rate:.0} | {daemons:.0} + {redis:.0} µs |");
+            println!("| {name} | {} | {rate:.0} | {daemons:.0} + {redis:.0} µs |", site.name);
         }
+    }
+    println!("\n| site | requests of the flood | p50, p99 at 2,000/s after it |\n| --- | --- | --- |");
+    sites.retain(|site| !matches!(site.servers, Servers::Three(_)));
+    // Each site stops after its turn, so that its keys do not expire in another's.
+    for site in sites {
+        let flood = site.load_grpc("--domain flood --keys 1000000 --duration 8s").await;
+        let after = site.load_grpc("--domain flood --keys 1000000 --duration 20s --rate 2000 --seed 2").await;
+        let [p50, p99] = ["p50", "p99"].map(|at| number(&after["latency_us"][at]) / 1e3);
+        println!("| {} | {} | {p50:.2}, {p99:.2} ms |", site.name, flood["decided"]);
     }
 }
 
+/// The policies for a build, and whether they have the sliding window.
+fn policies_for(binary: &OsStr) -> (String, bool) {
+    let (file, all) =
+        (tempfile::NamedTempFile::new().expect("a temporary file"), [POLICIES, SLIDING].concat());
+    std::fs::write(&file, &all).expect("the file is writable");
+    let validated = std::process::Command::new(binary).arg("validate").arg(file.path()).output();
+    if validated.expect("the daemon runs").status.success() {
+        return (all, true);
+    }
+    println!("{} refuses a strict sliding window, so it skips that case.\n", binary.display());
+    (POLICIES.into(), false)
+}
+
 impl Site {
-    async fn alone(binary: OsString) -> Self {
+    async fn alone(name: &'static str, binary: OsString) -> Self {
+        let (policies, has_sliding) = policies_for(&binary);
         let (redis, env) =
             (Redis::start_as(&["--hz", "100"]).await, vec![("QUORATE_LOG".into(), "info".into())]);
         let mut daemon =
-            Daemon::down(Settings { more: MORE.into(), env, ..Settings::alone(&redis.url(), POLICIES) });
+            Daemon::down(Settings { more: MORE.into(), env, ..Settings::alone(&redis.url(), &policies) });
         daemon.binary = binary;
         daemon.spawn();
         daemon.ready().await;
-        Self::Alone(Box::new((daemon, redis)))
+        import_customers(&daemon).await;
+        Self { name, servers: Servers::Alone(Box::new((daemon, redis))), has_sliding }
     }
 
-    fn home(&self) -> &Daemon {
-        match self {
-            Self::Alone(site) => &site.0,
-            Self::Three(regions) => regions.home(),
+    async fn three() -> Self {
+        let (policies, has_sliding) = policies_for(&binary());
+        let regions = Box::new(Regions::with_policies(policies, MORE).await);
+        import_customers(regions.home()).await;
+        Self { name: "three regions", servers: Servers::Three(regions), has_sliding }
+    }
+
+    fn is_limitador(&self) -> bool {
+        matches!(self.servers, Servers::Limitador(_))
+    }
+
+    fn serves(&self, case: Case) -> bool {
+        match case {
+            Case::WithId | Case::Settled => !self.is_limitador(),
+            Case::Sliding => self.has_sliding,
+            Case::OneLimit | Case::Plan | Case::Grpc => true,
+        }
+    }
+
+    /// For HTTP and for gRPC.
+    fn addresses(&self) -> (SocketAddr, SocketAddr) {
+        match &self.servers {
+            Servers::Alone(site) => (site.0.http_address(), site.0.grpc_address()),
+            Servers::Three(regions) => (regions.home().http_address(), regions.home().grpc_address()),
+            Servers::Limitador(site) => (site.http_address(), site.grpc_address()),
+        }
+    }
+
+    async fn connect(&self) -> TcpStream {
+        TcpStream::connect(self.addresses().0).await.expect("it listens")
+    }
+
+    /// Panics unless each domain has a limit. Both services admit what matches none.
+    async fn check_limits(&self) {
+        let mut stream = self.connect().await;
+        for (domain, ..) in WINDOWS {
+            let (path, body) = self.plain_request(domain, CUSTOMERS, 7_000_000);
+            assert_eq!(post(&mut stream, path, &body).await, None, "{} does not limit {domain}", self.name);
         }
     }
 
     /// Of its daemons, and of its Redis servers.
     fn cpu(&self) -> [Duration; 2] {
-        match self {
-            Self::Alone(site) => [site.0.cpu(), site.1.cpu()],
-            Self::Three(regions) => {
+        match &self.servers {
+            Servers::Limitador(site) => [site.process().cpu(), site.redis().cpu()],
+            Servers::Alone(site) => [site.0.cpu(), site.1.cpu()],
+            Servers::Three(regions) => {
                 let cluster = regions.cluster();
                 [cluster.daemons.iter().map(Daemon::cpu).sum(), cluster.redis.iter().map(Redis::cpu).sum()]
             }
         }
     }
 
-    /// Every second customer has a plan and a month of its own.
-    async fn import_customers(&self) {
-        let mut csv = String::from("name,plan,anchor\n");
-        csv.extend((0..CUSTOMERS).step_by(2).map(|n| format!("c{n},pro,2026-01-{:02}\n", n % 28 + 1)));
-        let folder = tempfile::tempdir().expect("a temporary folder");
-        let (file, admin) = (folder.path().join("customers.csv"), self.home().admin().url());
-        std::fs::write(&file, csv).expect("the folder is writable");
-        let output = quorate(&["customers", "import", &file.to_string_lossy(), "--admin", &admin]).await;
-        assert!(output.status.success(), "{output:?}");
-    }
-
     /// Returns the requests a second, and the microseconds of [`Self::cpu`] for each.
     async fn measure(&self, case: Case) -> [f64; 3] {
+        let before = self.cpu();
+        let (all, per_second) = if case == Case::Grpc {
+            let total = self.load_grpc(&format!("--domain plain --keys {CUSTOMERS} --duration 2s")).await;
+            (number(&total["decided"]), number(&total["decided_per_second"]))
+        } else {
+            let all = f64::from(CONNECTIONS * REQUESTS);
+            (all, all / self.load_http(case).await.as_secs_f64())
+        };
+        let after = self.cpu();
+        let each = |at: usize| after[at].saturating_sub(before[at]).as_secs_f64() * 1e6 / all;
+        [per_second, each(0), each(1)]
+    }
+
+    /// Runs `quorate bench`, and returns its totals.
+    async fn load_grpc(&self, load: &str) -> Value {
+        let target = self.addresses().1;
+        let command = format!(
+            "bench --json -t grpc://{target} --entries tenant={{key}} --timeout 5s --warm-up 0s {load}"
+        );
+        let output = quorate(&command.split(' ').collect::<Vec<_>>()).await;
+        let report: Value = serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{output:?}"));
+        let total = &report["total"];
+        let errors: f64 = total["errors"].as_object().into_iter().flatten().map(|(_, n)| number(n)).sum();
+        assert!(
+            number(&total["allowed"]) >= 0.99 * (number(&total["decided"]) + errors),
+            "{}: {total}",
+            self.name
+        );
+        total.clone()
+    }
+
+    async fn load_http(&self, case: Case) -> Duration {
         let caller = async |_| {
-            let mut stream =
-                TcpStream::connect(self.home().http_address()).await.expect("the daemon listens");
-            let mut served = 0;
+            let (mut stream, mut served) = (self.connect().await, 0);
             for _ in 0..REQUESTS {
-                served += u32::from(request(&mut stream, case).await.is_some());
+                served += u32::from(self.request(&mut stream, case).await.is_some());
             }
             served
         };
-        let (before, began, all) = (self.cpu(), Instant::now(), f64::from(CONNECTIONS * REQUESTS));
+        let (began, all) = (Instant::now(), CONNECTIONS * REQUESTS);
         let served: u32 = join_all((0..CONNECTIONS).map(caller)).await.into_iter().sum();
-        assert!(f64::from(served) >= 0.99 * all, "only {served} of {all} requests were served");
-        let (after, took) = (self.cpu(), began.elapsed());
-        let each = |at: usize| after[at].saturating_sub(before[at]).as_secs_f64() * 1e6 / all;
-        [all / took.as_secs_f64(), each(0), each(1)]
+        assert!(100 * served >= 99 * all, "{} served only {served} of {all} requests", self.name);
+        began.elapsed()
+    }
+
+    /// Its path and body.
+    fn plain_request(&self, domain: &str, customer: u32, cost: u32) -> (&'static str, String) {
+        let values = format!(r#"{{"tenant":"c{customer}"}}"#);
+        if self.is_limitador() {
+            ("/check_and_report", format!(r#"{{"namespace":"{domain}","values":{values},"delta":{cost}}}"#))
+        } else {
+            ("/v1/check", format!(r#"{{"domain":"{domain}","attributes":{values},"cost":{cost}}}"#))
+        }
+    }
+
+    /// `None` unless it is admitted, remembered and settled, as far as the case asks for that.
+    async fn request(&self, stream: &mut TcpStream, case: Case) -> Option<()> {
+        let domain = match case {
+            Case::Plan | Case::Settled => "sold",
+            Case::Sliding => "sliding",
+            _ => "plain",
+        };
+        let (path, body) = self.plain_request(domain, rand::random_range(0..CUSTOMERS), 1);
+        if self.is_limitador() || matches!(case, Case::OneLimit | Case::Sliding) {
+            return post(stream, path, &body).await.map(drop);
+        }
+        let (path, costs) = match case {
+            Case::WithId => ("/v1/acquire?receipt=named_costs", ""),
+            _ => (path, r#""costs":{"tokens":100},"#),
+        };
+        let body = format!(r#"{{"id":"{:x}",{costs}{}"#, rand::random::<u128>(), &body[1..]);
+        let answer = post(stream, path, &body).await?;
+        if case != Case::Settled {
+            return answer.contains(r#""remembered":true"#).then_some(());
+        }
+        let (receipt, _) = answer.split_once(r#""receipt":""#)?.1.split_once('"')?;
+        let body = format!(r#"{{"receipt":"{receipt}","costs":{{"tokens":60}}}}"#);
+        post(stream, "/v1/settle", &body).await?.contains(r#""settled":true"#).then_some(())
     }
 }
 
-/// `None` unless it is admitted, remembered and settled, as far as the case asks for that.
-async fn request(stream: &mut TcpStream, case: Case) -> Option<()> {
-    let (customer, id) = (rand::random_range(0..CUSTOMERS), rand::random::<u128>());
-    let rest = match case {
-        Case::OneLimit => r#""domain":"plain""#.to_owned(),
-        Case::WithId => format!(r#""domain":"plain","id":"{id:x}""#),
-        Case::Plan | Case::Settled => format!(r#""domain":"sold","id":"{id:x}","costs":{{"tokens":100}}"#),
-    };
-    let answer = post(stream, "check", &format!(r#"{{"attributes":{{"c":"c{customer}"}},{rest}}}"#)).await?;
-    if case == Case::OneLimit {
-        return answer.contains(r#""policy":"plain""#).then_some(());
-    }
-    let (receipt, _) = answer.split_once(r#""receipt":""#)?.1.split_once('"')?;
-    if case != Case::Settled {
-        return Some(());
-    }
-    let answer =
-        post(stream, "settle", &format!(r#"{{"receipt":"{receipt}","costs":{{"tokens":60}}}}"#)).await?;
-    answer.contains(r#""settled":true"#).then_some(())
+/// Every second customer has a plan and a month of its own.
+async fn import_customers(daemon: &Daemon) {
+    let mut csv = String::from("name,plan,anchor\n");
+    csv.extend((0..CUSTOMERS).step_by(2).map(|n| format!("c{n},pro,2026-01-{:02}\n", n % 28 + 1)));
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let (file, admin) = (folder.path().join("customers.csv"), daemon.admin().url());
+    std::fs::write(&file, csv).expect("the folder is writable");
+    let output = quorate(&["customers", "import", &file.to_string_lossy(), "--admin", &admin]).await;
+    assert!(output.status.success(), "{output:?}");
+}
+
+fn number(value: &Value) -> f64 {
+    value.as_f64().expect("the report has this number")
 }
 
 /// The answer, if its status is 200. A full client would take as much CPU as the daemon.
-async fn post(stream: &mut TcpStream, endpoint: &str, body: &str) -> Option<String> {
+async fn post(stream: &mut TcpStream, path: &str, body: &str) -> Option<String> {
     let request = format!(
-        "POST /v1/{endpoint} HTTP/1.1\r\nhost: localhost\r\ncontent-length: {}\r\n\r\n{body}",
+        "POST {path} HTTP/1.1\r\nhost: localhost\r\ncontent-type: application/json\r\ncontent-length: {}\r\n\r\n{body}",
         body.len()
     );
     stream.write_all(request.as_bytes()).await.expect("it takes requests");
     let mut answer = Vec::with_capacity(2_048);
-    // All answers are JSON objects, and small.
-    while answer.last() != Some(&b'}') {
+    // All answers are small: a JSON object, or limitador's `null`.
+    while !answer.ends_with(b"}") && !answer.ends_with(b"\nnull") {
         assert!(stream.read_buf(&mut answer).await.expect("it answers") > 0, "it has hung up");
     }
     String::from_utf8(answer).ok().filter(|answer| answer.starts_with("HTTP/1.1 200 "))

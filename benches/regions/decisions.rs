@@ -22,7 +22,7 @@ const ADMITTED_MIN: f64 = 0.99;
 
 enum Service {
     Quorate(&'static str, Regions),
-    Limitador(Limitador),
+    Limitador(Box<Limitador>),
 }
 
 /// One service under one load.
@@ -55,7 +55,9 @@ pub async fn compare(tenants: u32) {
     strict.check_leases(tenants).await;
     let mut services = vec![Service::Quorate("strict", strict), Service::Quorate("split", split)];
     match std::env::var_os("LIMITADOR_BINARY") {
-        Some(binary) => services.push(Service::Limitador(Limitador::start(&binary).await)),
+        Some(binary) => services.push(Service::Limitador(Box::new(
+            Limitador::start(&binary, &[(DOMAIN, BURST, BURST / RATE)]).await,
+        ))),
         None => println!("Limitador is skipped: LIMITADOR_BINARY does not name its server.\n"),
     }
     for service in &services {

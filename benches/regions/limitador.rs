@@ -1,6 +1,5 @@
 //! Limitador's server with a Redis of its own.
 
-use crate::cluster::{BURST, DOMAIN, RATE};
 use crate::support::client::Grpc;
 use crate::support::daemon::READY_WITHIN;
 use crate::support::process::Process;
@@ -13,6 +12,7 @@ use tempfile::TempDir;
 
 pub struct Limitador {
     grpc: SocketAddr,
+    http: SocketAddr,
     process: Process,
     redis: Redis,
     /// Dropped last: the process' log is in it.
@@ -20,19 +20,21 @@ pub struct Limitador {
 }
 
 impl Limitador {
-    /// It has only fixed windows, so it gets the window with the rate and burst of Quorate's limit.
-    pub async fn start(binary: &OsStr) -> Self {
+    /// It has only fixed `windows`. Each has a domain, what it admits of a `tenant`, and its seconds.
+    pub async fn start(binary: &OsStr, windows: &[(&str, u32, u32)]) -> Self {
         let redis = Redis::start_as(&["--hz", "100"]).await;
         let folder = tempfile::tempdir().expect("a temporary folder");
         // It watches the folder of this file, which must therefore not hold the log.
         let limits = folder.path().join("limits");
         std::fs::create_dir(&limits).expect("a folder for the limits");
-        let (file, seconds) = (limits.join("limits.yaml"), BURST / RATE);
-        let limit = format!(
-            "- {{ namespace: {DOMAIN}, max_value: {BURST}, seconds: {seconds}, conditions: [], \
-             variables: [\"descriptors[0].tenant\"] }}"
-        );
-        std::fs::write(&file, limit).expect("limits.yaml is written");
+        let file = limits.join("limits.yaml");
+        let lines = windows.iter().map(|(domain, most, seconds)| {
+            format!(
+                "- {{ namespace: {domain}, max_value: {most}, seconds: {seconds}, conditions: [], \
+                 variables: [\"descriptors[0].tenant\"] }}"
+            )
+        });
+        std::fs::write(&file, lines.collect::<Vec<_>>().join("\n")).expect("limits.yaml is written");
         let (grpc, http) = (free_address(), free_address());
         let mut command = Command::new(binary);
         command.args(["--rls-ip", &grpc.ip().to_string(), "--rls-port", &grpc.port().to_string()]);
@@ -41,11 +43,15 @@ impl Limitador {
         let process = Process::start("limitador", folder.path(), &mut command);
         let url = format!("http://{grpc}");
         eventually("limitador listens", READY_WITHIN, || Grpc::try_connect(&url)).await;
-        Self { grpc, process, redis, _folder: folder }
+        Self { grpc, http, process, redis, _folder: folder }
     }
 
     pub fn grpc_address(&self) -> SocketAddr {
         self.grpc
+    }
+
+    pub fn http_address(&self) -> SocketAddr {
+        self.http
     }
 
     pub fn process(&self) -> &Process {

@@ -3,7 +3,7 @@
 //! | arguments | measures | takes |
 //! | --- | --- | --- |
 //! | none, or `-- decisions [TENANTS]` | `strict`, `split` and limitador side by side | four minutes |
-//! | `-- applications` | HTTP with ids, a plan, usage and settlements | two minutes |
+//! | `-- applications` | ids, a plan, usage and settlements; the tail after a flood | four minutes |
 //! | `-- idle [TENANTS]` | what a million idle leases cost | up to ten minutes |
 //! | `-- faults [FAULT]` | how soon tenants are served after losing a region or its data | a minute |
 //! | `-- outages [OUTAGE]...` | what faults cost callers, by policy; `outages --help` has its flags | nine minutes |
