@@ -60,7 +60,7 @@ impl Ledger {
     /// Advances to `raft_time`. Leases expire in order, and the level refills between expiries.
     pub(super) fn advance(&mut self, capacity: &PoolCapacity<'_>, raft_time: Micros) {
         for record in &mut self.records {
-            match record.slots {
+            match record.extra.slots() {
                 Some(_) => record.advance_slots(capacity, raft_time.max(self.at)),
                 None => record.note_liveness(capacity),
             }
@@ -77,8 +77,8 @@ impl Ledger {
                     }
                     record.end();
                 }
-                if let Some(orphan) = record.orphan.take_if(|orphan| orphan.until <= end) {
-                    record.orphan = orphan.rest().map(Box::new);
+                if let Some(orphan) = record.extra.orphan().filter(|orphan| orphan.until <= end) {
+                    record.extra.set_orphan(orphan.rest());
                 }
             }
         }
@@ -220,7 +220,7 @@ impl Ledger {
     fn next_end(&self, capacity: &PoolCapacity<'_>) -> Option<Micros> {
         let loans = capacity.loans.valid_after(self.at).map(|loan| loan.until);
         let leases = self.records.iter().filter_map(LeaseRecord::timed_end);
-        let orphans = self.records.iter().filter_map(|r| r.orphan.as_ref()).map(|orphan| orphan.until);
+        let orphans = self.records.iter().filter_map(|r| r.extra.orphan()).map(|orphan| orphan.until);
         leases.chain(orphans).chain(loans).min()
     }
 

@@ -62,7 +62,7 @@ impl Ledgers {
                     if capacity.has_layout() { record.reserve() } else { capacity.share_of(region).burst };
                 record.lose_beyond(reserve);
             }
-            let lost: Tokens = ledger.records.iter().filter_map(|r| Some(r.orphan.as_ref()?.burst)).sum();
+            let lost: Tokens = ledger.records.iter().filter_map(|r| Some(r.extra.orphan()?.burst)).sum();
             let usual = capacity.slot.division().map_or(0, |usual| usual.burst.0);
             let tokens = lost.mul_div(usual, capacity.division.burst.0);
             if let Some(until) =
@@ -99,8 +99,10 @@ impl Ledgers {
 }
 
 impl LeaseRecord {
-    pub(super) fn take_lost(&mut self) -> Option<Box<OrphanedLease>> {
-        self.orphan.take_if(|orphan| orphan.until == Micros::MAX)
+    pub(super) fn take_lost(&mut self) -> Option<OrphanedLease> {
+        let lost = self.extra.orphan().filter(|orphan| orphan.until == Micros::MAX)?;
+        self.extra.set_orphan(None);
+        Some(lost)
     }
 
     /// Sets aside what the record shows as unspent beyond the `reserve`. A debt stays.
@@ -109,7 +111,7 @@ impl LeaseRecord {
         (self.burst, self.offer_burst) = (self.burst - unspent, self.offer_burst.min(Tokens::ZERO));
         self.lose_reserve();
         if unspent.is_positive() {
-            let orphan = self.orphan.get_or_insert_default();
+            let orphan = self.extra.orphan_or_new();
             (orphan.burst, orphan.until) = (orphan.burst + unspent, Micros::MAX);
         }
     }

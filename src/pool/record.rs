@@ -1,10 +1,12 @@
 //! The pool's record of one region's lease on one bucket.
 
+mod extra;
 mod occupancy;
 mod orphan;
 mod reserve;
 mod wire;
 
+pub use extra::Extra;
 pub use occupancy::Occupancy;
 pub use orphan::OrphanedLease;
 pub use reserve::CountedReserve;
@@ -58,10 +60,7 @@ pub struct LeaseRecord {
     pub need: Need,
     /// Advisory: the request's `largest_cost`, and at least one token.
     pub largest_cost: Tokens,
-    /// The unexpired leases of this region's earlier epochs.
-    pub orphan: Option<Box<OrphanedLease>>,
-    /// Set if the lease is of a sliding limit.
-    pub slots: Option<Box<Occupancy>>,
+    pub extra: Extra,
 }
 
 /// What a region wants.
@@ -160,8 +159,8 @@ impl LeaseRecord {
     /// The rate and burst that the region may be using, including orphaned leases.
     #[must_use]
     pub fn liability(&self) -> (Rate, Tokens) {
-        let orphan = self.orphan.as_deref().copied().unwrap_or_default();
-        let burst = if self.slots.is_some() { self.counted_slots() } else { self.burst };
+        let orphan = self.extra.orphan().unwrap_or_default();
+        let burst = if self.extra.slots().is_some() { self.counted_slots() } else { self.burst };
         (self.rate + orphan.rate, burst + orphan.burst)
     }
 
@@ -288,7 +287,7 @@ impl LeaseRecord {
             }
             Fate::Ended { kept_until } if kept.is_any() && !planted(Bug::KeptOrphansEndEarly) => {
                 self.orphan_beyond(Part::NONE, until);
-                self.orphan.get_or_insert_default().keep(kept, kept_until);
+                self.extra.orphan_or_new().keep(kept, kept_until);
             }
             _ => {}
         }
@@ -309,7 +308,7 @@ impl LeaseRecord {
         let orphaned = self.held().less(rest);
         // An empty lease must not extend an earlier orphaned lease.
         if orphaned.is_any() {
-            self.orphan.get_or_insert_default().add(orphaned, until);
+            self.extra.orphan_or_new().add(orphaned, until);
         }
         (self.rate, self.burst, self.kept) = (rest.rate, rest.burst, self.kept.at_most(rest));
         (self.offer_rate, self.offer_burst) = (rest.rate, self.offer_burst.min(rest.burst));
@@ -337,11 +336,11 @@ impl LeaseRecord {
         if self.stays_in().is_some() && self.holds_any() {
             return Micros::MAX;
         }
-        let orphan = self.orphan.as_ref().map_or(Micros(i64::MIN), |orphan| orphan.until);
+        let orphan = self.extra.orphan().map_or(Micros(i64::MIN), |orphan| orphan.until);
         if planted(Bug::TombstoneDroppedEarly) {
             return self.expires.max(orphan);
         }
-        let occupied = self.slots.as_ref().map_or(orphan, |slots| slots.forecast.end());
+        let occupied = self.extra.slots().map_or(orphan, |slots| slots.forecast.end());
         self.expires.max(orphan).max(occupied).max(self.requested_at + advisory_ttl.max(REQUEST_AGE_MAX))
     }
 

@@ -21,7 +21,7 @@ use crate::bugs::{Bug, planted};
 use crate::pool::capacity::PoolCapacity;
 use crate::pool::entry::{KEEPS_BALANCES, LEASES_STAY, LeaseRequest, RegionId};
 use crate::pool::ledger::{Ledger, Sender};
-use crate::pool::record::{CountedReserve, LeaseFlags, LeaseRecord, Need, Tenure};
+use crate::pool::record::{CountedReserve, Extra, LeaseFlags, LeaseRecord, Need, Tenure};
 use crate::quota::amount::{Micros, Scale, Tokens};
 
 /// Only regions that sent a lease request this recently count for fair shares. An active region requests a
@@ -74,7 +74,7 @@ pub(in crate::pool) fn answer(
         tenure: tenure(capacity, request.region, has_reserve),
         // A record with a net allotment of zero may expire.
         expires: if held == Tokens::ZERO { now } else { Micros::MAX },
-        orphan: record.take_lost(),
+        extra: Extra::of(record.take_lost(), None),
         ..LeaseRecord::default()
     };
     let wants = if sender.is_active { (request.demand, request.want) } else { Default::default() };

@@ -95,7 +95,7 @@ pub(in crate::pool) fn unmet_demand(ledger: &Ledger, record: &LeaseRecord) -> To
 }
 
 fn orphaned_burst(record: &LeaseRecord) -> Tokens {
-    record.orphan.as_ref().map_or(Tokens::ZERO, |orphan| orphan.burst)
+    record.extra.orphan().map_or(Tokens::ZERO, |orphan| orphan.burst)
 }
 
 fn share(whole: Tokens, ledger: &Ledger, region: RegionId, need: impl Fn(&LeaseRecord) -> Tokens) -> Tokens {

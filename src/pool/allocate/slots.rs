@@ -50,7 +50,7 @@ fn leased(ledger: &Ledger) -> Tokens {
 }
 
 fn note_request(record: &mut LeaseRecord, capacity: &PoolCapacity<'_>, op: &SlotRequest, now: Micros) {
-    let (request, before) = (&op.request, record.slots.take().unwrap_or_default());
+    let (request, before) = (&op.request, record.extra.slots().cloned().unwrap_or_default());
     (record.epoch, record.seq, record.push, record.state.live) = (request.epoch, request.seq, 0, true);
     (record.requested_at, record.demand, record.largest_cost) = (now, request.demand, request.largest_cost);
     record.kept = record.kept.at_most(record.held()).at_most(op.keeping.own);
@@ -59,7 +59,7 @@ fn note_request(record: &mut LeaseRecord, capacity: &PoolCapacity<'_>, op: &Slot
     let on_raft_clock =
         |time: Micros| now + time.mul_div(1_000_000, DRIFT_PPM.saturating_add(1_000_000)) + Micros(1);
     let is_starved = op.is_denying && (request.shortfall.is_positive() || before.starved_since.is_some());
-    record.slots = Some(Box::new(Occupancy {
+    record.extra.set_slots(Some(Occupancy {
         window: capacity.slides_over.unwrap_or_default(),
         forecast: Forecast::of(op.forecast.steps()).converted(on_raft_clock),
         has_reserve: op.has_reserve,
@@ -89,7 +89,12 @@ fn serve_claims(capacity: &PoolCapacity<'_>, ledger: &mut Ledger, requester: Reg
         let more = if region == requester { wanted } else { wanted.max(room.percent(50)) }.min(room);
         record.burst += more;
         record.need.meet(more);
-        record.slots.iter_mut().flat_map(|slots| &mut slots.starved_since).for_each(|since| *since = now);
+        record
+            .extra
+            .slots_mut()
+            .into_iter()
+            .flat_map(|slots| &mut slots.starved_since)
+            .for_each(|since| *since = now);
         if region != requester {
             record.push = record.push.saturating_add(1);
             regions.push(region);
@@ -123,7 +128,7 @@ pub(in crate::pool) fn saved_for_others(
     if !ledger.records.iter().any(|other| owed(ledger.record(region), other).is_positive()) {
         return Default::default();
     }
-    let saved = || ledger.records.iter().flat_map(|record| &record.slots).map(|slots| slots.saved);
+    let saved = || ledger.records.iter().filter_map(|record| record.extra.slots()).map(|slots| slots.saved);
     let tokens: Tokens = saved().map(|(tokens, _)| tokens).sum();
     (tokens.min(ledger.free(capacity).1).or_zero(), saved().map(|(_, until)| until).max().unwrap_or_default())
 }
@@ -131,9 +136,9 @@ pub(in crate::pool) fn saved_for_others(
 /// The slots that a region should give up for an `other`, if that is starved. They double its part until both
 /// are even. Regions without a slot take turns.
 pub(in crate::pool) fn owed(own: Option<&LeaseRecord>, other: &LeaseRecord) -> Tokens {
-    let starved_since = |record: &LeaseRecord| record.slots.as_ref()?.starved_since;
+    let starved_since = |record: &LeaseRecord| record.extra.slots()?.starved_since;
     let part =
-        |r: &LeaseRecord| r.counted_slots() + r.slots.as_ref().map_or(Tokens::ZERO, |slots| slots.saved.0);
+        |r: &LeaseRecord| r.counted_slots() + r.extra.slots().map_or(Tokens::ZERO, |slots| slots.saved.0);
     let Some(since) = starved_since(other) else { return Tokens::ZERO };
     let (mine, theirs, cost) = (own.map_or(Tokens::ZERO, part), part(other), other.largest_cost);
     if mine >= theirs + cost + cost {
@@ -145,6 +150,6 @@ pub(in crate::pool) fn owed(own: Option<&LeaseRecord>, other: &LeaseRecord) -> T
 
 /// The slots that the record's region has just asked for in vain.
 pub(in crate::pool) fn lacks(ledger: &Ledger, record: &LeaseRecord) -> Tokens {
-    let is_live = record.slots.as_ref().is_some_and(|slots| slots.ended.is_none());
+    let is_live = record.extra.slots().is_some_and(|slots| slots.ended.is_none());
     if is_live && is_claiming(ledger, record) { record.need.wanted() } else { Tokens::ZERO }
 }

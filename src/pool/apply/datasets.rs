@@ -40,8 +40,8 @@ impl Pool {
             |id| self.limits.policies.policy(id).is_none_or(|p| !p.leases_permits() && p.period().is_none());
         for (_, ledger) in self.ledgers.buckets.of_policies_mut(&may_keep) {
             for record in ledger.records.iter_mut().filter(|record| record.region == region) {
-                let occupied_for = record.slots.as_ref().map_or(Micros::ZERO, |slots| slots.window);
-                record.orphan.iter_mut().for_each(|orphan| orphan.end_by(end + occupied_for));
+                let occupied_for = record.extra.slots().map_or(Micros::ZERO, |slots| slots.window);
+                record.extra.orphan_mut().into_iter().for_each(|orphan| orphan.end_by(end + occupied_for));
             }
         }
     }
@@ -61,7 +61,7 @@ impl Pool {
             if record.epoch < since {
                 record.expires = record.expires.min(end);
             }
-            if let Some(orphan) = &mut record.orphan {
+            if let Some(orphan) = record.extra.orphan_mut() {
                 orphan.end_by(end);
             }
         }

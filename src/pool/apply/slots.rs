@@ -33,7 +33,7 @@ impl Pool {
         for record in &mut ledger.records {
             record.forgive_slots(capacity.liveness.former_until(record.region));
             let target = regions.iter().zip(&targets).find(|(region, _)| **region == record.region);
-            let (Some(slots), target) = (&mut record.slots, target.map(|(_, target)| *target)) else {
+            let (Some(slots), target) = (record.extra.slots_mut(), target.map(|(_, target)| *target)) else {
                 continue;
             };
             let step =

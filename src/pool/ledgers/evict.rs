@@ -23,7 +23,7 @@ const TIMED_STEP_MAX: usize = 4_096;
 /// Bucket ids are hashes, so the first ledgers are a random sample.
 const SAMPLE: usize = 256;
 /// The memory of a ledger with one record, as `benches/pool_scale.rs` measures it.
-const LEDGER_BYTES: usize = 217;
+const LEDGER_BYTES: usize = 209;
 /// The memory of a quota ledger's window, in a B-tree whose nodes are two thirds full.
 const WINDOW_BYTES: usize = 64;
 
@@ -44,7 +44,7 @@ impl Ledgers {
         let bytes = |(id, ledger): (&BucketId, &Ledger)| {
             let records =
                 if ledger.records.spilled() { size_of_val::<[LeaseRecord]>(&ledger.records) } else { 0 };
-            let slots = ledger.records.iter().flat_map(|record| &record.slots).map(|slots| slots.bytes());
+            let slots = ledger.records.iter().map(|record| record.extra.bytes());
             slots
                 .fold(LEDGER_BYTES, usize::saturating_add)
                 .saturating_add(records)

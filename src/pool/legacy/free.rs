@@ -45,7 +45,7 @@ impl Ledger {
     fn leased_rate_after(&self, at: Micros, except: Option<RegionId>) -> Rate {
         let leased_rate = |record: &LeaseRecord| {
             let lease = record.state.live && record.expires > at && Some(record.region) != except;
-            let orphan = record.orphan.as_deref().filter(|orphan| orphan.until > at);
+            let orphan = record.extra.orphan().filter(|orphan| orphan.until > at);
             let lease = if lease { record.rate } else { Rate::ZERO };
             lease + orphan.map_or(Rate::ZERO, |orphan| orphan.rate)
         };

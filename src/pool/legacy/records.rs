@@ -36,7 +36,7 @@ impl LeaseRecord {
     /// Moves permits that a restarted region of 0.1.0 still finds in its store from the orphaned lease to the
     /// current one. Returns the orphaned lease's expiry if any moved.
     pub(in crate::pool) fn adopt_permits(&mut self, request: &LeaseRequest) -> Option<Micros> {
-        let orphan = self.orphan.as_mut()?;
+        let orphan = self.extra.orphan_mut()?;
         let more = (request.held_burst - self.burst).min(orphan.burst);
         if !more.is_positive() {
             return None;

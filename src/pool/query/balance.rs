@@ -77,7 +77,7 @@ impl Pool {
         // Slots that are occupied beyond the pool are a debt, which nobody has leased.
         let mut leased_by = |record: &LeaseRecord| {
             let (rate, burst) = record.liability();
-            let unleased = if record.slots.is_some() { burst - record.burst } else { Tokens::ZERO };
+            let unleased = if record.extra.slots().is_some() { burst - record.burst } else { Tokens::ZERO };
             let debt = unleased.min(-free_burst).or_zero();
             free_burst += debt;
             (rate, burst - debt)

@@ -155,7 +155,7 @@ impl Sight<'_> {
             pool.cluster.holders().filter(|m| pool.cluster.has_reserve(m.id, start) && !is_late(m.id));
         let reserves: Tokens = intact.map(|member| pool.limits.reserve(capacity, member.id).burst).sum();
         let held = capacity.burst - pool.limits.corrections.added(bucket) + reserves;
-        let allotments: Tokens = ledger.records.iter().filter_map(|r| Some(r.orphan.as_ref()?.burst)).sum();
+        let allotments: Tokens = ledger.records.iter().filter_map(|r| Some(r.extra.orphan()?.burst)).sum();
         (capacity.division.burst - held - pool.ledgers.lost.spent_reserves(*bucket) + allotments).or_zero()
     }
 
@@ -300,7 +300,7 @@ fn lost_permits(pool: &Pool, ledger: &Ledger) -> (Tokens, Micros) {
     let lost = ledger.records.iter().flat_map(|record| {
         let is_lost =
             pool.cluster.datasets.first_epoch(record.region).is_some_and(|since| record.epoch < since);
-        let orphan = record.orphan.as_ref().map(|orphan| (orphan.burst, orphan.until));
+        let orphan = record.extra.orphan().map(|orphan| (orphan.burst, orphan.until));
         orphan.into_iter().chain(record.timed_end().filter(|_| is_lost).map(|end| (record.burst, end)))
     });
     lost.fold(Default::default(), |(all, time): (Tokens, Micros), (more, end)| {

@@ -28,7 +28,7 @@ pub struct SlotView {
     pub leased_elsewhere: Tokens,
     /// What a lease request would add to that at once. Negative if regions have occupied more than the limit.
     pub room: Tokens,
-    /// The free slots that other regions would return, and those that may have freed ahead of their forecast.
+    /// The free slots that other regions would return, and those that may be free too.
     pub spare_elsewhere: (Tokens, Tokens),
     /// What they think of this region: both sums together.
     pub spare_on_record: Tokens,
@@ -133,14 +133,14 @@ impl<'a> SlotSight<'a> {
 
     /// The free slots of its lease that waiting requests have probably taken since.
     fn just_taken(&self, record: &LeaseRecord) -> Tokens {
-        let awaited = record.slots.as_ref().map_or(Tokens::ZERO, |slots| slots.awaited);
+        let awaited = record.extra.slots().map_or(Tokens::ZERO, |slots| slots.awaited);
         let is_served = record.free_slots() >= awaited.min(record.largest_cost);
         if is_served { awaited.min(record.free_slots()) } else { Tokens::ZERO }
     }
 
     /// See [`SlotView::spare_elsewhere`].
     fn spare(&self, record: &LeaseRecord) -> (Tokens, Tokens) {
-        let Some(slots) = record.slots.as_ref().filter(|_| self.answers_claims(record)) else {
+        let Some(slots) = record.extra.slots().filter(|_| self.answers_claims(record)) else {
             return Default::default();
         };
         let spare = (record.free_slots() - self.just_taken(record)).min(record.burst).or_zero();
@@ -150,7 +150,8 @@ impl<'a> SlotSight<'a> {
             _ => self.ledger.at + SEEN_WITHIN,
         };
         let early = slots.forecast.occupied_at(self.ledger.at) - slots.forecast.occupied_at(horizon);
-        (spare, early.min(record.occupied()))
+        // A guess must not deny a request.
+        (spare, (early + self.just_taken(record)).min(record.counted_slots() - spare))
     }
 
     pub(super) fn view(&self) -> SlotView {
@@ -174,7 +175,7 @@ impl<'a> SlotSight<'a> {
             spare_elsewhere: (spares().map(|spare| spare.0).sum(), spares().map(|spare| spare.1).sum()),
             spare_on_record: of_own(&|own| self.spare(own).0 + self.spare(own).1),
             level_on_record: self.own().map_or(capacity.share_of(me).burst, LeaseRecord::free_slots),
-            awaited: of_own(&|own| own.slots.as_ref().map_or(Tokens::ZERO, |slots| slots.awaited)),
+            awaited: of_own(&|own| own.extra.slots().map_or(Tokens::ZERO, |slots| slots.awaited)),
             lacked_here: of_own(&|own| lacks(ledger, own)),
             lacked_elsewhere: claims()
                 .map(|other| lacks(ledger, other))
@@ -221,7 +222,7 @@ impl<'a> SlotSight<'a> {
             let silent = self.others().filter(|r| !self.answers_claims(r) && self.is_lost(r) == is_lost);
             silent.map(|record| record.counted_slots() - record.occupied()).sum::<Tokens>()
         };
-        let orphans = self.ledger.records.iter().flat_map(|record| &record.orphan);
+        let orphans = self.ledger.records.iter().filter_map(|record| record.extra.orphan());
         SlotProspect {
             leasable: view.leased + view.room + view.spare_elsewhere.0,
             gains: Forecast::joined(&gains),
@@ -248,8 +249,9 @@ impl<'a> SlotSight<'a> {
 
 /// For how long regions have occupied more than the limit.
 pub(super) fn overdrawn_for(capacity: &PoolCapacity<'_>, ledger: &Ledger) -> Option<Micros> {
-    let all =
-        Forecast::joined(ledger.records.iter().flat_map(|record| &record.slots).map(|slots| &slots.forecast));
+    let all = Forecast::joined(
+        ledger.records.iter().filter_map(|record| record.extra.slots()).map(|slots| &slots.forecast),
+    );
     let above = all.occupied_at(ledger.at) - capacity.division.burst;
     if above.is_positive() { Some(true_time(all.when_freed(above, ledger.at)? - ledger.at)) } else { None }
 }

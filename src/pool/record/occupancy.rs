@@ -4,7 +4,7 @@
 //! may give up slots that are occupied, and they are free for others once its forecast says so. A lease that
 //! ends unreturned may be fully occupied, so it counts for one more window.
 
-use super::{LeaseRecord, OrphanedLease};
+use super::LeaseRecord;
 use crate::bugs::{Bug, planted};
 use crate::pool::capacity::PoolCapacity;
 use crate::pool::liveness::Fate;
@@ -39,13 +39,6 @@ pub struct Occupancy {
 }
 
 impl Occupancy {
-    /// Its memory.
-    pub(in crate::pool) fn bytes(&self) -> usize {
-        self.forecast
-            .steps()
-            .fold(size_of::<(Self, [usize; 2])>(), |all, step| all.saturating_add(size_of_val(&step)))
-    }
-
     /// From when the pool counts only the kept part of an ended lease, and from when nothing of it.
     fn free_from(&self) -> Option<(Micros, Option<Micros>)> {
         let window = if planted(Bug::SlotsEndWithLease) { Micros::ZERO } else { self.window };
@@ -63,7 +56,7 @@ impl LeaseRecord {
     /// The occupied slots that the region's reserve does not cover. Zero for other limits.
     #[must_use]
     pub fn occupied(&self) -> Tokens {
-        self.slots.as_ref().map_or(Tokens::ZERO, |slots| slots.above_reserve.or_zero())
+        self.extra.slots().map_or(Tokens::ZERO, |slots| slots.above_reserve.or_zero())
     }
 
     /// The slots that no other region may get, without orphans.
@@ -73,19 +66,19 @@ impl LeaseRecord {
 
     /// The region's free slots, with those of its reserve. Negative if it has occupied more than it holds.
     pub(in crate::pool) fn free_slots(&self) -> Tokens {
-        self.slots.as_ref().map_or(Tokens::ZERO, |slots| self.burst - slots.above_reserve)
+        self.extra.slots().map_or(Tokens::ZERO, |slots| self.burst - slots.above_reserve)
     }
 
     /// Whether a starved region's claim has just been served by a later entry.
     pub(in crate::pool) fn has_turn(&self, now: Micros) -> bool {
-        let served = self.slots.as_ref().and_then(|slots| slots.starved_since);
+        let served = self.extra.slots().and_then(|slots| slots.starved_since);
         served.is_some_and(|at| at > self.requested_at && now < at + SAVED_FOR)
     }
 
     /// Frees the slots that are due by `now`.
     pub(in crate::pool) fn advance_slots(&mut self, capacity: &PoolCapacity<'_>, now: Micros) {
         self.end_slots(capacity, now);
-        let Some(slots) = &mut self.slots else { return };
+        let Some(slots) = self.extra.slots_mut() else { return };
         let reserve = if slots.has_reserve { capacity.share_of(self.region).burst } else { Tokens::ZERO };
         let before = std::mem::replace(&mut slots.above_reserve, slots.forecast.occupied_at(now) - reserve);
         let freed = before - slots.above_reserve.max(self.burst);
@@ -107,7 +100,7 @@ impl LeaseRecord {
 
     /// Shrinks the lease one window after its incarnation. Until then a lease request can continue it.
     fn end_slots(&mut self, capacity: &PoolCapacity<'_>, now: Micros) {
-        let (Some(incarnation), Some(slots)) = (self.stays_in(), &mut self.slots) else { return };
+        let (Some(incarnation), Some(slots)) = (self.stays_in(), self.extra.slots_mut()) else { return };
         let deadline = capacity.liveness.deadline(self.region, incarnation);
         match capacity.liveness.fate(self.region, incarnation) {
             Fate::Live => return,
@@ -126,10 +119,14 @@ impl LeaseRecord {
     /// Counts the slots of data that the store has lost beside those of its next lease.
     pub(in crate::pool) fn orphan_slots(&mut self) {
         let burst = self.counted_slots();
-        let Some(slots) = self.slots.take().filter(|_| burst.is_positive()) else { return };
+        let Some(slots) = self.extra.slots().cloned() else { return };
+        self.extra.set_slots(None);
+        if !burst.is_positive() {
+            return;
+        }
         debug_assert!(slots.ended.is_some() || !self.holds_any(), "new data ends the incarnation");
         let (lease, kept) = slots.free_from().filter(|_| self.holds_any()).unwrap_or_default();
-        let orphan: &mut OrphanedLease = self.orphan.get_or_insert_default();
+        let orphan = self.extra.orphan_or_new();
         orphan.add(Part { burst, ..Part::NONE }, lease.max(slots.forecast.end()));
         if let Some(until) = kept.filter(|_| self.kept.is_any()) {
             orphan.keep(self.kept, until);
@@ -140,10 +137,10 @@ impl LeaseRecord {
     /// Frees the slots that are only presumed occupied, on an operator's word. Stores may still use ended
     /// leases `until` this time.
     pub(in crate::pool) fn forgive_slots(&mut self, until: Micros) {
-        let Some(slots) = &mut self.slots else { return };
+        let Some(slots) = self.extra.slots_mut() else { return };
         if let Some((_, kept)) = slots.ended {
             slots.note_end(until - slots.window, kept.map(|_| until - slots.window));
         }
-        self.orphan.iter_mut().for_each(|orphan| orphan.end_by(until));
+        self.extra.orphan_mut().into_iter().for_each(|orphan| orphan.end_by(until));
     }
 }

@@ -1,6 +1,6 @@
 //! A [`LeaseRecord`] in snapshots. Records that do not stay are encoded as in every earlier format.
 
-use super::{CountedReserve, LeaseRecord, Occupancy, OrphanedLease, Tenure};
+use super::{CountedReserve, Extra, LeaseRecord, Occupancy, OrphanedLease, Tenure};
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::{EXACT_MAX, Incarnation, Part};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -24,7 +24,7 @@ enum Tail {
 
 impl Serialize for LeaseRecord {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let orphan = self.orphan.as_deref().copied();
+        let orphan = self.extra.orphan();
         let plain = orphan.map_or(Tail::Plain, Tail::Orphan);
         let (length, tail) = match self.tenure {
             Tenure::Timed(length) => (Micros(length.into()), plain),
@@ -33,7 +33,7 @@ impl Serialize for LeaseRecord {
             }
             Tenure::Stays(incarnation) => (Micros::ZERO, Tail::Stays(orphan, incarnation)),
         };
-        let tail = match (orphan.and_then(|orphan| orphan.kept), self.slots.clone()) {
+        let tail = match (orphan.and_then(|orphan| orphan.kept), self.extra.slots().cloned().map(Box::new)) {
             (of_orphan, Some(slots)) => Tail::Slides(orphan, self.stays_in(), of_orphan, self.kept, slots),
             (None, None) if !self.kept.is_any() => tail,
             (of_orphan, None) => Tail::Keeps(orphan, self.stays_in(), of_orphan, self.kept),
@@ -84,8 +84,7 @@ impl<'de> Deserialize<'de> for LeaseRecord {
             demand,
             need,
             largest_cost,
-            orphan: orphan.map(Box::new),
-            slots: if let Tail::Slides(.., slots) = tail { Some(slots) } else { None },
+            extra: Extra::of(orphan, if let Tail::Slides(.., slots) = tail { Some(slots) } else { None }),
         })
     }
 }

@@ -177,7 +177,7 @@ fn a_returning_region_gets_a_new_node_id_and_continues_its_epochs() {
     // The old incarnation's lease is orphaned.
     let new = request_ops(&pool, LeaseRequest { epoch: 3, ..request(B, 1) });
     assert_eq!(apply(&mut pool, 1, new).records, [(B, BUCKET)]);
-    assert!(pool.record(BUCKET, B).unwrap().orphan.is_some());
+    assert!(pool.record(BUCKET, B).unwrap().extra.orphan().is_some());
     assert_eq!(usable(&pool, B), (0, 0));
     apply(&mut pool, 11_000, vec![ack(A, 3)]);
     assert_eq!([A, B].map(|region| usable(&pool, region)), [(30, 30); 2]);
@@ -282,6 +282,6 @@ fn an_empty_lease_does_not_extend_an_orphaned_one() {
         let ops = request_ops(&pool, LeaseRequest { epoch: pool.epoch(B).0, ..request(B, 2) });
         apply(&mut pool, 1, ops);
     }
-    let orphan = pool.record(BUCKET, B).unwrap().orphan.as_deref().copied().unwrap();
+    let orphan = pool.record(BUCKET, B).unwrap().extra.orphan().unwrap();
     assert_eq!((orphan.burst, orphan.until), (held, until));
 }

@@ -77,7 +77,7 @@ fn a_new_epoch_adopts_the_permits_in_its_store() {
     apply(&mut pool, 1_000, vec![Op::Join(Join { region: A, previous: 1, nonce: 6 })]);
     assert_eq!((request(&mut pool, A, 2, 5, 5), free(&pool)), (5, 0), "five of the eight are in use there");
     let record = pool.record(ID, A).expect("A has a record");
-    assert_eq!(record.orphan.as_ref().map(|orphan| orphan.burst), Some(Tokens::whole(3)));
+    assert_eq!(record.extra.orphan().map(|orphan| orphan.burst), Some(Tokens::whole(3)));
     assert!(record.expires >= until.expect("A had a record"), "adopted permits keep their expiry");
     assert_eq!(request(&mut pool, A, 3, 8, 8), 8, "A adopts the remaining permits");
     assert_eq!((request(&mut pool, A, 4, 9, 9), free(&pool)), (8, 0));

@@ -108,7 +108,7 @@ fn state(pool: &Pool) -> String {
     let mut text = format!("{} {}", pool.raft_time().0, pool.free(0, BUCKET, pool.raft_time()).0);
     let records = (0..64).filter_map(|i| pool.record(BUCKET, RegionId(i)));
     for r in records.filter(|r| r.state.live && r.expires > pool.raft_time()) {
-        let orphan = r.orphan.as_deref().filter(|g| g.until > pool.raft_time()).copied().unwrap_or_default();
+        let orphan = r.extra.orphan().filter(|g| g.until > pool.raft_time()).unwrap_or_default();
         let line = [
             i64::from(r.region.0),
             r.epoch as i64,

@@ -86,7 +86,7 @@ fn a_lease_is_orphaned_on_other_data() {
         };
         name_data(&mut pool, 2);
         assert_eq!((pool.resumable_leases(A).count(), pool.lease(BUCKET, A)), (0, None), "level {level}");
-        let orphan = answer(&mut pool, holding(&before)).orphan.unwrap();
+        let orphan = answer(&mut pool, holding(&before)).extra.orphan().unwrap();
         assert_eq!((orphan.rate, orphan.burst, orphan.until), (before.rate, before.burst, deadline));
     }
 }

@@ -108,7 +108,7 @@ fn requests_from_the_old_cluster_are_ignored() {
     let fresh = rate_ops(&new, LeaseRequest { epoch, ..request(A, 1) });
     apply(&mut new, 1, fresh);
     let record = new.record(BUCKET, A).unwrap();
-    assert!(record.orphan.is_some() && record.granted <= Tokens::whole(1), "{record:?}");
+    assert!(record.extra.orphan().is_some() && record.granted <= Tokens::whole(1), "{record:?}");
 }
 
 #[test]

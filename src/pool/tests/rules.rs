@@ -250,7 +250,7 @@ fn idle_ledgers_are_evicted_incrementally() {
         apply(&mut pool, 0, op);
     }
     assert_eq!(pool.bucket_count(), 2_000);
-    assert_eq!(pool.ledgers().bytes(), 2_000 * 217);
+    assert_eq!(pool.ledgers().bytes(), 2_000 * 209);
     let mut timed = pool.clone();
     apply(&mut timed, 0, vec![Op::RaiseFeatureLevel(FEATURE_LEVEL)]);
     assert!(timed.needs_ticks() && !pool.needs_ticks(), "older members would not scan by time");
