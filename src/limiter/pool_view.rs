@@ -119,7 +119,8 @@ impl PoolView {
         if let Some(pool) = self.remote() {
             pool.refresh(policy, bucket, Micros::ZERO).await;
         }
-        self.reach_by(policy, bucket, Instant::now() + BUSY_WAIT_MAX.to_duration()).await.map(Reach::level)
+        let until = Instant::now() + BUSY_WAIT_MAX.to_duration();
+        self.once_idle(until, || self.reach(policy, bucket, None)).await.map(Reach::level)
     }
 
     /// Gives each charge without a cost its [`PendingCharge::reach`].
@@ -128,19 +129,8 @@ impl PoolView {
         let until =
             Instant::now() + time_left(BUSY_WAIT_MAX + BUSY_WAIT_MAX, deadline).percent(50).to_duration();
         for pending in charges.iter_mut().filter(|pending| pending.reads_balance()) {
-            pending.reach = self.reach_by(pending.policy.id, pending.bucket(), until).await.map(Box::new);
-        }
-    }
-
-    /// Like [`Self::reach`], but waits for a busy local pool `until` then.
-    async fn reach_by(&self, policy: u32, bucket: BucketId, until: Instant) -> Option<Reach> {
-        loop {
-            let reach = self.reach(policy, bucket, None);
-            let is_busy = reach.is_none() && matches!(self.source, Source::Local(_));
-            if !is_busy || Instant::now() >= until {
-                return reach;
-            }
-            tokio::time::sleep(Micros::millis(1).to_duration()).await;
+            let (policy, bucket) = (pending.policy.id, pending.bucket());
+            pending.reach = self.once_idle(until, || self.reach(policy, bucket, None)).await.map(Box::new);
         }
     }
 
@@ -158,15 +148,15 @@ impl PoolView {
                 pool.prospect(&bucket)
             }
             None => {
-                self.once_idle(BUSY_WAIT_MAX, || Some((self.prospect(policy, bucket)?, Micros::ZERO))).await
+                let until = Instant::now() + BUSY_WAIT_MAX.to_duration();
+                self.once_idle(until, || Some((self.prospect(policy, bucket)?, Micros::ZERO))).await
             }
         };
         pending.prospect = read.map(Box::new);
     }
 
-    /// Repeats a `read` for this much `time` while the local pool is busy.
-    async fn once_idle<T>(&self, time: Micros, read: impl Fn() -> Option<T>) -> Option<T> {
-        let until = Instant::now() + time.to_duration();
+    /// Repeats a `read` while the local pool is busy, but only `until` then.
+    async fn once_idle<T>(&self, until: Instant, read: impl Fn() -> Option<T>) -> Option<T> {
         loop {
             let answer = read();
             if answer.is_some() || !matches!(self.source, Source::Local(_)) || Instant::now() >= until {

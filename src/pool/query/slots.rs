@@ -189,7 +189,7 @@ impl<'a> SlotSight<'a> {
 
     /// The record's forecast from now on, with what waiting requests have just taken.
     fn occupied(&self, record: &LeaseRecord) -> Forecast {
-        let steps = record.slots.iter().flat_map(|slots| slots.forecast.steps());
+        let steps = record.extra.slots().into_iter().flat_map(|slots| slots.forecast.steps());
         let taken_at = self.ledger.at.min(record.requested_at + TAKEN_WITHIN);
         let taken = (record.region != self.me).then(|| (taken_at + self.window, self.just_taken(record)));
         self.counted_from_now(steps.chain(taken))
