@@ -155,14 +155,24 @@ async fn source_of<S: Store>(
     }
 }
 
-/// Lets quotas go into debt, and retries if the request may pass then. How far they may follows from the
-/// store's answer.
+/// Lets quotas go into debt, and retries if the request may pass then.
 pub(super) async fn allow_debts<S: Store>(
     core: &Core,
     store: &S,
     charges: &mut [PendingCharge<'_>],
     taken: &mut Taken,
 ) -> Result<(), Unanswered> {
+    if size_debts(core, charges, taken)
+        && let Some(retried) = wait::retry(core, store, charges).await?
+    {
+        *taken = retried;
+    }
+    Ok(())
+}
+
+/// Sets how far quotas may go into debt, which follows from the store's answer. Returns whether a charge
+/// that did not fit would do so now.
+pub(super) fn size_debts(core: &Core, charges: &mut [PendingCharge<'_>], taken: &mut Taken) -> bool {
     let mut may_pass = false;
     for (pending, outcome) in charges.iter_mut().filter(|c| c.is_limited()).zip(&mut taken.outcomes) {
         let (Source::Debt { .. }, ChargeOutcome::Bucket(result)) = (pending.source, outcome) else {
@@ -181,10 +191,7 @@ pub(super) async fn allow_debts<S: Store>(
             core.served().insert(pending);
         }
     }
-    if may_pass && let Some(retried) = wait::retry(core, store, charges).await? {
-        *taken = retried;
-    }
-    Ok(())
+    may_pass
 }
 
 /// The rest of a quota outside the region's store. `None` if the region knows of none.

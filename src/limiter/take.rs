@@ -77,6 +77,7 @@ async fn follow_up<S: Store>(
     mut taken: Taken,
 ) -> Result<Taken, StoreError> {
     if taken.is_skipped() {
+        local::size_debts(core, charges, &mut taken);
         answer_as_reported(charges, &mut taken);
         return Ok(taken);
     }

@@ -1,10 +1,12 @@
 use crate::clock;
+use crate::limiter::calls::Call;
 use crate::limiter::cluster_time::Anchor;
 use crate::limiter::faults::{Losses, Opening, Openings};
 use crate::limiter::testing::{Region, policy};
 use crate::quota::amount::Micros;
 use crate::quota::bucket::DatasetOrigin;
 use crate::quota::limit::{Algorithm, Limit, Period, Quota, Unit};
+use crate::quota::matching::{Request, Subject};
 use crate::quota::policy::{Fraction, Mode, OnPartition, Policy};
 use crate::quota::verdict::Reason;
 
@@ -54,6 +56,19 @@ async fn what_was_used_before_the_cut_counts() {
     region.core.faults().set_cut_off(true);
     assert_eq!(reason(&region, "rate", 101).await, Reason::OverLimit);
     assert_eq!(reason(&region, "rate", 100).await, Reason::Ok);
+}
+
+#[tokio::test]
+async fn a_retry_is_told_the_same_remaining() {
+    let region = cut_off(&both(Some(OnPartition::Local)));
+    let request = Request { domain: "api", subject: Subject::Attributes(&[("quota", "7")]), cost: 100 };
+    let remaining = async || {
+        let answer = region.limiter.call(&request, Call { id: Some("a"), ..Call::CHECK }).await;
+        answer.unwrap().verdict.limits[0].remaining
+    };
+    let first = remaining().await;
+    assert!((280..=300).contains(&first), "{first}");
+    assert_eq!(remaining().await, first);
 }
 
 /// So its key expires by the reserve's rate, as ever.
