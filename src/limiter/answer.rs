@@ -263,8 +263,10 @@ fn remote_debt(core: &Core, pending: &PendingCharge<'_>, cost: Tokens, result: &
     // The denial ends once the cost fits, and either the debtors have refilled or this bucket covers
     // their debt.
     let level = result.level - uncovered.tokens - uncovered.closed_credit;
-    let reading =
-        ObservedBucket { fits: false, level, rate: uncovered.rate.max(result.rate), cap: pending.max_debt() };
+    // Without a leased rate, all refill goes to the pool.
+    let leased = Some(uncovered.rate.max(result.rate)).filter(|rate| rate.is_positive());
+    let rate = leased.unwrap_or(pending.policy.pool_prospect.rate);
+    let reading = ObservedBucket { fits: false, level, rate, cap: pending.max_debt() };
     LimitVerdict::token_bucket(reported, descriptor, cost, reading, None, Reason::OverLimit)
 }
 

@@ -190,7 +190,7 @@ impl<'a> Answer<'a> {
     fn reason(&self, cost: Tokens) -> Reason {
         let Self { core, pending, prospect, .. } = self;
         let (policy, lacking) = (&*pending.policy, cost - self.in_reach());
-        if cost > self.unused() || pending.source != Source::Pool {
+        if cost > self.unused() || pending.source != Source::Pool || pending.has_remote_debt() {
             return Reason::OverLimit;
         }
         if !lacking.is_positive() {

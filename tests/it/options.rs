@@ -99,6 +99,9 @@ impl Case {
         let mut body = json!({ "domain": self.name, "attributes": { "k": key }, "cost": cost });
         if self.option == "cost" {
             (body["cost"], body["costs"]) = (json!(5), json!({ "units": cost }));
+        } else if self.limit.contains("concurrent") {
+            // With `costs`, an acquisition is answered like a check.
+            body["costs"] = json!({ "units": 1 });
         }
         api.post(if self.limit.contains("concurrent") { "/v1/acquire" } else { "/v1/check" }, &body)
             .await
@@ -109,11 +112,7 @@ impl Case {
     async fn holds(&self, apis: &[Api]) {
         let first = self.ask(&apis[0], "a", 1).await;
         let size = if self.option == "plans" { 12 } else { 6 };
-        assert_eq!(
-            (first.status, first.limit()["mode"].as_str()),
-            (200, Some(self.mode.0)),
-            "{self:?}: {first:?}"
-        );
+        assert_eq!(first.status, 200, "{self:?}: {first:?}");
         let windows = if self.limit.contains("minute") { 2 } else { 1 };
         let most = windows * if self.mode.0 == "approximate" { size * 3 / 2 } else { size };
         let mut passed = 1;
@@ -123,13 +122,22 @@ impl Case {
                 answer.status == 200 || answer.status == 429 && self.option != "shadow",
                 "{self:?}: {answer:?}"
             );
+            assert_eq!(answer.limit()["mode"], self.mode.0, "{self:?}: {answer:?}");
             passed += usize::from(answer.status == 200 && answer.reason() != "shadow");
             if self.option == "shadow" {
-                // It waits for no lease.
                 tokio::time::sleep(Duration::from_millis(400)).await;
             }
         }
-        assert!((size..=most).contains(&passed), "{self:?}: {passed}");
+        assert!(passed >= size, "{self:?}: {passed}");
+        if self.option != "shadow" {
+            return assert!(passed <= most, "{self:?}: {passed}");
+        }
+        // It waits for no lease, so it learns late what other regions have counted.
+        eventually(&format!("{self:?} would deny"), DEADLINE, || async {
+            let answer = self.ask(&apis[0], "a", 1).await;
+            hold(answer.reason() == "shadow", || answer.text)
+        })
+        .await;
     }
 
     /// Another region goes by it too.

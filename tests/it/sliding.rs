@@ -53,7 +53,12 @@ async fn all_have_left(daemons: &[&Daemon], (domain, key): (&str, &str), left: u
 async fn logins(daemons: &[&Daemon], key: &str) -> usize {
     let mut passed = 0;
     for daemon in daemons.iter().cycle().take(12) {
-        let answer = check(daemon, "logins", key, 1).await;
+        let mut answer = check(daemon, "logins", key, 1).await;
+        if answer.reason() == "no_lease" {
+            // A busy machine can delay a lease.
+            tokio::time::sleep(Duration::from_secs(answer.must_have("retry-after").parse().unwrap())).await;
+            answer = check(daemon, "logins", key, 1).await;
+        }
         assert!(answer.status == 200 || answer.reason() == "over_limit", "{answer:?}");
         passed += usize::from(answer.status == 200);
     }

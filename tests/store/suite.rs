@@ -177,7 +177,7 @@ async fn leases_install_shrink_and_expire(store: &AnyStore) {
     assert_eq!(level(install(b, (1, 0), 20, 30, long)).await, 35, "an older lease is ignored");
     assert_eq!(level(install(b, (2, 0), 5, 30, now)).await, 35, "an expired lease is ignored");
     let (_, prepared) = store.prepare(vec![prepare(b, 12, 0)]).await.unwrap();
-    let p = prepared.remove(0);
+    let p = &prepared[0];
     assert_eq!((p.level.floor(), p.returned.floor(), p.burst.floor()), (22, 13, 12));
     let (_, prepared) = store.prepare(vec![prepare(b, 12, 0)]).await.unwrap();
     assert_eq!((prepared[0].returned, prepared[0].level.floor()), (Tokens::ZERO, 22));

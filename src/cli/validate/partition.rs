@@ -102,6 +102,9 @@ impl<'a> Partition<'a> {
             let lease = self.division.lease.ceil_seconds();
             return format!("within {lease} s a cut-off region is down to {reserve} at a time");
         }
+        if self.policy.leases_stay() && !self.least().cap().is_positive() {
+            return format!("after {liveness} s a cut-off region denies everything");
+        }
         if self.policy.leases_stay() {
             return format!("after {liveness} s a cut-off region denies above {reserve}");
         }

@@ -144,9 +144,12 @@ impl<'a> Planner<'a> {
         Some(LeasePlan { is_urgent: true, ..self.keep(lease, rest.max(needed)) })
     }
 
-    /// The slots that would serve one more request, or end a debt.
+    /// The slots that would serve one more request. One that is charged already waits only for its debt.
     fn needs(&self) -> Tokens {
         let s = self.o.s;
+        if s.debt().is_positive() && s.waiting().is_positive() {
+            return s.debt();
+        }
         if s.queued <= s.level { Tokens::ZERO } else { (s.queued_max - s.level).max(Tokens(1)) }
     }
 

@@ -1,4 +1,5 @@
 use crate::clock;
+use crate::limiter::Decide as _;
 use crate::limiter::calls::Call;
 use crate::limiter::cluster_time::Anchor;
 use crate::limiter::faults::{Losses, Opening, Openings};

@@ -81,8 +81,10 @@ fn serve_claims(capacity: &PoolCapacity<'_>, ledger: &mut Ledger, requester: Reg
         let room = room(capacity, ledger, region);
         let Some(record) = ledger.record_mut(region) else { continue };
         let wanted = record.need.wanted();
-        // A part of a request would serve nobody.
-        if room < wanted.min(record.largest_cost - record.free_slots()).max(Tokens(1)) {
+        // A part of a request would serve nobody. One that is charged already waits only for its debt.
+        let free = record.free_slots();
+        let is_in_debt = free + capacity.share_of(region).overdraft < Tokens::ZERO;
+        if room < wanted.min(if is_in_debt { -free } else { record.largest_cost - free }).max(Tokens(1)) {
             continue;
         }
         // More requests have come to wait since an earlier claim.

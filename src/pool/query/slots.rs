@@ -150,8 +150,11 @@ impl<'a> SlotSight<'a> {
             _ => self.ledger.at + SEEN_WITHIN,
         };
         let early = slots.forecast.occupied_at(self.ledger.at) - slots.forecast.occupied_at(horizon);
-        // A guess must not deny a request.
-        (spare, (early + self.just_taken(record)).min(record.counted_slots() - spare))
+        // A guess must not deny a request. But where a region is starved, no slot stays free.
+        let mut all = self.ledger.records.iter().filter_map(|record| record.extra.slots());
+        let is_contended = all.any(|slots| slots.starved_since.is_some());
+        let guessed = if is_contended { Tokens::ZERO } else { self.just_taken(record) };
+        (spare, early.min(record.occupied()) + guessed.min(record.burst - spare))
     }
 
     pub(super) fn view(&self) -> SlotView {
