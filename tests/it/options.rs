@@ -22,7 +22,7 @@ const MODES: [(&str, &str); 3] = [("strict", ""), ("approximate", "max_overshoot
 fn limits(kind: &str) -> &'static [&'static str] {
     match kind {
         "token bucket" => &["rate: 3/d, burst: 6"],
-        "quota" => &["quota: 6, per: 365d", "quota: 6, per: minute"],
+        "quota" => &["quota: 6, per: year", "quota: 6, per: minute"],
         "prepaid" => &["quota: 6, per: never"],
         "sliding" => {
             &["quota: 6, per: 1h, algorithm: sliding_log", "quota: 6, per: 60s, algorithm: sliding_window"]

@@ -43,6 +43,8 @@ const ROOM_PERCENT: i64 = 150;
 const SLACK_PERCENT: i64 = 10;
 /// A region that wants more than it has says so this often, or the pool would forget its demand.
 const REPORT_EVERY: Micros = Micros::seconds(4);
+/// A lease is swapped only at this age. Before, other regions may be about to ask for the full pool.
+const SWAP_AFTER: Micros = Micros::millis(500);
 /// A region without callers asks this often for tokens to pay its debt.
 const DEBT_EVERY: Micros = Micros::seconds(1);
 /// A bucket that has been denying for this long is overloaded: its requests no longer wait.
@@ -346,7 +348,8 @@ impl<'a> Planner<'a> {
         let is_low = s.level < self.swap_below()? && o.is_used_since_request();
         let is_heard = !s.is_cut_off && o.exchange.unanswered().is_none();
         let is_soon_full = view.free_tokens + o.ahead(view.whole.0) >= view.free_burst;
-        if !is_low || !is_heard || !is_soon_full {
+        let is_new = o.exchange.has_asked() && s.now < o.exchange.requested_at() + SWAP_AFTER;
+        if !is_low || !is_heard || !is_soon_full || is_new {
             return None;
         }
         let empty = (self.burst - self.spare()).min(view.free_burst);
