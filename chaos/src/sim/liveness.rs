@@ -151,7 +151,7 @@ pub async fn check_idle_leases(world: &World) -> Option<Violation> {
         })
     };
     let repaid_by = world.time.now() + REPAYMENT_MAX;
-    while !in_debt().is_empty() && world.time.now() < repaid_by {
+    while (!in_debt().is_empty() || has_booked_turns(world)) && world.time.now() < repaid_by {
         if let Some(violation) = world.run_until(world.time.now() + Micros::seconds(1)).await {
             return Some(violation);
         }
@@ -288,4 +288,16 @@ fn expected_rate(world: &World, target: &Target) -> Option<(Rate, Rate)> {
         }
     };
     measurable.then_some((guarantee.rate, carried.min(guarantee.rate).percent(97)))
+}
+
+/// A region takes the turn that it has booked even if its callers have gone.
+fn has_booked_turns(world: &World) -> bool {
+    world.bound.with_pool(|pool| {
+        let turn = |bucket, region| {
+            pool.turns(pool.ledgers().policy_of(bucket)?, bucket, pool.raft_time(), (region, Tokens::ZERO))?
+                .own
+        };
+        let of = |bucket| pool.members().filter_map(move |member| turn(bucket, member.id));
+        world.targets.iter().flat_map(|target| of(target.bucket)).any(|turn| turn.ends.is_positive())
+    })
 }
