@@ -8,6 +8,7 @@ mod wire;
 
 pub use extra::Extra;
 pub use occupancy::Occupancy;
+pub(super) use occupancy::SAVED_FOR;
 pub use orphan::OrphanedLease;
 pub use reserve::CountedReserve;
 

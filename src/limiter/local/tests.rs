@@ -10,6 +10,7 @@ use crate::quota::limit::{Algorithm, Limit, Period, Quota, Unit};
 use crate::quota::matching::{Request, Subject};
 use crate::quota::policy::{Fraction, Mode, OnPartition, Policy};
 use crate::quota::verdict::Reason;
+use crate::store::ReceiptLimits;
 
 const YEARLY: Limit =
     Limit::Quota(Quota { quota: 400, per: Period::Calendar(Unit::Year), algorithm: Algorithm::FixedWindow });
@@ -24,7 +25,8 @@ fn both(on_partition: Option<OnPartition>) -> [Policy; 2] {
 /// Its store's clock is right, so it has all of this year's reserve.
 fn connected(policies: &[Policy]) -> Region {
     let wall = clock::wall();
-    let region = Region::at(policies, wall);
+    let receipts = ReceiptLimits::new(Micros::seconds(900), 1);
+    let region = Region::wired(policies, wall, |core| core.with_receipts(receipts));
     region.core.time().set_anchor(Some(Anchor { wall, unpaused: wall, mono: clock::now() }));
     region
 }

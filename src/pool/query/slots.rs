@@ -6,7 +6,7 @@ use crate::pool::allocate::slots::{lacks, owed, room, saved_for_others};
 use crate::pool::capacity::PoolCapacity;
 use crate::pool::entry::RegionId;
 use crate::pool::ledger::Ledger;
-use crate::pool::record::LeaseRecord;
+use crate::pool::record::{LeaseRecord, SAVED_FOR};
 use crate::quota::amount::{DRIFT_PPM, Micros, Tokens};
 use crate::quota::bucket::{BucketId, Forecast};
 use serde::{Deserialize, Serialize};
@@ -16,6 +16,9 @@ const TAKEN_WITHIN: Micros = Micros::millis(500);
 
 /// A forecast is late by its way to the pool, and a local pool by the way back.
 const SEEN_WITHIN: Micros = Micros::millis(250);
+
+/// In windows this brief, a region that yields to another may itself be next when the slots free.
+const BRIEF_WINDOW_MAX: Micros = Micros::seconds(5);
 
 /// What a region plans its lease by.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -203,14 +206,17 @@ impl<'a> SlotSight<'a> {
         ahead.map(|(at, tokens)| (true_time(at - self.ledger.at), tokens)).collect::<Vec<_>>().into()
     }
 
-    /// When another region's slots come into reach. Those of its reserve never do.
+    /// When another region's slots come into reach. Those of its reserve never do, and those beyond its lease
+    /// are first saved for starved regions.
     fn gains_from(&self, record: &LeaseRecord) -> Forecast {
         let out_of_reach = if self.answers_claims(record) { self.spare(record).0 } else { record.burst };
         let mut left = record.counted_slots() - out_of_reach;
+        let yields = self.window > BRIEF_WINDOW_MAX
+            && self.others().any(|other| owed(self.own(), other).is_positive());
         let gain = |(at, tokens): (Micros, Tokens)| {
-            let gain = tokens.min(left);
+            let (gain, is_saved) = (tokens.min(left), yields && left + out_of_reach > record.burst);
             left -= gain;
-            gain.is_positive().then_some((at, gain))
+            gain.is_positive().then(|| (if is_saved { at + true_time(SAVED_FOR) } else { at }, gain))
         };
         self.occupied(record).steps().filter_map(gain).collect::<Vec<_>>().into()
     }

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 const AWAITED_FOR: Micros = Micros::seconds(3);
 /// Slots that free in the pool are saved this long for a starved region. Its caller may round its wait up to
 /// a second.
-const SAVED_FOR: Micros = Micros::millis(1_500);
+pub(in crate::pool) const SAVED_FOR: Micros = Micros::millis(1_500);
 
 /// Times are Raft times.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -46,6 +46,13 @@ pub async fn run(world: Arc<World>) -> Option<Violation> {
     described(&world, violation)
 }
 
+/// Sleeps for the retry time, which is exact on the store's clock. That drifts a little, and ticks in
+/// milliseconds.
+async fn obey(denial: &LimitVerdict) {
+    let time = denial.retry_after.unwrap_or_default();
+    sleep(time + time.mul_div(1, 5_000) + Micros::millis(1)).await;
+}
+
 impl Tenant<'_> {
     fn pool(&self) -> i64 {
         self.subject.size - RESERVE_BURST_DEFAULT.of_tokens(Tokens(self.subject.size)).0
@@ -96,10 +103,10 @@ impl Tenant<'_> {
         let may_be_unreported = self.may_be_unreported();
         let mut first = self.send(region, 1, cost).await?;
         if may_be_unreported {
-            sleep(first.retry_after.unwrap_or_default()).await;
+            obey(&first).await;
             first = self.send(region, 1, cost).await?;
         }
-        sleep(first.retry_after.unwrap_or_default()).await;
+        obey(&first).await;
         let second = self.send(region, 1, cost).await?;
         Some(format!("D3: r{region} denies {cost} again after {:?}: {second:?}", first.retry_after))
     }
