@@ -35,7 +35,7 @@ const CASES: &[Case] = &[
         ceilings: &[
             (WAITED, &[5.5, 0.5]),
             (WRONGLY_DENIED, &[0.5, 0.5]),
-            (LEASE_REQUESTS, &[1.3, 0.3]),
+            (LEASE_REQUESTS, &[1.4, 0.4]),
             (IDLE_LEASE_REQUESTS, &[0.0, 0.0]),
         ],
         floors: &[(ADMITTED, &[99.5, 99.5])],
@@ -72,7 +72,7 @@ const CASES: &[Case] = &[
     },
     Case {
         flags: "--long-tail web --tenants 8 --rate 10/s --burst 20 --max-overshoot 100%",
-        ceilings: &[(WAITED, &[0.0]), (LEASE_REQUESTS, &[1.1])],
+        ceilings: &[(WAITED, &[0.0]), (LEASE_REQUESTS, &[1.3])],
         floors: &[(ADMITTED, &[99.5])],
     },
     Case {

@@ -55,7 +55,9 @@ pub(super) fn quota_left(core: &Core, pending: &PendingCharge<'_>, result: &Take
             // Usage may tell what other regions have spent before their lease records do.
             if pending.counter.is_some() { most.min(reach.balance(allotted)) } else { most }
         }
-        None if !core.pool().is_replica() => pending.demand.as_ref().map_or(Tokens::ZERO, |d| d.pool_level()),
+        None if !core.pool().is_replica() => {
+            core.demand().get(pending.policy.id, &pending.bucket()).map_or(Tokens::ZERO, |d| d.pool_level())
+        }
         // A region returns its reserve only when the quota runs out.
         None if allotted < Tokens::ZERO => Tokens::ZERO,
         None => pending.reported_limit().size() - share.burst - allotted,

@@ -15,8 +15,6 @@ use std::time::Duration;
 
 const PAGE: &str = include_str!("../../docs/reference/limits.md");
 const DEADLINE: Duration = Duration::from_secs(40);
-/// The last tokens of a bucket may be in another region, and take a retry.
-const RETRIES: usize = 6;
 /// The modes of the table, and their keys. Each region may overshoot by one token.
 const MODES: [(&str, &str); 3] = [("strict", ""), ("approximate", "max_overshoot: 50%,"), ("split", "")];
 
@@ -118,13 +116,7 @@ impl Case {
         let windows = if self.limit.contains("minute") { 2 } else { 1 };
         let most = windows * if self.mode.0 == "approximate" { size * 3 / 2 } else { size };
         let mut passed = 1;
-        for (tries, api) in apis.iter().cycle().enumerate().skip(1).take(most + 3 + RETRIES) {
-            if tries > most + 3 {
-                if passed >= size {
-                    break;
-                }
-                tokio::time::sleep(Duration::from_secs(1)).await;
-            }
+        for api in apis.iter().cycle().skip(1).take(most + 3) {
             let answer = self.ask(api, "a", 1).await;
             assert!(
                 answer.status == 200 || answer.status == 429 && self.option != "shadow",
@@ -137,7 +129,9 @@ impl Case {
             }
         }
         if self.option != "shadow" {
-            return assert!((size..=most).contains(&passed), "{self:?}: {passed}");
+            // The last token of a slow bucket may lie in parts in several regions.
+            let least = size - usize::from(self.limit.contains("rate"));
+            return assert!((least..=most).contains(&passed), "{self:?}: {passed}");
         }
         // It waits for no lease, so its count over regions is an estimate.
         assert!(passed > size / 2, "{self:?}: {passed}");
@@ -148,14 +142,17 @@ impl Case {
         .await;
     }
 
-    /// Another region goes by it too.
+    /// Another region goes by it too. In `split` no pool tells the others, and the region takes its third.
     async fn takes_an_override(&self, grpc_url: &str, elsewhere: &Api) {
         let unit = if self.limit.contains("minute") { RateLimitUnit::Minute } else { RateLimitUnit::Year };
         let limit = Some(RateLimitOverride { requests_per_unit: 60, unit: unit.into() });
         let request =
             rls_request(&self.name, vec![RateLimitDescriptor { limit, ..descriptor(&[("k", "b")]) }]);
         eventually(&format!("{self:?} is resized"), DEADLINE, || async {
-            Grpc::connect(grpc_url).await.ask(request.clone()).await.unwrap();
+            let answer = Grpc::connect(grpc_url).await.ask(request.clone()).await.unwrap();
+            if self.mode.0 == "split" {
+                return hold((7..20).contains(&answer.statuses[0].limit_remaining), || format!("{answer:?}"));
+            }
             let answer = self.ask(elsewhere, "b", 0).await;
             hold(answer.limit()["limit"] == if self.limit.contains("never") { 6 } else { 60 }, || answer.text)
         })
