@@ -46,7 +46,7 @@ fn offers(cell: &str, limit: &str, mode: &str) -> bool {
     match cell {
         "all" => true,
         "all, if an hour or longer" => !limit.contains("minute"),
-        "ignored" => mode != "split",
+        "ignored" | "not split; ignored above a minute" => mode != "split",
         _ => cell.strip_prefix("not ").map_or(cell == mode, |other| other != mode),
     }
 }
@@ -216,9 +216,9 @@ async fn an_accepted_cell_works_in_three_regions() {
     let lapsed = tokio::time::sleep(Duration::from_secs(13));
     with("on_partition: local").for_each_concurrent(None, |case| case.passes(&apis[0], "b", 6)).await;
     lapsed.await;
-    // A region holds only 2% of prepaid credit, with or without `keep`.
+    // Of a long quota or prepaid credit a region has its allotment, with or without `keep`.
     with("on_partition: keep")
-        .filter(|case| std::future::ready(!case.limit.contains("never")))
+        .filter(|case| std::future::ready(!case.limit.ends_with("never") && !case.limit.ends_with("year")))
         .for_each_concurrent(None, |case| case.passes(&apis[0], "b", 1))
         .await;
 
