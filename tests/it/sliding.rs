@@ -2,7 +2,7 @@
 
 use crate::replicas::fixture::{answers, check, metric, post, replica_of};
 use crate::support::cluster::{Cluster, Plan};
-use crate::support::daemon::{Daemon, quorate};
+use crate::support::daemon::{Daemon, Settings, quorate};
 use crate::support::redis::Redis;
 use crate::support::{eventually, free_ports, hold};
 use serde_json::{Value, json};
@@ -170,4 +170,24 @@ async fn changes_keep_the_count_or_warn_that_they_do_not() {
         assert_eq!(logins(&daemons, "ada").await as u64, left);
     }
     metric(daemons[0], "quorate_policies_settled", |settled| settled == 1.0).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_window_s_key_does_not_grow_with_its_traffic() {
+    let policies = "policies: [{ name: w, domain: w, match: [{ key: k }], mode: strict,
+        limit: { quota: 1000000, per: 366d, algorithm: sliding_window } }]";
+    let redis = Redis::start().await;
+    let daemon =
+        Daemon::start(Settings { env: Plan::patient(), ..Settings::alone(&redis.url(), policies) }).await;
+    answers(&daemon, ("w", "other", 1), 200).await;
+    let others = redis.keys().await;
+    answers(&daemon, ("w", "busy", 1), 200).await;
+    let key = redis.keys().await.into_iter().find(|key| !others.contains(key)).expect("the bucket's key");
+    let bytes = async || redis.cli(&["STRLEN", &key]).await.trim().parse::<u32>().unwrap();
+    let first = bytes().await;
+    for _ in 0..500 {
+        assert_eq!(check(&daemon, "w", "busy", 1).await.status, 200);
+    }
+    assert!(first > 0);
+    assert_eq!(bytes().await, first);
 }

@@ -27,6 +27,20 @@ min, max = math.min, math.max
 enter = nil
 ---@type fun(key: string, keep_until: number, value: string)
 put = nil
+---@type integer
+LOG_END_BYTES = 0
+---@type fun(i: integer, value: string|false): table
+read = nil
+---@type fun(bucket: table): number
+current_rate = nil
+---@type fun(buckets: table[])
+save = nil
+
+-- take.lua
+---@type (string|false)[]
+stored = {}
+---@type function, function, function
+settle_plain, settle_absent, encode_plain = nil, nil, nil
 
 -- charges.lua
 ---@type string, table[], integer[], number[], number[]

@@ -59,6 +59,11 @@ impl SlotLog {
         self.entries.iter().map(|(_, tokens)| *tokens).sum()
     }
 
+    /// When all slots have freed.
+    pub(super) fn end(&self) -> Micros {
+        self.entries.last().map_or(Micros::ZERO, |(at, _)| *at)
+    }
+
     fn free_due(&mut self, now: Micros) {
         self.entries.retain(|(at, _)| *at > now);
     }
@@ -152,6 +157,9 @@ impl Bucket {
     /// When the next slot frees, and when the bucket has the level that a charge has `wanted` in vain.
     #[must_use]
     pub fn slot_times(&self, wanted: Option<Tokens>, now: Micros) -> SlotOutcome {
+        if self.shape.slide().is_none() {
+            return SlotOutcome::default();
+        }
         let until_fits =
             wanted.map_or(Micros::ZERO, |level| self.log.time_to_free(level - self.level(), now));
         SlotOutcome {
@@ -164,17 +172,13 @@ impl Bucket {
     /// When the occupied slots free, counted from `now`.
     #[must_use]
     pub fn forecast(&self, now: Micros) -> Forecast {
-        Forecast::of(self.log.entries.iter().map(|(at, tokens)| (*at - now, *tokens)))
+        let entries = if self.shape.slide().is_some() { &self.log.entries[..] } else { &[] };
+        Forecast::of(entries.iter().map(|(at, tokens)| (*at - now, *tokens)))
     }
 
     /// The length of the log.
     #[must_use]
     pub fn entries(&self) -> usize {
         self.log.entries.len()
-    }
-
-    /// When all slots have freed.
-    pub(super) fn log_end(&self) -> Option<Micros> {
-        self.shape.slide().map(|_| self.log.entries.last().map_or(self.settled_at, |(at, _)| *at))
     }
 }

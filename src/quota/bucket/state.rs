@@ -43,7 +43,7 @@ pub struct Bucket {
     /// had in this window. So a change of its size neither adds tokens nor removes them.
     /// A sliding limit's reserve is lost for one span.
     pub(super) is_reserve_lost: bool,
-    /// Empty unless the limit slides.
+    /// Counts only while the shape slides.
     pub(super) log: SlotLog,
 }
 
@@ -77,7 +77,9 @@ impl Bucket {
         bucket.absent_full_at = dataset_origin.absent_full_at(shape, initial.level());
         bucket.settle(bucket.usable_shape(shape, dataset_origin, when.now), session, when);
         bucket.take_standing(standing, session, when);
-        bucket
+        // The lease of a removed policy is returned under an empty shape. Requests in flight still bring the
+        // sliding one, and must find their slots occupied.
+        Self { log, ..bucket }
     }
 
     /// Starts a window's allotment with these `tokens`, unless it has one or may have had one.
@@ -363,7 +365,8 @@ impl Bucket {
     pub fn keep_until(&self) -> Micros {
         let fill = self.shape.rate().time_for(self.shape.cap - self.level.tokens);
         let full = self.settled_at.max(self.refills_from) + fill.map_or(KEEP_MAX, |t| t.min(KEEP_MAX));
-        let full = self.window_end.or(self.log_end()).unwrap_or(full.max(self.absent_full_at));
+        let full = if self.shape.slide().is_some() { self.settled_at } else { full.max(self.absent_full_at) };
+        let full = self.window_end.unwrap_or(full).max(self.log.end());
         self.lease.map_or(full, |lease| full.max(lease.fenced_until)) + KEEP_MARGIN
     }
 

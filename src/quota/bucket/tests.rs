@@ -41,6 +41,18 @@ fn lease(seq: u64, push: u32, granted: i64, deadline: i64) -> Lease {
 }
 
 #[test]
+fn slots_stay_occupied_through_a_call_without_their_shape() {
+    let slide = Slide { span: Micros::seconds(60), grain: Micros::seconds(1) };
+    let sliding = ReserveShape::sliding(slide, Tokens::whole(5));
+    let load = |stored, shape, second| Bucket::load(stored, shape, Initial::Full, FULL, SESSION, at(second));
+    let mut used = load(None, sliding, 0);
+    used.log(Tokens::whole(3), Micros::ZERO, at(0));
+    let retired = load(Some(used), ReserveShape::default(), 1);
+    assert!(retired.keep_until() >= slide.span);
+    assert_eq!(load(Some(retired), sliding, 2).level(), Tokens::whole(2));
+}
+
+#[test]
 fn refills_piecewise_over_the_end_of_a_lease() {
     let s = shape(1, 5);
     let mut b = bucket(s, 0);

@@ -48,6 +48,7 @@ impl Scripts {
         let take = |counting: &str| {
             let files = [
                 include_str!("scripts/take.lua"),
+                include_str!("scripts/take_sliding.lua"),
                 include_str!("scripts/charges.lua"),
                 include_str!("scripts/take_slots.lua"),
                 counting,

@@ -43,6 +43,7 @@ local KEEP_MARGIN = 10000000
 local PLAIN_BYTES = 36
 local LEASED_BYTES = 100
 local KEPT_BYTES = 132
+local LOG_END_BYTES = 25
 local KEPT_IN_STORE = 61 * 60 * 1000000
 local LEASE_MAX = 60000000
 local PUSHES = 4294967296
@@ -326,6 +327,10 @@ local function read(i, value)
   end
   if log then
     bucket.log, bucket.cap, bucket.level = log, reserve, slots.level(log, bucket.burst)
+  elseif with_log then
+    -- See Bucket::load.
+    bucket.unread_log = string.sub(with_log, #value + 1, -2)
+    bucket.unread_until = unpack_at('<d', with_log, #with_log - LOG_END_BYTES + 1)
   end
   return bucket
 end
@@ -383,6 +388,8 @@ local function save(buckets)
       end
       if bucket.log then
         keep_until, value = max(keep_until, bucket.log.last_at), slots.encode(bucket.log, value)
+      elseif bucket.unread_log then
+        keep_until, value = max(keep_until, bucket.unread_until), value .. bucket.unread_log .. pack('B', #value)
       end
       put(bucket.key, keep_until, value)
     end

@@ -4,7 +4,7 @@
 -- entries, oldest first, each '<dd': when its slots free, and how many. The newest is there even if it is
 -- empty. Last is '<dB': the sum of all entries, and the length of the bucket. So only these values have an
 -- odd length.
-local ENTRY_BYTES, LOG_END_BYTES = 16, 25
+local ENTRY_BYTES = 16
 local USED_MAX = 4503599627370495
 
 ---@class SlotLog
@@ -65,21 +65,23 @@ function define_slots()
   ---@param leased number
   ---@return number
   function slots.level(log, leased)
-    return min(log.reserve + leased, EXACT_MAX) - log.used
+    local all = log.reserve + leased
+    return (all < EXACT_MAX and all or EXACT_MAX) - log.used
   end
 
   ---@param log SlotLog
   ---@param tokens number
   function slots.occupy(log, tokens)
-    local frees_at = late + log.span
-    tokens = min(tokens, USED_MAX - log.used)
+    local frees_at, last_at, room = late + log.span, log.last_at, USED_MAX - log.used
+    tokens = tokens < room and tokens or room
     if tokens <= 0 then
       return
     end
-    if log.last_at < frees_at - frees_at % log.grain then
+    if last_at < frees_at - frees_at % log.grain then
       log.older, log.last = slots.entries(log), 0
     end
-    log.last_at, log.last, log.used = max(log.last_at, frees_at), log.last + tokens, log.used + tokens
+    log.last_at = last_at > frees_at and last_at or frees_at
+    log.last, log.used = log.last + tokens, log.used + tokens
   end
 
   -- Frees slots that were occupied `age` ago. Returns the tokens that found none.

@@ -100,8 +100,9 @@ local function encode_plain(old, level, rem, at, rate, cap, needed_until, window
     is_kept and string.sub(old, LEASED_BYTES + 1))
 end
 
--- A uniform batch. The buckets are independent, so each takes all its requests at once.
-if #ARGV == 5 then
+-- A uniform batch. The buckets are independent, so each takes all its requests at once. That of a sliding
+-- limit continues in take_sliding.lua.
+if #ARGV == 5 and unpack_at('<d', ARGV[3]) ~= SLIDING then
   local cost = unpack_at('<d', ARGV[4])
   local rate, cap, initial_level, initial_at = unpack_at('<dddd', ARGV[3])
   local needed_until = absent_full_at(rate, cap, initial_level, initial_at)
@@ -144,12 +145,6 @@ if #ARGV == 5 then
     if values[i] then
       put(KEYS[i + 1], keep_untils[i], values[i])
     end
-  end
-  for i = 1, slots and #others or 0 do
-    local log, left = others[i].log, others[i].level
-    slots.occupy(log, answer[3 * i - 2] - left)
-    answer[#answer + 1] = slots.time_to_free(log, 1)
-    answer[#answer + 1] = slots.time_to_free(log, cost - left)
   end
   save(others)
   return 'K' .. pack('<d' .. string.rep('d', #answer), now, unpack(answer))
