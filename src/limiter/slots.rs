@@ -122,7 +122,13 @@ impl<'a> Answer<'a> {
         match self.reason(cost) {
             Reason::OverLimit => {}
             _ if verdict.allowed => {}
-            fault => verdict.blame(fault),
+            fault => {
+                if in_reach >= cost && self.core.pool().is_cut_off(pending) {
+                    // No lease comes before the partition ends.
+                    verdict.retry_after = Some(result.slots.until_fits).filter(|time| time.is_positive());
+                }
+                verdict.blame(fault);
+            }
         }
         verdict
     }

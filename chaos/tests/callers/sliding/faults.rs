@@ -20,6 +20,15 @@ fn a_short_cut_does_not_lock_slots_for_a_long_window() {
 }
 
 #[test]
+fn a_cut_off_region_does_not_promise_a_lease() {
+    let mut sim = three(&log(5, 900));
+    sim.partition(1);
+    idle(&mut sim, s(15));
+    let denial = ask(&mut sim, 1, 1);
+    assert_eq!((denial.reason, denial.retry_after), (Some(Reason::NoLease), Some(s(10))));
+}
+
+#[test]
 fn a_region_leases_again_after_a_cut_or_a_restart() {
     let mut sim = three(&reserving(0, log(20, 3_600)));
     assert!(ask(&mut sim, 1, 8).admitted);
