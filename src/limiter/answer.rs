@@ -263,9 +263,10 @@ fn remote_debt(core: &Core, pending: &PendingCharge<'_>, cost: Tokens, result: &
     // The denial ends once the cost fits, and either the debtors have refilled or this bucket covers
     // their debt.
     let level = result.level - uncovered.tokens - uncovered.closed_credit;
-    // Without a leased rate, all refill goes to the pool.
-    let leased = Some(uncovered.rate.max(result.rate)).filter(|rate| rate.is_positive());
-    let rate = leased.unwrap_or(pending.policy.pool_prospect.rate);
+    // Unleased rate refills the pool, and regions that share a slow bucket lease hardly any.
+    let (leased, pooled) = (uncovered.rate.max(result.rate), pending.policy.pool_prospect.rate);
+    let is_slow = pooled.during(Micros::seconds(1)) < cost.max(pending.scale().one());
+    let rate = if is_slow || !leased.is_positive() { leased.max(pooled) } else { leased };
     let reading = ObservedBucket { fits: false, level, rate, cap: pending.max_debt() };
     LimitVerdict::token_bucket(reported, descriptor, cost, reading, None, Reason::OverLimit)
 }

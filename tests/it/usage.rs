@@ -11,6 +11,7 @@ policies:
   - { name: quota, domain: quota, match: [ { key: tenant } ], limit: { quota: 1000, per: year }, mode: strict }
   - { name: rate, domain: rate, match: [ { key: tenant } ], limit: { rate: 100/s, burst: 1000 }, mode: strict }
   - { name: slow, domain: slow, match: [ { key: tenant } ], limit: { rate: 1/m, burst: 1000 }, mode: strict }
+  - { name: daily, domain: daily, match: [ { key: tenant } ], limit: { rate: 3/d, burst: 6 }, mode: strict, charge: always }
 ";
 /// All regions hear of a debt within a round trip or two, also on a busy machine.
 const HEARD_WITHIN: Duration = Duration::from_secs(15);
@@ -129,4 +130,24 @@ async fn a_quota_forgives_none_of_a_debt() {
             .await;
         }
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_debt_denies_only_once_the_tokens_are_gone_and_only_until_they_refill() {
+    let (policies, rtt) = (POLICIES.to_owned(), Duration::from_millis(10));
+    let cluster = Cluster::start(Plan { policies, rtt, env: Plan::patient(), ..Plan::default() }).await;
+    let apis = cluster.apis();
+    for tenant in ["a", "b", "c", "d", "e", "f"] {
+        for (turn, api) in apis.iter().cycle().take(7).enumerate() {
+            let answer = api.check("daily", &[("tenant", tenant)], 1).await;
+            assert_eq!(answer.status == 200, turn < 6, "request {turn} of {tenant}: {answer:?}");
+        }
+    }
+    // The seventh request is charged too, and a token takes eight hours.
+    eventually("another region knows when the debt is paid", HEARD_WITHIN, || async {
+        let answer = apis[1].check("daily", &[("tenant", "a")], 0).await;
+        let hours = answer.limit()["retry_after_ms"].as_u64().map(|ms| ms / 3_600_000);
+        hold(matches!(hours, Some(7..=9)), || answer.text)
+    })
+    .await;
 }

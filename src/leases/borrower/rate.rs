@@ -367,6 +367,10 @@ impl<'a> Planner<'a> {
     /// The tokens to claim. A scattered bucket's claim is served whole or not at all, so a large request of
     /// the past must not stand in the way of a small one that waits.
     fn shortfall(&self) -> Tokens {
+        if self.is_scattered && self.o.s.debt().is_positive() {
+            // The pool counts a served claim as spent, so other regions would not see a token claimed ahead.
+            return self.lacks().max(self.o.s.debt());
+        }
         let usual = (self.o.s.queued.max(self.least()) - self.o.s.level).or_zero();
         if self.is_scattered && self.lacks().is_positive() {
             return usual.min(self.lacks().max(self.view.free_tokens));
