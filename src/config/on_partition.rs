@@ -1,8 +1,8 @@
 //! Reads `on_partition`, and says where each of its values cannot work.
 
 use super::decode::{ValueError, choice};
-use crate::quota::limit::Limit;
-use crate::quota::policy::{Mode, OnPartition};
+use crate::quota::limit::{Algorithm, Limit, Quota};
+use crate::quota::policy::{Mode, OnPartition, SHORT_WINDOW_MAX};
 
 /// `limit` and `mode` are `None` if they have errors of their own.
 pub(super) fn read(text: &str, limit: Option<&Limit>, mode: Option<Mode>) -> Result<OnPartition, ValueError> {
@@ -24,9 +24,17 @@ pub(super) fn check(value: OnPartition, limit: &Limit, mode: Mode) -> Result<(),
             "for permits, whose leases must end soon so that other regions get them",
             "remove it, and write a larger `reserve` or `mode: split`",
         ),
+        (OnPartition::Keep, Limit::Quota(Quota { per, algorithm: Algorithm::FixedWindow, .. }), _)
+            if per.shortest() > SHORT_WINDOW_MAX =>
+        {
+            (
+                "for a quota that lasts over a minute, of which a region always keeps what it holds",
+                "remove it, or write `on_partition: local` in `mode: approximate` to serve more",
+            )
+        }
         (OnPartition::Local, _, Mode::Strict) => (
             "in `mode: strict`: it would not be strict",
-            "write `on_partition: keep`, or `mode: approximate` with a `max_overshoot`",
+            "write `mode: approximate` with a `max_overshoot`, or for a rate or a short window `on_partition: keep`",
         ),
         _ => return Ok(()),
     };

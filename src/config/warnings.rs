@@ -33,6 +33,13 @@ pub fn of_tree(file: &Path, root: &YamlNode) -> Diagnostics {
     };
     for policy in items(root, "policies") {
         check(policy.get("domain"), pasted);
+        if policy.get("limit").and_then(|limit| limit.get("per")?.text()) == Some("never") {
+            // Not an error, because files that 0.3.0 accepts must stay valid.
+            check(policy.get("limit_override"), |text| {
+                (text == "global")
+                    .then_some(("does nothing for prepaid credit", "remove it, and use top-ups"))
+            });
+        }
         for entry in items(policy, "match") {
             check(entry.get("key"), pasted);
             check(entry.get("value"), |text| {

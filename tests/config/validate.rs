@@ -102,7 +102,7 @@ fn it_says_what_a_partition_costs_and_what_prevents_that() {
         ("quota: 600, per: minute", "strict, on_partition: keep", "a,b,c", "in every window for an hour"),
         ("quota: 600, per: minute", "strict", "a", "in every window for an hour"),
         ("quota: 600, per: minute", "strict, on_partition: reserve", "a", "above 30 a window"),
-        ("quota: 600, per: day", "strict, on_partition: keep", "a,b,c", "reserve of 10 and its allotment"),
+        ("quota: 600, per: day", "strict", "a,b,c", "reserve of 10 and its allotment"),
         ("quota: 600, per: day", "approximate, max_overshoot: 5%", "a,b", "; `on_partition: local` prevents"),
         ("quota: 0, per: never", "strict, customer_key: k", "a,b,c", "credit that it holds is spent"),
         ("concurrent: 10", "strict, reserve: 40%", "a,b", "down to 2 at a time; a larger `reserve`"),

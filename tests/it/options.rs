@@ -8,7 +8,7 @@ use envoy_types::pb::envoy::extensions::common::ratelimit::v3::RateLimitDescript
 use envoy_types::pb::envoy::extensions::common::ratelimit::v3::rate_limit_descriptor::RateLimitOverride;
 use envoy_types::pb::envoy::r#type::v3::RateLimitUnit;
 use futures::StreamExt as _;
-use quorate::config::policies;
+use quorate::config::{policies, warnings};
 use serde_json::json;
 use std::path::Path;
 use std::time::Duration;
@@ -40,13 +40,14 @@ struct Case {
     mode: (&'static str, &'static str),
     option: &'static str,
     is_offered: bool,
+    only_warns: bool,
 }
 
 fn offers(cell: &str, limit: &str, mode: &str) -> bool {
     match cell {
         "all" => true,
         "all, if an hour or longer" => !limit.contains("minute"),
-        "ignored" | "not split; ignored above a minute" => mode != "split",
+        "not split, if a minute or less" => mode != "split" && limit.contains("minute"),
         _ => cell.strip_prefix("not ").map_or(cell == mode, |other| other != mode),
     }
 }
@@ -67,6 +68,7 @@ fn cases() -> Vec<Case> {
                         mode,
                         option,
                         is_offered: offers(cell, limit, mode.0),
+                        only_warns: *cell == "warns",
                     });
                 }
             }
@@ -129,9 +131,7 @@ impl Case {
             }
         }
         if self.option != "shadow" {
-            // The last token of a slow bucket may lie in parts in several regions.
-            let least = size - usize::from(self.limit.contains("rate"));
-            return assert!((least..=most).contains(&passed), "{self:?}: {passed}");
+            return assert!((size..=most).contains(&passed), "{self:?}: {passed}");
         }
         // It waits for no lease, so its count over regions is an estimate.
         assert!(passed > size / 2, "{self:?}: {passed}");
@@ -154,7 +154,7 @@ impl Case {
                 return hold((7..20).contains(&answer.statuses[0].limit_remaining), || format!("{answer:?}"));
             }
             let answer = self.ask(elsewhere, "b", 0).await;
-            hold(answer.limit()["limit"] == if self.limit.contains("never") { 6 } else { 60 }, || answer.text)
+            hold(answer.limit()["limit"] == 60, || answer.text)
         })
         .await;
     }
@@ -170,12 +170,16 @@ impl Case {
 
 #[test]
 fn a_cell_is_accepted_or_refused_with_its_mend() {
-    let differs =
-        |case: &Case| match policies::parse(Path::new("f"), &format!("policies:\n{}", case.yaml()), None) {
-            Ok(_) => (!case.is_offered).then(|| format!("accepted: {}", case.yaml())),
-            Err(errors) => (case.is_offered || errors.iter().any(|error| error.hint.is_empty()))
-                .then(|| format!("{errors}: {}", case.yaml())),
+    let differs = |case: &Case| {
+        let (file, text) = (Path::new("f"), format!("policies:\n{}", case.yaml()));
+        let said = match policies::parse(file, &text, None) {
+            Ok(_) if case.only_warns => warnings::of_text(file, &text),
+            Ok(_) => return (!case.is_offered).then(|| format!("accepted: {text}")),
+            Err(errors) => errors,
         };
+        (case.is_offered || said.is_empty() || said.iter().any(|error| error.hint.is_empty()))
+            .then(|| format!("{said}: {text}"))
+    };
     assert!(cases().len() > 200);
     let wrong: String = cases().iter().filter_map(differs).collect();
     assert!(wrong.is_empty(), "{wrong}");
@@ -216,11 +220,7 @@ async fn an_accepted_cell_works_in_three_regions() {
     let lapsed = tokio::time::sleep(Duration::from_secs(13));
     with("on_partition: local").for_each_concurrent(None, |case| case.passes(&apis[0], "b", 6)).await;
     lapsed.await;
-    // Of a long quota or prepaid credit a region has its allotment, with or without `keep`.
-    with("on_partition: keep")
-        .filter(|case| std::future::ready(!case.limit.ends_with("never") && !case.limit.ends_with("year")))
-        .for_each_concurrent(None, |case| case.passes(&apis[0], "b", 1))
-        .await;
+    with("on_partition: keep").for_each_concurrent(None, |case| case.passes(&apis[0], "b", 1)).await;
 
     cluster.redis[1].kill();
     with("on_store_failure: allow").for_each_concurrent(None, |case| case.passes(&apis[1], "a", 1)).await;

@@ -7,7 +7,7 @@ use super::traffic::Traffic;
 use super::variants::Variant;
 use anyhow::{Context as _, anyhow};
 use quorate::config::print;
-use quorate::quota::policy::{OnPartition, OnStoreFailure, Policy};
+use quorate::quota::policy::{OnStoreFailure, Policy};
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
@@ -90,8 +90,7 @@ impl Plan {
         if !matches!(fault, Fault::LostRedis | Fault::LostMember) {
             policy.on_store_failure = OnStoreFailure::Deny;
         }
-        let keeps_nothing = policy.on_partition == Some(OnPartition::Keep) && !policy.needs_liveness();
-        if keeps_nothing || fault == Fault::None && self.regions > 1 {
+        if fault == Fault::None && self.regions > 1 {
             policy.on_partition = None;
         }
         policy
