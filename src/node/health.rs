@@ -147,7 +147,7 @@ fn quorum(_: &MemberDaemon, status: &RaftStatus) -> Option<String> {
         "no leader is in contact with this region and a majority".to_owned()
     };
     Some(format!(
-        "no quorum: {why}, so leases and changes have stopped and pooled limits follow their `on_partition`; see docs/runbooks.md#quoratenoquorum"
+        "no quorum: {why}, so leases and changes have stopped and pooled limits follow their `on_partition`; `quorate fail-open` ends their denials; see docs/runbooks.md#quoratenoquorum"
     ))
 }
 
