@@ -1,6 +1,6 @@
 //! Decisions as applications ask for them: over HTTP, with an id, a plan, usage and a settlement.
 //!
-//! All sites run throughout, and take turns at each case.
+//! Sites and cases take turns, so that a change in the machine's speed meets them all.
 
 use crate::cluster::Regions;
 use crate::limitador::Limitador;
@@ -39,10 +39,11 @@ const CONNECTIONS: u32 = 64;
 /// Of each connection, in a round.
 const REQUESTS: u32 = 250;
 /// After one that makes the buckets.
-const ROUNDS: usize = 3;
+const ROUNDS: usize = 5;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Case {
+    NoLimit,
     OneLimit,
     WithId,
     Plan,
@@ -51,7 +52,8 @@ enum Case {
     Grpc,
 }
 
-const CASES: [(Case, &str); 6] = [
+const CASES: [(Case, &str); 7] = [
+    (Case::NoLimit, "no limit matches"),
     (Case::OneLimit, "one limit"),
     (Case::WithId, "one limit and an id, as the middleware sends"),
     (Case::Plan, "a plan with usage, an id and costs"),
@@ -72,8 +74,9 @@ enum Servers {
     Limitador(Box<Limitador>),
 }
 
-pub async fn compare() {
-    let mut sites = vec![Site::alone("one region", binary()).await, Site::three().await];
+/// This build in one region, and those that it is compared with.
+async fn single_sites() -> Vec<Site> {
+    let mut sites = vec![Site::alone("one region", binary()).await];
     if let Some(released) = std::env::var_os("RELEASED_BINARY") {
         sites.push(Site::alone("one region, released", released).await);
     }
@@ -81,28 +84,42 @@ pub async fn compare() {
         let servers = Servers::Limitador(Box::new(Limitador::start(&binary, &WINDOWS).await));
         sites.push(Site { name: "limitador", servers, has_sliding: false });
     }
+    sites
+}
+
+pub async fn compare() {
+    let mut sites = single_sites().await;
+    sites.insert(1, Site::three().await);
     join_all(sites.iter().map(Site::check_limits)).await;
-    println!("| case | site | requests/s | CPU, daemons + Redis |\n| --- | --- | --- | --- |");
+    let mut rows = Vec::new();
     for (case, name) in CASES {
-        let sites: Vec<_> = sites.iter().filter(|site| site.serves(case)).collect();
-        let mut rounds = vec![Vec::new(); sites.len()];
-        for turn in (0..sites.len()).cycle().take((1 + ROUNDS) * sites.len()) {
-            rounds[turn].push(sites[turn].measure(case).await);
-        }
-        for (site, rounds) in sites.iter().zip(rounds) {
-            let [rate, daemons, redis] =
-                [0, 1, 2].map(|at| median(rounds[1..].iter().map(|round| round[at])));
-            println!("| {name} | {} | {rate:.0} | {daemons:.0} + {redis:.0} µs |", site.name);
+        rows.extend(sites.iter().filter(|site| site.serves(case)).map(|site| (case, name, site, Vec::new())));
+    }
+    for _ in 0..=ROUNDS {
+        for (case, _, site, rounds) in &mut rows {
+            rounds.push(site.measure(*case).await);
         }
     }
-    println!("\n| site | requests of the flood | p50, p99 at 2,000/s after it |\n| --- | --- | --- |");
-    sites.retain(|site| !matches!(site.servers, Servers::Three(_)));
-    // Each site stops after its turn, so that its keys do not expire in another's.
-    for site in sites {
-        let flood = site.load_grpc("--domain flood --keys 1000000 --duration 8s").await;
-        let after = site.load_grpc("--domain flood --keys 1000000 --duration 20s --rate 2000 --seed 2").await;
-        let [p50, p99] = ["p50", "p99"].map(|at| number(&after["latency_us"][at]) / 1e3);
-        println!("| {} | {} | {p50:.2}, {p99:.2} ms |", site.name, flood["decided"]);
+    println!("| case | site | requests/s | CPU, daemons + Redis |\n| --- | --- | --- | --- |");
+    for (_, name, site, rounds) in rows {
+        let [rate, daemons, redis] = [0, 1, 2].map(|at| median(rounds[1..].iter().map(|round| round[at])));
+        println!("| {name} | {} | {rate:.0} | {daemons:.0} + {redis:.0} µs |", site.name);
+    }
+}
+
+/// The tail after a flood that is the same for all sites, and after the largest that each can take.
+pub async fn flood() {
+    println!("| site | requests of the flood | p50, p99 at 2,000/s after it |\n| --- | --- | --- |");
+    for pace in [" --rate 5000", ""] {
+        // Each site stops after its turn, so that its keys do not expire in another's.
+        for site in single_sites().await {
+            site.check_limits().await;
+            let flood = site.load_grpc(&format!("--domain flood --keys 1000000 --duration 8s{pace}")).await;
+            let after =
+                site.load_grpc("--domain flood --keys 1000000 --duration 20s --rate 2000 --seed 2").await;
+            let [p50, p99] = ["p50", "p99"].map(|at| number(&after["latency_us"][at]) / 1e3);
+            println!("| {} | {} | {p50:.2}, {p99:.2} ms |", site.name, flood["decided"]);
+        }
     }
 }
 
@@ -148,7 +165,7 @@ impl Site {
         match case {
             Case::WithId | Case::Settled => !self.is_limitador(),
             Case::Sliding => self.has_sliding,
-            Case::OneLimit | Case::Plan | Case::Grpc => true,
+            Case::NoLimit | Case::OneLimit | Case::Plan | Case::Grpc => true,
         }
     }
 
@@ -248,10 +265,11 @@ impl Site {
         let domain = match case {
             Case::Plan | Case::Settled => "sold",
             Case::Sliding => "sliding",
+            Case::NoLimit => "free",
             _ => "plain",
         };
         let (path, body) = self.plain_request(domain, rand::random_range(0..CUSTOMERS), 1);
-        if self.is_limitador() || matches!(case, Case::OneLimit | Case::Sliding) {
+        if self.is_limitador() || matches!(case, Case::NoLimit | Case::OneLimit | Case::Sliding) {
             return post(stream, path, &body).await.map(drop);
         }
         let (path, costs) = match case {

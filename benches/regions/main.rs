@@ -3,7 +3,8 @@
 //! | arguments | measures | takes |
 //! | --- | --- | --- |
 //! | none, or `-- decisions [TENANTS]` | `strict`, `split` and limitador side by side | four minutes |
-//! | `-- applications` | ids, a plan, usage and settlements; the tail after a flood | four minutes |
+//! | `-- applications` | ids, a plan, usage and settlements | four minutes |
+//! | `-- flood` | the tail after a flood of new keys | three minutes |
 //! | `-- idle [TENANTS]` | what a million idle leases cost | up to ten minutes |
 //! | `-- faults [FAULT]` | how soon tenants are served after losing a region or its data | a minute |
 //! | `-- outages [OUTAGE]...` | what faults cost callers, by policy; `outages --help` has its flags | nine minutes |
@@ -40,6 +41,7 @@ async fn main() -> anyhow::Result<()> {
         [] | ["decisions"] => decisions::compare(100_000).await,
         ["decisions", tenants] => decisions::compare(number(tenants)?).await,
         ["applications"] => applications::compare().await,
+        ["flood"] => applications::flood().await,
         ["idle"] => idle::compare(1_000_000).await,
         ["idle", tenants] => idle::compare(number(tenants)?).await,
         ["faults"] => faults::measure(Fault::value_variants()).await,
@@ -48,7 +50,7 @@ async fn main() -> anyhow::Result<()> {
         ["customers"] => customers::measure(1_000_000).await,
         ["customers", customers] => customers::measure(number(customers)?).await,
         _ => bail!(
-            "want nothing, `decisions [TENANTS]`, `applications`, `idle [TENANTS]`, `faults [FAULT]`, `outages [OUTAGE]` or `customers [CUSTOMERS]`"
+            "want nothing, `decisions [TENANTS]`, `applications`, `flood`, `idle [TENANTS]`, `faults [FAULT]`, `outages [OUTAGE]` or `customers [CUSTOMERS]`"
         ),
     }
     Ok(())
