@@ -8,18 +8,17 @@ use futures::future::join_all;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// The long `wait` allows for a busy machine.
 const POLICIES: &str = "
 policies:
-  - { name: day, domain: day, match: [{ key: k }], limit: { quota: 1000, per: day }, mode: strict, wait: 5s }
-  - { name: minute, domain: minute, match: [{ key: k }], limit: { quota: 20, per: minute }, mode: strict, wait: 5s }
-  - { name: strict, domain: strict, match: [{ key: k }], limit: { rate: 10/s, burst: 100 }, mode: strict, wait: 5s }
-  - { name: loose, domain: loose, match: [{ key: k }], limit: { rate: 10/s, burst: 100 }, wait: 5s,
+  - { name: day, domain: day, match: [{ key: k }], limit: { quota: 1000, per: day }, mode: strict }
+  - { name: minute, domain: minute, match: [{ key: k }], limit: { quota: 20, per: minute }, mode: strict }
+  - { name: strict, domain: strict, match: [{ key: k }], limit: { rate: 10/s, burst: 100 }, mode: strict }
+  - { name: loose, domain: loose, match: [{ key: k }], limit: { rate: 10/s, burst: 100 },
       mode: approximate, max_overshoot: 10% }
-  - { name: rate, domain: plan, match: [{ key: k }], limit: { rate: 10/s, burst: 500 }, mode: strict, wait: 5s }
-  - { name: plan, domain: plan, match: [{ key: k }], limit: { quota: 100, per: day }, mode: strict, wait: 5s }
-  - { name: short, domain: both, match: [{ key: k }], limit: { quota: 3, per: 5s }, mode: strict, wait: 5s }
-  - { name: long, domain: both, match: [{ key: k }], limit: { quota: 5, per: year }, mode: strict, wait: 5s }
+  - { name: rate, domain: plan, match: [{ key: k }], limit: { rate: 10/s, burst: 500 }, mode: strict }
+  - { name: plan, domain: plan, match: [{ key: k }], limit: { quota: 100, per: day }, mode: strict }
+  - { name: short, domain: both, match: [{ key: k }], limit: { quota: 3, per: 5s }, mode: strict }
+  - { name: long, domain: both, match: [{ key: k }], limit: { quota: 5, per: year }, mode: strict }
 ";
 
 /// Sends `count` requests at once, and asserts that all pass.

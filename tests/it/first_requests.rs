@@ -7,7 +7,7 @@ use std::time::Duration;
 
 const POLICIES: &str = "
 policies:
-  - { name: soft, domain: soft, match: [ { key: tenant } ], limit: { rate: 20/m, burst: 6 }, mode: approximate, max_overshoot: 10%, wait: 5s }
+  - { name: soft, domain: soft, match: [ { key: tenant } ], limit: { rate: 20/m, burst: 6 }, mode: approximate, max_overshoot: 10% }
   - { name: hasty, domain: hasty, match: [ { key: tenant } ], limit: { rate: 20/m, burst: 6 }, mode: strict, wait: 0 }
   - { name: soft-shadow, domain: soft-shadow, match: [ { key: tenant } ], limit: { rate: 20/m, burst: 6 },
       mode: approximate, max_overshoot: 10%, shadow: true }

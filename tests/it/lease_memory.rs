@@ -13,10 +13,10 @@ const TRACKED_MAX: usize = 204;
 const WITHIN: Duration = Duration::from_secs(60);
 const POLICIES: &str = "
 policies:
-  - { name: slow, domain: api, match: [{ key: slow }], limit: { rate: 1/d, burst: 100 }, mode: strict, wait: 5s }
-  - { name: daily, domain: api, match: [{ key: daily }], limit: { rate: 100/d, burst: 100 }, mode: strict, wait: 5s }
-  - { name: fast, domain: api, match: [{ key: fast }], limit: { rate: 100/s, burst: 100 }, mode: strict, wait: 5s }
-  - { name: quota, domain: api, match: [{ key: quota }], limit: { quota: 100, per: year }, mode: strict, wait: 5s }
+  - { name: slow, domain: api, match: [{ key: slow }], limit: { rate: 1/d, burst: 100 }, mode: strict }
+  - { name: daily, domain: api, match: [{ key: daily }], limit: { rate: 100/d, burst: 100 }, mode: strict }
+  - { name: fast, domain: api, match: [{ key: fast }], limit: { rate: 100/s, burst: 100 }, mode: strict }
+  - { name: quota, domain: api, match: [{ key: quota }], limit: { quota: 100, per: year }, mode: strict }
 ";
 
 /// Spends 40 tokens, far more than a reserve holds.

@@ -315,7 +315,7 @@ async fn keys_expire_with_their_window_and_the_next_starts_full() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn light_demand_passes_at_every_turn_of_a_quota_per_second() {
-    let (_redis, daemon) = region(&policies("{ quota: 50, per: second }", "mode: strict, wait: 5s")).await;
+    let (_redis, daemon) = region(&policies("{ quota: 50, per: second }", "mode: strict")).await;
     into_next_window(1, 0).await;
     for _ in 0..50 {
         let answer = daemon.api().check("api", &[("tenant", "7")], 1).await;

@@ -18,7 +18,7 @@ async fn start_in(mode: &str, limit: &str) -> Cluster {
 
 fn policies(mode: &str, limit: &str) -> String {
     format!(
-        "policies: [{{ name: p, domain: api, match: [{{ key: tenant }}], limit: {limit}, mode: {mode}, wait: 5s }}]"
+        "policies: [{{ name: p, domain: api, match: [{{ key: tenant }}], limit: {limit}, mode: {mode} }}]"
     )
 }
 

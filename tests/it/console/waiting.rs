@@ -10,7 +10,7 @@ use crate::support::{eventually, hold};
 /// Each region has a reserve of 10, and nothing refills during the test.
 const POLICIES: &str = "
 policies:
-  - { name: tokens, domain: api, match: [ { key: tenant } ], limit: { rate: 6/d, burst: 600 }, mode: strict, wait: 5s }
+  - { name: tokens, domain: api, match: [ { key: tenant } ], limit: { rate: 6/d, burst: 600 }, mode: strict }
 ";
 
 /// Sends one request each for new tenants: `small` that a reserve covers, and one that needs a lease.

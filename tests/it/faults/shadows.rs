@@ -6,7 +6,7 @@ use crate::support::{eventually, hold};
 use std::time::Duration;
 
 const POLICIES: &str = "
-x-all: &all { match: [ { key: tenant } ], mode: strict, wait: 5s }
+x-all: &all { match: [ { key: tenant } ], mode: strict }
 policies:
   - { <<: *all, name: quota, domain: quota, limit: { quota: 20, per: year }, shadow: true }
   - { <<: *all, name: rate, domain: rate, limit: { rate: 20/d }, shadow: true }
