@@ -12,6 +12,7 @@ policies:
   - { name: rate, domain: rate, match: [ { key: tenant } ], limit: { rate: 100/s, burst: 1000 }, mode: strict }
   - { name: slow, domain: slow, match: [ { key: tenant } ], limit: { rate: 1/m, burst: 1000 }, mode: strict }
   - { name: daily, domain: daily, match: [ { key: tenant } ], limit: { rate: 3/d, burst: 6 }, mode: strict, charge: always }
+  - { name: window, domain: window, match: [ { key: tenant } ], limit: { quota: 6, per: year }, mode: strict, charge: always }
 ";
 /// All regions hear of a debt within a round trip or two, also on a busy machine.
 const HEARD_WITHIN: Duration = Duration::from_secs(15);
@@ -137,9 +138,11 @@ async fn a_debt_denies_only_once_the_tokens_are_gone_and_only_until_they_refill(
     let (policies, rtt) = (POLICIES.to_owned(), Duration::from_millis(10));
     let cluster = Cluster::start(Plan { policies, rtt, env: Plan::patient(), ..Plan::default() }).await;
     let apis = cluster.apis();
-    for tenant in ["a", "b", "c", "d", "e", "f"] {
+    for (domain, tenant) in
+        ["a", "b", "c", "d", "e", "f"].into_iter().flat_map(|t| [("daily", t), ("window", t)])
+    {
         for (turn, api) in apis.iter().cycle().take(7).enumerate() {
-            let answer = api.check("daily", &[("tenant", tenant)], 1).await;
+            let answer = api.check(domain, &[("tenant", tenant)], 1).await;
             assert_eq!(answer.status == 200, turn < 6, "request {turn} of {tenant}: {answer:?}");
         }
     }

@@ -191,6 +191,8 @@ impl<'a> Planner<'a> {
         Some(LeasePlan {
             want: (s.waiting() + self.stock.min(most).max(self.least() + o.ahead(o.demand))).max(crowd),
             shortfall: s.waiting().max(s.queued_max).max(s.queued.min(s.scale().one())),
+            // Requests that are charged already will occupy no further slots.
+            waiting: (s.waiting() - s.debt()).or_zero(),
             asks_more: true,
             serves_waiting: true,
             is_urgent: s.waiting() > s.level.or_zero() && !self.is_overloaded(),

@@ -56,23 +56,23 @@ impl Pool {
             UncoveredDebt { tokens: all.tokens + tokens, rate: all.rate + rate, ..all }
         });
         let tokens = debt.tokens - ledger.level.tokens;
-        if !debt.tokens.is_positive() || !capacity.windowed && tokens <= self.claimed_for_debts(&ledger) {
+        if !debt.tokens.is_positive() || tokens <= self.claimed_for_debts(&ledger) {
             return None;
         }
         let refilled = debt.rate.time_for(tokens).unwrap_or(Micros::MAX);
         let window = self.ledgers.window(bucket).zip(self.cluster.time(raft_time));
         let lasts = window.map_or(refilled, |(window, cluster_time)| (window.end - cluster_time).or_zero());
-        tokens.is_positive().then_some(UncoveredDebt { tokens, lasts, ..debt })
+        Some(UncoveredDebt { tokens, lasts, ..debt })
     }
 
-    /// The leased tokens of a token bucket that are about to pay its debts. A holder's store has given them
-    /// up before its record says so, and must not count the debt against what it has left.
+    /// The tokens in regions that are about to pay the debts. A holder's store has given them up before
+    /// its record says so, and must not count the debt against what it has left.
     fn claimed_for_debts(&self, ledger: &Ledger) -> Tokens {
         if ledger.records.iter().any(|record| record.has_debt() && !rate::is_claiming(ledger, record)) {
             return Tokens::ZERO;
         }
         let holders = ledger.records.iter().filter(|r| !r.has_debt() && !self.cluster.is_silent(r));
-        holders.map(|record| record.unspent().min(views::spare(ledger, record))).sum()
+        holders.map(LeaseRecord::unspent).sum()
     }
 
     /// A bucket's ledger, if a region has reported a debt. Refill or a larger reserve may have paid it.
