@@ -61,5 +61,6 @@ def test_a_java_client_checks_acquires_and_settles(folder: Path) -> None:
     # With those options the clients need only annotations and Jackson, which the generator's jar holds.
     libraries = ["-cp", os.pathsep.join(["classes", GENERATOR, ANNOTATIONS])]
     javac = ["javac", f"-J{SHORT_RUN}", "-proc:none", "-encoding", "UTF-8", "-d", "classes", *libraries]
-    subprocess.run([*javac, "Main.java", *folder.glob("src/main/**/*.java")], cwd=folder, check=True, timeout=600)
+    subprocess.run([*javac, *folder.glob("src/main/**/*.java")], cwd=folder, check=True, timeout=600)
+    subprocess.run([*javac, "-Xlint:all,-path,-classfile", "-Werror", "Main.java"], cwd=folder, check=True, timeout=600)
     assert_is_billed(["java", SHORT_RUN, "-enableassertions", *libraries, "Main"], folder)
