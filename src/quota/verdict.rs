@@ -5,7 +5,7 @@ mod per_limit;
 mod reported;
 mod retry;
 
-pub use headers::{DIGITS_MAX, HeaderFamilies, HeaderFields, decimal};
+pub use headers::{HeaderFamilies, HeaderFields};
 pub use per_limit::{LimitVerdict, Reason};
 pub use reported::{ReportedLimit, ReportedQuota};
 pub use retry::{

@@ -66,10 +66,9 @@ impl HeaderFields {
         let reset = whole_seconds(limit.reset).max(at_least);
         let name_length = limit.policy.len();
         let mut policy = String::with_capacity(name_length.saturating_add(48));
-        let buffer = &mut [0; DIGITS_MAX];
-        let mut number = |out: &mut String, key: &str, n: u64| {
+        let number = |out: &mut String, key: &str, n: u64| {
             out.push_str(key);
-            out.push_str(decimal(n, buffer));
+            out.push_str(itoa::Buffer::new().format(n));
         };
         quoted(&mut policy, &limit.policy);
         number(&mut policy, ";q=", sf_integer(limit.limit));
@@ -96,25 +95,6 @@ impl HeaderFields {
             retry_after: limit.retry_after.map(|t| whole_seconds(t).max(1)),
         }
     }
-}
-
-/// The number of digits in `u64::MAX`.
-pub const DIGITS_MAX: usize = 20;
-
-/// Formats `n` without the overhead of `format!`, because every response has half a dozen numbers.
-pub fn decimal(mut n: u64, buffer: &mut [u8; DIGITS_MAX]) -> &str {
-    let mut at = DIGITS_MAX;
-    loop {
-        at = at.saturating_sub(1);
-        if let Some(digit) = buffer.get_mut(at) {
-            *digit = b'0'.saturating_add(u8::try_from(n % 10).unwrap_or(0));
-        }
-        n /= 10;
-        if n == 0 {
-            break;
-        }
-    }
-    buffer.get(at..).and_then(|digits| std::str::from_utf8(digits).ok()).unwrap_or_default()
 }
 
 fn whole_seconds(time: Micros) -> u64 {

@@ -383,10 +383,3 @@ proptest! {
         prop_assert!(i64::try_from(fields.reset).unwrap() * 1_000_000 >= seconds.max(1));
     }
 }
-
-#[test]
-fn decimal_matches_to_string() {
-    for n in [0, 7, 10, 99, 100, 1_234_567_890, u64::MAX] {
-        assert_eq!(decimal(n, &mut [0; DIGITS_MAX]), n.to_string());
-    }
-}

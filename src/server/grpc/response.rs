@@ -6,8 +6,7 @@
 use super::unary::PREFIX;
 use crate::quota::amount::Micros;
 use crate::quota::verdict::{
-    DIGITS_MAX, DescriptorVerdict, HeaderFamilies, HeaderFields, LimitVerdict, Status as Kind, Verdict,
-    decimal,
+    DescriptorVerdict, HeaderFamilies, HeaderFields, LimitVerdict, Status as Kind, Verdict,
 };
 use crate::server::ratelimit::{self, wire_unit};
 use envoy_types::pb::envoy::service::ratelimit::v3::RateLimitResponse;
@@ -126,18 +125,18 @@ fn headers(out: &mut Vec<u8>, verdict: &Verdict, families: HeaderFamilies) {
         });
     };
     if let Some(fields) = verdict.header_fields() {
-        let digits = &mut [0; DIGITS_MAX];
+        let mut digits = itoa::Buffer::new();
         if families.ratelimit {
             header(HeaderFields::POLICY, &fields.policy);
             header(HeaderFields::STATE, &fields.state);
         }
         if families.x_ratelimit {
-            header(HeaderFields::X_LIMIT, decimal(fields.limit, digits));
-            header(HeaderFields::X_REMAINING, decimal(fields.remaining, digits));
-            header(HeaderFields::X_RESET, decimal(fields.reset, digits));
+            header(HeaderFields::X_LIMIT, digits.format(fields.limit));
+            header(HeaderFields::X_REMAINING, digits.format(fields.remaining));
+            header(HeaderFields::X_RESET, digits.format(fields.reset));
         }
         if let Some(seconds) = fields.retry_after {
-            header(HeaderFields::RETRY_AFTER, decimal(seconds, digits));
+            header(HeaderFields::RETRY_AFTER, digits.format(seconds));
         }
     }
     if verdict.status() == Kind::Unavailable {
@@ -169,6 +168,7 @@ fn metadata(out: &mut Vec<u8>, limit: &LimitVerdict) {
 }
 
 /// Writes a varint field, unless it is 0.
+#[inline]
 fn number(out: &mut Vec<u8>, tag: u8, n: u64) {
     if n != 0 {
         out.push(tag << 3);
@@ -177,12 +177,14 @@ fn number(out: &mut Vec<u8>, tag: u8, n: u64) {
 }
 
 /// Writes a string field, unless it is empty.
+#[inline]
 fn text(out: &mut Vec<u8>, tag: u8, text: &str) {
     if !text.is_empty() {
         bytes(out, tag, text.as_bytes());
     }
 }
 
+#[inline]
 fn bytes(out: &mut Vec<u8>, tag: u8, bytes: &[u8]) {
     out.push(tag << 3 | 2);
     encode_varint(u64::try_from(bytes.len()).unwrap_or(u64::MAX), out);

@@ -4,16 +4,16 @@ use crate::limiter::calls::Answer;
 use crate::limiter::permits::PermitError;
 use crate::limiter::receipt::Settlement;
 use crate::quota::amount::Micros;
-use crate::quota::verdict::{
-    DIGITS_MAX, HeaderFamilies, HeaderFields, LimitVerdict, Reason, Verdict, decimal,
-};
+use crate::quota::verdict::{HeaderFamilies, HeaderFields, LimitVerdict, Reason, Verdict};
 use crate::server::body_limits::BODY_MAX;
 use crate::server::problem::Problem;
 use bytes::{Bytes, BytesMut};
 use http::{HeaderName, HeaderValue, Response, StatusCode, header};
 use http_body_util::Full;
+use itoa::Integer as _;
 use schemars::JsonSchema;
 use serde::{Serialize, Serializer};
+use std::io;
 
 /// The full response for a decision.
 pub fn answer_response(answer: &Answer, fields: HeaderFamilies) -> Response<Full<Bytes>> {
@@ -71,7 +71,8 @@ pub fn verdict_head(verdict: &Verdict, families: HeaderFamilies) -> Response<Ful
     headers.reserve(6);
     if let Some(fields) = verdict.header_fields() {
         // All values share one allocation.
-        let mut values = BytesMut::with_capacity(fields.policy.len() + fields.state.len() + 4 * DIGITS_MAX);
+        let mut values =
+            BytesMut::with_capacity(fields.policy.len() + fields.state.len() + 4 * u64::MAX_STR_LEN);
         let mut insert = |name: HeaderName, value: &str| {
             values.extend_from_slice(value.as_bytes());
             if let Ok(value) = HeaderValue::from_maybe_shared(values.split().freeze()) {
@@ -82,7 +83,7 @@ pub fn verdict_head(verdict: &Verdict, families: HeaderFamilies) -> Response<Ful
             insert(const { HeaderName::from_static(HeaderFields::POLICY) }, &fields.policy);
             insert(const { HeaderName::from_static(HeaderFields::STATE) }, &fields.state);
         }
-        let mut number = |name, n| insert(name, decimal(n, &mut [0; DIGITS_MAX]));
+        let mut number = |name, n: u64| insert(name, itoa::Buffer::new().format(n));
         if families.x_ratelimit {
             number(const { HeaderName::from_static(HeaderFields::X_LIMIT) }, fields.limit);
             number(const { HeaderName::from_static(HeaderFields::X_REMAINING) }, fields.remaining);
@@ -208,10 +209,32 @@ impl<'a> AnswerJson<'a> {
     }
 
     fn to_vec(&self) -> Vec<u8> {
-        let mut body = Vec::with_capacity(64 + self.limits.0.len() * 192 + self.receipt.map_or(0, str::len));
+        let size = 64 + self.limits.0.len() * 192 + self.receipt.map_or(0, str::len);
+        let mut body = Body(BytesMut::with_capacity(size));
         // Serializing these types to memory cannot fail.
         let _ = serde_json::to_writer(&mut body, self);
-        body
+        body.0.into()
+    }
+}
+
+/// An answer is written in over a hundred pieces. Each would be a call for a `Vec`, whose methods are inlined
+/// only by link-time optimisation.
+struct Body(BytesMut);
+
+impl io::Write for Body {
+    #[inline]
+    fn write(&mut self, piece: &[u8]) -> io::Result<usize> {
+        self.0.extend_from_slice(piece);
+        Ok(piece.len())
+    }
+
+    #[inline]
+    fn write_all(&mut self, piece: &[u8]) -> io::Result<()> {
+        self.write(piece).map(drop)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
     }
 }
 

@@ -4,11 +4,11 @@ use super::calls::SessionKeys;
 use super::encoding::{AnswerReader, exact, exact_u64, malformed, put};
 use crate::quota::amount::Micros;
 use crate::quota::bucket::BucketId;
-use crate::quota::verdict::{DIGITS_MAX, decimal};
 use crate::store::redis::error::CallError;
 use crate::store::{FoundReceipt, ReceiptId, ReceiptLayout, ReceiptLimits, ReceiptOutcome, ReceiptStep};
 use bytes::{BufMut as _, Bytes, BytesMut};
 use fred::types::Key;
+use itoa::Integer as _;
 use std::num::NonZeroU32;
 
 /// Added to the action of a step that [is brief](ReceiptStep::is_brief).
@@ -76,10 +76,10 @@ impl SessionKeys {
 
     fn pages(&self, pages: NonZeroU32, ids: &[ReceiptId]) -> impl Iterator<Item = Key> {
         let start = format!("{}ids{pages}:", self.prefix);
-        let mut keys = BytesMut::with_capacity(ids.len() * (start.len() + DIGITS_MAX));
+        let mut keys = BytesMut::with_capacity(ids.len() * (start.len() + u32::MAX_STR_LEN));
         ids.iter().map(move |id| {
             keys.put_slice(start.as_bytes());
-            keys.put_slice(decimal((page_selector(*id) % pages).into(), &mut [0; DIGITS_MAX]).as_bytes());
+            keys.put_slice(itoa::Buffer::new().format(page_selector(*id) % pages).as_bytes());
             Key::from(keys.split().freeze())
         })
     }
