@@ -102,7 +102,7 @@ pub struct Args {
 /// The arguments are invalid, or every request fails.
 pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
     let bench = Bench::new(args)?;
-    let report = client::runtime()?.block_on(bench.run())?;
+    let report = client::block_on(bench.run())?;
     if args.json {
         outln!("{}", report.json());
     } else {

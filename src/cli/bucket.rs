@@ -97,7 +97,7 @@ pub struct BucketSelector {
 /// The arguments are invalid, or the daemon is unreachable or refuses.
 pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
     let admin = args.admin.connect()?;
-    client::runtime()?.block_on(async {
+    client::block_on(async {
         match &args.action {
             Action::Show { bucket, json } => {
                 print(&admin, bucket.request(&admin, "", None)?, *json, view_text).await

@@ -74,7 +74,7 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
     let path = if args.report { "/v1/report" } else { "/v1/check" };
     let request = client::http_client(args.ca.as_deref())?.post(format!("{base}{path}"));
     let request = client::with_token(request, args.token_file.as_deref())?;
-    let text = client::runtime()?.block_on(send(&base, request, &body))?;
+    let text = client::block_on(send(&base, request, &body))?;
     let answer: Answer =
         serde_json::from_str(&text).with_context(|| format!("{base} did not answer with a decision"))?;
     if args.json {

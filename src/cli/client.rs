@@ -42,6 +42,14 @@ pub fn runtime() -> anyhow::Result<tokio::runtime::Runtime> {
     tokio::runtime::Builder::new_current_thread().enable_all().build().context("cannot start a runtime")
 }
 
+/// Runs a command to its end. It is boxed, so that the runtime's code is compiled once for all commands.
+///
+/// # Errors
+/// Those of the command, and of [`runtime`].
+pub fn block_on<T>(command: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
+    runtime()?.block_on(futures::FutureExt::boxed_local(command))
+}
+
 const ADMIN_DEFAULT: &str = "http://127.0.0.1:8083";
 
 /// The flags that locate an admin listener.

@@ -127,7 +127,7 @@ pub struct Set {
 /// The arguments are invalid, or the daemon is unreachable or refuses.
 pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
     let admin = args.admin.connect()?;
-    client::runtime()?.block_on(async {
+    client::block_on(async {
         match &args.action {
             Action::Set(set) => change(&admin, set).await?,
             Action::Show { name, json } => show(&admin, name, *json).await?,

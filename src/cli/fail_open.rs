@@ -50,7 +50,7 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
         None => ("fail-open/end", json!({ "policy": policy, "reason": reason })),
     };
     let request = client::with_json(admin.request(Method::POST, path, &[]), &body);
-    let (text, state): (_, FailOpenState) = client::runtime()?.block_on(admin.send(request))?;
+    let (text, state): (_, FailOpenState) = client::block_on(admin.send(request))?;
     outln!("{}", if args.json { text } else { describe(&state).join("\n") });
     Ok(ExitCode::SUCCESS)
 }

@@ -76,7 +76,7 @@ pub enum Action {
 pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
     let base = args.admin.endpoint.base()?;
     let url = format!("{base}/v1/policies");
-    client::runtime()?.block_on(async {
+    client::block_on(async {
         match &args.action {
             Action::Show { version, json } => {
                 let (version, text) = match *version {

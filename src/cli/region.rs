@@ -103,7 +103,7 @@ pub enum Action {
 /// The daemon is unreachable, or the change does not complete in time.
 pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
     let base = args.admin.endpoint.base()?;
-    client::runtime()?.block_on(async {
+    client::block_on(async {
         let admin = RegionsClient {
             http: args.admin.endpoint.http()?,
             url: format!("{base}/v1/regions"),

@@ -72,7 +72,7 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
             // Verifying the snapshot may compete for CPU with a daemon on this machine, so lower the
             // priority.
             let _ = rustix::process::nice(10);
-            client::runtime()?.block_on(save(file, admin, args.json))
+            client::block_on(save(file, admin, args.json))
         }
         Action::Show { file } => match read(file)? {
             Ok(saved) => {

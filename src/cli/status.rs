@@ -40,7 +40,7 @@ pub struct Args {
 /// # Errors
 /// The first request to the daemon fails.
 pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
-    client::runtime()?.block_on(async {
+    client::block_on(async {
         if args.ready {
             return check_ready(&args.admin.endpoint).await;
         }

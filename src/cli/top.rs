@@ -37,7 +37,7 @@ pub struct Args {
 /// # Errors
 /// The first request to the daemon fails.
 pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
-    client::runtime()?.block_on(async {
+    client::block_on(async {
         let polling = Polling { count: args.count, redraw: !args.json };
         let describe = |state: &State, _: &str| {
             let hottest = state.hottest.iter();

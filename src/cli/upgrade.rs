@@ -35,7 +35,7 @@ pub enum Action {
 /// The daemon is unreachable, or the step does not complete in time.
 pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
     let (admin, mut said) = (args.admin.connect()?, None);
-    client::runtime()?.block_on(async {
+    client::block_on(async {
         for _ in 0..STEPS_MAX {
             let answer = admin.answer(admin.request(Method::POST, "upgrade/finish", &[])).await?;
             if answer.status() == StatusCode::CONFLICT {

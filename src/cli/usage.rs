@@ -52,7 +52,7 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
     let mut query = client::pairs(&args.values)?;
     query.extend(named.into_iter().filter_map(|(name, value)| Some((name, value.as_deref()?))));
     let admin = args.admin.connect()?;
-    client::runtime()?.block_on(async {
+    client::block_on(async {
         if args.csv { export(&admin, query).await } else { list(&admin, &query, args.json).await }
     })?;
     Ok(ExitCode::SUCCESS)

@@ -50,7 +50,7 @@ pub enum Action {
 /// The daemon is unreachable or refuses.
 pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
     let admin = args.admin.connect()?;
-    client::runtime()?.block_on(async {
+    client::block_on(async {
         let (text, lines, is_done) = match &args.action {
             Action::List => {
                 let (text, list): (_, WithheldList) =

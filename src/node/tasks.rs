@@ -1,5 +1,6 @@
 //! Background tasks that stop together.
 
+use futures::FutureExt as _;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -16,9 +17,8 @@ pub struct Tasks {
 impl Tasks {
     /// Runs a task that may be dropped wherever it waits.
     pub fn spawn(&mut self, task: impl Future<Output: Send> + Send + 'static) {
-        self.abortable.spawn(async {
-            task.await;
-        });
+        // Boxed, so that tokio's code for a task is compiled once for all.
+        self.abortable.spawn(task.map(drop).boxed());
     }
 
     /// Runs a task that ends by itself, once the channel that it gets is set.
@@ -26,7 +26,7 @@ impl Tasks {
     where
         F: Future<Output = ()> + Send + 'static,
     {
-        self.graceful.spawn(task(self.stopping.subscribe()));
+        self.graceful.spawn(task(self.stopping.subscribe()).boxed());
     }
 
     /// Tells the graceful tasks to end, and waits until the others are dropped.

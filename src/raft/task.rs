@@ -12,10 +12,13 @@ pub(super) fn spawn(task: impl Future<Output = ()> + Send + 'static) {
     tokio::spawn(on_current_host(task));
 }
 
-/// Prepares a task for a `JoinSet`. Outside the simulation, this does nothing.
+/// Prepares a task for a `JoinSet`. Outside the simulation it is only boxed, so that tokio's code for a task
+/// is compiled once for all.
 #[cfg(not(sim))]
-pub(super) fn on_current_host<F: Future<Output = ()> + Send + 'static>(task: F) -> F {
-    task
+pub(super) fn on_current_host(
+    task: impl Future<Output = ()> + Send + 'static,
+) -> futures::future::BoxFuture<'static, ()> {
+    Box::pin(task)
 }
 
 /// Runs blocking work off the runtime. Fails if the work panics or is cancelled.

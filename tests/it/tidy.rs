@@ -29,6 +29,7 @@ const PURE_CRATES: &[&str] = &[
     "miniz_oxide",
     "postcard",
     "serde",
+    "itoa",
     "smallvec",
     "thin_vec",
     "thiserror",

@@ -13,7 +13,6 @@ use http_body_util::Full;
 use itoa::Integer as _;
 use schemars::JsonSchema;
 use serde::{Serialize, Serializer};
-use std::io;
 
 /// The full response for a decision.
 pub fn answer_response(answer: &Answer, fields: HeaderFamilies) -> Response<Full<Bytes>> {
@@ -209,32 +208,10 @@ impl<'a> AnswerJson<'a> {
     }
 
     fn to_vec(&self) -> Vec<u8> {
-        let size = 64 + self.limits.0.len() * 192 + self.receipt.map_or(0, str::len);
-        let mut body = Body(BytesMut::with_capacity(size));
+        let mut body = Vec::with_capacity(64 + self.limits.0.len() * 192 + self.receipt.map_or(0, str::len));
         // Serializing these types to memory cannot fail.
         let _ = serde_json::to_writer(&mut body, self);
-        body.0.into()
-    }
-}
-
-/// An answer is written in over a hundred pieces. Each would be a call for a `Vec`, whose methods are inlined
-/// only by link-time optimisation.
-struct Body(BytesMut);
-
-impl io::Write for Body {
-    #[inline]
-    fn write(&mut self, piece: &[u8]) -> io::Result<usize> {
-        self.0.extend_from_slice(piece);
-        Ok(piece.len())
-    }
-
-    #[inline]
-    fn write_all(&mut self, piece: &[u8]) -> io::Result<()> {
-        self.write(piece).map(drop)
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
+        body
     }
 }
 
