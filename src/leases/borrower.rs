@@ -154,6 +154,9 @@ impl Borrower {
         if advice.plan.is_none() {
             self.chore = None;
         }
+        if self.exchange.has_unread_push(s) {
+            return self.pace(s, &Advice { plan: None, tokens_may_come: true, ..advice });
+        }
         self.pace(s, &advice)
     }
 

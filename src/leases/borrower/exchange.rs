@@ -211,6 +211,14 @@ impl Exchange {
         self.sent.is_some_and(|sent| sent.asks_more) && s.now < self.answered_at + took + took.max(GAP_MIN)
     }
 
+    /// Whether such a push has reached the pool since the lease loop read the region's record. Its tokens are
+    /// then neither in other regions nor in the store.
+    pub(super) fn has_unread_push(&self, s: &Situation<'_>) -> bool {
+        !self.is_in_flight
+            && self.awaits_pushes(s)
+            && s.pool.lease(s.bucket, s.region).is_some_and(|record| self.accept(record).is_some())
+    }
+
     /// Whether the pool still counts what a lost request gave up, and could hear of it now. A lease that
     /// stays would otherwise be of use to nobody.
     pub(super) fn has_lost_return(&self, s: &Situation<'_>) -> bool {

@@ -129,8 +129,7 @@ impl<'a> Planner<'a> {
     fn take(&self) -> Option<LeasePlan> {
         let (o, s, view) = (self.o, self.o.s, &self.view);
         // A part of a token only signals a debt. Claiming it would draw a whole token that others need.
-        let queued = if s.debt().is_positive() { s.scale().down(s.queued) } else { s.queued };
-        let lacks = (queued - s.level).or_zero();
+        let lacks = (s.scale().down(s.queued) - s.level).or_zero();
         let plan = LeasePlan { asks_more: true, serves_waiting: true, ..self.keep(Tokens::MAX) };
         // A region without callers may not know its level, and must not compete for the last tokens.
         if lacks.is_positive() && (self.is_active || s.debt().is_positive()) {
