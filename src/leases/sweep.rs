@@ -45,7 +45,7 @@ pub(super) struct Sweep {
     version: u64,
     /// Set until all leases fit that version.
     fitting: Option<Fitting>,
-    /// Set until a pass has looked for the windows that this version overdraws.
+    /// Set until a pass has looked for the windows and sliding limits that this version overdraws.
     seeks_overdrawn: bool,
     /// [`Pool::customer_reductions`] when the last such pass began.
     reductions: u64,
@@ -118,7 +118,8 @@ impl Sweep {
         let is_leaving = is_awaited && pool.members().any(|m| m.id == me && m.phase != MemberPhase::Active);
         let fitting = Fitting { policies, changed_at: Some(pool.raft_time()), is_leaving, has_found: false };
         let fitting = Some(fitting).filter(|fitting| is_leaving || !fitting.policies.is_empty());
-        let has_quotas = pool.policies().any(|view| view.policy.period().is_some());
+        let has_quotas =
+            pool.policies().any(|view| view.policy.period().is_some() || view.policy.slides_over().is_some());
         let seeks_overdrawn = version > 1 && has_quotas && !planted(Bug::LoweringNotSearched);
         // A pass for customers may have been under way, so it is repeated.
         *self = Self { version, fitting, seeks_overdrawn, ..Self::default() };
@@ -147,8 +148,9 @@ impl Sweep {
             let page: Vec<_> = pool.ledgers().buckets_after(self.after).take(PAGE).collect();
             self.after = page.get(PAGE - 1).map(|(bucket, _)| *bucket);
             (self.seeks_overdrawn, self.next_at) = (self.after.is_some(), now + GAP_FITTING);
-            let overdrawn =
-                page.into_iter().filter(|&(bucket, policy)| pool.overdrawn_window(policy, bucket).is_some());
+            let overdrawn = page.into_iter().filter(|&(bucket, policy)| {
+                pool.overdrawn_window(policy, bucket).is_some() || pool.has_overdrawn_slots(policy, bucket)
+            });
             return overdrawn.map(|(bucket, policy)| (bucket, policy, Chore::Renew)).collect();
         }
         let page: Vec<_> = pool.rate_leases(me, failovers, self.after).take(PAGE).collect();

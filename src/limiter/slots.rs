@@ -116,7 +116,7 @@ impl<'a> Answer<'a> {
     pub(super) fn denial(&self, cost: Tokens) -> LimitVerdict {
         let Self { pending, result, .. } = self;
         let (own, in_reach) = (result.level - pending.debt.must_leave.or_zero(), self.in_reach());
-        let left = if in_reach < cost { in_reach.max(own) } else { own };
+        let left = if in_reach < cost { in_reach.max(own) } else { own }.min(self.unused());
         let fits_ever = cost <= pending.policy.settled_share.cap() + pending.policy.settled_pool;
         let mut verdict = verdict(pending, result, left, fits_ever.then(|| self.time_to_fit(cost)));
         match self.reason(cost) {

@@ -191,8 +191,8 @@ impl<'a> Planner<'a> {
         Some(LeasePlan {
             want: (s.waiting() + self.stock.min(most).max(self.least() + o.ahead(o.demand))).max(crowd),
             shortfall: s.waiting().max(s.queued_max).max(s.queued.min(s.scale().one())),
-            // Requests that are charged already will occupy no further slots.
-            waiting: (s.waiting() - s.debt()).or_zero(),
+            // Requests that are charged already have no cost queued, and will occupy no further slots.
+            waiting: if s.queued_max.is_positive() { s.waiting() } else { Tokens::ZERO },
             asks_more: true,
             serves_waiting: true,
             is_urgent: s.waiting() > s.level.or_zero() && !self.is_overloaded(),
@@ -221,7 +221,9 @@ impl<'a> Planner<'a> {
             && (o.is_used_since_request() || s.denied.is_positive())
             && s.level < view.level_on_record - self.tolerance();
         if !(has_spent || o.has_refund || view.awaited.is_positive()) {
-            return None;
+            // A lowered limit makes a debt of what the region has used of its former reserve.
+            let owes_more = s.debt().is_positive() && s.level < view.level_on_record;
+            return owes_more.then(|| o.exchange.requested_at() + REPORT_WITHIN);
         }
         // Other regions would wait in vain, or deny what a refund has freed.
         let is_scarce = view.room + view.level_on_record.min(s.level) < self.least() + self.least();

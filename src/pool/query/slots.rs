@@ -75,6 +75,14 @@ pub struct SlotProspect {
 }
 
 impl Pool {
+    /// Whether regions hold and occupy more slots than a lowered sliding limit has.
+    #[must_use]
+    pub fn has_overdrawn_slots(&self, policy: u32, bucket: BucketId) -> bool {
+        let ledger = || self.ledger_at(policy, bucket, self.cluster.raft_time);
+        self.leases_slots(policy)
+            && ledger().is_some_and(|(capacity, ledger)| ledger.free(&capacity).1 < Tokens::ZERO)
+    }
+
     /// `None` unless the policy leases slots.
     #[must_use]
     pub fn slots(&self, policy: u32, bucket: BucketId, raft_time: Micros, me: RegionId) -> Option<SlotView> {

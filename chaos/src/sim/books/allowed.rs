@@ -14,6 +14,7 @@ impl History<'_> {
             Kind::Bucket => (left - self.out_of_reach(), left + self.refill()),
             _ if self.counter.is_split() || self.shape.keeps_usage => (left, left),
             Kind::Quota(Unit::Minute) => (0, limit),
+            Kind::Sliding(_, ..=60) => (left - self.reserves(Some(region)), left + limit / 10),
             Kind::Quota(_) | Kind::Prepaid | Kind::Sliding(..) => (left - self.reserves(Some(region)), left),
         };
         least.clamp(0, limit)..=most.clamp(0, limit)

@@ -40,3 +40,14 @@ fn a_new_size_counts_what_was_used() {
         assert_eq!(admitted(&rotate(&mut sim, sent, ms(300))), passing, "of {quota}");
     }
 }
+
+#[test]
+fn a_lower_limit_counts_a_used_reserve_from_the_next_check_there() {
+    let mut sim = three(&reserving(30, log(1_000, 900)));
+    assert!(ask(&mut sim, 1, 40).admitted);
+    sim.change_policy(reserving(30, log(20, 900)));
+    idle(&mut sim, s(5));
+    assert!(!ask(&mut sim, 1, 0).admitted);
+    idle(&mut sim, s(3));
+    assert_eq!(admitted(&rotate(&mut sim, 6, ms(300))), 0);
+}
