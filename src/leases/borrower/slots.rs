@@ -220,7 +220,12 @@ impl<'a> Planner<'a> {
         let has_spent = is_fresh
             && (o.is_used_since_request() || s.denied.is_positive())
             && s.level < view.level_on_record - self.tolerance();
-        if !(has_spent || o.has_refund || view.awaited.is_positive()) {
+        // The store frees a slot a little before the record does, and a caller may have taken it since.
+        let has_reused = is_fresh
+            && o.is_used_since_request()
+            && self.tolerance() == Tokens::ZERO
+            && s.level.or_zero() < view.spare_on_record;
+        if !(has_spent || has_reused || o.has_refund || view.awaited.is_positive()) {
             // A lowered limit makes a debt of what the region has used of its former reserve.
             let owes_more = s.debt().is_positive() && s.level < view.level_on_record;
             return owes_more.then(|| o.exchange.requested_at() + REPORT_WITHIN);
