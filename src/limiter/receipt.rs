@@ -115,7 +115,7 @@ impl Receipt {
         (version == VERSION && rest.is_empty() && receipt.estimates.len() <= CHARGES_MAX).then_some(receipt)
     }
 
-    /// The differences to charge. `None` while cluster time is unknown.
+    /// The differences to charge. `None` while cluster time is unknown, or before the receipt's windows.
     fn differences<'a>(
         &self,
         core: &Core,
@@ -145,6 +145,9 @@ impl Receipt {
             pending.charge.cost = difference.cost;
         }
         charges.retain(PendingCharge::is_limited);
+        if charges.iter().filter_map(PendingCharge::window).any(|window| window.end <= self.windows_at) {
+            return None;
+        }
         for pending in
             charges.iter_mut().filter(|c| c.window().is_some_and(|window| window.start > self.windows_at))
         {
