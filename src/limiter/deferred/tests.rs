@@ -113,6 +113,19 @@ async fn ids_and_settlements_work_without_the_store() {
 }
 
 #[tokio::test]
+async fn a_daemon_whose_time_is_behind_a_receipt_settles_it_only_in_its_window() {
+    let [ahead, behind] = [(); 2].map(|()| without_store(&[quota("q")]));
+    set_day(&ahead, 2);
+    let request = Request { domain: "api", subject: Subject::Attributes(&[("q", "7")]), cost: 100 };
+    let admitted = ahead.limiter.call(&request, Call { id: Some("a"), ..Call::CHECK }).await;
+    let (receipt, actual) = (admitted.unwrap().receipt.unwrap(), ActualCosts { cost: Some(130), costs: &[] });
+    recover(&behind).await;
+    assert_eq!(behind.limiter.settle(&receipt, actual).await.unwrap_err(), SettleError::Unavailable);
+    set_day(&behind, 2);
+    assert!(behind.limiter.settle(&receipt, actual).await.is_ok());
+}
+
+#[tokio::test]
 async fn a_full_backlog_admits_and_goes_on_counting_the_buckets_that_it_has() {
     let region = without_store(&[rate("a"), rate("b")]);
     update(&region.core, |backlog| *backlog = Backlog::of_size(400));
