@@ -132,6 +132,7 @@ impl Borrower {
             largest_charge: self.demand.grain(),
             last_demand: self.demand.last(),
             denying_for,
+            denied: self.denials.as_ref().and_then(|denials| Some((denials.since?, denials.last_at))),
             insisting: self.denials.as_ref().and_then(|denials| denials.insisting(s.now)),
             busy_for: self
                 .denials
@@ -148,7 +149,7 @@ impl Borrower {
             Kind::Permits => permits::advise(&outlook),
         };
         let has_spare = s.level >= s.queued + largest_cost + demand.during(WAITING_GAP);
-        if has_spare && !self.demand.is_pausing(s.now) && !advice.is_flooded {
+        if has_spare && !self.demand.is_pausing(s.now) && !advice.is_flooded || advice.ends_denials {
             self.denials.iter_mut().for_each(|denials| denials.since = None);
         }
         if advice.plan.is_none() {
@@ -194,7 +195,8 @@ impl Borrower {
     /// Returns whether the callers have just begun to insist.
     fn note_denials(&mut self, s: &Situation<'_>, advice: &Advice, is_denying: bool) -> bool {
         if is_denying {
-            self.denials.get_or_insert_default().since.get_or_insert(s.now);
+            let denials = self.denials.get_or_insert_default();
+            (denials.since, denials.last_at) = (denials.since.or(Some(s.now)), s.now);
         }
         let (Some(denials), Some(retry_by)) = (&mut self.denials, advice.retry_by) else { return false };
         let insisted = denials.insisting(s.now).is_some();

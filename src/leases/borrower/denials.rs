@@ -12,6 +12,8 @@ const INSISTING_FOR_MAX: Micros = Micros::seconds(16);
 pub(super) struct Denials {
     /// When the bucket first denied a request after it last had a token to spare.
     pub(super) since: Option<Micros>,
+    /// When it last denied one.
+    pub(super) last_at: Micros,
     /// When requests last resumed after a lull.
     pub(super) resumed_at: Micros,
     streak: Streak,
@@ -33,7 +35,8 @@ struct Streak {
 
 impl Default for Denials {
     fn default() -> Self {
-        Self { since: None, resumed_at: Micros::ZERO, streak: Streak::default(), required: INSISTING_FOR }
+        let (since, last_at, resumed_at, streak) = Default::default();
+        Self { since, last_at, resumed_at, streak, required: INSISTING_FOR }
     }
 }
 

@@ -99,6 +99,7 @@ pub(super) fn advise(o: &Outlook<'_>) -> Advice {
         low_water: p.half().max(p.least()).max(promised.max(p.swap_below()).unwrap_or_default()),
         least_claim: p.least_claim(),
         has_refilled: refill.is_some() && o.s.level >= o.largest_cost.min(o.s.waiting()),
+        ends_denials: false,
         tokens_may_come: refill.is_some() || p.awaits_returns(),
         retry_by: p.retry_by(),
         awaits_turn: p.awaited_turn().is_some(),

@@ -8,6 +8,7 @@
 //! | sees a claim of another | returns free slots, and occupied ones if the other is starved |
 //! | has less than half of its stock | fills it, from half of what is free |
 //! | lacks slots for a request | claims them, if the forecasts show enough |
+//! | is starved | claims slots once in a window, even if none is free |
 //! | has more or fewer free slots than its record shows | says so |
 //! | is idle | keeps its stock |
 
@@ -26,6 +27,8 @@ const UNREPORTED_PERCENT: i64 = 10;
 /// it.
 const STARVED_AFTER: Micros = Micros::seconds(1);
 const OVERLOAD_REQUESTS: i64 = 4;
+/// A retry may be this much later than its slot: slots are saved for others, and the header rounds up.
+const RETRY_SLACK: Micros = Micros::seconds(3);
 /// No event tells that waiting requests have taken their slots, so the region looks this often.
 const SERVED_WITHIN: Micros = Micros::millis(50);
 /// An idle region looks at its lease once more by this time, before the bucket is forgotten.
@@ -41,7 +44,7 @@ struct Planner<'a> {
 
 pub(super) fn advise(o: &Outlook<'_>) -> Advice {
     let Some(p) = Planner::new(o) else { return Advice::default() };
-    let rules = [Planner::fit, Planner::give, Planner::take, Planner::report, Planner::rest];
+    let rules = [Planner::fit, Planner::give, Planner::take, Planner::insist, Planner::report, Planner::rest];
     let plan = if p.awaits_retry() { p.fit() } else { rules.iter().find_map(|rule| rule(&p)) };
     // A return that never arrives would take from a region what it lives on in a partition.
     let may_be_lost =
@@ -52,14 +55,13 @@ pub(super) fn advise(o: &Outlook<'_>) -> Advice {
         Some(p.idle_at()),
         p.is_overloaded().then_some(o.stops_at),
     ];
-    let reported_below =
-        if p.report_at().is_some() { Tokens::ZERO } else { p.view.level_on_record - p.tolerance() };
     Advice {
         plan: plan
             .map(|plan| if may_be_lost { LeasePlan { hold: plan.hold.everything(), ..plan } } else { plan }),
-        low_water: p.low().max(reported_below),
+        low_water: p.low().max(p.reported_below()),
         least_claim: if p.is_overloaded() { Tokens::MAX } else { Tokens::ZERO },
         is_flooded: p.is_overloaded() && o.demand.during(p.view.window) > p.view.whole,
+        ends_denials: p.recent_denials().is_none(),
         tokens_may_come: p.awaits_returns() && !p.is_overloaded(),
         again_at: timers.into_iter().flatten().filter(|at| *at > o.s.now).min(),
         ..Advice::default()
@@ -98,6 +100,18 @@ impl<'a> Planner<'a> {
         self.view.has_turn && o.s.level >= o.largest_cost && o.s.level < o.requests(2) && o.chore.is_none()
     }
 
+    /// See [`Outlook::denied`]. No `Retry-After` is longer than a window, so older denials have no caller.
+    fn recent_denials(&self) -> Option<(Micros, Micros)> {
+        let back_within = self.view.window.percent(105) + RETRY_SLACK;
+        self.o.denied.filter(|(_, last)| self.o.s.now <= *last + back_within)
+    }
+
+    /// One denial is not enough: its retry may well pass.
+    fn is_starved(&self) -> bool {
+        let now = self.o.s.denied.is_positive().then_some(self.o.s.now);
+        self.recent_denials().is_some_and(|(first, last)| now.unwrap_or(last) - first > STARVED_AFTER)
+    }
+
     fn is_overloaded(&self) -> bool {
         let o = self.o;
         let is_frequent = o.demand.during(STARVED_AFTER) >= o.requests(OVERLOAD_REQUESTS);
@@ -110,7 +124,7 @@ impl<'a> Planner<'a> {
         let hold = Holding::Slots(Hold { burst: lease, tokens: free, ..Hold::ALL });
         LeasePlan {
             shortfall: self.o.s.waiting(),
-            is_denying: self.o.denying_for > STARVED_AFTER,
+            is_denying: self.is_starved(),
             ..self.o.plan(hold, self.o.demand)
         }
     }
@@ -141,7 +155,9 @@ impl<'a> Planner<'a> {
             Tokens::ZERO
         };
         let lease = view.fair_lease.filter(|_| !awaited.is_positive()).unwrap_or(Tokens::MAX);
-        Some(LeasePlan { is_urgent: true, ..self.keep(lease, rest.max(needed)) })
+        // Requests that it cannot serve go on waiting for their own claim.
+        let asks_more = s.waiting() > level.or_zero();
+        Some(LeasePlan { is_urgent: true, asks_more, ..self.keep(lease, rest.max(needed)) })
     }
 
     /// The slots that would serve one more request. One that is charged already waits only for its debt.
@@ -162,13 +178,14 @@ impl<'a> Planner<'a> {
         self.view.room + (self.view.leased - held).or_zero()
     }
 
-    fn can_be_served(&self) -> bool {
+    fn may_get(&self, slots: Tokens) -> bool {
         let (certain, possible) = self.view.spare_elsewhere;
-        self.needs().is_positive() && self.room() + certain + possible >= self.needs()
+        slots.is_positive() && self.room() + certain + possible >= slots
     }
 
+    /// The whole claim may be less than [`Self::needs`], which goes by the largest recent cost.
     fn awaits_returns(&self) -> bool {
-        self.o.exchange.awaits_pushes(self.o.s) && self.view.lacked_here.is_positive() && self.can_be_served()
+        self.o.exchange.awaits_pushes(self.o.s) && self.may_get(self.needs().min(self.view.lacked_here))
     }
 
     /// Asks for more when the bucket runs low.
@@ -180,7 +197,7 @@ impl<'a> Planner<'a> {
             return None;
         }
         let stocks_up = room - self.view.lacked_elsewhere > s.debt() && !self.needs().is_positive();
-        let claims = self.can_be_served() && (room >= self.needs() || !self.awaits_returns());
+        let claims = self.may_get(self.needs()) && (room >= self.needs() || !self.awaits_returns());
         if !stocks_up && !claims {
             return None;
         }
@@ -200,11 +217,36 @@ impl<'a> Planner<'a> {
         })
     }
 
+    /// A busy holder uses each slot again before others see it free, so they must claim occupied ones.
+    fn insist(&self) -> Option<LeasePlan> {
+        let (o, s, view) = (self.o, self.o.s, &self.view);
+        let is_due = !o.exchange.has_asked() || s.now >= o.exchange.requested_at() + view.window;
+        let is_denied = s.denied.is_positive() && s.queued_max <= view.whole && !s.is_cut_off;
+        // A region that has given up occupied slots would only get those back.
+        let has_less = view.leased < view.leased_elsewhere && view.level_on_record >= Tokens::ZERO;
+        (is_due && is_denied && has_less && self.is_starved())
+            .then(|| LeasePlan { shortfall: s.queued_max, ..self.keep(Tokens::MAX, Tokens::MAX) })
+    }
+
     /// By how much the region's record may be off.
     fn tolerance(&self) -> Tokens {
         let is_read =
             self.view.is_shared || self.view.window > SHORT_WINDOW_MAX || self.o.s.level < self.least();
         if is_read { Tokens::ZERO } else { self.view.whole.percent(UNREPORTED_PERCENT) }
+    }
+
+    /// The level below which a request may make a report due. The record's level rises as slots free, up to
+    /// all that the region holds.
+    fn reported_below(&self) -> Tokens {
+        let (o, tolerance) = (self.o, self.tolerance());
+        match self.report_at() {
+            Some(_) => Tokens::ZERO,
+            // Each request of a busy bucket would wake the lease loop.
+            None if tolerance.is_positive() && o.is_used_since_request() => {
+                self.view.level_on_record - tolerance
+            }
+            None => o.s.share.burst + self.view.leased - tolerance,
+        }
     }
 
     /// When the region must tell the pool what callers have done since its last lease request.

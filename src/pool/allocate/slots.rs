@@ -65,6 +65,8 @@ fn note_request(record: &mut LeaseRecord, capacity: &PoolCapacity<'_>, op: &Slot
         has_reserve: op.has_reserve,
         awaited: op.waiting,
         starved_since: is_starved.then(|| before.starved_since.unwrap_or(now)),
+        // A store frees its slots before the record does. Those that it has given up are saved all the same.
+        above_reserve: before.above_reserve,
         saved: before.saved,
         ..Occupancy::default()
     }));

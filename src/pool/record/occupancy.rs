@@ -82,10 +82,9 @@ impl LeaseRecord {
         let reserve = if slots.has_reserve { capacity.share_of(self.region).burst } else { Tokens::ZERO };
         let before = std::mem::replace(&mut slots.above_reserve, slots.forecast.occupied_at(now) - reserve);
         let freed = before - slots.above_reserve.max(self.burst);
-        if freed.is_positive()
-            && let Some((at, _)) = slots.forecast.steps().take_while(|(at, _)| *at <= now).last()
-        {
-            slots.saved = (freed, at + SAVED_FOR);
+        if freed.is_positive() {
+            let due = slots.forecast.steps().take_while(|(at, _)| *at <= now).last();
+            slots.saved = (freed, due.map_or(now, |(at, _)| at) + SAVED_FOR);
         }
         if slots.saved.1 <= now {
             slots.saved = Default::default();

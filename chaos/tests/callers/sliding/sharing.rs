@@ -60,7 +60,7 @@ fn workers_that_obey_retry_after_share_a_limit() {
     let mut cases = Cases::default();
     // A single slot is idle for two round trips whenever it changes hands.
     for (quota, seconds, percents) in
-        [(1, 1, (75, 10)), (2, 5, (90, 15)), (5, 1, (90, 15)), (30, 5, (90, 15))]
+        [(1, 1, (80, 15)), (2, 5, (90, 15)), (5, 1, (90, 15)), (30, 5, (90, 15))]
     {
         let mut sim = three(&log(quota as u64, seconds as u32));
         let mut last = [None::<usize>; 3];
@@ -79,4 +79,29 @@ fn workers_that_obey_retry_after_share_a_limit() {
         check_shares(&mut cases, sim.calls(), quota * 60 / seconds, percents, &case);
     }
     cases.assert_all_met();
+}
+
+#[test]
+fn a_region_that_denied_one_request_takes_no_occupied_slots_of_another() {
+    let mut sim = three(&log(10, 10));
+    assert!(ask(&mut sim, 0, 10).admitted);
+    idle(&mut sim, s(3));
+    assert!(ask(&mut sim, 2, 8).is_denied());
+    idle(&mut sim, s(9));
+    assert!(ask(&mut sim, 0, 9).admitted);
+    idle(&mut sim, s(5));
+    assert!(ask(&mut sim, 2, 1).admitted);
+    idle(&mut sim, ms(5_500));
+    assert!(ask(&mut sim, 0, 9).admitted);
+}
+
+#[test]
+fn other_regions_learn_of_the_use_of_slots_that_have_freed() {
+    let mut sim = three(&log(10, 10));
+    assert!(ask(&mut sim, 1, 1).admitted);
+    assert_eq!(spike(&mut sim, 0, 9), 9);
+    idle(&mut sim, s(11));
+    assert!(ask(&mut sim, 0, 1).admitted);
+    idle(&mut sim, s(3));
+    assert_eq!(sim.remaining(1), Some(9));
 }
