@@ -132,7 +132,7 @@ impl Borrower {
             largest_charge: self.demand.grain(),
             last_demand: self.demand.last(),
             denying_for,
-            denied: self.denials.as_ref().and_then(|denials| Some((denials.since?, denials.last_at))),
+            denial_times: self.denials.as_ref().and_then(|denials| Some((denials.since?, denials.last_at))),
             insisting: self.denials.as_ref().and_then(|denials| denials.insisting(s.now)),
             busy_for: self
                 .denials

@@ -33,7 +33,7 @@ pub(super) struct Outlook<'a> {
     /// How long the bucket has been denying requests, without a token to spare in between.
     pub(super) denying_for: Micros,
     /// When the first and the last of those denials were.
-    pub(super) denied: Option<(Micros, Micros)>,
+    pub(super) denial_times: Option<(Micros, Micros)>,
     /// The cost of callers that keep coming back after denials.
     pub(super) insisting: Option<Tokens>,
     /// The part of `denying_for` since the last lull in the requests.
@@ -54,7 +54,7 @@ pub(super) struct Advice {
     pub(super) has_refilled: bool,
     /// Tokens to spare are no sign that the denials are over.
     pub(super) is_flooded: bool,
-    /// They are over even without such tokens.
+    /// No denied caller is expected back, so the borrower forgets the denials.
     pub(super) ends_denials: bool,
     /// Waiting requests may be served without a further lease request.
     pub(super) tokens_may_come: bool,

@@ -27,7 +27,9 @@ const UNREPORTED_PERCENT: i64 = 10;
 /// it.
 const STARVED_AFTER: Micros = Micros::seconds(1);
 const OVERLOAD_REQUESTS: i64 = 4;
-/// A retry may be this much later than its slot: slots are saved for others, and the header rounds up.
+/// A denied caller is back within this part of the window, which allows for drift and rounding, plus the
+/// slack: the pool may save slots for others, and `Retry-After` counts whole seconds.
+const RETRY_WINDOW_PERCENT: i64 = 105;
 const RETRY_SLACK: Micros = Micros::seconds(3);
 /// No event tells that waiting requests have taken their slots, so the region looks this often.
 const SERVED_WITHIN: Micros = Micros::millis(50);
@@ -44,7 +46,8 @@ struct Planner<'a> {
 
 pub(super) fn advise(o: &Outlook<'_>) -> Advice {
     let Some(p) = Planner::new(o) else { return Advice::default() };
-    let rules = [Planner::fit, Planner::give, Planner::take, Planner::insist, Planner::report, Planner::rest];
+    let rules =
+        [Planner::fit, Planner::give, Planner::take, Planner::claim_occupied, Planner::report, Planner::rest];
     let plan = if p.awaits_retry() { p.fit() } else { rules.iter().find_map(|rule| rule(&p)) };
     // A return that never arrives would take from a region what it lives on in a partition.
     let may_be_lost =
@@ -100,10 +103,10 @@ impl<'a> Planner<'a> {
         self.view.has_turn && o.s.level >= o.largest_cost && o.s.level < o.requests(2) && o.chore.is_none()
     }
 
-    /// See [`Outlook::denied`]. No `Retry-After` is longer than a window, so older denials have no caller.
+    /// [`Outlook::denial_times`], for as long as the last denied caller may still retry.
     fn recent_denials(&self) -> Option<(Micros, Micros)> {
-        let back_within = self.view.window.percent(105) + RETRY_SLACK;
-        self.o.denied.filter(|(_, last)| self.o.s.now <= *last + back_within)
+        let back_within = self.view.window.percent(RETRY_WINDOW_PERCENT) + RETRY_SLACK;
+        self.o.denial_times.filter(|(_, last)| self.o.s.now <= *last + back_within)
     }
 
     /// One denial is not enough: its retry may well pass.
@@ -155,7 +158,7 @@ impl<'a> Planner<'a> {
             Tokens::ZERO
         };
         let lease = view.fair_lease.filter(|_| !awaited.is_positive()).unwrap_or(Tokens::MAX);
-        // Requests that it cannot serve go on waiting for their own claim.
+        // The plan repeats this region's claim, so its requests must go on waiting for the answer.
         let asks_more = s.waiting() > level.or_zero();
         Some(LeasePlan { is_urgent: true, asks_more, ..self.keep(lease, rest.max(needed)) })
     }
@@ -218,7 +221,7 @@ impl<'a> Planner<'a> {
     }
 
     /// A busy holder uses each slot again before others see it free, so they must claim occupied ones.
-    fn insist(&self) -> Option<LeasePlan> {
+    fn claim_occupied(&self) -> Option<LeasePlan> {
         let (o, s, view) = (self.o, self.o.s, &self.view);
         let is_due = !o.exchange.has_asked() || s.now >= o.exchange.requested_at() + view.window;
         let is_denied = s.denied.is_positive() && s.queued_max <= view.whole && !s.is_cut_off;
@@ -241,7 +244,7 @@ impl<'a> Planner<'a> {
         let (o, tolerance) = (self.o, self.tolerance());
         match self.report_at() {
             Some(_) => Tokens::ZERO,
-            // Each request of a busy bucket would wake the lease loop.
+            // With the higher mark, each request of a busy bucket would wake the lease loop.
             None if tolerance.is_positive() && o.is_used_since_request() => {
                 self.view.level_on_record - tolerance
             }

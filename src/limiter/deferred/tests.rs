@@ -122,7 +122,7 @@ async fn a_daemon_whose_time_is_behind_a_receipt_settles_it_only_in_its_window()
     recover(&behind).await;
     assert_eq!(behind.limiter.settle(&receipt, actual).await.unwrap_err(), SettleError::Unavailable);
     set_day(&behind, 2);
-    assert!(behind.limiter.settle(&receipt, actual).await.is_ok());
+    assert!(behind.limiter.settle(&receipt, actual).await.unwrap().is_settled);
 }
 
 #[tokio::test]

@@ -65,7 +65,8 @@ fn note_request(record: &mut LeaseRecord, capacity: &PoolCapacity<'_>, op: &Slot
         has_reserve: op.has_reserve,
         awaited: op.waiting,
         starved_since: is_starved.then(|| before.starved_since.unwrap_or(now)),
-        // A store frees its slots before the record does. Those that it has given up are saved all the same.
+        // A store frees slots before its record does. By the old count, `advance_slots` still saves those
+        // that the region has given up.
         above_reserve: before.above_reserve,
         saved: before.saved,
         ..Occupancy::default()
