@@ -167,7 +167,7 @@ impl Borrower {
         let is_soon = |due: Micros| due <= s.now + HELD_BACK_MAX;
         let may_serve = advice.plan.is_some_and(|plan| plan.serves_waiting) && due.is_some_and(is_soon);
         let keeps_waiting = advice.tokens_may_come || may_serve || self.exchange.serves_waiting(s);
-        let is_denying = s.denied.is_positive() || !keeps_waiting && s.waiting() > s.level;
+        let is_denying = s.denied.is_positive() || !keeps_waiting && s.falls_short();
         let begins_insisting = self.note_denials(s, advice, is_denying);
         // Callers cannot wake the lease loop while it keeps requests waiting, so it must look by itself.
         let must_look =

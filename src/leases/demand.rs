@@ -164,6 +164,9 @@ impl<'a> Planner<'a> {
     ) -> Step {
         let (&Self { pool, now, raft_time, .. }, bucket) = (self, tracked.demand.bucket);
         let pending_fill = self.resets.pending_fill(pool, &bucket, me, epoch);
+        let queued = sample.queued + sample.denied;
+        // A request that waits for another bucket is queued here too, although it did fit.
+        let largest_unfit = tracked.demand.take_largest_unfit().unwrap_or(queued);
         let situation = Situation {
             pool,
             policy: tracked.demand.policy,
@@ -173,9 +176,9 @@ impl<'a> Planner<'a> {
             share: spec.share_if(self.has_started),
             now,
             level: tracked.level(spec, self.store_now, now) - spec.credit + pending_fill,
-            queued: sample.queued + sample.denied,
+            queued,
             denied: sample.denied,
-            queued_max: tracked.borrower.largest_cost().min(sample.queued + sample.denied),
+            queued_max: tracked.borrower.largest_cost().min(largest_unfit).min(queued),
             rtt: self.rtt,
             stamp_age: raft_time - pool.raft_time(),
             doubted_before: self.doubted_before,

@@ -45,6 +45,7 @@ pub struct BucketDemand {
     name: OnceLock<BucketId>,
     offered: AtomicI64,
     largest: AtomicI64,
+    largest_unfit: AtomicI64,
     denied: AtomicI64,
     queued: AtomicI64,
     admitted_total: AtomicI64,
@@ -110,6 +111,7 @@ impl BucketDemand {
         self.offered.fetch_add(cost.0.max(0), Ordering::Relaxed);
         self.largest.fetch_max(cost.0, Ordering::Relaxed);
         if !fits {
+            self.largest_unfit.fetch_max(cost.0, Ordering::Relaxed);
             self.denied.fetch_add(cost.0, Ordering::Relaxed);
         }
         self.set_level(level, at);
@@ -161,10 +163,20 @@ impl BucketDemand {
         }
     }
 
+    /// The largest cost that did not fit, since the last call at which no request waited.
+    pub fn take_largest_unfit(&self) -> Option<Tokens> {
+        let cost = match self.waiting().is_positive() {
+            true => self.largest_unfit.load(Ordering::Relaxed),
+            false => self.largest_unfit.swap(0, Ordering::Relaxed),
+        };
+        (cost > 0).then_some(Tokens(cost))
+    }
+
     /// Adds a replica's demand, without its waiting requests.
     pub fn add_sample(&self, sample: &DemandSample) {
         self.offered.fetch_add(sample.cost.0, Ordering::Relaxed);
         self.largest.fetch_max(sample.largest.0, Ordering::Relaxed);
+        self.largest_unfit.fetch_max(sample.largest.min(sample.queued + sample.denied).0, Ordering::Relaxed);
         self.denied.fetch_add(sample.denied.0, Ordering::Relaxed);
         self.count_verdict(sample.cost - sample.denied, true, true);
         self.count_verdict(sample.denied, false, false);

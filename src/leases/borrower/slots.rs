@@ -127,9 +127,15 @@ impl<'a> Planner<'a> {
         let hold = Holding::Slots(Hold { burst: lease, tokens: free, ..Hold::ALL });
         LeasePlan {
             shortfall: self.o.s.waiting(),
+            largest_cost: self.next_cost(),
             is_denying: self.is_starved(),
             ..self.o.plan(hold, self.o.demand)
         }
+    }
+
+    /// The cost of the next request to serve. The pool answers no claim with fewer slots.
+    fn next_cost(&self) -> Tokens {
+        Some(self.o.s.queued_max).filter(|cost| cost.is_positive()).unwrap_or(self.o.largest_cost)
     }
 
     /// After a limit is lowered, all holders shrink in proportion.
@@ -144,7 +150,7 @@ impl<'a> Planner<'a> {
         let (o, s, view) = (self.o, self.o.s, &self.view);
         let level = s.level.max(view.level_on_record);
         // Parts of a request in two regions would serve neither.
-        let awaited = if level >= s.waiting().min(o.largest_cost) { s.waiting() } else { Tokens::ZERO };
+        let awaited = if level >= s.waiting().min(self.next_cost()) { s.waiting() } else { Tokens::ZERO };
         let needed = if self.is_overloaded() { awaited.max(self.least()) } else { awaited };
         let is_reported = o.exchange.has_asked() && !o.is_used_since_request();
         if !view.is_claimed()
@@ -186,7 +192,7 @@ impl<'a> Planner<'a> {
         slots.is_positive() && self.room() + certain + possible >= slots
     }
 
-    /// The whole claim may be less than [`Self::needs`], which goes by the largest recent cost.
+    /// Requests that came after the claim may need more than it asks for.
     fn awaits_returns(&self) -> bool {
         self.o.exchange.awaits_pushes(self.o.s) && self.may_get(self.needs().min(self.view.lacked_here))
     }
@@ -215,7 +221,7 @@ impl<'a> Planner<'a> {
             waiting: if s.queued_max.is_positive() { s.waiting() } else { Tokens::ZERO },
             asks_more: true,
             serves_waiting: true,
-            is_urgent: s.waiting() > s.level.or_zero() && !self.is_overloaded(),
+            is_urgent: s.falls_short() && !self.is_overloaded(),
             ..self.keep(Tokens::MAX, Tokens::MAX)
         })
     }

@@ -78,6 +78,12 @@ impl Situation<'_> {
         (self.queued - self.denied).or_zero()
     }
 
+    /// Whether callers want more than the bucket has. A debt of slots is no sign of that: it lasts a whole
+    /// window, and giving up occupied slots leaves one too.
+    pub(super) fn falls_short(&self) -> bool {
+        self.waiting() > if self.kind == Kind::Slots { self.level.or_zero() } else { self.level }
+    }
+
     /// The region's debt on the bucket.
     pub(super) fn debt(&self) -> Tokens {
         (-self.level).or_zero()

@@ -61,3 +61,14 @@ fn waiting_ends_with_its_guard() {
     drop(first);
     assert_eq!(demand.take_sample().queued, Tokens(0));
 }
+
+#[test]
+fn the_largest_unfit_cost_is_known_while_requests_wait() {
+    let demand = Arc::new(BucketDemand::default());
+    demand.count(Tokens(9), true, Tokens::ZERO, Micros(1));
+    demand.count(Tokens(2), false, Tokens::ZERO, Micros(1));
+    let waiting = demand.wait(Tokens(2), Tokens::MAX);
+    assert_eq!([(); 2].map(|()| demand.take_largest_unfit()), [Some(Tokens(2)); 2]);
+    drop(waiting);
+    assert_eq!([(); 2].map(|()| demand.take_largest_unfit()), [Some(Tokens(2)), None]);
+}
