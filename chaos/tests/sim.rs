@@ -74,9 +74,9 @@ fn run_seeds(first: u64, count: u64, options: Options) -> Counts {
 /// counts. Seeds vary widely: if a few are idle by chance, the next ones run too.
 fn run_fresh_seeds(percent: u64, options: Options, is_active: fn(u64, Counts) -> bool) {
     let first = env_number("FIRST_SEED").unwrap_or(1);
-    let count = seed_count(percent);
-    // Openraft is five times slower, so an unoptimised build uses it only in the test with the most seeds.
-    let log = (cfg!(debug_assertions) && percent < 100).then_some(LogKind::Small);
+    // A short run gives each option one seed, and none on openraft, which is five times slower.
+    let is_short = env_number("QUORATE_SEEDS").is_none() && percent < 100;
+    let (count, log) = if is_short { (1, Some(LogKind::Small)) } else { (seed_count(percent), None) };
     let options = Options { log, ..options };
     let mut batches = (0..IDLE_BATCHES.max(IDLE_SEEDS / count))
         .map(|batch| run_seeds(first + batch * count, count, options));
@@ -112,6 +112,11 @@ fn held_permits_never_exceed_the_limit() {
 fn each_customer_keeps_its_bound_and_is_billed_what_it_used() {
     let options = Options { customers: true, ..Options::default() };
     run_fresh_seeds(20, options, |seeds, counts| counts.windows > seeds && counts.bills > seeds / 4);
+}
+
+#[test]
+fn customers_keep_their_bounds_with_replicas_and_changing_regions() {
+    let options = Options { customers: true, ..Options::default() };
     run_fresh_seeds(5, Options { replicas: true, ..options }, |seeds, counts| {
         counts.replica_spends > 5 * seeds
     });
@@ -158,8 +163,14 @@ fn a_region_that_is_cut_off_keeps_its_leases_within_the_bound() {
 
 #[test]
 fn kept_standing_allotments_stay_within_each_window() {
-    for (customers, replicas) in [(false, false), (true, false), (true, true)] {
-        let options = Options { keep: true, quotas: !customers, customers, replicas, ..Options::default() };
+    let options = Options { keep: true, quotas: true, ..Options::default() };
+    run_fresh_seeds(10, options, |seeds, counts| counts.windows > 5 * seeds);
+}
+
+#[test]
+fn customers_keep_standing_allotments_within_each_window() {
+    for replicas in [false, true] {
+        let options = Options { keep: true, customers: true, replicas, ..Options::default() };
         run_fresh_seeds(10, options, |seeds, counts| counts.windows > 5 * seeds);
     }
 }
