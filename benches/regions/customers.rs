@@ -122,7 +122,10 @@ async fn fill(regions: &Regions, each: u32) {
         );
         let loads =
             daemons.iter().zip(0..).map(|(daemon, region)| Load::start(daemon, domain, region, &more));
-        futures::future::join_all(loads.map(Load::report)).await;
+        for report in futures::future::join_all(loads.map(Load::report)).await {
+            let allowed = number(&report["total"]["allowed"]);
+            assert!(allowed >= f64::from(each), "only {allowed} of {each} customers called: stop other work");
+        }
     }
     eventually("all usage is reported", PATIENCE, || async {
         let rows = gauge(regions.home(), "quorate_usage_rows").await;
