@@ -102,6 +102,16 @@ fn the_last_worker_gets_the_whole_rate() {
 }
 
 #[test]
+fn turns_end_once_the_workers_have_left() {
+    let mut sim = three(&strict(14, Minute, 1));
+    work(&mut sim, [1; 3], Hint::Milliseconds, (s(0), s(60)));
+    idle(&mut sim, s(45));
+    let before = sim.lease_requests();
+    idle(&mut sim, s(30));
+    assert_eq!(sim.lease_requests(), before);
+}
+
+#[test]
 fn turns_go_on_without_a_region_that_is_cut_off() {
     let mut cases = Cases::default();
     for at in [10, 14, 18] {

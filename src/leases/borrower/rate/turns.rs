@@ -15,6 +15,8 @@ use crate::quota::amount::{Micros, Rate, Tokens};
 
 /// A turn lasts about this long. Each handover loses a round trip's refill.
 const TURN: Micros = Micros::seconds(4);
+/// Callers who stay away for longer than any turn lasts have left.
+const GONE_AFTER: Micros = Micros::seconds(9);
 /// `Retry-After` counts whole seconds, so a caller may come this much later than its tokens.
 const ROUNDING: Micros = Micros::seconds(1);
 /// The time that callers themselves take to come back.
@@ -46,7 +48,8 @@ impl Planner<'_> {
     pub(super) fn book_turn(&self) -> Option<LeasePlan> {
         let (s, turns, cost) = (self.o.s, self.turns?, self.o.insisting?);
         let has_room = s.share.burst + self.burst + self.view.free_burst >= cost;
-        if s.is_cut_off || self.is_scattered || has_room && turns.booked_elsewhere.is_none() {
+        let are_gone = s.now > self.o.last_demand + GONE_AFTER;
+        if are_gone || s.is_cut_off || self.is_scattered || has_room && turns.booked_elsewhere.is_none() {
             return None;
         }
         let largest = turns.booked_elsewhere.unwrap_or_default().max(cost);
