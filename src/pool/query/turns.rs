@@ -1,4 +1,4 @@
-//! What a region sees of the [turns](crate::pool::allocate::turns) with a token bucket.
+//! What a region sees of the [turns] with a token bucket.
 
 use crate::pool::Pool;
 use crate::pool::allocate::turns;
