@@ -40,6 +40,9 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
+/// The first policies come from a majority, but Raft's status shows that majority only after its next pings.
+const PEERS_KNOWN_WITHIN: Micros = Micros::seconds(2);
+
 /// The lease loop's condition, for readiness and health.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Progress {
@@ -77,6 +80,8 @@ pub struct LeaseLoop<L, S> {
     clock_reports: ClockReports,
     resumption: Resumption,
     leader: Leader,
+    /// When the region last had no policies, because the cluster was not founded or had not added it.
+    unfounded: Last,
     losses: Last,
     handed_back: Last,
     usage: UsageReports,
@@ -105,6 +110,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
             clock_reports: ClockReports::default(),
             resumption: Resumption::default(),
             leader: Leader::default(),
+            unfounded: Last::default(),
             losses: Last::default(),
             handed_back: Last::default(),
             usage: UsageReports::default(),
@@ -243,11 +249,20 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
         region.core().metrics().buckets.set(i64::try_from(self.borrowed.len()).unwrap_or(i64::MAX));
     }
 
+    fn is_cut_off(&self, now: Micros) -> bool {
+        let is_silent = self.proposals.contact().lost_at().is_some_and(|at| at <= now);
+        let is_partitioned =
+            self.region.core().pool().is_partitioned() && !self.unfounded.is_within(PEERS_KNOWN_WITHIN, now);
+        self.policies.version() > 0 && (is_silent || is_partitioned)
+    }
+
     /// Tells the limiter of outages and losses, and the pool of what the region has admitted alone.
     async fn watch_faults(&mut self) {
         let (core, now) = (self.region.core(), clock::now());
-        let is_silent = self.proposals.contact().lost_at().is_some_and(|at| at <= now);
-        core.faults().set_cut_off(self.policies.version() > 0 && (is_silent || core.pool().is_partitioned()));
+        if self.policies.version() == 0 {
+            self.unfounded.set(now);
+        }
+        core.faults().set_cut_off(self.is_cut_off(now));
         core.replicas().set_upgraded(self.region.pool().cluster().feature_level() > PEER_LEVEL_MIN);
         // A new region marks its first data as complete right after its join.
         let is_stale = core.faults().has_lost_data() == self.region.store().dataset_origin().full;
