@@ -55,6 +55,8 @@ pub(super) fn advise(o: &Outlook<'_>) -> Advice {
     let timers = [
         p.awaits_retry().then_some(o.s.now + SERVED_WITHIN),
         p.report_at(),
+        // The slots of a shorter window are free again by then.
+        (p.is_polled() && p.view.window > REPORT_WITHIN).then_some(o.s.now + REPORT_WITHIN),
         Some(p.idle_at()),
         p.is_overloaded().then_some(o.stops_at),
     ];
@@ -244,18 +246,26 @@ impl<'a> Planner<'a> {
         if is_read { Tokens::ZERO } else { self.view.whole.percent(UNREPORTED_PERCENT) }
     }
 
-    /// The level below which a request may make a report due. The record's level rises as slots free, up to
-    /// all that the region holds.
+    /// The level below which a request may make a report due.
     fn reported_below(&self) -> Tokens {
-        let (o, tolerance) = (self.o, self.tolerance());
         match self.report_at() {
             Some(_) => Tokens::ZERO,
-            // With the higher mark, each request of a busy bucket would wake the lease loop.
-            None if tolerance.is_positive() && o.is_used_since_request() => {
-                self.view.level_on_record - tolerance
-            }
-            None => o.s.share.burst + self.view.leased - tolerance,
+            None if self.is_polled() => self.view.level_on_record - self.tolerance(),
+            None => self.held() - self.tolerance(),
         }
+    }
+
+    /// The record's level rises to this as slots free, with no event.
+    fn held(&self) -> Tokens {
+        self.o.s.share.burst + self.view.leased
+    }
+
+    /// Whether a timer follows the record's level, so that not each request of a busy bucket wakes the lease
+    /// loop.
+    fn is_polled(&self) -> bool {
+        let o = self.o;
+        let is_busy = o.is_used_since_request() && o.s.now < o.last_demand + REPORT_WITHIN;
+        is_busy && self.tolerance().is_positive() && self.view.level_on_record < self.held()
     }
 
     /// When the region must tell the pool what callers have done since its last lease request.

@@ -105,3 +105,26 @@ fn other_regions_learn_of_the_use_of_slots_that_have_freed() {
     idle(&mut sim, s(3));
     assert_eq!(sim.remaining(1), Some(9));
 }
+
+#[test]
+fn other_regions_miss_at_most_a_tenth_of_what_a_region_uses_alone() {
+    let mut cases = Cases::default();
+    for (seconds, used) in [(10, 20), (30, 50), (60, 20)] {
+        let (mut sim, gap) = (three(&log(100, seconds as u32)), s(seconds).mul_div(1, used));
+        let mut most = 0;
+        for number in 1..=5 * used {
+            let due = gap.mul_div(number, 1);
+            sim.play([(due, 0)], due + gap.percent(50));
+            if number > used {
+                most = most.max(sim.remaining(1).expect("an answer") as i64);
+            }
+        }
+        // A report takes up to 2 s.
+        let allowed = 100 - used + 10 + 2 * used / seconds + 1;
+        let asks = sim.lease_requests() as i64;
+        // Each report tells of a tenth or more. Three requests get the lease and fill the stock.
+        let is_met = most <= allowed && asks <= 5 * used / 10 + 3;
+        cases.check(is_met, format!("{used} of 100 in {seconds} s: up to {most} seem left, {asks} asks"));
+    }
+    cases.assert_all_met();
+}
