@@ -334,6 +334,9 @@ fn write_policies(
         return Ok(());
     }
     writeln!(out, "\nA bound is for one bucket, in all regions together. --details says more.")?;
+    if policies.iter().any(summary::denies_without_store) {
+        writeln!(out, "While Redis is down, limits deny unless their `on_store_failure` says otherwise.")?;
+    }
     if topology.known.is_none() {
         writeln!(
             out,

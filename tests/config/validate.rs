@@ -144,6 +144,7 @@ fn the_policies_of_when_things_fail_do_what_the_page_says() {
         assert_eq!((outcome, err.as_str()), (Outcome::Valid, ""), "{job}");
         assert!(out.contains(in_a_partition), "{out}");
         assert_eq!(out.contains("no Redis:  requests pass"), passes_without_redis, "{out}");
+        assert_eq!(out.contains("While Redis is down, limits deny"), !passes_without_redis, "{out}");
     }
 }
 

@@ -113,6 +113,12 @@ fn too_large(policy: &Policy, division: &Division) -> String {
     }
 }
 
+pub(super) fn denies_without_store(policy: &Policy) -> bool {
+    !matches!(policy.limit, Limit::Exempt | Limit::Unlimited)
+        && !policy.shadow
+        && without_store(policy).is_none()
+}
+
 /// What passes while Redis does not answer, if anything does.
 fn without_store(policy: &Policy) -> Option<&'static str> {
     match policy.on_store_failure {
