@@ -114,7 +114,7 @@ impl BorrowedBucket {
 
     /// Tells the limiter how many tokens the region could get.
     pub fn publish_pool_level(&self, pool: &Pool, raft_time: Micros, me: RegionId) {
-        self.demand.set_pool_level(pool.reach(self.demand.policy, self.demand.bucket, raft_time, me).level());
+        self.demand.set_reach(pool.reach(self.demand.policy, self.demand.bucket, raft_time, me));
     }
 
     pub fn is_window_over(&self, time: &ClusterTime) -> bool {

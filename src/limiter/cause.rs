@@ -69,14 +69,21 @@ impl Denial<'_> {
             return false;
         }
         let is_in_outage = core.pool().is_cut_off(pending) || local::pool_lacks_refill(core, &pending.policy);
+        let leased = result.cap - pending.shape().cap;
         match (pending.window(), is_in_outage) {
-            (Some(_), true) => cost <= outlook::quota_left(core, pending, result),
-            (Some(_), false) => {
-                outlook::reach(core, pending).is_some() && cost <= outlook::quota_left(core, pending, result)
+            // Nothing shows that the tokens are spent, and their lease has not come.
+            (Some(_), false) if outlook::quota_outside(core, pending, leased).is_none() => {
+                pending.has_waited && pending.lacks_lease
             }
+            (Some(_), _) => cost <= outlook::quota_left(core, pending, result),
             (None, true) => cost <= limit - (result.cap - result.level),
             (None, false) => self.known.is_some_and(|(reach, _)| {
-                reach.stranded().is_positive() && cost <= result.level + reach.level() + reach.stranded()
+                let moving = reach.moving(leased, outlook::last_request(pending));
+                // A grant repays the overdraft first.
+                let late =
+                    if pending.lacks_lease { moving - pending.policy.share.overdraft } else { Tokens::ZERO };
+                let away = reach.stranded() + late.or_zero();
+                away.is_positive() && cost <= result.level + reach.level() + away
             }),
         }
     }
@@ -143,3 +150,6 @@ impl Denial<'_> {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

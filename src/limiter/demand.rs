@@ -5,7 +5,7 @@
 
 use super::lock;
 use crate::clock;
-use crate::pool::LastRequest;
+use crate::pool::{LastRequest, Reach};
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::BucketId;
 use crate::quota::calendar::Window;
@@ -59,6 +59,7 @@ pub struct BucketDemand {
     pool_level: AtomicI64,
     /// Zero while `pool_level` is the guess that the entry began with.
     pool_level_at: AtomicI64,
+    allottable: Mutex<Option<Tokens>>,
     incoming: AtomicI64,
     refunded: AtomicI64,
     last_request: Mutex<LastRequest>,
@@ -231,6 +232,18 @@ impl BucketDemand {
     pub fn set_pool_level(&self, tokens: Tokens) {
         self.pool_level.store(tokens.0, Ordering::Relaxed);
         self.pool_level_at.store(clock::now().0, Ordering::Relaxed);
+    }
+
+    /// The largest allotment of a quota that the region could have, as the lease loop last read it. Unlike
+    /// the pool's level, it stays the same while tokens move between the pool and the store.
+    pub(super) fn allottable(&self) -> Option<Tokens> {
+        *lock(&self.allottable)
+    }
+
+    /// Keeps what requests need of the `reach` while the pool is busy.
+    pub fn set_reach(&self, reach: Reach) {
+        self.set_pool_level(reach.level());
+        *lock(&self.allottable) = Some(reach.counted() + reach.balance(reach.counted()));
     }
 
     /// [`Self::pool_level`], if it was set at most `age` ago.

@@ -49,12 +49,8 @@ pub(super) fn is_out_of_reach(core: &Core, pending: &PendingCharge<'_>, outcome:
 pub(super) fn quota_left(core: &Core, pending: &PendingCharge<'_>, result: &TakenCharge) -> Tokens {
     let share = pending.window().map_or(pending.policy.share, |window| pending.policy.share_in(window));
     let allotted = result.cap - share.cap();
-    let outside = match core.pool().known(pending.policy.id, pending.bucket()) {
-        Some((reach, _)) => {
-            let most = reach.beyond(allotted, LastRequest::default());
-            // Usage may tell what other regions have spent before their lease records do.
-            if pending.counter.is_some() { most.min(reach.balance(allotted)) } else { most }
-        }
+    let outside = match quota_outside(core, pending, allotted) {
+        Some(tokens) => tokens,
         None if !core.pool().is_replica() => {
             core.demand().get(pending.policy.id, &pending.bucket()).map_or(Tokens::ZERO, |d| d.pool_level())
         }
@@ -65,11 +61,21 @@ pub(super) fn quota_left(core: &Core, pending: &PendingCharge<'_>, result: &Take
     result.stored_level() - share.overdraft + outside
 }
 
-pub(super) fn reach(core: &Core, pending: &PendingCharge<'_>) -> Option<Reach> {
+/// The tokens of a quota outside a store that is `allotted` these, unless they must be guessed.
+pub(super) fn quota_outside(core: &Core, pending: &PendingCharge<'_>, allotted: Tokens) -> Option<Tokens> {
+    let Some((reach, _)) = core.pool().known(pending.policy.id, pending.bucket()) else {
+        return Some(core.demand().get(pending.policy.id, &pending.bucket())?.allottable()? - allotted);
+    };
+    let most = reach.beyond(allotted, LastRequest::default());
+    // Usage may tell what other regions have spent before their lease records do.
+    Some(if pending.counter.is_some() { most.min(reach.balance(allotted)) } else { most })
+}
+
+fn reach(core: &Core, pending: &PendingCharge<'_>) -> Option<Reach> {
     core.pool().reach(pending.policy.id, pending.bucket(), pending.demand.as_deref())
 }
 
-fn last_request(pending: &PendingCharge<'_>) -> LastRequest {
+pub(super) fn last_request(pending: &PendingCharge<'_>) -> LastRequest {
     pending.demand.as_ref().map(|demand| demand.last_request()).unwrap_or_default()
 }
 

@@ -88,9 +88,13 @@ impl Region {
 
     /// A region that knows the cluster time, as quotas need.
     pub fn with_time(policies: &[Policy]) -> Self {
-        let (region, wall) = (Self::new(policies), clock::wall());
-        region.core.time().set_anchor(Some(Anchor { wall, unpaused: wall, mono: clock::now() }));
-        region
+        Self::new(policies).knowing_time()
+    }
+
+    pub fn knowing_time(self) -> Self {
+        let wall = clock::wall();
+        self.core.time().set_anchor(Some(Anchor { wall, unpaused: wall, mono: clock::now() }));
+        self
     }
 
     /// A region whose store clock starts at `start`.

@@ -213,8 +213,13 @@ impl Reach {
     /// Burst that is on its way counts unless the region's `last` request shows that it has tokens.
     #[must_use]
     pub fn room(self, leased: Tokens, last: LastRequest) -> Tokens {
-        let moving_tokens = self.beyond(leased, last) - self.elsewhere;
-        self.room + (self.counted - leased - moving_tokens).or_zero()
+        self.room + (self.counted - leased - self.moving(leased, last)).or_zero()
+    }
+
+    /// The part of [`Self::beyond`] that is on its way.
+    #[must_use]
+    pub fn moving(self, leased: Tokens, last: LastRequest) -> Tokens {
+        self.beyond(leased, last) - self.elsewhere
     }
 
     /// The most tokens of a token bucket that are out of reach in regions that are not live.

@@ -1,0 +1,108 @@
+//! A cost of 600 on a limit of 1,000, of which the pool has granted 700.
+
+use crate::clock;
+use crate::limiter::Core;
+use crate::limiter::demand::BucketDemand;
+use crate::limiter::testing::{self, Region};
+use crate::pool::tests::fixtures::{A, B, apply, cluster, limit, rate_ops, renewal, request};
+use crate::pool::*;
+use crate::quota::amount::{Micros, Tokens};
+use crate::quota::bucket::BucketId;
+use crate::quota::limit::{Algorithm, Limit, Period, Quota, TokenBucket, Unit};
+use crate::quota::policy::{Mode, Policy};
+use crate::quota::verdict::Reason;
+use std::sync::Arc;
+
+const POLICY: u32 = 1;
+
+fn yearly(wait: Micros) -> Policy {
+    let quota = Quota { quota: 1_000, per: Period::Calendar(Unit::Year), algorithm: Algorithm::FixedWindow };
+    Policy { limit: Limit::Quota(quota), ..testing::policy("tenant", Mode::Strict, wait) }
+}
+
+/// An untouched pool, and the tenant's bucket in it.
+async fn founded(policy: Policy) -> (Pool, Arc<BucketDemand>) {
+    let probe = Region::with_time(&[Policy { wait: Micros::ZERO, ..policy.clone() }]);
+    probe.check("tenant", 600).await;
+    let mut pool = cluster(vec![limit(1, 1, 0), policy]);
+    let mut ops = vec![Op::RaiseFeatureLevel(FEATURE_LEVEL)];
+    ops.extend([A, B].map(|region| Op::NameDataset(NameDataset { region, nonce: 5, data: 1 })));
+    ops.extend([A, B].map(|region| Op::ReportClock(ClockReport { region, wall_clock: clock::wall() })));
+    ops.push(renewal(A, 5));
+    apply(&mut pool, 0, ops);
+    (pool, probe.core.demand().take_flagged().pop().expect("the bucket is flagged"))
+}
+
+/// `A` is the region of the tests, and has yet to install its allotment. `B` reports its own as spent.
+async fn allotted_to(region: RegionId) -> (Pool, BucketId) {
+    let (mut pool, demand) = founded(yearly(Micros::ZERO)).await;
+    let (bucket, start) = (demand.bucket, demand.window.unwrap().start);
+    let (tokens, seen) = (Tokens::whole(700), Stamp { term: 1, raft_time: pool.raft_time() });
+    let plain =
+        |seq| LeaseRequest { policy: POLICY, bucket, seen, want: Tokens::ZERO, ..request(region, seq) };
+    let spent = (region == B).then(|| LeaseRequest { held_burst: tokens, ..plain(2) });
+    for request in [LeaseRequest { want: tokens, shortfall: tokens, ..plain(1) }].into_iter().chain(spent) {
+        apply(&mut pool, 0, vec![Op::RequestAllotment(WindowLeaseRequest { start, request })]);
+    }
+    assert_eq!(pool.allotment(bucket, region, 1), Some(tokens));
+    (pool, bucket)
+}
+
+/// A member of `A`. Without a `pool`, that is applying an entry.
+fn member(pool: Option<Pool>, policy: Policy) -> Region {
+    let wire =
+        |core: Core| core.with_pool(move |read| pool.iter().for_each(|pool| read(pool, pool.raft_time(), A)));
+    Region::wired(&[policy], Micros::ZERO, wire).knowing_time()
+}
+
+async fn reason(region: &Region) -> Reason {
+    let denied = region.check("tenant", 600).await.limits.remove(0);
+    assert!(denied.reason == Reason::OverLimit || denied.retry_after.unwrap() <= Micros::seconds(60));
+    denied.reason
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_member_counts_an_allotment_on_its_way_while_its_pool_is_busy() {
+    for (region, expected) in [(A, Reason::NoLease), (B, Reason::OverLimit)] {
+        let ((pool, bucket), member) = (allotted_to(region).await, member(None, yearly(Micros::ZERO)));
+        member.check("tenant", 600).await;
+        let demand = member.core.demand().get(POLICY, &bucket).unwrap();
+        demand.set_reach(pool.reach(POLICY, bucket, pool.raft_time(), A));
+        for has_timed_out in [false, true] {
+            demand.set_partitioned(has_timed_out);
+            assert_eq!(reason(&member).await, expected);
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_wait_that_times_out_beside_a_busy_pool_lacks_its_lease() {
+    let member = member(None, yearly(Micros::seconds(1)));
+    let grant = async { member.core.demand().take_flagged()[0].set_pool_level(Tokens::whole(250)) };
+    assert_eq!(tokio::join!(biased; reason(&member), grant).0, Reason::NoLease);
+}
+
+#[tokio::test]
+async fn a_replica_counts_an_allotment_on_its_way_although_its_news_is_old() {
+    for (region, expected) in [(A, Reason::NoLease), (B, Reason::OverLimit)] {
+        let (pool, bucket) = allotted_to(region).await;
+        let replica =
+            Region::wired(&[yearly(Micros::millis(300))], Micros::ZERO, Core::for_replica).knowing_time();
+        let reach = pool.reach(POLICY, bucket, pool.raft_time(), A);
+        let news = [(bucket, reach.level(), Some(reach), false)];
+        replica.core.pool().remote().unwrap().set_levels(news.into_iter());
+        assert_eq!(reason(&replica).await, expected);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_token_bucket_counts_a_grant_that_came_too_late() {
+    let limit = Limit::TokenBucket(TokenBucket { amount: 1, per: Unit::Minute, burst: 1_000 });
+    let policy = Policy { limit, ..yearly(Micros::seconds(1)) };
+    let ((mut pool, demand), tokens) = (founded(policy.clone()).await, Tokens::whole(700));
+    let (bucket, want, shortfall) = (demand.bucket, tokens, tokens);
+    let ops = rate_ops(&pool, LeaseRequest { policy: POLICY, bucket, want, shortfall, ..request(A, 1) });
+    apply(&mut pool, 0, ops);
+    assert!(pool.reach(POLICY, bucket, pool.raft_time(), A).level() < Tokens::whole(300));
+    assert_eq!(reason(&member(Some(pool), policy)).await, Reason::NoLease);
+}
