@@ -4,11 +4,12 @@
 
 use crate::cluster::Regions;
 use crate::limitador::Limitador;
-use crate::median;
 use crate::support::daemon::{Daemon, Settings, binary, quorate};
 use crate::support::redis::Redis;
+use crate::{median, range};
 use futures::future::join_all;
 use serde_json::Value;
+use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -38,7 +39,6 @@ const CUSTOMERS: u32 = 5_000;
 const CONNECTIONS: u32 = 64;
 /// Of each connection, in a round.
 const REQUESTS: u32 = 250;
-/// After one that makes the buckets.
 const ROUNDS: usize = 5;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -95,6 +95,7 @@ pub async fn compare() {
     for (case, name) in CASES {
         rows.extend(sites.iter().filter(|site| site.serves(case)).map(|site| (case, name, site, Vec::new())));
     }
+    // The first round only makes the buckets.
     for _ in 0..=ROUNDS {
         for (case, _, site, rounds) in &mut rows {
             rounds.push(site.measure(*case).await);
@@ -109,17 +110,28 @@ pub async fn compare() {
 
 /// The tail after a flood that is the same for all sites, and after the largest that each can take.
 pub async fn flood() {
-    println!("| site | requests of the flood | p50, p99 at 2,000/s after it |\n| --- | --- | --- |");
-    for pace in [" --rate 5000", ""] {
-        // Each site stops after its turn, so that its keys do not expire in another's.
-        for site in single_sites().await {
-            site.check_limits().await;
-            let flood = site.load_grpc(&format!("--domain flood --keys 1000000 --duration 8s{pace}")).await;
-            let after =
-                site.load_grpc("--domain flood --keys 1000000 --duration 20s --rate 2000 --seed 2").await;
-            let [p50, p99] = ["p50", "p99"].map(|at| number(&after["latency_us"][at]) / 1e3);
-            println!("| {} | {} | {p50:.2}, {p99:.2} ms |", site.name, flood["decided"]);
+    let mut rows = BTreeMap::<_, Vec<_>>::new();
+    for _ in 0..ROUNDS {
+        for (load, pace) in [("5,000 new keys a second", " --rate 5000"), ("full load", "")] {
+            // Each site stops after its turn, so that its keys do not expire in another's.
+            for site in single_sites().await {
+                site.check_limits().await;
+                let flood =
+                    site.load_grpc(&format!("--domain flood --keys 1000000 --duration 8s{pace}")).await;
+                let after =
+                    site.load_grpc("--domain flood --keys 1000000 --duration 20s --rate 2000 --seed 2").await;
+                let [p50, p99] = ["p50", "p99"].map(|at| number(&after["latency_us"][at]) / 1e3);
+                rows.entry((load, site.name)).or_default().push([number(&flood["decided"]), p50, p99]);
+            }
         }
+    }
+    println!(
+        "| flood | site | its requests | p50, p99 (range) at 2,000/s after it |\n| --- | --- | --- | --- |"
+    );
+    for ((load, site), rounds) in rows {
+        let [requests, p50, p99] = [0, 1, 2].map(|at| median(rounds.iter().map(|round| round[at])));
+        let (least, most) = range(rounds.iter().map(|round| round[2]));
+        println!("| {load} | {site} | {requests:.0} | {p50:.2}, {p99:.2} ({least:.2} to {most:.2}) ms |");
     }
 }
 

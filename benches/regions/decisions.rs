@@ -8,7 +8,7 @@ use crate::limitador::Limitador;
 use crate::support::client::Grpc;
 use crate::support::daemon::{Daemon, quorate};
 use crate::support::redis::Redis;
-use crate::{median, mib};
+use crate::{median, mib, range};
 use rustix::process::Pid;
 use serde_json::Value;
 use std::net::SocketAddr;
@@ -98,7 +98,7 @@ fn print_table(load: &str, services: &[Service], all: &[Vec<Round>]) {
         let middle = |figure: fn(&Round) -> f64| median(rounds.iter().map(figure));
         let sum = |figure: fn(&Round) -> f64| rounds.iter().map(figure).sum::<f64>();
         let rates = rounds.iter().map(|r| r.per_second);
-        let (least, most) = (rates.clone().fold(f64::MAX, f64::min), rates.fold(0.0, f64::max));
+        let (least, most) = range(rates);
         let decisions = sum(|r| r.counts.decisions);
         let if_counted = |cell: String| if decisions > 0.0 { cell } else { String::new() };
         let cells = [
