@@ -14,7 +14,7 @@ use super::network::wire::{
 use super::node::RaftNode;
 use super::propose::propose_once;
 use super::task::blocking;
-use super::types::{AppendRequest, TypeConfig};
+use super::types::{AppendReply, AppendRequest, TypeConfig};
 use super::watermarks;
 use crate::telemetry::repeats::REFUSAL_EVENT;
 use crate::telemetry::trace;
@@ -27,7 +27,8 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::post;
 use futures::{Stream, StreamExt};
 use http::{HeaderMap, StatusCode};
-use openraft::raft::{AppendEntriesResponse, TransferLeaderRequest};
+use openraft::async_runtime::watch::WatchReceiver as _;
+use openraft::raft::{TransferLeaderRequest, VoteRequest};
 use openraft::storage::Snapshot;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -205,19 +206,20 @@ async fn query(State(node): State<Arc<RaftNode>>, body: Body) -> Result<Bytes, R
 }
 
 async fn vote(State(node): State<Arc<RaftNode>>, body: Body) -> Result<Bytes, RouteError> {
-    let request: wire::VoteCall = read_request(body, CALL_BYTES_MAX).await?;
+    let request = read_vote(&node, body).await?;
     let _call = begin_call(&node)?;
-    encode_reply(&wire::VoteReply::from(
-        node.raft.vote(request.into()).await.map_err(|_| RouteError::Stopped)?,
-    ))
+    encode_reply(&wire::VoteReply::from(node.raft.vote(request).await.map_err(|_| RouteError::Stopped)?))
 }
 
 async fn pre_vote(State(node): State<Arc<RaftNode>>, body: Body) -> Result<Bytes, RouteError> {
-    let request: wire::VoteCall = read_request(body, CALL_BYTES_MAX).await?;
+    let request = read_vote(&node, body).await?;
     let _call = begin_call(&node)?;
-    encode_reply(&wire::VoteReply::from(
-        node.raft.pre_vote(request.into()).await.map_err(|_| RouteError::Stopped)?,
-    ))
+    encode_reply(&wire::VoteReply::from(node.raft.pre_vote(request).await.map_err(|_| RouteError::Stopped)?))
+}
+
+async fn read_vote(node: &RaftNode, body: Body) -> Result<VoteRequest<TypeConfig>, RouteError> {
+    let call: wire::VoteCall = read_request(body, CALL_BYTES_MAX).await?;
+    Ok(call.for_voter(node.raft.server_metrics().borrow_watched().vote))
 }
 
 async fn append(State(node): State<Arc<RaftNode>>, body: Body) -> Result<Bytes, RouteError> {
@@ -225,10 +227,11 @@ async fn append(State(node): State<Arc<RaftNode>>, body: Body) -> Result<Bytes, 
     let _call = begin_call(&node)?;
     node.leader_contact.record();
     let is_heartbeat = request.entries.is_empty();
-    let reply = node.raft.append_entries(request).await.map_err(|_| RouteError::Stopped)?;
+    let reply: wire::HeartbeatReply =
+        node.raft.append_entries(request).await.map_err(|_| RouteError::Stopped)?.into();
     // A heartbeat names an entry that this node has acknowledged. This also works with a leader that is too
     // old to send watermarks.
-    if is_heartbeat && matches!(reply, AppendEntriesResponse::Conflict) {
+    if is_heartbeat && matches!(reply, wire::HeartbeatReply::Conflict) {
         node.client.watermarks.mark_old_copy();
         return Err(RouteError::Suspended);
     }
@@ -256,7 +259,9 @@ async fn append_stream(State(node): State<Arc<RaftNode>>, body: Body) -> Result<
     let replies = node.raft.stream_append(batches).map(move |reply| {
         let _call = &call;
         match reply {
-            Ok(reply) => frames::encode(&reply).map_err(std::io::Error::other),
+            Ok(reply) => {
+                frames::encode::<AppendReply>(&reply.map_err(Into::into)).map_err(std::io::Error::other)
+            }
             Err(stopped) => Err(std::io::Error::other(stopped)),
         }
     });

@@ -8,10 +8,10 @@ use super::local_pool::LocalPool;
 use super::observer::Observer;
 use super::snapshot::{SnapshotDir, SnapshotFile};
 use super::task::{blocking, in_background};
-use super::types::{LeaderId, LogId, Membership, PeerNode, Response, SnapshotMeta, TypeConfig, leadership};
+use super::types::{LogId, Membership, Response, Snapshot, SnapshotMeta, TypeConfig, leadership};
 use crate::pool::Pool;
 use futures::{Stream, TryStreamExt};
-use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine, Snapshot};
+use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend};
 use std::io;
 use std::sync::Arc;
@@ -188,13 +188,13 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         Ok(())
     }
 
-    async fn get_current_snapshot(&mut self) -> io::Result<Option<CompleteSnapshot>> {
+    async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
         let snapshots = Arc::clone(&self.snapshots);
         blocking(move || {
             for path in snapshots.list()? {
                 let snapshot = snapshots.get(&path)?;
                 match snapshot.decode() {
-                    Ok((meta, _)) => return Ok(Some(CompleteSnapshot { meta, snapshot })),
+                    Ok((meta, _)) => return Ok(Some(Snapshot { meta, snapshot })),
                     Err(error) => {
                         tracing::error!(fault = %error, path = %path.display(), "cannot read a snapshot")
                     }
@@ -205,8 +205,6 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         .await?
     }
 }
-
-type CompleteSnapshot = Snapshot<LeaderId, u64, PeerNode, SnapshotFile>;
 
 /// Writes a snapshot from a copy of the pool, so that applying entries can continue.
 #[derive(Debug)]
@@ -220,13 +218,13 @@ pub struct SnapshotBuilder {
 impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
     type SnapshotData = SnapshotFile;
 
-    async fn build_snapshot(&mut self) -> io::Result<CompleteSnapshot> {
+    async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
         let write = || {
             let (meta, pool, snapshots) =
                 (self.meta.clone(), Arc::clone(&self.pool), Arc::clone(&self.snapshots));
             in_background(move || {
                 let snapshot = snapshots.write(&meta, &pool)?;
-                Ok(CompleteSnapshot { meta, snapshot })
+                Ok(Snapshot { meta, snapshot })
             })
         };
         self.disk.retry_snapshot(write).await
@@ -240,6 +238,7 @@ mod tests {
     use crate::quota::amount::Micros;
     use crate::raft::log::LogStore;
     use crate::raft::observer::NoObserver;
+    use crate::raft::types::LeaderId;
     use crate::raft::types::{Command, LogEntry};
     use openraft::testing::log::{StoreBuilder, Suite};
     use openraft::{StorageError, entry::RaftEntry};

@@ -1,22 +1,21 @@
 //! Derives Raft's timeouts from R, the longest round trip between regions.
 //!
-//! openraft 0.10.0-alpha.37 behaves as follows (`core/raft_core.rs`, `engine/engine_impl.rs`,
-//! `core/heartbeat/worker.rs`):
+//! openraft 0.10.2 behaves as follows:
 //!
-//! - The leader ticks every 13/64 of `heartbeat_interval`, and sends heartbeats at the first tick after the
-//!   interval. Each heartbeat times out after one interval, so the interval must be well above R.
+//! - The leader sends heartbeats every `heartbeat_interval`. Each times out after one interval, so the
+//!   interval must be well above R.
 //! - The leader accepts writes while a quorum has acknowledged a message *sent* within
 //!   `election_timeout_max`. This is the leader lease. On an idle leader, that message is up to R +
-//!   interval + tick old.
+//!   interval old.
 //! - A follower grants no vote within `election_timeout_max` of hearing from the leader. It campaigns a
 //!   random `election_timeout_min..max` after that. The pre-vote, the vote and the new term's first entry
 //!   take one round trip each.
 //!
-//! We set interval = 2R (so tick = 0.4R), min = 2.5R and max = 5R. The leader lease lasts 5R, and heartbeats
-//! need 3.4R, or 3.6R with 20% jitter.
+//! We set interval = 2R, min = 2.5R and max = 5R. The leader lease lasts 5R, and heartbeats
+//! need 3R, or 3.2R with 20% jitter.
 //!
-//! A follower campaigns 7.5R to 10.4R after the last heartbeat, and serves as leader 3R later. Failover thus
-//! takes at most 13.4R, or 3.4 s at R = 250 ms. Simultaneous candidates do not split the vote: see
+//! A follower campaigns 7.5R to 10R after the last heartbeat, and serves as leader 3R later. Failover thus
+//! takes at most 13R, or 3.25 s at R = 250 ms. Simultaneous candidates do not split the vote: see
 //! `types::TypeConfig`.
 
 use super::config::LogLimits;
@@ -135,16 +134,15 @@ mod tests {
             let timing = Timing::new(rtt);
             let config = timing.config("c", LogLimits::default()).validate().unwrap();
             let jittered_rtt = timing.rtt * 6 / 5;
-            let tick = timing.heartbeat_interval() * 13 / 64;
             assert!(jittered_rtt < timing.heartbeat_interval() * 3 / 4, "a heartbeat comes back in time");
             assert!(
-                jittered_rtt + timing.heartbeat_interval() + tick < timing.election_max(),
+                jittered_rtt + timing.heartbeat_interval() < timing.election_max(),
                 "an idle leader keeps its lease"
             );
             assert!(config.election_timeout_min < config.election_timeout_max);
         }
         let timing = Timing::new(Duration::from_millis(250));
-        let campaign_after = timing.election_max() * 2 + timing.heartbeat_interval() * 13 / 64;
+        let campaign_after = timing.election_max() * 2;
         assert!(campaign_after + timing.rtt * 3 < Duration::from_secs(4), "a new leader serves in time");
     }
 }

@@ -37,7 +37,10 @@ pub(super) type LogEntry = openraft::type_config::alias::EntryOf<TypeConfig>;
 pub(super) type Payload = openraft::type_config::alias::EntryPayloadOf<TypeConfig>;
 pub(super) type Membership = openraft::type_config::alias::StoredMembershipOf<TypeConfig>;
 pub(super) type SnapshotMeta = openraft::type_config::alias::SnapshotMetaOf<TypeConfig>;
+pub(super) type Snapshot =
+    openraft::type_config::alias::SnapshotOf<TypeConfig, super::snapshot::SnapshotFile>;
 pub(super) type AppendRequest = openraft::raft::AppendEntriesRequest<TypeConfig>;
+/// Without openraft's hint on a conflict, which the peer protocol does not carry.
 pub(super) type AppendReply = openraft::raft::StreamAppendResult<TypeConfig>;
 
 /// A number that grows with every leader, even when openraft elects two in one term.

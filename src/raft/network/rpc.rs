@@ -7,16 +7,14 @@ use super::peers::Peer;
 use super::wire::{self, SnapshotHead, path};
 use crate::raft::snapshot::SnapshotFile;
 use crate::raft::task::blocking;
-use crate::raft::types::{AppendReply, AppendRequest, LeaderId, PeerNode, TypeConfig, Vote};
+use crate::raft::types::{AppendRequest, PeerNode, Snapshot, TypeConfig, Vote};
 use bytes::Bytes;
 use futures::{Stream, StreamExt};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
 use openraft::network::{RPCOption, RPCTypes, RaftNetworkFactory, RaftNetworkV2, stream_append_sequential};
 use openraft::raft::{
-    AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse, VoteRequest,
-    VoteResponse,
+    AppendResult, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
-use openraft::storage::Snapshot;
 use openraft::{OptionalSend, base::BoxFuture, base::BoxStream};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -39,7 +37,7 @@ impl RaftNetworkFactory<TypeConfig> for Client {
 }
 
 /// A follower's replies to a stream of appends.
-type Replies<'s> = BoxStream<'s, Result<AppendReply, RPCError<TypeConfig>>>;
+type Replies<'s> = BoxStream<'s, Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>>;
 
 /// openraft's connection to one peer.
 #[derive(Debug)]
@@ -119,19 +117,20 @@ impl RaftNetworkV2<TypeConfig> for PeerRpc {
         &mut self,
         request: AppendRequest,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.call(RPCTypes::AppendEntries, path::APPEND, &request, option.hard_ttl()).await
+    ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
+        let reply: wire::HeartbeatReply =
+            self.call(RPCTypes::AppendEntries, path::APPEND, &request, option.hard_ttl()).await?;
+        reply.answering(&request).ok_or_else(|| NetworkError::from_string("a conflict with no entry").into())
     }
 
     fn stream_append<'s, S>(
         &'s mut self,
         input: S,
         option: RPCOption,
-    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<AppendReply, RPCError<TypeConfig>>>, RPCError<TypeConfig>>>
+    ) -> BoxFuture<'s, Result<Replies<'s>, RPCError<TypeConfig>>>
     where
         S: Stream<Item = AppendRequest> + OptionalSend + Unpin + 'static,
     {
-        let input = until_outdated(input);
         if self.heartbeats {
             return self.heartbeat(input, option);
         }
@@ -141,7 +140,8 @@ impl RaftNetworkV2<TypeConfig> for PeerRpc {
             let timeout = this.client.timing.append_timeout();
             let rpc_error = move |error| this.rpc_error(RPCTypes::AppendEntries, timeout, error);
             let replies = append::open(&this.client, &peer, input).await.map_err(&rpc_error)?;
-            let replies: BoxStream<'s, _> = Box::pin(replies.map(move |reply| reply.map_err(&rpc_error)));
+            let replies: Replies<'s> =
+                Box::pin(replies.map(move |reply| Ok(reply.map_err(&rpc_error)?.map_err(Into::into))));
             Ok(replies)
         })
     }
@@ -167,7 +167,7 @@ impl RaftNetworkV2<TypeConfig> for PeerRpc {
     async fn full_snapshot(
         &mut self,
         vote: Vote,
-        snapshot: Snapshot<LeaderId, u64, PeerNode, SnapshotFile>,
+        snapshot: Snapshot,
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
@@ -221,40 +221,4 @@ fn chunks(file: SnapshotFile) -> impl Stream<Item = std::io::Result<Bytes>> + Se
             Ok((!chunk.is_empty()).then_some((chunk, next)))
         }
     })
-}
-
-/// Ends a leader's requests at the first that carries the commit of a later leader.
-///
-/// openraft checks that it still leads and then reads the commit, and another thread can lose and regain the
-/// leadership in between. A follower would then commit entries that have since been replaced. Any committed
-/// entry of this or an earlier leader is in this leader's log, so other requests are safe.
-fn until_outdated(
-    requests: impl Stream<Item = AppendRequest> + Unpin,
-) -> impl Stream<Item = AppendRequest> + Unpin {
-    requests.take_while(|request| {
-        std::future::ready(
-            request.leader_commit.is_none_or(|commit| commit.leader_id <= request.vote.leader_id),
-        )
-    })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::raft::types::LogId;
-
-    #[tokio::test]
-    async fn no_request_carries_the_commit_of_a_later_leader() {
-        let request = |committed_by: Option<(u64, u64)>| AppendRequest {
-            vote: Vote { leader_id: LeaderId { term: 2, node_id: 2 }, committed: true },
-            prev_log_id: None,
-            entries: Vec::new(),
-            leader_commit: committed_by
-                .map(|(term, node_id)| LogId { leader_id: LeaderId { term, node_id }, index: 9 }),
-        };
-        for later in [(4, 2), (2, 3)] {
-            let requests = [None, Some((1, 3)), Some((2, 2)), Some(later), None].map(request);
-            assert_eq!(until_outdated(futures::stream::iter(requests)).count().await, 3);
-        }
-    }
 }

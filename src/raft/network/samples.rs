@@ -29,9 +29,7 @@ use crate::raft::types::{
     AppendReply, AppendRequest, Command, LeaderId, LogId, PeerNode, SnapshotMeta, TypeConfig, Vote,
 };
 use openraft::entry::RaftEntry as _;
-use openraft::raft::{
-    AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
-};
+use openraft::raft::{SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse};
 use openraft::{EntryPayload, Membership};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -69,10 +67,10 @@ fn raft_messages_match_their_samples() {
 
     samples.check("append", &append(vote));
     samples.check("heartbeat", &AppendRequest { entries: vec![], ..append(vote) });
-    samples.check("heartbeat-reply", &AppendEntriesResponse::<TypeConfig>::Success);
-    samples.check("heartbeat-reply-partial", &AppendEntriesResponse::<TypeConfig>::PartialSuccess(log_id(4)));
-    samples.check("heartbeat-reply-conflict", &AppendEntriesResponse::<TypeConfig>::Conflict);
-    samples.check("heartbeat-reply-vote", &AppendEntriesResponse::<TypeConfig>::HigherVote(vote));
+    samples.check("heartbeat-reply", &super::wire::HeartbeatReply::Success);
+    samples.check("heartbeat-reply-partial", &super::wire::HeartbeatReply::PartialSuccess(log_id(4)));
+    samples.check("heartbeat-reply-conflict", &super::wire::HeartbeatReply::Conflict);
+    samples.check("heartbeat-reply-vote", &super::wire::HeartbeatReply::HigherVote(vote));
     samples.check::<AppendReply>("append-reply", &Ok(log_id(12)));
     let conflict = openraft::raft::StreamAppendError::Conflict;
     samples.check::<AppendReply>("append-reply-conflict", &Err(conflict(log_id(12).unwrap())));
@@ -111,6 +109,7 @@ fn proposals_match_their_samples() {
     samples.check("propose-kept-lease", &propose(kept_lease()));
     samples.check("propose-slots", &propose(slots()));
     samples.check("propose-turns", &propose(turns()));
+    samples.check("propose-tokens", &propose(tokens()));
     let order = ResetNote::of_order("fail-open of `p` was ended".into(), ChangeNote::default());
     samples.check("propose-order", &propose(vec![Op::NoteOrder(Box::new(order))]));
     let ack = AckKept { region: RegionId(1), epoch: 2, reductions: 3, reached: Micros::seconds(4) };

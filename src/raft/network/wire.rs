@@ -4,9 +4,9 @@ use crate::pool::{Applied, Op};
 use crate::quota::policy::RegionName;
 use crate::raft::error::{MemberError, ProposeError};
 use crate::raft::log;
-use crate::raft::types::{ENTRY_BYTES_MAX, LogId, SnapshotMeta, TypeConfig, Vote};
+use crate::raft::types::{AppendRequest, ENTRY_BYTES_MAX, LogId, SnapshotMeta, TypeConfig, Vote};
 use bytes::Bytes;
-use openraft::raft::{VoteRequest, VoteResponse};
+use openraft::raft::{AppendError, AppendResult, VoteRequest, VoteResponse};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -163,14 +163,17 @@ pub(crate) struct VoteReply {
 }
 
 impl From<VoteRequest<TypeConfig>> for VoteCall {
-    fn from(VoteRequest { vote, last_log_id, leadership_transfer }: VoteRequest<TypeConfig>) -> Self {
-        Self { vote, last_log_id, leadership_transfer }
+    fn from(VoteRequest { vote, last_log_id, leadership_transfer_from }: VoteRequest<TypeConfig>) -> Self {
+        Self { vote, last_log_id, leadership_transfer: leadership_transfer_from.is_some() }
     }
 }
 
-impl From<VoteCall> for VoteRequest<TypeConfig> {
-    fn from(VoteCall { vote, last_log_id, leadership_transfer }: VoteCall) -> Self {
-        Self { vote, last_log_id, leadership_transfer }
+impl VoteCall {
+    /// The call does not say which leader has asked, so a voter takes it for the one that it `follows`. At
+    /// worst a late call causes an election: nothing here reads by the leader's lease.
+    pub fn for_voter(self, follows: Vote) -> VoteRequest<TypeConfig> {
+        let Self { vote, last_log_id, leadership_transfer } = self;
+        VoteRequest { vote, last_log_id, leadership_transfer_from: leadership_transfer.then_some(follows) }
     }
 }
 
@@ -183,6 +186,37 @@ impl From<VoteResponse<TypeConfig>> for VoteReply {
 impl From<VoteReply> for VoteResponse<TypeConfig> {
     fn from(VoteReply { vote, vote_granted, last_log_id }: VoteReply) -> Self {
         Self { vote, vote_granted, last_log_id }
+    }
+}
+
+/// The reply to a single append, which only heartbeats use.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) enum HeartbeatReply {
+    Success,
+    PartialSuccess(Option<LogId>),
+    Conflict,
+    HigherVote(Vote),
+}
+
+impl From<AppendResult<TypeConfig>> for HeartbeatReply {
+    fn from(result: AppendResult<TypeConfig>) -> Self {
+        match result {
+            Ok(_) => Self::Success,
+            Err(AppendError::Conflict { .. }) => Self::Conflict,
+            Err(AppendError::HigherVote(vote)) => Self::HigherVote(vote),
+        }
+    }
+}
+
+impl HeartbeatReply {
+    /// `None` for a conflict with a request that names no entry to conflict with.
+    pub fn answering(self, request: &AppendRequest) -> Option<AppendResult<TypeConfig>> {
+        Some(match self {
+            Self::Success => Ok(request.last_log_id()),
+            Self::PartialSuccess(matching) => Ok(matching),
+            Self::Conflict => Err(AppendError::Conflict { log_id: request.prev_log_id?, hint: None }),
+            Self::HigherVote(vote) => Err(AppendError::HigherVote(vote)),
+        })
     }
 }
 
