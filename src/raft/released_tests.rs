@@ -34,18 +34,25 @@ async fn logs_of_0_3_0_give_the_pool_that_it_computed() {
     replay_release("0.3.0", 22..34).await;
 }
 
+#[tokio::test]
+async fn logs_of_0_4_0_give_the_pool_that_it_computed() {
+    replay_release("0.4.0", 34..42).await;
+}
+
 /// `added` numbers the variants of `Op` that the release added.
 async fn replay_release(version: &str, added: Range<u8>) {
     let (mut recorded, mut compared) = (BTreeSet::new(), 0);
-    for recording in ["busy", "stopped"] {
+    let restored = (version >= "0.4.0").then_some("restored");
+    for recording in ["busy", "stopped"].into_iter().chain(restored) {
         let name = format!("tests/released/{version}/{recording}.tar.xz");
         let folder = tempfile::tempdir().unwrap();
         let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join(&name);
         let unpacked = Command::new("tar").arg("-xJf").arg(archive).current_dir(&folder).status().unwrap();
         assert!(unpacked.success(), "{name}");
-        let log = read_log(&folder.path().join("a/log")).await;
+        let (start, pool) = first_pool(&folder.path().join("first-pool"));
+        let log = read_log(&folder.path().join("a/log"), start).await;
         let snapshots = read_snapshots(&folder.path().join("snapshots"));
-        replay(&name, &log, &snapshots);
+        replay(&name, pool, &log, &snapshots);
         let ops = log.iter().flat_map(|logged| &logged.entry.ops);
         recorded.extend(ops.map(|op| postcard::to_stdvec(op).unwrap()[0]));
         compared += snapshots.len();
@@ -55,9 +62,17 @@ async fn replay_release(version: &str, added: Range<u8>) {
     assert!(compared > 300, "only {compared} snapshots");
 }
 
-fn replay(name: &str, log: &[LoggedEntry], snapshots: &[SavedPool]) {
-    let (mut pool, mut index) = (Pool::default(), 0);
-    let mut log = log.iter().peekable();
+/// The index of a log's first entry, and the pool before it. Only a restored cluster has a `snapshot` of that.
+fn first_pool(snapshot: &Path) -> (u64, Pool) {
+    if !snapshot.exists() {
+        return (0, Pool::default());
+    }
+    let (meta, pool) = snapshot::decode(&std::fs::read(snapshot).unwrap()).unwrap();
+    (meta.last_log_id.unwrap().index + 1, pool)
+}
+
+fn replay(name: &str, mut pool: Pool, log: &[LoggedEntry], snapshots: &[SavedPool]) {
+    let (mut log, mut index) = (log.iter().peekable(), 0);
     for saved in snapshots {
         let (expected, agreed_at) = (saved.pool(), index);
         // A daemon reads the header's index before the pool, which may be a few entries further.
@@ -81,9 +96,9 @@ fn replay(name: &str, log: &[LoggedEntry], snapshots: &[SavedPool]) {
     }
 }
 
-async fn read_log(folder: &Path) -> Vec<LoggedEntry> {
-    let entries = LogStore::open(folder).unwrap().try_get_log_entries(0..u64::MAX).await.unwrap();
-    assert_eq!(entries[0].log_id.index, 0, "the log must not be compacted");
+async fn read_log(folder: &Path, start: u64) -> Vec<LoggedEntry> {
+    let entries = LogStore::open(folder).unwrap().try_get_log_entries(start..u64::MAX).await.unwrap();
+    assert_eq!(entries[0].log_id.index, start, "the log must not be compacted");
     let normal = entries.into_iter().filter_map(|logged| {
         let EntryPayload::Normal(command) = logged.payload else { return None };
         let (index, term) = (logged.log_id.index, leadership(&logged.log_id.leader_id));

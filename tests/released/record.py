@@ -69,6 +69,21 @@ SINCE_0_3 = {
     "credit": f"limit: {{ quota: 0, per: never }}, mode: strict, {SOLD}",
     "overridden": "limit: { quota: 100, per: day }, mode: strict, limit_override: global",
 }
+SINCE_0_4 = {
+    "kept": "limit: { rate: 20/s, burst: 40 }, mode: strict, on_partition: keep",
+    "kept-window": "limit: { quota: 200, per: 5s }, mode: strict, on_partition: keep",
+    "slots": "limit: { quota: 60, per: 10s, algorithm: sliding_window }, mode: strict, on_partition: keep",
+    "logins": "limit: { quota: 5, per: 20s, algorithm: sliding_log }, mode: approximate, max_overshoot: 20%, "
+    "on_partition: local",
+    "served": "limit: { quota: 900, per: day }, mode: approximate, max_overshoot: 5%, on_partition: local, "
+    "on_store_failure: allow_and_count",
+    "turns": "limit: { rate: 10/s, burst: 10 }, mode: strict",
+}
+LOWERED_SINCE_0_4 = {
+    "kept": "limit: { rate: 8/s, burst: 16 }, mode: strict, on_partition: keep",
+    "kept-window": "limit: { quota: 60, per: 5s }, mode: strict, on_partition: keep",
+    "slots": "limit: { quota: 30, per: 10s, algorithm: sliding_window }, mode: strict, reserve: 20%",
+}
 
 # None of these gains a whole token within an hour.
 QUIET = {
@@ -84,6 +99,11 @@ QUIET_SINCE_0_3 = {
     "plan": f"limit: {{ quota: 100, per: year }}, plans: {{ pro: {{ quota: 1000 }} }}, mode: strict, {SOLD}",
     "plan-split": f"limit: {{ quota: 200, per: year }}, plans: {{ pro: {{ quota: 1000 }} }}, mode: split, {SOLD}",
     "credit": f"limit: {{ quota: 0, per: never }}, mode: strict, {SOLD}",
+}
+QUIET_SINCE_0_4 = {
+    "kept": "limit: { rate: 2/d, burst: 40 }, mode: strict, reserve: 30%, on_partition: keep",
+    "slots-log": "limit: { quota: 40, per: day, algorithm: sliding_log }, mode: strict, reserve: 30%",
+    "slots-window": "limit: { quota: 40, per: 300d, algorithm: sliding_window }, mode: strict, reserve: 30%",
 }
 
 
@@ -354,6 +374,31 @@ def has_customers(version: str) -> bool:
     return version not in ("0.1.0", "0.2.0")
 
 
+def serves_through_faults(version: str) -> bool:
+    return has_customers(version) and version != "0.3.0"
+
+
+def subscriber(region: Region) -> Step:
+    """Requests for the policies with slots, kept parts or a choice for faults, some of which are refunded."""
+
+    def step() -> float:
+        policy = random.choice([name for name in SINCE_0_4 if name != "turns"])
+        region.post("/v1/check", policy, random.choice(["hot", "hot", region.name]), random.choice([1, 1, 2, 9, -1]))
+        return random.choice([0.05, 0.2])
+
+    return step
+
+
+def worker(region: Region) -> Step:
+    """Insists on a cost that only one region at a time can hold."""
+
+    def step() -> float:
+        status, body = region.post("/v1/check", "turns", "provider", 6)
+        return min(json.loads(body).get("retry_after_ms") or 100, 5_000) / 1_000 if status == 429 else 0.05
+
+    return step
+
+
 def flood(region: Region) -> Step:
     """More than the limit in one region, which takes all that the others can spare."""
 
@@ -379,6 +424,8 @@ def record_busy(cleanup: contextlib.ExitStack, args: argparse.Namespace) -> Clus
 
     callers = [caller(region, is_first_release) for region in (a, b, c)]
     callers += [customer(region) for region in (a, b, c) if sells]
+    serves = serves_through_faults(args.version)
+    callers += [kind(region) for region in (a, b, c) for kind in (subscriber, worker) if serves]
     with cluster.repeating(lambda: cluster.save_snapshot() or SNAPSHOT_INTERVAL_S):
         with cluster.repeating(flood(a), *callers):
             time.sleep(12)
@@ -392,12 +439,16 @@ def record_busy(cleanup: contextlib.ExitStack, args: argparse.Namespace) -> Clus
             if sells:
                 cluster.command("upgrade finish")
                 sell(cluster)
+            if serves:
+                serve_through_faults(cluster)
             correct_buckets(cluster, is_first_release())
             injure(cluster)
             if sells:
                 cluster.command("withheld give-back --all --reason recording")
                 change_customers(cluster)
                 let_a_standby_take_over(cluster, c)
+            if serves:
+                cluster.lasting |= LOWERED_SINCE_0_4
             change_policies(cluster, is_first_release())
             change_members(cluster, is_first_release())
         # Leases expire, and the pool drops their ledgers.
@@ -412,7 +463,7 @@ def record_busy(cleanup: contextlib.ExitStack, args: argparse.Namespace) -> Clus
 
 
 def sell(cluster: Cluster) -> None:
-    cluster.lasting = SINCE_0_3
+    cluster.lasting |= SINCE_0_3
     cluster.apply(BUSY)
     for terms in ["hot --plan pro --anchor 2026-03-17", "a --limit plan=4000", "b --plan pro", "c"]:
         cluster.command(f"customers set {terms}")
@@ -421,6 +472,15 @@ def sell(cluster: Cluster) -> None:
     for region, per_day in zip(cluster.regions.values(), [120, 40, 90], strict=True):
         time.sleep(3)
         region.override(per_day)
+
+
+def serve_through_faults(cluster: Cluster) -> None:
+    cluster.lasting |= SINCE_0_4
+    cluster.apply(BUSY)
+    time.sleep(20)
+    cluster.command("fail-open --for 40s --policy rate --reason recording")
+    cluster.command("bucket add --policy credit k=b --amount=-500 --id chargeback")
+    cluster.command("customers restart a --id subscription")
 
 
 def change_customers(cluster: Cluster) -> None:
@@ -500,16 +560,47 @@ def change_members(cluster: Cluster, is_first_release: bool) -> None:
     time.sleep(5)
 
 
+def record_restored(cleanup: contextlib.ExitStack, args: argparse.Namespace) -> Cluster:
+    """A region that is restored from a backup which lacks usage: its first pool, its log, and later pools."""
+    cluster = Cluster(cleanup, args.binary, QUIET_SINCE_0_3)
+    a, backup = cluster.add("a"), cluster.folder / "backup"
+    cluster.found()
+    a.spend("plan", "early", 20)
+    cluster.command(f"snapshot save {backup}")
+    for key in ("early", "late"):
+        a.spend("plan", key, 30)
+    a.stop()
+    shutil.rmtree(a.folder / "data")
+    restore = ["snapshot", "restore", backup, "--config", a.folder / "region.yaml", "--presume-stopped"]
+    subprocess.run([args.binary, *restore], check=True)
+    (first_pool,) = (a.folder / "data" / "snapshots").iterdir()
+    shutil.copy(first_pool, cluster.out / "first-pool")
+    a.start(args.binary)
+    a.await_ready()
+    with cluster.repeating(lambda: cluster.save_snapshot() or SNAPSHOT_INTERVAL_S):
+        time.sleep(5)
+        cluster.command("withheld give-back --all --reason recording")
+        a.spend("plan", "late", 10)
+        time.sleep(3)
+    a.stop()
+    shutil.copytree(a.folder / "data" / "log", cluster.out / "a" / "log")
+    return cluster
+
+
 def record_stopped(cleanup: contextlib.ExitStack, args: argparse.Namespace) -> Cluster:
     """Two regions and a witness that have spent slow limits and stopped: their folders and Redis data."""
     sells = has_customers(args.version)
-    cluster = Cluster(cleanup, args.binary, QUIET | (QUIET_SINCE_0_3 if sells else {}))
+    serves = serves_through_faults(args.version)
+    quiet = QUIET | (QUIET_SINCE_0_4 if serves else {})
+    cluster = Cluster(cleanup, args.binary, quiet | (QUIET_SINCE_0_3 if sells else {}))
     # The log names these ports, so the test listens on the same. Each release has its own.
     port = 14_000 + 10 * int(args.version.split(".")[1])
     a, b, witness = (cluster.add(name, name == "w", port + i) for i, name in enumerate("abw"))
     cluster.found()
     estimates = sell_quiet_limits(cluster) if sells else []
-    keys = spend_quiet_limits(a, b, args.version)
+    keys = spend_quiet_limits(a, b, quiet, args.version)
+    if serves:
+        cluster.command("fail-open --for 24h --policy credit --reason recording")
     cluster.save_snapshot()
     # The last one has no quorum, so what it holds and counts stays in its Redis.
     for region in (witness, a, b):
@@ -522,7 +613,7 @@ def record_stopped(cleanup: contextlib.ExitStack, args: argparse.Namespace) -> C
     about = {
         "stopped_at": int(time.time()),
         "peers": {region.name: f"127.0.0.1:{region.peer}" for region in (a, b, witness)},
-        "buckets": [[policy, key] for policy in QUIET for key in keys],
+        "buckets": [[policy, key] for policy in quiet for key in keys],
         "estimates": estimates,
     }
     (cluster.out / "about.json").write_text(json.dumps(about))
@@ -544,9 +635,9 @@ def sell_quiet_limits(cluster: Cluster) -> list[dict[str, object]]:
     return estimates
 
 
-def spend_quiet_limits(a: Region, b: Region, version: str) -> list[str]:
+def spend_quiet_limits(a: Region, b: Region, policies: Policies, version: str) -> list[str]:
     """Returns the keys of the buckets."""
-    for policy in QUIET:
+    for policy in policies:
         a.spend(policy, "little", 2)
         b.spend(policy, "little", 3)
         a.spend(policy, "much", 17)
@@ -560,13 +651,14 @@ def spend_quiet_limits(a: Region, b: Region, version: str) -> list[str]:
         if version != "0.1.0":
             b.spend(policy, "owing", 47, "/v1/report")
     time.sleep(8)
-    for policy in ("rate", "quota"):
-        b.spend(policy, "leased", 15)
+    for policy in policies:
+        if not policy.startswith("split"):
+            b.spend(policy, "leased", 15)
     return ["unused", "little", "much", "all", "refunded", "leased"] + ([] if version == "0.1.0" else ["owing"])
 
 
 def main() -> None:
-    recordings = {"busy": record_busy, "stopped": record_stopped}
+    recordings = {"busy": record_busy, "restored": record_restored, "stopped": record_stopped}
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("recording", choices=recordings)
     parser.add_argument("version", help="the release's number, such as 0.2.0")

@@ -55,6 +55,11 @@ files:
           limit: { quota: 900, per: month }, plans: { pro: { quota: 9000 } }, usage: { keep: 40d } }
       - { name: credit, domain: credit, match: [{ key: customer }], customer_key: customer, mode: strict, wait: 5s,
           limit: { quota: 0, per: never }, usage: { keep: 40d } }
+      - { name: logins, domain: logins, match: [{ key: k }], mode: strict, wait: 5s,
+          limit: { quota: 5, per: day, algorithm: sliding_log } }
+      - { name: kept, domain: kept, match: [{ key: k }], limit: { rate: 6/d, burst: 600 }, mode: strict, wait: 5s, on_partition: keep }
+      - { name: served, domain: served, match: [{ key: k }], limit: { quota: 600, per: year }, mode: approximate,
+          max_overshoot: 10%, on_partition: local, on_store_failure: allow_and_count }
   customers.csv: |
     name,anchor,tokens
     globex,2031-01-31,6000
@@ -279,10 +284,25 @@ steps:
   - { name: usage-prepaid, admin: "GET /v1/usage?policy=credit&customer=acme", status: 200, until: { body.usage.0.used: 40 } }
   - { name: usage-csv, run: quorate usage --csv, status: 0 }
   - { name: usage-wrong, admin: "GET /v1/usage?costumer=acme", status: 400 }
+  - { name: take-back, admin: "POST /v1/buckets/tokens/add?customer=acme", body: { amount: -100, id: chargeback-1 }, status: 200 }
+  - { name: activity, run: quorate customers activity acme, reads: words, status: 0 }
+  - { name: restart, run: quorate customers restart acme --id subscription-1, reads: words, status: 0 }
+  - { name: after-restart, http: POST /v1/check, body: { domain: llm, attributes: { customer: acme }, cost: 0 }, status: 200 }
   - { name: customer-remove, run: quorate customers remove acme, status: 0 }
   - { name: withheld, admin: GET /v1/withheld, status: 200 }
   - { name: give-back, run: quorate withheld give-back --all --reason asked --dry-run --json, status: 0 }
   - { name: upgrade-finish, run: quorate upgrade finish, reads: words, status: 0 }
+
+  # Slots, and serving through faults
+  - { name: login, http: POST /v1/check, body: { domain: logins, attributes: { k: a }, cost: 5 }, status: 200, until: { status: 200 } }
+  - { name: login-elsewhere, region: 1, http: POST /v1/check, body: { domain: logins, attributes: { k: a } }, status: 429, until: { body.reason: over_limit } }
+  - { name: kept, http: POST /v1/check, body: { domain: kept, attributes: { k: a }, cost: 0 }, status: 200 }
+  - { name: served, http: POST /v1/check, body: { domain: served, attributes: { k: a }, cost: 0 }, status: 200 }
+  - { name: no-receipt, http: "POST /v1/check?receipt=never", body: { domain: quota, attributes: { k: brief }, id: brief }, status: 200 }
+  - { name: serving, admin: "GET /readyz?serving", status: 200 }
+  - { name: fail-open, run: quorate fail-open --for 1h --policy kept --reason asked --json, status: 0, leeway: &ordered { millis: ["*until_ms"] } }
+  - { name: orders, admin: GET /v1/fail-open, status: 200, leeway: *ordered }
+  - { name: fail-open-end, run: quorate fail-open --end --json, status: 0 }
 
   # Metrics. Some appear a second after the traffic.
   - name: metrics

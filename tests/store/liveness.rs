@@ -13,8 +13,8 @@ use std::process::Command;
 
 const HOUR: Micros = Micros::seconds(3_600);
 const KEPT: Part = Part { burst: Tokens::whole(7), ..Part::NONE };
-/// The commit of 0.3.0.
-const RELEASE: &str = "14857fa";
+/// The commit of the last release.
+const RELEASE: &str = "c62d25de";
 
 fn live(incarnation: u64, until: Micros) -> Option<Liveness> {
     Some(Liveness::new(Incarnation::numbered(incarnation), until))
@@ -223,7 +223,6 @@ async fn a_replica_of_the_last_release_spends_a_lease_as_long_as_the_liveness() 
     let (admin, b, deadline) = (redis.admin().await, bucket(1, 0, 10), store.now() + HOUR);
     let released = async |at| take_as_released(&admin, &script, b, at).await;
     store.renew(session, live(1, deadline)).await.unwrap();
-    // It does not know kept parts, and must skip this one.
     let own_deadline = lease_keeping(&store, &[b], 1, KEPT).await;
     assert_eq!(released(store.now()).await, Err('T'), "the placeholder of a fence admits nobody");
 

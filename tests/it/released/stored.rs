@@ -57,6 +57,11 @@ async fn data_of_0_3_0_gives_the_same_levels_customers_and_usage() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn data_of_0_4_0_gives_the_same_levels_slots_usage_and_orders() {
+    reopen("0.4.0").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn data_of_0_1_0_is_leased_once_every_member_has_started() {
     let (folder, about, _turn) = unpack("0.1.0");
     let (mut daemons, _redis) = prepare(folder.path(), &about).await;
@@ -141,7 +146,7 @@ async fn reopen(version: &str) {
             lines +=
                 &eventually("both regions show a bucket", DEADLINE, || has_left(&admin, policy, key)).await;
         }
-        lines + &sales::describe(&admin, &about.estimates).await
+        lines + &sales::describe(&admin, &about.estimates).await + &orders(&admin).await
     };
 
     let path = root().join("tests/released").join(version).join("stopped.txt");
@@ -219,6 +224,13 @@ async fn has_left(admin: &Api, policy: &str, key: &str) -> Result<String, String
     let levels = view["regions"].as_array().into_iter().flatten().map(|region| &region["level"]);
     let total: Option<i64> = levels.chain([&view["pool_level"]]).map(Value::as_i64).sum();
     Ok(format!("{policy} {key}: {} left\n", total.ok_or(answer.text)?.div_euclid(1_000_000)))
+}
+
+/// A line for each order to fail open.
+async fn orders(admin: &Api) -> String {
+    let state = admin.get("/v1/fail-open").await.expect("an answer").json();
+    let orders = state["orders"].as_array().into_iter().flatten();
+    orders.map(|order| format!("fails open for {} until {}\n", order["policy"], order["until_ms"])).collect()
 }
 
 /// A line with what each region admits of a `split` bucket.
