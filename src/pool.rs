@@ -70,7 +70,7 @@ pub use entry::{
     Ack, AckKept, AddRegion, Applied, Booking, ChangeNote, ClockReport, CustomerChange, CustomerRefusal,
     DescribeDataset, Entry, FEATURE_LEVEL, FollowGateway, FoundWithWitnesses, Gaps, GatewayConfig, GiveBack,
     Join, Keeping, LEASES_STAY, LeaseRequest, LendReserve, NameDataset, OfferDataset, Op, OpenWindow,
-    PolicyOutcome, RateRequest, Recounted, RegionId, RemoveRegion, RenewLiveness, ResetBucket, ResetNote,
+    PEER_LEVEL_MIN, PolicyOutcome, RateRequest, Recounted, RegionId, RemoveRegion, RenewLiveness, ResetBucket, ResetNote,
     ResetRefusal, Resize, Restart, SERVES_THROUGH_FAULTS, SetBucket, SetCustomers, SetPolicies, SlotRequest,
     Stamp, StandingAsk, TakeOver, TakeReset, TopUp, UsageCount, UsageReport, WindowLeaseRequest,
 };

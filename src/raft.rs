@@ -52,7 +52,7 @@ mod unfinished;
 mod watermarks;
 
 pub use changes::{ChangeFeed, Changes};
-pub use config::{LogLimits, PEER_LEVEL_MIN, PeerTls, RTT_MAX_DEFAULT, RaftConfig, UPGRADE_ADVICE};
+pub use config::{LogLimits, PeerTls, RTT_MAX_DEFAULT, RaftConfig, UPGRADE_ADVICE};
 pub use error::{MemberError, ProposeError, RaftError};
 pub use handle::Raft;
 pub use local_pool::{AppliedAt, LocalPool};

@@ -29,8 +29,7 @@ pub use consent::{Consent, Ticket};
 pub use interface::{RegionStore, Store, StoreError};
 pub use lease::{Install, Keep, Prepare, Prepared};
 pub use receipt::{
-    FoundReceipt, ReceiptAction, ReceiptId, ReceiptLayout, ReceiptLimits, ReceiptOutcome, ReceiptStep,
-    Receipts,
+    FoundReceipt, ReceiptAction, ReceiptId, ReceiptLimits, ReceiptOutcome, ReceiptStep, Receipts,
 };
 pub use session::{Session, SessionState, StoreHealth};
 pub use take::{

@@ -2,9 +2,9 @@
 
 use super::pace::{Last, RETRY_INTERVAL};
 use super::region::Region;
-use crate::pool::{FEATURE_LEVEL, Op};
+use crate::pool::{FEATURE_LEVEL, Op, PEER_LEVEL_MIN};
 use crate::quota::amount::Micros;
-use crate::raft::{Log, PEER_LEVEL_MIN};
+use crate::raft::Log;
 use crate::store::RegionStore;
 
 #[derive(Debug, Default)]
@@ -36,7 +36,7 @@ impl Leader {
         let is_below = {
             let pool = region.pool();
             !pool.regions().is_empty()
-                && pool.cluster().feature_level() < PEER_LEVEL_MIN
+                && !pool.cluster().can_lease()
                 && !pool.has_loans(region.raft_time(&pool, now))
         };
         let is_due =

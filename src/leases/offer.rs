@@ -59,7 +59,7 @@ impl Offer {
             return self.proposed.retry(now).then_some(Op::Join(Join { region: me, previous, nonce }));
         }
         // The store looks at the requirement only when it attaches, so it must have been attached since.
-        let session = region.session().filter(|_| region.is_attached() && pool.cluster().leases_stay())?;
+        let session = region.session().filter(|_| region.is_attached() && pool.cluster().can_lease())?;
         let is_offered = current == session.nonce && pool.cluster().offered_dataset(me).is_some();
         if is_offered || !self.proposed.retry(now) {
             return None;

@@ -126,7 +126,7 @@ impl<L: Log, S: RegionStore> Region<L, S> {
             pool.unacked(pool.version()).any(|late| Some(late) == self.id)
                 && !pool.outdated_policies().is_empty()
         };
-        pool.cluster().leases_stay() && (is_in_use || must_return())
+        pool.cluster().can_lease() && (is_in_use || must_return())
     }
 
     /// Whether peers have begun or stopped to report that the region was removed.

@@ -30,7 +30,7 @@ use crate::quota::amount::Micros;
 use crate::quota::bucket::BucketId;
 use crate::quota::lease_times::LIVENESS_DEFAULT;
 use crate::quota::policy::RegionName;
-use crate::raft::{Changes, Log, PEER_LEVEL_MIN};
+use crate::raft::{Changes, Log};
 use crate::store::link::UNATTENDED_MAX;
 use crate::store::{RegionStore, Session};
 use crate::telemetry::metrics::InvariantCheck;
@@ -263,7 +263,6 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
             self.unfounded.set(now);
         }
         core.faults().set_cut_off(self.is_cut_off(now));
-        core.replicas().set_upgraded(self.region.pool().cluster().feature_level() > PEER_LEVEL_MIN);
         // A new region marks its first data as complete right after its join.
         let is_stale = core.faults().has_lost_data() == self.region.store().dataset_origin().full;
         if is_stale || !self.losses.is_within(losses::interval(core), now) {

@@ -81,7 +81,7 @@ impl Joining {
     ) -> Option<Op> {
         let (me, session, pool) = (region.id()?, region.session()?, region.pool());
         let is_known = pool.epoch(me).1 == session.nonce && pool.cluster().knows_dataset(me);
-        let is_due = pool.cluster().leases_stay() && !is_known && self.reported_data.retry(now);
+        let is_due = pool.cluster().can_lease() && !is_known && self.reported_data.retry(now);
         is_due.then_some(Op::NameDataset(NameDataset {
             region: me,
             nonce: session.nonce,
@@ -99,10 +99,8 @@ impl Joining {
         let ((me, _), session, store) = (region.joined()?, region.session()?, region.store());
         let known = {
             let pool = region.pool();
-            (pool.cluster().leases_stay()
-                && pool.cluster().knows_dataset(me)
-                && !self.may_become_full(region))
-            .then(|| pool.cluster().gaps(me))?
+            (pool.cluster().can_lease() && pool.cluster().knows_dataset(me) && !self.may_become_full(region))
+                .then(|| pool.cluster().gaps(me))?
         };
         let (origin, time) = (store.dataset_origin(), cluster_time(region, me, now)?);
         let starts_in = origin.start - store.now();

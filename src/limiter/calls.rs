@@ -16,7 +16,7 @@ use crate::quota::counted::PermitId;
 use crate::quota::limit::Limit;
 use crate::quota::matching::{Matched, Request, RequestError, Subject, bucket_id};
 use crate::quota::verdict::{LimitVerdict, Reason, Verdict};
-use crate::store::{FoundReceipt, ReceiptAction, ReceiptId, ReceiptLayout, ReceiptOutcome, ReceiptStep};
+use crate::store::{FoundReceipt, ReceiptAction, ReceiptId, ReceiptOutcome, ReceiptStep};
 use serde::Serialize;
 use std::sync::Arc;
 use std::time::Duration;
@@ -218,8 +218,7 @@ impl<'a> Tab<'a> {
         // `allow_and_count` sends an unanswered request again once the outage is over.
         let may_repeat_later =
             self.call.operation == Operation::Report || charges.iter().any(deferred::applies);
-        let may_meet_0_3 = self.step.is_some_and(|step| step.limits.layout == ReceiptLayout::OwnKeys);
-        !self.needs_receipt(charges) && !may_repeat_later && !may_meet_0_3
+        !self.needs_receipt(charges) && !may_repeat_later
     }
 
     /// Notes how the request was decided. `charges` parallel the verdict's limits.

@@ -26,7 +26,7 @@ use std::sync::Arc;
 
 /// The first byte of an encoded receipt.
 const VERSION: u8 = 1;
-/// The checksum travels as a first estimate under this id, which no policy has, so that 0.3.0 skips it.
+/// The checksum travels as a first estimate under this id, which no policy has.
 const CHECKSUM_POLICY: u32 = u32::MAX - 1;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

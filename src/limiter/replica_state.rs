@@ -16,9 +16,6 @@ const GAP_PER_REPLICA: Micros = Micros::millis(1);
 pub struct ReplicaState {
     expected: AtomicBool,
     alive: AtomicUsize,
-    /// The daemon is part of a cluster, and does not know its upgrade from 0.3.0 to be finished.
-    may_roll_back: AtomicBool,
-    hears_0_3: AtomicBool,
     enforced: Mutex<Option<Enforced>>,
     /// The policy version of the edition that a session found in the store.
     found: Mutex<Option<(Session, u64)>>,
@@ -59,19 +56,6 @@ impl ReplicaState {
 
     pub fn set_alive(&self, count: usize) {
         self.alive.store(count, Ordering::Relaxed);
-    }
-
-    /// Whether a daemon of 0.3.0 may read what this one stores.
-    pub fn may_meet_0_3(&self) -> bool {
-        self.may_roll_back.load(Ordering::Relaxed) || self.hears_0_3.load(Ordering::Relaxed)
-    }
-
-    pub fn set_upgraded(&self, is_upgraded: bool) {
-        self.may_roll_back.store(!is_upgraded, Ordering::Relaxed);
-    }
-
-    pub fn set_hears_0_3(&self, hears: bool) {
-        self.hears_0_3.store(hears, Ordering::Relaxed);
     }
 
     pub fn set_enforced(&self, enforced: Enforced) {

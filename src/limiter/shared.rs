@@ -21,7 +21,7 @@ use crate::quota::calendar::Window;
 use crate::quota::policy::RegionName;
 use crate::quota::redaction::Redaction;
 use crate::store::memory::MemoryStore;
-use crate::store::{ReceiptLayout, ReceiptLimits, Store, StoreError};
+use crate::store::{ReceiptLimits, Store, StoreError};
 use crate::telemetry::Metrics;
 use arc_swap::ArcSwap;
 use std::sync::Arc;
@@ -87,7 +87,6 @@ impl Core {
     /// Makes this the core of a member, which can `peek` into its local pool.
     #[must_use]
     pub fn with_pool(self, peek: impl Fn(&mut PoolReader<'_>) + Send + Sync + 'static) -> Self {
-        self.replicas.set_upgraded(false);
         Self { pool: PoolView::local(peek), ..self }
     }
 
@@ -95,7 +94,6 @@ impl Core {
     #[must_use]
     pub fn for_replica(self) -> Self {
         self.expect_replicas(true);
-        self.replicas.set_upgraded(false);
         Self { pool: PoolView::through_member(), ..self }
     }
 
@@ -244,10 +242,7 @@ impl Core {
     }
 
     pub fn receipt_limits(&self) -> ReceiptLimits {
-        match self.replicas.may_meet_0_3() {
-            true => ReceiptLimits { layout: ReceiptLayout::OwnKeys, ..self.receipt_limits },
-            false => self.receipt_limits,
-        }
+        self.receipt_limits
     }
 
     pub(super) fn deferred(&self) -> &Deferred {

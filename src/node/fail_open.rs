@@ -4,7 +4,7 @@ use super::member::MemberDaemon;
 use super::overview::now_ms;
 use crate::clock;
 use crate::limiter::faults::{Opening, Openings};
-use crate::pool::{Op, ResetNote, SERVES_THROUGH_FAULTS};
+use crate::pool::{Op, ResetNote};
 use crate::quota::amount::Micros;
 use crate::server::state::FailOpenOrder;
 use serde::{Deserialize, Serialize};
@@ -148,7 +148,7 @@ pub async fn run(daemon: Arc<MemberDaemon>) {
 
 async fn tell_trail(daemon: &MemberDaemon) {
     let (raft, notes) = (daemon.raft(), daemon.orders().book().untold.clone());
-    if notes.is_empty() || raft.pool().read().cluster().feature_level() < SERVES_THROUGH_FAULTS {
+    if notes.is_empty() || !raft.pool().read().cluster().can_lease() {
         return;
     }
     let ops = notes.iter().map(|note| Op::NoteOrder(Box::new(note.clone()))).collect();

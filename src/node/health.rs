@@ -4,9 +4,9 @@
 //! One list feeds the log, `/readyz`, `quorate status`, the console and the metrics, so they always agree.
 
 use super::member::MemberDaemon;
-use crate::pool::{FEATURE_LEVEL, MemberPhase, WithheldBy};
+use crate::pool::{FEATURE_LEVEL, MemberPhase, PEER_LEVEL_MIN, WithheldBy};
 use crate::quota::policy::OnStoreFailure;
-use crate::raft::{PEER_LEVEL_MIN, PeerStatus, RaftStatus, UPGRADE_ADVICE, add_command};
+use crate::raft::{PeerStatus, RaftStatus, UPGRADE_ADVICE, add_command};
 use crate::server::state::Degradation;
 use crate::telemetry::metrics::CauseLabel;
 use std::sync::Arc;
@@ -119,16 +119,16 @@ fn upgrade(daemon: &MemberDaemon, status: &RaftStatus) -> Option<String> {
     let named =
         |has: fn(&PeerStatus) -> bool| list(status.peers.iter().filter(|p| has(p)).map(|p| &p.region));
     if let Some(old) = named(|peer| peer.feature_level.is_some_and(|level| level < PEER_LEVEL_MIN)) {
-        return Some(format!("0.2.0 or older runs in {old}: {UPGRADE_ADVICE}"));
+        return Some(format!("0.3.0 or older runs in {old}: {UPGRADE_ADVICE}"));
     }
     let pool = daemon.raft().pool();
     let pool = pool.read();
-    if pool.regions().is_empty() || pool.cluster().feature_level() >= PEER_LEVEL_MIN {
+    if pool.regions().is_empty() || pool.cluster().can_lease() {
         return None;
     }
     let behind = named(|peer| peer.feature_level.is_none_or(|level| level < FEATURE_LEVEL))?;
     Some(format!(
-        "the upgrade to 0.3.0 was never finished, so pooled limits fall to this region's reserve until this release answers in {behind}; start it there, remove the region, or run `quorate upgrade finish` against a member of 0.3.0; see docs/operating/upgrade.md#from-older-releases"
+        "the upgrade to 0.4.0 was never finished, so pooled limits fall to this region's reserve until this release answers in {behind}; start it there, remove the region, or run `quorate upgrade finish` against a member of 0.4.0; see docs/operating/upgrade.md#from-older-releases"
     ))
 }
 

@@ -38,6 +38,12 @@ impl Cluster {
         self.feature_level.max(1)
     }
 
+    /// Whether the log has reached the rules by which this release leases.
+    #[must_use]
+    pub fn can_lease(&self) -> bool {
+        self.feature_level() >= super::PEER_LEVEL_MIN
+    }
+
     pub(super) fn has_member(&self, name: &str) -> bool {
         self.members.find(name).is_some_and(|region| self.members.phase(region) != MemberPhase::Removed)
     }

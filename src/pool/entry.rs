@@ -73,7 +73,7 @@ pub enum Op {
     AddRegion(AddRegion),
     /// Removes a region or witness from the cluster.
     RemoveRegion(RemoveRegion),
-    /// An operator refills a token bucket, below feature level 7.
+    /// An operator refills a token bucket. Only earlier releases propose it.
     ResetBucket(ResetBucket),
     /// A region claims its part of a reset.
     TakeReset(TakeReset),
@@ -163,6 +163,10 @@ impl Op {
 ///
 /// When you extend [`Op`] or a type inside it, including policies, raise this and update `levels.rs`.
 pub const FEATURE_LEVEL: u32 = 7;
+
+/// The feature level of the previous release. A node takes no calls or answers from a peer below it, and a
+/// region leases only once the log has reached it.
+pub const PEER_LEVEL_MIN: u32 = 7;
 
 /// From this feature level on, leases stay, nobody lends reserve, and a default reserve holds a token.
 pub const LEASES_STAY: u32 = 6;

@@ -87,8 +87,8 @@ impl StandingAllotments {
         }
     }
 
-    /// Lets the covers run out. A replica of 0.3.0 names no bucket of a customer, and the pool can open a
-    /// window by its id alone only if no standing allotment applies to it.
+    /// Lets the covers run out. The logs of earlier releases have lease requests that name no bucket, and the
+    /// pool can open a window by its id alone only if no standing allotment applies to it.
     pub(super) fn pause(&mut self, raft_time: Micros) {
         self.paused_until = raft_time + PAUSE;
     }

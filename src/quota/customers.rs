@@ -83,7 +83,7 @@ pub struct Book {
     revision: u64,
     /// The last changes, by their revision.
     journal: SharedMap<u64, Change>,
-    /// Empty below feature level 7. Whoever stores a book appends them, so that 0.3.0 can read the rest.
+    /// Empty below feature level 7. Whoever stores a book appends them, since the books of 0.3.0 lack them.
     #[serde(skip)]
     credits: KeptCredits,
 }

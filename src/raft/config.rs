@@ -12,12 +12,8 @@ use std::time::Duration;
 /// The default of [`RaftConfig::rtt_max`].
 pub const RTT_MAX_DEFAULT: Duration = Duration::from_millis(250);
 
-/// The feature level of the previous release. A node takes no calls or answers from a peer below it, and a
-/// region leases only once the log has reached it.
-pub const PEER_LEVEL_MIN: u32 = 6;
-
-/// What to do about a peer below [`PEER_LEVEL_MIN`].
-pub const UPGRADE_ADVICE: &str = "this release runs only beside 0.3.0, so upgrade every region to 0.3.0 first and \
+/// What to do about a peer below [`PEER_LEVEL_MIN`](crate::pool::PEER_LEVEL_MIN).
+pub const UPGRADE_ADVICE: &str = "this release runs only beside 0.4.0, so upgrade every region to 0.4.0 first and \
      finish that upgrade, or stop all daemons and start them with this release; see \
      docs/operating/upgrade.md#from-older-releases";
 

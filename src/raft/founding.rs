@@ -1,11 +1,10 @@
 //! Creates a new cluster: initialises Raft, then proposes the first regions and policies.
 
-use super::config::PEER_LEVEL_MIN;
 use super::error::ProposeError;
 use super::network::wire::HelloReply;
 use super::node::RaftNode;
 use super::propose::propose;
-use crate::pool::{FoundWithWitnesses, Op};
+use crate::pool::{FoundWithWitnesses, Op, PEER_LEVEL_MIN};
 use crate::quota::policy::Policy;
 use openraft::async_runtime::watch::WatchReceiver;
 use std::sync::Arc;

@@ -1,12 +1,11 @@
 //! Routes a proposal to the leader, and holds back operations that some member does not support.
 
 use super::batcher::check_size;
-use super::config::PEER_LEVEL_MIN;
 use super::error::ProposeError;
 use super::network::client::{PeerCallError, PeerLane};
 use super::network::wire::{self, Propose, ProposeReply, path};
 use super::node::RaftNode;
-use crate::pool::{Applied, Op};
+use crate::pool::{Applied, Op, PEER_LEVEL_MIN};
 use openraft::async_runtime::watch::WatchReceiver;
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,6 +1,6 @@
 //! The handlers of peers' calls, and the checks that precede them.
 
-use super::config::{PEER_LEVEL_MIN, UPGRADE_ADVICE};
+use super::config::UPGRADE_ADVICE;
 use super::error::ProposeError;
 use super::gate::CallGuard;
 use super::members;
@@ -16,6 +16,7 @@ use super::propose::propose_once;
 use super::task::blocking;
 use super::types::{AppendReply, AppendRequest, TypeConfig};
 use super::watermarks;
+use crate::pool::PEER_LEVEL_MIN;
 use crate::telemetry::repeats::REFUSAL_EVENT;
 use crate::telemetry::trace;
 use crate::trace_span;

@@ -58,35 +58,11 @@ impl LaterChanges {
     }
 }
 
-/// A replica of 0.3.0 skips this, and finds a cautious `previous_share` with the policy instead.
 #[derive(Debug, Serialize, Deserialize)]
 struct PublishedSchedule {
     schedule: Schedule,
+    /// Repeats the policy's. A replica of 0.4.0 reads it here, and its member publishes the true one only here.
     previous_share: Option<(Micros, Share)>,
-}
-
-/// The region's smallest share under all of a quota's layouts, for the windows that may not have the newest.
-fn cautious_share(active: &ActivePolicy, customers: &ActiveCustomers) -> Option<(Micros, Share)> {
-    let schedule = customers.schedules.get(&active.id).filter(|_| !active.policy.is_sized())?;
-    let before = doubted_before(schedule)?;
-    let shares = schedule.shares(&active.policy.limit, active.policy.scale, customers.region);
-    let (until, most) = active.previous_share.unwrap_or((before, active.share));
-    Some((before.max(until), shares.fold(most, |least, share| least.capped_by(&share))))
-}
-
-/// The same for sized quotas, whose former layouts such a replica knows.
-fn with_cautious_layouts(mut customers: ActiveCustomers) -> ActiveCustomers {
-    for (id, schedule) in customers.schedules.iter() {
-        if let Some(before) = doubted_before(schedule) {
-            Arc::make_mut(&mut customers.layouts).entry(*id).and_modify(|all| all.extend_windows(before));
-        }
-    }
-    customers
-}
-
-/// Windows that start before this cluster time may not have the newest layout.
-fn doubted_before(schedule: &Schedule) -> Option<Micros> {
-    if schedule.awaited_version().is_some() { Some(Micros::MAX) } else { schedule.newest_from() }
 }
 
 /// See [`ActivePolicy`].
@@ -100,7 +76,7 @@ struct PublishedPolicy {
     previous_share: Option<(Micros, Share)>,
     was_never_pooled: bool,
     initial: Option<InitialLevel>,
-    /// Empty. Like `unused_flag`, it keeps the layout that 0.3.0 reads.
+    /// Empty. Like `unused_flag`, it keeps the layout that releases read and have left in Redis.
     unused: (Option<InitialLevel>, Vec<Micros>),
     permit_lifetime: Micros,
     unused_flag: bool,
@@ -116,7 +92,7 @@ impl Edition {
             division: p.division.clone(),
             share: p.share,
             settled_share: p.settled_share,
-            previous_share: cautious_share(p, &active.customers).or(p.previous_share),
+            previous_share: p.previous_share,
             was_never_pooled: p.was_never_pooled,
             initial: p.initial.map(shared),
             unused: Default::default(),
@@ -133,7 +109,7 @@ impl Edition {
             version: active.version,
             unmatched_allowed: active.unmatched_allowed,
             policies: active.in_order().map(edition).collect(),
-            customers: with_cautious_layouts(active.customers.clone()),
+            customers: active.customers.clone(),
             credits: active.customers.book.credits().clone(),
             schedules: active.customers.schedules.iter().filter_map(published).collect(),
             pasts: active.policies().filter(|p| p.past != Past::default()).map(|p| (p.id, p.past)).collect(),

@@ -59,9 +59,9 @@ pub(super) struct Bulletin {
     pub customers: LaterChanges,
     #[serde(deserialize_with = "if_present")]
     pub faults: KnownFaults,
-    /// The upgrade from 0.3.0 is finished, and the member hears no replica of that release.
+    /// Always true. Without it a replica of 0.4.0 would give each receipt a key of its own.
     #[serde(deserialize_with = "if_present")]
-    pub is_upgraded: bool,
+    pub uses_receipt_pages: bool,
 }
 
 /// See [`Faults`](crate::limiter::faults::Faults).

@@ -331,7 +331,7 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
             debts,
             closed_credit,
             customers: LaterChanges::default(),
-            is_upgraded: !core.replicas().may_meet_0_3(),
+            uses_receipt_pages: true,
             faults: KnownFaults {
                 is_cut_off: core.faults().is_cut_off(),
                 losses: Arc::unwrap_or_clone(core.faults().losses()),

@@ -109,7 +109,6 @@ impl Roster {
         });
         let ready = state.replicas.values().filter(|replica| replica.is_ready).count();
         core.replicas().set_alive(state.replicas.len());
-        core.replicas().set_hears_0_3(state.replicas.values().any(|known| known.version.starts_with("0.3.")));
         core.metrics().replicas.alive.set(i64::try_from(state.replicas.len()).unwrap_or(i64::MAX));
         core.metrics().replicas.ready.set(i64::try_from(ready).unwrap_or(i64::MAX));
     }

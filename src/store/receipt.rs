@@ -28,7 +28,6 @@ pub struct ReceiptLimits {
     /// The room, in receipts that are in pages.
     pub max: u64,
     pub pages: NonZeroU32,
-    pub layout: ReceiptLayout,
 }
 
 impl ReceiptLimits {
@@ -36,17 +35,8 @@ impl ReceiptLimits {
     pub fn new(lifetime: Micros, memory_mib: u32) -> Self {
         let max = (u64::from(memory_mib) << 20) / OWN_KEY_BYTES * OWN_KEY_ROOM;
         let pages = NonZeroU32::new(u32::try_from(max / RECEIPTS_PER_PAGE).unwrap_or(u32::MAX));
-        Self { lifetime, max, pages: pages.unwrap_or(NonZeroU32::MIN), layout: ReceiptLayout::Pages }
+        Self { lifetime, max, pages: pages.unwrap_or(NonZeroU32::MIN) }
     }
-}
-
-/// Where Redis puts a new receipt. It finds earlier ones in either place. See `receipt_pages.lua`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ReceiptLayout {
-    /// The only place in which 0.3.0 looks.
-    OwnKeys,
-    /// Applies once no receipt that 0.3.0 has issued is left.
-    Pages,
 }
 
 /// What a request does with its receipt.

@@ -24,6 +24,9 @@ const DEADLINE: Duration = Duration::from_secs(90);
 const POLICIES: &str = "
 policies:
   - { name: rate, domain: rate, match: [{ key: k }], limit: { rate: 20/s, burst: 40 }, mode: strict }
+  - { name: kept, domain: kept, match: [{ key: k }], limit: { rate: 1/d, burst: 60 }, mode: strict, on_partition: keep }
+  - { name: slots, domain: slots, match: [{ key: k }], mode: strict, on_partition: keep,
+      limit: { quota: 60, per: day, algorithm: sliding_log } }
   - { name: quota, domain: quota, match: [{ key: k }], limit: { quota: 600, per: year }, mode: strict }
   - { name: spent, domain: spent, match: [{ key: k }], limit: { quota: 600, per: year }, mode: strict }
   - { name: owed, domain: owed, match: [{ key: k }], limit: { quota: 600, per: year }, mode: strict }
@@ -43,11 +46,10 @@ policies:
 const ADDED: &str = "  - { name: added, domain: added, match: [{ key: k }], unlimited: true }\n";
 /// Applied while the versions are mixed.
 const MIXED: &str = "  - { name: mixed, domain: mixed, match: [{ key: k }], exempt: true }\n";
-/// Needs a finished upgrade.
+/// Applied once the upgrade is finished.
 const LATER: &str =
-    "  - { name: later, domain: later, match: [{ key: k }], limit: { rate: 20/s }, mode: strict,
-      on_partition: keep }\n";
-const RELEASE: &str = "0.3.0";
+    "  - { name: later, domain: later, match: [{ key: k }], limit: { rate: 20/s }, mode: strict }\n";
+const RELEASE: &str = "0.4.0";
 const THIS_BUILD: &str = env!("CARGO_PKG_VERSION");
 /// Each region has 30 tokens of each of these.
 const SPLIT: [&str; 3] = ["slow", "split", "log"];
@@ -84,7 +86,6 @@ async fn a_released_cluster_is_upgraded_under_load_and_forgets_nothing() {
             assert!(output.status.success(), "{output:?}");
             every_region_admits(&history).await;
             apply(&admin, &[ADDED, MIXED]).await;
-            new_policies_are_refused(&admin).await;
             status_shows(&admin, leader, [RELEASE, RELEASE]).await;
             let (code, told) = command(&cluster.daemons[first], &["upgrade", "finish"]).await;
             assert!(code == Some(1) && told.contains(REGIONS[leader]), "{told}");
@@ -97,7 +98,6 @@ async fn a_released_cluster_is_upgraded_under_load_and_forgets_nothing() {
         assert_remembered(&apis[region], &permits[region]).await;
         status_shows(&admin, region, [THIS_BUILD, THIS_BUILD]).await;
     }
-    new_policies_are_refused(&admin).await;
     goes_back_until_it_is_finished(&mut cluster.daemons[leader], &history).await;
     apply(&admin, &[ADDED, MIXED, LATER]).await;
     every_region_admits(&history).await;
@@ -122,9 +122,9 @@ async fn a_released_cluster_is_upgraded_under_load_and_forgets_nothing() {
     assert_accounts_remain(&cluster).await;
 }
 
-/// The peer is this build's Raft, which announces the feature level of 0.1.0.
+/// The peer is this build's Raft, which announces the feature level of 0.3.0.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn beside_a_member_of_0_1_0_a_daemon_stays_out_and_says_what_to_do() {
+async fn beside_a_member_of_0_3_0_a_daemon_stays_out_and_says_what_to_do() {
     let (redis, folder) = (Redis::start().await, tempfile::tempdir().unwrap());
     let (mut settings, old_address) = (Settings::alone(&redis.url(), POLICIES), free_address());
     settings.regions.push(("old".into(), format!("http://{old_address}")));
@@ -138,7 +138,7 @@ async fn beside_a_member_of_0_1_0_a_daemon_stays_out_and_says_what_to_do() {
         tls: None,
         rtt_max: RTT_MAX_DEFAULT,
         redaction: None,
-        feature_level: 4,
+        feature_level: 6,
     };
     let listener = tokio::net::TcpListener::bind(old_address).await.unwrap();
     let old = Raft::start(config, Vec::new()).await.unwrap();
@@ -147,9 +147,9 @@ async fn beside_a_member_of_0_1_0_a_daemon_stays_out_and_says_what_to_do() {
     let mut daemon = Daemon::down(settings);
     daemon.spawn();
 
-    let headline = degraded(&daemon, "upgrade", "0.2.0 or older runs in old").await;
+    let headline = degraded(&daemon, "upgrade", "0.3.0 or older runs in old").await;
     assert!(headline.contains("NOT READY"), "{headline}");
-    assert!(headline.contains("upgrade every region to 0.3.0 first"), "{headline}");
+    assert!(headline.contains("upgrade every region to 0.4.0 first"), "{headline}");
     eventually("it logs an error with the advice", DEADLINE, || async {
         let log = daemon.log();
         hold(log.lines().any(|line| line.contains(" ERROR ") && line.contains(UPGRADE_ADVICE)), || log)
@@ -198,6 +198,8 @@ async fn use_the_release(cluster: &Cluster, apis: &[Api]) -> Vec<Value> {
     }
     assert!(passes(&cluster.daemons[0].grpc_url(), 1_000, 900).await);
     spend(&apis[0], "shared", 40).await;
+    spend(&apis[1], "kept", 40).await;
+    spend(&apis[2], "slots", 40).await;
     spend(&apis[1], "spent", 250).await;
     spend(&apis[5], "spent", 250).await;
     let report = apis[3].post("/v1/report", &check_body("owed", KEY, 900)).await.expect("an answer");
@@ -211,6 +213,9 @@ async fn assert_limits_held(apis: &[Api], history: &History) {
     // The lower ends allow for what was leased or in flight when a daemon stopped: that counts as spent.
     let shared = 40 + exhaust(&apis[..REGIONS.len()], "shared", &[]).await;
     assert!((50..=60).contains(&shared), "{shared} of a burst of 60 were admitted");
+    let kept = 40 + exhaust(&apis[..REGIONS.len()], "kept", &[]).await;
+    assert!((50..=60).contains(&kept), "{kept} of a burst of 60 with a kept part were admitted");
+    assert_eq!(exhaust(&apis[..REGIONS.len()], "slots", &[]).await, 20, "the release had admitted 40 of 60");
     let quota = exhaust(apis, "quota", &[50, 10]).await + history.admitted("quota").len();
     assert!((540..=600).contains(&quota), "{quota} of a quota of 600 were admitted");
     println!("admitted over the whole upgrade: {shared} of 60, {quota} of 600");
@@ -302,18 +307,6 @@ async fn apply(admin: &Api, more: &[&str]) {
         hold(answer.status == 200, || answer.text)
     })
     .await;
-}
-
-async fn new_policies_are_refused(admin: &Api) {
-    let policies = [POLICIES, ADDED, MIXED, LATER].concat();
-    for path in ["/v1/policies?dry_run=true", "/v1/policies"] {
-        let answer = eventually("the policies are judged", DEADLINE, || async {
-            let answer = admin.put_yaml(path, &policies).await?;
-            hold(answer.status < 500, || answer.text.clone()).map(|()| answer)
-        })
-        .await;
-        assert!(answer.status == 409 && answer.text.contains("quorate upgrade finish"), "{answer:?}");
-    }
 }
 
 /// Spends until each daemon answers `over_limit`, and returns how many tokens that took.

@@ -2,8 +2,8 @@
 //! refused afterwards.
 
 use crate::cluster::*;
-use quorate::pool::{AddRegion, Applied, FEATURE_LEVEL, Op, PolicyOutcome, SetPolicies};
-use quorate::raft::{PEER_LEVEL_MIN, ProposeError};
+use quorate::pool::{AddRegion, Applied, FEATURE_LEVEL, Op, PEER_LEVEL_MIN, PolicyOutcome, SetPolicies};
+use quorate::raft::ProposeError;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 

@@ -8,17 +8,13 @@ use quorate::quota::bucket::DebtRule;
 use quorate::store::ReceiptAction::{Issue, Read, Settle};
 use quorate::store::ReceiptOutcome::{Absent, Applied, Found, NoRoom};
 use quorate::store::{
-    AnyStore, Charge, FoundReceipt, ReceiptAction, ReceiptId, ReceiptLayout, ReceiptLimits, ReceiptOutcome,
-    ReceiptStep, Store, StoreError, Take, TakeCharge, Taken,
+    AnyStore, Charge, FoundReceipt, ReceiptAction, ReceiptId, ReceiptLimits, ReceiptOutcome, ReceiptStep,
+    Store, StoreError, Take, TakeCharge, Taken,
 };
 use std::num::NonZeroU32;
 
-const LIMITS: ReceiptLimits = ReceiptLimits {
-    lifetime: Micros::seconds(900),
-    max: 1_000_000,
-    pages: NonZeroU32::MIN,
-    layout: ReceiptLayout::Pages,
-};
+const LIMITS: ReceiptLimits =
+    ReceiptLimits { lifetime: Micros::seconds(900), max: 1_000_000, pages: NonZeroU32::MIN };
 const WINDOWS_AT: Micros = Micros::seconds(1_800_000_000);
 
 /// On a Redis Cluster, receipt `id` lives on shard `id % 12`.

@@ -2,8 +2,8 @@
 
 use crate::clock;
 use crate::node::member::MemberDaemon;
-use crate::pool::{ChangeNote, Op};
-use crate::raft::{PEER_LEVEL_MIN, ProposeError};
+use crate::pool::{ChangeNote, Op, PEER_LEVEL_MIN};
+use crate::raft::ProposeError;
 use crate::server::admin::ApplyError;
 use std::time::Duration;
 use tokio::time::Instant;

@@ -33,11 +33,7 @@ pub async fn commit_reset(daemon: &MemberDaemon, request: ResetRequest) -> Resul
     let is_pooled_quota = window.is_some() && known.mode != Mode::Split;
     let spent = if is_pooled_quota { spent_by_region(daemon, &policy, bucket).await } else { Vec::new() };
     let tokens = left.map(|left| known.scale.tokens(i64::try_from(left).unwrap_or(i64::MAX)));
-    let op = match (&known.limit, left) {
-        // Members of 0.3.0 refill a token bucket only by this operation.
-        (Limit::TokenBucket(_), None) if daemon.raft().pool().read().is_upgrading() => Op::ResetBucket(reset),
-        _ => Op::SetBucket(SetBucket { reset, start, left: tokens, spent }),
-    };
+    let op = Op::SetBucket(SetBucket { reset, start, left: tokens, spent });
     let (values, note) = (label(daemon, &known, &values), note(daemon, by.clone(), reason.clone()));
     let note = ResetNote { policy: policy.clone(), bucket, values, left: left.map(whole), note };
     let ops = open.into_iter().chain([op, Op::NoteReset(Box::new(note))]).collect();

@@ -1,7 +1,7 @@
 //! How much of their leases regions keep when they reach no majority. The bound does not depend on it.
 
 use crate::pool::Pool;
-use crate::pool::entry::{Keeping, RegionId, SERVES_THROUGH_FAULTS};
+use crate::pool::entry::{Keeping, RegionId};
 use crate::pool::members::MemberPhase;
 use crate::quota::bucket::{BucketId, Part};
 use crate::quota::policy::{OnPartition, Policy};
@@ -36,9 +36,7 @@ impl Pool {
     }
 
     fn kept_by_all(&self, policy: u32, bucket: BucketId, me: RegionId, failovers: Failovers) -> Option<Part> {
-        if self.cluster.feature_level() < SERVES_THROUGH_FAULTS
-            || self.cluster.members.phase(me) != MemberPhase::Active
-        {
+        if self.cluster.members.phase(me) != MemberPhase::Active {
             return None;
         }
         let slot = self.limits.policies.slot(policy).filter(|slot| slot.leases_stay())?;

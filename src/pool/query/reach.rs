@@ -38,7 +38,7 @@ pub struct Reach {
     /// token bucket: the burst that silent regions keep, and what their leases may have held when they ended.
     /// For a quota: [`Self::withheld`].
     lost: (Tokens, Micros),
-    /// It travels beside the rest, whose encoding replicas of 0.3.0 read.
+    /// It travels beside the rest, whose encoding is fixed: see `replicas::messages`.
     #[serde(skip)]
     turn: Option<Turn>,
 }

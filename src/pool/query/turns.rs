@@ -3,7 +3,7 @@
 use crate::pool::Pool;
 use crate::pool::allocate::turns;
 use crate::pool::capacity::PoolCapacity;
-use crate::pool::entry::{RegionId, TAKES_TURNS};
+use crate::pool::entry::RegionId;
 use crate::pool::ledger::Ledger;
 use crate::quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
 use crate::quota::bucket::BucketId;
@@ -76,9 +76,6 @@ impl Pool {
         raft_time: Micros,
         (me, cost): (RegionId, Tokens),
     ) -> Option<TurnsView> {
-        if self.cluster.feature_level() < TAKES_TURNS {
-            return None;
-        }
         let (capacity, ledger) = self.ledger_at(policy, bucket, raft_time)?;
         let others = ledger.records.iter().filter(|record| record.region != me).count();
         let booked = turns::booked(&capacity, &ledger).filter(|record| record.region != me);

@@ -190,13 +190,6 @@ impl Layouts {
         open.for_each(|former| former.windows_before = Some(before));
     }
 
-    /// Lets the former layouts concern all windows that start `before` this time.
-    pub fn extend_windows(&mut self, before: Micros) {
-        self.former
-            .iter_mut()
-            .for_each(|former| former.windows_before = former.windows_before.max(Some(before)));
-    }
-
     /// Notes that all regions have given the former layouts up. What they have admitted under them counts for
     /// this `span` after the Raft time `now`.
     pub fn settle(&mut self, now: Micros, span: Micros) {

@@ -37,7 +37,7 @@ pub fn parse<'b, T: Deserialize<'b>>(bytes: &'b [u8]) -> Result<T, Problem> {
     })
 }
 
-/// Reads `receipt`. It is in the query because 0.3.0 ignores that, but refuses a body with an unknown field.
+/// Reads the query's `receipt`.
 pub fn receipt_wanted(query: Option<&str>) -> Result<ReceiptWanted, Problem> {
     match query.and_then(|query| query.split('&').find_map(|pair| pair.strip_prefix("receipt="))) {
         None | Some("always") => Ok(ReceiptWanted::Always),

@@ -1,7 +1,7 @@
 //! One other region: its URL, its health and its call rate.
 
+use crate::pool::PEER_LEVEL_MIN;
 use crate::quota::policy::RegionName;
-use crate::raft::config::PEER_LEVEL_MIN;
 use crate::raft::network::wire::header;
 use http::HeaderMap;
 use std::sync::atomic::{AtomicU32, Ordering};

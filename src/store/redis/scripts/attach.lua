@@ -4,7 +4,7 @@
 --          meta.lua), mark; 40 bytes run id; 40 bytes replication id. Up to three parts
 --          follow: the clock checkpoint, the gate (see publish.lua) and the liveness (see renew.lua).
 --          The mark is 1 if nothing was spent before the dataset, so that absent buckets are full, and
---          otherwise 2. With 0, replicas of 0.3.0 would refill 30 s late.
+--          otherwise 2.
 -- ARGV[1]  '<ddd': the daemon's session (0: none yet); a new session and dataset, to use if needed
 -- ARGV[2]  this server's run id, 40 bytes
 -- ARGV[3]  this server's replication id, 40 bytes

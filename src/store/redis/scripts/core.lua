@@ -24,7 +24,7 @@
 -- A stored bucket, in little-endian doubles unless stated otherwise:
 --     always               level, settled_at, rate, cap, and the refill's remainder in 4 bytes
 --     with a lease         session, seq, push, granted, burst, lease_rate, deadline, fenced_until
---     with a kept part     kept_burst, kept_rate, and 16 zero bytes: 0.3.0 skips a part of this size
+--     with a kept part     kept_burst, kept_rate, and 16 zero bytes
 --     until refill starts  refills_from
 --     from 0.2.0 or older  a lent rate and its end, which is read as refills_from
 --

@@ -8,10 +8,10 @@
 --
 -- A receipt that is to expire early gets an earlier time of issue.
 --
--- 0.3.0 knows only receipts with a key of their own, '<Bc16dd': the stage, the digest, the time of issue,
--- and the time of its windows.
+-- 0.3.0, and 0.4.0 until its upgrade was finished, have left receipts with a key of their own, '<Bc16dd': the
+-- stage, the digest, the time of issue, and the time of its windows.
 local RECORD_BYTES, STAMP_AT, STAMP_WRAP = 22, 18, 2 ^ 30
-local HEAD_BYTES, STEP_BYTES = 17, 45
+local HEAD_BYTES, STEP_BYTES = 16, 45
 local ISSUED = 1
 -- Cutting a page copies it, so expired records wait until this many bytes precede one.
 local EXPIRED_BYTES = 2 * RECORD_BYTES

@@ -3,7 +3,7 @@
 --
 -- KEYS     at their end: the tally; that of 0.3.0; each step's page; each step's own key.
 --          A page's key is the tally's, followed by 'PAGES:NUMBER'.
--- ARGV[7]  '<ddB': the lifetime, the number of pages, and 1 if new receipts may go into them. For each step
+-- ARGV[7]  '<dd': the lifetime and the number of pages. For each step
 --          '<HBd': the request's number (from 1), the action, plus BRIEF for a brief receipt, and the most
 --          room; the mark and content of its record; the other 12 bytes of the digest; '<I4', whose
 --          remainder is the number of its page
@@ -12,10 +12,10 @@
 local READ, ISSUE, SETTLE, REVOKE, RETIRE, BRIEF = 0, 1, 2, 3, 4, 8
 local REPEATED, SETTLED = 2, 3
 local DENIED, APPLIED, NO_ROOM, ABSENT, FOUND = 0, 1, 2, 3, 4
-local WINDOWS_AT, DIGEST_AT, PAGE_AT = 18, 25, 41
+local DIGEST_AT, PAGE_AT = 25, 41
 local OWN_KEY_ROOM, RETIRED_LIFETIME, BRIEF_LIFETIME = 7, 12000000, 60000000
 
-local page_count, may_pack = unpack_at('<dB', ARGV[7], 9)
+local page_count = unpack_at('<d', ARGV[7], 9)
 
 -- The most room that receipts of 0.3.0 take. Its tally is '<ddd': when a period of one lifetime began, and
 -- the receipts of that period and of the one before.
@@ -26,10 +26,8 @@ if tally_of_0_3 then
   room_of_0_3 = OWN_KEY_ROOM * (periods < 1 and issued + before or periods < 2 and issued or 0)
 end
 
--- False while new receipts get their own keys.
-local uses_pages = may_pack == 1 and room_of_0_3 == 0
 -- Where else receipts may be: see Tally.
-local other_layouts = (uses_pages or tally.layouts[0]) and {} or { 0 }
+local other_layouts = room_of_0_3 > 0 and not tally.layouts[0] and { 0 } or {}
 for layout in pairs(tally.layouts) do
   if layout ~= page_count then
     other_layouts[#other_layouts + 1] = layout
@@ -98,16 +96,8 @@ end
 
 local function issue_receipt()
   local issued_at = is_brief and backdated(this_ms, BRIEF_LIFETIME) or this_ms
-  tally.layouts[uses_pages and page_count or 0] = this_ms
-  if uses_pages then
-    return add_record(KEYS[page_key], step_mark, step_content, issued_at)
-  end
-  local low, high, digest = unpack_at('<I4I3c16', ARGV[7], step_at + WINDOWS_AT)
-  write_receipt({
-    key = KEYS[page_key + step_count], at = false, stage = ISSUED, digest = digest, issued_at = issued_at,
-    windows_at = high * 2 ^ 32 + low,
-  }, issued_at)
-  add_to_tally(tally, issued_at, OWN_KEY_ROOM, 0)
+  tally.layouts[page_count] = this_ms
+  add_record(KEYS[page_key], step_mark, step_content, issued_at)
 end
 
 -- Settles, revokes or retires a receipt.

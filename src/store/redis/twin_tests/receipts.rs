@@ -7,7 +7,7 @@ use crate::store::ReceiptAction::{Issue, Read, Retire, Revoke, Settle};
 use crate::store::ReceiptOutcome::{Applied, Found, NoRoom};
 use crate::store::redis::server_info::info_field;
 use crate::store::redis::wire::{self, TakeBatch};
-use crate::store::{ReceiptId, ReceiptLayout, ReceiptLimits, ReceiptOutcome, ReceiptStep, Receipts, Take};
+use crate::store::{ReceiptId, ReceiptLimits, ReceiptOutcome, ReceiptStep, Receipts, Take};
 use fred::prelude::*;
 use fred::types::InfoKind;
 use rand::Rng;
@@ -16,13 +16,12 @@ use std::num::NonZeroU32;
 const LIFETIME: Micros = Micros::seconds(900);
 
 impl Trace<'_> {
-    /// They differ from call to call, as between daemons in an upgrade or a change of settings.
+    /// They differ from call to call, as between daemons in a change of settings.
     pub(super) fn receipt_limits(&mut self) -> ReceiptLimits {
         ReceiptLimits {
             lifetime: Micros::seconds(43_200),
             max: if self.rng.random_bool(0.05) { 0 } else { 1_000_000 },
             pages: NonZeroU32::new(self.rng.random_range(1..4)).unwrap(),
-            layout: if self.rng.random_bool(0.3) { ReceiptLayout::OwnKeys } else { ReceiptLayout::Pages },
         }
     }
 

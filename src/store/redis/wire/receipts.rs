@@ -5,7 +5,7 @@ use super::encoding::{AnswerReader, exact, exact_u64, malformed, put};
 use crate::quota::amount::Micros;
 use crate::quota::bucket::BucketId;
 use crate::store::redis::error::CallError;
-use crate::store::{FoundReceipt, ReceiptId, ReceiptLayout, ReceiptLimits, ReceiptOutcome, ReceiptStep};
+use crate::store::{FoundReceipt, ReceiptId, ReceiptLimits, ReceiptOutcome, ReceiptStep};
 use bytes::{BufMut as _, Bytes, BytesMut};
 use fred::types::Key;
 use itoa::Integer as _;
@@ -39,7 +39,6 @@ impl ReceiptSteps {
             self.limits = Some(limits);
             put(to, exact(limits.lifetime.0));
             put(to, limits.pages.get().into());
-            to.push(u8::from(limits.layout == ReceiptLayout::Pages));
         }
         self.ids.push(step.id);
         to.put_u16_le(request);
