@@ -130,7 +130,7 @@ impl World {
                 seen: stamp,
                 ..LeaseRequest::default()
             };
-            Op::RequestRate(RateRequest { request, ..RateRequest::default() })
+            Op::RequestTokens(RateRequest { request, ..RateRequest::default() }, Box::default())
         };
         let ops = (0..BATCH).map(|i| ask((self.next + i) % self.many)).collect();
         self.next = (self.next + BATCH) % self.many;

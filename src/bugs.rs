@@ -113,6 +113,8 @@ bugs! {
     LivenessFromReply = "liveness-from-reply",
     /// The pool goes on with an incarnation whose liveness has lapsed.
     LapseForgotten = "lapse-forgotten",
+    /// The pool takes back the tokens of an ended lease, with burst that the region has got since.
+    ReturnOutlivesLease = "return-outlives-lease",
     /// The pool ends the leases of lost data at once, although replicas may still use them.
     LostLeasesEndAtOnce = "lost-leases-end-at-once",
     /// A region acknowledges a lower limit while it holds leases of the higher one.

@@ -13,9 +13,9 @@ use super::spec::{BucketSpec, Specs};
 use crate::bugs::{Bug, planted};
 use crate::limiter::Core;
 use crate::limiter::demand::RequestState;
-use crate::pool::{Applied, Keeping, Op};
+use crate::pool::{Applied, Keeping, LeaseRecord, Op};
 use crate::quota::amount::{DRIFT_PPM, Micros, Tokens};
-use crate::quota::bucket::{BucketId, Hold};
+use crate::quota::bucket::{BucketId, Hold, Incarnation};
 use crate::raft::{Log, ProposeError};
 use crate::store::{Keep, Prepare, Prepared, RegionStore, StoreError};
 use crate::telemetry::trace;
@@ -47,6 +47,7 @@ struct Preparing {
     plan: LeasePlan,
     spec: BucketSpec,
     keeping: Keeping,
+    held_in: Option<Incarnation>,
 }
 
 impl Round {
@@ -112,7 +113,7 @@ impl Round {
         let (now, seen, has_started) =
             (clock::now(), region.raft().applied_at(), region.has_dataset_started());
         let pool = region.pool();
-        for (Preparing { bucket, plan, spec, keeping }, prepared) in prepared {
+        for (Preparing { bucket, plan, spec, keeping, held_in }, prepared) in prepared {
             let Some(tracked) = borrowed.get_mut(&bucket) else { continue };
             let mut store = PreparedBucket {
                 level: prepared.level - spec.credit + resets.pending_fill(&pool, &bucket, me, epoch),
@@ -130,6 +131,8 @@ impl Round {
                 bucket,
                 window_start: tracked.demand.window.map_or(Micros::ZERO, |window| window.start),
                 keeping,
+                held_in,
+                feature_level: pool.cluster().feature_level(),
                 share: spec.share_if(has_started),
                 now,
                 store_now,
@@ -186,7 +189,11 @@ fn store_calls(
             Holding::Permits(permits) => Keep::Permits { allowance: spec.permits?, permits },
         };
         let (initial, seq) = (spec.initial, tracked.borrower.next_seq());
-        Some((Prepare { bucket, shape, initial, seq, keep }, Preparing { bucket, plan, spec, keeping }))
+        let held_in = pool.record(bucket, region.id()?).and_then(LeaseRecord::stays_in);
+        Some((
+            Prepare { bucket, shape, initial, seq, keep },
+            Preparing { bucket, plan, spec, keeping, held_in },
+        ))
     };
     plans.iter().filter_map(call).unzip()
 }

@@ -12,7 +12,7 @@ pub use recovery::{DescribeDataset, Gaps, GiveBack, OfferDataset, Recounted, Tak
 
 use crate::bugs::{Bug, planted};
 use crate::quota::amount::{Micros, Rate, Tokens};
-use crate::quota::bucket::{BucketId, Forecast, Part};
+use crate::quota::bucket::{BucketId, Forecast, Incarnation, Part};
 use crate::quota::policy::{Policy, RegionName};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -105,7 +105,7 @@ pub enum Op {
     Compressed(Vec<u8>),
     /// A region renews its liveness, and with it all its leases of token buckets.
     RenewLiveness(RenewLiveness),
-    /// A region takes, resizes or returns its lease of a token bucket.
+    /// A [`Self::RequestTokens`] below [`NAMES_INCARNATIONS`], without a kept part or a turn.
     RequestRate(RateRequest),
     /// Precedes every other operation on a window of a short quota.
     OpenWindow(OpenWindow),
@@ -139,21 +139,34 @@ pub enum Op {
     Restart(Box<Restart>),
     /// A region takes, resizes or returns its lease of a sliding limit.
     RequestSlots(Box<SlotRequest>),
-    /// A [`Self::RequestKept`] of a region that takes turns. Any other lease request gives its turn up.
+    /// A [`Self::RequestKept`] of a region that takes turns.
     RequestTurn(RateRequest, Box<(Keeping, Booking)>),
     /// A region goes by the reduced kept parts of its standing allotments.
     AckKept(AckKept),
+    /// A region takes, resizes or returns its lease of a token bucket.
+    RequestTokens(RateRequest, Box<RateTerms>),
 }
 
 impl Op {
     #[must_use]
     pub fn as_rate_request(&self) -> Option<&RateRequest> {
-        if let Self::RequestRate(request) | Self::RequestKept(request, _) | Self::RequestTurn(request, _) =
-            self
-        {
-            Some(request)
-        } else {
-            None
+        match self {
+            Self::RequestTokens(request, _)
+            | Self::RequestRate(request)
+            | Self::RequestKept(request, _)
+            | Self::RequestTurn(request, _) => Some(request),
+            _ => None,
+        }
+    }
+
+    /// The lease request of a token bucket, in the form that a log of this feature `level` takes.
+    #[must_use]
+    pub fn of_rate_request(request: RateRequest, terms: RateTerms, level: u32) -> Self {
+        match terms.booking {
+            _ if level >= NAMES_INCARNATIONS => Self::RequestTokens(request, Box::new(terms)),
+            Some(booking) => Self::RequestTurn(request, Box::new((terms.keeping, booking))),
+            None if terms.keeping.all.is_any() => Self::RequestKept(request, Box::new(terms.keeping)),
+            None => Self::RequestRate(request),
         }
     }
 }
@@ -162,7 +175,7 @@ impl Op {
 /// support its feature level.
 ///
 /// When you extend [`Op`] or a type inside it, including policies, raise this and update `levels.rs`.
-pub const FEATURE_LEVEL: u32 = 7;
+pub const FEATURE_LEVEL: u32 = 8;
 
 /// The feature level of the previous release. A node takes no calls or answers from a peer below it, and a
 /// region leases only once the log has reached it.
@@ -188,6 +201,9 @@ pub(super) const SCHEDULES_LAYOUTS: u32 = 7;
 
 /// From this feature level on, regions lease the slots of sliding limits.
 pub(super) const LEASES_SLOTS: u32 = 7;
+
+/// From this feature level on, a lease request names the incarnation of the lease whose tokens it returns.
+pub const NAMES_INCARNATIONS: u32 = 8;
 
 /// Founds a cluster that has witnesses. Ignored once the cluster has members.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -253,6 +269,17 @@ pub struct RateRequest {
     pub debt: Tokens,
     /// Refunded tokens that did not fit the region's bucket.
     pub refund: Tokens,
+}
+
+/// What goes with a [`RateRequest`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RateTerms {
+    /// The incarnation of the region's record, as its local pool had it before the prepare step. That record
+    /// covers the returned tokens on their way, and one of a later incarnation does not.
+    pub held_in: Option<Incarnation>,
+    pub keeping: Keeping,
+    /// Without one, the region gives its turn up.
+    pub booking: Option<Booking>,
 }
 
 /// A [`LeaseRequest`] for slots of a sliding limit.

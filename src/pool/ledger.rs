@@ -168,11 +168,17 @@ impl Ledger {
         // Returned tokens cannot exceed the released burst, so a duplicate that outlives its tombstone adds
         // nothing.
         let most = if planted(Bug::TombstoneDroppedEarly) { Tokens::MAX } else { record.burst - held };
-        let all =
-            if sender.is_corrected { Tokens::ZERO } else { request.returned.or_zero() + unread.or_zero() };
+        // The pool refills the burst of a lease that has ended. What a delayed request has been granted since
+        // must not pass for that burst, and carry the old tokens back or hold unread ones.
+        let (sent_back, room) = if sender.speaks_of_ended_lease {
+            Default::default()
+        } else {
+            (request.returned.or_zero(), held)
+        };
+        let all = if sender.is_corrected { Tokens::ZERO } else { sent_back + unread.or_zero() };
         let returned = all.min(most);
         // A reset refills live leases. Those tokens count within the burst that the region keeps.
-        let kept = (all - returned).min(unread.or_zero()).min(held);
+        let kept = (all - returned).min(unread.or_zero()).min(room);
         record.burst = held;
         record.rate = request.held_rate.or_zero().min(record.rate);
         self.level.tokens += returned;
@@ -241,6 +247,8 @@ pub(super) struct Sender {
     pub(super) is_active: bool,
     /// Its first epoch with its store's current data.
     pub(super) since: u64,
+    /// Its record is of another incarnation than the one that it knew when it prepared the request.
+    pub(super) speaks_of_ended_lease: bool,
     /// It has yet to take a correction, whose target includes the tokens that it returns or has not read.
     pub(super) is_corrected: bool,
 }

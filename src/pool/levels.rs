@@ -1,7 +1,7 @@
 //! Keeps operations out of the log that a member of an earlier release could not read.
 
 use super::compression::expand;
-use super::entry::{LEASES_SLOTS, Op, SERVES_THROUGH_FAULTS, SUBSCRIPTIONS, TAKES_TURNS};
+use super::entry::{LEASES_SLOTS, NAMES_INCARNATIONS, Op, SERVES_THROUGH_FAULTS, SUBSCRIPTIONS, TAKES_TURNS};
 use super::legacy::declared::released_level_of;
 use crate::quota::policy::{Mode, OnStoreFailure, Policy};
 
@@ -24,13 +24,14 @@ impl Op {
     }
 }
 
-/// The feature level of an operation that no release knows.
+/// The feature level of an operation that 0.3.0 does not know.
 pub(super) fn later_level(op: &Op) -> u32 {
     match op {
         Op::RequestTurn(..) => TAKES_TURNS,
         Op::Recounted(_) | Op::RequestKept(..) | Op::NoteOrder(_) | Op::AckKept(_) => SERVES_THROUGH_FAULTS,
         Op::RequestSlots(_) => LEASES_SLOTS,
         Op::TakeBack(_) | Op::Restart(_) => SUBSCRIPTIONS,
+        Op::RequestTokens(..) => NAMES_INCARNATIONS,
         _ => super::FEATURE_LEVEL,
     }
 }

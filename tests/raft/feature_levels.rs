@@ -2,7 +2,7 @@
 //! refused afterwards.
 
 use crate::cluster::*;
-use quorate::pool::{AddRegion, Applied, FEATURE_LEVEL, Op, PEER_LEVEL_MIN, PolicyOutcome, SetPolicies};
+use quorate::pool::{AddRegion, Applied, FEATURE_LEVEL, Op, PEER_LEVEL_MIN, PolicyOutcome, RateRequest};
 use quorate::raft::ProposeError;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -50,10 +50,7 @@ async fn a_member_of_the_previous_release_blocks_operations_that_it_does_not_sup
     cluster.feature_levels[1] = FEATURE_LEVEL;
     cluster.start(1).await.unwrap();
     cluster.settled().await;
-    let yaml = "policies: [{ name: p, domain: d, match: [{ key: k }], mode: strict, limit: { rate: 9/s },
-        on_partition: keep }]";
-    let policies = quorate::config::policies::parse("p.yaml".as_ref(), yaml, None).unwrap();
-    let op = Op::SetPolicies(SetPolicies { expected: None, policies });
+    let op = Op::RequestTokens(RateRequest::default(), Box::default());
     let unasked = cluster.propose(0, vec![op], TIMEOUT).await;
     assert!(matches!(unasked, Err(ProposeError::TooNew { .. })), "no operation raises the level by itself");
     let begun = Instant::now();

@@ -10,4 +10,5 @@ pub mod meter;
 pub mod permits;
 pub mod quotas;
 pub mod resets;
+mod returns;
 pub mod sliding;

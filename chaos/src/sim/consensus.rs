@@ -5,6 +5,7 @@ use super::openraft::cluster::OpenraftCluster;
 use super::raft::cluster::SmallRaft;
 use super::raft::log::SimLog;
 use quorate::pool::{Applied, Op, Stamp};
+use quorate::quota::amount::Micros;
 use quorate::raft::{AppliedAt, ChangeFeed, LocalPool, Log, ProposeError, Raft, SharedPool};
 use std::sync::Arc;
 use std::time::Duration;
@@ -116,6 +117,13 @@ impl Consensus {
     pub fn set_voters(&self, voters: Vec<usize>) {
         if let Self::Small(cluster) = self {
             cluster.set_voters(voters);
+        }
+    }
+
+    /// See [`SmallRaft::stall`]. On openraft nothing happens.
+    pub async fn stall(&self, region: usize, silent: Micros, later: Micros) {
+        if let Self::Small(cluster) = self {
+            cluster.stall(region, silent, later).await;
         }
     }
 

@@ -1,4 +1,4 @@
-//! Fault profiles. Half of the seeds mix all faults evenly. The others each make one rare history frequent,
+//! Fault profiles. Nearly half of the seeds mix all faults evenly. The others each make one rare history frequent,
 //! because some rules matter only there.
 
 use super::rng::SimRng;
@@ -14,6 +14,8 @@ pub enum FaultProfile {
     Mixed,
     /// Lease requests arrive a second time, up to 70 seconds later.
     Replays,
+    /// A region's lease requests wait until its liveness has lapsed and is renewed, and then arrive in order.
+    Stalls,
     /// A region sends promptly but receives seconds late, and its store is slow.
     SlowInbound,
     /// Leaders change often, sometimes after seconds without a quorum, and stamp with an earlier term's
@@ -40,7 +42,8 @@ pub enum FaultProfile {
 impl FaultProfile {
     pub fn random(rng: &SimRng) -> Self {
         match rng.int(0, 11) {
-            0..6 => Self::Mixed,
+            0..5 => Self::Mixed,
+            5 => Self::Stalls,
             6 => Self::Replays,
             7 => Self::SlowInbound,
             8 => Self::StaleStamps,
@@ -66,6 +69,7 @@ impl FaultProfile {
     pub fn to_catch(bug: Bug) -> Option<Self> {
         Some(match bug {
             Bug::TombstoneDroppedEarly => Self::Replays,
+            Bug::ReturnOutlivesLease => Self::Stalls,
             Bug::ForgetUnanswered
             | Bug::RaiseUnacknowledged
             | Bug::ShrinkUnacknowledged
@@ -98,6 +102,7 @@ impl FaultProfile {
         match self {
             Self::Mixed => "faults of every kind",
             Self::Replays => "lease requests that are replayed late",
+            Self::Stalls => "lease requests that outlast the liveness",
             Self::SlowInbound => "regions that receive messages late",
             Self::StaleStamps => "leaders that stamp by an older term's clock",
             Self::IdleRegions => "regions that stay idle for long",

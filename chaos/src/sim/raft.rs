@@ -8,3 +8,4 @@ pub mod config;
 pub mod entry;
 pub mod log;
 mod node;
+mod stall;

@@ -5,7 +5,9 @@
 
 use super::types::{Holding, LeasePlan, LeaseUpdate, PreparedBucket, RequestContext, Situation};
 use crate::bugs::{Bug, planted};
-use crate::pool::{LeaseRecord, LeaseRequest, Op, RateRequest, SlotRequest, Tenure, WindowLeaseRequest};
+use crate::pool::{
+    LeaseRecord, LeaseRequest, Op, RateRequest, RateTerms, SlotRequest, Tenure, WindowLeaseRequest,
+};
 use crate::quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
 use crate::quota::bucket::{Lease, LeaseEnd, Liveness, Part};
 use crate::quota::lease_times::LEASE_MAX;
@@ -300,14 +302,9 @@ impl Exchange {
         match plan.hold {
             Holding::Rate(_) => {
                 let request = LeaseRequest { level: request.level - plan.waiting, ..request };
-                let request = RateRequest { request, debt, refund };
-                match plan.booking {
-                    Some(booking) => Op::RequestTurn(request, Box::new((context.keeping, booking))),
-                    None if context.keeping.all.is_any() => {
-                        Op::RequestKept(request, Box::new(context.keeping))
-                    }
-                    None => Op::RequestRate(request),
-                }
+                let &RequestContext { held_in, keeping, feature_level, .. } = context;
+                let terms = RateTerms { held_in, keeping, booking: plan.booking };
+                Op::of_rate_request(RateRequest { request, debt, refund }, terms, feature_level)
             }
             Holding::Quota(_) => {
                 self.held.burst = request.level.or_zero();

@@ -2,7 +2,7 @@
 
 use crate::pool::{Booking, Keeping, Pool, RegionId, Stamp};
 use crate::quota::amount::{Micros, Rate, Scale, Tokens};
-use crate::quota::bucket::{BucketId, Forecast, Hold, Lease};
+use crate::quota::bucket::{BucketId, Forecast, Hold, Incarnation, Lease};
 use crate::quota::policy::Share;
 
 /// What a region leases of a limit.
@@ -219,6 +219,10 @@ pub struct RequestContext {
     pub window_start: Micros,
     /// Its own part was passed to `Store::prepare`.
     pub keeping: Keeping,
+    /// See [`RateTerms::held_in`](crate::pool::RateTerms::held_in).
+    pub held_in: Option<Incarnation>,
+    /// That of the log.
+    pub feature_level: u32,
     /// The reserve that was passed to `Store::prepare`.
     pub share: Share,
     /// The daemon's clock, before anything is sent.

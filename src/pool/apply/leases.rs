@@ -1,20 +1,21 @@
 //! Validates lease requests, finds their ledger, and hands them to the allocator of their kind.
 
+use crate::bugs::{Bug, planted};
 use crate::pool::Pool;
 use crate::pool::allocate::allotments::WindowFacts;
 use crate::pool::allocate::offer::Answer;
 use crate::pool::allocate::{allotments, permits, rate, slots};
 use crate::pool::capacity::PoolCapacity;
 use crate::pool::entry::{
-    Applied, Booking, Keeping, LeaseRequest, RateRequest, RenewLiveness, SERVES_THROUGH_FAULTS, SlotRequest,
-    WindowLeaseRequest,
+    Applied, Booking, Keeping, LeaseRequest, RateRequest, RateTerms, RenewLiveness, SERVES_THROUGH_FAULTS,
+    SlotRequest, WindowLeaseRequest,
 };
 use crate::pool::ledger::{Ledger, Sender};
 use crate::pool::legacy::timed;
 use crate::pool::members::MemberPhase;
 use crate::pool::policies::slot::PolicySlot;
 use crate::quota::amount::Micros;
-use crate::quota::bucket::BucketId;
+use crate::quota::bucket::{BucketId, Incarnation};
 use crate::quota::calendar::Window;
 use crate::quota::lease_times::LEASE_MAX;
 
@@ -39,14 +40,18 @@ impl Pool {
         }
     }
 
-    /// Answers a live region. One may return its lease even if the policy no longer leases anything.
-    pub(super) fn request_rate(
+    /// Below feature level 8 a lease request names no incarnation, and passes for one of its record's.
+    pub(super) fn request_unnamed(
         &mut self,
         op: &RateRequest,
-        keeping: Keeping,
-        booking: Option<Booking>,
+        (keeping, booking): (Keeping, Option<Booking>),
         applied: &mut Applied,
     ) {
+        self.request_rate(op, RateTerms { held_in: self.held_in(&op.request), keeping, booking }, applied);
+    }
+
+    /// Answers a live region. One may return its lease even if the policy no longer leases anything.
+    pub(super) fn request_rate(&mut self, op: &RateRequest, terms: RateTerms, applied: &mut Applied) {
         let LeaseRequest { region, epoch, policy, bucket, .. } = op.request;
         let since = self.cluster.datasets.first_epoch_with_data(region, epoch);
         let Some((since, incarnation)) = since.zip(self.cluster.liveness.incarnation(region)) else { return };
@@ -61,10 +66,16 @@ impl Pool {
             }
             return;
         }
-        let sender = self.sender(&op.request, since);
+        let speaks_of_ended_lease =
+            terms.held_in != self.held_in(&op.request) && !planted(Bug::ReturnOutlivesLease);
+        let sender = Sender { speaks_of_ended_lease, ..self.sender(&op.request, since) };
         self.answer_with(&op.request, None, applied, |capacity, ledger| {
-            rate::answer(capacity, ledger, (op, keeping, booking), (sender, incarnation))
+            rate::answer(capacity, ledger, (op, terms.keeping, terms.booking), (sender, incarnation))
         });
+    }
+
+    fn held_in(&self, request: &LeaseRequest) -> Option<Incarnation> {
+        self.record(request.bucket, request.region)?.stays_in()
     }
 
     /// Answers a live region.
@@ -186,6 +197,7 @@ impl Pool {
         Sender {
             is_active: self.cluster.members.phase(request.region) == MemberPhase::Active,
             since,
+            speaks_of_ended_lease: false,
             is_corrected: pending.is_some_and(|reset| reset.pending_for(request.region).is_some()),
         }
     }

@@ -76,10 +76,13 @@ pub(crate) fn renewal(region: RegionId, nonce: u64) -> Op {
 
 pub(crate) fn rate_ops(pool: &Pool, request: LeaseRequest) -> Vec<Op> {
     let request = LeaseRequest { seen: Stamp { term: 1, raft_time: pool.raft_time() }, ..request };
-    vec![Op::RequestRate(RateRequest { request, ..RateRequest::default() })]
+    let held_in = pool.record(request.bucket, request.region).and_then(LeaseRecord::stays_in);
+    let (request, terms) =
+        (RateRequest { request, ..RateRequest::default() }, RateTerms { held_in, ..RateTerms::default() });
+    vec![Op::of_rate_request(request, terms, pool.cluster().feature_level())]
 }
 
-/// The last release's feature level, where token buckets have timed leases, and the newest.
+/// The last feature level at which token buckets have timed leases, and the newest.
 pub(super) const LEVELS: [u32; 2] = [LEASES_STAY - 1, FEATURE_LEVEL];
 
 /// A [`cluster`] at this feature level, whose stores have dataset 1.

@@ -325,6 +325,13 @@ fn turns() -> Vec<Op> {
     vec![op(Booking::New(Micros::seconds(4))), op(Booking::Same)]
 }
 
+fn tokens() -> Vec<Op> {
+    let request = RateRequest { request: lease_request(), ..RateRequest::default() };
+    let held_in = Some(crate::quota::bucket::Incarnation::numbered(7));
+    let terms = crate::pool::RateTerms { held_in, keeping: Keeping::default(), booking: Some(Booking::Same) };
+    vec![Op::RequestTokens(request, Box::new(terms))]
+}
+
 /// Operations of feature level 6.
 fn staying_leases() -> Vec<Op> {
     let (sent, length) = (Micros::seconds(1_790_000_000), Micros::seconds(12));

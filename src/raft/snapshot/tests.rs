@@ -214,9 +214,9 @@ fn customers_and_usage_match_their_sample() {
 }
 
 #[test]
-fn the_newest_format_begins_with_the_newest_feature_level() {
+fn format_11_begins_with_feature_level_7() {
     let mut shop = crate::pool::tests::customers::busy_shop();
-    assert!(written(&shop, 14).starts_with(MAGIC_10), "the previous release must be able to read it");
+    assert!(written(&shop, 14).starts_with(MAGIC_10));
     let stamp = Stamp { term: 9, raft_time: shop.raft_time() };
     assert!(!shop.apply(9, &Entry { stamp, ops: vec![Op::RaiseFeatureLevel(7)] }).refused);
     let file = written(&shop, 14);
@@ -225,9 +225,19 @@ fn the_newest_format_begins_with_the_newest_feature_level() {
     let kept = crate::pool::tests::kept_standing::kept();
     assert_eq!(decode(&written(&kept, 14)).unwrap().1, kept);
 
-    let restored = shop.restored(&["r0".into()], &[], crate::pool::AssumeSpent::All).unwrap();
+    let mut restored = shop.restored(&["r0".into()], &[], crate::pool::AssumeSpent::All).unwrap();
     let frozen = sample("pool-11.snapshot", || written(&restored, 15));
-    assert_eq!((decode(&frozen).unwrap().1, written(&restored, 15)), (restored, frozen));
+    let mut read = decode(&frozen).unwrap().1;
+    assert_eq!(written(&read, 15), frozen);
+    // A restore raises the feature level, which was 7 for the sample.
+    let stamp = Stamp { term: read.term(), raft_time: read.raft_time() };
+    for pool in [&mut read, &mut restored] {
+        pool.apply(
+            stamp.term,
+            &Entry { stamp, ops: vec![Op::RaiseFeatureLevel(crate::pool::FEATURE_LEVEL)] },
+        );
+    }
+    assert_eq!(read, restored);
 }
 
 #[test]

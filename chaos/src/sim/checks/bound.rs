@@ -7,10 +7,12 @@
 //! - S4: the pool's ledgers balance.
 //! - S5: no region uses a lease that the leader could end by stamping an entry now.
 //! - S6: outside policy changes, reserves and leases add up to at most the limit.
+//! - S7: see `returns`.
 
 use super::holding::Holding;
 use super::meter::{Meter, show, slack};
 use super::resets::{ResetEffect, Resets};
+use super::returns::Returns;
 use crate::oracle::LimitVersion;
 use crate::sim::lock::lock;
 use crate::sim::outcome::Counts;
@@ -70,6 +72,7 @@ struct Inner {
     /// The Raft time since which the current policy version has been settled.
     settled_at: Option<Micros>,
     resets: Resets,
+    returns: Returns,
     violation: Option<Violation>,
     counts: Counts,
 }
@@ -88,6 +91,7 @@ impl BoundChecker {
             changed: Micros::ZERO,
             settled_at: None,
             resets: Resets::default(),
+            returns: Returns::default(),
             violation: None,
             counts: Counts::default(),
         };
@@ -127,7 +131,12 @@ impl BoundChecker {
         inner.read_superseded(now, term, entry, stamped);
         let (version, level) = (inner.pool.version(), inner.pool.cluster().feature_level());
         let resets = ResetEffect::of_entry(&inner.pool, term, entry);
+        if let Some(message) = inner.returns.check(&inner.pool, term, entry) {
+            inner.report(now, message);
+        }
         let applied = inner.pool.apply(term, entry);
+        let Inner { returns, pool, buckets, .. } = &mut *inner;
+        returns.follow(pool, buckets.keys());
         let stays = |op: &&Op| op.as_rate_request().is_some();
         inner.counts.staying += entry.ops.iter().filter(stays).count() as u64;
         inner.counts.upgrades += u64::from(inner.pool.cluster().feature_level() > level);

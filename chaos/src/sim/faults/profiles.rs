@@ -3,9 +3,10 @@
 use super::inject::{change_policies, degrade_links, lose_data, partition, slow_store};
 use crate::sim::callers::buckets::spend_all;
 use crate::sim::machine::sleep;
-use crate::sim::phase::Phase;
+use crate::sim::phase::{FAULTS_END, Phase};
 use crate::sim::profile::FaultProfile;
 use crate::sim::world::{Effect, World};
+use quorate::pool::NAMES_INCARNATIONS;
 use quorate::quota::amount::Micros;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -15,6 +16,7 @@ pub async fn inject_profile_faults(world: Arc<World>) {
     let longest = match world.profile {
         FaultProfile::Mixed | FaultProfile::TwoPrimaries | FaultProfile::Takeovers => return,
         FaultProfile::Replays => Micros::seconds(10),
+        FaultProfile::Stalls => Micros::seconds(5),
         FaultProfile::SlowInbound => Micros::seconds(8),
         FaultProfile::StaleStamps => Micros::seconds(6),
         FaultProfile::IdleRegions => Micros::seconds(40),
@@ -31,6 +33,7 @@ pub async fn inject_profile_faults(world: Arc<World>) {
         match world.profile {
             FaultProfile::Mixed | FaultProfile::TwoPrimaries | FaultProfile::Takeovers => {}
             FaultProfile::Replays => go_idle(&world, region, Micros::seconds(70)),
+            FaultProfile::Stalls => stall_proposals(&world, region).await,
             FaultProfile::SlowInbound if world.rng.percent(40) => delay_inbound(&world, region),
             // An idle region returns its lease before it learns of the others' returns.
             FaultProfile::SlowInbound => go_idle(&world, region, Micros::seconds(15)),
@@ -58,6 +61,24 @@ pub async fn inject_profile_faults(world: Arc<World>) {
 fn go_idle(world: &World, region: usize, longest: Micros) {
     let until = world.time.now() + world.rng.time(Micros::seconds(3), longest);
     world.idle_until[region].store(until.0, Ordering::Relaxed);
+}
+
+/// The region hears the others throughout, and may lose its callers, so it has reasons to return tokens.
+async fn stall_proposals(world: &Arc<World>, region: usize) {
+    let silent = world.rng.time(Micros::seconds(12), Micros::seconds(20));
+    let later = world.rng.time(Micros::seconds(1), Micros::seconds(5));
+    // Below that level the bound does not survive this history.
+    let is_mended = world.bound.with_pool(|pool| pool.cluster().feature_level() >= NAMES_INCARNATIONS);
+    if !is_mended || world.time.now() + silent + later >= FAULTS_END {
+        return;
+    }
+    let what = format!("r{region}'s lease requests are stalled");
+    world.record_fault(silent + later, &[region], Effect::Isolates, what);
+    let leave = async {
+        sleep(world.rng.time(Micros::ZERO, Micros::seconds(4))).await;
+        go_idle(world, region, silent);
+    };
+    tokio::join!(biased; world.consensus.stall(region, silent, later), leave);
 }
 
 /// Delays messages to the region by seconds. Its own messages travel normally.

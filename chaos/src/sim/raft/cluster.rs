@@ -3,6 +3,7 @@
 use super::config::SmallRaftConfig;
 use super::entry::{LogEntry, Payload, ProposeResult};
 use super::node::{Message, Node, Reply};
+use super::stall::Stalls;
 use crate::sim::lock::lock;
 use crate::sim::machine::{Machine, TrueTime, sleep};
 use crate::sim::network::{LATE_DELAY_MAX, SimNetwork};
@@ -37,6 +38,7 @@ pub struct SmallRaft {
     pub(super) calls: Mutex<(u64, BTreeMap<u64, oneshot::Sender<ProposeResult>>)>,
     /// With [`SmallRaftConfig::in_order`], the messages in flight by sender and receiver.
     in_flight: Mutex<BTreeMap<(usize, usize), VecDeque<Message>>>,
+    pub(super) stalls: Stalls,
     committed: Mutex<Committed>,
     on_commit: OnCommit,
 }
@@ -69,7 +71,7 @@ impl SmallRaft {
         on_commit: OnCommit,
     ) -> Arc<Self> {
         let nodes = (0..machines.len()).map(|_| Mutex::new(Node::new(genesis.clone()))).collect();
-        let (calls, in_flight, committed) = Default::default();
+        let (calls, in_flight, stalls, committed) = Default::default();
         Arc::new(Self {
             time,
             rng,
@@ -80,6 +82,7 @@ impl SmallRaft {
             nodes,
             calls,
             in_flight,
+            stalls,
             committed,
             on_commit,
         })
@@ -460,6 +463,7 @@ impl SmallRaft {
             matches!(
                 op,
                 Op::RequestLease(_)
+                    | Op::RequestTokens(..)
                     | Op::RequestRate(_)
                     | Op::RequestKept(..)
                     | Op::RequestSlots(_)
@@ -476,11 +480,16 @@ impl SmallRaft {
         let delay = self.rng.time(Micros::seconds(3), LATE_DELAY_MAX);
         tokio::spawn(async move {
             sleep(delay).await;
-            let Some(leader) = cluster.leader().filter(|_| cluster.time.now() < FAULTS_END) else { return };
-            let machine = Arc::clone(&cluster.machines[leader]);
-            // No proposer waits for id 0.
-            machine.run(async move { cluster.enqueue(leader, ops, Reply::Here { id: 0 }) }).await;
+            cluster.deliver_late(ops).await;
         });
+    }
+
+    /// Hands operations whose proposer has given up to the leader of this moment, while the faults last.
+    pub(super) async fn deliver_late(self: &Arc<Self>, ops: Vec<Op>) {
+        let Some(leader) = self.leader().filter(|_| self.time.now() < FAULTS_END) else { return };
+        let cluster = Arc::clone(self);
+        // No proposer waits for id 0.
+        self.machines[leader].run(async move { cluster.enqueue(leader, ops, Reply::Here { id: 0 }) }).await;
     }
 
     fn refuse(self: &Arc<Self>, me: usize, replies: Vec<Reply>) {

@@ -10,7 +10,7 @@ use quorate::pool::{Applied, FEATURE_LEVEL, Op};
 use quorate::quota::amount::Micros;
 use quorate::raft::{AppliedAt, ChangeFeed, LocalPool, Log, ProposeError, SharedPool};
 use std::sync::Arc;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep_until, timeout_at};
 
 /// The pause between attempts to reach a leader.
 const RETRY: Micros = Micros::millis(50);
@@ -35,6 +35,10 @@ impl SimLog {
     }
 
     async fn try_until(&self, ops: Vec<Op>, deadline: Instant) -> ProposeResult {
+        let Some(ops) = self.cluster.stalls.pass(self.region, ops) else {
+            sleep_until(deadline).await;
+            return Err(ProposeError::Unknown);
+        };
         loop {
             let outcome = self.try_once(ops.clone(), deadline).await;
             let retry = matches!(outcome, Err(ProposeError::NotSent { retry: true }));
