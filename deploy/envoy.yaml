@@ -31,9 +31,10 @@ static_resources:
                       # Must exceed the policies' longest `wait` (default 1 s), or Envoy abandons requests
                       # that are waiting for a lease. A new tenant, or one that changes region, may wait one
                       # or two round trips to the leader; a returning one normally does not wait.
-                      # With `wait: 0`, Envoy's default of 20 ms is enough.
-                      timeout: 1.1s
-                      # If Quorate does not answer, false admits the request and true answers 500 (or
+                      # It covers all tries, and one at a daemon that hangs takes 1.3 s. A request waits this
+                      # long only if every daemon hangs.
+                      timeout: 6s
+                      # If no daemon answers in time, false admits the request and true answers 500 (or
                       # `status_on_error`). A policy's `on_store_failure` covers failures of Redis.
                       failure_mode_deny: false
                       # Off by default. Quorate sends these headers, and RateLimit, RateLimit-Policy and
@@ -44,15 +45,20 @@ static_resources:
                         transport_api_version: V3
                         grpc_service:
                           envoy_grpc: { cluster_name: quorate }
-                          # If a daemon is killed, ask another of the region. That may charge a request twice.
+                          # If a daemon is gone or hangs, ask another. A request that had reached it may be charged twice.
                           retry_policy:
                             retry_on: connect-failure,reset,refused-stream
                             num_retries: 5
-                            host_selection_retry_max_attempts: 5
+                            host_selection_retry_max_attempts: 50
                             retry_host_predicate:
                               - name: envoy.retry_host_predicates.previous_hosts
                                 typed_config:
                                   "@type": type.googleapis.com/envoy.extensions.retry.host.previous_hosts.v3.PreviousHostsPredicate
+                            retry_priority:
+                              name: envoy.retry_priorities.previous_priorities
+                              typed_config:
+                                "@type": type.googleapis.com/envoy.extensions.retry.priority.previous_priorities.v3.PreviousPrioritiesConfig
+                                update_frequency: 1
                             # Envoy also takes `max_interval` as the timeout of a try: keep it above `timeout`.
                             retry_back_off: { base_interval: 0.01s, max_interval: 30s }
                   - name: envoy.filters.http.router
@@ -100,13 +106,29 @@ static_resources:
       typed_extension_protocol_options:
         envoy.extensions.upstreams.http.v3.HttpProtocolOptions:
           "@type": type.googleapis.com/envoy.extensions.upstreams.http.v3.HttpProtocolOptions
-          explicit_http_config: { http2_protocol_options: {} }
+          explicit_http_config:
+            # A daemon that hangs misses a ping, and its requests go to another. One that waits for a lease
+            # answers pings, so its requests are not sent twice.
+            http2_protocol_options: { connection_keepalive: { interval: 0.25s, timeout: 1s } }
       # Envoy admits what overflows these limits unchecked, and one client can exceed the default of 1,024.
       circuit_breakers:
-        thresholds: [{ max_requests: 1000000, max_pending_requests: 1000000, max_retries: 1024 }]
+        thresholds: [{ max_requests: 1000000, max_pending_requests: 1000000, max_retries: 1000000 }]
       # Ask unready daemons only if none is ready. The default of 50 (percent) asks them sooner. With 0,
       # Envoy would then ask none and admit everything, even under `on_store_failure: deny`.
-      common_lb_config: { healthy_panic_threshold: { value: 1 } }
+      # Without the merge window, a change of health applies before the retries are used up.
+      common_lb_config: { healthy_panic_threshold: { value: 1 }, update_merge_window: 0s }
+      # A daemon whose connection fails is unready at once, until it passes a health check. Otherwise all
+      # retries would go to it while it is the last ready one.
+      outlier_detection:
+        split_external_local_origin_errors: true
+        consecutive_local_origin_failure: 1
+        max_ejection_percent: 100
+        interval: 1s
+        base_ejection_time: 5s
+        max_ejection_time: 5s
+        enforcing_consecutive_5xx: 0
+        enforcing_success_rate: 0
+        enforcing_local_origin_success_rate: 0
       # Stops sending requests to a draining daemon, within its `drain_wait`.
       health_checks:
         - timeout: 1s
@@ -119,11 +141,19 @@ static_resources:
         cluster_name: quorate
         endpoints:
           - lb_endpoints:
-              - endpoint: { address: { socket_address: { address: 127.0.0.1, port_value: 8081 } } }
+              - endpoint: { address: &local { socket_address: { address: 127.0.0.1, port_value: 8081 } } }
         # Another region as the second choice, while no daemon of this one is ready, as when its Redis is down.
-        # The bound holds. Add the round trip to the filter's `timeout`, and use TLS between regions.
+        # The bound holds. Use TLS between regions.
+        # Priorities 2 and 3 repeat the daemons without health checks: if none is ready, the nearest that
+        # answers decides, by `on_store_failure`.
         # The factor keeps all requests here while one daemon in a hundred is ready.
         #   - priority: 1
         #     lb_endpoints:
-        #       - endpoint: { address: { socket_address: { address: 127.0.0.1, port_value: 8011 } } }
+        #       - endpoint: { address: &other { socket_address: { address: 127.0.0.1, port_value: 8011 } } }
+        #   - priority: 2
+        #     lb_endpoints:
+        #       - endpoint: { address: *local, health_check_config: { disable_active_health_check: true } }
+        #   - priority: 3
+        #     lb_endpoints:
+        #       - endpoint: { address: *other, health_check_config: { disable_active_health_check: true } }
         # policy: { overprovisioning_factor: 10000 }

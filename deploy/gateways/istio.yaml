@@ -27,6 +27,17 @@ spec:
               grpc_service:
                 envoy_grpc:
                   cluster_name: outbound|8081||ratelimit.ratelimit.svc.cluster.local
+                # If a pod is gone, ask another. A request that had reached it may be charged twice.
+                retry_policy:
+                  retry_on: connect-failure,reset,refused-stream
+                  num_retries: 5
+                  host_selection_retry_max_attempts: 50
+                  retry_host_predicate:
+                    - name: envoy.retry_host_predicates.previous_hosts
+                      typed_config:
+                        "@type": type.googleapis.com/envoy.extensions.retry.host.previous_hosts.v3.PreviousHostsPredicate
+                  # Envoy also takes `max_interval` as the timeout of a try: keep it above `timeout`.
+                  retry_back_off: { base_interval: 0.01s, max_interval: 30s }
     - applyTo: VIRTUAL_HOST
       match: { context: GATEWAY }
       patch:

@@ -6,6 +6,8 @@ use crate::support::daemon::{Daemon, Settings};
 use crate::support::envoy::Envoy;
 use crate::support::redis::Redis;
 use crate::support::{eventually, hold};
+use futures::future::join_all;
+use rustix::process::Signal;
 use std::time::Duration;
 
 /// The size of a response is known when it has ended: "hello\n" has 6 bytes.
@@ -142,19 +144,25 @@ async fn is_asked(envoy: &Envoy, daemon: &Daemon, tenant: &str) {
     .await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn envoy_asks_the_second_region_while_the_first_lacks_its_redis_or_its_daemon() {
+/// Three regions, and an Envoy in the first whose second choice is the second. `blocked` has a limit of 0.
+async fn with_a_second_region() -> (Cluster, Envoy) {
     let policies = "policies:
+  - { name: none, domain: api, match: [ { key: tenant, value: blocked } ], limit: { quota: 0, per: year }, mode: strict }
   - { name: calls, domain: api, match: [ { key: tenant } ], limit: { quota: 900000, per: year }, mode: split }";
-    let mut cluster = Cluster::start(Plan { policies: policies.into(), ..Plan::default() }).await;
+    let cluster = Cluster::start(Plan { policies: policies.into(), ..Plan::default() }).await;
     let second = format!("port_value: {} ", cluster.daemons[1].grpc_address().port());
-    let envoy = Envoy::start_with(cluster.daemons[0].grpc_address(), |config| {
+    let envoy = Envoy::start_impatient(cluster.daemons[0].grpc_address(), |config| {
         let (head, commented) = config.split_at(config.find("#   - priority: 1").expect("a second priority"));
         head.to_owned() + &commented.replace("# ", "").replace("port_value: 8011 ", &second)
     })
     .await;
     is_asked(&envoy, &cluster.daemons[0], "at-first").await;
+    (cluster, envoy)
+}
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn envoy_asks_the_second_region_while_the_first_lacks_its_redis_or_its_daemon() {
+    let (mut cluster, envoy) = with_a_second_region().await;
     cluster.redis[0].freeze();
     is_asked(&envoy, &cluster.daemons[1], "without-redis").await;
     cluster.redis[0].thaw();
@@ -162,4 +170,41 @@ async fn envoy_asks_the_second_region_while_the_first_lacks_its_redis_or_its_dae
 
     cluster.daemons[0].kill();
     is_asked(&envoy, &cluster.daemons[1], "without-the-daemon").await;
+}
+
+/// Sends requests for three seconds, in which health checks notice a fault. Each must get `status` from a daemon.
+async fn all_get(envoy: &Envoy, tenant: &str, status: u16, fault: &str) {
+    let api = &envoy.api();
+    let requests = (0..60).map(|index| async move {
+        tokio::time::sleep(Duration::from_millis(50 * index)).await;
+        api.get_with("/", &[("x-tenant", tenant)]).await.expect("an answer")
+    });
+    let mut wrong = join_all(requests).await;
+    wrong.retain(|answer| answer.status != status || (status == 200 && answer.header("ratelimit").is_none()));
+    assert!(wrong.is_empty(), "{fault}: {} of 60 are like {:?}", wrong.len(), wrong.first());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn envoy_lets_nothing_pass_unchecked_while_a_daemon_can_decide() {
+    let (mut cluster, envoy) = with_a_second_region().await;
+
+    cluster.daemons[0].signal(Signal::STOP);
+    let fault = "the daemon hangs";
+    tokio::join!(all_get(&envoy, "blocked", 429, fault), all_get(&envoy, "lawful", 200, fault));
+    cluster.daemons[0].signal(Signal::CONT);
+    is_asked(&envoy, &cluster.daemons[0], "thawed").await;
+
+    cluster.redis[0].freeze();
+    cluster.daemons[1].signal(Signal::STOP);
+    all_get(&envoy, "blocked", 429, "Redis and the other region hang").await;
+    cluster.daemons[1].signal(Signal::CONT);
+    is_asked(&envoy, &cluster.daemons[1], "elsewhere").await;
+    cluster.redis[0].thaw();
+    is_asked(&envoy, &cluster.daemons[0], "back").await;
+
+    cluster.daemons[0].kill();
+    let fault = "the daemon is killed";
+    tokio::join!(all_get(&envoy, "blocked", 429, fault), all_get(&envoy, "lawful", 200, fault));
+    cluster.redis[1].freeze();
+    all_get(&envoy, "blocked", 429, "only a daemon without Redis is left").await;
 }

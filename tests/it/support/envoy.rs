@@ -46,8 +46,15 @@ impl Envoy {
         .await
     }
 
-    /// Starts Envoy with an edited configuration.
+    /// Starts Envoy with an edited configuration. A daemon that a busy machine stops for a second is not
+    /// taken to hang, which would charge its requests twice.
     pub async fn start_with(quorate: SocketAddr, change: impl FnOnce(String) -> String) -> Self {
+        let (shipped, patient) = ("interval: 0.25s, timeout: 1s }", "interval: 0.25s, timeout: 30s }");
+        Self::start_impatient(quorate, |config| change(config.replace(shipped, patient))).await
+    }
+
+    /// Like [`Self::start_with`], but gives up on a daemon as soon as the shipped file does.
+    pub async fn start_impatient(quorate: SocketAddr, change: impl FnOnce(String) -> String) -> Self {
         let (address, service_address) = (free_address(), free_address());
         let service = serve_hello(service_address).await;
         let example = Path::new(env!("CARGO_MANIFEST_DIR")).join("deploy/envoy.yaml");
