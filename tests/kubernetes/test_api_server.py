@@ -13,7 +13,7 @@ from processes import eventually
 
 #: The last release that has a kustomize tree.
 KUSTOMIZE_RELEASE = "f8186b5"
-#: The first release that has the chart.
+#: The latest release.
 CHART_RELEASE = "c62d25de"
 
 
@@ -109,8 +109,6 @@ def test_an_earlier_release_keeps_its_policy_file_and_its_replicas(namespace: st
         assert size() == count
     helm("upgrade", namespace, apply, values={"replicas": {"min": 4, "max": 4}})
     eventually(lambda: size() == 4, 60)
-    # Receipts do not count as buckets, so they need a cap of their own in the chart's Redis.
-    files["region.yaml"] = files["region.yaml"].replace("\nregion:", "\nreceipts:\n  memory_mib: 80\nregion:")
     assert get(namespace, "configmap/quorate")["data"] == files
 
 
