@@ -35,6 +35,10 @@ spec:
             - { name: QUORATE_LISTEN__HTTP, value: "unix:/run/sockets/http" }
             # Its only caller has stopped by then.
             - { name: QUORATE_DRAIN_WAIT, value: 0s }
+            # The chart makes this Secret if `admin_reads_need_token` is set.
+            - name: QUORATE_ADMIN_TOKEN
+              valueFrom:
+                secretKeyRef: { name: quorate-sidecar, key: admin-token, optional: true }
           # A sidecar container starts before Envoy and stops after it.
           restartPolicy: Always
           ports:

@@ -15,6 +15,10 @@ DAEMON = os.environ["DAEMON_BINARY"]
 MEMBER, REPLICA, STANDBY = "StatefulSet/quorate", "Deployment/quorate-replica", "StatefulSet/quorate-standby"
 
 
+def secret(objects: dict[str, Json], source: Json) -> str:
+    return base64.b64decode(objects[f"Secret/{source['name']}"]["data"][source["key"]]).decode()
+
+
 def mount(objects: dict[str, Json], workload: str, root: Path, others: Json | None = None) -> dict[str, str]:
     """Writes a pod's volumes below `root`, and returns its variables. Absolute paths move there too."""
 
@@ -23,16 +27,26 @@ def mount(objects: dict[str, Json], workload: str, root: Path, others: Json | No
             text = text.replace(f" {start}", f" {root}{start}")
         return text
 
+    objects = objects | (others or {})
     pod = objects[workload]["spec"]["template"]["spec"]
-    paths = {item["name"]: Path(f"{root}{item['mountPath']}") for item in pod["containers"][0]["volumeMounts"]}
-    for volume in pod["volumes"]:
+    container = pod.get("initContainers", pod["containers"])[0]
+    paths = {item["name"]: Path(f"{root}{item['mountPath']}") for item in container["volumeMounts"]}
+    for volume in (volume for volume in pod["volumes"] if volume["name"] in paths and "emptyDir" not in volume):
         name = f"Secret/{volume['secret']['secretName']}" if "secret" in volume else None
         name = name or f"ConfigMap/{volume['configMap']['name']}"
         paths[volume["name"]].mkdir(parents=True)
-        for file, text in (objects | (others or {}))[name]["data"].items():
+        files = objects[name]["data"]
+        if items := volume.get("secret", {}).get("items"):
+            files = {item["path"]: files[item["key"]] for item in items}
+        for file, text in files.items():
             content = base64.b64decode(text).decode() if "secret" in volume else moved(text)
             (paths[volume["name"]] / file).write_text(content)
-    return {item["name"]: moved(f" {item['value']}")[1:] for item in pod["containers"][0]["env"]}
+    variables = {item["name"]: moved(f" {item['value']}")[1:] for item in container["env"] if "value" in item}
+    for item in container["env"]:
+        source = item.get("valueFrom", {}).get("secretKeyRef")
+        if source and (f"Secret/{source['name']}" in objects or not source.get("optional")):
+            variables[item["name"]] = secret(objects, source)
+    return variables
 
 
 def start(stack: ExitStack, variables: dict[str, str], port: int, redis: int) -> None:

@@ -37,7 +37,8 @@ keys:
   cert: ""
   key: ""
   adminToken: ""
-  # A Secret of your own, with ca.crt, tls.crt, tls.key and admin-token.
+  # A Secret of your own, with ca.crt, tls.crt, tls.key and admin-token (for Prometheus, without a newline).
+  # `config` may name its other keys as /run/quorate/KEY.
   secret: ""
   # An issuer of cert-manager, such as { kind: ClusterIssuer, name: quorate }. All regions need one authority.
   issuer: {}

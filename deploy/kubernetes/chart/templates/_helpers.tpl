@@ -5,10 +5,11 @@ app.kubernetes.io/name: quorate
 app.kubernetes.io/component: {{ . }}
 {{- end }}
 
-{{/* Each of these four is empty if it is false. */}}
+{{/* Each of these five is empty if it is false. */}}
 {{- define "quorate.hasPeers" }}{{ if or .Values.cluster.regions .Values.standby.url }}true{{ end }}{{ end }}
 {{- define "quorate.serves" }}{{ if not (has .Values.region .Values.cluster.witnesses) }}true{{ end }}{{ end }}
 {{- define "quorate.hasReplicas" }}{{ if and (include "quorate.serves" .) .Values.replicas.min }}true{{ end }}{{ end }}
+{{- define "quorate.readsNeedToken" }}{{ if eq (toString .Values.config.admin_reads_need_token | lower) "true" }}true{{ end }}{{ end }}
 {{- define "quorate.hasRedis" }}
 {{- if and (include "quorate.serves" .) (not .Values.redis.url) (not .Values.redis.urlSecret) }}true{{ end }}
 {{- end }}
@@ -101,11 +102,21 @@ securityContext:
 {{- $isReplica := eq $node.component "replica" }}
 {{- $isMember := eq $node.component "daemon" }}
 {{- $serves := and (include "quorate.serves" $root) (ne $node.component "standby") }}
+{{- $hasToken := or (not $isReplica) (include "quorate.readsNeedToken" $root) }}
 {{- $volumes := list (dict "name" "config" "path" "/etc/quorate" "configMap" "quorate") }}
 {{- if not $isReplica }}
   {{- $volumes = append $volumes (dict "name" "secrets" "path" "/run/quorate" "secret" ($node.keys.secret | default $node.name)) }}
   {{- if and $v.keys.issuer $node.url }}
     {{- $volumes = append $volumes (dict "name" "tls" "path" "/run/quorate-tls" "secret" (print $node.name "-tls")) }}
+  {{- end }}
+{{- else }}
+  {{- /* Of the member's Secret, a replica gets only the files that it reads. */}}
+  {{- $files := regexFindAll `"/run/quorate/[^"]+` (omit $v.config "peer_tls" "policies" | toJson) -1 }}
+  {{- if $hasToken }}{{ $files = append $files "admin-token" }}{{ end }}
+  {{- $items := list }}
+  {{- range $files }}{{ $items = append $items (dict "key" (base .) "path" (base .)) }}{{ end }}
+  {{- if $items }}
+    {{- $volumes = append $volumes (dict "name" "secrets" "path" "/run/quorate" "secret" ($v.keys.secret | default "quorate") "items" (uniq $items)) }}
   {{- end }}
 {{- end }}
 {{- with $v.redis.urlSecret }}{{ $volumes = append $volumes (dict "name" "redis-url" "path" "/run/redis-url" "secret" .) }}{{ end }}
@@ -155,8 +166,11 @@ spec:
         {{- if $isReplica }}
         - { name: QUORATE_WORKERS, value: {{ int $v.replicas.workers | quote }} }
         - { name: QUORATE_CALLER_LIMITS__LEASE_MEMORY_MIB, value: {{ int $v.replicas.leaseMemoryMiB | quote }} }
-        {{- else }}
+        {{- end }}
+        {{- if $hasToken }}
         - { name: QUORATE_ADMIN_TOKEN_FILE, value: /run/quorate/admin-token }
+        # For commands under `kubectl exec`.
+        - { name: QUORATE_TOKEN_FILE, value: /run/quorate/admin-token }
         {{- end }}
       ports:
         {{- if $serves }}
@@ -196,7 +210,7 @@ spec:
     {{- range $volumes }}
     - name: {{ .name }}
       {{- if .secret }}
-      secret: { secretName: {{ quote .secret }}, defaultMode: 0440 }
+      secret: { secretName: {{ quote .secret }}, defaultMode: 0440{{ with .items }}, items: {{ toJson . }}{{ end }} }
       {{- else }}
       configMap: { name: {{ quote .configMap }} }
       {{- end }}

@@ -11,7 +11,8 @@ kind: Secret
 metadata:
   name: {{ .name }}
 data:
-  admin-token: {{ .keys.adminToken | default $former | default (randAlphaNum 48) | b64enc }}
+  {{- /* Prometheus cannot send a token that ends in a newline. */}}
+  admin-token: {{ .keys.adminToken | default $former | default (randAlphaNum 48) | trim | b64enc }}
   {{- if .keys.cert }}
   ca.crt: {{ b64enc .keys.ca }}
   tls.crt: {{ b64enc .keys.cert }}
@@ -33,4 +34,16 @@ spec:
   usages: [digital signature, server auth, client auth]
   privateKey: { algorithm: ECDSA }
 {{- end }}
+{{- end }}
+{{- if and (include "quorate.readsNeedToken" .) (include "quorate.serves" .) }}
+{{- $derived := and .Values.keys.adminToken (print "sidecar " (trim .Values.keys.adminToken) | sha256sum) }}
+{{- $former := dig "data" "admin-token" "" (lookup "v1" "Secret" .Release.Namespace "quorate-sidecar") | b64dec }}
+---
+# For sidecar.yaml. A gateway's pod faces the public, so its token is good for sidecars only.
+apiVersion: v1
+kind: Secret
+metadata:
+  name: quorate-sidecar
+data:
+  admin-token: {{ $derived | default $former | default (randAlphaNum 48) | b64enc }}
 {{- end }}

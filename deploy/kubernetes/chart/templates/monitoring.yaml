@@ -21,10 +21,25 @@ spec:
   selector:
     matchLabels: { app.kubernetes.io/name: quorate, quorate-exports: metrics }
   endpoints:
+    {{- /* A standby has a token of its own, so it then needs an endpoint of its own. */}}
+    {{- $needsToken := include "quorate.readsNeedToken" . }}
+    {{- $nodes := (include "quorate.nodes" . | fromYaml).all }}
+    {{- range ternary $nodes (slice $nodes 0 1) (not (empty $needsToken)) }}
     - port: admin
       interval: 15s
-      # The alerts want one job for each cluster.
-      relabelings: [{ action: replace, targetLabel: job, replacement: quorate-{{ .Values.cluster.name }} }]
+      {{- if $needsToken }}
+      authorization:
+        credentials: { name: {{ .keys.secret | default .name | quote }}, key: admin-token }
+      {{- end }}
+      relabelings:
+        {{- if and $needsToken $.Values.standby.url }}
+        - action: {{ ternary "keep" "drop" (eq .component "standby") }}
+          sourceLabels: [__meta_kubernetes_pod_label_app_kubernetes_io_component]
+          regex: standby
+        {{- end }}
+        # The alerts want one job for each cluster.
+        - { action: replace, targetLabel: job, replacement: quorate-{{ $.Values.cluster.name }} }
+    {{- end }}
 {{- end }}
 {{- if $v.alerts }}
 ---
