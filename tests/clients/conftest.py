@@ -1,12 +1,15 @@
 """One cluster for all tests. Each test has a customer of its own."""
 
+import asyncio
 import os
 import uuid
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from typing import Any
 
 import pytest
 from processes import HTTP, eventually, free_ports, running
-from support import HERE, Regions
+from quorate import AsyncClient, Client, Decision
+from support import HERE, Connect, Regions
 
 
 @pytest.fixture(scope="session")
@@ -29,3 +32,16 @@ def regions(cluster: Regions) -> Regions:
 @pytest.fixture
 def customer() -> str:
     return str(uuid.uuid4())
+
+
+@pytest.fixture(params=["blocking", "async"])
+def connect(request: pytest.FixtureRequest, customer: str) -> Iterator[Connect]:
+    def to(url: str | list[str], **options: Any) -> Callable[[], Decision]:
+        if request.param == "blocking":
+            client = Client(url, on_failure="closed", **options)
+            return lambda: client.check("crowd", {"customer": customer})
+        other = AsyncClient(url, on_failure="closed", **options)
+        return lambda: loop.run(other.check("crowd", {"customer": customer}))
+
+    with asyncio.Runner() as loop:
+        yield to

@@ -11,12 +11,15 @@ from threading import Thread
 
 import httpx
 from processes import HTTP
+from quorate import Decision
 
 HERE = Path(__file__).parent
 #: Bound and not listening, so it refuses connections and stays ours.
 _DEAD = socket.socket()
 _DEAD.bind(("127.0.0.1", 0))
 DEAD_URL = f"http://127.0.0.1:{_DEAD.getsockname()[1]}"
+#: Makes a client of a URL and options, and gives its check.
+Connect = Callable[..., Callable[[], Decision]]
 
 
 def crowd(call: Callable[[int], int], count: int) -> int:

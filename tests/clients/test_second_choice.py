@@ -1,47 +1,29 @@
 """The Python clients with a list of regions."""
 
-import asyncio
 import json
 import os
 import socket
 import time
-from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
 
-import pytest
 from processes import HTTP, eventually, free_ports, running
-from quorate import AsyncClient, Client, Decision
-from support import DEAD_URL, HERE, Regions
-
-Checker = Callable[[list[str]], Callable[[], Decision]]
+from quorate import Client
+from support import DEAD_URL, HERE, Connect, Regions
 
 
-@pytest.fixture(params=["blocking", "async"])
-def checker(request: pytest.FixtureRequest, customer: str) -> Iterator[Checker]:
-    def of(urls: list[str]) -> Callable[[], Decision]:
-        if request.param == "blocking":
-            client = Client(urls, on_failure="closed")
-            return lambda: client.check("crowd", {"customer": customer})
-        other = AsyncClient(urls, on_failure="closed")
-        return lambda: loop.run(other.check("crowd", {"customer": customer}))
-
-    with asyncio.Runner() as loop:
-        yield of
-
-
-def test_a_region_that_cannot_be_reached_costs_no_request(checker: Checker, regions: Regions) -> None:
+def test_a_region_that_cannot_be_reached_costs_no_request(connect: Connect, regions: Regions) -> None:
     # With a full backlog it drops attempts to connect, as a dead host does.
     with socket.create_server(("127.0.0.1", 0), backlog=0) as full, socket.create_connection(full.getsockname()):
-        decision = checker([DEAD_URL, f"http://127.0.0.1:{full.getsockname()[1]}", regions.urls[1]])()
+        decision = connect([DEAD_URL, f"http://127.0.0.1:{full.getsockname()[1]}", regions.urls[1]])()
     assert (decision.allowed, decision.url) == (True, regions.urls[1])
 
 
 def test_a_silent_region_costs_one_request_and_is_chosen_again(
-    checker: Checker, regions: Regions, customer: str
+    connect: Connect, regions: Regions, customer: str
 ) -> None:
     link = regions.links[0]
-    check, link.delay = checker([link.url, regions.urls[1]]), 30
+    check, link.delay = connect([link.url, regions.urls[1]]), 30
     decisions = [check()]
     assert (decisions[0].status, decisions[0].url) == (503, link.url), "it may have been charged there"
     for _ in range(15):
@@ -54,7 +36,7 @@ def test_a_silent_region_costs_one_request_and_is_chosen_again(
 
 
 def test_a_daemon_without_redis_costs_no_request(
-    checker: Checker, regions: Regions, customer: str, tmp_path: Path
+    connect: Connect, regions: Regions, customer: str, tmp_path: Path
 ) -> None:
     port = free_ports(5)
     listen = {name: f"127.0.0.1:{port + offset}" for offset, name in enumerate(("http", "grpc", "peer", "admin"))}
@@ -68,7 +50,7 @@ def test_a_daemon_without_redis_costs_no_request(
     file["store"] = {"redis": {"url": f"redis://127.0.0.1:{port + 4}"}}
     (tmp_path / "region.yaml").write_text(json.dumps(file))
     first, ready = f"http://{listen['http']}", f"http://{listen['admin']}/readyz"
-    check = checker([first, regions.urls[1]])
+    check = connect([first, regions.urls[1]])
     with running([os.environ["DAEMON_BINARY"], "serve", "--config", tmp_path / "region.yaml"]):
         with running(["redis-server", "--bind", "127.0.0.1", "--port", port + 4, "--save", ""]):
             eventually(lambda: HTTP.get(ready).is_success and check().url == first, 60)

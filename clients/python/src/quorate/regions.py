@@ -16,6 +16,8 @@ from .protocol import LOG, Reply
 PAUSES = (0.0, 0.02, 0.2)
 #: The seconds between the probes of a region that has failed.
 PROBE_INTERVAL = 1.0
+#: A caller's context may offer HTTP/2, which neither client speaks.
+ALPN = ["http/1.1"]
 
 
 class Region:
@@ -26,6 +28,8 @@ class Region:
         self.path = parts.path.rstrip("/")
         self.url = f"{parts.scheme}://{parts.netloc.rpartition('@')[2]}{self.path}"
         self.tls = (tls or ssl.create_default_context(cafile=certifi.where())) if parts.scheme == "https" else None
+        if self.tls:
+            self.tls.set_alpn_protocols(ALPN)
         self.headers = {"content-type": "application/json"}
         if parts.username or parts.password:
             login = unquote(f"{parts.username}:{parts.password or ''}")

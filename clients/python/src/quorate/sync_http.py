@@ -4,10 +4,11 @@ import os
 import ssl
 
 import urllib3
+from urllib3.connection import HTTPConnection, HTTPSConnection
 from urllib3.exceptions import ConnectTimeoutError, HTTPError, NewConnectionError
 
 from .protocol import Reply
-from .regions import Attempt, Region
+from .regions import ALPN, Attempt, Region
 
 #: Further connections are opened and not kept. A queue would turn a flood into timeouts, which may fail open.
 IDLE_MAX = 256
@@ -40,4 +41,18 @@ class Connections:
         if pool := self._pools.get(key):
             return pool
         tls = {"ssl_context": region.tls} if region.tls else {}
-        return self._pools.setdefault(key, urllib3.connection_from_url(region.url, maxsize=IDLE_MAX, **tls))
+        pool = urllib3.connection_from_url(region.url, maxsize=IDLE_MAX, **tls)
+        if region.tls:
+            pool.ConnectionCls = _TlsConnection
+        return self._pools.setdefault(key, pool)
+
+
+class _TlsConnection(HTTPSConnection):
+    """Leaves all checks to the context. urllib3 would add a check of the name, or a warning to each call."""
+
+    def connect(self) -> None:
+        assert self.ssl_context
+        HTTPConnection.connect(self)
+        self.ssl_context.set_alpn_protocols(ALPN)
+        self.sock = self.ssl_context.wrap_socket(self.sock, server_hostname=self.host)
+        self.is_verified = True
