@@ -2,8 +2,10 @@
 
 import asyncio
 import atexit
+import time
 import weakref
 from collections.abc import AsyncGenerator, Callable
+from math import inf
 
 import aiohttp
 
@@ -15,18 +17,23 @@ class Connections:
     """A client's use of each event loop's pool. Starlette's `TestClient`, for one, has a loop for every request."""
 
     async def post(self, attempt: Attempt, path: str, content: bytes) -> Reply:
-        region, session = attempt.region, await self._session()
+        region, pool = attempt.region, await self._pool()
+        timeout = aiohttp.ClientTimeout(connect=attempt.connect_timeout, sock_read=attempt.timeout, ceil_threshold=inf)
         try:
-            async with session.post(
-                region.url + path,
-                data=content,
-                headers=region.headers,
-                ssl=region.tls or True,
-                allow_redirects=False,
-                timeout=aiohttp.ClientTimeout(total=attempt.timeout, connect=attempt.connect_timeout),
-            ) as answer:
+            async with (
+                asyncio.timeout(attempt.deadline - time.monotonic()),
+                pool.session.post(
+                    region.url + path,
+                    data=content,
+                    headers=region.headers,
+                    ssl=region.tls or True,
+                    allow_redirects=False,
+                    timeout=timeout,
+                ) as answer,
+            ):
                 return Reply.read(region.url, answer.status, answer.headers, await answer.read())
         except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError) as error:
+            pool.connector.clear_dns_cache()
             return Reply.missing(region.url, error, was_sent=False)
         except (aiohttp.ClientError, OSError) as error:
             return Reply.missing(region.url, error, was_sent=True)
@@ -37,13 +44,13 @@ class Connections:
             if not pool.users:
                 await pool.lifetime.aclose()
 
-    async def _session(self) -> aiohttp.ClientSession:
+    async def _pool(self) -> "_Pool":
         if (pool := _POOLS.get(asyncio.get_running_loop())) is None:
             _abandon(lambda loop: loop.is_closed())
             pool = _Pool()
             await anext(pool.lifetime)
         pool.users.add(self)
-        return pool.session
+        return pool
 
 
 class _Pool:
@@ -51,7 +58,8 @@ class _Pool:
 
     def __init__(self) -> None:
         # A queue for connections would turn a flood into timeouts, which may fail open.
-        self.session = aiohttp.ClientSession(connector=_Connector(limit=0), cookie_jar=aiohttp.DummyCookieJar())
+        self.connector = _Connector(limit=0)
+        self.session = aiohttp.ClientSession(connector=self.connector, cookie_jar=aiohttp.DummyCookieJar())
         self.users: weakref.WeakSet[Connections] = weakref.WeakSet()
         self.lifetime = self._live(asyncio.get_running_loop())
 

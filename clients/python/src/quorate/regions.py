@@ -44,9 +44,12 @@ class Region:
 class Attempt(NamedTuple):
     region: Region
     pause: float
+    #: For the answer. It begins once there is a connection, or a slow one would never be of use.
     timeout: float
-    #: Shorter, so that a silent host is known not to have got the request.
+    #: Shorter if there is another choice, which then has time.
     connect_timeout: float
+    #: When the call ends.
+    deadline: float
 
 
 class Call:
@@ -66,7 +69,8 @@ class Call:
                 if self.reply.is_final or timeout <= 0:
                     return
                 if region in self._choices:
-                    yield Attempt(region, pause, timeout, timeout * 2 / 3 if len(self._choices) > 1 else timeout)
+                    connect_timeout = timeout * 2 / 3 if len(self._choices) > 1 else timeout
+                    yield Attempt(region, pause, timeout, connect_timeout, deadline)
                     pause = 0
 
     def note(self, region: Region, reply: Reply) -> None:
@@ -98,7 +102,7 @@ class Regions:
         for region in self._all:
             if max(region.worked_until, region.probed_at) + PROBE_INTERVAL <= now:
                 region.probed_at = now
-                yield Attempt(region, 0, self._timeout / 2, self._timeout / 2)
+                yield Attempt(region, 0, self._timeout / 2, self._timeout / 2, now + self._timeout)
 
     def note(self, region: Region, reply: Reply) -> None:
         if len(self._all) == 1:

@@ -21,7 +21,8 @@ class Connections:
         self._pools: dict[tuple[int, Region], urllib3.HTTPConnectionPool] = {}
 
     def post(self, attempt: Attempt, path: str, content: bytes) -> Reply:
-        region, timeout = attempt.region, urllib3.Timeout(total=attempt.timeout, connect=attempt.connect_timeout)
+        # No `total`: each address of a name gets the time to connect, so a silent one would use it up.
+        region, timeout = attempt.region, urllib3.Timeout(connect=attempt.connect_timeout, read=attempt.timeout)
         try:
             answer = self._pool(region).urlopen(
                 "POST", region.path + path, content, region.headers, NO_RETRIES, redirect=False, timeout=timeout
