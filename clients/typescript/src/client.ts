@@ -188,7 +188,7 @@ export class Quorate {
       return { allowed, status, decided: true, headers, limits: body.limits ?? [], request, receipt: body.receipt, url };
     }
     if (answer.status < 500) throw new QuorateError(answer.status, answer.text);
-    const [allowed, cause, url] = [this.#failsOpen, answer.cause ?? answer.text, answer.url];
+    const [allowed, cause, url] = [this.#failsOpen && !answer.isOurFault, answer.cause ?? answer.text, answer.url];
     return { allowed, status: allowed ? 200 : 503, decided: false, cause, headers: {}, limits: [], request, url };
   }
 

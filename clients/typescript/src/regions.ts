@@ -1,6 +1,7 @@
 /** Which region a call goes to, how often, and for how long. */
 
 import type { Limit, Options } from "./client.js";
+import { Crowd } from "./crowd.js";
 
 export interface Answer {
   url: string;
@@ -9,6 +10,8 @@ export interface Answer {
   text: string;
   /** Why none came. The status is then 503. */
   cause?: unknown;
+  /** None came because this process had no connection to spare. That says nothing about Quorate. */
+  isOurFault?: boolean;
   /** The region in which a failed attempt may have charged the call. */
   maybeChargedIn?: string;
   body: {
@@ -27,28 +30,40 @@ interface Region {
   /** `WORKS`, or when it began to fail. */
   workedUntil: number;
   probedAt: number;
+  /** The last ends of attempts that had a fair chance. */
+  answeredAt: number;
+  failedAt: number;
 }
 
 const WORKS = Number.MAX_SAFE_INTEGER;
 /** The pause before each round of attempts. A call's id makes its repeats safe, in one region. */
 const PAUSES_MS = [0, 20, 200];
+/** How much too early a timeout may end. */
+const TIMER_SLACK_MS = 20;
+/** The part of its time that a call may lose to a crowd, and still have had a fair chance. */
+const LOSS_MAX = 1 / 8;
 const PROBE_INTERVAL_MS = 1000;
 /** How a daemon says that it has not looked at a request. */
 const NO_POLICIES = "the policies are not known yet";
+const NO_TURN = "this process has too many calls at once";
 /** The codes of errors that come before a request is sent. */
 const UNREACHED = /^(ECONNREFUSED|UND_ERR_CONNECT_TIMEOUT|UNABLE_TO_VERIFY_LEAF_SIGNATURE)$|(^|_)CERT(_|$)/;
+/** The codes for a lack of file descriptors or memory. */
+const LACKS = /^(EMFILE|ENFILE|ENOBUFS|ENOMEM)$/;
 
 /** In the order of choice. Charges avoid one that has failed, until a probe finds it working. */
 export class Regions {
   readonly #all: Region[];
   readonly #timeoutMs: number;
+  readonly #crowd: Crowd;
   readonly #token?: string;
   readonly #fetch?: typeof fetch;
 
   constructor({ url, timeoutMs, token, fetch }: Options<string | readonly string[]>) {
     const urls = [url].flat().map((one) => new URL(one).href.replace(/\/$/, ""));
-    this.#all = urls.map((url) => ({ url, workedUntil: WORKS, probedAt: 0 }));
+    this.#all = urls.map((url) => ({ url, workedUntil: WORKS, probedAt: 0, answeredAt: -1, failedAt: -1 }));
     this.#timeoutMs = timeoutMs ?? 3000;
+    this.#crowd = new Crowd(this.#timeoutMs * LOSS_MAX);
     this.#token = token;
     this.#fetch = fetch;
     if (urls.length === 0) throw new TypeError("url is an empty list; give at least one");
@@ -78,39 +93,68 @@ export class Regions {
 
   /** A call stays with the first region that may have charged it. An attempt that hangs leaves time for another. */
   async #post(choices: Region[], path: string, body: string): Promise<Answer> {
-    const deadline = performance.now() + this.#timeoutMs;
+    const beganAt = performance.now();
+    const deadline = beganAt + this.#timeoutMs;
     let failure: Answer | undefined;
     let maybeChargedIn: string | undefined;
-    for (const pause of PAUSES_MS) {
+    let lackedConnection = false;
+    // The lack is no matter if the attempts that had a connection have all failed meanwhile.
+    const isHeldUp = (): boolean =>
+      lackedConnection && !choices.every(({ answeredAt, failedAt }) => answeredAt < beganAt && beganAt <= failedAt);
+    for (const pause of pauses(isHeldUp)) {
       if (performance.now() + pause >= deadline) break;
       if (pause > 0) await new Promise((resolve) => setTimeout(resolve, pause));
       for (const region of choices) {
-        const timeoutMs = Math.min(deadline - performance.now(), this.#timeoutMs / 2);
-        if (timeoutMs <= 0 || !choices.includes(region)) break;
-        const answer = await this.#send(region, path, body, timeoutMs);
-        if (answer.status < 500) return { ...answer, maybeChargedIn };
+        if (performance.now() >= deadline || !choices.includes(region)) break;
+        const answer = await this.#attempt(region, path, body, deadline);
+        const now = performance.now();
+        if (answer.status < 500) {
+          region.answeredAt = now;
+          return { ...answer, maybeChargedIn };
+        }
+        lackedConnection ||= answer.isOurFault === true;
+        const wasTooLate = lackedConnection && now > deadline - TIMER_SLACK_MS;
+        if (!answer.isOurFault && !wasTooLate) region.failedAt = now;
         if (mayHaveCharged(answer)) [choices, maybeChargedIn] = [[region], region.url];
         // A policy's denial outranks a later silence, which could fail open.
         if (failure?.body.allowed === undefined) failure = answer;
       }
     }
-    return { ...(failure ?? missing(choices[0].url, "no time for an attempt")), maybeChargedIn };
+    return { ...(failure ?? missing(choices[0].url, "no time for an attempt")), maybeChargedIn, isOurFault: isHeldUp() };
   }
 
-  async #send(region: Region, path: string, body: string, timeoutMs: number): Promise<Answer> {
+  async #attempt(region: Region, path: string, body: string, deadline: number): Promise<Answer> {
+    const askedAt = performance.now();
+    const answer = await this.#crowd.run(deadline, () => {
+      const beganAt = performance.now();
+      const timeoutMs = Math.max(Math.min(deadline - beganAt, this.#timeoutMs / 2), 1);
+      const isCutShort = timeoutMs < this.#timeoutMs / 2 && beganAt - askedAt > this.#crowd.lossMaxMs;
+      return this.#send(region, path, body, timeoutMs, () => isCutShort || this.#crowd.hasStalledSince(beganAt));
+    });
+    return answer ?? { ...missing(region.url, NO_TURN), isOurFault: true };
+  }
+
+  /** A timeout says nothing about the region if the attempt `wasHeldUp` by a crowd. */
+  async #send(region: Region, path: string, body: string, timeoutMs: number, wasHeldUp = () => false): Promise<Answer> {
     const headers = new Headers({ "content-type": "application/json" });
     if (this.#token) headers.set("authorization", `Bearer ${this.#token}`);
     const [send, signal] = [this.#fetch ?? fetch, AbortSignal.timeout(Math.ceil(timeoutMs))];
     const answer = await send(`${region.url}/v1/${path}`, { method: "POST", headers, body, signal, redirect: "manual" })
       .then((response) => read(region.url, response))
       .catch((cause: unknown) => missing(region.url, cause));
-    if (this.#all.length > 1) note(region, answer);
+    if (signal.aborted && answer.cause && wasHeldUp()) answer.isOurFault = true;
+    if (this.#all.length > 1 && !answer.isOurFault) note(region, answer);
     return answer;
   }
 }
 
 export function lacksStore(limits: Limit[] = []): boolean {
   return limits.some(({ reason }) => reason === "store_unavailable");
+}
+
+function* pauses(isHeldUp: () => boolean): Iterable<number> {
+  yield* PAUSES_MS;
+  while (isHeldUp()) yield Math.max(...PAUSES_MS);
 }
 
 function note(region: Region, { status, body: { limits } }: Answer): void {
@@ -124,7 +168,7 @@ function note(region: Region, { status, body: { limits } }: Answer): void {
 
 function mayHaveCharged({ body, text, cause }: Answer): boolean {
   if (body.allowed !== undefined) return body.outcome !== undefined;
-  return !text.includes(NO_POLICIES) && !isUnreached(Object(cause).cause ?? cause);
+  return cause !== NO_TURN && !text.includes(NO_POLICIES) && !isUnreached(Object(cause).cause ?? cause);
 }
 
 function isUnreached(error: unknown): boolean {
@@ -133,8 +177,26 @@ function isUnreached(error: unknown): boolean {
   return syscall === "connect" || syscall === "getaddrinfo" || UNREACHED.test(String(code));
 }
 
+function isLack(error: unknown): boolean {
+  const { code, syscall, errors } = Object(error);
+  if (Array.isArray(errors)) return errors.some(isLack);
+  // A resolver that cannot open its files says that the name is unknown.
+  return LACKS.test(String(code)) || (syscall === "getaddrinfo" && areDescriptorsUsedUp());
+}
+
+function areDescriptorsUsedUp(): boolean {
+  try {
+    const files = Object(globalThis).process?.getBuiltinModule?.("node:fs");
+    files?.closeSync(files.openSync("/dev/null"));
+    return false;
+  } catch (error) {
+    return isLack(error);
+  }
+}
+
 function missing(url: string, cause: unknown): Answer {
-  return { url, status: 503, headers: new Headers(), text: "", cause, body: {} };
+  const isOurFault = isLack(Object(cause).cause ?? cause);
+  return { url, status: 503, headers: new Headers(), text: "", cause, isOurFault, body: {} };
 }
 
 async function read(url: string, response: Response): Promise<Answer> {

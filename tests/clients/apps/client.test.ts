@@ -173,3 +173,18 @@ test("without a daemon a wait gets the chosen answer", async () => {
   const closed = await new Quorate({ url, onFailure: "closed" }).wait("paced", values, { withinMs: 1500 });
   assert.deepEqual([opened.status, opened.decided, closed.status, closed.decided], [200, false, 503, false]);
 });
+
+test("a crowd that stalls the event loop admits nobody undecided", async () => {
+  const [client, values] = [new Quorate({ url, onFailure: "open", timeoutMs: 2000 }), { customer: crypto.randomUUID() }];
+  const checks = Array.from({ length: 300 }, () => client.check("crowd", values));
+  await null;
+  Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 2500);
+  assert.equal((await Promise.all(checks)).filter(({ allowed, decided }) => allowed && !decided).length, 0);
+});
+
+test("a crowd still fails open without a region", async () => {
+  const silent: typeof fetch = (_, init) => sleep(60_000, new Response(), { signal: init?.signal ?? undefined });
+  const client = new Quorate({ url, onFailure: "open", fetch: silent });
+  const decisions = await Promise.all(Array.from({ length: 300 }, () => client.check("crowd", { customer: "a" })));
+  assert.ok(decisions.every(({ allowed }) => allowed));
+});

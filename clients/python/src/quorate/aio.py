@@ -141,7 +141,7 @@ class AsyncClient:
             if attempt.pause:
                 await asyncio.sleep(attempt.pause)
             call.note(attempt.region, await self._send(attempt, path, content))
-        return call.reply
+        return call.outcome()
 
     async def _send(self, attempt: Attempt, path: str, content: bytes) -> Reply:
         reply = await self._http.post(attempt, path, content)

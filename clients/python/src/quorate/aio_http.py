@@ -6,9 +6,13 @@ import time
 import weakref
 from collections.abc import AsyncGenerator, Callable
 from math import inf
+from typing import Any
 
 import aiohttp
+from aiohttp.connector import Connection
 
+from . import descriptors
+from .crowd import Crowd, Place
 from .protocol import Reply
 from .regions import Attempt
 
@@ -17,26 +21,22 @@ class Connections:
     """A client's use of each event loop's pool. Starlette's `TestClient`, for one, has a loop for every request."""
 
     async def post(self, attempt: Attempt, path: str, content: bytes) -> Reply:
-        region, pool = attempt.region, await self._pool()
-        timeout = aiohttp.ClientTimeout(connect=attempt.connect_timeout, sock_read=attempt.timeout, ceil_threshold=inf)
+        url, pool, place = attempt.region.url, await self._pool(), Place(attempt.timeout)
         try:
-            async with (
-                asyncio.timeout(attempt.deadline - time.monotonic()),
-                pool.session.post(
-                    region.url + path,
-                    data=content,
-                    headers=region.headers,
-                    ssl=region.tls or True,
-                    allow_redirects=False,
-                    timeout=timeout,
-                ) as answer,
-            ):
-                return Reply.read(region.url, answer.status, answer.headers, await answer.read())
-        except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError) as error:
-            pool.connector.clear_dns_cache()
-            return Reply.missing(region.url, error, was_sent=False)
+            async with asyncio.timeout(attempt.deadline - time.monotonic()), pool.crowd.enter(place):
+                return await pool.post(attempt, path, content)
         except (aiohttp.ClientError, OSError) as error:
-            return Reply.missing(region.url, error, was_sent=True)
+            is_unreached = isinstance(error, aiohttp.ClientConnectorError | aiohttp.ConnectionTimeoutError)
+            if isinstance(error, TimeoutError):
+                is_our_fault = pool.crowd.has_held_up(place, is_whole=isinstance(error, aiohttp.ClientError))
+            else:
+                is_our_fault = is_unreached and descriptors.are_lacking(error)
+            if is_unreached and not is_our_fault:
+                pool.connector.clear_dns_cache()
+            return Reply.missing(url, error, was_sent=place.is_taken and not is_unreached, is_our_fault=is_our_fault)
+        finally:
+            # One stays for each call, or a crowd whose answers come together would connect again and again.
+            pool.connector.keep(descriptors.IDLE_MAX + pool.crowd.places_wanted)
 
     async def close(self) -> None:
         if pool := _POOLS.get(asyncio.get_running_loop()):
@@ -57,11 +57,23 @@ class _Pool:
     """The connections of one loop. They end with it, or when all their clients are closed."""
 
     def __init__(self) -> None:
-        # A queue for connections would turn a flood into timeouts, which may fail open.
-        self.connector = _Connector(limit=0)
+        self.connector, self.crowd = _Connector(), Crowd(descriptors.busy_max())
         self.session = aiohttp.ClientSession(connector=self.connector, cookie_jar=aiohttp.DummyCookieJar())
         self.users: weakref.WeakSet[Connections] = weakref.WeakSet()
         self.lifetime = self._live(asyncio.get_running_loop())
+
+    async def post(self, attempt: Attempt, path: str, content: bytes) -> Reply:
+        region = attempt.region
+        timeout = aiohttp.ClientTimeout(connect=attempt.connect_timeout, sock_read=attempt.timeout, ceil_threshold=inf)
+        async with self.session.post(
+            region.url + path,
+            data=content,
+            headers=region.headers,
+            ssl=region.tls or True,
+            allow_redirects=False,
+            timeout=timeout,
+        ) as answer:
+            return Reply.read(region.url, answer.status, answer.headers, await answer.read())
 
     async def _live(self, loop: asyncio.AbstractEventLoop) -> AsyncGenerator[None, None]:
         """A generator, because `asyncio.run` closes those at its end."""
@@ -74,6 +86,33 @@ class _Pool:
 
 
 class _Connector(aiohttp.TCPConnector):
+    """Can close idle connections, of which aiohttp keeps any number."""
+
+    def __init__(self) -> None:
+        # Its own queue would count as time to connect, and so fail open.
+        super().__init__(limit=0)
+        self._busy = 0
+        #: The oldest first.
+        self._idle: dict[asyncio.Transport, None] = {}
+
+    async def connect(self, *request: Any, **options: Any) -> Connection:
+        connection = await super().connect(*request, **options)
+        if transport := connection.transport:
+            self._busy += 1
+            self._idle.pop(transport, None)
+            connection.add_callback(lambda: self._rest(transport))
+        return connection
+
+    def keep(self, count: int) -> None:
+        while self._idle and self._busy + len(self._idle) > count:
+            del self._idle[oldest := next(iter(self._idle))]
+            if not oldest.is_closing():
+                oldest.abort()
+
+    def _rest(self, transport: asyncio.Transport) -> None:
+        self._busy -= 1
+        self._idle[transport] = None
+
     def __del__(self, _warnings: object = None) -> None:
         """Logs nothing: a client need not be closed, and an abandoned pool's sockets close by themselves."""
 

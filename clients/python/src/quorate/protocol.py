@@ -39,6 +39,8 @@ class Reply:
     headers: Mapping[str, str] = field(default_factory=dict)
     body: Json = field(default_factory=dict)
     was_sent: bool = True
+    #: It is missing because this process had no connection to spare. That says nothing about Quorate.
+    is_our_fault: bool = False
 
     @classmethod
     def read(cls, url: str, status: int, headers: Mapping[str, str], content: bytes) -> Self:
@@ -51,8 +53,8 @@ class Reply:
         return cls(url, status, text[:500], kept, body if isinstance(body, dict) else {})
 
     @classmethod
-    def missing(cls, url: str, cause: Exception, *, was_sent: bool) -> Self:
-        return cls(url, 503, f"{type(cause).__name__}: {cause}", was_sent=was_sent)
+    def missing(cls, url: str, cause: Exception, *, was_sent: bool, is_our_fault: bool = False) -> Self:
+        return cls(url, 503, f"{type(cause).__name__}: {cause}", was_sent=was_sent, is_our_fault=is_our_fault)
 
     @property
     def is_final(self) -> bool:
@@ -135,8 +137,11 @@ class Settings:
             return Decision(allowed, reply.status, True, reply.headers, limits, request, answer, reply.url)
         if reply.is_final:
             raise QuorateError(reply.status, reply.text)
-        LOG.warning("Quorate gave no decision, so the request fails %s: %r", self.on_failure, reply.text)
-        allowed = self.on_failure == "open"
+        if reply.is_our_fault:
+            LOG.warning("This process has too many calls or open files, so the request is denied: %r", reply.text)
+        else:
+            LOG.warning("Quorate gave no decision, so the request fails %s: %r", self.on_failure, reply.text)
+        allowed = self.on_failure == "open" and not reply.is_our_fault
         return Decision(allowed, 200 if allowed else 503, False, request=request, url=reply.url)
 
 

@@ -5,6 +5,7 @@ import math
 import ssl
 import time
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from typing import NamedTuple
 from urllib.parse import unquote, urlsplit
 
@@ -14,6 +15,8 @@ from .protocol import LOG, Reply
 
 #: The seconds before each round of attempts. A call's id makes its repeats safe, in one region.
 PAUSES = (0.0, 0.02, 0.2)
+#: How much too early a timeout may end.
+TIMER_SLACK = 0.02
 #: The seconds between the probes of a region that has failed.
 PROBE_INTERVAL = 1.0
 #: A caller's context may offer HTTP/2, which neither client speaks.
@@ -39,6 +42,20 @@ class Region:
         #: Infinite while it works, and otherwise when it began to fail.
         self.worked_until = math.inf
         self.probed_at = -math.inf
+        self._answered_at = self._unanswered_at = -math.inf
+        #: Whether an attempt that had a fair chance has failed since the last answer.
+        self._has_failed = False
+
+    def note(self, reply: Reply, *, was_fair: bool) -> None:
+        if reply.is_final:
+            self._answered_at, self._has_failed = time.monotonic(), False
+        elif was_fair or reply.was_sent:
+            self._unanswered_at = time.monotonic()
+            self._has_failed |= was_fair
+
+    def is_absent_since(self, moment: float) -> bool:
+        """In a long queue no attempt has a fair chance any more, so the failure may be older."""
+        return self._has_failed and self._answered_at < moment <= self._unanswered_at
 
 
 class Attempt(NamedTuple):
@@ -57,28 +74,45 @@ class Call:
 
     def __init__(self, choices: list[Region], timeout: float) -> None:
         self._choices, self._timeout = choices, timeout
+        self._began_at = time.monotonic()
+        self._deadline = self._began_at + timeout
+        self._lacked_a_connection = False
         self.reply = Reply(choices[0].url, 503, "no time for an attempt", was_sent=False)
         self.maybe_charged_in: str | None = None
 
     def attempts(self) -> Iterator[Attempt]:
         """One that hangs leaves time for another. `note` must get the reply to each."""
-        deadline = time.monotonic() + self._timeout
-        for pause in PAUSES:
+        for pause in self._pauses():
             for region in self._choices:
-                timeout = min(deadline - time.monotonic() - pause, self._timeout / 2)
+                timeout = min(self._deadline - time.monotonic() - pause, self._timeout / 2)
                 if self.reply.is_final or timeout <= 0:
                     return
                 if region in self._choices:
                     connect_timeout = timeout * 2 / 3 if len(self._choices) > 1 else timeout
-                    yield Attempt(region, pause, timeout, connect_timeout, deadline)
+                    yield Attempt(region, pause, timeout, connect_timeout, self._deadline)
                     pause = 0
 
     def note(self, region: Region, reply: Reply) -> None:
+        self._lacked_a_connection |= reply.is_our_fault
+        was_too_late = self._lacked_a_connection and time.monotonic() > self._deadline - TIMER_SLACK
+        region.note(reply, was_fair=not (reply.is_our_fault or was_too_late))
         if not reply.is_final and reply.may_have_charged:
             self._choices, self.maybe_charged_in = [region], region.url
         # A policy's denial outranks a later silence, which could fail open.
         if reply.is_final or "allowed" not in self.reply.body:
             self.reply = reply
+
+    def outcome(self) -> Reply:
+        return replace(self.reply, is_our_fault=self._is_held_up()) if self._lacked_a_connection else self.reply
+
+    def _pauses(self) -> Iterator[float]:
+        yield from PAUSES
+        while self._is_held_up():
+            yield PAUSES[-1]
+
+    def _is_held_up(self) -> bool:
+        """By a lack of connections. That is no matter if the attempts that had one have all failed meanwhile."""
+        return self._lacked_a_connection and not all(one.is_absent_since(self._began_at) for one in self._choices)
 
 
 class Regions:
@@ -105,7 +139,7 @@ class Regions:
                 yield Attempt(region, 0, self._timeout / 2, self._timeout / 2, now + self._timeout)
 
     def note(self, region: Region, reply: Reply) -> None:
-        if len(self._all) == 1:
+        if len(self._all) == 1 or reply.is_our_fault:
             return
         if not reply.shows_a_fault:
             region.worked_until = math.inf

@@ -128,7 +128,7 @@ class Client:
             if attempt.pause:
                 time.sleep(attempt.pause)
             call.note(attempt.region, self._send(attempt, path, content))
-        return call.reply
+        return call.outcome()
 
     def _send(self, attempt: Attempt, path: str, content: bytes) -> Reply:
         reply = self._http.post(attempt, path, content)

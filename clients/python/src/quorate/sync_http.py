@@ -7,15 +7,16 @@ import urllib3
 from urllib3.connection import HTTPConnection, HTTPSConnection
 from urllib3.exceptions import ConnectTimeoutError, HTTPError, NewConnectionError
 
+from . import descriptors
 from .protocol import Reply
 from .regions import ALPN, Attempt, Region
 
-#: Further connections are opened and not kept. A queue would turn a flood into timeouts, which may fail open.
-IDLE_MAX = 256
 NO_RETRIES = urllib3.Retry(False)
 
 
 class Connections:
+    """Each thread that calls gets one. Few are kept."""
+
     def __init__(self) -> None:
         #: By process too: a forked worker would read its siblings' answers.
         self._pools: dict[tuple[int, Region], urllib3.HTTPConnectionPool] = {}
@@ -30,7 +31,8 @@ class Connections:
         except HTTPError as error:
             is_untrusted = any(isinstance(cause, ssl.SSLCertVerificationError) for cause in error.args)
             is_unreached = isinstance(error, ConnectTimeoutError | NewConnectionError)
-            return Reply.missing(region.url, error, was_sent=not (is_untrusted or is_unreached))
+            lacks = is_unreached and descriptors.are_lacking(error)
+            return Reply.missing(region.url, error, was_sent=not (is_untrusted or is_unreached), is_our_fault=lacks)
         return Reply.read(region.url, answer.status, answer.headers, answer.data)
 
     def close(self) -> None:
@@ -42,7 +44,7 @@ class Connections:
         if pool := self._pools.get(key):
             return pool
         tls = {"ssl_context": region.tls} if region.tls else {}
-        pool = urllib3.connection_from_url(region.url, maxsize=IDLE_MAX, **tls)
+        pool = urllib3.connection_from_url(region.url, maxsize=descriptors.IDLE_MAX, **tls)
         if region.tls:
             pool.ConnectionCls = _TlsConnection
         return self._pools.setdefault(key, pool)
