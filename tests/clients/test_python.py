@@ -5,8 +5,8 @@ import time
 from contextlib import suppress
 
 import pytest
-from processes import eventually, free_ports
-from quorate import AsyncClient, Client, QuorateError
+from processes import HTTP, eventually, free_ports
+from quorate import AsyncClient, Client, Decision, QuorateError
 from support import Regions
 
 
@@ -89,12 +89,40 @@ def test_an_async_permit_is_renewed(regions: Regions, customer: str) -> None:
     asyncio.run(work())
 
 
-def test_a_permit_has_a_receipt_only_if_it_can_be_settled(regions: Regions, customer: str) -> None:
-    with Client(regions.urls[0], on_failure="closed") as client:
-        for domain, has_receipt in ("crowd", False), ("metered", True):
-            with client.hold(domain, {"customer": customer}) as permit:
-                assert ("receipt" in permit.decision.answer) == has_receipt
-                assert client.settle(permit.decision, {"tokens": 5})
+def test_a_permit_is_refunded_by_its_receipt(regions: Regions, customer: str) -> None:
+    url, values = regions.urls[0], {"customer": customer}
+
+    async def hold() -> Decision:
+        async with AsyncClient(url, on_failure="closed") as client, client.hold("crowd", values, cost=5) as permit:
+            return permit.decision
+
+    with Client(url, on_failure="closed") as client, client.hold("crowd", values, cost=5) as permit:
+        for decision in permit.decision, asyncio.run(hold()):
+            refund = HTTP.post(f"{url}/v1/settle", json={"receipt": decision.answer.get("receipt"), "cost": 1})
+            assert refund.is_success, refund.text
+    eventually(lambda: regions.used("crowd", customer) == 2)
+
+
+@pytest.mark.parametrize(
+    ("receipt", "domains"), [("always", {"crowd", "metered"}), ("named_costs", {"metered"}), ("never", set())]
+)
+def test_the_caller_chooses_which_charges_have_a_receipt(
+    regions: Regions, customer: str, receipt: str, domains: set[str]
+) -> None:
+    values, options = {"customer": customer}, {"on_failure": "closed", "receipt": receipt}
+
+    async def charge(domain: str) -> list[Decision]:
+        async with AsyncClient(regions.urls[0], **options) as other, other.hold(domain, values) as held:
+            return [held.decision, await other.check(domain, values), await other.wait(domain, values, within=9)]
+
+    for domain in "crowd", "metered":
+        with Client(regions.urls[0], **options) as client, client.hold(domain, values) as permit:
+            decisions = [permit.decision, client.check(domain, values), client.wait(domain, values, within=9)]
+            for decision in decisions + asyncio.run(charge(domain)):
+                assert ("receipt" in decision.answer) == (domain in domains)
+                assert client.settle(decision, {"tokens": 5})
+    with pytest.raises(ValueError, match="named_costs"):
+        Client(regions.urls[0], on_failure="closed", receipt=False)
 
 
 def test_a_task_that_is_cancelled_while_it_acquires_leaks_no_permit(regions: Regions, customer: str) -> None:

@@ -20,6 +20,8 @@ export interface Options<Url = string> {
   token?: string;
   /** For TLS with your own authority or certificate. */
   fetch?: typeof fetch;
+  /** Which admissions get one. Those without take less of the region's memory. The default is `always`. */
+  receipt?: "always" | "named_costs" | "never";
 }
 
 export interface Charge {
@@ -93,12 +95,19 @@ const BODY_MAX = 64 * 1024;
 export class Quorate {
   readonly #regions: Regions;
   readonly #failsOpen: boolean;
+  /** For the path of a charge. */
+  readonly #query: string;
   readonly #lines = new Lines();
 
   constructor(options: Options<string | readonly string[]>) {
     this.#regions = new Regions(options);
     this.#failsOpen = options.onFailure === "open";
     if (!["open", "closed"].includes(options.onFailure)) throw new TypeError('onFailure must be "open" or "closed"');
+    const { receipt = "always" } = options;
+    if (!["always", "named_costs", "never"].includes(receipt)) {
+      throw new TypeError('receipt must be "always", "named_costs" or "never"');
+    }
+    this.#query = receipt === "always" ? "" : `?receipt=${receipt}`;
   }
 
   /** Charges all matching limits, or none. */
@@ -141,8 +150,7 @@ export class Quorate {
   /** Like `check`, and also takes permits, which it renews until they are released. */
   async hold(domain: string, attributes: Values, charge: Charge = {}): Promise<Permit> {
     const [request, askedAt] = [requestFor(domain, attributes, charge), performance.now()];
-    // `settle` replaces only named costs. Where there are none, Quorate may forget the id after a minute.
-    const answer = await this.#charge(charge.costs ? "acquire" : "acquire?receipt=named_costs", request);
+    const answer = await this.#charge("acquire", request);
     const [decision, lost, lease] = [this.#decision(request, answer), new AbortController(), answer.body.lease];
     if (!lease) return { decision, lost: lost.signal, release: async () => {} };
 
@@ -174,7 +182,9 @@ export class Quorate {
 
   async #ask(turn: Turn): Promise<Decision> {
     const { request, maybeChargedIn } = turn;
-    const answer = await (maybeChargedIn ? this.#post(maybeChargedIn, "check", request) : this.#charge("check", request));
+    const answer = await (maybeChargedIn
+      ? this.#post(maybeChargedIn, `check${this.#query}`, request)
+      : this.#charge("check", request));
     const decision = this.#decision(request, answer);
     turn.note(answer, decision);
     return decision;
@@ -195,7 +205,7 @@ export class Quorate {
   #charge(path: string, request: Decision["request"]): Promise<Answer> {
     const body = encode(request);
     this.#regions.probe({ domain: request.domain, attributes: request.attributes, cost: 0 });
-    return this.#regions.postAnywhere(path, body);
+    return this.#regions.postAnywhere(path + this.#query, body);
   }
 
   #post(url: string | undefined, path: string, request: object): Promise<Answer> {

@@ -188,3 +188,15 @@ test("a crowd still fails open without a region", async () => {
   const decisions = await Promise.all(Array.from({ length: 300 }, () => client.check("crowd", { customer: "a" })));
   assert.ok(decisions.every(({ allowed }) => allowed));
 });
+
+test("a permit has a receipt unless the caller saves it", async () => {
+  const values = { customer: crypto.randomUUID() };
+  for (const [receipt, kept] of [[undefined, true], ["named_costs", false], ["never", false]] as const) {
+    const client = new Quorate({ url, onFailure: "closed", receipt });
+    const permit = await client.hold("crowd", values);
+    await permit.release();
+    for (const decision of [permit.decision, await client.check("crowd", values)]) assert.equal(!!decision.receipt, kept);
+    assert.equal(!!(await client.wait("metered", values, { withinMs })).receipt, receipt !== "never");
+  }
+  assert.throws(() => new Quorate({ url, onFailure: "closed", receipt: "no" as "never" }), TypeError);
+});

@@ -9,7 +9,7 @@ from typing import Self
 
 from . import protocol
 from .aio_http import Connections
-from .protocol import Attributes, Costs, Decision, Json, OnFailure, Permit, Reply
+from .protocol import Attributes, Costs, Decision, Json, OnFailure, Permit, Receipt, Reply
 from .regions import Attempt, Call, Regions
 from .turns import Lines, Turn
 
@@ -25,8 +25,9 @@ class AsyncClient:
         timeout: float = 3.0,
         token: str | None = None,
         tls: ssl.SSLContext | None = None,
+        receipt: Receipt = "always",
     ) -> None:
-        self._settings = protocol.Settings(on_failure, timeout)
+        self._settings = protocol.Settings(on_failure, timeout, receipt)
         self._regions = Regions(url, token, tls, timeout)
         self._http = Connections()
         self._lines = Lines()
@@ -98,7 +99,7 @@ class AsyncClient:
 
     async def _acquire(self, request: Json) -> Permit:
         asked_at = time.monotonic()
-        return Permit(await self._charge(protocol.acquire_path(request), request), asked_at)
+        return Permit(await self._charge("/v1/acquire", request), asked_at)
 
     async def _keep(self, acquired: asyncio.Task[Permit], done: asyncio.Event) -> None:
         await asyncio.wait([acquired])
@@ -133,7 +134,8 @@ class AsyncClient:
     async def _charge(self, path: str, request: Json, call: Call | None = None) -> Decision:
         for probe in self._regions.due_probes():
             self._spawn(self._send(probe, "/v1/check", protocol.probe(request)))
-        return self._settings.decision(request, await self._post(call or self._regions.anywhere(), path, request))
+        reply = await self._post(call or self._regions.anywhere(), path + self._settings.query, request)
+        return self._settings.decision(request, reply)
 
     async def _post(self, call: Call, path: str, body: Json) -> Reply:
         content = protocol.encode(body)

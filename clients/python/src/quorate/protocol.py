@@ -6,12 +6,13 @@ import time
 import uuid
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any, Literal, Self
+from typing import Any, Literal, Self, get_args
 
 Json = dict[str, Any]
 Attributes = Mapping[str, str | int | uuid.UUID | None]
 Costs = Mapping[str, int]
 OnFailure = Literal["open", "closed"]
+Receipt = Literal["always", "named_costs", "never"]
 
 LOG = logging.getLogger("quorate")
 HEADER_STARTS = ("ratelimit", "x-ratelimit-", "retry-after")
@@ -122,12 +123,20 @@ class Permit:
 class Settings:
     on_failure: OnFailure
     timeout: float
+    receipt: Receipt = "always"
 
     def __post_init__(self) -> None:
         if self.on_failure not in ("open", "closed"):
             raise ValueError(f'on_failure is {self.on_failure!r}; write "open" or "closed"')
         if not self.timeout > 0:
             raise ValueError(f"timeout is {self.timeout!r}; give the seconds that a call may take")
+        if self.receipt not in get_args(Receipt):
+            raise ValueError(f'receipt is {self.receipt!r}; write "always", "named_costs" or "never"')
+
+    @property
+    def query(self) -> str:
+        """For the path of a charge."""
+        return "" if self.receipt == "always" else f"?receipt={self.receipt}"
 
     def decision(self, request: Json, reply: Reply) -> Decision:
         answer = reply.body
@@ -159,11 +168,6 @@ def charge(domain: str, attributes: Attributes, cost: int, costs: Costs | None) 
     values = values or dict.fromkeys(attributes, "")
     named = {} if costs is None else {"costs": dict(costs)}
     return {"id": str(uuid.uuid4()), "domain": domain, "attributes": values, "cost": cost, **named}
-
-
-def acquire_path(request: Json) -> str:
-    """`settle` replaces only named costs. Where there are none, Quorate may forget the id after a minute."""
-    return "/v1/acquire" if "costs" in request else "/v1/acquire?receipt=named_costs"
 
 
 def _text(value: object) -> object:

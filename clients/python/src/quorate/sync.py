@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from typing import Self
 
 from . import protocol
-from .protocol import Attributes, Costs, Decision, Json, OnFailure, Permit, Reply
+from .protocol import Attributes, Costs, Decision, Json, OnFailure, Permit, Receipt, Reply
 from .regions import Attempt, Call, Regions
 from .sync_http import Connections
 from .turns import Lines, Turn
@@ -21,7 +21,8 @@ CANCEL_INTERVAL = 0.1
 class Client:
     """Calls one region, or the first of a list that works. Threads may share it.
 
-    `on_failure` decides if Quorate gives no decision within `timeout` seconds, retries included.
+    `on_failure` decides if Quorate gives no decision within `timeout` seconds, retries included. `receipt` says which
+    admissions get one; those without take less of the region's memory.
     """
 
     def __init__(
@@ -32,8 +33,9 @@ class Client:
         timeout: float = 3.0,
         token: str | None = None,
         tls: ssl.SSLContext | None = None,
+        receipt: Receipt = "always",
     ) -> None:
-        self._settings = protocol.Settings(on_failure, timeout)
+        self._settings = protocol.Settings(on_failure, timeout, receipt)
         self._regions = Regions(url, token, tls, timeout)
         self._http = Connections()
         self._lines = Lines()
@@ -81,7 +83,7 @@ class Client:
     ) -> Iterator[Permit]:
         """Like `check`, and also takes permits, which it renews until the block ends."""
         request, asked_at = protocol.charge(domain, attributes, cost, costs), time.monotonic()
-        permit = Permit(self._charge(protocol.acquire_path(request), request), asked_at)
+        permit = Permit(self._charge("/v1/acquire", request), asked_at)
         if not permit.handle:
             yield permit
             return
@@ -120,7 +122,8 @@ class Client:
     def _charge(self, path: str, request: Json, call: Call | None = None) -> Decision:
         for probe in self._regions.due_probes():
             threading.Thread(target=self._send, args=(probe, "/v1/check", protocol.probe(request)), daemon=True).start()
-        return self._settings.decision(request, self._post(call or self._regions.anywhere(), path, request))
+        reply = self._post(call or self._regions.anywhere(), path + self._settings.query, request)
+        return self._settings.decision(request, reply)
 
     def _post(self, call: Call, path: str, body: Json) -> Reply:
         content = protocol.encode(body)
