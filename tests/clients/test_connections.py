@@ -1,6 +1,7 @@
 """TLS, credentials and the lives of connections, in the Python clients."""
 
 import asyncio
+import math
 import os
 import ssl
 import subprocess
@@ -12,7 +13,7 @@ from typing import Any
 
 import pytest
 from quorate import AsyncClient, Client, Decision
-from support import HERE, Regions
+from support import HERE, Connect, Regions
 
 
 class Echo(BaseHTTPRequestHandler):
@@ -73,3 +74,22 @@ loop, client = asyncio.new_event_loop(), quorate.AsyncClient("{regions.urls[0]}"
 check = client.check("crowd", {{"customer": "a"}})
 {run}"""
     assert subprocess.check_output([sys.executable, "-c", program], stderr=subprocess.STDOUT, timeout=60) == b""
+
+
+class Repeats(BaseHTTPRequestHandler):
+    def do_POST(self) -> None:
+        self.rfile.read(int(self.headers["content-length"]))
+        self.wfile.write(
+            b'HTTP/1.0 200 OK\r\nRateLimit: a\r\nratelimit: b\r\ncontent-length: 16\r\n\r\n{"allowed":true}'
+        )
+
+
+def test_a_proxy_s_limit_header_is_added_to_ours(connect: Connect) -> None:
+    with ThreadingHTTPServer(("127.0.0.1", 0), Repeats) as proxy:
+        Thread(target=proxy.handle_request, daemon=True).start()
+        assert connect(f"http://127.0.0.1:{proxy.server_port}")().headers == {"ratelimit": "a, b"}
+
+
+def test_an_async_call_may_take_for_ever(regions: Regions) -> None:
+    client = AsyncClient(regions.urls[0], on_failure="closed", timeout=math.inf)
+    assert asyncio.run(client.check("crowd", {"customer": "a"})).decided

@@ -46,7 +46,10 @@ class Reply:
     @classmethod
     def read(cls, url: str, status: int, headers: Mapping[str, str], content: bytes) -> Self:
         text = content.decode(errors="replace")
-        kept = {lower: value for name, value in headers.items() if (lower := name.lower()).startswith(HEADER_STARTS)}
+        kept: dict[str, str] = {}
+        for name, value in headers.items():
+            if (name := name.lower()).startswith(HEADER_STARTS):
+                kept[name] = f"{kept[name]}, {value}" if name in kept else value
         try:
             body = json.loads(text)
         except ValueError:
