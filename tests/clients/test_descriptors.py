@@ -18,7 +18,15 @@ KINDS = ["blocking", "async", "typescript"]
 
 
 def call(
-    url: str, kind: str, customer: str, *, calls: int, timeout: float, limit: int = 1024, spare: int = 1024, gap: float = 0
+    url: str,
+    kind: str,
+    customer: str,
+    *,
+    calls: int,
+    timeout: float,
+    limit: int = 1024,
+    spare: int = 1024,
+    gap: float = 0,
 ) -> tuple[dict[str, int], int]:
     """The number of calls with each outcome, and of the descriptors that the client has kept."""
     program = [sys.executable, HERE / "apps/few_descriptors.py"]
