@@ -16,30 +16,79 @@ policies:
   - { name: tokens, domain: llm, match: [{ key: customer }], cost: tokens, limit: { quota: 1000, per: year },
       usage: { keep: 1d }, mode: split }
   - { name: streams, domain: streams, match: [{ key: customer }], limit: { concurrent: 1, ttl: 5m }, mode: split }
+  - { name: calls, domain: api, match: [{ key: customer }], limit: { quota: 1000, per: year },
+      usage: { keep: 1d }, mode: split }
+  - { name: pace, domain: paced, match: [{ key: customer }], limit: { rate: 20/s, burst: 1 }, mode: split }
 ";
+
+const PROGRAMS: &str = "tests/released/clients";
+const RELEASE_0_3_0: &str = "14857fa";
+const RELEASE_0_4_0: &str = "c62d25de";
 
 #[tokio::test]
 async fn the_released_python_client_charges_settles_and_holds() {
-    is_billed(python(released_clients().path())).await;
+    is_billed(python(released_clients().path(), "caller")).await;
 }
 
 #[tokio::test]
 async fn the_released_typescript_client_charges_settles_and_holds() {
     let folder = released_clients();
-    is_billed(typescript(folder.path(), folder.path())).await;
+    is_billed(typescript(folder.path(), folder.path(), "caller")).await;
 }
 
 #[tokio::test]
 async fn today_s_python_client_runs_the_same_program() {
-    is_billed(python(root())).await;
+    is_billed(python(root(), "caller")).await;
 }
 
 #[tokio::test]
 async fn today_s_typescript_client_runs_the_same_program() {
-    is_billed(typescript(root(), tempfile::tempdir().unwrap().path())).await;
+    is_billed(typescript(root(), tempfile::tempdir().unwrap().path(), "caller")).await;
 }
 
-/// Runs a program of `tests/released/clients`.
+#[tokio::test]
+async fn the_released_python_client_of_0_3_0_runs_its_service() {
+    serves(python(clients_of(RELEASE_0_3_0).path(), "service_0_3_0")).await;
+}
+
+#[tokio::test]
+async fn today_s_python_client_runs_the_service_of_0_3_0() {
+    serves(python(root(), "service_0_3_0")).await;
+}
+
+#[tokio::test]
+async fn the_released_typescript_client_of_0_3_0_runs_its_service() {
+    let folder = clients_of(RELEASE_0_3_0);
+    serves(typescript(folder.path(), folder.path(), "service_0_3_0")).await;
+}
+
+#[tokio::test]
+async fn today_s_typescript_client_runs_the_service_of_0_3_0() {
+    serves(typescript(root(), tempfile::tempdir().unwrap().path(), "service_0_3_0")).await;
+}
+
+#[tokio::test]
+async fn the_released_python_client_of_0_4_0_runs_its_service() {
+    serves(python(clients_of(RELEASE_0_4_0).path(), "service_0_4_0")).await;
+}
+
+#[tokio::test]
+async fn today_s_python_client_runs_the_service_of_0_4_0() {
+    serves(python(root(), "service_0_4_0")).await;
+}
+
+#[tokio::test]
+async fn the_released_typescript_client_of_0_4_0_runs_its_service() {
+    let folder = clients_of(RELEASE_0_4_0);
+    serves(typescript(folder.path(), folder.path(), "service_0_4_0")).await;
+}
+
+#[tokio::test]
+async fn today_s_typescript_client_runs_the_service_of_0_4_0() {
+    serves(typescript(root(), tempfile::tempdir().unwrap().path(), "service_0_4_0")).await;
+}
+
+/// Runs a `caller`.
 async fn is_billed(mut caller: Command) {
     let redis = Redis::start().await;
     let daemon =
@@ -51,29 +100,56 @@ async fn is_billed(mut caller: Command) {
     usage(&daemon.admin(), ("tokens", "acme"), &[300]).await;
 }
 
+/// Runs a `service`, which calls with TLS.
+async fn serves(mut service: Command) {
+    let (redis, folder) = (Redis::start().await, tempfile::tempdir().unwrap());
+    run(Command::new(root().join("deploy/certificates.sh")).arg(folder.path()).arg("solo:region.test"));
+    let [authority, cert, key] =
+        ["ca.crt", "region.crt", "region.key"].map(|name| folder.path().join("solo").join(name));
+    let more = format!("caller_tls: {{ cert: {}, key: {} }}\n", cert.display(), key.display());
+    let settings = Settings { env: Plan::patient(), more, ..Settings::alone(&redis.url(), POLICIES) };
+    let daemon = Daemon::start(settings).await;
+    let port = daemon.http_address().port().to_string();
+    run(service.arg(port).arg(&authority).env("NODE_EXTRA_CA_CERTS", &authority));
+    usage(&daemon.admin(), ("calls", "acme"), &[200]).await;
+}
+
+fn clients_of(commit: &str) -> TempDir {
+    let folder = tempfile::tempdir().unwrap();
+    let archive = folder.path().join("clients.tar");
+    run(Command::new("git").args(["archive", "--output"]).arg(&archive).args([commit, "clients"]));
+    run(Command::new("tar").arg("-xf").arg(&archive).arg("-C").arg(folder.path()));
+    folder
+}
+
 fn released_clients() -> TempDir {
     let folder = tempfile::tempdir().unwrap();
     unpack_release("clients", folder.path());
     folder
 }
 
-fn python(source: &Path) -> Command {
+fn python(source: &Path, program: &str) -> Command {
     let folders = [source.join("clients/python/src"), tool("httpx"), tool("aiohttp"), tool("urllib3")];
     let path = std::env::join_paths(folders).unwrap();
     let mut command = Command::new("python3");
-    command.args(["-B", "tests/released/clients/caller.py"]).env("PYTHONPATH", path);
+    command.arg("-B").arg(format!("{PROGRAMS}/{program}.py")).env("PYTHONPATH", path);
     command
 }
 
 /// Compiles the program in `folder`, which checks it against the client's types.
-fn typescript(source: &Path, folder: &Path) -> Command {
+fn typescript(source: &Path, folder: &Path, program: &str) -> Command {
     run(Command::new("cp").arg("-r").arg(source.join("clients/typescript/src/.")).arg(folder));
-    fs::write(folder.join("caller.ts"), file("tests/released/clients/caller.ts")).unwrap();
+    for name in [program, "stage"] {
+        fs::write(folder.join(format!("{name}.ts")), file(&format!("{PROGRAMS}/{name}.ts"))).unwrap();
+    }
     fs::write(folder.join("package.json"), r#"{ "type": "module" }"#).unwrap();
+    let modules = root().join("clients/typescript/node_modules");
+    std::os::unix::fs::symlink(&modules, folder.join("node_modules")).unwrap();
     let options = ["--strict", "--skipLibCheck", "--target", "es2022", "--module", "nodenext"];
-    let tsc = root().join("clients/typescript/node_modules/.bin/tsc");
-    run(Command::new(tsc).args(options).arg(folder.join("caller.ts")));
+    let mut tsc = Command::new(modules.join(".bin/tsc"));
+    tsc.args(options).args(["--types", "node", "--typeRoots"]).arg(modules.join("@types"));
+    run(tsc.arg(folder.join(format!("{program}.ts"))));
     let mut command = Command::new("node");
-    command.arg(folder.join("caller.js"));
+    command.arg(folder.join(format!("{program}.js")));
     command
 }
