@@ -6,12 +6,13 @@ import time
 import uuid
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any, Literal, Self
+from typing import Any, Literal, Self, get_args
 
 Json = dict[str, Any]
 Attributes = Mapping[str, str | int | uuid.UUID | None]
 Costs = Mapping[str, int]
 OnFailure = Literal["open", "closed"]
+Receipt = Literal["always", "named_costs", "never"]
 
 LOG = logging.getLogger("quorate")
 HEADER_STARTS = ("ratelimit", "x-ratelimit-", "retry-after")
@@ -39,11 +40,16 @@ class Reply:
     headers: Mapping[str, str] = field(default_factory=dict)
     body: Json = field(default_factory=dict)
     was_sent: bool = True
+    #: It is missing because this process had no connection to spare. That says nothing about Quorate.
+    is_our_fault: bool = False
 
     @classmethod
     def read(cls, url: str, status: int, headers: Mapping[str, str], content: bytes) -> Self:
         text = content.decode(errors="replace")
-        kept = {lower: value for name, value in headers.items() if (lower := name.lower()).startswith(HEADER_STARTS)}
+        kept: dict[str, str] = {}
+        for name, value in headers.items():
+            if (name := name.lower()).startswith(HEADER_STARTS):
+                kept[name] = f"{kept[name]}, {value}" if name in kept else value
         try:
             body = json.loads(text)
         except ValueError:
@@ -51,8 +57,8 @@ class Reply:
         return cls(url, status, text[:500], kept, body if isinstance(body, dict) else {})
 
     @classmethod
-    def missing(cls, url: str, cause: Exception, *, was_sent: bool) -> Self:
-        return cls(url, 503, f"{type(cause).__name__}: {cause}", was_sent=was_sent)
+    def missing(cls, url: str, cause: Exception, *, was_sent: bool, is_our_fault: bool = False) -> Self:
+        return cls(url, 503, f"{type(cause).__name__}: {cause}", was_sent=was_sent, is_our_fault=is_our_fault)
 
     @property
     def is_final(self) -> bool:
@@ -120,12 +126,20 @@ class Permit:
 class Settings:
     on_failure: OnFailure
     timeout: float
+    receipt: Receipt = "always"
 
     def __post_init__(self) -> None:
         if self.on_failure not in ("open", "closed"):
             raise ValueError(f'on_failure is {self.on_failure!r}; write "open" or "closed"')
         if not self.timeout > 0:
             raise ValueError(f"timeout is {self.timeout!r}; give the seconds that a call may take")
+        if self.receipt not in get_args(Receipt):
+            raise ValueError(f'receipt is {self.receipt!r}; write "always", "named_costs" or "never"')
+
+    @property
+    def query(self) -> str:
+        """For the path of a charge."""
+        return "" if self.receipt == "always" else f"?receipt={self.receipt}"
 
     def decision(self, request: Json, reply: Reply) -> Decision:
         answer = reply.body
@@ -135,8 +149,11 @@ class Settings:
             return Decision(allowed, reply.status, True, reply.headers, limits, request, answer, reply.url)
         if reply.is_final:
             raise QuorateError(reply.status, reply.text)
-        LOG.warning("Quorate gave no decision, so the request fails %s: %r", self.on_failure, reply.text)
-        allowed = self.on_failure == "open"
+        if reply.is_our_fault:
+            LOG.warning("This process has too many calls or open files, so the request is denied: %r", reply.text)
+        else:
+            LOG.warning("Quorate gave no decision, so the request fails %s: %r", self.on_failure, reply.text)
+        allowed = self.on_failure == "open" and not reply.is_our_fault
         return Decision(allowed, 200 if allowed else 503, False, request=request, url=reply.url)
 
 
@@ -154,11 +171,6 @@ def charge(domain: str, attributes: Attributes, cost: int, costs: Costs | None) 
     values = values or dict.fromkeys(attributes, "")
     named = {} if costs is None else {"costs": dict(costs)}
     return {"id": str(uuid.uuid4()), "domain": domain, "attributes": values, "cost": cost, **named}
-
-
-def acquire_path(request: Json) -> str:
-    """`settle` replaces only named costs. Where there are none, Quorate may forget the id after a minute."""
-    return "/v1/acquire" if "costs" in request else "/v1/acquire?receipt=named_costs"
 
 
 def _text(value: object) -> object:
