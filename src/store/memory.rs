@@ -33,7 +33,7 @@ pub const BUCKET_BYTES: usize = 160;
 pub const BUCKETS_MAX: usize = 1 << 22;
 /// This many log entries or permit handles take about as much memory as a bucket.
 const ENTRIES_PER_BUCKET: usize = 4;
-/// How many buckets each write to a shard checks for expiry.
+/// How many buckets a shard checks for expiry before each use of one.
 const SWEEP_STEP: usize = 2;
 
 /// Buckets in memory. Clones share them.
@@ -184,8 +184,12 @@ impl MemoryStore {
         }
         let ((charged, charges), (charged_counts, count_charges)) = (take.indexed(), take.indexed_counts());
         let buckets = charged.iter().map(|(id, ..)| id).chain(charged_counts.iter().map(|(id, ..)| id));
-        let mut shards = self.lock(buckets.map(shard_of).collect());
+        let mut shards = self.lock(buckets.clone().map(shard_of).collect());
         let when = Moment::at(self.now());
+        // Only now: a count that is taken out leaves an empty one, which would pass for expired.
+        for id in buckets {
+            find_locked(&mut shards, id).into_iter().for_each(|shard| shard.sweep(when.now));
+        }
         let lacks_space = |(id, ..): &ChargedCount| {
             find_locked(&mut shards, id).is_some_and(|shard| !shard.has_space_for(id))
         };
@@ -211,7 +215,7 @@ impl MemoryStore {
         let (counted, changed) = checked.commit(allowed, &mut counts, &count_charges, when);
         for (((id, ..), (count, allowance)), changed) in charged_counts.iter().zip(counts).zip(changed) {
             if let Some(shard) = find_locked(&mut shards, id) {
-                shard.put_count(*id, count, allowance.span, changed, when.now);
+                shard.put_count(*id, count, allowance.span, changed);
             }
         }
         let answer = TakenCharge::commit(&mut settled, &charges, (allowed, &fits), when).into_iter();
@@ -220,7 +224,7 @@ impl MemoryStore {
         for ((id, ..), (old, new)) in charged.iter().zip(before.iter().zip(settled)) {
             let changed = *old != new;
             if let Some(shard) = find_locked(&mut shards, id) {
-                shard.put(*id, new, changed, when.now)?;
+                shard.put(*id, new, changed)?;
             }
         }
         Ok(Taken { allowed, now: when.now, outcomes, receipt: None, used: Default::default() })
@@ -250,24 +254,26 @@ impl MemoryStore {
 
     fn prepare_one(&self, prepare: &Prepare, when: Moment) -> Result<Prepared, StoreError> {
         let mut shard = self.shard(&prepare.bucket);
+        shard.sweep(when.now);
         let stored = shard.buckets.get(&prepare.bucket).cloned();
         let (shape, initial) = prepare.reserve();
         let mut bucket = self.settle(stored, shape, initial, when);
         let in_use =
             |allowance: &Allowance| shard.permits(&prepare.bucket, allowance, self.dataset_origin(), when);
         let prepared = prepare.apply_to(&mut bucket, in_use, self.inner.session.nonce, when);
-        shard.put(prepare.bucket, bucket, true, when.now)?;
+        shard.put(prepare.bucket, bucket, true)?;
         Ok(prepared)
     }
 
     fn install_one(&self, install: &Install, when: Moment) -> Result<Tokens, StoreError> {
         let mut shard = self.shard(&install.bucket);
+        shard.sweep(when.now);
         let stored = shard.buckets.get(&install.bucket).cloned();
         let shape = if install.permits.is_some() { ReserveShape::default() } else { install.shape };
         let mut bucket = self.settle(stored, shape, install.initial, when);
         let before = bucket.clone();
         bucket.install(&install.lease, self.inner.session.nonce, when);
-        shard.put(install.bucket, bucket.clone(), bucket != before, when.now)?;
+        shard.put(install.bucket, bucket.clone(), bucket != before)?;
         let Some(allowance) = &install.permits else { return Ok(bucket.level()) };
         let (count, allowance) = shard.permits(&install.bucket, allowance, self.dataset_origin(), when);
         Ok(leased::available(&bucket, &count, &allowance, when.now))
@@ -332,8 +338,7 @@ impl Store for MemoryStore {
 
 impl MemoryShard {
     /// Writes a bucket back. An absent bucket is inserted only if it `changed`.
-    fn put(&mut self, id: BucketId, bucket: Bucket, changed: bool, now: Micros) -> Result<(), StoreError> {
-        self.sweep(now);
+    fn put(&mut self, id: BucketId, bucket: Bucket, changed: bool) -> Result<(), StoreError> {
         if let Some(stored) = self.buckets.get_mut(&id) {
             self.entries = self.entries + bucket.entries() - stored.entries();
             *stored = bucket;
@@ -378,7 +383,7 @@ impl MemoryShard {
     }
 
     /// Writes a count back: see [`Self::put`].
-    fn put_count(&mut self, id: BucketId, count: CountState, span: Micros, changed: bool, now: Micros) {
+    fn put_count(&mut self, id: BucketId, count: CountState, span: Micros, changed: bool) {
         self.entries += count.entries();
         if let Some(stored) = self.counts.get_mut(&id) {
             *stored = (count, span);
@@ -386,7 +391,6 @@ impl MemoryShard {
             self.counts.insert(id, (count, span));
             self.sweep_queue.push_back(id);
         }
-        self.sweep(now);
     }
 
     fn is_full(&self) -> bool {

@@ -1,7 +1,8 @@
 use super::*;
 use crate::quota::amount::Rate;
 use crate::quota::bucket::{DebtRule, Initial};
-use crate::store::{Charge, TakeCharge};
+use crate::quota::counted::CountAction;
+use crate::store::{Charge, CountCharge, TakeCharge};
 use std::sync::atomic::AtomicI64;
 
 fn take(id: u8) -> Take {
@@ -38,4 +39,28 @@ fn denied_request_stores_no_bucket() {
     let store = MemoryStore::new(|| Micros::ZERO);
     assert!(!store.take_now(&take(0)).unwrap().allowed);
     assert_eq!(lock_shard(&store.inner.shards[0]).buckets.len(), 0);
+}
+
+#[test]
+fn a_read_of_several_counts_in_one_shard_forgets_none() {
+    let store = MemoryStore::new(|| Micros::seconds(1_000));
+    store.mark_full(store.inner.session).unwrap();
+    let charge = |id, cost| {
+        Charge::Count(CountCharge {
+            bucket: BucketId([0, id, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]),
+            kind: CountKind::Log,
+            allowance: Allowance { limit: 1, span: Micros::seconds(900), ..Allowance::default() },
+            cost: Tokens::whole(cost),
+            action: CountAction::Count,
+            enforce: true,
+            debt_max: None,
+        })
+    };
+    let admitted =
+        || (0..10).filter(|id| store.take_now(&Take::of([charge(*id, 1)])).unwrap().allowed).count();
+    assert_eq!(admitted(), 10);
+    for _ in 0..3 {
+        store.take_now(&Take::of((0..10).rev().map(|id| charge(id, 0)))).unwrap();
+    }
+    assert_eq!(admitted(), 0);
 }

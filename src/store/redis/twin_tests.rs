@@ -3,6 +3,7 @@
 
 mod count_inputs;
 mod coverage;
+mod crowd;
 mod leases;
 mod model;
 mod receipts;
