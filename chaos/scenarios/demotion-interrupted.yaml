@@ -1,5 +1,5 @@
 title: The leader dies during a change of voters
-about: The operator and the leader vanish between the two steps of a demotion. The next leader resolves it.
+about: The operator and the leader vanish before a demotion has committed. The next leader resolves it.
 length: 30s
 topology:
   regions: [ap-south, eu-west, us-east]

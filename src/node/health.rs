@@ -230,10 +230,7 @@ fn peers(_: &MemberDaemon, status: &RaftStatus) -> Option<String> {
 
 fn change(daemon: &MemberDaemon, status: &RaftStatus) -> Option<String> {
     if status.changing_voters {
-        return Some(
-            "a change of voters waits for a majority of both the old and the new voters; bring them back"
-                .into(),
-        );
+        return Some("a change of voters waits for a majority of the new voters; bring them back".into());
     }
     let pool = daemon.raft().pool();
     let pool = pool.read();

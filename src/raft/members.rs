@@ -1,12 +1,11 @@
 //! Membership changes. The leader makes one at a time, and refuses any that would leave no reachable majority
 //! of voters.
 //!
-//! Changing the voters takes two log entries. The first enters joint consensus, where both the old and the
-//! new voters must form a majority. The second leaves only the new voters.
+//! A change adds or removes one voter, which takes one log entry. It blocks other changes until a majority
+//! of the new voters has it, and goes on if the caller disconnects ([`run_detached`]).
 //!
-//! Joint consensus blocks other changes, and losing one region during it may cost the quorum. The leader
-//! therefore always takes the second step, even if the caller disconnects ([`run_detached`]) or another
-//! leader took the first ([`finish_changes`]).
+//! A leader of 0.4.0 takes two entries, with joint consensus in between. Losing one region during that may
+//! cost the quorum, so the next leader takes the second step ([`finish_changes`]).
 
 use super::error::{MemberError, RaftError};
 use super::network::client::{PeerCallError, PeerLane};
@@ -68,8 +67,7 @@ pub(super) async fn change_as_leader(node: &RaftNode, change: MemberChange) -> M
             "the leader has changed or has no quorum; see `quorate status`".into(),
         ));
     }
-    let members = metrics.membership_config.membership();
-    if is_joint(members) {
+    if is_changing_voters(&metrics) {
         return Err(change_in_progress());
     }
     tracing::info!(?change, "changing the members");
@@ -416,8 +414,15 @@ fn change_in_progress() -> MemberError {
     MemberError::NotNow("another change of members is under way".into())
 }
 
+/// Only a leader can tell whether its newest voters are committed.
+pub(super) fn is_changing_voters(metrics: &Metrics) -> bool {
+    let (newest, committed) = (&metrics.membership_config, &metrics.committed_membership_config);
+    let is_uncommitted = committed.log_id().is_some() && !newest.voter_ids().eq(committed.voter_ids());
+    is_joint(newest.membership()) || metrics.state == ServerState::Leader && is_uncommitted
+}
+
 /// Whether the membership is in joint consensus.
-pub(super) fn is_joint(members: &Membership<u64, PeerNode>) -> bool {
+fn is_joint(members: &Membership<u64, PeerNode>) -> bool {
     members.get_joint_config().len() > 1
 }
 

@@ -49,7 +49,7 @@ pub struct RaftStatus {
     pub peers: Vec<PeerStatus>,
     /// Voters and learners, this region included, sorted by node id.
     pub members: Vec<MemberStatus>,
-    /// The cluster is in joint consensus, which blocks other membership changes.
+    /// A change of the voters is not committed yet, which blocks other membership changes.
     pub changing_voters: bool,
     /// Every peer that answers reports that this region was removed from the cluster.
     pub removed: bool,
@@ -155,7 +155,7 @@ pub(super) fn collect(node: &RaftNode) -> RaftStatus {
                 voter: members.voter_ids().any(|voter| voter == id),
             })
             .collect(),
-        changing_voters: members::is_joint(members),
+        changing_voters: members::is_changing_voters(&metrics),
         removed: node.client.peers.is_removed(silence),
         fatal_error,
         disk_problem: node.client.disk.problem(),

@@ -226,9 +226,9 @@ async fn a_found_node_id_is_not_looked_up_again() {
     raft.shutdown().await;
 }
 
-/// Demotes region `i` while the third region is partitioned, so that the change sticks in joint consensus.
+/// Demotes region `i` while the third region is partitioned, so that the change cannot commit.
 /// The caller then stops waiting.
-async fn stall_in_joint_consensus(cluster: &Cluster, leader: usize, i: usize) {
+async fn stall_a_demotion(cluster: &Cluster, leader: usize, i: usize) {
     let partitioned = NAMES.len() - leader - i;
     let node = cluster.status(i).id;
     until("all to be reached", || {
@@ -268,7 +268,7 @@ async fn a_change_completes_after_its_caller_stops_waiting() {
     let cluster = Cluster::started(NO_DELAY, SHORT_RTT).await;
     let leader = cluster.leader().await;
     let other = (leader + 1) % NAMES.len();
-    stall_in_joint_consensus(&cluster, leader, other).await;
+    stall_a_demotion(&cluster, leader, other).await;
     cluster.heal();
     assert_demotion_finishes(&cluster, other).await;
 }
@@ -278,7 +278,7 @@ async fn the_next_leader_finishes_an_interrupted_change() {
     let mut cluster = Cluster::started(NO_DELAY, SHORT_RTT).await;
     let leader = cluster.leader().await;
     let other = (leader + 1) % NAMES.len();
-    stall_in_joint_consensus(&cluster, leader, other).await;
+    stall_a_demotion(&cluster, leader, other).await;
     cluster.kill(leader).await;
     cluster.heal();
     cluster.start(leader).await.unwrap();
