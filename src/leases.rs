@@ -43,6 +43,8 @@ mod demand;
 mod drain;
 mod handover;
 mod install;
+#[cfg(test)]
+mod late_request_tests;
 mod leader;
 mod liveness;
 mod losses;

@@ -44,7 +44,7 @@ type
   Lease: record units, kept: Units; incarnation: Incarnation; end;
   Deadline: record incarnation, run: Incarnation; left: Steps; end;  -- a run is named by its first incarnation
   Store: record hasReserve: boolean; lease: Lease; level: Tokens; meta: Deadline; end;
-  -- `held` is the stored lease after the prepare step, with the cap on its kept part.
+  -- `held` is the stored lease after the prepare step, with the cap on its kept part and the named incarnation.
   Request: record isSent, isOfOldEpoch: boolean; held: Lease; returned: Tokens; end;
 
 var
@@ -162,15 +162,17 @@ end;
 -------------------------------------------------------------------------------------------------- Lease requests
 
 -- The planner keeps any part of the lease, caps the kept part anywhere, and returns what the released burst can hold.
-ruleset units: Units; cap: Units; returned: 0..POOL * BURST do rule "prepare and propose"
+-- The request names the record's incarnation as the local pool has it, which may lag as far as the stored lease.
+ruleset units: Units; cap: Units; returned: 0..POOL * BURST; named: Incarnation do rule "prepare and propose"
   cap <= units & returned <= store.level
+  & (named = store.lease.incarnation | store.lease.incarnation < named & named <= counted.incarnation)
   & units * BURST + returned <= lasting(store.lease, store.meta.left) * BURST
 ==> begin
   for age := IN_FLIGHT - 1 to 0 by -1 do if age > 0 then requests[age] := requests[age - 1]; end; end;
   alias request: requests[0] do
     clear request; request.isSent := true; request.returned := returned;
     request.held.units := units; request.held.kept := cap;
-    if units + returned > 0 then request.held.incarnation := store.lease.incarnation; end;
+    if units + returned > 0 then request.held.incarnation := named; end;
   end;
   if !planted(RETURNED_AND_KEPT) then store.level := store.level - returned; end;
   if !planted(KEPT_SHRINKS_IN_POOL_FIRST) then store.lease.kept := min(store.lease.kept, cap); end;

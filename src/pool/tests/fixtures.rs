@@ -93,6 +93,17 @@ pub(super) fn cluster_at(feature_level: u32, policy: Policy) -> Pool {
     pool
 }
 
+/// A [`cluster`] at this feature `level` whose regions are live, have dataset 1, and have reported their clocks.
+pub(crate) fn live_cluster_of(policies: Vec<Policy>, level: u32, wall_clock: Micros) -> Pool {
+    let mut pool = cluster(policies);
+    let mut ops = vec![Op::RaiseFeatureLevel(level)];
+    ops.extend([A, B].map(|region| Op::NameDataset(NameDataset { region, nonce: 5, data: 1 })));
+    ops.extend([A, B].map(|region| Op::ReportClock(ClockReport { region, wall_clock })));
+    ops.extend([A, B].map(|region| renewal(region, 5)));
+    apply(&mut pool, 0, ops);
+    pool
+}
+
 /// A lease request for a token bucket, as a live region sends it at the pool's feature level.
 pub(super) fn live_request_ops(pool: &Pool, request: LeaseRequest) -> Vec<Op> {
     if !pool.cluster().leases_stay() {

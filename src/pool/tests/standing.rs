@@ -1,6 +1,6 @@
 //! Standing allotments of short quotas: their size, their cover, and what ends them.
 
-use super::fixtures::{A, B, BUCKET, ack, apply, cluster, renewal, request, set};
+use super::fixtures::{A, B, BUCKET, ack, apply, live_cluster_of, renewal, request, set};
 use super::support::policy;
 use crate::pool::*;
 use crate::quota::amount::{Micros, Scale, Tokens};
@@ -27,13 +27,7 @@ pub(crate) fn live_cluster(policy: Policy) -> Pool {
 }
 
 fn live_cluster_at(level: u32, policy: Policy) -> Pool {
-    let mut pool = cluster(vec![policy]);
-    let mut ops = vec![Op::RaiseFeatureLevel(level)];
-    ops.extend([A, B].map(|region| Op::NameDataset(NameDataset { region, nonce: 5, data: 1 })));
-    ops.extend([A, B].map(|region| Op::ReportClock(ClockReport { region, wall_clock: NOON })));
-    ops.extend([A, B].map(|region| renewal(region, 5)));
-    apply(&mut pool, 0, ops);
-    pool
+    live_cluster_of(vec![policy], level, NOON)
 }
 
 /// `A` has asked once of a quota of 100, and the next window has begun.

@@ -86,7 +86,7 @@ fn a_late_renewal_does_not_revive_a_lease() {
 /// after its liveness has lapsed, and `B` has spent the refilled pool. Returns the pool's tokens afterwards.
 fn free_after_late_return(as_op: fn(&Pool, LeaseRequest) -> Vec<Op>) -> Tokens {
     let mut pool = leased();
-    let wants = as_op(&pool, keeping(100));
+    let wants = as_op(&pool, LeaseRequest { shortfall: WHOLE, ..keeping(100) });
     let returns = as_op(&pool, LeaseRequest { seq: 3, returned: WHOLE, ..keeping(0) });
     live(&mut pool, 14, &[B]);
     live(&mut pool, 1, &[A, B]);
@@ -111,8 +111,9 @@ fn pushed_by_late_retry(as_op: fn(&Pool, LeaseRequest) -> Vec<Op>) -> Tokens {
     let (mut pool, half) = (leased(), WHOLE.percent(50));
     ask(&mut pool, LeaseRequest { returned: half, ..keeping(50) });
     ask(&mut pool, LeaseRequest { want: half, ..request(B, 1) });
-    let [first, retry] =
-        [3, 4].map(|seq| as_op(&pool, LeaseRequest { seq, read_seq: 2, level: half, ..keeping(50) }));
+    let retry = LeaseRequest { seq: 4, read_seq: 2, level: half, ..keeping(50) };
+    let first = as_op(&pool, LeaseRequest { seq: 3, shortfall: half, ..retry.clone() });
+    let retry = as_op(&pool, retry);
     live(&mut pool, 14, &[B]);
     live(&mut pool, 1, &[A, B]);
     ask(&mut pool, LeaseRequest { region: B, read_granted: half, ..keeping(50) });
