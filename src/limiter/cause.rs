@@ -71,11 +71,12 @@ impl Denial<'_> {
         let is_in_outage = core.pool().is_cut_off(pending) || local::pool_lacks_refill(core, &pending.policy);
         let leased = result.cap - pending.shape().cap;
         match (pending.window(), is_in_outage) {
-            // Nothing shows that the tokens are spent, and their lease has not come.
-            (Some(_), false) if outlook::quota_outside(core, pending, leased).is_none() => {
-                pending.has_waited && pending.lacks_lease
-            }
-            (Some(_), _) => cost <= outlook::quota_left(core, pending, result),
+            (Some(_), false) => match outlook::known_quota_left(core, pending, result) {
+                Some(left) => cost <= left,
+                // Nothing shows that the tokens are spent, and their lease has not come.
+                None => pending.has_waited && pending.lacks_lease,
+            },
+            (Some(_), true) => cost <= outlook::quota_left(core, pending, result),
             (None, true) => cost <= limit - (result.cap - result.level),
             (None, false) => self.known.is_some_and(|(reach, _)| {
                 let moving = reach.moving(leased, outlook::last_request(pending));

@@ -5,7 +5,7 @@ use super::shared::Core;
 use super::take;
 use crate::pool::{LastRequest, Reach, Turn};
 use crate::quota::amount::{Micros, Tokens};
-use crate::quota::policy::OnPartition;
+use crate::quota::policy::{OnPartition, Share};
 use crate::store::{ChargeOutcome, TakenCharge};
 use tokio::time::Instant;
 
@@ -47,22 +47,39 @@ pub(super) fn is_out_of_reach(core: &Core, pending: &PendingCharge<'_>, outcome:
 
 /// What is left of a pooled quota in all regions, as far as this one knows. The overshoot does not count.
 pub(super) fn quota_left(core: &Core, pending: &PendingCharge<'_>, result: &TakenCharge) -> Tokens {
-    let share = pending.window().map_or(pending.policy.share, |window| pending.policy.share_in(window));
+    known_quota_left(core, pending, result).unwrap_or_else(|| guessed_quota_left(core, pending, result))
+}
+
+/// [`quota_left`], unless the region has read nothing of the pool's ledger.
+pub(super) fn known_quota_left(
+    core: &Core,
+    pending: &PendingCharge<'_>,
+    result: &TakenCharge,
+) -> Option<Tokens> {
+    let share = quota_share(pending);
+    Some(result.stored_level() - share.overdraft + quota_outside(core, pending, result.cap - share.cap())?)
+}
+
+fn guessed_quota_left(core: &Core, pending: &PendingCharge<'_>, result: &TakenCharge) -> Tokens {
+    let share = quota_share(pending);
     let allotted = result.cap - share.cap();
-    let outside = match quota_outside(core, pending, allotted) {
-        Some(tokens) => tokens,
-        None if !core.pool().is_replica() => {
-            core.demand().get(pending.policy.id, &pending.bucket()).map_or(Tokens::ZERO, |d| d.pool_level())
-        }
+    let outside = if !core.pool().is_replica() {
+        core.demand().get(pending.policy.id, &pending.bucket()).map_or(Tokens::ZERO, |d| d.pool_level())
+    } else if allotted < Tokens::ZERO {
         // A region returns its reserve only when the quota runs out.
-        None if allotted < Tokens::ZERO => Tokens::ZERO,
-        None => pending.reported_limit().size() - share.burst - allotted,
+        Tokens::ZERO
+    } else {
+        pending.reported_limit().size() - share.burst - allotted
     };
     result.stored_level() - share.overdraft + outside
 }
 
+fn quota_share(pending: &PendingCharge<'_>) -> Share {
+    pending.window().map_or(pending.policy.share, |window| pending.policy.share_in(window))
+}
+
 /// The tokens of a quota outside a store that is `allotted` these, unless they must be guessed.
-pub(super) fn quota_outside(core: &Core, pending: &PendingCharge<'_>, allotted: Tokens) -> Option<Tokens> {
+fn quota_outside(core: &Core, pending: &PendingCharge<'_>, allotted: Tokens) -> Option<Tokens> {
     let Some((reach, _)) = core.pool().known(pending.policy.id, pending.bucket()) else {
         return Some(core.demand().get(pending.policy.id, &pending.bucket())?.allottable()? - allotted);
     };

@@ -56,7 +56,7 @@ pub(super) fn advise(o: &Outlook<'_>) -> Advice {
         p.awaits_retry().then_some(o.s.now + SERVED_WITHIN),
         p.report_at(),
         // The slots of a shorter window are free again by then.
-        (p.is_polled() && p.view.window > REPORT_WITHIN).then_some(o.s.now + REPORT_WITHIN),
+        (p.is_in_steady_use() && p.view.window > REPORT_WITHIN).then_some(o.s.now + REPORT_WITHIN),
         Some(p.idle_at()),
         p.is_overloaded().then_some(o.stops_at),
     ];
@@ -250,19 +250,19 @@ impl<'a> Planner<'a> {
     fn reported_below(&self) -> Tokens {
         match self.report_at() {
             Some(_) => Tokens::ZERO,
-            None if self.is_polled() => self.view.level_on_record - self.tolerance(),
+            None if self.is_in_steady_use() => self.view.level_on_record - self.tolerance(),
             None => self.held() - self.tolerance(),
         }
     }
 
-    /// The record's level rises to this as slots free, with no event.
+    /// The region's reserve and lease. Its record's level reaches this once all slots have freed.
     fn held(&self) -> Tokens {
         self.o.s.share.burst + self.view.leased
     }
 
-    /// Whether a timer follows the record's level, so that not each request of a busy bucket wakes the lease
-    /// loop.
-    fn is_polled(&self) -> bool {
+    /// Whether callers keep occupying slots while earlier ones free. The mark for a report then follows the
+    /// record's level, or each request would wake the lease loop.
+    fn is_in_steady_use(&self) -> bool {
         let o = self.o;
         let is_busy = o.is_used_since_request() && o.s.now < o.last_demand + REPORT_WITHIN;
         is_busy && self.tolerance().is_positive() && self.view.level_on_record < self.held()

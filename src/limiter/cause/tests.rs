@@ -4,12 +4,12 @@ use crate::clock;
 use crate::limiter::Core;
 use crate::limiter::demand::BucketDemand;
 use crate::limiter::testing::{self, Region};
-use crate::pool::tests::fixtures::{A, B, apply, cluster, limit, rate_ops, renewal, request};
+use crate::pool::tests::fixtures::{A, B, apply, limit, live_cluster_of, rate_ops, request};
 use crate::pool::*;
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::BucketId;
 use crate::quota::limit::{Algorithm, Limit, Period, Quota, TokenBucket, Unit};
-use crate::quota::policy::{Mode, Policy};
+use crate::quota::policy::{Mode, OnPartition, Policy};
 use crate::quota::verdict::Reason;
 use std::sync::Arc;
 
@@ -24,12 +24,8 @@ fn yearly(wait: Micros) -> Policy {
 async fn founded(policy: Policy) -> (Pool, Arc<BucketDemand>) {
     let probe = Region::with_time(&[Policy { wait: Micros::ZERO, ..policy.clone() }]);
     probe.check("tenant", 600).await;
-    let mut pool = cluster(vec![limit(1, 1, 0), policy]);
-    let mut ops = vec![Op::RaiseFeatureLevel(FEATURE_LEVEL)];
-    ops.extend([A, B].map(|region| Op::NameDataset(NameDataset { region, nonce: 5, data: 1 })));
-    ops.extend([A, B].map(|region| Op::ReportClock(ClockReport { region, wall_clock: clock::wall() })));
-    ops.push(renewal(A, 5));
-    apply(&mut pool, 0, ops);
+    // The pool numbers its policies from 0, and a test region from 1.
+    let pool = live_cluster_of(vec![limit(1, 1, 0), policy], FEATURE_LEVEL, clock::wall());
     (pool, probe.core.demand().take_flagged().pop().expect("the bucket is flagged"))
 }
 
@@ -48,7 +44,7 @@ async fn allotted_to(region: RegionId) -> (Pool, BucketId) {
     (pool, bucket)
 }
 
-/// A member of `A`. Without a `pool`, that is applying an entry.
+/// The member of `A`. With `None` it cannot read its pool, as while Raft applies an entry.
 fn member(pool: Option<Pool>, policy: Policy) -> Region {
     let wire =
         |core: Core| core.with_pool(move |read| pool.iter().for_each(|pool| read(pool, pool.raft_time(), A)));
@@ -72,6 +68,20 @@ async fn a_member_counts_an_allotment_on_its_way_while_its_pool_is_busy() {
             demand.set_partitioned(has_timed_out);
             assert_eq!(reason(&member).await, expected);
         }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_member_that_decides_alone_beside_a_busy_pool_admits_only_what_is_unspent() {
+    for (region, expected) in [(A, true), (B, false)] {
+        let local = Policy { on_partition: Some(OnPartition::Local), ..yearly(Micros::ZERO) };
+        let ((pool, bucket), member) = (allotted_to(region).await, member(None, local));
+        member.check("tenant", 600).await;
+        let demand = member.core.demand().get(POLICY, &bucket).unwrap();
+        demand.set_reach(pool.reach(POLICY, bucket, pool.raft_time(), A));
+        member.core.faults().set_cut_off(true);
+        let is_allowed = member.check("tenant", 600).await.limits[0].allowed;
+        assert_eq!(is_allowed, expected, "allotted to {region:?}");
     }
 }
 
