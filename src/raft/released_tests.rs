@@ -8,7 +8,7 @@ use super::types::{SnapshotMeta, leadership};
 use crate::pool::{Entry, Pool};
 use openraft::EntryPayload;
 use openraft::storage::RaftLogReader as _;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::path::Path;
 use std::process::Command;
@@ -50,7 +50,7 @@ async fn replay_release(version: &str, added: Range<u8>) {
         let unpacked = Command::new("tar").arg("-xJf").arg(archive).current_dir(&folder).status().unwrap();
         assert!(unpacked.success(), "{name}");
         let (start, pool) = first_pool(&folder.path().join("first-pool"));
-        let log = read_log(&folder.path().join("a/log"), start).await;
+        let log = read_log(&folder.path().join("a"), start).await;
         let snapshots = read_snapshots(&folder.path().join("snapshots"));
         replay(&name, pool, &log, &snapshots);
         let ops = log.iter().flat_map(|logged| &logged.entry.ops);
@@ -96,10 +96,15 @@ fn replay(name: &str, mut pool: Pool, log: &[LoggedEntry], snapshots: &[SavedPoo
     }
 }
 
-async fn read_log(folder: &Path, start: u64) -> Vec<LoggedEntry> {
-    let entries = LogStore::open(folder).unwrap().try_get_log_entries(start..u64::MAX).await.unwrap();
-    assert_eq!(entries[0].log_id.index, start, "the log must not be compacted");
-    let normal = entries.into_iter().filter_map(|logged| {
+/// A log that was compacted has its beginning in an earlier copy.
+async fn read_log(region: &Path, start: u64) -> Vec<LoggedEntry> {
+    let mut entries = BTreeMap::new();
+    for copy in ["earlier-log", "log"].map(|name| region.join(name)).iter().filter(|copy| copy.exists()) {
+        let read = LogStore::open(copy).unwrap().try_get_log_entries(start..u64::MAX).await.unwrap();
+        entries.extend(read.into_iter().map(|logged| (logged.log_id.index, logged)));
+    }
+    assert!(entries.keys().zip(start..).all(|(index, expected)| *index == expected), "the log has a gap");
+    let normal = entries.into_values().filter_map(|logged| {
         let EntryPayload::Normal(command) = logged.payload else { return None };
         let (index, term) = (logged.log_id.index, leadership(&logged.log_id.leader_id));
         Some(LoggedEntry { index, term, entry: command.entry().clone() })

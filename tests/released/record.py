@@ -8,6 +8,7 @@ import itertools
 import json
 import pathlib
 import random
+import re
 import shutil
 import signal
 import socket
@@ -29,6 +30,8 @@ Step = Callable[[], float]
 
 DEADLINE_S = 90
 SNAPSHOT_INTERVAL_S = 0.5
+# A daemon's first compaction, at 8,192 entries, keeps the entries from here on.
+FIRST_KEPT_ENTRY = 7_168
 # In Envoy's `RateLimitUnit`.
 UNIT_DAY = 4
 
@@ -305,6 +308,15 @@ class Cluster:
             folder = self.out / "snapshots"
             (folder / f"{len(list(folder.iterdir())):04}").write_bytes(snapshot)
 
+    def save_earlier_log(self) -> float:
+        """Copies the log once, before a compaction drops its beginning."""
+        a, copy = self.regions["a"], self.out / "a" / "earlier-log"
+        status, snapshot = call(a.admin, "GET", "/v1/snapshot")
+        applied = re.search(rb'"applied":(\d+)', snapshot) if status == 200 else None
+        if applied and int(applied[1]) > FIRST_KEPT_ENTRY and not copy.exists():
+            shutil.copytree(a.folder / "data" / "log", copy)
+        return 2
+
     @contextlib.contextmanager
     def repeating(self, *steps: Step) -> Iterator[None]:
         """Repeats each step on a thread of its own."""
@@ -426,7 +438,7 @@ def record_busy(cleanup: contextlib.ExitStack, args: argparse.Namespace) -> Clus
     callers += [customer(region) for region in (a, b, c) if sells]
     serves = serves_through_faults(args.version)
     callers += [kind(region) for region in (a, b, c) for kind in (subscriber, worker) if serves]
-    with cluster.repeating(lambda: cluster.save_snapshot() or SNAPSHOT_INTERVAL_S):
+    with cluster.repeating(lambda: cluster.save_snapshot() or SNAPSHOT_INTERVAL_S, cluster.save_earlier_log):
         with cluster.repeating(flood(a), *callers):
             time.sleep(12)
             if args.upgraded_from:

@@ -295,7 +295,7 @@ steps:
 
   # Slots, and serving through faults
   - { name: login, http: POST /v1/check, body: { domain: logins, attributes: { k: a }, cost: 5 }, status: 200, until: { status: 200 } }
-  - { name: login-elsewhere, region: 1, http: POST /v1/check, body: { domain: logins, attributes: { k: a } }, status: 429, until: { body.reason: over_limit } }
+  - { name: login-elsewhere, region: 1, http: POST /v1/check, body: { domain: logins, attributes: { k: a } }, status: 429, until: { body.limits.0.reason: over_limit } }
   - { name: kept, http: POST /v1/check, body: { domain: kept, attributes: { k: a }, cost: 0 }, status: 200 }
   - { name: served, http: POST /v1/check, body: { domain: served, attributes: { k: a }, cost: 0 }, status: 200 }
   - { name: no-receipt, http: "POST /v1/check?receipt=never", body: { domain: quota, attributes: { k: brief }, id: brief }, status: 200 }

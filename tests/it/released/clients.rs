@@ -5,7 +5,7 @@ use crate::customers::fixture::{spend, usage};
 use crate::support::cluster::Plan;
 use crate::support::daemon::{Daemon, Settings};
 use crate::support::redis::Redis;
-use crate::support::tools::{file, root, run, tool, unpack_release};
+use crate::support::tools::{file, root, run, tool, unpack_commit, unpack_release};
 use std::fs;
 use std::path::Path;
 use std::process::Command;
@@ -116,9 +116,7 @@ async fn serves(mut service: Command) {
 
 fn clients_of(commit: &str) -> TempDir {
     let folder = tempfile::tempdir().unwrap();
-    let archive = folder.path().join("clients.tar");
-    run(Command::new("git").args(["archive", "--output"]).arg(&archive).args([commit, "clients"]));
-    run(Command::new("tar").arg("-xf").arg(&archive).arg("-C").arg(folder.path()));
+    unpack_commit(commit, "clients", folder.path());
     folder
 }
 

@@ -134,11 +134,12 @@ async fn reopen(version: &str) {
         group.iter_mut().for_each(Daemon::spawn);
         join_all(group.iter_mut().map(Daemon::ready)).await;
     }
-    let (split, mut pooled): (Vec<_>, Vec<_>) =
-        about.buckets.into_iter().partition(|(p, _)| p.starts_with("split"));
+    // The levels of slots do not add up, because an occupied slot counts in its region and in the pool.
+    let (spent, mut pooled): (Vec<_>, Vec<_>) =
+        about.buckets.into_iter().partition(|(p, _)| p.starts_with("split") || p.starts_with("slots"));
     pooled.extend(sales::buckets(&about.estimates).into_iter().filter(|(p, _)| !p.ends_with("split")));
     let (admin, apis) = (daemons[0].admin(), [daemons[0].api(), daemons[1].api()]);
-    let admitted = join_all(split.iter().map(|(policy, key)| admits(&apis, policy, key))).await.concat();
+    let admitted = join_all(spent.iter().map(|(policy, key)| admits(&apis, policy, key))).await.concat();
     sales::settle(&apis, &about.estimates).await;
     let describe = || async {
         let mut lines = admitted.clone();
@@ -233,7 +234,7 @@ async fn orders(admin: &Api) -> String {
     orders.map(|order| format!("fails open for {} until {}\n", order["policy"], order["until_ms"])).collect()
 }
 
-/// A line with what each region admits of a `split` bucket.
+/// A line with what each region admits of a bucket, one after the other.
 async fn admits(apis: &[Api], policy: &str, key: &str) -> String {
     let mut admitted = Vec::new();
     for api in apis {

@@ -38,8 +38,13 @@ pub fn try_to_run(command: &mut Command) -> (bool, String) {
 
 /// Copies a `path` of the last release, whose commit `tests/run` names, from the Git history into `folder`.
 pub fn unpack_release(path: &str, folder: &Path) {
-    let (script, archive) = (file("tests/run"), tempfile::NamedTempFile::new().expect("a file"));
+    let script = file("tests/run");
     let commit = script.lines().find_map(|line| line.strip_prefix("RELEASE=")).expect("the last release");
+    unpack_commit(commit, path, folder);
+}
+
+pub fn unpack_commit(commit: &str, path: &str, folder: &Path) {
+    let archive = tempfile::NamedTempFile::new().expect("a file");
     run(Command::new("git").args(["archive", "--output"]).arg(archive.path()).args([commit, path]));
     run(Command::new("tar").arg("-xf").arg(archive.path()).arg("-C").arg(folder));
 }
