@@ -204,7 +204,7 @@ async fn envoy_lets_nothing_escape_and_asks_unready_daemons_last() {
         format!("{:14}- endpoint: {{ address: {address} }}\n", "")
     };
     let envoy = Envoy::start_with(daemon.grpc_address(), |config| {
-        let config = config.replace("timeout: 1.1s", "timeout: 20s");
+        let config = config.replace("timeout: 6s", "timeout: 20s");
         let config = replaced(&config, "- timeout: 1s", "- timeout: 20s");
         config + &endpoint(unready.grpc_address().port()) + &endpoint(free_address().port())
     })
@@ -230,7 +230,7 @@ async fn a_client_that_meets_many_of_envoys_rules_keeps_its_limit() {
     };
     let rules = (0..80).map(rule).collect::<String>();
     let envoy = Envoy::start_with(daemon.grpc_address(), |config| {
-        let config = config.replace("timeout: 1.1s", "timeout: 20s");
+        let config = config.replace("timeout: 6s", "timeout: 20s");
         replaced(&config, " rate_limits:\n", &format!(" rate_limits:\n{rules}"))
     })
     .await;

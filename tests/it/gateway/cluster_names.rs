@@ -19,8 +19,8 @@ async fn envoy_is_answered_under_any_cluster_name_and_header_table_size() {
     ] {
         let changes = [
             ("name: quorate", format!("name: '{name}'")),
-            ("{ http2_protocol_options: {} }", format!("{{ http2_protocol_options: {{ {options} }} }}")),
-            ("timeout: 1.1s", "timeout: 8s".into()),
+            ("http2_protocol_options: {", format!("http2_protocol_options: {{ {options},")),
+            ("timeout: 6s", "timeout: 8s".into()),
         ];
         let envoy = Envoy::start_with(pod.grpc, |config| {
             assert!(!config.contains("authority:") && changes.iter().all(|(old, _)| config.contains(old)));

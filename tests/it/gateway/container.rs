@@ -132,7 +132,7 @@ fn as_ai_gateway(config: &str, tls: &TlsFiles) -> String {
         "@type": extension("transport_sockets.tls.v3.UpstreamTlsContext"),
         "common_tls_context": { "validation_context": { "trusted_ca": { "filename": tls.ca } } },
     } });
-    config.to_string().replace("\"1.1s\"", "\"5s\"")
+    config.to_string().replace("\"6s\"", "\"5s\"")
 }
 
 #[tokio::test]

@@ -23,7 +23,7 @@ fn as_envoy_gateway(config: String) -> String {
         .replace("- request_headers:", &format!("{route}\n{:34}- request_headers:", ""))
         .replace("descriptor_key: tenant", "descriptor_key: rule-0-match-0")
         .replace("failure_mode_deny: false", "failure_mode_deny: true")
-        .replace("timeout: 1.1s", "timeout: 8s")
+        .replace("timeout: 6s", "timeout: 8s")
         .replace("- timeout: 1s", "- timeout: 8s")
 }
 
