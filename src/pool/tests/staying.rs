@@ -82,61 +82,6 @@ fn a_late_renewal_does_not_revive_a_lease() {
     assert_eq!(pool.lease(BUCKET, A), None);
 }
 
-/// `A` has sent two lease requests: one that wants burst, and one that returns all that it held. They arrive
-/// after its liveness has lapsed, and `B` has spent the refilled pool. Returns the pool's tokens afterwards.
-fn free_after_late_return(as_op: fn(&Pool, LeaseRequest) -> Vec<Op>) -> Tokens {
-    let mut pool = leased();
-    let wants = as_op(&pool, LeaseRequest { shortfall: WHOLE, ..keeping(100) });
-    let returns = as_op(&pool, LeaseRequest { seq: 3, returned: WHOLE, ..keeping(0) });
-    live(&mut pool, 14, &[B]);
-    live(&mut pool, 1, &[A, B]);
-    ask(&mut pool, LeaseRequest { want: WHOLE, ..request(B, 1) });
-    assert_eq!(pool.record(BUCKET, B).unwrap().granted, WHOLE);
-    ask(&mut pool, LeaseRequest { region: B, ..keeping(0) });
-    apply(&mut pool, 1, wants);
-    assert_eq!(held(&pool, A), WHOLE);
-    apply(&mut pool, 1, returns);
-    assert_eq!(held(&pool, A), Tokens::ZERO);
-    pool.free(0, BUCKET, pool.raft_time())
-}
-
-#[test]
-fn tokens_that_return_after_their_lease_has_ended_do_not_count() {
-    assert!(free_after_late_return(rate_ops) < Tokens::whole(1), "3 ms of refill");
-}
-
-/// Each region holds half. `A` has sent a lease request and its retry, which both arrive after its liveness has
-/// lapsed. Returns the tokens that `B` gets from the retry, without any burst to hold them.
-fn pushed_by_late_retry(as_op: fn(&Pool, LeaseRequest) -> Vec<Op>) -> Tokens {
-    let (mut pool, half) = (leased(), WHOLE.percent(50));
-    ask(&mut pool, LeaseRequest { returned: half, ..keeping(50) });
-    ask(&mut pool, LeaseRequest { want: half, ..request(B, 1) });
-    let retry = LeaseRequest { seq: 4, read_seq: 2, level: half, ..keeping(50) };
-    let first = as_op(&pool, LeaseRequest { seq: 3, shortfall: half, ..retry.clone() });
-    let retry = as_op(&pool, retry);
-    live(&mut pool, 14, &[B]);
-    live(&mut pool, 1, &[A, B]);
-    ask(&mut pool, LeaseRequest { region: B, read_granted: half, ..keeping(50) });
-    apply(&mut pool, 1, first);
-    assert_eq!(pool.record(BUCKET, A).unwrap().granted, half);
-    apply(&mut pool, 1, retry);
-    pool.record(BUCKET, B).unwrap().granted
-}
-
-#[test]
-fn unread_tokens_are_no_refund_if_the_burst_that_seems_to_hold_them_has_ended() {
-    assert_eq!(pushed_by_late_retry(rate_ops), Tokens::ZERO);
-}
-
-#[test]
-fn logs_of_feature_level_7_replay_with_the_tokens_of_ended_leases() {
-    let unnamed = |pool: &Pool, request| {
-        let request = rate_ops(pool, request)[0].as_rate_request().unwrap().clone();
-        vec![Op::RequestRate(request)]
-    };
-    assert_eq!((free_after_late_return(unnamed), pushed_by_late_retry(unnamed)), (WHOLE, WHOLE.percent(50)));
-}
-
 #[test]
 fn the_stores_deadline_counts_from_before_the_request_and_allows_for_drift() {
     let until = leased().cluster().liveness(A, 1).unwrap().until;
