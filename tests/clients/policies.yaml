@@ -13,4 +13,5 @@ policies:
   - { name: pace, domain: paced, match: [{ key: customer }], limit: { rate: 30/s, burst: 3 }, mode: split }
   - { name: turns, domain: paced, match: [{ key: customer }], limit: { quota: 9000, per: year }, mode: split, usage: { keep: 1d } }
   - { name: slow, domain: slow, match: [{ key: customer }], limit: { rate: 3/s, burst: 3000 }, mode: split }
+  - { name: order, domain: slow, match: [{ key: customer }], limit: { quota: 900000, per: year }, mode: split, usage: { keep: 1d } }
   - { name: shared, domain: shared, match: [{ key: customer }], limit: { rate: 1/s }, mode: strict, reserve: 0% }

@@ -108,6 +108,50 @@ def test_a_line_moves_on_when_its_first_is_cancelled(connect: Connect, link: Lin
     assert second.result(PATIENCE).allowed
 
 
+def stand_first(client: Threads | Tasks, regions: Regions, customer: str, cost: int) -> Future[Decision]:
+    """Empties a bucket that gains a token a second. Returns a call that waits for `cost`, once a token is there."""
+    assert client.wait("slow", customer, within=0, cost=1000).result(PATIENCE).allowed
+    first = client.wait("slow", customer, within=HOUR, cost=cost)
+    with Client(regions.urls[0], on_failure="closed") as other:
+        eventually(lambda: first.done() or other.check("slow", {"customer": customer}, cost=0).limits[0]["remaining"])
+    return first
+
+
+def test_a_small_call_passes_after_an_earlier_large_one(connect: Connect, regions: Regions, customer: str) -> None:
+    client = connect(regions.urls[0])
+    calls = [stand_first(client, regions, customer, 4), client.wait("slow", customer, within=HOUR)]
+    assert [call.result(PATIENCE).limits[1]["used"] for call in calls] == [1004, 1005]
+
+
+def test_a_hopeless_call_gives_up_behind_another(connect: Connect, regions: Regions, link: Link, customer: str) -> None:
+    client = connect(link.url)
+    first = stand_first(client, regions, customer, 1000)
+    late = client.wait("slow", customer, within=600).result(PATIENCE)
+    assert (late.status, late.request["cost"], link.calls) == (429, 1, 2) and int(late.headers["retry-after"]) > 600
+    never = client.wait("slow", customer, within=HOUR, cost=1001).result(PATIENCE)
+    assert never.status == 429 and "retry-after" not in never.headers
+    client.cancel(first)
+
+
+def test_a_line_opens_when_nothing_is_denied_any_more(monkeypatch: pytest.MonkeyPatch) -> None:
+    lines = turns.Lines()
+    first, second = (turns.Turn({"domain": "a", "attributes": {}, "cost": 1}, HOUR) for _ in range(2))
+
+    def is_open() -> bool:
+        return not lines.holds_up(turns.Turn(first.request, HOUR))
+
+    denial = Decision(False, 429, True, limits=({"allowed": False, "retry_after_ms": 600_000},))
+    first.note(turns.Regions(DEAD_URL, None, None, 1).anywhere(), denial)
+    with ExitStack() as later:
+        with lines.join(first):
+            assert lines.holds_up(second)
+            later.enter_context(lines.join(second))
+        monkeypatch.setattr(turns, "OVERDUE", 60)
+        assert not is_open()
+        monkeypatch.setattr(turns, "OVERDUE", 0)
+        assert is_open()
+
+
 def test_lost_answers_are_outlasted_and_charged_once(connect: Connect, regions: Regions, customer: str) -> None:
     link = regions.links[0]
     link.losses = 5

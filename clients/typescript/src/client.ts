@@ -120,15 +120,15 @@ export class Quorate {
   async wait(domain: string, attributes: Values, { withinMs, signal, ...charge }: Wait): Promise<Decision> {
     const turn = new Turn(requestFor(domain, attributes, charge), withinMs);
     signal?.throwIfAborted();
-    let decision = await this.#ask(turn);
-    if (!turn.goesOn()) return decision;
+    if (!this.#lines.holdsUp(turn)) await this.#ask(turn);
+    if (!turn.goesOn()) return turn.decision;
     try {
       const isFirst = await sleep(turn.timeLeftMs(), signal, this.#lines.join(turn));
       while (isFirst && turn.goesOn()) {
         await sleep(turn.pauseMs(), signal);
-        decision = await this.#ask(turn);
+        await this.#ask(turn);
       }
-      return decision;
+      return turn.decision;
     } finally {
       this.#lines.leave(turn);
     }
@@ -180,14 +180,12 @@ export class Quorate {
     return { decision, handle: lease, lost: lost.signal, release };
   }
 
-  async #ask(turn: Turn): Promise<Decision> {
+  async #ask(turn: Turn): Promise<void> {
     const { request, maybeChargedIn } = turn;
     const answer = await (maybeChargedIn
       ? this.#post(maybeChargedIn, `check${this.#query}`, request)
       : this.#charge("check", request));
-    const decision = this.#decision(request, answer);
-    turn.note(answer, decision);
-    return decision;
+    turn.note(answer, this.#decision(request, answer));
   }
 
   #decision(request: Decision["request"], answer: Answer): Decision {

@@ -1,6 +1,6 @@
 /** When a call that waits its turn asks again. */
 
-import type { Decision } from "./client.js";
+import type { Charge, Decision } from "./client.js";
 import { lacksStore, type Answer } from "./regions.js";
 
 const WITHIN_MAX_MS = 24 * 60 * 60 * 1000;
@@ -11,11 +11,19 @@ const JITTER = 0.05;
 const JITTER_MAX_MS = 1000;
 /** How long a call that may have been charged goes on. A region repeats an admission for only 60 s. */
 const DOUBT_MAX_MS = 45_000;
+/** This long after its last retry time a line holds up no new calls. It serves one at a time, and might never empty. */
+const OVERDUE_MS = 2000;
+/** A cost may fit this much before its retry time, because the answer was on its way. */
+const EARLY_MAX_MS = 250;
 
 /** One waiting call. All its attempts have the same id. */
 export class Turn {
+  /** The last one, which may be that of the call ahead. */
+  decision!: Decision;
   readonly #deadline: number;
   #dueAt = Infinity;
+  /** The last retry time of a 429 to this call, or to one that has left the line before it. */
+  #fitsAt = -Infinity;
   #doubt?: { url: string; endsAt: number };
 
   constructor(
@@ -39,7 +47,24 @@ export class Turn {
     } else if (answer.maybeChargedIn) {
       this.#doubt ??= { url: answer.maybeChargedIn, endsAt: now + DOUBT_MAX_MS };
     }
+    this.decision = decision;
     this.#dueAt = now + retryTimeMs(decision);
+    if (decision.status === 429) this.#fitsAt = this.#dueAt;
+  }
+
+  /** Takes the denial of `first`, if asking could take what that call waits for. */
+  follows(first: Turn): boolean {
+    const now = performance.now();
+    if (first.decision.status !== 429 || now >= first.#fitsAt + OVERDUE_MS) return false;
+    // A larger cost cannot pass yet, and learns by asking whether it ever can.
+    if (now < first.#fitsAt - EARLY_MAX_MS && costsMore(this.request, first.request)) return false;
+    this.decision = { ...first.decision, request: this.request };
+    this.#dueAt = first.#fitsAt < this.#deadline ? now : Infinity;
+    return true;
+  }
+
+  succeed(first: Turn): void {
+    this.#fitsAt = Math.max(this.#fitsAt, Math.min(first.#fitsAt, performance.now()));
   }
 
   goesOn(): boolean {
@@ -56,6 +81,13 @@ export class Turn {
   }
 }
 
+function costsMore(ours: Charge, theirs: Charge): boolean {
+  const names = Object.keys({ ...ours.costs, ...theirs.costs });
+  const excess = names.map((name) => (ours.costs?.[name] ?? 0) - (theirs.costs?.[name] ?? 0));
+  excess.push((ours.cost ?? 1) - (theirs.cost ?? 1));
+  return Math.min(...excess) >= 0 && Math.max(...excess) > 0;
+}
+
 /** Infinite if there is nothing to wait for. */
 function retryTimeMs({ allowed, status, limits }: Decision): number {
   if (allowed) return Infinity;
@@ -64,9 +96,15 @@ function retryTimeMs({ allowed, status, limits }: Decision): number {
   return times.length > 0 ? Math.max(PAUSE_MIN_MS, ...times) : Infinity;
 }
 
-/** Denied calls with the same domain and attributes stand in a line, and only the first asks again. */
+/** Calls with the same domain and attributes stand in a line behind a denied one, and only the first asks. */
 export class Lines {
   readonly #lines = new Map<string, Map<Turn, () => void>>();
+
+  /** Whether a new call must not ask yet. It then has a denial. */
+  holdsUp(turn: Turn): boolean {
+    const [first] = this.#lines.get(keyOf(turn))?.keys() ?? [];
+    return first !== undefined && turn.follows(first);
+  }
 
   /** Resolves once the call is the first. */
   join(turn: Turn): Promise<void> {
@@ -79,6 +117,8 @@ export class Lines {
 
   leave(turn: Turn): void {
     const key = keyOf(turn);
+    const [first, second] = this.#lines.get(key)?.keys() ?? [];
+    if (turn === first) second?.succeed(turn);
     this.#lines.get(key)?.delete(turn);
     this.#advance(key);
   }

@@ -1,11 +1,12 @@
 /** What the middleware does not reach of the TypeScript client. */
 
 import assert from "node:assert/strict";
+import { once } from "node:events";
 import { createServer, type AddressInfo } from "node:net";
 import { test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { Hono } from "hono";
-import { Quorate, QuorateError, type Decision } from "quorate";
+import { Quorate, QuorateError, type Decision, type Values, type Wait } from "quorate";
 import { limit } from "quorate/hono";
 
 const url = process.env.QUORATE_URL ?? "";
@@ -160,6 +161,49 @@ test("a line moves on when its first is cancelled", async () => {
   cancel.abort();
   await assert.rejects(first, { name: "AbortError" });
   assert.ok((await next).allowed);
+});
+
+/** Empties a bucket that gains a token a second. Returns a call that waits for `cost`, once a token is there. */
+async function standFirst(client: Quorate, values: Values, wait: Wait): Promise<{ first: Promise<Decision> }> {
+  assert.ok((await quorate.check("slow", values, { cost: 1000 })).allowed);
+  const first = client.wait("slow", values, wait);
+  while (!(await quorate.check("slow", values, { cost: 0 })).limits[0].remaining) await sleep(100);
+  return { first };
+}
+
+test("a small call passes after an earlier large one", async () => {
+  const values = { customer: crypto.randomUUID() };
+  const { first } = await standFirst(quorate, values, { withinMs, cost: 4 });
+  const decisions = await Promise.all([first, quorate.wait("slow", values, { withinMs })]);
+  assert.deepEqual(decisions.map(({ limits }) => limits[1].used), [1004, 1005]);
+});
+
+test("a hopeless call gives up behind another", async (context) => {
+  const [{ client, sent }, cancel, values] = [counting(), new AbortController(), { customer: crypto.randomUUID() }];
+  const { first } = await standFirst(client, values, { withinMs, cost: 1000, signal: cancel.signal });
+  context.after(() => (cancel.abort(), assert.rejects(first)));
+  const late = await client.wait("slow", values, { withinMs: 600_000 });
+  assert.deepEqual([late.status, late.request.cost, sent.calls], [429, undefined, 1]);
+  const never = await client.wait("slow", values, { withinMs, cost: 1001 });
+  assert.deepEqual([never.status, never.headers["retry-after"]], [429, undefined]);
+});
+
+test("a line opens when its first is overdue", async (context) => {
+  let calls = 0;
+  const limits = [{ allowed: false, retry_after_ms: 10 }];
+  const [asksAgain, stuck] = [new AbortController(), new AbortController()];
+  const send: typeof fetch = async () => {
+    if (++calls === 1) return Response.json({ allowed: false, limits }, { status: 429 });
+    if (calls === 2) await (asksAgain.abort(), once(stuck.signal, "abort"));
+    return Response.json({ allowed: true, limits: [{ allowed: true }] });
+  };
+  const client = new Quorate({ url, onFailure: "closed", fetch: send });
+  const first = client.wait("slow", { customer: "a" }, { withinMs });
+  context.after(() => (stuck.abort(), first));
+  await once(asksAgain.signal, "abort");
+  assert.ok(!(await client.wait("slow", { customer: "a" }, { withinMs: 0 })).allowed);
+  await sleep(2100);
+  assert.ok((await client.wait("slow", { customer: "a" }, { withinMs: 0 })).allowed);
 });
 
 test("a wait outlasts lost answers, and is charged once", async () => {

@@ -45,15 +45,16 @@ class AsyncClient:
     ) -> Decision:
         """Like `check`, but waits up to `within` seconds for its turn. If it gives up, it returns the last denial."""
         turn = Turn(protocol.charge(domain, attributes, cost, costs), within)
-        decision = await self._ask(turn)
+        if not self._lines.holds_up(turn):
+            await self._ask(turn)
         if not turn.goes_on:
-            return decision
-        with self._lines.join(turn.request) as first:
+            return turn.decision
+        with self._lines.join(turn) as first:
             await asyncio.wait([asyncio.wrap_future(first)], timeout=turn.time_left())
             while first.done() and turn.goes_on:
                 await asyncio.sleep(turn.pause())
-                decision = await self._ask(turn)
-        return decision
+                await self._ask(turn)
+        return turn.decision
 
     async def settle(self, decision: Decision, costs: Costs) -> bool:
         """Replaces estimated costs. Returns whether Quorate has confirmed that; it is safe to repeat."""
@@ -91,11 +92,9 @@ class AsyncClient:
         task.add_done_callback(self._tasks.discard)
         return task
 
-    async def _ask(self, turn: Turn) -> Decision:
+    async def _ask(self, turn: Turn) -> None:
         call = turn.next_call(self._regions)
-        decision = await self._charge("/v1/check", turn.request, call)
-        turn.note(call, decision)
-        return decision
+        turn.note(call, await self._charge("/v1/check", turn.request, call))
 
     async def _acquire(self, request: Json) -> Permit:
         asked_at = time.monotonic()

@@ -61,17 +61,18 @@ class Client:
         """
         turn, cancel = Turn(protocol.charge(domain, attributes, cost, costs), within), cancel or threading.Event()
         _sleep(0, cancel)
-        decision = self._ask(turn)
+        if not self._lines.holds_up(turn):
+            self._ask(turn)
         if not turn.goes_on:
-            return decision
-        with self._lines.join(turn.request) as first:
+            return turn.decision
+        with self._lines.join(turn) as first:
             while turn.goes_on and not first.done():
                 futures.wait([first], min(turn.time_left(), CANCEL_INTERVAL))
                 _sleep(0, cancel)
             while turn.goes_on:
                 _sleep(turn.pause(), cancel)
-                decision = self._ask(turn)
-        return decision
+                self._ask(turn)
+        return turn.decision
 
     def settle(self, decision: Decision, costs: Costs) -> bool:
         """Replaces estimated costs. Returns whether Quorate has confirmed that; it is safe to repeat."""
@@ -105,11 +106,9 @@ class Client:
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def _ask(self, turn: Turn) -> Decision:
+    def _ask(self, turn: Turn) -> None:
         call = turn.next_call(self._regions)
-        decision = self._charge("/v1/check", turn.request, call)
-        turn.note(call, decision)
-        return decision
+        turn.note(call, self._charge("/v1/check", turn.request, call))
 
     def _renew(self, permit: Permit, done: threading.Event) -> None:
         while not done.wait(permit.renew_in()) and permit.held:

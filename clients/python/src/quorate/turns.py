@@ -8,6 +8,7 @@ import time
 from collections.abc import Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager
+from dataclasses import replace
 
 from .protocol import Decision, Json, lacks_store
 from .regions import Call, Regions
@@ -20,10 +21,17 @@ JITTER = 0.05
 JITTER_MAX = 1.0
 #: How long a call that may have been charged goes on. A region repeats an admission for only 60 s.
 DOUBT_MAX = 45.0
+#: This long after its last retry time a line holds up no new calls. It serves one at a time, and might never empty.
+OVERDUE = 2.0
+#: A cost may fit this much before its retry time, because the answer was on its way.
+EARLY_MAX = 0.25
 
 
 class Turn:
     """One waiting call. All its attempts have the same id."""
+
+    #: The last one, which may be that of the call ahead.
+    decision: Decision
 
     def __init__(self, request: Json, within: float) -> None:
         if not 0 <= within <= WITHIN_MAX:
@@ -31,6 +39,8 @@ class Turn:
         self.request = request
         self._deadline = time.monotonic() + within
         self._due_at = math.inf
+        #: The last retry time of a 429 to this call, or to one that has left the line before it.
+        self._fits_at = -math.inf
         self._maybe_charged_in: str | None = None
         self._doubt_ends_at = math.inf
 
@@ -43,7 +53,24 @@ class Turn:
             self._maybe_charged_in, self._doubt_ends_at = None, math.inf
         elif call.maybe_charged_in and not self._maybe_charged_in:
             self._maybe_charged_in, self._doubt_ends_at = call.maybe_charged_in, now + DOUBT_MAX
-        self._due_at = now + _retry_time(decision)
+        self.decision, self._due_at = decision, now + _retry_time(decision)
+        if decision.status == 429:
+            self._fits_at = self._due_at
+
+    def follows(self, first: "Turn") -> bool:
+        """Takes the denial of `first`, if asking could take what that call waits for."""
+        now, denial, fits_at = time.monotonic(), first.decision, first._fits_at
+        if denial.status != 429 or now >= fits_at + OVERDUE:
+            return False
+        # A larger cost cannot pass yet, and learns by asking whether it ever can.
+        if now < fits_at - EARLY_MAX and _costs_more(self.request, first.request):
+            return False
+        self.decision = replace(denial, request=self.request)
+        self._due_at = now if fits_at < self._deadline else math.inf
+        return True
+
+    def succeed(self, first: "Turn") -> None:
+        self._fits_at = max(self._fits_at, min(first._fits_at, time.monotonic()))
 
     @property
     def goes_on(self) -> bool:
@@ -55,6 +82,11 @@ class Turn:
     def pause(self) -> float:
         pause = max(self._due_at - time.monotonic(), 0)
         return min(pause + random.uniform(0, min(pause * JITTER, JITTER_MAX)), self.time_left())
+
+
+def _costs_more(request: Json, other: Json) -> bool:
+    ours, theirs = ({"": one["cost"], **one.get("costs", {})} for one in (request, other))
+    return ours != theirs and all(ours.get(name, 0) >= cost for name, cost in theirs.items())
 
 
 def _retry_time(decision: Decision) -> float:
@@ -69,30 +101,38 @@ def _retry_time(decision: Decision) -> float:
 
 
 class Lines:
-    """Denied calls with the same domain and attributes stand in a line, and only the first asks again."""
+    """Calls with the same domain and attributes stand in a line behind a denied one, and only the first asks."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._lines: dict[str, list[Future[None]]] = {}
+        self._lines: dict[str, list[tuple[Turn, Future[None]]]] = {}
+
+    def holds_up(self, turn: Turn) -> bool:
+        """Whether a new call must not ask yet. It then has a denial."""
+        with self._lock:
+            line = self._lines.get(_key(turn))
+            return line is not None and turn.follows(line[0][0])
 
     @contextmanager
-    def join(self, request: Json) -> Iterator[Future[None]]:
+    def join(self, turn: Turn) -> Iterator[Future[None]]:
         """The future is done once the call is the first."""
-        key = json.dumps([request["domain"], request["attributes"]], sort_keys=True)
-        place: Future[None] = Future()
+        key, place = _key(turn), Future[None]()
         with self._lock:
-            self._lines.setdefault(key, []).append(place)
-            self._advance(key)
+            line = self._lines.setdefault(key, [])
+            line.append((turn, place))
+            if len(line) == 1:
+                place.set_result(None)
         try:
             yield place
         finally:
             with self._lock:
-                self._lines[key].remove(place)
-                self._advance(key)
+                line.remove((turn, place))
+                if not line:
+                    del self._lines[key]
+                elif not line[0][1].done():
+                    line[0][0].succeed(turn)
+                    line[0][1].set_result(None)
 
-    def _advance(self, key: str) -> None:
-        line = self._lines[key]
-        if not line:
-            del self._lines[key]
-        elif not line[0].done():
-            line[0].set_result(None)
+
+def _key(turn: Turn) -> str:
+    return json.dumps([turn.request["domain"], turn.request["attributes"]], sort_keys=True)
