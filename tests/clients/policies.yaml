@@ -1,5 +1,5 @@
 policies:
-  - { name: requests, domain: app, match: [{ key: customer }], limit: { quota: 12, per: year }, mode: strict, usage: { keep: 1d } }
+  - { name: requests, domain: app, match: [{ key: customer }], customer_key: customer, limit: { quota: 12, per: year }, mode: strict, usage: { keep: 1d } }
   - { name: slots, domain: slots, match: [{ key: customer }], limit: { concurrent: 1, ttl: 60s }, mode: strict }
   - { name: calls, domain: slots, match: [{ key: customer }], limit: { quota: 900, per: year }, mode: strict, usage: { keep: 1d } }
   - { name: brief, domain: brief, match: [{ key: customer }], limit: { concurrent: 3, ttl: 2s }, mode: split }

@@ -8,6 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 from threading import Thread
+from typing import Any
 
 import httpx
 from processes import HTTP
@@ -78,6 +79,10 @@ class Regions:
     def used(self, policy: str, customer: str) -> int:
         rows = HTTP.get(f"{self.admins[0]}/v1/usage", params={"policy": policy, "customer": customer}).json()
         return sum(row["used"] for row in rows["usage"])
+
+    def check(self, domain: str, customer: str, cost: int) -> dict[str, Any]:
+        body = {"domain": domain, "attributes": {"customer": customer}, "cost": cost}
+        return HTTP.post(f"{self.urls[0]}/v1/check", json=body).json()
 
     def seats_taken(self, customer: str, region: int = 0) -> int:
         def free(name: str) -> int:

@@ -44,4 +44,5 @@ def test_websockets_count_on_request(regions: Regions, customer: str) -> None:
         with pytest.raises(WebSocketDenialResponse) as denial, app.websocket_connect("/"):
             pass
         assert denial.value.status_code == 429 and "retry-after" in denial.value.headers
+        assert denial.value.json()["detail"] == "a limit is used up"
     eventually(lambda: regions.has_permit(customer))

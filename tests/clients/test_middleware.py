@@ -38,6 +38,36 @@ def test_a_quota_holds_across_regions(apps: list[str], regions: Regions, custome
     assert answers[-1].status_code == 429 and int(answers[-1].headers["retry-after"]) > 0
 
 
+def test_a_denial_says_why_and_when(apps: list[str], regions: Regions, customer: str) -> None:
+    eventually(lambda: regions.check("app", customer, 12)["allowed"])
+    denial = HTTP.get(f"{apps[0]}/app/a", headers={"x-customer": customer})
+    assert denial.headers.get("content-type") == "application/problem+json"
+    why = {"title": "Too Many Requests", "status": 429, "detail": "a limit is used up"}
+    assert denial.json() == why | {"retry_after": int(denial.headers["retry-after"])}
+    assert HTTP.head(f"{apps[0]}/app/a", headers={"x-customer": customer}).status_code == 429
+
+
+def test_a_denial_says_that_an_account_is_suspended(apps: list[str], regions: Regions, customer: str) -> None:
+    HTTP.put(f"{regions.admins[0]}/v1/customers/{customer}", json={"suspended": True}).raise_for_status()
+    eventually(lambda: not regions.check("app", customer, 1)["allowed"])
+    denial = HTTP.get(f"{apps[0]}/app/a", headers={"x-customer": customer})
+    assert denial.json() == {"title": "Too Many Requests", "status": 429, "detail": "the account is suspended"}
+
+
+def test_a_denial_without_a_decision_hides_its_cause(apps: list[str], regions: Regions, customer: str) -> None:
+    regions.links[0].losses = 1000
+    denial = HTTP.get(f"{apps[0]}/crowd/a", headers={"x-customer": customer})
+    assert denial.json() == {"title": "Service Unavailable", "status": 503, "detail": "the limits cannot be checked"}
+
+
+def test_a_hook_answers_denials(apps: list[str], regions: Regions, customer: str) -> None:
+    assert "hello" in HTTP.get(f"{apps[0]}/hooked/a", headers={"x-customer": customer}).text
+    eventually(lambda: regions.check("app", customer, 11)["allowed"])
+    denial = HTTP.get(f"{apps[0]}/hooked/a", headers={"x-customer": customer})
+    assert (denial.status_code, denial.text) == (402, "GET needs more requests")
+    assert int(denial.headers["retry-after"]) > 0 and denial.headers["x-ratelimit-remaining"] == "0"
+
+
 def test_lost_answers_charge_once_and_leak_no_permit(apps: list[str], regions: Regions, customer: str) -> None:
     regions.links[0].losses = 2
     answer = HTTP.get(f"{apps[0]}/slots/a", headers={"x-customer": customer})

@@ -1,8 +1,14 @@
 /** Middleware for Express. */
 
 import type { Request, RequestHandler, Response } from "express";
-import type { Quorate, ValuesOf } from "./client.js";
+import { problem, PROBLEM_TYPE } from "./answers.js";
+import type { Decision, Quorate, ValuesOf } from "./client.js";
 import { hasEnded, whenEnded } from "./ending.js";
+
+export interface LimitOptions {
+  /** Answers a denial, and may be async. The response already has the status and the limit headers. */
+  onDenied?: (request: Request, response: Response, decision: Decision) => unknown;
+}
 
 /**
  * Answers 429 or 503 in the application's place, and adds the limit headers to every answer.
@@ -10,7 +16,12 @@ import { hasEnded, whenEnded } from "./ending.js";
  * `attributes` gives a request's values, or `undefined` to let it pass uncounted. Permits are held until the
  * answer ends or its connection closes. Handlers find the `Permit` in `res.locals.quorate`.
  */
-export function limit(quorate: Quorate, domain: string, attributes: ValuesOf<Request>): RequestHandler {
+export function limit(
+  quorate: Quorate,
+  domain: string,
+  attributes: ValuesOf<Request>,
+  { onDenied = deny }: LimitOptions = {},
+): RequestHandler {
   const admits = async (request: Request, response: Response): Promise<boolean> => {
     const values = await attributes(request);
     if (!values) return true;
@@ -20,12 +31,17 @@ export function limit(quorate: Quorate, domain: string, attributes: ValuesOf<Req
     if (hasEnded(response) || response.writableEnded) return false;
     if (!response.headersSent) response.set(headers);
     response.locals.quorate = permit;
-    if (!allowed) response.status(status).end();
+    if (!allowed) await onDenied(request, response.status(status), permit.decision);
     return allowed;
   };
   // Express 4 ignores a rejection, and `next` takes an empty one for success.
   return (request, response, next) =>
     void admits(request, response)
       .then((passes) => passes && next())
-      .catch((error: unknown) => next(error || new Error("`attributes` has failed")));
+      .catch((error: unknown) => next(error || new Error("`attributes` or `onDenied` has failed")));
+}
+
+function deny(_: Request, response: Response, decision: Decision): void {
+  if (response.headersSent) response.end();
+  else response.setHeader("content-type", PROBLEM_TYPE).end(problem(decision));
 }

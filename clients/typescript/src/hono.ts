@@ -1,11 +1,17 @@
 /** Middleware for Hono. */
 
 import type { Context, MiddlewareHandler } from "hono";
-import type { Permit, Quorate, ValuesOf } from "./client.js";
+import { problem, PROBLEM_TYPE } from "./answers.js";
+import type { Decision, Permit, Quorate, ValuesOf } from "./client.js";
 import { whenEnded } from "./ending.js";
 
 /** A short body ends even if nobody reads it, as when an outer middleware replaces the answer. */
 const CHUNKS_AHEAD = 16;
+
+export interface LimitOptions {
+  /** Gives the answer to a denial. The context already has the status, and the answer gets the limit headers. */
+  onDenied?: (context: Context, decision: Decision) => Response | Promise<Response>;
+}
 
 /**
  * Answers 429 or 503 in the application's place, and adds the limit headers to every answer.
@@ -17,6 +23,7 @@ export function limit(
   quorate: Quorate,
   domain: string,
   attributes: ValuesOf<Context>,
+  { onDenied = deny }: LimitOptions = {},
 ): MiddlewareHandler<{ Variables: { quorate: Permit } }> {
   return async (context, next) => {
     // On Node.js the signal misses what happened before it was first read.
@@ -29,7 +36,12 @@ export function limit(
     try {
       const permit = await holding;
       const { allowed, status, headers } = permit.decision;
-      if (!allowed) return context.body(null, status as 429 | 503, headers);
+      if (!allowed) {
+        context.status(status as 429 | 503);
+        context.res = await onDenied(context, permit.decision);
+        addHeaders(context, headers);
+        return context.res;
+      }
       context.set("quorate", permit);
       await next();
       if (!context.finalized) return;
@@ -39,6 +51,10 @@ export function limit(
       if (!isStreaming) await release();
     }
   };
+}
+
+function deny(context: Context, decision: Decision): Response {
+  return context.body(problem(decision), decision.status as 429 | 503, { "content-type": PROBLEM_TYPE });
 }
 
 /** Workers drop a request's work with its answer or its caller, so they are told to wait for the release. */

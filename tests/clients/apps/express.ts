@@ -1,7 +1,7 @@
 /** The first part of a path names the domain. */
 
-import express from "express";
-import { Quorate } from "quorate";
+import express, { type Request } from "express";
+import { Quorate, type Values } from "quorate";
 import { limit } from "quorate/express";
 
 const app = express();
@@ -18,6 +18,13 @@ const roaming = new Quorate({ url, onFailure: "closed", timeoutMs: 30_000 });
 app.use(
   "/crowd",
   limit(roaming, "crowd", async (req) => ({ customer: req.get("x-customer"), plan: undefined, tier: 2 })),
+);
+const customer = (req: Request): Values => ({ customer: req.get("x-customer") });
+app.use(
+  "/hooked",
+  limit(quorate, "app", customer, {
+    onDenied: async (req, res, { limits }) => res.status(402).send(`${req.method} needs more ${limits[0].policy}`),
+  }),
 );
 app.get("/:domain/redirect", (_, res) => res.redirect("/"));
 app.get("/:domain/stream", (_, res) => {

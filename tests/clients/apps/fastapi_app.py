@@ -2,11 +2,11 @@
 
 import asyncio
 import os
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping
 
 from fastapi import FastAPI, Request
-from fastapi.responses import RedirectResponse, StreamingResponse
-from quorate import AsyncClient
+from fastapi.responses import PlainTextResponse, RedirectResponse, StreamingResponse
+from quorate import AsyncClient, Decision
 from quorate.asgi import QuorateMiddleware, Scope
 
 app = FastAPI()
@@ -30,6 +30,17 @@ async def later(scope: Scope) -> Mapping[str, str | int | None] | None:
 
 roaming = AsyncClient([os.environ["DEAD_URL"], os.environ["QUORATE_URL"]], on_failure="closed", timeout=30)
 app.add_middleware(QuorateMiddleware, client=roaming, domain="crowd", attributes=later)
+
+
+def under(start: str) -> Callable[[Scope], Mapping[str, str] | None]:
+    return lambda scope: {"customer": Request(scope).headers["x-customer"]} if scope["path"].startswith(start) else None
+
+
+async def upsell(scope: Scope, decision: Decision) -> PlainTextResponse:
+    return PlainTextResponse(f"{scope['method']} needs more {decision.limits[0]['policy']}", 402, decision.headers)
+
+
+app.add_middleware(QuorateMiddleware, client=client, domain="app", attributes=under("/hooked/"), on_denied=upsell)
 
 
 async def endless() -> AsyncIterator[str]:

@@ -1,9 +1,9 @@
 /** The first part of a path names the domain. */
 
 import { serve } from "@hono/node-server";
-import { Hono } from "hono";
+import { Hono, type Context } from "hono";
 import { stream } from "hono/streaming";
-import { Quorate } from "quorate";
+import { Quorate, type Values } from "quorate";
 import { limit } from "quorate/hono";
 
 const app = new Hono();
@@ -22,6 +22,13 @@ const roaming = new Quorate({ url, onFailure: "closed", timeoutMs: 30_000 });
 app.use(
   "/crowd/*",
   limit(roaming, "crowd", async ({ req }) => ({ customer: req.header("x-customer"), plan: undefined, tier: 2 })),
+);
+const customer = ({ req }: Context): Values => ({ customer: req.header("x-customer") });
+app.use(
+  "/hooked/*",
+  limit(quorate, "app", customer, {
+    onDenied: async ({ req }, { limits }) => new Response(`${req.method} needs more ${limits[0].policy}`, { status: 402 }),
+  }),
 );
 app.get("/:domain/redirect", (c) => Response.redirect(new URL("/", c.req.url)));
 app.get("/:domain/stream", (c) =>

@@ -1,20 +1,25 @@
 """Middleware for FastAPI, Starlette and any other ASGI application on asyncio."""
 
 import inspect
-from collections.abc import Awaitable, Callable, MutableMapping
+import json
+from collections.abc import Awaitable, Callable, Iterable, Mapping, MutableMapping
+from http import HTTPStatus
 from typing import Any
 
 from .aio import AsyncClient
-from .protocol import Attributes
+from .protocol import Attributes, Decision, Json, why_denied
 
 Scope = MutableMapping[str, Any]
 Message = MutableMapping[str, Any]
 Receive = Callable[[], Awaitable[Message]]
 Send = Callable[[Message], Awaitable[None]]
 App = Callable[[Scope, Receive, Send], Awaitable[None]]
+Headers = Iterable[tuple[bytes, bytes]]
 
 #: The messages that carry an answer's headers.
 STARTS = ("http.response.start", "websocket.accept", "websocket.http.response.start")
+#: The headers that may be repeated.
+LISTS = (b"ratelimit", b"ratelimit-policy")
 TRY_AGAIN_LATER = 1013
 
 
@@ -24,6 +29,8 @@ class QuorateMiddleware:
     `attributes` gives a request's values, or `None` to let it pass uncounted, and may be async. Permits are held
     until the application returns. It finds the `Permit` in `request.state.quorate`. With `websockets`, each such
     connection counts as one request.
+
+    `on_denied` gives the answer to a denial, such as a Starlette `Response`, and may be async.
     """
 
     def __init__(
@@ -34,9 +41,11 @@ class QuorateMiddleware:
         domain: str,
         attributes: Callable[[Scope], Attributes | None | Awaitable[Attributes | None]],
         websockets: bool = False,
+        on_denied: Callable[[Scope, Decision], App | Awaitable[App]] | None = None,
     ) -> None:
         self._app, self._client, self._domain, self._attributes = app, client, domain, attributes
         self._counted = ("http", "websocket") if websockets else ("http",)
+        self._on_denied = on_denied or _problem
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         attributes = self._attributes(scope) if scope["type"] in self._counted else None
@@ -46,26 +55,46 @@ class QuorateMiddleware:
             return await self._app(scope, receive, send)
         async with self._client.hold(self._domain, attributes) as permit:
             decision = permit.decision
-            headers = [(name.encode(), value.encode()) for name, value in decision.headers.items()]
 
             async def send_with_headers(message: Message) -> None:
                 if message["type"] in STARTS:
-                    message = {**message, "headers": [*(message.get("headers") or ()), *headers]}
+                    message = {**message, "headers": _with_limits(message.get("headers") or (), decision.headers)}
                 await send(message)
 
             if not decision.allowed:
-                return await _deny(scope, receive, send_with_headers, decision.status)
+                return await self._deny(scope, receive, send_with_headers, decision)
             scope.setdefault("state", {})["quorate"] = permit
             await self._app(scope, receive, send_with_headers)
 
+    async def _deny(self, scope: Scope, receive: Receive, send: Send, decision: Decision) -> None:
+        if scope["type"] == "websocket":
+            if (await receive())["type"] != "websocket.connect":
+                return
+            if "websocket.http.response" not in (scope.get("extensions") or ()):
+                return await send({"type": "websocket.close", "code": TRY_AGAIN_LATER})
+        answer = self._on_denied(scope, decision)
+        if inspect.isawaitable(answer):
+            answer = await answer
+        await answer(scope, receive, send)
 
-async def _deny(scope: Scope, receive: Receive, send: Send, status: int) -> None:
-    kind = "http.response"
-    if scope["type"] == "websocket":
-        kind = "websocket.http.response"
-        if (await receive())["type"] != "websocket.connect":
-            return
-        if kind not in (scope.get("extensions") or ()):
-            return await send({"type": "websocket.close", "code": TRY_AGAIN_LATER})
-    await send({"type": f"{kind}.start", "status": status})
-    await send({"type": f"{kind}.body", "body": b""})
+
+def _problem(scope: Scope, decision: Decision) -> App:
+    status = decision.status
+    problem: Json = {"title": HTTPStatus(status).phrase, "status": status, "detail": why_denied(decision)}
+    if (seconds := decision.headers.get("retry-after", "")).isdecimal():
+        problem["retry_after"] = int(seconds)
+    body = json.dumps(problem).encode()
+    headers = [(b"content-type", b"application/problem+json"), (b"content-length", b"%d" % len(body))]
+    kind = "websocket.http.response" if scope["type"] == "websocket" else "http.response"
+
+    async def answer(_: Scope, __: Receive, send: Send) -> None:
+        await send({"type": f"{kind}.start", "status": status, "headers": headers})
+        await send({"type": f"{kind}.body", "body": body})
+
+    return answer
+
+
+def _with_limits(headers: Headers, limits: Mapping[str, str]) -> Headers:
+    ours = {name.encode(): value.encode() for name, value in limits.items()}
+    kept = [(name, value) for name, value in headers if name.lower() in LISTS or name.lower() not in ours]
+    return [*kept, *ours.items()]

@@ -16,7 +16,7 @@ from litellm.integrations.custom_logger import CustomLogger
 
 from . import estimate
 from .aio import AsyncClient
-from .protocol import Attributes, Costs, Decision, Json
+from .protocol import Attributes, Costs, Decision, Json, why_denied
 
 #: Holds a call's random name, in places that neither its caller nor its provider sees.
 KEY = "quorate_call"
@@ -149,7 +149,7 @@ class QuorateHook(CustomLogger):
         costs = {"tokens": tokens, "usd_micros": math.ceil(tokens * self._usd_per_million)}
         decision = await self._hold(attributes, costs)
         if not decision.allowed:
-            raise HTTPException(decision.status, _why_denied(decision), dict(decision.headers))
+            raise HTTPException(decision.status, why_denied(decision), dict(decision.headers))
         return _Call(decision, attributes, call_type, request.get("model"), _usage_of(request, call_type))
 
     def _find(self, places: list[Json]) -> _Call | None:
@@ -184,13 +184,6 @@ class QuorateHook(CustomLogger):
 
 def _count(text: str) -> int:
     return int(token_counter(text=text))
-
-
-def _why_denied(decision: Decision) -> str:
-    reasons = {limit["reason"] for limit in decision.limits if not limit["allowed"]}
-    if "suspended" in reasons:
-        return "the account is suspended"
-    return "a limit is used up" if "over_limit" in reasons else "the limits cannot be checked"
 
 
 def _places(request: Json) -> list[Json]:

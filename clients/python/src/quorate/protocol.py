@@ -207,5 +207,13 @@ def is_settled(reply: Reply) -> bool:
     return settled
 
 
+def why_denied(decision: Decision) -> str:
+    """For end users, so it names no policy, region or cause."""
+    reasons = {limit["reason"] for limit in decision.limits if not limit["allowed"]}
+    if "suspended" in reasons:
+        return "the account is suspended"
+    return "a limit is used up" if "over_limit" in reasons else "the limits cannot be checked"
+
+
 def lacks_store(answer: Json) -> bool:
     return any(limit.get("reason") == "store_unavailable" for limit in answer.get("limits", ()))
