@@ -15,3 +15,6 @@ policies:
   - { name: slow, domain: slow, match: [{ key: customer }], limit: { rate: 3/s, burst: 3000 }, mode: split }
   - { name: order, domain: slow, match: [{ key: customer }], limit: { quota: 900000, per: year }, mode: split, usage: { keep: 1d } }
   - { name: shared, domain: shared, match: [{ key: customer }], limit: { rate: 1/s }, mode: strict, reserve: 0% }
+  - { name: sold, domain: sold, match: [{ key: customer }], limit: { quota: 9000, per: year }, mode: split, usage: { keep: 1d } }
+  - { name: words, domain: sold, match: [{ key: customer }], cost: words, limit: { quota: 9000, per: year }, mode: split, usage: { keep: 1d } }
+  - { name: desks, domain: sold, match: [{ key: customer }], limit: { concurrent: 90, ttl: 60s }, mode: split }

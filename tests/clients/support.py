@@ -84,6 +84,10 @@ class Regions:
         body = {"domain": domain, "attributes": {"customer": customer}, "cost": cost}
         return HTTP.post(f"{self.urls[0]}/v1/check", json=body).json()
 
+    def sold(self, customer: str) -> list[int]:
+        """What is used of a policy without a named cost, and of one with it."""
+        return [limit["used"] for limit in self.check("sold", customer, 0)["limits"] if "used" in limit]
+
     def seats_taken(self, customer: str, region: int = 0) -> int:
         def free(name: str) -> int:
             body = {"domain": "crowd", "attributes": {"customer": name}, "cost": 0}

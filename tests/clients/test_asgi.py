@@ -1,12 +1,13 @@
 """The ASGI middleware under Starlette's `TestClient`, which has an event loop for every request."""
 
+import asyncio
 import gc
 
 import pytest
 from fastapi import FastAPI, WebSocket
 from processes import eventually
 from quorate import AsyncClient
-from quorate.asgi import QuorateMiddleware
+from quorate.asgi import QuorateMiddleware, Receive, Scope, Send
 from starlette.testclient import TestClient, WebSocketDenialResponse
 from support import Regions
 
@@ -46,3 +47,21 @@ def test_websockets_count_on_request(regions: Regions, customer: str) -> None:
         assert denial.value.status_code == 429 and "retry-after" in denial.value.headers
         assert denial.value.json()["detail"] == "a limit is used up"
     eventually(lambda: regions.has_permit(customer))
+
+
+@pytest.mark.parametrize(("has_begun", "error"), [(True, OSError), (False, asyncio.CancelledError)])
+def test_a_caller_that_leaves_gets_no_refund(
+    regions: Regions, customer: str, has_begun: bool, error: type[BaseException]
+) -> None:
+    async def application(_: Scope, __: Receive, send: Send) -> None:
+        if has_begun:
+            await send({"type": "http.response.start", "status": 200})
+        raise error
+
+    client, messages = AsyncClient(regions.urls[0], on_failure="closed"), asyncio.Queue()
+    app = QuorateMiddleware(
+        application, client=client, domain="sold", attributes=lambda _: {"customer": customer}, refund_failures=True
+    )
+    with pytest.raises(error):
+        asyncio.run(app({"type": "http"}, messages.get, messages.put))
+    assert regions.sold(customer) == [1, 1]

@@ -4,6 +4,7 @@ import os
 import socket
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
 from pathlib import Path
@@ -66,6 +67,34 @@ def test_a_hook_answers_denials(apps: list[str], regions: Regions, customer: str
     denial = HTTP.get(f"{apps[0]}/hooked/a", headers={"x-customer": customer})
     assert (denial.status_code, denial.text) == (402, "GET needs more requests")
     assert int(denial.headers["retry-after"]) > 0 and denial.headers["x-ratelimit-remaining"] == "0"
+
+
+def test_only_failures_are_refunded(apps: list[str], regions: Regions, customer: str) -> None:
+    paths = ["answers?status=200", "answers?status=499", "answers?status=500", "answers?status=503", "fails"]
+    answers = [HTTP.get(f"{apps[0]}/sold/{path}", headers={"x-customer": customer}) for path in paths]
+    assert [answer.status_code for answer in answers] == [200, 499, 500, 503, 500]
+    # Each acquires and releases, and three settle.
+    eventually(lambda: regions.links[0].calls >= 13 and regions.sold(customer) == [2, 2])
+    assert regions.links[0].calls == 13
+
+
+def test_a_failure_is_refunded_after_its_caller_has_left(apps: list[str], regions: Regions, customer: str) -> None:
+    with socket.create_connection(("127.0.0.1", httpx.URL(apps[0]).port)) as caller:
+        request = f"GET /sold/answers?status=500&ms=2000 HTTP/1.1\r\nhost: a\r\nx-customer: {customer}\r\n\r\n"
+        caller.sendall(request.encode())
+        eventually(lambda: regions.sold(customer) == [1, 1])
+        time.sleep(0.5)
+    eventually(lambda: regions.sold(customer) == [0, 0])
+
+
+@pytest.mark.parametrize(("path", "calls"), [("sold/answers?status=500&settles=1", 4), ("slots/fails", 2)])
+def test_a_failure_stays_charged_if_it_was_settled_or_by_default(
+    apps: list[str], regions: Regions, customer: str, path: str, calls: int
+) -> None:
+    assert HTTP.get(f"{apps[0]}/{path}", headers={"x-customer": customer}).status_code == 500
+    eventually(lambda: regions.links[0].calls == calls)
+    assert HTTP.get(apps[0]).is_success
+    assert regions.check(path.partition("/")[0], customer, 0)["limits"][1]["used"] == 1
 
 
 def test_lost_answers_charge_once_and_leak_no_permit(apps: list[str], regions: Regions, customer: str) -> None:

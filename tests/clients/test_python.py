@@ -3,11 +3,12 @@
 import asyncio
 import time
 from contextlib import suppress
+from typing import Any
 
 import pytest
 from processes import HTTP, eventually, free_ports
 from quorate import AsyncClient, Client, Decision, QuorateError
-from support import Regions
+from support import DEAD_URL, Regions
 
 
 def test_a_lost_answer_is_charged_once_and_settled_once(regions: Regions, customer: str) -> None:
@@ -162,3 +163,25 @@ def test_missing_values_are_left_out_or_empty_if_all_are_missing(regions: Region
     assert some.allowed and some.request["attributes"] == {"customer": "7", "paid": "true"}
     for value in (None, "\ud800"):
         assert len(client.check("crowd", {"customer": value}).limits) == 2
+
+
+@pytest.mark.parametrize("receipt", ["always", "never"])
+@pytest.mark.parametrize("costs", [None, {"words": 7}])
+def test_a_refund_counts_once(regions: Regions, customer: str, receipt: Any, costs: dict[str, int] | None) -> None:
+    assert regions.check("sold", customer, 20)["allowed"]
+    with Client(regions.links[0].url, on_failure="closed", receipt=receipt) as client:
+        with client.hold("sold", {"customer": customer}, cost=3, costs=costs) as permit:
+            regions.links[0].losses = 1
+            assert client.refund(permit.decision) and client.refund(permit.decision)
+            assert regions.check("sold", customer, 0)["limits"][2]["remaining"] == 27
+    assert regions.sold(customer) == [20, 20]
+
+
+def test_what_was_not_charged_is_not_refunded(regions: Regions, customer: str) -> None:
+    assert regions.check("sold", customer, 20)["allowed"]
+    undecided = Client(DEAD_URL, on_failure="open").check("sold", {"customer": customer})
+    with Client(regions.urls[0], on_failure="closed") as client:
+        client.refund(undecided)
+        with pytest.raises(ValueError, match="denied"):
+            client.refund(client.check("sold", {"customer": customer}, cost=9001))
+    assert regions.sold(customer) == [20, 20]

@@ -1,6 +1,6 @@
-/** What both kinds of middleware put into an answer. */
+/** What both kinds of middleware do about an answer. */
 
-import type { Decision } from "./client.js";
+import type { Decision, Quorate } from "./client.js";
 
 export const PROBLEM_TYPE = "application/problem+json";
 
@@ -12,4 +12,9 @@ export function problem({ status, headers, limits }: Decision): string {
   if (has("suspended")) detail = "the account is suspended";
   const title = status === 429 ? "Too Many Requests" : "Service Unavailable";
   return JSON.stringify({ title, status, detail, retry_after: Number(headers["retry-after"]) || undefined });
+}
+
+/** Never rejects. Quorate refuses if the application has settled the request, and that stands. */
+export function refund(quorate: Quorate, decision: Decision): Promise<boolean> {
+  return quorate.refund(decision).catch(() => false);
 }

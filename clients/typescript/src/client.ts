@@ -140,11 +140,20 @@ export class Quorate {
     const charged = (decided && !lacksStore(limits) && request.costs) || {};
     const rest = Object.fromEntries(Object.entries(costs).map(([name, cost]) => [name, cost - (charged[name] ?? 0)]));
     // A report has ids of its own, so the check's makes a second settlement harmless.
-    const answer = await (receipt
-      ? this.#post(url, "settle", { receipt, costs })
-      : this.#post(url, "report", { ...request, cost: 0, costs: rest }));
-    if (answer.status !== 200 && answer.status < 500) throw new QuorateError(answer.status, answer.text);
-    return answer.status === 200 && answer.body.settled !== false;
+    return receipt
+      ? this.#confirm(url, "settle", { receipt, costs })
+      : this.#confirm(url, "report", { ...request, cost: 0, costs: rest });
+  }
+
+  /** Like `settle`, but gives back all that was charged. */
+  async refund({ allowed, decided, limits, receipt, request, url }: Decision): Promise<boolean> {
+    if (!allowed) throw new TypeError("a denied request has charged nothing; refund only allowed ones");
+    const times = (factor: number): Charge => ({
+      cost: (request.cost ?? 1) * factor,
+      costs: request.costs && Object.fromEntries(Object.entries(request.costs).map(([name, n]) => [name, n * factor])),
+    });
+    if (receipt) return this.#confirm(url, "settle", { receipt, ...times(0) });
+    return decided && !lacksStore(limits) && this.#confirm(url, "report", { ...request, ...times(-1) });
   }
 
   /** Like `check`, and also takes permits, which it renews until they are released. */
@@ -178,6 +187,12 @@ export class Quorate {
       await (released ??= this.#post(answer.url, "release", { lease }));
     };
     return { decision, handle: lease, lost: lost.signal, release };
+  }
+
+  async #confirm(url: string | undefined, path: string, settlement: object): Promise<boolean> {
+    const answer = await this.#post(url, path, settlement);
+    if (answer.status !== 200 && answer.status < 500) throw new QuorateError(answer.status, answer.text);
+    return answer.status === 200 && answer.body.settled !== false;
   }
 
   async #ask(turn: Turn): Promise<void> {

@@ -25,3 +25,13 @@ export function whenEnded(response: ServerResponse, then: () => void): void {
   waiting.get(socket)?.add(end);
   response.once("finish", end).once("close", end);
 }
+
+/** Calls `then` once if the answer ends with 500 or more. No event tells that after the caller has left. */
+export function whenFailed(response: ServerResponse, then: () => unknown): void {
+  const { end } = response;
+  let hasFailed = false;
+  response.end = (...parts: unknown[]): ServerResponse => {
+    if (!hasFailed && (hasFailed = response.statusCode >= 500)) then();
+    return Reflect.apply(end, response, parts);
+  };
+}

@@ -1,13 +1,15 @@
 /** Middleware for Express. */
 
 import type { Request, RequestHandler, Response } from "express";
-import { problem, PROBLEM_TYPE } from "./answers.js";
+import { problem, PROBLEM_TYPE, refund } from "./answers.js";
 import type { Decision, Quorate, ValuesOf } from "./client.js";
-import { hasEnded, whenEnded } from "./ending.js";
+import { hasEnded, whenEnded, whenFailed } from "./ending.js";
 
 export interface LimitOptions {
   /** Answers a denial, and may be async. The response already has the status and the limit headers. */
   onDenied?: (request: Request, response: Response, decision: Decision) => unknown;
+  /** Refunds a request whose answer has a status of 500 or more, as after an exception. */
+  refundFailures?: boolean;
 }
 
 /**
@@ -20,7 +22,7 @@ export function limit(
   quorate: Quorate,
   domain: string,
   attributes: ValuesOf<Request>,
-  { onDenied = deny }: LimitOptions = {},
+  { onDenied = deny, refundFailures }: LimitOptions = {},
 ): RequestHandler {
   const admits = async (request: Request, response: Response): Promise<boolean> => {
     const values = await attributes(request);
@@ -32,6 +34,7 @@ export function limit(
     if (!response.headersSent) response.set(headers);
     response.locals.quorate = permit;
     if (!allowed) await onDenied(request, response.status(status), permit.decision);
+    else if (refundFailures) whenFailed(response, () => refund(quorate, permit.decision));
     return allowed;
   };
   // Express 4 ignores a rejection, and `next` takes an empty one for success.

@@ -1,7 +1,7 @@
 /** Middleware for Hono. */
 
 import type { Context, MiddlewareHandler } from "hono";
-import { problem, PROBLEM_TYPE } from "./answers.js";
+import { problem, PROBLEM_TYPE, refund } from "./answers.js";
 import type { Decision, Permit, Quorate, ValuesOf } from "./client.js";
 import { whenEnded } from "./ending.js";
 
@@ -11,6 +11,8 @@ const CHUNKS_AHEAD = 16;
 export interface LimitOptions {
   /** Gives the answer to a denial. The context already has the status, and the answer gets the limit headers. */
   onDenied?: (context: Context, decision: Decision) => Response | Promise<Response>;
+  /** Refunds a request whose answer has a status of 500 or more, as after an exception. */
+  refundFailures?: boolean;
 }
 
 /**
@@ -23,7 +25,7 @@ export function limit(
   quorate: Quorate,
   domain: string,
   attributes: ValuesOf<Context>,
-  { onDenied = deny }: LimitOptions = {},
+  { onDenied = deny, refundFailures }: LimitOptions = {},
 ): MiddlewareHandler<{ Variables: { quorate: Permit } }> {
   return async (context, next) => {
     // On Node.js the signal misses what happened before it was first read.
@@ -43,7 +45,13 @@ export function limit(
         return context.res;
       }
       context.set("quorate", permit);
-      await next();
+      let hasFailed = true;
+      try {
+        await next();
+        hasFailed = !context.finalized || context.res.status >= 500;
+      } finally {
+        if (hasFailed && refundFailures) await refund(quorate, permit.decision);
+      }
       if (!context.finalized) return;
       isStreaming = permit.handle !== undefined && followBody(context, signal, release);
       addHeaders(context, headers);

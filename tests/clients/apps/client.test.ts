@@ -244,3 +244,27 @@ test("a permit has a receipt unless the caller saves it", async () => {
   }
   assert.throws(() => new Quorate({ url, onFailure: "closed", receipt: "no" as "never" }), TypeError);
 });
+
+const sold = async (values: Values): Promise<unknown[]> =>
+  (await quorate.check("sold", values, { cost: 0 })).limits.slice(0, 2).map(({ used }) => used);
+
+test("a refund counts once, and only what was charged", async () => {
+  const values = { customer: crypto.randomUUID() };
+  await quorate.check("sold", values, { cost: 20 });
+  for (const receipt of ["always", "never"] as const) {
+    for (const charge of [{}, { cost: 3, costs: { words: 7 } }]) {
+      const decision = await new Quorate({ url, onFailure: "closed", receipt }).check("sold", values, charge);
+      assert.ok((await quorate.refund(decision)) && (await quorate.refund(decision)));
+    }
+  }
+  await quorate.refund(await new Quorate({ url: process.env.DEAD_URL ?? "", onFailure: "open" }).check("sold", values));
+  await assert.rejects(quorate.refund(await quorate.check("sold", values, { cost: 9001 })), TypeError);
+  assert.deepEqual(await sold(values), [20, 20]);
+});
+
+test("Hono refunds an exception that no handler answers", async () => {
+  const values = { customer: crypto.randomUUID() };
+  const app = new Hono().use(limit(quorate, "sold", () => values, { refundFailures: true }));
+  await assert.rejects(async () => app.get("/", () => Promise.reject("no Error")).request("/"));
+  assert.deepEqual(await sold(values), [0, 0]);
+});

@@ -1,5 +1,6 @@
 /** The first part of a path names the domain. */
 
+import { setTimeout as sleep } from "node:timers/promises";
 import express, { type Request } from "express";
 import { Quorate, type Values } from "quorate";
 import { limit } from "quorate/express";
@@ -26,12 +27,18 @@ app.use(
     onDenied: async (req, res, { limits }) => res.status(402).send(`${req.method} needs more ${limits[0].policy}`),
   }),
 );
+app.use("/sold", limit(quorate, "sold", customer, { refundFailures: true }));
+app.get("/sold/answers", async ({ query }, res) => {
+  await sleep(Number(query.ms ?? 0));
+  if (query.settles) await quorate.settle(res.locals.quorate.decision, { words: 1 });
+  res.status(Number(query.status)).send("as asked");
+});
 app.get("/:domain/redirect", (_, res) => res.redirect("/"));
 app.get("/:domain/stream", (_, res) => {
   const timer = setInterval(() => res.write("more\n"), 100);
   res.on("close", () => clearInterval(timer));
 });
-app.get("/slots/fails", () => {
+app.get("/:domain/fails", () => {
   throw new Error("on purpose");
 });
 app.use((_, res) => void res.send("hello"));

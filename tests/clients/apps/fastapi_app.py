@@ -41,6 +41,7 @@ async def upsell(scope: Scope, decision: Decision) -> PlainTextResponse:
 
 
 app.add_middleware(QuorateMiddleware, client=client, domain="app", attributes=under("/hooked/"), on_denied=upsell)
+app.add_middleware(QuorateMiddleware, client=client, domain="sold", attributes=under("/sold/"), refund_failures=True)
 
 
 async def endless() -> AsyncIterator[str]:
@@ -59,7 +60,15 @@ def stream() -> StreamingResponse:
     return StreamingResponse(endless())
 
 
-@app.get("/slots/fails")
+@app.get("/sold/answers")
+async def answers(request: Request, status: int, ms: int = 0, settles: bool = False) -> PlainTextResponse:
+    await asyncio.sleep(ms / 1000)
+    if settles:
+        await client.settle(request.state.quorate.decision, {"words": 1})
+    return PlainTextResponse("as asked", status)
+
+
+@app.get("/{domain}/fails")
 def fails() -> None:
     raise RuntimeError("on purpose")
 

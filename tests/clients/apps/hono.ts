@@ -1,12 +1,13 @@
 /** The first part of a path names the domain. */
 
+import { setTimeout as sleep } from "node:timers/promises";
 import { serve } from "@hono/node-server";
 import { Hono, type Context } from "hono";
 import { stream } from "hono/streaming";
-import { Quorate, type Values } from "quorate";
+import { Quorate, type Permit, type Values } from "quorate";
 import { limit } from "quorate/hono";
 
-const app = new Hono();
+const app = new Hono<{ Variables: { quorate: Permit } }>();
 const quorate = new Quorate({ url: process.env.QUORATE_URL ?? "", onFailure: "open" });
 for (const domain of ["app", "slots"]) {
   app.use(
@@ -30,13 +31,19 @@ app.use(
     onDenied: async ({ req }, { limits }) => new Response(`${req.method} needs more ${limits[0].policy}`, { status: 402 }),
   }),
 );
+app.use("/sold/*", limit(quorate, "sold", customer, { refundFailures: true }));
+app.get("/sold/answers", async (c) => {
+  await sleep(Number(c.req.query("ms") ?? 0));
+  if (c.req.query("settles")) await quorate.settle(c.get("quorate").decision, { words: 1 });
+  return new Response("as asked", { status: Number(c.req.query("status")) });
+});
 app.get("/:domain/redirect", (c) => Response.redirect(new URL("/", c.req.url)));
 app.get("/:domain/stream", (c) =>
   stream(c, async (body) => {
     while (!body.aborted) await (await body.write("more\n")).sleep(100);
   }),
 );
-app.get("/slots/fails", () => {
+app.get("/:domain/fails", () => {
   throw new Error("on purpose");
 });
 app.get("*", (c) => c.text("hello"));

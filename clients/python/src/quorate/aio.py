@@ -62,6 +62,11 @@ class AsyncClient:
             await self._post(self._regions.only(decision.url), *protocol.settlement(decision, costs))
         )
 
+    async def refund(self, decision: Decision) -> bool:
+        """Like `settle`, but gives back all that was charged."""
+        call = protocol.refund(decision)
+        return call is not None and protocol.is_settled(await self._post(self._regions.only(decision.url), *call))
+
     @asynccontextmanager
     async def hold(
         self, domain: str, attributes: Attributes, *, cost: int = 1, costs: Costs | None = None

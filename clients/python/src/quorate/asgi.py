@@ -1,5 +1,6 @@
 """Middleware for FastAPI, Starlette and any other ASGI application on asyncio."""
 
+import asyncio
 import inspect
 import json
 from collections.abc import Awaitable, Callable, Iterable, Mapping, MutableMapping
@@ -7,7 +8,7 @@ from http import HTTPStatus
 from typing import Any
 
 from .aio import AsyncClient
-from .protocol import Attributes, Decision, Json, why_denied
+from .protocol import LOG, Attributes, Decision, Json, QuorateError, why_denied
 
 Scope = MutableMapping[str, Any]
 Message = MutableMapping[str, Any]
@@ -30,7 +31,8 @@ class QuorateMiddleware:
     until the application returns. It finds the `Permit` in `request.state.quorate`. With `websockets`, each such
     connection counts as one request.
 
-    `on_denied` gives the answer to a denial, such as a Starlette `Response`, and may be async.
+    `on_denied` gives the answer to a denial, such as a Starlette `Response`, and may be async. `refund_failures`
+    refunds a request whose answer has a status of 500 or more, or that raises before its answer begins.
     """
 
     def __init__(
@@ -42,10 +44,12 @@ class QuorateMiddleware:
         attributes: Callable[[Scope], Attributes | None | Awaitable[Attributes | None]],
         websockets: bool = False,
         on_denied: Callable[[Scope, Decision], App | Awaitable[App]] | None = None,
+        refund_failures: bool = False,
     ) -> None:
         self._app, self._client, self._domain, self._attributes = app, client, domain, attributes
         self._counted = ("http", "websocket") if websockets else ("http",)
         self._on_denied = on_denied or _problem
+        self._refunds_failures = refund_failures
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         attributes = self._attributes(scope) if scope["type"] in self._counted else None
@@ -64,7 +68,36 @@ class QuorateMiddleware:
             if not decision.allowed:
                 return await self._deny(scope, receive, send_with_headers, decision)
             scope.setdefault("state", {})["quorate"] = permit
+            if self._refunds_failures:
+                return await self._run_or_refund(scope, receive, send_with_headers, decision)
             await self._app(scope, receive, send_with_headers)
+
+    async def _run_or_refund(self, scope: Scope, receive: Receive, send: Send, decision: Decision) -> None:
+        status = 0
+
+        async def send_and_note(message: Message) -> None:
+            nonlocal status
+            if message["type"] in STARTS:
+                status = message.get("status", HTTPStatus.SWITCHING_PROTOCOLS)
+            await send(message)
+
+        try:
+            await self._app(scope, receive, send_and_note)
+        except Exception:
+            # An answer that has begun keeps its status: its caller could cause the exception by leaving.
+            status = status or 500
+            raise
+        finally:
+            if status >= 500:
+                await asyncio.shield(self._refund(decision))
+
+    async def _refund(self, decision: Decision) -> None:
+        try:
+            await self._client.refund(decision)
+        except QuorateError as error:
+            # After a conflict, the application's own settlement stands.
+            if error.status != HTTPStatus.CONFLICT:
+                LOG.warning("A failed request is not refunded: %s", error)
 
     async def _deny(self, scope: Scope, receive: Receive, send: Send, decision: Decision) -> None:
         if scope["type"] == "websocket":

@@ -198,6 +198,18 @@ def settlement(decision: Decision, costs: Costs) -> tuple[str, Json]:
     return "/v1/report", {**request, "cost": 0, "costs": rest}
 
 
+def refund(decision: Decision) -> tuple[str, Json] | None:
+    """A settlement of every cost with 0, also of the one without a name. `None` if no charge is known."""
+    request = decision.request
+    path, body = settlement(decision, dict.fromkeys(request.get("costs", ()), 0))
+    if "receipt" in body:
+        return path, {**body, "cost": 0}
+    if not decision.decided or lacks_store(decision.answer):
+        return None
+    # With an empty `costs`, a policy that names one would refund nothing.
+    return path, {**request, "cost": -request["cost"], **({"costs": body["costs"]} if "costs" in request else {})}
+
+
 def is_settled(reply: Reply) -> bool:
     if reply.is_final and reply.status != 200:
         raise QuorateError(reply.status, reply.text)

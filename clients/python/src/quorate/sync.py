@@ -78,6 +78,11 @@ class Client:
         """Replaces estimated costs. Returns whether Quorate has confirmed that; it is safe to repeat."""
         return protocol.is_settled(self._post(self._regions.only(decision.url), *protocol.settlement(decision, costs)))
 
+    def refund(self, decision: Decision) -> bool:
+        """Like `settle`, but gives back all that was charged."""
+        call = protocol.refund(decision)
+        return call is not None and protocol.is_settled(self._post(self._regions.only(decision.url), *call))
+
     @contextmanager
     def hold(
         self, domain: str, attributes: Attributes, *, cost: int = 1, costs: Costs | None = None
