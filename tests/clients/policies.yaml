@@ -18,3 +18,5 @@ policies:
   - { name: sold, domain: sold, match: [{ key: customer }], limit: { quota: 9000, per: year }, mode: split, usage: { keep: 1d } }
   - { name: words, domain: sold, match: [{ key: customer }], cost: words, limit: { quota: 9000, per: year }, mode: split, usage: { keep: 1d } }
   - { name: desks, domain: sold, match: [{ key: customer }], limit: { concurrent: 90, ttl: 60s }, mode: split }
+  - { name: outer, domain: outer, match: [{ key: customer }], limit: { quota: 300, per: year }, mode: split }
+  - { name: inner, domain: inner, match: [{ key: customer }], limit: { quota: 600, per: year }, mode: split }

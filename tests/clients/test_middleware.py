@@ -69,6 +69,25 @@ def test_a_hook_answers_denials(apps: list[str], regions: Regions, customer: str
     assert int(denial.headers["retry-after"]) > 0 and denial.headers["x-ratelimit-remaining"] == "0"
 
 
+@pytest.mark.parametrize(("spent", "status", "tighter"), [(0, 200, "outer"), (150, 200, "inner"), (200, 429, "inner")])
+def test_two_limits_give_the_headers_of_the_tighter(
+    apps: list[str], regions: Regions, customer: str, spent: int, status: int, tighter: str
+) -> None:
+    assert regions.check("inner", customer, spent)["allowed"]
+    answer = HTTP.get(f"{apps[0]}/twice/a", headers={"x-customer": customer})
+    limit = regions.check(tighter, customer, 0)["limits"][0]
+    assert answer.status_code == status and f'"{tighter}"' in answer.headers["ratelimit"]
+    for name in "limit", "remaining":
+        assert answer.headers.get_list(f"x-ratelimit-{name}") == [str(limit[name])]
+    assert len(answer.headers.get_list("x-ratelimit-reset")) == 1
+
+
+def test_a_denial_is_tighter_than_a_last_token(apps: list[str], regions: Regions, customer: str) -> None:
+    assert regions.check("outer", customer, 99)["allowed"] and regions.check("inner", customer, 200)["allowed"]
+    denial = HTTP.get(f"{apps[0]}/twice/a", headers={"x-customer": customer})
+    assert denial.headers["x-ratelimit-limit"] == str(regions.check("inner", customer, 0)["limits"][0]["limit"])
+
+
 def test_only_failures_are_refunded(apps: list[str], regions: Regions, customer: str) -> None:
     paths = ["answers?status=200", "answers?status=499", "answers?status=500", "answers?status=503", "fails"]
     answers = [HTTP.get(f"{apps[0]}/sold/{path}", headers={"x-customer": customer}) for path in paths]

@@ -1,7 +1,7 @@
 /** Middleware for Express. */
 
 import type { Request, RequestHandler, Response } from "express";
-import { problem, PROBLEM_TYPE, refund } from "./answers.js";
+import { problem, PROBLEM_TYPE, refund, tightestHeaders } from "./answers.js";
 import type { Decision, Quorate, ValuesOf } from "./client.js";
 import { hasEnded, whenEnded, whenFailed } from "./ending.js";
 
@@ -28,10 +28,10 @@ export function limit(
     const values = await attributes(request);
     if (!values) return true;
     const permit = await quorate.hold(domain, values);
-    const { allowed, status, headers } = permit.decision;
+    const { allowed, status } = permit.decision;
     if (permit.handle) whenEnded(response, permit.release);
     if (hasEnded(response) || response.writableEnded) return false;
-    if (!response.headersSent) response.set(headers);
+    if (!response.headersSent) response.set(tightestHeaders(request, permit.decision));
     response.locals.quorate = permit;
     if (!allowed) await onDenied(request, response.status(status), permit.decision);
     else if (refundFailures) whenFailed(response, () => refund(quorate, permit.decision));

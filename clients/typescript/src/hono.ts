@@ -1,7 +1,7 @@
 /** Middleware for Hono. */
 
 import type { Context, MiddlewareHandler } from "hono";
-import { problem, PROBLEM_TYPE, refund } from "./answers.js";
+import { problem, PROBLEM_TYPE, refund, tightestHeaders } from "./answers.js";
 import type { Decision, Permit, Quorate, ValuesOf } from "./client.js";
 import { whenEnded } from "./ending.js";
 
@@ -37,11 +37,11 @@ export function limit(
     let isStreaming = false;
     try {
       const permit = await holding;
-      const { allowed, status, headers } = permit.decision;
+      const { allowed, status } = permit.decision;
       if (!allowed) {
         context.status(status as 429 | 503);
         context.res = await onDenied(context, permit.decision);
-        addHeaders(context, headers);
+        addHeaders(context, permit.decision);
         return context.res;
       }
       context.set("quorate", permit);
@@ -54,7 +54,7 @@ export function limit(
       }
       if (!context.finalized) return;
       isStreaming = permit.handle !== undefined && followBody(context, signal, release);
-      addHeaders(context, headers);
+      addHeaders(context, permit.decision);
     } finally {
       if (!isStreaming) await release();
     }
@@ -91,7 +91,8 @@ function followBody(context: Context, signal: AbortSignal, release: () => unknow
   return true;
 }
 
-function addHeaders(context: Context, headers: Record<string, string>): void {
+function addHeaders(context: Context, decision: Decision): void {
+  const headers = tightestHeaders(context, decision);
   const add = (): void => Object.entries(headers).forEach(([name, value]) => context.res.headers.set(name, value));
   try {
     add();

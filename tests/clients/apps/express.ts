@@ -27,6 +27,7 @@ app.use(
     onDenied: async (req, res, { limits }) => res.status(402).send(`${req.method} needs more ${limits[0].policy}`),
   }),
 );
+app.use("/twice", limit(quorate, "outer", customer), limit(quorate, "inner", customer));
 app.use("/sold", limit(quorate, "sold", customer, { refundFailures: true }));
 app.get("/sold/answers", async ({ query }, res) => {
   await sleep(Number(query.ms ?? 0));

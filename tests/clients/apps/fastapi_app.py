@@ -42,6 +42,8 @@ async def upsell(scope: Scope, decision: Decision) -> PlainTextResponse:
 
 app.add_middleware(QuorateMiddleware, client=client, domain="app", attributes=under("/hooked/"), on_denied=upsell)
 app.add_middleware(QuorateMiddleware, client=client, domain="sold", attributes=under("/sold/"), refund_failures=True)
+for domain in ("inner", "outer"):
+    app.add_middleware(QuorateMiddleware, client=client, domain=domain, attributes=under("/twice/"))
 
 
 async def endless() -> AsyncIterator[str]:

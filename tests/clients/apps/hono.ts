@@ -31,6 +31,7 @@ app.use(
     onDenied: async ({ req }, { limits }) => new Response(`${req.method} needs more ${limits[0].policy}`, { status: 402 }),
   }),
 );
+app.use("/twice/*", limit(quorate, "outer", customer), limit(quorate, "inner", customer));
 app.use("/sold/*", limit(quorate, "sold", customer, { refundFailures: true }));
 app.get("/sold/answers", async (c) => {
   await sleep(Number(c.req.query("ms") ?? 0));

@@ -59,10 +59,13 @@ class QuorateMiddleware:
             return await self._app(scope, receive, send)
         async with self._client.hold(self._domain, attributes) as permit:
             decision = permit.decision
+            decisions = scope.setdefault("quorate.decisions", [])
+            decisions.append(decision)
 
             async def send_with_headers(message: Message) -> None:
                 if message["type"] in STARTS:
-                    message = {**message, "headers": _with_limits(message.get("headers") or (), decision.headers)}
+                    limits = {**decision.headers, **_tightest(decisions)}
+                    message = {**message, "headers": _with_limits(message.get("headers") or (), limits)}
                 await send(message)
 
             if not decision.allowed:
@@ -114,8 +117,8 @@ class QuorateMiddleware:
 def _problem(scope: Scope, decision: Decision) -> App:
     status = decision.status
     problem: Json = {"title": HTTPStatus(status).phrase, "status": status, "detail": why_denied(decision)}
-    if (seconds := decision.headers.get("retry-after", "")).isdecimal():
-        problem["retry_after"] = int(seconds)
+    if seconds := _number(decision, "retry-after"):
+        problem["retry_after"] = seconds
     body = json.dumps(problem).encode()
     headers = [(b"content-type", b"application/problem+json"), (b"content-length", b"%d" % len(body))]
     kind = "websocket.http.response" if scope["type"] == "websocket" else "http.response"
@@ -125,6 +128,21 @@ def _problem(scope: Scope, decision: Decision) -> App:
         await send({"type": f"{kind}.body", "body": body})
 
     return answer
+
+
+def _number(decision: Decision, header: str) -> int:
+    value = decision.headers.get(header, "")
+    return int(value) if value.isdecimal() else 0
+
+
+def _tightest(decisions: list[Decision]) -> dict[str, str]:
+    """The `X-RateLimit-*` headers for all of a request's middlewares: of a denial, or else with the least left."""
+
+    def room(decision: Decision) -> tuple[bool, int, int]:
+        return decision.allowed, _number(decision, "x-ratelimit-remaining"), -_number(decision, "x-ratelimit-reset")
+
+    ranked = sorted(decisions, key=room, reverse=True)
+    return {name: value for one in ranked for name, value in one.headers.items() if name.startswith("x-")}
 
 
 def _with_limits(headers: Headers, limits: Mapping[str, str]) -> Headers:
