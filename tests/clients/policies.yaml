@@ -20,3 +20,4 @@ policies:
   - { name: desks, domain: sold, match: [{ key: customer }], limit: { concurrent: 90, ttl: 60s }, mode: split }
   - { name: outer, domain: outer, match: [{ key: customer }], limit: { quota: 300, per: year }, mode: split }
   - { name: inner, domain: inner, match: [{ key: customer }], limit: { quota: 600, per: year }, mode: split }
+  - { name: staff, domain: staff, match: [{ key: customer }], exempt: true }

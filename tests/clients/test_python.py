@@ -185,3 +185,28 @@ def test_what_was_not_charged_is_not_refunded(regions: Regions, customer: str) -
         with pytest.raises(ValueError, match="denied"):
             client.refund(client.check("sold", {"customer": customer}, cost=9001))
     assert regions.sold(customer) == [20, 20]
+
+
+def test_a_request_without_a_policy_is_logged_once(regions: Regions, caplog: pytest.LogCaptureFixture) -> None:
+    async def ask() -> None:
+        async with AsyncClient(regions.urls[0], on_failure="closed") as client:
+            for value in "secret", "secret too":
+                async with client.hold("crowd", {"tenant": value}) as permit:
+                    assert permit.held
+
+    with Client(regions.urls[0], on_failure="closed") as client:
+        for domain in "crowd", "staff", "crwod":
+            assert client.check(domain, {"op": "secret", "customer": "secret"}).allowed
+            assert client.wait(domain, {"customer": "secret too", "op": "secret"}, within=0).allowed
+    asyncio.run(ask())
+    Client(DEAD_URL, on_failure="open").check("crowd", {"customer": "secret"})
+    misspelt, wrong_key = (line for line in caplog.messages if "No policy" in line)
+    assert '"crwod" with the keys ["customer", "op"]' in misspelt and '"crowd" with the keys ["tenant"]' in wrong_key
+    assert "secret" not in caplog.text
+
+
+def test_endless_keys_do_not_fill_the_log(regions: Regions, caplog: pytest.LogCaptureFixture) -> None:
+    with Client(regions.urls[0], on_failure="closed") as client:
+        for number in range(110):
+            client.check("crowd", {f"{number}-{part}".ljust(60, "k"): "a" for part in range(12)})
+    assert len(caplog.messages) == 100 and max(map(len, caplog.messages)) < 600

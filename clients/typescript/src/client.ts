@@ -22,6 +22,8 @@ export interface Options<Url = string> {
   fetch?: typeof fetch;
   /** Which admissions get one. Those without take less of the region's memory. The default is `always`. */
   receipt?: "always" | "named_costs" | "never";
+  /** Is told of requests that match no policy. The default is `console.warn`. */
+  warn?: (message: string) => void;
 }
 
 export interface Charge {
@@ -91,6 +93,9 @@ export class QuorateError extends Error {
 const LIMIT_HEADER = /^(ratelimit|x-ratelimit-|retry-after)/;
 /** The most that Quorate reads. It closes the connection on a huge body, and that could fail open. */
 const BODY_MAX = 64 * 1024;
+/** How many kinds of requests without a policy a client tells of, and how much of each. End users may choose the keys. */
+const UNMATCHED_MAX = 100;
+const UNMATCHED_TEXT_MAX = 400;
 
 export class Quorate {
   readonly #regions: Regions;
@@ -98,6 +103,8 @@ export class Quorate {
   /** For the path of a charge. */
   readonly #query: string;
   readonly #lines = new Lines();
+  readonly #unmatched = new Set<string>();
+  readonly #warn: (message: string) => void;
 
   constructor(options: Options<string | readonly string[]>) {
     this.#regions = new Regions(options);
@@ -108,6 +115,7 @@ export class Quorate {
       throw new TypeError('receipt must be "always", "named_costs" or "never"');
     }
     this.#query = receipt === "always" ? "" : `?receipt=${receipt}`;
+    this.#warn = options.warn ?? ((message) => console.warn(`Quorate: ${message}`));
   }
 
   /** Charges all matching limits, or none. */
@@ -208,11 +216,21 @@ export class Quorate {
       const { status, body, url } = answer;
       const headers = Object.fromEntries([...answer.headers].filter(([name]) => LIMIT_HEADER.test(name)));
       const allowed = status === 200 && body.allowed === true;
+      if (allowed && !body.limits?.length) this.#noteUnmatched(request);
       return { allowed, status, decided: true, headers, limits: body.limits ?? [], request, receipt: body.receipt, url };
     }
     if (answer.status < 500) throw new QuorateError(answer.status, answer.text);
     const [allowed, cause, url] = [this.#failsOpen && !answer.isOurFault, answer.cause ?? answer.text, answer.url];
     return { allowed, status: allowed ? 200 : 503, decided: false, cause, headers: {}, limits: [], request, url };
+  }
+
+  /** Warns once for each domain and set of keys. Values may be secret. */
+  #noteUnmatched({ domain, attributes }: Decision["request"]): void {
+    const keys = JSON.stringify(Object.keys(attributes).sort());
+    const kind = `${JSON.stringify(domain)} with the keys ${keys}`.slice(0, UNMATCHED_TEXT_MAX);
+    if (this.#unmatched.has(kind) || this.#unmatched.size >= UNMATCHED_MAX) return;
+    this.#unmatched.add(kind);
+    this.#warn(`No policy matches a request to ${kind}, so it passes unlimited. Check its domain and attributes`);
   }
 
   #charge(path: string, request: Decision["request"]): Promise<Answer> {

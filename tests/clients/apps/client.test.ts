@@ -268,3 +268,28 @@ test("Hono refunds an exception that no handler answers", async () => {
   await assert.rejects(async () => app.get("/", () => Promise.reject("no Error")).request("/"));
   assert.deepEqual(await sold(values), [0, 0]);
 });
+
+test("a request without a policy is said once", async (context) => {
+  const [{ mock }, client] = [context.mock.method(console, "warn", () => {}), new Quorate({ url, onFailure: "closed" })];
+  for (const domain of ["crowd", "staff", "crwod"]) {
+    assert.ok((await client.check(domain, { op: "secret", customer: "secret" })).allowed);
+    assert.ok((await client.wait(domain, { customer: "secret too", op: "secret" }, { withinMs })).allowed);
+  }
+  await (await client.hold("crowd", { tenant: "secret" })).release();
+  await new Quorate({ url: process.env.DEAD_URL ?? "", onFailure: "open" }).check("crowd", { customer: "secret" });
+  const lines = mock.calls.map((call) => call.arguments.join());
+  assert.equal(lines.length, 2);
+  assert.match(lines[0], /"crwod" with the keys \["customer","op"\]/);
+  assert.match(lines[1], /"crowd" with the keys \["tenant"\]/);
+  assert.doesNotMatch(lines.join(), /secret/);
+});
+
+test("endless keys without a policy do not fill the log", async () => {
+  const lines: string[] = [];
+  const client = new Quorate({ url, onFailure: "closed", warn: (line) => lines.push(line) });
+  for (let number = 0; number < 110; number++) {
+    const keys = Array.from({ length: 12 }, (_, part) => `${number}-${part}`.padEnd(60, "k"));
+    await client.check("crowd", Object.fromEntries(keys.map((key) => [key, "a"])));
+  }
+  assert.ok(lines.length === 100 && lines.every(({ length }) => length < 600), `${lines.length} lines`);
+});

@@ -2,6 +2,7 @@
 
 import json
 import logging
+import threading
 import time
 import uuid
 from collections.abc import Mapping
@@ -20,6 +21,9 @@ HEADER_STARTS = ("ratelimit", "x-ratelimit-", "retry-after")
 BODY_MAX = 64 * 1024
 #: How a daemon says that it has not looked at a request.
 NO_POLICIES = "the policies are not known yet"
+#: How many kinds of requests without a policy a client logs, and how much of each. End users may choose the keys.
+UNMATCHED_MAX = 100
+UNMATCHED_TEXT_MAX = 400
 
 
 class QuorateError(Exception):
@@ -122,11 +126,29 @@ class Permit:
         self._ends_at = 0
 
 
+class Unmatched:
+    """Logs requests that match no policy, once for each domain and set of keys. Values may be secret."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._logged: set[str] = set()
+
+    def note(self, request: Json) -> None:
+        keys = json.dumps(sorted(map(str, request["attributes"])))
+        kind = f"{json.dumps(request['domain'])} with the keys {keys}"[:UNMATCHED_TEXT_MAX]
+        with self._lock:
+            if kind in self._logged or len(self._logged) >= UNMATCHED_MAX:
+                return
+            self._logged.add(kind)
+        LOG.warning("No policy matches a request to %s, so it passes unlimited. Check its domain and attributes", kind)
+
+
 @dataclass(frozen=True)
 class Settings:
     on_failure: OnFailure
     timeout: float
     receipt: Receipt = "always"
+    unmatched: Unmatched = field(default_factory=Unmatched)
 
     def __post_init__(self) -> None:
         if self.on_failure not in ("open", "closed"):
@@ -146,6 +168,8 @@ class Settings:
         if reply.status == 429 or "allowed" in answer:
             allowed = reply.status == 200 and answer["allowed"] is True
             limits = tuple(answer.get("limits", ()))
+            if allowed and not limits:
+                self.unmatched.note(request)
             return Decision(allowed, reply.status, True, reply.headers, limits, request, answer, reply.url)
         if reply.is_final:
             raise QuorateError(reply.status, reply.text)
