@@ -1,5 +1,5 @@
 policies:
-  - { name: requests, domain: app, match: [{ key: customer }], limit: { quota: 12, per: year }, mode: strict, usage: { keep: 1d } }
+  - { name: requests, domain: app, match: [{ key: customer }], customer_key: customer, limit: { quota: 12, per: year }, mode: strict, usage: { keep: 1d } }
   - { name: slots, domain: slots, match: [{ key: customer }], limit: { concurrent: 1, ttl: 60s }, mode: strict }
   - { name: calls, domain: slots, match: [{ key: customer }], limit: { quota: 900, per: year }, mode: strict, usage: { keep: 1d } }
   - { name: brief, domain: brief, match: [{ key: customer }], limit: { concurrent: 3, ttl: 2s }, mode: split }
@@ -13,4 +13,11 @@ policies:
   - { name: pace, domain: paced, match: [{ key: customer }], limit: { rate: 30/s, burst: 3 }, mode: split }
   - { name: turns, domain: paced, match: [{ key: customer }], limit: { quota: 9000, per: year }, mode: split, usage: { keep: 1d } }
   - { name: slow, domain: slow, match: [{ key: customer }], limit: { rate: 3/s, burst: 3000 }, mode: split }
+  - { name: order, domain: slow, match: [{ key: customer }], limit: { quota: 900000, per: year }, mode: split, usage: { keep: 1d } }
   - { name: shared, domain: shared, match: [{ key: customer }], limit: { rate: 1/s }, mode: strict, reserve: 0% }
+  - { name: sold, domain: sold, match: [{ key: customer }], limit: { quota: 9000, per: year }, mode: split, usage: { keep: 1d } }
+  - { name: words, domain: sold, match: [{ key: customer }], cost: words, limit: { quota: 9000, per: year }, mode: split, usage: { keep: 1d } }
+  - { name: desks, domain: sold, match: [{ key: customer }], limit: { concurrent: 90, ttl: 60s }, mode: split }
+  - { name: outer, domain: outer, match: [{ key: customer }], limit: { quota: 300, per: year }, mode: split }
+  - { name: inner, domain: inner, match: [{ key: customer }], limit: { quota: 600, per: year }, mode: split }
+  - { name: staff, domain: staff, match: [{ key: customer }], exempt: true }

@@ -4,6 +4,7 @@ import os
 import socket
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
 from pathlib import Path
@@ -36,6 +37,83 @@ def test_a_quota_holds_across_regions(apps: list[str], regions: Regions, custome
     assert [answer.status_code for answer in answers].count(200) == 12
     assert answers[0].headers["ratelimit-policy"].startswith('"requests";q=12') and "hello" in answers[0].text
     assert answers[-1].status_code == 429 and int(answers[-1].headers["retry-after"]) > 0
+
+
+def test_a_denial_says_why_and_when(apps: list[str], regions: Regions, customer: str) -> None:
+    eventually(lambda: regions.check("app", customer, 12)["allowed"])
+    denial = HTTP.get(f"{apps[0]}/app/a", headers={"x-customer": customer})
+    assert denial.headers.get("content-type") == "application/problem+json"
+    why = {"title": "Too Many Requests", "status": 429, "detail": "a limit is used up"}
+    assert denial.json() == why | {"retry_after": int(denial.headers["retry-after"])}
+    assert HTTP.head(f"{apps[0]}/app/a", headers={"x-customer": customer}).status_code == 429
+
+
+def test_a_denial_says_that_an_account_is_suspended(apps: list[str], regions: Regions, customer: str) -> None:
+    HTTP.put(f"{regions.admins[0]}/v1/customers/{customer}", json={"suspended": True}).raise_for_status()
+    eventually(lambda: not regions.check("app", customer, 1)["allowed"])
+    denial = HTTP.get(f"{apps[0]}/app/a", headers={"x-customer": customer})
+    assert denial.json() == {"title": "Too Many Requests", "status": 429, "detail": "the account is suspended"}
+
+
+def test_a_denial_without_a_decision_hides_its_cause(apps: list[str], regions: Regions, customer: str) -> None:
+    regions.links[0].losses = 1000
+    denial = HTTP.get(f"{apps[0]}/crowd/a", headers={"x-customer": customer})
+    assert denial.json() == {"title": "Service Unavailable", "status": 503, "detail": "the limits cannot be checked"}
+
+
+def test_a_hook_answers_denials(apps: list[str], regions: Regions, customer: str) -> None:
+    assert "hello" in HTTP.get(f"{apps[0]}/hooked/a", headers={"x-customer": customer}).text
+    eventually(lambda: regions.check("app", customer, 11)["allowed"])
+    denial = HTTP.get(f"{apps[0]}/hooked/a", headers={"x-customer": customer})
+    assert (denial.status_code, denial.text) == (402, "GET needs more requests")
+    assert int(denial.headers["retry-after"]) > 0 and denial.headers["x-ratelimit-remaining"] == "0"
+
+
+@pytest.mark.parametrize(("spent", "status", "tighter"), [(0, 200, "outer"), (150, 200, "inner"), (200, 429, "inner")])
+def test_two_limits_give_the_headers_of_the_tighter(
+    apps: list[str], regions: Regions, customer: str, spent: int, status: int, tighter: str
+) -> None:
+    assert regions.check("inner", customer, spent)["allowed"]
+    answer = HTTP.get(f"{apps[0]}/twice/a", headers={"x-customer": customer})
+    limit = regions.check(tighter, customer, 0)["limits"][0]
+    assert answer.status_code == status and f'"{tighter}"' in answer.headers["ratelimit"]
+    for name in "limit", "remaining":
+        assert answer.headers.get_list(f"x-ratelimit-{name}") == [str(limit[name])]
+    assert len(answer.headers.get_list("x-ratelimit-reset")) == 1
+
+
+def test_a_denial_is_tighter_than_a_last_token(apps: list[str], regions: Regions, customer: str) -> None:
+    assert regions.check("outer", customer, 99)["allowed"] and regions.check("inner", customer, 200)["allowed"]
+    denial = HTTP.get(f"{apps[0]}/twice/a", headers={"x-customer": customer})
+    assert denial.headers["x-ratelimit-limit"] == str(regions.check("inner", customer, 0)["limits"][0]["limit"])
+
+
+def test_only_failures_are_refunded(apps: list[str], regions: Regions, customer: str) -> None:
+    paths = ["answers?status=200", "answers?status=499", "answers?status=500", "answers?status=503", "fails"]
+    answers = [HTTP.get(f"{apps[0]}/sold/{path}", headers={"x-customer": customer}) for path in paths]
+    assert [answer.status_code for answer in answers] == [200, 499, 500, 503, 500]
+    # Each acquires and releases, and three settle.
+    eventually(lambda: regions.links[0].calls >= 13 and regions.sold(customer) == [2, 2])
+    assert regions.links[0].calls == 13
+
+
+def test_a_failure_is_refunded_after_its_caller_has_left(apps: list[str], regions: Regions, customer: str) -> None:
+    with socket.create_connection(("127.0.0.1", httpx.URL(apps[0]).port)) as caller:
+        request = f"GET /sold/answers?status=500&ms=2000 HTTP/1.1\r\nhost: a\r\nx-customer: {customer}\r\n\r\n"
+        caller.sendall(request.encode())
+        eventually(lambda: regions.sold(customer) == [1, 1])
+        time.sleep(0.5)
+    eventually(lambda: regions.sold(customer) == [0, 0])
+
+
+@pytest.mark.parametrize(("path", "calls"), [("sold/answers?status=500&settles=1", 4), ("slots/fails", 2)])
+def test_a_failure_stays_charged_if_it_was_settled_or_by_default(
+    apps: list[str], regions: Regions, customer: str, path: str, calls: int
+) -> None:
+    assert HTTP.get(f"{apps[0]}/{path}", headers={"x-customer": customer}).status_code == 500
+    eventually(lambda: regions.links[0].calls == calls)
+    assert HTTP.get(apps[0]).is_success
+    assert regions.check(path.partition("/")[0], customer, 0)["limits"][1]["used"] == 1
 
 
 def test_lost_answers_charge_once_and_leak_no_permit(apps: list[str], regions: Regions, customer: str) -> None:

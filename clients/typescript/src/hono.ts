@@ -1,11 +1,19 @@
 /** Middleware for Hono. */
 
 import type { Context, MiddlewareHandler } from "hono";
-import type { Permit, Quorate, ValuesOf } from "./client.js";
+import { problem, PROBLEM_TYPE, refund, tightestHeaders } from "./answers.js";
+import type { Decision, Permit, Quorate, ValuesOf } from "./client.js";
 import { whenEnded } from "./ending.js";
 
 /** A short body ends even if nobody reads it, as when an outer middleware replaces the answer. */
 const CHUNKS_AHEAD = 16;
+
+export interface LimitOptions {
+  /** Gives the answer to a denial. The context already has the status, and the answer gets the limit headers. */
+  onDenied?: (context: Context, decision: Decision) => Response | Promise<Response>;
+  /** Refunds a request whose answer has a status of 500 or more, as after an exception. */
+  refundFailures?: boolean;
+}
 
 /**
  * Answers 429 or 503 in the application's place, and adds the limit headers to every answer.
@@ -17,6 +25,7 @@ export function limit(
   quorate: Quorate,
   domain: string,
   attributes: ValuesOf<Context>,
+  { onDenied = deny, refundFailures }: LimitOptions = {},
 ): MiddlewareHandler<{ Variables: { quorate: Permit } }> {
   return async (context, next) => {
     // On Node.js the signal misses what happened before it was first read.
@@ -28,17 +37,32 @@ export function limit(
     let isStreaming = false;
     try {
       const permit = await holding;
-      const { allowed, status, headers } = permit.decision;
-      if (!allowed) return context.body(null, status as 429 | 503, headers);
+      const { allowed, status } = permit.decision;
+      if (!allowed) {
+        context.status(status as 429 | 503);
+        context.res = await onDenied(context, permit.decision);
+        addHeaders(context, permit.decision);
+        return context.res;
+      }
       context.set("quorate", permit);
-      await next();
+      let hasFailed = true;
+      try {
+        await next();
+        hasFailed = !context.finalized || context.res.status >= 500;
+      } finally {
+        if (hasFailed && refundFailures) await refund(quorate, permit.decision);
+      }
       if (!context.finalized) return;
       isStreaming = permit.handle !== undefined && followBody(context, signal, release);
-      addHeaders(context, headers);
+      addHeaders(context, permit.decision);
     } finally {
       if (!isStreaming) await release();
     }
   };
+}
+
+function deny(context: Context, decision: Decision): Response {
+  return context.body(problem(decision), decision.status as 429 | 503, { "content-type": PROBLEM_TYPE });
 }
 
 /** Workers drop a request's work with its answer or its caller, so they are told to wait for the release. */
@@ -67,7 +91,8 @@ function followBody(context: Context, signal: AbortSignal, release: () => unknow
   return true;
 }
 
-function addHeaders(context: Context, headers: Record<string, string>): void {
+function addHeaders(context: Context, decision: Decision): void {
+  const headers = tightestHeaders(context, decision);
   const add = (): void => Object.entries(headers).forEach(([name, value]) => context.res.headers.set(name, value));
   try {
     add();

@@ -1,11 +1,12 @@
 /** What the middleware does not reach of the TypeScript client. */
 
 import assert from "node:assert/strict";
+import { once } from "node:events";
 import { createServer, type AddressInfo } from "node:net";
 import { test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { Hono } from "hono";
-import { Quorate, QuorateError, type Decision } from "quorate";
+import { Quorate, QuorateError, type Decision, type Values, type Wait } from "quorate";
 import { limit } from "quorate/hono";
 
 const url = process.env.QUORATE_URL ?? "";
@@ -162,6 +163,49 @@ test("a line moves on when its first is cancelled", async () => {
   assert.ok((await next).allowed);
 });
 
+/** Empties a bucket that gains a token a second. Returns a call that waits for `cost`, once a token is there. */
+async function standFirst(client: Quorate, values: Values, wait: Wait): Promise<{ first: Promise<Decision> }> {
+  assert.ok((await quorate.check("slow", values, { cost: 1000 })).allowed);
+  const first = client.wait("slow", values, wait);
+  while (!(await quorate.check("slow", values, { cost: 0 })).limits[0].remaining) await sleep(100);
+  return { first };
+}
+
+test("a small call passes after an earlier large one", async () => {
+  const values = { customer: crypto.randomUUID() };
+  const { first } = await standFirst(quorate, values, { withinMs, cost: 4 });
+  const decisions = await Promise.all([first, quorate.wait("slow", values, { withinMs })]);
+  assert.deepEqual(decisions.map(({ limits }) => limits[1].used), [1004, 1005]);
+});
+
+test("a hopeless call gives up behind another", async (context) => {
+  const [{ client, sent }, cancel, values] = [counting(), new AbortController(), { customer: crypto.randomUUID() }];
+  const { first } = await standFirst(client, values, { withinMs, cost: 1000, signal: cancel.signal });
+  context.after(() => (cancel.abort(), assert.rejects(first)));
+  const late = await client.wait("slow", values, { withinMs: 600_000 });
+  assert.deepEqual([late.status, late.request.cost, sent.calls], [429, undefined, 1]);
+  const never = await client.wait("slow", values, { withinMs, cost: 1001 });
+  assert.deepEqual([never.status, never.headers["retry-after"]], [429, undefined]);
+});
+
+test("a line opens when its first is overdue", async (context) => {
+  let calls = 0;
+  const limits = [{ allowed: false, retry_after_ms: 10 }];
+  const [asksAgain, stuck] = [new AbortController(), new AbortController()];
+  const send: typeof fetch = async () => {
+    if (++calls === 1) return Response.json({ allowed: false, limits }, { status: 429 });
+    if (calls === 2) await (asksAgain.abort(), once(stuck.signal, "abort"));
+    return Response.json({ allowed: true, limits: [{ allowed: true }] });
+  };
+  const client = new Quorate({ url, onFailure: "closed", fetch: send });
+  const first = client.wait("slow", { customer: "a" }, { withinMs });
+  context.after(() => (stuck.abort(), first));
+  await once(asksAgain.signal, "abort");
+  assert.ok(!(await client.wait("slow", { customer: "a" }, { withinMs: 0 })).allowed);
+  await sleep(2100);
+  assert.ok((await client.wait("slow", { customer: "a" }, { withinMs: 0 })).allowed);
+});
+
 test("a wait outlasts lost answers, and is charged once", async () => {
   const decision = await counting(5).client.wait("paced", { customer: crypto.randomUUID() }, { withinMs });
   assert.deepEqual([decision.allowed, decision.url, turnsUsed(decision)], [true, url, 1]);
@@ -199,4 +243,53 @@ test("a permit has a receipt unless the caller saves it", async () => {
     assert.equal(!!(await client.wait("metered", values, { withinMs })).receipt, receipt !== "never");
   }
   assert.throws(() => new Quorate({ url, onFailure: "closed", receipt: "no" as "never" }), TypeError);
+});
+
+const sold = async (values: Values): Promise<unknown[]> =>
+  (await quorate.check("sold", values, { cost: 0 })).limits.slice(0, 2).map(({ used }) => used);
+
+test("a refund counts once, and only what was charged", async () => {
+  const values = { customer: crypto.randomUUID() };
+  await quorate.check("sold", values, { cost: 20 });
+  for (const receipt of ["always", "never"] as const) {
+    for (const charge of [{}, { cost: 3, costs: { words: 7 } }]) {
+      const decision = await new Quorate({ url, onFailure: "closed", receipt }).check("sold", values, charge);
+      assert.ok((await quorate.refund(decision)) && (await quorate.refund(decision)));
+    }
+  }
+  await quorate.refund(await new Quorate({ url: process.env.DEAD_URL ?? "", onFailure: "open" }).check("sold", values));
+  await assert.rejects(quorate.refund(await quorate.check("sold", values, { cost: 9001 })), TypeError);
+  assert.deepEqual(await sold(values), [20, 20]);
+});
+
+test("Hono refunds an exception that no handler answers", async () => {
+  const values = { customer: crypto.randomUUID() };
+  const app = new Hono().use(limit(quorate, "sold", () => values, { refundFailures: true }));
+  await assert.rejects(async () => app.get("/", () => Promise.reject("no Error")).request("/"));
+  assert.deepEqual(await sold(values), [0, 0]);
+});
+
+test("a request without a policy is said once", async (context) => {
+  const [{ mock }, client] = [context.mock.method(console, "warn", () => {}), new Quorate({ url, onFailure: "closed" })];
+  for (const domain of ["crowd", "staff", "crwod"]) {
+    assert.ok((await client.check(domain, { op: "secret", customer: "secret" })).allowed);
+    assert.ok((await client.wait(domain, { customer: "secret too", op: "secret" }, { withinMs })).allowed);
+  }
+  await (await client.hold("crowd", { tenant: "secret" })).release();
+  await new Quorate({ url: process.env.DEAD_URL ?? "", onFailure: "open" }).check("crowd", { customer: "secret" });
+  const lines = mock.calls.map((call) => call.arguments.join());
+  assert.equal(lines.length, 2);
+  assert.match(lines[0], /"crwod" with the keys \["customer","op"\]/);
+  assert.match(lines[1], /"crowd" with the keys \["tenant"\]/);
+  assert.doesNotMatch(lines.join(), /secret/);
+});
+
+test("endless keys without a policy do not fill the log", async () => {
+  const lines: string[] = [];
+  const client = new Quorate({ url, onFailure: "closed", warn: (line) => lines.push(line) });
+  for (let number = 0; number < 110; number++) {
+    const keys = Array.from({ length: 12 }, (_, part) => `${number}-${part}`.padEnd(60, "k"));
+    await client.check("crowd", Object.fromEntries(keys.map((key) => [key, "a"])));
+  }
+  assert.ok(lines.length === 100 && lines.every(({ length }) => length < 600), `${lines.length} lines`);
 });

@@ -2,11 +2,11 @@
 
 import asyncio
 import os
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping
 
 from fastapi import FastAPI, Request
-from fastapi.responses import RedirectResponse, StreamingResponse
-from quorate import AsyncClient
+from fastapi.responses import PlainTextResponse, RedirectResponse, StreamingResponse
+from quorate import AsyncClient, Decision
 from quorate.asgi import QuorateMiddleware, Scope
 
 app = FastAPI()
@@ -32,6 +32,20 @@ roaming = AsyncClient([os.environ["DEAD_URL"], os.environ["QUORATE_URL"]], on_fa
 app.add_middleware(QuorateMiddleware, client=roaming, domain="crowd", attributes=later)
 
 
+def under(start: str) -> Callable[[Scope], Mapping[str, str] | None]:
+    return lambda scope: {"customer": Request(scope).headers["x-customer"]} if scope["path"].startswith(start) else None
+
+
+async def upsell(scope: Scope, decision: Decision) -> PlainTextResponse:
+    return PlainTextResponse(f"{scope['method']} needs more {decision.limits[0]['policy']}", 402, decision.headers)
+
+
+app.add_middleware(QuorateMiddleware, client=client, domain="app", attributes=under("/hooked/"), on_denied=upsell)
+app.add_middleware(QuorateMiddleware, client=client, domain="sold", attributes=under("/sold/"), refund_failures=True)
+for domain in ("inner", "outer"):
+    app.add_middleware(QuorateMiddleware, client=client, domain=domain, attributes=under("/twice/"))
+
+
 async def endless() -> AsyncIterator[str]:
     while True:
         yield "more\n"
@@ -48,7 +62,15 @@ def stream() -> StreamingResponse:
     return StreamingResponse(endless())
 
 
-@app.get("/slots/fails")
+@app.get("/sold/answers")
+async def answers(request: Request, status: int, ms: int = 0, settles: bool = False) -> PlainTextResponse:
+    await asyncio.sleep(ms / 1000)
+    if settles:
+        await client.settle(request.state.quorate.decision, {"words": 1})
+    return PlainTextResponse("as asked", status)
+
+
+@app.get("/{domain}/fails")
 def fails() -> None:
     raise RuntimeError("on purpose")
 

@@ -45,21 +45,27 @@ class AsyncClient:
     ) -> Decision:
         """Like `check`, but waits up to `within` seconds for its turn. If it gives up, it returns the last denial."""
         turn = Turn(protocol.charge(domain, attributes, cost, costs), within)
-        decision = await self._ask(turn)
+        if not self._lines.holds_up(turn):
+            await self._ask(turn)
         if not turn.goes_on:
-            return decision
-        with self._lines.join(turn.request) as first:
+            return turn.decision
+        with self._lines.join(turn) as first:
             await asyncio.wait([asyncio.wrap_future(first)], timeout=turn.time_left())
             while first.done() and turn.goes_on:
                 await asyncio.sleep(turn.pause())
-                decision = await self._ask(turn)
-        return decision
+                await self._ask(turn)
+        return turn.decision
 
     async def settle(self, decision: Decision, costs: Costs) -> bool:
         """Replaces estimated costs. Returns whether Quorate has confirmed that; it is safe to repeat."""
         return protocol.is_settled(
             await self._post(self._regions.only(decision.url), *protocol.settlement(decision, costs))
         )
+
+    async def refund(self, decision: Decision) -> bool:
+        """Like `settle`, but gives back all that was charged."""
+        call = protocol.refund(decision)
+        return call is not None and protocol.is_settled(await self._post(self._regions.only(decision.url), *call))
 
     @asynccontextmanager
     async def hold(
@@ -91,11 +97,9 @@ class AsyncClient:
         task.add_done_callback(self._tasks.discard)
         return task
 
-    async def _ask(self, turn: Turn) -> Decision:
+    async def _ask(self, turn: Turn) -> None:
         call = turn.next_call(self._regions)
-        decision = await self._charge("/v1/check", turn.request, call)
-        turn.note(call, decision)
-        return decision
+        turn.note(call, await self._charge("/v1/check", turn.request, call))
 
     async def _acquire(self, request: Json) -> Permit:
         asked_at = time.monotonic()

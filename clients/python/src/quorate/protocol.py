@@ -2,6 +2,7 @@
 
 import json
 import logging
+import threading
 import time
 import uuid
 from collections.abc import Mapping
@@ -20,6 +21,9 @@ HEADER_STARTS = ("ratelimit", "x-ratelimit-", "retry-after")
 BODY_MAX = 64 * 1024
 #: How a daemon says that it has not looked at a request.
 NO_POLICIES = "the policies are not known yet"
+#: How many kinds of requests without a policy a client logs, and how much of each. End users may choose the keys.
+UNMATCHED_MAX = 100
+UNMATCHED_TEXT_MAX = 400
 
 
 class QuorateError(Exception):
@@ -122,11 +126,29 @@ class Permit:
         self._ends_at = 0
 
 
+class Unmatched:
+    """Logs requests that match no policy, once for each domain and set of keys. Values may be secret."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._logged: set[str] = set()
+
+    def note(self, request: Json) -> None:
+        keys = json.dumps(sorted(map(str, request["attributes"])))
+        kind = f"{json.dumps(request['domain'])} with the keys {keys}"[:UNMATCHED_TEXT_MAX]
+        with self._lock:
+            if kind in self._logged or len(self._logged) >= UNMATCHED_MAX:
+                return
+            self._logged.add(kind)
+        LOG.warning("No policy matches a request to %s, so it passes unlimited. Check its domain and attributes", kind)
+
+
 @dataclass(frozen=True)
 class Settings:
     on_failure: OnFailure
     timeout: float
     receipt: Receipt = "always"
+    unmatched: Unmatched = field(default_factory=Unmatched)
 
     def __post_init__(self) -> None:
         if self.on_failure not in ("open", "closed"):
@@ -146,6 +168,8 @@ class Settings:
         if reply.status == 429 or "allowed" in answer:
             allowed = reply.status == 200 and answer["allowed"] is True
             limits = tuple(answer.get("limits", ()))
+            if allowed and not limits:
+                self.unmatched.note(request)
             return Decision(allowed, reply.status, True, reply.headers, limits, request, answer, reply.url)
         if reply.is_final:
             raise QuorateError(reply.status, reply.text)
@@ -198,6 +222,18 @@ def settlement(decision: Decision, costs: Costs) -> tuple[str, Json]:
     return "/v1/report", {**request, "cost": 0, "costs": rest}
 
 
+def refund(decision: Decision) -> tuple[str, Json] | None:
+    """A settlement of every cost with 0, also of the one without a name. `None` if no charge is known."""
+    request = decision.request
+    path, body = settlement(decision, dict.fromkeys(request.get("costs", ()), 0))
+    if "receipt" in body:
+        return path, {**body, "cost": 0}
+    if not decision.decided or lacks_store(decision.answer):
+        return None
+    # With an empty `costs`, a policy that names one would refund nothing.
+    return path, {**request, "cost": -request["cost"], **({"costs": body["costs"]} if "costs" in request else {})}
+
+
 def is_settled(reply: Reply) -> bool:
     if reply.is_final and reply.status != 200:
         raise QuorateError(reply.status, reply.text)
@@ -205,6 +241,14 @@ def is_settled(reply: Reply) -> bool:
     if not settled:
         LOG.warning("Quorate has not confirmed a settlement, so its estimate may stay")
     return settled
+
+
+def why_denied(decision: Decision) -> str:
+    """For end users, so it names no policy, region or cause."""
+    reasons = {limit["reason"] for limit in decision.limits if not limit["allowed"]}
+    if "suspended" in reasons:
+        return "the account is suspended"
+    return "a limit is used up" if "over_limit" in reasons else "the limits cannot be checked"
 
 
 def lacks_store(answer: Json) -> bool:
