@@ -70,7 +70,7 @@ export interface Decision {
 
 export interface Permit {
   decision: Decision;
-  /** Absent if it holds nothing, as when no `concurrent` limit matches. */
+  /** Quorate gives one with every admission, even if no `concurrent` limit matches. */
   handle?: string;
   /** Aborts once the permits may be another's, because no renewal came in time. Stop the work then. */
   lost: AbortSignal;
