@@ -96,7 +96,7 @@ impl Cluster {
         self.region(id).store.install(vec![install]).await.unwrap();
     }
 
-    /// A lease request without delays. It is repeated, since one gets only half of what is free beside a claim.
+    /// Lease requests without delays. Beside a claim, each gets only half of what is free.
     async fn lease(&mut self, id: RegionId, hold: Hold, want: i64) {
         for _ in 0..30 {
             let ops = self.prepare(id, hold, want).await;

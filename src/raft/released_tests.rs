@@ -62,7 +62,7 @@ async fn replay_release(version: &str, added: Range<u8>) {
     assert!(compared > 300, "only {compared} snapshots");
 }
 
-/// The index of a log's first entry, and the pool before it. Only a restored cluster has a `snapshot` of that.
+/// The index of a log's first entry, and the pool before it. Only a restore leaves such a `snapshot`.
 fn first_pool(snapshot: &Path) -> (u64, Pool) {
     if !snapshot.exists() {
         return (0, Pool::default());

@@ -61,7 +61,7 @@ impl LaterChanges {
 #[derive(Debug, Serialize, Deserialize)]
 struct PublishedSchedule {
     schedule: Schedule,
-    /// Repeats the policy's. A replica of 0.4.0 reads it here, and its member publishes the true one only here.
+    /// Repeats the policy's, because 0.4.0 reads and publishes the true one only here.
     previous_share: Option<(Micros, Share)>,
 }
 

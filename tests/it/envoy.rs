@@ -172,7 +172,7 @@ async fn envoy_asks_the_second_region_while_the_first_lacks_its_redis_or_its_dae
     is_asked(&envoy, &cluster.daemons[1], "without-the-daemon").await;
 }
 
-/// Sends requests for three seconds, in which health checks notice a fault. Each must get `status` from a daemon.
+/// Sends requests for the three seconds in which health checks notice a fault. A daemon must decide each.
 async fn all_get(envoy: &Envoy, tenant: &str, status: u16, fault: &str) {
     let api = &envoy.api();
     let requests = (0..60).map(|index| async move {

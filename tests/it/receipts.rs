@@ -76,7 +76,7 @@ async fn an_id_without_a_receipt_is_safe_to_retry_and_kept_for_a_minute() {
     let redis = Redis::start().await;
     let member = Daemon::start(Settings::alone(&redis.url(), POLICIES)).await;
     let (api, replica) = (member.api(), Daemon::start(member.replica_settings()).await);
-    await_layout(&api, &redis, false).await;
+    await_pages(&api, &redis).await;
     for (path, domain, has_receipt, kept_for, left) in [
         ("/v1/check?receipt=never", "split", false, 60, 900),
         ("/v1/acquire?x=1&receipt=named_costs", "plain", false, 60, 999),
@@ -105,15 +105,13 @@ async fn an_id_without_a_receipt_is_safe_to_retry_and_kept_for_a_minute() {
     assert_eq!(post(&api, "/v1/check?receipt=no", &request("split", "b", 1)).await.status, 400);
 }
 
-/// Sends checks of no cost until one leaves a key of its own, or until one does not.
-async fn await_layout(api: &Api, redis: &Redis, has_own_key: bool) {
+/// Sends checks of no cost until one is remembered without a key of its own.
+async fn await_pages(api: &Api, redis: &Redis) {
     let own_keys = || async { redis.keys().await.iter().filter(|key| key.ends_with('r')).count() };
     eventually("the layout of receipts", DEADLINE, || async {
         let before = own_keys().await;
         let answer = post(api, "/v1/check", &request("split", &rand::random::<u64>().to_string(), 0)).await;
-        hold(answer.json()["remembered"] == true && (own_keys().await > before) == has_own_key, || {
-            answer.text
-        })
+        hold(answer.json()["remembered"] == true && own_keys().await == before, || answer.text)
     })
     .await;
 }
@@ -123,16 +121,12 @@ async fn a_replica_of_the_release_shares_ids_and_receipts() {
     let redis = Redis::start().await;
     let member = Daemon::start(Settings::alone(&redis.url(), POLICIES)).await;
     let replica = Daemon::start(member.replica_settings()).await;
-    let current = [member.api(), replica.api()];
-    for api in &current {
-        await_layout(api, &redis, false).await;
-    }
     let mut old = Daemon::down(member.replica_settings());
     old.binary = released_binary();
     old.spawn();
     old.ready().await;
-    for api in &current {
-        await_layout(api, &redis, true).await;
+    for daemon in [&member, &replica, &old] {
+        await_pages(&daemon.api(), &redis).await;
     }
     for (id, from, to) in [("a", &member, &old), ("b", &replica, &old), ("c", &old, &replica)] {
         let first = post(&from.api(), "/v1/check", &request("split", id, 300)).await;

@@ -1,5 +1,5 @@
-//! Fault profiles. Nearly half of the seeds mix all faults evenly. The others each make one rare history frequent,
-//! because some rules matter only there.
+//! Fault profiles. Nearly half of the seeds mix all faults evenly. The others each make one rare history
+//! frequent, because some rules matter only there.
 
 use super::rng::SimRng;
 use quorate::bugs::Bug;

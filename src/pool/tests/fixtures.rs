@@ -93,7 +93,7 @@ pub(super) fn cluster_at(feature_level: u32, policy: Policy) -> Pool {
     pool
 }
 
-/// A [`cluster`] at this feature `level` whose regions are live, have dataset 1, and have reported their clocks.
+/// A [`cluster`] at this feature `level` whose regions are live, with dataset 1 and reported clocks.
 pub(crate) fn live_cluster_of(policies: Vec<Policy>, level: u32, wall_clock: Micros) -> Pool {
     let mut pool = cluster(policies);
     let mut ops = vec![Op::RaiseFeatureLevel(level)];
