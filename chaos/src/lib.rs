@@ -10,11 +10,13 @@
 //! | [`workload`] | sends requests to real daemons and records the answers |
 //! | [`oracle`] | defines the history: the callers' requests and the injected faults |
 //! | [`invariants`] | checks a history against the guarantees |
+//! | [`reference`](mod@reference) | the one ideal limiter |
 //! | [`report`] | renders a history and its verdicts as one HTML file |
 
 pub mod cluster;
 pub mod invariants;
 pub mod oracle;
+pub mod reference;
 pub mod report;
 pub mod sim;
 pub mod workload;

@@ -3,8 +3,8 @@
 
 use super::figures::count;
 use crate::oracle::{History, LimitVersion, Outcome, Renewal, Request};
-use quorate::quota::amount::{Level, Micros, Tokens};
-use std::collections::VecDeque;
+use crate::reference::Reference;
+use quorate::quota::amount::Micros;
 use std::fmt;
 
 /// The requests of one limit.
@@ -27,14 +27,14 @@ pub fn of(history: &History) -> Vec<(&str, Lawful)> {
     requests.sort_by_key(|request| (request.limit, request.sent));
     let of_limit = |requests: &[&Request]| {
         let watched = history.limits.get(requests.first()?.limit)?;
-        let (mut ideal, mut counts) = (Ideal::default(), None);
+        let (mut ideal, mut counts) = (Reference::default(), None);
         for request in requests {
             let Some(version) = watched.version_at(request.sent).filter(|version| !version.is_unlimited())
             else {
                 continue;
             };
             let (is_lawful, is_admitted) =
-                (ideal.admits(version, request), request.outcome == Outcome::Allowed);
+                (admits(&mut ideal, version, request), request.outcome == Outcome::Allowed);
             let counts: &mut Lawful = counts.get_or_insert_default();
             counts.lawful += usize::from(is_lawful);
             counts.denied += usize::from(is_lawful && !is_admitted);
@@ -61,34 +61,16 @@ impl fmt::Display for Lawful {
     }
 }
 
-/// One limiter for all regions, full at first.
-#[derive(Default)]
-struct Ideal {
-    /// Zero when it is full, and negative otherwise.
-    level: Level,
-    at: Micros,
-    /// When the charges of a quota come back.
-    returns: VecDeque<(Micros, Tokens)>,
-}
-
-impl Ideal {
-    fn admits(&mut self, version: &LimitVersion, &Request { sent, cost, .. }: &Request) -> bool {
-        let due = self.returns.partition_point(|(at, _)| *at <= sent);
-        self.level.tokens += self.returns.drain(..due).map(|(_, cost)| cost).sum::<Tokens>();
-        self.level.accrue(version.rate, sent - self.at, Tokens::ZERO);
-        self.at = sent;
-        if version.burst + self.level.tokens < cost {
-            return false;
+/// Whether the `ideal` limiter admits a request, under the limit then in force.
+fn admits(ideal: &mut Reference, version: &LimitVersion, &Request { sent, cost, .. }: &Request) -> bool {
+    (ideal.size, ideal.rate) = (version.burst, version.rate);
+    let until = version.renewal.map(|renewal| match renewal {
+        Renewal::Sliding { length } => sent + length,
+        Renewal::Fixed { first, length } => {
+            first + length.mul_div((sent - first).0.div_euclid(length.0) + 1, 1)
         }
-        self.level.tokens -= cost;
-        self.returns.extend(version.renewal.map(|renewal| match renewal {
-            Renewal::Sliding { length } => (sent + length, cost),
-            Renewal::Fixed { first, length } => {
-                (first + length.mul_div((sent - first).0.div_euclid(length.0) + 1, 1), cost)
-            }
-        }));
-        true
-    }
+    });
+    ideal.advance(sent).admit(cost, until)
 }
 
 #[cfg(test)]

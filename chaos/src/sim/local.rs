@@ -6,14 +6,14 @@
 //!
 //! All three go by the callers' answers alone.
 
-use super::checks::meter::Meter;
 use super::faults::inject::{crash, lose_data, partition};
 use super::machine::sleep;
 use super::policies::local::{NAME, SIZE};
 use super::violation::Violation;
 use super::world::World;
+use crate::reference::Reference;
 use futures::future::join_all;
-use quorate::quota::amount::{MICROS_PER_SECOND, Micros, Rate, Tokens};
+use quorate::quota::amount::{Micros, Rate, Tokens};
 use quorate::quota::lease_times::CATCH_UP_MAX;
 use quorate::quota::limit::Limit;
 use quorate::quota::policy::Policy;
@@ -225,15 +225,15 @@ impl Run {
     }
 }
 
-/// What one ideal limiter lacks, by window.
+/// What the reference limiter lacks, by window.
 #[derive(Default)]
-struct Used(BTreeMap<Option<Micros>, Meter>);
+struct Used(BTreeMap<Option<Micros>, Reference>);
 
 impl Used {
     fn add(&mut self, rate: Rate, (at, window): (Micros, Option<Micros>), cost: Tokens) -> Tokens {
-        let meter = self.0.entry(window).or_default();
-        meter.drain(rate, at);
-        meter.level += i128::from(cost.0) * i128::from(MICROS_PER_SECOND);
-        meter.level()
+        let bucket = self.0.entry(window).or_default();
+        bucket.rate = rate;
+        bucket.advance(at).charge(cost, None);
+        bucket.used()
     }
 }

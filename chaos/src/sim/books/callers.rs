@@ -88,7 +88,9 @@ impl History<'_> {
 
     /// Refunds in any region, and sometimes more than was charged. The estimates count as settled by that.
     pub async fn refund(&mut self, region: usize) -> Checked {
-        let amount = (self.counter.used() * self.rng.pick(&[5, 50, 100, 120]) / 100).max(1);
+        let used =
+            if self.shape.slides() { self.counter.reference.used().floor() } else { self.counter.billed() };
+        let amount = (used * self.rng.pick(&[5, 50, 100, 120]) / 100).max(1);
         self.estimates.clear();
         if self.shape.kind == Kind::Bucket {
             // Its room may be in any region, which tells the others within this time.

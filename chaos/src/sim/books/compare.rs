@@ -11,7 +11,7 @@ const RETRIES: usize = 4;
 
 impl History<'_> {
     pub async fn compare(&self) -> Checked {
-        let used = self.counter.used();
+        let used = self.counter.billed();
         for region in 0..self.shape.regions() {
             let answer = self.ask(region, 0).await?;
             let remaining = answer.remaining.cast_signed();

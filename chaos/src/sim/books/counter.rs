@@ -1,24 +1,23 @@
-//! The limiter that Quorate imitates: one process, and one counter for a bucket.
+//! The reference limiter of a history, in whole tokens and by region.
 
-/// One window of a quota, or a token bucket without its refill.
+use crate::reference::{Held, Reference};
+use quorate::quota::amount::{Micros, Rate, Tokens};
+
+/// One window of a quota, a sliding limit, or a token bucket without its refill.
 #[derive(Clone, Debug)]
 pub struct Counter {
-    /// The quota or burst, without top-ups.
-    size: i64,
+    /// Its size includes the top-ups.
+    pub reference: Reference,
     top_ups: i64,
-    /// What corrections have added.
-    corrected: i64,
-    /// Charges less refunds, by region.
-    spent: Vec<i64>,
-    /// The same for the invoice, which no correction changes.
-    used: i64,
-    /// Under `split` each region has a counter of its own, with this weight.
+    /// Charges less refunds, which no correction changes.
+    billed: i64,
+    /// Under `split` each region has a part of its own, with this weight.
     split: Option<Vec<i64>>,
 }
 
 impl Counter {
-    pub fn new(size: i64, regions: usize, split: Option<Vec<i64>>) -> Self {
-        Self { size, top_ups: 0, corrected: 0, spent: vec![0; regions], used: 0, split }
+    pub fn new(size: i64, split: Option<Vec<i64>>) -> Self {
+        Self { reference: Reference::new(Tokens::whole(size), Rate::ZERO), top_ups: 0, billed: 0, split }
     }
 
     pub fn is_split(&self) -> bool {
@@ -26,33 +25,33 @@ impl Counter {
     }
 
     pub fn limit(&self) -> i64 {
-        self.size + self.top_ups
+        self.reference.size.floor()
     }
 
-    pub fn used(&self) -> i64 {
-        self.used
+    pub fn billed(&self) -> i64 {
+        self.billed
     }
 
     pub fn spent_in(&self, region: usize) -> i64 {
-        self.spent[region]
+        self.reference.held().filter(|held| held.region == Some(region)).map(|held| held.cost.floor()).sum()
     }
 
     /// What a caller in this region can spend. Negative in debt.
     pub fn left(&self, region: usize) -> i64 {
         match self.split {
-            Some(_) => self.part_of(self.limit(), region) - self.spent[region],
-            None => self.limit() + self.corrected - self.spent.iter().sum::<i64>(),
+            Some(_) => self.part_of(self.limit(), region) - self.spent_in(region),
+            None => self.reference.left().floor(),
         }
     }
 
     /// A negative cost is a refund.
     pub fn charge(&mut self, region: usize, cost: i64) {
-        self.spent[region] += cost;
-        self.used += cost;
+        self.add(Some(region), cost);
+        self.billed += cost;
     }
 
     pub fn resize(&mut self, size: i64) {
-        self.size = size;
+        self.reference.size = Tokens::whole(size + self.top_ups);
     }
 
     pub fn top_ups(&self) -> i64 {
@@ -62,21 +61,21 @@ impl Counter {
     /// A negative amount takes one back.
     pub fn top_up(&mut self, amount: i64) {
         self.top_ups += amount;
+        self.reference.size += Tokens::whole(amount);
     }
 
+    /// In a pool, regions can still refund what they have charged.
     pub fn set_left(&mut self, left: i64) {
-        if self.is_split() {
-            let spent = |region| self.part_of(self.limit() - left, region);
-            self.spent = (0..self.spent.len()).map(spent).collect();
-        } else {
-            self.corrected += left - self.left(0);
+        let Some(regions) = self.split.as_ref().map(Vec::len) else {
+            return self.add(None, self.left(0) - left);
+        };
+        for region in 0..regions {
+            self.add(Some(region), self.part_of(self.limit() - left, region) - self.spent_in(region));
         }
     }
 
-    /// Starts again from these charges, by region.
-    pub fn recount(&mut self, charges: impl Iterator<Item = (usize, i64)>) {
-        *self = Self::new(self.size, self.spent.len(), self.split.take());
-        charges.for_each(|(region, cost)| self.charge(region, cost));
+    fn add(&mut self, region: Option<usize>, cost: i64) {
+        self.reference.hold(Held { cost: Tokens::whole(cost), until: Micros::MAX, region });
     }
 
     fn part_of(&self, amount: i64, region: usize) -> i64 {

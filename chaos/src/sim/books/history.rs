@@ -2,7 +2,6 @@
 
 use super::counter::Counter;
 use super::shape::{CUSTOMER, Kind, NAME, Shape, Sharing};
-use super::slots::Occupied;
 use crate::sim::customers::operator::set_surely;
 use crate::sim::machine::sleep;
 use crate::sim::rng::SimRng;
@@ -48,8 +47,8 @@ pub struct History<'a> {
     /// The customer's last restart.
     pub anchor: Option<Micros>,
     pub counter: Counter,
-    /// Of a sliding limit, oldest first.
-    pub log: Vec<Occupied>,
+    /// The soonest time at which the slots free that a correction has left in use.
+    pub corrected_until: Micros,
     /// The calendar's window, and how windows that begin in it are shared.
     calendar: (Option<Window>, Sharing),
     pub window: Option<Window>,
@@ -69,8 +68,8 @@ impl<'a> History<'a> {
             world,
             rng,
             own_size: None,
-            log: Vec::new(),
-            counter: Counter::new(shape.size, shape.regions(), shape.sharing.split()),
+            corrected_until: Micros::ZERO,
+            counter: Counter::new(shape.size, shape.sharing.split()),
             largest_size: shape.size,
             anchor: None,
             calendar: (window, shape.sharing.clone()),
@@ -155,10 +154,10 @@ impl<'a> History<'a> {
 
     /// Starts the counter of a new window.
     pub fn begin(&mut self, window: Option<Window>) {
-        self.used_before += self.counter.used();
+        self.used_before += self.counter.billed();
         (self.window, self.sharing) = (window, self.calendar.1.clone());
         self.has_overshoot = matches!(self.shape.sharing.mode, Mode::Approximate { .. });
-        self.counter = Counter::new(self.size(), self.shape.regions(), self.sharing.split());
+        self.counter = Counter::new(self.size(), self.sharing.split());
     }
 
     pub fn size(&self) -> i64 {

@@ -96,10 +96,7 @@ impl History<'_> {
         let reset = ResetBucket { policy: POLICY, bucket, by: "operator".into(), reason: "test".into() };
         let set = SetBucket { reset, start, left: Some(self.shape.policy().scale.tokens(left)), spent };
         self.commit(open.into_iter().chain([Op::SetBucket(set)])).await;
-        self.counter.set_left(left);
-        if self.shape.slides() {
-            self.correct_log(left);
-        }
+        self.set_left(left);
         Ok(())
     }
 

@@ -94,7 +94,11 @@ impl Shape {
     }
 
     pub fn slides(&self) -> bool {
-        matches!(self.kind, Kind::Sliding(..))
+        self.slides_over().is_some()
+    }
+
+    pub fn slides_over(&self) -> Option<Micros> {
+        if let Kind::Sliding(_, seconds) = self.kind { Some(Micros::seconds(seconds.into())) } else { None }
     }
 
     pub fn regions(&self) -> usize {

@@ -1,19 +1,9 @@
-//! The log by which the counter of a sliding limit gets its charges back.
+//! How the counter of a sliding limit gets its charges back.
 
 use super::history::{AGREE_WITHIN, History, STEP_MAX};
-use super::shape::Kind;
+use crate::reference::Held;
 use crate::sim::machine::sleep;
-use quorate::quota::amount::Micros;
-
-/// One charge that still counts.
-#[derive(Clone, Copy, Debug)]
-pub struct Occupied {
-    /// `None` for what a correction has left in use, in any regions.
-    region: Option<usize>,
-    /// It was charged between these times.
-    charged: (Micros, Micros),
-    cost: i64,
-}
+use quorate::quota::amount::{Micros, Tokens};
 
 impl History<'_> {
     /// A refund frees the newest slots of its region.
@@ -22,46 +12,42 @@ impl History<'_> {
     }
 
     /// Changes the cost of a request that was admitted `at` this time.
-    pub fn amend(&mut self, region: usize, mut more: i64, at: Micros) {
-        if !self.shape.slides() {
-            return self.counter.charge(region, more);
-        }
-        let now = self.world.time.now();
-        if more > 0 {
-            self.log.push(Occupied { region: Some(region), charged: (now, now), cost: more });
-            return self.counter.charge(region, more);
-        }
-        for own in self.log.iter_mut().rev().filter(|own| own.region == Some(region) && own.charged.1 <= at) {
-            let freed = own.cost.min(-more);
-            (own.cost, more) = (own.cost - freed, more + freed);
-            self.counter.charge(region, -freed);
+    pub fn amend(&mut self, region: usize, more: i64, at: Micros) {
+        let Some(window) = self.shape.slides_over() else { return self.counter.charge(region, more) };
+        let (log, cost, region) = (&mut self.counter.reference, Tokens::whole(more), Some(region));
+        match more > 0 {
+            true => log.hold(Held { cost, until: self.world.time.now() + window, region }),
+            false => log.cancel(-cost, |held| held.region == region && held.until <= at + window),
         }
     }
 
-    /// A correction keeps some of the slots, or occupies new ones.
-    pub fn correct_log(&mut self, left: i64) {
-        let (now, cost) = (self.world.time.now(), self.counter.limit() - left);
-        let oldest = self.log.first().map_or(now - AGREE_WITHIN, |first| first.charged.0);
-        self.log = vec![Occupied { region: None, charged: (oldest, now), cost }];
+    /// A correction of a sliding limit keeps some of the slots, or occupies new ones.
+    pub fn set_left(&mut self, left: i64) {
+        let Some(window) = self.shape.slides_over() else { return self.counter.set_left(left) };
+        let until = self.world.time.now() + window;
+        self.corrected_until = self.first_held().map_or(until - AGREE_WITHIN, |(soonest, _)| soonest);
+        self.counter.reference.set_left(Tokens::whole(left), Some(until));
     }
 
     /// Whether the counter cannot know which region has slots to refund.
     pub fn is_log_corrected(&self) -> bool {
-        self.log.iter().any(|occupied| occupied.region.is_none())
+        self.shape.slides() && self.counter.reference.held().any(|held| held.region.is_none())
     }
 
     /// Waits out the charges that would free during the next step.
     pub async fn follow_log(&mut self) {
-        let Kind::Sliding(_, seconds) = self.shape.kind else { return };
-        let (time, window) = (self.world.time, Micros::seconds(seconds.into()));
-        while self.log.first().is_some_and(|first| first.charged.0 + window < time.now() + STEP_MAX) {
-            let Occupied { region, charged, cost } = self.log.remove(0);
-            sleep((charged.1 + window.percent(104) - time.now()).or_zero()).await;
-            self.note(format!("{cost} have freed"));
-            self.counter.charge(region.unwrap_or(0), -cost);
-            if region.is_none() {
-                self.counter.recount(self.log.iter().filter_map(|later| Some((later.region?, later.cost))));
-            }
+        let (Some(window), time) = (self.shape.slides_over(), self.world.time) else { return };
+        while let Some((_, first)) = self.first_held().filter(|(soonest, _)| *soonest < time.now() + STEP_MAX)
+        {
+            sleep((first.until + window.percent(4) - time.now()).or_zero()).await;
+            self.note(format!("{} have freed", first.cost.floor()));
+            self.counter.reference.advance(first.until);
         }
+    }
+
+    /// With the soonest time at which it frees.
+    fn first_held(&self) -> Option<(Micros, Held)> {
+        let first = *self.counter.reference.held().next()?;
+        Some((if first.region.is_none() { self.corrected_until } else { first.until }, first))
     }
 }

@@ -1,12 +1,13 @@
-//! One ideal limiter for all regions, and the bound, both judged from the callers' answers alone.
+//! Holds the answers of a replay against the reference limiter and the bound.
 
 use super::answer::{Answer, Moment};
-use crate::sim::checks::meter::{Meter, slack};
+use crate::reference::Reference;
+use crate::sim::checks::meter::slack;
 use anyhow::bail;
-use quorate::quota::amount::{DRIFT_PPM, MICROS_PER_SECOND, Micros, Rate, Tokens};
+use quorate::quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
 use quorate::quota::limit::{Concurrent, Limit};
 use quorate::quota::policy::{Charging, Mode, Policy};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 
 /// How long callers hold a permit: well within its lifetime.
 pub fn hold_time(permits: Concurrent) -> Micros {
@@ -20,31 +21,22 @@ struct Usage {
     size: Tokens,
     /// Sliding quotas and permits give each charge back after this time.
     returns_after: Option<Micros>,
-    used: BTreeMap<(usize, Option<Micros>), Used>,
-}
-
-#[derive(Clone, Debug, Default)]
-struct Used {
-    meter: Meter,
-    /// When the meter falls, and by how much.
-    returns: VecDeque<(Micros, i128)>,
+    buckets: BTreeMap<(usize, Option<Micros>), Reference>,
 }
 
 impl Usage {
     fn left(&mut self, tenant: usize, when: Moment) -> Tokens {
-        let Used { meter, returns } = self.used.entry((tenant, when.window)).or_default();
-        let due = returns.partition_point(|(at, _)| *at <= when.at);
-        meter.level -= returns.drain(..due).map(|(_, amount)| amount).sum::<i128>();
-        meter.drain(self.rate, when.at);
-        self.size - meter.level()
+        self.bucket(tenant, when).left()
     }
 
-    /// Call [`Self::left`] first, which brings the bucket up to date.
     fn charge(&mut self, tenant: usize, when: Moment, cost: Tokens) {
-        let Used { meter, returns } = self.used.entry((tenant, when.window)).or_default();
-        let amount = i128::from(cost.0) * i128::from(MICROS_PER_SECOND);
-        meter.level += amount;
-        returns.extend(self.returns_after.map(|after| (when.at + after, amount)));
+        let until = self.returns_after.map(|after| when.at + after);
+        self.bucket(tenant, when).charge(cost, until);
+    }
+
+    fn bucket(&mut self, tenant: usize, when: Moment) -> &mut Reference {
+        let bucket = self.buckets.entry((tenant, when.window));
+        bucket.or_insert_with(|| Reference::new(self.size, self.rate)).advance(when.at)
     }
 }
 
@@ -80,7 +72,7 @@ impl Ideal {
             Mode::Approximate { max_overshoot } => max_overshoot.of_tokens(size),
             Mode::Strict | Mode::Split => Tokens::ZERO,
         };
-        let usage = Usage { rate, size, returns_after, used: BTreeMap::new() };
+        let usage = Usage { rate, size, returns_after, buckets: BTreeMap::new() };
         Ok(Self {
             ideal: usage.clone(),
             real: usage.clone(),

@@ -4,6 +4,7 @@
 //! - D3: a denied request passes after its `Retry-After`.
 
 use super::{Subject, described};
+use crate::reference::Reference;
 use crate::sim::everyday::faults::recover;
 use crate::sim::faults::inject::{crash, partition, restart};
 use crate::sim::machine::sleep;
@@ -26,13 +27,20 @@ const ELECTION_MAX: Micros = Micros::seconds(5);
 struct Tenant<'a> {
     world: &'a Arc<World>,
     subject: Subject,
-    /// When admitted costs are free again.
-    log: Vec<(Micros, i64)>,
+    /// It runs on the Raft clock, at its slowest.
+    log: Reference,
+    /// How long that clock may have stood still.
+    stalled: Micros,
 }
 
 pub async fn run(world: Arc<World>) -> Option<Violation> {
     let mut violation = recover(&world).await;
-    let mut tenant = Tenant { world: &world, subject: Subject::of(&world)?, log: Vec::new() };
+    let mut tenant = Tenant {
+        world: &world,
+        subject: Subject::of(&world)?,
+        log: Reference::default(),
+        stalled: Micros::ZERO,
+    };
     while violation.is_none() && world.time.now() < RUN_LENGTH {
         sleep(Micros::millis(world.rng.pick(&[500, 1_000, 4_000, 9_000]))).await;
         let region = world.rng.index(world.regions.len());
@@ -59,8 +67,11 @@ impl Tenant<'_> {
     }
 
     fn left(&self) -> i64 {
-        let occupied = self.log.iter().filter(|(free_at, _)| *free_at > self.world.time.now());
-        self.pool() - occupied.map(|(_, cost)| cost).sum::<i64>()
+        self.pool() - self.log.clone().advance(self.clock()).used().floor()
+    }
+
+    fn clock(&self) -> Micros {
+        self.world.time.now() - self.stalled
     }
 
     /// A region that has a short window to itself does not report the last tenth.
@@ -79,8 +90,8 @@ impl Tenant<'_> {
                 .await;
         let (passed, mut denied): (Vec<_>, Vec<_>) =
             answers.into_iter().flatten().flat_map(|verdict| verdict.limits).partition(|limit| limit.allowed);
-        let free_at = world.time.now() + self.subject.window.percent(FREE_AFTER.0) + FREE_AFTER.1;
-        self.log.push((free_at, cost * passed.len() as i64));
+        let free_at = self.clock() + self.subject.window.percent(FREE_AFTER.0) + FREE_AFTER.1;
+        self.log.charge(Tokens::whole(cost * passed.len() as i64), Some(free_at));
         world.must_pass.fetch_add(passed.len() as u64, Ordering::Relaxed);
         denied.pop()
     }
@@ -119,9 +130,8 @@ impl Tenant<'_> {
             1 => crash(world, region, length),
             _ => partition(world, &[region], false, length),
         }
-        self.log.retain(|(free_at, _)| *free_at > world.time.now());
-        let stall = ELECTION_MAX + if world.regions.len() == 2 { length } else { ELECTION_MAX };
-        self.log.iter_mut().for_each(|(free_at, _)| *free_at += stall);
+        self.log.advance(self.clock());
+        self.stalled += ELECTION_MAX + if world.regions.len() == 2 { length } else { ELECTION_MAX };
         sleep(length + ELECTION_MAX).await;
         recover(world).await.map(|violation| violation.message)
     }
