@@ -41,7 +41,10 @@ impl CorrectionChecker {
         if after.leases_slots(policy) {
             return;
         }
-        let (mut given, mut allowed) = (Tokens::ZERO, set.left.unwrap_or(division.burst));
+        let has_customers = after.policies().any(|view| view.id == policy && view.policy.plans.is_some());
+        let own = after.division_of(policy, bucket).filter(|_| has_customers);
+        let whole = own.as_ref().map_or(division.burst, |own| own.burst);
+        let (mut given, mut allowed) = (Tokens::ZERO, set.left.unwrap_or(whole));
         // A quota's pool also covers debts, so Q1 judges its part.
         if division.pooled && set.start.is_none() {
             given += after.free(policy, bucket, after.raft_time());
@@ -49,7 +52,8 @@ impl CorrectionChecker {
         for member in after.members() {
             let Some(level) = reset.pending_for(member.id) else { continue };
             given += level;
-            allowed += after.limits().usable_reserve(policy, member.id).unwrap_or_default().overdraft;
+            let usual = after.limits().usable_reserve(policy, member.id).unwrap_or_default();
+            allowed += own.as_ref().map_or(usual, |own| own.share(member.id.0.into())).overdraft;
             inner.unused.entry((bucket, member.name)).or_default().push(level);
         }
         if given > allowed {
