@@ -11,10 +11,12 @@
 //! | [`oracle`] | defines the history: the callers' requests and the injected faults |
 //! | [`invariants`] | checks a history against the guarantees |
 //! | [`reference`](mod@reference) | the one ideal limiter |
+//! | [`judge`] | holds every answer of a history against that limiter |
 //! | [`report`] | renders a history and its verdicts as one HTML file |
 
 pub mod cluster;
 pub mod invariants;
+pub mod judge;
 pub mod oracle;
 pub mod reference;
 pub mod report;

@@ -1,0 +1,258 @@
+//! The differences from one counter that are allowed. Quotations are from `docs/guarantees.md` and
+//! `docs/design/rare-cases.md`.
+
+use super::books::Books;
+use super::bucket::{Bucket, Kind, Lean};
+use super::history::{Action, Call, Change, Fault, History, Span, Trouble};
+use quorate::quota::amount::{Micros, Tokens};
+use quorate::quota::limit::{Algorithm, Limit, Quota};
+use quorate::quota::policy::{OnPartition, OnStoreFailure, SHORT_WINDOW_MAX, Share};
+use quorate::quota::verdict::Reason;
+
+/// "Five seconds after the last call, every region has the `remaining` and `used` that a single counter would
+/// have." A fault explains nothing this long after its end.
+pub const AGREE_WITHIN: Micros = Micros::seconds(5);
+/// "A policy has just changed: waiting a minute." That needs every region.
+const CHANGE_TAKES: Micros = Micros::seconds(60);
+/// A fault of this length may end a region's liveness: 12 s, renewed every 2 s, less an election.
+const LIVENESS_LASTS: Micros = Micros::seconds(5);
+
+/// The gravest thing that has happened to a bucket.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Circumstance {
+    OnlyCalls,
+    AfterAction,
+    AfterPolicyChange,
+    AfterFault,
+    AfterDataLoss,
+    InFault,
+}
+
+impl History {
+    /// The time to get tokens that another region must return: two round trips to the leader, each of which
+    /// waits for a quorum, and the 200 ms between two lease requests.
+    #[must_use]
+    pub fn lease_time(&self) -> Micros {
+        self.round_trip.mul_div(4, 1) + Micros::millis(200)
+    }
+
+    /// The faults that last into this span, or that ended less than [`AGREE_WITHIN`] before it.
+    pub(super) fn faults_during(&self, span: Span) -> impl Iterator<Item = &Fault> {
+        let span = Span { from: span.from - AGREE_WITHIN, ..span };
+        self.faults.iter().filter(move |fault| fault.span.overlaps(span))
+    }
+
+    pub(super) fn is_disturbed(&self, span: Span) -> bool {
+        self.faults_during(span).next().is_some()
+    }
+
+    /// When all regions agree on what happened `at` this time.
+    pub(super) fn agreed_at(&self, at: Micros) -> Micros {
+        self.well_for(AGREE_WITHIN, at)
+    }
+
+    /// When the cluster has first been without a fault for this `time`, counted `from` then.
+    fn well_for(&self, time: Micros, from: Micros) -> Micros {
+        let healed = |from: Micros, Fault { span, .. }: &Fault| {
+            if span.from < from + time { from.max(span.to) } else { from }
+        };
+        self.faults.iter().fold(from, healed) + time
+    }
+
+    /// When every region has applied an action.
+    pub(super) fn applied_at(&self, span: Span) -> Micros {
+        let to = span.to + self.lease_time();
+        if self.is_disturbed(Span { to, ..span }) { self.agreed_at(span.to) } else { to }
+    }
+}
+
+impl Bucket<'_> {
+    /// "What can be spent, and `remaining`, may lack the reserves." A change leaves the former ones in use.
+    pub fn reserves(&self, now: Micros, is_split: bool) -> Share {
+        let times = self.actions_by(now).map(|action| action.span.from).chain([Micros::ZERO]);
+        let pooled = times.map(|at| self.division_at(at, is_split)).filter(|division| division.pooled);
+        pooled.fold(Share::default(), |most, division| Share {
+            rate: most.rate.max(division.shares.iter().map(|share| share.rate).sum()),
+            burst: most.burst.max(division.shares.iter().map(|share| share.burst).sum()),
+            overdraft: most.overdraft.max(division.overshoot()),
+        })
+    }
+}
+
+impl Books<'_> {
+    pub fn circumstance(&self) -> Circumstance {
+        let (history, now) = (self.bucket.history, self.call.span.to);
+        let faults =
+            history.faults_during(Span { from: Micros::ZERO, to: now }).map(|fault| match fault.trouble {
+                _ if history.is_disturbed(self.call.span) => Circumstance::InFault,
+                Trouble::DataLoss => Circumstance::AfterDataLoss,
+                _ => Circumstance::AfterFault,
+            });
+        let actions = self.bucket.actions_by(now).map(|action| match action.change {
+            Change::Apply(_) => Circumstance::AfterPolicyChange,
+            _ => Circumstance::AfterAction,
+        });
+        faults.chain(actions).max().unwrap_or(Circumstance::OnlyCalls)
+    }
+
+    /// Whether the region may have either of two limits, corrections or windows.
+    pub fn is_in_transition(&self) -> bool {
+        let (bucket, Span { from, to }) = (self.bucket, self.call.span);
+        let is_open = |Span { from: early, to: late }| {
+            let [early, late] =
+                [(early, Lean::Early), (late, Lean::Late)].map(|(at, lean)| bucket.window_end(at, lean, to));
+            late - early > AGREE_WITHIN && from < late
+        };
+        is_open(self.call.span)
+            || bucket.actions_by(to).any(|Action { span, change, .. }| {
+                let is_of_window = matches!(change, Change::Correct(_) | Change::TopUp(_));
+                from < bucket.history.agreed_at(span.to) || is_of_window && is_open(*span)
+            })
+    }
+
+    /// Whether all regions must agree: no other call has moved tokens lately.
+    pub fn is_calm(&self) -> bool {
+        let history = self.bucket.history;
+        !history.is_disturbed(self.call.span)
+            && self
+                .earlier()
+                .all(|call| call.is_read() || history.agreed_at(call.span.to) <= self.call.span.from)
+    }
+
+    /// Whether another region has had a call within this time before this one.
+    pub fn is_used_elsewhere(&self, within: Micros) -> bool {
+        let is_recent = |call: &Call| call.span.to + within >= self.call.span.from;
+        self.earlier().any(|call| call.region != self.call.region && !call.is_read() && is_recent(call))
+    }
+
+    /// Whether the request could not wait for a lease. "Spikes hit several regions at once" counts too, since
+    /// tokens then move more than once.
+    pub fn could_not_wait(&self) -> bool {
+        let history = self.bucket.history;
+        let is_short = |policy: &usize| history.policies[*policy].wait < history.lease_time();
+        let mut limits = self.call.answer.iter().flat_map(|answer| &answer.limits);
+        self.call.policies.iter().any(is_short)
+            || limits.any(|said| {
+                !said.allowed && said.policy != self.bucket.number && said.reason != Reason::NoLease
+            })
+            || self.earlier().any(|call| !call.is_read() && call.span.to > self.call.span.from)
+    }
+
+    /// The largest cost that can pass: "no region can use another's reserve", except of a quota.
+    pub fn largest_cost(&self) -> Tokens {
+        let (now, region) = (self.call.span.to, self.call.region);
+        let division = self.bucket.division_at(now, self.is_split);
+        match self.bucket.kind {
+            // The next window may have another mode.
+            Kind::Quota | Kind::Prepaid if !self.is_split || self.has_changed() => Tokens::MAX,
+            _ => division.pool().1 + division.share(region).cap(),
+        }
+    }
+
+    /// "A refund can miss 1% of the burst for each region that has been idle", and `not_refunded` is rounded.
+    pub fn missed_by_refund(&self) -> Tokens {
+        let others = self.bucket.history.regions.len() as i64 - 1;
+        self.bucket.size_at(self.call.span.to).percent(others) + Tokens::whole(1)
+    }
+
+    /// How much later a slot or permit may seem free. "The Raft clock stops without a leader."
+    pub fn late_by(&self, held: Span) -> Micros {
+        let history = self.bucket.history;
+        let stalls = history.faults_during(held).map(|fault| fault.span.to - fault.span.from + AGREE_WITHIN);
+        if self.is_split { Micros::ZERO } else { stalls.sum::<Micros>() + history.lease_time() }
+    }
+
+    /// Whether the guarantees call `remaining` an estimate, even in a calm.
+    pub fn is_remaining_estimated(&self) -> bool {
+        !self.is_split
+            && match self.bucket.limit_at(self.call.span.to) {
+                Limit::TokenBucket(bucket) => bucket.rate().during(Micros::seconds(120)) >= bucket.burst(),
+                _ => self.bucket.policy.has_short_windows(),
+            }
+    }
+
+    /// "In windows of a minute or less, `remaining` may be a tenth too high", and a first retry early.
+    pub fn has_short_slide(&self) -> bool {
+        self.bucket.kind == Kind::Sliding && !self.is_split && self.bucket.span() <= SHORT_WINDOW_MAX
+    }
+
+    /// In `split`, a sliding window is "an estimate, at worst twice the quota".
+    pub fn is_split_window(&self) -> bool {
+        let is_window = |quota: Quota| quota.algorithm == Algorithm::SlidingWindow;
+        self.is_split && matches!(self.bucket.policy.limit, Limit::Quota(quota) if is_window(quota))
+    }
+
+    /// What the regions may overlook: "Only a region's store knows what it has spent of its reserve."
+    pub fn overlooked(&self) -> Tokens {
+        let is_counted = self.bucket.policy.keeps_usage.is_some() || self.bucket.kind == Kind::Bucket;
+        let size = |at| self.bucket.size_at(at);
+        let mut actions = self.bucket.actions_by(self.call.span.to).map(|action| action.span.from);
+        let is_lowered = actions.any(|at| size(at) < size(at - Micros(1)));
+        if is_lowered && !is_counted { self.reserves.burst } else { Tokens::ZERO }
+    }
+
+    /// Whether the region may decide alone, with the whole limit. "A token bucket goes on alone for up to a
+    /// minute after the partition", and `allow_and_count` admits "briefly the limit" after data loss.
+    pub fn may_be_alone(&self) -> bool {
+        let Bucket { history, policy, kind, .. } = *self.bucket;
+        let minute = Span { from: self.call.span.from - Micros::seconds(60), ..self.call.span };
+        let is_cut_off = history.is_disturbed(if kind == Kind::Bucket { minute } else { self.call.span });
+        let has_lost = history.faults_during(minute).any(|fault| fault.trouble == Trouble::DataLoss);
+        policy.on_partition == Some(OnPartition::Local) && is_cut_off
+            || policy.on_store_failure == OnStoreFailure::AllowAndCount && has_lost
+    }
+
+    /// The tokens that may be missing after a fault or a change. They explain `withheld` and `no_lease`.
+    pub fn missing(&self) -> Tokens {
+        let (history, Span { from, to }) = (self.bucket.history, self.call.span);
+        let faults = history.faults.iter().filter(|fault| fault.span.from <= to);
+        let is_changing = self.bucket.actions_by(to).any(|Action { span, change, .. }| {
+            let lasts = if self.bucket.kind == Kind::Bucket { Micros::ZERO } else { self.recovery_time() };
+            matches!(change, Change::Apply(_))
+                && !self.bucket.kind.has_windows()
+                && from < history.well_for(CHANGE_TAKES, span.to) + AGREE_WITHIN + lasts
+        });
+        if is_changing { self.bucket.size_at(to) } else { faults.map(|fault| self.lost_in(fault)).sum() }
+    }
+
+    fn has_changed(&self) -> bool {
+        self.bucket.actions_by(self.call.span.to).any(|action| matches!(action.change, Change::Apply(_)))
+    }
+
+    /// What a bucket may still lack of a lost store's tokens, or of a lease that a fault has ended.
+    fn lost_in(&self, fault: &Fault) -> Tokens {
+        let (bucket, history, now) = (self.bucket, self.bucket.history, self.call.span.from);
+        let healed = history.agreed_at(fault.span.to);
+        let has_leased = self.earlier().any(|call| call.span.from <= healed && !call.is_read());
+        let is_given_back = bucket.actions_by(now).any(|Action { span, change, .. }| {
+            matches!(change, Change::GiveBack) && span.from >= fault.span.to && bucket.kind.has_windows()
+        });
+        let lasts_until = match bucket.kind {
+            Kind::Quota | Kind::Prepaid => bucket.window_end(healed, Lean::Late, now),
+            _ => healed + self.recovery_time(),
+        };
+        let (size, ends_lease) = (bucket.size_at(now), fault.span.to - fault.span.from >= LIVENESS_LASTS);
+        match fault.trouble {
+            _ if is_given_back || now > lasts_until => Tokens::ZERO,
+            Trouble::DataLoss if self.is_split && fault.region != self.call.region => Tokens::ZERO,
+            Trouble::DataLoss if has_leased || self.is_split => size,
+            Trouble::DataLoss => self.reserves.cap(),
+            // "A partition has ended a lease, whose tokens count as spent. A slow bucket lacks them."
+            _ if bucket.kind == Kind::Bucket && !self.is_split && has_leased && ends_lease => size,
+            _ => Tokens::ZERO,
+        }
+    }
+
+    /// The time in which an empty bucket fills, and in which every slot or permit is free again.
+    fn recovery_time(&self) -> Micros {
+        match self.bucket.limit_at(self.call.span.to) {
+            // A reserve refills more slowly than the pool.
+            Limit::TokenBucket(bucket) => {
+                bucket.rate().time_for(bucket.burst()).unwrap_or_default().percent(300)
+            }
+
+            _ if self.is_split_window() => self.bucket.span().percent(200),
+            _ => self.bucket.span().percent(103),
+        }
+    }
+}

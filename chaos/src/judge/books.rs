@@ -1,0 +1,311 @@
+//! The least and the most that can be left of a bucket, each kept by one [`Reference`].
+//!
+//! They differ by what is not certain: calls that overlap or got no answer, and those that a region may not
+//! have heard of yet. The least has every charge that may count, as late as possible, and only the refunds
+//! that must count. The most has the opposite.
+
+use super::bucket::{Bucket, Kind, Lean};
+use super::history::{Action, Call, Change, Request, Span, Trouble};
+use crate::reference::{Held, Reference};
+use quorate::quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
+use quorate::quota::limit::Limit;
+use quorate::quota::policy::{OnPartition, OnStoreFailure, Share};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Side {
+    Least,
+    /// By the calls on which all regions agree.
+    Most,
+    /// Also by the region's own calls.
+    MostHere,
+    /// Also by every admission that the bound covers.
+    MostByBound,
+}
+
+/// A bucket as one region should see it during one call.
+pub struct Books<'a> {
+    pub bucket: &'a Bucket<'a>,
+    pub call: &'a Call,
+    pub is_split: bool,
+    /// Those of all regions together. A split bucket has none.
+    pub reserves: Share,
+}
+
+enum Event<'a> {
+    /// With what it adds to the tokens in use.
+    Call(&'a Call, Tokens),
+    Action(&'a Action),
+}
+
+impl<'a> Books<'a> {
+    pub fn new(bucket: &'a Bucket<'a>, call: &'a Call) -> Self {
+        let is_split = call.said(bucket.number).is_some_and(|said| said.is_split);
+        Self { bucket, call, is_split, reserves: bucket.reserves(call.span.to, is_split) }
+    }
+
+    /// The bucket without this call.
+    pub fn reference(&self, side: Side) -> Reference {
+        let Span { from, to } = self.call.span;
+        let now = if side == Side::Least { from } else { to };
+        let actions = self.bucket.actions_by(to).map(|action| (action.span.from, Event::Action(action)));
+        let calls = self.entries(side).filter(|(call, cost)| self.is_counted_here(call, lean(side, *cost)));
+        let calls = calls.filter_map(|(call, cost)| {
+            Some((self.time_of(call, lean(side, cost))?, Event::Call(call, cost)))
+        });
+        let mut events = Vec::from_iter(actions.chain(calls));
+        events.sort_by_key(|(at, _)| *at);
+        let mut reference = Reference::new(self.share_at(Micros::ZERO).0, self.rate(side));
+        for (at, event) in events {
+            reference.advance(at.min(now));
+            match event {
+                Event::Call(call, cost) => self.enter(&mut reference, side, call, cost),
+                Event::Action(action) => self.act(&mut reference, side, action),
+            }
+        }
+        reference.advance(now).size = self.share_at(to).0;
+        reference
+    }
+
+    /// The usage of all regions in the windows that end `after` this time. No correction changes it.
+    pub fn used(&self, side: Side, after: Micros) -> Tokens {
+        let all = Self { is_split: false, ..*self };
+        let counts = |(call, cost): &(&Call, Tokens)| all.until(call, lean(side, *cost)) > Some(after);
+        all.entries(side).filter(counts).map(|(_, cost)| cost).sum()
+    }
+
+    /// The other calls that began before this one ended.
+    pub fn earlier(&self) -> impl DoubleEndedIterator<Item = &'a Call> {
+        let Call { number, span, .. } = *self.call;
+        let is_earlier =
+            move |other: &&Call| other.number < number || other.number > number && other.span.from < span.to;
+        self.bucket.calls.iter().copied().filter(is_earlier)
+    }
+
+    /// The size and the rate of what the region counts in.
+    pub fn share_at(&self, at: Micros) -> (Tokens, Rate) {
+        if self.is_split {
+            let share = self.bucket.division_at(at, true).share(self.call.region);
+            return (share.burst, share.rate);
+        }
+        let rate = if let Limit::TokenBucket(bucket) = self.bucket.policy.limit {
+            bucket.rate()
+        } else {
+            Rate::ZERO
+        };
+        (self.bucket.size_at(at), rate)
+    }
+
+    /// "Rates are enforced 1% low", and reserves refill only themselves.
+    pub fn rate(&self, side: Side) -> Rate {
+        let rate = self.share_at(self.call.span.to).1;
+        if side == Side::Least { (rate - self.reserves.rate).discount(2 * DRIFT_PPM) } else { rate }
+    }
+
+    /// The calls that count on this side, with their costs.
+    fn entries(&self, side: Side) -> impl Iterator<Item = (&'a Call, Tokens)> {
+        let costs = self.earlier().map(move |call| (call, self.cost_of(call, side)));
+        costs.filter(move |&(call, cost)| {
+            cost != Tokens::ZERO && (lean(side, cost) == Lean::Late || self.knows(call, cost, side))
+        })
+    }
+
+    /// "Under `split` each region counts its own share." What a call did under another mode is not certain.
+    fn is_counted_here(&self, call: &Call, lean: Lean) -> bool {
+        let was_split = call.said(self.bucket.number).map_or(self.is_split, |said| said.is_split);
+        let is_here = !self.is_split || call.region == self.call.region;
+        if lean == Lean::Late { is_here || !was_split } else { is_here && was_split == self.is_split }
+    }
+
+    /// What a call may have added to the tokens in use.
+    fn cost_of(&self, call: &Call, side: Side) -> Tokens {
+        let Bucket { history, kind, number, .. } = *self.bucket;
+        let estimate = |call: usize| history.calls[call].asked().unwrap_or(0);
+        let cost = match (call.request, kind) {
+            (Request::Report(cost), _) => cost,
+            _ if call.answer.is_some() && !call.is_allowed() && !self.is_in_outage(call) => 0,
+            (Request::Acquire(_) | Request::Check(0..), _) if call.answer.is_some() && !call.is_allowed() => {
+                0
+            }
+            (Request::Acquire(cost), _) => cost,
+            (Request::Release { call }, Kind::Permits) => -estimate(call),
+            (Request::Release { .. }, _) | (_, Kind::Permits) => 0,
+            (Request::Check(cost), _) => cost,
+            (Request::Settle { call, cost }, _) => cost - estimate(call),
+        };
+        let not_refunded = call.said(number).map_or(0, |said| said.not_refunded);
+        match (cost, kind, side) {
+            (0.., ..) => Tokens::whole(cost),
+            (_, Kind::Bucket, Side::Least) if !self.is_split => {
+                (Tokens::whole(cost + not_refunded) + self.missed_by_refund()).min(Tokens::ZERO)
+            }
+            // `not_refunded` is rounded down, and only an estimate in a pool.
+            (_, Kind::Bucket, Side::Least) => Tokens::whole((cost + not_refunded + 1).min(0)),
+            (_, Kind::Bucket, _) => Tokens::whole(cost),
+            _ => Tokens::whole(cost + not_refunded),
+        }
+    }
+
+    fn is_in_outage(&self, call: &Call) -> bool {
+        let mut faults = self.bucket.history.faults_during(call.span);
+        faults.any(|fault| {
+            fault.region == call.region && matches!(fault.trouble, Trouble::StoreDown | Trouble::DataLoss)
+        })
+    }
+
+    /// Whether the region must count this call by now.
+    fn knows(&self, call: &Call, cost: Tokens, side: Side) -> bool {
+        let (Bucket { history, policy, kind, .. }, now) = (self.bucket, self.call.span.from);
+        let since = Span { from: call.span.from, to: self.call.span.to };
+        let has_had =
+            |trouble| history.faults_during(since).any(|f| (f.region, f.trouble) == (call.region, trouble));
+        let is_agreed = history.agreed_at(call.span.to) <= now;
+        if call.answer.is_none() || call.span.to > now {
+            return false;
+        }
+        if self.is_in_outage(call) {
+            let counts = policy.on_store_failure == OnStoreFailure::AllowAndCount && call.is_allowed();
+            return counts && is_agreed && !has_had(Trouble::DaemonDown) && !has_had(Trouble::DataLoss);
+        }
+        if has_had(Trouble::DataLoss) {
+            let loss = history
+                .faults_during(since)
+                .find(|fault| (fault.region, fault.trouble) == (call.region, Trouble::DataLoss));
+            let was_reported = loss.is_some_and(|loss| history.agreed_at(call.span.to) <= loss.span.from);
+            return policy.keeps_usage.is_some() && was_reported && !self.is_split;
+        }
+        let is_here = call.region == self.call.region;
+        let may_pass_twice = policy.on_partition == Some(OnPartition::Local) && history.is_disturbed(since);
+        is_agreed
+            || match side {
+                // A refund may have to go to the pool and back.
+                Side::Least => is_here && (self.is_split || history.applied_at(call.span) <= now),
+                Side::Most => false,
+                Side::MostHere => is_here,
+                // A debt takes time to spread, and a token bucket's may be forgiven.
+                Side::MostByBound if call.asked().is_none() => {
+                    is_here && kind.has_windows() && cost.is_positive()
+                }
+                Side::MostByBound => is_here || !may_pass_twice,
+            }
+    }
+
+    /// When a call takes effect. `None` if a correction may have replaced it.
+    fn time_of(&self, call: &Call, lean: Lean) -> Option<Micros> {
+        let Bucket { history, number, kind, .. } = *self.bucket;
+        let mut actions = self.bucket.actions_by(self.call.span.to);
+        if lean == Lean::Early {
+            let is_replaced = actions.any(|Action { span, change, .. }| {
+                let correcting = Span { from: span.from, to: history.applied_at(*span) };
+                matches!(change, Change::Correct(_)) && correcting.overlaps(call.span)
+            });
+            return (!is_replaced).then_some(call.span.from);
+        }
+        // Under another mode, a token bucket had another rate.
+        let had_other_mode = call.said(number).is_some_and(|said| said.is_split != self.is_split);
+        let change = actions.rfind(|action| matches!(action.change, Change::Apply(_)));
+        let change = change.filter(|_| had_other_mode && kind == Kind::Bucket);
+        Some(self.latest(call).max(change.map_or(Micros::ZERO, |change| change.span.to)))
+    }
+
+    /// What passes without a store is charged when that is back.
+    fn latest(&self, call: &Call) -> Micros {
+        if self.is_in_outage(call) { self.bucket.history.agreed_at(call.span.to) } else { call.span.to }
+    }
+
+    /// When a call's cost comes back. A settlement counts in the window of its estimate.
+    fn until(&self, call: &Call, lean: Lean) -> Option<Micros> {
+        let Bucket { history, kind, .. } = *self.bucket;
+        let call = match call.request {
+            Request::Settle { call, .. } if kind.has_windows() => &history.calls[call],
+            _ => call,
+        };
+        let at = if lean == Lean::Late { self.latest(call) } else { call.span.from };
+        let expires = call.answer.as_ref().and_then(|answer| answer.expires);
+        match expires.filter(|_| kind == Kind::Permits && lean == Lean::Early) {
+            Some(expires) => Some(at + expires),
+            None => self.until_from(at, lean),
+        }
+    }
+
+    fn until_from(&self, at: Micros, lean: Lean) -> Option<Micros> {
+        let (span, now) = (self.bucket.span(), self.call.span.to);
+        Some(match (self.bucket.kind, lean) {
+            (Kind::Bucket, _) => return None,
+            (Kind::Quota | Kind::Prepaid, _) => self.bucket.window_end(at, lean, now),
+            (_, Lean::Early) if self.is_split_window() => at,
+            (_, Lean::Late) if self.is_split_window() => at + span + span,
+            (_, Lean::Early) => at + span,
+            // Slots and permits count up to 3% longer, and the Raft clock may have stood still.
+            (_, Lean::Late) => at + span.percent(103) + self.late_by(Span { from: at, to: now }),
+        })
+    }
+
+    fn enter(&self, reference: &mut Reference, side: Side, call: &Call, cost: Tokens) {
+        let (region, until) = (Some(call.region), self.until(call, lean(side, cost)));
+        let Some(until) = until else {
+            // "A token bucket owes at most one more burst", so any part of a debt may be forgiven.
+            let cost = if side == Side::Least { cost } else { cost.min(reference.left().or_zero()) };
+            return reference.charge(cost, None);
+        };
+        if cost.is_positive() || self.bucket.kind.has_windows() {
+            // "A sliding limit in `split` owes at most the region's share."
+            let is_capped = self.bucket.kind == Kind::Sliding && self.is_split && side != Side::Least;
+            let cost = if is_capped { cost.min((reference.left() + reference.size).or_zero()) } else { cost };
+            return reference.hold(Held { cost, until, region });
+        }
+        // A refund cancels the region's newest use, and a settlement or a release its own request.
+        let own = match call.request {
+            Request::Settle { .. } if self.is_split => None,
+            Request::Settle { call, .. } | Request::Release { call } => {
+                self.until(&self.bucket.history.calls[call], lean(side, -cost))
+            }
+            _ => None,
+        };
+        reference.cancel(-cost, |held| match held.region {
+            Some(_) => held.region == region && own.is_none_or(|own| held.until == own),
+            None => side != Side::Least,
+        });
+    }
+
+    fn act(&self, reference: &mut Reference, side: Side, action: &Action) {
+        let (history, Span { from, .. }) = (self.bucket.history, action.span);
+        let (before, size) = (reference.size, self.share_at(from).0);
+        reference.size = size;
+        if self.bucket.kind == Kind::Bucket && (size > before) == (side == Side::Least) {
+            // A larger burst may add only room, and a smaller one may take only room.
+            reference.charge(size - before, None);
+        }
+        let Change::Correct(left) = action.change else { return };
+        let (whole, applied) = (self.bucket.size_at(from), history.applied_at(action.span));
+        let rounding = Tokens::whole(i64::from(self.is_split && left.is_some()));
+        let left = left.map_or(size, |left| Tokens::whole(left).mul_div(size.0, whole.0));
+        if side == Side::Least {
+            let refill = if left < size { reference.rate.during(applied - from) } else { Tokens::ZERO };
+            // A correction assumes that a cut-off region holds all that it could have.
+            let assumed = if history.is_disturbed(Span { from, to: applied }) { size } else { Tokens::ZERO };
+            reference.set_left(left - rounding - refill - assumed, self.until_from(applied, Lean::Late));
+        } else {
+            reference.set_left(left + rounding, self.corrected_until(from));
+        }
+    }
+
+    /// The soonest time at which a correction's charge comes back. A sliding limit may keep its oldest slots.
+    fn corrected_until(&self, at: Micros) -> Option<Micros> {
+        let of_calls =
+            self.entries(Side::Least).filter(|(_, cost)| cost.is_positive()).map(|(call, _)| call.span);
+        let is_kept = |span: &Span| span.from < at && self.until_from(span.to, Lean::Late) > Some(at);
+        let mut corrections =
+            self.bucket.actions_by(at).filter(|action| matches!(action.change, Change::Correct(Some(_))));
+        match self.bucket.kind {
+            Kind::Sliding if corrections.any(|action| is_kept(&action.span)) => Some(at),
+            Kind::Sliding => self
+                .until_from(of_calls.filter(is_kept).map(|span| span.from).min().unwrap_or(at), Lean::Early),
+            _ => self.until_from(at, Lean::Early),
+        }
+    }
+}
+
+/// A cost that moves the books towards this side is taken late, and any other early.
+fn lean(side: Side, cost: Tokens) -> Lean {
+    if (side == Side::Least) == cost.is_positive() { Lean::Late } else { Lean::Early }
+}

@@ -1,0 +1,164 @@
+//! One tenant's part of a history under one policy, and its limit at any time.
+
+use super::history::{Action, Call, Change, History};
+use quorate::quota::amount::{Micros, Scale, Tokens};
+use quorate::quota::limit::{Algorithm, Limit, Period, Unit};
+use quorate::quota::policy::{Division, Mode, Policy};
+
+/// "An answer within a second of a boundary may belong to either window."
+const BOUNDARY: Micros = Micros::seconds(1);
+const HOUR: Micros = Micros::seconds(3_600);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Kind {
+    Bucket,
+    Quota,
+    Prepaid,
+    Sliding,
+    Permits,
+}
+
+/// Which way to take a time that is not certain.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Lean {
+    Early,
+    Late,
+}
+
+pub struct Bucket<'a> {
+    pub history: &'a History,
+    pub tenant: usize,
+    /// The policy's number.
+    pub number: usize,
+    /// Its first version. Later ones differ in their size, mode and reserve.
+    pub policy: &'a Policy,
+    pub kind: Kind,
+    pub calls: Vec<&'a Call>,
+    pub actions: Vec<&'a Action>,
+}
+
+impl Kind {
+    #[must_use]
+    pub fn of(policy: &Policy) -> Self {
+        match policy.limit {
+            Limit::Quota(quota) if quota.algorithm != Algorithm::FixedWindow => Self::Sliding,
+            Limit::Quota(_) if policy.is_prepaid() => Self::Prepaid,
+            Limit::Quota(_) => Self::Quota,
+            Limit::Concurrent(_) => Self::Permits,
+            _ => Self::Bucket,
+        }
+    }
+
+    /// Whether it has fixed windows, or one that never ends.
+    #[must_use]
+    pub fn has_windows(self) -> bool {
+        matches!(self, Self::Quota | Self::Prepaid)
+    }
+}
+
+/// The burst, the quota or the permits.
+#[must_use]
+pub fn size_of(limit: &Limit) -> i64 {
+    size_in(&mut limit.clone()).map_or(0, |size| size.cast_signed())
+}
+
+#[must_use]
+pub fn resized(limit: &Limit, size: i64) -> Limit {
+    let mut limit = limit.clone();
+    size_in(&mut limit).into_iter().for_each(|own| *own = size.unsigned_abs());
+    limit
+}
+
+fn size_in(limit: &mut Limit) -> Option<&mut u64> {
+    match limit {
+        Limit::TokenBucket(bucket) => Some(&mut bucket.burst),
+        Limit::Quota(quota) => Some(&mut quota.quota),
+        Limit::Concurrent(permits) => Some(&mut permits.permits),
+        Limit::Unlimited | Limit::Exempt => None,
+    }
+}
+
+impl<'a> Bucket<'a> {
+    pub fn new(history: &'a History, tenant: usize, number: usize) -> Self {
+        let policy = &history.policies[number];
+        let restarts = policy.plans.is_some() && policy.period() == Some(Period::Calendar(Unit::Day));
+        let concerns = |action: &&Action| {
+            action.tenant.is_none_or(|of| of == tenant)
+                && action.policy.is_none_or(|of| of == number)
+                && (restarts || !matches!(action.change, Change::Restart))
+        };
+        let is_own = |call: &&Call| call.tenant == tenant && call.policies.contains(&number);
+        let (calls, actions) = (history.calls.iter().filter(is_own), history.actions.iter().filter(concerns));
+        let (calls, actions) = (calls.collect(), actions.collect());
+        Self { history, tenant, number, policy, kind: Kind::of(policy), calls, actions }
+    }
+
+    /// Those that have begun by this time.
+    pub fn actions_by(&self, at: Micros) -> impl DoubleEndedIterator<Item = &'a Action> {
+        self.actions.iter().copied().filter(move |action| action.span.from <= at)
+    }
+
+    /// The tenant's limit, without top-ups.
+    pub fn limit_at(&self, at: Micros) -> Limit {
+        let own_size = self.actions_by(at).rev().find_map(|action| match action.change {
+            Change::Resize(size) => Some(size),
+            _ => None,
+        });
+        let usual = &self.version_at(at).limit;
+        resized(usual, own_size.unwrap_or(size_of(usual)))
+    }
+
+    fn version_at(&self, at: Micros) -> &'a Policy {
+        let applied = self.actions_by(at).rev().find_map(|action| match &action.change {
+            Change::Apply(next) => Some(&**next),
+            _ => None,
+        });
+        applied.unwrap_or(self.policy)
+    }
+
+    /// With the top-ups of the running window.
+    pub fn size_at(&self, at: Micros) -> Tokens {
+        let top_ups = self.actions_by(at).map(|action| match action.change {
+            Change::TopUp(amount) if self.window_end(action.span.from, Lean::Late, at) > at => amount,
+            _ => 0,
+        });
+        Tokens::whole(size_of(&self.limit_at(at)) + top_ups.sum::<i64>())
+    }
+
+    /// The shares that `quorate validate` prints. A window keeps its mode, so an answer says if it is split.
+    pub fn division_at(&self, at: Micros, is_split: bool) -> Division {
+        let mut policy = Policy { scale: Scale::Micro, ..self.version_at(at).clone() };
+        policy.limit = resized(&policy.limit, self.size_at(at).floor());
+        policy.mode = if is_split { Mode::Split } else { policy.mode };
+        policy.divide(&self.history.regions).expect("a policy that is judged has a limit")
+    }
+
+    /// The length of a sliding window, or the lifetime of a permit.
+    pub fn span(&self) -> Micros {
+        match self.policy.limit {
+            Limit::Quota(quota) => Micros::seconds(quota.per.seconds()),
+            Limit::Concurrent(permits) => permits.ttl,
+            _ => Micros::ZERO,
+        }
+    }
+
+    /// The end of the fixed window that runs `at` this time, with the restarts that have begun by `now`.
+    pub fn window_end(&self, at: Micros, lean: Lean, now: Micros) -> Micros {
+        let wall_start = self.history.wall_start;
+        let leaning = if lean == Lean::Late { at + BOUNDARY } else { at - BOUNDARY };
+        let window = self.policy.window_at(wall_start + leaning).filter(|_| self.kind == Kind::Quota);
+        // Days then begin on the hour of the restart.
+        let next_day = |at: Micros| at - Micros((wall_start + at).0 % HOUR.0) + HOUR.mul_div(24, 1);
+        let mut end = window.map_or(Micros::MAX, |window| window.end - wall_start);
+        for Action { span, .. } in
+            self.actions_by(now).filter(|action| matches!(action.change, Change::Restart))
+        {
+            end = match lean {
+                Lean::Late if span.from <= at => next_day(span.to),
+                Lean::Early if self.history.applied_at(*span) < at => next_day(span.from - BOUNDARY),
+                _ => return end.min(span.from),
+            };
+        }
+        end
+    }
+}

@@ -1,0 +1,178 @@
+//! What callers, operators and faults did to a cluster, and what it answered.
+//!
+//! Times are true time since the run began. Amounts are whole tokens. Regions, tenants and policies go by
+//! their numbers, and a tenant has one bucket under each policy.
+
+use quorate::quota::amount::Micros;
+use quorate::quota::policy::{Policy, RegionName};
+use quorate::quota::verdict::Reason;
+use serde::{Deserialize, Serialize};
+
+/// Each list is in the order in which its events began.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct History {
+    pub regions: Vec<RegionName>,
+    /// The longest between two regions.
+    pub round_trip: Micros,
+    /// The Unix time at which the run began.
+    pub wall_start: Micros,
+    /// As they were at first.
+    pub policies: Vec<Policy>,
+    pub calls: Vec<Call>,
+    pub actions: Vec<Action>,
+    pub faults: Vec<Fault>,
+    pub bills: Vec<Bill>,
+}
+
+/// Something took effect between these times.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Span {
+    pub from: Micros,
+    pub to: Micros,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Call {
+    /// Its place in [`History::calls`].
+    pub number: usize,
+    pub span: Span,
+    pub tenant: usize,
+    pub region: usize,
+    /// Those that it matches.
+    pub policies: Vec<usize>,
+    pub request: Request,
+    /// `None` if the outcome is unknown.
+    pub answer: Option<Answer>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Request {
+    /// A cost of 0 reads, and a negative one refunds.
+    Check(i64),
+    Acquire(i64),
+    Report(i64),
+    /// Gives the call with this number its true cost.
+    Settle {
+        call: usize,
+        cost: i64,
+    },
+    /// Releases the permits of the call with this number.
+    Release {
+        call: usize,
+    },
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Answer {
+    /// The request was admitted, or the settlement or release was made.
+    pub allowed: bool,
+    pub limits: Vec<Said>,
+    /// How long its permits last.
+    pub expires: Option<Micros>,
+}
+
+/// What an answer says of one limit.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct Said {
+    pub policy: usize,
+    pub is_split: bool,
+    pub allowed: bool,
+    pub reason: Reason,
+    pub remaining: i64,
+    pub used: Option<i64>,
+    pub not_refunded: i64,
+    pub reset: Micros,
+    pub full: Option<Micros>,
+    pub retry: Option<Micros>,
+}
+
+/// An operator repeats it until the cluster confirms it.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Action {
+    pub span: Span,
+    /// `None` for all.
+    pub tenant: Option<usize>,
+    /// `None` for all.
+    pub policy: Option<usize>,
+    pub change: Change,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub enum Change {
+    /// Sets what is left of a bucket. `None` resets it.
+    Correct(Option<i64>),
+    /// A negative amount takes one back.
+    TopUp(i64),
+    /// Gives a customer a burst, a quota or permits of its own.
+    Resize(i64),
+    Restart,
+    Apply(Box<Policy>),
+    GiveBack,
+}
+
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct Fault {
+    pub span: Span,
+    pub region: usize,
+    pub trouble: Trouble,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Trouble {
+    CutOff,
+    /// The region's member has crashed, or restarts.
+    DaemonDown,
+    StoreDown,
+    DataLoss,
+    /// The region takes the lead.
+    Election,
+}
+
+/// The sum of a bucket's rows of usage, once every region has reported.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct Bill {
+    pub at: Micros,
+    pub tenant: usize,
+    pub policy: usize,
+    pub used: i64,
+}
+
+impl Span {
+    #[must_use]
+    pub fn overlaps(self, other: Self) -> bool {
+        self.from <= other.to && other.from <= self.to
+    }
+}
+
+impl Call {
+    #[must_use]
+    pub fn said(&self, policy: usize) -> Option<&Said> {
+        self.answer.as_ref()?.limits.iter().find(|said| said.policy == policy)
+    }
+
+    /// The cost that must fit, if it asks for a decision.
+    #[must_use]
+    pub fn asked(&self) -> Option<i64> {
+        match self.request {
+            Request::Check(cost @ 0..) | Request::Acquire(cost) => Some(cost),
+            _ => None,
+        }
+    }
+
+    #[must_use]
+    pub fn is_read(&self) -> bool {
+        self.request == Request::Check(0)
+    }
+
+    #[must_use]
+    pub fn is_allowed(&self) -> bool {
+        self.answer.as_ref().is_some_and(|answer| answer.allowed)
+    }
+
+    /// The `Retry-After` of a denial: that of the limit which takes longest.
+    #[must_use]
+    pub fn retry_after(&self) -> Option<Micros> {
+        let denials = self.answer.as_ref()?.limits.iter().filter(|said| !said.allowed);
+        denials.map(|said| said.retry).collect::<Option<Vec<_>>>()?.into_iter().max()
+    }
+}

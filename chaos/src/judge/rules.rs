@@ -1,0 +1,339 @@
+//! What must be true of an answer.
+
+use super::allowances::AGREE_WITHIN;
+use super::books::{Books, Side};
+use super::bucket::{Bucket, Kind, Lean};
+use super::history::{Bill, Call, Request, Said, Span};
+use super::{Finding, story};
+use crate::reference::Reference;
+use quorate::quota::amount::{Micros, Tokens};
+use quorate::quota::verdict::Reason;
+
+/// `Retry-After` is at most this after `no_lease` and `withheld`.
+const FAULT_RETRY_MAX: Micros = Micros::seconds(60);
+/// A read that follows a denial within this time is beside it.
+const BESIDE: Micros = Micros::millis(50);
+/// Callers get times in whole seconds.
+const SECOND: Micros = Micros::seconds(1);
+const ONE: Tokens = Tokens::whole(1);
+
+/// A way in which an answer is untrue.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Rule {
+    /// The reference denies what was admitted.
+    AdmittedOverLimit,
+    /// The reference admits what got `over_limit`.
+    FalseOverLimit,
+    /// No fault, loss or short wait explains `no_lease`, `withheld` or `store_unavailable`.
+    UnexplainedDenial,
+    /// The region blames a fault, although it knows the tenant to be over its limit.
+    HiddenOverLimit,
+    /// A lone caller has obeyed `Retry-After`, and is denied again.
+    RetryDenied,
+    /// The cost cannot fit by then.
+    RetryEarly,
+    RetryLate,
+    /// There is a `Retry-After`, although the cost can never pass.
+    RetryInVain,
+    RetryMissing,
+    RemainingHigh,
+    RemainingLow,
+    /// A denial's numbers are not those of a read beside it.
+    DenialUnlikeRead,
+    WrongReset,
+    WrongFull,
+    WrongUsed,
+    WrongBill,
+}
+
+/// A broken rule, with what would be true.
+type Breach = Option<(Rule, String)>;
+
+/// What one limit said, beside its books before the call.
+struct Case<'a> {
+    books: Books<'a>,
+    said: &'a Said,
+    least: Reference,
+    most: Reference,
+    /// What the region may be unable to get, even without a fault.
+    reserves: Tokens,
+    overshoot: Tokens,
+    missing: Tokens,
+    is_disturbed: bool,
+}
+
+/// The first breach of each rule.
+pub fn check(bucket: &Bucket<'_>) -> Vec<Finding> {
+    let mut findings = Vec::<Finding>::new();
+    let mut note = |books: &Books<'_>, (rule, truth): (Rule, String)| {
+        if findings.iter().all(|known| known.rule != rule) {
+            let (circumstance, story) = (books.circumstance(), story::of(books, &truth));
+            findings.push(Finding { rule, kind: bucket.kind, circumstance, story });
+        }
+    };
+    for call in &bucket.calls {
+        let Some(said) = call.said(bucket.number) else { continue };
+        let case = Case::new(Books::new(bucket, call), said);
+        case.breaches().into_iter().flatten().for_each(|breach| note(&case.books, breach));
+    }
+    let is_own = |bill: &&Bill| (bill.tenant, bill.policy) == (bucket.tenant, bucket.number);
+    for &Bill { at, tenant, used, .. } in bucket.history.bills.iter().filter(is_own) {
+        let (span, request) = (Span { from: at, to: at }, Request::Check(0));
+        let call =
+            Call { number: usize::MAX, span, tenant, region: 0, policies: Vec::new(), request, answer: None };
+        let books = Books::new(bucket, &call);
+        usage(&books, used, Micros(i64::MIN))
+            .into_iter()
+            .for_each(|truth| note(&books, (Rule::WrongBill, truth)));
+    }
+    findings
+}
+
+/// What is wrong with `used`, of the windows that end `after` this time.
+fn usage(books: &Books<'_>, used: i64, after: Micros) -> Option<String> {
+    let [least, most] = [Side::Most, Side::Least].map(|side| books.used(side, after).floor());
+    (!(least..=most).contains(&used)).then(|| format!("{least} to {most} are used, not {used}"))
+}
+
+fn breach(is_broken: bool, rule: Rule, truth: impl FnOnce() -> String) -> Breach {
+    is_broken.then(|| (rule, truth()))
+}
+
+impl<'a> Case<'a> {
+    fn new(books: Books<'a>, said: &'a Said) -> Self {
+        let (least, mut most, reserves) =
+            (books.reference(Side::Least), books.reference(Side::Most), books.reserves);
+        most.size += books.overlooked();
+        let (missing, is_disturbed) = (books.missing(), books.bucket.history.is_disturbed(books.call.span));
+        Self {
+            books,
+            said,
+            least,
+            most,
+            reserves: reserves.burst,
+            overshoot: reserves.overdraft,
+            missing,
+            is_disturbed,
+        }
+    }
+
+    fn breaches(&self) -> Vec<Breach> {
+        let mut breaches = vec![self.retry_passes(), self.agrees_with_denial()];
+        if self.said.reason == Reason::StoreUnavailable {
+            breaches.push(breach(!self.is_disturbed, Rule::UnexplainedDenial, || "the store is well".into()));
+        } else if !self.books.is_in_transition() {
+            if let Some(cost) = self.books.call.asked().map(Tokens::whole) {
+                breaches.extend([self.decision(cost), self.retry_time(cost)]);
+            }
+            breaches.extend([self.remaining(), self.used(), self.reset_time(), self.full_time()]);
+        }
+        breaches
+    }
+
+    /// The largest cost that must pass, if nothing is missing. Regions return even their reserves of a quota,
+    /// though "the last tokens" may take a second try.
+    fn lawful(&self) -> Tokens {
+        let Self { books, said, .. } = self;
+        let last =
+            books.earlier().rfind(|call| !call.is_read()).and_then(|call| call.said(books.bucket.number));
+        let is_second_try = last.is_some_and(|last| [last.reason, said.reason] == [Reason::NoLease; 2]);
+        let gets_all = books.bucket.kind.has_windows() && (books.is_calm() || is_second_try);
+        self.least.left() - if gets_all { Tokens::ZERO } else { self.reserves }
+    }
+
+    /// The most that can be left on this side, with the overshoot.
+    fn possible(&self, side: Side) -> Tokens {
+        self.books.reference(side).left() + self.books.overlooked() + self.overshoot
+    }
+
+    fn decision(&self, cost: Tokens) -> Breach {
+        let fits = || format!("{} must pass", self.lawful().floor());
+        let is_lawful = |missing: Tokens| cost.max(ONE) <= self.lawful() - missing;
+        if self.said.reason == Reason::OverLimit {
+            return breach(is_lawful(Tokens::ZERO), Rule::FalseOverLimit, fits);
+        }
+        let possible = self.possible(if self.said.allowed { Side::MostByBound } else { Side::MostHere });
+        let is_over = cost > possible && cost.is_positive();
+        let exceeds = || format!("at most {} can pass", possible.floor());
+        if self.said.allowed {
+            let is_bound = self.books.call.is_allowed() && !self.books.may_be_alone();
+            return breach(is_over && is_bound, Rule::AdmittedOverLimit, exceeds);
+        }
+        let is_explained = self.is_disturbed
+            || match self.said.reason {
+                Reason::NoLease => !is_lawful(self.missing) || self.books.could_not_wait(),
+                _ => !is_lawful(self.missing) && self.missing.is_positive(),
+            };
+        breach(is_over, Rule::HiddenOverLimit, exceeds)
+            .or_else(|| breach(!is_explained, Rule::UnexplainedDenial, fits))
+    }
+
+    fn retry_time(&self, cost: Tokens) -> Breach {
+        let Self { books, said, least, most, .. } = self;
+        if said.allowed || books.bucket.kind == Kind::Permits && cost == Tokens::ZERO {
+            return None;
+        }
+        let soonest = most.time_to_fit(cost - self.overshoot).filter(|time| time.0 < i64::MAX / 2);
+        let latest = least.time_to_fit(cost.max(ONE) + self.reserves).filter(|time| time.0 < i64::MAX / 2);
+        let latest = latest.filter(|_| !self.missing.is_positive());
+        let fits = || format!("it fits in {} to {}", story::time(soonest), story::time(latest));
+        let Some(retry) = said.retry else { return breach(latest.is_some(), Rule::RetryMissing, fits) };
+        if said.reason != Reason::OverLimit {
+            return breach(retry > FAULT_RETRY_MAX, Rule::RetryLate, || "it is a minute at most".into());
+        }
+        let is_too_large = cost > books.largest_cost() && !books.may_be_alone();
+        // A split bucket is judged by its largest cost alone, since its next window may have a pool.
+        if (soonest.is_none() && !said.is_split || is_too_large) && !self.missing.is_positive() {
+            return Some((Rule::RetryInVain, "it can never pass".into()));
+        }
+        // Holders may release permits at any time.
+        let may_be_early = books.bucket.kind == Kind::Permits || books.has_short_slide();
+        let is_early = !may_be_early && soonest.is_some_and(|soonest| retry + SECOND < soonest);
+        let is_late = latest.is_some_and(|latest| retry > latest + AGREE_WITHIN);
+        breach(is_early, Rule::RetryEarly, fits).or_else(|| breach(is_late, Rule::RetryLate, fits))
+    }
+
+    /// Judges the denial that this call repeats.
+    fn retry_passes(&self) -> Breach {
+        let Self { books, said, .. } = self;
+        let (bucket, history) = (books.bucket, books.bucket.history);
+        let mut earlier = books.earlier().filter(|other| !other.is_read());
+        let denial = earlier.next_back().filter(|denial| repeats(books.call, denial) && !said.allowed)?;
+        let first = denial.said(bucket.number).filter(|first| !first.allowed)?;
+        let (then, since) = (Books::new(bucket, denial), Span { from: denial.span.from, ..books.call.span });
+        let has_changed = history.is_disturbed(since)
+            || self.missing.is_positive()
+            || bucket.actions_by(since.to).any(|action| history.agreed_at(action.span.to) > since.from);
+        let is_alone = then.earlier().all(|other| other.is_read() || other.span.to <= since.from)
+            && !(bucket.kind == Kind::Permits && then.reference(Side::Least).used().is_positive());
+        let is_second = earlier.next_back().is_some_and(|before| repeats(denial, before));
+        let could_not_know =
+            then.is_used_elsewhere(history.lease_time()) || books.has_short_slide() && !is_second;
+        let is_next_step = match (first.reason, said.reason) {
+            // "The region still asks, so a retry finds the lease."
+            (Reason::NoLease, Reason::NoLease) if first.retry == denial.retry_after() => false,
+            (_, Reason::NoLease) => books.could_not_wait(),
+            // The tenant only seemed to have the tokens.
+            (Reason::NoLease, Reason::OverLimit) => !then.is_calm(),
+            _ => false,
+        };
+        let must_pass = is_alone && !(has_changed || could_not_know || is_next_step);
+        breach(must_pass, Rule::RetryDenied, || "the retry must pass".into())
+    }
+
+    /// Judges the denial that this read follows.
+    fn agrees_with_denial(&self) -> Breach {
+        let (Books { bucket, call, .. }, read) = (&self.books, self.said);
+        let denial = self.books.earlier().next_back().filter(|denial| {
+            let is_beside = denial.region == call.region
+                && (denial.span.to..denial.span.to + BESIDE).contains(&call.span.to);
+            is_beside && call.is_read() && denial.asked().is_some() && !denial.is_allowed()
+        })?;
+        let (said, then) = (denial.said(bucket.number)?, Books::new(bucket, denial));
+        let (elapsed, partial) = (call.span.to - denial.span.to, [Reason::NoLease, Reason::StoreUnavailable]);
+        let is_comparable = !(partial.contains(&said.reason) || partial.contains(&read.reason))
+            && !(then.is_used_elsewhere(AGREE_WITHIN)
+                || then.is_in_transition()
+                || self.books.is_in_transition())
+            && !(Micros(1)..=elapsed).contains(&said.reset);
+        // A token may come in between, which moves the times.
+        let gained = self.books.rate(Side::Most).during(elapsed).ceil_to_whole().floor();
+        let are_close = |a: Micros, b: Micros| (a - b).0.abs() <= (SECOND + a.percent(2)).0;
+        let is_same = (0..=gained).contains(&(read.remaining - said.remaining))
+            && (read.remaining != said.remaining || are_close(read.reset, said.reset))
+            && are_close(read.full.unwrap_or_default(), said.full.unwrap_or_default());
+        breach(is_comparable && !is_same, Rule::DenialUnlikeRead, || {
+            "the denial must have these numbers".into()
+        })
+    }
+
+    /// Whether the numbers are the bucket's own, and not an estimate or the region's part.
+    fn is_exact(&self) -> bool {
+        let Self { books, said, .. } = self;
+        books.call.asked().is_some_and(|cost| cost == 0 || !books.call.is_allowed())
+            && said.reason != Reason::NoLease
+            && books.is_calm()
+            && !books.is_remaining_estimated()
+    }
+
+    fn remaining(&self) -> Breach {
+        let Self { books, said, most, .. } = self;
+        let (kind, size, remaining) = (books.bucket.kind, most.size, Tokens::whole(said.remaining));
+        let has_usage = books.bucket.policy.keeps_usage.is_some();
+        let spent =
+            books.call.asked().filter(|_| books.call.is_allowed()).map(Tokens::whole).unwrap_or_default();
+        let unreported = if books.has_short_slide() { size.percent(10) } else { Tokens::ZERO };
+        let highest = match books.call.asked() {
+            Some(_) if !books.is_remaining_estimated() => {
+                (most.left() + unreported - spent).clamp(Tokens::ZERO, size)
+            }
+            _ => size,
+        };
+        let out_of_reach = if has_usage && kind.has_windows() { Tokens::ZERO } else { self.reserves };
+        let lowest = (self.least.left() - out_of_reach - self.missing).min(self.least.size).floor();
+        let truth = || format!("{} to {} remain", lowest.max(0), highest.floor());
+        breach(remaining > highest, Rule::RemainingHigh, truth)
+            .or_else(|| breach(self.is_exact() && said.remaining < lowest, Rule::RemainingLow, truth))
+    }
+
+    fn used(&self) -> Breach {
+        let used = self.said.used.filter(|_| self.is_exact())?;
+        Some((Rule::WrongUsed, usage(&self.books, used, self.books.call.span.to)?))
+    }
+
+    /// The time until the window ends, if it does.
+    fn window_left(&self) -> Option<Micros> {
+        let (bucket, now) = (self.books.bucket, self.books.call.span.to);
+        (bucket.kind == Kind::Quota).then(|| bucket.window_end(now, Lean::Late, now) - now)
+    }
+
+    /// The soonest and the latest time at which a token bucket has this `level`, by what the answer says
+    /// remains. A debt does not show in that.
+    fn times_to_refill(&self, level: Tokens) -> (Option<Micros>, Option<Micros>) {
+        let lacking = level - Tokens::whole(self.said.remaining);
+        let is_solvent = self.said.remaining > 0 && !self.is_disturbed && !self.missing.is_positive();
+        let latest = self.books.rate(Side::Least).time_for(lacking).filter(|_| is_solvent);
+        let soonest = self.books.rate(Side::Most).time_for((lacking - ONE).or_zero());
+        (soonest.filter(|_| !self.is_disturbed), latest)
+    }
+
+    fn reset_time(&self) -> Breach {
+        let next = Tokens::whole(self.said.remaining) + ONE;
+        let range = match self.books.bucket.kind {
+            _ if self.said.reason == Reason::NoLease || next > self.least.size - self.reserves => {
+                return None;
+            }
+            Kind::Bucket => self.times_to_refill(next),
+            Kind::Quota if self.said.reason != Reason::Withheld => (self.window_left(), self.window_left()),
+            Kind::Sliding | Kind::Permits if self.is_exact() && !self.missing.is_positive() => {
+                let soonest = self.most.time_to_fit(next).filter(|_| self.books.bucket.kind == Kind::Sliding);
+                (soonest, self.least.time_to_fit(next + self.reserves).filter(|time| time.is_positive()))
+            }
+            _ => return None,
+        };
+        time_breach(Rule::WrongReset, self.said.reset, range)
+    }
+
+    fn full_time(&self) -> Breach {
+        let range = match self.books.bucket.kind {
+            _ if self.said.reason == Reason::NoLease => return None,
+            Kind::Bucket => self.times_to_refill(self.least.size),
+            Kind::Quota => (self.window_left(), self.window_left()),
+            _ => return None,
+        };
+        time_breach(Rule::WrongFull, self.said.full.unwrap_or_default(), range)
+    }
+}
+
+/// Whether a call is the same as a denied one, after its `Retry-After`.
+fn repeats(call: &Call, denial: &Call) -> bool {
+    (call.region, call.request, &call.policies) == (denial.region, denial.request, &denial.policies)
+        && call.asked().is_some()
+        && denial.retry_after().is_some_and(|retry| denial.span.to + retry <= call.span.from)
+}
+
+fn time_breach(rule: Rule, time: Micros, (soonest, latest): (Option<Micros>, Option<Micros>)) -> Breach {
+    let is_wrong = soonest.is_some_and(|soonest| time + AGREE_WITHIN < soonest)
+        || latest.is_some_and(|latest| time > latest + AGREE_WITHIN);
+    breach(is_wrong, rule, || format!("it takes {} to {}", story::time(soonest), story::time(latest)))
+}
