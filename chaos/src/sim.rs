@@ -5,7 +5,7 @@
 //!
 //! | layer | modules |
 //! | --- | --- |
-//! | entry points | `command`, `campaign`, `run`, `books`, `rehearsal`, `replay` |
+//! | entry points | `command`, `campaign`, `run`, `answers`, `books`, `rehearsal`, `replay` |
 //! | kinds of run | `keep`, `local`, `everyday`, `steady`, `customers`, `sliding` |
 //! | tasks of a run | `callers`, `faults`, `liveness` |
 //! | shared state | `world`, `setup`, `options` |
@@ -13,6 +13,7 @@
 //! | cluster | `region`, `replica`, `standby`, `daemon`, `store`, `consensus`, `raft`, `openraft` |
 //! | foundations | `policies`, `profile`, `phase`, `network`, `machine`, `rng`, `lock` |
 
+mod answers;
 mod books;
 mod callers;
 pub mod campaign;
@@ -50,6 +51,7 @@ mod store;
 mod violation;
 mod world;
 
+pub use answers::Survey;
 pub use consensus::LogKind;
 pub use openraft::checker::RaftCounts;
 pub use openraft::proposals::ProposalCounts;

@@ -1,5 +1,6 @@
 //! The commands `quorate-chaos sim` and `quorate-chaos bugs`.
 
+use super::answers::Survey;
 use super::campaign::{Summary, campaign, first_catching_seed};
 use super::consensus::LogKind;
 use super::options::Options;
@@ -34,6 +35,7 @@ const CAMPAIGN_FLAGS: &[&str] = &[
     "steady",
     "local",
     "books",
+    "answers",
     "sliding",
     "threads",
     "keep_going",
@@ -103,6 +105,11 @@ pub struct SimArgs {
     #[arg(long, conflicts_with_all = ["quotas", "permits", "resets", "corrections", "members", "regions"])]
     #[arg(conflicts_with_all = ["customers", "everyday", "steady", "local", "keep", "upgrade", "report"])]
     books: bool,
+    /// Judge every answer of random histories, and print the untrue ones by class. Odd seeds have faults.
+    #[arg(long, conflicts_with_all = ["quotas", "permits", "resets", "corrections", "members", "replicas"])]
+    #[arg(conflicts_with_all = ["customers", "everyday", "steady", "local", "keep", "upgrade", "report"])]
+    #[arg(conflicts_with_all = ["books", "sliding", "log"])]
+    answers: bool,
     /// Use one pooled sliding limit instead of the other policies, also with `--everyday` and `--books`.
     #[arg(long, conflicts_with_all = ["quotas", "permits", "resets", "corrections", "customers"])]
     #[arg(conflicts_with_all = ["steady", "local", "keep", "upgrade"])]
@@ -149,6 +156,14 @@ pub fn sim(args: &SimArgs) -> anyhow::Result<ExitCode> {
     let seed = args.seed.unwrap_or(1);
     if let Some(trace) = args.replay.trace(seed)? {
         return args.replay.run(&trace, seed);
+    }
+    if args.answers {
+        let seeds = args.seed.map_or(args.seeds.clone(), |seed| seed..=seed);
+        let mut survey = Survey::default();
+        survey.run(seeds, options(args), cores(args.threads))?;
+        println!("{survey}");
+        let is_true = survey.classes().is_empty() && survey.violations.is_empty();
+        return Ok(exit_code(!is_true, survey.answers > 0));
     }
     match args.seed {
         Some(seed) => run_one(args, seed),
@@ -300,6 +315,7 @@ fn options(args: &SimArgs) -> Options {
         steady: args.steady,
         local: args.local,
         books: args.books,
+        answers: args.answers,
         sliding: args.sliding,
         profile: args.bug.and_then(|bug| Options::to_catch(bug).profile),
     }

@@ -33,7 +33,10 @@ impl Daemon {
     ) -> Self {
         let limiter = Limiter::new(LimiterStore { store: store.clone(), replica }, Arc::clone(core));
         tokio::spawn(machine.run(limiter.clone().catch_up()));
-        Self { machine: Arc::clone(machine), limiter, core: Arc::clone(core), store: store.clone() }
+        let daemon =
+            Self { machine: Arc::clone(machine), limiter, core: Arc::clone(core), store: store.clone() };
+        store.route.report_start(&daemon);
+        daemon
     }
 }
 

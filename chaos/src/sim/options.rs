@@ -48,6 +48,8 @@ pub struct Options {
     pub local: bool,
     /// Compare a history without faults with one plain counter instead.
     pub books: bool,
+    /// Play a history for the judge of answers instead.
+    pub answers: bool,
     /// Use one pooled sliding limit instead of the other policies.
     pub sliding: bool,
 }
@@ -164,6 +166,7 @@ impl Options {
             (self.steady, "--steady"),
             (self.local, "--local"),
             (self.books, "--books"),
+            (self.answers, "--answers"),
             (self.sliding, "--sliding"),
         ];
         switches.into_iter().filter_map(|(on, flag)| on.then_some(flag))

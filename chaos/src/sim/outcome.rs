@@ -3,7 +3,7 @@
 use super::openraft::checker::RaftCounts;
 use super::violation::Violation;
 use crate::invariants::PROVES_NOTHING;
-use crate::oracle;
+use crate::{judge, oracle};
 use quorate::quota::amount::{Micros, Tokens};
 use std::process::ExitCode;
 
@@ -19,6 +19,8 @@ pub struct Outcome {
     pub fingerprint: u64,
     /// Present if the options asked for it.
     pub history: Option<oracle::History>,
+    /// Present with [`Options::answers`](super::Options::answers).
+    pub answers: Option<judge::history::History>,
     /// True time at the end.
     pub end: Micros,
 }

@@ -51,6 +51,10 @@ pub fn run(seed: u64, options: Options) -> anyhow::Result<Outcome> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build()?;
     bugs::plant(options.bug);
     let outcome = runtime.block_on(async {
+        if options.answers {
+            let (world, history) = super::answers::run(seed, options).await?;
+            return Ok(Outcome { answers: Some(history), ..collect_outcome(&world, world.violation()) });
+        }
         if options.books {
             let (world, violation) = super::books::run(seed, options).await?;
             return Ok(collect_outcome(&world, violation));
@@ -246,7 +250,7 @@ fn collect_outcome(world: &World, violation: Option<Violation>) -> Outcome {
     let violation = violation.or_else(|| check_history(&history));
     let history = world.options.record.then_some(history);
     let raft = world.consensus.counts();
-    Outcome { violation, counts, raft, fingerprint, history, end: world.time.now() }
+    Outcome { violation, counts, raft, fingerprint, history, answers: None, end: world.time.now() }
 }
 
 /// Checks the bounds again, using only the answers that callers received.

@@ -26,6 +26,12 @@ pub fn start(
     delay: impl Fn(usize, usize) -> Micros,
 ) -> anyhow::Result<Arc<World>> {
     let world = World::with_setup(rng, setup, options)?;
+    start_regions(&world, setup, delay);
+    Ok(world)
+}
+
+/// The second half of [`start`], for a world that has to be prepared first.
+pub fn start_regions(world: &World, setup: &Setup, delay: impl Fn(usize, usize) -> Micros) {
     for region in &world.regions {
         for (from, to) in world.links_of(region.number) {
             let delay = delay(from, to);
@@ -42,7 +48,6 @@ pub fn start(
             }
         });
     }
-    Ok(world)
 }
 
 /// The lease requests of all regions so far.

@@ -2,10 +2,11 @@
 
 use super::server::StoreServer;
 use super::spent::{Fill, Spent};
+use crate::sim::daemon::Daemon;
 use crate::sim::lock::lock;
 use quorate::store::Take;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock, mpsc};
 
 /// It outlives the machine's daemons.
 #[derive(Debug)]
@@ -14,6 +15,7 @@ pub struct Route {
     /// A replaced primary that the machine still takes for the current one.
     stranded: Mutex<Option<Arc<StoreServer>>>,
     is_cut: AtomicBool,
+    starts: OnceLock<mpsc::Sender<Daemon>>,
 }
 
 impl Route {
@@ -22,6 +24,7 @@ impl Route {
             primary: Arc::clone(primary),
             stranded: Mutex::default(),
             is_cut: AtomicBool::new(false),
+            starts: OnceLock::new(),
         })
     }
 
@@ -43,6 +46,17 @@ impl Route {
 
     pub fn report_take(&self, take: &Take, spent: &[Spent]) {
         self.primary.on_take.get().inspect(|on_take| on_take(take, spent));
+    }
+
+    /// Gets each daemon that starts on this route from now on.
+    pub fn watch_starts(&self) -> mpsc::Receiver<Daemon> {
+        let (sender, receiver) = mpsc::channel();
+        self.starts.get_or_init(|| sender);
+        receiver
+    }
+
+    pub fn report_start(&self, daemon: &Daemon) {
+        self.starts.get().inspect(|starts| drop(starts.send(daemon.clone())));
     }
 
     pub fn is_cut(&self) -> bool {

@@ -1,0 +1,122 @@
+//! Random policies. Each key is drawn by itself, and the daemon's reader says what works with what.
+
+use crate::judge::{Kind, size_of};
+use crate::sim::policies::base::DOMAIN;
+use crate::sim::rng::SimRng;
+use quorate::config::policies;
+use quorate::quota::policy::{Mode, Policy};
+use serde_json::{Value, json};
+use std::path::Path;
+
+const SIZES: [i64; 7] = [4, 5, 20, 100, 100, 1_000, 100_000];
+
+/// A policy as a file has it, and as the daemon reads it. Its name is also its key.
+#[derive(Clone)]
+pub struct Written {
+    keys: Value,
+    pub policy: Policy,
+}
+
+/// Most have the same size, so that any of them may be what denies a request.
+pub fn random(rng: &SimRng, count: usize) -> Vec<Written> {
+    let usual = rng.pick(&SIZES);
+    let size = || if rng.percent(50) { usual } else { rng.pick(&SIZES) };
+    (0..count).map(|number| Written::random(rng, number, size())).collect()
+}
+
+impl Written {
+    fn random(rng: &SimRng, number: usize, size: i64) -> Self {
+        let (name, limit) = (format!("p{number}"), limit(rng, size));
+        let keys = json!({ "name": name, "domain": DOMAIN, "match": [{ "key": name }], "limit": limit });
+        let mut written = Self::first_valid(|| with_sharing(rng, keys.clone()));
+        for (key, value) in [
+            ("customer_key", rng.percent(65).then(|| json!(name))),
+            ("usage", rng.percent(70).then(|| json!({ "keep": "1d" }))),
+            ("wait", rng.pick(&[None, None, None, Some("0s"), Some("3s")]).map(Value::from)),
+            ("on_partition", rng.pick(&[None, Some("keep"), Some("local"), Some("local")]).map(Value::from)),
+            (
+                "on_store_failure",
+                rng.pick(&[None, Some("allow"), Some("allow_and_count"), Some("local"), Some("local")])
+                    .map(Value::from),
+            ),
+        ] {
+            let Some(value) = value else { continue };
+            let mut keys = written.keys.clone();
+            keys[key] = value;
+            written = Self::read(keys).unwrap_or(written);
+        }
+        written
+    }
+
+    /// With another size, or another mode and reserve. It keeps its counts.
+    pub fn changed(&self, rng: &SimRng) -> Self {
+        let is_split = |written: &Self| written.policy.mode == Mode::Split;
+        let (kind, resizes) = (Kind::of(&self.policy), rng.percent(30));
+        let tries = (0..8).filter_map(|_| match resizes && kind != Kind::Prepaid {
+            true => Self::read(with_size(
+                self.keys.clone(),
+                size_of(&self.policy.limit) * rng.pick(&[50, 80, 200]) / 100,
+            )),
+            false => Self::read(with_sharing(rng, self.keys.clone())),
+        });
+        // A change to or from `split` is the largest, but a sliding limit would start new counts.
+        let best = tries.max_by_key(|next| (is_split(next) != is_split(self)) != (kind == Kind::Sliding));
+        best.filter(|next| kind != Kind::Sliding || is_split(next) == is_split(self)).unwrap_or(self.clone())
+    }
+
+    fn first_valid(draw: impl Fn() -> Value) -> Self {
+        loop {
+            if let Some(written) = Self::read(draw()) {
+                return written;
+            }
+        }
+    }
+
+    fn read(mut keys: Value) -> Option<Self> {
+        if keys["limit"]["per"] == "never" {
+            keys["customer_key"] = keys["name"].clone();
+        }
+        let text = json!({ "policies": [keys] }).to_string();
+        Some(Self { keys, policy: policies::parse(Path::new("random"), &text, None).ok()?.pop()? })
+    }
+}
+
+fn limit(rng: &SimRng, size: i64) -> Value {
+    match rng.int(0, 13) {
+        0..3 => {
+            let (percent, per) =
+                rng.pick(&[(50, "s"), (150, "m"), (150, "m"), (20, "m"), (100, "h"), (100, "d")]);
+            json!({ "rate": format!("{}/{per}", (size * percent / 100).max(1)), "burst": size })
+        }
+        3..7 => json!({ "quota": size, "per": rng.pick(&["minute", "hour", "day", "day", "day"]) }),
+        7 => json!({ "quota": size, "per": "never" }),
+        8..12 => {
+            let (per, algorithm) =
+                (rng.pick(&["20s", "70s", "15m"]), rng.pick(&["sliding_log", "sliding_window"]));
+            json!({ "quota": size, "per": per, "algorithm": algorithm })
+        }
+        _ => json!({ "concurrent": size.min(1_000), "ttl": rng.pick(&["10s", "60s"]) }),
+    }
+}
+
+fn with_size(mut keys: Value, size: i64) -> Value {
+    for key in ["burst", "quota", "concurrent"] {
+        if let Some(value) = keys["limit"].get_mut(key) {
+            *value = size.into();
+        }
+    }
+    keys
+}
+
+fn with_sharing(rng: &SimRng, mut keys: Value) -> Value {
+    let mode = rng.pick(&["strict", "strict", "approximate", "approximate", "split"]);
+    let overshoot = (mode == "approximate").then(|| rng.pick(&["1%", "10%"]));
+    let reserve = rng.pick(&[None, None, None, Some("0%"), Some("30%")]).filter(|_| mode != "split");
+    for (key, value) in [("mode", Some(mode)), ("max_overshoot", overshoot), ("reserve", reserve)] {
+        match value {
+            Some(value) => keys[key] = value.into(),
+            None => drop(keys.as_object_mut().and_then(|keys| keys.remove(key))),
+        }
+    }
+    keys
+}
