@@ -231,18 +231,18 @@ impl<'a> Case<'a> {
         })?;
         let (said, then) = (denial.said(bucket.number)?, Books::new(bucket, denial));
         let (elapsed, partial) = (call.span.to - denial.span.to, [Reason::NoLease, Reason::StoreUnavailable]);
-        let is_comparable = !(partial.contains(&said.reason) || partial.contains(&read.reason))
-            && !(then.is_used_elsewhere(AGREE_WITHIN)
-                || then.is_in_transition()
-                || self.books.is_in_transition())
-            && !(Micros(1)..=elapsed).contains(&said.reset);
+        let is_partial = partial.contains(&said.reason) || partial.contains(&read.reason);
+        let may_have_changed = then.is_used_elsewhere(AGREE_WITHIN)
+            || then.is_in_transition()
+            || self.books.is_in_transition()
+            || (Micros(1)..=elapsed).contains(&said.reset);
         // A token may come in between, which moves the times.
         let gained = self.books.rate(Side::Most).during(elapsed).ceil_to_whole().floor();
         let are_close = |a: Micros, b: Micros| (a - b).0.abs() <= (SECOND + a.percent(2)).0;
         let is_same = (0..=gained).contains(&(read.remaining - said.remaining))
             && (read.remaining != said.remaining || are_close(read.reset, said.reset))
             && are_close(read.full.unwrap_or_default(), said.full.unwrap_or_default());
-        breach(is_comparable && !is_same, Rule::DenialUnlikeRead, || {
+        breach(!(is_same || is_partial || may_have_changed), Rule::DenialUnlikeRead, || {
             "the denial must have these numbers".into()
         })
     }
