@@ -128,7 +128,7 @@ fn a_decision_is_that_of_the_reference() {
     });
     // The reserves may be out of reach.
     assert_tells(Rule::FalseOverLimit, [21, 20], |cost| {
-        Story::log().check(1, 1, cost, retry(Some(899), said(OverLimit, 19, 899)))
+        Story::log().check(1, 1, cost, retry(Some(1), said(OverLimit, 19, 899)))
     });
 }
 
