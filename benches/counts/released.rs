@@ -1,6 +1,6 @@
 //! Builds this benchmark as the last release had it.
 
-use crate::support::tools::{root, unpack_release};
+use crate::support::tools::{last_release, root, unpack_commit};
 use anyhow::{Context as _, ensure};
 use serde_json::Value;
 use std::path::PathBuf;
@@ -15,7 +15,7 @@ pub fn build() -> anyhow::Result<PathBuf> {
         std::fs::remove_dir_all(&source)?;
     }
     std::fs::create_dir_all(&source)?;
-    unpack_release(".", &source);
+    unpack_commit(&last_release(), ".", &source);
     let output = Command::new(env!("CARGO"))
         .args([
             "bench",

@@ -18,7 +18,7 @@ pub mod history;
 mod rules;
 mod story;
 
-pub use allowances::Circumstance;
+pub use allowances::{AGREE_WITHIN, Circumstance};
 pub use bucket::{Kind, resized, size_of};
 pub use rules::Rule;
 

@@ -13,7 +13,7 @@ use super::spec::{BucketSpec, Specs};
 use crate::bugs::{Bug, planted};
 use crate::limiter::Core;
 use crate::limiter::demand::RequestState;
-use crate::pool::{Applied, Keeping, LeaseRecord, Op};
+use crate::pool::{Applied, Keeping, Op};
 use crate::quota::amount::{DRIFT_PPM, Micros, Tokens};
 use crate::quota::bucket::{BucketId, Hold, Incarnation};
 use crate::raft::{Log, ProposeError};
@@ -189,7 +189,7 @@ fn store_calls(
             Holding::Permits(permits) => Keep::Permits { allowance: spec.permits?, permits },
         };
         let (initial, seq) = (spec.initial, tracked.borrower.next_seq());
-        let held_in = pool.record(bucket, region.id()?).and_then(LeaseRecord::stays_in);
+        let held_in = pool.record_incarnation(bucket, region.id()?);
         Some((
             Prepare { bucket, shape, initial, seq, keep },
             Preparing { bucket, plan, spec, keeping, held_in },

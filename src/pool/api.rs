@@ -13,7 +13,7 @@ use super::record::LeaseRecord;
 use super::resets::Reset;
 use super::trail::Trail;
 use crate::quota::amount::Micros;
-use crate::quota::bucket::{BucketId, InitialLevel};
+use crate::quota::bucket::{BucketId, Incarnation, InitialLevel};
 use crate::quota::counted::CountKind;
 use crate::quota::policy::{Division, RegionName, Share};
 
@@ -48,6 +48,12 @@ impl Pool {
     #[must_use]
     pub fn record(&self, bucket: BucketId, region: RegionId) -> Option<&LeaseRecord> {
         self.ledgers.buckets.get(&bucket)?.record(region)
+    }
+
+    /// The incarnation in which the region's [record](Self::record) stays, if it has such a record.
+    #[must_use]
+    pub fn record_incarnation(&self, bucket: BucketId, region: RegionId) -> Option<Incarnation> {
+        self.record(bucket, region)?.stays_in()
     }
 
     /// The details of a bucket's newest reset, if that is a correction.

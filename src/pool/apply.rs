@@ -81,9 +81,15 @@ impl Pool {
             Op::AddWitness(add) => applied.policies = Some(self.add_witness(add)),
             Op::RenewLiveness(renewal) => self.renew_liveness(renewal),
             Op::RequestTokens(request, terms) => self.request_rate(request, **terms, applied),
-            Op::RequestRate(request) => self.request_unnamed(request, (Keeping::default(), None), applied),
-            Op::RequestKept(request, keeping) => self.request_unnamed(request, (**keeping, None), applied),
-            Op::RequestTurn(request, turn) => self.request_unnamed(request, (turn.0, Some(turn.1)), applied),
+            Op::RequestRate(request) => {
+                self.request_without_incarnation(request, (Keeping::default(), None), applied)
+            }
+            Op::RequestKept(request, keeping) => {
+                self.request_without_incarnation(request, (**keeping, None), applied)
+            }
+            Op::RequestTurn(request, turn) => {
+                self.request_without_incarnation(request, (turn.0, Some(turn.1)), applied)
+            }
             Op::RequestSlots(request) => self.request_slots(request, applied),
             Op::AckKept(ack) => self.ack_kept(ack),
             Op::OpenWindow(open) => self.open_short_window(open),

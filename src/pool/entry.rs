@@ -278,7 +278,7 @@ pub struct RateTerms {
     /// covers the returned tokens on their way, and one of a later incarnation does not.
     pub held_in: Option<Incarnation>,
     pub keeping: Keeping,
-    /// Without one, the region gives its turn up.
+    /// A request without a booking gives the region's turn up.
     pub booking: Option<Booking>,
 }
 

@@ -247,7 +247,7 @@ pub(super) struct Sender {
     pub(super) is_active: bool,
     /// Its first epoch with its store's current data.
     pub(super) since: u64,
-    /// Its record is of another incarnation than the one that it knew when it prepared the request.
+    /// It prepared the request in another incarnation than the one that its record has now.
     pub(super) speaks_of_ended_lease: bool,
     /// It has yet to take a correction, whose target includes the tokens that it returns or has not read.
     pub(super) is_corrected: bool,

@@ -11,8 +11,8 @@
 //!   random `election_timeout_min..max` after that. The pre-vote, the vote and the new term's first entry
 //!   take one round trip each.
 //!
-//! We set interval = 2R, min = 2.5R and max = 5R. The leader lease lasts 5R, and heartbeats
-//! need 3R, or 3.2R with 20% jitter.
+//! We set interval = 2R, min = 2.5R and max = 5R. The leader lease lasts 5R, and heartbeats need 3R, or 3.2R
+//! with 20% jitter.
 //!
 //! A follower campaigns 7.5R to 10R after the last heartbeat, and serves as leader 3R later. Failover thus
 //! takes at most 13R, or 3.25 s at R = 250 ms. Simultaneous candidates do not split the vote: see

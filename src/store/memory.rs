@@ -186,9 +186,12 @@ impl MemoryStore {
         let buckets = charged.iter().map(|(id, ..)| id).chain(charged_counts.iter().map(|(id, ..)| id));
         let mut shards = self.lock(buckets.clone().map(shard_of).collect());
         let when = Moment::at(self.now());
-        // Only now: a count that is taken out leaves an empty one, which would pass for expired.
+        // The sweep must come first. The charges below take their counts out of the shard, and a later sweep
+        // would remove the empty counts that stand in for them.
         for id in buckets {
-            find_locked(&mut shards, id).into_iter().for_each(|shard| shard.sweep(when.now));
+            if let Some(shard) = find_locked(&mut shards, id) {
+                shard.sweep(when.now);
+            }
         }
         let lacks_space = |(id, ..): &ChargedCount| {
             find_locked(&mut shards, id).is_some_and(|shard| !shard.has_space_for(id))

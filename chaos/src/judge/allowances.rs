@@ -10,7 +10,8 @@ use quorate::quota::policy::{OnPartition, OnStoreFailure, SHORT_WINDOW_MAX, Shar
 use quorate::quota::verdict::Reason;
 
 /// "Five seconds after the last call, every region has the `remaining` and `used` that a single counter would
-/// have." A fault explains nothing this long after its end.
+/// have." That is the time for two reports in a row, with their round trips. A fault explains nothing this
+/// long after its end.
 pub const AGREE_WITHIN: Micros = Micros::seconds(5);
 /// "A policy has just changed: waiting a minute." That needs every region.
 const CHANGE_TAKES: Micros = Micros::seconds(60);

@@ -36,15 +36,14 @@ pub async fn run(seed: u64, options: Options) -> anyhow::Result<(Arc<World>, His
     let written = policies::random(&rng, POLICIES);
     let cluster =
         Cluster::start(&rng, written.iter().map(|written| written.policy.clone()).collect(), options).await?;
-    // Each has a stream of its own, so that a change of one answer leaves the others alone.
-    let own_rng = || SimRng::new(rng.int(0, i64::MAX).unsigned_abs());
-    let tenants = Vec::from_iter((0..TENANTS).map(|number| Tenant::new(&cluster, own_rng(), number)));
+    // Each task has a random stream of its own, so that a change of one answer leaves the others alone.
+    let tenants = Vec::from_iter((0..TENANTS).map(|number| Tenant::new(&cluster, rng.fork(), number)));
     join_all((0..TENANTS).map(|tenant| cluster.register(tenant))).await;
     sleep(Micros::seconds(1)).await;
     futures::join!(
         join_all(tenants.into_iter().map(Tenant::play)),
-        trouble::inject_faults(&cluster, own_rng(), seed % 2 == 1),
-        trouble::change_policies(&cluster, own_rng(), written),
+        trouble::inject_faults(&cluster, rng.fork(), seed % 2 == 1),
+        trouble::change_policies(&cluster, rng.fork(), written),
     );
     sleep(Micros::seconds(6)).await;
     Ok(cluster.finish(TENANTS))

@@ -16,6 +16,12 @@ impl SimRng {
         Self(Arc::new(Mutex::new(ChaCha8Rng::seed_from_u64(seed))))
     }
 
+    /// A separate stream, seeded by one draw from this one.
+    #[must_use]
+    pub fn fork(&self) -> Self {
+        Self::new(self.int(0, i64::MAX).unsigned_abs())
+    }
+
     /// A number in `lo..=hi`.
     #[must_use]
     pub fn int(&self, lo: i64, hi: i64) -> i64 {

@@ -15,7 +15,7 @@ use crate::pool::legacy::timed;
 use crate::pool::members::MemberPhase;
 use crate::pool::policies::slot::PolicySlot;
 use crate::quota::amount::Micros;
-use crate::quota::bucket::{BucketId, Incarnation};
+use crate::quota::bucket::BucketId;
 use crate::quota::calendar::Window;
 use crate::quota::lease_times::LEASE_MAX;
 
@@ -40,14 +40,15 @@ impl Pool {
         }
     }
 
-    /// Below feature level 8 a lease request names no incarnation, and passes for one of its record's.
-    pub(super) fn request_unnamed(
+    /// Below feature level 8 a lease request names no incarnation, so the pool assumes that of its record.
+    pub(super) fn request_without_incarnation(
         &mut self,
         op: &RateRequest,
         (keeping, booking): (Keeping, Option<Booking>),
         applied: &mut Applied,
     ) {
-        self.request_rate(op, RateTerms { held_in: self.held_in(&op.request), keeping, booking }, applied);
+        let held_in = self.record_incarnation(op.request.bucket, op.request.region);
+        self.request_rate(op, RateTerms { held_in, keeping, booking }, applied);
     }
 
     /// Answers a live region. One may return its lease even if the policy no longer leases anything.
@@ -67,15 +68,11 @@ impl Pool {
             return;
         }
         let speaks_of_ended_lease =
-            terms.held_in != self.held_in(&op.request) && !planted(Bug::ReturnOutlivesLease);
+            terms.held_in != self.record_incarnation(bucket, region) && !planted(Bug::ReturnOutlivesLease);
         let sender = Sender { speaks_of_ended_lease, ..self.sender(&op.request, since) };
         self.answer_with(&op.request, None, applied, |capacity, ledger| {
             rate::answer(capacity, ledger, (op, terms.keeping, terms.booking), (sender, incarnation))
         });
-    }
-
-    fn held_in(&self, request: &LeaseRequest) -> Option<Incarnation> {
-        self.record(request.bucket, request.region)?.stays_in()
     }
 
     /// Answers a live region.

@@ -76,7 +76,7 @@ pub(crate) fn renewal(region: RegionId, nonce: u64) -> Op {
 
 pub(crate) fn rate_ops(pool: &Pool, request: LeaseRequest) -> Vec<Op> {
     let request = LeaseRequest { seen: Stamp { term: 1, raft_time: pool.raft_time() }, ..request };
-    let held_in = pool.record(request.bucket, request.region).and_then(LeaseRecord::stays_in);
+    let held_in = pool.record_incarnation(request.bucket, request.region);
     let (request, terms) =
         (RateRequest { request, ..RateRequest::default() }, RateTerms { held_in, ..RateTerms::default() });
     vec![Op::of_rate_request(request, terms, pool.cluster().feature_level())]

@@ -169,8 +169,8 @@ impl From<VoteRequest<TypeConfig>> for VoteCall {
 }
 
 impl VoteCall {
-    /// The call does not say which leader has asked, so a voter takes it for the one that it `follows`. At
-    /// worst a late call causes an election: nothing here reads by the leader's lease.
+    /// The call does not say which leader is handing over, so the voter assumes the one that it `follows`. At
+    /// worst a late call causes an election, which is safe because no read relies on the leader's lease.
     pub fn for_voter(self, follows: Vote) -> VoteRequest<TypeConfig> {
         let Self { vote, last_log_id, leadership_transfer } = self;
         VoteRequest { vote, last_log_id, leadership_transfer_from: leadership_transfer.then_some(follows) }

@@ -74,12 +74,16 @@ async fn scripts_match_their_rust_twins_on_sliding_limits() {
     run_traces(TRACES / 3, |trace| trace.of_sliding_limits()).await.assert_sufficient_for_slots();
 }
 
+/// This many, unless `QUORATE_SEEDS` gives another number.
+fn seeds(count: u64) -> std::ops::Range<u64> {
+    0..std::env::var("QUORATE_SEEDS").ok().and_then(|n| n.parse().ok()).unwrap_or(count)
+}
+
 async fn run_traces(traces: u64, adapt: impl Fn(Trace<'_>) -> Trace<'_>) -> Coverage {
     let (_server, client) = Server::start().await;
     let scripts = Scripts::with_clock(TEST_CLOCK);
     let mut coverage = Coverage::default();
-    let traces = std::env::var("QUORATE_SEEDS").ok().and_then(|n| n.parse().ok()).unwrap_or(traces);
-    for seed in 0..traces {
+    for seed in seeds(traces) {
         let mut trace = adapt(Trace::begin(&client, &scripts, seed).await);
         println!("seed {seed}");
         trace.coverage = coverage;

@@ -5,7 +5,7 @@ use crate::customers::fixture::{spend, usage};
 use crate::support::cluster::Plan;
 use crate::support::daemon::{Daemon, Settings};
 use crate::support::redis::Redis;
-use crate::support::tools::{file, root, run, tool, unpack_commit, unpack_release};
+use crate::support::tools::{file, last_release, root, run, tool, unpack_commit};
 use std::fs;
 use std::path::Path;
 use std::process::Command;
@@ -27,12 +27,12 @@ const RELEASE_0_4_0: &str = "c62d25de";
 
 #[tokio::test]
 async fn the_released_python_client_charges_settles_and_holds() {
-    is_billed(python(released_clients().path(), "caller")).await;
+    is_billed(python(clients_of(&last_release()).path(), "caller")).await;
 }
 
 #[tokio::test]
 async fn the_released_typescript_client_charges_settles_and_holds() {
-    let folder = released_clients();
+    let folder = clients_of(&last_release());
     is_billed(typescript(folder.path(), folder.path(), "caller")).await;
 }
 
@@ -117,12 +117,6 @@ async fn serves(mut service: Command) {
 fn clients_of(commit: &str) -> TempDir {
     let folder = tempfile::tempdir().unwrap();
     unpack_commit(commit, "clients", folder.path());
-    folder
-}
-
-fn released_clients() -> TempDir {
-    let folder = tempfile::tempdir().unwrap();
-    unpack_release("clients", folder.path());
     folder
 }
 

@@ -36,13 +36,13 @@ pub fn try_to_run(command: &mut Command) -> (bool, String) {
     (output.status.success(), said)
 }
 
-/// Copies a `path` of the last release, whose commit `tests/run` names, from the Git history into `folder`.
-pub fn unpack_release(path: &str, folder: &Path) {
+/// The commit of the last release, which `tests/run` names.
+pub fn last_release() -> String {
     let script = file("tests/run");
-    let commit = script.lines().find_map(|line| line.strip_prefix("RELEASE=")).expect("the last release");
-    unpack_commit(commit, path, folder);
+    script.lines().find_map(|line| line.strip_prefix("RELEASE=")).expect("the last release").into()
 }
 
+/// Copies a `path` of a `commit` from the Git history into `folder`.
 pub fn unpack_commit(commit: &str, path: &str, folder: &Path) {
     let archive = tempfile::NamedTempFile::new().expect("a file");
     run(Command::new("git").args(["archive", "--output"]).arg(archive.path()).args([commit, path]));

@@ -55,8 +55,7 @@ impl Cluster {
         let names = Vec::from_iter((0..founders).map(|number| format!("r{number}").into()));
         let replay = Setup::replay(rng, policies[0].clone());
         let setup = Setup { names, founders, delay, policies, wall_start: Some(wall_start), ..replay };
-        let own_rng = SimRng::new(rng.int(0, i64::MAX).unsigned_abs());
-        let world = World::with_setup(own_rng, &setup, options)?;
+        let world = World::with_setup(rng.fork(), &setup, options)?;
         let members = Vec::from_iter(
             world.regions.iter().map(|region| (region.route.watch_starts(), RefCell::default())),
         );

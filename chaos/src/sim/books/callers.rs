@@ -1,7 +1,8 @@
 //! What callers do in a history. The counter follows each answer that it finds lawful.
 
-use super::history::{AGREE_WITHIN, Checked, Estimate, History};
+use super::history::{Checked, Estimate, History};
 use super::shape::{CUSTOMER, Kind, NAME};
+use crate::judge::AGREE_WITHIN;
 use crate::sim::machine::sleep;
 use quorate::quota::amount::{Micros, Tokens};
 use quorate::quota::verdict::LimitVerdict;

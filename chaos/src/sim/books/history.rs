@@ -2,6 +2,7 @@
 
 use super::counter::Counter;
 use super::shape::{CUSTOMER, Kind, NAME, Shape, Sharing};
+use crate::judge::AGREE_WITHIN;
 use crate::sim::customers::operator::set_surely;
 use crate::sim::machine::sleep;
 use crate::sim::rng::SimRng;
@@ -16,8 +17,6 @@ use quorate::quota::policy::Mode;
 
 /// The cluster forms in this time.
 const START: Micros = Micros::seconds(4);
-/// The numbers agree this long after the last call: two reports in a row, with their round trips.
-pub const AGREE_WITHIN: Micros = Micros::seconds(5);
 /// No step begins this soon before its window ends.
 pub const STEP_MAX: Micros = Micros::seconds(20);
 /// After this long, a region has forgotten an idle bucket.

@@ -1,7 +1,8 @@
 //! What the operator and the back office do in a history.
 
-use super::history::{AGREE_WITHIN, Checked, History};
+use super::history::{Checked, History};
 use super::shape::{CUSTOMER, GRAIN, NAME, Sharing, random_size};
+use crate::judge::AGREE_WITHIN;
 use crate::sim::customers::operator::set_surely;
 use crate::sim::faults::inject::propose_in_background;
 use crate::sim::machine::sleep;

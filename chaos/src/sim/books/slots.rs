@@ -1,6 +1,7 @@
 //! How the counter of a sliding limit gets its charges back.
 
-use super::history::{AGREE_WITHIN, History, STEP_MAX};
+use super::history::{History, STEP_MAX};
+use crate::judge::AGREE_WITHIN;
 use crate::reference::Held;
 use crate::sim::machine::sleep;
 use quorate::quota::amount::{Micros, Tokens};

@@ -460,17 +460,14 @@ impl SmallRaft {
     /// Sometimes delivers a copy of these lease requests much later, to the leader of that time.
     pub(super) fn replay_later(self: &Arc<Self>, ops: &[Op]) {
         let is_lease_request = |op: &Op| {
-            matches!(
-                op,
-                Op::RequestLease(_)
-                    | Op::RequestTokens(..)
-                    | Op::RequestRate(_)
-                    | Op::RequestKept(..)
-                    | Op::RequestSlots(_)
-                    | Op::RequestTurn(..)
-                    | Op::RequestAllotment(_)
-                    | Op::RenewLiveness(_)
-            )
+            op.as_rate_request().is_some()
+                || matches!(
+                    op,
+                    Op::RequestLease(_)
+                        | Op::RequestSlots(_)
+                        | Op::RequestAllotment(_)
+                        | Op::RenewLiveness(_)
+                )
         };
         let only_lease_requests = !ops.is_empty() && ops.iter().all(is_lease_request);
         if !only_lease_requests || !self.rng.percent(self.config.replay_percent) {

@@ -4,7 +4,7 @@
 //! at its own times, and no answer may show that.
 
 use super::trace::Trace;
-use super::{Scripts, Server, TEST_CLOCK};
+use super::{Scripts, Server, TEST_CLOCK, seeds};
 use crate::clock;
 use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::bucket::{
@@ -317,8 +317,7 @@ impl<'a> Crowd<'a> {
 async fn both_stores_give_the_same_answers_while_they_sweep_and_expire() {
     let (_server, client) = Server::start().await;
     let scripts = Scripts::with_clock(&format!("{TEST_CLOCK}{EXPIRY}"));
-    let seeds = std::env::var("QUORATE_SEEDS").ok().and_then(|n| n.parse().ok()).unwrap_or(SEEDS);
-    for seed in 0..seeds {
+    for seed in seeds(SEEDS) {
         let mut crowd = Crowd::begin(&client, &scripts, seed).await;
         println!("seed {seed}");
         for _ in 0..STEPS {
