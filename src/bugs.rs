@@ -4,7 +4,7 @@
 //! [`planted`] is the constant `false` and the compiler removes the hooks.
 //!
 //! Each hook sits where the rule that it breaks is enforced, or in the simulated store or log.
-//! `chaos/README.md` names a seed that catches each bug.
+//! `chaos/tests/bugs.md` names a seed that catches each bug.
 
 macro_rules! bugs {
     ($($(#[$doc:meta])* $bug:ident = $name:literal,)*) => {

@@ -22,6 +22,10 @@ mod idle;
 mod limitador;
 mod outages;
 
+#[allow(unused, reason = "the judge of answers uses more of it")]
+#[path = "../../chaos/src/reference.rs"]
+mod reference;
+
 #[allow(dead_code, reason = "the tests use more of it")]
 #[path = "../../tests/it/support/mod.rs"]
 mod support;

@@ -2,10 +2,12 @@
 //!
 //! `command` loads a [`scenario`] and passes it to `run`, which starts a `testbed` of processes. The
 //! `injector` plays the timeline while a `recording` sends load and collects the history. `verdict` judges
-//! that history and writes the report. `attach` records an existing cluster instead.
+//! that history and writes the report. `attach` records an existing cluster instead, and `answers` lets
+//! tenants play random histories on a testbed.
 
 mod addresses;
 mod admin;
+mod answers;
 mod attach;
 mod clock;
 mod command;

@@ -10,17 +10,22 @@
 //! | `allowances` | the differences from those books that the guarantees allow |
 //! | `rules` | what must be true of an answer |
 //! | `story` | a bucket's history as text |
+//! | `survey` | the findings of many histories, by class |
+//! | [`command`] | prints them |
 
 mod allowances;
 mod books;
 mod bucket;
+pub mod command;
 pub mod history;
 mod rules;
 mod story;
+mod survey;
 
 pub use allowances::{AGREE_WITHIN, Circumstance};
 pub use bucket::{Kind, resized, size_of};
 pub use rules::Rule;
+pub use survey::Survey;
 
 use bucket::Bucket;
 use history::History;
@@ -29,6 +34,7 @@ use std::collections::BTreeSet;
 /// An answer that is not true.
 #[derive(Clone, Debug)]
 pub struct Finding {
+    pub tenant: usize,
     pub rule: Rule,
     pub kind: Kind,
     pub circumstance: Circumstance,
@@ -39,10 +45,31 @@ pub struct Finding {
 /// The first untrue answer of each bucket under each rule.
 #[must_use]
 pub fn findings(history: &History) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    for bucket in buckets(history) {
+        findings.extend(rules::check(&bucket).into_iter().map(|untrue| Finding {
+            tenant: bucket.tenant,
+            rule: untrue.rule,
+            kind: bucket.kind,
+            circumstance: untrue.circumstance,
+            story: story::up_to(&bucket, &untrue),
+        }));
+    }
+    findings
+}
+
+/// All that happened to each of a tenant's buckets, with what is untrue in it.
+#[must_use]
+pub fn story_of(history: &History, tenant: usize) -> String {
+    let own = buckets(history).filter(|bucket| bucket.tenant == tenant);
+    Vec::from_iter(own.map(|bucket| story::whole(&bucket, &rules::check(&bucket)))).join("\n\n")
+}
+
+/// Those that any call has matched.
+fn buckets(history: &History) -> impl Iterator<Item = Bucket<'_>> {
     let asked =
         history.calls.iter().flat_map(|call| call.policies.iter().map(|policy| (call.tenant, *policy)));
-    let of_bucket = |(tenant, policy)| rules::check(&Bucket::new(history, tenant, policy));
-    BTreeSet::from_iter(asked).into_iter().flat_map(of_bucket).collect()
+    BTreeSet::from_iter(asked).into_iter().map(|(tenant, policy)| Bucket::new(history, tenant, policy))
 }
 
 #[cfg(test)]

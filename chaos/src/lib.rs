@@ -11,15 +11,19 @@
 //! | [`oracle`] | defines the history: the callers' requests and the injected faults |
 //! | [`invariants`] | checks a history against the guarantees |
 //! | [`reference`](mod@reference) | the one ideal limiter |
+//! | `play` | plays random histories of tenants on either kind of cluster |
 //! | [`judge`] | holds every answer of a history against that limiter |
 //! | [`report`] | renders a history and its verdicts as one HTML file |
+//! | `rng` | the seeded source of all randomness |
 
 pub mod cluster;
 pub mod invariants;
 pub mod judge;
 pub mod oracle;
+mod play;
 pub mod reference;
 pub mod report;
+mod rng;
 pub mod sim;
 pub mod workload;
 

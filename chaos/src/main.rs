@@ -2,6 +2,7 @@
 
 use clap::{Parser, Subcommand};
 use quorate_chaos::cluster;
+use quorate_chaos::judge::command::JudgeArgs;
 use quorate_chaos::sim::RehearseArgs;
 use quorate_chaos::sim::command::{self, BugsArgs, SimArgs};
 use std::process::ExitCode;
@@ -19,8 +20,9 @@ struct Cli {
 #[derive(Debug, Subcommand)]
 enum Command {
     Rehearse(RehearseArgs),
-    Sim(SimArgs),
+    Sim(Box<SimArgs>),
     Bugs(BugsArgs),
+    Judge(JudgeArgs),
     Cluster(Box<cluster::Args>),
     /// Runs `quorate serve` from the code that this program was built with
     #[command(hide = true)]
@@ -59,6 +61,7 @@ fn main() -> ExitCode {
         Command::Rehearse(args) => args.run(),
         Command::Sim(args) => command::sim(&args),
         Command::Bugs(args) => command::bugs(&args),
+        Command::Judge(args) => args.run(),
         Command::Cluster(args) => cluster::main(&args),
         Command::Serve(args) => cluster::serve(&args),
         Command::Region(args) => quorate::cli::region::run(&args),

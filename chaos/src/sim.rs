@@ -11,7 +11,7 @@
 //! | shared state | `world`, `setup`, `options` |
 //! | observers | `checks`, `outcome`, `violation` |
 //! | cluster | `region`, `replica`, `standby`, `daemon`, `store`, `consensus`, `raft`, `openraft` |
-//! | foundations | `policies`, `profile`, `phase`, `network`, `machine`, `rng`, `lock` |
+//! | foundations | `policies`, `profile`, `phase`, `network`, `machine`, `lock` |
 
 mod answers;
 mod books;
@@ -41,7 +41,6 @@ mod region;
 mod rehearsal;
 mod replay;
 mod replica;
-mod rng;
 mod run;
 mod setup;
 mod sliding;
@@ -51,7 +50,8 @@ mod store;
 mod violation;
 mod world;
 
-pub use answers::Survey;
+use crate::rng;
+
 pub use consensus::LogKind;
 pub use openraft::checker::RaftCounts;
 pub use openraft::proposals::ProposalCounts;

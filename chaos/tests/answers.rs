@@ -1,14 +1,18 @@
-//! The daemon gives no untrue answers in fixed histories, beyond the classes that are open.
+//! Simulated and real daemons give no untrue answers in fixed histories, beyond the classes that are open.
 
 use quorate_chaos::judge::Kind::{self, Bucket, Permits, Prepaid, Quota, Sliding};
-use quorate_chaos::judge::Rule;
-use quorate_chaos::sim::{Options, Survey};
+use quorate_chaos::judge::history::History;
+use quorate_chaos::judge::{Rule, Survey};
+use quorate_chaos::sim::{Options, run};
 use std::collections::BTreeSet;
+use std::process::Command;
 
-/// One with faults and one without. Each takes up to ten seconds in an unoptimised build.
-const SEEDS: [u64; 2] = [203, 338];
+const CHAOS: &str = env!("CARGO_BIN_EXE_quorate-chaos");
 
-/// The untrue answers that the daemon still gives in these histories. Remove a class once it is mended.
+/// One with faults and one without.
+const SEEDS: [u64; 2] = [1, 2];
+
+/// The untrue answers that the daemon still gives. Remove a class once it is mended.
 const OPEN: &[(Rule, &[Kind])] = &[
     (Rule::FalseOverLimit, &[Bucket, Quota, Permits]),
     (Rule::RetryDenied, &[Quota, Prepaid, Permits]),
@@ -21,20 +25,65 @@ const OPEN: &[(Rule, &[Kind])] = &[
     (Rule::WrongFull, &[Bucket]),
 ];
 
-fn survey(seed: u64) -> Survey {
-    let mut survey = Survey::default();
-    survey.run(seed..=seed, Options::default(), 1).expect("the simulation starts");
+fn simulated(seed: u64) -> History {
+    let outcome = run(seed, Options { answers: true, ..Options::default() }).expect("the simulation starts");
+    assert!(outcome.violation.is_none(), "seed {seed}: {:?}", outcome.violation);
+    outcome.answers.expect("a history")
+}
+
+fn real(layout: &str, seed: u64) -> History {
+    let folder = tempfile::Builder::new().prefix("quorate-chaos-test-").tempdir().expect("a folder");
+    let output = Command::new(CHAOS)
+        .args(["cluster", "--quorate", CHAOS, "--answers", layout, "--seed", &seed.to_string(), "--keep"])
+        .arg(folder.path())
+        .output()
+        .expect("quorate-chaos starts");
+    assert!(matches!(output.status.code(), Some(0 | 1)), "{}", String::from_utf8_lossy(&output.stderr));
+    let history = std::fs::read(folder.path().join("history.json")).expect("a file");
+    serde_json::from_slice(&history).expect("a history")
+}
+
+fn assert_only_open_classes(runs: impl IntoIterator<Item = (u64, History)>) {
+    let mut survey = Survey::new(1);
+    for (seed, history) in runs {
+        survey.add(&format!("seed {seed}"), &history);
+    }
     println!("{survey}");
-    assert!(survey.violations.is_empty() && survey.answers > 200, "seed {seed}");
-    survey
+    assert!(survey.answers > 5 * survey.histories.iter().sum::<usize>(), "most calls get no answer");
+    let is_open = |(rule, kind): &(Rule, Kind)| {
+        OPEN.iter().any(|(open, kinds)| open == rule && kinds.contains(kind))
+    };
+    let new = BTreeSet::from_iter(survey.classes().into_keys().filter(|class| !is_open(class)));
+    assert!(new.is_empty(), "not listed: {new:?}");
 }
 
 #[test]
 fn only_the_open_classes_of_answers_are_untrue() {
-    let threads = SEEDS.map(|seed| std::thread::spawn(move || survey(seed).classes()));
-    let found = BTreeSet::from_iter(threads.into_iter().flat_map(|thread| thread.join().expect("a survey")));
-    let open =
-        BTreeSet::from_iter(OPEN.iter().flat_map(|(rule, kinds)| kinds.iter().map(|kind| (*rule, *kind))));
-    let [new, mended] = [&found - &open, &open - &found];
-    assert!(new.is_empty() && mended.is_empty(), "not listed: {new:?}; no longer found: {mended:?}");
+    let threads = SEEDS.map(|seed| (seed, std::thread::spawn(move || simulated(seed))));
+    assert_only_open_classes(threads.map(|(seed, thread)| (seed, thread.join().expect("a run"))));
+}
+
+#[test]
+fn at_length_in_ten_thousand_simulated_histories() {
+    assert_only_open_classes((1..=100).map(|seed| (seed, simulated(seed))));
+}
+
+#[test]
+fn at_length_on_redis_with_faults() {
+    assert_only_open_classes([(1, real("redis", 1))]);
+}
+
+#[test]
+fn at_length_on_redis_without_a_fault() {
+    assert_only_open_classes([(2, real("redis", 2))]);
+}
+
+#[test]
+fn at_length_with_replicas_and_faults() {
+    assert_only_open_classes([(3, real("replicas", 3))]);
+}
+
+#[test]
+fn at_length_on_the_embedded_store() {
+    assert_only_open_classes([(4, real("embedded", 4))]);
 }

@@ -244,17 +244,16 @@ fn every_tenth_seed_runs_on_openraft_unless_the_options_need_the_small_raft() {
     }
 }
 
-/// Reads the bugs and their seeds from the README's table.
+/// Reads the bugs and their seeds from the table.
 fn table() -> Vec<(Bug, u64)> {
-    let readme = include_str!("../README.md");
-    let rows = readme.lines().filter_map(|line| {
+    let rows = include_str!("bugs.md").lines().filter_map(|line| {
         let mut cells = line.strip_prefix("| `")?.split('|').map(|cell| cell.trim().trim_matches('`'));
         Some((cells.next()?.parse::<Bug>().ok()?, cells.next()?.parse::<u64>().ok()?))
     });
     rows.collect()
 }
 
-/// Tries the README's seed, which saves the search for as long as its history stays the same.
+/// Tries the table's seed, which saves the search for as long as its history stays the same.
 fn is_caught(bug: Bug, last_seed: u64) -> bool {
     let known = table().into_iter().filter(|(named, _)| *named == bug).map(|(_, seed)| seed..=seed);
     let search = |seeds| first_catching_seed(bug, seeds, cores()).expect("the simulations run");
@@ -283,9 +282,9 @@ fn the_checks_of_leases_quotas_permits_and_usage_can_fail() {
 }
 
 #[test]
-fn the_readme_lists_every_bug() {
+fn the_table_lists_every_bug() {
     let named: BTreeSet<Bug> = table().into_iter().map(|(bug, _)| bug).collect();
     let missing: Vec<_> =
         Options::seeded_bugs().iter().filter(|bug| !named.contains(bug)).map(ToString::to_string).collect();
-    assert!(missing.is_empty(), "run `quorate-chaos bugs --write chaos/README.md {}`", missing.join(" "));
+    assert!(missing.is_empty(), "run `quorate-chaos bugs --write chaos/tests/bugs.md {}`", missing.join(" "));
 }

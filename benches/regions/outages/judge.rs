@@ -1,11 +1,13 @@
-//! Compares a policy's answers with one ideal limiter, and with the bound.
+//! Compares a policy's answers with the reference limiter, and with the bound.
 
 use super::callers::{Call, Outcome, Tenant};
 use super::rows::{Limit, Row};
 use super::site::RTT;
 use super::traces::Traffic;
+use crate::reference::Reference;
 use crate::support::meter::{Admitted, Bound};
 use jiff::Timestamp;
+use quorate::quota::amount::{Micros, Rate, Tokens};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
@@ -51,23 +53,19 @@ pub fn admitted_tokens(calls: &[Call]) -> i64 {
 
 /// The calls of one tenant that an ideal limiter admits.
 fn lawful<'a>(limit: Limit, calls: &[&'a Call]) -> Vec<&'a Call> {
-    let capacity = f64::from(limit.capacity());
-    let (mut level, mut last, mut admitted) = (capacity, calls[0].sent, Vec::new());
-    for &call in calls {
-        let refill = match limit {
-            Limit::Rate(rate) => {
-                (call.sent - last).as_secs_f64() * f64::from(rate.amount) / f64::from(rate.per_seconds)
-            }
-            _ if window(limit, call.sent) == window(limit, last) => 0.0,
-            _ => capacity,
-        };
-        (level, last) = (capacity.min(level + refill), call.sent);
-        if level >= f64::from(call.cost) {
-            level -= f64::from(call.cost);
-            admitted.push(call);
-        }
-    }
-    admitted
+    let rate = match limit {
+        Limit::Rate(rate) => Rate::per_second(rate.amount.into()).mul_div(1, rate.per_seconds.into()),
+        _ => Rate::ZERO,
+    };
+    let mut by_window = BTreeMap::new();
+    let is_lawful = |call: &&Call| {
+        let unused = || Reference::new(Tokens::whole(limit.capacity().into()), rate);
+        let ideal = by_window.entry(window(limit, call.sent)).or_insert_with(unused);
+        ideal
+            .advance(Micros::from_duration(call.sent - calls[0].sent))
+            .admit(Tokens::whole(call.cost.into()), None)
+    };
+    calls.iter().copied().filter(is_lawful).collect()
 }
 
 /// The tokens that one tenant has certainly got above its limit and overshoot.

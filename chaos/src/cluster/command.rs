@@ -1,10 +1,12 @@
 //! The `cluster` command, and the hidden commands that run its daemons.
 
+use super::answers::{self, Layout};
 use super::folder::folder_owner;
 use super::options::Options;
 use super::run::run;
 use super::verdict::{self, EXIT_HELD, EXIT_NO_VERDICT};
 use super::{attach, disk, netns, scenario};
+use crate::judge::command::ShowArgs;
 use anyhow::Context as _;
 use quorate::bugs::Bug;
 use std::path::{Path, PathBuf};
@@ -15,8 +17,11 @@ use tokio::signal::unix::{SignalKind, signal};
 #[derive(Clone, Debug, clap::Args)]
 pub struct Args {
     /// The scenario: one of `--list`, or a file
-    #[arg(long, value_name = "NAME|FILE", required_unless_present_any = ["list", "clean", "attach"])]
+    #[arg(long, value_name = "NAME|FILE", required_unless_present_any = ["list", "clean", "attach", "answers"])]
     pub scenario: Option<String>,
+    /// Judge every answer of 250 tenants' random histories instead. Odd seeds have faults.
+    #[arg(long, value_name = "LAYOUT", conflicts_with_all = ["scenario", "attach", "netns", "report"])]
+    pub answers: Option<Layout>,
     /// List the scenarios that come with the program
     #[arg(long)]
     pub list: bool,
@@ -38,11 +43,13 @@ pub struct Args {
     /// Run daemons with a deliberate bug, which must be caught
     #[arg(long, value_name = "BUG")]
     pub plant: Option<Bug>,
-    /// Chooses followers and paces requests
+    /// Chooses followers and paces requests, or draws the histories
     #[arg(long, value_name = "N", default_value_t = 1)]
     pub seed: u64,
     #[command(flatten)]
     pub attached: attach::Attach,
+    #[command(flatten, next_help_heading = "With --answers")]
+    pub show: ShowArgs,
 }
 
 /// A daemon with a deliberate bug, in place of `quorate serve`.
@@ -105,9 +112,19 @@ async fn command(args: &Args) -> anyhow::Result<u8> {
     if args.attached.is_wanted() {
         return attach::run(&args.attached, args.seed, args.report.as_deref()).await;
     }
+    if let Some(layout) = args.answers {
+        let history = answers::run(layout, &options(args)?).await?;
+        return args.show.print([Ok((format!("seed {}", args.seed), history))]);
+    }
     let name = args.scenario.as_deref().context("--scenario names what to run")?;
     let scenario = scenario::load(name)?;
-    let options = Options {
+    let outcome = run(&scenario, &Options { replay: replay(name, args), ..options(args)? }).await?;
+    let kept = outcome.folder.kept();
+    verdict::conclude(&outcome.history, &scenario.expect, args.report.as_deref(), &scenario.name, kept)
+}
+
+fn options(args: &Args) -> anyhow::Result<Options> {
+    Ok(Options {
         binary: if args.plant.is_some() {
             std::env::current_exe()?
         } else {
@@ -117,12 +134,8 @@ async fn command(args: &Args) -> anyhow::Result<u8> {
         folder: args.keep.clone(),
         namespaces: args.netns,
         seed: args.seed,
-        replay: replay(name, args),
-        quiet: false,
-    };
-    let outcome = run(&scenario, &options).await?;
-    let kept = outcome.folder.kept();
-    verdict::conclude(&outcome.history, &scenario.expect, args.report.as_deref(), &scenario.name, kept)
+        ..Options::default()
+    })
 }
 
 /// Waits for SIGINT or SIGTERM.

@@ -39,8 +39,8 @@ pub struct Settings {
     pub admin: SocketAddr,
     /// Each region's name, and the peer URL at which this daemon reaches it.
     pub regions: Vec<(String, String)>,
-    /// The proxy in front of the region's Redis.
-    pub redis: SocketAddr,
+    /// The proxy in front of the region's Redis. `None` for the embedded store.
+    pub redis: Option<SocketAddr>,
     pub redis_timeout: Duration,
     pub rtt_max: Duration,
     /// The text of `policies.yaml`.
@@ -134,7 +134,12 @@ impl Settings {
         let _ = writeln!(yaml, "listen:\n  http: {}\n  grpc: {}", self.http.address, self.grpc);
         let _ = writeln!(yaml, "  peer: {}\n  admin: {}", self.peer, self.admin);
         let timeout = self.redis_timeout.as_micros();
-        let _ = writeln!(yaml, "store:\n  redis:\n    url: redis://{}\n    timeout: {timeout}us", self.redis);
+        let _ = match self.redis {
+            Some(redis) => {
+                writeln!(yaml, "store:\n  redis:\n    url: redis://{redis}\n    timeout: {timeout}us")
+            }
+            None => writeln!(yaml, "store:\n  embedded: {{}}"),
+        };
         let _ = writeln!(yaml, "data_dir: {}", self.data_dir.display());
         let _ =
             writeln!(yaml, "cluster:\n  name: chaos\n  rtt_max: {}us\n  regions:", self.rtt_max.as_micros());

@@ -14,6 +14,8 @@ pub struct Options {
     pub folder: Option<PathBuf>,
     /// Use network namespaces.
     pub namespaces: bool,
+    /// Keep the buckets in the daemons, without Redis.
+    pub is_embedded: bool,
     /// Chooses followers and paces requests.
     pub seed: u64,
     /// The command line that repeats the run.

@@ -39,7 +39,7 @@ pub async fn run(scenario: &Scenario, options: &Options) -> anyhow::Result<Finis
 }
 
 /// A new cluster takes customers only once it has agreed on the time.
-async fn register(testbed: &Testbed, scenario: &Scenario) -> anyhow::Result<()> {
+pub async fn register(testbed: &Testbed, scenario: &Scenario) -> anyhow::Result<()> {
     let deadline = Instant::now() + REGISTER_WITHIN;
     loop {
         match testbed.admin.register(scenario.topology.founders, &scenario.customers).await {

@@ -114,7 +114,9 @@ impl Testbed {
     pub async fn start_site(&self, number: usize) -> anyhow::Result<()> {
         let site = self.site(number)?;
         let mut stores = site.stores.lock().await;
-        stores.main.start().await?;
+        if site.daemon.lock().await.settings.redis.is_some() {
+            stores.main.start().await?;
+        }
         if let Some(replica) = &mut stores.replica {
             replica.start().await?;
         }
@@ -332,7 +334,7 @@ impl SiteBuilder<'_> {
             grpc: addresses.grpc,
             peer: addresses.peer,
             admin: addresses.admin,
-            redis,
+            redis: (!self.options.is_embedded).then_some(redis),
             redis_timeout: topology.redis.timeout,
             rtt_max: rtt_max(topology),
             policies: print::policies(&self.scenario.policies),

@@ -172,6 +172,20 @@ impl Books<'_> {
             }
     }
 
+    /// `remaining` "can be too high in a replica's first answer about a token bucket".
+    pub fn is_new_to_replica(&self) -> bool {
+        let Call { region, daemon, .. } = *self.call;
+        let knows = self.earlier().any(|call| {
+            (call.region, call.daemon) == (region, daemon) && call.span.to <= self.call.span.from
+        });
+        self.bucket.kind == Kind::Bucket && daemon > 0 && !knows
+    }
+
+    /// A shadow's "count is an estimate for tenants that call several regions at once".
+    pub fn is_shadow_estimated(&self) -> bool {
+        self.bucket.policy.shadow && self.is_used_elsewhere(AGREE_WITHIN)
+    }
+
     /// "In windows of a minute or less, `remaining` may be a tenth too high", and a first retry early.
     pub fn has_short_slide(&self) -> bool {
         self.bucket.kind == Kind::Sliding && !self.is_split && self.bucket.span() <= SHORT_WINDOW_MAX
@@ -251,7 +265,6 @@ impl Books<'_> {
             Limit::TokenBucket(bucket) => {
                 bucket.rate().time_for(bucket.burst()).unwrap_or_default().percent(300)
             }
-
             _ if self.is_split_window() => self.bucket.span().percent(200),
             _ => self.bucket.span().percent(103),
         }

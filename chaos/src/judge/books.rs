@@ -10,6 +10,7 @@ use crate::reference::{Held, Reference};
 use quorate::quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
 use quorate::quota::limit::Limit;
 use quorate::quota::policy::{OnPartition, OnStoreFailure, Share};
+use quorate::quota::verdict::Reason;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Side {
@@ -29,6 +30,8 @@ pub struct Books<'a> {
     pub is_split: bool,
     /// Those of all regions together. A split bucket has none.
     pub reserves: Share,
+    /// They count usage, which also has what did not fit a shadow.
+    is_usage: bool,
 }
 
 enum Event<'a> {
@@ -40,7 +43,7 @@ enum Event<'a> {
 impl<'a> Books<'a> {
     pub fn new(bucket: &'a Bucket<'a>, call: &'a Call) -> Self {
         let is_split = call.said(bucket.number).is_some_and(|said| said.is_split);
-        Self { bucket, call, is_split, reserves: bucket.reserves(call.span.to, is_split) }
+        Self { bucket, call, is_split, reserves: bucket.reserves(call.span.to, is_split), is_usage: false }
     }
 
     /// The bucket without this call.
@@ -68,7 +71,7 @@ impl<'a> Books<'a> {
 
     /// The usage of all regions in the windows that end `after` this time. No correction changes it.
     pub fn used(&self, side: Side, after: Micros) -> Tokens {
-        let all = Self { is_split: false, ..*self };
+        let all = Self { is_split: false, is_usage: true, ..*self };
         let counts = |(call, cost): &(&Call, Tokens)| all.until(call, lean(side, *cost)) > Some(after);
         all.entries(side).filter(counts).map(|(_, cost)| cost).sum()
     }
@@ -78,7 +81,7 @@ impl<'a> Books<'a> {
         let Call { number, span, .. } = *self.call;
         let is_earlier =
             move |other: &&Call| other.number < number || other.number > number && other.span.from < span.to;
-        self.bucket.calls.iter().copied().filter(is_earlier)
+        self.bucket.calls.iter().filter(is_earlier)
     }
 
     /// The size and the rate of what the region counts in.
@@ -118,8 +121,8 @@ impl<'a> Books<'a> {
 
     /// What a call may have added to the tokens in use.
     fn cost_of(&self, call: &Call, side: Side) -> Tokens {
-        let Bucket { history, kind, number, .. } = *self.bucket;
-        let estimate = |call: usize| history.calls[call].asked().unwrap_or(0);
+        let Bucket { kind, number, .. } = *self.bucket;
+        let estimate = |call: usize| self.bucket.call(call).asked().unwrap_or(0);
         let cost = match (call.request, kind) {
             (Request::Report(cost), _) => cost,
             _ if call.answer.is_some() && !call.is_allowed() && !self.is_in_outage(call) => 0,
@@ -132,6 +135,12 @@ impl<'a> Books<'a> {
             (Request::Check(cost), _) => cost,
             (Request::Settle { call, cost }, _) => cost - estimate(call),
         };
+        if !self.is_usage && self.is_shadowed(call) {
+            // A shadow charges a billed quota that has the cost left, even without a lease.
+            let is_billed = self.bucket.policy.keeps_usage.is_some() || kind == Kind::Prepaid;
+            let may_count = is_billed && lean(side, Tokens::whole(cost)) == Lean::Late;
+            return Tokens::whole(if may_count { cost } else { 0 });
+        }
         let not_refunded = call.said(number).map_or(0, |said| said.not_refunded);
         match (cost, kind, side) {
             (0.., ..) => Tokens::whole(cost),
@@ -143,6 +152,16 @@ impl<'a> Books<'a> {
             (_, Kind::Bucket, _) => Tokens::whole(cost),
             _ => Tokens::whole(cost + not_refunded),
         }
+    }
+
+    /// Whether a shadow would have denied the call, or the request that it settles or releases.
+    fn is_shadowed(&self, call: &Call) -> bool {
+        let first = match call.request {
+            Request::Settle { call, .. } | Request::Release { call } => self.bucket.call(call),
+            _ => call,
+        };
+        first.asked().is_some()
+            && first.said(self.bucket.number).is_some_and(|said| said.reason == Reason::Shadow)
     }
 
     fn is_in_outage(&self, call: &Call) -> bool {
@@ -214,9 +233,9 @@ impl<'a> Books<'a> {
 
     /// When a call's cost comes back. A settlement counts in the window of its estimate.
     fn until(&self, call: &Call, lean: Lean) -> Option<Micros> {
-        let Bucket { history, kind, .. } = *self.bucket;
+        let kind = self.bucket.kind;
         let call = match call.request {
-            Request::Settle { call, .. } if kind.has_windows() => &history.calls[call],
+            Request::Settle { call, .. } if kind.has_windows() => self.bucket.call(call),
             _ => call,
         };
         let at = if lean == Lean::Late { self.latest(call) } else { call.span.from };
@@ -257,7 +276,7 @@ impl<'a> Books<'a> {
         let own = match call.request {
             Request::Settle { .. } if self.is_split => None,
             Request::Settle { call, .. } | Request::Release { call } => {
-                self.until(&self.bucket.history.calls[call], lean(side, -cost))
+                self.until(self.bucket.call(call), lean(side, -cost))
             }
             _ => None,
         };

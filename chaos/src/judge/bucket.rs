@@ -33,7 +33,8 @@ pub struct Bucket<'a> {
     /// Its first version. Later ones differ in their size, mode and reserve.
     pub policy: &'a Policy,
     pub kind: Kind,
-    pub calls: Vec<&'a Call>,
+    /// With their costs under this policy.
+    pub calls: Vec<Call>,
     pub actions: Vec<&'a Action>,
 }
 
@@ -89,8 +90,13 @@ impl<'a> Bucket<'a> {
         };
         let is_own = |call: &&Call| call.tenant == tenant && call.policies.contains(&number);
         let (calls, actions) = (history.calls.iter().filter(is_own), history.actions.iter().filter(concerns));
-        let (calls, actions) = (calls.collect(), actions.collect());
+        let (calls, actions) = (calls.map(|call| call.under(policy)).collect(), actions.collect());
         Self { history, tenant, number, policy, kind: Kind::of(policy), calls, actions }
+    }
+
+    /// The call with this number, which must be one of its own.
+    pub fn call(&self, number: usize) -> &Call {
+        &self.calls[self.calls.partition_point(|call| call.number < number)]
     }
 
     /// Those that have begun by this time.

@@ -12,6 +12,9 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct History {
     pub regions: Vec<RegionName>,
+    /// How many each region has beside its member.
+    pub replicas: usize,
+    pub tenants: usize,
     /// The longest between two regions.
     pub round_trip: Micros,
     /// The Unix time at which the run began.
@@ -38,9 +41,13 @@ pub struct Call {
     pub span: Span,
     pub tenant: usize,
     pub region: usize,
+    /// 0 is the region's member, and its replicas follow.
+    pub daemon: usize,
     /// Those that it matches.
     pub policies: Vec<usize>,
     pub request: Request,
+    /// If the request's cost has a name: what it costs under the policies that name none.
+    pub plain_cost: Option<i64>,
     /// `None` if the outcome is unknown.
     pub answer: Option<Answer>,
 }
@@ -137,6 +144,25 @@ pub struct Bill {
     pub used: i64,
 }
 
+impl History {
+    /// Whether every number in it stands for something, as the judge assumes.
+    #[must_use]
+    pub fn is_whole(&self) -> bool {
+        let is_whole = |(number, call): (usize, &Call)| {
+            let first = match call.request {
+                Request::Settle { call, .. } | Request::Release { call } => call,
+                _ => number,
+            };
+            call.number == number
+                && call.region < self.regions.len()
+                && call.policies.iter().all(|policy| *policy < self.policies.len())
+                && first <= number
+                && (self.calls[first].tenant, &self.calls[first].policies) == (call.tenant, &call.policies)
+        };
+        self.calls.iter().enumerate().all(is_whole)
+    }
+}
+
 impl Span {
     #[must_use]
     pub fn overlaps(self, other: Self) -> bool {
@@ -148,6 +174,19 @@ impl Call {
     #[must_use]
     pub fn said(&self, policy: usize) -> Option<&Said> {
         self.answer.as_ref()?.limits.iter().find(|said| said.policy == policy)
+    }
+
+    /// With the cost that it has under this policy.
+    #[must_use]
+    pub fn under(&self, policy: &Policy) -> Self {
+        let request = match (self.request, self.plain_cost.filter(|_| policy.cost.is_none())) {
+            (Request::Check(_), Some(cost)) => Request::Check(cost),
+            (Request::Acquire(_), Some(cost)) => Request::Acquire(cost),
+            (Request::Report(_), Some(cost)) => Request::Report(cost),
+            (Request::Settle { call, .. }, Some(cost)) => Request::Settle { call, cost },
+            (request, _) => request,
+        };
+        Self { request, ..self.clone() }
     }
 
     /// The cost that must fit, if it asks for a decision.
@@ -169,7 +208,13 @@ impl Call {
         self.answer.as_ref().is_some_and(|answer| answer.allowed)
     }
 
-    /// The `Retry-After` of a denial: that of the limit which takes longest.
+    /// A denial's `Retry-After`, which has whole seconds.
+    #[must_use]
+    pub fn retry_header(&self) -> Option<Micros> {
+        self.retry_after().map(|retry| Micros::seconds(retry.ceil_seconds()))
+    }
+
+    /// The `retry_after_ms` of the limit that denies for the longest time.
     #[must_use]
     pub fn retry_after(&self) -> Option<Micros> {
         let denials = self.answer.as_ref()?.limits.iter().filter(|said| !said.allowed);

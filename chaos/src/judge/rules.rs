@@ -1,10 +1,10 @@
 //! What must be true of an answer.
 
-use super::allowances::AGREE_WITHIN;
+use super::allowances::{AGREE_WITHIN, Circumstance};
 use super::books::{Books, Side};
 use super::bucket::{Bucket, Kind, Lean};
 use super::history::{Bill, Call, Request, Said, Span};
-use super::{Finding, story};
+use super::story;
 use crate::reference::Reference;
 use quorate::quota::amount::{Micros, Tokens};
 use quorate::quota::verdict::Reason;
@@ -22,12 +22,14 @@ const ONE: Tokens = Tokens::whole(1);
 pub enum Rule {
     /// The reference denies what was admitted.
     AdmittedOverLimit,
-    /// The reference admits what got `over_limit`.
+    /// The reference admits what got `over_limit`, or `shadow` without a fault.
     FalseOverLimit,
     /// No fault, loss or short wait explains `no_lease`, `withheld` or `store_unavailable`.
     UnexplainedDenial,
     /// The region blames a fault, although it knows the tenant to be over its limit.
     HiddenOverLimit,
+    /// A shadow has denied a request.
+    ShadowDenied,
     /// A lone caller has obeyed `Retry-After`, and is denied again.
     RetryDenied,
     /// The cost cannot fit by then.
@@ -44,6 +46,14 @@ pub enum Rule {
     WrongFull,
     WrongUsed,
     WrongBill,
+}
+
+/// An answer that breaks a rule.
+pub struct Untrue {
+    pub call: Call,
+    pub rule: Rule,
+    pub circumstance: Circumstance,
+    pub truth: String,
 }
 
 /// A broken rule, with what would be true.
@@ -63,12 +73,16 @@ struct Case<'a> {
 }
 
 /// The first breach of each rule.
-pub fn check(bucket: &Bucket<'_>) -> Vec<Finding> {
-    let mut findings = Vec::<Finding>::new();
+pub fn check(bucket: &Bucket<'_>) -> Vec<Untrue> {
+    let mut findings = Vec::<Untrue>::new();
     let mut note = |books: &Books<'_>, (rule, truth): (Rule, String)| {
         if findings.iter().all(|known| known.rule != rule) {
-            let (circumstance, story) = (books.circumstance(), story::of(books, &truth));
-            findings.push(Finding { rule, kind: bucket.kind, circumstance, story });
+            findings.push(Untrue {
+                call: books.call.clone(),
+                rule,
+                circumstance: books.circumstance(),
+                truth,
+            });
         }
     };
     for call in &bucket.calls {
@@ -79,8 +93,17 @@ pub fn check(bucket: &Bucket<'_>) -> Vec<Finding> {
     let is_own = |bill: &&Bill| (bill.tenant, bill.policy) == (bucket.tenant, bucket.number);
     for &Bill { at, tenant, used, .. } in bucket.history.bills.iter().filter(is_own) {
         let (span, request) = (Span { from: at, to: at }, Request::Check(0));
-        let call =
-            Call { number: usize::MAX, span, tenant, region: 0, policies: Vec::new(), request, answer: None };
+        let call = Call {
+            number: usize::MAX,
+            span,
+            tenant,
+            region: 0,
+            daemon: 0,
+            policies: Vec::new(),
+            request,
+            plain_cost: None,
+            answer: None,
+        };
         let books = Books::new(bucket, &call);
         usage(&books, used, Micros(i64::MIN))
             .into_iter()
@@ -118,7 +141,9 @@ impl<'a> Case<'a> {
     }
 
     fn breaches(&self) -> Vec<Breach> {
-        let mut breaches = vec![self.retry_passes(), self.agrees_with_denial()];
+        let is_denied_by_shadow = self.books.bucket.policy.shadow && !self.said.allowed;
+        let shadow = breach(is_denied_by_shadow, Rule::ShadowDenied, || "a shadow never denies".into());
+        let mut breaches = vec![shadow, self.retry_passes(), self.agrees_with_denial()];
         if self.said.reason == Reason::StoreUnavailable {
             breaches.push(breach(!self.is_disturbed, Rule::UnexplainedDenial, || "the store is well".into()));
         } else if !self.books.is_in_transition() {
@@ -152,11 +177,19 @@ impl<'a> Case<'a> {
         if self.said.reason == Reason::OverLimit {
             return breach(is_lawful(Tokens::ZERO), Rule::FalseOverLimit, fits);
         }
+        if self.said.reason == Reason::Shadow {
+            // It stands for any reason of a denial.
+            let is_certain =
+                !(self.is_disturbed || self.books.could_not_wait() || self.books.is_shadow_estimated());
+            return breach(is_certain && is_lawful(self.missing), Rule::FalseOverLimit, fits);
+        }
         let possible = self.possible(if self.said.allowed { Side::MostByBound } else { Side::MostHere });
         let is_over = cost > possible && cost.is_positive();
         let exceeds = || format!("at most {} can pass", possible.floor());
         if self.said.allowed {
-            let is_bound = self.books.call.is_allowed() && !self.books.may_be_alone();
+            let is_bound = self.books.call.is_allowed()
+                && !self.books.may_be_alone()
+                && !self.books.is_shadow_estimated();
             return breach(is_over && is_bound, Rule::AdmittedOverLimit, exceeds);
         }
         let is_explained = self.is_disturbed
@@ -209,7 +242,10 @@ impl<'a> Case<'a> {
         let is_second = earlier.next_back().is_some_and(|before| repeats(denial, before));
         let could_not_know =
             then.is_used_elsewhere(history.lease_time()) || books.has_short_slide() && !is_second;
+        let has_turned = bucket.window_end(since.from, Lean::Early, since.to) <= since.to + SECOND;
         let is_next_step = match (first.reason, said.reason) {
+            // A new window needs a new lease.
+            (_, Reason::NoLease) if has_turned => books.could_not_wait(),
             // "The region still asks, so a retry finds the lease."
             (Reason::NoLease, Reason::NoLease) if first.retry == denial.retry_after() => false,
             (_, Reason::NoLease) => books.could_not_wait(),
@@ -225,7 +261,7 @@ impl<'a> Case<'a> {
     fn agrees_with_denial(&self) -> Breach {
         let (Books { bucket, call, .. }, read) = (&self.books, self.said);
         let denial = self.books.earlier().next_back().filter(|denial| {
-            let is_beside = denial.region == call.region
+            let is_beside = (denial.region, denial.daemon) == (call.region, call.daemon)
                 && (denial.span.to..denial.span.to + BESIDE).contains(&call.span.to);
             is_beside && call.is_read() && denial.asked().is_some() && !denial.is_allowed()
         })?;
@@ -260,11 +296,15 @@ impl<'a> Case<'a> {
         let Self { books, said, most, .. } = self;
         let (kind, size, remaining) = (books.bucket.kind, most.size, Tokens::whole(said.remaining));
         let has_usage = books.bucket.policy.keeps_usage.is_some();
-        let spent =
-            books.call.asked().filter(|_| books.call.is_allowed()).map(Tokens::whole).unwrap_or_default();
+        let spent = books
+            .call
+            .asked()
+            .filter(|_| books.call.is_allowed() && said.reason == Reason::Ok)
+            .map(Tokens::whole)
+            .unwrap_or_default();
         let unreported = if books.has_short_slide() { size.percent(10) } else { Tokens::ZERO };
         let highest = match books.call.asked() {
-            Some(_) if !books.is_remaining_estimated() => {
+            Some(_) if !books.is_remaining_estimated() && !books.is_new_to_replica() => {
                 (most.left() + unreported - spent).clamp(Tokens::ZERO, size)
             }
             _ => size,
@@ -325,11 +365,15 @@ impl<'a> Case<'a> {
     }
 }
 
-/// Whether a call is the same as a denied one, after its `Retry-After`.
+/// Whether a call is the same as a denied one, after its retry. The time for a lease is a guess, so there only
+/// the whole seconds of `Retry-After` count.
 fn repeats(call: &Call, denial: &Call) -> bool {
+    let mut limits = denial.answer.iter().flat_map(|answer| &answer.limits);
+    let awaits_lease = limits.any(|said| said.reason == Reason::NoLease);
+    let retry = if awaits_lease { denial.retry_header() } else { denial.retry_after() };
     (call.region, call.request, &call.policies) == (denial.region, denial.request, &denial.policies)
         && call.asked().is_some()
-        && denial.retry_after().is_some_and(|retry| denial.span.to + retry <= call.span.from)
+        && retry.is_some_and(|retry| denial.span.to + retry <= call.span.from)
 }
 
 fn time_breach(rule: Rule, time: Micros, (soonest, latest): (Option<Micros>, Option<Micros>)) -> Breach {

@@ -1,31 +1,62 @@
 //! A bucket's history as text.
 
-use super::books::Books;
+use super::bucket::Bucket;
 use super::history::{Call, Change, History, Request, Span};
+use super::rules::Untrue;
 use quorate::quota::amount::Micros;
 use quorate::quota::policy::{Mode, Policy};
 use std::fmt::Write as _;
 
-/// Everything that has happened to the bucket up to this call, and then the `truth`.
-pub fn of(books: &Books<'_>, truth: &str) -> String {
-    let (bucket, history, now) = (books.bucket, books.bucket.history, books.call.span.to);
-    let calls = books.earlier().map(|call| (call.span, call_text(history, call, bucket.number)));
+/// Everything that has happened to the bucket up to an untrue answer, which comes last.
+pub fn up_to(bucket: &Bucket<'_>, untrue: &Untrue) -> String {
+    let Call { number, span, .. } = untrue.call;
+    let is_earlier = |call: &&Call| call.number < number || call.number > number && call.span.from < span.to;
+    let mut events = events(bucket, bucket.calls.iter().filter(is_earlier), span.to);
+    let last = call_text(bucket.history, &untrue.call, bucket.number);
+    events.push((span, format!("{last}\n  but {}", untrue.truth)));
+    text(bucket, events)
+}
+
+/// Everything that has happened to the bucket, and then its untrue answers.
+pub fn whole(bucket: &Bucket<'_>, untrue: &[Untrue]) -> String {
+    let mut events = events(bucket, bucket.calls.iter(), Micros::MAX);
+    events.extend(
+        untrue.iter().map(|one| (one.call.span, format!("is untrue: {:?}, {}", one.rule, one.truth))),
+    );
+    text(bucket, events)
+}
+
+/// These calls, and the actions and faults that have begun by `now`, in order.
+fn events<'a>(
+    bucket: &Bucket<'_>,
+    calls: impl Iterator<Item = &'a Call>,
+    now: Micros,
+) -> Vec<(Span, String)> {
+    let calls = calls.map(|call| (call.span, call_text(bucket.history, call, bucket.number)));
     let actions = bucket.actions_by(now).map(|action| match &action.change {
         Change::Apply(policy) => (action.span, format!("Apply({})", policy_text(policy))),
         change => (action.span, format!("{change:?}")),
     });
-    let faults = history.faults.iter().filter(|fault| fault.span.from <= now);
+    let faults = bucket.history.faults.iter().filter(|fault| fault.span.from <= now);
     let faults = faults.map(|fault| (fault.span, format!("r{} {:?}", fault.region, fault.trouble)));
     let mut events = Vec::from_iter(calls.chain(actions).chain(faults));
     events.sort_by_key(|(span, _)| span.from);
     events
-        .push((books.call.span, format!("{}\n  but {truth}", call_text(history, books.call, bucket.number))));
-    let (tenant, regions, round_trip) =
-        (bucket.tenant, history.regions.len(), history.round_trip.ceil_millis());
-    let mut text =
-        format!("  t{tenant}, {}; {regions} regions, round trip {round_trip} ms", policy_text(bucket.policy));
+}
+
+fn text(bucket: &Bucket<'_>, events: Vec<(Span, String)>) -> String {
+    let History { regions, replicas, round_trip, .. } = bucket.history;
+    let mut text = format!(
+        "  t{}, {}; {} regions{}, round trip {} ms",
+        bucket.tenant,
+        policy_text(bucket.policy),
+        regions.len(),
+        if *replicas > 0 { " with replicas" } else { "" },
+        round_trip.ceil_millis()
+    );
     for (Span { from, to }, event) in events {
-        let _ = write!(text, "\n  {:>9} +{:<8} {event}", time(Some(from)), time(Some(to - from)));
+        let took = (to < Micros::MAX).then(|| to - from);
+        let _ = write!(text, "\n  {:>9} +{:<8} {event}", time(Some(from)), time(took));
     }
     text
 }
@@ -45,17 +76,26 @@ fn policy_text(policy: &Policy) -> String {
             on_partition.map_or("reserve", |on| on.name())
         );
     }
-    let extras = [(policy.plans.is_some(), ", customers"), (policy.keeps_usage.is_some(), ", usage")];
+    let extras = [
+        (policy.plans.is_some(), ", customers"),
+        (policy.keeps_usage.is_some(), ", usage"),
+        (policy.cost.is_some(), ", named cost"),
+        (policy.shadow, ", shadow"),
+    ];
     text + &String::from_iter(extras.into_iter().filter_map(|(has, name)| has.then_some(name)))
 }
 
 fn call_text(history: &History, call: &Call, policy: usize) -> String {
     let sent = |call: usize| time(Some(history.calls[call].span.from));
+    let place = match call.daemon {
+        0 => format!("r{}", call.region),
+        replica => format!("r{}.{replica}", call.region),
+    };
     let mut text = match call.request {
         _ if call.policies.is_empty() => return "the bill".into(),
-        Request::Settle { call: of, cost } => format!("r{} settles {} at {cost}", call.region, sent(of)),
-        Request::Release { call: of } => format!("r{} releases {}", call.region, sent(of)),
-        request => format!("r{} {request:?}", call.region),
+        Request::Settle { call: of, cost } => format!("{place} settles {} at {cost}", sent(of)),
+        Request::Release { call: of } => format!("{place} releases {}", sent(of)),
+        request => format!("{place} {request:?}"),
     };
     for other in call.policies.iter().filter(|other| **other != policy) {
         let denial = call.said(*other).filter(|said| !said.allowed).map_or("", |said| said.reason.name());

@@ -85,8 +85,10 @@ impl Story {
             span: span(at, at),
             tenant: 0,
             region,
+            daemon: 0,
             policies: vec![0],
             request,
+            plain_cost: None,
             answer,
         });
         self
@@ -250,4 +252,29 @@ fn usage_and_bills_have_the_true_costs() {
         story.0.bills.push(Bill { at: Micros::seconds(10), tenant: 0, policy: 0, used });
         story
     });
+}
+
+#[test]
+fn a_policy_without_a_named_cost_charges_the_plain_one() {
+    assert_tells(Rule::WrongBill, [("", 1), (", cost: tokens", 1)], |(keys, used)| {
+        let mut story = Story::of(&format!("{DAILY}{keys}")).check(0, 0, 60, daily(0, Reason::Ok, 40));
+        story.0.calls[0].plain_cost = Some(1);
+        story.0.bills.push(Bill { at: Micros::seconds(10), tenant: 0, policy: 0, used });
+        story
+    });
+}
+
+#[test]
+fn a_shadow_says_what_would_be_denied_and_denies_nothing() {
+    let shadow = |cost, allowed| {
+        let story = Story::of(&format!("{DAILY}, shadow: true")).check(0, 0, 60, daily(0, Reason::Ok, 40));
+        story.check(
+            10,
+            0,
+            cost,
+            Said { allowed, ..daily(10, if allowed { Reason::Shadow } else { OverLimit }, 40) },
+        )
+    };
+    assert_tells(Rule::FalseOverLimit, [41, 40], |cost| shadow(cost, true));
+    assert_tells(Rule::ShadowDenied, [true, false], |allowed| shadow(41, allowed));
 }

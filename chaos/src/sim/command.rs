@@ -1,12 +1,13 @@
 //! The commands `quorate-chaos sim` and `quorate-chaos bugs`.
 
-use super::answers::Survey;
 use super::campaign::{Summary, campaign, first_catching_seed};
 use super::consensus::LogKind;
+use super::lock::lock;
 use super::options::Options;
 use super::outcome::{Outcome, exit_code, unbroken};
 use super::replay::command::ReplayArgs;
 use super::run::{CLIENT_INVARIANTS, run};
+use crate::judge::command::ShowArgs;
 use crate::{invariants, report};
 use anyhow::Context as _;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
@@ -14,6 +15,7 @@ use quorate::bugs::Bug;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::sync::Mutex;
 use std::time::Duration;
 
 /// The flags that mean nothing in a replay.
@@ -105,8 +107,9 @@ pub struct SimArgs {
     #[arg(long, conflicts_with_all = ["quotas", "permits", "resets", "corrections", "members", "regions"])]
     #[arg(conflicts_with_all = ["customers", "everyday", "steady", "local", "keep", "upgrade", "report"])]
     books: bool,
-    /// Judge every answer of random histories, and print the untrue ones by class. Odd seeds have faults.
-    #[arg(long, conflicts_with_all = ["quotas", "permits", "resets", "corrections", "members", "replicas"])]
+    /// Judge every answer of 100 tenants' histories for each seed, and print the untrue ones by class. Odd
+    /// seeds have faults.
+    #[arg(long, conflicts_with_all = ["quotas", "permits", "resets", "corrections", "members"])]
     #[arg(conflicts_with_all = ["customers", "everyday", "steady", "local", "keep", "upgrade", "report"])]
     #[arg(conflicts_with_all = ["books", "sliding", "log"])]
     answers: bool,
@@ -123,6 +126,11 @@ pub struct SimArgs {
     /// Write an HTML report of the seed, or of the first seed that fails.
     #[arg(long, value_name = "FILE.html")]
     report: Option<PathBuf>,
+    /// With `--answers`, write each seed's histories into this folder, for `quorate-chaos judge`.
+    #[arg(long, value_name = "DIR", requires = "answers")]
+    save: Option<PathBuf>,
+    #[command(flatten, next_help_heading = "With --answers")]
+    show: ShowArgs,
     #[command(flatten)]
     replay: ReplayArgs,
 }
@@ -136,8 +144,8 @@ pub struct BugsArgs {
     /// How many seeds run in parallel; by default one per core.
     #[arg(long)]
     threads: Option<usize>,
-    /// Update the bug table in this file, normally chaos/README.md.
-    #[arg(long, value_name = "README.md")]
+    /// Update the bug table in this file, normally chaos/tests/bugs.md.
+    #[arg(long, value_name = "FILE.md")]
     write: Option<PathBuf>,
     /// Only these bugs.
     bugs: Vec<Bug>,
@@ -158,12 +166,7 @@ pub fn sim(args: &SimArgs) -> anyhow::Result<ExitCode> {
         return args.replay.run(&trace, seed);
     }
     if args.answers {
-        let seeds = args.seed.map_or(args.seeds.clone(), |seed| seed..=seed);
-        let mut survey = Survey::default();
-        survey.run(seeds, options(args), cores(args.threads))?;
-        println!("{survey}");
-        let is_true = survey.classes().is_empty() && survey.violations.is_empty();
-        return Ok(exit_code(!is_true, survey.answers > 0));
+        return run_answers(args);
     }
     match args.seed {
         Some(seed) => run_one(args, seed),
@@ -217,6 +220,31 @@ fn update_table(text: &str, new: &[(Bug, u64, &str)]) -> anyhow::Result<String> 
     };
     let rows: String = Bug::ALL.iter().filter_map(row).map(|row| row + "\n").collect();
     Ok(format!("{before}{HEAD}{rows}{after}"))
+}
+
+fn run_answers(args: &SimArgs) -> anyhow::Result<ExitCode> {
+    let seeds = args.seed.map_or(args.seeds.clone(), |seed| seed..=seed);
+    if let Some(folder) = &args.save {
+        std::fs::create_dir_all(folder).with_context(|| format!("--save {}", folder.display()))?;
+    }
+    let (bar, runs) = (progress(seeds.end() - seeds.start() + 1), Mutex::new(Vec::new()));
+    let keep = |seed: u64, outcome: &Outcome| {
+        bar.inc(1);
+        let Some(history) = outcome.answers.clone() else { return };
+        let saved = args.save.iter().try_for_each(|folder| {
+            let file = folder.join(format!("{seed}.json"));
+            std::fs::write(&file, serde_json::to_vec(&history)?)
+                .with_context(|| format!("{} cannot be written", file.display()))
+        });
+        lock(&runs).push(saved.map(|()| (format!("seed {seed}"), history)));
+    };
+    let summary = campaign(seeds, options(args), cores(args.threads), false, keep)?;
+    bar.finish_and_clear();
+    let code = args.show.print(std::mem::take(&mut *lock(&runs)))?;
+    for (seed, violation) in &summary.violations {
+        println!("seed {seed}: {}", violation.message);
+    }
+    Ok(ExitCode::from(if summary.violations.is_empty() { code } else { 1 }))
 }
 
 fn run_many(args: &SimArgs) -> anyhow::Result<ExitCode> {

@@ -1,6 +1,6 @@
 //! Injects one fault or change at a time, and tells the model what it may cost.
 
-use super::model::{Model, usable_quota};
+use super::model::Model;
 use crate::sim::faults::inject::{partition, propose_policies};
 use crate::sim::liveness::unsettled_reason;
 use crate::sim::machine::sleep;
@@ -28,9 +28,7 @@ pub async fn disturb(world: &Arc<World>, model: &mut Model) -> Option<Violation>
     let what = match world.rng.int(0, 5) {
         0 => {
             world.regions[region].store.lose_data();
-            model.data_lost_at.entry(region).or_default().push(world.time.now() + RECOVERY_TIME);
-            // The balance of every used bucket is unknown after the loss.
-            model.by_target.iter_mut().for_each(|(_, balance)| balance.left = balance.left.min(Tokens::ZERO));
+            model.lose_data(world, region, world.time.now() + RECOVERY_TIME);
             format!("r{region}'s store loses its data")
         }
         1 => {
@@ -57,8 +55,8 @@ pub async fn disturb(world: &Arc<World>, model: &mut Model) -> Option<Violation>
     };
     // Leased tokens and permits may be unavailable until their leases expire.
     let is_leased = |at: &usize| world.targets[*at].policy != quotas::NAME;
-    for (_, balance) in model.by_target.iter_mut().filter(|(at, _)| is_leased(at)) {
-        (balance.left, balance.at) = (Tokens::ZERO, world.time.now() + LEASE_MAX);
+    for at in Vec::from_iter(model.by_target.keys().copied().filter(is_leased)) {
+        model.set_left(world, at, Tokens::ZERO, world.time.now() + LEASE_MAX);
     }
     model.record(world, what);
     recover(world).await
@@ -99,11 +97,6 @@ async fn change_limit(world: &Arc<World>, model: &mut Model, region: usize) -> S
     } else {
         let reserves = before.shares.iter().map(Share::cap).sum();
         model.former_reserves = model.former_reserves.max(reserves);
-        let quotas = |at: &usize| world.targets[*at].policy == quotas::NAME;
-        for (_, balance) in model.by_target.iter_mut().filter(|(at, _)| quotas(at)) {
-            let usable = |division| usable_quota(world, &model.data_lost_at, division, balance.window_start);
-            balance.left += usable(&after) - usable(&before);
-        }
     }
     propose_policies(world, region, next);
     sleep(CHANGE_TIME).await;

@@ -1,8 +1,9 @@
-//! A lower bound on the tokens left in each bucket.
+//! A [`Reference`] for each bucket, which is a lower bound on the tokens left.
 //!
 //! It excludes tokens that the guarantees do not cover: the reserves of token buckets, and the contents of a
 //! store that lost its data.
 
+use crate::reference::Reference;
 use crate::sim::policies::base::Target;
 use crate::sim::policies::everyday::BUCKET;
 use crate::sim::policies::quotas;
@@ -15,10 +16,9 @@ use std::collections::BTreeMap;
 const WINDOW_MARGIN: Micros = Micros::seconds(2);
 
 /// A lower bound on the tokens left in a bucket.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct Balance {
-    pub left: Tokens,
-    pub at: Micros,
+    ideal: Reference,
     /// The start of the quota window that this balance belongs to.
     pub window_start: Micros,
     /// The region and time of the last request.
@@ -41,7 +41,46 @@ pub struct Model {
     pub events: Vec<String>,
 }
 
+impl Balance {
+    pub fn left(&self) -> Tokens {
+        self.ideal.left()
+    }
+
+    /// After this cost. A negative one is a refund.
+    pub fn charged(mut self, cost: Tokens) -> Self {
+        self.ideal.charge(cost, None);
+        self
+    }
+
+    pub fn called(self, last_caller: Option<(usize, Micros)>) -> Self {
+        Self { last_caller, ..self }
+    }
+}
+
 impl Model {
+    /// Counts on no token of a used bucket from now on, since its balance is unknown. A debt stays.
+    pub fn lose_data(&mut self, world: &World, region: usize, noticed_at: Micros) {
+        let left = |(at, known): (&usize, &Balance)| (*at, self.whole(world, *at) - known.ideal.used());
+        let before = Vec::from_iter(self.by_target.iter().map(left));
+        self.data_lost_at.entry(region).or_default().push(noticed_at);
+        for (at, left) in before {
+            self.set_left(world, at, left.min(Tokens::ZERO), world.time.now());
+        }
+    }
+
+    /// Sets a used bucket's balance, which refills `from` that time on.
+    pub fn set_left(&mut self, world: &World, at: usize, left: Tokens, from: Micros) {
+        let whole = self.whole(world, at);
+        self.by_target.entry(at).and_modify(|Balance { ideal, .. }| {
+            ideal.advance(from).size = whole;
+            ideal.set_left(left, None);
+        });
+    }
+
+    fn whole(&self, world: &World, at: usize) -> Tokens {
+        guaranteed(world, self, &world.targets[at], self.by_target[&at].window_start).1
+    }
+
     pub fn record(&mut self, world: &World, what: String) {
         world.record_fault(Micros::ZERO, &[], Effect::None, what.clone());
         self.events.push(format!("{:.1} s: {what}", world.time.now().0 as f64 / 1e6));
@@ -81,7 +120,7 @@ fn guaranteed(world: &World, model: &Model, target: &Target, window_start: Micro
 }
 
 /// A window's quota, without the reserves of the regions that have lost their data since it began.
-pub fn usable_quota(world: &World, losses: &Losses, division: &Division, window_start: Micros) -> Tokens {
+fn usable_quota(world: &World, losses: &Losses, division: &Division, window_start: Micros) -> Tokens {
     let lost = losses.iter().filter(|(_, times)| times.iter().any(is_since(world, window_start)));
     division.burst - lost.map(|(region, _)| division.shares[*region].cap()).sum()
 }
@@ -118,12 +157,8 @@ pub fn balance_of(world: &World, model: &Model, at: usize) -> Option<Balance> {
     }
     let (rate, whole) = guaranteed(world, model, target, window_start);
     let known = model.by_target.get(&at).filter(|balance| balance.window_start == window_start);
-    let left =
-        known.map_or(whole, |balance| (balance.left + rate.during((now - balance.at).or_zero())).min(whole));
-    Some(Balance {
-        left,
-        at: now.max(known.map_or(now, |balance| balance.at)),
-        window_start,
-        last_caller: known.and_then(|balance| balance.last_caller),
-    })
+    let mut balance = known.cloned().unwrap_or(Balance { window_start, ..Balance::default() });
+    (balance.ideal.size, balance.ideal.rate) = (whole, rate);
+    balance.ideal.advance(now);
+    Some(balance)
 }

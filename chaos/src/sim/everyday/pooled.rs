@@ -30,8 +30,8 @@ pub async fn send_requests(world: &Arc<World>, model: &mut Model) -> Option<Viol
     let at = pick_target(world);
     let balance = balance_of(world, model, at)?;
     let region = recent_region(world, at, &balance).unwrap_or_else(|| world.rng.index(world.regions.len()));
-    let balance = Balance { last_caller: Some((region, world.time.now())), ..balance };
-    let left = balance.left.floor();
+    let balance = balance.called(Some((region, world.time.now())));
+    let left = balance.left().floor();
     if left < 1 {
         return None;
     }
@@ -46,7 +46,7 @@ pub async fn send_requests(world: &Arc<World>, model: &mut Model) -> Option<Viol
             model.record(world, format!("{} is reported in r{region} of {}", used.floor(), label(world, at)));
             let target = &world.targets[at];
             world.regions[region].report(&target.policy, &target.value, used).await;
-            model.by_target.insert(at, Balance { left: balance.left - used, ..balance });
+            model.by_target.insert(at, balance.charged(used));
             None
         }
         (_, 3 | 4) => trickle(world, model, region, at).await,
@@ -72,7 +72,7 @@ fn left_for_spike(world: &World, model: &Model, at: usize, balance: &Balance) ->
     // Other regions release their reserves only after learning of the demand, which is too late for some
     // requests. A region that has used a bucket also keeps some burst that is not quite full.
     let is_used = world.targets[at].policy == BUCKET && model.by_target.contains_key(&at);
-    let guaranteed_left = if is_used { balance.left.percent(USED_BUCKET_PERCENT) } else { balance.left };
+    let guaranteed_left = if is_used { balance.left().percent(USED_BUCKET_PERCENT) } else { balance.left() };
     (guaranteed_left - reserves(world, at)).floor()
 }
 
@@ -97,7 +97,7 @@ async fn spike_on_both(
     };
     let last_caller = balance.last_caller;
     for (at, balance) in [(bucket, balance), (quota, of_quota)] {
-        model.by_target.insert(at, Balance { left: balance.left - spent, last_caller, ..balance });
+        model.by_target.insert(at, balance.charged(spent).called(last_caller));
     }
     None
 }
@@ -118,13 +118,13 @@ async fn spike(
         Ok(spent) => spent,
         Err(violation) => return Some(violation),
     };
-    model.by_target.insert(at, Balance { left: balance.left - spent, ..balance });
+    let window_start = balance.window_start;
+    model.by_target.insert(at, balance.charged(spent));
     if world.rng.percent(REFUND_PERCENT) {
         sleep(world.rng.time(Micros::ZERO, Micros::seconds(4))).await;
-        let later =
-            balance_of(world, model, at).filter(|later| later.window_start == balance.window_start)?;
-        let left = later.left + refund(world, model, region, at, spent).await;
-        model.by_target.insert(at, Balance { left, last_caller: Some((region, world.time.now())), ..later });
+        let later = balance_of(world, model, at).filter(|later| later.window_start == window_start)?;
+        let refunded = refund(world, model, region, at, spent).await;
+        model.by_target.insert(at, later.charged(-refunded).called(Some((region, world.time.now()))));
     }
     None
 }
@@ -144,13 +144,13 @@ async fn trickle(world: &Arc<World>, model: &mut Model, region: usize, at: usize
             .during(TRANSIT_TIME);
         // The last tokens may be in other regions' reserves, which arrive in time only for a slow caller.
         let reserves = if gap < SLOW_CALLER_GAP { reserves(world, at) } else { Tokens::ZERO };
-        if balance.left >= one + in_transit.ceil_to_whole() + reserves {
+        if balance.left() >= one + in_transit.ceil_to_whole() + reserves {
             let answer = request_at_once(world, region, &[at], one, 1, Micros::ZERO).await.pop().flatten();
             if !passes(&answer) {
                 let what = format!("a request for 1 of {} in r{region}", label(world, at));
                 return Some(false_denial(world, model, &what, &answer, at));
             }
-            model.by_target.insert(at, Balance { left: balance.left - one, last_caller, ..balance });
+            model.by_target.insert(at, balance.charged(one).called(last_caller));
         }
         if let Some(violation) = world.run_until(world.time.now() + gap).await {
             return Some(violation);
@@ -168,14 +168,14 @@ async fn overuse(
     balance: Balance,
 ) -> Option<Violation> {
     let (target, beyond) = (&world.targets[at], Tokens::whole(world.rng.int(1, 20)));
-    let used = balance.left
+    let used = balance.left()
         + division_of(world, target).map_or(Tokens::ZERO, |division| division.overshoot())
         + beyond;
     model.record(world, format!("{} is reported in r{region} of {}", used.floor(), label(world, at)));
     world.regions[region].report(&target.policy, &target.value, used).await;
 
     // A later raise of the quota pays this debt first.
-    model.by_target.insert(at, Balance { left: balance.left - used, ..balance });
+    model.by_target.insert(at, balance.charged(used));
     if let Some(violation) = world.run_until(world.time.now() + DEBT_SPREAD_TIME).await {
         return Some(violation);
     }
@@ -191,7 +191,7 @@ pub async fn check_overdrawn(world: &World, model: &Model) -> Option<Violation> 
     }
     let is_judged = |at: &&usize| world.targets[**at].policy == quotas::NAME;
     for &at in model.by_target.keys().filter(is_judged) {
-        let (target, left) = (&world.targets[at], balance_of(world, model, at)?.left);
+        let (target, left) = (&world.targets[at], balance_of(world, model, at)?.left());
         if division_of(world, target)?.overshoot() > Tokens::ZERO || left > -one {
             continue;
         }
@@ -205,7 +205,7 @@ pub async fn check_overdrawn(world: &World, model: &Model) -> Option<Violation> 
             }
         }
         // The window may have ended meanwhile.
-        if balance_of(world, model, at)?.left == left
+        if balance_of(world, model, at)?.left() == left
             && let Some(violation) = expect_denials(world, model, at, one).await
         {
             return Some(violation);

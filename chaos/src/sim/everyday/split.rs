@@ -2,6 +2,7 @@
 
 use super::model::{Model, division_of, window_start};
 use super::requests::{REFUND_PERCENT, hold_permits_once, pick_target, refund, spike};
+use crate::reference::Reference;
 use crate::sim::policies::everyday::VALUES;
 use crate::sim::policies::permits;
 use crate::sim::violation::Violation;
@@ -16,10 +17,16 @@ use std::sync::Arc;
 pub struct Shares {
     /// By policy and region: the rate, and the smallest and largest share ever in force.
     limits: BTreeMap<(usize, usize), (Rate, Tokens, Tokens)>,
-    /// By target and region: when spikes ended, and their cost net of refunds.
-    spends: BTreeMap<(usize, usize), Vec<(Micros, Tokens)>>,
-    /// The refunds alone.
-    refunds: BTreeMap<(usize, usize), Vec<(Micros, Tokens)>>,
+    /// By target and region.
+    spikes: BTreeMap<(usize, usize), Vec<Spike>>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Spike {
+    ended: Micros,
+    spent: Tokens,
+    /// The part of that which was refunded at once.
+    refunded: Tokens,
 }
 
 impl Shares {
@@ -45,17 +52,14 @@ impl Shares {
         if world.targets[at].policy == permits::NAME {
             return hold_permits_once(world, model, region, at, left).await;
         }
-        let mut spent = match spike(world, model, region, &[at], left).await {
+        let spent = match spike(world, model, region, &[at], left).await {
             Ok(spent) => spent,
             Err(violation) => return Some(violation),
         };
         // A sliding window refunds only within its current window, which the model does not know.
-        if world.rng.percent(REFUND_PERCENT) && !is_sliding_window(&limit_of(world, at)) {
-            let refunded = refund(world, model, region, at, spent).await;
-            self.refunds.entry((at, region)).or_default().push((world.time.now(), refunded));
-            spent -= refunded;
-        }
-        self.spends.entry((at, region)).or_default().push((world.time.now(), spent));
+        let refunds = world.rng.percent(REFUND_PERCENT) && !is_sliding_window(&limit_of(world, at));
+        let refunded = if refunds { refund(world, model, region, at, spent).await } else { Tokens::ZERO };
+        self.spikes.entry((at, region)).or_default().push(Spike { ended: world.time.now(), spent, refunded });
         None
     }
 
@@ -63,43 +67,44 @@ impl Shares {
     fn left(&self, world: &World, model: &Model, region: usize, at: usize) -> Option<Tokens> {
         let (now, &(rate, share, share_max)) = (world.time.now(), self.limits.get(&(at / VALUES, region))?);
         let losses = model.data_lost_at.get(&region).map_or(&[][..], Vec::as_slice);
-        let spends = self.spends.get(&(at, region)).map_or(&[][..], Vec::as_slice);
-        let spent_since = |start: Micros| -> Tokens {
-            spends.iter().filter(|(at, _)| *at >= start).map(|(_, cost)| *cost).sum()
-        };
-        // Spends and data losses count for one `span`.
-        let trailing = |span: Micros| {
-            let start = now - span.percent(105);
-            losses.iter().all(|at| *at < start).then(|| share - spent_since(start))
-        };
-        match limit_of(world, at) {
+        let spikes = self.spikes.get(&(at, region)).map_or(&[][..], Vec::as_slice);
+        let mut ideal = Reference::new(share, Rate::ZERO);
+        let span = match limit_of(world, at) {
             // After a change, buckets that are not full yet pause until the worst of them has caught up.
-            Limit::TokenBucket(_) if share != share_max && !losses.is_empty() => None,
+            Limit::TokenBucket(_) if share != share_max && !losses.is_empty() => return None,
             Limit::TokenBucket(_) => {
-                // The bucket was last full before some spend, or empty after a loss.
-                let starts = spends.iter().map(|(at, _)| (*at, share));
-                let starts = starts.chain(losses.iter().map(|at| (*at, Tokens::ZERO)));
-                let refill = |start: Micros| rate.percent(97).during((now - start).or_zero());
-                Some(starts.map(|(at, level)| level + refill(at) - spent_since(at)).fold(share, Tokens::min))
+                ideal.rate = rate.percent(97);
+                None
             }
             Limit::Quota(Quota { algorithm: Algorithm::FixedWindow, .. }) => {
                 let start = window_start(world, &world.targets[at])? - world.wall_start?;
-                let lost: Tokens =
-                    losses.iter().filter(|at| **at >= start).map(|_| share_max.percent(1)).sum();
-                // Accounts do not record refunds, so a later loss undoes them.
-                let undone = start..losses.last().copied().unwrap_or(start);
-                let refunds = self.refunds.get(&(at, region)).into_iter().flatten();
-                let refunds: Tokens =
-                    refunds.filter(|(at, _)| undone.contains(at)).map(|(_, tokens)| *tokens).sum();
-                Some(share - spent_since(start) - lost - refunds)
+                let losses = Vec::from_iter(losses.iter().filter(|at| **at >= start));
+                losses.iter().for_each(|_| ideal.charge(share_max.percent(1), None));
+                for spike in spikes.iter().filter(|spike| spike.ended >= start) {
+                    // Accounts do not record refunds, so a later loss undoes them.
+                    let is_undone = losses.iter().any(|at| **at > spike.ended);
+                    ideal.charge(if is_undone { spike.spent } else { spike.spent - spike.refunded }, None);
+                }
+                return Some(ideal.left());
             }
             limit @ Limit::Quota(Quota { per: Period::Length { seconds }, .. }) => {
-                let windows = if is_sliding_window(&limit) { 2 } else { 1 };
-                trailing(Micros::seconds(i64::from(seconds) * windows))
+                Some(Micros::seconds(i64::from(seconds) * if is_sliding_window(&limit) { 2 } else { 1 }))
             }
-            Limit::Concurrent(concurrent) => trailing(concurrent.ttl),
-            _ => None,
+            Limit::Concurrent(concurrent) => Some(concurrent.ttl),
+            _ => return None,
+        };
+        // A loss counts as spending all that is left.
+        let costs = spikes.iter().map(|spike| (spike.ended, Some(spike.spent - spike.refunded)));
+        let mut events = Vec::from_iter(costs.chain(losses.iter().map(|at| (*at, None))));
+        events.sort();
+        for (at, cost) in events {
+            let until = span.map(|span| at + span.percent(105));
+            match (ideal.advance(at), cost) {
+                (ideal, Some(cost)) => ideal.charge(cost, until),
+                (ideal, None) => ideal.set_left(Tokens::ZERO, until),
+            }
         }
+        Some(ideal.advance(now).left())
     }
 }
 

@@ -1,37 +1,60 @@
 //! Random policies. Each key is drawn by itself, and the daemon's reader says what works with what.
 
+use super::cluster::key;
 use crate::judge::{Kind, size_of};
-use crate::sim::policies::base::DOMAIN;
-use crate::sim::rng::SimRng;
+use crate::rng::SimRng;
 use quorate::config::policies;
 use quorate::quota::policy::{Mode, Policy};
 use serde_json::{Value, json};
 use std::path::Path;
 
+pub const DOMAIN: &str = "play";
+/// The only name that a cost has.
+pub const COST_NAME: &str = "tokens";
+const COUNT: usize = 8;
 const SIZES: [i64; 7] = [4, 5, 20, 100, 100, 1_000, 100_000];
 
-/// A policy as a file has it, and as the daemon reads it. Its name is also its key.
+/// By their numbers. The first is always a plan: a daily quota with customers and usage.
+pub struct Policies(Vec<Written>);
+
+/// A policy as a file has it, and as the daemon reads it.
 #[derive(Clone)]
-pub struct Written {
+struct Written {
     keys: Value,
-    pub policy: Policy,
+    policy: Policy,
 }
 
-/// Most have the same size, so that any of them may be what denies a request.
-pub fn random(rng: &SimRng, count: usize) -> Vec<Written> {
-    let usual = rng.pick(&SIZES);
-    let size = || if rng.percent(50) { usual } else { rng.pick(&SIZES) };
-    (0..count).map(|number| Written::random(rng, number, size())).collect()
+impl Policies {
+    /// Most have the same size, so that any of them may be what denies a request.
+    pub fn random(rng: &SimRng) -> Self {
+        let usual = rng.pick(&SIZES);
+        let size = || if rng.percent(50) { usual } else { rng.pick(&SIZES) };
+        Self((0..COUNT).map(|number| Written::random(rng, number, size())).collect())
+    }
+
+    pub fn all(&self) -> Vec<Policy> {
+        self.0.iter().map(|written| written.policy.clone()).collect()
+    }
+
+    /// Returns its number and its new version.
+    pub(super) fn change_one(&mut self, rng: &SimRng) -> (usize, Policy) {
+        let number = rng.index(self.0.len());
+        self.0[number] = self.0[number].changed(rng);
+        (number, self.0[number].policy.clone())
+    }
 }
 
 impl Written {
     fn random(rng: &SimRng, number: usize, size: i64) -> Self {
-        let (name, limit) = (format!("p{number}"), limit(rng, size));
+        let (name, is_plan) = (key(number), number == 0);
+        let limit = if is_plan { json!({ "quota": size, "per": "day" }) } else { limit(rng, size) };
         let keys = json!({ "name": name, "domain": DOMAIN, "match": [{ "key": name }], "limit": limit });
         let mut written = Self::first_valid(|| with_sharing(rng, keys.clone()));
         for (key, value) in [
-            ("customer_key", rng.percent(65).then(|| json!(name))),
-            ("usage", rng.percent(70).then(|| json!({ "keep": "1d" }))),
+            ("customer_key", (is_plan || rng.percent(65)).then(|| json!(name))),
+            ("usage", (is_plan || rng.percent(60)).then(|| json!({ "keep": "1d" }))),
+            ("cost", rng.percent(25).then(|| json!(COST_NAME))),
+            ("shadow", rng.percent(7).then_some(Value::Bool(true))),
             ("wait", rng.pick(&[None, None, None, Some("0s"), Some("3s")]).map(Value::from)),
             ("on_partition", rng.pick(&[None, Some("keep"), Some("local"), Some("local")]).map(Value::from)),
             (
@@ -49,7 +72,7 @@ impl Written {
     }
 
     /// With another size, or another mode and reserve. It keeps its counts.
-    pub fn changed(&self, rng: &SimRng) -> Self {
+    fn changed(&self, rng: &SimRng) -> Self {
         let is_split = |written: &Self| written.policy.mode == Mode::Split;
         let (kind, resizes) = (Kind::of(&self.policy), rng.percent(30));
         let tries = (0..8).filter_map(|_| match resizes && kind != Kind::Prepaid {
@@ -83,12 +106,12 @@ impl Written {
 
 fn limit(rng: &SimRng, size: i64) -> Value {
     match rng.int(0, 13) {
-        0..3 => {
+        0..4 => {
             let (percent, per) =
                 rng.pick(&[(50, "s"), (150, "m"), (150, "m"), (20, "m"), (100, "h"), (100, "d")]);
             json!({ "rate": format!("{}/{per}", (size * percent / 100).max(1)), "burst": size })
         }
-        3..7 => json!({ "quota": size, "per": rng.pick(&["minute", "hour", "day", "day", "day"]) }),
+        4..7 => json!({ "quota": size, "per": rng.pick(&["minute", "hour", "day"]) }),
         7 => json!({ "quota": size, "per": "never" }),
         8..12 => {
             let (per, algorithm) =

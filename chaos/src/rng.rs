@@ -1,10 +1,9 @@
 //! The only source of randomness in a run. Adding or reordering a draw changes the history of every seed.
 
-use super::lock::lock;
 use quorate::quota::amount::Micros;
 use rand::{Rng as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, PoisonError};
 
 /// A seeded random stream, shared by its clones.
 #[derive(Clone, Debug)]
@@ -25,7 +24,7 @@ impl SimRng {
     /// A number in `lo..=hi`.
     #[must_use]
     pub fn int(&self, lo: i64, hi: i64) -> i64 {
-        lock(&self.0).random_range(lo..=hi.max(lo))
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).random_range(lo..=hi.max(lo))
     }
 
     /// A number in `0..n`.

@@ -1,12 +1,11 @@
-//! Does what the admin API does, and records it.
+//! Does what the admin API does.
 
-use super::{Cluster, tenant_name};
-use crate::judge::history::{Action, Bill, Change, History, Span};
+use super::Simulated;
+use crate::judge::history::{Action, Bill, Change};
 use crate::judge::resized;
+use crate::play::{key_number, tenant_name};
 use crate::sim::customers::operator::{self, set_surely};
 use crate::sim::machine::sleep;
-use crate::sim::rng::SimRng;
-use crate::sim::world::World;
 use futures::future::join_all;
 use quorate::pool::{
     ChangeNote, GiveBack, Op, OpenWindow, PolicyOutcome, Pool, ResetBucket, Restart, SetBucket, SetPolicies,
@@ -18,71 +17,21 @@ use quorate::quota::customers::{CustomerId, Terms};
 use quorate::quota::matching::bucket_id;
 use quorate::quota::policy::{Mode, Policy};
 use quorate::raft::Log as _;
-use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(3);
-const TRY_AGAIN_AFTER: Micros = Micros::millis(250);
-/// An action that takes more tries is never confirmed, which leaves its buckets unjudged.
-const TRIES_MAX: usize = 200;
 
-impl Cluster {
-    pub async fn register(&self, tenant: usize) {
-        set_surely(&self.world, &tenant_name(tenant), Terms::default()).await;
-    }
-
-    /// Tries one region after another, until one confirms the change.
-    pub async fn act(&self, rng: &SimRng, tenant: Option<usize>, policy: Option<usize>, change: Change) {
-        let action = Action { span: Span { from: self.now(), to: Micros::MAX }, tenant, policy, change };
-        let number = self.history.borrow().actions.len();
-        self.history.borrow_mut().actions.push(action.clone());
-        for _ in 0..TRIES_MAX {
-            if self.commit(rng.index(self.regions()), &action, number.to_string()).await.is_some() {
-                self.history.borrow_mut().actions[number].span.to = self.now();
-                return;
-            }
-            sleep(TRY_AGAIN_AFTER).await;
-        }
-    }
-
-    /// Gives back what each policy withholds, once that has settled.
-    pub async fn give_back(&self, rng: &SimRng) {
-        let withheld = |pool: &Pool| Some(pool.withheld(pool.cluster().time(pool.raft_time())?));
-        sleep(Micros::seconds(3)).await;
-        for number in 0..self.policies().len() {
-            let (id, _) = self.policy(number);
-            let parts = self.world.bound.with_pool(withheld).unwrap_or_default();
-            if parts.iter().any(|part| part.id == id && part.can_be_given_back) {
-                self.act(rng, None, Some(number), Change::GiveBack).await;
-            }
-        }
-    }
-
-    /// Adds the bills.
-    pub fn finish(self, tenants: usize) -> (Arc<World>, History) {
-        let (at, mut history) = (self.now(), self.history.take());
-        for (number, policy) in
-            history.policies.iter().enumerate().filter(|(_, policy)| policy.keeps_usage.is_some())
-        {
-            let mut bills =
-                Vec::from_iter((0..tenants).map(|tenant| Bill { at, tenant, policy: number, used: 0 }));
-            self.world.bound.with_pool(|pool| {
-                for row in pool.usage().rows(None, None).filter(|row| row.period.policy == policy.name) {
-                    let is_of = |bill: &&mut Bill| {
-                        policy.window_bucket(name(policy, bill.tenant), row.period.window.start)
-                            == Some(row.bucket)
-                    };
-                    bills.iter_mut().filter(is_of).for_each(|bill| bill.used += row.used);
-                }
-            });
-            history.bills.extend(bills);
-        }
-        (self.world, history)
+impl Simulated {
+    pub(super) async fn register(&self, tenants: usize) {
+        let register = async |tenant| set_surely(&self.world, &tenant_name(tenant), Terms::default()).await;
+        join_all((0..tenants).map(&register)).await;
+        // Replicas learn of them a little later.
+        sleep(Micros::seconds(1)).await;
     }
 
     /// `None` if the region does not confirm it. The `id` makes it safe to repeat.
-    async fn commit(&self, region: usize, action: &Action, id: String) -> Option<()> {
+    pub(super) async fn commit(&self, region: usize, action: &Action, id: String) -> Option<()> {
         self.member(region)?;
         let ops = self.operations(region, action, id).await?;
         let applied =
@@ -167,14 +116,36 @@ impl Cluster {
 
     /// As it is committed, with its id.
     fn policy(&self, number: usize) -> (u32, Policy) {
-        let name = self.history.borrow().policies[number].name.clone();
         let find = |pool: &Pool| {
-            pool.policies()
-                .find(|view| view.policy.name == name)
-                .map(|view| (view.id, Policy::clone(view.policy)))
+            let view = pool.policies().find(|view| key_number(&view.policy.name) == Some(number));
+            view.map(|view| (view.id, Policy::clone(view.policy)))
         };
         self.world.bound.with_pool(find).expect("no policy is removed")
     }
+}
+
+/// The policies that withhold tokens which can be given back.
+pub(super) fn withholding(pool: &Pool) -> Vec<usize> {
+    let parts = pool.cluster().time(pool.raft_time()).map(|now| pool.withheld(now)).unwrap_or_default();
+    let withholds = |id: u32| parts.iter().any(|part| part.id == id && part.can_be_given_back);
+    let policies = pool.policies().filter(|view| withholds(view.id));
+    policies.filter_map(|view| key_number(&view.policy.name)).collect()
+}
+
+/// Every row of usage.
+pub(super) fn rows(pool: &Pool, tenants: usize, at: Micros) -> Vec<Bill> {
+    let mut rows = Vec::new();
+    for view in pool.policies().filter(|view| view.policy.keeps_usage.is_some()) {
+        let names = Vec::from_iter((0..tenants).map(|tenant| name(view.policy, tenant)));
+        for row in pool.usage().rows(None, None).filter(|row| row.period.policy == view.policy.name) {
+            let start = row.period.window.start;
+            let tenant =
+                names.iter().position(|name| view.policy.window_bucket(*name, start) == Some(row.bucket));
+            let of = tenant.zip(key_number(&view.policy.name));
+            rows.extend(of.map(|(tenant, policy)| Bill { at, tenant, policy, used: row.used }));
+        }
+    }
+    rows
 }
 
 /// The id of a tenant's bucket, without a window.

@@ -1,19 +1,19 @@
 //! One tenant's callers and its support desk. They go by the answers alone.
 
-use super::cluster::{Cluster, Reply};
-use super::{BEGIN_WITHIN, gap};
-use crate::judge::history::{Change, Request};
+use super::cluster::Cluster;
+use super::recorder::{Recorder, Reply};
+use super::{BEGIN_WITHIN, LAST_STEP, gap, sleep};
+use crate::judge::history::{Call, Change, Request, Span};
 use crate::judge::{Kind, size_of};
-use crate::sim::machine::sleep;
-use crate::sim::rng::SimRng;
+use crate::rng::SimRng;
 use futures::future::join_all;
 use quorate::quota::amount::Micros;
 use quorate::quota::policy::Policy;
 
-/// No caller waits for a later retry.
-const PATIENCE: Micros = Micros::seconds(40);
-/// No step begins after this time.
-const LAST_STEP: Micros = Micros::seconds(100);
+/// No caller waits for a retry after this time.
+const LAST_RETRY: Micros = Micros::seconds(100);
+/// What a request with named costs counts under the other policies.
+const PLAIN_COST: i64 = 1;
 
 #[derive(Clone, Copy, Debug)]
 enum Step {
@@ -32,8 +32,8 @@ enum Step {
     Operate,
 }
 
-pub struct Tenant<'a> {
-    cluster: &'a Cluster,
+pub struct Tenant<'a, C> {
+    recorder: &'a Recorder<'a, C>,
     rng: SimRng,
     number: usize,
     /// Its requests match these. Costs are chosen to suit the first.
@@ -42,6 +42,8 @@ pub struct Tenant<'a> {
     /// Whether one of them has windows that a restart could end.
     restarts: bool,
     region: usize,
+    /// Which of a region's daemons it calls.
+    daemon: usize,
     roam_percent: i64,
     /// As the last answer had it.
     remaining: i64,
@@ -49,26 +51,27 @@ pub struct Tenant<'a> {
     permits: Vec<Reply>,
 }
 
-impl<'a> Tenant<'a> {
-    pub fn new(cluster: &'a Cluster, rng: SimRng, number: usize) -> Self {
-        let all = cluster.policies();
+impl<'a, C: Cluster> Tenant<'a, C> {
+    pub fn new(recorder: &'a Recorder<'a, C>, rng: SimRng, number: usize) -> Self {
+        let all = recorder.history().policies.clone();
         let mut policies = Vec::from_iter(0..all.len());
         rng.shuffle(&mut policies);
         // A smaller limit beside the first would deny nearly everything.
         let first = all[policies[0]].clone();
         policies.retain(|other| size_of(&all[*other].limit) * 5 >= size_of(&first.limit));
         policies.truncate(rng.pick(&[1, 1, 2, 2, 3]));
-        let (region, roam_percent) = (rng.index(cluster.regions()), rng.pick(&[0, 30, 100]));
+        let (region, roam_percent) = (rng.index(recorder.regions()), rng.pick(&[0, 30, 100]));
         let (remaining, permits) = (size_of(&first.limit), Vec::new());
         let restarts =
             policies.iter().any(|own| all[*own].plans.is_some() && Kind::of(&all[*own]) == Kind::Quota);
         Self {
-            cluster,
+            recorder,
             rng,
             number,
             policies,
             first,
             region,
+            daemon: 0,
             roam_percent,
             remaining,
             topped_up: 0,
@@ -88,7 +91,7 @@ impl<'a> Tenant<'a> {
         for _ in 0..self.rng.int(1, 9) {
             self.step(self.rng.pick(&steps)).await;
             self.pause().await;
-            if self.cluster.now() > LAST_STEP {
+            if self.recorder.now() > LAST_STEP {
                 break;
             }
         }
@@ -107,7 +110,7 @@ impl<'a> Tenant<'a> {
             Step::Estimate => self.estimate().await,
             Step::Report => drop(self.send(self.region, Request::Report(self.random_cost()), false).await),
             Step::Refund => self.refund().await,
-            Step::Release if !self.permits.is_empty() => self.cluster.release(&self.permits.remove(0)).await,
+            Step::Release if !self.permits.is_empty() => self.recorder.release(&self.permits.remove(0)).await,
             Step::Drain => self.drain().await,
             Step::Spike => self.spike().await,
             Step::Compare => self.compare().await,
@@ -124,7 +127,11 @@ impl<'a> Tenant<'a> {
             if self.rng.percent(50) {
                 self.read(self.region).await;
             }
-            let retry = denial.call.retry_after().filter(|retry| *retry <= PATIENCE && self.rng.percent(80));
+            // The header has whole seconds, and the body milliseconds.
+            let retry =
+                if self.rng.percent(70) { denial.call.retry_header() } else { denial.call.retry_after() };
+            let retry =
+                retry.filter(|retry| self.recorder.now() + *retry <= LAST_RETRY && self.rng.percent(80));
             let Some(retry) = retry else { return };
             sleep(retry).await;
         }
@@ -145,7 +152,7 @@ impl<'a> Tenant<'a> {
     async fn spike(&mut self) {
         let request = self.asking(self.random_cost() / 2 + 1);
         let regions = (0..3).map(|_| {
-            if self.roam_percent > 0 { self.rng.index(self.cluster.regions()) } else { self.region }
+            if self.roam_percent > 0 { self.rng.index(self.recorder.regions()) } else { self.region }
         });
         let replies = join_all(regions.map(|region| self.send(region, request, false))).await;
         for reply in replies {
@@ -155,7 +162,7 @@ impl<'a> Tenant<'a> {
 
     async fn compare(&mut self) {
         sleep(Micros::millis(5_100)).await;
-        for region in 0..self.cluster.regions() {
+        for region in 0..self.recorder.regions() {
             self.read(region).await;
         }
     }
@@ -164,12 +171,15 @@ impl<'a> Tenant<'a> {
         let cost = self.random_cost();
         let reply = self.send(self.region, self.asking(cost), true).await;
         let Some(estimate) = self.note(reply).filter(|reply| reply.receipt.is_some()) else { return };
-        self.pause().await;
-        if self.rng.percent(40) {
+        let is_interrupted = self.rng.percent(50);
+        if !is_interrupted || self.rng.percent(50) {
+            self.pause().await;
+        }
+        if is_interrupted {
             self.operate().await;
             self.pause().await;
         }
-        self.cluster.settle(&estimate, cost * self.rng.pick(&[0, 20, 80, 80, 100, 180]) / 100).await;
+        self.recorder.settle(&estimate, cost * self.rng.pick(&[0, 20, 80, 80, 100, 180]) / 100).await;
     }
 
     /// Refunds in the region that it has just charged.
@@ -204,7 +214,7 @@ impl<'a> Tenant<'a> {
         let policy = (!matches!(change, Change::Restart)).then_some(self.policies[0]);
         let (request, after) = (
             self.asking(self.random_cost()),
-            self.rng.time(Micros::ZERO, self.cluster.round_trip().percent(300)),
+            self.rng.time(Micros::ZERO, self.recorder.round_trip().percent(300)),
         );
         let meanwhile = async {
             if self.rng.percent(25) {
@@ -212,7 +222,7 @@ impl<'a> Tenant<'a> {
                 self.send(self.region, request, false).await;
             }
         };
-        futures::join!(self.cluster.act(&self.rng, Some(self.number), policy, change), meanwhile);
+        futures::join!(self.recorder.act(&self.rng, Some(self.number), policy, change), meanwhile);
     }
 
     async fn read(&mut self, region: usize) {
@@ -220,16 +230,32 @@ impl<'a> Tenant<'a> {
         self.note(reply);
     }
 
-    /// Reports and refunds leave out the permits.
+    /// Reports and refunds leave out the permits. Costs have a name if the first policy asks for one.
     async fn send(&self, region: usize, request: Request, wants_receipt: bool) -> Option<Reply> {
         let mut policies = self.policies.clone();
         if matches!(request, Request::Report(_) | Request::Check(..0)) {
-            policies.retain(|policy| !self.cluster.limits_permits(*policy));
+            policies.retain(|policy| !self.limits_permits(*policy));
         }
         if policies.is_empty() {
             return None;
         }
-        Some(self.cluster.call((self.number, region), policies, request, wants_receipt).await)
+        let is_named = self.first.cost.is_some() && !matches!(request, Request::Check(..=0));
+        let call = Call {
+            number: 0,
+            span: Span::default(),
+            tenant: self.number,
+            region,
+            daemon: self.daemon,
+            policies,
+            request,
+            plain_cost: is_named.then_some(PLAIN_COST),
+            answer: None,
+        };
+        Some(self.recorder.decide(call, wants_receipt).await)
+    }
+
+    fn limits_permits(&self, policy: usize) -> bool {
+        self.recorder.history().policies[policy].permits().is_some()
     }
 
     fn note(&mut self, reply: Option<Reply>) -> Option<Reply> {
@@ -240,7 +266,7 @@ impl<'a> Tenant<'a> {
     }
 
     fn asking(&self, cost: i64) -> Request {
-        let acquires = self.policies.iter().any(|policy| self.cluster.limits_permits(*policy));
+        let acquires = self.policies.iter().any(|policy| self.limits_permits(*policy));
         if acquires { Request::Acquire(cost) } else { Request::Check(cost) }
     }
 
@@ -254,12 +280,16 @@ impl<'a> Tenant<'a> {
     /// A region with a fault attracts callers.
     fn roam(&mut self) {
         if self.rng.percent(self.roam_percent) {
-            self.region = self.rng.index(self.cluster.regions());
+            self.region = self.rng.index(self.recorder.regions());
         }
-        self.region = self.cluster.troubled().filter(|_| self.rng.percent(20)).unwrap_or(self.region);
+        let history = self.recorder.history();
+        let troubled = history.faults.last().filter(|_| self.rng.percent(20));
+        self.region = troubled.map_or(self.region, |fault| fault.region);
+        self.daemon = self.rng.index(history.replicas + 1);
     }
 
     async fn pause(&self) {
-        sleep(gap(&self.rng, self.cluster.round_trip())).await;
+        let left = (LAST_STEP - self.recorder.now()).max(Micros::seconds(2));
+        sleep(gap(&self.rng, self.recorder.round_trip()).min(left)).await;
     }
 }

@@ -1,0 +1,157 @@
+//! Calls a cluster, and writes down what was asked and answered.
+
+use super::cluster::{Cluster, Decision, Place, Question, Response, key, tenant_name};
+use super::policies::{COST_NAME, DOMAIN};
+use super::sleep;
+use crate::judge::history::{Action, Bill, Call, Change, Fault, History, Request, Span, Trouble};
+use crate::rng::SimRng;
+use quorate::limiter::calls::Operation;
+use quorate::quota::amount::Micros;
+use std::cell::{Ref, RefCell};
+
+const TRY_AGAIN_AFTER: Micros = Micros::millis(250);
+/// An action that takes more tries is never confirmed, which leaves its buckets unjudged.
+const TRIES_MAX: usize = 200;
+/// What is withheld can be given back this long after a loss.
+const LOSS_SETTLES: Micros = Micros::seconds(3);
+
+pub struct Recorder<'a, C> {
+    cluster: &'a C,
+    history: RefCell<History>,
+}
+
+/// A call as it was recorded, with what its caller needs to settle or release it.
+#[derive(Clone)]
+pub struct Reply {
+    pub call: Call,
+    pub receipt: Option<String>,
+    pub permits: Option<String>,
+}
+
+impl<'a, C: Cluster> Recorder<'a, C> {
+    pub fn new(cluster: &'a C, history: History) -> Self {
+        Self { cluster, history: history.into() }
+    }
+
+    pub fn now(&self) -> Micros {
+        self.cluster.now()
+    }
+
+    /// So far. Drop it before the next `await`.
+    pub fn history(&self) -> Ref<'_, History> {
+        self.history.borrow()
+    }
+
+    pub fn regions(&self) -> usize {
+        self.history().regions.len()
+    }
+
+    pub fn round_trip(&self) -> Micros {
+        self.history().round_trip
+    }
+
+    /// Sends a check, a report or an acquisition.
+    pub async fn decide(&self, call: Call, wants_receipt: bool) -> Reply {
+        let (operation, amount) = match call.request {
+            Request::Check(cost) => (Operation::Check, cost),
+            Request::Acquire(cost) => (Operation::Acquire, cost),
+            Request::Report(cost) => (Operation::Report, cost),
+            Request::Settle { .. } | Request::Release { .. } => unreachable!("these need a reply"),
+        };
+        let (name, keys) = (tenant_name(call.tenant), Vec::from_iter(call.policies.iter().copied().map(key)));
+        let (attributes, named) =
+            (Vec::from_iter(keys.iter().map(|key| (&**key, &*name))), [(COST_NAME, amount)]);
+        let id = self.history().calls.len().to_string();
+        let decision = Decision {
+            operation,
+            domain: DOMAIN,
+            attributes: &attributes,
+            cost: call.plain_cost.unwrap_or(amount),
+            costs: call.plain_cost.map(|_| &named[..]),
+            // The daemon would draw an id for named costs, and the run would not repeat.
+            id: (wants_receipt || call.plain_cost.is_some()).then_some(&*id),
+        };
+        self.record(call, Question::Decide(decision)).await
+    }
+
+    pub async fn settle(&self, of: &Reply, cost: i64) {
+        let Some(receipt) = &of.receipt else { return };
+        let named = [(COST_NAME, cost)];
+        let question = match of.call.plain_cost {
+            Some(_) => Question::Settle { receipt, cost: None, costs: &named },
+            None => Question::Settle { receipt, cost: Some(cost), costs: &[] },
+        };
+        let request = Request::Settle { call: of.call.number, cost };
+        self.record(Call { request, ..of.call.clone() }, question).await;
+    }
+
+    pub async fn release(&self, of: &Reply) {
+        let Some(permits) = &of.permits else { return };
+        let request = Request::Release { call: of.call.number };
+        self.record(Call { request, ..of.call.clone() }, Question::Release { permits }).await;
+    }
+
+    /// Tries one region after another, until one confirms the change.
+    pub async fn act(&self, rng: &SimRng, tenant: Option<usize>, policy: Option<usize>, change: Change) {
+        let (action, number) =
+            (Action { span: self.open(), tenant, policy, change }, self.history().actions.len());
+        self.history.borrow_mut().actions.push(action.clone());
+        for _ in 0..TRIES_MAX {
+            if self.cluster.act(rng.index(self.regions()), &action, number.to_string()).await {
+                self.history.borrow_mut().actions[number].span.to = self.now();
+                return;
+            }
+            sleep(TRY_AGAIN_AFTER).await;
+        }
+    }
+
+    /// Gives back what each policy withholds.
+    pub async fn give_back(&self, rng: &SimRng) -> anyhow::Result<()> {
+        sleep(LOSS_SETTLES).await;
+        for policy in self.cluster.withholding().await? {
+            self.act(rng, None, Some(policy), Change::GiveBack).await;
+        }
+        Ok(())
+    }
+
+    /// Returns when the fault has ended.
+    pub async fn suffer(&self, trouble: Trouble, region: usize, length: Micros) -> anyhow::Result<()> {
+        let number = self.history().faults.len();
+        self.history.borrow_mut().faults.push(Fault { span: self.open(), region, trouble });
+        self.cluster.suffer(trouble, region, length).await?;
+        self.history.borrow_mut().faults[number].span.to = self.now();
+        Ok(())
+    }
+
+    /// Adds the bills. A tenant without a row is billed nothing.
+    pub async fn finish(self) -> anyhow::Result<History> {
+        let (at, rows) = (self.now(), self.cluster.rows().await?);
+        let mut history = self.history.into_inner();
+        let billed = history.policies.iter().enumerate().filter(|(_, policy)| policy.keeps_usage.is_some());
+        for (policy, _) in billed {
+            history.bills.extend((0..history.tenants).map(|tenant| {
+                let own = rows.iter().filter(|row| (row.tenant, row.policy) == (tenant, policy));
+                Bill { at, tenant, policy, used: own.map(|row| row.used).sum() }
+            }));
+        }
+        Ok(history)
+    }
+
+    async fn record(&self, call: Call, question: Question<'_>) -> Reply {
+        let (number, place) =
+            (self.history().calls.len(), Place { region: call.region, daemon: call.daemon });
+        self.history.borrow_mut().calls.push(Call { number, span: self.open(), answer: None, ..call });
+        let (answer, receipt, permits) = match self.cluster.ask(place, question).await {
+            Some(Response { answer, receipt, permits }) => (Some(answer), receipt, permits),
+            None => (None, None, None),
+        };
+        let call = &mut self.history.borrow_mut().calls[number];
+        (call.span.to, call.answer) = (self.now(), answer);
+        Reply { call: call.clone(), receipt, permits }
+    }
+
+    /// A span that begins now.
+    fn open(&self) -> Span {
+        Span { from: self.now(), to: Micros::MAX }
+    }
+}
