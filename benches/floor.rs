@@ -4,12 +4,13 @@
 //! closes. Load it with any client, and read its CPU time from `/proc/PID/stat`.
 #![allow(clippy::disallowed_methods, reason = "tests and benchmarks measure with whatever clock they like")]
 
+use quorate::limiter::Funds;
 use quorate::limiter::calls::{Answer, Call, CallError};
 use quorate::quota::amount::{Rate, Scale, Tokens};
 use quorate::quota::limit::{TokenBucket, Unit};
 use quorate::quota::matching::Request;
 use quorate::quota::policy::Mode;
-use quorate::quota::verdict::{LimitVerdict, ObservedBucket, Reason, ReportedLimit, Verdict};
+use quorate::quota::verdict::{ReportedLimit, Verdict};
 use quorate::server::{self, Decide, Listeners, Options, listen};
 use quorate::telemetry::Metrics;
 use std::io::Read as _;
@@ -36,16 +37,9 @@ impl Decide for Always {
             shadow: false,
             scale: Scale::Micro,
         };
-        let sight = ObservedBucket {
-            fits: true,
-            level: Tokens::whole(41),
-            rate: Rate::per_second(1000),
-            cap: limit.burst(),
-        };
+        let funds = Funds::of_bucket(Tokens::whole(41), Rate::per_second(1000), limit.burst());
         let descriptors = request.descriptors();
-        let limits = (0..descriptors).map(|i| {
-            LimitVerdict::token_bucket(terms, i, Tokens::whole(request.cost), sight, None, Reason::OverLimit)
-        });
+        let limits = (0..descriptors).map(|i| funds.verdict(terms, i, Tokens::whole(request.cost), true));
         Ok(Verdict::new(limits.collect(), descriptors, true).into())
     }
 }

@@ -6,12 +6,13 @@
 
 use crate::config;
 use crate::limiter::Decide;
+use crate::limiter::Funds;
 use crate::limiter::calls::{Answer, Call, CallError};
 use crate::quota::amount::{Rate, Tokens};
 use crate::quota::customers::{Catalogue, Terms};
 use crate::quota::matching::{Matcher, Request};
 use crate::quota::policy::{Policy, RegionName};
-use crate::quota::verdict::{LimitVerdict, ObservedBucket, Reason, Verdict};
+use crate::quota::verdict::Verdict;
 use crate::server::{grpc, http};
 use serde_json::{Value, json};
 use std::path::Path;
@@ -121,14 +122,8 @@ impl Decide for StubLimiter {
         let judge = |charge: &crate::quota::matching::MatchedCharge| {
             let policy = policies.get(usize::try_from(charge.policy()?).ok()?)?;
             let fits = charge.bucket.0[0] < 200;
-            let reading = ObservedBucket {
-                fits,
-                level: Tokens::whole(41),
-                rate: Rate::per_second(1),
-                cap: Tokens::whole(50),
-            };
-            let (limit, at) = ((&**policy).into(), charge.descriptor);
-            Some(LimitVerdict::token_bucket(limit, at, charge.cost, reading, None, Reason::OverLimit))
+            let funds = Funds::of_bucket(Tokens::whole(41), Rate::per_second(1), Tokens::whole(50));
+            Some(funds.verdict((&**policy).into(), charge.descriptor, charge.cost, fits))
         };
         let limits = matched.charges.iter().filter_map(judge).collect();
         let descriptors = request.descriptors();

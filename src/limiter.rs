@@ -1,87 +1,49 @@
 //! The decision path: turns a request into a verdict without leaving the region.
 //!
-//! `Limiter::decide` in `decide.rs` calls five steps in order, one file each:
+//! `Limiter::decide` matches the request, and asks the store once. The usual request is then answered. Any
+//! other goes round one loop: look at the pool, judge, and then wait, change the terms, or answer. Only a wait
+//! depends on other regions, and the policy's `wait` bounds it.
 //!
-//! | step | file | job |
-//! | --- | --- | --- |
-//! | match | `matching.rs` | turns the request into one charge per matching limit |
-//! | screen | `screen.rs` | refuses buckets that the caller may not create |
-//! | take | `take.rs` | takes all charges from the store or none, and reports demand to the lease loop |
-//! | wait | `wait.rs` | lets a denied request wait for a lease that is on its way, and retries |
-//! | answer | `answer.rs` | builds the verdict, and records it in the metrics |
+//! Each row imports only from those above it, and `tests/it/tidy.rs` holds that.
 //!
-//! The usual request costs one store call, or none if the [`denials`] cache answers it. Only the wait step
-//! depends on other regions, and the policy's `wait` bounds it. `outlook.rs` predicts what a wait would
-//! bring, and `shadow.rs` acts on that prediction for policies that must not wait.
-//!
-//! The steps pass along a list of `PendingCharge` (`charge.rs`), which `store_call.rs` converts for the
-//! store. [`permits`] renews and releases the permits that a request has acquired. [`calls`] adds named costs
-//! and ids to a request, and [`receipt`] settles its estimate. [`customers`] gives a bucket its customer's
-//! quota, and `usage.rs` counts what it uses. [`local`] lets a region that is cut off decide alone, and
-//! `cause.rs` says whose fault a denial is.
-//!
-//! # Shared state
-//!
-//! The limiter knows neither Raft nor the lease loop. It meets the lease loop only in [`Core`]:
-//!
-//! | module | holds | written by |
-//! | --- | --- | --- |
-//! | [`active`] | the policies in force | lease loop |
-//! | [`cluster_time`] | the time that selects quota windows | lease loop |
-//! | `pool_view` | the tokens in reach, `debts` of other regions, the time of a lease | lease loop |
-//! | [`faults`] | outages, losses, and what an operator has opened | lease loop |
-//! | [`demand`] | demand and lease request state per bucket | both |
-//! | [`denials`] | recent denials of the store | both |
-//! | [`new_buckets`] | each caller's budget for new buckets | limiter |
-//! | `fallback` | local buckets for store outages | limiter |
-//! | `deferred` | costs that wait for the store | limiter |
-//! | [`meter`] | counts for the console | limiter |
-//! | [`replica_state`] | on a member: its replicas' gate | their host |
-//! | [`remote_pool`] | on a replica: the pool's levels | its follower |
+//! | modules | hold |
+//! | --- | --- |
+//! | `policy` | the policies and customers in force, and cluster time |
+//! | `state` | [`Core`] and its parts, where requests meet the lease loop |
+//! | `charge` `line` `order` | a request on its way: what it asks, on which terms, and the store's answer |
+//! | `calls` `receipt` `permit_token` `tab` | what callers send and get back |
+//! | `judge` | the reason, the numbers and the retry of every kind; pure |
+//! | `look` | reads the pool, debts and faults for the judge |
+//! | `steps` | match, screen, take, demand, wait, answer, record |
+//! | `relief` | the exceptions, which return other terms |
+//! | `attempt` `course` `decide` `settle` `permits` `catch_up` | all control flow |
 
-pub mod active;
-mod answer;
+mod attempt;
 pub mod calls;
-mod cause;
+mod catch_up;
 mod charge;
-mod checked_first;
-pub mod cluster_time;
-pub mod customers;
-mod debts;
+mod course;
 mod decide;
-mod deferred;
-pub mod demand;
-pub mod denial_log;
-pub mod denials;
-mod fallback;
-pub mod faults;
-mod gateway;
-pub mod local;
-mod lost_receipts;
-mod matching;
-pub mod meter;
-pub mod new_buckets;
-mod outlook;
-pub mod overrides;
+mod judge;
+mod line;
+mod look;
+mod order;
 mod permit_token;
 pub mod permits;
-mod pool_view;
+mod policy;
 pub mod receipt;
-mod refunds;
-pub mod remote_pool;
-pub mod replica_state;
-mod screen;
-mod shadow;
-mod shared;
-mod slots;
-mod store_call;
-mod take;
-mod usage;
-mod wait;
+mod relief;
+mod settle;
+mod state;
+mod steps;
+mod tab;
 
 pub use decide::{Decide, Limiter};
-pub use pool_view::PoolView;
-pub use shared::Core;
+pub use judge::Funds;
+pub use policy::{active, cluster_time, customers, overrides};
+pub use relief::alone;
+pub use state::pool_view::PoolView;
+pub use state::{Core, demand, denial_log, denials, faults, meter, new_buckets, remote_pool, replica_state};
 
 /// Ignores poisoning, so that one request's panic does not fail all later ones.
 fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
@@ -92,5 +54,3 @@ fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
 mod testing;
 #[cfg(test)]
 mod tests;
-#[cfg(test)]
-mod zero_limit_tests;

@@ -88,7 +88,7 @@ pub use query::debts::UncoveredDebt;
 pub use query::keeping::Failovers;
 pub use query::leases::RateLease;
 pub use query::preview::ChangePreview;
-pub use query::reach::{LastRequest, Reach};
+pub use query::reach::{LastRequest, News, Reach};
 pub use query::schedules::LayoutChange;
 pub use query::slots::{SlotProspect, SlotView};
 pub use query::turns::{Turn, TurnsView};

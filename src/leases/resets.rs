@@ -11,7 +11,7 @@ use super::pace::{Last, RETRY_INTERVAL};
 use super::region::Region;
 use crate::clock;
 use crate::limiter::active::ActivePolicy;
-use crate::limiter::{Core, local};
+use crate::limiter::{Core, alone};
 use crate::pool::{Correction, Op, Pool, RegionId, Reset, TakeReset};
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::{BucketId, EXACT_MAX};
@@ -235,7 +235,7 @@ impl DueReset {
         lacks: Tokens,
     ) -> Result<Option<Taken>, StoreError> {
         let store = region.store();
-        local::refill(store, policy, self.bucket).await.map_err(|_| StoreError::Unavailable)?;
+        alone::refill(store, policy, self.bucket).await.map_err(|_| StoreError::Unavailable)?;
         if self.correction.is_some() {
             let Some(take) = self.correction_call(policy, region.core(), lacks) else {
                 return Ok(None);

@@ -24,7 +24,7 @@ use super::sweep::Sweep;
 use super::usage::UsageReports;
 use crate::bugs::{Bug, planted};
 use crate::clock;
-use crate::limiter::{Core, local};
+use crate::limiter::{Core, alone};
 use crate::pool::{Op, RegionId, UncoveredDebt};
 use crate::quota::amount::Micros;
 use crate::quota::bucket::BucketId;
@@ -270,7 +270,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
             losses::publish(&self.region, now);
         }
         if self.handed_back.retry(now) {
-            local::hand_back(core, self.region.store()).await;
+            alone::hand_back(core, self.region.store()).await;
         }
     }
 

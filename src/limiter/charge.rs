@@ -1,294 +1,179 @@
-//! A charge on its way through the steps of the decision path.
+//! What a request asks of one limit. It is fixed once the request is matched.
 
-use super::cluster_time::CurrentWindow;
-use super::customers::PolicyRef;
-use super::demand::BucketDemand;
-use super::meter::MatchedEntry;
-use super::shared::Core;
-use super::usage::Counter;
-use crate::pool::{Reach, SlotProspect};
+use super::policy::cluster_time::CurrentWindow;
+use super::policy::customers::PolicyRef;
+use super::state::counter::Counter;
+use super::state::meter::MatchedEntry;
 use crate::quota::amount::{Micros, Scale, Tokens};
-use crate::quota::bucket::{BucketId, DebtRule, EXACT_MAX, ReserveShape};
+use crate::quota::bucket::{BucketId, ReserveShape};
 use crate::quota::calendar::Window;
-use crate::quota::counted::{COUNT_MAX, CountAction, CountKind};
-use crate::quota::limit::{Quota, TokenBucket};
-use crate::quota::matching::{MatchedCharge, Request, Subject, bucket_of};
-use crate::quota::policy::Charging;
+use crate::quota::counted::{CountAction, CountKind};
+use crate::quota::matching::{ChargeLimit, MatchedCharge, Request, Subject, bucket_of};
+use crate::quota::policy::{GatewayRule, OnStoreFailure, Share};
 use crate::quota::redaction::Redaction;
 use crate::quota::verdict::ReportedLimit;
-use crate::store::ReceiptStep;
-use std::sync::Arc;
 
-/// The longest wait for a lease after a failed lease request: the next one probably fails too.
-const PARTITIONED_WAIT_MAX: Micros = Micros::millis(250);
-
-/// One charge of a request, with everything that the steps learn about it.
 #[derive(Clone)]
-pub(super) struct PendingCharge<'a> {
-    pub(super) charge: MatchedCharge,
+pub struct Charge<'a> {
+    pub matched: MatchedCharge,
     /// The bucket's id without a window, so that it is the same in all windows of a quota.
-    pub(super) name: BucketId,
-    pub(super) policy: PolicyRef<'a>,
-    /// `None` for a counted or unlimited policy.
-    pub(super) limit: Option<BucketLimit>,
-    /// The kind and span of a counted limit.
-    pub(super) count: Option<(CountKind, Micros)>,
+    pub name: BucketId,
+    pub policy: PolicyRef<'a>,
+    pub kind: Kind,
     /// The action on a counted limit.
-    pub(super) action: CountAction,
-    /// The descriptor brought its own limit (an Envoy override). Such a bucket is local to the region.
-    pub(super) is_override: bool,
-    /// The entry in the demand table, if the take step found or created one.
-    pub(super) demand: Option<Arc<BucketDemand>>,
-    /// What is outside the store, if the charge [reads a balance](Self::reads_balance).
-    pub(super) reach: Option<Box<Reach>>,
-    /// When the slots of a sliding limit free, and the age of that, if the answer needs it.
-    pub(super) prospect: Option<Box<(SlotProspect, Micros)>>,
-    /// The denial is for want of a lease: the wait timed out on a pending one, or the demand table is full.
-    pub(super) lacks_lease: bool,
-    /// The request has waited for a lease of this bucket.
-    pub(super) has_waited: bool,
-    /// A zero-cost check found a debt, which other regions seem to hold the tokens for.
-    pub(super) awaits_returns: bool,
-    /// The request may pass without this `quota_mode` limit.
-    pub(super) waived: bool,
-    pub(super) source: Source,
-    pub(super) usage: Usage,
-    pub(super) debt: DebtRule,
+    pub action: CountAction,
+    pub usage: Usage,
     /// The standing allotment, which the store adds to the window's bucket unless it has done so.
-    pub(super) standing: Tokens,
-    /// The same for all charges of a request.
-    pub(super) receipt: Option<Arc<ReceiptStep>>,
+    pub standing: Tokens,
+    /// A refund to a sliding limit frees the slots that were occupied this long ago.
+    pub refund_age: Micros,
     /// Set if the policy keeps usage.
-    pub(super) counter: Option<Box<Counter>>,
-    pub(super) is_suspended: bool,
+    pub counter: Option<Box<Counter>>,
+    pub is_suspended: bool,
 }
 
-/// A limit that the store keeps as a bucket of tokens.
-#[derive(Clone, Copy, Debug)]
-pub(super) enum BucketLimit {
-    Bucket(TokenBucket),
-    /// A fixed-window quota. The charge goes to the bucket of the current window.
-    Quota(Quota, CurrentWindow),
+/// How the store keeps a limit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Kind {
+    /// No limit applies. The charge may still count as usage.
+    Unlimited,
+    /// The caller may not create the bucket.
+    Refused,
+    TokenBucket,
+    /// A fixed window, or prepaid credit. The charge goes to the bucket of the current window.
+    Quota(CurrentWindow),
     /// A pooled sliding limit.
     Slots,
-}
-
-/// Where a charge finds its tokens. See [`super::local`].
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Source {
-    /// In the region's bucket, with what it can lease.
-    #[default]
-    Pool,
-    /// In the local bucket of a token bucket.
-    LocalBucket,
-    /// In the region's bucket of a quota or sliding limit, which may go this far below zero.
-    Debt { up_to: Tokens },
+    /// Permits, or a sliding limit in `split`, with their span.
+    Count(CountKind, Micros),
 }
 
 /// How a cost is charged.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Usage {
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Usage {
     /// Only if it fits.
-    #[default]
     Fitting,
     /// Unconditionally, because the policy says `charge: always`.
     Always,
-    /// Like `Always`, after the store has charged it. A retry takes nothing.
-    Charged,
     /// Unconditionally, because the caller reports past usage.
     Reported,
 }
 
-impl Usage {
-    pub(super) fn of(charge: Charging) -> Self {
-        if charge == Charging::Always { Self::Always } else { Self::Fitting }
+impl<'a> Charge<'a> {
+    pub fn cost(&self) -> Tokens {
+        self.matched.cost
     }
-}
 
-impl PendingCharge<'_> {
-    pub(super) fn bucket(&self) -> BucketId {
-        let bucket = self.charge.bucket;
-        self.count.map_or(bucket, |(kind, span)| kind.bucket_id(bucket, span))
+    pub fn bucket(&self) -> BucketId {
+        match self.kind {
+            Kind::Count(kind, span) => kind.bucket_id(self.matched.bucket, span),
+            _ => self.matched.bucket,
+        }
     }
 
     /// The window of a quota charge.
-    pub(super) fn window(&self) -> Option<Window> {
-        match self.limit {
-            Some(BucketLimit::Quota(_, current)) => Some(current.window),
-            Some(BucketLimit::Bucket(_) | BucketLimit::Slots) | None => None,
-        }
+    pub fn window(&self) -> Option<Window> {
+        if let Kind::Quota(current) = &self.kind { Some(current.window) } else { None }
     }
 
     /// The window, if regions may have standing allotments in it.
-    pub(super) fn short_window(&self) -> Option<Window> {
+    pub fn short_window(&self) -> Option<Window> {
         self.window().filter(|_| self.policy.policy.has_standing_allotments())
     }
 
-    /// The region's bucket without a lease.
-    pub(super) fn shape(&self) -> ReserveShape {
+    /// What the region has without a lease.
+    pub fn share(&self) -> Share {
+        self.window().map_or(self.policy.share, |window| self.policy.share_in(window))
+    }
+
+    /// The same as a bucket.
+    pub fn shape(&self) -> ReserveShape {
         self.window().map_or(self.policy.shape, |window| self.policy.shape_in(window))
     }
 
-    pub(super) fn is_limited(&self) -> bool {
-        self.limit.is_some() || self.count.is_some()
+    /// Whether the store is asked about it.
+    pub fn is_limited(&self) -> bool {
+        !matches!(self.kind, Kind::Unlimited | Kind::Refused)
     }
 
-    pub(super) fn is_enforced(&self) -> bool {
-        !self.policy.policy.shadow && self.usage != Usage::Reported && !self.waived
+    /// Whether the store keeps the limit as a bucket of tokens.
+    pub fn has_bucket(&self) -> bool {
+        matches!(self.kind, Kind::TokenBucket | Kind::Quota(_) | Kind::Slots)
     }
 
-    pub(super) fn is_pooled(&self) -> bool {
-        self.policy.pooled && self.source != Source::LocalBucket
+    pub fn slides(&self) -> bool {
+        matches!(self.kind, Kind::Slots)
     }
 
-    /// Callers read a balance with a check without a cost, so no estimate of the pool will do.
-    pub(super) fn reads_balance(&self) -> bool {
-        self.charge.cost == Tokens::ZERO && self.is_pooled() && self.window().is_none_or(Window::is_budget)
+    pub fn is_permits(&self) -> bool {
+        matches!(self.kind, Kind::Count(CountKind::Permits, _))
     }
 
-    /// Whether the limit consists of permits that regions lease from the pool.
-    pub(super) fn is_pooled_permits(&self) -> bool {
-        self.policy.pooled && matches!(self.count, Some((CountKind::Permits, _)))
+    /// Whether the descriptor brought its own limit (an Envoy override), which is local to the region.
+    pub fn is_override(&self) -> bool {
+        matches!(self.matched.limit, ChargeLimit::Override { .. })
     }
 
-    /// Whether the limit is a pooled sliding one.
-    pub(super) fn slides(&self) -> bool {
-        matches!(self.limit, Some(BucketLimit::Slots))
+    /// Whether the charge waits in the backlog if the store fails.
+    pub fn is_deferrable(&self) -> bool {
+        let policy = &self.policy.policy;
+        policy.on_store_failure == OnStoreFailure::AllowAndCount && policy.permits().is_none()
     }
 
-    /// How long the charge may wait for a lease. Zero if it may not wait.
-    pub(super) fn max_wait(&self) -> Micros {
-        // A zero-cost check has counted the pool's tokens already.
-        let needs_lease = self.charge.cost != Tokens::ZERO || self.awaits_returns;
-        if needs_lease && !self.has_remote_debt() { self.wait_allowed() } else { Micros::ZERO }
+    /// Set if the policy comes from a gateway.
+    pub fn gateway_rule(&self) -> Option<&'a GatewayRule> {
+        self.policy.shared.policy.gateway.as_deref()
     }
 
-    /// How long the policy lets a cost of this size wait.
-    pub(super) fn wait_allowed(&self) -> Micros {
-        match self.demand.as_ref().filter(|_| self.fits_ever() && self.source == Source::Pool) {
-            Some(demand) if demand.is_partitioned() => self.policy.policy.wait.min(PARTITIONED_WAIT_MAX),
-            Some(_) => self.policy.policy.wait,
-            None => Micros::ZERO,
+    /// The whole limit with its overshoot, or the region's share in `split`.
+    pub fn bound(&self) -> Tokens {
+        match self.policy.pooled {
+            true => self.policy.bound().map_or(Tokens::ZERO, |(_, burst)| burst),
+            false => self.shape().cap,
         }
-    }
-
-    /// Whether the region could ever hold enough for this cost.
-    pub(super) fn fits_ever(&self) -> bool {
-        self.cost_to_judge() <= self.max_level()
-    }
-
-    /// The most that the region could ever hold: a full reserve plus the whole pool. Of a quota, the other
-    /// regions return their reserves too.
-    pub(super) fn max_level(&self) -> Tokens {
-        let with_pool = self.shape().cap + self.policy.pool_capacity;
-        match self.limit {
-            Some(BucketLimit::Quota(quota, _)) if self.is_pooled() => {
-                with_pool.max(quota.tokens_in(self.scale()))
-            }
-            _ => with_pool,
-        }
-    }
-
-    /// Whether other regions have more debt on this bucket than the pool and this region's credit cover.
-    pub(super) fn has_remote_debt(&self) -> bool {
-        self.debt.must_leave > self.policy.share.overdraft
-    }
-
-    /// The part of the region's credit that it must not give.
-    pub(super) fn withheld_credit(&self) -> Tokens {
-        self.debt.must_leave.clamp(Tokens::ZERO, self.policy.share.overdraft)
-    }
-
-    /// Starts to record the bucket's demand, unless the table is full.
-    pub(super) fn track_demand(&mut self, core: &Core) {
-        self.set_demand(core.track_demand(&self.policy, self.bucket(), self.window()));
-    }
-
-    pub(super) fn set_demand(&mut self, demand: Option<Arc<BucketDemand>>) {
-        if let Some(demand) = demand.as_ref().filter(|_| self.short_window().is_some()) {
-            demand.set_name(self.name);
-        }
-        self.demand = demand;
-    }
-
-    /// Whether an unconditional charge is still outstanding.
-    pub(super) fn charges_always(&self) -> bool {
-        matches!(self.usage, Usage::Always | Usage::Reported)
-    }
-
-    /// The cost that the store has yet to take.
-    pub(super) fn cost_to_take(&self) -> Tokens {
-        match self.usage {
-            Usage::Fitting => self.charge.cost,
-            Usage::Always | Usage::Reported => self.charge.cost.min(Tokens(EXACT_MAX)),
-            Usage::Charged => Tokens::ZERO,
-        }
-    }
-
-    /// The tokens that a waiting request needs. If it has no cost left to take, any lease that pays the debt
-    /// is enough.
-    pub(super) fn cost_to_await(&self) -> Tokens {
-        if self.usage == Usage::Charged || self.awaits_returns { Tokens(1) } else { self.charge.cost }
     }
 
     /// The cost that the verdict refers to. A usage report is answered like a zero-cost check.
-    pub(super) fn cost_to_judge(&self) -> Tokens {
-        let is_check = self.usage == Usage::Reported || self.charge.cost == Tokens::ZERO;
-        if is_check { self.least_to_pass() } else { self.charge.cost }
+    pub fn cost_to_judge(&self) -> Tokens {
+        let is_check = self.usage == Usage::Reported || self.cost() == Tokens::ZERO;
+        if is_check { self.least_to_pass() } else { self.cost() }
     }
 
     /// The tokens that a zero-cost check must find.
     ///
     /// Usually none, because the debt of later usage denies the next check. A limit of 0, or a `split` share
     /// below one token, has no room for that debt and would pass every check.
-    pub(super) fn least_to_pass(&self) -> Tokens {
+    pub fn least_to_pass(&self) -> Tokens {
         let one = self.scale().one();
-        if self.is_limited() && self.max_debt() < one { one } else { Tokens::ZERO }
-    }
-
-    /// The tokens that the store must find although it is to take none.
-    pub(super) fn tokens_to_find(&self) -> Tokens {
-        if self.cost_to_take() == Tokens::ZERO { self.least_to_pass() } else { Tokens::ZERO }
+        if self.is_limited() && self.bound() < one { one } else { Tokens::ZERO }
     }
 
     /// Whether a limit of 0 refuses this charge, which is known without the store.
-    pub(super) fn meets_zero_limit(&self) -> bool {
+    pub fn meets_zero_limit(&self) -> bool {
         self.cost_to_judge().is_positive() && self.reported_limit().cost_max() == Tokens::ZERO
     }
 
-    /// The whole limit, which is also the most debt that a token bucket may have.
-    pub(super) fn max_debt(&self) -> Tokens {
-        if self.policy.pooled {
-            self.policy.bound().map_or(Tokens::ZERO, |(_, burst)| burst)
-        } else {
-            self.shape().cap
-        }
-    }
-
-    /// How far this charge may exceed a counted limit, if at all.
-    pub(super) fn max_count_debt(&self) -> Option<Tokens> {
-        let counts = self.count.is_some_and(|(kind, _)| kind != CountKind::Permits);
-        let limit = self.policy.share.burst.floor();
-        (counts && self.charges_always())
-            .then(|| Tokens::whole(limit.min(COUNT_MAX.saturating_sub(limit)).max(0)))
-    }
-
     /// The limit to report to the caller.
-    pub(super) fn reported_limit(&self) -> ReportedLimit<'_> {
+    pub fn reported_limit(&self) -> ReportedLimit<'_> {
         ReportedLimit::from(&*self.policy.policy)
     }
 
-    pub(super) fn scale(&self) -> Scale {
+    /// The burst, the quota or the permits, without the overshoot.
+    pub fn size(&self) -> Tokens {
+        self.reported_limit().size()
+    }
+
+    pub fn scale(&self) -> Scale {
         self.policy.policy.scale
     }
 
     /// The cost in micro-tokens, for metrics.
-    pub(super) fn shown_cost(&self) -> Tokens {
-        self.scale().shown(self.charge.cost)
+    pub fn shown_cost(&self) -> Tokens {
+        self.scale().shown(self.cost())
     }
 
     /// The descriptor entries that selected the bucket.
-    pub(super) fn entries<'r>(
+    pub fn entries<'r>(
         &'r self,
         request: &Request<'r>,
         redaction: &Redaction,
@@ -299,7 +184,7 @@ impl PendingCharge<'_> {
                 .iter()
                 .find(|reading| bucket_of(redaction, &self.policy.policy, reading) == Some(self.name))
                 .map_or(&[][..], Vec::as_slice),
-            Subject::Descriptors(all) => all.get(self.charge.descriptor).map_or(&[][..], |d| d.entries),
+            Subject::Descriptors(all) => all.get(self.matched.descriptor).map_or(&[][..], |d| d.entries),
         };
         let value = |key: &str| all.iter().find(|(k, _)| *k == key).map(|(_, value)| *value);
         self.policy.policy.matches.iter().filter_map(move |m| {

@@ -1,18 +1,21 @@
 //! The entry point of the decision path.
 
-use super::calls::{Answer, Call, CallError, IdConflict, Operation, Tab};
-use super::charge::PendingCharge;
-use super::deferred::{self, Deferral, recovery};
-use super::matching::Intent;
-use super::new_buckets::Caller;
-use super::permits::{PermitError, PermitHandle};
-use super::receipt::{self, ActualCosts, SettleError, Settlement};
-use super::screen::Screening;
-use super::shared::Core;
-use super::take::TakeOutcome;
-use super::wait::Unanswered;
-use super::{answer, gateway, matching, overrides, permits, screen, shadow, slots, take, wait};
+use super::calls::{Answer, Call, CallError, IdConflict, Operation, PermitError, PermitHandle};
+use super::course::{Course, Next};
+use super::judge::Sight;
+use super::order::{Order, Outcome};
+use super::policy::active::ActivePolicies;
+use super::receipt::{ActualCosts, SettleError, Settlement};
+use super::relief::{deferred, store_down};
+use super::state::Core;
+use super::state::backlog::Deferral;
+use super::state::new_buckets::Caller;
+use super::steps::matching::{self, Intent};
+use super::steps::{answer, record, resize, screen, take};
+use super::tab::Tab;
+use super::{attempt, catch_up, look, permits, settle};
 use crate::quota::amount::Micros;
+use crate::quota::bucket::BucketId;
 use crate::quota::counted::PermitId;
 use crate::quota::matching::{Request, RequestError};
 use crate::quota::verdict::Verdict;
@@ -22,6 +25,7 @@ use std::convert::Infallible;
 use std::future::Future;
 use std::sync::Arc;
 use tokio::time::Instant;
+use tracing::Instrument as _;
 
 /// Decides requests. Each worker thread has its own instance (see [`crate::server::start`]).
 pub trait Decide: Clone + Send + Sync + 'static {
@@ -92,11 +96,11 @@ impl<S: Store> Limiter<S> {
     /// Charges the store with what `on_store_failure: allow_and_count` admits. Each daemon that serves
     /// callers runs this once.
     pub async fn catch_up(self) -> Infallible {
-        deferred::run(&self.core, &self.store).await
+        catch_up::run(&self.core, &self.store).await
     }
 
     /// Decides a request with an id or named costs.
-    async fn decide_once(
+    async fn decide_with_tab(
         &self,
         request: &Request<'_>,
         call: Call<'_>,
@@ -117,8 +121,7 @@ impl<S: Store> Limiter<S> {
         Ok(answer)
     }
 
-    /// Runs one request through the five steps: match, screen, take, wait, answer. It starts again if a
-    /// quota's window ends while it waits.
+    /// Decides one request. It starts again if a quota's window ends while it waits.
     async fn decide(
         &self,
         request: &Request<'_>,
@@ -131,91 +134,95 @@ impl<S: Store> Limiter<S> {
         let mut waited = Vec::new();
         loop {
             let active = core.active();
-
-            let Some(mut charges) = matching::charges(core, &active, request, intent, tab.as_deref_mut())?
-            else {
+            let Some(mut order) = matching::order(core, &active, request, intent, tab.as_deref_mut())? else {
                 return Ok((Verdict::undecided(request.descriptors()), None));
             };
-
             if active.takes_overrides {
-                Box::pin(overrides::await_resizes(core, &charges, deadline)).await;
+                Box::pin(resize::await_pool(core, &order.lines, deadline)).await;
             }
-
-            let Screening { mut refusal, store_error } =
-                screen::buckets(core, store, self.caller, &active, &charges).await;
-            let is_whole = refusal.is_none();
-            let accepted = refusal.as_mut().map_or(&mut charges, |refusal| &mut refusal.accepted);
-
-            let mut outcome = take::tokens(core, store, accepted, store_error).await;
-
-            if let TakeOutcome::Store(taken) = &mut outcome
-                && !taken.allowed
-            {
-                let mut in_next_window = wait::for_lease(core, store, accepted, taken, deadline).await;
-                if matches!(in_next_window, Ok(None)) && accepted.iter().any(deferred::applies) {
-                    let excused = Box::pin(recovery::after_wait(core, store, accepted, taken));
-                    in_next_window = excused.await.map(|()| None);
-                }
-                if matches!(in_next_window, Ok(None)) && is_whole && gateway::applies(accepted) {
-                    let waived = Box::pin(gateway::waive_exhausted(core, store, accepted, taken, deadline));
-                    in_next_window = waived.await.map(|()| None);
-                }
-                waited.extend(accepted.iter().filter(|c| c.has_waited).map(|c| c.name));
-                match in_next_window {
-                    Ok(None) => {}
-                    Ok(until) => {
-                        deadline = until;
+            let mut taken = Ok(());
+            if order.has_limits() {
+                taken = screen::buckets(core, store, self.caller, &active, &mut order).await;
+            }
+            if taken.is_ok() && order.has_limits() {
+                taken = attempt::first(core, store, &mut order).await;
+            }
+            let mut sights = Vec::new();
+            if taken.is_err() || !is_plainly_admitted(core, &order) {
+                // Boxed, because it would enlarge the future of every request.
+                match Box::pin(self.pursue(&mut order, taken, deadline, &mut waited)).await {
+                    Ok(seen) => sights = seen,
+                    Err(until) => {
+                        deadline = Some(until);
                         continue;
                     }
-                    Err(Unanswered) => {
-                        outcome = Box::pin(take::without_store(core, accepted, StoreError::Unknown)).await;
-                    }
                 }
             }
-
-            if let TakeOutcome::Store(taken) = &mut outcome
-                && shadow::applies(accepted, taken)
-            {
-                Box::pin(shadow::as_if_enforced(core, store, accepted, taken, deadline)).await;
-            }
-
-            if accepted.iter().any(PendingCharge::reads_balance) {
-                Box::pin(core.pool().read_balances(accepted, deadline)).await;
-            }
-
-            if let TakeOutcome::Store(taken) = &outcome
-                && accepted.iter().any(PendingCharge::slides)
-            {
-                Box::pin(slots::read_prospects(core, accepted, taken)).await;
-            }
-
-            let limits = answer::per_limit(core, accepted, &outcome);
-            let mut verdict = answer::verdict(&active, request, &charges, refusal.as_deref(), limits);
-            verdict.is_uncertain = matches!(outcome, TakeOutcome::StoreDown(StoreError::Unknown, _));
-            if let Some(tab) = &mut tab {
-                tab.note(&charges, &outcome, &verdict);
-            }
-            if charges.iter().any(deferred::applies) {
-                let accepted = refusal.as_ref().map_or(&charges, |refusal| &refusal.accepted);
-                let step = tab.as_deref().and_then(Tab::step);
-                let deferral = deferred::count(core, accepted, &outcome, verdict.allowed, step);
-                verdict.is_deferred = deferral != Deferral::None;
-                if let (Some(tab), Deferral::Remembered(outcome)) = (&mut tab, deferral) {
-                    tab.note_deferred(accepted, outcome);
-                }
-            }
-            if !tab.is_some_and(|tab| tab.is_repeat()) {
-                answer::record((core, &active), request, &charges, &verdict, &waited);
-            }
+            let verdict = conclude((core, &active), request, (&order, &sights), tab, &waited);
             let handle = match intent {
-                Intent::Acquire(id) if verdict.allowed => {
-                    Some(permits::issue(core, id, &charges, &outcome, &verdict))
-                }
+                Intent::Acquire(id) if verdict.allowed => Some(permits::issue(core, id, &order)),
                 _ => None,
             };
             return Ok((verdict, handle));
         }
     }
+
+    /// Looks and judges after each answer of the store; then waits, changes the terms, or answers. Every
+    /// further attempt at an order is made here.
+    ///
+    /// # Errors
+    /// The request must start again in a quota's next window, and may wait until then.
+    async fn pursue(
+        &self,
+        order: &mut Order<'_>,
+        mut taken: Result<(), StoreError>,
+        deadline: Option<Instant>,
+        waited: &mut Vec<BucketId>,
+    ) -> Result<Vec<Sight>, Instant> {
+        let (core, store) = (&*self.core, &self.store);
+        let mut course = Course::new(core, deadline);
+        loop {
+            if let Err(error) = taken {
+                store_down::decide(core, order, error).await;
+            }
+            taken = match course.next(store, order, waited).await {
+                Next::Take(retake) => take::again(core, store, order, retake).instrument(course.span()).await,
+                Next::Restart(until) => return Err(until),
+                Next::Answer(sights) => return Ok(sights),
+            };
+        }
+    }
+}
+
+/// Whether the store's first answer is the last word, and a glance at the pool will do for the verdict.
+fn is_plainly_admitted(core: &Core, order: &Order<'_>) -> bool {
+    order.outcome != Outcome::Denied && !order.lines.iter().any(|line| look::needs_more(core, line))
+}
+
+/// Builds the verdict, and notes it wherever it must be remembered.
+fn conclude(
+    (core, active): (&Core, &ActivePolicies),
+    request: &Request<'_>,
+    (order, sights): (&Order<'_>, &[Sight]),
+    mut tab: Option<&mut Tab<'_>>,
+    waited: &[BucketId],
+) -> Verdict {
+    let limits = answer::limits(core, order, sights);
+    let mut verdict = answer::verdict(order, limits, request.descriptors(), active.unmatched_allowed);
+    if let Some(tab) = &mut tab {
+        tab.note(order);
+    }
+    if order.lines.iter().any(|line| line.is_deferrable()) {
+        let deferral = deferred::count(core, order, verdict.allowed, tab.as_deref().and_then(Tab::step));
+        verdict.is_deferred = deferral != Deferral::None;
+        if let (Some(tab), Deferral::Remembered(outcome)) = (&mut tab, deferral) {
+            tab.note_deferred(order, outcome);
+        }
+    }
+    if !tab.is_some_and(|tab| tab.is_repeat()) {
+        record::verdict((core, active), request, order, &verdict, waited);
+    }
+    verdict
 }
 
 impl<S: Store> Decide for Limiter<S> {
@@ -227,14 +234,14 @@ impl<S: Store> Decide for Limiter<S> {
     ) -> impl Future<Output = Result<Answer, CallError>> + Send {
         let deadline = call.deadline.map(|within| Instant::now() + within);
         if call.id.is_some() || call.costs.is_some() {
-            return Box::pin(self.decide_once(request, call, deadline)).left_future();
+            return Box::pin(self.decide_with_tab(request, call, deadline)).left_future();
         }
         let intent = intent_of(call.operation, || PermitId(rand::random()));
         self.decide(request, intent, deadline, None).map(plain_answer).right_future()
     }
 
     async fn settle(&self, receipt: &str, actual: ActualCosts<'_>) -> Result<Settlement, SettleError> {
-        receipt::settle(&self.core, &self.store, self.caller, receipt, actual).await
+        settle::settle(&self.core, &self.store, self.caller, receipt, actual).await
     }
 
     async fn renew(&self, token: &str) -> Result<Micros, PermitError> {

@@ -1,86 +1,47 @@
 //! Permit handles: issues, renews and releases the permits of `concurrent` limits.
 
-use super::charge::PendingCharge;
-use super::permit_token::{BucketPermits, HandleToken};
-use super::shared::Core;
-use super::take::TakeOutcome;
-use super::{permit_token, take};
+pub use super::calls::{PermitError, PermitHandle};
+
+use super::line::Line;
+use super::order::Order;
+use super::permit_token::{self, BucketPermits, HandleToken};
+use super::state::Core;
+use super::steps::demand;
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::counted::{CountAction, CountKind, CountOutcome, PermitId};
 use crate::quota::lease_times;
 use crate::quota::limit::TTL_DEFAULT;
-use crate::quota::policy::{OnStoreFailure, Policy, RegionName};
-use crate::quota::verdict::{Reason, Verdict};
+use crate::quota::policy::{OnStoreFailure, Policy};
 use crate::store::{Charge, ChargeOutcome, CountCharge, Store, Take, Taken};
 use std::sync::Arc;
 
-/// A caller's hold on permits. The HTTP API calls it a `lease`.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PermitHandle {
-    /// The opaque token for renewal and release.
-    pub token: String,
-    /// The time until the permits expire, unless the caller renews them.
-    pub expires: Micros,
-}
-
-/// Why permits were not renewed or released.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum PermitError {
-    /// The handle expired, was released, was lost with the store's data, or never existed.
-    #[error("there is no such lease: it has ended, was released, or never was")]
-    Unknown,
-    /// Only the region that issued a handle can act on it.
-    #[error("the lease is one of region `{region}`; send it there")]
-    OtherRegion {
-        /// The issuing region.
-        region: RegionName,
-    },
-    /// More permits are in use than a lowered limit allows.
-    #[error("the limit was lowered and too many permits are in use: the lease is not renewed, and ends in {} ms", left.ceil_millis())]
-    TooMany {
-        /// The time until the permits expire.
-        left: Micros,
-    },
-    /// The region's store does not answer.
-    #[error("the region's store gives no answer; try again")]
-    Unavailable,
-    /// The region has no policies yet.
-    #[error("the policies are not known yet; /readyz on the admin listener says what the region waits for")]
-    Undecided,
-}
-
 /// The handle for the permits that an allowed request has acquired under `id`.
-pub(super) fn issue(
-    core: &Core,
-    id: PermitId,
-    charges: &[PendingCharge<'_>],
-    outcome: &TakeOutcome,
-    verdict: &Verdict,
-) -> PermitHandle {
+pub(super) fn issue(core: &Core, id: PermitId, order: &Order<'_>) -> PermitHandle {
     // A shadow policy allows the request even without a free permit. The handle then has no entry for it.
-    let acquired = |index: usize| verdict.limits.get(index).is_some_and(|l| l.reason != Reason::Shadow);
-    let entries = charges.iter().enumerate().filter(|(index, _)| acquired(*index));
-    let entries = entries.filter_map(|(index, pending)| token_entry(pending, index)).collect();
-    let expires = lifetime(charges, outcome).map_or(TTL_DEFAULT, lease_times::reported_ttl);
+    let acquired = order.lines.iter().enumerate().filter(|(_, line)| line.is_limited() && line.passes());
+    let entries = acquired.filter_map(|(index, line)| token_entry(line, index)).collect();
+    let expires = lifetime(order).map_or(TTL_DEFAULT, lease_times::reported_ttl);
     let token = HandleToken { id, region: Arc::clone(core.region()), entries }.encode();
     PermitHandle { token, expires }
 }
 
-fn token_entry(pending: &PendingCharge<'_>, index: usize) -> Option<BucketPermits> {
-    matches!(pending.action, CountAction::Acquire(_)).then(|| BucketPermits {
+fn token_entry(line: &Line<'_>, index: usize) -> Option<BucketPermits> {
+    matches!(line.action, CountAction::Acquire(_)).then(|| BucketPermits {
         ordinal: u8::try_from(index).unwrap_or(u8::MAX),
-        policy: pending.policy.id,
-        bucket: pending.charge.bucket,
-        cost: pending.charge.cost,
+        policy: line.policy.id,
+        bucket: line.matched.bucket,
+        cost: line.cost(),
     })
 }
 
 /// The time until the first of a request's permits expires. Pooled permits may end early, with their lease.
-fn lifetime(charges: &[PendingCharge<'_>], outcome: &TakeOutcome) -> Option<Micros> {
-    let permits = charges.iter().filter_map(|c| c.count).filter(|(kind, _)| *kind == CountKind::Permits);
-    let ttl = permits.map(|(_, span)| span).min()?;
-    let TakeOutcome::Store(taken) = outcome else { return Some(ttl) };
-    Some(counts(taken).map(|count| count.lifetime).filter(|left| left.is_positive()).fold(ttl, Micros::min))
+fn lifetime(order: &Order<'_>) -> Option<Micros> {
+    let one = |line: &Line<'_>| {
+        let (_, ttl) = line.policy.count.filter(|(kind, _)| *kind == CountKind::Permits)?;
+        let stored = line.stored().map(|stored| stored.lifetime).filter(|left| left.is_positive());
+        Some(stored.map_or(ttl, |left| left.min(ttl)))
+    };
+    order.lines.iter().filter_map(one).min()
 }
 
 pub(super) async fn renew<S: Store>(core: &Core, store: &S, token: &str) -> Result<Micros, PermitError> {
@@ -204,12 +165,13 @@ fn report_demand(core: &Core, claims: &[Claim], taken: &Taken) {
     for (claim, result) in claims.iter().zip(counts(taken)).filter(|(claim, _)| claim.is_pooled()) {
         let (bucket, cost) = (claim.charge.bucket, claim.charge.cost);
         let Some(policy) = active.policy_of(claim.policy, bucket, None) else { continue };
+        let left = (Tokens::whole(result.remaining), taken.now);
         if !result.fits && result.wait.is_some() {
-            take::report_permit_demand(core, &policy, bucket, cost, &result, taken.now);
+            demand::of_permits(core, &policy, bucket, (cost, false), left);
         } else if core.pool().is_replica() {
-            take::report_permit_demand(core, &policy, bucket, Tokens::ZERO, &result, taken.now);
+            demand::of_permits(core, &policy, bucket, (Tokens::ZERO, result.fits), left);
         } else if let Some(demand) = core.demand().get(policy.id, &bucket) {
-            demand.set_level(Tokens::whole(result.remaining), taken.now);
+            demand.set_level(left.0, taken.now);
         }
     }
 }

@@ -1,28 +1,20 @@
-//! Receipts as callers hold them, and settling: replacing a request's estimate with what it really cost.
+//! Receipts as callers hold them.
 //!
 //! A receipt lists the charges. The store knows only its id, and lets it settle once. A checksum ties the
 //! charges to the id. It needs no signature: a forged one could do no more than a report.
 
-use super::active::ActivePolicies;
-use super::calls::{Costs, cost_of, digest, short_hash, to_bytes};
-use super::charge::{PendingCharge, Usage};
-use super::deferred::{self, Deferral};
-use super::new_buckets::Caller;
-use super::shared::Core;
-use super::slots;
-use super::take::TakeOutcome;
-use super::usage::{self, Counter};
-use super::{answer, lost_receipts, matching, screen, take};
+use super::calls::Costs;
+use super::policy::active::ActivePolicies;
+use super::state::Core;
 use crate::quota::amount::Micros;
 use crate::quota::bucket::BucketId;
-use crate::quota::matching::{CHARGES_MAX, ChargeLimit, Matched, MatchedCharge};
+use crate::quota::matching::{CHARGES_MAX, Subject};
 use crate::quota::policy::RegionName;
 use crate::quota::verdict::Verdict;
-use crate::store::{FoundReceipt, ReceiptAction, ReceiptId, ReceiptOutcome, ReceiptStep, Store, Take};
+use crate::store::ReceiptId;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde::{Deserialize, Serialize};
-use std::sync::Arc;
 
 /// The first byte of an encoded receipt.
 const VERSION: u8 = 1;
@@ -108,71 +100,14 @@ impl Receipt {
         (first == expected).then_some(self)
     }
 
-    fn decode(text: &str) -> Option<Self> {
+    pub(super) fn decode(text: &str) -> Option<Self> {
         let bytes = URL_SAFE_NO_PAD.decode(text).ok()?;
         let ((version, receipt), rest): ((u8, Self), _) = postcard::take_from_bytes(&bytes).ok()?;
         let receipt = receipt.verified()?;
         (version == VERSION && rest.is_empty() && receipt.estimates.len() <= CHARGES_MAX).then_some(receipt)
     }
 
-    /// The differences to charge. `None` while cluster time is unknown, or before the receipt's windows.
-    fn differences<'a>(
-        &self,
-        core: &Core,
-        active: &'a ActivePolicies,
-        actual: ActualCosts<'_>,
-    ) -> Option<Vec<PendingCharge<'a>>> {
-        let difference = |estimate: &Estimate| {
-            let policy = &active.policy(estimate.policy)?.policy;
-            let named = policy.cost.as_ref().and_then(|name| cost_of(actual.costs, name));
-            let cost = named.or(actual.cost.filter(|_| !estimate.is_named)).unwrap_or(estimate.cost);
-            let (limit, cost) = (
-                ChargeLimit::Policy(estimate.policy),
-                policy.scale.tokens(cost.saturating_sub(estimate.cost)),
-            );
-            policy.permits().is_none().then_some(MatchedCharge {
-                limit,
-                bucket: estimate.name,
-                cost,
-                descriptor: 0,
-            })
-        };
-        let matched =
-            Matched { charges: self.estimates.iter().filter_map(difference).collect(), ..Matched::default() };
-        let mut charges = matching::resolve(active, &matched, core.time())?;
-        // A suspension makes checks free of charge, but not their settlement.
-        for (pending, difference) in charges.iter_mut().zip(&matched.charges) {
-            pending.charge.cost = difference.cost;
-        }
-        charges.retain(PendingCharge::is_limited);
-        if charges.iter().filter_map(PendingCharge::window).any(|window| window.end <= self.windows_at) {
-            return None;
-        }
-        for pending in
-            charges.iter_mut().filter(|c| c.window().is_some_and(|window| window.start > self.windows_at))
-        {
-            // The window has ended, so only its usage changes.
-            let window = active.window_at(&pending.policy, pending.name, self.windows_at)?;
-            let (bucket, now) =
-                (pending.policy.policy.window_bucket(pending.name, window.start)?, core.time().now()?);
-            (pending.limit, pending.counter) =
-                (None, pending.counter.take().map(|_| Counter::new(bucket, window, now)));
-        }
-        for pending in &mut charges {
-            let is_its =
-                |estimate: &Estimate| (estimate.policy, estimate.name) == (pending.policy.id, pending.name);
-            if self.estimates.iter().any(|estimate| estimate.is_only_counted && is_its(estimate)) {
-                (pending.limit, pending.count) = (None, None);
-            }
-            (pending.usage, pending.standing) = (Usage::Reported, core.pool().standing(pending));
-            if let Some(now) = core.time().now().filter(|_| self.windows_at.is_positive()) {
-                slots::date_refund(pending, now - self.windows_at);
-            }
-        }
-        Some(charges)
-    }
-
-    fn unknown_costs(&self, active: &ActivePolicies, costs: Costs<'_>) -> Vec<String> {
+    pub(super) fn unknown_costs(&self, active: &ActivePolicies, costs: Costs<'_>) -> Vec<String> {
         let known = || {
             self.estimates
                 .iter()
@@ -183,103 +118,41 @@ impl Receipt {
     }
 }
 
-pub(super) async fn settle<S: Store>(
-    core: &Core,
-    store: &S,
-    caller: Caller,
-    receipt: &str,
-    actual: ActualCosts<'_>,
-) -> Result<Settlement, SettleError> {
-    let receipt = Receipt::decode(receipt).ok_or(SettleError::Malformed)?;
-    if receipt.region != *core.region() {
-        return Err(SettleError::OtherRegion { region: receipt.region });
-    }
-    if receipt.estimates.is_empty() {
-        return Ok(Settlement {
-            is_settled: true,
-            verdict: Verdict::new(Vec::new(), 1, true),
-            ..Settlement::default()
-        });
-    }
-    let active = core.active();
-    let charges = receipt.differences(core, &active, actual).filter(|_| active.is_known());
-    let mut charges = charges.ok_or(SettleError::Unavailable)?;
-    let screening = screen::buckets(core, store, caller, &active, &charges).await;
-    if screening.refusal.is_some() {
-        return Err(SettleError::Unavailable);
-    }
-    let step = ReceiptStep {
-        id: receipt.id,
-        action: ReceiptAction::Settle,
-        digest: digest(core, None, actual.cost, Some(actual.costs)),
-        windows_at: receipt.windows_at,
-        is_brief: false,
-        limits: core.receipt_limits(),
-    };
-    let outcome = match screening.store_error {
-        Some(error) => TakeOutcome::StoreDown(error, None),
-        None => take_once(core, store, &active, &mut charges, step).await,
-    };
-    let found = match (deferred::settle(core, store, &charges, &outcome, step), &outcome) {
-        (Deferral::Remembered(found), _) => Some(found),
-        (_, TakeOutcome::Store(taken))
-            if taken.receipt == Some(ReceiptOutcome::Absent) && lost_receipts::are_likely(core, store) =>
-        {
-            Box::pin(lost_receipts::settle(core, store, &charges, step)).await?
-        }
-        (_, TakeOutcome::Store(taken)) => taken.receipt,
-        _ => return Err(SettleError::Unavailable),
-    };
-    let is_settled = match found {
-        Some(ReceiptOutcome::Applied) => {
-            for pending in &charges {
-                pending.policy.metrics.reported(pending.shown_cost());
-                if pending.is_limited() && pending.charge.cost.0 < 0 {
-                    core.meter().refund(pending.policy.id, &pending.charge.bucket, -pending.shown_cost());
-                }
-            }
-            true
-        }
-        Some(ReceiptOutcome::Found(FoundReceipt { is_same: true, .. })) => true,
-        Some(ReceiptOutcome::Found(_)) => return Err(SettleError::OtherCosts),
-        _ => false,
-    };
-    core.pool().read_balances(&mut charges, None).await;
-    if let TakeOutcome::Store(taken) = &outcome {
-        slots::read_prospects(core, &mut charges, taken).await;
-    }
-    let mut limits = answer::per_limit(core, &charges, &outcome);
-    limits =
-        limits.into_iter().zip(&charges).filter(|(_, c)| c.is_limited()).map(|(limit, _)| limit).collect();
-    let unknown_costs = receipt.unknown_costs(&active, actual.costs);
-    core.metrics().unknown_costs(unknown_costs.len());
-    Ok(Settlement { is_settled, verdict: Verdict::new(limits, 1, true), unknown_costs })
+pub(super) fn cost_of(costs: Costs<'_>, name: &str) -> Option<i64> {
+    costs.iter().find(|(of, _)| *of == name).map(|(_, cost)| *cost)
 }
 
-/// The receipt is settled even if no limit is left to charge.
-async fn take_once<S: Store>(
+/// Identifies a request's content, whatever the order of its attributes and costs.
+pub(super) fn digest(
     core: &Core,
-    store: &S,
-    active: &ActivePolicies,
-    charges: &mut [PendingCharge<'_>],
-    step: ReceiptStep,
-) -> TakeOutcome {
-    if !charges.iter().any(PendingCharge::is_limited) {
-        let usage = charges.iter().filter_map(usage::charge).collect();
-        let alone = Take {
-            receipt: Some(Box::new(step)),
-            edition: active.overrides.edition,
-            usage,
-            ..Take::default()
-        };
-        return store
-            .take(alone)
-            .await
-            .map_or_else(|error| TakeOutcome::StoreDown(error, None), TakeOutcome::Store);
-    }
-    let step = Arc::new(step);
-    charges.iter_mut().for_each(|pending| pending.receipt = Some(Arc::clone(&step)));
-    take::tokens(core, store, charges, None).await
+    subject: Option<Subject<'_>>,
+    cost: Option<i64>,
+    costs: Option<Costs<'_>>,
+) -> [u8; 16] {
+    let of = |entries: &[(&str, &str)]| core.redaction().bucket_id("", entries.iter().copied()).0;
+    let sorted = |attributes: &[(&str, &str)]| {
+        let mut attributes = attributes.to_vec();
+        attributes.sort_unstable();
+        of(&attributes)
+    };
+    let parts: Vec<[u8; 16]> = match subject {
+        Some(Subject::Attributes(attributes)) => vec![sorted(attributes)],
+        Some(Subject::Descriptors(all)) => all.iter().map(|descriptor| of(descriptor.entries)).collect(),
+        Some(Subject::Readings(all)) => all.iter().map(|reading| sorted(reading)).collect(),
+        None => Vec::new(),
+    };
+    let mut costs = costs.map(<[_]>::to_vec);
+    costs.iter_mut().for_each(|costs| costs.sort_unstable());
+    short_hash(&to_bytes(&(parts, cost, costs)))
+}
+
+fn to_bytes(value: &impl Serialize) -> Vec<u8> {
+    // Serializing to memory cannot fail.
+    postcard::to_extend(value, Vec::with_capacity(256)).unwrap_or_default()
+}
+
+fn short_hash(bytes: &[u8]) -> [u8; 16] {
+    blake3::hash(bytes).as_bytes().first_chunk().copied().unwrap_or_default()
 }
 
 #[cfg(test)]

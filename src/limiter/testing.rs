@@ -4,7 +4,7 @@ use super::active::{ActivePolicies, ActivePolicy};
 use super::cluster_time::Anchor;
 use super::decide::Decide as _;
 use super::decide::Limiter;
-use super::shared::Core;
+use super::state::Core;
 use crate::clock;
 use crate::limiter::calls::Call;
 use crate::quota::amount::{Micros, Tokens};

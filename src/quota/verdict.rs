@@ -3,14 +3,10 @@
 mod headers;
 mod per_limit;
 mod reported;
-mod retry;
 
 pub use headers::{HeaderFamilies, HeaderFields};
-pub use per_limit::{LimitVerdict, Reason};
+pub use per_limit::{LimitVerdict, RETRY_HINT, Reason};
 pub use reported::{ReportedLimit, ReportedQuota};
-pub use retry::{
-    ObservedBucket, ObservedQuota, PoolEstimate, RETRY_HINT, SETTLE_TIME_MIN, retry_after, until_next_token,
-};
 
 /// The answer to a request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -118,7 +114,7 @@ impl Verdict {
         }
         let mut denials = self.limits.iter().filter(|l| !l.allowed).peekable();
         let unmatched = self.descriptors.iter().any(|d| d.limit.is_none() && !d.allowed);
-        if denials.peek().is_some() && denials.all(|l| l.reason == Reason::StoreUnavailable) && !unmatched {
+        if denials.peek().is_some() && denials.all(LimitVerdict::is_undecided) && !unmatched {
             Status::Unavailable
         } else {
             Status::OverLimit

@@ -9,7 +9,7 @@ use crate::limiter::active::ActivePolicies;
 use crate::limiter::denial_log::{Handover, Minute};
 use crate::limiter::new_buckets::NewBucketConfig;
 use crate::limiter::remote_pool::RemotePool;
-use crate::limiter::{Core, local};
+use crate::limiter::{Core, alone};
 use crate::pool::UncoveredDebt;
 use crate::quota::amount::Micros;
 use crate::store::StoreError;
@@ -185,7 +185,7 @@ impl<S: ReplicaLink> Follower<S> {
         let store = self.store(self.store.clone());
         loop {
             tokio::time::sleep(PERIOD.percent(50).to_duration()).await;
-            local::hand_back(&self.core, &store).await;
+            alone::hand_back(&self.core, &store).await;
         }
     }
 

@@ -1,5 +1,6 @@
 //! A fake limiter: exact token buckets in a map, a manual clock and injectable failures.
 
+use quorate::limiter::Funds;
 use quorate::limiter::calls::{Answer, Call, CallError};
 use quorate::limiter::new_buckets::Caller;
 use quorate::quota::amount::{Micros, Tokens};
@@ -7,7 +8,7 @@ use quorate::quota::bucket::BucketId;
 use quorate::quota::limit::{Limit, TokenBucket, Unit};
 use quorate::quota::matching::{ChargeLimit, Matched, MatchedCharge, Matcher, Request, RequestError};
 use quorate::quota::policy::{Charging, KeyMatch, Mode, OnStoreFailure, Policy, Reserve, ValueMatch};
-use quorate::quota::verdict::{LimitVerdict, ObservedBucket, Reason, ReportedLimit, Verdict};
+use quorate::quota::verdict::{LimitVerdict, ReportedLimit, Verdict};
 use quorate::server::Decide;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex};
@@ -104,8 +105,12 @@ impl Limiter {
                 *level = (*level - cost).min(limit.burst());
             }
             let fits = seen.next().unwrap();
-            let reading = ObservedBucket { fits, level: *level, rate: limit.rate(), cap: limit.burst() };
-            LimitVerdict::token_bucket(reported_limit, descriptor, cost, reading, None, Reason::OverLimit)
+            Funds::of_bucket(*level, limit.rate(), limit.burst()).verdict(
+                reported_limit,
+                descriptor,
+                cost,
+                fits,
+            )
         };
         let limits = charges.iter().map(answer).collect();
         let descriptors = request.descriptors();

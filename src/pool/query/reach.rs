@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reach {
     level: Tokens,
-    /// What other regions' leases of a token bucket can spare.
+    /// What other regions can spare.
     spare: Tokens,
     /// The most that the pool has and other regions may return, less their debts.
     elsewhere: Tokens,
@@ -34,13 +34,28 @@ pub struct Reach {
     room: Tokens,
     /// A reset or correction may have tokens on their way to the region.
     is_reset: bool,
-    /// The permits that are leased to data which a store has lost, and the time until they are free. For a
-    /// token bucket: the burst that silent regions keep, and what their leases may have held when they ended.
-    /// For a quota: [`Self::withheld`].
-    lost: (Tokens, Micros),
+    /// The most tokens that the tenant may not have spent, and that no request can get:
+    ///
+    /// | limit | they are |
+    /// | --- | --- |
+    /// | token bucket | the burst that silent regions keep, and what their leases held when they ended |
+    /// | quota | the part of the window that nobody holds |
+    /// | permits | leased to data that a store has lost |
+    out_of_reach: Tokens,
+    /// For permits: the time until those are free.
+    out_of_reach_for: Micros,
     /// It travels beside the rest, whose encoding is fixed: see `replicas::messages`.
     #[serde(skip)]
     turn: Option<Turn>,
+}
+
+/// A reach as a request finds it. A member's is always new.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct News {
+    pub reach: Reach,
+    pub age: Micros,
+    /// The lease loop got nothing, whatever other regions seem to hold.
+    pub is_in_vain: bool,
 }
 
 /// A region's last lease request, as far as it tells which tokens are on their way.
@@ -118,6 +133,8 @@ impl Sight<'_> {
             None if pool.cluster.is_silent(record) => record.kept.burst,
             None => Tokens::ZERO,
         });
+        let (out_of_reach, out_of_reach_for) =
+            if capacity.permits { lost_permits(pool, ledger) } else { (stranded.sum(), Micros::ZERO) };
         Reach {
             level: ledger.level.tokens + staying.map(|record| views::spare(ledger, record)).sum(),
             spare,
@@ -128,7 +145,8 @@ impl Sight<'_> {
             room,
             is_reset: false,
             turn: Turn::of(capacity, ledger, self.me),
-            lost: if capacity.permits { lost_permits(pool, ledger) } else { (stranded.sum(), Micros::ZERO) },
+            out_of_reach,
+            out_of_reach_for,
         }
     }
 
@@ -142,11 +160,17 @@ impl Sight<'_> {
         let counted = pool.allotment(*bucket, *me, pool.epoch(*me).0).unwrap_or_default();
         // A ledger that is not open holds the region's standing allotment too.
         let unasked = ledger.record(*me).filter(|own| own.is_unasked()).map_or(Tokens::ZERO, |own| own.burst);
-        let lost = (self.withheld(), Micros::ZERO);
-        Reach { level: level + unasked, elsewhere, counted: counted + unasked, lost, ..Reach::default() }
+        Reach {
+            level: level + unasked,
+            spare: (elsewhere - ledger.level.tokens).or_zero(),
+            elsewhere,
+            counted: counted + unasked,
+            out_of_reach: self.withheld(),
+            ..Reach::default()
+        }
     }
 
-    /// See [`Reach::withheld`].
+    /// The part of the window that nobody holds.
     fn withheld(&self) -> Tokens {
         let Self { pool, capacity, ledger, bucket, .. } = self;
         let start = capacity.start.unwrap_or_default();
@@ -217,15 +241,26 @@ impl Reach {
     }
 
     /// The part of [`Self::beyond`] that is on its way.
-    #[must_use]
-    pub fn moving(self, leased: Tokens, last: LastRequest) -> Tokens {
+    fn moving(self, leased: Tokens, last: LastRequest) -> Tokens {
         self.beyond(leased, last) - self.elsewhere
     }
 
-    /// The most tokens of a token bucket that are out of reach in regions that are not live.
+    /// The part of [`Self::beyond`] that other regions must first return.
     #[must_use]
-    pub fn stranded(self) -> Tokens {
-        self.lost.0
+    pub fn spare(self) -> Tokens {
+        self.spare
+    }
+
+    /// The most tokens that the tenant may not have spent, and that no request can get.
+    #[must_use]
+    pub fn out_of_reach(self) -> Tokens {
+        self.out_of_reach
+    }
+
+    /// For permits: the time until those are free.
+    #[must_use]
+    pub fn out_of_reach_for(self) -> Micros {
+        self.out_of_reach_for
     }
 
     /// The region's turn with a token bucket.
@@ -237,18 +272,6 @@ impl Reach {
     #[must_use]
     pub fn with_turn(self, turn: Option<Turn>) -> Self {
         Self { turn, ..self }
-    }
-
-    /// The most tokens of a quota's window that nobody holds, although the tenant may not have spent them.
-    #[must_use]
-    pub fn withheld(self) -> Tokens {
-        self.lost.0
-    }
-
-    /// The time until more than this many permits can be had, if the others were lost with a store's data.
-    #[must_use]
-    pub fn lost_beyond(self, permits: Tokens) -> Option<Micros> {
-        (self.lost.0 > permits).then_some(self.lost.1)
     }
 
     /// For a region that claims other regions' tokens only if they have at `least` this many.
@@ -293,14 +316,14 @@ impl Reach {
         self.elsewhere + tokens
     }
 
-    /// Whether waiting may bring the tokens that such a store is `lacking`. In doubt it may.
+    /// The most that waiting may bring such a store. A correction on its way may bring anything.
     #[must_use]
-    pub fn may_cover(self, lacking: Tokens, leased: Tokens, last: LastRequest) -> bool {
-        self.is_reset || lacking <= self.elsewhere.max(self.beyond(leased, last))
+    pub fn at_best(self, leased: Tokens, last: LastRequest) -> Tokens {
+        if self.is_reset { Tokens::MAX } else { self.elsewhere.max(self.beyond(leased, last)) }
     }
 }
 
-/// See [`Reach::lost`].
+/// The permits that are leased to lost data, and the time until they are free.
 fn lost_permits(pool: &Pool, ledger: &Ledger) -> (Tokens, Micros) {
     let lost = ledger.records.iter().flat_map(|record| {
         let is_lost =

@@ -335,6 +335,6 @@ fn a_loss_ends_with_the_calendar_window_for_customers_without_an_anchor() {
         at(&mut pool, hours, []);
         let part = pool.withheld(hour(hours)).remove(0);
         assert_eq!((part.calendar_until, part.until >= hour(36)), (Some(hour(24)), true));
-        assert_eq!(pool.reach(0, bucket(day), pool.raft_time(), B).withheld().is_positive(), is_withheld);
+        assert_eq!(pool.reach(0, bucket(day), pool.raft_time(), B).out_of_reach().is_positive(), is_withheld);
     }
 }

@@ -1,18 +1,14 @@
 //! The verdict of a single limit, for each kind of limit and each kind of failure.
 
 use super::reported::ReportedLimit;
-use super::retry::{ObservedBucket, ObservedQuota, PoolEstimate, RETRY_HINT, retry_after, until_next_token};
 use crate::quota::amount::{Micros, Tokens};
-use crate::quota::counted::CountOutcome;
 use crate::quota::limit::{Period, Unit};
 use crate::quota::policy::{EXEMPT, GatewayRule, Mode, UNLIMITED};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
-/// The latest retry after a denial that a fault has caused.
-const FAULT_RETRY_MAX: Micros = Micros::seconds(60);
-/// The retry if nothing but the end of the fault would help by then.
-const FAULT_RETRY: Micros = Micros::seconds(10);
+/// The retry after a denial whose end nobody can foresee.
+pub const RETRY_HINT: Micros = Micros::seconds(1);
 
 /// The reason for a limit's verdict.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -62,14 +58,6 @@ impl Reason {
             Self::Withheld => "withheld",
         }
     }
-
-    const fn of(fits: bool, shadow: bool, denial: Self) -> Self {
-        match (fits, shadow) {
-            (true, _) => Self::Ok,
-            (false, true) => Self::Shadow,
-            (false, false) => denial,
-        }
-    }
 }
 
 /// The verdict of one limit.
@@ -98,6 +86,8 @@ pub struct LimitVerdict {
     pub not_refunded: u64,
     /// The descriptor brought its own limit, which holds in this region.
     pub is_override: bool,
+    /// The store is down, and `on_store_failure: local` has decided and counted instead.
+    pub by_fallback: bool,
     /// The time until `remaining` grows, which may be too soon to retry a large cost.
     pub reset: Micros,
     /// The time until an idle token bucket or a quota has all of its limit again, if that is known.
@@ -118,110 +108,11 @@ pub struct LimitVerdict {
 }
 
 impl LimitVerdict {
-    /// The verdict of a token bucket. `denial` is the reason if the cost does not fit: [`Reason::OverLimit`]
-    /// or [`Reason::NoLease`].
-    #[must_use]
-    pub fn token_bucket(
-        reported: ReportedLimit<'_>,
-        descriptor: usize,
-        cost: Tokens,
-        bucket: ObservedBucket,
-        pool: Option<PoolEstimate>,
-        denial: Reason,
-    ) -> Self {
-        let allowed = bucket.fits || reported.shadow;
-        let retry = if bucket.fits { None } else { retry_after(cost, bucket, pool) };
-        let reset = reset_time(until_next_token(bucket), retry.filter(|_| !allowed));
-        Self {
-            allowed,
-            remaining: whole_tokens(reported, bucket.level),
-            until_full: reported.limit.and_then(|limit| limit.time_to_fill(bucket.level)),
-            reset,
-            retry_after: retry.filter(|_| !allowed),
-            reason: Reason::of(bucket.fits, reported.shadow, denial),
-            ..Self::unlimited(reported, descriptor)
-        }
-    }
-
-    /// A denial because the lease did not arrive in time, although the pool has the tokens. `level` is the
-    /// region's own level, and `after` is the expected delay.
-    #[must_use]
-    pub fn lease_pending(
-        reported: ReportedLimit<'_>,
-        descriptor: usize,
-        level: Tokens,
-        after: Micros,
-        reason: Reason,
-    ) -> Self {
-        Self {
-            allowed: false,
-            remaining: whole_tokens(reported, level),
-            reset: after,
-            retry_after: Some(after),
-            reason,
-            ..Self::unlimited(reported, descriptor)
-        }
-    }
-
-    /// Puts this denial down to a fault, which may end at any time.
-    pub fn blame(&mut self, fault: Reason) {
-        let retry = Some(self.retry_after.filter(|retry| *retry <= FAULT_RETRY_MAX).unwrap_or(FAULT_RETRY));
-        (self.reason, self.retry_after, self.reset) = (fault, retry, reset_time(self.reset, retry));
-    }
-
     /// This verdict for a suspended customer, whom no wait helps.
     #[must_use]
     pub fn suspended(self) -> Self {
-        let reason = Reason::of(false, self.shadow, Reason::Suspended);
+        let reason = if self.shadow { Reason::Shadow } else { Reason::Suspended };
         Self { allowed: self.shadow, remaining: 0, retry_after: None, reason, ..self }
-    }
-
-    /// The verdict of a counted limit. `denial` is as for [`Self::token_bucket`].
-    #[must_use]
-    pub fn counted(
-        reported: ReportedLimit<'_>,
-        descriptor: usize,
-        outcome: &CountOutcome,
-        denial: Reason,
-    ) -> Self {
-        let allowed = outcome.fits || reported.shadow;
-        let wait = outcome.wait.filter(|_| !allowed);
-        Self {
-            allowed,
-            remaining: u64::try_from(outcome.remaining).unwrap_or(0),
-            reset: reset_time(outcome.reset, wait),
-            retry_after: wait,
-            reason: Reason::of(outcome.fits, reported.shadow, denial),
-            ..Self::unlimited(reported, descriptor)
-        }
-    }
-
-    /// The verdict of a fixed-window quota. `denial` is as for [`Self::token_bucket`]. A denial lasts until
-    /// the window ends or the pool allots enough tokens.
-    #[must_use]
-    pub fn fixed_window(
-        reported: ReportedLimit<'_>,
-        descriptor: usize,
-        cost: Tokens,
-        quota: &ObservedQuota,
-        denial: Reason,
-    ) -> Self {
-        let allowed = quota.fits || reported.shadow;
-        let ends = reported.limit.is_none_or(|limit| limit.per != Some(Period::Never));
-        let window_left = ends.then(|| (quota.window.end - quota.now).or_zero());
-        let grant_delay = quota.grant_delay.filter(|_| cost <= quota.remaining);
-        let wait = grant_delay.into_iter().chain(window_left).min().map(|wait| wait.max(Micros(1)));
-        let retry = wait.filter(|_| !allowed && cost <= reported.cost_max());
-        Self {
-            allowed,
-            remaining: whole_tokens(reported, quota.remaining),
-            reset: retry.or(window_left).unwrap_or_default(),
-            retry_after: retry,
-            reason: Reason::of(quota.fits, reported.shadow, denial),
-            window: Some(quota.window.length()),
-            until_full: window_left,
-            ..Self::unlimited(reported, descriptor)
-        }
     }
 
     /// The verdict while the store is unavailable; `allow` comes from `on_store_failure`. A cost that can
@@ -265,6 +156,7 @@ impl LimitVerdict {
             used: None,
             not_refunded: 0,
             is_override: false,
+            by_fallback: false,
             reset: Micros::ZERO,
             retry_after: None,
             reason: Reason::Ok,
@@ -274,6 +166,12 @@ impl LimitVerdict {
             shadow: reported.shadow,
             gateway: None,
         }
+    }
+
+    /// Whether nothing could decide or count the request, because the store is down.
+    #[must_use]
+    pub fn is_undecided(&self) -> bool {
+        self.reason == Reason::StoreUnavailable && !self.by_fallback
     }
 
     /// The limit for a protocol that knows only units of time. A token bucket's rate is stated in the first
@@ -324,15 +222,4 @@ impl LimitVerdict {
         let retry = if self.allowed { 0 } else { self.retry_after.unwrap_or(Micros::MAX).0 };
         (class, retry, std::cmp::Reverse(self.remaining), self.reset.0)
     }
-}
-
-/// The time until more tokens are available, which is no later than the end of a denial.
-fn reset_time(more: Micros, retry: Option<Micros>) -> Micros {
-    retry.map_or(more, |retry| if more.is_positive() { more.min(retry) } else { retry })
-}
-
-/// A level in whole tokens, capped at the burst so that callers do not rely on the overshoot.
-fn whole_tokens(reported: ReportedLimit<'_>, level: Tokens) -> u64 {
-    let most = reported.limit.map_or(u64::MAX, |limit| limit.burst);
-    u64::try_from(reported.scale.count(level)).unwrap_or(0).min(most)
 }

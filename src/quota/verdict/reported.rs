@@ -1,6 +1,6 @@
 //! A limit as verdicts report it to callers.
 
-use crate::quota::amount::{DRIFT_PPM, Micros, Scale, Tokens};
+use crate::quota::amount::{Scale, Tokens};
 use crate::quota::limit::{Limit, Period, TokenBucket, Unit};
 use crate::quota::policy::{Mode, Policy};
 use std::sync::Arc;
@@ -65,17 +65,6 @@ pub struct ReportedQuota {
 }
 
 impl ReportedQuota {
-    /// How long the whole rate of a token bucket takes to bring it from `level` to its burst.
-    pub(super) fn time_to_fill(self, level: Tokens) -> Option<Micros> {
-        let (amount, per) = self.rate?;
-        let bucket = TokenBucket { amount, per, burst: self.burst };
-        if level >= bucket.burst() {
-            Some(Micros::ZERO)
-        } else {
-            bucket.rate().discount(DRIFT_PPM).time_for(bucket.burst() - level)
-        }
-    }
-
     /// Returns `None` for unlimited and exempting policies.
     #[must_use]
     pub fn of(limit: &Limit) -> Option<Self> {

@@ -1,8 +1,8 @@
 //! Tests of verdicts, retry times and header fields.
 
 use super::*;
+use crate::limiter::Funds;
 use crate::quota::amount::{Micros, Rate, Tokens};
-use crate::quota::counted::CountOutcome;
 use crate::quota::limit::{Algorithm, Concurrent, Limit, Period, Quota, TokenBucket, Unit};
 use crate::quota::policy::{Charging, Fraction, Mode, OnStoreFailure, Policy, Reserve};
 use proptest::prelude::*;
@@ -43,8 +43,7 @@ fn verdict_for(policy: &Policy, descriptor: usize, cost: i64, level: i64) -> Lim
     let (cost, level) = (Tokens::whole(cost), Tokens::whole(level));
     let fits = cost <= level;
     let level = if fits { level - cost } else { level };
-    let observed = ObservedBucket { fits, level, rate: bucket.rate(), cap: bucket.burst() };
-    LimitVerdict::token_bucket(policy.into(), descriptor, cost, observed, None, Reason::OverLimit)
+    Funds::of_bucket(level, bucket.rate(), bucket.burst()).verdict(policy.into(), descriptor, cost, fits)
 }
 
 fn lines(verdict: &Verdict) -> Vec<String> {
@@ -131,87 +130,41 @@ fn large_burst_is_reported_per_fill_time() {
 }
 
 #[test]
-fn quota_resets_when_its_window_ends() {
-    let per = Period::Calendar(Unit::Month);
-    let quota = Limit::Quota(Quota { quota: 5, per, algorithm: Algorithm::FixedWindow });
-    let plan = Policy { limit: quota, ..policy("plan", limit(1, Unit::Second, 1)) };
-    // February 2024, half a second before its end.
-    let window = per.window_at(Micros::seconds(1_709_164_800));
-    let now = window.end - Micros::millis(500);
-    let observed =
-        ObservedQuota { window, now, grant_delay: Some(Micros::millis(250)), ..ObservedQuota::default() };
-    let answer = |observed: &ObservedQuota, cost| {
-        let verdict =
-            LimitVerdict::fixed_window((&plan).into(), 0, Tokens::whole(cost), observed, Reason::OverLimit);
-        lines(&Verdict::new(vec![verdict], 1, true))
+fn fields_of_quotas_and_permits() {
+    let (bucket, day) = (limit(1, Unit::Second, 1), Micros::seconds(86_400));
+    let fields = |limit: Limit, window, retry_after| {
+        let policy = Policy { limit, ..policy("p", bucket) };
+        let plain = LimitVerdict::unlimited((&policy).into(), 0);
+        let denial = LimitVerdict { allowed: false, remaining: 3, reset: day, window, retry_after, ..plain };
+        lines(&Verdict::new(vec![denial], 1, true))
     };
-    let plan_lines = |state: &str, remaining: u32, retry: Option<&str>| {
-        let mut lines = vec![
-            "ratelimit-policy: \"plan\";q=5;w=2505600".to_owned(),
-            format!("ratelimit: \"plan\";r={remaining}{state}"),
-            "x-ratelimit-limit: 5".to_owned(),
-            format!("x-ratelimit-remaining: {remaining}"),
-            // A cost that never fits reports the time until the window ends.
-            format!("x-ratelimit-reset: {}", state.strip_prefix(";t=").unwrap_or("86400")),
-        ];
-        lines.extend(retry.map(|t| format!("retry-after: {t}")));
-        lines
-    };
-    assert_eq!(answer(&observed, 1), plan_lines(";t=1", 0, Some("1")));
-    let early = ObservedQuota { now: window.end - Micros::seconds(86_400), ..observed };
-    assert_eq!(answer(&early, 1), plan_lines(";t=86400", 0, Some("86400")));
-    let pooled = ObservedQuota { remaining: Tokens::whole(3), ..early };
-    assert_eq!(answer(&pooled, 3), plan_lines(";t=1", 3, Some("1")), "the pool can cover the cost");
-    assert_eq!(answer(&pooled, 4), plan_lines(";t=86400", 3, Some("86400")));
-    assert_eq!(answer(&pooled, 6), plan_lines("", 3, None), "a cost above the quota never fits");
-    assert_eq!(answer(&ObservedQuota { fits: true, ..pooled }, 3), plan_lines(";t=86400", 3, None));
-    let over = ObservedQuota { remaining: Tokens::whole(-2), grant_delay: None, ..early };
+    let quota = |per, algorithm| Limit::Quota(Quota { quota: 5, per, algorithm });
+    let month = Period::Calendar(Unit::Month);
+    let february = Some(month.window_at(Micros::seconds(1_709_164_800)).length());
     assert_eq!(
-        answer(&over, 0),
-        plan_lines(";t=86400", 0, Some("86400")),
-        "the quota was lowered below the usage"
-    );
-}
-
-#[test]
-fn fields_of_counted_limits() {
-    let bucket = limit(1, Unit::Second, 1);
-    let per = Period::Length { seconds: 900 };
-    let quota = Quota { quota: 5, per, algorithm: Algorithm::SlidingLog };
-    let login = Policy { limit: Limit::Quota(quota), ..policy("login", bucket) };
-    let full = CountOutcome {
-        fits: false,
-        remaining: 0,
-        wait: Some(Micros::millis(899_001)),
-        reset: Micros::seconds(700),
-        lifetime: Micros::ZERO,
-    };
-    let counted = |policy: &Policy, outcome: &CountOutcome| {
-        Verdict::new(vec![LimitVerdict::counted(policy.into(), 0, outcome, Reason::OverLimit)], 1, true)
-    };
-    assert_eq!(
-        lines(&counted(&login, &full)),
+        fields(quota(month, Algorithm::FixedWindow), february, Some(day)),
         [
-            "ratelimit-policy: \"login\";q=5;w=900",
-            "ratelimit: \"login\";r=0;t=700",
+            "ratelimit-policy: \"p\";q=5;w=2505600",
+            "ratelimit: \"p\";r=3;t=86400",
             "x-ratelimit-limit: 5",
-            "x-ratelimit-remaining: 0",
-            "x-ratelimit-reset: 700",
-            "retry-after: 900",
+            "x-ratelimit-remaining: 3",
+            "x-ratelimit-reset: 86400",
+            "retry-after: 86400",
         ]
     );
-    let never = counted(&login, &CountOutcome { wait: None, ..full }).header_fields().unwrap();
-    assert_eq!((never.retry_after, never.state.as_str()), (None, "\"login\";r=0"));
-    let permits = Concurrent { permits: 3, ttl: Micros::seconds(60) };
-    let exports = Policy { limit: Limit::Concurrent(permits), ..policy("exports", bucket) };
-    let free =
-        CountOutcome { fits: true, remaining: 2, reset: Micros::seconds(60), ..CountOutcome::default() };
     assert_eq!(
-        lines(&counted(&exports, &free))[..2],
-        ["ratelimit-policy: \"exports\";q=3;qu=\"concurrent-requests\"", "ratelimit: \"exports\";r=2;t=60"]
+        fields(quota(Period::Length { seconds: 900 }, Algorithm::SlidingLog), None, None),
+        [
+            "ratelimit-policy: \"p\";q=5;w=900",
+            "ratelimit: \"p\";r=3",
+            "x-ratelimit-limit: 5",
+            "x-ratelimit-remaining: 3",
+            "x-ratelimit-reset: 86400",
+        ],
+        "a cost that never fits"
     );
-    let shadow = counted(&Policy { shadow: true, ..login }, &full);
-    assert_eq!((shadow.allowed, shadow.limits[0].reason), (true, Reason::Shadow));
+    let permits = Limit::Concurrent(Concurrent { permits: 4, ttl: Micros::seconds(60) });
+    assert_eq!(fields(permits, None, None)[0], "ratelimit-policy: \"p\";q=4;qu=\"concurrent-requests\"");
 }
 
 #[test]
@@ -310,30 +263,6 @@ fn names_are_structured_field_strings() {
     assert!(fields.policy.is_ascii() && fields.state.is_ascii());
 }
 
-#[test]
-fn pool_estimate_shortens_the_wait_only_if_a_lease_helps() {
-    let second = Micros::seconds(1);
-    let observed = ObservedBucket {
-        fits: false,
-        level: Tokens::ZERO,
-        rate: Rate::per_second(1),
-        cap: Tokens::whole(10),
-    };
-    let lease = PoolEstimate {
-        level: Tokens::ZERO,
-        rate: Rate::per_second(100),
-        cap: Tokens::whole(50),
-        grant_delay: second,
-    };
-    assert_eq!(retry_after(Tokens::whole(10), observed, None), Some(Micros::seconds(10)));
-    assert_eq!(retry_after(Tokens::whole(10), observed, Some(lease)), Some(Micros::millis(1_100)));
-    assert_eq!(retry_after(Tokens::whole(50), observed, None), None);
-    assert_eq!(retry_after(Tokens::whole(50), observed, Some(lease)), Some(Micros::millis(1_500)));
-    assert_eq!(retry_after(Tokens::whole(51), observed, Some(lease)), None);
-    let leased = ObservedBucket { rate: Rate::per_second(200), ..observed };
-    assert_eq!(retry_after(Tokens::whole(10), leased, Some(lease)), Some(Micros::millis(50)));
-}
-
 proptest! {
     #[test]
     fn reported_limit_covers_remaining_and_never_overstates_the_rate(
@@ -362,8 +291,8 @@ proptest! {
     ) {
         let (cost, level, rate, cap) = (Tokens(cost), Tokens(level.min(cap)), Rate(rate), Tokens(cap));
         prop_assume!(cost > level);
-        let observed = ObservedBucket { fits: false, level, rate, cap };
-        match retry_after(cost, observed, None) {
+        let p = policy("p", limit(1, Unit::Second, 1));
+        match Funds::of_bucket(level, rate, cap).verdict((&p).into(), 0, cost, false).retry_after {
             None => prop_assert!(cost > cap || rate == Rate::ZERO),
             Some(wait) => {
                 prop_assert!(level + rate.during(wait) >= cost);

@@ -214,10 +214,11 @@ fn message(out: &mut Vec<u8>, tag: u8, write: impl FnOnce(&mut Vec<u8>)) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::limiter::Funds;
     use crate::quota::amount::{Rate, Scale, Tokens};
     use crate::quota::limit::{TokenBucket, Unit};
     use crate::quota::policy::Mode;
-    use crate::quota::verdict::{ObservedBucket, Reason, ReportedLimit, ReportedQuota};
+    use crate::quota::verdict::{ReportedLimit, ReportedQuota};
     use envoy_types::pb::google::protobuf::value::Kind::{BoolValue, NumberValue, StringValue};
     use std::sync::Arc;
 
@@ -229,20 +230,8 @@ mod tests {
         let policy: Arc<str> = name.into();
         let limit = TokenBucket { amount: 1_000, per: Unit::Minute, burst: 2_000 };
         let reported_limit = reported_limit(&policy, Some(limit.into()));
-        let reading = ObservedBucket {
-            fits,
-            level: Tokens::whole(41),
-            rate: Rate::per_second(100),
-            cap: limit.burst(),
-        };
-        LimitVerdict::token_bucket(
-            reported_limit,
-            descriptor,
-            Tokens::whole(50),
-            reading,
-            None,
-            Reason::OverLimit,
-        )
+        let funds = Funds::of_bucket(Tokens::whole(41), Rate::per_second(100), limit.burst());
+        funds.verdict(reported_limit, descriptor, Tokens::whole(50), fits)
     }
 
     /// Encodes a verdict, decodes it with prost, and checks that prost's encoding has the same length.
@@ -300,10 +289,8 @@ mod tests {
             let limit = TokenBucket { amount, per: Unit::Second, burst };
             let reported_limit = reported_limit(&policy, Some(limit.into()));
             let (cost, level) = (Tokens::whole(cost), Tokens(level));
-            let reading =
-                ObservedBucket { fits: cost <= level, level, rate: limit.rate(), cap: limit.burst() };
-            let verdict =
-                LimitVerdict::token_bucket(reported_limit, 0, cost, reading, None, Reason::OverLimit);
+            let funds = Funds::of_bucket(level, limit.rate(), limit.burst());
+            let verdict = funds.verdict(reported_limit, 0, cost, cost <= level);
             let status = read(&Verdict::new(vec![verdict], 1, true), 1).statuses.remove(0);
             let (of, until) = (status.current_limit.unwrap(), status.duration_until_reset.unwrap());
             (of.requests_per_unit, of.unit(), status.limit_remaining, (until.seconds, until.nanos))

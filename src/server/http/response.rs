@@ -41,8 +41,8 @@ pub fn report_response(answer: &Answer, fields: HeaderFamilies) -> Response<Full
 /// True if at least one limit counted the reported usage, or no limit applies.
 fn is_counted(verdict: &Verdict) -> bool {
     let mut limits = verdict.limits.iter().filter(|limit| !limit.unlimited).peekable();
-    let uncounted = [Reason::StoreUnavailable, Reason::TooManyBuckets];
-    verdict.is_deferred || limits.peek().is_none() || limits.any(|limit| !uncounted.contains(&limit.reason))
+    let has_counted = |limit: &LimitVerdict| !limit.is_undecided() && limit.reason != Reason::TooManyBuckets;
+    verdict.is_deferred || limits.peek().is_none() || limits.any(has_counted)
 }
 
 pub fn settlement_response(settlement: &Settlement) -> Response<Full<Bytes>> {

@@ -1,0 +1,44 @@
+//! The first attempt at an order, which decisions, settlements and the backlog share.
+
+use super::look;
+use super::order::Order;
+use super::policy::active::ActivePolicies;
+use super::relief::{alone, debts};
+use super::state::Core;
+use super::steps::{demand, store_call, take};
+use crate::store::{Store, StoreError, Take};
+
+/// Sets the terms that are known beforehand, takes, and tells the lease loop.
+///
+/// # Errors
+/// The store has failed.
+pub async fn first<S: Store>(core: &Core, store: &S, order: &mut Order<'_>) -> Result<(), StoreError> {
+    if alone::may_apply(core) {
+        // Boxed, because this path is rare and would enlarge every request's future.
+        let terms = Box::pin(alone::terms(core, store, order)).await?;
+        order.lines.iter_mut().zip(terms).for_each(|(line, terms)| line.terms = terms);
+    }
+    if core.pool().is_replica() {
+        look::await_levels(core, &order.lines).await;
+    }
+    debts::prepare(core, order);
+    take::first(core, store, order).await?;
+    if !order.is_skipped() {
+        demand::report(core, order);
+    }
+    Ok(())
+}
+
+/// The same for an order that has only a receipt's step, and perhaps usage.
+///
+/// # Errors
+/// The store has failed.
+pub async fn without_limits<S: Store>(
+    store: &S,
+    active: &ActivePolicies,
+    order: &mut Order<'_>,
+) -> Result<(), StoreError> {
+    let take = store_call::build(order.lines.iter(), order.step.as_deref());
+    order.note(store.take(Take { edition: active.overrides.edition, ..take }).await?);
+    Ok(())
+}

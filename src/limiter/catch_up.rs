@@ -1,0 +1,143 @@
+//! Reports the backlog of `allow_and_count` to the store.
+
+use super::charge::{Charge, Kind, Usage};
+use super::line::Line;
+use super::order::Order;
+use super::policy::active::ActivePolicies;
+use super::relief::{alone, lost_receipts};
+use super::state::Core;
+use super::state::backlog::Report;
+use super::state::deferred_cost::DeferredCost;
+use super::steps::{matching, store_call};
+use super::{attempt, look};
+use crate::clock;
+use crate::quota::amount::{Micros, Tokens};
+use crate::store::{ReceiptAction, ReceiptId, ReceiptOutcome, ReceiptStep, Store, StoreError};
+use futures::future::join_all;
+use std::convert::Infallible;
+use std::time::Duration;
+
+/// The most reports in flight.
+const ROUND_MAX: usize = 64;
+/// The pause after a round in which nothing was done.
+const RETRY_AFTER: Duration = Duration::from_millis(100);
+/// How long a settlement waits for its estimate, which may be in another daemon's backlog.
+const ESTIMATE_WITHIN: Micros = Micros::seconds(3);
+
+/// Runs until it is dropped.
+pub async fn run(core: &Core, store: &impl Store) -> Infallible {
+    loop {
+        core.backlog().has_grown.notified().await;
+        while core.backlog().update(|backlog| backlog.len()) > 0 {
+            if round(core, store).await {
+                tokio::task::yield_now().await;
+            } else {
+                tokio::time::sleep(RETRY_AFTER).await;
+            }
+        }
+    }
+}
+
+/// Sends some reports, and returns whether any is done.
+pub async fn round(core: &Core, store: &impl Store) -> bool {
+    let reports = core.backlog().update(|backlog| backlog.lend(ROUND_MAX, core.receipt_limits()));
+    core.recovery().note_backlog(store);
+    let sent = reports.into_iter().map(|mut report| async move {
+        let is_done = deliver(core, store, &mut report).await == Ok(true);
+        core.backlog().update(|backlog| if is_done { backlog.done(&report) } else { backlog.again(report) });
+        is_done
+    });
+    join_all(sent).await.contains(&true)
+}
+
+/// Returns whether the report is done.
+async fn deliver(core: &Core, store: &impl Store, report: &mut Report) -> Result<bool, StoreError> {
+    if send(core, store, &report.costs, report.step).await? != Some(ReceiptOutcome::Absent) {
+        return Ok(true);
+    }
+    let now = clock::now();
+    if now < *report.absent_since.get_or_insert(now) + ESTIMATE_WITHIN {
+        return Ok(false);
+    }
+    // The receipt was lost with the store's data. One under a related id lets the difference count once.
+    let id = ReceiptId(report.step.id.0.map(|byte| !byte));
+    let step = ReceiptStep { id, action: ReceiptAction::Issue, ..report.step };
+    let mut costs = report.costs.clone();
+    if refund_lost_usage(core, store, report).await? {
+        costs.iter_mut().for_each(DeferredCost::keep_refund_out_of_usage);
+    }
+    send(core, store, &costs, step).await.map(|_| true)
+}
+
+/// Returns whether a settlement's refunds have left the usage that lost data had counted.
+async fn refund_lost_usage(core: &Core, store: &impl Store, report: &Report) -> Result<bool, StoreError> {
+    let active = core.active();
+    let order = Order::of(as_reports(core, &active, &report.costs)?);
+    let settled = lost_receipts::settle(core, store, &order.lines, report.step).await;
+    Ok(settled.map_err(|_| StoreError::Unavailable)?.is_some())
+}
+
+/// The reports of these costs under the `active` policies, unless their own is gone.
+fn as_reports<'a>(
+    core: &Core,
+    active: &'a ActivePolicies,
+    costs: &[DeferredCost],
+) -> Result<Vec<Charge<'a>>, StoreError> {
+    let (now, mut charges) = (clock::now(), Vec::with_capacity(costs.len()));
+    for cost in costs.iter().filter(|cost| cost.charge.policy().is_none_or(|id| active.policy(id).is_some()))
+    {
+        let charge = matching::resolve(core, active, cost.charge).ok_or(StoreError::Unavailable)?;
+        let mut charge = Charge { usage: Usage::Reported, counter: cost.counter.clone(), ..charge };
+        charge.matched.cost = match cost.owed(now) {
+            owed if charge.scale() == cost.scale => owed,
+            owed => charge.scale().tokens(cost.scale.count(owed)),
+        };
+        if cost.bucket != Some(charge.bucket()) {
+            // The window has ended, so only its usage changes.
+            charge.kind = Kind::Unlimited;
+        }
+        charges.push(charge);
+    }
+    Ok(charges)
+}
+
+async fn send(
+    core: &Core,
+    store: &impl Store,
+    costs: &[DeferredCost],
+    step: ReceiptStep,
+) -> Result<Option<ReceiptOutcome>, StoreError> {
+    let active = core.active();
+    if !active.is_known() || active.awaits_store {
+        return Err(StoreError::Unavailable);
+    }
+    let mut charges = as_reports(core, &active, costs)?;
+    for charge in &mut charges {
+        spare_debt(core, store, charge).await?;
+    }
+    let mut order = Order { step: Some(Box::new(step)), ..Order::of(charges) };
+    if order.has_limits() {
+        attempt::first(core, store, &mut order).await?;
+    } else {
+        attempt::without_limits(store, &active, &mut order).await?;
+    }
+    if alone::has_debts(&order) {
+        let sights = look::at_all(core, &order);
+        alone::allow_debts(core, &mut order, &sights);
+    }
+    Ok(order.receipt)
+}
+
+/// Lowers the cost on a limit that refills to what it has. A store that has lost its data presumes the rest
+/// spent already, and a debt would deny the tenant for it a second time.
+async fn spare_debt(core: &Core, store: &impl Store, charge: &mut Charge<'_>) -> Result<(), StoreError> {
+    if charge.window().is_some() || !charge.is_limited() || !charge.cost().is_positive() {
+        return Ok(());
+    }
+    let lines = [Line::new(charge.clone())];
+    let read = store.take(store_call::build(lines.iter(), None).as_reading()).await?;
+    look::await_levels(core, &lines).await;
+    let stored: Tokens = read.outcomes.iter().map(|outcome| outcome.level()).sum();
+    charge.matched.cost = charge.cost().min((stored + look::obtainable(core, &lines[0])).or_zero());
+    Ok(())
+}

@@ -1,0 +1,179 @@
+//! What to do next about an order that the store has not plainly admitted: wait, change the terms, or answer.
+
+use super::charge::Kind;
+use super::judge::Sight;
+use super::line::{Terms, Waited};
+use super::look;
+use super::order::{Order, Outcome};
+use super::relief::{alone, debts, gateway, recovery, shadow};
+use super::state::Core;
+use super::steps::take::Retake;
+use super::steps::wait::Wait;
+use crate::quota::bucket::BucketId;
+use crate::store::Store;
+use tokio::time::Instant;
+use tracing::Span;
+
+/// What may still change an order's answer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Remedy {
+    Recount,
+    DebtAlone,
+    Recover,
+    Wait,
+    /// The region may have been found to be cut off during the wait.
+    GoAlone,
+    NextWindow,
+    RecoverLate,
+    /// Repeats with the wait after it, as long as it waives a limit.
+    Waive,
+    Shadow,
+    Bill,
+}
+
+/// Each is tried in this order. A shadow's second turn is for a lease that was returned between two calls.
+const REMEDIES: [Remedy; 11] = {
+    use Remedy::*;
+    [Recount, DebtAlone, Recover, Wait, GoAlone, NextWindow, RecoverLate, Waive, Shadow, Shadow, Bill]
+};
+
+pub enum Next<'c> {
+    Take(Retake<'c>),
+    /// A quota's window has ended during the wait. The request starts again, and may wait until then.
+    Restart(Instant),
+    Answer(Vec<Sight>),
+}
+
+pub struct Course<'c> {
+    core: &'c Core,
+    deadline: Option<Instant>,
+    /// The remedies that are left, the next one last.
+    remedies: Vec<Remedy>,
+    wait: Option<Wait<'c>>,
+    has_waited: bool,
+    next_window: Option<Instant>,
+    /// One for each line, or empty if the store has answered since the last look.
+    sights: Vec<Sight>,
+}
+
+impl<'c> Course<'c> {
+    pub fn new(core: &'c Core, deadline: Option<Instant>) -> Self {
+        let remedies = REMEDIES.into_iter().rev().collect();
+        Self {
+            core,
+            deadline,
+            remedies,
+            wait: None,
+            has_waited: false,
+            next_window: None,
+            sights: Vec::new(),
+        }
+    }
+
+    /// The span that the next attempt belongs to.
+    pub fn span(&self) -> Span {
+        self.wait.as_ref().map_or_else(Span::none, |wait| wait.span.clone())
+    }
+
+    /// Call this after each answer of the store. It adds the buckets that the request waits for to `waited`.
+    pub async fn next(
+        &mut self,
+        store: &impl Store,
+        order: &mut Order<'_>,
+        waited: &mut Vec<BucketId>,
+    ) -> Next<'c> {
+        self.sights.clear();
+        loop {
+            if let Some(wait) = &mut self.wait {
+                if wait.pause(self.core, order).await {
+                    return Next::Take(Retake::Same);
+                }
+                self.next_window = self.wait.take().and_then(|wait| wait.end(self.core, order, waited));
+            }
+            let Some(remedy) = self.remedies.pop().filter(|_| order.is_answered()) else {
+                self.look_patiently(order).await;
+                return Next::Answer(std::mem::take(&mut self.sights));
+            };
+            if let Some(next) = self.try_out(remedy, store, order).await {
+                return next;
+            }
+        }
+    }
+
+    async fn try_out(
+        &mut self,
+        remedy: Remedy,
+        store: &impl Store,
+        order: &mut Order<'_>,
+    ) -> Option<Next<'c>> {
+        let (core, deadline, is_denied) = (self.core, self.deadline, order.outcome == Outcome::Denied);
+        let retake = match remedy {
+            Remedy::Recount => {
+                let terms = debts::recount(core, order).await?;
+                // The first attempt has left the receipt.
+                order.step = None;
+                Retake::On(terms)
+            }
+            Remedy::DebtAlone if alone::has_debts(order) => {
+                self.look_patiently(order).await;
+                alone::allow_debts(core, order, &self.sights).then_some(Retake::Same)?
+            }
+            Remedy::Recover | Remedy::RecoverLate if is_denied && recovery::applies(core, store, order) => {
+                recovery::terms(core, order, self.look(order), remedy == Remedy::RecoverLate)?
+            }
+            Remedy::Wait if order.outcome != Outcome::Admitted => {
+                self.look(order);
+                self.wait = Wait::begin(core, order, &self.sights, deadline);
+                self.has_waited |= self.wait.is_some();
+                return None;
+            }
+            Remedy::GoAlone if is_denied && self.has_waited && alone::may_apply(core) => {
+                let terms = alone::terms(core, store, order).await.ok()?;
+                order.lines.iter().zip(&terms).find(|(line, terms)| line.terms != **terms)?;
+                self.remedies.push(Remedy::DebtAlone);
+                Retake::On(terms)
+            }
+            Remedy::NextWindow if is_denied => return self.next_window.map(Next::Restart),
+            Remedy::Waive if is_denied && gateway::applies(order) && !has_refusal(order) => {
+                let terms = gateway::terms(order, self.look(order))?;
+                let has_time = order.lines.iter().all(|line| line.waited != Waited::TooBriefly);
+                self.remedies.extend([Remedy::Waive].into_iter().chain(has_time.then_some(Remedy::Wait)));
+                Retake::On(terms)
+            }
+            Remedy::Shadow if shadow::applies(order) => {
+                let terms = shadow::terms(core, order, self.look(order), deadline);
+                apart(order, terms)?
+            }
+            Remedy::Bill if shadow::applies(order) => {
+                let terms = shadow::billing(order, self.look(order));
+                apart(order, terms)?
+            }
+            _ => return None,
+        };
+        Some(Next::Take(retake))
+    }
+
+    fn look(&mut self, order: &Order<'_>) -> &[Sight] {
+        if self.sights.is_empty() {
+            self.sights = look::at_all(self.core, order);
+        }
+        &self.sights
+    }
+
+    async fn look_patiently(&mut self, order: &Order<'_>) {
+        self.look(order);
+        look::again_if_stale(self.core, order, &mut self.sights, self.deadline).await;
+    }
+}
+
+fn has_refusal(order: &Order<'_>) -> bool {
+    order.lines.iter().any(|line| line.kind == Kind::Refused)
+}
+
+/// Gives lines their waivers at once, and returns the attempt that the others need.
+fn apart<'c>(order: &mut Order<'_>, terms: Vec<(usize, Terms)>) -> Option<Retake<'c>> {
+    let (waived, on_credit): (Vec<_>, Vec<_>) =
+        terms.into_iter().partition(|(_, terms)| terms.waiver.is_some());
+    waived.into_iter().for_each(|(index, terms)| order.lines[index].terms = terms);
+    (!on_credit.is_empty()).then_some(Retake::Apart(on_credit))
+}

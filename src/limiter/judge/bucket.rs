@@ -1,0 +1,146 @@
+//! The funds of a pooled token bucket.
+
+use super::funds::{Funds, Lease};
+use super::growth::{Growth, Refill, Turns};
+use super::sight::Sight;
+use crate::limiter::line::{Line, Stored};
+use crate::pool::{News, Turn, UncoveredDebt};
+use crate::quota::amount::{Micros, Tokens};
+use crate::quota::lease_times::LIVENESS_MIN;
+
+/// A grant repays the overdraft first, so there is no credit on top of a lease. Using credit may close it, so
+/// a retry counts on none either.
+pub(super) fn funds(line: &Line<'_>, stored: &Stored, sight: &Sight) -> Funds {
+    let policy = &*line.policy;
+    let own = Refill { level: stored.level - policy.share.overdraft, rate: stored.rate, cap: stored.cap };
+    let funds = match sight.debt.filter(|_| line.has_remote_debt()) {
+        Some(debt) => in_remote_debt(line, own, debt),
+        None if sight.is_cut_off => cut_off(line, stored, sight, own),
+        None => connected(line, stored, sight, own),
+    };
+    let most = policy.settled_cap().max(line.max_level()).max(stored.cap);
+    // Only the end of a change makes room for a larger cost.
+    let room =
+        line.max_level().max(stored.cap) - sight.losses.of_every_bucket(line).min(policy.pool_capacity);
+    // A lost lease may have held everything, but that of a slow bucket is small.
+    let lost =
+        sight.losses.of_whole.min(if policy.is_slow() { sight.losses.of_reserve } else { Tokens::MAX });
+    let withheld = if line.cost_to_judge() > room.max(stored.cap) { most - room } else { lost };
+    Funds { most, withheld, ..funds }
+}
+
+/// The numbers of a tenant's whole limit at this `level`.
+fn with_level(line: &Line<'_>, level: Tokens) -> Funds {
+    let whole = line.policy.whole_shape();
+    let refill = Refill { level: level.min(whole.cap), rate: whole.rate(), cap: whole.cap };
+    Funds { reset: refill.until_next_token(), until_full: refill.time_for(whole.cap), ..Funds::default() }
+}
+
+fn connected(line: &Line<'_>, stored: &Stored, sight: &Sight, own: Refill) -> Funds {
+    let (here, leased) = (own.level, stored.cap - line.policy.shape.cap);
+    let reach = sight.recent_reach();
+    // The overflow of a refund is on its way to the pool.
+    let sure =
+        reach.map_or_else(|| sight.level_or_guess(line), |reach| reach.balance(leased)) + stored.overflow;
+    let funds = Funds { here, sure, ..with_level(line, here + sure) };
+    if line.passes() && sight.news.is_none() {
+        return funds;
+    }
+    let claimed = reach.map(|reach| reach.claiming(sight.least_claim));
+    let maybe = claimed.map_or(sight.incoming, |reach| reach.beyond(leased, sight.last_request) - sure);
+    let stranded = match sight.lacks_refill {
+        true => line.size() - (stored.cap - stored.level) - (here + sure + maybe),
+        false => Tokens::ZERO,
+    };
+    let from_others = reach.map_or(Tokens::ZERO, |reach| reach.spare());
+    Funds {
+        maybe,
+        stranded: stranded.max(reach.map_or(Tokens::ZERO, |reach| reach.out_of_reach())),
+        lease: Some(Lease { time: sight.lease_time, from_others, is_shared_out: true }),
+        own_growth: Growth::Rate(own, Micros::ZERO),
+        growth: growth(line, sight, own, here + sure),
+        ..funds
+    }
+}
+
+/// How a lease of the whole pool would refill a bucket that has this `level` with it.
+fn growth(line: &Line<'_>, sight: &Sight, own: Refill, level: Tokens) -> Growth {
+    let policy = &*line.policy;
+    let refill = Refill { level, rate: policy.leasable_rate().max(own.rate), cap: Tokens::MAX };
+    // The pool refills spent tokens only after it learns of them.
+    let after = Growth::Rate(refill, sight.lease_time + sight.lease_time);
+    let turn = |News { reach, age, .. }| Some(reach.turn()?.after(age));
+    let Some(turn) = sight.news.and_then(turn) else { return after };
+    let overdraft = policy.share.overdraft;
+    Growth::Turns(Box::new(Turns {
+        turn,
+        leased: (own.cap > policy.shape.cap).then_some(Refill { cap: own.cap - overdraft, ..own }),
+        kept: own.level.min(policy.share.burst),
+        handover: Turn::handover(sight.lease_time),
+        after,
+    }))
+}
+
+fn cut_off(line: &Line<'_>, stored: &Stored, sight: &Sight, own: Refill) -> Funds {
+    let lacks_here = stored.cap - stored.level - sight.losses.of_reserve;
+    let stranded_before = sight.reach().map_or(Tokens::ZERO, |reach| reach.out_of_reach());
+    let used =
+        (known_use(line, stored, sight, sight.cut_off_for) - stranded_before).max(lacks_here).or_zero();
+    let whole =
+        Refill { level: line.size() - used, rate: line.policy.whole_shape().rate(), cap: Tokens::MAX };
+    Funds {
+        here: own.level,
+        stranded: (whole.level - own.level).or_zero(),
+        // Nothing can close the credit meanwhile.
+        own_growth: Growth::Rate(Refill { level: stored.level - line.owed, ..own }, Micros::ZERO),
+        growth: Growth::Rate(whole, Micros::ZERO),
+        reset: Refill { cap: own.cap - line.policy.share.overdraft, ..own }.until_next_token(),
+        ..with_level(line, whole.level)
+    }
+}
+
+/// The denial ends once the cost fits, and either the debtors have refilled or this bucket covers their debt.
+fn in_remote_debt(line: &Line<'_>, own: Refill, debt: UncoveredDebt) -> Funds {
+    // Unleased rate refills the pool, and regions that share a slow bucket lease hardly any.
+    let (leased, pooled) = (debt.rate.max(own.rate), line.policy.leasable_rate());
+    let is_slow = pooled.during(Micros::seconds(1)) < line.cost_to_judge().max(line.scale().one());
+    let rate = if is_slow || !leased.is_positive() { leased.max(pooled) } else { leased };
+    let level = own.level - debt.tokens;
+    let growth = Growth::Rate(Refill { level, rate, cap: Tokens::MAX }, Micros::ZERO);
+    Funds { here: own.level, sure: -debt.tokens, growth, ..with_level(line, level) }
+}
+
+/// What one bucket of the whole limit would lack, as far as a region knows whose outage has `lasted` so long.
+pub fn known_use(line: &Line<'_>, own: &Stored, sight: &Sight, lasted: Micros) -> Tokens {
+    let (policy, whole) = (&*line.policy, line.policy.whole_shape());
+    let after = |used: Tokens, time: Micros| (used - whole.rate().during(time)).or_zero();
+    let News { reach, age, .. } = sight.news.unwrap_or_default();
+    let (mut outside, mut here, mut most) = (reach.used(), Tokens::ZERO, whole.cap);
+    let has_lease = lasted < LIVENESS_MIN;
+    if has_lease || policy.is_slow() {
+        here = (own.cap - own.level - sight.losses.of_reserve).or_zero();
+        most += (-own.level).or_zero();
+    }
+    if has_lease && own.cap > policy.shape.cap {
+        // The pool has not heard of empty burst that the region has returned since.
+        outside = reach.room(own.cap - policy.shape.cap, sight.last_request);
+    }
+    // Once the lease has ended, the store no longer shows what was spent of it.
+    if let Some((level, since)) =
+        sight.last_level.filter(|(_, since)| !has_lease && *since > lasted - LIVENESS_MIN)
+    {
+        let spent = policy.shape.cap + reach.counted() - level - sight.last_request.returned;
+        outside += after(spent - here, (since - lasted).or_zero());
+    }
+    (after(outside, age.max(lasted)) + here).min(after(most, lasted))
+}
+
+/// What the pool and the other regions can take of a refund that has overflowed the region's bucket.
+pub(super) fn room_elsewhere(line: &Line<'_>, stored: &Stored, sight: &Sight) -> Tokens {
+    let leased = stored.cap - line.policy.shape.cap;
+    match (sight.old_level.filter(|_| sight.passes_refunds), sight.recent_reach()) {
+        (None, _) => Tokens::ZERO,
+        (_, Some(reach)) => reach.room(leased, sight.last_request),
+        (Some(level), None) => (line.policy.pool_capacity - leased - level).or_zero(),
+    }
+}

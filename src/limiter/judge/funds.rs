@@ -1,0 +1,187 @@
+//! Where a tenant's tokens are, and the ladder that turns them into a verdict.
+
+use super::growth::{Growth, Refill};
+use crate::quota::amount::{Micros, Rate, Tokens};
+use crate::quota::verdict::{LimitVerdict, Reason, ReportedLimit};
+
+/// The latest retry after a denial that a fault has caused.
+const FAULT_RETRY_MAX: Micros = Micros::seconds(60);
+/// The retry if nothing but the end of the fault would help by then.
+const FAULT_RETRY: Micros = Micros::seconds(10);
+
+/// One bucket as a request finds it. The amounts add up, and none depends on the request's cost.
+///
+/// `sure` and `maybe` are apart because `remaining` must not overstate, and a guess must not deny.
+#[derive(Clone, Debug, Default)]
+pub struct Funds {
+    /// In the region's store, without its overdraft. Negative in debt.
+    pub here: Tokens,
+    /// A lease certainly brings it. Negative if other regions owe more than the pool has.
+    pub sure: Tokens,
+    /// On its way, or others may return it. Negative if the region leaves some of `sure` to them.
+    pub maybe: Tokens,
+    /// The tenant's, but out of touch. Never negative.
+    pub stranded: Tokens,
+    /// Counts as spent, although the tenant may not have spent it. Never negative.
+    pub withheld: Tokens,
+    /// The overdraft that can be spent on top of a lease.
+    pub credit: Tokens,
+    /// The largest cost that can ever pass.
+    pub most: Tokens,
+    /// `None` if no lease can come.
+    pub lease: Option<Lease>,
+    /// The region's store is down, and the fallback keeps the stranded tokens back.
+    pub is_fallback: bool,
+    /// Callers take `remaining` for their balance, which no fault takes away.
+    pub is_balance: bool,
+    /// How the region's store grows by itself, and how the tenant's limit does.
+    pub own_growth: Growth,
+    pub growth: Growth,
+    /// The time until `here + sure` grows, or zero.
+    pub reset: Micros,
+    pub until_full: Option<Micros>,
+}
+
+/// What to expect of a lease request.
+#[derive(Clone, Copy, Debug)]
+pub struct Lease {
+    /// The usual time to its answer.
+    pub time: Micros,
+    /// The part of `sure + maybe` that other regions must first return.
+    pub from_others: Tokens,
+    /// Time brings tokens all along, so what the pool has refused is for the tenant's other requests.
+    pub is_shared_out: bool,
+}
+
+/// What a charge that did not fit asks for.
+#[derive(Clone, Copy, Debug)]
+pub struct Ask {
+    /// What it lacks now. An unconditional cost is in the level already.
+    pub now: Tokens,
+    /// What the caller's retry will cost.
+    pub again: Tokens,
+    /// The pool has just had its say, and the request got nothing.
+    pub was_refused: bool,
+}
+
+impl Funds {
+    /// A token bucket that has nothing outside it.
+    #[must_use]
+    pub fn of_bucket(level: Tokens, rate: Rate, cap: Tokens) -> Self {
+        let refill = Refill { level, rate, cap };
+        Self {
+            here: level,
+            most: cap,
+            own_growth: Growth::Rate(refill, Micros::ZERO),
+            reset: refill.until_next_token(),
+            until_full: refill.time_for(cap),
+            ..Self::default()
+        }
+    }
+
+    /// What the region has or can lease.
+    #[must_use]
+    pub fn in_reach(&self) -> Tokens {
+        self.here + self.sure + self.maybe
+    }
+
+    /// What the tenant has not spent, as far as the region knows.
+    #[must_use]
+    pub fn unspent(&self) -> Tokens {
+        self.in_reach() + self.stranded
+    }
+
+    /// Whether a lease would make this `cost` fit.
+    #[must_use]
+    pub fn lease_covers(&self, cost: Tokens) -> bool {
+        self.lease.is_some() && cost <= self.in_reach() + self.credit
+    }
+
+    /// Lowers what is stranded and withheld to what a tenant with this much `left` can lack.
+    pub(super) fn at_most(mut self, left: Tokens) -> Self {
+        self.stranded = self.stranded.min(left - self.in_reach()).or_zero();
+        self.withheld = self.withheld.min(left - self.unspent()).or_zero();
+        self
+    }
+
+    /// The verdict on a `cost` that fits or not.
+    #[must_use]
+    pub fn verdict(
+        &self,
+        reported: ReportedLimit<'_>,
+        descriptor: usize,
+        cost: Tokens,
+        fits: bool,
+    ) -> LimitVerdict {
+        let ask = Ask { now: cost, again: cost, was_refused: false };
+        self.verdict_on(reported, descriptor, (!fits).then_some(ask))
+    }
+
+    /// The verdict on a charge that fits, or on one with this `ask`.
+    pub(super) fn verdict_on(
+        &self,
+        reported: ReportedLimit<'_>,
+        descriptor: usize,
+        ask: Option<Ask>,
+    ) -> LimitVerdict {
+        debug_assert!(self.stranded >= Tokens::ZERO && self.withheld >= Tokens::ZERO, "{self:?}");
+        let mut verdict = LimitVerdict::unlimited(reported, descriptor);
+        let mut left = self.here + self.sure + if self.is_balance { self.stranded } else { Tokens::ZERO };
+        (verdict.reset, verdict.until_full) = (self.reset, self.until_full);
+        match ask.map(|ask| (ask, self.ladder(ask))) {
+            None => {}
+            Some(_) if reported.shadow => verdict.reason = Reason::Shadow,
+            Some((ask, (reason, retry))) => {
+                (verdict.allowed, verdict.reason, verdict.retry_after) = (false, reason, retry);
+                if reason != Reason::OverLimit && self.is_balance {
+                    left = self.unspent();
+                } else if reason == Reason::NoLease {
+                    left = left.min(self.here);
+                } else if ask.again.is_positive() && !self.is_balance {
+                    // The tenant's other requests are about to take the rest.
+                    left = left.min(ask.again - Tokens(1));
+                }
+                // More is there when the cost fits. But what is withheld may not come back by the retry.
+                if let Some(retry) =
+                    retry.filter(|_| reason != Reason::Withheld || self.reset == Micros::ZERO)
+                {
+                    verdict.reset = if self.reset.is_positive() { self.reset.min(retry) } else { retry };
+                }
+            }
+        }
+        verdict.remaining = u64::try_from(reported.scale.count(left)).unwrap_or(0).min(verdict.burst);
+        verdict
+    }
+
+    /// Why a charge does not fit, and when to retry. The first rung that holds the cost decides.
+    fn ladder(&self, ask: Ask) -> (Reason, Option<Micros>) {
+        if ask.again > self.most {
+            return (Reason::OverLimit, None);
+        }
+        let by_itself = self.own_growth.time_for(ask.again);
+        let sooner =
+            |time: Option<Micros>| time.into_iter().chain(by_itself).min().map(|time| time.max(Micros(1)));
+        let lease = self.lease.filter(|lease| !(ask.was_refused && lease.is_shared_out));
+        if let Some(lease) = lease.filter(|_| ask.now <= self.in_reach()) {
+            // A lease often takes longer than usual, and a return from another region takes two more.
+            let trips = if ask.now <= self.in_reach() - lease.from_others { 2 } else { 4 };
+            return (Reason::NoLease, sooner(Some(lease.time.mul_div(trips, 1).min(FAULT_RETRY_MAX))));
+        }
+        let in_time = match &self.growth {
+            // The region's own refill ends with its turn.
+            Growth::Turns(_) => self.growth.time_for(ask.again),
+            growth => sooner(growth.time_for(ask.again)),
+        };
+        // A fault may end at any time.
+        let in_fault = if self.lease.is_some() { in_time } else { sooner(None) };
+        let in_fault = Some(in_fault.filter(|time| *time <= FAULT_RETRY_MAX).unwrap_or(FAULT_RETRY));
+        let is_lacking = self.lease.is_none() || ask.now > self.in_reach();
+        if is_lacking && self.stranded.is_positive() && ask.now <= self.unspent() {
+            return (if self.is_fallback { Reason::StoreUnavailable } else { Reason::NoLease }, in_fault);
+        }
+        if is_lacking && self.withheld.is_positive() && ask.now <= self.unspent() + self.withheld {
+            return (Reason::Withheld, in_fault);
+        }
+        (Reason::OverLimit, in_time)
+    }
+}

@@ -1,0 +1,114 @@
+//! How time brings tokens.
+
+use crate::pool::Turn;
+use crate::quota::amount::{Micros, Rate, Tokens};
+use crate::quota::bucket::Forecast;
+
+/// A retry that is due this shortly before a turn ends would arrive after it.
+const TURN_MARGIN: Micros = Micros::millis(20);
+
+#[derive(Clone, Debug, Default)]
+pub enum Growth {
+    #[default]
+    Never,
+    /// After this time: the end of a window, or what the store has said about this cost.
+    After(Micros),
+    /// By refill, which is usable after a delay.
+    Rate(Refill, Micros),
+    /// By the refill of a bucket that regions take turns with.
+    Turns(Box<Turns>),
+    /// As slots free.
+    Forecast(Box<Freeing>),
+}
+
+/// A token bucket that nobody takes from.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Refill {
+    pub level: Tokens,
+    pub rate: Rate,
+    pub cap: Tokens,
+}
+
+#[derive(Clone, Debug)]
+pub struct Turns {
+    pub turn: Turn,
+    /// The region's bucket, if it has the turn's lease already.
+    pub leased: Option<Refill>,
+    /// What it keeps between turns.
+    pub kept: Tokens,
+    pub handover: Micros,
+    /// The refill once the turns have ended.
+    pub after: Growth,
+}
+
+#[derive(Clone, Debug)]
+pub struct Freeing {
+    /// The slots that are free now.
+    pub level: Tokens,
+    /// When those of other regions come into reach, and the same with the region's own. Both are `age` old.
+    pub elsewhere: Forecast,
+    pub everywhere: Forecast,
+    pub age: Micros,
+    /// The region's own slots that have freed ahead of their forecast, and must not count twice.
+    pub early: Tokens,
+    /// The bounds: the time of a lease or of a debt, and the window.
+    pub soonest: Micros,
+    pub span: Micros,
+}
+
+impl Refill {
+    pub fn time_for(self, cost: Tokens) -> Option<Micros> {
+        self.rate.time_for(cost - self.level).filter(|_| cost <= self.cap)
+    }
+
+    /// The time until the next whole token, or zero if none comes.
+    pub fn until_next_token(self) -> Micros {
+        self.time_for(Tokens::whole(self.level.or_zero().floor().saturating_add(1))).unwrap_or_default()
+    }
+}
+
+impl Growth {
+    /// The time until a `cost` fits, or `None` if it never does this way.
+    pub fn time_for(&self, cost: Tokens) -> Option<Micros> {
+        match self {
+            Self::Never => None,
+            Self::After(time) => Some(*time),
+            Self::Rate(refill, delay) => Some(*delay + refill.time_for(cost)?),
+            Self::Turns(turns) => turns.time_for(cost).or_else(|| turns.after.time_for(cost)),
+            Self::Forecast(freeing) => {
+                Some(freeing.time_for(cost).unwrap_or(freeing.span).max(freeing.soonest))
+            }
+        }
+    }
+}
+
+impl From<Option<Micros>> for Growth {
+    fn from(time: Option<Micros>) -> Self {
+        time.map_or(Self::Never, Self::After)
+    }
+}
+
+impl Turns {
+    /// In this turn, or else in the region's next. `None` if the turns end first.
+    fn time_for(&self, cost: Tokens) -> Option<Micros> {
+        let Self { turn, leased, kept, handover, .. } = self;
+        let by_new_lease = *handover + turn.rate.time_for(cost - *kept)?;
+        let in_this = leased.and_then(|own| own.time_for(cost)).unwrap_or(turn.begins + by_new_lease);
+        if in_this + TURN_MARGIN <= turn.ends {
+            return Some(in_this);
+        }
+        (turn.next_begins > turn.ends.or_zero()).then(|| turn.next_begins + by_new_lease)
+    }
+}
+
+impl Freeing {
+    /// `None` if the forecasts have too few slots.
+    pub fn time_for(&self, cost: Tokens) -> Option<Micros> {
+        let lacking = cost - self.level;
+        if !lacking.is_positive() {
+            return Some(Micros::ZERO);
+        }
+        let with_own = self.everywhere.when_freed(lacking + self.early, self.age);
+        Some(with_own.into_iter().chain(self.elsewhere.when_freed(lacking, self.age)).min()? - self.age)
+    }
+}

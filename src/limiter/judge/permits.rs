@@ -1,0 +1,42 @@
+//! The funds of pooled permits. Nobody knows when a holder releases one, so a retry comes soon.
+
+use super::funds::{Funds, Lease};
+use super::growth::Growth;
+use super::sight::Sight;
+use crate::limiter::line::{Line, Stored};
+use crate::quota::amount::{Micros, Tokens};
+use crate::quota::verdict::RETRY_HINT;
+
+/// `span` is the time for which the store keeps a permit.
+pub fn funds(line: &Line<'_>, stored: &Stored, sight: &Sight, span: Micros) -> Funds {
+    let (policy, reach) = (&*line.policy, sight.reach().unwrap_or_default());
+    let lost_here = if sight.losses.is_within(span) { policy.share.burst } else { Tokens::ZERO };
+    let (most, in_pool) = (policy.settled_cap().max(line.max_level()), sight.level_or_guess(line).or_zero());
+    let unsettled = (most - line.max_level()).max(sight.losses.of_every_bucket(line));
+    // Nobody can release the permits that a store has lost.
+    let is_held_up = reach.out_of_reach() > line.size() - line.cost_to_judge();
+    let by_release = if is_held_up { reach.out_of_reach_for().max(RETRY_HINT) } else { RETRY_HINT };
+    let funds = Funds {
+        here: stored.level,
+        withheld: lost_here + unsettled + reach.out_of_reach(),
+        most,
+        own_growth: stored.until_fits.into(),
+        growth: if stored.until_fits.is_some() { Growth::Never } else { Growth::After(by_release) },
+        reset: stored.next_free,
+        ..Funds::default()
+    };
+    if sight.is_cut_off {
+        // The store has room for more than the reserve only while the lease lasts.
+        let has_lease = stored.until_fits.is_some() && line.cost_to_judge() > policy.share.burst;
+        let leased = if has_lease { reach.counted() } else { Tokens::ZERO };
+        return Funds { stranded: (line.size() - policy.share.burst - leased).or_zero(), ..funds };
+    }
+    // The pool counts a lease before the store has it. With permits of its own in use, it may have that.
+    let maybe = if stored.next_free.is_positive() {
+        Tokens::ZERO
+    } else {
+        reach.counted() + policy.share.burst - lost_here - stored.level
+    };
+    let lease = Lease { time: sight.lease_time, from_others: Tokens::ZERO, is_shared_out: true };
+    Funds { sure: in_pool, maybe: maybe.or_zero(), lease: Some(lease), ..funds }
+}

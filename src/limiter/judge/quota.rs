@@ -1,0 +1,116 @@
+//! The funds of a fixed-window quota, or of prepaid credit.
+
+use super::funds::{Funds, Lease};
+use super::sight::Sight;
+use crate::limiter::line::{Line, Source, Stored};
+use crate::limiter::policy::cluster_time::CurrentWindow;
+use crate::pool::LastRequest;
+use crate::quota::amount::Tokens;
+
+/// `used` is what all regions have used of the window, if the policy counts that.
+pub fn funds(
+    line: &Line<'_>,
+    stored: &Stored,
+    sight: &Sight,
+    current: &CurrentWindow,
+    used: Option<i64>,
+) -> Funds {
+    let policy = &*line.policy;
+    let window_left = (!policy.policy.is_prepaid()).then(|| (current.window.end - current.now).or_zero());
+    let mut funds = Funds {
+        here: stored.level - line.share().overdraft,
+        own_growth: window_left.into(),
+        reset: window_left.unwrap_or_default(),
+        until_full: window_left,
+        ..Funds::default()
+    };
+    if policy.pooled {
+        funds = pooled(line, stored, sight, funds);
+    }
+    if line.passes() {
+        return funds;
+    }
+    // The next window may have a pool, or a larger share.
+    let whole = if policy.pooled || line.policy.shared.pooled { line.size() } else { Tokens::ZERO };
+    funds.most = whole.max(policy.settled_cap()).max(line.max_level());
+    let unused = used.map_or(Tokens::MAX, |used| line.size() - line.scale().tokens(used));
+    funds.withheld = withheld(line, sight, used.is_some()).min(unused - funds.unspent()).or_zero();
+    funds
+}
+
+fn pooled(line: &Line<'_>, stored: &Stored, sight: &Sight, own: Funds) -> Funds {
+    let allotted = stored.cap - line.share().cap();
+    let funds = Funds { is_balance: line.policy.policy.is_prepaid(), credit: line.open_credit(), ..own };
+    match line.terms.source {
+        Source::OnCredit { up_to, .. } if line.terms.is_alone() && up_to.is_positive() => {
+            Funds { here: stored.level + up_to, ..funds }
+        }
+        _ if line.has_remote_debt() => Funds { sure: line.share().overdraft - line.owed, ..funds },
+        _ if sight.is_cut_off || line.terms.is_alone() => {
+            let outside =
+                known_outside(line, sight, allotted).unwrap_or_else(|| guess(line, sight, allotted));
+            Funds { sure: outside.min(Tokens::ZERO), stranded: outside.or_zero(), ..funds }
+        }
+        _ => {
+            let sure = sure(line, sight, allotted);
+            let outside =
+                known_outside(line, sight, allotted).unwrap_or_else(|| unused(line, sight, allotted));
+            let from_others = sight.reach().map_or(Tokens::ZERO, |reach| reach.spare());
+            let lease = Some(Lease { time: sight.lease_time, from_others, is_shared_out: !is_known(sight) });
+            Funds { sure, maybe: (outside - sure).or_zero(), lease, ..funds }
+        }
+    }
+}
+
+fn is_known(sight: &Sight) -> bool {
+    sight.news.is_some() || sight.allottable.is_some()
+}
+
+/// What the pool and the other regions certainly have, beside a store that is `allotted` these.
+fn sure(line: &Line<'_>, sight: &Sight, allotted: Tokens) -> Tokens {
+    let is_budget = line.window().is_some_and(|window| window.is_budget());
+    let level = match (sight.recent_reach(), sight.level) {
+        (Some(reach), _) if is_budget => reach.balance(allotted),
+        // The pool counts a standing allotment as its own until the region sends a lease request.
+        (_, Some(level)) if sight.is_replica && line.short_window().is_some() => {
+            level.min(line.policy.pool_capacity - allotted)
+        }
+        (_, Some(level)) => level - line.standing,
+        (_, None) => (sight.level_or_guess(line) - line.standing).min(unused(line, sight, allotted)),
+    };
+    if is_budget { level } else { level.or_zero() }
+}
+
+/// The most that they can have, going by usage alone.
+fn unused(line: &Line<'_>, sight: &Sight, allotted: Tokens) -> Tokens {
+    let used = line.scale().tokens(sight.used_elsewhere.unwrap_or(0));
+    (line.size() - used - line.policy.share.burst - allotted).or_zero()
+}
+
+/// The most that they have, unless the region has read nothing of the pool's ledger.
+fn known_outside(line: &Line<'_>, sight: &Sight, allotted: Tokens) -> Option<Tokens> {
+    let Some(reach) = sight.reach() else { return Some(sight.allottable? - allotted) };
+    let most = reach.beyond(allotted, LastRequest::default());
+    // Usage may tell what other regions have spent before their lease records do.
+    Some(if line.counter.is_some() { most.min(reach.balance(allotted)) } else { most })
+}
+
+/// What a region that is cut off takes them to have then.
+fn guess(line: &Line<'_>, sight: &Sight, allotted: Tokens) -> Tokens {
+    match sight.is_replica {
+        false => sight.level.or(sight.old_level).unwrap_or_default(),
+        // A region returns its reserve only when the quota runs out.
+        true if allotted < Tokens::ZERO => Tokens::ZERO,
+        true => line.size() - line.share().burst - allotted,
+    }
+}
+
+fn withheld(line: &Line<'_>, sight: &Sight, knows_usage: bool) -> Tokens {
+    let of_every_bucket = sight.losses.of_every_bucket(line);
+    match sight.losses.part {
+        // Lost allotments are in no figure but the usage.
+        Some(_) if line.policy.pooled && knows_usage => Tokens::MAX,
+        Some(_) if line.policy.pooled => sight.reach().map_or(of_every_bucket, |reach| reach.out_of_reach()),
+        _ => of_every_bucket,
+    }
+}

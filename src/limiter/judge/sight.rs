@@ -1,0 +1,102 @@
+//! All that the region knows of a bucket beyond its store's answer.
+
+use crate::limiter::line::Line;
+use crate::pool::{LastRequest, News, Reach, SlotProspect, UncoveredDebt};
+use crate::quota::amount::{Micros, Tokens};
+use crate::quota::policy::Fraction;
+
+/// News denies a request without a wait up to this age. Resets and refunds elsewhere go unseen meanwhile.
+const NEWS_AGE_MAX: Micros = Micros::millis(250);
+
+/// A request that is plainly admitted gets only the first fields, so that it stays off the pool's lock.
+#[derive(Clone, Debug, Default)]
+pub struct Sight {
+    /// The region cannot reach the pool, or has a stale view of it.
+    pub is_cut_off: bool,
+    pub is_replica: bool,
+    /// The pool's [level](Reach::level), or a young copy of it.
+    pub level: Option<Tokens>,
+    /// The last copy of any age, if the bucket's demand is tracked.
+    pub old_level: Option<Tokens>,
+    /// What the log has of the bucket's usage, apart from the count in the region's store.
+    pub used_elsewhere: Option<i64>,
+
+    /// `None` while a member's pool is busy, or if a replica has not heard of the bucket.
+    pub news: Option<News>,
+    /// For a pooled sliding limit, with its age.
+    pub prospect: Option<(SlotProspect, Micros)>,
+    /// The largest allotment of a quota that the region could have, as the lease loop last read it.
+    pub allottable: Option<Tokens>,
+    pub last_request: LastRequest,
+    /// Tokens that the pool has granted and the store has not installed.
+    pub incoming: Tokens,
+    /// The lease loop claims no tokens of other regions unless they have this many to spare.
+    pub least_claim: Tokens,
+    /// The level that the last request has left in the store, and the time since.
+    pub last_level: Option<(Tokens, Micros)>,
+    /// The usual time from a lease request to its lease.
+    pub lease_time: Micros,
+    /// What other regions owe beyond the pool.
+    pub debt: Option<UncoveredDebt>,
+    /// For how long the region has been cut off.
+    pub cut_off_for: Micros,
+    /// An outage is over, but a token bucket's pool has yet to make up for it.
+    pub lacks_refill: bool,
+    /// A refund that overflows a token bucket would reach the pool.
+    pub passes_refunds: bool,
+    pub losses: Losses,
+    /// Set if the answer is the fallback's: for how long that has served.
+    pub fallback_for: Option<Micros>,
+}
+
+/// What counts as spent because data was lost, or shares have moved.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Losses {
+    /// The part of the limit that even an unused bucket lacks. Set if any bucket of the policy may lack some.
+    pub part: Option<Fraction>,
+    /// The time since the region's store lost its data.
+    pub age: Option<Micros>,
+    /// What that has cost an unused token bucket: the region's own, and one with the whole limit.
+    pub of_reserve: Tokens,
+    pub of_whole: Tokens,
+}
+
+impl Losses {
+    /// What every bucket of the line's policy lacks.
+    pub fn of_every_bucket(&self, line: &Line<'_>) -> Tokens {
+        self.part.map_or(Tokens::ZERO, |part| part.of_tokens(line.reported_limit().cost_max()))
+    }
+
+    /// Whether the store has lost its data within this `span`, and presumes its reserve to be in use.
+    pub fn is_within(&self, span: Micros) -> bool {
+        self.age.is_some_and(|age| age < span)
+    }
+}
+
+impl Sight {
+    /// The pool's level, or else a guess: in doubt the pool is full, so that a request waits for a lease.
+    pub fn level_or_guess(&self, line: &Line<'_>) -> Tokens {
+        self.level.or(self.old_level).unwrap_or(line.policy.pool_capacity)
+    }
+
+    /// The last reach that is known.
+    pub fn reach(&self) -> Option<Reach> {
+        self.news.map(|news| news.reach)
+    }
+
+    /// The same, unless it is so old that a guess is better.
+    pub fn recent_reach(&self) -> Option<Reach> {
+        self.level.and(self.reach())
+    }
+
+    /// The most that waiting may bring a store that has `leased` this much capacity. In doubt, anything.
+    pub fn at_best(&self, leased: Tokens) -> Tokens {
+        match self.news.filter(|news| news.age < NEWS_AGE_MAX) {
+            Some(News { is_in_vain: true, .. }) => Tokens::ZERO,
+            Some(News { reach, age, .. }) => {
+                reach.after(age).claiming(self.least_claim).at_best(leased, self.last_request)
+            }
+            None => Tokens::MAX,
+        }
+    }
+}

@@ -1,0 +1,127 @@
+//! The funds of a pooled sliding limit. The store knows when its own slots free, and the pool's forecasts
+//! tell of the other regions'.
+
+use super::funds::{Funds, Lease};
+use super::growth::{Freeing, Growth};
+use super::sight::Sight;
+use crate::limiter::line::{Line, Source, Stored};
+use crate::pool::SlotProspect;
+use crate::quota::amount::{Micros, Tokens};
+use crate::quota::bucket::Forecast;
+use crate::quota::policy::Share;
+
+pub fn funds(line: &Line<'_>, stored: &Stored, sight: &Sight) -> Funds {
+    let here = stored.level - line.policy.share.overdraft;
+    let own = Funds { here, credit: line.open_credit(), reset: stored.next_free, ..Funds::default() };
+    let Some((prospect, age)) = &sight.prospect else {
+        if line.passes() && !line.terms.is_alone() {
+            let sure = if sight.is_cut_off { Tokens::ZERO } else { sight.level_or_guess(line) };
+            return Funds { sure, ..own };
+        }
+        let full = SlotProspect { leasable: line.policy.pool_capacity, ..SlotProspect::default() };
+        return Slots { line, stored, sight, prospect: &full, age: Micros::ZERO }.funds(own);
+    };
+    Slots { line, stored, sight, prospect, age: *age }.funds(own)
+}
+
+/// The store's answer beside the pool's forecasts, which are `age` old.
+struct Slots<'a> {
+    line: &'a Line<'a>,
+    stored: &'a Stored,
+    sight: &'a Sight,
+    prospect: &'a SlotProspect,
+    age: Micros,
+}
+
+impl Slots<'_> {
+    fn funds(&self, own: Funds) -> Funds {
+        let Self { line, stored, sight, prospect, .. } = *self;
+        let (policy, is_alone, freeing) = (&*line.policy, line.terms.is_alone(), self.freeing());
+        let outside = freeing.level.min(self.unused()) - own.here;
+        let unsettled =
+            policy.settled_pool + policy.settled_share.burst - policy.pool_capacity - policy.share.burst;
+        let is_open = !line.has_remote_debt() && (is_alone || own.credit == Tokens::ZERO);
+        let next = freeing.time_for(line.scale().down(freeing.level.or_zero()) + line.scale().one());
+        let own_next =
+            Some(stored.next_free).filter(|time| time.is_positive() && stored.level >= Tokens::ZERO);
+        let funds = Funds {
+            stranded: prospect.stranded,
+            withheld: (prospect.lost + self.lost_here().burst + unsettled).or_zero(),
+            most: if is_alone { line.size() } else { policy.settled_cap().max(line.max_level()) },
+            // Using credit may close it before the retry, unless the region is cut off.
+            own_growth: stored.until_fits.filter(|_| is_open || sight.is_cut_off).into(),
+            reset: next.into_iter().chain(own_next).min().unwrap_or(stored.next_free),
+            growth: Growth::Forecast(Box::new(freeing)),
+            ..own
+        };
+        let funds = match line.terms.source {
+            Source::OnCredit { up_to, .. } if is_alone && up_to.is_positive() => {
+                Funds { here: stored.level + up_to, stranded: Tokens::ZERO, withheld: Tokens::ZERO, ..funds }
+            }
+            _ if line.has_remote_debt() => {
+                let sure = outside.min(policy.share.overdraft - line.owed);
+                Funds { sure, stranded: Tokens::ZERO, withheld: Tokens::ZERO, ..funds }
+            }
+            _ if sight.is_cut_off || is_alone => {
+                let stranded = outside.or_zero() + prospect.stranded;
+                Funds {
+                    sure: (self.unused() - funds.here).min(Tokens::ZERO),
+                    stranded,
+                    reset: stored.next_free,
+                    ..funds
+                }
+            }
+            _ => {
+                let from_others = sight.reach().map_or(Tokens::ZERO, |reach| reach.spare());
+                Funds {
+                    sure: outside,
+                    lease: Some(Lease { time: sight.lease_time, from_others, is_shared_out: true }),
+                    ..funds
+                }
+            }
+        };
+        funds.at_most(self.unused())
+    }
+
+    fn span(&self) -> Micros {
+        self.line.policy.shape.slide().map_or(Micros::ZERO, |slide| slide.span)
+    }
+
+    /// The reserve, if it counts as occupied because the store has lost its data.
+    fn lost_here(&self) -> Share {
+        if self.sight.losses.is_within(self.span()) { self.line.policy.share } else { Share::default() }
+    }
+
+    fn occupied_here(&self) -> Tokens {
+        self.stored.cap - self.stored.level - self.lost_here().cap()
+    }
+
+    /// What is left of the limit in all regions, as far as this one knows.
+    fn unused(&self) -> Tokens {
+        self.line.size() - self.occupied_here() - self.prospect.elsewhere.occupied_at(self.age)
+    }
+
+    /// The free slots that the region holds or could lease, without its credit, and when they grow.
+    fn freeing(&self) -> Freeing {
+        let Self { line, stored, sight, prospect, age } = *self;
+        let (level, elsewhere) = if line.terms.is_alone() {
+            (self.unused(), &prospect.elsewhere)
+        } else {
+            let gained = prospect.gains.occupied_at(Micros::ZERO) - prospect.gains.occupied_at(age);
+            let reserve = line.policy.share.burst - self.lost_here().burst;
+            (reserve + prospect.leasable + gained - self.occupied_here(), &prospect.gains)
+        };
+        // The region may have used slots again since its forecast.
+        let here = prospect.here.converted(|at| if at > age { at.max(age + stored.next_free) } else { at });
+        let debt = sight.debt.filter(|_| line.has_remote_debt());
+        Freeing {
+            level,
+            elsewhere: elsewhere.clone(),
+            everywhere: Forecast::joined([elsewhere, &here]),
+            age,
+            early: (prospect.here.occupied_at(age) - self.occupied_here()).or_zero(),
+            soonest: debt.map_or(Micros::ZERO, |debt| debt.lasts).max(sight.lease_time),
+            span: self.span(),
+        }
+    }
+}

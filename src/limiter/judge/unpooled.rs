@@ -1,0 +1,68 @@
+//! The funds of a limit that the region has to itself: a `split` share, an override, the local bucket of a
+//! region that is cut off, or the fallback's bucket.
+
+use super::funds::Funds;
+use super::growth::{Growth, Refill};
+use super::sight::Sight;
+use crate::limiter::charge::Kind;
+use crate::limiter::line::{Line, Source, Stored};
+use crate::quota::amount::{Micros, Tokens};
+
+pub fn of_bucket(line: &Line<'_>, stored: &Stored, sight: &Sight) -> Funds {
+    let funds = Funds::of_bucket(stored.level - line.owed, stored.rate, stored.cap);
+    if line.terms.source == Source::LocalBucket {
+        return Funds { withheld: sight.losses.of_whole, ..funds };
+    }
+    // A larger share comes once the other regions have given up theirs.
+    let most = line.policy.settled_cap().max(stored.cap);
+    let is_unsettled = line.cost_to_judge() > stored.cap;
+    Funds { most, withheld: if is_unsettled { most - funds.here } else { sight.losses.of_reserve }, ..funds }
+}
+
+/// Permits or a sliding limit in `split`, or the fallback's slots.
+pub fn of_count(line: &Line<'_>, stored: &Stored, sight: &Sight, span: Micros) -> Funds {
+    let (share, settled) = (line.policy.share.burst, line.policy.settled_share.burst);
+    let lost = if sight.losses.is_within(span) { share } else { Tokens::ZERO };
+    Funds {
+        here: stored.level,
+        withheld: lost.max(sight.losses.of_every_bucket(line)).max(settled - share),
+        most: share.max(settled),
+        own_growth: stored.until_fits.into(),
+        growth: Growth::After(span + span),
+        reset: stored.next_free,
+        ..Funds::default()
+    }
+}
+
+/// The fallback knows only what it has admitted in this outage, which has `lasted` so long. It keeps the rest
+/// back, since the store may have admitted that before.
+pub fn of_fallback(line: &Line<'_>, stored: &Stored, lasted: Micros) -> Funds {
+    let (share, none) = (line.share(), Sight::default());
+    let span =
+        line.policy.policy.slides_over().or(line.policy.count.map(|(_, span)| span)).unwrap_or_default();
+    let (funds, kept_back) = match line.kind {
+        Kind::TokenBucket => {
+            let kept_back = (stored.cap - stored.rate.during(lasted)).or_zero();
+            (Funds::of_bucket(stored.level, stored.rate, stored.cap), kept_back)
+        }
+        Kind::Quota(current) => {
+            let left = current.window.end - current.now;
+            (
+                Funds { here: stored.level, growth: Growth::After(left), reset: left, ..Funds::default() },
+                stored.cap,
+            )
+        }
+        Kind::Slots => (of_count(line, stored, &none, span), share.cap() - stored.cap),
+        _ => (of_count(line, stored, &none, span), if lasted < span { share.burst } else { Tokens::ZERO }),
+    };
+    let whole = if line.policy.pooled { line.size() } else { share.cap() };
+    let stranded = (kept_back + whole - share.cap()).or_zero();
+    let growth = match line.kind {
+        Kind::TokenBucket if line.policy.pooled => {
+            let rate = line.policy.whole_shape().rate();
+            Growth::Rate(Refill { level: funds.here + stranded, rate, cap: line.bound() }, Micros::ZERO)
+        }
+        _ => funds.growth.clone(),
+    };
+    Funds { stranded, withheld: Tokens::ZERO, most: line.max_level(), is_fallback: true, growth, ..funds }
+}

@@ -1,0 +1,106 @@
+//! The verdict on each line of an order.
+
+use super::funds::{Ask, Funds};
+use super::sight::Sight;
+use super::{bucket, permits, quota, slots, unpooled};
+use crate::limiter::charge::Kind;
+use crate::limiter::line::{Line, Stored, Waited};
+use crate::limiter::order::Order;
+use crate::quota::amount::Tokens;
+use crate::quota::policy::OnStoreFailure;
+use crate::quota::verdict::LimitVerdict;
+
+/// The funds of a line. A line without an answer has none.
+pub fn funds_of(line: &Line<'_>, sight: &Sight) -> Funds {
+    line.stored().map_or_else(Funds::default, |stored| funds(line, stored, sight, None))
+}
+
+fn funds(line: &Line<'_>, stored: &Stored, sight: &Sight, used: Option<i64>) -> Funds {
+    if let Some(lasted) = sight.fallback_for {
+        return unpooled::of_fallback(line, stored, lasted);
+    }
+    match (&line.kind, line.is_pooled()) {
+        (Kind::TokenBucket, true) => bucket::funds(line, stored, sight),
+        (Kind::TokenBucket, false) => unpooled::of_bucket(line, stored, sight),
+        (Kind::Quota(current), _) => quota::funds(line, stored, sight, current, used),
+        (Kind::Slots, _) => slots::funds(line, stored, sight),
+        (Kind::Count(_, span), true) => permits::funds(line, stored, sight, *span),
+        (Kind::Count(_, span), false) => unpooled::of_count(line, stored, sight, *span),
+        (Kind::Unlimited | Kind::Refused, _) => Funds::default(),
+    }
+}
+
+/// For each line, whether it counts as fitting although it did not.
+///
+/// If one limit denies a request for certain, the others do not wait for their leases. Those that a lease
+/// would have served are excused, so that the answer names the right limit.
+pub fn excuses(order: &Order<'_>, sights: &[Sight]) -> Vec<bool> {
+    let is_leasable = |(line, sight): (&Line<'_>, &Sight)| {
+        let may_wait = line.denies() && line.may_wait() && line.waited != Waited::InVain;
+        may_wait && funds_of(line, sight).lease_covers(line.cost_to_take())
+    };
+    if order.denying().count() < 2 {
+        return Vec::new();
+    }
+    let leasable: Vec<bool> = order.lines.iter().zip(sights).map(is_leasable).collect();
+    let is_certain = order.lines.iter().zip(&leasable).any(|(line, leasable)| line.denies() && !leasable);
+    if is_certain { leasable } else { Vec::new() }
+}
+
+/// The verdict on the line at `index`. `used_here` is the store's count of its usage.
+pub fn verdict_of(
+    (order, index): (&Order<'_>, usize),
+    sight: &Sight,
+    used_here: Option<i64>,
+    is_excused: bool,
+) -> LimitVerdict {
+    let line = &order.lines[index];
+    let (reported, descriptor) = (line.reported_limit(), line.matched.descriptor);
+    let used = used_here.zip(sight.used_elsewhere).map(|(here, elsewhere)| here.saturating_add(elsewhere));
+    let on_failure = line.policy.policy.on_store_failure;
+    let mut verdict = match (&line.kind, line.stored()) {
+        (Kind::Unlimited, _) => LimitVerdict::unlimited(reported, descriptor),
+        (Kind::Refused, _) => LimitVerdict::too_many_buckets(reported, descriptor, line.cost()),
+        (_, Some(stored)) => {
+            let ask = (!line.passes() && !is_excused).then(|| ask(order, index));
+            let mut verdict = funds(line, stored, sight, used).verdict_on(reported, descriptor, ask);
+            (verdict.not_refunded, verdict.by_fallback) =
+                (not_refunded(line, stored, sight), order.is_store_down());
+            verdict
+        }
+        // A limit of 0 needs no store.
+        (_, None) if on_failure != OnStoreFailure::Deny && line.meets_zero_limit() => {
+            Funds::default().verdict(reported, descriptor, line.cost_to_judge(), false)
+        }
+        (_, None) => {
+            LimitVerdict::unavailable(reported, descriptor, line.cost_to_judge(), on_failure.allows())
+        }
+    };
+    (verdict.used, verdict.is_override) = (used, line.is_override());
+    verdict.window = line.window().filter(|_| line.stored().is_some()).map(|window| window.length());
+    if line.is_suspended { verdict.suspended() } else { verdict }
+}
+
+/// Two descriptors may share a bucket, so a cost must fit on top of the earlier ones.
+fn ask(order: &Order<'_>, index: usize) -> Ask {
+    let line = &order.lines[index];
+    let same =
+        || order.lines[..=index].iter().filter(|other| other.is_limited() && other.bucket() == line.bucket());
+    Ask {
+        now: same().map(|other| other.cost_to_take().or_zero()).sum::<Tokens>().max(line.least_to_pass()),
+        again: same().map(|other| other.cost_to_judge().or_zero()).sum(),
+        was_refused: line.waited == Waited::InVain,
+    }
+}
+
+/// The whole tokens of a refund that have no room anywhere.
+fn not_refunded(line: &Line<'_>, stored: &Stored, sight: &Sight) -> u64 {
+    let overflow = stored.overflow.min(-line.cost());
+    if !overflow.is_positive() {
+        return 0;
+    }
+    // A quota's bucket has room for all that the region has charged.
+    let has_pool = line.kind == Kind::TokenBucket && line.is_pooled();
+    let room = if has_pool { bucket::room_elsewhere(line, stored, sight) } else { Tokens::ZERO };
+    u64::try_from(line.scale().count(overflow - room)).unwrap_or(0)
+}

@@ -1,0 +1,279 @@
+//! A charge on its way: the terms on which the store is asked, and what it has answered.
+
+use super::charge::{Charge, Kind, Usage};
+use super::state::demand::BucketDemand;
+use crate::quota::amount::{Micros, Rate, Tokens};
+use crate::quota::bucket::EXACT_MAX;
+use crate::quota::counted::{COUNT_MAX, CountAction};
+use crate::store::ChargeOutcome;
+use std::ops::Deref;
+use std::sync::Arc;
+
+/// One limit's part of an [`Order`](super::order::Order). It reads as its [`Charge`].
+#[derive(Clone)]
+pub struct Line<'a> {
+    charge: Charge<'a>,
+    pub terms: Terms,
+    /// The tokens that must stay in the store, for other regions' debts and the credit that they have closed.
+    pub owed: Tokens,
+    /// What the pool can pay of a debt that an unconditional charge makes.
+    pub in_pool: Tokens,
+    /// The bucket's entry in the demand table, if it has one.
+    pub demand: Option<Arc<BucketDemand>>,
+    pub waited: Waited,
+    stored: Option<Stored>,
+    /// The store has taken an unconditional cost, so a further attempt takes nothing.
+    is_paid: bool,
+}
+
+/// How the store is asked for a charge. Every exception to the plain rules is a change of terms.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Terms {
+    pub source: Source,
+    /// Set if the request may pass although this charge does not fit.
+    pub waiver: Option<Relief>,
+}
+
+/// Where a charge finds its tokens.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Source {
+    /// In the region's bucket.
+    #[default]
+    Own,
+    /// In the region's bucket, which may go this far below zero.
+    OnCredit { up_to: Tokens, why: Relief },
+    /// In a second bucket with the whole limit, while the region decides a token bucket alone.
+    LocalBucket,
+}
+
+/// Why a charge has other terms than the plain ones.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Relief {
+    /// The charge only asks whether the tenant is in debt, and the pool has this much to cover one.
+    Pool,
+    /// `on_partition: local`.
+    Alone,
+    /// `allow_and_count`, after an outage of the store.
+    Recovery,
+    /// A shadow policy does not wait for the lease that would have come.
+    Shadow,
+    /// A shadow policy would have got no lease, but the request is billed and must leave the balance.
+    Billing,
+    /// `quota_mode`.
+    Gateway,
+}
+
+/// What became of the wait for a lease.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Waited {
+    #[default]
+    Not,
+    /// The time was too short for the pool's answer.
+    TooBriefly,
+    /// The pool has answered, or other requests wait for all that it can give.
+    InVain,
+}
+
+/// The store's answer to one charge, in the same form for every kind.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Stored {
+    /// Whether the charge fitted, regardless of the others.
+    pub fits: bool,
+    /// What the store holds afterwards.
+    pub level: Tokens,
+    /// A bucket's refill and capacity, with its lease.
+    pub rate: Rate,
+    pub cap: Tokens,
+    /// The part of a refund that found no room.
+    pub overflow: Tokens,
+    /// The part of an unconditional charge that exceeded the largest debt.
+    pub written_off: Tokens,
+    /// For slots and counts: the time until the next one frees, or zero.
+    pub next_free: Micros,
+    /// For those that did not fit: the time until they do, if that needs no further lease.
+    pub until_fits: Option<Micros>,
+    /// How long acquired permits last.
+    pub lifetime: Micros,
+}
+
+impl Terms {
+    pub fn on_credit(up_to: Tokens, why: Relief) -> Self {
+        Self { source: Source::OnCredit { up_to, why }, waiver: None }
+    }
+
+    /// Whether the region decides without the pool.
+    pub fn is_alone(self) -> bool {
+        matches!(self.source, Source::LocalBucket | Source::OnCredit { why: Relief::Alone, .. })
+    }
+
+    /// Whether this relief has set the terms.
+    pub fn has(self, relief: Relief) -> bool {
+        self.waiver == Some(relief) || matches!(self.source, Source::OnCredit { why, .. } if why == relief)
+    }
+}
+
+impl<'a> Deref for Line<'a> {
+    type Target = Charge<'a>;
+
+    fn deref(&self) -> &Charge<'a> {
+        &self.charge
+    }
+}
+
+impl<'a> Line<'a> {
+    pub fn new(charge: Charge<'a>) -> Self {
+        let (terms, owed, in_pool, demand, waited, stored, is_paid) = Default::default();
+        Self { charge, terms, owed, in_pool, demand, waited, stored, is_paid }
+    }
+
+    /// The same line for another `charge`.
+    pub fn with(&self, charge: Charge<'a>) -> Self {
+        Self { charge, demand: self.demand.clone(), ..*self }
+    }
+
+    /// The same line for a request that is denied regardless.
+    pub fn as_reading(&self) -> Self {
+        let mut charge = self.charge.clone();
+        (charge.matched.cost, charge.action) = (Tokens::ZERO, CountAction::Count);
+        self.with(charge)
+    }
+
+    /// The store's last answer. `None` if it was not asked, or has failed and no fallback serves.
+    pub fn stored(&self) -> Option<&Stored> {
+        self.stored.as_ref()
+    }
+
+    /// Keeps the store's answer under the present terms.
+    pub fn note(&mut self, outcome: Option<&ChargeOutcome>) {
+        self.stored = outcome.map(|outcome| self.read(outcome));
+        self.is_paid |= self.stored.is_some() && self.usage != Usage::Fitting;
+    }
+
+    fn read(&self, outcome: &ChargeOutcome) -> Stored {
+        let mut stored = match *outcome {
+            ChargeOutcome::Bucket(got) => Stored {
+                fits: got.fits,
+                level: got.stored_level(),
+                rate: got.rate,
+                cap: got.cap,
+                overflow: got.level - got.stored_level() + got.slots.not_refunded,
+                next_free: got.slots.next_free,
+                until_fits: Some(got.slots.until_fits).filter(|time| time.is_positive()),
+                ..Stored::default()
+            },
+            // The store has counted the credit as part of the allowance.
+            ChargeOutcome::Count(got) => Stored {
+                fits: got.fits,
+                level: Tokens::whole(got.remaining.saturating_add(self.must_leave().floor())),
+                next_free: got.reset,
+                until_fits: got.wait,
+                lifetime: got.lifetime,
+                ..Stored::default()
+            },
+        };
+        if let Some(debt_max) = self.debt_max() {
+            stored.written_off = (-debt_max - stored.level).or_zero().min(self.cost_to_take().or_zero());
+            stored.level += stored.written_off;
+        }
+        stored
+    }
+
+    /// Whether the charge fitted. For a report: whether a check would pass afterwards.
+    pub fn fits(&self) -> bool {
+        self.stored.as_ref().is_none_or(|stored| match self.usage {
+            Usage::Reported if !self.is_permits() => stored.level >= self.must_leave() + self.least_to_pass(),
+            _ => stored.fits,
+        })
+    }
+
+    /// Whether the caller is told that it did.
+    pub fn passes(&self) -> bool {
+        match self.terms.waiver {
+            Some(Relief::Recovery | Relief::Shadow) => true,
+            _ => self.fits() && !self.terms.has(Relief::Billing),
+        }
+    }
+
+    /// Whether this line denies the request.
+    pub fn denies(&self) -> bool {
+        !self.fits() && self.is_enforced()
+    }
+
+    pub fn is_enforced(&self) -> bool {
+        !self.policy.policy.shadow && self.usage != Usage::Reported && self.terms.waiver.is_none()
+    }
+
+    /// Whether the store is asked for a bucket that the region leases for.
+    pub fn is_pooled(&self) -> bool {
+        self.policy.pooled && self.is_limited() && self.terms.source != Source::LocalBucket
+    }
+
+    /// Whether an unconditional charge is still outstanding.
+    pub fn charges_always(&self) -> bool {
+        self.usage != Usage::Fitting && !self.is_paid
+    }
+
+    /// The cost that the store has yet to take.
+    pub fn cost_to_take(&self) -> Tokens {
+        match self.usage {
+            Usage::Fitting => self.cost(),
+            _ if self.is_paid => Tokens::ZERO,
+            _ => self.cost().min(Tokens(EXACT_MAX)),
+        }
+    }
+
+    /// The tokens that must remain after the charge. Negative on credit.
+    pub fn must_leave(&self) -> Tokens {
+        match self.terms.source {
+            Source::OnCredit { up_to, .. } if up_to.is_positive() => -up_to,
+            _ => self.owed,
+        }
+    }
+
+    /// The most debt that an outstanding unconditional charge may leave.
+    pub fn debt_max(&self) -> Option<Tokens> {
+        if !self.charges_always() {
+            return None;
+        }
+        match self.kind {
+            Kind::TokenBucket => Some(self.bound() + self.in_pool),
+            // The debt ends with the window, so none of it need be forgiven.
+            Kind::Quota(_) | Kind::Slots => Some(Tokens(EXACT_MAX)),
+            Kind::Count(..) if !self.is_permits() => {
+                let limit = self.policy.share.burst.floor();
+                Some(Tokens::whole(limit.min(COUNT_MAX.saturating_sub(limit)).max(0)))
+            }
+            Kind::Count(..) | Kind::Unlimited | Kind::Refused => None,
+        }
+    }
+
+    /// The part of the region's overdraft that other regions' debts leave open.
+    pub fn open_credit(&self) -> Tokens {
+        (self.share().overdraft - self.owed).or_zero()
+    }
+
+    /// Whether other regions have more debt on this bucket than the pool and this region's credit cover.
+    pub fn has_remote_debt(&self) -> bool {
+        self.owed > self.policy.share.overdraft
+    }
+
+    /// The most that the region could hold now: a full reserve plus the whole pool. Of a quota, the other
+    /// regions return their reserves too.
+    pub fn max_level(&self) -> Tokens {
+        let with_pool = self.shape().cap + self.policy.pool_capacity;
+        if self.window().is_some() && self.policy.pooled { with_pool.max(self.size()) } else { with_pool }
+    }
+
+    /// Whether a lease could serve this line at all.
+    pub fn may_lease(&self) -> bool {
+        self.cost_to_judge() <= self.max_level() && !self.has_remote_debt()
+    }
+
+    /// Whether the policy lets this line wait for one.
+    pub fn may_wait(&self) -> bool {
+        self.policy.policy.wait.is_positive()
+            && self.demand.is_some()
+            && self.may_lease()
+            && !self.terms.is_alone()
+    }
+}

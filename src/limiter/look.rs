@@ -1,0 +1,197 @@
+//! Reads what the region knows of a bucket beyond its store: the pool, other regions' debts, and faults.
+//!
+//! Every verdict and every wait goes by one [`Sight`], which is filled here once for each answer of the store.
+
+use super::charge::{Kind, Usage};
+use super::judge::{Losses, Sight};
+use super::line::{Line, Source};
+use super::order::Order;
+use super::state::Core;
+use super::state::demand::BucketDemand;
+use crate::clock;
+use crate::quota::amount::{Micros, Tokens};
+use crate::quota::bucket::BucketId;
+use crate::quota::calendar::Window;
+use tokio::time::Instant;
+
+/// A copy of a bucket's level serves for this long.
+pub const LEVEL_AGE_MAX: Micros = Micros::millis(100);
+/// A replica waits for a long quota's level only if its copy is this old.
+pub const BUDGET_AGE_MAX: Micros = Micros::seconds(2);
+/// The longest wait for a local pool that is applying an entry.
+const BUSY_WAIT_MAX: Micros = Micros::millis(20);
+
+/// What the answer to a plainly admitted request needs.
+pub fn glance(core: &Core, line: &Line<'_>) -> Sight {
+    let mut sight = outline(core, line);
+    if line.is_pooled() && line.stored().is_some() && !sight.is_cut_off {
+        sight.level = recent_level(core, line, line.demand.as_deref());
+    }
+    with_usage(core, line, sight)
+}
+
+/// The part of a sight that needs no lock.
+fn outline(core: &Core, line: &Line<'_>) -> Sight {
+    let (pool, demand) = (core.pool(), line.demand.as_deref());
+    Sight {
+        is_cut_off: line.is_pooled() && pool.is_cut_off(demand),
+        is_replica: pool.is_replica(),
+        old_level: demand.map(BucketDemand::pool_level),
+        ..Sight::default()
+    }
+}
+
+/// Adds the usage where the answer tells it, or where it must stand in for the pool's level.
+fn with_usage(core: &Core, line: &Line<'_>, mut sight: Sight) -> Sight {
+    let is_guessed = sight.level.is_none() && line.window().is_some() && line.is_pooled();
+    let counted = line.counter.as_ref().map(|counter| counter.bucket).or(is_guessed.then(|| line.bucket()));
+    sight.used_elsewhere = counted.and_then(|bucket| core.pool().used_elsewhere(bucket));
+    sight
+}
+
+/// Whether a [`glance`] will not do for a line that the store has admitted.
+pub fn needs_more(core: &Core, line: &Line<'_>) -> bool {
+    // Callers read a balance with a check without a cost, and a prepaid one with any.
+    let reads_balance = || {
+        !line.cost().is_positive()
+            || line.policy.policy.is_prepaid() && core.pool().is_cut_off(line.demand.as_deref())
+    };
+    !line.passes() || line.terms.is_alone() || line.is_pooled() && reads_balance()
+}
+
+/// Everything, for each line of the `order`.
+pub fn at_all(core: &Core, order: &Order<'_>) -> Vec<Sight> {
+    let one = |line: &Line<'_>| match order.is_store_down() {
+        true => Sight { fallback_for: Some(core.fallback().served_for()), ..Sight::default() },
+        false => at(core, line, order.now),
+    };
+    order.lines.iter().map(one).collect()
+}
+
+/// Everything, for a line that the store has answered at time `now` of its clock.
+pub fn at(core: &Core, line: &Line<'_>, now: Micros) -> Sight {
+    let (pool, faults, policy) = (core.pool(), core.faults(), &*line.policy);
+    let mut sight = Sight { losses: losses(core, line, now), ..outline(core, line) };
+    if !line.is_pooled() {
+        return with_usage(core, line, sight);
+    }
+    let (id, bucket) = (policy.id, line.bucket());
+    sight.news = pool.news(id, bucket);
+    if let Some(remote) = pool.remote() {
+        (sight.level, sight.prospect) = (remote.level(id, bucket), remote.prospect(&bucket));
+    } else if let Some(reach) = sight.reach() {
+        sight.level = Some(reach.level());
+        sight.prospect =
+            line.slides().then(|| pool.prospect(id, bucket)).flatten().map(|all| (all, Micros::ZERO));
+    }
+    if let Some(demand) = line.demand.clone().or_else(|| core.demand().get(id, &bucket)) {
+        sight.level.inspect(|level| demand.set_pool_level(*level));
+        let (level, at) = demand.level();
+        sight.last_level = at.is_positive().then_some((level, now - at));
+        (sight.old_level, sight.allottable) = (Some(demand.pool_level()), demand.allottable());
+        (sight.last_request, sight.incoming) = (demand.last_request(), demand.incoming());
+        sight.least_claim = demand.least_claim();
+    }
+    (sight.lease_time, sight.debt) = (pool.lease_latency(), pool.debts().get(&bucket, clock::now()));
+    (sight.cut_off_for, sight.lacks_refill) = (faults.cut_off_for(), faults.pool_lacks_refill(policy));
+    sight.passes_refunds = !pool.is_partitioned();
+    with_usage(core, line, sight)
+}
+
+fn losses(core: &Core, line: &Line<'_>, now: Micros) -> Losses {
+    let (faults, policy) = (core.faults(), &*line.policy);
+    let lost_of =
+        |shape| if line.kind == Kind::TokenBucket { faults.lost_of(shape, now) } else { Tokens::ZERO };
+    Losses {
+        part: faults.losses().withheld.get(&policy.id).copied(),
+        age: faults.lost_at().map(|at| now - at),
+        of_reserve: lost_of(policy.shape),
+        of_whole: lost_of(policy.whole_shape()),
+    }
+}
+
+/// Looks again where waiting briefly brings what a sight lacks: a member's pool that was busy, or a replica's
+/// forecast of slots. The answer needs the other half of the time until the `deadline`.
+pub async fn again_if_stale(core: &Core, order: &Order<'_>, sights: &mut [Sight], deadline: Option<Instant>) {
+    let until = Instant::now() + time_left(BUSY_WAIT_MAX + BUSY_WAIT_MAX, deadline).percent(50).to_duration();
+    for (line, sight) in order.lines.iter().zip(sights).filter(|(line, _)| line.is_pooled()) {
+        if line.slides()
+            && sight.is_replica
+            && sight.prospect.as_ref().is_none_or(|(_, age)| *age > LEVEL_AGE_MAX)
+        {
+            core.pool().refresh(line.policy.id, line.bucket(), LEVEL_AGE_MAX).await;
+            *sight = at(core, line, order.now);
+        }
+        let is_whole = |sight: &Sight| sight.news.is_some() && (sight.prospect.is_some() || !line.slides());
+        while order.is_answered() && core.pool().is_local() && !is_whole(sight) && Instant::now() < until {
+            tokio::time::sleep(Micros::millis(1).to_duration()).await;
+            *sight = at(core, line, order.now);
+        }
+    }
+}
+
+/// The pool's level after this call has begun. `None` if it cannot be had soon.
+pub async fn current_level(core: &Core, policy: u32, bucket: BucketId) -> Option<Tokens> {
+    core.pool().refresh(policy, bucket, Micros::ZERO).await;
+    let until = Instant::now() + BUSY_WAIT_MAX.to_duration();
+    loop {
+        let news = core.pool().news(policy, bucket).filter(|news| news.age <= LEVEL_AGE_MAX);
+        if news.is_some() || !core.pool().is_local() || Instant::now() >= until {
+            return news.map(|news| news.reach.level());
+        }
+        tokio::time::sleep(Micros::millis(1).to_duration()).await;
+    }
+}
+
+/// On a replica, waits briefly for young copies of the levels that decide whether a bucket in debt denies, or
+/// that callers budget by.
+pub async fn await_levels(core: &Core, lines: &[Line<'_>]) {
+    let Some(pool) = core.pool().remote() else { return };
+    let mut all = Vec::new();
+    for line in lines.iter().filter(|line| line.is_pooled() || line.counter.is_some()) {
+        let is_budget = line.window().is_some_and(Window::is_budget);
+        let minds_debt = line.cost() <= Tokens::ZERO || line.usage != Usage::Fitting;
+        let age_max = if minds_debt { Some(LEVEL_AGE_MAX) } else { is_budget.then_some(BUDGET_AGE_MAX) };
+        all.extend(age_max.map(|age_max| pool.refresh(line.policy.id, line.bucket(), age_max)));
+    }
+    if !all.is_empty() {
+        Box::pin(futures::future::join_all(all)).await;
+    }
+}
+
+/// See [`Line::owed`]. `None` if no other region has a debt.
+pub fn owed(core: &Core, line: &Line<'_>) -> Option<Tokens> {
+    let debt = core.pool().debts().get(&line.bucket(), clock::now()).filter(|_| line.policy.pooled)?;
+    Some(if line.terms.source == Source::LocalBucket {
+        debt.tokens
+    } else {
+        debt.tokens + debt.closed_credit
+    })
+}
+
+/// Tokens that the region could lease, plus those granted but not yet installed.
+pub fn obtainable(core: &Core, line: &Line<'_>) -> Tokens {
+    if !line.is_pooled() {
+        return Tokens::ZERO;
+    }
+    let demand = core.demand().get(line.policy.id, &line.bucket());
+    let (demand, guess) = (demand.as_deref(), demand.as_ref().map(|demand| demand.pool_level()));
+    let incoming = demand.map_or(Tokens::ZERO, BucketDemand::incoming);
+    if demand.is_some_and(BucketDemand::is_partitioned) {
+        return incoming;
+    }
+    let level = recent_level(core, line, demand).or(guess).unwrap_or(line.policy.pool_capacity);
+    (level - line.standing).or_zero() + incoming
+}
+
+/// A young copy keeps a busy bucket off the pool's lock.
+fn recent_level(core: &Core, line: &Line<'_>, demand: Option<&BucketDemand>) -> Option<Tokens> {
+    let copy = demand.and_then(|demand| demand.pool_level_within(LEVEL_AGE_MAX));
+    copy.or_else(|| core.pool().read_level(line.policy.id, line.bucket(), demand))
+}
+
+/// How long a request may wait, if its policies allow `wait` and its caller has this `deadline`.
+pub fn time_left(wait: Micros, deadline: Option<Instant>) -> Micros {
+    let left = |deadline: Instant| Micros::from_duration(deadline.saturating_duration_since(Instant::now()));
+    deadline.map_or(wait, |deadline| wait.min(left(deadline)))
+}

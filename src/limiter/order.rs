@@ -1,0 +1,89 @@
+//! The lines of one request, which the store takes together or not at all.
+
+use super::charge::{Charge, Usage};
+use super::line::Line;
+use crate::quota::amount::Micros;
+use crate::store::{ReceiptOutcome, ReceiptStep, StoreError, Taken};
+use thin_vec::ThinVec;
+
+pub struct Order<'a> {
+    /// In the order of the verdict's limits.
+    pub lines: Vec<Line<'a>>,
+    /// Makes the store take the lines only once.
+    pub step: Option<Box<ReceiptStep>>,
+    pub outcome: Outcome,
+    /// What the store has made of the step.
+    pub receipt: Option<ReceiptOutcome>,
+    /// The time of the store's last answer, on its clock.
+    pub now: Micros,
+    /// For each line with a counter, what the store has counted.
+    pub used: ThinVec<i64>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Outcome {
+    /// The store has not been called. If no line has a limit, it need not be.
+    Unasked,
+    Admitted,
+    Denied,
+    /// Denied, and a further attempt did not reach the buckets.
+    DeniedForGood,
+    /// Each policy's `on_store_failure` decides.
+    StoreDown(StoreError),
+}
+
+impl<'a> Order<'a> {
+    pub fn of(charges: impl IntoIterator<Item = Charge<'a>>) -> Self {
+        let (lines, used) = (charges.into_iter().map(Line::new).collect(), ThinVec::new());
+        Self { lines, step: None, outcome: Outcome::Unasked, receipt: None, now: Micros::ZERO, used }
+    }
+
+    /// The lines that the store is asked about.
+    pub fn limited(&self) -> impl Iterator<Item = &Line<'a>> + Clone {
+        self.lines.iter().filter(|line| line.is_limited())
+    }
+
+    pub fn limited_mut(&mut self) -> impl Iterator<Item = &mut Line<'a>> {
+        self.lines.iter_mut().filter(|line| line.is_limited())
+    }
+
+    pub fn has_limits(&self) -> bool {
+        self.limited().next().is_some()
+    }
+
+    pub fn denying(&self) -> impl Iterator<Item = &Line<'a>> + Clone {
+        self.lines.iter().filter(|line| line.denies())
+    }
+
+    /// Keeps the store's answer to all lines.
+    pub fn note(&mut self, taken: Taken) {
+        debug_assert_eq!(self.limited().count(), taken.outcomes.len());
+        self.limited_mut().zip(&taken.outcomes).for_each(|(line, outcome)| line.note(Some(outcome)));
+        self.outcome = if taken.allowed { Outcome::Admitted } else { Outcome::Denied };
+        (self.receipt, self.now, self.used) = (taken.receipt.or(self.receipt), taken.now, taken.used);
+    }
+
+    /// Whether the lines have the answer of the region's store.
+    pub fn is_answered(&self) -> bool {
+        matches!(self.outcome, Outcome::Admitted | Outcome::Denied | Outcome::DeniedForGood)
+    }
+
+    pub fn is_store_down(&self) -> bool {
+        matches!(self.outcome, Outcome::StoreDown(_))
+    }
+
+    /// Whether a receipt made the store leave the charges out.
+    pub fn is_skipped(&self) -> bool {
+        self.receipt.is_some_and(ReceiptOutcome::skips_charges)
+    }
+
+    pub fn is_report(&self) -> bool {
+        self.lines.iter().any(|line| line.usage == Usage::Reported)
+    }
+
+    /// Whether a report or a settlement is complete once it is deferred. Otherwise its caller must repeat it.
+    pub fn completes_in_backlog(&self) -> bool {
+        self.lines.iter().any(|line| line.is_deferrable())
+            && self.limited().all(|line| line.policy.policy.on_store_failure.allows())
+    }
+}

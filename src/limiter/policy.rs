@@ -1,0 +1,8 @@
+//! The policies and customers in force, and the time that selects their windows.
+
+pub mod active;
+mod checked_first;
+pub mod cluster_time;
+pub mod customers;
+mod one;
+pub mod overrides;

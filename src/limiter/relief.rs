@@ -1,0 +1,19 @@
+//! The exceptions to the plain rules. Each looks at an order and returns other terms, and none retries.
+//!
+//! | module | lets a request pass although |
+//! | --- | --- |
+//! | [`debts`] | the region is in debt, if it asks for nothing and the pool covers that |
+//! | [`alone`] | the region cannot reach the pool |
+//! | [`store_down`], [`deferred`] | the store has failed |
+//! | [`recovery`], [`lost_receipts`] | the store is back, but lacks what it had |
+//! | [`gateway`] | one of several `quota_mode` limits is exhausted |
+//! | [`shadow`] | a shadow policy would have had to wait |
+
+pub mod alone;
+pub mod debts;
+pub mod deferred;
+pub mod gateway;
+pub mod lost_receipts;
+pub mod recovery;
+pub mod shadow;
+pub mod store_down;

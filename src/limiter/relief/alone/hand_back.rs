@@ -1,0 +1,58 @@
+//! Tells the pool what buckets have used while the region decided them alone.
+
+use super::bucket;
+use crate::limiter::policy::active::ActivePolicy;
+use crate::limiter::state::Core;
+use crate::limiter::state::served::Entry;
+use crate::limiter::steps::store_call;
+use crate::quota::amount::Tokens;
+use crate::quota::bucket::BucketId;
+use crate::quota::calendar::Window;
+use crate::store::{Store, StoreError};
+
+/// Hands some buckets back. Call this regularly.
+pub async fn hand_back<S: Store>(core: &Core, store: &S) {
+    if core.faults().is_cut_off() || !core.served().has_any() {
+        return;
+    }
+    let active = &core.active();
+    let one = |(bucket, Entry { policy, window })| async move {
+        let policy = active.policy_of(policy, bucket, window.map(|window: Window| window.start));
+        let done = match policy.filter(|policy| policy.pooled) {
+            Some(policy) if core.faults().decides_alone(&policy) => return,
+            Some(policy) if window.is_some() || policy.shape.slide().is_some() => {
+                report_debt(core, store, &policy, (bucket, window)).await
+            }
+            Some(policy) => bucket::hand_back(core, store, &policy, bucket).await,
+            None => Ok(()),
+        };
+        if done.is_ok() {
+            core.served().remove(&bucket);
+        }
+    };
+    futures::future::join_all(core.served().next_page().into_iter().map(one)).await;
+}
+
+/// A member that was away has missed the debts that its replicas have made.
+async fn report_debt<S: Store>(
+    core: &Core,
+    store: &S,
+    policy: &ActivePolicy,
+    (bucket, window): (BucketId, Option<Window>),
+) -> Result<(), StoreError> {
+    let reading = match window {
+        Some(window) => {
+            let (now, for_store) =
+                core.time().now().zip(core.time().for_store(window)).ok_or(StoreError::Unavailable)?;
+            if now >= window.end || policy.period.is_none() {
+                return Ok(());
+            }
+            policy.take_in((window, now), for_store, bucket, Tokens::ZERO)
+        }
+        None => policy.take(bucket, Tokens::ZERO),
+    };
+    let taken = store_call::for_policy(store, policy, reading).await?;
+    let level = taken.outcomes.first().ok_or(StoreError::Unknown)?.level();
+    bucket::flag_debt(core, policy, (bucket, window), (level, taken.now));
+    Ok(())
+}

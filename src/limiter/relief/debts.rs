@@ -1,0 +1,81 @@
+//! Debts: usage that is known only afterwards is charged even if it does not fit, and takes the bucket below
+//! zero.
+//!
+//! `POST /v1/report` charges one request this way, and `charge: always` every request under a policy. A
+//! bucket in debt denies every check, even one of zero cost:
+//!
+//! | debtor | denied by | until |
+//! | --- | --- | --- |
+//! | this region, beyond the pool | its store: the level is negative | it refills or the window ends |
+//! | this region, within the pool | nobody: a zero-cost check need not wait for the lease | |
+//! | another region, beyond the pool | this store, unless it holds debt plus cost | cleared or refilled |
+//!
+//! Only `charge: always` charges a denied request. A retry after waiting for a lease is not charged again,
+//! and passes if the debt is gone.
+
+use crate::limiter::charge::Usage;
+use crate::limiter::line::{Line, Relief, Source, Terms};
+use crate::limiter::look;
+use crate::limiter::order::{Order, Outcome};
+use crate::limiter::state::Core;
+use crate::quota::amount::Tokens;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// The longest that a zero-cost request waits for a granted lease to reach the store.
+const INSTALL_WAIT_MAX: Duration = Duration::from_millis(100);
+
+/// Gives each line the debts of other regions, and the pool's tokens that its own may count on.
+pub fn prepare(core: &Core, order: &mut Order<'_>) {
+    let is_plain = |line: &Line<'_>| line.usage == Usage::Fitting && line.cost() != Tokens::ZERO;
+    if core.pool().debts().is_empty() && order.lines.iter().all(is_plain) {
+        return;
+    }
+    for line in order.lines.iter_mut().filter(|line| line.has_bucket()) {
+        let owed = look::owed(core, line);
+        line.owed = owed.unwrap_or_default();
+        if is_plain(line) || !line.is_pooled() {
+            continue;
+        }
+        line.in_pool = look::obtainable(core, line);
+        let takes_nothing = line.cost() == Tokens::ZERO || line.usage == Usage::Reported;
+        // What the pool still shows of a limit that is now 0 cannot be leased.
+        if takes_nothing && owed.is_none() && !line.meets_zero_limit() {
+            line.terms = Terms::on_credit(
+                line.in_pool,
+                if line.terms.is_alone() { Relief::Alone } else { Relief::Pool },
+            );
+        }
+    }
+}
+
+/// New terms for a zero-cost request that passed only because the pool seemed to cover a debt, if a lease may
+/// have overtaken it. The lease's tokens would have counted twice: in the pool, and in the store.
+pub async fn recount(core: &Core, order: &Order<'_>) -> Option<Vec<Terms>> {
+    let is_covered = |line: &Line<'_>| {
+        line.terms.has(Relief::Pool) && line.stored().is_some_and(|got| got.level < Tokens::ZERO)
+    };
+    let is_reading = order.lines.iter().all(|line| line.cost() == Tokens::ZERO);
+    if order.outcome != Outcome::Admitted
+        || order.is_skipped()
+        || !is_reading
+        || !order.lines.iter().any(is_covered)
+    {
+        return None;
+    }
+    let deadline = Instant::now() + INSTALL_WAIT_MAX;
+    for demand in order.lines.iter().filter_map(|line| line.demand.as_ref()) {
+        let installed = demand.changed.notified();
+        if demand.incoming().is_positive() {
+            tokio::time::timeout_at(deadline, installed).await.ok()?;
+        }
+    }
+    let anew = |line: &Line<'_>| match line.terms.source {
+        Source::OnCredit { why: Relief::Pool, .. } => {
+            Terms::on_credit(look::obtainable(core, line), Relief::Pool)
+        }
+        _ => line.terms,
+    };
+    let terms: Vec<Terms> = order.lines.iter().map(anew).collect();
+    order.lines.iter().zip(&terms).any(|(line, terms)| line.terms != *terms).then_some(terms)
+}

@@ -1,0 +1,74 @@
+//! Keeps a store that is back from denying for what its outage has caused.
+//!
+//! | the bucket lacks tokens, because | the request passes if |
+//! | --- | --- |
+//! | its lease is gone, or the backlog has used it | the pool has them: it takes them on credit |
+//! | the store has lost its data, and presumes them spent | this daemon has admitted less than the limit |
+//!
+//! The second is not for long quotas, of which a daemon has seen too little.
+
+use crate::limiter::judge::Sight;
+use crate::limiter::line::{Line, Relief, Source, Terms};
+use crate::limiter::order::Order;
+use crate::limiter::state::Core;
+use crate::limiter::steps::take::Retake;
+use crate::quota::amount::Tokens;
+use crate::store::Store;
+
+/// Counts what this daemon has admitted of the short limits among these lines.
+pub fn count<'c, 'p: 'c>(core: &Core, lines: impl Iterator<Item = &'c Line<'p>>) {
+    for line in lines.filter(|line| is_short(line)) {
+        core.recovery().count(&line.policy, line.bucket(), line.cost());
+    }
+}
+
+fn is_short(line: &Line<'_>) -> bool {
+    line.is_limited() && line.window().is_none_or(|window| !window.is_budget())
+}
+
+/// Whether [`terms`] may have any.
+pub fn applies(core: &Core, store: &impl Store, order: &Order<'_>) -> bool {
+    order.lines.iter().any(|line| line.is_deferrable()) && core.recovery().is_under_way(store)
+}
+
+/// Terms that make allowance for the outage, if they may admit a denied order.
+///
+/// Short limits get them at once, so that they do not wait for leases that were lost. Long quotas count on the
+/// pool only once the request `has_waited`, because an allotment that arrives during the call counts twice.
+pub fn terms<'c>(
+    core: &'c Core,
+    order: &Order<'_>,
+    sights: &[Sight],
+    has_waited: bool,
+) -> Option<Retake<'c>> {
+    let (mut all, mut claims) = (Vec::new(), Vec::new());
+    for (line, sight) in order.lines.iter().zip(sights) {
+        let mut terms = line.terms;
+        // Other requests may take what a line has found, so those that fitted get the allowance too.
+        let is_excused = line.is_deferrable() && line.is_enforced() && !line.meets_zero_limit();
+        let mut may_pass = !line.denies();
+        if let Some(stored) = line.stored().filter(|_| is_excused && (has_waited || is_short(line))) {
+            let up_to = credit(line, sight);
+            if up_to.is_positive() {
+                terms.source = Source::OnCredit { up_to, why: Relief::Recovery };
+                may_pass |= line.cost_to_take() <= stored.level + up_to;
+            }
+            let claim =
+                is_short(line).then(|| core.recovery().claim(&line.policy, line.bucket(), line.cost()));
+            if let Some(claim) = claim.flatten() {
+                (terms, may_pass) = (Terms { waiver: Some(Relief::Recovery), ..terms }, true);
+                claims.push(claim);
+            }
+        }
+        all.push(may_pass.then_some(terms)?);
+    }
+    Some(Retake::IfAdmitted(all, claims))
+}
+
+/// The tokens that leases will bring. A region that decides alone has counted on them already.
+fn credit(line: &Line<'_>, sight: &Sight) -> Tokens {
+    if line.demand.is_none() || line.terms.is_alone() {
+        return Tokens::ZERO;
+    }
+    (sight.level_or_guess(line) - line.standing).or_zero() + sight.incoming - line.owed
+}

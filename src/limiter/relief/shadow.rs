@@ -1,0 +1,65 @@
+//! Shadow policies, which must not delay a request.
+//!
+//! An enforced charge that does not fit would wait for a lease. A shadow charge takes the tokens of that
+//! lease on credit instead, and the lease pays the debt. The store decides, so that concurrent requests share
+//! the credit.
+
+use crate::limiter::charge::Usage;
+use crate::limiter::judge::{self, Sight};
+use crate::limiter::line::{Line, Relief, Terms};
+use crate::limiter::look;
+use crate::limiter::order::{Order, Outcome};
+use crate::limiter::state::Core;
+use crate::limiter::steps::wait;
+use tokio::time::Instant;
+
+/// Whether the line belongs to a shadow policy and might fit with a lease.
+fn lacks_tokens(line: &Line<'_>) -> bool {
+    line.policy.policy.shadow && line.is_pooled() && line.usage != Usage::Reported && !line.passes()
+}
+
+/// Whether this module has anything to do.
+pub fn applies(order: &Order<'_>) -> bool {
+    order.is_answered() && order.lines.iter().any(lacks_tokens)
+}
+
+/// The terms on which lines would fit after waiting, by their index. A line with nothing to take needs no
+/// further call of the store, and gets a waiver.
+pub fn terms(
+    core: &Core,
+    order: &Order<'_>,
+    sights: &[Sight],
+    deadline: Option<Instant>,
+) -> Vec<(usize, Terms)> {
+    let one = |(index, (line, sight)): (usize, (&Line<'_>, &Sight))| {
+        let (level, funds) =
+            (line.stored().filter(|_| lacks_tokens(line))?.level, judge::funds_of(line, sight));
+        let terms = if line.terms.is_alone() {
+            (line.cost_to_take() + line.must_leave() <= level).then_some(line.terms)?
+        } else {
+            let is_in_time = wait::may_fit_within(core, line, look::time_left(wait::allowed(line), deadline));
+            let up_to = funds.in_reach() + funds.credit - level;
+            let is_covered = up_to.is_positive() && funds.lease_covers(line.cost_to_take());
+            (is_in_time && is_covered).then_some(Terms::on_credit(up_to, Relief::Shadow))?
+        };
+        // Only the store knows the permits that are held on credit, so it answers a mere check too.
+        let takes =
+            order.outcome == Outcome::Admitted && line.cost_to_take().is_positive() || line.is_permits();
+        Some((index, if takes { terms } else { Terms { waiver: Some(Relief::Shadow), ..line.terms } }))
+    };
+    order.lines.iter().zip(sights).enumerate().filter_map(one).collect()
+}
+
+/// The terms for quotas that have the cost left, although enforcement would have denied for want of a lease.
+/// The request has passed, and its usage is counted.
+pub fn billing(order: &Order<'_>, sights: &[Sight]) -> Vec<(usize, Terms)> {
+    let one = |(index, (line, sight)): (usize, (&Line<'_>, &Sight))| {
+        let is_billed =
+            (line.counter.is_some() || line.policy.policy.is_prepaid()) && order.outcome == Outcome::Admitted;
+        let level = line.stored().filter(|_| lacks_tokens(line) && is_billed)?.level;
+        let (cost, left) = (line.cost_to_take(), judge::funds_of(line, sight).unspent());
+        (cost.is_positive() && cost <= left)
+            .then_some((index, Terms::on_credit(left - level, Relief::Billing)))
+    };
+    order.lines.iter().zip(sights).enumerate().filter_map(one).collect()
+}

@@ -1,0 +1,51 @@
+//! Decides by `on_store_failure` while the store fails.
+
+use crate::limiter::charge::{Charge, Usage};
+use crate::limiter::line::{Line, Source};
+use crate::limiter::order::{Order, Outcome};
+use crate::limiter::state::Core;
+use crate::limiter::steps::store_call;
+use crate::quota::amount::Tokens;
+use crate::quota::policy::OnStoreFailure;
+use crate::store::StoreError;
+
+/// Records the failure, and takes the lines with `local` from the fallback unless another policy denies.
+pub async fn decide(core: &Core, order: &mut Order<'_>, error: StoreError) {
+    forget_answer(order, error);
+    core.metrics().store_error(error.name());
+    core.denials().invalidate_all();
+    for line in order.limited() {
+        core.meter().fell_back(line.policy.id, &line.matched.bucket);
+        line.policy.metrics.fell_back(line.policy.policy.on_store_failure);
+    }
+    // Its caller will send such a report again, and the fallback would not know.
+    let is_repeatable = order.step.is_some() && order.lines.iter().any(|line| line.usage == Usage::Reported);
+    let chooses = |line: &Line<'_>, choice| line.policy.policy.on_store_failure == choice;
+    let denies = |line: &Line<'_>| {
+        line.is_enforced() && (chooses(line, OnStoreFailure::Deny) || line.meets_zero_limit())
+    };
+    if is_repeatable || order.limited().any(denies) {
+        return;
+    }
+    let is_local = |line: &Line<'_>| chooses(line, OnStoreFailure::Local);
+    let take = store_call::build(order.limited().filter(|line| is_local(line)), None);
+    if let Some(taken) = core.fallback().take(take).await {
+        let local = order.limited_mut().filter(|line| is_local(line));
+        local.zip(&taken.outcomes).for_each(|(line, outcome)| line.note(Some(outcome)));
+    }
+}
+
+/// Leaves the order without an answer, and on terms that need no store.
+pub fn forget_answer(order: &mut Order<'_>, error: StoreError) {
+    (order.outcome, order.receipt) = (Outcome::StoreDown(error), None);
+    order.used.clear();
+    for line in &mut order.lines {
+        // The store may hold the standing allotment already.
+        *line = line.with(Charge { standing: Tokens::ZERO, ..Charge::clone(line) });
+        line.note(None);
+        if line.terms.is_alone() {
+            // Only the store knows what the region has admitted alone.
+            (line.terms.source, line.owed) = (Source::Own, Tokens::ZERO);
+        }
+    }
+}

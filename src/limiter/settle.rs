@@ -1,0 +1,189 @@
+//! Settles a receipt: replaces a request's estimate with what it really cost, as a report of the difference.
+
+use super::attempt;
+use super::charge::{Charge, Kind, Usage};
+use super::look;
+use super::order::Order;
+use super::policy::active::ActivePolicies;
+use super::receipt::{ActualCosts, Estimate, Receipt, SettleError, Settlement, cost_of, digest};
+use super::relief::{alone, deferred, lost_receipts, store_down};
+use super::state::Core;
+use super::state::backlog::Deferral;
+use super::state::counter::Counter;
+use super::state::new_buckets::Caller;
+use super::steps::{answer, matching, screen};
+use crate::quota::amount::{Micros, Tokens};
+use crate::quota::matching::{ChargeLimit, MatchedCharge};
+use crate::quota::verdict::Verdict;
+use crate::store::{FoundReceipt, ReceiptAction, ReceiptOutcome, ReceiptStep, Store};
+
+/// The daemons of a region agree on cluster time this well. A refund that seems too old frees slots that were
+/// about to free, which admits nothing more.
+const AGE_MARGIN: Micros = Micros::millis(100);
+
+pub async fn settle<S: Store>(
+    core: &Core,
+    store: &S,
+    caller: Caller,
+    receipt: &str,
+    actual: ActualCosts<'_>,
+) -> Result<Settlement, SettleError> {
+    let receipt = Receipt::decode(receipt).ok_or(SettleError::Malformed)?;
+    if receipt.region != *core.region() {
+        return Err(SettleError::OtherRegion { region: receipt.region });
+    }
+    if receipt.estimates.is_empty() {
+        return Ok(Settlement {
+            is_settled: true,
+            verdict: Verdict::new(Vec::new(), 1, true),
+            ..Settlement::default()
+        });
+    }
+    let active = core.active();
+    let charges = differences(core, &active, &receipt, actual).filter(|_| active.is_known());
+    let step = ReceiptStep {
+        id: receipt.id,
+        action: ReceiptAction::Settle,
+        digest: digest(core, None, actual.cost, Some(actual.costs)),
+        windows_at: receipt.windows_at,
+        is_brief: false,
+        limits: core.receipt_limits(),
+    };
+    let mut order =
+        Order { step: Some(Box::new(step)), ..Order::of(charges.ok_or(SettleError::Unavailable)?) };
+    take(core, store, caller, &active, &mut order).await?;
+    let is_settled = count(core, store, &order, step).await?;
+    let mut sights = Vec::new();
+    if order.lines.iter().any(|line| look::needs_more(core, line)) {
+        sights = look::at_all(core, &order);
+        look::again_if_stale(core, &order, &mut sights, None).await;
+        if alone::has_debts(&order) {
+            alone::allow_debts(core, &mut order, &sights);
+        }
+    }
+    let limits = answer::limits(core, &order, &sights).into_iter().zip(&order.lines);
+    let limits = limits.filter(|(_, line)| line.is_limited()).map(|(limit, _)| limit).collect();
+    let unknown_costs = receipt.unknown_costs(&active, actual.costs);
+    core.metrics().unknown_costs(unknown_costs.len());
+    Ok(Settlement { is_settled, verdict: Verdict::new(limits, 1, true), unknown_costs })
+}
+
+/// The receipt is settled even if no limit is left to charge.
+async fn take<S: Store>(
+    core: &Core,
+    store: &S,
+    caller: Caller,
+    active: &ActivePolicies,
+    order: &mut Order<'_>,
+) -> Result<(), SettleError> {
+    if !order.has_limits() {
+        if let Err(error) = attempt::without_limits(store, active, order).await {
+            store_down::forget_answer(order, error);
+        }
+    } else if let Err(error) = screen::buckets(core, store, caller, active, order).await {
+        store_down::forget_answer(order, error);
+    } else if order.lines.iter().any(|line| line.kind == Kind::Refused) {
+        return Err(SettleError::Unavailable);
+    } else if let Err(error) = attempt::first(core, store, order).await {
+        Box::pin(store_down::decide(core, order, error)).await;
+    }
+    Ok(())
+}
+
+/// Returns whether the receipt is settled, now or earlier, in the store or in the backlog.
+async fn count(
+    core: &Core,
+    store: &impl Store,
+    order: &Order<'_>,
+    step: ReceiptStep,
+) -> Result<bool, SettleError> {
+    let found = match deferred::settle(core, store, order, step) {
+        Deferral::Remembered(found) => Some(found),
+        _ if order.is_store_down() => return Err(SettleError::Unavailable),
+        _ if order.receipt == Some(ReceiptOutcome::Absent) && lost_receipts::are_likely(core, store) => {
+            Box::pin(lost_receipts::settle(core, store, &order.lines, step)).await?
+        }
+        _ => order.receipt,
+    };
+    match found {
+        Some(ReceiptOutcome::Applied) => {
+            for line in &order.lines {
+                line.policy.metrics.reported(line.shown_cost());
+                if line.is_limited() && line.cost() < Tokens::ZERO {
+                    core.meter().refund(line.policy.id, &line.matched.bucket, -line.shown_cost());
+                }
+            }
+            Ok(true)
+        }
+        Some(ReceiptOutcome::Found(FoundReceipt { is_same: true, .. })) => Ok(true),
+        Some(ReceiptOutcome::Found(_)) => Err(SettleError::OtherCosts),
+        _ => Ok(false),
+    }
+}
+
+/// The differences to charge. `None` while cluster time is unknown, or before the receipt's windows.
+fn differences<'a>(
+    core: &Core,
+    active: &'a ActivePolicies,
+    receipt: &Receipt,
+    actual: ActualCosts<'_>,
+) -> Option<Vec<Charge<'a>>> {
+    let mut charges = Vec::with_capacity(receipt.estimates.len());
+    for estimate in &receipt.estimates {
+        let Some(matched) = difference(active, estimate, actual) else { continue };
+        let mut charge = Charge { usage: Usage::Reported, ..matching::resolve(core, active, matched)? };
+        if !charge.is_limited() {
+            continue;
+        }
+        match charge.window() {
+            Some(window) if window.end <= receipt.windows_at => return None,
+            Some(window) if window.start > receipt.windows_at => {
+                // The window has ended, so only its usage changes.
+                let window = active.window_at(&charge.policy, charge.name, receipt.windows_at)?;
+                let (bucket, now) =
+                    (charge.policy.policy.window_bucket(charge.name, window.start)?, core.time().now()?);
+                (charge.kind, charge.counter) =
+                    (Kind::Unlimited, charge.counter.map(|_| Counter::new(bucket, window, now)));
+            }
+            _ => {}
+        }
+        if estimate.is_only_counted {
+            charge.kind = Kind::Unlimited;
+        }
+        if let Some(now) = core.time().now().filter(|_| receipt.windows_at.is_positive()) {
+            date_refund(&mut charge, now - receipt.windows_at);
+        }
+        charges.push(charge);
+    }
+    Some(charges)
+}
+
+/// `None` if the estimate's policy is gone, or limits permits by now.
+fn difference(
+    active: &ActivePolicies,
+    estimate: &Estimate,
+    actual: ActualCosts<'_>,
+) -> Option<MatchedCharge> {
+    let policy = &active.policy(estimate.policy).filter(|policy| policy.policy.permits().is_none())?.policy;
+    let named = policy.cost.as_ref().and_then(|name| cost_of(actual.costs, name));
+    let cost = named.or(actual.cost.filter(|_| !estimate.is_named)).unwrap_or(estimate.cost);
+    let cost = policy.scale.tokens(cost.saturating_sub(estimate.cost));
+    Some(MatchedCharge {
+        limit: ChargeLimit::Policy(estimate.policy),
+        bucket: estimate.name,
+        cost,
+        descriptor: 0,
+    })
+}
+
+/// Makes a refund to a sliding limit free the slots of its own request, which came `age` ago.
+fn date_refund(charge: &mut Charge<'_>, age: Micros) {
+    let Some(slide) = charge.shape().slide().filter(|_| charge.slides() && charge.cost() < Tokens::ZERO)
+    else {
+        return;
+    };
+    charge.refund_age = age + AGE_MARGIN;
+    if charge.refund_age >= slide.span {
+        charge.matched.cost = Tokens::ZERO;
+    }
+}

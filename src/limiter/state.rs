@@ -1,0 +1,295 @@
+//! The state that the limiter shares between threads and with the lease loop. Its methods take ids, never a
+//! request.
+//!
+//! | module | holds | written by |
+//! | --- | --- | --- |
+//! | [`pool_view`] | the tokens in reach, [`debts`] of other regions, the time of a lease | lease loop |
+//! | [`faults`] | outages, losses, and what an operator has opened | lease loop |
+//! | [`demand`] | demand and lease request state per bucket | both |
+//! | [`denials`] | recent denials of the store | both |
+//! | [`resizes`] | overrides' quotas on their way to the pool | both |
+//! | [`new_buckets`] | each caller's budget for new buckets | limiter |
+//! | [`served`] | the buckets that the region has decided alone | limiter |
+//! | [`fallback`] | local buckets for store outages | limiter |
+//! | [`backlog`], [`recovery`] | costs that wait for the store, and what it may lack afterwards | limiter |
+//! | [`meter`], [`denial_log`] | counts for the console and for support | limiter |
+//! | [`replica_state`] | on a member: its replicas' gate | their host |
+//! | [`remote_pool`] | on a replica: the pool's levels | its follower |
+
+pub mod backlog;
+pub mod counter;
+pub mod debts;
+pub mod deferred_cost;
+pub mod demand;
+pub mod denial_log;
+pub mod denials;
+pub mod fallback;
+pub mod faults;
+pub mod meter;
+pub mod new_buckets;
+pub mod pool_view;
+pub mod recovery;
+pub mod remote_pool;
+pub mod replica_state;
+pub mod resizes;
+pub mod served;
+
+use self::backlog::SharedBacklog;
+use self::demand::{BUCKETS_MAX, BucketDemand, DemandTable};
+use self::denial_log::DenialLog;
+use self::denials::DenialCache;
+use self::fallback::Fallback;
+use self::faults::Faults;
+use self::meter::Meter;
+use self::new_buckets::{NewBucketConfig, NewBucketLimit};
+use self::pool_view::PoolView;
+use self::recovery::Recovery;
+use self::replica_state::ReplicaState;
+use self::resizes::Resizes;
+use self::served::Served;
+use super::policy::active::{ActivePolicies, ActivePolicy};
+use super::policy::cluster_time::ClusterTime;
+use crate::pool::PoolReader;
+use crate::quota::bucket::BucketId;
+use crate::quota::calendar::Window;
+use crate::quota::policy::RegionName;
+use crate::quota::redaction::Redaction;
+use crate::store::memory::MemoryStore;
+use crate::store::{ReceiptLimits, ReceiptStep, Store, StoreError};
+use crate::telemetry::Metrics;
+use arc_swap::ArcSwap;
+use std::sync::Arc;
+
+/// The memory of a bucket's demand entry and borrower, with their maps and queues.
+const TRACKED_BUCKET_BYTES: usize = 1_024;
+
+/// State that the worker threads and the lease loop of a daemon share. Each part guards its own.
+pub struct Core {
+    active: ArcSwap<ActivePolicies>,
+    redaction: Redaction,
+    region: RegionName,
+    time: ClusterTime,
+    pool: PoolView,
+    served: Served,
+    demand: DemandTable,
+    resizes: Resizes,
+    ledger_bytes_max: usize,
+    new_buckets: NewBucketLimit,
+    receipt_limits: ReceiptLimits,
+    denials: DenialCache,
+    fallback: Fallback,
+    backlog: SharedBacklog,
+    recovery: Recovery,
+    replicas: ReplicaState,
+    metrics: Arc<Metrics>,
+    meter: Meter,
+    denial_log: DenialLog,
+}
+
+impl std::fmt::Debug for Core {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Core").field("fallback", &self.fallback).finish_non_exhaustive()
+    }
+}
+
+impl Core {
+    /// A core without a pool. While the store is down, `local` serves policies with `on_store_failure:
+    /// local`.
+    #[must_use]
+    pub fn new(active: ActivePolicies, metrics: Arc<Metrics>, local: MemoryStore) -> Self {
+        Self {
+            active: ArcSwap::from_pointee(active),
+            redaction: Redaction::default(),
+            region: RegionName::default(),
+            time: ClusterTime::default(),
+            pool: PoolView::absent(),
+            served: Served::default(),
+            demand: DemandTable::new(BUCKETS_MAX),
+            resizes: Resizes::default(),
+            ledger_bytes_max: usize::MAX,
+            new_buckets: NewBucketLimit::new(NewBucketConfig::default()),
+            receipt_limits: ReceiptLimits::new(ReceiptStep::BRIEF_LIFETIME, 0),
+            denials: DenialCache::default(),
+            fallback: Fallback::new(local),
+            backlog: SharedBacklog::new(Arc::clone(&metrics)),
+            recovery: Recovery::default(),
+            replicas: ReplicaState::default(),
+            metrics,
+            meter: Meter::default(),
+            denial_log: DenialLog::default(),
+        }
+    }
+
+    /// Makes this the core of a member, which can `peek` into its local pool.
+    #[must_use]
+    pub fn with_pool(self, peek: impl Fn(&mut PoolReader<'_>) + Send + Sync + 'static) -> Self {
+        Self { pool: PoolView::local(peek), ..self }
+    }
+
+    /// Makes this the core of a replica, which asks its member about the pool.
+    #[must_use]
+    pub fn for_replica(self) -> Self {
+        self.expect_replicas(true);
+        Self { pool: PoolView::through_member(), ..self }
+    }
+
+    /// Sets the limits on new buckets.
+    #[must_use]
+    pub fn with_new_buckets(self, limits: NewBucketConfig) -> Self {
+        Self { new_buckets: NewBucketLimit::new(limits), ..self }
+    }
+
+    /// Lets the store keep receipts.
+    #[must_use]
+    pub fn with_receipts(self, receipt_limits: ReceiptLimits) -> Self {
+        Self { receipt_limits, ..self }
+    }
+
+    /// Limits the memory for buckets that need a lease. Beside ledgers, tracked buckets get only a fifth,
+    /// because they can be evicted and ledgers cannot.
+    #[must_use]
+    pub fn with_lease_memory(self, mib: u32, has_ledgers: bool) -> Self {
+        let bytes = usize::try_from(u64::from(mib) << 20).unwrap_or(usize::MAX);
+        let tracked = if has_ledgers { bytes / 5 } else { bytes };
+        Self {
+            demand: DemandTable::new(tracked / TRACKED_BUCKET_BYTES),
+            ledger_bytes_max: bytes - tracked,
+            ..self
+        }
+    }
+
+    /// Sets the descriptor values that are never stored, logged or shown.
+    #[must_use]
+    pub fn with_redaction(self, redaction: Redaction) -> Self {
+        Self { meter: Meter::new(redaction.clone()), redaction, ..self }
+    }
+
+    /// Sets the region's name. Permit handles and receipts carry it, so that another region can name their
+    /// issuer.
+    #[must_use]
+    pub fn with_region(self, region: RegionName) -> Self {
+        Self { region, ..self }
+    }
+
+    /// The policies in force.
+    pub fn active(&self) -> Arc<ActivePolicies> {
+        self.active.load_full()
+    }
+
+    /// Puts `policies` in force. They derive bucket ids from the redacted form of values.
+    pub fn activate(&self, policies: ActivePolicies) {
+        self.active.store(Arc::new(policies.redacting(&self.redaction)));
+    }
+
+    /// Changes the customers of the policies in force, which stay compiled. `change` returns whether it did.
+    pub fn change_customers(&self, change: impl FnOnce(&mut ActivePolicies) -> bool) {
+        let mut next = ActivePolicies::clone(&self.active());
+        if change(&mut next) {
+            self.active.store(Arc::new(next));
+        }
+    }
+
+    /// Says whether other daemons may use the region's buckets.
+    pub fn expect_replicas(&self, expected: bool) {
+        self.replicas.expect(expected);
+        self.fallback.disable(expected);
+        self.denials.set_shared(expected);
+    }
+
+    /// Charges the store with everything that `on_store_failure: local` has admitted.
+    ///
+    /// # Errors
+    /// Some of it remains.
+    pub async fn repay_fallback(&self, store: &impl Store) -> Result<(), StoreError> {
+        self.fallback.repay_all(store).await
+    }
+
+    /// Starts to record a bucket's demand. Returns `None` if the table is full.
+    pub fn track_demand(
+        &self,
+        policy: &ActivePolicy,
+        bucket: BucketId,
+        window: Option<Window>,
+    ) -> Option<Arc<BucketDemand>> {
+        let demand = self.demand.get_or_insert(policy.id, bucket, window, policy.pool_capacity)?;
+        self.pool.read_level(policy.id, bucket, Some(&demand));
+        Some(demand)
+    }
+
+    /// The part of their memory that ledgers of this size take. At 100 the region opens no new one.
+    pub fn ledger_percent(&self, bytes: usize) -> usize {
+        bytes / (self.ledger_bytes_max / 100).max(1)
+    }
+
+    pub fn time(&self) -> &ClusterTime {
+        &self.time
+    }
+
+    pub fn pool(&self) -> &PoolView {
+        &self.pool
+    }
+
+    pub fn faults(&self) -> &Faults {
+        self.pool.faults()
+    }
+
+    pub(super) fn served(&self) -> &Served {
+        &self.served
+    }
+
+    pub fn demand(&self) -> &DemandTable {
+        &self.demand
+    }
+
+    pub fn resizes(&self) -> &Resizes {
+        &self.resizes
+    }
+
+    pub fn new_buckets(&self) -> &NewBucketLimit {
+        &self.new_buckets
+    }
+
+    pub fn denials(&self) -> &DenialCache {
+        &self.denials
+    }
+
+    pub fn replicas(&self) -> &ReplicaState {
+        &self.replicas
+    }
+
+    pub fn metrics(&self) -> &Arc<Metrics> {
+        &self.metrics
+    }
+
+    pub fn meter(&self) -> &Meter {
+        &self.meter
+    }
+
+    pub fn denial_log(&self) -> &DenialLog {
+        &self.denial_log
+    }
+
+    pub fn redaction(&self) -> &Redaction {
+        &self.redaction
+    }
+
+    pub(super) fn region(&self) -> &RegionName {
+        &self.region
+    }
+
+    pub fn receipt_limits(&self) -> ReceiptLimits {
+        self.receipt_limits
+    }
+
+    pub(super) fn backlog(&self) -> &SharedBacklog {
+        &self.backlog
+    }
+
+    pub(super) fn recovery(&self) -> &Recovery {
+        &self.recovery
+    }
+
+    pub(super) fn fallback(&self) -> &Fallback {
+        &self.fallback
+    }
+}

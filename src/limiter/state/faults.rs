@@ -1,0 +1,191 @@
+//! What a daemon knows of the faults that keep tokens from its callers.
+
+use crate::clock;
+use crate::limiter::lock;
+use crate::limiter::policy::active::ActivePolicy;
+use crate::quota::amount::{Micros, Tokens};
+use crate::quota::bucket::{Bucket, DatasetOrigin, Initial, Moment, ReserveShape};
+use crate::quota::lease_times::{CATCH_UP_MAX, LIVENESS_MIN, REJOIN_WITHIN};
+use crate::quota::policy::{Fraction, OnPartition};
+use arc_swap::{ArcSwap, ArcSwapOption};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+
+/// A time in which the region got no answer from the pool, on the daemon's clock.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::limiter) struct Outage {
+    pub(in crate::limiter) since: Micros,
+    pub(in crate::limiter) ended: Option<Micros>,
+    /// The pool may lack the refill of this or an earlier outage until then.
+    pub(in crate::limiter) caught_up_at: Micros,
+}
+
+/// What lost data has taken from the limits. A member tells its replicas.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Losses {
+    /// The store has lost its data, and the pool has not heard of that.
+    pub is_untold: bool,
+    /// By policy id: the part of the limit that even an unused bucket lacks.
+    pub withheld: BTreeMap<u32, Fraction>,
+}
+
+/// An operator's order to treat policies as if they had `on_partition: local`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Opening {
+    /// `None` for all policies.
+    pub policy: Option<Arc<str>>,
+    /// On the daemon's clock.
+    pub until: Micros,
+    pub by: Arc<str>,
+    pub reason: Arc<str>,
+}
+
+/// All orders of a region. They pass through its store to the replicas, and to whoever is in charge next.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Openings {
+    /// Grows whenever an operator begins or ends an order.
+    pub revision: u64,
+    /// Some may have run out.
+    pub list: Vec<Opening>,
+}
+
+impl Openings {
+    fn shifted(mut self, by: Micros) -> Self {
+        self.list.iter_mut().for_each(|opening| opening.until += by);
+        self
+    }
+}
+
+/// Written by the lease loop, or by a replica's follower.
+#[derive(Debug, Default)]
+pub struct Faults {
+    outage: ArcSwapOption<Outage>,
+    losses: ArcSwap<Losses>,
+    /// Set if the store's dataset began with a loss.
+    origin: ArcSwapOption<DatasetOrigin>,
+    openings: Mutex<Openings>,
+}
+
+impl Faults {
+    /// Whether the region gets no answer from the pool, or a replica none from its member.
+    pub fn is_cut_off(&self) -> bool {
+        self.outage().is_some_and(|outage| outage.ended.is_none())
+    }
+
+    /// For how long it has been. Zero if it is not.
+    pub(in crate::limiter) fn cut_off_for(&self) -> Micros {
+        match self.outage() {
+            Some(Outage { since, ended: None, .. }) => clock::now() - since,
+            _ => Micros::ZERO,
+        }
+    }
+
+    /// The running or the last outage.
+    pub(in crate::limiter) fn outage(&self) -> Option<Outage> {
+        self.outage.load().as_deref().copied()
+    }
+
+    /// Whether the region now decides this policy alone.
+    pub(in crate::limiter) fn decides_alone(&self, policy: &ActivePolicy) -> bool {
+        let Some(outage) = self.outage().filter(|_| policy.pooled && policy.count.is_none()) else {
+            return false;
+        };
+        let has_rejoined = outage.ended.is_some_and(|ended| clock::now() >= ended + REJOIN_WITHIN);
+        let is_chosen =
+            || policy.policy.on_partition == Some(OnPartition::Local) || self.is_opened(&policy.policy.name);
+        (!has_rejoined || self.pool_lacks_refill(policy)) && is_chosen()
+    }
+
+    /// Whether a token bucket's pool has yet to make up for the tokens that the last outage has cost it.
+    pub(in crate::limiter) fn pool_lacks_refill(&self, policy: &ActivePolicy) -> bool {
+        let Some(Outage { ended: Some(ended), caught_up_at, .. }) = self.outage() else { return false };
+        policy.quick_fill().is_some_and(|fill| clock::now() < caught_up_at.min(ended + fill))
+    }
+
+    pub fn set_cut_off(&self, is_cut_off: bool) {
+        match (self.is_cut_off(), is_cut_off) {
+            (false, true) => self.set_outage(Micros::ZERO, None),
+            (true, false) => self.set_outage(self.cut_off_for(), Some(clock::now())),
+            _ => {}
+        }
+    }
+
+    /// Tells a member that its replicas were without it for this `time`, so that it decides as they do.
+    pub fn note_absence(&self, time: Micros) {
+        self.set_outage(time.max(self.cut_off_for()), (!self.is_cut_off()).then(clock::now));
+    }
+
+    fn set_outage(&self, lasted: Micros, ended: Option<Micros>) {
+        let (now, before) = (clock::now(), self.outage().map(|outage| outage.caught_up_at));
+        // Raft time may have stood still. If leases have ended too, their tokens count as spent.
+        let lacking = if lasted < LIVENESS_MIN { lasted } else { CATCH_UP_MAX };
+        let caught_up_at = before.unwrap_or(now).max(now + lacking);
+        self.outage.store(Some(Arc::new(Outage { since: now - lasted, ended, caught_up_at })));
+    }
+
+    pub fn losses(&self) -> Arc<Losses> {
+        self.losses.load_full()
+    }
+
+    pub fn set_losses(&self, losses: Losses, origin: DatasetOrigin) {
+        self.losses.store(Arc::new(losses));
+        self.origin.store((!origin.full).then(|| Arc::new(origin)));
+    }
+
+    pub fn has_lost_data(&self) -> bool {
+        self.lost_at().is_some()
+    }
+
+    /// The store time at which the dataset began, if that was after a loss.
+    pub(in crate::limiter) fn lost_at(&self) -> Option<Micros> {
+        self.origin.load().as_deref().map(|origin| origin.start)
+    }
+
+    /// An unused bucket at store time `now`, if the dataset began with a loss.
+    pub(in crate::limiter) fn unused(
+        &self,
+        shape: ReserveShape,
+        initial: Initial,
+        now: Micros,
+    ) -> Option<Bucket> {
+        let origin = *self.origin.load().as_deref()?;
+        Some(Bucket::load(
+            None,
+            shape,
+            initial.on_store_clock(now - clock::now()),
+            origin,
+            0,
+            Moment::at(now),
+        ))
+    }
+
+    /// What an unused token bucket lacks at store time `now`, because the store has lost its data.
+    pub(in crate::limiter) fn lost_of(&self, shape: ReserveShape, now: Micros) -> Tokens {
+        self.unused(shape, Initial::Full, now).map_or(Tokens::ZERO, |unused| unused.cap() - unused.level())
+    }
+
+    /// Whether an operator has opened this policy.
+    pub(in crate::limiter) fn is_opened(&self, policy: &str) -> bool {
+        let covers = |opening: &Opening| opening.policy.as_deref().is_none_or(|named| named == policy);
+        lock(&self.openings).list.iter().any(|opening| covers(opening) && clock::now() < opening.until)
+    }
+
+    /// The openings, on a clock that is `ahead` of the daemon's.
+    pub fn openings(&self, ahead: Micros) -> Openings {
+        lock(&self.openings).clone().shifted(ahead)
+    }
+
+    /// The inverse of [`Self::openings`].
+    pub fn set_openings(&self, openings: Openings, ahead: Micros) {
+        *lock(&self.openings) = openings.shifted(Micros::ZERO - ahead);
+    }
+
+    /// The same, unless a later revision is known.
+    pub fn merge_openings(&self, openings: Openings, ahead: Micros) {
+        let mut known = lock(&self.openings);
+        if openings.revision >= known.revision {
+            *known = openings.shifted(Micros::ZERO - ahead);
+        }
+    }
+}

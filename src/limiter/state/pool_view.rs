@@ -1,0 +1,218 @@
+//! What the limiter knows of the pool: the tokens in reach, other regions' debts, and how long a lease takes.
+
+use super::debts::RemoteDebts;
+use super::demand::BucketDemand;
+use super::faults::Faults;
+use super::remote_pool::RemotePool;
+use crate::pool::{self, News, Pool, PoolReader, Reach, RegionId, SlotProspect};
+use crate::quota::amount::{Micros, Tokens};
+use crate::quota::bucket::BucketId;
+use crate::quota::calendar::Window;
+use arc_swap::ArcSwap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering::Relaxed};
+
+/// The assumed latency of a lease request until the lease loop has measured one.
+const INITIAL_LEASE_LATENCY: Micros = Micros::millis(250);
+/// The most that one lease adds to the time that a lease is expected to take at least.
+const QUICKEST_LEASE_STEP: Micros = Micros::millis(25);
+/// Most elections are over this long after the region has noticed the silence.
+const ELECTION_USUAL: Micros = Micros::seconds(2);
+
+type Peek = dyn Fn(&mut PoolReader<'_>) + Send + Sync;
+
+enum Source {
+    /// Reads the local pool, unless an entry is being applied.
+    Local(Box<Peek>),
+    Member(Arc<RemotePool>),
+    /// The daemon is in no cluster.
+    Absent,
+}
+
+/// A daemon's view of the pool. It shapes waits and verdicts. Only `on_partition: local` admits by it.
+pub struct PoolView {
+    source: Source,
+    debts: RemoteDebts,
+    faults: Faults,
+    lease_latency: AtomicI64,
+    /// Zero until a lease has arrived.
+    quickest_lease: AtomicI64,
+    partitioned: AtomicBool,
+    /// On a member: the pool's usage, and the region with the dataset of its store.
+    usage: ArcSwap<(pool::Usage, Option<(pool::RegionId, u64)>)>,
+}
+
+impl PoolView {
+    pub(in crate::limiter) fn local(peek: impl Fn(&mut PoolReader<'_>) + Send + Sync + 'static) -> Self {
+        Self::of(Source::Local(Box::new(peek)))
+    }
+
+    pub(in crate::limiter) fn through_member() -> Self {
+        Self::of(Source::Member(Arc::default()))
+    }
+
+    pub(in crate::limiter) fn absent() -> Self {
+        Self::of(Source::Absent)
+    }
+
+    fn of(source: Source) -> Self {
+        let (debts, quickest_lease, partitioned, usage) = Default::default();
+        Self {
+            source,
+            debts,
+            faults: Faults::default(),
+            lease_latency: INITIAL_LEASE_LATENCY.0.into(),
+            quickest_lease,
+            partitioned,
+            usage,
+        }
+    }
+
+    /// On a replica: what its member has told it.
+    pub fn remote(&self) -> Option<&Arc<RemotePool>> {
+        if let Source::Member(pool) = &self.source { Some(pool) } else { None }
+    }
+
+    pub(in crate::limiter) fn is_replica(&self) -> bool {
+        self.remote().is_some()
+    }
+
+    /// Whether the daemon has a copy of the pool, which it cannot read only while an entry is being applied.
+    pub(in crate::limiter) fn is_local(&self) -> bool {
+        matches!(self.source, Source::Local(_))
+    }
+
+    /// On a member: what waiting could bring a bucket with this `demand`. `None` while the pool is busy.
+    pub fn reach(&self, policy: u32, bucket: BucketId, demand: Option<&BucketDemand>) -> Option<Reach> {
+        // The view stands still in an outage, or the end of the region's leases would look like spending.
+        let at = |pool: &Pool, now: Micros| (now - self.faults.cut_off_for()).max(pool.raft_time());
+        let reach = self.read(|pool, raft_time, me| pool.reach(policy, bucket, at(pool, raft_time), me))?;
+        Some(reach.claiming(demand.map_or(Tokens::ZERO, BucketDemand::least_claim)))
+    }
+
+    /// The last reach that is known.
+    pub(in crate::limiter) fn news(&self, policy: u32, bucket: BucketId) -> Option<News> {
+        match self.remote() {
+            Some(pool) => pool.news(&bucket),
+            None => Some(News { reach: self.reach(policy, bucket, None)?, ..News::default() }),
+        }
+    }
+
+    /// On a member: when a sliding limit's slots free. `None` for other limits, and while the pool is busy.
+    pub fn prospect(&self, policy: u32, bucket: BucketId) -> Option<SlotProspect> {
+        self.read(|pool, raft_time, me| pool.slot_prospect(policy, bucket, raft_time, me))?
+    }
+
+    /// On a replica, waits briefly for news that is at most `age_max` old.
+    pub(in crate::limiter) async fn refresh(&self, policy: u32, bucket: BucketId, age_max: Micros) {
+        if let Some(pool) = self.remote() {
+            pool.refresh(policy, bucket, age_max).await;
+        }
+    }
+
+    pub(in crate::limiter) fn faults(&self) -> &Faults {
+        &self.faults
+    }
+
+    /// Whether the region has been cut off for so long that a `wait` would not see the end of it.
+    pub(in crate::limiter) fn is_beyond(&self, wait: Micros) -> bool {
+        self.faults.cut_off_for() > wait.max(ELECTION_USUAL)
+    }
+
+    /// The region's standing allotment of the bucket `name` in a window, if its limit leaves the pool this
+    /// `capacity`. A replica has its member install that.
+    pub(in crate::limiter) fn standing(
+        &self,
+        (policy, name): (u32, BucketId),
+        bucket: (BucketId, Window),
+        capacity: Tokens,
+    ) -> Tokens {
+        self.read(|pool, _, me| pool.standing((policy, Some(name)), bucket, me, capacity).usable)
+            .unwrap_or_default()
+    }
+
+    fn read<T>(&self, read: impl Fn(&Pool, Micros, RegionId) -> T) -> Option<T> {
+        let mut answer = None;
+        if let Source::Local(peek) = &self.source {
+            peek(&mut |pool, raft_time, me| answer = Some(read(pool, raft_time, me)));
+        }
+        answer
+    }
+
+    /// The newest [level](Reach::level), unless it must be guessed. It renews the copy in the bucket's
+    /// `demand` entry.
+    pub(in crate::limiter) fn read_level(
+        &self,
+        policy: u32,
+        bucket: BucketId,
+        demand: Option<&BucketDemand>,
+    ) -> Option<Tokens> {
+        let level = match &self.source {
+            Source::Local(_) => self.reach(policy, bucket, None)?.level(),
+            Source::Member(pool) => pool.level(policy, bucket)?,
+            Source::Absent => return None,
+        };
+        if let Some(demand) = demand {
+            demand.set_pool_level(level);
+        }
+        Some(level)
+    }
+
+    /// What the log has of a bucket's usage, apart from the count in the region's store. `None` on a replica
+    /// that has not heard of it.
+    pub fn used_elsewhere(&self, bucket: BucketId) -> Option<i64> {
+        let Some(pool) = self.remote() else {
+            let (usage, dataset) = &**self.usage.load();
+            return Some(usage.elsewhere(bucket, *dataset));
+        };
+        pool.used_elsewhere(&bucket)
+    }
+
+    /// Keeps a copy of the pool's `usage`. The region's store has this `dataset`.
+    pub fn set_usage(&self, usage: &pool::Usage, dataset: Option<(pool::RegionId, u64)>) {
+        let (known, of) = &**self.usage.load();
+        if (known.revision(), *of) != (usage.revision(), dataset) {
+            self.usage.store(Arc::new((usage.clone(), dataset)));
+        }
+    }
+
+    pub fn debts(&self) -> &RemoteDebts {
+        &self.debts
+    }
+
+    /// The usual time from a lease request to its lease. Retry hints use it.
+    pub fn lease_latency(&self) -> Micros {
+        Micros(self.lease_latency.load(Relaxed))
+    }
+
+    /// The least time that a lease can be expected to take. Zero while it is unknown.
+    pub fn quickest_lease(&self) -> Micros {
+        Micros(self.quickest_lease.load(Relaxed)).min(self.lease_latency())
+    }
+
+    pub fn set_lease_times(&self, usual: Micros, quickest: Micros) {
+        self.lease_latency.store(usual.0, Relaxed);
+        self.quickest_lease.store(quickest.0, Relaxed);
+    }
+
+    /// Records what one lease `took`, and the `usual` time. The quickest falls at once and rises slowly, so
+    /// that one slow lease keeps no request from waiting.
+    pub fn note_lease(&self, took: Micros, usual: Micros) {
+        let before = Micros(self.quickest_lease.load(Relaxed));
+        self.set_lease_times(usual, took.min(before + QUICKEST_LEASE_STEP));
+    }
+
+    /// In a partition the local pool is stale, so verdicts report only the region's own tokens.
+    pub fn is_partitioned(&self) -> bool {
+        self.partitioned.load(Relaxed)
+    }
+
+    pub fn set_partitioned(&self, partitioned: bool) {
+        self.partitioned.store(partitioned, Relaxed);
+    }
+
+    /// Whether the region cannot reach the pool for a bucket with this `demand`, or has a stale view of it.
+    pub(in crate::limiter) fn is_cut_off(&self, demand: Option<&BucketDemand>) -> bool {
+        self.is_partitioned() || self.faults.is_cut_off() || demand.is_some_and(BucketDemand::is_partitioned)
+    }
+}

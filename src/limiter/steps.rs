@@ -1,0 +1,12 @@
+//! The steps of a decision. Each does one thing to an order, and none calls the store twice.
+
+pub mod answer;
+pub mod demand;
+pub mod matching;
+pub mod record;
+pub mod resize;
+pub mod screen;
+pub mod store_call;
+pub mod take;
+pub mod usage;
+pub mod wait;

@@ -1,0 +1,49 @@
+//! Has the judge rule on each line, and joins the rulings into the request's verdict.
+
+use crate::limiter::charge::Kind;
+use crate::limiter::judge::{self, Sight};
+use crate::limiter::line::Relief;
+use crate::limiter::look;
+use crate::limiter::order::{Order, Outcome};
+use crate::limiter::state::Core;
+use crate::quota::verdict::{LimitVerdict, Verdict};
+use crate::store::StoreError;
+
+/// One verdict for each line. An order that is plainly admitted comes without `sights`.
+pub fn limits(core: &Core, order: &Order<'_>, sights: &[Sight]) -> Vec<LimitVerdict> {
+    let (excuses, mut used) = (judge::excuses(order, sights), order.used.iter().copied());
+    let mut limits = Vec::with_capacity(order.lines.len());
+    for (index, line) in order.lines.iter().enumerate() {
+        let used = line.counter.as_ref().and_then(|_| used.next());
+        let rule = |sight| judge::verdict_of((order, index), sight, used, excuses.get(index) == Some(&true));
+        limits.push(match sights.get(index) {
+            Some(sight) => rule(sight),
+            None => rule(&look::glance(core, line)),
+        });
+    }
+    limits
+}
+
+/// The verdict on a request with this many `descriptors`, of which those without a limit may be allowed.
+pub fn verdict(
+    order: &Order<'_>,
+    mut limits: Vec<LimitVerdict>,
+    descriptors: usize,
+    allow_unmatched: bool,
+) -> Verdict {
+    let is_gateways = order.lines.iter().any(|line| line.gateway_rule().is_some());
+    for (limit, line) in limits.iter_mut().zip(&order.lines).filter(|_| is_gateways) {
+        limit.gateway.clone_from(&line.policy.policy.gateway);
+        limit.unlimited |= line.kind == Kind::Unlimited;
+    }
+    let mut verdict = Verdict::new(limits, descriptors, allow_unmatched);
+    if is_gateways {
+        // A waived limit denies only its own descriptor.
+        let mut limits = verdict.limits.iter().zip(&order.lines);
+        verdict.allowed = limits.all(|(limit, line)| limit.allowed || line.terms.has(Relief::Gateway))
+            && verdict.descriptors.iter().all(|descriptor| descriptor.allowed || descriptor.limit.is_some());
+    }
+    debug_assert!(!verdict.allowed || !matches!(order.outcome, Outcome::Denied | Outcome::DeniedForGood));
+    verdict.is_uncertain = order.outcome == Outcome::StoreDown(StoreError::Unknown);
+    verdict
+}

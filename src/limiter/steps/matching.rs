@@ -1,0 +1,160 @@
+//! Turns a request into one charge per matching limit.
+
+use super::usage;
+use crate::limiter::charge::{Charge, Kind, Usage};
+use crate::limiter::order::Order;
+use crate::limiter::permit_token;
+use crate::limiter::policy::active::ActivePolicies;
+use crate::limiter::policy::customers::PolicyRef;
+use crate::limiter::policy::overrides;
+use crate::limiter::state::Core;
+use crate::limiter::state::counter::Counter;
+use crate::limiter::tab::Tab;
+use crate::quota::amount::{Micros, Tokens};
+use crate::quota::counted::{CountAction, PermitId};
+use crate::quota::limit::Limit;
+use crate::quota::matching::{ChargeLimit, Matched, MatchedCharge, Request, RequestError, Subject};
+use crate::quota::policy::Charging;
+use smallvec::SmallVec;
+
+/// What the caller wants done with a request's cost.
+#[derive(Clone, Copy, Debug)]
+pub enum Intent {
+    /// Charge it as the policies say.
+    Check,
+    /// Charge it even if it does not fit.
+    Report,
+    /// Like `Check`, and hold the permits of `concurrent` limits under this id.
+    Acquire(PermitId),
+}
+
+/// The request's order. Returns `None` while the policies, or the window of a matching quota, are unknown.
+pub fn order<'a>(
+    core: &Core,
+    active: &'a ActivePolicies,
+    request: &Request<'_>,
+    intent: Intent,
+    mut tab: Option<&mut Tab<'_>>,
+) -> Result<Option<Order<'a>>, RequestError> {
+    let mut matched = active.matcher.charges(request)?;
+    if !active.is_known() {
+        return Ok(None);
+    }
+    if let Some(tab) = &mut tab {
+        tab.price(active, &mut matched);
+    }
+    let mut charges = SmallVec::<[Charge<'a>; 2]>::new();
+    for matched in &matched.charges {
+        let Some(charge) = resolve(core, active, *matched) else { return Ok(None) };
+        charges.push(charge);
+    }
+    // A request that is denied regardless of its limits costs nothing. Past usage counts all the same.
+    let is_void = !matches!(intent, Intent::Report) && is_denied(active, &matched, &charges);
+    for charge in charges.iter_mut().filter(|charge| is_void && charge.usage == Usage::Fitting) {
+        charge.matched.cost = Tokens::ZERO;
+    }
+    let follows_gateway = |c: &Charge<'_>| c.is_override() && active.matcher.follows_gateway(request.domain);
+    if charges.iter().any(|charge| charge.gateway_rule().is_some() || follows_gateway(charge)) {
+        apply_gateway_rules(request, &mut charges);
+    }
+    for ((charge, matched), ordinal) in charges.iter_mut().zip(&matched.charges).zip(0..) {
+        match intent {
+            Intent::Report => (charge.usage, charge.matched.cost) = (Usage::Reported, matched.cost),
+            Intent::Acquire(id) if !is_void && charge.is_permits() && charge.cost().is_positive() => {
+                charge.action = CountAction::Acquire(permit_token::entry_id(id, ordinal));
+            }
+            Intent::Check | Intent::Acquire(_) => {}
+        }
+    }
+    let step = tab.filter(|_| !is_void).and_then(|tab| tab.attach(&charges, core.time()));
+    usage::label(core, request, &mut charges, step.is_some());
+    if !matched.unmatched.is_empty() {
+        core.metrics().unmatched(request.domain);
+    }
+    Ok(Some(Order { step, ..Order::of(charges) }))
+}
+
+/// Finds the policy and window of a charge. Returns `None` for a quota while cluster time is unknown, and if
+/// the policy is not one of the `active` ones, which the matcher never finds.
+pub fn resolve<'a>(
+    core: &Core,
+    active: &'a ActivePolicies,
+    mut matched: MatchedCharge,
+) -> Option<Charge<'a>> {
+    let (shared, time) =
+        (matched.policy().map_or(Some(&*active.overrides), |id| active.policy(id))?, core.time());
+    let (is_override, book) = (matches!(matched.limit, ChargeLimit::Override { .. }), &active.customers.book);
+    let is_suspended = book.size() > 0 && !is_override && book.is_suspended(&shared.policy, matched.bucket);
+    let (mut policy, name) = match matched.limit {
+        ChargeLimit::Override { limit, former, .. } => {
+            overrides::regional((active, shared), limit, (matched.bucket, former), time)
+        }
+        _ if shared.period.is_some() => (PolicyRef { shared, own: None }, matched.bucket),
+        _ => (active.sized(shared, matched.bucket, None, None), matched.bucket),
+    };
+    let (mut counter, mut standing) = (None, Tokens::ZERO);
+    matched.bucket = name;
+    let kind = match (&policy.policy.limit, policy.count) {
+        (_, Some((kind, span))) => Kind::Count(kind, span),
+        (Limit::TokenBucket(_), _) => Kind::TokenBucket,
+        (Limit::Quota(_), _) if policy.period.is_some() => {
+            let mut current = time.current_window(|now| active.window_at(&policy, name, now))?;
+            let window = current.window;
+            matched.bucket = policy.policy.window_bucket(name, window.start)?;
+            counter = policy.policy.keeps_usage.map(|_| Counter::new(matched.bucket, window, current.now));
+            if !is_override {
+                policy = active.sized(shared, matched.bucket, Some(window.start), matched.quota());
+            }
+            if policy.past.given_back_at.is_some() {
+                current.for_store = policy.store_window(window, time)?;
+            }
+            if policy.policy.has_standing_allotments() {
+                standing =
+                    core.pool().standing((policy.id, name), (matched.bucket, window), policy.pool_capacity);
+            }
+            Kind::Quota(current)
+        }
+        _ if policy.shape.slide().is_some() => Kind::Slots,
+        _ => Kind::Unlimited,
+    };
+    let usage = if shared.policy.charge == Charging::Always { Usage::Always } else { Usage::Fitting };
+    let (action, refund_age) = (CountAction::Count, Micros::ZERO);
+    Some(Charge { matched, name, policy, kind, action, usage, standing, refund_age, counter, is_suspended })
+}
+
+/// Whether the request is denied because a descriptor matches no policy, or its customer is suspended.
+fn is_denied(active: &ActivePolicies, matched: &Matched, charges: &[Charge<'_>]) -> bool {
+    !matched.unmatched.is_empty() && !active.unmatched_allowed
+        || charges.iter().any(|charge| charge.is_suspended && !charge.policy.policy.shadow)
+}
+
+/// Drops the limits that others replace, and charges usage unconditionally.
+fn apply_gateway_rules(request: &Request<'_>, charges: &mut [Charge<'_>]) {
+    let replaced: Vec<_> =
+        charges.iter().filter_map(Charge::gateway_rule).flat_map(|rule| &rule.replaces).collect();
+    for charge in charges {
+        match charge.gateway_rule() {
+            Some(rule) if replaced.contains(&&rule.name) => charge.kind = Kind::Unlimited,
+            Some(rule) if rule.charges_usage => charge_usage(request, charge),
+            None if charge.is_override() => charge_usage(request, charge),
+            _ => {}
+        }
+    }
+}
+
+/// Charges a descriptor's own cost even if it does not fit, because Envoy reports usage that way.
+///
+/// A request's price looks the same. No window ends a token bucket's debt, so charging denied requests would
+/// keep it in debt under overload. There a cost counts as usage only if other requests come without one.
+fn charge_usage(request: &Request<'_>, charge: &mut Charge<'_>) {
+    let Subject::Descriptors(descriptors) = request.subject else { return };
+    let Some(descriptor) = descriptors.get(charge.matched.descriptor) else { return };
+    let checked_first = &charge.policy.shared.checked_first;
+    let Some(cost) = descriptor.cost.filter(|cost| cost.is_positive()) else {
+        return checked_first.set(request.domain, descriptor);
+    };
+    let refills = charge.kind == Kind::TokenBucket;
+    if !refills || checked_first.is_set(request.domain, descriptor) {
+        (charge.usage, charge.matched.cost) = (Usage::Always, charge.scale().tokens(cost));
+    }
+}

@@ -1,0 +1,59 @@
+//! Records a verdict in the metrics and the meter. No decision depends on them.
+
+use crate::limiter::charge::Usage;
+use crate::limiter::order::Order;
+use crate::limiter::policy::active::ActivePolicies;
+use crate::limiter::state::Core;
+use crate::limiter::state::denial_log::Minute;
+use crate::limiter::state::meter::{Decisions, MeteredCharge};
+use crate::quota::bucket::BucketId;
+use crate::quota::customers::CustomerId;
+use crate::quota::matching::Request;
+use crate::quota::verdict::{Reason, Verdict};
+
+/// `waited` names the buckets whose leases the request waited for.
+pub fn verdict(
+    (core, active): (&Core, &ActivePolicies),
+    request: &Request<'_>,
+    order: &Order<'_>,
+    verdict: &Verdict,
+    waited: &[BucketId],
+) {
+    for (line, limit) in order.lines.iter().zip(&verdict.limits) {
+        let reported = line.usage == Usage::Reported;
+        let has_waited = waited.contains(&line.name);
+        if reported {
+            line.policy.metrics.reported(line.shown_cost());
+        } else {
+            line.policy.metrics.count(limit, line.shown_cost(), verdict.allowed, has_waited);
+        }
+        if !limit.allowed && !verdict.allowed && !reported && line.policy.policy.plans.is_some() {
+            let cause = (CustomerId::in_bucket(line.name), line.policy.id, limit.reason);
+            core.denial_log().count(cause, &active.customers.book, Minute::now());
+        }
+        if line.is_override() {
+            continue;
+        }
+        let (fits, admitted) = (limit.allowed && limit.reason != Reason::Shadow, verdict.allowed);
+        if let Some(demand) = &line.demand {
+            let charged = line.usage != Usage::Fitting;
+            demand.count_verdict(line.shown_cost(), charged || fits, charged || admitted);
+        }
+        let is_decision = !reported && (admitted || !limit.allowed);
+        let metered = MeteredCharge {
+            policy: line.policy.id,
+            bucket: line.matched.bucket,
+            cost: line.shown_cost(),
+            fits: reported || fits,
+            admitted: reported || admitted,
+            checked: limit.reason != Reason::StoreUnavailable
+                && line.usage == Usage::Fitting
+                && !line.terms.is_alone()
+                && !(line.is_deferrable() && core.recovery().follows_loss())
+                && !limit.shadow,
+            remaining: limit.remaining,
+            decisions: if is_decision { Decisions::one(has_waited) } else { Decisions::default() },
+        };
+        core.meter().count(&metered, line.entries(request, core.redaction()));
+    }
+}

@@ -1,0 +1,119 @@
+//! Converts lines into a call to the store.
+
+use super::usage;
+use crate::limiter::charge::{Kind, Usage};
+use crate::limiter::line::{Line, Source};
+use crate::limiter::policy::active::ActivePolicy;
+use crate::quota::amount::Tokens;
+use crate::quota::bucket::{BucketId, DebtRule, Initial};
+use crate::quota::counted::CountAction;
+use crate::quota::policy::OnStoreFailure;
+use crate::store::{Charge, CountCharge, IfLate, ReceiptStep, Store, StoreError, Take, TakeCharge, Taken};
+use crate::telemetry::trace;
+use crate::trace_span;
+use tracing::Instrument as _;
+
+/// Takes all lines or none, in one traced call.
+pub async fn send<S: Store>(
+    store: &S,
+    lines: &[Line<'_>],
+    step: Option<&ReceiptStep>,
+) -> Result<Taken, StoreError> {
+    let span = trace::child(|| {
+        trace_span!("store take", "otel.kind" = "client", "db.operation.name" = "take", charges = lines.len())
+    });
+    store.take(Take { if_late: if_late(lines), ..build(lines.iter(), step) }).instrument(span).await
+}
+
+/// Late charges stand only if `on_store_failure` neither refuses the request nor counts it by itself.
+fn if_late(lines: &[Line<'_>]) -> IfLate {
+    let passes_uncounted = |line: &Line<'_>| match line.policy.policy.on_store_failure {
+        OnStoreFailure::Allow => true,
+        OnStoreFailure::Deny => !line.is_enforced() || !line.is_limited(),
+        OnStoreFailure::Local | OnStoreFailure::AllowAndCount => false,
+    };
+    if lines.iter().all(passes_uncounted) {
+        IfLate::Stands
+    } else if lines.iter().filter(|line| line.charges_always()).all(|line| line.is_deferrable()) {
+        IfLate::RefundAll
+    } else {
+        IfLate::RefundFitting
+    }
+}
+
+/// Sends a call about buckets of one `policy`.
+pub async fn for_policy<S: Store>(store: &S, policy: &ActivePolicy, take: Take) -> Result<Taken, StoreError> {
+    store.take(Take { edition: policy.edition, ..take }).await
+}
+
+/// One charge for each of the `lines` that has a limit.
+pub fn build<'c, 'a: 'c>(lines: impl Iterator<Item = &'c Line<'a>>, step: Option<&ReceiptStep>) -> Take {
+    let (charges, receipt) = (Vec::with_capacity(lines.size_hint().0), step.map(|step| Box::new(*step)));
+    let mut take = Take { charges, receipt, ..Take::default() };
+    for line in lines {
+        // Use the newest edition. A retry updates all lines but overrides, which are the same in every edition.
+        take.edition = take.edition.max(line.policy.edition);
+        // A `split` quota has an account, because only the store would know its usage otherwise.
+        if let Kind::Quota(current) = &line.kind
+            && !line.policy.pooled
+        {
+            take.accounts.windows.push(line.policy.account(take.charges.len(), current.window, current.now));
+        }
+        take.usage.extend(usage::charge(line, step));
+        if line.has_bucket() {
+            take.charges.push(Charge::Bucket(bucket_charge(line)));
+        } else {
+            take.charges.extend(count_charge(line).map(Charge::Count));
+        }
+    }
+    take
+}
+
+/// The id of a bucket's local bucket. It lies on the same shard, and belongs to the same customer.
+pub fn local_id(BucketId(mut id): BucketId) -> BucketId {
+    id[2] = !id[2];
+    BucketId(id)
+}
+
+pub fn bucket_charge(line: &Line<'_>) -> TakeCharge {
+    let (policy, bucket, cost) = (&*line.policy, line.matched.bucket, line.cost_to_take());
+    let (bucket, shape, initial) = match &line.kind {
+        Kind::Quota(current) => {
+            (bucket, line.shape().with_standing(line.standing), Initial::Window(current.for_store))
+        }
+        _ if line.terms.source == Source::LocalBucket => {
+            (local_id(bucket), policy.whole_shape(), Initial::Full)
+        }
+        _ => (bucket, policy.shape, policy.initial.into()),
+    };
+    let must_find = if cost == Tokens::ZERO { line.least_to_pass() } else { Tokens::ZERO };
+    let debt = DebtRule {
+        must_leave: line.must_leave() + must_find,
+        debt_max: line.debt_max(),
+        refund_age: line.refund_age,
+    };
+    TakeCharge { bucket, shape, initial, cost, enforce: line.is_enforced(), debt }
+}
+
+fn count_charge(line: &Line<'_>) -> Option<CountCharge> {
+    let Kind::Count(kind, span) = line.kind else { return None };
+    // A usage report only checks whether permits are free.
+    let checks_only = line.is_permits() && line.usage == Usage::Reported;
+    let mut allowance = line.policy.allowance(span);
+    allowance.limit -= line.must_leave().floor();
+    let charge = CountCharge {
+        bucket: line.bucket(),
+        kind,
+        allowance,
+        cost: if checks_only { Tokens::ZERO } else { line.cost_to_take() },
+        action: line.action,
+        enforce: line.is_enforced(),
+        debt_max: line.debt_max(),
+    };
+    if charge.cost == Tokens::ZERO && line.least_to_pass().is_positive() {
+        // Nothing is counted: the allowance is empty, and this action holds no permit.
+        let cost = line.least_to_pass();
+        return Some(CountCharge { cost, action: CountAction::Count, debt_max: None, ..charge });
+    }
+    Some(charge)
+}

@@ -1,0 +1,166 @@
+//! Takes all lines of an order from the store, or none.
+
+use super::store_call;
+use crate::clock;
+use crate::limiter::charge::{Charge, Kind, Usage};
+use crate::limiter::line::{Line, Relief, Terms};
+use crate::limiter::order::{Order, Outcome};
+use crate::limiter::policy::active::{ActivePolicies, ActivePolicy};
+use crate::limiter::state::Core;
+use crate::limiter::state::denials::Lookup;
+use crate::limiter::state::recovery::Claim;
+use crate::quota::amount::Tokens;
+use crate::quota::counted::CountAction;
+use crate::store::{Store, StoreError, Taken};
+
+/// A further attempt at an order that the store has answered.
+pub enum Retake<'c> {
+    /// On the same terms.
+    Same,
+    /// On these terms, one for each line.
+    On(Vec<Terms>),
+    /// The same, but the earlier answer stands unless this one admits the request.
+    IfAdmitted(Vec<Terms>, Vec<Claim<'c>>),
+    /// Only the lines with these indices, which cannot deny. The request stays decided.
+    Apart(Vec<(usize, Terms)>),
+}
+
+/// The first attempt.
+///
+/// # Errors
+/// The store has failed.
+pub async fn first<S: Store>(core: &Core, store: &S, order: &mut Order<'_>) -> Result<(), StoreError> {
+    core.fallback().repay(store, || store_call::build(order.lines.iter(), None)).await?;
+    let taken = from_cache_or_store(core, store, order).await?;
+    order.note(taken);
+    Ok(())
+}
+
+/// Calls the store, unless the request is a single charge that the denial cache can answer.
+async fn from_cache_or_store<S: Store>(
+    core: &Core,
+    store: &S,
+    order: &Order<'_>,
+) -> Result<Taken, StoreError> {
+    let denials = core.denials();
+    let ticket = match &order.lines[..] {
+        [only] if order.step.is_none() && is_cacheable(only) => {
+            match denials.lookup(&store_call::bucket_charge(only), clock::now()) {
+                Lookup::Denied(taken) => {
+                    core.metrics().denials_from_memory.inc();
+                    return Ok(taken);
+                }
+                Lookup::Miss(ticket) => Some((only, ticket)),
+            }
+        }
+        _ => None,
+    };
+    let taken = store_call::send(store, &order.lines, order.step.as_deref()).await;
+    for line in order.lines.iter().filter(|line| line.has_bucket() && line.cost() < Tokens::ZERO) {
+        denials.invalidate(&store_call::bucket_charge(line).bucket);
+    }
+    let taken = taken?;
+    core.fallback().store_is_back();
+    if let Some((only, ticket)) = ticket.filter(|_| !taken.allowed) {
+        denials.insert(ticket, &store_call::bucket_charge(only), &taken, clock::now());
+    }
+    Ok(taken)
+}
+
+fn is_cacheable(line: &Line<'_>) -> bool {
+    matches!(line.kind, Kind::TokenBucket | Kind::Slots)
+        && !line.is_override()
+        && line.is_enforced()
+        && line.usage == Usage::Fitting
+        && line.cost().is_positive()
+        && line.must_leave() == Tokens::ZERO
+}
+
+/// A further attempt. It goes by the current policies, because the region may have acknowledged a lower limit
+/// meanwhile. The lines get the new terms only with the answer to them.
+///
+/// # Errors
+/// The store may have charged the request, so the earlier denial does not stand.
+pub async fn again<S: Store>(
+    core: &Core,
+    store: &S,
+    order: &mut Order<'_>,
+    retake: Retake<'_>,
+) -> Result<(), StoreError> {
+    let (terms, if_admitted, _claims) = match retake {
+        Retake::Apart(lines) => {
+            apart(core, store, order, lines).await;
+            return Ok(());
+        }
+        Retake::Same => (order.lines.iter().map(|line| line.terms).collect(), false, Vec::new()),
+        Retake::On(terms) => (terms, false, Vec::new()),
+        Retake::IfAdmitted(terms, claims) => (terms, true, claims),
+    };
+    let active = core.active();
+    let lines: Option<Vec<_>> =
+        order.lines.iter().zip(&terms).map(|(line, terms)| rebind(line, *terms, &active)).collect();
+    let taken = match lines {
+        Some(lines) => store_call::send(store, &lines, order.step.as_deref()).await.map(Some),
+        None => Ok(None),
+    };
+    match taken {
+        Ok(Some(taken)) if if_admitted && !taken.allowed => {}
+        Ok(Some(taken)) => {
+            order.lines.iter_mut().zip(terms).for_each(|(line, terms)| line.terms = terms);
+            order.note(taken);
+            order.lines.iter().for_each(|line| note_level(core, line, order));
+        }
+        Err(StoreError::Unknown) => return Err(StoreError::Unknown),
+        // The lease cannot arrive either, which is no reason to deny under `allow_and_count`.
+        Err(_) if order.completes_in_backlog() => return Err(StoreError::Unknown),
+        Ok(None) | Err(_) if order.outcome == Outcome::Denied => order.outcome = Outcome::DeniedForGood,
+        Ok(None) | Err(_) => {}
+    }
+    Ok(())
+}
+
+/// The first attempt has counted these lines' usage. A request that is denied holds no permits.
+async fn apart<S: Store>(core: &Core, store: &S, order: &mut Order<'_>, chosen: Vec<(usize, Terms)>) {
+    let (active, is_admitted) = (core.active(), order.outcome == Outcome::Admitted);
+    let alone = |&(index, terms): &(usize, Terms)| {
+        let line = rebind(&order.lines[index], terms, &active)?;
+        let action = if is_admitted { line.action } else { CountAction::Count };
+        Some(line.with(Charge { action, counter: None, ..Charge::clone(&line) }))
+    };
+    let Some(lines) = chosen.iter().map(alone).collect::<Option<Vec<_>>>() else { return };
+    let Ok(taken) = store_call::send(store, &lines, None).await else { return };
+    order.now = taken.now;
+    for ((index, terms), outcome) in chosen.into_iter().zip(&taken.outcomes) {
+        order.lines[index].terms = terms;
+        order.lines[index].note(Some(outcome));
+        note_level(core, &order.lines[index], order);
+    }
+}
+
+/// Tells the lease loop of a line's new level. What was taken on credit needs a lease to pay it.
+fn note_level(core: &Core, line: &Line<'_>, order: &Order<'_>) {
+    let Some((demand, stored)) = line.demand.as_ref().zip(line.stored()) else { return };
+    if [Relief::Recovery, Relief::Shadow, Relief::Billing].into_iter().any(|relief| line.terms.has(relief)) {
+        demand.count_charged(Tokens::ZERO, stored.level, order.now);
+        core.demand().flag(demand);
+    } else {
+        demand.set_level(stored.level, order.now);
+    }
+}
+
+/// The same line on other `terms`, under the `active` policies. `None` if its own is gone or has other buckets.
+fn rebind<'n>(line: &Line<'n>, terms: Terms, active: &'n ActivePolicies) -> Option<Line<'n>> {
+    let (start, quota) = (line.window().map(|window| window.start), line.matched.quota());
+    let policy = match line.is_override() {
+        true => line.policy.clone(),
+        false => active.sized(active.policy(line.policy.id)?, line.bucket(), start, quota),
+    };
+    let form = |of: &ActivePolicy| {
+        (of.count, of.period, of.policy.scale, of.policy.plans.is_some(), of.bound().is_some())
+    };
+    (form(&policy) == form(&line.policy)).then(|| {
+        let mut line = line.with(Charge { policy, ..Charge::clone(line) });
+        line.terms = terms;
+        line
+    })
+}

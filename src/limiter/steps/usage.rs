@@ -1,0 +1,68 @@
+//! Counts what requests use of the policies that keep usage.
+
+use crate::bugs::{Bug, planted};
+use crate::limiter::charge::Charge;
+use crate::limiter::line::Line;
+use crate::limiter::state::Core;
+use crate::limiter::state::counter::Counter;
+use crate::quota::amount::{Scale, Tokens};
+use crate::quota::matching::Request;
+use crate::quota::usage::{Label, UsagePeriod, Values};
+use crate::store::{ReceiptAction, ReceiptStep, UsageCharge, UsageRefund};
+use bytes::Bytes;
+use std::sync::Arc;
+
+/// Labels the counts that the request may start. One that only reads starts none, unless it `has_receipt`.
+pub fn label(core: &Core, request: &Request<'_>, charges: &mut [Charge<'_>], has_receipt: bool) {
+    let (redaction, counted) =
+        (core.redaction(), charges.iter_mut().filter(|charge| charge.counter.is_some()));
+    for charge in counted.filter(|charge| charge.cost() != Tokens::ZERO || has_receipt) {
+        let entries = charge.entries(request, redaction).map(|entry| match entry.shared {
+            true => (entry.key, entry.value.into()),
+            false => (entry.key, redaction.display(entry.key, entry.value)),
+        });
+        if let Some((label, counter)) = label_of(charge, Values::of(entries)).zip(charge.counter.as_mut()) {
+            counter.label = label;
+        }
+    }
+}
+
+fn label_of(charge: &Charge<'_>, values: Values) -> Option<Bytes> {
+    let (policy, counter) = (&charge.policy.policy, charge.counter.as_deref()?);
+    let period =
+        UsagePeriod { policy: Arc::clone(&policy.name), window: counter.window, keep: policy.keeps_usage? };
+    Some(Label { period, bucket: counter.bucket, values }.encode().into())
+}
+
+/// What the store has yet to count for this line.
+pub fn charge(line: &Line<'_>, step: Option<&ReceiptStep>) -> Option<UsageCharge> {
+    let Counter { bucket, ttl, ref label, .. } = *line.counter.as_deref()?;
+    // Usage is exact even where the bucket takes less.
+    let cost = if line.cost_to_take() == Tokens::ZERO { 0 } else { line.scale().count(line.cost()) };
+    let is_settlement = step.is_some_and(|step| step.action == ReceiptAction::Settle);
+    let (is_unconditional, refund) = (line.charges_always(), refund_rule(line, is_settlement));
+    Some(UsageCharge { bucket, cost, is_unconditional, refund, ttl, label: label.clone() })
+}
+
+/// The refund of usage that lost data has counted. It leaves at least 0 beside what the log has `elsewhere`.
+pub fn refund_of_lost(line: &Line<'_>, elsewhere: i64) -> Option<UsageCharge> {
+    let Counter { bucket, ttl, .. } = *line.counter.as_deref()?;
+    // The pool's row has its values already.
+    let label = label_of(line, Values::of(std::iter::empty::<(&str, &str)>()))?;
+    let (cost, refund) = (line.scale().count(line.cost()), UsageRefund::DownTo(elsewhere.saturating_neg()));
+    Some(UsageCharge { bucket, cost, is_unconditional: true, refund, ttl, label })
+}
+
+/// A refund counts in the bucket and in the usage, or in neither.
+fn refund_rule(line: &Line<'_>, is_settlement: bool) -> UsageRefund {
+    // A shadow policy counts what its bucket lacks. One in millionths was charged before it kept usage.
+    let is_in_step = !line.policy.policy.shadow && line.scale() == Scale::Whole;
+    match (is_in_step, is_settlement) {
+        _ if line.cost() >= Tokens::ZERO || planted(Bug::DroppedRefundCounted) => UsageRefund::Whole,
+        (true, false) => UsageRefund::AsBucket,
+        (false, false) => UsageRefund::DownTo(0),
+        (true, true) if line.policy.pooled => UsageRefund::AsBucket,
+        // A reset may have filled a `split` bucket, and the estimate must leave the invoice all the same.
+        (_, true) => UsageRefund::Whole,
+    }
+}

@@ -1,0 +1,186 @@
+//! A call with named costs or an id, on its way through the steps. Its `Tab` prices the matched limits, asks
+//! the store for a receipt, and collects what the answer needs.
+
+use super::calls::{Answer, Call, IdConflict, Operation, REPEAT_WITHIN, ReceiptWanted};
+use super::charge::{Charge, Usage};
+use super::line::Line;
+use super::order::Order;
+use super::policy::active::ActivePolicies;
+use super::policy::cluster_time::ClusterTime;
+use super::receipt::{Estimate, Receipt, cost_of, digest};
+use super::state::Core;
+use crate::quota::amount::Micros;
+use crate::quota::counted::PermitId;
+use crate::quota::limit::Limit;
+use crate::quota::matching::{Matched, Request, bucket_id};
+use crate::store::{FoundReceipt, ReceiptAction, ReceiptId, ReceiptOutcome, ReceiptStep};
+use std::sync::Arc;
+
+/// The `windows_at` of a brief receipt, by which a retry knows it. No window starts then.
+const NO_WINDOWS: Micros = Micros(1);
+
+pub struct Tab<'a> {
+    call: Call<'a>,
+    /// `None` for a report without an id.
+    step: Option<ReceiptStep>,
+    unknown_costs: Vec<String>,
+    /// `None` if the caller gets no receipt.
+    estimates: Option<Vec<Estimate>>,
+    needs_store: bool,
+    outcome: Option<ReceiptOutcome>,
+}
+
+impl<'a> Tab<'a> {
+    pub fn new(core: &Core, request: &Request<'_>, call: Call<'a>) -> Self {
+        let kind = match call.operation {
+            Operation::Check => "check",
+            Operation::Report => "report",
+            Operation::Acquire => "acquire",
+        };
+        let named = call.id.map(|id| bucket_id(kind, [(request.domain, id)]).0);
+        let id = named.or_else(|| (call.operation != Operation::Report).then(rand::random));
+        let step = id.map(|id| ReceiptStep {
+            id: ReceiptId(id),
+            action: ReceiptAction::Issue,
+            digest: digest(core, Some(request.subject), Some(request.cost), call.costs),
+            windows_at: Micros::ZERO,
+            is_brief: false,
+            limits: core.receipt_limits(),
+        });
+        let (unknown_costs, estimates, needs_store, outcome) = Default::default();
+        Self { call, step, unknown_costs, estimates, needs_store, outcome }
+    }
+
+    /// The same for every retry, so that it finds the permits of the first.
+    pub fn permit_id(&self) -> PermitId {
+        let mut id = PermitId([0; 16]);
+        if let Some(step) = &self.step {
+            blake3::Hasher::new().update(&step.id.0).update(&step.digest).finalize_xof().fill(&mut id.0);
+        }
+        id
+    }
+
+    /// Gives each policy that names a cost that one, or none if the request leaves it out.
+    pub fn price(&mut self, active: &ActivePolicies, matched: &mut Matched) {
+        let Some(costs) = self.call.costs else { return };
+        let mut unknown: Vec<&str> = costs.iter().map(|(name, _)| *name).collect();
+        for charge in &mut matched.charges {
+            let Some(policy) = charge.policy().and_then(|id| active.policy(id)) else { continue };
+            if let Some(name) = &policy.policy.cost {
+                charge.cost = policy.policy.scale.tokens(cost_of(costs, name).unwrap_or_default());
+                unknown.retain(|unknown| *unknown != &**name);
+            } else if policy.policy.limit == Limit::Exempt {
+                unknown.clear();
+            }
+        }
+        self.unknown_costs = unknown.into_iter().map(str::to_owned).collect();
+    }
+
+    /// The step that makes the store take these charges only once.
+    pub fn attach(&mut self, charges: &[Charge<'_>], time: &ClusterTime) -> Option<Box<ReceiptStep>> {
+        let is_brief = self.may_be_brief(charges);
+        let step = self.step.as_mut()?;
+        // The latest start lies in all windows.
+        let starts = charges.iter().filter_map(Charge::window).map(|window| window.start);
+        step.windows_at = starts.max().unwrap_or_default();
+        step.is_brief = is_brief;
+        if is_brief {
+            step.windows_at = NO_WINDOWS;
+        } else if charges.iter().any(Charge::slides) {
+            // A settlement finds the request's slots by their age.
+            let lasts = charges.iter().filter_map(Charge::window).map(|window| window.end - Micros(1));
+            step.windows_at = lasts.fold(time.now().unwrap_or_default(), Micros::min).max(step.windows_at);
+        }
+        Some(Box::new(*step))
+    }
+
+    fn needs_receipt<'c, 'p: 'c>(&self, mut charges: impl Iterator<Item = &'c Charge<'p>>) -> bool {
+        match self.call.receipt {
+            _ if self.call.operation == Operation::Report => false,
+            ReceiptWanted::Always => true,
+            ReceiptWanted::ForNamedCosts => charges.any(|charge| charge.policy.policy.cost.is_some()),
+            ReceiptWanted::Never => false,
+        }
+    }
+
+    /// Whether nothing but the caller's retry will look for the id.
+    fn may_be_brief(&self, charges: &[Charge<'_>]) -> bool {
+        // `allow_and_count` sends an unanswered request again once the outage is over.
+        let may_repeat_later =
+            self.call.operation == Operation::Report || charges.iter().any(Charge::is_deferrable);
+        !self.needs_receipt(charges.iter()) && !may_repeat_later
+    }
+
+    /// Notes how the request was decided.
+    pub fn note(&mut self, order: &Order<'_>) {
+        (self.needs_store, self.outcome) = (order.has_limits(), order.receipt);
+        let estimate = |line: &Line<'_>| Estimate {
+            policy: line.policy.id,
+            name: line.name,
+            cost: line.scale().count(line.cost()),
+            is_named: self.call.costs.is_some() && line.policy.policy.cost.is_some(),
+            is_only_counted: line.policy.policy.shadow
+                && line.usage == Usage::Fitting
+                && !line.fits()
+                && !line.passes(),
+        };
+        let estimates = order.limited().filter(|line| !line.is_permits()).map(estimate);
+        self.estimates =
+            self.needs_receipt(order.lines.iter().map(|line| &**line)).then(|| estimates.collect());
+    }
+
+    pub fn step(&self) -> Option<ReceiptStep> {
+        self.step
+    }
+
+    /// Notes that the receipt waits for the store. It covers only the charges that wait with it.
+    pub fn note_deferred(&mut self, order: &Order<'_>, outcome: ReceiptOutcome) {
+        self.outcome = Some(outcome);
+        let Some(estimates) = &mut self.estimates else { return };
+        estimates.retain(|estimate| {
+            order.lines.iter().any(|line| line.policy.id == estimate.policy && line.is_deferrable())
+        });
+    }
+
+    /// Whether the store has found the receipt of an earlier request.
+    pub fn is_repeat(&self) -> bool {
+        matches!(self.outcome, Some(ReceiptOutcome::Found(_)))
+    }
+
+    pub fn answer(self, core: &Core, mut answer: Answer) -> Result<Answer, IdConflict> {
+        core.metrics().unknown_costs(self.unknown_costs.len());
+        answer.unknown_costs = self.unknown_costs;
+        let is_report = self.call.operation == Operation::Report;
+        let is_charged = if is_report { self.outcome.is_some() } else { answer.verdict.allowed };
+        let Some(step) = self.step.filter(|_| is_charged) else { return Ok(answer) };
+        let windows_at = match self.outcome {
+            Some(ReceiptOutcome::Found(found)) => {
+                check_retry(found, is_report || found.windows_at == NO_WINDOWS)?;
+                core.metrics().retries_repeated.inc();
+                Some(found.windows_at)
+            }
+            Some(ReceiptOutcome::Applied) => Some(step.windows_at),
+            _ if !self.needs_store => Some(step.windows_at),
+            _ => {
+                core.metrics().receipts_not_kept.inc();
+                None
+            }
+        };
+        answer.is_remembered = Some(windows_at.is_some());
+        let windows_at = windows_at.filter(|at| *at != NO_WINDOWS);
+        answer.receipt = windows_at.zip(self.estimates).map(|(windows_at, estimates)| {
+            Receipt { id: step.id, region: Arc::clone(core.region()), windows_at, estimates }.encode()
+        });
+        Ok(answer)
+    }
+}
+
+/// Any age will do for a report, which admits nothing, and for a brief receipt, which expires in time.
+fn check_retry(found: FoundReceipt, takes_any_age: bool) -> Result<(), IdConflict> {
+    match found {
+        FoundReceipt { is_settled: true, .. } => Err(IdConflict::Settled),
+        FoundReceipt { is_same: false, .. } => Err(IdConflict::OtherContent),
+        FoundReceipt { age, .. } if age > REPEAT_WITHIN && !takes_any_age => Err(IdConflict::TooLate),
+        _ => Ok(()),
+    }
+}

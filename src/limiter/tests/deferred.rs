@@ -1,0 +1,160 @@
+//! `allow_and_count`.
+
+use crate::clock;
+use crate::limiter::Decide as _;
+use crate::limiter::calls::{Call, CallError, IdConflict};
+use crate::limiter::catch_up;
+use crate::limiter::cluster_time::Anchor;
+use crate::limiter::receipt::{ActualCosts, SettleError};
+use crate::limiter::state::backlog::Backlog;
+use crate::limiter::state::deferred_cost::Refill;
+use crate::limiter::testing::{Region, policy};
+use crate::quota::amount::{Micros, Rate, Tokens};
+use crate::quota::limit::{Limit, Unit};
+use crate::quota::matching::{Request, Subject};
+use crate::quota::policy::{Mode, OnStoreFailure, Policy};
+use crate::store::ReceiptLimits;
+use std::sync::atomic::Ordering::Relaxed;
+
+const DAY: Micros = Micros::seconds(86_400);
+
+/// The region has 200 of 400 tokens.
+fn rate(name: &str) -> Policy {
+    Policy { on_store_failure: OnStoreFailure::AllowAndCount, ..policy(name, Mode::Split, Micros::ZERO) }
+}
+
+fn quota(name: &str) -> Policy {
+    let limit = Limit::of_envoy(400, Unit::Day);
+    Policy { limit, keeps_usage: Some(DAY), ..rate(name) }
+}
+
+fn set_day(region: &Region, days_ahead: i64) {
+    let wall = Micros((clock::wall().0 / DAY.0 + days_ahead) * DAY.0 + DAY.0 / 2);
+    region.core.time().set_anchor(Some(Anchor { wall, unpaused: wall, mono: clock::now() }));
+}
+
+fn without_store(policies: &[Policy]) -> Region {
+    let region =
+        Region::wired(policies, clock::wall(), |core| core.with_receipts(ReceiptLimits::new(DAY, 1)));
+    set_day(&region, 1);
+    region.store.down.store(true, Relaxed);
+    region
+}
+
+async fn recover(region: &Region) {
+    region.store.down.store(false, Relaxed);
+    while catch_up::round(&region.core, &region.store).await {}
+    assert_eq!(region.core.metrics().deferred_charges.get(), 0);
+}
+
+async fn left(region: &Region, key: &str) -> u64 {
+    region.check(key, 0).await.limits[0].remaining
+}
+
+fn usage(region: &Region) -> Vec<i64> {
+    let counts = region.store.memory.usage().unreported(9, Micros::ZERO).counts;
+    let mut totals: Vec<i64> = counts.iter().map(|count| count.total).collect();
+    totals.sort_unstable();
+    totals
+}
+
+#[tokio::test]
+async fn costs_count_once_even_if_their_report_is_repeated() {
+    let region = without_store(&[rate("r"), quota("q")]);
+    for _ in 0..5 {
+        assert!(region.check_all(&["r", "q"], 10).await.allowed);
+        assert!(!catch_up::round(&region.core, &region.store).await);
+    }
+    assert!(region.report("q", 7).await.is_deferred);
+    assert_eq!(region.core.metrics().deferred_charges.get(), 4, "a sealed and an open sum for each");
+    region.store.down.store(false, Relaxed);
+    region.store.late.store(true, Relaxed);
+    assert!(!catch_up::round(&region.core, &region.store).await);
+    region.store.late.store(false, Relaxed);
+    recover(&region).await;
+    assert_eq!((left(&region, "r").await, left(&region, "q").await, usage(&region)), (150, 143, vec![57]));
+}
+
+#[tokio::test]
+async fn each_cost_stays_in_its_window() {
+    let region = without_store(&[quota("q")]);
+    region.check("q", 150).await;
+    set_day(&region, 2);
+    region.check("q", 20).await;
+    recover(&region).await;
+    assert_eq!((left(&region, "q").await, usage(&region)), (180, vec![20, 150]));
+}
+
+#[tokio::test]
+async fn what_another_policy_refuses_is_not_counted() {
+    let region = without_store(&[quota("q"), Policy { on_store_failure: OnStoreFailure::Deny, ..rate("d") }]);
+    assert!(!region.check_all(&["q", "d"], 10).await.allowed);
+    let both = Request { domain: "api", subject: Subject::Attributes(&[("q", "7"), ("d", "7")]), cost: 5 };
+    assert!(!region.limiter.call(&both, Call::REPORT).await.unwrap().verdict.is_deferred);
+    recover(&region).await;
+    assert_eq!(left(&region, "q").await, 200);
+}
+
+#[tokio::test]
+async fn ids_and_settlements_work_without_the_store() {
+    let region = without_store(&[quota("q")]);
+    let check = async |cost| {
+        let request = Request { domain: "api", subject: Subject::Attributes(&[("q", "7")]), cost };
+        region.limiter.call(&request, Call { id: Some("a"), ..Call::CHECK }).await
+    };
+    let receipt = check(100).await.unwrap().receipt.unwrap();
+    assert_eq!(check(100).await.unwrap().receipt.as_ref(), Some(&receipt));
+    assert_eq!(check(99).await.unwrap_err(), CallError::Conflict(IdConflict::OtherContent));
+    let settle = async |cost| {
+        let settled = region.limiter.settle(&receipt, ActualCosts { cost: Some(cost), costs: &[] }).await;
+        settled.map(|settlement| settlement.is_settled)
+    };
+    for _ in 0..2 {
+        assert_eq!((settle(30).await, settle(30).await), (Ok(true), Ok(true)));
+        assert_eq!(settle(31).await, Err(SettleError::OtherCosts));
+        recover(&region).await;
+        assert_eq!((left(&region, "q").await, usage(&region)), (170, vec![30]));
+    }
+}
+
+#[tokio::test]
+async fn a_daemon_whose_time_is_behind_a_receipt_settles_it_only_in_its_window() {
+    let [ahead, behind] = [(); 2].map(|()| without_store(&[quota("q")]));
+    set_day(&ahead, 2);
+    let request = Request { domain: "api", subject: Subject::Attributes(&[("q", "7")]), cost: 100 };
+    let admitted = ahead.limiter.call(&request, Call { id: Some("a"), ..Call::CHECK }).await;
+    let (receipt, actual) = (admitted.unwrap().receipt.unwrap(), ActualCosts { cost: Some(130), costs: &[] });
+    recover(&behind).await;
+    assert_eq!(behind.limiter.settle(&receipt, actual).await.unwrap_err(), SettleError::Unavailable);
+    set_day(&behind, 2);
+    assert!(behind.limiter.settle(&receipt, actual).await.unwrap().is_settled);
+}
+
+#[tokio::test]
+async fn a_full_backlog_admits_and_goes_on_counting_the_buckets_that_it_has() {
+    let region = without_store(&[rate("a"), rate("b")]);
+    region.core.backlog().update(|backlog| *backlog = Backlog::of_size(400));
+    for key in ["a", "b", "a"] {
+        assert!(region.check(key, 10).await.allowed);
+    }
+    assert_eq!(region.core.metrics().deferred_dropped.get(), 1);
+    assert!(!region.report("b", 10).await.is_deferred);
+    recover(&region).await;
+    assert_eq!((left(&region, "a").await, left(&region, "b").await), (180, 200));
+}
+
+#[tokio::test]
+async fn a_quota_owes_its_excess_and_a_rate_does_not() {
+    let region = without_store(&[rate("r"), quota("q")]);
+    assert!(region.check_all(&["r", "q"], 300).await.allowed);
+    recover(&region).await;
+    assert!(!region.check("q", 0).await.allowed);
+    assert!(region.check("r", 0).await.allowed && !region.check("r", 1).await.allowed);
+}
+
+#[test]
+fn the_refill_makes_up_for_old_costs() {
+    let refill = Refill { rate: Rate::per_second(10), cap: Tokens::whole(50), since: Micros::ZERO };
+    let leaves = |spent, seconds| refill.leaves(Tokens::whole(spent), Micros::seconds(seconds)).floor();
+    assert_eq!([leaves(30, 1), leaves(30, 9), leaves(900, 1)], [20, 0, 40]);
+}
