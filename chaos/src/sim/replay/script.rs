@@ -14,7 +14,7 @@ use crate::sim::setup::Setup;
 use crate::sim::world::World;
 use anyhow::Context as _;
 use quorate::config::policies::WAIT_DEFAULT;
-use quorate::pool::{Op, ResetBucket, SetBucket, SetPolicies};
+use quorate::pool::{ChangeNote, GiveBack, Op, Pool, ResetBucket, SetBucket, SetPolicies, Withholding};
 use quorate::quota::amount::{Micros, Rate, Tokens};
 use quorate::quota::customers::Terms;
 use quorate::quota::limit::{Algorithm, Limit};
@@ -208,6 +208,11 @@ impl Script {
         self.world.regions[region].store.expire_all();
     }
 
+    /// Delays each command to a region's store, and each answer, by up to this time.
+    pub fn slow_store(&self, region: usize, delay_max: Micros) {
+        self.world.regions[region].store.set_slow(delay_max, 0);
+    }
+
     /// Empties a region's store. The region notices it.
     pub fn lose_data(&self, region: usize) {
         let _context = self.runtime.enter();
@@ -236,8 +241,26 @@ impl Script {
     pub fn change_policy(&mut self, policy: Policy) {
         let _context = self.runtime.enter();
         let set = SetPolicies { expected: None, policies: vec![policy.clone()] };
-        propose_in_background(&self.world, 0, [Op::SetPolicies(set)]);
+        let note = ChangeNote { at: NOON + START + self.now(), ..ChangeNote::default() };
+        propose_in_background(&self.world, 0, [Op::ChangePolicies(set, Box::new(note))]);
         self.policy = policy;
+    }
+
+    /// What `quorate withheld list` would show of the policy. Its times are the script's.
+    #[must_use]
+    pub fn withheld(&self) -> Option<Withholding> {
+        let of_pool = |pool: &Pool| pool.withheld(pool.cluster().time(pool.raft_time())?).pop();
+        let part = self.world.bound.with_pool(of_pool)?;
+        Some(Withholding { until: part.until - NOON - START, ..part })
+    }
+
+    /// Proposes at region 0 to give that back.
+    pub fn give_back(&self) {
+        let (policies, version) =
+            (self.withheld().iter().map(|part| part.id).collect(), self.world.bound.with_pool(Pool::version));
+        let give = GiveBack { policies, version, note: ChangeNote::default() };
+        let _context = self.runtime.enter();
+        propose_in_background(&self.world, 0, [Op::GiveBack(Box::new(give))]);
     }
 
     /// Registers the bucket's customer, for a policy whose `customer_key` is its name.
@@ -257,7 +280,7 @@ impl Script {
         Some(self.runtime.block_on(check)?.limits.first()?.remaining)
     }
 
-    /// Sets what is left of a quota, as `quorate bucket set` does at region 0. The regions that it reaches
+    /// Sets what is left, as `quorate bucket set` does at region 0. The regions that it reaches
     /// say at once what they have spent.
     ///
     /// # Errors
@@ -317,7 +340,7 @@ impl Script {
 }
 
 async fn set_left(world: &World, policy: &Policy, left: Tokens) -> Option<()> {
-    if policy.slides_over().is_some() {
+    if policy.period().is_none() {
         let (policy, bucket) =
             (world.bound.with_pool(|pool| Some(pool.policies().next()?.id))?, world.targets[0].bucket);
         let reset = ResetBucket { policy, bucket, by: "operator".into(), reason: "test".into() };
