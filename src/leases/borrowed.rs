@@ -203,8 +203,11 @@ impl Borrowed {
                     pool.lease(bucket, me).and_then(|_| pool.rate(policy, bucket, raft_time, me, Rate::ZERO));
                 view.is_some_and(|view| view.is_claimed() || view.is_booked_elsewhere)
             };
-            // The pool has paid a debt of the region's, and only a new request gets that into the store.
-            let is_pushed = pool.record(bucket, me).is_some_and(|own| own.is_allotment() && own.push > 0);
+            // The pool has paid a debt of the region's, or has begun a turn that an earlier daemon booked.
+            // Only a new request gets that into the store, or back into the pool.
+            let is_pushed = pool
+                .record(bucket, me)
+                .is_some_and(|own| own.push > 0 && (own.is_allotment() || own.turn_end().is_some()));
             if (is_claimed || is_pushed)
                 && let Some(tracked) = self.track_unflagged(region.core(), &pool, me, (policy, bucket), now)
                 && is_pushed

@@ -252,7 +252,8 @@ impl LeaseRecord {
     }
 
     /// The Raft time at which the region's turn ends, or has ended.
-    pub(super) fn turn_end(&self) -> Option<Micros> {
+    #[must_use]
+    pub fn turn_end(&self) -> Option<Micros> {
         (self.state.shortage == Shortage::Turn && self.stays_in().is_some()).then_some(self.expires)
     }
 

@@ -90,7 +90,7 @@ pub(super) fn advise(o: &Outlook<'_>) -> Advice {
     let stops_at = p.is_overloaded().then_some(o.stops_at);
     // No event tells of refill that pays a debt, so a timer checks whether the lease may shrink by now.
     let debt_at = p.debt_due_at().map(|at| if at > o.s.now { at } else { o.s.now + IDLE_AFTER });
-    let turn_at = turn.map(|turn| o.s.now + if turn.begins.is_positive() { turn.begins } else { turn.ends });
+    let turn_at = turn.map(|turn| p.follow_at(turn));
     let timers = [refill, turn_at, Some(idle_at), stops_at, debt_at, postponed_to];
     let promised = if p.is_record_stale() { None } else { p.promised() };
     Advice {

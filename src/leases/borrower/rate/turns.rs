@@ -3,7 +3,7 @@
 //! | a region | does |
 //! | --- | --- |
 //! | whose callers insist | books a turn, if it has no room for their request or others take turns |
-//! | before its turn | holds nothing, and asks for nothing |
+//! | before its turn | holds nothing, and repeats its booking while the turn is far off |
 //! | in its turn | takes all that is free, and answers no claim |
 //! | without a turn, while others take them | keeps only what they can spare |
 
@@ -17,6 +17,8 @@ use crate::quota::amount::{Micros, Rate, Tokens};
 const TURN: Micros = Micros::seconds(4);
 /// Callers who stay away for longer than any turn lasts have left.
 const GONE_AFTER: Micros = Micros::seconds(9);
+/// A store installs no lease a minute after its lease request, and a long queue of turns takes longer.
+const REBOOK_AFTER: Micros = Micros::seconds(30);
 /// `Retry-After` counts whole seconds, so a caller may come this much later than its tokens.
 const ROUNDING: Micros = Micros::seconds(1);
 /// The time that callers themselves take to come back.
@@ -36,13 +38,29 @@ impl Planner<'_> {
     /// The plan before and in the region's turn.
     pub(super) fn follow(&self, turn: Turn) -> Option<LeasePlan> {
         let moves = match turn.begins.is_positive() {
-            true => self.burst.is_positive().then(|| self.keep(Tokens::ZERO, Tokens::MAX)),
+            true => (self.burst.is_positive() || self.rebook_at() <= self.o.s.now)
+                .then(|| self.keep(Tokens::ZERO, Tokens::MAX)),
             false => {
                 self.view.free_burst.is_positive().then(|| LeasePlan { asks_more: true, ..self.keep_all() })
             }
         };
         let plan = self.fit().or(moves).or_else(|| self.report())?;
         Some(LeasePlan { booking: Some(Booking::Same), ..plan })
+    }
+
+    /// When [`Self::follow`] next has something to do.
+    pub(super) fn follow_at(&self, turn: Turn) -> Micros {
+        let now = self.o.s.now;
+        if !turn.begins.is_positive() {
+            return now + turn.ends;
+        }
+        Some(self.rebook_at()).filter(|at| *at > now).unwrap_or(Micros::MAX).min(now + turn.begins)
+    }
+
+    /// The turn's lease arrives as an update of the last answer, so that must be recent and this borrower's.
+    fn rebook_at(&self) -> Micros {
+        let exchange = self.o.exchange;
+        if exchange.has_asked() { exchange.requested_at() + REBOOK_AFTER } else { self.o.s.now }
     }
 
     pub(super) fn book_turn(&self) -> Option<LeasePlan> {
