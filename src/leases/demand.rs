@@ -132,8 +132,7 @@ impl<'a> Planner<'a> {
             let pause = if sample.queued.is_positive() { RETRY_JOINING } else { RETRY_INTERVAL };
             return Step { plan: None, again_at: now + pause, is_over: false };
         }
-        let is_filling = self.resets.pending_fill(pool, &bucket, me, epoch).is_positive();
-        match eviction.filter(|_| !is_filling) {
+        match eviction.filter(|_| !self.resets.holds_lease(pool, &bucket, me, epoch)) {
             Some(Eviction::Forget) => self.rest(tracked, true),
             // A partitioned region would lose what it returns.
             Some(Eviction::Return) if !core.pool().is_partitioned() => {
@@ -194,8 +193,7 @@ impl<'a> Planner<'a> {
             tracked.demand.notify_installed();
         }
         let is_over = plan.is_none() && tracked.borrower.is_idle(now);
-        if pending_fill.is_positive() {
-            // Shrinking would leave no space for a reset's tokens.
+        if self.resets.holds_lease(pool, &bucket, me, epoch) {
             let plan = plan.map(|plan| LeasePlan { hold: plan.hold.everything(), ..plan });
             return Step { plan, again_at: again_at.min(now + RETRY_INTERVAL), is_over };
         }

@@ -2,7 +2,7 @@
 //!
 //! A reset fills the bucket, and a [`Correction`] sets it to a level. The region removes any excess before it
 //! confirms through the log, retrying as needed. It adds tokens only after the confirmation is committed, and
-//! at most once.
+//! at most once. What a token bucket then has no room for goes to the pool, like a refund.
 
 use super::borrowed::Borrowed;
 use super::borrower::Chore;
@@ -29,8 +29,20 @@ const RECHECK_AFTER: Micros = Micros::millis(100);
 pub(super) struct Resets {
     /// Per bucket: the number of the last reset whose tokens were added, or may have been.
     filled: BTreeMap<BucketId, u64>,
-    /// Per bucket: the number of the correction it was lowered for, and the tokens that it lacks.
-    lowered: BTreeMap<BucketId, (u64, Tokens)>,
+    lowered: BTreeMap<BucketId, Lowered>,
+    /// When resets other than corrections were last confirmed.
+    confirmed: Last,
+}
+
+/// A bucket that holds no more than its target.
+#[derive(Debug, Default)]
+struct Lowered {
+    /// That of the correction.
+    number: u64,
+    lacks: Tokens,
+    /// The lease request that was under way. The confirmation follows it, or the tokens that it brings back
+    /// would come on top of the target.
+    follows: Option<u64>,
     confirmed: Last,
 }
 
@@ -51,16 +63,29 @@ impl Resets {
         if is_correction { due.and(self.lacks(bucket, reset.number)) } else { due }.unwrap_or_default()
     }
 
+    /// Whether the region must give up nothing of the bucket. A reset's tokens need the space, and until a
+    /// correction is confirmed the pool discards what a token bucket returns.
+    pub(super) fn holds_lease(&self, pool: &Pool, bucket: &BucketId, me: RegionId, epoch: u64) -> bool {
+        let is_unconfirmed = |reset: &Reset| {
+            reset.pending_for(me).is_some()
+                && self.lacks(bucket, reset.number).is_some()
+                && pool.leases_rate(reset.policy)
+        };
+        pool.reset(bucket).is_some_and(is_unconfirmed)
+            || self.pending_fill(pool, bucket, me, epoch).is_positive()
+    }
+
     fn is_unfilled(&self, bucket: &BucketId, reset: &Reset) -> bool {
         self.filled.get(bucket).is_none_or(|number| *number < reset.number)
     }
 
     /// The tokens that the bucket lacks, once it is lowered for this correction.
     fn lacks(&self, bucket: &BucketId, number: u64) -> Option<Tokens> {
-        self.lowered.get(bucket).filter(|(of, _)| *of == number).map(|(_, lacks)| *lacks)
+        self.lowered.get(bucket).filter(|lowered| lowered.number == number).map(|lowered| lowered.lacks)
     }
 
-    /// The operations that confirm pending resets. No tokens are added before they are committed.
+    /// Lowers the buckets of new corrections, and returns the operations that confirm pending resets. No
+    /// tokens are added before they are committed. Call this before leases are installed.
     pub(super) async fn confirm(
         &mut self,
         region: &Region<impl Log, impl RegionStore>,
@@ -68,20 +93,45 @@ impl Resets {
         installer: &mut Installer,
         now: Micros,
     ) -> Vec<Op> {
-        let joined = region.joined().filter(|_| !self.confirmed.is_within(RETRY_INTERVAL, now));
-        let Some((me, epoch)) = joined else { return Vec::new() };
-        let pending = DueReset::all(&region.pool(), |_, reset| reset.pending_for(me));
-        let mut ops = Vec::new();
-        for due in pending {
-            let (bucket, number) = (due.bucket, due.number);
-            if due.correction.is_some() && self.lacks(&bucket, number).is_none() {
-                let Some(lacks) = due.remove_excess(region, borrowed, installer).await else { continue };
-                self.lowered.insert(bucket, (number, lacks));
-            }
-            ops.push(Op::TakeReset(TakeReset { region: me, epoch, bucket, number }));
-            self.confirmed.set(now);
+        let Some((me, epoch)) = region.joined() else { return Vec::new() };
+        self.lower(region, borrowed, installer, me).await;
+        let (pool, mut ops) = (region.pool(), Vec::new());
+        let mut are_resets_due = None;
+        for (bucket, reset) in pool.resets().filter(|(_, reset)| reset.pending_for(me).is_some()) {
+            let is_due = match self.lowered.get_mut(&bucket).filter(|known| known.number == reset.number) {
+                Some(lowered) => {
+                    !lowered.awaits_answer(borrowed, &bucket, now) && lowered.confirmed.retry(now)
+                }
+                None if pool.correction(&bucket).is_some() => false,
+                None => *are_resets_due.get_or_insert_with(|| self.confirmed.retry(now)),
+            };
+            let take = TakeReset { region: me, epoch, bucket, number: reset.number };
+            ops.extend(is_due.then_some(Op::TakeReset(take)));
         }
         ops
+    }
+
+    async fn lower(
+        &mut self,
+        region: &Region<impl Log, impl RegionStore>,
+        borrowed: &mut Borrowed,
+        installer: &mut Installer,
+        me: RegionId,
+    ) {
+        let unlowered = {
+            let pool = region.pool();
+            DueReset::all(&pool, |bucket, reset| {
+                let is_new = pool.correction(bucket).is_some() && self.lacks(bucket, reset.number).is_none();
+                reset.pending_for(me).filter(|_| is_new)
+            })
+        };
+        for due in unlowered {
+            let Some(lacks) = due.remove_excess(region, borrowed, installer).await else { continue };
+            let tracked = borrowed.get(&due.bucket).filter(|_| region.pool().leases_rate(due.policy));
+            let follows = tracked.and_then(|tracked| tracked.borrower.unanswered());
+            self.lowered
+                .insert(due.bucket, Lowered { number: due.number, lacks, follows, ..Lowered::default() });
+        }
     }
 
     /// Adds the tokens of resets confirmed in the current epoch, at most once. It retries only calls that
@@ -109,12 +159,22 @@ impl Resets {
             region.core().denials().invalidate(&due.bucket);
             match &filled {
                 Err(StoreError::Unavailable) => return,
-                Ok(Some(taken)) => due.publish_level(region, borrowed, taken),
+                Ok(Some(taken)) => {
+                    due.pass_on_overflow(region, borrowed, taken);
+                    due.publish_level(region, borrowed, taken);
+                }
                 _ => {}
             }
             self.filled.insert(due.bucket, due.number);
             due.log(policy, filled.err());
         }
+    }
+}
+
+impl Lowered {
+    fn awaits_answer(&self, borrowed: &Borrowed, bucket: &BucketId, now: Micros) -> bool {
+        let request = self.follows.zip(borrowed.get(bucket));
+        request.is_some_and(|(seq, of)| !of.borrower.is_answered(seq) && of.borrower.awaits_answer(now))
     }
 }
 
@@ -161,9 +221,11 @@ impl DueReset {
             return self.occupy_slots(region, borrowed, policy).await;
         }
         if policy.pooled {
-            // A lease that was granted before the correction would add to the corrected level.
+            // The target includes a lease that was granted before the correction, so that goes in first. A
+            // later one has the corrected pool's tokens, and goes in afterwards.
+            let is_later = region.pool().is_granted_after_correction(self.bucket, region.id()?);
             installer.read_records(region, borrowed, [self.bucket].into());
-            if borrowed.get(&self.bucket).is_some_and(|tracked| tracked.is_installing()) {
+            if !is_later && borrowed.get(&self.bucket).is_some_and(|tracked| tracked.is_installing()) {
                 return None;
             }
         }
@@ -301,6 +363,27 @@ impl DueReset {
         Some(policy.take_in((window, time.now()?), policy.store_window(window, time)?, self.bucket, cost))
     }
 
+    /// A correction's target counts on the lease as the pool knew it. The region may have been returning that
+    /// lease, and then the room for its tokens is in the pool.
+    fn pass_on_overflow(
+        &self,
+        region: &Region<impl Log, impl RegionStore>,
+        borrowed: &mut Borrowed,
+        taken: &Taken,
+    ) {
+        let (pool, filled) = (region.pool(), taken.outcomes.first().and_then(ChargeOutcome::as_bucket));
+        let overflow = filled.map_or(Tokens::ZERO, |filled| filled.level - filled.stored_level());
+        if overflow.is_positive()
+            && self.correction.is_some()
+            && pool.leases_rate(self.policy)
+            && let Some(me) = region.id()
+            && let Some(tracked) =
+                borrowed.track_unflagged(region.core(), &pool, me, (self.policy, self.bucket), clock::now())
+        {
+            tracked.borrower.add_refund(overflow);
+        }
+    }
+
     /// Publishes the new level to waiting requests and to the borrower.
     fn publish_level(
         &self,
@@ -367,7 +450,8 @@ mod tests {
         let set = SetBucket { reset, start: None, left: Some(Tokens::whole(80)), spent: Vec::new() };
         apply(&mut pool, 1, vec![Op::RaiseFeatureLevel(FEATURE_LEVEL), Op::SetBucket(set)]);
         let (number, lacks) = (pool.reset(&BUCKET).unwrap().number, Tokens::whole(5));
-        let resets = Resets { lowered: [(BUCKET, (number, lacks))].into(), ..Resets::default() };
+        let lowered = Lowered { number, lacks, ..Lowered::default() };
+        let resets = Resets { lowered: [(BUCKET, lowered)].into(), ..Resets::default() };
         apply(&mut pool, 1, vec![Op::TakeReset(TakeReset { region: A, epoch: 1, bucket: BUCKET, number })]);
         assert_eq!([1, 2].map(|epoch| resets.pending_fill(&pool, &BUCKET, A, epoch)), [lacks, Tokens::ZERO]);
     }

@@ -193,6 +193,12 @@ impl Pool {
         self.limits.policies.policy(policy).is_some_and(|policy| policy.leases_permits())
     }
 
+    /// Whether the policy is a pooled token bucket.
+    #[must_use]
+    pub fn leases_rate(&self, policy: u32) -> bool {
+        self.limits.policies.policy(policy).is_some_and(|policy| policy.leases_rate())
+    }
+
     /// Whether the policy is a pooled sliding limit.
     #[must_use]
     pub fn leases_slots(&self, policy: u32) -> bool {

@@ -175,7 +175,11 @@ impl Ledger {
         } else {
             (request.returned.or_zero(), held)
         };
-        let all = if sender.is_corrected { Tokens::ZERO } else { sent_back + unread.or_zero() };
+        let all = match sender.correction {
+            PendingCorrection::None => sent_back + unread.or_zero(),
+            PendingCorrection::BeforeGrant => unread.or_zero(),
+            PendingCorrection::AfterGrant => Tokens::ZERO,
+        };
         let returned = all.min(most);
         // A reset refills live leases. Those tokens count within the burst that the region keeps.
         let kept = (all - returned).min(unread.or_zero()).min(room);
@@ -249,8 +253,17 @@ pub(super) struct Sender {
     pub(super) since: u64,
     /// It prepared the request in another incarnation than the one that its record has now.
     pub(super) speaks_of_ended_lease: bool,
-    /// It has yet to take a correction, whose target includes the tokens that it returns or has not read.
-    pub(super) is_corrected: bool,
+    pub(super) correction: PendingCorrection,
+}
+
+/// A correction that the sender has yet to take. The pool discards the tokens that its target includes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum PendingCorrection {
+    None,
+    /// The target includes what the region returns, but its last grant came from the corrected pool.
+    BeforeGrant,
+    /// It also includes the tokens that the region has not read.
+    AfterGrant,
 }
 
 /// The result of [`Ledger::release`].

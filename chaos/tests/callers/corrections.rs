@@ -1,4 +1,4 @@
-//! After a correction of a quota, regions admit the stated amount and never more.
+//! After a correction, regions admit the stated amount and never more.
 
 use crate::support::*;
 
@@ -58,4 +58,44 @@ fn a_partitioned_regions_tokens_count_as_unspent() {
     let rest = admit_all(&mut sim, 1, 300);
     // The pool did not know of the spending since region 2's last lease request, which is at most 30.
     assert!((570..=600).contains(&(others + alone + rest)), "{others} {alone} {rest}");
+}
+
+/// A bucket of 1,000 that hardly refills, and whose `remaining` lacks no reserves.
+fn slow_bucket() -> Script {
+    let mut sim = three(&waiting(s(1), reserving(0, strict(1_000, Day, 1_000))));
+    sim.set_cost(Tokens::whole(300));
+    sim
+}
+
+fn remaining_later(sim: &mut Script) -> [u64; 3] {
+    idle(sim, s(5));
+    [0, 1, 2].map(|region| sim.remaining(region).expect("an answer"))
+}
+
+#[test]
+fn a_token_bucket_has_the_corrected_amount_although_its_lease_was_being_returned() {
+    let mut cases = Cases::default();
+    for (after, left) in (1_900..2_300).step_by(50).zip([1_000, 900].into_iter().cycle()) {
+        let mut sim = slow_bucket();
+        sim.play([(s(0), 1)], ms(after));
+        set_left(&mut sim, left);
+        let seen = remaining_later(&mut sim);
+        cases.check(seen.iter().all(|seen| seen.abs_diff(left as u64) <= 1), format!("{after} ms: {seen:?}"));
+    }
+    cases.assert_all_met();
+}
+
+#[test]
+fn a_lease_that_follows_a_correction_costs_only_what_is_spent() {
+    let mut cases = Cases::default();
+    // A slow store lets the region read the correction and the lease together.
+    for (before, requests) in [(20, 1), (38, 1), (0, 1), (30, 2), (38, 2)] {
+        let mut sim = slow_bucket();
+        sim.slow_store(1, ms(4));
+        sim.play((0..requests).map(|number| (ms(12 * number), 1)), ms(before));
+        set_left(&mut sim, 1_000);
+        let (seen, least) = (remaining_later(&mut sim), 999 - 300 * requests as u64);
+        cases.check(seen.iter().all(|seen| *seen >= least), format!("{requests} at -{before} ms: {seen:?}"));
+    }
+    cases.assert_all_met();
 }

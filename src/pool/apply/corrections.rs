@@ -15,22 +15,35 @@
 //!
 //! A region lowers its bucket to its target before it sends [`TakeReset`]. It adds
 //! missing tokens once, after that commits. Until then the pool discards tokens that the region returns,
-//! because the target already includes them.
+//! because the target already includes them. It includes none that are granted after the correction.
 
 use crate::pool::Pool;
 use crate::pool::allocate::allotments;
 use crate::pool::capacity::{Divided, PoolCapacity};
 use crate::pool::corrections::Correction;
-use crate::pool::entry::{Applied, RegionId, ResetBucket, ResetRefusal, SetBucket, TakeReset};
+use crate::pool::entry::{
+    Applied, ORDERS_CORRECTIONS, RegionId, ResetBucket, ResetRefusal, SetBucket, TakeReset,
+};
 use crate::pool::ledger::Ledger;
 use crate::pool::members::MemberPhase;
 use crate::pool::resets::RESET_TEXT_MAX;
-use crate::quota::amount::{Level, Scale, Tokens};
+use crate::quota::amount::{Level, Micros, Scale, Tokens};
+use crate::quota::bucket::BucketId;
 use crate::quota::calendar::Window;
 use crate::quota::limit::Limit;
 use crate::quota::policy::{Division, Share};
 
 impl Pool {
+    /// Whether the region's record answers a lease request that came after the bucket's last correction.
+    #[must_use]
+    pub fn is_granted_after_correction(&self, bucket: BucketId, region: RegionId) -> bool {
+        // Earlier levels leave the order within one entry open.
+        let may_share_entry = self.cluster.feature_level() >= ORDERS_CORRECTIONS;
+        self.reset(&bucket).zip(self.lease(bucket, region)).is_some_and(|(reset, record)| {
+            record.requested_at > reset.at || may_share_entry && record.requested_at == reset.at
+        })
+    }
+
     pub(super) fn set_bucket(&mut self, set: &SetBucket, applied: &mut Applied) -> Result<u64, ResetRefusal> {
         let SetBucket { reset, start, left, .. } = set;
         let ResetBucket { policy: id, bucket, by, reason } = reset;
@@ -143,6 +156,14 @@ impl Pool {
         let (capacity, ledger) = self.ledger_to_correct(reset, None)?;
         // Each region clears its own debt when it sets its bucket.
         ledger.clear_debts();
+        if capacity.feature_level >= ORDERS_CORRECTIONS {
+            // A request in the same entry came first, and must not pass for a later one.
+            let before = ledger.at - Micros(1);
+            ledger
+                .records
+                .iter_mut()
+                .for_each(|record| record.requested_at = record.requested_at.min(before));
+        }
         let leased = |region: &RegionId| ledger.record(*region).map_or(Tokens::ZERO, |record| record.burst);
         let leased: Vec<Tokens> = regions.iter().map(leased).collect();
         let reserved: Tokens = reserves.iter().map(|reserve| reserve.burst).sum();

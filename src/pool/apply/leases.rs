@@ -7,10 +7,10 @@ use crate::pool::allocate::offer::Answer;
 use crate::pool::allocate::{allotments, permits, rate, slots};
 use crate::pool::capacity::PoolCapacity;
 use crate::pool::entry::{
-    Applied, Booking, Keeping, LeaseRequest, RateRequest, RateTerms, RenewLiveness, SERVES_THROUGH_FAULTS,
-    SlotRequest, WindowLeaseRequest,
+    Applied, Booking, Keeping, LeaseRequest, ORDERS_CORRECTIONS, RateRequest, RateTerms, RenewLiveness,
+    SERVES_THROUGH_FAULTS, SlotRequest, WindowLeaseRequest,
 };
-use crate::pool::ledger::{Ledger, Sender};
+use crate::pool::ledger::{Ledger, PendingCorrection, Sender};
 use crate::pool::legacy::timed;
 use crate::pool::members::MemberPhase;
 use crate::pool::policies::slot::PolicySlot;
@@ -190,12 +190,21 @@ impl Pool {
     }
 
     fn sender(&self, request: &LeaseRequest, since: u64) -> Sender {
-        let pending = self.correction(&request.bucket).and(self.ledgers.resets.get(&request.bucket));
         Sender {
             is_active: self.cluster.members.phase(request.region) == MemberPhase::Active,
             since,
             speaks_of_ended_lease: false,
-            is_corrected: pending.is_some_and(|reset| reset.pending_for(request.region).is_some()),
+            correction: self.pending_correction(request),
         }
+    }
+
+    fn pending_correction(&self, &LeaseRequest { bucket, region, .. }: &LeaseRequest) -> PendingCorrection {
+        let reset = self.correction(&bucket).and(self.ledgers.resets.get(&bucket));
+        if reset.is_none_or(|reset| reset.pending_for(region).is_none()) {
+            return PendingCorrection::None;
+        }
+        let is_later = self.cluster.feature_level() >= ORDERS_CORRECTIONS
+            && self.is_granted_after_correction(bucket, region);
+        if is_later { PendingCorrection::BeforeGrant } else { PendingCorrection::AfterGrant }
     }
 }
