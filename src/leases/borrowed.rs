@@ -112,6 +112,17 @@ impl BorrowedBucket {
         Some(Op::OpenWindow(OpenWindow { policy: self.demand.policy, name, start: window.start, ask }))
     }
 
+    /// Records the level in the store's answer to a call, `before` which the last known level was read.
+    ///
+    /// Callers' answers arrive in any order with it. If one has come meanwhile, either level may be the newer.
+    pub fn note_level(&mut self, (level, at): (Tokens, Micros), before: (Tokens, Micros)) {
+        let known = self.demand.level();
+        self.demand.set_level(level, at);
+        if known != before && known.0 != level {
+            self.borrower.doubt_level();
+        }
+    }
+
     /// Tells the limiter how many tokens the region could get.
     pub fn publish_pool_level(&self, pool: &Pool, raft_time: Micros, me: RegionId) {
         self.demand.set_reach(pool.reach(self.demand.policy, self.demand.bucket, raft_time, me));

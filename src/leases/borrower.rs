@@ -69,6 +69,8 @@ pub struct Borrower {
     denials: Option<Box<Denials>>,
     refunds: Refunds,
     chore: Option<Chore>,
+    /// See [`Self::doubt_level`].
+    doubts_level: bool,
 }
 
 impl Borrower {
@@ -76,7 +78,14 @@ impl Borrower {
     #[must_use]
     pub fn new(now: Micros) -> Self {
         let (demand, exchange) = (DemandEstimate::new(now), Exchange::new(now));
-        Self { demand, exchange, denials: None, refunds: Refunds::default(), chore: None }
+        Self {
+            demand,
+            exchange,
+            denials: None,
+            refunds: Refunds::default(),
+            chore: None,
+            doubts_level: false,
+        }
     }
 
     /// Drops the lease and any request in flight, and keeps the demand. Call this in a new epoch or
@@ -94,6 +103,11 @@ impl Borrower {
     /// Makes the next plan a lease request, whatever the demand.
     pub fn assign(&mut self, chore: Chore) {
         self.chore = Some(chore);
+    }
+
+    /// Notes that the known level may lack a charge or a refund, until a lease request reads the store again.
+    pub fn doubt_level(&mut self) {
+        self.doubts_level = true;
     }
 
     /// Whether a chore is still to be sent or answered.
@@ -140,6 +154,7 @@ impl Borrower {
                 .map_or(Micros::ZERO, |denials| denying_for.min(self.demand.last() - denials.resumed_at)),
             stops_at: self.demand.stops_at(),
             has_refund: !self.refunds.is_empty() && !s.is_cut_off,
+            doubts_level: self.doubts_level,
             chore: self.chore.or_else(|| self.exchange.has_lost_return(s).then_some(Chore::Renew)),
         };
         let advice = match s.kind {
@@ -227,7 +242,7 @@ impl Borrower {
     /// Builds the lease request for a plan. The store must already have stopped using what the plan gives up.
     /// Earlier requests whose refunds may be lost go before it.
     pub fn request(&mut self, plan: &LeasePlan, store: &PreparedBucket, context: &RequestContext) -> Vec<Op> {
-        self.chore = None;
+        (self.chore, self.doubts_level) = (None, false);
         self.refunds.send(|refund| self.exchange.request(plan, store, refund, context))
     }
 

@@ -89,10 +89,11 @@ pub(super) async fn write_queued(region: &Region<impl Log, impl RegionStore>, bo
         }
         // A bucket ends with its policy or window.
         let call = |(bucket, update): (BucketId, LeaseUpdate)| {
-            let spec = specs.of(&borrowed.get(&bucket)?.demand)?;
-            Some((spec.install(bucket, update.lease), (bucket, update)))
+            let demand = &borrowed.get(&bucket)?.demand;
+            Some((specs.of(demand)?.install(bucket, update.lease), (bucket, update), demand.level()))
         };
-        let (installs, updates): (Vec<_>, Vec<_>) = batch.into_iter().filter_map(call).unzip();
+        let (installs, updates, known): (Vec<_>, Vec<_>, Vec<_>) =
+            batch.into_iter().filter_map(call).collect();
         if installs.is_empty() {
             continue;
         }
@@ -110,9 +111,9 @@ pub(super) async fn write_queued(region: &Region<impl Log, impl RegionStore>, bo
             return;
         };
         let at = region.store().now();
-        for ((bucket, _), level) in updates.into_iter().zip(levels) {
-            let Some(tracked) = borrowed.get(&bucket) else { continue };
-            tracked.demand.set_level(level, at);
+        for (((bucket, _), level), known) in updates.into_iter().zip(levels).zip(known) {
+            let Some(tracked) = borrowed.get_mut(&bucket) else { continue };
+            tracked.note_level((level, at), known);
             tracked.demand.set_incoming(Tokens::ZERO);
             tracked.demand.notify_installed();
             tracked.demand.set_request_state(RequestState::Idle);

@@ -48,6 +48,8 @@ struct Preparing {
     spec: BucketSpec,
     keeping: Keeping,
     held_in: Option<Incarnation>,
+    /// The last known level before the call, and its time.
+    known: (Tokens, Micros),
 }
 
 impl Round {
@@ -113,7 +115,7 @@ impl Round {
         let (now, seen, has_started) =
             (clock::now(), region.raft().applied_at(), region.has_dataset_started());
         let pool = region.pool();
-        for (Preparing { bucket, plan, spec, keeping, held_in }, prepared) in prepared {
+        for (Preparing { bucket, plan, spec, keeping, held_in, known }, prepared) in prepared {
             let Some(tracked) = borrowed.get_mut(&bucket) else { continue };
             let mut store = PreparedBucket {
                 level: prepared.level - spec.credit + resets.pending_fill(&pool, &bucket, me, epoch),
@@ -144,7 +146,7 @@ impl Round {
             tracked.demand.set_last_request(tracked.borrower.next_request(store.returned, last));
             self.ops.extend(tracked.open_window(&plan, me, self.saves_memory));
             self.ops.extend(tracked.borrower.request(&plan, &store, &context));
-            tracked.demand.set_level(prepared.level, store_now);
+            tracked.note_level((prepared.level, store_now), known);
             if plan.serves_waiting {
                 tracked.demand.set_request_state(RequestState::InFlight);
             }
@@ -192,7 +194,7 @@ fn store_calls(
         let held_in = pool.record_incarnation(bucket, region.id()?);
         Some((
             Prepare { bucket, shape, initial, seq, keep },
-            Preparing { bucket, plan, spec, keeping, held_in },
+            Preparing { bucket, plan, spec, keeping, held_in, known: tracked.demand.level() },
         ))
     };
     plans.iter().filter_map(call).unzip()

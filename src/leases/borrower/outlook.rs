@@ -41,6 +41,8 @@ pub(super) struct Outlook<'a> {
     /// When the demand counts as stopped, unless a request comes first.
     pub(super) stops_at: Micros,
     pub(super) has_refund: bool,
+    /// The level may be out of date, so it does not show that the region's record is right.
+    pub(super) doubts_level: bool,
     pub(super) chore: Option<Chore>,
 }
 

@@ -125,7 +125,7 @@ impl<'a> Planner<'a> {
     }
 
     fn timer(&self) -> Report<'_> {
-        Report::new(self.o, self.o.s.level.or_zero() != self.view.claimed)
+        Report::new(self.o, self.o.doubts_level || self.o.s.level.or_zero() != self.view.claimed)
     }
 
     fn report(&self) -> Option<LeasePlan> {

@@ -120,7 +120,7 @@ impl<'a> Planner<'a> {
         let (s, exchange) = (self.o.s, self.o.exchange);
         let is_told = (self.promised()..=self.view.claimed).contains(&s.level.or_zero())
             && !exchange.is_resized(s)
-            && !(self.view.is_budget && debts::is_understated(s));
+            && !(self.view.is_budget && (self.o.doubts_level || debts::is_understated(s)));
         // Only a lease request creates a record, and a cut-off region's would not arrive.
         let is_read = s.pool.record(s.bucket, s.region).is_some() && !s.is_cut_off;
         is_read && !is_told && !planted(Bug::SpendingUntold)

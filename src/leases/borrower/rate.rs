@@ -478,8 +478,8 @@ impl<'a> Planner<'a> {
         // A record does not count on the reserve's refill, so reports of that would never end.
         let spare = self.spare() - s.share.rate.during(s.now - self.o.exchange.requested_at());
         let error = |promised: Tokens| (promised - s.level.or_zero()).max(spare - promised);
-        self.promised()
-            .is_some_and(|promised| error(promised) > self.rate.during(IDLE_AFTER).max(RECORD_ERROR_MAX))
+        let error_max = self.rate.during(IDLE_AFTER).max(RECORD_ERROR_MAX);
+        self.promised().is_some_and(|promised| self.o.doubts_level || error(promised) > error_max)
     }
 
     /// Once a slow bucket is idle, reports the level that other regions' `remaining` goes by.

@@ -289,7 +289,8 @@ impl<'a> Planner<'a> {
         if !(has_spent || has_reused || o.has_refund || view.awaited.is_positive()) {
             // A lowered limit makes a debt of what the region has used of its former reserve.
             let owes_more = s.debt().is_positive() && s.level < view.level_on_record;
-            return owes_more.then(|| o.exchange.requested_at() + REPORT_WITHIN);
+            let is_in_doubt = o.doubts_level && self.tolerance() == Tokens::ZERO;
+            return (owes_more || is_in_doubt).then(|| o.exchange.requested_at() + REPORT_WITHIN);
         }
         // Other regions would wait in vain, or deny what a refund has freed.
         let is_scarce = view.room + view.level_on_record.min(s.level) < self.least() + self.least();
