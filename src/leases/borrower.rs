@@ -252,6 +252,12 @@ impl Borrower {
         self.exchange.has_asked()
     }
 
+    /// When the newest lease request was sent, or else when this borrower began.
+    #[must_use]
+    pub fn requested_at(&self) -> Micros {
+        self.exchange.requested_at()
+    }
+
     /// When to consider the bucket again if the request in flight gets no answer.
     #[must_use]
     pub fn timeout_at(&self) -> Option<Micros> {

@@ -5,6 +5,7 @@ use super::borrower::{Decision, Kind, LeasePlan, Situation};
 use super::memory::LedgerMemory;
 use super::pace::RETRY_INTERVAL;
 use super::region::Region;
+use super::request::PROPOSE_WITHIN;
 use super::resets::Resets;
 use super::spec::{BucketSpec, Specs};
 use crate::limiter::Core;
@@ -147,6 +148,20 @@ impl<'a> Planner<'a> {
         }
     }
 
+    /// A failed lease request marks its bucket as partitioned. An answer removes the mark, but the bucket may
+    /// have nothing more to ask, so the region's own contact does too. Returns whether the mark stays.
+    fn is_still_unheard(&self, tracked: &BorrowedBucket) -> bool {
+        if !tracked.demand.is_partitioned() {
+            return false;
+        }
+        let is_cut_off = self.core.faults().is_cut_off() || self.core.pool().is_partitioned();
+        // A region notices only after some time that it is cut off.
+        let is_recent = self.now < tracked.borrower.requested_at() + Micros::from_duration(PROPOSE_WITHIN);
+        let stays = is_cut_off || is_recent || tracked.borrower.awaits_answer(self.now);
+        tracked.demand.set_partitioned(stays);
+        stays
+    }
+
     /// Ends the waits for a bucket that gets no tokens.
     fn rest(&self, tracked: &BorrowedBucket, is_over: bool) -> Step {
         tracked.demand.set_request_state(RequestState::Idle);
@@ -192,6 +207,8 @@ impl<'a> Planner<'a> {
         if has_refilled {
             tracked.demand.notify_installed();
         }
+        let again_at =
+            if self.is_still_unheard(tracked) { again_at.min(now + RETRY_INTERVAL) } else { again_at };
         let is_over = plan.is_none() && tracked.borrower.is_idle(now);
         if self.resets.holds_lease(pool, &bucket, me, epoch) {
             let plan = plan.map(|plan| LeasePlan { hold: plan.hold.everything(), ..plan });

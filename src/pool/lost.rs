@@ -1,10 +1,10 @@
-//! The unspent allotments of long windows, and of prepaid credit, that a store has lost with its data.
+//! The unspent allotments of quotas, and of prepaid credit, that a store has lost with its data.
 //!
 //! They count as spent. But the region's record keeps what it showed as unspent, as an endless orphan, until
 //! an operator gives it back.
 
 use super::cluster::Cluster;
-use super::entry::RegionId;
+use super::entry::{RECOVERS_LOSSES, RegionId};
 use super::ledger_map::LedgerMap;
 use super::ledgers::Ledgers;
 use super::limits::Limits;
@@ -54,8 +54,10 @@ impl Ledgers {
         let is_budget =
             |id| limits.policies.policy(id).is_some_and(|p| p.period().is_some() && !p.has_short_windows());
         self.note_spent_reserves(region, is_budget);
+        let has_windows = |id| limits.policies.policy(id).is_some_and(|policy| policy.period().is_some());
+        let is_kept = |id| is_budget(id) || cluster.feature_level() >= RECOVERS_LOSSES && has_windows(id);
         let (now, mut found) = (cluster.now().unwrap_or_default(), BTreeMap::new());
-        self.advance((limits, cluster), &is_budget, |capacity, ledger, window| {
+        self.advance((limits, cluster), &is_kept, |capacity, ledger, window| {
             for record in ledger.records.iter_mut().filter(|r| r.region == region && r.is_allotment()) {
                 // The reserve is withheld by itself.
                 let reserve =

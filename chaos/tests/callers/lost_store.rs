@@ -1,6 +1,7 @@
 //! What a busy tenant gets right after its region's store has lost its data.
 
 use crate::support::*;
+use quorate::quota::limit::{Algorithm, Limit, Period, Quota};
 use quorate::quota::policy::OnStoreFailure;
 use quorate::quota::verdict::Reason;
 
@@ -33,4 +34,17 @@ fn a_quota_that_was_spent_before_the_loss_is_not_said_to_be_withheld() {
         idle(&mut sim, s(5));
         assert_eq!([1, 2].map(|region| sim.request(region).reason), [Some(reason); 2]);
     }
+}
+
+#[test]
+fn a_lost_allotment_of_a_short_window_is_given_back() {
+    let (per, algorithm) = (Period::Calendar(Minute), Algorithm::FixedWindow);
+    let mut sim = three(&reserving(0, Script::policy(Limit::Quota(Quota { quota: 100, per, algorithm }))));
+    assert!(sim.request(1).admitted);
+    idle(&mut sim, s(3));
+    sim.lose_data(1);
+    idle(&mut sim, s(6));
+    sim.give_back();
+    idle(&mut sim, s(2));
+    assert!(spike(&mut sim, 2, 100) >= 99);
 }

@@ -133,8 +133,7 @@ impl LeaseRecord {
         self.end();
     }
 
-    /// Frees the slots that are only presumed occupied, on an operator's word. Stores may still use ended
-    /// leases `until` this time.
+    /// Counts the slots that are only presumed occupied `until` this time at most.
     pub(in crate::pool) fn forgive_slots(&mut self, until: Micros) {
         let Some(slots) = self.extra.slots_mut() else { return };
         if let Some((_, kept)) = slots.ended {

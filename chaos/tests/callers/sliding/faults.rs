@@ -53,8 +53,7 @@ fn lost_slots_are_withheld_for_one_window() {
         idle(&mut sim, s(3));
         assert_eq!(ask(&mut sim, region, 60).reason, Some(Reason::Withheld), "r{region}");
         assert!(ask(&mut sim, region, 5).admitted);
-        // The lease counts from the end of its liveness.
-        idle(&mut sim, s(31));
+        idle(&mut sim, s(19));
         assert!(ask(&mut sim, region, 80).admitted, "r{region}");
     }
 }
@@ -93,4 +92,20 @@ fn a_region_that_decides_alone_has_the_rest_of_the_limit_once() {
     assert_eq!(admitted(&rotate(&mut sim, 6, s(1))), 0);
     idle(&mut sim, s(45));
     assert_eq!(spike(&mut sim, 0, 30), 20);
+}
+
+#[test]
+fn a_bucket_that_was_decided_alone_gets_leases_again() {
+    for refund in [0, 1] {
+        let policy = Policy { on_partition: Some(OnPartition::Local), ..overshooting(1, log(5, 900)) };
+        let mut sim = start(&policy, &apart(3, 150), 1);
+        sim.partition(1);
+        idle(&mut sim, s(8));
+        assert!(ask(&mut sim, 1, 1).admitted);
+        ask(&mut sim, 1, -refund);
+        idle(&mut sim, s(8));
+        sim.heal(1);
+        idle(&mut sim, s(12));
+        assert_eq!(ask(&mut sim, 1, 1).reason, Some(Reason::Ok), "after a refund of {refund}");
+    }
 }
