@@ -77,6 +77,7 @@ impl AbsentLevels {
                 AbsentLevel::new(shape, part, [level; 2])
             };
             let known = before.get(&policy).copied().or_else(|| self.noted.as_ref()?.find(key?));
+            let known = known.filter(|_| !is_given_back(pool, policy, me));
             let change = Change {
                 dataset_origin,
                 now,
@@ -91,6 +92,12 @@ impl AbsentLevels {
             self.by_policy.insert(policy, absent);
         }
         self.to_note = Some(note);
+    }
+
+    /// Whether an operator has made absent buckets full, and [`Self::update`] has yet to follow.
+    pub(super) fn lacks_gift(&self, pool: &Pool, me: RegionId) -> bool {
+        let mut short = self.by_policy.iter().filter(|(_, absent)| absent.levels() != [None; 2]);
+        short.any(|(policy, _)| is_given_back(pool, *policy, me))
     }
 
     /// Forgets the levels, because the daemon no longer knows under which policies the store has been used.
@@ -159,6 +166,11 @@ impl Note {
         let (part, if_moved) = self.if_moved.get(at).copied().unwrap_or((Fraction::NONE, level));
         Some(AbsentLevel::new(ReserveShape::refilling(key.rate, key.cap), part, [level, if_moved]))
     }
+}
+
+/// Whether an operator has filled the policy's absent buckets, and no change has lowered them since.
+fn is_given_back(pool: &Pool, policy: u32, me: RegionId) -> bool {
+    pool.limits().given_back_at(policy).is_some() && pool.initial_level(policy, me).is_none()
 }
 
 /// The region's part of a token bucket's rate. It comes from the weights, because rates are rounded.

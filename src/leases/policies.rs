@@ -98,7 +98,8 @@ impl Policies {
         let raft_time = region.raft_time(&pool, clock::now());
         let shares = Shares { pool: &pool, me, raft_time, cluster_time: core.time().now() };
         core.metrics().customers.set(i64::try_from(pool.customers().size()).unwrap_or(i64::MAX));
-        if (before.version, before.awaits_store) == (version, awaits_store) && shares.are_in(&before) {
+        let is_current = shares.are_in(&before) && !self.absent.lacks_gift(&pool, me);
+        if (before.version, before.awaits_store) == (version, awaits_store) && is_current {
             if before.customers.book.revision() != pool.customers().revision() {
                 if before.customers.book.adjusted() < OVERRIDES_MAX
                     && pool.customers().adjusted() >= OVERRIDES_MAX

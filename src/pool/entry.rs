@@ -212,6 +212,9 @@ pub(super) const ORDERS_CORRECTIONS: u32 = 8;
 /// allotments back.
 pub(super) const RECOVERS_LOSSES: u32 = 8;
 
+/// From this feature level on, operators give back what a token bucket lacks since its shares have moved.
+pub(super) const REFILLS_MOVED_SHARES: u32 = 8;
+
 /// Founds a cluster that has witnesses. Ignored once the cluster has members.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FoundWithWitnesses {

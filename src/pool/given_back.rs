@@ -1,14 +1,18 @@
 //! What operators have given back of the quotas' running windows. `apply/give_back.rs` explains it.
 
-use super::entry::RegionId;
+use super::entry::{REFILLS_MOVED_SHARES, RegionId};
 use super::policies::Policies;
 use super::policies::slot::PolicySlot;
 use super::windows::last_end;
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::BucketId;
+use crate::quota::limit::Limit;
 use crate::quota::policy::{Policy, Share};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+
+/// Regions that have yet to read a token bucket's gift after this long go on with the refill.
+const KEPT_FOR_BUCKETS: Micros = Micros::seconds(86_400);
 
 /// By policy id, for as long as a window runs that it concerns.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -69,13 +73,18 @@ impl GivenBack {
     }
 
     /// Drops what concerns no running window.
-    pub(super) fn drop_ended(&mut self, policies: &Policies, cluster_time: Micros) {
+    pub(super) fn drop_ended(&mut self, policies: &Policies, cluster_time: Micros, feature_level: u32) {
         let runs = |id: u32, at: Micros| {
             let policy = policies.slot(id).and_then(PolicySlot::latest_policy);
             let end = |policy: &Policy| last_end(policy, at).or_else(|| Some(at + policy.slides_over()?));
             policy.and_then(end).is_some_and(|end| cluster_time < end)
         };
-        self.gifts.retain(|id, gift| runs(*id, gift.at));
+        let is_recent = |id: u32, at: Micros| {
+            let is_bucket = policies.policy(id).is_some_and(|p| matches!(p.limit, Limit::TokenBucket(_)));
+            is_bucket && cluster_time < at + KEPT_FOR_BUCKETS
+        };
+        let keeps_buckets = feature_level >= REFILLS_MOVED_SHARES;
+        self.gifts.retain(|id, gift| runs(*id, gift.at) || keeps_buckets && is_recent(*id, gift.at));
         self.counted_since.retain(|id, since| runs(*id, *since));
     }
 }

@@ -269,7 +269,7 @@ impl Limits {
         self.late_regions.sweep(&self.policies, now);
         self.layouts.drop_ended(&self.policies, now);
         self.customers.sweep(now);
-        self.given_back.drop_ended(&self.policies, now);
+        self.given_back.drop_ended(&self.policies, now, cluster.feature_level());
         self.schedules.drop_ended(&self.policies, now, cluster.furthest_time());
         self.start_schedules(cluster);
         self.schedules.decide(&self.policies, &self.late_regions, cluster);

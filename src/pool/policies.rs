@@ -222,6 +222,14 @@ impl Policies {
         counted.for_each(|slot| slot.initial_levels.fill(Some(InitialLevel { level: Tokens::ZERO, at })));
     }
 
+    /// Makes a token bucket's unused buckets full. Returns what their pool has lacked.
+    pub(super) fn fill(&mut self, id: u32, raft_time: Micros) -> Tokens {
+        let Some(slot) = self.slots.iter_mut().find(|slot| slot.id == id) else { return Tokens::ZERO };
+        let lacked = (slot.pool.1 - slot.unspent(raft_time).tokens).or_zero();
+        slot.fill();
+        lacked
+    }
+
     /// Registers a witness, which has no share and need not acknowledge.
     pub(super) fn add_witness(&mut self, region: RegionId, cluster: &Cluster) {
         let known = self.acked.len();

@@ -6,6 +6,7 @@ pub(super) mod customers;
 pub(super) mod debts;
 pub(super) mod keeping;
 pub(super) mod leases;
+mod moved;
 pub(super) mod preview;
 pub(super) mod reach;
 pub(super) mod schedules;

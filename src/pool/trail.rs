@@ -113,6 +113,14 @@ impl Trail {
 }
 
 impl RecordedChange {
+    /// The policies that it changed or removed, as they were before.
+    pub(super) fn replaced(&self) -> impl Iterator<Item = &Policy> {
+        self.undo.iter().filter_map(|step| match step {
+            UndoStep::Keep(_) => None,
+            UndoStep::Restore(policy) => Some(&**policy),
+        })
+    }
+
     /// The policies before this change, given those after it.
     #[must_use]
     pub fn undo(&self, after: &[Arc<Policy>]) -> Vec<Arc<Policy>> {

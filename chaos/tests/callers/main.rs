@@ -9,6 +9,7 @@ mod idle_buckets;
 mod keep;
 mod leases;
 mod lost_store;
+mod moved_shares;
 mod prepaid;
 mod quotas;
 mod refunds;

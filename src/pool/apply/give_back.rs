@@ -7,6 +7,7 @@
 //! - **Where usage is kept**, a bucket's pool also gets what lost stores had been allotted, and loses what
 //!   they had reported as used.
 //! - **A `split` quota** has no pool. Its regions count the window as if it began now.
+//! - **A token bucket whose shares have moved** gets what its pool lacks, and its absent reserves are full.
 
 use crate::bugs::{Bug, planted};
 use crate::pool::Pool;
@@ -16,6 +17,7 @@ use crate::pool::members::{Member, MemberPhase};
 use crate::pool::policies::slot::PolicySlot;
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::BucketId;
+use crate::quota::limit::Limit;
 use std::collections::{BTreeMap, BTreeSet};
 
 impl Pool {
@@ -30,12 +32,40 @@ impl Pool {
         if due.is_empty() {
             return PolicyOutcome::Refused;
         }
-        for withheld in &due {
-            let is_prepaid = self.keeps_lost_credit(withheld.id);
-            self.ledgers.free_lost(withheld.id, |record| is_prepaid && !self.cluster.can_spend(record));
+        let (buckets, counted): (Vec<u32>, Vec<u32>) =
+            due.iter().map(|withheld| withheld.id).partition(|id| {
+                self.limits
+                    .policies
+                    .policy(*id)
+                    .is_some_and(|policy| matches!(policy.limit, Limit::TokenBucket(_)))
+            });
+        buckets.into_iter().for_each(|id| self.refill_moved_shares(id, now));
+        self.give_back_counts(&counted, now);
+        let (number, names) =
+            (self.ledgers.resets.next_number(), due.iter().map(|withheld| &*withheld.policy));
+        let note = ResetNote::of_give_back(names.collect::<Vec<_>>().join(", "), give.note.clone());
+        self.trail.add_reset(number, &note);
+        applied.acknowledged = true;
+        PolicyOutcome::Reset(number)
+    }
+
+    fn refill_moved_shares(&mut self, id: u32, now: Micros) {
+        let lacked = self.limits.policies.fill(id, self.cluster.raft_time);
+        self.ledgers.advance((&self.limits, &self.cluster), &|policy| policy == id, |capacity, ledger, _| {
+            ledger.level.tokens += lacked;
+            ledger.clip(capacity);
+        });
+        self.limits.given_back.set(id, Gift { at: now, ..Gift::default() });
+    }
+
+    /// For these quotas and sliding limits.
+    fn give_back_counts(&mut self, policies: &[u32], now: Micros) {
+        for &id in policies {
+            let is_prepaid = self.keeps_lost_credit(id);
+            self.ledgers.free_lost(id, |record| is_prepaid && !self.cluster.can_spend(record));
         }
-        let mut unused = self.unused_in_lost_data(&due.iter().map(|withheld| withheld.id).collect(), now);
-        for id in due.iter().map(|withheld| withheld.id) {
+        let mut unused = self.unused_in_lost_data(&policies.iter().copied().collect(), now);
+        for &id in policies {
             let (reserves, unused) = (self.lost_reserves(id, now), unused.remove(&id).unwrap_or_default());
             self.limits.give_back(id, Gift { at: now, reserves, unused });
             if self.leases_slots(id) {
@@ -44,12 +74,6 @@ impl Pool {
         }
         // A region must return a share that has come back, if the bucket's pool has spent it.
         self.limits.customers.note_reduction();
-        let (number, names) =
-            (self.ledgers.resets.next_number(), due.iter().map(|withheld| &*withheld.policy));
-        let note = ResetNote::of_give_back(names.collect::<Vec<_>>().join(", "), give.note.clone());
-        self.trail.add_reset(number, &note);
-        applied.acknowledged = true;
-        PolicyOutcome::Reset(number)
     }
 
     /// The regions whose reserves the pool of a quota takes over, each with the end of its store's gap.

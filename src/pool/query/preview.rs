@@ -2,12 +2,12 @@
 
 use super::withheld::Running;
 use crate::pool::Pool;
-use crate::pool::entry::{Ack, Applied, PolicyOutcome, SetPolicies};
+use crate::pool::entry::{Ack, Applied, ChangeNote, PolicyOutcome, SetPolicies};
 use crate::pool::policies::{Returning, VERSIONS_MAX};
 use crate::pool::query::schedules::LayoutChange;
 use crate::pool::query::withheld::Withholding;
 use crate::quota::amount::Micros;
-use crate::quota::policy::Policy;
+use crate::quota::policy::{Policy, SHORT_WINDOW_MAX};
 
 /// A copy of the state that policy changes read, so that a prediction needs no lock.
 #[derive(Debug)]
@@ -25,9 +25,13 @@ impl ChangePreview {
     pub fn effects(self, policies: Vec<Policy>, now: Micros) -> (Vec<Withholding>, Vec<LayoutChange>) {
         let (Self(mut pool), applied) = (self, &mut Applied::default());
         let (set, set_at) = (SetPolicies { expected: None, policies }, pool.cluster.raft_time);
+        let list = |pool: &Pool| Vec::from_iter(pool.policies().map(|view| view.policy.clone()));
+        let before = list(&pool);
         let PolicyOutcome::Set(version) = pool.set_policies(&set, Returning::Resumes, applied) else {
             return Default::default();
         };
+        let (note, after) = (ChangeNote { at: now, ..ChangeNote::default() }, list(&pool));
+        pool.trail.add_change(version, &note, &before, &after);
         for region in pool.unacked(version).collect::<Vec<_>>() {
             pool.ack(&Ack { region, version }, applied);
         }
@@ -35,7 +39,10 @@ impl ChangePreview {
             pool.cluster.raft_time = pool.cluster.raft_time.max(pool.settles_at().unwrap_or_default());
             pool.settle(applied);
         }
-        let all = Running::all(&pool, now + (pool.cluster.raft_time - set_at));
-        (all.filter_map(|limit| limit.sum(vec![limit.moved()?])).collect(), pool.layout_changes(now))
+        let settled_at = now + (pool.cluster.raft_time - set_at);
+        let counted = Running::all(&pool, settled_at).filter_map(|limit| limit.sum(vec![limit.moved()?]));
+        let mut buckets = pool.withheld_by_moves(settled_at);
+        buckets.retain(|part| part.until - settled_at > SHORT_WINDOW_MAX);
+        (counted.chain(buckets).collect(), pool.layout_changes(now))
     }
 }

@@ -12,7 +12,7 @@ use std::sync::Arc;
 /// A region counts a window from a time that it gives back only if its store's data is older by this.
 const CLOCK_SLACK: Micros = Micros::seconds(3);
 
-/// The part of a quota that its buckets cannot use.
+/// The part of a limit that its buckets cannot use.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Withholding {
     /// See [`PolicyView::id`](crate::pool::PolicyView::id).
@@ -22,7 +22,7 @@ pub struct Withholding {
     pub tokens: Tokens,
     /// The most that one lacks of such allotments. With `tokens`, at most `whole`.
     pub allotted: Tokens,
-    /// The quota, with its overshoot.
+    /// The quota or burst, with its overshoot.
     pub whole: Tokens,
     /// Of all amounts.
     pub scale: Scale,
@@ -69,12 +69,13 @@ pub(super) struct Running<'a> {
 }
 
 impl Pool {
-    /// What each quota withholds at cluster time `now`, in the order of the policies.
+    /// What each quota withholds at cluster time `now`, in the order of the policies. Token buckets follow.
     #[must_use]
     pub fn withheld(&self, now: Micros) -> Vec<Withholding> {
         let quotas = Running::all(self, now).filter(|limit| limit.policy.permits().is_none());
         quotas
             .filter_map(|quota| quota.sum(quota.moved().into_iter().chain(quota.lost()).collect()))
+            .chain(self.withheld_by_moves(now))
             .collect()
     }
 }

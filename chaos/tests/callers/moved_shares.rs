@@ -1,0 +1,43 @@
+//! What an unused token bucket lacks after its shares have moved is listed, and can be given back.
+
+use crate::support::*;
+use quorate::quota::policy::Mode;
+
+fn split(policy: Policy) -> Policy {
+    Policy { mode: Mode::Split, ..policy }
+}
+
+fn after_change(before: &Policy, after: &Policy) -> Script {
+    let mut sim = three(before);
+    sim.change_policy(after.clone());
+    idle(&mut sim, s(25));
+    sim
+}
+
+#[test]
+fn a_change_to_or_from_split_is_listed_and_given_back() {
+    let pooled = waiting(s(1), strict(900, Hour, 900));
+    for (before, after, whole) in
+        [(split(pooled.clone()), pooled.clone(), 850), (pooled.clone(), split(pooled), 300)]
+    {
+        let mut sim = after_change(&before, &after);
+        let part = sim.withheld().expect("it is listed");
+        assert!((840..=885).contains(&part.tokens.floor()) && part.can_be_given_back, "{part:?}");
+        assert!(part.until > s(3_300), "{part:?}");
+        sim.set_cost(Tokens::whole(100));
+        assert!(!sim.request(1).admitted);
+        sim.give_back();
+        idle(&mut sim, s(2));
+        assert_eq!(sim.withheld(), None);
+        sim.set_cost(Tokens::whole(whole));
+        assert!(sim.request(1).admitted, "{}", name(&after));
+    }
+}
+
+#[test]
+fn another_size_withholds_nothing() {
+    let before = split(strict(900, Hour, 900));
+    for after in [split(strict(900, Hour, 1_800)), split(strict(90, Hour, 900))] {
+        assert_eq!(after_change(&before, &after).withheld(), None, "{}", name(&after));
+    }
+}

@@ -1,0 +1,113 @@
+//! Finds what token buckets lack since their shares have moved.
+//!
+//! A holder that gains burst gets it empty, since the one that gave it up may just have spent its tokens.
+//! Nobody knows which buckets were unused, so all of them wait for the refill.
+
+use super::withheld::{WithheldBy, Withholding};
+use crate::pool::Pool;
+use crate::pool::entry::{REFILLS_MOVED_SHARES, RegionId};
+use crate::pool::policies::PolicyView;
+use crate::pool::policies::slot::PolicySlot;
+use crate::quota::amount::{Level, Micros, Rate, Tokens};
+use crate::quota::limit::Limit;
+use crate::quota::policy::{Mode, Policy};
+use std::collections::BTreeMap;
+
+/// A change has usually settled this long after it was proposed.
+const SETTLED_WITHIN: Micros = Micros::seconds(20);
+
+/// The pool's or one region's part of an unused bucket, once the change has settled.
+struct Holder {
+    rate: Rate,
+    cap: Tokens,
+    level: Tokens,
+    /// The time until its refill begins.
+    delay: Micros,
+}
+
+impl Pool {
+    /// What each token bucket withholds at cluster time `now`. A larger burst is not full either, but no
+    /// tenant has had those tokens, so this goes by the audit trail.
+    pub(super) fn withheld_by_moves(&self, now: Micros) -> Vec<Withholding> {
+        let is_plain = |policy: &Policy| matches!(policy.limit, Limit::TokenBucket(_)) && !policy.is_sized();
+        let lacks_tokens = |view: &PolicyView<'_>| self.parts(view.id).any(|part| part.level < part.cap);
+        let mut short: BTreeMap<&str, PolicyView<'_>> = self
+            .policies()
+            .filter(|view| is_plain(view.policy) && lacks_tokens(view))
+            .map(|view| (&*view.policy.name, view))
+            .collect();
+        let mut all = Vec::new();
+        for change in self.trail.changes() {
+            if short.is_empty() {
+                break;
+            }
+            for before in change.replaced() {
+                if short.get(&*before.name).is_some_and(|view| !has_same_shares(before, view.policy))
+                    && let Some(view) = short.remove(&*before.name)
+                {
+                    all.extend(self.withheld_since(view, change.note.at, now));
+                }
+            }
+        }
+        all
+    }
+
+    /// `None` once the refill since the cluster time `moved_at` has made up for the change.
+    fn withheld_since(&self, view: PolicyView<'_>, moved_at: Micros, now: Micros) -> Option<Withholding> {
+        let is_settled = self.limits.policies.slot(view.id)?.is_settled();
+        let refills_from = if is_settled { moved_at + SETTLED_WITHIN } else { now };
+        let lack = |Holder { rate, cap, level, delay }| {
+            // The pool's estimate of a reserve presumes the worst, but no refill takes longer than from empty.
+            let until = (now + delay + rate.time_for(cap - level)?).min(refills_from + rate.time_for(cap)?);
+            (level < cap && now < until).then(|| ((cap - level).min(rate.during(until - now)), until))
+        };
+        let (tokens, until) = self
+            .parts(view.id)
+            .filter_map(lack)
+            .reduce(|(all, last), (tokens, until)| (all + tokens, last.max(until)))?;
+        Some(Withholding {
+            id: view.id,
+            policy: view.policy.name.clone(),
+            tokens,
+            allotted: Tokens::ZERO,
+            whole: view.division?.burst + view.division?.overshoot(),
+            scale: view.policy.scale,
+            until,
+            calendar_until: None,
+            causes: vec![WithheldBy::Change],
+            can_be_given_back: is_settled && self.cluster.feature_level() >= REFILLS_MOVED_SHARES,
+            knows_usage: false,
+        })
+    }
+
+    fn parts(&self, policy: u32) -> impl Iterator<Item = Holder> {
+        self.limits.policies.slot(policy).into_iter().flat_map(|slot| {
+            let regions = (0..=u16::MAX).map_while(|region| self.reserve_part(slot, RegionId(region)));
+            regions.chain(self.pool_part(slot))
+        })
+    }
+
+    fn pool_part(&self, slot: &PolicySlot) -> Option<Holder> {
+        let (rate, cap) = slot.division().filter(|division| division.pooled)?.pool();
+        Some(Holder { rate, cap, level: slot.unspent(self.cluster.raft_time).tokens, delay: Micros::ZERO })
+    }
+
+    fn reserve_part(&self, slot: &PolicySlot, region: RegionId) -> Option<Holder> {
+        let (now, usable) = (self.cluster.raft_time, slot.usable(region)?);
+        let (settled, initial) = (slot.division()?.share(region.0.into()), slot.initial_level(region, now));
+        let since = initial.map_or(Micros::ZERO, |initial| now - initial.at);
+        let mut level = Level::new(initial.map_or(usable.cap(), |initial| initial.level));
+        level.accrue(usable.rate, since.or_zero(), usable.cap());
+        Some(Holder {
+            rate: settled.rate,
+            cap: settled.cap(),
+            level: level.tokens,
+            delay: (-since).or_zero(),
+        })
+    }
+}
+
+fn has_same_shares(one: &Policy, other: &Policy) -> bool {
+    let reserve = |policy: &Policy| (policy.mode != Mode::Split).then_some(policy.reserve);
+    reserve(one) == reserve(other) && one.weights == other.weights
+}
