@@ -112,9 +112,9 @@ impl BorrowedBucket {
         Some(Op::OpenWindow(OpenWindow { policy: self.demand.policy, name, start: window.start, ask }))
     }
 
-    /// Records the level in the store's answer to a call, `before` which the last known level was read.
+    /// Records the level in the answer to a store call. The last known level was read `before` that.
     ///
-    /// Callers' answers arrive in any order with it. If one has come meanwhile, either level may be the newer.
+    /// Answers to callers arrive in any order with it. If one has come meanwhile, either may be the newer.
     pub fn note_level(&mut self, (level, at): (Tokens, Micros), before: (Tokens, Micros)) {
         let known = self.demand.level();
         self.demand.set_level(level, at);

@@ -88,3 +88,24 @@ fn a_refund_outlasts_the_loss_of_its_lease_request_and_counts_once() {
     }
     cases.assert_all_met();
 }
+
+#[test]
+fn other_regions_learn_of_a_refund_that_races_with_a_report() {
+    let mut sim = three(&waiting(s(1), reserving(0, hourly_quota(10_000))));
+    sim.slow_store(1, ms(8));
+    assert!(sim.request(1).admitted);
+    idle(&mut sim, s(5));
+    let (mut cases, mut left) = (Cases::default(), 9_999);
+    for gap in (0..60).map(|round| ms(round % 20)) {
+        let start = sim.now();
+        sim.set_cost(Tokens::whole(3));
+        sim.play([(start, 1)], start + ms(1));
+        sim.set_cost(Tokens::whole(-1));
+        sim.play([(start + ms(8) + gap, 1)], start + s(3));
+        left -= 2;
+        let seen = sim.remaining(2);
+        cases.check(seen == Some(left), format!("after {gap:?}: {seen:?} of {left}"));
+        idle(&mut sim, s(2));
+    }
+    cases.assert_all_met();
+}

@@ -57,7 +57,7 @@ impl Pool {
         let is_settled = self.limits.policies.slot(view.id)?.is_settled();
         let refills_from = if is_settled { moved_at + SETTLED_WITHIN } else { now };
         let lack = |Holder { rate, cap, level, delay }| {
-            // The pool's estimate of a reserve presumes the worst, but no refill takes longer than from empty.
+            // The pool presumes the worst of a reserve, but no refill takes longer than from empty.
             let until = (now + delay + rate.time_for(cap - level)?).min(refills_from + rate.time_for(cap)?);
             (level < cap && now < until).then(|| ((cap - level).min(rate.during(until - now)), until))
         };
@@ -81,8 +81,8 @@ impl Pool {
     }
 
     fn parts(&self, policy: u32) -> impl Iterator<Item = Holder> {
-        self.limits.policies.slot(policy).into_iter().flat_map(|slot| {
-            let regions = (0..=u16::MAX).map_while(|region| self.reserve_part(slot, RegionId(region)));
+        self.limits.policies.slot(policy).into_iter().flat_map(move |slot| {
+            let regions = (0..=u16::MAX).map_while(move |region| self.reserve_part(slot, RegionId(region)));
             regions.chain(self.pool_part(slot))
         })
     }
