@@ -5,6 +5,7 @@ use super::borrower::{Decision, Kind, LeasePlan, Situation};
 use super::memory::LedgerMemory;
 use super::pace::RETRY_INTERVAL;
 use super::region::Region;
+use super::request::PROPOSE_WITHIN;
 use super::resets::Resets;
 use super::spec::{BucketSpec, Specs};
 use crate::limiter::Core;
@@ -132,8 +133,7 @@ impl<'a> Planner<'a> {
             let pause = if sample.queued.is_positive() { RETRY_JOINING } else { RETRY_INTERVAL };
             return Step { plan: None, again_at: now + pause, is_over: false };
         }
-        let is_filling = self.resets.pending_fill(pool, &bucket, me, epoch).is_positive();
-        match eviction.filter(|_| !is_filling) {
+        match eviction.filter(|_| !self.resets.holds_lease(pool, &bucket, me, epoch)) {
             Some(Eviction::Forget) => self.rest(tracked, true),
             // A partitioned region would lose what it returns.
             Some(Eviction::Return) if !core.pool().is_partitioned() => {
@@ -146,6 +146,20 @@ impl<'a> Planner<'a> {
             }
             _ => self.consider(tracked, &spec, (me, epoch), &sample),
         }
+    }
+
+    /// A failed lease request marks its bucket as partitioned. An answer removes the mark, but the bucket may
+    /// have nothing more to ask, so the region's own contact does too. Returns whether the mark stays.
+    fn is_still_unheard(&self, tracked: &BorrowedBucket) -> bool {
+        if !tracked.demand.is_partitioned() {
+            return false;
+        }
+        let is_cut_off = self.core.faults().is_cut_off() || self.core.pool().is_partitioned();
+        // A region notices only after some time that it is cut off.
+        let is_recent = self.now < tracked.borrower.requested_at() + Micros::from_duration(PROPOSE_WITHIN);
+        let stays = is_cut_off || is_recent || tracked.borrower.awaits_answer(self.now);
+        tracked.demand.set_partitioned(stays);
+        stays
     }
 
     /// Ends the waits for a bucket that gets no tokens.
@@ -193,9 +207,10 @@ impl<'a> Planner<'a> {
         if has_refilled {
             tracked.demand.notify_installed();
         }
+        let again_at =
+            if self.is_still_unheard(tracked) { again_at.min(now + RETRY_INTERVAL) } else { again_at };
         let is_over = plan.is_none() && tracked.borrower.is_idle(now);
-        if pending_fill.is_positive() {
-            // Shrinking would leave no space for a reset's tokens.
+        if self.resets.holds_lease(pool, &bucket, me, epoch) {
             let plan = plan.map(|plan| LeasePlan { hold: plan.hold.everything(), ..plan });
             return Step { plan, again_at: again_at.min(now + RETRY_INTERVAL), is_over };
         }

@@ -90,7 +90,7 @@ pub(super) fn advise(o: &Outlook<'_>) -> Advice {
     let stops_at = p.is_overloaded().then_some(o.stops_at);
     // No event tells of refill that pays a debt, so a timer checks whether the lease may shrink by now.
     let debt_at = p.debt_due_at().map(|at| if at > o.s.now { at } else { o.s.now + IDLE_AFTER });
-    let turn_at = turn.map(|turn| o.s.now + if turn.begins.is_positive() { turn.begins } else { turn.ends });
+    let turn_at = turn.map(|turn| p.follow_at(turn));
     let timers = [refill, turn_at, Some(idle_at), stops_at, debt_at, postponed_to];
     let promised = if p.is_record_stale() { None } else { p.promised() };
     Advice {
@@ -478,8 +478,8 @@ impl<'a> Planner<'a> {
         // A record does not count on the reserve's refill, so reports of that would never end.
         let spare = self.spare() - s.share.rate.during(s.now - self.o.exchange.requested_at());
         let error = |promised: Tokens| (promised - s.level.or_zero()).max(spare - promised);
-        self.promised()
-            .is_some_and(|promised| error(promised) > self.rate.during(IDLE_AFTER).max(RECORD_ERROR_MAX))
+        let error_max = self.rate.during(IDLE_AFTER).max(RECORD_ERROR_MAX);
+        self.promised().is_some_and(|promised| self.o.doubts_level || error(promised) > error_max)
     }
 
     /// Once a slow bucket is idle, reports the level that other regions' `remaining` goes by.
