@@ -32,6 +32,7 @@ mod corrections;
 mod customers;
 mod datasets;
 mod entry;
+mod former_terms;
 mod former_ttls;
 mod given_back;
 mod layouts;
@@ -75,9 +76,10 @@ pub use entry::{
     SetCustomers, SetPolicies, SlotRequest, Stamp, StandingAsk, TakeOver, TakeReset, TopUp, UsageCount,
     UsageReport, WindowLeaseRequest,
 };
+pub use former_terms::FormerTerms;
 pub use ledger::Breach;
 pub use ledgers::{BUCKETS_MAX, Ledgers};
-pub use legacy::formats::{PoolV4, PoolV5, PoolV7, PoolV8, PoolV9, PoolV10};
+pub use legacy::formats::{PoolV4, PoolV5, PoolV7, PoolV8, PoolV9, PoolV10, PoolV11};
 pub use limits::Limits;
 pub use members::{Member, MemberPhase, NAMES_MAX, NODE_IDS, REGIONS_MAX};
 pub use policies::{POLICIES_MAX, PolicyView, VERSIONS_MAX};
@@ -120,6 +122,7 @@ pub struct Pool {
     trail: Trail,
     gateways: Vec<GatewayConfig>,
     restore: Option<Restore>,
+    former_terms: FormerTerms,
 }
 
 /// Reads a pool at an estimated Raft time, on behalf of a region.

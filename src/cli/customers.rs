@@ -98,7 +98,7 @@ pub enum Action {
 pub struct Set {
     /// The value of the policies' `customer_key`
     pub name: String,
-    /// One of the policies' `plans`, or "" for none
+    /// One of the policies' `plans`; free or "" for none
     #[arg(long, value_name = "NAME")]
     pub plan: Option<String>,
     /// Its windows begin on this day and at this hour, such as 2026-03-17; "" for the calendar's

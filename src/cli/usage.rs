@@ -3,6 +3,7 @@
 use super::client::{self, Admin};
 use super::out::Stdout;
 use super::table::table;
+use crate::server::admin::UsageQuery;
 use crate::server::state::{UsagePage, UsageState};
 use anyhow::Context as _;
 use reqwest::Method;
@@ -28,6 +29,10 @@ pub struct Args {
     /// Only windows that begin before this time
     #[arg(long, value_name = "TIME")]
     pub to: Option<String>,
+    /// Only those that have used at least this share of their limit, such as 80%. Without --from and --to,
+    /// only running windows
+    #[arg(long, value_name = "PERCENT")]
+    pub above: Option<String>,
     /// Only buckets with these values
     #[arg(value_name = "KEY=VALUE")]
     pub values: Vec<String>,
@@ -47,8 +52,13 @@ pub struct Args {
 /// # Errors
 /// The arguments are invalid, or the daemon is unreachable or refuses.
 pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
-    let named =
-        [("policy", &args.policy), ("customer", &args.customer), ("from", &args.from), ("to", &args.to)];
+    let named = [
+        ("policy", &args.policy),
+        ("customer", &args.customer),
+        ("from", &args.from),
+        ("to", &args.to),
+        (UsageQuery::ABOVE[1], &args.above),
+    ];
     let mut query = client::pairs(&args.values)?;
     query.extend(named.into_iter().filter_map(|(name, value)| Some((name, value.as_deref()?))));
     let admin = args.admin.connect()?;
@@ -96,7 +106,7 @@ async fn list(admin: &Admin, query: &[(&str, &str)], json: bool) -> anyhow::Resu
             out!(
                 "{}",
                 table(
-                    ["POLICY", "BUCKET", "START", "END", "USED", "LIMIT", "STATE"],
+                    ["POLICY", "BUCKET", "START", "END", "USED", "LIMIT", "STATE", "PLAN"],
                     usage.into_iter().map(cells)
                 )
             );
@@ -108,7 +118,7 @@ async fn list(admin: &Admin, query: &[(&str, &str)], json: bool) -> anyhow::Resu
     }
 }
 
-fn cells(row: UsageState) -> [String; 7] {
+fn cells(row: UsageState) -> [String; 8] {
     let values: Vec<String> = row.values.iter().map(|(key, value)| format!("{key}={value}")).collect();
     let mut state = String::from(if row.is_final { "final" } else { "open" });
     if !row.lost.is_empty() {
@@ -117,6 +127,6 @@ fn cells(row: UsageState) -> [String; 7] {
     if row.incomplete {
         state += "; other buckets are missing";
     }
-    let [start, end] = [row.start, row.end].map(|time| time.unwrap_or_else(|| "-".into()));
-    [row.policy, values.join(" "), start, end, row.used.to_string(), row.limit.to_string(), state]
+    let [start, end, plan] = [row.start, row.end, row.plan].map(|text| text.unwrap_or_else(|| "-".into()));
+    [row.policy, values.join(" "), start, end, row.used.to_string(), row.limit.to_string(), state, plan]
 }

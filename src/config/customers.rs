@@ -39,7 +39,7 @@ impl JsonSchema for Fields {
 
     fn json_schema(_: &mut SchemaGenerator) -> Schema {
         let mut properties = json!({
-            "plan": { "type": ["string", "null"], "description": "A name in some policy's `plans`." },
+            "plan": { "type": ["string", "null"], "description": "A name in some policy's `plans`. Otherwise `free` means none." },
             "anchor": {
                 "type": ["string", "null"],
                 "description": "When its periods begin: a date, or a time in RFC 3339.",
@@ -90,10 +90,7 @@ pub fn patched(
     for (key, value) in fields {
         match (key.as_str(), value) {
             ("plan", Value::Null) => base.plan = None,
-            ("plan", Value::String(plan)) => {
-                base.plan =
-                    Some(catalogue.plans.get(plan.as_str()).cloned().unwrap_or_else(|| plan.as_str().into()));
-            }
+            ("plan", Value::String(plan)) => base.plan = catalogue.plan_named(plan),
             ("anchor", Value::Null) => base.anchor = None,
             ("anchor", Value::String(text)) => base.anchor = Some(time(text).map_err(at(&[key]))?),
             ("plan" | "anchor", _) => {

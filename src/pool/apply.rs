@@ -4,6 +4,7 @@ mod changes;
 mod corrections;
 mod customers;
 mod datasets;
+mod former_terms;
 mod gateways;
 mod give_back;
 mod leases;

@@ -202,6 +202,9 @@ pub(super) const SCHEDULES_LAYOUTS: u32 = 7;
 /// From this feature level on, regions lease the slots of sliding limits.
 pub(super) const LEASES_SLOTS: u32 = 7;
 
+/// From this feature level on, an ended row of usage keeps its plan.
+pub(super) const KEEPS_FORMER_TERMS: u32 = 8;
+
 /// From this feature level on, a lease request names the incarnation of the lease whose tokens it returns.
 pub const NAMES_INCARNATIONS: u32 = 8;
 

@@ -166,18 +166,24 @@ impl Usage {
         };
         let from = after.filter(|after| customer.is_none_or(|id| id == CustomerId::in_bucket(*after)));
         let from = from.map_or(bound(0), |after| Bound::Excluded(RowKey::of(after)));
-        self.rows.range((from, bound(u8::MAX))).filter_map(|(key, row)| {
-            let period = self.periods.get(&row.period)?;
-            Some(UsageRow {
-                bucket: key.bucket(),
-                period: &period.of,
-                values: &row.values,
-                used: row.totals.iter().map(|(_, total)| *total).fold(0, i64::saturating_add),
-                totals: &row.totals,
-                limit: row.limit,
-                is_final: period.of.window.end <= self.final_until,
-                is_incomplete: period.is_incomplete,
-            })
+        self.rows.range((from, bound(u8::MAX))).filter_map(|(key, row)| self.view(key.bucket(), row))
+    }
+
+    pub(super) fn row(&self, bucket: BucketId) -> Option<UsageRow<'_>> {
+        self.view(bucket, self.rows.get(&RowKey::of(bucket))?)
+    }
+
+    fn view<'a>(&'a self, bucket: BucketId, row: &'a Row) -> Option<UsageRow<'a>> {
+        let period = self.periods.get(&row.period)?;
+        Some(UsageRow {
+            bucket,
+            period: &period.of,
+            values: &row.values,
+            used: row.totals.iter().map(|(_, total)| *total).fold(0, i64::saturating_add),
+            totals: &row.totals,
+            limit: row.limit,
+            is_final: period.of.window.end <= self.final_until,
+            is_incomplete: period.is_incomplete,
         })
     }
 
@@ -247,9 +253,13 @@ impl Usage {
             self.rows(Some(customer), None).filter(|row| !row.is_final && now < row.period.window.end);
         let limits = running.filter_map(|row| Some((row.bucket, limit(&row.period.policy, row.bucket)?)));
         for (bucket, limit) in limits.collect::<Vec<_>>() {
-            if let Some(row) = self.rows.get_mut_cow(&RowKey::of(bucket)) {
-                Arc::make_mut(row).limit = limit;
-            }
+            self.set_limit(bucket, limit);
+        }
+    }
+
+    pub(super) fn set_limit(&mut self, bucket: BucketId, limit: u64) {
+        if let Some(row) = self.rows.get_mut_cow(&RowKey::of(bucket)) {
+            Arc::make_mut(row).limit = limit;
         }
     }
 
@@ -353,10 +363,10 @@ impl Usage {
     }
 
     /// Makes final what all `regions` have reported completely, and drops what has expired at cluster time
-    /// `now`.
-    pub(super) fn tidy(&mut self, regions: impl Iterator<Item = RegionId>, now: Micros) {
+    /// `now`. Returns the buckets whose rows it has removed.
+    pub(super) fn tidy(&mut self, regions: impl Iterator<Item = RegionId>, now: Micros) -> Vec<BucketId> {
         if self.reporters.is_empty() {
-            return;
+            return Vec::new();
         }
         let complete = regions.map(|region| self.reporter(region).complete_until).min().unwrap_or_default();
         self.final_until = self.final_until.max(complete.min(now));
@@ -366,21 +376,24 @@ impl Usage {
         for number in expired.map(|((_, number), ())| *number).filter(is_final).collect::<Vec<_>>() {
             self.drop_period(number);
         }
-        self.sweep();
         self.revision = self.revision.saturating_add(1);
+        self.sweep()
     }
 
-    fn sweep(&mut self) {
+    fn sweep(&mut self) -> Vec<BucketId> {
         if self.orphans == 0 {
-            return;
+            return Vec::new();
         }
         let from = self.sweep_after.map_or(Bound::Unbounded, Bound::Excluded);
         let page = self.rows.range((from, Bound::Unbounded)).take(SWEEP_STEP);
         let page: Vec<_> = page.map(|(key, row)| (*key, self.periods.get(&row.period).is_none())).collect();
         self.sweep_after = page.last().map(|(key, _)| *key).filter(|_| page.len() == SWEEP_STEP);
-        for (key, _) in page.into_iter().filter(|(_, is_orphan)| *is_orphan) {
-            self.rows.remove_cow(&key);
-            self.orphans = self.orphans.saturating_sub(1);
+        let orphans = page.into_iter().filter(|(_, is_orphan)| *is_orphan);
+        let removed: Vec<BucketId> = orphans.map(|(key, _)| key.bucket()).collect();
+        for bucket in &removed {
+            self.rows.remove_cow(&RowKey::of(*bucket));
         }
+        self.orphans = self.orphans.saturating_sub(removed.len());
+        removed
     }
 }

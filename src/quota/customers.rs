@@ -219,7 +219,24 @@ impl Book {
     /// Like [`Self::limit`], if the last limit override were this one.
     #[must_use]
     pub fn limit_with(&self, policy: &Policy, bucket: BucketId, overridden: Option<u64>) -> Option<Limit> {
-        let (id, customer) = (CustomerId::in_bucket(bucket), self.customer_of(policy, bucket));
+        self.limit_of_customer(policy, bucket, self.customer_of(policy, bucket), overridden)
+    }
+
+    /// Like [`Self::limit`] for a window that ends, if its customer had these `terms`.
+    #[must_use]
+    pub fn limit_under(&self, policy: &Policy, bucket: BucketId, terms: Option<&Terms>) -> Option<Limit> {
+        let customer = Customer { terms: terms.cloned(), ..Customer::default() };
+        self.limit_of_customer(policy, bucket, Some(&customer), self.adjustment(bucket).quota)
+    }
+
+    fn limit_of_customer(
+        &self,
+        policy: &Policy,
+        bucket: BucketId,
+        customer: Option<&Customer>,
+        overridden: Option<u64>,
+    ) -> Option<Limit> {
+        let id = CustomerId::in_bucket(bucket);
         let terms = customer.and_then(|customer| customer.terms.as_ref());
         let mut limit = policy.is_sized().then(|| self.base_limit_of(policy, id, customer))?;
         let most = limit.size_max(policy.mode);

@@ -148,13 +148,17 @@ impl CustomerSource for MemberDaemon {
         let after =
             after.map(|after| u64::from_str_radix(after, 16).map(CustomerId)).transpose().map_err(invalid)?;
         let Shop { book, policies, .. } = Shop::of(self);
-        let plans = Catalogue::of(policies.iter().map(|policy| &**policy)).plans;
-        if let Some(plan) = plan.filter(|plan| !plans.contains(*plan)) {
+        let catalogue = Catalogue::of(policies.iter().map(|policy| &**policy));
+        let wanted = plan.map(|name| catalogue.plan_named(name));
+        if let Some(Some(plan)) = &wanted
+            && !catalogue.plans.contains(plan)
+        {
             let problem = format!("plan: no policy has {}; name one of their `plans`", excerpt(plan));
             return Err(ApplyError::Invalid(vec![problem]));
         }
         let present = book.after(after).filter_map(|(id, known)| Some((id, known, known.terms.as_ref()?)));
-        let mut selected = present.filter(|(.., terms)| plan.is_none() || terms.plan.as_deref() == plan);
+        let mut selected =
+            present.filter(|(.., terms)| wanted.as_ref().is_none_or(|plan| terms.plan == *plan));
         let page: Vec<_> = selected.by_ref().take(limit).collect();
         let next = selected.next().and(page.last()).map(|(id, ..)| format!("{:016x}", id.0));
         let mut customers: Vec<_> = page.into_iter().map(|(_, known, terms)| state(known, terms)).collect();

@@ -4,7 +4,7 @@ use super::customers::time_text;
 use crate::config::error::{did_you_mean, excerpt};
 use crate::node::member::MemberDaemon;
 use crate::node::status::bucket::parse_bucket_id;
-use crate::pool::{Usage, UsageRow};
+use crate::pool::{FormerTerms, Usage, UsageRow};
 use crate::quota::amount::Micros;
 use crate::quota::bucket::BucketId;
 use crate::quota::customers::{Book, CustomerId};
@@ -17,12 +17,32 @@ use crate::server::state::{UsagePage, UsageState};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+/// A share of a limit, in hundredths of a percent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Threshold(u32);
+
+impl Threshold {
+    fn parse(text: &str) -> Option<Self> {
+        let number = text.strip_suffix('%')?;
+        let (whole, part) = number.split_once('.').unwrap_or((number, "0"));
+        let is_digits = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
+        (is_digits(whole) && is_digits(part) && part.len() <= 2).then_some(())?;
+        format!("{whole}{part:0<2}").parse().ok().map(Self)
+    }
+
+    fn is_reached(self, used: i64, limit: u64) -> bool {
+        used > 0 && i128::from(used) * 10_000 >= i128::from(limit) * i128::from(self.0)
+    }
+}
+
 pub(super) struct Selection {
     usage: Usage,
+    former_terms: FormerTerms,
     book: Book,
     /// The selected policies in force, by name. Rows outlive their policy.
     policies: BTreeMap<Arc<str>, Arc<Policy>>,
     query: UsageQuery,
+    above: Option<Threshold>,
     redaction: Redaction,
     /// The customer that all rows belong to, if that is known.
     owner: Option<CustomerId>,
@@ -31,14 +51,14 @@ pub(super) struct Selection {
 
 impl Selection {
     pub(super) fn new(daemon: &MemberDaemon, query: UsageQuery) -> Result<Self, ApplyError> {
-        let (usage, book, mut policies) = {
+        let (usage, former_terms, book, mut policies) = {
             let pool = daemon.raft().pool();
             let pool = pool.read();
             let policies: BTreeMap<_, _> = pool
                 .policies()
                 .map(|view| (Arc::clone(&view.policy.name), Arc::clone(view.policy)))
                 .collect();
-            (pool.usage().clone(), pool.customers().clone(), policies)
+            (pool.usage().clone(), pool.former_terms().clone(), pool.customers().clone(), policies)
         };
         let counted = usage.policies();
         if let Some(name) = query.policy.as_deref().filter(|name| !counted.contains(name)) {
@@ -59,12 +79,54 @@ impl Selection {
         let has_removed = counted.iter().any(|name| is_selected(name) && !policies.contains_key(*name));
         let (redaction, now) =
             (daemon.core().redaction().clone(), daemon.core().time().now().unwrap_or_default());
-        let mut selection = Self { usage: usage.clone(), book, policies, query, redaction, owner: None, now };
+        let (usage, above, owner) = (usage.clone(), None, None);
+        let mut selection = Self { usage, former_terms, book, policies, query, above, redaction, owner, now };
+        selection.take_threshold(has_removed)?;
         if !has_removed {
             selection.check_keys()?;
             selection.owner = selection.only_owner();
         }
         Ok(selection)
+    }
+
+    /// Takes [`UsageQuery::ABOVE`] out of the values, unless it is a key.
+    fn take_threshold(&mut self, has_removed: bool) -> Result<(), ApplyError> {
+        for name in UsageQuery::ABOVE {
+            let Some(at) = self.query.values.iter().position(|(key, _)| key == name) else { continue };
+            let mut matches = self.policies.values().flat_map(|policy| &policy.matches);
+            let mut rows = self.usage.rows(None, None).filter(|row| self.is_of_policy(row));
+            if matches.any(|m| &*m.key == name)
+                || has_removed && rows.any(|row| row.values.entries().any(|(key, _)| key == name))
+            {
+                continue;
+            }
+            drop(rows);
+            let (_, text) = self.query.values.remove(at);
+            let problem = || format!("above: is no percentage: {}; write one such as 80%", excerpt(&text));
+            self.above = Some(Threshold::parse(&text).ok_or_else(|| ApplyError::Invalid(vec![problem()]))?);
+        }
+        Ok(())
+    }
+
+    fn is_of_policy(&self, row: &UsageRow<'_>) -> bool {
+        self.query.policy.as_ref().is_none_or(|policy| *row.period.policy == **policy)
+    }
+
+    /// Nobody is near the limit of an ended window, so those count only if the query has times.
+    fn is_above(&self, row: &UsageRow<'_>, threshold: Threshold) -> bool {
+        (self.query.from.or(self.query.to).is_some() || self.running_policy(row).is_some())
+            && threshold.is_reached(row.used, self.limit(row))
+    }
+
+    fn running_policy(&self, row: &UsageRow<'_>) -> Option<&Arc<Policy>> {
+        self.policies.get(&row.period.policy).filter(|_| self.now < row.period.window.end)
+    }
+
+    fn limit(&self, row: &UsageRow<'_>) -> u64 {
+        let limit = self.running_policy(row).and_then(|policy| {
+            self.book.limit(policy, row.bucket).as_ref().unwrap_or(&policy.limit).amount()
+        });
+        if let Some(Amount::Quota(quota)) = limit { quota } else { row.limit }
     }
 
     /// A misspelt parameter must not look like a month without usage.
@@ -74,7 +136,7 @@ impl Selection {
         let Some((key, _)) = self.query.values.iter().find(|(key, _)| !known.contains(key.as_str())) else {
             return Ok(());
         };
-        known.extend(["policy", "customer", "from", "to", "after", "limit", "format"]);
+        known.extend(["policy", "customer", "from", "to", "above", "after", "limit", "format"]);
         let hint = did_you_mean(key, &Vec::from_iter(known));
         Err(ApplyError::Invalid(vec![format!(
             "{} is neither a parameter nor a key of these policies; {hint}",
@@ -92,7 +154,7 @@ impl Selection {
     }
 
     fn rows(&self, after: Option<BucketId>) -> impl Iterator<Item = UsageRow<'_>> {
-        let UsageQuery { policy, customer, values, from, to } = &self.query;
+        let UsageQuery { customer, values, from, to, .. } = &self.query;
         self.usage.rows(self.owner, after).filter(move |row| {
             let (name, window) = (&row.period.policy, row.period.window);
             let has = |key: &str, value: &str| {
@@ -110,22 +172,19 @@ impl Selection {
                 !self.policies.contains_key(name)
                     && row.values.entries().any(|(key, _)| has(key, customer) && marks(key))
             };
-            policy.as_ref().is_none_or(|policy| **name == **policy)
+            self.is_of_policy(row)
                 && from.is_none_or(|from| from < window.end)
                 && to.is_none_or(|to| window.start < to)
                 && customer
                     .as_ref()
                     .is_none_or(|customer| has(customer_key(), customer) || is_marked(customer))
                 && values.iter().all(|(key, value)| has(key, value))
+                && self.above.is_none_or(|threshold| self.is_above(row, threshold))
         })
     }
 
     fn state(&self, row: &UsageRow<'_>) -> UsageState {
         let (name, window) = (&row.period.policy, row.period.window);
-        let running = self.policies.get(name).filter(|_| self.now < window.end);
-        let limit = running.and_then(|policy| {
-            self.book.limit(policy, row.bucket).as_ref().unwrap_or(&policy.limit).amount()
-        });
         let time = |time| (window != Period::Never.window_at(window.start)).then(|| time_text(time));
         UsageState {
             policy: name.to_string(),
@@ -133,10 +192,11 @@ impl Selection {
             start: time(window.start),
             end: time(window.end),
             used: row.used,
-            limit: if let Some(Amount::Quota(quota)) = limit { quota } else { row.limit },
+            limit: self.limit(row),
             is_final: row.is_final,
             lost: self.usage.lost_in(window).iter().map(ToString::to_string).collect(),
             incomplete: row.is_incomplete,
+            plan: self.former_terms.plan_of(row, &self.book, self.now).as_deref().map(str::to_owned),
         }
     }
 }
@@ -160,5 +220,24 @@ impl UsageScan for Selection {
         let mut keys = BTreeSet::new();
         of_policies.chain(of_rows).for_each(|key| _ = keys.insert(key));
         keys.into_iter().map(str::to_owned).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_threshold_is_a_percentage_and_is_reached_exactly() {
+        for (text, parts) in [("80%", 8_000), ("99.5%", 9_950), ("0.01%", 1), ("150%", 15_000)] {
+            assert_eq!(Threshold::parse(text), Some(Threshold(parts)));
+        }
+        for text in ["80", "0.8", "%", "-1%", "+1%", "1.%", "1.234%", "1e2%", "99999999999%"] {
+            assert_eq!(Threshold::parse(text), None, "{text}");
+        }
+        let most = 10_u64.pow(15);
+        let cases = [(800, 1_000), (799, 1_000), (i64::MAX, most), (1, 0), (0, 0), (-1, 0)];
+        let reached = cases.map(|(used, limit)| Threshold(8_000).is_reached(used, limit));
+        assert_eq!(reached, [true, false, true, true, false, false]);
     }
 }

@@ -96,6 +96,7 @@ impl Pool {
             self.limits.customers.note_reduction();
         }
         self.keep_own_credits(&next, policies);
+        self.keep_former_terms(id, next.terms.as_ref(), policies);
         self.limits.customers.put(next);
         self.renew_usage_limits(id, policies, now);
         true
@@ -166,6 +167,10 @@ impl Pool {
         let (book, now) = (self.limits.customers.book(), self.cluster.now().unwrap_or_default());
         let report = self.with_restarts(report, &counted);
         self.usage.add(&report, data, now, |policy, bucket| quota_of(book, counted.get(policy)?, bucket));
+        let ended = report.periods.iter().filter(|(period, _)| period.window.end <= now);
+        for count in ended.flat_map(|(_, counts)| counts) {
+            self.apply_former_terms(count.bucket);
+        }
         self.tidy_usage();
     }
 
@@ -181,7 +186,9 @@ impl Pool {
 
     pub(super) fn tidy_usage(&mut self) {
         if let Some(now) = self.cluster.now() {
-            self.usage.tidy(self.cluster.holders().map(|member| member.id), now);
+            for bucket in self.usage.tidy(self.cluster.holders().map(|member| member.id), now) {
+                self.former_terms.forget_row(bucket);
+            }
         }
     }
 }
@@ -209,7 +216,11 @@ fn check_top_up(
 }
 
 fn quota_of(book: &Book, policy: &Policy, bucket: BucketId) -> Option<u64> {
-    match book.limit(policy, bucket).as_ref().unwrap_or(&policy.limit) {
+    quota_in(book.limit(policy, bucket).as_ref().unwrap_or(&policy.limit))
+}
+
+pub(super) fn quota_in(limit: &Limit) -> Option<u64> {
+    match limit {
         Limit::Quota(quota) => Some(quota.quota),
         _ => None,
     }

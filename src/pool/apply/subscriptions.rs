@@ -32,12 +32,17 @@ impl Pool {
         let next =
             known.restarted(policies.iter().map(|policy| &**policy), at).ok_or(CustomerRefusal::TooSoon)?;
         self.renew_usage_limits(id, &policies, now);
+        self.former_terms.restart(id, at, self.used_on_calendar(id, &policies, now));
         self.limits.customers.restart(restart, next, now);
         let book = self.limits.customers.book();
         self.usage.cut_short(id, |period, bucket| {
             let policy = policies.iter().find(|policy| policy.name == period.policy)?;
             cut_short(book, policy, bucket, period.window)
         });
+        let ended = self.usage.rows(Some(id), None).filter(|row| row.period.window.end == at);
+        for bucket in ended.map(|row| row.bucket).collect::<Vec<_>>() {
+            self.apply_former_terms(bucket);
+        }
         let event = CustomerEventKind::Restarted { id: restart.id.clone() };
         self.limits.customers.record(&restart.customer, 1, event, &restart.note);
         Ok(self.customers().revision())

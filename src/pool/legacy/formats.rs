@@ -8,7 +8,8 @@
 //! | 8 | former permit lifetimes |
 //! | 9 | store identities, corrections, the audit trail, time zones, gateways |
 //! | 10 | liveness, leases that stay, standing allotments, changed quotas' holdings, the regions' lead, customers, usage, what was lost and given back |
-//! | 11 | kept parts, lost allotments, schedules; this is [`Pool`] itself, part by part |
+//! | 11 | kept parts, lost allotments, schedules; from here on part by part |
+//! | 12 | customers' former terms; this is [`Pool`] itself |
 //!
 //! Postcard writes fields in order and without framing, so nested structs and tuples encode like their
 //! flattened fields.
@@ -34,6 +35,7 @@ use crate::pool::liveness::Life;
 use crate::pool::members::{MemberState, Members};
 use crate::pool::policies::Policies;
 use crate::pool::resets::Resets;
+use crate::pool::restore::Restore;
 use crate::pool::retired::Retired;
 use crate::pool::standing::StandingV10;
 use crate::pool::trail::Trail;
@@ -268,6 +270,33 @@ impl From<PoolV10> for Pool {
         pool.ledgers.standing = v10.standing.into();
         pool.usage = v10.usage;
         pool
+    }
+}
+
+/// Snapshot format 11.
+#[derive(Debug, Deserialize)]
+pub struct PoolV11 {
+    cluster: Cluster,
+    limits: Limits,
+    ledgers: Ledgers,
+    usage: Usage,
+    trail: Trail,
+    gateways: Vec<GatewayConfig>,
+    restore: Option<Restore>,
+}
+
+impl PoolV11 {
+    /// The pool in this format, or `None` from feature level 8 on.
+    #[must_use]
+    pub fn downgrade(pool: &Pool) -> Option<impl Serialize + '_> {
+        let Pool { cluster, limits, ledgers, usage, trail, gateways, restore, former_terms } = pool;
+        (!former_terms.has_begun()).then_some((cluster, limits, ledgers, usage, trail, gateways, restore))
+    }
+}
+
+impl From<PoolV11> for Pool {
+    fn from(PoolV11 { cluster, limits, ledgers, usage, trail, gateways, restore }: PoolV11) -> Self {
+        Self { cluster, limits, ledgers, usage, trail, gateways, restore, ..Self::default() }
     }
 }
 

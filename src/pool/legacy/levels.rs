@@ -2,7 +2,7 @@
 
 use crate::pool::Pool;
 use crate::pool::cluster::Cluster;
-use crate::pool::entry::{Applied, LEASES_STAY, NameDataset};
+use crate::pool::entry::{Applied, KEEPS_FORMER_TERMS, LEASES_STAY, NameDataset};
 use crate::pool::legacy::peaks::RECORDS_PEAKS;
 use crate::pool::policies::Policies;
 use crate::pool::policies::revision::PolicyRevision;
@@ -40,6 +40,9 @@ impl Pool {
         {
             // The last region of a running cluster may not have replaced its replicas yet.
             self.ledgers.standing.pause(self.cluster.raft_time);
+        }
+        if level >= KEEPS_FORMER_TERMS {
+            self.former_terms.begin(self.cluster.now().unwrap_or_default());
         }
         self.cluster.feature_level = self.cluster.feature_level.max(level);
     }

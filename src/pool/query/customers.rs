@@ -3,6 +3,7 @@
 use crate::pool::Pool;
 use crate::pool::customers::CustomerEvent;
 use crate::pool::entry::RegionId;
+use crate::pool::former_terms::FormerTerms;
 use crate::pool::policies::slot::PolicySlot;
 use crate::pool::usage::Usage;
 use crate::quota::amount::{Scale, Tokens};
@@ -46,6 +47,11 @@ impl Pool {
     #[must_use]
     pub fn usage(&self) -> &Usage {
         &self.usage
+    }
+
+    #[must_use]
+    pub fn former_terms(&self) -> &FormerTerms {
+        &self.former_terms
     }
 
     /// Why the policies cannot be replaced by `next`, if customers rely on something that it lacks.

@@ -338,3 +338,79 @@ fn a_loss_ends_with_the_calendar_window_for_customers_without_an_anchor() {
         assert_eq!(pool.reach(0, bucket(day), pool.raft_time(), B).withheld().is_positive(), is_withheld);
     }
 }
+
+/// The plan and limit of acme's first day, after it has ended.
+fn first_row(pool: &Pool) -> (Option<String>, u64) {
+    let row = pool.usage().row(bucket(0)).unwrap();
+    let plan = pool.former_terms().plan_of(&row, pool.customers(), hour(25));
+    (plan.as_deref().map(str::to_owned), row.limit)
+}
+
+/// acme has used its first day as `pro`, and has left the plan on the second.
+pub(crate) fn shop_after_a_downgrade() -> Pool {
+    let mut pool = shop();
+    at(&mut pool, 12, [change([("acme", None, on("pro"))])]);
+    tell(&mut pool, 13, (A, 1), 70);
+    at(&mut pool, 25, []);
+    assert_eq!(first_row(&pool), (Some("pro".into()), 100_000));
+    at(&mut pool, 25, [change([("acme", None, Some(Terms::default()))])]);
+    pool
+}
+
+#[test]
+fn an_ended_row_keeps_its_plan_until_it_is_dropped() {
+    let mut pool = shop_after_a_downgrade();
+    assert_eq!(first_row(&pool), (Some("pro".into()), 100_000));
+    at(&mut pool, 26, [change([("acme", None, on("pro"))]), change([("acme", None, None)])]);
+    tell(&mut pool, 27, (B, 1), 5);
+    assert_eq!(first_row(&pool), (Some("pro".into()), 100_000));
+
+    let before = pool.usage().clone();
+    tell(&mut pool, 100, (A, 2), 70);
+    assert_eq!(tell(&mut pool, 100, (B, 2), 5), []);
+    assert!(pool.former_terms().follows_customer(&before.row(bucket(0)).unwrap()));
+}
+
+#[test]
+fn a_row_that_is_first_reported_after_a_change_has_the_terms_of_its_window() {
+    let mut pool = shop();
+    at(&mut pool, 12, [top_up("invoice-7", 500)]);
+    at(&mut pool, 24, []);
+    at(&mut pool, 24, [change([("acme", None, on("pro"))])]);
+    tell(&mut pool, 24, (A, 1), 70);
+    assert_eq!(first_row(&pool), (None, 1_500));
+}
+
+#[test]
+fn a_plan_that_is_set_just_before_a_restart_belongs_to_the_window_that_used_it() {
+    let (free, pro) = ((None, 1_000), (Some("pro".to_owned()), 100_000));
+    for (used_since, restart_hour, expected) in
+        [(0, 13, &free), (9, 13, &free), (5_000, 13, &pro), (0, 14, &pro)]
+    {
+        let mut pool = shop();
+        tell(&mut pool, 13, (A, 1), 1_400);
+        at(&mut pool, 13, [change([("acme", None, on("pro"))])]);
+        tell(&mut pool, 13, (A, 2), 1_400 + used_since);
+        at(&mut pool, restart_hour, []);
+        let restart = Restart { customer: "acme".into(), id: "sub-81".into(), note: ChangeNote::default() };
+        assert_eq!(at(&mut pool, restart_hour, [Op::Restart(Box::new(restart))]), Some(Ok(())));
+        assert_eq!(&first_row(&pool), expected, "{used_since} more, at {restart_hour}");
+        at(&mut pool, 15, [change([("acme", None, None)])]);
+        assert_eq!(&first_row(&pool), expected, "{used_since} more, at {restart_hour}, and removed");
+    }
+}
+
+#[test]
+fn only_windows_that_end_after_the_upgrade_name_their_plan() {
+    for (upgrade_hour, plan) in [(23, Some("pro".to_owned())), (25, None)] {
+        let mut pool = shop_at(7);
+        at(&mut pool, 12, [change([("acme", None, on("pro"))])]);
+        tell(&mut pool, 13, (A, 1), 70);
+        assert_eq!(pool.former_terms(), &FormerTerms::default());
+        at(&mut pool, upgrade_hour, []);
+        at(&mut pool, upgrade_hour, [Op::RaiseFeatureLevel(8)]);
+        at(&mut pool, 26, []);
+        at(&mut pool, 26, [change([("acme", None, None)])]);
+        assert_eq!(first_row(&pool), (plan, 100_000));
+    }
+}

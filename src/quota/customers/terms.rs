@@ -54,6 +54,12 @@ impl Catalogue {
         all
     }
 
+    /// The plan that an operator means by this name. `free` is the lack of one, unless a plan has that name.
+    #[must_use]
+    pub fn plan_named(&self, name: &str) -> Option<Arc<str>> {
+        self.plans.get(name).cloned().or_else(|| (name != "free").then(|| name.into()))
+    }
+
     /// Checks a customer's new `terms`. A limit that it had `before` may outlive its policy.
     ///
     /// # Errors

@@ -220,7 +220,7 @@ fn format_11_begins_with_feature_level_7() {
     let stamp = Stamp { term: 9, raft_time: shop.raft_time() };
     assert!(!shop.apply(9, &Entry { stamp, ops: vec![Op::RaiseFeatureLevel(7)] }).refused);
     let file = written(&shop, 14);
-    assert!(file.starts_with(MAGIC));
+    assert!(file.starts_with(MAGIC_11));
     assert_eq!(decode(&file).unwrap().1, shop);
     let kept = crate::pool::tests::kept_standing::kept();
     assert_eq!(decode(&written(&kept, 14)).unwrap().1, kept);
@@ -238,6 +238,14 @@ fn format_11_begins_with_feature_level_7() {
         );
     }
     assert_eq!(read, restored);
+}
+
+#[test]
+fn former_terms_match_their_sample() {
+    let shop = crate::pool::tests::customers::shop_after_a_downgrade();
+    let frozen = sample("pool-12.snapshot", || written(&shop, 16));
+    assert!(frozen.starts_with(MAGIC));
+    assert_eq!((decode(&frozen).unwrap().1, written(&shop, 16)), (shop, frozen));
 }
 
 #[test]

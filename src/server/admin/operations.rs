@@ -23,6 +23,8 @@ const TOKENS: [(&str, &str); 2] = [
     ("admin", "The admin token. Where there is none, only clients on the daemon's machine may make changes."),
     ("backOffice", "Good only for customers, top-ups and usage."),
 ];
+const ABOVE: &str = "Only rows that have used at least this share of their limit, such as `80%`. Without `from` \
+                     and `to`, only running windows.";
 const TEXT: &str = "text/plain";
 const YAML: &str = "application/yaml";
 const INVALID: (u16, &str) = (400, "The request is invalid. `detail` says how to fix it.");
@@ -252,6 +254,8 @@ fn customers(api: &mut Section<'_>) {
         .parameter(("query", "customer"), text(), "Only this customer's rows.")
         .parameter(("query", "from"), text(), "Only windows that end after this date or time.")
         .parameter(("query", "to"), text(), "Only windows that begin before this date or time.")
+        .parameter(("query", "above"), text(), ABOVE)
+        .parameter(("query", "used.above"), text(), "As `above`, also where a policy has a key of that name.")
         .parameter(("query", "format"), format, "In place of `Accept`.")
         .parameter(("query", "values"), values(), "Only rows with these values of other keys.")
         .answers::<UsagePage>(200, "One page. As CSV without a `limit`, all rows as they were at one moment.")

@@ -22,6 +22,8 @@ use std::sync::Arc;
 const OWN: &[&str] = &["policy", "customer", "from", "to", "after", "limit", "format"];
 /// The columns that follow the policy and its keys.
 const COLUMNS: [&str; 7] = ["start", "end", "used", "limit", "final", "lost", "incomplete"];
+/// The last column, and its name where a key has the first.
+const PLAN_COLUMN: [&str; 2] = ["plan", "customer.plan"];
 /// The rows that an export encodes at a time.
 const CHUNK: usize = 10_000;
 
@@ -36,6 +38,12 @@ pub struct UsageQuery {
     /// Only windows that overlap the time between these.
     pub from: Option<Micros>,
     pub to: Option<Micros>,
+}
+
+impl UsageQuery {
+    /// The names of the parameter that selects rows near their limit. A policy's key has the right to each,
+    /// so they arrive among the [values](Self::values).
+    pub const ABOVE: [&str; 2] = ["above", "used.above"];
 }
 
 /// The selected usage at one moment. Each call may take as long as a walk over all rows.
@@ -138,12 +146,13 @@ fn csv(rows: &[UsageState], keys: &[String], has_header: bool) -> Vec<u8> {
     let mut out = csv::WriterBuilder::new().terminator(csv::Terminator::CRLF).from_writer(Vec::new());
     // Writing rows of equal length to memory does not fail.
     if has_header {
-        let is_taken = |key: &str| key == "policy" || COLUMNS.contains(&key);
+        let plan = PLAN_COLUMN[usize::from(keys.iter().any(|key| key == PLAN_COLUMN[0]))];
+        let is_taken = |key: &str| key == "policy" || key == plan || COLUMNS.contains(&key);
         let keys = keys
             .iter()
             .map(|key| if is_taken(key) { format!("values.{key}") } else { to_cell(key).into_owned() });
-        let _ =
-            out.write_record(["policy".to_owned()].into_iter().chain(keys).chain(COLUMNS.map(str::to_owned)));
+        let rest = COLUMNS.into_iter().chain([plan]).map(str::to_owned);
+        let _ = out.write_record(["policy".to_owned()].into_iter().chain(keys).chain(rest));
     }
     for row in rows {
         let values = keys.iter().map(|key| row.values.get(key).map_or("", String::as_str));
@@ -156,6 +165,7 @@ fn csv(rows: &[UsageState], keys: &[String], has_header: bool) -> Vec<u8> {
             row.is_final.to_string(),
             lost,
             row.incomplete.to_string(),
+            to_cell(row.plan.as_deref().unwrap_or_default()).into_owned(),
         ];
         let _ =
             out.write_record(texts.chain(times.into_iter().chain(rest).map(Cow::Owned)).map(Cow::into_owned));

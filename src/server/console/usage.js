@@ -9,9 +9,12 @@ import { Listing, choice, customerLink, exact, field, locked, policies, query, s
 
 /**
  * @typedef {import("./office.js").Drawing} Drawing
- * @typedef {{ policy: string, values: Record<string, string>, start: string | null, end: string | null, used: number, limit: number, final: boolean, lost: string[], incomplete: boolean }} Row
+ * @typedef {{ policy: string, values: Record<string, string>, start: string | null, end: string | null, used: number, limit: number, final: boolean, lost: string[], incomplete: boolean, plan?: string | null }} Row
  * @typedef {{ usage: Row[], next: string | null }} Page
  */
+
+/** A policy may have a key named `above`. */
+const ABOVE = "used.above";
 
 /** @type {Listing<Page>} */
 const listing = new Listing();
@@ -31,12 +34,13 @@ export function usageView() {
     { class: "card lookup", key: "usage", role: "search", "aria-label": "Select usage", onsubmit: select },
     choice("Policy", "policy", filter.policy ?? "", counted, "all"),
     field("Customer", "customer", filter.customer ?? ""),
+    choice("Near the limit", ABOVE, filter[ABOVE] ?? "", ["50%", "80%", "90%", "100%"], "all"),
     field("Ends after", "from", filter.from ?? "", { type: "date" }),
     field("Begins before", "to", filter.to ?? "", { type: "date" }),
     h("button", { type: "submit", class: "primary" }, "Show"),
     h("button", { type: "button", class: "quiet", onclick: download }, "Download CSV"),
   );
-  const none = empty("No usage to show.", counted.length === 0 && "A policy with `usage` counts it.");
+  const none = empty(filter[ABOVE] ? `Nobody has used ${filter[ABOVE]} of a limit.` : "No usage to show.", counted.length === 0 && "A policy with `usage` counts it.");
   const problem = h("p", { class: "problem", role: "alert" }, exportProblem);
   return [title, form, problem, h("section", {}, listing.notice(), rows && (rows.length > 0 ? usageTable(rows) : none), listing.pager())];
 }
@@ -76,6 +80,7 @@ export function usageTable(rows) {
       { key: JSON.stringify([row.policy, row.values, row.start]) },
       h("th", { scope: "row", class: "bucket" }, bucket(row)),
       h("td", {}, row.policy),
+      h("td", {}, row.plan ?? "–"),
       h("td", { class: "window" }, row.start && row.end ? `${shortTime(row.start)} to ${shortTime(row.end)}` : "prepaid"),
       h("td", { class: row.used > row.limit ? "n denies" : "n" }, exact(row.used)),
       h("td", { class: "n" }, exact(row.limit)),
@@ -89,7 +94,7 @@ export function usageTable(rows) {
       ),
     ),
   );
-  return table("Usage by window", ["Bucket", "Policy", "Window (UTC)", "Used", "Limit", "Share", "State"], cells, ["Used", "Limit", "Share"]);
+  return table("Usage by window", ["Bucket", "Policy", "Plan", "Window (UTC)", "Used", "Limit", "Share", "State"], cells, ["Used", "Limit", "Share"]);
 }
 
 /**

@@ -154,4 +154,6 @@ pub struct UsageState {
     pub lost: Vec<String>,
     /// The table of usage was full, so other buckets of this window are missing.
     pub incomplete: bool,
+    /// The customer's plan, or the one with which the window ended. Windows that ended under 0.4.0 have none.
+    pub plan: Option<String>,
 }

@@ -65,6 +65,12 @@ async fn the_back_office_registers_a_customer_tops_it_up_and_sees_its_usage() {
     browser.click("nav a", "Usage").await;
     browser.shows("tr", "75.8%", SOON).await;
     browser.picture("usage").await;
+    let near = "const choice = document.querySelector(\"[name='used.above']\"); choice.value = arguments[0]; choice.form.requestSubmit()";
+    for (share, text) in [("80%", "Nobody has used 80%"), ("50%", "75.8%")] {
+        browser.run(near, json!([share])).await;
+        browser.shows("main", text, SOON).await;
+    }
+    browser.run(near, json!([""])).await;
     let intercept = "URL.createObjectURL = (blob) => { blob.text().then((text) => (document.title = text)); return '#/usage' }";
     browser.run(intercept, json!([])).await;
     browser.click("button", "Download CSV").await;

@@ -32,5 +32,7 @@ async fn the_commands_of_the_guide_lead_to_its_invoice() {
             .collect()
     };
     assert_eq!((invoice(&printed), invoice(page).len()), (invoice(page), 3), "{printed}");
+    let notices: Vec<_> = printed.lines().filter(|line| line.starts_with("notice: ")).collect();
+    assert!(matches!(notices[..], [one] if one.contains("hooli") && one.contains("50000000")), "{printed}");
     assert!(printed.contains("-17T00:00:00Z,5000000"), "{printed}");
 }

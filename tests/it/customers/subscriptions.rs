@@ -221,3 +221,27 @@ async fn a_balance_has_the_tokens_that_travel_between_regions() {
         assert_eq!(shown["balances"][0]["remaining"], 100, "{shown}");
     }
 }
+
+#[tokio::test]
+async fn the_month_before_a_subscription_keeps_its_limit_and_has_no_plan() {
+    let (_redis, daemon) = alone().await;
+    let (api, admin, bucket) = (daemon.api(), daemon.admin(), ("strict", "acme"));
+    report(&api, bucket, 1_400).await;
+    usage(&admin, bucket, &[1_400]).await;
+    put(&admin, "acme", json!({"plan": "pro"})).await;
+    post(&admin, RESTART, json!({"id": "sub-81"})).await;
+    spend(&api, bucket, 2_000).await;
+    let terms = |rows: Vec<Value>| Vec::from_iter(rows.iter().map(|row| json!([row["limit"], row["plan"]])));
+    let expected = [json!([900, null]), json!([9_000, "pro"])];
+    assert_eq!(terms(usage(&admin, bucket, &[1_400, 2_000]).await), expected);
+    let near = admin.get("/v1/usage?above=80%").await.unwrap().json();
+    assert_eq!(near["usage"], json!([]), "the window above its limit has ended");
+    let ever = admin.get("/v1/usage?above=80%&from=2020-01-01").await.unwrap().json();
+    assert_eq!(ever["usage"][0]["used"], 1_400);
+
+    post(&admin, RESTART, json!({"id": "cancel-81"})).await;
+    let free = quorate(&["customers", "set", "acme", "--plan", "free", "--admin", &admin.url()]).await;
+    assert!(String::from_utf8_lossy(&free.stdout).contains("plan none"), "{free:?}");
+    assert_eq!(terms(usage(&admin, bucket, &[1_400, 2_000]).await), expected);
+    assert_eq!(admin.get("/v1/customers?plan=free").await.unwrap().json()["customers"][0]["name"], "acme");
+}

@@ -195,6 +195,52 @@ async fn a_customer_s_rows_outlive_their_policy() {
     assert_eq!(daemon.admin().get("/v1/usage?from=2027-03-01&to=2026-01-01").await.unwrap().status, 400);
 }
 
+#[tokio::test]
+async fn those_near_a_limit_are_listed_and_keys_named_above_or_plan_keep_their_meaning() {
+    const POLICIES: &str = "
+x-sold: &sold { customer_key: customer, limit: { quota: 100, per: year }, usage: { keep: 1d }, mode: split }
+policies:
+  - { <<: *sold, name: p, domain: p, match: [{ key: customer }], plans: { free: { quota: 1000 } } }
+  - { <<: *sold, name: odd, domain: odd, match: [{ key: customer }, { key: above }, { key: plan }] }";
+    let redis = Redis::start().await;
+    let daemon = Daemon::start(Settings::alone(&redis.url(), POLICIES)).await;
+    let (api, admin) = (daemon.api(), daemon.admin());
+    put(&admin, "large", json!({"plan": "free"})).await;
+    let odd = api.check("odd", &[("customer", "large"), ("above", "80%"), ("plan", "own")], 1).await;
+    assert_eq!(odd.status, 200);
+    for (customer, cost) in [("below", 79), ("at", 80), ("large", 500)] {
+        spend(&api, ("p", customer), cost).await;
+    }
+    usage(&admin, ("p", "large"), &[500]).await;
+
+    let printed = async |arguments: &[&str]| {
+        let output = quorate(&[&["usage", "--admin", &admin.url()], arguments].concat()).await;
+        String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
+    };
+    let used = |rows: &serde_json::Value| {
+        Vec::from_iter(rows.as_array().unwrap().iter().map(|row| row["used"].clone()))
+    };
+    for (query, expected) in [
+        ("policy=p&above=80%", vec![80]),
+        ("policy=p&above=50%25", vec![80, 79, 500]),
+        ("above=80%", vec![1]),
+    ] {
+        let answer = admin.get(&format!("/v1/usage?{query}")).await.unwrap();
+        assert_eq!(used(&answer.json()["usage"]), expected, "{query}");
+    }
+    let near = printed(&["--above", "80%"]).await;
+    assert!(near.lines().count() == 2 && near.contains("customer=at"), "{near}");
+    assert!(printed(&["--above", "0.8"]).await.contains("write one such as 80%"));
+    for (policy, head, end) in
+        [("p", "incomplete,plan", ",false,free"), ("odd", "incomplete,customer.plan", ",false,free")]
+    {
+        let csv = printed(&["--csv", "--policy", policy, "--customer", "large"]).await;
+        let lines = Vec::from_iter(csv.lines());
+        assert!(lines.len() == 2 && lines[0].ends_with(head) && lines[1].ends_with(end), "{csv}");
+        assert_eq!(lines[0].starts_with("policy,above,customer,plan,start"), policy == "odd");
+    }
+}
+
 /// The printable bytes of all strings.
 const DUMP: &str = "local all = '' for _, key in ipairs(redis.call('KEYS', '*')) do
     local value = redis.pcall('GET', key) if type(value) == 'string' then all = all .. value end end

@@ -1,0 +1,118 @@
+//! What customers had before their last changes, so that an ended row of usage keeps its plan and limit.
+//!
+//! A row has its customer's present plan until both the window has ended and the customer has changed. Only
+//! then is the plan stored, so customers that never change cost nothing here.
+
+use super::usage::UsageRow;
+use crate::quota::amount::Micros;
+use crate::quota::bucket::BucketId;
+use crate::quota::customers::{Book, CustomerId, Plan, SharedMap, Terms};
+use serde::{Deserialize, Serialize};
+
+/// The most changes that are kept. They serve the rows that are first reported after their window.
+const CHANGES_MAX: u64 = 16_384;
+/// A change this long before a restart may be a part of the same subscription.
+const SUBSCRIBES_WITHIN: Micros = Micros::seconds(600);
+
+/// Empty below feature level 8. Clones are cheap.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FormerTerms {
+    /// The plans are known of the windows that end after this cluster time.
+    since: Option<Micros>,
+    /// Every key has a row of usage, whose window has ended.
+    plans: SharedMap<BucketId, Plan>,
+    /// By customer and number. A customer's `until` never falls.
+    changes: SharedMap<(CustomerId, u64), Former>,
+    /// The customer of each number.
+    customers: SharedMap<u64, CustomerId>,
+    last_number: u64,
+}
+
+/// A customer before one change.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Former {
+    /// `None` if it was not registered.
+    pub terms: Option<Terms>,
+    /// Its terms for the windows that end by this time.
+    pub until: Micros,
+    /// What it had used of the windows that a restart would end. 0 once one has.
+    pub used: i64,
+}
+
+impl Former {
+    pub(super) fn plan(&self) -> Plan {
+        self.terms.as_ref()?.plan.clone()
+    }
+}
+
+impl FormerTerms {
+    /// The plan with which the row's window has ended, or runs at cluster time `now`.
+    #[must_use]
+    pub fn plan_of(&self, row: &UsageRow<'_>, book: &Book, now: Micros) -> Plan {
+        if let Some(plan) = self.plans.get(&row.bucket) {
+            return plan.clone();
+        }
+        let is_known = now < row.period.window.end || self.covers(row);
+        book.get(CustomerId::in_bucket(row.bucket)).filter(|_| is_known)?.terms.as_ref()?.plan.clone()
+    }
+
+    pub(super) fn begin(&mut self, now: Micros) {
+        self.since.get_or_insert(now);
+    }
+
+    pub(super) fn has_begun(&self) -> bool {
+        self.since.is_some()
+    }
+
+    fn covers(&self, row: &UsageRow<'_>) -> bool {
+        self.since.is_some_and(|since| since < row.period.window.end)
+    }
+
+    /// Whether the row still goes by its customer's present plan.
+    pub(super) fn follows_customer(&self, row: &UsageRow<'_>) -> bool {
+        self.covers(row) && self.plans.get(&row.bucket).is_none()
+    }
+
+    pub(super) fn keep_plan(&mut self, bucket: BucketId, plan: Plan) {
+        self.plans.insert_cow(bucket, plan);
+    }
+
+    pub(super) fn forget_row(&mut self, bucket: BucketId) {
+        self.plans.remove_cow(&bucket);
+    }
+
+    pub(super) fn record(&mut self, customer: CustomerId, former: Former) {
+        self.last_number = self.last_number.saturating_add(1);
+        self.changes.insert_cow((customer, self.last_number), former);
+        self.customers.insert_cow(self.last_number, customer);
+        let oldest = self.last_number.saturating_sub(CHANGES_MAX);
+        if let Some(customer) = self.customers.remove_cow(&oldest) {
+            self.changes.remove_cow(&(customer, oldest));
+        }
+    }
+
+    /// The customer in a window that has ended at `end`, if it has changed since.
+    pub(super) fn at(&self, customer: CustomerId, end: Micros) -> Option<&Former> {
+        self.of(customer).map(|(_, former)| former).find(|former| end <= former.until)
+    }
+
+    /// Divides the customer's changes between the windows that a restart ends `at` this time, of which it has
+    /// `used` so much, and the next ones.
+    ///
+    /// A back office may set the plan first and restart then. So a recent change belongs to the next windows
+    /// if most of the usage came before it.
+    pub(super) fn restart(&mut self, customer: CustomerId, at: Micros, used: i64) {
+        let changes: Vec<_> = self.of(customer).map(|(key, former)| (*key, former.clone())).collect();
+        let mut is_of_next = true;
+        for (key, former) in changes.into_iter().rev() {
+            is_of_next &= at <= former.until + SUBSCRIBES_WITHIN
+                && (0..former.used).contains(&used.saturating_sub(former.used));
+            let until = if is_of_next { at } else { former.until.min(at - Micros(1)) };
+            self.changes.insert_cow(key, Former { until, used: 0, ..former });
+        }
+    }
+
+    fn of(&self, customer: CustomerId) -> impl Iterator<Item = (&(CustomerId, u64), &Former)> {
+        self.changes.range((customer, 0)..=(customer, u64::MAX))
+    }
+}
