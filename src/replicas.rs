@@ -30,5 +30,5 @@ pub use history::{History, HistoryFile, HistoryOnDisk};
 pub use host::Host;
 pub use lookout::{Duty, Lookout, StandbyHistory};
 pub use publisher::HostConfig;
-pub use roster::{KnownReplica, Roster};
+pub use roster::{KnownReplica, Roster, take_outcomes};
 pub use store::ReplicaStore;

@@ -83,6 +83,9 @@ fn health(state: &State, json: &str) -> String {
         // Writing to a String does not fail.
         let _ = writeln!(out, "degraded {}", degradation.detail);
     }
+    for denials in &state.lawful_denials {
+        let _ = writeln!(out, "denying  {}", printable(&denials.detail));
+    }
     out
 }
 
@@ -286,28 +289,28 @@ fn replicas(state: &State) -> String {
 }
 
 /// The share of the last minute's decisions that did not wait for a lease, in all reachable regions: a line
-/// for all policies together, and one for each that had waits.
+/// for all policies together, and one for each that had waits. A quick denial of a lawful request is no
+/// success, so their number takes the place of the share.
 fn waits(state: &State) -> String {
-    let add = |(all, waited): (u64, u64), more: (u64, u64)| {
-        (all.saturating_add(more.0), waited.saturating_add(more.1))
-    };
+    let add = |sums: [u64; 3], more: [u64; 3]| [0, 1, 2].map(|at| sums[at].saturating_add(more[at]));
     let is_heard = |name: &String| state.regions.get(name).is_some_and(|region| region.reachable);
     let counts = |traffic: &TrafficState| {
         let heard = traffic.regions.iter().filter(|(name, _)| is_heard(name));
-        heard.map(|(_, part)| (part.decisions, part.waited)).fold((0, 0), add)
+        heard.map(|(_, part)| [part.decisions, part.waited, part.lawful_denied]).fold([0; 3], add)
     };
-    let line = |what: &str, (all, waited): (u64, u64)| {
+    let line = |what: &str, [all, waited, denied]: [u64; 3]| {
         // Rounded down, so that 100% means none.
         let permille = all.saturating_sub(waited).saturating_mul(1_000).checked_div(all)?;
-        let share = format!("{}.{}%", permille / 10, permille % 10);
-        Some(format!(
-            "waits    {what:<16} {share} decided without waiting; {waited} of {all} waited in the last minute\n"
-        ))
+        let result = match denied {
+            0 => format!("{}.{}% decided without waiting", permille / 10, permille % 10),
+            _ => format!("lawful requests denied: {denied}"),
+        };
+        Some(format!("waits    {what:<16} {result}; {waited} of {all} waited in the last minute\n"))
     };
-    let total = ("all policies", state.traffic.values().map(counts).fold((0, 0), add));
+    let total = ("all policies", state.traffic.values().map(counts).fold([0; 3], add));
     let policies = state.traffic.iter().map(|(name, traffic)| (name.as_str(), counts(traffic)));
-    let shown = std::iter::once(total).chain(policies.filter(|(_, (_, waited))| *waited > 0));
-    shown.filter_map(|(what, counts)| line(what, counts)).collect()
+    let troubled = policies.filter(|(_, [_, waited, denied])| *waited > 0 || *denied > 0);
+    std::iter::once(total).chain(troubled).filter_map(|(what, counts)| line(what, counts)).collect()
 }
 
 /// The release of the answering daemon. The state of 0.1.0 lacks the field `degraded`.

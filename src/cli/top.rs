@@ -76,11 +76,12 @@ fn to_table(state: &State, hottest: &[&HotBucket]) -> String {
         state.region,
         serving(state).count()
     );
-    let _ = writeln!(
-        out,
-        "{}",
-        if unreachable.is_empty() { String::new() } else { format!("; CUT OFF: {}", unreachable.join(", ")) }
-    );
+    let is_alone = state.regions.values().any(|region| region.me && !region.said.quorum);
+    let _ = match (unreachable.join(", "), is_alone) {
+        (names, _) if names.is_empty() => writeln!(out),
+        (names, true) => writeln!(out, "; this region is CUT OFF from {names}"),
+        (names, false) => writeln!(out, "; CUT OFF: {names}"),
+    };
     let what =
         |hot: &HotBucket| truncate(&printable(if hot.what.is_empty() { &hot.bucket } else { &hot.what }));
     let wide = |least: usize, all: &mut dyn Iterator<Item = usize>| all.max().unwrap_or(0).max(least);

@@ -6,6 +6,7 @@ mod decisions;
 pub mod event_file;
 pub mod history;
 pub mod journal;
+mod outcomes;
 pub mod report;
 
 use crate::server::admin::Feed;

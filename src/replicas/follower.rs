@@ -3,6 +3,7 @@
 use super::edition::{Edition, LaterChanges};
 use super::messages::{Bulletin, Debt, PERIOD, Report, SILENT_AFTER, Status, decode, encode};
 use super::reporter::Reporter;
+use super::roster::take_outcomes;
 use super::store::ReplicaStore;
 use crate::clock;
 use crate::limiter::active::ActivePolicies;
@@ -295,6 +296,8 @@ impl<S: ReplicaLink> Follower<S> {
             } else {
                 self.core.denial_log().take()
             },
+            outcomes: take_outcomes(&self.core),
+            unmatched: self.core.metrics().unmatched_requests.take(),
             ..Report::default()
         };
         let sent = self.store.send(Mailbox::Member, encode(&report)).await;

@@ -2,7 +2,7 @@
 //! region.
 
 use super::messages::{BucketNews, Demand, LeaseOutcome, News, Report, decode, encode};
-use super::roster::Roster;
+use super::roster::{self, Roster};
 use crate::bugs::{Bug, planted};
 use crate::clock;
 use crate::leases::Progress;
@@ -120,6 +120,8 @@ impl<'a, S: ReplicaLink> Inbox<'a, S> {
         }
         if let Some(status) = report.status {
             self.roster.record(self.core, report.from, status);
+            roster::add_outcomes(self.core, &report.outcomes);
+            self.core.metrics().unmatched_requests.merge(report.unmatched);
         }
         for (at, demand) in report.demand.iter().enumerate() {
             let name = report.names.get(at).copied().flatten();

@@ -16,6 +16,7 @@ use crate::quota::bucket::BucketId;
 use crate::quota::calendar::Window;
 use crate::store::WindowPast;
 use crate::store::accounts::OpenRequest;
+use crate::telemetry::metrics::{Outcomes, UnmatchedKind};
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -127,6 +128,11 @@ pub(super) struct Report {
     pub resizes: Vec<Resize>,
     #[serde(deserialize_with = "if_present")]
     pub denials: Handover,
+    /// By policy id, since the last status.
+    #[serde(deserialize_with = "if_present")]
+    pub outcomes: Vec<(u32, Outcomes)>,
+    #[serde(deserialize_with = "if_present")]
+    pub unmatched: Vec<UnmatchedKind>,
 }
 
 /// A replica's demand on one bucket since its last report.

@@ -5,6 +5,7 @@ use crate::clock;
 use crate::limiter::Core;
 use crate::limiter::meter::MeterReading;
 use crate::quota::amount::{MICROS_PER_SECOND, Micros};
+use crate::telemetry::metrics::Outcomes;
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -115,5 +116,18 @@ impl Roster {
 
     fn state(&self) -> MutexGuard<'_, State> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Each policy's decisions since the last call, in this daemon and its replicas.
+pub fn take_outcomes(core: &Core) -> Vec<(u32, Outcomes)> {
+    core.active().policies().filter_map(|policy| Some((policy.id, policy.metrics.take_outcomes()?))).collect()
+}
+
+/// Adds those that a replica has taken.
+pub(super) fn add_outcomes(core: &Core, outcomes: &[(u32, Outcomes)]) {
+    let active = core.active();
+    for (id, outcomes) in outcomes {
+        active.policy(*id).inspect(|policy| policy.metrics.add_outcomes(*outcomes));
     }
 }

@@ -18,9 +18,9 @@ pub use bucket::{
     BucketRegion, BucketReset, BucketState, BucketView, LeaseState, LeasedState, LedgerState, WindowState,
 };
 pub use cluster::{
-    Degradation, Event, HistoriesState, HistoryState, HotBucket, HotRegion, OwnLimit, PEER_REPORT_BYTES_MAX,
-    PeerBucket, PeerHotBucket, PeerReport, RateState, RegionReport, RegionView, ReplicaView, RequestRates,
-    SeriesState, ShareState, StatusQuery, StoreState, TrafficState,
+    Degradation, Event, HistoriesState, HistoryState, HotBucket, HotRegion, LawfulDenials, OwnLimit,
+    PEER_REPORT_BYTES_MAX, PeerBucket, PeerHotBucket, PeerReport, RateState, RegionReport, RegionView,
+    ReplicaView, RequestRates, SeriesState, ShareState, StatusQuery, StoreState, TrafficState,
 };
 pub use customers::{
     Balance, CustomerActivity, CustomerHistoryEntry, CustomerPage, CustomerState, CustomersChanged,
@@ -53,6 +53,8 @@ pub struct State {
     pub not_ready: Vec<String>,
     /// What the region lacks, gravest first.
     pub degraded: Vec<Degradation>,
+    /// Where lawful requests are being denied.
+    pub lawful_denials: Vec<LawfulDenials>,
     /// What needs an operator, but impairs nothing yet.
     pub warnings: Vec<String>,
     /// Up to 20 quotas that withhold a part of their running windows, the largest part first.

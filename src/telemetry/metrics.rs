@@ -7,6 +7,7 @@
 mod components;
 mod kinds;
 mod labels;
+mod outcomes;
 mod per_policy;
 mod policy;
 mod process;
@@ -14,6 +15,7 @@ mod registry;
 mod table;
 #[cfg(test)]
 mod tests;
+mod unmatched;
 
 pub use components::{PoolMetrics, RaftMetrics, StoreMetrics};
 pub use kinds::{Histogram, ReportedFamily, ReportedValue, TokenCounter};
@@ -21,6 +23,8 @@ pub use labels::{
     BucketResult, CauseLabel, CertificateLabel, InvariantCheck, PolicyLabel, PolicyOf, PolicyPart, Protocol,
     RegionLabel, RequestOutcome, StoreCall, WaitOutcome,
 };
+pub use outcomes::Outcomes;
 pub use policy::PolicyMetrics;
 pub use registry::Metrics;
 pub use table::{MetricInfo, TABLE};
+pub use unmatched::{UnmatchedKind, UnmatchedRequests};

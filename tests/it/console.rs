@@ -11,3 +11,4 @@ mod replicas;
 mod terminal;
 mod waiting;
 mod withheld;
+mod wrong_outcomes;

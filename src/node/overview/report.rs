@@ -1,12 +1,14 @@
 //! Turns meter readings into this region's traffic report.
 
 use super::decisions::RecentDecisions;
+use super::outcomes::RecentOutcomes;
 use crate::limiter::meter::{MeterReading, per_second};
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::BucketId;
 use crate::server::state::{
     PEER_REPORT_BYTES_MAX, PeerBucket, PeerHotBucket, PeerReport, RateState, RegionReport, RequestRates,
 };
+use crate::telemetry::metrics::Outcomes;
 use std::collections::{BTreeMap, HashMap};
 
 /// The most buckets in a report.
@@ -24,6 +26,7 @@ pub struct SmoothedRates {
     /// By policy, the number of reports until it counts as complete again.
     incomplete: BTreeMap<String, u32>,
     decisions: RecentDecisions,
+    outcomes: RecentOutcomes,
     /// The member's counts of allowed and denied requests at the last report, and the region's rates.
     requests: ([u64; 2], RateState),
 }
@@ -78,7 +81,8 @@ pub fn report(
     }
     averages.policies(&mut policies);
     averages.decisions.add(reading.decisions.clone(), time);
-    averages.add_decisions(&mut policies, name);
+    averages.add_decisions(&mut policies, &name);
+    averages.outcomes.fill(&mut policies, name);
     keep_busiest(&mut policies, POLICIES_MAX);
     averages.incomplete.retain(|_, left| {
         *left = left.saturating_sub(1);
@@ -90,6 +94,11 @@ pub fn report(
 }
 
 impl SmoothedRates {
+    /// Adds each policy's decisions of the `time` that the next report covers.
+    pub fn add_outcomes(&mut self, counts: Vec<(u32, Outcomes)>, time: Micros) {
+        self.outcomes.add(counts, time);
+    }
+
     /// The region's requests, from the member's `totals` after this much more `time`, and each replica's
     /// requests per second.
     pub fn requests(&mut self, totals: [u64; 2], time: Micros, replicas: &[[u64; 2]]) -> RequestRates {
@@ -132,7 +141,9 @@ impl SmoothedRates {
 fn keep_busiest(policies: &mut BTreeMap<String, RateState>, most: usize) {
     if policies.len() > most {
         let mut all = Vec::from_iter(std::mem::take(policies));
-        all.sort_by_key(|(_, r)| std::cmp::Reverse((r.admitted.saturating_add(r.denied), r.decisions)));
+        all.sort_by_key(|(_, r)| {
+            std::cmp::Reverse((r.lawful_denied, r.admitted.saturating_add(r.denied), r.decisions))
+        });
         policies.extend(all.into_iter().take(most));
     }
 }

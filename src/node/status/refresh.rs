@@ -14,6 +14,7 @@ use crate::node::overview::history::Sample;
 use crate::node::overview::{OverviewData, STALE_AFTER, now_ms, report};
 use crate::quota::amount::Micros;
 use crate::quota::customers::CustomerId;
+use crate::replicas::take_outcomes;
 use crate::server::state::{PeerReport, RateState, StatusQuery};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -115,7 +116,9 @@ async fn measure(daemon: &MemberDaemon, time: Micros) {
     let held = read_busiest(daemon, &reading).await;
     let region = report_region(daemon);
     let replicas: Vec<_> = daemon.replicas().iter().map(|replica| replica.per_second).collect();
+    let outcomes = daemon.serving_core().map(|core| take_outcomes(&core)).unwrap_or_default();
     let mut data = daemon.overview().data();
+    data.rates.add_outcomes(outcomes, time);
     let active = daemon.core().active();
     let name = |id: u32| active.policy(id).map(|policy| policy.policy.name.to_string());
     data.own_report = report::report(&mut data.rates, &reading, &held, region, time, name);

@@ -23,7 +23,8 @@ pub fn report_region(daemon: &MemberDaemon) -> RegionReport {
         uptime_ms: daemon.parts().uptime_ms(),
         not_ready: daemon.not_ready(),
         degraded: daemon.parts().degraded(),
-        warnings: daemon.parts().credentials().expiries().warnings(),
+        warnings: [daemon.parts().credentials().expiries().warnings(), super::unmatched::warnings(daemon)]
+            .concat(),
         quorum: !status.suspended && reached.count() > voters.len() / 2,
         leader: status.leader.as_deref().map(str::to_owned),
         term: status.term,

@@ -93,6 +93,7 @@ pub fn describe(daemon: &MemberDaemon) -> State {
         ..State::default()
     };
     describe_cluster(daemon, &mut state, mine, &status, &pool_at);
+    state.lawful_denials = super::lawful::denials(&state);
     state
 }
 

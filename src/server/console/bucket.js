@@ -3,7 +3,7 @@
 import { h } from "./dom.js";
 import { api, model, reason } from "./model.js";
 import * as f from "./format.js";
-import { badge, bar, bucketLink, empty, holds, ledgerShares, regionName } from "./parts.js";
+import { badge, bar, bucketLink, empty, holds, ledgerShares, regionName, silence } from "./parts.js";
 import { hotTable } from "./overview.js";
 import { reset } from "./change.js";
 
@@ -168,7 +168,7 @@ function table(view) {
           return h(
             "tr",
             { key: region.region, class: region.reachable ? "" : "silent" },
-            h("th", { scope: "row" }, regionName(region.region), !region.reachable && [" ", badge("bad", "cut off")]),
+            h("th", { scope: "row" }, regionName(region.region), !region.reachable && [" ", badge(silence().kind, silence().text)]),
             h("td", { class: "n" }, level === undefined ? (region.reachable ? "no answer" : "not known") : `${f.tokens(slides ? Math.max(0, level) : level)} of ${f.tokens(region.cap)}`),
             h("td", { class: "n" }, level === undefined ? "–" : slides ? inUse(region) : f.microRate(region.rate)),
             h("td", { class: "n" }, part(region.reserve_cap, region.reserve_rate)),

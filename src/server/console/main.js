@@ -3,7 +3,7 @@
 import { announce, draw, h } from "./dom.js";
 import { model, start, watch, watchEvents } from "./model.js";
 import * as f from "./format.js";
-import { badge, layoutWords, withholds } from "./parts.js";
+import { badge, isAlone, layoutWords, sentence, withholds } from "./parts.js";
 import { overview } from "./overview.js";
 import { policyView } from "./policy.js";
 import { bucketView, leaveBucket } from "./bucket.js";
@@ -134,17 +134,8 @@ function banners() {
     banner("line", "bad", "Connection lost", `No word from the daemon in ${state.region} for ${f.duration(Date.now() - model.heard)}. What you see is as of ${f.clock(model.heard)}. Trying again…`);
   }
   const regions = Object.entries(state.regions ?? {});
-  const me = regions.find(([, region]) => region.me)?.[1];
-  if (me?.said?.quorum === false) {
-    banner("quorum", "bad", "No quorum", `${state.region} reaches no majority of the voters: its pooled limits follow their on_partition. Others may be well: look from another region.`);
-  } else if (!state.raft?.leader) {
-    banner("leader", "warn", "No leader", "An election is under way: no new leases until it is over.");
-  }
-  const away = regions.filter(([, region]) => !region.reachable);
-  if (away.length > 0) {
-    const words = away.map(([name, region]) => `${name} (${region.age_ms === undefined || region.age_ms === null ? "never heard" : `last heard ${f.duration(region.age_ms)} ago`})`);
-    banner("away", "bad", "Cut off", `${words.join(", ")} ${away.length === 1 ? "does" : "do"} not answer ${state.region}. A region that is cut off goes on as each policy’s on_partition says.`);
-  }
+  for (const { region, reason, detail } of state.lawful_denials ?? []) banner(`denials-${region}-${reason}`, "bad", "Lawful requests denied", sentence(detail));
+  contactBanners(banner, regions);
   for (const [name, region] of regions.filter(([, region]) => region.reachable && region.said?.store && region.said.store.kind && !region.said.store.attached)) {
     banner(`store-${name}`, "bad", "Store away", `${name}: ${region.said.store.why ?? "not attached"}. Requests there go by each policy's on_store_failure.`);
   }
@@ -161,11 +152,31 @@ function banners() {
     banner(`layout-${change.policy}`, "warn", "Next window", layoutWords(change));
   }
   const others = regions.filter(([, region]) => region.reachable && !region.me).flatMap(([name, region]) => (region.said?.warnings ?? []).map((text) => `${name}: ${text}`));
-  [...(state.warnings ?? []), ...others].forEach((text, at) => banner(`warning-${at}`, "warn", "Warning", text));
+  [...(state.warnings ?? []), ...others].forEach((text, at) => banner(`warning-${at}`, "warn", "Warning", sentence(text)));
   if ((state.hottest ?? []).some((bucket) => bucket.books?.frozen)) {
     banner("books", "bad", "Books do not balance", "A bucket is frozen: nothing is lent from it. A person must look: see docs/runbooks.md.");
   }
   return all.length > 0 && h("div", { class: "banners", key: "banners", role: "region", "aria-label": "Warnings" }, all);
+}
+
+/** Who cannot reach whom, as far as this region can tell. */
+function contactBanners(banner, regions) {
+  const { region: here, raft } = model.state;
+  const away = regions.filter(([, region]) => !region.reachable);
+  const heard = ({ age_ms: age }) => (age === undefined || age === null ? "never heard" : `last heard ${f.duration(age)} ago`);
+  const names = away.map(([name, region]) => `${name} (${heard(region)})`).join(", ");
+  if (isAlone()) {
+    banner("quorum", "bad", "No quorum", `This region cannot reach ${names}. Their customers may be served as usual: open the console there.`);
+    return;
+  }
+  if (regions.some(([, region]) => region.me && region.said?.quorum === false)) {
+    banner("quorum", "bad", "No quorum", "This region cannot take part in the cluster, and soon serves only what each policy’s on_partition allows.");
+  } else if (!raft?.leader) {
+    banner("leader", "warn", "No leader", "An election is under way: no new leases until it is over.");
+  }
+  if (away.length > 0) {
+    banner("away", "bad", "Cut off", `${names} ${away.length === 1 ? "does" : "do"} not answer ${here}. Callers there may be denied: open the console there.`);
+  }
 }
 
 function moved() {

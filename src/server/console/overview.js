@@ -3,7 +3,7 @@
 import { h } from "./dom.js";
 import { model } from "./model.js";
 import * as f from "./format.js";
-import { badge, bar, bucketLink, busiest, empty, health, limitRate, limitWords, offeredWords, policyLink, regionName, regionNames, runningMode, shares, stale, sums, withoutWaiting } from "./parts.js";
+import { badge, bar, bucketLink, busiest, empty, health, limitRate, limitWords, offeredWords, onPartition, policyLink, regionName, regionNames, runningMode, shares, stale, sums, total, withoutWaiting } from "./parts.js";
 import { sparkline } from "./chart.js";
 import { lead } from "./change.js";
 
@@ -31,8 +31,9 @@ export function overview(again) {
 function regionCard(name, region) {
   const is = health(name, region);
   const said = region.said ?? {};
-  const totals = totalsOf(name);
+  const totals = total(Object.values(model.state.traffic ?? {}).map((traffic) => traffic.regions?.[name] ?? {}));
   const [passed, unit] = region.requests ? [region.requests, "Requests"] : [totals, "Tokens"];
+  const lawful = passed.denied * totals.lawfulShare;
   const store = said.store ?? {};
   const silent = !region.reachable;
   const fact = (term, ...value) => h("div", {}, h("dt", {}, term), h("dd", {}, value));
@@ -55,9 +56,12 @@ function regionCard(name, region) {
       { class: "facts" },
       fact("Round trip", region.me ? "here" : silent ? "–" : f.trip(region.rtt_us)),
       (!region.witness || store.kind === "redis") && fact("Store", storeWords(store)),
-      !region.witness && fact(`${unit} admitted`, h("b", {}, f.rate(passed.admitted))),
-      !region.witness && fact(`${unit} denied`, passed.denied > 0 ? h("b", { class: "denies" }, f.rate(passed.denied)) : "0/s"),
-      !region.witness && fact("Decides without waiting", withoutWaiting(totals)),
+      !region.witness && [
+        fact(`${unit} admitted`, h("b", {}, f.rate(passed.admitted))),
+        fact(totals.lawful_denied > 0 ? "In the last minute" : "Decides without waiting", withoutWaiting(totals)),
+        fact("Denied, over the limit", h("b", {}, f.rate(passed.denied - lawful))),
+        fact("Denied, but lawful", h("b", { class: lawful > 0 ? "denies" : "" }, f.rate(lawful))),
+      ],
     ),
     (store.limitations ?? []).map((limitation) => h("p", { class: "muted small limitation" }, badge("warn", "Redis"), ` ${limitation}`)),
     !silent && daemons(name, said, region.witness),
@@ -110,12 +114,6 @@ function storeWords(store) {
   return [h("span", { title: store.address }, `${store.version ?? kind}${trip}`), store.evicts && [" ", badge("warn", "may evict keys")]];
 }
 
-function totalsOf(region) {
-  const rates = Object.values(model.state.traffic ?? {}).map((traffic) => traffic.regions?.[region] ?? {});
-  const sum = (field) => rates.reduce((total, rate) => total + (rate[field] ?? 0), 0);
-  return { admitted: sum("admitted"), denied: sum("denied"), decisions: sum("decisions"), waited: sum("waited") };
-}
-
 function policiesHead(policies) {
   const version = model.state.policies_version;
   return h(
@@ -159,7 +157,7 @@ function policyCards(policies) {
 
 function policyCard(policy) {
   const traffic = model.state.traffic?.[policy.name];
-  const { admitted, denied, fallbacks, decisions, waited } = sums(traffic);
+  const totals = sums(traffic);
   const limited = policy.rate !== undefined && policy.rate !== null;
   const limit = limited ? limitRate(policy, traffic) : undefined;
   return h(
@@ -175,7 +173,8 @@ function policyCard(policy) {
         h("span", { class: `badge mode ${limited ? policy.mode : "plain"}` }, policy.mode),
         runningMode(policy) !== policy.mode && [" ", badge("plain", `${runningMode(policy)} until the window ends`)],
         policy.shadow && [" ", badge("plain", "shadow", "It only counts")],
-        fallbacks > 0 && [" ", badge("bad", `on_store_failure: ${policy.on_store_failure}`)],
+        partitionBadge(policy),
+        totals.fallbacks > 0 && [" ", badge("bad", `on_store_failure: ${policy.on_store_failure}`)],
       ),
       limited && offeredWords(policy).map((words) => h("p", { class: "limit-words" }, h("b", {}, words))),
       h("p", { class: "muted small" }, `${policy.domain} · ${policy.matches}`),
@@ -192,15 +191,38 @@ function policyCard(policy) {
       h(
         "div",
         { class: "now" },
-        h("span", {}, "admits ", h("b", {}, f.rate(admitted)), policy.cost && ` ${policy.cost}`, unheard()),
-        h("span", { class: denied > 0 ? "denies" : "muted" }, "denies ", h("b", {}, f.rate(denied))),
+        h("span", {}, "admits ", h("b", {}, f.rate(totals.admitted)), policy.cost && ` ${policy.cost}`, unheard()),
+        denials(totals),
       ),
       sparkline(policy.name, limit),
       h("p", { class: "muted small" }, "last 5 min", limited && limitWords(policy, traffic) && ` · ${limitWords(policy, traffic)}`),
-      limited && runningMode(policy) !== "split" && decisions > 0 && h("p", { class: "small" }, withoutWaiting({ decisions, waited }), h("span", { class: "muted" }, " decided without waiting")),
+      limited && lastMinute(policy, totals),
       limited && busiestWords(policy),
     ),
   );
+}
+
+function partitionBadge(policy) {
+  const chosen = onPartition(policy);
+  const effects = { reserve: "serves only a small part of the limit", keep: "keeps a part of its lease for an hour", local: "serves the whole limit" };
+  return chosen && [" ", badge("plain", `on_partition: ${chosen}`, `A region that is cut off ${effects[chosen]}`)];
+}
+
+/** Only those that a fault has caused are red. */
+function denials({ denied, lawfulShare }) {
+  const lawful = denied * lawfulShare;
+  return h(
+    "span",
+    { class: "denials" },
+    lawful > 0 && h("span", { class: "denies" }, "denies ", h("b", {}, f.rate(lawful)), " lawful"),
+    h("span", { class: "muted" }, lawful > 0 ? "and " : "denies ", h("b", {}, f.rate(denied - lawful)), denied > 0 && " over the limit"),
+  );
+}
+
+function lastMinute(policy, totals) {
+  const hasDenied = totals.lawful_denied > 0;
+  if (!hasDenied && (runningMode(policy) === "split" || totals.decisions === 0)) return "";
+  return h("p", { class: "small" }, withoutWaiting(totals), h("span", { class: "muted" }, hasDenied ? " in the last minute" : " decided without waiting"));
 }
 
 function busiestWords(policy) {
@@ -224,6 +246,7 @@ function idleRow(policy) {
     h("a", { href: policyLink(policy.name) }, policy.name),
     h("span", { class: `badge mode ${limited ? policy.mode : "plain"}` }, policy.mode),
     policy.shadow && badge("plain", "shadow", "It only counts"),
+    partitionBadge(policy),
     h("span", {}, limited ? offeredWords(policy).join(" · ") : ""),
     h("span", { class: "muted small" }, `${policy.domain} · ${policy.matches}`),
   );
@@ -232,7 +255,7 @@ function idleRow(policy) {
 /** Regions whose traffic is missing from the totals. */
 function unheard() {
   const away = Object.entries(model.state.regions ?? {}).filter(([, region]) => !region.reachable).map(([name]) => name);
-  return away.length > 0 && h("span", { class: "muted small" }, ` without ${away.join(", ")}`);
+  return away.length > 0 && h("span", { class: "muted small unheard" }, ` without ${away.join(", ")}`);
 }
 
 function shareTitle(policy, traffic) {
@@ -290,7 +313,7 @@ export function hotTable(hot, withPolicy = true) {
             withPolicy && h("td", {}, bucket.policy),
             hasOwn && h("td", { class: "wide" }, f.grouped(limitOf(bucket) ?? "")),
             h("td", { class: "n" }, f.rate(bucket.admitted)),
-            h("td", { class: `n ${bucket.denied > 0 ? "denies" : ""}` }, f.rate(bucket.denied)),
+            h("td", { class: "n" }, f.rate(bucket.denied)),
             names.map((name) => {
               const part = bucket.regions?.[name];
               const silent = !model.state.regions[name].reachable;

@@ -36,12 +36,29 @@ export function badge(kind, text, title) {
   return h("span", { class: `badge ${kind}`, title }, mark && h("span", { class: "mark", "aria-hidden": "true" }, mark), text);
 }
 
+/** Whether the region that serves this page has lost the majority. Those that it cannot hear may be well. */
+export function isAlone() {
+  const regions = Object.values(model.state.regions ?? {});
+  return regions.some((region) => region.me && region.said?.quorum === false) && regions.some((region) => !region.reachable);
+}
+
+/** What can be said from here of a region that does not answer. */
+export function silence() {
+  return isAlone() ? { kind: "plain", text: "No answer" } : { kind: "bad", text: "Cut off" };
+}
+
+/** A daemon's sentence, with what it has in backticks as code. */
+export function sentence(text) {
+  return text.split("`").map((part, at) => (at % 2 === 1 ? h("code", {}, part) : part));
+}
+
 /** A region's health: a label, a severity and the age of its last report. */
 export function health(name, region) {
   if (!region.reachable) {
     const age = region.age_ms === undefined || region.age_ms === null ? "never heard" : `last heard ${f.duration(region.age_ms)} ago`;
-    return { kind: "bad", text: "Cut off", detail: age };
+    return { ...silence(), detail: age };
   }
+  if (region.me && isAlone() && region.said.store?.attached) return { kind: "bad", text: "Cut off", detail: "reaches no majority" };
   if (!region.me && (region.age_ms === undefined || region.age_ms === null)) {
     return { kind: "plain", text: "Reachable", detail: "has not reported yet" };
   }
@@ -150,15 +167,37 @@ export function bar({ whole, segments, show, over, frozen }, label) {
 
 /** The traffic of all reporting regions: rates in thousandths of a token per second, and the last minute's decisions. */
 export function sums(traffic) {
-  const rates = Object.entries(traffic?.regions ?? {}).filter(([name]) => model.state.regions?.[name]?.reachable).map(([, rate]) => rate);
-  const sum = (field) => rates.reduce((total, rate) => total + (rate[field] ?? 0), 0);
-  return { admitted: sum("admitted"), denied: sum("denied"), fallbacks: sum("fallbacks"), decisions: sum("decisions"), waited: sum("waited") };
+  return total(Object.entries(traffic?.regions ?? {}).filter(([name]) => model.state.regions?.[name]?.reachable).map(([, rate]) => rate));
 }
 
-/** The share of the last minute's decisions that did not wait for a lease. */
-export function withoutWaiting({ decisions = 0, waited = 0 }) {
+/** The sum of these rates. `lawfulShare` is the part of `denied` that a fault has caused. */
+export function total(rates) {
+  const sum = (value) => rates.reduce((all, rate) => all + (value(rate) ?? 0), 0);
+  const fields = ["admitted", "denied", "fallbacks", "decisions", "waited", "lawful_denied"].map((field) => [field, sum((rate) => rate[field])]);
+  const [lawful, denied] = [sum((rate) => (rate.denied ?? 0) * lawfulShare(rate.recent)), sum((rate) => rate.denied)];
+  return { ...Object.fromEntries(fields), lawfulShare: denied > 0 ? lawful / denied : 0 };
+}
+
+function lawfulShare(recent) {
+  if (!recent) return 0;
+  const lawful = recent.no_lease + recent.withheld + recent.store_unavailable + recent.too_many_buckets;
+  return lawful / (lawful + recent.over_limit);
+}
+
+/**
+ * The share of the last minute's decisions that did not wait for a lease. A quick denial of a lawful request is no
+ * success, so their number takes its place.
+ */
+export function withoutWaiting({ decisions = 0, waited = 0, lawful_denied: denied = 0 }) {
   const title = `${f.count(waited)} of ${f.plural(decisions, "decision")} waited for a lease in the last minute`;
+  if (denied > 0) return h("b", { class: "denies", title }, `${f.plural(denied, "lawful request")} denied`);
   return h("b", { class: "without-waiting", title }, f.percent(decisions - waited, decisions));
+}
+
+/** What a cut-off region does under the policy. `undefined` if a partition changes nothing. */
+export function onPartition(policy) {
+  if (policy.rate === undefined || policy.rate === null || runningMode(policy) === "split") return undefined;
+  return policy.on_partition || (regionNames().length > 1 ? "reserve" : undefined);
 }
 
 /**

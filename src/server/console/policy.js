@@ -3,7 +3,7 @@
 import { h } from "./dom.js";
 import { model } from "./model.js";
 import * as f from "./format.js";
-import { badge, bar, bound, empty, holds, layoutChange, layoutWords, limitRate, limitWords, offeredWords, regionName, regionNames, runningMode, shares, stale, sums, withoutWaiting } from "./parts.js";
+import { badge, bar, bound, empty, holds, layoutChange, layoutWords, limitRate, limitWords, offeredWords, regionName, regionNames, runningMode, shares, silence, stale, sums, withoutWaiting } from "./parts.js";
 import { chart } from "./chart.js";
 import { hotTable } from "./overview.js";
 
@@ -159,7 +159,7 @@ function cutOffRow(policy, part, hot, known) {
   return h(
     "tr",
     { key: part.region, class: silent ? "silent" : "" },
-    h("th", { scope: "row" }, regionName(part.region), silent && [" ", badge("bad", `cut off ${region.age_ms ? `for ${f.duration(region.age_ms)}` : ""}`)]),
+    h("th", { scope: "row" }, regionName(part.region), silent && [" ", badge(silence().kind, `${silence().text} ${region.age_ms ? `for ${f.duration(region.age_ms)}` : ""}`)]),
     h("td", { class: "n" }, atOnce),
     h("td", { class: "n" }, leased),
     h("td", { class: "n" }, flow(part.rate, part.burst)),

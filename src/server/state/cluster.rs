@@ -2,6 +2,7 @@
 
 use super::bucket::{LeaseState, LedgerState};
 use crate::quota::amount::{Scale, Tokens};
+use crate::telemetry::metrics::Outcomes;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -159,6 +160,27 @@ pub struct RateState {
     pub decisions: u64,
     /// How many of them came after a wait for a lease.
     pub waited: u64,
+    /// How many of them denied a lawful request. Absent if none did.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub lawful_denied: u64,
+    /// The decisions of the last ten seconds, if any denied a lawful request.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub recent: Option<Outcomes>,
+}
+
+fn is_zero(count: &u64) -> bool {
+    *count == 0
+}
+
+/// A region is denying lawful requests for one reason.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct LawfulDenials {
+    pub region: String,
+    /// As in a decision, such as `no_lease`.
+    pub reason: String,
+    /// Why, how many, and what to do.
+    pub detail: String,
 }
 
 /// The share of each of a policy's buckets that a region may spend without coordination.

@@ -2,10 +2,12 @@
 
 use super::kinds::{Histogram, TokenCounter};
 use super::labels::{ACTIONS, WAIT_OUTCOMES, WaitOutcome};
+use super::outcomes::Outcomes;
 use crate::quota::amount::Tokens;
 use crate::quota::policy::{Mode, OnStoreFailure, UNLIMITED};
 use crate::quota::verdict::{LimitVerdict, Reason};
 use prometheus_client::metrics::counter::Counter;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 /// The counters of one policy, looked up once: counting is a few atomic additions.
@@ -19,6 +21,15 @@ pub struct PolicyMetrics {
     pub(super) fallbacks: [Counter; ACTIONS.len()],
     /// `None` for policies without a pool, whose requests never wait.
     pub(super) waits: Option<[Histogram; WAIT_OUTCOMES.len()]>,
+    progress: Arc<Mutex<Progress>>,
+}
+
+/// What [`PolicyMetrics::take_outcomes`] remembers between its calls.
+#[derive(Debug, Default)]
+struct Progress {
+    /// The counters at the last call.
+    taken: Outcomes,
+    of_replicas: Outcomes,
 }
 
 impl PolicyMetrics {
@@ -33,6 +44,7 @@ impl PolicyMetrics {
             cost: Default::default(),
             fallbacks: previous.map(|previous| previous.fallbacks.clone()).unwrap_or_default(),
             waits: previous.and_then(|previous| previous.waits.clone()).or_else(waits),
+            progress: Arc::default(),
         }
     }
 
@@ -96,6 +108,32 @@ impl PolicyMetrics {
     #[must_use]
     pub fn shadowed(&self) -> u64 {
         self.allowed[Reason::Shadow as usize].get()
+    }
+
+    /// The decisions since the last call, with those of replicas. `None` if there were none.
+    #[must_use]
+    pub fn take_outcomes(&self) -> Option<Outcomes> {
+        let (mut progress, denied) = (self.progress(), |reason: Reason| self.denied[reason as usize].get());
+        let all = Outcomes {
+            admitted: self.admitted(),
+            over_limit: denied(Reason::OverLimit).saturating_add(denied(Reason::Suspended)),
+            no_lease: denied(Reason::NoLease),
+            withheld: denied(Reason::Withheld),
+            store_unavailable: denied(Reason::StoreUnavailable),
+            too_many_buckets: denied(Reason::TooManyBuckets),
+        };
+        let own = all.since(std::mem::replace(&mut progress.taken, all));
+        Some(own.plus(std::mem::take(&mut progress.of_replicas))).filter(|new| *new != Outcomes::default())
+    }
+
+    /// Adds a replica's decisions to the next [outcomes](Self::take_outcomes). It exports them itself.
+    pub fn add_outcomes(&self, more: Outcomes) {
+        let mut progress = self.progress();
+        progress.of_replicas = progress.of_replicas.plus(more);
+    }
+
+    fn progress(&self) -> MutexGuard<'_, Progress> {
+        self.progress.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The number of denied requests.

@@ -7,6 +7,7 @@ use super::per_policy::PolicyCounters;
 use super::policy::PolicyMetrics;
 use super::process;
 use super::table::*;
+use super::unmatched::UnmatchedRequests;
 use crate::quota::amount::Tokens;
 use crate::telemetry::text::printable;
 use crate::telemetry::{export, repeats};
@@ -44,6 +45,7 @@ pub struct Metrics {
     log_events: ReportedFamily<LevelLabel>,
     log_suppressed: ReportedValue,
     spans: ReportedFamily<OutcomeLabel>,
+    pub unmatched_requests: UnmatchedRequests,
     pub store: StoreMetrics,
     pub raft: RaftMetrics,
     pub pool: PoolMetrics,
@@ -177,6 +179,7 @@ impl Metrics {
         Self {
             policies: PolicyCounters::register(r),
             written_off: add(r, WRITTEN_OFF, Family::default()),
+            unmatched_requests: UnmatchedRequests::default(),
             unmatched: add(r, UNMATCHED, Family::default()),
             domains: Mutex::default(),
             bad_requests: PROTOCOLS.map(|p| bad_requests.get_or_create_owned(&p)),

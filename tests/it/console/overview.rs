@@ -68,7 +68,8 @@ async fn shows_the_cluster_and_follows_a_partition_without_a_reload() {
     // The view from the partitioned region.
     browser.open(&fixture.console(alone)).await;
     browser.shows("[data-banner=quorum]", "No quorum", SOON).await;
-    fixture.shows_health(here, "Cut off", SOON).await;
+    fixture.shows_health(alone, "Cut off", SOON).await;
+    fixture.shows_health(here, "No answer", SOON).await;
     fixture.pictures("overview-inside-partition").await;
     fixture.cluster.heal(alone);
     for region in 0..3 {

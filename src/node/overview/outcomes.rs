@@ -1,0 +1,70 @@
+//! The lawful requests that each policy has lately denied.
+
+use crate::quota::amount::Micros;
+use crate::server::state::RateState;
+use crate::telemetry::metrics::Outcomes;
+use std::collections::{BTreeMap, VecDeque};
+
+/// Denials are counted for as long as [decisions](super::decisions).
+const COUNTED_FOR: Micros = Micros::seconds(60);
+/// Their share is of this span, so that it soon follows the start and the end of a fault.
+const RECENT: Micros = Micros::seconds(10);
+
+#[derive(Debug, Default)]
+pub(super) struct RecentOutcomes {
+    /// The time that all readings so far have covered.
+    elapsed: Micros,
+    /// Each with the value of `elapsed` at its end, oldest first.
+    readings: VecDeque<(Micros, Vec<(u32, Outcomes)>)>,
+}
+
+impl RecentOutcomes {
+    /// Adds the counts, by policy id, of the `time` since the last ones.
+    pub(super) fn add(&mut self, counts: Vec<(u32, Outcomes)>, time: Micros) {
+        self.elapsed += time;
+        self.readings.retain(|(end, _)| *end + COUNTED_FOR > self.elapsed);
+        self.readings.push_back((self.elapsed, counts));
+    }
+
+    /// Completes those of the `policies` that have denied lawful requests.
+    pub(super) fn fill(
+        &self,
+        policies: &mut BTreeMap<String, RateState>,
+        name: impl Fn(u32) -> Option<String>,
+    ) {
+        let mut sums = BTreeMap::<u32, (u64, Outcomes)>::new();
+        for (end, counts) in &self.readings {
+            for (policy, outcomes) in counts {
+                let (denied, recent) = sums.entry(*policy).or_default();
+                *denied = denied.saturating_add(outcomes.lawful_denied());
+                if *end + RECENT > self.elapsed {
+                    *recent = recent.plus(*outcomes);
+                }
+            }
+        }
+        for (id, (denied, recent)) in sums.into_iter().filter(|(_, (denied, _))| *denied > 0) {
+            let Some(name) = name(id) else { continue };
+            let state = policies.entry(name).or_default();
+            (state.lawful_denied, state.recent) = (denied, Some(recent).filter(|of| of.lawful_denied() > 0));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_share_ends_soon_after_a_fault_and_the_count_after_a_minute() {
+        let mut outcomes = RecentOutcomes::default();
+        let mut after = |seconds, no_lease| {
+            let counts = Outcomes { admitted: 1, over_limit: 7, no_lease, ..Outcomes::default() };
+            outcomes.add(vec![(1, counts)], Micros::seconds(seconds));
+            let mut policies = BTreeMap::new();
+            outcomes.fill(&mut policies, |_| Some("p".into()));
+            policies.get("p").map(|state| (state.lawful_denied, state.recent.map(|recent| recent.lawful())))
+        };
+        let seen = [after(1, 0), after(1, 5), after(10, 0), after(50, 0)];
+        assert_eq!(seen, [None, Some((5, Some(7))), Some((5, None)), None]);
+    }
+}

@@ -1,0 +1,47 @@
+//! Warns of the requests that have matched no policy in this region, and guesses why.
+
+use crate::config::Unmatched;
+use crate::config::error::{excerpt, nearest};
+use crate::node::health::list;
+use crate::node::member::MemberDaemon;
+use crate::quota::policy::Policy;
+use crate::telemetry::metrics::UnmatchedKind;
+use std::collections::BTreeSet;
+
+/// The most kinds that get a line.
+const KINDS_SHOWN: usize = 3;
+
+pub(super) fn warnings(daemon: &MemberDaemon) -> Vec<String> {
+    let Some(core) = daemon.serving_core() else { return Vec::new() };
+    let active = core.active();
+    let kinds = core.metrics().unmatched_requests.recent(active.version);
+    let effect = if daemon.config().unmatched == Unmatched::Allow { "pass unlimited" } else { "are denied" };
+    let line = |kind: &UnmatchedKind| {
+        let (UnmatchedKind { keys, count, .. }, domain) = (kind, excerpt(&kind.domain));
+        let why = guess(&kind.domain, active.policies().map(|active| &*active.policy));
+        format!(
+            "requests to {domain} with the keys {keys} match no policy and {effect} ({count} so far): {why}"
+        )
+    };
+    let mut lines: Vec<String> = kinds.iter().take(KINDS_SHOWN).map(line).collect();
+    if let more @ 1.. = kinds.len().saturating_sub(KINDS_SHOWN) {
+        lines.push(format!("{more} more kinds of requests match no policy; the log names them"));
+    }
+    lines
+}
+
+fn guess<'p>(domain: &str, policies: impl Iterator<Item = &'p Policy>) -> String {
+    let (mut domains, mut matches) = (BTreeSet::new(), BTreeSet::new());
+    for policy in policies {
+        domains.insert(&*policy.domain);
+        if *policy.domain == *domain {
+            matches.insert(Vec::from_iter(policy.matches.iter().map(ToString::to_string)).join(" "));
+        }
+    }
+    if let Some(matches) = list(matches.iter().map(|text| excerpt(text))) {
+        return format!("its policies match {matches}; if no limit is meant, add one with `unlimited: true`");
+    }
+    let hint =
+        nearest(domain, &Vec::from_iter(domains)).map(|known| format!("; did you mean {}?", excerpt(known)));
+    format!("no policy has this domain{}", hint.unwrap_or_default())
+}

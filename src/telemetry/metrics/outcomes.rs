@@ -1,0 +1,61 @@
+//! Tells the denials that a tenant has earned from those that a fault has caused.
+
+use crate::quota::verdict::Reason;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+/// Numbers of one policy's decisions. The last four are lawful requests that were denied, by their `reason`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct Outcomes {
+    pub admitted: u64,
+    /// Also those of suspended customers.
+    pub over_limit: u64,
+    pub no_lease: u64,
+    pub withheld: u64,
+    pub store_unavailable: u64,
+    pub too_many_buckets: u64,
+}
+
+impl Outcomes {
+    /// The lawful requests that were denied, by reason.
+    #[must_use]
+    pub fn faults(&self) -> [(Reason, u64); 4] {
+        [
+            (Reason::NoLease, self.no_lease),
+            (Reason::Withheld, self.withheld),
+            (Reason::StoreUnavailable, self.store_unavailable),
+            (Reason::TooManyBuckets, self.too_many_buckets),
+        ]
+    }
+
+    #[must_use]
+    pub fn lawful_denied(&self) -> u64 {
+        self.faults().into_iter().map(|(_, count)| count).fold(0, u64::saturating_add)
+    }
+
+    #[must_use]
+    pub fn lawful(&self) -> u64 {
+        self.admitted.saturating_add(self.lawful_denied())
+    }
+
+    #[must_use]
+    pub fn plus(self, more: Self) -> Self {
+        self.combine(more, u64::saturating_add)
+    }
+
+    pub(super) fn since(self, earlier: Self) -> Self {
+        self.combine(earlier, u64::saturating_sub)
+    }
+
+    fn combine(self, other: Self, with: fn(u64, u64) -> u64) -> Self {
+        Self {
+            admitted: with(self.admitted, other.admitted),
+            over_limit: with(self.over_limit, other.over_limit),
+            no_lease: with(self.no_lease, other.no_lease),
+            withheld: with(self.withheld, other.withheld),
+            store_unavailable: with(self.store_unavailable, other.store_unavailable),
+            too_many_buckets: with(self.too_many_buckets, other.too_many_buckets),
+        }
+    }
+}
