@@ -74,6 +74,10 @@ pub(super) fn charges<'a>(
     usage::label(core, request, &mut charges);
     if !matched.unmatched.is_empty() {
         core.metrics().unmatched(request.domain);
+        // A gateway sends descriptors for routes without a limit too.
+        if matched.charges.is_empty() && !active.matcher.follows_gateway(request.domain) {
+            core.metrics().unmatched_requests.count(request, active.version);
+        }
     }
     Ok(Some(charges))
 }
