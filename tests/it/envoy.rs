@@ -93,7 +93,10 @@ async fn envoys_own_headers_appear_once_and_agree_with_ours() {
         "the rate in a unit that holds the burst"
     );
     let (left, reset) = (answer.must_have("x-ratelimit-remaining"), answer.must_have("x-ratelimit-reset"));
-    assert_eq!(answer.must_have("ratelimit"), format!("\"tenant-requests\";r={left};t={reset}"));
+    assert_eq!(
+        answer.must_have("ratelimit"),
+        format!("\"tenant-requests\";r={left};t={reset};a={left};w={reset}")
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -417,7 +417,7 @@ async fn a_quota_of_zero_denies_all_without_a_retry_time() {
                 "{mode}: there is no window in which it would fit"
             );
             assert_eq!(answer.must_have("x-ratelimit-limit"), "0");
-            assert_eq!(answer.must_have("ratelimit"), "\"p\";r=0");
+            assert_eq!(answer.must_have("ratelimit"), "\"p\";r=0;a=0");
         }
     }
 }

@@ -75,7 +75,9 @@ async fn http_allows_up_to_the_limit_and_says_so_in_every_header() {
         assert_eq!(answer.must_have("ratelimit-policy"), "\"tenant-requests\";q=20;w=200");
         let field = answer.must_have("ratelimit");
         let seconds = field.strip_prefix(&format!("\"tenant-requests\";r={remaining};t="));
-        let seconds: u64 = seconds.unwrap_or_else(|| panic!("{field}")).parse().expect("whole seconds");
+        let both = seconds.and_then(|rest| rest.split_once(&format!(";a={remaining};w=")));
+        let (seconds, _) = both.filter(|(t, w)| t == w).unwrap_or_else(|| panic!("{field}"));
+        let seconds: u64 = seconds.parse().expect("whole seconds");
         // Rates are enforced 1% lower, for clocks that run slow.
         assert!((1..=11).contains(&seconds), "there is more in ten seconds: {seconds}");
         assert_eq!(answer.must_have("x-ratelimit-limit"), "20");

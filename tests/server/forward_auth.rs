@@ -57,7 +57,7 @@ async fn any_method_gets_status_and_headers_without_a_body() {
     }
     let (answer, text) = ask(&front, Method::GET, &[("x-tenant", "7")]).await;
     assert_eq!((answer.status, text.as_str()), (429, ""));
-    assert_eq!(answer.header("ratelimit"), Some("\"tenants\";r=0;t=1"));
+    assert_eq!(answer.header("ratelimit"), Some("\"tenants\";r=0;t=1;a=0;w=1"));
     assert_eq!(
         (answer.header("retry-after"), answer.header("x-ratelimit-remaining")),
         (Some("1"), Some("0"))

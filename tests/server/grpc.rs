@@ -78,7 +78,7 @@ async fn responses_carry_status_headers_and_metadata() {
         headers(&answer),
         [
             ("ratelimit-policy", "\"tenants\";q=60;w=60"),
-            ("ratelimit", "\"tenants\";r=1;t=1"),
+            ("ratelimit", "\"tenants\";r=1;t=1;a=1;w=1"),
             ("x-ratelimit-limit", "60"),
             ("x-ratelimit-remaining", "1"),
             ("x-ratelimit-reset", "1"),

@@ -30,7 +30,7 @@ async fn an_allowed_request_gets_headers_and_a_verdict() {
     assert_eq!(answer.status, 200);
     assert_eq!(answer.header("content-type"), Some("application/json"));
     assert_eq!(answer.header("ratelimit-policy"), Some("\"tenant-requests\";q=1000;w=1"));
-    assert_eq!(answer.header("ratelimit"), Some("\"tenant-requests\";r=41;t=1"));
+    assert_eq!(answer.header("ratelimit"), Some("\"tenant-requests\";r=41;t=1;a=41;w=1"));
     assert_eq!(answer.header("x-ratelimit-limit"), Some("1000"));
     assert_eq!(answer.header("x-ratelimit-remaining"), Some("41"));
     assert_eq!(answer.header("x-ratelimit-reset"), Some("1"));
@@ -75,7 +75,7 @@ async fn a_denied_request_passes_exactly_after_retry_after() {
     let answer = front.check(cost("7", 3)).await;
     assert_eq!(answer.status, 429);
     assert_eq!(answer.header("content-type"), Some("application/json"));
-    assert_eq!(answer.header("ratelimit"), Some("\"tenant-requests\";r=0;t=1"));
+    assert_eq!(answer.header("ratelimit"), Some("\"tenant-requests\";r=0;t=1;a=0;w=1"));
     assert_eq!(answer.header("x-ratelimit-reset"), Some("1"));
     assert_eq!(answer.header("retry-after"), Some("2"));
     let limit = json!({
@@ -97,7 +97,7 @@ async fn handles_zero_limits_and_zero_oversized_and_negative_costs() {
     let none = front.check(r#"{"domain":"api","attributes":{"none":""}}"#).await;
     assert_eq!(none.status, 429);
     assert_eq!(none.header("ratelimit-policy"), Some("\"none\";q=0;w=3600"));
-    assert_eq!(none.header("ratelimit"), Some("\"none\";r=0"));
+    assert_eq!(none.header("ratelimit"), Some("\"none\";r=0;a=0"));
     assert_eq!(none.header("x-ratelimit-limit"), Some("0"));
     assert_eq!((none.header("x-ratelimit-reset"), none.header("retry-after")), (Some("1"), None));
     assert_eq!(none.body["limits"][0]["retry_after_ms"], json!(null));

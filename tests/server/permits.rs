@@ -168,7 +168,7 @@ async fn permits_are_acquired_renewed_and_released() {
         (429, Some("52")),
         "when the first one ends, a little after its holder has stopped"
     );
-    assert_eq!(denied.header("ratelimit"), Some("\"exports\";r=0;t=52"));
+    assert_eq!(denied.header("ratelimit"), Some("\"exports\";r=0;t=52;a=0;w=52"));
     let limit = json!({
         "policy": "exports", "mode": "split", "allowed": false, "limit": 2, "remaining": 0,
         "reset_ms": 51_800, "retry_after_ms": 51_800, "reason": "over_limit",

@@ -27,6 +27,9 @@ impl Default for HeaderFamilies {
 /// (section 4). A concurrency limit has `qu="concurrent-requests"` instead of `w`. Names are Structured Field
 /// strings (RFC 9651, section 3.3.3), and numbers are integers of at most 15 digits (section 3.3.1).
 ///
+/// Draft 12 calls the same two numbers `a` and `w`. They follow, and a client of draft 10 takes them for
+/// comments.
+///
 /// `X-RateLimit-*` are the older, informal fields. `Retry-After` follows RFC 9110, section 10.2.3.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HeaderFields {
@@ -80,11 +83,13 @@ impl HeaderFields {
             }
             None => policy.push_str(";qu=\"concurrent-requests\""),
         }
-        let mut state = String::with_capacity(name_length.saturating_add(48));
+        let mut state = String::with_capacity(name_length.saturating_add(64));
         quoted(&mut state, &limit.policy);
-        number(&mut state, ";r=", sf_integer(limit.remaining));
-        if !never {
-            number(&mut state, ";t=", sf_integer(reset));
+        for (left, seconds) in [(";r=", ";t="), (";a=", ";w=")] {
+            number(&mut state, left, sf_integer(limit.remaining));
+            if !never {
+                number(&mut state, seconds, sf_integer(reset));
+            }
         }
         Self {
             policy,

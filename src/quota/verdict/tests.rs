@@ -72,7 +72,7 @@ fn fields_of_an_allowed_request() {
         lines(&verdict),
         [
             "ratelimit-policy: \"tenant-requests\";q=2000;w=2",
-            "ratelimit: \"tenant-requests\";r=41;t=1",
+            "ratelimit: \"tenant-requests\";r=41;t=1;a=41;w=1",
             "x-ratelimit-limit: 2000",
             "x-ratelimit-remaining: 41",
             "x-ratelimit-reset: 1",
@@ -89,7 +89,7 @@ fn fields_of_a_denied_request() {
         lines(&verdict),
         [
             "ratelimit-policy: \"slow\";q=10;w=600",
-            "ratelimit: \"slow\";r=1;t=61",
+            "ratelimit: \"slow\";r=1;t=61;a=1;w=61",
             "x-ratelimit-limit: 10",
             "x-ratelimit-remaining: 1",
             "x-ratelimit-reset: 61",
@@ -112,22 +112,25 @@ fn large_burst_is_reported_per_fill_time() {
     let expected =
         |policy: &str, state: &str, limit, reset| (policy.to_owned(), state.to_owned(), limit, reset);
     let ten = |burst| limit(10, Unit::Second, burst);
-    assert_eq!(state(ten(100), 5, 100), expected("\"p\";q=100;w=10", "\"p\";r=95;t=1", 100, 1));
+    assert_eq!(state(ten(100), 5, 100), expected("\"p\";q=100;w=10", "\"p\";r=95;t=1;a=95;w=1", 100, 1));
     assert_eq!(
         state(ten(600), 1, 1),
-        expected("\"p\";q=600;w=60", "\"p\";r=0;t=1", 600, 1),
+        expected("\"p\";q=600;w=60", "\"p\";r=0;t=1;a=0;w=1", 600, 1),
         "reset is the time to the next token, not to a full bucket"
     );
-    assert_eq!(state(ten(600), 200, 0).1, "\"p\";r=0;t=1", "Retry-After says when the cost fits");
+    assert_eq!(state(ten(600), 200, 0).1, "\"p\";r=0;t=1;a=0;w=1", "Retry-After says when the cost fits");
     assert_eq!(
         state(ten(95), 0, 95),
-        expected("\"p\";q=95;w=10", "\"p\";r=95;t=0", 95, 0),
+        expected("\"p\";q=95;w=10", "\"p\";r=95;t=0;a=95;w=0", 95, 0),
         "a full bucket has no reset"
     );
     let slow = limit(2, Unit::Minute, 3);
-    assert_eq!(state(slow, 3, 3), expected("\"p\";q=3;w=90", "\"p\";r=0;t=31", 3, 31));
+    assert_eq!(state(slow, 3, 3), expected("\"p\";q=3;w=90", "\"p\";r=0;t=31;a=0;w=31", 3, 31));
     // If the amount per unit exceeds the burst, the fields report the amount.
-    assert_eq!(state(limit(60, Unit::Minute, 5), 1, 5), expected("\"p\";q=60;w=60", "\"p\";r=4;t=1", 60, 1));
+    assert_eq!(
+        state(limit(60, Unit::Minute, 5), 1, 5),
+        expected("\"p\";q=60;w=60", "\"p\";r=4;t=1;a=4;w=1", 60, 1)
+    );
 }
 
 #[test]
@@ -148,7 +151,7 @@ fn quota_resets_when_its_window_ends() {
     let plan_lines = |state: &str, remaining: u32, retry: Option<&str>| {
         let mut lines = vec![
             "ratelimit-policy: \"plan\";q=5;w=2505600".to_owned(),
-            format!("ratelimit: \"plan\";r={remaining}{state}"),
+            format!("ratelimit: \"plan\";r={remaining}{state};a={remaining}{}", state.replace("t=", "w=")),
             "x-ratelimit-limit: 5".to_owned(),
             format!("x-ratelimit-remaining: {remaining}"),
             // A cost that never fits reports the time until the window ends.
@@ -193,7 +196,7 @@ fn fields_of_counted_limits() {
         lines(&counted(&login, &full)),
         [
             "ratelimit-policy: \"login\";q=5;w=900",
-            "ratelimit: \"login\";r=0;t=700",
+            "ratelimit: \"login\";r=0;t=700;a=0;w=700",
             "x-ratelimit-limit: 5",
             "x-ratelimit-remaining: 0",
             "x-ratelimit-reset: 700",
@@ -201,14 +204,17 @@ fn fields_of_counted_limits() {
         ]
     );
     let never = counted(&login, &CountOutcome { wait: None, ..full }).header_fields().unwrap();
-    assert_eq!((never.retry_after, never.state.as_str()), (None, "\"login\";r=0"));
+    assert_eq!((never.retry_after, never.state.as_str()), (None, "\"login\";r=0;a=0"));
     let permits = Concurrent { permits: 3, ttl: Micros::seconds(60) };
     let exports = Policy { limit: Limit::Concurrent(permits), ..policy("exports", bucket) };
     let free =
         CountOutcome { fits: true, remaining: 2, reset: Micros::seconds(60), ..CountOutcome::default() };
     assert_eq!(
         lines(&counted(&exports, &free))[..2],
-        ["ratelimit-policy: \"exports\";q=3;qu=\"concurrent-requests\"", "ratelimit: \"exports\";r=2;t=60"]
+        [
+            "ratelimit-policy: \"exports\";q=3;qu=\"concurrent-requests\"",
+            "ratelimit: \"exports\";r=2;t=60;a=2;w=60"
+        ]
     );
     let shadow = counted(&Policy { shadow: true, ..login }, &full);
     assert_eq!((shadow.allowed, shadow.limits[0].reason), (true, Reason::Shadow));
@@ -224,7 +230,7 @@ fn cost_that_never_fits_has_no_retry_after() {
         assert_eq!(verdict.limits[0].remaining, bucket.burst, "nothing is charged");
         let fields = verdict.header_fields().unwrap();
         assert_eq!(fields.retry_after, None);
-        assert_eq!(fields.state, format!("\"p\";r={level}"));
+        assert_eq!(fields.state, format!("\"p\";r={level};a={level}"));
         assert!(fields.reset > 0, "a reset of 0 invites an immediate retry");
     }
     let half = verdict_for(&policy("p", limit(1, Unit::Second, 5)), 0, 6, 3);

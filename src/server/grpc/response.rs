@@ -274,7 +274,7 @@ mod tests {
             headers,
             [
                 ("ratelimit-policy", "\"b\";q=2000;w=120"),
-                ("ratelimit", "\"b\";r=41;t=1"),
+                ("ratelimit", "\"b\";r=41;t=1;a=41;w=1"),
                 ("x-ratelimit-limit", "2000"),
                 ("x-ratelimit-remaining", "41"),
                 ("x-ratelimit-reset", "1"),
