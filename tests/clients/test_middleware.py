@@ -196,6 +196,13 @@ def test_the_package_loads_as_commonjs(regions: Regions) -> None:
     assert output == b"200 function function\n"
 
 
+@pytest.mark.parametrize("domain", ["sold", "unknown"])
+def test_an_unreleased_permit_lets_node_exit(regions: Regions, domain: str) -> None:
+    command = ["node", NODE_APPS / "unreleased.js", domain]
+    output = subprocess.check_output(command, env=os.environ | {"QUORATE_URL": regions.urls[0]}, timeout=60)
+    assert output == b"true string\n"
+
+
 def test_the_typescript_client(regions: Regions) -> None:
     environment = os.environ | {"QUORATE_URL": regions.urls[0], "SECOND_URL": regions.urls[1], "DEAD_URL": DEAD_URL}
     subprocess.run(["node", "--test", NODE_APPS / "client.test.js"], env=environment, check=True, timeout=120)

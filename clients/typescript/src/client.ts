@@ -64,6 +64,8 @@ export interface Decision {
   /** What `settle` needs. */
   request: Charge & { id: string; domain: string; attributes: Attributes };
   receipt?: string;
+  /** False if the region could not store its id. */
+  remembered?: boolean;
   /** The region that was charged, or may have been. Only it can settle, renew and release. */
   url?: string;
 }
@@ -96,6 +98,9 @@ const BODY_MAX = 64 * 1024;
 /** How many kinds of requests without a policy a client tells of, and how much of each. End users may choose the keys. */
 const UNMATCHED_MAX = 100;
 const UNMATCHED_TEXT_MAX = 400;
+
+/** By request, the settlement or refund that may have counted, although the region does not remember it. */
+const unremembered = new WeakMap<object, { body: string; isConfirmed: boolean }>();
 
 export class Quorate {
   readonly #regions: Regions;
@@ -143,25 +148,27 @@ export class Quorate {
   }
 
   /** Replaces estimated costs. Returns whether Quorate has confirmed that; it is safe to repeat. */
-  async settle({ allowed, decided, limits, receipt, request, url }: Decision, costs: Costs): Promise<boolean> {
+  async settle(decision: Decision, costs: Costs): Promise<boolean> {
+    const { allowed, decided, limits, receipt, request } = decision;
     if (!allowed) throw new TypeError("a denied request has charged nothing; settle only allowed ones");
     const charged = (decided && !lacksStore(limits) && request.costs) || {};
     const rest = Object.fromEntries(Object.entries(costs).map(([name, cost]) => [name, cost - (charged[name] ?? 0)]));
     // A report has ids of its own, so the check's makes a second settlement harmless.
     return receipt
-      ? this.#confirm(url, "settle", { receipt, costs })
-      : this.#confirm(url, "report", { ...request, cost: 0, costs: rest });
+      ? this.#confirm(decision, "settle", { receipt, costs })
+      : this.#confirm(decision, "report", { ...request, cost: 0, costs: rest });
   }
 
   /** Like `settle`, but gives back all that was charged. */
-  async refund({ allowed, decided, limits, receipt, request, url }: Decision): Promise<boolean> {
+  async refund(decision: Decision): Promise<boolean> {
+    const { allowed, decided, limits, receipt, request } = decision;
     if (!allowed) throw new TypeError("a denied request has charged nothing; refund only allowed ones");
     const times = (factor: number): Charge => ({
       cost: (request.cost ?? 1) * factor,
       costs: request.costs && Object.fromEntries(Object.entries(request.costs).map(([name, n]) => [name, n * factor])),
     });
-    if (receipt) return this.#confirm(url, "settle", { receipt, ...times(0) });
-    return decided && !lacksStore(limits) && this.#confirm(url, "report", { ...request, ...times(-1) });
+    if (receipt) return this.#confirm(decision, "settle", { receipt, ...times(0) });
+    return decided && !lacksStore(limits) && this.#confirm(decision, "report", { ...request, ...times(-1) });
   }
 
   /** Like `check`, and also takes permits, which it renews until they are released. */
@@ -187,6 +194,8 @@ export class Quorate {
         },
         Math.max(left / 3, 50),
       );
+      // Only the work keeps a process running. Outside Node.js a timer may be a number.
+      for (const timer of [expiry, renewal]) Object(timer).unref?.();
     };
     keepUntil(askedAt + (answer.body.expires_ms ?? 0));
     const release = async (): Promise<void> => {
@@ -197,10 +206,17 @@ export class Quorate {
     return { decision, handle: lease, lost: lost.signal, release };
   }
 
-  async #confirm(url: string | undefined, path: string, settlement: object): Promise<boolean> {
-    const answer = await this.#post(url, path, settlement);
-    if (answer.status !== 200 && answer.status < 500) throw new QuorateError(answer.status, answer.text);
-    return answer.status === 200 && answer.body.settled !== false;
+  async #confirm({ limits, remembered, request, url }: Decision, path: string, settlement: object): Promise<boolean> {
+    const [call, first] = [{ body: encode(settlement), isConfirmed: false }, unremembered.get(request)];
+    if (first) return first.body === call.body && first.isConfirmed;
+    // A region that could not remember the check is likely to count each attempt.
+    const mayRepeat = remembered !== false || lacksStore(limits);
+    if (!mayRepeat) unremembered.set(request, call);
+    const { status, body, text, maybeChargedIn } = await this.#regions.postTo(url, path, call.body, mayRepeat);
+    if (status === 200 && body.remembered === false) unremembered.set(request, call);
+    else if (!mayRepeat && (status < 500 || !maybeChargedIn)) unremembered.delete(request);
+    if (status !== 200 && status < 500) throw new QuorateError(status, text);
+    return (call.isConfirmed = status === 200 && body.settled !== false);
   }
 
   async #ask(turn: Turn): Promise<void> {
@@ -217,7 +233,8 @@ export class Quorate {
       const headers = Object.fromEntries([...answer.headers].filter(([name]) => LIMIT_HEADER.test(name)));
       const allowed = status === 200 && body.allowed === true;
       if (allowed && !body.limits?.length) this.#noteUnmatched(request);
-      return { allowed, status, decided: true, headers, limits: body.limits ?? [], request, receipt: body.receipt, url };
+      const { limits = [], receipt, remembered } = body;
+      return { allowed, status, decided: true, headers, limits, request, receipt, remembered, url };
     }
     if (answer.status < 500) throw new QuorateError(answer.status, answer.text);
     const [allowed, cause, url] = [this.#failsOpen && !answer.isOurFault, answer.cause ?? answer.text, answer.url];

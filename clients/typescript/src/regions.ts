@@ -19,6 +19,7 @@ export interface Answer {
     outcome?: string;
     limits?: Limit[];
     receipt?: string;
+    remembered?: boolean;
     settled?: boolean;
     lease?: string;
     expires_ms?: number;
@@ -77,8 +78,8 @@ export class Regions {
   }
 
   /** A decision of a client with other URLs goes to the first. */
-  postTo(url: string | undefined, path: string, body: string): Promise<Answer> {
-    return this.#post([this.#all.find((region) => region.url === url) ?? this.#all[0]], path, body);
+  postTo(url: string | undefined, path: string, body: string, mayRepeat = true): Promise<Answer> {
+    return this.#post([this.#all.find((region) => region.url === url) ?? this.#all[0]], path, body, mayRepeat);
   }
 
   /** Sends a check that spends nothing to the regions that have failed. Nobody waits for it. */
@@ -92,7 +93,7 @@ export class Regions {
   }
 
   /** A call stays with the first region that may have charged it. An attempt that hangs leaves time for another. */
-  async #post(choices: Region[], path: string, body: string): Promise<Answer> {
+  async #post(choices: Region[], path: string, body: string, mayRepeat = true): Promise<Answer> {
     const beganAt = performance.now();
     const deadline = beganAt + this.#timeoutMs;
     let failure: Answer | undefined;
@@ -102,7 +103,7 @@ export class Regions {
     const isHeldUp = (): boolean =>
       lackedConnection && !choices.every(({ answeredAt, failedAt }) => answeredAt < beganAt && beganAt <= failedAt);
     for (const pause of pauses(isHeldUp)) {
-      if (performance.now() + pause >= deadline) break;
+      if (performance.now() + pause >= deadline || (maybeChargedIn && !mayRepeat)) break;
       if (pause > 0) await new Promise((resolve) => setTimeout(resolve, pause));
       for (const region of choices) {
         if (performance.now() >= deadline || !choices.includes(region)) break;

@@ -9,6 +9,7 @@ from typing import Self
 
 from . import protocol
 from .aio_http import Connections
+from .corrections import Correction
 from .protocol import Attributes, Costs, Decision, Json, OnFailure, Permit, Receipt, Reply
 from .regions import Attempt, Call, Regions
 from .turns import Lines, Turn
@@ -58,14 +59,12 @@ class AsyncClient:
 
     async def settle(self, decision: Decision, costs: Costs) -> bool:
         """Replaces estimated costs. Returns whether Quorate has confirmed that; it is safe to repeat."""
-        return protocol.is_settled(
-            await self._post(self._regions.only(decision.url), *protocol.settlement(decision, costs))
-        )
+        return await self._correct(decision, *protocol.settlement(decision, costs))
 
     async def refund(self, decision: Decision) -> bool:
         """Like `settle`, but gives back all that was charged."""
         call = protocol.refund(decision)
-        return call is not None and protocol.is_settled(await self._post(self._regions.only(decision.url), *call))
+        return call is not None and await self._correct(decision, *call)
 
     @asynccontextmanager
     async def hold(
@@ -134,6 +133,14 @@ class AsyncClient:
 
     async def _post_handle(self, path: str, permit: Permit) -> Reply:
         return await self._post(self._regions.only(permit.decision.url), path, {"lease": permit.handle})
+
+    async def _correct(self, decision: Decision, path: str, body: Json) -> bool:
+        correction = Correction(decision, body)
+        if (result := correction.earlier_result()) is not None:
+            return result
+        call = self._regions.only(decision.url, may_repeat=correction.may_repeat)
+        reply = await self._post(call, path, body)
+        return correction.result(reply, may_have_counted=call.maybe_charged_in is not None)
 
     async def _charge(self, path: str, request: Json, call: Call | None = None) -> Decision:
         for probe in self._regions.due_probes():

@@ -98,6 +98,8 @@ class Decision:
     answer: Json = field(default_factory=dict, repr=False)
     #: The region that was charged, or may have been. Only it can settle, renew and release.
     url: str = ""
+    #: The client's note of a settlement or refund that the region does not remember.
+    unremembered: dict[str, Any] = field(default_factory=dict, repr=False, compare=False)
 
 
 class Permit:

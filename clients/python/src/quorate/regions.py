@@ -72,8 +72,8 @@ class Attempt(NamedTuple):
 class Call:
     """One call's attempts. It stays with the first region that may have charged it."""
 
-    def __init__(self, choices: list[Region], timeout: float) -> None:
-        self._choices, self._timeout = choices, timeout
+    def __init__(self, choices: list[Region], timeout: float, *, may_repeat: bool = True) -> None:
+        self._choices, self._timeout, self._may_repeat = choices, timeout, may_repeat
         self._began_at = time.monotonic()
         self._deadline = self._began_at + timeout
         self._lacked_a_connection = False
@@ -85,7 +85,7 @@ class Call:
         for pause in self._pauses():
             for region in self._choices:
                 timeout = min(self._deadline - time.monotonic() - pause, self._timeout / 2)
-                if self.reply.is_final or timeout <= 0:
+                if self.reply.is_final or timeout <= 0 or (self.maybe_charged_in and not self._may_repeat):
                     return
                 if region in self._choices:
                     connect_timeout = timeout * 2 / 3 if len(self._choices) > 1 else timeout
@@ -127,9 +127,10 @@ class Regions:
     def anywhere(self) -> Call:
         return Call(sorted(self._all, key=lambda region: -region.worked_until), self._timeout)
 
-    def only(self, url: str) -> Call:
+    def only(self, url: str, *, may_repeat: bool = True) -> Call:
         """A decision of a client with other URLs goes to the first."""
-        return Call([next((region for region in self._all if region.url == url), self._all[0])], self._timeout)
+        region = next((region for region in self._all if region.url == url), self._all[0])
+        return Call([region], self._timeout, may_repeat=may_repeat)
 
     def due_probes(self) -> Iterator[Attempt]:
         now = time.monotonic()

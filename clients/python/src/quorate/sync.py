@@ -9,6 +9,7 @@ from contextlib import contextmanager
 from typing import Self
 
 from . import protocol
+from .corrections import Correction
 from .protocol import Attributes, Costs, Decision, Json, OnFailure, Permit, Receipt, Reply
 from .regions import Attempt, Call, Regions
 from .sync_http import Connections
@@ -76,12 +77,12 @@ class Client:
 
     def settle(self, decision: Decision, costs: Costs) -> bool:
         """Replaces estimated costs. Returns whether Quorate has confirmed that; it is safe to repeat."""
-        return protocol.is_settled(self._post(self._regions.only(decision.url), *protocol.settlement(decision, costs)))
+        return self._correct(decision, *protocol.settlement(decision, costs))
 
     def refund(self, decision: Decision) -> bool:
         """Like `settle`, but gives back all that was charged."""
         call = protocol.refund(decision)
-        return call is not None and protocol.is_settled(self._post(self._regions.only(decision.url), *call))
+        return call is not None and self._correct(decision, *call)
 
     @contextmanager
     def hold(
@@ -122,6 +123,14 @@ class Client:
 
     def _post_handle(self, path: str, permit: Permit) -> Reply:
         return self._post(self._regions.only(permit.decision.url), path, {"lease": permit.handle})
+
+    def _correct(self, decision: Decision, path: str, body: Json) -> bool:
+        correction = Correction(decision, body)
+        if (result := correction.earlier_result()) is not None:
+            return result
+        call = self._regions.only(decision.url, may_repeat=correction.may_repeat)
+        reply = self._post(call, path, body)
+        return correction.result(reply, may_have_counted=call.maybe_charged_in is not None)
 
     def _charge(self, path: str, request: Json, call: Call | None = None) -> Decision:
         for probe in self._regions.due_probes():
