@@ -4,4 +4,8 @@
 # A reason must be one of these: the release's result was wrong, or the meaning stays while the value or the
 # wording changes. Put what users notice into CHANGELOG.md too. A new release starts with `[]`.
 
-[]
+- reason: Each line of the export keeps its columns, and gains `plan` behind them.
+  answers:
+    - "usage-csv: stdout: policy,customer,start,end,used,limit,final,lost,incomplete"
+    - "usage-csv: stdout: credit,acme,*"
+    - "usage-csv: stdout: tokens,acme,*"
