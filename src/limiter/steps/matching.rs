@@ -70,6 +70,10 @@ pub fn order<'a>(
     usage::label(core, request, &mut charges, step.is_some());
     if !matched.unmatched.is_empty() {
         core.metrics().unmatched(request.domain);
+        // A gateway sends descriptors for routes without a limit too.
+        if matched.charges.is_empty() && !active.matcher.follows_gateway(request.domain) {
+            core.metrics().unmatched_requests.count(request, active.version);
+        }
     }
     Ok(Some(Order { step, ..Order::of(charges) }))
 }
