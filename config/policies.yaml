@@ -1,5 +1,5 @@
 # An example of each kind of policy. docs/reference/policies.md describes every key and its default.
-# docs/failures.md says how to choose `on_partition` and `on_store_failure`.
+# docs/failures.md says how to choose `on_fault`, or `on_partition` and `on_store_failure`.
 # `quorate validate policies.yaml` checks the file and prints what each policy guarantees.
 
 policies:
@@ -63,6 +63,7 @@ policies:
       per: month
       algorithm: fixed_window
     mode: strict
+    on_partition: reserve
     reserve: 5%                  # of the quota
     limit_override: regional     # global makes a limit that Envoy sends hold over all regions
 
@@ -76,6 +77,7 @@ policies:
       # sliding_log is more precise. sliding_window is cheaper for busy buckets.
       algorithm: sliding_log
     mode: strict
+    on_partition: reserve
 
   # Usage that is known afterwards: check with an estimate and settle it with POST /v1/settle.
   # Or check with a cost of 0, then report the usage with POST /v1/report.
@@ -85,9 +87,7 @@ policies:
     cost: tokens                 # which of a request's `costs` it charges
     limit: { quota: 1000000, per: hour }
     mode: approximate
-    max_overshoot: 1%
-    on_partition: local
-    on_store_failure: allow_and_count
+    on_fault: serve              # short for `local` and `allow_and_count`
     charge: always               # a cost that does not fit becomes debt
 
   # A quota that is sold in plans. `quorate customers` gives a customer a plan, or a limit of its own.
@@ -102,9 +102,7 @@ policies:
     usage: { keep: 40d }         # for `quorate usage`, until 40 days after the window
     # Customers are served through a partition or a Redis outage, and their usage still counts.
     mode: approximate
-    max_overshoot: 1%
-    on_partition: local
-    on_store_failure: allow_and_count
+    on_fault: serve
 
   # A concurrency limit: POST /v1/acquire, /v1/renew, /v1/release.
   - name: exports
@@ -115,7 +113,16 @@ policies:
       ttl: 60s                   # a permit expires unless it is renewed within this time
     # strict leases permits to the regions that need them. split gives each region a fixed share.
     mode: strict
+    on_partition: reserve
     reserve: 0%                  # of the permits
+
+  # The policy of the README's application.
+  - name: visitors
+    domain: site
+    match: [{ key: ip }]
+    limit: { rate: 5/m }
+    mode: approximate
+    on_fault: serve
 
   # A limit of 0 denies everything.
   - name: banned

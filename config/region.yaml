@@ -1,5 +1,6 @@
 # One region's daemon, with every key. docs/reference/region-file.md gives meanings, defaults and ranges.
 # `quorate validate region.yaml` checks the file. Paths are relative to its folder.
+# A single region needs only `store`, `data_dir` and `policies`: see docs/quickstart.md.
 #
 # The environment overrides any value: QUORATE_STORE__REDIS__URL sets `store.redis.url`. A QUORATE_ variable
 # that names no setting is an error, except QUORATE_LOG, QUORATE_CONFIG, QUORATE_ADDR, QUORATE_ADMIN,
@@ -45,7 +46,6 @@ drain_within: 10s
 
 # How long the region keeps its leases once it cannot reach a majority.
 liveness: 12s
-
 
 cluster:
   # Peers with another cluster name are refused.

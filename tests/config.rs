@@ -7,6 +7,8 @@ mod arguments;
 mod envoy_ratelimit;
 #[path = "config/files.rs"]
 mod files;
+#[path = "config/first_files.rs"]
+mod first_files;
 #[path = "config/gateway.rs"]
 mod gateway;
 #[path = "config/habits.rs"]

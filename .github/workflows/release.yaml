@@ -16,7 +16,8 @@ jobs:
         run: |
           docker run --rm -v "$PWD:/source:ro" -v "$RUNNER_TEMP/target:/target" -v "$(rustc --print sysroot):/rust:ro" \
             -w /source buildpack-deps:jammy \
-            sh -c 'PATH=/rust/bin:$PATH cargo build --locked --profile dist -p quorate --bin quorate --target-dir /target'
+            sh -ec 'for name in quorate quorate-chaos; do
+              PATH=/rust/bin:$PATH cargo build --locked --profile dist -p $name --bin $name --target-dir /target; done'
       - run: deploy/release release "$RUNNER_TEMP/target/dist/quorate"
       - run: gh release create "$GITHUB_REF_NAME" --draft --verify-tag --notes "See CHANGELOG.md." release/*
         env:

@@ -63,6 +63,10 @@ pub struct Args {
     /// partitions
     #[arg(long, default_value_t = 8000)]
     pub base_port: u16,
+    /// Listen on every interface, as in a container. Anyone who reaches the ports can then spend tokens, read
+    /// the console and cut regions off
+    #[arg(long)]
+    pub expose: bool,
     /// The folder for the regions' data [default: a temporary folder]
     #[arg(long, value_name = "DIR")]
     pub data_dir: Option<PathBuf>,
@@ -75,6 +79,11 @@ impl Args {
     /// The number of daemons, including the witness.
     fn members(&self) -> u16 {
         self.regions + u16::from(self.witness)
+    }
+
+    /// Where to listen for clients that are told this loopback `address`.
+    fn exposed(&self, address: SocketAddr) -> SocketAddr {
+        if self.expose { (Ipv4Addr::UNSPECIFIED, address.port()).into() } else { address }
     }
 
     /// A member's name. The witness comes last.
@@ -122,7 +131,7 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
             () = &mut stopped => bail!("interrupted while starting"),
         };
         let at = addr(args, 0, NETWORK_PORT);
-        let listener = tokio::net::TcpListener::bind(at).await;
+        let listener = tokio::net::TcpListener::bind(args.exposed(at)).await;
         let listener = listener.with_context(|| format!("{at}: cannot listen there to cut and join lines"))?;
         print_line(&if args.json { cluster.addresses(at) } else { cluster.describe(args, &policies, began) });
         tokio::select! {
@@ -209,8 +218,10 @@ impl Dev {
             };
             configs.push(config(args, me, peers, store, dir.join("raft")));
         }
-        let nodes = configs.iter().map(|config| async {
-            let node = Node::start(config.clone(), policies.to_vec()).await;
+        let nodes = configs.iter().zip(0..).map(|(config, me)| async move {
+            let [http, grpc, admin] = [0, 1, 3].map(|port| args.exposed(addr(args, me, port)));
+            let listen = Listen { http: http.into(), grpc: grpc.into(), admin, ..config.listen };
+            let node = Node::start(Config { listen, ..config.clone() }, policies.to_vec()).await;
             let context = || {
                 format!(
                     "region {}; are the ports from --base-port {} on free?",
@@ -361,6 +372,7 @@ fn config(args: &Args, me: u16, regions: Vec<Peer>, store: StoreConfig, data_dir
             regions,
             witnesses: if args.witness { vec![WITNESS.into()] } else { Vec::new() },
             rtt_max: args.wan_rtt.max(crate::raft::RTT_MAX_DEFAULT),
+            may_found: true,
         },
         drain_wait: Duration::ZERO,
         drain_within: config::region::DRAIN_WITHIN_DEFAULT,
@@ -427,8 +439,14 @@ struct TempDir(PathBuf);
 
 impl TempDir {
     fn new() -> anyhow::Result<Self> {
-        let dir = std::env::temp_dir().join(format!("quorate-dev-{}", std::process::id()));
-        std::fs::create_dir_all(&dir).with_context(|| format!("{}: cannot be made", dir.display()))?;
+        let name = format!("quorate-dev-{}", std::process::id());
+        let create = |dir: PathBuf| std::fs::create_dir_all(&dir).map(|()| dir);
+        let usual = std::env::temp_dir().join(&name);
+        // A container with a read-only root still has shared memory.
+        let dir = create(usual.clone())
+            .or_else(|error| create(Path::new("/dev/shm").join(name)).map_err(|_| error));
+        let dir = dir
+            .with_context(|| format!("{}: cannot be made; name a folder with --data-dir", usual.display()))?;
         Ok(Self(dir))
     }
 }

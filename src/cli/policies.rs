@@ -109,7 +109,7 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
 }
 
 /// The policies in force and their version.
-async fn show(admin: &client::AdminArgs, url: &str) -> anyhow::Result<(u64, String)> {
+pub(super) async fn show(admin: &client::AdminArgs, url: &str) -> anyhow::Result<(u64, String)> {
     let answer = admin.get(&admin.endpoint.http()?, url).await?;
     let status = answer.status();
     let etag = answer

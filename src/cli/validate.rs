@@ -16,7 +16,7 @@ mod waits;
 use super::out::Stdout;
 use crate::config::yaml::{self, Value, YamlNode};
 use crate::config::{
-    Config, ConfigError, Diagnostic, Diagnostics, Mark, env, policies, read, region, warnings,
+    Config, ConfigError, Diagnostic, Diagnostics, Mark, env, policies, read, region, unchosen, warnings,
 };
 use crate::quota::amount::Micros;
 use crate::quota::guarantee::counted::CountedGuarantee;
@@ -136,6 +136,13 @@ impl<'a> Source<'a> {
                 }
                 Kind::Neither => Err(neither(&file, &root)),
             };
+            match &content {
+                Ok(Content::Region(config)) => warnings::warn_of_missing_files(&root, config, &mut warnings),
+                // Where one region serves, the default is `keep`.
+                Ok(Content::Policies(_)) if topology.regions.len() == 1 => {}
+                Ok(Content::Policies(policies)) => unchosen::warn(&root, policies, &mut warnings),
+                Err(_) => {}
+            }
             content.map_err(ConfigError::Invalid)
         });
         Checked { file, result, warnings }
@@ -191,7 +198,7 @@ fn kind_of(root: &YamlNode) -> Kind {
 
 fn neither(file: &Path, root: &YamlNode) -> Diagnostics {
     let mut diagnostics = Diagnostics::new(file);
-    let what = "this is neither a region file (`region`, `cluster`, …) nor a policy file (`policies`)";
+    let what = "this is neither a region file (`store`, `cluster`, …) nor a policy file (`policies`)";
     let hint = if root.get("descriptors").is_some() {
         "convert it with `quorate import envoy-ratelimit`"
     } else if root.get("kind").is_some() {
@@ -277,7 +284,11 @@ impl Checked {
                     config.region,
                     config.cluster.name,
                     names.join(", ")
-                )
+                )?;
+                if config.cluster.may_found {
+                    return Ok(());
+                }
+                writeln!(out, "  it grows a cluster that began as one region; a new one needs `cluster.name`")
             }
             Ok(Content::Policies(policies)) => {
                 let many = if policies.len() == 1 { "policy" } else { "policies" };

@@ -24,7 +24,10 @@ pub(crate) fn read(file: &Path) -> Result<String, ConfigError> {
 }
 
 /// Decodes UTF-8, or UTF-16 with a byte order mark, as PowerShell's `>` writes it. Drops the mark.
-pub(crate) fn to_text(bytes: Vec<u8>) -> Result<String, std::string::FromUtf8Error> {
+///
+/// # Errors
+/// The bytes are neither.
+pub fn to_text(bytes: Vec<u8>) -> Result<String, std::string::FromUtf8Error> {
     let utf16 = |rest: &[u8], unit: fn([u8; 2]) -> u16| match rest.as_chunks() {
         (pairs, []) => char::decode_utf16(pairs.iter().copied().map(unit)).map(Result::ok).collect(),
         _ => None,

@@ -4,7 +4,7 @@ use super::decode::{self, KEY_BYTES_MAX, Mapping, ValueError, choice};
 use super::error::{ConfigError, Diagnostics, Mark, did_you_mean, excerpt};
 use super::settings::REGIONS_MAX;
 use super::yaml::{self, Value, YamlNode};
-use super::{file, limits, on_partition, plans};
+use super::{faults, file, limits, plans};
 use crate::quota::amount::Micros;
 use crate::quota::limit::Limit;
 use crate::quota::matching::{DOMAIN_BYTES_MAX, ENTRIES_MAX};
@@ -42,6 +42,7 @@ pub const KEYS: &[&str] = &[
     "weights",
     "charge",
     "wait",
+    "on_fault",
     "on_partition",
     "on_store_failure",
     "shadow",
@@ -61,6 +62,7 @@ const LIMIT_ONLY_KEYS: &[&str] = &[
     "weights",
     "charge",
     "wait",
+    "on_fault",
     "on_partition",
     "on_store_failure",
     "shadow",
@@ -202,21 +204,19 @@ impl PolicyReader<'_> {
         let weights = self.weights(fields);
         let charge = self.charge(fields, limit.as_ref());
         let wait = self.wait(fields, mode);
-        let on_partition = fields.read_or("on_partition", None, self.errors, |text| {
-            on_partition::read(text, limit.as_ref(), mode).map(Some)
-        });
-        let on_store_failure = self.on_store_failure(fields, limit.as_ref(), mode);
+        let faults = faults::read(fields, limit.as_ref(), mode, self.errors);
         let shadow = fields.read_or("shadow", false, self.errors, decode::boolean);
         let takes_overrides = fields.read_or("limit_override", false, self.errors, |text| {
             choice(text, &[("regional", false), ("global", true)])
         });
+        let (on_partition, on_store_failure) = faults?;
         Some(Policy {
             reserve: reserve?,
             weights: weights?,
             charge: charge?,
             wait: wait?,
-            on_partition: on_partition?,
-            on_store_failure: on_store_failure?,
+            on_partition,
+            on_store_failure,
             shadow: shadow?,
             takes_overrides: takes_overrides?,
             ..default_policy(limit?, mode?)
@@ -285,15 +285,7 @@ impl PolicyReader<'_> {
         })?;
         match (name, overshoot?) {
             ("approximate", Some(max_overshoot)) => Some(Mode::Approximate { max_overshoot }),
-            ("approximate", None) => {
-                if !fields.is_misspelt("max_overshoot") {
-                    let problem = "`max_overshoot` is missing";
-                    let hint =
-                        "say how far above the limit all regions together may go: `max_overshoot: 10%`";
-                    self.errors.push(fields.mark(), problem, hint);
-                }
-                None
-            }
+            ("approximate", None) => Some(Mode::APPROXIMATE),
             (other, overshoot) => {
                 if overshoot.is_some() {
                     let mark = fields.key_mark("max_overshoot").unwrap_or(fields.mark());
@@ -411,36 +403,6 @@ impl PolicyReader<'_> {
             Err(ValueError::new(problem, "remove it, or write 0"))
         });
         wait.map(Micros::from_duration)
-    }
-
-    fn on_store_failure(
-        &mut self,
-        fields: &Mapping<'_>,
-        limit: Option<&Limit>,
-        mode: Option<Mode>,
-    ) -> Option<OnStoreFailure> {
-        fields.read_or("on_store_failure", OnStoreFailure::Deny, self.errors, |text| {
-            let choices = [
-                ("deny", OnStoreFailure::Deny),
-                ("allow", OnStoreFailure::Allow),
-                ("allow_and_count", OnStoreFailure::AllowAndCount),
-                ("local", OnStoreFailure::Local),
-            ];
-            let answer = choice(text, &choices)?;
-            if answer == OnStoreFailure::AllowAndCount && matches!(limit, Some(Limit::Concurrent(_))) {
-                let problem = "is `allow_and_count`, and permits are held, so there is no sum to charge later";
-                return Err(ValueError::new(problem, "write `allow` with `mode: split`, or `deny`"));
-            }
-            if mode == Some(Mode::Strict) && answer != OnStoreFailure::Deny {
-                let problem = format!("is `{text}` in `mode: strict`: it would not be strict");
-                return Err(ValueError::new(problem, "write `deny`, or change the mode to `approximate` or `split`"));
-            }
-            if answer == OnStoreFailure::Local && limit.is_some_and(limits::is_fixed_window) {
-                let problem = "is `local`, and a bucket in memory, empty at first, would not fill before the window ends";
-                return Err(ValueError::new(problem, "write `deny`, `allow` or `allow_and_count`"));
-            }
-            Ok(answer)
-        })
     }
 
     /// Reports duplicate policy names.

@@ -124,7 +124,9 @@ fn push_limit_fields(policy: &Policy, limit: String, fields: &mut Vec<(&'static 
         fields.push(("usage", format!("{{ keep: {keep} }}")));
     }
     fields.push(("mode", policy.mode.name().to_owned()));
-    if let Mode::Approximate { max_overshoot } = policy.mode {
+    if let Mode::Approximate { max_overshoot } = policy.mode
+        && policy.mode != Mode::APPROXIMATE
+    {
         fields.push(("max_overshoot", format_percent(max_overshoot)));
     }
     if policy.mode != Mode::Split && policy.reserve != Reserve::default() {

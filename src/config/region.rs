@@ -16,8 +16,8 @@ use super::decode::{self, KEY_BYTES_MAX, Mapping, ValueError, choice};
 use super::error::{ConfigError, Diagnostics, Mark, excerpt, one_of};
 use super::secrets::{Secret, caller_tokens, read_secret, token};
 use super::settings::{
-    AdminTls, CallerTls, Cluster, Config, Listen, PeerTls, RedisConfig, RedisTls, Role, StoreConfig,
-    Unmatched,
+    AdminTls, CallerTls, Cluster, Config, Listen, PeerTls, REGION_DEFAULT, RedisConfig, RedisTls, Role,
+    StoreConfig, Unmatched,
 };
 use super::url::RedisUrl;
 use super::yaml::{self, Value, YamlNode};
@@ -122,6 +122,9 @@ pub(super) fn read(file: &Path, root: &YamlNode, mut errors: Diagnostics) -> Res
 /// The sorted names of the regions that serve callers. Tolerates errors elsewhere in the file.
 #[must_use]
 pub fn region_names(root: &YamlNode) -> Vec<RegionName> {
+    if root.get("cluster").is_none() && root.get("role").and_then(YamlNode::text) != Some("replica") {
+        return vec![root.get("region").and_then(YamlNode::text).unwrap_or(REGION_DEFAULT).into()];
+    }
     let cluster = |key| root.get("cluster")?.get(key);
     let Some(Value::Map(regions)) = cluster("regions").map(|node| &node.value) else { return Vec::new() };
     let witnesses: Vec<&str> = match cluster("witnesses").map(|node| &node.value) {
@@ -146,10 +149,8 @@ impl RegionReader<'_> {
         // A replica may share the member's file, and ignores the keys about peers and policies.
         let is_replica = role == Some(Role::Replica);
         let peer_tls = top.get("peer_tls").filter(|_| !is_replica).map(|node| self.peer_tls(node));
-        let tls = peer_tls.is_some();
-        let listen = listen::read(&top, tls, is_replica, self.errors);
-        let cluster = cluster::read(&top, tls, is_replica, self.errors);
-        let region = self.region(&top, cluster.as_ref().filter(|_| !is_replica));
+        let listen = listen::read(&top, peer_tls.is_some(), is_replica, self.errors);
+        let (region, cluster) = self.region_and_cluster(&top, role, listen.as_ref());
         let witness = cluster.as_ref().zip(region.as_ref());
         let witness = witness.is_some_and(|(cluster, region)| cluster.witnesses.contains(region));
         let store = if witness { self.check_witness(&top) } else { self.store(&top) };
@@ -236,9 +237,30 @@ impl RegionReader<'_> {
         })
     }
 
+    fn region_and_cluster(
+        &mut self,
+        top: &Mapping<'_>,
+        role: Option<Role>,
+        listen: Option<&Listen>,
+    ) -> (Option<RegionName>, Option<Cluster>) {
+        let Some(node) = top.get("cluster") else {
+            cluster::check_absent(top, role, self.errors);
+            let region = self.region(top, None);
+            let alone = || Some(cluster::of_one(region.clone()?, listen?.peer, role?));
+            return (region.clone(), alone());
+        };
+        let is_replica = role == Some(Role::Replica);
+        let cluster =
+            cluster::read(node, !is_replica && top.get("peer_tls").is_some(), is_replica, self.errors);
+        let hint = format!(
+            "name one of `cluster.regions`; a region that has run without a name is `{REGION_DEFAULT}`"
+        );
+        let region = top.require("region", &hint, self.errors);
+        (region.and_then(|_| self.region(top, cluster.as_ref().filter(|_| !is_replica))), cluster)
+    }
+
     fn region(&mut self, top: &Mapping<'_>, cluster: Option<&Cluster>) -> Option<RegionName> {
-        let node = top.require("region", "name this region: one of `cluster.regions`", self.errors)?;
-        decode::read(node, "region", self.errors, |text| {
+        top.read_or("region", REGION_DEFAULT.into(), self.errors, |text| {
             let name: RegionName = decode::name(text)?.into();
             match cluster.map(Cluster::names) {
                 Some(names) if !names.contains(&name) => {

@@ -13,6 +13,10 @@ use std::time::Duration;
 
 /// The most regions in one cluster.
 pub const REGIONS_MAX: usize = 64;
+/// The name of a region whose file has neither `region` nor `cluster`.
+pub const REGION_DEFAULT: &str = "main";
+/// The name of a cluster that began as one region without `cluster`.
+pub const CLUSTER_DEFAULT: &str = "default";
 /// The default IPv6 prefix length for `client-ip`. Providers give each customer at least a /64.
 pub const IPV6_PREFIX: u8 = 64;
 /// The default sampling rate: one request in a hundred.
@@ -199,6 +203,9 @@ pub struct Cluster {
     pub witnesses: Vec<RegionName>,
     /// The longest round trip between two regions that Raft's timeouts must tolerate.
     pub rtt_max: Duration,
+    /// False if `regions` only grow a cluster that began as one region. New regions that missed the first
+    /// would otherwise found a second cluster, with the whole of every limit.
+    pub may_found: bool,
 }
 
 impl Cluster {

@@ -1,12 +1,13 @@
 //! Finds what is valid in a file, but probably not what its author meant.
 
 use super::env;
-use super::error::{Diagnostics, excerpt};
+use super::error::{Diagnostics, Mark, excerpt};
+use super::settings::{AdminTls, CallerTls, Config, PeerTls, RedisConfig, RedisTls, StoreConfig};
 use super::yaml::{self, Key, Value, YamlNode};
 use crate::quota::policy::Policy;
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, Ipv6Addr};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// Like [`of_text`], for a file that was loaded already. A pipe cannot be read again, and has none.
 #[must_use]
@@ -54,10 +55,77 @@ pub fn of_tree(file: &Path, root: &YamlNode) -> Diagnostics {
     });
     check(root.get("forward_auth").and_then(|section| section.get("domain")), pasted);
     warn_of_similar_plans(root, &mut warnings);
-    if root.get("cluster").is_some() {
+    warn_of_customer_keys(root, &mut warnings);
+    if super::region::KEYS.iter().any(|key| *key != "policies" && root.get(key).is_some()) {
         env::warn_of_ports(&env::of_process(), &mut warnings);
     }
     warnings
+}
+
+/// Warns of certificates and keys that are not there. That is no error, because a file is often validated on
+/// another machine than its daemon's.
+pub fn warn_of_missing_files(root: &YamlNode, config: &Config, warnings: &mut Diagnostics) {
+    let mut files: Vec<(&str, &PathBuf)> = Vec::new();
+    if let Some(PeerTls { cert, key, ca }) = &config.peer_tls {
+        files.extend([("peer_tls.cert", cert), ("peer_tls.key", key), ("peer_tls.ca", ca)]);
+    }
+    if let Some(AdminTls { cert, key }) = &config.admin_tls {
+        files.extend([("admin_tls.cert", cert), ("admin_tls.key", key)]);
+    }
+    if let Some(CallerTls { cert, key, client_ca }) = &config.caller_tls {
+        files.extend([("caller_tls.cert", cert), ("caller_tls.key", key)]);
+        files.extend(client_ca.iter().map(|ca| ("caller_tls.client_ca", ca)));
+    }
+    if let StoreConfig::Redis(RedisConfig { tls: Some(RedisTls { ca, identity }), .. }) = &config.store {
+        files.push(("store.redis.tls.ca", ca));
+        files.extend(
+            identity
+                .iter()
+                .flat_map(|(cert, key)| [("store.redis.tls.cert", cert), ("store.redis.tls.key", key)]),
+        );
+    }
+    for (key, file) in files {
+        let why = match std::fs::metadata(file) {
+            Ok(found) if found.is_dir() => "it is a folder".to_owned(),
+            Ok(_) => continue,
+            Err(error) => error.to_string(),
+        };
+        let mark =
+            key.split('.').try_fold(root, |node, key| node.get(key)).map_or(&Mark::START, |node| &node.mark);
+        // The path may be a pasted key, so it is not shown.
+        let problem = format!("warning: `{key}` names no file here: {why}");
+        warnings.push(
+            mark,
+            problem,
+            "the daemon needs it to start; check the path, which is relative to this file",
+        );
+    }
+}
+
+/// All policies share one list of customers, so a name under two keys is one customer.
+fn warn_of_customer_keys(root: &YamlNode, warnings: &mut Diagnostics) {
+    let mut seen: Vec<(&str, &Mark)> = Vec::new();
+    for node in items(root, "policies").iter().filter_map(|policy| policy.get("customer_key")) {
+        let Some(key) = node.text().filter(|key| seen.iter().all(|(other, _)| other != key)) else {
+            continue;
+        };
+        if let Some((first, mark)) = seen.first() {
+            let (key, first) = (excerpt(key), excerpt(first));
+            let problem = format!(
+                "warning: `customer_key` is {key} here and {first} on {mark}, so equal values of both \
+                 are one customer, with one plan and one suspension"
+            );
+            warnings.push(
+                &node.mark,
+                problem,
+                "if they are not, send their names with prefixes, such as `team-42`",
+            );
+        }
+        if warnings.is_full() {
+            return;
+        }
+        seen.push((key, &node.mark));
+    }
 }
 
 /// How the warning about two similar plans ends.

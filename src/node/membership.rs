@@ -66,6 +66,7 @@ pub fn raft_config(config: &Config) -> RaftConfig {
         cluster: config.cluster.name.to_string(),
         regions: config.cluster.regions.iter().map(|p| (p.name.clone(), p.url.to_string())).collect(),
         witnesses: config.cluster.witnesses.clone(),
+        may_found: config.cluster.may_found,
         data_dir: config.data_dir.clone(),
         node_id: None,
         tls: config.peer_tls.as_ref().map(|tls| raft::PeerTls {

@@ -205,6 +205,9 @@ pub(super) const LEASES_SLOTS: u32 = 7;
 /// From this feature level on, a lease request names the incarnation of the lease whose tokens it returns.
 pub const NAMES_INCARNATIONS: u32 = 8;
 
+/// From this feature level on, `max_overshoot` has a default.
+pub(super) const OVERSHOOTS_BY_DEFAULT: u32 = 8;
+
 /// Founds a cluster that has witnesses. Ignored once the cluster has members.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FoundWithWitnesses {

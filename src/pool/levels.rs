@@ -1,7 +1,10 @@
 //! Keeps operations out of the log that a member of an earlier release could not read.
 
 use super::compression::expand;
-use super::entry::{LEASES_SLOTS, NAMES_INCARNATIONS, Op, SERVES_THROUGH_FAULTS, SUBSCRIPTIONS, TAKES_TURNS};
+use super::entry::{
+    LEASES_SLOTS, NAMES_INCARNATIONS, OVERSHOOTS_BY_DEFAULT, Op, SERVES_THROUGH_FAULTS, SUBSCRIPTIONS,
+    TAKES_TURNS,
+};
 use super::legacy::declared::released_level_of;
 use crate::quota::policy::{Mode, OnStoreFailure, Policy};
 
@@ -38,6 +41,9 @@ pub(super) fn later_level(op: &Op) -> u32 {
 
 /// The feature level that a member needs to enforce this policy.
 pub(super) fn feature_level_of(policy: &Policy) -> u32 {
+    if policy.mode == Mode::APPROXIMATE {
+        return OVERSHOOTS_BY_DEFAULT;
+    }
     if policy.slides_over().is_some() {
         return LEASES_SLOTS;
     }

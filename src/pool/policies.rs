@@ -28,7 +28,7 @@ use crate::quota::amount::{Micros, Rate, Scale, TOKENS_MAX, Tokens};
 use crate::quota::bucket::InitialLevel;
 use crate::quota::lease_times::stored_ttl;
 use crate::quota::limit::{LENGTH_MAX_S, Limit, Period};
-use crate::quota::policy::{Division, Fraction, Mode, OVERSHOOT_MAX, Policy, share_counts};
+use crate::quota::policy::{Division, Fraction, OVERSHOOT_MAX, Policy, share_counts};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -510,10 +510,7 @@ fn are_valid(policies: &[Policy]) -> bool {
         Limit::Concurrent(concurrent) => concurrent.tokens() <= Tokens::whole(TOKENS_MAX),
         Limit::Unlimited | Limit::Exempt => true,
     };
-    let overshoot = |p: &Policy| match p.mode {
-        Mode::Approximate { max_overshoot } => max_overshoot <= OVERSHOOT_MAX,
-        Mode::Strict | Mode::Split => true,
-    };
+    let overshoot = |p: &Policy| p.mode.overshoot() <= OVERSHOOT_MAX;
     policies.len() <= POLICIES_MAX
         && names.len() == policies.len()
         && policies

@@ -38,6 +38,8 @@ pub const RESERVE_RATE_DEFAULT: Fraction = Fraction::percent(2);
 /// The default reserve of the burst.
 pub const RESERVE_BURST_DEFAULT: Fraction = Fraction::percent(5);
 
+/// The default overshoot, before each region's share is raised to one token.
+pub const OVERSHOOT_DEFAULT: Fraction = Fraction::percent(5);
 /// The largest overshoot: the whole burst for each of the most regions that a cluster can have.
 pub const OVERSHOOT_MAX: Fraction = Fraction::percent(6_400);
 
@@ -171,6 +173,7 @@ pub enum Mode {
     /// All regions together never exceed the limit plus `max_overshoot`.
     Approximate {
         /// The credit of all regions together, as a fraction of the burst. Each gets at most the burst.
+        /// [`Mode::APPROXIMATE`] has a mark here instead, so compute with [`Mode::overshoot`].
         max_overshoot: Fraction,
     },
     /// Each region has a fixed share of the limit and does not coordinate.
@@ -178,6 +181,26 @@ pub enum Mode {
 }
 
 impl Mode {
+    /// `approximate` without a `max_overshoot`. No one fraction gives each region a token of every plan's
+    /// limit, however many regions join. Its mark is above [`OVERSHOOT_MAX`], so no file can write it.
+    pub const APPROXIMATE: Self = Self::Approximate { max_overshoot: Fraction(u32::MAX) };
+
+    /// The fraction of the burst that regions divide as their overdrafts.
+    #[must_use]
+    pub fn overshoot(self) -> Fraction {
+        match self {
+            Self::APPROXIMATE => OVERSHOOT_DEFAULT,
+            Self::Approximate { max_overshoot } => max_overshoot,
+            Self::Strict | Self::Split => Fraction::NONE,
+        }
+    }
+
+    /// The least overdraft of a region that has a weight.
+    #[must_use]
+    pub fn overdraft_min(self, scale: Scale) -> Tokens {
+        if self == Self::APPROXIMATE { scale.one() } else { Tokens::ZERO }
+    }
+
     /// The name in YAML and in responses.
     #[must_use]
     pub const fn name(self) -> &'static str {
@@ -405,7 +428,7 @@ impl Policy {
     /// Whether all regions together may exceed the limit by more than its burst.
     #[must_use]
     pub fn overshoots_burst(&self) -> bool {
-        matches!(self.mode, Mode::Approximate { max_overshoot } if max_overshoot > Fraction::ALL)
+        self.mode.overshoot() > Fraction::ALL
     }
 
     /// Whether this is a token bucket that regions lease from a pool.
@@ -479,11 +502,8 @@ impl Limit {
             Limit::Concurrent(concurrent) => (Rate::ZERO, concurrent.tokens()),
             Limit::Unlimited | Limit::Exempt => return None,
         };
-        let (reserve, overshoot) = match mode {
-            Mode::Strict => (reserve, Tokens::ZERO),
-            Mode::Approximate { max_overshoot } => (reserve, max_overshoot.of_tokens(burst)),
-            Mode::Split => (Reserve { rate: Fraction::ALL, burst: Fraction::ALL }, Tokens::ZERO),
-        };
+        let reserve =
+            if mode == Mode::Split { Reserve { rate: Fraction::ALL, burst: Fraction::ALL } } else { reserve };
         let by_weight = |whole: Tokens| match self {
             Limit::Quota(_) | Limit::Concurrent(_) => whole_shares(whole, weights, scale),
             _ => shares_of(whole.0, weights).map(Tokens).collect(),
@@ -491,7 +511,10 @@ impl Limit {
         let rates = shares_of(reserve.rate.of_rate(rate).0, weights).map(Rate);
         let bursts = by_weight(reserve.burst.of_tokens(burst));
         // Credit for the whole burst lets every request within the limit pass, so more would serve nobody.
-        let (overdrafts, whole) = (by_weight(overshoot), burst);
+        let (overdrafts, whole) = (by_weight(mode.overshoot().of_tokens(burst)), burst);
+        let overdrafts = overdrafts.into_iter().zip(weights).map(|(overdraft, weight)| {
+            if *weight > 0 { overdraft.max(mode.overdraft_min(scale)) } else { overdraft }
+        });
         let shares = rates.zip(bursts).zip(overdrafts).map(|((rate, burst), overdraft)| {
             let share = Share { rate, burst, overdraft: overdraft.min(whole) };
             // A reserve too small for one request is useless, so it stays in the pool.

@@ -28,6 +28,8 @@ pub struct RaftConfig {
     pub regions: Vec<(RegionName, String)>,
     /// The initial voters that serve no callers. Identical in every region.
     pub witnesses: Vec<RegionName>,
+    /// False if the cluster exists already, so that this node waits for it however long nobody answers.
+    pub may_found: bool,
     /// Holds the log and the snapshots. It belongs permanently to one region of one cluster.
     pub data_dir: PathBuf,
     /// The result of [`find_node_id`](super::find_node_id). With `None`, the node asks the cluster at

@@ -123,7 +123,7 @@ impl Identity {
         }
         if (owner_cluster.as_str(), &**owner_region) != (cluster, region) {
             return Err(format!(
-                "it belongs to region `{owner_region}` of cluster `{owner_cluster}`, not to `{region}` of `{cluster}`; use this region's own directory"
+                "it belongs to region `{owner_region}` of cluster `{owner_cluster}`, not to `{region}` of `{cluster}`; use this region's own directory, or its former names in the file: they cannot change"
             ));
         }
         Ok(())

@@ -18,12 +18,12 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 ///
 /// When a majority is reachable, the first reachable region by name initialises Raft. The elected leader
 /// then founds the pool.
-pub(super) async fn found_cluster(node: Arc<RaftNode>, policies: Vec<Policy>) {
+pub(super) async fn found_cluster(node: Arc<RaftNode>, policies: Vec<Policy>, may_initialize: bool) {
     loop {
         if !node.local.pool().read().regions().is_empty() {
             return;
         }
-        if !node.initialized() {
+        if may_initialize && !node.initialized() {
             initialize(&node).await;
         }
         if timeout_at(Instant::now() + RETRY_INTERVAL, until_leader(&node)).await.is_err() {
@@ -57,13 +57,15 @@ async fn until_leader(node: &RaftNode) {
     }
 }
 
-/// Founds at the highest feature level that no member has announced to be below. One that is still down, or
-/// too old, can then join only with that level. Until it does, the others need not run by older rules.
+/// Founds at the highest feature level that no member has announced to be below, or at that of the policies.
+/// A member that is still down, or too old, can then join only with that level. Until it does, the others
+/// need not run by older rules.
 fn founding_ops(node: &RaftNode, policies: Vec<Policy>) -> Vec<Op> {
     let peers = &node.client.peers;
     let announced = peers.all().into_iter().filter_map(|peer| peer.feature_level());
     let level = announced.filter(|level| *level >= PEER_LEVEL_MIN).fold(peers.feature_level, u32::min);
-    vec![Op::RaiseFeatureLevel(level), founding_op(node, policies)]
+    let found = founding_op(node, policies);
+    vec![Op::RaiseFeatureLevel(level.max(found.level_to_propose())), found]
 }
 
 fn founding_op(node: &RaftNode, policies: Vec<Policy>) -> Op {

@@ -9,7 +9,7 @@
 
 use super::error::{MemberError, RaftError};
 use super::network::client::{PeerCallError, PeerLane};
-use super::network::peers::{Peer, overriding_url};
+use super::network::peers::{Peer, is_overriding, overriding_url};
 use super::network::wire::{MemberChange, MemberReply, MembershipReply, path};
 use super::node::RaftNode;
 use super::task;
@@ -141,8 +141,20 @@ async fn admit_learner(
             "`{region}` is still a member as node {id}; run `quorate region remove {region}` and let it finish first"
         )));
     }
+    publish_own_url(node, metrics).await?;
     let raft = node.raft.clone();
     run_detached(node, async move { raft.add_learner(node_id, PeerNode { region, url }, false).await }).await
+}
+
+/// A region that began alone is in the log with a loopback URL. Before it gets company, that gives way to the
+/// URL in its file.
+async fn publish_own_url(node: &RaftNode, metrics: &Metrics) -> MemberReply {
+    let [(_, logged)] = metrics.membership_config.nodes().collect::<Vec<_>>()[..] else { return Ok(()) };
+    let configured = node.voters.values().find(|voter| voter.region == logged.region);
+    let is_outdated = |own: &&PeerNode| own.url != logged.url && !is_overriding(&logged.url);
+    let Some(own) = configured.filter(is_outdated) else { return Ok(()) };
+    let (raft, change) = (node.raft.clone(), ChangeMembers::SetNodes([(metrics.id, own.clone())].into()));
+    run_detached(node, async move { raft.change_membership(change, true).await }).await
 }
 
 /// Tries the new URL first, so that a typing error cannot cost the quorum.

@@ -65,7 +65,7 @@ pub(super) async fn find_in(
     let mut watched = WatchedFiles::new(files.iter().flat_map(TlsFiles::paths));
     // Only a standby can be missing from its own list of regions. It never founds a cluster.
     let is_standby = config.regions.iter().all(|(name, _)| *name != config.region);
-    let mut founded = is_standby;
+    let mut founded = is_standby || !config.may_found;
     loop {
         let newest = newest_membership(&client, &config.region).await;
         founded |= newest.is_some();
@@ -83,7 +83,9 @@ pub(super) async fn find_in(
             None => {
                 let why = client.peers.all().into_iter().find_map(|peer| peer.failure());
                 let why = why.unwrap_or_else(|| "check `cluster.regions` and `peer_tls`".into());
-                wait(wait_reason, format!("no region of the cluster answers: {why}"));
+                let or =
+                    if config.may_found { "" } else { "; to found a new cluster, give it a `cluster.name`" };
+                wait(wait_reason, format!("no region of the cluster answers: {why}{or}"));
             }
         }
         tokio::time::sleep(LOOKUP_INTERVAL).await;

@@ -87,7 +87,7 @@ pub(super) async fn start(
         fatal_error: Mutex::new(None),
         tasks: Mutex::default(),
     });
-    node.spawn(founding::found_cluster(Arc::clone(&node), first_policies));
+    node.spawn(founding::found_cluster(Arc::clone(&node), first_policies, config.may_found));
     node.spawn(maintenance::take_snapshots(Arc::clone(&node)));
     node.spawn(maintenance::advance_raft_time(Arc::clone(&node)));
     node.spawn(maintenance::ping_all(Arc::clone(&node)));

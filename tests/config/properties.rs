@@ -74,6 +74,7 @@ fn policy() -> impl Strategy<Value = Policy> {
         Just(Mode::Strict),
         Just(Mode::Split),
         (1..=1_000_000_u32).prop_map(|s| Mode::Approximate { max_overshoot: Fraction(s) }),
+        Just(Mode::APPROXIMATE),
     ];
     let matches = prop::collection::btree_map(text("\\PC{1,8}"), value(), 1..4);
     let weights = prop::collection::btree_map(text("[a-z0-9-]{1,9}"), 1..9_u32, 0..4);

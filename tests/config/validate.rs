@@ -9,10 +9,14 @@ fn validate(files: &[PathBuf], regions: &[&str], json: bool) -> (Outcome, String
     run(&Args { files: files.to_vec(), regions, json, details: true })
 }
 
+/// `first_files` tests the warnings that are left out here.
 fn run(args: &Args) -> (Outcome, String, String) {
     let (mut out, mut err) = (Vec::new(), Vec::new());
     let outcome = check(args, &mut out, &mut err).unwrap();
-    (outcome, String::from_utf8(out).unwrap(), String::from_utf8(err).unwrap())
+    let err = String::from_utf8(err).unwrap();
+    let is_expected = |line: &&str| line.contains("has not chosen") || line.contains("names no file here");
+    let err = err.split_inclusive('\n').filter(|line| !is_expected(line)).collect();
+    (outcome, String::from_utf8(out).unwrap(), err)
 }
 
 fn repository(path: &str) -> PathBuf {
@@ -43,7 +47,7 @@ fn the_examples_are_valid_and_say_what_they_guarantee() {
         out.contains("region.yaml: region `us-east` of cluster `prod` (ap-south, eu-west, us-east): valid\n"),
         "{out}"
     );
-    assert!(out.contains("policies.yaml: 13 policies: valid\n"), "{out}");
+    assert!(out.contains("policies.yaml: 14 policies: valid\n"), "{out}");
     let block = |name: &str| out.split("\n\n").find(|block| block.starts_with(name)).unwrap();
     for (name, part) in [
         ("tenant-requests", "      ap-south: 0.066/s, burst 1.667\n"),
@@ -131,9 +135,11 @@ fn the_term_of_local_stands_apart_from_the_overshoot() {
 
 #[test]
 fn the_policies_of_when_things_fail_do_what_the_page_says() {
-    let page = std::fs::read_to_string(repository("docs/failures.md")).unwrap();
+    let read = |page| std::fs::read_to_string(repository(page)).unwrap();
+    let quickstart = read("docs/quickstart.md").replace("Write `policies.yaml`", "## The plan\n");
+    let page = read("docs/failures.md") + &quickstart;
     for (job, in_a_partition, passes_without_redis) in [
-        ("A paid plan", "serves the whole limit", true),
+        ("The plan", "serves the whole limit", true),
         ("A fragile backend", "keep up to half of the pool for an hour", false),
         ("Logins", "serves the whole limit", false),
     ] {
@@ -157,7 +163,7 @@ fn errors_go_to_stderr_with_exit_code_1() {
         err,
         format!("{}:5:5: unknown key `unlimied`; did you mean `unlimited`?\n", invalid.display())
     );
-    assert!(out.contains("13 policies: valid"), "the other file is still checked: {out}");
+    assert!(out.contains("14 policies: valid"), "the other file is still checked: {out}");
 }
 
 #[test]

@@ -134,6 +134,7 @@ async fn beside_a_member_of_0_3_0_a_daemon_stays_out_and_says_what_to_do() {
         regions: settings.regions.iter().map(|(name, url)| (name.as_str().into(), url.clone())).collect(),
         witnesses: Vec::new(),
         data_dir: folder.path().join("data"),
+        may_found: true,
         node_id: None,
         tls: None,
         rtt_max: RTT_MAX_DEFAULT,

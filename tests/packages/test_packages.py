@@ -35,6 +35,19 @@ def test_every_file_has_its_checksum(release: Path) -> None:
     assert len(checked) == 6 == len(list(release.iterdir())) - 1
 
 
+def test_a_missing_tool_costs_only_its_own_file(tmp_path: Path) -> None:
+    for folder in reversed(os.environ["PATH"].split(os.pathsep)):
+        for program in Path(folder).glob("*"):
+            if program.name not in ("buildah", "cargo-deb", "npm"):
+                (tmp_path / program.name).unlink(missing_ok=True)
+                (tmp_path / program.name).symlink_to(program)
+    command = [ROOT / "deploy/release", tmp_path / "files", os.environ["DAEMON_BINARY"]]
+    done = subprocess.run(command, env=os.environ | {"PATH": str(tmp_path)}, capture_output=True, text=True)
+    assert done.returncode == 2 and "the Debian package: install cargo-deb" in done.stderr, done.stderr
+    checked = run("sha256sum", "--check", "SHA256SUMS", cwd=tmp_path / "files")
+    assert re.findall(r"\.t\S*gz", checked) == [".tar.gz", ".tgz"]
+
+
 def test_the_packed_chart_has_the_alerts(release: Path) -> None:
     assert "QuorateDown" in run("helm", "template", *release.glob("*chart*"), "--set", "monitoring.alerts=true")
 
@@ -55,10 +68,10 @@ def install(kind: str, release: Path, folder: Path) -> Path:
 @pytest.mark.parametrize("kind", ["archive", "deb", "git"])
 def test_the_readmes_tour_runs(release: Path, kind: str, tmp_path: Path) -> None:
     binary = install(kind, release, tmp_path)
-    section, base = (ROOT / "README.md").read_text().split("## Try it")[1].split("\n## ")[0], free_ports(30)
+    section, base = (ROOT / "README.md").read_text().split("## Try a partition")[1].split("\n## ")[0], free_ports(30)
     tour = "".join(re.findall(r"```console\n(.*?)```", section, re.DOTALL))
     script = re.sub(r"\b80[0-2]\d\b", lambda port: str(int(port[0]) - 8000 + base), tour)
-    script = re.sub(r"^\$ ", "", script, flags=re.MULTILINE).replace("cargo run -q --release --", str(binary))
+    script = re.sub(r"^\$ ", "", script, flags=re.MULTILINE)
     with running([binary, "dev", "--base-port", base], cwd=tmp_path):
         admins = [f"http://127.0.0.1:{base + 10 * index + 3}" for index in range(3)]
         eventually(lambda: all(HTTP.get(f"{admin}/readyz").is_success for admin in admins), 60)
@@ -67,7 +80,8 @@ def test_the_readmes_tour_runs(release: Path, kind: str, tmp_path: Path) -> None
         output = run("env", "no_proxy=*", "bash", "-ec", typed, cwd=tmp_path)
     statuses = re.findall(r"\d{3}", " ".join(re.findall(r"# ([\d, ]+):", tour)))
     assert statuses and re.findall(r"^\d{3}$", output, re.MULTILINE) == statuses, output
-    assert '"used":2000000' in output.splitlines()[-1]
+    if kind != "git":
+        assert "rehearse" in run(binary.with_name("quorate-chaos"), "--help")
 
 
 @contextmanager
@@ -115,8 +129,7 @@ def test_the_image_runs_without_root(release: Path, command: list[str] | None, t
         variables |= {"REDIS_SOCKET_TYPE": "tcp", "RUNTIME_ROOT": "/etc/quorate", "RUNTIME_SUBDIRECTORY": "limits"}
     else:
         listen = {name: f"127.0.0.1:{port + index}" for index, name in enumerate(["http", "grpc", "peer", "admin"])}
-        region = {"region": "a", "listen": listen, "policies": "policies.yaml"}
-        region["cluster"] = {"name": "c", "regions": {"a": f"http://{listen['peer']}"}}
+        region = {"listen": listen, "policies": "policies.yaml"}
         region["store"] = {"redis": {"url": f"redis://localhost:{port + 4}", "timeout": "2s"}}
         (tmp_path / "config/region.yaml").write_text(json.dumps(region))
         (tmp_path / "config/policies.yaml").write_text(f"policies: [{POLICY}]")
@@ -128,3 +141,17 @@ def test_the_image_runs_without_root(release: Path, command: list[str] | None, t
             eventually(
                 lambda wanted=status: HTTP.post(f"http://127.0.0.1:{port}/v1/check", json=body).status_code == wanted
             )
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="runc needs root to run the image as its own user")
+def test_dev_runs_in_the_image_and_answers_beyond_its_own_address(release: Path, tmp_path: Path) -> None:
+    base = free_ports(30)
+    (tmp_path / "config").mkdir()
+    body = {"domain": "api", "attributes": {"tenant": "a"}, "cost": 80}
+    with container(release, tmp_path, ["quorate", "dev", "--expose", "--base-port", str(base)], {}):
+        # A listener on 127.0.0.1 alone would not answer here.
+        eventually(lambda: all(HTTP.get(f"http://127.0.0.2:{base + at}/readyz").is_success for at in (3, 13, 23)), 60)
+        statuses = [HTTP.post(f"http://127.0.0.2:{base + at}/v1/check", json=body).status_code for at in (10, 20)]
+        assert statuses == [200, 429]
+        eventually(lambda: HTTP.post(f"http://127.0.0.2:{base + 9}/cut/us-east").is_success)
+    assert (tmp_path / "rootfs/tmp").stat().st_mode & 0o7777 == 0o1777

@@ -115,6 +115,7 @@ impl Cluster {
             cluster: self.name.clone(),
             regions: known.map(|to| (Self::name(to).into(), host(addr(to)))).collect(),
             data_dir: self.dir(i),
+            may_found: true,
             node_id: None,
             tls: self.tls[i].clone(),
             rtt_max: self.rtt_max,

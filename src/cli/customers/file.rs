@@ -4,8 +4,10 @@
 
 mod cells;
 mod columns;
+mod size;
 
 pub use columns::Choice;
+pub(super) use size::check_size;
 
 use crate::config::error::excerpt;
 use crate::config::to_text;

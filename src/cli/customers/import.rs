@@ -116,6 +116,7 @@ pub(super) fn read(path: &Path) -> anyhow::Result<Vec<u8>> {
     let mut limited = opened.take(FILE_BYTES_MAX);
     limited.read_to_end(&mut bytes).map_err(unreadable)?;
     ensure!(limited.limit() > 0, too_large());
+    file::check_size(&bytes).with_context(|| path.display().to_string())?;
     Ok(bytes)
 }
 

@@ -2,7 +2,7 @@
 
 use crate::config::decode::{self, Mapping};
 use crate::config::error::{ConfigError, Diagnostics};
-use crate::config::on_partition;
+use crate::config::faults;
 use crate::config::policies::{self, WAIT_DEFAULT};
 use crate::config::{file, yaml};
 use crate::quota::amount::Micros;
@@ -20,6 +20,7 @@ const KEYS: &[&str] = &[
     "reserve",
     "weights",
     "wait",
+    "on_fault",
     "on_partition",
     "on_store_failure",
     "charge",
@@ -92,7 +93,7 @@ impl Defaults {
         policy.on_partition = entry
             .settings
             .on_partition
-            .filter(|value| on_partition::check(*value, &policy.limit, mode).is_ok());
+            .filter(|value| faults::check_partition(*value, &policy.limit, mode).is_ok());
         let shadow = shadow || policy.shadow;
         let takes_overrides = is_quota && entry.settings.takes_overrides;
         Policy { mode, reserve, weights, charge, wait, on_store_failure, shadow, takes_overrides, ..policy }

@@ -2,11 +2,12 @@
 
 use crate::config::decode::{self, Mapping, ValueError};
 use crate::config::error::{Diagnostics, excerpt};
-use crate::config::settings::{Cluster, Peer, REGIONS_MAX};
+use crate::config::settings::{CLUSTER_DEFAULT, Cluster, Peer, REGIONS_MAX, Role};
 use crate::config::url::{PeerUrl, is_loopback_host};
 use crate::config::yaml::YamlNode;
 use crate::quota::policy::RegionName;
 use std::collections::BTreeSet;
+use std::net::SocketAddr;
 use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,27 +15,58 @@ use std::time::Duration;
 const CLUSTER: &[&str] = &["name", "regions", "witnesses", "rtt_max"];
 const RTT_MAX_DEFAULT: Duration = Duration::from_millis(250);
 
+/// The cluster of a file without `cluster`: only this `region`, which listens at `peer`.
+pub(super) fn of_one(region: RegionName, peer: SocketAddr, role: Role) -> Cluster {
+    let url = PeerUrl { tls: false, host: peer.ip().to_string().into(), port: peer.port() };
+    Cluster {
+        name: CLUSTER_DEFAULT.into(),
+        regions: if role == Role::Replica { Vec::new() } else { vec![Peer { name: region, url }] },
+        witnesses: Vec::new(),
+        rtt_max: RTT_MAX_DEFAULT,
+        may_found: true,
+    }
+}
+
+/// Refuses a file that lacks `cluster` by mistake. Its region would admit the whole of every limit.
+pub(super) fn check_absent(top: &Mapping<'_>, role: Option<Role>, errors: &mut Diagnostics) {
+    if role == Some(Role::Standby) {
+        top.require(
+            "cluster",
+            "add `cluster.regions` with the URL at which a standby reaches its member",
+            errors,
+        );
+    } else if role == Some(Role::Member) && top.get("peer_tls").is_some() {
+        top.require(
+            "cluster",
+            "add `cluster.regions`; or remove `peer_tls`, which one region does not need",
+            errors,
+        );
+    } else if role == Some(Role::Member) && !top.is_misspelt("cluster") {
+        top.require("policies", "name a policy file; or add `cluster` to join other regions", errors);
+    }
+}
+
 pub(super) fn read(
-    top: &Mapping<'_>,
+    node: &YamlNode,
     tls: bool,
     is_replica: bool,
     errors: &mut Diagnostics,
 ) -> Option<Cluster> {
-    let node = top.require("cluster", "add `cluster` with its `name` and `regions`", errors)?;
     let fields = Mapping::of(node, "cluster", CLUSTER, errors)?;
-    let name = fields.require("name", "give the cluster a name, the same in every region", errors);
-    let name = name.and_then(|node| {
-        decode::read(node, "cluster.name", errors, |text| decode::name(text).map(Arc::from))
-    });
+    let name =
+        fields.read_or("name", CLUSTER_DEFAULT.into(), errors, |text| decode::name(text).map(Arc::from));
     let (min, max) = (Duration::from_millis(1), Duration::from_secs(2));
     let rtt_max = fields.read_or("rtt_max", RTT_MAX_DEFAULT, errors, |text| decode::duration(text, min, max));
-    if is_replica {
-        return Some(Cluster { name: name?, regions: Vec::new(), witnesses: Vec::new(), rtt_max: rtt_max? });
-    }
-    let hint = "list every region and its peer URL, the same in every region";
-    let regions = fields.require("regions", hint, errors).and_then(|node| peers(node, tls, errors));
-    let witnesses = witnesses(&fields, regions.as_deref(), errors);
-    Some(Cluster { name: name?, regions: regions?, witnesses: witnesses?, rtt_max: rtt_max? })
+    let (regions, witnesses) = if is_replica {
+        (Vec::new(), Vec::new())
+    } else {
+        let hint = "list every region and its peer URL, the same in every region";
+        let regions = fields.require("regions", hint, errors).and_then(|node| peers(node, tls, errors));
+        let witnesses = witnesses(&fields, regions.as_deref(), errors);
+        (regions?, witnesses?)
+    };
+    let may_found = fields.get("name").is_some() || regions.len() <= 1;
+    Some(Cluster { name: name?, regions, witnesses, rtt_max: rtt_max?, may_found })
 }
 
 fn witnesses(

@@ -33,7 +33,8 @@ pub async fn apply_policies(
 ) -> Result<AppliedPolicies, ApplyError> {
     reach(daemon, change.expected.unwrap_or(0)).await;
     let in_force = InForce::read(daemon);
-    let own = requested(&in_force, &change, &region_names(daemon))?;
+    let regions = region_names(daemon);
+    let own = requested(&in_force, &change, &regions)?;
     if let Some(expected) = change.expected.filter(|expected| *expected != in_force.version) {
         tracing::debug!(expected, version = in_force.version, "a change of policies came too late");
         return Err(ApplyError::Conflict(in_force.version));
@@ -51,6 +52,11 @@ pub async fn apply_policies(
     let (withheld, layout_changes) = (differences.withheld(withheld), differences.layout_changes(layouts));
     let mut warnings = differences.warnings(&withheld, &layout_changes);
     warnings.extend(crate::config::warnings::of_plans(&written));
+    if regions.len() > 1 {
+        warnings.extend(config::unchosen::of_policies(
+            written.iter().filter(|policy| !in_force.is_followed(policy)),
+        ));
+    }
     let answer = AppliedPolicies {
         version: in_force.version.saturating_add(1),
         dry_run: change.dry_run,

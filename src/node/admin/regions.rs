@@ -88,7 +88,12 @@ async fn add_region(
     deadline: Instant,
 ) -> Result<RegionStep, ApplyError> {
     let tls = daemon.config().peer_tls.is_some();
-    let peer = config::peer(name, url, tls).map_err(|error| ApplyError::Invalid(vec![error]))?;
+    let invalid = |error: String| {
+        let needs_tls = !tls && error.contains("peer_tls");
+        let how = "; then restart this region, as in docs/quickstart.md#5-add-regions";
+        ApplyError::Invalid(vec![if needs_tls { error + how } else { error }])
+    };
+    let peer = config::peer(name, url, tls).map_err(invalid)?;
     let known = find_member(daemon, name);
     if let Some(member) = known.as_ref().filter(|m| m.phase == MemberPhase::Active && m.witness != witness) {
         let is = if member.witness { "as a witness" } else { "as a region that serves callers" };

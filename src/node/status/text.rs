@@ -9,11 +9,13 @@ use crate::quota::policy::{Mode, OnPartition, OnStoreFailure, Policy};
 
 /// The most that all regions admit in a window of T seconds, as text.
 pub fn guarantee_text(policy: &Policy) -> String {
-    let bound = bound_text(policy);
-    match policy.on_partition {
-        Some(OnPartition::Local) => format!("{bound} (plus the limit for each cut-off region)"),
-        Some(OnPartition::Reserve | OnPartition::Keep) | None => bound,
-    }
+    let more = match (policy.mode == Mode::APPROXIMATE, policy.on_partition == Some(OnPartition::Local)) {
+        (true, true) => " (plus a token for each region, and the limit for each cut-off region)",
+        (true, false) => " (plus a token for each region)",
+        (false, true) => " (plus the limit for each cut-off region)",
+        (false, false) => "",
+    };
+    bound_text(policy) + more
 }
 
 fn bound_text(policy: &Policy) -> String {
@@ -26,8 +28,8 @@ fn bound_text(policy: &Policy) -> String {
         };
     }
     let overshoot = |whole: Tokens| match policy.mode {
-        Mode::Approximate { max_overshoot } => {
-            format!(" + {}", policy.scale.count(max_overshoot.of_tokens(whole)))
+        Mode::Approximate { .. } => {
+            format!(" + {}", policy.scale.count(policy.mode.overshoot().of_tokens(whole)))
         }
         Mode::Strict | Mode::Split => String::new(),
     };

@@ -1,7 +1,7 @@
 //! The feature level that a proposal needs.
 
 use super::support::policy;
-use crate::pool::entry::SERVES_THROUGH_FAULTS;
+use crate::pool::entry::{OVERSHOOTS_BY_DEFAULT, SERVES_THROUGH_FAULTS};
 use crate::pool::{ChangeNote, FollowGateway, Op, SetPolicies, compress};
 use crate::quota::limit::Unit;
 use crate::quota::policy::{Fraction, Mode, OnPartition, Policy, Reserve};
@@ -11,7 +11,12 @@ fn a_change_needs_the_level_of_its_policies_in_every_form() {
     let reserve = Reserve { rate: Fraction::percent(10), burst: Fraction::percent(10) };
     let plain = policy("p", 10, Unit::Second, 20, Mode::Strict, reserve);
     let keeping = Policy { on_partition: Some(OnPartition::Keep), ..plain.clone() };
-    for (last, level) in [(plain.clone(), ChangeNote::FEATURE_LEVEL), (keeping, SERVES_THROUGH_FAULTS)] {
+    let approximate = Policy { mode: Mode::APPROXIMATE, ..plain.clone() };
+    for (last, level) in [
+        (plain.clone(), ChangeNote::FEATURE_LEVEL),
+        (keeping, SERVES_THROUGH_FAULTS),
+        (approximate, OVERSHOOTS_BY_DEFAULT),
+    ] {
         let mut set = SetPolicies { expected: None, policies: vec![plain.clone(); 100] };
         set.policies.push(last);
         let change = Some((set.clone(), ChangeNote::default()));

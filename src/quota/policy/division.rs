@@ -93,8 +93,8 @@ pub struct Division {
     pub rate: Rate,
     /// The whole limit's burst, without the overshoot.
     pub burst: Tokens,
-    /// One share per region, in cluster order. The overdrafts add up to at most the overshoot. Rates and
-    /// bursts add up to at most the limit, and the rest is the pool.
+    /// One share per region, in cluster order. The overdrafts add up to the overshoot. Rates and bursts add
+    /// up to at most the limit, and the rest is the pool.
     pub shares: Vec<Share>,
     /// The length of a lease.
     pub lease: Micros,

@@ -122,12 +122,12 @@ impl Layout {
 
     /// Whether it differs from the layout `before` only by more overshoot.
     fn widens(&self, before: &Self) -> bool {
-        let Mode::Approximate { max_overshoot } = self.mode else { return false };
-        let is_larger = match before.mode {
-            Mode::Strict => true,
-            Mode::Approximate { max_overshoot: former } => former <= max_overshoot,
-            Mode::Split => false,
+        let (Mode::Approximate { .. }, Mode::Approximate { .. } | Mode::Strict) = (self.mode, before.mode)
+        else {
+            return false;
         };
+        let is_larger = before.mode.overshoot() <= self.mode.overshoot()
+            && before.mode.overdraft_min(Scale::Micro) <= self.mode.overdraft_min(Scale::Micro);
         is_larger && before.divides_like(&Self { mode: before.mode, ..self.clone() })
     }
 

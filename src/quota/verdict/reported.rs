@@ -44,10 +44,7 @@ impl ReportedLimit<'_> {
     #[must_use]
     pub fn cost_max(&self) -> Tokens {
         let burst = self.size();
-        match self.mode {
-            Mode::Approximate { max_overshoot } => burst + max_overshoot.of_tokens(burst).min(burst),
-            Mode::Strict | Mode::Split => burst,
-        }
+        burst + self.mode.overshoot().of_tokens(burst).max(self.mode.overdraft_min(self.scale)).min(burst)
     }
 }
 

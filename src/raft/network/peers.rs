@@ -23,6 +23,11 @@ pub(crate) fn overriding_url(url: &str) -> String {
     format!("{url}{OVERRIDE_MARK}")
 }
 
+/// Whether a URL in the log is an [`overriding_url`].
+pub(crate) fn is_overriding(url: &str) -> bool {
+    url.ends_with(OVERRIDE_MARK)
+}
+
 /// The region, node id and instance in a request's headers.
 type ClaimedIdentity = (RegionName, Option<u64>, u64);
 

@@ -11,7 +11,6 @@ policies:
   - { name: j, domain: d, match: [{ key: j }], limit: { rate: 1/s }, mode: split, on_store_failure: fail, shadow: 1 }
 # expect: 2:5: `mode` is missing; add `mode: strict`, `mode: approximate` or `mode: split`
 # expect: 3:76: `mode` is `stict`; write `strict`, `approximate` or `split`
-# expect: 4:5: `max_overshoot` is missing; say how far above the limit all regions together may go: `max_overshoot: 10%`
 # expect: 5:104: `max_overshoot` is nothing; write more than 0%, and at most 100% for each region; for none at all, `mode: strict`
 # expect: 6:104: `max_overshoot` is not a percentage: `6401%`; write a percentage from 0% to 6400%, such as `10%` or `2.5%` (at most four decimals)
 # expect: 7:83: `max_overshoot` is for `mode: approximate`, and the mode is `split`; remove it, or change the mode

@@ -1,3 +1,2 @@
 # nothing but a comment
-# expect: 1:1: `cluster` is missing; add `cluster` with its `name` and `regions`
-# expect: 1:1: `region` is missing; name this region: one of `cluster.regions`
+# expect: 1:1: `policies` is missing; name a policy file; or add `cluster` to join other regions

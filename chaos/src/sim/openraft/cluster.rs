@@ -111,6 +111,7 @@ impl OpenraftCluster {
             cluster: "sim".into(),
             regions: self.names.iter().map(|name| (name.clone(), format!("http://{name}.sim"))).collect(),
             data_dir: self.dirs.path().join(&*self.names[region]),
+            may_found: true,
             node_id: None,
             tls: None,
             rtt_max: self.config.rtt_max.to_duration(),

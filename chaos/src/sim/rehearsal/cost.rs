@@ -47,7 +47,7 @@ impl Cost {
         let (mut cost, mut above_bound) = (Self::default(), Tokens::ZERO);
         for (tenant, (answers, regions)) in traffic.tenants.iter().zip(by_tenant) {
             let own = Policy { limit: limit_of(tenant.terms.as_ref(), policy), ..policy.clone() };
-            above_bound += Ideal::new(&own)?.excess(&answers);
+            above_bound += Ideal::among(&own, traffic.regions.len())?.excess(&answers);
             let exact = Policy { mode: Mode::Strict, ..own };
             let (before, since) = answers.split_at(answers.len() - regions.len());
             let mut ideal = Ideal::new(&exact)?;

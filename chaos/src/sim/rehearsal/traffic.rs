@@ -195,6 +195,7 @@ fn traced(
     customers: &Customers,
     notes: &mut Vec<String>,
 ) -> (Vec<Caller>, Micros) {
+    notes.extend_from_slice(trace.notes());
     let names = if has_one_bucket(policy) { &[][..] } else { trace.names() };
     let (arrivals, terms) = (trace.arrivals(), customers.terms(policy, names.len().max(1), names, notes));
     let largest = terms.iter().map(|terms| size(&limit_of(terms.as_ref(), policy))).max().unwrap_or_default();

@@ -56,6 +56,7 @@ impl ReplayArgs {
         ensure!(self.again_after.len() <= PAUSES_MAX, "`--again-after` takes at most {PAUSES_MAX} pauses");
         let pauses = self.again_after.iter().copied().map(Micros::from_duration).collect();
         let replay = Replay { policy: self.limit.policy()?, roam: self.roam.unwrap_or(0.0), pauses, seed };
+        trace.notes().iter().for_each(|note| println!("{note}"));
         let replayed = replay.run(trace)?;
         println!("{}, {}", replay.policy.limit_text(), replay.policy.mode.name());
         print_table(&self.again_after, &replayed.passes);

@@ -4,9 +4,9 @@ use super::answer::{Answer, Moment};
 use crate::reference::Reference;
 use crate::sim::checks::meter::slack;
 use anyhow::bail;
-use quorate::quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
+use quorate::quota::amount::{DRIFT_PPM, Micros, Rate, Scale, Tokens};
 use quorate::quota::limit::{Concurrent, Limit};
-use quorate::quota::policy::{Charging, Mode, Policy};
+use quorate::quota::policy::{Charging, Policy};
 use std::collections::BTreeMap;
 
 /// How long callers hold a permit: well within its lifetime.
@@ -60,7 +60,13 @@ pub struct Ideal {
 }
 
 impl Ideal {
+    /// For the three regions of a replay.
     pub fn new(policy: &Policy) -> anyhow::Result<Self> {
+        Self::among(policy, 3)
+    }
+
+    /// The default overshoot grows with the number of `regions`.
+    pub fn among(policy: &Policy, regions: usize) -> anyhow::Result<Self> {
         let (rate, size, returns_after) = match policy.limit {
             Limit::TokenBucket(bucket) => (bucket.rate(), bucket.burst(), None),
             Limit::Quota(quota) if policy.period().is_some() => (Rate::ZERO, quota.tokens(), None),
@@ -68,10 +74,8 @@ impl Ideal {
             Limit::Concurrent(permits) => (Rate::ZERO, permits.tokens(), Some(hold_time(permits))),
             Limit::Unlimited | Limit::Exempt => bail!("a replay needs a limit"),
         };
-        let overshoot = match policy.mode {
-            Mode::Approximate { max_overshoot } => max_overshoot.of_tokens(size),
-            Mode::Strict | Mode::Split => Tokens::ZERO,
-        };
+        let floors = policy.mode.overdraft_min(Scale::Micro).mul_div(regions.try_into()?, 1);
+        let overshoot = policy.mode.overshoot().of_tokens(size) + floors;
         let usage = Usage { rate, size, returns_after, buckets: BTreeMap::new() };
         Ok(Self {
             ideal: usage.clone(),
@@ -136,7 +140,7 @@ mod tests {
     use super::*;
     use crate::sim::policies::base::base_policy;
     use quorate::quota::limit::{Algorithm, Period, Quota, TokenBucket, Unit};
-    use quorate::quota::policy::Fraction;
+    use quorate::quota::policy::{Fraction, Mode};
 
     const BUCKET: Limit = Limit::TokenBucket(TokenBucket { amount: 1, per: Unit::Second, burst: 10 });
     const QUOTA: Limit = Limit::Quota(Quota {

@@ -1,18 +1,21 @@
 //! A trace of requests, and its CSV format.
 
-use anyhow::{Context as _, anyhow, bail, ensure};
-use csv::{ByteRecord, ReaderBuilder, Trim};
+mod header;
+mod time;
+
+use anyhow::{Context as _, anyhow, ensure};
+use csv::ByteRecord;
+use header::Header;
 use quorate::quota::amount::{Micros, TOKENS_MAX, Tokens};
 use std::collections::HashMap;
 use std::io::Read as _;
 use std::path::Path;
+use time::Times;
 
 const FILE_MIB_MAX: u64 = 64;
 const REQUESTS_MAX: usize = 1_000_000;
 /// The longest time between the first request and the last.
 const LENGTH_MAX: Micros = Micros::seconds(86_400);
-/// Leaves room for milliseconds since the Unix epoch.
-const TIME_MS_MAX: i64 = 999_999_999_999_999;
 
 /// One request of a trace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,6 +31,7 @@ pub struct Arrival {
 pub struct Trace {
     arrivals: Vec<Arrival>,
     names: Vec<String>,
+    notes: Vec<String>,
 }
 
 impl Trace {
@@ -36,11 +40,11 @@ impl Trace {
         let start = arrivals.first().map_or(Micros::ZERO, |first| first.at);
         arrivals.iter_mut().for_each(|arrival| arrival.at -= start);
         let tenants = arrivals.iter().map(|arrival| arrival.tenant + 1).max().unwrap_or(0);
-        Self { arrivals, names: vec![String::new(); tenants] }
+        Self { arrivals, names: vec![String::new(); tenants], notes: Vec::new() }
     }
 
-    /// Reads a CSV file with the columns `t_ms`, `tenant` and `cost`. Other columns are ignored, and rows may
-    /// come in any order.
+    /// Reads a CSV file with a time, a `tenant` and optionally a `cost`. Other columns are ignored, and rows
+    /// may come in any order.
     ///
     /// # Errors
     /// The file is unreadable, invalid or too large. The message names the line and what to do.
@@ -63,14 +67,15 @@ impl Trace {
 
     /// A column with the name of `named_cost` takes the place of `cost`.
     pub fn parse(text: &[u8], named_cost: Option<&str>) -> anyhow::Result<Self> {
-        let mut reader = ReaderBuilder::new().flexible(true).trim(Trim::All).from_reader(text);
-        let header = reader.byte_headers()?;
-        let mut rows = Rows::new(header, named_cost).with_context(|| line_of(header, text))?;
-        for record in reader.byte_records() {
+        let text = quorate::config::to_text(text.to_vec())
+            .map_or_else(|other| other.into_bytes(), String::into_bytes);
+        let (header, records) = header::find(&text, named_cost)?;
+        let mut rows = Rows::new(header);
+        for record in records {
             let record = record?;
             // Spreadsheets save an empty row as commas.
             if !record.as_slice().is_empty() {
-                rows.add(&record).with_context(|| line_of(&record, text))?;
+                rows.add(&record).with_context(|| line_of(&record, &text))?;
             }
         }
         ensure!(!rows.arrivals.is_empty(), "it has no requests; add rows such as `0,acme,1`");
@@ -78,7 +83,15 @@ impl Trace {
         for (name, tenant) in rows.tenants {
             names[tenant] = String::from_utf8_lossy(&name).into_owned();
         }
-        Ok(Self { names, ..Self::new(rows.arrivals) })
+        let no_cost =
+            rows.header.cost.is_none().then(|| "The trace has no `cost`, so each request costs 1.".into());
+        let notes = rows.times.note().into_iter().chain(no_cost).collect();
+        Ok(Self { names, notes, ..Self::new(rows.arrivals) })
+    }
+
+    /// What was assumed about the file.
+    pub fn notes(&self) -> &[String] {
+        &self.notes
     }
 
     /// The tenants' names, by their numbers. Those of a generated trace are empty.
@@ -93,10 +106,8 @@ impl Trace {
 
 /// The rows of a file that have been read so far.
 struct Rows {
-    /// Where the time, the tenant and the cost are.
-    columns: [usize; 3],
-    cost_name: String,
-    width: usize,
+    header: Header,
+    times: Times,
     tenants: HashMap<Vec<u8>, usize>,
     arrivals: Vec<Arrival>,
     /// The earliest and the latest time.
@@ -104,42 +115,29 @@ struct Rows {
 }
 
 impl Rows {
-    fn new(header: &ByteRecord, named_cost: Option<&str>) -> anyhow::Result<Self> {
-        let find = |name: &str| header.iter().position(|field| field.eq_ignore_ascii_case(name.as_bytes()));
-        let cost_name = named_cost.filter(|name| find(name).is_some()).unwrap_or("cost");
-        let mut columns = [0; 3];
-        for (column, name) in columns.iter_mut().zip(["t_ms", "tenant", cost_name]) {
-            let Some(at) = find(name) else {
-                bail!("there is no column `{name}`; begin with `t_ms,tenant,cost`, in UTF-8 and with commas");
-            };
-            *column = at;
-        }
-        Ok(Self {
-            columns,
-            cost_name: cost_name.to_owned(),
-            width: header.len(),
-            tenants: HashMap::new(),
-            arrivals: Vec::new(),
-            span: None,
-        })
+    fn new(header: Header) -> Self {
+        let times = Times::new(&header.time.name, header.delimiter);
+        Self { header, times, tenants: HashMap::new(), arrivals: Vec::new(), span: None }
     }
 
     fn add(&mut self, record: &ByteRecord) -> anyhow::Result<()> {
         ensure!(self.arrivals.len() < REQUESTS_MAX, "there are over {REQUESTS_MAX} requests; cut it here");
         ensure!(
-            record.len() == self.width,
+            record.len() == self.header.width,
             "the row has {} fields and the header {}; fill in each, and quote one that holds a comma",
             record.len(),
-            self.width
+            self.header.width
         );
-        let [at, tenant, cost] = self.columns.map(|column| &record[column]);
-        let at = Micros::millis(whole_number("t_ms", at, TIME_MS_MAX)?);
-        let cost = Tokens::whole(whole_number(&self.cost_name, cost, TOKENS_MAX)?);
+        let (Header { time, tenant, cost, .. }, times) = (&self.header, &mut self.times);
+        let (at, tenant) = (times.read(&String::from_utf8_lossy(&record[time.at]))?, &record[*tenant]);
+        let cost = cost.as_ref().map_or(Ok(1), |cost| whole_number(&cost.name, &record[cost.at], TOKENS_MAX));
+        let cost = Tokens::whole(cost?);
         ensure!(!tenant.is_empty(), "`tenant` is empty; write a name or a number");
         let (first, last) = self.span.map_or((at, at), |(first, last)| (first.min(at), last.max(at)));
         ensure!(
             last - first <= LENGTH_MAX,
-            "with this row the trace lasts over a day; check that `t_ms` is in milliseconds, or replay a part"
+            "with this row the trace lasts over a day; check the unit of `{}`, or replay a part",
+            time.name
         );
         self.span = Some((first, last));
         let next = self.tenants.len();
@@ -151,10 +149,16 @@ impl Rows {
 
 fn whole_number(column: &str, field: &[u8], max: i64) -> anyhow::Result<i64> {
     let text = String::from_utf8_lossy(field);
-    text.parse().ok().filter(|number| (0..=max).contains(number)).with_context(|| {
-        let shown: String = text.chars().take(40).collect();
-        format!("`{column}` is {shown:?}; write a whole number from 0 to {max}, without separators")
-    })
+    // A column with gaps leaves pandas as floats.
+    text.strip_suffix(".0")
+        .unwrap_or(&text)
+        .parse()
+        .ok()
+        .filter(|number| (0..=max).contains(number))
+        .with_context(|| {
+            let shown: String = text.chars().take(40).collect();
+            format!("`{column}` is {shown:?}; write a whole number from 0 to {max}, without separators")
+        })
 }
 
 /// The reader's own line numbers point before blank lines, and before the second half of a CRLF.
@@ -179,17 +183,40 @@ mod tests {
             "\u{feff}t_ms,tenant,cost\r\n0,a,1\r\n\r\n250,b,7\r\n900,a,0\r\n,,\r\n",
             "\u{feff}\"t_ms\",\"tenant\",\"cost\"\n\"0\",\"a, \"\"b\"\"\",1\n250,\"a\nb\",7\n900,\"a, \"\"b\"\"\",0\n",
             "Cost, path, Tenant, t_ms\n0, /, a, 1700000000900\n1, /, a, 1700000000000\n7, /, b, 1700000000250\n",
+            "sep=;\nt_ms;tenant;cost\n0;a;1\n250;b;7.0\n900;a;0\n",
+            "Requests, all regions\n\nt_ms\ttenant\tcost\n0\ta\t1\n250\tb\t7\n900\ta\t0\n",
+            "t_ms,tenant,cost\n1700000000,a,1\n1700000000.25,b,7\n1700000000.9,a,0\n",
+            "Timestamp;tenant;cost\n1700000000;a;1\n1700000000,25;b;7\n1700000000,9;a;0\n",
+            "time,tenant,cost\n1700000000000000000,a,1\n1700000000250000000,b,7\n1700000000900000000,a,0\n",
+            "t_s,tenant,cost\n0,a,1\n0.25,b,7\n0.900,a,0\n",
+            "t_ms,tenant,cost\n2026-03-01T00:00:00Z,a,1\n2026-03-01T01:00:00.25+01:00,b,7\n2026-03-01 00:00:00.9,a,0\n",
         ] {
             assert_eq!(Trace::parse(text.as_bytes(), None).expect(text).arrivals(), expected, "{text}");
         }
     }
 
     #[test]
+    fn what_is_assumed_is_noted() {
+        let text = "\u{feff}t_ms,tenant\n1700000000,a\n1700000002,a\n";
+        let utf16: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        let trace = Trace::parse(&utf16, None).expect("a trace");
+        assert_eq!(
+            trace.arrivals()[1],
+            Arrival { at: Micros::seconds(2), tenant: 0, cost: Tokens::whole(1) }
+        );
+        assert!(
+            matches!(trace.notes(), [unit, cost] if unit.contains("seconds") && cost.contains("costs 1"))
+        );
+    }
+
+    #[test]
     fn an_error_names_the_line_and_what_to_do() {
         for (text, expected) in [
             ("", "line 1: there is no column `t_ms`; begin with"),
-            ("t_ms;tenant;cost\n0;a;1\n", "line 1: there is no column `t_ms`; begin with"),
-            ("t_ms,tenant\n0,a\n", "line 1: there is no column `cost`"),
+            ("t_ms;user;cost\n0;a;1\n", "line 1: there is no column `tenant`; begin with"),
+            ("time,tenant\n250,a\n", "line 2: `time` is \"250\", in an unknown unit; name the column"),
+            ("time,tenant\n01/02/2026 10:00,a\n", "line 2: `time` is \"01/02/2026 10:00\"; write"),
+            ("time,tenant\n2026-02-01,a\n", "line 2: `time` is \"2026-02-01\"; write"),
             ("t_ms,tenant,cost\n", "it has no requests; add rows"),
             ("t_ms,tenant,cost\n0,a,1\n5,a\n", "line 3: the row has 2 fields and the header 3; fill in"),
             (

@@ -7,11 +7,12 @@ use rand::{Rng as _, SeedableRng as _};
 
 fn layout(rng: &mut StdRng) -> Layout {
     let fraction = |rng: &mut StdRng| Fraction::percent(rng.random_range(0..=100));
-    let mode = [Mode::Strict, Mode::Split, Mode::Approximate { max_overshoot: fraction(rng) }];
+    let mode =
+        [Mode::Strict, Mode::Split, Mode::Approximate { max_overshoot: fraction(rng) }, Mode::APPROXIMATE];
     let reserve = [Reserve::default(), Reserve { rate: fraction(rng), burst: fraction(rng) }];
     let weights =
         (0..rng.random_range(1..6)).map(|region| rng.random_range(u32::from(region == 0)..9)).collect();
-    Layout { mode: mode[rng.random_range(0..3)], reserve: reserve[rng.random_range(0..2)], weights }
+    Layout { mode: mode[rng.random_range(0..mode.len())], reserve: reserve[rng.random_range(0..2)], weights }
 }
 
 fn quota(quota: u64, per: Unit) -> Limit {
@@ -95,4 +96,38 @@ fn too_many_changes_leave_nothing_until_they_have_settled() {
     (101..=101 + u32::try_from(FORMER_MAX).unwrap()).for_each(|weight| layouts.change_to(weighted(weight)));
     let held = layouts.holdings(&quota(1_000, Unit::Day), Scale::Whole, Some(Micros(5))).unwrap();
     assert_eq!(parts(&held), [(Rate(0), Tokens::ZERO); 3]);
+}
+
+#[test]
+fn the_default_overshoot_gives_each_region_a_token_of_a_limit_of_any_size() {
+    for regions in [1, 2, 3, 9, 64] {
+        // The last member is a witness.
+        let weights = (1..=regions).map(|region| region * region).chain([0]).collect();
+        let layout = Layout { mode: Mode::APPROXIMATE, reserve: Reserve::NONE, weights };
+        for size in [0, 1, 2, 5, 60, 1_000, 1_000_000] {
+            for (limit, scale) in [(quota(size, Unit::Month), Scale::Whole), (rate(1, size), Scale::Micro)] {
+                let division = layout.divide(&limit, scale).unwrap();
+                let (witness, serving) = division.shares.split_last().unwrap();
+                assert_eq!(witness.overdraft, Tokens::ZERO);
+                assert!(
+                    serving.iter().all(|share| (share.overdraft >= scale.one()) == (size > 0)),
+                    "{division:?}"
+                );
+                let most =
+                    Mode::APPROXIMATE.overshoot().of_tokens(division.burst) + scale.tokens(regions.into());
+                assert!(division.overshoot() <= most, "{division:?}");
+            }
+        }
+    }
+}
+
+#[test]
+fn only_a_change_that_takes_from_no_region_widens_the_default_overshoot() {
+    let layout = |mode| Layout { mode, reserve: Reserve::default(), weights: vec![1; 9] };
+    let [small, large] =
+        [Fraction(1), Fraction::ALL].map(|max_overshoot| layout(Mode::Approximate { max_overshoot }));
+    let default = layout(Mode::APPROXIMATE);
+    assert!(default.widens(&layout(Mode::Strict)) && default.widens(&small));
+    // All of a limit of 5 leaves four regions without the token that they had.
+    assert!(!default.widens(&large) && !large.widens(&default));
 }

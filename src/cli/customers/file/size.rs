@@ -1,0 +1,53 @@
+//! Refuses a file that is too large before it is parsed, which takes several times its size in memory.
+
+use crate::pool::CUSTOMERS_MAX;
+use anyhow::ensure;
+
+/// A header, and a line that names the delimiter.
+const HEADERS_MAX: usize = 2;
+/// Parsing holds this many copies of the text, and this many bytes for each line.
+const COPIES: usize = 4;
+const LINE_BYTES: usize = 300;
+
+pub(in crate::cli::customers) fn check_size(bytes: &[u8]) -> anyhow::Result<()> {
+    let (mut lines, mut rows, mut is_quoted, mut has_text) = (0, 0, false, false);
+    for byte in bytes.iter().chain(b"\n") {
+        match byte {
+            b'"' => is_quoted = !is_quoted,
+            b'\r' | b'\n' if has_text => {
+                (lines, rows, has_text) = (lines + 1, rows + usize::from(!is_quoted), false);
+                ensure!(
+                    rows <= CUSTOMERS_MAX + HEADERS_MAX,
+                    "it has more rows than the {CUSTOMERS_MAX} customers that a cluster holds; leave out those \
+                     without a plan, who need no registration"
+                );
+            }
+            b'\r' | b'\n' | b',' | b';' | b'\t' | b' ' | 0 => {}
+            _ => has_text = true,
+        }
+    }
+    // A failed allocation later on would abort the process.
+    let (needed, mut trial) = (bytes.len() * COPIES + lines * LINE_BYTES, Vec::<u8>::new());
+    let is_granted = trial.try_reserve_exact(needed).is_ok();
+    std::hint::black_box(trial);
+    ensure!(
+        is_granted,
+        "reading it needs {} MiB, which this process cannot get; split the file",
+        needed >> 20
+    );
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_rows_count_towards_the_most_customers() {
+        let rows = |row: &str, count| check_size(format!("name\n{}", row.repeat(count)).as_bytes());
+        assert!(rows("a\r\n", CUSTOMERS_MAX).is_ok());
+        assert!(rows(";\n", CUSTOMERS_MAX + 2).is_ok());
+        assert!(rows("\"a\nb\"\n", CUSTOMERS_MAX / 2 + 2).is_ok());
+        assert!(rows("a\r", CUSTOMERS_MAX + 2).is_err_and(|error| error.to_string().contains("more rows")));
+    }
+}

@@ -1,0 +1,116 @@
+//! Reads what a policy does when things fail: `on_partition`, `on_store_failure`, and `on_fault` for both.
+
+use super::decode::{Mapping, ValueError, choice};
+use super::error::Diagnostics;
+use super::limits;
+use crate::quota::limit::{Algorithm, Limit, Quota};
+use crate::quota::policy::{Mode, OnPartition, OnStoreFailure, SHORT_WINDOW_MAX};
+
+/// What `on_fault: serve` stands for.
+const SERVE: [(&str, &str); 2] = [("on_partition", "local"), ("on_store_failure", "allow_and_count")];
+
+/// `limit` and `mode` are `None` if they have errors of their own.
+pub(super) fn read(
+    fields: &Mapping<'_>,
+    limit: Option<&Limit>,
+    mode: Option<Mode>,
+    errors: &mut Diagnostics,
+) -> Option<(Option<OnPartition>, OnStoreFailure)> {
+    let defaults = fields.read_or("on_fault", (None, OnStoreFailure::Deny), errors, |text| {
+        choice(text, &[("serve", ())])?;
+        check_serve(fields, limit, mode)?;
+        Ok((Some(OnPartition::Local), OnStoreFailure::AllowAndCount))
+    });
+    let (partition, store) = defaults.unwrap_or_default();
+    let partition = fields.read_or("on_partition", partition, errors, |text| {
+        let value = choice(text, &OnPartition::ALL.map(|value| (value.name(), value)))?;
+        limit.zip(mode).map_or(Ok(()), |(limit, mode)| check_partition(value, limit, mode))?;
+        Ok(Some(value))
+    });
+    let store = fields.read_or("on_store_failure", store, errors, |text| on_store_failure(text, limit, mode));
+    defaults.and(partition.zip(store))
+}
+
+fn check_serve(fields: &Mapping<'_>, limit: Option<&Limit>, mode: Option<Mode>) -> Result<(), ValueError> {
+    let (problem, hint) = match (limit, mode) {
+        (Some(Limit::Concurrent(_)), _) => (
+            "for permits, which a region can neither hold alone nor count afterwards",
+            "remove it, and write `mode: split` with `on_store_failure: allow`",
+        ),
+        (_, Some(Mode::Strict)) => (
+            "in `mode: strict`: it would not be strict",
+            "write `mode: approximate`, or instead `on_partition: keep` for a rate, a sliding limit or a short window",
+        ),
+        (_, Some(Mode::Split)) => (
+            "in `mode: split`, where a partition takes nothing from a region",
+            "write `on_store_failure: allow_and_count` instead, or `mode: approximate`",
+        ),
+        _ => {
+            let differs =
+                |(key, meant): &(&str, &str)| fields.get(key).is_some_and(|own| own.text() != Some(meant));
+            let Some((key, meant)) = SERVE.into_iter().find(differs) else { return Ok(()) };
+            let problem = format!("is `serve`, which means `{key}: {meant}`, and `{key}` says otherwise");
+            return Err(ValueError::new(
+                problem,
+                "write either `on_fault`, or `on_partition` and `on_store_failure`",
+            ));
+        }
+    };
+    Err(ValueError::new(format!("is `serve` {problem}"), hint))
+}
+
+fn on_store_failure(
+    text: &str,
+    limit: Option<&Limit>,
+    mode: Option<Mode>,
+) -> Result<OnStoreFailure, ValueError> {
+    let choices = [
+        ("deny", OnStoreFailure::Deny),
+        ("allow", OnStoreFailure::Allow),
+        ("allow_and_count", OnStoreFailure::AllowAndCount),
+        ("local", OnStoreFailure::Local),
+    ];
+    let answer = choice(text, &choices)?;
+    if answer == OnStoreFailure::AllowAndCount && matches!(limit, Some(Limit::Concurrent(_))) {
+        let problem = "is `allow_and_count`, and permits are held, so there is no sum to charge later";
+        return Err(ValueError::new(problem, "write `allow` with `mode: split`, or `deny`"));
+    }
+    if mode == Some(Mode::Strict) && answer != OnStoreFailure::Deny {
+        let problem = format!("is `{text}` in `mode: strict`: it would not be strict");
+        return Err(ValueError::new(problem, "write `deny`, or change the mode to `approximate` or `split`"));
+    }
+    if answer == OnStoreFailure::Local && limit.is_some_and(limits::is_fixed_window) {
+        let problem =
+            "is `local`, and a bucket in memory, empty at first, would not fill before the window ends";
+        return Err(ValueError::new(problem, "write `deny`, `allow` or `allow_and_count`"));
+    }
+    Ok(answer)
+}
+
+/// Refuses a combination that cannot work, with the nearest one that can.
+pub(super) fn check_partition(value: OnPartition, limit: &Limit, mode: Mode) -> Result<(), ValueError> {
+    let (problem, hint) = match (value, limit, mode) {
+        (_, _, Mode::Split) => (
+            "in `mode: split`, where a partition takes nothing from a region",
+            "remove it, or change the mode",
+        ),
+        (OnPartition::Keep | OnPartition::Local, Limit::Concurrent(_), _) => (
+            "for permits, whose leases must end soon so that other regions get them",
+            "remove it, and write a larger `reserve` or `mode: split`",
+        ),
+        (OnPartition::Keep, Limit::Quota(Quota { per, algorithm: Algorithm::FixedWindow, .. }), _)
+            if per.shortest() > SHORT_WINDOW_MAX =>
+        {
+            (
+                "for a quota that lasts over a minute, of which a region always keeps what it holds",
+                "remove it, or write `on_partition: local` in `mode: approximate` to serve more",
+            )
+        }
+        (OnPartition::Local, _, Mode::Strict) => (
+            "in `mode: strict`: it would not be strict",
+            "write `mode: approximate`, or for a rate or a short window `on_partition: keep`",
+        ),
+        _ => return Ok(()),
+    };
+    Err(ValueError::new(format!("is `{}` {problem}", value.name()), hint))
+}

@@ -1,0 +1,123 @@
+//! The short files that a new user writes, and what `validate` warns of in them.
+
+use quorate::cli::validate::{Args, Outcome, check};
+use quorate::config::{policies, print, region};
+use std::path::Path;
+
+const ALONE: &str = "store: { redis: { url: 'redis://127.0.0.1:6379' } }\ndata_dir: data\npolicies: p.yaml\n";
+
+fn file_of(settings: &[&str]) -> String {
+    let policy = |(n, settings)| {
+        format!("  - {{ name: p{n}, domain: d, match: [{{ key: k }}, {{ key: j }}], {settings} }}\n")
+    };
+    format!("policies:\n{}", settings.iter().enumerate().map(policy).collect::<String>())
+}
+
+/// What `validate` warns of in these valid files. An empty region file is left out.
+fn warnings(region: &str, settings: &[&str]) -> String {
+    let folder = tempfile::tempdir().unwrap();
+    let mut files = Vec::new();
+    for (name, text) in [("r.yaml", region), ("p.yaml", &file_of(settings))] {
+        std::fs::write(folder.path().join(name), text).unwrap();
+        files.extend((!text.is_empty()).then(|| folder.path().join(name)));
+    }
+    let (args, mut err) = (Args { files, ..Args::default() }, Vec::new());
+    let outcome = check(&args, &mut Vec::new(), &mut err).unwrap();
+    let err = String::from_utf8(err).unwrap().replace(&format!("{}/", folder.path().display()), "");
+    assert_eq!(outcome, Outcome::Valid, "{err}");
+    err
+}
+
+#[test]
+fn one_region_keeps_its_names_as_it_grows_and_only_a_named_cluster_is_founded_by_several() {
+    let parse = |more: &str| region::parse(Path::new("r"), &format!("{ALONE}{more}"), &[]).unwrap();
+    let regions = "regions: { main: 'http://127.0.0.1:1', b: 'http://127.0.0.1:2' }";
+    let (alone, grown) = (parse(""), parse(&format!("region: main\ncluster: {{ {regions} }}")));
+    let replica = parse("role: replica");
+    for config in [&alone, &grown, &replica] {
+        assert_eq!((&*config.region, &*config.cluster.name), ("main", "default"));
+    }
+    assert_eq!(alone.cluster.regions[0].url.to_string(), "http://127.0.0.1:8082");
+    assert_eq!(parse("region: us-east").cluster.names(), ["us-east".into()]);
+    let named = parse(&format!("region: b\ncluster: {{ name: default, {regions} }}"));
+    assert_eq!([alone, grown, named].map(|config| config.cluster.may_found), [true, false, true]);
+}
+
+#[test]
+fn on_fault_is_only_a_spelling_for_every_kind_that_it_suits() {
+    let parse = |text: &str| policies::parse(Path::new("p"), text, None).unwrap();
+    for limit in [
+        "{ rate: 60/m }",
+        "{ quota: 5, per: second }",
+        "{ quota: 5, per: month }",
+        "{ quota: 0, per: never }, customer_key: k",
+        "{ quota: 5, per: 15m, algorithm: sliding_log }",
+        "{ quota: 5, per: 15m, algorithm: sliding_window }",
+    ] {
+        let with = |more| parse(&file_of(&[&format!("limit: {limit}, mode: approximate, {more}")]));
+        let short = with("on_fault: serve");
+        assert_eq!(short, with("on_partition: local, on_store_failure: allow_and_count"));
+        assert_eq!(short, with("on_fault: serve, on_partition: local"));
+        assert_eq!(short, parse(&print::policies(&short)));
+        let nine: Vec<_> = (1..=9).map(|n| format!("r{n}").into()).collect();
+        let (shares, one) = (short[0].divide(&nine).unwrap().shares, short[0].scale.one());
+        assert!(
+            short[0].is_prepaid() || shares.iter().all(|share| share.overdraft >= one),
+            "{limit}: {shares:?}"
+        );
+    }
+}
+
+#[test]
+fn a_pooled_policy_that_has_not_chosen_what_a_partition_does_gets_a_warning() {
+    for (settings, advice) in [
+        ("limit: { quota: 9, per: month }, mode: approximate", "write `on_fault: serve`"),
+        ("limit: { rate: 9/s }, mode: strict", "write `on_partition: keep`"),
+        ("limit: { quota: 9, per: month }, mode: strict", "write `mode: approximate` and `on_fault: serve`"),
+        ("limit: { quota: 0, per: never }, customer_key: k, mode: strict", "write `mode: approximate` and"),
+        ("limit: { concurrent: 9 }, mode: strict", "write `mode: split`"),
+    ] {
+        let said = warnings("", &[settings]);
+        assert!(
+            said.starts_with("p.yaml:2:5: warning: `p0` has not chosen") && said.contains(advice),
+            "{said}"
+        );
+        assert_eq!(warnings("", &[&format!("{settings}, on_partition: reserve")]), "");
+        assert_eq!(warnings(ALONE, &[settings]), "", "one region");
+    }
+    let unaffected = [
+        "limit: { rate: 9/s }, mode: approximate, on_fault: serve",
+        "limit: { rate: 9/s }, mode: split",
+        "limit: { rate: 9/s }, mode: strict, shadow: true",
+        "limit: { rate: 9/s }, mode: strict, reserve: 100%",
+        "limit: { rate: 0/s }, mode: strict",
+        "unlimited: true",
+    ];
+    assert_eq!(warnings("", &unaffected), "");
+}
+
+#[test]
+fn customers_under_two_keys_get_one_warning() {
+    let [k, j] = ["k", "j"].map(|key| format!("limit: {{ rate: 9/s }}, mode: split, customer_key: {key}"));
+    assert_eq!(warnings("", &[&k, &k]), "");
+    let said = warnings("", &[&k, &j, &j]);
+    assert!(said.starts_with("p.yaml:3:") && said.contains("is `j` here and `k` on line 2"), "{said}");
+    assert_eq!(said.lines().count(), 1, "{said}");
+}
+
+#[test]
+fn a_missing_certificate_gets_a_warning_at_its_line() {
+    let said = warnings(
+        &format!("{ALONE}caller_tls:\n  cert: gone.crt\n  key: p.yaml\n  client_ca: .\n"),
+        &["exempt: true"],
+    );
+    let [cert, ca] = said.lines().collect::<Vec<_>>()[..] else { panic!("{said}") };
+    assert!(cert.starts_with("r.yaml:5:9: warning: `caller_tls.cert` names no file here"), "{said}");
+    assert!(ca.starts_with("r.yaml:7:14: ") && ca.contains("it is a folder"), "{said}");
+}
+
+#[test]
+fn the_example_policies_have_all_chosen() {
+    let example = policies::parse(Path::new("p"), include_str!("../../config/policies.yaml"), None).unwrap();
+    assert_eq!(quorate::config::unchosen::of_policies(&example), [""; 0]);
+}
