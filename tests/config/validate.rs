@@ -181,8 +181,8 @@ fn file_kind_is_detected_from_its_keys() {
     for (text, expected) in [
         ("policies: []\n", None),
         ("policies:\n", Some("`policies` is empty; write a list")),
-        ("policies: policies.yaml\nregion: a\n", Some("`cluster` is missing")),
-        ("store: {}\n", Some("`region` is missing")),
+        ("policies: policies.yaml\nrole: standby\n", Some("`cluster` is missing")),
+        ("store: {}\n", Some("`policies` is missing")),
         ("foo: 1\n", Some("neither a region file")),
         ("", Some("neither a region file")),
         ("- 1\n", Some("neither a region file")),
