@@ -96,7 +96,16 @@ async fn a_first_request_needs_no_lease_in_any_of_nine_regions() {
     let policies: String = limits.iter().enumerate().map(policy).collect();
     std::fs::write(folder.path().join("p.yaml"), format!("policies:\n{policies}")).expect("a file");
     let mut command = Command::new(binary());
-    command.args(["dev", "--regions", "9", "--base-port", &base.to_string(), "--policies"]);
+    command.args([
+        "dev",
+        "--regions",
+        "9",
+        "--wan-rtt",
+        "0s",
+        "--base-port",
+        &base.to_string(),
+        "--policies",
+    ]);
     let dev = Process::start("quorate-dev", folder.path(), command.arg(folder.path().join("p.yaml")));
     eventually("dev is ready", READY_WITHIN, || async {
         hold(dev.log().contains("check --addr"), || dev.log())

@@ -16,7 +16,7 @@ async fn a_trial_quota_is_raised_and_enforced_in_one_change() {
     let policies = yearly(100, "mode: strict, shadow: true");
     let cluster = Cluster::start(Plan { policies, ..Plan::default() }).await;
     let (api, admin) = (cluster.daemons[0].api(), cluster.daemons[0].admin());
-    let raised = yearly(1_000, "mode: strict");
+    let raised = yearly(1_000, "mode: strict, on_partition: reserve");
     eventually("every member supports the raise", Duration::from_secs(30), || async {
         let plan = admin.put_yaml("/v1/policies?dry_run=1", &raised).await?;
         hold(plan.status == 200 && plan.json()["warnings"].is_null(), || plan.text.clone())
