@@ -9,3 +9,5 @@
     - "usage-csv: stdout: policy,customer,start,end,used,limit,final,lost,incomplete"
     - "usage-csv: stdout: credit,acme,*"
     - "usage-csv: stdout: tokens,acme,*"
+- reason: The schema allows `on_fault` and a policy without `max_overshoot`, and all that it allowed before.
+  answers: ["policies-schema: stdout.definitions.policy.else.allOf*"]
