@@ -7,7 +7,7 @@
 use super::borrowed::Borrowed;
 use super::borrower::Chore;
 use super::install::Installer;
-use super::pace::{Last, RETRY_INTERVAL};
+use super::pace::Last;
 use super::region::Region;
 use crate::clock;
 use crate::limiter::active::ActivePolicy;

@@ -66,6 +66,34 @@ fn modules_have_no_cycles() {
     }
 }
 
+/// The table in `src/limiter.rs` lists its layers.
+#[test]
+fn the_limiter_imports_only_from_the_layers_above() {
+    let source = file("src/limiter.rs");
+    let rows: Vec<&str> =
+        source.lines().filter_map(|line| line.strip_prefix("//! | `")?.split(" | ").next()).collect();
+    let layer = |path: &str| {
+        let name = path.strip_prefix("crate::limiter::")?.split("::").next()?;
+        let row = rows.iter().position(|row| row.split('`').any(|listed| listed == name));
+        Some(row.unwrap_or_else(|| panic!("`{name}` has no row in src/limiter.rs")))
+    };
+    let mut graph = imports::graph(&root().join("src"));
+    graph.retain(|module, _| layer(module).is_some());
+    assert!(rows.len() > 5 && graph.len() > 40, "{rows:?}");
+    let mut wrong = Vec::new();
+    for (module, used) in &graph {
+        let is_impure = |path: &str| {
+            ["crate::limiter::state", "crate::clock", "tokio::"].iter().any(|p| path.starts_with(p))
+        };
+        let is_wrong =
+            |path: &&String| layer(path) > layer(module) || module.contains("::judge") && is_impure(path);
+        wrong.extend(used.iter().filter(is_wrong).map(|path| format!("{module} uses {path}")));
+    }
+    assert_none("src/limiter.rs forbids these imports", &wrong);
+    let cycles: Vec<String> = imports::cycles(&graph).iter().map(|cycle| cycle.join(", ")).collect();
+    assert_none("these files import each other", &cycles);
+}
+
 #[test]
 fn the_core_has_no_io_clock_or_floats() {
     let manifest = file("Cargo.toml").replace('-', "_");

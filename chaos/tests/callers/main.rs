@@ -20,4 +20,5 @@ mod slow;
 mod spikes;
 mod steady;
 mod support;
+mod true_answers;
 mod turns;

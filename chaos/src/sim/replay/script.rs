@@ -20,7 +20,7 @@ use quorate::quota::customers::Terms;
 use quorate::quota::limit::{Algorithm, Limit};
 use quorate::quota::matching::{bucket_id, window_bucket};
 use quorate::quota::policy::{Mode, Policy, RegionName};
-use quorate::quota::verdict::{Reason, Verdict};
+use quorate::quota::verdict::{LimitVerdict, Reason, Verdict};
 use std::sync::{Arc, mpsc};
 use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
@@ -276,8 +276,14 @@ impl Script {
     /// What a check without a cost says is left.
     #[must_use]
     pub fn remaining(&self, region: usize) -> Option<u64> {
-        let check = self.world.regions[region].check(&self.policy.name, VALUE, Tokens::ZERO);
-        Some(self.runtime.block_on(check)?.limits.first()?.remaining)
+        Some(self.verdict(region, Tokens::ZERO)?.remaining)
+    }
+
+    /// The whole answer to one request, which [`Self::calls`] leaves out.
+    #[must_use]
+    pub fn verdict(&self, region: usize, cost: Tokens) -> Option<LimitVerdict> {
+        let check = self.world.regions[region].check(&self.policy.name, VALUE, cost);
+        self.runtime.block_on(check)?.limits.pop()
     }
 
     /// Sets what is left, as `quorate bucket set` does at region 0. The regions that it reaches

@@ -1,0 +1,106 @@
+//! A denial's reason, numbers and retry are true, for every kind of limit.
+
+use crate::support::*;
+use quorate::quota::limit::{Algorithm, Limit, Period, Quota};
+use quorate::quota::verdict::{LimitVerdict, Reason};
+
+/// With the default `wait`.
+fn bucket(per_minute: u64, burst: u64) -> Policy {
+    waiting(s(1), strict(per_minute, Minute, burst))
+}
+
+fn daily(algorithm: Algorithm, quota: u64) -> Policy {
+    let per = Period::Length { seconds: 86_400 };
+    Script::policy(Limit::Quota(Quota { quota, per, algorithm })).as_written()
+}
+
+/// Limits of 100 that hardly grow during a test.
+fn hundreds() -> [Policy; 3] {
+    [bucket(1, 100), daily(Algorithm::FixedWindow, 100), daily(Algorithm::SlidingLog, 100)]
+}
+
+fn ask(sim: &Script, region: usize, cost: i64) -> LimitVerdict {
+    sim.verdict(region, Tokens::whole(cost)).expect("a verdict")
+}
+
+#[test]
+fn a_denial_has_the_numbers_of_a_read() {
+    for policy in hundreds() {
+        let mut sim = three(&policy);
+        assert!(ask(&sim, 0, 40).allowed);
+        idle(&mut sim, s(6));
+        let (read, denial) = (ask(&sim, 1, 0), ask(&sim, 1, 80));
+        assert_eq!(
+            (denial.reason, denial.remaining),
+            (Reason::OverLimit, read.remaining),
+            "{}",
+            name(&policy)
+        );
+        for (of_read, of_denial) in
+            [(Some(read.reset), Some(denial.reset)), (read.until_full, denial.until_full)]
+        {
+            let apart = of_read.unwrap_or_default() - of_denial.unwrap_or_default();
+            assert!(apart.0.abs() < s(1).0, "{read:?}\n{denial:?}");
+        }
+    }
+}
+
+#[test]
+fn a_cut_off_region_knows_a_tenant_that_is_over_its_limit() {
+    for policy in hundreds() {
+        let mut sim = three(&policy);
+        assert!(ask(&sim, 2, 90).allowed);
+        idle(&mut sim, s(6));
+        sim.partition(2);
+        for pause in [4, 30] {
+            idle(&mut sim, s(pause));
+            let denial = ask(&sim, 2, 50);
+            assert_eq!(denial.reason, Reason::OverLimit, "{} after {pause} s", name(&policy));
+            assert!(denial.retry_after > Some(s(35 * 60)), "{denial:?}");
+        }
+    }
+}
+
+#[test]
+fn a_cut_off_region_shows_its_own_tokens_whatever_the_cost() {
+    for policy in hundreds() {
+        let mut sim = three(&policy);
+        sim.partition(2);
+        idle(&mut sim, s(16));
+        let [read, small, large] = [0, 50, 99].map(|cost| ask(&sim, 2, cost));
+        assert_eq!(small.reason, Reason::NoLease, "{}", name(&policy));
+        assert_eq!([small.remaining, large.remaining], [read.remaining; 2], "{}", name(&policy));
+    }
+}
+
+#[test]
+fn a_retry_passes_although_other_regions_hold_the_refill() {
+    let mut cases = Cases::default();
+    for pause in [0, 1, 3] {
+        let mut sim = three(&bucket(30, 20));
+        assert!(ask(&sim, 0, 9).allowed && ask(&sim, 1, 9).allowed);
+        idle(&mut sim, s(pause));
+        let retry = ask(&sim, 2, 6).retry_after.expect("a denial");
+        idle(&mut sim, s(retry.ceil_seconds()));
+        let again = ask(&sim, 2, 6);
+        cases.check(
+            again.allowed && retry < s(16),
+            format!("after {pause} s: {retry:?}, then {:?}", again.retry_after),
+        );
+    }
+    cases.assert_all_met();
+}
+
+#[test]
+fn a_roaming_caller_gets_the_last_tokens_of_a_quota() {
+    for gap in [0, 20, 300] {
+        let mut sim = three(&daily(Algorithm::FixedWindow, 1_000));
+        assert!(ask(&sim, 0, 880).allowed);
+        let mut reasons = Vec::new();
+        for number in 0..120 {
+            idle(&mut sim, ms(gap));
+            reasons.push(ask(&sim, number % 3, 1).reason);
+        }
+        assert_eq!(reasons.iter().position(|reason| *reason != Reason::Ok), None, "{gap} ms: {reasons:?}");
+    }
+}
