@@ -1,8 +1,8 @@
 //! The decision path: turns a request into a verdict without leaving the region.
 //!
 //! `Limiter::decide` matches the request, and asks the store once. The usual request is then answered. Any
-//! other goes round one loop: look at the pool, judge, and then wait, change the terms, or answer. Only a wait
-//! depends on other regions, and the policy's `wait` bounds it.
+//! other goes round one loop: look at the pool, judge, and then wait, change the terms, or answer. Only a
+//! wait depends on other regions, and the policy's `wait` bounds it.
 //!
 //! Each row imports only from those above it, and `tests/it/tidy.rs` holds that.
 //!

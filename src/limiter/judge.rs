@@ -1,7 +1,8 @@
 //! The judge says why a charge does not fit, when it will, and what is left.
 //!
 //! The store has decided already whether it fits. Each kind of limit turns that answer and a [`Sight`] into
-//! [`Funds`], and one ladder turns those into a verdict. Nothing here reads a clock, the pool or shared state.
+//! [`Funds`], and one ladder turns those into a verdict. Nothing here reads a clock, the pool or shared
+//! state.
 
 pub mod bucket;
 mod funds;

@@ -1,6 +1,7 @@
 //! Reads what the region knows of a bucket beyond its store: the pool, other regions' debts, and faults.
 //!
-//! Every verdict and every wait goes by one [`Sight`], which is filled here once for each answer of the store.
+//! Every verdict and every wait goes by one [`Sight`], which is filled here once for each answer of the
+//! store.
 
 use super::charge::{Kind, Usage};
 use super::judge::{Losses, Sight};
@@ -10,7 +11,7 @@ use super::state::Core;
 use super::state::demand::BucketDemand;
 use crate::clock;
 use crate::quota::amount::{Micros, Tokens};
-use crate::quota::bucket::BucketId;
+use crate::quota::bucket::{BucketId, Initial};
 use crate::quota::calendar::Window;
 use tokio::time::Instant;
 
@@ -22,8 +23,8 @@ pub const BUDGET_AGE_MAX: Micros = Micros::seconds(2);
 const BUSY_WAIT_MAX: Micros = Micros::millis(20);
 
 /// What the answer to a plainly admitted request needs.
-pub fn glance(core: &Core, line: &Line<'_>) -> Sight {
-    let mut sight = outline(core, line);
+pub fn glance(core: &Core, line: &Line<'_>, now: Micros) -> Sight {
+    let mut sight = outline(core, line, now);
     if line.is_pooled() && line.stored().is_some() && !sight.is_cut_off {
         sight.level = recent_level(core, line, line.demand.as_deref());
     }
@@ -31,14 +32,22 @@ pub fn glance(core: &Core, line: &Line<'_>) -> Sight {
 }
 
 /// The part of a sight that needs no lock.
-fn outline(core: &Core, line: &Line<'_>) -> Sight {
+fn outline(core: &Core, line: &Line<'_>, now: Micros) -> Sight {
     let (pool, demand) = (core.pool(), line.demand.as_deref());
     Sight {
         is_cut_off: line.is_pooled() && pool.is_cut_off(demand),
         is_replica: pool.is_replica(),
         old_level: demand.map(BucketDemand::pool_level),
+        lost_credit: lost_credit(core, line, now).unwrap_or_default(),
         ..Sight::default()
     }
+}
+
+fn lost_credit(core: &Core, line: &Line<'_>, now: Micros) -> Option<Tokens> {
+    let Kind::Quota(current) = &line.kind else { return None };
+    let share = Some(line.share()).filter(|share| share.overdraft.is_positive())?;
+    let unused = core.faults().unused(line.shape(), Initial::Window(current.for_store), now)?;
+    Some((share.cap() - unused.level()).clamp(Tokens::ZERO, share.overdraft))
 }
 
 /// Adds the usage where the answer tells it, or where it must stand in for the pool's level.
@@ -71,7 +80,7 @@ pub fn at_all(core: &Core, order: &Order<'_>) -> Vec<Sight> {
 /// Everything, for a line that the store has answered at time `now` of its clock.
 pub fn at(core: &Core, line: &Line<'_>, now: Micros) -> Sight {
     let (pool, faults, policy) = (core.pool(), core.faults(), &*line.policy);
-    let mut sight = Sight { losses: losses(core, line, now), ..outline(core, line) };
+    let mut sight = Sight { losses: losses(core, line, now), ..outline(core, line, now) };
     if !line.is_pooled() {
         return with_usage(core, line, sight);
     }

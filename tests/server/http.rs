@@ -37,7 +37,7 @@ async fn an_allowed_request_gets_headers_and_a_verdict() {
     assert_eq!(answer.header("retry-after"), None);
     let limit = json!({
         "policy": "tenant-requests", "mode": "split", "allowed": true, "limit": 1000, "remaining": 41,
-        "reset_ms": 1, "full_ms": 2, "retry_after_ms": 0, "reason": "ok",
+        "reset_ms": 1, "full_ms": 1, "retry_after_ms": 0, "reason": "ok",
     });
     assert_eq!(answer.body, json!({"allowed": true, "limits": [limit]}));
 }
@@ -80,7 +80,7 @@ async fn a_denied_request_passes_exactly_after_retry_after() {
     assert_eq!(answer.header("retry-after"), Some("2"));
     let limit = json!({
         "policy": "tenant-requests", "mode": "split", "allowed": false, "limit": 10, "remaining": 0,
-        "reset_ms": 500, "full_ms": 5051, "retry_after_ms": 1500, "reason": "over_limit",
+        "reset_ms": 500, "full_ms": 5000, "retry_after_ms": 1500, "reason": "over_limit",
     });
     assert_eq!(answer.body, json!({"allowed": false, "limits": [limit]}));
 

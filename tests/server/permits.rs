@@ -407,8 +407,9 @@ async fn a_store_outage_follows_on_store_failure() {
         let before = region.acquire(1).await.unwrap();
         region.set_store_down(true);
         let denied = region.check(1).await;
-        // The store keeps a permit slightly longer than the time reported to its holder.
-        let span = if concurrent { "62" } else { "60" };
+        // The store keeps a permit for over a minute, and the outage may end before that.
+        let span = if concurrent { "10" } else { "60" };
+        assert_eq!(denied.body["limits"][0]["reason"], json!("store_unavailable"));
         assert_eq!(
             (denied.status, denied.header("retry-after")),
             (429, Some(span)),

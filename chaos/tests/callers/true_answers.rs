@@ -2,6 +2,7 @@
 
 use crate::support::*;
 use quorate::quota::limit::{Algorithm, Limit, Period, Quota};
+use quorate::quota::policy::Mode;
 use quorate::quota::verdict::{LimitVerdict, Reason};
 
 /// With the default `wait`.
@@ -67,7 +68,8 @@ fn a_cut_off_region_shows_its_own_tokens_whatever_the_cost() {
         let mut sim = three(&policy);
         sim.partition(2);
         idle(&mut sim, s(16));
-        let [read, small, large] = [0, 50, 99].map(|cost| ask(&sim, 2, cost));
+        // An idle region of the simulation notices the partition by its first lease request.
+        let [small, large, read] = [50, 99, 0].map(|cost| ask(&sim, 2, cost));
         assert_eq!(small.reason, Reason::NoLease, "{}", name(&policy));
         assert_eq!([small.remaining, large.remaining], [read.remaining; 2], "{}", name(&policy));
     }
@@ -103,4 +105,17 @@ fn a_roaming_caller_gets_the_last_tokens_of_a_quota() {
         }
         assert_eq!(reasons.iter().position(|reason| *reason != Reason::Ok), None, "{gap} ms: {reasons:?}");
     }
+}
+
+#[test]
+fn lost_credit_is_not_deducted_from_what_remains() {
+    let mode = Mode::Approximate { max_overshoot: Fraction::percent(30) };
+    let mut sim = three(&waiting(s(1), reserving(0, Policy { mode, ..hourly_quota(1_000) })));
+    sim.lose_data(1);
+    idle(&mut sim, s(5));
+    assert_eq!([1, 2].map(|region| sim.remaining(region)), [Some(1_000); 2]);
+    sim.set_cost(Tokens::whole(900));
+    assert!(sim.request(1).admitted);
+    idle(&mut sim, s(5));
+    assert_eq!([1, 2].map(|region| sim.remaining(region)), [Some(100); 2]);
 }

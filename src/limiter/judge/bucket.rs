@@ -8,6 +8,9 @@ use crate::pool::{News, Turn, UncoveredDebt};
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::lease_times::LIVENESS_MIN;
 
+/// An idle region keeps the empty lease of a slow bucket for this long.
+const EMPTY_LEASE_LASTS: Micros = Micros::seconds(2);
+
 /// A grant repays the overdraft first, so there is no credit on top of a lease. Using credit may close it, so
 /// a retry counts on none either.
 pub(super) fn funds(line: &Line<'_>, stored: &Stored, sight: &Sight) -> Funds {
@@ -66,7 +69,15 @@ fn connected(line: &Line<'_>, stored: &Stored, sight: &Sight, own: Refill) -> Fu
 /// How a lease of the whole pool would refill a bucket that has this `level` with it.
 fn growth(line: &Line<'_>, sight: &Sight, own: Refill, level: Tokens) -> Growth {
     let policy = &*line.policy;
-    let refill = Refill { level, rate: policy.leasable_rate().max(own.rate), cap: Tokens::MAX };
+    let rate = policy.leasable_rate().max(own.rate);
+    let is_shared = sight.reach().is_some_and(|reach| reach.is_leased_elsewhere());
+    let reserves_elsewhere = line.size() - policy.share.burst - policy.pool_capacity;
+    // Until other regions give up their empty leases, those refill their reserves. That delays a slow
+    // request.
+    let diverted =
+        Some(rate.during(EMPTY_LEASE_LASTS)).filter(|tokens| is_shared && *tokens < line.cost_to_judge());
+    let level = level - diverted.unwrap_or_default().min(reserves_elsewhere).or_zero();
+    let refill = Refill { level, rate, cap: Tokens::MAX };
     // The pool refills spent tokens only after it learns of them.
     let after = Growth::Rate(refill, sight.lease_time + sight.lease_time);
     let turn = |News { reach, age, .. }| Some(reach.turn()?.after(age));
@@ -77,7 +88,7 @@ fn growth(line: &Line<'_>, sight: &Sight, own: Refill, level: Tokens) -> Growth 
         leased: (own.cap > policy.shape.cap).then_some(Refill { cap: own.cap - overdraft, ..own }),
         kept: own.level.min(policy.share.burst),
         handover: Turn::handover(sight.lease_time),
-        after,
+        after: [Growth::Rate(own, Micros::ZERO), after],
     }))
 }
 

@@ -37,8 +37,8 @@ pub struct Turns {
     /// What it keeps between turns.
     pub kept: Tokens,
     pub handover: Micros,
-    /// The refill once the turns have ended.
-    pub after: Growth,
+    /// The refill once the turns have ended: the region's own, and that of a new lease.
+    pub after: [Growth; 2],
 }
 
 #[derive(Clone, Debug)]
@@ -74,7 +74,9 @@ impl Growth {
             Self::Never => None,
             Self::After(time) => Some(*time),
             Self::Rate(refill, delay) => Some(*delay + refill.time_for(cost)?),
-            Self::Turns(turns) => turns.time_for(cost).or_else(|| turns.after.time_for(cost)),
+            Self::Turns(turns) => {
+                turns.time_for(cost).or_else(|| turns.after.iter().filter_map(|by| by.time_for(cost)).min())
+            }
             Self::Forecast(freeing) => {
                 Some(freeing.time_for(cost).unwrap_or(freeing.span).max(freeing.soonest))
             }

@@ -18,7 +18,7 @@ pub fn funds(
     let policy = &*line.policy;
     let window_left = (!policy.policy.is_prepaid()).then(|| (current.window.end - current.now).or_zero());
     let mut funds = Funds {
-        here: stored.level - line.share().overdraft,
+        here: stored.level - line.share().overdraft + sight.lost_credit,
         own_growth: window_left.into(),
         reset: window_left.unwrap_or_default(),
         until_full: window_left,
@@ -40,7 +40,11 @@ pub fn funds(
 
 fn pooled(line: &Line<'_>, stored: &Stored, sight: &Sight, own: Funds) -> Funds {
     let allotted = stored.cap - line.share().cap();
-    let funds = Funds { is_balance: line.policy.policy.is_prepaid(), credit: line.open_credit(), ..own };
+    let funds = Funds {
+        is_balance: line.policy.policy.is_prepaid(),
+        credit: (line.open_credit() - sight.lost_credit).or_zero(),
+        ..own
+    };
     match line.terms.source {
         Source::OnCredit { up_to, .. } if line.terms.is_alone() && up_to.is_positive() => {
             Funds { here: stored.level + up_to, ..funds }

@@ -33,8 +33,9 @@ pub fn applies(core: &Core, store: &impl Store, order: &Order<'_>) -> bool {
 
 /// Terms that make allowance for the outage, if they may admit a denied order.
 ///
-/// Short limits get them at once, so that they do not wait for leases that were lost. Long quotas count on the
-/// pool only once the request `has_waited`, because an allotment that arrives during the call counts twice.
+/// Short limits get them at once, so that they do not wait for leases that were lost. Long quotas count on
+/// the pool only once the request `has_waited`, because an allotment that arrives during the call counts
+/// twice.
 pub fn terms<'c>(
     core: &'c Core,
     order: &Order<'_>,

@@ -18,7 +18,7 @@ pub fn limits(core: &Core, order: &Order<'_>, sights: &[Sight]) -> Vec<LimitVerd
         let rule = |sight| judge::verdict_of((order, index), sight, used, excuses.get(index) == Some(&true));
         limits.push(match sights.get(index) {
             Some(sight) => rule(sight),
-            None => rule(&look::glance(core, line)),
+            None => rule(&look::glance(core, line, order.now)),
         });
     }
     limits

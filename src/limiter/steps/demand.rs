@@ -120,8 +120,8 @@ fn paid_debt(line: &Line<'_>, stored: &Stored) -> Tokens {
     }
 }
 
-/// Reports an acquisition or a renewal of pooled permits: its cost and whether it fitted, and the permits that
-/// are left at a time of the store.
+/// Reports an acquisition or a renewal of pooled permits: its cost and whether it fitted, and the permits
+/// that are left at a time of the store.
 pub fn of_permits(
     core: &Core,
     policy: &ActivePolicy,

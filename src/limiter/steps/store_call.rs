@@ -51,7 +51,8 @@ pub fn build<'c, 'a: 'c>(lines: impl Iterator<Item = &'c Line<'a>>, step: Option
     let (charges, receipt) = (Vec::with_capacity(lines.size_hint().0), step.map(|step| Box::new(*step)));
     let mut take = Take { charges, receipt, ..Take::default() };
     for line in lines {
-        // Use the newest edition. A retry updates all lines but overrides, which are the same in every edition.
+        // Use the newest edition. A retry updates all lines but overrides, which are the same in every
+        // edition.
         take.edition = take.edition.max(line.policy.edition);
         // A `split` quota has an account, because only the store would know its usage otherwise.
         if let Kind::Quota(current) = &line.kind

@@ -148,7 +148,8 @@ fn note_level(core: &Core, line: &Line<'_>, order: &Order<'_>) {
     }
 }
 
-/// The same line on other `terms`, under the `active` policies. `None` if its own is gone or has other buckets.
+/// The same line on other `terms`, under the `active` policies. `None` if its own is gone or has other
+/// buckets.
 fn rebind<'n>(line: &Line<'n>, terms: Terms, active: &'n ActivePolicies) -> Option<Line<'n>> {
     let (start, quota) = (line.window().map(|window| window.start), line.matched.quota());
     let policy = match line.is_override() {

@@ -84,7 +84,8 @@ impl<'c> Wait<'c> {
             guards.push(demand.wait(cost, line.max_level())?);
             *is_early |= before <= cost;
             if before.is_positive() && before <= cost && !core.pool().is_replica() {
-                // The lease request in flight was sized for one request. A second may be the start of a spike.
+                // The lease request in flight was sized for one request. A second may be the start of a
+                // spike.
                 core.demand().flag_again(demand);
             }
         }
@@ -106,7 +107,8 @@ impl<'c> Wait<'c> {
         })
     }
 
-    /// Waits until another attempt may pass, no lease is coming, or the time is up. Returns whether to make one.
+    /// Waits until another attempt may pass, no lease is coming, or the time is up. Returns whether to make
+    /// one.
     pub async fn pause(&mut self, core: &Core, order: &mut Order<'_>) -> bool {
         if order.outcome != Outcome::Denied || self.ending.is_some() {
             return false;

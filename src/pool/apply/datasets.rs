@@ -1,7 +1,7 @@
 //! What regions say about the data in their stores.
 
 use crate::pool::Pool;
-use crate::pool::entry::{DescribeDataset, KEEPS_BALANCES, NameDataset, RECOVERS_LOSSES, RegionId};
+use crate::pool::entry::{DescribeDataset, KEEPS_BALANCES, NameDataset, RegionId};
 use crate::quota::amount::Micros;
 use crate::quota::lease_times::stored_ttl;
 use std::collections::BTreeMap;
@@ -24,26 +24,7 @@ impl Pool {
             let last = self.cluster.raft_time + stored_ttl(starts_in.or_zero());
             self.end_lost_permits(op.region, since, last);
             self.end_former_runs(op.region, last);
-            if self.cluster.feature_level() >= RECOVERS_LOSSES {
-                self.end_lost_slots(op.region, since, last);
-            }
         }
-    }
-
-    /// Frees the region's slots from before the epoch `since` one window after the Raft time `last`, when
-    /// the former data can have admitted its last request. The deadline of its liveness is usually later.
-    fn end_lost_slots(&mut self, region: RegionId, since: u64, last: Micros) {
-        let slides =
-            |id| self.limits.policies.policy(id).is_some_and(|policy| policy.slides_over().is_some());
-        self.ledgers.advance((&self.limits, &self.cluster), &slides, |capacity, ledger, _| {
-            let free_at = last + capacity.slides_over.unwrap_or_default();
-            for record in ledger.records.iter_mut().filter(|record| record.region == region) {
-                if record.epoch < since {
-                    record.forgive_slots(free_at);
-                }
-                record.extra.orphan_mut().into_iter().for_each(|orphan| orphan.end_by(free_at));
-            }
-        });
     }
 
     /// Ends the kept parts that the region cannot return, which nobody uses after the Raft time `last`.

@@ -47,6 +47,9 @@ pub struct Reach {
     /// It travels beside the rest, whose encoding is fixed: see `replicas::messages`.
     #[serde(skip)]
     turn: Option<Turn>,
+    /// Other regions hold some of a token bucket's rate. Only members know it.
+    #[serde(skip)]
+    is_leased_elsewhere: bool,
 }
 
 /// A reach as a request finds it. A member's is always new.
@@ -145,6 +148,7 @@ impl Sight<'_> {
             room,
             is_reset: false,
             turn: Turn::of(capacity, ledger, self.me),
+            is_leased_elsewhere: self.others().any(|record| record.rate.is_positive()),
             out_of_reach,
             out_of_reach_for,
         }
@@ -249,6 +253,11 @@ impl Reach {
     #[must_use]
     pub fn spare(self) -> Tokens {
         self.spare
+    }
+
+    #[must_use]
+    pub fn is_leased_elsewhere(self) -> bool {
+        self.is_leased_elsewhere
     }
 
     /// The most tokens that the tenant may not have spent, and that no request can get.

@@ -133,7 +133,8 @@ impl LeaseRecord {
         self.end();
     }
 
-    /// Counts the slots that are only presumed occupied `until` this time at most.
+    /// Frees the slots that are only presumed occupied, on an operator's word. Stores may still use ended
+    /// leases `until` this time.
     pub(in crate::pool) fn forgive_slots(&mut self, until: Micros) {
         let Some(slots) = self.extra.slots_mut() else { return };
         if let Some((_, kept)) = slots.ended {

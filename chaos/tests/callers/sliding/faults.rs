@@ -53,7 +53,8 @@ fn lost_slots_are_withheld_for_one_window() {
         idle(&mut sim, s(3));
         assert_eq!(ask(&mut sim, region, 60).reason, Some(Reason::Withheld), "r{region}");
         assert!(ask(&mut sim, region, 5).admitted);
-        idle(&mut sim, s(19));
+        // The lease counts from the end of its liveness.
+        idle(&mut sim, s(31));
         assert!(ask(&mut sim, region, 80).admitted, "r{region}");
     }
 }
