@@ -112,6 +112,17 @@ impl BorrowedBucket {
         Some(Op::OpenWindow(OpenWindow { policy: self.demand.policy, name, start: window.start, ask }))
     }
 
+    /// Records the level in the answer to a store call. The last known level was read `before` that.
+    ///
+    /// Answers to callers arrive in any order with it. If one has come meanwhile, either may be the newer.
+    pub fn note_level(&mut self, (level, at): (Tokens, Micros), before: (Tokens, Micros)) {
+        let known = self.demand.level();
+        self.demand.set_level(level, at);
+        if known != before && known.0 != level {
+            self.borrower.doubt_level();
+        }
+    }
+
     /// Tells the limiter how many tokens the region could get.
     pub fn publish_pool_level(&self, pool: &Pool, raft_time: Micros, me: RegionId) {
         self.demand.set_reach(pool.reach(self.demand.policy, self.demand.bucket, raft_time, me));
@@ -203,8 +214,11 @@ impl Borrowed {
                     pool.lease(bucket, me).and_then(|_| pool.rate(policy, bucket, raft_time, me, Rate::ZERO));
                 view.is_some_and(|view| view.is_claimed() || view.is_booked_elsewhere)
             };
-            // The pool has paid a debt of the region's, and only a new request gets that into the store.
-            let is_pushed = pool.record(bucket, me).is_some_and(|own| own.is_allotment() && own.push > 0);
+            // The pool has paid a debt of the region's, or has begun a turn that an earlier daemon booked.
+            // Only a new request gets that into the store, or back into the pool.
+            let is_pushed = pool
+                .record(bucket, me)
+                .is_some_and(|own| own.push > 0 && (own.is_allotment() || own.turn_end().is_some()));
             if (is_claimed || is_pushed)
                 && let Some(tracked) = self.track_unflagged(region.core(), &pool, me, (policy, bucket), now)
                 && is_pushed

@@ -3,13 +3,14 @@
 use super::edition::{Edition, LaterChanges};
 use super::messages::{Bulletin, Debt, PERIOD, Report, SILENT_AFTER, Status, decode, encode};
 use super::reporter::Reporter;
+use super::roster::take_outcomes;
 use super::store::ReplicaStore;
 use crate::clock;
 use crate::limiter::active::ActivePolicies;
 use crate::limiter::denial_log::{Handover, Minute};
 use crate::limiter::new_buckets::NewBucketConfig;
 use crate::limiter::remote_pool::RemotePool;
-use crate::limiter::{Core, local};
+use crate::limiter::{Core, alone};
 use crate::pool::UncoveredDebt;
 use crate::quota::amount::Micros;
 use crate::store::StoreError;
@@ -185,7 +186,7 @@ impl<S: ReplicaLink> Follower<S> {
         let store = self.store(self.store.clone());
         loop {
             tokio::time::sleep(PERIOD.percent(50).to_duration()).await;
-            local::hand_back(&self.core, &store).await;
+            alone::hand_back(&self.core, &store).await;
         }
     }
 
@@ -295,6 +296,8 @@ impl<S: ReplicaLink> Follower<S> {
             } else {
                 self.core.denial_log().take()
             },
+            outcomes: take_outcomes(&self.core),
+            unmatched: self.core.metrics().unmatched_requests.take(),
             ..Report::default()
         };
         let sent = self.store.send(Mailbox::Member, encode(&report)).await;

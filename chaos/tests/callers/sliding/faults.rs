@@ -94,3 +94,19 @@ fn a_region_that_decides_alone_has_the_rest_of_the_limit_once() {
     idle(&mut sim, s(45));
     assert_eq!(spike(&mut sim, 0, 30), 20);
 }
+
+#[test]
+fn a_bucket_that_was_decided_alone_gets_leases_again() {
+    for refund in [0, 1] {
+        let policy = Policy { on_partition: Some(OnPartition::Local), ..overshooting(1, log(5, 900)) };
+        let mut sim = start(&policy, &apart(3, 150), 1);
+        sim.partition(1);
+        idle(&mut sim, s(8));
+        assert!(ask(&mut sim, 1, 1).admitted);
+        ask(&mut sim, 1, -refund);
+        idle(&mut sim, s(8));
+        sim.heal(1);
+        idle(&mut sim, s(12));
+        assert_eq!(ask(&mut sim, 1, 1).reason, Some(Reason::Ok), "after a refund of {refund}");
+    }
+}
