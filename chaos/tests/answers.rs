@@ -50,9 +50,8 @@ fn assert_only_open_classes(runs: impl IntoIterator<Item = (u64, History)>) {
     }
     println!("{survey}");
     assert!(survey.answers > 5 * survey.histories.iter().sum::<usize>(), "most calls get no answer");
-    let is_open = |(rule, kind): &(Rule, Kind)| {
-        OPEN.iter().any(|(open, kinds)| open == rule && kinds.contains(kind))
-    };
+    let is_open =
+        |(rule, kind): &(Rule, Kind)| OPEN.iter().any(|(open, kinds)| open == rule && kinds.contains(kind));
     let new = BTreeSet::from_iter(survey.classes().into_keys().filter(|class| !is_open(class)));
     assert!(new.is_empty(), "not listed: {new:?}");
 }

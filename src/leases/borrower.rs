@@ -148,6 +148,11 @@ impl Borrower {
             denying_for,
             denial_times: self.denials.as_ref().and_then(|denials| Some((denials.since?, denials.last_at))),
             insisting: self.denials.as_ref().and_then(|denials| denials.insisting(s.now)),
+            retry_by: self
+                .denials
+                .as_ref()
+                .and_then(|denials| denials.retry_by(self.demand.last(), s.level))
+                .filter(|at| *at > s.now),
             busy_for: self
                 .denials
                 .as_ref()
@@ -212,6 +217,9 @@ impl Borrower {
         if is_denying {
             let denials = self.denials.get_or_insert_default();
             (denials.since, denials.last_at) = (denials.since.or(Some(s.now)), s.now);
+            if s.queued > s.level {
+                denials.last = (self.demand.last(), s.scale().down(s.queued_max));
+            }
         }
         let (Some(denials), Some(retry_by)) = (&mut self.denials, advice.retry_by) else { return false };
         let insisted = denials.insisting(s.now).is_some();

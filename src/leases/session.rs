@@ -132,6 +132,7 @@ impl Joining {
         if self.marked_full || session.kept || epoch != 1 && !planted(Bug::FullAfterLoss) {
             return;
         }
+        region.core().store_is_new();
         let marked = region.store().mark_full(session).await;
         region.core().denials().invalidate_all();
         match marked {

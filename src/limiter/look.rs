@@ -9,6 +9,7 @@ use super::line::{Line, Source};
 use super::order::Order;
 use super::state::Core;
 use super::state::demand::BucketDemand;
+use super::state::last_use;
 use crate::clock;
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::{BucketId, Initial};
@@ -71,7 +72,10 @@ pub fn needs_more(core: &Core, line: &Line<'_>) -> bool {
 /// Everything, for each line of the `order`.
 pub fn at_all(core: &Core, order: &Order<'_>) -> Vec<Sight> {
     let one = |line: &Line<'_>| match order.is_store_down() {
-        true => Sight { fallback_for: Some(core.fallback().served_for()), ..Sight::default() },
+        true => {
+            let sliding = last_use::is_watched(&line.policy.policy).then(|| line.bucket());
+            Sight { fallback_for: Some(core.fallback().served_for(sliding)), ..Sight::default() }
+        }
         false => at(core, line, order.now),
     };
     order.lines.iter().map(one).collect()

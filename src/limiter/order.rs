@@ -2,6 +2,7 @@
 
 use super::charge::{Charge, Usage};
 use super::line::Line;
+use super::state::last_use::Asking;
 use crate::quota::amount::Micros;
 use crate::store::{ReceiptOutcome, ReceiptStep, StoreError, Taken};
 use thin_vec::ThinVec;
@@ -18,6 +19,8 @@ pub struct Order<'a> {
     pub now: Micros,
     /// For each line with a counter, what the store has counted.
     pub used: ThinVec<i64>,
+    /// Keeps the fallback from the order's sliding limits, until the store has failed or the order ends.
+    pub asking: Option<Box<Asking>>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,7 +38,15 @@ pub enum Outcome {
 impl<'a> Order<'a> {
     pub fn of(charges: impl IntoIterator<Item = Charge<'a>>) -> Self {
         let (lines, used) = (charges.into_iter().map(Line::new).collect(), ThinVec::new());
-        Self { lines, step: None, outcome: Outcome::Unasked, receipt: None, now: Micros::ZERO, used }
+        Self {
+            lines,
+            step: None,
+            outcome: Outcome::Unasked,
+            receipt: None,
+            now: Micros::ZERO,
+            used,
+            asking: None,
+        }
     }
 
     /// The lines that the store is asked about.
@@ -60,6 +71,7 @@ impl<'a> Order<'a> {
         debug_assert_eq!(self.limited().count(), taken.outcomes.len());
         self.limited_mut().zip(&taken.outcomes).for_each(|(line, outcome)| line.note(Some(outcome)));
         self.outcome = if taken.allowed { Outcome::Admitted } else { Outcome::Denied };
+        self.asking.iter_mut().for_each(|asking| asking.is_admitted |= taken.allowed);
         (self.receipt, self.now, self.used) = (taken.receipt.or(self.receipt), taken.now, taken.used);
     }
 

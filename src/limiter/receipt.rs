@@ -20,6 +20,8 @@ use serde::{Deserialize, Serialize};
 const VERSION: u8 = 1;
 /// The checksum travels as a first estimate under this id, which no policy has.
 const CHECKSUM_POLICY: u32 = u32::MAX - 1;
+/// An estimate's `window_start` follows it under this id, as a cost in seconds. 0.4.0 skips it.
+const WINDOW_POLICY: u32 = u32::MAX - 2;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Receipt {
@@ -31,7 +33,7 @@ pub(super) struct Receipt {
 }
 
 /// What a request was charged at one limit.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Estimate {
     pub(super) policy: u32,
     /// The bucket's id without a window.
@@ -42,6 +44,10 @@ pub(super) struct Estimate {
     pub(super) is_named: bool,
     /// It did not fit a shadow policy, so only the usage has it.
     pub(super) is_only_counted: bool,
+    /// Names a customer's window that began before `windows_at`. A restart can end it before that time too,
+    /// since it is dated to a whole second and takes a while to reach the region.
+    #[serde(skip)]
+    pub(super) window_start: Option<Micros>,
 }
 
 /// What a request really cost. An estimate stays unless this replaces it.
@@ -77,6 +83,14 @@ pub enum SettleError {
 
 impl Receipt {
     pub(super) fn encode(mut self) -> String {
+        let with_window = |estimate: Estimate| {
+            let start = estimate.window_start.map(Micros::ceil_seconds);
+            [
+                Some(estimate),
+                start.map(|cost| Estimate { policy: WINDOW_POLICY, cost, ..Estimate::default() }),
+            ]
+        };
+        self.estimates = self.estimates.into_iter().flat_map(with_window).flatten().collect();
         if !self.estimates.is_empty() {
             self.estimates.insert(0, self.checksum(&self.estimates));
         }
@@ -86,7 +100,7 @@ impl Receipt {
     fn checksum(&self, estimates: &[Estimate]) -> Estimate {
         let content = to_bytes(&(self.id, &self.region, self.windows_at, estimates));
         let name = BucketId(short_hash(&content));
-        Estimate { policy: CHECKSUM_POLICY, name, cost: 0, is_named: false, is_only_counted: false }
+        Estimate { policy: CHECKSUM_POLICY, name, ..Estimate::default() }
     }
 
     /// Removes the checksum, or returns `None` if it is wrong. A receipt of 0.3.0 has none.
@@ -103,7 +117,16 @@ impl Receipt {
     pub(super) fn decode(text: &str) -> Option<Self> {
         let bytes = URL_SAFE_NO_PAD.decode(text).ok()?;
         let ((version, receipt), rest): ((u8, Self), _) = postcard::take_from_bytes(&bytes).ok()?;
-        let receipt = receipt.verified()?;
+        let mut receipt = receipt.verified()?;
+        for entry in std::mem::take(&mut receipt.estimates) {
+            if entry.policy == WINDOW_POLICY {
+                let start = Some(Micros::seconds(entry.cost))
+                    .filter(|start| (Micros::ZERO..=receipt.windows_at).contains(start));
+                receipt.estimates.last_mut()?.window_start = Some(start?);
+            } else {
+                receipt.estimates.push(entry);
+            }
+        }
         (version == VERSION && rest.is_empty() && receipt.estimates.len() <= CHARGES_MAX).then_some(receipt)
     }
 
@@ -165,7 +188,7 @@ mod tests {
             name: BucketId([n; 16]),
             cost: 4_000,
             is_named: true,
-            is_only_counted: false,
+            ..Estimate::default()
         };
         Receipt {
             id: ReceiptId([n; 16]),
@@ -173,6 +196,13 @@ mod tests {
             windows_at: Micros(1 << 50),
             estimates: vec![estimate; 2],
         }
+    }
+
+    #[test]
+    fn a_receipt_keeps_the_windows_of_its_estimates() {
+        let mut with_window = receipt(1);
+        with_window.estimates[0].window_start = Some(Micros::seconds(1 << 29));
+        assert_eq!(Receipt::decode(&with_window.clone().encode()), Some(with_window));
     }
 
     #[test]

@@ -135,11 +135,12 @@ fn differences<'a>(
         if !charge.is_limited() {
             continue;
         }
+        let at = estimate.window_start.unwrap_or(receipt.windows_at);
         match charge.window() {
-            Some(window) if window.end <= receipt.windows_at => return None,
-            Some(window) if window.start > receipt.windows_at => {
+            Some(window) if window.end <= at => return None,
+            Some(window) if window.start > at => {
                 // The window has ended, so only its usage changes.
-                let window = active.window_at(&charge.policy, charge.name, receipt.windows_at)?;
+                let window = active.window_at(&charge.policy, charge.name, at)?;
                 let (bucket, now) =
                     (charge.policy.policy.window_bucket(charge.name, window.start)?, core.time().now()?);
                 (charge.kind, charge.counter) =

@@ -10,7 +10,7 @@
 //! | [`resizes`] | overrides' quotas on their way to the pool | both |
 //! | [`new_buckets`] | each caller's budget for new buckets | limiter |
 //! | [`served`] | the buckets that the region has decided alone | limiter |
-//! | [`fallback`] | local buckets for store outages | limiter |
+//! | [`fallback`], [`last_use`] | local buckets for store outages, and which are free | limiter |
 //! | [`backlog`], [`recovery`] | costs that wait for the store, and what it may lack afterwards | limiter |
 //! | [`meter`], [`denial_log`] | counts for the console and for support | limiter |
 //! | [`replica_state`] | on a member: its replicas' gate | their host |
@@ -25,6 +25,7 @@ pub mod denial_log;
 pub mod denials;
 pub mod fallback;
 pub mod faults;
+pub mod last_use;
 pub mod meter;
 pub mod new_buckets;
 pub mod pool_view;
@@ -178,6 +179,7 @@ impl Core {
 
     /// Puts `policies` in force. They derive bucket ids from the redacted form of values.
     pub fn activate(&self, policies: ActivePolicies) {
+        self.fallback.last_use.follow(&policies);
         self.active.store(Arc::new(policies.redacting(&self.redaction)));
     }
 
@@ -194,6 +196,11 @@ impl Core {
         self.replicas.expect(expected);
         self.fallback.disable(expected);
         self.denials.set_shared(expected);
+    }
+
+    /// Says that nothing was ever charged to the region's store.
+    pub fn store_is_new(&self) {
+        self.fallback.last_use.store_is_new();
     }
 
     /// Charges the store with everything that `on_store_failure: local` has admitted.

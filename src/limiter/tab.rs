@@ -123,6 +123,10 @@ impl<'a> Tab<'a> {
                 && line.usage == Usage::Fitting
                 && !line.fits()
                 && !line.passes(),
+            window_start: line
+                .window()
+                .filter(|_| line.policy.policy.plans.is_some())
+                .map(|window| window.start),
         };
         let estimates = order.limited().filter(|line| !line.is_permits()).map(estimate);
         self.estimates =
@@ -168,7 +172,11 @@ impl<'a> Tab<'a> {
         };
         answer.is_remembered = Some(windows_at.is_some());
         let windows_at = windows_at.filter(|at| *at != NO_WINDOWS);
-        answer.receipt = windows_at.zip(self.estimates).map(|(windows_at, estimates)| {
+        answer.receipt = windows_at.zip(self.estimates).map(|(windows_at, mut estimates)| {
+            // `windows_at` names the latest window, and a retry may have met a later one than its request.
+            for estimate in &mut estimates {
+                estimate.window_start.take_if(|start| *start >= windows_at);
+            }
             Receipt { id: step.id, region: Arc::clone(core.region()), windows_at, estimates }.encode()
         });
         Ok(answer)

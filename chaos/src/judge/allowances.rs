@@ -136,7 +136,7 @@ impl Books<'_> {
             || limits.any(|said| {
                 !said.allowed && said.policy != self.bucket.number && said.reason != Reason::NoLease
             })
-            || self.earlier().any(|call| !call.is_read() && call.span.to > self.call.span.from)
+            || self.is_overlapped()
     }
 
     /// The largest cost that can pass: "no region can use another's reserve", except of a quota.
@@ -172,13 +172,16 @@ impl Books<'_> {
             }
     }
 
-    /// `remaining` "can be too high in a replica's first answer about a token bucket".
-    pub fn is_new_to_replica(&self) -> bool {
-        let Call { region, daemon, .. } = *self.call;
-        let knows = self.earlier().any(|call| {
-            (call.region, call.daemon) == (region, daemon) && call.span.to <= self.call.span.from
-        });
-        self.bucket.kind == Kind::Bucket && daemon > 0 && !knows
+    /// "A check with a cost of 0 reads them. In other answers, `remaining` is an estimate." Only a replica
+    /// needs that, since it admits without asking its member for the pool's level.
+    pub fn is_guessed_by_replica(&self) -> bool {
+        let fits = self.call.said(self.bucket.number).is_some_and(|said| said.reason == Reason::Ok);
+        self.call.daemon > 0 && fits && !self.call.is_read() && !self.is_split
+    }
+
+    /// Whether another call moves tokens meanwhile.
+    pub fn is_overlapped(&self) -> bool {
+        self.earlier().any(|call| !call.is_read() && call.span.to > self.call.span.from)
     }
 
     /// A shadow's "count is an estimate for tenants that call several regions at once".

@@ -163,7 +163,7 @@ impl<'a> Case<'a> {
             books.earlier().rfind(|call| !call.is_read()).and_then(|call| call.said(books.bucket.number));
         let is_second_try = last.is_some_and(|last| [last.reason, said.reason] == [Reason::NoLease; 2]);
         let gets_all = books.bucket.kind.has_windows() && (books.is_calm() || is_second_try);
-        self.least.left() - if gets_all { Tokens::ZERO } else { self.reserves }
+        self.least.left().min(self.least.size) - if gets_all { Tokens::ZERO } else { self.reserves }
     }
 
     /// The most that can be left on this side, with the overshoot.
@@ -208,7 +208,7 @@ impl<'a> Case<'a> {
         }
         let soonest = most.time_to_fit(cost - self.overshoot).filter(|time| time.0 < i64::MAX / 2);
         let latest = least.time_to_fit(cost.max(ONE) + self.reserves).filter(|time| time.0 < i64::MAX / 2);
-        let latest = latest.filter(|_| !self.missing.is_positive());
+        let latest = latest.filter(|_| !self.missing.is_positive() && cost <= least.size);
         let fits = || format!("it fits in {} to {}", story::time(soonest), story::time(latest));
         let Some(retry) = said.retry else { return breach(latest.is_some(), Rule::RetryMissing, fits) };
         if said.reason != Reason::OverLimit {
@@ -304,7 +304,7 @@ impl<'a> Case<'a> {
             .unwrap_or_default();
         let unreported = if books.has_short_slide() { size.percent(10) } else { Tokens::ZERO };
         let highest = match books.call.asked() {
-            Some(_) if !books.is_remaining_estimated() && !books.is_new_to_replica() => {
+            Some(_) if !books.is_remaining_estimated() && !books.is_guessed_by_replica() => {
                 (most.left() + unreported - spent).clamp(Tokens::ZERO, size)
             }
             _ => size,
@@ -331,10 +331,11 @@ impl<'a> Case<'a> {
     /// remains. A debt does not show in that.
     fn times_to_refill(&self, level: Tokens) -> (Option<Micros>, Option<Micros>) {
         let lacking = level - Tokens::whole(self.said.remaining);
-        let is_solvent = self.said.remaining > 0 && !self.is_disturbed && !self.missing.is_positive();
+        let is_known = !self.is_disturbed && !self.books.is_overlapped();
+        let is_solvent = self.said.remaining > 0 && is_known && !self.missing.is_positive();
         let latest = self.books.rate(Side::Least).time_for(lacking).filter(|_| is_solvent);
         let soonest = self.books.rate(Side::Most).time_for((lacking - ONE).or_zero());
-        (soonest.filter(|_| !self.is_disturbed), latest)
+        (soonest.filter(|_| is_known), latest)
     }
 
     fn reset_time(&self) -> Breach {

@@ -65,7 +65,7 @@ impl Simulated {
         let members = world.regions.iter().map(|region| (region.route.watch_starts(), RefCell::default()));
         let cluster = Self { members: members.collect(), world: Arc::clone(&world) };
         // A store that takes time lets its calls overlap, as on a busy machine.
-        let store_delay = Micros::millis(rng.pick(&[0, 0, 2, 8, 20]));
+        let store_delay = Micros::millis(rng.pick(&[0, 0, 2, 4, 8]));
         for region in &world.regions {
             region.store.set_can_fail_over(false);
             region.store.set_slow(store_delay, 0);

@@ -2,7 +2,7 @@
 
 use crate::support::*;
 use quorate::quota::limit::{Algorithm, Limit, Period, Quota};
-use quorate::quota::policy::Mode;
+use quorate::quota::policy::{Mode, OnStoreFailure};
 use quorate::quota::verdict::{LimitVerdict, Reason};
 
 /// With the default `wait`.
@@ -118,4 +118,24 @@ fn lost_credit_is_not_deducted_from_what_remains() {
     assert!(sim.request(1).admitted);
     idle(&mut sim, s(5));
     assert_eq!([1, 2].map(|region| sim.remaining(region)), [Some(100); 2]);
+}
+
+#[test]
+fn without_its_store_a_region_serves_its_share_of_an_unused_sliding_limit_once() {
+    for mode in [Mode::Split, Mode::Approximate { max_overshoot: Fraction::percent(100) }] {
+        let logins = reserving(0, daily(Algorithm::SlidingLog, 6));
+        let mut sim = three(&Policy { mode, on_store_failure: OnStoreFailure::Local, ..logins });
+        assert!(ask(&sim, 2, 1).allowed);
+        for expected in [[2, 0], [0, 0]] {
+            let passed = [1, 2].map(|region| {
+                sim.stop_store(region, s(5));
+                (0..8).filter(|_| ask(&sim, region, 1).allowed).count()
+            });
+            assert_eq!(passed, expected, "{mode:?}");
+            assert_eq!(ask(&sim, 2, 1).reason, Reason::StoreUnavailable);
+            idle(&mut sim, s(20));
+            ask(&sim, 1, 0);
+            ask(&sim, 2, 0);
+        }
+    }
 }

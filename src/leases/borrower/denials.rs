@@ -7,6 +7,8 @@ const INSISTING_DENIALS: u8 = 3;
 const INSISTING_FOR: Micros = Micros::seconds(2);
 /// That time doubles up to this whenever they stay away from their first turn, which served nobody.
 const INSISTING_FOR_MAX: Micros = Micros::seconds(16);
+/// A caller who could not wait for its lease is back within this time: `Retry-After` has whole seconds.
+const BACK_WITHIN: Micros = Micros::millis(2_500);
 
 #[derive(Clone, Debug)]
 pub(super) struct Denials {
@@ -14,6 +16,8 @@ pub(super) struct Denials {
     pub(super) since: Option<Micros>,
     /// When it last denied one.
     pub(super) last_at: Micros,
+    /// When that request came, and its cost.
+    pub(super) last: (Micros, Tokens),
     /// When requests last resumed after a lull.
     pub(super) resumed_at: Micros,
     streak: Streak,
@@ -35,8 +39,8 @@ struct Streak {
 
 impl Default for Denials {
     fn default() -> Self {
-        let (since, last_at, resumed_at, streak) = Default::default();
-        Self { since, last_at, resumed_at, streak, required: INSISTING_FOR }
+        let (since, last_at, last, resumed_at, streak) = Default::default();
+        Self { since, last_at, last, resumed_at, streak, required: INSISTING_FOR }
     }
 }
 
@@ -60,6 +64,12 @@ impl Denials {
     /// Notes that the callers have a turn, and need not be back before `retry_by`.
     pub(super) fn await_turn(&mut self, retry_by: Micros) {
         (self.streak.has_booked, self.streak.retry_by) = (true, self.streak.retry_by.max(retry_by));
+    }
+
+    /// Until when a store at this `level` keeps its tokens for the retry of the last request, if that was denied.
+    pub(super) fn retry_by(&self, last_demand: Micros, level: Tokens) -> Option<Micros> {
+        let (at, cost) = self.last;
+        (at == last_demand && cost.is_positive() && cost <= level).then_some(at + BACK_WITHIN)
     }
 
     /// The cost of callers that keep coming back, and would use all the refill that they could get.

@@ -36,6 +36,8 @@ pub(super) struct Outlook<'a> {
     pub(super) denial_times: Option<(Micros, Micros)>,
     /// The cost of callers that keep coming back after denials.
     pub(super) insisting: Option<Tokens>,
+    /// Until when the region has the tokens for a denied caller who is expected back.
+    pub(super) retry_by: Option<Micros>,
     /// The part of `denying_for` since the last lull in the requests.
     pub(super) busy_for: Micros,
     /// When the demand counts as stopped, unless a request comes first.

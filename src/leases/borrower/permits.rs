@@ -3,8 +3,10 @@
 //! An unused permit costs nothing to return. A region therefore leases what its requests wait for plus a few
 //! spares, and returns spares as soon as another region waits. The store keeps the permits in use regardless
 //! of the plan, so the plan decides only about spares.
+//!
+//! A region without callers reports how many of its permits are in use, so that others count on the rest.
 
-use super::outlook::{Advice, IDLE_AFTER, Outlook};
+use super::outlook::{Advice, IDLE_AFTER, Outlook, REPORT_WITHIN};
 use super::types::{Chore, Holding, LeasePlan};
 use crate::pool::PermitsView;
 use crate::quota::amount::{Micros, Rate, Tokens};
@@ -36,7 +38,7 @@ pub(super) fn advise(o: &Outlook<'_>) -> Advice {
     let is_starved = s.queued > p.left;
     let plan = if is_starved { p.take() } else { p.give().or_else(|| p.stock_up()) };
     Advice {
-        plan: plan.or_else(|| p.renew()),
+        plan: plan.or_else(|| p.renew()).or_else(|| p.report()),
         low_water: p.low,
         tokens_may_come: is_starved && p.view.elsewhere >= s.queued_max.max(Tokens::whole(1)),
         again_at: p.held.is_positive().then_some(s.now + CHECK_EVERY),
@@ -99,6 +101,18 @@ impl<'a> Planner<'a> {
         (is_used && self.left < self.low.min(self.spare) && self.view.free.is_positive()).then(|| {
             let plan = self.keep(self.held, self.spare.min(self.left + self.view.free));
             LeasePlan { asks_more: true, serves_waiting: true, ..plan }
+        })
+    }
+
+    /// Tells the pool of the spares once callers have stopped, and that it must not count on them afterwards.
+    fn report(&self) -> Option<LeasePlan> {
+        let (o, s) = (self.o, self.o.s);
+        let is_idle = !s.queued.is_positive() && s.now >= o.last_demand + REPORT_WITHIN;
+        let spare = if is_idle { self.left.min(self.held) } else { Tokens::ZERO };
+        let is_due = s.now >= o.exchange.requested_at() + REPORT_WITHIN && !s.is_cut_off;
+        (is_due && self.held.is_positive() && spare != self.view.spare).then(|| {
+            let plan = self.keep(self.held, Tokens::ZERO);
+            LeasePlan { demand: if is_idle { Rate::ZERO } else { plan.demand.max(Rate(1)) }, ..plan }
         })
     }
 

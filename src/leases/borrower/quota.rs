@@ -68,7 +68,7 @@ pub(super) fn advise(o: &Outlook<'_>) -> Advice {
         plan: plan.or(timer.is_due(tokens_may_come).then_some(report)),
         low_water: p.low.max(o.largest_cost).max(promised),
         tokens_may_come,
-        again_at: report_at.or(idle_at),
+        again_at: report_at.or(idle_at).into_iter().chain(o.retry_by).min(),
         ..Advice::default()
     }
 }
@@ -151,6 +151,9 @@ impl<'a> Planner<'a> {
         let (o, s, view) = (self.o, self.o.s, &self.view);
         if self.is_alone || s.waiting().is_positive() || s.queued > s.level {
             // Tokens that have just arrived belong to the requests that wait.
+            return None;
+        }
+        if o.retry_by.is_some() && !view.others_wait {
             return None;
         }
         if s.is_cut_off && !view.is_budget {

@@ -141,10 +141,9 @@ impl Funds {
                     // The tenant's other requests are about to take the rest.
                     left = left.min(ask.again - Tokens(1));
                 }
-                // More is there when the cost fits. But what is withheld may not come back by the retry.
-                if let Some(retry) =
-                    retry.filter(|_| reason != Reason::Withheld || self.reset == Micros::ZERO)
-                {
+                // More is there when a whole token fits. But what is withheld may not come back by the retry.
+                let brings_token = reason != Reason::OverLimit || reported.scale.count(ask.again) > 0;
+                if let Some(retry) = retry.filter(|_| reason != Reason::Withheld && brings_token) {
                     verdict.reset = if self.reset.is_positive() { self.reset.min(retry) } else { retry };
                 }
             }

@@ -51,9 +51,10 @@ pub struct Freeing {
     pub age: Micros,
     /// The region's own slots that have freed ahead of their forecast, and must not count twice.
     pub early: Tokens,
-    /// The bounds: the time of a lease or of a debt, and the window.
+    /// The time of a lease or of a debt.
     pub soonest: Micros,
-    pub span: Micros,
+    /// The time if the forecasts have too few slots. `None` if nothing is occupied.
+    pub otherwise: Option<Micros>,
 }
 
 impl Refill {
@@ -78,7 +79,7 @@ impl Growth {
                 turns.time_for(cost).or_else(|| turns.after.iter().filter_map(|by| by.time_for(cost)).min())
             }
             Self::Forecast(freeing) => {
-                Some(freeing.time_for(cost).unwrap_or(freeing.span).max(freeing.soonest))
+                Some(freeing.time_for(cost).or(freeing.otherwise)?.max(freeing.soonest))
             }
         }
     }

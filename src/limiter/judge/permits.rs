@@ -32,11 +32,15 @@ pub fn funds(line: &Line<'_>, stored: &Stored, sight: &Sight, span: Micros) -> F
         return Funds { stranded: (line.size() - policy.share.burst - leased).or_zero(), ..funds };
     }
     // The pool counts a lease before the store has it. With permits of its own in use, it may have that.
-    let maybe = if stored.next_free.is_positive() {
+    let coming = if stored.next_free.is_positive() {
         Tokens::ZERO
     } else {
         reach.counted() + policy.share.burst - lost_here - stored.level
     };
-    let lease = Lease { time: sight.lease_time, from_others: Tokens::ZERO, is_shared_out: true };
-    Funds { sure: in_pool, maybe: maybe.or_zero(), lease: Some(lease), ..funds }
+    let lease = Lease {
+        time: sight.lease_time,
+        from_others: reach.spare(),
+        is_shared_out: !reach.spare().is_positive(),
+    };
+    Funds { sure: in_pool + coming.or_zero(), lease: Some(lease), ..funds }
 }

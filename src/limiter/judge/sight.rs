@@ -78,7 +78,13 @@ impl Losses {
 impl Sight {
     /// The pool's level, or else a guess: in doubt the pool is full, so that a request waits for a lease.
     pub fn level_or_guess(&self, line: &Line<'_>) -> Tokens {
-        self.level.or(self.old_level).unwrap_or(line.policy.pool_capacity)
+        let level = self.level.or(self.old_level).unwrap_or(line.policy.pool_capacity);
+        // A copy may be older than the region's lease. A quota's allotments can exceed its pool, by corrections.
+        let leased =
+            line.stored().filter(|_| line.has_bucket() && line.window().is_none() && self.news.is_none());
+        leased.map_or(level, |stored| {
+            level.min((line.policy.pool_capacity + line.shape().cap - stored.cap).or_zero())
+        })
     }
 
     /// The last reach that is known.

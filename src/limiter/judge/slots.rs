@@ -114,6 +114,11 @@ impl Slots<'_> {
         // The region may have used slots again since its forecast.
         let here = prospect.here.converted(|at| if at > age { at.max(age + stored.next_free) } else { at });
         let debt = sight.debt.filter(|_| line.has_remote_debt());
+        let is_unused = self.unused() >= line.size()
+            && prospect.stranded + prospect.lost == Tokens::ZERO
+            && debt.is_none()
+            && line.max_level() >= line.policy.settled_cap()
+            && !sight.losses.is_within(self.span());
         Freeing {
             level,
             elsewhere: elsewhere.clone(),
@@ -121,7 +126,8 @@ impl Slots<'_> {
             age,
             early: (prospect.here.occupied_at(age) - self.occupied_here()).or_zero(),
             soonest: debt.map_or(Micros::ZERO, |debt| debt.lasts).max(sight.lease_time),
-            span: self.span(),
+            otherwise: (!is_unused)
+                .then(|| stored.until_fits.filter(|_| debt.is_none()).unwrap_or(self.span())),
         }
     }
 }

@@ -34,8 +34,8 @@ pub fn of_count(line: &Line<'_>, stored: &Stored, sight: &Sight, span: Micros) -
     }
 }
 
-/// The fallback knows only what it has admitted in this outage, which has `lasted` so long. It keeps the rest
-/// back, since the store may have admitted that before.
+/// The fallback knows what was admitted only for as long as it has `lasted`. It keeps the rest back, since
+/// the store may have admitted that before.
 pub fn of_fallback(line: &Line<'_>, stored: &Stored, lasted: Micros) -> Funds {
     let (share, none) = (line.share(), Sight::default());
     let span =
@@ -64,5 +64,12 @@ pub fn of_fallback(line: &Line<'_>, stored: &Stored, lasted: Micros) -> Funds {
         }
         _ => funds.growth.clone(),
     };
-    Funds { stranded, withheld: Tokens::ZERO, most: line.max_level(), is_fallback: true, growth, ..funds }
+    Funds {
+        stranded,
+        withheld: Tokens::ZERO,
+        most: line.max_level().max(line.policy.settled_cap()),
+        is_fallback: true,
+        growth,
+        ..funds
+    }
 }

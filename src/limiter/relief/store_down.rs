@@ -37,7 +37,7 @@ pub async fn decide(core: &Core, order: &mut Order<'_>, error: StoreError) {
 
 /// Leaves the order without an answer, and on terms that need no store.
 pub fn forget_answer(order: &mut Order<'_>, error: StoreError) {
-    (order.outcome, order.receipt) = (Outcome::StoreDown(error), None);
+    (order.outcome, order.receipt, order.asking) = (Outcome::StoreDown(error), None, None);
     order.used.clear();
     for line in &mut order.lines {
         // The store may hold the standing allotment already.

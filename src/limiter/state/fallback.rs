@@ -6,10 +6,11 @@
 //! - Local buckets start an outage empty and refill at the region's own rate. They never hold more than the
 //!   store's buckets gain meanwhile.
 //! - Local usage is taken from the store's bucket before that bucket is used again.
-//! - A counted limit is treated as exhausted for one span, after which the store's earlier counts have
-//!   expired.
+//! - A sliding limit counts as exhausted for one window after its [last use](super::last_use), and permits
+//!   for one `ttl` after the outage began. By then the store's counts have expired.
 //! - Permits still in use when the store returns are acquired there, under the same id.
 
+use super::last_use::LastUse;
 use crate::bugs::{Bug, planted};
 use crate::limiter::lock;
 use crate::quota::amount::{Micros, Tokens};
@@ -28,6 +29,7 @@ const DEBTS_MAX: usize = 100_000;
 
 pub struct Fallback {
     local: MemoryStore,
+    pub last_use: Arc<LastUse>,
     is_disabled: AtomicBool,
     /// The start of the outage on the local store's clock, or 0 while the store is up.
     outage_began: AtomicI64,
@@ -77,6 +79,7 @@ impl OutageDebt {
 impl Fallback {
     pub fn new(local: MemoryStore) -> Self {
         Self {
+            last_use: Arc::new(LastUse::new(local.clone())),
             local,
             outage_began: AtomicI64::new(0),
             is_disabled: AtomicBool::new(false),
@@ -88,6 +91,9 @@ impl Fallback {
 
     /// A region with several daemons has no fallback: each would spend the region's share.
     pub fn disable(&self, is_disabled: bool) {
+        if self.is_disabled.load(Ordering::SeqCst) {
+            self.last_use.doubt();
+        }
         self.is_disabled.store(is_disabled && !planted(Bug::LocalShareOnReplicas), Ordering::SeqCst);
     }
 
@@ -98,11 +104,11 @@ impl Fallback {
         }
     }
 
-    /// For how long the local buckets have served in this outage.
-    pub fn served_for(&self) -> Micros {
+    /// For how long nothing but this outage's local bucket has been used. `sliding` names a sliding limit's.
+    pub fn served_for(&self, sliding: Option<BucketId>) -> Micros {
         match Micros(self.outage_began.load(Ordering::Relaxed)) {
             Micros::ZERO => Micros::ZERO,
-            began => self.local.now() - began,
+            began => self.local.now() - sliding.map_or(began, |bucket| self.last_use.before(bucket, began)),
         }
     }
 
@@ -117,11 +123,15 @@ impl Fallback {
         if lock(&self.debts).len().saturating_add(take.charges.len()) > DEBTS_MAX {
             return None;
         }
+        let last_use = |bucket| {
+            self.last_use.use_locally(bucket, began);
+            self.last_use.before(bucket, began)
+        };
         let charges = take.charges.iter().map(|charge| match charge {
             Charge::Bucket(charge) => {
                 let initial = Initial::Level(InitialLevel { level: Tokens::ZERO, at: began });
-                // A sliding reserve may have been occupied just before the outage.
-                let is_occupied = charge.shape.slide().is_some_and(|slide| now < began + slide.span);
+                let is_occupied =
+                    charge.shape.slide().is_some_and(|slide| now < last_use(charge.bucket) + slide.span);
                 let shape = if is_occupied {
                     ReserveShape { cap: Tokens::ZERO, ..charge.shape }
                 } else {
@@ -135,7 +145,12 @@ impl Fallback {
                 })
             }
             Charge::Count(charge) => {
-                let until = (began + charge.allowance.span).max(charge.allowance.capped_until);
+                let since = if charge.kind == CountKind::Permits { began } else { last_use(charge.bucket) };
+                // A sliding window's estimate counts a use in the next window too.
+                let lingers =
+                    if charge.kind == CountKind::Counters { charge.allowance.span } else { Micros::ZERO };
+                let until =
+                    (began.min(since + lingers) + charge.allowance.span).max(charge.allowance.capped_until);
                 let allowance = Allowance { cap: 0, capped_until: until, ..charge.allowance };
                 Charge::Count(CountCharge {
                     bucket: outage_bucket(charge.bucket, began),

@@ -30,7 +30,12 @@ pub fn report(core: &Core, order: &mut Order<'_>) {
             continue;
         }
         if line.is_permits() {
-            let asked = (line.cost(), stored.fits);
+            // A cost that no lease can serve must not draw the permits of other regions.
+            let asked = if stored.fits || line.may_lease() {
+                (line.cost(), stored.fits)
+            } else {
+                (Tokens::ZERO, true)
+            };
             line.demand = of_permits(core, &line.policy, line.bucket(), asked, (stored.level, now));
             continue;
         }

@@ -8,6 +8,7 @@ use crate::limiter::order::{Order, Outcome};
 use crate::limiter::policy::active::{ActivePolicies, ActivePolicy};
 use crate::limiter::state::Core;
 use crate::limiter::state::denials::Lookup;
+use crate::limiter::state::last_use;
 use crate::limiter::state::recovery::Claim;
 use crate::quota::amount::Tokens;
 use crate::quota::counted::CountAction;
@@ -30,6 +31,10 @@ pub enum Retake<'c> {
 /// # Errors
 /// The store has failed.
 pub async fn first<S: Store>(core: &Core, store: &S, order: &mut Order<'_>) -> Result<(), StoreError> {
+    let watched = || order.lines.iter().filter(|line| last_use::is_watched(&line.policy.policy));
+    if watched().next().is_some() {
+        order.asking = Some(Box::new(core.fallback().last_use.ask(watched().map(|line| line.bucket()))));
+    }
     core.fallback().repay(store, || store_call::build(order.lines.iter(), None)).await?;
     let taken = from_cache_or_store(core, store, order).await?;
     order.note(taken);

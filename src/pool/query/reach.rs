@@ -122,8 +122,11 @@ impl Sight<'_> {
     fn of_leases(&self) -> Reach {
         let Self { pool, capacity, ledger, .. } = self;
         let heard = || self.others().filter(|record| !pool.cluster.is_silent(record));
-        let spare: Tokens = heard().map(|record| views::spare(ledger, record)).sum();
-        let staying = heard().filter(|record| record.stays_in().is_some());
+        let spare_of = |record| {
+            if capacity.permits { views::spare_permits(record) } else { views::spare(ledger, record) }
+        };
+        let spare: Tokens = heard().map(spare_of).sum();
+        let staying = heard().filter(|record| capacity.permits || record.stays_in().is_some());
         let debts: Tokens = self.others().map(|r| r.debt_at(ledger.at, capacity).0).sum();
         let own = ledger.record(self.me);
         let (rate, counted) = own.map(LeaseRecord::offer).unwrap_or_default();
@@ -139,7 +142,7 @@ impl Sight<'_> {
         let (out_of_reach, out_of_reach_for) =
             if capacity.permits { lost_permits(pool, ledger) } else { (stranded.sum(), Micros::ZERO) };
         Reach {
-            level: ledger.level.tokens + staying.map(|record| views::spare(ledger, record)).sum(),
+            level: ledger.level.tokens + staying.map(spare_of).sum(),
             spare,
             elsewhere: ledger.level.tokens + spare - debts,
             refill: (capacity.rate - rate).or_zero(),

@@ -82,6 +82,8 @@ pub struct QuotaView {
 /// A bucket's permits as a region sees them when deciding whether to request or return some.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PermitsView {
+    /// The region's permits that others take to be unused.
+    pub spare: Tokens,
     /// Unleased permits.
     pub free: Tokens,
     /// Other regions' recent unmet demand, or the excess leased over a lowered limit.
@@ -220,11 +222,18 @@ impl Pool {
         let lack = others().map(|r| permits::unmet_demand(&ledger, r)).sum::<Tokens>();
         Some(PermitsView {
             unmet: ledger.record(region).map_or(Tokens::ZERO, |r| permits::unmet_demand(&ledger, r)),
+            spare: ledger.record(region).map_or(Tokens::ZERO, spare_permits),
             free: free.or_zero(),
             missing: (lack - free.or_zero()).or_zero().max(-free.min(Tokens::ZERO)),
             elsewhere: others().filter(|r| r.state.live).map(|r| r.burst).sum(),
         })
     }
+}
+
+/// The permits that a region without demand holds beyond those in use.
+pub(super) fn spare_permits(record: &LeaseRecord) -> Tokens {
+    let is_idle = record.state.live && !record.demand.is_positive();
+    if is_idle { (record.offer_burst - record.need.wanted()).or_zero() } else { Tokens::ZERO }
 }
 
 /// The tokens that a record's region probably has beyond its reserve: what it last reported, and the refill

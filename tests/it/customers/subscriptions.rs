@@ -2,7 +2,9 @@
 
 use super::fixture::*;
 use crate::support::client::Api;
-use crate::support::daemon::{Daemon, quorate};
+use crate::support::cluster::Plan;
+use crate::support::daemon::{Daemon, Settings, quorate};
+use crate::support::redis::Redis;
 use crate::support::{eventually, hold};
 use reqwest::Method;
 use serde_json::{Value, json};
@@ -83,6 +85,28 @@ async fn an_estimate_from_before_restarts_is_settled_in_its_own_window() {
     let rows = usage(&admin, bucket, &[31, 700, 700]).await;
     assert!(rows.windows(2).all(|pair| pair[0]["end"] == pair[1]["start"]), "{rows:?}");
     balance(&admin, "strict", json!([900, 200, 0])).await;
+}
+
+#[tokio::test]
+async fn an_estimate_that_also_meets_a_sliding_limit_is_settled_in_its_own_window() {
+    let sliding = "{ name: burst, domain: strict, match: [{ key: customer }], mode: strict, wait: 5s, \
+                   limit: { quota: 9000, per: 15m, algorithm: sliding_window } }";
+    let (redis, policies) = (Redis::start().await, format!("{POLICIES}  - {sliding}"));
+    let daemon =
+        Daemon::start(Settings { env: Plan::patient(), ..Settings::alone(&redis.url(), &policies) }).await;
+    let (api, admin) = (daemon.api(), daemon.admin());
+    // Most restarts come in the second of their request.
+    for (name, cost) in [("a", 100), ("b", 800), ("c", 0), ("d", 900)] {
+        put(&admin, name, json!({})).await;
+        spend(&api, ("strict", name), 1).await;
+        let estimate = json!({"domain": "strict", "attributes": {"customer": name}, "cost": 500, "id": name});
+        let receipt = post(&api, "/v1/check", estimate).await["receipt"].clone();
+        post(&admin, &RESTART.replace("acme", name), json!({"id": name})).await;
+        spend(&api, ("strict", name), 7).await;
+        post(&api, "/v1/settle", json!({"receipt": receipt, "cost": cost})).await;
+        usage(&admin, ("strict", name), &[1 + cost, 7]).await;
+        answers(&[daemon.api()], ("strict", name), "remaining", 893).await;
+    }
 }
 
 #[tokio::test]

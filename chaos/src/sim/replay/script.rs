@@ -213,6 +213,12 @@ impl Script {
         self.world.regions[region].store.set_slow(delay_max, 0);
     }
 
+    /// Makes a region's store unreachable for this `time`.
+    pub fn stop_store(&self, region: usize, time: Micros) {
+        let _context = self.runtime.enter();
+        inject::stop_store(&self.world, region, time);
+    }
+
     /// Empties a region's store. The region notices it.
     pub fn lose_data(&self, region: usize) {
         let _context = self.runtime.enter();
