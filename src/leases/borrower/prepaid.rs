@@ -81,10 +81,12 @@ impl<'a> Planner<'a> {
         LeasePlan { want, asks_more: true, serves_waiting: true, ..self.keep(Tokens::MAX) }
     }
 
-    /// The cost of the callers that wait, and of those just denied if the balance covers their retry.
+    /// The cost of the callers that wait, and of those just denied as far as the balance covers their retries.
     fn queued(&self) -> Tokens {
         let s = self.o.s;
-        if s.queued <= s.level + self.view.left + self.view.elsewhere { s.queued } else { s.waiting() }
+        let balance = s.level + self.view.left + self.view.elsewhere;
+        let covered = [s.queued, s.queued_max].into_iter().find(|cost| *cost <= balance);
+        covered.unwrap_or_default().max(s.waiting())
     }
 
     fn awaits_returns(&self) -> bool {
