@@ -11,7 +11,7 @@ const DEADLINE: Duration = Duration::from_secs(120);
 const MIDNIGHT: &str = "2041-03-31T00:00+01";
 const POLICIES: &str = "
 policies:
-  - { name: pooled, domain: pooled, match: [{ key: k }], mode: strict,
+  - { name: pooled, domain: pooled, match: [{ key: k }], mode: strict, on_partition: reserve,
       limit: { quota: 30, per: day, time_zone: Europe/Berlin } }
   - { name: moved, domain: moved, match: [{ key: k }], mode: split,
       limit: { time_zone: Europe/Berlin, quota: 30, per: day } }

@@ -287,7 +287,7 @@ steps:
   - { name: take-back, admin: "POST /v1/buckets/tokens/add?customer=acme", body: { amount: -100, id: chargeback-1 }, status: 200 }
   - { name: activity, run: quorate customers activity acme, reads: words, status: 0 }
   - { name: restart, run: quorate customers restart acme --id subscription-1, reads: words, status: 0 }
-  - { name: after-restart, http: POST /v1/check, body: { domain: llm, attributes: { customer: acme }, cost: 0 }, status: 200 }
+  - { name: after-restart, http: POST /v1/check, body: { domain: llm, attributes: { customer: acme }, cost: 0 }, status: 200, leeway: { seconds: [headers.ratelimit-policy.w] } }
   - { name: customer-remove, run: quorate customers remove acme, status: 0 }
   - { name: withheld, admin: GET /v1/withheld, status: 200 }
   - { name: give-back, run: quorate withheld give-back --all --reason asked --dry-run --json, status: 0 }

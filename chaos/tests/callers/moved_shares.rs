@@ -10,7 +10,7 @@ fn split(policy: Policy) -> Policy {
 fn after_change(before: &Policy, after: &Policy) -> Script {
     let mut sim = three(before);
     sim.change_policy(after.clone());
-    idle(&mut sim, s(45));
+    idle(&mut sim, s(70));
     sim
 }
 
