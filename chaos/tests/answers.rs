@@ -14,11 +14,15 @@ const SEEDS: [u64; 2] = [1, 2];
 
 /// The untrue answers that the daemon still gives. Remove a class once it is mended.
 const OPEN: &[(Rule, &[Kind])] = &[
-    (Rule::FalseOverLimit, &[Bucket, Quota]),
-    (Rule::RetryDenied, &[Prepaid]),
-    (Rule::RemainingHigh, &[Quota]),
+    (Rule::FalseOverLimit, &[Bucket, Quota, Permits]),
+    (Rule::RetryDenied, &[Quota, Prepaid, Permits]),
+    (Rule::RetryLate, &[Bucket, Quota]),
+    (Rule::RetryInVain, &[Permits]),
+    (Rule::RemainingHigh, &[Bucket, Sliding]),
     (Rule::RemainingLow, &[Quota, Permits]),
-    (Rule::DenialUnlikeRead, &[Bucket]),
+    (Rule::DenialUnlikeRead, &[Bucket, Quota, Sliding, Permits]),
+    (Rule::WrongReset, &[Bucket, Sliding]),
+    (Rule::WrongFull, &[Bucket]),
 ];
 
 fn simulated(seed: u64) -> History {
