@@ -366,8 +366,8 @@ impl<'a> Case<'a> {
     }
 }
 
-/// Whether a call is the same as a denied one, after its retry. The time for a lease is a guess, so there only
-/// the whole seconds of `Retry-After` count.
+/// Whether a call is the same as a denied one, after its retry. The time for a lease is a guess, so there
+/// only the whole seconds of `Retry-After` count.
 fn repeats(call: &Call, denial: &Call) -> bool {
     let mut limits = denial.answer.iter().flat_map(|answer| &answer.limits);
     let awaits_lease = limits.any(|said| said.reason == Reason::NoLease);

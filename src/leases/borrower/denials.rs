@@ -66,7 +66,8 @@ impl Denials {
         (self.streak.has_booked, self.streak.retry_by) = (true, self.streak.retry_by.max(retry_by));
     }
 
-    /// Until when a store at this `level` keeps its tokens for the retry of the last request, if that was denied.
+    /// Until when a store at this `level` keeps its tokens for the retry of the last request, if that was
+    /// denied.
     pub(super) fn retry_by(&self, last_demand: Micros, level: Tokens) -> Option<Micros> {
         let (at, cost) = self.last;
         (at == last_demand && cost.is_positive() && cost <= level).then_some(at + BACK_WITHIN)

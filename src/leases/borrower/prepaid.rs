@@ -81,7 +81,8 @@ impl<'a> Planner<'a> {
         LeasePlan { want, asks_more: true, serves_waiting: true, ..self.keep(Tokens::MAX) }
     }
 
-    /// The cost of the callers that wait, and of those just denied as far as the balance covers their retries.
+    /// The cost of the callers that wait, and of those just denied as far as the balance covers their
+    /// retries.
     fn queued(&self) -> Tokens {
         let s = self.o.s;
         let balance = s.level + self.view.left + self.view.elsewhere;

@@ -79,7 +79,8 @@ impl Sight {
     /// The pool's level, or else a guess: in doubt the pool is full, so that a request waits for a lease.
     pub fn level_or_guess(&self, line: &Line<'_>) -> Tokens {
         let level = self.level.or(self.old_level).unwrap_or(line.policy.pool_capacity);
-        // A copy may be older than the region's lease. A quota's allotments can exceed its pool, by corrections.
+        // A copy may be older than the region's lease. A quota's allotments can exceed its pool, by
+        // corrections.
         let leased =
             line.stored().filter(|_| line.has_bucket() && line.window().is_none() && self.news.is_none());
         leased.map_or(level, |stored| {
