@@ -144,6 +144,8 @@ impl<'a> Books<'a> {
         let not_refunded = call.said(number).map_or(0, |said| said.not_refunded);
         match (cost, kind, side) {
             (0.., ..) => Tokens::whole(cost),
+            // A settlement corrects the usage even if the bucket has no room for its refund.
+            _ if self.is_usage && matches!(call.request, Request::Settle { .. }) => Tokens::whole(cost),
             // A shadow's usage also has what did not fit its bucket, and a refund can take that back.
             (_, _, Side::Most) if self.is_usage && self.bucket.policy.shadow => Tokens::whole(cost),
             (_, Kind::Bucket, Side::Least) if !self.is_split => {

@@ -118,6 +118,9 @@ fn lost_credit_is_not_deducted_from_what_remains() {
     assert!(sim.request(1).admitted);
     idle(&mut sim, s(5));
     assert_eq!([1, 2].map(|region| sim.remaining(region)), [Some(100); 2]);
+    sim.set_left(Tokens::whole(400)).expect("a window");
+    idle(&mut sim, s(5));
+    assert_eq!([1, 2].map(|region| sim.remaining(region)), [Some(400); 2]);
 }
 
 #[test]
@@ -138,4 +141,26 @@ fn without_its_store_a_region_serves_its_share_of_an_unused_sliding_limit_once()
             ask(&sim, 2, 0);
         }
     }
+}
+
+#[test]
+fn a_caller_that_cannot_wait_finds_the_last_tokens_at_its_retry() {
+    let mut sim = three(&waiting(s(0), daily(Algorithm::FixedWindow, 4)));
+    for _ in 0..4 {
+        let first = ask(&sim, 1, 1);
+        assert_eq!(first.reason, Reason::NoLease);
+        idle(&mut sim, s(first.retry_after.expect("a retry").ceil_seconds()));
+        assert_eq!(ask(&sim, 1, 1).reason, Reason::Ok);
+        idle(&mut sim, s(10));
+    }
+}
+
+#[test]
+fn an_approximate_sliding_limit_in_one_region_knows_when_its_slots_free() {
+    let mode = Mode::Approximate { max_overshoot: Fraction::percent(1) };
+    let mut sim = start(&Policy { mode, ..daily(Algorithm::SlidingLog, 20) }, &apart(1, 0), 1);
+    assert!(ask(&sim, 0, 20).allowed);
+    idle(&mut sim, s(3_600));
+    let denial = ask(&sim, 0, 12);
+    assert!(denial.retry_after.is_some_and(|retry| retry < s(84_000)), "{denial:?}");
 }

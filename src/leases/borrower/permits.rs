@@ -60,9 +60,14 @@ impl<'a> Planner<'a> {
         self.o.s.queued.is_positive() || self.o.demand.is_positive()
     }
 
+    fn has_callers(&self) -> bool {
+        self.o.s.queued.is_positive() || self.o.s.now < self.o.last_demand + REPORT_WITHIN
+    }
+
     /// A plan that keeps at most `held` leased permits, and wants `want` beyond those in use.
     fn keep(&self, held: Tokens, want: Tokens) -> LeasePlan {
-        let demand = if self.is_active() { self.o.demand.max(Rate(1)) } else { Rate::ZERO };
+        let (demand, want) =
+            if self.has_callers() { (self.o.demand.max(Rate(1)), want) } else { Default::default() };
         let plan = self.o.plan(Holding::Permits(Tokens::whole(held.or_zero().floor())), demand);
         let shortfall = (self.o.s.queued - self.left).or_zero().ceil_to_whole();
         LeasePlan { want: want.ceil_to_whole(), shortfall, ..plan }
@@ -107,13 +112,10 @@ impl<'a> Planner<'a> {
     /// Tells the pool of the spares once callers have stopped, and that it must not count on them afterwards.
     fn report(&self) -> Option<LeasePlan> {
         let (o, s) = (self.o, self.o.s);
-        let is_idle = !s.queued.is_positive() && s.now >= o.last_demand + REPORT_WITHIN;
-        let spare = if is_idle { self.left.min(self.held) } else { Tokens::ZERO };
+        let spare = if self.has_callers() { Tokens::ZERO } else { self.left.min(self.held) };
         let is_due = s.now >= o.exchange.requested_at() + REPORT_WITHIN && !s.is_cut_off;
-        (is_due && self.held.is_positive() && spare != self.view.spare).then(|| {
-            let plan = self.keep(self.held, Tokens::ZERO);
-            LeasePlan { demand: if is_idle { Rate::ZERO } else { plan.demand.max(Rate(1)) }, ..plan }
-        })
+        (is_due && self.held.is_positive() && spare != self.view.spare)
+            .then(|| self.keep(self.held, Tokens::ZERO))
     }
 
     fn renew(&self) -> Option<LeasePlan> {

@@ -22,7 +22,7 @@ use crate::pool::allocate::allotments;
 use crate::pool::capacity::{Divided, PoolCapacity};
 use crate::pool::corrections::Correction;
 use crate::pool::entry::{
-    Applied, ORDERS_CORRECTIONS, RegionId, ResetBucket, ResetRefusal, SetBucket, TakeReset,
+    Applied, ORDERS_CORRECTIONS, RECOVERS_LOSSES, RegionId, ResetBucket, ResetRefusal, SetBucket, TakeReset,
 };
 use crate::pool::ledger::Ledger;
 use crate::pool::members::MemberPhase;
@@ -117,7 +117,7 @@ impl Pool {
             self.limits.caps.pool_gain(capacity.slot, window.start)
         };
         let (_, ledger) = self.ledger_to_correct(&set.reset, Some(window))?;
-        let unspent = holders.iter().map(|holder| holder.unspent(ledger) - holder.share.overdraft);
+        let unspent = holders.iter().map(|holder| holder.unspent(ledger) - holder.credit);
         let left = ledger.level.tokens + gain + unspent.sum();
         self.limits.corrections.add(bucket, wanted - left);
         let (capacity, ledger) = self.ledger_to_correct(&set.reset, Some(window))?;
@@ -141,7 +141,12 @@ impl Pool {
         };
         let spent = set.spent.iter().find(|(of, since, _)| (*of, *since) == (region, epoch));
         let reported = self.cluster.data_since(region).zip(spent.map(|(.., spent)| spent.or_zero()));
-        QuotaHolder { region, share, reserve, reported }
+        // Prepaid credit has its overdraft again after a loss.
+        let has_lost_credit = capacity.feature_level >= RECOVERS_LOSSES
+            && !self.cluster.has_reserve(region, start)
+            && capacity.slot.policy().is_some_and(|policy| !policy.is_prepaid());
+        let credit = if has_lost_credit { Tokens::ZERO } else { share.overdraft };
+        QuotaHolder { region, share, reserve, credit, reported }
     }
 
     /// Sets the pool's level. Returns each region's target level, including tokens under its lease.
@@ -187,6 +192,8 @@ struct QuotaHolder {
     share: Share,
     /// The reserve as the pool counts it, including the overdraft.
     reserve: Tokens,
+    /// The overdraft, unless the store has lost it.
+    credit: Tokens,
     /// The first epoch with the store's current data, and the spending that the region reported.
     reported: Option<(u64, Tokens)>,
 }
