@@ -11,6 +11,9 @@ use crate::quota::policy::Fraction;
 use std::collections::HashMap;
 use std::time::Duration;
 
+/// How many of a mapping's keys an error suggests.
+const KEYS_SHOWN: usize = 3;
+
 /// The longest descriptor or attribute key.
 pub(super) const KEY_BYTES_MAX: usize = 255;
 
@@ -56,7 +59,7 @@ impl<'n> Mapping<'n> {
         known: &[&'n str],
         errors: &mut Diagnostics,
     ) -> Option<Self> {
-        let entries = entries(node, path, errors)?;
+        let entries = entries_of(node, path, known, errors)?;
         let mut misspelt = Vec::new();
         for (key, _) in entries.iter().filter(|(key, _)| !known.contains(&key.name.as_str())) {
             if errors.is_full() {
@@ -164,16 +167,28 @@ pub fn entries<'n>(
     path: &str,
     errors: &mut Diagnostics,
 ) -> Option<&'n [(Key, YamlNode)]> {
+    entries_of(node, path, &[], errors)
+}
+
+/// The same. If the node is no mapping, the error names the first of the `known` keys.
+fn entries_of<'n>(
+    node: &'n YamlNode,
+    path: &str,
+    known: &[&str],
+    errors: &mut Diagnostics,
+) -> Option<&'n [(Key, YamlNode)]> {
     let entries = match &node.value {
         Value::Null => return Some(&[]),
         Value::Map(entries) => entries,
         other => {
             // An empty path means the root or an item of its list.
             let name = if path.is_empty() { "this".to_owned() } else { format!("`{path}`") };
+            let keys = Vec::from_iter(known.iter().take(KEYS_SHOWN).map(|key| format!("`{key}`"))).join(", ");
+            let example = if keys.is_empty() { keys } else { format!(", such as {keys}") };
             errors.push(
                 &node.mark,
                 format!("{name} is {}", other.kind()),
-                "write `key: value` entries there",
+                format!("write `key: value` entries there{example}"),
             );
             return None;
         }

@@ -196,7 +196,7 @@ fn plan_promotion(node: &RaftNode, metrics: &Metrics, node_id: u64) -> Result<Pl
     let lag = metrics.last_log_index.unwrap_or(0).saturating_sub(matched.map_or(0, |log_id| log_id.index));
     if matched.is_none() {
         return Err(MemberError::NotNow(format!(
-            "`{region}` has yet to catch up with the log; start its daemon, or correct its URL with `quorate region set-url`"
+            "`{region}` has yet to catch up with the log; if that lasts, start its daemon or correct its URL with `quorate region set-url`"
         )));
     }
     if lag > LAG_ENTRIES_MAX {
