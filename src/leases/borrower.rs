@@ -217,7 +217,7 @@ impl Borrower {
         if is_denying {
             let denials = self.denials.get_or_insert_default();
             (denials.since, denials.last_at) = (denials.since.or(Some(s.now)), s.now);
-            if s.denied.is_positive() || s.queued > s.level {
+            if s.denied.is_positive() {
                 denials.last = (self.demand.last(), s.scale().down(s.queued_max));
             }
         }

@@ -127,8 +127,8 @@ fn lost_credit_is_not_deducted_from_what_remains() {
 fn without_its_store_a_region_serves_its_share_of_an_unused_sliding_limit_once() {
     for mode in [Mode::Split, Mode::Approximate { max_overshoot: Fraction::percent(100) }] {
         let logins = reserving(0, daily(Algorithm::SlidingLog, 6));
-        let mut sim = three(&Policy { mode, on_store_failure: OnStoreFailure::Local, ..logins });
-        assert!(ask(&sim, 2, 1).allowed);
+        let mut sim = three(&Policy { mode, on_store_failure: OnStoreFailure::Local, ..logins }.as_written());
+        assert!(ask(&sim, 2, 1).allowed, "{mode:?}");
         for expected in [[2, 0], [0, 0]] {
             let passed = [1, 2].map(|region| {
                 sim.stop_store(region, s(5));
