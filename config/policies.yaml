@@ -120,7 +120,7 @@ policies:
   - name: visitors
     domain: site
     match: [{ key: ip }]
-    limit: { rate: 5/m }
+    limit: { quota: 5, per: hour }
     mode: approximate
     on_fault: serve
 
