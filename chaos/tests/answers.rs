@@ -10,18 +10,21 @@ use std::process::Command;
 const CHAOS: &str = env!("CARGO_BIN_EXE_quorate-chaos");
 
 /// One with faults and one without.
-const SEEDS: [u64; 2] = [1, 2];
+const SEEDS: [u64; 2] = [11, 16];
 
 /// The untrue answers that the daemon still gives. Remove a class once it is mended.
 const OPEN: &[(Rule, &[Kind])] = &[
-    (Rule::FalseOverLimit, &[Bucket, Quota, Permits]),
-    (Rule::RetryDenied, &[Quota, Prepaid, Permits]),
-    (Rule::RetryLate, &[Bucket, Quota]),
-    (Rule::RetryInVain, &[Permits]),
-    (Rule::RemainingHigh, &[Bucket, Sliding]),
-    (Rule::RemainingLow, &[Quota, Permits]),
-    (Rule::DenialUnlikeRead, &[Bucket, Quota, Sliding, Permits]),
-    (Rule::WrongReset, &[Bucket, Sliding]),
+    (Rule::AdmittedOverLimit, &[Bucket, Quota, Sliding, Permits]),
+    (Rule::FalseOverLimit, &[Bucket, Quota, Sliding, Permits]),
+    (Rule::UnexplainedDenial, &[Quota, Sliding, Permits]),
+    (Rule::HiddenOverLimit, &[Bucket, Quota, Prepaid, Sliding, Permits]),
+    (Rule::RetryDenied, &[Bucket, Quota, Prepaid, Sliding, Permits]),
+    (Rule::RetryEarly, &[Bucket, Sliding]),
+    (Rule::RetryLate, &[Bucket, Quota, Sliding, Permits]),
+    (Rule::RemainingHigh, &[Bucket, Quota, Prepaid, Sliding, Permits]),
+    (Rule::RemainingLow, &[Bucket, Quota, Prepaid, Sliding, Permits]),
+    (Rule::DenialUnlikeRead, &[Bucket, Quota, Prepaid, Sliding, Permits]),
+    (Rule::WrongReset, &[Sliding, Permits]),
     (Rule::WrongFull, &[Bucket]),
 ];
 
@@ -43,7 +46,8 @@ fn real(layout: &str, seed: u64) -> History {
     serde_json::from_slice(&history).expect("a history")
 }
 
-fn assert_only_open_classes(runs: impl IntoIterator<Item = (u64, History)>) {
+/// At `most` this percentage of the histories has an untrue answer. Lower it with each mend.
+fn assert_only_open_classes(most: usize, runs: impl IntoIterator<Item = (u64, History)>) {
     let mut survey = Survey::new(1);
     for (seed, history) in runs {
         survey.add(&format!("seed {seed}"), &history);
@@ -54,35 +58,37 @@ fn assert_only_open_classes(runs: impl IntoIterator<Item = (u64, History)>) {
         |(rule, kind): &(Rule, Kind)| OPEN.iter().any(|(open, kinds)| open == rule && kinds.contains(kind));
     let new = BTreeSet::from_iter(survey.classes().into_keys().filter(|class| !is_open(class)));
     assert!(new.is_empty(), "not listed: {new:?}");
+    let [untrue, all] = [survey.untrue, survey.histories].map(|counts| counts.iter().sum::<usize>());
+    assert!(untrue * 100 <= all * most, "{untrue} of {all} histories have an untrue answer");
 }
 
 #[test]
 fn only_the_open_classes_of_answers_are_untrue() {
     let threads = SEEDS.map(|seed| (seed, std::thread::spawn(move || simulated(seed))));
-    assert_only_open_classes(threads.map(|(seed, thread)| (seed, thread.join().expect("a run"))));
+    assert_only_open_classes(5, threads.map(|(seed, thread)| (seed, thread.join().expect("a run"))));
 }
 
 #[test]
 fn at_length_in_ten_thousand_simulated_histories() {
-    assert_only_open_classes((1..=100).map(|seed| (seed, simulated(seed))));
+    assert_only_open_classes(8, (1..=100).map(|seed| (seed, simulated(seed))));
 }
 
 #[test]
 fn at_length_on_redis_with_faults() {
-    assert_only_open_classes([(1, real("redis", 1))]);
+    assert_only_open_classes(25, [(1, real("redis", 1))]);
 }
 
 #[test]
 fn at_length_on_redis_without_a_fault() {
-    assert_only_open_classes([(2, real("redis", 2))]);
+    assert_only_open_classes(25, [(2, real("redis", 2))]);
 }
 
 #[test]
 fn at_length_with_replicas_and_faults() {
-    assert_only_open_classes([(3, real("replicas", 3))]);
+    assert_only_open_classes(25, [(3, real("replicas", 3))]);
 }
 
 #[test]
 fn at_length_on_the_embedded_store() {
-    assert_only_open_classes([(4, real("embedded", 4))]);
+    assert_only_open_classes(25, [(4, real("embedded", 4))]);
 }

@@ -211,8 +211,8 @@ pub const NAMES_INCARNATIONS: u32 = 8;
 /// From this feature level on, the pool tells what it has granted since a correction from what that includes.
 pub(super) const ORDERS_CORRECTIONS: u32 = 8;
 
-/// From this feature level on, short windows get lost allotments back, and a correction takes a lost overdraft
-/// for no debt.
+/// From this feature level on, short windows get lost allotments back, and a correction takes a lost
+/// overdraft for no debt.
 pub(super) const RECOVERS_LOSSES: u32 = 8;
 
 /// From this feature level on, operators give back what a token bucket lacks since its shares have moved.
