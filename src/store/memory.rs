@@ -130,9 +130,14 @@ impl MemoryStore {
         if session != self.inner.session {
             return Err(StoreError::Fenced);
         }
+        self.presume_full();
+        Ok(())
+    }
+
+    /// The same, for a store that has no other user.
+    pub fn presume_full(&self) {
         self.inner.full.store(true, Ordering::SeqCst);
         self.accounts().inspect(|accounts| accounts.mark_nothing_spent());
-        Ok(())
     }
 
     /// See [`RegionStore::renew`](super::RegionStore::renew).

@@ -78,6 +78,8 @@ impl OutageDebt {
 
 impl Fallback {
     pub fn new(local: MemoryStore) -> Self {
+        // Each charge says what its bucket may lack.
+        local.presume_full();
         Self {
             last_use: Arc::new(LastUse::new(local.clone())),
             local,
@@ -129,13 +131,12 @@ impl Fallback {
         };
         let charges = take.charges.iter().map(|charge| match charge {
             Charge::Bucket(charge) => {
-                let initial = Initial::Level(InitialLevel { level: Tokens::ZERO, at: began });
-                let is_occupied =
-                    charge.shape.slide().is_some_and(|slide| now < last_use(charge.bucket) + slide.span);
-                let shape = if is_occupied {
-                    ReserveShape { cap: Tokens::ZERO, ..charge.shape }
-                } else {
-                    charge.shape
+                let (shape, initial) = match charge.shape.slide() {
+                    None => (charge.shape, Initial::Level(InitialLevel { level: Tokens::ZERO, at: began })),
+                    Some(slide) if now < last_use(charge.bucket) + slide.span => {
+                        (ReserveShape { cap: Tokens::ZERO, ..charge.shape }, Initial::Full)
+                    }
+                    Some(_) => (charge.shape, Initial::Full),
                 };
                 Charge::Bucket(TakeCharge {
                     bucket: outage_bucket(charge.bucket, began),

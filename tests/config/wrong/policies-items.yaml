@@ -1,3 +1,3 @@
 policies:
   - 5
-# expect: 2:5: this is a single value; write `key: value` entries there
+# expect: 2:5: this is a single value; write `key: value` entries there, such as `name`, `domain`, `match`

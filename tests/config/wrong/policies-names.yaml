@@ -14,4 +14,4 @@ policies:
 # expect: 4:62: `match.key` has control characters: `tab\t`; use printable characters
 # expect: 5:35: `match` has 0 keys; name 1 to 160; for one bucket in all, a key that every request has
 # expect: 6:36: `match` is a mapping; write a list: `- …` lines, or `[]` for none
-# expect: 7:37: `match` is a single value; write `key: value` entries there
+# expect: 7:37: `match` is a single value; write `key: value` entries there, such as `key`, `value`, `network`

@@ -14,6 +14,6 @@ policies:
 # expect: 5:90: `limit.burst` is not a whole number: `1.5`; write a whole number from 0 to 4294967296
 # expect: 6:68: a burst of 0 denies everything, whatever the rate; give it a burst of at least 1, or `rate: 0/s` if that is meant
 # expect: 7:68: a rate of 0 never refills the burst of 5; give it a rate, or `burst: 0` to deny everything
-# expect: 8:68: `limit` is a single value; write `key: value` entries there
+# expect: 8:68: `limit` is a single value; write `key: value` entries there, such as `rate`, `burst`, `quota`
 # expect: 9:76: `limit.rate` is not a whole number: `.inf`; write a whole number from 0 to 4294967296
 # expect: 9:91: `limit.burst` is not a whole number: `.nan`; write a whole number from 0 to 4294967296

@@ -8,7 +8,7 @@ peer_tls:
 unmatched: maybe
 policies: ~
 # expect: 1:9: `region` is a list; give it a single value
-# expect: 2:9: `listen` is a single value; write `key: value` entries there
+# expect: 2:9: `listen` is a single value; write `key: value` entries there, such as `http`, `grpc`, `peer`
 # expect: 4:13: `store.embedded` is a single value; write `key: value` entries there
 # expect: 5:18: `cluster.name` is a mapping; give it a single value
 # expect: 5:31: `cluster.regions` is a list; write `key: value` entries there
