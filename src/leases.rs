@@ -24,6 +24,7 @@
 //! | `session.rs` | joins under a new epoch when the store has a new session |
 //! | `liveness.rs` | renews the one deadline of the region's leases |
 //! | `sweep.rs` | finds idle leases that must shrink or go back |
+//! | `expiries.rs` | reads how many permits of an idle lease have expired |
 //! | `memory.rs` | keeps tracked buckets and ledgers within their memory |
 //! | `policies.rs` | activates and acknowledges policies |
 //! | `absent.rs` | knows what absent buckets hold after a policy change |
@@ -41,6 +42,7 @@ mod clock_reports;
 mod contact;
 mod demand;
 mod drain;
+mod expiries;
 mod handover;
 mod install;
 #[cfg(test)]

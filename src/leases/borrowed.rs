@@ -42,6 +42,8 @@ pub struct BorrowedBucket {
     /// Shared with the limiter.
     pub demand: Arc<BucketDemand>,
     pub borrower: Borrower,
+    /// When to read whether permits have expired: see [`super::expiries`].
+    pub expires_at: Micros,
     /// The trace of the lease request in flight.
     cause: Option<Box<Cause>>,
     tracked_at: Micros,
@@ -160,6 +162,7 @@ impl Borrowed {
             Box::new(BorrowedBucket {
                 demand,
                 borrower: Borrower::new(now),
+                expires_at: now,
                 cause: None,
                 tracked_at: now,
                 evicting: false,
@@ -353,13 +356,19 @@ impl Borrowed {
         batch
     }
 
-    /// Forgets all leases, because the region's epoch or incarnation has changed.
+    /// Forgets all leases, because the region's epoch has changed.
     pub fn restart(&mut self, now: Micros) {
         self.installs.clear();
+        self.buckets.values_mut().for_each(|tracked| tracked.install = None);
+        self.lapse(now);
+    }
+
+    /// The same after a gap in the region's liveness. Queued leases may be of the new incarnation, and the pool
+    /// takes their tokens for spent, so they are still installed. The store ends those of an earlier one.
+    pub fn lapse(&mut self, now: Micros) {
         self.wakes.clear();
         for (bucket, tracked) in &mut self.buckets {
             tracked.borrower.restart(now);
-            tracked.install = None;
             tracked.wake = Some(now);
             self.wakes.insert((now, *bucket));
         }

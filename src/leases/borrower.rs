@@ -32,6 +32,8 @@ mod rate;
 mod refunds;
 mod report;
 mod slots;
+#[cfg(test)]
+mod tests;
 mod types;
 
 use crate::pool::{LastRequest, LeaseRecord, Op};
@@ -133,13 +135,14 @@ impl Borrower {
     /// Decides whether to send a lease request, and what becomes of the requests that wait.
     pub fn consider(&mut self, s: &Situation<'_>) -> Decision {
         let largest_cost = self.demand.largest().max(s.queued_max).max(s.scale().one());
+        let with_retry = self.with_retry(s);
         let denying_since = self.denials.as_ref().and_then(|denials| denials.since);
         let denying_for = denying_since.map_or(Micros::ZERO, |since| self.demand.last() - since);
         let demand = self.demand.rate(s.now);
         self.exchange.expire(s.now);
         self.refunds.confirm(s.pool.record(s.bucket, s.region), s.pool.raft_time());
         let outlook = Outlook {
-            s,
+            s: &with_retry,
             exchange: &self.exchange,
             demand,
             largest_cost,
@@ -148,11 +151,7 @@ impl Borrower {
             denying_for,
             denial_times: self.denials.as_ref().and_then(|denials| Some((denials.since?, denials.last_at))),
             insisting: self.denials.as_ref().and_then(|denials| denials.insisting(s.now)),
-            retry_by: self
-                .denials
-                .as_ref()
-                .and_then(|denials| denials.retry_by(self.demand.last(), s.level))
-                .filter(|at| *at > s.now),
+            retry_cost: self.retry(s.now).map(|(cost, _)| cost),
             busy_for: self
                 .denials
                 .as_ref()
@@ -181,6 +180,22 @@ impl Borrower {
         self.pace(s, &advice)
     }
 
+    /// The cost of a denied caller who is expected back, and until when.
+    fn retry(&self, now: Micros) -> Option<(Tokens, Micros)> {
+        self.denials.as_ref()?.retry(self.demand.last()).filter(|(_, until)| *until > now)
+    }
+
+    /// A denied caller stays queued until a lease request has left for it, which may have to wait its turn.
+    fn with_retry<'a>(&self, s: &Situation<'a>) -> Situation<'a> {
+        let is_unasked = s.queued == Tokens::ZERO && self.exchange.is_after_request(self.demand.last());
+        match self.retry(s.now) {
+            Some((cost, _)) if is_unasked && cost > s.level => {
+                Situation { queued: cost, denied: cost, queued_max: cost, ..*s }
+            }
+            _ => *s,
+        }
+    }
+
     /// Holds the advised plan back if it comes too soon after the last lease request.
     fn pace(&mut self, s: &Situation<'_>, advice: &Advice) -> Decision {
         let due = advice.plan.map(|plan| self.exchange.next_chance(s, &plan));
@@ -198,7 +213,9 @@ impl Borrower {
         // No event tells that the region is heard again, or what waiting requests have spent.
         let is_open = !self.refunds.is_empty() || s.waiting().is_positive();
         let later = is_open.then_some(s.now + outlook::REPORT_WITHIN);
-        let times = [due, poll, later, advice.again_at, self.exchange.timeout_at()].into_iter().flatten();
+        let retry = self.retry(s.now).filter(|_| s.kind == Kind::Quota).map(|(_, until)| until);
+        let times =
+            [due, poll, later, retry, advice.again_at, self.exchange.timeout_at()].into_iter().flatten();
         Decision {
             plan: advice.plan.filter(|_| due.is_some_and(|due| due <= s.now)),
             low_water: advice.low_water,
@@ -218,7 +235,7 @@ impl Borrower {
             let denials = self.denials.get_or_insert_default();
             (denials.since, denials.last_at) = (denials.since.or(Some(s.now)), s.now);
             if s.denied.is_positive() {
-                denials.last = (self.demand.last(), s.scale().down(s.queued_max));
+                denials.last_request = (self.demand.last(), s.scale().down(s.queued_max));
             }
         }
         let (Some(denials), Some(retry_by)) = (&mut self.denials, advice.retry_by) else { return false };

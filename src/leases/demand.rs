@@ -2,6 +2,7 @@
 
 use super::borrowed::{Borrowed, BorrowedBucket, Eviction};
 use super::borrower::{Decision, Kind, LeasePlan, Situation};
+use super::expiries::READ_AFTER;
 use super::memory::LedgerMemory;
 use super::pace::RETRY_INTERVAL;
 use super::region::Region;
@@ -103,6 +104,9 @@ impl<'a> Planner<'a> {
         let sample = tracked.demand.take_sample();
         tracked.borrower.observe(now, sample.cost, sample.largest, core.replicas().demand_lag());
         tracked.borrower.add_refund(sample.refunded);
+        if sample.cost.is_positive() {
+            tracked.expires_at = now + READ_AFTER;
+        }
         let eviction = tracked.next_eviction_step(&sample, now);
         let (Some(spec), Some((me, epoch))) = (spec, self.joined) else {
             let is_over = tracked.is_window_over(core.time()) || tracked.borrower.is_idle(now);
@@ -190,6 +194,7 @@ impl<'a> Planner<'a> {
             share: spec.share_if(self.has_started),
             now,
             level: tracked.level(spec, self.store_now, now) - spec.credit + pending_fill,
+            credit: spec.credit,
             queued,
             denied: sample.denied,
             queued_max: tracked.borrower.largest_cost().min(largest_unfit).min(queued),

@@ -54,6 +54,7 @@ impl Installer {
             let is_own = |record: &&LeaseRecord| record.epoch == epoch || planted(Bug::NoEpoch);
             let Some(record) = pool.record(bucket, me).filter(is_own) else { continue };
             tracing::trace!(%bucket, ?record, "read");
+            let (_, held) = tracked.borrower.lease(now);
             let Some(update) = tracked.borrower.on_record(record, liveness, now) else {
                 if tracked.borrower.has_asked() && tracked.borrower.unanswered().is_none() {
                     tracked.demand.set_partitioned(false);
@@ -72,7 +73,8 @@ impl Installer {
                 region.core().pool().note_lease(waited, self.rtt);
             }
             tracked.demand.set_partitioned(false);
-            tracked.demand.set_incoming(update.lease.granted);
+            let permits = tracked.demand.is_permits().then(|| (update.lease.burst - held).or_zero());
+            tracked.demand.set_incoming(permits.unwrap_or(update.lease.granted));
             let at = if exceeds_batch && tracked.demand.waiting().is_positive() { URGENT } else { now };
             borrowed.queue_install(bucket, update, at);
         }

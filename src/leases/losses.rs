@@ -28,9 +28,12 @@ pub(super) fn publish(region: &Region<impl Log, impl RegionStore>, now: Micros) 
         pool.division_of(part.id, BucketId::default()).is_some_and(|division| division.pooled)
             || !part.causes.iter().all(is_elsewhere)
     };
-    let of_quotas = core.time().now().map(|time| pool.withheld(time)).unwrap_or_default();
-    let of_quotas = of_quotas.into_iter().filter(is_felt).map(|of| (of.id, part(of.tokens, of.whole)));
-    let withheld = of_quotas.chain(of_rates(&pool, me, region.raft_time(&pool, now))).take(POLICIES_MAX);
+    let time = core.time().now();
+    let listed = time.map(|time| pool.withheld(time)).unwrap_or_default().into_iter().filter(is_felt);
+    let moved = time.map(|time| pool.moved_of_customers(time)).unwrap_or_default();
+    let all = listed.map(|of| (of.id, of.tokens, of.whole)).chain(moved);
+    let all = all.map(|(id, tokens, whole)| (id, part(tokens, whole)));
+    let withheld = all.chain(of_rates(&pool, me, region.raft_time(&pool, now))).take(POLICIES_MAX);
     // From here on, the usage of the lost data counts as being elsewhere.
     core.pool().set_usage(pool.usage(), Some((me, session.dataset_id)));
     let is_untold = pool.cluster().dataset_id(me) != Some(session.dataset_id);
@@ -38,9 +41,9 @@ pub(super) fn publish(region: &Region<impl Log, impl RegionStore>, now: Micros) 
     core.faults().set_losses(losses, region.store().dataset_origin());
 }
 
-/// The token buckets whose pools start below their capacity, as after a restore.
+/// The token buckets whose pools start below their capacity after a restore.
 fn of_rates(pool: &Pool, me: RegionId, raft_time: Micros) -> impl Iterator<Item = (u32, Fraction)> {
-    pool.policies().filter(|view| view.policy.leases_rate()).filter_map(move |view| {
+    pool.policies().filter(|view| pool.is_restored() && view.policy.leases_rate()).filter_map(move |view| {
         let (division, unused) = (view.division?, pool.reach(view.id, BucketId::default(), raft_time, me));
         let lacking = division.pool().1 - unused.level();
         lacking.is_positive().then(|| (view.id, part(lacking, division.burst)))

@@ -117,6 +117,8 @@ impl Round {
         let pool = region.pool();
         for (Preparing { bucket, plan, spec, keeping, held_in, known }, prepared) in prepared {
             let Some(tracked) = borrowed.get_mut(&bucket) else { continue };
+            // Requests that were served since the plan have left the level already.
+            let plan = LeasePlan { waiting: plan.waiting.min(tracked.demand.waiting()), ..plan };
             let mut store = PreparedBucket {
                 level: prepared.level - spec.credit + resets.pending_fill(&pool, &bucket, me, epoch),
                 returned: prepared.returned,

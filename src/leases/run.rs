@@ -4,6 +4,7 @@ use super::borrowed::Borrowed;
 use super::clock_reports::ClockReports;
 use super::demand::Planner;
 use super::drain::{self, Drain};
+use super::expiries;
 use super::handover::{LastRenewals, Resumption};
 use super::install::{self, Installer};
 use super::leader::Leader;
@@ -231,6 +232,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
             return;
         }
         for batch in due.chunks(BATCH) {
+            expiries::read(region, &mut self.borrowed, batch, now).await;
             let plans = {
                 let (pool, rtt, doubted_before) =
                     (region.pool(), self.installer.rtt(), self.liveness.doubted_before());
@@ -289,7 +291,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
             tracing::info!(
                 "the region could not renew its liveness in time, so its buckets ask for new leases"
             );
-            borrowed.restart(now);
+            borrowed.lapse(now);
         }
         self.sweep.run(region, borrowed, &self.memory, self.proposals.len(), now);
         self.overuse.run(region, borrowed, now);

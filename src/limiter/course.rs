@@ -141,7 +141,8 @@ impl<'c> Course<'c> {
                 Retake::On(terms)
             }
             Remedy::Shadow if shadow::applies(order) => {
-                let terms = shadow::terms(core, order, self.look(order), deadline);
+                self.look_patiently(order).await;
+                let terms = shadow::terms(core, order, &self.sights, deadline);
                 apart(order, terms)?
             }
             Remedy::Bill if shadow::applies(order) => {

@@ -70,8 +70,10 @@ pub enum Waited {
     Not,
     /// The time was too short for the pool's answer.
     TooBriefly,
-    /// The pool has answered, or other requests wait for all that it can give.
+    /// The pool has answered, and has brought too little.
     InVain,
+    /// The tenant's other requests took what came, or wait for all that can come.
+    Outbid,
 }
 
 /// The store's answer to one charge, in the same form for every kind.
@@ -267,6 +269,11 @@ impl<'a> Line<'a> {
     /// Whether a lease could serve this line at all.
     pub fn may_lease(&self) -> bool {
         self.cost_to_judge() <= self.max_level() && !self.has_remote_debt()
+    }
+
+    /// Whether the pool has had its say, and the line has got too little.
+    pub fn was_refused(&self) -> bool {
+        matches!(self.waited, Waited::InVain | Waited::Outbid)
     }
 
     /// Whether the policy lets this line wait for one.

@@ -11,6 +11,7 @@ use super::state::Core;
 use super::state::demand::BucketDemand;
 use super::state::last_use;
 use crate::clock;
+use crate::pool::News;
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::{BucketId, Initial};
 use crate::quota::calendar::Window;
@@ -84,7 +85,8 @@ pub fn at_all(core: &Core, order: &Order<'_>) -> Vec<Sight> {
 /// Everything, for a line that the store has answered at time `now` of its clock.
 pub fn at(core: &Core, line: &Line<'_>, now: Micros) -> Sight {
     let (pool, faults, policy) = (core.pool(), core.faults(), &*line.policy);
-    let mut sight = Sight { losses: losses(core, line, now), ..outline(core, line, now) };
+    let time = line.window().and_then(|_| core.time().now());
+    let mut sight = Sight { losses: losses(core, line, now), time, ..outline(core, line, now) };
     if !line.is_pooled() {
         return with_usage(core, line, sight);
     }
@@ -124,23 +126,33 @@ fn losses(core: &Core, line: &Line<'_>, now: Micros) -> Losses {
 }
 
 /// Looks again where waiting briefly brings what a sight lacks: a member's pool that was busy, or a replica's
-/// forecast of slots. The answer needs the other half of the time until the `deadline`.
+/// news from its member. The answer needs the other half of the time until the `deadline`.
 pub async fn again_if_stale(core: &Core, order: &Order<'_>, sights: &mut [Sight], deadline: Option<Instant>) {
-    let until = Instant::now() + time_left(BUSY_WAIT_MAX + BUSY_WAIT_MAX, deadline).percent(50).to_duration();
+    let until = |most: Micros| Instant::now() + time_left(most + most, deadline).percent(50).to_duration();
+    let stale = order.lines.iter().zip(&*sights).filter(|(line, sight)| is_stale(line, sight));
+    let all: Vec<_> =
+        stale.map(|(line, _)| core.pool().refresh(line.policy.id, line.bucket(), Micros::ZERO)).collect();
+    if order.is_answered() && !all.is_empty() {
+        // Without an answer the last news serves.
+        let _ = tokio::time::timeout_at(until(LEVEL_AGE_MAX), futures::future::join_all(all)).await;
+        sights.clone_from_slice(&at_all(core, order));
+    }
+    let until = until(BUSY_WAIT_MAX);
     for (line, sight) in order.lines.iter().zip(sights).filter(|(line, _)| line.is_pooled()) {
-        if line.slides()
-            && sight.is_replica
-            && sight.prospect.as_ref().is_none_or(|(_, age)| *age > LEVEL_AGE_MAX)
-        {
-            core.pool().refresh(line.policy.id, line.bucket(), LEVEL_AGE_MAX).await;
-            *sight = at(core, line, order.now);
-        }
         let is_whole = |sight: &Sight| sight.news.is_some() && (sight.prospect.is_some() || !line.slides());
         while order.is_answered() && core.pool().is_local() && !is_whole(sight) && Instant::now() < until {
             tokio::time::sleep(Micros::millis(1).to_duration()).await;
             *sight = at(core, line, order.now);
         }
     }
+}
+
+/// Whether a replica's news is old, or from before the lease that its store has.
+fn is_stale(line: &Line<'_>, sight: &Sight) -> bool {
+    let leased =
+        line.stored().filter(|_| line.kind == Kind::TokenBucket).map(|got| got.cap - line.shape().cap);
+    let is_current = |news: News| news.age <= LEVEL_AGE_MAX && leased <= Some(news.reach.counted());
+    line.is_pooled() && sight.is_replica && !sight.news.is_some_and(is_current)
 }
 
 /// The pool's level after this call has begun. `None` if it cannot be had soon.

@@ -257,6 +257,8 @@ async fn assert_demotion_finishes(cluster: &Cluster, i: usize) {
     let done = |at: usize| !cluster.status(at).changing_voters && cluster.voters(at).len() == NAMES.len() - 1;
     until("all to see the change", || cluster.alive().all(done).then_some(())).await;
     assert!(cluster.alive().all(|at| !cluster.voters(at).contains(&NAMES[i].to_owned())));
+    // It may have been elected during the change, and then steps down once that is committed.
+    until("the demoted region to follow", || (cluster.status(i).role != Role::Leader).then_some(())).await;
     assert_ne!(cluster.leader().await, i, "a demoted region cannot lead");
     let node = cluster.status(i).id;
     cluster.change(cluster.leader().await, async |raft| raft.promote(node, deadline()).await).await;

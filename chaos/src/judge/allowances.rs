@@ -5,9 +5,11 @@ use super::books::Books;
 use super::bucket::{Bucket, Kind, Lean};
 use super::history::{Action, Call, Change, Fault, History, Span, Trouble};
 use quorate::quota::amount::{Micros, Tokens};
+use quorate::quota::lease_times::UNEVEN_PERCENT;
 use quorate::quota::limit::{Algorithm, Limit, Quota};
 use quorate::quota::policy::{OnPartition, OnStoreFailure, SHORT_WINDOW_MAX, Share};
 use quorate::quota::verdict::Reason;
+use std::collections::BTreeSet;
 
 /// "Five seconds after the last call, every region has the `remaining` and `used` that a single counter would
 /// have." That is the time for two reports in a row, with their round trips. A fault explains nothing this
@@ -58,6 +60,15 @@ impl History {
             if span.from < from + time { from.max(span.to) } else { from }
         };
         self.faults.iter().fold(from, healed) + time
+    }
+
+    /// When a change of a policy is complete. That takes "longer for permits", and changes complete in order.
+    fn changed_at(&self, at: Micros) -> Micros {
+        let ttls = self.actions.iter().filter_map(|action| match &action.change {
+            Change::Apply(policy) if action.span.from <= at => Some(policy.permits()?.ttl),
+            _ => None,
+        });
+        self.well_for(CHANGE_TAKES + ttls.max().unwrap_or_default(), at)
     }
 
     /// When every region has applied an action.
@@ -156,11 +167,22 @@ impl Books<'_> {
         self.bucket.size_at(self.call.span.to).percent(others) + Tokens::whole(1)
     }
 
+    /// A token bucket may lack "2% of its burst for each region that has used it".
+    pub fn uneven(&self) -> Tokens {
+        let regions =
+            BTreeSet::from_iter(self.earlier().filter(|call| !call.is_read()).map(|call| call.region));
+        let is_leased = self.bucket.kind == Kind::Bucket && !self.is_split;
+        let percent = if is_leased { UNEVEN_PERCENT * regions.len() as i64 } else { 0 };
+        self.bucket.size_at(self.call.span.to).percent(percent)
+    }
+
     /// How much later a slot or permit may seem free. "The Raft clock stops without a leader."
     pub fn late_by(&self, held: Span) -> Micros {
         let history = self.bucket.history;
         let stalls = history.faults_during(held).map(|fault| fault.span.to - fault.span.from + AGREE_WITHIN);
-        if self.is_split { Micros::ZERO } else { stalls.sum::<Micros>() + history.lease_time() }
+        // Another region hears of an expired permit as of a call.
+        let told = if self.bucket.kind == Kind::Permits { AGREE_WITHIN } else { history.lease_time() };
+        if self.is_split { Micros::ZERO } else { stalls.sum::<Micros>() + told }
     }
 
     /// Whether the guarantees call `remaining` an estimate, even in a calm.
@@ -182,6 +204,32 @@ impl Books<'_> {
     /// Whether another call moves tokens meanwhile.
     pub fn is_overlapped(&self) -> bool {
         self.earlier().any(|call| !call.is_read() && call.span.to > self.call.span.from)
+    }
+
+    /// What other requests may hold without having spent it: the cost of those that wait meanwhile, and as
+    /// much again of those that another region has just served. Spare permits are reported later. It explains
+    /// an `over_limit` with a short retry.
+    pub fn in_motion(&self) -> Tokens {
+        let (Bucket { history, kind, .. }, Call { span, region, .. }) = (self.bucket, self.call);
+        let told = if *kind == Kind::Permits { AGREE_WITHIN } else { history.lease_time() };
+        let is_recent = |call: &&Call| {
+            call.span.to + if call.region == *region { Micros::ZERO } else { told } > span.from
+        };
+        self.earlier().filter(is_recent).filter_map(Call::asked).map(Tokens::whole).sum()
+    }
+
+    /// The use that a region may take for tokens that it lacks for this `reason`. Without `usage` nobody
+    /// knows whether what is missing was spent. Other regions do not report what they spend of a short
+    /// window, and a cut-off region does not hear of their releases.
+    pub fn unknown_use(&self, reason: Reason) -> Tokens {
+        let Bucket { history, policy, kind, .. } = *self.bucket;
+        let is_unreported = policy.has_short_windows() && self.could_not_wait();
+        let may_be_released = kind == Kind::Permits && history.is_disturbed(self.call.span);
+        match reason {
+            Reason::Withheld if policy.keeps_usage.is_none() => self.missing(),
+            Reason::NoLease if is_unreported || may_be_released => self.bucket.size_at(self.call.span.to),
+            _ => Tokens::ZERO,
+        }
     }
 
     /// A shadow's "count is an estimate for tenants that call several regions at once".
@@ -225,10 +273,9 @@ impl Books<'_> {
         let (history, Span { from, to }) = (self.bucket.history, self.call.span);
         let faults = history.faults.iter().filter(|fault| fault.span.from <= to);
         let is_changing = self.bucket.actions_by(to).any(|Action { span, change, .. }| {
-            let lasts = if self.bucket.kind == Kind::Bucket { Micros::ZERO } else { self.recovery_time() };
             matches!(change, Change::Apply(_))
                 && !self.bucket.kind.has_windows()
-                && from < history.well_for(CHANGE_TAKES, span.to) + AGREE_WITHIN + lasts
+                && from < history.changed_at(span.to) + AGREE_WITHIN + self.recovery_time()
         });
         if is_changing { self.bucket.size_at(to) } else { faults.map(|fault| self.lost_in(fault)).sum() }
     }

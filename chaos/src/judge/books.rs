@@ -8,6 +8,7 @@ use super::bucket::{Bucket, Kind, Lean};
 use super::history::{Action, Call, Change, Request, Span, Trouble};
 use crate::reference::{Held, Reference};
 use quorate::quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
+use quorate::quota::lease_times::UNEVEN_FOR;
 use quorate::quota::limit::Limit;
 use quorate::quota::policy::{OnPartition, OnStoreFailure, Share};
 use quorate::quota::verdict::Reason;
@@ -53,7 +54,8 @@ impl<'a> Books<'a> {
         let actions = self.bucket.actions_by(to).map(|action| (action.span.from, Event::Action(action)));
         let calls = self.entries(side).filter(|(call, cost)| self.is_counted_here(call, lean(side, *cost)));
         let calls = calls.filter_map(|(call, cost)| {
-            Some((self.time_of(call, lean(side, cost))?, Event::Call(call, cost)))
+            let at = self.time_of(call, lean(side, cost))?;
+            Some((at.max(self.in_pool_at(call, side, cost)), Event::Call(call, cost)))
         });
         let mut events = Vec::from_iter(actions.chain(calls));
         events.sort_by_key(|(at, _)| *at);
@@ -144,6 +146,8 @@ impl<'a> Books<'a> {
         let not_refunded = call.said(number).map_or(0, |said| said.not_refunded);
         match (cost, kind, side) {
             (0.., ..) => Tokens::whole(cost),
+            // Its counters do not know which part of the estimate a refund should free.
+            (_, _, Side::Least) if self.is_split_window() && !self.is_usage => Tokens::ZERO,
             // A settlement corrects the usage even if the bucket has no room for its refund.
             _ if self.is_usage && matches!(call.request, Request::Settle { .. }) => Tokens::whole(cost),
             // A shadow's usage also has what did not fit its bucket, and a refund can take that back.
@@ -228,6 +232,22 @@ impl<'a> Books<'a> {
         let change = actions.rfind(|action| matches!(action.change, Change::Apply(_)));
         let change = change.filter(|_| had_other_mode && kind == Kind::Bucket);
         Some(self.latest(call).max(change.map_or(Micros::ZERO, |change| change.span.to)))
+    }
+
+    /// A token bucket "may lack 2 s of refill", and "a refund fills the room that it finds
+    /// within a round trip". Neither outlasts a correction.
+    fn in_pool_at(&self, call: &Call, side: Side, cost: Tokens) -> Micros {
+        let Bucket { history, kind, .. } = *self.bucket;
+        if kind != Kind::Bucket || self.is_split || (side == Side::Least) != cost.is_positive() {
+            return Micros::ZERO;
+        }
+        let corrections =
+            self.bucket.actions.iter().filter(|action| {
+                matches!(action.change, Change::Correct(_)) && action.span.from > call.span.to
+            });
+        let known =
+            history.applied_at(call.span) + if cost.is_positive() { UNEVEN_FOR } else { Micros::ZERO };
+        corrections.map(|action| action.span.from - Micros(1)).fold(known, Micros::min)
     }
 
     /// What passes without a store is charged when that is back.

@@ -129,11 +129,11 @@ impl<'a> Case<'a> {
         most.size += books.overlooked();
         let (missing, is_disturbed) = (books.missing(), books.bucket.history.is_disturbed(books.call.span));
         Self {
+            reserves: reserves.burst + books.uneven(),
             books,
             said,
             least,
             most,
-            reserves: reserves.burst,
             overshoot: reserves.overdraft,
             missing,
             is_disturbed,
@@ -175,7 +175,9 @@ impl<'a> Case<'a> {
         let fits = || format!("{} must pass", self.lawful().floor());
         let is_lawful = |missing: Tokens| cost.max(ONE) <= self.lawful() - missing;
         if self.said.reason == Reason::OverLimit {
-            return breach(is_lawful(Tokens::ZERO), Rule::FalseOverLimit, fits);
+            let is_soon = self.said.retry.is_some_and(|retry| retry <= AGREE_WITHIN);
+            let in_doubt = if is_soon { self.books.in_motion() } else { Tokens::ZERO };
+            return breach(is_lawful(in_doubt), Rule::FalseOverLimit, fits);
         }
         if self.said.reason == Reason::Shadow {
             // It stands for any reason of a denial.
@@ -197,7 +199,8 @@ impl<'a> Case<'a> {
                 Reason::NoLease => !is_lawful(self.missing) || self.books.could_not_wait(),
                 _ => !is_lawful(self.missing) && self.missing.is_positive(),
             };
-        breach(is_over, Rule::HiddenOverLimit, exceeds)
+        let is_known = cost > possible + self.books.unknown_use(self.said.reason);
+        breach(is_over && is_known, Rule::HiddenOverLimit, exceeds)
             .or_else(|| breach(!is_explained, Rule::UnexplainedDenial, fits))
     }
 
@@ -207,7 +210,8 @@ impl<'a> Case<'a> {
             return None;
         }
         let soonest = most.time_to_fit(cost - self.overshoot).filter(|time| time.0 < i64::MAX / 2);
-        let latest = least.time_to_fit(cost.max(ONE) + self.reserves).filter(|time| time.0 < i64::MAX / 2);
+        let latest =
+            least.time_to_fit(cost.max(ONE) + books.reserves.burst).filter(|time| time.0 < i64::MAX / 2);
         let latest = latest.filter(|_| !self.missing.is_positive() && cost <= least.size);
         let fits = || format!("it fits in {} to {}", story::time(soonest), story::time(latest));
         let Some(retry) = said.retry else { return breach(latest.is_some(), Rule::RetryMissing, fits) };
@@ -243,14 +247,18 @@ impl<'a> Case<'a> {
         let could_not_know =
             then.is_used_elsewhere(history.lease_time()) || books.has_short_slide() && !is_second;
         let has_turned = bucket.window_end(since.from, Lean::Early, since.to) <= since.to + SECOND;
+        let is_prompt =
+            denial.retry_header().is_some_and(|after| since.to <= denial.span.to + after + SECOND);
         let is_next_step = match (first.reason, said.reason) {
             // A new window needs a new lease.
             (_, Reason::NoLease) if has_turned => books.could_not_wait(),
             // "The region still asks, so a retry finds the lease."
-            (Reason::NoLease, Reason::NoLease) if first.retry == denial.retry_after() => false,
+            (Reason::NoLease, Reason::NoLease) if first.retry == denial.retry_after() && is_prompt => false,
             (_, Reason::NoLease) => books.could_not_wait(),
             // The tenant only seemed to have the tokens.
-            (Reason::NoLease, Reason::OverLimit) => !then.is_calm(),
+            (Reason::NoLease, Reason::OverLimit) => {
+                !then.is_calm() || then.unknown_use(Reason::NoLease).is_positive()
+            }
             _ => false,
         };
         let must_pass = is_alone && !(has_changed || could_not_know || is_next_step);
@@ -331,8 +339,8 @@ impl<'a> Case<'a> {
     /// remains. A debt does not show in that.
     fn times_to_refill(&self, level: Tokens) -> (Option<Micros>, Option<Micros>) {
         let lacking = level - Tokens::whole(self.said.remaining);
-        let is_known = !self.is_disturbed && !self.books.is_overlapped();
-        let is_solvent = self.said.remaining > 0 && is_known && !self.missing.is_positive();
+        let is_known = !self.is_disturbed && !self.books.is_overlapped() && !self.missing.is_positive();
+        let is_solvent = self.said.remaining > 0 && is_known;
         let latest = self.books.rate(Side::Least).time_for(lacking).filter(|_| is_solvent);
         let soonest = self.books.rate(Side::Most).time_for((lacking - ONE).or_zero());
         (soonest.filter(|_| is_known), latest)

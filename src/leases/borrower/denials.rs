@@ -17,7 +17,7 @@ pub(super) struct Denials {
     /// When it last denied one.
     pub(super) last_at: Micros,
     /// When that request came, and its cost.
-    pub(super) last: (Micros, Tokens),
+    pub(super) last_request: (Micros, Tokens),
     /// When requests last resumed after a lull.
     pub(super) resumed_at: Micros,
     streak: Streak,
@@ -39,8 +39,8 @@ struct Streak {
 
 impl Default for Denials {
     fn default() -> Self {
-        let (since, last_at, last, resumed_at, streak) = Default::default();
-        Self { since, last_at, last, resumed_at, streak, required: INSISTING_FOR }
+        let (since, last_at, last_request, resumed_at, streak) = Default::default();
+        Self { since, last_at, last_request, resumed_at, streak, required: INSISTING_FOR }
     }
 }
 
@@ -66,11 +66,10 @@ impl Denials {
         (self.streak.has_booked, self.streak.retry_by) = (true, self.streak.retry_by.max(retry_by));
     }
 
-    /// Until when a store at this `level` keeps its tokens for the retry of the last request, if that was
-    /// denied.
-    pub(super) fn retry_by(&self, last_demand: Micros, level: Tokens) -> Option<Micros> {
-        let (at, cost) = self.last;
-        (at == last_demand && cost.is_positive() && cost <= level).then_some(at + BACK_WITHIN)
+    /// The cost of the request at `last_demand` if that was denied, and until when to expect its retry.
+    pub(super) fn retry(&self, last_demand: Micros) -> Option<(Tokens, Micros)> {
+        let (at, cost) = self.last_request;
+        (at == last_demand && cost.is_positive()).then_some((cost, at + BACK_WITHIN))
     }
 
     /// The cost of callers that keep coming back, and would use all the refill that they could get.

@@ -102,11 +102,10 @@ impl Exchange {
         }
     }
 
+    /// It remembers what it has read, so that the pool takes back the tokens of answers that it now ignores.
     pub(super) fn restart(&mut self, now: Micros) {
-        let seq = self.seq;
-        *self = Self::new(now);
-        self.seq = self.seq.max(seq);
-        self.read.seq = self.seq;
+        let new = Self::new(now);
+        *self = Self { seq: new.seq.max(self.seq), read: self.read, ..new };
     }
 
     pub(super) fn adopt(&mut self, record: &LeaseRecord, most: Part, until: Micros) {

@@ -2,6 +2,7 @@
 
 use super::exchange::Exchange;
 use super::types::{Chore, Holding, LeasePlan, Situation};
+use crate::pool::QuotaView;
 use crate::quota::amount::{Micros, Rate, Tokens};
 
 /// A lease request takes this part of the usual round trip, to be safe.
@@ -36,8 +37,8 @@ pub(super) struct Outlook<'a> {
     pub(super) denial_times: Option<(Micros, Micros)>,
     /// The cost of callers that keep coming back after denials.
     pub(super) insisting: Option<Tokens>,
-    /// Until when the region has the tokens for a denied caller who is expected back.
-    pub(super) retry_by: Option<Micros>,
+    /// The cost of the last request, if that was denied and its caller is expected back.
+    pub(super) retry_cost: Option<Tokens>,
     /// The part of `denying_for` since the last lull in the requests.
     pub(super) busy_for: Micros,
     /// When the demand counts as stopped, unless a request comes first.
@@ -96,6 +97,12 @@ impl Outlook<'_> {
     /// What an idle region keeps of a `limit` that takes long to refill.
     pub(super) fn idle_stock(&self, limit: Tokens) -> Tokens {
         limit.percent(IDLE_PERCENT).max(self.requests(IDLE_REQUESTS))
+    }
+
+    /// Whether the region keeps a quota's tokens, and those that are still to come, for a caller's retry.
+    pub(super) fn keeps_for_retry(&self, view: &QuotaView) -> bool {
+        let obtainable = self.s.level.max(view.claimed) + view.left + view.elsewhere;
+        !view.others_wait && self.retry_cost.is_some_and(|cost| cost <= obtainable)
     }
 
     /// Whether a caller has come since the last lease request.

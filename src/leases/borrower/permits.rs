@@ -40,7 +40,9 @@ pub(super) fn advise(o: &Outlook<'_>) -> Advice {
     Advice {
         plan: plan.or_else(|| p.renew()).or_else(|| p.report()),
         low_water: p.low,
-        tokens_may_come: is_starved && p.view.elsewhere >= s.queued_max.max(Tokens::whole(1)),
+        tokens_may_come: is_starved
+            && p.view.elsewhere.is_positive()
+            && p.left + p.view.free + p.view.elsewhere >= s.queued_max,
         again_at: p.held.is_positive().then_some(s.now + CHECK_EVERY),
         ..Advice::default()
     }

@@ -52,7 +52,7 @@ pub(super) fn advise(o: &Outlook<'_>, view: QuotaView) -> Advice {
         // The first charge after a report starts the timer for the next.
         low_water: if again_at.is_some() { p.low.max(o.largest_cost) } else { Tokens::MAX },
         tokens_may_come: p.awaits_returns(),
-        again_at: again_at.into_iter().chain(o.retry_by).min(),
+        again_at,
         ..Advice::default()
     }
 }
@@ -111,7 +111,7 @@ impl<'a> Planner<'a> {
 
     fn give(&self) -> Option<LeasePlan> {
         let (s, view) = (self.o.s, &self.view);
-        if (s.waiting().is_positive() || self.o.retry_by.is_some() && !view.others_wait) && !view.overdrawn {
+        if (s.waiting().is_positive() || self.o.keeps_for_retry(view)) && !view.overdrawn {
             // Tokens that have just arrived belong to the requests that wait, or will retry.
             return None;
         }

@@ -62,13 +62,14 @@ pub(super) fn advise(o: &Outlook<'_>) -> Advice {
         // Demand may stop unnoticed while the bucket is above its low-water mark.
         (s.level > s.share.burst && p.is_active || s.is_cut_off).then_some(s.now + IDLE_AFTER)
     });
+    let yields_at = Some(o.last_demand + s.rtt).filter(|at| p.view.others_wait && *at > s.now);
     let report_at = timer.again_at();
     let promised = if report_at.is_some() { Tokens::ZERO } else { p.promised() };
     Advice {
         plan: plan.or(timer.is_due(tokens_may_come).then_some(report)),
         low_water: p.low.max(o.largest_cost).max(promised),
         tokens_may_come,
-        again_at: report_at.or(idle_at).into_iter().chain(o.retry_by).min(),
+        again_at: report_at.or(idle_at).into_iter().chain(yields_at).min(),
         ..Advice::default()
     }
 }
@@ -88,7 +89,9 @@ impl<'a> Planner<'a> {
         let most = if view.is_budget { quota.percent(ALLOTMENT_MAX_PERCENT).max(idle) } else { quota };
         // Keep whole tokens, because a leftover fraction could never be spent.
         let soon = s.scale().down(o.ahead(demand)).min(most);
+        let is_spending = s.level >= o.largest_cost && s.now < o.last_demand + s.rtt;
         let (low, stock) = match is_scarce {
+            true if view.others_wait && !is_spending => Default::default(),
             true => (soon, soon),
             false => (
                 (soon + o.largest_cost).max(kept).min(most),
@@ -153,7 +156,7 @@ impl<'a> Planner<'a> {
             // Tokens that have just arrived belong to the requests that wait.
             return None;
         }
-        if o.retry_by.is_some() && !view.others_wait {
+        if o.keeps_for_retry(view) {
             return None;
         }
         if s.is_cut_off && !view.is_budget {

@@ -10,9 +10,11 @@
 //! | has used some of its lease, beside a full pool | swaps its empty burst for twice as much full burst |
 //! | is about to run out, and finds nothing free | claims spare tokens and its fair share |
 //! | is idle | shrinks its lease to half of the pool or to one request, or less if the bucket refills slowly |
+//! | is idle, and emptier or fuller than the rest of the bucket | restores `evenness` |
 //! | is idle, and holds other tokens of a slow bucket than its record shows | says so |
 //! | may be cut off | returns nothing of its kept part |
 
+mod evenness;
 mod turns;
 
 use super::debts;
@@ -21,12 +23,13 @@ use super::types::{Chore, Holding, LeasePlan};
 use crate::pool::{RateView, TurnsView};
 use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::bucket::Hold;
+use crate::quota::lease_times::UNEVEN_FOR;
 use crate::quota::policy::empty_burst_max;
 
 /// A bucket that takes longer than this to fill is slow.
 const FILL_MAX: Micros = Micros::seconds(60);
 /// A slow bucket gives up its empty burst this soon. A refund in another region needs that room in the pool.
-const SLOW_IDLE_AFTER: Micros = Micros::seconds(2);
+const SLOW_IDLE_AFTER: Micros = UNEVEN_FOR;
 /// It keeps at most this part of the pool empty.
 const IDLE_EMPTY_PERCENT: i64 = 1;
 /// A record that is off by less than this tenth of a token needs no report.
@@ -91,7 +94,7 @@ pub(super) fn advise(o: &Outlook<'_>) -> Advice {
     // No event tells of refill that pays a debt, so a timer checks whether the lease may shrink by now.
     let debt_at = p.debt_due_at().map(|at| if at > o.s.now { at } else { o.s.now + IDLE_AFTER });
     let turn_at = turn.map(|turn| p.follow_at(turn));
-    let timers = [refill, turn_at, Some(idle_at), stops_at, debt_at, postponed_to];
+    let timers = [refill, turn_at, Some(idle_at), stops_at, debt_at, postponed_to, p.even_at()];
     let promised = if p.is_record_stale() { None } else { p.promised() };
     Advice {
         is_flooded: false,
@@ -141,6 +144,7 @@ impl<'a> Planner<'a> {
             Self::swap,
             Self::report,
             Self::rest,
+            Self::even_out,
             Self::update_record,
         ];
         rules.iter().find_map(|rule| rule(self))
@@ -201,6 +205,23 @@ impl<'a> Planner<'a> {
         let cost = self.o.largest_cost;
         let begun = Tokens(self.o.s.level.or_zero().0.checked_rem(cost.0).unwrap_or(0));
         self.lacks().min(cost - begun)
+    }
+
+    /// The tokens that the next request lacks, whether it waits or is expected to retry.
+    fn needs_next(&self) -> Tokens {
+        let s = self.o.s;
+        match self.lacks().is_positive() {
+            true => self.needs(),
+            false if s.denied.is_positive() && s.queued_max >= s.scale().one() => {
+                (s.queued_max - s.level).or_zero()
+            }
+            false => Tokens::ZERO,
+        }
+    }
+
+    /// The region's overdraft, unless it has begun to use that.
+    fn unused_credit(&self) -> Tokens {
+        if self.o.s.debt().is_positive() { Tokens::ZERO } else { self.o.s.credit }
     }
 
     fn is_overloaded(&self) -> bool {
@@ -331,7 +352,7 @@ impl<'a> Planner<'a> {
         let kept = if self.is_slow { (s.level - s.share.burst).max(view.due) } else { self.burst };
         let plan = self.keep(kept.max(self.floor()), Tokens::MAX);
         let obtainable = view.free_tokens + if from_others { view.spare_elsewhere } else { Tokens::ZERO };
-        let serves_waiting = is_doubted || obtainable >= self.needs().max(Tokens(1));
+        let serves_waiting = is_doubted || obtainable >= (self.needs() - self.unused_credit()).max(Tokens(1));
         Some(LeasePlan {
             want: (plan.want + self.increase(shortfall)).min(view.whole.1),
             shortfall: if from_others || s.queued.is_positive() { shortfall } else { Tokens::ZERO },
@@ -373,8 +394,10 @@ impl<'a> Planner<'a> {
             return self.lacks().max(self.o.s.debt());
         }
         let usual = (self.o.s.queued.max(self.least()) - self.o.s.level).or_zero();
-        if self.is_scattered && self.lacks().is_positive() {
-            return usual.min(self.lacks().max(self.view.free_tokens));
+        if self.is_scattered && self.needs_next().is_positive() {
+            let (lacks, free) = (self.lacks().max(self.needs_next()), self.view.free_tokens);
+            let is_enough = free < lacks && free + self.unused_credit() >= lacks;
+            return usual.min(if is_enough { free } else { lacks.max(free) });
         }
         usual
     }
@@ -402,12 +425,14 @@ impl<'a> Planner<'a> {
     /// Whether the pool has tokens or a fraction that is worth a lease request.
     fn is_pool_useful(&self, shortfall: Tokens) -> bool {
         let (o, view) = (self.o, &self.view);
+        let needs = self.needs_next();
+        let serves_next =
+            needs.is_positive() && view.free_tokens >= (needs - self.unused_credit()).max(Tokens(1));
         if self.is_scattered {
-            return view.free_tokens >= o.largest_cost
-                || self.lacks().is_positive() && view.free_tokens >= self.needs();
+            return serves_next || view.free_tokens >= o.largest_cost;
         }
         let is_fraction = view.free_burst > self.burst.percent(1).max(Tokens(1_000));
-        if self.lacks().is_positive() && view.free_tokens >= self.needs() {
+        if serves_next {
             return true;
         }
         let needs_rate = !self.is_slow || shortfall.is_positive() && view.due > self.burst;
@@ -425,8 +450,11 @@ impl<'a> Planner<'a> {
         let view = &self.view;
         let least = if self.is_overloaded() {
             self.least_claim()
-        } else if self.lacks().is_positive() {
-            (self.needs() - view.free_tokens).max(Tokens(1))
+        } else if self.is_slow && self.needs_next().is_positive() && !self.lacks().is_positive() {
+            // A denied caller was promised the refill that their full leases lose.
+            Tokens(1)
+        } else if self.needs_next().is_positive() {
+            (self.needs_next() - self.unused_credit() - view.free_tokens).max(Tokens(1))
         } else {
             self.least() + self.least()
         };
@@ -444,7 +472,12 @@ impl<'a> Planner<'a> {
         let is_hungry = self.demand > self.rate && s.now >= o.exchange.requested_at() + REPORT_EVERY;
         let is_overrated =
             self.view.spare_on_record - self.spare() > self.burst.percent(50).max(o.requests(2));
-        let is_due = is_low && (is_hungry || is_overrated) || o.has_refund || o.chore.is_some();
+        // The pool takes what it pushes for spent, although a denied caller has yet to retry.
+        let is_pushed = s.pool.lease(s.bucket, s.region).is_some_and(|record| record.push > 0);
+        let is_underrated = is_pushed
+            && o.retry_cost.is_some_and(|cost| self.spare() - self.view.spare_on_record > cost.percent(50));
+        let is_due =
+            is_low && (is_hungry || is_overrated) || is_underrated || o.has_refund || o.chore.is_some();
         // Stale demand would get an idle lease back what it has given up.
         let is_idle = o.chore.is_some() && s.now >= o.last_demand + IDLE_AFTER;
         let keep = LeasePlan { demand: if is_idle { Rate::ZERO } else { self.demand }, ..self.keep_all() };

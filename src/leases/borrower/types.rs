@@ -40,9 +40,10 @@ pub struct Situation<'a> {
     pub share: Share,
     /// The daemon's monotonic clock.
     pub now: Micros,
-    /// The estimated level in the store. A negative level is a debt. Borrowers know nothing of credit, so
-    /// they plan the same under `approximate` as under `strict`.
+    /// The estimated level in the store. A negative level is a debt.
     pub level: Tokens,
+    /// The overdraft below that. Plans ask for the same with and without it, but it may let a request pass.
+    pub credit: Tokens,
     /// The cost of all requests that are waiting or were just denied.
     pub queued: Tokens,
     /// The denied part of `queued`. Those callers are likely to retry.

@@ -1,18 +1,13 @@
 //! The funds of a pooled token bucket.
 
-use super::funds::{Funds, Lease};
+use super::funds::Funds;
 use super::growth::{Growth, Refill, Turns};
 use super::sight::Sight;
 use crate::limiter::line::{Line, Stored};
-use crate::pool::{News, Turn, UncoveredDebt};
+use crate::pool::{News, Reach, Turn, UncoveredDebt};
 use crate::quota::amount::{Micros, Tokens};
-use crate::quota::lease_times::LIVENESS_MIN;
+use crate::quota::lease_times::{LIVENESS_MIN, UNEVEN_FOR};
 
-/// An idle region keeps the empty lease of a slow bucket for this long.
-const EMPTY_LEASE_LASTS: Micros = Micros::seconds(2);
-
-/// A grant repays the overdraft first, so there is no credit on top of a lease. Using credit may close it, so
-/// a retry counts on none either.
 pub(super) fn funds(line: &Line<'_>, stored: &Stored, sight: &Sight) -> Funds {
     let policy = &*line.policy;
     let own = Refill { level: stored.level - policy.share.overdraft, rate: stored.rate, cap: stored.cap };
@@ -22,13 +17,12 @@ pub(super) fn funds(line: &Line<'_>, stored: &Stored, sight: &Sight) -> Funds {
         None => connected(line, stored, sight, own),
     };
     let most = policy.settled_cap().max(line.max_level()).max(stored.cap);
-    // Only the end of a change makes room for a larger cost.
-    let room =
-        line.max_level().max(stored.cap) - sight.losses.of_every_bucket(line).min(policy.pool_capacity);
     // A lost lease may have held everything, but that of a slow bucket is small.
     let lost =
         sight.losses.of_whole.min(if policy.is_slow() { sight.losses.of_reserve } else { Tokens::MAX });
-    let withheld = if line.cost_to_judge() > room.max(stored.cap) { most - room } else { lost };
+    let withheld = lost.max(sight.losses.of_every_bucket(line));
+    // Only the end of a change makes room for a larger cost.
+    let withheld = if line.cost_to_judge() > line.max_level().max(stored.cap) { most } else { withheld };
     Funds { most, withheld, ..funds }
 }
 
@@ -42,9 +36,9 @@ fn with_level(line: &Line<'_>, level: Tokens) -> Funds {
 fn connected(line: &Line<'_>, stored: &Stored, sight: &Sight, own: Refill) -> Funds {
     let (here, leased) = (own.level, stored.cap - line.policy.shape.cap);
     let reach = sight.recent_reach();
+    let in_pool = |reach: Reach| reach.balance() + reach.moving(leased, sight.last_request);
     // The overflow of a refund is on its way to the pool.
-    let sure =
-        reach.map_or_else(|| sight.level_or_guess(line), |reach| reach.balance(leased)) + stored.overflow;
+    let sure = reach.map_or_else(|| sight.level_or_guess(line), in_pool) + stored.overflow;
     let funds = Funds { here, sure, ..with_level(line, here + sure) };
     if line.passes() && sight.news.is_none() {
         return funds;
@@ -55,11 +49,11 @@ fn connected(line: &Line<'_>, stored: &Stored, sight: &Sight, own: Refill) -> Fu
         true => line.size() - (stored.cap - stored.level) - (here + sure + maybe),
         false => Tokens::ZERO,
     };
-    let from_others = reach.map_or(Tokens::ZERO, |reach| reach.spare());
     Funds {
         maybe,
         stranded: stranded.max(reach.map_or(Tokens::ZERO, |reach| reach.out_of_reach())),
-        lease: Some(Lease { time: sight.lease_time, from_others, is_shared_out: true }),
+        credit: line.open_credit(),
+        lease: Some(sight.lease(line)),
         own_growth: Growth::Rate(own, Micros::ZERO),
         growth: growth(line, sight, own, here + sure),
         ..funds
@@ -69,15 +63,12 @@ fn connected(line: &Line<'_>, stored: &Stored, sight: &Sight, own: Refill) -> Fu
 /// How a lease of the whole pool would refill a bucket that has this `level` with it.
 fn growth(line: &Line<'_>, sight: &Sight, own: Refill, level: Tokens) -> Growth {
     let policy = &*line.policy;
-    let rate = policy.leasable_rate().max(own.rate);
-    let is_shared = sight.reach().is_some_and(|reach| reach.is_leased_elsewhere());
-    let reserves_elsewhere = line.size() - policy.share.burst - policy.pool_capacity;
-    // Until other regions give up their empty leases, those refill their reserves. That delays a slow
-    // request.
-    let diverted =
-        Some(rate.during(EMPTY_LEASE_LASTS)).filter(|tokens| is_shared && *tokens < line.cost_to_judge());
-    let level = level - diverted.unwrap_or_default().min(reserves_elsewhere).or_zero();
-    let refill = Refill { level, rate, cap: Tokens::MAX };
+    // The reserve's refill is lost once the store is full.
+    let rate = (policy.leasable_rate() - policy.shape.rate()).max(own.rate);
+    let is_shared = sight.is_replica || sight.reach().is_some_and(|reach| reach.is_leased_elsewhere());
+    // What other regions' leases lose of the refill delays a slow request.
+    let lost = Some(rate.during(UNEVEN_FOR)).filter(|tokens| is_shared && *tokens < line.cost_to_judge());
+    let refill = Refill { level: level - lost.unwrap_or_default(), rate, cap: Tokens::MAX };
     // The pool refills spent tokens only after it learns of them.
     let after = Growth::Rate(refill, sight.lease_time + sight.lease_time);
     let turn = |News { reach, age, .. }| Some(reach.turn()?.after(age));

@@ -49,8 +49,10 @@ pub struct Lease {
     pub time: Micros,
     /// The part of `sure + maybe` that other regions must first return.
     pub from_others: Tokens,
-    /// Time brings tokens all along, so what the pool has refused is for the tenant's other requests.
-    pub is_shared_out: bool,
+    /// The overdraft that the lease loop counts on beside it.
+    pub credit: Tokens,
+    /// The pool has refused what seems to be in reach, so the tenant's other requests have it.
+    pub is_spoken_for: bool,
 }
 
 /// What a charge that did not fit asks for.
@@ -60,8 +62,6 @@ pub struct Ask {
     pub now: Tokens,
     /// What the caller's retry will cost.
     pub again: Tokens,
-    /// The pool has just had its say, and the request got nothing.
-    pub was_refused: bool,
 }
 
 impl Funds {
@@ -113,7 +113,7 @@ impl Funds {
         cost: Tokens,
         fits: bool,
     ) -> LimitVerdict {
-        let ask = Ask { now: cost, again: cost, was_refused: false };
+        let ask = Ask { now: cost, again: cost };
         self.verdict_on(reported, descriptor, (!fits).then_some(ask))
     }
 
@@ -141,9 +141,9 @@ impl Funds {
                     // The tenant's other requests are about to take the rest.
                     left = left.min(ask.again - Tokens(1));
                 }
-                // More is there when a whole token fits. But what is withheld may not come back by the retry.
-                let brings_token = reason != Reason::OverLimit || reported.scale.count(ask.again) > 0;
-                if let Some(retry) = retry.filter(|_| reason != Reason::Withheld && brings_token) {
+                // Where `remaining` lacks what the retry finds, it grows by then.
+                let grows = reason == Reason::NoLease || left < self.here + self.sure;
+                if let Some(retry) = retry.filter(|_| grows || reason == Reason::StoreUnavailable) {
                     verdict.reset = if self.reset.is_positive() { self.reset.min(retry) } else { retry };
                 }
             }
@@ -160,10 +160,12 @@ impl Funds {
         let by_itself = self.own_growth.time_for(ask.again);
         let sooner =
             |time: Option<Micros>| time.into_iter().chain(by_itself).min().map(|time| time.max(Micros(1)));
-        let lease = self.lease.filter(|lease| !(ask.was_refused && lease.is_shared_out));
-        if let Some(lease) = lease.filter(|_| ask.now <= self.in_reach()) {
+        let lease = self.lease.filter(|lease| !lease.is_spoken_for);
+        // A tenant that has begun to use its credit is over its limit.
+        let credit = lease.filter(|_| self.here >= Tokens::ZERO).map_or(Tokens::ZERO, |lease| lease.credit);
+        if let Some(lease) = lease.filter(|_| ask.now <= self.in_reach() + credit) {
             // A lease often takes longer than usual, and a return from another region takes two more.
-            let trips = if ask.now <= self.in_reach() - lease.from_others { 2 } else { 4 };
+            let trips = if ask.now <= self.in_reach() + credit - lease.from_others { 2 } else { 4 };
             return (Reason::NoLease, sooner(Some(lease.time.mul_div(trips, 1).min(FAULT_RETRY_MAX))));
         }
         let in_time = match &self.growth {

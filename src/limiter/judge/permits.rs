@@ -1,7 +1,6 @@
 //! The funds of pooled permits. Nobody knows when a holder releases one, so a retry comes soon.
 
 use super::funds::{Funds, Lease};
-use super::growth::Growth;
 use super::sight::Sight;
 use crate::limiter::line::{Line, Stored};
 use crate::quota::amount::{Micros, Tokens};
@@ -16,13 +15,16 @@ pub fn funds(line: &Line<'_>, stored: &Stored, sight: &Sight, span: Micros) -> F
     // Nobody can release the permits that a store has lost.
     let is_held_up = reach.out_of_reach() > line.size() - line.cost_to_judge();
     let by_release = if is_held_up { reach.out_of_reach_for().max(RETRY_HINT) } else { RETRY_HINT };
+    // The store knows only when its own expire.
+    let is_held_elsewhere =
+        sight.news.is_some() && !sight.is_cut_off && in_pool + reach.counted() < policy.pool_capacity;
     let funds = Funds {
         here: stored.level,
         withheld: lost_here + unsettled + reach.out_of_reach(),
         most,
         own_growth: stored.until_fits.into(),
-        growth: if stored.until_fits.is_some() { Growth::Never } else { Growth::After(by_release) },
-        reset: stored.next_free,
+        growth: (is_held_elsewhere || stored.until_fits.is_none()).then_some(by_release).into(),
+        reset: if is_held_elsewhere { stored.next_free.min(RETRY_HINT) } else { stored.next_free },
         ..Funds::default()
     };
     if sight.is_cut_off {
@@ -37,10 +39,12 @@ pub fn funds(line: &Line<'_>, stored: &Stored, sight: &Sight, span: Micros) -> F
     } else {
         reach.counted() + policy.share.burst - lost_here - stored.level
     };
-    let lease = Lease {
-        time: sight.lease_time,
-        from_others: reach.spare(),
-        is_shared_out: !reach.spare().is_positive(),
-    };
-    Funds { sure: in_pool + coming.or_zero(), lease: Some(lease), ..funds }
+    let is_spoken_for = line.was_refused() && !reach.spare().is_positive();
+    let lease = Lease { is_spoken_for, ..sight.lease(line) };
+    Funds {
+        sure: in_pool + coming.or_zero(),
+        maybe: (sight.incoming - coming.or_zero()).or_zero(),
+        lease: Some(lease),
+        ..funds
+    }
 }

@@ -16,7 +16,8 @@ pub fn funds(
     used: Option<i64>,
 ) -> Funds {
     let policy = &*line.policy;
-    let window_left = (!policy.policy.is_prepaid()).then(|| (current.window.end - current.now).or_zero());
+    let now = sight.time.unwrap_or(current.now);
+    let window_left = (!policy.policy.is_prepaid()).then(|| (current.window.end - now).or_zero());
     let mut funds = Funds {
         here: stored.level - line.share().overdraft + sight.lost_credit,
         own_growth: window_left.into(),
@@ -59,23 +60,18 @@ fn pooled(line: &Line<'_>, stored: &Stored, sight: &Sight, own: Funds) -> Funds 
             let sure = sure(line, sight, allotted);
             let outside =
                 known_outside(line, sight, allotted).unwrap_or_else(|| unused(line, sight, allotted));
-            let from_others = sight.reach().map_or(Tokens::ZERO, |reach| reach.spare());
-            let lease = Some(Lease { time: sight.lease_time, from_others, is_shared_out: !is_known(sight) });
+            let is_guessed = sight.news.is_none() && sight.allottable.is_none();
+            let lease = Some(Lease { is_spoken_for: line.was_refused() && is_guessed, ..sight.lease(line) });
             Funds { sure, maybe: (outside - sure).or_zero(), lease, ..funds }
         }
     }
-}
-
-fn is_known(sight: &Sight) -> bool {
-    sight.news.is_some() || sight.allottable.is_some()
 }
 
 /// What the pool and the other regions certainly have, beside a store that is `allotted` these.
 fn sure(line: &Line<'_>, sight: &Sight, allotted: Tokens) -> Tokens {
     let is_budget = line.window().is_some_and(|window| window.is_budget());
     let level = match (sight.recent_reach(), sight.level) {
-        (Some(reach), _) if is_budget => reach.balance(allotted),
-        // The pool counts a standing allotment as its own until the region sends a lease request.
+        (Some(reach), _) => reach.balance_beside(allotted),
         (_, Some(level)) if sight.is_replica && line.short_window().is_some() => {
             level.min(line.policy.pool_capacity - allotted)
         }
@@ -96,7 +92,7 @@ fn known_outside(line: &Line<'_>, sight: &Sight, allotted: Tokens) -> Option<Tok
     let Some(reach) = sight.reach() else { return Some(sight.allottable? - allotted) };
     let most = reach.beyond(allotted, LastRequest::default());
     // Usage may tell what other regions have spent before their lease records do.
-    Some(if line.counter.is_some() { most.min(reach.balance(allotted)) } else { most })
+    Some(if line.counter.is_some() { most.min(reach.balance_beside(allotted)) } else { most })
 }
 
 /// What a region that is cut off takes them to have then.

@@ -1,6 +1,7 @@
 //! All that the region knows of a bucket beyond its store's answer.
 
-use crate::limiter::line::Line;
+use super::funds::Lease;
+use crate::limiter::line::{Line, Waited};
 use crate::pool::{LastRequest, News, Reach, SlotProspect, UncoveredDebt};
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::policy::Fraction;
@@ -40,6 +41,8 @@ pub struct Sight {
     pub lease_time: Micros,
     /// What other regions owe beyond the pool.
     pub debt: Option<UncoveredDebt>,
+    /// The cluster time. A wait has made that of the line's window old.
+    pub time: Option<Micros>,
     /// For how long the region has been cut off.
     pub cut_off_for: Micros,
     /// An outage is over, but a token bucket's pool has yet to make up for it.
@@ -96,6 +99,23 @@ impl Sight {
     /// The same, unless it is so old that a guess is better.
     pub fn recent_reach(&self) -> Option<Reach> {
         self.level.and(self.reach())
+    }
+
+    /// What a limit that time refills may expect of a lease. One request that got nothing does not show that
+    /// the tokens are spent: their holder may be slow to return them.
+    pub fn lease(&self, line: &Line<'_>) -> Lease {
+        let is_contested = line.waited == Waited::Outbid || self.least_claim.is_positive();
+        Lease {
+            time: self.lease_time,
+            from_others: self.reach().map_or(Tokens::ZERO, |reach| reach.spare()),
+            // A claim of slots is for a whole request.
+            credit: if line.slides() {
+                Tokens::ZERO
+            } else {
+                (line.open_credit() - self.lost_credit).or_zero()
+            },
+            is_spoken_for: line.was_refused() && (is_contested || self.news.is_none()),
+        }
     }
 
     /// The most that waiting may bring a store that has `leased` this much capacity. In doubt, anything.

@@ -1,7 +1,7 @@
 //! The funds of a pooled sliding limit. The store knows when its own slots free, and the pool's forecasts
 //! tell of the other regions'.
 
-use super::funds::{Funds, Lease};
+use super::funds::Funds;
 use super::growth::{Freeing, Growth};
 use super::sight::Sight;
 use crate::limiter::line::{Line, Source, Stored};
@@ -42,8 +42,7 @@ impl Slots<'_> {
             policy.settled_pool + policy.settled_share.burst - policy.pool_capacity - policy.share.burst;
         let is_open = !line.has_remote_debt() && (is_alone || own.credit == Tokens::ZERO);
         let next = freeing.time_for(line.scale().down(freeing.level.or_zero()) + line.scale().one());
-        let own_next =
-            Some(stored.next_free).filter(|time| time.is_positive() && stored.level >= Tokens::ZERO);
+        let own_next = Some(stored.next_free).filter(|time| time.is_positive() && own.here >= Tokens::ZERO);
         let funds = Funds {
             stranded: prospect.stranded,
             withheld: (prospect.lost + self.lost_here().burst + unsettled).or_zero(),
@@ -71,14 +70,7 @@ impl Slots<'_> {
                     ..funds
                 }
             }
-            _ => {
-                let from_others = sight.reach().map_or(Tokens::ZERO, |reach| reach.spare());
-                Funds {
-                    sure: outside,
-                    lease: Some(Lease { time: sight.lease_time, from_others, is_shared_out: true }),
-                    ..funds
-                }
-            }
+            _ => Funds { sure: outside, lease: Some(sight.lease(line)), ..funds },
         };
         funds.at_most(self.unused())
     }

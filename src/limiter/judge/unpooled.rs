@@ -15,8 +15,13 @@ pub fn of_bucket(line: &Line<'_>, stored: &Stored, sight: &Sight) -> Funds {
     }
     // A larger share comes once the other regions have given up theirs.
     let most = line.policy.settled_cap().max(stored.cap);
-    let is_unsettled = line.cost_to_judge() > stored.cap;
-    Funds { most, withheld: if is_unsettled { most - funds.here } else { sight.losses.of_reserve }, ..funds }
+    let moved = sight.losses.part.map_or(Tokens::ZERO, |part| part.of_tokens(most));
+    Funds {
+        most,
+        withheld: (most - stored.cap).max(moved).max(sight.losses.of_reserve),
+        until_full: funds.until_full.filter(|_| most == stored.cap),
+        ..funds
+    }
 }
 
 /// Permits or a sliding limit in `split`, or the fallback's slots.

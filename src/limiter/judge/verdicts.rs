@@ -4,7 +4,7 @@ use super::funds::{Ask, Funds};
 use super::sight::Sight;
 use super::{bucket, permits, quota, slots, unpooled};
 use crate::limiter::charge::Kind;
-use crate::limiter::line::{Line, Stored, Waited};
+use crate::limiter::line::{Line, Stored};
 use crate::limiter::order::Order;
 use crate::quota::amount::Tokens;
 use crate::quota::policy::OnStoreFailure;
@@ -19,7 +19,7 @@ fn funds(line: &Line<'_>, stored: &Stored, sight: &Sight, used: Option<i64>) -> 
     if let Some(lasted) = sight.fallback_for {
         return unpooled::of_fallback(line, stored, lasted);
     }
-    match (&line.kind, line.is_pooled()) {
+    let funds = match (&line.kind, line.is_pooled()) {
         (Kind::TokenBucket, true) => bucket::funds(line, stored, sight),
         (Kind::TokenBucket, false) => unpooled::of_bucket(line, stored, sight),
         (Kind::Quota(current), _) => quota::funds(line, stored, sight, current, used),
@@ -27,7 +27,9 @@ fn funds(line: &Line<'_>, stored: &Stored, sight: &Sight, used: Option<i64>) -> 
         (Kind::Count(_, span), true) => permits::funds(line, stored, sight, *span),
         (Kind::Count(_, span), false) => unpooled::of_count(line, stored, sight, *span),
         (Kind::Unlimited | Kind::Refused, _) => Funds::default(),
-    }
+    };
+    // The overshoot may admit a cost above the limit, but no retry can count on it.
+    Funds { most: funds.most.min(line.size()), ..funds }
 }
 
 /// For each line, whether it counts as fitting although it did not.
@@ -36,7 +38,7 @@ fn funds(line: &Line<'_>, stored: &Stored, sight: &Sight, used: Option<i64>) -> 
 /// would have served are excused, so that the answer names the right limit.
 pub fn excuses(order: &Order<'_>, sights: &[Sight]) -> Vec<bool> {
     let is_leasable = |(line, sight): (&Line<'_>, &Sight)| {
-        let may_wait = line.denies() && line.may_wait() && line.waited != Waited::InVain;
+        let may_wait = line.denies() && line.may_wait() && !line.was_refused();
         may_wait && funds_of(line, sight).lease_covers(line.cost_to_take())
     };
     if order.denying().count() < 2 {
@@ -89,7 +91,6 @@ fn ask(order: &Order<'_>, index: usize) -> Ask {
     Ask {
         now: same().map(|other| other.cost_to_take().or_zero()).sum::<Tokens>().max(line.least_to_pass()),
         again: same().map(|other| other.cost_to_judge().or_zero()).sum(),
-        was_refused: line.waited == Waited::InVain,
     }
 }
 

@@ -243,7 +243,7 @@ impl BucketDemand {
     /// Keeps what requests need of the `reach` while the pool is busy.
     pub fn set_reach(&self, reach: Reach) {
         self.set_pool_level(reach.level());
-        *lock(&self.allottable) = Some(reach.counted() + reach.balance(reach.counted()));
+        *lock(&self.allottable) = Some(reach.balance_beside(Tokens::ZERO));
     }
 
     /// [`Self::pool_level`], if it was set at most `age` ago.

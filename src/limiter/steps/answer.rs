@@ -17,7 +17,11 @@ pub fn limits(core: &Core, order: &Order<'_>, sights: &[Sight]) -> Vec<LimitVerd
         let used = line.counter.as_ref().and_then(|_| used.next());
         let rule = |sight| judge::verdict_of((order, index), sight, used, excuses.get(index) == Some(&true));
         limits.push(match sights.get(index) {
-            Some(sight) => rule(sight),
+            Some(sight) => {
+                let (bucket, stored, waited) = (line.bucket(), line.stored(), line.waited);
+                tracing::trace!(%bucket, ?stored, ?waited, ?line.terms, ?line.owed, ?sight, "judged");
+                rule(sight)
+            }
             None => rule(&look::glance(core, line, order.now)),
         });
     }

@@ -111,9 +111,14 @@ pub async fn again<S: Store>(
     match taken {
         Ok(Some(taken)) if if_admitted && !taken.allowed => {}
         Ok(Some(taken)) => {
+            let is_late: Vec<_> = order.lines.iter().map(|line| taken.allowed && !line.denies()).collect();
             order.lines.iter_mut().zip(terms).for_each(|(line, terms)| line.terms = terms);
             order.note(taken);
-            order.lines.iter().for_each(|line| note_level(core, line, order));
+            order
+                .lines
+                .iter()
+                .zip(is_late)
+                .for_each(|(line, is_late)| note_level(core, line, order, is_late));
         }
         Err(StoreError::Unknown) => return Err(StoreError::Unknown),
         // The lease cannot arrive either, which is no reason to deny under `allow_and_count`.
@@ -138,15 +143,18 @@ async fn apart<S: Store>(core: &Core, store: &S, order: &mut Order<'_>, chosen: 
     for ((index, terms), outcome) in chosen.into_iter().zip(&taken.outcomes) {
         order.lines[index].terms = terms;
         order.lines[index].note(Some(outcome));
-        note_level(core, &order.lines[index], order);
+        note_level(core, &order.lines[index], order, true);
     }
 }
 
-/// Tells the lease loop of a line's new level. What was taken on credit needs a lease to pay it.
-fn note_level(core: &Core, line: &Line<'_>, order: &Order<'_>) {
+/// Tells the lease loop of a line's new level. What was taken on credit needs a lease to pay it. A charge
+/// `is_late` if the lease loop has seen its demand, but no request that waited for it.
+fn note_level(core: &Core, line: &Line<'_>, order: &Order<'_>, is_late: bool) {
     let Some((demand, stored)) = line.demand.as_ref().zip(line.stored()) else { return };
-    if [Relief::Recovery, Relief::Shadow, Relief::Billing].into_iter().any(|relief| line.terms.has(relief)) {
-        demand.count_charged(Tokens::ZERO, stored.level, order.now);
+    let is_on_credit = [Relief::Recovery, Relief::Shadow, Relief::Billing].map(|why| line.terms.has(why));
+    if is_late || is_on_credit.contains(&true) {
+        // The least amount shows that the bucket was used since its last lease request.
+        demand.count_charged(line.cost().clamp(Tokens::ZERO, Tokens(1)), stored.level, order.now);
         core.demand().flag(demand);
     } else {
         demand.set_level(stored.level, order.now);

@@ -37,6 +37,8 @@ pub struct Wait<'c> {
     until: Instant,
     until_here: Instant,
     installs_seen: u64,
+    /// See [`decided`].
+    decided_before: Tokens,
     has_insisted: bool,
     has_claimed: bool,
     has_retried: bool,
@@ -65,7 +67,7 @@ impl<'c> Wait<'c> {
                 // The pool's tokens would count twice once they arrive.
                 Some(_) => line.terms = Terms::default(),
                 None if is_hasty => line.waited = Waited::TooBriefly,
-                None if is_crowded_out => line.waited = Waited::InVain,
+                None if is_crowded_out && is_queue_full(line) => line.waited = Waited::Outbid,
                 None => {}
             }
         }
@@ -99,6 +101,7 @@ impl<'c> Wait<'c> {
             until: began + time.to_duration(),
             until_here: began + in_window.to_duration(),
             installs_seen: installs(order),
+            decided_before: decided(order),
             has_insisted: false,
             has_claimed: false,
             has_retried: false,
@@ -198,6 +201,7 @@ impl<'c> Wait<'c> {
         }
         let is_cut_short = outcome == WaitOutcome::TimedOut || order.outcome == Outcome::DeniedForGood;
         let is_stopped = order.denying().any(|line| !line.may_wait());
+        let had_rivals = decided(order) != self.decided_before;
         for line in order.lines.iter_mut().filter(|line| line.denies()) {
             let Some(demand) = &line.demand else { continue };
             if outcome == WaitOutcome::TimedOut && line.kind == Kind::TokenBucket {
@@ -206,8 +210,11 @@ impl<'c> Wait<'c> {
             }
             // On a replica a bucket is briefly idle after each answer of the member.
             let is_pending = core.pool().is_replica() || demand.request_state() != RequestState::Idle;
-            line.waited =
-                if is_cut_short && is_pending || is_stopped { Waited::TooBriefly } else { Waited::InVain };
+            line.waited = match had_rivals || demand.waiting() > cost_to_await(line) {
+                _ if is_cut_short && is_pending || is_stopped => Waited::TooBriefly,
+                true => Waited::Outbid,
+                false => Waited::InVain,
+            };
         }
         // Only a request that was certainly not charged may start again.
         let is_uncharged =
@@ -298,6 +305,16 @@ fn window_left(core: &Core, order: &Order<'_>) -> Option<Micros> {
 
 fn installs(order: &Order<'_>) -> u64 {
     order.lines.iter().filter_map(|line| Some(line.demand.as_ref()?.installs())).sum()
+}
+
+/// The cost of all requests that the order's buckets have decided.
+fn decided(order: &Order<'_>) -> Tokens {
+    let totals = order.lines.iter().filter_map(|line| Some(line.demand.as_ref()?.totals()));
+    totals.map(|(admitted, denied)| admitted + denied).sum()
+}
+
+fn is_queue_full(line: &Line<'_>) -> bool {
+    line.demand.as_ref().is_some_and(|demand| demand.waiting() + cost_to_await(line) > line.max_level())
 }
 
 fn pool_can_supply(line: &Line<'_>) -> bool {

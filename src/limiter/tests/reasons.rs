@@ -2,7 +2,7 @@
 
 use crate::clock;
 use crate::limiter::Core;
-use crate::limiter::demand::BucketDemand;
+use crate::limiter::demand::{BucketDemand, RequestState};
 use crate::limiter::testing::{self, Region};
 use crate::pool::tests::fixtures::{A, B, apply, limit, live_cluster_of, rate_ops, request};
 use crate::pool::*;
@@ -11,6 +11,7 @@ use crate::quota::bucket::BucketId;
 use crate::quota::limit::{Algorithm, Limit, Period, Quota, TokenBucket, Unit};
 use crate::quota::policy::{Mode, OnPartition, Policy};
 use crate::quota::verdict::Reason;
+use futures::FutureExt as _;
 use std::sync::Arc;
 
 const POLICY: u32 = 1;
@@ -115,4 +116,50 @@ async fn a_token_bucket_counts_a_grant_that_came_too_late() {
     apply(&mut pool, 0, ops);
     assert!(pool.reach(POLICY, bucket, pool.raft_time(), A).level() < Tokens::whole(300));
     assert_eq!(reason(&member(Some(pool), policy)).await, Reason::NoLease);
+}
+
+#[tokio::test(start_paused = true)]
+async fn tokens_that_do_not_come_are_spent_only_if_other_requests_compete_for_them() {
+    for (has_rival, expected) in [(false, Reason::NoLease), (true, Reason::OverLimit)] {
+        let limit = Limit::TokenBucket(TokenBucket { amount: 1, per: Unit::Minute, burst: 1_000 });
+        let policy = Policy { limit, ..yearly(Micros::seconds(5)) };
+        let member = member(Some(founded(policy.clone()).await.0), policy);
+        let mut request = std::pin::pin!(reason(&member));
+        let found = loop {
+            if let Some(found) = (&mut request).now_or_never() {
+                break found;
+            }
+            // The lease loop has got nothing, although the pool shows all of its tokens.
+            let demand = member.core.demand().take_flagged().pop().expect("the bucket is flagged");
+            demand.count_verdict(Tokens::whole(has_rival.into()), true, true);
+            demand.set_request_state(RequestState::Idle);
+        };
+        assert_eq!(found, expected);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_replica_asks_its_member_before_it_denies_a_cost_that_can_never_pass() {
+    let (pool, bucket) = allotted_to(B).await;
+    let replica = Region::wired(&[yearly(Micros::ZERO)], Micros::ZERO, Core::for_replica).knowing_time();
+    let (remote, reach) =
+        (replica.core.pool().remote().unwrap(), pool.reach(POLICY, bucket, pool.raft_time(), A));
+    // Young enough for a request that passes.
+    remote.set_levels([(bucket, Tokens::whole(950), None, false)].into_iter());
+    tokio::time::sleep(Micros::seconds(1).to_duration()).await;
+    let member = async {
+        tokio::time::sleep(Micros::millis(20).to_duration()).await;
+        assert_eq!(remote.take_inquiries(), [(POLICY, bucket)]);
+        remote.set_levels([(bucket, reach.level(), Some(reach), false)].into_iter());
+    };
+    let denied = tokio::join!(replica.check("tenant", 1_001), member).0.limits.remove(0);
+    assert!(denied.remaining <= 300, "{denied:?}");
+}
+
+#[tokio::test]
+async fn the_times_of_a_quota_count_from_the_end_of_the_wait() {
+    let member = member(None, yearly(Micros::millis(300)));
+    let before = member.check("tenant", 0).await.limits[0].until_full.unwrap();
+    let after = member.check("tenant", 600).await.limits[0].until_full.unwrap();
+    assert!(after <= before - Micros::millis(290), "{before:?} and then {after:?}");
 }

@@ -9,8 +9,9 @@ use crate::pool::entry::{REFILLS_MOVED_SHARES, RegionId};
 use crate::pool::policies::PolicyView;
 use crate::pool::policies::slot::PolicySlot;
 use crate::quota::amount::{Level, Micros, Rate, Tokens};
+use crate::quota::lease_times::LEASE_MAX;
 use crate::quota::limit::Limit;
-use crate::quota::policy::{Mode, Policy};
+use crate::quota::policy::{Division, Mode, Policy};
 use std::collections::BTreeMap;
 
 /// A change has usually settled this long after it was proposed.
@@ -26,26 +27,55 @@ struct Holder {
 }
 
 impl Pool {
+    /// For each token bucket with customers: its id, the tokens that it lacks at cluster time `now`, and its
+    /// burst. Only buckets that were in use during the change lack them, so nothing is given back.
+    #[must_use]
+    pub fn moved_of_customers(&self, now: Micros) -> Vec<(u32, Tokens, Tokens)> {
+        let sized = self.policies().filter(|view| is_token_bucket(view.policy) && view.policy.is_sized());
+        let lack = |(view, before, at): (PolicyView<'_>, &Policy, Micros)| {
+            let (new, old) = (view.division?, self.cluster.divide(before)?);
+            let is_settled = self.limits.policies.slot(view.id)?.is_settled();
+            let refilled_for = if is_settled { (now - at - LEASE_MAX).or_zero() } else { Micros::ZERO };
+            let parts = |of: &Division| -> Vec<_> {
+                of.shares.iter().map(|share| (share.rate, share.burst)).chain([of.pool()]).collect()
+            };
+            let lacks = |((rate, burst), (_, before)): ((Rate, Tokens), (Rate, Tokens))| {
+                (burst - before.mul_div(new.burst.0, old.burst.0) - rate.during(refilled_for)).or_zero()
+            };
+            let tokens: Tokens = parts(new).into_iter().zip(parts(&old)).map(lacks).sum();
+            tokens.is_positive().then_some((view.id, tokens, new.burst))
+        };
+        self.last_moves(sized).into_iter().filter_map(lack).collect()
+    }
+
     /// What each token bucket withholds at cluster time `now`. A larger burst is not full either, but no
     /// tenant has had those tokens, so this goes by the audit trail.
     pub(super) fn withheld_by_moves(&self, now: Micros) -> Vec<Withholding> {
-        let is_plain = |policy: &Policy| matches!(policy.limit, Limit::TokenBucket(_)) && !policy.is_sized();
+        let is_plain = |policy: &Policy| is_token_bucket(policy) && !policy.is_sized();
         let lacks_tokens = |view: &PolicyView<'_>| self.parts(view.id).any(|part| part.level < part.cap);
-        let mut short: BTreeMap<&str, PolicyView<'_>> = self
-            .policies()
-            .filter(|view| is_plain(view.policy) && lacks_tokens(view))
-            .map(|view| (&*view.policy.name, view))
-            .collect();
+        let short = self.policies().filter(|view| is_plain(view.policy) && lacks_tokens(view));
+        self.last_moves(short)
+            .into_iter()
+            .filter_map(|(view, _, at)| self.withheld_since(view, at, now))
+            .collect()
+    }
+
+    /// Those of the `policies` whose shares have ever moved, with the former version and the cluster time.
+    fn last_moves<'a>(
+        &'a self,
+        policies: impl Iterator<Item = PolicyView<'a>>,
+    ) -> Vec<(PolicyView<'a>, &'a Policy, Micros)> {
+        let mut left: BTreeMap<&str, _> = policies.map(|view| (&*view.policy.name, view)).collect();
         let mut all = Vec::new();
         for change in self.trail.changes() {
-            if short.is_empty() {
+            if left.is_empty() {
                 break;
             }
             for before in change.replaced() {
-                if short.get(&*before.name).is_some_and(|view| !has_same_shares(before, view.policy))
-                    && let Some(view) = short.remove(&*before.name)
+                if left.get(&*before.name).is_some_and(|view| !has_same_shares(before, view.policy))
+                    && let Some(view) = left.remove(&*before.name)
                 {
-                    all.extend(self.withheld_since(view, change.note.at, now));
+                    all.push((view, before, change.note.at));
                 }
             }
         }
@@ -105,6 +135,10 @@ impl Pool {
             delay: (-since).or_zero(),
         })
     }
+}
+
+fn is_token_bucket(policy: &Policy) -> bool {
+    matches!(policy.limit, Limit::TokenBucket(_))
 }
 
 fn has_same_shares(one: &Policy, other: &Policy) -> bool {

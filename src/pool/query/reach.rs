@@ -5,7 +5,7 @@ use super::turns::Turn;
 use super::views;
 use crate::bugs::{Bug, planted};
 use crate::pool::Pool;
-use crate::pool::allocate::refunds;
+use crate::pool::allocate::{rate, refunds};
 use crate::pool::capacity::PoolCapacity;
 use crate::pool::entry::RegionId;
 use crate::pool::ledger::Ledger;
@@ -40,7 +40,7 @@ pub struct Reach {
     /// | --- | --- |
     /// | token bucket | the burst that silent regions keep, and what their leases held when they ended |
     /// | quota | the part of the window that nobody holds |
-    /// | permits | leased to data that a store has lost |
+    /// | permits | leased to data that a store has lost, or awaiting the end of a change |
     out_of_reach: Tokens,
     /// For permits: the time until those are free.
     out_of_reach_for: Micros,
@@ -125,11 +125,18 @@ impl Sight<'_> {
         let spare_of = |record| {
             if capacity.permits { views::spare_permits(record) } else { views::spare(ledger, record) }
         };
-        let spare: Tokens = heard().map(spare_of).sum();
+        // A request that waits with a part of its cost has spent none of it.
+        let unserved = |record: &LeaseRecord| match rate::lacks(ledger, record) {
+            lacks if lacks.is_positive() && !record.has_debt() => {
+                (record.largest_cost - lacks).min(record.burst)
+            }
+            _ => Tokens::ZERO,
+        };
+        let spare: Tokens = heard().map(|record| spare_of(record).max(unserved(record))).sum();
         let staying = heard().filter(|record| capacity.permits || record.stays_in().is_some());
         let debts: Tokens = self.others().map(|r| r.debt_at(ledger.at, capacity).0).sum();
         let own = ledger.record(self.me);
-        let (rate, counted) = own.map(LeaseRecord::offer).unwrap_or_default();
+        let (own_rate, counted) = own.map(LeaseRecord::offer).unwrap_or_default();
         let mut room = (ledger.free(capacity).1 - ledger.level.tokens).or_zero();
         if refunds::reaches_leases(pool.cluster.feature_level()) {
             room += self.others().map(|record| refunds::room(ledger, record)).sum();
@@ -139,13 +146,17 @@ impl Sight<'_> {
             None if pool.cluster.is_silent(record) => record.kept.burst,
             None => Tokens::ZERO,
         });
-        let (out_of_reach, out_of_reach_for) =
-            if capacity.permits { lost_permits(pool, ledger) } else { (stranded.sum(), Micros::ZERO) };
+        let (out_of_reach, out_of_reach_for) = if capacity.permits {
+            let (lost, time) = lost_permits(pool, ledger);
+            (lost + (capacity.settled().1 - capacity.burst).or_zero(), time)
+        } else {
+            (stranded.sum(), Micros::ZERO)
+        };
         Reach {
             level: ledger.level.tokens + staying.map(spare_of).sum(),
             spare,
             elsewhere: ledger.level.tokens + spare - debts,
-            refill: (capacity.rate - rate).or_zero(),
+            refill: (capacity.rate - own_rate).or_zero(),
             counted,
             granted: Some(own.map(|own| (own.seq, own.granted)).unwrap_or_default()),
             room,
@@ -221,11 +232,17 @@ impl Reach {
         self.level
     }
 
-    /// [`Self::level`] less all debts, with an allotment on its way to a store that has `leased` less.
+    /// [`Self::level`] less all debts.
     #[must_use]
-    pub fn balance(self, leased: Tokens) -> Tokens {
-        let moving = if self.granted.is_none() { (self.counted - leased).or_zero() } else { Tokens::ZERO };
-        self.level.min(self.elsewhere) + moving
+    pub fn balance(self) -> Tokens {
+        self.level.min(self.elsewhere)
+    }
+
+    /// The same beside a quota's store that is `allotted` these. An allotment may be on its way there. Or the
+    /// pool still counts it as its own: a standing one, or one that is newer than a replica's news.
+    #[must_use]
+    pub fn balance_beside(self, allotted: Tokens) -> Tokens {
+        self.balance() + self.counted - allotted
     }
 
     /// The region's allotment or leased burst, as the pool counts it.
@@ -248,7 +265,8 @@ impl Reach {
     }
 
     /// The part of [`Self::beyond`] that is on its way.
-    fn moving(self, leased: Tokens, last: LastRequest) -> Tokens {
+    #[must_use]
+    pub fn moving(self, leased: Tokens, last: LastRequest) -> Tokens {
         self.beyond(leased, last) - self.elsewhere
     }
 

@@ -1,6 +1,6 @@
 //! The names and formats of all rate limit header fields, in one place because their draft still changes.
 
-use super::per_limit::LimitVerdict;
+use super::per_limit::{LimitVerdict, Reason};
 use crate::quota::amount::Micros;
 use crate::quota::limit::Period;
 
@@ -66,7 +66,12 @@ impl HeaderFields {
         // A denial with a reset of 0 seconds would invite an immediate retry.
         let at_least = u64::from(!limit.allowed);
         let never = !limit.allowed && limit.retry_after.is_none();
-        let reset = whole_seconds(limit.reset).max(at_least);
+        // `Retry-After` must not come before the reset.
+        let reset = match limit.retry_after.filter(|_| limit.reason == Reason::OverLimit) {
+            Some(retry) if retry < limit.reset || limit.reset == Micros::ZERO => retry,
+            _ => limit.reset,
+        };
+        let reset = whole_seconds(reset).max(at_least);
         let name_length = limit.policy.len();
         let mut policy = String::with_capacity(name_length.saturating_add(48));
         let number = |out: &mut String, key: &str, n: u64| {

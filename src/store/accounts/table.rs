@@ -250,7 +250,8 @@ impl Accounts {
         match opening {
             Opening::Untracked => return (outcome.level, false),
             Opening::Closed => return (Tokens::ZERO, false),
-            Opening::Probe if cost.is_positive() => {
+            // What replicas have spent of their advance looks like a debt until it has an account.
+            Opening::Probe if cost.is_positive() || !outcome.fits => {
                 shard.accounts.entry(charge.bucket).or_insert(self.probed_account(charge, window, dataset));
             }
             Opening::Probe | Opening::Open(..) => {}

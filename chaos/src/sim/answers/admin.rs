@@ -70,7 +70,8 @@ impl Simulated {
             Change::Apply(next) => {
                 let mut policies = self.world.committed_policies();
                 *policies.iter_mut().find(|policy| policy.name == next.name)? = Policy::clone(next);
-                Op::SetPolicies(SetPolicies { expected: None, policies })
+                let note = ChangeNote { at: self.world.regions[region].cluster_time()?, ..note };
+                Op::ChangePolicies(SetPolicies { expected: None, policies }, Box::new(note))
             }
             Change::GiveBack => {
                 let version = self.world.bound.with_pool(Pool::version);

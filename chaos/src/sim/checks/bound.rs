@@ -351,7 +351,7 @@ impl Inner {
     /// Records policies that the same entry replaces again. They apply to the operations between the two
     /// changes.
     fn read_superseded(&mut self, now: Micros, term: u64, entry: &Entry, stamped: Micros) {
-        let changes = |op: &Op| matches!(op, Op::SetPolicies(_));
+        let changes = |op: &Op| matches!(op, Op::SetPolicies(_) | Op::ChangePolicies(..));
         let Some(last) = entry.ops.iter().rposition(changes) else { return };
         for at in (0..last).filter(|at| entry.ops.get(*at).is_some_and(changes)) {
             let mut between = self.pool.clone();

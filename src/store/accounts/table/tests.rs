@@ -343,3 +343,12 @@ async fn overdue_window_counts_opened_tokens_as_lost() {
     );
     assert_eq!(region.spend_since(2, 100, 100, late).await, (true, 0), "an unused quota loses nothing");
 }
+
+#[tokio::test]
+async fn a_check_without_a_cost_passes_after_a_replica_has_spent_of_its_advance() {
+    let region = Region::new();
+    let began = WindowStart::At(clock::now() - DAY.mul_div(1, 2));
+    let by_replica = Take { accounts: AccountedCharges::default(), ..request(1, 1_000, 2, began) };
+    assert!(region.store.take(by_replica).await.unwrap().allowed);
+    assert_eq!(region.spend(1, 1_000, 0).await, (true, 998));
+}

@@ -1,0 +1,131 @@
+//! A borrower in `A`, on a token bucket of 100 without reserves. Its store does not refill.
+
+use super::{Borrower, Holding, Kind, LeasePlan, PreparedBucket, RequestContext, Situation};
+use crate::pool::tests::fixtures::{A, BUCKET, apply, limit, live_cluster_of};
+use crate::pool::{FEATURE_LEVEL, Pool, Stamp};
+use crate::quota::amount::{Micros, Tokens};
+use crate::quota::limit::{Limit, TokenBucket, Unit};
+use crate::quota::policy::{Policy, Share};
+
+struct Region {
+    pool: Pool,
+    borrower: Borrower,
+    store: PreparedBucket,
+}
+
+#[derive(Clone, Copy)]
+enum Caller {
+    None,
+    Waits(i64),
+    Denied(i64),
+}
+
+impl Region {
+    fn refilling_per(per: Unit) -> Self {
+        let limit_per = Limit::TokenBucket(TokenBucket { amount: 100, per, burst: 100 });
+        let policy = Policy { limit: limit_per, ..limit(100, 100, 0) };
+        let pool = live_cluster_of(vec![policy], FEATURE_LEVEL, Micros::seconds(1_800_000_000));
+        Self { borrower: Borrower::new(pool.raft_time()), pool, store: PreparedBucket::default() }
+    }
+
+    /// The plan after this many milliseconds.
+    fn plan(&mut self, later: i64, caller: Caller) -> Option<LeasePlan> {
+        apply(&mut self.pool, later, Vec::new());
+        let (queued, denied) = match caller {
+            Caller::None => (Tokens::ZERO, Tokens::ZERO),
+            Caller::Waits(cost) => (Tokens::whole(cost), Tokens::ZERO),
+            Caller::Denied(cost) => (Tokens::whole(cost), Tokens::whole(cost)),
+        };
+        let now = self.pool.raft_time();
+        self.borrower.observe(now, queued, queued, Micros::ZERO);
+        let situation = Situation {
+            pool: &self.pool,
+            policy: 0,
+            bucket: BUCKET,
+            kind: Kind::Rate,
+            region: A,
+            share: Share::default(),
+            now,
+            level: self.store.level,
+            credit: Tokens::ZERO,
+            queued,
+            denied,
+            queued_max: queued,
+            rtt: Micros::millis(50),
+            stamp_age: Micros::ZERO,
+            doubted_before: Micros::ZERO,
+            is_cut_off: false,
+            saves_ledgers: false,
+        };
+        self.borrower.consider(&situation).plan
+    }
+
+    fn send(&mut self, plan: &LeasePlan) {
+        let (Holding::Rate(hold), store) = (plan.hold, &mut self.store) else { panic!("{plan:?}") };
+        (store.burst, store.rate) = (store.burst.min(hold.burst), store.rate.min(hold.rate));
+        store.returned = (store.level - hold.tokens.min(store.burst)).or_zero();
+        store.level -= store.returned;
+        let now = self.pool.raft_time();
+        let context = RequestContext {
+            region: A,
+            epoch: 1,
+            bucket: BUCKET,
+            held_in: self.pool.record_incarnation(BUCKET, A),
+            feature_level: FEATURE_LEVEL,
+            now,
+            store_now: Micros::seconds(1_000),
+            seen: Stamp { term: 1, raft_time: now },
+            ..RequestContext::default()
+        };
+        apply(&mut self.pool, 0, self.borrower.request(plan, store, &context));
+    }
+
+    fn lease(&mut self, later: i64, caller: Caller) {
+        let plan = self.plan(later, caller).expect("a plan");
+        self.send(&plan);
+        let (record, liveness) = (self.pool.record(BUCKET, A).unwrap(), self.pool.cluster().liveness(A, 1));
+        self.borrower.on_record(record, liveness, self.pool.raft_time());
+        (self.store.burst, self.store.rate) = (record.burst, record.rate);
+        self.store.level += record.granted;
+    }
+
+    fn in_pool(&self) -> Tokens {
+        self.pool.free(0, BUCKET, self.pool.raft_time())
+    }
+}
+
+#[test]
+fn the_tokens_of_an_answer_that_a_lapse_has_voided_are_not_lost() {
+    let mut region = Region::refilling_per(Unit::Day);
+    let unanswered = region.plan(10, Caller::Waits(40)).expect("a plan");
+    region.send(&unanswered);
+    assert!(region.in_pool() <= Tokens::whole(60));
+
+    region.borrower.restart(region.pool.raft_time());
+    region.lease(500, Caller::Waits(10));
+    assert_eq!((region.store.level + region.in_pool()).floor(), 100);
+}
+
+#[test]
+fn an_idle_lease_becomes_as_full_as_the_pool() {
+    let mut region = Region::refilling_per(Unit::Minute);
+    region.lease(10, Caller::Waits(30));
+    region.store.level -= Tokens::whole(30);
+    assert_eq!(region.plan(1_000, Caller::None), None);
+
+    region.lease(1_100, Caller::None);
+    let PreparedBucket { level, burst, .. } = region.store;
+    let here = level.mul_div(100, burst.0).0;
+    let in_pool = region.in_pool().mul_div(100, (Tokens::whole(100) - burst).0).0;
+    assert!((here - in_pool).abs() <= 2, "the lease is {here}% full, and the pool {in_pool}%");
+}
+
+#[test]
+fn a_region_asks_for_a_denied_caller_once_it_may_ask_again() {
+    let mut region = Region::refilling_per(Unit::Minute);
+    region.lease(10, Caller::Waits(1));
+    assert_eq!(region.plan(20, Caller::Denied(90)), None, "the last request has just left");
+
+    region.lease(200, Caller::None);
+    assert!(region.store.level >= Tokens::whole(90), "{:?}", region.store);
+}
