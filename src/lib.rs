@@ -39,6 +39,7 @@ pub mod bugs;
 pub mod cli;
 pub mod clock;
 pub mod config;
+pub mod dns;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz;
 pub mod gateway;

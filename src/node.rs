@@ -153,10 +153,10 @@ impl Node {
         tracing::info!("draining");
         let config = self.role.parts().config();
         self.role.parts().begin_drain();
-        if let Some(server) = &self.server {
-            server.stop_keep_alive();
+        if !config.drain_wait.is_zero() {
+            self.server.iter().for_each(Server::stop_keep_alive);
+            tokio::time::sleep(config.drain_wait).await;
         }
-        tokio::time::sleep(config.drain_wait).await;
         if let Some(server) = self.server
             && !server.drain().await
         {

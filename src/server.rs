@@ -12,6 +12,7 @@ pub mod callers;
 pub mod connection;
 mod error;
 pub mod grpc;
+mod head_timer;
 pub mod http;
 mod json;
 pub mod listen;
@@ -112,6 +113,9 @@ pub struct Server {
     grpc: SocketAddr,
     drain_timeout: Duration,
     leaving: Arc<AtomicBool>,
+    /// Ends the `acceptors`.
+    close: watch::Sender<bool>,
+    /// Ends the `workers`.
     stop: watch::Sender<bool>,
     acceptors: Vec<tokio::task::JoinHandle<()>>,
     workers: Vec<Worker>,
@@ -129,12 +133,12 @@ pub async fn start<D: Decide>(
     ready: watch::Receiver<bool>,
     build: impl Fn(usize) -> D + Send + Sync + 'static,
 ) -> Result<Server, ServerError> {
-    let (stop, stopping) = watch::channel(false);
+    let ((close, closing), (stop, stopping)) = (watch::channel(false), watch::channel(false));
     let leaving = Arc::new(AtomicBool::new(false));
     let (mut acceptors, mut dialect) = (Vec::new(), None);
     if let Some((options, core)) = &options.ratelimit {
         let values = Arc::new(ratelimit::ValueStats::new(core.redaction().clone()));
-        acceptors = ratelimit::debug::start(options, core, &values, &stopping)?;
+        acceptors = ratelimit::debug::start(options, core, &values, &closing)?;
         let (options, leaving) = (Arc::clone(options), Arc::clone(&leaving));
         dialect = Some(Arc::new(ratelimit::Dialect::new(options, ready.clone(), leaving, values)));
     }
@@ -165,16 +169,16 @@ pub async fn start<D: Decide>(
         let permits = Arc::new(Semaphore::new(connections_max));
         let addresses = AddressLimit::new(options.connections_per_address_max.max(1));
         let refused = metrics.connections_refused(protocol).clone();
-        let acceptor = Acceptor::new(listener, protocol, permits, stopping.clone())?;
+        let acceptor = Acceptor::new(listener, protocol, permits, closing.clone())?;
         let acceptor = acceptor.with_address_limit(addresses, refused);
         let address = acceptor.address()?;
         let queues = workers.iter().map(Worker::queue).collect();
-        let (can_decide, mut stopping) = (options.can_decide.clone(), stopping.clone());
+        let (can_decide, mut closing) = (options.can_decide.clone(), closing.clone());
         let serve = async move {
             if let Some(mut can_decide) = can_decide {
                 tokio::select! {
                     _ = tokio::time::timeout(FIRST_ACCEPT_DELAY_MAX, can_decide.wait_for(|can_decide| *can_decide)) => {}
-                    _ = stopping.wait_for(|stop| *stop) => return,
+                    _ = closing.wait_for(|close| *close) => return,
                 }
             }
             acceptor.dispatch(queues).await;
@@ -184,7 +188,7 @@ pub async fn start<D: Decide>(
     let (http, http_acceptor) = accept(listeners.http, Protocol::Http)?;
     let (grpc, grpc_acceptor) = accept(listeners.grpc, Protocol::Grpc)?;
     acceptors.extend([http_acceptor, grpc_acceptor]);
-    Ok(Server { http, grpc, drain_timeout: options.drain_timeout, leaving, stop, acceptors, workers })
+    Ok(Server { http, grpc, drain_timeout: options.drain_timeout, leaving, close, stop, acceptors, workers })
 }
 
 impl Server {
@@ -210,11 +214,12 @@ impl Server {
     /// Stops accepting and lets requests in flight finish, for at most [`Options::drain_timeout`]. Returns
     /// false if it had to abort connections.
     pub async fn drain(self) -> bool {
+        // The listeners close first, so that a caller who reconnects is refused and may go elsewhere.
+        self.close.send_replace(true);
+        // A worker that hangs blocks its acceptor. The panic hook has already reported any panic.
+        let _ = tokio::time::timeout(self.drain_timeout, futures::future::join_all(self.acceptors)).await;
+        self.leaving.store(true, Ordering::Relaxed);
         self.stop.send_replace(true);
-        for acceptor in self.acceptors {
-            // The acceptor exits at once, and the panic hook has already reported any panic.
-            let _ = acceptor.await;
-        }
         let mut clean = true;
         let all = async {
             for worker in self.workers {

@@ -25,15 +25,15 @@ groups:
           description: Reserves and leases of one bucket come to more than its whole limit, and no change of policies is under way.
           runbook_url: docs/runbooks.md#quorateovercommitted
       - alert: QuorateOveradmitted
-        # Compares the hottest buckets' admissions in all regions with the bound. The 10% margin covers
-        # Prometheus' extrapolation. The largest recent bound applies, in case a policy was lowered.
+        # Compares the hottest buckets' admissions in all regions, less refunds, with each bucket's own bound.
+        # `increase` would extrapolate a lawful burst. The 10% margin covers counts that arrive late. The largest
+        # recent bound applies, in case a limit was lowered.
         expr: |
-          sum by (job, policy, bucket) (increase(quorate_hot_bucket_tokens_total{result="admitted"}[1m]))
-            > on (job, policy) group_left ()
-          1.1 * (
-            max by (job, policy) (max_over_time(quorate_policy_bound_tokens[5m]))
-              + 60 * max by (job, policy) (max_over_time(quorate_policy_bound_tokens_per_second[5m]))
+          sum by (job, policy, bucket) (
+            quorate_hot_bucket_tokens_total{result="admitted"} - min_over_time(quorate_hot_bucket_tokens_total{result="admitted"}[1m])
           )
+            - sum by (job, policy, bucket) (quorate_hot_bucket_refunded_tokens_total - min_over_time(quorate_hot_bucket_refunded_tokens_total[1m]))
+            > 1.1 * max by (job, policy, bucket) (max_over_time(quorate_hot_bucket_bound_tokens[5m]))
         labels: { severity: page }
         annotations:
           summary: "{{ $labels.policy }}: all regions together admitted {{ $value | humanize }} tokens of one bucket in a minute, more than the limit"
@@ -69,14 +69,6 @@ groups:
           summary: "{{ $labels.region }} has no quorum"
           description: It gets no leases, so pooled limits follow their on_partition.
           runbook_url: docs/runbooks.md#quoratenoquorum
-      - alert: QuorateMemberAway
-        expr: min by (job, region) (quorate_member_silence_seconds > 0 and on (job, instance) quorate_store_attached == 1) > 10
-        for: 15s
-        labels: { severity: page }
-        annotations:
-          summary: "{{ $labels.region }}: the replicas do not hear their member"
-          description: They get no leases. On a Redis that can fail over, they stop deciding after 30 s.
-          runbook_url: docs/runbooks.md#quoratememberaway
       - alert: QuorateReplicasNotReady
         expr: |
           max by (job, region) (quorate_replicas - quorate_replicas_ready) > 0
@@ -135,6 +127,18 @@ groups:
           summary: "{{ $labels.region }} has {{ $value }} entries of the log to apply"
           description: Its leases and policies lag behind the other regions'.
           runbook_url: docs/runbooks.md#quoratebehind
+
+  - name: quorate-member
+    interval: 2s
+    rules:
+      - alert: QuorateMemberAway
+        # Its leases end after 12 s. With scrapes up to 15 s apart, this fires before the replicas stop.
+        expr: min by (job, region) (quorate_member_silence_seconds > 0 and on (job, instance) quorate_store_attached == 1) > 12
+        labels: { severity: page }
+        annotations:
+          summary: "{{ $labels.region }}: the replicas do not hear their member"
+          description: They get no leases. On a Redis that can fail over, they stop deciding after 30 s.
+          runbook_url: docs/runbooks.md#quoratememberaway
 
   - name: quorate-store
     rules:

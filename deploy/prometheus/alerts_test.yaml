@@ -52,10 +52,9 @@ tests:
       - { series: 'quorate_hot_bucket_tokens_total{job="quorate",region="us-east",policy="p",bucket="b",result="admitted"}', values: "0+30x120" }
       - { series: 'quorate_hot_bucket_tokens_total{job="quorate",region="eu-west",policy="p",bucket="b",result="admitted"}', values: "0+15x60 900+45x60" }
       - { series: 'quorate_hot_bucket_tokens_total{job="quorate",region="eu-west",policy="p",bucket="b",result="denied"}', values: "0+900x120" }
-      - { series: 'quorate_policy_bound_tokens{job="quorate",region="us-east",policy="p"}', values: "100x120" }
-      - { series: 'quorate_policy_bound_tokens_per_second{job="quorate",region="us-east",policy="p"}', values: "10x120" }
-      - { series: 'quorate_policy_bound_tokens{job="quorate",region="eu-west",policy="p"}', values: "100x120" }
-      - { series: 'quorate_policy_bound_tokens_per_second{job="quorate",region="eu-west",policy="p"}', values: "10x120" }
+      - { series: 'quorate_hot_bucket_refunded_tokens_total{job="quorate",region="us-east",policy="p",bucket="b"}', values: "0x120" }
+      - { series: 'quorate_hot_bucket_bound_tokens{job="quorate",region="us-east",policy="p",bucket="b"}', values: "700x120" }
+      - { series: 'quorate_hot_bucket_bound_tokens{job="quorate",region="eu-west",policy="p",bucket="b"}', values: "700x120" }
     alert_rule_test:
       - { alertname: QuorateOveradmitted, eval_time: 4m, exp_alerts: [] }
       - alertname: QuorateOveradmitted
@@ -71,10 +70,32 @@ tests:
     interval: 5s
     input_series:
       - { series: 'quorate_hot_bucket_tokens_total{job="quorate",region="us-east",policy="p",bucket="b",result="admitted"}', values: "0+45x120" }
-      - { series: 'quorate_policy_bound_tokens{job="quorate",region="us-east",policy="p"}', values: "400x60 10x60" }
-      - { series: 'quorate_policy_bound_tokens_per_second{job="quorate",region="us-east",policy="p"}', values: "10x120" }
+      - { series: 'quorate_hot_bucket_refunded_tokens_total{job="quorate",region="us-east",policy="p",bucket="b"}', values: "0x120" }
+      - { series: 'quorate_hot_bucket_bound_tokens{job="quorate",region="us-east",policy="p",bucket="b"}', values: "1000x60 10x60" }
     alert_rule_test:
       - { alertname: QuorateOveradmitted, eval_time: 6m, exp_alerts: [] }
+
+  - name: a whole limit that is spent between two rare scrapes is no excess
+    interval: 25s
+    input_series:
+      - { series: 'quorate_hot_bucket_tokens_total{job="quorate",region="us-east",policy="p",bucket="b",result="admitted"}', values: "1x4 1000x20" }
+      - { series: 'quorate_hot_bucket_refunded_tokens_total{job="quorate",region="us-east",policy="p",bucket="b"}', values: "0x25" }
+      - { series: 'quorate_hot_bucket_bound_tokens{job="quorate",region="us-east",policy="p",bucket="b"}', values: "1000x25" }
+      - { series: 'quorate_policy_bound_tokens{job="quorate",region="us-east",policy="p"}', values: "1000x25" }
+      - { series: 'quorate_policy_bound_tokens_per_second{job="quorate",region="us-east",policy="p"}', values: "0x25" }
+    alert_rule_test:
+      - { alertname: QuorateOveradmitted, eval_time: 135s, exp_alerts: [] }
+      - { alertname: QuorateOveradmitted, eval_time: 150s, exp_alerts: [] }
+
+  - name: refunded tokens may be admitted again, and a restart adds nothing
+    interval: 5s
+    input_series:
+      - { series: 'quorate_hot_bucket_tokens_total{job="quorate",region="us-east",policy="p",bucket="b",result="admitted"}', values: "0+500x60 0+500x60" }
+      - { series: 'quorate_hot_bucket_refunded_tokens_total{job="quorate",region="us-east",policy="p",bucket="b"}', values: "0+450x60 0+450x60" }
+      - { series: 'quorate_hot_bucket_bound_tokens{job="quorate",region="us-east",policy="p",bucket="b"}', values: "1000x121" }
+    alert_rule_test:
+      - { alertname: QuorateOveradmitted, eval_time: 4m, exp_alerts: [] }
+      - { alertname: QuorateOveradmitted, eval_time: 330s, exp_alerts: [] }
 
   - name: a daemon that does not answer
     interval: 5s
@@ -592,15 +613,24 @@ tests:
       - { series: 'quorate_member_silence_seconds{job="quorate",region="us-east"}', values: "1x20 5+5x100" }
       - { series: 'quorate_store_attached{job="quorate",region="us-east"}', values: "1x120" }
     alert_rule_test:
-      - { alertname: QuorateMemberAway, eval_time: 2m, exp_alerts: [] }
+      - { alertname: QuorateMemberAway, eval_time: 105s, exp_alerts: [] }
+      # After 20 s of silence, so before they stop.
       - alertname: QuorateMemberAway
-        eval_time: 3m
+        eval_time: 2m
         exp_alerts:
           - exp_labels: { severity: page, job: quorate, region: us-east }
             exp_annotations:
               summary: "us-east: the replicas do not hear their member"
               description: "They get no leases. On a Redis that can fail over, they stop deciding after 30 s."
               runbook_url: "docs/runbooks.md#quoratememberaway"
+
+  - name: a member that restarts keeps its leases
+    interval: 5s
+    input_series:
+      - { series: 'quorate_member_silence_seconds{job="quorate",region="us-east"}', values: "1x22 6 11 1x20" }
+      - { series: 'quorate_store_attached{job="quorate",region="us-east"}', values: "1x50" }
+    alert_rule_test:
+      - { alertname: QuorateMemberAway, eval_time: 2m, exp_alerts: [] }
 
   - name: some replicas are not ready
     interval: 5s

@@ -310,7 +310,13 @@ impl RegionReader<'_> {
             );
             return None;
         }
-        Some(RedisConfig { url, tls: transpose(tls)?, timeout: timeout? })
+        let url_file = match secret_source(redis, "url") {
+            Some(SecretSource::File(node)) => {
+                decode::read(node, &redis.name("url_file"), self.errors, |text| path(self.folder, text))
+            }
+            Some(SecretSource::Inline(_)) | None => None,
+        };
+        Some(RedisConfig { url, url_file, tls: transpose(tls)?, timeout: timeout? })
     }
 
     fn redis_tls(&mut self, node: &YamlNode) -> Option<RedisTls> {

@@ -176,6 +176,8 @@ pub enum StoreConfig {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RedisConfig {
     pub url: RedisUrl,
+    /// The file from which `url` was read.
+    pub url_file: Option<PathBuf>,
     /// Replaces the system's certificate authorities, and may add a client certificate.
     pub tls: Option<RedisTls>,
     /// The longest that a decision waits for Redis.

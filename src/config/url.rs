@@ -2,9 +2,10 @@
 
 use super::decode::ValueError;
 use super::error::excerpt;
-use super::secrets::Secret;
+use super::secrets::{Secret, read_secret};
 use std::fmt;
 use std::net::IpAddr;
+use std::path::Path;
 use std::str::FromStr;
 use std::sync::Arc;
 use url::{Host, Url};
@@ -24,6 +25,14 @@ const SENTINEL_FORM: &str = "write `redis-sentinel://[USER:PASSWORD@]HOST[:PORT]
 pub struct RedisUrl(Secret);
 
 impl RedisUrl {
+    /// Reads the URL in a file.
+    ///
+    /// # Errors
+    /// The file is unreadable, or has no valid URL.
+    pub fn read(file: &Path) -> Result<Self, ValueError> {
+        read_secret(file)?.parse()
+    }
+
     /// True if the scheme uses TLS.
     #[must_use]
     pub fn is_encrypted(&self) -> bool {

@@ -3,12 +3,15 @@
 //! The meter ([`crate::limiter::meter`]) finds the candidates. This file chooses which to export and sums
 //! their tokens.
 
+mod bound;
+
 use crate::limiter::active::ActivePolicies;
 use crate::limiter::meter::{BucketReading, MeterReading};
 use crate::quota::amount::{Level, Micros, Tokens};
 use crate::quota::bucket::BucketId;
 use crate::telemetry::Metrics;
-use crate::telemetry::metrics::{BucketResult, InvariantCheck};
+use crate::telemetry::metrics::{BucketLabel, BucketResult, InvariantCheck};
+use bound::MinuteBound;
 use std::collections::HashMap;
 use std::sync::{Mutex, PoisonError};
 
@@ -38,6 +41,8 @@ struct Ranked {
     shown: bool,
     admitted: Tokens,
     denied: Tokens,
+    refunded: Tokens,
+    bound: MinuteBound,
     /// The level that the bucket would have if this region had the whole limit; see [`HotBuckets::update`].
     left: Option<Level>,
 }
@@ -77,7 +82,7 @@ impl HotBuckets {
             }
         }
         ranking.choose();
-        metrics.hot_buckets.set(ranking.shown(active));
+        ranking.export(active, now, metrics);
     }
 }
 
@@ -97,6 +102,7 @@ impl Ranking {
         ranked.weight = ranked.weight.saturating_add(requested);
         ranked.admitted += bucket.admitted - bucket.unchecked;
         ranked.denied += bucket.denied;
+        ranked.refunded += bucket.refunded;
     }
 
     /// Chooses the exported buckets. One stays until another has twice its weight or its own decays to zero,
@@ -116,19 +122,23 @@ impl Ranking {
         }
     }
 
-    fn shown(&self, active: &ActivePolicies) -> Vec<(BucketResult, f64)> {
-        let mut values = Vec::new();
-        for ((policy, bucket), ranked) in self.known.iter().filter(|(_, ranked)| ranked.shown) {
+    fn export(&mut self, active: &ActivePolicies, now: Micros, metrics: &Metrics) {
+        let (mut counts, mut refunds, mut bounds) = (Vec::new(), Vec::new(), Vec::new());
+        for ((policy, bucket), ranked) in self.known.iter_mut().filter(|(_, ranked)| ranked.shown) {
             let Some(policy) = active.policy(*policy) else { continue };
+            let label = BucketLabel { policy: policy.policy.name.to_string(), bucket: bucket.to_string() };
             for (result, count) in [("admitted", ranked.admitted), ("denied", ranked.denied)] {
-                let policy = policy.policy.name.to_string();
-                values.push((
-                    BucketResult { policy, bucket: bucket.to_string(), result },
-                    count.0 as f64 / 1e6,
-                ));
+                let BucketLabel { policy, bucket } = label.clone();
+                counts.push((BucketResult { policy, bucket, result }, count.0 as f64 / 1e6));
             }
+            refunds.push((label.clone(), ranked.refunded.0 as f64 / 1e6));
+            let bound = ranked.bound.update(policy, &active.customers.book, *bucket, now);
+            bounds.extend(bound.map(|bound| (label, bound)));
         }
-        values
+        // A scrape in between must not find admissions without what allows them.
+        metrics.hot_bounds.set(bounds);
+        metrics.hot_refunds.set(refunds);
+        metrics.hot_buckets.set(counts);
     }
 }
 

@@ -6,7 +6,7 @@ use super::open_files;
 use super::readiness::Readiness;
 use super::wiring::{PoolAccess, Wiring};
 use crate::clock;
-use crate::config::{self, Config, RedisTls, StoreConfig};
+use crate::config::{self, Config, RedisTls, RedisUrl, StoreConfig};
 use crate::limiter::{Core, Limiter};
 use crate::quota::policy::Mode;
 use crate::raft::Raft;
@@ -15,7 +15,7 @@ use crate::server::listen::Listener;
 use crate::server::state::Degradation;
 use crate::server::{self, Listeners, Options, Server, ServerError};
 use crate::store::memory::MemoryStore;
-use crate::store::redis::{RedisConfig, RedisStore, STANDALONE_REGION};
+use crate::store::redis::{RedisConfig, RedisStore, STANDALONE_REGION, UrlSource};
 use crate::store::{AnyStore, RegionStore as _, Store};
 use crate::telemetry::Metrics;
 use crate::tls::ClientFiles;
@@ -222,6 +222,12 @@ fn open_store(config: &Config, kind: Kind, raft: Option<&Raft>) -> Result<AnySto
 pub fn redis_config(config: &Config, redis: &config::RedisConfig) -> RedisConfig {
     RedisConfig {
         url: redis.url.expose().to_owned(),
+        url_source: redis.url_file.clone().map(|file| -> UrlSource {
+            Arc::new(move || match RedisUrl::read(&file) {
+                Ok(url) => Ok(url.expose().to_owned()),
+                Err(error) => Err(error.to_string()),
+            })
+        }),
         tls: redis.tls.clone().map(|RedisTls { ca, identity }| ClientFiles {
             ca,
             // As in envoyproxy/ratelimit.

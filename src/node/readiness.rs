@@ -1,7 +1,9 @@
 //! Publishes and logs whether the daemon is ready.
 
 use super::role::Role;
+use crate::server::FIRST_ACCEPT_DELAY_MAX;
 use crate::server::admin::HealthSource as _;
+use crate::store::AnyStore;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::sync::watch;
@@ -32,7 +34,7 @@ impl Readiness {
         self.can_decide.subscribe()
     }
 
-    /// Set for good once the daemon has been ready.
+    /// Set for good once the daemon has been ready, or has answered callers and lacked only its Redis.
     pub fn has_started(&self) -> bool {
         self.has_started.load(Ordering::Relaxed)
     }
@@ -56,7 +58,10 @@ impl Readiness {
             }
             parts.update_gauges();
             parts.core().metrics().ready.set(is_ready.into());
-            self.has_started.fetch_or(is_ready, Ordering::Relaxed);
+            let takes_callers = began.elapsed() >= FIRST_ACCEPT_DELAY_MAX;
+            if !self.has_started() && (is_ready || takes_callers && lacks_only_redis(role, &why)) {
+                self.has_started.store(true, Ordering::Relaxed);
+            }
             self.is_ready.send_if_modified(|was| std::mem::replace(was, is_ready) != is_ready);
             if !*self.can_decide.borrow() && role.can_decide() {
                 self.can_decide.send_replace(true);
@@ -68,6 +73,14 @@ impl Readiness {
             why = role.not_ready();
         }
     }
+}
+
+/// Whether `on_store_failure` decides. A replica that has never reached Redis has no policies to go by.
+fn lacks_only_redis(role: &Role, why: &[String]) -> bool {
+    let parts = role.parts();
+    matches!(parts.store(), AnyStore::Redis(store) if store.is_failing())
+        && parts.core().active().is_known()
+        && subjects(why).iter().all(|subject| subject == "store")
 }
 
 /// What the reasons are about, such as `store`. Their details may change with every attempt.

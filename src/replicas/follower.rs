@@ -325,8 +325,13 @@ impl<S: ReplicaLink> Follower<S> {
         state.status = Some((now, is_ready, requests));
         state.new_buckets = core.new_buckets().take_wanted();
         let mut traffic = core.meter().read();
-        traffic.buckets.retain(|bucket| bucket.idle == 0);
-        traffic.buckets.truncate(HOT_BUCKETS_MAX);
+        let mut rank = 0;
+        traffic.buckets.retain(|bucket| {
+            rank += 1;
+            // Without its refunds, a bucket that was hot a moment ago would seem to exceed its bound.
+            rank <= HOT_BUCKETS_MAX && bucket.idle == 0 || bucket.refunded.is_positive()
+        });
+        traffic.buckets.truncate(2 * HOT_BUCKETS_MAX);
         Some(Status {
             name: self.identity.name.clone(),
             version: env!("CARGO_PKG_VERSION").into(),

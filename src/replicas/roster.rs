@@ -64,7 +64,8 @@ impl Roster {
             counter.inc_by(count);
         }
         let mut state = self.state();
-        if !status.traffic.policies.is_empty() && state.traffic.len() < REPLICAS_MAX {
+        let has_traffic = !status.traffic.policies.is_empty() || !status.traffic.buckets.is_empty();
+        if has_traffic && state.traffic.len() < REPLICAS_MAX {
             state.traffic.push((MeterReading { decisions: status.decisions, ..status.traffic }, 0));
         }
         let is_new = state.replicas.remove(&id).is_none();
@@ -105,6 +106,9 @@ impl Roster {
         });
         state.traffic.retain_mut(|(reading, part)| {
             core.meter().add_part(reading, *part, TICKS_PER_PERIOD);
+            for read in reading.buckets.iter().filter(|read| *part == 0 && read.refunded.is_positive()) {
+                core.meter().refund(read.policy, &read.bucket, read.refunded);
+            }
             *part += 1;
             *part < TICKS_PER_PERIOD
         });

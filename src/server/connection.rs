@@ -2,6 +2,7 @@
 
 use super::authority::AuthorityMask;
 use super::callers::{BearerTokens, CallerTls, ConnectionIdentity};
+use super::head_timer::HeadTimer;
 use super::listen::Accepted;
 use crate::telemetry::metrics::Protocol;
 use futures::FutureExt as _;
@@ -24,16 +25,22 @@ use tokio::sync::watch;
 /// The most calls of one connection that may be cancelled before they are read, as by a proxy's timeout
 /// during a pause. h2 takes more than 20 for an attack, and ends the calls beside them.
 const CANCELLED_MAX: usize = 10_000;
+/// How often in its idle timeout a connection is checked for requests.
+const IDLE_CHECKS: u32 = 20;
 /// At shutdown, a connection is cut after this long without a request. HTTP/2 would wait for the caller's
 /// goodbye, which a frozen or vanished caller never sends.
 const STOP_GRACE: Duration = Duration::from_secs(1);
 /// The same for a connection that has never carried a request.
 const STOP_GRACE_UNUSED: Duration = Duration::from_millis(250);
+/// At shutdown, a connection to the HTTP listener stays open this long. HTTP/1 has no GOAWAY: a request that
+/// crosses the close fails, and its caller cannot tell whether it was charged. So a busy connection ends with
+/// a response that says so.
+const LINGER: Duration = Duration::from_millis(250);
 
 /// Limits on one connection.
 #[derive(Clone, Debug)]
 pub struct ConnectionLimits {
-    /// The longest wait for the first request, and in HTTP/1 for the head of each later one.
+    /// The longest wait for the first request, and in HTTP/1 for the rest of a head that has begun.
     pub head_timeout: Duration,
     /// A connection without requests for this long is closed.
     pub idle_timeout: Duration,
@@ -72,7 +79,7 @@ pub async fn serve<S, B>(
     (tls, tokens): (Option<&CallerTls>, Option<Arc<BearerTokens>>),
     service: impl FnOnce(ConnectionIdentity) -> S,
     limits: &ConnectionLimits,
-    mut stopping: watch::Receiver<bool>,
+    stopping: watch::Receiver<bool>,
 ) where
     S: Service<hyper::Request<Incoming>, Response = hyper::Response<B>, Error = Infallible> + Send + 'static,
     S::Future: Send + 'static,
@@ -95,7 +102,7 @@ pub async fn serve<S, B>(
     };
     let handshake = tokio::select! {
         handshake = tokio::time::timeout(limits.head_timeout, tls.acceptor(protocol).accept(stream)) => handshake,
-        _ = stopping.wait_for(|stop| *stop) => return,
+        () = stopped_for(STOP_GRACE, stopping.clone()) => return,
     };
     match handshake {
         Ok(Ok(stream)) => {
@@ -115,7 +122,7 @@ async fn serve_stream<S, B>(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     service: S,
     limits: &ConnectionLimits,
-    mut stopping: watch::Receiver<bool>,
+    stopping: watch::Receiver<bool>,
 ) where
     S: Service<hyper::Request<Incoming>, Response = hyper::Response<B>, Error = Infallible> + Send + 'static,
     S::Future: Send + 'static,
@@ -123,7 +130,7 @@ async fn serve_stream<S, B>(
     B::Data: Send,
     B::Error: Into<Box<dyn Error + Send + Sync>>,
 {
-    let activity = Arc::new(Activity::default());
+    let activity = Arc::new(Activity::new(HeadTimer::new(limits.head_timeout)));
     let counted = {
         let activity = Arc::clone(&activity);
         service_fn(move |request| {
@@ -131,14 +138,17 @@ async fn serve_stream<S, B>(
             service.call(request).inspect(move |_| drop(running))
         })
     };
-    let builder = builder(protocol, limits);
-    let stream = HttpStream { stream, mask: matches!(protocol, Protocol::Grpc).then(AuthorityMask::new) };
+    let builder = builder(protocol, limits, activity.head.clone());
+    let mask = matches!(protocol, Protocol::Grpc).then(AuthorityMask::new);
+    let stream = HttpStream { stream, mask, head: activity.head.clone() };
     let mut connection = pin!(builder.serve_connection(TokioIo::new(stream), counted));
     // Ages vary, so that connections opened together do not all close together.
     let age = limits.age_max.map(|age| rand::random_range(age - age / 10..=age));
     let mut aged = pin!(tokio::time::sleep(age.unwrap_or_default()));
     let (mut wait, mut seen, mut closing) = (limits.head_timeout, 0, false);
-    let mut is_stopping = false;
+    let (mut quiet, mut is_stopping) = (Duration::ZERO, false);
+    let linger = if protocol == Protocol::Http { LINGER } else { Duration::ZERO };
+    let mut stopped = pin!(stopped_for(linger, stopping));
     loop {
         tokio::select! {
             result = connection.as_mut() => {
@@ -147,7 +157,11 @@ async fn serve_stream<S, B>(
                 }
                 break;
             }
-            _ = stopping.wait_for(|stop| *stop), if !is_stopping => {
+            () = &mut stopped, if !is_stopping => {
+                // A request that has arrived must be read first, or the connection would count as idle.
+                if futures::poll!(connection.as_mut()).is_ready() {
+                    break;
+                }
                 (closing, is_stopping) = (true, true);
                 let started = activity.started.load(Ordering::Relaxed);
                 seen = started.saturating_sub(activity.running.load(Ordering::Relaxed));
@@ -160,17 +174,28 @@ async fn serve_stream<S, B>(
             }
             () = tokio::time::sleep(wait) => {
                 let started = activity.started.load(Ordering::Relaxed);
+                quiet += wait;
                 if started != seen || activity.running.load(Ordering::Relaxed) > 0 {
-                    (seen, wait) = (started, if is_stopping { STOP_GRACE } else { limits.idle_timeout });
+                    (seen, quiet) = (started, Duration::ZERO);
+                    wait = if is_stopping { STOP_GRACE } else { limits.idle_timeout / IDLE_CHECKS };
                 } else if closing {
                     tracing::debug!(%peer, ?protocol, "cutting an idle connection");
                     break;
-                } else {
+                } else if started == 0 || quiet >= limits.idle_timeout {
                     (closing, wait) = (true, limits.head_timeout);
                     connection.as_mut().graceful_shutdown();
                 }
             }
         }
+    }
+}
+
+/// Resolves this long after the stop signal.
+async fn stopped_for(time: Duration, mut stopping: watch::Receiver<bool>) {
+    // A server that was dropped has stopped too.
+    let _ = stopping.wait_for(|stop| *stop).await;
+    if !time.is_zero() {
+        tokio::time::sleep(time).await;
     }
 }
 
@@ -183,6 +208,7 @@ struct HttpStream<S> {
     stream: S,
     /// Only for gRPC: the other listeners check the host name.
     mask: Option<AuthorityMask>,
+    head: HeadTimer,
 }
 
 impl<S: AsyncRead + Unpin> AsyncRead for HttpStream<S> {
@@ -191,11 +217,15 @@ impl<S: AsyncRead + Unpin> AsyncRead for HttpStream<S> {
         cx: &mut Context<'_>,
         to: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let Self { stream, mask } = &mut *self;
-        match mask {
+        let Self { stream, mask, head } = &mut *self;
+        let read = match mask {
             Some(mask) => mask.poll_read(stream, cx, to),
             None => Pin::new(stream).poll_read(cx, to),
+        };
+        if read.is_ready() {
+            head.bytes_arrived();
         }
+        read
     }
 }
 
@@ -214,11 +244,11 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for HttpStream<S> {
     }
 }
 
-fn builder(protocol: Protocol, limits: &ConnectionLimits) -> auto::Builder<TokioExecutor> {
+fn builder(protocol: Protocol, limits: &ConnectionLimits, head: HeadTimer) -> auto::Builder<TokioExecutor> {
     let mut builder = auto::Builder::new(TokioExecutor::new());
     builder
         .http1()
-        .timer(TokioTimer::new())
+        .timer(head)
         .header_read_timeout(limits.head_timeout)
         .max_headers(limits.fields_max)
         .max_buf_size(limits.head_max.max(8 * 1024));
@@ -242,10 +272,17 @@ fn builder(protocol: Protocol, limits: &ConnectionLimits) -> auto::Builder<Tokio
 }
 
 /// A connection's request counters, used to detect that it is idle.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct Activity {
     started: AtomicU64,
     running: AtomicU64,
+    head: HeadTimer,
+}
+
+impl Activity {
+    fn new(head: HeadTimer) -> Self {
+        Self { started: AtomicU64::new(0), running: AtomicU64::new(0), head }
+    }
 }
 
 /// Counts a request as running until dropped.
@@ -262,6 +299,7 @@ impl RunningRequest {
 impl Drop for RunningRequest {
     fn drop(&mut self) {
         self.0.running.fetch_sub(1, Ordering::Relaxed);
+        self.0.head.request_ended();
     }
 }
 

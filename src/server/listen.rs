@@ -111,14 +111,31 @@ impl Acceptor {
         self.listener.local_addr()
     }
 
-    /// Distributes connections to the workers round-robin until the server stops.
+    /// Distributes connections to the workers round-robin, until the server stops and the backlog is empty.
     pub async fn dispatch(mut self, queues: Vec<mpsc::Sender<Accepted>>) {
-        for queue in queues.iter().cycle() {
-            let Some(accepted) = self.next().await else { return };
-            if queue.send(accepted).await.is_err() {
-                tracing::error!("a worker thread is gone: its connections are refused");
-            }
+        let mut queues = queues.iter().cycle();
+        while let Some(accepted) = self.next().await {
+            hand_over(accepted, queues.next()).await;
         }
+        for accepted in self.close() {
+            hand_over(accepted, queues.next()).await;
+        }
+    }
+
+    /// Returns the connections that wait in the backlog, as far as the limits allow. Their callers may have
+    /// sent a request, and would have to presume it charged.
+    fn close(self) -> Vec<Accepted> {
+        let Self { listener, protocol, permits, addresses, .. } = self;
+        let waiting = listener.close(permits.available_permits()).unwrap_or_default();
+        let admit = |(stream, peer): (Stream, SocketAddr)| {
+            let slot = match &addresses {
+                Some((addresses, _)) => Some(addresses.try_acquire(peer.ip())?),
+                None => None,
+            };
+            let permit = Arc::clone(&permits).try_acquire_owned().ok()?;
+            Some(Accepted { protocol, peer, stream, permit, slot })
+        };
+        waiting.into_iter().filter_map(admit).collect()
     }
 
     /// The next connection, or `None` once the server stops.
@@ -157,6 +174,14 @@ impl Acceptor {
             _ = stopping.wait_for(|stop| *stop) => None,
             accepted = next => accepted,
         }
+    }
+}
+
+async fn hand_over(accepted: Accepted, queue: Option<&mpsc::Sender<Accepted>>) {
+    if let Some(queue) = queue
+        && queue.send(accepted).await.is_err()
+    {
+        tracing::error!("a worker thread is gone: its connections are refused");
     }
 }
 

@@ -67,6 +67,26 @@ impl Listening {
         }
     }
 
+    /// Closes the listener, and returns up to `most` connections of its backlog, which that would reset.
+    pub fn close(self, most: usize) -> io::Result<Vec<(Stream, SocketAddr)>> {
+        // The runtime may not know of them yet, so this asks the system.
+        Ok(match self {
+            Self::Tcp(listener) => {
+                let listener = listener.into_std()?;
+                let waiting = std::iter::from_fn(|| listener.accept().ok()).take(most);
+                let usable =
+                    waiting.filter(|(s, _)| s.set_nonblocking(true).and(s.set_nodelay(true)).is_ok());
+                usable.map(|(stream, peer)| (Stream::Tcp(stream), peer)).collect()
+            }
+            Self::Unix(listener) => {
+                let listener = listener.into_std()?;
+                let waiting = std::iter::from_fn(|| listener.accept().ok()).take(most);
+                let usable = waiting.filter(|(stream, _)| stream.set_nonblocking(true).is_ok());
+                usable.map(|(stream, _)| (Stream::Unix(stream), UNIX_ADDRESS)).collect()
+            }
+        })
+    }
+
     pub async fn accept(&self) -> io::Result<(Stream, SocketAddr)> {
         match self {
             Self::Tcp(listener) => {

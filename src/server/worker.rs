@@ -81,6 +81,9 @@ where
         }
     }
     connections.close();
+    while let Ok(accepted) = connections.try_recv() {
+        open.spawn(serve(accepted, connection_stopping.clone()));
+    }
     let all = async {
         while let Some(ended) = open.join_next().await {
             log_task_failure(ended);

@@ -12,8 +12,8 @@
 //! **Replicas** claim nothing: they `follow` the member's dataset, behind a gate that it sets (`link`).
 //!
 //! **Connections.** The control task has one, and each `worker` thread has one on its own runtime. A lost
-//! connection is replaced, never resumed (`connection`). While the `primary` is in doubt, each `sentinel` has
-//! one too.
+//! connection is replaced, never resumed (`connection`). Each `sentinel` has one too, which tells when the
+//! `primary` moves. Every new connection reads its `login` anew.
 //!
 //! **Shards.** A Redis Cluster holds the buckets in a fixed number of shards (`slots`). Each has its own
 //! connections, and a meta key in the slot of its buckets. All shards share one session. A single server is
@@ -38,6 +38,7 @@ mod handle;
 mod lane;
 mod late;
 mod link;
+mod login;
 mod note;
 mod owner;
 mod patience;
@@ -61,6 +62,6 @@ mod wire;
 mod worker;
 mod writes;
 
-pub use config::{RedisConfig, RedisConfigError, STANDALONE_REGION};
+pub use config::{RedisConfig, RedisConfigError, STANDALONE_REGION, UrlSource};
 pub use handle::RedisStore;
 pub use owner::{OwnerWatch, Sighting};

@@ -20,8 +20,8 @@ mod unmatched;
 pub use components::{PoolMetrics, RaftMetrics, StoreMetrics};
 pub use kinds::{Histogram, ReportedFamily, ReportedValue, TokenCounter};
 pub use labels::{
-    BucketResult, CauseLabel, CertificateLabel, InvariantCheck, PolicyLabel, PolicyOf, PolicyPart, Protocol,
-    RegionLabel, RequestOutcome, StoreCall, WaitOutcome,
+    BucketLabel, BucketResult, CauseLabel, CertificateLabel, InvariantCheck, PolicyLabel, PolicyOf,
+    PolicyPart, Protocol, RegionLabel, RequestOutcome, StoreCall, WaitOutcome,
 };
 pub use outcomes::Outcomes;
 pub use policy::PolicyMetrics;

@@ -8,6 +8,7 @@ mod alone;
 mod bench;
 mod changes;
 mod cluster;
+mod connections;
 mod console;
 mod costs;
 mod counts;

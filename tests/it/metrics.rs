@@ -227,10 +227,9 @@ async fn prometheus_scrapes_and_the_documented_query_finds_no_violation() {
         text.split_once("```promql").and_then(|(_, rest)| rest.split_once("```")).expect("a query").0;
     assert_eq!(query(documented).await.expect("an answer"), Vec::<serde_json::Value>::new());
     // With a smaller bound the query does find a violation.
-    let smaller = documented.replace("1.1 *", "-1 +");
+    let smaller = documented.replace("1.1 *", "-1 + 0 *");
     assert_ne!(smaller, documented);
-    let found =
-        query(&smaller.replace("max by (policy) (", "0 * max by (policy) (")).await.expect("an answer");
+    let found = query(&smaller).await.expect("an answer");
     assert!(!found.is_empty(), "the query looks at nothing");
     assert!(query("quorate_promise_breaches_total > 0").await.expect("an answer").is_empty());
     assert_eq!(query("quorate_promise_breaches_total").await.expect("an answer").len(), 12);

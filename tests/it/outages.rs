@@ -1,5 +1,9 @@
 //! What callers get, and are charged, while Redis is slow, away or failing over.
 
+mod clock;
 mod counting;
 mod late;
 mod line;
+mod names;
+mod passwords;
+mod planned;

@@ -6,6 +6,7 @@ mod data_dir;
 mod disks;
 mod files;
 mod gateways;
+mod lawful;
 pub mod observe;
 pub mod prometheus;
 mod quorum;

@@ -144,6 +144,7 @@ impl Redis {
     pub fn config(&self) -> RedisConfig {
         RedisConfig {
             url: format!("redis://127.0.0.1:{}", self.port),
+            url_source: None,
             tls: None,
             timeout: TIMEOUT,
             cluster: "prod".to_owned(),

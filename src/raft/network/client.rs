@@ -16,9 +16,11 @@ use crate::telemetry::trace;
 use arc_swap::ArcSwap;
 use bytes::{Bytes, BytesMut};
 use futures::future::BoxFuture;
+use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::convert::Infallible;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -354,6 +356,7 @@ impl Lanes {
                 .http2_prior_knowledge()
                 .tls_info(true)
                 .no_proxy()
+                .dns_resolver(Arc::new(Resolver))
                 .redirect(reqwest::redirect::Policy::none())
                 .connect_timeout(timing.connect_timeout())
                 .pool_idle_timeout(None)
@@ -369,6 +372,19 @@ impl Lanes {
                 })
         };
         Ok(Self { control: client()?, entries: client()?, bulk: client()? })
+    }
+}
+
+/// A look-up may take longer than any call's timeout.
+struct Resolver;
+
+impl Resolve for Resolver {
+    fn resolve(&self, name: Name) -> Resolving {
+        Box::pin(async move {
+            let found = crate::dns::resolve(name.as_str()).await?;
+            // reqwest puts the URL's port in place of 0.
+            Ok(Box::new(found.into_iter().map(|address| SocketAddr::new(address, 0))) as Addrs)
+        })
     }
 }
 

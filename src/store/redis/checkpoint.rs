@@ -8,7 +8,7 @@
 //! - After a reboot or on another machine it uses the wall clock, and allows for [`WALL_SKEW_MAX`].
 //! - Without a checkpoint, Redis' clock must match this machine's wall clock.
 
-use super::clock::{ClockBounds, ClockReading};
+use super::clock::{ClockBounds, ClockReading, TOLERANCE};
 use crate::clock;
 use crate::quota::amount::Micros;
 
@@ -69,6 +69,11 @@ impl ClockCheckpoint {
         })
     }
 
+    /// Whether it was taken on the monotonic clock that reads `now`.
+    fn is_of(self, machine: MachineClocks, now: Micros) -> bool {
+        self.machine.boot.is_some() && self.machine.boot == machine.boot && self.at <= now
+    }
+
     /// Converts a checkpoint into bounds on this machine's monotonic clock, which reads `now`.
     fn bounds(checkpoint: Option<Self>, machine: MachineClocks, now: Micros) -> ClockBounds {
         let Some(Self { machine: earlier, low, high, at }) = checkpoint else {
@@ -78,7 +83,7 @@ impl ClockCheckpoint {
                 now,
             );
         };
-        if earlier.boot.is_some() && earlier.boot == machine.boot && at <= now {
+        if checkpoint.is_some_and(|checkpoint| checkpoint.is_of(machine, now)) {
             return ClockBounds::within(low, high, at);
         }
         let shift = machine.wall_offset - earlier.wall_offset;
@@ -95,7 +100,10 @@ impl ClockCheckpoint {
         (sent, received, time): (Micros, Micros, Micros),
     ) -> Result<ClockBounds, Micros> {
         let mut clock = Self::bounds(checkpoint, machine, received);
+        let is_exact = checkpoint.is_some_and(|checkpoint| checkpoint.is_of(machine, received));
         match clock.observe(sent, received, time) {
+            // This machine's wall clock may be ahead instead, and going by it would refill buckets.
+            ClockReading::Consistent if !is_exact && clock.lag() > TOLERANCE => Err(-clock.lag()),
             ClockReading::Consistent => Ok(clock),
             ClockReading::Step(by) => Err(by),
         }
@@ -175,6 +183,14 @@ mod tests {
             assert_eq!(resume(last_checkpoint(), machine, mono, EPOCH + after + HOUR), Err(true));
             assert_eq!(resume(last_checkpoint(), machine, mono, EPOCH + after - HOUR), Err(false));
         }
+    }
+
+    #[test]
+    fn only_the_same_boot_can_tell_a_step_back_from_a_wrong_wall_clock() {
+        let stepped = EPOCH - Micros::seconds(1);
+        assert_eq!(resume(last_checkpoint(), machine(7, EPOCH - AT), AT, stepped), Ok(()));
+        assert_eq!(resume(last_checkpoint(), machine(8, EPOCH - AT), AT, stepped), Err(false));
+        assert_eq!(resume(None, machine(7, EPOCH - AT), AT, stepped), Err(false));
     }
 
     #[test]

@@ -3,12 +3,18 @@
 //! Redis reads `TIME` after a call is sent at `s` and before its answer is received at `r` (both on
 //! [`crate::clock`]). So the offset lies in `[TIME - r, TIME - s]`. A late answer makes that interval wide,
 //! but never wrong. Only a clock step produces disjoint intervals.
+//!
+//! Scripts clamp `TIME` to the bounds. So after a step back, store time goes on by the daemon's clock, 1%
+//! slow until Redis' has caught up. Refill and deadlines thus see no step.
 
 use crate::quota::amount::{DRIFT_PPM, Micros};
 
-/// The bounds follow a step up to this size at the speed of drift. A larger step counts as data loss.
-/// `core.lua` has the same constant.
+/// The bounds follow a step up to this size at the speed of drift. A larger step ahead counts as data loss,
+/// because it expires keys. `core.lua` has the same constant.
 pub(super) const TOLERANCE: Micros = Micros::millis(250);
+/// The same for a step back. Keys then expire up to this much earlier in store time, which their margin
+/// covers. `core.lua` has the same constant.
+pub(super) const STEP_BACK_MAX: Micros = Micros::seconds(3);
 
 /// The earliest and the latest time, on Redis' clock, at which a call may run.
 pub(super) type TimeRange = (Micros, Micros);
@@ -19,6 +25,8 @@ pub(super) struct ClockBounds {
     low: Micros,
     high: Micros,
     at: Micros,
+    /// How far Redis' clock was below the bounds then, at least.
+    lag: Micros,
 }
 
 /// How a reading compares with the bounds.
@@ -32,11 +40,11 @@ pub(super) enum ClockReading {
 impl ClockBounds {
     /// The bounds after a first exchange.
     pub(super) fn new(sent: Micros, received: Micros, time: Micros) -> Self {
-        Self { low: time - received, high: time - sent, at: received }
+        Self::within(time - received, time - sent, received)
     }
 
     pub(super) fn within(low: Micros, high: Micros, at: Micros) -> Self {
-        Self { low, high, at }
+        Self { low, high, at, lag: Micros::ZERO }
     }
 
     /// Narrows the bounds with another exchange. A step leaves them unchanged.
@@ -46,12 +54,12 @@ impl ClockBounds {
         if seen_low > high + TOLERANCE {
             return ClockReading::Step(seen_low - high);
         }
-        if seen_high < low - TOLERANCE {
+        if seen_high < low - STEP_BACK_MAX {
             return ClockReading::Step(seen_high - low);
         }
         self.low = low.max(seen_low.min(high));
         self.high = high.min(seen_high.max(low));
-        self.at = received;
+        (self.at, self.lag) = (received, (low - seen_high).or_zero());
         ClockReading::Consistent
     }
 
@@ -59,6 +67,18 @@ impl ClockBounds {
     pub(super) fn time_range(&self, sent: Micros, within: Micros) -> TimeRange {
         let (low, high) = self.bounds(sent);
         (low + sent, high + sent + within)
+    }
+
+    /// Like [`Self::time_range`], for a script. Its end is on Redis' lagging clock, which tells whether the
+    /// call is late, and may thus be before its start.
+    pub(super) fn call_range(&self, sent: Micros, within: Micros) -> TimeRange {
+        let (earliest, latest) = self.time_range(sent, within);
+        (earliest, latest - self.lag)
+    }
+
+    /// How far Redis' clock is behind store time.
+    pub(super) fn lag(&self) -> Micros {
+        self.lag
     }
 
     fn bounds(&self, at: Micros) -> (Micros, Micros) {
@@ -124,11 +144,20 @@ mod tests {
     }
 
     #[test]
+    fn store_time_goes_on_after_a_step_back_and_late_calls_stay_late() {
+        let (mut clock, origin) = clock();
+        let (t, stepped) = (origin + ms(202), EPOCH + ms(202) - ms(1_000));
+        let (before, _) = clock.time_range(t, Micros::ZERO);
+        assert_eq!(clock.observe(t, t, stepped), ClockReading::Consistent);
+        assert_eq!(clock.call_range(t, ms(20)), (before, stepped + ms(20)));
+    }
+
+    #[test]
     fn detects_steps_in_both_directions() {
         let (mut clock, origin) = clock();
         let t = origin + ms(202);
         for step in
-            [Micros::seconds(-7_200), Micros::millis(-300), Micros::millis(300), Micros::seconds(7_200)]
+            [Micros::seconds(-7_200), Micros::millis(-3_100), Micros::millis(300), Micros::seconds(7_200)]
         {
             let time = EPOCH + Micros::millis(202) + step;
             assert!(

@@ -1,10 +1,14 @@
 //! The Redis store's configuration.
 
 use crate::tls::ClientFiles;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// Stores with this region share their buckets instead of fencing each other. No region file can name it.
 pub const STANDALONE_REGION: &str = "all.standalone";
+
+/// Returns the current URL, or why it cannot, without any secret.
+pub type UrlSource = Arc<dyn Fn() -> Result<String, String> + Send + Sync>;
 
 /// How to reach a region's Redis.
 #[derive(Clone)]
@@ -12,6 +16,8 @@ pub struct RedisConfig {
     /// `redis://`, `redis-sentinel://`, `redis-cluster://`, their `rediss` forms, or `redis+unix://`. Secret,
     /// because it may contain a password.
     pub url: String,
+    /// Asked before each connection, so that a rotated password applies.
+    pub url_source: Option<UrlSource>,
     /// Authorities to trust instead of the system's, and an optional client certificate.
     pub tls: Option<ClientFiles>,
     /// How long Redis may take to answer a decision.

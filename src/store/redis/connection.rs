@@ -3,11 +3,13 @@
 //! A connection never reconnects: fred gets no reconnect policy and one attempt per command. So a call for
 //! one server or session cannot reach another. The owner drops a broken [`Connection`] and opens a new one.
 
-use super::error::{CallError, classify};
+use super::error::{CallError, classify, is_unreached};
 use super::server_info::ServerInfo;
+use crate::dns;
 use fred::clients::Client;
+use fred::error::{Error, ErrorKind};
 use fred::interfaces::ClientLike;
-use fred::types::config::{Config, ConnectionConfig, PerformanceConfig, TcpConfig};
+use fred::types::config::{Config, ConnectionConfig, PerformanceConfig, ServerConfig, TcpConfig};
 use fred::types::{ConnectHandle, CustomCommand, FromValue, Value};
 use futures::future::join;
 use std::path::PathBuf;
@@ -52,8 +54,26 @@ pub(super) struct Connection {
 /// The task that drives a connection. Dropping this aborts it.
 pub(super) struct ConnectionTask(ConnectHandle);
 
-/// Connects without reading `INFO`.
+/// Connects without reading `INFO`. It looks the host up itself, since fred would count that as connecting.
 pub(super) async fn dial(config: &Config) -> Result<(Client, ConnectionTask), CallError> {
+    let ServerConfig::Centralized { server } = &config.server else {
+        return dial_address(config.clone()).await.map_err(|e| classify(&e));
+    };
+    let addresses = dns::resolve(&server.host).await.map_err(|e| CallError::Unknown(e.to_string()))?;
+    let mut why = CallError::Unknown("its name has no address".to_owned());
+    for address in addresses {
+        let mut server = server.clone();
+        let name = std::mem::replace(&mut server.host, address.to_string().into());
+        server.tls_server_name.get_or_insert(name);
+        match dial_address(Config { server: ServerConfig::Centralized { server }, ..config.clone() }).await {
+            Err(error) if is_unreached(&error) => why = classify(&error),
+            dialled => return dialled.map_err(|e| classify(&e)),
+        }
+    }
+    Err(why)
+}
+
+async fn dial_address(config: Config) -> Result<(Client, ConnectionTask), Error> {
     let connection = ConnectionConfig {
         connection_timeout: CONNECT_TIMEOUT,
         internal_command_timeout: CONNECT_TIMEOUT,
@@ -61,13 +81,13 @@ pub(super) async fn dial(config: &Config) -> Result<(Client, ConnectionTask), Ca
         tcp: TcpConfig { nodelay: Some(true), user_timeout: Some(TCP_USER_TIMEOUT), ..TcpConfig::default() },
         ..ConnectionConfig::default()
     };
-    let client = Client::new(config.clone(), Some(PerformanceConfig::default()), Some(connection), None);
-    let late = |_| CallError::Unknown(format!("no connection within {CONNECT_TIMEOUT:?}"));
+    let client = Client::new(config, Some(PerformanceConfig::default()), Some(connection), None);
+    let late = |_| Error::new(ErrorKind::Timeout, format!("no connection within {CONNECT_TIMEOUT:?}"));
     // A cancelled `Client::init` would leave its task and socket behind. `join` polls in order, so the wait
     // subscribes before the task starts.
     let connecting = join(client.wait_for_connect(), async { ConnectionTask(client.connect()) });
     let (connected, task) = timeout(CONNECT_TIMEOUT, connecting).await.map_err(late)?;
-    connected.map_err(|e| classify(&e))?;
+    connected?;
     Ok((client, task))
 }
 

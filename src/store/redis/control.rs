@@ -2,7 +2,7 @@
 
 use super::attach::{AttachedShard, SessionHistory, attach, clock_stepped};
 use super::backoff::Backoff;
-use super::clock::ClockReading;
+use super::clock::{ClockReading, TOLERANCE};
 use super::connection::{Address, Connection, info};
 use super::error::CallError;
 use super::follow::follow;
@@ -154,10 +154,13 @@ fn publish(
 /// is lost.
 fn detach(state: &RedisState, error: &CallError) {
     let ends = matches!(error, CallError::Fenced | CallError::NotPrimary(_) | CallError::AwaitsMember(_))
-        || state.lost.load(Ordering::SeqCst);
+        || state.lost.load(Ordering::SeqCst)
+        // Nobody would report what it counts on the old primary.
+        || state.sharing.is_replica && *error == replaced();
     // This comes first. A shard without a session no longer knows when its dataset starts, and the lease loop
     // reports that time for as long as it is attached.
     let before = state.session.send_replace(SessionState::Detached { why: error.to_string() });
+    state.has_failed.store(true, Ordering::Relaxed);
     if ends {
         for shard in &state.shards {
             shard.end_session();
@@ -364,12 +367,23 @@ async fn heartbeat(
         shard.health().down = None;
     }
     state.observe_rtt((received - sent).to_duration());
-    let reading = shard.clock().as_mut().map(|clock| clock.observe(sent, received, answer.time));
-    match reading {
-        Some(ClockReading::Step(by)) => {
-            shard.lost.store(true, Ordering::SeqCst);
-            Err(clock_stepped(by))
-        }
-        _ => Ok(true),
+    follow_clock(shard, (sent, received, answer.time)).map(|()| true)
+}
+
+/// Narrows the bounds on Redis' clock with one exchange. A step that they cannot follow is data loss.
+fn follow_clock(
+    shard: &ShardState,
+    (sent, received, time): (Micros, Micros, Micros),
+) -> Result<(), CallError> {
+    let mut clock = shard.clock();
+    let Some(clock) = clock.as_mut() else { return Ok(()) };
+    let lag = clock.lag();
+    if let ClockReading::Step(by) = clock.observe(sent, received, time) {
+        shard.lost.store(true, Ordering::SeqCst);
+        return Err(clock_stepped(by));
     }
+    if clock.lag() > lag + TOLERANCE {
+        tracing::info!(ms = clock.lag().0 / 1_000, "Redis' clock has stepped back; its data stays in use");
+    }
+    Ok(())
 }

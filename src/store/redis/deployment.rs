@@ -3,10 +3,11 @@
 //!
 //! Locations are not cached here. The control task looks them up each time it attaches.
 
-use super::config::{RedisConfig, RedisConfigError};
+use super::config::{RedisConfig, RedisConfigError, UrlSource};
 use super::connection::{Address, CONNECT_TIMEOUT, Connection, dial, send_command};
 use super::error::CallError;
-use super::sentinel::{self, Named};
+use super::login::{LastLogins, Login, Logins};
+use super::sentinel::{self, Verdict};
 use super::slots::{SHARDS, slot};
 use super::tls_names::{AnnouncedNames, is_wrong_name};
 use crate::tls::{self, ClientFiles};
@@ -14,7 +15,6 @@ use fred::types::Value;
 use fred::types::config::{Config, ServerConfig, TlsConfig, TlsConnector};
 use futures::stream::{self, BoxStream, StreamExt as _};
 use std::sync::Arc;
-use std::time::Duration;
 use tokio::time::timeout;
 use url::Url;
 
@@ -24,30 +24,27 @@ const REDIS_PORT: u16 = 6_379;
 /// A parsed Redis URL, including its secrets.
 pub(super) struct Deployment {
     topology: Topology,
-    login: Login,
+    logins: LastLogins,
+    url_source: Option<UrlSource>,
     database: Option<u8>,
     /// `Some(None)`: TLS with the system's authorities.
     tls: Option<Option<ClientFiles>>,
     names: AnnouncedNames,
 }
 
+#[derive(PartialEq, Eq)]
 enum Topology {
     Single(Address),
-    Sentinel { sentinels: Vec<Address>, service: String, login: Login },
+    Sentinel { sentinels: Vec<Address>, service: String },
     Cluster { nodes: Vec<Address> },
-}
-
-#[derive(Clone, Default)]
-struct Login {
-    user: Option<String>,
-    password: Option<String>,
 }
 
 impl Deployment {
     fn new(topology: Topology, read: &Config, tls: Option<Option<ClientFiles>>) -> Self {
         Self {
             topology,
-            login: Login::of(read),
+            logins: LastLogins::new(Logins { server: Login::of(read), ..Logins::default() }),
+            url_source: None,
             database: read.database,
             tls,
             names: AnnouncedNames::default(),
@@ -56,19 +53,26 @@ impl Deployment {
 
     /// Errors never contain the URL.
     pub(super) fn parse(config: &RedisConfig) -> Result<Self, RedisConfigError> {
+        Ok(Self {
+            url_source: config.url_source.clone(),
+            ..Self::from_url(&config.url, config.tls.as_ref())?
+        })
+    }
+
+    fn from_url(url: &str, tls: Option<&ClientFiles>) -> Result<Self, RedisConfigError> {
         let invalid = |why: &str| RedisConfigError::Url(why.to_owned());
         let form = "must begin with redis://, redis-sentinel://, redis-cluster://, the same with rediss, or redis+unix://";
-        let (scheme, rest) = config.url.split_once("://").ok_or_else(|| invalid(form))?;
+        let (scheme, rest) = url.split_once("://").ok_or_else(|| invalid(form))?;
         let encrypted = scheme.starts_with("rediss");
-        if config.tls.is_some() && !encrypted {
+        if tls.is_some() && !encrypted {
             return Err(invalid(
                 "store.redis.tls is for rediss://, rediss-sentinel:// and rediss-cluster:// only",
             ));
         }
-        let tls = encrypted.then(|| config.tls.clone());
+        let tls = encrypted.then(|| tls.cloned());
         match scheme {
             "redis+unix" => {
-                let read = Config::from_url_unix(&config.url).map_err(|e| invalid(e.details()))?;
+                let read = Config::from_url_unix(url).map_err(|e| invalid(e.details()))?;
                 let ServerConfig::Unix { path } = &read.server else {
                     return Err(invalid("names no socket"));
                 };
@@ -102,8 +106,8 @@ impl Deployment {
         }
         let service = service.filter(|name| !name.is_empty());
         let service = service.ok_or_else(|| invalid("names no ?sentinelServiceName="))?;
-        let topology = Topology::Sentinel { sentinels, service, login };
-        Ok(Self::new(topology, &read, tls))
+        let logins = LastLogins::new(Logins { server: Login::of(&read), sentinel: login });
+        Ok(Self { logins, ..Self::new(Topology::Sentinel { sentinels, service }, &read, tls) })
     }
 
     /// Parses `[USER:PASSWORD@]HOST[:PORT][,HOST[:PORT]...]`.
@@ -131,19 +135,21 @@ impl Deployment {
             Topology::Cluster { nodes } => self.query_cluster(nodes).await,
             Topology::Single(address) => Ok(vec![address.clone()]),
             Topology::Sentinel { .. } => {
-                let named = self.poll_sentinels(CONNECT_TIMEOUT / 4)?.next().await;
-                named.into_iter().collect()
+                let verdict = self.poll_sentinels(&|| CONNECT_TIMEOUT / 4).next().await;
+                verdict.map(|verdict| verdict.named).into_iter().collect()
             }
         }
     }
 
     /// See [`sentinel::poll`]. It yields nothing for other topologies.
-    pub(super) fn poll_sentinels(&self, interval: Duration) -> Result<BoxStream<'_, Named>, CallError> {
-        let Topology::Sentinel { sentinels, service, login } = &self.topology else {
-            return Ok(stream::empty().boxed());
+    pub(super) fn poll_sentinels<'a>(&'a self, interval: sentinel::Interval<'a>) -> BoxStream<'a, Verdict> {
+        let Topology::Sentinel { sentinels, service } = &self.topology else {
+            return stream::empty().boxed();
         };
-        let configs = sentinels.iter().map(|at| self.config_as(at, login, None)).collect::<Result<_, _>>()?;
-        Ok(sentinel::poll(configs, service, interval).boxed())
+        let config = |at: &'a Address| -> sentinel::ConfigSource<'a> {
+            Box::new(move || self.config_as(at, &self.logins().sentinel, None))
+        };
+        sentinel::poll(sentinels.iter().map(config).collect(), service, interval).boxed()
     }
 
     pub(super) fn primary_may_move(&self) -> bool {
@@ -169,7 +175,24 @@ impl Deployment {
     }
 
     fn config(&self, address: &Address) -> Result<Config, CallError> {
-        self.config_as(address, &self.login, self.database)
+        self.config_as(address, &self.logins().server, self.database)
+    }
+
+    /// Reads the URL anew, if it has a source.
+    fn logins(&self) -> Logins {
+        if let Some(source) = &self.url_source {
+            self.logins.update(source().and_then(|url| self.logins_in(&url)));
+        }
+        self.logins.get()
+    }
+
+    /// A password that is meant for other servers must not reach these.
+    fn logins_in(&self, url: &str) -> Result<Logins, String> {
+        let read = Self::from_url(url, None).map_err(|error| error.to_string())?;
+        let is_same = (&read.topology, read.database, read.tls.is_some())
+            == (&self.topology, self.database, self.tls.is_some());
+        let other = "more than users and passwords has changed; restart the daemon to apply that";
+        if is_same { Ok(read.logins.get()) } else { Err(other.to_owned()) }
     }
 
     fn config_as(&self, address: &Address, login: &Login, database: Option<u8>) -> Result<Config, CallError> {
@@ -225,12 +248,6 @@ impl Deployment {
             }
         }
         Err(CallError::Unknown(format!("no node returned the slot map; last error: {why}")))
-    }
-}
-
-impl Login {
-    fn of(config: &Config) -> Self {
-        Self { user: config.username.clone(), password: config.password.clone() }
     }
 }
 
@@ -296,11 +313,19 @@ fn parse_host(rest: &str, port: u16) -> Result<(Config, Address, Url), RedisConf
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::time::Duration;
 
     fn read(url: &str) -> Result<Deployment, RedisConfigError> {
         let (cluster, region) = ("c".to_owned(), "r".to_owned());
         let timeout = Duration::from_millis(20);
-        Deployment::parse(&RedisConfig { url: url.to_owned(), tls: None, timeout, cluster, region })
+        Deployment::parse(&RedisConfig {
+            url: url.to_owned(),
+            url_source: None,
+            tls: None,
+            timeout,
+            cluster,
+            region,
+        })
     }
 
     fn tcp(host: &str, port: u16) -> Address {
@@ -311,10 +336,8 @@ mod tests {
     fn parses_single_server_url() {
         let server = read("rediss://u:p%40ss@redis.example/3").unwrap();
         assert!(matches!(&server.topology, Topology::Single(at) if *at == tcp("redis.example", 6_379)));
-        assert_eq!(
-            (server.login.user.as_deref(), server.login.password.as_deref()),
-            (Some("u"), Some("p@ss"))
-        );
+        let login = server.logins().server;
+        assert_eq!((login.user.as_deref(), login.password.as_deref()), (Some("u"), Some("p@ss")));
         assert_eq!((server.database, server.tls, server.topology.sentinels()), (Some(3), Some(None), 0));
         assert!(
             matches!(read("redis://[::1]:7").unwrap().topology, Topology::Single(at) if at == tcp("::1", 7))
@@ -325,11 +348,12 @@ mod tests {
     fn parses_sentinel_url() {
         let url = "redis-sentinel://u:p@a,b:7,[::1]/2?sentinelServiceName=main&sentinelPassword=s%26t";
         let server = read(url).unwrap();
-        let Topology::Sentinel { sentinels, service, login } = &server.topology else { panic!() };
+        let Topology::Sentinel { sentinels, service } = &server.topology else { panic!() };
+        let login = server.logins().sentinel;
         assert_eq!(*sentinels, [tcp("a", 26_379), tcp("b", 7), tcp("::1", 26_379)]);
         assert_eq!((service.as_str(), login.user.as_deref()), ("main", None));
         assert_eq!(login.password.as_deref(), Some("s&t"));
-        assert_eq!((server.login.password.as_deref(), server.database), (Some("p"), Some(2)));
+        assert_eq!((server.logins().server.password.as_deref(), server.database), (Some("p"), Some(2)));
         for invalid in
             ["redis-sentinel://a", "redis-sentinel://a?sentinelServiceName=", "redis-sentinel://a,?x=y"]
         {
@@ -342,7 +366,7 @@ mod tests {
         let server = read("redis-cluster://u:p@a,b:7").unwrap();
         let Topology::Cluster { nodes } = &server.topology else { panic!() };
         assert_eq!(*nodes, [tcp("a", 6_379), tcp("b", 7)]);
-        assert_eq!((server.shards(), server.login.user.as_deref()), (SHARDS, Some("u")));
+        assert_eq!((server.shards(), server.logins().server.user.as_deref()), (SHARDS, Some("u")));
         assert!(read("redis-cluster://a/3").is_err() && read("redis-cluster://a?x=y").is_err());
     }
 

@@ -86,6 +86,11 @@ pub(super) fn classify(error: &Error) -> CallError {
     }
 }
 
+/// Whether the network failed, and neither Redis nor TLS, so that another address may work.
+pub(super) fn is_unreached(error: &Error) -> bool {
+    *error.kind() == ErrorKind::Timeout || error.details().starts_with("Os {")
+}
+
 /// Redis 6.2 wraps the error of a command in a script: `ERR Error running script (…): …: -READONLY …`.
 fn command_error(details: &str) -> &str {
     let wrapped = details.strip_prefix("ERR Error running script").and_then(|rest| rest.split_once(": -"));

@@ -96,7 +96,9 @@ async fn verify(
         sleep(POLL_INTERVAL).await;
         let (meta, sent, received) = read(shard, connection).await?;
         if meta.gate != first.gate {
-            let clock = ClockBounds::new(sent, received, meta.time);
+            // After a step back, the member's store time is ahead of Redis' clock.
+            let time = meta.gate.map_or(meta.time, |gate| gate.published_at.max(meta.time));
+            let clock = ClockBounds::new(sent, received, time);
             return Ok((meta, clock));
         }
     }

@@ -204,6 +204,13 @@ impl RedisStore {
         self.shards.state.hides_failovers.load(Ordering::SeqCst)
     }
 
+    /// Whether Redis is down, rather than not tried yet.
+    #[must_use]
+    pub fn is_failing(&self) -> bool {
+        let state = &self.shards.state;
+        state.has_failed.load(Ordering::Relaxed) && state.health().down.is_some()
+    }
+
     /// See [`RegionStore::now`](crate::store::RegionStore::now).
     #[must_use]
     pub fn now(&self) -> Micros {

@@ -135,7 +135,7 @@ impl Lane {
     }
 
     pub(super) fn time_range(&self) -> Result<TimeRange, StoreError> {
-        self.shard.time_range(crate::clock::now(), BACKGROUND_TIMEOUT).ok_or(StoreError::Unavailable)
+        self.shard.call_range(crate::clock::now(), BACKGROUND_TIMEOUT).ok_or(StoreError::Unavailable)
     }
 
     pub(super) async fn contains(
@@ -147,7 +147,7 @@ impl Lane {
             return Err(StoreError::Unavailable);
         }
         let live = self.live()?;
-        let time_range = self.shard.time_range(crate::clock::now(), self.shard.timeout + BUSY_MAX);
+        let time_range = self.shard.call_range(crate::clock::now(), self.shard.timeout + BUSY_MAX);
         let call = live.attached.keys.contains(time_range.ok_or(StoreError::Unavailable)?, buckets);
         let decode = |answer| wire::decode_contains(answer, buckets.len());
         let answer = self.call(&SCRIPTS.contains, &live, StoreCall::Known, call, decode);

@@ -1,70 +1,72 @@
-//! Looks out for a failover under Sentinel while the primary is silent or gone.
+//! Looks out for a failover under Sentinel.
+//!
+//! A planned failover leaves the old primary writable for several seconds, and breaks no connection. What a
+//! replica counts there after its member has left is lost, so all daemons ask all the time.
 
 use super::connection::Address;
 use super::deployment::Deployment;
 use super::error::CallError;
-use super::sentinel::Named;
+use super::sentinel::Verdict;
 use futures::StreamExt as _;
 use std::convert::Infallible;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::watch;
+use tokio::time::Instant;
 
-/// How often a member asks each Sentinel. Its whole region waits for it.
-const MEMBER_INTERVAL: Duration = Duration::from_millis(100);
-/// The same for daemons of which there may be hundreds.
-const CROWD_INTERVAL: Duration = Duration::from_millis(500);
+/// How often a daemon asks each Sentinel.
+const INTERVAL: Duration = Duration::from_millis(500);
+/// The same for a member whose primary is silent or gone. Its whole region waits for it.
+const EAGER_INTERVAL: Duration = Duration::from_millis(100);
+/// After this long, twice Sentinel's default for suspecting a primary, no failover seems near.
+const EAGER_FOR: Duration = Duration::from_secs(60);
 
 #[derive(Default)]
 pub(super) struct PrimaryWatch {
-    is_in_doubt: watch::Sender<bool>,
-    /// The Sentinels' verdict. `None` unless they are being asked.
-    named: watch::Sender<Option<Named>>,
+    in_doubt_since: Mutex<Option<Instant>>,
+    /// `None` until the Sentinels have answered, and without any.
+    verdict: watch::Sender<Option<Verdict>>,
 }
 
 impl PrimaryWatch {
     pub(super) fn set_in_doubt(&self, is_in_doubt: bool) {
-        self.is_in_doubt.send_if_modified(|was| std::mem::replace(was, is_in_doubt) != is_in_doubt);
+        let mut since = self.in_doubt_since();
+        *since = is_in_doubt.then(|| since.unwrap_or_else(Instant::now));
     }
 
     pub(super) async fn run(&self, deployment: &Deployment, is_member: bool) -> Infallible {
-        let interval = if is_member { MEMBER_INTERVAL } else { CROWD_INTERVAL };
-        loop {
-            self.until_doubt_is(true).await;
-            let ask = async {
-                // Without it, each attempt to attach looks the primary up.
-                let mut verdicts = deployment.poll_sentinels(interval).ok()?;
-                while let Some(named) = verdicts.next().await {
-                    self.named.send_replace(Some(named));
-                }
-                None::<Infallible>
-            };
-            tokio::select! {
-                Some(never) = ask => match never {},
-                () = self.until_doubt_is(false) => {}
-            }
-            self.named.send_replace(None);
+        let interval = || {
+            let is_eager = is_member && self.in_doubt_since().is_some_and(|at| at.elapsed() < EAGER_FOR);
+            if is_eager { EAGER_INTERVAL } else { INTERVAL }
+        };
+        let mut verdicts = deployment.poll_sentinels(&interval);
+        while let Some(verdict) = verdicts.next().await {
+            self.verdict.send_replace(Some(verdict));
         }
-    }
-
-    async fn until_doubt_is(&self, wanted: bool) {
-        // Cannot fail, because `self` owns the sender.
-        let _ = self.is_in_doubt.subscribe().wait_for(|is_in_doubt| *is_in_doubt == wanted).await;
+        std::future::pending().await
     }
 
     /// The primary of each shard. Sentinels that are being asked anyway get no further question.
     pub(super) async fn locate(&self, deployment: &Deployment) -> Result<Vec<Address>, CallError> {
-        let known = self.named.borrow().clone();
+        let known = self.verdict.borrow().clone();
         match known {
-            Some(named) => named.map(|address| vec![address]),
+            Some(verdict) => verdict.named.map(|address| vec![address]),
             None => deployment.locate().await,
         }
     }
 
-    /// Waits until the Sentinels name a server that is none of these.
+    /// Waits until the Sentinels name a server that is none of these. Leaving a primary that works takes a
+    /// majority, or a stale Sentinel would decide whenever the others are slow.
     pub(super) async fn moved_from(&self, addresses: &[Address]) {
-        let is_other =
-            |named: &Option<Named>| matches!(named, Some(Ok(address)) if !addresses.contains(address));
+        let is_other = |verdict: &Verdict| {
+            verdict.named.as_ref().is_ok_and(|address| !addresses.contains(address))
+                && (verdict.is_majority || self.in_doubt_since().is_some())
+        };
         // Cannot fail, because `self` owns the sender.
-        let _ = self.named.subscribe().wait_for(is_other).await;
+        let _ = self.verdict.subscribe().wait_for(|verdict| verdict.as_ref().is_some_and(is_other)).await;
+    }
+
+    fn in_doubt_since(&self) -> MutexGuard<'_, Option<Instant>> {
+        self.in_doubt_since.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

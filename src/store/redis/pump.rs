@@ -276,7 +276,7 @@ pub(super) async fn take(
 ) -> Result<Vec<Taken>, CallError> {
     let sent = crate::clock::now();
     // The call leaves only when the connection's task runs, which a busy daemon delays.
-    let time_range = shard.time_range(sent, shard.timeout + BUSY_MAX);
+    let time_range = shard.call_range(sent, shard.timeout + BUSY_MAX);
     let time_range =
         time_range.ok_or_else(|| CallError::Refused("its clock has not been read".to_owned()))?;
     if live.attached.is_over() {

@@ -1,4 +1,4 @@
-//! Asks the Sentinels for the primary, and keeps asking while it is in doubt.
+//! Asks the Sentinels for the primary, over one connection to each.
 
 use super::connection::{Address, CONNECT_TIMEOUT, ConnectionTask, dial, send_command};
 use super::error::CallError;
@@ -7,19 +7,30 @@ use fred::types::Value;
 use fred::types::config::Config;
 use futures::stream::{self, Stream, StreamExt};
 use std::time::Duration;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 
-/// After this long, twice Sentinel's default for suspecting a primary, no failover seems near.
-const EAGER_FOR: Duration = Duration::from_secs(60);
-/// The pause between questions from then on, and after a Sentinel has failed.
+/// The pause after a Sentinel has failed.
 const LONG_PAUSE: Duration = Duration::from_secs(2);
 
 /// Whom a Sentinel names, or why it does not.
 pub(super) type Named = Result<Address, CallError>;
 
+/// The pause before the next question.
+pub(super) type Interval<'a> = &'a (dyn Fn() -> Duration + Sync);
+/// The settings of a new connection to one Sentinel.
+pub(super) type ConfigSource<'a> = Box<dyn Fn() -> Result<Config, CallError> + Send + Sync + 'a>;
+
+/// Whom most of the Sentinels that answer name.
+#[derive(Clone)]
+pub(super) struct Verdict {
+    pub(super) named: Named,
+    /// They are more than half of all.
+    pub(super) is_majority: bool,
+}
+
 /// One Sentinel, which is asked over one connection.
 struct Sentinel<'a> {
-    config: Config,
+    config: ConfigSource<'a>,
     service: &'a str,
     connection: Option<(Client, ConnectionTask)>,
 }
@@ -29,7 +40,7 @@ impl Sentinel<'_> {
         // The connection is put back only after an answer.
         let (client, task) = match self.connection.take() {
             Some(connection) => connection,
-            None => dial(&self.config).await?,
+            None => dial(&(self.config)()?).await?,
         };
         let arguments: Vec<Value> = vec!["GET-MASTER-ADDR-BY-NAME".into(), self.service.into()];
         let answer: Option<(String, u16)> = send_command(&client, "SENTINEL", arguments).await?;
@@ -41,25 +52,28 @@ impl Sentinel<'_> {
 }
 
 /// Asks each Sentinel about once in `interval`, and yields their verdict whenever an answer leaves one.
-pub(super) fn poll(
-    configs: Vec<Config>,
-    service: &str,
-    interval: Duration,
-) -> impl Stream<Item = Named> + Unpin + Send {
-    let (mut latest, began) = (vec![None; configs.len()], Instant::now());
+pub(super) fn poll<'a>(
+    configs: Vec<ConfigSource<'a>>,
+    service: &'a str,
+    interval: Interval<'a>,
+) -> impl Stream<Item = Verdict> + Unpin + Send {
+    let mut latest = vec![None; configs.len()];
     let each = configs.into_iter().enumerate().map(|(index, config)| {
         let ask = move |(mut sentinel, pause): (_, Duration)| async move {
             sleep(pause.mul_f64(rand::random_range(0.75..1.0))).await;
             let asked = timeout(CONNECT_TIMEOUT, Sentinel::ask(&mut sentinel)).await;
             let named = asked.unwrap_or_else(|_| Err(CallError::no_answer(CONNECT_TIMEOUT)));
-            let pause = if named.is_ok() && began.elapsed() < EAGER_FOR { interval } else { LONG_PAUSE };
+            let pause = if named.is_ok() { interval() } else { LONG_PAUSE };
             Some(((index, named), (sentinel, pause)))
         };
         stream::unfold((Sentinel { config, service, connection: None }, Duration::ZERO), ask).boxed()
     });
     stream::select_all(each).filter_map(move |(index, named)| {
         latest[index] = Some(named);
-        std::future::ready(verdict(&latest, service))
+        std::future::ready(verdict(&latest, service).map(|named| {
+            let votes = latest.iter().flatten().filter(|answer| **answer == named).count();
+            Verdict { is_majority: named.is_ok() && votes * 2 > latest.len(), named }
+        }))
     })
 }
 

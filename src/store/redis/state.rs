@@ -41,6 +41,8 @@ pub(super) struct RedisState {
     pub(super) primary: PrimaryWatch,
     /// See [`RegionStore::hides_failovers`](crate::store::RegionStore::hides_failovers).
     pub(super) hides_failovers: AtomicBool,
+    /// An attempt to attach has failed, or a session has ended.
+    pub(super) has_failed: AtomicBool,
     /// See [`Self::clock_offset`].
     clock_offset: OnceLock<Micros>,
     rtt_us: AtomicU64,
@@ -218,6 +220,7 @@ impl RedisState {
             sharing: Sharing::default(),
             primary: PrimaryWatch::default(),
             hides_failovers: AtomicBool::new(false),
+            has_failed: AtomicBool::new(false),
             clock_offset: OnceLock::new(),
             rtt_us: AtomicU64::new(0),
         }
@@ -309,6 +312,11 @@ impl ShardState {
     /// See [`ClockBounds::time_range`]. `None` before the first exchange.
     pub(super) fn time_range(&self, sent: Micros, within: Duration) -> Option<TimeRange> {
         self.clock().map(|clock| clock.time_range(sent, Micros::from_duration(within)))
+    }
+
+    /// See [`ClockBounds::call_range`]. `None` before the first exchange.
+    pub(super) fn call_range(&self, sent: Micros, within: Duration) -> Option<TimeRange> {
+        self.clock().map(|clock| clock.call_range(sent, Micros::from_duration(within)))
     }
 
     pub(super) fn clock(&self) -> MutexGuard<'_, Option<ClockBounds>> {

@@ -62,6 +62,7 @@ labels! {
         /// The region that holds the share, or empty if none does.
         holder: String
     }
+    pub BucketLabel { policy: String, bucket: String }
     /// A bucket and the result of requests to it.
     pub BucketResult {
         policy: String,

@@ -53,6 +53,10 @@ pub struct Metrics {
     is_member: bool,
     /// Tokens requested from the busiest buckets.
     pub hot_buckets: ReportedFamily<BucketResult>,
+    /// Tokens given back to them.
+    pub hot_refunds: ReportedFamily<BucketLabel>,
+    /// The most that each may admit in a minute.
+    pub hot_bounds: ReportedFamily<BucketLabel>,
     /// 1 for each region that answers pings.
     pub peers_reachable: ReportedFamily<RegionLabel>,
     /// Round trips to other regions, in seconds.
@@ -204,6 +208,8 @@ impl Metrics {
             replicas: ReplicaMetrics::register(r, is_replica),
             is_member: !is_replica,
             hot_buckets: add(r, HOT_BUCKETS, ReportedFamily::counters()),
+            hot_refunds: add(r, HOT_REFUNDS, ReportedFamily::counters()),
+            hot_bounds: add(r, HOT_BOUNDS, ReportedFamily::gauges()),
             peers_reachable: add(r, PEER_REACHABLE, ReportedFamily::gauges()),
             peer_rtt: add_seconds(r, PEER_RTT, ReportedFamily::gauges()),
             raft_follower_lag: add(r, RAFT_FOLLOWER_LAG, ReportedFamily::gauges()),

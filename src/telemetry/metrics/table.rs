@@ -27,6 +27,8 @@ table! {
     OVERDRAFT: "quorate_overdraft_used_tokens", "The most that any bucket of this region is below zero";
     OVERDRAFT_BOUND: "quorate_overdraft_bound_tokens", "The most that a bucket of this region may be below zero";
     HOT_BUCKETS: "quorate_hot_bucket_tokens", "Tokens that the hottest buckets were asked for, by result (at most 20 buckets)";
+    HOT_REFUNDS: "quorate_hot_bucket_refunded_tokens", "Tokens that refunds and settlements gave back to the hottest buckets";
+    HOT_BOUNDS: "quorate_hot_bucket_bound_tokens", "What all regions together may admit of a hot bucket in a minute, net of refunds, by its own limit; absent for permits";
     DECISIONS: "quorate_decisions", "Answers of limits, by policy, result and reason";
     WAITED: "quorate_decisions_waited", "Answers of limits that came after a wait for a lease, by policy";
     COST: "quorate_cost_tokens", "Tokens that requests asked of limits, by policy and result";

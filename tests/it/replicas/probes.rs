@@ -1,6 +1,6 @@
 //! `/readyz?serving`, which decides whether a pod stays in its Service.
 
-use super::fixture::{DEADLINE, answers, not_ready, replica_of};
+use super::fixture::{DEADLINE, answers, check, not_ready, replica_of};
 use crate::support::cluster::{Cluster, Plan};
 use crate::support::daemon::{Daemon, Settings};
 use crate::support::redis::Redis;
@@ -51,4 +51,29 @@ async fn a_member_that_restarts_without_a_quorum_serves() {
     .await;
     answers(&cluster.daemons[0], ("open", "a", 1), 200).await;
     assert_eq!(probe(&replica).await, Ok(true));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_that_starts_without_redis_serves() {
+    let month = "{ name: month, domain: month, match: [ { key: k } ], limit: { quota: 90, per: month }, \
+                 mode: approximate, on_store_failure: allow_and_count }";
+    let mut redis = Redis::down();
+    let mut member = Daemon::down(Settings::alone(&redis.url(), &format!("{POLICIES}\n  - {month}")));
+    // In a new cluster, and then in one that has run.
+    for _ in 0..2 {
+        member.spawn();
+        eventually("the member serves", DEADLINE, || async {
+            hold(probe(&member).await?, || "not yet".to_owned())
+        })
+        .await;
+        for domain in ["open", "month"] {
+            let answer = check(&member, domain, "a", 1).await;
+            assert_eq!((answer.status, answer.reason().as_str()), (200, "store_unavailable"));
+        }
+        not_ready(&member, "store: ").await;
+        redis.up().await;
+        member.ready().await;
+        member.kill();
+        redis.kill();
+    }
 }

@@ -45,6 +45,16 @@ impl Watched {
         self.sentinels[0].1.signal(rustix::process::Signal::STOP);
     }
 
+    /// Asks for a failover while the primary is well.
+    #[allow(dead_code, reason = "not for the benches")]
+    pub async fn fail_over(&self) {
+        eventually("a failover begins", AGREE_WITHIN, || async {
+            let answer = cli(self.sentinels[0].0, &["SENTINEL", "FAILOVER", "main"]).await?;
+            hold(answer == "OK", || answer)
+        })
+        .await;
+    }
+
     /// Waits until the last two Sentinels, a majority, name the replica as the primary.
     #[allow(dead_code, reason = "for the benches")]
     pub async fn failed_over(&self) {

@@ -6,7 +6,7 @@ use crate::support::daemon::Daemon;
 use crate::support::process::Process;
 use crate::support::tools::{file, files};
 use crate::support::{eventually, free_address, hold};
-use serde_json::json;
+use serde_json::{Value, json};
 use std::process::Command;
 use tempfile::TempDir;
 
@@ -56,10 +56,15 @@ impl Prometheus {
 
     /// The values of an instant query.
     pub async fn query(&self, query: &str) -> Vec<f64> {
+        let series = self.series(query).await;
+        series.iter().filter_map(|series| series["value"][1].as_str()?.parse().ok()).collect()
+    }
+
+    /// The series of an instant query, with their labels.
+    pub async fn series(&self, query: &str) -> Vec<Value> {
         let query: String = url::form_urlencoded::byte_serialize(query.as_bytes()).collect();
         let answer = self.api.get(&format!("/api/v1/query?query={query}")).await.expect("an answer").json();
-        let series = answer["data"]["result"].as_array().unwrap_or_else(|| panic!("{answer}"));
-        series.iter().filter_map(|series| series["value"][1].as_str()?.parse().ok()).collect()
+        answer["data"]["result"].as_array().unwrap_or_else(|| panic!("{answer}")).clone()
     }
 
     pub async fn fires(&self, alerts: &[&str]) {

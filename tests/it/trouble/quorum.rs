@@ -4,8 +4,9 @@ use super::observe::*;
 use super::prometheus::Prometheus;
 use crate::members::region;
 use crate::support::cluster::REGIONS;
+use crate::support::tools::file;
 use crate::support::{eventually, hold};
-use quorate::wan::Direction;
+use quorate::wan::{Direction, Link};
 use std::num::NonZeroU64;
 use std::time::Duration;
 
@@ -88,4 +89,24 @@ async fn bad_links_and_frequent_elections_raise_alerts() {
     prometheus.fires(&["QuorateBehind"]).await;
     cluster.links_of(far).for_each(|link| link.set_bandwidth_one_way(Direction::ToTarget, None));
     prometheus.is_quiet(&["QuorateBehind"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_runbook_mends_one_broken_link_to_the_leader() {
+    let runbooks = file("docs/runbooks.md");
+    let (_, runbook) = runbooks.split_once("### QuoratePeerUnreachable").expect("its section");
+    assert!(runbook.split("###").next().is_some_and(|steps| steps.contains("region transfer-leader")));
+    let (cluster, [leader, cut, third]) = cluster().await;
+    let is_between = |link: &&Link| cluster.links_of(cut).any(|other| other.addr() == link.addr());
+    cluster.links_of(leader).filter(is_between).for_each(Link::partition);
+    degraded(&cluster.daemons[leader], "peer", REGIONS[cut]).await;
+
+    region(&cluster.daemons[third].admin(), &["transfer-leader", REGIONS[third]]).await;
+    for daemon in &cluster.daemons {
+        eventually("the region gets a lease", SOON, || async {
+            let answer = daemon.api().check("pooled", &[("k", &rand::random::<u64>().to_string())], 50).await;
+            hold(answer.status == 200, || answer.text)
+        })
+        .await;
+    }
 }

@@ -171,7 +171,7 @@ impl StoreServer {
         self.lose_data();
     }
 
-    /// Steps the store's clock, which the real daemon treats as a data loss.
+    /// Steps the store's clock by so much that the real daemon treats it as a data loss.
     pub fn step_clock(&self, by: Micros) {
         let now = self.time.now();
         self.state().clock.step(now, by);

@@ -4,7 +4,7 @@
 -- KEYS[2..]  bucket keys
 -- ARGV[1]    16 bytes: session and dataset, as at the start of the meta key. A replica has no session, and
 --            sends minus the number of its edition instead.
--- ARGV[2]    '<dd': the range of store time in which this call may run
+-- ARGV[2]    '<dd': the range of store time in which this call may run. See ClockBounds::call_range.
 -- ARGV[3]    for each bucket key, or once for all, '<dddd': the reserve's rate and cap; the level (negative:
 --            full) and time of an absent bucket. A quota's rate is -1, less its standing allotment. Its
 --            last two numbers are the window's end (negative: unknown) and start (0: too long ago for an
@@ -38,6 +38,7 @@
 local EXACT_MAX = 9007199254740991
 local SLIDING = 9007199254740992
 local TOLERANCE = 250000
+local STEP_BACK_MAX = 3000000
 local KEEP_MAX = 100 * 365 * 86400 * 1000000
 local KEEP_MARGIN = 10000000
 local PLAIN_BYTES = 36
@@ -68,6 +69,7 @@ local function enter(needs_no_edition)
   if not meta then
     return 'F'
   end
+  local lo, hi = unpack_at('<dd', ARGV[2])
   if string.sub(meta, 1, 16) ~= ARGV[1] then
     local minus_edition, dataset_id = unpack_at('<dd', ARGV[1])
     if minus_edition > 0 or dataset_id ~= unpack_at('<d', meta, 9) then
@@ -78,16 +80,15 @@ local function enter(needs_no_edition)
         return 'T'
       end
       local oldest, newest, _, last = unpack_at('<dddd', meta, GATE_AT)
-      if -minus_edition < oldest or -minus_edition > newest or TIME > last then
+      if -minus_edition < oldest or -minus_edition > newest or max(TIME, lo) > last then
         return 'T'
       end
     end
   end
-  local lo, hi = unpack_at('<dd', ARGV[2])
-  if TIME < lo - TOLERANCE or TIME > hi + TOLERANCE then
+  if TIME < lo - STEP_BACK_MAX or TIME > hi + TOLERANCE then
     return 'C'
   end
-  now = min(max(TIME, lo), hi)
+  now = max(min(TIME, hi), lo)
   late = max(TIME, now)
   local mark, _
   session, _, dataset_start, _, mark = unpack_at('<ddddB', meta)

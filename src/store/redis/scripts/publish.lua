@@ -16,6 +16,11 @@ end
 local gate = ''
 if ARGV[4] ~= '' then
   local oldest, newest, lasts = unpack_at('<ddd', ARGV[4])
+  local is_first = #meta < GATE_AT or string.sub(meta, GATE_AT, LIVENESS_AT - 1) == NO_GATE
+  if is_first and TIME < now - TOLERANCE then
+    -- A replica that came before any gate goes by Redis' clock, so that must first catch up.
+    return 'C'
+  end
   if #meta >= GATE_AT then
     local stored_oldest, stored_newest = unpack_at('<dd', meta, GATE_AT)
     if newest < stored_newest then

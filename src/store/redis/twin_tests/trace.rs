@@ -24,6 +24,7 @@ use std::collections::HashMap;
 use std::convert::Infallible;
 
 const TOLERANCE: i64 = 250_000;
+const STEP_BACK_MAX: i64 = 3_000_000;
 
 /// One random history, applied to both Redis and the model.
 pub(super) struct Trace<'a> {
@@ -182,13 +183,17 @@ impl<'a> Trace<'a> {
         };
         let mut lo = self.now + self.rng.random_range(-300_000..300_000);
         let mut hi = lo + self.rng.random_range(0..100_000);
+        // Redis' clock has stepped back by about as much as is allowed.
+        if lo > self.now + TOLERANCE {
+            lo += STEP_BACK_MAX - TOLERANCE - 25_000;
+        }
         if self.rng.random() {
             (lo, hi) = (self.now, self.now);
         }
         let text = self.now.to_string();
         let _: () = self.client.set("now", text, None, None, false).await.unwrap();
-        let inside = lo - TOLERANCE <= self.now && self.now <= hi + TOLERANCE;
-        let now = self.now.clamp(lo, hi);
+        let inside = lo - STEP_BACK_MAX <= self.now && self.now <= hi + TOLERANCE;
+        let now = self.now.min(hi).max(lo);
         let when = Moment { now: Micros(now), late: Micros(now.max(self.now)) };
         ((Micros(lo), Micros(hi)), inside.then_some(when))
     }

@@ -1,0 +1,74 @@
+//! Looks host names up, for callers whose timeouts may be shorter than a look-up.
+//!
+//! A resolver that loses a packet answers after 5 s. A look-up therefore outlives the attempt to connect that
+//! began it, and a later attempt finds its answer. With a prompt resolver, every attempt gets a new answer.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::{IpAddr, ToSocketAddrs as _};
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout};
+
+/// How long an answer stands in for a slow look-up. An older address may belong to somebody else.
+const KEPT_FOR: Duration = Duration::from_secs(30);
+/// How long a caller waits for a new answer if there is a recent one.
+const PATIENCE: Duration = Duration::from_millis(50);
+/// How long it waits otherwise.
+const WAIT_MAX: Duration = Duration::from_secs(30);
+
+/// The names that are being looked up, or were within [`KEPT_FOR`].
+static NAMES: Mutex<BTreeMap<String, watch::Sender<Name>>> = Mutex::new(BTreeMap::new());
+
+#[derive(Default)]
+struct Name {
+    is_being_looked_up: bool,
+    /// The last answer, and when it came.
+    answer: Option<(Result<Vec<IpAddr>, String>, Instant)>,
+}
+
+impl Name {
+    fn recent(&self) -> Option<&Result<Vec<IpAddr>, String>> {
+        self.answer.as_ref().filter(|(_, at)| at.elapsed() < KEPT_FOR).map(|(answer, _)| answer)
+    }
+}
+
+/// The addresses of a host, which may be an address itself.
+///
+/// # Errors
+/// The name is unknown, or the resolver fails.
+pub async fn resolve(host: &str) -> io::Result<Vec<IpAddr>> {
+    if let Ok(address) = host.parse() {
+        return Ok(vec![address]);
+    }
+    let mut name = look_up(host)?;
+    let wait = if name.borrow().recent().is_some_and(Result::is_ok) { PATIENCE } else { WAIT_MAX };
+    // The answer is read below, whether or not it is new.
+    let _ = timeout(wait, name.wait_for(|name| !name.is_being_looked_up)).await;
+    let answer = name.borrow().recent().cloned();
+    let answer = answer.unwrap_or_else(|| Err("the resolver does not answer".to_owned()));
+    answer.map_err(|why| io::Error::other(format!("cannot look up {host}: {why}")))
+}
+
+/// Begins a look-up, unless one is under way.
+fn look_up(host: &str) -> io::Result<watch::Receiver<Name>> {
+    let mut names = NAMES.lock().unwrap_or_else(PoisonError::into_inner);
+    names.retain(|_, name| {
+        let name = name.borrow();
+        name.is_being_looked_up || name.recent().is_some()
+    });
+    let name = names.entry(host.to_owned()).or_default();
+    if !name.send_if_modified(|name| !std::mem::replace(&mut name.is_being_looked_up, true)) {
+        return Ok(name.subscribe());
+    }
+    let (host, result) = (host.to_owned(), name.clone());
+    // Not in the runtime's pool, whose threads a stopping daemon would wait for.
+    let started = std::thread::Builder::new().name("dns".into()).spawn(move || {
+        let found = (host.as_str(), 0).to_socket_addrs().map_err(|error| error.to_string());
+        let found = found.map(|found| found.map(|address| address.ip()).collect());
+        result.send_replace(Name { is_being_looked_up: false, answer: Some((found, Instant::now())) });
+    });
+    started.inspect_err(|_| name.send_modify(|name| name.is_being_looked_up = false))?;
+    Ok(name.subscribe())
+}
