@@ -30,6 +30,7 @@
 //! | `absent.rs` | knows what absent buckets hold after a policy change |
 //! | `clock_reports.rs` | reports the wall clock and reads cluster time |
 //! | `resets.rs` | applies an operator's resets and corrections |
+//! | `give_back.rs` | gives back what data loss has taken from policies with `allow_and_count` |
 //! | `leader.rs` | advances Raft time and raises the feature level, on the leader |
 //! | `handover.rs` | resumes the previous daemon's leases, and renews them for the next |
 //! | `drain.rs` | returns the other leases at shutdown |
@@ -43,6 +44,7 @@ mod contact;
 mod demand;
 mod drain;
 mod expiries;
+mod give_back;
 mod handover;
 mod install;
 #[cfg(test)]

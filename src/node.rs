@@ -25,6 +25,7 @@ mod parts;
 mod readiness;
 mod replica;
 mod role;
+mod slow_leader;
 mod standalone;
 mod standby;
 mod status;

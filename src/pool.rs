@@ -96,6 +96,7 @@ pub use query::slots::{SlotProspect, SlotView};
 pub use query::turns::{Turn, TurnsView};
 pub use query::views::{PermitsView, QuotaView, RateView};
 pub use query::withheld::{WithheldBy, Withholding};
+pub use query::withheld_of_plans::PlanWithholding;
 pub use record::{
     CountedReserve, LeaseFlags, LeaseRecord, Need, OrphanedLease, REQUEST_AGE_MAX, Shortage, Tenure,
 };

@@ -41,6 +41,7 @@ mod save;
 mod shared_pool;
 #[cfg(any(sim, test))]
 pub mod sim;
+mod slow_leader;
 mod snapshot;
 mod start;
 mod state_machine;

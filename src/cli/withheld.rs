@@ -55,7 +55,8 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
             Action::List => {
                 let (text, list): (_, WithheldList) =
                     admin.send(admin.request(Method::GET, "withheld", &[])).await?;
-                (text, list.withheld.iter().map(ToString::to_string).collect(), true)
+                let lines = list.withheld.iter().map(|part| format!("{part}{}", part.plan_lines()));
+                (text, lines.collect(), true)
             }
             Action::GiveBack { policy, reason, dry_run, .. } => {
                 let query = [("dry_run", if *dry_run { "1" } else { "0" })];
@@ -77,7 +78,8 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
 fn describe(answer: &GivenBack) -> Vec<String> {
     let (gives, may) = if answer.dry_run { ("would give", "could") } else { ("gives", "may") };
     let given = |part: &WithholdingState| {
-        format!("`{}` {gives} back what it withheld; {} {may} pass twice", part.policy, part.risk())
+        let (risk, plans) = (part.risk(), part.plan_lines());
+        format!("`{}` {gives} back what it withheld; {risk} {may} pass twice{plans}", part.policy)
     };
     let left = |part: &WithholdingState| {
         format!("{part}; that cannot be given back for a sliding limit, or before its cause has settled")

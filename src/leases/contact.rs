@@ -1,7 +1,16 @@
-//! Notices when the log stops answering the region.
+//! Notices when the log stops answering the region, or answers too late.
+//!
+//! | the log is | when | the region |
+//! | --- | --- | --- |
+//! | silent | no proposal has been answered for a while | is cut off |
+//! | slow | one proposal is late or a lease request is lost, and none has overtaken it | decides `local` policies alone, and still waits for the leases of others |
+//!
+//! Both go by the region's own proposals. No caller's deadline counts, and no ping.
 
 use super::pace::Last;
 use crate::quota::amount::Micros;
+use crate::quota::lease_times::REJOIN_WITHIN;
+use crate::raft::RTT_MAX_DEFAULT;
 
 /// The least silence that cuts a region off. It ends within the default `wait`.
 const SILENCE_MIN: Micros = Micros::millis(750);
@@ -9,34 +18,140 @@ const SILENCE_MIN: Micros = Micros::millis(750);
 const SILENCE_PERCENT: i64 = 300;
 /// The most that one slow answer adds to the round trip.
 const ROUND_TRIP_STEP: Micros = Micros::millis(100);
+/// A proposal is late after this part of `rtt_max`, in which a healthy one takes two round trips. What
+/// answers take cannot be the measure, since that would make slowness the norm.
+const LATE_PERCENT: i64 = 300;
+/// Soon after this, a proposal times out.
+const LATE_MAX: Micros = Micros::millis(2_500);
+/// A silence that lasts this much longer is no slowness.
+const SLOW_SILENCE_MAX: Micros = Micros::seconds(2);
 
 /// Times are on the daemon's clock.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Contact {
+    rtt_max: Micros,
     /// When the first proposal since the last answer was sent.
     unanswered_since: Option<Micros>,
     round_trip: Micros,
     sent: Last,
+    /// When the proposals were sent that are in flight and not overtaken, oldest first.
+    awaited: Vec<Micros>,
+    late: Last,
+    /// A lease request is lost, and [`Self::finds_late`] has yet to say so.
+    has_lost_request: bool,
+    term: Option<u64>,
+    /// No wait counts before this time, because the leader was changing.
+    excused_until: Option<Micros>,
+    /// There has been an answer since the last excuse.
+    may_excuse: bool,
+}
+
+impl Default for Contact {
+    fn default() -> Self {
+        Self::new(Micros::from_duration(RTT_MAX_DEFAULT))
+    }
 }
 
 impl Contact {
+    pub(super) fn new(rtt_max: Micros) -> Self {
+        let (unanswered_since, round_trip, sent, awaited, late, term, excused_until) = Default::default();
+        Self {
+            rtt_max,
+            unanswered_since,
+            round_trip,
+            sent,
+            awaited,
+            late,
+            term,
+            excused_until,
+            has_lost_request: false,
+            may_excuse: false,
+        }
+    }
+
     pub(super) fn sent(&mut self, now: Micros) {
         self.unanswered_since.get_or_insert(now);
         self.sent.set(now);
+        self.awaited.push(now);
     }
 
-    pub(super) fn answered(&mut self, took: Micros) {
+    pub(super) fn answered(&mut self, sent: Micros, took: Micros) {
         (self.unanswered_since, self.round_trip) = (None, took.min(self.round_trip + ROUND_TRIP_STEP));
+        self.awaited.retain(|other| *other > sent);
+        self.may_excuse = true;
+    }
+
+    /// The proposal that was `sent` then has ended without an answer. If it `had_requests`, their callers
+    /// stop waiting now.
+    pub(super) fn failed(&mut self, sent: Micros, had_requests: bool) {
+        self.has_lost_request |=
+            had_requests && self.awaited.contains(&sent) && self.counted_from(sent) == sent;
+        self.awaited.retain(|other| *other != sent);
+    }
+
+    /// Follows Raft's `term`. One that begins before the region `is_cut_off` is an orderly change of leader,
+    /// since an election follows only a longer silence.
+    pub(super) fn follow_term(&mut self, term: u64, is_cut_off: bool, now: Micros) {
+        if self.term.replace(term).is_none_or(|before| before == term) {
+            return;
+        }
+        self.forget_slowness();
+        if !is_cut_off && std::mem::take(&mut self.may_excuse) {
+            self.excused_until = Some(now + self.rtt_max);
+        }
+    }
+
+    pub(super) fn forget_slowness(&mut self) {
+        self.awaited.clear();
+        (self.late, self.has_lost_request) = (Last::default(), false);
+    }
+
+    /// Whether a proposal is late now. Call this regularly.
+    pub(super) fn finds_late(&mut self, now: Micros) -> bool {
+        if self.lost_at().is_some_and(|at| at + SLOW_SILENCE_MAX <= now) {
+            self.forget_slowness();
+        }
+        let is_late =
+            std::mem::take(&mut self.has_lost_request) || self.late_at().is_some_and(|at| at <= now);
+        if is_late {
+            self.late.set(now);
+        }
+        is_late
+    }
+
+    /// Whether one has been late so recently that the region still decides alone.
+    pub(super) fn is_slow(&self, now: Micros) -> bool {
+        self.late.is_within(REJOIN_WITHIN, now)
     }
 
     /// When the region is cut off, unless an answer comes first.
     pub(super) fn lost_at(&self) -> Option<Micros> {
-        Some(self.unanswered_since? + self.silence())
+        Some(self.counted_from(self.unanswered_since?) + self.silence())
     }
 
-    /// Whether to propose an entry, even an empty one, because only an answer ends the silence.
+    /// The next time after `now` at which the log would be silent or slow.
+    pub(super) fn next_deadline(&self, now: Micros) -> Option<Micros> {
+        self.lost_at().into_iter().chain(self.late_at()).filter(|at| *at > now).min()
+    }
+
+    /// Whether to propose an entry, even an empty one. Only an answer ends a silence, and a region that
+    /// decides alone may have no lease request that would show whether the log is still slow.
     pub(super) fn needs_probe(&self, now: Micros) -> bool {
-        self.unanswered_since.is_some() && !self.sent.is_within(self.silence().percent(50), now)
+        let is_due = |within: Micros| !self.sent.is_within(within.percent(50), now);
+        self.unanswered_since.is_some() && is_due(self.silence())
+            || self.is_slow(now) && is_due(self.late_after())
+    }
+
+    fn late_at(&self) -> Option<Micros> {
+        Some(self.counted_from(*self.awaited.first()?) + self.late_after())
+    }
+
+    fn counted_from(&self, sent: Micros) -> Micros {
+        self.excused_until.map_or(sent, |until| until.max(sent))
+    }
+
+    fn late_after(&self) -> Micros {
+        self.rtt_max.percent(LATE_PERCENT).clamp(SILENCE_MIN, LATE_MAX)
     }
 
     fn silence(&self) -> Micros {

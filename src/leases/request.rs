@@ -258,14 +258,18 @@ impl Proposals {
         let (raft, time) = (region.raft().clone(), region.core().metrics().proposal_latency.clone());
         let (deadline, span) = (Instant::now() + PROPOSE_WITHIN, round.span.unwrap_or_else(Span::none));
         let contact = Arc::clone(&self.contact);
-        self.contact().sent(clock::now());
+        let sent = clock::now();
+        self.contact().sent(sent);
         self.tasks.spawn(async move {
             let began = Instant::now();
             let result = raft.propose(round.ops, deadline).instrument(span.clone()).await;
             time.observe(began.elapsed());
-            if !matches!(result, Err(ProposeError::NotSent { .. } | ProposeError::Unknown)) {
-                let took = Micros::from_duration(began.elapsed());
-                contact.lock().unwrap_or_else(PoisonError::into_inner).answered(took);
+            let mut contact = contact.lock().unwrap_or_else(PoisonError::into_inner);
+            match result {
+                Err(ProposeError::NotSent { .. } | ProposeError::Unknown) => {
+                    contact.failed(sent, !round.requests.is_empty())
+                }
+                _ => contact.answered(sent, Micros::from_duration(began.elapsed())),
             }
             span.record("outcome", outcome(&result));
             Proposed { requests: round.requests, result }

@@ -2,9 +2,11 @@
 
 use super::borrowed::Borrowed;
 use super::clock_reports::ClockReports;
+use super::contact::Contact;
 use super::demand::Planner;
 use super::drain::{self, Drain};
 use super::expiries;
+use super::give_back::GivingBack;
 use super::handover::{LastRenewals, Resumption};
 use super::install::{self, Installer};
 use super::leader::Leader;
@@ -55,6 +57,8 @@ pub struct Progress {
     pub is_filling: bool,
     /// The memory for leases is full, so further buckets get no lease.
     pub lacks_memory: bool,
+    /// The log answers too late, so `on_partition: local` applies.
+    pub is_slow: bool,
     /// Whether a standby may continue the region's data. `None` until the member has caught up with the log.
     pub has_standby: Option<bool>,
     /// On a standby: the latest that it may keep replicas spending, on its monotonic clock. The member can
@@ -81,6 +85,7 @@ pub struct LeaseLoop<L, S> {
     clock_reports: ClockReports,
     resumption: Resumption,
     leader: Leader,
+    giving_back: GivingBack,
     /// When the region last had no policies, because the cluster was not founded or had not added it.
     unfounded: Last,
     losses: Last,
@@ -111,6 +116,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
             clock_reports: ClockReports::default(),
             resumption: Resumption::default(),
             leader: Leader::default(),
+            giving_back: GivingBack::default(),
             unfounded: Last::default(),
             losses: Last::default(),
             handed_back: Last::default(),
@@ -130,6 +136,13 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
     #[must_use]
     pub fn live_for(self, length: Duration) -> Self {
         Self { liveness: Renewals::new(Micros::from_duration(length)), ..self }
+    }
+
+    /// Sets the longest round trip between regions, which says when the log is slow.
+    #[must_use]
+    pub fn with_rtt_max(self, rtt_max: Duration) -> Self {
+        *self.proposals.contact() = Contact::new(Micros::from_duration(rtt_max));
+        self
     }
 
     /// Makes this the loop of a standby for the member `node`. It reports its wall clock as `own_id`. A
@@ -196,7 +209,11 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
                 changes = feed.next() => self.on_applied(&changes),
                 () = self.region.core().demand().flagged() => {}
                 Ok(()) = sessions.changed() => self.on_session(sessions.borrow_and_update().session()),
-                Some(done) = self.proposals.next() => done.report(self.region.core(), &mut self.borrowed),
+                Some(done) = self.proposals.next() => {
+                    // Requests that wake to a failure may then decide alone.
+                    self.watch_contact(clock::now());
+                    done.report(self.region.core(), &mut self.borrowed);
+                }
                 () = sleep(pause) => {}
             }
             let current = sessions.borrow().session();
@@ -219,8 +236,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
     fn pause(&self) -> Duration {
         let now = clock::now();
         let at = self.sweep.next_at().clamp(now + ROUND_GAP, now + RETRY_INTERVAL);
-        let at =
-            self.proposals.contact().lost_at().filter(|lost| *lost > now).map_or(at, |lost| lost.min(at));
+        let at = self.proposals.contact().next_deadline(now).map_or(at, |deadline| deadline.min(at));
         (self.borrowed.next_work().map_or(at, |work| work.min(at)) - now).or_zero().to_duration()
     }
 
@@ -258,13 +274,29 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
         self.policies.version() > 0 && (is_silent || is_partitioned)
     }
 
-    /// Tells the limiter of outages and losses, and the pool of what the region has admitted alone.
-    async fn watch_faults(&mut self) {
-        let (core, now) = (self.region.core(), clock::now());
+    /// Tells the limiter when the log is silent or slow.
+    fn watch_contact(&mut self, now: Micros) {
+        let faults = self.region.core().faults();
+        self.proposals.contact().follow_term(self.region.raft().term(), faults.is_cut_off(), now);
         if self.policies.version() == 0 {
             self.unfounded.set(now);
+            self.proposals.contact().forget_slowness();
         }
-        core.faults().set_cut_off(self.is_cut_off(now));
+        faults.set_cut_off(self.is_cut_off(now));
+        if self.proposals.contact().finds_late(now) && !faults.is_cut_off() {
+            // An outage that has just ended lets the region decide alone, and stops no lease request.
+            faults.note_absence(Micros::ZERO);
+        }
+        if self.progress.borrow().is_slow != self.proposals.contact().is_slow(now) {
+            self.publish();
+        }
+    }
+
+    /// Tells the limiter of outages and losses, and the pool of what the region has admitted alone.
+    async fn watch_faults(&mut self) {
+        let now = clock::now();
+        self.watch_contact(now);
+        let core = self.region.core();
         // A new region marks its first data as complete right after its join.
         let is_stale = core.faults().has_lost_data() == self.region.store().dataset_origin().full;
         if is_stale || !self.losses.is_within(losses::interval(core), now) {
@@ -306,6 +338,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
         ops.extend(self.policies.acknowledge_kept(region, now));
         ops.extend(self.resets.confirm(region, borrowed, &mut self.installer, now).await);
         ops.extend(self.leader.raise_level(region, now));
+        ops.extend(self.giving_back.next(region, now));
         ops.extend(Some(region.core().resizes().take()).filter(|due| !due.is_empty()).map(Op::Resize));
         let probes = self.proposals.contact().needs_probe(now);
         if self.leader.ticks(region, now) || probes || !ops.is_empty() {
@@ -395,11 +428,13 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
             self.borrowed.restart(clock::now());
         }
         let vouched = self.liveness.renewed_at().map_or(Micros::ZERO, |at| at + UNATTENDED_MAX);
+        let is_slow = self.proposals.contact().is_slow(clock::now());
         let next = Progress {
             policies,
             epoch,
             is_filling: self.joining.may_become_full(&self.region),
             lacks_memory: self.memory.is_lacking(),
+            is_slow,
             has_standby: self.offer.has_standby(&self.region),
             vouches_until: Some(vouched)
                 .filter(|_| self.region.is_on_offer() && !planted(Bug::GateWithoutLiveness)),

@@ -16,7 +16,7 @@ mod usage;
 use super::member::MemberDaemon;
 use super::status::bucket::{bucket_view, find_bucket, parse_bucket_id, policy_id};
 use super::status::state::describe;
-use super::status::withheld::withheld;
+use super::status::withheld::withheld_with_plans;
 use crate::config::former_wait;
 use crate::server::admin::{
     AdminSource, ApplyError, BucketError, Feed, GiveBackRequest, PolicyChange, RegionAction, ResetError,
@@ -129,7 +129,7 @@ impl AdminSource for MemberDaemon {
     }
 
     fn withheld(&self) -> Vec<WithholdingState> {
-        withheld(self).1.into_iter().map(|(_, part)| part).collect()
+        withheld_with_plans(self).1.into_iter().map(|(_, part)| part).collect()
     }
 
     fn give_back(&self, request: GiveBackRequest) -> BoxFuture<'_, Result<GivenBack, ApplyError>> {

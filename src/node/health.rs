@@ -17,6 +17,8 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 const FREE_SPACE_INTERVAL: Duration = Duration::from_secs(2);
 /// An ordinary election takes less than this.
 pub const QUORUM_AFTER: Duration = Duration::from_secs(3);
+/// One stall of the log keeps a region slow for less than this.
+pub const SLOW_AFTER: Duration = Duration::from_secs(5);
 /// A lasting cause is logged again this often, so that the tail of the log shows it.
 const REMIND_INTERVAL: Duration = Duration::from_secs(60);
 /// The most peers or policies that one message names.
@@ -30,7 +32,7 @@ struct Check {
 }
 
 /// The gravest cause comes first.
-const CHECKS: [Check; 10] = [
+const CHECKS: [Check; 11] = [
     Check { cause: "disk", after: Duration::ZERO, find: disk },
     Check { cause: "upgrade", after: Duration::from_secs(2), find: upgrade },
     Check { cause: Degradation::QUORUM, after: QUORUM_AFTER, find: quorum },
@@ -38,6 +40,7 @@ const CHECKS: [Check; 10] = [
     Check { cause: "fail_open", after: Duration::ZERO, find: fail_open },
     Check { cause: "enforcement", after: Duration::from_secs(3), find: enforcement },
     Check { cause: "capacity", after: Duration::from_secs(3), find: capacity },
+    Check { cause: "slow", after: SLOW_AFTER, find: slow },
     Check { cause: "standby", after: Duration::ZERO, find: standby },
     Check { cause: "peer", after: Duration::from_secs(2), find: peers },
     Check { cause: "change", after: Duration::from_secs(15), find: change },
@@ -148,6 +151,17 @@ fn quorum(_: &MemberDaemon, status: &RaftStatus) -> Option<String> {
     };
     Some(format!(
         "no quorum: {why}, so leases and changes have stopped and pooled limits follow their `on_partition`; `quorate fail-open` ends their denials; see docs/runbooks.md#quoratenoquorum"
+    ))
+}
+
+fn slow(daemon: &MemberDaemon, status: &RaftStatus) -> Option<String> {
+    let leader = status.leader.as_ref().filter(|_| daemon.progress().borrow().is_slow)?;
+    let why = match *leader == status.region {
+        true => "this region leads, and its lease requests commit too late".into(),
+        false => format!("the leader, `{leader}`, answers this region's lease requests too late"),
+    };
+    Some(format!(
+        "{why}, so `on_partition: local` applies and other pooled limits may deny; check the CPU, disk and links of the regions, and `cluster.rtt_max`"
     ))
 }
 

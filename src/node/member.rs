@@ -7,7 +7,7 @@ use super::parts::{Parts, count_keys, watch_partition};
 use super::standby::Standby;
 use super::tasks::Tasks;
 use super::wiring::Wiring;
-use super::{follow, gauges, health, status, unused_files};
+use super::{follow, gauges, health, slow_leader, status, unused_files};
 use crate::config::Config;
 use crate::leases::Progress;
 use crate::limiter::Core;
@@ -87,6 +87,7 @@ impl MemberDaemon {
         tasks.spawn(watch_partition(raft, Arc::clone(core)));
         tasks.spawn(fail_open::run(Arc::clone(&daemon)));
         tasks.spawn(health::run(Arc::clone(&daemon)));
+        tasks.spawn(slow_leader::run(Arc::clone(&daemon)));
         tasks.spawn(follow::run(Arc::clone(&daemon)));
         tasks.spawn(gauges::run(Arc::clone(&daemon)));
         tasks.spawn_graceful(|stopping| status::refresh::run(Arc::clone(&daemon), stopping));

@@ -11,7 +11,7 @@ use crate::quota::amount::Micros;
 use crate::quota::lease_times::LIVENESS_DEFAULT;
 use crate::quota::policy::RegionName;
 use crate::quota::redaction::Redaction;
-use crate::raft::{LocalPool, Log};
+use crate::raft::{LocalPool, Log, RTT_MAX_DEFAULT};
 use crate::replicas::HostConfig;
 use crate::store::memory::MemoryStore;
 use crate::store::{ReceiptLimits, RegionStore, SessionState};
@@ -39,6 +39,7 @@ pub struct Wiring {
     redaction: Redaction,
     drain_within: Duration,
     liveness: Duration,
+    rtt_max: Duration,
     admin_url: String,
 }
 
@@ -54,6 +55,7 @@ impl Wiring {
             redaction: Redaction::default(),
             drain_within: DRAIN_WITHIN_DEFAULT,
             liveness: LIVENESS_DEFAULT.to_duration(),
+            rtt_max: RTT_MAX_DEFAULT,
             admin_url: String::new(),
         }
     }
@@ -67,6 +69,7 @@ impl Wiring {
             redaction: redaction(config),
             drain_within: config.drain_within,
             liveness: config.liveness,
+            rtt_max: config.cluster.rtt_max,
             admin_url: admin_url(config),
         }
     }
@@ -104,6 +107,7 @@ impl Wiring {
         LeaseLoop::new(log, store, Arc::clone(core), self.region.clone(), self.unmatched_allowed)
             .draining_within(self.drain_within)
             .live_for(self.liveness)
+            .with_rtt_max(self.rtt_max)
     }
 
     /// The settings of the [`Host`](crate::replicas::Host) that runs beside `lease_loop`.

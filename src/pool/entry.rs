@@ -125,7 +125,7 @@ pub enum Op {
     OfferDataset(OfferDataset),
     /// A standby begins a new epoch on that offer.
     TakeOver(TakeOver),
-    /// An operator gives back what quotas withhold.
+    /// Gives back what quotas withhold, for an operator or by their policy.
     GiveBack(Box<GiveBack>),
     /// A region has reported its usage again, after a restore.
     Recounted(Recounted),
@@ -212,7 +212,7 @@ pub const NAMES_INCARNATIONS: u32 = 8;
 pub(super) const ORDERS_CORRECTIONS: u32 = 8;
 
 /// From this feature level on, short windows get lost allotments back, and a correction takes a lost
-/// overdraft for no debt.
+/// overdraft for no debt. A loss can be given back even if it is told late, or only larger limits feel it.
 pub(super) const RECOVERS_LOSSES: u32 = 8;
 
 /// From this feature level on, operators give back what a token bucket lacks since its shares have moved.

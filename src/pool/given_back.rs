@@ -1,4 +1,4 @@
-//! What operators have given back of the quotas' running windows. `apply/give_back.rs` explains it.
+//! What has been given back of the quotas' running windows. `apply/give_back.rs` explains it.
 
 use super::entry::{REFILLS_MOVED_SHARES, RegionId};
 use super::policies::Policies;

@@ -204,7 +204,7 @@ impl Limits {
         now.max(self.former_ttls.lifetime(policy, raft_time))
     }
 
-    /// The cluster time at which an operator last gave back what the quota withheld.
+    /// The cluster time at which the quota last gave back what it withheld.
     #[must_use]
     pub fn given_back_at(&self, policy: u32) -> Option<Micros> {
         self.given_back.of(policy).map(|gift| gift.at)

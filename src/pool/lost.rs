@@ -1,7 +1,7 @@
 //! The unspent allotments of quotas, and of prepaid credit, that a store has lost with its data.
 //!
 //! They count as spent. But the region's record keeps what it showed as unspent, as an endless orphan, until
-//! an operator gives it back.
+//! it is given back.
 
 use super::cluster::Cluster;
 use super::entry::{RECOVERS_LOSSES, RegionId};
@@ -35,6 +35,11 @@ impl LostAllotments {
     /// The most that a bucket of the policy's own size lacks at cluster time `now`.
     pub(super) fn of(&self, policy: u32, now: Micros) -> Tokens {
         self.worst.get(&policy).filter(|worst| now < worst.until).map_or(Tokens::ZERO, |worst| worst.tokens)
+    }
+
+    /// Whether any bucket of the policy lacks some, however little.
+    pub(super) fn has_any(&self, policy: u32, now: Micros) -> bool {
+        self.worst.get(&policy).is_some_and(|worst| now < worst.until)
     }
 
     /// What a bucket's lost reserves are known not to have held.
@@ -101,8 +106,12 @@ impl Ledgers {
 }
 
 impl LeaseRecord {
+    pub(super) fn lost(&self) -> Option<OrphanedLease> {
+        self.extra.orphan().filter(|orphan| orphan.until == Micros::MAX)
+    }
+
     pub(super) fn take_lost(&mut self) -> Option<OrphanedLease> {
-        let lost = self.extra.orphan().filter(|orphan| orphan.until == Micros::MAX)?;
+        let lost = self.lost()?;
         self.extra.set_orphan(None);
         Some(lost)
     }

@@ -14,6 +14,7 @@ pub(super) mod slots;
 pub(super) mod turns;
 pub(super) mod views;
 pub(super) mod withheld;
+pub(super) mod withheld_of_plans;
 
 use super::Pool;
 use super::capacity::PoolCapacity;

@@ -262,6 +262,7 @@ fn reports_policy_outcome(op: &Op) -> bool {
             | Op::TopUp(_)
             | Op::TakeBack(_)
             | Op::Restart(_)
+            | Op::GiveBack(_)
     )
 }
 

@@ -10,7 +10,7 @@ use super::node::{QueryHandler, RaftNode};
 use super::replicated_log::Log;
 use super::shared_pool::SharedPool;
 use super::status::{self, RaftStatus};
-use super::{listener, maintenance, members, propose, start, task, unfinished};
+use super::{listener, maintenance, members, propose, slow_leader, start, task, unfinished};
 use crate::pool::{Applied, Op};
 use crate::quota::policy::{Policy, RegionName};
 use crate::telemetry::metrics::RaftMetrics;
@@ -124,6 +124,15 @@ impl Raft {
             return refuse(format!("`{to}` is not a voter of this cluster"));
         };
         self.node.transfer_leader(id).await
+    }
+
+    /// Takes a few seconds to compare the leader with the other voters. If it stalls and one of them does
+    /// not, asks it to hand over to that one, and returns the names of both.
+    ///
+    /// # Errors
+    /// The leader has not confirmed the handover.
+    pub async fn replace_slow_leader(&self) -> Result<Option<(RegionName, RegionName)>, MemberError> {
+        slow_leader::replace(&self.node).await
     }
 
     /// This region's node id.
@@ -256,6 +265,10 @@ impl Log for Raft {
 
     fn is_clock_new(&self) -> bool {
         self.node.local.is_clock_new()
+    }
+
+    fn term(&self) -> u64 {
+        self.node.raft.server_metrics().borrow_watched().vote.leader_id().term
     }
 
     fn is_leader(&self) -> bool {

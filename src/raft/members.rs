@@ -271,7 +271,7 @@ async fn transfer_leadership(node: &RaftNode, metrics: &Metrics, node_id: u64) -
             "`{region}` has no vote; run `quorate region promote {region}`"
         )));
     }
-    if !is_reachable(node, metrics, node_id) {
+    if !is_reachable(node, metrics, node_id) && !is_as_late_as_all(node, metrics, node_id) {
         return Err(MemberError::Refused(format!("`{region}` cannot be reached")));
     }
     node.transfer_leader(node_id).await.map_err(|error| match error {
@@ -314,6 +314,17 @@ fn is_reachable(node: &RaftNode, metrics: &Metrics, node_id: u64) -> bool {
             peer.is_some_and(|peer| peer.reachable(timing.unreachable_after()))
         }
     }
+}
+
+/// Whether a member still answers, and about as recently as any other. A leader that stalls hears from
+/// nobody in time, which must not keep it from handing over.
+fn is_as_late_as_all(node: &RaftNode, metrics: &Metrics, node_id: u64) -> bool {
+    let timing = &node.client.timing;
+    let answers = metrics.heartbeat.iter().flatten().filter(|(id, _)| **id != metrics.id);
+    let mut ages = answers.filter_map(|(id, answered)| Some((*id, answered.as_ref()?.elapsed())));
+    let newest = ages.clone().map(|(_, age)| age).min().unwrap_or_default();
+    let oldest = timing.append_timeout().min(newest + timing.election_max());
+    ages.any(|(id, age)| id == node_id && age < oldest && newest >= timing.heartbeat_interval())
 }
 
 /// Runs a change in its own task, so that it completes even if the caller stops waiting.

@@ -173,7 +173,7 @@ impl RaftNode {
     }
 }
 
-/// When this node last received entries or a heartbeat from a leader.
+/// When this node last received entries or a heartbeat from a leader, or as the leader heard from a quorum.
 #[derive(Debug)]
 pub(super) struct LeaderContact(Mutex<Instant>);
 
@@ -186,6 +186,12 @@ impl Default for LeaderContact {
 impl LeaderContact {
     pub fn record(&self) {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
+    }
+
+    /// Records a contact that was this long `ago`, unless a later one is known.
+    pub fn record_earlier(&self, ago: Duration) {
+        let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        *last = Instant::now().checked_sub(ago).map_or(*last, |at| at.max(*last));
     }
 
     pub fn elapsed(&self) -> Duration {

@@ -44,6 +44,9 @@ pub trait Log: Clone + Send + Sync + 'static {
     /// Whether this region believes that it is the leader.
     fn is_leader(&self) -> bool;
 
+    /// The newest term that this region knows. It grows as soon as the region hears of a change of leader.
+    fn term(&self) -> u64;
+
     /// Whether this region has won an election, and has yet to stamp an entry.
     fn is_clock_new(&self) -> bool;
 

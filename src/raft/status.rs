@@ -122,6 +122,11 @@ pub(super) fn collect(node: &RaftNode) -> RaftStatus {
         }
     };
     let fatal_error = node.fatal_error();
+    let since_quorum_ack = metrics.last_quorum_acked.map(|acked| acked.elapsed());
+    // One clock for both roles, or a handover would look like silence to the old leader and to the new one.
+    if let Some(ago) = since_quorum_ack.filter(|_| metrics.state == ServerState::Leader) {
+        node.leader_contact.record_earlier(ago);
+    }
     RaftStatus {
         id: metrics.id,
         region: node.client.peers.me.region.clone(),
@@ -139,12 +144,8 @@ pub(super) fn collect(node: &RaftNode) -> RaftStatus {
         committed: metrics.cluster_committed.map(|log_id| log_id.index),
         applied: metrics.last_applied.map(|log_id| log_id.index),
         snapshot: metrics.snapshot.map(|log_id| log_id.index),
-        since_quorum_ack: metrics.last_quorum_acked.map(|acked| acked.elapsed()),
-        leader_silent: match metrics.state {
-            ServerState::Leader => metrics.last_quorum_acked.map(|acked| acked.elapsed()),
-            _ => Some(node.leader_contact.elapsed()),
-        }
-        .is_none_or(|silence| silence > node.client.timing.election_max()),
+        since_quorum_ack,
+        leader_silent: node.leader_contact.elapsed() > node.client.timing.election_max(),
         peers: node.client.peers.all().into_iter().map(peer).collect(),
         members: members
             .nodes()

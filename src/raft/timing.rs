@@ -26,6 +26,7 @@ use std::time::Duration;
 const RTT_MIN: Duration = Duration::from_millis(80);
 /// With a larger R, elections would take unacceptably long.
 const RTT_MAX: Duration = Duration::from_secs(2);
+const STALL_MIN: Duration = Duration::from_millis(300);
 
 /// Timeouts that follow from the longest round trip.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -76,6 +77,11 @@ impl Timing {
     /// The interval between pings of a peer.
     pub fn ping_interval(&self) -> Duration {
         Duration::from_secs(1)
+    }
+
+    /// A ping that takes longer has met more than distance, jitter and a busy machine's scheduling.
+    pub fn stall_after(&self) -> Duration {
+        (self.rtt * 6 / 5).max(STALL_MIN)
     }
 
     /// A peer that has not answered for this long counts as unreachable.

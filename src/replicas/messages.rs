@@ -63,6 +63,9 @@ pub(super) struct Bulletin {
     /// Always true. Without it a replica of 0.4.0 would give each receipt a key of its own.
     #[serde(deserialize_with = "if_present")]
     pub uses_receipt_pages: bool,
+    /// See [`Progress::is_slow`](crate::leases::Progress::is_slow).
+    #[serde(deserialize_with = "if_present")]
+    pub is_slow: bool,
 }
 
 /// See [`Faults`](crate::limiter::faults::Faults).

@@ -255,6 +255,7 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
         let has_first_time = published.bulletin.time.is_none() && self.core.time().now().is_some();
         let (faults, told) = (self.core.faults(), &published.bulletin.faults);
         let has_faults = faults.is_cut_off() != told.is_cut_off
+            || self.config.progress.borrow().is_slow != published.bulletin.is_slow
             || faults.openings(Micros::ZERO).revision != told.openings.revision
             || !faults.losses().withheld.keys().eq(told.losses.withheld.keys());
         let is_news =
@@ -332,6 +333,7 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
             closed_credit,
             customers: LaterChanges::default(),
             uses_receipt_pages: true,
+            is_slow: self.config.progress.borrow().is_slow,
             faults: KnownFaults {
                 is_cut_off: core.faults().is_cut_off(),
                 losses: Arc::unwrap_or_clone(core.faults().losses()),

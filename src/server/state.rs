@@ -31,7 +31,9 @@ pub use gateway::GatewayState;
 pub use history::{HistoryEntry, PolicyHistory, rfc3339};
 pub use layouts::LayoutChangeState;
 pub use release::{AMBIGUOUS_VERSION, release_after_first};
-pub use withheld::{GivenBack, UpgradeStep, WithheldList, WithholdingCause, WithholdingState};
+pub use withheld::{
+    GivenBack, UpgradeStep, WithheldList, WithheldOfPlan, WithholdingCause, WithholdingState,
+};
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

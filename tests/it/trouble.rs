@@ -11,6 +11,7 @@ pub mod observe;
 pub mod prometheus;
 mod quorum;
 mod replicas;
+mod slow;
 mod stalled_disk;
 mod store;
 mod usage;

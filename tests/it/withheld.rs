@@ -1,5 +1,7 @@
 //! What limits withhold after data loss, how it is shown and given back, and what is not spent twice.
 
+mod by_itself;
+
 use crate::support::client::{Api, check_body};
 use crate::support::cluster::{Cluster, Plan};
 use crate::support::daemon::{Daemon, Settings};

@@ -245,6 +245,13 @@ impl Log for AnyLog {
         }
     }
 
+    fn term(&self) -> u64 {
+        match self {
+            Self::Small(log) => log.term(),
+            Self::Openraft(log) => log.term(),
+        }
+    }
+
     fn is_clock_new(&self) -> bool {
         match self {
             Self::Small(log) => log.is_clock_new(),

@@ -1,7 +1,8 @@
 //! The policy settings that weaken a bound, for every kind of limit.
 
 use crate::quota::amount::Tokens;
-use crate::quota::policy::{Charging, OnStoreFailure, Policy};
+use crate::quota::limit::{Algorithm, Limit};
+use crate::quota::policy::{Charging, Mode, OnStoreFailure, Policy, SHORT_WINDOW_MAX};
 use std::fmt::Write as _;
 
 /// The policy's `charge` setting, as spelled in JSON.
@@ -33,10 +34,18 @@ pub fn describe_failure(text: &mut String, policy: &Policy, local: &str) -> std:
             text,
             "  while a region's Redis does not answer its requests pass uncounted: the bound does not hold then"
         )?,
-        OnStoreFailure::AllowAndCount => writeln!(
-            text,
-            "  while a region's Redis does not answer its requests pass, and are charged afterwards: the bound does not hold then"
-        )?,
+        OnStoreFailure::AllowAndCount => {
+            writeln!(
+                text,
+                "  while a region's Redis does not answer its requests pass, and are charged afterwards: the bound does not hold then"
+            )?;
+            if let Some(twice) = passes_twice(policy) {
+                writeln!(
+                    text,
+                    "  after data loss it gives back what it withholds by itself: {twice} can pass twice"
+                )?;
+            }
+        }
         OnStoreFailure::Local => {
             writeln!(text, "{local}\n  in a region with replicas, `local` means `deny`")?
         }
@@ -46,6 +55,27 @@ pub fn describe_failure(text: &mut String, policy: &Policy, local: &str) -> std:
         writeln!(text, "  shadow: it is counted and reported, and nothing is denied")?;
     }
     Ok(())
+}
+
+/// What giving back risks. `None` for the limits that only recover with time.
+fn passes_twice(policy: &Policy) -> Option<&'static str> {
+    let Limit::Quota(quota) = policy.limit else { return None };
+    let is_split = policy.mode == Mode::Split;
+    match quota.algorithm {
+        _ if quota.per.shortest() <= SHORT_WINDOW_MAX => None,
+        Algorithm::FixedWindow if is_split => {
+            Some("a tenth of that region's part with replicas, or all of it if the account is lost too,")
+        }
+        Algorithm::FixedWindow if policy.keeps_usage.is_some() => Some("usage that was not reported yet"),
+        Algorithm::FixedWindow if policy.is_prepaid() => {
+            Some("what that region had spent since its last lease request")
+        }
+        Algorithm::FixedWindow => {
+            Some("without `usage`, that region's reserve and what it had spent since its last lease request")
+        }
+        _ if is_split => None,
+        _ => Some("what was in use of that region's lease"),
+    }
 }
 
 /// Describes how `charge: always` weakens the bound.

@@ -111,7 +111,8 @@ impl Faults {
         }
     }
 
-    /// Tells a member that its replicas were without it for this `time`, so that it decides as they do.
+    /// Notes an outage of this `time` that ends now, after which the daemon decides alone for a while. A
+    /// member's replicas were without it, or the pool answers too late.
     pub fn note_absence(&self, time: Micros) {
         self.set_outage(time.max(self.cut_off_for()), (!self.is_cut_off()).then(clock::now));
     }

@@ -3,7 +3,7 @@
 use super::proposal::{COMMIT_TIMEOUT, apply_error, catch_up, note};
 use crate::node::member::MemberDaemon;
 use crate::node::status::bucket::policy_id;
-use crate::node::status::withheld::withheld;
+use crate::node::status::withheld::withheld_with_plans;
 use crate::pool::{FEATURE_LEVEL, GiveBack, Op, PolicyOutcome};
 use crate::raft::ProposeError;
 use crate::server::admin::{ApplyError, GiveBackRequest};
@@ -14,7 +14,7 @@ pub async fn give_back(daemon: &MemberDaemon, request: GiveBackRequest) -> Resul
     let GiveBackRequest { policy, dry_run, by, reason } = request;
     let named = policy.map(|name| policy_id(daemon, &name)).transpose();
     let named = named.map_err(|error| ApplyError::NotFound(error.to_string()))?;
-    let (version, mut all) = withheld(daemon);
+    let (version, mut all) = withheld_with_plans(daemon);
     all.retain(|(id, _)| named.is_none_or(|named| named == *id));
     let (due, others): (Vec<_>, Vec<_>) = all.into_iter().partition(|(_, part)| part.can_be_given_back);
     let (policies, given_back): (Vec<_>, Vec<_>) = due.into_iter().unzip();

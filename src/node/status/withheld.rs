@@ -1,26 +1,48 @@
 //! What the quotas withhold, as operators read it.
 
 use crate::node::member::MemberDaemon;
-use crate::pool::{WithheldBy, Withholding};
+use crate::pool::{PlanWithholding, Pool, WithheldBy, Withholding};
 use crate::quota::amount::Micros;
-use crate::quota::policy::SHORT_WINDOW_MAX;
-use crate::server::state::{WithholdingCause, WithholdingState};
+use crate::server::state::{WithheldOfPlan, WithholdingCause, WithholdingState};
 use crate::telemetry::metrics::PolicyLabel;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The most policies that have the metrics.
 const SERIES_MAX: usize = 100;
 /// A window that ends later than this is that of prepaid credit.
 const NEVER: Micros = Micros::seconds(100 * 365 * 86_400);
 
-/// The largest part first, with the version of the policies. What ends within a minute needs nobody.
+/// The largest part first, with the version of the policies.
 pub fn withheld(daemon: &MemberDaemon) -> (u64, Vec<(u32, WithholdingState)>) {
+    list(daemon, |_, _, _| BTreeMap::new())
+}
+
+/// The same with what each plan lacks, which takes too long for anything but an operator's request.
+pub fn withheld_with_plans(daemon: &MemberDaemon) -> (u64, Vec<(u32, WithholdingState)>) {
+    list(daemon, Pool::withheld_of_plans)
+}
+
+fn list(
+    daemon: &MemberDaemon,
+    find_plans: impl FnOnce(&Pool, &[Withholding], Micros) -> BTreeMap<u32, Vec<PlanWithholding>>,
+) -> (u64, Vec<(u32, WithholdingState)>) {
     let (pool, applied_at) = (daemon.raft().pool(), daemon.raft().applied_at());
     let pool = pool.read();
     let Some(now) = pool.cluster().time(applied_at.raft_time(&pool, crate::clock::now())) else {
         return (pool.version(), Vec::new());
     };
-    let lasting = pool.withheld(now).into_iter().filter(|part| part.until - now > SHORT_WINDOW_MAX);
-    let mut all: Vec<_> = lasting.map(|part| (part.id, describe(part, now))).collect();
+    let lasting: Vec<_> = pool.withheld(now).into_iter().filter(|part| part.lasts(now)).collect();
+    if lasting.is_empty() {
+        return (pool.version(), Vec::new());
+    }
+    let sold: BTreeSet<u32> =
+        pool.policies().filter(|view| view.policy.plans.is_some()).map(|v| v.id).collect();
+    let mut plans = find_plans(&pool, &lasting, now);
+    let described = lasting.into_iter().map(|part| {
+        let (id, plans) = (part.id, plans.remove(&part.id).unwrap_or_default());
+        (id, WithholdingState { has_customers: sold.contains(&id), ..describe(part, plans, now) })
+    });
+    let mut all: Vec<_> = described.collect();
     all.sort_by(|(_, a), (_, b)| ratio(b).total_cmp(&ratio(a)));
     (pool.version(), all)
 }
@@ -38,7 +60,13 @@ fn ratio(part: &WithholdingState) -> f64 {
     part.tokens as f64 / part.of.max(1) as f64
 }
 
-fn describe(part: Withholding, now: Micros) -> WithholdingState {
+fn describe(part: Withholding, plans: Vec<PlanWithholding>, now: Micros) -> WithholdingState {
+    let scale = part.scale;
+    let plan = |PlanWithholding { plan, tokens, whole }| WithheldOfPlan {
+        plan: plan.to_string(),
+        tokens: scale.count(scale.up(tokens)),
+        of: scale.count(whole),
+    };
     let cause = |by: WithheldBy| {
         let (cause, region) = match by {
             WithheldBy::DataLoss(region) => ("data_loss", Some(region.to_string())),
@@ -49,8 +77,10 @@ fn describe(part: Withholding, now: Micros) -> WithholdingState {
     };
     WithholdingState {
         policy: part.policy.to_string(),
-        tokens: part.scale.count(part.scale.up(part.tokens + part.allotted)),
-        of: part.scale.count(part.whole),
+        tokens: scale.count(scale.up(part.tokens + part.allotted)),
+        of: scale.count(part.whole),
+        has_customers: false,
+        plans: plans.into_iter().map(plan).collect(),
         until_ms: u64::try_from(part.until.ceil_millis()).ok().filter(|_| part.until - now < NEVER),
         calendar_until_ms: part.calendar_until.and_then(|until| until.ceil_millis().try_into().ok()),
         causes: part.causes.into_iter().map(cause).collect(),

@@ -48,7 +48,7 @@ pub struct TakeOver {
 pub struct GiveBack {
     /// The [policies' ids](crate::pool::PolicyView::id).
     pub policies: Vec<u32>,
-    /// The operator has seen what this version withholds. Under another, nothing changes.
+    /// The proposer has seen what this version withholds. Under another, nothing changes.
     pub version: u64,
     pub note: ChangeNote,
 }

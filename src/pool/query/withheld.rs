@@ -1,12 +1,13 @@
 //! Finds what the quotas withhold of their running windows, because it may have been spent.
 
 use crate::pool::Pool;
-use crate::pool::entry::{Gaps, RegionId};
-use crate::pool::policies::PolicyView;
+use crate::pool::entry::{Gaps, RECOVERS_LOSSES, RegionId};
+use crate::pool::members::Member;
 use crate::pool::windows::{Until, last_end};
 use crate::quota::amount::{Micros, Scale, Tokens};
 use crate::quota::counted::CountKind;
-use crate::quota::policy::{Division, Holdings, Lack, Policy, RegionName, Share, advance};
+use crate::quota::limit::{Amount, Limit};
+use crate::quota::policy::{Division, Holdings, Lack, Policy, RegionName, SHORT_WINDOW_MAX, Share, advance};
 use std::sync::Arc;
 
 /// A region counts a window from a time that it gives back only if its store's data is older by this.
@@ -37,6 +38,14 @@ pub struct Withholding {
     pub knows_usage: bool,
 }
 
+impl Withholding {
+    /// What ends within a minute of the cluster time `now` is neither shown nor given back.
+    #[must_use]
+    pub fn lasts(&self, now: Micros) -> bool {
+        self.until - now > SHORT_WINDOW_MAX
+    }
+}
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WithheldBy {
     /// The region's store has lost its data.
@@ -54,7 +63,7 @@ pub(super) struct Part {
     at: Until,
 }
 
-/// One quota or counted limit, in its oldest running window.
+/// One size of a quota or counted limit, in its oldest running window.
 pub(super) struct Running<'a> {
     pool: &'a Pool,
     id: u32,
@@ -74,7 +83,7 @@ impl Pool {
     pub fn withheld(&self, now: Micros) -> Vec<Withholding> {
         let quotas = Running::all(self, now).filter(|limit| limit.policy.permits().is_none());
         quotas
-            .filter_map(|quota| quota.sum(quota.moved().into_iter().chain(quota.lost()).collect()))
+            .filter_map(|quota| quota.withholding().or_else(|| quota.of_larger_limits()))
             .chain(self.withheld_by_moves(now))
             .collect()
     }
@@ -82,11 +91,13 @@ impl Pool {
 
 impl<'a> Running<'a> {
     pub(super) fn all(pool: &'a Pool, now: Micros) -> impl Iterator<Item = Self> {
-        pool.policies().filter_map(move |view| Self::of(pool, view, now))
+        pool.policies().filter_map(move |view| Self::of(pool, view.id, &view.policy.limit, now))
     }
 
-    fn of(pool: &'a Pool, PolicyView { id, policy, division }: PolicyView<'a>, now: Micros) -> Option<Self> {
+    /// For the policy's buckets that have this `limit`.
+    pub(super) fn of(pool: &'a Pool, id: u32, limit: &Limit, now: Micros) -> Option<Self> {
         let (limits, slot) = (&pool.limits, pool.limits.policies.slot(id)?);
+        let (policy, division): (&Policy, _) = (slot.policy()?, slot.division());
         let has_anchors = limits.customers.has_anchors() && policy.plans.is_some();
         let (start, end) = match policy.period().zip(policy.window_at(now)) {
             Some((period, window)) if has_anchors && period.follows_anchors() => {
@@ -95,7 +106,7 @@ impl<'a> Running<'a> {
             Some((_, window)) => (window.start, Some(window.end)),
             None => (now - policy.slides_over().or_else(|| Some(CountKind::of(policy)?.1))?, None),
         };
-        let held = match (limits.holdings(slot, &policy.limit, Some(start)), limits.schedule(id)) {
+        let held = match (limits.holdings(slot, limit, Some(start)), limits.schedule(id)) {
             (Some(held), _) if policy.slides_over().is_some() => {
                 let until = match Until::stored(limits.layouts().get(&id)?.capped_until()) {
                     Until::Before(end) if pool.is_settled() => {
@@ -118,14 +129,37 @@ impl<'a> Running<'a> {
             }
             (None, _) => limits.capped_holdings(slot, start),
         };
-        let entitled = limits.entitled(slot, &policy.limit, Some(start)).or_else(|| division.cloned())?;
+        let entitled = limits.entitled(slot, limit, Some(start)).or_else(|| division.cloned())?;
         Some(Self { pool, id, policy, now, start, end, entitled, held })
+    }
+
+    pub(super) fn withholding(&self) -> Option<Withholding> {
+        self.sum(self.moved().into_iter().chain(self.lost()).chain(self.lost_unnoticed()).collect())
+    }
+
+    /// The policy's own limit may be too small to lack a token, while its customers' limits lack many.
+    /// Prepaid credit has no reserves, so its size makes no difference.
+    fn of_larger_limits(&self) -> Option<Withholding> {
+        let Self { pool, id, policy, now, .. } = *self;
+        if policy.plans.is_none() || policy.is_prepaid() || self.held.is_none() || !self.recovers_losses() {
+            return None;
+        }
+        let largest = policy.limit.resized(Amount::Quota(policy.limit.size_max(policy.mode)), policy.mode)?;
+        let found = Self::of(pool, id, &largest, now)?.withholding()?;
+        Some(Withholding { tokens: Tokens::ZERO, allotted: Tokens::ZERO, whole: self.whole(), ..found })
+    }
+
+    fn recovers_losses(&self) -> bool {
+        self.pool.cluster.feature_level() >= RECOVERS_LOSSES
+    }
+
+    pub(super) fn whole(&self) -> Tokens {
+        self.entitled.burst + self.entitled.overshoot()
     }
 
     /// `None` without `parts`.
     pub(super) fn sum(&self, parts: Vec<Part>) -> Option<Withholding> {
-        let (now, at) = (self.now, parts.iter().map(|part| part.at).max()?);
-        let whole = self.entitled.burst + self.entitled.overshoot();
+        let (now, at, whole) = (self.now, parts.iter().map(|part| part.at).max()?, self.whole());
         let tokens = parts.iter().map(|part| part.tokens).sum::<Tokens>().min(whole);
         let last = if let Until::Before(at) = at { at } else { now };
         let on_calendar = if self.end.is_none() { self.policy.window_at(last) } else { None };
@@ -182,13 +216,36 @@ impl<'a> Running<'a> {
         part.tokens.is_positive().then_some(part)
     }
 
+    /// The regions whose stores lack a part of the window, each with the end of that part.
+    fn gaps(&self) -> impl Iterator<Item = (Member, Gaps, Micros)> {
+        self.pool.cluster.holders().filter_map(|member| {
+            let gaps = self.pool.cluster.gaps(member.id)?;
+            Some((member, gaps, gaps.store.filter(|until| self.start <= *until)?))
+        })
+    }
+
+    /// Lost allotments that [`Self::lost`] misses: those of a region that told of its loss only after a later
+    /// one was given back, and those that are less than a token of the policy's own limit.
+    fn lost_unnoticed(&self) -> Vec<Part> {
+        let cluster = &self.pool.cluster;
+        let is_missed = self.recovers_losses()
+            && self.pool.ledgers.lost.has_any(self.id, self.now)
+            && self.lost().next().is_none()
+            // A store that has yet to be described may have a predecessor in use.
+            && cluster.holders().all(|member| cluster.gaps(member.id).is_some());
+        let part = |(member, _, at): (Member, Gaps, Micros)| Part {
+            cause: WithheldBy::DataLoss(member.name),
+            tokens: Tokens::ZERO,
+            at: Until::Before(at),
+        };
+        if is_missed { self.gaps().map(part).collect() } else { Vec::new() }
+    }
+
     /// What went with stores that lack a part of the window, and the prepaid credit of removed regions.
     fn lost(&self) -> impl Iterator<Item = Part> {
-        let lost = self.pool.cluster.holders().filter_map(|member| {
-            let gaps = self.pool.cluster.gaps(member.id)?;
-            let at = gaps.store.filter(|until| self.start <= *until)?;
-            Some((self.lost_share(member.id, gaps, at)?, member.name, at))
-        });
+        let lost = self
+            .gaps()
+            .filter_map(|(member, gaps, at)| Some((self.lost_share(member.id, gaps, at)?, member.name, at)));
         let gone = self.pool.gone_with_credit(self.id).filter(|member| !self.is_given_back(member.id));
         lost.chain(gone.map(|member| (Tokens::ZERO, member.name, self.start))).map(|(tokens, name, at)| {
             Part { cause: WithheldBy::DataLoss(name), tokens, at: Until::Before(at) }

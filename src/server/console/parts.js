@@ -244,8 +244,10 @@ export function holds(policy) {
 }
 
 /** What a quota withholds, as a sentence. */
-export function withholds({ policy, tokens, of, until_ms: until, calendar_until_ms: usual, causes }) {
-  const what = tokens > 0 ? `up to ${f.count(tokens)} of ${f.count(of)} from every caller` : "what its callers had leased";
+export function withholds({ policy, tokens, of, until_ms: until, calendar_until_ms: usual, has_customers: sold, causes }) {
+  const part = sold ? `every ${f.count(of)} in a caller's limit` : `${f.count(of)} from every caller`;
+  const unknown = sold && until ? "a part of its customers' limits" : "what its callers had leased";
+  const what = tokens > 0 ? `up to ${f.count(tokens)} of ${part}` : unknown;
   const words = { restore: "a restore", change: "a change of its shares" };
   const why = causes.map(({ cause, region }) => words[cause] ?? `data loss in ${region}`).join(", ");
   const anchored = usual ? ` (with an anchor, at most until ${f.dateTime(until)})` : "";

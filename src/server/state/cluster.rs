@@ -45,8 +45,8 @@ pub struct RequestRates {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Degradation {
-    /// `disk`, `upgrade`, `quorum`, `restore`, `fail_open`, `enforcement`, `capacity`, `standby`, `peer` or
-    /// `change`.
+    /// `disk`, `upgrade`, `quorum`, `restore`, `fail_open`, `enforcement`, `capacity`, `slow`, `standby`,
+    /// `peer` or `change`.
     pub cause: String,
     /// What is wrong, and what to do.
     pub detail: String,

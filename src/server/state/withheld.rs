@@ -10,10 +10,14 @@ use serde::{Deserialize, Serialize};
 pub struct WithholdingState {
     /// The policy's name.
     pub policy: String,
-    /// The most whole tokens that a bucket of the policy's own size lacks, besides leases that were lost.
+    /// The most whole tokens that a bucket of the policy's own size lacks.
     pub tokens: i64,
     /// The quota with its overshoot.
     pub of: i64,
+    /// Customers with another limit lack tokens in proportion.
+    pub has_customers: bool,
+    /// The plans that lack tokens. Empty in `/v1/state`.
+    pub plans: Vec<WithheldOfPlan>,
     /// When all of it is available, in milliseconds since the Unix epoch. `None` for prepaid credit.
     pub until_ms: Option<u64>,
     /// If customers have anchors: `until_ms` for the callers without one. It may have passed.
@@ -23,6 +27,17 @@ pub struct WithholdingState {
     pub can_be_given_back: bool,
     /// Giving it back deducts each bucket's reported usage.
     pub knows_usage: bool,
+}
+
+/// What the customers of one plan lack.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct WithheldOfPlan {
+    pub plan: String,
+    /// The most whole tokens that a bucket of the plan's size lacks.
+    pub tokens: i64,
+    /// The plan's quota with its overshoot.
+    pub of: i64,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -41,18 +56,30 @@ impl WithholdingState {
         let is_prepaid = self.until_ms.is_none();
         match self.knows_usage || is_prepaid {
             true => "what a bucket has used since its last report".to_owned(),
+            false if self.has_customers => "what each customer lacks".to_owned(),
             false => format!("up to {} of each bucket's {}", self.tokens, self.of),
         }
+    }
+
+    /// A line for each plan, to follow the policy's.
+    #[must_use]
+    pub fn plan_lines(&self) -> String {
+        let line = |WithheldOfPlan { plan, tokens, of }: &WithheldOfPlan| {
+            format!("\n  plan `{plan}`: up to {tokens} of {of}")
+        };
+        self.plans.iter().map(line).collect()
     }
 }
 
 impl std::fmt::Display for WithholdingState {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self.tokens {
-            0 => write!(f, "`{}` withholds what its callers had leased", self.policy)?,
-            tokens => {
-                write!(f, "`{}` withholds up to {tokens} of {} from every caller", self.policy, self.of)?
-            }
+        let Self { policy, tokens, of, .. } = self;
+        write!(f, "`{policy}` withholds ")?;
+        match (tokens, self.has_customers) {
+            (0, true) if self.until_ms.is_some() => write!(f, "a part of its customers' limits")?,
+            (0, _) => write!(f, "what its callers had leased")?,
+            (_, true) => write!(f, "up to {tokens} of every {of} in a caller's limit")?,
+            (_, false) => write!(f, "up to {tokens} of {of} from every caller")?,
         }
         match (self.calendar_until_ms.map(rfc3339), self.until_ms.map(rfc3339)) {
             (Some(usual), Some(last)) => write!(f, " until {usual} (with an anchor, at most until {last})")?,

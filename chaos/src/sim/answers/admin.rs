@@ -36,11 +36,19 @@ impl Simulated {
         let ops = self.operations(region, action, id).await?;
         let applied =
             self.world.consensus.log(region, 0)?.propose(ops, Instant::now() + COMMIT_TIMEOUT).await.ok()?;
-        matches!(
-            applied.policies?,
-            PolicyOutcome::Set(_) | PolicyOutcome::Reset(_) | PolicyOutcome::Customers(Ok(_))
-        )
-        .then_some(())
+        match applied.policies? {
+            PolicyOutcome::Set(_) | PolicyOutcome::Reset(_) | PolicyOutcome::Customers(Ok(_)) => Some(()),
+            _ => (matches!(action.change, Change::GiveBack) && self.has_given_back(action)).then_some(()),
+        }
+    }
+
+    /// Whether the action's policy withholds nothing, as one with `allow_and_count` soon does by itself.
+    fn has_given_back(&self, action: &Action) -> bool {
+        let (id, _) = self.policy(action.policy.unwrap_or(0));
+        self.world.bound.with_pool(|pool| {
+            let now = pool.cluster().time(pool.raft_time());
+            now.is_some_and(|now| pool.withheld(now).iter().all(|part| part.id != id))
+        })
     }
 
     async fn operations(&self, region: usize, action: &Action, id: String) -> Option<Vec<Op>> {

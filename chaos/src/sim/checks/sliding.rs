@@ -9,19 +9,20 @@
 //! | a change of the policy | the former size, until it has settled |
 //! | a change of the customer | the former size, until the cluster has healed |
 //! | a refund | its amount |
-//! | a correction, a give-back, a policy that returns | the limit once more |
+//! | a correction, an operator's give-back, a policy that returns | the limit once more |
+//! | a give-back by `allow_and_count` | the same, but only once for each loss of data |
 //! | `on_partition: local` | the limit once more for each dataset |
 
 use crate::sim::lock::lock;
 use crate::sim::policies::sliding::{self, NAME, TENANT};
 use crate::sim::store::spent::Spent;
 use crate::sim::violation::Violation;
-use quorate::pool::{Op, Pool};
+use quorate::pool::{Op, Pool, RegionId};
 use quorate::quota::amount::{Micros, Tokens};
 use quorate::quota::bucket::BucketId;
 use quorate::quota::customers::CustomerId;
 use quorate::quota::limit::Amount;
-use quorate::quota::policy::{Fraction, Mode, OnPartition, Policy};
+use quorate::quota::policy::{Fraction, Mode, OnPartition, OnStoreFailure, Policy};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Mutex;
 
@@ -37,8 +38,51 @@ struct Inner {
     /// The bucket of the policy in force.
     current: Option<BucketId>,
     is_healed: bool,
+    losses: Losses,
     admissions: u64,
     violation: Option<Violation>,
+}
+
+/// Finds the entries in which a policy may give back by itself.
+#[derive(Debug, Default)]
+struct Losses {
+    /// A policy that starts new counts lacks the lost reserves again.
+    policy: Option<u32>,
+    /// The regions and datasets that began with a loss.
+    known: BTreeSet<(RegionId, u64)>,
+    /// How many of them no gift has answered.
+    open: usize,
+    /// As of the previous entry.
+    serves: bool,
+    given_back_at: Option<Micros>,
+}
+
+impl Losses {
+    /// Whether these `ops` have given back with good reason, and without an operator.
+    fn gives_back(&mut self, ops: &[Op], pool: &Pool) -> bool {
+        let view = pool.policies().find(|view| &*view.policy.name == NAME);
+        if self.policy != view.map(|view| view.id) {
+            *self = Self { policy: view.map(|view| view.id), ..Self::default() };
+        }
+        for member in pool.members() {
+            let has_gap = pool.cluster().gaps(member.id).is_some_and(|gaps| gaps.store.is_some());
+            let lost = pool.cluster().dataset_id(member.id).filter(|_| has_gap);
+            self.open += usize::from(lost.is_some_and(|data| self.known.insert((member.id, data))));
+        }
+        let serves = view.is_some_and(|view| view.policy.on_store_failure == OnStoreFailure::AllowAndCount);
+        let at = view.and_then(|view| pool.limits().given_back_at(view.id));
+        let has_served = std::mem::replace(&mut self.serves, serves);
+        let has_given = std::mem::replace(&mut self.given_back_at, at) < at;
+        let is_unasked = ops.iter().any(|op| matches!(op, Op::GiveBack(_)) && !is_operators_gift(op));
+        let is_lawful = is_unasked && has_given && (serves || has_served) && self.open > 0;
+        self.open -= usize::from(is_lawful);
+        is_lawful
+    }
+}
+
+/// The simulated operator signs nothing.
+fn is_operators_gift(op: &Op) -> bool {
+    matches!(op, Op::SetBucket(_)) || matches!(op, Op::GiveBack(give) if give.note.by.is_empty())
 }
 
 #[derive(Debug, Default)]
@@ -75,6 +119,7 @@ impl SlidingChecker {
     /// Reads the `pool` after these `ops`.
     pub fn committed(&self, now: Micros, ops: &[Op], pool: &Pool) {
         let inner = &mut *lock(&self.0);
+        let gives_back = inner.losses.gives_back(ops, pool);
         let policy =
             pool.policies().map(|view| view.policy).find(|p| &*p.name == NAME && p.mode != Mode::Split);
         let before = std::mem::replace(&mut inner.current, policy.map(|policy| sliding::bucket(policy)));
@@ -82,7 +127,7 @@ impl SlidingChecker {
         let has_returned = before != inner.current && inner.buckets.contains_key(&bucket);
         let watched = inner.buckets.entry(bucket).or_default();
         watched.window = policy.slides_over().unwrap_or_default();
-        let gifts = ops.iter().filter(|op| matches!(op, Op::SetBucket(_) | Op::GiveBack(_))).count();
+        let gifts = ops.iter().filter(|op| is_operators_gift(op)).count() + usize::from(gives_back);
         let gift = (pool.raft_time() + FORGIVEN_FOR, Micros::MAX);
         watched.gifts.extend(std::iter::repeat_n(gift, gifts + usize::from(has_returned)));
         if pool.is_settled() && (policy.plans.is_none() || inner.is_healed) {

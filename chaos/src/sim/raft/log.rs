@@ -106,6 +106,11 @@ impl Log for SimLog {
         level < FEATURE_LEVEL || self.cluster.is_upgraded()
     }
 
+    /// Without pre-votes, a node's own term would grow while it is cut off.
+    fn term(&self) -> u64 {
+        self.local.applied_at().stamp.term
+    }
+
     fn is_clock_new(&self) -> bool {
         self.local.is_clock_new()
     }

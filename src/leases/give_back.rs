@@ -1,0 +1,86 @@
+//! Gives back what data loss has taken from policies with `on_store_failure: allow_and_count`.
+//!
+//! Such a policy admits everything while its store is away, so it prefers a token that passes twice to one
+//! that a tenant lacks. A restore or a change is an operator's act, and what it withholds stays their choice.
+//! The pool refuses a proposal that finds nothing to give back, so it is safe to repeat.
+
+use super::losses;
+use super::pace::Last;
+use super::region::Region;
+use crate::pool::{ChangeNote, GiveBack, Op, Pool, WithheldBy, Withholding};
+use crate::quota::amount::Micros;
+use crate::quota::policy::OnStoreFailure;
+use crate::raft::Log;
+use crate::store::RegionStore;
+use std::collections::BTreeSet;
+
+/// The least time between two proposals.
+const RETRY_AFTER: Micros = Micros::seconds(2);
+/// Other regions leave it to the leader for this long. That may run an older release, or wait for its store.
+const FOLLOWERS_AFTER: Micros = Micros::seconds(4);
+
+#[derive(Debug, Default)]
+pub(super) struct GivingBack {
+    looked: Last,
+    proposed: Last,
+    due_since: Option<Micros>,
+}
+
+impl GivingBack {
+    pub(super) fn next(&mut self, region: &Region<impl Log, impl RegionStore>, now: Micros) -> Option<Op> {
+        let core = region.core();
+        if self.looked.is_within(losses::interval(core), now) || self.proposed.is_within(RETRY_AFTER, now) {
+            return None;
+        }
+        self.looked.set(now);
+        let is_current = region.id().is_some() && !core.faults().is_cut_off();
+        let Some(give) = is_current.then(|| proposal(region, now)).flatten() else {
+            self.due_since = None;
+            return None;
+        };
+        if now < *self.due_since.get_or_insert(now) + FOLLOWERS_AFTER && !region.raft().is_leader() {
+            return None;
+        }
+        self.proposed.set(now);
+        Some(Op::GiveBack(Box::new(give)))
+    }
+}
+
+fn proposal(region: &Region<impl Log, impl RegionStore>, now: Micros) -> Option<GiveBack> {
+    let pool = region.pool();
+    let at = pool.cluster().time(region.raft_time(&pool, now))?;
+    let due = due(&pool, at);
+    if due.is_empty() {
+        return None;
+    }
+    let lost: BTreeSet<&str> = due.iter().flat_map(lost_in).collect();
+    let reason = format!("`allow_and_count`, after data loss in {}", Vec::from_iter(lost).join(", "));
+    let note =
+        ChangeNote { by: "quorate".into(), region: region.name().to_string(), at, reason, restores: None };
+    Some(GiveBack { policies: due.iter().map(|part| part.id).collect(), version: pool.version(), note })
+}
+
+/// What to give back at cluster time `now`.
+fn due(pool: &Pool, now: Micros) -> Vec<Withholding> {
+    let serving =
+        pool.policies().filter(|view| view.policy.on_store_failure == OnStoreFailure::AllowAndCount);
+    let serving: BTreeSet<u32> = serving.map(|view| view.id).collect();
+    // A restored pool lacks usage until the regions have reported it again.
+    let is_restoring =
+        || pool.unsettled_restore().is_some() || pool.members().any(|member| pool.awaits_recount(member.id));
+    if serving.is_empty() || is_restoring() {
+        return Vec::new();
+    }
+    let is_due = |part: &Withholding| {
+        let is_loss = lost_in(part).next().is_some() && !part.causes.contains(&WithheldBy::Restore);
+        serving.contains(&part.id) && is_loss && part.can_be_given_back && part.lasts(now)
+    };
+    pool.withheld(now).into_iter().filter(is_due).collect()
+}
+
+fn lost_in(part: &Withholding) -> impl Iterator<Item = &str> {
+    part.causes.iter().filter_map(|cause| match cause {
+        WithheldBy::DataLoss(region) => Some(&**region),
+        WithheldBy::Change | WithheldBy::Restore => None,
+    })
+}

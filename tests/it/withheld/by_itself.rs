@@ -1,0 +1,188 @@
+//! With `allow_and_count`, what data loss withholds is given back without an operator.
+
+use super::{give_back, is_due, withheld};
+use crate::customers::fixture::{answers, check, put, spend, top_up, usage};
+use crate::support::cluster::{Cluster, Plan};
+use crate::support::daemon::{Daemon, Settings, quorate, released_binary};
+use crate::support::redis::Redis;
+use crate::support::{eventually, hold};
+use crate::trouble::observe::{SOON, command};
+use serde_json::{Value, json};
+use std::time::Duration;
+
+/// Only `kept` and `paid` wait for an operator. `paid` has nothing for callers without a plan.
+const POLICIES: &str = "
+x-sold: &sold { match: [{ key: customer }], customer_key: customer, mode: approximate, max_overshoot: 1%, wait: 5s }
+x-year: &year { <<: *sold, limit: { quota: 1000, per: year }, plans: { pro: { quota: 50000 } }, reserve: 10% }
+policies:
+  - { <<: *year, name: billed, domain: billed, on_fault: serve, usage: { keep: 40d } }
+  - { <<: *year, name: plain, domain: plain, on_fault: serve }
+  - { <<: *year, name: kept, domain: kept, usage: { keep: 40d } }
+  - { <<: *year, name: paid, domain: paid, limit: { quota: 0, per: year } }
+  - { <<: *sold, name: credit, domain: credit, limit: { quota: 0, per: never }, on_fault: serve, usage: { keep: 40d } }
+";
+
+async fn alone(policies: &str) -> (Redis, Daemon) {
+    let redis = Redis::start().await;
+    let settings = Settings { env: Plan::patient(), ..Settings::alone(&redis.url(), policies) };
+    (redis, Daemon::start(settings).await)
+}
+
+/// Waits until the audit trail has `count` gifts that nobody asked for, and returns the last.
+async fn gifts(daemon: &Daemon, count: usize) -> String {
+    eventually("it is given back", SOON, || async {
+        let log = daemon.log();
+        let gifts: Vec<_> = log.lines().filter(|line| line.contains("was given back by quorate")).collect();
+        hold(gifts.len() == count, || format!("{gifts:?}")).map(|()| gifts[count - 1].to_owned())
+    })
+    .await
+}
+
+fn named<'a>(list: &'a [Value], policy: &str) -> &'a Value {
+    list.iter().find(|part| part["policy"] == policy).unwrap_or_else(|| panic!("no {policy} in {list:?}"))
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_plan_that_serves_is_whole_after_each_loss_and_the_others_say_what_they_lack() {
+    let (mut redis, daemon) = alone(POLICIES).await;
+    let (api, admin) = ([daemon.api()], daemon.admin());
+    for customer in ["acme", "later"] {
+        put(&admin, customer, json!({ "plan": "pro" })).await;
+    }
+    assert_eq!(top_up(&admin, ("credit", "acme"), 50_000, "order 1").await.status, 200);
+    for loss in 1..=2 {
+        for policy in ["billed", "kept", "credit"] {
+            for _ in 0..4 {
+                spend(&api[0], (policy, "acme"), 2_000).await;
+            }
+            usage(&admin, (policy, "acme"), &[8_000 * loss]).await;
+        }
+        redis.kill();
+        redis.up().await;
+        let gift = gifts(&daemon, loss.try_into().expect("a count")).await;
+        assert!(gift.contains("`billed`") && gift.contains("after data loss in solo"), "{gift}");
+        for policy in ["billed", "credit"] {
+            answers(&api, (policy, "acme"), "remaining", 50_000 - 8_000 * loss).await;
+        }
+        for policy in ["billed", "plain"] {
+            answers(&api, (policy, "later"), "remaining", 50_000).await;
+        }
+    }
+    // No more than that comes back, but for the overshoot.
+    spend(&api[0], ("billed", "acme"), 34_000).await;
+    assert_eq!(check(&api[0], ("billed", "acme"), 501).await.reason(), "over_limit");
+
+    let list = withheld(&daemon, |list| list.len() == 2).await;
+    assert_eq!(named(&list, "paid")["plans"], json!([{ "plan": "pro", "tokens": 5_000, "of": 50_500 }]));
+    answers(&api, ("paid", "later"), "remaining", 45_000).await;
+    let stated = named(&list, "kept")["plans"][0]["tokens"].as_u64().expect("a number");
+    let lacks = 34_000 - check(&api[0], ("kept", "acme"), 0).await.remaining();
+    assert!(lacks > 0 && (lacks..=lacks + 16_000).contains(&stated), "{lacks} of up to {stated}");
+    let (_, told) = command(&daemon, &["withheld", "list"]).await;
+    let line = format!("\n  plan `pro`: up to {stated} of 50500\n");
+    assert!(told.contains(&line) && !told.contains("every caller"), "{told}");
+
+    give_back(&daemon, &["--all"]).await;
+    answers(&api, ("paid", "later"), "remaining", 50_000).await;
+    answers(&api, ("kept", "acme"), "remaining", 34_000).await;
+    gifts(&daemon, 2).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn split_quotas_and_pooled_sliding_limits_give_back_as_validate_says() {
+    let policies = "
+x-all: &all { match: [{ key: customer }], on_store_failure: allow_and_count, mode: split }
+x-log: &log { <<: *all, limit: { quota: 300, per: day, algorithm: sliding_log } }
+policies:
+  - { <<: *all, name: split, domain: split, limit: { quota: 300, per: year } }
+  - { <<: *log, name: pooled, domain: pooled, mode: approximate, reserve: 0%, wait: 5s }
+  - { <<: *log, name: waits, domain: waits }
+";
+    let (redis, mut daemon) = alone(policies).await;
+    let file = daemon.config_file().with_file_name("policies.yaml").display().to_string();
+    let told = String::from_utf8(quorate(&["validate", "--details", &file]).await.stdout).expect("text");
+    assert_eq!(told.matches("gives back what it withholds by itself").count(), 2, "{told}");
+    for policy in ["split", "pooled"] {
+        spend(&daemon.api(), (policy, "a"), 100).await;
+    }
+    daemon.kill();
+    std::fs::remove_file(daemon.data_dir().join("accounts")).expect("the accounts");
+    redis.cli(&["FLUSHALL"]).await;
+    daemon.spawn();
+    gifts(&daemon, 1).await;
+    withheld(&daemon, |list| list.len() == 1 && list[0]["policy"] == "waits").await;
+    for policy in ["split", "pooled"] {
+        answers(&[daemon.api()], (policy, "a"), "remaining", 300).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_loss_that_is_told_after_a_later_one_is_given_back_too() {
+    let cluster =
+        Cluster::start(Plan { policies: POLICIES.into(), env: Plan::patient(), ..Plan::default() }).await;
+    let leader = cluster.agreed_leader(SOON, &[0, 1, 2]).await;
+    let (late, apis, daemon) = ((leader + 1) % 3, cluster.apis(), &cluster.daemons[leader]);
+    put(&daemon.admin(), "acme", json!({})).await;
+    assert_eq!(top_up(&daemon.admin(), ("credit", "acme"), 50_000, "order 1").await.status, 200);
+    for _ in 0..100 {
+        spend(&apis[late], ("credit", "acme"), 10).await;
+    }
+    usage(&daemon.admin(), ("credit", "acme"), &[1_000]).await;
+
+    cluster.cut_off(late);
+    cluster.redis[late].cli(&["FLUSHALL"]).await;
+    eventually("the region has new data", SOON, || async {
+        let sessions = cluster.daemons[late].log().matches("a new session with the store").count();
+        hold(sessions > 1, || format!("{sessions} sessions"))
+    })
+    .await;
+    cluster.redis[leader].cli(&["FLUSHALL"]).await;
+    gifts(daemon, 1).await;
+    cluster.heal(late);
+    let gift = gifts(daemon, 2).await;
+    assert!(gift.contains("`credit`"), "{gift}");
+    answers(&apis, ("credit", "acme"), "remaining", 49_000).await;
+    spend(&apis[leader], ("credit", "acme"), 49_000).await;
+}
+
+const SERVED: &str = "
+policies:
+  - { name: plan, domain: plan, match: [{ key: customer }], limit: { quota: 1000, per: year }, reserve: 30%,
+      mode: approximate, max_overshoot: 1%, on_store_failure: allow_and_count }
+";
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn one_upgraded_follower_gives_back_for_a_cluster_of_the_last_release() {
+    let (policies, binary) = (SERVED.into(), Some(released_binary()));
+    let mut cluster =
+        Cluster::start(Plan { policies, binary, env: Plan::patient(), ..Plan::default() }).await;
+    let leader = cluster.agreed_leader(SOON, &[0, 1, 2]).await;
+    cluster.daemons[(leader + 1) % 3].upgrade().await;
+    cluster.redis[leader].cli(&["FLUSHALL"]).await;
+    for daemon in &cluster.daemons {
+        gifts(daemon, 1).await;
+    }
+    // The pool has 700, and now the lost reserve.
+    spend(&cluster.daemons[leader].api(), ("plan", "new"), 800).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restore_stays_the_operators_choice_even_with_a_loss() {
+    let (redis, mut daemon) = alone(SERVED).await;
+    let folder = tempfile::tempdir().expect("a folder");
+    let file = folder.path().join("pool.save").display().to_string();
+    assert_eq!(command(&daemon, &["snapshot", "save", &file]).await.0, Some(0));
+    daemon.kill();
+    std::fs::remove_dir_all(daemon.data_dir()).expect("the disk is gone");
+    redis.cli(&["FLUSHALL"]).await;
+    let config = daemon.config_file().display().to_string();
+    let restored = quorate(&["snapshot", "restore", &file, "--config", &config, "--presume-stopped"]).await;
+    assert!(restored.status.success(), "{restored:?}");
+    daemon.spawn();
+    let is_restored = |list: &[Value]| list.iter().any(|part| is_due(part, 1_010));
+    withheld(&daemon, is_restored).await;
+    // The daemon looks twice a second.
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    let list = withheld(&daemon, is_restored).await;
+    assert!(!daemon.log().contains("was given back"), "{list:?}");
+}
