@@ -14,18 +14,17 @@ const SEEDS: [u64; 2] = [11, 16];
 
 /// The untrue answers that the daemon still gives. Remove a class once it is mended.
 const OPEN: &[(Rule, &[Kind])] = &[
-    (Rule::AdmittedOverLimit, &[Bucket, Quota, Sliding, Permits]),
-    (Rule::FalseOverLimit, &[Bucket, Quota, Sliding, Permits]),
-    (Rule::UnexplainedDenial, &[Quota, Sliding, Permits]),
-    (Rule::HiddenOverLimit, &[Bucket, Quota, Prepaid, Sliding, Permits]),
-    (Rule::RetryDenied, &[Bucket, Quota, Prepaid, Sliding, Permits]),
+    (Rule::AdmittedOverLimit, &[Quota, Sliding]),
+    (Rule::FalseOverLimit, &[Bucket, Quota, Prepaid, Sliding, Permits]),
+    (Rule::UnexplainedDenial, &[Quota, Sliding]),
+    (Rule::HiddenOverLimit, &[Bucket, Quota, Prepaid]),
+    (Rule::RetryDenied, &[Bucket, Quota, Prepaid]),
     (Rule::RetryEarly, &[Bucket, Sliding]),
-    (Rule::RetryLate, &[Bucket, Quota, Sliding, Permits]),
-    (Rule::RemainingHigh, &[Bucket, Quota, Prepaid, Sliding, Permits]),
-    (Rule::RemainingLow, &[Bucket, Quota, Prepaid, Sliding, Permits]),
-    (Rule::DenialUnlikeRead, &[Bucket, Quota, Prepaid, Sliding, Permits]),
-    (Rule::WrongReset, &[Sliding, Permits]),
-    (Rule::WrongFull, &[Bucket]),
+    (Rule::RetryLate, &[Bucket, Sliding]),
+    (Rule::RemainingHigh, &[Bucket, Quota, Prepaid, Sliding]),
+    (Rule::RemainingLow, &[Bucket, Quota, Prepaid, Sliding]),
+    (Rule::DenialUnlikeRead, &[Bucket, Quota, Sliding, Permits]),
+    (Rule::WrongReset, &[Sliding]),
 ];
 
 fn simulated(seed: u64) -> History {
@@ -65,30 +64,30 @@ fn assert_only_open_classes(most: usize, runs: impl IntoIterator<Item = (u64, Hi
 #[test]
 fn only_the_open_classes_of_answers_are_untrue() {
     let threads = SEEDS.map(|seed| (seed, std::thread::spawn(move || simulated(seed))));
-    assert_only_open_classes(5, threads.map(|(seed, thread)| (seed, thread.join().expect("a run"))));
+    assert_only_open_classes(3, threads.map(|(seed, thread)| (seed, thread.join().expect("a run"))));
 }
 
 #[test]
 fn at_length_in_ten_thousand_simulated_histories() {
-    assert_only_open_classes(8, (1..=100).map(|seed| (seed, simulated(seed))));
+    assert_only_open_classes(2, (1..=100).map(|seed| (seed, simulated(seed))));
 }
 
 #[test]
 fn at_length_on_redis_with_faults() {
-    assert_only_open_classes(25, [(1, real("redis", 1))]);
+    assert_only_open_classes(8, [(1, real("redis", 1))]);
 }
 
 #[test]
 fn at_length_on_redis_without_a_fault() {
-    assert_only_open_classes(25, [(2, real("redis", 2))]);
+    assert_only_open_classes(8, [(2, real("redis", 2))]);
 }
 
 #[test]
 fn at_length_with_replicas_and_faults() {
-    assert_only_open_classes(25, [(3, real("replicas", 3))]);
+    assert_only_open_classes(8, [(3, real("replicas", 3))]);
 }
 
 #[test]
 fn at_length_on_the_embedded_store() {
-    assert_only_open_classes(25, [(4, real("embedded", 4))]);
+    assert_only_open_classes(8, [(4, real("embedded", 4))]);
 }

@@ -363,8 +363,8 @@ impl Borrowed {
         self.lapse(now);
     }
 
-    /// The same after a gap in the region's liveness. Queued leases may be of the new incarnation, and the pool
-    /// takes their tokens for spent, so they are still installed. The store ends those of an earlier one.
+    /// The same after a gap in the region's liveness. Queued leases may be of the new incarnation, and the
+    /// pool takes their tokens for spent, so they are still installed. The store ignores an earlier one's.
     pub fn lapse(&mut self, now: Micros) {
         self.wakes.clear();
         for (bucket, tracked) in &mut self.buckets {

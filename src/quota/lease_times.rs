@@ -26,8 +26,10 @@ pub const CATCH_UP_MAX: Micros = Micros::seconds(60);
 /// A region without callers keeps a lease for this long that is emptier or fuller than the rest of its token
 /// bucket. The bucket may lose refill meanwhile.
 pub const UNEVEN_FOR: Micros = Micros::seconds(2);
-/// It keeps one for longer that is off by less than this part of the pool.
-pub const UNEVEN_PERCENT: i64 = 2;
+/// It keeps one for longer that is off by less than one request, within these percentages of the pool.
+pub const UNEVEN_PERCENT: (i64, i64) = (2, 10);
+/// Regions take turns with a token bucket only if it refills a request within this time.
+pub const TURNS_WITHIN: Micros = Micros::seconds(5);
 /// The longest `ttl` of strict permits. Their leases last a little more than twice as long.
 pub const LEASED_TTL_MAX: Micros = Micros::seconds(300);
 /// The longest lease of permits.

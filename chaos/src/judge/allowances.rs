@@ -9,7 +9,6 @@ use quorate::quota::lease_times::UNEVEN_PERCENT;
 use quorate::quota::limit::{Algorithm, Limit, Quota};
 use quorate::quota::policy::{OnPartition, OnStoreFailure, SHORT_WINDOW_MAX, Share};
 use quorate::quota::verdict::Reason;
-use std::collections::BTreeSet;
 
 /// "Five seconds after the last call, every region has the `remaining` and `used` that a single counter would
 /// have." That is the time for two reports in a row, with their round trips. A fault explains nothing this
@@ -167,13 +166,16 @@ impl Books<'_> {
         self.bucket.size_at(self.call.span.to).percent(others) + Tokens::whole(1)
     }
 
-    /// A token bucket may lack "2% of its burst for each region that has used it".
+    /// A token bucket may lack "one request for each region that has used it, from 2% to 10% of the burst".
     pub fn uneven(&self) -> Tokens {
-        let regions =
-            BTreeSet::from_iter(self.earlier().filter(|call| !call.is_read()).map(|call| call.region));
+        let (size, (low, high)) = (self.bucket.size_at(self.call.span.to), UNEVEN_PERCENT);
+        let of_region = |region| {
+            let costs = self.earlier().filter(|call| call.region == region && !call.is_read());
+            let largest = costs.map(|call| call.asked().unwrap_or(0)).max();
+            largest.map(|cost| Tokens::whole(cost).min(size.percent(high)).max(size.percent(low)))
+        };
         let is_leased = self.bucket.kind == Kind::Bucket && !self.is_split;
-        let percent = if is_leased { UNEVEN_PERCENT * regions.len() as i64 } else { 0 };
-        self.bucket.size_at(self.call.span.to).percent(percent)
+        (0..self.bucket.history.regions.len()).filter(|_| is_leased).filter_map(of_region).sum()
     }
 
     /// How much later a slot or permit may seem free. "The Raft clock stops without a leader."

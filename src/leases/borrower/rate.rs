@@ -23,7 +23,7 @@ use super::types::{Chore, Holding, LeasePlan};
 use crate::pool::{RateView, TurnsView};
 use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::bucket::Hold;
-use crate::quota::lease_times::UNEVEN_FOR;
+use crate::quota::lease_times::{TURNS_WITHIN, UNEVEN_FOR};
 use crate::quota::policy::empty_burst_max;
 
 /// A bucket that takes longer than this to fill is slow.
@@ -115,7 +115,7 @@ impl<'a> Planner<'a> {
         let s = o.s;
         let division = s.pool.division_of(s.policy, s.bucket)?;
         let view = |demand| s.pool.rate(s.policy, s.bucket, s.raft_time(), s.region, demand);
-        let is_scattered = division.rate.during(IDLE_AFTER) < o.largest_cost && view(Rate::ZERO)?.is_shared;
+        let is_scattered = division.rate.during(TURNS_WITHIN) < o.largest_cost && view(Rate::ZERO)?.is_shared;
         let fills_slowly = division.rate.during(FILL_MAX).percent(101) < division.burst;
         // A slow bucket's small leases would leave nothing to keep.
         let is_slow = is_scattered || fills_slowly && !s.pool.chooses_keep(s.policy);

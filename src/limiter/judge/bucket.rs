@@ -6,7 +6,7 @@ use super::sight::Sight;
 use crate::limiter::line::{Line, Stored};
 use crate::pool::{News, Reach, Turn, UncoveredDebt};
 use crate::quota::amount::{Micros, Tokens};
-use crate::quota::lease_times::{LIVENESS_MIN, UNEVEN_FOR};
+use crate::quota::lease_times::{LIVENESS_MIN, TURNS_WITHIN, UNEVEN_FOR};
 
 pub(super) fn funds(line: &Line<'_>, stored: &Stored, sight: &Sight) -> Funds {
     let policy = &*line.policy;
@@ -65,10 +65,16 @@ fn growth(line: &Line<'_>, sight: &Sight, own: Refill, level: Tokens) -> Growth 
     let policy = &*line.policy;
     // The reserve's refill is lost once the store is full.
     let rate = (policy.leasable_rate() - policy.shape.rate()).max(own.rate);
-    let is_shared = sight.is_replica || sight.reach().is_some_and(|reach| reach.is_leased_elsewhere());
-    // What other regions' leases lose of the refill delays a slow request.
-    let lost = Some(rate.during(UNEVEN_FOR)).filter(|tokens| is_shared && *tokens < line.cost_to_judge());
-    let refill = Refill { level: level - lost.unwrap_or_default(), rate, cap: Tokens::MAX };
+    // What other regions' leases lose of the refill delays a slow request. But callers who could take turns
+    // must be back in time to insist, so for them only what refills those regions' reserves counts.
+    let (cost, lost) = (line.cost_to_judge(), rate.during(UNEVEN_FOR));
+    let is_shared = sight.reach().is_some_and(|reach| reach.is_leased_elsewhere());
+    let lost = match rate.during(TURNS_WITHIN) < cost {
+        true => (is_shared || sight.is_replica).then_some(lost),
+        false => (is_shared && lost < cost)
+            .then(|| lost.min(line.size() - policy.share.burst - policy.pool_capacity)),
+    };
+    let refill = Refill { level: level - lost.unwrap_or_default().or_zero(), rate, cap: Tokens::MAX };
     // The pool refills spent tokens only after it learns of them.
     let after = Growth::Rate(refill, sight.lease_time + sight.lease_time);
     let turn = |News { reach, age, .. }| Some(reach.turn()?.after(age));

@@ -6,7 +6,7 @@ use crate::quota::policy::{Charging, Mode, OnStoreFailure, Policy, Reserve};
 use crate::quota::verdict::{LimitVerdict, Reason};
 use std::time::Duration;
 
-const REPORTED: [&str; 26] = [
+const REPORTED: [&str; 28] = [
     DEGRADED.name,
     DATA_DIR_FREE.name,
     COMMITTED.name,
@@ -16,6 +16,8 @@ const REPORTED: [&str; 26] = [
     OVERDRAFT.name,
     OVERDRAFT_BOUND.name,
     HOT_BUCKETS.name,
+    HOT_REFUNDS.name,
+    HOT_BOUNDS.name,
     STORE_KEYS.name,
     STORE_MEMORY.name,
     REDIS_KEYS.name,

@@ -32,13 +32,16 @@ impl Planner<'_> {
     fn even_lease(&self) -> Option<(Tokens, Tokens)> {
         let (o, s, view) = (self.o, self.o.s, &self.view);
         let is_promised = o.denial_times.is_some() && s.share.burst + self.burst >= o.largest_cost;
-        if s.is_cut_off || s.debt().is_positive() || is_promised && self.is_refilling() {
+        // Where demand exceeds the rate, claims move the leases.
+        let is_contended = view.is_contended && view.is_shared && !self.is_slow;
+        if s.is_cut_off || s.debt().is_positive() || is_contended || is_promised && self.is_refilling() {
             return None;
         }
         let all = self.burst + view.free_burst + view.held_elsewhere.1;
         let in_all = (self.spare() + view.free_tokens + view.spare_elsewhere).min(all);
         let (even, empty) = (in_all.mul_div(self.burst.0, all.0), self.burst - self.spare());
-        let least = all.percent(UNEVEN_PERCENT).max(RECORD_ERROR_MAX);
+        let (low, high) = UNEVEN_PERCENT;
+        let least = o.largest_cost.min(all.percent(high)).max(all.percent(low)).max(RECORD_ERROR_MAX);
         if (self.spare() - even).max(even - self.spare()) <= least.max(self.rate.during(LATE_MAX)) {
             return None;
         }

@@ -90,6 +90,8 @@ async fn receipts_expire_as_their_twins_do() {
 #[tokio::test]
 async fn the_default_memory_holds_10_000_ids_a_second() {
     let ((_server, client), scripts) = (Server::start().await, Scripts::with_clock(TEST_CLOCK));
+    // On a busy machine the slow log keeps the calls' arguments, and `used_memory` counts them.
+    client.config_set("slowlog-log-slower-than", -1).await.unwrap();
     let (mut trace, limits) = (Trace::begin(&client, &scripts, 1).await, ReceiptLimits::new(LIFETIME, 2));
     let (pause, mut sent) = (Micros::millis(1_280), vec![trace.new_receipts(100, limits)]);
     trace.send_after(pause, &sent[0]).await;
