@@ -2,7 +2,7 @@
 #
 #   docker build -f deploy/Dockerfile -t quorate .
 #   docker run --read-only -v ./region:/etc/quorate:ro -v quorate:/var/lib/quorate quorate
-#   docker run -p 127.0.0.1:8000-8023:8000-8023 quorate dev --expose      # the README's tour
+#   docker run -p 127.0.0.1:8000-8023:8000-8023 -e QUORATE_ADMIN=8003 quorate dev --expose   # the README's tour
 #
 # /bin/ratelimit runs it in the place of envoyproxy/ratelimit: see docs/reference/ratelimit.md.
 #

@@ -38,6 +38,7 @@ mod state;
 mod steps;
 mod tab;
 
+pub use catch_up::BacklogFile;
 pub use decide::{Decide, Limiter};
 pub use judge::Funds;
 pub use policy::{active, cluster_time, customers, overrides};

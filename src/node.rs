@@ -99,6 +99,7 @@ impl Node {
             None => None,
         };
         let parts = Arc::new(Parts::new(config, kind, credentials, raft.as_ref())?);
+        let backlog = parts.open_backlog(kind);
         let (mut leasing, mut tasks) = (Tasks::default(), Tasks::default());
         let role = match raft {
             Some(raft) => Role::Member(MemberDaemon::start(&parts, raft, standby, &mut leasing, &mut tasks)),
@@ -109,6 +110,7 @@ impl Node {
             }
         };
         spawn_common_tasks(&role, admin, &mut tasks);
+        tasks.spawn_graceful(|stopping| role.clone().catch_up(backlog, stopping));
         let server = match callers {
             Some((http, grpc)) => Some(role.serve(Listeners { http, grpc }).await?),
             None => None,
@@ -179,7 +181,6 @@ fn spawn_common_tasks(role: &Role, admin: Option<TcpListener>, tasks: &mut Tasks
     let (credentials, monitored) = (role.parts().credentials(), role.clone());
     tasks.spawn(Arc::clone(credentials).watch_files(role.raft().cloned()));
     tasks.spawn(async move { monitored.parts().readiness().monitor(&monitored).await });
-    tasks.spawn(role.clone().catch_up());
     if let Some(listener) = admin {
         let (role, tls) = (role.clone(), credentials.admin_tls());
         tasks.spawn_graceful(|stopping| async move {

@@ -71,10 +71,10 @@ pub use entry::{
     Ack, AckKept, AddRegion, Applied, Booking, ChangeNote, ClockReport, CustomerChange, CustomerRefusal,
     DescribeDataset, Entry, FEATURE_LEVEL, FollowGateway, FoundWithWitnesses, Gaps, GatewayConfig, GiveBack,
     Join, Keeping, LEASES_STAY, LeaseRequest, LendReserve, NAMES_INCARNATIONS, NameDataset, OfferDataset, Op,
-    OpenWindow, PEER_LEVEL_MIN, PolicyOutcome, RateRequest, RateTerms, Recounted, RegionId, RemoveRegion,
-    RenewLiveness, ResetBucket, ResetNote, ResetRefusal, Resize, Restart, SERVES_THROUGH_FAULTS, SetBucket,
-    SetCustomers, SetPolicies, SlotRequest, Stamp, StandingAsk, TakeOver, TakeReset, TopUp, UsageCount,
-    UsageReport, WindowLeaseRequest,
+    OpenWindow, PEER_LEVEL_MIN, PolicyOutcome, REPORTS_GAPS, RateRequest, RateTerms, Recounted, RegionId,
+    RemoveRegion, RenewLiveness, ResetBucket, ResetNote, ResetRefusal, Resize, Restart,
+    SERVES_THROUGH_FAULTS, SetBucket, SetCustomers, SetPolicies, SlotRequest, Stamp, StandingAsk, TakeOver,
+    TakeReset, TopUp, UsageCount, UsageReport, WindowLeaseRequest,
 };
 pub use former_terms::FormerTerms;
 pub use ledger::Breach;
@@ -103,7 +103,7 @@ pub use record::{
 pub use resets::{RESET_TEXT_MAX, RESETS_MAX, Reset};
 pub use restore::AssumeSpent;
 pub use trail::{CHANGES_KEPT, RecordedChange, Trail};
-pub use usage::{USAGE_ROWS_MAX, Usage, UsageRow};
+pub use usage::{Loss, USAGE_ROWS_MAX, Usage, UsageRow};
 pub use windows::Until;
 
 use crate::quota::amount::Micros;

@@ -8,6 +8,7 @@
 //! | `edition`, the policies in force, and a bulletin with the time | `publisher` | `follower` |
 //! | demand one way, news of leases the other | `inbox` | `reporter` |
 //! | each replica's status and traffic | `roster` | `follower` |
+//! | who may hold usage in memory | `roll` | `roll` |
 //!
 //! The bound rests on the store's [`ReplicaGate`](crate::store::link::ReplicaGate), and on the member's
 //! `history`. The `messages` may be lost or late. A standby's `lookout` decides when it runs the member's
@@ -22,6 +23,7 @@ mod lookout;
 mod messages;
 mod publisher;
 mod reporter;
+mod roll;
 mod roster;
 mod store;
 

@@ -11,6 +11,7 @@ pub mod accounts;
 mod any;
 mod claimant;
 mod consent;
+mod data_file;
 mod interface;
 mod lease;
 pub mod link;
@@ -26,6 +27,7 @@ pub use crate::quota::matching::CHARGES_MAX;
 pub use any::AnyStore;
 pub use claimant::{Claimant, Owner, TAKEOVER_AFTER};
 pub use consent::{Consent, Ticket};
+pub use data_file::{Content, DataFile};
 pub use interface::{RegionStore, Store, StoreError};
 pub use lease::{Install, Keep, Prepare, Prepared};
 pub use receipt::{

@@ -285,6 +285,13 @@ groups:
           summary: Counts of usage were refused or dropped early
           description: Invoices will lack them. Export what is there.
           runbook_url: docs/runbooks.md#quorateusagelost
+      - alert: QuorateUsageGap
+        expr: abs(time() - max by (job) (quorate_usage_gap_timestamp_seconds > 0)) < 3600
+        labels: { severity: ticket }
+        annotations:
+          summary: A region may have lost some usage
+          description: Invoices may be short. `quorate usage` names the region and the time.
+          runbook_url: docs/runbooks.md#quorateusagegap
       - alert: QuorateUsageLags
         expr: max by (job, region) (quorate_usage_backlog_seconds) > 300
         for: 15m

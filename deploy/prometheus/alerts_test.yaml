@@ -404,6 +404,22 @@ tests:
               description: "They are answered by `unmatched`, which lets them through unless it is set."
               runbook_url: "docs/runbooks.md#quorateunmatched"
 
+  - name: a gap in usage
+    interval: 1m
+    input_series:
+      - { series: 'quorate_usage_gap_timestamp_seconds{job="quorate",region="us-east"}', values: "0x10 650x100" }
+    alert_rule_test:
+      - { alertname: QuorateUsageGap, eval_time: 10m, exp_alerts: [] }
+      - alertname: QuorateUsageGap
+        eval_time: 12m
+        exp_alerts:
+          - exp_labels: { severity: ticket, job: quorate }
+            exp_annotations:
+              summary: "A region may have lost some usage"
+              description: "Invoices may be short. `quorate usage` names the region and the time."
+              runbook_url: "docs/runbooks.md#quorateusagegap"
+      - { alertname: QuorateUsageGap, eval_time: 72m, exp_alerts: [] }
+
   - name: usage that is dropped, or waits for a report
     interval: 1m
     input_series:

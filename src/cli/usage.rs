@@ -3,8 +3,8 @@
 use super::client::{self, Admin};
 use super::out::Stdout;
 use super::table::table;
-use crate::server::admin::UsageQuery;
-use crate::server::state::{UsagePage, UsageState};
+use crate::server::admin::{GAPS_HEADER, UsageQuery};
+use crate::server::state::{UsageGap, UsagePage, UsageState};
 use anyhow::Context as _;
 use reqwest::Method;
 use std::io::{IsTerminal as _, Write as _};
@@ -63,15 +63,16 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
     query.extend(named.into_iter().filter_map(|(name, value)| Some((name, value.as_deref()?))));
     let admin = args.admin.connect()?;
     client::block_on(async {
-        if args.csv { export(&admin, query).await } else { list(&admin, &query, args.json).await }
+        if args.csv { export(&admin, &query).await } else { list(&admin, &query, args.json).await }
     })?;
     Ok(ExitCode::SUCCESS)
 }
 
-async fn export(admin: &Admin, mut query: Vec<(&str, &str)>) -> anyhow::Result<()> {
-    query.push(("format", "csv"));
-    let request = admin.request(Method::GET, "usage", &query).timeout(EXPORT_TIMEOUT);
-    let mut answer = admin.accepted(admin.answer(request).await?).await?;
+async fn export(admin: &Admin, query: &[(&str, &str)]) -> anyhow::Result<()> {
+    let request = |more| admin.request(Method::GET, "usage", &[query, &[more]].concat());
+    let whole = request(("format", "csv")).timeout(EXPORT_TIMEOUT);
+    let mut answer = admin.accepted(admin.answer(whole).await?).await?;
+    let has_gaps = answer.headers().get(GAPS_HEADER).is_some_and(|gaps| gaps != "0");
     let (is_terminal, mut unprinted) = (std::io::stdout().is_terminal(), Vec::new());
     while let Some(chunk) =
         answer.chunk().await.context("the export broke off, so what was written is not all")?
@@ -85,7 +86,19 @@ async fn export(admin: &Admin, mut query: Vec<(&str, &str)>) -> anyhow::Result<(
             Stdout.write_all(&chunk).context("standard output")?;
         }
     }
-    Stdout.flush().context("standard output")
+    Stdout.flush().context("standard output")?;
+    if has_gaps {
+        let (_, UsagePage { gaps, .. }) = admin.send(request(("limit", "1"))).await?;
+        warn_of(&gaps);
+    }
+    Ok(())
+}
+
+fn warn_of(gaps: &[UsageGap]) {
+    for UsageGap { region, from, to } in gaps {
+        let from = from.as_ref().map(|from| format!(" from {from}")).unwrap_or_default();
+        errln!("warning: some usage of {region}{from} until {to} may be missing");
+    }
 }
 
 async fn list(admin: &Admin, query: &[(&str, &str)], json: bool) -> anyhow::Result<()> {
@@ -93,7 +106,8 @@ async fn list(admin: &Admin, query: &[(&str, &str)], json: bool) -> anyhow::Resu
     loop {
         let paging = [("limit", "10000")].into_iter().chain(after.as_deref().map(|after| ("after", after)));
         let query: Vec<_> = query.iter().copied().chain(paging).collect();
-        let (_, UsagePage { usage, next }) = admin.send(admin.request(Method::GET, "usage", &query)).await?;
+        let (_, UsagePage { usage, next, gaps }) =
+            admin.send(admin.request(Method::GET, "usage", &query)).await?;
         if json {
             out!(
                 "{}",
@@ -113,6 +127,7 @@ async fn list(admin: &Admin, query: &[(&str, &str)], json: bool) -> anyhow::Resu
         }
         after = next;
         if after.is_none() {
+            warn_of(&gaps);
             return Ok(());
         }
     }

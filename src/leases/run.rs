@@ -145,6 +145,13 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
         self
     }
 
+    /// Keeps usage that the log cannot take yet in this folder.
+    #[must_use]
+    pub fn with_data_dir(mut self, data_dir: &std::path::Path) -> Self {
+        self.usage.keep_in(data_dir);
+        self
+    }
+
     /// Makes this the loop of a standby for the member `node`. It reports its wall clock as `own_id`. A
     /// takeover `on_offer` lasts only as long as the member's [offer](crate::pool::OfferDataset).
     #[must_use]

@@ -1,17 +1,20 @@
 //! Tells the log the region's counts of usage, one report at a time.
 
+mod copies;
 mod recount;
 
+use self::copies::Copies;
 use self::recount::Recount;
 use super::pace::Last;
 use super::region::Region;
 use super::request::PROPOSE_WITHIN;
-use crate::pool::{Op, Usage, UsageCount, UsageReport};
+use crate::pool::{Op, REPORTS_GAPS, RegionId, Usage, UsageCount, UsageReport};
 use crate::quota::amount::Micros;
 use crate::quota::policy::OnStoreFailure;
 use crate::quota::usage::{Label, UsagePeriod};
 use crate::raft::Log;
 use crate::store::{RegionStore, StoredCount, Unreported};
+use std::path::Path;
 
 /// The time between two reports, and their most counts. Together they are the budget of usage in the log.
 const REPORT_GAP: Micros = Micros::seconds(1);
@@ -23,6 +26,9 @@ const LATE_MAX: Micros = Micros::seconds(10);
 /// How long after an outage the region's daemons may still report what they have admitted during it.
 const DEFERRED_WITHIN: Micros = Micros::seconds(60);
 
+/// A report's epoch and number.
+type ReportId = (u64, u64);
+
 #[derive(Debug, Default)]
 pub(super) struct UsageReports {
     seq: u64,
@@ -31,6 +37,9 @@ pub(super) struct UsageReports {
     answered: Last,
     resumed: Last,
     sent: Option<Sent>,
+    /// Since when the pool has confirmed nothing that was sent.
+    unconfirmed_since: Option<Micros>,
+    copies: Copies,
     recount: Recount,
     /// [`Usage::dropped`] at the last look.
     dropped: Option<u64>,
@@ -38,45 +47,98 @@ pub(super) struct UsageReports {
 
 #[derive(Debug)]
 struct Sent {
-    /// The report's epoch and number.
-    id: (u64, u64),
+    id: ReportId,
+    about: About,
     counts: Vec<StoredCount>,
     read_at: Micros,
 }
 
+/// What a report tells.
+#[derive(Clone, Copy, Debug)]
+enum About {
+    /// The store's counts, and perhaps the gaps up to this number.
+    Store { gap: Option<u64> },
+    /// The copied counts of this dataset.
+    LostData(u64),
+}
+
 impl UsageReports {
+    /// Keeps in this folder what the log cannot take yet.
+    pub(super) fn keep_in(&mut self, data_dir: &Path) {
+        self.copies = Copies::open(data_dir);
+    }
+
     /// Shows the limiter what the pool has, confirms the last report to the store, and returns the next one.
     pub(super) async fn next(
         &mut self,
         region: &Region<impl Log, impl RegionStore>,
         now: Micros,
     ) -> Option<Op> {
-        let (core, store) = (region.core(), region.session_store());
-        let (me, epoch) = (region.id()?, region.epoch());
-        let (last, is_named, is_counted) = {
+        let (core, me) = (region.core(), region.id()?);
+        let data = region.session().map(|session| session.dataset_id);
+        let (last, epoch, is_counted) = {
             let pool = region.pool();
-            core.pool().set_usage(pool.usage(), region.session().map(|session| (me, session.dataset_id)));
+            core.pool().set_usage(pool.usage(), data.map(|data| (me, data)));
             self.show(region, pool.usage());
             let is_counted =
                 core.active().keeps_usage || pool.usage().revision() > 0 || pool.awaits_recount(me);
-            (pool.usage().last_report(me), pool.cluster().knows_dataset(me), is_counted)
+            let epoch = region.epoch().filter(|_| pool.cluster().knows_dataset(me));
+            (pool.usage().last_report(me), epoch, is_counted)
         };
-        if let Some(Sent { counts, read_at, .. }) = self.sent.take_if(|sent| sent.id == last)
-            && let Err(error) = store.mark_reported(counts, now - read_at).await
-        {
-            tracing::debug!(%error, "reported usage cannot be marked, so it is reported again");
+        if !is_counted {
+            // Without an epoch the policies may not be known yet.
+            epoch.inspect(|_| core.gaps().set_logged(core.gaps().found()));
+            return None;
+        }
+        if let Some(sent) = self.sent.take_if(|sent| sent.id == last) {
+            self.confirm(region, sent, now).await;
+        }
+        if epoch.is_some() {
+            self.copies.review(last, data?);
+        }
+        if epoch.is_none() || self.unconfirmed_since.is_some_and(|since| now >= since + REPORT_GAP) {
+            // An earlier daemon's reports may still be on their way, until this one has joined.
+            let last_read = epoch.map_or((region.pool().epoch(me).0, u64::MAX), |epoch| (epoch, self.seq));
+            self.copies.step(&region.session_store(), data?, last_read, now).await;
         }
         let is_awaited =
             self.sent.as_ref().is_some_and(|sent| now < sent.read_at + Micros::from_duration(PROPOSE_WITHIN));
-        let epoch = epoch
-            .filter(|_| is_counted && is_named && !is_awaited && !self.read.is_within(REPORT_GAP, now))?;
+        let epoch = epoch.filter(|_| !is_awaited && !self.read.is_within(REPORT_GAP, now))?;
         self.read.set(now);
         if region.pool().awaits_recount(me) {
             self.seq += 1;
             return self.recount.next(region, self.seq).await;
         }
+        let (about, counts, complete_until) = self.read(region, me, now).await?;
+        self.seq += 1;
+        let periods = by_period(&counts);
+        let report = Box::new(UsageReport { region: me, epoch, seq: self.seq, periods, complete_until });
+        self.sent = Some(Sent { id: (epoch, self.seq), about, counts, read_at: now });
+        self.unconfirmed_since.get_or_insert(now);
+        Some(match about {
+            About::Store { gap: None } => Op::ReportUsage(report),
+            About::Store { gap: Some(_) } => Op::ReportGap(report),
+            About::LostData(data) => Op::ReportFormerUsage(report, data),
+        })
+    }
+
+    /// The next report's counts, and the time until which it makes the region's usage complete.
+    async fn read(
+        &mut self,
+        region: &Region<impl Log, impl RegionStore>,
+        me: RegionId,
+        now: Micros,
+    ) -> Option<(About, Vec<StoredCount>, Micros)> {
+        let (core, takes_gaps) = (region.core(), region.pool().cluster().feature_level() >= REPORTS_GAPS);
+        if !takes_gaps {
+            self.copies.drop_lost();
+        }
+        if let Some((data, mut counts)) = self.copies.of_lost_data() {
+            keep_within_budget(&mut counts);
+            return Some((About::LostData(data), counts, Micros::ZERO));
+        }
         let cluster_time = core.time().now().unwrap_or_default();
-        let unreported = store.unreported(COUNTS_MAX).await;
+        let unreported = region.session_store().unreported(COUNTS_MAX, 0).await;
         let Unreported { mut counts, backlog } =
             unreported.inspect_err(|error| tracing::debug!(%error, "usage cannot be read yet")).ok()?;
         core.metrics().usage_backlog.set(backlog.ceil_seconds());
@@ -85,14 +147,25 @@ impl UsageReports {
             true => cluster_time - backlog - core.receipt_limits().lifetime - LATE_MAX,
             false => Micros::ZERO,
         };
-        if counts.is_empty() && !region.pool().usage().awaits(me, complete_until) {
-            return None;
+        let gap = core.gaps().unlogged().filter(|_| takes_gaps);
+        let is_due = !counts.is_empty() || gap.is_some() || region.pool().usage().awaits(me, complete_until);
+        is_due.then_some((About::Store { gap }, counts, complete_until))
+    }
+
+    /// The pool has applied this report.
+    async fn confirm(&mut self, region: &Region<impl Log, impl RegionStore>, sent: Sent, now: Micros) {
+        self.unconfirmed_since = None;
+        match sent.about {
+            About::LostData(data) => self.copies.confirm(data, sent.counts.len()),
+            About::Store { gap } => {
+                region.core().gaps().set_logged(gap.unwrap_or(0));
+                if let Err(error) =
+                    region.session_store().mark_reported(sent.counts, now - sent.read_at).await
+                {
+                    tracing::debug!(%error, "reported usage cannot be marked, so it is reported again");
+                }
+            }
         }
-        self.seq += 1;
-        let report =
-            UsageReport { region: me, epoch, seq: self.seq, periods: by_period(&counts), complete_until };
-        self.sent = Some(Sent { id: (epoch, self.seq), counts, read_at: now });
-        Some(Op::ReportUsage(Box::new(report)))
     }
 
     /// Notes an answer of the store. Returns whether usage of past windows may still be on its way there.
@@ -109,6 +182,7 @@ impl UsageReports {
     fn show(&mut self, region: &Region<impl Log, impl RegionStore>, usage: &Usage) {
         let metrics = region.core().metrics();
         metrics.usage_rows.set(i64::try_from(usage.size()).unwrap_or(i64::MAX));
+        metrics.usage_gap.set(usage.last_lost_at().unwrap_or_default().ceil_seconds());
         let dropped = usage.dropped().saturating_sub(self.dropped.unwrap_or(u64::MAX));
         // A log that is replayed drops nothing anew.
         self.dropped = region.epoch().map(|_| usage.dropped());

@@ -1,12 +1,16 @@
 //! Reports the backlog of `allow_and_count` to the store.
 
+mod file;
+
+pub use file::BacklogFile;
+
 use super::charge::{Charge, Kind, Usage};
 use super::line::Line;
 use super::order::Order;
 use super::policy::active::ActivePolicies;
 use super::relief::{alone, lost_receipts};
 use super::state::Core;
-use super::state::backlog::Report;
+use super::state::backlog::{Report, new_receipt};
 use super::state::deferred_cost::DeferredCost;
 use super::steps::{matching, store_call};
 use super::{attempt, look};
@@ -16,48 +20,93 @@ use crate::store::{ReceiptAction, ReceiptId, ReceiptOutcome, ReceiptStep, Store,
 use futures::future::join_all;
 use std::convert::Infallible;
 use std::time::Duration;
+use tokio::time::sleep;
 
 /// The most reports in flight.
 const ROUND_MAX: usize = 64;
 /// The pause after a round in which nothing was done.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
+/// The pause before the file of an empty backlog is looked at again.
+const TIDY_AFTER: Duration = Duration::from_secs(1);
 /// How long a settlement waits for its estimate, which may be in another daemon's backlog.
 const ESTIMATE_WITHIN: Micros = Micros::seconds(3);
 
-/// Runs until it is dropped.
-pub async fn run(core: &Core, store: &impl Store) -> Infallible {
+/// What came of some reports, from best to worst.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Progress {
+    Done,
+    /// The store answers, but lacks the estimates that they settle.
+    Waiting,
+    StoreAway,
+}
+
+/// Runs until `stop` is ready, and then leaves the rest in the `file`.
+pub async fn run(core: &Core, store: &impl Store, mut file: BacklogFile, stop: impl Future) {
+    tokio::select! {
+        biased;
+        _ = stop => {}
+        never = deliver_all(core, store, &mut file) => match never {},
+    }
+    file.close(core).await;
+}
+
+async fn deliver_all(core: &Core, store: &impl Store, file: &mut BacklogFile) -> Infallible {
     loop {
-        core.backlog().has_grown.notified().await;
-        while core.backlog().update(|backlog| backlog.len()) > 0 {
-            if round(core, store).await {
-                tokio::task::yield_now().await;
-            } else {
-                tokio::time::sleep(RETRY_AFTER).await;
+        while core.has_backlog() {
+            match step(core, store, file).await {
+                Progress::Done => tokio::task::yield_now().await,
+                Progress::Waiting => sleep(RETRY_AFTER).await,
+                Progress::StoreAway => {
+                    file.save(core).await;
+                    sleep(RETRY_AFTER).await;
+                }
             }
+        }
+        file.tidy(core).await;
+        tokio::select! {
+            biased;
+            () = core.backlog().has_grown.notified() => {}
+            () = sleep(TIDY_AFTER), if file.exists() => {}
         }
     }
 }
 
-/// Sends some reports, and returns whether any is done.
-pub async fn round(core: &Core, store: &impl Store) -> bool {
+/// A round, unless its costs are on disk and must stay there.
+async fn step(core: &Core, store: &impl Store, file: &mut BacklogFile) -> Progress {
+    if !file.holds_costs() || file.may_release() && takes_writes(core, store).await {
+        file.release().await;
+    }
+    if file.holds_costs() {
+        core.recovery().note_backlog(store);
+        return Progress::StoreAway;
+    }
+    round(core, store).await
+}
+
+async fn takes_writes(core: &Core, store: &impl Store) -> bool {
+    send(core, store, &[], ReceiptStep { is_brief: true, ..new_receipt(core.receipt_limits()) }).await.is_ok()
+}
+
+/// Sends some reports, and returns the best that came of them.
+pub async fn round(core: &Core, store: &impl Store) -> Progress {
     let reports = core.backlog().update(|backlog| backlog.lend(ROUND_MAX, core.receipt_limits()));
     core.recovery().note_backlog(store);
     let sent = reports.into_iter().map(|mut report| async move {
-        let is_done = deliver(core, store, &mut report).await == Ok(true);
+        let progress = deliver(core, store, &mut report).await.unwrap_or(Progress::StoreAway);
+        let is_done = progress == Progress::Done;
         core.backlog().update(|backlog| if is_done { backlog.done(&report) } else { backlog.again(report) });
-        is_done
+        progress
     });
-    join_all(sent).await.contains(&true)
+    join_all(sent).await.into_iter().min().unwrap_or(Progress::Waiting)
 }
 
-/// Returns whether the report is done.
-async fn deliver(core: &Core, store: &impl Store, report: &mut Report) -> Result<bool, StoreError> {
+async fn deliver(core: &Core, store: &impl Store, report: &mut Report) -> Result<Progress, StoreError> {
     if send(core, store, &report.costs, report.step).await? != Some(ReceiptOutcome::Absent) {
-        return Ok(true);
+        return Ok(Progress::Done);
     }
     let now = clock::now();
     if now < *report.absent_since.get_or_insert(now) + ESTIMATE_WITHIN {
-        return Ok(false);
+        return Ok(Progress::Waiting);
     }
     // The receipt was lost with the store's data. One under a related id lets the difference count once.
     let id = ReceiptId(report.step.id.0.map(|byte| !byte));
@@ -66,7 +115,7 @@ async fn deliver(core: &Core, store: &impl Store, report: &mut Report) -> Result
     if refund_lost_usage(core, store, report).await? {
         costs.iter_mut().for_each(DeferredCost::keep_refund_out_of_usage);
     }
-    send(core, store, &costs, step).await.map(|_| true)
+    send(core, store, &costs, step).await.map(|_| Progress::Done)
 }
 
 /// Returns whether a settlement's refunds have left the usage that lost data had counted.

@@ -1,6 +1,7 @@
 //! The entry point of the decision path.
 
 use super::calls::{Answer, Call, CallError, IdConflict, Operation, PermitError, PermitHandle};
+use super::catch_up::{self, BacklogFile};
 use super::course::{Course, Next};
 use super::judge::Sight;
 use super::order::{Order, Outcome};
@@ -13,7 +14,7 @@ use super::state::new_buckets::Caller;
 use super::steps::matching::{self, Intent};
 use super::steps::{answer, record, resize, screen, take};
 use super::tab::Tab;
-use super::{attempt, catch_up, look, permits, settle};
+use super::{attempt, look, permits, settle};
 use crate::quota::amount::Micros;
 use crate::quota::bucket::BucketId;
 use crate::quota::counted::PermitId;
@@ -21,7 +22,6 @@ use crate::quota::matching::{Request, RequestError};
 use crate::quota::verdict::Verdict;
 use crate::store::{Store, StoreError};
 use futures::FutureExt as _;
-use std::convert::Infallible;
 use std::future::Future;
 use std::sync::Arc;
 use tokio::time::Instant;
@@ -94,9 +94,9 @@ impl<S: Store> Limiter<S> {
     }
 
     /// Charges the store with what `on_store_failure: allow_and_count` admits. Each daemon that serves
-    /// callers runs this once.
-    pub async fn catch_up(self) -> Infallible {
-        catch_up::run(&self.core, &self.store).await
+    /// callers runs this once, until `stop` is ready.
+    pub async fn catch_up(self, file: BacklogFile, stop: impl Future) {
+        catch_up::run(&self.core, &self.store, file, stop).await
     }
 
     /// Decides a request with an id or named costs.

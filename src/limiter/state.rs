@@ -12,6 +12,7 @@
 //! | [`served`] | the buckets that the region has decided alone | limiter |
 //! | [`fallback`], [`last_use`] | local buckets for store outages, and which are free | limiter |
 //! | [`backlog`], [`recovery`] | costs that wait for the store, and what it may lack afterwards | limiter |
+//! | [`gaps`] | usage that may be lost | both |
 //! | [`meter`], [`denial_log`] | counts for the console and for support | limiter |
 //! | [`replica_state`] | on a member: its replicas' gate | their host |
 //! | [`remote_pool`] | on a replica: the pool's levels | its follower |
@@ -25,6 +26,7 @@ pub mod denial_log;
 pub mod denials;
 pub mod fallback;
 pub mod faults;
+pub mod gaps;
 pub mod last_use;
 pub mod meter;
 pub mod new_buckets;
@@ -41,6 +43,7 @@ use self::denial_log::DenialLog;
 use self::denials::DenialCache;
 use self::fallback::Fallback;
 use self::faults::Faults;
+use self::gaps::Gaps;
 use self::meter::Meter;
 use self::new_buckets::{NewBucketConfig, NewBucketLimit};
 use self::pool_view::PoolView;
@@ -81,6 +84,7 @@ pub struct Core {
     fallback: Fallback,
     backlog: SharedBacklog,
     recovery: Recovery,
+    gaps: Gaps,
     replicas: ReplicaState,
     metrics: Arc<Metrics>,
     meter: Meter,
@@ -114,6 +118,7 @@ impl Core {
             fallback: Fallback::new(local),
             backlog: SharedBacklog::new(Arc::clone(&metrics)),
             recovery: Recovery::default(),
+            gaps: Gaps::default(),
             replicas: ReplicaState::default(),
             metrics,
             meter: Meter::default(),
@@ -170,6 +175,17 @@ impl Core {
     #[must_use]
     pub fn with_region(self, region: RegionName) -> Self {
         Self { region, ..self }
+    }
+
+    /// Whether costs wait for the store.
+    #[must_use]
+    pub fn has_backlog(&self) -> bool {
+        self.backlog.update(|backlog| backlog.len()) > 0
+    }
+
+    #[must_use]
+    pub fn gaps(&self) -> &Gaps {
+        &self.gaps
     }
 
     /// The policies in force.

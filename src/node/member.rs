@@ -55,7 +55,7 @@ impl MemberDaemon {
         let (config, store, core) = (parts.config(), parts.store(), parts.core());
         let wiring = Wiring::of(config);
         raft.set_metrics(core.metrics().raft.clone());
-        let lease_loop = wiring.lease_loop(raft.clone(), store.clone(), core);
+        let lease_loop = wiring.lease_loop(raft.clone(), store.clone(), core).with_data_dir(&config.data_dir);
         let mut replicas = Arc::default();
         if let AnyStore::Redis(store) = store {
             let (accounts, history) = (store.accounts().cloned(), HistoryOnDisk::new(&config.data_dir));

@@ -7,7 +7,7 @@ use super::readiness::Readiness;
 use super::wiring::{PoolAccess, Wiring};
 use crate::clock;
 use crate::config::{self, Config, RedisTls, RedisUrl, StoreConfig};
-use crate::limiter::{Core, Limiter};
+use crate::limiter::{BacklogFile, Core, Limiter};
 use crate::quota::policy::Mode;
 use crate::raft::Raft;
 use crate::replicas::{HistoryFile as _, HistoryOnDisk};
@@ -126,14 +126,19 @@ impl Parts {
         self.is_draining.store(true, Ordering::Relaxed);
     }
 
+    /// Only a member has a disk.
+    pub fn open_backlog(&self, kind: Kind) -> BacklogFile {
+        match kind {
+            Kind::Member => BacklogFile::open(&self.core, &self.config.data_dir),
+            Kind::Replica | Kind::Standalone => BacklogFile::default(),
+        }
+    }
+
     /// Waits briefly for the store to take what `allow_and_count` holds.
     pub async fn await_deferred(&self) {
         let (deferred, until) = (&self.core.metrics().deferred_charges, Instant::now() + DEFERRED_GRACE);
         while deferred.get() > 0 && Instant::now() < until {
             sleep(DEFERRED_GRACE / 100).await;
-        }
-        if deferred.get() > 0 {
-            tracing::error!(charges = deferred.get(), "Redis is still away, so deferred charges are lost");
         }
     }
 

@@ -4,15 +4,15 @@ use super::member::MemberDaemon;
 use super::parts::Parts;
 use super::replica::Replica;
 use super::{membership, standalone};
-use crate::limiter::Limiter;
+use crate::limiter::{BacklogFile, Limiter};
 use crate::raft::Raft;
 use crate::server::admin::{self, HealthSource, MetricsFormat};
 use crate::server::listen::Listener;
 use crate::server::state::Degradation;
 use crate::server::{Listeners, Server, ServerError};
 use axum::Router;
-use std::convert::Infallible;
 use std::sync::Arc;
+use tokio::sync::watch;
 
 #[derive(Clone)]
 pub enum Role {
@@ -69,13 +69,13 @@ impl Role {
     }
 
     /// See [`Limiter::catch_up`].
-    pub async fn catch_up(self) -> Infallible {
-        let core = Arc::clone(self.parts().core());
+    pub async fn catch_up(self, file: BacklogFile, mut stopping: watch::Receiver<bool>) {
+        let (core, stop) = (Arc::clone(self.parts().core()), stopping.changed());
         match &self {
             Self::Member(_) | Self::Standalone(_) => {
-                Limiter::new(self.parts().store().clone(), core).catch_up().await
+                Limiter::new(self.parts().store().clone(), core).catch_up(file, stop).await
             }
-            Self::Replica(replica) => Limiter::new(replica.shared_store(), core).catch_up().await,
+            Self::Replica(replica) => Limiter::new(replica.shared_store(), core).catch_up(file, stop).await,
         }
     }
 

@@ -146,7 +146,9 @@ impl Pool {
             Op::Resize(all) => {
                 all.iter().for_each(|resize| applied.acknowledged |= self.resize(resize).is_some())
             }
-            Op::ReportUsage(report) => self.report_usage(report),
+            Op::ReportUsage(report) => self.report_usage(report, None),
+            Op::ReportFormerUsage(report, data) => self.report_usage(report, Some(*data)),
+            Op::ReportGap(report) => self.report_gap(report),
             Op::TakeReset(take) => self.take_reset(take, applied),
             Op::SetBucket(set) => applied.policies = Some(reset_outcome(self.set_bucket(set, applied))),
         }

@@ -145,6 +145,10 @@ pub enum Op {
     AckKept(AckKept),
     /// A region takes, resizes or returns its lease of a token bucket.
     RequestTokens(RateRequest, Box<RateTerms>),
+    /// A [`Self::ReportUsage`] about this dataset, which the region has lost, from a copy.
+    ReportFormerUsage(Box<UsageReport>, u64),
+    /// A [`Self::ReportUsage`] of a region in which a daemon may have lost usage.
+    ReportGap(Box<UsageReport>),
 }
 
 impl Op {
@@ -217,6 +221,9 @@ pub(super) const RECOVERS_LOSSES: u32 = 8;
 
 /// From this feature level on, operators give back what a token bucket lacks since its shares have moved.
 pub(super) const REFILLS_MOVED_SHARES: u32 = 8;
+
+/// From this feature level on, regions report gaps in their usage, and what they have saved of lost data.
+pub const REPORTS_GAPS: u32 = 8;
 
 /// From this feature level on, `max_overshoot` has a default.
 pub(super) const OVERSHOOTS_BY_DEFAULT: u32 = 8;

@@ -89,9 +89,10 @@ struct Reporter {
 
 /// A region has lost what it had not reported, of the windows that overlap this `span`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Loss {
-    region: RegionName,
-    span: Window,
+pub struct Loss {
+    pub region: RegionName,
+    /// It starts at zero if the region had not yet reported any time completely.
+    pub span: Window,
 }
 
 /// One bucket's usage in one window.
@@ -198,6 +199,31 @@ impl Usage {
         regions
     }
 
+    /// The losses by their start. Those of a region that overlap are joined.
+    #[must_use]
+    pub fn gaps(&self) -> Vec<Loss> {
+        let mut gaps = Vec::clone(&self.losses);
+        gaps.sort_by(|a, b| (&a.region, a.span.start).cmp(&(&b.region, b.span.start)));
+        gaps.dedup_by(|later, gap| {
+            let overlaps = later.region == gap.region && later.span.start <= gap.span.end;
+            gap.span.end = if overlaps { gap.span.end.max(later.span.end) } else { gap.span.end };
+            overlaps
+        });
+        gaps.sort_by_key(|gap| gap.span.start);
+        gaps
+    }
+
+    /// The time of the last loss.
+    #[must_use]
+    pub fn last_lost_at(&self) -> Option<Micros> {
+        self.losses.last().map(|loss| loss.span.end)
+    }
+
+    /// Whether neither this report nor a later one of its region is applied.
+    pub(super) fn is_news(&self, report: &UsageReport) -> bool {
+        (report.epoch, report.seq) > self.last_report(report.region)
+    }
+
     /// The epoch and number of the region's last report.
     #[must_use]
     pub fn last_report(&self, region: RegionId) -> (u64, u64) {
@@ -225,10 +251,10 @@ impl Usage {
         now: Micros,
         limit: impl Fn(&str, BucketId) -> Option<u64>,
     ) {
-        let (before, last) = (self.reporter(report.region), (report.epoch, report.seq));
-        if last <= before.last {
+        if !self.is_news(report) {
             return;
         }
+        let (before, last) = (self.reporter(report.region), (report.epoch, report.seq));
         for (period, counts) in &report.periods {
             for count in counts {
                 let is_past = period.window.end <= now && self.rows.get(&RowKey::of(count.bucket)).is_some();

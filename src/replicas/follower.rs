@@ -3,6 +3,7 @@
 use super::edition::{Edition, LaterChanges};
 use super::messages::{Bulletin, Debt, PERIOD, Report, SILENT_AFTER, Status, decode, encode};
 use super::reporter::Reporter;
+use super::roll;
 use super::roster::take_outcomes;
 use super::store::ReplicaStore;
 use crate::clock;
@@ -96,6 +97,7 @@ impl<S: ReplicaLink> Follower<S> {
             never = self.follow() => never,
             never = reporter.run() => never,
             never = self.hand_back() => never,
+            never = roll::sign(store, core, self.identity.id) => never,
         }
     }
 
@@ -106,6 +108,7 @@ impl<S: ReplicaLink> Follower<S> {
 
     /// Tells the member that this replica has stopped.
     pub async fn sign_off(&self) {
+        roll::sign_off(&self.store, &self.core, self.identity.id).await;
         self.send_status(true).await;
     }
 

@@ -1,10 +1,10 @@
 //! The member's task for its replicas. Without replicas it only looks for them, once a second.
 
 use super::history::HistoryFile;
-use super::inbox;
 use super::messages::PERIOD;
 use super::publisher::{HostConfig, Publisher};
 use super::roster::{Roster, TICKS_PER_PERIOD};
+use super::{inbox, roll};
 use crate::limiter::Core;
 use crate::store::accounts::Accounts;
 use crate::store::link::ReplicaLink;
@@ -53,6 +53,7 @@ impl<S: ReplicaLink, H: HistoryFile> Host<S, H> {
                 biased;
                 () = publish => {}
                 never = inbox::run(&store, &core, &roster, accounts.as_deref(), &progress) => match never {},
+                never = roll::call(&store, &core) => match never {},
             }
         }
     }

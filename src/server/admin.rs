@@ -35,7 +35,7 @@ pub use source::{
     AdminSource, ApplyError, BucketError, GiveBackRequest, HealthSource, MetricsFormat, PolicyChange,
     RegionAction, ResetError, ResetRequest,
 };
-pub use usage::{UsageQuery, UsageScan};
+pub use usage::{GAPS_HEADER, UsageQuery, UsageScan};
 
 use super::callers::CallerTls;
 use super::connection::ConnectionLimits;

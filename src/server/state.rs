@@ -24,7 +24,7 @@ pub use cluster::{
 };
 pub use customers::{
     Balance, CustomerActivity, CustomerHistoryEntry, CustomerPage, CustomerState, CustomersChanged,
-    DenialCount, ToppedUp, UsagePage, UsageState,
+    DenialCount, ToppedUp, UsageGap, UsagePage, UsageState,
 };
 pub use fail_open::{FailOpenOrder, FailOpenState};
 pub use gateway::GatewayState;

@@ -170,10 +170,10 @@ impl RegionStore for AnyStore {
         }
     }
 
-    async fn unreported(&self, max: usize) -> Result<Unreported, StoreError> {
+    async fn unreported(&self, max: usize, page: usize) -> Result<Unreported, StoreError> {
         match self {
-            Self::Memory(store) => Ok(store.usage().unreported(max, store.now())),
-            Self::Redis(store) => store.unreported(max).await,
+            Self::Memory(store) => Ok(store.usage().unreported(max, page, store.now())),
+            Self::Redis(store) => store.unreported(max, page).await,
         }
     }
 

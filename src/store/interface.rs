@@ -102,11 +102,16 @@ pub trait RegionStore: Store {
     /// See [`StoreError`].
     fn read_note(&self) -> impl Future<Output = Result<Vec<u8>, StoreError>> + Send;
 
-    /// Up to about `max` counts of usage that have changed since they were last reported, oldest first.
+    /// Up to about `max` counts of usage that have changed since they were last reported, oldest first. A
+    /// later `page` skips that many times `max`.
     ///
     /// # Errors
     /// See [`StoreError`].
-    fn unreported(&self, max: usize) -> impl Future<Output = Result<Unreported, StoreError>> + Send;
+    fn unreported(
+        &self,
+        max: usize,
+        page: usize,
+    ) -> impl Future<Output = Result<Unreported, StoreError>> + Send;
 
     /// Searches for the counts of usage that earlier daemons have left, reported or not. By default there are
     /// none.

@@ -12,6 +12,8 @@ pub const UNATTENDED_MAX: Micros = Micros::seconds(30);
 /// How much later a new dataset starts if replicas may still use another server: [`UNATTENDED_MAX`], the
 /// drift of two clocks, and a publication in flight.
 pub const FAILOVER_GRACE: Micros = Micros::seconds(32);
+/// The most replicas in one answer of [`ReplicaLink::absent_since`].
+pub const ABSENT_MAX: usize = 64;
 
 /// A store that several daemons share. Everything here belongs to one dataset, and is lost with it.
 ///
@@ -50,6 +52,16 @@ pub trait ReplicaLink: Store + AccountedStore {
 
     /// Delivers a message at most once. The store drops messages that nobody collects.
     fn send(&self, to: Mailbox, message: Bytes) -> impl Future<Output = Result<(), StoreError>> + Send;
+
+    /// Notes on the roll that a replica runs at this time, or with `None` takes it off.
+    fn sign_roll(
+        &self,
+        replica: u64,
+        at: Option<Micros>,
+    ) -> impl Future<Output = Result<(), StoreError>> + Send;
+
+    /// Up to [`ABSENT_MAX`] replicas on the roll that have not signed it after this time.
+    fn absent_since(&self, time: Micros) -> impl Future<Output = Result<Vec<u64>, StoreError>> + Send;
 
     /// Waits for messages. Returns none after a few seconds.
     fn receive(&self, mailbox: Mailbox) -> impl Future<Output = Result<Vec<Bytes>, StoreError>> + Send;

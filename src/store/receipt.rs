@@ -63,7 +63,7 @@ impl ReceiptStep {
 }
 
 /// The numbers are those of `receipts.lua`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum ReceiptAction {
     /// Never applies. Its request has no usage.
     Read = 0,

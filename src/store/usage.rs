@@ -89,7 +89,7 @@ pub struct StoredCount {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Unreported {
     pub counts: Vec<StoredCount>,
-    /// No other count has been unreported for longer.
+    /// No later count has been unreported for longer. Zero if there is none.
     pub backlog: Micros,
 }
 
@@ -159,7 +159,7 @@ impl UsageCounts {
     }
 
     /// See [`RegionStore::unreported`](super::RegionStore::unreported).
-    pub fn unreported(&mut self, max: usize, now: Micros) -> Unreported {
+    pub fn unreported(&mut self, max: usize, page: usize, now: Micros) -> Unreported {
         while let Some((_, bucket)) = self.expiring.first().copied().filter(|(at, _)| *at <= now) {
             self.expiring.pop_first();
             let since = self.counts.remove(&bucket).and_then(|count| count.unreported_since);
@@ -172,8 +172,9 @@ impl UsageCounts {
                 label: count.label.clone(),
             })
         };
-        let backlog = self.unreported.iter().nth(max).map_or(Micros::ZERO, |(since, _)| now - *since);
-        Unreported { counts: self.unreported.iter().take(max).filter_map(stored).collect(), backlog }
+        let mut oldest = self.unreported.iter().skip(max * page);
+        let counts = oldest.by_ref().take(max).filter_map(stored).collect();
+        Unreported { counts, backlog: oldest.next().map_or(Micros::ZERO, |(since, _)| now - *since) }
     }
 
     /// See [`RegionStore::mark_reported`](super::RegionStore::mark_reported). They were read at `read_at`.

@@ -221,10 +221,12 @@ async fn prometheus_scrapes_and_the_documented_query_finds_no_violation() {
         hold(!rates.is_empty(), || "no tokens yet".to_owned())
     })
     .await;
-    let text = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/reference/metrics.md"));
-    let text = text.expect("docs/reference/metrics.md");
-    let documented =
-        text.split_once("```promql").and_then(|(_, rest)| rest.split_once("```")).expect("a query").0;
+    let alerts = include_str!("../../deploy/prometheus/alerts.yaml");
+    let alert =
+        alerts.split_once("alert: QuorateOveradmitted").and_then(|(_, rest)| rest.split_once("expr: |"));
+    let lines =
+        alert.expect("its query").1.lines().skip(1).take_while(|line| line.starts_with(&" ".repeat(10)));
+    let documented: &str = &lines.collect::<String>();
     assert_eq!(query(documented).await.expect("an answer"), Vec::<serde_json::Value>::new());
     // With a smaller bound the query does find a violation.
     let smaller = documented.replace("1.1 *", "-1 + 0 *");

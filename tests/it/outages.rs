@@ -2,6 +2,7 @@
 
 mod clock;
 mod counting;
+mod invoices;
 mod late;
 mod line;
 mod names;

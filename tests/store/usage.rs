@@ -32,7 +32,7 @@ async fn used(store: &AnyStore, take: Take) -> (bool, Vec<i64>) {
 }
 
 async fn unreported(store: &AnyStore) -> Vec<StoredCount> {
-    let mut counts = store.unreported(1_000).await.unwrap().counts;
+    let mut counts = store.unreported(1_000, 0).await.unwrap().counts;
     counts.sort_by_key(|count| count.bucket);
     assert!(counts.iter().all(|count| count.label == count.bucket.0[..]), "{counts:?}");
     counts
@@ -98,10 +98,15 @@ async fn the_backlog_is_read_in_parts(store: &AnyStore) {
     for shard in 170..198 {
         used(store, counting(&[(on_shard(shard, 10), shard.into())])).await;
     }
-    until("the rest has waited", || async { store.unreported(12).await.unwrap().backlog > Micros::ZERO })
+    until("the rest has waited", || async { store.unreported(12, 0).await.unwrap().backlog > Micros::ZERO })
         .await;
     let mut totals = Vec::new();
-    while let counts @ [_, ..] = &store.unreported(12).await.unwrap().counts[..] {
+    for page in 0..28 {
+        totals.extend(store.unreported(12, page).await.unwrap().counts.iter().map(|count| count.total));
+    }
+    totals.sort_unstable();
+    assert_eq!(std::mem::take(&mut totals), Vec::from_iter(170..198), "the pages hold each count once");
+    while let counts @ [_, ..] = &store.unreported(12, 0).await.unwrap().counts[..] {
         assert!(counts.len() <= 24, "{counts:?}");
         totals.extend(counts.iter().map(|count| count.total));
         store.mark_reported(counts.to_vec(), Micros::ZERO).await.unwrap();

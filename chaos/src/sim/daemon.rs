@@ -32,7 +32,7 @@ impl Daemon {
         replica: Option<ReplicaStore<SimStore>>,
     ) -> Self {
         let limiter = Limiter::new(LimiterStore { store: store.clone(), replica }, Arc::clone(core));
-        tokio::spawn(machine.run(limiter.clone().catch_up()));
+        tokio::spawn(machine.run(limiter.clone().catch_up(Default::default(), std::future::pending::<()>())));
         let daemon =
             Self { machine: Arc::clone(machine), limiter, core: Arc::clone(core), store: store.clone() };
         store.route.report_start(&daemon);

@@ -55,9 +55,15 @@ fn defer<'c, 'p: 'c>(
     if costs.is_empty() {
         return Deferral::None;
     }
+    let has_usage = costs.iter().any(|cost| cost.counter.is_some());
     let deferral = core.backlog().update(|backlog| backlog.add(costs, step, now));
     match deferral {
-        Deferral::None => drop(core.metrics().deferred_dropped.inc()),
+        Deferral::None => {
+            core.metrics().deferred_dropped.inc();
+            if has_usage {
+                core.gaps().add();
+            }
+        }
         Deferral::Remembered(ReceiptOutcome::Found(_)) => {}
         Deferral::Summed | Deferral::Remembered(_) => recovery::count(core, lines),
     }

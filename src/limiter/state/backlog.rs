@@ -4,6 +4,10 @@
 //! tell it from its retry on another daemon. A sum gets a receipt too before it is sent, and is never changed
 //! afterwards. So every report can be repeated.
 
+mod saved;
+
+pub use saved::Saved;
+
 use super::deferred_cost::DeferredCost;
 use crate::limiter::lock;
 use crate::quota::amount::Micros;
@@ -60,6 +64,8 @@ pub struct Backlog {
     /// Of the sums, and of all reports that are not done. At most `bytes_max`.
     bytes: usize,
     bytes_max: usize,
+    /// How many requests have come since it was last empty.
+    requests: u64,
 }
 
 /// A receipt, and whether the call settles it.
@@ -76,16 +82,21 @@ pub struct Report {
 impl Backlog {
     pub fn of_size(bytes_max: usize) -> Self {
         let (sums, reports, calls) = Default::default();
-        Self { sums, reports, calls, sealed: 0, bytes: 0, bytes_max }
+        Self { sums, reports, calls, sealed: 0, bytes: 0, bytes_max, requests: 0 }
     }
 
     pub fn len(&self) -> usize {
         self.sums.len() + self.sealed + self.calls.len()
     }
 
+    pub fn requests(&self) -> u64 {
+        self.requests
+    }
+
     /// Adds all costs of a request or none. Receipts may fill half of the memory. Their settlements, which
     /// cannot be summed, may fill three quarters.
     pub fn add(&mut self, costs: Vec<DeferredCost>, step: Option<ReceiptStep>, now: Micros) -> Deferral {
+        self.requests += 1;
         let Some(step) = step else { return self.sum(costs, now) };
         if let Some(found) = self.find(&step, now) {
             return Deferral::Remembered(ReceiptOutcome::Found(found));
@@ -136,18 +147,8 @@ impl Backlog {
         // While one sum is stuck the others stay open, so an outage seals each bucket at most once.
         if self.sealed == 0 {
             self.sealed = self.sums.len();
-            self.reports.extend(std::mem::take(&mut self.sums).into_values().map(|sum| {
-                let (id, action) = (ReceiptId(rand::random()), ReceiptAction::Issue);
-                let step = ReceiptStep {
-                    id,
-                    action,
-                    digest: id.0,
-                    windows_at: Micros::ZERO,
-                    is_brief: false,
-                    limits,
-                };
-                Report { step, costs: vec![sum], absent_since: None }
-            }));
+            let sealed = |sum| Report { step: new_receipt(limits), costs: vec![sum], absent_since: None };
+            self.reports.extend(std::mem::take(&mut self.sums).into_values().map(sealed));
         }
         self.reports.drain(..max.min(self.reports.len())).collect()
     }
@@ -168,6 +169,12 @@ impl Backlog {
             *self = Self::of_size(self.bytes_max);
         }
     }
+}
+
+/// Issues a receipt that no caller knows.
+pub fn new_receipt(limits: ReceiptLimits) -> ReceiptStep {
+    let (id, action) = (ReceiptId(rand::random()), ReceiptAction::Issue);
+    ReceiptStep { id, action, digest: id.0, windows_at: Micros::ZERO, is_brief: false, limits }
 }
 
 fn key_of(step: &ReceiptStep) -> CallKey {

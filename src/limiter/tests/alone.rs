@@ -10,7 +10,7 @@ use crate::quota::amount::Micros;
 use crate::quota::bucket::DatasetOrigin;
 use crate::quota::limit::{Algorithm, Limit, Period, Quota, Unit};
 use crate::quota::matching::{Request, Subject};
-use crate::quota::policy::{Fraction, Mode, OnPartition, Policy};
+use crate::quota::policy::{Fraction, Mode, OnPartition, OnStoreFailure, Policy};
 use crate::quota::verdict::Reason;
 use crate::store::ReceiptLimits;
 
@@ -61,6 +61,18 @@ async fn what_was_used_before_the_cut_counts() {
     region.core.faults().set_cut_off(true);
     assert_eq!(reason(&region, "rate", 101).await, Reason::OverLimit);
     assert_eq!(reason(&region, "rate", 100).await, Reason::Ok);
+}
+
+#[tokio::test]
+async fn after_a_loss_in_the_partition_only_a_quota_that_counts_through_outages_goes_on() {
+    let cases = [(OnStoreFailure::Deny, false), (OnStoreFailure::AllowAndCount, true)];
+    for (on_store_failure, passes) in cases {
+        let region = cut_off(&both(Some(OnPartition::Local)).map(|policy| Policy { on_store_failure, ..policy }));
+        let origin = DatasetOrigin { start: clock::wall(), full: false };
+        region.core.faults().set_losses(Losses { is_untold: true, ..Losses::default() }, origin);
+        assert_eq!(region.check("quota", 300).await.allowed, passes, "{on_store_failure:?}");
+        assert!(!region.check("quota", 300).await.allowed, "{on_store_failure:?}");
+    }
 }
 
 #[tokio::test]

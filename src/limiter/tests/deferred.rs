@@ -3,7 +3,7 @@
 use crate::clock;
 use crate::limiter::Decide as _;
 use crate::limiter::calls::{Call, CallError, IdConflict};
-use crate::limiter::catch_up;
+use crate::limiter::catch_up::{self, BacklogFile, Progress};
 use crate::limiter::cluster_time::Anchor;
 use crate::limiter::receipt::{ActualCosts, SettleError};
 use crate::limiter::state::backlog::Backlog;
@@ -14,7 +14,9 @@ use crate::quota::limit::{Limit, Unit};
 use crate::quota::matching::{Request, Subject};
 use crate::quota::policy::{Mode, OnStoreFailure, Policy};
 use crate::store::ReceiptLimits;
+use std::path::Path;
 use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
 
 const DAY: Micros = Micros::seconds(86_400);
 
@@ -43,7 +45,7 @@ fn without_store(policies: &[Policy]) -> Region {
 
 async fn recover(region: &Region) {
     region.store.down.store(false, Relaxed);
-    while catch_up::round(&region.core, &region.store).await {}
+    while catch_up::round(&region.core, &region.store).await == Progress::Done {}
     assert_eq!(region.core.metrics().deferred_charges.get(), 0);
 }
 
@@ -52,7 +54,7 @@ async fn left(region: &Region, key: &str) -> u64 {
 }
 
 fn usage(region: &Region) -> Vec<i64> {
-    let counts = region.store.memory.usage().unreported(9, Micros::ZERO).counts;
+    let counts = region.store.memory.usage().unreported(9, 0, Micros::ZERO).counts;
     let mut totals: Vec<i64> = counts.iter().map(|count| count.total).collect();
     totals.sort_unstable();
     totals
@@ -63,13 +65,13 @@ async fn costs_count_once_even_if_their_report_is_repeated() {
     let region = without_store(&[rate("r"), quota("q")]);
     for _ in 0..5 {
         assert!(region.check_all(&["r", "q"], 10).await.allowed);
-        assert!(!catch_up::round(&region.core, &region.store).await);
+        assert_eq!(catch_up::round(&region.core, &region.store).await, Progress::StoreAway);
     }
     assert!(region.report("q", 7).await.is_deferred);
     assert_eq!(region.core.metrics().deferred_charges.get(), 4, "a sealed and an open sum for each");
     region.store.down.store(false, Relaxed);
     region.store.late.store(true, Relaxed);
-    assert!(!catch_up::round(&region.core, &region.store).await);
+    assert_eq!(catch_up::round(&region.core, &region.store).await, Progress::StoreAway);
     region.store.late.store(false, Relaxed);
     recover(&region).await;
     assert_eq!((left(&region, "r").await, left(&region, "q").await, usage(&region)), (150, 143, vec![57]));
@@ -141,6 +143,78 @@ async fn a_full_backlog_admits_and_goes_on_counting_the_buckets_that_it_has() {
     assert!(!region.report("b", 10).await.is_deferred);
     recover(&region).await;
     assert_eq!((left(&region, "a").await, left(&region, "b").await), (180, 200));
+    assert_eq!(region.core.gaps().unlogged(), None, "these policies have no usage");
+}
+
+#[tokio::test]
+async fn usage_that_finds_no_room_is_a_gap() {
+    let region = without_store(&[quota("q")]);
+    region.core.backlog().update(|backlog| *backlog = Backlog::of_size(0));
+    assert!(region.check("q", 10).await.allowed);
+    assert_eq!(region.core.gaps().unlogged(), Some(1));
+}
+
+/// Runs a member's `catch_up` on this folder until it `is_over`. The daemon is then killed, or else stops.
+async fn run_on(region: &Region, folder: &Path, is_killed: bool, is_over: impl Fn() -> bool) {
+    let over = || async {
+        while !is_over() {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    };
+    let file = BacklogFile::open(&region.core, folder);
+    if is_killed {
+        tokio::select! {
+            () = over() => {}
+            () = catch_up::run(&region.core, &region.store, file, std::future::pending::<()>()) => {}
+        }
+    } else {
+        catch_up::run(&region.core, &region.store, file, over()).await;
+    }
+}
+
+async fn with_backlog() -> Region {
+    let region = without_store(&[rate("r"), quota("q")]);
+    region.check_all(&["r", "q"], 10).await;
+    let request = Request { domain: "api", subject: Subject::Attributes(&[("q", "7")]), cost: 100 };
+    let admitted = region.limiter.call(&request, Call { id: Some("a"), ..Call::CHECK }).await.unwrap();
+    let actual = ActualCosts { cost: Some(30), costs: &[] };
+    assert!(region.limiter.settle(&admitted.receipt.unwrap(), actual).await.unwrap().is_settled);
+    region
+}
+
+/// Starts a daemon whose store answers, and returns its usage and whether it has found a gap.
+async fn next_daemon(folder: &Path) -> (Vec<i64>, bool) {
+    let region = without_store(&[rate("r"), quota("q")]);
+    region.store.down.store(false, Relaxed);
+    run_on(&region, folder, true, || {
+        let is_released = std::fs::metadata(folder.join("backlog")).map_or(true, |file| file.len() == 0);
+        is_released && !region.core.has_backlog()
+    })
+    .await;
+    (usage(&region), region.core.gaps().unlogged().is_some())
+}
+
+#[tokio::test]
+async fn the_next_daemon_charges_the_backlog_once_and_knows_whether_it_is_whole() {
+    for is_killed in [false, true] {
+        let (folder, region) = (tempfile::tempdir().unwrap(), with_backlog().await);
+        let is_saved = || std::fs::metadata(folder.path().join("backlog")).is_ok_and(|file| file.len() > 0);
+        run_on(&region, folder.path(), is_killed, is_saved).await;
+        assert_eq!(next_daemon(folder.path()).await, (vec![40], is_killed));
+        // Its store is another, so no receipt holds a repetition back.
+        assert!(next_daemon(folder.path()).await.0.is_empty());
+    }
+}
+
+#[tokio::test]
+async fn the_backlog_that_a_release_has_saved_is_read() {
+    let (folder, frozen) = (tempfile::tempdir().unwrap(), Path::new("tests/formats/backlog-1.bin"));
+    if !frozen.exists() && std::env::var_os("WRITE_SAMPLES").is_some() {
+        run_on(&with_backlog().await, folder.path(), false, || true).await;
+        std::fs::copy(folder.path().join("backlog"), frozen).unwrap();
+    }
+    std::fs::copy(frozen, folder.path().join("backlog")).unwrap();
+    assert_eq!(next_daemon(folder.path()).await, (vec![40], false));
 }
 
 #[tokio::test]

@@ -4,7 +4,7 @@ use super::customers::time_text;
 use crate::config::error::{did_you_mean, excerpt};
 use crate::node::member::MemberDaemon;
 use crate::node::status::bucket::parse_bucket_id;
-use crate::pool::{FormerTerms, Usage, UsageRow};
+use crate::pool::{FormerTerms, Loss, Usage, UsageRow};
 use crate::quota::amount::Micros;
 use crate::quota::bucket::BucketId;
 use crate::quota::customers::{Book, CustomerId};
@@ -13,9 +13,12 @@ use crate::quota::policy::Policy;
 use crate::quota::redaction::Redaction;
 use crate::quota::usage::Values;
 use crate::server::admin::{ApplyError, UsageQuery, UsageScan};
-use crate::server::state::{UsagePage, UsageState};
+use crate::server::state::{UsageGap, UsagePage, UsageState};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+
+/// How far back gaps are listed unless a query says.
+const GAPS_WITHIN: Micros = Micros::seconds(90 * 86_400);
 
 /// A share of a limit, in hundredths of a percent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -183,6 +186,17 @@ impl Selection {
         })
     }
 
+    fn gaps(&self) -> Vec<UsageGap> {
+        let (from, to) = (self.query.from.unwrap_or(self.now - GAPS_WITHIN), self.query.to);
+        let is_selected = |gap: &Loss| from <= gap.span.end && to.is_none_or(|to| gap.span.start < to);
+        let state = |Loss { region, span }| UsageGap {
+            region: region.to_string(),
+            from: span.start.is_positive().then(|| time_text(span.start)),
+            to: time_text(span.end),
+        };
+        self.usage.gaps().into_iter().filter(is_selected).map(state).collect()
+    }
+
     fn state(&self, row: &UsageRow<'_>) -> UsageState {
         let (name, window) = (&row.period.policy, row.period.window);
         let time = |time| (window != Period::Never.window_at(window.start)).then(|| time_text(time));
@@ -211,7 +225,7 @@ impl UsageScan for Selection {
         let next = rows.next().and(page.last()).map(|last| last.bucket.to_string());
         let mut usage: Vec<UsageState> = page.iter().map(|row| self.state(row)).collect();
         usage.sort_by(|a, b| (&a.values, &a.policy, &a.start).cmp(&(&b.values, &b.policy, &b.start)));
-        Some(UsagePage { usage, next })
+        Some(UsagePage { usage, next, gaps: self.gaps() })
     }
 
     fn keys(&self) -> Vec<String> {

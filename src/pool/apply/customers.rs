@@ -156,11 +156,23 @@ impl Pool {
         Some(())
     }
 
-    pub(super) fn report_usage(&mut self, report: &UsageReport) {
+    /// The data of the report's region, unless the report is overtaken or that data has no name yet.
+    fn reporting_data(&self, report: &UsageReport) -> Option<u64> {
         let is_current = report.epoch == self.cluster.members.epoch(report.region).0;
-        let named =
-            self.cluster.datasets.first_epoch_with_data(report.region, report.epoch).filter(|_| is_current);
-        let Some(data) = named.and(self.cluster.datasets.data(report.region)) else { return };
+        self.cluster.datasets.first_epoch_with_data(report.region, report.epoch).filter(|_| is_current)?;
+        self.cluster.datasets.data(report.region)
+    }
+
+    pub(super) fn report_gap(&mut self, report: &UsageReport) {
+        if self.reporting_data(report).is_some() && self.usage.is_news(report) {
+            self.lose_usage(report.region);
+        }
+        self.report_usage(report, None);
+    }
+
+    /// Its counts are those of the region's data, or of its `former` data.
+    pub(super) fn report_usage(&mut self, report: &UsageReport, former: Option<u64>) {
+        let Some(data) = self.reporting_data(report).map(|current| former.unwrap_or(current)) else { return };
         let counted = self.limits.policies.iter().filter(|(_, policy, _)| policy.keeps_usage.is_some());
         let counted: BTreeMap<&str, &Policy> =
             counted.map(|(_, policy, _)| (&*policy.name, &**policy)).collect();

@@ -259,6 +259,54 @@ fn a_region_that_loses_its_data_keeps_what_it_has_reported() {
     assert_eq!(pool.usage().lost_in(Window { start: hour(24), end: hour(48) }), []);
 }
 
+fn as_report(op: Op) -> Box<UsageReport> {
+    let Op::ReportUsage(report) = op else { unreachable!() };
+    report
+}
+
+/// The operations of feature level 8, for the frozen samples.
+pub(crate) fn gap_ops() -> Vec<Op> {
+    let report = as_report(report(&shop(), A, 1, 70, 11));
+    let ops = [Op::ReportFormerUsage(report.clone(), 7), Op::ReportGap(report)];
+    assert_eq!(ops.each_ref().map(Op::level_to_propose), [8; 2]);
+    ops.into()
+}
+
+#[test]
+fn a_copy_of_lost_data_replaces_its_total_however_often_it_is_reported() {
+    let mut pool = shop();
+    tell(&mut pool, 12, (A, 1), 70);
+    let lost = pool.cluster().dataset_id(A).unwrap();
+    let rejoin = Op::Join(Join { region: A, previous: 1, nonce: 6 });
+    at(&mut pool, 13, [rejoin, Op::NameDataset(NameDataset { region: A, nonce: 6, data: lost + 1 })]);
+    for seq in [1, 2] {
+        let copy = Op::ReportFormerUsage(as_report(report(&pool, A, seq, 90, 0)), lost);
+        at(&mut pool, 13, [copy]);
+    }
+    assert_eq!(tell(&mut pool, 13, (A, 3), 4), [(94, false)]);
+}
+
+#[test]
+fn a_gap_reaches_back_to_what_was_complete_and_joins_those_that_it_overlaps() {
+    let mut pool = shop();
+    let mut gap = |hours, seq| {
+        let gap = Op::ReportGap(as_report(report(&pool, A, seq, 70, hours - 1)));
+        at(&mut pool, hours, [gap]);
+        tell(&mut pool, hours + 1, (A, seq + 1), 70);
+        pool.usage().gaps().iter().map(|gap| gap.span.start).collect::<Vec<_>>()
+    };
+    assert_eq!(gap(5, 1), [Micros::ZERO]);
+    assert_eq!(gap(8, 3), [Micros::ZERO], "it starts where the first ends");
+    assert_eq!(gap(11, 1), [Micros::ZERO], "an overtaken report notes none");
+    tell(&mut pool, 15, (A, 5), 70);
+    let late = Op::ReportGap(as_report(report(&pool, A, 6, 70, 15)));
+    at(&mut pool, 16, [late]);
+    assert_eq!(
+        pool.usage().gaps().iter().map(|gap| gap.span.start).collect::<Vec<_>>(),
+        [Micros::ZERO, hour(14)]
+    );
+}
+
 fn restart(id: &str) -> Op {
     Op::Restart(Box::new(Restart { customer: "acme".into(), id: id.into(), note: ChangeNote::default() }))
 }

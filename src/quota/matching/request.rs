@@ -3,6 +3,7 @@
 use crate::quota::amount::{QUOTA_MAX, Tokens};
 use crate::quota::bucket::BucketId;
 use crate::quota::limit::TokenBucket;
+use serde::{Deserialize, Serialize};
 
 /// The most descriptors in one request. Envoy sends one for each of a route's rules that the client meets.
 pub const DESCRIPTORS_MAX: usize = 1_024;
@@ -73,8 +74,8 @@ pub struct Matched {
     pub domain_known: bool,
 }
 
-/// One charge against one bucket.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// One charge against one bucket. A member may keep it on disk, so its layout is a stored format.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MatchedCharge {
     pub limit: ChargeLimit,
     pub bucket: BucketId,
@@ -102,7 +103,7 @@ impl MatchedCharge {
 }
 
 /// The limit that a charge is checked against.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ChargeLimit {
     /// The policy with this id.
     Policy(u32),

@@ -115,6 +115,7 @@ fn proposals_match_their_samples() {
     let ack = AckKept { region: RegionId(1), epoch: 2, reductions: 3, reached: Micros::seconds(4) };
     samples.check("propose-kept-ack", &propose(vec![Op::AckKept(ack)]));
     samples.check("propose-subscriptions", &propose(crate::pool::tests::customers::subscription_ops()));
+    samples.check("propose-gaps", &propose(crate::pool::tests::customers::gap_ops()));
     samples.check("propose-gateways", &propose(gateways()));
     let applied = Applied {
         refused: false,

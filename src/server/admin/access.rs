@@ -114,7 +114,7 @@ impl Access {
             if is_local && browser::is_same_origin(headers) {
                 return Ok(());
             }
-            let detail = "changes from other machines need a token: set `admin_token_file`";
+            let detail = "changes from other machines need a token: set `admin_token_file`, or make them on the daemon's own host or in its container";
             return Err(Problem::new(StatusCode::FORBIDDEN, detail));
         };
         match bearer(headers) {

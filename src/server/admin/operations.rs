@@ -261,6 +261,7 @@ fn customers(api: &mut Section<'_>) {
         .answers::<UsagePage>(200, "One page. As CSV without a `limit`, all rows as they were at one moment.")
         .answers_text("text/csv", "")
         .sends(200, ("Link", "string"), "The next page of CSV.")
+        .sends(200, ("Usage-Gaps", "integer"), "With CSV, how many `gaps` the JSON has.")
         .fails(&[NO_POLICY]);
 }
 

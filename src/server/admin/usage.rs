@@ -24,6 +24,8 @@ const OWN: &[&str] = &["policy", "customer", "from", "to", "after", "limit", "fo
 const COLUMNS: [&str; 7] = ["start", "end", "used", "limit", "final", "lost", "incomplete"];
 /// The last column, and its name where a key has the first.
 const PLAN_COLUMN: [&str; 2] = ["plan", "customer.plan"];
+/// The header with the number of gaps, for which CSV has no room.
+pub const GAPS_HEADER: &str = "usage-gaps";
 /// The rows that an export encodes at a time.
 const CHUNK: usize = 10_000;
 
@@ -91,6 +93,7 @@ pub(super) async fn list(
     let (head, next) = (csv(&first.usage, &keys, true), first.next);
     let mut fields =
         HeaderMap::from_iter([(header::CONTENT_TYPE, HeaderValue::from_static("text/csv; charset=utf-8"))]);
+    fields.insert(GAPS_HEADER, first.gaps.len().into());
     fields.extend(
         next.as_ref()
             .filter(|_| !is_whole)

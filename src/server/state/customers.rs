@@ -133,6 +133,18 @@ pub struct UsagePage {
     pub usage: Vec<UsageState>,
     /// The `after` of the next page, if there is one.
     pub next: Option<String>,
+    /// The gaps between `from` and `to`, whatever else is selected. `from` defaults to 90 days ago.
+    pub gaps: Vec<UsageGap>,
+}
+
+/// Some of what a region admitted between these times may be missing, and a bucket may have no row.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct UsageGap {
+    pub region: String,
+    /// Null if the gap reaches back to the region's first usage.
+    pub from: Option<String>,
+    pub to: String,
 }
 
 /// One bucket's usage in one window.
@@ -150,7 +162,7 @@ pub struct UsageState {
     /// All regions have closed the window, so `used` stays as it is.
     #[serde(rename = "final")]
     pub is_final: bool,
-    /// The regions that lost data or were presumed dead before they had reported all of the window.
+    /// The regions with a gap in this window, so `used` may be short.
     pub lost: Vec<String>,
     /// The table of usage was full, so other buckets of this window are missing.
     pub incomplete: bool,

@@ -229,9 +229,10 @@ impl RedisStore {
     }
 
     /// See [`RegionStore::unreported`](crate::store::RegionStore::unreported), also for errors.
-    pub async fn unreported(&self, max: usize) -> Result<Unreported, StoreError> {
+    pub async fn unreported(&self, max: usize, page: usize) -> Result<Unreported, StoreError> {
         let lanes = &self.shards.lanes;
-        let each = try_join_all(lanes.iter().map(|lane| lane.unreported(max.div_ceil(lanes.len())))).await?;
+        let each =
+            try_join_all(lanes.iter().map(|lane| lane.unreported(max.div_ceil(lanes.len()), page))).await?;
         let backlog = each.iter().map(|shard| shard.backlog).max().unwrap_or_default();
         Ok(Unreported { counts: each.into_iter().flat_map(|shard| shard.counts).collect(), backlog })
     }

@@ -154,10 +154,10 @@ impl Lane {
         patience::wait(self.shard.timeout, answer).await.ok_or(StoreError::Unknown)?
     }
 
-    pub(super) async fn unreported(&self, max: usize) -> Result<Unreported, StoreError> {
+    pub(super) async fn unreported(&self, max: usize, page: usize) -> Result<Unreported, StoreError> {
         let live = self.live()?;
         let (keys, script) = (&live.attached.keys, &SCRIPTS.report);
-        let call = keys.list_usage(self.time_range()?, max);
+        let call = keys.list_usage(self.time_range()?, max, page);
         let (backlog, buckets) =
             self.call(script, &live, StoreCall::Usage, call, wire::usage::decode_list).await?;
         Ok(Unreported { counts: self.read_counts(&live, &buckets).await?, backlog })

@@ -10,7 +10,7 @@ use super::wire::{AnswerReader, decode_board};
 use crate::quota::amount::Micros;
 use crate::quota::bucket::BucketId;
 use crate::store::Consent;
-use crate::store::link::{Board, Company, Mailbox, Publication, ReplicaLink, SharedClock};
+use crate::store::link::{ABSENT_MAX, Board, Company, Mailbox, Publication, ReplicaLink, SharedClock};
 use crate::store::{Session, StoreError};
 use bytes::Bytes;
 use fred::clients::Client;
@@ -122,6 +122,26 @@ impl ReplicaLink for RedisStore {
         let live = self.first_lane()?.live()?;
         let call = ScriptCall { keys: vec![live.attached.keys.mailbox(to)], args: vec![message] };
         within(CALL_TIMEOUT, run(&live.client, &SCRIPTS.send, call)).await.map(drop)
+    }
+
+    async fn sign_roll(&self, replica: u64, at: Option<Micros>) -> Result<(), StoreError> {
+        let live = self.first_lane()?.live()?;
+        let (roll, replica) = (live.attached.keys.roll(), Bytes::from(replica.to_string()));
+        let Some(at) = at else {
+            let removed = send_command(&live.client, "ZREM", vec![name(roll), Value::Bytes(replica)]);
+            return within::<i64>(CALL_TIMEOUT, removed).await.map(drop);
+        };
+        let call = ScriptCall { keys: vec![roll], args: vec![replica, at.0.to_string().into()] };
+        within(CALL_TIMEOUT, run(&live.client, &SCRIPTS.sign, call)).await.map(drop)
+    }
+
+    async fn absent_since(&self, time: Micros) -> Result<Vec<u64>, StoreError> {
+        let live = self.first_lane()?.live()?;
+        let range = ["-inf".into(), time.0.into(), "LIMIT".into(), 0.into(), ABSENT_MAX.to_string().into()];
+        let arguments = [name(live.attached.keys.roll())].into_iter().chain(range).collect();
+        let ids: Vec<String> =
+            within(CALL_TIMEOUT, send_command(&live.client, "ZRANGEBYSCORE", arguments)).await?;
+        Ok(ids.iter().filter_map(|id| id.parse().ok()).collect())
     }
 
     async fn receive(&self, mailbox: Mailbox) -> Result<Vec<Bytes>, StoreError> {

@@ -32,6 +32,7 @@ pub(super) struct Scripts {
     pub(super) publish: Script,
     pub(super) board: Script,
     pub(super) send: Script,
+    pub(super) sign: Script,
 }
 
 impl Scripts {
@@ -88,6 +89,7 @@ impl Scripts {
             publish: on_buckets(&with_meta(include_str!("scripts/publish.lua"))),
             board: on_buckets(&with_meta(include_str!("scripts/board.lua"))),
             send: Script::from_lua(include_str!("scripts/send.lua")),
+            sign: Script::from_lua(include_str!("scripts/sign.lua")),
         }
     }
 }

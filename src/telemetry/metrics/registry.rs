@@ -108,6 +108,8 @@ pub struct Metrics {
     pub usage_rows: Gauge,
     /// Counts and rows of usage that the pool has refused or dropped early.
     pub usage_dropped: Counter,
+    /// The end of the last gap in usage, in Unix seconds.
+    pub usage_gap: Gauge,
     /// For how many seconds usage has waited for room in a report.
     pub usage_backlog: Gauge,
     /// Requests that were answered from the receipt of an earlier one.
@@ -237,6 +239,7 @@ impl Metrics {
             customers: add(r, CUSTOMERS, Gauge::default()),
             usage_rows: add(r, USAGE_ROWS, Gauge::default()),
             usage_dropped: add(r, USAGE_DROPPED, Counter::default()),
+            usage_gap: add_seconds(r, USAGE_GAP, Gauge::default()),
             usage_backlog: add_seconds(r, USAGE_BACKLOG, Gauge::default()),
             retries_repeated: add(r, RETRIES_REPEATED, Counter::default()),
             receipts_not_kept: add(r, RECEIPTS_NOT_KEPT, Counter::default()),

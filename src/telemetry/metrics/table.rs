@@ -45,10 +45,11 @@ table! {
     CUSTOMERS: "quorate_customers", "Entries in the table of customers";
     USAGE_ROWS: "quorate_usage_rows", "Rows in the table of usage: one for each bucket and window";
     USAGE_DROPPED: "quorate_usage_dropped", "Counts of usage that were refused, and rows that were dropped early";
+    USAGE_GAP: "quorate_usage_gap_timestamp", "When a region last may have lost usage, in Unix time; 0 if never";
     USAGE_BACKLOG: "quorate_usage_backlog", "How long the oldest count of usage has waited for room in a report";
     RETRIES_REPEATED: "quorate_retries_repeated", "Requests with a known id, which were answered without a charge";
     RECEIPTS_NOT_KEPT: "quorate_receipts_not_kept", "Requests that passed without a receipt, because the memory for receipts was full or the store failed";
-    DEFERRED_CHARGES: "quorate_deferred_charges", "Sums and receipts that allow_and_count holds in memory until the store is back";
+    DEFERRED_CHARGES: "quorate_deferred_charges", "Sums and receipts that allow_and_count holds until the store is back";
     DEFERRED_DROPPED: "quorate_deferred_dropped", "Requests that allow_and_count could not count, because its memory was full";
     DENIALS_FROM_MEMORY: "quorate_denials_from_memory", "Requests that were denied without asking the store: it had just denied, and the bucket cannot have refilled";
     WAIT: "quorate_wait", "Time that requests waited for a lease, by policy and outcome";

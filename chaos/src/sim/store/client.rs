@@ -246,9 +246,9 @@ impl RegionStore for SimStore {
         self.call(self.attached(), |state: &mut StoreState, _: Session, _| state.data.note.clone()).await
     }
 
-    async fn unreported(&self, max: usize) -> Result<Unreported, StoreError> {
+    async fn unreported(&self, max: usize, page: usize) -> Result<Unreported, StoreError> {
         self.call(self.attached(), move |state: &mut StoreState, _: Session, now| {
-            state.data.usage.unreported(max, now)
+            state.data.usage.unreported(max, page, now)
         })
         .await
     }

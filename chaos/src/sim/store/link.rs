@@ -7,7 +7,7 @@ use quorate::bugs::{Bug, planted};
 use quorate::quota::amount::Micros;
 use quorate::quota::bucket::BucketId;
 use quorate::store::link::{
-    Board, Bytes, Company, Mailbox, Publication, ReplicaGate, ReplicaLink, SharedClock,
+    ABSENT_MAX, Board, Bytes, Company, Mailbox, Publication, ReplicaGate, ReplicaLink, SharedClock,
 };
 use quorate::store::{Session, SessionState, StoreError};
 use std::convert::Infallible;
@@ -153,6 +153,28 @@ impl ReplicaLink for SimStore {
             }
             mailbox.push_back(message);
             server.doorbell(to).notify_waiters();
+        })
+        .await
+    }
+
+    async fn sign_roll(&self, replica: u64, at: Option<Micros>) -> Result<(), StoreError> {
+        self.call(self.attached(), move |state, _, _| {
+            state.data.roll.remove(&replica);
+            state.data.roll.extend(at.map(|at| (replica, at)));
+        })
+        .await
+    }
+
+    async fn absent_since(&self, time: Micros) -> Result<Vec<u64>, StoreError> {
+        self.call(self.attached(), move |state, _, _| {
+            state
+                .data
+                .roll
+                .iter()
+                .filter(|(_, at)| **at <= time)
+                .map(|(id, _)| *id)
+                .take(ABSENT_MAX)
+                .collect()
         })
         .await
     }

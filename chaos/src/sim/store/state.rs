@@ -65,6 +65,8 @@ pub struct StoredData {
     pub liveness: Option<Liveness>,
     pub edition: Bytes,
     pub bulletin: Bytes,
+    /// When each replica last signed the roll.
+    pub roll: BTreeMap<u64, Micros>,
     /// What the member has opened of `split` quotas, and when each entry expires.
     pub opened: BTreeMap<BucketId, (Bytes, Micros)>,
     pub mail: BTreeMap<Mailbox, VecDeque<Bytes>>,

@@ -5,7 +5,8 @@
 -- ARGV[4]    '<Bd': the step, and its number
 --
 -- step        number               answer after K
--- 0  list     the most buckets     '<d': how long the oldest of the others is unreported; the buckets
+-- 0  list     the most buckets     '<d': how long the oldest of the others is unreported; the buckets.
+--                                  ARGV[4] goes on with '<d': how many to skip.
 -- 1  read                          for each count '<dI4': its total, and the length of the label that follows
 -- 2  confirm  the age of the read  none. ARGV[4] goes on with '<c16d' for each count: its bucket and total.
 -- 3  find     the keys to look at  as words: the next cursor of SCAN, and the buckets as their keys spell
@@ -34,8 +35,9 @@ if step == FIND then
 end
 
 if step == LIST then
-  local most = string.format('%d', number)
-  local oldest = redis.call('ZRANGE', KEYS[2], 0, most)
+  local skipped = unpack_at('<d', ARGV[4], offset)
+  local most = string.format('%d', skipped + number)
+  local oldest = redis.call('ZRANGE', KEYS[2], string.format('%d', skipped), most)
   -- A score costs more than its bucket, so only one is read.
   local next_since = tonumber(redis.call('ZRANGE', KEYS[2], most, most, 'WITHSCORES')[2])
   local backlog = next_since and math.max(now - next_since * 1000 + 1000, 0) or 0

@@ -24,6 +24,10 @@ impl SessionKeys {
         })
     }
 
+    pub fn roll(&self) -> Key {
+        Key::from(format!("{}roll", self.prefix))
+    }
+
     /// The key that says how much of a quota's bucket is open.
     pub fn opened(&self, id: &BucketId) -> Key {
         Key::from(Bytes::from([self.bucket(id).as_bytes(), b"o"].concat()))

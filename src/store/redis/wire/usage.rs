@@ -32,8 +32,10 @@ impl SessionKeys {
         Key::from(format!("{}unreported", self.prefix))
     }
 
-    pub fn list_usage(&self, time_range: TimeRange, max: usize) -> ScriptCall {
-        self.report(time_range, step(LIST, i64::try_from(max).unwrap_or(0)), &[])
+    pub fn list_usage(&self, time_range: TimeRange, max: usize, page: usize) -> ScriptCall {
+        let mut rest = step(LIST, i64::try_from(max).unwrap_or(0));
+        put(&mut rest, i64::try_from(max * page).unwrap_or(0));
+        self.report(time_range, rest, &[])
     }
 
     pub fn find_usage(&self, time_range: TimeRange, cursor: u64) -> ScriptCall {

@@ -1,0 +1,37 @@
+//! The times that a daemon of the region may have lost usage, until the log knows of them.
+
+use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
+
+/// Gaps are numbered from 1. One report tells the log of all up to a number.
+#[derive(Debug, Default)]
+pub struct Gaps {
+    found: AtomicU64,
+    logged: AtomicU64,
+}
+
+impl Gaps {
+    /// Returns the new gap's number.
+    pub fn add(&self) -> u64 {
+        self.found.fetch_add(1, SeqCst) + 1
+    }
+
+    #[must_use]
+    pub fn found(&self) -> u64 {
+        self.found.load(SeqCst)
+    }
+
+    /// The last gap, unless the log knows of it.
+    #[must_use]
+    pub fn unlogged(&self) -> Option<u64> {
+        Some(self.found()).filter(|last| !self.is_logged(*last))
+    }
+
+    #[must_use]
+    pub fn is_logged(&self, number: u64) -> bool {
+        number <= self.logged.load(SeqCst)
+    }
+
+    pub fn set_logged(&self, up_to: u64) {
+        self.logged.fetch_max(up_to, SeqCst);
+    }
+}

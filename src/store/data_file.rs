@@ -1,0 +1,160 @@
+//! A file in the data folder for what the store or the log cannot take yet. It exists only meanwhile.
+//!
+//! It holds a checksum, [`FORMAT`] and one value. A change replaces it whole, so a crash or a full disk
+//! leaves its former content.
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use std::fs::{self, File};
+use std::io::{self, Write as _};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::{Arc, Mutex, PoisonError};
+
+const FORMAT: u8 = 1;
+
+/// What a file holds.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Content<T> {
+    Absent,
+    /// It exists without a value, which needs no room on the disk. A damaged file reads as this.
+    Empty,
+    Value(T),
+}
+
+impl Content<Vec<u8>> {
+    /// The encoded `value`.
+    pub fn of(value: &impl Serialize) -> Self {
+        postcard::to_extend(value, vec![FORMAT]).map_or(Self::Empty, Self::Value)
+    }
+}
+
+/// Writes take effect in the order in which they began, even if their caller is dropped.
+#[derive(Clone, Debug)]
+pub struct DataFile(Arc<Shared>);
+
+#[derive(Debug)]
+struct Shared {
+    path: PathBuf,
+    writing: Arc<tokio::sync::Mutex<()>>,
+    /// The content that [`DataFile::write_soon`] has yet to write.
+    waiting: Mutex<Option<Content<Vec<u8>>>>,
+    is_failing: AtomicBool,
+}
+
+impl DataFile {
+    #[must_use]
+    pub fn new(data_dir: &Path, name: &str) -> Self {
+        let (writing, waiting, is_failing) = Default::default();
+        Self(Arc::new(Shared { path: data_dir.join(name), writing, waiting, is_failing }))
+    }
+
+    /// Blocks, so it is for the start of a daemon.
+    #[must_use]
+    pub fn read<T: DeserializeOwned>(&self) -> Content<T> {
+        let value = match fs::read(&self.0.path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Content::Absent,
+            Ok(bytes) if bytes.is_empty() => return Content::Empty,
+            Ok(bytes) => decode(&bytes),
+            Err(_) => None,
+        };
+        value.map(Content::Value).unwrap_or_else(|| {
+            tracing::warn!(path = %self.0.path.display(), "this file cannot be read, so its usage is lost");
+            Content::Empty
+        })
+    }
+
+    /// Returns whether the content would survive a power failure.
+    pub async fn write(&self, content: Content<Vec<u8>>) -> bool {
+        let (shared, turn) = (Arc::clone(&self.0), Arc::clone(&self.0.writing).lock_owned().await);
+        let write = move || {
+            let is_written = shared.write(&content);
+            drop(turn);
+            is_written
+        };
+        tokio::task::spawn_blocking(write).await.unwrap_or(false)
+    }
+
+    /// Writes in the background. Content that still waits for a slow disk gives way to this.
+    pub fn write_soon(&self, content: Content<Vec<u8>>) {
+        if self.0.swap_waiting(Some(content)).is_none() {
+            let shared = Arc::clone(&self.0);
+            tokio::task::spawn_blocking(move || {
+                let _turn = shared.writing.blocking_lock();
+                shared.swap_waiting(None).map(|content| shared.write(&content))
+            });
+        }
+    }
+}
+
+impl Shared {
+    fn swap_waiting(&self, content: Option<Content<Vec<u8>>>) -> Option<Content<Vec<u8>>> {
+        std::mem::replace(&mut self.waiting.lock().unwrap_or_else(PoisonError::into_inner), content)
+    }
+
+    fn write(&self, content: &Content<Vec<u8>>) -> bool {
+        let written = match content {
+            Content::Absent => remove(&self.path),
+            Content::Empty => File::create(&self.path).and_then(|file| file.sync_all()),
+            Content::Value(body) => replace(&self.path, body),
+        };
+        let written =
+            written.and_then(|()| self.path.parent().map_or(Ok(()), |dir| File::open(dir)?.sync_all()));
+        if let (false, Err(error)) = (self.is_failing.swap(written.is_err(), Relaxed), &written) {
+            let path = self.path.display();
+            tracing::warn!(%path, %error, "usage cannot be kept on disk, so a restart may lose it; check data_dir");
+        }
+        written.is_ok()
+    }
+}
+
+fn replace(path: &Path, body: &[u8]) -> io::Result<()> {
+    let temporary = path.with_extension("tmp");
+    let write = || {
+        let mut file = File::create(&temporary)?;
+        file.write_all(&crc32fast::hash(body).to_le_bytes())?;
+        file.write_all(body)?;
+        file.sync_all()?;
+        fs::rename(&temporary, path)
+    };
+    // The log needs the room on a full disk more.
+    write().inspect_err(|_| drop(remove(&temporary)))
+}
+
+fn remove(path: &Path) -> io::Result<()> {
+    fs::remove_file(path)
+        .or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
+}
+
+fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
+    let (checksum, body) = bytes.split_first_chunk()?;
+    (crc32fast::hash(body) == u32::from_le_bytes(*checksum)).then_some(())?;
+    postcard::from_bytes(body.strip_prefix(&[FORMAT])?).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_damaged_file_reads_as_empty_and_a_failed_write_changes_nothing() {
+        let folder = tempfile::tempdir().unwrap();
+        let (file, path) = (DataFile::new(folder.path(), "kept"), folder.path().join("kept"));
+        assert_eq!(file.read::<String>(), Content::Absent);
+        assert!(file.write(Content::of(&"first")).await);
+        fs::create_dir(path.with_extension("tmp")).unwrap();
+        assert!(!file.write(Content::of(&"second")).await);
+        assert_eq!(file.read(), Content::Value("first".to_owned()));
+
+        let whole = fs::read(&path).unwrap();
+        for at in 0..whole.len() {
+            let mut flipped = whole.clone();
+            flipped[at] ^= 16;
+            for bytes in [&flipped[..], &whole[..at]] {
+                fs::write(&path, bytes).unwrap();
+                assert_eq!(file.read::<String>(), Content::Empty, "byte {at}");
+            }
+        }
+        assert!(file.write(Content::Absent).await && !path.exists());
+    }
+}

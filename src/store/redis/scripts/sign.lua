@@ -1,0 +1,8 @@
+-- Notes on the roll of replicas when one was last running. The roll lasts as long as unreported usage.
+--
+-- KEYS[1]  the roll: a sorted set
+-- ARGV     the replica's id, and the time
+-- Answer   K
+redis.call('ZADD', KEYS[1], ARGV[2], ARGV[1])
+redis.call('PEXPIRE', KEYS[1], '3456000000')
+return 'K'
