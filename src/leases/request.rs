@@ -13,7 +13,7 @@ use super::spec::{BucketSpec, Specs};
 use crate::bugs::{Bug, planted};
 use crate::limiter::Core;
 use crate::limiter::demand::RequestState;
-use crate::pool::{Applied, Keeping, Op};
+use crate::pool::{Applied, Keeping, Op, Pool};
 use crate::quota::amount::{DRIFT_PPM, Micros, Tokens};
 use crate::quota::bucket::{BucketId, Hold, Incarnation};
 use crate::raft::{Log, ProposeError};
@@ -170,7 +170,8 @@ fn store_calls(
         let tracked = borrowed.get(&bucket)?;
         let spec = specs.of(&tracked.demand)?;
         let mut shape = spec.shape;
-        let keeping = pool.keeping(tracked.demand.policy, bucket, region.id()?, region.failovers());
+        let keeping = if region.core().faults().is_cut_off() { Pool::keeping_most } else { Pool::keeping };
+        let keeping = keeping(&pool, tracked.demand.policy, bucket, region.id()?, region.failovers());
         let keep = match if planted(Bug::StopAfterSending) { plan.hold.everything() } else { plan.hold } {
             Holding::Rate(hold) | Holding::Slots(hold) => Keep::Lease(Hold {
                 rate: hold.rate.discount(DRIFT_PPM),

@@ -8,7 +8,7 @@
 //! | the kept parts of a region that leaves | the same | gives them up, before it acknowledges |
 //! | the oldest leases, while ledgers take half of their memory | [`PAGE`] ledgers five times a second | returns them |
 //! | leases without a request for [`IDLE_LEASE_MAX`] | [`PAGE`] ledgers a second | returns them |
-//! | kept parts that their policy wants larger or smaller | the same | renews them |
+//! | kept parts that their policy or demand wants larger or smaller | the same | renews them |
 //!
 //! The bound depends on the first: a lease stays at its old size until its region changes it.
 

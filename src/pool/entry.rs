@@ -219,6 +219,9 @@ pub(super) const ORDERS_CORRECTIONS: u32 = 8;
 /// overdraft for no debt. A loss can be given back even if it is told late, or only larger limits feel it.
 pub(super) const RECOVERS_LOSSES: u32 = 8;
 
+/// From this feature level on, the regions of a short quota share what may be kept. Before, the first has it.
+pub(super) const SHARES_KEPT_PARTS: u32 = 8;
+
 /// From this feature level on, operators give back what a token bucket lacks since its shares have moved.
 pub(super) const REFILLS_MOVED_SHARES: u32 = 8;
 

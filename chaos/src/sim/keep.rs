@@ -10,7 +10,7 @@ use super::policies::base::Target;
 use super::region::Region;
 use super::violation::Violation;
 use super::world::World;
-use quorate::pool::{MemberPhase, Pool};
+use quorate::pool::{Failovers, MemberPhase, Pool};
 use quorate::quota::amount::{Micros, Tokens};
 use quorate::quota::bucket::Part;
 use quorate::quota::lease_times::KEPT_IN_POOL;
@@ -89,8 +89,13 @@ fn cut_off(world: &World) -> Vec<Promise<'_>> {
 
 impl<'w> Promise<'w> {
     fn of(world: &World, region: &'w Region, target: &'w Target) -> Option<Self> {
-        let lease =
-            world.bound.with_pool(|pool| pool.lease(target.bucket, pool.region(&region.name)?).cloned())?;
+        let lease = world.bound.with_pool(|pool| {
+            let (me, policy) = (pool.region(&region.name)?, pool.ledgers().policy_of(target.bucket)?);
+            let mut lease = pool.lease(target.bucket, me)?.clone();
+            // The region may be passing some of its part on to another.
+            lease.kept = lease.kept.at_most(pool.keeping(policy, target.bucket, me, Failovers::Harmless).own);
+            Some(lease)
+        })?;
         // An answer or a return may be on its way.
         let is_installed = stored(region, target)?.burst == lease.burst;
         (is_installed && lease.kept.is_any()).then(|| Self { region, target, kept: lease.kept.discounted() })

@@ -1,6 +1,7 @@
 //! `on_partition: keep`.
 
 use crate::support::*;
+use quorate::quota::limit::{Algorithm, Limit, Period, Quota};
 use quorate::quota::policy::{Mode, OnPartition};
 use quorate::quota::verdict::Reason;
 
@@ -95,4 +96,56 @@ fn tokens_that_a_silent_region_took_with_it_are_not_blamed_on_the_tenant() {
         assert!((0..3).any(|_| sim.request(2).admitted));
         assert_eq!(sim.request(2).reason, Some(Reason::OverLimit));
     }
+}
+
+/// What each region admits in a second without a majority. Region 0 has had the first request, and then each
+/// its `rates` for half a minute, which go on.
+fn served_without_majority(policy: Policy, rates: &[i64]) -> [usize; 3] {
+    let (mut sim, rng, rates) = (three(&keeping(policy)), SimRng::new(7), per_second(rates));
+    assert!(sim.request(0).admitted);
+    idle(&mut sim, s(10));
+    offer(&mut sim, &rng, &rates, s(40));
+    (0..2).for_each(|region| sim.partition(region));
+    offer(&mut sim, &rng, &rates, s(60));
+    let calls = offer(&mut sim, &rng, &rates, s(70));
+    [0, 1, 2].map(|region| admitted_in(calls, region) / 10)
+}
+
+fn per_two_seconds(quota: u64, algorithm: Algorithm) -> Policy {
+    Script::policy(Limit::Quota(Quota { quota, per: Period::Length { seconds: 2 }, algorithm }))
+}
+
+#[test]
+fn evenly_busy_regions_keep_even_parts() {
+    let quotas = [Algorithm::SlidingLog, Algorithm::FixedWindow].map(|kind| per_two_seconds(240, kind));
+    let mut cases = Cases::default();
+    for policy in quotas.into_iter().chain([strict(120, Second, 120)]) {
+        let served = served_without_majority(policy.clone(), &[30, 30, 30]);
+        let is_even = served.iter().all(|rate| *rate >= 14) && served.iter().sum::<usize>() >= 54;
+        cases.check(is_even, format!("{}: {served:?} of 60 a second", name(&policy)));
+    }
+    cases.assert_all_met();
+}
+
+#[test]
+fn a_busy_region_keeps_more_than_quiet_ones() {
+    let mut cases = Cases::default();
+    for policy in [strict(120, Second, 120), per_two_seconds(240, Algorithm::SlidingLog)] {
+        let served = served_without_majority(policy.clone(), &[0, 50, 5]);
+        cases.check(served[1] >= 34 && served[2] >= 4, format!("{}: {served:?}", name(&policy)));
+    }
+    cases.assert_all_met();
+}
+
+#[test]
+fn a_part_that_holds_only_one_request_is_not_divided() {
+    let mut sim = three(&keeping(strict(100, Second, 100)));
+    sim.set_cost(Tokens::whole(30));
+    for region in 0..3 {
+        assert!(sim.request(region).admitted);
+        idle(&mut sim, s(15));
+    }
+    (0..2).for_each(|region| sim.partition(region));
+    idle(&mut sim, s(20));
+    assert_eq!((0..3).filter(|region| sim.request(*region).admitted).count(), 1);
 }

@@ -12,6 +12,7 @@
 //! | is idle | shrinks its lease to half of the pool or to one request, or less if the bucket refills slowly |
 //! | is idle, and emptier or fuller than the rest of the bucket | restores `evenness` |
 //! | is idle, and holds other tokens of a slow bucket than its record shows | says so |
+//! | shares a bucket with `keep`, and is busy for the size of its kept part | reports its demand |
 //! | may be cut off | returns nothing of its kept part |
 
 mod evenness;
@@ -46,6 +47,8 @@ const ROOM_PERCENT: i64 = 150;
 const SLACK_PERCENT: i64 = 10;
 /// A region that wants more than it has says so this often, or the pool would forget its demand.
 const REPORT_EVERY: Micros = Micros::seconds(4);
+/// With `keep`, so does one whose demand exceeds this part of what it would have in a partition.
+const KEPT_BUSY_PERCENT: i64 = 50;
 /// A lease is swapped only at this age. Before, other regions may be about to ask for the full pool.
 const SWAP_AFTER: Micros = Micros::millis(500);
 /// A region without callers asks this often for tokens to pay its debt.
@@ -476,13 +479,32 @@ impl<'a> Planner<'a> {
         let is_pushed = s.pool.lease(s.bucket, s.region).is_some_and(|record| record.push > 0);
         let is_underrated = is_pushed
             && o.retry_cost.is_some_and(|cost| self.spare() - self.view.spare_on_record > cost.percent(50));
-        let is_due =
-            is_low && (is_hungry || is_overrated) || is_underrated || o.has_refund || o.chore.is_some();
+        let is_due = is_low && (is_hungry || is_overrated)
+            || is_underrated
+            || self.must_claim_kept_part()
+            || o.has_refund
+            || o.chore.is_some();
         // Stale demand would get an idle lease back what it has given up.
         let is_idle = o.chore.is_some() && s.now >= o.last_demand + IDLE_AFTER;
         let keep = LeasePlan { demand: if is_idle { Rate::ZERO } else { self.demand }, ..self.keep_all() };
         let has_new_debt = debts::must_report(s, self.awaits_returns());
         (is_due || has_new_debt).then_some(keep)
+    }
+
+    /// Whether to repeat the demand by which regions divide their kept parts. A region that stays quiet may
+    /// be left with half of an even share.
+    fn must_claim_kept_part(&self) -> bool {
+        let (o, s, view) = (self.o, self.o.s, &self.view);
+        let is_scarce = self.burst + view.held_elsewhere.1 > view.whole.1.percent(50);
+        let is_due = o.is_used_since_request() && s.now >= o.exchange.requested_at() + REPORT_EVERY;
+        let kept_rate = || self.rate.mul_div(self.kept().0, self.burst.0);
+        is_due
+            && is_scarce
+            && view.held_elsewhere.1.is_positive()
+            && self.burst.is_positive()
+            && !s.is_cut_off
+            && s.pool.chooses_keep(s.policy)
+            && self.demand > (s.share.rate + kept_rate()).percent(KEPT_BUSY_PERCENT)
     }
 
     /// Leaves enough in the pool for a request that lands in another region.

@@ -3,7 +3,9 @@
 use crate::bugs::{Bug, planted};
 use crate::pool::Pool;
 use crate::pool::allocate::allotments;
-use crate::pool::entry::{AckKept, OpenWindow, RegionId, SERVES_THROUGH_FAULTS, StandingAsk};
+use crate::pool::entry::{
+    AckKept, OpenWindow, RegionId, SERVES_THROUGH_FAULTS, SHARES_KEPT_PARTS, StandingAsk,
+};
 use crate::pool::ledgers::BUCKETS_MAX;
 use crate::pool::members::MemberPhase;
 use crate::pool::query::keeping::Failovers;
@@ -86,6 +88,7 @@ impl Pool {
             scale: policy.scale,
             // What a failover undoes or strands ends with its window.
             kept_percent: self.kept_percent(policy, Failovers::Harmless).unwrap_or(0),
+            shares_kept: self.cluster.feature_level() >= SHARES_KEPT_PARTS,
             window,
         })
     }

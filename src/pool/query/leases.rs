@@ -16,7 +16,7 @@ pub struct RateLease {
     pub requested_at: Micros,
     /// The bucket's leases exceed its pool under the newest policies.
     pub is_oversized: bool,
-    /// Its kept part is not what the policy asks for.
+    /// Its kept part is not what the policy and the regions' demand ask for.
     pub is_miskept: bool,
 }
 

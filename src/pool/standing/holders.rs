@@ -3,6 +3,7 @@
 use super::Covers;
 use super::kept::KeptParts;
 use crate::bugs::{Bug, planted};
+use crate::pool::allocate::offer::max_min;
 use crate::pool::entry::{RegionId, StandingAsk};
 use crate::quota::amount::{Micros, Scale, Tokens};
 use crate::quota::bucket::BucketId;
@@ -67,6 +68,8 @@ pub(in crate::pool) struct Sizing {
     pub(in crate::pool) scale: Scale,
     /// The part of `pool` that all regions together keep in a partition.
     pub(in crate::pool) kept_percent: i64,
+    /// See [`SHARES_KEPT_PARTS`](crate::pool::entry::SHARES_KEPT_PARTS).
+    pub(in crate::pool) shares_kept: bool,
     /// The running window.
     pub(in crate::pool) window: Window,
 }
@@ -142,21 +145,43 @@ impl Resizing<'_> {
         let kept_max =
             if sizing.kept_percent == 0 { Some(Tokens::ZERO) } else { sizing.part(sizing.kept_percent) };
         if let Some(most) = kept_max {
-            self.keep(most, sizing.window);
+            self.keep(most, sizing);
         }
     }
 
     /// Lets the regions keep their allotments, and all together at `most` this much.
-    fn keep(&mut self, most: Tokens, window: Window) {
-        let (name, mut left) = (self.name, most);
-        for &Holder { region, tokens, .. } in &self.holders.all {
+    fn keep(&mut self, most: Tokens, sizing: &Sizing) {
+        let (name, window, mut left) = (self.name, sizing.window, most);
+        for (&Holder { region, tokens, .. }, share) in self.holders.all.iter().zip(self.shares(most, sizing))
+        {
             let room = most - self.others(region).map(|other| self.kept_in(other, window)).sum();
             // A silent region would not read a larger part, and the majority would lack it.
             let wanted = if self.is_heard(region) { tokens.min(room) } else { Tokens::ZERO };
-            let kept = self.kept.held(name, region).max(wanted).min(left);
+            let kept = self.kept.held(name, region).max(wanted).min(share).min(left);
             left -= kept;
             self.kept.set((self.holders.policy(), name), (region, self.covers.of(region)), kept);
         }
+    }
+
+    /// The most that each holder should keep: a max-min fair share of what silent regions leave. Demand has
+    /// sized the allotments that limit it.
+    fn shares(&self, most: Tokens, sizing: &Sizing) -> Vec<Tokens> {
+        let (all, scale) = (|| self.holders.all.iter(), sizing.scale);
+        if !sizing.shares_kept {
+            return all().map(|_| Tokens::MAX).collect();
+        }
+        let silent = all().filter(|holder| !self.is_heard(holder.region));
+        let left = most - silent.map(|holder| self.kept.held(self.name, holder.region)).sum();
+        let wanted =
+            all().map(|holder| if self.is_heard(holder.region) { scale.count(holder.tokens) } else { 0 });
+        let shares = all().zip(max_min(scale.count(left.or_zero()), wanted));
+        shares
+            .map(
+                |(holder, share)| {
+                    if self.is_heard(holder.region) { scale.tokens(share) } else { Tokens::MAX }
+                },
+            )
+            .collect()
     }
 
     fn others(&self, region: RegionId) -> impl Iterator<Item = &Holder> {

@@ -91,3 +91,34 @@ async fn without_a_majority_regions_on_sentinel_and_on_a_cluster_keep_their_leas
         }
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn every_busy_region_has_a_kept_part_although_one_came_first() {
+    let policies = "
+x-all: &all { match: [{ key: k }], mode: strict, reserve: 0%, wait: 5s, on_partition: keep }
+policies:
+  - { <<: *all, name: rate, domain: rate, limit: { rate: 400/s, burst: 100 } }
+  - { <<: *all, name: slots, domain: slots, limit: { quota: 200, per: 2s, algorithm: sliding_log } }
+  - { <<: *all, name: quota, domain: quota, limit: { quota: 200, per: 3s } }
+";
+    let (domains, env) = (["rate", "slots", "quota"], Plan::patient());
+    let cluster = Cluster::start(Plan { policies: policies.into(), env, ..Plan::default() }).await;
+    for domain in domains {
+        answers(&cluster.daemons[0], (domain, "a", 1), 200).await;
+    }
+    for _ in 0..60 {
+        for daemon in &cluster.daemons {
+            futures::future::join_all(domains.map(|domain| check(daemon, domain, "a", 4))).await;
+        }
+        tokio::time::sleep(Duration::from_millis(400)).await;
+    }
+    (0..2).for_each(|region| cluster.cut_off(region));
+    tokio::time::sleep(BEYOND_LIVENESS + Duration::from_secs(6)).await;
+    let mut denied = Vec::new();
+    for (region, daemon) in cluster.daemons.iter().enumerate() {
+        for domain in domains {
+            denied.extend((check(daemon, domain, "a", 4).await.status != 200).then_some((domain, region)));
+        }
+    }
+    assert_eq!(denied, []);
+}
