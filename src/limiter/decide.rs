@@ -7,6 +7,7 @@ use super::judge::Sight;
 use super::order::{Order, Outcome};
 use super::policy::active::ActivePolicies;
 use super::receipt::{ActualCosts, SettleError, Settlement};
+use super::relief::repayment;
 use super::relief::{deferred, store_down};
 use super::state::Core;
 use super::state::backlog::Deferral;
@@ -93,10 +94,15 @@ impl<S: Store> Limiter<S> {
         Self { store, core, caller: Caller::ANYONE }
     }
 
-    /// Charges the store with what `on_store_failure: allow_and_count` admits. Each daemon that serves
-    /// callers runs this once, until `stop` is ready.
+    /// Charges the store with what `on_store_failure: allow_and_count` and `local` admit. Each daemon that
+    /// serves callers runs this once, until `stop` is ready.
     pub async fn catch_up(self, file: BacklogFile, stop: impl Future) {
-        catch_up::run(&self.core, &self.store, file, stop).await
+        let (core, store) = (&self.core, &self.store);
+        tokio::select! {
+            biased;
+            () = catch_up::run(core, store, file, stop) => {}
+            never = repayment::run(core, store) => match never {},
+        }
     }
 
     /// Decides a request with an id or named costs.

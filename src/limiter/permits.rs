@@ -146,7 +146,7 @@ async fn send<'c, S: Store>(
     }
     let local = all.into_iter().filter(|claim| claim.on_store_failure == OnStoreFailure::Local);
     let local: Vec<&Claim> = local.collect();
-    let taken = core.fallback().take(take(&local)).await;
+    let taken = core.fallback().take(take(&local), &[]).await;
     let result = taken.map_or_else(Vec::new, |taken| counts(&taken).collect());
     // Permits that the fallback does not hold may be in the store, so their state is unknown.
     if local.len() != result.len() || local.iter().zip(&result).any(|(c, result)| !c.shadow && !result.fits) {

@@ -4,7 +4,7 @@
 //! | --- | --- |
 //! | [`debts`] | the region is in debt, if it asks for nothing and the pool covers that |
 //! | [`alone`] | the region cannot reach the pool |
-//! | [`store_down`], [`deferred`] | the store has failed |
+//! | [`store_down`], [`repayment`], [`deferred`] | the store has failed |
 //! | [`recovery`], [`lost_receipts`] | the store is back, but lacks what it had |
 //! | [`gateway`] | one of several `quota_mode` limits is exhausted |
 //! | [`shadow`] | a shadow policy would have had to wait |
@@ -15,5 +15,6 @@ pub mod deferred;
 pub mod gateway;
 pub mod lost_receipts;
 pub mod recovery;
+pub mod repayment;
 pub mod shadow;
 pub mod store_down;

@@ -5,6 +5,7 @@ mod counting;
 mod invoices;
 mod late;
 mod line;
+mod local;
 mod names;
 mod passwords;
 mod planned;

@@ -6,6 +6,7 @@ use crate::limiter::order::{Order, Outcome};
 use crate::limiter::state::Core;
 use crate::limiter::steps::store_call;
 use crate::quota::amount::Tokens;
+use crate::quota::matching::MatchedCharge;
 use crate::quota::policy::OnStoreFailure;
 use crate::store::StoreError;
 
@@ -29,7 +30,9 @@ pub async fn decide(core: &Core, order: &mut Order<'_>, error: StoreError) {
     }
     let is_local = |line: &Line<'_>| chooses(line, OnStoreFailure::Local);
     let take = store_call::build(order.limited().filter(|line| is_local(line)), None);
-    if let Some(taken) = core.fallback().take(take).await {
+    let matched = |line: &Line<'_>| MatchedCharge { bucket: line.name, ..line.matched };
+    let matched: Vec<_> = order.limited().filter(|line| is_local(line)).map(matched).collect();
+    if let Some(taken) = core.fallback().take(take, &matched).await {
         let local = order.limited_mut().filter(|line| is_local(line));
         local.zip(&taken.outcomes).for_each(|(line, outcome)| line.note(Some(outcome)));
     }

@@ -5,27 +5,32 @@
 //!
 //! - Local buckets start an outage empty and refill at the region's own rate. They never hold more than the
 //!   store's buckets gain meanwhile.
-//! - Local usage is taken from the store's bucket before that bucket is used again.
+//! - Local usage is taken from the store's bucket before that bucket is used again, unless it has
+//!   [run out](lasts) by then. A [background task](crate::limiter::relief::repayment) sees to idle buckets.
 //! - A sliding limit counts as exhausted for one window after its [last use](super::last_use), and permits
 //!   for one `ttl` after the outage began. By then the store's counts have expired.
 //! - Permits still in use when the store returns are acquired there, under the same id.
 
 use super::last_use::LastUse;
 use crate::bugs::{Bug, planted};
+use crate::clock;
 use crate::limiter::lock;
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::{BucketId, DebtRule, Initial, InitialLevel, ReserveShape};
 use crate::quota::counted::{Allowance, CountAction, CountKind};
-use crate::quota::matching::CHARGES_MAX;
+use crate::quota::matching::{CHARGES_MAX, MatchedCharge};
 use crate::store::memory::MemoryStore;
 use crate::store::{Charge, ChargeOutcome, CountCharge, Store, StoreError, Take, TakeCharge, Taken};
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
+use std::ops::Bound;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
-use tokio::sync::OnceCell;
+use tokio::sync::{Notify, OnceCell};
 
-/// The most buckets with usage to repay. At this limit the fallback denies.
+/// The most buckets with usage to repay. At this limit the fallback serves no further ones.
 const DEBTS_MAX: usize = 100_000;
+/// A debt outlasts its window by this much, since the window's end is an estimate.
+const WINDOW_MARGIN: Micros = Micros::seconds(60);
 
 pub struct Fallback {
     local: MemoryStore,
@@ -34,7 +39,8 @@ pub struct Fallback {
     /// The start of the outage on the local store's clock, or 0 while the store is up.
     outage_began: AtomicI64,
     debt_count: AtomicUsize,
-    debts: Mutex<HashMap<BucketId, OutageDebt>>,
+    debts: Mutex<BTreeMap<BucketId, Debt>>,
+    has_debts: Notify,
     repayments: Mutex<HashMap<BucketId, Repayment>>,
 }
 
@@ -42,20 +48,52 @@ pub struct Fallback {
 type Repayment = Arc<OnceCell<Result<(), StoreError>>>;
 
 /// Usage of a local bucket that the store has yet to be charged.
+struct Debt {
+    usage: OutageDebt,
+    debtor: Debtor,
+    /// On the local store's clock.
+    expires: Micros,
+}
+
+/// What names a debt's bucket in a repayment without a request.
+#[derive(Clone, Copy)]
+pub struct Debtor {
+    /// The first charge, under the policy of that time.
+    pub charge: Charge,
+    /// What the request had matched. Its bucket has no window.
+    pub matched: Option<MatchedCharge>,
+}
+
 #[derive(Clone)]
 enum OutageDebt {
     Bucket {
         tokens: Tokens,
         /// If set, the tokens are charged unconditionally: see [`DebtRule::debt_max`].
         debt_max: Option<Tokens>,
-        /// The first charge, for a repayment without a request.
-        first: TakeCharge,
     },
     /// One summed charge for a sliding limit, or one charge per permit id.
     Counts(Vec<CountCharge>),
 }
 
 impl OutageDebt {
+    fn none_for(charge: &Charge) -> Self {
+        match charge {
+            Charge::Bucket(_) => Self::Bucket { tokens: Tokens::ZERO, debt_max: None },
+            Charge::Count(_) => Self::Counts(Vec::new()),
+        }
+    }
+
+    fn add(&mut self, charge: &Charge) {
+        match (self, charge) {
+            (Self::Bucket { tokens, debt_max }, Charge::Bucket(charge)) => {
+                *tokens += charge.cost;
+                *debt_max = charge.debt.debt_max.or(*debt_max);
+            }
+            (Self::Counts(all), Charge::Count(charge)) => add_count_debt(all, charge),
+            _ => {}
+        }
+    }
+
     /// Subtracts an earlier state of this debt. Returns whether nothing is left.
     fn subtract(&mut self, paid: &Self) -> bool {
         match (self, paid) {
@@ -87,6 +125,7 @@ impl Fallback {
             is_disabled: AtomicBool::new(false),
             debt_count: AtomicUsize::new(0),
             debts: Mutex::default(),
+            has_debts: Notify::new(),
             repayments: Mutex::default(),
         }
     }
@@ -114,15 +153,16 @@ impl Fallback {
         }
     }
 
-    /// Takes from the local buckets, or returns `None` if they cannot serve.
-    pub async fn take(&self, take: Take) -> Option<Taken> {
+    /// Takes from the local buckets, or returns `None` if they cannot serve. A request has `matched` one
+    /// limit for each charge.
+    pub async fn take(&self, take: Take, matched: &[MatchedCharge]) -> Option<Taken> {
         if take.charges.is_empty() || self.is_disabled.load(Ordering::SeqCst) {
             return None;
         }
         let now = self.local.now();
         let began = self.outage_began.compare_exchange(0, now.0, Ordering::Relaxed, Ordering::Relaxed);
         let began = Micros(began.map_or_else(|since| since, |_| now.0));
-        if lock(&self.debts).len().saturating_add(take.charges.len()) > DEBTS_MAX {
+        if !self.has_room_for(&take) {
             return None;
         }
         let last_use = |bucket| {
@@ -162,35 +202,40 @@ impl Fallback {
         });
         let local = Take::of(charges);
         let taken = self.local.take(local).await.ok()?;
-        self.record_debts(&take, &taken);
+        self.record_debts(&take, matched, &taken);
         Some(taken)
     }
 
-    fn record_debts(&self, take: &Take, taken: &Taken) {
-        let mut debts = lock(&self.debts);
-        for (charge, outcome) in take.charges.iter().zip(&taken.outcomes) {
-            let is_taken = taken.allowed && outcome.fits();
-            match charge {
-                Charge::Bucket(charge) if is_taken || charge.debt.debt_max.is_some() => {
-                    let none = OutageDebt::Bucket { tokens: Tokens::ZERO, debt_max: None, first: *charge };
-                    if let OutageDebt::Bucket { tokens, debt_max, .. } =
-                        debts.entry(charge.bucket).or_insert(none)
-                    {
-                        *tokens += charge.cost;
-                        *debt_max = charge.debt.debt_max.or(*debt_max);
-                    }
-                }
-                Charge::Count(charge) if is_taken || charge.debt_max.is_some() => {
-                    let none = || OutageDebt::Counts(Vec::new());
-                    if let OutageDebt::Counts(all) = debts.entry(charge.bucket).or_insert_with(none) {
-                        add_count_debt(all, charge);
-                    }
-                }
-                _ => {}
+    fn has_room_for(&self, take: &Take) -> bool {
+        let debts = lock(&self.debts);
+        let new = take.charges.iter().filter(|charge| !debts.contains_key(&charge.bucket())).count();
+        new == 0 || debts.len().saturating_add(new) <= DEBTS_MAX
+    }
+
+    fn record_debts(&self, take: &Take, matched: &[MatchedCharge], taken: &Taken) {
+        let (now, mut debts) = (self.local.now(), lock(&self.debts));
+        for (index, (charge, outcome)) in take.charges.iter().zip(&taken.outcomes).enumerate() {
+            let is_unconditional = match charge {
+                Charge::Bucket(charge) => charge.debt.debt_max.is_some(),
+                Charge::Count(charge) => charge.debt_max.is_some(),
+            };
+            if !(is_unconditional || taken.allowed && outcome.fits()) {
+                continue;
+            }
+            let debt = debts.entry(charge.bucket()).or_insert_with(|| Debt {
+                usage: OutageDebt::none_for(charge),
+                debtor: Debtor { charge: *charge, matched: matched.get(index).copied() },
+                expires: now,
+            });
+            debt.usage.add(charge);
+            debt.expires = debt.expires.max(now + lasts(charge));
+            if matches!(&debt.usage, OutageDebt::Counts(all) if all.is_empty()) {
+                debts.remove(&charge.bucket());
             }
         }
-        debts.retain(|_, debt| !matches!(debt, OutageDebt::Counts(all) if all.is_empty()));
-        self.debt_count.store(debts.len(), Ordering::Relaxed);
+        if self.debt_count.swap(debts.len(), Ordering::Relaxed) == 0 {
+            self.has_debts.notify_one();
+        }
     }
 
     /// Charges the store with the local usage of the buckets in `take`, as far as their levels allow.
@@ -204,14 +249,30 @@ impl Fallback {
 
     /// Like [`Self::repay`], for every bucket. Fails unless all are repaid.
     pub async fn repay_all<S: Store>(&self, store: &S) -> Result<(), StoreError> {
-        let charge = |debt: &OutageDebt| match debt {
-            OutageDebt::Bucket { first, .. } => Some(Charge::Bucket(*first)),
-            OutageDebt::Counts(all) => all.first().copied().map(Charge::Count),
-        };
-        let mut take = Take::of(lock(&self.debts).values().filter_map(charge));
-        take.charges.sort_by_key(Charge::bucket);
+        let take = Take::of(lock(&self.debts).values().map(|debt| debt.debtor.charge));
         self.pay_all(store, take).await?;
         if lock(&self.debts).is_empty() { Ok(()) } else { Err(StoreError::Unavailable) }
+    }
+
+    /// Resolves once some bucket has a debt.
+    pub async fn in_debt(&self) {
+        while self.debt_count.load(Ordering::Relaxed) == 0 {
+            self.has_debts.notified().await;
+        }
+    }
+
+    /// Reads up to `count` debts `after` a bucket, and drops those that have run out. Returns the others, and
+    /// the bucket to go on after unless these were the last.
+    pub fn page(&self, after: Option<BucketId>, count: usize) -> (Vec<Debtor>, Option<BucketId>) {
+        let (now, mut debts) = (self.local.now(), lock(&self.debts));
+        let rest = debts.range((after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded));
+        let mut page: Vec<_> = rest.take(count).map(|(_, debt)| (debt.debtor, debt.expires)).collect();
+        let last = page.last().filter(|_| page.len() == count).map(|(debtor, _)| debtor.charge.bucket());
+        for (debtor, _) in page.extract_if(.., |(_, expires)| *expires <= now) {
+            debts.remove(&debtor.charge.bucket());
+        }
+        self.debt_count.store(debts.len(), Ordering::Relaxed);
+        (page.into_iter().map(|(debtor, _)| debtor).collect(), last)
     }
 
     async fn pay_all<S: Store>(&self, store: &S, take: Take) -> Result<(), StoreError> {
@@ -234,9 +295,11 @@ impl Fallback {
     /// Repays the debt of one bucket. Usage that is added meanwhile remains for the next request.
     async fn pay_one<S: Store>(&self, store: &S, charge: &Charge) -> Result<(), StoreError> {
         let bucket = charge.bucket();
-        let Some(debt) = lock(&self.debts).get(&bucket).cloned() else { return Ok(()) };
+        let due = lock(&self.debts).get(&bucket).map(|debt| (debt.usage.clone(), debt.expires));
+        let Some((debt, expires)) = due else { return Ok(()) };
         let paid = match (&debt, charge) {
-            (&OutageDebt::Bucket { tokens, debt_max, .. }, Charge::Bucket(current)) => {
+            _ if expires <= self.local.now() => true,
+            (&OutageDebt::Bucket { tokens, debt_max }, Charge::Bucket(current)) => {
                 pay(store, *current, tokens, debt_max).await?
             }
             (OutageDebt::Counts(debts), Charge::Count(_)) => pay_counts(store, debts.clone()).await?,
@@ -244,11 +307,29 @@ impl Fallback {
         };
         // If a concurrent request took the tokens first, the next request repays.
         let mut debts = lock(&self.debts);
-        if paid && debts.get_mut(&bucket).is_some_and(|current| current.subtract(&debt)) {
+        if paid && debts.get_mut(&bucket).is_some_and(|current| current.usage.subtract(&debt)) {
             debts.remove(&bucket);
             self.debt_count.store(debts.len(), Ordering::Relaxed);
         }
         Ok(())
+    }
+}
+
+/// For how long after a local charge the store's bucket would still lack it, or any earlier one.
+fn lasts(charge: &Charge) -> Micros {
+    match charge {
+        Charge::Bucket(TakeCharge { shape, initial, debt, .. }) => match (shape.slide(), initial.window()) {
+            (Some(slide), _) => slide.span,
+            (None, Some(window)) => window.end - clock::now() + WINDOW_MARGIN,
+            (None, None) => {
+                shape.rate().time_for(shape.cap + debt.debt_max.unwrap_or_default()).unwrap_or(Micros::MAX)
+            }
+        },
+        // A sliding window's estimate counts a use in the next window too.
+        Charge::Count(CountCharge { kind: CountKind::Counters, allowance, .. }) => {
+            allowance.span + allowance.span
+        }
+        Charge::Count(charge) => charge.allowance.span,
     }
 }
 
@@ -348,7 +429,7 @@ mod tests {
         };
         let level = async |outage: &Fallback| {
             let take = Take::of([Charge::Bucket(charge(BucketId([1; 16])))]);
-            outage.take(take).await.unwrap().outcomes[0].level().floor()
+            outage.take(take, &[]).await.unwrap().outcomes[0].level().floor()
         };
         let pass = |time: Micros| clock.fetch_add(time.0, Ordering::Relaxed);
         assert_eq!(level(&fallback).await, 0);
@@ -374,7 +455,7 @@ mod tests {
             store.yields = true;
             let (fallback, take) = (core.fallback(), || Take::of([charge]));
             let allowed = store.take(take()).await.unwrap();
-            let use_locally = || fallback.record_debts(&take(), &allowed);
+            let use_locally = || fallback.record_debts(&take(), &[], &allowed);
             let repay = || async { fallback.repay(&store, take).await.unwrap() };
             let spend = async || store.take(take()).await.unwrap().outcomes[0].level().floor();
 
