@@ -52,6 +52,8 @@ pub use types::{
 
 /// A bucket without demand or lease request for this long may be forgotten. Its lease stays.
 const FORGET_AFTER: Micros = Micros::seconds(60);
+/// A tenant with at most this many requests may never come back.
+const PASSING_REQUESTS: u8 = 8;
 /// How often a bucket is considered while requests wait for it.
 const WAITING_GAP: Micros = Micros::millis(20);
 /// The same while their crowd may still outgrow the lease request in flight. A full pool loses its refill
@@ -73,6 +75,10 @@ pub struct Borrower {
     chore: Option<Chore>,
     /// See [`Self::doubt_level`].
     doubts_level: bool,
+    /// About how many requests the bucket has had. The largest number if it had a lease before.
+    requests: u8,
+    /// The lease goes back at a time that may be after [`FORGET_AFTER`].
+    awaits_return: bool,
 }
 
 impl Borrower {
@@ -87,6 +93,8 @@ impl Borrower {
             refunds: Refunds::default(),
             chore: None,
             doubts_level: false,
+            requests: 0,
+            awaits_return: false,
         }
     }
 
@@ -99,6 +107,9 @@ impl Borrower {
     /// Takes on a lease that an earlier borrower has left, unless this one has asked for its own. A timed one
     /// ends at about `until`. The pool still counts at `most` this much of it.
     pub fn adopt(&mut self, record: &LeaseRecord, most: Part, until: Micros) {
+        if !self.exchange.has_asked() {
+            self.requests = u8::MAX;
+        }
         self.exchange.adopt(record, most, until);
     }
 
@@ -125,6 +136,9 @@ impl Borrower {
             self.denials.iter_mut().for_each(|denials| denials.resumed_at = now);
         }
         self.demand.add(now, offered, largest, lag);
+        let requests =
+            offered.0.checked_div(self.demand.grain().0).unwrap_or(0).max(offered.is_positive().into());
+        self.requests = self.requests.saturating_add(u8::try_from(requests).unwrap_or(u8::MAX));
     }
 
     /// Records refunded tokens that overflowed the region's bucket, so that the pool gets them.
@@ -159,6 +173,7 @@ impl Borrower {
             stops_at: self.demand.stops_at(),
             has_refund: !self.refunds.is_empty() && !s.is_cut_off,
             doubts_level: self.doubts_level,
+            is_passing: self.requests <= PASSING_REQUESTS,
             chore: self.chore.or_else(|| self.exchange.has_lost_return(s).then_some(Chore::Renew)),
         };
         let advice = match s.kind {
@@ -171,6 +186,7 @@ impl Borrower {
         if has_spare && !self.demand.is_pausing(s.now) && !advice.is_flooded || advice.ends_denials {
             self.denials.iter_mut().for_each(|denials| denials.since = None);
         }
+        self.awaits_return = advice.awaits_return;
         if advice.plan.is_none() {
             self.chore = None;
         }
@@ -344,7 +360,8 @@ impl Borrower {
     /// Whether the bucket has long been unused, and may be forgotten.
     #[must_use]
     pub fn is_idle(&self, now: Micros) -> bool {
-        self.last_use() + FORGET_AFTER < now
+        let grace = if self.awaits_return { FORGET_AFTER } else { Micros::ZERO };
+        self.last_use() + FORGET_AFTER + grace < now
             && !self.owes_request()
             && !self.has_timed_lease(now)
             && !self.awaits_answer(now)

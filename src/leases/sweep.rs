@@ -6,8 +6,9 @@
 //! | leases above a customer's lowered limit | the same | fits them |
 //! | windows that a lowered quota has overdrawn | the same, once after each change | returns its allotment and reserve |
 //! | the kept parts of a region that leaves | the same | gives them up, before it acknowledges |
-//! | the oldest leases, while ledgers take half of their memory | [`PAGE`] ledgers five times a second | returns them |
+//! | the oldest leases, while ledgers take half of their memory or the store is nearly full | [`PAGE`] ledgers five times a second | returns them |
 //! | leases without a request for [`IDLE_LEASE_MAX`] | [`PAGE`] ledgers a second | returns them |
+//! | those of a long sliding window, a minute after it | the same | returns them |
 //! | kept parts that their policy or demand wants larger or smaller | the same | renews them |
 //!
 //! The bound depends on the first: a lease stays at its old size until its region changes it.
@@ -21,6 +22,7 @@ use crate::pool::{Failovers, MemberPhase, Pool, RateLease, RegionId};
 use crate::quota::amount::Micros;
 use crate::quota::bucket::BucketId;
 use crate::quota::lease_times::IDLE_LEASE_MAX;
+use crate::quota::policy::SHORT_WINDOW_MAX;
 use crate::raft::Log;
 use crate::store::RegionStore;
 
@@ -34,6 +36,8 @@ const GAP_FITTING: Micros = Micros::millis(10);
 /// Short of memory, a region returns the oldest of this many leases, unless it is younger than [`YOUNG`].
 const ONE_IN: usize = 4;
 const YOUNG: Micros = Micros::seconds(30);
+/// The lease of a long sliding window stays for this long beyond it.
+const AFTER_WINDOW: Micros = Micros::seconds(60);
 
 #[derive(Debug, Default)]
 pub(super) struct Sweep {
@@ -100,7 +104,8 @@ impl Sweep {
             self.next_at = now + GAP_SHORT_OF_MEMORY;
             return;
         };
-        for (bucket, policy, chore) in self.step(&pool, (me, region.failovers()), memory.is_short(), now) {
+        let is_short = memory.is_short() || core.new_buckets().is_nearly_full();
+        for (bucket, policy, chore) in self.step(&pool, (me, region.failovers()), is_short, now) {
             let tracked = borrowed.track_unflagged(core, &pool, me, (policy, bucket), now);
             if let Some(tracked) = tracked.filter(|tracked| !tracked.borrower.awaits_answer(now)) {
                 tracked.borrower.assign(chore);
@@ -185,7 +190,9 @@ impl Sweep {
 
 /// What a lease needs while no policy changes.
 fn routine(lease: &RateLease, raft_time: Micros) -> Option<Chore> {
-    if lease.requested_at + IDLE_LEASE_MAX < raft_time {
+    let long_window = lease.unkept_window.filter(|window| *window > SHORT_WINDOW_MAX);
+    let lasts = long_window.map_or(IDLE_LEASE_MAX, |window| (window + AFTER_WINDOW).min(IDLE_LEASE_MAX));
+    if lease.requested_at + lasts < raft_time {
         return Some(Chore::Return);
     }
     lease.is_miskept.then_some(Chore::Renew)

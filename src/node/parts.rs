@@ -248,6 +248,9 @@ pub fn redis_config(config: &Config, redis: &config::RedisConfig) -> RedisConfig
 /// Reports the store's key count to the limit on new buckets. A replica gets it from its member.
 pub async fn count_keys(store: AnyStore, core: Arc<Core>) -> Infallible {
     loop {
+        if let AnyStore::Memory(embedded) = &store {
+            embedded.expire();
+        }
         // On failure keep the last count. The decision path detects an outage by itself.
         if let Ok((stored, _)) = store.contains(Vec::new()).await {
             core.new_buckets().set_stored(stored);

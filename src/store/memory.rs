@@ -35,6 +35,8 @@ pub const BUCKETS_MAX: usize = 1 << 22;
 const ENTRIES_PER_BUCKET: usize = 4;
 /// How many buckets a shard checks for expiry before each use of one.
 const SWEEP_STEP: usize = 2;
+/// The same for each call of [`MemoryStore::expire`].
+const EXPIRE_STEP: usize = 1_024;
 
 /// Buckets in memory. Clones share them.
 #[derive(Clone)]
@@ -103,6 +105,13 @@ impl MemoryStore {
     #[must_use]
     pub fn buckets(&self) -> usize {
         self.inner.shards.iter().map(|shard| lock_shard(shard).buckets.len()).sum()
+    }
+
+    /// Drops some expired buckets. Call this regularly: requests do it too, but not those that a full store
+    /// refuses.
+    pub fn expire(&self) {
+        let now = self.now();
+        self.inner.shards.iter().for_each(|shard| lock_shard(shard).sweep(now, EXPIRE_STEP));
     }
 
     /// See [`RegionStore::dataset_origin`](super::RegionStore::dataset_origin).
@@ -195,7 +204,7 @@ impl MemoryStore {
         // would remove the empty counts that stand in for them.
         for id in buckets {
             if let Some(shard) = find_locked(&mut shards, id) {
-                shard.sweep(when.now);
+                shard.sweep(when.now, SWEEP_STEP);
             }
         }
         let lacks_space = |(id, ..): &ChargedCount| {
@@ -262,7 +271,7 @@ impl MemoryStore {
 
     fn prepare_one(&self, prepare: &Prepare, when: Moment) -> Result<Prepared, StoreError> {
         let mut shard = self.shard(&prepare.bucket);
-        shard.sweep(when.now);
+        shard.sweep(when.now, SWEEP_STEP);
         let stored = shard.buckets.get(&prepare.bucket).cloned();
         let (shape, initial) = prepare.reserve();
         let mut bucket = self.settle(stored, shape, initial, when);
@@ -275,7 +284,7 @@ impl MemoryStore {
 
     fn install_one(&self, install: &Install, when: Moment) -> Result<Tokens, StoreError> {
         let mut shard = self.shard(&install.bucket);
-        shard.sweep(when.now);
+        shard.sweep(when.now, SWEEP_STEP);
         let stored = shard.buckets.get(&install.bucket).cloned();
         let shape = if install.permits.is_some() { ReserveShape::default() } else { install.shape };
         let mut bucket = self.settle(stored, shape, install.initial, when);
@@ -406,8 +415,8 @@ impl MemoryShard {
         all >= BUCKETS_MAX / SHARDS
     }
 
-    fn sweep(&mut self, now: Micros) {
-        for _ in 0..SWEEP_STEP {
+    fn sweep(&mut self, now: Micros, count: usize) {
+        for _ in 0..count.min(self.sweep_queue.len()) {
             let Some(id) = self.sweep_queue.pop_front() else { return };
             if self.buckets.get(&id).is_some_and(|bucket| bucket.keep_until() <= now) {
                 self.buckets.remove(&id).inspect(|bucket| self.entries -= bucket.entries());

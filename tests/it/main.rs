@@ -31,6 +31,7 @@ mod members;
 mod metrics;
 mod options;
 mod outages;
+mod passing;
 mod permits;
 mod production;
 mod quotas;

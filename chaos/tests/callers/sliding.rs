@@ -2,6 +2,7 @@
 
 mod changes;
 mod faults;
+mod passing;
 mod sharing;
 
 use crate::support::*;

@@ -46,6 +46,8 @@ pub(super) struct Outlook<'a> {
     pub(super) has_refund: bool,
     /// The level may be out of date, so it does not show that the region's record is right.
     pub(super) doubts_level: bool,
+    /// The bucket is new to the region, and has had only a few requests.
+    pub(super) is_passing: bool,
     pub(super) chore: Option<Chore>,
 }
 
@@ -66,6 +68,8 @@ pub(super) struct Advice {
     /// When a token bucket's caller who is denied now should be back.
     pub(super) retry_by: Option<Micros>,
     pub(super) awaits_turn: bool,
+    /// The lease goes back unless callers come, so the bucket must not be forgotten yet.
+    pub(super) awaits_return: bool,
     pub(super) again_at: Option<Micros>,
 }
 

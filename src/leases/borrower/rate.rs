@@ -109,6 +109,7 @@ pub(super) fn advise(o: &Outlook<'_>) -> Advice {
         tokens_may_come: refill.is_some() || p.awaits_returns(),
         retry_by: p.retry_by(),
         awaits_turn: p.awaited_turn().is_some(),
+        awaits_return: false,
         again_at: timers.into_iter().flatten().filter(|at| *at > o.s.now).min(),
     }
 }

@@ -10,12 +10,13 @@
 //! | lacks slots for a request | claims them, if the forecasts show enough |
 //! | is starved | claims slots once in a window, even if none is free |
 //! | has more or fewer free slots than its record shows | says so |
+//! | has had only a few requests, and none for a short window | returns its lease |
 //! | is idle | keeps its stock |
 
 use super::outlook::{Advice, IDLE_AFTER, Outlook, REPORT_WITHIN};
 use super::types::{Chore, Holding, LeasePlan};
 use crate::pool::SlotView;
-use crate::quota::amount::{Micros, Tokens};
+use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::bucket::Hold;
 use crate::quota::policy::SHORT_WINDOW_MAX;
 
@@ -46,8 +47,15 @@ struct Planner<'a> {
 
 pub(super) fn advise(o: &Outlook<'_>) -> Advice {
     let Some(p) = Planner::new(o) else { return Advice::default() };
-    let rules =
-        [Planner::fit, Planner::give, Planner::take, Planner::claim_occupied, Planner::report, Planner::rest];
+    let rules = [
+        Planner::fit,
+        Planner::give,
+        Planner::take,
+        Planner::claim_occupied,
+        Planner::leave,
+        Planner::report,
+        Planner::rest,
+    ];
     let plan = if p.awaits_retry() { p.fit() } else { rules.iter().find_map(|rule| rule(&p)) };
     // A return that never arrives would take from a region what it lives on in a partition.
     let may_be_lost =
@@ -58,6 +66,7 @@ pub(super) fn advise(o: &Outlook<'_>) -> Advice {
         // The slots of a shorter window are free again by then.
         (p.is_in_steady_use() && p.view.window > REPORT_WITHIN).then_some(o.s.now + REPORT_WITHIN),
         Some(p.idle_at()),
+        p.leave_at(),
         p.is_overloaded().then_some(o.stops_at),
     ];
     Advice {
@@ -68,6 +77,7 @@ pub(super) fn advise(o: &Outlook<'_>) -> Advice {
         is_flooded: p.is_overloaded() && o.demand.during(p.view.window) > p.view.whole,
         ends_denials: p.recent_denials().is_none(),
         tokens_may_come: p.awaits_returns() && !p.is_overloaded(),
+        awaits_return: p.leave_at().is_some(),
         again_at: timers.into_iter().flatten().filter(|at| *at > o.s.now).min(),
         ..Advice::default()
     }
@@ -315,6 +325,20 @@ impl<'a> Planner<'a> {
             (self.stock + self.least()).percent(200)
         };
         (is_due || o.chore.is_some()).then(|| self.keep(Tokens::MAX, most))
+    }
+
+    /// A lease keeps its key in the store for hours, and names that try once would fill that.
+    fn leave(&self) -> Option<LeasePlan> {
+        let is_due = self.leave_at().is_some_and(|at| at <= self.o.s.now) && !self.o.s.is_cut_off;
+        is_due.then(|| LeasePlan { demand: Rate::ZERO, ..self.keep(Tokens::ZERO, Tokens::MAX) })
+    }
+
+    /// When a passing tenant's lease goes back. The sweep returns those of long windows.
+    fn leave_at(&self) -> Option<Micros> {
+        let (o, s, view) = (self.o, self.o.s, &self.view);
+        let is_leased = view.leased.is_positive() && view.window <= SHORT_WINDOW_MAX;
+        (o.is_passing && is_leased && !s.queued.is_positive() && !s.pool.chooses_keep(s.policy))
+            .then(|| o.last_demand + view.window + IDLE_AFTER)
     }
 
     /// Leaves enough in the pool for a request that lands in another region.

@@ -140,6 +140,13 @@ impl NewBucketLimit {
         self.stored() >= self.stored_max.load(Ordering::Relaxed)
     }
 
+    /// Whether it holds nine tenths of that.
+    #[must_use]
+    pub fn is_nearly_full(&self) -> bool {
+        let most = self.stored_max.load(Ordering::Relaxed);
+        self.stored() >= most - most / 10
+    }
+
     pub(in crate::limiter) fn now(&self) -> Micros {
         Micros::from_duration(self.began.elapsed())
     }

@@ -14,6 +14,8 @@ pub struct RateLease {
     pub policy: u32,
     /// The Raft time of its region's last request.
     pub requested_at: Micros,
+    /// The window of a sliding limit, unless its policy says `on_partition: keep`.
+    pub unkept_window: Option<Micros>,
     /// The bucket's leases exceed its pool under the newest policies.
     pub is_oversized: bool,
     /// Its kept part is not what the policy and the regions' demand ask for.
@@ -49,6 +51,11 @@ impl Pool {
             let lease = record.map(|record| RateLease {
                 policy: ledger.policy,
                 requested_at: record.requested_at,
+                unkept_window: record
+                    .extra
+                    .slots()
+                    .map(|slots| slots.window)
+                    .filter(|_| !self.chooses_keep(ledger.policy)),
                 is_oversized: self.is_oversized(*bucket, ledger),
                 is_miskept: record.kept.burst != due().at_most(self.cluster.held(record)).burst,
             });
