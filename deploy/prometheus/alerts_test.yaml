@@ -593,6 +593,39 @@ tests:
               description: "New tenants are denied, or get only the region's reserve."
               runbook_url: "docs/runbooks.md#quorateatcapacity"
 
+  - name: the leader stays slow, all along or with gaps
+    interval: 15s
+    input_series:
+      - { series: 'quorate_degraded{cause="slow",job="quorate",region="us-east"}', values: "0x8 1x19 0x20" }
+      - { series: 'quorate_degraded{cause="slow",job="quorate",region="eu-west"}', values: "0x8 1 0 1 0 1 0 1 0 1 0 1 0 1 0 1 0 1 0 1 0x21" }
+    alert_rule_test:
+      - { alertname: QuorateLeasesLate, eval_time: 3m, exp_alerts: [] }
+      - alertname: QuorateLeasesLate
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: { severity: page, job: quorate, region: us-east }
+            exp_annotations:
+              summary: "us-east keeps getting its leases too late"
+              description: "No change of leader has helped. Policies with `local` may exceed their limits, and other pooled ones may deny."
+              runbook_url: "docs/runbooks.md#quorateleaseslate"
+          - exp_labels: { severity: page, job: quorate, region: eu-west }
+            exp_annotations:
+              summary: "eu-west keeps getting its leases too late"
+              description: "No change of leader has helped. Policies with `local` may exceed their limits, and other pooled ones may deny."
+              runbook_url: "docs/runbooks.md#quorateleaseslate"
+      - { alertname: QuorateLeasesLate, eval_time: 9m, exp_alerts: [] }
+
+  - name: a slow leader hands over, even one that a daemon meets at its start
+    interval: 15s
+    input_series:
+      - { series: 'quorate_degraded{cause="slow",job="quorate",region="us-east"}', values: "0x8 1 1 0x20" }
+      - { series: 'quorate_degraded{cause="slow",job="quorate",region="eu-west"}', values: "_x9 1 0x20" }
+      - { series: 'quorate_degraded{cause="peer",job="quorate",region="us-east"}', values: "1x30" }
+    alert_rule_test:
+      - { alertname: QuorateLeasesLate, eval_time: 195s, exp_alerts: [] }
+      - { alertname: QuorateLeasesLate, eval_time: 210s, exp_alerts: [] }
+      - { alertname: QuorateLeasesLate, eval_time: 4m, exp_alerts: [] }
+
   - name: a region cannot write its data_dir
     interval: 5s
     input_series:

@@ -161,7 +161,7 @@ fn slow(daemon: &MemberDaemon, status: &RaftStatus) -> Option<String> {
         false => format!("the leader, `{leader}`, answers this region's lease requests too late"),
     };
     Some(format!(
-        "{why}, so `on_partition: local` applies and other pooled limits may deny; check the CPU, disk and links of the regions, and `cluster.rtt_max`"
+        "{why}, so `on_partition: local` applies and other pooled limits may deny; check the CPU, disk and links of the regions, and `cluster.rtt_max`; see docs/runbooks.md#quorateleaseslate"
     ))
 }
 

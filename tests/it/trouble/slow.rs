@@ -1,6 +1,7 @@
 //! A log that answers too late is treated like a silent one, and an orderly change of leader is not.
 
 use super::observe::{SOON, command, degraded, repeating};
+use super::prometheus::Prometheus;
 use crate::replicas::fixture::replica_of;
 use crate::support::client::Answer;
 use crate::support::cluster::{Cluster, Plan, REGIONS};
@@ -85,14 +86,18 @@ async fn where_all_links_are_slow_local_serves_and_the_leader_stays() {
     let (cluster, [leader, first, second]) = cluster(Duration::ZERO, KEEN).await;
     let (member, links) =
         (&cluster.daemons[first], || cluster.links_of(leader).chain(cluster.links_of(second)));
-    let replica = replica_of(member).await;
+    let (replica, prometheus) = (replica_of(member).await, Prometheus::start(&cluster.daemons).await);
     links().for_each(slow_down);
     // With overlapping proposals, answers keep coming.
     let load = async || {
         new_tenant(member, "hasty").await;
         sleep(GAP).await;
     };
-    repeating(load, degraded(member, "slow", TOO_LATE)).await;
+    let is_reported = async {
+        degraded(member, "slow", TOO_LATE).await;
+        prometheus.fires(&["QuorateLeasesLate"]).await;
+    };
+    repeating(load, is_reported).await;
     // Long enough for both followers to compare the voters.
     for _ in 0..3 {
         for daemon in [member, &replica] {
@@ -114,6 +119,7 @@ async fn where_all_links_are_slow_local_serves_and_the_leader_stays() {
     for daemon in [member, &replica] {
         is_alone(daemon, false).await;
     }
+    prometheus.is_quiet(&["QuorateLeasesLate"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
