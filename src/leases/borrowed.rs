@@ -43,7 +43,7 @@ pub struct BorrowedBucket {
     pub demand: Arc<BucketDemand>,
     pub borrower: Borrower,
     /// When to read whether permits have expired: see [`super::expiries`].
-    pub expires_at: Micros,
+    pub read_permits_at: Micros,
     /// The trace of the lease request in flight.
     cause: Option<Box<Cause>>,
     tracked_at: Micros,
@@ -162,7 +162,7 @@ impl Borrowed {
             Box::new(BorrowedBucket {
                 demand,
                 borrower: Borrower::new(now),
-                expires_at: now,
+                read_permits_at: now,
                 cause: None,
                 tracked_at: now,
                 evicting: false,
@@ -363,8 +363,10 @@ impl Borrowed {
         self.lapse(now);
     }
 
-    /// The same after a gap in the region's liveness. Queued leases may be of the new incarnation, and the
-    /// pool takes their tokens for spent, so they are still installed. The store ignores an earlier one's.
+    /// Forgets all leases, because the region's liveness had a gap, and makes every bucket due.
+    ///
+    /// Unlike [`Self::restart`] it leaves the queued installs. One may have been granted after the gap, and
+    /// dropping it would lose its tokens. One from before the gap is harmless: the store finds it expired.
     pub fn lapse(&mut self, now: Micros) {
         self.wakes.clear();
         for (bucket, tracked) in &mut self.buckets {

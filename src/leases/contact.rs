@@ -10,7 +10,6 @@
 use super::pace::Last;
 use crate::quota::amount::Micros;
 use crate::quota::lease_times::REJOIN_WITHIN;
-use crate::raft::RTT_MAX_DEFAULT;
 
 /// The least silence that cuts a region off. It ends within the default `wait`.
 const SILENCE_MIN: Micros = Micros::millis(750);
@@ -44,12 +43,6 @@ pub(super) struct Contact {
     excused_until: Option<Micros>,
     /// There has been an answer since the last excuse.
     may_excuse: bool,
-}
-
-impl Default for Contact {
-    fn default() -> Self {
-        Self::new(Micros::from_duration(RTT_MAX_DEFAULT))
-    }
 }
 
 impl Contact {

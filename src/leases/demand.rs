@@ -105,7 +105,7 @@ impl<'a> Planner<'a> {
         tracked.borrower.observe(now, sample.cost, sample.largest, core.replicas().demand_lag());
         tracked.borrower.add_refund(sample.refunded);
         if sample.cost.is_positive() {
-            tracked.expires_at = now + READ_AFTER;
+            tracked.read_permits_at = now + READ_AFTER;
         }
         let eviction = tracked.next_eviction_step(&sample, now);
         let (Some(spec), Some((me, epoch))) = (spec, self.joined) else {

@@ -2,40 +2,77 @@
 //! and other regions count on those that a region reports as spare.
 
 use super::borrowed::Borrowed;
+use super::pace::{RETRY_INTERVAL, ROUND_MAX};
 use super::region::Region;
 use super::spec::Specs;
+use crate::clock;
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::BucketId;
 use crate::quota::counted::{Allowance, CountAction, CountKind};
 use crate::raft::Log;
-use crate::store::{Charge, ChargeOutcome, CountCharge, RegionStore, Take};
+use crate::store::{Charge, ChargeOutcome, CountCharge, RegionStore, StoreError, Take, Taken};
+use tokio::task::JoinSet;
 
 /// The least time from a request, or from a reading, to the next reading.
 pub(super) const READ_AFTER: Micros = Micros::seconds(2);
 
-/// Reads those of the `due` buckets in which a permit may have expired.
-pub(super) async fn read(
-    region: &Region<impl Log, impl RegionStore>,
-    borrowed: &mut Borrowed,
-    due: &[BucketId],
-    now: Micros,
-) {
-    let specs = Specs::new(region);
-    let reading = |&bucket: &BucketId| {
-        let tracked = borrowed.get(&bucket).filter(|tracked| tracked.demand.is_permits())?;
-        let is_due = tracked.expires_at <= now && tracked.borrower.has_timed_lease(now);
-        let allowance = is_due.then(|| specs.of(&tracked.demand))??.permits?;
-        let (take, known) = (count_of(bucket, allowance), tracked.demand.level());
-        Some(async move { (bucket, known, region.store().take(take).await) })
-    };
-    let readings: Vec<_> = due.iter().filter(|_| region.is_attached()).filter_map(reading).collect();
-    for (bucket, known, taken) in futures::future::join_all(readings).await {
-        let Some(tracked) = borrowed.get_mut(&bucket) else { continue };
-        tracked.expires_at = now + READ_AFTER;
-        let Ok(taken) = taken else { continue };
-        let Some(count) = taken.outcomes.first().and_then(ChargeOutcome::as_count) else { continue };
-        tracked.note_level((Tokens::whole(count.remaining), taken.now), known);
-        tracked.expires_at =
+/// The readings in flight. They run in the background, so that no other bucket waits for them.
+#[derive(Default)]
+pub(super) struct Expiries(JoinSet<Reading>);
+
+/// The store's answer for one bucket.
+pub(super) struct Reading {
+    bucket: BucketId,
+    /// The last known level before the call, and its time.
+    known: (Tokens, Micros),
+    taken: Result<Taken, StoreError>,
+}
+
+impl Expiries {
+    /// Reads those of the `due` buckets in which a permit may have expired. They are due again afterwards.
+    pub(super) fn divert(
+        &mut self,
+        region: &Region<impl Log, impl RegionStore>,
+        borrowed: &mut Borrowed,
+        due: &mut Vec<BucketId>,
+        now: Micros,
+    ) {
+        if !region.is_attached() {
+            return;
+        }
+        let specs = Specs::new(region);
+        let mut begin = |bucket: BucketId| {
+            let tracked = borrowed.get_mut(&bucket).filter(|tracked| tracked.demand.is_permits())?;
+            let is_due = tracked.read_permits_at <= now && tracked.borrower.has_timed_lease(now);
+            let allowance =
+                (is_due && self.0.len() < ROUND_MAX).then(|| specs.of(&tracked.demand))??.permits?;
+            let (store, known) = (region.store().clone(), tracked.demand.level());
+            tracked.read_permits_at = now + READ_AFTER;
+            self.0.spawn(async move {
+                Reading { bucket, known, taken: store.take(count_of(bucket, allowance)).await }
+            });
+            borrowed.reschedule(bucket, now + RETRY_INTERVAL, now);
+            Some(())
+        };
+        due.retain(|bucket| begin(*bucket).is_none());
+    }
+
+    /// The next reading to finish, or `None` at once if there is none.
+    pub(super) async fn next(&mut self) -> Option<Reading> {
+        self.0.join_next().await?.ok()
+    }
+}
+
+impl Reading {
+    /// Passes the level on, unless a caller or a lease request has brought one that may be newer.
+    pub(super) fn note(self, borrowed: &mut Borrowed) {
+        let now = clock::now();
+        borrowed.wake(self.bucket, now);
+        let tracked = borrowed.get_mut(&self.bucket).filter(|tracked| tracked.demand.level() == self.known);
+        let (Some(tracked), Ok(taken)) = (tracked, self.taken) else { return };
+        let Some(count) = taken.outcomes.first().and_then(ChargeOutcome::as_count) else { return };
+        tracked.note_level((Tokens::whole(count.remaining), taken.now), self.known);
+        tracked.read_permits_at =
             if count.reset.is_positive() { now + count.reset.max(READ_AFTER) } else { Micros::MAX };
     }
 }

@@ -4,12 +4,11 @@
 //! that a tenant lacks. A restore or a change is an operator's act, and what it withholds stays their choice.
 //! The pool refuses a proposal that finds nothing to give back, so it is safe to repeat.
 
-use super::losses;
+use super::losses::Withheld;
 use super::pace::Last;
 use super::region::Region;
 use crate::pool::{ChangeNote, GiveBack, Op, Pool, WithheldBy, Withholding};
 use crate::quota::amount::Micros;
-use crate::quota::policy::OnStoreFailure;
 use crate::raft::Log;
 use crate::store::RegionStore;
 use std::collections::BTreeSet;
@@ -21,20 +20,23 @@ const FOLLOWERS_AFTER: Micros = Micros::seconds(4);
 
 #[derive(Debug, Default)]
 pub(super) struct GivingBack {
-    looked: Last,
     proposed: Last,
     due_since: Option<Micros>,
 }
 
 impl GivingBack {
-    pub(super) fn next(&mut self, region: &Region<impl Log, impl RegionStore>, now: Micros) -> Option<Op> {
-        let core = region.core();
-        if self.looked.is_within(losses::interval(core), now) || self.proposed.is_within(RETRY_AFTER, now) {
+    pub(super) fn next(
+        &mut self,
+        region: &Region<impl Log, impl RegionStore>,
+        withheld: Option<&Withheld>,
+        now: Micros,
+    ) -> Option<Op> {
+        if self.proposed.is_within(RETRY_AFTER, now) {
             return None;
         }
-        self.looked.set(now);
-        let is_current = region.id().is_some() && !core.faults().is_cut_off();
-        let Some(give) = is_current.then(|| proposal(region, now)).flatten() else {
+        let is_current = region.id().is_some() && !region.core().faults().is_cut_off();
+        let Some(give) = withheld.filter(|_| is_current).and_then(|withheld| proposal(region, withheld))
+        else {
             self.due_since = None;
             return None;
         };
@@ -46,24 +48,22 @@ impl GivingBack {
     }
 }
 
-fn proposal(region: &Region<impl Log, impl RegionStore>, now: Micros) -> Option<GiveBack> {
-    let pool = region.pool();
-    let at = pool.cluster().time(region.raft_time(&pool, now))?;
-    let due = due(&pool, at);
+fn proposal(region: &Region<impl Log, impl RegionStore>, withheld: &Withheld) -> Option<GiveBack> {
+    let (pool, at) = (region.pool(), withheld.at);
+    let due = due(&pool, withheld);
     if due.is_empty() {
         return None;
     }
-    let lost: BTreeSet<&str> = due.iter().flat_map(lost_in).collect();
+    let lost: BTreeSet<&str> = due.iter().copied().flat_map(lost_in).collect();
     let reason = format!("`allow_and_count`, after data loss in {}", Vec::from_iter(lost).join(", "));
     let note =
         ChangeNote { by: "quorate".into(), region: region.name().to_string(), at, reason, restores: None };
     Some(GiveBack { policies: due.iter().map(|part| part.id).collect(), version: pool.version(), note })
 }
 
-/// What to give back at cluster time `now`.
-fn due(pool: &Pool, now: Micros) -> Vec<Withholding> {
-    let serving =
-        pool.policies().filter(|view| view.policy.on_store_failure == OnStoreFailure::AllowAndCount);
+/// What to give back.
+fn due<'a>(pool: &Pool, withheld: &'a Withheld) -> Vec<&'a Withholding> {
+    let serving = pool.policies().filter(|view| Withholding::ends_by_itself(view.policy));
     let serving: BTreeSet<u32> = serving.map(|view| view.id).collect();
     // A restored pool lacks usage until the regions have reported it again.
     let is_restoring =
@@ -71,11 +71,11 @@ fn due(pool: &Pool, now: Micros) -> Vec<Withholding> {
     if serving.is_empty() || is_restoring() {
         return Vec::new();
     }
-    let is_due = |part: &Withholding| {
+    let is_due = |part: &&Withholding| {
         let is_loss = lost_in(part).next().is_some() && !part.causes.contains(&WithheldBy::Restore);
-        serving.contains(&part.id) && is_loss && part.can_be_given_back && part.lasts(now)
+        serving.contains(&part.id) && is_loss && part.can_be_given_back && part.lasts(withheld.at)
     };
-    pool.withheld(now).into_iter().filter(is_due).collect()
+    withheld.parts.iter().filter(is_due).collect()
 }
 
 fn lost_in(part: &Withholding) -> impl Iterator<Item = &str> {

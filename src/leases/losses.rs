@@ -20,17 +20,29 @@ pub(super) fn interval(core: &Core) -> Micros {
     RETRY_INTERVAL.mul_div(i64::try_from(policies).unwrap_or(0), 2_000).max(RETRY_INTERVAL)
 }
 
-pub(super) fn publish(region: &Region<impl Log, impl RegionStore>, now: Micros) {
+/// What the limits withhold at one moment.
+pub(super) struct Withheld {
+    /// The cluster time.
+    pub(super) at: Micros,
+    pub(super) parts: Vec<Withholding>,
+}
+
+/// `None` while the region does not know the cluster time.
+pub(super) fn look(region: &Region<impl Log, impl RegionStore>) -> Option<Withheld> {
+    let at = region.core().time().now()?;
+    Some(Withheld { at, parts: region.pool().withheld(at) })
+}
+
+pub(super) fn publish(region: &Region<impl Log, impl RegionStore>, withheld: Option<&Withheld>, now: Micros) {
     let (Some(me), Some(session)) = (region.id(), region.session()) else { return };
     let (core, pool) = (region.core(), region.pool());
-    let is_felt = |part: &Withholding| {
+    let is_felt = |part: &&Withholding| {
         let is_elsewhere = |by: &WithheldBy| matches!(by, WithheldBy::DataLoss(of) if of != region.name());
         pool.division_of(part.id, BucketId::default()).is_some_and(|division| division.pooled)
             || !part.causes.iter().all(is_elsewhere)
     };
-    let time = core.time().now();
-    let listed = time.map(|time| pool.withheld(time)).unwrap_or_default().into_iter().filter(is_felt);
-    let moved = time.map(|time| pool.moved_of_customers(time)).unwrap_or_default();
+    let listed = withheld.into_iter().flat_map(|withheld| &withheld.parts).filter(is_felt);
+    let moved = withheld.map(|withheld| pool.moved_of_customers(withheld.at)).unwrap_or_default();
     let all = listed.map(|of| (of.id, of.tokens, of.whole)).chain(moved);
     let all = all.map(|(id, tokens, whole)| (id, part(tokens, whole)));
     let withheld = all.chain(of_rates(&pool, me, region.raft_time(&pool, now))).take(POLICIES_MAX);

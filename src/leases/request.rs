@@ -246,7 +246,6 @@ fn proposal_span(borrowed: &mut Borrowed, preparing: &[Preparing]) -> Span {
 }
 
 /// The proposals in flight.
-#[derive(Default)]
 pub(super) struct Proposals {
     tasks: JoinSet<Proposed>,
     /// The tasks note their answers themselves, so that a busy loop does not look like a silent log.
@@ -254,6 +253,10 @@ pub(super) struct Proposals {
 }
 
 impl Proposals {
+    pub(super) fn new(rtt_max: Micros) -> Self {
+        Self { tasks: JoinSet::new(), contact: Arc::new(Mutex::new(Contact::new(rtt_max))) }
+    }
+
     /// Proposes in the background.
     pub(super) fn send(&mut self, region: &Region<impl Log, impl RegionStore>, round: Round) {
         let (raft, time) = (region.raft().clone(), region.core().metrics().proposal_latency.clone());

@@ -2,10 +2,9 @@
 
 use super::borrowed::Borrowed;
 use super::clock_reports::ClockReports;
-use super::contact::Contact;
 use super::demand::Planner;
 use super::drain::{self, Drain};
-use super::expiries;
+use super::expiries::Expiries;
 use super::give_back::GivingBack;
 use super::handover::{LastRenewals, Resumption};
 use super::install::{self, Installer};
@@ -38,6 +37,7 @@ use crate::store::link::UNATTENDED_MAX;
 use crate::store::{RegionStore, Session};
 use crate::telemetry::metrics::InvariantCheck;
 use std::collections::BTreeSet;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -71,6 +71,7 @@ pub struct LeaseLoop<L, S> {
     region: Region<L, S>,
     borrowed: Borrowed,
     proposals: Proposals,
+    expiries: Expiries,
     installer: Installer,
     joining: Joining,
     offer: Offer,
@@ -96,14 +97,23 @@ pub struct LeaseLoop<L, S> {
 }
 
 impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
-    /// A loop that does nothing until [`Self::run`].
+    /// A loop that does nothing until [`Self::run`]. The longest round trip between regions, `rtt_max`, says
+    /// when the log is slow.
     #[must_use]
-    pub fn new(raft: L, store: S, core: Arc<Core>, region: RegionName, unmatched_allowed: bool) -> Self {
+    pub fn new(
+        raft: L,
+        store: S,
+        core: Arc<Core>,
+        region: RegionName,
+        unmatched_allowed: bool,
+        rtt_max: Duration,
+    ) -> Self {
         Self {
             had_session: session::may_have_had_session(&raft),
             region: Region::new(raft, store, core, region),
             borrowed: Borrowed::default(),
-            proposals: Proposals::default(),
+            proposals: Proposals::new(Micros::from_duration(rtt_max)),
+            expiries: Expiries::default(),
             installer: Installer::default(),
             joining: Joining::default(),
             offer: Offer::default(),
@@ -138,16 +148,9 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
         Self { liveness: Renewals::new(Micros::from_duration(length)), ..self }
     }
 
-    /// Sets the longest round trip between regions, which says when the log is slow.
-    #[must_use]
-    pub fn with_rtt_max(self, rtt_max: Duration) -> Self {
-        *self.proposals.contact() = Contact::new(Micros::from_duration(rtt_max));
-        self
-    }
-
     /// Keeps usage that the log cannot take yet in this folder.
     #[must_use]
-    pub fn with_data_dir(mut self, data_dir: &std::path::Path) -> Self {
+    pub fn with_data_dir(mut self, data_dir: &Path) -> Self {
         self.usage.keep_in(data_dir);
         self
     }
@@ -221,6 +224,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
                     self.watch_contact(clock::now());
                     done.report(self.region.core(), &mut self.borrowed);
                 }
+                Some(reading) = self.expiries.next() => reading.note(&mut self.borrowed),
                 () = sleep(pause) => {}
             }
             let current = sessions.borrow().session();
@@ -250,12 +254,12 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
     /// Plans the due buckets and proposes their lease requests.
     async fn run_round(&mut self) {
         let (region, now, mut round) = (&self.region, clock::now(), Round::new(self.memory.is_short()));
-        let due = self.borrowed.take_due(region.core().demand(), now);
+        let mut due = self.borrowed.take_due(region.core().demand(), now);
+        self.expiries.divert(region, &mut self.borrowed, &mut due, now);
         if due.is_empty() {
             return;
         }
         for batch in due.chunks(BATCH) {
-            expiries::read(region, &mut self.borrowed, batch, now).await;
             let plans = {
                 let (pool, rtt, doubted_before) =
                     (region.pool(), self.installer.rtt(), self.liveness.doubted_before());
@@ -290,9 +294,8 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
             self.proposals.contact().forget_slowness();
         }
         faults.set_cut_off(self.is_cut_off(now));
-        if self.proposals.contact().finds_late(now) && !faults.is_cut_off() {
-            // An outage that has just ended lets the region decide alone, and stops no lease request.
-            faults.note_absence(Micros::ZERO);
+        if self.proposals.contact().finds_late(now) {
+            faults.note_slowness();
         }
         if self.progress.borrow().is_slow != self.proposals.contact().is_slow(now) {
             self.publish();
@@ -308,7 +311,11 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
         let is_stale = core.faults().has_lost_data() == self.region.store().dataset_origin().full;
         if is_stale || !self.losses.is_within(losses::interval(core), now) {
             self.losses.set(now);
-            losses::publish(&self.region, now);
+            let withheld = losses::look(&self.region);
+            losses::publish(&self.region, withheld.as_ref(), now);
+            if let Some(op) = self.giving_back.next(&self.region, withheld.as_ref(), now) {
+                self.proposals.send(&self.region, Round::of(vec![op]));
+            }
         }
         if self.handed_back.retry(now) {
             alone::hand_back(core, self.region.store()).await;
@@ -345,7 +352,6 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
         ops.extend(self.policies.acknowledge_kept(region, now));
         ops.extend(self.resets.confirm(region, borrowed, &mut self.installer, now).await);
         ops.extend(self.leader.raise_level(region, now));
-        ops.extend(self.giving_back.next(region, now));
         ops.extend(Some(region.core().resizes().take()).filter(|due| !due.is_empty()).map(Op::Resize));
         let probes = self.proposals.contact().needs_probe(now);
         if self.leader.ticks(region, now) || probes || !ops.is_empty() {
@@ -397,7 +403,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
         self.region.core().metrics().store_sessions.inc();
         self.region.core().denials().invalidate_all();
         self.region.set_session(session);
-        losses::publish(&self.region, clock::now());
+        losses::publish(&self.region, losses::look(&self.region).as_ref(), clock::now());
         self.joining = Joining::new(std::mem::replace(&mut self.had_session, true));
         self.liveness.restart();
         // Another daemon had the store in between, so this one knows no more of it than after a restart.

@@ -104,10 +104,16 @@ impl Wiring {
 
     #[must_use]
     pub fn lease_loop<L: Log, S: RegionStore>(&self, log: L, store: S, core: &Arc<Core>) -> LeaseLoop<L, S> {
-        LeaseLoop::new(log, store, Arc::clone(core), self.region.clone(), self.unmatched_allowed)
-            .draining_within(self.drain_within)
-            .live_for(self.liveness)
-            .with_rtt_max(self.rtt_max)
+        LeaseLoop::new(
+            log,
+            store,
+            Arc::clone(core),
+            self.region.clone(),
+            self.unmatched_allowed,
+            self.rtt_max,
+        )
+        .draining_within(self.drain_within)
+        .live_for(self.liveness)
     }
 
     /// The settings of the [`Host`](crate::replicas::Host) that runs beside `lease_loop`.

@@ -28,8 +28,11 @@ pub const CATCH_UP_MAX: Micros = Micros::seconds(60);
 pub const UNEVEN_FOR: Micros = Micros::seconds(2);
 /// It keeps one for longer that is off by less than one request, within these percentages of the pool.
 pub const UNEVEN_PERCENT: (i64, i64) = (2, 10);
-/// Regions take turns with a token bucket only if it refills a request within this time.
-pub const TURNS_WITHIN: Micros = Micros::seconds(5);
+/// A bucket without requests for this long is idle.
+pub const IDLE_AFTER: Micros = Micros::seconds(5);
+/// Regions take turns with a token bucket only if it refills a request within this time. A slower lease would
+/// be idle, and go back, before it has one.
+pub const TURNS_WITHIN: Micros = IDLE_AFTER;
 /// The longest `ttl` of strict permits. Their leases last a little more than twice as long.
 pub const LEASED_TTL_MAX: Micros = Micros::seconds(300);
 /// The longest lease of permits.

@@ -8,6 +8,8 @@ use super::task::on_current_host;
 use super::{data_dir, node_id};
 use crate::clock;
 use crate::quota::amount::Micros;
+use openraft::Instant as _;
+use openraft::async_runtime::watch::WatchReceiver as _;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -47,6 +49,17 @@ pub(super) async fn advance_raft_time(node: Arc<RaftNode>) {
         if since > Micros::from_duration(idle) && node.is_leader() {
             let deadline = Instant::now() + node.client.timing.append_timeout();
             let _ = node.proposals.propose(&Arc::default(), deadline).await;
+        }
+    }
+}
+
+/// Notes when a quorum last acknowledged this leader, which openraft forgets at a handover.
+pub(super) async fn note_quorum_contact(node: Arc<RaftNode>) {
+    loop {
+        tokio::time::sleep(node.client.timing.heartbeat_interval() / 2).await;
+        let acked = node.raft.metrics().borrow_watched().last_quorum_acked;
+        if let Some(acked) = acked.filter(|_| node.is_leader()) {
+            node.leader_contact.record_earlier(acked.elapsed());
         }
     }
 }

@@ -90,6 +90,7 @@ pub(super) async fn start(
     node.spawn(founding::found_cluster(Arc::clone(&node), first_policies, config.may_found));
     node.spawn(maintenance::take_snapshots(Arc::clone(&node)));
     node.spawn(maintenance::advance_raft_time(Arc::clone(&node)));
+    node.spawn(maintenance::note_quorum_contact(Arc::clone(&node)));
     node.spawn(maintenance::ping_all(Arc::clone(&node)));
     node.spawn(members::follow_members(Arc::clone(&node)));
     node.spawn(members::finish_changes(Arc::clone(&node)));

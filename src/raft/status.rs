@@ -123,10 +123,9 @@ pub(super) fn collect(node: &RaftNode) -> RaftStatus {
     };
     let fatal_error = node.fatal_error();
     let since_quorum_ack = metrics.last_quorum_acked.map(|acked| acked.elapsed());
-    // One clock for both roles, or a handover would look like silence to the old leader and to the new one.
-    if let Some(ago) = since_quorum_ack.filter(|_| metrics.state == ServerState::Leader) {
-        node.leader_contact.record_earlier(ago);
-    }
+    // Either role's contact counts, or a handover would look like silence to the old leader and the new one.
+    let as_leader = since_quorum_ack.filter(|_| metrics.state == ServerState::Leader);
+    let since_contact = node.leader_contact.elapsed().min(as_leader.unwrap_or(Duration::MAX));
     RaftStatus {
         id: metrics.id,
         region: node.client.peers.me.region.clone(),
@@ -145,7 +144,7 @@ pub(super) fn collect(node: &RaftNode) -> RaftStatus {
         applied: metrics.last_applied.map(|log_id| log_id.index),
         snapshot: metrics.snapshot.map(|log_id| log_id.index),
         since_quorum_ack,
-        leader_silent: node.leader_contact.elapsed() > node.client.timing.election_max(),
+        leader_silent: since_contact > node.client.timing.election_max(),
         peers: node.client.peers.all().into_iter().map(peer).collect(),
         members: members
             .nodes()

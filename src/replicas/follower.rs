@@ -251,8 +251,8 @@ impl<S: ReplicaLink> Follower<S> {
         }
         core.pool().set_partitioned(bulletin.is_partitioned || age > AWAY_AFTER);
         core.faults().set_cut_off(bulletin.faults.is_cut_off || age > SILENT_AFTER);
-        if bulletin.is_slow && !core.faults().is_cut_off() {
-            core.faults().note_absence(Micros::ZERO);
+        if bulletin.is_slow {
+            core.faults().note_slowness();
         }
         core.faults().set_openings(bulletin.faults.openings, shared.ahead_of_daemon.0);
         if let Some(dataset) = self.store.dataset() {

@@ -38,6 +38,13 @@ impl Listener {
         Ok(Self::Unix(listener))
     }
 
+    fn accept(&self) -> io::Result<(Stream, SocketAddr)> {
+        match self {
+            Self::Tcp(listener) => listener.accept().map(|(stream, peer)| (Stream::Tcp(stream), peer)),
+            Self::Unix(listener) => listener.accept().map(|(stream, _)| (Stream::Unix(stream), UNIX_ADDRESS)),
+        }
+    }
+
     /// Registers the listener with the current runtime.
     pub(super) fn register(self) -> io::Result<Listening> {
         match self {
@@ -70,21 +77,12 @@ impl Listening {
     /// Closes the listener, and returns up to `most` connections of its backlog, which that would reset.
     pub fn close(self, most: usize) -> io::Result<Vec<(Stream, SocketAddr)>> {
         // The runtime may not know of them yet, so this asks the system.
-        Ok(match self {
-            Self::Tcp(listener) => {
-                let listener = listener.into_std()?;
-                let waiting = std::iter::from_fn(|| listener.accept().ok()).take(most);
-                let usable =
-                    waiting.filter(|(s, _)| s.set_nonblocking(true).and(s.set_nodelay(true)).is_ok());
-                usable.map(|(stream, peer)| (Stream::Tcp(stream), peer)).collect()
-            }
-            Self::Unix(listener) => {
-                let listener = listener.into_std()?;
-                let waiting = std::iter::from_fn(|| listener.accept().ok()).take(most);
-                let usable = waiting.filter(|(stream, _)| stream.set_nonblocking(true).is_ok());
-                usable.map(|(stream, _)| (Stream::Unix(stream), UNIX_ADDRESS)).collect()
-            }
-        })
+        let listener = match self {
+            Self::Tcp(listener) => Listener::Tcp(listener.into_std()?),
+            Self::Unix(listener) => Listener::Unix(listener.into_std()?),
+        };
+        let waiting = std::iter::from_fn(|| listener.accept().ok()).take(most);
+        Ok(waiting.filter(|(stream, _)| stream.configure().is_ok()).collect())
     }
 
     pub async fn accept(&self) -> io::Result<(Stream, SocketAddr)> {
@@ -107,6 +105,14 @@ pub(super) enum Stream {
 }
 
 impl Stream {
+    /// Makes it like a stream that [`Listening::accept`] returns.
+    fn configure(&self) -> io::Result<()> {
+        match self {
+            Self::Tcp(stream) => stream.set_nonblocking(true).and(stream.set_nodelay(true)),
+            Self::Unix(stream) => stream.set_nonblocking(true),
+        }
+    }
+
     pub fn register(self) -> io::Result<Either<tokio::net::TcpStream, tokio::net::UnixStream>> {
         match self {
             Self::Tcp(stream) => tokio::net::TcpStream::from_std(stream).map(Either::Left),

@@ -1,8 +1,8 @@
 //! The policy settings that weaken a bound, for every kind of limit.
 
+use crate::pool::Withholding;
 use crate::quota::amount::Tokens;
-use crate::quota::limit::{Algorithm, Limit};
-use crate::quota::policy::{Charging, Mode, OnStoreFailure, Policy, SHORT_WINDOW_MAX};
+use crate::quota::policy::{Charging, Mode, OnStoreFailure, Policy};
 use std::fmt::Write as _;
 
 /// The policy's `charge` setting, as spelled in JSON.
@@ -39,7 +39,8 @@ pub fn describe_failure(text: &mut String, policy: &Policy, local: &str) -> std:
                 text,
                 "  while a region's Redis does not answer its requests pass, and are charged afterwards: the bound does not hold then"
             )?;
-            if let Some(twice) = passes_twice(policy) {
+            if Withholding::ends_by_itself(policy) {
+                let twice = passes_twice(policy);
                 writeln!(
                     text,
                     "  after data loss it gives back what it withholds by itself: {twice} can pass twice"
@@ -57,24 +58,18 @@ pub fn describe_failure(text: &mut String, policy: &Policy, local: &str) -> std:
     Ok(())
 }
 
-/// What giving back risks. `None` for the limits that only recover with time.
-fn passes_twice(policy: &Policy) -> Option<&'static str> {
-    let Limit::Quota(quota) = policy.limit else { return None };
-    let is_split = policy.mode == Mode::Split;
-    match quota.algorithm {
-        _ if quota.per.shortest() <= SHORT_WINDOW_MAX => None,
-        Algorithm::FixedWindow if is_split => {
-            Some("a tenth of that region's part with replicas, or all of it if the account is lost too,")
-        }
-        Algorithm::FixedWindow if policy.keeps_usage.is_some() => Some("usage that was not reported yet"),
-        Algorithm::FixedWindow if policy.is_prepaid() => {
-            Some("what that region had spent since its last lease request")
-        }
-        Algorithm::FixedWindow => {
-            Some("without `usage`, that region's reserve and what it had spent since its last lease request")
-        }
-        _ if is_split => None,
-        _ => Some("what was in use of that region's lease"),
+/// What giving back risks.
+fn passes_twice(policy: &Policy) -> &'static str {
+    if policy.slides_over().is_some() {
+        "what was in use of that region's lease"
+    } else if policy.mode == Mode::Split {
+        "a tenth of that region's part with replicas, or all of it if the account is lost too,"
+    } else if policy.keeps_usage.is_some() {
+        "usage that was not reported yet"
+    } else if policy.is_prepaid() {
+        "what that region had spent since its last lease request"
+    } else {
+        "without `usage`, that region's reserve and what it had spent since its last lease request"
     }
 }
 

@@ -4,6 +4,7 @@ use super::exchange::Exchange;
 use super::types::{Chore, Holding, LeasePlan, Situation};
 use crate::pool::QuotaView;
 use crate::quota::amount::{Micros, Rate, Tokens};
+pub(super) use crate::quota::lease_times::IDLE_AFTER;
 
 /// A lease request takes this part of the usual round trip, to be safe.
 const ROUND_TRIP_PERCENT: i64 = 150;
@@ -12,8 +13,6 @@ const CROWD_GROWTH: i64 = 16;
 /// Each charge that leaves a debt adds the smallest amount to what is queued, as a signal. So up to this part
 /// of a request beside the largest one is no second request.
 const DEBT_SIGNALS_PERCENT: i64 = 1;
-/// A bucket without requests for this long is idle.
-pub(super) const IDLE_AFTER: Micros = Micros::seconds(5);
 /// Other regions' `remaining`, and what is given back after a loss, lag by at most this.
 pub(super) const REPORT_WITHIN: Micros = Micros::seconds(2);
 /// Data loss destroys a lease's tokens. So of a limit that takes long to refill, an idle region keeps only

@@ -60,13 +60,15 @@ fn connected(line: &Line<'_>, stored: &Stored, sight: &Sight, own: Refill) -> Fu
     }
 }
 
-/// How a lease of the whole pool would refill a bucket that has this `level` with it.
+/// How the tokens that a denied caller can get will grow, which gives `Retry-After`. Store and pool have this
+/// `level` together, and the region is assumed to lease all of the pool's refill.
 fn growth(line: &Line<'_>, sight: &Sight, own: Refill, level: Tokens) -> Growth {
     let policy = &*line.policy;
-    // The reserve's refill is lost once the store is full.
+    // The reserve's own refill is left out, since it stops once the region's bucket is full.
     let rate = (policy.leasable_rate() - policy.shape.rate()).max(own.rate);
-    // What other regions' leases lose of the refill delays a slow request. But callers who could take turns
-    // must be back in time to insist, so for them only what refills those regions' reserves counts.
+    // Another region's idle lease may waste the refill of `UNEVEN_FOR` before it goes back, so the forecast
+    // starts that much lower. Where regions could take turns, a caller who comes back late gets none. So
+    // there it is lowered only by what the other regions' reserves can hold.
     let (cost, lost) = (line.cost_to_judge(), rate.during(UNEVEN_FOR));
     let is_shared = sight.reach().is_some_and(|reach| reach.is_leased_elsewhere());
     let lost = match rate.during(TURNS_WITHIN) < cost {

@@ -15,14 +15,12 @@ pub use bucket::refill;
 pub use hand_back::hand_back;
 
 use crate::bugs::{Bug, planted};
-use crate::clock;
 use crate::limiter::charge::Kind;
 use crate::limiter::judge::{self, Sight};
 use crate::limiter::line::{Line, Relief, Source, Terms};
 use crate::limiter::look::{BUDGET_AGE_MAX, LEVEL_AGE_MAX};
 use crate::limiter::order::Order;
 use crate::limiter::state::Core;
-use crate::limiter::state::faults::Outage;
 use crate::limiter::state::served::Entry;
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::{Initial, WindowStart};
@@ -31,8 +29,7 @@ use crate::store::{Store, StoreError};
 
 /// Whether any request may be concerned. Almost always false.
 pub(in crate::limiter) fn may_apply(core: &Core) -> bool {
-    let Some(Outage { ended, .. }) = core.faults().outage() else { return false };
-    core.served().has_any() || ended.is_none_or(|at| clock::now() < at + CATCH_UP_MAX)
+    core.served().has_any() || core.faults().was_unheard(CATCH_UP_MAX)
 }
 
 /// The terms of each line: those that it has, unless the region now decides it alone.

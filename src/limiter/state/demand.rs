@@ -44,6 +44,8 @@ pub struct BucketDemand {
     pub window: Option<Window>,
     name: OnceLock<BucketId>,
     offered: AtomicI64,
+    /// A request was charged since the last sample, although an earlier one had its cost.
+    is_used: AtomicBool,
     largest: AtomicI64,
     largest_unfit: AtomicI64,
     denied: AtomicI64,
@@ -136,6 +138,11 @@ impl BucketDemand {
         self.set_level(level, at);
     }
 
+    /// Notes a charge whose cost is counted already.
+    pub fn mark_used(&self) {
+        self.is_used.store(true, Ordering::Relaxed);
+    }
+
     /// Records the bucket's level at store time `at`.
     pub fn set_level(&self, level: Tokens, at: Micros) {
         self.level.store(level.0, Ordering::Relaxed);
@@ -155,8 +162,10 @@ impl BucketDemand {
 
     /// Takes the demand since the last call.
     pub fn take_sample(&self) -> DemandSample {
+        // Replicas send samples in a fixed encoding, where only a cost can show use.
+        let least = i64::from(self.is_used.swap(false, Ordering::Relaxed));
         DemandSample {
-            cost: Tokens(self.offered.swap(0, Ordering::Relaxed)),
+            cost: Tokens(self.offered.swap(0, Ordering::Relaxed).max(least)),
             largest: Tokens(self.largest.swap(0, Ordering::Relaxed)),
             denied: Tokens(self.denied.swap(0, Ordering::Relaxed)).or_zero(),
             queued: Tokens(self.queued.load(Ordering::Relaxed)),

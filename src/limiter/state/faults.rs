@@ -14,11 +14,11 @@ use std::sync::{Arc, Mutex};
 
 /// A time in which the region got no answer from the pool, on the daemon's clock.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::limiter) struct Outage {
-    pub(in crate::limiter) since: Micros,
-    pub(in crate::limiter) ended: Option<Micros>,
+struct Outage {
+    since: Micros,
+    ended: Option<Micros>,
     /// The pool may lack the refill of this or an earlier outage until then.
-    pub(in crate::limiter) caught_up_at: Micros,
+    caught_up_at: Micros,
 }
 
 /// What lost data has taken from the limits. A member tells its replicas.
@@ -61,6 +61,8 @@ impl Openings {
 #[derive(Debug, Default)]
 pub struct Faults {
     outage: ArcSwapOption<Outage>,
+    /// When the log last answered too late, on the daemon's clock.
+    slow_at: ArcSwapOption<Micros>,
     losses: ArcSwap<Losses>,
     /// Set if the store's dataset began with a loss.
     origin: ArcSwapOption<DatasetOrigin>,
@@ -82,19 +84,34 @@ impl Faults {
     }
 
     /// The running or the last outage.
-    pub(in crate::limiter) fn outage(&self) -> Option<Outage> {
+    fn outage(&self) -> Option<Outage> {
         self.outage.load().as_deref().copied()
+    }
+
+    fn slow_at(&self) -> Option<Micros> {
+        self.slow_at.load().as_deref().copied()
+    }
+
+    /// For how long the region has not been heard in time, by the last outage or slowness.
+    pub(in crate::limiter) fn unheard_for(&self) -> Micros {
+        let since = self.outage().map(|outage| outage.since).max(self.slow_at());
+        since.map_or(Micros::ZERO, |since| clock::now() - since)
+    }
+
+    /// Whether the region is cut off, or has been cut off or slow `within` this time.
+    pub(in crate::limiter) fn was_unheard(&self, within: Micros) -> bool {
+        let until = self.outage().map(|outage| outage.ended.unwrap_or(Micros::MAX)).max(self.slow_at());
+        until.is_some_and(|until| clock::now() < until + within)
     }
 
     /// Whether the region now decides this policy alone.
     pub(in crate::limiter) fn decides_alone(&self, policy: &ActivePolicy) -> bool {
-        let Some(outage) = self.outage().filter(|_| policy.pooled && policy.count.is_none()) else {
-            return false;
-        };
-        let has_rejoined = outage.ended.is_some_and(|ended| clock::now() >= ended + REJOIN_WITHIN);
         let is_chosen =
             || policy.policy.on_partition == Some(OnPartition::Local) || self.is_opened(&policy.policy.name);
-        (!has_rejoined || self.pool_lacks_refill(policy)) && is_chosen()
+        policy.pooled
+            && policy.count.is_none()
+            && (self.was_unheard(REJOIN_WITHIN) || self.pool_lacks_refill(policy))
+            && is_chosen()
     }
 
     /// Whether a token bucket's pool has yet to make up for the tokens that the last outage has cost it.
@@ -111,8 +128,15 @@ impl Faults {
         }
     }
 
-    /// Notes an outage of this `time` that ends now, after which the daemon decides alone for a while. A
-    /// member's replicas were without it, or the pool answers too late.
+    /// Notes that the log answers too late. The daemon decides alone for a while, but is not cut off.
+    pub fn note_slowness(&self) {
+        if !self.is_cut_off() {
+            self.slow_at.store(Some(Arc::new(clock::now())));
+        }
+    }
+
+    /// Notes that a member's replicas were without it for this `time`, after which it decides alone for a
+    /// while.
     pub fn note_absence(&self, time: Micros) {
         self.set_outage(time.max(self.cut_off_for()), (!self.is_cut_off()).then(clock::now));
     }

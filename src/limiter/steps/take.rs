@@ -153,8 +153,10 @@ fn note_level(core: &Core, line: &Line<'_>, order: &Order<'_>, is_late: bool) {
     let Some((demand, stored)) = line.demand.as_ref().zip(line.stored()) else { return };
     let is_on_credit = [Relief::Recovery, Relief::Shadow, Relief::Billing].map(|why| line.terms.has(why));
     if is_late || is_on_credit.contains(&true) {
-        // The least amount shows that the bucket was used since its last lease request.
-        demand.count_charged(line.cost().clamp(Tokens::ZERO, Tokens(1)), stored.level, order.now);
+        if line.cost().is_positive() {
+            demand.mark_used();
+        }
+        demand.count_charged(Tokens::ZERO, stored.level, order.now);
         core.demand().flag(demand);
     } else {
         demand.set_level(stored.level, order.now);

@@ -7,7 +7,9 @@ use crate::pool::windows::{Until, last_end};
 use crate::quota::amount::{Micros, Scale, Tokens};
 use crate::quota::counted::CountKind;
 use crate::quota::limit::{Amount, Limit};
-use crate::quota::policy::{Division, Holdings, Lack, Policy, RegionName, SHORT_WINDOW_MAX, Share, advance};
+use crate::quota::policy::{
+    Division, Holdings, Lack, OnStoreFailure, Policy, RegionName, SHORT_WINDOW_MAX, Share, advance,
+};
 use std::sync::Arc;
 
 /// A region counts a window from a time that it gives back only if its store's data is older by this.
@@ -43,6 +45,17 @@ impl Withholding {
     #[must_use]
     pub fn lasts(&self, now: Micros) -> bool {
         self.until - now > SHORT_WINDOW_MAX
+    }
+
+    /// Whether regions give back, without an operator, what data loss takes from this policy. Token buckets
+    /// and short windows soon recover anyway, and a sliding limit in `split` has no holdings to give to.
+    #[must_use]
+    pub fn ends_by_itself(policy: &Policy) -> bool {
+        let Limit::Quota(quota) = policy.limit else { return false };
+        let has_holdings = policy.period().is_some() || policy.slides_over().is_some();
+        policy.on_store_failure == OnStoreFailure::AllowAndCount
+            && has_holdings
+            && quota.per.shortest() > SHORT_WINDOW_MAX
     }
 }
 

@@ -15,17 +15,23 @@ use fred::types::Value;
 use fred::types::config::{Config, ServerConfig, TlsConfig, TlsConnector};
 use futures::stream::{self, BoxStream, StreamExt as _};
 use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::Mutex;
 use tokio::time::timeout;
 use url::Url;
 
 const SENTINEL_PORT: u16 = 26_379;
 const REDIS_PORT: u16 = 6_379;
+/// After this time, a connection goes on with the last login.
+const URL_READ_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A parsed Redis URL, including its secrets.
 pub(super) struct Deployment {
     topology: Topology,
     logins: LastLogins,
     url_source: Option<UrlSource>,
+    /// Held while the source is read.
+    url_reader: Arc<Mutex<()>>,
     database: Option<u8>,
     /// `Some(None)`: TLS with the system's authorities.
     tls: Option<Option<ClientFiles>>,
@@ -45,6 +51,7 @@ impl Deployment {
             topology,
             logins: LastLogins::new(Logins { server: Login::of(read), ..Logins::default() }),
             url_source: None,
+            url_reader: Arc::default(),
             database: read.database,
             tls,
             names: AnnouncedNames::default(),
@@ -147,7 +154,11 @@ impl Deployment {
             return stream::empty().boxed();
         };
         let config = |at: &'a Address| -> sentinel::ConfigSource<'a> {
-            Box::new(move || self.config_as(at, &self.logins().sentinel, None))
+            let read = move || async move {
+                self.reread_logins().await;
+                self.config_as(at, &self.logins().sentinel, None)
+            };
+            Box::new(move || Box::pin(read()))
         };
         sentinel::poll(sentinels.iter().map(config).collect(), service, interval).boxed()
     }
@@ -162,6 +173,7 @@ impl Deployment {
             Topology::Sentinel { sentinels: hosts, .. } | Topology::Cluster { nodes: hosts } => hosts,
         };
         let mut names = self.names.alternatives(address, configured).into_iter();
+        self.reread_logins().await;
         let mut config = self.config(address)?;
         loop {
             let opened = Connection::open(&config, address).await;
@@ -178,12 +190,22 @@ impl Deployment {
         self.config_as(address, &self.logins().server, self.database)
     }
 
-    /// Reads the URL anew, if it has a source.
     fn logins(&self) -> Logins {
-        if let Some(source) = &self.url_source {
-            self.logins.update(source().and_then(|url| self.logins_in(&url)));
-        }
         self.logins.get()
+    }
+
+    /// Reads the URL anew, if it has a source. A stalled disk holds up one thread, and no connection for
+    /// long.
+    async fn reread_logins(&self) {
+        let Some(source) = self.url_source.clone() else { return };
+        let read = async {
+            let turn = Arc::clone(&self.url_reader).lock_owned().await;
+            let (url, _turn) = tokio::task::spawn_blocking(move || (source(), turn)).await.ok()?;
+            Some(url)
+        };
+        let url = timeout(URL_READ_TIMEOUT, read).await.ok().flatten();
+        let url = url.unwrap_or_else(|| Err("reading it takes too long".to_owned()));
+        self.logins.update(url.and_then(|url| self.logins_in(&url)));
     }
 
     /// A password that is meant for other servers must not reach these.
@@ -227,6 +249,7 @@ impl Deployment {
 
     /// Uses the slot map of the first node that answers. A stale map shows up later as `MOVED`.
     async fn query_cluster(&self, nodes: &[Address]) -> Result<Vec<Address>, CallError> {
+        self.reread_logins().await;
         let mut why = CallError::Unknown("names no node".to_owned());
         for node in nodes {
             let queried = async {

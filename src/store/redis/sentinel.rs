@@ -5,6 +5,7 @@ use super::error::CallError;
 use fred::clients::Client;
 use fred::types::Value;
 use fred::types::config::Config;
+use futures::future::BoxFuture;
 use futures::stream::{self, Stream, StreamExt};
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
@@ -18,7 +19,8 @@ pub(super) type Named = Result<Address, CallError>;
 /// The pause before the next question.
 pub(super) type Interval<'a> = &'a (dyn Fn() -> Duration + Sync);
 /// The settings of a new connection to one Sentinel.
-pub(super) type ConfigSource<'a> = Box<dyn Fn() -> Result<Config, CallError> + Send + Sync + 'a>;
+pub(super) type ConfigSource<'a> =
+    Box<dyn Fn() -> BoxFuture<'a, Result<Config, CallError>> + Send + Sync + 'a>;
 
 /// Whom most of the Sentinels that answer name.
 #[derive(Clone)]
@@ -40,7 +42,7 @@ impl Sentinel<'_> {
         // The connection is put back only after an answer.
         let (client, task) = match self.connection.take() {
             Some(connection) => connection,
-            None => dial(&(self.config)()?).await?,
+            None => dial(&(self.config)().await?).await?,
         };
         let arguments: Vec<Value> = vec!["GET-MASTER-ADDR-BY-NAME".into(), self.service.into()];
         let answer: Option<(String, u16)> = send_command(&client, "SENTINEL", arguments).await?;

@@ -5,7 +5,6 @@
 //! nothing left to lower.
 
 use crate::bugs::{Bug, planted};
-use crate::clock;
 use crate::limiter::line::{Line, Stored};
 use crate::limiter::policy::active::ActivePolicy;
 use crate::limiter::state::Core;
@@ -86,7 +85,7 @@ async fn known_use<S: Store>(
     pooled: &Side<'_, S>,
     line: &Line<'_>,
 ) -> Result<Tokens, StoreError> {
-    let lasted = core.faults().outage().map_or(Micros::ZERO, |outage| clock::now() - outage.since);
+    let lasted = core.faults().unheard_for();
     let whole = line.policy.whole_shape();
     if whole.rate().during(lasted) >= whole.cap {
         return Ok(Tokens::ZERO);
