@@ -13,8 +13,8 @@ use super::usage::UsageCounts;
 use crate::clock;
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::{
-    self, Bucket, BucketId, DatasetOrigin, Initial, Liveness, Moment, ReserveShape, take_unconditional,
-    write_off,
+    self, Bucket, BucketCharge, BucketId, DatasetOrigin, Initial, Liveness, Moment, ReserveShape,
+    take_unconditional, write_off,
 };
 use crate::quota::counted::leased;
 use crate::quota::counted::{self, Allowance, CountKind, CountState, LeasedPermits};
@@ -238,8 +238,13 @@ impl MemoryStore {
         let answer = TakenCharge::commit(&mut settled, &charges, (allowed, &fits), when).into_iter();
         let outcomes = take.outcomes(answer, &counted);
         write_off(&mut settled, &charges);
-        for ((id, ..), (old, new)) in charged.iter().zip(before.iter().zip(settled)) {
-            let changed = *old != new;
+        for (index, ((id, ..), (old, new))) in charged.iter().zip(before.iter().zip(settled)).enumerate() {
+            let is_made = |(charge, fits): (&BucketCharge, &bool)| {
+                let is_due = allowed && *fits || charge.debt.debt_max.is_some();
+                charge.bucket == index && charge.cost != Tokens::ZERO && is_due
+            };
+            let is_stored = find_locked(&mut shards, id).is_some_and(|shard| shard.buckets.contains_key(id));
+            let changed = *old != new || is_stored && charges.iter().zip(&fits).any(is_made);
             if let Some(shard) = find_locked(&mut shards, id) {
                 shard.put(*id, new, changed)?;
             }
@@ -354,11 +359,14 @@ impl Store for MemoryStore {
 }
 
 impl MemoryShard {
-    /// Writes a bucket back. An absent bucket is inserted only if it `changed`.
+    /// Writes a bucket back if it has `changed`, has another reserve, or has lost some of its lease. Redis
+    /// writes no other, and a write moves the lease's deadline.
     fn put(&mut self, id: BucketId, bucket: Bucket, changed: bool) -> Result<(), StoreError> {
         if let Some(stored) = self.buckets.get_mut(&id) {
-            self.entries = self.entries + bucket.entries() - stored.entries();
-            *stored = bucket;
+            if changed || stored.shape() != bucket.shape() || stored.leased() != bucket.leased() {
+                self.entries = self.entries + bucket.entries() - stored.entries();
+                *stored = bucket;
+            }
         } else if changed {
             if self.is_full() {
                 return Err(StoreError::Unavailable);
@@ -399,7 +407,7 @@ impl MemoryShard {
         (count, allowance.in_dataset(dataset_origin, when.now))
     }
 
-    /// Writes a count back: see [`Self::put`].
+    /// Writes a count back. An absent one is inserted only if it `changed`.
     fn put_count(&mut self, id: BucketId, count: CountState, span: Micros, changed: bool) {
         self.entries += count.entries();
         if let Some(stored) = self.counts.get_mut(&id) {

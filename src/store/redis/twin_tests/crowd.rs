@@ -24,6 +24,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 
 const SEEDS: u64 = 6;
+/// In this trace, a read meets a lease whose liveness has been renewed since its last write.
+const READS_ENDED_LEASE: u64 = 40;
 const STEPS: usize = 1_500;
 /// Of each kind.
 const TENANTS: u8 = 50;
@@ -317,7 +319,7 @@ impl<'a> Crowd<'a> {
 async fn both_stores_give_the_same_answers_while_they_sweep_and_expire() {
     let (_server, client) = Server::start().await;
     let scripts = Scripts::with_clock(&format!("{TEST_CLOCK}{EXPIRY}"));
-    for seed in seeds(SEEDS) {
+    for seed in seeds(SEEDS).chain([READS_ENDED_LEASE]) {
         let mut crowd = Crowd::begin(&client, &scripts, seed).await;
         println!("seed {seed}");
         for _ in 0..STEPS {
