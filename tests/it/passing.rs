@@ -64,8 +64,12 @@ async fn an_embedded_store_makes_room(domain: &str) {
         .await;
     };
     gets("ok", 30).await;
-    let names: Vec<_> = (0..150).map(|name| name.to_string()).collect();
-    futures::future::join_all(names.iter().map(|name| check(&daemon, domain, name, 1))).await;
+    // They come at once, before the daemon counts its buckets again.
+    let (api, names) = (daemon.api(), Vec::from_iter((0..1_024).map(|name| name.to_string())));
+    let entries: Vec<_> = names.iter().map(|name| [("k", name.as_str())]).collect();
+    let descriptors: Vec<_> = entries.iter().map(|entry| &entry[..]).collect();
+    futures::future::join_all(descriptors.chunks(64).map(|some| api.check_descriptors(domain, some, 1)))
+        .await;
     gets("too_many_buckets", 30).await;
     gets("ok", 120).await;
 }
