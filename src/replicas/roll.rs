@@ -40,7 +40,7 @@ pub(super) async fn sign(store: &impl ReplicaLink, core: &Core, id: u64) -> Infa
             may_be_listed = store.sign_roll(entry(core, id), None).await.is_err();
         }
         // The first signature follows the first policies closely.
-        sleep(PERIOD.percent(if core.active().is_known() { 100 } else { 1 }).to_duration()).await;
+        sleep(PERIOD.percent(if core.active().is_known() { 100 } else { 10 }).to_duration()).await;
     }
 }
 

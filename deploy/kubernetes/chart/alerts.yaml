@@ -103,6 +103,15 @@ groups:
           summary: "{{ $labels.region }} does not reach {{ $labels.peer }}"
           description: The link between two regions is down, in at least one direction.
           runbook_url: docs/runbooks.md#quoratepeerunreachable
+      - alert: QuorateLeasesLate
+        # A leader that stalls now and then raises the cause with gaps. One that hands over does so too briefly.
+        expr: max by (job, region) (avg_over_time(quorate_degraded{cause="slow"}[2m])) > 0.3
+        for: 1m
+        labels: { severity: page }
+        annotations:
+          summary: "{{ $labels.region }} keeps getting its leases too late"
+          description: No change of leader has helped. Policies with `local` may exceed their limits, and other pooled ones may deny.
+          runbook_url: docs/runbooks.md#quorateleaseslate
       - alert: QuorateLeaderFlaps
         expr: max by (job) (increase(quorate_raft_leader_changes_total[15m])) > 4
         labels: { severity: ticket }

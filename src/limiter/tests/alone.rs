@@ -67,7 +67,8 @@ async fn what_was_used_before_the_cut_counts() {
 async fn after_a_loss_in_the_partition_only_a_quota_that_counts_through_outages_goes_on() {
     let cases = [(OnStoreFailure::Deny, false), (OnStoreFailure::AllowAndCount, true)];
     for (on_store_failure, passes) in cases {
-        let region = cut_off(&both(Some(OnPartition::Local)).map(|policy| Policy { on_store_failure, ..policy }));
+        let region =
+            cut_off(&both(Some(OnPartition::Local)).map(|policy| Policy { on_store_failure, ..policy }));
         let origin = DatasetOrigin { start: clock::wall(), full: false };
         region.core.faults().set_losses(Losses { is_untold: true, ..Losses::default() }, origin);
         assert_eq!(region.check("quota", 300).await.allowed, passes, "{on_store_failure:?}");
