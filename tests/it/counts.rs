@@ -122,6 +122,25 @@ fn permits(n: u32) -> String {
 }
 
 #[tokio::test]
+async fn a_lease_of_permits_that_redis_has_lost_is_withheld() {
+    let policies = "policies: [{ name: jobs, domain: api, match: [{ key: tenant }],
+        limit: { concurrent: 3, ttl: 5m }, mode: strict, reserve: 0%, wait: 5s }]";
+    let redis = Redis::start().await;
+    let daemon = Daemon::start(Settings::alone(&redis.url(), policies)).await;
+    let holder = Holder(daemon.api());
+    for _ in 0..3 {
+        holder.acquire().await.expect("a permit");
+    }
+    redis.cli(&["FLUSHALL"]).await;
+    eventually("the pool knows of the loss", Duration::from_secs(20), || async {
+        let (_, denied) = holder.acquire().await.expect_err("all three may be in use");
+        hold(denied["limits"][0]["reason"] == "withheld", || denied.to_string())
+    })
+    .await;
+    assert_eq!(daemon.api().check("api", &[("tenant", "7")], 0).await.remaining(), 0);
+}
+
+#[tokio::test]
 async fn permits_outlive_the_daemon_and_not_their_holder() {
     let mut redis = Redis::start().await;
     let mut daemon = Daemon::start(Settings::alone(&redis.url(), &permits(2))).await;

@@ -121,7 +121,9 @@ impl Sight<'_> {
     /// Of a token bucket, or of permits.
     fn of_leases(&self) -> Reach {
         let Self { pool, capacity, ledger, .. } = self;
-        let heard = || self.others().filter(|record| !pool.cluster.is_silent(record));
+        // A lost lease of permits stays on record until they have expired. Nobody can use or return it.
+        let is_usable = |record: &&LeaseRecord| !(capacity.permits && is_of_lost_data(pool, record));
+        let heard = || self.others().filter(is_usable).filter(|record| !pool.cluster.is_silent(record));
         let spare_of = |record| {
             if capacity.permits { views::spare_permits(record) } else { views::spare(ledger, record) }
         };
@@ -136,7 +138,7 @@ impl Sight<'_> {
         let staying = heard().filter(|record| capacity.permits || record.stays_in().is_some());
         let debts: Tokens = self.others().map(|r| r.debt_at(ledger.at, capacity).0).sum();
         let own = ledger.record(self.me);
-        let (own_rate, counted) = own.map(LeaseRecord::offer).unwrap_or_default();
+        let (own_rate, counted) = own.filter(is_usable).map(LeaseRecord::offer).unwrap_or_default();
         let mut room = (ledger.free(capacity).1 - ledger.level.tokens).or_zero();
         if refunds::reaches_leases(pool.cluster.feature_level()) {
             room += self.others().map(|record| refunds::room(ledger, record)).sum();
@@ -353,11 +355,14 @@ impl Reach {
     }
 }
 
+fn is_of_lost_data(pool: &Pool, record: &LeaseRecord) -> bool {
+    pool.cluster.datasets.first_epoch(record.region).is_some_and(|since| record.epoch < since)
+}
+
 /// The permits that are leased to lost data, and the time until they are free.
 fn lost_permits(pool: &Pool, ledger: &Ledger) -> (Tokens, Micros) {
     let lost = ledger.records.iter().flat_map(|record| {
-        let is_lost =
-            pool.cluster.datasets.first_epoch(record.region).is_some_and(|since| record.epoch < since);
+        let is_lost = is_of_lost_data(pool, record);
         let orphan = record.extra.orphan().map(|orphan| (orphan.burst, orphan.until));
         orphan.into_iter().chain(record.timed_end().filter(|_| is_lost).map(|end| (record.burst, end)))
     });

@@ -162,7 +162,7 @@ pub struct UsageState {
     /// All regions have closed the window, so `used` stays as it is.
     #[serde(rename = "final")]
     pub is_final: bool,
-    /// The regions with a gap in this window, so `used` may be short.
+    /// The regions with a gap in this window, so `used` may lack charges or refunds.
     pub lost: Vec<String>,
     /// The table of usage was full, so other buckets of this window are missing.
     pub incomplete: bool,
