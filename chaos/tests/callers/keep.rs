@@ -98,8 +98,8 @@ fn tokens_that_a_silent_region_took_with_it_are_not_blamed_on_the_tenant() {
     }
 }
 
-/// What each region admits in a second without a majority. Region 0 has had the first request, and then each
-/// its `rates` for half a minute, which go on.
+/// The percentage of each region's requests that pass without a majority. Region 0 has had the first request,
+/// and then each its `rates` for half a minute, which go on.
 fn served_without_majority(policy: Policy, rates: &[i64]) -> [usize; 3] {
     let (mut sim, rng, rates) = (three(&keeping(policy)), SimRng::new(7), per_second(rates));
     assert!(sim.request(0).admitted);
@@ -108,11 +108,12 @@ fn served_without_majority(policy: Policy, rates: &[i64]) -> [usize; 3] {
     (0..2).for_each(|region| sim.partition(region));
     offer(&mut sim, &rng, &rates, s(60));
     let calls = offer(&mut sim, &rng, &rates, s(70));
-    [0, 1, 2].map(|region| admitted_in(calls, region) / 10)
+    [0, 1, 2]
+        .map(|region| 100 * admitted_in(calls, region) / count(calls, |call| call.region == region).max(1))
 }
 
 fn per_two_seconds(quota: u64, algorithm: Algorithm) -> Policy {
-    Script::policy(Limit::Quota(Quota { quota, per: Period::Length { seconds: 2 }, algorithm }))
+    Script::policy(Limit::Quota(Quota { quota, per: Period::Length { seconds: 2 }, algorithm })).as_written()
 }
 
 #[test]
@@ -121,8 +122,9 @@ fn evenly_busy_regions_keep_even_parts() {
     let mut cases = Cases::default();
     for policy in quotas.into_iter().chain([strict(120, Second, 120)]) {
         let served = served_without_majority(policy.clone(), &[30, 30, 30]);
-        let is_even = served.iter().all(|rate| *rate >= 14) && served.iter().sum::<usize>() >= 54;
-        cases.check(is_even, format!("{}: {served:?} of 60 a second", name(&policy)));
+        // Half of the limit serves two thirds of the requests.
+        let is_even = served.iter().all(|percent| *percent >= 45) && served.iter().sum::<usize>() >= 3 * 58;
+        cases.check(is_even, format!("{}: {served:?}", name(&policy)));
     }
     cases.assert_all_met();
 }
@@ -132,7 +134,8 @@ fn a_busy_region_keeps_more_than_quiet_ones() {
     let mut cases = Cases::default();
     for policy in [strict(120, Second, 120), per_two_seconds(240, Algorithm::SlidingLog)] {
         let served = served_without_majority(policy.clone(), &[0, 50, 5]);
-        cases.check(served[1] >= 34 && served[2] >= 4, format!("{}: {served:?}", name(&policy)));
+        // An even share would serve 40% of the busy region's requests.
+        cases.check(served[1] >= 70 && served[2] >= 80, format!("{}: {served:?}", name(&policy)));
     }
     cases.assert_all_met();
 }

@@ -134,11 +134,13 @@ fn credit_serves_without_a_wait_and_closes_once_the_limit_is_used() {
 }
 
 #[test]
-fn denied_attempts_and_idle_buckets_send_no_lease_requests() {
+fn denied_attempts_send_no_lease_requests_and_an_idle_bucket_only_its_return() {
     let mut sim = three(&log(5, 70));
     assert_eq!(admitted(&rotate(&mut sim, 9, s(1))), 5);
     let before = sim.lease_requests();
     assert_eq!(count(&rotate(&mut sim, 100, ms(500)), |call| call.admitted || call.has_waited()), 0);
-    idle(&mut sim, s(90));
+    idle(&mut sim, s(60));
     assert_eq!(sim.lease_requests(), before);
+    idle(&mut sim, s(200));
+    assert_eq!(sim.lease_requests(), before + 3, "each region returns its lease a minute after the window");
 }

@@ -1,11 +1,10 @@
 //! Leases of tenants that do not come back.
 
+use super::log;
 use crate::support::*;
-use quorate::quota::limit::{Algorithm, Limit, Period, Quota};
 
 fn five_in(seconds: u32) -> Policy {
-    let quota = Quota { quota: 5, per: Period::Length { seconds }, algorithm: Algorithm::SlidingLog };
-    reserving(0, Script::policy(Limit::Quota(quota)))
+    reserving(0, log(5, seconds))
 }
 
 #[test]
