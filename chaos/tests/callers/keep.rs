@@ -99,15 +99,15 @@ fn tokens_that_a_silent_region_took_with_it_are_not_blamed_on_the_tenant() {
 }
 
 /// The percentage of each region's requests that pass without a majority. Region 0 has had the first request,
-/// and then each its `rates` for half a minute, which go on.
-fn served_without_majority(policy: Policy, rates: &[i64]) -> [usize; 3] {
+/// and then each its `rates` until the `cut`, and beyond it.
+fn served_without_majority(policy: Policy, rates: &[i64], cut: Micros) -> [usize; 3] {
     let (mut sim, rng, rates) = (three(&keeping(policy)), SimRng::new(7), per_second(rates));
     assert!(sim.request(0).admitted);
     idle(&mut sim, s(10));
-    offer(&mut sim, &rng, &rates, s(40));
+    offer(&mut sim, &rng, &rates, cut);
     (0..2).for_each(|region| sim.partition(region));
-    offer(&mut sim, &rng, &rates, s(60));
-    let calls = offer(&mut sim, &rng, &rates, s(70));
+    offer(&mut sim, &rng, &rates, cut + s(20));
+    let calls = offer(&mut sim, &rng, &rates, cut + s(30));
     [0, 1, 2]
         .map(|region| 100 * admitted_in(calls, region) / count(calls, |call| call.region == region).max(1))
 }
@@ -118,10 +118,12 @@ fn per_two_seconds(quota: u64, algorithm: Algorithm) -> Policy {
 
 #[test]
 fn evenly_busy_regions_keep_even_parts() {
-    let quotas = [Algorithm::SlidingLog, Algorithm::FixedWindow].map(|kind| per_two_seconds(240, kind));
+    let [slots, quota] =
+        [Algorithm::SlidingLog, Algorithm::FixedWindow].map(|kind| per_two_seconds(240, kind));
     let mut cases = Cases::default();
-    for policy in quotas.into_iter().chain([strict(120, Second, 120)]) {
-        let served = served_without_majority(policy.clone(), &[30, 30, 30]);
+    // A region acknowledges the reductions of its quotas' parts at most once a minute.
+    for (policy, cut) in [(strict(120, Second, 120), s(40)), (slots, s(40)), (quota, s(160))] {
+        let served = served_without_majority(policy.clone(), &[30, 30, 30], cut);
         // Half of the limit serves two thirds of the requests.
         let is_even = served.iter().all(|percent| *percent >= 45) && served.iter().sum::<usize>() >= 3 * 58;
         cases.check(is_even, format!("{}: {served:?}", name(&policy)));
@@ -133,7 +135,7 @@ fn evenly_busy_regions_keep_even_parts() {
 fn a_busy_region_keeps_more_than_quiet_ones() {
     let mut cases = Cases::default();
     for policy in [strict(120, Second, 120), per_two_seconds(240, Algorithm::SlidingLog)] {
-        let served = served_without_majority(policy.clone(), &[0, 50, 5]);
+        let served = served_without_majority(policy.clone(), &[0, 50, 5], s(40));
         // An even share would serve 40% of the busy region's requests.
         cases.check(served[1] >= 70 && served[2] >= 80, format!("{}: {served:?}", name(&policy)));
     }

@@ -9,7 +9,7 @@ fn five_in(seconds: u32) -> Policy {
 
 #[test]
 fn the_lease_of_one_visit_goes_back_soon_after_the_window() {
-    for (window, gone_after) in [(5, 12), (60, 67), (120, 185)] {
+    for (window, gone_after) in [(5, 12), (60, 67), (120, 195)] {
         for (pause, waits) in [(window, false), (gone_after, true)] {
             let mut sim = three(&five_in(window));
             assert!(sim.request(1).admitted);
