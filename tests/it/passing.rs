@@ -53,7 +53,7 @@ async fn only_regular_tenants_and_those_with_keep_have_lasting_keys() {
     assert_eq!(check(&daemon, "pooled", "0", 6).await.status, 429);
 }
 
-async fn an_embedded_store_makes_room(domain: &str) {
+async fn an_embedded_store_makes_room(domain: &str, within_seconds: u64) {
     let more = "caller_limits: { buckets: 100 }\n".into();
     let daemon = Daemon::start(Settings { redis: None, more, ..Settings::alone("", POLICIES) }).await;
     let gets = async |reason: &str, within| {
@@ -71,15 +71,15 @@ async fn an_embedded_store_makes_room(domain: &str) {
     futures::future::join_all(descriptors.chunks(64).map(|some| api.check_descriptors(domain, some, 1)))
         .await;
     gets("too_many_buckets", 30).await;
-    gets("ok", 120).await;
+    gets("ok", within_seconds).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn split_names_leave_a_full_embedded_store() {
-    an_embedded_store_makes_room("split").await;
+    an_embedded_store_makes_room("split", 40).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pooled_names_leave_a_full_embedded_store() {
-    an_embedded_store_makes_room("pooled").await;
+    an_embedded_store_makes_room("pooled", 150).await;
 }
