@@ -3,8 +3,10 @@
 //! `command` loads a [`scenario`] and passes it to `run`, which starts a `testbed` of processes. The
 //! `injector` plays the timeline while a `recording` sends load and collects the history. `verdict` judges
 //! that history and writes the report. `attach` records an existing cluster instead, and `answers` lets
-//! tenants play random histories on a testbed.
+//! tenants play random histories on a testbed. `soak` plays one random scenario after another on the
+//! same one.
 
+mod accounts;
 mod addresses;
 mod admin;
 mod answers;
@@ -28,10 +30,14 @@ mod redis;
 mod run;
 mod sampler;
 pub mod scenario;
+mod sentinel;
+mod soak;
 mod sync;
 mod testbed;
+mod usage;
 mod verdict;
 mod versions;
 mod wakeups;
 
 pub use command::{Args, Planted, main, planted, serve};
+pub use soak::SoakArgs;

@@ -12,6 +12,7 @@ mod conservation;
 pub mod figures;
 mod floor;
 pub mod lawful;
+mod newcomers_served;
 mod no_false_denial;
 mod partition_served;
 mod quiet_logs;
@@ -23,14 +24,17 @@ mod split_bound;
 mod strict_bound;
 #[cfg(test)]
 pub(crate) mod synthetic;
+pub mod true_reasons;
+pub mod usage_exact;
 mod verdict;
 pub mod windows;
 
-pub(crate) use bound::{admitted, global_bound};
+pub(crate) use bound::{above_plain_bound, admitted, global_bound};
 
 pub use answered::Answered;
 pub use approximate_bound::ApproximateBound;
 pub use conservation::Conservation;
+pub use newcomers_served::NewcomersServed;
 pub use no_false_denial::NoFalseDenial;
 pub use partition_served::PartitionServed;
 pub use quiet_logs::QuietLogs;
@@ -39,13 +43,15 @@ pub use reserve_available::ReserveAvailable;
 pub use sliding_bound::SlidingBound;
 pub use split_bound::SplitBound;
 pub use strict_bound::StrictBound;
+pub use true_reasons::TrueReasons;
+pub use usage_exact::UsageExact;
 pub use verdict::{BREACHES_MAX, Breach, Invariant, Verdict};
 
 use crate::oracle::{History, Outcome};
 use serde::{Deserialize, Serialize};
 
 /// All invariants, in display order.
-pub const ALL: [&dyn Invariant; 11] = [
+pub const ALL: [&dyn Invariant; 14] = [
     &StrictBound,
     &ApproximateBound,
     &SplitBound,
@@ -57,6 +63,9 @@ pub const ALL: [&dyn Invariant; 11] = [
     &Recovery,
     &NoFalseDenial,
     &QuietLogs,
+    &NewcomersServed,
+    &TrueReasons,
+    &UsageExact,
 ];
 
 /// An invariant's name and promise, with its verdict.
@@ -65,6 +74,14 @@ pub struct Judgement {
     pub name: String,
     pub promise: String,
     pub verdict: Verdict,
+}
+
+impl Judgement {
+    /// Whether an overloaded machine can break the invariant.
+    #[must_use]
+    pub fn is_timing_sensitive(&self) -> bool {
+        TIMING_SENSITIVE.contains(&&*self.name)
+    }
 }
 
 /// Checks all invariants.
@@ -100,7 +117,8 @@ pub enum Overall {
 pub const PROVES_NOTHING: &str = "no request was admitted, so this run proves nothing";
 
 /// An overloaded machine breaks these even if the cluster is correct. It never excuses a broken bound.
-const TIMING_SENSITIVE: [&str; 4] = ["partition-served", "answered", "recovery", "no-false-denial"];
+const TIMING_SENSITIVE: [&str; 5] =
+    ["partition-served", "newcomers-served", "answered", "recovery", "no-false-denial"];
 
 #[must_use]
 pub fn overall(history: &History, judged: &[Judgement]) -> Overall {
@@ -109,7 +127,7 @@ pub fn overall(history: &History, judged: &[Judgement]) -> Overall {
         let has_admitted = history.requests.iter().any(|request| request.outcome == Outcome::Allowed);
         return if has_admitted || history.omits_requests { Overall::Kept } else { Overall::NothingAdmitted };
     }
-    let excused = history.wakes.too_busy() && broken.all(|j| TIMING_SENSITIVE.contains(&&*j.name));
+    let excused = history.wakes.too_busy() && broken.all(Judgement::is_timing_sensitive);
     if excused { Overall::TooBusy } else { Overall::Broken }
 }
 

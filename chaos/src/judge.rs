@@ -58,6 +58,14 @@ pub fn findings(history: &History) -> Vec<Finding> {
     findings
 }
 
+/// Judges only the reasons of these calls, under the first policy of the first tenant. Returns each untrue
+/// one's number, with the rule that it breaks and what would be true.
+pub fn false_reasons(history: &History, calls: impl Iterator<Item = usize>) -> Vec<(usize, Rule, String)> {
+    let bucket = Bucket::new(history, 0, 0);
+    let judged = |call| rules::reason(&bucket, bucket.call(call)).map(|(rule, truth)| (call, rule, truth));
+    calls.filter_map(judged).collect()
+}
+
 /// All that happened to each of a tenant's buckets, with what is untrue in it.
 #[must_use]
 pub fn story_of(history: &History, tenant: usize) -> String {

@@ -13,6 +13,7 @@
 //! | [`reference`](mod@reference) | the one ideal limiter |
 //! | `play` | plays random histories of tenants on either kind of cluster |
 //! | [`judge`] | holds every answer of a history against that limiter |
+//! | [`tally`] | sums up the histories of a soak, in bounded memory |
 //! | [`report`] | renders a history and its verdicts as one HTML file |
 //! | `rng` | the seeded source of all randomness |
 
@@ -25,6 +26,7 @@ pub mod reference;
 pub mod report;
 mod rng;
 pub mod sim;
+pub mod tally;
 pub mod workload;
 
 /// The daemon's allocator, which also makes the simulation faster.

@@ -24,6 +24,7 @@ enum Command {
     Bugs(BugsArgs),
     Judge(JudgeArgs),
     Cluster(Box<cluster::Args>),
+    Soak(cluster::SoakArgs),
     /// Runs `quorate serve` from the code that this program was built with
     #[command(hide = true)]
     Serve(quorate::cli::serve::Args),
@@ -63,6 +64,7 @@ fn main() -> ExitCode {
         Command::Bugs(args) => command::bugs(&args),
         Command::Judge(args) => args.run(),
         Command::Cluster(args) => cluster::main(&args),
+        Command::Soak(args) => args.run(),
         Command::Serve(args) => cluster::serve(&args),
         Command::Region(args) => quorate::cli::region::run(&args),
         Command::Planted(args) => cluster::planted(&args),

@@ -1,16 +1,21 @@
 //! The history of a run: the callers' requests, the limits in force and the injected faults. Invariants judge
 //! it and the report draws it.
 //!
-//! The harness observes these from outside. Only [`PoolSample`]s and log lines are the cluster's own account.
+//! The harness observes these from outside. Only [`PoolSample`]s, [`Usage`] and log lines are the cluster's
+//! own account.
 //!
 //! All times are true time: microseconds since the run began, on the monotonic clock of the harness or the
 //! simulation. Field names are the keys of `history.json`.
 
+mod accounts;
+
+pub use accounts::{Account, EarlierCharge, Objection, Usage};
+
 use quorate::quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
 use quorate::quota::lease_times::{LEASE_MAX, LEASE_MIN};
-use quorate::quota::policy::{self, Division, OnPartition};
+use quorate::quota::policy::{self, Division, OnPartition, OnStoreFailure};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Everything recorded about one run.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -45,6 +50,48 @@ pub struct History {
     /// Evidence of an overloaded machine. Zero in a simulation.
     #[serde(default)]
     pub wakes: LateWakeups,
+    /// The buckets that the requests charge. Empty in a simulation, and in an attached run.
+    #[serde(default)]
+    pub accounts: Vec<Account>,
+    /// By the request's index.
+    #[serde(default)]
+    pub objections: BTreeMap<usize, Vec<Objection>>,
+    /// The indices of the requests that found no connection.
+    #[serde(default)]
+    pub undelivered: BTreeSet<usize>,
+    /// The limits of tenants that ask only once.
+    #[serde(default)]
+    pub newcomers: BTreeSet<usize>,
+    /// The regions that share the limits at first.
+    #[serde(default)]
+    pub serving: Vec<usize>,
+    /// The longest between two regions without a fault, with the disks and processes on the way.
+    #[serde(default)]
+    pub round_trip: Micros,
+    /// The Unix time at which the run began.
+    #[serde(default)]
+    pub wall_start: Micros,
+    /// Faults before the run that may still have effects. Their times are negative.
+    #[serde(default)]
+    pub earlier_faults: Vec<FaultSpan>,
+}
+
+impl History {
+    /// The requests that charge a bucket, with their indices.
+    pub fn requests_of(&self, account: &Account) -> impl Iterator<Item = (usize, &Request)> {
+        self.requests.iter().enumerate().filter(|(_, request)| account.limits.contains(&request.limit))
+    }
+
+    /// Those of the run, after the earlier ones.
+    pub fn all_faults(&self) -> impl Iterator<Item = &FaultSpan> {
+        self.earlier_faults.iter().chain(&self.faults)
+    }
+
+    /// Those in the answer to the request with this index.
+    #[must_use]
+    pub fn objections_to(&self, request: usize) -> &[Objection] {
+        self.objections.get(&request).map_or(&[], Vec::as_slice)
+    }
 }
 
 /// The wakeups of a harness task that came more than [`Self::LATE`] late.
@@ -182,6 +229,12 @@ pub struct WatchedLimit {
 }
 
 impl WatchedLimit {
+    /// The name of its policy.
+    #[must_use]
+    pub fn policy(&self) -> &str {
+        self.name.split(' ').next().unwrap_or_default()
+    }
+
     /// The version in force at `now`, or `None` before the first.
     #[must_use]
     pub fn version_at(&self, now: Micros) -> Option<&LimitVersion> {
@@ -216,6 +269,8 @@ pub struct LimitVersion {
     /// Set for a quota that may come back during the run.
     #[serde(default)]
     pub renewal: Option<Renewal>,
+    #[serde(default)]
+    pub on_store_failure: OnStoreFailure,
 }
 
 /// When a quota comes back.
@@ -273,6 +328,7 @@ impl LimitVersion {
             changing: true,
             on_partition: (self.is_local() || next.is_local()).then_some(OnPartition::Local),
             renewal: self.renewal.or(next.renewal),
+            on_store_failure: if self.on_store_failure.allows() { self } else { next }.on_store_failure,
         }
     }
 
@@ -382,6 +438,16 @@ pub struct FaultSpan {
     pub disables: bool,
     /// Whether these regions cannot reach a quorum.
     pub isolates: bool,
+    /// Whether the stores keep their data, although the fault disables their regions.
+    #[serde(default)]
+    pub keeps_data: bool,
+}
+
+impl FaultSpan {
+    #[must_use]
+    pub fn may_lose_data(&self) -> bool {
+        self.disables && !self.keeps_data
+    }
 }
 
 /// One replica's view of one limit's ledger.

@@ -7,6 +7,7 @@ mod lanes;
 mod limit_charts;
 mod page;
 mod series;
+pub mod soak;
 mod text;
 
 pub use text::{failure, lawful_denials, text};

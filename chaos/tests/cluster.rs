@@ -127,6 +127,45 @@ fn customers_are_judged_by_their_plans_and_their_prepaid_credit() {
     assert!(matches!(counts("short")[..], [_, 20..=32, ..]), "{text}");
 }
 
+const BILLED: &str = "
+title: One customer in two regions
+length: 4s
+topology: { regions: [a, b], rtt: 10ms }
+policies:
+  - { name: rate, domain: d, match: [ { key: k } ], limit: { rate: 900/s }, mode: split }
+  - { name: month, domain: d, match: [ { key: k } ], limit: { quota: 100000, per: month }, usage: { keep: 40d }, mode: strict }
+load:
+  - { policy: rate, bucket: { k: acme }, rate: 10, cost: 3 }
+expect:
+  must: [usage-exact]
+";
+
+#[test]
+fn usage_is_compared_with_the_callers_count_and_a_lost_region_s_part_is_caught() {
+    let (output, text) = run_scenario(BILLED, temporary().path(), &[]);
+    assert!(output.status.success() && text.contains("in 1 row, as the callers counted"), "{text}");
+    let (output, text) = run_scenario(BILLED, temporary().path(), &["--plant", "usage-of-one-region"]);
+    assert!(output.status.code() == Some(1) && text.contains("BROKEN usage-exact"), "{text}");
+}
+
+#[test]
+fn a_soak_that_cannot_start_exits_with_2_and_says_why() {
+    let folder = temporary();
+    let cases: [(&[&str], &str); 5] = [
+        (&["--regions", "a,b,b"], "each once"),
+        (&["--policy", "login"], "there are plan-month, "),
+        (&["--policies", "gone.yaml"], "gone.yaml"),
+        (&["--report", "no/folder.html"], "cannot write no/folder.html"),
+        (&["--quorate", "gone"], "The soak could not go on"),
+    ];
+    for (args, why) in cases {
+        let output =
+            Command::new(CHAOS).arg("soak").args(args).current_dir(&folder).output().expect("it starts");
+        let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+        assert!(output.status.code() == Some(2) && text.contains(why), "{args:?}: {text}");
+    }
+}
+
 #[test]
 fn a_run_that_admits_nothing_has_no_verdict() {
     let yaml = CUSTOMERS.replace("rate: 10 }", "rate: 10, cost: 1000 }").replace("6s", "1s");

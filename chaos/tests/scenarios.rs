@@ -1,8 +1,11 @@
-//! Runs every built-in scenario with real processes.
+//! Runs every built-in scenario with real processes, and short soaks.
 
 use quorate_chaos::cluster::scenario::BUILT_IN;
+use rustix::process::{Pid, Signal, kill_process};
 use std::collections::BTreeSet;
-use std::process::Command;
+use std::io::{BufRead as _, BufReader};
+use std::path::Path;
+use std::process::{Command, Output, Stdio};
 
 const CHAOS: &str = env!("CARGO_BIN_EXE_quorate-chaos");
 
@@ -17,6 +20,45 @@ fn assert_passes(scenario: &str) {
     let (out, err) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     assert_eq!(output.status.code(), Some(0), "{scenario}:\n{out}\n{err}");
     assert!(report.exists(), "a report is written");
+}
+
+fn soak(folder: &Path, args: &[&str]) -> Command {
+    let mut command = Command::new(CHAOS);
+    command.args(["soak", "--quorate", CHAOS]).args(args).current_dir(folder);
+    command.stdout(Stdio::piped()).stderr(Stdio::piped());
+    command
+}
+
+/// Returns the report.
+fn assert_one_round_held(output: &Output, folder: &Path) -> String {
+    let (out, err) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    assert_eq!(output.status.code(), Some(0), "{out}\n{err}");
+    for promise in ["strict-bound", "approximate-bound", "true-reasons", "usage-exact"] {
+        assert!(out.contains(&format!("held   {promise:<18} in 1 round")), "{promise}: {out}");
+    }
+    assert!(out.matches("Peak: ").count() == 5 && !out.contains("Peak: 0 "), "all are sampled: {out}");
+    std::fs::read_to_string(folder.join("quorate-chaos-soak.html")).expect("a report")
+}
+
+#[test]
+fn a_soak_ends_with_its_time_and_shows_what_a_partition_cost() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let output = soak(folder.path(), &["--duration", "30s", "--fault", "region-cut-off"]).output();
+    let report = assert_one_round_held(&output.expect("quorate-chaos starts"), folder.path());
+    let (_, row) = report.split_once("<th>region-cut-off<td>1").expect("a row for the fault");
+    assert!(row.contains("plan-rate "), "`local` has admitted more than the bound without a fault");
+}
+
+#[test]
+fn a_soak_that_is_interrupted_reports_its_rounds() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let mut child = soak(folder.path(), &["--fault", "redis-frozen"]).spawn().expect("quorate-chaos starts");
+    let mut lines = BufReader::new(child.stderr.as_mut().expect("a pipe")).lines().map_while(Result::ok);
+    if lines.any(|line| line.starts_with("round 1, ")) {
+        kill_process(Pid::from_child(&child), Signal::INT).expect("it runs");
+    }
+    let report = assert_one_round_held(&child.wait_with_output().expect("it ends"), folder.path());
+    assert!(report.contains("<th>redis-frozen<td>1"));
 }
 
 /// One test for each scenario, so that they run beside each other.
@@ -50,12 +92,16 @@ scenarios! {
     minority_cut_off,
     modes_in_partition,
     one_way_partition,
+    planned_failover,
     policy_lowered_in_partition,
     redis_rollback,
     region_joins_and_leaves,
     removal_abandoned,
     rolling_restart,
     served_in_partition,
+    slow_leader,
     slow_redis,
     stale_failover,
+    two_regions,
+    two_regions_and_a_witness,
 }

@@ -131,7 +131,7 @@ impl Admin {
         Ok(serde_json::from_str(&answer.text().await?)?)
     }
 
-    async fn get<T: DeserializeOwned>(
+    pub async fn get<T: DeserializeOwned>(
         &self,
         region: usize,
         path: &str,

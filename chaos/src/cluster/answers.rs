@@ -8,7 +8,7 @@ use super::daemon::{Daemon, Settings};
 use super::folder::Folder;
 use super::options::Options;
 use super::run::register;
-use super::scenario::{Expect, PartitionKind, Persistence, RedisSetup, Scenario, Topology};
+use super::scenario::{PartitionKind, Persistence, RedisSetup, Scenario, Topology};
 use super::testbed::Testbed;
 use crate::judge::history::{Action, Bill, Change, History, Trouble};
 use crate::play::{self, Cluster, Place, Policies, Question, Response};
@@ -115,21 +115,11 @@ fn scenario(policies: Vec<Policy>) -> Scenario {
         jitter: Duration::ZERO,
         bandwidth: None,
         redis,
+        witnesses: Vec::new(),
+        sentinel: Vec::new(),
     };
     let customers = (0..TENANTS).map(|tenant| json!({ "name": play::tenant_name(tenant) })).collect();
-    let (name, title, about, length, loads, timeline) = Default::default();
-    Scenario {
-        name,
-        title,
-        about,
-        length,
-        topology,
-        policies,
-        customers,
-        loads,
-        timeline,
-        expect: Expect::default(),
-    }
+    Scenario { customers, ..Scenario::idle(topology, policies) }
 }
 
 /// Starts a replica with the file of this member, and waits until it is ready.

@@ -148,7 +148,7 @@ impl Cluster {
             policy: policy.name.to_string(),
             domain: policy.domain.to_string(),
             bucket,
-            terms: None,
+            customers: Vec::new(),
             pace: vec![Pace::Open(args.rate); self.regions.len()],
             cost: args.cost,
             from: Duration::ZERO,

@@ -87,7 +87,7 @@ pub fn main(args: &Args) -> anyhow::Result<ExitCode> {
     code.map(ExitCode::from)
 }
 
-fn runtime() -> anyhow::Result<tokio::runtime::Runtime> {
+pub(super) fn runtime() -> anyhow::Result<tokio::runtime::Runtime> {
     tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .enable_all()
@@ -139,7 +139,7 @@ fn options(args: &Args) -> anyhow::Result<Options> {
 }
 
 /// Waits for SIGINT or SIGTERM.
-async fn stopped() -> anyhow::Result<()> {
+pub(super) async fn stopped() -> anyhow::Result<()> {
     let mut terminate = signal(SignalKind::terminate()).context("cannot listen for SIGTERM")?;
     tokio::select! {
         stopped = tokio::signal::ctrl_c() => stopped.context("cannot listen for SIGINT")?,
@@ -161,7 +161,7 @@ fn replay(scenario: &str, args: &Args) -> String {
     command
 }
 
-fn binary(given: Option<&Path>) -> anyhow::Result<PathBuf> {
+pub(super) fn binary(given: Option<&Path>) -> anyhow::Result<PathBuf> {
     if let Some(given) = given {
         return std::path::absolute(given).with_context(|| format!("--quorate {}", given.display()));
     }

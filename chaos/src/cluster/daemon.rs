@@ -39,14 +39,18 @@ pub struct Settings {
     pub admin: SocketAddr,
     /// Each region's name, and the peer URL at which this daemon reaches it.
     pub regions: Vec<(String, String)>,
-    /// The proxy in front of the region's Redis. `None` for the embedded store.
-    pub redis: Option<SocketAddr>,
+    /// The regions that only vote.
+    pub witnesses: Vec<String>,
+    /// The URL of the region's Redis. `None` for the embedded store, and for a witness.
+    pub redis: Option<String>,
     pub redis_timeout: Duration,
     pub rtt_max: Duration,
     /// The text of `policies.yaml`.
     pub policies: String,
     /// Appended to `region.yaml`.
     pub extra_yaml: String,
+    /// `QUORATE_LOG`, unless the user has set it.
+    pub log_filter: &'static str,
 }
 
 impl Daemon {
@@ -75,7 +79,7 @@ impl Daemon {
         }
         command.env(
             "QUORATE_LOG",
-            std::env::var_os("QUORATE_LOG").unwrap_or_else(|| "info,quorate=debug".into()),
+            std::env::var_os("QUORATE_LOG").unwrap_or_else(|| settings.log_filter.into()),
         );
         if let Some(clock) = &self.clock {
             clock.preload_into(&mut command);
@@ -131,20 +135,23 @@ impl Settings {
     fn yaml(&self) -> String {
         let mut yaml = String::new();
         let _ = writeln!(yaml, "region: {}", self.region);
-        let _ = writeln!(yaml, "listen:\n  http: {}\n  grpc: {}", self.http.address, self.grpc);
-        let _ = writeln!(yaml, "  peer: {}\n  admin: {}", self.peer, self.admin);
-        let timeout = self.redis_timeout.as_micros();
-        let _ = match self.redis {
-            Some(redis) => {
-                writeln!(yaml, "store:\n  redis:\n    url: redis://{redis}\n    timeout: {timeout}us")
-            }
-            None => writeln!(yaml, "store:\n  embedded: {{}}"),
-        };
+        let _ = writeln!(yaml, "listen:\n  peer: {}\n  admin: {}", self.peer, self.admin);
+        if !self.witnesses.contains(&self.region) {
+            let _ = writeln!(yaml, "  http: {}\n  grpc: {}", self.http.address, self.grpc);
+            let timeout = self.redis_timeout.as_micros();
+            let _ = match &self.redis {
+                Some(url) => writeln!(yaml, "store:\n  redis:\n    url: {url}\n    timeout: {timeout}us"),
+                None => writeln!(yaml, "store:\n  embedded: {{}}"),
+            };
+        }
         let _ = writeln!(yaml, "data_dir: {}", self.data_dir.display());
         let _ =
             writeln!(yaml, "cluster:\n  name: chaos\n  rtt_max: {}us\n  regions:", self.rtt_max.as_micros());
         for (region, url) in &self.regions {
             let _ = writeln!(yaml, "    {region}: {url}");
+        }
+        if !self.witnesses.is_empty() {
+            let _ = writeln!(yaml, "  witnesses: [{}]", self.witnesses.join(", "));
         }
         yaml.push_str("policies: policies.yaml\n");
         yaml.push_str(&self.extra_yaml);

@@ -107,6 +107,9 @@ impl FaultInjector {
         if let Fault::Flap { down, up, how, .. } = fault {
             self.flap(&active, *how, (*down, *up), end).await?;
         }
+        if let Fault::Starve { stopped, running, .. } = fault {
+            self.starve(&active, (*stopped, *running), end).await?;
+        }
         tokio::time::sleep_until(end).await;
         self.end(fault, &active).await.with_context(|| format!("at the end of {}", fault.kind()))?;
         self.journal.close(active.span);
@@ -209,6 +212,10 @@ impl FaultInjector {
         let (who, what) = match fault {
             Fault::Kill(who) => (who, "daemon killed".to_owned()),
             Fault::Pause(who) => (who, "daemon frozen".to_owned()),
+            Fault::Starve { who, stopped, running } => {
+                (who, format!("daemon starved (stopped for {stopped:?}, running for {running:?})"))
+            }
+            Fault::SentinelFailover(who) => (who, "planned failover by Sentinel".to_owned()),
             Fault::RedisPause(who) => (who, "Redis frozen".to_owned()),
             Fault::RedisCut(who, _) => (who, "cut off from its Redis".to_owned()),
             Fault::RedisSlow(who, slow) => (who, format!("slow Redis ({})", describe_speed(slow))),
@@ -222,12 +229,21 @@ impl FaultInjector {
             Fault::ClockStep { who, by_ms, of } => (who, format!("{} {by_ms:+} ms", describe_clocks(*of))),
             other => bail!("{} is no fault of single regions", other.kind()),
         };
-        let regions = self.resolve(who, &[]).await?;
+        let mut regions = self.resolve(who, &[]).await?;
+        if fault.of_redis().is_some() {
+            regions.retain(|region| !self.testbed.sites[*region].is_witness);
+            for region in &regions {
+                self.testbed.site(*region)?.follow_sentinels().await?;
+            }
+        }
         let span = self.journal.open(
             format!("{}: {what}", self.testbed.names(&regions)),
             regions.clone(),
             self.disables(fault),
         );
+        if self.keeps_data(fault, &regions) {
+            self.journal.keeps_data(span);
+        }
         futures::future::try_join_all(regions.iter().map(|region| self.begin_in_region(fault, *region)))
             .await?;
         Ok(ActiveFault { span, regions, pairs: Vec::new() })
@@ -243,6 +259,10 @@ impl FaultInjector {
             Fault::Pause(_) => {
                 site.daemon.lock().await.signal(Signal::STOP)?;
                 site.running.store(false, Ordering::Relaxed);
+            }
+            Fault::Starve { .. } => {}
+            Fault::SentinelFailover(_) => {
+                site.sentinels.as_ref().context("it has no Sentinel")?.fail_over().await?
             }
             Fault::RedisPause(_) => site.stores.lock().await.main.signal(Signal::STOP)?,
             Fault::RedisCut(_, PartitionKind::Blackhole) => site.store_link.partition(),
@@ -333,6 +353,24 @@ impl FaultInjector {
         Ok(())
     }
 
+    /// Stops and resumes the daemons alternately until `end`.
+    async fn starve(
+        &self,
+        active: &ActiveFault,
+        (stopped, running): (Duration, Duration),
+        end: Instant,
+    ) -> anyhow::Result<()> {
+        while Instant::now() < end {
+            for (signal, time) in [(Signal::STOP, stopped), (Signal::CONT, running)] {
+                for region in &active.regions {
+                    self.testbed.site(*region)?.daemon.lock().await.signal(signal)?;
+                }
+                tokio::time::sleep_until(end.min(Instant::now() + time)).await;
+            }
+        }
+        Ok(())
+    }
+
     fn cut(&self, pairs: &[(usize, usize)], how: PartitionKind, begins: bool) -> anyhow::Result<()> {
         pairs.iter().try_for_each(|(from, to)| self.testbed.network.cut(*from, *to, how, begins))
     }
@@ -361,6 +399,7 @@ impl FaultInjector {
         for region in self.resolve(who, &[]).await? {
             let site = self.testbed.site(region)?;
             let span = self.journal.open(format!("{}: daemon restarted", site.name), vec![region], true);
+            self.journal.keeps_data(span);
             site.daemon.lock().await.stop().await?;
             site.running.store(false, Ordering::Relaxed);
             self.start(region).await?;
@@ -429,6 +468,21 @@ impl FaultInjector {
             self.reconfigurer.remove_region(*region).await?;
         }
         Ok(ActiveFault { span, regions, pairs: Vec::new() })
+    }
+
+    fn keeps_data(&self, fault: &Fault, regions: &[usize]) -> bool {
+        match fault {
+            Fault::Kill(_)
+            | Fault::Pause(_)
+            | Fault::Starve { .. }
+            | Fault::RedisCut(..)
+            | Fault::RedisSlow(..) => true,
+            // Sentinel replaces a primary that does not answer.
+            Fault::RedisPause(_) => {
+                regions.iter().all(|region| self.testbed.sites[*region].sentinels.is_none())
+            }
+            _ => false,
+        }
     }
 
     /// Whether the fault excuses failed requests in the regions that it affects.

@@ -37,6 +37,20 @@ fn summarize_text(region: usize, text: &str, expected: &[String]) -> Vec<LogLine
     lines
 }
 
+/// Adds the lines of a later summary. Beyond [`LINES_MAX`] of one daemon and level, new ones are dropped.
+pub fn merge(all: &mut Vec<LogLine>, later: &[LogLine]) {
+    for line in later {
+        let is_peer = |known: &LogLine| (known.region, known.level) == (line.region, line.level);
+        let (has_room, kind) =
+            (all.iter().filter(|l| is_peer(l)).count() < LINES_MAX, without_numbers(&line.text));
+        match all.iter_mut().find(|known| is_peer(known) && without_numbers(&known.text) == kind) {
+            Some(known) => known.count += line.count,
+            None if has_room => all.push(line.clone()),
+            None => {}
+        }
+    }
+}
+
 /// The level and message of a warning, error or panic.
 fn parse_problem(line: &str) -> Option<(LogLevel, &str)> {
     // Panic messages bypass the tracing subscriber, so they have no time or level.

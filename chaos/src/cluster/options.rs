@@ -22,4 +22,6 @@ pub struct Options {
     pub replay: String,
     /// Show no progress.
     pub quiet: bool,
+    /// Daemons log what they would in production, without debug lines.
+    pub logs_less: bool,
 }

@@ -43,6 +43,11 @@ impl Process {
         kill_process(pid, signal).with_context(|| format!("{}: cannot send {signal:?}", self.name))
     }
 
+    #[must_use]
+    pub fn id(&self) -> u32 {
+        self.child.id()
+    }
+
     pub fn try_wait(&mut self) -> Option<ExitStatus> {
         self.child.try_wait().ok().flatten()
     }

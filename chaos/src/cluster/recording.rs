@@ -25,7 +25,7 @@ pub struct Recording<'r> {
     initial: ClusterConfig<'r>,
     limit_names: Vec<String>,
     /// Each load with its index into `limit_names`.
-    loads: Vec<(Load, usize)>,
+    pub loads: Vec<(Load, usize)>,
     sampler: Arc<Sampler>,
     wakeups: Arc<WakeupMonitor>,
 }
@@ -92,7 +92,6 @@ impl<'r> Recording<'r> {
 
     /// The history, without a title, parameters, logs or notes.
     pub fn into_history(self, end: Micros, faults: Vec<FaultSpan>, changes: &[ConfigChange]) -> History {
-        let (requests, reasons) = self.recorder.take();
         let limits = self.limit_names.iter().enumerate().map(|(limit, name)| {
             let load = self.loads.iter().find(|(_, index)| *index == limit);
             let versions = load.map(|(load, _)| versions(self.initial, changes, load, self.regions));
@@ -104,14 +103,14 @@ impl<'r> Recording<'r> {
         History {
             regions: self.region_names(),
             limits: limits.collect(),
-            requests,
             healed: healed(&faults),
             faults,
             samples: self.sampler.take(),
             wakes: self.wakeups.late_wakeups(),
             end,
-            reasons,
-            ..History::default()
+            newcomers: self.loads.iter().filter(|(load, _)| load.is_newcomer()).map(|(_, n)| *n).collect(),
+            wall_start: self.began_wall,
+            ..self.recorder.take()
         }
     }
 

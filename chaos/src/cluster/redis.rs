@@ -49,6 +49,7 @@ impl Redis {
             Persistence::Rdb => ["--save", "1 1", "--appendonly", "no"],
             Persistence::Aof => ["--save", "", "--appendonly", "yes"],
         });
+        command.args(["--repl-diskless-sync-delay", "0"]);
         if let Some(master) = self.master {
             command.arg("--replicaof").args([master.ip().to_string(), master.port().to_string()]);
         }
@@ -122,9 +123,14 @@ impl Redis {
 
     /// Sends one command on a new connection and returns the reply as text.
     pub async fn command(&self, args: &[&str]) -> anyhow::Result<String> {
-        let reply = tokio::time::timeout(ANSWER_TIMEOUT, send_command(self.endpoint.address, args)).await;
-        reply.with_context(|| format!("{}: no answer to {args:?}", self.name))?
+        ask(self.endpoint.address, args).await.with_context(|| self.name.clone())
     }
+}
+
+/// [`Redis::command`] for any server.
+pub async fn ask(address: SocketAddr, args: &[&str]) -> anyhow::Result<String> {
+    let reply = tokio::time::timeout(ANSWER_TIMEOUT, send_command(address, args)).await;
+    reply.with_context(|| format!("no answer to {args:?}"))?
 }
 
 async fn send_command(address: SocketAddr, args: &[&str]) -> anyhow::Result<String> {

@@ -1,5 +1,6 @@
 //! Runs one scenario: starts the testbed, sends load, injects faults and collects the history.
 
+use super::accounts;
 use super::folder::Folder;
 use super::injector::FaultInjector;
 use super::logs;
@@ -9,6 +10,7 @@ use super::recording::Recording;
 use super::scenario::Scenario;
 use super::sync::lock;
 use super::testbed::Testbed;
+use super::usage::{self, Export};
 use super::versions::ClusterConfig;
 use crate::oracle::{History, Params, RunInfo};
 use quorate::quota::amount::Micros;
@@ -19,6 +21,8 @@ use tokio::time::Instant;
 /// How often to check for daemons that have exited.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const REGISTER_WITHIN: Duration = Duration::from_secs(15);
+/// What disks and processes add to a round trip.
+const PROCESSING: Duration = Duration::from_millis(110);
 
 #[derive(Debug)]
 pub struct FinishedRun {
@@ -33,7 +37,7 @@ pub async fn run(scenario: &Scenario, options: &Options) -> anyhow::Result<Finis
     progress.message(&format!("starting {} regions", scenario.topology.founders));
     let testbed = Testbed::start(scenario, options, &folder).await?;
     register(&testbed, scenario).await?;
-    let history = record(scenario, options, &Arc::new(testbed), &progress).await?;
+    let history = record(scenario, options, &Arc::new(testbed), &progress, &mut Export::default()).await?;
     std::fs::write(folder.path().join("history.json"), serde_json::to_vec(&history)?)?;
     Ok(FinishedRun { history, folder })
 }
@@ -49,14 +53,17 @@ pub async fn register(testbed: &Testbed, scenario: &Scenario) -> anyhow::Result<
     }
 }
 
-async fn record(
+/// Plays the scenario on a running cluster. `rows` has the usage before it, and then that after it.
+pub async fn record(
     scenario: &Scenario,
     options: &Options,
     testbed: &Arc<Testbed>,
     progress: &Progress,
+    rows: &mut Export,
 ) -> anyhow::Result<History> {
     let topology = &scenario.topology;
-    let initial = ClusterConfig { policies: &scenario.policies, members: topology.founding_regions() };
+    let (serving, members) = (testbed.serving(), topology.serving_regions());
+    let initial = ClusterConfig { policies: &scenario.policies, members: &members };
     let mut recording = Recording::start(&testbed.admin, &topology.regions, initial, &scenario.loads);
     let injector = Arc::new(FaultInjector::new(testbed, &recording.recorder, scenario, options.seed));
     recording.background.spawn(watch_daemons(Arc::clone(&injector)));
@@ -72,22 +79,31 @@ async fn record(
     let end = recording.stop().await;
     progress.finish();
 
-    let mut logs = Vec::new();
-    for (region, site) in testbed.sites.iter().enumerate() {
-        let file = site.daemon.lock().await.settings.log_file();
-        logs.extend(logs::summary(region, &file, &scenario.expect.errors));
-    }
-    Ok(History {
+    let changes = injector.reconfigurer.changes();
+    let mut history = History {
         run: RunInfo {
             title: format!("cluster {}: {}", scenario.name, scenario.title),
             about: scenario.about.clone(),
             replay: options.replay.clone(),
         },
         params: Params { recovery: scenario.expect.recovery.map(Micros::from_duration), ..Params::default() },
-        logs,
-        notes: lock(&testbed.notes).clone(),
-        ..recording.into_history(end, injector.journal.spans(), &injector.reconfigurer.changes())
-    })
+        accounts: accounts::of(&scenario.policies, &recording.loads, &changes),
+        serving,
+        round_trip: Micros::from_duration(topology.longest_rtt() + PROCESSING),
+        ..recording.into_history(end, injector.journal.spans(), &changes)
+    };
+    let has_usage = history.accounts.iter().any(|account| account.policy.keeps_usage.is_some());
+    let is_well = history.faults.is_empty() || history.healed.is_some();
+    if has_usage && is_well && accounts::keep_their_rows(&scenario.policies, &changes) {
+        progress.message("reading usage");
+        *rows = usage::audit(testbed, &mut history, rows).await?;
+    }
+    for (region, site) in testbed.sites.iter().enumerate() {
+        let file = site.daemon.lock().await.settings.log_file();
+        history.logs.extend(logs::summary(region, &file, &scenario.expect.errors));
+    }
+    history.notes = std::mem::take(&mut *lock(&testbed.notes));
+    Ok(history)
 }
 
 async fn watch_daemons(injector: Arc<FaultInjector>) {

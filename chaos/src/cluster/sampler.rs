@@ -54,7 +54,7 @@ impl Sampler {
         let state = admin.state(region).await.ok()?;
         let mut seen = Vec::new();
         for (load, limit) in loads {
-            if seen.contains(limit) {
+            if seen.contains(limit) || load.is_newcomer() {
                 continue;
             }
             seen.push(*limit);

@@ -6,7 +6,7 @@ mod model;
 mod read;
 
 pub use fault::{
-    Clocks, Drill, Fault, LinkSpeed, Links, MemberChange, PartitionKind, RestartWith, Role, Selector,
+    Clocks, Drill, Fault, LinkSpeed, Links, MemberChange, PartitionKind, RestartWith, Role, STARVED, Selector,
 };
 pub use model::{Event, Expect, Persistence, RedisSetup, Scenario, Topology};
 pub use read::parse;
@@ -44,6 +44,10 @@ pub const BUILT_IN: &[(&str, &str)] = built_in![
     "addition-abandoned",
     "removal-abandoned",
     "region-joins-and-leaves",
+    "slow-leader",
+    "planned-failover",
+    "two-regions",
+    "two-regions-and-a-witness",
 ];
 
 /// Loads a built-in scenario by name, or else a file. The error lists every problem with its position.

@@ -8,15 +8,16 @@ use super::disk::SmallDisk;
 use super::folder::Folder;
 use super::network::Network;
 use super::options::Options;
+use super::process::Process;
 use super::redis::Redis;
 use super::scenario::{Drill, Fault, Scenario, Topology};
+use super::sentinel::Sentinels;
 use super::sync::lock;
 use crate::workload::Target;
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, bail, ensure};
 use quorate::config::print;
 use quorate::wan::Link;
 use std::collections::BTreeSet;
-use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -48,6 +49,7 @@ pub struct Testbed {
 #[derive(Debug)]
 pub struct Site {
     pub name: String,
+    pub is_witness: bool,
     pub addresses: Addresses,
     pub daemon: Mutex<Daemon>,
     pub stores: Mutex<Stores>,
@@ -55,6 +57,8 @@ pub struct Site {
     pub store_link: Link,
     /// The proxy between the replica and its primary.
     pub replication: Option<Link>,
+    /// With them, the daemon and the replica reach the primary without a proxy.
+    pub sentinels: Option<Sentinels>,
     /// The disk under `data_dir`, if the scenario fills it.
     pub disk: Option<SmallDisk>,
     /// Whether the daemon is started and not paused, as far as the harness knows.
@@ -66,6 +70,22 @@ pub struct Site {
 pub struct Stores {
     pub main: Redis,
     pub replica: Option<Redis>,
+    /// The running Sentinels.
+    watchers: Vec<Process>,
+}
+
+impl Site {
+    /// Makes `main` the server that the Sentinels name as the primary, if there are any.
+    pub async fn follow_sentinels(&self) -> anyhow::Result<()> {
+        let Some(sentinels) = &self.sentinels else { return Ok(()) };
+        let primary = sentinels.primary().await?;
+        let Stores { main, replica, .. } = &mut *self.stores.lock().await;
+        if let Some(replica) = replica.as_mut().filter(|replica| replica.endpoint.address == primary) {
+            std::mem::swap(main, replica);
+            (main.master, replica.master) = (None, Some(primary));
+        }
+        Ok(())
+    }
 }
 
 impl Testbed {
@@ -77,6 +97,10 @@ impl Testbed {
     ) -> anyhow::Result<Self> {
         let folder = run_folder.path();
         let topology = &scenario.topology;
+        ensure!(
+            !options.namespaces || topology.sentinel.is_empty(),
+            "Sentinels run only on loopback; leave out --netns"
+        );
         let network = Network::new(topology, options.namespaces, folder).await?;
         let equipment = Equipment::of(scenario);
         let library = if equipment.clocks { Some(ClockLibrary::compile(folder)?) } else { None };
@@ -119,6 +143,9 @@ impl Testbed {
         }
         if let Some(replica) = &mut stores.replica {
             replica.start().await?;
+        }
+        if let Some(sentinels) = &site.sentinels {
+            stores.watchers = sentinels.start(stores.main.endpoint.address, &stores.main.folder).await?;
         }
         site.daemon.lock().await.start()?;
         site.running.store(true, Ordering::Relaxed);
@@ -173,6 +200,12 @@ impl Testbed {
     #[must_use]
     pub fn members(&self) -> BTreeSet<usize> {
         lock(&self.members).clone()
+    }
+
+    /// The members that are no witnesses.
+    #[must_use]
+    pub fn serving(&self) -> Vec<usize> {
+        self.members().into_iter().filter(|member| !self.sites[*member].is_witness).collect()
     }
 
     pub fn set_member(&self, number: usize, is_member: bool) {
@@ -271,37 +304,44 @@ impl SiteBuilder<'_> {
         std::fs::create_dir_all(&folder)?;
         let plan = topology.redis;
         let store_line = self.network.proxy_to(addresses.redis.address, plan.rtt).await?;
-        let replication = match plan.replica {
+        let is_witness = topology.witnesses.contains(&number);
+        let sentinels = topology.sentinel.contains(&number).then(Sentinels::new).transpose()?;
+        let url = sentinels.as_ref().map_or_else(|| format!("redis://{}", store_line.addr()), Sentinels::url);
+        let url = (!is_witness && !self.options.is_embedded).then_some(url);
+        let replication = match plan.replica && !is_witness && sentinels.is_none() {
             true => Some(self.network.proxy_to(addresses.redis.address, Duration::ZERO).await?),
             false => None,
         };
         let disk = if self.equipment.disks { self.disk(&name, folder.join("disk")) } else { None };
         let data_dir = disk.as_ref().map_or(folder.join("data"), |disk| disk.path().join("data"));
-        let settings = self.settings(number, addresses, store_line.addr(), folder.clone(), data_dir)?;
+        let settings = self.settings(number, addresses, url, folder.clone(), data_dir)?;
         let daemon = Daemon::new(settings, self.clock(&folder, "quorate")?)?;
-        let redis = |name: &str, endpoint, master: Option<&Link>, clock| Redis {
+        let redis = |name: &str, endpoint, master, clock| Redis {
             name: name.to_owned(),
             endpoint,
             folder: folder.join(name),
             persistence: plan.persistence,
             clock,
-            master: master.map(Link::addr),
+            master,
             process: None,
         };
         let main = redis("redis", addresses.redis.clone(), None, self.clock(&folder, "redis")?);
-        let replica = match &replication {
+        let direct = sentinels.as_ref().map(|_| addresses.redis.address);
+        let replica = match direct.or(replication.as_ref().map(Link::addr)) {
             None => None,
-            Some(link) => {
-                Some(redis("replica", addresses.replica.clone(), Some(link), self.clock(&folder, "replica")?))
+            master => {
+                Some(redis("replica", addresses.replica.clone(), master, self.clock(&folder, "replica")?))
             }
         };
         Ok(Site {
             name,
+            is_witness,
             addresses: addresses.clone(),
             daemon: Mutex::new(daemon),
-            stores: Mutex::new(Stores { main, replica }),
+            stores: Mutex::new(Stores { main, replica, watchers: Vec::new() }),
             store_link: store_line,
             replication,
+            sentinels,
             disk,
             running: AtomicBool::new(false),
         })
@@ -311,7 +351,7 @@ impl SiteBuilder<'_> {
         &self,
         number: usize,
         addresses: &Addresses,
-        redis: SocketAddr,
+        redis: Option<String>,
         folder: PathBuf,
         data_dir: PathBuf,
     ) -> anyhow::Result<daemon::Settings> {
@@ -334,11 +374,13 @@ impl SiteBuilder<'_> {
             grpc: addresses.grpc,
             peer: addresses.peer,
             admin: addresses.admin,
-            redis: (!self.options.is_embedded).then_some(redis),
+            witnesses: topology.witnesses.iter().map(|at| topology.regions[*at].to_string()).collect(),
+            redis,
             redis_timeout: topology.redis.timeout,
             rtt_max: rtt_max(topology),
             policies: print::policies(&self.scenario.policies),
             extra_yaml: self.network.security_config(number).0,
+            log_filter: if self.options.logs_less { "info" } else { "info,quorate=debug" },
         })
     }
 
@@ -361,6 +403,5 @@ impl SiteBuilder<'_> {
 
 /// The daemons' `cluster.rtt_max`. It ignores `slow` events, which daemons must not be tuned for.
 fn rtt_max(topology: &Topology) -> Duration {
-    let longest = topology.rtt.iter().flatten().max().copied().unwrap_or_default();
-    RTT_MAX_FLOOR.max(longest + 2 * topology.jitter)
+    RTT_MAX_FLOOR.max(topology.longest_rtt())
 }

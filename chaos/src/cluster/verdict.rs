@@ -25,8 +25,7 @@ pub fn conclude(
     let judged = judge(history, expect);
     let file = report.map_or_else(|| PathBuf::from(format!("quorate-chaos-{name}.html")), Path::to_owned);
     report::write(history, &judged, &file)?;
-    let colour = std::io::stdout().is_terminal() && std::env::var_os("NO_COLOR").is_none();
-    print!("{}", report::text(history, &judged, colour));
+    print!("{}", report::text(history, &judged, has_colour()));
     for note in &history.notes {
         println!("note: {note}");
     }
@@ -39,6 +38,11 @@ pub fn conclude(
         Overall::Broken => EXIT_BROKEN,
         Overall::TooBusy | Overall::NothingAdmitted => EXIT_NO_VERDICT,
     })
+}
+
+/// Whether standard output may be coloured.
+pub fn has_colour() -> bool {
+    std::io::stdout().is_terminal() && std::env::var_os("NO_COLOR").is_none()
 }
 
 /// Checks all invariants. One in `expect.not` is waived; one in `expect.must` is broken if it does not apply.

@@ -67,16 +67,19 @@ pub fn version(
     from: Micros,
 ) -> Option<LimitVersion> {
     let policy = config.policies.iter().find(|p| *p.name == *load.policy)?;
-    if load.terms.as_ref().is_some_and(|terms| terms.is_suspended) {
+    if load.terms_under(policy).is_some_and(|terms| terms.is_suspended) {
         return Some(LimitVersion { from, mode: policy.mode.into(), ..LimitVersion::default() });
     }
-    let own = Policy { limit: limit_of(load.terms.as_ref(), policy), ..policy.clone() };
+    let own = Policy { limit: limit_of(load.terms_under(policy), policy), ..policy.clone() };
     let mut division = own.divide(config.members)?;
     // The oracle counts millionths, whatever the policy's buckets do.
     let of_shares = division.shares.iter_mut().flat_map(|share| [&mut share.burst, &mut share.overdraft]);
     of_shares.chain([&mut division.burst]).for_each(|tokens| *tokens = policy.scale.shown(*tokens));
-    let mut version =
-        LimitVersion { on_partition: policy.on_partition, ..LimitVersion::of(from, policy.mode, &division) };
+    let mut version = LimitVersion {
+        on_partition: policy.on_partition,
+        on_store_failure: policy.on_store_failure,
+        ..LimitVersion::of(from, policy.mode, &division)
+    };
     let member = |region: &RegionName| config.members.iter().position(|member| member == region);
     for parts in [&mut version.reserves, &mut version.parts_max] {
         let part = |region| member(region).and_then(|at| parts.get(at)).copied().unwrap_or_default();
@@ -92,7 +95,7 @@ pub fn renewal(policies: &[Policy], load: &Load, began: Micros, end: Micros) -> 
     let Limit::Quota(quota) = policy.limit else { return None };
     let (mut book, name, length) =
         (Book::default(), load.customer(policy).unwrap_or_default(), quota.per.shortest());
-    book.put(Customer::unknown(name).changed(load.terms.clone(), std::iter::empty(), began));
+    book.put(Customer::unknown(name).changed(load.terms_under(policy).cloned(), std::iter::empty(), began));
     match book.window_at(policy, CustomerId::of(name).mark(BucketId([0; 16])), began - BOUNDARY) {
         Some(window) => (window.end <= began + end + BOUNDARY)
             .then(|| Renewal::Fixed { first: window.end - began, length }),
@@ -121,7 +124,7 @@ mod tests {
             policy: "p".into(),
             domain: "d".into(),
             bucket: Vec::new(),
-            terms: None,
+            customers: Vec::new(),
             pace: Vec::new(),
             cost: 1,
             from: Duration::ZERO,

@@ -17,7 +17,8 @@ impl Invariant for ApproximateBound {
 
     fn promise(&self) -> &'static str {
         "In any window of T seconds, all regions together admit at most burst + max_overshoot + rate × T tokens. \
-         With on_partition: local, each region adds the limit while it is cut off."
+         With on_partition: local, each region adds the limit while it is cut off. \
+         What on_store_failure lets pass without Redis comes on top."
     }
 
     fn check(&self, history: &History) -> Verdict {
@@ -32,6 +33,8 @@ mod tests {
     use super::*;
     use crate::oracle::{Outcome, Renewal};
     use quorate::quota::policy::OnPartition;
+    use quorate::quota::policy::OnStoreFailure;
+    use quorate::quota::verdict::Reason;
 
     /// 100/s with a burst of 50 and an overshoot of 5.
     fn approximate() -> LimitVersion {
@@ -96,5 +99,20 @@ mod tests {
     fn does_not_apply_to_strict_limits() {
         let history = history_of(1, vec![version(0, Mode::Strict, 1, 1)]);
         assert!(matches!(ApproximateBound.check(&history), Verdict::NotApplicable { .. }));
+    }
+
+    #[test]
+    fn allow_and_count_adds_what_passes_without_a_store_and_the_limit_after_a_loss() {
+        let is_broken = |on_store_failure, (requests, without_store), has_lost: bool| {
+            let mut history = history_of(1, vec![LimitVersion { on_store_failure, ..approximate() }]);
+            (0..requests).for_each(|_| history.add_request(0, ms(9_000), ms(9_000), Outcome::Allowed));
+            (0..without_store).for_each(|request| history.object(request, Reason::StoreUnavailable));
+            history.fault(0, ms(8_000), ms(8_000), "a fault").disables = has_lost;
+            ApproximateBound.check(&history).is_broken()
+        };
+        let counts = OnStoreFailure::AllowAndCount;
+        assert!(!is_broken(counts, (255, 200), false) && is_broken(counts, (256, 200), false));
+        assert!(!is_broken(counts, (105, 0), true) && is_broken(counts, (106, 0), true));
+        assert!(is_broken(OnStoreFailure::Deny, (56, 56), true));
     }
 }

@@ -1,12 +1,14 @@
 //! Shared by the three bound invariants: turns a limit into a [`Bound`] and describes its worst window.
 
 use super::figures::{count, seconds, span, tokens};
-use super::spans::{Spans, cut_off};
+use super::spans::{Spans, after_loss, cut_off};
 use super::verdict::{Breach, Verdict};
 use super::windows::{Admitted, Bound, Step, Window};
-use crate::oracle::{History, LimitVersion, Mode, Outcome, Renewal, WatchedLimit};
+use crate::oracle::{History, LimitVersion, Mode, Outcome, Renewal, Request, WatchedLimit};
 use quorate::quota::amount::{MICROS_PER_SECOND, Micros, Rate, Tokens};
 use quorate::quota::lease_times::LEASE_MAX;
+use quorate::quota::policy::OnStoreFailure;
+use quorate::quota::verdict::Reason;
 use std::collections::BTreeSet;
 
 /// Checks the global bound of each limit that `covers` accepts. `none` is the reason given if there is no
@@ -24,17 +26,23 @@ pub(super) fn ever_in_mode(watched: &WatchedLimit, mode: Mode) -> bool {
 }
 
 /// The bound for all regions together. With `on_partition: local` it grows by the limit for each region that
-/// is cut off, until the bucket would have filled again.
+/// is cut off, until the bucket would have filled again. With `allow_and_count` it does so for a minute
+/// after a region may have lost its data.
 pub(crate) fn global_bound(history: &History, watched: &WatchedLimit) -> Bound {
-    let local = watched.editions.iter().filter(|version| version.is_local());
+    let counts = |version: &LimitVersion| version.on_store_failure == OnStoreFailure::AllowAndCount;
+    let local = watched.editions.iter().filter(|version| version.is_local() || counts(version));
     let fills = local.map(|version| version.rate.time_for(version.burst).unwrap_or(LEASE_MAX).min(LEASE_MAX));
     let Some(tail) = fills.max() else { return steps(watched, |version| (version.rate, version.cap())) };
     let cut_off = Vec::from_iter((0..history.regions.len()).map(|region| cut_off(history, region, tail)));
-    let edges = cut_off.iter().flat_map(Spans::iter).flat_map(|(from, to)| [from, to + Micros(1)]);
+    let lost = Vec::from_iter((0..history.regions.len()).map(|region| after_loss(history, region)));
+    let edges =
+        cut_off.iter().chain(&lost).flat_map(Spans::iter).flat_map(|(from, to)| [from, to + Micros(1)]);
     let times = BTreeSet::from_iter(edges.chain(watched.editions.iter().map(|version| version.from)));
     let step_at = |from: Micros| {
         let version = watched.version_at(from)?;
-        let open = cut_off.iter().filter(|spans| version.is_local() && spans.overlaps(from, from));
+        let open =
+            cut_off.iter().filter(|_| version.is_local()).chain(lost.iter().filter(|_| counts(version)));
+        let open = open.filter(|spans| spans.overlaps(from, from));
         let limit = open
             .fold((version.rate, version.cap()), |(rate, cap), _| (rate + version.rate, cap + version.burst));
         Some(step(from, version, limit))
@@ -42,13 +50,32 @@ pub(crate) fn global_bound(history: &History, watched: &WatchedLimit) -> Bound {
     Bound::new(times.into_iter().filter(|at| *at < Micros::MAX).filter_map(step_at).collect())
 }
 
-/// The admitted requests of a limit, in one region or in all.
+/// The admitted requests of a limit, in one region or in all. No bound covers those that its policy lets pass
+/// without a store.
 pub(crate) fn admitted(history: &History, limit: usize, region: Option<usize>) -> Vec<Admitted> {
-    let requests = history.requests.iter().filter(|r| {
-        r.limit == limit && r.outcome == Outcome::Allowed && region.is_none_or(|region| r.region == region)
+    let is_exempt = |number: usize, request: &Request| {
+        let version = history.limits.get(limit).and_then(|watched| watched.version_at(request.sent));
+        version.is_some_and(|version| version.on_store_failure.allows())
+            && history.objections_to(number).iter().any(|said| said.reason == Reason::StoreUnavailable)
+    };
+    admitted_if(history, limit, |number, r| {
+        region.is_none_or(|region| r.region == region) && !is_exempt(number, r)
+    })
+}
+
+fn admitted_if(history: &History, limit: usize, counts: impl Fn(usize, &Request) -> bool) -> Vec<Admitted> {
+    let requests = history.requests.iter().enumerate().filter(|(number, r)| {
+        r.limit == limit && r.outcome == Outcome::Allowed && r.cost.is_positive() && counts(*number, r)
     });
-    let requests = requests.filter(|r| r.cost.is_positive());
-    requests.map(|r| Admitted { sent: r.sent, answered: r.answered, cost: r.cost }).collect()
+    requests.map(|(_, r)| Admitted { sent: r.sent, answered: r.answered, cost: r.cost }).collect()
+}
+
+/// How far a limit's worst window exceeds the bound that holds without a fault, whatever its policy allows.
+pub(crate) fn above_plain_bound(history: &History, limit: usize) -> Tokens {
+    let bound = steps(&history.limits[limit], |version| (version.rate, version.cap()));
+    bound
+        .worst(&admitted_if(history, limit, |_, _| true))
+        .map_or(Tokens::ZERO, |worst| worst.excess().or_zero())
 }
 
 /// The bound for one region: its share while the mode is split, otherwise the whole limit.

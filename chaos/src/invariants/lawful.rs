@@ -13,20 +13,39 @@ pub struct Lawful {
     pub lawful: usize,
     /// The lawful ones that were denied, undecided or unanswered.
     pub denied: usize,
+    /// Those of them that got no answer.
+    pub unanswered: usize,
     /// Those of them that were sent before the first fault.
     pub denied_before_faults: usize,
     /// Above its limit, a cluster may admit other requests than the ideal limiter does.
     pub admitted_instead: usize,
 }
 
-/// The name and the counts of each limit that was asked for.
+/// The name and the counts of each limit that was asked for. The newcomers of a policy share one entry.
 #[must_use]
-pub fn of(history: &History) -> Vec<(&str, Lawful)> {
+pub fn of(history: &History) -> Vec<(String, Lawful)> {
+    let mut entries = Vec::<(String, Lawful)>::new();
+    for (limit, counts) in by_limit(history) {
+        let (watched, is_newcomer) = (&history.limits[limit], history.newcomers.contains(&limit));
+        let name =
+            if is_newcomer { format!("{} (newcomers)", watched.policy()) } else { watched.name.clone() };
+        match entries.iter_mut().find(|(known, _)| is_newcomer && *known == name) {
+            Some((_, sum)) => *sum += counts,
+            None => entries.push((name, counts)),
+        }
+    }
+    entries
+}
+
+/// The index and the counts of each limit that was asked for.
+#[must_use]
+pub fn by_limit(history: &History) -> Vec<(usize, Lawful)> {
     let first_fault = history.faults.iter().map(|fault| fault.from).min().unwrap_or(Micros::MAX);
     let mut requests = Vec::from_iter(&history.requests);
     requests.sort_by_key(|request| (request.limit, request.sent));
     let of_limit = |requests: &[&Request]| {
-        let watched = history.limits.get(requests.first()?.limit)?;
+        let limit = requests.first()?.limit;
+        let watched = history.limits.get(limit)?;
         let (mut ideal, mut counts) = (Reference::default(), None);
         for request in requests {
             let Some(version) = watched.version_at(request.sent).filter(|version| !version.is_unlimited())
@@ -38,13 +57,24 @@ pub fn of(history: &History) -> Vec<(&str, Lawful)> {
             let counts: &mut Lawful = counts.get_or_insert_default();
             counts.lawful += usize::from(is_lawful);
             counts.denied += usize::from(is_lawful && !is_admitted);
+            counts.unanswered += usize::from(is_lawful && request.outcome == Outcome::Unknown);
             counts.denied_before_faults +=
                 usize::from(is_lawful && !is_admitted && request.sent < first_fault);
             counts.admitted_instead += usize::from(is_admitted && !is_lawful);
         }
-        Some((watched.name.as_str(), counts?))
+        Some((limit, counts?))
     };
     requests.chunk_by(|a, b| a.limit == b.limit).filter_map(of_limit).collect()
+}
+
+impl std::ops::AddAssign for Lawful {
+    fn add_assign(&mut self, other: Self) {
+        self.lawful += other.lawful;
+        self.denied += other.denied;
+        self.unanswered += other.unanswered;
+        self.denied_before_faults += other.denied_before_faults;
+        self.admitted_instead += other.admitted_instead;
+    }
 }
 
 impl fmt::Display for Lawful {

@@ -10,6 +10,10 @@ const BREACH_GAP: Micros = Micros::seconds(1);
 const SAME_FAULT: Micros = Micros::seconds(1);
 /// The time in which connected regions find a leader.
 const ELECTION: Micros = Micros::seconds(5);
+/// `local` begins once a lease request has taken this long, at the soonest.
+const LATE: Micros = Micros::millis(750);
+/// For this long after data loss, `allow_and_count` admits the limit on each daemon.
+const AFTER_LOSS: Micros = Micros::seconds(60);
 
 /// Sorted, disjoint, closed intervals.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -51,6 +55,12 @@ pub(super) fn disabled(history: &History, region: usize) -> Spans {
     Spans::new(faults.map(|f| (f.from, end(f) + restart)))
 }
 
+/// When a region may have been making up for lost data.
+pub(super) fn after_loss(history: &History, region: usize) -> Spans {
+    let faults = history.all_faults().filter(|f| f.may_lose_data() && f.regions.contains(&region));
+    Spans::new(faults.map(|f| (f.from, end(f) + history.params.restart + AFTER_LOSS)))
+}
+
 /// When a region had no quorum or was still catching up.
 pub(super) fn isolated(history: &History, region: usize, catch_up: Micros) -> Spans {
     let faults = history.faults.iter().filter(|f| f.isolates && f.regions.contains(&region));
@@ -60,16 +70,29 @@ pub(super) fn isolated(history: &History, region: usize, catch_up: Micros) -> Sp
 /// When a region may have acted as if it were cut off, each time with a `tail`.
 ///
 /// Any fault may cost every region its leader until the next is elected. Beyond that it concerns the regions
-/// that it leaves without a quorum, or if there are none, those that it names.
+/// that it leaves without a quorum, or if there are none, those that it names. A busy machine can also make
+/// the leader [slow](slow_leases).
 pub(super) fn cut_off(history: &History, region: usize, tail: Micros) -> Spans {
     let isolates_some = |fault: &FaultSpan| {
-        let mut isolations = history.faults.iter().filter(|other| other.isolates);
+        let mut isolations = history.all_faults().filter(|other| other.isolates);
         isolations.any(|other| other.from <= fault.from + SAME_FAULT && end(fault) <= end(other) + SAME_FAULT)
     };
-    Spans::new(history.faults.iter().map(|fault| {
+    let faults = history.all_faults().map(|fault| {
         let is_concerned = fault.regions.contains(&region) && (fault.isolates || !isolates_some(fault));
         (fault.from, if is_concerned { end(fault) } else { fault.from } + ELECTION + tail)
-    }))
+    });
+    Spans::new(faults.chain(slow_leases(history).map(|(from, to)| (from, to + ELECTION + tail))))
+}
+
+/// When leases came late without a fault. Only newcomers show that, since they wait for nothing else.
+fn slow_leases(history: &History) -> impl Iterator<Item = (Micros, Micros)> {
+    let faults = Spans::new(history.faults.iter().map(|fault| (fault.from, end(fault) + ELECTION)));
+    let waits = history
+        .requests
+        .iter()
+        .filter(|r| history.newcomers.contains(&r.limit))
+        .map(|r| (r.sent, r.answered));
+    waits.filter(move |&(from, to)| to - from >= LATE && !faults.overlaps(from, to))
 }
 
 /// When any fault was active or this limit's policy was changing.
@@ -118,7 +141,7 @@ fn end(fault: &FaultSpan) -> Micros {
 mod tests {
     use super::super::synthetic::*;
     use super::*;
-    use crate::oracle::Mode;
+    use crate::oracle::{Mode, Outcome};
 
     #[test]
     fn overlapping_spans_merge() {
@@ -130,6 +153,16 @@ mod tests {
                 && !spans.overlaps(Micros(3_001), Micros(4_999))
         );
         assert_eq!(spans.end(), Some(ms(9)));
+    }
+
+    #[test]
+    fn only_a_newcomer_s_long_wait_shows_a_slow_leader() {
+        let mut history = history_of(2, Vec::new());
+        history.add_request(0, ms(1_000), ms(1_700), Outcome::Allowed);
+        history.add_request(0, ms(20_000), ms(20_800), Outcome::Allowed);
+        assert_eq!(cut_off(&history, 1, ms(0)), Spans::default());
+        history.newcomers.insert(0);
+        assert_eq!(cut_off(&history, 1, ms(0)), Spans(vec![(ms(20_000), ms(25_800))]));
     }
 
     #[test]

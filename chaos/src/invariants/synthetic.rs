@@ -1,8 +1,9 @@
 //! Builders of synthetic histories, for tests.
 
 pub(crate) use crate::oracle::LimitVersion;
-use crate::oracle::{FaultSpan, History, Mode, Outcome, Request, WatchedLimit};
+use crate::oracle::{Account, FaultSpan, History, Mode, Objection, Outcome, Request, WatchedLimit};
 pub(crate) use quorate::quota::amount::{Micros, Rate, Tokens};
+use quorate::quota::verdict::Reason;
 
 pub(crate) fn ms(ms: i64) -> Micros {
     Micros::millis(ms)
@@ -29,7 +30,29 @@ pub(crate) fn history_of(regions: usize, editions: Vec<LimitVersion>) -> History
     }
 }
 
+/// The first limit's bucket `k=x` under a policy `p` with these keys.
+pub(crate) fn account(keys: &str) -> Account {
+    let text = format!("policies: [{{ name: p, domain: d, match: [{{ key: k }}], {keys} }}]");
+    let policies = quorate::config::policies::parse(std::path::Path::new("test"), &text, None);
+    Account {
+        name: "p k=x".into(),
+        policy: policies.unwrap_or_else(|error| panic!("{error}")).remove(0),
+        values: vec![("k".into(), "x".into())],
+        limits: vec![0],
+        unchanged_until: Micros::MAX,
+        earlier: Vec::new(),
+        usage: None,
+    }
+}
+
 impl History {
+    /// Gives the answer to a request this reason under the policy `p`.
+    pub(crate) fn object(&mut self, request: usize, reason: Reason) {
+        let allowed = self.requests[request].outcome == Outcome::Allowed;
+        let objection = Objection { policy: "p".into(), reason, allowed, is_split: false, retry: None };
+        self.objections.insert(request, vec![objection]);
+    }
+
     /// Adds a request for one token of the first limit.
     pub(crate) fn add_request(&mut self, region: i64, sent: Micros, answered: Micros, outcome: Outcome) {
         let region = usize::try_from(region).unwrap();
@@ -46,6 +69,7 @@ impl History {
             regions: vec![region],
             disables: false,
             isolates: false,
+            keeps_data: false,
         };
         self.faults.push(span);
         self.faults.last_mut().unwrap()

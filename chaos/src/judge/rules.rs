@@ -112,6 +112,12 @@ pub fn check(bucket: &Bucket<'_>) -> Vec<Untrue> {
     findings
 }
 
+/// What is wrong with a call's decision and its reason, whatever its numbers are.
+pub fn reason(bucket: &Bucket<'_>, call: &Call) -> Option<(Rule, String)> {
+    let books = Some(Books::new(bucket, call)).filter(|books| !books.is_in_transition())?;
+    Case::new(books, call.said(bucket.number)?).decision(Tokens::whole(call.asked()?))
+}
+
 /// What is wrong with `used`, of the windows that end `after` this time.
 fn usage(books: &Books<'_>, used: i64, after: Micros) -> Option<String> {
     let [least, most] = [Side::Most, Side::Least].map(|side| books.used(side, after).floor());

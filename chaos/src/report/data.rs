@@ -15,7 +15,7 @@ const END: &str = "</script>";
 
 #[derive(Clone, Debug, Default, Serialize)]
 struct Embedded {
-    /// The history without its requests.
+    /// The history without its requests, and without what only the judge of reasons reads.
     history: History,
     requests: Columns,
     /// The original numbers of requests and samples, if the history was thinned.
@@ -63,6 +63,9 @@ fn letter(outcome: Outcome) -> char {
 pub(super) fn embed(history: &History, judged: &[Judgement]) -> (String, usize) {
     let bare = |every: usize| History {
         requests: Vec::new(),
+        objections: Default::default(),
+        undelivered: Default::default(),
+        accounts: history.accounts.iter().filter(|account| account.usage.is_some()).cloned().collect(),
         samples: history.samples.iter().step_by(every).cloned().collect(),
         ..history.clone()
     };

@@ -9,7 +9,7 @@ use crate::oracle::History;
 use quorate::quota::amount::Micros;
 
 /// The number of region colours in `report.css`.
-const COLOURS: usize = 9;
+pub(super) const COLOURS: usize = 9;
 
 pub(super) fn charts(history: &History, limit: usize, breaches: &[&Breach], bins: &Bins) -> String {
     let faults = history.faults.iter().map(|f| extent(f, bins.end)).collect();

@@ -29,12 +29,17 @@ pub(super) fn page(history: &History, judged: &[Judgement]) -> String {
         remarks(history),
         footer(history, kept),
     ];
+    document(&history.run.title, &body, &data)
+}
+
+/// The whole file. `data` follows the visible sections.
+pub(super) fn document(title: &str, body: &[String], data: &str) -> String {
     format!(
         "<!doctype html>\n<html lang=en>\n<meta charset=utf-8>\n<meta name=viewport content=\"width=device-width,initial-scale=1\">\n\
          <meta name=color-scheme content=\"light dark\">\n<meta http-equiv=Content-Security-Policy content=\"default-src 'none'; \
          style-src 'unsafe-inline'; script-src 'unsafe-inline'\">\n<title>{} · Quorate chaos</title>\n<style>\n{}</style>\n\
          <main>\n{}</main>\n{data}\n<script>\n{}</script>\n</html>\n",
-        escape(&history.run.title),
+        escape(title),
         include_str!("report.css"),
         body.join("\n"),
         include_str!("report.js"),
@@ -75,7 +80,7 @@ fn banner(history: &History, judged: &[Judgement]) -> String {
     )
 }
 
-fn replay(history: &History) -> String {
+pub(super) fn replay(history: &History) -> String {
     if history.run.replay.is_empty() {
         return String::new();
     }
@@ -85,7 +90,7 @@ fn replay(history: &History) -> String {
     )
 }
 
-fn promises(judged: &[Judgement]) -> String {
+pub(super) fn promises(judged: &[Judgement]) -> String {
     let mut out = String::from(
         "<section><h2>Promises</h2><table class=promises><thead><tr><th>Verdict<th>Promise<th>What was seen</thead><tbody>",
     );
@@ -108,7 +113,7 @@ fn promises(judged: &[Judgement]) -> String {
 }
 
 fn lawful_denials(history: &History) -> String {
-    let item = |(name, counts)| format!("<li><code>{}</code>: {counts}", escape(name));
+    let item = |(name, counts): (String, _)| format!("<li><code>{}</code>: {counts}", escape(&name));
     let items: String = lawful::of(history).into_iter().map(item).collect();
     if items.is_empty() {
         return items;
@@ -148,6 +153,9 @@ fn timeline(history: &History, judged: &[Judgement], bins: &Bins) -> String {
     let mut out = format!("<section><h2>What happened</h2>{}", lanes(history, judged, bins.end));
     for limit in 0..history.limits.len() {
         let broken = breaches.iter().any(|breach| breach.limit == Some(limit));
+        if history.newcomers.contains(&limit) && !broken {
+            continue;
+        }
         let open = if limit < LIMITS_OPEN || broken { " open" } else { "" };
         let name = escape(&history.limits[limit].name);
         let _ = write!(out, "<details class=limit{open}><summary><h3>{name}</h3></summary>");
@@ -197,7 +205,7 @@ fn limits(history: &History) -> String {
         "<section><h2>Limits</h2><div class=scroll><table class=limits><thead><tr><th>Limit<th>From<th>Mode<th>Rate<th>Burst\
          <th>Overshoot<th>Reserve of each region (rate, burst)</thead><tbody>",
     );
-    for watched in &history.limits {
+    for (_, watched) in (0..).zip(&history.limits).filter(|(limit, _)| !history.newcomers.contains(limit)) {
         for version in &watched.editions {
             let _ = write!(out, "<tr><td>{}{}", escape(&watched.name), row(history, version));
         }
@@ -233,7 +241,7 @@ fn row(history: &History, version: &LimitVersion) -> String {
 }
 
 /// The sections with notes, answer reasons and log lines.
-fn remarks(history: &History) -> String {
+pub(super) fn remarks(history: &History) -> String {
     let mut out = String::new();
     let late = woke_late(history);
     if !history.notes.is_empty() || late.is_some() {

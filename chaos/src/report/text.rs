@@ -13,9 +13,7 @@ const BREACHES_SHOWN: usize = 4;
 pub fn text(history: &History, judged: &[Judgement], colour: bool) -> String {
     let mut out = String::new();
     let broken = judged.iter().filter(|j| j.verdict.is_broken()).count();
-    let paint = |code: &str, what: &str| {
-        if colour { format!("\x1b[{code}m{what}\x1b[0m") } else { what.into() }
-    };
+    let paint = |code: &str, what: &str| paint(colour, code, what);
     let sum = match (broken, invariants::overall(history, judged)) {
         (_, Overall::NothingAdmitted) => paint("1;33", PROVES_NOTHING),
         (0, _) => paint("1;32", "every promise was kept"),
@@ -24,6 +22,24 @@ pub fn text(history: &History, judged: &[Judgement], colour: bool) -> String {
     };
     let title = printable(&history.run.title);
     let _ = writeln!(out, "{title}: {sum}");
+    out.push_str(&verdicts(judged, colour));
+    out.push_str(&lawful_denials(history));
+    if let Some(late) = woke_late(history) {
+        let _ = writeln!(out, "{late}");
+    }
+    if broken > 0 && !history.run.replay.is_empty() {
+        let _ = writeln!(out, "replay: {}", printable(&history.run.replay));
+    }
+    out
+}
+
+fn paint(colour: bool, code: &str, what: &str) -> String {
+    if colour { format!("\x1b[{code}m{what}\x1b[0m") } else { what.into() }
+}
+
+/// One line per invariant, and more for its further breaches.
+pub(super) fn verdicts(judged: &[Judgement], colour: bool) -> String {
+    let mut out = String::new();
     for judged in judged {
         let (word, code) = match judged.verdict {
             Verdict::Held { .. } => ("held  ", "32"),
@@ -33,20 +49,13 @@ pub fn text(history: &History, judged: &[Judgement], colour: bool) -> String {
         let _ = writeln!(
             out,
             "  {} {:<18} {}",
-            paint(code, word),
+            paint(colour, code, word),
             judged.name,
             printable(&headline(&judged.verdict))
         );
         for breach in judged.verdict.breaches().iter().take(BREACHES_SHOWN).skip(1) {
             let _ = writeln!(out, "{:28}{}", "", printable(&breach.to_string()));
         }
-    }
-    out.push_str(&lawful_denials(history));
-    if let Some(late) = woke_late(history) {
-        let _ = writeln!(out, "{late}");
-    }
-    if broken > 0 && !history.run.replay.is_empty() {
-        let _ = writeln!(out, "replay: {}", printable(&history.run.replay));
     }
     out
 }
@@ -104,6 +113,6 @@ fn headline(verdict: &Verdict) -> String {
 }
 
 /// Replaces control characters, so that text from a history cannot control the terminal.
-fn printable(text: &str) -> String {
+pub(super) fn printable(text: &str) -> String {
     text.chars().map(|c| if c.is_control() { ' ' } else { c }).collect()
 }

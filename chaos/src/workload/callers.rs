@@ -1,17 +1,19 @@
 //! Open-loop and closed-loop callers, over HTTP and gRPC.
 
 use super::load::{Load, Pace, Transport};
-use super::recorder::{Recorder, Reply};
-use crate::oracle::Outcome;
+use super::recorder::{NO_CONNECTION, Recorder, Reply};
+use crate::oracle::{Objection, Outcome};
 use anyhow::Context as _;
 use envoy_types::pb::envoy::extensions::common::ratelimit::v3::RateLimitDescriptor;
 use envoy_types::pb::envoy::extensions::common::ratelimit::v3::rate_limit_descriptor::Entry;
 use envoy_types::pb::envoy::service::ratelimit::v3::RateLimitRequest;
 use envoy_types::pb::envoy::service::ratelimit::v3::rate_limit_response::Code;
 use envoy_types::pb::envoy::service::ratelimit::v3::rate_limit_service_client::RateLimitServiceClient;
-use quorate::quota::amount::Tokens;
+use quorate::quota::amount::{Micros, Tokens};
+use quorate::quota::verdict::Reason;
 use rand::{Rng as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
+use serde::Deserialize;
 use serde_json::{Value, json};
 use std::sync::Arc;
 use std::time::Duration;
@@ -71,17 +73,22 @@ impl Workload {
     }
 }
 
-async fn generate(caller: Caller, pace: Pace, random: ChaCha8Rng, from: Instant, to: Instant) {
+async fn generate(mut caller: Caller, pace: Pace, random: ChaCha8Rng, from: Instant, to: Instant) {
     tokio::time::sleep_until(from).await;
     match pace {
-        Pace::Open(rate) => open_loop(caller, rate, random, to).await,
+        Pace::Open(rate) => {
+            open_loop(caller, Duration::from_secs(1).div_f64(f64::from(rate.max(1))), random, to).await;
+        }
+        Pace::Every(gap) => open_loop(caller, gap, random, to).await,
+        Pace::Once => {
+            caller.send().await;
+        }
         Pace::Closed(callers) => closed_loop(caller, callers, random, to).await,
     }
 }
 
 /// Gaps vary by ±50%, so that regions do not send in lockstep.
-async fn open_loop(caller: Caller, rate: u32, mut random: ChaCha8Rng, to: Instant) {
-    let gap = Duration::from_secs(1).div_f64(f64::from(rate.max(1)));
+async fn open_loop(caller: Caller, gap: Duration, mut random: ChaCha8Rng, to: Instant) {
     let slots = Arc::new(Semaphore::new(IN_FLIGHT_MAX));
     let mut in_flight = JoinSet::new();
     let mut due = Instant::now() + gap.mul_f64(random.random::<f64>());
@@ -183,8 +190,9 @@ impl Caller {
             (Transport::Both, Some(grpc)) if self.use_grpc => over_grpc(grpc, &self.request).await,
             _ => self.over_http().await,
         };
+        let outcome = reply.outcome;
         self.recorder.record(self.destination.region, self.destination.limit, self.cost, sent, reply);
-        reply.outcome
+        outcome
     }
 
     async fn over_http(&self) -> Reply {
@@ -205,34 +213,57 @@ impl Caller {
                     200 => Outcome::Allowed,
                     429 => Outcome::Denied,
                     503 => Outcome::Unavailable,
-                    _ => return Reply { outcome: Outcome::Unknown, reason: "unexpected status" },
+                    _ => return Reply::new(Outcome::Unknown, "unexpected status"),
                 };
                 let named = |reason: &&&str| text.contains(&format!("\"reason\":\"{reason}\""));
-                Reply { outcome, reason: REASONS.iter().find(named).copied().unwrap_or("none") }
+                let reason = REASONS.iter().find(named).copied().unwrap_or("none");
+                Reply { outcome, reason, objections: objections(&text) }
             }
-            Err(error) => Reply { outcome: Outcome::Unknown, reason: failure_reason(&error) },
+            Err(error) => Reply::new(Outcome::Unknown, failure_reason(&error)),
         }
     }
 }
 
+#[derive(Deserialize)]
+struct AnswerJson {
+    limits: Vec<LimitJson>,
+}
+
+#[derive(Deserialize)]
+struct LimitJson {
+    policy: String,
+    mode: String,
+    allowed: bool,
+    reason: Reason,
+    retry_after_ms: Option<i64>,
+}
+
+fn objections(answer: &str) -> Vec<Objection> {
+    let limits = serde_json::from_str::<AnswerJson>(answer).map(|answer| answer.limits).unwrap_or_default();
+    let objection = |LimitJson { policy, mode, allowed, reason, retry_after_ms }| Objection {
+        policy,
+        reason,
+        allowed,
+        is_split: mode == "split",
+        retry: retry_after_ms.filter(|_| !allowed).map(Micros::millis),
+    };
+    limits.into_iter().filter(|limit| limit.reason != Reason::Ok).map(objection).collect()
+}
+
 async fn over_grpc(client: &mut RateLimitServiceClient<Channel>, request: &RateLimitRequest) -> Reply {
     match client.should_rate_limit(request.clone()).await {
-        Ok(answer) if answer.get_ref().overall_code() == Code::Ok => {
-            Reply { outcome: Outcome::Allowed, reason: "ok" }
-        }
+        Ok(answer) if answer.get_ref().overall_code() == Code::Ok => Reply::new(Outcome::Allowed, "ok"),
         // gRPC also reports an unavailable store as OVER_LIMIT.
-        Ok(_) => Reply { outcome: Outcome::Denied, reason: "over_limit" },
-        Err(status) if status.code() == tonic::Code::Cancelled => {
-            Reply { outcome: Outcome::Unknown, reason: "timeout" }
-        }
-        Err(_) => Reply { outcome: Outcome::Unknown, reason: "broken connection" },
+        Ok(_) => Reply::new(Outcome::Denied, "over_limit"),
+        Err(status) if status.code() == tonic::Code::Cancelled => Reply::new(Outcome::Unknown, "timeout"),
+        Err(_) => Reply::new(Outcome::Unknown, "broken connection"),
     }
 }
 
 fn failure_reason(error: &reqwest::Error) -> &'static str {
     match () {
         () if error.is_timeout() => "timeout",
-        () if error.is_connect() => "no connection",
+        () if error.is_connect() => NO_CONNECTION,
         () => "broken connection",
     }
 }

@@ -11,8 +11,8 @@ pub struct Load {
     pub domain: String,
     /// Keys and values, in the order of the policy's `match`.
     pub bucket: Vec<(String, String)>,
-    /// The terms of the bucket's customer, if it is registered.
-    pub terms: Option<Terms>,
+    /// The registered customers among the bucket's values.
+    pub customers: Vec<(String, Terms)>,
     /// By region.
     pub pace: Vec<Pace>,
     /// Tokens per request.
@@ -33,6 +33,26 @@ impl Load {
             .map(|(_, name)| name.as_str())
     }
 
+    /// The terms of that customer, if it is registered.
+    #[must_use]
+    pub fn terms_under(&self, policy: &Policy) -> Option<&Terms> {
+        let customer = self.customer(policy)?;
+        self.customers.iter().find(|(name, _)| name == customer).map(|(_, terms)| terms)
+    }
+
+    /// A load of one such request, in this region and at this time.
+    #[must_use]
+    pub fn only_once(&self, region: usize, at: Duration) -> Self {
+        let pace = (0..self.pace.len()).map(|other| if other == region { Pace::Once } else { Pace::Open(0) });
+        Self { pace: pace.collect(), from: at, to: at, ..self.clone() }
+    }
+
+    /// Whether it is the only request of a tenant.
+    #[must_use]
+    pub fn is_newcomer(&self) -> bool {
+        self.pace.contains(&Pace::Once)
+    }
+
     /// The bucket's name in reports: `tenant-requests tenant=42`.
     #[must_use]
     pub fn limit_name(&self) -> String {
@@ -47,6 +67,10 @@ pub enum Pace {
     Open(u32),
     /// Closed loop: this many callers, each with one request at a time.
     Closed(u32),
+    /// Open loop, with this mean time between two requests.
+    Every(Duration),
+    /// One request, when the load begins.
+    Once,
 }
 
 impl Pace {

@@ -1,16 +1,27 @@
 //! Records every request, and keeps running totals for the progress display.
 
-use crate::oracle::{LimitVersion, Outcome, Request};
+use crate::oracle::{History, LimitVersion, Objection, Outcome, Request};
 use quorate::clock;
 use quorate::quota::amount::{Micros, Rate, Tokens};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// The reason of a request that cannot have reached a daemon.
+pub(super) const NO_CONNECTION: &str = "no connection";
+
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Reply {
     pub outcome: Outcome,
     /// The answer's `reason`, or the kind of connection error.
     pub reason: &'static str,
+    pub objections: Vec<Objection>,
+}
+
+impl Reply {
+    #[must_use]
+    pub fn new(outcome: Outcome, reason: &'static str) -> Self {
+        Self { outcome, reason, objections: Vec::new() }
+    }
 }
 
 #[derive(Debug)]
@@ -22,6 +33,8 @@ pub struct Recorder {
 #[derive(Debug, Default)]
 struct Inner {
     requests: Vec<Request>,
+    objections: BTreeMap<usize, Vec<Objection>>,
+    undelivered: BTreeSet<usize>,
     reasons: Vec<BTreeMap<&'static str, u64>>,
     answer_counts: Vec<AnswerCounts>,
     gauges: Vec<BurstGauge>,
@@ -87,6 +100,13 @@ impl Recorder {
     pub fn record(&self, region: usize, limit: usize, cost: Tokens, sent: Micros, reply: Reply) {
         let answered = self.now();
         let mut inner = self.lock();
+        let number = inner.requests.len();
+        if !reply.objections.is_empty() {
+            inner.objections.insert(number, reply.objections);
+        }
+        if reply.reason == NO_CONNECTION {
+            inner.undelivered.insert(number);
+        }
         inner.requests.push(Request { region, limit, cost, sent, answered, outcome: reply.outcome });
         if let Some(reasons) = inner.reasons.get_mut(region) {
             *reasons.entry(reply.reason).or_default() += 1;
@@ -117,14 +137,20 @@ impl Recorder {
         self.lock().gauges.iter().map(|g| g.percent_max).max().unwrap_or(0)
     }
 
-    /// Takes the requests, and each region's count of every reason.
+    /// Takes the requests and their answers, as a history that has nothing else.
     #[must_use]
-    pub fn take(&self) -> (Vec<Request>, Vec<BTreeMap<String, u64>>) {
+    pub fn take(&self) -> History {
         let mut inner = self.lock();
         let reasons = std::mem::take(&mut inner.reasons);
         let named =
             |by: BTreeMap<&'static str, u64>| by.into_iter().map(|(why, n)| (why.to_owned(), n)).collect();
-        (std::mem::take(&mut inner.requests), reasons.into_iter().map(named).collect())
+        History {
+            requests: std::mem::take(&mut inner.requests),
+            objections: std::mem::take(&mut inner.objections),
+            undelivered: std::mem::take(&mut inner.undelivered),
+            reasons: reasons.into_iter().map(named).collect(),
+            ..History::default()
+        }
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
@@ -151,11 +177,11 @@ mod tests {
     #[test]
     fn take_returns_the_recorded_requests_and_reasons() {
         let recorder = Recorder::new(2, 1);
-        let reply = |outcome, reason| Reply { outcome, reason };
+        let reply = Reply::new;
         recorder.record(1, 0, Tokens::whole(1), recorder.now(), reply(Outcome::Allowed, "ok"));
         recorder.record(1, 0, Tokens::whole(1), recorder.now(), reply(Outcome::Unknown, "timeout"));
         assert_eq!(recorder.answer_counts()[1], AnswerCounts { allowed: 1, denied: 0, other: 1 });
-        let (requests, reasons) = recorder.take();
+        let History { requests, reasons, .. } = recorder.take();
         assert_eq!(requests.len(), 2);
         assert!(requests.iter().all(|r| r.sent <= r.answered && r.region == 1));
         assert_eq!(reasons[1].get("timeout"), Some(&1));

@@ -76,7 +76,15 @@ impl Marks {
                 let what = if line.is_empty() { UNNAMED } else { line }.to_owned();
                 // The fault could affect any region, so no region is held to availability while it lasts.
                 let regions = (0..self.regions).collect();
-                spans.push(FaultSpan { from: now, to: None, what, regions, disables: true, isolates: true });
+                spans.push(FaultSpan {
+                    from: now,
+                    to: None,
+                    what,
+                    regions,
+                    disables: true,
+                    isolates: true,
+                    keeps_data: false,
+                });
             }
         }
     }

@@ -37,11 +37,25 @@ impl FaultJournal {
     /// Records that a fault begins, and returns the index of its span.
     pub fn open(&self, what: String, regions: Vec<usize>, disables: bool) -> usize {
         tracing::info!("{what}");
-        let span =
-            FaultSpan { from: self.recorder.now(), to: None, what, regions, disables, isolates: false };
+        let span = FaultSpan {
+            from: self.recorder.now(),
+            to: None,
+            what,
+            regions,
+            disables,
+            isolates: false,
+            keeps_data: false,
+        };
         let mut spans = lock(&self.spans);
         spans.push(span);
         spans.len() - 1
+    }
+
+    /// Records that a fault costs no store its data.
+    pub fn keeps_data(&self, span: usize) {
+        if let Some(span) = lock(&self.spans).get_mut(span) {
+            span.keeps_data = true;
+        }
     }
 
     pub fn close(&self, span: usize) {

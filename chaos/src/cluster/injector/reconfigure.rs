@@ -77,7 +77,9 @@ impl Reconfigurer {
 
     /// Records that a change is being sent, and returns its index.
     pub fn record_change(&self, members: BTreeSet<usize>) -> usize {
-        let members = members.iter().map(|member| self.testbed.name(*member).into()).collect();
+        let serving =
+            members.iter().map(|member| &self.testbed.sites[*member]).filter(|site| !site.is_witness);
+        let members = serving.map(|site| site.name.as_str().into()).collect();
         let policies = lock(&self.policies).clone();
         let mut changes = lock(&self.changes);
         changes.push(ConfigChange { sent: self.recorder.now(), settled: None, policies, members });

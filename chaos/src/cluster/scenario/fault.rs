@@ -4,6 +4,9 @@ use quorate::quota::policy::Policy;
 use std::num::NonZeroU64;
 use std::time::Duration;
 
+/// How long a starved daemon is stopped and how long it runs, by default.
+pub const STARVED: (Duration, Duration) = (Duration::from_millis(700), Duration::from_millis(20));
+
 /// A fault. It lasts as long as its event, unless it [ends by itself](Self::ends_by_itself).
 #[derive(Clone, Debug)]
 pub enum Fault {
@@ -21,6 +24,8 @@ pub enum Fault {
     Kill(Selector),
     /// Pauses daemons with SIGSTOP, and resumes them at the end.
     Pause(Selector),
+    /// Repeatedly pauses daemons for `stopped` and resumes them for `running`, like a host without CPU.
+    Starve { who: Selector, stopped: Duration, running: Duration },
     /// Pauses Redis servers, and resumes them at the end.
     RedisPause(Selector),
     /// A rolling restart with SIGTERM. Waits until each daemon is ready, and then for `pause`.
@@ -35,6 +40,8 @@ pub enum Fault {
     RedisDetach(Selector),
     /// Kills Redis servers and promotes their replicas.
     RedisFailover(Selector),
+    /// Has Sentinel promote the replicas while the primaries are well. Ends when all Sentinels agree.
+    SentinelFailover(Selector),
     /// Steps wall clocks, and steps them back if the event has an end.
     ClockStep { who: Selector, by_ms: i64, of: Clocks },
     /// Fills the disk under `data_dir`, and frees it at the end.
@@ -80,6 +87,8 @@ impl Fault {
             Self::RedisSlow(..) => "redis_slow",
             Self::Kill(_) => "kill",
             Self::Pause(_) => "pause",
+            Self::Starve { .. } => "starve",
+            Self::SentinelFailover(_) => "sentinel_failover",
             Self::RedisPause(_) => "redis_pause",
             Self::Restart { .. } => "restart",
             Self::Flush(_) => "flush",
@@ -100,6 +109,23 @@ impl Fault {
         }
     }
 
+    /// The regions whose Redis it concerns, if it is a fault of Redis alone.
+    #[must_use]
+    pub fn of_redis(&self) -> Option<&Selector> {
+        match self {
+            Self::RedisCut(who, _)
+            | Self::RedisSlow(who, _)
+            | Self::RedisKill(who, _)
+            | Self::RedisPause(who)
+            | Self::Flush(who)
+            | Self::RedisSave(who)
+            | Self::RedisDetach(who)
+            | Self::RedisFailover(who)
+            | Self::SentinelFailover(who) => Some(who),
+            _ => None,
+        }
+    }
+
     /// Whether the fault is over once it has been injected.
     #[must_use]
     pub fn ends_by_itself(&self) -> bool {
@@ -110,6 +136,7 @@ impl Fault {
                 | Self::RedisSave(_)
                 | Self::RedisDetach(_)
                 | Self::RedisFailover(_)
+                | Self::SentinelFailover(_)
                 | Self::ClockStep { .. }
                 | Self::Apply { .. }
                 | Self::RegionAdd(_)

@@ -25,6 +25,15 @@ pub struct Scenario {
     pub expect: Expect,
 }
 
+impl Scenario {
+    /// A cluster without customers, load or faults.
+    #[must_use]
+    pub fn idle(topology: Topology, policies: Vec<Policy>) -> Self {
+        let (name, title, about, length, customers, loads, timeline, expect) = Default::default();
+        Self { name, title, about, length, topology, policies, customers, loads, timeline, expect }
+    }
+}
+
 #[derive(Clone, Debug)]
 pub struct Topology {
     /// The founders sorted by name, then the regions that may join later.
@@ -38,12 +47,24 @@ pub struct Topology {
     /// Bytes per second, for each direction of each link between regions.
     pub bandwidth: Option<NonZeroU64>,
     pub redis: RedisSetup,
+    /// The founders that only vote, as indices into `regions`.
+    pub witnesses: Vec<usize>,
+    /// The founders whose Redis has a replica and Sentinels.
+    pub sentinel: Vec<usize>,
 }
 
 impl Topology {
+    /// The founders that share the limits.
     #[must_use]
-    pub fn founding_regions(&self) -> &[RegionName] {
-        self.regions.get(..self.founders).unwrap_or_default()
+    pub fn serving_regions(&self) -> Vec<RegionName> {
+        let serving = (0..self.founders).filter(|region| !self.witnesses.contains(region));
+        serving.map(|region| self.regions[region].clone()).collect()
+    }
+
+    /// With the jitter of both directions.
+    #[must_use]
+    pub fn longest_rtt(&self) -> Duration {
+        self.rtt.iter().flatten().max().copied().unwrap_or_default() + 2 * self.jitter
     }
 }
 

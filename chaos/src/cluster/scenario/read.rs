@@ -1,6 +1,7 @@
 //! Parses a scenario. As for the daemon's own files, every error comes with its position and a hint.
 
 mod customers;
+mod newcomers;
 mod timeline;
 mod topology;
 mod values;
@@ -19,12 +20,13 @@ use values::{ScenarioContext, choice, read_policies, time};
 
 const TOP: &[&str] =
     &["title", "about", "length", "topology", "policies", "customers", "load", "timeline", "expect"];
-const LOAD: &[&str] = &["policy", "bucket", "rate", "callers", "cost", "from", "to", "over"];
+const LOAD: &[&str] = &["policy", "bucket", "rate", "callers", "newcomers", "cost", "from", "to", "over"];
 const EXPECT: &[&str] = &["must", "not", "recovery", "errors"];
 
 const LENGTH_MIN: Duration = Duration::from_secs(1);
 const RATE_MAX: u64 = 20_000;
 const CALLERS_MAX: u64 = 1_000;
+const NEWCOMERS_MAX: u64 = 200;
 const COST_MAX: u64 = 1 << 31;
 const TEXT_BYTES_MAX: usize = 2_000;
 
@@ -54,7 +56,7 @@ impl Reader<'_> {
         let topology = topology.and_then(|node| topology::read(node, self.errors));
         let (topology, length) = (topology?, length?);
         let context = ScenarioContext { topology: &topology, length };
-        let founders = topology.founding_regions();
+        let founders = &topology.serving_regions();
         let policies = top.require("policies", "add the policies, as in policies.yaml", self.errors);
         let policies = policies.and_then(|node| read_policies(self.file, self.errors, node, founders));
         let customers = match top.get("customers") {
@@ -98,8 +100,8 @@ impl Reader<'_> {
             return None;
         }
         // Read every load before failing, to report all errors.
-        let loads: Vec<Option<Load>> = items.iter().map(|item| self.load(item, context, offer)).collect();
-        loads.into_iter().collect()
+        let loads = Vec::from_iter(items.iter().map(|item| self.load(item, context, offer)));
+        Some(loads.into_iter().collect::<Option<Vec<_>>>()?.concat())
     }
 
     fn load(
@@ -107,7 +109,7 @@ impl Reader<'_> {
         node: &YamlNode,
         context: ScenarioContext<'_>,
         offer: Option<(&[Policy], &Customers)>,
-    ) -> Option<Load> {
+    ) -> Option<Vec<Load>> {
         let fields = Mapping::of(node, "load", LOAD, self.errors)?;
         let named = fields.require("policy", "name the policy that is asked for", self.errors);
         let pace = self.pace(&fields, context.topology);
@@ -138,7 +140,7 @@ impl Reader<'_> {
             );
         }
         let load = Load {
-            terms: None,
+            customers: Vec::new(),
             policy: policy.name.to_string(),
             domain: policy.domain.to_string(),
             bucket: bucket?,
@@ -148,8 +150,12 @@ impl Reader<'_> {
             to: to?.min(context.length),
             transport: over?,
         };
-        customers.check_credit(&load, policies, &node.mark, self.errors);
-        Some(Load { terms: customers.terms(&load, policy).cloned(), ..load })
+        let loads = match fields.get("newcomers") {
+            Some(node) => newcomers::spread(&load, policy, &node.mark, self.errors)?,
+            None => vec![load],
+        };
+        customers.check_credit(loads.first()?, policies, &node.mark, self.errors);
+        Some(loads.into_iter().map(|load| customers.known_to(load)).collect())
     }
 
     /// A value for each of the policy's keys, in the policy's order.
@@ -176,6 +182,12 @@ impl Reader<'_> {
 
     fn pace(&mut self, fields: &Mapping<'_>, topology: &Topology) -> Option<Vec<Pace>> {
         let (key, max) = match (fields.get("rate"), fields.get("callers")) {
+            (None, None) if fields.get("newcomers").is_some() => ("newcomers", NEWCOMERS_MAX),
+            _ if fields.get("newcomers").is_some() => {
+                let hint = "each of them asks once: remove `rate` and `callers`";
+                self.errors.push(fields.mark(), "`newcomers` have no pace", hint);
+                return None;
+            }
             (Some(_), None) => ("rate", RATE_MAX),
             (None, Some(_)) => ("callers", CALLERS_MAX),
             (found, _) => {
@@ -191,7 +203,7 @@ impl Reader<'_> {
         };
         let pace = |n: u64| {
             let n = u32::try_from(n).unwrap_or(u32::MAX);
-            if key == "rate" { Pace::Open(n) } else { Pace::Closed(n) }
+            if key == "callers" { Pace::Closed(n) } else { Pace::Open(n) }
         };
         let node = fields.get(key)?;
         if matches!(node.value, Value::Map(_)) {
@@ -202,10 +214,15 @@ impl Reader<'_> {
                 .iter()
                 .map(|name| by_region.read_or(name, 0, self.errors, |t| decode::whole(t, max)))
                 .collect();
+            if let Some(witness) = topology.witnesses.iter().find(|at| by_region.get(names[**at]).is_some()) {
+                let what = format!("`{}` is a witness, which serves no callers", names[*witness]);
+                self.errors.push(&node.mark, what, "take it out");
+            }
             return each.into_iter().map(|n| n.map(pace)).collect();
         }
         let all = fields.read(key, self.errors, |t| decode::whole(t, max))?;
-        Some(vec![pace(all); topology.regions.len()])
+        let of_region = |region| pace(if topology.witnesses.contains(&region) { 0 } else { all });
+        Some((0..topology.regions.len()).map(of_region).collect())
     }
 
     fn expect(&mut self, node: &YamlNode) -> Option<Expect> {

@@ -35,7 +35,7 @@ fn every_scenario_file_is_built_in_and_valid() {
         assert!((30..=70).contains(&scenario.length.as_secs()), "{name}: {:?}", scenario.length);
         seconds += scenario.length.as_secs();
     }
-    assert!(seconds < 20 * 60, "all of them take less than 20 minutes: {seconds} s");
+    assert!(seconds < 23 * 60, "all of them take less than 23 minutes: {seconds} s");
 }
 
 #[test]
@@ -111,6 +111,44 @@ timeline:
     assert!(parse(Path::new("s.yaml"), &saved).is_ok());
     let aof = saved.replace("regions: [a, b]", "regions: [a, b], redis: { persistence: aof }");
     assert_eq!(errors(&aof).len(), 1);
+}
+
+#[test]
+fn witnesses_sentinels_and_newcomers_are_refused_where_they_cannot_work() {
+    let expected = [
+        "10:42: `c` is a witness, which serves no callers; take it out",
+        "11:5: `newcomers` have no pace; each of them asks once: remove `rate` and `callers`",
+        "12:49: `one` has no bucket for each new tenant; name a policy with a key that takes any value",
+        "14:5: a witness has no Redis; name another region",
+        "15:5: there may be no Sentinel; name regions that are listed in `topology.sentinel`",
+        "16:5: under Sentinel no proxy stands before Redis; name regions without it, or use `redis_pause` or `redis_kill`",
+    ];
+    assert_eq!(errors_of("layouts.yaml"), expected.map(|error| format!("s.yaml:{error}")));
+    let text = std::fs::read_to_string(folder().join("wrong/layouts.yaml")).expect("a file");
+    for (witnesses, error) in [
+        ("[a, b, c]", "every region is a witness"),
+        ("[a]", "take it out of `sentinel`"),
+        ("[d]", "none of `regions`"),
+    ] {
+        assert!(errors(&text.replace("[c]", witnesses)).join("\n").contains(error), "{error}");
+    }
+}
+
+#[test]
+fn newcomers_ask_once_each_and_never_a_witness() {
+    let text = "
+title: t
+length: 20s
+topology: { regions: [a, b, c], witnesses: [b] }
+policies: [ { name: p, domain: d, match: [ { key: k } ], limit: { rate: 10/s }, mode: strict } ]
+load: [ { policy: p, bucket: { k: new }, newcomers: 2, from: 4s } ]
+";
+    let loads = parse(Path::new("s.yaml"), text).unwrap_or_else(|e| panic!("{e}")).loads;
+    let asks = loads.iter().map(|load| {
+        let region = load.pace.iter().position(|pace| *pace == Pace::Once).expect("a region");
+        (load.bucket[0].1.as_str(), region, load.from.as_secs())
+    });
+    assert_eq!(Vec::from_iter(asks), [("new-1", 0, 4), ("new-2", 0, 12), ("new-3", 2, 4), ("new-4", 2, 12)]);
 }
 
 #[test]

@@ -49,8 +49,15 @@ impl Customers {
         Some(())
     }
 
-    pub fn terms(&self, load: &Load, policy: &Policy) -> Option<&Terms> {
+    fn terms(&self, load: &Load, policy: &Policy) -> Option<&Terms> {
         self.terms.get(load.customer(policy)?)
+    }
+
+    /// The load with the terms of the customers that its bucket names.
+    pub fn known_to(&self, load: Load) -> Load {
+        let known = |(_, name): &(String, String)| Some((name.clone(), self.terms.get(name)?.clone()));
+        let customers = load.bucket.iter().filter_map(known).collect();
+        Load { customers, ..load }
     }
 
     /// Reports prepaid credit that would deny all of the load: its own policy, or one with the same `match`.

@@ -2,9 +2,9 @@
 
 use super::values::{ScenarioContext, bandwidth, choice, read_policies, rtt, time};
 use crate::cluster::scenario::fault::{
-    Clocks, Drill, Fault, LinkSpeed, Links, MemberChange, PartitionKind, RestartWith, Role, Selector,
+    Clocks, Drill, Fault, LinkSpeed, Links, MemberChange, PartitionKind, RestartWith, Role, STARVED, Selector,
 };
-use crate::cluster::scenario::model::{Event, Persistence};
+use crate::cluster::scenario::model::{Event, Persistence, Topology};
 use quorate::config::decode::{self, Mapping};
 use quorate::config::error::{did_you_mean, excerpt, one_of};
 use quorate::config::yaml::{Value, YamlNode};
@@ -21,6 +21,7 @@ const KINDS: &[(&str, ForKey)] = &[
     ("redis_slow", ForKey::Optional),
     ("kill", ForKey::Optional),
     ("pause", ForKey::Optional),
+    ("starve", ForKey::Required),
     ("redis_pause", ForKey::Optional),
     ("restart", ForKey::Forbidden),
     ("flush", ForKey::Forbidden),
@@ -28,6 +29,7 @@ const KINDS: &[(&str, ForKey)] = &[
     ("redis_save", ForKey::Forbidden),
     ("redis_detach", ForKey::Forbidden),
     ("redis_failover", ForKey::Forbidden),
+    ("sentinel_failover", ForKey::Forbidden),
     ("clock_step", ForKey::Optional),
     ("disk_full", ForKey::Optional),
     ("read_only_disk", ForKey::Forbidden),
@@ -44,6 +46,8 @@ const ROLES: &[(&str, Role)] =
 const HOW: &[(&str, PartitionKind)] =
     &[("blackhole", PartitionKind::Blackhole), ("reset", PartitionKind::Reset)];
 const STEP_MAX: Duration = Duration::from_secs(366 * 86_400);
+/// The default of `down` and `up`.
+const FLAP: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ForKey {
@@ -59,6 +63,31 @@ pub(super) fn read(
     errors: &mut Diagnostics,
 ) -> Option<Vec<Event>> {
     TimelineReader { file, errors }.timeline(list, context)
+}
+
+/// The problem and its hint, if a fault of Redis may hit a region whose Redis cannot have it.
+fn unfit_redis(fault: &Fault, topology: &Topology) -> Option<(&'static str, &'static str)> {
+    let (Selector(roles), watched) = (fault.of_redis()?, &topology.sentinel);
+    let is_among = |role: &Role, regions: &[usize]| matches!(role, Role::Region(at) if regions.contains(at));
+    let may_be_watched =
+        |role: &Role| is_among(role, watched) || !matches!(role, Role::Region(_)) && !watched.is_empty();
+    match fault {
+        _ if roles.iter().any(|role| is_among(role, &topology.witnesses)) => {
+            Some(("a witness has no Redis", "name another region"))
+        }
+        Fault::SentinelFailover(_) if !roles.iter().all(|role| is_among(role, watched)) => {
+            Some(("there may be no Sentinel", "name regions that are listed in `topology.sentinel`"))
+        }
+        Fault::RedisCut(..) | Fault::RedisSlow(..) | Fault::RedisDetach(_) | Fault::RedisFailover(_)
+            if roles.iter().any(may_be_watched) =>
+        {
+            Some((
+                "under Sentinel no proxy stands before Redis",
+                "name regions without it, or use `redis_pause` or `redis_kill`",
+            ))
+        }
+        _ => None,
+    }
 }
 
 struct TimelineReader<'r> {
@@ -140,7 +169,7 @@ impl TimelineReader<'_> {
             }
             _ => None,
         };
-        if let Some((what, hint)) = error {
+        if let Some((what, hint)) = unfit_redis(&event.fault, context.topology).or(error) {
             self.errors.push(&node.mark, what, hint);
         }
     }
@@ -157,8 +186,8 @@ impl TimelineReader<'_> {
                 let (links, fields) = self.links(node, kind, &["how", "down", "up"], context)?;
                 let how = self.how(fields.as_ref())?;
                 self.both_ways_if_reset(&links, how, node);
-                let (down, up) = (self.span(fields.as_ref(), "down")?, self.span(fields.as_ref(), "up")?);
-                Fault::Flap { links, how, down, up }
+                let [down, up] = ["down", "up"].map(|key| self.span(fields.as_ref(), key, FLAP));
+                Fault::Flap { links, how, down: down?, up: up? }
             }
             "slow" => {
                 let (links, fields) = self.links(node, kind, &["rtt", "jitter", "bandwidth"], context)?;
@@ -196,6 +225,12 @@ impl TimelineReader<'_> {
                 };
                 Fault::RedisKill(who, back)
             }
+            "starve" => {
+                let (who, fields) = self.selector_with_keys(node, kind, &["stopped", "running"], context)?;
+                let [stopped, running] = [("stopped", STARVED.0), ("running", STARVED.1)]
+                    .map(|(key, default)| self.span(fields.as_ref(), key, default));
+                Fault::Starve { who, stopped: stopped?, running: running? }
+            }
             "clock_step" => self.clock_step(node, context)?,
             "apply" => self.apply(node, context)?,
             _ => {
@@ -208,6 +243,7 @@ impl TimelineReader<'_> {
                     "redis_save" => Fault::RedisSave(who),
                     "redis_detach" => Fault::RedisDetach(who),
                     "redis_failover" => Fault::RedisFailover(who),
+                    "sentinel_failover" => Fault::SentinelFailover(who),
                     "disk_full" => Fault::DiskFull(who),
                     "read_only_disk" => Fault::Drill(who, Drill::ReadOnlyDisk),
                     "old_data_dir" => Fault::Drill(who, Drill::OldDataDir),
@@ -243,7 +279,7 @@ impl TimelineReader<'_> {
             Some(node) => self.who(node, "apply.through", context),
         };
         let list = fields.require("policies", "add the policies, all of them", self.errors)?;
-        let founders = context.topology.founding_regions();
+        let founders = &context.topology.serving_regions();
         let policies = read_policies(self.file, self.errors, list, founders);
         Some(Fault::Apply { through: through?, policies: policies? })
     }
@@ -338,8 +374,7 @@ impl TimelineReader<'_> {
         }
     }
 
-    fn span(&mut self, fields: Option<&Mapping<'_>>, key: &str) -> Option<Duration> {
-        let default = Duration::from_secs(1);
+    fn span(&mut self, fields: Option<&Mapping<'_>>, key: &str, default: Duration) -> Option<Duration> {
         fields.map_or(Some(default), |f| {
             f.read_or(key, default, self.errors, |t| time(t, Duration::from_millis(10)))
         })

@@ -3,13 +3,15 @@
 use super::values::{bandwidth, choice, rtt};
 use crate::cluster::scenario::model::{Persistence, RedisSetup, Topology};
 use quorate::config::decode::{self, Mapping};
-use quorate::config::error::excerpt;
+use quorate::config::error::{did_you_mean, excerpt};
 use quorate::config::yaml::{Value, YamlNode};
-use quorate::config::{Diagnostics, REGIONS_MAX};
+use quorate::config::{Diagnostics, REGIONS_MAX, ValueError};
 use quorate::quota::policy::RegionName;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-const TOPOLOGY: &[&str] = &["regions", "later", "rtt", "jitter", "bandwidth", "redis"];
+const TOPOLOGY: &[&str] =
+    &["regions", "later", "rtt", "jitter", "bandwidth", "redis", "witnesses", "sentinel"];
 const REDIS: &[&str] = &["persistence", "replica", "timeout", "rtt"];
 
 pub(super) fn read(node: &YamlNode, errors: &mut Diagnostics) -> Option<Topology> {
@@ -35,6 +37,15 @@ impl TopologyReader<'_> {
         let redis = self.redis(&fields);
         let (mut regions, later) = (founders?, later?);
         let founders = regions.len();
+        let [witnesses, sentinel] = ["witnesses", "sentinel"].map(|key| self.some_of(&fields, key, &regions));
+        let (witnesses, sentinel) = (witnesses?, sentinel?);
+        if witnesses.len() == founders {
+            self.errors.push(fields.mark(), "every region is a witness", "leave one to serve callers");
+        }
+        if let Some(both) = sentinel.iter().find(|region| witnesses.contains(region)) {
+            let what = format!("`{}` is a witness, which has no Redis", regions[*both]);
+            self.errors.push(fields.mark(), what, "take it out of `sentinel`");
+        }
         if let Some(twice) = later.iter().find(|r| regions.contains(r)) {
             self.errors.push(
                 fields.mark(),
@@ -47,7 +58,31 @@ impl TopologyReader<'_> {
             None => Some(vec![vec![Duration::ZERO; regions.len()]; regions.len()]),
             Some(node) => self.rtts(node, &regions),
         };
-        Some(Topology { founders, rtt: rtt?, jitter: jitter?, bandwidth: bandwidth?, redis: redis?, regions })
+        Some(Topology {
+            founders,
+            rtt: rtt?,
+            jitter: jitter?,
+            bandwidth: bandwidth?,
+            redis: redis?,
+            regions,
+            witnesses,
+            sentinel,
+        })
+    }
+
+    /// Reads a list of founders, as their sorted indices.
+    fn some_of(&mut self, fields: &Mapping<'_>, key: &str, founders: &[RegionName]) -> Option<Vec<usize>> {
+        let Some(list) = fields.get(key) else { return Some(Vec::new()) };
+        let (name, names) = (fields.name(key), Vec::from_iter(founders.iter().map(|region| &**region)));
+        let number = |text: &str| {
+            names.iter().position(|name| *name == text).ok_or_else(|| {
+                let problem = format!("is {}, which is none of `regions`", excerpt(text));
+                ValueError::new(problem, did_you_mean(text, &names))
+            })
+        };
+        let items = decode::items(list, &name, self.errors)?;
+        let numbers = Vec::from_iter(items.iter().map(|item| decode::read(item, &name, self.errors, number)));
+        Some(numbers.into_iter().collect::<Option<BTreeSet<_>>>()?.into_iter().collect())
     }
 
     /// Reads region names and sorts them, so that their indices match the cluster's region ids.

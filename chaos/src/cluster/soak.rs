@@ -1,0 +1,196 @@
+//! `quorate-chaos soak`: one cluster, and one round after another for as long as the user asks.
+//!
+//! A round is a scenario: the `schedule` draws its fault and `tenants` makes its load. It is judged like any
+//! other and added to a [`Tally`]. Then its history is dropped, apart from what `carry` keeps for the judge
+//! of later rounds. `resources` samples the processes all the while.
+
+mod carry;
+mod resources;
+mod rounds;
+mod schedule;
+mod tenants;
+
+use super::command::{binary, runtime, stopped};
+use super::options::Options;
+use super::scenario::{Expect, Persistence, RedisSetup, Scenario, Topology};
+use super::sync::lock;
+use super::verdict::{self, EXIT_BROKEN, EXIT_HELD, EXIT_NO_VERDICT};
+use crate::invariants::Overall;
+use crate::oracle::RunInfo;
+use crate::report;
+use crate::tally::Tally;
+use anyhow::ensure;
+use quorate::config::{self, REGIONS_MAX, decode, policies};
+use quorate::quota::policy::{Policy, RegionName};
+use rounds::Soak;
+use schedule::{Kind, RECOVERY, SPARED, Schedule, WATCHED};
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use tenants::Tenants;
+
+const DEFAULT_POLICIES: &str = include_str!("../../soak/policies.yaml");
+const DURATION_MAX: Duration = Duration::from_secs(30 * 86_400);
+const REGIONS_MIN: usize = 3;
+const RTT: Duration = Duration::from_millis(80);
+const JITTER: Duration = Duration::from_millis(4);
+/// The daemon's default is too short for a machine that runs all regions at once.
+const REDIS_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Runs real daemons and Redis servers through random faults for a long time, and charts what they use
+#[derive(Clone, Debug, clap::Args)]
+pub struct SoakArgs {
+    /// For how long to begin new rounds, such as `20m` or `2h`. A round takes about a minute
+    #[arg(long, value_name = "TIME", default_value = "1h", value_parser = duration)]
+    duration: Duration,
+    /// Draws the faults, and paces requests
+    #[arg(long, value_name = "N", default_value_t = 1)]
+    seed: u64,
+    /// A policy file [default: a plan with usage, logins and a strict limit]
+    #[arg(long, value_name = "FILE")]
+    policies: Option<PathBuf>,
+    /// Send requests only for these policies
+    #[arg(long, value_name = "NAME,...", value_delimiter = ',')]
+    policy: Vec<String>,
+    /// Only these faults
+    #[arg(long, value_name = "KIND,...", value_delimiter = ',')]
+    fault: Vec<Kind>,
+    /// The regions' names, which `weights` may use
+    #[arg(long, value_name = "NAME,...", value_delimiter = ',', value_parser = region)]
+    #[arg(default_value = "ap-south,eu-west,us-east")]
+    regions: Vec<RegionName>,
+    /// Only print the faults that the seed draws
+    #[arg(long)]
+    schedule: bool,
+    /// The `quorate` binary [default: beside this program, then $PATH]
+    #[arg(long, value_name = "PATH")]
+    quorate: Option<PathBuf>,
+    /// Where to write the report, after every round
+    #[arg(long, value_name = "FILE.html", default_value = "quorate-chaos-soak.html")]
+    report: PathBuf,
+    /// Keep the data there, and the logs, history and report of the first rounds that break a promise
+    #[arg(long, value_name = "DIR")]
+    keep: Option<PathBuf>,
+}
+
+fn duration(text: &str) -> Result<Duration, String> {
+    config::duration(text, Duration::from_secs(1), DURATION_MAX)
+}
+
+fn region(text: &str) -> Result<RegionName, String> {
+    decode::name(text).map(RegionName::from).map_err(|invalid| invalid.to_string())
+}
+
+impl SoakArgs {
+    /// Runs until the time is up, a signal stops it or a round cannot be played. It reports in each case.
+    ///
+    /// # Errors
+    /// A flag or the policy file is wrong, or the report cannot be written.
+    pub fn run(&self) -> anyhow::Result<ExitCode> {
+        let scenario = self.cluster()?;
+        let regions = &scenario.topology.regions;
+        let schedule = Schedule::new(self.seed, &self.fault, regions.len());
+        let tenants = Tenants::new(&scenario.policies, &self.policy, regions.len(), self.duration)?;
+        if self.schedule {
+            print!("{}", schedule.text(self.duration, regions));
+            return Ok(ExitCode::from(EXIT_HELD));
+        }
+        let tally = Arc::new(Mutex::new(Tally::new(self.run_info(regions), regions, tenants.notes.clone())));
+        report::soak::write(&lock(&tally), &self.report)?;
+        let (options, report) = (self.options()?, self.report.clone());
+        let soak = Soak { scenario, options, tenants, tally: Arc::clone(&tally), report };
+        // Dropping the runtime kills the child processes and removes the run's files.
+        let ended = runtime()?.block_on(async {
+            tokio::select! {
+                biased;
+                stopped = stopped() => stopped,
+                done = soak.run(schedule, self.duration) => done,
+            }
+        });
+        self.conclude(&mut lock(&tally), ended).map(ExitCode::from)
+    }
+
+    fn conclude(&self, tally: &mut Tally, ended: anyhow::Result<()>) -> anyhow::Result<u8> {
+        if let Err(error) = &ended {
+            tally.failure = Some(format!("{error:#}"));
+        }
+        // Ctrl-C also ends a pipe's reader, and then printing fails.
+        let written = report::soak::write(tally, &self.report);
+        print!("{}", report::soak::text(tally, verdict::has_colour()));
+        written?;
+        println!("report: {}", self.report.display());
+        Ok(match tally.overall() {
+            Overall::Broken => EXIT_BROKEN,
+            Overall::Kept if ended.is_ok() => EXIT_HELD,
+            _ => EXIT_NO_VERDICT,
+        })
+    }
+
+    /// The scenario of every round, without its load and its fault.
+    fn cluster(&self) -> anyhow::Result<Scenario> {
+        let regions = Vec::from_iter(BTreeSet::from_iter(self.regions.iter().cloned()));
+        ensure!(
+            (REGIONS_MIN..=REGIONS_MAX).contains(&regions.len()) && regions.len() == self.regions.len(),
+            "--regions: name {REGIONS_MIN} to {REGIONS_MAX}, each once"
+        );
+        let policies: Vec<Policy> = match &self.policies {
+            Some(file) => policies::load(file, Some(&regions))?,
+            None => policies::parse(Path::new("policies.yaml"), DEFAULT_POLICIES, Some(&regions))?,
+        };
+        let (persistence, timeout) = (Persistence::Aof, REDIS_TIMEOUT);
+        let topology = Topology {
+            founders: regions.len(),
+            rtt: vec![vec![RTT; regions.len()]; regions.len()],
+            jitter: JITTER,
+            bandwidth: None,
+            redis: RedisSetup { persistence, replica: false, timeout, rtt: Duration::ZERO },
+            witnesses: Vec::new(),
+            sentinel: vec![WATCHED],
+            regions,
+        };
+        Ok(Scenario {
+            expect: Expect { recovery: Some(RECOVERY), ..Expect::default() },
+            ..Scenario::idle(topology, policies)
+        })
+    }
+
+    fn options(&self) -> anyhow::Result<Options> {
+        Ok(Options {
+            binary: binary(self.quorate.as_deref())?,
+            folder: self.keep.clone(),
+            seed: self.seed,
+            replay: self.replay(),
+            logs_less: true,
+            ..Options::default()
+        })
+    }
+
+    fn run_info(&self, regions: &[RegionName]) -> RunInfo {
+        let (spared, watched) = (&regions[SPARED], &regions[WATCHED]);
+        RunInfo {
+            title: format!("soak with seed {}", self.seed),
+            about: format!(
+                "Real daemons, {RTT:?} apart. {watched} has Sentinel. {spared} is never restarted and loses no \
+                 data, so that growth shows there."
+            ),
+            replay: self.replay(),
+        }
+    }
+
+    /// The command line that repeats this run.
+    fn replay(&self) -> String {
+        let quoted = |file: &PathBuf| format!("'{}'", file.display().to_string().replace('\'', "'\\''"));
+        let flags = [
+            ("duration", format!("{}s", self.duration.as_secs())),
+            ("seed", self.seed.to_string()),
+            ("policies", self.policies.as_ref().map(quoted).unwrap_or_default()),
+            ("policy", self.policy.join(",")),
+            ("fault", Vec::from_iter(self.fault.iter().map(|kind| kind.name())).join(",")),
+            ("regions", self.regions.join(",")),
+        ];
+        let given = flags.iter().filter(|(_, value)| !value.is_empty());
+        given.fold("quorate-chaos soak".into(), |line, (flag, value)| format!("{line} --{flag} {value}"))
+    }
+}

@@ -1,0 +1,110 @@
+//! Presents a soak: what its processes used, what each kind of fault cost, and the verdicts.
+
+mod costs;
+mod resources;
+
+use super::escape::escape;
+use super::page::{document, promises, remarks, replay};
+use super::text::{printable, verdicts};
+use crate::invariants::figures::count;
+use crate::invariants::{Judgement, Overall};
+use crate::tally::{Cost, Resource, Tally};
+use anyhow::Context as _;
+use std::fmt::Write as _;
+use std::path::Path;
+
+/// Replaces the report at once, so that it can be read while the soak goes on.
+pub fn write(tally: &Tally, page: &Path) -> anyhow::Result<()> {
+    let replace = || {
+        if page.symlink_metadata().is_ok_and(|about| !about.is_file()) {
+            return std::fs::write(page, html(tally));
+        }
+        let mut draft = page.as_os_str().to_owned();
+        draft.push(".new");
+        std::fs::write(&draft, html(tally))?;
+        std::fs::rename(draft, page)
+    };
+    replace().with_context(|| format!("cannot write {}", page.display()))
+}
+
+fn html(tally: &Tally) -> String {
+    let (run, (class, verdict)) = (&tally.outline.run, verdict(tally));
+    let banner = format!(
+        "<header><p class=product>Quorate chaos report</p><h1>{}</h1><p class=figures>{}. {}</p></header>\n\
+         <p class=\"verdict {class}\" role=status>{}</p>",
+        escape(&run.title),
+        figures(tally),
+        escape(&run.about),
+        escape(&verdict),
+    );
+    let body = [
+        banner,
+        resources::charts(tally),
+        costs::table(tally),
+        promises(&tally.judged()),
+        remarks(&tally.outline),
+        format!(
+            "<footer>{}<p>quorate-chaos {}, which itself used up to {:.0} MiB</p></footer>",
+            replay(&tally.outline),
+            env!("CARGO_PKG_VERSION"),
+            tally.own_memory
+        ),
+    ];
+    document(&run.title, &body, "")
+}
+
+/// The same for a terminal, without the charts.
+#[must_use]
+pub fn text(tally: &Tally, colour: bool) -> String {
+    let run = &tally.outline.run;
+    let mut out = format!("{}: {}\n{}\n", run.title, printable(&verdict(tally).1), figures(tally));
+    for resource in Resource::ALL.into_iter().filter(|_| tally.rounds > 0) {
+        let _ =
+            writeln!(out, "  {:<14} {}", resources::title(resource).0, resources::summary(tally, resource));
+    }
+    out.push_str(&costs::text(tally));
+    out.push_str(&verdicts(&tally.judged(), colour));
+    for note in &tally.outline.notes {
+        let _ = writeln!(out, "note: {}", printable(note));
+    }
+    if tally.overall() == Overall::Broken {
+        let _ = writeln!(out, "replay: {}", printable(&run.replay));
+    }
+    out
+}
+
+/// One line for a round that has just been judged.
+#[must_use]
+pub fn progress(round: usize, kind: &str, cost: &Cost, judged: &[Judgement]) -> String {
+    let broken = judged.iter().filter(|judged| judged.verdict.is_broken());
+    let broken = broken.fold(String::new(), |all, judged| format!("{all}; broke {}", judged.name));
+    format!("round {round}, {kind}: {}{broken}", costs::sentence(cost))
+}
+
+/// Its CSS class, and its text.
+fn verdict(tally: &Tally) -> (&'static str, String) {
+    let broken = Vec::from_iter(tally.broken().map(|(name, n)| format!("{name} in {}", count(n, "round"))));
+    let (class, verdict) = match tally.overall() {
+        Overall::Broken => ("broken", format!("✗ BROKEN: {}", broken.join(", "))),
+        Overall::Kept if tally.failure.is_some() => ("none", "? No promise was broken so far".into()),
+        Overall::Kept => ("held", "✓ Kept: every promise that could be judged held".into()),
+        Overall::TooBusy => ("none", "? The machine was too busy to judge".into()),
+        Overall::NothingAdmitted => ("none", "? No verdict: no round has ended with an admission".into()),
+    };
+    match &tally.failure {
+        Some(why) => (class, format!("{verdict}. The soak could not go on: {why}")),
+        None => (class, verdict),
+    }
+}
+
+fn figures(tally: &Tally) -> String {
+    let seconds = tally.outline.end.to_duration().as_secs();
+    let time = match seconds / 3_600 {
+        0 => format!("{} min {} s", seconds / 60, seconds % 60),
+        hours => format!("{hours} h {} min", seconds / 60 % 60),
+    };
+    format!("{time} · {} · {}", count(tally.rounds, "round"), count(tally.requests, "request"))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,80 @@
+//! What a fault has cost.
+
+use crate::invariants::lawful::{self, Lawful};
+use crate::invariants::true_reasons::Denials;
+use crate::invariants::{Invariant as _, Judgement, TrueReasons, above_plain_bound, usage_exact};
+use crate::oracle::History;
+use quorate::quota::amount::Tokens;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The sum over some rounds.
+#[derive(Clone, Debug, Default)]
+pub struct Cost {
+    pub rounds: usize,
+    /// By policy, the requests of the tenants that stay within their limits.
+    pub lawful: BTreeMap<String, Lawful>,
+    /// By policy, the tokens above the bound that holds without a fault.
+    pub above: BTreeMap<String, Tokens>,
+    /// The tokens by which rows of usage are below the callers' count.
+    pub usage_short: i64,
+    /// Those by which other rows are above it.
+    pub usage_over: i64,
+    pub short_rows: ShortRows,
+    pub false_reasons: usize,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ShortRows {
+    pub marked: usize,
+    /// Their mark is from an earlier round, so it proves nothing about this one.
+    pub marked_before: usize,
+    pub unmarked: usize,
+}
+
+impl Cost {
+    /// That of one round. The limits named in `greedy` are exceeded on purpose.
+    #[must_use]
+    pub fn of(history: &History, judged: &[Judgement], greedy: &BTreeSet<String>) -> Self {
+        let mut cost = Self { rounds: 1, ..Self::default() };
+        for (limit, counts) in lawful::by_limit(history) {
+            let watched = &history.limits[limit];
+            if greedy.contains(&watched.name) {
+                *cost.above.entry(watched.policy().into()).or_default() += above_plain_bound(history, limit);
+            } else {
+                *cost.lawful.entry(watched.policy().into()).or_default() += counts;
+            }
+        }
+        for row in usage_exact::compare(history) {
+            cost.usage_over += row.difference().max(0);
+            cost.usage_short -= row.difference().min(0);
+            match row.usage {
+                _ if row.difference() >= 0 => {}
+                _ if row.is_short_unmarked() => cost.short_rows.unmarked += 1,
+                usage if usage.was_marked => cost.short_rows.marked_before += 1,
+                _ => cost.short_rows.marked += 1,
+            }
+        }
+        if judged.iter().any(|judged| judged.name == TrueReasons.name() && judged.verdict.is_broken()) {
+            cost.false_reasons = Denials::of(history).untrue();
+        }
+        cost
+    }
+}
+
+impl std::ops::AddAssign<&Self> for Cost {
+    fn add_assign(&mut self, other: &Self) {
+        self.rounds += other.rounds;
+        for (policy, counts) in &other.lawful {
+            *self.lawful.entry(policy.clone()).or_default() += *counts;
+        }
+        for (policy, tokens) in &other.above {
+            *self.above.entry(policy.clone()).or_default() += *tokens;
+        }
+        self.usage_short += other.usage_short;
+        self.usage_over += other.usage_over;
+        self.short_rows.marked += other.short_rows.marked;
+        self.short_rows.marked_before += other.short_rows.marked_before;
+        self.short_rows.unmarked += other.short_rows.unmarked;
+        self.false_reasons += other.false_reasons;
+    }
+}
