@@ -16,6 +16,11 @@ pub(super) fn refund(take: &Take, taken: &Taken, age: Micros) -> Option<Take> {
             // Without the charge the bucket might have overflowed meanwhile. Those tokens are back already.
             let room = (outcome.cap - outcome.level - outcome.rate.during(age)).or_zero();
             charge.cost = charge.cost.max(-room);
+            if let Some(slide) = charge.shape.slide() {
+                // Freeing a later use instead would let that one leave the window early.
+                charge.debt.refund_age = age;
+                charge.cost = if age < slide.span { charge.cost } else { Tokens::ZERO };
+            }
         }
     }
     let step = take.receipt.as_deref().filter(|_| taken.receipt == Some(ReceiptOutcome::Applied));
@@ -66,7 +71,7 @@ fn reversal(take: &Take, taken: &Taken) -> Take {
 mod tests {
     use super::*;
     use crate::quota::amount::Rate;
-    use crate::quota::bucket::{BucketId, DebtRule, Initial, ReserveShape};
+    use crate::quota::bucket::{BucketId, DebtRule, Initial, ReserveShape, Slide};
     use crate::store::{TakeCharge, TakenCharge};
 
     /// The refund of 10 tokens that left a bucket of 100 at `level`, which has refilled 4 since.
@@ -93,6 +98,30 @@ mod tests {
         let refund =
             refund(&Take { if_late, ..Take::of([Charge::Bucket(charge)]) }, &taken, Micros::seconds(1))?;
         Some(-refund.charges[0].as_bucket()?.cost.floor())
+    }
+
+    #[test]
+    fn a_late_use_of_a_sliding_limit_frees_its_own_slot_and_no_later_one() {
+        let slide = Slide { span: Micros::seconds(5), grain: Micros::millis(1) };
+        let (cap, debt) = (Tokens::whole(9), DebtRule::default());
+        let (shape, cost) = (ReserveShape::sliding(slide, cap), Tokens::whole(1));
+        let charge = TakeCharge {
+            bucket: BucketId([1; 16]),
+            shape,
+            initial: Initial::Full,
+            cost,
+            enforce: true,
+            debt,
+        };
+        let take = Take { if_late: IfLate::RefundFitting, ..Take::of([Charge::Bucket(charge)]) };
+        let outcome = ChargeOutcome::Bucket(TakenCharge { fits: true, cap, ..Default::default() });
+        let taken = Taken { allowed: true, outcomes: vec![outcome], ..Taken::default() };
+        let refunded = |seconds| {
+            let refund = refund(&take, &taken, Micros::seconds(seconds))?;
+            refund.charges[0].as_bucket().map(|charge| (charge.cost, charge.debt.refund_age))
+        };
+        assert_eq!(refunded(3), Some((-cost, Micros::seconds(3))));
+        assert_eq!(refunded(5), None, "its slot may be free already");
     }
 
     #[test]
