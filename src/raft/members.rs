@@ -382,15 +382,18 @@ fn await_and_log<T, C: Future<Output = ChangeResult<T>>>(
     }
 }
 
-/// Finishes changes that were interrupted by a change of leader or a restart.
+/// Finishes changes that were interrupted by a change of leader or a restart. A region that was elected
+/// during its own demotion hands over, since openraft would let it lead on without a vote.
 pub(super) async fn finish_changes(node: Arc<RaftNode>) {
     let mut metrics = node.raft.server_metrics();
     loop {
-        let leads_joint = {
+        let is_unfinished = {
             let now = metrics.borrow_watched();
-            now.state == ServerState::Leader && is_joint(now.membership_config.membership())
+            let members = now.membership_config.membership();
+            now.state == ServerState::Leader
+                && (is_joint(members) || !members.voter_ids().any(|id| id == now.id))
         };
-        if leads_joint {
+        if is_unfinished {
             finish_change(&node).await;
             tokio::time::sleep(FINISH_RETRY_INTERVAL).await;
         } else if metrics.changed().await.is_err() {
@@ -399,7 +402,7 @@ pub(super) async fn finish_changes(node: Arc<RaftNode>) {
     }
 }
 
-/// Leaves joint consensus, if the first step is committed and no other task is driving the change.
+/// Hands over or leaves joint consensus, if the first step is committed and no other task drives the change.
 async fn finish_change(node: &RaftNode) {
     let metrics = node.raft.metrics().borrow_watched().clone();
     let first_step = *metrics.membership_config.log_id();
@@ -407,7 +410,7 @@ async fn finish_change(node: &RaftNode) {
     // openraft refuses the second step until the first is committed and this leader has committed an
     // entry.
     let leads = metrics.last_applied.is_some_and(|last| last.leader_id == *metrics.vote.leader_id());
-    if !leads || !is_joint(members) || metrics.last_applied < first_step {
+    if !leads || metrics.last_applied < first_step {
         return;
     }
     let Ok(permit) = Arc::clone(&node.change_permits).try_acquire_owned() else { return };
@@ -415,6 +418,9 @@ async fn finish_change(node: &RaftNode) {
     if !remaining.contains(&metrics.id) {
         // This node loses its vote, so a remaining voter must lead and finish the change.
         let _transferred = step_down_if_target(node, &metrics, metrics.id).await;
+        return;
+    }
+    if !is_joint(members) {
         return;
     }
     let departing: Vec<u64> = members.voter_ids().filter(|id| !remaining.contains(id)).collect();

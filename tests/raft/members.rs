@@ -258,11 +258,11 @@ async fn assert_demotion_finishes(cluster: &Cluster, i: usize) {
     until("all to see the change", || cluster.alive().all(done).then_some(())).await;
     assert!(cluster.alive().all(|at| !cluster.voters(at).contains(&NAMES[i].to_owned())));
     // It may have been elected during the change, and then steps down once that is committed.
-    until("the demoted region to follow", || (cluster.status(i).role != Role::Leader).then_some(())).await;
-    assert_ne!(cluster.leader().await, i, "a demoted region cannot lead");
+    let leads = |at: usize| cluster.status(at).role == Role::Leader;
+    until("another region to lead", || (!leads(i) && cluster.alive().any(leads)).then_some(())).await;
     let node = cluster.status(i).id;
     cluster.change(cluster.leader().await, async |raft| raft.promote(node, deadline()).await).await;
-    assert_eq!(cluster.voters(i).len(), NAMES.len());
+    until("it to see its vote", || (cluster.voters(i).len() == NAMES.len()).then_some(())).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
