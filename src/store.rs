@@ -27,7 +27,7 @@ pub use crate::quota::matching::CHARGES_MAX;
 pub use any::AnyStore;
 pub use claimant::{Claimant, Owner, TAKEOVER_AFTER};
 pub use consent::{Consent, Ticket};
-pub use data_file::{Content, DataFile};
+pub use data_file::{Content, DataFile, Written};
 pub use interface::{RegionStore, Store, StoreError};
 pub use lease::{Install, Keep, Prepare, Prepared};
 pub use receipt::{

@@ -27,13 +27,13 @@ const ROUND_MAX: usize = 64;
 /// The pause after a round in which nothing was done.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 /// The pause before the file of an empty backlog is looked at again.
-const TIDY_AFTER: Duration = Duration::from_secs(1);
+const REMOVE_AFTER: Duration = Duration::from_secs(1);
 /// How long a settlement waits for its estimate, which may be in another daemon's backlog.
 const ESTIMATE_WITHIN: Micros = Micros::seconds(3);
 
 /// What came of some reports, from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Progress {
+pub enum Delivery {
     Done,
     /// The store answers, but lacks the estimates that they settle.
     Waiting,
@@ -54,31 +54,33 @@ async fn deliver_all(core: &Core, store: &impl Store, file: &mut BacklogFile) ->
     loop {
         while core.has_backlog() {
             match step(core, store, file).await {
-                Progress::Done => tokio::task::yield_now().await,
-                Progress::Waiting => sleep(RETRY_AFTER).await,
-                Progress::StoreAway => {
+                Delivery::Done => tokio::task::yield_now().await,
+                Delivery::Waiting => sleep(RETRY_AFTER).await,
+                Delivery::StoreAway => {
                     file.save(core).await;
                     sleep(RETRY_AFTER).await;
                 }
             }
         }
-        file.tidy(core).await;
+        if file.exists() {
+            file.remove(core).await;
+        }
         tokio::select! {
             biased;
             () = core.backlog().has_grown.notified() => {}
-            () = sleep(TIDY_AFTER), if file.exists() => {}
+            () = sleep(REMOVE_AFTER), if file.exists() => {}
         }
     }
 }
 
 /// A round, unless its costs are on disk and must stay there.
-async fn step(core: &Core, store: &impl Store, file: &mut BacklogFile) -> Progress {
-    if !file.holds_costs() || file.may_release() && takes_writes(core, store).await {
-        file.release().await;
+async fn step(core: &Core, store: &impl Store, file: &mut BacklogFile) -> Delivery {
+    if !file.holds_costs() || file.may_be_emptied() && takes_writes(core, store).await {
+        file.empty().await;
     }
     if file.holds_costs() {
         core.recovery().note_backlog(store);
-        return Progress::StoreAway;
+        return Delivery::StoreAway;
     }
     round(core, store).await
 }
@@ -88,25 +90,25 @@ async fn takes_writes(core: &Core, store: &impl Store) -> bool {
 }
 
 /// Sends some reports, and returns the best that came of them.
-pub async fn round(core: &Core, store: &impl Store) -> Progress {
+pub async fn round(core: &Core, store: &impl Store) -> Delivery {
     let reports = core.backlog().update(|backlog| backlog.lend(ROUND_MAX, core.receipt_limits()));
     core.recovery().note_backlog(store);
     let sent = reports.into_iter().map(|mut report| async move {
-        let progress = deliver(core, store, &mut report).await.unwrap_or(Progress::StoreAway);
-        let is_done = progress == Progress::Done;
+        let delivery = deliver(core, store, &mut report).await.unwrap_or(Delivery::StoreAway);
+        let is_done = delivery == Delivery::Done;
         core.backlog().update(|backlog| if is_done { backlog.done(&report) } else { backlog.again(report) });
-        progress
+        delivery
     });
-    join_all(sent).await.into_iter().min().unwrap_or(Progress::Waiting)
+    join_all(sent).await.into_iter().min().unwrap_or(Delivery::Waiting)
 }
 
-async fn deliver(core: &Core, store: &impl Store, report: &mut Report) -> Result<Progress, StoreError> {
+async fn deliver(core: &Core, store: &impl Store, report: &mut Report) -> Result<Delivery, StoreError> {
     if send(core, store, &report.costs, report.step).await? != Some(ReceiptOutcome::Absent) {
-        return Ok(Progress::Done);
+        return Ok(Delivery::Done);
     }
     let now = clock::now();
     if now < *report.absent_since.get_or_insert(now) + ESTIMATE_WITHIN {
-        return Ok(Progress::Waiting);
+        return Ok(Delivery::Waiting);
     }
     // The receipt was lost with the store's data. One under a related id lets the difference count once.
     let id = ReceiptId(report.step.id.0.map(|byte| !byte));
@@ -115,7 +117,7 @@ async fn deliver(core: &Core, store: &impl Store, report: &mut Report) -> Result
     if refund_lost_usage(core, store, report).await? {
         costs.iter_mut().for_each(DeferredCost::keep_refund_out_of_usage);
     }
-    send(core, store, &costs, step).await.map(|_| Progress::Done)
+    send(core, store, &costs, step).await.map(|_| Delivery::Done)
 }
 
 /// Returns whether a settlement's refunds have left the usage that lost data had counted.

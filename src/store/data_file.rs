@@ -29,6 +29,16 @@ impl Content<Vec<u8>> {
     }
 }
 
+/// What came of a write.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Written {
+    /// The content would survive a power failure.
+    Durably,
+    Perhaps,
+    /// The file has its former value, if any.
+    Not,
+}
+
 /// Writes take effect in the order in which they began, even if their caller is dropped.
 #[derive(Clone, Debug)]
 pub struct DataFile(Arc<Shared>);
@@ -64,15 +74,14 @@ impl DataFile {
         })
     }
 
-    /// Returns whether the content would survive a power failure.
-    pub async fn write(&self, content: Content<Vec<u8>>) -> bool {
+    pub async fn write(&self, content: Content<Vec<u8>>) -> Written {
         let (shared, turn) = (Arc::clone(&self.0), Arc::clone(&self.0.writing).lock_owned().await);
         let write = move || {
-            let is_written = shared.write(&content);
+            let written = shared.write(&content);
             drop(turn);
-            is_written
+            written
         };
-        tokio::task::spawn_blocking(write).await.unwrap_or(false)
+        tokio::task::spawn_blocking(write).await.unwrap_or(Written::Perhaps)
     }
 
     /// Writes in the background. Content that still waits for a slow disk gives way to this.
@@ -92,19 +101,20 @@ impl Shared {
         std::mem::replace(&mut self.waiting.lock().unwrap_or_else(PoisonError::into_inner), content)
     }
 
-    fn write(&self, content: &Content<Vec<u8>>) -> bool {
+    fn write(&self, content: &Content<Vec<u8>>) -> Written {
         let written = match content {
             Content::Absent => remove(&self.path),
             Content::Empty => File::create(&self.path).and_then(|file| file.sync_all()),
             Content::Value(body) => replace(&self.path, body),
         };
+        let if_unsynced = if written.is_ok() { Written::Perhaps } else { Written::Not };
         let written =
             written.and_then(|()| self.path.parent().map_or(Ok(()), |dir| File::open(dir)?.sync_all()));
         if let (false, Err(error)) = (self.is_failing.swap(written.is_err(), Relaxed), &written) {
             let path = self.path.display();
             tracing::warn!(%path, %error, "usage cannot be kept on disk, so a restart may lose it; check data_dir");
         }
-        written.is_ok()
+        if written.is_ok() { Written::Durably } else { if_unsynced }
     }
 }
 
@@ -141,9 +151,9 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let (file, path) = (DataFile::new(folder.path(), "kept"), folder.path().join("kept"));
         assert_eq!(file.read::<String>(), Content::Absent);
-        assert!(file.write(Content::of(&"first")).await);
+        assert_eq!(file.write(Content::of(&"first")).await, Written::Durably);
         fs::create_dir(path.with_extension("tmp")).unwrap();
-        assert!(!file.write(Content::of(&"second")).await);
+        assert_eq!(file.write(Content::of(&"second")).await, Written::Not);
         assert_eq!(file.read(), Content::Value("first".to_owned()));
 
         let whole = fs::read(&path).unwrap();
@@ -155,6 +165,6 @@ mod tests {
                 assert_eq!(file.read::<String>(), Content::Empty, "byte {at}");
             }
         }
-        assert!(file.write(Content::Absent).await && !path.exists());
+        assert!(file.write(Content::Absent).await == Written::Durably && !path.exists());
     }
 }

@@ -12,7 +12,7 @@ use crate::clock;
 use crate::limiter::state::Core;
 use crate::limiter::state::backlog::Saved;
 use crate::quota::amount::Micros;
-use crate::store::{Content, DataFile};
+use crate::store::{Content, DataFile, Written};
 use std::path::Path;
 
 const NAME: &str = "backlog";
@@ -24,14 +24,21 @@ const BYTES_PER_SECOND: i64 = 8 << 20;
 #[derive(Debug, Default)]
 pub struct BacklogFile {
     file: Option<DataFile>,
-    exists: bool,
-    /// The file may hold costs: those of this many requests.
-    holds: Option<u64>,
+    on_disk: OnDisk,
     /// The earliest time of the next write of costs, and the pause that the last one has earned.
     next_write: Micros,
     pause: Micros,
     /// The earliest time to empty the file again. A store that takes only some costs would keep it empty.
-    next_release: Micros,
+    next_emptying: Micros,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum OnDisk {
+    #[default]
+    Nothing,
+    EmptyFile,
+    /// The costs of this many requests. `None` if nobody knows which, or whether any.
+    Costs(Option<u64>),
 }
 
 impl BacklogFile {
@@ -39,60 +46,61 @@ impl BacklogFile {
     #[must_use]
     pub fn open(core: &Core, data_dir: &Path) -> Self {
         let file = DataFile::new(data_dir, NAME);
-        let (exists, holds, is_whole) = match file.read::<Saved>() {
-            Content::Absent => (false, None, true),
+        let (on_disk, is_whole) = match file.read::<Saved>() {
+            Content::Absent => (OnDisk::Nothing, true),
             // What could not be read must not turn up at a later start either.
-            Content::Empty => (true, Some(0), false),
+            Content::Empty => (OnDisk::Costs(None), false),
             Content::Value(saved) => {
                 let is_whole = saved.is_whole;
                 core.backlog().update(|backlog| backlog.restore(saved, core.receipt_limits()));
                 tracing::info!("the last daemon has left charges that Redis did not take; they follow now");
-                (true, Some(u64::MAX), is_whole)
+                (OnDisk::Costs(None), is_whole)
             }
         };
         if !is_whole {
             tracing::warn!("the last daemon ended while Redis was away, so a little usage may be missing");
             core.gaps().add();
         }
-        Self { file: Some(file), exists, holds, ..Self::default() }
+        Self { file: Some(file), on_disk, ..Self::default() }
     }
 
     pub(super) fn exists(&self) -> bool {
-        self.exists
+        self.on_disk != OnDisk::Nothing
     }
 
     /// No cost may be sent while this holds.
     pub(super) fn holds_costs(&self) -> bool {
-        self.holds.is_some()
+        matches!(self.on_disk, OnDisk::Costs(_))
     }
 
-    pub(super) fn may_release(&self) -> bool {
-        clock::now() >= self.next_release
+    pub(super) fn may_be_emptied(&self) -> bool {
+        clock::now() >= self.next_emptying
     }
 
     /// Makes sure that the file exists and is empty.
-    pub(super) async fn release(&mut self) {
-        let Some(file) = self.file.as_ref().filter(|_| !self.exists || self.holds.is_some()) else { return };
-        if file.write(Content::Empty).await {
+    pub(super) async fn empty(&mut self) {
+        let Some(file) = self.file.as_ref().filter(|_| self.on_disk != OnDisk::EmptyFile) else { return };
+        if file.write(Content::Empty).await == Written::Durably {
             let now = clock::now();
-            (self.exists, self.holds, self.next_write) = (true, None, now);
-            self.next_release = now + self.pause;
+            (self.on_disk, self.next_write, self.next_emptying) = (OnDisk::EmptyFile, now, now + self.pause);
         }
     }
 
     /// Writes the backlog, if it has changed and the last write is long enough ago.
     pub(super) async fn save(&mut self, core: &Core) {
         let requests = core.backlog().update(|backlog| backlog.requests());
-        if self.holds != Some(requests) && clock::now() >= self.next_write {
+        if self.on_disk != OnDisk::Costs(Some(requests)) && clock::now() >= self.next_write {
             self.write(core, false).await;
         }
     }
 
     /// Removes the file of an empty backlog, once the log knows of every gap.
-    pub(super) async fn tidy(&mut self, core: &Core) {
-        match self.file.as_ref().filter(|_| self.exists) {
-            Some(_) if core.gaps().unlogged().is_some() => self.release().await,
-            Some(file) if file.write(Content::Absent).await => (self.exists, self.holds) = (false, None),
+    pub(super) async fn remove(&mut self, core: &Core) {
+        match &self.file {
+            Some(_) if core.gaps().unlogged().is_some() => self.empty().await,
+            Some(file) if file.write(Content::Absent).await == Written::Durably => {
+                self.on_disk = OnDisk::Nothing
+            }
             _ => {}
         }
     }
@@ -100,24 +108,27 @@ impl BacklogFile {
     /// Leaves the backlog of a daemon that no longer serves callers to the next one.
     pub(super) async fn close(mut self, core: &Core) {
         if !core.has_backlog() {
-            // A write that was dropped on its way may have made the file.
-            self.exists = true;
-            return self.tidy(core).await;
-        }
-        if !self.write(core, core.gaps().unlogged().is_none()).await {
+            self.remove(core).await;
+        } else if self.write(core, core.gaps().unlogged().is_none()).await != Written::Durably {
             tracing::error!("Redis is still away, so deferred charges are lost");
         }
     }
 
-    async fn write(&mut self, core: &Core, is_last: bool) -> bool {
-        let Some(file) = &self.file else { return false };
+    async fn write(&mut self, core: &Core, is_last: bool) -> Written {
+        let Some(file) = &self.file else { return Written::Not };
         let (saved, requests) = core.backlog().update(|backlog| (backlog.save(is_last), backlog.requests()));
         let content = Content::of(&saved);
         let bytes = if let Content::Value(bytes) = &content { bytes.len() } else { 0 };
         self.pause = Micros::seconds(1).mul_div(bytes.try_into().unwrap_or(0), BYTES_PER_SECOND).max(GAP_MIN);
-        (self.exists, self.holds, self.next_write) = (true, Some(u64::MAX), clock::now() + self.pause);
-        let is_written = file.write(content).await;
-        self.holds = Some(if is_written { requests } else { u64::MAX });
-        is_written
+        self.next_write = clock::now() + self.pause;
+        // The write goes on if this future is dropped.
+        let before = std::mem::replace(&mut self.on_disk, OnDisk::Costs(None));
+        let written = file.write(content).await;
+        match written {
+            Written::Durably => self.on_disk = OnDisk::Costs(Some(requests)),
+            Written::Not => self.on_disk = before,
+            Written::Perhaps => {}
+        }
+        written
     }
 }

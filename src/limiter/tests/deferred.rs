@@ -3,7 +3,7 @@
 use crate::clock;
 use crate::limiter::Decide as _;
 use crate::limiter::calls::{Call, CallError, IdConflict};
-use crate::limiter::catch_up::{self, BacklogFile, Progress};
+use crate::limiter::catch_up::{self, BacklogFile, Delivery};
 use crate::limiter::cluster_time::Anchor;
 use crate::limiter::receipt::{ActualCosts, SettleError};
 use crate::limiter::state::backlog::Backlog;
@@ -45,7 +45,7 @@ fn without_store(policies: &[Policy]) -> Region {
 
 async fn recover(region: &Region) {
     region.store.down.store(false, Relaxed);
-    while catch_up::round(&region.core, &region.store).await == Progress::Done {}
+    while catch_up::round(&region.core, &region.store).await == Delivery::Done {}
     assert_eq!(region.core.metrics().deferred_charges.get(), 0);
 }
 
@@ -65,13 +65,13 @@ async fn costs_count_once_even_if_their_report_is_repeated() {
     let region = without_store(&[rate("r"), quota("q")]);
     for _ in 0..5 {
         assert!(region.check_all(&["r", "q"], 10).await.allowed);
-        assert_eq!(catch_up::round(&region.core, &region.store).await, Progress::StoreAway);
+        assert_eq!(catch_up::round(&region.core, &region.store).await, Delivery::StoreAway);
     }
     assert!(region.report("q", 7).await.is_deferred);
     assert_eq!(region.core.metrics().deferred_charges.get(), 4, "a sealed and an open sum for each");
     region.store.down.store(false, Relaxed);
     region.store.late.store(true, Relaxed);
-    assert_eq!(catch_up::round(&region.core, &region.store).await, Progress::StoreAway);
+    assert_eq!(catch_up::round(&region.core, &region.store).await, Delivery::StoreAway);
     region.store.late.store(false, Relaxed);
     recover(&region).await;
     assert_eq!((left(&region, "r").await, left(&region, "q").await, usage(&region)), (150, 143, vec![57]));
@@ -187,8 +187,8 @@ async fn next_daemon(folder: &Path) -> (Vec<i64>, bool) {
     let region = without_store(&[rate("r"), quota("q")]);
     region.store.down.store(false, Relaxed);
     run_on(&region, folder, true, || {
-        let is_released = std::fs::metadata(folder.join("backlog")).map_or(true, |file| file.len() == 0);
-        is_released && !region.core.has_backlog()
+        let is_emptied = std::fs::metadata(folder.join("backlog")).map_or(true, |file| file.len() == 0);
+        is_emptied && !region.core.has_backlog()
     })
     .await;
     (usage(&region), region.core.gaps().unlogged().is_some())
@@ -204,6 +204,20 @@ async fn the_next_daemon_charges_the_backlog_once_and_knows_whether_it_is_whole(
         // Its store is another, so no receipt holds a repetition back.
         assert!(next_daemon(folder.path()).await.0.is_empty());
     }
+}
+
+#[tokio::test]
+async fn a_disk_that_takes_no_write_does_not_hold_the_backlog_up() {
+    let (folder, region) = (tempfile::tempdir().unwrap(), with_backlog().await);
+    let recovers = async {
+        tokio::time::sleep(Duration::from_millis(300)).await;
+        region.store.down.store(false, Relaxed);
+    };
+    let unwritable = folder.path().join("absent");
+    let runs = run_on(&region, &unwritable, true, || !region.core.has_backlog());
+    let both = futures::future::join(recovers, runs);
+    tokio::time::timeout(Duration::from_secs(30), both).await.expect("the backlog is charged");
+    assert_eq!(usage(&region), [40]);
 }
 
 #[tokio::test]
