@@ -96,11 +96,7 @@ impl UsageReports {
         if epoch.is_some() {
             self.copies.review(last, data?);
         }
-        if epoch.is_none() || self.unconfirmed_since.is_some_and(|since| now >= since + REPORT_GAP) {
-            // An earlier daemon's reports may still be on their way, until this one has joined.
-            let last_read = epoch.map_or((region.pool().epoch(me).0, u64::MAX), |epoch| (epoch, self.seq));
-            self.copies.step(&region.session_store(), data?, last_read, now).await;
-        }
+        self.copy_while_unheard(region, (me, epoch), data?, now).await;
         let is_awaited =
             self.sent.as_ref().is_some_and(|sent| now < sent.read_at + Micros::from_duration(PROPOSE_WITHIN));
         let epoch = epoch.filter(|_| !is_awaited && !self.read.is_within(REPORT_GAP, now))?;
@@ -120,6 +116,21 @@ impl UsageReports {
             About::Store { gap: Some(_) } => Op::ReportGap(report),
             About::LostData(data) => Op::ReportFormerUsage(report, data),
         })
+    }
+
+    /// Copies the counts of the dataset `data` while the pool confirms no report.
+    async fn copy_while_unheard(
+        &mut self,
+        region: &Region<impl Log, impl RegionStore>,
+        (me, epoch): (RegionId, Option<u64>),
+        data: u64,
+        now: Micros,
+    ) {
+        if epoch.is_none() || self.unconfirmed_since.is_some_and(|since| now >= since + REPORT_GAP) {
+            // An earlier daemon's reports may still be on their way, until this one has joined.
+            let last_read = epoch.map_or((region.pool().epoch(me).0, u64::MAX), |epoch| (epoch, self.seq));
+            self.copies.step(&region.session_store(), data, last_read, now).await;
+        }
     }
 
     /// The next report's counts, and the time until which it makes the region's usage complete.

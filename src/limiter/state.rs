@@ -43,7 +43,7 @@ use self::denial_log::DenialLog;
 use self::denials::DenialCache;
 use self::fallback::Fallback;
 use self::faults::Faults;
-use self::gaps::Gaps;
+use self::gaps::FoundGaps;
 use self::meter::Meter;
 use self::new_buckets::{NewBucketConfig, NewBucketLimit};
 use self::pool_view::PoolView;
@@ -84,7 +84,7 @@ pub struct Core {
     fallback: Fallback,
     backlog: SharedBacklog,
     recovery: Recovery,
-    gaps: Gaps,
+    gaps: FoundGaps,
     replicas: ReplicaState,
     metrics: Arc<Metrics>,
     meter: Meter,
@@ -118,7 +118,7 @@ impl Core {
             fallback: Fallback::new(local),
             backlog: SharedBacklog::new(Arc::clone(&metrics)),
             recovery: Recovery::default(),
-            gaps: Gaps::default(),
+            gaps: FoundGaps::default(),
             replicas: ReplicaState::default(),
             metrics,
             meter: Meter::default(),
@@ -184,7 +184,7 @@ impl Core {
     }
 
     #[must_use]
-    pub fn gaps(&self) -> &Gaps {
+    pub fn gaps(&self) -> &FoundGaps {
         &self.gaps
     }
 

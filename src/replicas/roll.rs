@@ -33,10 +33,11 @@ fn may_hold_usage(core: &Core) -> bool {
 pub(super) async fn sign(store: &impl ReplicaLink, core: &Core, id: u64) -> Infallible {
     let mut may_be_listed = false;
     loop {
-        if let Some(shared) = store.shared_clock().filter(|_| may_hold_usage(core)) {
+        let must_sign = may_hold_usage(core);
+        if let Some(shared) = store.shared_clock().filter(|_| must_sign) {
             may_be_listed = true;
             let _ = store.sign_roll(entry(core, id), Some(shared.now())).await;
-        } else if may_be_listed && !may_hold_usage(core) {
+        } else if may_be_listed && !must_sign {
             may_be_listed = store.sign_roll(entry(core, id), None).await.is_err();
         }
         // The first signature follows the first policies closely.

@@ -23,7 +23,7 @@ const FINAL: ReportId = (u64::MAX, u64::MAX);
 
 /// The unreported counts of one dataset. This is a stored format.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct Copy {
+struct DatasetCopy {
     data: u64,
     /// The last report that was read before it.
     follows: ReportId,
@@ -31,7 +31,7 @@ struct Copy {
     counts: Vec<(i64, Vec<u8>)>,
 }
 
-impl Copy {
+impl DatasetCopy {
     fn bytes(&self) -> usize {
         self.counts.iter().map(|(_, label)| COUNT_BYTES + label.len()).sum()
     }
@@ -41,9 +41,9 @@ impl Copy {
 pub(super) struct Copies {
     /// Without one, the copies end with the daemon.
     file: Option<DataFile>,
-    whole: Vec<Copy>,
+    whole: Vec<DatasetCopy>,
     /// The one in the making, and its next page.
-    next: Option<(Copy, usize)>,
+    next: Option<(DatasetCopy, usize)>,
     stepped: Last,
 }
 
@@ -67,8 +67,9 @@ impl Copies {
         }
         let under_way = self.next.take().filter(|(copy, _)| copy.data == data);
         let (mut copy, first) =
-            under_way.unwrap_or((Copy { data, follows: last_read, counts: Vec::new() }, 0));
-        let others: usize = self.whole.iter().filter(|other| other.data != data).map(Copy::bytes).sum();
+            under_way.unwrap_or((DatasetCopy { data, follows: last_read, counts: Vec::new() }, 0));
+        let others: usize =
+            self.whole.iter().filter(|other| other.data != data).map(DatasetCopy::bytes).sum();
         for page in first..first + PAGES_PER_STEP {
             let Ok(read) = store.unreported(COUNTS_MAX, page).await else { return };
             let is_last = read.counts.is_empty() || read.backlog == Micros::ZERO;
@@ -80,7 +81,7 @@ impl Copies {
         self.next = Some((copy, first + PAGES_PER_STEP));
     }
 
-    fn keep(&mut self, copy: Copy) {
+    fn keep(&mut self, copy: DatasetCopy) {
         let before = self.whole.iter().find(|before| before.data == copy.data);
         if before.map_or(&[][..], |before| &before.counts) != copy.counts {
             self.whole.retain(|before| before.data != copy.data);
@@ -141,7 +142,7 @@ mod tests {
 
     fn with_copy_after(follows: ReportId) -> Copies {
         let mut copies = Copies::default();
-        copies.keep(Copy { data: 7, follows, counts: vec![(150, vec![1]); COUNTS_MAX + 1] });
+        copies.keep(DatasetCopy { data: 7, follows, counts: vec![(150, vec![1]); COUNTS_MAX + 1] });
         copies
     }
 

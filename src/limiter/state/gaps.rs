@@ -4,12 +4,12 @@ use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 
 /// Gaps are numbered from 1. One report tells the log of all up to a number.
 #[derive(Debug, Default)]
-pub struct Gaps {
+pub struct FoundGaps {
     found: AtomicU64,
     logged: AtomicU64,
 }
 
-impl Gaps {
+impl FoundGaps {
     /// Returns the new gap's number.
     pub fn add(&self) -> u64 {
         self.found.fetch_add(1, SeqCst) + 1
