@@ -48,3 +48,19 @@ fn a_lost_allotment_of_a_short_window_is_given_back() {
     idle(&mut sim, s(2));
     assert!(spike(&mut sim, 2, 100) >= 99);
 }
+
+#[test]
+fn a_tenant_within_its_rate_is_not_over_its_limit_while_its_lost_lease_lasts() {
+    let mut sim = three(&reserving(0, strict(10, Second, 20)));
+    let steady = |sim: &mut Script, seconds: i64| {
+        let start = sim.now();
+        let arrivals = (0..seconds * 7).map(|number| (start + ms(number * 143), 1));
+        let calls = sim.play(arrivals, start + s(seconds));
+        (count(calls, Call::is_denied), count(calls, |call| call.reason == Some(Reason::OverLimit)))
+    };
+    steady(&mut sim, 20);
+    sim.lose_data(1);
+    let (denied, over_limit) = steady(&mut sim, 30);
+    assert!(denied > 0, "the lost lease is missed");
+    assert_eq!(over_limit, 0, "of {denied} denials");
+}

@@ -13,6 +13,7 @@ use crate::pool::record::{LeaseRecord, REQUEST_AGE_MAX};
 use crate::pool::resets::Reset;
 use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::bucket::BucketId;
+use crate::quota::lease_times::LIVENESS_DEFAULT;
 use serde::{Deserialize, Serialize};
 
 /// The tokens of a quota or token bucket outside one region's store, as far as the pool knows. Members
@@ -38,7 +39,7 @@ pub struct Reach {
     ///
     /// | limit | they are |
     /// | --- | --- |
-    /// | token bucket | the burst that silent regions keep, and what their leases held when they ended |
+    /// | token bucket | what silent regions keep, what their leases held, and the refill of lost leases |
     /// | quota | the part of the window that nobody holds |
     /// | permits | leased to data that a store has lost, or awaiting the end of a change |
     out_of_reach: Tokens,
@@ -148,11 +149,13 @@ impl Sight<'_> {
             None if pool.cluster.is_silent(record) => record.kept.burst,
             None => Tokens::ZERO,
         });
+        let orphans = ledger.records.iter().filter_map(|record| record.extra.orphan());
+        let wasted = orphans.map(|orphan| orphan.rate.during(LIVENESS_DEFAULT).min(orphan.burst));
         let (out_of_reach, out_of_reach_for) = if capacity.permits {
             let (lost, time) = lost_permits(pool, ledger);
             (lost + (capacity.settled().1 - capacity.burst).or_zero(), time)
         } else {
-            (stranded.sum(), Micros::ZERO)
+            (stranded.chain(wasted).sum(), Micros::ZERO)
         };
         Reach {
             level: ledger.level.tokens + staying.map(spare_of).sum(),
