@@ -94,7 +94,8 @@ pub struct Stored {
     pub next_free: Micros,
     /// For those that did not fit: the time until they do, if that needs no further lease.
     pub until_fits: Option<Micros>,
-    /// How long acquired permits last.
+    /// The permits in use, and how long acquired ones last.
+    pub in_use: Tokens,
     pub lifetime: Micros,
 }
 
@@ -169,6 +170,7 @@ impl<'a> Line<'a> {
                 level: Tokens::whole(got.remaining.saturating_add(self.must_leave().floor())),
                 next_free: got.reset,
                 until_fits: got.wait,
+                in_use: Tokens::whole(got.used),
                 lifetime: got.lifetime,
                 ..Stored::default()
             },

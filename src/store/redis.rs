@@ -33,6 +33,7 @@ mod constants;
 mod control;
 mod deployment;
 mod error;
+mod exchange;
 mod follow;
 mod handle;
 mod lane;

@@ -28,10 +28,9 @@ pub fn funds(line: &Line<'_>, stored: &Stored, sight: &Sight, span: Micros) -> F
         ..Funds::default()
     };
     if sight.is_cut_off {
-        // The store has room for more than the reserve only while the lease lasts.
-        let has_lease = stored.until_fits.is_some() && line.cost_to_judge() > policy.share.burst;
-        let leased = if has_lease { reach.counted() } else { Tokens::ZERO };
-        return Funds { stranded: (line.size() - policy.share.burst - leased).or_zero(), ..funds };
+        // A lease that is about to end shows in the level, and serves nobody.
+        let usable = if line.cost_to_judge() <= stored.level { Tokens::ZERO } else { stored.level };
+        return Funds { stranded: (line.size() - stored.in_use - usable - lost_here).or_zero(), ..funds };
     }
     // The pool counts a lease before the store has it. With permits of its own in use, it may have that.
     let coming = if stored.next_free.is_positive() {

@@ -1,16 +1,20 @@
-//! A cost of 600 on a limit of 1,000, of which the pool has granted 700.
+//! Why a request is denied. Most have a cost of 600 on a limit of 1,000, of which the pool has granted 700.
 
 use crate::clock;
-use crate::limiter::Core;
+use crate::limiter::calls::Call;
 use crate::limiter::demand::{BucketDemand, RequestState};
 use crate::limiter::testing::{self, Region};
+use crate::limiter::{Core, Decide as _};
 use crate::pool::tests::fixtures::{A, B, apply, limit, live_cluster_of, rate_ops, request};
 use crate::pool::*;
-use crate::quota::amount::{Micros, Tokens};
-use crate::quota::bucket::BucketId;
-use crate::quota::limit::{Algorithm, Limit, Period, Quota, TokenBucket, Unit};
-use crate::quota::policy::{Mode, OnPartition, Policy};
+use crate::quota::amount::{Micros, Rate, Tokens};
+use crate::quota::bucket::{BucketId, Initial, Lease, LeaseEnd, ReserveShape};
+use crate::quota::counted::CountKind;
+use crate::quota::limit::{Algorithm, Concurrent, Limit, Period, Quota, TokenBucket, Unit};
+use crate::quota::matching::{Request, Subject, bucket_id};
+use crate::quota::policy::{Fraction, Mode, OnPartition, Policy, Reserve};
 use crate::quota::verdict::Reason;
+use crate::store::{Install, Store as _};
 use futures::FutureExt as _;
 use std::sync::Arc;
 
@@ -162,4 +166,37 @@ async fn the_times_of_a_quota_count_from_the_end_of_the_wait() {
     let before = member.check("tenant", 0).await.limits[0].until_full.unwrap();
     let after = member.check("tenant", 600).await.limits[0].until_full.unwrap();
     assert!(after <= before - Micros::millis(290), "{before:?} and then {after:?}");
+}
+#[tokio::test(start_paused = true)]
+async fn a_cut_off_region_goes_by_the_permits_in_use_and_not_by_the_pool() {
+    let (ttl, none) = (Micros::seconds(60), Fraction::percent(0));
+    let (limit, reserve) =
+        (Limit::Concurrent(Concurrent { permits: 3, ttl }), Reserve { rate: none, burst: none });
+    let policy = Policy { limit, reserve, ..yearly(Micros::ZERO) };
+    let one = Request { domain: "api", subject: Subject::Attributes(&[("tenant", "7")]), cost: 1 };
+    let bucket = CountKind::Permits.bucket_id(bucket_id("tenant", [("tenant", "7")]), ttl);
+    // In the first case the store has returned two, and the pool has not heard of it.
+    for (held, expected) in [(1, Reason::NoLease), (3, Reason::OverLimit)] {
+        let mut pool =
+            live_cluster_of(vec![self::limit(1, 1, 0), policy.clone()], FEATURE_LEVEL, clock::wall());
+        let (want, seen) = (Tokens::whole(3), Stamp { term: 1, raft_time: pool.raft_time() });
+        let asked = LeaseRequest { policy: POLICY, bucket, want, seen, demand: Rate(1), ..request(A, 1) };
+        apply(&mut pool, 0, vec![Op::RequestLease(asked)]);
+        assert_eq!(pool.reach(POLICY, bucket, pool.raft_time(), A).counted(), want);
+
+        let region = member(Some(pool), policy.clone());
+        let end = LeaseEnd::At(region.store.memory.now() + ttl + ttl);
+        let lease = Lease { seq: 1, burst: Tokens::whole(held), end, ..Lease::default() };
+        let permits = region.core.active().policy(POLICY).map(|active| active.allowance(ttl));
+        let install =
+            Install { bucket, shape: ReserveShape::default(), initial: Initial::Full, lease, permits };
+        region.store.install(vec![install]).await.unwrap();
+        region.core.faults().set_cut_off(true);
+        let acquire =
+            async || region.limiter.call(&one, Call::ACQUIRE).await.unwrap().verdict.limits[0].reason;
+        for _ in 0..held {
+            assert_eq!(acquire().await, Reason::Ok);
+        }
+        assert_eq!(acquire().await, expected, "with {held} in use");
+    }
 }

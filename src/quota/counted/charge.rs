@@ -31,6 +31,8 @@ pub struct CountOutcome {
     pub fits: bool,
     /// The allowance left afterwards. A negative value is the debt before any write-off.
     pub remaining: i64,
+    /// What counts afterwards: the tokens in the window, or the permits in use.
+    pub used: i64,
     /// For a charge that does not fit, the time until it does if nothing else is admitted. For a refused
     /// renewal, the permit's remaining lifetime. `None` if the cost never fits or the permit is unknown.
     pub wait: Option<Micros>,
@@ -226,13 +228,14 @@ impl CheckedCharges {
         let all = charges.iter().zip(&self.fits).zip(lifetimes).zip(remaining);
         let outcomes = all.map(|(((charge, (fits, wait)), lifetime), remaining)| {
             let Some((count, allowance)) = counts.get(charge.bucket) else { return CountOutcome::default() };
-            let (_, stored) = count.used(allowance.span, when.now);
+            let (carried, stored) = count.used(allowance.span, when.now);
+            let used = carried.saturating_add(stored);
             let until_at_most = |target| count.until_at_most(target, stored, allowance.span, when.now);
             let reset = allowance.wait(remaining.max(0).saturating_add(1), when, until_at_most);
             // An unconditional charge was counted, so it delays the retry too.
             let counted = !fits && charge.debt_max.is_some();
             let wait = if counted { count.until_fits(charge.cost, allowance, when) } else { *wait };
-            CountOutcome { fits: *fits, remaining, wait, reset: reset.unwrap_or_default(), lifetime }
+            CountOutcome { fits: *fits, remaining, used, wait, reset: reset.unwrap_or_default(), lifetime }
         });
         (outcomes.collect(), changed)
     }

@@ -1,12 +1,75 @@
 //! Refunds what Redis has charged for requests that were answered without it.
 
+use super::backoff::Backoff;
+use super::error::CallError;
+use super::exchange::{self, Failure, SessionLane};
 use super::split::{frees, undo};
+use super::wire::TakeBatch;
 use crate::quota::amount::{Micros, Tokens};
+use crate::quota::counted::CountAction;
 use crate::store::{Charge, ChargeOutcome, IfLate, ReceiptAction, ReceiptOutcome, ReceiptStep, Take, Taken};
+use tokio::time::Instant;
+
+/// Refunds the `takes` of a call that has failed for its waiters, under their own session. If its `outcome`
+/// is that the answer was lost, it asks Redis for that first.
+pub(super) async fn refund(
+    lane: SessionLane,
+    takes: Vec<Take>,
+    outcome: Result<Vec<Taken>, Failure>,
+    sent_at: Instant,
+) {
+    let refunded = async {
+        let taken = match outcome {
+            Ok(taken) => taken,
+            Err(Failure { lost: Some(lost), .. }) => lane.recall(&lost).await?.unwrap_or_default(),
+            Err(Failure { lost: None, .. }) => return Ok(()),
+        };
+        refund_all(&lane, &takes.into_iter().zip(taken).collect::<Vec<_>>(), sent_at).await
+    };
+    if let Err(error) = refunded.await {
+        tracing::debug!(fault = %error, "late charges cannot be refunded");
+    }
+}
+
+/// Sends each refund again for as long as it is known not to have run.
+async fn refund_all(
+    lane: &SessionLane,
+    mut rest: &[(Take, Taken)],
+    sent_at: Instant,
+) -> Result<(), CallError> {
+    let mut backoff = Backoff::new();
+    while !rest.is_empty() {
+        let live = lane.connection().await.ok_or(CallError::Fenced)?;
+        let mut batch = TakeBatch::counted();
+        let age = Micros::from_duration(sent_at.elapsed() + lane.shard.timeout);
+        let is_left_out = |(take, taken): &(Take, Taken)| {
+            refund_of(take, taken, age).is_some_and(|refund| !batch.push(&refund))
+        };
+        let later = &rest[rest.iter().position(is_left_out).unwrap_or(rest.len())..];
+        if batch.len() == 0 {
+            break;
+        }
+        batch.needs_copy = batch.has_usage();
+        let sent = exchange::take(&lane.shard, &live, batch).await;
+        let has_run =
+            match sent.inspect_err(|failure| lane.shard.report_error(&failure.error, &lane.cell, &live)) {
+                Ok(_) => true,
+                Err(Failure { lost: Some(lost), .. }) => lane.recall(&lost).await?.is_some(),
+                Err(Failure { error: CallError::Clock, .. }) => false,
+                Err(Failure { error, .. }) => return Err(error),
+            };
+        if has_run {
+            rest = later;
+        } else {
+            backoff.pause().await;
+        }
+    }
+    Ok(())
+}
 
 /// The request that reverses one of this `age`, if that is wanted and possible. It removes the receipt, and
 /// does nothing if a retry has relied on that.
-pub(super) fn refund(take: &Take, taken: &Taken, age: Micros) -> Option<Take> {
+fn refund_of(take: &Take, taken: &Taken, age: Micros) -> Option<Take> {
     if taken.is_skipped() || !is_refundable(take) {
         return None;
     }
@@ -21,6 +84,15 @@ pub(super) fn refund(take: &Take, taken: &Taken, age: Micros) -> Option<Take> {
                 charge.debt.refund_age = age;
                 charge.cost = if age < slide.span { charge.cost } else { Tokens::ZERO };
             }
+        }
+    }
+    for charge in &mut refund.charges {
+        if let Charge::Count(charge) = charge
+            && charge.action == CountAction::Count
+            && age >= charge.allowance.span
+        {
+            // Its use has left the window.
+            charge.cost = Tokens::ZERO;
         }
     }
     let step = take.receipt.as_deref().filter(|_| taken.receipt == Some(ReceiptOutcome::Applied));
@@ -96,7 +168,7 @@ mod tests {
         });
         let taken = Taken { allowed, outcomes: vec![outcome], ..Taken::default() };
         let refund =
-            refund(&Take { if_late, ..Take::of([Charge::Bucket(charge)]) }, &taken, Micros::seconds(1))?;
+            refund_of(&Take { if_late, ..Take::of([Charge::Bucket(charge)]) }, &taken, Micros::seconds(1))?;
         Some(-refund.charges[0].as_bucket()?.cost.floor())
     }
 
@@ -117,7 +189,7 @@ mod tests {
         let outcome = ChargeOutcome::Bucket(TakenCharge { fits: true, cap, ..Default::default() });
         let taken = Taken { allowed: true, outcomes: vec![outcome], ..Taken::default() };
         let refunded = |seconds| {
-            let refund = refund(&take, &taken, Micros::seconds(seconds))?;
+            let refund = refund_of(&take, &taken, Micros::seconds(seconds))?;
             refund.charges[0].as_bucket().map(|charge| (charge.cost, charge.debt.refund_age))
         };
         assert_eq!(refunded(3), Some((-cost, Micros::seconds(3))));

@@ -6,28 +6,22 @@
 //! **Circuit breaker.** A call that times out stays in flight, as a probe of the frozen Redis. Until its
 //! answer arrives or its session ends, the pump sends nothing and refuses requests at once.
 
-use super::error::CallError;
+use super::exchange::{self, Failure, SessionLane};
 use super::late;
 use super::patience::{Patience, Stalls};
-use super::scripts::{SCRIPTS, run};
 use super::state::{ConnectionCell, LiveConnection, ShardState};
-use super::timeouts::{ABANDON_AFTER, BUSY_MAX};
-use super::wire::{TakeBatch, TakeScript, decode_take};
-use crate::quota::amount::Micros;
+use super::wire::TakeBatch;
 use crate::store::{StoreError, Take, Taken};
-use crate::telemetry::metrics::StoreCall;
 use futures::future::{BoxFuture, join};
 use futures::stream::{FuturesUnordered, StreamExt};
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{Instant, sleep_until};
 
 /// The most queued requests. Further ones find the store unavailable.
 pub(super) const QUEUE_MAX: usize = 16_384;
-/// How often a refund is sent that reaches Redis too late to count.
-const REFUND_ATTEMPTS: usize = 4;
 /// The most calls in flight on one connection: Redis works on one while the next travels.
 const CALLS_MAX: usize = 2;
 
@@ -45,7 +39,7 @@ pub(super) struct Waiter {
 
 type Outcome<T> = Result<T, StoreError>;
 /// The answers of `take.lua` and `take_counts.lua`.
-type Outcomes = [Outcome<Vec<Taken>>; 2];
+type Outcomes = [Result<Vec<Taken>, Failure>; 2];
 
 /// Calls that were sent together: at most one for each of the two scripts.
 struct PendingCall {
@@ -64,7 +58,7 @@ enum Stage {
 }
 
 /// Sends queued requests and delivers their answers, until all senders are dropped.
-pub(super) async fn pump(shard: &Arc<ShardState>, cell: &ConnectionCell, mut jobs: mpsc::Receiver<Job>) {
+pub(super) async fn pump(shard: &Arc<ShardState>, cell: &Arc<ConnectionCell>, mut jobs: mpsc::Receiver<Job>) {
     let mut calls: FuturesUnordered<BoxFuture<'_, (u64, Outcomes)>> = FuturesUnordered::new();
     let (mut sent, mut stalls, mut sessions) = (0, Stalls::default(), shard.attached.subscribe());
     let mut pending: Vec<PendingCall> = Vec::with_capacity(CALLS_MAX);
@@ -83,7 +77,7 @@ pub(super) async fn pump(shard: &Arc<ShardState>, cell: &ConnectionCell, mut job
             biased;
             Some((number, outcomes)) = calls.next() => {
                 if let Some(at) = pending.iter().position(|call| call.number == number) {
-                    pending.swap_remove(at).complete(shard, outcomes);
+                    pending.swap_remove(at).complete(shard, cell, outcomes);
                 }
                 set_breaker(shard, cell, &mut pending);
             }
@@ -149,63 +143,46 @@ impl PendingCall {
     fn check_timeout(&mut self, stalls: &Stalls, now: Instant) {
         let Stage::Awaited(jobs) = &mut self.stage else { return };
         if self.patience.runs_out(stalls, now) {
-            let fail = |Job { take, waiter }| {
-                waiter.answer(Err(StoreError::Unknown));
-                take
-            };
-            self.stage = Stage::Late(std::mem::take(jobs).map(|jobs| jobs.into_iter().map(fail).collect()));
+            self.stage = Stage::Late(std::mem::take(jobs).map(|jobs| fail(jobs, StoreError::Unknown)));
         }
     }
 
-    fn complete(self, shard: &Arc<ShardState>, outcomes: Outcomes) {
-        match self.stage {
+    fn complete(self, shard: &Arc<ShardState>, cell: &Arc<ConnectionCell>, outcomes: Outcomes) {
+        let Self { live, sent_at, stage, .. } = self;
+        let refund = |takes: Vec<Take>, outcome: Result<Vec<Taken>, Failure>| {
+            let (shard, cell, session) = (Arc::clone(shard), Arc::clone(cell), Arc::clone(&live.attached));
+            tokio::spawn(late::refund(SessionLane { shard, cell, session }, takes, outcome, sent_at));
+        };
+        match stage {
             Stage::Awaited(jobs) => {
-                jobs.into_iter().zip(outcomes).for_each(|(jobs, outcome)| deliver(jobs, outcome))
+                for (jobs, outcome) in jobs.into_iter().zip(outcomes) {
+                    match outcome {
+                        Ok(taken) => deliver(jobs, taken),
+                        Err(failure) => refund(fail(jobs, failure.error.to_store_error()), Err(failure)),
+                    }
+                }
             }
             Stage::Late(takes) => {
-                let each = takes.into_iter().zip(outcomes);
-                let answered =
-                    each.flat_map(|(takes, outcome)| takes.into_iter().zip(outcome.unwrap_or_default()));
-                tokio::spawn(refund(Arc::clone(shard), self.live, answered.collect(), self.sent_at));
+                takes.into_iter().zip(outcomes).for_each(|(takes, outcome)| refund(takes, outcome))
             }
         }
     }
 }
 
-fn deliver(jobs: Vec<Job>, outcome: Outcome<Vec<Taken>>) {
-    let (mut taken, error) = match outcome {
-        Ok(taken) => (taken.into_iter(), StoreError::Unknown),
-        Err(error) => (Vec::new().into_iter(), error),
-    };
+fn deliver(jobs: Vec<Job>, taken: Vec<Taken>) {
+    let mut taken = taken.into_iter();
     for job in jobs {
-        job.waiter.answer(taken.next().ok_or(error));
+        job.waiter.answer(taken.next().ok_or(StoreError::Unknown));
     }
 }
 
-/// Refunds requests that have failed although Redis has `answered` them, under their own session.
-pub(super) async fn refund(
-    shard: Arc<ShardState>,
-    live: Arc<LiveConnection>,
-    answered: Vec<(Take, Taken)>,
-    sent_at: Instant,
-) {
-    let (mut rest, mut attempts) = (&answered[..], 0);
-    while !rest.is_empty() && attempts < REFUND_ATTEMPTS {
-        let (mut batch, age) =
-            (TakeBatch::counted(), Micros::from_duration(sent_at.elapsed() + shard.timeout));
-        let is_left_out = |(take, taken): &(Take, Taken)| {
-            late::refund(take, taken, age).is_some_and(|refund| !batch.push(&refund))
-        };
-        let included = rest.iter().position(is_left_out).unwrap_or(rest.len());
-        if batch.len() == 0 {
-            return;
-        }
-        match take(&shard, &live, batch).await {
-            Ok(_) => rest = &rest[included..],
-            Err(CallError::Clock) => attempts += 1,
-            Err(error) => return tracing::debug!(fault = %error, "late charges cannot be refunded"),
-        }
-    }
+/// Gives the waiters this `error`, and returns their requests.
+fn fail(jobs: Vec<Job>, error: StoreError) -> Vec<Take> {
+    let fail = |Job { take, waiter }| {
+        waiter.answer(Err(error));
+        take
+    };
+    jobs.into_iter().map(fail).collect()
 }
 
 impl Waiter {
@@ -258,45 +235,11 @@ async fn call(
     cell: &ConnectionCell,
     live: &Arc<LiveConnection>,
     batch: TakeBatch,
-) -> Outcome<Vec<Taken>> {
+) -> Result<Vec<Taken>, Failure> {
     if batch.len() == 0 {
         return Ok(Vec::new());
     }
-    take(shard, live, batch).await.map_err(|error| {
-        shard.report_error(&error, cell, live);
-        error.to_store_error()
-    })
-}
-
-/// Sends one batch on this connection, under that connection's session only.
-pub(super) async fn take(
-    shard: &ShardState,
-    live: &LiveConnection,
-    mut batch: TakeBatch,
-) -> Result<Vec<Taken>, CallError> {
-    let sent = crate::clock::now();
-    // The call leaves only when the connection's task runs, which a busy daemon delays.
-    let time_range = shard.call_range(sent, shard.timeout + BUSY_MAX);
-    let time_range =
-        time_range.ok_or_else(|| CallError::Refused("its clock has not been read".to_owned()))?;
-    if live.attached.is_over() {
-        return Err(CallError::Fenced);
-    }
-    if batch.dataset_id.is_some_and(|data| data != live.attached.keys.dataset_id) {
-        return Err(CallError::Refused("its data is not what it was a moment ago".to_owned()));
-    }
-    batch.convert_times(time_range.0 - sent);
-    let (script, call, layout) = batch.into_call(&live.attached.keys, time_range);
-    let script = match script {
-        TakeScript::Buckets => &SCRIPTS.take,
-        TakeScript::Counts => &SCRIPTS.take_counts,
-    };
-    let late = |_| CallError::no_answer(ABANDON_AFTER);
-    let began = Instant::now();
-    let answer = timeout(ABANDON_AFTER, pin!(run(&live.client, script, call))).await;
-    if let Some(metrics) = shard.metrics.get() {
-        metrics.called(StoreCall::Take, began.elapsed());
-        metrics.batch.observe_size(layout.len());
-    }
-    decode_take(answer.map_err(late)??, &layout)
+    exchange::take(shard, live, batch)
+        .await
+        .inspect_err(|failure| shard.report_error(&failure.error, cell, live))
 }

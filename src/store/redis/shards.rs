@@ -6,20 +6,21 @@
 //!
 //! - Unconditional charges are not rolled back.
 //! - A rollback runs under the session of the original charge, or not at all.
-//! - An unanswered call may have taken tokens. They are refunded if its answer still comes.
+//! - An unanswered call may have taken tokens. They are [refunded](late) once its answer is known.
 //! - The request's own refunds and releases run last, when no shard can deny any more.
 //! - Its usage is counted after that.
 //! - A request with a [receipt](receipts) leaves one on each shard, so that its retry completes it.
 
 mod receipts;
 
+use super::exchange::SessionLane;
 use super::lane::Lane;
 use super::shard_clock::ShardClock;
 use super::slots::shard_of;
 use super::split::{ShardCharges, as_dry_run, by_shard, frees, make_probe, scatter, split_by_shard, undo};
 use super::state::{LiveConnection, RedisState};
 use super::wire::{KeyCount, TakeBatch};
-use super::{late, pump};
+use super::{exchange, late};
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::{BucketId, DatasetOrigin, Liveness};
 use crate::store::usage::for_later_step;
@@ -121,7 +122,8 @@ impl Shards {
     fn refund(&self, ShardTake { live, part, mut take, taken }: ShardTake, began: Instant) {
         let Ok((lane, clock)) = self.lane(part.shard) else { return };
         clock.convert_times(&mut take);
-        tokio::spawn(pump::refund(Arc::clone(&lane.shard), live, vec![(take, taken)], began));
+        let (shard, cell, session) = (lane.shard.clone(), lane.cell.clone(), live.attached.clone());
+        tokio::spawn(late::refund(SessionLane { shard, cell, session }, vec![take], Ok(vec![taken]), began));
     }
 
     /// Counts the usage of a decided request. Returns the totals, and adds what it counted to `standing`.
@@ -276,10 +278,10 @@ impl Shards {
         if !batch.push(&reversal) {
             return None;
         }
-        match pump::take(&lane.shard, &live, batch).await {
+        match exchange::take(&lane.shard, &live, batch).await {
             Ok(taken) => taken.into_iter().next(),
-            Err(error) => {
-                tracing::debug!(fault = %error, "cannot refund a denied request's charges on another shard");
+            Err(failure) => {
+                tracing::debug!(fault = %failure.error, "cannot refund a denied request's charges on another shard");
                 None
             }
         }

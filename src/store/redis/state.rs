@@ -98,6 +98,7 @@ pub(super) struct ShardState {
     health: Mutex<StoreHealth>,
     /// [`ServerInfo::evicted`] at the last look.
     evicted: Mutex<Option<u64>>,
+    copy_places: Mutex<Vec<u64>>,
 }
 
 /// A session as established on one shard.
@@ -206,6 +207,7 @@ impl RedisState {
             clock: Mutex::new(None),
             health: Mutex::default(),
             evicted: Mutex::default(),
+            copy_places: Mutex::default(),
         };
         let shards = (0..deployment.shards()).map(|index| Arc::new(shard(index))).collect();
         let why = "not connected to Redis yet".to_owned();
@@ -327,6 +329,11 @@ impl ShardState {
         self.health.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// The places of the [copies](super::wire::AnswerCopy) that nobody will ask for.
+    pub(super) fn copy_places(&self) -> MutexGuard<'_, Vec<u64>> {
+        self.copy_places.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// Ends the session, even for workers that have not yet seen the change. Returns how long calls already
     /// sent may still run.
     pub(super) fn end_session(&self) -> Micros {
@@ -335,6 +342,11 @@ impl ShardState {
                 attached.over.store(true, Ordering::SeqCst);
             }
         });
+        self.longest_call()
+    }
+
+    /// How long Redis may still run a batch that has been sent.
+    pub(super) fn longest_call(&self) -> Micros {
         let time_range = self.time_range(crate::clock::now(), self.timeout + BUSY_MAX);
         let Some((low, high)) = time_range else { return Micros::ZERO };
         let longest = high - low + TOLERANCE;

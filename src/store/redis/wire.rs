@@ -13,7 +13,8 @@ pub(super) use answers::{
     decode_contains, decode_heartbeat, decode_install, decode_prepare, decode_prepare_permits, decode_probe,
     decode_renew,
 };
-pub(super) use batch::{TakeBatch, TakeScript, decode_take};
+pub(super) use batch::{BatchLayout, TakeBatch, TakeScript, decode_take};
 pub(super) use calls::{AttachCall, DatasetMark, KeyPrefix, SessionKeys};
 pub(super) use encoding::AnswerReader;
 pub(super) use replicas::{Meta, decode_board, decode_meta};
+pub(super) use usage::AnswerCopy;

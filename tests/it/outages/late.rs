@@ -1,4 +1,4 @@
-//! Redis charges a request, and its answer comes after the timeout.
+//! Redis charges a request, and its answer comes after the timeout or never.
 
 use super::line::{Fault, Line};
 use crate::customers::fixture::{DEADLINE, answers, check, spend, usage};
@@ -6,6 +6,7 @@ use crate::support::daemon::{Daemon, Settings};
 use crate::support::redis::Redis;
 use crate::support::{eventually, hold};
 use serde_json::json;
+use std::time::Duration;
 
 const POLICIES: &str = "
 x-year: &year { match: [{ key: customer }], customer_key: customer, mode: split, limit: { quota: 9000, per: year }, usage: { keep: 1d } }
@@ -35,6 +36,32 @@ async fn a_late_answer_is_charged_only_if_its_request_passed() {
             assert_eq!((late.status, &late.json()["outcome"]), (status, &json!("unknown")), "{late:?}");
             answers(&[daemon.api()], bucket, "reason", "ok").await;
             spend(&daemon.api(), bucket, 1).await;
+            usage(&daemon.admin(), bucket, &[used]).await;
+            answers(&[daemon.api()], bucket, "remaining", 9_000 - used).await;
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_request_without_an_id_counts_once_if_its_answer_is_lost_with_the_connection() {
+    let redis = Redis::start().await;
+    let line = Line::to(redis.address()).await;
+    let daemon = Daemon::start(Settings::alone(&format!("redis://{}", line.address), POLICIES)).await;
+    for (policy, status, each) in [("count", 200, 11), ("deny", 503, 1)] {
+        let bucket = (policy, CUSTOMER);
+        spend(&daemon.api(), bucket, 1).await;
+        let mut used = 1;
+        // Redis runs the first, and never gets the second.
+        for fault in [Fault::LosesAnswerTo(CUSTOMER), Fault::HangsUpOn(CUSTOMER)] {
+            line.set(fault);
+            let lost = check(&daemon.api(), bucket, 10).await;
+            assert_eq!((lost.status, &lost.json()["outcome"]), (status, &json!("unknown")), "{lost:?}");
+            line.set(Fault::None);
+            answers(&[daemon.api()], bucket, "reason", "ok").await;
+            spend(&daemon.api(), bucket, 1).await;
+            used += each;
+            // A wrong refund would have come by then.
+            tokio::time::sleep(Duration::from_secs(4)).await;
             usage(&daemon.admin(), bucket, &[used]).await;
             answers(&[daemon.api()], bucket, "remaining", 9_000 - used).await;
         }

@@ -11,6 +11,8 @@ pub enum Fault {
     /// A connection that sends these bytes gets no answers until the fault ends.
     HoldsAfter(&'static str),
     HangsUpOn(&'static str),
+    /// Redis gets these bytes, and the line hangs up instead of answering.
+    LosesAnswerTo(&'static str),
 }
 
 /// Runs until the test's runtime ends.
@@ -42,7 +44,7 @@ async fn relay(
     mut faults: watch::Receiver<Fault>,
 ) -> std::io::Result<()> {
     let mut server = TcpStream::connect(to).await?;
-    let mut is_held = false;
+    let (mut is_held, mut is_lost) = (false, false);
     loop {
         let (mut request, mut answer) = (Vec::with_capacity(1 << 16), Vec::with_capacity(1 << 16));
         let read = tokio::select! {
@@ -59,9 +61,13 @@ async fn relay(
             _ if read == 0 => return Ok(()),
             Fault::HangsUpOn(text) if has(text) => return Ok(()),
             Fault::HoldsAfter(text) => is_held |= has(text),
+            Fault::LosesAnswerTo(text) => is_lost |= has(text),
             _ => {}
         }
         server.write_all(&request).await?;
+        if is_lost {
+            return Ok(());
+        }
         client.write_all(&answer).await?;
     }
 }

@@ -8,9 +8,9 @@
 -- ARGV[5]    for each count: see load_counts
 -- ARGV[6]    '<HHH': the number of token bucket keys, and of lease keys; 0 if all requests only release
 --            permits, which a full Redis allows
--- Answer     for each charge on a count: fits; remaining (negative: the debt before write-off); wait until it
---            fits (-1: never); time until more remains (0: all does); lifetime of the permits acquired or
---            renewed
+-- Answer     for each charge on a count: fits; remaining (negative: the debt before write-off); used; wait
+--            until it fits (-1: never); time until more remains (0: all does); lifetime of the permits
+--            acquired or renewed
 local counts
 
 -- Reads a charge, and applies it in memory.
@@ -64,13 +64,14 @@ local function answer_claims(claims)
   end
   write_off_counts(claims)
   for i = 1, #claims do
-    local claim = claims[i]
+    local claim, count = claims[i], claims[i].count
     answer[size + 1] = claim.fits
     answer[size + 2] = claim.remaining
-    answer[size + 3] = claim.wait
-    answer[size + 4] = max(wait(claim.count, max(claim.remaining, 0) + 1), 0)
-    answer[size + 5] = claim.lifetime
-    size = size + 5
+    answer[size + 3] = count.carried + count.stored + count.added
+    answer[size + 4] = claim.wait
+    answer[size + 5] = max(wait(count, max(claim.remaining, 0) + 1), 0)
+    answer[size + 6] = claim.lifetime
+    size = size + 6
   end
 end
 

@@ -42,7 +42,8 @@ end
 if receipts then
   receipts.save()
 end
+local packed = pack('<c1' .. string.rep('d', size), 'K', unpack(answer))
 if usage then
-  usage.save()
+  usage.save(packed)
 end
-return pack('<c1' .. string.rep('d', size), 'K', unpack(answer))
+return packed

@@ -1,15 +1,17 @@
 -- Counts usage together with a request's charges. Must match `store::usage`. Follows charges.lua.
 --
--- KEYS     before those of receipts.lua, if ARGV[8] is given: the set of unreported counts, then one key for
---          each charge
+-- KEYS     before those of receipts.lua, if ARGV[8] is given: with ARGV[9] the key for a copy of the answer,
+--          then the set of unreported counts, then one key for each charge
 -- ARGV[8]  '<H': the number of charges; for each, in the order of the requests, '<HBc16ddI4': the request's
 --          number (from 1), its `UsageRefund` plus 1 if it is unconditional, the bucket, the cost, the
 --          count's lifetime, and the length of the label after it; for DOWN_TO then '<d', the least total
+-- ARGV[9]  if the daemon will ask for an answer that it misses: the call's name, which precedes the copy
 -- Answer   for each charge, its count's total
 --
 -- A stored count is '<d', its total, and then its label. The set has the buckets of the counts that the log
 -- may lack, each scored with the millisecond since which that is so.
 local UNREPORTED_TTL_MS = '3456000000' -- 40 days
+local COPY_TTL_MS = '86400000' -- a day
 local AS_BUCKET, DOWN_TO = 2, 4
 
 -- The next charge: its number, and where the rest of it is in ARGV[8].
@@ -25,7 +27,7 @@ local count_of_key = {}
 -- The arguments of ZADD: a score and a bucket for each charge that has changed a count.
 ---@type string[]
 local unreported = {}
-usage_request, last_key = first_request, set_key - 1
+usage_request, last_key = first_request, set_key - (ARGV[9] and 2 or 1)
 
 -- Returns the part of a negative `cost` that count `i` takes under this `rule`.
 ---@param i integer
@@ -79,7 +81,8 @@ local function count_usage(is_allowed, is_skipped)
   end
 end
 
-local function save_usage()
+---@param packed string the answer of the call
+local function save_usage(packed)
   for i = 1, #count_ttls do
     local ttl = count_ttls[i]
     if ttl then
@@ -91,6 +94,10 @@ local function save_usage()
   if #unreported > 0 then
     redis.call('ZADD', KEYS[set_key], 'NX', unpack(unreported))
     redis.call('PEXPIRE', KEYS[set_key], UNREPORTED_TTL_MS)
+  end
+  if ARGV[9] then
+    -- A full Redis refuses only a script's first write, and then there is nothing to refund.
+    redis.pcall('PSETEX', KEYS[set_key - 1], COPY_TTL_MS, ARGV[9] .. packed)
   end
 end
 

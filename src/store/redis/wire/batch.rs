@@ -3,7 +3,7 @@
 use super::calls::SessionKeys;
 use super::encoding::{AnswerReader, SHAPE_BYTES, exact, malformed, put, put_allowance, put_shape};
 use super::receipts::ReceiptSteps;
-use super::usage::put_usage_charge;
+use super::usage::{AnswerCopy, put_usage_charge};
 use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::bucket::{BucketId, DebtRule, EXACT_MAX, Initial, ReserveShape, SlotOutcome};
 use crate::quota::counted::{self, Allowance, CountKind};
@@ -11,7 +11,9 @@ use crate::store::maps::BucketMap;
 use crate::store::redis::clock::TimeRange;
 use crate::store::redis::error::CallError;
 use crate::store::redis::scripts::ScriptCall;
-use crate::store::{CHARGES_MAX, Charge, ChargeOutcome, CountCharge, Take, TakeCharge, Taken, TakenCharge};
+use crate::store::{
+    CHARGES_MAX, Charge, ChargeOutcome, CountCharge, IfLate, Take, TakeCharge, Taken, TakenCharge,
+};
 use bytes::{BufMut, Bytes};
 use std::collections::hash_map::Entry;
 
@@ -46,6 +48,10 @@ pub(in crate::store::redis) struct TakeBatch {
     edition: u64,
     /// The only dataset that may serve the batch.
     pub dataset_id: Option<u64>,
+    /// It counts usage without a receipt, which must be refunded if the answer is lost.
+    pub needs_copy: bool,
+    /// Where Redis is to keep the answer. Only for a batch with usage.
+    pub copy: Option<AnswerCopy>,
 }
 
 /// Tracks whether each request is one enforced charge and no more, all with the same cost and reserve.
@@ -183,6 +189,7 @@ impl TakeBatch {
         for charge in &take.usage {
             self.usage.push(charge.bucket);
             put_usage_charge(&mut self.usage_charges, number, charge);
+            self.needs_copy |= charge.cost > 0 && !has_receipt && take.if_late != IfLate::Stands;
         }
         true
     }
@@ -210,6 +217,10 @@ impl TakeBatch {
         self.layouts.len()
     }
 
+    pub fn has_usage(&self) -> bool {
+        !self.usage.is_empty()
+    }
+
     pub fn into_call(
         mut self,
         session_keys: &SessionKeys,
@@ -224,6 +235,7 @@ impl TakeBatch {
             .iter()
             .for_each(|_| put_shape(&mut self.shapes, ReserveShape::default(), Initial::Full));
         if !self.usage.is_empty() {
+            keys.extend(self.copy.map(|copy| session_keys.answer_copy(copy)));
             keys.push(session_keys.unreported());
             keys.extend(session_keys.usage(&self.usage));
         }
@@ -249,6 +261,7 @@ impl TakeBatch {
         if !self.usage.is_empty() {
             let size = u16::try_from(self.usage.len()).unwrap_or(u16::MAX);
             more.push([&size.to_le_bytes()[..], &self.usage_charges].concat().into());
+            more.extend(self.copy.map(|copy| Bytes::copy_from_slice(&copy.call)));
         }
         let mut call = session_keys.call(time_range, keys, self.shapes, self.requests);
         call.args.extend(more);
@@ -371,6 +384,7 @@ pub(in crate::store::redis) fn decode_take(
                 let outcome = counted::CountOutcome {
                     fits: reader.is_one()?,
                     remaining: reader.number()?,
+                    used: reader.number()?,
                     wait: Some(Micros(reader.number()?)).filter(|wait| *wait >= Micros::ZERO),
                     reset: Micros(reader.number()?),
                     lifetime: Micros(reader.number()?),

@@ -21,7 +21,32 @@ const FIND: u8 = 3;
 /// How many keys one step of a search looks at.
 const FIND_KEYS: i64 = 500;
 
+/// Where Redis keeps its answer to one call.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::store::redis) struct AnswerCopy {
+    /// Names the key. Calls take turns with it, so that there are only as many keys as calls in flight.
+    pub place: u64,
+    /// Tells this call's answer from an earlier one.
+    pub(super) call: [u8; 8],
+}
+
+impl AnswerCopy {
+    /// For a new call, at a `free` place or a new one.
+    pub fn at(free: Option<u64>) -> Self {
+        Self { place: free.unwrap_or_else(rand::random), call: rand::random() }
+    }
+
+    /// This call's answer, if that is what its key has `stored`.
+    pub fn answer_in(self, stored: &Bytes) -> Option<Bytes> {
+        stored.starts_with(&self.call).then(|| stored.slice(self.call.len()..))
+    }
+}
+
 impl SessionKeys {
+    pub fn answer_copy(&self, copy: AnswerCopy) -> Key {
+        Key::from(format!("{}answer-{:016x}", self.prefix, copy.place))
+    }
+
     /// The keys of the buckets' counts of usage.
     pub(super) fn usage(&self, ids: &[BucketId]) -> impl Iterator<Item = Key> + use<> {
         self.all_suffixed(ids, "u")

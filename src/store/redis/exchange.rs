@@ -1,0 +1,125 @@
+//! Sends one batch, and finds out what became of it if its answer is lost.
+//!
+//! Usage without a receipt cannot be told from its repetition. So for a batch that has some, Redis keeps the
+//! answer under a key, which the next batch may overwrite once that answer has arrived.
+
+use super::backoff::Backoff;
+use super::error::{CallError, classify};
+use super::scripts::{SCRIPTS, run};
+use super::state::{ConnectionCell, LiveConnection, ShardSession, ShardState};
+use super::timeouts::{ABANDON_AFTER, BUSY_MAX};
+use super::wire::{AnswerCopy, BatchLayout, TakeBatch, TakeScript, decode_take};
+use crate::store::Taken;
+use crate::telemetry::metrics::StoreCall;
+use bytes::Bytes;
+use fred::interfaces::KeysInterface as _;
+use std::pin::pin;
+use std::sync::Arc;
+use tokio::time::{Instant, sleep, timeout};
+
+/// Why a batch has no answer.
+pub(super) struct Failure {
+    pub(super) error: CallError,
+    /// Set if Redis may have run it, and can tell.
+    pub(super) lost: Option<Box<LostCall>>,
+}
+
+impl From<CallError> for Failure {
+    fn from(error: CallError) -> Self {
+        Self { error, lost: None }
+    }
+}
+
+pub(super) struct LostCall {
+    copy: AnswerCopy,
+    layout: BatchLayout,
+}
+
+/// The connections of one lane, one after another, for as long as one session lasts.
+#[derive(Clone)]
+pub(super) struct SessionLane {
+    pub(super) shard: Arc<ShardState>,
+    pub(super) cell: Arc<ConnectionCell>,
+    pub(super) session: Arc<ShardSession>,
+}
+
+/// Sends one batch on this connection, under that connection's session only.
+pub(super) async fn take(
+    shard: &ShardState,
+    live: &LiveConnection,
+    mut batch: TakeBatch,
+) -> Result<Vec<Taken>, Failure> {
+    let sent = crate::clock::now();
+    // The call leaves only when the connection's task runs, which a busy daemon delays.
+    let time_range = shard.call_range(sent, shard.timeout + BUSY_MAX);
+    let time_range =
+        time_range.ok_or_else(|| CallError::Refused("its clock has not been read".to_owned()))?;
+    if live.attached.is_over() {
+        return Err(CallError::Fenced.into());
+    }
+    if batch.dataset_id.is_some_and(|data| data != live.attached.keys.dataset_id) {
+        return Err(CallError::Refused("its data is not what it was a moment ago".to_owned()).into());
+    }
+    batch.convert_times(time_range.0 - sent);
+    let copy = batch.needs_copy.then(|| AnswerCopy::at(shard.copy_places().pop()));
+    batch.copy = copy;
+    let (script, call, layout) = batch.into_call(&live.attached.keys, time_range);
+    let script = match script {
+        TakeScript::Buckets => &SCRIPTS.take,
+        TakeScript::Counts => &SCRIPTS.take_counts,
+    };
+    let began = Instant::now();
+    let answer = timeout(ABANDON_AFTER, pin!(run(&live.client, script, call))).await;
+    if let Some(metrics) = shard.metrics.get() {
+        metrics.called(StoreCall::Take, began.elapsed());
+        metrics.batch.observe_size(layout.len());
+    }
+    let answer = answer.unwrap_or_else(|_| Err(CallError::no_answer(ABANDON_AFTER)));
+    match (answer, copy) {
+        (Err(error @ CallError::Unknown(_)), Some(copy)) => {
+            Err(Failure { error, lost: Some(Box::new(LostCall { copy, layout })) })
+        }
+        (answer, copy) => {
+            copy.inspect(|copy| shard.copy_places().push(copy.place));
+            Ok(decode_take(answer?, &layout)?)
+        }
+    }
+}
+
+impl SessionLane {
+    /// Waits for a connection. `None` once the session is over.
+    pub(super) async fn connection(&self) -> Option<Arc<LiveConnection>> {
+        let mut backoff = Backoff::new();
+        while !self.session.is_over() {
+            match self.cell.live.load_full() {
+                Some(live) => return Some(live).filter(|live| Arc::ptr_eq(&live.attached, &self.session)),
+                None => backoff.pause().await,
+            }
+        }
+        None
+    }
+
+    /// Waits until Redis tells its answer to the `lost` call. `None` if it has not run that call.
+    ///
+    /// # Errors
+    /// Nobody can tell any more.
+    pub(super) async fn recall(&self, lost: &LostCall) -> Result<Option<Vec<Taken>>, CallError> {
+        // The call may still be on its way, on the old connection.
+        sleep(self.shard.longest_call().to_duration()).await;
+        let (key, mut backoff) = (self.session.keys.answer_copy(lost.copy), Backoff::new());
+        loop {
+            let live = self.connection().await.ok_or(CallError::Fenced)?;
+            let error = match timeout(ABANDON_AFTER, live.client.get::<Option<Bytes>, _>(&key)).await {
+                Ok(Ok(stored)) => {
+                    self.shard.copy_places().push(lost.copy.place);
+                    let answer = stored.and_then(|stored| lost.copy.answer_in(&stored));
+                    return answer.map(|answer| decode_take(answer, &lost.layout)).transpose();
+                }
+                Ok(Err(error)) => classify(&error),
+                Err(_) => CallError::no_answer(ABANDON_AFTER),
+            };
+            self.shard.report_error(&error, &self.cell, &live);
+            backoff.pause().await;
+        }
+    }
+}
