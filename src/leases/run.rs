@@ -297,7 +297,11 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
         if self.proposals.contact().finds_late(now) {
             faults.note_slowness();
         }
-        if self.progress.borrow().is_slow != self.proposals.contact().is_slow(now) {
+        let is_slow = self.proposals.contact().is_slow(now);
+        if self.progress.borrow().is_slow != is_slow {
+            if is_slow {
+                tracing::info!("a lease request is late, so `on_partition: local` applies for a while");
+            }
             self.publish();
         }
     }

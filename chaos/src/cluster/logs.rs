@@ -1,6 +1,7 @@
-//! Extracts warnings, errors and panics from a daemon's log.
+//! Extracts warnings, errors and panics from a daemon's log, and the times at which its leases were late.
 
 use crate::oracle::{LogLevel, LogLine};
+use quorate::quota::amount::Micros;
 use std::collections::BTreeMap;
 use std::path::Path;
 
@@ -9,14 +10,23 @@ const LINES_MAX: usize = 60;
 /// Longer lines are truncated.
 const CHARS_MAX: usize = 400;
 
-/// Summarizes a log, most severe first. An ERROR line is expected if it contains one of `expected`.
+/// The text of a log. One that cannot be read has none.
 #[must_use]
-pub fn summary(region: usize, file: &Path, expected: &[String]) -> Vec<LogLine> {
-    let text = String::from_utf8_lossy(&std::fs::read(file).unwrap_or_default()).into_owned();
-    summarize_text(region, &text, expected)
+pub fn read(file: &Path) -> String {
+    String::from_utf8_lossy(&std::fs::read(file).unwrap_or_default()).into_owned()
 }
 
-fn summarize_text(region: usize, text: &str, expected: &[String]) -> Vec<LogLine> {
+/// The Unix times at which the daemon began to decide `local` policies alone, because a lease was late.
+pub fn late_leases(text: &str) -> impl Iterator<Item = Micros> {
+    let times = text.lines().filter(|line| line.contains("a lease request is late"));
+    times.filter_map(|line| {
+        Some(Micros(line.split_once(' ')?.0.parse::<jiff::Timestamp>().ok()?.as_microsecond()))
+    })
+}
+
+/// Summarizes a log, most severe first. An ERROR line is expected if it contains one of `expected`.
+#[must_use]
+pub fn summary(region: usize, text: &str, expected: &[String]) -> Vec<LogLine> {
     let mut kinds: BTreeMap<(LogLevel, String), LogLine> = BTreeMap::new();
     for line in text.lines() {
         let Some((level, text)) = parse_problem(line) else { continue };
@@ -91,11 +101,17 @@ mod tests {
 2026-01-01T00:00:01.000000Z ERROR quorate::raft: disk full
 thread 'control' (7) panicked at src/x.rs:1:2:
 2026-01-01T00:00:01.000000Z  INFO quorate: not an ERROR at all
+1970-01-01T00:00:02.500000Z  INFO quorate::leases::run: a lease request is late, so `on_partition: local` applies
 ";
 
     #[test]
+    fn a_late_lease_has_the_time_of_its_line() {
+        assert_eq!(Vec::from_iter(late_leases(LOG)), [Micros::millis(2_500)]);
+    }
+
+    #[test]
     fn lines_are_grouped_and_sorted_by_severity() {
-        let lines = summarize_text(2, LOG, &[]);
+        let lines = summary(2, LOG, &[]);
         let seen: Vec<(LogLevel, u64, bool)> = lines.iter().map(|l| (l.level, l.count, l.expected)).collect();
         let expected = [(LogLevel::Panic, 1, false), (LogLevel::Error, 1, false), (LogLevel::Warn, 2, false)];
         assert_eq!(seen, expected);
@@ -105,7 +121,7 @@ thread 'control' (7) panicked at src/x.rs:1:2:
 
     #[test]
     fn errors_can_be_expected_but_panics_cannot() {
-        let lines = summarize_text(0, LOG, &["disk full".to_owned(), "panicked".to_owned()]);
+        let lines = summary(0, LOG, &["disk full".to_owned(), "panicked".to_owned()]);
         let expected: Vec<(LogLevel, bool)> = lines.iter().map(|l| (l.level, l.expected)).collect();
         assert_eq!(expected, [(LogLevel::Panic, false), (LogLevel::Error, true), (LogLevel::Warn, false)]);
     }

@@ -99,8 +99,9 @@ pub async fn record(
         *rows = usage::audit(testbed, &mut history, rows).await?;
     }
     for (region, site) in testbed.sites.iter().enumerate() {
-        let file = site.daemon.lock().await.settings.log_file();
-        history.logs.extend(logs::summary(region, &file, &scenario.expect.errors));
+        let log = logs::read(&site.daemon.lock().await.settings.log_file());
+        history.logs.extend(logs::summary(region, &log, &scenario.expect.errors));
+        history.late_leases.extend(logs::late_leases(&log).map(|at| (region, at - history.wall_start)));
     }
     history.notes = std::mem::take(&mut *lock(&testbed.notes));
     Ok(history)

@@ -71,7 +71,7 @@ pub(super) fn isolated(history: &History, region: usize, catch_up: Micros) -> Sp
 ///
 /// Any fault may cost every region its leader until the next is elected. Beyond that it concerns the regions
 /// that it leaves without a quorum, or if there are none, those that it names. A busy machine can also make
-/// the leader [slow](slow_leases).
+/// the leader slow. Its region logs when that begins, and [callers](slow_leases) see it last.
 pub(super) fn cut_off(history: &History, region: usize, tail: Micros) -> Spans {
     let isolates_some = |fault: &FaultSpan| {
         let mut isolations = history.all_faults().filter(|other| other.isolates);
@@ -81,7 +81,9 @@ pub(super) fn cut_off(history: &History, region: usize, tail: Micros) -> Spans {
         let is_concerned = fault.regions.contains(&region) && (fault.isolates || !isolates_some(fault));
         (fault.from, if is_concerned { end(fault) } else { fault.from } + ELECTION + tail)
     });
-    Spans::new(faults.chain(slow_leases(history).map(|(from, to)| (from, to + ELECTION + tail))))
+    let logged = history.late_leases.iter().filter(|(of, _)| *of == region).map(|(_, at)| (*at, *at));
+    let slow = slow_leases(history).chain(logged);
+    Spans::new(faults.chain(slow.map(|(from, to)| (from, to + ELECTION + tail))))
 }
 
 /// When leases came late without a fault. Only newcomers show that, since they wait for nothing else.
@@ -163,6 +165,13 @@ mod tests {
         assert_eq!(cut_off(&history, 1, ms(0)), Spans::default());
         history.newcomers.insert(0);
         assert_eq!(cut_off(&history, 1, ms(0)), Spans(vec![(ms(20_000), ms(25_800))]));
+    }
+
+    #[test]
+    fn a_late_lease_that_no_caller_saw_concerns_only_its_region() {
+        let history = History { late_leases: vec![(1, ms(3_000))], ..history_of(2, Vec::new()) };
+        assert_eq!(cut_off(&history, 0, ms(0)), Spans::default());
+        assert_eq!(cut_off(&history, 1, ms(0)), Spans(vec![(ms(3_000), ms(8_000))]));
     }
 
     #[test]
