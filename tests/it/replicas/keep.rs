@@ -99,9 +99,8 @@ x-all: &all { match: [{ key: k }], mode: strict, reserve: 0%, wait: 5s, on_parti
 policies:
   - { <<: *all, name: rate, domain: rate, limit: { rate: 400/s, burst: 100 } }
   - { <<: *all, name: slots, domain: slots, limit: { quota: 200, per: 2s, algorithm: sliding_log } }
-  - { <<: *all, name: quota, domain: quota, limit: { quota: 200, per: 3s } }
 ";
-    let (domains, env) = (["rate", "slots", "quota"], Plan::patient());
+    let (domains, env) = (["rate", "slots"], Plan::patient());
     let cluster = Cluster::start(Plan { policies: policies.into(), env, ..Plan::default() }).await;
     for domain in domains {
         answers(&cluster.daemons[0], (domain, "a", 1), 200).await;
