@@ -148,8 +148,13 @@ impl<'a> Line<'a> {
 
     /// Keeps the store's answer under the present terms.
     pub fn note(&mut self, outcome: Option<&ChargeOutcome>) {
-        self.stored = outcome.map(|outcome| self.read(outcome));
+        self.note_reading(outcome);
         self.is_paid |= self.stored.is_some() && self.usage != Usage::Fitting;
+    }
+
+    /// The same if the store has not taken the cost, now or before.
+    pub fn note_reading(&mut self, outcome: Option<&ChargeOutcome>) {
+        self.stored = outcome.map(|outcome| self.read(outcome));
     }
 
     fn read(&self, outcome: &ChargeOutcome) -> Stored {

@@ -69,7 +69,10 @@ impl<'a> Order<'a> {
     /// Keeps the store's answer to all lines.
     pub fn note(&mut self, taken: Taken) {
         debug_assert_eq!(self.limited().count(), taken.outcomes.len());
-        self.limited_mut().zip(&taken.outcomes).for_each(|(line, outcome)| line.note(Some(outcome)));
+        // Without its receipt, a settlement has changed nothing.
+        let note =
+            if taken.receipt == Some(ReceiptOutcome::Absent) { Line::note_reading } else { Line::note };
+        self.limited_mut().zip(&taken.outcomes).for_each(|(line, outcome)| note(line, Some(outcome)));
         self.outcome = if taken.allowed { Outcome::Admitted } else { Outcome::Denied };
         self.asking.iter_mut().for_each(|asking| asking.is_admitted |= taken.allowed);
         (self.receipt, self.now, self.used) = (taken.receipt.or(self.receipt), taken.now, taken.used);

@@ -120,6 +120,22 @@ async fn ids_and_settlements_work_without_the_store() {
 }
 
 #[tokio::test]
+async fn a_settlement_counts_although_it_reaches_the_store_before_its_estimate() {
+    for actual in [30, 130] {
+        let region = without_store(&[quota("q")]);
+        let request = Request { domain: "api", subject: Subject::Attributes(&[("q", "7")]), cost: 100 };
+        let admitted = region.limiter.call(&request, Call { id: Some("a"), ..Call::CHECK }).await.unwrap();
+        assert_eq!(catch_up::round(&region.core, &region.store).await, Delivery::StoreAway);
+        region.store.down.store(false, Relaxed);
+        let costs = ActualCosts { cost: Some(actual), costs: &[] };
+        assert!(region.limiter.settle(&admitted.receipt.unwrap(), costs).await.unwrap().is_settled);
+        recover(&region).await;
+        assert_eq!(usage(&region), [actual]);
+        assert_eq!(i64::try_from(left(&region, "q").await), Ok(200 - actual));
+    }
+}
+
+#[tokio::test]
 async fn a_daemon_whose_time_is_behind_a_receipt_settles_it_only_in_its_window() {
     let [ahead, behind] = [(); 2].map(|()| without_store(&[quota("q")]));
     set_day(&ahead, 2);
