@@ -108,6 +108,10 @@ impl<'a> Planner<'a> {
             tracked.read_permits_at = now + READ_AFTER;
         }
         let eviction = tracked.next_eviction_step(&sample, now);
+        let needs_lease = sample.queued.is_positive() && spec.as_ref().is_some_and(|spec| spec.is_pooled);
+        if needs_lease && self.joined.is_none() {
+            return self.await_pool(tracked, &sample);
+        }
         let (Some(spec), Some((me, epoch))) = (spec, self.joined) else {
             let is_over = tracked.is_window_over(core.time()) || tracked.borrower.is_idle(now);
             return self.rest(tracked, is_over || eviction.is_some());
@@ -130,12 +134,7 @@ impl<'a> Planner<'a> {
             return Step { plan: may_return.then_some(return_all), ..self.rest(tracked, !stays) };
         }
         if !is_answered {
-            if core.pool().is_partitioned() {
-                return self.rest(tracked, false);
-            }
-            // The region's join or renewal is on its way, and requests wait for that.
-            let pause = if sample.queued.is_positive() { RETRY_JOINING } else { RETRY_INTERVAL };
-            return Step { plan: None, again_at: now + pause, is_over: false };
+            return self.await_pool(tracked, &sample);
         }
         match eviction.filter(|_| !self.resets.holds_lease(pool, &bucket, me, epoch)) {
             Some(Eviction::Forget) => self.rest(tracked, true),
@@ -164,6 +163,15 @@ impl<'a> Planner<'a> {
         let stays = is_cut_off || is_recent || tracked.borrower.awaits_answer(self.now);
         tracked.demand.set_partitioned(stays);
         stays
+    }
+
+    /// The region's join or renewal is on its way, and requests wait for that.
+    fn await_pool(&self, tracked: &BorrowedBucket, sample: &DemandSample) -> Step {
+        if self.core.pool().is_partitioned() {
+            return self.rest(tracked, false);
+        }
+        let pause = if sample.queued.is_positive() { RETRY_JOINING } else { RETRY_INTERVAL };
+        Step { plan: None, again_at: self.now + pause, is_over: false }
     }
 
     /// Ends the waits for a bucket that gets no tokens.

@@ -1,6 +1,6 @@
 //! Rolling restarts under load, returning leases at shutdown, and refusing a region's second daemon.
 
-use crate::support::client::{Api, Grpc, descriptor, rls_request};
+use crate::support::client::{Api, Grpc, check_body, descriptor, rls_request};
 use crate::support::cluster::{Cluster, Plan, REGIONS};
 use crate::support::daemon::{Daemon, Settings};
 use crate::support::load::{Event, History, LoadSpec, Steady};
@@ -13,6 +13,7 @@ use rustix::process::Signal;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use tokio::task::JoinSet;
 
 const POLICIES: &str = "
 policies:
@@ -285,4 +286,33 @@ async fn a_second_signal_stops_the_daemon_at_once() {
     daemon.signal(Signal::TERM);
     let status = daemon.ended(Duration::from_secs(10)).await;
     assert_eq!(status.code(), Some(2), "{status}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_request_that_comes_before_its_restarted_region_has_joined_waits_for_its_lease() {
+    let policies = "policies: [{ name: p, domain: api, match: [{ key: tenant }], limit: { rate: 100/s },
+        mode: strict, reserve: 0%, wait: 5s }]";
+    let (rtt, env) = (Duration::from_millis(300), Plan::patient());
+    let mut cluster = Cluster::start(Plan { policies: policies.into(), rtt, env, ..Plan::default() }).await;
+    let leader = cluster.agreed_leader(Duration::from_secs(30), &[0, 1, 2]).await;
+    let daemon = &mut cluster.daemons[(leader + 1) % 3];
+    assert!(daemon.stop().await.success());
+    daemon.spawn();
+    let (api, mut calls) = (daemon.api(), JoinSet::new());
+    let callers = async {
+        for tenant in 0.. {
+            let (api, body) = (api.clone(), check_body("api", &[("tenant", &tenant.to_string())], 1));
+            calls.spawn(async move { api.post("/v1/check", &body).await });
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    };
+    tokio::select! {
+        () = daemon.ready() => {}
+        () = callers => {}
+    }
+    let answers: Vec<_> = calls.join_all().await.into_iter().flatten().collect();
+    assert!(answers.iter().any(|answer| answer.status == 200), "{answers:?}");
+    let denied: Vec<_> =
+        answers.iter().filter(|answer| answer.status == 429).map(|answer| &answer.text).collect();
+    assert!(denied.is_empty(), "{denied:?}");
 }
