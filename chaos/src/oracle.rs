@@ -74,9 +74,9 @@ pub struct History {
     /// Faults before the run that may still have effects. Their times are negative.
     #[serde(default)]
     pub earlier_faults: Vec<FaultSpan>,
-    /// When a region has logged that a lease request was late.
+    /// A region, and a span in which its log says that a lease request was late.
     #[serde(default)]
-    pub late_leases: Vec<(usize, Micros)>,
+    pub late_leases: Vec<(usize, (Micros, Micros))>,
 }
 
 impl History {

@@ -101,7 +101,10 @@ pub async fn record(
     for (region, site) in testbed.sites.iter().enumerate() {
         let log = logs::read(&site.daemon.lock().await.settings.log_file());
         history.logs.extend(logs::summary(region, &log, &scenario.expect.errors));
-        history.late_leases.extend(logs::late_leases(&log).map(|at| (region, at - history.wall_start)));
+        let start = history.wall_start;
+        history
+            .late_leases
+            .extend(logs::late_leases(&log).map(|(from, to)| (region, (from - start, to - start))));
     }
     history.notes = std::mem::take(&mut *lock(&testbed.notes));
     Ok(history)

@@ -81,7 +81,7 @@ pub(super) fn cut_off(history: &History, region: usize, tail: Micros) -> Spans {
         let is_concerned = fault.regions.contains(&region) && (fault.isolates || !isolates_some(fault));
         (fault.from, if is_concerned { end(fault) } else { fault.from } + ELECTION + tail)
     });
-    let logged = history.late_leases.iter().filter(|(of, _)| *of == region).map(|(_, at)| (*at, *at));
+    let logged = history.late_leases.iter().filter(|(of, _)| *of == region).map(|(_, span)| *span);
     let slow = slow_leases(history).chain(logged);
     Spans::new(faults.chain(slow.map(|(from, to)| (from, to + ELECTION + tail))))
 }
@@ -169,7 +169,7 @@ mod tests {
 
     #[test]
     fn a_late_lease_that_no_caller_saw_concerns_only_its_region() {
-        let history = History { late_leases: vec![(1, ms(3_000))], ..history_of(2, Vec::new()) };
+        let history = History { late_leases: vec![(1, (ms(3_000), ms(3_000)))], ..history_of(2, Vec::new()) };
         assert_eq!(cut_off(&history, 0, ms(0)), Spans::default());
         assert_eq!(cut_off(&history, 1, ms(0)), Spans(vec![(ms(3_000), ms(8_000))]));
     }
