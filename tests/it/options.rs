@@ -222,6 +222,8 @@ async fn an_accepted_cell_works_in_three_regions() {
     lapsed.await;
     with("on_partition: keep").for_each_concurrent(None, |case| case.passes(&apis[0], "b", 1)).await;
 
+    // An unused sliding limit would serve its reserve.
+    with("on_store_failure: local").for_each_concurrent(None, |case| case.passes(&apis[1], "b", 1)).await;
     cluster.redis[1].kill();
     with("on_store_failure: allow").for_each_concurrent(None, |case| case.passes(&apis[1], "a", 1)).await;
     for case in cases.iter().filter(|case| case.option == "on_store_failure: local") {
