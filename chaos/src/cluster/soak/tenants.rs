@@ -215,7 +215,9 @@ impl Maker<'_> {
 
     fn newcomers(&mut self) {
         let away = self.group.lawful_rate.time_for(Tokens::whole(1)).unwrap_or(Micros::MAX);
-        let away = rounds_in(away).max(AWAY_MIN);
+        // A sliding limit's lease goes back only after its window, and may be lost until then.
+        let slides = self.group.policies.iter().filter_map(|policy| policy.slides_over());
+        let away = rounds_in(slides.map(|window| window.percent(150)).fold(away, Micros::max)).max(AWAY_MIN);
         for number in 0..NEWCOMERS {
             let region = (number as usize + self.round / away) % self.regions;
             // Groups take turns.
@@ -301,6 +303,15 @@ mod tests {
         assert_eq!(customers, names(&rounds).iter().filter(|name| name.starts_with("plan-rate ")).count());
         let greedy = Vec::from_iter(rounds[0].greedy.iter().filter_map(|name| name.split(' ').next()));
         assert_eq!(greedy, ["backend", "logins", "plan-rate"]);
+    }
+
+    #[test]
+    fn a_newcomer_does_not_return_within_the_window_of_its_sliding_limit() {
+        let tenants = tenants(DEFAULT_POLICIES, &["logins"]).unwrap();
+        let loads = (0..=rounds_in(Micros::seconds(15 * 60)))
+            .flat_map(|round| tenants.load(round + 1, ROUND_MIN).loads);
+        let names = Vec::from_iter(loads.filter(Load::is_newcomer).map(|load| load.limit_name()));
+        assert!(!names.is_empty() && BTreeSet::from_iter(&names).len() == names.len());
     }
 
     #[test]
