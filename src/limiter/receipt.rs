@@ -27,7 +27,7 @@ const WINDOW_POLICY: u32 = u32::MAX - 2;
 pub(super) struct Receipt {
     pub(super) id: ReceiptId,
     pub(super) region: RegionName,
-    /// See [`ReceiptStep::windows_at`].
+    /// See [`ReceiptStep::windows_at`](crate::store::ReceiptStep::windows_at).
     pub(super) windows_at: Micros,
     pub(super) estimates: Vec<Estimate>,
 }

@@ -1,7 +1,7 @@
 //! `on_store_failure: allow_and_count`: requests pass while the store is down, and are charged afterwards.
 //!
 //! Each cost waits in the daemon's backlog until `catch_up` has reported it. A store that is back may still
-//! lack tokens through no fault of the tenant, which [`recovery`](super::recovery) makes up for.
+//! lack tokens through no fault of the tenant, which [`recovery`] makes up for.
 
 use super::recovery;
 use crate::clock;
