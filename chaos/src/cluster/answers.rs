@@ -1,4 +1,4 @@
-//! `cluster --answers`: real daemons, on which tenants [play](crate::play) their histories over HTTP.
+//! `cluster --answers`: real daemons, on which tenants [play] their histories over HTTP.
 
 mod wire;
 

@@ -1,4 +1,4 @@
-//! `true-reasons`: the [judge](crate::judge) holds the reasons of denials against the reference limiter.
+//! `true-reasons`: the [judge] holds the reasons of denials against the reference limiter.
 
 mod calls;
 

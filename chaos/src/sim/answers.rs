@@ -1,4 +1,4 @@
-//! The `--answers` run: a simulated cluster, on which tenants [play](crate::play) their histories.
+//! The `--answers` run: a simulated cluster, on which tenants [play] their histories.
 
 mod admin;
 
