@@ -4,7 +4,7 @@ use super::base::{Churn, base_policy, unsigned};
 use crate::sim::rng::SimRng;
 use quorate::quota::amount::Micros;
 use quorate::quota::limit::{Algorithm, Limit, Period, Quota};
-use quorate::quota::policy::{Charging, Fraction, Mode, OnStoreFailure, Policy, RegionName, Reserve};
+use quorate::quota::policy::{Charging, Fraction, Mode, Policy, RegionName, Reserve};
 use std::collections::BTreeMap;
 
 /// The name of the quota policy and of its key.
@@ -36,15 +36,11 @@ pub fn with_standing_allotments(rng: &SimRng) -> Policy {
 }
 
 /// A quota in any mode whose windows outlast a data loss, and whose reserves show if they are spent twice.
-/// A third of them give back by themselves.
 pub fn with_large_reserves(rng: &SimRng, names: &[RegionName]) -> Policy {
     let (quota, per) = (unsigned(rng.pick(&[40, 400])), Period::Length { seconds: 40 });
     let limit = Limit::Quota(Quota { quota, per, algorithm: Algorithm::FixedWindow });
     let fraction = Fraction::percent(rng.pick(&[30_u32, 80]));
-    let policy = Policy { limit, reserve: Reserve { rate: fraction, burst: fraction }, ..random(rng, names) };
-    let on_store_failure =
-        rng.pick(&[OnStoreFailure::Deny, OnStoreFailure::Deny, OnStoreFailure::AllowAndCount]);
-    Policy { on_store_failure, ..policy }
+    Policy { limit, reserve: Reserve { rate: fraction, burst: fraction }, ..random(rng, names) }
 }
 
 /// Changes the quota's size, reserve, weights or mode.
