@@ -38,6 +38,10 @@ type Metrics = RaftMetrics<TypeConfig>;
 /// openraft's result for a membership change.
 type ChangeResult<T> = Result<T, OpenRaftError<TypeConfig, ClientWriteError<TypeConfig>>>;
 
+/// How long a leader pings a successor whose heartbeats it has missed.
+const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(4);
+const SUCCESSOR_PING_GAP: Duration = Duration::from_millis(100);
+
 /// A change, and whether the voters that it removes stay as learners. `None` if there is nothing to do.
 type PlannedChange = Option<(ChangeMembers<u64, PeerNode>, bool)>;
 
@@ -271,7 +275,7 @@ async fn transfer_leadership(node: &RaftNode, metrics: &Metrics, node_id: u64) -
             "`{region}` has no vote; run `quorate region promote {region}`"
         )));
     }
-    if !is_reachable(node, metrics, node_id) && !is_as_late_as_all(node, metrics, node_id) {
+    if !is_reachable(node, metrics, node_id) && !answers_ping(node, &region).await {
         return Err(MemberError::Refused(format!("`{region}` cannot be reached")));
     }
     node.transfer_leader(node_id).await.map_err(|error| match error {
@@ -316,15 +320,16 @@ fn is_reachable(node: &RaftNode, metrics: &Metrics, node_id: u64) -> bool {
     }
 }
 
-/// Whether a member still answers, and about as recently as any other. A leader that stalls hears from
-/// nobody in time, which must not keep it from handing over.
-fn is_as_late_as_all(node: &RaftNode, metrics: &Metrics, node_id: u64) -> bool {
-    let timing = &node.client.timing;
-    let answers = metrics.heartbeat.iter().flatten().filter(|(id, _)| **id != metrics.id);
-    let mut ages = answers.filter_map(|(id, answered)| Some((*id, answered.as_ref()?.elapsed())));
-    let newest = ages.clone().map(|(_, age)| age).min().unwrap_or_default();
-    let oldest = timing.append_timeout().min(newest + timing.election_max());
-    ages.any(|(id, age)| id == node_id && age < oldest && newest >= timing.heartbeat_interval())
+/// Whether a member answers a ping, however late. A leader that stalls, or has just stalled, has missed the
+/// answers to its heartbeats, which must not keep it from handing over.
+async fn answers_ping(node: &RaftNode, region: &str) -> bool {
+    let Some(peer) = node.client.peers.get(region) else { return false };
+    let is_answered = async {
+        while node.client.hello_within(&peer, node.voters_digest, SUCCESSOR_TIMEOUT).await.is_err() {
+            tokio::time::sleep(SUCCESSOR_PING_GAP).await;
+        }
+    };
+    timeout(SUCCESSOR_TIMEOUT, is_answered).await.is_ok()
 }
 
 /// Runs a change in its own task, so that it completes even if the caller stops waiting.

@@ -203,7 +203,17 @@ impl Client {
 
     /// Pings a peer. A reply updates its health and shows that it accepts this node as a member.
     pub async fn hello(&self, peer: &Peer, voters_digest: u32) -> Result<HelloReply, PeerCallError> {
-        let limits = (self.timing.call_timeout(), wire::CALL_BYTES_MAX);
+        self.hello_within(peer, voters_digest, self.timing.call_timeout()).await
+    }
+
+    /// [`Self::hello`] with another timeout.
+    pub async fn hello_within(
+        &self,
+        peer: &Peer,
+        voters_digest: u32,
+        timeout: Duration,
+    ) -> Result<HelloReply, PeerCallError> {
+        let limits = (timeout, wire::CALL_BYTES_MAX);
         let sent = Instant::now();
         let reply = self.call(peer, PeerLane::Control, path::HELLO, &Hello { voters_digest }, limits).await?;
         peer.record_ping(sent.elapsed());

@@ -142,6 +142,27 @@ async fn a_leader_that_stays_slow_hands_over_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_that_has_missed_heartbeats_refuses_only_a_successor_that_stays_silent() {
+    let (cluster, [leader, next, _]) = cluster(Duration::ZERO, KEEN).await;
+    let is_of_next = |link: &&Link| cluster.links_of(next).any(|other| std::ptr::eq(other, *link));
+    let links = || cluster.links_of(leader).filter(is_of_next);
+    let transfer =
+        async || command(&cluster.daemons[leader], &["region", "transfer-leader", REGIONS[next]]).await.1;
+    let refusal = format!("`{}` cannot be reached", REGIONS[next]);
+    links().for_each(Link::partition);
+    // Longer than the leader's lease.
+    sleep(Duration::from_secs(3)).await;
+    let told = transfer().await;
+    assert!(told.contains(&refusal), "{told}");
+    let heal = async {
+        sleep(Duration::from_secs(1)).await;
+        links().for_each(Link::heal);
+    };
+    let (told, ()) = tokio::join!(transfer(), heal);
+    assert!(!told.contains(&refusal), "{told}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_orderly_change_of_leader_opens_nothing_even_with_a_link_down() {
     let (cluster, [mut leader, mut next, third]) = cluster(Duration::from_millis(300), "1s").await;
     let is_of_third = |link: &&Link| cluster.links_of(third).any(|other| std::ptr::eq(other, *link));
