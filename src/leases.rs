@@ -67,4 +67,4 @@ mod standby;
 mod sweep;
 mod usage;
 
-pub use run::{LeaseLoop, Progress};
+pub use run::{LATE_LINE, LeaseLoop, Progress};

@@ -41,6 +41,7 @@ pub use quiet_logs::QuietLogs;
 pub use recovery::Recovery;
 pub use reserve_available::ReserveAvailable;
 pub use sliding_bound::SlidingBound;
+pub use spans::late_without_fault;
 pub use split_bound::SplitBound;
 pub use strict_bound::StrictBound;
 pub use true_reasons::TrueReasons;

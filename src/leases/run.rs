@@ -46,6 +46,10 @@ use tokio::time::sleep;
 /// The first policies come from a majority, but Raft's status shows that majority only after its next pings.
 const PEERS_KNOWN_WITHIN: Micros = Micros::seconds(2);
 
+/// What a region logs when the log begins to be slow.
+pub const LATE_LINE: &str =
+    "a lease request is late, so policies with `on_partition: local`, if any, are decided alone";
+
 /// The lease loop's condition, for readiness and health.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Progress {
@@ -300,7 +304,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
         let is_slow = self.proposals.contact().is_slow(now);
         if self.progress.borrow().is_slow != is_slow {
             if is_slow {
-                tracing::info!("a lease request is late, so `on_partition: local` applies for a while");
+                tracing::info!("{LATE_LINE}");
             }
             self.publish();
         }

@@ -18,7 +18,7 @@ use tracing_subscriber::filter::LevelFilter;
 use tracing_subscriber::layer::{Context, Filter};
 
 /// How long repeats of a line are suppressed.
-const WINDOW: Duration = Duration::from_secs(10);
+pub const WINDOW: Duration = Duration::from_secs(10);
 /// The most times that one line is written per window.
 const WRITTEN_MAX: u32 = 5;
 /// The most distinct lines that are tracked. Further lines are not throttled.

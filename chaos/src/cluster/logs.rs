@@ -1,7 +1,9 @@
 //! Extracts warnings, errors and panics from a daemon's log, and the times at which its leases were late.
 
 use crate::oracle::{LogLevel, LogLine};
+use quorate::leases::LATE_LINE;
 use quorate::quota::amount::Micros;
+use quorate::telemetry::repeats;
 use std::collections::BTreeMap;
 use std::path::Path;
 
@@ -9,8 +11,6 @@ use std::path::Path;
 const LINES_MAX: usize = 60;
 /// Longer lines are truncated.
 const CHARS_MAX: usize = 400;
-/// A daemon tells of a line's repeats at the end of this time.
-const REPEATS_WITHIN: Micros = Micros::seconds(10);
 
 /// The text of a log. One that cannot be read has none.
 #[must_use]
@@ -20,9 +20,10 @@ pub fn read(file: &Path) -> String {
 
 /// The spans of Unix time in which the daemon began to decide `local` policies alone, since a lease was late.
 pub fn late_leases(text: &str) -> impl Iterator<Item = (Micros, Micros)> {
-    text.lines().filter(|line| line.contains("a lease request is late")).filter_map(|line| {
+    text.lines().filter(|line| line.contains(LATE_LINE)).filter_map(|line| {
         let at = Micros(line.split_once(' ')?.0.parse::<jiff::Timestamp>().ok()?.as_microsecond());
-        Some((if line.contains("again: ") { at - REPEATS_WITHIN } else { at }, at))
+        // A daemon tells of a line's repeats at the end of their window.
+        Some((if line.contains("again: ") { at - Micros::from_duration(repeats::WINDOW) } else { at }, at))
     })
 }
 
@@ -103,15 +104,17 @@ mod tests {
 2026-01-01T00:00:01.000000Z ERROR quorate::raft: disk full
 thread 'control' (7) panicked at src/x.rs:1:2:
 2026-01-01T00:00:01.000000Z  INFO quorate: not an ERROR at all
-1970-01-01T00:00:02.500000Z  INFO quorate::leases::run: a lease request is late, so `on_partition: local` applies
-1970-01-01T00:00:13.000000Z  INFO quorate::repeats: again: a lease request is late, so it applies repeated=1
 ";
 
     #[test]
     fn a_late_lease_has_the_time_of_its_line_and_a_repeat_that_before_its_summary() {
         let spans =
             [(2_500, 2_500), (3_000, 13_000)].map(|(from, to)| (Micros::millis(from), Micros::millis(to)));
-        assert_eq!(Vec::from_iter(late_leases(LOG)), spans);
+        let log = format!(
+            "{LOG}1970-01-01T00:00:02.500000Z  INFO quorate::leases::run: {LATE_LINE}\n\
+             1970-01-01T00:00:13.000000Z  INFO quorate::repeats: again: {LATE_LINE} repeated=1\n"
+        );
+        assert_eq!(Vec::from_iter(late_leases(&log)), spans);
     }
 
     #[test]

@@ -12,6 +12,7 @@ use super::sync::lock;
 use super::testbed::Testbed;
 use super::usage::{self, Export};
 use super::versions::ClusterConfig;
+use crate::invariants::late_without_fault;
 use crate::oracle::{History, Params, RunInfo};
 use quorate::quota::amount::Micros;
 use std::sync::Arc;
@@ -107,6 +108,11 @@ pub async fn record(
             .extend(logs::late_leases(&log).map(|(from, to)| (region, (from - start, to - start))));
     }
     history.notes = std::mem::take(&mut *lock(&testbed.notes));
+    if let late @ 1.. = late_without_fault(&history) {
+        history.notes.push(format!(
+            "late lease requests without a fault: {late}. The bound of `local` allows for them; check that the machine is not overloaded"
+        ));
+    }
     Ok(history)
 }
 

@@ -71,7 +71,7 @@ pub(super) fn isolated(history: &History, region: usize, catch_up: Micros) -> Sp
 ///
 /// Any fault may cost every region its leader until the next is elected. Beyond that it concerns the regions
 /// that it leaves without a quorum, or if there are none, those that it names. A busy machine can also make
-/// the leader slow. Its region logs when that begins, and [callers](slow_leases) see it last.
+/// the leader slow. That shows in a region's log, and in [how long callers wait](slow_leases).
 pub(super) fn cut_off(history: &History, region: usize, tail: Micros) -> Spans {
     let isolates_some = |fault: &FaultSpan| {
         let mut isolations = history.all_faults().filter(|other| other.isolates);
@@ -84,6 +84,14 @@ pub(super) fn cut_off(history: &History, region: usize, tail: Micros) -> Spans {
     let logged = history.late_leases.iter().filter(|(of, _)| *of == region).map(|(_, span)| *span);
     let slow = slow_leases(history).chain(logged);
     Spans::new(faults.chain(slow.map(|(from, to)| (from, to + ELECTION + tail))))
+}
+
+/// How often a region has logged a late lease request during the run that no fault explains.
+#[must_use]
+pub fn late_without_fault(history: &History) -> usize {
+    let faults = Spans::new(history.all_faults().map(|fault| (fault.from, end(fault) + ELECTION)));
+    let spans = history.late_leases.iter().map(|(_, span)| *span);
+    spans.filter(|&(from, to)| to >= Micros::ZERO && !faults.overlaps(from, to)).count()
 }
 
 /// When leases came late without a fault. Only newcomers show that, since they wait for nothing else.
@@ -172,6 +180,7 @@ mod tests {
         let history = History { late_leases: vec![(1, (ms(3_000), ms(3_000)))], ..history_of(2, Vec::new()) };
         assert_eq!(cut_off(&history, 0, ms(0)), Spans::default());
         assert_eq!(cut_off(&history, 1, ms(0)), Spans(vec![(ms(3_000), ms(8_000))]));
+        assert_eq!(late_without_fault(&history), 1);
     }
 
     #[test]
