@@ -34,6 +34,7 @@ impl Content<Vec<u8>> {
 pub enum Written {
     /// The content would survive a power failure.
     Durably,
+    /// The file has the content, but a power failure may bring its former value back.
     Perhaps,
     /// The file has its former value, if any.
     Not,

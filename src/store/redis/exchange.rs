@@ -15,7 +15,11 @@ use bytes::Bytes;
 use fred::interfaces::KeysInterface as _;
 use std::pin::pin;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
+
+/// Half of what a copy lasts in `usage.lua`. Later, its absence would not prove that its call has not run.
+const RECALL_WITHIN: Duration = Duration::from_secs(12 * 3_600);
 
 /// Why a batch has no answer.
 pub(super) struct Failure {
@@ -30,17 +34,29 @@ impl From<CallError> for Failure {
     }
 }
 
+/// The answer to a call that has failed for its waiters.
+pub(super) enum Answer {
+    Late(Vec<Taken>),
+    Lost(Box<LostCall>),
+}
+
+impl Answer {
+    /// `None` if the call has not run, or nobody can tell.
+    pub(super) fn of(outcome: Result<Vec<Taken>, Failure>) -> Option<Self> {
+        outcome.map_or_else(|failure| failure.lost.map(Self::Lost), |taken| Some(Self::Late(taken)))
+    }
+}
+
 pub(super) struct LostCall {
     copy: AnswerCopy,
     layout: BatchLayout,
 }
 
 /// The connections of one lane, one after another, for as long as one session lasts.
-#[derive(Clone)]
 pub(super) struct SessionLane {
     pub(super) shard: Arc<ShardState>,
     pub(super) cell: Arc<ConnectionCell>,
-    pub(super) session: Arc<ShardSession>,
+    session: Arc<ShardSession>,
 }
 
 /// Sends one batch on this connection, under that connection's session only.
@@ -62,8 +78,7 @@ pub(super) async fn take(
     }
     batch.convert_times(time_range.0 - sent);
     let copy = batch.needs_copy.then(|| AnswerCopy::at(shard.copy_places().pop()));
-    batch.copy = copy;
-    let (script, call, layout) = batch.into_call(&live.attached.keys, time_range);
+    let (script, call, layout) = batch.into_call(&live.attached.keys, time_range, copy);
     let script = match script {
         TakeScript::Buckets => &SCRIPTS.take,
         TakeScript::Counts => &SCRIPTS.take_counts,
@@ -87,6 +102,11 @@ pub(super) async fn take(
 }
 
 impl SessionLane {
+    /// For the session of this `live` connection.
+    pub(super) fn new(shard: &Arc<ShardState>, cell: &Arc<ConnectionCell>, live: &LiveConnection) -> Self {
+        Self { shard: Arc::clone(shard), cell: Arc::clone(cell), session: Arc::clone(&live.attached) }
+    }
+
     /// Waits for a connection. `None` once the session is over.
     pub(super) async fn connection(&self) -> Option<Arc<LiveConnection>> {
         let mut backoff = Backoff::new();
@@ -106,6 +126,11 @@ impl SessionLane {
     pub(super) async fn recall(&self, lost: &LostCall) -> Result<Option<Vec<Taken>>, CallError> {
         // The call may still be on its way, on the old connection.
         sleep(self.shard.longest_call().to_duration()).await;
+        let copy = timeout(RECALL_WITHIN, self.read_copy(lost)).await;
+        copy.unwrap_or_else(|_| Err(CallError::no_answer(RECALL_WITHIN)))
+    }
+
+    async fn read_copy(&self, lost: &LostCall) -> Result<Option<Vec<Taken>>, CallError> {
         let (key, mut backoff) = (self.session.keys.answer_copy(lost.copy), Backoff::new());
         loop {
             let live = self.connection().await.ok_or(CallError::Fenced)?;

@@ -2,7 +2,7 @@
 
 use super::backoff::Backoff;
 use super::error::CallError;
-use super::exchange::{self, Failure, SessionLane};
+use super::exchange::{self, Answer, Failure, SessionLane};
 use super::split::{frees, undo};
 use super::wire::TakeBatch;
 use crate::quota::amount::{Micros, Tokens};
@@ -10,19 +10,12 @@ use crate::quota::counted::CountAction;
 use crate::store::{Charge, ChargeOutcome, IfLate, ReceiptAction, ReceiptOutcome, ReceiptStep, Take, Taken};
 use tokio::time::Instant;
 
-/// Refunds the `takes` of a call that has failed for its waiters, under their own session. If its `outcome`
-/// is that the answer was lost, it asks Redis for that first.
-pub(super) async fn refund(
-    lane: SessionLane,
-    takes: Vec<Take>,
-    outcome: Result<Vec<Taken>, Failure>,
-    sent_at: Instant,
-) {
+/// Refunds the `takes` of a call that has failed for its waiters, under their own session.
+pub(super) async fn refund(lane: SessionLane, takes: Vec<Take>, answer: Answer, sent_at: Instant) {
     let refunded = async {
-        let taken = match outcome {
-            Ok(taken) => taken,
-            Err(Failure { lost: Some(lost), .. }) => lane.recall(&lost).await?.unwrap_or_default(),
-            Err(Failure { lost: None, .. }) => return Ok(()),
+        let taken = match answer {
+            Answer::Late(taken) => taken,
+            Answer::Lost(lost) => lane.recall(&lost).await?.unwrap_or_default(),
         };
         refund_all(&lane, &takes.into_iter().zip(taken).collect::<Vec<_>>(), sent_at).await
     };
@@ -75,24 +68,24 @@ fn refund_of(take: &Take, taken: &Taken, age: Micros) -> Option<Take> {
     }
     let mut refund = reversal(take, taken);
     for (charge, outcome) in refund.charges.iter_mut().zip(&taken.outcomes) {
-        if let (Charge::Bucket(charge), ChargeOutcome::Bucket(outcome)) = (charge, outcome) {
-            // Without the charge the bucket might have overflowed meanwhile. Those tokens are back already.
-            let room = (outcome.cap - outcome.level - outcome.rate.during(age)).or_zero();
-            charge.cost = charge.cost.max(-room);
-            if let Some(slide) = charge.shape.slide() {
-                // Freeing a later use instead would let that one leave the window early.
-                charge.debt.refund_age = age;
-                charge.cost = if age < slide.span { charge.cost } else { Tokens::ZERO };
+        match (charge, outcome) {
+            (Charge::Bucket(charge), ChargeOutcome::Bucket(outcome)) => {
+                // Without the charge the bucket might have overflowed meanwhile. Those tokens are back.
+                let room = (outcome.cap - outcome.level - outcome.rate.during(age)).or_zero();
+                charge.cost = charge.cost.max(-room);
+                if let Some(slide) = charge.shape.slide() {
+                    // Freeing a later use instead would let that one leave the window early.
+                    charge.debt.refund_age = age;
+                    charge.cost = if age < slide.span { charge.cost } else { Tokens::ZERO };
+                }
             }
-        }
-    }
-    for charge in &mut refund.charges {
-        if let Charge::Count(charge) = charge
-            && charge.action == CountAction::Count
-            && age >= charge.allowance.span
-        {
             // Its use has left the window.
-            charge.cost = Tokens::ZERO;
+            (Charge::Count(charge), _)
+                if charge.action == CountAction::Count && age >= charge.allowance.span =>
+            {
+                charge.cost = Tokens::ZERO;
+            }
+            _ => {}
         }
     }
     let step = take.receipt.as_deref().filter(|_| taken.receipt == Some(ReceiptOutcome::Applied));
@@ -144,7 +137,8 @@ mod tests {
     use super::*;
     use crate::quota::amount::Rate;
     use crate::quota::bucket::{BucketId, DebtRule, Initial, ReserveShape, Slide};
-    use crate::store::{TakeCharge, TakenCharge};
+    use crate::quota::counted::{Allowance, CountKind, CountOutcome};
+    use crate::store::{CountCharge, TakeCharge, TakenCharge};
 
     /// The refund of 10 tokens that left a bucket of 100 at `level`, which has refilled 4 since.
     fn refunded(if_late: IfLate, debt_max: Option<Tokens>, allowed: bool, level: i64) -> Option<i64> {
@@ -194,6 +188,24 @@ mod tests {
         };
         assert_eq!(refunded(3), Some((-cost, Micros::seconds(3))));
         assert_eq!(refunded(5), None, "its slot may be free already");
+    }
+
+    #[test]
+    fn a_late_use_of_a_split_sliding_limit_is_refunded_only_within_its_window() {
+        let charge = CountCharge {
+            bucket: BucketId([1; 16]),
+            kind: CountKind::Log,
+            allowance: Allowance { limit: 9, span: Micros::seconds(5), ..Allowance::default() },
+            cost: Tokens::whole(1),
+            action: CountAction::Count,
+            enforce: true,
+            debt_max: None,
+        };
+        let take = Take { if_late: IfLate::RefundFitting, ..Take::of([Charge::Count(charge)]) };
+        let outcome = ChargeOutcome::Count(CountOutcome { fits: true, ..CountOutcome::default() });
+        let taken = Taken { allowed: true, outcomes: vec![outcome], ..Taken::default() };
+        let is_refunded = |seconds| refund_of(&take, &taken, Micros::seconds(seconds)).is_some();
+        assert_eq!([3, 5].map(is_refunded), [true, false]);
     }
 
     #[test]

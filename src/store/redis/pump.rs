@@ -6,7 +6,7 @@
 //! **Circuit breaker.** A call that times out stays in flight, as a probe of the frozen Redis. Until its
 //! answer arrives or its session ends, the pump sends nothing and refuses requests at once.
 
-use super::exchange::{self, Failure, SessionLane};
+use super::exchange::{self, Answer, Failure, SessionLane};
 use super::late;
 use super::patience::{Patience, Stalls};
 use super::state::{ConnectionCell, LiveConnection, ShardState};
@@ -150,8 +150,9 @@ impl PendingCall {
     fn complete(self, shard: &Arc<ShardState>, cell: &Arc<ConnectionCell>, outcomes: Outcomes) {
         let Self { live, sent_at, stage, .. } = self;
         let refund = |takes: Vec<Take>, outcome: Result<Vec<Taken>, Failure>| {
-            let (shard, cell, session) = (Arc::clone(shard), Arc::clone(cell), Arc::clone(&live.attached));
-            tokio::spawn(late::refund(SessionLane { shard, cell, session }, takes, outcome, sent_at));
+            if let Some(answer) = Answer::of(outcome).filter(|_| !takes.is_empty()) {
+                tokio::spawn(late::refund(SessionLane::new(shard, cell, &live), takes, answer, sent_at));
+            }
         };
         match stage {
             Stage::Awaited(jobs) => {

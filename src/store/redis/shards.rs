@@ -13,7 +13,7 @@
 
 mod receipts;
 
-use super::exchange::SessionLane;
+use super::exchange::{Answer, SessionLane};
 use super::lane::Lane;
 use super::shard_clock::ShardClock;
 use super::slots::shard_of;
@@ -122,8 +122,8 @@ impl Shards {
     fn refund(&self, ShardTake { live, part, mut take, taken }: ShardTake, began: Instant) {
         let Ok((lane, clock)) = self.lane(part.shard) else { return };
         clock.convert_times(&mut take);
-        let (shard, cell, session) = (lane.shard.clone(), lane.cell.clone(), live.attached.clone());
-        tokio::spawn(late::refund(SessionLane { shard, cell, session }, vec![take], Ok(vec![taken]), began));
+        let lane = SessionLane::new(&lane.shard, &lane.cell, &live);
+        tokio::spawn(late::refund(lane, vec![take], Answer::Late(vec![taken]), began));
     }
 
     /// Counts the usage of a decided request. Returns the totals, and adds what it counted to `standing`.

@@ -143,7 +143,7 @@ async fn quota_key_lives_until_its_window_ends() {
         for cost in 0..=level {
             let mut batch = TakeBatch::default();
             batch.push(&Take::of([Charge::Bucket(take(i64::from(cost > 0)))]));
-            let (_, call, layout) = batch.into_call(&trace.keys, time_range);
+            let (_, call, layout) = batch.into_call(&trace.keys, time_range, None);
             let answer = trace.run(&scripts.take, call).await.unwrap();
             let outcome = wire::decode_take(answer, &layout).unwrap()[0].outcomes[0].as_bucket().unwrap();
             assert_eq!(
@@ -184,7 +184,7 @@ async fn bucket_key_lives_until_the_bucket_is_full() {
         let debt = DebtRule::default();
         let charges = vec![TakeCharge { bucket, shape, initial: Initial::Full, cost, enforce: true, debt }];
         batch.push(&Take::of(charges.into_iter().map(Charge::Bucket)));
-        let (_, call, layout) = batch.into_call(&trace.keys, time_range);
+        let (_, call, layout) = batch.into_call(&trace.keys, time_range, None);
         let answer = trace.run(&scripts.take, call).await.unwrap();
         assert!(wire::decode_take(answer, &layout).unwrap()[0].allowed);
         let left: i64 = client.pttl(trace.keys.bucket(&bucket)).await.unwrap();
@@ -220,7 +220,7 @@ async fn bucket_key_lives_until_the_bucket_is_full() {
                 let charge = TakeCharge { bucket, shape, initial: Initial::Full, cost, enforce: true, debt };
                 batch.push(&Take::of([Charge::Bucket(charge)]));
             }
-            trace.run(&scripts.take, batch.into_call(&trace.keys, time_range).1).await.unwrap();
+            trace.run(&scripts.take, batch.into_call(&trace.keys, time_range, None).1).await.unwrap();
             let left: i64 = client.pttl(trace.keys.bucket(&bucket)).await.unwrap();
             let lasts = seconds(50) + STORED_LEASE_MAX.0 / 1_000;
             assert!(left > lasts && left <= lasts + margin + 1, "{costs:?}: {left}");
@@ -246,7 +246,7 @@ async fn the_keys_of_a_flood_expire_over_half_a_minute() {
             let charge = TakeCharge { bucket, shape, initial: Initial::Full, cost, enforce: true, debt };
             batch.push(&Take::of([Charge::Bucket(charge)]));
         }
-        let (_, call, _) = batch.into_call(&trace.keys, (Micros(trace.now), Micros(trace.now)));
+        let (_, call, _) = batch.into_call(&trace.keys, (Micros(trace.now), Micros(trace.now)), None);
         trace.run(&scripts.take, call).await.unwrap();
         lifetimes.push(client.ttl::<i64, _>(trace.keys.bucket(&buckets[0])).await.unwrap());
     }
@@ -271,7 +271,7 @@ async fn after_data_loss_a_refunded_key_lives_until_absent_buckets_are_full() {
             let charge = TakeCharge { bucket, shape, initial: Initial::Full, cost, enforce: true, debt };
             batch.push(&Take::of([Charge::Bucket(charge)]));
         }
-        let (_, call, layout) = batch.into_call(&trace.keys, (Micros(trace.now), Micros(trace.now)));
+        let (_, call, layout) = batch.into_call(&trace.keys, (Micros(trace.now), Micros(trace.now)), None);
         let answer = trace.run(&scripts.take, call).await.unwrap();
         assert!(wire::decode_take(answer, &layout).unwrap()[0].allowed);
         let left: i64 = client.pttl(trace.keys.bucket(&bucket)).await.unwrap();

@@ -44,9 +44,13 @@ async fn a_late_answer_is_charged_only_if_its_request_passed() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_request_without_an_id_counts_once_if_its_answer_is_lost_with_the_connection() {
+    tokio::join!(lose_answers("redis"), lose_answers("redis-cluster"));
+}
+
+async fn lose_answers(scheme: &str) {
     let redis = Redis::start().await;
     let line = Line::to(redis.address()).await;
-    let daemon = Daemon::start(Settings::alone(&format!("redis://{}", line.address), POLICIES)).await;
+    let daemon = Daemon::start(Settings::alone(&format!("{scheme}://{}", line.address), POLICIES)).await;
     for (policy, status, each) in [("count", 200, 11), ("deny", 503, 1)] {
         let bucket = (policy, CUSTOMER);
         spend(&daemon.api(), bucket, 1).await;

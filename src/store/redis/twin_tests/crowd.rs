@@ -255,7 +255,7 @@ impl<'a> Crowd<'a> {
         let has_counts = take.charges.iter().any(|charge| charge.as_bucket().is_none());
         let mut batch = if has_counts { TakeBatch::counted() } else { TakeBatch::default() };
         assert!(batch.push(&take));
-        let (_, call, layout) = batch.into_call(&self.redis.keys, self.time_range());
+        let (_, call, layout) = batch.into_call(&self.redis.keys, self.time_range(), None);
         let script = if has_counts { &self.redis.scripts.take_counts } else { &self.redis.scripts.take };
         let expected =
             wire::decode_take(self.redis.run(script, call).await.unwrap(), &layout).unwrap().remove(0);

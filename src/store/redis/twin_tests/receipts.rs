@@ -51,7 +51,7 @@ impl Trace<'_> {
         for step in steps {
             assert!(batch.push(&Take { receipt: Some(Box::new(*step)), ..Take::default() }));
         }
-        let (_, call, layout) = batch.into_call(&self.keys, (Micros(self.now), Micros(self.now)));
+        let (_, call, layout) = batch.into_call(&self.keys, (Micros(self.now), Micros(self.now)), None);
         let taken = wire::decode_take(self.run(&self.scripts.take, call).await.unwrap(), &layout);
         taken.unwrap().iter().map(|taken| taken.receipt.unwrap()).collect()
     }

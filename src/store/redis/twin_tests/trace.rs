@@ -305,7 +305,7 @@ impl<'a> Trace<'a> {
         let (time_range, when) = self.tick().await;
         let mut batch = if counted { TakeBatch::counted() } else { TakeBatch::default() };
         assert!(takes.iter().all(|take| batch.push(take)));
-        let (script, call, layout) = batch.into_call(&self.keys, time_range);
+        let (script, call, layout) = batch.into_call(&self.keys, time_range, None);
         self.coverage.uniform += u64::from(layout.is_uniform() && takes.len() > 1);
         assert_eq!(script == TakeScript::Counts, counted);
         let script = if counted { &self.scripts.take_counts } else { &self.scripts.take };

@@ -50,8 +50,6 @@ pub(in crate::store::redis) struct TakeBatch {
     pub dataset_id: Option<u64>,
     /// It counts usage without a receipt, which must be refunded if the answer is lost.
     pub needs_copy: bool,
-    /// Where Redis is to keep the answer. Only for a batch with usage.
-    pub copy: Option<AnswerCopy>,
 }
 
 /// Tracks whether each request is one enforced charge and no more, all with the same cost and reserve.
@@ -221,10 +219,12 @@ impl TakeBatch {
         !self.usage.is_empty()
     }
 
+    /// Redis keeps the answer at `copy`, if the batch has usage.
     pub fn into_call(
         mut self,
         session_keys: &SessionKeys,
         time_range: TimeRange,
+        copy: Option<AnswerCopy>,
     ) -> (TakeScript, ScriptCall, BatchLayout) {
         let mut keys = Vec::with_capacity(self.order.len() + self.count_order.len() + 1);
         keys.push(session_keys.meta.clone());
@@ -235,7 +235,7 @@ impl TakeBatch {
             .iter()
             .for_each(|_| put_shape(&mut self.shapes, ReserveShape::default(), Initial::Full));
         if !self.usage.is_empty() {
-            keys.extend(self.copy.map(|copy| session_keys.answer_copy(copy)));
+            keys.extend(copy.map(|copy| session_keys.answer_copy(copy)));
             keys.push(session_keys.unreported());
             keys.extend(session_keys.usage(&self.usage));
         }
@@ -261,7 +261,7 @@ impl TakeBatch {
         if !self.usage.is_empty() {
             let size = u16::try_from(self.usage.len()).unwrap_or(u16::MAX);
             more.push([&size.to_le_bytes()[..], &self.usage_charges].concat().into());
-            more.extend(self.copy.map(|copy| Bytes::copy_from_slice(&copy.call)));
+            more.extend(copy.map(|copy| Bytes::copy_from_slice(&copy.call)));
         }
         let mut call = session_keys.call(time_range, keys, self.shapes, self.requests);
         call.args.extend(more);
