@@ -94,8 +94,9 @@ pub struct Stored {
     pub next_free: Micros,
     /// For those that did not fit: the time until they do, if that needs no further lease.
     pub until_fits: Option<Micros>,
-    /// The permits in use, and how long acquired ones last.
+    /// The permits in use.
     pub in_use: Tokens,
+    /// How long acquired permits last.
     pub lifetime: Micros,
 }
 

@@ -5,18 +5,21 @@ use quorate::quota::limit::{Algorithm, Limit, Period, Quota};
 use quorate::quota::policy::OnStoreFailure;
 use quorate::quota::verdict::Reason;
 
+/// Sends requests at an even `rate`. Returns how many were denied, and how many of those as over the limit.
+fn steady(sim: &mut Script, rate: i64, seconds: i64) -> (usize, usize) {
+    let start = sim.now();
+    let arrivals = (0..seconds * rate).map(|number| (start + ms(number * 1_000 / rate), 1));
+    let calls = sim.play(arrivals, start + s(seconds));
+    (count(calls, Call::is_denied), count(calls, |call| call.reason == Some(Reason::OverLimit)))
+}
+
 #[test]
 fn allow_and_count_denies_nobody_for_a_loss_of_data() {
     let denied = |on_store_failure| {
         let mut sim = three(&Policy { on_store_failure, ..approximate(10, Second, 20) });
-        let steady = |sim: &mut Script, seconds: i64| {
-            let start = sim.now();
-            let arrivals = (0..seconds * 8).map(|number| (start + ms(number * 125), 1));
-            count(sim.play(arrivals, start + s(seconds)), Call::is_denied)
-        };
-        steady(&mut sim, 20);
+        steady(&mut sim, 8, 20);
         sim.lose_data(1);
-        steady(&mut sim, 90)
+        steady(&mut sim, 8, 90).0
     };
     assert!(denied(OnStoreFailure::Allow) > 0, "the lost lease is missed");
     assert_eq!(denied(OnStoreFailure::AllowAndCount), 0);
@@ -52,15 +55,9 @@ fn a_lost_allotment_of_a_short_window_is_given_back() {
 #[test]
 fn a_tenant_within_its_rate_is_not_over_its_limit_while_its_lost_lease_lasts() {
     let mut sim = three(&reserving(0, strict(10, Second, 20)));
-    let steady = |sim: &mut Script, seconds: i64| {
-        let start = sim.now();
-        let arrivals = (0..seconds * 7).map(|number| (start + ms(number * 143), 1));
-        let calls = sim.play(arrivals, start + s(seconds));
-        (count(calls, Call::is_denied), count(calls, |call| call.reason == Some(Reason::OverLimit)))
-    };
-    steady(&mut sim, 20);
+    steady(&mut sim, 7, 20);
     sim.lose_data(1);
-    let (denied, over_limit) = steady(&mut sim, 30);
+    let (denied, over_limit) = steady(&mut sim, 7, 30);
     assert!(denied > 0, "the lost lease is missed");
     assert_eq!(over_limit, 0, "of {denied} denials");
 }

@@ -28,9 +28,9 @@ pub fn funds(line: &Line<'_>, stored: &Stored, sight: &Sight, span: Micros) -> F
         ..Funds::default()
     };
     if sight.is_cut_off {
-        // A lease that is about to end shows in the level, and serves nobody.
-        let usable = if line.cost_to_judge() <= stored.level { Tokens::ZERO } else { stored.level };
-        return Funds { stranded: (line.size() - stored.in_use - usable - lost_here).or_zero(), ..funds };
+        // A level that covers the cost has not served it: its lease is about to end, so it is stranded too.
+        let free_here = if line.cost_to_judge() <= stored.level { Tokens::ZERO } else { stored.level };
+        return Funds { stranded: (line.size() - stored.in_use - free_here - lost_here).or_zero(), ..funds };
     }
     // The pool counts a lease before the store has it. With permits of its own in use, it may have that.
     let coming = if stored.next_free.is_positive() {
