@@ -31,7 +31,8 @@ pub(super) struct Contact {
     rtt_max: Micros,
     /// When the first proposal since the last answer was sent.
     unanswered_since: Option<Micros>,
-    round_trip: Micros,
+    /// `None` until the first answer.
+    round_trip: Option<Micros>,
     sent: Last,
     /// When the proposals were sent that are in flight and not overtaken, oldest first.
     awaited: Vec<Micros>,
@@ -69,7 +70,8 @@ impl Contact {
     }
 
     pub(super) fn answered(&mut self, sent: Micros, took: Micros) {
-        (self.unanswered_since, self.round_trip) = (None, took.min(self.round_trip + ROUND_TRIP_STEP));
+        let before = self.round_trip.unwrap_or(self.rtt_max);
+        (self.unanswered_since, self.round_trip) = (None, Some(took.min(before + ROUND_TRIP_STEP)));
         self.awaited.retain(|other| *other > sent);
         self.may_excuse = true;
     }
@@ -147,7 +149,23 @@ impl Contact {
         self.rtt_max.percent(LATE_PERCENT).clamp(SILENCE_MIN, LATE_MAX)
     }
 
+    /// Before the first answer, a proposal that is not even late shows no silence.
     fn silence(&self) -> Micros {
-        self.round_trip.percent(SILENCE_PERCENT).max(SILENCE_MIN)
+        self.round_trip.map_or(self.late_after(), |trip| trip.percent(SILENCE_PERCENT).max(SILENCE_MIN))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_far_region_is_not_cut_off_while_its_first_proposals_are_in_time() {
+        let (mut contact, took) = (Contact::new(Micros::millis(450)), Micros::millis(900));
+        for sent in (0..5).map(Micros::seconds) {
+            contact.sent(sent);
+            assert!(contact.lost_at() > Some(sent + took), "sent at {sent:?}");
+            contact.answered(sent, took);
+        }
     }
 }
