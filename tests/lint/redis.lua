@@ -15,36 +15,25 @@ redis = nil
 struct = nil
 
 -- clock.lua and core.lua
----@type number, number, integer, integer, integer
-TIME, now, GATE_AT, LIVENESS_AT, KEEP_MARGIN = 0, 0, 0, 0, 0
----@type number, number, number, boolean
-EXACT_MAX, late, dataset_start, dataset_full = 0, 0, 0, false
+---@type number, number, number, number, number, boolean
+TIME, now, late, session, dataset_start, dataset_full = 0, 0, 0, 0, 0, false
+---@type integer, integer, integer, integer, integer, integer
+GATE_AT, LIVENESS_AT, PLAIN_BYTES, LEASED_BYTES, KEPT_BYTES, LOG_END_BYTES = 0, 0, 0, 0, 0, 0
+---@type number, number, number, number, number
+EXACT_MAX, SLIDING, KEEP_MARGIN, PUSHES, RESERVE_LOST = 0, 0, 0, 0, 0
 ---@type string
 meta = ''
-pack, unpack_at = struct.pack, struct.unpack
-min, max = math.min, math.max
----@type fun(needs_no_edition?: boolean): string?
+pack, unpack_at, format = struct.pack, struct.unpack, string.format
+floor, min, max = math.floor, math.min, math.max
+---@type fun(needs_no_edition?: boolean, fetched_meta?: string|false): string?
 enter = nil
 ---@type fun(key: string, keep_until: number, value: string)
 put = nil
----@type integer
-LOG_END_BYTES = 0
----@type fun(i: integer, value: string|false): table
-read = nil
----@type fun(bucket: table): number
-current_rate = nil
----@type fun(buckets: table[])
-save = nil
-
--- take.lua
----@type (string|false)[]
-stored = {}
----@type function, function, function
-settle_plain, settle_absent, encode_plain = nil, nil, nil
-
--- charges.lua
----@type string, table[], integer[], number[], number[]
-requests, buckets, charged, costs, debt_maxes = '', {}, {}, {}, {}
+---@type fun(level: number, rem: number, rate: number, time: number, cap: number): number, number
+accrued = nil
+---@alias Arithmetic fun(...: number): number
+---@type Arithmetic, Arithmetic, Arithmetic, Arithmetic
+extended, kept_until, time_to_fill, absent_full_at = nil, nil, nil, nil
 
 -- meta.lua
 ---@type fun(meta: string): number
@@ -54,36 +43,57 @@ write_meta = nil
 ---@type fun(meta: string, checkpoint: string, gate: string, liveness: string): string
 with_tail = nil
 
+-- take_load.lua
+---@type number, integer
+NEVER, PER_RULE = 0, 0
+---@type string[], (string|false)[], integer[], string
+keys, stored, requests, shapes = {}, {}, {}, ''
+call, try = redis.call, redis.pcall
+---@type integer, integer, integer, integer
+last_bucket, last_count, last_fetched, step_count = 0, 0, 0, 0
+---@type number, number, number, number
+shape_rate, shape_cap, shape_level, shape_at = 0, 0, 0, 0
+---@type boolean, boolean
+may_patch, has_many_shapes = false, false
+---@type fun(key: string, old: string, offset: string, bytes: string): boolean
+patch = nil
+---@type table<integer, SlotLog>, table<string, function>?
+logs, counting = {}, nil
+
 -- tally.lua
 ---@type fun(stored: string|false, lifetime?: number): Tally
 load_tally = nil
----@type fun(tally: Tally, time: number, room: number, keys: number)
-add_to_tally = nil
----@type fun(key: string, tally: Tally)
-save_tally = nil
 
 -- receipt_pages.lua
----@type integer, integer, integer, integer, integer, number
-HEAD_BYTES, STEP_BYTES, ISSUED, step_count, tally_key, this_ms = 0, 0, 0, 0, 0, 0
----@type fun(key: string, mark: string): Receipt?
+---@type integer, number, table<string, boolean>
+ISSUED, this_ms, is_written = 0, 0, {}
+---@type fun(key: string, page: string, mark: string): Receipt?
 find_in_page = nil
----@type fun(key: string): Receipt?
-find_in_key = nil
----@type fun(key: string, mark: string, content: string, issued_at: number)
+---@type fun(key: string, page: string, mark: string, content: string, issued_at: number)
 add_record = nil
 ---@type fun(receipt: Receipt, issued_at: number|false)
 write_receipt = nil
----@type fun()
-save_pages = nil
 
--- May be changed: of core.lua, of receipt_pages.lua, and of charges.lua
----@type table<string, string|false>, Tally
-values, tally = nil, nil
----@type table<string, number>?
-dropped = nil
----@type number[], integer, integer, integer, integer
-answer, size, step_request, usage_request, last_key = {}, 0, 0, 0, 0
----@type table<string, function>, table<string, function>
-receipts, usage = {}, {}
----@type table<string, function>, function, number[]
-slots, define_slots, levels = {}, nil, {}
+-- receipts.lua, usage.lua and take_slots.lua
+---@type fun(): boolean
+begin_step = nil
+---@type fun(is_allowed: boolean, is_skipped: boolean)
+finish_step = nil
+---@type integer
+COUNT_BYTES = 0
+---@type fun(at: integer, is_allowed: boolean, is_skipped: boolean): integer
+count_usage = nil
+---@type function, function
+occupy_slots, commit_slots = nil, nil
+
+-- May be changed: of core.lua, of take_load.lua, and of receipt_pages.lua
+---@type table<string, function>, function, table<string, function>, function
+slots, define_slots, tables, define_tables = {}, nil, {}, nil
+---@type number[], integer, integer[], integer
+answer, size, flags, flag_count = {}, 0, {}, 0
+---@type number[], (number|false)[], number[], table<integer, number>
+levels, found, patch_from, rems = {}, {}, {}, {}
+---@type table<integer, Bucket>, table<integer, number>?
+tabled, dropped = {}, nil
+---@type Tally
+tally = nil

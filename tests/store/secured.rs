@@ -147,6 +147,25 @@ fn documented_rights() -> Vec<String> {
     std::iter::once("SETUSER").chain(rights.split_whitespace()).map(str::to_owned).collect()
 }
 
+/// The rights that 0.4.0 asked for.
+#[tokio::test]
+async fn without_setrange_all_works_and_each_connection_tries_it_once() {
+    let (redis, rights) = (Redis::start(&[]).await, documented_rights());
+    let admin = redis.admin().await;
+    let args: Vec<&str> = rights.iter().map(String::as_str).chain(["-setrange"]).collect();
+    let _: () = command(&admin, "ACL", &args).await;
+    let url = format!("redis://quorate:right-one@127.0.0.1:{}", redis.port);
+    let store = RedisStore::connect(&RedisConfig { url, ..redis.config() }).unwrap();
+    session(&store, None).await;
+    suite(&AnyStore::Redis(store.clone())).await;
+    assert_eq!(store.health().down, None);
+    let stats: String = command(&admin, "INFO", &["commandstats"]).await;
+    let line = stats.lines().find(|line| line.starts_with("cmdstat_setrange:calls=0,")).expect("it is tried");
+    let refused = line.split(',').find_map(|field| field.strip_prefix("rejected_calls="));
+    // Two calls may be in flight when the first is refused.
+    assert!(refused.is_some_and(|calls| calls.parse::<u32>().unwrap() <= 4), "{line}");
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_works_over_tls_with_minimal_rights() {
     let authority = Authority::new();

@@ -23,7 +23,6 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
-use tokio::sync::Notify;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
 /// How often the task checks the session, the clock and the round-trip time.
@@ -121,11 +120,7 @@ fn publish(
     state.sharing.stops_old_primaries.store(on_cluster_nodes && has_several_masters, Ordering::SeqCst);
     let mut connections = Vec::with_capacity(shards.len());
     for ((shard, cell), (connection, attached)) in state.shards.iter().zip(cells).zip(shards) {
-        let live = Arc::new(LiveConnection {
-            client: connection.client.clone(),
-            attached: attached.clone(),
-            broken: Notify::new(),
-        });
+        let live = LiveConnection::new(connection.client.clone(), attached.clone());
         cell.open(live.clone());
         shard.attached.send_if_modified(|now| {
             let modified = !now.as_ref().is_some_and(|now| Arc::ptr_eq(now, attached));

@@ -8,17 +8,18 @@ use super::error::{CallError, classify};
 use super::scripts::{SCRIPTS, run};
 use super::state::{ConnectionCell, LiveConnection, ShardSession, ShardState};
 use super::timeouts::{ABANDON_AFTER, BUSY_MAX};
-use super::wire::{AnswerCopy, BatchLayout, TakeBatch, TakeScript, decode_take};
+use super::wire::{AnswerCopy, BatchLayout, CallOptions, TakeBatch, TakeScript, decode_take, lacks_setrange};
 use crate::store::Taken;
 use crate::telemetry::metrics::StoreCall;
 use bytes::Bytes;
 use fred::interfaces::KeysInterface as _;
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
-/// Half of what a copy lasts in `usage.lua`. Later, its absence would not prove that its call has not run.
+/// Half of what a copy lasts in `take_save.lua`. Later, its absence would not prove that its call has not run.
 const RECALL_WITHIN: Duration = Duration::from_secs(12 * 3_600);
 
 /// Why a batch has no answer.
@@ -78,7 +79,8 @@ pub(super) async fn take(
     }
     batch.convert_times(time_range.0 - sent);
     let copy = batch.needs_copy.then(|| AnswerCopy::at(shard.copy_places().pop()));
-    let (script, call, layout) = batch.into_call(&live.attached.keys, time_range, copy);
+    let options = CallOptions { copy, lacks_setrange: live.lacks_setrange.load(Relaxed) };
+    let (script, call, layout) = batch.into_call(&live.attached.keys, time_range, options);
     let script = match script {
         TakeScript::Buckets => &SCRIPTS.take,
         TakeScript::Counts => &SCRIPTS.take_counts,
@@ -90,6 +92,11 @@ pub(super) async fn take(
         metrics.batch.observe_size(layout.len());
     }
     let answer = answer.unwrap_or_else(|_| Err(CallError::no_answer(ABANDON_AFTER)));
+    if answer.as_deref().is_ok_and(lacks_setrange) && !live.lacks_setrange.swap(true, Relaxed) {
+        tracing::info!(
+            "Redis refuses SETRANGE, so decisions cost it more; add +setrange to the user's rights"
+        );
+    }
     match (answer, copy) {
         (Err(error @ CallError::Unknown(_)), Some(copy)) => {
             Err(Failure { error, lost: Some(Box::new(LostCall { copy, layout })) })

@@ -10,9 +10,23 @@ use fred::types::scripts::Script;
 use fred::types::{Key, Value};
 use std::sync::LazyLock;
 
+/// Joins files of `scripts/`.
+macro_rules! lua {
+    ($($file:literal),*) => { concat!($(include_str!(concat!("scripts/", $file, ".lua"))),*) };
+}
+
+/// The files of the script that decides requests, with some `more`.
+macro_rules! take {
+    ($($more:literal),*) => {
+        lua!(
+            "core", "slots", "tables", "take_load", "tally", "receipt_pages", "receipts", "usage", "take_slots",
+            $($more,)* "take", "take_save"
+        )
+    };
+}
+
 /// The scripts on Redis' real clock.
-pub(super) static SCRIPTS: LazyLock<Scripts> =
-    LazyLock::new(|| Scripts::with_clock(include_str!("scripts/clock.lua")));
+pub(super) static SCRIPTS: LazyLock<Scripts> = LazyLock::new(|| Scripts::with_clock(lua!("clock")));
 
 pub(super) struct Scripts {
     pub(super) take: Script,
@@ -38,58 +52,41 @@ pub(super) struct Scripts {
 impl Scripts {
     /// `clock` is Lua that sets `TIME`.
     pub(super) fn with_clock(clock: &str) -> Self {
-        let core = concat!(include_str!("scripts/core.lua"), include_str!("scripts/slots.lua"));
-        let on_buckets =
-            |body: &str| Script::from_lua(constants::inline(&format!("{clock}\n{core}\n{body}")));
-        let counted = include_str!("scripts/counted.lua");
-        let on_counts = |body: &str| on_buckets(&format!("{counted}\n{body}"));
-        let tally = include_str!("scripts/tally.lua");
-        // Each call defines its functions anew, so it skips the files that it does not need. `take.lua`
-        // returns early for uniform batches. Inside a function, Lua searches only once for each outer local.
-        let take = |counting: &str| {
-            let files = [
-                include_str!("scripts/take.lua"),
-                include_str!("scripts/take_sliding.lua"),
-                include_str!("scripts/charges.lua"),
-                include_str!("scripts/take_slots.lua"),
-                counting,
-                "if ARGV[7] and ARGV[7] ~= '' then (function()",
-                tally,
-                include_str!("scripts/receipt_pages.lua"),
-                include_str!("scripts/receipts.lua"),
-                "end)() end if ARGV[8] then (function()",
-                include_str!("scripts/usage.lua"),
-                "end)() end",
-                include_str!("scripts/take_mixed.lua"),
-            ];
-            on_buckets(&files.join("\n"))
-        };
-        // In a block, because Lua allows only 200 locals at once.
-        let counting = format!("do\n{counted}\n{}\nend", include_str!("scripts/take_counts.lua"));
-        let leases = include_str!("scripts/leases.lua");
-        let with_leases = |body: &str| format!("{leases}\n{body}");
-        let meta = include_str!("scripts/meta.lua");
-        let with_meta = |body: &str| format!("{meta}\n{body}");
-        let plain = |body: &str| Script::from_lua(format!("{clock}\n{body}"));
+        let on_buckets = |files: &str| Script::from_lua(constants::inline(&format!("{clock}\n{files}")));
+        let plain = |files: &str| Script::from_lua(format!("{clock}\n{files}"));
         Self {
-            take: take(""),
-            take_counts: take(&counting),
-            contains: on_buckets(&[tally, include_str!("scripts/contains.lua")].join("\n")),
-            report: on_buckets(include_str!("scripts/report.lua")),
-            prepare: on_buckets(&with_meta(&with_leases(include_str!("scripts/prepare.lua")))),
-            install: on_buckets(&with_leases(include_str!("scripts/install.lua"))),
-            renew: on_buckets(&with_meta(include_str!("scripts/renew.lua"))),
-            prepare_permits: on_counts(&with_leases(include_str!("scripts/prepare_permits.lua"))),
-            install_permits: on_counts(&with_leases(include_str!("scripts/install_permits.lua"))),
-            probe: plain(include_str!("scripts/probe.lua")),
-            attach: plain(include_str!("scripts/attach.lua")),
-            attach_shared: plain(include_str!("scripts/attach_shared.lua")),
-            heartbeat: plain(&with_meta(include_str!("scripts/heartbeat.lua"))),
-            follow: plain(include_str!("scripts/follow.lua")),
-            publish: on_buckets(&with_meta(include_str!("scripts/publish.lua"))),
-            board: on_buckets(&with_meta(include_str!("scripts/board.lua"))),
-            send: Script::from_lua(include_str!("scripts/send.lua")),
-            sign: Script::from_lua(include_str!("scripts/sign.lua")),
+            take: on_buckets(take!()),
+            take_counts: on_buckets(take!("counted", "take_counts")),
+            contains: on_buckets(lua!("core", "tally", "contains")),
+            report: on_buckets(lua!("core", "report")),
+            prepare: on_buckets(lua!("core", "slots", "tables", "meta", "leases", "prepare")),
+            install: on_buckets(lua!("core", "slots", "tables", "leases", "install")),
+            renew: on_buckets(lua!("core", "meta", "renew")),
+            prepare_permits: on_buckets(lua!(
+                "core",
+                "slots",
+                "tables",
+                "counted",
+                "leases",
+                "prepare_permits"
+            )),
+            install_permits: on_buckets(lua!(
+                "core",
+                "slots",
+                "tables",
+                "counted",
+                "leases",
+                "install_permits"
+            )),
+            probe: plain(lua!("probe")),
+            attach: plain(lua!("attach")),
+            attach_shared: plain(lua!("attach_shared")),
+            heartbeat: plain(lua!("meta", "heartbeat")),
+            follow: plain(lua!("follow")),
+            publish: on_buckets(lua!("core", "meta", "publish")),
+            board: on_buckets(lua!("core", "meta", "board")),
+            send: Script::from_lua(lua!("send")),
+            sign: Script::from_lua(lua!("sign")),
         }
     }
 }

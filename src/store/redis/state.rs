@@ -159,6 +159,14 @@ pub(super) struct LiveConnection {
     pub(super) attached: Arc<ShardSession>,
     /// Tells the owner to drop the connection.
     pub(super) broken: Notify,
+    /// A script was refused that command, so later ones do not try it.
+    pub(super) lacks_setrange: AtomicBool,
+}
+
+impl LiveConnection {
+    pub(super) fn new(client: Client, attached: Arc<ShardSession>) -> Arc<Self> {
+        Arc::new(Self { client, attached, broken: Notify::new(), lacks_setrange: AtomicBool::new(false) })
+    }
 }
 
 /// Holds a lane's current connection. The control task or a worker task fills it, and calls read it.

@@ -11,7 +11,7 @@ mod trace;
 
 use super::error::CallError;
 use super::scripts::Scripts;
-use super::wire::{self, DatasetMark, SessionKeys, TakeBatch};
+use super::wire::{self, CallOptions, DatasetMark, SessionKeys, TakeBatch};
 use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::bucket::{
     self, BucketId, DatasetOrigin, DebtRule, Initial, Lease, LeaseEnd, ReserveShape, StoreWindow,
@@ -72,6 +72,14 @@ async fn scripts_match_their_rust_twins() {
 #[tokio::test]
 async fn scripts_match_their_rust_twins_on_sliding_limits() {
     run_traces(TRACES / 3, |trace| trace.of_sliding_limits()).await.assert_sufficient_for_slots();
+}
+
+/// How often the server has run this command.
+async fn calls_of(client: &Client, command: &str) -> u64 {
+    let stats: String = client.info(Some(fred::types::InfoKind::CommandStats)).await.unwrap();
+    let calls =
+        stats.split_once(&format!("cmdstat_{command}:calls=")).and_then(|(_, rest)| rest.split_once(','));
+    calls.map_or(0, |(calls, _)| calls.parse().unwrap())
 }
 
 /// This many, unless `QUORATE_SEEDS` gives another number.
@@ -143,7 +151,7 @@ async fn quota_key_lives_until_its_window_ends() {
         for cost in 0..=level {
             let mut batch = TakeBatch::default();
             batch.push(&Take::of([Charge::Bucket(take(i64::from(cost > 0)))]));
-            let (_, call, layout) = batch.into_call(&trace.keys, time_range, None);
+            let (_, call, layout) = batch.into_call(&trace.keys, time_range, CallOptions::default());
             let answer = trace.run(&scripts.take, call).await.unwrap();
             let outcome = wire::decode_take(answer, &layout).unwrap()[0].outcomes[0].as_bucket().unwrap();
             assert_eq!(
@@ -184,7 +192,7 @@ async fn bucket_key_lives_until_the_bucket_is_full() {
         let debt = DebtRule::default();
         let charges = vec![TakeCharge { bucket, shape, initial: Initial::Full, cost, enforce: true, debt }];
         batch.push(&Take::of(charges.into_iter().map(Charge::Bucket)));
-        let (_, call, layout) = batch.into_call(&trace.keys, time_range, None);
+        let (_, call, layout) = batch.into_call(&trace.keys, time_range, CallOptions::default());
         let answer = trace.run(&scripts.take, call).await.unwrap();
         assert!(wire::decode_take(answer, &layout).unwrap()[0].allowed);
         let left: i64 = client.pttl(trace.keys.bucket(&bucket)).await.unwrap();
@@ -207,7 +215,7 @@ async fn bucket_key_lives_until_the_bucket_is_full() {
         assert_eq!(wire::decode_install(answer, 1).unwrap(), [Tokens::whole(300)]);
         let left: i64 = client.pttl(trace.keys.bucket(&bucket)).await.unwrap();
         assert!(left > seconds(50) && left <= seconds(50) + margin + 1, "{left}");
-        // One that stays keeps it for as long as it can last, also on the short paths of both batches.
+        // One that stays keeps it for as long as it can last, also after requests.
         let liveness = bucket::Liveness::new(bucket::Incarnation::numbered(1), deadline);
         let lease = Lease { seq: 2, end: LeaseEnd::WithLiveness(liveness), ..lease };
         trace
@@ -220,11 +228,39 @@ async fn bucket_key_lives_until_the_bucket_is_full() {
                 let charge = TakeCharge { bucket, shape, initial: Initial::Full, cost, enforce: true, debt };
                 batch.push(&Take::of([Charge::Bucket(charge)]));
             }
-            trace.run(&scripts.take, batch.into_call(&trace.keys, time_range, None).1).await.unwrap();
+            trace
+                .run(&scripts.take, batch.into_call(&trace.keys, time_range, CallOptions::default()).1)
+                .await
+                .unwrap();
             let left: i64 = client.pttl(trace.keys.bucket(&bucket)).await.unwrap();
             let lasts = seconds(50) + STORED_LEASE_MAX.0 / 1_000;
             assert!(left > lasts && left <= lasts + margin + 1, "{costs:?}: {left}");
         }
+    }
+}
+
+#[tokio::test]
+async fn a_key_is_patched_only_while_its_lifetime_covers_its_bucket() {
+    let ((_server, client), scripts) = (Server::start().await, Scripts::with_clock(TEST_CLOCK));
+    let mut trace = Trace::begin(&client, &scripts, 3).await;
+    trace.model.dataset_origin.full = true;
+    trace.write_meta().await;
+    let (bucket, debt, period) =
+        (BucketId([1; 16]), DebtRule::default(), Micros(trace.now - trace.now % 4_000_000));
+    let shape = ReserveShape::refilling(Rate::per_second(10), Tokens::whole(1_000));
+    // The first write; one that refills within the period; one that does not; the first of the next period.
+    for (after_ms, cost, patches) in [(0, 1, 0), (1_000, 20, 1), (1_000, 15, 1), (4_000, 1, 1), (4_001, 1, 2)]
+    {
+        let now = period + Micros::millis(after_ms);
+        let _: () = client.set("now", now.0.to_string(), None, None, false).await.unwrap();
+        let (mut batch, cost) = (TakeBatch::default(), Tokens::whole(cost));
+        let charge = TakeCharge { bucket, shape, initial: Initial::Full, cost, enforce: true, debt };
+        batch.push(&Take::of([Charge::Bucket(charge)]));
+        trace
+            .run(&scripts.take, batch.into_call(&trace.keys, (now, now), CallOptions::default()).1)
+            .await
+            .unwrap();
+        assert_eq!(calls_of(&client, "setrange").await, patches, "after {after_ms} ms");
     }
 }
 
@@ -241,12 +277,13 @@ async fn the_keys_of_a_flood_expire_over_half_a_minute() {
         trace.now += 1_000;
         let _: () = client.set("now", trace.now.to_string(), None, None, false).await.unwrap();
         let (mut batch, buckets) = (TakeBatch::default(), [call, !call].map(|n| BucketId([n; 16])));
-        // Every second batch is uniform.
+        // In every second batch, both buckets end at the same level.
         for (bucket, cost) in buckets.into_iter().zip([1, 1 + i64::from(call % 2)].map(Tokens::whole)) {
             let charge = TakeCharge { bucket, shape, initial: Initial::Full, cost, enforce: true, debt };
             batch.push(&Take::of([Charge::Bucket(charge)]));
         }
-        let (_, call, _) = batch.into_call(&trace.keys, (Micros(trace.now), Micros(trace.now)), None);
+        let (_, call, _) =
+            batch.into_call(&trace.keys, (Micros(trace.now), Micros(trace.now)), CallOptions::default());
         trace.run(&scripts.take, call).await.unwrap();
         lifetimes.push(client.ttl::<i64, _>(trace.keys.bucket(&buckets[0])).await.unwrap());
     }
@@ -264,14 +301,14 @@ async fn after_data_loss_a_refunded_key_lives_until_absent_buckets_are_full() {
     let _: () = client.set("now", trace.now.to_string(), None, None, false).await.unwrap();
     let (bucket, debt) = (BucketId([1; 16]), DebtRule::default());
     let shape = ReserveShape::refilling(Rate::per_second(1), Tokens::whole(1_000));
-    // The general path, and the short ones of uniform and mixed batches.
     for costs in [&[-1_000][..], &[1], &[1, 2]] {
         let mut batch = TakeBatch::default();
         for cost in costs.iter().copied().map(Tokens::whole) {
             let charge = TakeCharge { bucket, shape, initial: Initial::Full, cost, enforce: true, debt };
             batch.push(&Take::of([Charge::Bucket(charge)]));
         }
-        let (_, call, layout) = batch.into_call(&trace.keys, (Micros(trace.now), Micros(trace.now)), None);
+        let (_, call, layout) =
+            batch.into_call(&trace.keys, (Micros(trace.now), Micros(trace.now)), CallOptions::default());
         let answer = trace.run(&scripts.take, call).await.unwrap();
         assert!(wire::decode_take(answer, &layout).unwrap()[0].allowed);
         let left: i64 = client.pttl(trace.keys.bucket(&bucket)).await.unwrap();

@@ -6,6 +6,7 @@ mod calls;
 mod encoding;
 mod receipts;
 mod replicas;
+mod taken;
 pub(super) mod usage;
 
 pub(super) use answers::{
@@ -13,8 +14,9 @@ pub(super) use answers::{
     decode_contains, decode_heartbeat, decode_install, decode_prepare, decode_prepare_permits, decode_probe,
     decode_renew,
 };
-pub(super) use batch::{BatchLayout, TakeBatch, TakeScript, decode_take};
+pub(super) use batch::{CallOptions, TakeBatch, TakeScript};
 pub(super) use calls::{AttachCall, DatasetMark, KeyPrefix, SessionKeys};
 pub(super) use encoding::AnswerReader;
 pub(super) use replicas::{Meta, decode_board, decode_meta};
+pub(super) use taken::{BatchLayout, decode_take, lacks_setrange};
 pub(super) use usage::AnswerCopy;

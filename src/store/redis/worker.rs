@@ -11,7 +11,7 @@ use crate::quota::amount::Micros;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{Notify, watch};
+use tokio::sync::watch;
 use tokio::time::timeout;
 
 /// How long a check of the session may take.
@@ -40,11 +40,7 @@ async fn stay_connected(
         match open(shard, attached).await {
             Ok(mut connection) => {
                 backoff.reset();
-                let live = Arc::new(LiveConnection {
-                    client: connection.client.clone(),
-                    attached: attached.clone(),
-                    broken: Notify::new(),
-                });
+                let live = LiveConnection::new(connection.client.clone(), attached.clone());
                 cell.open(live.clone());
                 tokio::select! {
                     () = connection.lost() => {}

@@ -60,12 +60,12 @@ local now, late, session, dataset_start, dataset_full
 -- The region's liveness: the least stored `push` of its incarnation, and its deadline.
 local live_push, live_until = 0, 0
 local meta
--- The functions of slots.lua, once the call has met a sliding limit.
-local slots, define_slots
+-- The functions of slots.lua and tables.lua, once the call needs them.
+local slots, define_slots, tables, define_tables
 
 -- Checks the session and the clock. Returns the status letter if the script must stop.
-local function enter(needs_no_edition)
-  meta = redis.call('GET', KEYS[1])
+local function enter(needs_no_edition, fetched_meta)
+  meta = fetched_meta or redis.call('GET', KEYS[1])
   if not meta then
     return 'F'
   end
@@ -131,116 +131,6 @@ local function accrued(level, rem, rate, time, cap)
   return level, rem
 end
 
-local function accrue(bucket, rate, time, cap)
-  bucket.level, bucket.rem = accrued(bucket.level, bucket.rem, rate, time, cap)
-end
-
--- Refills up to the time `up_to`, at the reserve's rate plus the leased rate.
-local function refill(bucket, reserve, leased_rate, up_to, cap)
-  accrue(bucket, min(max(reserve, 0) + leased_rate, EXACT_MAX), up_to - bucket.settled_at, cap)
-  bucket.settled_at = max(bucket.settled_at, up_to)
-end
-
-local function current_rate(bucket)
-  return min(max(bucket.rate, 0) + bucket.lease_rate, EXACT_MAX)
-end
-
--- Refills with the lease until `ends`, and shrinks it to `rest_burst` and `rest_rate` if that time has come.
-local function run_lease(bucket, rate, cap, ends, rest_burst, rest_rate)
-  local up_to = min(now, ends)
-  local paused_until = min(up_to, bucket.refills_from)
-  cap = min(cap + bucket.burst, EXACT_MAX)
-  accrue(bucket, bucket.lease_rate, paused_until - bucket.settled_at, cap)
-  bucket.settled_at = max(bucket.settled_at, paused_until)
-  refill(bucket, rate, bucket.lease_rate, up_to, cap)
-  if ends <= late then
-    bucket.burst, bucket.lease_rate = rest_burst, rest_rate
-  end
-end
-
--- Advances a bucket to `now`, under the reserve `rate` and `cap`.
-local function settle(bucket, rate, cap)
-  if bucket.rate == rate and bucket.cap == cap and bucket.refills_from <= bucket.settled_at
-    and (not bucket.seq
-      or bucket.session == session and bucket.deadline > late and bucket.fenced_until > late)
-  then
-    -- Fast path for nearly all buckets. The code below gives the same result, with a dozen calls.
-    accrue(bucket, min(max(rate, 0) + bucket.lease_rate, EXACT_MAX), now - bucket.settled_at,
-      min(cap + bucket.burst, EXACT_MAX))
-    bucket.settled_at = now > bucket.settled_at and now or bucket.settled_at
-    return
-  end
-  local stayed, burst_before, rate_before = bucket.seq and bucket.incarnation > 0, bucket.burst, bucket.lease_rate
-  if rate >= 0 then
-    bucket.is_reserve_lost = nil
-  elseif bucket.rate < 0 and cap ~= bucket.cap then
-    if not bucket.is_reserve_lost then
-      bucket.level = max(bucket.level + (cap - bucket.cap), -EXACT_MAX)
-    end
-    bucket.cap, bucket.dirty = cap, true
-  end
-  local min_rate, min_cap = min(bucket.rate, rate), min(bucket.cap, cap)
-  if bucket.seq and bucket.session ~= session then
-    local node = floor(session / 2 ^ 32) -- see SESSIONS_PER_NODE
-    if bucket.deadline == EXACT_MAX or node > 0 and node == floor(bucket.session / 2 ^ 32) then
-      bucket.session, bucket.seq, bucket.push = session, 0, 0
-    else
-      bucket.seq, bucket.burst, bucket.lease_rate = nil, 0, 0
-    end
-  end
-  if bucket.seq then
-    run_lease(bucket, min_rate, min_cap, bucket.deadline, bucket.kept_burst or 0, bucket.kept_rate or 0)
-    if bucket.deadline <= late and bucket.kept_burst then
-      run_lease(bucket, min_rate, min_cap, bucket.kept_until, 0, 0)
-    end
-    if bucket.fenced_until <= late and bucket.deadline ~= EXACT_MAX then
-      bucket.seq, bucket.burst, bucket.lease_rate = nil, 0, 0
-    end
-  end
-  if bucket.kept_burst and bucket.burst == 0 and bucket.lease_rate == 0 then
-    bucket.kept_burst, bucket.kept_rate = nil, nil
-  end
-  if stayed and (bucket.burst ~= burst_before or bucket.lease_rate ~= rate_before) then
-    -- The region has seen the lease end, so a later renewal must not bring it back.
-    bucket.dirty = true
-  end
-  bucket.settled_at = max(bucket.settled_at, min(bucket.refills_from, now))
-  refill(bucket, min_rate, 0, now, min(min_cap + bucket.burst, EXACT_MAX))
-  if bucket.rate ~= rate or bucket.cap ~= cap then
-    bucket.rate, bucket.cap, bucket.dirty = rate, cap, true
-  end
-end
-
--- The state of a bucket that is not stored.
-local function absent(key, rate, cap, level, at)
-  local bucket = {
-    key = key, level = cap, rem = 0, settled_at = now, refills_from = now, rate = rate, cap = cap,
-    burst = 0, lease_rate = 0,
-  }
-  if rate < 0 then
-    if at <= 0 or not dataset_full and at <= dataset_start then
-      bucket.level, bucket.is_reserve_lost = 0, true
-    end
-    return bucket
-  end
-  if dataset_full then
-    if level >= 0 then
-      bucket.level, bucket.refills_from = min(level, cap), at
-    end
-  elseif level >= 0 and at > dataset_start then
-    local refilled = { level = 0, rem = 0 }
-    accrue(refilled, rate, min(at, now) - dataset_start, EXACT_MAX)
-    bucket.level, bucket.refills_from = min(level, refilled.level, cap), at
-  else
-    bucket.level, bucket.refills_from = 0, dataset_start
-  end
-  bucket.settled_at = min(bucket.refills_from, now)
-  if bucket.level > 0 then
-    bucket.refills_from = bucket.settled_at
-  end
-  return bucket
-end
-
 local function time_to_fill(level, rate, cap)
   if level >= cap then
     return 0
@@ -258,95 +148,6 @@ local function absent_full_at(rate, cap, level, at)
   return level < 0 and after_loss or max(after_loss, at + time_to_fill(level, rate, cap))
 end
 
--- Returns the stored values of KEYS[2..last]. `last` defaults to the last key.
-local function fetch(last)
-  return (last or #KEYS) > 1 and redis.call('MGET', unpack(KEYS, 2, last)) or {}
-end
-
--- Decodes and settles the bucket of KEYS[i + 1]. `value` is false if the bucket is absent.
-local function read(i, value)
-  local rate, cap, level, at = unpack_at('<dddd', ARGV[3], #ARGV[3] > 32 and i * 32 - 31 or 1)
-  local with_log, reserve, log = value and #value % 2 == 1 and value, cap, nil
-  value = with_log and string.sub(value, 1, string.byte(value, -1)) or value
-  if rate == SLIDING then
-    if not slots then
-      define_slots()
-    end
-    log, rate, cap, level, at = slots.open(with_log, cap, level, at), 0, 0, -1, 0
-  end
-  local key, needed_until, bucket = KEYS[i + 1], absent_full_at(rate, cap, level, at)
-  local standing = -1 - rate
-  rate = standing > 0 and -1 or rate
-  if not value then
-    bucket = absent(key, rate, cap, level, at)
-  else
-    local size, old_level, since, old_rate, old_cap, rem = #value, unpack_at('<ddddI4', value)
-    -- One constructor, because a growing table is rehashed repeatedly.
-    if size < LEASED_BYTES then
-      bucket = {
-        key = key, level = old_level, settled_at = since, rate = old_rate, cap = old_cap, rem = rem,
-        burst = 0, lease_rate = 0, refills_from = 0,
-      }
-    else
-      local owner, seq, push, granted, burst, lease_rate, deadline, fenced_until =
-        unpack_at('<dddddddd', value, PLAIN_BYTES + 1)
-      bucket = {
-        key = key, level = old_level, settled_at = since, rate = old_rate, cap = old_cap, rem = rem,
-        burst = burst, lease_rate = lease_rate, refills_from = 0, session = owner, seq = seq,
-        push = push % PUSHES, incarnation = (push - push % PUSHES) / PUSHES, granted = granted,
-        deadline = extended(push, deadline, fenced_until), fenced_until = fenced_until, dirty = false,
-      }
-      if size >= KEPT_BYTES then
-        bucket.kept_burst, bucket.kept_rate = unpack_at('<dd', value, LEASED_BYTES + 1)
-        bucket.kept_until = kept_until(push, fenced_until)
-      end
-      if now < dataset_start and rate >= 0 then
-        cap = 0 -- see Bucket::usable_shape
-      end
-    end
-    if rem >= RESERVE_LOST then
-      local gains_overshoot = at == EXACT_MAX - 1 and old_cap == 0 and cap > 0 -- see Bucket::load
-      bucket.rem, bucket.is_reserve_lost = rem - RESERVE_LOST, not gains_overshoot
-    end
-    local rest = (size - PLAIN_BYTES) % 32 -- a lease and its kept part take multiples of 32 bytes
-    if rest >= 16 then
-      size, bucket.refills_from = size - 16, unpack_at('<d', value, size - 7)
-    end
-    if rest % 16 == 8 then
-      bucket.refills_from = max(bucket.refills_from, (unpack_at('<d', value, size - 7)))
-    end
-  end
-  bucket.absent_full_at = needed_until
-  if rate < 0 and level >= 0 then
-    bucket.window_end = level
-  end
-  settle(bucket, rate, cap)
-  if standing > 0 and not bucket.seq and not bucket.is_reserve_lost then
-    bucket.session, bucket.seq, bucket.push, bucket.granted, bucket.burst, bucket.deadline,
-      bucket.fenced_until, bucket.incarnation = session, 0, 0, 0, standing, EXACT_MAX, now, 0
-    bucket.level = min(bucket.level + standing, EXACT_MAX)
-  end
-  if log then
-    bucket.log, bucket.cap, bucket.level = log, reserve, slots.level(log, bucket.burst)
-  elseif with_log then
-    -- See Bucket::load.
-    bucket.unread_log = string.sub(with_log, #value + 1, -2)
-    bucket.unread_until = unpack_at('<d', with_log, #with_log - LOG_END_BYTES + 1)
-  end
-  return bucket
-end
-
--- Reads the buckets of KEYS[2..last]. A repeated key yields the same table.
-local function load(last)
-  local stored, buckets, by_key = fetch(last), {}, {}
-  for i = 1, #stored do
-    local key = KEYS[i + 1]
-    by_key[key] = by_key[key] or read(i, stored[i])
-    buckets[i] = by_key[key]
-  end
-  return buckets
-end
-
 -- The last two formatted TTLs. Most buckets of a limit get the same one, and a plan's limits alternate.
 local last_ttl_ms, last_ttl_text, other_ttl_ms, other_ttl_text
 
@@ -359,40 +160,4 @@ local function put(key, keep_until, value)
   end
   -- PSETEX and '%d' are faster than SET with PX and '%.0f'.
   redis.call('PSETEX', key, last_ttl_text, value)
-end
-
--- Writes the changed buckets. A key lives until its bucket equals an absent one: full or past its window, and
--- past every lease that could be installed twice.
-local function save(buckets)
-  for i = 1, #buckets do
-    local bucket = buckets[i]
-    if bucket.dirty then
-      bucket.dirty = nil
-      if bucket.log then
-        bucket.level, bucket.cap = 0, 0
-      end
-      local keep_until = bucket.window_end and max(bucket.window_end, now) or max(bucket.absent_full_at,
-        max(bucket.settled_at, bucket.refills_from) + time_to_fill(bucket.level, bucket.rate, bucket.cap))
-      local value = pack('<ddddI4', bucket.level, bucket.settled_at, bucket.rate, bucket.cap,
-        bucket.is_reserve_lost and bucket.rem + RESERVE_LOST or bucket.rem)
-      if bucket.seq then
-        keep_until = max(keep_until, bucket.fenced_until)
-        value = value .. pack('<dddddddd', bucket.session, bucket.seq,
-          bucket.push + bucket.incarnation * PUSHES, bucket.granted, bucket.burst, bucket.lease_rate,
-          bucket.deadline, bucket.fenced_until)
-      end
-      if bucket.kept_burst then
-        value = value .. pack('<dddd', bucket.kept_burst, bucket.kept_rate, 0, 0)
-      end
-      if bucket.refills_from > now then
-        value = value .. pack('<d', bucket.refills_from)
-      end
-      if bucket.log then
-        keep_until, value = max(keep_until, bucket.log.last_at), slots.encode(bucket.log, value)
-      elseif bucket.unread_log then
-        keep_until, value = max(keep_until, bucket.unread_until), value .. bucket.unread_log .. pack('B', #value)
-      end
-      put(bucket.key, keep_until, value)
-    end
-  end
 end

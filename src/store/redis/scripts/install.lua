@@ -1,4 +1,4 @@
--- Installs leases in token buckets. Follows core.lua and leases.lua.
+-- Installs leases in token buckets. Follows tables.lua and leases.lua.
 --
 -- ARGV[4]  for each bucket '<ddddddddd': seq, push, tokens granted so far under seq, burst, rate, deadline,
 --          incarnation (0: the lease does not stay), kept burst, kept rate
@@ -7,7 +7,8 @@ local refusal = enter()
 if refusal then
   return refusal
 end
-local buckets = load()
+define_tables()
+local buckets = tables.load(#KEYS)
 local answer = { 'K', pack('<d', now) }
 
 for i = 1, #buckets do
@@ -15,5 +16,5 @@ for i = 1, #buckets do
   install(bucket, unpack_at('<ddddddddd', ARGV[4], i * 72 - 71))
   answer[i + 2] = pack('<d', bucket.level)
 end
-save(buckets)
+tables.save(buckets)
 return table.concat(answer)

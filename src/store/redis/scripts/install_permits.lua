@@ -1,4 +1,4 @@
--- Installs leases of permits. Follows core.lua, counted.lua and leases.lua.
+-- Installs leases of permits. Follows tables.lua, counted.lua and leases.lua.
 --
 -- KEYS[2..]  the lease of each bucket, then the permits of each bucket
 -- ARGV[4]    for each bucket '<ddddd': seq, push, burst, rate, deadline
@@ -9,7 +9,8 @@ if refusal then
   return refusal
 end
 local n = (#KEYS - 1) / 2
-local leases = load(n + 1)
+define_tables()
+local leases = tables.load(n + 1)
 local answer, offset = { 'K', pack('<d', now) }, 1
 
 for i = 1, n do
@@ -22,5 +23,5 @@ for i = 1, n do
   local count = counts[i]
   answer[i + 2] = pack('<d', max(own_limit(count) + count.leased - count.stored, 0) * UNIT)
 end
-save(leases)
+tables.save(leases)
 return table.concat(answer)

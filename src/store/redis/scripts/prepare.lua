@@ -1,4 +1,4 @@
--- Reads token buckets and shrinks their leases, before lease requests. Follows core.lua, meta.lua and
+-- Reads token buckets and shrinks their leases, before lease requests. Follows tables.lua, meta.lua and
 -- leases.lua.
 --
 -- It always writes the meta key: the pool takes the answer for all that the region holds, and a lease that a
@@ -15,7 +15,8 @@ local refusal = enter() or written_at(meta) < confirmed and 'B'
 if refusal then
   return refusal
 end
-local buckets = load()
+define_tables()
+local buckets = tables.load(#KEYS)
 local answer = {}
 
 for i = 1, #buckets do
@@ -31,5 +32,5 @@ for i = 1, #buckets do
   local entries = bucket.log and slots.entries(bucket.log) or ''
   answer[i] = pack('<dddddc0', bucket.level, returned, bucket.burst, bucket.lease_rate, #entries / ENTRY_BYTES, entries)
 end
-save(buckets)
+tables.save(buckets)
 return 'K' .. pack('<d', now) .. write_meta(meta, ttl) .. table.concat(answer)

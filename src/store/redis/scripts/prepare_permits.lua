@@ -1,5 +1,5 @@
 -- Shrinks leases of permits before lease requests, but never below the permits that callers hold. Follows
--- core.lua, counted.lua and leases.lua.
+-- tables.lua, counted.lua and leases.lua.
 --
 -- KEYS[2..]  the lease of each bucket, then the permits of each bucket
 -- ARGV[4]    for each bucket '<dd': the seq of the coming lease request, the most burst to keep
@@ -10,7 +10,8 @@ if refusal then
   return refusal
 end
 local n = (#KEYS - 1) / 2
-local leases = load(n + 1)
+define_tables()
+local leases = tables.load(n + 1)
 local counts = load_counts(n + 2, leases, 0)
 local answer, offset = { 'K', pack('<d', now) }, 1
 
@@ -28,5 +29,5 @@ for i = 1, n do
   local leased = floor(bucket.burst / UNIT)
   answer[i + 2] = pack('<dd', max(reserve + leased - count.stored, 0) * UNIT, max(leased, above) * UNIT)
 end
-save(leases)
+tables.save(leases)
 return table.concat(answer)

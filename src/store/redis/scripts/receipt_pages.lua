@@ -1,4 +1,4 @@
--- Where receipts are kept. Follows tally.lua. receipts.lua describes the keys and arguments.
+-- Where receipts are kept. Follows take_load.lua and tally.lua. receipts.lua describes the argument.
 --
 -- An id selects one of a shard's pages. A page is a string of records, oldest first, and expires with the
 -- last. A record has 22 bytes:
@@ -8,187 +8,185 @@
 --
 -- A receipt that is to expire early gets an earlier time of issue.
 --
+-- A large page ends in *spare* records, which fill what the allocator would waste. They have stage 0, and a
+-- time of issue that is still to come. Until then a new record overwrites one, and needs neither a copy of
+-- the page nor a new lifetime. The last spare record stays, and shows when the page expires. To 0.4.0 they
+-- are receipts that nobody asks for.
+--
 -- 0.3.0, and 0.4.0 until its upgrade was finished, have left receipts with a key of their own, '<Bc16dd': the
 -- stage, the digest, the time of issue, and the time of its windows.
 local RECORD_BYTES, STAMP_AT, STAMP_WRAP = 22, 18, 2 ^ 30
-local HEAD_BYTES, STEP_BYTES = 16, 45
 local ISSUED = 1
--- Cutting a page copies it, so expired records wait until this many bytes precede one.
-local EXPIRED_BYTES = 2 * RECORD_BYTES
-local sub, find = string.sub, string.find
-local this_ms = now - now % 1000
+-- From this length on, jemalloc's sizes are 128 bytes apart, and 256 from twice as much. Redis adds 6 bytes.
+local LARGE_BYTES, STRING_BYTES = 512, 6
 
 ---@class Receipt
 ---@field key string
+---@field value string of that key
 ---@field at integer|false its place in a page
 ---@field stage integer
 ---@field digest string
 ---@field issued_at number
 ---@field windows_at number
 
--- The keys that this call has read, as it has changed them.
----@type table<string, string|false>
-local values = {}
-local step_count = math.floor((#ARGV[7] - HEAD_BYTES) / STEP_BYTES)
-local tally_key = #KEYS - 2 * step_count - 1
-do
-  local keys = KEYS
-  local found = redis.call('MGET', unpack(keys, tally_key, tally_key + step_count + 1))
-  for i = 1, #found do
-    values[keys[tally_key + i - 1]] = found[i]
+-- The keys that this call has changed since it fetched them.
+local is_written
+local tally, this_ms, find_in_page, add_record, write_receipt
+
+if step_count > 0 then
+  local sub, find = string.sub, string.find
+  local lifetime = unpack_at('<d', ARGV[7])
+  tally, this_ms = load_tally(stored[last_count + 1], lifetime), now - now % 1000
+  local add_to_tally = tally.add
+  -- The mark and content of a spare record. Under another lifetime, its page would expire at the wrong time.
+  local spare = pack('<c7dI3', '<spare>', lifetime, 0)
+  is_written = {}
+
+  -- Returns the time of issue and the stage of a record.
+  ---@param page string
+  ---@param at integer
+  ---@return number, integer
+  local function read_stamp(page, at)
+    local stamp = unpack_at('<I4', page, at + STAMP_AT)
+    local stage = stamp % 4
+    local age = (this_ms / 1000 - (stamp - stage) / 4 + STAMP_WRAP / 2) % STAMP_WRAP - STAMP_WRAP / 2
+    return this_ms - age * 1000, stage
   end
-end
-last_key = tally_key - 1
-local tally = load_tally(values[KEYS[tally_key]], (unpack_at('<d', ARGV[7])))
--- For each changed key, when its newest receipt was issued.
----@type table<string, number>
-local newest_issues = {}
 
----@param issued_at number
----@param stage integer
----@return string
-local function stamp_of(issued_at, stage)
-  return pack('<I4', issued_at / 1000 % STAMP_WRAP * 4 + stage)
-end
-
--- Returns the time of issue and the stage of a record.
----@param page string
----@param at integer
----@return number, integer
-local function read_stamp(page, at)
-  local stamp = unpack_at('<I4', page, at + STAMP_AT)
-  local stage = stamp % 4
-  local age = (this_ms / 1000 - (stamp - stage) / 4 + STAMP_WRAP / 2) % STAMP_WRAP - STAMP_WRAP / 2
-  return this_ms - age * 1000, stage
-end
-
--- Returns the place of the first record that was issued after `time`, or the place behind the last.
----@param page string
----@param time number
----@return integer
-local function first_after(page, time)
-  local low, high = 0, #page / RECORD_BYTES
-  while low < high do
-    -- It is mostly near the front.
-    local probe = min(2 * low + 1, math.floor((low + high) / 2))
-    if read_stamp(page, probe * RECORD_BYTES + 1) <= time then
-      low = probe + 1
-    else
-      high = probe
-    end
-  end
-  return low * RECORD_BYTES + 1
-end
-
----@param key string
----@param mark string
----@return Receipt?
-local function find_in_page(key, mark)
-  local page = values[key]
-  local at = page and find(page, mark, 1, true)
-  while page and at do
-    if at % RECORD_BYTES == 1 then
-      local issued_at, stage = read_stamp(page, at)
-      if now < issued_at + tally.lifetime then
-        local low, high, digest = unpack_at('<I4I3c4', page, at + #mark)
-        return {
-          key = key, at = at, stage = stage, digest = digest, issued_at = issued_at,
-          windows_at = high * 2 ^ 32 + low,
-        }
+  -- Returns the place of the first record that was issued after `time`, or the place behind the last.
+  ---@param page string
+  ---@param time number
+  ---@return integer
+  local function first_after(page, time)
+    local low, high = 0, #page / RECORD_BYTES
+    while low < high do
+      -- It is mostly near the front.
+      local middle = (low + high - (low + high) % 2) / 2
+      local probe = 2 * low < middle and 2 * low or middle
+      if read_stamp(page, probe * RECORD_BYTES + 1) <= time then
+        low = probe + 1
+      else
+        high = probe
       end
     end
-    at = find(page, mark, at + 1, true)
+    return low * RECORD_BYTES + 1
   end
-end
 
----@param key string
----@return Receipt?
-local function find_in_key(key)
-  local value = values[key]
-  if not value then
-    return nil
-  end
-  local stage, digest, issued_at, windows_at = unpack_at('<Bc16dd', value)
-  return now < issued_at + tally.lifetime and {
-    key = key, at = false, stage = stage, digest = digest, issued_at = issued_at, windows_at = windows_at,
-  } or nil
-end
-
--- Changes a key, whose newest receipt is from the time `after` instead of `before`. Without one it goes.
----@param key string
----@param value string|false
----@param before number|false
----@param after number|false
-local function change_key(key, value, before, after)
-  values[key], newest_issues[key] = after and value, after or 0
-  if before then
-    add_to_tally(tally, before, 0, -1)
-  end
-  if after then
-    add_to_tally(tally, after, 0, 1)
-  end
-end
-
--- The stamp of the last new record, and its time of issue.
-local new_stamp, new_stamp_at = '', -1
-
--- Puts a new record into its page, and counts it.
----@param key string
----@param mark string
----@param content string
----@param issued_at number
-local function add_record(key, mark, content, issued_at)
-  if issued_at ~= new_stamp_at then
-    new_stamp, new_stamp_at = stamp_of(issued_at, ISSUED), issued_at
-  end
-  local page, expired_until = values[key] or '', now - tally.lifetime
-  local newest = page ~= '' and read_stamp(page, #page - RECORD_BYTES + 1)
-  if #page > EXPIRED_BYTES and read_stamp(page, EXPIRED_BYTES + 1) <= expired_until then
-    page = sub(page, first_after(page, expired_until))
-  end
-  if newest and newest > issued_at then
-    local at = first_after(page, issued_at)
-    values[key] = sub(page, 1, at - 1) .. mark .. content .. new_stamp .. sub(page, at)
-    newest_issues[key] = newest
-    return add_to_tally(tally, issued_at, 1, 0)
-  end
-  values[key], newest_issues[key] = page .. mark .. content .. new_stamp, issued_at
-  if newest then
-    add_to_tally(tally, newest, 0, -1)
-  end
-  add_to_tally(tally, issued_at, 1, 1)
-end
-
--- Writes a receipt as issued at `issued_at`, or without that removes it.
----@param receipt Receipt
----@param issued_at number|false
-local function write_receipt(receipt, issued_at)
-  local key, at, old = receipt.key, receipt.at, values[receipt.key] or ''
-  if not at then
-    local value = issued_at and pack('<Bc16dd', receipt.stage, receipt.digest, issued_at, receipt.windows_at)
-    return change_key(key, value, old ~= '' and unpack_at('<d', old, 18), issued_at)
-  end
-  local record = issued_at
-    and sub(old, at, at + STAMP_AT - 5) .. sub(receipt.digest, 1, 4) .. stamp_of(issued_at, receipt.stage)
-  local to = issued_at and issued_at < receipt.issued_at and min(first_after(old, issued_at), at) or at
-  local page = sub(old, 1, to - 1) .. (record or '') .. sub(old, to, at - 1) .. sub(old, at + RECORD_BYTES)
-  change_key(key, page, (read_stamp(old, #old - RECORD_BYTES + 1)),
-    page ~= '' and read_stamp(page, #page - RECORD_BYTES + 1))
-end
-
--- Writes what has changed. The tally goes first, because a full Redis refuses only a script's first write.
-local function save_pages()
-  if not next(newest_issues) then
-    return
-  end
-  save_tally(KEYS[tally_key], tally)
-  for key, issued_at in pairs(newest_issues) do
-    local value, ends = values[key], issued_at + tally.lifetime
-    if value and ends > now then
-      -- A key that outlasted its slice of the tally would count as a bucket.
-      put(key, ends - KEEP_MARGIN, value)
-    else
-      redis.call('DEL', key)
+  -- Writes a key, whose newest record is from the time `after` instead of `before`. Without one it goes.
+  ---@param key string
+  ---@param value string
+  ---@param before number|false
+  ---@param after number|false
+  local function replace(key, value, before, after)
+    is_written[key] = true
+    if before then
+      add_to_tally(before, 0, -1)
     end
+    if after then
+      add_to_tally(after, 0, 1)
+    end
+    if after and after + lifetime > now then
+      -- A key that outlasted its slice of the tally would count as a bucket.
+      return put(key, after + lifetime - KEEP_MARGIN, value)
+    end
+    -- A full Redis refuses only a script's first write, and lets removals pass. This one changes nothing.
+    call('SET', keys[1], '', 'NX')
+    call('DEL', key)
+  end
+
+  ---@param key string
+  ---@param page string
+  ---@param mark string
+  ---@return Receipt?
+  function find_in_page(key, page, mark)
+    local at = find(page, mark, 1, true)
+    while at do
+      if at % RECORD_BYTES == 1 then
+        local issued_at, stage = read_stamp(page, at)
+        if now < issued_at + lifetime then
+          local low, high, digest = unpack_at('<I4I3c4', page, at + #mark)
+          return {
+            key = key, value = page, at = at, stage = stage, digest = digest, issued_at = issued_at,
+            windows_at = high * 2 ^ 32 + low,
+          }
+        end
+      end
+      at = find(page, mark, at + 1, true)
+    end
+  end
+
+  -- The stamp of the last new record, and its time of issue.
+  local stamp, stamped_at = '', -1
+
+  -- Puts a new record into its page, and counts it.
+  ---@param key string
+  ---@param page string
+  ---@param mark string
+  ---@param content string
+  ---@param issued_at number
+  function add_record(key, page, mark, content, issued_at)
+    if issued_at ~= stamped_at then
+      stamp, stamped_at = pack('<I4', issued_at / 1000 % STAMP_WRAP * 4 + ISSUED), issued_at
+    end
+    local length = #page
+    is_written[key] = true
+    add_to_tally(issued_at, 1, length == 0 and 1 or 0)
+    if length == 0 then
+      return put(key, issued_at + lifetime - KEEP_MARGIN, mark .. content .. stamp)
+    end
+    local before, last_stage = read_stamp(page, length - RECORD_BYTES + 1)
+    -- `length` becomes that of the records before the spare ones, and `newest` the time of their last.
+    local newest, at = before, last_stage == 0 and find(page, spare, -LARGE_BYTES / 2, true)
+    if at and at % RECORD_BYTES == 1 and at > 1 and read_stamp(page, at) == before then
+      newest, length = read_stamp(page, at - RECORD_BYTES), at - 1
+      if newest <= issued_at and issued_at <= before and at + RECORD_BYTES < #page
+        and patch(key, page, format('%d', length), mark .. content .. stamp)
+      then
+        return
+      end
+    end
+
+    -- The records before and after the new one, without expired and spare ones.
+    local from, to = first_after(page, now - lifetime), length + 1
+    if newest > issued_at then
+      to = first_after(page, issued_at)
+    else
+      newest = issued_at
+    end
+    local older = from == 1 and to > #page and page or sub(page, from, to - 1)
+    local newer = to <= length and sub(page, to, length) or ''
+    local bytes = #older + RECORD_BYTES + #newer + STRING_BYTES
+    local room = -bytes % (bytes > 2 * LARGE_BYTES and 256 or 128)
+    if bytes > LARGE_BYTES and room >= 2 * RECORD_BYTES and may_patch then
+      -- They last for a quarter to a half of what the page has left, and share few slices of the tally.
+      local quarter = (floor((newest + lifetime - this_ms) / 4000) + 1) * 1000
+      local spares = floor(room / RECORD_BYTES)
+      newest = newest - newest % quarter + 2 * quarter
+      newer = newer .. string.rep(spare .. pack('<I4', newest / 1000 % STAMP_WRAP * 4), spares)
+    end
+    replace(key, older .. mark .. content .. stamp .. newer, before, newest)
+  end
+
+  -- Writes a receipt as issued at `issued_at`, or without that removes it.
+  ---@param receipt Receipt
+  ---@param issued_at number|false
+  function write_receipt(receipt, issued_at)
+    local key, at, old = receipt.key, receipt.at, receipt.value
+    if not at then
+      local value = pack('<Bc16dd', receipt.stage, receipt.digest, issued_at or 0, receipt.windows_at)
+      return replace(key, value, receipt.issued_at, issued_at)
+    end
+    local digest_at = at + STAMP_AT - 4
+    local rest = issued_at
+      and pack('<c4I4', receipt.digest, issued_at / 1000 % STAMP_WRAP * 4 + receipt.stage)
+    if rest and issued_at == receipt.issued_at and patch(key, old, format('%d', digest_at - 1), rest) then
+      is_written[key] = true
+      return
+    end
+    local record = rest and sub(old, at, digest_at - 1) .. rest or ''
+    local to = issued_at and issued_at < receipt.issued_at and min(first_after(old, issued_at), at) or at
+    local page = sub(old, 1, to - 1) .. record .. sub(old, to, at - 1) .. sub(old, at + RECORD_BYTES)
+    replace(key, page, (read_stamp(old, #old - RECORD_BYTES + 1)),
+      page ~= '' and read_stamp(page, #page - RECORD_BYTES + 1))
   end
 end

@@ -15,6 +15,7 @@ local USED_MAX = 4503599627370495
 ---@field reserve number 0 while lost data may have occupied it
 ---@field span number
 ---@field grain number
+---@field leased number the burst of the lease when its bucket was read
 
 -- Each call defines its functions anew, so only one that meets a log defines these.
 function define_slots()
@@ -44,7 +45,7 @@ function define_slots()
     reserve = (dataset_full or now >= dataset_start + span) and reserve or 0
     return {
       older = older, last_at = last_at, last = last, used = used,
-      reserve = reserve, span = span, grain = grain,
+      reserve = reserve, span = span, grain = grain, leased = 0,
     }
   end
 

@@ -1,35 +1,36 @@
--- Adds charges on counted limits to the requests of take.lua. Follows charges.lua and counted.lua, in a block
--- with the latter.
+-- Adds charges on counted limits to the requests of take.lua. Follows take_load.lua and counted.lua.
 --
--- KEYS[2..]  token buckets, then leases of permits, then counts, then the keys of usage.lua and receipts.lua
--- ARGV[4]    for each request: as in take.lua; then 'B': the number of charges on counts; for each '<HBBd':
---            count number (from 1), flags, action (see counted.lua), cost; for actions 1 to 3 the 16-byte
---            permit id; with flag 2 '<d': the debt limit of an unconditional charge
--- ARGV[5]    for each count: see load_counts
--- ARGV[6]    '<HHH': the number of token bucket keys, and of lease keys; 0 if all requests only release
---            permits, which a full Redis allows
--- Answer     for each charge on a count: fits; remaining (negative: the debt before write-off); used; wait
---            until it fits (-1: never); time until more remains (0: all does); lifetime of the permits
---            acquired or renewed
-local counts
+-- ARGV[5]  for each count: see load_counts
+-- ARGV[6]  for each request 'B': the number of its charges on counts; for each '<HBBd': count number (from 1),
+--          rule (1: enforced), action (see counted.lua), cost; for actions 1 to 3 the 16-byte permit id;
+--          with rule 2 '<d': the debt limit of an unconditional charge
+-- Answer   for each such charge: fits; remaining (negative: the debt before write-off); used; wait until it
+--          fits (-1: never); time until more remains (0: all does); lifetime of the permits acquired or
+--          renewed
+local ALLOWANCE_BYTES = 42
+
+memory_checked = requests[6] == 0
+local counts = load_counts(last_fetched + 1, tabled, last_plain, last_fetched + #ARGV[5] / ALLOWANCE_BYTES)
+-- The place up to which ARGV[6] is read.
+local offset = 1
 
 -- Reads a charge, and applies it in memory.
 local function check_claim(is_skipped)
-  local number, flags, action, cost, permit_id
+  local number, rule, action, cost, permit_id
   local debt_max = -1
-  number, flags, action, cost, offset = unpack_at('<HBBd', requests, offset)
+  number, rule, action, cost, offset = unpack_at('<HBBd', ARGV[6], offset)
   if action > 0 and action < 4 then
-    permit_id, offset = unpack_at('c16', requests, offset)
+    permit_id, offset = unpack_at('c16', ARGV[6], offset)
   end
-  if flags >= 2 then
-    flags, debt_max, offset = flags - 2, unpack_at('<d', requests, offset)
+  if rule >= 2 then
+    rule, debt_max, offset = rule - 2, unpack_at('<d', ARGV[6], offset)
   end
   if is_skipped then
-    flags, action, cost, debt_max = 0, 0, 0, -1
+    rule, action, cost, debt_max = 0, 0, 0, -1
   end
   local count = counts[number]
   local claim = {
-    is_enforced = flags == 1, action = action, cost = cost, permit_id = permit_id, debt_max = debt_max,
+    is_enforced = rule == 1, action = action, cost = cost, permit_id = permit_id, debt_max = debt_max,
     count = count, stored = count.stored, added = count.added, touched = count.touched, lifetime = 0,
   }
   claim.fits, claim.wait = check_count(count, action, cost, permit_id, debt_max)
@@ -77,17 +78,9 @@ end
 
 counting = {}
 
--- Reads the buckets, and the counts up to the key with the number `last`.
-function counting.load(last)
-  local bucket_keys, lease_keys, needs_memory = unpack_at('<HHH', ARGV[6])
-  memory_checked = needs_memory == 0
-  load_buckets(bucket_keys)
-  counts = load_counts(bucket_keys + lease_keys + 2, buckets, bucket_keys, last)
-end
-
 -- Takes and answers a request's charges, after those on token buckets. Returns whether all allow it.
 function counting.decide(is_allowed, is_skipped)
-  local claims, n = {}, string.byte(requests, offset)
+  local claims, n = {}, string.byte(ARGV[6], offset)
   offset = offset + 1
   for i = 1, n do
     claims[i] = check_claim(is_skipped)

@@ -1,38 +1,55 @@
--- Writes a decided request's charges on sliding limits to their logs. Follows charges.lua, which has checked
+-- Writes a decided request's charges on sliding limits to their logs. Follows take_load.lua. take.lua checks
 -- them like any other. A refund has its age in place of the level that it must leave.
 --
 -- Answer  for each such charge: the three numbers of `SlotOutcome`
+local occupy_slots, commit_slots
 
----@param n integer the number of the request's charges
----@param at integer their place in `requests`
----@param verdict_at integer the place of its answer
----@param is_skipped boolean
-local function commit_slots(n, at, verdict_at, is_skipped)
-  local wanted, not_refunded = {}, {}
-  for i = 1, n do
-    local must_leave, _ = 0, nil
-    local number, flags, cost, after = unpack_at('<HBd', requests, at)
-    if flags >= 2 then
-      must_leave, _, after = unpack_at('<dd', requests, after)
+if slots then
+  local not_refunded = {}
+
+  -- For a usual request that fits.
+  ---@param at integer its place in `requests`
+  ---@param n integer the number of its charges
+  function occupy_slots(at, n)
+    for place = at + 1, at + n + n, 2 do
+      local log = logs[requests[place]]
+      if log then
+        slots.occupy(log, requests[place + 1])
+        answer[size + 1] = slots.time_to_free(log, 1)
+        answer[size + 2] = 0
+        answer[size + 3] = 0
+        size = size + 3
+      end
     end
-    local log = buckets[number] and buckets[number].log
-    local taken = log and (answer[verdict_at] == 1 or debt_maxes[i] >= 0) and costs[i] or 0
-    if taken > 0 then
-      slots.occupy(log, taken)
-    elseif taken < 0 then
-      not_refunded[i] = slots.refund(log, min(-taken, EXACT_MAX), must_leave)
-    end
-    at, wanted[i] = after, log and (is_skipped and 0 or cost - taken + must_leave)
   end
-  for i = 1, n do
-    if wanted[i] then
-      local bucket, fits = buckets[charged[i]], answer[verdict_at + 4 * i - 3] == 1
-      local level = slots.level(bucket.log, bucket.burst)
-      levels[charged[i]], answer[verdict_at + 4 * i - 2] = level, level
-      answer[size + 1] = slots.time_to_free(bucket.log, 1)
-      answer[size + 2] = fits and 0 or slots.time_to_free(bucket.log, wanted[i] - level)
-      answer[size + 3] = not_refunded[i] or 0
-      size = size + 3
+
+  -- For any other. The lists are by charge.
+  ---@param n integer the number of the request's charges on buckets
+  ---@param charged integer[] the numbers of their keys
+  ---@param costs number[] what each has taken, if it stands
+  ---@param debt_maxes number[]
+  ---@param wanted number[] the level that each needs, or a refund's age
+  ---@param first integer the place before their levels in `answer`
+  ---@param verdict_at integer the place of the request's verdict in `flags`
+  function commit_slots(n, charged, costs, debt_maxes, wanted, first, verdict_at)
+    for i = 1, n do
+      local log, taken = logs[charged[i]], (flags[verdict_at] == 1 or debt_maxes[i] >= 0) and costs[i] or 0
+      not_refunded[i] = log and taken < 0 and slots.refund(log, min(-taken, EXACT_MAX), wanted[i]) or 0
+      if log and taken > 0 then
+        slots.occupy(log, taken)
+        wanted[i] = wanted[i] - taken
+      end
+    end
+    for i = 1, n do
+      local log = logs[charged[i]]
+      if log then
+        local level = slots.level(log, log.leased)
+        levels[charged[i]], answer[first + i] = level, level
+        answer[size + 1] = slots.time_to_free(log, 1)
+        answer[size + 2] = flags[verdict_at + i] == 1 and 0 or slots.time_to_free(log, wanted[i] - level)
+        answer[size + 3] = not_refunded[i]
+        size = size + 3
+      end
     end
   end
 end

@@ -8,81 +8,80 @@ local SLICES, SLICE_BYTES = 32, 12
 
 ---@class Tally
 ---@field lifetime number
----@field width number of a slice, a multiple of a second
 ---@field room number
----@field keys number
+---@field keys number as stored
 ---@field layouts table<number, number> the last issue, by the number of pages; 0 for a key each
----@field stored string
----@field first integer the place in `stored` of the oldest slice that counts
----@field changes table<number, { room: number, keys: number }> by the end of their slice
+---@field add fun(time: number, room: number, keys: number) adds to the slice of `time`
+---@field save fun(key: string)
 
 ---@param stored string|false
 ---@param lifetime? number defaults to the stored one
 ---@return Tally
 local function load_tally(stored, lifetime)
   local value, layouts = stored or pack('<dddH', 0, 0, 0, 0), {}
-  local stored_lifetime, room, keys, layout_count, at = unpack_at('<dddH', value)
+  -- `first` becomes the place of the oldest slice that counts.
+  local stored_lifetime, all_room, all_keys, layout_count, first = unpack_at('<dddH', value)
   local kept_for = lifetime or stored_lifetime
   for _ = 1, layout_count do
-    local pages, last_issue = unpack_at('<dd', value, at)
-    layouts[pages], at = now < last_issue + kept_for and last_issue or nil, at + 16
+    local pages, last_issue = unpack_at('<dd', value, first)
+    layouts[pages], first = now < last_issue + kept_for and last_issue or nil, first + 16
   end
-  while at < #value do
-    local ends, its_room, its_keys = unpack_at('<I4I4I4', value, at)
+  while first < #value do
+    local ends, room, keys = unpack_at('<I4I4I4', value, first)
     if now < ends * 1000000 + kept_for then
       break
     end
-    room, keys, at = room - its_room, keys - its_keys, at + SLICE_BYTES
+    all_room, all_keys, first = all_room - room, all_keys - keys, first + SLICE_BYTES
   end
-  return {
-    lifetime = kept_for, width = math.max(math.floor(kept_for / SLICES / 1000000), 1) * 1000000, room = room,
-    keys = keys, layouts = layouts, stored = value, first = at, changes = {},
-  }
-end
+  local width = max(floor(kept_for / SLICES / 1000000), 1) * 1000000
+  -- The ends of the slices that have changed, and their changes by those.
+  local changed, more_room, more_keys = {}, {}, {}
+  local tally = { lifetime = kept_for, room = all_room, keys = all_keys, layouts = layouts }
 
--- Adds to the slice of `time`.
----@param tally Tally
----@param time number
----@param room number
----@param keys number
-local function add_to_tally(tally, time, room, keys)
-  local ends = (time - time % tally.width + tally.width) / 1000000
-  local change = tally.changes[ends]
-  if change then
-    change.room, change.keys = change.room + room, change.keys + keys
-  else
-    tally.changes[ends] = { room = room, keys = keys }
+  function tally.add(time, room, keys)
+    local ends = (time - time % width + width) / 1000000
+    local earlier = more_room[ends]
+    if earlier then
+      more_room[ends], more_keys[ends] = earlier + room, more_keys[ends] + keys
+    else
+      changed[#changed + 1], more_room[ends], more_keys[ends] = ends, room, keys
+    end
+    tally.room = tally.room + room
   end
-  tally.room = tally.room + room
-end
 
--- Decodes only the slices that have changed. None falls below zero: it may never have counted what has gone.
----@param key string
----@param tally Tally
-local function save_tally(key, tally)
-  local changed, value, layouts, newer = {}, tally.stored, '', ''
-  for ends in pairs(tally.changes) do
-    changed[#changed + 1] = ends
-  end
-  table.sort(changed)
-  local last = #value -- what follows is in `newer`
-  for i = #changed, 1, -1 do
-    local ends, change, room, keys, behind = changed[i], tally.changes[changed[i]], 0, 0, last
-    while behind > tally.first and unpack_at('<I4', value, behind - SLICE_BYTES + 1) > ends do
-      behind = behind - SLICE_BYTES
+  -- Decodes only the slices that have changed. None falls below zero, even if it never counted what is gone.
+  function tally.save(key)
+    if not changed[1] then
+      return
     end
-    local unchanged = string.sub(value, behind + 1, last)
-    last = behind
-    if last > tally.first and unpack_at('<I4', value, last - SLICE_BYTES + 1) == ends then
-      last, room, keys = last - SLICE_BYTES, unpack_at('<I4I4', value, last - 7)
+    table.sort(changed)
+    local last, newer, head = #value, '', '' -- what follows `last` is in `newer`
+    for i = #changed, 1, -1 do
+      local ends, behind, room, keys = changed[i], last + SLICE_BYTES, 0, 0
+      local its_end
+      repeat
+        behind, its_end = behind - SLICE_BYTES, 0
+        if behind > first then
+          its_end, room, keys = unpack_at('<I4I4I4', value, behind - SLICE_BYTES + 1)
+        end
+      until its_end <= ends
+      local unchanged = behind < last and string.sub(value, behind + 1, last) or ''
+      if its_end == ends then
+        last = behind - SLICE_BYTES
+      else
+        last, room, keys = behind, 0, 0
+      end
+      local new_room, new_keys = max(room + more_room[ends], 0), max(keys + more_keys[ends], 0)
+      all_room, all_keys = all_room + new_room - room, all_keys + new_keys - keys
+      newer = pack('<I4I4I4', ends, new_room, new_keys) .. unchanged .. newer
     end
-    local new_room, new_keys = math.max(room + change.room, 0), math.max(keys + change.keys, 0)
-    tally.room, tally.keys = tally.room + new_room - room - change.room, tally.keys + new_keys - keys
-    newer = pack('<I4I4I4', ends, new_room, new_keys) .. unchanged .. newer
+    for pages, last_issue in pairs(layouts) do
+      head = head .. pack('<dd', pages, last_issue)
+    end
+    head = pack('<dddHc0', kept_for, all_room, all_keys, #head / 16, head)
+    -- It must outlast pages with spare records.
+    put(key, now + 1.5 * kept_for, head .. string.sub(value, first, last) .. newer)
   end
-  for pages, last_issue in pairs(tally.layouts) do
-    layouts = layouts .. pack('<dd', pages, last_issue)
-  end
-  local head = pack('<dddH', tally.lifetime, tally.room, tally.keys, #layouts / 16)
-  put(key, now + tally.lifetime, head .. layouts .. string.sub(value, tally.first, last) .. newer)
+
+  return tally
 end

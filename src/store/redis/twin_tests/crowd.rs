@@ -14,7 +14,7 @@ use crate::quota::bucket::{
 use crate::quota::counted::{Allowance, CountAction, CountKind, PermitId};
 use crate::store::memory::MemoryStore;
 use crate::store::redis::checkpoint::{ClockCheckpoint, MachineClocks};
-use crate::store::redis::wire::{self, TakeBatch};
+use crate::store::redis::wire::{self, CallOptions, TakeBatch};
 use crate::store::{
     Charge, CountCharge, Install, Keep, Prepare, Session, SessionState, Store, Take, TakeCharge,
 };
@@ -255,7 +255,7 @@ impl<'a> Crowd<'a> {
         let has_counts = take.charges.iter().any(|charge| charge.as_bucket().is_none());
         let mut batch = if has_counts { TakeBatch::counted() } else { TakeBatch::default() };
         assert!(batch.push(&take));
-        let (_, call, layout) = batch.into_call(&self.redis.keys, self.time_range(), None);
+        let (_, call, layout) = batch.into_call(&self.redis.keys, self.time_range(), CallOptions::default());
         let script = if has_counts { &self.redis.scripts.take_counts } else { &self.redis.scripts.take };
         let expected =
             wire::decode_take(self.redis.run(script, call).await.unwrap(), &layout).unwrap().remove(0);

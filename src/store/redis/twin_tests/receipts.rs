@@ -1,12 +1,12 @@
 //! Random steps on receipts, and what only their storage in Redis has: room, keys and memory.
 
 use super::trace::Trace;
-use super::{Scripts, Server, TEST_CLOCK};
+use super::{Scripts, Server, TEST_CLOCK, calls_of};
 use crate::quota::amount::Micros;
 use crate::store::ReceiptAction::{Issue, Read, Retire, Revoke, Settle};
 use crate::store::ReceiptOutcome::{Applied, Found, NoRoom};
 use crate::store::redis::server_info::info_field;
-use crate::store::redis::wire::{self, TakeBatch};
+use crate::store::redis::wire::{self, CallOptions, TakeBatch};
 use crate::store::{ReceiptId, ReceiptLimits, ReceiptOutcome, ReceiptStep, Receipts, Take};
 use fred::prelude::*;
 use fred::types::InfoKind;
@@ -51,7 +51,8 @@ impl Trace<'_> {
         for step in steps {
             assert!(batch.push(&Take { receipt: Some(Box::new(*step)), ..Take::default() }));
         }
-        let (_, call, layout) = batch.into_call(&self.keys, (Micros(self.now), Micros(self.now)), None);
+        let (_, call, layout) =
+            batch.into_call(&self.keys, (Micros(self.now), Micros(self.now)), CallOptions::default());
         let taken = wire::decode_take(self.run(&self.scripts.take, call).await.unwrap(), &layout);
         taken.unwrap().iter().map(|taken| taken.receipt.unwrap()).collect()
     }
@@ -86,6 +87,30 @@ async fn receipts_expire_as_their_twins_do() {
     }
 }
 
+/// Pages of over 23 records have spare ones, which no answer may show.
+#[tokio::test]
+async fn full_pages_answer_as_their_twins_do() {
+    let ((_server, client), scripts) = (Server::start().await, Scripts::with_clock(TEST_CLOCK));
+    let (mut trace, mut twin) = (Trace::begin(&client, &scripts, 1).await, Receipts::default());
+    let limits = ReceiptLimits { lifetime: Micros::seconds(120), max: 1_000_000, pages: NonZeroU32::MIN };
+    let mut known = Vec::new();
+    for round in 0..2_000 {
+        let mut steps = trace.new_receipts(2, limits);
+        // Phases of lasting receipts, of brief ones, and of both.
+        steps.iter_mut().for_each(|step| step.is_brief = trace.rng.random_ratio(round / 250 % 3, 2));
+        known.extend(steps.iter().map(|step| step.id));
+        let id = known[known.len() - 1 - trace.rng.random_range(0..known.len().min(150))];
+        steps.push(ReceiptStep { id, ..trace.receipt_step(limits) });
+        let pause = Micros(trace.rng.random_range(0..6_000_000));
+        for (step, outcome) in steps.iter().zip(trace.send_after(pause, &steps).await) {
+            let now = Micros(trace.now);
+            assert_eq!(outcome, twin.refuse(step, now).unwrap_or_else(|| twin.apply(step, now)), "{step:?}");
+        }
+        assert_eq!(trace.keys_without_receipts().await, 2, "the meta key and the clock");
+    }
+    assert!(calls_of(&client, "setrange").await > 1_500);
+}
+
 /// At 1/128 of both.
 #[tokio::test]
 async fn the_default_memory_holds_10_000_ids_a_second() {
@@ -104,6 +129,8 @@ async fn the_default_memory_holds_10_000_ids_a_second() {
     let used = trace.used_memory().await - memory;
     println!("{used} bytes");
     assert!(used <= 2 << 20, "{used} bytes");
+    let patched = calls_of(&client, "setrange").await;
+    assert!(patched > 75_000, "only {patched} of 150,000 receipts took a spare record");
     assert_eq!((keys, trace.keys_without_receipts().await), (2, 2), "the meta key and the clock");
     let oldest = trace.send_after(Micros::ZERO, &sent[sent.len() - 704]).await;
     assert!(oldest.iter().all(|outcome| matches!(outcome, Found(found) if found.age > Micros::seconds(899))));

@@ -11,10 +11,12 @@ use crate::quota::bucket::{
 use crate::quota::counted::leased;
 use crate::store::redis::error::CallError;
 use crate::store::redis::scripts::{ScriptCall, Scripts, run};
-use crate::store::redis::wire::{self, KeyPrefix, SessionKeys, TakeBatch, TakeScript};
+use crate::store::redis::wire::{
+    self, AnswerCopy, CallOptions, KeyPrefix, SessionKeys, TakeBatch, TakeScript,
+};
 use crate::store::{
-    Charge, ChargeOutcome, Install, Keep, Prepare, ReceiptAction, Receipts, Take, TakeCharge, UsageCharge,
-    UsageCounts, UsageRefund,
+    Charge, ChargeOutcome, Install, Keep, Prepare, ReceiptAction, ReceiptStep, Receipts, Take, TakeCharge,
+    UsageCharge, UsageCounts, UsageRefund,
 };
 use bytes::Bytes;
 use fred::prelude::*;
@@ -206,7 +208,7 @@ impl<'a> Trace<'a> {
         run(self.client, script, call).await
     }
 
-    /// Sends a uniform batch, after giving all buckets the same reserve if necessary.
+    /// Sends a uniform batch: each request has one charge, and all have the same cost and reserve.
     async fn take_uniform(&mut self) {
         if self.shapes.iter().any(|shape| *shape != self.shapes[0]) {
             let one = self.shapes[self.rng.random_range(0..5_usize)];
@@ -221,7 +223,34 @@ impl<'a> Trace<'a> {
             let charges = vec![charge(self.bucket())];
             Take::of(charges.into_iter().map(Charge::Bucket))
         });
-        let takes = takes.collect();
+        let takes: Vec<_> = takes.collect();
+        self.coverage.uniform += u64::from(takes.len() > 1);
+        self.takes(takes, false).await;
+    }
+
+    /// Sends requests as a plan makes them, which the script decides in the first turn of its loop if they fit.
+    async fn take_plans(&mut self) {
+        let (limits, mut takes) = (self.receipt_limits(), Vec::new());
+        for _ in 0..self.rng.random_range(1..8) {
+            let step = ReceiptStep { action: ReceiptAction::Issue, ..self.receipt_step(limits) };
+            let mut take =
+                Take { receipt: self.rng.random_bool(0.1).then(|| Box::new(step)), ..Take::default() };
+            for _ in 0..self.rng.random_range(1..4) {
+                let ((bucket, shape, initial), debt) = (self.bucket(), DebtRule::default());
+                let cost = Tokens((self.amount() >> self.rng.random_range(2..40)) + 1);
+                take.charges.push(Charge::Bucket(TakeCharge {
+                    bucket,
+                    shape,
+                    initial,
+                    cost,
+                    enforce: true,
+                    debt,
+                }));
+            }
+            let usage = UsageCharge { cost: 3, is_unconditional: false, ..self.usage_charge() };
+            take.usage = std::iter::once(usage).collect();
+            takes.push(take);
+        }
         self.takes(takes, false).await;
     }
 
@@ -305,11 +334,16 @@ impl<'a> Trace<'a> {
         let (time_range, when) = self.tick().await;
         let mut batch = if counted { TakeBatch::counted() } else { TakeBatch::default() };
         assert!(takes.iter().all(|take| batch.push(take)));
-        let (script, call, layout) = batch.into_call(&self.keys, time_range, None);
-        self.coverage.uniform += u64::from(layout.is_uniform() && takes.len() > 1);
+        let copy = self.rng.random_bool(0.3).then(|| AnswerCopy::at(Some(1))).filter(|_| batch.has_usage());
+        let options = CallOptions { copy, lacks_setrange: self.rng.random_bool(0.1) };
+        let (script, call, layout) = batch.into_call(&self.keys, time_range, options);
         assert_eq!(script == TakeScript::Counts, counted);
         let script = if counted { &self.scripts.take_counts } else { &self.scripts.take };
         let answer = self.run(script, call).await;
+        if let Some(copy) = copy.filter(|_| when.is_some()) {
+            let stored: Bytes = self.client.get(self.keys.answer_copy(copy)).await.unwrap();
+            assert_eq!(copy.answer_in(&stored), answer.clone().ok());
+        }
         let taken = answer.and_then(|answer| wire::decode_take(answer, &layout));
         match when {
             None => assert_eq!(taken.unwrap_err(), CallError::Clock),
@@ -433,6 +467,9 @@ impl<'a> Trace<'a> {
         if self.rng.random_bool(0.2) {
             self.take_uniform().await;
         }
+        if self.rng.random_bool(0.2) {
+            self.take_plans().await;
+        }
         if self.rng.random_bool(0.3) {
             self.renew().await;
         }
@@ -444,7 +481,13 @@ impl<'a> Trace<'a> {
             10..12 => self.prepares().await,
             12 => self.prepare_permits().await,
             13..15 => self.installs().await,
-            15 | 16 => self.install_permits().await,
+            15 => self.install_permits().await,
+            // Callers may hold permits of the lease that is to shrink.
+            16 => {
+                self.install_permits().await;
+                self.take_mixed().await;
+                self.prepare_permits().await;
+            }
             17 | 18 => {
                 let i = self.rng.random_range(0..5_usize);
                 self.reshape(i);
@@ -468,7 +511,8 @@ impl<'a> Trace<'a> {
         for _ in 0..self.rng.random_range(1..3) {
             let (bucket, allowance) = self.inputs.permits(&mut self.rng);
             self.seq += self.rng.random_range(0..2_u64);
-            let keep = Keep::Permits { allowance, permits: Tokens(self.rng.random_range(0..8_000_000)) };
+            let permits = Tokens(self.rng.random_range(-8_000_000..8_000_000)).or_zero();
+            let keep = Keep::Permits { allowance, permits };
             prepares.push(Prepare {
                 bucket,
                 shape: ReserveShape::default(),

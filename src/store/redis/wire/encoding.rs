@@ -1,9 +1,8 @@
 //! Writes and reads the packed values that all scripts use.
 
-use crate::quota::amount::{Micros, Rate, Tokens};
-use crate::quota::bucket::{EXACT_MAX, Forecast, Initial, Refill, ReserveShape, SlotOutcome, WindowStart};
+use crate::quota::amount::{Micros, Tokens};
+use crate::quota::bucket::{EXACT_MAX, Forecast, Initial, Refill, ReserveShape, WindowStart};
 use crate::quota::counted::{Allowance, CountKind};
-use crate::store::TakenCharge;
 use crate::store::redis::error::CallError;
 use crate::store::redis::writes::MetaWrite;
 use bytes::{Buf, BufMut, Bytes};
@@ -30,22 +29,6 @@ impl AnswerReader {
     /// A flag that travels as a number.
     pub(super) fn is_one(&mut self) -> Result<bool, CallError> {
         Ok(self.number()? == 1)
-    }
-
-    pub(super) fn charge(&mut self) -> Result<TakenCharge, CallError> {
-        Ok(TakenCharge {
-            fits: self.is_one()?,
-            level: Tokens(self.number()?),
-            rate: Rate(self.number()?),
-            cap: Tokens(self.number()?),
-            slots: SlotOutcome::default(),
-        })
-    }
-
-    /// The times of a [`SlotOutcome`].
-    pub(super) fn slot_times(&mut self) -> Result<SlotOutcome, CallError> {
-        let (next_free, until_fits) = (Micros(self.number()?), Micros(self.number()?));
-        Ok(SlotOutcome { next_free, until_fits, not_refunded: Tokens::ZERO })
     }
 
     /// A sliding limit's log, with its times counted from `now`.

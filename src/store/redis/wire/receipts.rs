@@ -6,7 +6,7 @@ use crate::quota::amount::Micros;
 use crate::quota::bucket::BucketId;
 use crate::store::redis::error::CallError;
 use crate::store::{FoundReceipt, ReceiptId, ReceiptLimits, ReceiptOutcome, ReceiptStep};
-use bytes::{BufMut as _, Bytes, BytesMut};
+use bytes::{BufMut as _, BytesMut};
 use fred::types::Key;
 use itoa::Integer as _;
 use std::num::NonZeroU32;
@@ -24,16 +24,15 @@ pub(super) struct ReceiptSteps {
 }
 
 impl ReceiptSteps {
-    pub fn is_empty(&self) -> bool {
-        self.ids.is_empty()
+    pub fn len(&self) -> usize {
+        self.ids.len()
     }
 
     pub fn accepts(&self, step: &ReceiptStep) -> bool {
         self.limits.is_none_or(|first| first == ReceiptLimits { max: first.max, ..step.limits })
     }
 
-    /// `request` counts from 1.
-    pub fn push(&mut self, request: u16, step: &ReceiptStep) {
+    pub fn push(&mut self, step: &ReceiptStep) {
         let (to, limits) = (&mut self.encoded, step.limits);
         if self.limits.is_none() {
             self.limits = Some(limits);
@@ -41,7 +40,6 @@ impl ReceiptSteps {
             put(to, limits.pages.get().into());
         }
         self.ids.push(step.id);
-        to.put_u16_le(request);
         to.push(step.action as u8 | if step.is_brief { BRIEF } else { 0 });
         put(to, exact_u64(limits.max));
         to.extend_from_slice(&step.id.0[..7]);
@@ -50,15 +48,21 @@ impl ReceiptSteps {
         to.put_u32_le(page_selector(step.id));
     }
 
-    /// Appends their `keys`, and returns their argument.
-    pub fn into_arg(self, session: &SessionKeys, keys: &mut Vec<Key>) -> Bytes {
+    /// Appends the keys of the tallies and of the steps' pages.
+    pub fn push_pages(&self, session: &SessionKeys, keys: &mut Vec<Key>) {
         if let Some(ReceiptLimits { pages, .. }) = self.limits {
             keys.extend([session.receipt_tally(), Key::from(format!("{}receipts", session.prefix))]);
             keys.extend(session.pages(pages, &self.ids));
-            let ids: Vec<_> = self.ids.into_iter().map(|id| BucketId(id.0)).collect();
-            keys.extend(session.all_suffixed(&ids, "r"));
         }
-        self.encoded.into()
+    }
+
+    /// The keys that older releases gave each receipt.
+    pub fn own_keys(&self, session: &SessionKeys) -> impl Iterator<Item = Key> + use<> {
+        session.all_suffixed(&self.ids.iter().map(|id| BucketId(id.0)).collect::<Vec<_>>(), "r")
+    }
+
+    pub fn into_arg(self) -> Vec<u8> {
+        self.encoded
     }
 }
 
@@ -85,9 +89,9 @@ impl SessionKeys {
 }
 
 impl AnswerReader {
-    /// The answer to a step. `None` if its request was denied.
-    pub(super) fn receipt(&mut self) -> Result<Option<ReceiptOutcome>, CallError> {
-        Ok(Some(match self.number()? {
+    /// The answer to a step with this `outcome`. `None` if its request was denied.
+    pub(super) fn receipt(&mut self, outcome: u8) -> Result<Option<ReceiptOutcome>, CallError> {
+        Ok(Some(match outcome {
             0 => return Ok(None),
             1 => ReceiptOutcome::Applied,
             2 => ReceiptOutcome::NoRoom,

@@ -4,6 +4,7 @@ use super::calls::SessionKeys;
 use super::encoding::{AnswerReader, malformed, put};
 use crate::quota::amount::Micros;
 use crate::quota::bucket::BucketId;
+use crate::store::maps::BucketMap;
 use crate::store::redis::clock::TimeRange;
 use crate::store::redis::error::CallError;
 use crate::store::redis::scripts::ScriptCall;
@@ -20,6 +21,8 @@ const CONFIRM: u8 = 2;
 const FIND: u8 = 3;
 /// How many keys one step of a search looks at.
 const FIND_KEYS: i64 = 500;
+/// The length of a count in the argument of `usage.lua`, without its label.
+const COUNT_BYTES: usize = 34;
 
 /// Where Redis keeps its answer to one call.
 #[derive(Clone, Copy, Debug)]
@@ -94,23 +97,68 @@ fn step(step: u8, number: i64) -> Vec<u8> {
     rest
 }
 
-/// `request` counts from 1.
-pub(super) fn put_usage_charge(out: &mut Vec<u8>, request: u16, charge: &UsageCharge) {
-    out.put_u16_le(request);
-    let refund = match charge.refund {
-        UsageRefund::Whole => 0,
-        UsageRefund::AsBucket => 2,
-        UsageRefund::DownTo(_) => 4,
-    };
-    out.push(u8::from(charge.is_unconditional) | refund);
-    out.extend_from_slice(&charge.bucket.0);
-    put(out, charge.cost);
-    put(out, charge.ttl.0);
-    out.put_u32_le(u32::try_from(charge.label.len()).unwrap_or(u32::MAX));
-    out.extend_from_slice(&charge.label);
-    if let UsageRefund::DownTo(least) = charge.refund {
-        put(out, least);
+/// The counts that one call charges.
+#[derive(Debug, Default)]
+pub(super) struct UsageCounts {
+    indexes: BucketMap<u16>,
+    buckets: Vec<BucketId>,
+    /// The lifetime and the label of each.
+    details: Vec<(Micros, Bytes)>,
+}
+
+impl UsageCounts {
+    pub fn len(&self) -> usize {
+        self.buckets.len()
     }
+
+    pub fn buckets(&self) -> &[BucketId] {
+        &self.buckets
+    }
+
+    /// The index of the charge's count, which it adds if need be.
+    pub fn index_of(&mut self, charge: &UsageCharge) -> u16 {
+        let next = u16::try_from(self.len()).unwrap_or(u16::MAX);
+        let index = *self.indexes.entry(charge.bucket).or_insert(next);
+        if let Some((ttl, label)) = self.details.get_mut(usize::from(index)) {
+            *ttl = charge.ttl.max(*ttl);
+            // A label without values must not displace one that has them.
+            if label.len() < charge.label.len() {
+                label.clone_from(&charge.label);
+            }
+        } else {
+            self.buckets.push(charge.bucket);
+            self.details.push((charge.ttl, charge.label.clone()));
+        }
+        index
+    }
+
+    /// `key_of` gives the number of a bucket's key, if the call has that.
+    pub fn into_arg(self, key_of: impl Fn(&BucketId) -> Option<u16>) -> Vec<u8> {
+        let mut end = self.len() * COUNT_BYTES;
+        let mut arg =
+            Vec::with_capacity(end + self.details.iter().map(|(_, label)| label.len()).sum::<usize>());
+        for (bucket, (ttl, label)) in self.buckets.iter().zip(&self.details) {
+            arg.extend_from_slice(&bucket.0);
+            arg.put_u16_le(key_of(bucket).unwrap_or(1));
+            put(&mut arg, ttl.0);
+            for place in [end + 1, end + label.len()] {
+                arg.put_u32_le(u32::try_from(place).unwrap_or(u32::MAX));
+            }
+            end += label.len();
+        }
+        self.details.iter().for_each(|(_, label)| arg.extend_from_slice(label));
+        arg
+    }
+}
+
+/// A charge's rule, and the number that follows its cost.
+pub(super) fn usage_rule(charge: &UsageCharge) -> (i64, Option<i64>) {
+    let (refund, least) = match charge.refund {
+        UsageRefund::Whole if charge.cost < 0 => (4, None),
+        UsageRefund::DownTo(least) if charge.cost < 0 => (8, Some(least)),
+        _ => (0, None),
+    };
+    (i64::from(charge.is_unconditional) + 2 * i64::from(charge.label.is_empty()) + refund, least)
 }
 
 /// Returns the next cursor and the buckets, or `None` if the search is refused.

@@ -1,0 +1,167 @@
+-- Reads all that a batch of requests needs, and settles its buckets. Follows tables.lua. take.lua describes
+-- the call.
+--
+-- Nearly all buckets are *plain*: absent, or stored under their current reserve with no lease or a live one.
+-- They stay bare numbers, because a table for each would cost more than all the rest.
+--
+-- A key gets a new lifetime with its first write in each PERIOD. Later ones only patch its level, as long as
+-- the bucket would be full by the period's end. That takes at most a period from KEEP_MARGIN.
+local PERIOD = 4000000
+-- Beyond any level.
+local NEVER = 2 ^ 60
+-- See take.lua.
+local PER_RULE = 4096
+
+local keys, call, try = KEYS, redis.call, redis.pcall
+---@type number[]
+local requests = { unpack_at('<' .. string.rep('d', #ARGV[4] / 8), ARGV[4]) }
+local step_count, may_patch = requests[4], requests[5] == 1
+-- Numbers of keys.
+local last_plain = 1 + requests[1]
+local last_bucket = last_plain + requests[2]
+local last_count = last_bucket + requests[3]
+local last_fetched = step_count > 0 and last_count + 2 + step_count or last_count
+
+---@type (string|false)[]
+local stored = call('MGET', unpack(keys, 1, last_fetched))
+local refusal = enter(false, stored[1])
+if refusal then
+  return refusal
+end
+
+-- The lists below begin as copies of long enough ones, which spares them growing.
+-- The answer's doubles and flags, and how many there are.
+---@type number[], integer, any[], integer
+local answer, size, flags, flag_count = { unpack(requests) }, 2 * last_bucket - 1, { unpack(keys) }, 1
+answer[1], flags[1] = now, 0
+-- By the number of a key. A key is written unless its level is as `found`, and patched if above `patch_from`.
+---@type number[], (number|false)[], number[]
+local levels, found, patch_from = { unpack(requests, 1, last_count) }, { unpack(requests, 1, last_count) },
+  { unpack(requests, 1, last_bucket) }
+-- The remainders that are not 0, the buckets that are not plain, and the logs of sliding limits.
+---@type table<integer, number>, table<integer, Bucket>, table<integer, SlotLog>
+local rems, tabled, logs = {}, {}, {}
+-- What the current request's refunds had no room for, by the number of the bucket's key.
+---@type table<integer, number>?
+local dropped
+-- Set by take_counts.lua.
+local counting
+
+-- Overwrites a part of a key's `old` value, which costs less than half of PSETEX. Returns whether it may.
+---@param key string
+---@param old string
+---@param offset string
+---@param bytes string
+---@return boolean
+local function patch(key, old, offset, bytes)
+  if may_patch and try('SETRANGE', key, offset, bytes) ~= #old then
+    may_patch, flags[1] = false, 1
+  end
+  return may_patch
+end
+
+local shapes, has_many_shapes = ARGV[3], #ARGV[3] > 32
+local period_start = now - now % PERIOD
+local seconds_left = (period_start + PERIOD - now) / 1000000
+local shape_rate, shape_cap, shape_level, shape_at = 0, 0, 0, 0
+if last_bucket > 1 then
+  shape_rate, shape_cap, shape_level, shape_at = unpack_at('<dddd', shapes)
+end
+
+for k = 2, last_bucket do
+  local value, rate, cap, least, level, rem = stored[k], shape_rate, shape_cap, NEVER, nil, 0
+  if has_many_shapes then
+    rate, cap = unpack_at('<dd', shapes, k * 32 - 63)
+  end
+  local length, reserve = value and #value, nil
+  if rate == SLIDING then
+    length, reserve, rate, cap = value and length % 2 == 1 and string.byte(value, -1), cap, 0, 0
+  end
+
+  -- From here on `rate` and `cap` become those of the answer, which include the lease.
+  if not value then
+    local initial, at = shape_level, shape_at
+    if has_many_shapes then
+      initial, at = unpack_at('<dd', shapes, k * 32 - 47)
+    end
+    if rate < 0 then
+      if at > 0 and (dataset_full or at > dataset_start) then
+        rate, cap = 0, min(cap + (-1 - rate), EXACT_MAX)
+        level = cap
+      end
+    elseif initial < 0 or reserve then
+      if dataset_full then
+        level = cap
+      elseif dataset_start <= now then
+        level, rem = accrued(0, 0, rate, now - dataset_start, cap)
+      end
+    end
+  elseif length == PLAIN_BYTES then
+    local old_level, at, old_rate, old_cap, old_rem = unpack_at('<ddddI4', value)
+    if old_rate == rate and old_cap == cap and old_rem < RESERVE_LOST and at <= now and rate >= -1 then
+      level, rem = accrued(old_level, old_rem, rate, now - at, cap)
+      if at >= period_start and rem == old_rem then
+        least = rate < 0 and -NEVER or cap - rate * seconds_left
+      end
+      rate = rate > 0 and rate or 0
+    end
+  elseif length == LEASED_BYTES or length == KEPT_BYTES then
+    local old_level, at, old_rate, old_cap, old_rem, owner, _, push, _, burst, lease_rate, deadline,
+      fenced_until = unpack_at('<ddddI4dddddddd', value)
+    local ends = deadline == EXACT_MAX and deadline or extended(push, deadline, fenced_until)
+    local holds = ends == EXACT_MAX or fenced_until > late and (ends > late or burst == 0 and lease_rate == 0)
+    if not holds and length == KEPT_BYTES then
+      local kept_burst, kept_rate = unpack_at('<dd', value, LEASED_BYTES + 1)
+      holds = burst == kept_burst and lease_rate == kept_rate and kept_until(push, fenced_until) > late
+    end
+    if holds and owner == session and old_cap == cap and old_rem < RESERVE_LOST and at <= now
+      and (rate < 0 and old_rate == -1 or old_rate == rate and now >= dataset_start)
+    then
+      local lowest = rate < 0 and -NEVER or cap - rate * seconds_left
+      rate, cap = rate < 0 and lease_rate or rate + lease_rate, cap + burst
+      if rate < EXACT_MAX and cap < EXACT_MAX then
+        level, rem = accrued(old_level, old_rem, rate, now - at, cap)
+        if at >= period_start and rem == old_rem and ends == deadline then
+          least = lowest
+        end
+      end
+    end
+  end
+
+  if not level or k > last_plain then
+    if not tables then
+      define_tables()
+    end
+    local bucket = tables.read(k, value)
+    tabled[k], logs[k], level, rem, least = bucket, bucket.log, bucket.level, bucket.rem, NEVER
+    rate = min(max(bucket.rate, 0) + bucket.lease_rate, EXACT_MAX)
+    cap = min(bucket.cap + bucket.burst, EXACT_MAX)
+  elseif reserve then
+    if not slots then
+      define_slots()
+    end
+    local span, grain = shape_level, shape_at
+    if has_many_shapes then
+      span, grain = unpack_at('<dd', shapes, k * 32 - 47)
+    end
+    local log = slots.open(value, reserve, span, grain)
+    logs[k], log.leased, level, least = log, cap, slots.level(log, cap), NEVER
+    cap = reserve + cap < EXACT_MAX and reserve + cap or EXACT_MAX
+  end
+  if rem ~= 0 then
+    rems[k] = rem
+  end
+  levels[k] = level
+  found[k] = level
+  patch_from[k] = least
+  answer[k + k - 2] = rate
+  answer[k + k - 1] = cap
+end
+
+-- The level of a count of usage is its total. No charge fits an absent one.
+for k = last_bucket + 1, last_count do
+  local value = stored[k]
+  local total = value and unpack_at('<d', value) or -NEVER
+  levels[k] = total
+  found[k] = total
+end
