@@ -42,11 +42,11 @@ fn plan(core: &Core, domain: &str, tenant: &str, liveness: Liveness) -> Install 
         let lease = Lease { rate: Rate::per_second(1), end: LeaseEnd::WithLiveness(liveness), ..lease };
         return Install { bucket, shape: policy.shape, initial: Initial::Full, lease, permits: None };
     };
-    let current = core.time().current_window(|now| Some(period.window_at(now))).expect("the time is known");
+    let window = period.window_at(core.time().now().expect("the time is known"));
     Install {
-        bucket: window_bucket(bucket, period, current.window.start),
-        shape: policy.shape_in(current.window),
-        initial: Initial::Window(current.for_store),
+        bucket: window_bucket(bucket, period, window.start),
+        shape: policy.shape_in(window),
+        initial: Initial::Window(core.time().for_store(window).expect("the time is known")),
         lease: Lease { end: LeaseEnd::WithWindow, ..lease },
         permits: None,
     }

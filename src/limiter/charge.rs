@@ -4,6 +4,7 @@ use super::policy::cluster_time::CurrentWindow;
 use super::policy::customers::PolicyRef;
 use super::state::counter::Counter;
 use super::state::meter::MatchedEntry;
+use super::state::resolved::Resolution;
 use crate::quota::amount::{Micros, Scale, Tokens};
 use crate::quota::bucket::{BucketId, ReserveShape};
 use crate::quota::calendar::Window;
@@ -12,6 +13,7 @@ use crate::quota::matching::{ChargeLimit, MatchedCharge, Request, Subject, bucke
 use crate::quota::policy::{GatewayRule, OnStoreFailure, Share};
 use crate::quota::redaction::Redaction;
 use crate::quota::verdict::ReportedLimit;
+use std::sync::Arc;
 
 #[derive(Clone)]
 pub struct Charge<'a> {
@@ -30,6 +32,8 @@ pub struct Charge<'a> {
     /// Set if the policy keeps usage.
     pub counter: Option<Box<Counter>>,
     pub is_suspended: bool,
+    /// Set if later requests may share it.
+    pub resolution: Option<Arc<Resolution>>,
 }
 
 /// How the store keeps a limit.

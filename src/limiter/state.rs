@@ -8,6 +8,7 @@
 //! | [`demand`] | demand and lease request state per bucket | both |
 //! | [`denials`] | recent denials of the store | both |
 //! | [`resizes`] | overrides' quotas on their way to the pool | both |
+//! | [`resolved`] | the limits and windows of recent buckets | limiter |
 //! | [`new_buckets`] | each caller's budget for new buckets | limiter |
 //! | [`served`] | the buckets that the region has decided alone | limiter |
 //! | [`fallback`], [`last_use`] | local buckets for store outages, and which are free | limiter |
@@ -35,6 +36,7 @@ pub mod recovery;
 pub mod remote_pool;
 pub mod replica_state;
 pub mod resizes;
+pub mod resolved;
 pub mod served;
 
 use self::backlog::SharedBacklog;
@@ -50,6 +52,7 @@ use self::pool_view::PoolView;
 use self::recovery::Recovery;
 use self::replica_state::ReplicaState;
 use self::resizes::Resizes;
+use self::resolved::Resolutions;
 use self::served::Served;
 use super::policy::active::{ActivePolicies, ActivePolicy};
 use super::policy::cluster_time::ClusterTime;
@@ -77,6 +80,7 @@ pub struct Core {
     served: Served,
     demand: DemandTable,
     resizes: Resizes,
+    resolved: Resolutions,
     ledger_bytes_max: usize,
     new_buckets: NewBucketLimit,
     receipt_limits: ReceiptLimits,
@@ -111,6 +115,7 @@ impl Core {
             served: Served::default(),
             demand: DemandTable::new(BUCKETS_MAX),
             resizes: Resizes::default(),
+            resolved: Resolutions::default(),
             ledger_bytes_max: usize::MAX,
             new_buckets: NewBucketLimit::new(NewBucketConfig::default()),
             receipt_limits: ReceiptLimits::new(ReceiptStep::BRIEF_LIFETIME, 0),
@@ -186,6 +191,10 @@ impl Core {
     #[must_use]
     pub fn gaps(&self) -> &FoundGaps {
         &self.gaps
+    }
+
+    pub(super) fn resolved(&self) -> &Resolutions {
+        &self.resolved
     }
 
     /// The policies in force.

@@ -15,6 +15,30 @@ use crate::store::maps::PolicyMap;
 use crate::telemetry::Metrics;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+/// Tells one set of policies and customers from all others. A clone may be changed, so it gets a new number.
+#[derive(Debug)]
+pub(in crate::limiter) struct Revision(u64);
+
+impl Revision {
+    pub fn number(&self) -> u64 {
+        self.0
+    }
+}
+
+impl Default for Revision {
+    fn default() -> Self {
+        static NEXT: AtomicU64 = AtomicU64::new(1);
+        Self(NEXT.fetch_add(1, Ordering::Relaxed))
+    }
+}
+
+impl Clone for Revision {
+    fn clone(&self) -> Self {
+        Self::default()
+    }
+}
 
 /// An immutable set of policies. The lease loop replaces it as a whole. Clones are cheap.
 #[derive(Clone, Debug)]
@@ -39,6 +63,7 @@ pub struct ActivePolicies {
     /// not take from the store.
     pub awaits_store: bool,
     pub customers: ActiveCustomers,
+    pub(in crate::limiter) revision: Revision,
     policies: Arc<PolicyMap<ActivePolicy>>,
     /// The ids in the order of the policy file.
     order: Arc<[u32]>,
@@ -84,6 +109,7 @@ impl ActivePolicies {
             needs_liveness,
             awaits_store: false,
             customers: ActiveCustomers::default(),
+            revision: Revision::default(),
             policies,
             order,
         }

@@ -317,14 +317,6 @@ impl ClusterTime {
         Some(Micros(self.last.fetch_max(now.0, Ordering::Relaxed)).max(now))
     }
 
-    /// The current window, which `window_at` finds from the time.
-    #[must_use]
-    pub fn current_window(&self, window_at: impl FnOnce(Micros) -> Option<Window>) -> Option<CurrentWindow> {
-        let now = self.now()?;
-        let window = window_at(now)?;
-        Some(CurrentWindow { window, now, for_store: self.for_store(window)? })
-    }
-
     /// The window as a store must know it.
     #[must_use]
     pub fn for_store(&self, window: Window) -> Option<StoreWindow> {
@@ -364,6 +356,12 @@ mod tests {
         agreed.for_store(window, Micros::seconds(seconds)).start != WindowStart::LongAgo
     }
 
+    fn current_window(time: &ClusterTime, period: Period) -> Option<CurrentWindow> {
+        let now = time.now()?;
+        let window = period.window_at(now);
+        Some(CurrentWindow { window, now, for_store: time.for_store(window)? })
+    }
+
     #[test]
     fn a_window_that_replicas_entered_early_does_not_start_again() {
         let window = Window { start: NOON + Micros::seconds(30), end: NOON + Micros::seconds(33) };
@@ -382,7 +380,7 @@ mod tests {
     #[test]
     fn the_wall_clock_is_clamped_to_cluster_time() {
         let time = ClusterTime::default();
-        assert_eq!((time.now(), time.current_window(|now| Some(Period::Never.window_at(now)))), (None, None));
+        assert_eq!((time.now(), current_window(&time, Period::Never)), (None, None));
         let own = clock::wall();
         time.set_anchor(at(own + Micros::millis(300)));
         assert!(time.now().is_some_and(|now| now - own < Micros::millis(300)), "the wall clock is used");
@@ -501,7 +499,7 @@ mod tests {
         let time = ClusterTime::default();
         time.set_anchor(at(clock::wall()));
         let period = Period::Calendar(crate::quota::limit::Unit::Year);
-        let first = time.current_window(|now| Some(period.window_at(now))).unwrap();
+        let first = current_window(&time, period).unwrap();
         let (start, end) = (start_of(first.for_store), first.for_store.end);
         let kept = first.window.length().mul_div(1, 32);
         assert!(end - start >= first.window.length() + kept + SLACK + SLACK + SLACK);
@@ -509,10 +507,7 @@ mod tests {
             let wall = clock::wall() + Micros::millis(drift);
             let drifted = Anchor { wall, unpaused: wall, mono: clock::now() };
             time.set_anchor(Some(drifted));
-            assert_eq!(
-                time.current_window(|now| Some(period.window_at(now))).unwrap().for_store,
-                first.for_store
-            );
+            assert_eq!(current_window(&time, period).unwrap().for_store, first.for_store);
         }
     }
 }

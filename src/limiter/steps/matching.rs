@@ -4,18 +4,23 @@ use super::usage;
 use crate::limiter::charge::{Charge, Kind, Usage};
 use crate::limiter::order::Order;
 use crate::limiter::permit_token;
-use crate::limiter::policy::active::ActivePolicies;
+use crate::limiter::policy::active::{ActivePolicies, ActivePolicy};
+use crate::limiter::policy::cluster_time::{ClusterTime, CurrentWindow};
 use crate::limiter::policy::customers::PolicyRef;
 use crate::limiter::policy::overrides;
 use crate::limiter::state::Core;
 use crate::limiter::state::counter::Counter;
+use crate::limiter::state::resolved::Resolution;
 use crate::limiter::tab::Tab;
 use crate::quota::amount::{Micros, Tokens};
+use crate::quota::calendar::Window;
 use crate::quota::counted::{CountAction, PermitId};
 use crate::quota::limit::Limit;
 use crate::quota::matching::{ChargeLimit, Matched, MatchedCharge, Request, RequestError, Subject};
 use crate::quota::policy::Charging;
 use smallvec::SmallVec;
+use std::cell::LazyCell;
+use std::sync::OnceLock;
 
 /// What the caller wants done with a request's cost.
 #[derive(Clone, Copy, Debug)]
@@ -87,6 +92,65 @@ pub fn resolve<'a>(
 ) -> Option<Charge<'a>> {
     let (shared, time) =
         (matched.policy().map_or(Some(&*active.overrides), |id| active.policy(id))?, core.time());
+    let now = LazyCell::new(|| time.now());
+    let work_out = || apply((active, shared), &matched, time, || *now);
+    let is_current = |window: Window| now.is_some_and(|now| (window.start..window.end).contains(&now));
+    // An override depends on its request, and a plain policy leaves nothing to work out.
+    let is_shared = !matches!(matched.limit, ChargeLimit::Override { .. }) && matched.quota().is_none();
+    let resolution = match is_shared && (shared.period.is_some() || shared.policy.is_sized()) {
+        true => {
+            Some(core.resolved().get(&active.revision, (shared.id, matched.bucket), is_current, work_out)?)
+        }
+        false => None,
+    };
+    let (name, own, window, is_suspended) = match resolution.as_deref() {
+        Some(known) => (known.name, known.own.clone(), known.window, known.is_suspended),
+        None => work_out().map(|new| (new.name, new.own, new.window, new.is_suspended))?,
+    };
+    let (policy, mut counter, mut standing) = (PolicyRef { shared, own }, None, Tokens::ZERO);
+    matched.bucket = window.map_or(name, |(_, bucket)| bucket);
+    let kind = match (window, policy.count) {
+        (Some((window, bucket)), _) => {
+            let now = (*now)?;
+            counter = policy.policy.keeps_usage.map(|_| Counter::new(bucket, window, now));
+            if policy.policy.has_standing_allotments() {
+                standing = core.pool().standing((policy.id, name), (bucket, window), policy.pool_capacity);
+            }
+            let for_store = match policy.past.given_back_at {
+                Some(_) => policy.store_window(window, time)?,
+                None => time.for_store(window)?,
+            };
+            Kind::Quota(CurrentWindow { window, now, for_store })
+        }
+        (_, Some((kind, span))) => Kind::Count(kind, span),
+        _ if matches!(policy.policy.limit, Limit::TokenBucket(_)) => Kind::TokenBucket,
+        _ if policy.shape.slide().is_some() => Kind::Slots,
+        _ => Kind::Unlimited,
+    };
+    let usage = if shared.policy.charge == Charging::Always { Usage::Always } else { Usage::Fitting };
+    let (action, refund_age) = (CountAction::Count, Micros::ZERO);
+    Some(Charge {
+        matched,
+        name,
+        policy,
+        kind,
+        action,
+        usage,
+        standing,
+        refund_age,
+        counter,
+        is_suspended,
+        resolution,
+    })
+}
+
+/// Applies a policy to the `matched` bucket. Returns `None` for a quota while cluster time is unknown.
+fn apply(
+    (active, shared): (&ActivePolicies, &ActivePolicy),
+    matched: &MatchedCharge,
+    time: &ClusterTime,
+    now: impl FnOnce() -> Option<Micros>,
+) -> Option<Resolution> {
     let (is_override, book) = (matches!(matched.limit, ChargeLimit::Override { .. }), &active.customers.book);
     let is_suspended = book.size() > 0 && !is_override && book.is_suspended(&shared.policy, matched.bucket);
     let (mut policy, name) = match matched.limit {
@@ -96,34 +160,16 @@ pub fn resolve<'a>(
         _ if shared.period.is_some() => (PolicyRef { shared, own: None }, matched.bucket),
         _ => (active.sized(shared, matched.bucket, None, None), matched.bucket),
     };
-    let (mut counter, mut standing) = (None, Tokens::ZERO);
-    matched.bucket = name;
-    let kind = match (&policy.policy.limit, policy.count) {
-        (_, Some((kind, span))) => Kind::Count(kind, span),
-        (Limit::TokenBucket(_), _) => Kind::TokenBucket,
-        (Limit::Quota(_), _) if policy.period.is_some() => {
-            let mut current = time.current_window(|now| active.window_at(&policy, name, now))?;
-            let window = current.window;
-            matched.bucket = policy.policy.window_bucket(name, window.start)?;
-            counter = policy.policy.keeps_usage.map(|_| Counter::new(matched.bucket, window, current.now));
-            if !is_override {
-                policy = active.sized(shared, matched.bucket, Some(window.start), matched.quota());
-            }
-            if policy.past.given_back_at.is_some() {
-                current.for_store = policy.store_window(window, time)?;
-            }
-            if policy.policy.has_standing_allotments() {
-                standing =
-                    core.pool().standing((policy.id, name), (matched.bucket, window), policy.pool_capacity);
-            }
-            Kind::Quota(current)
+    let mut window = None;
+    if policy.period.is_some() && policy.count.is_none() {
+        let current = active.window_at(&policy, name, now()?)?;
+        let bucket = policy.policy.window_bucket(name, current.start)?;
+        if !is_override {
+            policy = active.sized(shared, bucket, Some(current.start), matched.quota());
         }
-        _ if policy.shape.slide().is_some() => Kind::Slots,
-        _ => Kind::Unlimited,
-    };
-    let usage = if shared.policy.charge == Charging::Always { Usage::Always } else { Usage::Fitting };
-    let (action, refund_age) = (CountAction::Count, Micros::ZERO);
-    Some(Charge { matched, name, policy, kind, action, usage, standing, refund_age, counter, is_suspended })
+        window = Some((current, bucket));
+    }
+    Some(Resolution { name, own: policy.own, window, is_suspended, label: OnceLock::new() })
 }
 
 /// Whether the request is denied because a descriptor matches no policy, or its customer is suspended.

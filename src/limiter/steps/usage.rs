@@ -17,11 +17,19 @@ pub fn label(core: &Core, request: &Request<'_>, charges: &mut [Charge<'_>], has
     let (redaction, counted) =
         (core.redaction(), charges.iter_mut().filter(|charge| charge.counter.is_some()));
     for charge in counted.filter(|charge| charge.cost() != Tokens::ZERO || has_receipt) {
-        let entries = charge.entries(request, redaction).map(|entry| match entry.shared {
-            true => (entry.key, entry.value.into()),
-            false => (entry.key, redaction.display(entry.key, entry.value)),
-        });
-        if let Some((label, counter)) = label_of(charge, Values::of(entries)).zip(charge.counter.as_mut()) {
+        let encode = || {
+            let entries = charge.entries(request, redaction).map(|entry| match entry.shared {
+                true => (entry.key, entry.value.into()),
+                false => (entry.key, redaction.display(entry.key, entry.value)),
+            });
+            label_of(charge, Values::of(entries)).unwrap_or_default()
+        };
+        // A bucket's id is a digest of these values, so all its requests have the same.
+        let label = match &charge.resolution {
+            Some(resolution) => resolution.label.get_or_init(encode).clone(),
+            None => encode(),
+        };
+        if let Some(counter) = &mut charge.counter {
             counter.label = label;
         }
     }
