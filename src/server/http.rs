@@ -3,6 +3,7 @@
 //!
 //! Every body is parsed as JSON regardless of its content type, so that a plain `curl -d` works.
 
+mod answer;
 mod forward_auth;
 mod operations;
 mod path;

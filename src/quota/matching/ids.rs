@@ -8,7 +8,6 @@ use crate::quota::customers::CustomerId;
 use crate::quota::limit::{Period, TokenBucket, Unit};
 use crate::quota::policy::{KeyMatch, Policy, ValueMatch};
 use crate::quota::redaction::Redaction;
-use smallvec::SmallVec;
 
 /// The id of a policy's bucket for `entries`, which follow the order of the policy's `match`.
 ///
@@ -121,8 +120,7 @@ impl Policy {
 #[must_use]
 pub fn window_bucket(bucket: BucketId, period: Period, start: Micros) -> BucketId {
     let mut hash = FramedHasher::new(b"window");
-    hash.0.extend_from_slice(&bucket.0);
-    hash.text(&period.to_string()).number(start.0.unsigned_abs());
+    hash.bytes(&bucket.0).text(&period.to_string()).number(start.0.unsigned_abs());
     hash.finish()
 }
 
@@ -137,37 +135,53 @@ pub(super) fn value_matches(rule: &ValueMatch, value: &str) -> bool {
 
 /// A hasher that length-prefixes its inputs, so their boundaries are unambiguous. It gathers them first,
 /// because BLAKE3 takes twice as long for small pieces.
-struct FramedHasher(SmallVec<[u8; 128]>);
+struct FramedHasher {
+    short: [u8; 128],
+    length: usize,
+    /// Has all input instead, once that is too long.
+    long: Vec<u8>,
+}
 
 impl FramedHasher {
     fn new(kind: &[u8]) -> Self {
-        Self(SmallVec::from_slice(kind))
+        let mut hasher = Self { short: [0; 128], length: 0, long: Vec::new() };
+        hasher.bytes(kind);
+        hasher
+    }
+
+    #[inline]
+    fn bytes(&mut self, bytes: &[u8]) -> &mut Self {
+        let (from, to) = (self.length, self.length.saturating_add(bytes.len()));
+        match self.short.get_mut(from..to) {
+            Some(place) => place.copy_from_slice(bytes),
+            None if self.long.is_empty() => {
+                self.long = [self.short.get(..from).unwrap_or_default(), bytes].concat()
+            }
+            None => self.long.extend_from_slice(bytes),
+        }
+        self.length = to;
+        self
     }
 
     fn text(&mut self, text: &str) -> &mut Self {
-        self.number(u64::try_from(text.len()).unwrap_or(u64::MAX));
-        self.0.extend_from_slice(text.as_bytes());
-        self
+        self.number(u64::try_from(text.len()).unwrap_or(u64::MAX)).bytes(text.as_bytes())
     }
 
     /// Writes a redacted value as its keyed hash, after a length that no string can have.
     fn value(&mut self, redaction: &Redaction, key: &str, value: &str) -> &mut Self {
         match redaction.hash(key, value) {
             None => self.text(value),
-            Some(hash) => {
-                self.number(u64::MAX).0.extend_from_slice(&hash);
-                self
-            }
+            Some(hash) => self.number(u64::MAX).bytes(&hash),
         }
     }
 
     fn number(&mut self, number: u64) -> &mut Self {
-        self.0.extend_from_slice(&number.to_le_bytes());
-        self
+        self.bytes(&number.to_le_bytes())
     }
 
     fn finish(&self) -> BucketId {
-        BucketId(blake3::hash(&self.0).as_bytes().first_chunk().copied().unwrap_or_default())
+        let input = self.short.get(..self.length).unwrap_or(&self.long);
+        BucketId(blake3::hash(input).as_bytes().first_chunk().copied().unwrap_or_default())
     }
 }
 
@@ -178,6 +192,18 @@ mod tests {
 
     fn redaction(keys: &[&str], secret: &str) -> Redaction {
         Redaction::new(keys.iter().map(|key| Arc::from(*key)).collect(), secret)
+    }
+
+    #[test]
+    fn an_id_is_the_digest_of_its_framed_parts_at_any_length() {
+        let framed =
+            |text: &str| [&u64::try_from(text.len()).unwrap().to_le_bytes()[..], text.as_bytes()].concat();
+        for value in (0..200).map(|length| "v".repeat(length)) {
+            let parts =
+                [b"policy".to_vec(), framed("p"), framed("a"), framed(&value), framed("b"), framed("")];
+            let id = bucket_id("p", [("a", value.as_str()), ("b", "")]);
+            assert_eq!(id.0, blake3::hash(&parts.concat()).as_bytes()[..16]);
+        }
     }
 
     #[test]

@@ -1,7 +1,8 @@
 //! The OpenAPI document of the decision listener.
 
+use super::answer::AnswerJson;
 use super::request::{DecisionBody, PermitBody, SettleBody};
-use super::response::{AnswerJson, Granted, Released};
+use super::response::{Granted, Released};
 use crate::server::openapi::{Document, JSON, Operation};
 use schemars::JsonSchema;
 use serde_json::json;

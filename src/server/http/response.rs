@@ -1,5 +1,6 @@
 //! Renders verdicts, permit handles and errors as HTTP responses.
 
+use super::answer::AnswerJson;
 use crate::limiter::calls::Answer;
 use crate::limiter::permits::PermitError;
 use crate::limiter::receipt::Settlement;
@@ -12,7 +13,7 @@ use http::{HeaderName, HeaderValue, Response, StatusCode, header};
 use http_body_util::Full;
 use itoa::Integer as _;
 use schemars::JsonSchema;
-use serde::{Serialize, Serializer};
+use serde::Serialize;
 
 /// The full response for a decision.
 pub fn answer_response(answer: &Answer, fields: HeaderFamilies) -> Response<Full<Bytes>> {
@@ -135,102 +136,4 @@ pub struct Granted<'a> {
 #[derive(Serialize, JsonSchema)]
 pub struct Released {
     released: bool,
-}
-
-/// A decision.
-#[derive(Serialize, JsonSchema)]
-#[schemars(rename = "Answer")]
-pub struct AnswerJson<'a> {
-    /// After a report or a settlement: whether a check with a cost of 0 would pass now.
-    allowed: bool,
-    /// One for each matching limit.
-    #[schemars(with = "Vec<LimitJson>")]
-    limits: LimitsJson<'a>,
-    /// `unknown` if the request may have been charged although it failed. Only an id makes its retry safe.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    outcome: Option<&'static str>,
-    /// For an admission with `id` or `costs`: whether the region has a receipt of it.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    remembered: Option<bool>,
-    /// For `/v1/settle`, in this region.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    receipt: Option<&'a str>,
-    /// From `/v1/settle`. False if the receipt is forgotten, so that its estimate stays.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    settled: Option<bool>,
-    /// From `/v1/acquire`: the handle of the permits.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    lease: Option<&'a str>,
-    /// From `/v1/acquire`: the time until the permits expire.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    expires_ms: Option<i64>,
-    /// The names in `costs` that no matching policy has.
-    #[serde(skip_serializing_if = "<[_]>::is_empty")]
-    unknown_costs: &'a [String],
-}
-
-/// One limit's part in a decision.
-#[derive(Serialize, JsonSchema)]
-#[schemars(rename = "Limit")]
-struct LimitJson<'a> {
-    policy: &'a str,
-    /// `strict`, `approximate`, `split`, `unlimited` or `exempt`.
-    mode: &'static str,
-    allowed: bool,
-    /// The quota, the number of permits, or the larger of rate and burst. `None` if the policy is unlimited.
-    limit: Option<u64>,
-    /// The whole tokens that this region could get.
-    remaining: Option<u64>,
-    /// What the bucket has used in its window, if the policy counts usage.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    used: Option<i64>,
-    /// The part of a refund that was dropped.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    not_refunded: Option<u64>,
-    /// The time until `remaining` grows.
-    reset_ms: i64,
-    /// The time until an unused token bucket or a quota has all of its limit again.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    full_ms: Option<i64>,
-    /// The time until the cost fits: 0 if it is allowed, and `None` if it never can.
-    retry_after_ms: Option<i64>,
-    /// `ok`, `shadow`, `over_limit`, `suspended`, `no_lease`, `withheld`, `too_many_buckets` or
-    /// `store_unavailable`.
-    reason: &'static str,
-}
-
-impl<'a> AnswerJson<'a> {
-    fn of(verdict: &'a Verdict, unknown_costs: &'a [String]) -> Self {
-        let (allowed, limits) = (verdict.allowed, LimitsJson(&verdict.limits));
-        let outcome = verdict.is_uncertain.then_some("unknown");
-        let (remembered, receipt, settled, lease, expires_ms) = Default::default();
-        Self { allowed, limits, outcome, remembered, receipt, settled, lease, expires_ms, unknown_costs }
-    }
-
-    fn to_vec(&self) -> Vec<u8> {
-        let mut body = Vec::with_capacity(64 + self.limits.0.len() * 192 + self.receipt.map_or(0, str::len));
-        // Serializing these types to memory cannot fail.
-        let _ = serde_json::to_writer(&mut body, self);
-        body
-    }
-}
-
-struct LimitsJson<'a>(&'a [LimitVerdict]);
-
-impl Serialize for LimitsJson<'_> {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_seq(self.0.iter().map(|l| LimitJson {
-            policy: &l.policy,
-            mode: l.mode_name(),
-            allowed: l.allowed,
-            limit: (!l.unlimited).then_some(l.limit),
-            remaining: (!l.unlimited).then_some(l.remaining),
-            used: l.used,
-            not_refunded: Some(l.not_refunded).filter(|tokens| *tokens > 0),
-            reset_ms: l.reset.ceil_millis(),
-            full_ms: l.until_full.map(Micros::ceil_millis),
-            retry_after_ms: if l.allowed { Some(0) } else { l.retry_after.map(|t| t.ceil_millis()) },
-            reason: l.reason.name(),
-        }))
-    }
 }
