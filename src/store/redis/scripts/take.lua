@@ -130,7 +130,7 @@ while at <= last do
         dropped = dropped or {}
         dropped[k], levels[k] = dropped[k] or levels[k] - cap, cap
         if rems[k] then
-          rems[k], patch_from[k] = nil, NEVER
+          rems[k], found[k], patch_from[k] = nil, false, NEVER
         end
       end
     end
