@@ -61,6 +61,8 @@ struct Sent {
     serves_waiting: bool,
     /// The request gives tokens or permits back to the pool.
     returns: bool,
+    /// The most kept burst that it, and the unanswered requests before it, have left in the store.
+    kept: Tokens,
     /// The request certainly never takes effect.
     is_void: bool,
 }
@@ -220,12 +222,16 @@ impl Exchange {
             && s.pool.lease(s.bucket, s.region).is_some_and(|record| self.accept(record).is_some())
     }
 
-    /// Whether the pool still counts what a lost request gave up, and could hear of it now. A lease that
-    /// stays would otherwise be of use to nobody.
+    /// Whether the pool still counts what a lost request gave up of a lease or its kept part, and could hear
+    /// of it now. A lease that stays would otherwise be of use to nobody.
     pub(super) fn has_lost_return(&self, s: &Situation<'_>) -> bool {
         let is_lost = self.is_in_flight && !self.awaits_answer(s.now) && s.stamp_age < TIMEOUT_MAX;
         let counted = || s.pool.lease(s.bucket, s.region).filter(|record| record.stays_in().is_some());
-        is_lost && counted().is_some_and(|record| s.pool.cluster().held(record).burst > self.held.burst)
+        let counts_more = |record: &LeaseRecord| {
+            s.pool.cluster().held(record).burst > self.held.burst
+                || self.sent.is_some_and(|sent| record.kept.burst > sent.kept)
+        };
+        is_lost && counted().is_some_and(counts_more)
     }
 
     pub(super) fn void(&mut self) {
@@ -330,6 +336,8 @@ impl Exchange {
     }
 
     fn note_request(&mut self, plan: &LeasePlan, returns: bool, context: &RequestContext) {
+        let earlier = self.sent.filter(|_| self.is_in_flight).map_or(Tokens::MAX, |sent| sent.kept);
+        let kept = context.keeping.own.burst.min(earlier);
         let age = context.now - self.requested_at;
         if self.in_flight().is_some() && age >= self.timeout {
             self.timeout = (self.timeout + self.timeout).min(TIMEOUT_MAX);
@@ -344,6 +352,7 @@ impl Exchange {
         let follows_return = self.in_flight().is_some_and(|sent| sent.returns && age < self.timeout);
         let serves_waiting = plan.serves_waiting || asks_more && follows_return;
         self.sent = Some(Sent {
+            kept,
             store_time: context.store_now,
             reserve: context.share.burst,
             want,
