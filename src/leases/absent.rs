@@ -39,6 +39,8 @@ struct Note {
     if_moved: Vec<(Fraction, Option<InitialLevel>)>,
     /// 0.2.0 wrote none.
     upgraded_at: Option<Micros>,
+    /// The newest policy version under which the store was used. 0.4.0 wrote none.
+    version: u64,
 }
 
 /// Identifies a change of the region's share. A later daemon trusts the note if all fields still match.
@@ -61,7 +63,8 @@ impl AbsentLevels {
     /// Follows the pool's policies, as region `me` may use them. The pool's clock shows `raft_time`.
     pub(super) fn update(&mut self, pool: &Pool, me: RegionId, raft_time: Micros, store: &impl RegionStore) {
         let before = std::mem::take(&mut self.by_policy);
-        let mut note = Note { upgraded_at: Some(self.upgraded_at), ..Note::default() };
+        let version = self.noted.as_ref().map_or(0, |noted| noted.version).max(pool.version());
+        let mut note = Note { upgraded_at: Some(self.upgraded_at), version, ..Note::default() };
         let (dataset_origin, now) = (store.dataset_origin(), store.now());
         for view in pool.policies().filter(|view| matches!(view.policy.limit, Limit::TokenBucket(_))) {
             let (policy, part) = (view.id, part_of_rate(pool, view, me));
@@ -72,8 +75,9 @@ impl AbsentLevels {
             let presumed = || {
                 // After a data loss, nothing says at which rates the lost buckets have refilled.
                 let empty = InitialLevel { level: Tokens::ZERO, at: now };
-                let level = in_pool
-                    .map(|level| if dataset_origin.full { level.on_clock(raft_time, now) } else { empty });
+                // A restart may have lost a change, under which a used bucket has expired early.
+                let level = (version > pool.version()).then_some(empty).or(in_pool
+                    .map(|level| if dataset_origin.full { level.on_clock(raft_time, now) } else { empty }));
                 AbsentLevel::new(shape, part, [level; 2])
             };
             let known = before.get(&policy).copied().or_else(|| self.noted.as_ref()?.find(key?));
@@ -138,6 +142,11 @@ impl AbsentLevels {
         self.is_note_read()
     }
 
+    /// Call this once the region has joined. It then has the newest `version`, which a restore may lower.
+    pub(super) fn confirm_version(&mut self, version: u64) {
+        self.to_note.iter_mut().for_each(|note| note.version = version);
+    }
+
     /// Writes the note for later daemons if it has changed.
     pub(super) async fn write_note(&mut self, store: &impl RegionStore) {
         let (Some(noted), Some(to_note)) = (&self.noted, &self.to_note) else { return };
@@ -155,9 +164,10 @@ impl AbsentLevels {
 impl Note {
     fn decode(bytes: &[u8]) -> Option<Self> {
         let (levels, rest) = postcard::take_from_bytes(bytes).ok()?;
-        let (if_moved, upgraded_at) =
-            if rest.is_empty() { Default::default() } else { postcard::from_bytes(rest).ok()? };
-        Some(Self { levels, if_moved, upgraded_at })
+        let ((if_moved, upgraded_at), rest) =
+            if rest.is_empty() { Default::default() } else { postcard::take_from_bytes(rest).ok()? };
+        let version = if rest.is_empty() { 0 } else { postcard::from_bytes(rest).ok()? };
+        Some(Self { levels, if_moved, upgraded_at, version })
     }
 
     fn find(&self, key: ShareChange) -> Option<AbsentLevel> {
@@ -230,6 +240,17 @@ mod tests {
         apply(&mut pool, 1, [vec![ack(A, 2)], set(vec![moved])].concat());
         assert_eq!(tokens(&mut levels, &pool, &store), Some(5));
         assert_eq!(tokens(&mut restarted(&note), &pool, &store), Some(5));
+    }
+
+    #[tokio::test]
+    async fn absent_buckets_are_empty_if_a_restart_has_lost_a_change_that_was_in_use() {
+        let (_, levels, store) = reduced(FEATURE_LEVEL).await;
+        let note = postcard::to_stdvec(levels.to_note.as_ref().unwrap()).unwrap();
+        let (earlier, mut levels) = (cluster(vec![limit(100, 100, 100)]), restarted(&note));
+        assert_eq!(tokens(&mut restarted(&[]), &earlier, &store), None);
+        assert_eq!(tokens(&mut levels, &earlier, &store), Some(0));
+        let note = postcard::to_stdvec(levels.to_note.as_ref().unwrap()).unwrap();
+        assert_eq!(tokens(&mut restarted(&note), &earlier, &store), Some(0), "after a second restart");
     }
 
     #[tokio::test]

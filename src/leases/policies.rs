@@ -77,6 +77,14 @@ impl Policies {
         &mut self.absent
     }
 
+    /// Notes for later daemons what absent buckets hold.
+    pub(super) async fn write_note(&mut self, region: &Region<impl Log, impl RegionStore>) {
+        if region.epoch().is_some() && self.version == region.pool().version() {
+            self.absent.confirm_version(self.version);
+        }
+        self.absent.write_note(region.store()).await;
+    }
+
     /// Activates the pool's policies with the shares that the region may currently use. Returns whether
     /// anything changed.
     fn refresh(&mut self, region: &Region<impl Log, impl RegionStore>) -> bool {

@@ -367,7 +367,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
         }
         self.joining.mark_full(region).await;
         self.resets.fill(region, borrowed).await;
-        self.policies.absent().write_note(region.store()).await;
+        self.policies.write_note(region).await;
         if let Some(report) = self.usage.next(region, clock::now()).await {
             self.proposals.send(region, Round::of(vec![report]));
         }
