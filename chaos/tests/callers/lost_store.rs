@@ -5,10 +5,10 @@ use quorate::quota::limit::{Algorithm, Limit, Period, Quota};
 use quorate::quota::policy::OnStoreFailure;
 use quorate::quota::verdict::Reason;
 
-/// Sends requests at an even `rate`. Returns how many were denied, and how many of those as over the limit.
-fn steady(sim: &mut Script, rate: i64, seconds: i64) -> (usize, usize) {
+/// Sends requests this many milliseconds `apart`. Counts their denials, and those that say `over_limit`.
+fn steady(sim: &mut Script, apart: i64, seconds: i64) -> (usize, usize) {
     let start = sim.now();
-    let arrivals = (0..seconds * rate).map(|number| (start + ms(number * 1_000 / rate), 1));
+    let arrivals = (0..(seconds * 1_000 + apart - 1) / apart).map(|number| (start + ms(number * apart), 1));
     let calls = sim.play(arrivals, start + s(seconds));
     (count(calls, Call::is_denied), count(calls, |call| call.reason == Some(Reason::OverLimit)))
 }
@@ -17,9 +17,9 @@ fn steady(sim: &mut Script, rate: i64, seconds: i64) -> (usize, usize) {
 fn allow_and_count_denies_nobody_for_a_loss_of_data() {
     let denied = |on_store_failure| {
         let mut sim = three(&Policy { on_store_failure, ..approximate(10, Second, 20) });
-        steady(&mut sim, 8, 20);
+        steady(&mut sim, 125, 20);
         sim.lose_data(1);
-        steady(&mut sim, 8, 90).0
+        steady(&mut sim, 125, 90).0
     };
     assert!(denied(OnStoreFailure::Allow) > 0, "the lost lease is missed");
     assert_eq!(denied(OnStoreFailure::AllowAndCount), 0);
@@ -55,9 +55,9 @@ fn a_lost_allotment_of_a_short_window_is_given_back() {
 #[test]
 fn a_tenant_within_its_rate_is_not_over_its_limit_while_its_lost_lease_lasts() {
     let mut sim = three(&reserving(0, strict(10, Second, 20)));
-    steady(&mut sim, 7, 20);
+    steady(&mut sim, 143, 20);
     sim.lose_data(1);
-    let (denied, over_limit) = steady(&mut sim, 7, 30);
+    let (denied, over_limit) = steady(&mut sim, 143, 30);
     assert!(denied > 0, "the lost lease is missed");
     assert_eq!(over_limit, 0, "of {denied} denials");
 }
