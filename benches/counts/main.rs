@@ -7,7 +7,8 @@
 //!
 //! | arguments | effect |
 //! | --- | --- |
-//! | none | compare all cases with the last release |
+//! | none | compare all cases and a whole [plan] with the last release |
+//! | `-- --plan DAEMON` | compare only the plan, with this release build of the last release's daemon |
 //! | `-- --against PROGRAM` | compare them with another build of this benchmark |
 //! | `-- --top grpc_memory` | show where one case spends its instructions |
 //!
@@ -16,6 +17,7 @@
 
 mod cases;
 mod leases;
+mod plan;
 mod released;
 mod wire;
 
@@ -37,6 +39,8 @@ const DECISIONS: u32 = 400;
 /// Decisions of the first run: tables have grown, and code has run once.
 const WARM_UP: u32 = 600;
 const TOLERANCE_PERCENT: u64 = 4;
+/// The most that a plan may take of 0.4.0's instructions, in the daemon and in Redis.
+const PLAN_PERCENT: [u64; 2] = [93, 86];
 /// How many lines `--top` shows.
 const TOP: usize = 60;
 
@@ -52,8 +56,16 @@ fn main() -> anyhow::Result<ExitCode> {
         }
         ["--top", case] => top(case_of(case)?),
         ["--against", program] => compare(Path::new(program)),
-        [] => compare(&released::build()?),
-        _ => bail!("want nothing, --against PROGRAM, or --top CASE; cases: {}", names().join(", ")),
+        ["--plan", daemon] => compare_plan(Path::new(daemon)),
+        [] => {
+            let (counts, daemon) = released::build()?;
+            let are_good = [compare(&counts)?, compare_plan(&daemon)?] == [ExitCode::SUCCESS; 2];
+            Ok(if are_good { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+        }
+        _ => bail!(
+            "want nothing, --plan DAEMON, --against PROGRAM, or --top CASE; cases: {}",
+            names().join(", ")
+        ),
     }
 }
 
@@ -81,6 +93,24 @@ fn compare(earlier: &Path) -> anyhow::Result<ExitCode> {
     }
     println!("\nover {TOLERANCE_PERCENT}% more than before: {}; `--top CASE` shows where", slower.join(", "));
     Ok(ExitCode::FAILURE)
+}
+
+fn compare_plan(released: &Path) -> anyhow::Result<ExitCode> {
+    let (now, before) = (plan::count(&support::daemon::binary())?, plan::count(released.as_os_str())?);
+    let rows = [("the daemon", now.daemon, before.daemon), ("Redis", now.redis, before.redis)];
+    println!("\n| a plan in | instructions | before | ratio | at most |\n| --- | --- | --- | --- | --- |");
+    let mut code = ExitCode::SUCCESS;
+    for ((place, now, before), percent) in rows.into_iter().zip(PLAN_PERCENT) {
+        println!(
+            "| {place} | {now} | {before} | {:.3} | {:.2} |",
+            now as f64 / before as f64,
+            percent as f64 / 100.0
+        );
+        if now * 100 > before * percent {
+            code = ExitCode::FAILURE;
+        }
+    }
+    Ok(code)
 }
 
 fn top(case: Case) -> anyhow::Result<ExitCode> {

@@ -6,8 +6,9 @@ use serde_json::Value;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
-/// Returns the program. It has a target folder of its own, or its daemon would replace this build's.
-pub fn build() -> anyhow::Result<PathBuf> {
+/// Returns the program and its daemon. They have a target folder of their own, or that daemon would replace
+/// this build's.
+pub fn build() -> anyhow::Result<(PathBuf, PathBuf)> {
     ensure!(!cfg!(debug_assertions), "only optimised builds are compared with the release: remove --profile");
     let folder = root().join("target/tools/released-counts");
     let source = folder.join("source");
@@ -34,7 +35,6 @@ pub fn build() -> anyhow::Result<PathBuf> {
     let messages =
         serde_json::Deserializer::from_slice(&output.stdout).into_iter::<Value>().map_while(Result::ok);
     let mut artifacts = messages.filter(|message| message["target"]["name"] == "counts");
-    artifacts
-        .find_map(|artifact| artifact["executable"].as_str().map(PathBuf::from))
-        .context("cargo names no program")
+    let counts = artifacts.find_map(|artifact| artifact["executable"].as_str().map(PathBuf::from));
+    Ok((counts.context("cargo names no program")?, folder.join("release/quorate")))
 }

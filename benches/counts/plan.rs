@@ -1,0 +1,151 @@
+//! Counts a whole plan in a real daemon and in its Redis: two limits, usage, an id and costs, over HTTP.
+//!
+//! The pages of receipts are filled first. Callers ask side by side, so that Redis gets batches.
+
+use crate::support::free_address;
+use crate::wire::{Http, http_request};
+use anyhow::{Context as _, ensure};
+use std::ffi::OsStr;
+use std::fmt::Write as _;
+use std::net::{SocketAddr, TcpStream};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+
+const POLICIES: &str = "
+x-sold: &sold { domain: sold, match: [{ key: c }], customer_key: c, mode: strict }
+policies:
+  - { <<: *sold, name: rate, limit: { rate: 100000/s }, plans: { pro: { rate: 200000/s } } }
+  - { <<: *sold, name: month, cost: tokens, limit: { quota: 4000000000, per: month }, plans: { pro: { quota: 9000000000 } }, usage: { keep: 40d } }
+";
+const CALLERS: u32 = 64;
+/// Under callgrind each of them asks a few times a second. Every second one has a plan and an anchor.
+const CUSTOMERS: u32 = 200;
+/// The requests of each caller. Together they nearly fill a `receipts.memory_mib` of 1.
+const FILLING: u32 = 500;
+const COUNTED: u32 = 50;
+const START_WITHIN: Duration = Duration::from_secs(120);
+
+/// Instructions for each request.
+pub struct Counts {
+    /// Of the thread that serves callers.
+    pub daemon: u64,
+    pub redis: u64,
+}
+
+pub fn count(program: &OsStr) -> anyhow::Result<Counts> {
+    let folder = tempfile::tempdir()?;
+    let [store, http, grpc, admin, peer] = [(); 5].map(|()| free_address());
+    let region = serde_json::json!({
+        "region": "a", "data_dir": "data", "policies": "policies.yaml", "workers": 1,
+        "cluster": { "name": "counts", "regions": { "a": format!("http://{peer}") } },
+        "listen": { "http": http, "grpc": grpc, "admin": admin, "peer": peer },
+        "store": { "redis": { "url": format!("redis://{store}"), "timeout": "5s" } },
+        "receipts": { "memory_mib": 1 },
+    });
+    let mut customers = "name,plan,anchor\n".to_owned();
+    for number in (0..CUSTOMERS).step_by(2) {
+        writeln!(customers, "c{number},pro,2026-01-{:02}", number % 28 + 1)?;
+    }
+    for (name, text) in [("region.yaml", &region.to_string()), ("customers.csv", &customers)] {
+        std::fs::write(folder.path().join(name), text)?;
+    }
+    std::fs::write(folder.path().join("policies.yaml"), POLICIES)?;
+
+    let (port, program) = (store.port().to_string(), std::path::absolute(program)?);
+    let redis = ["--bind", "127.0.0.1", "--port", &port, "--save", "", "--hz", "1"];
+    let redis = Counted::start(folder.path(), Path::new("redis-server"), &redis, store)?;
+    let daemon = Counted::start(folder.path(), &program, &["serve", "--config", "region.yaml"], admin)?;
+    let mut import = Command::new(&program);
+    import.args(["customers", "import", "customers.csv", "--admin", &admin.port().to_string()]);
+    until("the import", || import.current_dir(&folder).output().is_ok_and(|told| told.status.success()))?;
+    // The region joins, and follows its customers.
+    std::thread::sleep(Duration::from_secs(5));
+
+    ask(http, 0..FILLING);
+    [&redis, &daemon].iter().try_for_each(|process| process.control("--instr=on"))?;
+    // Callgrind translates each piece of code anew.
+    ask(http, FILLING..FILLING + 10);
+    [&redis, &daemon].iter().try_for_each(|process| process.control("--zero"))?;
+    ask(http, FILLING + 10..FILLING + 10 + COUNTED);
+    let requests = u64::from(CALLERS * COUNTED);
+    Ok(Counts { redis: redis.busiest_thread()? / requests, daemon: daemon.busiest_thread()? / requests })
+}
+
+fn ask(address: SocketAddr, numbers: std::ops::Range<u32>) {
+    let call = |caller: u32| {
+        let mut client = Http::connect(address);
+        for number in numbers.clone().map(|number| number * CALLERS + caller) {
+            let body = serde_json::json!({
+                "domain": "sold", "attributes": { "c": format!("c{}", number % CUSTOMERS) },
+                "id": format!("request-{number}"), "costs": { "tokens": 100 },
+            });
+            client.ask(&http_request(&body.to_string()), "200");
+        }
+    };
+    std::thread::scope(|all| (0..CALLERS).for_each(|caller| drop(all.spawn(move || call(caller)))));
+}
+
+fn until(what: &str, mut is_done: impl FnMut() -> bool) -> anyhow::Result<()> {
+    let began = Instant::now();
+    while !is_done() {
+        ensure!(began.elapsed() < START_WITHIN, "{what} has not succeeded within {START_WITHIN:?}");
+        std::thread::sleep(Duration::from_millis(200));
+    }
+    Ok(())
+}
+
+/// A process under callgrind, which counts only once it is told to.
+struct Counted {
+    child: Child,
+    dumps: PathBuf,
+}
+
+impl Counted {
+    fn start(folder: &Path, program: &Path, args: &[&str], listens_on: SocketAddr) -> anyhow::Result<Self> {
+        let dumps = folder.join(listens_on.port().to_string());
+        std::fs::create_dir(&dumps)?;
+        let mut command = Command::new("valgrind");
+        command
+            .args(["--quiet", "--tool=callgrind", "--instr-atstart=no", "--separate-threads=yes"])
+            .arg(format!("--callgrind-out-file={}/out", dumps.display()))
+            .arg(program)
+            .args(args)
+            .current_dir(folder)
+            .stdout(Stdio::null())
+            .stderr(Stdio::null());
+        let child = command.spawn().context("valgrind does not start; install it (Debian: valgrind)")?;
+        let process = Self { child, dumps };
+        until(&format!("connecting to {}", program.display()), || TcpStream::connect(listens_on).is_ok())?;
+        Ok(process)
+    }
+
+    fn control(&self, order: &str) -> anyhow::Result<()> {
+        let told = Command::new("callgrind_control").args([order, &self.child.id().to_string()]).output()?;
+        ensure!(
+            told.status.success(),
+            "callgrind_control {order}: {}",
+            String::from_utf8_lossy(&told.stderr)
+        );
+        Ok(())
+    }
+
+    /// The instructions since the counts were zeroed.
+    fn busiest_thread(&self) -> anyhow::Result<u64> {
+        self.control("--dump")?;
+        let mut most = None;
+        for dump in std::fs::read_dir(&self.dumps)? {
+            let text = String::from_utf8_lossy(&std::fs::read(dump?.path())?).into_owned();
+            most = most.max(text.lines().find_map(|line| line.strip_prefix("summary: ")?.parse().ok()));
+        }
+        most.context("callgrind has counted nothing")
+    }
+}
+
+impl Drop for Counted {
+    fn drop(&mut self) {
+        // It may have ended already.
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}
