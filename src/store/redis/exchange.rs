@@ -19,7 +19,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
-/// Half of what a copy lasts in `take_save.lua`. Later, its absence would not prove that its call has not run.
+/// Half of what a copy lasts in `take_save.lua`. Later, its absence would prove nothing.
 const RECALL_WITHIN: Duration = Duration::from_secs(12 * 3_600);
 
 /// Why a batch has no answer.

@@ -1,9 +1,9 @@
 -- Adds charges on counted limits to the requests of take.lua. Follows take_load.lua and counted.lua.
 --
 -- ARGV[5]  for each count: see load_counts
--- ARGV[6]  for each request 'B': the number of its charges on counts; for each '<HBBd': count number (from 1),
---          rule (1: enforced), action (see counted.lua), cost; for actions 1 to 3 the 16-byte permit id;
---          with rule 2 '<d': the debt limit of an unconditional charge
+-- ARGV[6]  for each request 'B': the number of its charges on counts; for each '<HBBd': count number
+--          (from 1), rule (1: enforced), action (see counted.lua), cost; for actions 1 to 3 the 16-byte
+--          permit id; with rule 2 '<d': the debt limit of an unconditional charge
 -- Answer   for each such charge: fits; remaining (negative: the debt before write-off); used; wait until it
 --          fits (-1: never); time until more remains (0: all does); lifetime of the permits acquired or
 --          renewed

@@ -228,7 +228,7 @@ impl<'a> Trace<'a> {
         self.takes(takes, false).await;
     }
 
-    /// Sends requests as a plan makes them, which the script decides in the first turn of its loop if they fit.
+    /// Sends requests as a plan makes them, which take the short turn of the script's loop if they fit.
     async fn take_plans(&mut self) {
         let (limits, mut takes) = (self.receipt_limits(), Vec::new());
         for _ in 0..self.rng.random_range(1..8) {
