@@ -43,8 +43,9 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-/// The first policies come from a majority, but Raft's status shows that majority only after its next pings.
-const PEERS_KNOWN_WITHIN: Micros = Micros::seconds(2);
+/// Raft's status shows a majority only once that has answered pings: after a start, and after the first
+/// policies.
+pub const PEERS_KNOWN_WITHIN: Micros = Micros::seconds(2);
 
 /// What a region logs when the log begins to be slow.
 pub const LATE_LINE: &str =

@@ -7,6 +7,7 @@ use super::readiness::Readiness;
 use super::wiring::{PoolAccess, Wiring};
 use crate::clock;
 use crate::config::{self, Config, RedisTls, RedisUrl, StoreConfig};
+use crate::leases::PEERS_KNOWN_WITHIN;
 use crate::limiter::{BacklogFile, Core, Limiter};
 use crate::quota::policy::Mode;
 use crate::raft::Raft;
@@ -261,8 +262,9 @@ pub async fn count_keys(store: AnyStore, core: Arc<Core>) -> Infallible {
 
 /// Tells the limiter whether the region is partitioned.
 pub async fn watch_partition(raft: Raft, core: Arc<Core>) -> Infallible {
+    sleep(PEERS_KNOWN_WITHIN.to_duration()).await;
     loop {
-        sleep(PARTITION_INTERVAL).await;
         core.pool().set_partitioned(raft.status().is_partitioned());
+        sleep(PARTITION_INTERVAL).await;
     }
 }
