@@ -161,14 +161,6 @@ fn a_region_that_is_cut_off_keeps_its_leases_within_the_bound() {
     }
 }
 
-/// In the first, a request that lowers a kept part is lost. In the second, a crash loses a policy change.
-#[test]
-fn a_lost_request_or_change_leaves_kept_parts_and_reserves_right() {
-    for seed in [1_798_718_377, 1_798_718_396] {
-        run_seeds(seed, 1, Options { keep: true, ..Options::default() });
-    }
-}
-
 #[test]
 fn kept_standing_allotments_stay_within_each_window() {
     let options = Options { keep: true, quotas: true, ..Options::default() };

@@ -61,8 +61,8 @@ struct Sent {
     serves_waiting: bool,
     /// The request gives tokens or permits back to the pool.
     returns: bool,
-    /// The most kept burst that it, and the unanswered requests before it, have left in the store.
-    kept: Tokens,
+    /// The largest kept part that it, and the unanswered requests before it, have left in the store.
+    kept: Part,
     /// The request certainly never takes effect.
     is_void: bool,
 }
@@ -229,7 +229,7 @@ impl Exchange {
         let counted = || s.pool.lease(s.bucket, s.region).filter(|record| record.stays_in().is_some());
         let counts_more = |record: &LeaseRecord| {
             s.pool.cluster().held(record).burst > self.held.burst
-                || self.sent.is_some_and(|sent| record.kept.burst > sent.kept)
+                || self.sent.is_some_and(|sent| record.kept.less(sent.kept).is_any())
         };
         is_lost && counted().is_some_and(counts_more)
     }
@@ -336,8 +336,8 @@ impl Exchange {
     }
 
     fn note_request(&mut self, plan: &LeasePlan, returns: bool, context: &RequestContext) {
-        let earlier = self.sent.filter(|_| self.is_in_flight).map_or(Tokens::MAX, |sent| sent.kept);
-        let kept = context.keeping.own.burst.min(earlier);
+        let earlier = self.sent.filter(|_| self.is_in_flight).map_or(Part::ALL, |sent| sent.kept);
+        let kept = context.keeping.own.at_most(earlier);
         let age = context.now - self.requested_at;
         if self.in_flight().is_some() && age >= self.timeout {
             self.timeout = (self.timeout + self.timeout).min(TIMEOUT_MAX);

@@ -154,10 +154,15 @@ impl<'a> Planner<'a> {
         rules.iter().find_map(|rule| rule(self))
     }
 
-    /// The burst of the lease's kept part.
+    /// The burst of the smallest fraction of the lease that holds its kept part. That part is what other
+    /// regions have left, so its rate and burst need not be in proportion.
     fn kept(&self) -> Tokens {
         let s = self.o.s;
-        s.pool.lease(s.bucket, s.region).map_or(Tokens::ZERO, |record| record.kept.burst).min(self.burst)
+        let Some(kept) = s.pool.lease(s.bucket, s.region).map(|record| record.kept) else {
+            return Tokens::ZERO;
+        };
+        let for_rate_rounded_up = -(-self.burst).mul_div(kept.rate.0, self.rate.0);
+        kept.burst.max(for_rate_rounded_up).min(self.burst)
     }
 
     /// The burst that only a claim or a chore takes from the region, since a partition may just have begun.

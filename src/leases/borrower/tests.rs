@@ -2,8 +2,9 @@
 
 use super::{Borrower, Holding, Kind, LeasePlan, PreparedBucket, RequestContext, Situation};
 use crate::pool::tests::fixtures::{A, BUCKET, apply, limit, live_cluster_of};
-use crate::pool::{FEATURE_LEVEL, Pool, Stamp};
-use crate::quota::amount::{Micros, Tokens};
+use crate::pool::{FEATURE_LEVEL, Keeping, Op, Pool, Stamp};
+use crate::quota::amount::{Micros, Rate, Tokens};
+use crate::quota::bucket::Part;
 use crate::quota::limit::{Limit, TokenBucket, Unit};
 use crate::quota::policy::{Policy, Share};
 
@@ -11,6 +12,9 @@ struct Region {
     pool: Pool,
     borrower: Borrower,
     store: PreparedBucket,
+    /// The largest kept part.
+    kept: Part,
+    is_cut_off: bool,
 }
 
 #[derive(Clone, Copy)]
@@ -20,12 +24,36 @@ enum Caller {
     Denied(i64),
 }
 
+/// Without callers or faults.
+fn situation(pool: &Pool, level: Tokens) -> Situation<'_> {
+    Situation {
+        pool,
+        policy: 0,
+        bucket: BUCKET,
+        kind: Kind::Rate,
+        region: A,
+        share: Share::default(),
+        now: pool.raft_time(),
+        level,
+        credit: Tokens::ZERO,
+        queued: Tokens::ZERO,
+        denied: Tokens::ZERO,
+        queued_max: Tokens::ZERO,
+        rtt: Micros::millis(50),
+        stamp_age: Micros::ZERO,
+        doubted_before: Micros::ZERO,
+        is_cut_off: false,
+        saves_ledgers: false,
+    }
+}
+
 impl Region {
     fn refilling_per(per: Unit) -> Self {
         let limit_per = Limit::TokenBucket(TokenBucket { amount: 100, per, burst: 100 });
         let policy = Policy { limit: limit_per, ..limit(100, 100, 0) };
         let pool = live_cluster_of(vec![policy], FEATURE_LEVEL, Micros::seconds(1_800_000_000));
-        Self { borrower: Borrower::new(pool.raft_time()), pool, store: PreparedBucket::default() }
+        let (borrower, store) = (Borrower::new(pool.raft_time()), PreparedBucket::default());
+        Self { borrower, pool, store, kept: Part::NONE, is_cut_off: false }
     }
 
     /// The plan after this many milliseconds.
@@ -38,29 +66,18 @@ impl Region {
         };
         let now = self.pool.raft_time();
         self.borrower.observe(now, queued, queued, Micros::ZERO);
-        let situation = Situation {
-            pool: &self.pool,
-            policy: 0,
-            bucket: BUCKET,
-            kind: Kind::Rate,
-            region: A,
-            share: Share::default(),
-            now,
-            level: self.store.level,
-            credit: Tokens::ZERO,
-            queued,
-            denied,
-            queued_max: queued,
-            rtt: Micros::millis(50),
-            stamp_age: Micros::ZERO,
-            doubted_before: Micros::ZERO,
-            is_cut_off: false,
-            saves_ledgers: false,
-        };
+        let quiet = situation(&self.pool, self.store.level);
+        let situation =
+            Situation { queued, denied, queued_max: queued, is_cut_off: self.is_cut_off, ..quiet };
         self.borrower.consider(&situation).plan
     }
 
     fn send(&mut self, plan: &LeasePlan) {
+        let request = self.request(plan);
+        apply(&mut self.pool, 0, request);
+    }
+
+    fn request(&mut self, plan: &LeasePlan) -> Vec<Op> {
         let (Holding::Rate(hold), store) = (plan.hold, &mut self.store) else { panic!("{plan:?}") };
         (store.burst, store.rate) = (store.burst.min(hold.burst), store.rate.min(hold.rate));
         store.returned = (store.level - hold.tokens.min(store.burst)).or_zero();
@@ -71,18 +88,23 @@ impl Region {
             epoch: 1,
             bucket: BUCKET,
             held_in: self.pool.record_incarnation(BUCKET, A),
+            keeping: Keeping { own: self.kept, all: self.kept },
             feature_level: FEATURE_LEVEL,
             now,
             store_now: Micros::seconds(1_000),
             seen: Stamp { term: 1, raft_time: now },
             ..RequestContext::default()
         };
-        apply(&mut self.pool, 0, self.borrower.request(plan, store, &context));
+        self.borrower.request(plan, store, &context)
     }
 
     fn lease(&mut self, later: i64, caller: Caller) {
         let plan = self.plan(later, caller).expect("a plan");
         self.send(&plan);
+        self.read();
+    }
+
+    fn read(&mut self) {
         let (record, liveness) = (self.pool.record(BUCKET, A).unwrap(), self.pool.cluster().liveness(A, 1));
         self.borrower.on_record(record, liveness, self.pool.raft_time());
         (self.store.burst, self.store.rate) = (record.burst, record.rate);
@@ -128,4 +150,38 @@ fn a_region_asks_for_a_denied_caller_once_it_may_ask_again() {
 
     region.lease(200, Caller::None);
     assert!(region.store.level >= Tokens::whole(90), "{:?}", region.store);
+}
+
+/// Other regions have taken all the burst that may be kept, but not all the rate.
+const RATE_ALONE: Part = Part { rate: Rate(1_000), burst: Tokens::ZERO };
+
+#[test]
+fn a_region_that_is_cut_off_returns_nothing_of_a_kept_rate() {
+    let shrinks = [Part::NONE, RATE_ALONE].map(|kept| {
+        let mut region = Region { kept, ..Region::refilling_per(Unit::Minute) };
+        region.lease(10, Caller::Waits(30));
+        assert_eq!(region.pool.lease(BUCKET, A).unwrap().kept, kept);
+        region.store.level -= Tokens::whole(30);
+        region.is_cut_off = true;
+        region.plan(1_000, Caller::None);
+        let plan = region.plan(1_100, Caller::None).map(|plan| plan.hold);
+        matches!(plan, Some(Holding::Rate(hold)) if hold.rate < region.store.rate)
+    });
+    assert_eq!(shrinks, [true, false]);
+}
+
+#[test]
+fn a_lost_request_is_repeated_if_it_has_lowered_a_kept_part() {
+    let whole = Part { burst: Tokens::whole(1), ..RATE_ALONE };
+    let repeats = [whole, RATE_ALONE, Part { rate: Rate(1), ..whole }].map(|lowered| {
+        let mut region = Region { kept: whole, ..Region::refilling_per(Unit::Minute) };
+        let plan = region.plan(10, Caller::Waits(1)).expect("a plan");
+        region.send(&plan);
+        region.read();
+        region.kept = lowered;
+        region.request(&LeasePlan { hold: plan.hold.everything(), ..plan });
+        apply(&mut region.pool, 1_600, Vec::new());
+        region.borrower.exchange.has_lost_return(&situation(&region.pool, region.store.level))
+    });
+    assert_eq!(repeats, [false, true, true]);
 }
