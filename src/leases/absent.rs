@@ -142,6 +142,10 @@ impl AbsentLevels {
         self.is_note_read()
     }
 
+    pub(super) fn notes_other_than(&self, version: u64) -> bool {
+        self.to_note.as_ref().is_some_and(|note| note.version != version)
+    }
+
     /// Call this once the region has joined. It then has the newest `version`, which a restore may lower.
     pub(super) fn confirm_version(&mut self, version: u64) {
         self.to_note.iter_mut().for_each(|note| note.version = version);
