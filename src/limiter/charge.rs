@@ -4,7 +4,7 @@ use super::policy::cluster_time::CurrentWindow;
 use super::policy::customers::PolicyRef;
 use super::state::counter::Counter;
 use super::state::meter::MatchedEntry;
-use super::state::resolved::Resolution;
+use super::state::resolved::Resolved;
 use crate::quota::amount::{Micros, Scale, Tokens};
 use crate::quota::bucket::{BucketId, ReserveShape};
 use crate::quota::calendar::Window;
@@ -33,7 +33,7 @@ pub struct Charge<'a> {
     pub counter: Option<Box<Counter>>,
     pub is_suspended: bool,
     /// Set if later requests may share it.
-    pub resolution: Option<Arc<Resolution>>,
+    pub resolved: Option<Arc<Resolved>>,
 }
 
 /// How the store keeps a limit.

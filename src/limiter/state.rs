@@ -52,7 +52,7 @@ use self::pool_view::PoolView;
 use self::recovery::Recovery;
 use self::replica_state::ReplicaState;
 use self::resizes::Resizes;
-use self::resolved::Resolutions;
+use self::resolved::ResolvedCache;
 use self::served::Served;
 use super::policy::active::{ActivePolicies, ActivePolicy};
 use super::policy::cluster_time::ClusterTime;
@@ -80,7 +80,7 @@ pub struct Core {
     served: Served,
     demand: DemandTable,
     resizes: Resizes,
-    resolved: Resolutions,
+    resolved: ResolvedCache,
     ledger_bytes_max: usize,
     new_buckets: NewBucketLimit,
     receipt_limits: ReceiptLimits,
@@ -115,7 +115,7 @@ impl Core {
             served: Served::default(),
             demand: DemandTable::new(BUCKETS_MAX),
             resizes: Resizes::default(),
-            resolved: Resolutions::default(),
+            resolved: ResolvedCache::default(),
             ledger_bytes_max: usize::MAX,
             new_buckets: NewBucketLimit::new(NewBucketConfig::default()),
             receipt_limits: ReceiptLimits::new(ReceiptStep::BRIEF_LIFETIME, 0),
@@ -193,7 +193,7 @@ impl Core {
         &self.gaps
     }
 
-    pub(super) fn resolved(&self) -> &Resolutions {
+    pub(super) fn resolved(&self) -> &ResolvedCache {
         &self.resolved
     }
 

@@ -14,13 +14,21 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 const SHARDS: usize = 64;
 /// 16 MiB in all. A full shard starts afresh.
 const SHARD_BYTES_MAX: usize = 256 * 1_024;
-/// The memory of an entry with its label, and of its own policy if it has one.
-const ENTRY_BYTES: usize = 320;
+/// A longer label is encoded for each request.
+const LABEL_BYTES_MAX: usize = 256;
+/// The counts of an `Arc`, or of shared `Bytes`.
+const HEADER_BYTES: usize = 32;
+/// An entry with the longest label. Its map may be half empty.
+const ENTRY_BYTES: usize =
+    2 * size_of::<(Key, Arc<Resolved>)>() + size_of::<Resolved>() + LABEL_BYTES_MAX + 2 * HEADER_BYTES;
 const OWN_POLICY_BYTES: usize = 1_024;
+
+/// A policy's id, and the bucket that was matched.
+type Key = (u32, BucketId);
 
 /// A policy as it applies to one bucket.
 #[derive(Debug)]
-pub struct Resolution {
+pub struct Resolved {
     /// The bucket's id without a window.
     pub name: BucketId,
     /// The policy with the bucket's own limit or layout, if that differs.
@@ -28,52 +36,72 @@ pub struct Resolution {
     /// A quota's window, and its bucket.
     pub window: Option<(Window, BucketId)>,
     pub is_suspended: bool,
-    /// Of the window's usage. The first request that needs it sets it.
+    /// See [`Self::label`].
     pub label: OnceLock<Bytes>,
 }
 
+impl Resolved {
+    /// The label of the window's usage.
+    pub fn label(&self, encode: impl FnOnce() -> Bytes) -> Bytes {
+        self.label.get().cloned().unwrap_or_else(|| match encode() {
+            long if long.len() > LABEL_BYTES_MAX => long,
+            // The copy has no spare capacity.
+            short => self.label.get_or_init(|| Bytes::copy_from_slice(&short)).clone(),
+        })
+    }
+}
+
 #[derive(Debug)]
-pub struct Resolutions([Mutex<Shard>; SHARDS]);
+pub struct ResolvedCache([Mutex<Shard>; SHARDS]);
 
 #[derive(Debug, Default)]
 struct Shard {
     revision: u64,
     bytes: usize,
-    entries: HashMap<(u32, BucketId), Arc<Resolution>, ProcessKeyed>,
+    entries: HashMap<Key, Arc<Resolved>, ProcessKeyed>,
 }
 
-impl Default for Resolutions {
+impl Default for ResolvedCache {
     fn default() -> Self {
         Self(std::array::from_fn(|_| Mutex::default()))
     }
 }
 
-impl Resolutions {
+impl ResolvedCache {
     /// The entry of a policy's bucket, if its window `is_current`. Otherwise a new one from `work_out`.
     pub(in crate::limiter) fn get(
         &self,
         revision: &Revision,
-        key: (u32, BucketId),
+        key: Key,
         is_current: impl FnOnce(Window) -> bool,
-        work_out: impl FnOnce() -> Option<Resolution>,
-    ) -> Option<Arc<Resolution>> {
+        work_out: impl FnOnce() -> Option<Resolved>,
+    ) -> Option<Arc<Resolved>> {
         let shard = &self.0[usize::from(key.1.0[1]) % SHARDS];
-        let mut shard = shard.lock().unwrap_or_else(PoisonError::into_inner);
-        if shard.revision == revision.number()
-            && let Some(known) = shard.entries.get(&key)
-            && known.window.is_none_or(|(window, _)| is_current(window))
-        {
-            return Some(Arc::clone(known));
+        let lock = || shard.lock().unwrap_or_else(PoisonError::into_inner);
+        let known = lock().get(revision, key);
+        if known.as_ref().is_some_and(|known| known.window.is_none_or(|(window, _)| is_current(window))) {
+            return known;
         }
         let new = Arc::new(work_out()?);
-        let bytes = ENTRY_BYTES + if new.own.is_some() { OWN_POLICY_BYTES } else { 0 };
-        if shard.revision != revision.number() || shard.bytes + bytes > SHARD_BYTES_MAX {
-            shard.entries.clear();
-            (shard.revision, shard.bytes) = (revision.number(), 0);
-        }
-        shard.bytes += bytes;
-        shard.entries.insert(key, Arc::clone(&new));
+        // Dropped once the lock is free.
+        let _replaced = lock().insert(revision, key, Arc::clone(&new));
         Some(new)
+    }
+}
+
+impl Shard {
+    fn get(&self, revision: &Revision, key: Key) -> Option<Arc<Resolved>> {
+        self.entries.get(&key).filter(|_| self.revision == revision.number()).cloned()
+    }
+
+    /// Returns the former shard, if it was full or of another revision.
+    fn insert(&mut self, revision: &Revision, key: Key, entry: Arc<Resolved>) -> Option<Self> {
+        let bytes = ENTRY_BYTES + if entry.own.is_some() { OWN_POLICY_BYTES } else { 0 };
+        let is_over = self.revision != revision.number() || self.bytes + bytes > SHARD_BYTES_MAX;
+        let former = is_over.then(|| std::mem::take(self));
+        (self.revision, self.bytes) = (revision.number(), self.bytes + bytes);
+        self.entries.insert(key, entry);
+        former
     }
 }
 
@@ -83,14 +111,14 @@ mod tests {
     use crate::quota::amount::Micros;
 
     /// Asks for the bucket `number` in this second. Returns whether it was worked out.
-    fn misses(all: &Resolutions, revision: &Revision, number: u32, second: i64) -> bool {
+    fn misses(all: &ResolvedCache, revision: &Revision, number: u32, second: i64) -> bool {
         let mut name = BucketId([0; 16]);
         name.0[..4].copy_from_slice(&number.to_le_bytes());
         let (start, mut has_missed) = (Micros::seconds(second), false);
         let work_out = || {
             has_missed = true;
             let window = Some((Window { start, end: start + Micros::seconds(1) }, name));
-            Some(Resolution { name, own: None, window, is_suspended: false, label: OnceLock::new() })
+            Some(Resolved { name, own: None, window, is_suspended: false, label: OnceLock::new() })
         };
         all.get(revision, (1, name), |window| window.start == start, work_out);
         has_missed
@@ -98,7 +126,7 @@ mod tests {
 
     #[test]
     fn an_entry_holds_for_one_revision_and_window() {
-        let (all, first) = (Resolutions::default(), Revision::default());
+        let (all, first) = (ResolvedCache::default(), Revision::default());
         let copy = first.clone();
         let asked = [(&first, 0), (&first, 0), (&first, 1), (&first, 1), (&copy, 1), (&copy, 1)];
         let missed = asked.map(|(revision, second)| misses(&all, revision, 7, second));
@@ -106,8 +134,20 @@ mod tests {
     }
 
     #[test]
+    fn only_a_short_label_is_kept() {
+        let kept = [LABEL_BYTES_MAX, LABEL_BYTES_MAX + 1].map(|length| {
+            let (name, label) = (BucketId([0; 16]), Bytes::from(vec![7; length]));
+            let entry =
+                Resolved { name, own: None, window: None, is_suspended: false, label: OnceLock::new() };
+            assert_eq!(entry.label(|| label.clone()), label);
+            entry.label(Bytes::new) == label
+        });
+        assert_eq!(kept, [true, false]);
+    }
+
+    #[test]
     fn a_flood_of_buckets_stays_within_the_memory() {
-        let (all, revision) = (Resolutions::default(), Revision::default());
+        let (all, revision) = (ResolvedCache::default(), Revision::default());
         assert!((0..200_000).all(|number| misses(&all, &revision, number, 0)));
         let entries: usize = all.0.iter().map(|shard| shard.lock().unwrap().entries.len()).sum();
         assert!(entries > 0 && entries * ENTRY_BYTES <= SHARDS * SHARD_BYTES_MAX, "{entries}");

@@ -10,7 +10,7 @@ use crate::limiter::policy::customers::PolicyRef;
 use crate::limiter::policy::overrides;
 use crate::limiter::state::Core;
 use crate::limiter::state::counter::Counter;
-use crate::limiter::state::resolved::Resolution;
+use crate::limiter::state::resolved::Resolved;
 use crate::limiter::tab::Tab;
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::calendar::Window;
@@ -93,21 +93,19 @@ pub fn resolve<'a>(
     let (shared, time) =
         (matched.policy().map_or(Some(&*active.overrides), |id| active.policy(id))?, core.time());
     let now = LazyCell::new(|| time.now());
-    let work_out = || apply((active, shared), &matched, time, || *now);
+    let work_out = || apply_policy((active, shared), &matched, time, || *now);
     let is_current = |window: Window| now.is_some_and(|now| (window.start..window.end).contains(&now));
     // An override depends on its request, and a plain policy leaves nothing to work out.
     let is_shared = !matches!(matched.limit, ChargeLimit::Override { .. }) && matched.quota().is_none();
-    let resolution = match is_shared && (shared.period.is_some() || shared.policy.is_sized()) {
+    let resolved = match is_shared && (shared.period.is_some() || shared.policy.is_sized()) {
         true => {
             Some(core.resolved().get(&active.revision, (shared.id, matched.bucket), is_current, work_out)?)
         }
         false => None,
     };
-    let (name, own, window, is_suspended) = match resolution.as_deref() {
-        Some(known) => (known.name, known.own.clone(), known.window, known.is_suspended),
-        None => work_out().map(|new| (new.name, new.own, new.window, new.is_suspended))?,
-    };
-    let (policy, mut counter, mut standing) = (PolicyRef { shared, own }, None, Tokens::ZERO);
+    let uncached = if resolved.is_none() { work_out() } else { None };
+    let &Resolved { name, ref own, window, is_suspended, .. } = resolved.as_deref().or(uncached.as_ref())?;
+    let (policy, mut counter, mut standing) = (PolicyRef { shared, own: own.clone() }, None, Tokens::ZERO);
     matched.bucket = window.map_or(name, |(_, bucket)| bucket);
     let kind = match (window, policy.count) {
         (Some((window, bucket)), _) => {
@@ -140,17 +138,17 @@ pub fn resolve<'a>(
         refund_age,
         counter,
         is_suspended,
-        resolution,
+        resolved,
     })
 }
 
 /// Applies a policy to the `matched` bucket. Returns `None` for a quota while cluster time is unknown.
-fn apply(
+fn apply_policy(
     (active, shared): (&ActivePolicies, &ActivePolicy),
     matched: &MatchedCharge,
     time: &ClusterTime,
     now: impl FnOnce() -> Option<Micros>,
-) -> Option<Resolution> {
+) -> Option<Resolved> {
     let (is_override, book) = (matches!(matched.limit, ChargeLimit::Override { .. }), &active.customers.book);
     let is_suspended = book.size() > 0 && !is_override && book.is_suspended(&shared.policy, matched.bucket);
     let (mut policy, name) = match matched.limit {
@@ -169,7 +167,7 @@ fn apply(
         }
         window = Some((current, bucket));
     }
-    Some(Resolution { name, own: policy.own, window, is_suspended, label: OnceLock::new() })
+    Some(Resolved { name, own: policy.own, window, is_suspended, label: OnceLock::new() })
 }
 
 /// Whether the request is denied because a descriptor matches no policy, or its customer is suspended.

@@ -25,8 +25,8 @@ pub fn label(core: &Core, request: &Request<'_>, charges: &mut [Charge<'_>], has
             label_of(charge, Values::of(entries)).unwrap_or_default()
         };
         // A bucket's id is a digest of these values, so all its requests have the same.
-        let label = match &charge.resolution {
-            Some(resolution) => resolution.label.get_or_init(encode).clone(),
+        let label = match &charge.resolved {
+            Some(resolved) => resolved.label(encode),
             None => encode(),
         };
         if let Some(counter) = &mut charge.counter {
