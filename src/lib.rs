@@ -40,6 +40,7 @@ pub mod cli;
 pub mod clock;
 pub mod config;
 pub mod dns;
+mod durable;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz;
 pub mod gateway;

@@ -3,13 +3,13 @@
 use super::member::MemberDaemon;
 use super::overview::now_ms;
 use crate::clock;
+use crate::durable::{self, Readers};
 use crate::limiter::faults::{Opening, Openings};
 use crate::pool::{Op, ResetNote};
 use crate::quota::amount::Micros;
 use crate::server::state::FailOpenOrder;
 use serde::{Deserialize, Serialize};
-use std::fs::File;
-use std::io::{self, Write as _};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -93,14 +93,11 @@ impl Orders {
     pub async fn save(&self) -> io::Result<()> {
         let saved = async {
             let turn = Arc::clone(&self.writing).lock_owned().await;
-            let (folder, bytes) = (self.folder.clone(), serde_json::to_vec(&*self.book())?);
+            let (path, bytes) = (self.folder.join(FILE), serde_json::to_vec(&*self.book())?);
             let write = move || {
-                let (_turn, new) = (turn, folder.join(FILE).with_extension("new"));
-                let mut file = File::create(&new)?;
-                file.write_all(&bytes)?;
-                file.sync_all()?;
-                std::fs::rename(new, folder.join(FILE))?;
-                File::open(folder)?.sync_all()
+                let _turn = turn;
+                durable::replace(&path, &bytes, Readers::Any)?;
+                durable::sync_folder_of(&path)
             };
             tokio::task::spawn_blocking(write).await?
         };

@@ -11,12 +11,13 @@
 //! previous incarnation instead.
 
 use super::error::RaftError;
+use crate::durable::{self, Readers};
 use crate::quota::policy::RegionName;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use std::fs::{self, File};
-use std::io::{self, Write};
+use std::fs;
+use std::io;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -133,10 +134,8 @@ impl Identity {
 fn create_dir(dir: &Path) -> Result<(), RaftError> {
     let new: Vec<&Path> = dir.ancestors().take_while(|dir| !dir.exists()).collect();
     // After a power failure the folder must still exist, or the region would have forgotten its vote.
-    let sync_parent = |new: &&Path| {
-        new.parent().map_or(Ok(()), |parent| File::open(Path::new(".").join(parent))?.sync_all())
-    };
-    fs::create_dir_all(dir).and_then(|()| new.iter().try_for_each(sync_parent)).map_err(|error| {
+    let sync = |()| new.into_iter().try_for_each(durable::sync_folder_of);
+    fs::create_dir_all(dir).and_then(sync).map_err(|error| {
         let what = format!("it cannot be created ({error}); name a directory that the daemon may write to");
         RaftError::DataDir { path: dir.to_owned(), what }
     })
@@ -272,12 +271,8 @@ pub(super) fn read_or_default<T: DeserializeOwned + Default>(dir: &Path, name: &
 
 /// Atomically replaces a JSON file and syncs it to disk.
 pub(super) fn write_durably(path: &Path, value: &impl Serialize) -> io::Result<()> {
-    let temporary = path.with_extension("tmp");
-    let mut file = File::create(&temporary)?;
-    file.write_all(&serde_json::to_vec_pretty(value)?)?;
-    file.sync_all()?;
-    fs::rename(&temporary, path)?;
-    path.parent().map_or(Ok(()), |dir| File::open(dir)?.sync_all())
+    durable::replace(path, &serde_json::to_vec_pretty(value)?, Readers::Any)?;
+    durable::sync_folder_of(path)
 }
 
 #[cfg(test)]

@@ -3,10 +3,11 @@
 //! It holds a checksum, [`FORMAT`] and one value. A change replaces it whole, so a crash or a full disk
 //! leaves its former content.
 
+use crate::durable::{self, Readers};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::fs::{self, File};
-use std::io::{self, Write as _};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -106,30 +107,19 @@ impl Shared {
         let written = match content {
             Content::Absent => remove(&self.path),
             Content::Empty => File::create(&self.path).and_then(|file| file.sync_all()),
-            Content::Value(body) => replace(&self.path, body),
+            Content::Value(body) => {
+                let content = [&crc32fast::hash(body).to_le_bytes()[..], body].concat();
+                durable::replace(&self.path, &content, Readers::Any)
+            }
         };
         let if_unsynced = if written.is_ok() { Written::Perhaps } else { Written::Not };
-        let written =
-            written.and_then(|()| self.path.parent().map_or(Ok(()), |dir| File::open(dir)?.sync_all()));
+        let written = written.and_then(|()| durable::sync_folder_of(&self.path));
         if let (false, Err(error)) = (self.is_failing.swap(written.is_err(), Relaxed), &written) {
             let path = self.path.display();
             tracing::warn!(%path, %error, "usage cannot be kept on disk, so a restart may lose it; check data_dir");
         }
         if written.is_ok() { Written::Durably } else { if_unsynced }
     }
-}
-
-fn replace(path: &Path, body: &[u8]) -> io::Result<()> {
-    let temporary = path.with_extension("tmp");
-    let write = || {
-        let mut file = File::create(&temporary)?;
-        file.write_all(&crc32fast::hash(body).to_le_bytes())?;
-        file.write_all(body)?;
-        file.sync_all()?;
-        fs::rename(&temporary, path)
-    };
-    // The log needs the room on a full disk more.
-    write().inspect_err(|_| drop(remove(&temporary)))
 }
 
 fn remove(path: &Path) -> io::Result<()> {

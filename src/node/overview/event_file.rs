@@ -1,9 +1,9 @@
 //! Keeps the event journal in the data folder, so that it survives restarts.
 
 use super::journal::EventLog;
-use std::fs::{self, File};
-use std::io::{self, ErrorKind, Read as _, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
+use crate::durable::{self, Readers};
+use std::fs::File;
+use std::io::{self, ErrorKind, Read as _};
 use std::path::Path;
 
 const NAME: &str = "events.json";
@@ -25,10 +25,5 @@ pub fn load(data_dir: &Path) -> EventLog {
 
 /// Replaces the file atomically.
 pub fn save(data_dir: &Path, journal: &EventLog) -> io::Result<()> {
-    let path = data_dir.join(NAME);
-    let temporary = path.with_extension("tmp");
-    let mut file = File::options().write(true).create(true).truncate(true).mode(0o600).open(&temporary)?;
-    file.write_all(&serde_json::to_vec(journal)?)?;
-    file.sync_all()?;
-    fs::rename(temporary, path)
+    durable::replace(&data_dir.join(NAME), &serde_json::to_vec(journal)?, Readers::Owner)
 }

@@ -1,0 +1,62 @@
+//! Replaces the small files of the data folder, so that a crash or a full disk leaves their former content.
+
+use std::fs::{self, File};
+use std::io::{self, Write as _};
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::Path;
+
+/// Who may read a file.
+#[derive(Clone, Copy, Debug)]
+pub enum Readers {
+    Owner,
+    /// Whoever the umask and the folder allow.
+    Any,
+}
+
+/// Replaces a file whole. Until [`sync_folder_of`], a power failure may bring the former one back.
+pub fn replace(path: &Path, content: &[u8], readers: Readers) -> io::Result<()> {
+    let temporary = path.with_extension("tmp");
+    let mode = match readers {
+        Readers::Owner => 0o600,
+        Readers::Any => 0o666,
+    };
+    let write = || {
+        let mut file = File::options().write(true).create(true).truncate(true).mode(mode).open(&temporary)?;
+        file.write_all(content)?;
+        file.sync_all()?;
+        fs::rename(&temporary, path)
+    };
+    // The log needs the room on a full disk more.
+    write().inspect_err(|_| drop(fs::remove_file(&temporary)))
+}
+
+/// Makes the creation, replacement or removal of a file survive a power failure.
+pub fn sync_folder_of(path: &Path) -> io::Result<()> {
+    path.parent().map_or(Ok(()), |folder| File::open(Path::new(".").join(folder))?.sync_all())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::os::unix::fs::PermissionsExt as _;
+
+    #[test]
+    fn a_replacement_that_fails_leaves_nothing_behind() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("taken");
+        fs::create_dir(&path).unwrap();
+        assert!(replace(&path, b"new", Readers::Any).is_err());
+        assert_eq!(fs::read_dir(&folder).unwrap().count(), 1);
+    }
+
+    #[test]
+    fn a_private_file_stays_private() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("private");
+        for content in [&b"the first"[..], b"second"] {
+            replace(&path, content, Readers::Owner).unwrap();
+            assert_eq!(fs::read(&path).unwrap(), content);
+            assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
+        }
+    }
+}
