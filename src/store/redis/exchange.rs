@@ -36,12 +36,12 @@ impl From<CallError> for Failure {
 }
 
 /// The answer to a call that has failed for its waiters.
-pub(super) enum Answer {
+pub(super) enum MissedAnswer {
     Late(Vec<Taken>),
     Lost(Box<LostCall>),
 }
 
-impl Answer {
+impl MissedAnswer {
     /// `None` if the call has not run, or nobody can tell.
     pub(super) fn of(outcome: Result<Vec<Taken>, Failure>) -> Option<Self> {
         outcome.map_or_else(|failure| failure.lost.map(Self::Lost), |taken| Some(Self::Late(taken)))
@@ -78,7 +78,7 @@ pub(super) async fn take(
         return Err(CallError::Refused("its data is not what it was a moment ago".to_owned()).into());
     }
     batch.convert_times(time_range.0 - sent);
-    let copy = batch.needs_copy.then(|| AnswerCopy::at(shard.copy_places().pop()));
+    let copy = batch.needs_copy().then(|| AnswerCopy::at(shard.copy_places().pop()));
     let options = CallOptions { copy, lacks_setrange: live.lacks_setrange.load(Relaxed) };
     let (script, call, layout) = batch.into_call(&live.attached.keys, time_range, options);
     let script = match script {

@@ -2,7 +2,7 @@
 
 use super::backoff::Backoff;
 use super::error::CallError;
-use super::exchange::{self, Answer, Failure, SessionLane};
+use super::exchange::{self, Failure, MissedAnswer, SessionLane};
 use super::split::{frees, undo};
 use super::wire::TakeBatch;
 use crate::quota::amount::{Micros, Tokens};
@@ -11,11 +11,11 @@ use crate::store::{Charge, ChargeOutcome, IfLate, ReceiptAction, ReceiptOutcome,
 use tokio::time::Instant;
 
 /// Refunds the `takes` of a call that has failed for its waiters, under their own session.
-pub(super) async fn refund(lane: SessionLane, takes: Vec<Take>, answer: Answer, sent_at: Instant) {
+pub(super) async fn refund(lane: SessionLane, takes: Vec<Take>, answer: MissedAnswer, sent_at: Instant) {
     let refunded = async {
         let taken = match answer {
-            Answer::Late(taken) => taken,
-            Answer::Lost(lost) => lane.recall(&lost).await?.unwrap_or_default(),
+            MissedAnswer::Late(taken) => taken,
+            MissedAnswer::Lost(lost) => lane.recall(&lost).await?.unwrap_or_default(),
         };
         refund_all(&lane, &takes.into_iter().zip(taken).collect::<Vec<_>>(), sent_at).await
     };
@@ -42,7 +42,7 @@ async fn refund_all(
         if batch.len() == 0 {
             break;
         }
-        batch.needs_copy = batch.has_usage();
+        batch.insist_on_copy();
         let sent = exchange::take(&lane.shard, &live, batch).await;
         let has_run =
             match sent.inspect_err(|failure| lane.shard.report_error(&failure.error, &lane.cell, &live)) {

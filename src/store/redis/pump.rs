@@ -6,7 +6,7 @@
 //! **Circuit breaker.** A call that times out stays in flight, as a probe of the frozen Redis. Until its
 //! answer arrives or its session ends, the pump sends nothing and refuses requests at once.
 
-use super::exchange::{self, Answer, Failure, SessionLane};
+use super::exchange::{self, Failure, MissedAnswer, SessionLane};
 use super::late;
 use super::patience::{Patience, Stalls};
 use super::state::{ConnectionCell, LiveConnection, ShardState};
@@ -150,7 +150,7 @@ impl PendingCall {
     fn complete(self, shard: &Arc<ShardState>, cell: &Arc<ConnectionCell>, outcomes: Outcomes) {
         let Self { live, sent_at, stage, .. } = self;
         let refund = |takes: Vec<Take>, outcome: Result<Vec<Taken>, Failure>| {
-            if let Some(answer) = Answer::of(outcome).filter(|_| !takes.is_empty()) {
+            if let Some(answer) = MissedAnswer::of(outcome).filter(|_| !takes.is_empty()) {
                 tokio::spawn(late::refund(SessionLane::new(shard, cell, &live), takes, answer, sent_at));
             }
         };

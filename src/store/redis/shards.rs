@@ -13,7 +13,7 @@
 
 mod receipts;
 
-use super::exchange::{Answer, SessionLane};
+use super::exchange::{MissedAnswer, SessionLane};
 use super::lane::Lane;
 use super::shard_clock::ShardClock;
 use super::slots::shard_of;
@@ -123,7 +123,7 @@ impl Shards {
         let Ok((lane, clock)) = self.lane(part.shard) else { return };
         clock.convert_times(&mut take);
         let lane = SessionLane::new(&lane.shard, &lane.cell, &live);
-        tokio::spawn(late::refund(lane, vec![take], Answer::Late(vec![taken]), began));
+        tokio::spawn(late::refund(lane, vec![take], MissedAnswer::Late(vec![taken]), began));
     }
 
     /// Counts the usage of a decided request. Returns the totals, and adds what it counted to `standing`.

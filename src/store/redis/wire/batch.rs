@@ -4,7 +4,7 @@ use super::calls::SessionKeys;
 use super::encoding::{SHAPE_BYTES, exact, put, put_allowance, put_shape};
 use super::receipts::ReceiptSteps;
 use super::taken::{BatchLayout, RequestLayout};
-use super::usage::{AnswerCopy, UsageCounts, usage_rule};
+use super::usage::{AnswerCopy, BatchUsage, usage_rule};
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::{BucketId, DebtRule, EXACT_MAX, Initial, ReserveShape};
 use crate::quota::counted::{self, Allowance, CountKind};
@@ -49,7 +49,7 @@ pub(in crate::store::redis) struct TakeBatch {
     /// The charges on counted limits.
     claims: Vec<u8>,
     receipts: ReceiptSteps,
-    usage: UsageCounts,
+    usage: BatchUsage,
     /// The charges on buckets and of usage.
     requests: Vec<i64>,
     /// The places in `requests` whose keys count from the first count of usage, until its number is known.
@@ -61,7 +61,7 @@ pub(in crate::store::redis) struct TakeBatch {
     /// The only dataset that may serve the batch.
     pub dataset_id: Option<u64>,
     /// It counts usage without a receipt, which must be refunded if the answer is lost.
-    pub needs_copy: bool,
+    needs_copy: bool,
 }
 
 /// What a call depends on beside its requests.
@@ -144,6 +144,16 @@ impl TakeBatch {
     /// The number of requests.
     pub fn len(&self) -> usize {
         self.layout.requests.len()
+    }
+
+    /// For refunds, which are repeated only if they have not run.
+    pub fn insist_on_copy(&mut self) {
+        self.needs_copy = self.has_usage();
+    }
+
+    /// Whether Redis must keep the answer, in case that it is lost.
+    pub fn needs_copy(&self) -> bool {
+        self.needs_copy
     }
 
     pub fn has_usage(&self) -> bool {

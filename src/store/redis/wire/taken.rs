@@ -84,7 +84,7 @@ pub(in crate::store::redis) fn decode_take(
     for _ in 0..layout.buckets {
         buckets.push((Rate(numbers.number()?), Tokens(numbers.number()?)));
     }
-    let mut answer = Answer { flags, numbers, now, buckets, charged: layout.charged.iter() };
+    let mut answer = TakenReader { flags, numbers, now, buckets, charged: layout.charged.iter() };
     let mut taken = Vec::with_capacity(layout.len());
     for request in &layout.requests {
         taken.push(answer.request(*request)?);
@@ -93,7 +93,7 @@ pub(in crate::store::redis) fn decode_take(
 }
 
 /// What is left of an answer.
-struct Answer<'a> {
+struct TakenReader<'a> {
     flags: AnswerReader,
     numbers: AnswerReader,
     now: Micros,
@@ -101,7 +101,7 @@ struct Answer<'a> {
     charged: std::slice::Iter<'a, u16>,
 }
 
-impl Answer<'_> {
+impl TakenReader<'_> {
     fn request(&mut self, layout: RequestLayout) -> Result<Taken, CallError> {
         let verdict = self.flags.byte()?;
         let mut outcomes = Vec::with_capacity(usize::from(layout.buckets));

@@ -99,14 +99,14 @@ fn step(step: u8, number: i64) -> Vec<u8> {
 
 /// The counts that one call charges.
 #[derive(Debug, Default)]
-pub(super) struct UsageCounts {
+pub(super) struct BatchUsage {
     indexes: BucketMap<u16>,
     buckets: Vec<BucketId>,
     /// The lifetime and the label of each.
     details: Vec<(Micros, Bytes)>,
 }
 
-impl UsageCounts {
+impl BatchUsage {
     pub fn len(&self) -> usize {
         self.buckets.len()
     }
