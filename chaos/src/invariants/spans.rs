@@ -89,14 +89,19 @@ pub(super) fn cut_off(history: &History, region: usize, tail: Micros) -> Spans {
 /// How often a region has logged a late lease request during the run that no fault explains.
 #[must_use]
 pub fn late_without_fault(history: &History) -> usize {
-    let faults = Spans::new(history.all_faults().map(|fault| (fault.from, end(fault) + ELECTION)));
+    let faults = with_elections(history.all_faults());
     let spans = history.late_leases.iter().map(|(_, span)| *span);
     spans.filter(|&(from, to)| to >= Micros::ZERO && !faults.overlaps(from, to)).count()
 }
 
+/// Each fault, with an election after it.
+fn with_elections<'a>(faults: impl IntoIterator<Item = &'a FaultSpan>) -> Spans {
+    Spans::new(faults.into_iter().map(|fault| (fault.from, end(fault) + ELECTION)))
+}
+
 /// When leases came late without a fault. Only newcomers show that, since they wait for nothing else.
 fn slow_leases(history: &History) -> impl Iterator<Item = (Micros, Micros)> {
-    let faults = Spans::new(history.faults.iter().map(|fault| (fault.from, end(fault) + ELECTION)));
+    let faults = with_elections(&history.faults);
     let waits = history
         .requests
         .iter()

@@ -162,6 +162,12 @@ impl Cluster {
             .map(|(_, _, link)| link)
     }
 
+    /// Those of two regions with each other.
+    pub fn links_between(&self, one: usize, other: usize) -> impl Iterator<Item = &Link> {
+        let ends = [(one, other), (other, one)];
+        self.links.iter().filter(move |(from, to, _)| ends.contains(&(*from, *to))).map(|(_, _, link)| link)
+    }
+
     fn regions_seen_from(&self, region: usize, peers: &[SocketAddr]) -> Vec<(String, String)> {
         let address = |other: usize| {
             let link = self.links.iter().find(|(from, to, _)| *from == region && *to == other);

@@ -144,8 +144,7 @@ async fn a_leader_that_stays_slow_hands_over_once() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_that_has_missed_heartbeats_refuses_only_a_successor_that_stays_silent() {
     let (cluster, [leader, next, _]) = cluster(Duration::ZERO, KEEN).await;
-    let is_of_next = |link: &&Link| cluster.links_of(next).any(|other| std::ptr::eq(other, *link));
-    let links = || cluster.links_of(leader).filter(is_of_next);
+    let links = || cluster.links_between(leader, next);
     let transfer =
         async || command(&cluster.daemons[leader], &["region", "transfer-leader", REGIONS[next]]).await.1;
     let refusal = format!("`{}` cannot be reached", REGIONS[next]);
