@@ -153,18 +153,17 @@ fn a_region_asks_for_a_denied_caller_once_it_may_ask_again() {
 }
 
 /// Other regions have taken all the burst that may be kept, but not all the rate.
-const RATE_ALONE: Part = Part { rate: Rate(1_000), burst: Tokens::ZERO };
+const RATE_ALONE: Part = Part { rate: Rate(100), burst: Tokens::ZERO };
 
 #[test]
 fn a_region_that_is_cut_off_returns_nothing_of_a_kept_rate() {
     let shrinks = [Part::NONE, RATE_ALONE].map(|kept| {
-        let mut region = Region { kept, ..Region::refilling_per(Unit::Minute) };
+        let mut region = Region { kept, ..Region::refilling_per(Unit::Day) };
         region.lease(10, Caller::Waits(30));
         assert_eq!(region.pool.lease(BUCKET, A).unwrap().kept, kept);
         region.store.level -= Tokens::whole(30);
         region.is_cut_off = true;
-        region.plan(1_000, Caller::None);
-        let plan = region.plan(1_100, Caller::None).map(|plan| plan.hold);
+        let plan = region.plan(4_000, Caller::None).map(|plan| plan.hold);
         matches!(plan, Some(Holding::Rate(hold)) if hold.rate < region.store.rate)
     });
     assert_eq!(shrinks, [true, false]);
