@@ -43,7 +43,11 @@ impl Returns {
             let Op::RequestTokens(sent, terms) = op else { return None };
             let request = &sent.request;
             let &(ended_at, kept) = self.ended.get(&(request.region, request.bucket))?;
-            if request.seen.raft_time >= ended_at || request.returned <= kept {
+            // An entry that comes late takes a region's last stamp back, so the record that it has read
+            // counts too.
+            let record = pool.record(request.bucket, request.region);
+            let read_at = record.filter(|read| read.seq == request.read_seq).map(|read| read.requested_at);
+            if read_at.max(Some(request.seen.raft_time)) >= Some(ended_at) || request.returned <= kept {
                 return None;
             }
             let tokens_with = |returned| {
