@@ -5,23 +5,13 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
-/// Who may read a file.
-#[derive(Clone, Copy, Debug)]
-pub enum Readers {
-    Owner,
-    /// Whoever the umask and the folder allow.
-    Any,
-}
-
-/// Replaces a file whole. Until [`sync_folder_of`], a power failure may bring the former one back.
-pub fn replace(path: &Path, content: &[u8], readers: Readers) -> io::Result<()> {
+/// Replaces a file with one that only its owner may read. Until [`sync_folder_of`], a power failure may bring
+/// the former one back.
+pub fn replace(path: &Path, content: &[u8]) -> io::Result<()> {
     let temporary = path.with_extension("tmp");
-    let mode = match readers {
-        Readers::Owner => 0o600,
-        Readers::Any => 0o666,
-    };
     let write = || {
-        let mut file = File::options().write(true).create(true).truncate(true).mode(mode).open(&temporary)?;
+        let mut file =
+            File::options().write(true).create(true).truncate(true).mode(0o600).open(&temporary)?;
         file.write_all(content)?;
         file.sync_all()?;
         fs::rename(&temporary, path)
@@ -45,7 +35,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("taken");
         fs::create_dir(&path).unwrap();
-        assert!(replace(&path, b"new", Readers::Any).is_err());
+        assert!(replace(&path, b"new").is_err());
         assert_eq!(fs::read_dir(&folder).unwrap().count(), 1);
     }
 
@@ -54,7 +44,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("private");
         for content in [&b"the first"[..], b"second"] {
-            replace(&path, content, Readers::Owner).unwrap();
+            replace(&path, content).unwrap();
             assert_eq!(fs::read(&path).unwrap(), content);
             assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
         }

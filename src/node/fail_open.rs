@@ -3,7 +3,7 @@
 use super::member::MemberDaemon;
 use super::overview::now_ms;
 use crate::clock;
-use crate::durable::{self, Readers};
+use crate::durable;
 use crate::limiter::faults::{Opening, Openings};
 use crate::pool::{Op, ResetNote};
 use crate::quota::amount::Micros;
@@ -96,7 +96,7 @@ impl Orders {
             let (path, bytes) = (self.folder.join(FILE), serde_json::to_vec(&*self.book())?);
             let write = move || {
                 let _turn = turn;
-                durable::replace(&path, &bytes, Readers::Any)?;
+                durable::replace(&path, &bytes)?;
                 durable::sync_folder_of(&path)
             };
             tokio::task::spawn_blocking(write).await?

@@ -11,7 +11,7 @@
 //! previous incarnation instead.
 
 use super::error::RaftError;
-use crate::durable::{self, Readers};
+use crate::durable;
 use crate::quota::policy::RegionName;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -271,7 +271,7 @@ pub(super) fn read_or_default<T: DeserializeOwned + Default>(dir: &Path, name: &
 
 /// Atomically replaces a JSON file and syncs it to disk.
 pub(super) fn write_durably(path: &Path, value: &impl Serialize) -> io::Result<()> {
-    durable::replace(path, &serde_json::to_vec_pretty(value)?, Readers::Any)?;
+    durable::replace(path, &serde_json::to_vec_pretty(value)?)?;
     durable::sync_folder_of(path)
 }
 

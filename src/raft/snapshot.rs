@@ -213,9 +213,9 @@ impl SnapshotDir {
             Some(Temporary(path)) => {
                 // An earlier attempt may have failed after the rename.
                 if path.exists() || !target.exists() {
-                    fs::rename(path, target)?;
+                    fs::rename(path, &target)?;
                 }
-                File::open(&self.dir)?.sync_all()?;
+                crate::durable::sync_folder_of(&target)?;
             }
             // After a restart, the node adopts its own snapshot.
             None if target.exists() => (),

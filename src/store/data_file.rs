@@ -3,7 +3,7 @@
 //! It holds a checksum, [`FORMAT`] and one value. A change replaces it whole, so a crash or a full disk
 //! leaves its former content.
 
-use crate::durable::{self, Readers};
+use crate::durable;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::fs::{self, File};
@@ -109,7 +109,7 @@ impl Shared {
             Content::Empty => File::create(&self.path).and_then(|file| file.sync_all()),
             Content::Value(body) => {
                 let content = [&crc32fast::hash(body).to_le_bytes()[..], body].concat();
-                durable::replace(&self.path, &content, Readers::Any)
+                durable::replace(&self.path, &content)
             }
         };
         let if_unsynced = if written.is_ok() { Written::Perhaps } else { Written::Not };

@@ -1,7 +1,7 @@
 //! Keeps the event journal in the data folder, so that it survives restarts.
 
 use super::journal::EventLog;
-use crate::durable::{self, Readers};
+use crate::durable;
 use std::fs::File;
 use std::io::{self, ErrorKind, Read as _};
 use std::path::Path;
@@ -25,5 +25,5 @@ pub fn load(data_dir: &Path) -> EventLog {
 
 /// Replaces the file atomically.
 pub fn save(data_dir: &Path, journal: &EventLog) -> io::Result<()> {
-    durable::replace(&data_dir.join(NAME), &serde_json::to_vec(journal)?, Readers::Owner)
+    durable::replace(&data_dir.join(NAME), &serde_json::to_vec(journal)?)
 }

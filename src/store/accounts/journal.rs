@@ -213,7 +213,7 @@ impl Journal {
         fs::rename(self.copy_path(), &self.path)?;
         (state.file, state.records, state.is_stuck) = (Some(file), records, false);
         drop(state);
-        self.path.parent().map_or(Ok(()), |dir| File::open(dir)?.sync_all())
+        crate::durable::sync_folder_of(&self.path)
     }
 
     /// Flushes all written records to disk.
