@@ -67,4 +67,4 @@ mod standby;
 mod sweep;
 mod usage;
 
-pub use run::{LATE_LINE, LeaseLoop, PEERS_KNOWN_WITHIN, Progress};
+pub use run::{LATE_LINE, LeaseLoop, Progress};

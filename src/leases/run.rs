@@ -27,7 +27,7 @@ use super::usage::UsageReports;
 use crate::bugs::{Bug, planted};
 use crate::clock;
 use crate::limiter::{Core, alone};
-use crate::pool::{Op, RegionId, UncoveredDebt};
+use crate::pool::{Gaps, Op, RegionId, UncoveredDebt};
 use crate::quota::amount::Micros;
 use crate::quota::bucket::BucketId;
 use crate::quota::lease_times::LIVENESS_DEFAULT;
@@ -43,9 +43,8 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-/// Raft's status shows a majority only once that has answered pings: after a start, and after the first
-/// policies.
-pub const PEERS_KNOWN_WITHIN: Micros = Micros::seconds(2);
+/// A cluster's first election looks like a partition, and the region hears of its end within this time.
+const FOUNDED_WITHIN: Micros = Micros::seconds(2);
 
 /// What a region logs when the log begins to be slow.
 pub const LATE_LINE: &str =
@@ -95,6 +94,8 @@ pub struct LeaseLoop<L, S> {
     /// When the region last had no policies, because the cluster was not founded or had not added it.
     unfounded: Last,
     losses: Last,
+    /// What the region's data lacked at the last look.
+    gaps: Option<Gaps>,
     handed_back: Last,
     usage: UsageReports,
     progress: watch::Sender<Progress>,
@@ -134,6 +135,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
             giving_back: GivingBack::default(),
             unfounded: Last::default(),
             losses: Last::default(),
+            gaps: None,
             handed_back: Last::default(),
             usage: UsageReports::default(),
             progress: watch::Sender::default(),
@@ -286,7 +288,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
     fn is_cut_off(&self, now: Micros) -> bool {
         let is_silent = self.proposals.contact().lost_at().is_some_and(|at| at <= now);
         let is_partitioned =
-            self.region.core().pool().is_partitioned() && !self.unfounded.is_within(PEERS_KNOWN_WITHIN, now);
+            self.region.core().pool().is_partitioned() && !self.unfounded.is_within(FOUNDED_WITHIN, now);
         self.policies.version() > 0 && (is_silent || is_partitioned)
     }
 
@@ -318,6 +320,9 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
         let core = self.region.core();
         // A new region marks its first data as complete right after its join.
         let is_stale = core.faults().has_lost_data() == self.region.store().dataset_origin().full;
+        // The pool knows what a loss withholds only once the region has described its new data.
+        let gaps = self.region.id().and_then(|me| self.region.pool().cluster().gaps(me));
+        let is_stale = std::mem::replace(&mut self.gaps, gaps) != gaps || is_stale;
         if is_stale || !self.losses.is_within(losses::interval(core), now) {
             self.losses.set(now);
             let withheld = losses::look(&self.region);

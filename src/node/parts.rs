@@ -7,7 +7,6 @@ use super::readiness::Readiness;
 use super::wiring::{PoolAccess, Wiring};
 use crate::clock;
 use crate::config::{self, Config, RedisTls, RedisUrl, StoreConfig};
-use crate::leases::PEERS_KNOWN_WITHIN;
 use crate::limiter::{BacklogFile, Core, Limiter};
 use crate::quota::policy::Mode;
 use crate::raft::Raft;
@@ -262,7 +261,6 @@ pub async fn count_keys(store: AnyStore, core: Arc<Core>) -> Infallible {
 
 /// Tells the limiter whether the region is partitioned.
 pub async fn watch_partition(raft: Raft, core: Arc<Core>) -> Infallible {
-    sleep(PEERS_KNOWN_WITHIN.to_duration()).await;
     loop {
         core.pool().set_partitioned(raft.status().is_partitioned());
         sleep(PARTITION_INTERVAL).await;

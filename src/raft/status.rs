@@ -69,7 +69,8 @@ impl RaftStatus {
         let voters = self.members.iter().filter(|member| member.voter);
         let (all, own_votes) =
             (voters.clone().count(), voters.filter(|member| member.node == self.id).count());
-        let reached = self.peers.iter().filter(|peer| peer.voter && peer.reachable).count() + own_votes;
+        let may_answer = |peer: &&PeerStatus| peer.voter && (peer.reachable || peer.awaits_first_ping());
+        let reached = self.peers.iter().filter(may_answer).count() + own_votes;
         self.suspended || all > own_votes && (self.leader_silent || reached * 2 <= all)
     }
 }
@@ -90,6 +91,12 @@ pub struct PeerStatus {
     pub matched: Option<u64>,
     /// The feature level that the peer last announced.
     pub feature_level: Option<u32>,
+}
+
+impl PeerStatus {
+    fn awaits_first_ping(&self) -> bool {
+        self.rtt.is_none() && self.why.is_none()
+    }
 }
 
 /// A member of the Raft group.
@@ -177,7 +184,7 @@ mod tests {
             url: String::new(),
             voter: true,
             reachable: node <= reached + 1,
-            why: None,
+            why: (node > reached + 1).then(|| "it does not answer".into()),
             rtt: None,
             matched: None,
             feature_level: None,
@@ -211,5 +218,14 @@ mod tests {
         assert!(status(3, 0, false).is_partitioned() && status(5, 1, false).is_partitioned());
         assert!(!status(1, 0, true).is_partitioned(), "there are no others");
         assert!(!status(0, 0, true).is_partitioned(), "there is no cluster yet");
+    }
+
+    #[test]
+    fn a_peer_whose_first_ping_is_under_way_may_still_answer() {
+        let mut starting = status(3, 0, false);
+        starting.peers[0].why = None;
+        assert!(!starting.is_partitioned());
+        starting.peers[0].rtt = Some(Duration::from_millis(80));
+        assert!(starting.is_partitioned(), "it has answered before, and is now silent");
     }
 }
