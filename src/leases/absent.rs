@@ -41,6 +41,8 @@ struct Note {
     upgraded_at: Option<Micros>,
     /// The newest policy version under which the store was used. 0.4.0 wrote none.
     version: u64,
+    /// The rate and capacity of each token bucket's reserve under that version, by policy.
+    reserves: BTreeMap<u32, (Rate, Tokens)>,
 }
 
 /// Identifies a change of the region's share. A later daemon trusts the note if all fields still match.
@@ -66,6 +68,8 @@ impl AbsentLevels {
         let version = self.noted.as_ref().map_or(0, |noted| noted.version).max(pool.version());
         let mut note = Note { upgraded_at: Some(self.upgraded_at), version, ..Note::default() };
         let (dataset_origin, now) = (store.dataset_origin(), store.now());
+        // A restart may have lost changes, under which used buckets have expired early.
+        let later = self.noted.as_ref().filter(|_| version > pool.version());
         for view in pool.policies().filter(|view| matches!(view.policy.limit, Limit::TokenBucket(_))) {
             let (policy, part) = (view.id, part_of_rate(pool, view, me));
             let shape = pool.limits().usable_reserve(policy, me).unwrap_or_default().shape();
@@ -75,8 +79,8 @@ impl AbsentLevels {
             let presumed = || {
                 // After a data loss, nothing says at which rates the lost buckets have refilled.
                 let empty = InitialLevel { level: Tokens::ZERO, at: now };
-                // A restart may have lost a change, under which a used bucket has expired early.
-                let level = (version > pool.version()).then_some(empty).or(in_pool
+                let is_changed = later.is_some_and(|later| !later.is_unchanged(policy, shape, key));
+                let level = is_changed.then_some(empty).or(in_pool
                     .map(|level| if dataset_origin.full { level.on_clock(raft_time, now) } else { empty }));
                 AbsentLevel::new(shape, part, [level; 2])
             };
@@ -92,6 +96,9 @@ impl AbsentLevels {
             if let (Some(key), [level, if_moved]) = (key, absent.levels()) {
                 note.levels.push((level, key));
                 note.if_moved.push((part, if_moved));
+            }
+            if later.is_none_or(|later| later.is_unchanged(policy, shape, key)) {
+                note.reserves.insert(policy, (shape.rate(), shape.cap));
             }
             self.by_policy.insert(policy, absent);
         }
@@ -142,7 +149,8 @@ impl AbsentLevels {
         self.is_note_read()
     }
 
-    pub(super) fn notes_other_than(&self, version: u64) -> bool {
+    /// Whether the note names another policy version.
+    pub(super) fn is_note_outdated_by(&self, version: u64) -> bool {
         self.to_note.as_ref().is_some_and(|note| note.version != version)
     }
 
@@ -170,8 +178,17 @@ impl Note {
         let (levels, rest) = postcard::take_from_bytes(bytes).ok()?;
         let ((if_moved, upgraded_at), rest) =
             if rest.is_empty() { Default::default() } else { postcard::take_from_bytes(rest).ok()? };
-        let version = if rest.is_empty() { 0 } else { postcard::from_bytes(rest).ok()? };
-        Some(Self { levels, if_moved, upgraded_at, version })
+        let (version, reserves) =
+            if rest.is_empty() { Default::default() } else { postcard::from_bytes(rest).ok()? };
+        Some(Self { levels, if_moved, upgraded_at, version, reserves })
+    }
+
+    /// Whether the policy's reserve has this `shape` in the note, and no later change than the `known` one.
+    fn is_unchanged(&self, policy: u32, shape: ReserveShape, known: Option<ShareChange>) -> bool {
+        let mut changes =
+            self.levels.iter().map(|(_, change)| change).filter(|change| change.policy == policy);
+        self.reserves.get(&policy) == Some(&(shape.rate(), shape.cap))
+            && changes.all(|change| Some(*change) == known)
     }
 
     fn find(&self, key: ShareChange) -> Option<AbsentLevel> {
@@ -205,6 +222,7 @@ mod tests {
     use super::*;
     use crate::pool::tests::fixtures::{A, ack, apply, cluster, limit, set};
     use crate::pool::{FEATURE_LEVEL, Op};
+    use crate::quota::policy::Policy;
     use crate::store::AnyStore;
     use crate::store::memory::MemoryStore;
 
@@ -255,6 +273,25 @@ mod tests {
         assert_eq!(tokens(&mut levels, &earlier, &store), Some(0));
         let note = postcard::to_stdvec(levels.to_note.as_ref().unwrap()).unwrap();
         assert_eq!(tokens(&mut restarted(&note), &earlier, &store), Some(0), "after a second restart");
+    }
+
+    #[tokio::test]
+    async fn a_lost_change_of_one_policy_leaves_the_absent_buckets_of_another_full() {
+        let (mut pool, mut levels, store) = reduced(FEATURE_LEVEL).await;
+        let (earlier, other) = (pool.clone(), Policy { name: "other".into(), ..limit(5, 5, 100) });
+        apply(&mut pool, 2, set(vec![limit(10, 100, 100), other]));
+        tokens(&mut levels, &pool, &store);
+        for _restart in 0..2 {
+            levels = restarted(&postcard::to_stdvec(levels.to_note.as_ref().unwrap()).unwrap());
+            assert_eq!(tokens(&mut levels, &earlier, &store), None);
+        }
+
+        let (mut pool, mut levels) = (cluster(vec![limit(100, 100, 100)]), AbsentLevels::default());
+        let (earlier, other) = (pool.clone(), Policy { name: "other".into(), ..limit(5, 5, 100) });
+        apply(&mut pool, 1, set(vec![limit(100, 100, 100), other]));
+        tokens(&mut levels, &pool, &store);
+        let note = postcard::to_stdvec(levels.to_note.as_ref().unwrap()).unwrap();
+        assert_eq!(tokens(&mut restarted(&note), &earlier, &store), None, "a policy that has never changed");
     }
 
     #[tokio::test]

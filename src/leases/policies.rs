@@ -80,7 +80,7 @@ impl Policies {
     /// Notes for later daemons what absent buckets hold.
     pub(super) async fn write_note(&mut self, region: &Region<impl Log, impl RegionStore>) {
         let is_newest = || region.epoch().is_some() && self.version == region.pool().version();
-        if self.absent.notes_other_than(self.version) && is_newest() {
+        if self.absent.is_note_outdated_by(self.version) && is_newest() {
             self.absent.confirm_version(self.version);
         }
         self.absent.write_note(region.store()).await;
