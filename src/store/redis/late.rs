@@ -42,7 +42,7 @@ async fn refund_all(
         if batch.len() == 0 {
             break;
         }
-        batch.insist_on_copy();
+        batch.keep_copy_of_answer();
         let sent = exchange::take(&lane.shard, &live, batch).await;
         let has_run =
             match sent.inspect_err(|failure| lane.shard.report_error(&failure.error, &lane.cell, &live)) {

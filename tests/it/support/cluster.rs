@@ -162,7 +162,7 @@ impl Cluster {
             .map(|(_, _, link)| link)
     }
 
-    /// Those of two regions with each other.
+    /// The links from either of two regions to the other.
     pub fn links_between(&self, one: usize, other: usize) -> impl Iterator<Item = &Link> {
         let ends = [(one, other), (other, one)];
         self.links.iter().filter(move |(from, to, _)| ends.contains(&(*from, *to))).map(|(_, _, link)| link)

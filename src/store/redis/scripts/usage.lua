@@ -1,7 +1,7 @@
 -- Counts usage together with a request's charges. Must match `store::usage`. Follows take_load.lua.
 --
 -- ARGV[4]  A charge's cost is negated. Its rule is 1 if it is unconditional, plus 2 if it has no label, plus
---          its `UsageRefund`: 0 for `AsBucket`, WHOLE, or DOWN_TO, which the least total follows.
+--          its `UsageRefund`: 0 for `AsBucket`, WHOLE or DOWN_TO. The least total to leave follows DOWN_TO.
 -- ARGV[8]  for each count '<c16HdI4I4': its bucket; the number of that bucket's key (1: the call has none);
 --          the count's lifetime; the places in ARGV[8] at which its label begins and ends. Then the labels.
 -- ARGV[9]  if the daemon will ask for an answer that it misses: the call's name, which precedes the copy

@@ -146,8 +146,8 @@ impl TakeBatch {
         self.layout.requests.len()
     }
 
-    /// For refunds, which are repeated only if they have not run.
-    pub fn insist_on_copy(&mut self) {
+    /// Has Redis keep the answer. A refund of usage is repeated only if it has not run, and the copy tells.
+    pub fn keep_copy_of_answer(&mut self) {
         self.needs_copy = self.has_usage();
     }
 
