@@ -5,7 +5,7 @@ use super::books::Books;
 use super::bucket::{Bucket, Kind, Lean};
 use super::history::{Action, Call, Change, Fault, History, Span, Trouble};
 use quorate::quota::amount::{Micros, Tokens};
-use quorate::quota::lease_times::UNEVEN_PERCENT;
+use quorate::quota::lease_times::{LIVENESS_DEFAULT, UNEVEN_PERCENT};
 use quorate::quota::limit::{Algorithm, Limit, Quota};
 use quorate::quota::policy::{OnPartition, OnStoreFailure, SHORT_WINDOW_MAX, Share};
 use quorate::quota::verdict::Reason;
@@ -160,6 +160,12 @@ impl Books<'_> {
         }
     }
 
+    /// Whether a quota has changed to `split`, and its next window leaves the region less than this `cost`.
+    pub fn exceeds_next_share(&self, cost: Tokens) -> bool {
+        let division = self.bucket.division_at(self.call.span.to, false);
+        self.bucket.kind == Kind::Quota && !division.pooled && cost > division.share(self.call.region).cap()
+    }
+
     /// "A refund can miss 1% of the burst for each region that has been idle", and `not_refunded` is rounded.
     pub fn missed_by_refund(&self) -> Tokens {
         let others = self.bucket.history.regions.len() as i64 - 1;
@@ -222,7 +228,7 @@ impl Books<'_> {
 
     /// The use that a region may take for tokens that it lacks for this `reason`. Without `usage` nobody
     /// knows whether what is missing was spent. Other regions do not report what they spend of a short
-    /// window, and a cut-off region does not hear of their releases.
+    /// window, a cut-off region does not hear of their releases, and nobody knows what a lost lease had left.
     pub fn unknown_use(&self, reason: Reason) -> Tokens {
         let Bucket { history, policy, kind, .. } = *self.bucket;
         let is_unreported = policy.has_short_windows() && self.could_not_wait();
@@ -230,6 +236,7 @@ impl Books<'_> {
         match reason {
             Reason::Withheld if policy.keeps_usage.is_none() => self.missing(),
             Reason::NoLease if is_unreported || may_be_released => self.bucket.size_at(self.call.span.to),
+            Reason::NoLease if kind == Kind::Bucket => self.missing(),
             _ => Tokens::ZERO,
         }
     }
@@ -265,9 +272,14 @@ impl Books<'_> {
         let Bucket { history, policy, kind, .. } = *self.bucket;
         let minute = Span { from: self.call.span.from - Micros::seconds(60), ..self.call.span };
         let is_cut_off = history.is_disturbed(if kind == Kind::Bucket { minute } else { self.call.span });
-        let has_lost = history.faults_during(minute).any(|fault| fault.trouble == Trouble::DataLoss);
-        policy.on_partition == Some(OnPartition::Local) && is_cut_off
-            || policy.on_store_failure == OnStoreFailure::AllowAndCount && has_lost
+        policy.on_partition == Some(OnPartition::Local) && is_cut_off || self.may_be_waived(self.call)
+    }
+
+    /// Whether `allow_and_count` may have admitted a call after data loss, and charged nothing.
+    pub fn may_be_waived(&self, call: &Call) -> bool {
+        let minute = Span { from: call.span.from - Micros::seconds(60), ..call.span };
+        self.bucket.policy.on_store_failure == OnStoreFailure::AllowAndCount
+            && self.bucket.history.faults_during(minute).any(|fault| fault.trouble == Trouble::DataLoss)
     }
 
     /// The tokens that may be missing after a fault or a change. They explain `withheld` and `no_lease`.
@@ -296,6 +308,12 @@ impl Books<'_> {
         });
         let lasts_until = match bucket.kind {
             Kind::Quota | Kind::Prepaid => bucket.window_end(healed, Lean::Late, now),
+            // A lost lease counts as used for "up to 12 s" more, since a replaced server may still serve it.
+            Kind::Sliding | Kind::Bucket
+                if has_leased && fault.trouble == Trouble::DataLoss && !self.is_split =>
+            {
+                healed + LIVENESS_DEFAULT + self.recovery_time()
+            }
             _ => healed + self.recovery_time(),
         };
         let (size, ends_lease) = (bucket.size_at(now), fault.span.to - fault.span.from >= LIVENESS_LASTS);

@@ -193,6 +193,9 @@ impl<'a> Books<'a> {
             let counts = policy.on_store_failure == OnStoreFailure::AllowAndCount && call.is_allowed();
             return counts && is_agreed && !has_had(Trouble::DaemonDown) && !has_had(Trouble::DataLoss);
         }
+        if cost.is_positive() && !kind.has_windows() && self.may_be_waived(call) && !self.is_usage {
+            return false;
+        }
         if has_had(Trouble::DataLoss) {
             let loss = history
                 .faults_during(since)
@@ -294,6 +297,10 @@ impl<'a> Books<'a> {
             // "A sliding limit in `split` owes at most the region's share."
             let is_capped = self.bucket.kind == Kind::Sliding && self.is_split && side != Side::Least;
             let cost = if is_capped { cost.min((reference.left() + reference.size).or_zero()) } else { cost };
+            // "Sliding limits are charged what has not refilled meanwhile, without a debt."
+            let is_spared =
+                self.bucket.kind == Kind::Sliding && self.is_in_outage(call) && side != Side::Least;
+            let cost = if is_spared { cost.min(reference.left().or_zero()) } else { cost };
             return reference.hold(Held { cost, until, region });
         }
         // A refund cancels the region's newest use, and a settlement or a release its own request.

@@ -218,9 +218,14 @@ impl<'a> Case<'a> {
         let soonest = most.time_to_fit(cost - self.overshoot).filter(|time| time.0 < i64::MAX / 2);
         let latest =
             least.time_to_fit(cost.max(ONE) + books.reserves.burst).filter(|time| time.0 < i64::MAX / 2);
-        let latest = latest.filter(|_| !self.missing.is_positive() && cost <= least.size);
+        // Only a lack that `remaining` shows may put the retry off.
+        let lack = (least.left() - Tokens::whole(said.remaining)).or_zero().min(books.uneven());
+        let uneven = books.rate(Side::Least).time_for(lack).unwrap_or_default();
+        let latest =
+            latest.filter(|_| !self.missing.is_positive() && cost <= least.size).map(|time| time + uneven);
         let fits = || format!("it fits in {} to {}", story::time(soonest), story::time(latest));
-        let Some(retry) = said.retry else { return breach(latest.is_some(), Rule::RetryMissing, fits) };
+        let is_due = latest.is_some() && !books.exceeds_next_share(cost);
+        let Some(retry) = said.retry else { return breach(is_due, Rule::RetryMissing, fits) };
         if said.reason != Reason::OverLimit {
             return breach(retry > FAULT_RETRY_MAX, Rule::RetryLate, || "it is a minute at most".into());
         }
@@ -318,7 +323,11 @@ impl<'a> Case<'a> {
             .unwrap_or_default();
         let unreported = if books.has_short_slide() { size.percent(10) } else { Tokens::ZERO };
         let highest = match books.call.asked() {
-            Some(_) if !books.is_remaining_estimated() && !books.is_guessed_by_replica() => {
+            Some(_)
+                if !(books.is_remaining_estimated()
+                    || books.is_guessed_by_replica()
+                    || books.may_be_alone()) =>
+            {
                 (most.left() + unreported - spent).clamp(Tokens::ZERO, size)
             }
             _ => size,
