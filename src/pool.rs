@@ -61,6 +61,7 @@ mod windows;
 pub(crate) mod tests;
 
 pub use apply::APPLIED_OPS_MAX;
+pub use capacity::Known;
 pub use clock::RaftClock;
 pub use cluster::Cluster;
 pub use cluster_time::ClockSample;
@@ -90,7 +91,7 @@ pub use query::debts::UncoveredDebt;
 pub use query::keeping::Failovers;
 pub use query::leases::RateLease;
 pub use query::preview::ChangePreview;
-pub use query::reach::{LastRequest, News, Reach};
+pub use query::reach::{Details, LastRequest, News, Reach};
 pub use query::schedules::LayoutChange;
 pub use query::slots::{SlotProspect, SlotView};
 pub use query::turns::{Turn, TurnsView};

@@ -146,6 +146,11 @@ impl Borrower {
         self.refunds.add(tokens);
     }
 
+    /// Drops the refunds that the pool has not heard of, because a correction replaces what came before it.
+    pub fn drop_refunds(&mut self) {
+        self.refunds = Refunds::default();
+    }
+
     /// Decides whether to send a lease request, and what becomes of the requests that wait.
     pub fn consider(&mut self, s: &Situation<'_>) -> Decision {
         let largest_cost = self.demand.largest().max(s.queued_max).max(s.scale().one());
@@ -281,7 +286,7 @@ impl Borrower {
     }
 
     /// Builds the lease request for a plan. The store must already have stopped using what the plan gives up.
-    /// Earlier requests whose refunds may be lost go before it.
+    /// Earlier requests whose tokens may be lost go before it.
     pub fn request(&mut self, plan: &LeasePlan, store: &PreparedBucket, context: &RequestContext) -> Vec<Op> {
         (self.chore, self.doubts_level) = (None, false);
         self.refunds.send(|refund| self.exchange.request(plan, store, refund, context))
@@ -317,8 +322,7 @@ impl Borrower {
         self.exchange.is_answered(seq)
     }
 
-    /// Marks the request in flight as never sent or refused, so that another may follow soon. What it gave up
-    /// in the store stays lost.
+    /// Marks the request in flight as never sent or refused, so that another may follow soon.
     pub fn void_request(&mut self) {
         self.exchange.void();
         self.unanswered().into_iter().for_each(|seq| self.refunds.void(seq));

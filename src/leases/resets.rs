@@ -127,8 +127,11 @@ impl Resets {
         };
         for due in unlowered {
             let Some(lacks) = due.remove_excess(region, borrowed, installer).await else { continue };
-            let tracked = borrowed.get(&due.bucket).filter(|_| region.pool().leases_rate(due.policy));
-            let follows = tracked.and_then(|tracked| tracked.borrower.unanswered());
+            let tracked = borrowed.get_mut(&due.bucket).filter(|_| region.pool().leases_rate(due.policy));
+            let follows = tracked.and_then(|tracked| {
+                tracked.borrower.drop_refunds();
+                tracked.borrower.unanswered()
+            });
             self.lowered
                 .insert(due.bucket, Lowered { number: due.number, lacks, follows, ..Lowered::default() });
         }
@@ -253,7 +256,11 @@ impl DueReset {
     ) -> Option<Tokens> {
         let probe = region.store().take(policy.take(self.bucket, Tokens::ZERO)).await.ok()?;
         let stored = probe.outcomes.first()?.as_bucket()?;
-        let lacking = self.tokens - (stored.cap - stored.level);
+        // An overdraft that went with lost data occupies nothing of the limit.
+        let has_lost = region.core().faults().lost_at().zip(policy.shape.slide());
+        let is_lost = has_lost.is_some_and(|(at, slide)| probe.now < at + slide.span);
+        let lost_credit = if is_lost { policy.share.overdraft } else { Tokens::ZERO };
+        let lacking = self.tokens - (stored.cap - stored.level - lost_credit);
         if lacking.is_positive() {
             let taken = region.store().take(self.slot_charge(policy, lacking)).await.ok()?;
             self.publish_level(region, borrowed, &taken);
@@ -399,7 +406,7 @@ impl DueReset {
             // Its record no longer shows what the region has.
             let tracked =
                 borrowed.track_unflagged(region.core(), &region.pool(), me, (self.policy, key), clock::now());
-            if let Some(tracked) = tracked.filter(|_| slides) {
+            if let Some(tracked) = tracked.filter(|_| slides || self.correction.is_some()) {
                 tracked.borrower.assign(Chore::Renew);
             }
         }

@@ -94,6 +94,8 @@ pub struct Stored {
     pub next_free: Micros,
     /// For those that did not fit: the time until they do, if that needs no further lease.
     pub until_fits: Option<Micros>,
+    /// For slots that need one: the time until all have freed.
+    pub until_empty: Option<Micros>,
     /// The permits in use.
     pub in_use: Tokens,
     /// How long acquired permits last.
@@ -168,6 +170,7 @@ impl<'a> Line<'a> {
                 overflow: got.level - got.stored_level() + got.slots.not_refunded,
                 next_free: got.slots.next_free,
                 until_fits: Some(got.slots.until_fits).filter(|time| time.is_positive()),
+                until_empty: Some(got.slots.until_empty).filter(|time| time.is_positive()),
                 ..Stored::default()
             },
             // The store has counted the credit as part of the allowance.

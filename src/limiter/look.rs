@@ -11,7 +11,7 @@ use super::state::Core;
 use super::state::demand::BucketDemand;
 use super::state::last_use;
 use crate::clock;
-use crate::pool::News;
+use crate::pool::{Known, News};
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::{BucketId, Initial};
 use crate::quota::calendar::Window;
@@ -48,7 +48,8 @@ fn outline(core: &Core, line: &Line<'_>, now: Micros) -> Sight {
 fn lost_credit(core: &Core, line: &Line<'_>, now: Micros) -> Option<Tokens> {
     let Kind::Quota(current) = &line.kind else { return None };
     let share = Some(line.share()).filter(|share| share.overdraft.is_positive())?;
-    let unused = core.faults().unused(line.shape(), Initial::Window(current.for_store), now)?;
+    core.faults().lost_at()?;
+    let unused = core.faults().unused(line.shape(), Initial::Window(current.for_store), now);
     Some((share.cap() - unused.level()).clamp(Tokens::ZERO, share.overdraft))
 }
 
@@ -77,9 +78,13 @@ pub fn at_all(core: &Core, order: &Order<'_>) -> Vec<Sight> {
             let sliding = last_use::is_watched(&line.policy.policy).then(|| line.bucket());
             Sight { fallback_for: Some(core.fallback().served_for(sliding)), ..Sight::default() }
         }
-        false => at(core, line, order.now),
+        false => in_order(core, line, order),
     };
     order.lines.iter().map(one).collect()
+}
+
+fn in_order(core: &Core, line: &Line<'_>, order: &Order<'_>) -> Sight {
+    Sight { is_stacked: order.lines.len() > 1, ..at(core, line, order.now) }
 }
 
 /// Everything, for a line that the store has answered at time `now` of its clock.
@@ -91,7 +96,8 @@ pub fn at(core: &Core, line: &Line<'_>, now: Micros) -> Sight {
         return with_usage(core, line, sight);
     }
     let (id, bucket) = (policy.id, line.bucket());
-    sight.news = pool.news(id, bucket);
+    // The pool may be ahead of the policies in force, and a denial must go by the pool.
+    sight.news = pool.news(id, bucket, Known { holdings: None, ..policy.known_in(line.window()) });
     if let Some(remote) = pool.remote() {
         (sight.level, sight.prospect) = (remote.level(id, bucket), remote.prospect(&bucket));
     } else if let Some(reach) = sight.reach() {
@@ -115,13 +121,15 @@ pub fn at(core: &Core, line: &Line<'_>, now: Micros) -> Sight {
 
 fn losses(core: &Core, line: &Line<'_>, now: Micros) -> Losses {
     let (faults, policy) = (core.faults(), &*line.policy);
-    let lost_of =
-        |shape| if line.kind == Kind::TokenBucket { faults.lost_of(shape, now) } else { Tokens::ZERO };
+    let lack_of = |shape, initial| match line.kind {
+        Kind::TokenBucket => faults.lack_of(shape, initial, now),
+        _ => Tokens::ZERO,
+    };
     Losses {
         part: faults.losses().withheld.get(&policy.id).copied(),
         age: faults.lost_at().map(|at| now - at),
-        of_reserve: lost_of(policy.shape),
-        of_whole: lost_of(policy.whole_shape()),
+        of_reserve: lack_of(policy.shape, policy.initial.into()),
+        of_whole: lack_of(policy.whole_shape(), Initial::Full),
     }
 }
 
@@ -142,15 +150,18 @@ pub async fn again_if_stale(core: &Core, order: &Order<'_>, sights: &mut [Sight]
         let is_whole = |sight: &Sight| sight.news.is_some() && (sight.prospect.is_some() || !line.slides());
         while order.is_answered() && core.pool().is_local() && !is_whole(sight) && Instant::now() < until {
             tokio::time::sleep(Micros::millis(1).to_duration()).await;
-            *sight = at(core, line, order.now);
+            *sight = in_order(core, line, order);
         }
     }
 }
 
 /// Whether a replica's news is old, or from before the lease that its store has.
 fn is_stale(line: &Line<'_>, sight: &Sight) -> bool {
-    let leased =
-        line.stored().filter(|_| line.kind == Kind::TokenBucket).map(|got| got.cap - line.shape().cap);
+    let leased = line.stored().and_then(|got| match line.kind {
+        Kind::TokenBucket => Some(got.cap - line.shape().cap),
+        Kind::Count(..) => got.level.is_positive().then(|| got.level + got.in_use - line.share().burst),
+        _ => None,
+    });
     let is_current = |news: News| news.age <= LEVEL_AGE_MAX && leased <= Some(news.reach.counted());
     line.is_pooled() && sight.is_replica && !sight.news.is_some_and(is_current)
 }
@@ -160,7 +171,8 @@ pub async fn current_level(core: &Core, policy: u32, bucket: BucketId) -> Option
     core.pool().refresh(policy, bucket, Micros::ZERO).await;
     let until = Instant::now() + BUSY_WAIT_MAX.to_duration();
     loop {
-        let news = core.pool().news(policy, bucket).filter(|news| news.age <= LEVEL_AGE_MAX);
+        let news =
+            core.pool().news(policy, bucket, Known::default()).filter(|news| news.age <= LEVEL_AGE_MAX);
         if news.is_some() || !core.pool().is_local() || Instant::now() >= until {
             return news.map(|news| news.reach.level());
         }
@@ -212,7 +224,9 @@ pub fn obtainable(core: &Core, line: &Line<'_>) -> Tokens {
 /// A young copy keeps a busy bucket off the pool's lock.
 fn recent_level(core: &Core, line: &Line<'_>, demand: Option<&BucketDemand>) -> Option<Tokens> {
     let copy = demand.and_then(|demand| demand.pool_level_within(LEVEL_AGE_MAX));
-    copy.or_else(|| core.pool().read_level(line.policy.id, line.bucket(), demand))
+    copy.or_else(|| {
+        core.pool().read_level(line.policy.id, line.bucket(), line.policy.known_in(line.window()), demand)
+    })
 }
 
 /// How long a request may wait, if its policies allow `wait` and its caller has this `deadline`.

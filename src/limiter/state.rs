@@ -244,7 +244,7 @@ impl Core {
         window: Option<Window>,
     ) -> Option<Arc<BucketDemand>> {
         let demand = self.demand.get_or_insert(policy.id, bucket, window, policy.pool_capacity)?;
-        self.pool.read_level(policy.id, bucket, Some(&demand));
+        self.pool.read_level(policy.id, bucket, policy.known_in(window), Some(&demand));
         Some(demand)
     }
 

@@ -35,6 +35,15 @@ pub(super) struct PoolCapacity<'a> {
     pub(super) feature_level: u32,
 }
 
+/// What a request has worked out of its bucket already.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Known<'a> {
+    /// The start of a quota's window. The pool's clock may still be in the one before.
+    pub start: Option<Micros>,
+    /// How a limit of the bucket's own is divided, and the burst of its pool.
+    pub holdings: Option<(&'a Division, Tokens)>,
+}
+
 /// What keeps a bucket's holders within its limit while that changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Divided {

@@ -228,6 +228,13 @@ pub(super) const REFILLS_MOVED_SHARES: u32 = 8;
 /// From this feature level on, regions report gaps in their usage, and what they have saved of lost data.
 pub const REPORTS_GAPS: u32 = 8;
 
+/// From this feature level on, a token bucket's record tells that requests have waited for it, and that its
+/// region has lost a lease.
+pub(super) const EXPLAINS_LACKS: u32 = 8;
+
+/// From this feature level on, a refund pays another region's debt.
+pub(super) const REFUNDS_PAY_DEBTS: u32 = 8;
+
 /// From this feature level on, `max_overshoot` has a default.
 pub(super) const OVERSHOOTS_BY_DEFAULT: u32 = 8;
 

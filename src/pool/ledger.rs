@@ -4,8 +4,8 @@
 //! While a policy shrinks, `free` may be negative, and the pool grants nothing until it recovers.
 
 use super::capacity::PoolCapacity;
-use super::entry::{LeaseRequest, RegionId};
-use super::record::{LeaseRecord, Need, Tenure};
+use super::entry::{EXPLAINS_LACKS, LeaseRequest, RegionId};
+use super::record::{LeaseRecord, Need, OrphanedLease, Tenure};
 use crate::bugs::{Bug, planted};
 use crate::quota::amount::{Level, Micros, Rate, Tokens};
 use crate::quota::bucket::Part;
@@ -78,7 +78,8 @@ impl Ledger {
                     record.end();
                 }
                 if let Some(orphan) = record.extra.orphan().filter(|orphan| orphan.until <= end) {
-                    record.extra.set_orphan(orphan.rest());
+                    let is_missed = orphan.rate.is_positive() && capacity.feature_level >= EXPLAINS_LACKS;
+                    record.extra.set_orphan(orphan.rest().or(is_missed.then(|| OrphanedLease::trace(end))));
                 }
             }
         }
@@ -151,6 +152,12 @@ impl Ledger {
         if !continues && record.state.live {
             record.orphan_beyond(Part::NONE, record.expires);
             record.end();
+        }
+        if capacity.feature_level >= EXPLAINS_LACKS
+            && record.forfeit_since(now).is_some()
+            && record.extra.orphan().is_none()
+        {
+            record.extra.set_orphan(Some(OrphanedLease::trace(record.expires.min(now))));
         }
         if capacity.permits
             && let Some(until) = record.adopt_permits(request)

@@ -1,7 +1,7 @@
 //! The part of the pool that says what each holder may have of a bucket. It knows nothing of what they use.
 
 use super::calendars::LateRegions;
-use super::capacity::{Divided, PoolCapacity};
+use super::capacity::{Divided, Known, PoolCapacity};
 use super::cluster::Cluster;
 use super::corrections::Corrections;
 use super::customers::Customers;
@@ -93,11 +93,23 @@ impl Limits {
         bucket: BucketId,
         start: Option<Micros>,
     ) -> Option<PoolCapacity<'a>> {
+        self.capacity_knowing(cluster, id, bucket, Known { start, holdings: None })
+    }
+
+    pub(super) fn capacity_knowing<'a>(
+        &'a self,
+        cluster: &'a Cluster,
+        id: u32,
+        bucket: BucketId,
+        Known { start, holdings }: Known<'a>,
+    ) -> Option<PoolCapacity<'a>> {
         let slot = self.policies.slot(id)?;
         let (policy, usual) = (slot.policy(), slot.division()?);
         let is_newest = self.schedules.of(slot).zip(start).is_some_and(|(all, start)| all.is_newest(start));
         let (divided, division, (rate, burst)) = if is_newest && !slot.is_sized() {
             (Divided::ByLayout, Cow::Borrowed(usual), usual.pool())
+        } else if let Some((division, burst)) = holdings {
+            (Divided::ByLayout, Cow::Borrowed(division), (division.pool().0, burst))
         } else if let Some(own) = policy.and_then(|p| self.holdings(slot, &self.limit(p, bucket), start)) {
             (Divided::ByLayout, Cow::Owned(own.division), own.pool)
         } else {

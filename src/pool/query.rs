@@ -17,7 +17,7 @@ pub(super) mod withheld;
 pub(super) mod withheld_of_plans;
 
 use super::Pool;
-use super::capacity::PoolCapacity;
+use super::capacity::{Known, PoolCapacity};
 use super::ledger::Ledger;
 use crate::quota::amount::Micros;
 use crate::quota::bucket::BucketId;
@@ -25,11 +25,21 @@ use crate::quota::bucket::BucketId;
 impl Pool {
     /// A bucket's capacity. A quota's bucket without a ledger is in the window that runs at `raft_time`.
     pub(super) fn capacity(&self, id: u32, bucket: BucketId, raft_time: Micros) -> Option<PoolCapacity<'_>> {
-        let window = self.ledgers.window(bucket).or_else(|| {
+        self.capacity_knowing(id, bucket, raft_time, Known::default())
+    }
+
+    fn capacity_knowing<'a>(
+        &'a self,
+        id: u32,
+        bucket: BucketId,
+        raft_time: Micros,
+        known: Known<'a>,
+    ) -> Option<PoolCapacity<'a>> {
+        let start = self.ledgers.window(bucket).map(|window| window.start).or(known.start).or_else(|| {
             let quota = self.limits.policies.policy(id).filter(|policy| policy.period().is_some())?;
-            self.customers().window_at(quota, bucket, self.cluster.time(raft_time)?)
+            Some(self.customers().window_at(quota, bucket, self.cluster.time(raft_time)?)?.start)
         });
-        self.limits.capacity(&self.cluster, id, bucket, window.map(|window| window.start))
+        self.limits.capacity_knowing(&self.cluster, id, bucket, Known { start, ..known })
     }
 
     /// The same, with a copy of its ledger as it is then.

@@ -124,7 +124,7 @@ pub struct LeaseFlags {
 pub enum Shortage {
     #[default]
     None,
-    /// The region needed tokens, and the pool had too few.
+    /// Callers have waited for the answer, which counts them as served. Timed: the pool had too few tokens.
     Waits,
     /// It ends with its incarnation, so nobody knows whether its tokens were spent.
     Forfeit,
@@ -303,6 +303,12 @@ impl LeaseRecord {
     pub(super) fn forfeit_since(&self, raft_time: Micros) -> Option<Micros> {
         let since = (raft_time - self.expires).or_zero();
         (self.state.shortage == Shortage::Forfeit && since < CATCH_UP_MAX).then_some(since)
+    }
+
+    /// The same of this lease or of an earlier one.
+    pub(super) fn loss_since(&self, raft_time: Micros) -> Option<Micros> {
+        let earlier = self.extra.orphan().and_then(OrphanedLease::ended_at);
+        self.forfeit_since(raft_time).or(earlier.map(|end| (raft_time - end).or_zero()))
     }
 
     /// Leaves the region `rest`, and counts the remainder of the lease `until` a Raft time.

@@ -38,6 +38,12 @@ macro_rules! amount {
                 Self(mul_div(self.0, num, den))
             }
 
+            /// The same, rounded towards plus infinity.
+            #[must_use]
+            pub fn mul_div_up(self, num: i64, den: i64) -> Self {
+                Self(mul_div(self.0.saturating_neg(), num, den).saturating_neg())
+            }
+
             /// Reduces the amount by `ppm` parts per million, rounding down.
             #[must_use]
             pub fn discount(self, ppm: i64) -> Self {

@@ -10,7 +10,7 @@ use crate::limiter::demand::DemandSample;
 use crate::limiter::denial_log::Handover;
 use crate::limiter::faults::{Losses, Openings};
 use crate::limiter::meter::{Decisions, MeterReading};
-use crate::pool::{Reach, Resize, SlotProspect, Turn};
+use crate::pool::{Details, Reach, Resize, SlotProspect, Turn};
 use crate::quota::amount::{Micros, Rate, Scale, Tokens};
 use crate::quota::bucket::BucketId;
 use crate::quota::calendar::Window;
@@ -186,6 +186,9 @@ pub(super) struct News {
     /// The [`Reach::turn`] of each.
     #[serde(deserialize_with = "if_present")]
     pub turns: Vec<Option<Turn>>,
+    /// The [`Reach::details`] of each.
+    #[serde(deserialize_with = "if_present")]
+    pub details: Vec<Details>,
 }
 
 /// See [`BucketDemand`](crate::limiter::demand::BucketDemand).

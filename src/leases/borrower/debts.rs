@@ -17,6 +17,11 @@ pub(super) fn must_report(s: &Situation<'_>, awaits_returns: bool) -> bool {
     debt > reported + limit.percent(REPORT_PERCENT) || debt.is_positive() != reported.is_positive()
 }
 
+/// Whether a refund has left the debt a token or more below what other regions deduct.
+pub(super) fn is_overstated(s: &Situation<'_>) -> bool {
+    s.debt() + s.scale().one() <= s.pool.debt_of(s.region, s.bucket, s.raft_time())
+}
+
 /// Whether the debt is a token or more above what other regions deduct from their `remaining`.
 pub(super) fn is_understated(s: &Situation<'_>) -> bool {
     s.debt().is_positive() && s.debt() >= s.pool.debt_of(s.region, s.bucket, s.raft_time()) + s.scale().one()

@@ -102,9 +102,14 @@ impl Outlook<'_> {
         limit.percent(IDLE_PERCENT).max(self.requests(IDLE_REQUESTS))
     }
 
+    /// The region's overdraft, unless it has begun to use that.
+    pub(super) fn unused_credit(&self) -> Tokens {
+        if self.s.debt().is_positive() { Tokens::ZERO } else { self.s.credit }
+    }
+
     /// Whether the region keeps a quota's tokens, and those that are still to come, for a caller's retry.
     pub(super) fn keeps_for_retry(&self, view: &QuotaView) -> bool {
-        let obtainable = self.s.level.max(view.claimed) + view.left + view.elsewhere;
+        let obtainable = self.s.level.max(view.claimed) + view.left + view.elsewhere + self.unused_credit();
         !view.others_wait && self.retry_cost.is_some_and(|cost| cost <= obtainable)
     }
 

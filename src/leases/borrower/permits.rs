@@ -80,8 +80,11 @@ impl<'a> Planner<'a> {
         let is_known = view.unmet >= s.queued - self.left;
         // Other regions return their spares when they see that a request waits here.
         let may_ask_others = view.elsewhere.is_positive() && !(is_known && self.o.exchange.awaits_pushes(s));
-        let is_urgent = s.waiting() > self.left && (view.free.is_positive() || !is_known);
-        (view.free.is_positive() || may_ask_others).then(|| LeasePlan {
+        // The pool still counts what a lost request has returned, or what a lost answer has brought.
+        let is_free =
+            view.free.is_positive() || view.offered > self.held && !self.o.exchange.awaits_answer(s.now);
+        let is_urgent = s.waiting() > self.left && (is_free || !is_known);
+        (is_free || may_ask_others).then(|| LeasePlan {
             asks_more: true,
             serves_waiting: true,
             is_urgent,

@@ -152,7 +152,7 @@ impl<'a> Planner<'a> {
 
     fn give(&self) -> Option<LeasePlan> {
         let (o, s, view) = (self.o, self.o.s, &self.view);
-        if self.is_alone || s.waiting().is_positive() || s.queued > s.level {
+        if self.is_alone || s.waiting().is_positive() || s.queued > s.level && !view.others_wait {
             // Tokens that have just arrived belong to the requests that wait.
             return None;
         }

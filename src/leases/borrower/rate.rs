@@ -161,8 +161,7 @@ impl<'a> Planner<'a> {
         let Some(kept) = s.pool.lease(s.bucket, s.region).map(|record| record.kept) else {
             return Tokens::ZERO;
         };
-        let for_rate_rounded_up = -(-self.burst).mul_div(kept.rate.0, self.rate.0);
-        kept.burst.max(for_rate_rounded_up).min(self.burst)
+        kept.burst.max(self.burst.mul_div_up(kept.rate.0, self.rate.0)).min(self.burst)
     }
 
     /// The burst that only a claim or a chore takes from the region, since a partition may just have begun.
@@ -228,11 +227,6 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// The region's overdraft, unless it has begun to use that.
-    fn unused_credit(&self) -> Tokens {
-        if self.o.s.debt().is_positive() { Tokens::ZERO } else { self.o.s.credit }
-    }
-
     fn is_overloaded(&self) -> bool {
         let is_frequent = self.o.demand.during(OVERLOADED_AFTER) >= self.o.requests(OVERLOAD_REQUESTS);
         self.o.denying_for > OVERLOADED_AFTER && self.view.is_contended && is_frequent
@@ -255,7 +249,8 @@ impl<'a> Planner<'a> {
     fn shrink_to(&self, burst: Tokens) -> LeasePlan {
         let s = self.o.s;
         let kept = self.spare().mul_div(burst.0, self.burst.0);
-        self.keep(burst, (s.share.burst + kept).max(self.o.largest_cost) + s.waiting())
+        let request = Some(self.o.largest_cost).filter(|cost| *cost <= s.level).unwrap_or_default();
+        self.keep(burst, (s.share.burst + kept).max(request) + s.waiting())
     }
 
     /// After a limit is lowered, all holders shrink in proportion.
@@ -300,7 +295,8 @@ impl<'a> Planner<'a> {
     /// Whether callers have stopped, or come too rarely to need a lease, and have left no debt for it to pay.
     fn is_unused(&self) -> bool {
         let o = self.o;
-        let is_rare = o.demand.during(GRACE) < o.largest_cost.percent(25) && o.s.now >= o.last_demand + GRACE;
+        let usual = o.largest_cost.max(o.largest_charge);
+        let is_rare = o.demand.during(GRACE) < usual.percent(25) && o.s.now >= o.last_demand + GRACE;
         o.s.queued == Tokens::ZERO && !o.s.debt().is_positive() && (is_rare || o.demand == Rate::ZERO)
     }
 
@@ -361,7 +357,8 @@ impl<'a> Planner<'a> {
         let kept = if self.is_slow { (s.level - s.share.burst).max(view.due) } else { self.burst };
         let plan = self.keep(kept.max(self.floor()), Tokens::MAX);
         let obtainable = view.free_tokens + if from_others { view.spare_elsewhere } else { Tokens::ZERO };
-        let serves_waiting = is_doubted || obtainable >= (self.needs() - self.unused_credit()).max(Tokens(1));
+        let serves_waiting =
+            is_doubted || obtainable >= (self.needs() - self.o.unused_credit()).max(Tokens(1));
         Some(LeasePlan {
             want: (plan.want + self.increase(shortfall)).min(view.whole.1),
             shortfall: if from_others || s.queued.is_positive() { shortfall } else { Tokens::ZERO },
@@ -405,7 +402,7 @@ impl<'a> Planner<'a> {
         let usual = (self.o.s.queued.max(self.least()) - self.o.s.level).or_zero();
         if self.is_scattered && self.needs_next().is_positive() {
             let (lacks, free) = (self.lacks().max(self.needs_next()), self.view.free_tokens);
-            let is_enough = free < lacks && free + self.unused_credit() >= lacks;
+            let is_enough = free < lacks && free + self.o.unused_credit() >= lacks;
             return usual.min(if is_enough { free } else { lacks.max(free) });
         }
         usual
@@ -436,7 +433,7 @@ impl<'a> Planner<'a> {
         let (o, view) = (self.o, &self.view);
         let needs = self.needs_next();
         let serves_next =
-            needs.is_positive() && view.free_tokens >= (needs - self.unused_credit()).max(Tokens(1));
+            needs.is_positive() && view.free_tokens >= (needs - self.o.unused_credit()).max(Tokens(1));
         if self.is_scattered {
             return serves_next || view.free_tokens >= o.largest_cost;
         }
@@ -463,7 +460,7 @@ impl<'a> Planner<'a> {
             // A denied caller was promised the refill that their full leases lose.
             Tokens(1)
         } else if self.needs_next().is_positive() {
-            (self.needs_next() - self.unused_credit() - view.free_tokens).max(Tokens(1))
+            (self.needs_next() - self.o.unused_credit() - view.free_tokens).max(Tokens(1))
         } else {
             self.least() + self.least()
         };
@@ -518,7 +515,9 @@ impl<'a> Planner<'a> {
         let (o, whole) = (self.o, self.view.whole.1);
         let most = if self.is_slow { self.slow_idle_lease() } else { whole };
         let most = most.min(self.idle_lease());
-        let is_useless = self.is_scattered && self.spare() < o.largest_cost;
+        // A small lease is soon full, and would lose the refill that a denied caller was promised.
+        let is_promised = self.is_slow && o.denial_times.is_some() && o.s.level < o.largest_cost;
+        let is_useless = is_promised || self.is_scattered && self.spare() < o.largest_cost;
         let most = if is_useless { Tokens::ZERO } else { most }.max(self.floor());
         let is_idle = o.s.now >= self.idle_at() && !o.s.debt().is_positive() && !self.is_refilling();
         let shrunk = || if self.is_slow { self.keep(most, Tokens::MAX) } else { self.shrink_to(most) };
@@ -545,9 +544,9 @@ impl<'a> Planner<'a> {
 
     /// Once a slow bucket is idle, reports the level that other regions' `remaining` goes by.
     fn update_record(&self) -> Option<LeasePlan> {
-        let owes_more =
-            self.fills_slowly && self.o.is_used_since_request() && debts::is_understated(self.o.s);
-        ((owes_more || self.is_record_stale()) && self.o.s.now >= self.idle_at())
+        let owes_more = self.o.is_used_since_request() && debts::is_understated(self.o.s);
+        let is_debt_stale = self.fills_slowly && (owes_more || debts::is_overstated(self.o.s));
+        ((is_debt_stale || self.is_record_stale()) && self.o.s.now >= self.idle_at())
             .then(|| LeasePlan { demand: Rate::ZERO, ..self.keep_all() })
     }
 

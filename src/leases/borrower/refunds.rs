@@ -1,6 +1,6 @@
-//! The refunds that have overflowed a region's token bucket, until the pool has them.
+//! The tokens that a region's token bucket has overflowed with or returned, until the pool has them.
 //!
-//! A refund must count at most once, and a lease request without an answer may have been applied. So the
+//! They must count at most once, and a lease request without an answer may have been applied. So the
 //! region sends that same request again, ahead of its next one. The pool ignores a repeat.
 
 use crate::pool::{LeaseRecord, Op, REQUEST_AGE_MAX, RateRequest};
@@ -13,7 +13,7 @@ const UNCONFIRMED_MAX: usize = 4;
 pub(super) struct Refunds {
     /// No request has carried these tokens, or none that can take effect.
     unsent: Tokens,
-    /// The requests with a refund that the local pool does not show yet, oldest first.
+    /// The requests with tokens that the local pool does not show yet, oldest first.
     unconfirmed: Vec<Op>,
 }
 
@@ -22,8 +22,9 @@ impl Refunds {
         self.unsent += tokens.or_zero();
     }
 
+    /// Whether no refund is left. A return needs no request of its own: the pool's record shows its loss.
     pub(super) fn is_empty(&self) -> bool {
-        !self.unsent.is_positive() && self.unconfirmed.is_empty()
+        !self.unsent.is_positive() && !self.unconfirmed.iter().any(|op| refund_in(op).is_positive())
     }
 
     /// The requests to repeat, and the next one, which `request` builds from its refund.
@@ -32,7 +33,8 @@ impl Refunds {
         let refund = if has_room { std::mem::take(&mut self.unsent) } else { Tokens::ZERO };
         let (mut ops, next) = (self.unconfirmed.clone(), request(refund));
         // A quota's refund stays in its bucket, and only prompts the request.
-        if next.as_rate_request().is_some_and(|sent| sent.refund.is_positive()) {
+        let returns = next.as_rate_request().is_some_and(|sent| sent.request.returned.is_positive());
+        if refund_in(&next).is_positive() || returns && has_room {
             self.unconfirmed.push(next.clone());
         }
         ops.push(next);
@@ -41,9 +43,9 @@ impl Refunds {
 
     /// Takes back the refund of the newest request, `seq`, which certainly has no effect.
     pub(super) fn void(&mut self, seq: u64) {
-        let void =
-            self.unconfirmed.pop_if(|op| op.as_rate_request().is_some_and(|sent| sent.request.seq == seq));
-        self.add(void.as_ref().and_then(Op::as_rate_request).map_or(Tokens::ZERO, |sent| sent.refund));
+        let is_void = |sent: &RateRequest| sent.request.seq == seq && sent.refund.is_positive();
+        let void = self.unconfirmed.pop_if(|op| op.as_rate_request().is_some_and(is_void));
+        self.add(void.as_ref().map_or(Tokens::ZERO, refund_in));
     }
 
     /// Reads the region's `record` in a pool at `raft_time`. A request that has become too old never
@@ -60,5 +62,10 @@ impl Refunds {
             }
             !is_too_old
         });
+        self.unconfirmed.shrink_to_fit();
     }
+}
+
+fn refund_in(op: &Op) -> Tokens {
+    op.as_rate_request().map_or(Tokens::ZERO, |sent| sent.refund)
 }

@@ -178,7 +178,12 @@ impl<'a> Planner<'a> {
         let lease = view.fair_lease.filter(|_| !awaited.is_positive()).unwrap_or(Tokens::MAX);
         // The plan repeats this region's claim, so its requests must go on waiting for the answer.
         let asks_more = s.waiting() > level.or_zero();
-        Some(LeasePlan { is_urgent: true, asks_more, ..self.keep(lease, rest.max(needed)) })
+        Some(LeasePlan {
+            is_urgent: true,
+            asks_more,
+            serves_waiting: asks_more,
+            ..self.keep(lease, rest.max(needed))
+        })
     }
 
     /// The slots that would serve one more request. One that is charged already waits only for its debt.
@@ -283,7 +288,9 @@ impl<'a> Planner<'a> {
         let (o, s, view) = (self.o, self.o.s, &self.view);
         let is_unaided =
             !view.leased.is_positive() && !s.debt().is_positive() && view.level_on_record >= Tokens::ZERO;
-        if s.is_cut_off || is_unaided || s.pool.regions().len() == 1 {
+        // A sole region reads its own forecast, but only to tell when a debt ends.
+        let is_unread = s.pool.regions().len() == 1 && !s.debt().is_positive();
+        if s.is_cut_off || is_unaided || is_unread {
             return None;
         }
         // Slots free unseen, so an empty bucket soon seems to have spent more than its record shows.
@@ -295,7 +302,7 @@ impl<'a> Planner<'a> {
         let has_reused = is_fresh
             && o.is_used_since_request()
             && self.tolerance() == Tokens::ZERO
-            && s.level.or_zero() < view.spare_on_record;
+            && (s.level.or_zero() < view.spare_on_record || self.is_record_late());
         if !(has_spent || has_reused || o.has_refund || view.awaited.is_positive()) {
             // A lowered limit makes a debt of what the region has used of its former reserve.
             let owes_more = s.debt().is_positive() && s.level < view.level_on_record;
@@ -309,6 +316,14 @@ impl<'a> Planner<'a> {
             (is_scarce || is_understated || o.has_refund) && !self.is_overloaded() || !o.exchange.has_asked();
         let soonest = if s.waiting().is_positive() { s.now + SERVED_WITHIN } else { s.now };
         Some(if is_due_now { soonest } else { o.exchange.requested_at() + REPORT_WITHIN })
+    }
+
+    /// Whether slots that the record counts as occupied may have freed and been taken again. The Raft clock
+    /// stands still without a leader, so a record can be late by any time.
+    fn is_record_late(&self) -> bool {
+        let (o, s, view) = (self.o, self.o.s, &self.view);
+        let is_occupied = view.level_on_record < self.held() && !s.denied.is_positive();
+        is_occupied && (s.level > view.level_on_record || !o.exchange.has_asked())
     }
 
     /// Reports, or does a chore. A report would void the claim of requests that wait.

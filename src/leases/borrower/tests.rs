@@ -4,7 +4,7 @@ use super::{Borrower, Holding, Kind, LeasePlan, PreparedBucket, RequestContext, 
 use crate::pool::tests::fixtures::{A, BUCKET, apply, limit, live_cluster_of};
 use crate::pool::{FEATURE_LEVEL, Keeping, Op, Pool, Stamp};
 use crate::quota::amount::{Micros, Rate, Tokens};
-use crate::quota::bucket::Part;
+use crate::quota::bucket::{Hold, Part};
 use crate::quota::limit::{Limit, TokenBucket, Unit};
 use crate::quota::policy::{Policy, Share};
 
@@ -126,6 +126,24 @@ fn the_tokens_of_an_answer_that_a_lapse_has_voided_are_not_lost() {
     region.borrower.restart(region.pool.raft_time());
     region.lease(500, Caller::Waits(10));
     assert_eq!((region.store.level + region.in_pool()).floor(), 100);
+}
+
+#[test]
+fn the_tokens_of_a_lost_return_reach_the_pool_once() {
+    for arrives in [false, true] {
+        let mut region = Region::refilling_per(Unit::Day);
+        let plan = region.plan(10, Caller::Waits(40)).expect("a plan");
+        region.send(&plan);
+        region.read();
+        let hold = Holding::Rate(Hold::RESERVE);
+        let give_back = LeasePlan { hold, want: Tokens::ZERO, shortfall: Tokens::ZERO, ..plan };
+        let first = region.request(&give_back);
+        assert!(region.store.returned >= Tokens::whole(40));
+        apply(&mut region.pool, 1_600, if arrives { first } else { Vec::new() });
+
+        region.send(&give_back);
+        assert_eq!(region.in_pool().floor(), 100, "{arrives}");
+    }
 }
 
 #[test]

@@ -12,14 +12,18 @@ pub(super) fn funds(line: &Line<'_>, stored: &Stored, sight: &Sight) -> Funds {
     let policy = &*line.policy;
     let own = Refill { level: stored.level - policy.share.overdraft, rate: stored.rate, cap: stored.cap };
     let funds = match sight.debt.filter(|_| line.has_remote_debt()) {
-        Some(debt) => in_remote_debt(line, own, debt),
+        Some(debt) => in_remote_debt(line, sight, own, debt),
         None if sight.is_cut_off => cut_off(line, stored, sight, own),
         None => connected(line, stored, sight, own),
     };
     let most = policy.settled_cap().max(line.max_level()).max(stored.cap);
-    // A lost lease may have held everything, but that of a slow bucket is small.
+    // A lost lease may have held everything, unless the pool knows of none. That of a slow bucket is small.
+    let knows_none = |reach: Reach| {
+        reach.out_of_reach() == Tokens::ZERO && reach.counted() <= stored.cap - policy.shape.cap
+    };
+    let is_small = policy.is_slow() || !sight.is_cut_off && sight.reach().is_some_and(knows_none);
     let lost =
-        sight.losses.of_whole.min(if policy.is_slow() { sight.losses.of_reserve } else { Tokens::MAX });
+        if is_small { sight.losses.of_reserve } else { sight.losses.of_whole.max(sight.losses.of_reserve) };
     let withheld = lost.max(sight.losses.of_every_bucket(line));
     // Only the end of a change makes room for a larger cost.
     let withheld = if line.cost_to_judge() > line.max_level().max(stored.cap) { most } else { withheld };
@@ -49,12 +53,17 @@ fn connected(line: &Line<'_>, stored: &Stored, sight: &Sight, own: Refill) -> Fu
         true => line.size() - (stored.cap - stored.level) - (here + sure + maybe),
         false => Tokens::ZERO,
     };
+    // An idle lease goes back, and its refill is lost on the way.
+    let may_shrink = leased.is_positive() && own.time_for(line.cost_to_judge()) > Some(UNEVEN_FOR);
     Funds {
         maybe,
         stranded: stranded.max(reach.map_or(Tokens::ZERO, |reach| reach.out_of_reach())),
         credit: line.open_credit(),
         lease: Some(sight.lease(line)),
-        own_growth: Growth::Rate(own, Micros::ZERO),
+        own_growth: Growth::Rate(
+            own,
+            if may_shrink { sight.lease_time + sight.lease_time } else { Micros::ZERO },
+        ),
         growth: growth(line, sight, own, here + sure),
         ..funds
     }
@@ -70,7 +79,7 @@ fn growth(line: &Line<'_>, sight: &Sight, own: Refill, level: Tokens) -> Growth 
     // starts that much lower. Where regions could take turns, a caller who comes back late gets none. So
     // there it is lowered only by what the other regions' reserves can hold.
     let (cost, lost) = (line.cost_to_judge(), rate.during(UNEVEN_FOR));
-    let is_shared = sight.reach().is_some_and(|reach| reach.is_leased_elsewhere());
+    let is_shared = sight.reach().is_some_and(|reach| reach.details().is_leased_elsewhere);
     let lost = match rate.during(TURNS_WITHIN) < cost {
         true => (is_shared || sight.is_replica).then_some(lost),
         false => (is_shared && lost < cost)
@@ -110,13 +119,11 @@ fn cut_off(line: &Line<'_>, stored: &Stored, sight: &Sight, own: Refill) -> Fund
 }
 
 /// The denial ends once the cost fits, and either the debtors have refilled or this bucket covers their debt.
-fn in_remote_debt(line: &Line<'_>, own: Refill, debt: UncoveredDebt) -> Funds {
-    // Unleased rate refills the pool, and regions that share a slow bucket lease hardly any.
-    let (leased, pooled) = (debt.rate.max(own.rate), line.policy.leasable_rate());
-    let is_slow = pooled.during(Micros::seconds(1)) < line.cost_to_judge().max(line.scale().one());
-    let rate = if is_slow || !leased.is_positive() { leased.max(pooled) } else { leased };
-    let level = own.level - debt.tokens;
-    let growth = Growth::Rate(Refill { level, rate, cap: Tokens::MAX }, Micros::ZERO);
+fn in_remote_debt(line: &Line<'_>, sight: &Sight, own: Refill, debt: UncoveredDebt) -> Funds {
+    // Debtors claim the refill of the pool and of all leases, which then take a while to come here.
+    let rate = (line.policy.leasable_rate() - line.policy.shape.rate()).max(debt.rate);
+    let (level, delay) = (own.level - debt.tokens, sight.lease_time.mul_div(4, 1));
+    let growth = Growth::Rate(Refill { level, rate, cap: Tokens::MAX }, delay);
     Funds { here: own.level, sure: -debt.tokens, growth, ..with_level(line, level) }
 }
 

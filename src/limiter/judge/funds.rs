@@ -49,6 +49,8 @@ pub struct Lease {
     pub time: Micros,
     /// The part of `sure + maybe` that other regions must first return.
     pub from_others: Tokens,
+    /// What the tenant's requests in other regions may yet leave.
+    pub contested: Tokens,
     /// The overdraft that the lease loop counts on beside it.
     pub credit: Tokens,
     /// The pool has refused what seems to be in reach, so the tenant's other requests have it.
@@ -168,10 +170,11 @@ impl Funds {
             let trips = if ask.now <= self.in_reach() + credit - lease.from_others { 2 } else { 4 };
             return (Reason::NoLease, sooner(Some(lease.time.mul_div(trips, 1).min(FAULT_RETRY_MAX))));
         }
+        let contested = self.lease.map_or(Tokens::ZERO, |lease| lease.contested);
         let in_time = match &self.growth {
             // The region's own refill ends with its turn.
             Growth::Turns(_) => self.growth.time_for(ask.again),
-            growth => sooner(growth.time_for(ask.again)),
+            growth => sooner(growth.time_for(ask.again - contested)),
         };
         // A fault may end at any time.
         let in_fault = if self.lease.is_some() { in_time } else { sooner(None) };

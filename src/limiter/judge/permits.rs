@@ -32,18 +32,9 @@ pub fn funds(line: &Line<'_>, stored: &Stored, sight: &Sight, span: Micros) -> F
         let free_here = if line.cost_to_judge() <= stored.level { Tokens::ZERO } else { stored.level };
         return Funds { stranded: (line.size() - stored.in_use - free_here - lost_here).or_zero(), ..funds };
     }
-    // The pool counts a lease before the store has it. With permits of its own in use, it may have that.
-    let coming = if stored.next_free.is_positive() {
-        Tokens::ZERO
-    } else {
-        reach.counted() + policy.share.burst - lost_here - stored.level
-    };
+    // The pool counts a lease before the store has it, and after the store has given it up.
+    let coming = (reach.counted() + policy.share.burst - lost_here - stored.level - stored.in_use).or_zero();
     let is_spoken_for = line.was_refused() && !reach.spare().is_positive();
     let lease = Lease { is_spoken_for, ..sight.lease(line) };
-    Funds {
-        sure: in_pool + coming.or_zero(),
-        maybe: (sight.incoming - coming.or_zero()).or_zero(),
-        lease: Some(lease),
-        ..funds
-    }
+    Funds { sure: in_pool + coming, maybe: (sight.incoming - coming).or_zero(), lease: Some(lease), ..funds }
 }

@@ -1,6 +1,7 @@
 //! The funds of a fixed-window quota, or of prepaid credit.
 
 use super::funds::{Funds, Lease};
+use super::growth::Growth;
 use super::sight::Sight;
 use crate::limiter::line::{Line, Source, Stored};
 use crate::limiter::policy::cluster_time::CurrentWindow;
@@ -34,9 +35,20 @@ pub fn funds(
     // The next window may have a pool, or a larger share.
     let whole = if policy.pooled || line.policy.shared.pooled { line.size() } else { Tokens::ZERO };
     funds.most = whole.max(policy.settled_cap()).max(line.max_level());
-    let unused = used.map_or(Tokens::MAX, |used| line.size() - line.scale().tokens(used));
+    if !fits_next_window(line) {
+        funds.own_growth = Growth::Never;
+    }
+    let corrected = sight.reach().map_or(Tokens::ZERO, |reach| reach.details().corrected);
+    let unused = used.map_or(Tokens::MAX, |used| line.size() + corrected - line.scale().tokens(used));
     funds.withheld = withheld(line, sight, used.is_some()).min(unused - funds.unspent()).or_zero();
     funds
+}
+
+/// False if the policy has changed to `split`, and the cost exceeds the region's share of the next window.
+fn fits_next_window(line: &Line<'_>) -> bool {
+    let next = line.policy.shared;
+    let share = || next.settled_share.cap().mul_div(line.size().0, next.bound().unwrap_or_default().1.0);
+    !line.policy.pooled || next.pooled || line.cost_to_judge() <= share()
 }
 
 fn pooled(line: &Line<'_>, stored: &Stored, sight: &Sight, own: Funds) -> Funds {
@@ -48,7 +60,10 @@ fn pooled(line: &Line<'_>, stored: &Stored, sight: &Sight, own: Funds) -> Funds 
     };
     match line.terms.source {
         Source::OnCredit { up_to, .. } if line.terms.is_alone() && up_to.is_positive() => {
-            Funds { here: stored.level + up_to, ..funds }
+            // An allotment may have come since the credit was set.
+            let unspent =
+                known_outside(line, sight, allotted).map_or(Tokens::MAX, |outside| funds.here + outside);
+            Funds { here: unspent.min(stored.level + up_to), ..funds }
         }
         _ if line.has_remote_debt() => Funds { sure: line.share().overdraft - line.owed, ..funds },
         _ if sight.is_cut_off || line.terms.is_alone() => {

@@ -2,12 +2,14 @@
 
 use super::funds::Lease;
 use crate::limiter::line::{Line, Waited};
-use crate::pool::{LastRequest, News, Reach, SlotProspect, UncoveredDebt};
+use crate::pool::{Details, LastRequest, News, Reach, SlotProspect, UncoveredDebt};
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::policy::Fraction;
 
 /// News denies a request without a wait up to this age. Resets and refunds elsewhere go unseen meanwhile.
 const NEWS_AGE_MAX: Micros = Micros::millis(250);
+/// Beside two lease requests, a region takes this long to say what its callers have left.
+const REPORT_DELAY: Micros = Micros::millis(200);
 
 /// A request that is plainly admitted gets only the first fields, so that it stays off the pool's lock.
 #[derive(Clone, Debug, Default)]
@@ -26,6 +28,8 @@ pub struct Sight {
 
     /// `None` while a member's pool is busy, or if a replica has not heard of the bucket.
     pub news: Option<News>,
+    /// The request meets other limits too, as the tenant's requests in other regions then probably do.
+    pub is_stacked: bool,
     /// For a pooled sliding limit, with its age.
     pub prospect: Option<(SlotProspect, Micros)>,
     /// The largest allotment of a quota that the region could have, as the lease loop last read it.
@@ -61,7 +65,7 @@ pub struct Losses {
     pub part: Option<Fraction>,
     /// The time since the region's store lost its data.
     pub age: Option<Micros>,
-    /// What that has cost an unused token bucket: the region's own, and one with the whole limit.
+    /// What an unused token bucket lacks: the region's own, and one with the whole limit.
     pub of_reserve: Tokens,
     pub of_whole: Tokens,
 }
@@ -108,6 +112,7 @@ impl Sight {
         Lease {
             time: self.lease_time,
             from_others: self.reach().map_or(Tokens::ZERO, |reach| reach.spare()),
+            contested: self.contested(line),
             // A claim of slots is for a whole request.
             credit: if line.slides() {
                 Tokens::ZERO
@@ -116,6 +121,17 @@ impl Sight {
             },
             is_spoken_for: line.was_refused() && (is_contested || self.news.is_none()),
         }
+    }
+
+    /// Holders of slots answer a claim, so what is in doubt after a wait is still being waited for there. A
+    /// request that has got its tokens spends them, unless another limit denies it.
+    fn contested(&self, line: &Line<'_>) -> Tokens {
+        let News { reach, age, .. } = self.news.unwrap_or_default();
+        let Details { contested, contested_since, .. } = reach.details();
+        let has_waited =
+            line.slides() && line.waited != Waited::Not && line.policy.policy.wait > self.lease_time;
+        let is_recent = contested_since + age <= self.lease_time + self.lease_time + REPORT_DELAY;
+        if has_waited || is_recent && (line.slides() || self.is_stacked) { contested } else { Tokens::ZERO }
     }
 
     /// The most that waiting may bring a store that has `leased` this much capacity. In doubt, anything.

@@ -40,9 +40,10 @@ impl Slots<'_> {
         let outside = freeing.level.min(self.unused()) - own.here;
         let unsettled =
             policy.settled_pool + policy.settled_share.burst - policy.pool_capacity - policy.share.burst;
-        let is_open = !line.has_remote_debt() && (is_alone || own.credit == Tokens::ZERO);
+        let is_open = is_alone || own.credit == Tokens::ZERO;
         let next = freeing.time_for(line.scale().down(freeing.level.or_zero()) + line.scale().one());
-        let own_next = Some(stored.next_free).filter(|time| time.is_positive() && own.here >= Tokens::ZERO);
+        let is_solvent = own.here >= Tokens::ZERO && own.here + outside >= Tokens::ZERO;
+        let own_next = Some(stored.next_free).filter(|time| time.is_positive() && is_solvent);
         let funds = Funds {
             stranded: prospect.stranded,
             withheld: (prospect.lost + self.lost_here().burst + unsettled).or_zero(),
@@ -55,7 +56,9 @@ impl Slots<'_> {
         };
         let funds = match line.terms.source {
             Source::OnCredit { up_to, .. } if is_alone && up_to.is_positive() => {
-                Funds { here: stored.level + up_to, stranded: Tokens::ZERO, withheld: Tokens::ZERO, ..funds }
+                // A lease may have come since the credit was set.
+                let here = self.unused().min(stored.level + up_to);
+                Funds { here, stranded: Tokens::ZERO, withheld: Tokens::ZERO, ..funds }
             }
             _ if line.has_remote_debt() => {
                 let sure = outside.min(policy.share.overdraft - line.owed);
@@ -66,7 +69,7 @@ impl Slots<'_> {
                 Funds {
                     sure: (self.unused() - funds.here).min(Tokens::ZERO),
                     stranded,
-                    reset: stored.next_free,
+                    reset: if own.here < Tokens::ZERO { funds.reset } else { stored.next_free },
                     ..funds
                 }
             }
@@ -106,11 +109,13 @@ impl Slots<'_> {
         // The region may have used slots again since its forecast.
         let here = prospect.here.converted(|at| if at > age { at.max(age + stored.next_free) } else { at });
         let debt = sight.debt.filter(|_| line.has_remote_debt());
-        let is_unused = self.unused() >= line.size()
-            && prospect.stranded + prospect.lost == Tokens::ZERO
+        let is_intact = prospect.stranded + prospect.lost == Tokens::ZERO
             && debt.is_none()
             && line.max_level() >= line.policy.settled_cap()
             && !sight.losses.is_within(self.span());
+        // The region's forecast lacks what it has occupied since its last report.
+        let until_empty =
+            stored.until_empty.filter(|_| is_intact).map(|time| time.max(elsewhere.end() - age));
         Freeing {
             level,
             elsewhere: elsewhere.clone(),
@@ -118,8 +123,8 @@ impl Slots<'_> {
             age,
             early: (prospect.here.occupied_at(age) - self.occupied_here()).or_zero(),
             soonest: debt.map_or(Micros::ZERO, |debt| debt.lasts).max(sight.lease_time),
-            otherwise: (!is_unused)
-                .then(|| stored.until_fits.filter(|_| debt.is_none()).unwrap_or(self.span())),
+            otherwise: (!is_intact || self.unused() < line.size())
+                .then(|| stored.until_fits.filter(|_| debt.is_none()).or(until_empty).unwrap_or(self.span())),
         }
     }
 }

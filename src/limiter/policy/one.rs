@@ -2,7 +2,7 @@
 
 use super::checked_first::CheckedFirst;
 use super::cluster_time::ClusterTime;
-use crate::pool::Until;
+use crate::pool::{Known, Until};
 use crate::quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
 use crate::quota::bucket::{BucketId, DebtRule, Initial, InitialLevel, ReserveShape, StoreWindow};
 use crate::quota::calendar::Window;
@@ -157,6 +157,13 @@ impl ActivePolicy {
     #[must_use]
     pub fn bound(&self) -> Option<(Rate, Tokens)> {
         self.bound
+    }
+
+    /// What the pool need not work out again for a bucket in this `window`.
+    pub(in crate::limiter) fn known_in(&self, window: Option<Window>) -> Known<'_> {
+        let division = self.division.as_ref().filter(|_| self.policy.plans.is_some());
+        let holdings = division.map(|division| (division, self.pool_capacity));
+        Known { start: window.map(|window| window.start), holdings }
     }
 
     /// The most that a bucket of the region can hold once changes have settled: its reserve and the pool.

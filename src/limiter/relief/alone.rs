@@ -126,5 +126,6 @@ fn may_have_lost_debt(core: &Core, line: &Line<'_>, now: Micros) -> bool {
         return false;
     }
     let unused = core.faults().unused(line.shape(), Initial::Window(current.for_store), now);
-    unused.is_some_and(|unused| unused.is_reserve_lost() || current.for_store.start == WindowStart::Endless)
+    core.faults().has_lost_data()
+        && (unused.is_reserve_lost() || current.for_store.start == WindowStart::Endless)
 }

@@ -163,31 +163,21 @@ impl Faults {
     }
 
     /// The store time at which the dataset began, if that was after a loss.
-    pub(in crate::limiter) fn lost_at(&self) -> Option<Micros> {
+    pub fn lost_at(&self) -> Option<Micros> {
         self.origin.load().as_deref().map(|origin| origin.start)
     }
 
-    /// An unused bucket at store time `now`, if the dataset began with a loss.
-    pub(in crate::limiter) fn unused(
-        &self,
-        shape: ReserveShape,
-        initial: Initial,
-        now: Micros,
-    ) -> Option<Bucket> {
-        let origin = *self.origin.load().as_deref()?;
-        Some(Bucket::load(
-            None,
-            shape,
-            initial.on_store_clock(now - clock::now()),
-            origin,
-            0,
-            Moment::at(now),
-        ))
+    /// An unused bucket at store time `now`.
+    pub(in crate::limiter) fn unused(&self, shape: ReserveShape, initial: Initial, now: Micros) -> Bucket {
+        let intact = DatasetOrigin { full: true, ..DatasetOrigin::default() };
+        let origin = self.origin.load().as_deref().copied().unwrap_or(intact);
+        Bucket::load(None, shape, initial.on_store_clock(now - clock::now()), origin, 0, Moment::at(now))
     }
 
-    /// What an unused token bucket lacks at store time `now`, because the store has lost its data.
-    pub(in crate::limiter) fn lost_of(&self, shape: ReserveShape, now: Micros) -> Tokens {
-        self.unused(shape, Initial::Full, now).map_or(Tokens::ZERO, |unused| unused.cap() - unused.level())
+    /// What an unused token bucket lacks then, because data was lost or its policy has changed.
+    pub(in crate::limiter) fn lack_of(&self, shape: ReserveShape, initial: Initial, now: Micros) -> Tokens {
+        let unused = self.unused(shape, initial, now);
+        unused.cap() - unused.level()
     }
 
     /// Whether an operator has opened this policy.

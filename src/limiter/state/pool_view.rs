@@ -4,7 +4,7 @@ use super::debts::RemoteDebts;
 use super::demand::BucketDemand;
 use super::faults::Faults;
 use super::remote_pool::RemotePool;
-use crate::pool::{self, News, Pool, PoolReader, Reach, RegionId, SlotProspect};
+use crate::pool::{self, Known, News, Pool, PoolReader, Reach, RegionId, SlotProspect};
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::BucketId;
 use crate::quota::calendar::Window;
@@ -84,17 +84,21 @@ impl PoolView {
 
     /// On a member: what waiting could bring a bucket with this `demand`. `None` while the pool is busy.
     pub fn reach(&self, policy: u32, bucket: BucketId, demand: Option<&BucketDemand>) -> Option<Reach> {
-        // The view stands still in an outage, or the end of the region's leases would look like spending.
-        let at = |pool: &Pool, now: Micros| (now - self.faults.cut_off_for()).max(pool.raft_time());
-        let reach = self.read(|pool, raft_time, me| pool.reach(policy, bucket, at(pool, raft_time), me))?;
+        let reach = self.reach_knowing(policy, bucket, Known::default())?;
         Some(reach.claiming(demand.map_or(Tokens::ZERO, BucketDemand::least_claim)))
     }
 
+    fn reach_knowing(&self, policy: u32, bucket: BucketId, known: Known<'_>) -> Option<Reach> {
+        // The view stands still in an outage, or the end of the region's leases would look like spending.
+        let at = |pool: &Pool, now: Micros| (now - self.faults.cut_off_for()).max(pool.raft_time());
+        self.read(|pool, now, me| pool.reach_knowing((policy, bucket, known), at(pool, now), me))
+    }
+
     /// The last reach that is known.
-    pub(in crate::limiter) fn news(&self, policy: u32, bucket: BucketId) -> Option<News> {
+    pub(in crate::limiter) fn news(&self, policy: u32, bucket: BucketId, known: Known<'_>) -> Option<News> {
         match self.remote() {
             Some(pool) => pool.news(&bucket),
-            None => Some(News { reach: self.reach(policy, bucket, None)?, ..News::default() }),
+            None => Some(News { reach: self.reach_knowing(policy, bucket, known)?, ..News::default() }),
         }
     }
 
@@ -145,10 +149,11 @@ impl PoolView {
         &self,
         policy: u32,
         bucket: BucketId,
+        known: Known<'_>,
         demand: Option<&BucketDemand>,
     ) -> Option<Tokens> {
         let level = match &self.source {
-            Source::Local(_) => self.reach(policy, bucket, None)?.level(),
+            Source::Local(_) => self.reach_knowing(policy, bucket, known)?.level(),
             Source::Member(pool) => pool.level(policy, bucket)?,
             Source::Absent => return None,
         };

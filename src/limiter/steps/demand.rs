@@ -87,6 +87,14 @@ pub fn track(core: &Core, line: &mut Line<'_>) {
     attach(line, demand);
 }
 
+/// Does that for a line which a further attempt has left low.
+pub fn track_if_low(core: &Core, line: &mut Line<'_>) {
+    let is_untracked = line.demand.is_none() && line.is_pooled() && line.has_bucket();
+    if is_untracked && line.stored().is_some_and(|stored| is_worth_tracking(line, stored)) {
+        track(core, line);
+    }
+}
+
 fn attach(line: &mut Line<'_>, demand: Option<Arc<BucketDemand>>) {
     if let Some(demand) = demand.as_ref().filter(|_| line.short_window().is_some()) {
         demand.set_name(line.name);

@@ -1,6 +1,6 @@
 //! Takes all lines of an order from the store, or none.
 
-use super::store_call;
+use super::{demand, store_call};
 use crate::clock;
 use crate::limiter::charge::{Charge, Kind, Usage};
 use crate::limiter::line::{Line, Relief, Terms};
@@ -114,6 +114,7 @@ pub async fn again<S: Store>(
             let is_late: Vec<_> = order.lines.iter().map(|line| taken.allowed && !line.denies()).collect();
             order.lines.iter_mut().zip(terms).for_each(|(line, terms)| line.terms = terms);
             order.note(taken);
+            order.lines.iter_mut().for_each(|line| demand::track_if_low(core, line));
             order
                 .lines
                 .iter()

@@ -8,9 +8,11 @@
 use super::offer::{Answer, max_min, note_demand};
 use super::{refunds, turns};
 use crate::pool::capacity::PoolCapacity;
-use crate::pool::entry::{Booking, KEEPS_BALANCES, Keeping, LeaseRequest, RateRequest, RegionId};
+use crate::pool::entry::{
+    Booking, EXPLAINS_LACKS, KEEPS_BALANCES, Keeping, LeaseRequest, RateRequest, RegionId,
+};
 use crate::pool::ledger::{Breach, Ledger, Sender};
-use crate::pool::record::{LeaseFlags, LeaseRecord, Need, Tenure};
+use crate::pool::record::{LeaseFlags, LeaseRecord, Need, Shortage, Tenure};
 use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::bucket::{Incarnation, Part};
 
@@ -41,7 +43,8 @@ pub(in crate::pool) fn answer(
     record.tenure = Tenure::Stays(incarnation);
     record.kept = record.kept.at_most(record.held()).at_most(keeping.own);
     (record.epoch, record.seq, record.push) = (request.epoch, request.seq, 0);
-    (record.state, record.expires) = (LeaseFlags { live: true, ..LeaseFlags::default() }, released.expires);
+    let state = LeaseFlags { live: true, shortage: shortage(capacity, request, *debt) };
+    (record.state, record.expires) = (state, released.expires);
     (record.offer_rate, record.granted) = (record.rate, Tokens::ZERO);
     record.clear_debt();
     note_demand(record, capacity, now, demand, claims(request.shortfall.max(*debt)), request.largest_cost);
@@ -76,8 +79,14 @@ pub(in crate::pool) fn answer(
     } else {
         Ok(())
     };
-    refunds::add_to_leases(ledger, request, excess, &mut regions);
+    refunds::add_to_leases(capacity, ledger, request, excess, &mut regions);
     Some(Answer { regions, balance })
+}
+
+/// Whether callers wait for more than the region has. The request's level counts them as served.
+fn shortage(capacity: &PoolCapacity<'_>, request: &LeaseRequest, debt: Tokens) -> Shortage {
+    let lacks = -request.level - capacity.share_of(request.region).burst;
+    if capacity.feature_level >= EXPLAINS_LACKS && lacks > debt { Shortage::Waits } else { Shortage::None }
 }
 
 /// Ends the region's lease on a bucket that no longer has a pool, if the region says it holds nothing.
@@ -173,6 +182,10 @@ pub(super) fn lease(
     let free_rate = if ledger.frozen { Rate::ZERO } else { ledger.free(capacity).0.or_zero() };
     let (record, is_push) = (ledger.record_mut(region)?, region != requester);
     let rate = (rate_for(capacity, record.burst + burst) - record.rate).or_zero().min(free_rate);
+    let is_awaited = is_push && record.need.wanted().min(tokens) > record.debt();
+    if is_awaited && record.state.shortage == Shortage::None && capacity.feature_level >= EXPLAINS_LACKS {
+        record.state.shortage = Shortage::Waits;
+    }
     grant(record, (rate, burst), tokens);
     record.push = record.push.saturating_add(is_push.into());
     ledger.level.tokens -= tokens;

@@ -6,7 +6,7 @@
 
 use crate::bugs::{Bug, planted};
 use crate::pool::capacity::PoolCapacity;
-use crate::pool::entry::{LeaseRequest, RegionId, SERVES_THROUGH_FAULTS};
+use crate::pool::entry::{LeaseRequest, REFUNDS_PAY_DEBTS, RegionId, SERVES_THROUGH_FAULTS};
 use crate::pool::ledger::{Ledger, Released};
 use crate::pool::query::views;
 use crate::pool::record::LeaseRecord;
@@ -37,6 +37,7 @@ pub(super) fn add_to_pool(capacity: &PoolCapacity<'_>, ledger: &mut Ledger, refu
 
 /// Fills the lease of the answered `request` first, then the others. Adds their regions to those `served`.
 pub(super) fn add_to_leases(
+    capacity: &PoolCapacity<'_>,
     ledger: &mut Ledger,
     request: &LeaseRequest,
     mut left: Tokens,
@@ -47,7 +48,8 @@ pub(super) fn add_to_leases(
     }
     let own = ledger.record(request.region).map(|r| (r.region, r.burst - r.granted - request.level));
     let others = ledger.records.iter().filter(|r| r.region != request.region);
-    let mut rooms: Vec<_> = own.into_iter().chain(others.map(|r| (r.region, room(ledger, r)))).collect();
+    let mut rooms: Vec<_> =
+        own.into_iter().chain(others.map(|r| (r.region, room(capacity, ledger, r)))).collect();
     // The level counts waiting requests as served, but they make room only after the install.
     rooms.sort_by_key(|(region, _)| *region == request.region && request.shortfall.is_positive());
     for (region, room) in rooms {
@@ -68,9 +70,12 @@ pub(super) fn add_to_leases(
 }
 
 /// The tokens that another region's lease can probably take.
-pub(in crate::pool) fn room(ledger: &Ledger, record: &LeaseRecord) -> Tokens {
+pub(in crate::pool) fn room(capacity: &PoolCapacity<'_>, ledger: &Ledger, record: &LeaseRecord) -> Tokens {
     if record.stays_in().is_none() || ledger.at - record.requested_at >= INSTALLS_WITHIN {
         return Tokens::ZERO;
     }
-    record.burst - views::spare(ledger, record)
+    if capacity.feature_level < REFUNDS_PAY_DEBTS {
+        return record.burst - views::spare_after(ledger, record, Tokens::ZERO);
+    }
+    record.burst - views::spare(ledger, record) + record.debt_at(ledger.at, capacity).0
 }

@@ -81,7 +81,7 @@ impl Pool {
         awaited.find_map(|(region, reductions)| (region == me).then_some(reductions))
     }
 
-    /// What the region has spent of the window that begins at `start`, if its usage tells that.
+    /// What the region's present data has spent of the window that begins at `start`, if usage tells that.
     pub(in crate::pool) fn reported_use(
         &self,
         id: u32,
@@ -89,7 +89,7 @@ impl Pool {
         region: RegionId,
     ) -> Option<Tokens> {
         let policy = self.limits.policies.policy(id).filter(|policy| policy.keeps_usage.is_some())?;
-        if !self.limits.given_back.has_counted(id, start) || !self.cluster.has_reserve(region, start) {
+        if !self.limits.given_back.has_counted(id, start) {
             return None;
         }
         let used =
@@ -108,6 +108,7 @@ impl Pool {
         let Some(used) = self.reported_use(policy, (bucket, window.start), me) else { return false };
         let allotted = self.record(bucket, me).map_or(Tokens::ZERO, |record| record.burst);
         used > allotted
+            && self.cluster.has_reserve(me, window.start)
             && self.cluster.now().is_some_and(|now| now < window.end)
             && self.division_of(policy, bucket).is_some_and(|division| division.pooled)
             && used

@@ -6,14 +6,13 @@ use super::views;
 use crate::bugs::{Bug, planted};
 use crate::pool::Pool;
 use crate::pool::allocate::{rate, refunds};
-use crate::pool::capacity::PoolCapacity;
+use crate::pool::capacity::{Known, PoolCapacity};
 use crate::pool::entry::RegionId;
 use crate::pool::ledger::Ledger;
-use crate::pool::record::{LeaseRecord, REQUEST_AGE_MAX};
+use crate::pool::record::{LeaseRecord, REQUEST_AGE_MAX, Shortage};
 use crate::pool::resets::Reset;
 use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::bucket::BucketId;
-use crate::quota::lease_times::LIVENESS_DEFAULT;
 use serde::{Deserialize, Serialize};
 
 /// The tokens of a quota or token bucket outside one region's store, as far as the pool knows. Members
@@ -45,12 +44,24 @@ pub struct Reach {
     out_of_reach: Tokens,
     /// For permits: the time until those are free.
     out_of_reach_for: Micros,
-    /// It travels beside the rest, whose encoding is fixed: see `replicas::messages`.
+    /// These two travel beside the rest, whose encoding is fixed: see `replicas::messages`.
     #[serde(skip)]
     turn: Option<Turn>,
-    /// Other regions hold some of a token bucket's rate. Only members know it.
     #[serde(skip)]
-    is_leased_elsewhere: bool,
+    details: Details,
+}
+
+/// The part of a [`Reach`] that a member of 0.4.0 does not send.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Details {
+    /// Other regions hold some of a token bucket's rate.
+    pub is_leased_elsewhere: bool,
+    /// What counts as spent because requests in other regions have asked for it. Another limit may deny them.
+    pub contested: Tokens,
+    /// The time since the last of them asked.
+    pub contested_since: Micros,
+    /// What operators' corrections have added to a quota's window.
+    pub corrected: Tokens,
 }
 
 /// A reach as a request finds it. A member's is always new.
@@ -89,15 +100,27 @@ impl Pool {
     /// The tokens that `region` could get at `raft_time`, as far as the pool knows.
     #[must_use]
     pub fn reach(&self, policy: u32, bucket: BucketId, raft_time: Micros, region: RegionId) -> Reach {
-        let Some((capacity, ledger)) = self.ledger_at(policy, bucket, raft_time) else {
+        self.reach_knowing((policy, bucket, Known::default()), raft_time, region)
+    }
+
+    /// The same for a request, which need not have its limit divided again.
+    #[must_use]
+    pub fn reach_knowing(
+        &self,
+        (policy, bucket, known): (u32, BucketId, Known<'_>),
+        raft_time: Micros,
+        region: RegionId,
+    ) -> Reach {
+        let Some(capacity) = self.capacity_knowing(policy, bucket, raft_time, known) else {
             return Reach::default();
         };
+        let ledger = self.ledgers.at(&self.limits.policies, &capacity, bucket, raft_time);
         let is_due =
             |reset: &Reset| reset.pending_for(region).is_some() || raft_time - reset.at < REQUEST_AGE_MAX;
         let sight = Sight { pool: self, capacity, ledger, bucket, me: region };
         let reach = match SlotSight::of(self, &sight.capacity, &sight.ledger, region) {
             // Regions report as soon as they have taken a correction of slots.
-            Some(slots) => return Reach::of_slots(&slots.view()),
+            Some(slots) => return sight.of_slots(&slots.view()),
             None if sight.capacity.windowed => sight.of_quota(),
             None => sight.of_leases(),
         };
@@ -142,20 +165,13 @@ impl Sight<'_> {
         let (own_rate, counted) = own.filter(is_usable).map(LeaseRecord::offer).unwrap_or_default();
         let mut room = (ledger.free(capacity).1 - ledger.level.tokens).or_zero();
         if refunds::reaches_leases(pool.cluster.feature_level()) {
-            room += self.others().map(|record| refunds::room(ledger, record)).sum();
+            room += self.others().map(|record| refunds::room(capacity, ledger, record)).sum();
         }
-        let stranded = self.others().map(|record| match record.forfeit_since(ledger.at) {
-            Some(since) => (capacity.burst - capacity.rate.during(since)).or_zero(),
-            None if pool.cluster.is_silent(record) => record.kept.burst,
-            None => Tokens::ZERO,
-        });
-        let orphans = ledger.records.iter().filter_map(|record| record.extra.orphan());
-        let wasted = orphans.map(|orphan| orphan.rate.during(LIVENESS_DEFAULT).min(orphan.burst));
         let (out_of_reach, out_of_reach_for) = if capacity.permits {
             let (lost, time) = lost_permits(pool, ledger);
             (lost + (capacity.settled().1 - capacity.burst).or_zero(), time)
         } else {
-            (stranded.chain(wasted).sum(), Micros::ZERO)
+            (ledger.records.iter().map(|record| self.stranded_by(record)).sum(), Micros::ZERO)
         };
         Reach {
             level: ledger.level.tokens + staying.map(spare_of).sum(),
@@ -167,9 +183,53 @@ impl Sight<'_> {
             room,
             is_reset: false,
             turn: Turn::of(capacity, ledger, self.me),
-            is_leased_elsewhere: self.others().any(|record| record.rate.is_positive()),
+            details: Details {
+                is_leased_elsewhere: self.others().any(|record| record.rate.is_positive()),
+                ..self.contest(|record| self.presumed_spent(record))
+            },
             out_of_reach,
             out_of_reach_for,
+        }
+    }
+
+    /// The most that a token bucket lacks because the record's region is silent, or has lost a lease.
+    fn stranded_by(&self, record: &LeaseRecord) -> Tokens {
+        let Self { pool, capacity, ledger, me, .. } = self;
+        let orphaned = record.extra.orphan().map_or(Tokens::ZERO, |orphan| orphan.burst);
+        match record.loss_since(ledger.at) {
+            Some(since) => (capacity.burst - capacity.rate.during(since)).max(orphaned),
+            None if record.region != *me && pool.cluster.is_silent(record) => record.kept.burst + orphaned,
+            None => orphaned,
+        }
+    }
+
+    /// The most that a token bucket's record counts as spent by the callers that it was asked for.
+    fn presumed_spent(&self, record: &LeaseRecord) -> Tokens {
+        let empty = record.burst - views::spare(&self.ledger, record);
+        let is_awaited = record.state.shortage == Shortage::Waits && !record.has_debt();
+        if is_awaited { empty.min(record.granted + record.largest_cost) } else { Tokens::ZERO }
+    }
+
+    /// What the other regions' recent lease requests have left in `doubt`.
+    fn contest(&self, doubt: impl Fn(&LeaseRecord) -> Tokens) -> Details {
+        let recent =
+            || self.others().filter(|r| rate::is_claiming(&self.ledger, r) && doubt(r).is_positive());
+        let newest = recent().map(|record| self.ledger.at - record.requested_at).min();
+        let (contested, contested_since) = (recent().map(&doubt).sum(), newest.unwrap_or_default());
+        Details { contested, contested_since, ..Details::default() }
+    }
+
+    fn of_slots(&self, view: &SlotView) -> Reach {
+        let (certain, possible) = view.spare_elsewhere;
+        let (level, spare) = (view.room + certain, certain + possible);
+        let details = self.contest(LeaseRecord::just_taken);
+        Reach {
+            level,
+            spare,
+            elsewhere: view.room + spare,
+            counted: view.leased,
+            details,
+            ..Reach::default()
         }
     }
 
@@ -189,6 +249,7 @@ impl Sight<'_> {
             elsewhere,
             counted: counted + unasked,
             out_of_reach: self.withheld(),
+            details: Details { corrected: pool.limits.corrections.added(bucket), ..Details::default() },
             ..Reach::default()
         }
     }
@@ -216,7 +277,7 @@ impl Sight<'_> {
         let most = record.map_or(untouched, LeaseRecord::balance);
         let least = match pool.reported_use(self.capacity.slot.id, (self.bucket, start), region) {
             Some(_) if planted(Bug::ReservesNotShown) => most - reserve,
-            Some(used) => reserve + record.map_or(Tokens::ZERO, |record| record.burst) - used,
+            Some(used) => untouched + record.map_or(Tokens::ZERO, |record| record.burst) - used,
             None => most - reserve,
         };
         (least.or_zero().min(most), most)
@@ -224,12 +285,6 @@ impl Sight<'_> {
 }
 
 impl Reach {
-    fn of_slots(view: &SlotView) -> Self {
-        let (certain, possible) = view.spare_elsewhere;
-        let (level, spare) = (view.room + certain, certain + possible);
-        Self { level, spare, elsewhere: view.room + spare, counted: view.leased, ..Self::default() }
-    }
-
     /// The tokens in the pool, and those that other regions certainly can spare. Includes the
     /// region's standing allotment until it sends a lease request.
     #[must_use]
@@ -282,8 +337,8 @@ impl Reach {
     }
 
     #[must_use]
-    pub fn is_leased_elsewhere(self) -> bool {
-        self.is_leased_elsewhere
+    pub fn details(self) -> Details {
+        self.details
     }
 
     /// The most tokens that the tenant may not have spent, and that no request can get.
@@ -305,8 +360,8 @@ impl Reach {
     }
 
     #[must_use]
-    pub fn with_turn(self, turn: Option<Turn>) -> Self {
-        Self { turn, ..self }
+    pub fn with(self, turn: Option<Turn>, details: Details) -> Self {
+        Self { turn, details, ..self }
     }
 
     /// For a region that claims other regions' tokens only if they have at `least` this many.

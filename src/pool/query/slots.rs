@@ -142,19 +142,12 @@ impl<'a> SlotSight<'a> {
         !self.is_lost(record) && self.pool.cluster.liveness.incarnation(record.region).is_some()
     }
 
-    /// The free slots of its lease that waiting requests have probably taken since.
-    fn just_taken(&self, record: &LeaseRecord) -> Tokens {
-        let awaited = record.extra.slots().map_or(Tokens::ZERO, |slots| slots.awaited);
-        let is_served = record.free_slots() >= awaited.min(record.largest_cost);
-        if is_served { awaited.min(record.free_slots()) } else { Tokens::ZERO }
-    }
-
     /// See [`SlotView::spare_elsewhere`].
     fn spare(&self, record: &LeaseRecord) -> (Tokens, Tokens) {
         let Some(slots) = record.extra.slots().filter(|_| self.answers_claims(record)) else {
             return Default::default();
         };
-        let spare = (record.free_slots() - self.just_taken(record)).min(record.burst).or_zero();
+        let spare = (record.free_slots() - record.just_taken()).min(record.burst).or_zero();
         let next = slots.forecast.steps().enumerate().find(|(_, (at, _))| *at > self.ledger.at);
         let horizon = match next {
             Some((1.., (at, _))) if slots.forecast.is_shortened() => at.max(self.ledger.at + SEEN_WITHIN),
@@ -164,7 +157,7 @@ impl<'a> SlotSight<'a> {
         // A guess must not deny a request. But where a region is starved, no slot stays free.
         let mut all = self.ledger.records.iter().filter_map(|record| record.extra.slots());
         let is_contended = all.any(|slots| slots.starved_since.is_some());
-        let guessed = if is_contended { Tokens::ZERO } else { self.just_taken(record) };
+        let guessed = if is_contended { Tokens::ZERO } else { record.just_taken() };
         (spare, early.min(record.occupied()) + guessed.min(record.burst - spare))
     }
 
@@ -205,7 +198,7 @@ impl<'a> SlotSight<'a> {
     fn occupied(&self, record: &LeaseRecord) -> Forecast {
         let steps = record.extra.slots().into_iter().flat_map(|slots| slots.forecast.steps());
         let taken_at = self.ledger.at.min(record.requested_at + TAKEN_WITHIN);
-        let taken = (record.region != self.me).then(|| (taken_at + self.window, self.just_taken(record)));
+        let taken = (record.region != self.me).then(|| (taken_at + self.window, record.just_taken()));
         self.counted_from_now(steps.chain(taken))
     }
 

@@ -90,6 +90,8 @@ pub struct PermitsView {
     pub missing: Tokens,
     /// This region's recent unmet demand.
     pub unmet: Tokens,
+    /// The lease that the pool offers to the region's present data.
+    pub offered: Tokens,
     /// Permits leased to other regions.
     pub elsewhere: Tokens,
 }
@@ -224,6 +226,10 @@ impl Pool {
             unmet: ledger.record(region).map_or(Tokens::ZERO, |r| permits::unmet_demand(&ledger, r)),
             spare: ledger.record(region).map_or(Tokens::ZERO, spare_permits),
             free: free.or_zero(),
+            offered: self
+                .lease(bucket, region)
+                .and(ledger.record(region))
+                .map_or(Tokens::ZERO, |r| r.offer_burst),
             missing: (lack - free.or_zero()).or_zero().max(-free.min(Tokens::ZERO)),
             elsewhere: others().filter(|r| r.state.live).map(|r| r.burst).sum(),
         })
@@ -239,10 +245,15 @@ pub(super) fn spare_permits(record: &LeaseRecord) -> Tokens {
 /// The tokens that a record's region probably has beyond its reserve: what it last reported, and the refill
 /// since that its demand has left. In a turn it leaves none.
 pub(in crate::pool) fn spare(ledger: &Ledger, record: &LeaseRecord) -> Tokens {
+    spare_after(ledger, record, record.debt())
+}
+
+/// The same, if the refill first pays this `debt`.
+pub(in crate::pool) fn spare_after(ledger: &Ledger, record: &LeaseRecord, debt: Tokens) -> Tokens {
     if record.is_booked(ledger.at) {
         return Tokens::ZERO;
     }
     let age = ledger.at - record.turn_end().unwrap_or_default().max(record.requested_at);
     let refilled = record.rate.during(age) - record.demand.min(record.rate).during(age.min(DEMAND_KNOWN_FOR));
-    (record.unspent() + refilled).min(record.burst).or_zero()
+    (record.unspent() + refilled - debt).min(record.burst).or_zero()
 }

@@ -69,6 +69,13 @@ impl LeaseRecord {
         self.extra.slots().map_or(Tokens::ZERO, |slots| self.burst - slots.above_reserve)
     }
 
+    /// The free slots that waiting requests have probably taken since the region's report.
+    pub(in crate::pool) fn just_taken(&self) -> Tokens {
+        let awaited = self.extra.slots().map_or(Tokens::ZERO, |slots| slots.awaited);
+        let is_served = self.free_slots() >= awaited.min(self.largest_cost);
+        if is_served { awaited.min(self.free_slots()) } else { Tokens::ZERO }
+    }
+
     /// Whether a starved region's claim has just been served by a later entry.
     pub(in crate::pool) fn has_turn(&self, now: Micros) -> bool {
         let served = self.extra.slots().and_then(|slots| slots.starved_since);

@@ -2,6 +2,7 @@
 
 use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::bucket::Part;
+use crate::quota::lease_times::CATCH_UP_MAX;
 use serde::{Deserialize, Serialize};
 
 /// A lease in data that the store may have lost, or of an incarnation that has ended. The pool presumes it in
@@ -18,10 +19,21 @@ pub struct OrphanedLease {
 }
 
 impl OrphanedLease {
+    /// What stays of a token bucket's lease that has ended `at` this time. It holds nothing, and tells for a
+    /// while why the pool lacks tokens.
+    pub(in crate::pool) fn trace(at: Micros) -> Self {
+        Self { until: at + CATCH_UP_MAX, ..Self::default() }
+    }
+
+    /// The inverse of [`Self::trace`].
+    pub(super) fn ended_at(self) -> Option<Micros> {
+        ((self.rate, self.burst) == Default::default()).then(|| self.until - CATCH_UP_MAX)
+    }
+
     pub(super) fn add(&mut self, lease: Part, until: Micros) {
+        self.until = if self.ended_at().is_some() { until } else { self.until.max(until) };
         self.burst += lease.burst;
         self.rate += lease.rate;
-        self.until = self.until.max(until);
     }
 
     /// Lets a part of what was [added](Self::add) last `until` a later time.

@@ -42,6 +42,17 @@ fn in_debt(policy: Policy, debt: i64, demand: Rate) -> Pool {
     pool
 }
 
+#[test]
+fn a_refund_pays_another_regions_debt_and_then_fills_its_lease() {
+    let mut pool = in_debt(limit(1, 100, 0), 30, Rate::ZERO);
+    let granted = |pool: &Pool| pool.record(BUCKET, A).unwrap().granted;
+    let (before, seen) = (granted(&pool), Stamp { term: 1, raft_time: pool.raft_time() });
+    let request = LeaseRequest { want: Tokens::ZERO, demand: Rate::ZERO, seen, ..request(B, 1) };
+    let refund = RateRequest { request, debt: Tokens::ZERO, refund: Tokens::whole(200) };
+    apply(&mut pool, 0, vec![Op::RequestRate(refund)]);
+    assert_eq!(granted(&pool) - before, Tokens::whole(130));
+}
+
 fn is_closed_after(pool: &Pool, seconds: i64, is_closed: bool) -> bool {
     let mut pool = pool.clone();
     (0..seconds).for_each(|_| drop(apply(&mut pool, 1_000, vec![renewal(A, 5)])));

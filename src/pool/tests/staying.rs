@@ -102,6 +102,22 @@ fn the_leases_of_lost_data_last_until_their_deadline() {
 }
 
 #[test]
+fn what_a_lost_lease_held_is_out_of_reach_until_the_pool_has_refilled() {
+    let mut pool = leased();
+    super::kept::lose_data(&mut pool, Micros::ZERO);
+    ask(&mut pool, LeaseRequest { want: Tokens::ZERO, ..request(A, 2) });
+    live(&mut pool, 11, &[A, B]);
+    let lacks = |pool: &Pool| pool.reach(0, BUCKET, pool.raft_time(), B).out_of_reach();
+    assert_eq!(lacks(&pool), WHOLE);
+    apply(&mut pool, 1_200, vec![renewal(A, 5), renewal(B, 5)]);
+    let free = pool.free(0, BUCKET, pool.raft_time());
+    assert!(free.is_positive() && free < WHOLE, "the lease has just ended: {free:?}");
+    assert_eq!((free + lacks(&pool)).floor(), 100);
+    live(&mut pool, 1, &[A, B]);
+    assert_eq!(lacks(&pool), Tokens::ZERO);
+}
+
+#[test]
 fn what_a_holder_returns_goes_to_a_claim_in_the_same_entry() {
     let mut pool = leased();
     ask(&mut pool, LeaseRequest { shortfall: Tokens::whole(1), ..request(B, 1) });

@@ -43,8 +43,18 @@ pub struct SlotOutcome {
     pub next_free: Micros,
     /// For a charge that did not fit, the time until it does. Zero if the log has too few slots for that.
     pub until_fits: Micros,
+    /// If it has too few, the time until all of them have freed.
+    pub until_empty: Micros,
     /// The part of a refund that found no slot to free.
     pub not_refunded: Tokens,
+}
+
+impl SlotOutcome {
+    /// From two times to free slots: the next one, and those that a charge lacks.
+    #[must_use]
+    pub fn new(next_free: Micros, lacking: Micros, not_refunded: Tokens) -> Self {
+        Self { next_free, until_fits: lacking.or_zero(), until_empty: (-lacking).or_zero(), not_refunded }
+    }
 }
 
 /// One bucket's occupied slots, with at most one entry for each grain of a span.
@@ -93,7 +103,8 @@ impl SlotLog {
         tokens
     }
 
-    /// The time until this many `tokens` have freed, and at least one. Zero if the log has fewer.
+    /// The time until this many `tokens` have freed, and at least one. If the log has fewer, the time until
+    /// all have, negated.
     fn time_to_free(&self, mut tokens: Tokens, now: Micros) -> Micros {
         for (at, occupied) in &self.entries {
             tokens -= *occupied;
@@ -101,7 +112,7 @@ impl SlotLog {
                 return *at - now;
             }
         }
-        Micros::ZERO
+        (now - self.end()).min(Micros::ZERO)
     }
 }
 
@@ -160,13 +171,8 @@ impl Bucket {
         if self.shape.slide().is_none() {
             return SlotOutcome::default();
         }
-        let until_fits =
-            wanted.map_or(Micros::ZERO, |level| self.log.time_to_free(level - self.level(), now));
-        SlotOutcome {
-            next_free: self.log.time_to_free(Tokens(1), now),
-            until_fits,
-            not_refunded: Tokens::ZERO,
-        }
+        let lacking = wanted.map_or(Micros::ZERO, |level| self.log.time_to_free(level - self.level(), now));
+        SlotOutcome::new(self.log.time_to_free(Tokens(1), now), lacking, Tokens::ZERO)
     }
 
     /// When the occupied slots free, counted from `now`.

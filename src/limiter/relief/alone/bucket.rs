@@ -68,7 +68,7 @@ pub(super) async fn take_over<S: Store>(core: &Core, store: &S, line: &Line<'_>)
     let (policy, bucket, whole) = (&*line.policy, line.bucket(), line.policy.whole_shape());
     let (local, pooled) = (Side::local(store, policy, bucket), Side::pooled(store, policy, bucket));
     let (TakenCharge { level, .. }, now) = local.read().await?;
-    if core.faults().lost_of(whole, now).is_positive()
+    if core.faults().lack_of(whole, Initial::Full, now).is_positive()
         && (!core.faults().is_cut_off() || level < pooled.read().await?.0.level)
     {
         return Ok(false);
@@ -105,7 +105,7 @@ pub(super) async fn hand_back<S: Store>(
 ) -> Result<(), StoreError> {
     let (whole, pooled) = (policy.whole_shape(), Side::pooled(store, policy, bucket));
     let (local, now) = Side::local(store, policy, bucket).read().await?;
-    let left = local.level + core.faults().lost_of(whole, now);
+    let left = local.level + core.faults().lack_of(whole, Initial::Full, now);
     if left >= whole.cap || policy.period.is_some() || planted(Bug::LocalUseForgotten) {
         return Ok(());
     }

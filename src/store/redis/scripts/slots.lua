@@ -113,13 +113,13 @@ function define_slots()
     return tokens
   end
 
-  -- The time until this many tokens have freed, and at least one. 0 if the log has fewer.
+  -- When this many tokens, and at least one, have freed. If the log has fewer, when all have, negated.
   ---@param log SlotLog
   ---@param tokens number
   ---@return number
   function slots.time_to_free(log, tokens)
     if tokens > log.used or log.used == 0 then
-      return 0
+      return log.used > 0 and now - log.last_at or 0
     end
     for at = 1, #log.older, ENTRY_BYTES do
       local frees_at, occupied = unpack_at('<dd', log.older, at)

@@ -1,7 +1,7 @@
 -- Writes a decided request's charges on sliding limits to their logs. Follows take_load.lua. take.lua checks
 -- them like any other. A refund has its age in place of the level that it must leave.
 --
--- Answer  for each such charge: the three numbers of `SlotOutcome`
+-- Answer  for each such charge: the three numbers of `SlotOutcome::new`
 local occupy_slots, commit_slots
 
 if slots then

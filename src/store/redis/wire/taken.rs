@@ -142,8 +142,8 @@ impl TakenReader<'_> {
     }
 
     fn slots(&mut self) -> Result<SlotOutcome, CallError> {
-        let (next_free, until_fits) = (Micros(self.numbers.number()?), Micros(self.numbers.number()?));
-        Ok(SlotOutcome { next_free, until_fits, not_refunded: Tokens(self.numbers.number()?) })
+        let (next_free, lacking) = (Micros(self.numbers.number()?), Micros(self.numbers.number()?));
+        Ok(SlotOutcome::new(next_free, lacking, Tokens(self.numbers.number()?)))
     }
 }
 
