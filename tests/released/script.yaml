@@ -323,12 +323,12 @@ steps:
   - { name: bucket-show, run: quorate bucket show --policy quota k=a, reads: words, status: 0 }
   - { name: bucket-show-json, run: quorate bucket show --policy log --json k=a, status: 0 }
   # Orders to fail open take their numbers in the background.
-  - { name: reset, admin: "POST /v1/buckets/quota/reset?k=a", body: { reason: asked }, status: 200, leeway: { varies: [body.number] } }
+  - { name: reset, admin: "POST /v1/buckets/quota/reset?k=a", body: { reason: asked }, status: 200, leeway: &numbered { varies: ["*.number"] } }
   - { name: after-reset, http: POST /v1/check, body: { domain: quota, attributes: { k: a }, cost: 0 }, status: 200, until: { body.limits.0.remaining: 10 } }
-  - { name: set, run: quorate bucket set --policy quota --left 12 --reason asked --json k=d, status: 0 }
+  - { name: set, run: quorate bucket set --policy quota --left 12 --reason asked --json k=d, status: 0, leeway: *numbered }
   - { name: after-set, http: POST /v1/check, body: { domain: quota, attributes: { k: d }, cost: 0 }, status: 200, until: { body.limits.0.remaining: 4 } }
   - { name: set-too-much, admin: "POST /v1/buckets/quota/set?k=d", body: { left: 31, reason: asked }, status: 409 }
-  - { name: reset-pooled, run: quorate bucket reset --policy strict-quota --reason asked --json k=a, status: 0 }
+  - { name: reset-pooled, run: quorate bucket reset --policy strict-quota --reason asked --json k=a, status: 0, leeway: *numbered }
 
   # The state, with traffic
   - name: status-json
