@@ -184,5 +184,6 @@ fn one_region_grows_to_three_and_then_survives_its_members_machine() {
     let production = guide(&file("docs/production.md"), &steps.region_file);
     let told = follow(&[&steps.start, &steps.growth, AFTER_GROWTH, &steps.invoice, &production]);
     assert_has_grown(&told);
-    assert!(told.contains("`monthly` gives back what it withheld"), "{told}");
+    // The region and the guide's command both give back, and either may be first.
+    assert!(told.contains("monthly (approximate): 970 left"), "the reserve is back: {told}");
 }
