@@ -178,12 +178,7 @@ impl<'a> Planner<'a> {
         let lease = view.fair_lease.filter(|_| !awaited.is_positive()).unwrap_or(Tokens::MAX);
         // The plan repeats this region's claim, so its requests must go on waiting for the answer.
         let asks_more = s.waiting() > level.or_zero();
-        Some(LeasePlan {
-            is_urgent: true,
-            asks_more,
-            serves_waiting: asks_more,
-            ..self.keep(lease, rest.max(needed))
-        })
+        Some(LeasePlan { is_urgent: true, asks_more, ..self.keep(lease, rest.max(needed)) })
     }
 
     /// The slots that would serve one more request. One that is charged already waits only for its debt.
