@@ -6,9 +6,10 @@
 //! | holds more than a lowered limit has | shrinks its lease to fit, occupied or not |
 //! | was starved, and has just got slots | keeps them for its caller's retry |
 //! | sees a claim of another | returns free slots, and occupied ones if the other is starved |
+//! | has given up occupied slots | claims none, unless others are known to have free ones |
 //! | has less than half of its stock | fills it, from half of what is free |
 //! | lacks slots for a request | claims them, if the forecasts show enough |
-//! | is starved | claims slots once in a window, even if none is free |
+//! | is starved | claims slots once in a window, even if none is free, and with each report if it has far less |
 //! | has more or fewer free slots than its record shows | says so |
 //! | has had only a few requests, and none for a short window | returns its lease |
 //! | is idle | keeps its stock |
@@ -133,16 +134,36 @@ impl<'a> Planner<'a> {
         o.busy_for > STARVED_AFTER && is_frequent && o.s.now < o.stops_at
     }
 
-    /// A plan that keeps at most this `lease` and these `free` slots. It repeats the claim of waiting
-    /// requests.
+    /// A plan that keeps at most this `lease` and these `free` slots.
     fn keep(&self, lease: Tokens, free: Tokens) -> LeasePlan {
         let hold = Holding::Slots(Hold { burst: lease, tokens: free, ..Hold::ALL });
         LeasePlan {
-            shortfall: self.o.s.waiting(),
+            shortfall: self.claim(lease),
             largest_cost: self.next_cost(),
             is_denying: self.is_starved(),
             ..self.o.plan(hold, self.o.demand)
         }
+    }
+
+    /// What a plan with this `lease` claims. Each lease request replaces the claim of the one before, so it
+    /// repeats that of waiting requests, and that of a starved region's denied callers.
+    fn claim(&self, lease: Tokens) -> Tokens {
+        let (s, view) = (self.o.s, &self.view);
+        if self.yields(lease) {
+            return Tokens::ZERO;
+        }
+        let has_far_less = view.leased + self.o.requests(2) <= view.largest_elsewhere;
+        let is_owed = has_far_less && view.level_on_record >= Tokens::ZERO && self.is_starved();
+        if is_owed && s.level < self.next_cost() { s.waiting().max(self.next_cost()) } else { s.waiting() }
+    }
+
+    /// Whether this `lease` leaves occupied slots to a starved region. A claim would take those back first,
+    /// which is worth it only for a slot that is surely free.
+    fn yields(&self, lease: Tokens) -> bool {
+        let (s, view) = (self.o.s, &self.view);
+        let gives_occupied = view.owes && s.level < (view.leased - lease).or_zero();
+        // Requests that are charged already have no cost queued, and wait for their debt.
+        gives_occupied && s.queued_max.is_positive() && view.spare_elsewhere.0 < self.next_cost()
     }
 
     /// The cost of the next request to serve. The pool answers no claim with fewer slots.
@@ -214,7 +235,7 @@ impl<'a> Planner<'a> {
         let (o, s, room) = (self.o, self.o.s, self.room());
         let is_used = s.queued.is_positive() || o.is_used_since_request();
         let is_first_visit = s.saves_ledgers && !self.view.leased.is_positive() && !s.queued.is_positive();
-        if !is_used || is_first_visit || s.level >= self.low().max(s.queued) {
+        if !is_used || is_first_visit || s.level >= self.low().max(s.queued) || self.yields(Tokens::MAX) {
             return None;
         }
         let stocks_up = room - self.view.lacked_elsewhere > s.debt() && !self.needs().is_positive();

@@ -29,6 +29,8 @@ pub struct SlotView {
     /// The region's lease, as far as its store can still use it.
     pub leased: Tokens,
     pub leased_elsewhere: Tokens,
+    /// The largest lease of another region.
+    pub largest_elsewhere: Tokens,
     /// What a lease request would add to that at once. Negative if regions have occupied more than the limit.
     pub room: Tokens,
     /// The free slots that other regions would return, and those that may be free too.
@@ -45,6 +47,8 @@ pub struct SlotView {
     pub lacked_elsewhere: Tokens,
     /// The lease that would be fair to starved regions, if one of them has just claimed slots.
     pub fair_lease: Option<Tokens>,
+    /// Slots are due to a starved region, whether or not it has just claimed them.
+    pub owes: bool,
     /// The region was starved, and has just been sent slots. Its caller may have yet to retry.
     pub has_turn: bool,
     pub is_shared: bool,
@@ -142,6 +146,11 @@ impl<'a> SlotSight<'a> {
         !self.is_lost(record) && self.pool.cluster.liveness.incarnation(record.region).is_some()
     }
 
+    /// See [`SlotView::owes`].
+    fn owes(&self) -> bool {
+        self.others().any(|other| owed(self.own(), other).is_positive())
+    }
+
     /// See [`SlotView::spare_elsewhere`].
     fn spare(&self, record: &LeaseRecord) -> (Tokens, Tokens) {
         let Some(slots) = record.extra.slots().filter(|_| self.answers_claims(record)) else {
@@ -178,6 +187,7 @@ impl<'a> SlotSight<'a> {
             whole: capacity.burst,
             leased,
             leased_elsewhere: self.others().map(|other| pool.cluster.held(other).burst).sum(),
+            largest_elsewhere: self.others().map(|other| other.burst).max().unwrap_or_default(),
             room: room(capacity, ledger, me) + of_own(&|own| own.burst) - leased - lost_here,
             spare_elsewhere: (spares().map(|spare| spare.0).sum(), spares().map(|spare| spare.1).sum()),
             spare_on_record: of_own(&|own| self.spare(own).0 + self.spare(own).1),
@@ -189,6 +199,7 @@ impl<'a> SlotSight<'a> {
                 .sum::<Tokens>()
                 .max(-ledger.free(capacity).1),
             fair_lease: fair_lease.filter(|fair| *fair < leased),
+            owes: self.owes(),
             has_turn: self.own().is_some_and(|own| own.has_turn(ledger.at)),
             is_shared: self.others().next().is_some(),
         }
@@ -212,8 +223,7 @@ impl<'a> SlotSight<'a> {
     fn gains_from(&self, record: &LeaseRecord) -> Forecast {
         let out_of_reach = if self.answers_claims(record) { self.spare(record).0 } else { record.burst };
         let mut left = record.counted_slots() - out_of_reach;
-        let yields = self.window > BRIEF_WINDOW_MAX
-            && self.others().any(|other| owed(self.own(), other).is_positive());
+        let yields = self.window > BRIEF_WINDOW_MAX && self.owes();
         let gain = |(at, tokens): (Micros, Tokens)| {
             let (gain, is_saved) = (tokens.min(left), yields && left + out_of_reach > record.burst);
             left -= gain;

@@ -43,13 +43,15 @@ fn check_shares(
 #[test]
 fn floods_share_a_limit_that_one_region_had() {
     let mut cases = Cases::default();
-    for (quota, seconds, rate) in [(30, 1, 60), (100, 5, 40), (6, 5, 10)] {
-        let (mut sim, rng) = (three(&window(quota as u64, seconds as u32)), SimRng::new(1));
+    // In a brief window, the order of the first claims decides much.
+    let brief = (1..=8).map(|seed| (30, 1, 60, seed));
+    for (quota, seconds, rate, seed) in brief.chain([(100, 5, 40, 1), (6, 5, 10, 1)]) {
+        let (mut sim, rng) = (three(&window(quota as u64, seconds as u32)), SimRng::new(seed));
         offer(&mut sim, &rng, &per_second(&[0, rate]), s(2 * seconds));
         offer(&mut sim, &rng, &per_second(&[rate; 3]), s(5 * seconds + 3));
         let before = sim.lease_requests();
         let calls = offer(&mut sim, &rng, &per_second(&[rate; 3]), s(11 * seconds + 3)).to_vec();
-        let case = format!("{quota} in {seconds} s, {} asks", sim.lease_requests() - before);
+        let case = format!("{quota} in {seconds} s, seed {seed}, {} asks", sim.lease_requests() - before);
         check_shares(&mut cases, &calls, 6 * quota, (85, 25), &case);
     }
     cases.assert_all_met();
