@@ -126,6 +126,23 @@ fn a_spike_waits_for_tokens_that_its_region_is_returning() {
 }
 
 #[test]
+fn a_caller_who_rotates_through_the_regions_gets_every_token_of_a_slow_bucket() {
+    let mut cases = Cases::default();
+    for burst in [9, 12, 13, 20] {
+        for seed in 1..=8 {
+            let (mut sim, rng) = (three(&waiting(s(5), strict(3, Day, burst))), SimRng::new(seed));
+            let is_admitted = |number: &usize| {
+                idle(&mut sim, rng.time(ms(0), ms(100)));
+                sim.request(number % 3).admitted
+            };
+            let passed = (0..burst as usize + 3).filter(is_admitted).count();
+            cases.check(passed == burst as usize, format!("seed {seed}: {passed} of {burst}"));
+        }
+    }
+    cases.assert_all_met();
+}
+
+#[test]
 fn a_caller_who_rotates_through_the_regions_gets_most_of_the_burst() {
     let mut cases = Cases::default();
     for (amount, per, burst, cost) in [

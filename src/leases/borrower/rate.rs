@@ -317,7 +317,7 @@ impl<'a> Planner<'a> {
         let (o, lacked) = (self.o, self.view.lacked_elsewhere);
         let spare = (self.spare() - self.ahead).or_zero();
         let kept = if o.s.now < o.stops_at { spare.percent(50) } else { Tokens::ZERO };
-        let tokens = (spare - kept).max(lacked).min(spare);
+        let tokens = self.undivided(spare - kept).max(lacked).min(spare);
         let missing = lacked.min(o.largest_cost) - self.view.free_tokens;
         if lacked.is_positive() && tokens >= missing.percent(25) { tokens } else { Tokens::ZERO }
     }
@@ -423,9 +423,15 @@ impl<'a> Planner<'a> {
         let usual = if self.is_slow { half.min(o.idle_stock(whole).max(self.burst)) } else { half };
         let crowd = if self.is_overloaded() { Tokens::ZERO } else { o.crowd() };
         let debt = if o.s.debt() > self.view.free_tokens { whole } else { Tokens::ZERO };
-        let more = usual.max(crowd).max(debt).max(shortfall + shortfall);
+        let more = self.undivided(usual).max(crowd).max(debt).max(shortfall + shortfall);
         let leaves_little = free - more < whole.percent(REST_PERCENT) && !self.is_slow;
         if leaves_little { free } else { more.min(free) }.max(shortfall)
+    }
+
+    /// Rounds a scattered bucket's `tokens` up to whole ones. A part of one would end in a reserve, which no
+    /// claim reaches and refill is slow to complete.
+    fn undivided(&self, tokens: Tokens) -> Tokens {
+        if self.is_scattered { self.o.s.scale().up(tokens) } else { tokens }
     }
 
     /// Whether the pool has tokens or a fraction that is worth a lease request.
