@@ -40,7 +40,7 @@ const DECISIONS: u32 = 400;
 const WARM_UP: u32 = 600;
 const TOLERANCE_PERCENT: u64 = 4;
 /// The most that a plan may take of 0.4.0's instructions, in the daemon and in Redis.
-const PLAN_PERCENT: [u64; 2] = [93, 86];
+const PLAN_PERCENT: [u64; 2] = [86, 84];
 /// How many lines `--top` shows.
 const TOP: usize = 60;
 
